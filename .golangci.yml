@@ -217,6 +217,7 @@ linters:
           files: ["**/csi/controller/**"]
           list-mode: lax
           allow:
+            - github.com/gabion-storage/gabion/internal/testkit
             - github.com/gabion-storage/gabion/internal/text
             - github.com/gabion-storage/gabion/server/block
             - github.com/gabion-storage/gabion/csi
@@ -226,6 +227,7 @@ linters:
           files: ["**/csi/**", "!**/csi/controller/**"]
           list-mode: lax
           allow:
+            - github.com/gabion-storage/gabion/internal/testkit
             - github.com/gabion-storage/gabion/internal/text
             - github.com/gabion-storage/gabion/internal/atomicfile
             - github.com/gabion-storage/gabion/internal/filelock
@@ -235,7 +237,7 @@ linters:
           deny: *module
         # Apply sees no clock, randomness or I/O: times and ids come in the command.
         metadata:
-          files: ["**/raft/metadata/**", "**/raft/placement/**", "**/raft/internal/planner/**", "**/raft/internal/inventory/**", "**/internal/eventlog/**", "!$test"]
+          files: ["**/raft/metadata/**", "**/raft/placement/**", "**/raft/internal/planner/**", "**/raft/internal/inventory/**", "**/raft/internal/query/**", "**/internal/eventlog/**", "!$test"]
           list-mode: lax
           allow:
             - github.com/gabion-storage/gabion/internal/text
@@ -274,6 +276,10 @@ linters:
           files: ["!**/cmd/**", "!**/test/**", "!**/bench/**"]
           list-mode: lax
           deny: [{pkg: github.com/gabion-storage/gabion/cmd, desc: "cmd imports the subsystems, not the reverse"}]
+        raft-units:
+          files: ["**/raft/internal/**"]
+          list-mode: lax
+          deny: [{pkg: github.com/gabion-storage/gabion/raft/service, desc: "the service imports its units, not the reverse"}]
         # Tests also keep the data plane and the control plane separate.
         data-plane-tests:
           files: ["**/server/**", "**/nbd/**"]
@@ -298,6 +304,10 @@ linters:
         linters: [forbidigo]
       - path: _test\.go$
         linters: [errcheck, errorlint]
+      # Names that only tests need are deprecated for other modules.
+      - path: (^|/)test/|_test\.go$
+        linters: [staticcheck]
+        text: "SA1019: .* is deprecated: (only (the simulator|tests)|exported for tests|use EnterEpoch)"
       # A bare receive only waits for completion; it need not check the result.
       - linters: [errcheck]
         source: ^\s*<-

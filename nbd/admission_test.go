@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/nbd"
 )
 
@@ -15,7 +16,7 @@ func TestBurstOfHandshakes(t *testing.T) {
 	clients := make([]net.Conn, 64)
 	for i := range clients {
 		nc, err := net.Dial("tcp", s.tcp)
-		must(t, err)
+		testkit.Check(t, err)
 		defer nc.Close()
 		clients[i] = nc
 	}

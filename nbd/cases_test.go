@@ -17,6 +17,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/nbd"
 	"github.com/gabion-storage/gabion/nbd/client"
 	"github.com/gabion-storage/gabion/nbd/nbdtest"
@@ -39,7 +40,7 @@ func TestB005HugeOptionLength(t *testing.T) {
 	before := heap()
 	for i := range 100 {
 		nc, err := net.Dial("unix", s.unix)
-		must(t, err)
+		testkit.Check(t, err)
 		defer nc.Close()
 		id, length := uint32(0x7fff), uint32(0xffffffff-15*(i%2))
 		if i%3 == 0 {
@@ -47,7 +48,7 @@ func TestB005HugeOptionLength(t *testing.T) {
 		}
 		p := append(binary.BigEndian.AppendUint32(nil, 3), "IHAVEOPT"...)
 		_, err = nc.Write(binary.BigEndian.AppendUint32(binary.BigEndian.AppendUint32(p, id), length))
-		must(t, err)
+		testkit.Check(t, err)
 		_ = nc.SetReadDeadline(time.Now().Add(20 * time.Second))
 		got, err := io.ReadAll(nc)
 		if err != nil && ending(err) != "closed" {
@@ -158,18 +159,18 @@ func TestB017ParallelWrites(t *testing.T) {
 			c.Start(&client.Call{Op: block.OpWrite, Offset: int64(i) * 4096, Data: p, Done: done})
 		}
 		for range n {
-			must(t, (<-done).Err)
+			testkit.Check(t, (<-done).Err)
 		}
 		got := make([]byte, n*4096)
 		_, err := c.ReadAt(got, 0)
-		must(t, err)
+		testkit.Check(t, err)
 		for i := range uint64(n) {
 			p := got[i*4096:]
 			if binary.BigEndian.Uint64(p) != i || binary.BigEndian.Uint64(p[4088:]) != i {
 				t.Fatalf("block %d holds %d and %d", i, binary.BigEndian.Uint64(p), binary.BigEndian.Uint64(p[4088:]))
 			}
 		}
-		must(t, c.Close())
+		testkit.Check(t, c.Close())
 	}
 }
 
@@ -186,7 +187,7 @@ func TestB019ReaderThatStopsReading(t *testing.T) {
 	}
 	// It also goes on to send: its reader must not be stuck behind its replies.
 	stuck.send(wire.Request{Command: wire.CmdTrim, Cookie: 64, Offset: 0, Length: 1 << 20}, nil)
-	eventually(t, "the request behind the stuck replies", func() bool { return content(s.volume, 0) == 0 })
+	testkit.Eventually(t, 20*time.Second, "the request behind the stuck replies", func() bool { return content(s.volume, 0) == 0 })
 	for _, name := range []string{"v", "w"} {
 		p := enter(t, "unix", s.unix, name, false)
 		start := time.Now()
@@ -222,7 +223,7 @@ func TestB019ClientThatNeverReads(t *testing.T) {
 	for i := range uint64(32) {
 		p.send(wire.Request{Command: 0, Cookie: i, Length: 1 << 20}, nil)
 	}
-	eventually(t, "the end of the connection", func() bool { return s.Stats().Connections == 0 })
+	testkit.Eventually(t, 20*time.Second, "the end of the connection", func() bool { return s.Stats().Connections == 0 })
 }
 
 // The Device determines the multi-conn flag, and a flush on any connection reaches the same Device.
@@ -233,7 +234,7 @@ func TestB021MultiConn(t *testing.T) {
 		if c.Export().MultiConn() == single {
 			t.Errorf("single %v: flags %#x", single, c.Export().Flags)
 		}
-		must(t, c.Close())
+		testkit.Check(t, c.Close())
 	}
 }
 
@@ -244,12 +245,12 @@ func TestB020Flags(t *testing.T) {
 	if f := c.Export().Flags; f&all != all {
 		t.Errorf("flags %#x lack some of %#x", f, all)
 	}
-	must(t, c.WriteDurable(block4k(1), 0))
-	must(t, c.Flush())
+	testkit.Check(t, c.WriteDurable(block4k(1), 0))
+	testkit.Check(t, c.Flush())
 	if n := s.volume.Flushes.Load(); n != 2 {
 		t.Errorf("%d flushes, want 2", n)
 	}
-	must(t, c.Close())
+	testkit.Check(t, c.Close())
 }
 
 // Repeatedly connecting, reading and disconnecting in every way leaks nothing.
@@ -272,10 +273,10 @@ func TestB024ConnectionSlots(t *testing.T) {
 			p.send(wire.Request{Command: 1, Length: 4096}, make([]byte, 100))
 			p.reset()
 		}
-		eventually(t, "a free slot", func() bool { return s.Stats().Connections < 8 })
+		testkit.Eventually(t, 20*time.Second, "a free slot", func() bool { return s.Stats().Connections < 8 })
 	}
-	eventually(t, "no connections", func() bool { return s.Stats().Connections == 0 })
-	eventually(t, "no goroutines", func() bool { return runtime.NumGoroutine() <= goroutines })
+	testkit.Eventually(t, 20*time.Second, "no connections", func() bool { return s.Stats().Connections == 0 })
+	testkit.Eventually(t, 20*time.Second, "no goroutines", func() bool { return runtime.NumGoroutine() <= goroutines })
 	if grown := heap() - before; grown > 4<<20 {
 		t.Errorf("memory grew by %d bytes", grown)
 	}
@@ -284,20 +285,20 @@ func TestB024ConnectionSlots(t *testing.T) {
 // TCP keepalive and the user timeout, both below 60 s, disconnect a vanished client.
 func TestB025DeadClient(t *testing.T) {
 	ln, err := net.Listen("tcp", "127.0.0.1:0")
-	must(t, err)
+	testkit.Check(t, err)
 	defer ln.Close()
 	out, err := net.Dial("tcp", ln.Addr().String())
-	must(t, err)
+	testkit.Check(t, err)
 	defer out.Close()
 	in, err := ln.Accept()
-	must(t, err)
+	testkit.Check(t, err)
 	defer in.Close()
-	must(t, nbd.Prepare(in))
+	testkit.Check(t, nbd.Prepare(in))
 	raw, err := in.(*net.TCPConn).SyscallConn()
-	must(t, err)
+	testkit.Check(t, err)
 	get := func(level, option int) (v int) {
-		must(t, raw.Control(func(fd uintptr) { v, err = unix.GetsockoptInt(int(fd), level, option) }))
-		must(t, err)
+		testkit.Check(t, raw.Control(func(fd uintptr) { v, err = unix.GetsockoptInt(int(fd), level, option) }))
+		testkit.Check(t, err)
 		return v
 	}
 	idle := get(unix.IPPROTO_TCP, unix.TCP_KEEPIDLE) + get(unix.IPPROTO_TCP, unix.TCP_KEEPINTVL)*get(unix.IPPROTO_TCP, unix.TCP_KEEPCNT)
@@ -315,11 +316,11 @@ func TestB026ShutdownInMidHandshake(t *testing.T) {
 	hello := handshakeBytes("v", true)
 	for i := range 50 {
 		nc, err := net.Dial("unix", s.unix)
-		must(t, err)
+		testkit.Check(t, err)
 		defer nc.Close()
 		part := hello[:min(len(hello)-1, i%5*7)]
 		_, err = nc.Write(part)
-		must(t, err)
+		testkit.Check(t, err)
 	}
 	mid := s.enter(t, false)
 	defer mid.close()
@@ -329,11 +330,11 @@ func TestB026ShutdownInMidHandshake(t *testing.T) {
 	for i := range uint64(16) {
 		p.write(i, i*4096, block4k(1))
 	}
-	eventually(t, "16 requests in flight", func() bool { return n.Load() == 16 })
+	testkit.Eventually(t, 20*time.Second, "16 requests in flight", func() bool { return n.Load() == 16 })
 	ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second)
 	defer cancel()
 	start := time.Now()
-	must(t, s.Shutdown(ctx))
+	testkit.Check(t, s.Shutdown(ctx))
 	if d := time.Since(start); d > 3*time.Second {
 		t.Errorf("it took %v: somebody was waited for", d)
 	}
@@ -355,13 +356,13 @@ func TestB027LargeVolumes(t *testing.T) {
 			t.Errorf("size %d, want %d", got, want)
 		}
 		_, err := c.WriteAt(block4k(9), want-4096)
-		must(t, err)
+		testkit.Check(t, err)
 		got := make([]byte, 8192)
 		n, err := c.ReadAt(got, want-4096)
 		if n != 4096 || !errors.Is(err, io.EOF) || !bytes.Equal(got[:4096], block4k(9)) {
 			t.Errorf("the last block of %d bytes: %d bytes, %v", want, n, err)
 		}
-		must(t, c.Close())
+		testkit.Check(t, c.Close())
 	}
 }
 
@@ -389,7 +390,7 @@ func TestB028NeighbouringSectors(t *testing.T) {
 		})
 	}
 	all.Wait()
-	must(t, c.Close())
+	testkit.Check(t, c.Close())
 }
 
 // A connection that sends garbage is closed with at most one log line, and does not affect a
@@ -411,7 +412,7 @@ func TestB147ForeignBytes(t *testing.T) {
 			p = append([]byte{0, 0, 0, 3}, p...)
 		}
 		nc, err := net.Dial("tcp", s.tcp)
-		must(t, err)
+		testkit.Check(t, err)
 		_, _ = nc.Write(p)
 		_ = nc.(*net.TCPConn).CloseWrite()
 		_ = nc.SetReadDeadline(time.Now().Add(20 * time.Second))
@@ -437,13 +438,13 @@ func TestB162LogFlood(t *testing.T) {
 	start := time.Now()
 	for range 500 {
 		nc, err := net.Dial("unix", s.unix)
-		must(t, err)
+		testkit.Check(t, err)
 		_, _ = nc.Write([]byte("nonsense, nonsense"))
 		_, _ = io.Copy(io.Discard, nc)
 		_ = nc.Close()
 	}
 	most := 11 + int(time.Since(start)/time.Second)
-	eventually(t, "no connections", func() bool { return s.Stats().Connections == 0 })
+	testkit.Eventually(t, 20*time.Second, "no connections", func() bool { return s.Stats().Connections == 0 })
 	if n := strings.Count(s.log.String(), "\n"); n > most {
 		t.Errorf("%d lines", n)
 	}
@@ -475,7 +476,7 @@ func TestB166Secrets(t *testing.T) {
 		}
 		_, err = c.WriteAt(block4k(1), size)
 		errs = append(errs, err.Error())
-		must(t, c.Close())
+		testkit.Check(t, c.Close())
 	}
 	p := enter(t, "tcp", s.tcp, id+"/"+secret, false)
 	_, _ = p.nc.Write([]byte(strings.Repeat("not a request ", 20)))
@@ -485,7 +486,7 @@ func TestB166Secrets(t *testing.T) {
 		_, err := client.ParseURI(uri)
 		errs = append(errs, err.Error())
 	}
-	eventually(t, "no connections", func() bool { return s.Stats().Connections == 0 })
+	testkit.Eventually(t, 20*time.Second, "no connections", func() bool { return s.Stats().Connections == 0 })
 	for _, text := range append(errs, s.log.String()) {
 		if strings.Contains(text, secret) {
 			t.Errorf("the secret is in %q", text)
@@ -506,7 +507,7 @@ func TestB169WorkForStrangers(t *testing.T) {
 	var strangers []net.Conn
 	for i := range 200 {
 		nc, err := net.Dial("tcp", s.tcp)
-		must(t, err)
+		testkit.Check(t, err)
 		defer nc.Close()
 		strangers = append(strangers, nc)
 		_, _ = nc.Write(handshakeBytes("v", false)[:i%3*5])
@@ -555,7 +556,7 @@ func TestRefusedStrangersKeepNobodyOut(t *testing.T) {
 func TestB169Dribble(t *testing.T) {
 	s := serve(t, func(c *nbd.Config, _ *served) { c.HandshakeTimeout = 200 * time.Millisecond })
 	nc, err := net.Dial("tcp", s.tcp)
-	must(t, err)
+	testkit.Check(t, err)
 	defer nc.Close()
 	start := time.Now()
 	for _, b := range handshakeBytes("v", false) {

@@ -7,6 +7,7 @@ import (
 	"math/rand/v2"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/nbd"
 	"github.com/gabion-storage/gabion/nbd/client"
 	"github.com/gabion-storage/gabion/server/block"
@@ -52,7 +53,7 @@ func TestContextOfAVolumeThatIsAwayForAMoment(t *testing.T) {
 	if _, err := c.BlockStatus(0, size); err != nil {
 		t.Error(err)
 	}
-	must(t, c.Close())
+	testkit.Check(t, c.Close())
 }
 
 func exercise(t *testing.T, c *client.Client) {
@@ -67,30 +68,30 @@ func exercise(t *testing.T, c *client.Client) {
 		off := rnd.IntN((size-n)/512) * 512
 		switch rnd.IntN(6) {
 		case 0:
-			must(t, c.Trim(int64(off), int64(n)))
+			testkit.Check(t, c.Trim(int64(off), int64(n)))
 			clear(model[off : off+n])
 		case 1:
-			must(t, c.Zero(int64(off), int64(n), rnd.IntN(2) == 0))
+			testkit.Check(t, c.Zero(int64(off), int64(n), rnd.IntN(2) == 0))
 			clear(model[off : off+n])
 		case 2:
-			must(t, c.Flush())
+			testkit.Check(t, c.Flush())
 		default:
 			p := make([]byte, n)
 			_, _ = noise.Read(p)
 			copy(model[off:], p)
 			_, err := c.WriteAt(p, int64(off))
-			must(t, err)
+			testkit.Check(t, err)
 		}
 	}
 	got := make([]byte, size)
 	_, err := c.ReadAt(got, 0)
-	must(t, err)
+	testkit.Check(t, err)
 	if !bytes.Equal(got, model) {
 		t.Fatal("the volume differs from the model")
 	}
 	if c.Export().Allocation {
 		all, err := c.BlockStatus(0, size)
-		must(t, err)
+		testkit.Check(t, err)
 		at := int64(0)
 		for _, s := range all {
 			if s.Zero && !bytes.Equal(model[at:at+s.Length], make([]byte, s.Length)) {
@@ -101,12 +102,5 @@ func exercise(t *testing.T, c *client.Client) {
 		if at != size {
 			t.Errorf("block status covers %d bytes of %d", at, size)
 		}
-	}
-}
-
-func must(t testing.TB, err error) {
-	t.Helper()
-	if err != nil {
-		t.Fatal(err)
 	}
 }

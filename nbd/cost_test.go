@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"io"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"strconv"
 	"strings"
@@ -14,6 +13,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/nbd"
 	"github.com/gabion-storage/gabion/nbd/client"
 	"github.com/gabion-storage/gabion/nbd/wire"
@@ -184,7 +184,7 @@ func TestObserver(t *testing.T) {
 	_, _ = p.nc.Write(make([]byte, 64)) // no request: the connection ends without further replies
 	p.closed()
 	p.close()
-	eventually(t, "the end of the stream", func() bool { return s.volume.Streams() == 0 })
+	testkit.Eventually(t, 20*time.Second, "the end of the stream", func() bool { return s.volume.Streams() == 0 })
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	if d.started != 12 || d.finished != 12 {
@@ -192,32 +192,20 @@ func TestObserver(t *testing.T) {
 	}
 }
 
-// tool finds a program that a test needs: without it the test is skipped here and fails in CI.
-func tool(t *testing.T, name string) string {
-	t.Helper()
-	path, err := exec.LookPath(name)
-	if err != nil {
-		if os.Getenv("CI") != "" {
-			t.Fatalf("%s is needed", name)
-		}
-		t.Skipf("%s is not installed", name)
-	}
-	return path
-}
-
 // System calls of the whole server process per 4 KiB read at depth 32, counted by strace: at most
 // 1.5.
 func TestSystemCallsPerRequest(t *testing.T) {
-	strace := tool(t, "strace")
+	const strace = "strace"
+	testkit.Need(t, strace)
 	dir, err := os.MkdirTemp("", "nbd")
-	must(t, err)
+	testkit.Check(t, err)
 	defer os.RemoveAll(dir)
 	socket, counts := filepath.Join(dir, "s"), filepath.Join(dir, "counts")
 	_, stop := startHelper(t, "server", []string{strace, "-f", "-c", "-U", "name,calls", "-o", counts}, "NBD_TEST_SOCKET="+socket)
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
 	c, err := client.Dial(ctx, client.Target{Network: "unix", Address: socket, Export: "v"}, client.Config{Depth: 32, Simple: true})
-	must(t, err)
+	testkit.Check(t, err)
 	const total = 40_000
 	done := make(chan *client.Call, 32)
 	for i := range 32 {
@@ -225,14 +213,14 @@ func TestSystemCallsPerRequest(t *testing.T) {
 	}
 	for i := 32; i < total; i++ {
 		call := <-done
-		must(t, call.Err)
+		testkit.Check(t, call.Err)
 		call.Offset = int64(i%65536) * 4096
 		c.Start(call)
 	}
 	for range 32 {
-		must(t, (<-done).Err)
+		testkit.Check(t, (<-done).Err)
 	}
-	must(t, c.Close())
+	testkit.Check(t, c.Close())
 	stop()
 	calls, table := countCalls(t, counts)
 	perRequest := float64(calls) / total
@@ -246,7 +234,7 @@ func TestSystemCallsPerRequest(t *testing.T) {
 func countCalls(t *testing.T, file string) (sum int, table string) {
 	t.Helper()
 	b, err := os.ReadFile(file)
-	must(t, err)
+	testkit.Check(t, err)
 	for line := range strings.Lines(string(b)) {
 		if f := strings.Fields(line); len(f) == 2 && f[0] != "total" {
 			if n, err := strconv.Atoi(f[1]); err == nil {
@@ -285,7 +273,7 @@ func TestIdleConnectionsAreSmall(t *testing.T) {
 	if raceEnabled { // it enlarges the stacks
 		limit += 8 << 10
 	}
-	eventually(t, "200 small idle connections", func() bool {
+	testkit.Eventually(t, 20*time.Second, "200 small idle connections", func() bool {
 		return heap()-before < n*limit
 	})
 	_ = all
@@ -310,7 +298,7 @@ func maxRSS(pid int) int64 {
 // Memory stays within the server's budget, whatever clients send or leave unread.
 func TestMemoryIsBounded(t *testing.T) {
 	dir, err := os.MkdirTemp("", "nbd")
-	must(t, err)
+	testkit.Check(t, err)
 	defer os.RemoveAll(dir)
 	socket := filepath.Join(dir, "s")
 	cmd, stop := startHelper(t, "server", nil, "NBD_TEST_SOCKET="+socket, "NBD_TEST_BYTES="+strconv.Itoa(128<<20), "GODEBUG=madvdontneed=1")
@@ -325,7 +313,7 @@ func TestMemoryIsBounded(t *testing.T) {
 			out = wire.Request{Command: 0, Cookie: i, Offset: i << 20, Length: 1 << 20}.Append(out)
 		}
 		_, err := p.nc.Write(out)
-		must(t, err)
+		testkit.Check(t, err)
 	}
 	other := enter(t, "unix", socket, "v", false)
 	defer other.close()

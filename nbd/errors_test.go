@@ -8,6 +8,7 @@ import (
 	"strconv"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/nbd"
 	"github.com/gabion-storage/gabion/nbd/wire"
 	"github.com/gabion-storage/gabion/server/block"
@@ -20,12 +21,12 @@ func TestEverySentinelHasARow(t *testing.T) {
 		rows[err.Error()] = true
 	}
 	file, err := parser.ParseFile(token.NewFileSet(), "../server/block/errors.go", nil, 0)
-	must(t, err)
+	testkit.Check(t, err)
 	found := 0
 	ast.Inspect(file, func(n ast.Node) bool {
 		if call, ok := n.(*ast.CallExpr); ok {
 			text, err := strconv.Unquote(call.Args[0].(*ast.BasicLit).Value)
-			must(t, err)
+			testkit.Check(t, err)
 			if found++; !rows[text] {
 				t.Errorf("the sentinel %q has no row", text)
 			}

@@ -11,6 +11,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/nbd"
 	"github.com/gabion-storage/gabion/nbd/client"
 	"github.com/gabion-storage/gabion/nbd/nbdtest"
@@ -65,7 +66,7 @@ func (c *cluster) hold(yes bool) {
 // awaitSent returns when n writes were sent, in all.
 func (c *cluster) awaitSent(t *testing.T, n int) {
 	t.Helper()
-	eventually(t, "enough was sent", func() bool {
+	testkit.Eventually(t, 20*time.Second, "enough was sent", func() bool {
 		c.mu.Lock()
 		defer c.mu.Unlock()
 		return len(c.sent) >= n
@@ -79,10 +80,10 @@ func (c *cluster) follow(t *testing.T, export string, cfg client.Config) *client
 		targets = append(targets, client.Target{Network: "tcp", Address: s.tcp, Export: export})
 	}
 	f, err := client.Follow(t.Context(), targets, cfg)
-	must(t, err)
+	testkit.Check(t, err)
 	t.Cleanup(func() {
 		f.Abort()
-		eventually(t, "all streams are disconnected", func() bool { return c.Streams() == 0 })
+		testkit.Eventually(t, 20*time.Second, "all streams are disconnected", func() bool { return c.Streams() == 0 })
 	})
 	return f
 }
@@ -91,7 +92,7 @@ func (s *served) end(t *testing.T) {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
 	defer cancel()
-	must(t, s.Shutdown(ctx))
+	testkit.Check(t, s.Shutdown(ctx))
 }
 
 func write(b byte, done chan *client.Call) *client.Call {
@@ -103,7 +104,7 @@ func TestFollowSendsAgainInOrder(t *testing.T) {
 	c := newCluster(t, 2)
 	f := c.follow(t, "v", client.Config{})
 	_, err := f.WriteAt(bytes.Repeat([]byte{1}, 4096), 0)
-	must(t, err)
+	testkit.Check(t, err)
 	c.hold(true)
 	done := make(chan *client.Call, 4)
 	for b := byte(2); b < 5; b++ {
@@ -114,11 +115,11 @@ func TestFollowSendsAgainInOrder(t *testing.T) {
 	c.hold(false)
 	c.servers[0].end(t)
 	for range 4 {
-		must(t, (<-done).Err)
+		testkit.Check(t, (<-done).Err)
 	}
 	p := make([]byte, 4096)
 	_, err = f.ReadAt(p, 0)
-	must(t, err)
+	testkit.Check(t, err)
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if want := []byte{1, 2, 3, 4, 2, 3, 4}; !slices.Equal(c.sent, want) {
@@ -127,7 +128,7 @@ func TestFollowSendsAgainInOrder(t *testing.T) {
 	if p[0] != 4 {
 		t.Errorf("the block has %d", p[0])
 	}
-	must(t, f.Close())
+	testkit.Check(t, f.Close())
 	if _, err := f.WriteAt(p, 0); !errors.Is(err, block.ErrShutdown) {
 		t.Errorf("after Close: %v", err)
 	}
@@ -142,7 +143,7 @@ func TestFollowLeavesTheSilent(t *testing.T) {
 	}
 	c := newCluster(t, 2, names...)
 	mute, err := net.Listen("tcp", "127.0.0.1:0") // as a process that is stopped
-	must(t, err)
+	testkit.Check(t, err)
 	defer mute.Close()
 	c.servers = slices.Insert(c.servers, 1, &served{tcp: mute.Addr().String()})
 	f := c.follow(t, names[0], client.Config{Connections: 2, Timeout: 100 * time.Millisecond})
@@ -151,14 +152,14 @@ func TestFollowLeavesTheSilent(t *testing.T) {
 	f.Start(write(1, done))
 	f.Start(write(2, done))
 	c.awaitSent(t, 2)
-	eventually(t, "enough was sent", func() bool {
+	testkit.Eventually(t, 20*time.Second, "enough was sent", func() bool {
 		c.mu.Lock()
 		defer c.mu.Unlock()
 		return len(c.names) >= 4
 	})
 	c.hold(false)
 	for range 2 {
-		must(t, (<-done).Err)
+		testkit.Check(t, (<-done).Err)
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()

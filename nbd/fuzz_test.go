@@ -8,6 +8,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/nbd/wire"
 )
 
@@ -16,7 +17,7 @@ import (
 func play(t *testing.T, s *served, p []byte) {
 	t.Helper()
 	nc, err := net.Dial("unix", s.unix)
-	must(t, err)
+	testkit.Check(t, err)
 	defer nc.Close()
 	_ = nc.SetDeadline(time.Now().Add(10 * time.Second))
 	sent := make(chan struct{})
@@ -36,10 +37,10 @@ func FuzzHandshake(f *testing.F) {
 	s := serve(f, nil)
 	s.exports.Volumes[""] = s.volume
 	files, err := filepath.Glob("testdata/wire/*.txt")
-	must(f, err)
+	testkit.Check(f, err)
 	for _, file := range files {
 		script, err := os.ReadFile(file)
-		must(f, err)
+		testkit.Check(f, err)
 		f.Add(script)
 	}
 	f.Add(handshakeBytes("v", false))

@@ -12,6 +12,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/nbd"
 	"github.com/gabion-storage/gabion/nbd/client"
 	"github.com/gabion-storage/gabion/nbd/internal/relaywire"
@@ -49,7 +50,7 @@ func TestMovesUnderLoad(t *testing.T) {
 			exercise(t, cl)
 			close(stop)
 			moving.Wait()
-			must(t, cl.Close())
+			testkit.Check(t, cl.Close())
 			t.Logf("%d moves", moves)
 		})
 	}
@@ -86,7 +87,7 @@ func TestH14ParkedWritesMove(t *testing.T) {
 	p := s.enter(t, false)
 	defer p.close()
 	p.write(1, 0, block4k(1))
-	eventually(t, "the parked write", func() bool { return n.Load() == 1 })
+	testkit.Eventually(t, 20*time.Second, "the parked write", func() bool { return n.Load() == 1 })
 	s.volume.Hold = nil
 	s.volume.Move()
 	if r := p.reply(); r.cookie != 1 || r.errno != 0 || content(s.volume, 0) != 1 {
@@ -110,7 +111,7 @@ func TestH01OldRequestsOfDevicesDoNotMove(t *testing.T) {
 	p := s.enter(t, false)
 	defer p.close()
 	p.write(1, 0, block4k(1))
-	eventually(t, "the parked write", func() bool { return n.Load() == 1 })
+	testkit.Eventually(t, 20*time.Second, "the parked write", func() bool { return n.Load() == 1 })
 	s.volume.Hold = nil
 	now.Add(int64(1100 * time.Millisecond)) // longer than any client's timeout
 	s.volume.Move()
@@ -230,7 +231,7 @@ func TestMoveFailsUnderAnAdmittedBatch(t *testing.T) {
 	defer p.close()
 	p.write(1, 0, block4k(1))
 	(<-admitted).(relaywire.Stream).Reopen()
-	eventually(t, "the failed reopen", func() bool { return strings.Contains(s.log.String(), "followed its volume") })
+	testkit.Eventually(t, 20*time.Second, "the failed reopen", func() bool { return strings.Contains(s.log.String(), "followed its volume") })
 	close(failed)
 	if n := p.closed(); n != 0 || content(s.volume, 0) != 0 {
 		t.Errorf("%d bytes came, and x=%d", n, content(s.volume, 0))
@@ -250,12 +251,12 @@ func TestEndDuringAMove(t *testing.T) {
 		<-opening
 		if shutdown {
 			ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second)
-			must(t, s.Shutdown(ctx))
+			testkit.Check(t, s.Shutdown(ctx))
 			cancel()
 		} else {
 			p.reset()
 		}
-		eventually(t, "the end", func() bool { return s.Stats().Connections == 0 })
+		testkit.Eventually(t, 20*time.Second, "the end", func() bool { return s.Stats().Connections == 0 })
 		p.close()
 		if got := content(s.volume, 0); got != 0 {
 			t.Errorf("x=%d", got)
@@ -302,17 +303,17 @@ func TestMovesTwice(t *testing.T) {
 func TestRelayedConnectionsSayThatTheVolumeMoved(t *testing.T) {
 	s := serve(t, nil)
 	nc, err := net.Dial("tcp", s.tcp)
-	must(t, err)
+	testkit.Check(t, err)
 	defer nc.Close()
 	_, err = client.Handshake(t.Context(), nc, client.Target{Export: "v", Relayed: true}, false)
-	must(t, err)
+	testkit.Check(t, err)
 	s.volume.Move()
 	for i := range uint64(3) {
 		_, err = nc.Write(wire.Request{Command: wire.CmdFlush, Cookie: i}.Append(nil))
-		must(t, err)
+		testkit.Check(t, err)
 		var r [wire.SimpleReplySize]byte
 		_, err = io.ReadFull(nc, r[:])
-		must(t, err)
+		testkit.Check(t, err)
 		if r[7] != byte(wire.EREMOTE) {
 			t.Errorf("errno %d", r[7])
 		}

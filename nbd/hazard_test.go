@@ -11,6 +11,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/nbd"
 	"github.com/gabion-storage/gabion/nbd/client"
 	"github.com/gabion-storage/gabion/nbd/internal/relaywire"
@@ -43,17 +44,6 @@ func parked(m *nbdtest.Memory) *atomic.Int64 {
 	return n
 }
 
-// eventually waits for a condition that another goroutine brings about.
-func eventually(t testing.TB, what string, is func() bool) {
-	t.Helper()
-	deadline := time.Now().Add(20 * time.Second)
-	for tick := time.NewTicker(time.Millisecond); !is(); <-tick.C {
-		if time.Now().After(deadline) {
-			t.Fatalf("not seen: %s", what)
-		}
-	}
-}
-
 // H01: W1(x=1) is parked on a. The client abandons a, resends W1 on b, then sends W2(x=2) and
 // FLUSH.
 func TestH01ParkedWriteAndItsResend(t *testing.T) {
@@ -62,9 +52,9 @@ func TestH01ParkedWriteAndItsResend(t *testing.T) {
 	a, b := s.enter(t, false), s.enter(t, false)
 	defer b.close()
 	a.write(1, 0, block4k(1))
-	eventually(t, "the parked write", func() bool { return n.Load() == 1 })
+	testkit.Eventually(t, 20*time.Second, "the parked write", func() bool { return n.Load() == 1 })
 	a.close()
-	eventually(t, "the end of a", func() bool { return s.volume.Streams() == 1 })
+	testkit.Eventually(t, 20*time.Second, "the end of a", func() bool { return s.volume.Streams() == 1 })
 
 	b.write(2, 0, block4k(3)) // the resend, with other bytes
 	b.reply()
@@ -100,19 +90,19 @@ func TestPlainClientSurvivesAStop(t *testing.T) {
 	write(idle, 2)
 	boot.Add(int64(3 * time.Second))
 	write(busy, 3)
-	eventually(t, "the stall in the statistics", func() bool { return s.Stats().Stalls == 1 })
+	testkit.Eventually(t, 20*time.Second, "the stall in the statistics", func() bool { return s.Stats().Stalls == 1 })
 	write(busy, 4)
 	write(idle, 5)
 
-	eventually(t, "both connections rest", s.Resting)
+	testkit.Eventually(t, 20*time.Second, "both connections rest", s.Resting)
 	boot.Add(int64(time.Minute))
 	busy.write(6, 0, block4k(6))
 	if n := busy.closed(); n != 0 || content(s.volume, 0) != 5 {
 		t.Errorf("a write that waited for a minute: %d bytes of replies, x=%d", n, content(s.volume, 0))
 	}
-	eventually(t, "the second stall", func() bool { return s.Stats().Stalls == 2 })
+	testkit.Eventually(t, 20*time.Second, "the second stall", func() bool { return s.Stats().Stalls == 2 })
 	now := time.Duration(boot.Add(int64(time.Second)))
-	eventually(t, "the next heartbeat", func() bool { return s.LastBeat() == now })
+	testkit.Eventually(t, 20*time.Second, "the next heartbeat", func() bool { return s.LastBeat() == now })
 	write(idle, 7)
 }
 
@@ -182,10 +172,10 @@ func TestLongStopClosesABusyPlainClient(t *testing.T) {
 	})
 	p := s.enter(t, false)
 	p.write(1, 0, block4k(1))
-	eventually(t, "the parked write", func() bool { return n.Load() == 1 })
+	testkit.Eventually(t, 20*time.Second, "the parked write", func() bool { return n.Load() == 1 })
 	boot.Add(int64(time.Minute))
 	p.closed()
-	eventually(t, "the end of the stream", func() bool { return s.volume.Streams() == 0 })
+	testkit.Eventually(t, 20*time.Second, "the end of the stream", func() bool { return s.volume.Streams() == 0 })
 	if s.volume.Release(); content(s.volume, 0) != 0 {
 		t.Error("the write was executed")
 	}
@@ -213,7 +203,7 @@ func TestH02BytesParsedLateAfterAStop(t *testing.T) {
 	if content(s.volume, 0) != 5 || content(s.volume, 4096) != 0 {
 		t.Error("a write that came during the stop was executed")
 	}
-	eventually(t, "the stall in the statistics", func() bool { return s.Stats().Stalls == 1 })
+	testkit.Eventually(t, 20*time.Second, "the stall in the statistics", func() bool { return s.Stats().Stalls == 1 })
 	c := s.enter(t, false) // the resend
 	defer c.close()
 	c.write(4, 0, block4k(2))
@@ -264,7 +254,7 @@ func TestH02BytesParsedLateByAHeldUpReader(t *testing.T) {
 			if got := content(s.volume, 0); got != 2 {
 				t.Errorf("x=%d, want 2", got)
 			}
-			eventually(t, "the reason in the log", func() bool { return strings.Contains(s.log.String(), "reading stalled") })
+			testkit.Eventually(t, 20*time.Second, "the reason in the log", func() bool { return strings.Contains(s.log.String(), "reading stalled") })
 		})
 	}
 }
@@ -305,9 +295,9 @@ func TestH02HeldUpBeforeSubmit(t *testing.T) {
 	s.SetClock(func() time.Duration { return time.Duration(now.Load()) })
 	a, b := s.enter(t, false), s.enter(t, false)
 	defer b.close()
-	must(t, faults.Arm(fault.Rule{Point: "nbd.parse", Hold: true, Count: 1}))
+	testkit.Check(t, faults.Arm(fault.Rule{Point: "nbd.parse", Hold: true, Count: 1}))
 	a.write(1, 0, block4k(1))
-	eventually(t, "the reader is held up", func() bool { return faults.Hits("nbd.parse") == 1 })
+	testkit.Eventually(t, 20*time.Second, "the reader is held up", func() bool { return faults.Hits("nbd.parse") == 1 })
 	b.write(2, 0, block4k(1)) // sent again on b
 	b.reply()
 	b.write(3, 0, block4k(2)) // W2
@@ -403,12 +393,12 @@ func TestH03ClosingDropsWhatWasNotSent(t *testing.T) {
 			if how != "rst" {
 				p.closed()
 			}
-			eventually(t, "the end of the stream", func() bool { return s.volume.Streams() == 0 })
+			testkit.Eventually(t, 20*time.Second, "the end of the stream", func() bool { return s.volume.Streams() == 0 })
 			s.volume.Release()
 			if s.volume.Allocated() != 64<<10 || content(s.volume, 8<<20) != 2 {
 				t.Errorf("%d bytes are allocated: something dropped was executed", s.volume.Allocated())
 			}
-			eventually(t, "payload bytes at the baseline", func() bool {
+			testkit.Eventually(t, 20*time.Second, "payload bytes at the baseline", func() bool {
 				st := s.Stats()
 				return st.PayloadBytes == 0 && st.Connections == 0
 			})
@@ -429,9 +419,9 @@ func TestDroppedRequests(t *testing.T) {
 		for i := range uint64(3) {
 			p.write(i, 4096*i, block4k(1))
 		}
-		eventually(t, "the parked writes", func() bool { return n.Load() == 3 })
+		testkit.Eventually(t, 20*time.Second, "the parked writes", func() bool { return n.Load() == 3 })
 		ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second)
-		must(t, s.Shutdown(ctx))
+		testkit.Check(t, s.Shutdown(ctx))
 		cancel()
 		if !resends {
 			for range 3 {
@@ -465,7 +455,7 @@ func TestH05NewSessionEndsTheOlder(t *testing.T) {
 			for o := range older {
 				o.Close(fmt.Errorf("a newer session: %w", block.ErrStale))
 			}
-			eventually(t, "the end of older sessions", func() bool { return v.volume.Streams() == 0 })
+			testkit.Eventually(t, 20*time.Second, "the end of older sessions", func() bool { return v.volume.Streams() == 0 })
 			return nil
 		}
 	})
@@ -529,7 +519,7 @@ func TestH02BytesParsedLateForWantOfMemory(t *testing.T) {
 		p.send(wire.Request{Command: 0, Cookie: i, Length: 1 << 20}, nil)
 	}
 	p.write(64, 0, block4k(1))
-	eventually(t, "a full budget", func() bool { return s.Stats().ReplyBytes > 30<<20 })
+	testkit.Eventually(t, 20*time.Second, "a full budget", func() bool { return s.Stats().ReplyBytes > 30<<20 })
 	now.Add(int64(2 * time.Second))
 	p.closed()
 	if content(s.volume, 0) != 0 {
@@ -572,7 +562,7 @@ func TestBudgetWithinABatch(t *testing.T) {
 	defer p.close()
 	out := wire.Request{Command: 0, Cookie: 1, Length: 128 << 10}.Append(nil)
 	_, err := p.nc.Write(wire.Request{Command: 0, Cookie: 2, Length: block.MaxPayload}.Append(out))
-	must(t, err)
+	testkit.Check(t, err)
 	if r := p.replyTo(128 << 10); r.cookie != 1 || r.errno != 0 {
 		t.Errorf("reply %d, errno %d", r.cookie, r.errno)
 	}
@@ -638,7 +628,7 @@ func TestH84ParkedWritesStopNoOthers(t *testing.T) {
 				_, err = p.nc.Write(append(wire.Request{Command: 1, Length: 1 << 20}.Append(nil), long[:1<<20]...))
 			}
 		}()
-		eventually(t, "that it waits", func() bool { return s.Stats().PayloadBytes >= budget-left-1<<20 })
+		testkit.Eventually(t, 20*time.Second, "that it waits", func() bool { return s.Stats().PayloadBytes >= budget-left-1<<20 })
 	}
 	p := enter(t, "unix", s.unix, "healthy", false)
 	defer p.close()

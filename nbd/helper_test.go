@@ -11,6 +11,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/nbd"
 	"github.com/gabion-storage/gabion/nbd/nbdtest"
 )
@@ -52,10 +53,10 @@ func startHelper(t *testing.T, name string, wrap []string, env ...string) (cmd *
 	cmd.Env = append(append(os.Environ(), "NBD_TEST_HELPER="+name), env...)
 	cmd.Stderr = os.Stderr
 	in, err := cmd.StdinPipe()
-	must(t, err)
+	testkit.Check(t, err)
 	out, err := cmd.StdoutPipe()
-	must(t, err)
-	must(t, cmd.Start())
+	testkit.Check(t, err)
+	testkit.Check(t, cmd.Start())
 	if line, err := bufio.NewReader(out).ReadString('\n'); line != "ready\n" {
 		t.Fatalf("the helper said %q, %v", line, err)
 	}

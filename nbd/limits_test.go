@@ -9,6 +9,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/nbd"
 	"github.com/gabion-storage/gabion/nbd/wire"
 	"github.com/gabion-storage/gabion/server/block"
@@ -29,8 +30,8 @@ func disconnected(t *testing.T, stall time.Duration) (*served, *peer) {
 		all = append(all, block4k(1)...)
 	}
 	_, err := p.nc.Write(wire.Request{Command: protocol.TRANSMISSION_TYPE_REQUEST_DISC}.Append(all))
-	must(t, err)
-	eventually(t, "the end of parsing", func() bool { return s.Parting() || s.volume.Streams() == 0 })
+	testkit.Check(t, err)
+	testkit.Eventually(t, 20*time.Second, "the end of parsing", func() bool { return s.Parting() || s.volume.Streams() == 0 })
 	return s, p
 }
 
@@ -72,7 +73,7 @@ func TestDisconnectWaitsForHeldRequests(t *testing.T) {
 		s, p := disconnected(t, time.Hour)
 		ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
 		defer cancel()
-		must(t, s.Shutdown(ctx))
+		testkit.Check(t, s.Shutdown(ctx))
 		p.expectErrnos(3, wire.ESHUTDOWN)
 	})
 }
@@ -110,12 +111,12 @@ func TestPlainClientHoldsASecondOfPayloads(t *testing.T) {
 	} {
 		t.Run(fmt.Sprint(c), func(t *testing.T) {
 			s, _, held := throttled(t, c.limits, false, c.want+1, c.size)
-			eventually(t, "a reader that waits", func() bool { return s.AwaitsPayload() || held.Load() > int64(c.want) })
+			testkit.Eventually(t, 20*time.Second, "a reader that waits", func() bool { return s.AwaitsPayload() || held.Load() > int64(c.want) })
 			if held.Load() != int64(c.want) {
 				t.Fatalf("%d writes are held", held.Load())
 			}
 			s.volume.Release()
-			eventually(t, "the next write", func() bool { return held.Load() > int64(c.want) })
+			testkit.Eventually(t, 20*time.Second, "the next write", func() bool { return held.Load() > int64(c.want) })
 		})
 	}
 }

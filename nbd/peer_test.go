@@ -9,6 +9,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/internal/tlstest"
 	"github.com/gabion-storage/gabion/nbd/wire"
 	"github.com/pojntfx/go-nbd/pkg/protocol"
@@ -79,7 +80,7 @@ const clientFlagsSize = 4
 func greeted(t testing.TB, network, at string) *peer {
 	t.Helper()
 	nc, err := net.Dial(network, at)
-	must(t, err)
+	testkit.Check(t, err)
 	p := &peer{t: t, nc: nc}
 	p.greet()
 	return p
@@ -89,14 +90,14 @@ func (p *peer) greet() {
 	p.t.Helper()
 	_ = p.nc.SetDeadline(time.Now().Add(30 * time.Second))
 	_, err := p.nc.Write(handshakeBytes("", false)[:clientFlagsSize])
-	must(p.t, err)
+	testkit.Check(p.t, err)
 	p.read(18)
 }
 
 func (p *peer) open(name string, structured bool) *peer {
 	p.t.Helper()
 	_, err := p.nc.Write(handshakeBytes(name, structured)[clientFlagsSize:])
-	must(p.t, err)
+	testkit.Check(p.t, err)
 	if p.structured = structured; structured {
 		p.outcome(acknowledged, "")
 		p.outcome(acknowledged, "")
@@ -109,7 +110,7 @@ func (p *peer) open(name string, structured bool) *peer {
 func (p *peer) option(id uint32, data []byte, code uint32, text string) {
 	p.t.Helper()
 	_, err := p.nc.Write(optionBytes(id, data))
-	must(p.t, err)
+	testkit.Check(p.t, err)
 	p.outcome(code, text)
 }
 
@@ -145,7 +146,9 @@ func (p *peer) socket() net.Conn {
 }
 
 // hangUp sends a FIN, like a kernel device, which sends no TLS alert.
-func (p *peer) hangUp() { must(p.t, p.socket().(interface{ CloseWrite() error }).CloseWrite()) }
+func (p *peer) hangUp() {
+	testkit.Check(p.t, p.socket().(interface{ CloseWrite() error }).CloseWrite())
+}
 
 func (p *peer) read(n int) []byte {
 	p.t.Helper()
@@ -169,7 +172,7 @@ func (p *peer) reset() {
 func (p *peer) send(r wire.Request, payload []byte) {
 	p.t.Helper()
 	_, err := p.nc.Write(append(r.Append(nil), payload...))
-	must(p.t, err)
+	testkit.Check(p.t, err)
 }
 
 func (p *peer) write(cookie, offset uint64, payload []byte) {

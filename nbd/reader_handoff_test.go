@@ -5,7 +5,9 @@ import (
 	"context"
 	"sync/atomic"
 	"testing"
+	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/nbd"
 	"github.com/gabion-storage/gabion/nbd/wire"
 	"github.com/gabion-storage/gabion/server/block"
@@ -127,7 +129,7 @@ func TestEndWhileAReplacedReaderWaits(t *testing.T) {
 	}
 	p.close()
 	close(x.gate)
-	eventually(t, "the end of the connection", func() bool { return s.Stats().Connections == 0 && x.inside.Load() == 0 })
+	testkit.Eventually(t, 20*time.Second, "the end of the connection", func() bool { return s.Stats().Connections == 0 && x.inside.Load() == 0 })
 	if got := content(s.volume, 0); got != 1 {
 		t.Errorf("the write that was under way left %d", got)
 	}

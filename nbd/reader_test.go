@@ -5,6 +5,7 @@ import (
 	"net"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/nbd"
 	"github.com/gabion-storage/gabion/nbd/wire"
 	"github.com/gabion-storage/gabion/server/block"
@@ -26,10 +27,10 @@ func (d *submits) Submit(batch []*block.Request) {
 func untaken(t *testing.T, nc net.Conn) (n int) {
 	t.Helper()
 	raw, err := nc.(*net.UnixConn).SyscallConn()
-	must(t, err)
+	testkit.Check(t, err)
 	cerr := raw.Control(func(fd uintptr) { n, err = unix.IoctlGetInt(int(fd), unix.SIOCOUTQ) })
-	must(t, cerr)
-	must(t, err)
+	testkit.Check(t, cerr)
+	testkit.Check(t, err)
 	return n
 }
 
@@ -53,7 +54,7 @@ func TestTakesWhatIsBehindAPayload(t *testing.T) {
 	})
 	p = s.enter(t, false)
 	defer p.close()
-	must(t, p.nc.(*net.UnixConn).SetWriteBuffer(1<<20))
+	testkit.Check(t, p.nc.(*net.UnixConn).SetWriteBuffer(1<<20))
 
 	p.send(wire.Request{Command: wire.CmdFlush, Cookie: 1}, nil)
 	p.write(2, 0, bytes.Repeat([]byte{2}, large))

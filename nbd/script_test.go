@@ -17,6 +17,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/nbd/wire"
 	"github.com/pojntfx/go-nbd/pkg/protocol"
 )
@@ -38,7 +39,7 @@ func transcript(t *testing.T, s *served, name string) {
 	t.Helper()
 	file := filepath.Join("testdata", "wire", name+".txt")
 	want, err := os.ReadFile(file)
-	must(t, err)
+	testkit.Check(t, err)
 	var out bytes.Buffer
 	r := raw{t: t, at: s.unix, out: &out}
 	defer r.close()
@@ -53,7 +54,7 @@ func transcript(t *testing.T, s *served, name string) {
 		}
 	}
 	if *update {
-		must(t, os.WriteFile(file, out.Bytes(), 0o644))
+		testkit.Check(t, os.WriteFile(file, out.Bytes(), 0o644))
 	} else if out.String() != string(want) {
 		t.Errorf("%s: run the test with -update and look at the difference; got:\n%s", file, out.String())
 	}
@@ -81,7 +82,7 @@ func (r *raw) say(format string, args ...any) { fmt.Fprintf(r.out, "< "+format+"
 func (r *raw) connect(flags uint32) {
 	r.close()
 	nc, err := net.Dial("unix", r.at)
-	must(r.t, err)
+	testkit.Check(r.t, err)
 	*r = raw{t: r.t, at: r.at, out: r.out, nc: nc, noZeroes: flags&2 != 0}
 	_ = nc.SetDeadline(time.Now().Add(20 * time.Second))
 	p := r.receive(18)
@@ -124,7 +125,7 @@ func ending(err error) string {
 
 func number(t testing.TB, s string) uint64 {
 	n, err := strconv.ParseUint(s, 0, 64)
-	must(t, err)
+	testkit.Check(t, err)
 	return n
 }
 
@@ -147,7 +148,7 @@ func data(t testing.TB, words []string) (p []byte) {
 			p = append(p, bytes.Repeat([]byte("n"), int(number(t, value)))...)
 		case "x":
 			b, err := hex.DecodeString(value)
-			must(t, err)
+			testkit.Check(t, err)
 			p = append(p, b...)
 		default:
 			t.Fatalf("no data %q", w)

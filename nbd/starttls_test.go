@@ -10,6 +10,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/internal/tlstest"
 	"github.com/gabion-storage/gabion/nbd"
 	"github.com/gabion-storage/gabion/nbd/client"
@@ -55,12 +56,12 @@ func TestTLSB168RequiredBeforeEveryOption(t *testing.T) {
 
 func TestTLSNeedsFixedNewstyle(t *testing.T) {
 	nc, err := net.Dial("tcp", serve(t, nil).tcp)
-	must(t, err)
+	testkit.Check(t, err)
 	p := &peer{t: t, nc: nc}
 	defer p.close()
-	must(t, nc.SetDeadline(time.Now().Add(time.Minute)))
+	testkit.Check(t, nc.SetDeadline(time.Now().Add(time.Minute)))
 	_, err = nc.Write(make([]byte, clientFlagsSize))
-	must(t, err)
+	testkit.Check(t, err)
 	p.read(18)
 	p.option(wire.OptStartTLS, nil, wire.RepErrInvalid, "C_FIXED_NEWSTYLE")
 	p.option(protocol.NEGOTIATION_ID_OPTION_LIST, nil, wire.RepErrTLS, "TLS is required")
@@ -170,15 +171,15 @@ func TestTLSPolicyClosesEstablishedConnections(t *testing.T) {
 func TestTLSFollowOutlastsARefusal(t *testing.T) {
 	s := serve(t, nil)
 	c, err := client.Follow(t.Context(), []client.Target{s.target(t, tlstest.Node)}, client.Config{})
-	must(t, err)
+	testkit.Check(t, err)
 	defer c.Close()
 	s.tls.Set(tlstest.Revoked)
-	eventually(t, "the end of the session", func() bool { return s.volume.Streams() == 0 })
+	testkit.Eventually(t, 20*time.Second, "the end of the session", func() bool { return s.volume.Streams() == 0 })
 	done := make(chan *client.Call, 1)
 	c.Start(&client.Call{Op: block.OpFlush, Done: done})
-	eventually(t, "refused reconnections", func() bool { return s.clientGuard.Refusals() > 2 })
+	testkit.Eventually(t, 20*time.Second, "refused reconnections", func() bool { return s.clientGuard.Refusals() > 2 })
 	s.tls.Set(tlstest.Required)
-	must(t, (<-done).Err)
+	testkit.Check(t, (<-done).Err)
 }
 
 // Handshakes that stall displace neither established clients nor a slow one from another host.
@@ -187,7 +188,7 @@ func TestTLSStalledHandshakes(t *testing.T) {
 	established := s.enter(t, false)
 	defer established.close()
 	slow, err := (&net.Dialer{LocalAddr: &net.TCPAddr{IP: net.IPv4(127, 0, 0, 2)}}).Dial("tcp", s.tcp)
-	must(t, err)
+	testkit.Check(t, err)
 	defer slow.Close()
 	for range 40 {
 		s.greet(t).option(wire.OptStartTLS, nil, acknowledged, "")
@@ -227,7 +228,7 @@ func TestTLSSendsOnlyDataUntilDisconnect(t *testing.T) {
 	config.DynamicRecordSizingDisabled = true
 	config.ClientSessionCache = tls.NewLRUClientSessionCache(1)
 	secured := tls.Client(raw, config)
-	must(t, secured.Handshake())
+	testkit.Check(t, secured.Handshake())
 	p.nc = secured
 	raw.received.Reset()
 	expectRecord := func(what string, size int) {

@@ -13,6 +13,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/internal/tlstest"
 	"github.com/gabion-storage/gabion/nbd"
 	"github.com/gabion-storage/gabion/nbd/client"
@@ -51,10 +52,10 @@ func TestTLSRepliesSurviveDisconnect(t *testing.T) {
 	const length = 16 << 20
 	p := serve(t, nil).enter(t, false)
 	defer p.close()
-	must(t, p.socket().(*net.TCPConn).SetReadBuffer(64<<10)) // the rest waits in the server's socket
+	testkit.Check(t, p.socket().(*net.TCPConn).SetReadBuffer(64<<10)) // the rest waits in the server's socket
 	p.nc.Write(wire.Request{Command: protocol.TRANSMISSION_TYPE_REQUEST_DISC}.Append(wire.Request{Length: length}.Append(nil)))
 	p.read(wire.SimpleReplySize)
-	must(t, p.nc.(*tls.Conn).CloseWrite())
+	testkit.Check(t, p.nc.(*tls.Conn).CloseWrite())
 	if n := p.closed(); n != length {
 		t.Errorf("%d bytes of %d arrived", n, length)
 	}
@@ -63,12 +64,12 @@ func TestTLSRepliesSurviveDisconnect(t *testing.T) {
 func TestTLSFromURI(t *testing.T) {
 	s, dir := serve(t, nil), t.TempDir()
 	save := func(name, kind string, der []byte) {
-		must(t, os.WriteFile(filepath.Join(dir, name), pem.EncodeToMemory(&pem.Block{Type: kind, Bytes: der}), 0o600))
+		testkit.Check(t, os.WriteFile(filepath.Join(dir, name), pem.EncodeToMemory(&pem.Block{Type: kind, Bytes: der}), 0o600))
 	}
 	expect := func(query, text string) {
 		t.Helper()
 		target, err := client.ParseURI("nbds://" + s.tcp + "/v?" + query)
-		must(t, err)
+		testkit.Check(t, err)
 		c, err := client.Dial(t.Context(), target, client.Config{})
 		if err == nil {
 			err = c.Close()
@@ -81,7 +82,7 @@ func TestTLSFromURI(t *testing.T) {
 	byName := byAddress + "&tls-hostname=localhost"
 	own := tlstest.Config(t, tlstest.Node).Certificates[0]
 	key, err := x509.MarshalPKCS8PrivateKey(own.PrivateKey)
-	must(t, err)
+	testkit.Check(t, err)
 
 	expect("", "add ?tls-certificates=")
 	expect(byName, "ca-cert.pem: no such file")

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/bench/internal/peer"
+	"github.com/gabion-storage/gabion/internal/testkit"
 )
 
 const jobsDir = "../fio"
@@ -74,7 +75,7 @@ func TestScriptHasASectionPerVolume(t *testing.T) {
 
 // Ageing and repeated rounds rely on fio taking its offsets from the seed.
 func TestSeedSelectsOffsets(t *testing.T) {
-	need(t, "fio")
+	testkit.Need(t, "fio")
 	j, err := loadJob(jobsDir, writeDepth1)
 	if err != nil {
 		t.Fatal(err)

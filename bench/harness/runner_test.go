@@ -5,7 +5,6 @@ import (
 	"errors"
 	"io"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -13,19 +12,9 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/bench/internal/peer"
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/test/cluster"
 )
-
-func need(t *testing.T, programs ...string) {
-	t.Helper()
-	for _, program := range programs {
-		if _, err := exec.LookPath(program); err != nil && os.Getenv("CI") == "true" {
-			t.Fatal(err)
-		} else if err != nil {
-			t.Skip(err)
-		}
-	}
-}
 
 // newRunner returns a runner with tiny rounds for the first setup of the flags.
 func newRunner(t *testing.T, flags ...string) *runner {
@@ -68,7 +57,7 @@ func oneOfEachCase(c config) (selected []benchCase) {
 }
 
 func TestEveryCaseRuns(t *testing.T) {
-	need(t, "fio", "nbdkit")
+	testkit.Need(t, "fio", "nbdkit")
 	binary, err := cluster.Binary(t.TempDir())
 	if err != nil {
 		t.Fatal(err)
@@ -123,7 +112,7 @@ func (n *nullPeer) Target() peer.Target          { return peer.Target{Options: [
 func (n *nullPeer) Delete(context.Context) error { n.deleted++; return nil }
 
 func TestOthersContinueWhenAPeerFails(t *testing.T) {
-	need(t, "fio")
+	testkit.Need(t, "fio")
 	broken := errors.New("broken")
 	good, bad, absent := &nullPeer{}, &nullPeer{createErr: broken}, &nullPeer{startErr: peer.Unsupported("absent")}
 	r := newRunner(t, "-dir", t.TempDir(), "-rounds", "2", "-cases", "fill")
@@ -142,7 +131,7 @@ func TestOthersContinueWhenAPeerFails(t *testing.T) {
 }
 
 func TestInterruptKeepsFinishedRounds(t *testing.T) {
-	need(t, "fio")
+	testkit.Need(t, "fio")
 	ctx, interrupt := context.WithCancel(t.Context())
 	r, p := newRunner(t, "-dir", t.TempDir(), "-rounds", "5", "-cases", "flush,tcp"), &nullPeer{}
 	path := filepath.Join(r.dir, "saved.json")

@@ -9,14 +9,14 @@ import (
 	"strconv"
 	"strings"
 	"testing"
+
+	"github.com/gabion-storage/gabion/internal/testkit"
 )
 
 // run runs the Job's script on a new directory, and checks that it leaves nothing there.
 func run(t *testing.T, settings ...string) (string, error) {
 	t.Helper()
-	if _, err := exec.LookPath("fio"); err != nil && os.Getenv("CI") != "true" {
-		t.Skip(err)
-	}
+	testkit.Need(t, "fio")
 	volume := t.TempDir()
 	cmd := exec.CommandContext(t.Context(), "sh", "run.sh", "../fio", volume)
 	cmd.Env = slices.Concat(os.Environ(), []string{"BENCH_SIZE=4m", "BENCH_SECONDS=1", "BENCH_JOBS="}, settings)

@@ -15,6 +15,7 @@ import (
 
 	"github.com/gabion-storage/gabion/csi/mount"
 	"github.com/gabion-storage/gabion/csi/mount/mounttest"
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -25,10 +26,10 @@ func stopped(t *testing.T, l *mount.Linux) (d mounttest.Disk, freeze, thaw func(
 	lower := mounttest.NewDisk(t, 256*MiB)
 	mounttest.Sh(t, "mkfs.ext4", "-q", lower.Path)
 	under := dir(t, "under")
-	must(t, l.Mount(mount.FileSystem{Device: lower.Path, Type: mount.Ext4}, under))
-	t.Cleanup(func() { must(t, l.Unmount(under)) })
+	testkit.Check(t, l.Mount(mount.FileSystem{Device: lower.Path, Type: mount.Ext4}, under))
+	t.Cleanup(func() { testkit.Check(t, l.Unmount(under)) })
 	d = mounttest.NewDiskIn(t, under, 64*MiB)
-	must(t, l.Format(mount.Format{Device: d.Path, Type: mount.Ext4}))
+	testkit.Check(t, l.Format(mount.Format{Device: d.Path, Type: mount.Ext4}))
 	frozen := false
 	turn := func(flag string, to bool) func() {
 		return func() {
@@ -48,7 +49,7 @@ func stopped(t *testing.T, l *mount.Linux) (d mounttest.Disk, freeze, thaw func(
 func TestH76NothingWaitsInThePlugin(t *testing.T) {
 	l := needHost(t, "fsfreeze")
 	socket, err := net.Listen("unix", filepath.Join(t.TempDir(), "socket"))
-	must(t, err)
+	testkit.Check(t, err)
 	defer socket.Close()
 	for _, c := range []struct {
 		name    string
@@ -66,10 +67,10 @@ func TestH76NothingWaitsInThePlugin(t *testing.T) {
 		t.Run(c.name, func(t *testing.T) {
 			d, freeze, thaw := stopped(t, l)
 			point := dir(t, "point")
-			t.Cleanup(func() { must(t, l.Unmount(point)) })
+			t.Cleanup(func() { testkit.Check(t, l.Unmount(point)) })
 			if c.mounted {
-				must(t, l.Mount(mount.FileSystem{Device: d.Path, Type: mount.Ext4}, point))
-				must(t, os.WriteFile(filepath.Join(point, "dirty"), make([]byte, MiB), 0o600))
+				testkit.Check(t, l.Mount(mount.FileSystem{Device: d.Path, Type: mount.Ext4}, point))
+				testkit.Check(t, os.WriteFile(filepath.Join(point, "dirty"), make([]byte, MiB), 0o600))
 			}
 			freeze()
 			waitsApart(t, thaw, func() error { return c.call(d, point) })
@@ -79,8 +80,8 @@ func TestH76NothingWaitsInThePlugin(t *testing.T) {
 		d := mounttest.NewDisk(t, 64*MiB)
 		mounttest.Sh(t, "mkfs.ext4", "-q", d.Path)
 		point := dir(t, "point")
-		must(t, l.Mount(mount.FileSystem{Device: d.Path, Type: mount.Ext4}, point))
-		t.Cleanup(func() { must(t, l.Unmount(point)) })
+		testkit.Check(t, l.Mount(mount.FileSystem{Device: d.Path, Type: mount.Ext4}, point))
+		t.Cleanup(func() { testkit.Check(t, l.Unmount(point)) })
 		mounttest.Sh(t, "fsfreeze", "-f", point)
 		waitsApart(t, func() { mounttest.Sh(t, "fsfreeze", "-u", point) }, func() error { return l.Writable(point) })
 	})
@@ -93,29 +94,29 @@ func TestB046HeldDeviceStays(t *testing.T) {
 	for name, hold := range map[string]func(device string) (release func()){
 		"let go": func(device string) func() {
 			release, err := l.Hold(device)
-			must(t, err)
+			testkit.Check(t, err)
 			return release
 		},
 		"killed": func(device string) func() {
 			holder := exec.Command("/proc/self/exe", "-test.run=^TestHolder$")
 			holder.Env = append(os.Environ(), toHold+"="+device)
 			out, err := holder.StdoutPipe()
-			must(t, err)
-			must(t, holder.Start())
+			testkit.Check(t, err)
+			testkit.Check(t, holder.Start())
 			_, err = out.Read(make([]byte, 1))
-			must(t, err)
-			return func() { must(t, holder.Process.Kill()); _ = holder.Wait() }
+			testkit.Check(t, err)
+			return func() { testkit.Check(t, holder.Process.Kill()); _ = holder.Wait() }
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			file := filepath.Join(t.TempDir(), "disk")
-			must(t, os.WriteFile(file, nil, 0o600))
-			must(t, os.Truncate(file, 64*MiB))
+			testkit.Check(t, os.WriteFile(file, nil, 0o600))
+			testkit.Check(t, os.Truncate(file, 64*MiB))
 			device := strings.TrimSpace(mounttest.Sh(t, "losetup", "--find", "--show", file))
 			release := hold(device)
-			must(t, l.Format(mount.Format{Device: device, Type: mount.Ext4}))
-			must(t, l.Check(device, mount.Ext4))
-			must(t, l.Try(mount.FileSystem{Device: device, Type: mount.Ext4}))
+			testkit.Check(t, l.Format(mount.Format{Device: device, Type: mount.Ext4}))
+			testkit.Check(t, l.Check(device, mount.Ext4))
+			testkit.Check(t, l.Try(mount.FileSystem{Device: device, Type: mount.Ext4}))
 			mounttest.Sh(t, "losetup", "--detach", device) // takes effect at the last close
 			there := func() bool {
 				b, err := os.ReadFile("/sys/block/" + filepath.Base(device) + "/loop/backing_file")
@@ -145,7 +146,7 @@ func TestHolder(t *testing.T) {
 		t.Skip("it is a process of another test")
 	}
 	release, err := mount.NewLinux().Hold(device)
-	must(t, err)
+	testkit.Check(t, err)
 	defer release()
 	fmt.Println("held")
 	<-time.After(time.Hour) // until killed; without cgo the runtime aborts select {} as a deadlock
@@ -175,7 +176,7 @@ func waitsApart(t *testing.T, release func(), call func() error) {
 	default:
 	}
 	release()
-	must(t, <-ended)
+	testkit.Check(t, <-ended)
 }
 
 // waitingChild finds a child of this process that is in uninterruptible sleep.
@@ -209,7 +210,7 @@ func stuck(pid string) (list []string) {
 func inheritsNothing(t *testing.T, pid string) {
 	t.Helper()
 	id, err := strconv.Atoi(pid)
-	must(t, err)
+	testkit.Check(t, err)
 	if group, err := unix.Getpgid(id); err != nil || group == unix.Getpgrp() {
 		t.Errorf("the child's group: %d, %v", group, err)
 	}

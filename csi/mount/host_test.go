@@ -12,6 +12,7 @@ import (
 
 	"github.com/gabion-storage/gabion/csi/mount"
 	"github.com/gabion-storage/gabion/csi/mount/mounttest"
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -26,15 +27,8 @@ func needHost(t *testing.T, tools ...string) *mount.Linux {
 func number(t *testing.T, l *mount.Linux, d mounttest.Disk) mount.Number {
 	t.Helper()
 	b, err := l.Inspect(d.Path)
-	must(t, err)
+	testkit.Check(t, err)
 	return b.Number
-}
-
-func must(t *testing.T, err error) {
-	t.Helper()
-	if err != nil {
-		t.Fatal(err)
-	}
 }
 
 // refused checks an error's sentinel and what it names.
@@ -57,21 +51,21 @@ func dir(t *testing.T, name string) string {
 		t.Fatal(err)
 	}
 	p = filepath.Join(p, name)
-	must(t, os.Mkdir(p, 0o755))
+	testkit.Check(t, os.Mkdir(p, 0o755))
 	return p
 }
 
 func at(t *testing.T, l *mount.Linux, point string) (mount.Entry, bool) {
 	t.Helper()
 	table, err := l.Table()
-	must(t, err)
+	testkit.Check(t, err)
 	return table.At(point)
 }
 
 func options(t *testing.T, fs mount.FS, flags ...string) mount.Options {
 	t.Helper()
 	o, err := mount.ParseOptions(fs, flags)
-	must(t, err)
+	testkit.Check(t, err)
 	return o
 }
 
@@ -83,18 +77,18 @@ func TestLifeOfAFileSystem(t *testing.T) {
 		t.Run(string(fs), func(t *testing.T) {
 			d := mounttest.NewDisk(t, 512*MiB)
 			n := number(t, l, d)
-			must(t, l.Format(mount.Format{Device: d.Path, Type: fs, Blank: true}))
+			testkit.Check(t, l.Format(mount.Format{Device: d.Path, Type: fs, Blank: true}))
 			if c, err := l.Probe(d.Path); err != nil || c.Type != string(fs) {
 				t.Fatalf("probe: %+v, %v", c, err)
 			}
-			must(t, l.Check(d.Path, fs))
+			testkit.Check(t, l.Check(d.Path, fs))
 			f := mount.FileSystem{Device: d.Path, Type: fs, Options: options(t, fs, "noatime,nodev", "discard")}
-			must(t, l.Try(f))
+			testkit.Check(t, l.Try(f))
 			if table, _ := l.Table(); len(table.FileSystemOf(n)) != 0 {
 				t.Fatal("a trial shows in the mount table")
 			}
 			staging, target := dir(t, "staging"), dir(t, "a b")
-			must(t, l.Mount(f, staging))
+			testkit.Check(t, l.Mount(f, staging))
 			e, ok := at(t, l, staging)
 			if !ok || e.Number != n || e.Root != "/" || e.Type != string(fs) || e.ReadOnly || e.SuperReadOnly {
 				t.Fatalf("staged: %+v, %v", e, ok)
@@ -104,20 +98,20 @@ func TestLifeOfAFileSystem(t *testing.T) {
 			}
 			_, err := l.Probe(d.Path)
 			refused(t, err, block.ErrInUse)
-			must(t, l.BindFS(staging, target, n, false))
-			must(t, os.WriteFile(filepath.Join(target, "f"), []byte("x"), 0o600))
+			testkit.Check(t, l.BindFS(staging, target, n, false))
+			testkit.Check(t, os.WriteFile(filepath.Join(target, "f"), []byte("x"), 0o600))
 			busy(t, l, target)
 			grows(t, l, d, fs, target, staging)
-			must(t, l.Unmount(staging))
+			testkit.Check(t, l.Unmount(staging))
 			if _, err := os.Stat(filepath.Join(target, "f")); err != nil {
 				t.Fatal(err)
 			}
-			must(t, l.Unmount(target))
-			must(t, l.Unmount(target)) // again
-			must(t, l.Unmount(target+"/no/such"))
-			must(t, l.Check(d.Path, fs))
-			must(t, l.Remove(target))
-			must(t, l.Remove(target))
+			testkit.Check(t, l.Unmount(target))
+			testkit.Check(t, l.Unmount(target)) // again
+			testkit.Check(t, l.Unmount(target+"/no/such"))
+			testkit.Check(t, l.Check(d.Path, fs))
+			testkit.Check(t, l.Remove(target))
+			testkit.Check(t, l.Remove(target))
 		})
 	}
 }
@@ -132,10 +126,10 @@ func TestUsageCountsErrors(t *testing.T) {
 	f := mount.FileSystem{Device: d.Path, Type: mount.Ext4}
 	errorsNow := func() int64 {
 		u, err := l.Usage(point)
-		must(t, err)
+		testkit.Check(t, err)
 		return u.Errors
 	}
-	must(t, l.Mount(f, point))
+	testkit.Check(t, l.Mount(f, point))
 	t.Cleanup(func() { _ = l.Unmount(point) })
 	if n := errorsNow(); n != 0 {
 		t.Errorf("a new file system has met %d errors", n)
@@ -148,9 +142,9 @@ func TestUsageCountsErrors(t *testing.T) {
 		t.Errorf("%d errors", n)
 	}
 	refused(t, l.Writable(point), block.ErrReadOnly, point)
-	must(t, l.Unmount(point))
-	must(t, l.Check(d.Path, mount.Ext4))
-	must(t, l.Mount(f, point))
+	testkit.Check(t, l.Unmount(point))
+	testkit.Check(t, l.Check(d.Path, mount.Ext4))
+	testkit.Check(t, l.Mount(f, point))
 	if n := errorsNow(); n != 0 {
 		t.Errorf("%d errors after a check", n)
 	}
@@ -160,13 +154,13 @@ func TestUsageCountsErrors(t *testing.T) {
 func busy(t *testing.T, l *mount.Linux, point string) {
 	t.Helper()
 	f, err := os.OpenFile(filepath.Join(point, "f"), os.O_RDWR, 0)
-	must(t, err)
+	testkit.Check(t, err)
 	refused(t, l.Unmount(point), block.ErrInUse, point)
 	if _, ok := at(t, l, point); !ok {
 		t.Fatal("a busy mount has gone")
 	}
 	_, err = f.WriteString("later")
-	must(t, errors.Join(err, f.Sync(), f.Close()))
+	testkit.Check(t, errors.Join(err, f.Sync(), f.Close()))
 }
 
 // grows checks, twice, that each resize tool gets the path it needs (B092).
@@ -177,13 +171,13 @@ func grows(t *testing.T, l *mount.Linux, d mounttest.Disk, fs mount.FS, points .
 		return
 	}
 	before, err := l.Usage(points[0])
-	must(t, err)
+	testkit.Check(t, err)
 	d.Grow(t, 1024*MiB)
 	for _, p := range points {
-		must(t, l.Grow(d.Path, p, fs))
+		testkit.Check(t, l.Grow(d.Path, p, fs))
 	}
 	after, err := l.Usage(points[0])
-	must(t, err)
+	testkit.Check(t, err)
 	if after.Total < before.Total+400*MiB || after.Available > after.Total || after.Used <= 0 {
 		t.Fatalf("grown from %+v to %+v", before, after)
 	}
@@ -191,17 +185,17 @@ func grows(t *testing.T, l *mount.Linux, d mounttest.Disk, fs mount.FS, points .
 
 func mayResize(t *testing.T) bool {
 	b, err := os.ReadFile("/proc/self/status")
-	must(t, err)
+	testkit.Check(t, err)
 	_, rest, _ := strings.Cut(string(b), "CapEff:")
 	caps, err := strconv.ParseUint(strings.Fields(rest)[0], 16, 64)
-	must(t, err)
+	testkit.Check(t, err)
 	return caps&(1<<unix.CAP_SYS_RESOURCE) != 0
 }
 
 func mountLine(t *testing.T, point string) string {
 	t.Helper()
 	b, err := os.ReadFile("/proc/self/mountinfo")
-	must(t, err)
+	testkit.Check(t, err)
 	for _, line := range strings.Split(string(b), "\n") {
 		if f := strings.Fields(line); len(f) > 4 && f[4] == point {
 			return line

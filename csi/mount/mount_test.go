@@ -15,6 +15,7 @@ import (
 
 	"github.com/gabion-storage/gabion/csi/mount"
 	"github.com/gabion-storage/gabion/csi/mount/mounttest"
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -23,17 +24,17 @@ import (
 func crashed(t *testing.T, l *mount.Linux, fs mount.FS) mounttest.Disk {
 	t.Helper()
 	d := mounttest.NewDisk(t, 512*MiB)
-	must(t, l.Format(mount.Format{Device: d.Path, Type: fs, Blank: true}))
+	testkit.Check(t, l.Format(mount.Format{Device: d.Path, Type: fs, Blank: true}))
 	point := dir(t, "crash")
-	must(t, l.Mount(mount.FileSystem{Device: d.Path, Type: fs}, point))
+	testkit.Check(t, l.Mount(mount.FileSystem{Device: d.Path, Type: fs}, point))
 	for i := range 20 {
 		f, err := os.Create(filepath.Join(point, fmt.Sprintf("kept%d", i)))
-		must(t, err)
+		testkit.Check(t, err)
 		_, err = f.WriteString("kept")
-		must(t, errors.Join(err, f.Sync(), f.Close()))
+		testkit.Check(t, errors.Join(err, f.Sync(), f.Close()))
 	}
 	mounttest.Sh(t, "xfs_io", "-x", "-c", "shutdown -f", point)
-	must(t, l.Unmount(point))
+	testkit.Check(t, l.Unmount(point))
 	mounttest.Sh(t, "sync", d.File)
 	return d
 }
@@ -42,11 +43,11 @@ func crashed(t *testing.T, l *mount.Linux, fs mount.FS) mounttest.Disk {
 func writes(t *testing.T, d mounttest.Disk) int {
 	t.Helper()
 	b, err := os.ReadFile(filepath.Join("/sys/block", filepath.Base(d.Path), "stat"))
-	must(t, err)
+	testkit.Check(t, err)
 	total := 0
 	for _, i := range []int{4, 11} {
 		n, err := strconv.Atoi(strings.Fields(string(b))[i])
-		must(t, err)
+		testkit.Check(t, err)
 		total += n
 	}
 	return total
@@ -58,11 +59,11 @@ func TestB080JournalIsReplayed(t *testing.T) {
 	for _, fs := range []mount.FS{mount.Ext4, mount.XFS} {
 		t.Run(string(fs), func(t *testing.T) {
 			d := crashed(t, l, fs)
-			must(t, l.Check(d.Path, fs))
-			must(t, l.Check(d.Path, fs))
+			testkit.Check(t, l.Check(d.Path, fs))
+			testkit.Check(t, l.Check(d.Path, fs))
 			point := dir(t, "point")
-			must(t, l.Mount(mount.FileSystem{Device: d.Path, Type: fs}, point))
-			defer func() { must(t, l.Unmount(point)) }()
+			testkit.Check(t, l.Mount(mount.FileSystem{Device: d.Path, Type: fs}, point))
+			defer func() { testkit.Check(t, l.Unmount(point)) }()
 			for i := range 20 {
 				if b, err := os.ReadFile(filepath.Join(point, fmt.Sprintf("kept%d", i))); err != nil || string(b) != "kept" {
 					t.Fatalf("%q, %v", b, err)
@@ -85,10 +86,10 @@ func TestB081ReadOnlyMountsAsItIs(t *testing.T) {
 			d := crashed(t, l, fs)
 			dirty := mount.FileSystem{Device: d.ReadOnly(t).Path, Type: fs, ReadOnly: true}
 			refused(t, l.Mount(dirty, dir(t, "dirty")), block.ErrPrecondition, "journal must be replayed", "modprobe dm-snapshot")
-			must(t, l.ReleaseLayers(dirty.Volume))
+			testkit.Check(t, l.ReleaseLayers(dirty.Volume))
 			dirty.Options = options(t, fs, flags)
-			must(t, l.Try(dirty))                                      // needs no replay
-			must(t, l.Try(mount.FileSystem{Device: d.Path, Type: fs})) // replays it
+			testkit.Check(t, l.Try(dirty))                                      // needs no replay
+			testkit.Check(t, l.Try(mount.FileSystem{Device: d.Path, Type: fs})) // replays it
 			readers(t, l, d, fs, options(t, fs, flags))
 			err := l.Mount(mount.FileSystem{Device: d.ReadOnly(t).Path, Type: fs}, dir(t, "rw"))
 			if err == nil {
@@ -105,9 +106,9 @@ func readers(t *testing.T, l *mount.Linux, d mounttest.Disk, fs mount.FS, o moun
 	for i, one := range []mounttest.Disk{d.ReadOnly(t), d.ReadOnly(t)} {
 		point := dir(t, fmt.Sprint("point", i))
 		was := writes(t, one) // the loop device had another disk before
-		must(t, l.Mount(mount.FileSystem{Device: one.Path, Type: fs, ReadOnly: true, Options: o}, point))
+		testkit.Check(t, l.Mount(mount.FileSystem{Device: one.Path, Type: fs, ReadOnly: true, Options: o}, point))
 		defer func() {
-			must(t, l.Unmount(point))
+			testkit.Check(t, l.Unmount(point))
 			if n := writes(t, one) - was; n > 0 {
 				t.Fatalf("%d writes", n)
 			}
@@ -132,7 +133,7 @@ func TestB068DamageIsTold(t *testing.T) {
 	l := needHost(t, "debugfs")
 	t.Run("signature gone", func(t *testing.T) {
 		d := mounttest.NewDisk(t, 64*MiB)
-		must(t, l.Format(mount.Format{Device: d.Path, Type: mount.Ext4, Blank: true}))
+		testkit.Check(t, l.Format(mount.Format{Device: d.Path, Type: mount.Ext4, Blank: true}))
 		d.Write(t, 0x438, []byte{0, 0})
 		before := writes(t, d)
 		refused(t, l.Try(mount.FileSystem{Device: d.Path, Type: mount.Ext4}), block.ErrPrecondition, d.Path)
@@ -142,14 +143,14 @@ func TestB068DamageIsTold(t *testing.T) {
 	})
 	t.Run("faults for a person", func(t *testing.T) {
 		d := mounttest.NewDisk(t, 64*MiB)
-		must(t, l.Format(mount.Format{Device: d.Path, Type: mount.Ext4, Blank: true}))
+		testkit.Check(t, l.Format(mount.Format{Device: d.Path, Type: mount.Ext4, Blank: true}))
 		mounttest.Sh(t, "debugfs", "-w", "-R", "clri <2>", d.Path)
 		mounttest.Sh(t, "debugfs", "-w", "-R", "ssv state 2", d.Path)
 		refused(t, l.Check(d.Path, mount.Ext4), block.ErrCorrupt, d.Path, "e2fsck")
 	})
 	t.Run("xfs", func(t *testing.T) {
 		d := mounttest.NewDisk(t, 512*MiB)
-		must(t, l.Format(mount.Format{Device: d.Path, Type: mount.XFS, Blank: true}))
+		testkit.Check(t, l.Format(mount.Format{Device: d.Path, Type: mount.XFS, Blank: true}))
 		d.Write(t, 200, bytes.Repeat([]byte{0xff}, 8)) // the superblock's checksum
 		err := l.Try(mount.FileSystem{Device: d.Path, Type: mount.XFS})
 		refused(t, err, block.ErrCorrupt, d.Path, "xfs_repair")
@@ -162,11 +163,11 @@ func TestFormatAfterAnInterruptedOne(t *testing.T) {
 	for _, fs := range []mount.FS{mount.Ext4, mount.XFS} {
 		t.Run(string(fs), func(t *testing.T) {
 			d := mounttest.NewDisk(t, 512*MiB)
-			must(t, l.Format(mount.Format{Device: d.Path, Type: fs, Blank: true}))
+			testkit.Check(t, l.Format(mount.Format{Device: d.Path, Type: fs, Blank: true}))
 			d.Write(t, 4096, bytes.Repeat([]byte{0xff}, MiB))
-			must(t, l.Format(mount.Format{Device: d.Path, Type: fs}))
-			must(t, l.Check(d.Path, fs))
-			must(t, l.Try(mount.FileSystem{Device: d.Path, Type: fs}))
+			testkit.Check(t, l.Format(mount.Format{Device: d.Path, Type: fs}))
+			testkit.Check(t, l.Check(d.Path, fs))
+			testkit.Check(t, l.Try(mount.FileSystem{Device: d.Path, Type: fs}))
 		})
 	}
 }
@@ -179,7 +180,7 @@ func TestFormatIsThin(t *testing.T) {
 		t.Run(string(fs), func(t *testing.T) {
 			const extent, size = 64 * MiB, 1 << 40
 			d := mounttest.NewDisk(t, size)
-			must(t, l.Format(mount.Format{Device: d.Path, Type: fs, Blank: true}))
+			testkit.Check(t, l.Format(mount.Format{Device: d.Path, Type: fs, Blank: true}))
 			mounttest.Sh(t, "sync", d.File)
 			born, bytes := extents(t, d.File, extent)
 			t.Logf("1 TiB: %d extents, %d MiB", born, bytes/MiB)
@@ -194,7 +195,7 @@ func TestFormatIsThin(t *testing.T) {
 func extents(t *testing.T, file string, extent int64) (int, int64) {
 	t.Helper()
 	f, err := os.Open(file)
-	must(t, err)
+	testkit.Check(t, err)
 	defer f.Close()
 	born, total := map[int64]bool{}, int64(0)
 	for off := int64(0); ; {
@@ -203,7 +204,7 @@ func extents(t *testing.T, file string, extent int64) (int, int64) {
 			break
 		}
 		end, err := unix.Seek(int(f.Fd()), begin, unix.SEEK_HOLE)
-		must(t, err)
+		testkit.Check(t, err)
 		for i := begin / extent; i*extent < end; i++ {
 			born[i] = true
 		}
@@ -225,44 +226,44 @@ func TestSmallXFSIsRefused(t *testing.T) {
 func TestB074BindComparesTheDevice(t *testing.T) {
 	l := needHost(t)
 	a, b := mounttest.NewDisk(t, 64*MiB), mounttest.NewDisk(t, 64*MiB)
-	must(t, l.Format(mount.Format{Device: a.Path, Type: mount.Ext4, Blank: true}))
+	testkit.Check(t, l.Format(mount.Format{Device: a.Path, Type: mount.Ext4, Blank: true}))
 	staging, target := dir(t, "staging"), dir(t, "target")
 
 	t.Run("nothing is staged", func(t *testing.T) {
 		refused(t, l.BindFS(staging, target, number(t, l, a), false), block.ErrPrecondition, staging)
 	})
-	must(t, l.Mount(mount.FileSystem{Device: a.Path, Type: mount.Ext4}, staging))
-	defer func() { must(t, l.Unmount(staging)) }()
+	testkit.Check(t, l.Mount(mount.FileSystem{Device: a.Path, Type: mount.Ext4}, staging))
+	defer func() { testkit.Check(t, l.Unmount(staging)) }()
 	t.Run("another device", func(t *testing.T) {
 		refused(t, l.BindFS(staging, target, number(t, l, b), false), block.ErrPrecondition, staging)
 	})
 	t.Run("read-only", func(t *testing.T) {
-		must(t, l.BindFS(staging, target, number(t, l, a), true))
+		testkit.Check(t, l.BindFS(staging, target, number(t, l, a), true))
 		if err := os.WriteFile(filepath.Join(target, "f"), nil, 0o600); !errors.Is(err, unix.EROFS) {
 			t.Fatal(err)
 		}
-		must(t, os.WriteFile(filepath.Join(staging, "f"), nil, 0o600))
+		testkit.Check(t, os.WriteFile(filepath.Join(staging, "f"), nil, 0o600))
 		refused(t, l.Writable(target), block.ErrReadOnly, target)
 		if e, _ := at(t, l, target); !e.ReadOnly || e.SuperReadOnly {
 			t.Fatalf("%+v", e)
 		}
-		must(t, l.Unmount(target))
+		testkit.Check(t, l.Unmount(target))
 	})
 	t.Run("stacked", func(t *testing.T) {
-		must(t, l.BindFS(staging, target, number(t, l, a), false))
-		must(t, l.BindFS(staging, target, number(t, l, a), true))
+		testkit.Check(t, l.BindFS(staging, target, number(t, l, a), false))
+		testkit.Check(t, l.BindFS(staging, target, number(t, l, a), true))
 		if e, _ := at(t, l, target); !e.ReadOnly {
 			t.Fatalf("not the topmost: %+v", e)
 		}
-		must(t, l.Unmount(target))
+		testkit.Check(t, l.Unmount(target))
 		if e, ok := at(t, l, target); !ok || e.ReadOnly {
 			t.Fatalf("%+v, %v", e, ok)
 		}
-		must(t, l.Unmount(target))
+		testkit.Check(t, l.Unmount(target))
 	})
 	t.Run("target is a link", func(t *testing.T) {
 		link := target + ".link"
-		must(t, os.Symlink(target, link))
+		testkit.Check(t, os.Symlink(target, link))
 		if err := l.BindFS(staging, link, number(t, l, a), false); err == nil {
 			t.Fatal("a link was followed")
 		}
@@ -280,18 +281,18 @@ func TestB071NodesAreBound(t *testing.T) {
 	target := filepath.Join(dir(t, "block"), "dev")
 	for range 2 {
 		_, err := l.MakeFile(target)
-		must(t, err)
+		testkit.Check(t, err)
 	}
 	refused(t, l.BindNode(other.Path, target, n, false), block.ErrPrecondition, other.Path)
 	regular := filepath.Join(t.TempDir(), "regular")
-	must(t, os.WriteFile(regular, nil, 0o600))
+	testkit.Check(t, os.WriteFile(regular, nil, 0o600))
 	refused(t, l.BindNode(regular, target, n, false), block.ErrPrecondition, regular)
-	must(t, l.BindNode(d.Path, target, n, false))
+	testkit.Check(t, l.BindNode(d.Path, target, n, false))
 	if b, err := l.Inspect(target); err != nil || b.Number != n || b.Size != 64*MiB {
 		t.Fatalf("%+v, %v", b, err)
 	}
 	table, err := l.Table()
-	must(t, err)
+	testkit.Check(t, err)
 	if got := table.NodesOf(n).Points(); !slices.Equal(got, []string{target}) {
 		t.Fatal(got)
 	}
@@ -299,24 +300,24 @@ func TestB071NodesAreBound(t *testing.T) {
 		t.Fatal("a node was taken for a file system")
 	}
 	refused(t, l.Remove(target), block.ErrInUse)
-	must(t, l.Unmount(target))
-	must(t, l.Remove(target))
+	testkit.Check(t, l.Unmount(target))
+	testkit.Check(t, l.Remove(target))
 }
 
 // B073: different spellings of a path are equal, and its last component is never followed.
 func TestB073PathsAreResolved(t *testing.T) {
 	l := needHost(t)
 	base := dir(t, "real")
-	must(t, os.Mkdir(filepath.Join(base, "globalmount"), 0o755))
+	testkit.Check(t, os.Mkdir(filepath.Join(base, "globalmount"), 0o755))
 	link := base + ".link"
-	must(t, os.Symlink(base, link))
+	testkit.Check(t, os.Symlink(base, link))
 	want := filepath.Join(base, "globalmount")
 	for _, p := range []string{want, link + "/globalmount", link + "/../" + filepath.Base(link) + "//globalmount/", want + "/."} {
 		if got, err := l.Resolve(p); err != nil || got != want {
 			t.Errorf("%s: %s, %v", p, got, err)
 		}
 	}
-	must(t, os.Symlink("/nowhere", filepath.Join(base, "dangling")))
+	testkit.Check(t, os.Symlink("/nowhere", filepath.Join(base, "dangling")))
 	if got, err := l.Resolve(base + "/dangling"); err != nil || got != base+"/dangling" {
 		t.Errorf("%s, %v", got, err)
 	}
@@ -333,12 +334,12 @@ func TestB078BrokenMountsAreUnmounted(t *testing.T) {
 	for _, fs := range []mount.FS{mount.Ext4, mount.XFS} {
 		t.Run(string(fs), func(t *testing.T) {
 			d := mounttest.NewDisk(t, 512*MiB)
-			must(t, l.Format(mount.Format{Device: d.Path, Type: fs, Blank: true}))
+			testkit.Check(t, l.Format(mount.Format{Device: d.Path, Type: fs, Blank: true}))
 			point, target := dir(t, "point"), dir(t, "target")
-			must(t, l.Mount(mount.FileSystem{Device: d.Path, Type: fs}, point))
-			must(t, os.WriteFile(filepath.Join(point, "dirty"), make([]byte, MiB), 0o600))
-			must(t, l.BindFS(point, target, number(t, l, d), false))
-			must(t, l.Writable(point))
+			testkit.Check(t, l.Mount(mount.FileSystem{Device: d.Path, Type: fs}, point))
+			testkit.Check(t, os.WriteFile(filepath.Join(point, "dirty"), make([]byte, MiB), 0o600))
+			testkit.Check(t, l.BindFS(point, target, number(t, l, d), false))
+			testkit.Check(t, l.Writable(point))
 			mounttest.Sh(t, "xfs_io", "-x", "-c", "shutdown", point)
 			if err := l.Writable(point); !errors.Is(err, block.ErrReadOnly) && !errors.Is(err, block.ErrIO) {
 				t.Fatalf("a file system that was shut down is writable: %v", err)
@@ -362,10 +363,10 @@ func TestB078BrokenMountsAreUnmounted(t *testing.T) {
 			if got, err := l.Resolve(target); err != nil || got != target {
 				t.Fatal(got, err)
 			}
-			must(t, l.Unmount(target))
-			must(t, l.Unmount(point))
-			must(t, l.Remove(target))
-			must(t, l.Remove(point))
+			testkit.Check(t, l.Unmount(target))
+			testkit.Check(t, l.Unmount(point))
+			testkit.Check(t, l.Remove(target))
+			testkit.Check(t, l.Remove(point))
 		})
 	}
 }
@@ -374,12 +375,12 @@ func TestB078BrokenMountsAreUnmounted(t *testing.T) {
 func TestImmutableRootIsNoError(t *testing.T) {
 	l := needHost(t, "chattr")
 	d := mounttest.NewDisk(t, 64*MiB)
-	must(t, l.Format(mount.Format{Device: d.Path, Type: mount.Ext4, Blank: true}))
+	testkit.Check(t, l.Format(mount.Format{Device: d.Path, Type: mount.Ext4, Blank: true}))
 	point := dir(t, "point")
-	must(t, l.Mount(mount.FileSystem{Device: d.Path, Type: mount.Ext4}, point))
-	defer func() { must(t, l.Unmount(point)) }()
+	testkit.Check(t, l.Mount(mount.FileSystem{Device: d.Path, Type: mount.Ext4}, point))
+	defer func() { testkit.Check(t, l.Unmount(point)) }()
 	mounttest.Sh(t, "chattr", "+i", point)
-	must(t, l.Writable(point))
+	testkit.Check(t, l.Writable(point))
 }
 
 // An obstructing path is reported and left in place.
@@ -387,10 +388,10 @@ func TestPathsInTheWay(t *testing.T) {
 	l := needHost(t)
 	base := dir(t, "base")
 	path := func(name string) string { return filepath.Join(base, name) }
-	must(t, os.WriteFile(path("content"), []byte("x"), 0o600))
-	must(t, os.Symlink("/nowhere", path("link")))
-	must(t, unix.Mknod(path("node"), unix.S_IFBLK|0o600, int(unix.Mkdev(43, 200))))
-	must(t, os.MkdirAll(path("full/sub"), 0o755))
+	testkit.Check(t, os.WriteFile(path("content"), []byte("x"), 0o600))
+	testkit.Check(t, os.Symlink("/nowhere", path("link")))
+	testkit.Check(t, unix.Mknod(path("node"), unix.S_IFBLK|0o600, int(unix.Mkdev(43, 200))))
+	testkit.Check(t, os.MkdirAll(path("full/sub"), 0o755))
 	for _, name := range []string{"content", "link", "node"} {
 		_, err := l.MakeDir(path(name))
 		refused(t, err, block.ErrPrecondition, path(name))
@@ -403,32 +404,32 @@ func TestPathsInTheWay(t *testing.T) {
 	refused(t, err, block.ErrPrecondition, "parent")
 	for range 2 {
 		made, err := l.MakeDir(path("new"))
-		must(t, err)
+		testkit.Check(t, err)
 		_ = made
 	}
 	refused(t, l.Remove(path("content")), block.ErrPrecondition, "content")
 	refused(t, l.Remove(path("full")), block.ErrPrecondition, "not empty")
 	for _, name := range []string{"link", "node", "new", "none", "none/sub", "content/sub"} {
-		must(t, l.Remove(path(name)))
+		testkit.Check(t, l.Remove(path(name)))
 	}
 }
 
 // _netdev reaches the table by which systemd orders the shutdown, and leaves it again.
 func TestMountsAreAnnounced(t *testing.T) {
 	l := needHost(t)
-	must(t, unix.Mount("tmpfs", "/run", "tmpfs", 0, ""))
-	defer func() { must(t, unix.Unmount("/run", 0)) }()
+	testkit.Check(t, unix.Mount("tmpfs", "/run", "tmpfs", 0, ""))
+	defer func() { testkit.Check(t, unix.Unmount("/run", 0)) }()
 	d := mounttest.NewDisk(t, 64*MiB)
-	must(t, l.Format(mount.Format{Device: d.Path, Type: mount.Ext4, Blank: true}))
+	testkit.Check(t, l.Format(mount.Format{Device: d.Path, Type: mount.Ext4, Blank: true}))
 	point := dir(t, "point")
 	for range 3 {
-		must(t, l.Mount(mount.FileSystem{Device: d.Path, Type: mount.Ext4}, point))
+		testkit.Check(t, l.Mount(mount.FileSystem{Device: d.Path, Type: mount.Ext4}, point))
 		b, err := os.ReadFile("/run/mount/utab")
-		must(t, err)
+		testkit.Check(t, err)
 		if !strings.Contains(string(b), "TARGET="+point+" ") || !strings.Contains(string(b), "_netdev") {
 			t.Fatalf("utab: %s", b)
 		}
-		must(t, l.Unmount(point))
+		testkit.Check(t, l.Unmount(point))
 		if b, err := os.ReadFile("/run/mount/utab"); err != nil || strings.Contains(string(b), point) {
 			t.Fatalf("utab: %s, %v", b, err)
 		}

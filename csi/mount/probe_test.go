@@ -11,6 +11,7 @@ import (
 
 	"github.com/gabion-storage/gabion/csi/mount"
 	"github.com/gabion-storage/gabion/csi/mount/mounttest"
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -54,7 +55,7 @@ func TestB069ForeignContentIsNamed(t *testing.T) {
 			d := mounttest.NewDisk(t, 64*MiB)
 			tt.write(t, d)
 			c, err := l.Probe(d.Path)
-			must(t, err)
+			testkit.Check(t, err)
 			if c.Type != tt.want {
 				t.Fatalf("got %q, want %q", c.Type, tt.want)
 			}
@@ -137,7 +138,7 @@ func TestUnreadableIsNotBlank(t *testing.T) {
 	l := needHost(t)
 	t.Run("input/output error", func(t *testing.T) {
 		d := mounttest.NewDisk(t, 64*MiB)
-		must(t, os.Truncate(d.File, 4096)) // what lies beyond now fails, though the device keeps its size
+		testkit.Check(t, os.Truncate(d.File, 4096)) // what lies beyond now fails, though the device keeps its size
 		if _, err := os.ReadFile(d.Path); err == nil {
 			t.Skip("loop devices of this kernel fill up what their file lacks")
 		}
@@ -169,11 +170,11 @@ func TestB071InspectTakesBlockDevicesOnly(t *testing.T) {
 		t.Fatalf("%+v, %v", b, err)
 	}
 	file := filepath.Join(t.TempDir(), "regular")
-	must(t, os.WriteFile(file, []byte("x"), 0o600))
+	testkit.Check(t, os.WriteFile(file, []byte("x"), 0o600))
 	_, err = l.Inspect(file)
 	refused(t, err, block.ErrPrecondition, file)
 	link := file + ".link"
-	must(t, os.Symlink(d.Path, link))
+	testkit.Check(t, os.Symlink(d.Path, link))
 	_, err = l.Inspect(link)
 	refused(t, err, block.ErrPrecondition, link)
 	_, err = l.Inspect(file + ".none")
@@ -185,13 +186,13 @@ func TestClaimedDeviceIsLeftAlone(t *testing.T) {
 	l := needHost(t)
 	d := mounttest.NewDisk(t, 512*MiB)
 	other, err := os.OpenFile(d.Path, os.O_RDWR|os.O_EXCL, 0)
-	must(t, err)
+	testkit.Check(t, err)
 	_, err = l.Probe(d.Path)
 	refused(t, err, block.ErrInUse, d.Path)
 	for _, fs := range []mount.FS{mount.Ext4, mount.XFS} {
 		refused(t, l.Format(mount.Format{Device: d.Path, Type: fs, Blank: true}), block.ErrIO, d.Path)
 	}
-	must(t, other.Close())
+	testkit.Check(t, other.Close())
 	if c, err := l.Probe(d.Path); err != nil || c.Type != "" {
 		t.Fatalf("%+v, %v: something was written", c, err)
 	}

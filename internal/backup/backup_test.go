@@ -11,6 +11,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -62,9 +63,9 @@ func TestUnalignedChangesAndGrowthRestoreExactly(t *testing.T) {
 		snapshot := snapshotOf(n)
 		snapshot.Size = edit.size
 		b, err := r.Create(t.Context(), snapshot, denseSource{data, edit.changes}, CreateOptions{})
-		must(t, err)
+		testkit.Check(t, err)
 		got := make([]byte, edit.size)
-		must(t, r.Restore(t.Context(), b.ID, &sinkFunc{write: func(p []byte, offset int64) {
+		testkit.Check(t, r.Restore(t.Context(), b.ID, &sinkFunc{write: func(p []byte, offset int64) {
 			end := offset + int64(len(p))
 			if offset%holeSize != 0 || end%holeSize != 0 && end != edit.size || len(trimZeros(p[:min(len(p), holeSize)])) == 0 {
 				t.Errorf("snapshot %d: an unaligned or needless write of %d bytes at %d", n, len(p), offset)
@@ -85,7 +86,7 @@ func TestIncrementalBackupWritesOnlyWhatChanged(t *testing.T) {
 		source := sourceOf(1)
 		source.incomparable = incomparable
 		b, err := g.process(nil).Create(t.Context(), snapshotOf(1), source, CreateOptions{})
-		must(t, err)
+		testkit.Check(t, err)
 		reads := map[bool]int64{false: 1, true: 4}[incomparable]
 		// The new objects are one chunk, its shard's index and the root.
 		if added := len(g.keys(dataRoot)) - before; added != 3 || source.reads.Load() != reads || b.Base != base.ID {
@@ -93,7 +94,7 @@ func TestIncrementalBackupWritesOnlyWhatChanged(t *testing.T) {
 		}
 		source.n = 2 // drops a whole shard
 		next, err := g.process(nil).Create(t.Context(), snapshotOf(2), source, CreateOptions{})
-		must(t, err)
+		testkit.Check(t, err)
 		g.check(base.ID, b.ID, next.ID)
 	}
 }
@@ -110,7 +111,7 @@ func TestBackupsAreDeletedInAnyOrder(t *testing.T) {
 			g.check(slices.Clone(left)...)
 			if len(left) == 1 { // nothing but its own objects remains
 				report, err := g.process(nil).Verify(t.Context(), left[0], nil)
-				if must(t, err); int(report.Objects) != len(g.keys(dataRoot))+1 {
+				if testkit.Check(t, err); int(report.Objects) != len(g.keys(dataRoot))+1 {
 					t.Fatalf("order %v: the backup has %d objects, the store %v", order, report.Objects, g.keys(dataRoot))
 				}
 			}
@@ -131,15 +132,15 @@ func TestManifestAndRepeatedCreate(t *testing.T) {
 	snapshot := snapshotOf(0)
 	snapshot.Schedule, snapshot.Encrypted, snapshot.FSType, snapshot.FormatState = "daily", true, "xfs", "done"
 	scheduled, err := r.Create(t.Context(), snapshot, sourceOf(0), CreateOptions{})
-	must(t, err)
+	testkit.Check(t, err)
 	got, err := r.Get(t.Context(), scheduled.ID)
-	if must(t, err); got.Snapshot != snapshot || got.ID == manual.ID || got.State != Finished || got.Data != 4 {
+	if testkit.Check(t, err); got.Snapshot != snapshot || got.ID == manual.ID || got.State != Finished || got.Data != 4 {
 		t.Fatalf("got %+v", got)
 	}
 
 	snapshot.VolumeID = "other"
 	other, err := r.Create(t.Context(), snapshot, sourceOf(0), CreateOptions{})
-	must(t, err)
+	testkit.Check(t, err)
 	if listed, err := r.List(t.Context(), "other"); err != nil || len(listed) != 1 || listed[0].ID != other.ID || other.Base != "" {
 		t.Fatalf("the other volume has %+v, %v", listed, err)
 	}
@@ -156,11 +157,11 @@ func TestManifestAndRepeatedCreate(t *testing.T) {
 func TestFormat1StaysReadable(t *testing.T) {
 	for name, secret := range map[string][]byte{"plain": nil, "encrypted": []byte(testSecret)} {
 		data, err := os.ReadFile("testdata/format1-" + name + ".json")
-		must(t, err)
+		testkit.Check(t, err)
 		m := &memory{}
-		must(t, json.Unmarshal(data, &m.objects))
+		testkit.Check(t, json.Unmarshal(data, &m.objects))
 		r, err := open(t.Context(), memoryStore{memory: m}, secret)
-		must(t, err)
+		testkit.Check(t, err)
 		g := &rig{m, t, *r}
 		all := g.list()
 		if len(all) != 2 || all[0].Snapshot != snapshotOf(0) || all[1].State != Unfinished {

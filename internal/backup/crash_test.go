@@ -8,6 +8,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -56,7 +57,7 @@ func TestKilledBackupResumes(t *testing.T) {
 		g.check(base.ID)
 		g.delete(base.ID) // the unfinished backup must keep what it inherits
 		b, err := g.process(nil).Create(t.Context(), snapshotOf(3), second, CreateOptions{})
-		must(t, err)
+		testkit.Check(t, err)
 		// Three chunks changed, and the kill may lose the one in flight.
 		if reads := first.reads.Load() + second.reads.Load(); first.reads.Load() > 0 && reads > 4 {
 			t.Fatalf("the two attempts read %d chunks", reads)
@@ -97,7 +98,7 @@ func TestKilledRestoreResumes(t *testing.T) {
 		}
 		maps.DeleteFunc(got, func(chunk int64, _ string) bool { return chunk*chunkSize >= from }) // not flushed
 		rest := sparse{}
-		must(t, g.process(nil).Restore(t.Context(), b.ID, rest.sink(), RestoreOptions{From: from}))
+		testkit.Check(t, g.process(nil).Restore(t.Context(), b.ID, rest.sink(), RestoreOptions{From: from}))
 		written := len(got) + len(rest)
 		if maps.Copy(got, rest); !maps.Equal(got, history()[3]) || written != len(got) {
 			t.Fatalf("resuming at %d wrote %v and gave %v", from, rest, got)
@@ -117,7 +118,7 @@ func TestFrozenDeleteSparesLaterBackups(t *testing.T) {
 	}), func(g *rig, h hook) {
 		kept = second.ID
 		_, err := g.process(h).Delete(t.Context(), first.ID, nil)
-		must(t, err)
+		testkit.Check(t, err)
 		g.check(kept)
 	})
 }
@@ -132,7 +133,7 @@ func TestFrozenDeleteSparesTheSameDataUploadedAgain(t *testing.T) {
 	}), func(g *rig, h hook) {
 		kept = nil
 		_, err := g.process(h).Delete(t.Context(), first.ID, nil)
-		must(t, err)
+		testkit.Check(t, err)
 		g.check(kept...)
 	})
 }
@@ -153,11 +154,11 @@ func TestFrozenBackupSurvivesTheDeletionOfItsBase(t *testing.T) {
 				}
 				return nil
 			}).Delete(t.Context(), base.ID, nil)
-			must(t, err)
+			testkit.Check(t, err)
 		}), func(g *rig, h hook) {
 			late = nil
 			b, err := create(g.process(h), 1)
-			must(t, err)
+			testkit.Check(t, err)
 			for _, apply := range late {
 				apply()
 			}
@@ -176,7 +177,7 @@ func TestFrozenBackupThatWasDeletedDoesNotFinish(t *testing.T) {
 	}), func(g *rig, h hook) {
 		deleted = nil
 		b, err := create(g.process(h), 1)
-		must(t, unlessDeleted(err))
+		testkit.Check(t, unlessDeleted(err))
 		if slices.ContainsFunc(deleted, func(d Backup) bool { return d.ID == b.ID && d.State == Unfinished }) {
 			t.Fatal("a backup reported success after its deletion")
 		}
@@ -198,7 +199,7 @@ func TestTwoProcessesRunOneBackup(t *testing.T) {
 	}), func(g *rig, h hook) {
 		kept = nil
 		b, err := create(g.process(h), 2)
-		must(t, err)
+		testkit.Check(t, err)
 		g.check(append(kept, b.ID)...)
 	})
 }
@@ -236,7 +237,7 @@ func TestCanceledBackupSavesItsProgress(t *testing.T) {
 
 	source := sourceOf(0)
 	b, err := g.process(nil).Create(t.Context(), snapshotOf(0), source, CreateOptions{})
-	if must(t, err); b.ID != unfinished.ID || source.reads.Load() != 1 {
+	if testkit.Check(t, err); b.ID != unfinished.ID || source.reads.Load() != 1 {
 		t.Fatalf("backup %s resumed as %s, and read %d chunks", unfinished.ID, b.ID, source.reads.Load())
 	}
 	g.check(b.ID)
@@ -246,15 +247,15 @@ func TestRacingFirstBackupsAgreeOnOneKey(t *testing.T) {
 	m := &memory{objects: map[string][]byte{}}
 	secret := []byte(testSecret)
 	var winner *Repository
-	must(t, initialize(t.Context(), memoryStore{m, func(verb, key string, apply func()) (err error) {
+	testkit.Check(t, initialize(t.Context(), memoryStore{m, func(verb, key string, apply func()) (err error) {
 		if verb == "put" && key == configKey {
-			must(t, initialize(t.Context(), memoryStore{memory: m}, secret, 4))
+			testkit.Check(t, initialize(t.Context(), memoryStore{memory: m}, secret, 4))
 			winner, err = open(t.Context(), memoryStore{memory: m}, secret)
 		}
 		apply()
 		return err
 	}}, secret, 4))
-	must(t, winner.checkConfig(t.Context()))
+	testkit.Check(t, winner.checkConfig(t.Context()))
 
 	m.objects[configKey] = []byte(`{"format":1}`) // as on a server that ignores the condition
 	_, err := create(winner, 0)

@@ -8,6 +8,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -40,7 +41,7 @@ func TestEveryDamagedObjectIsNamed(t *testing.T) {
 				// A restore needs only the start record's existence.
 				err = g.process(nil).Restore(t.Context(), b.ID, sparse{}.sink(), RestoreOptions{})
 				if strings.HasSuffix(key, startRecord) && name != "missing" {
-					must(t, err)
+					testkit.Check(t, err)
 				} else if err == nil || !strings.Contains(err.Error(), key) {
 					t.Fatalf("%s %s: Restore returned %v", name, key, err)
 				}
@@ -91,7 +92,7 @@ func TestNextBackupDoesNotInheritDamage(t *testing.T) {
 			g := g.fork()
 			options := scenario(g)
 			b, err := g.process(nil).Create(t.Context(), snapshotOf(n), sourceOf(n), options)
-			must(t, err)
+			testkit.Check(t, err)
 			expectContent(t, g.process(nil), b.ID, history()[n])
 			if next := g.create(3); next.Base != b.ID && !options.Full {
 				t.Fatalf("the following backup builds on %q, not on %s", next.Base, b.ID)
@@ -124,7 +125,7 @@ func TestNewerFormatIsRefused(t *testing.T) {
 	g := newRig(t, nil)
 	b := g.create(0)
 	id, err := parseID(b.ID)
-	must(t, err)
+	testkit.Check(t, err)
 	key := id.record(manifestRecord)
 	g.objects[key] = g.template.codec.seal(key, []byte(`{"format":2,"size":"huge"}`))
 	g.objects[configKey] = []byte(`{"format":2,"encryption":7}`)
@@ -144,14 +145,14 @@ func TestEncryption(t *testing.T) {
 	g := newRig(t, []byte(testSecret))
 	const text = "a confidential salary"
 	b, err := g.process(nil).Create(t.Context(), snapshotOf(0), &sparseSource{history: []sparse{{0: text}}}, CreateOptions{})
-	must(t, err)
+	testkit.Check(t, err)
 	for key, data := range g.objects {
 		if strings.Contains(key, fmt.Sprintf("%x", sha256.Sum256([]byte(text)))) || bytes.Contains(data, []byte(text)) || bytes.Contains(data, []byte("payroll")) {
 			t.Errorf("object %s reveals its content", key)
 		}
 	}
 	reopen := func(m *memory, secret []byte) error {
-		must(t, initialize(t.Context(), memoryStore{memory: m}, secret, 4))
+		testkit.Check(t, initialize(t.Context(), memoryStore{memory: m}, secret, 4))
 		_, err := open(t.Context(), memoryStore{memory: m}, secret)
 		return err
 	}
@@ -170,7 +171,7 @@ func TestEncryption(t *testing.T) {
 	expectError(t, reopen(g.memory, []byte(testSecret)), block.ErrCorrupt, configKey, "config-copies")
 	g.objects[configKey] = g.objects[g.keys("config-copies/")[0]]
 	r, err := open(t.Context(), memoryStore{memory: g.memory}, []byte(testSecret))
-	must(t, err)
+	testkit.Check(t, err)
 	expectContent(t, r, b.ID, sparse{0: text})
 }
 

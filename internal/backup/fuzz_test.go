@@ -7,15 +7,16 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
 // FuzzEnvelope gives its input a valid checksum as well, so that it reaches the decompressor.
 func FuzzEnvelope(f *testing.F) {
 	plain, err := newCodec(nil)
-	must(f, err)
+	testkit.Check(f, err)
 	encrypted, err := newCodec(&keys{cipher: make([]byte, 32), hash: make([]byte, 32)})
-	must(f, err)
+	testkit.Check(f, err)
 	f.Add(plain.encoder.EncodeAll(bytes.Repeat([]byte("data"), 500), nil))
 	f.Fuzz(func(t *testing.T, data []byte) {
 		stored := append([]byte(magic), data...)
@@ -51,11 +52,11 @@ func FuzzIndex(f *testing.F) {
 func FuzzRecords(f *testing.F) {
 	id := backupID{group: groupOf("volume")}
 	c, err := newConfig([]byte(testSecret), 1)
-	must(f, err)
+	testkit.Check(f, err)
 	configuration, err := json.Marshal(c)
-	must(f, err)
+	testkit.Check(f, err)
 	manifest, err := json.Marshal(record{Format: formatVersion, ID: id.String(), Chain: id.String(), Snapshot: snapshotOf(0), Root: &ref{}})
-	must(f, err)
+	testkit.Check(f, err)
 	f.Add(configuration)
 	f.Add(manifest)
 	f.Fuzz(func(t *testing.T, data []byte) {
@@ -120,7 +121,7 @@ func FuzzPlanner(f *testing.F) {
 			}
 			return nil
 		}}
-		must(t, p.run(source.Changes(t.Context(), "", 0)))
+		testkit.Check(t, p.run(source.Changes(t.Context(), "", 0)))
 		for chunk := range chunksIn(p.size) + 1 {
 			var count [3]int
 			for i := chunk * 4; i < min(chunk*4+4, int64(len(quarters))); i++ {

@@ -16,6 +16,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -113,9 +114,9 @@ type rig struct {
 func newRig(t *testing.T, secret []byte) *rig {
 	t.Helper()
 	m := &memory{objects: map[string][]byte{}}
-	must(t, initialize(t.Context(), memoryStore{memory: m}, secret, 4))
+	testkit.Check(t, initialize(t.Context(), memoryStore{memory: m}, secret, 4))
 	r, err := open(t.Context(), memoryStore{memory: m}, secret)
-	must(t, err)
+	testkit.Check(t, err)
 	r.workers, r.checkpointEvery = 1, chunkSize
 	return &rig{m, t, *r}
 }
@@ -136,20 +137,20 @@ func create(r *Repository, n int) (Backup, error) {
 func (g *rig) create(n int) Backup {
 	g.t.Helper()
 	b, err := create(g.process(nil), n)
-	must(g.t, err)
+	testkit.Check(g.t, err)
 	return b
 }
 
 func (g *rig) delete(id string) {
 	g.t.Helper()
 	_, err := g.process(nil).Delete(g.t.Context(), id, nil)
-	must(g.t, err)
+	testkit.Check(g.t, err)
 }
 
 func (g *rig) list() []Backup {
 	g.t.Helper()
 	all, err := g.process(nil).List(g.t.Context(), "")
-	must(g.t, err)
+	testkit.Check(g.t, err)
 	return all
 }
 
@@ -196,16 +197,9 @@ func (g *rig) chunkKey(text string) string {
 func expectContent(t *testing.T, r *Repository, id string, want sparse) {
 	t.Helper()
 	got := sparse{}
-	must(t, r.Restore(context.Background(), id, got.sink(), RestoreOptions{}))
+	testkit.Check(t, r.Restore(context.Background(), id, got.sink(), RestoreOptions{}))
 	if !maps.Equal(got, want) {
 		t.Fatalf("backup %s restores as %v, want %v", id, got, want)
-	}
-}
-
-func must(t testing.TB, err error) {
-	t.Helper()
-	if err != nil {
-		t.Fatal(err)
 	}
 }
 
@@ -228,7 +222,7 @@ func unlessDeleted(err error) error {
 func writeFile(t *testing.T, text string) string {
 	t.Helper()
 	name := filepath.Join(t.TempDir(), "file")
-	must(t, os.WriteFile(name, []byte(text), 0o600))
+	testkit.Check(t, os.WriteFile(name, []byte(text), 0o600))
 	return name
 }
 

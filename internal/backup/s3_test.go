@@ -19,6 +19,7 @@ import (
 	"github.com/minio/minio-go/v7"
 
 	"github.com/gabion-storage/gabion/internal/s3test"
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -60,7 +61,7 @@ func (p *flakyProxy) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 // startProxy returns a target that reaches the server through a proxy with TLS.
 func startProxy(t *testing.T, s *s3test.Server) (*flakyProxy, Target) {
 	upstream, err := url.Parse(s.Endpoint)
-	must(t, err)
+	testkit.Check(t, err)
 	proxy := &flakyProxy{server: httputil.NewSingleHostReverseProxy(upstream)}
 	server := httptest.NewUnstartedServer(proxy)
 	server.Config.ErrorLog = slog.NewLogLogger(slog.DiscardHandler, slog.LevelError)
@@ -72,7 +73,7 @@ func startProxy(t *testing.T, s *s3test.Server) (*flakyProxy, Target) {
 
 func openQuickly(t *testing.T, target Target) *Repository {
 	r, err := OpenOrCreate(t.Context(), target)
-	must(t, err)
+	testkit.Check(t, err)
 	r.store.(*s3Store).backoff = time.Millisecond
 	return r
 }
@@ -136,16 +137,16 @@ func TestS3BackupsSurviveErrorsAndLongListings(t *testing.T) {
 	expectError(t, err, block.ErrUnavailable)
 	proxy.every.Store(17)
 	first, err := r.Create(ctx, snapshotOf(0), source, CreateOptions{})
-	if must(t, err); source.reads.Load() > 1100+16+2*defaultWorkers {
+	if testkit.Check(t, err); source.reads.Load() > 1100+16+2*defaultWorkers {
 		t.Errorf("the two attempts read %d chunks", source.reads.Load())
 	}
 	second, err := r.Create(ctx, snapshotOf(1), &sparseSource{history: snapshots, n: 1}, CreateOptions{})
-	if must(t, err); second.Base != first.ID {
+	if testkit.Check(t, err); second.Base != first.ID {
 		t.Fatalf("got %+v", second)
 	}
 
 	_, err = r.Delete(ctx, first.ID, nil)
-	must(t, err)
+	testkit.Check(t, err)
 	expectContent(t, r, second.ID, snapshots[1])
 	objects := listAll(t, r.store, dataRoot)
 	if len(objects) != 1100+3 { // two shards and the root
@@ -154,10 +155,10 @@ func TestS3BackupsSurviveErrorsAndLongListings(t *testing.T) {
 
 	expectDamageIsNamed(t, server, r, second.ID, objects)
 	_, err = r.Delete(ctx, second.ID, nil)
-	must(t, err)
+	testkit.Check(t, err)
 	var left []string
 	for info := range server.Client.ListObjectsIter(ctx, server.Bucket, minio.ListObjectsOptions{Recursive: true}) {
-		must(t, info.Err)
+		testkit.Check(t, info.Err)
 		left = append(left, info.Key)
 	}
 	if len(left) != 2 || left[1] != "site/one/"+configKey || proxy.faults.Load() < 200 {
@@ -174,9 +175,9 @@ func expectDamageIsNamed(t *testing.T, server *s3test.Server, r *Repository, id 
 		}
 	}
 	ctx, gone, garbled := context.Background(), chunks[0], chunks[len(chunks)-1]
-	must(t, server.Client.RemoveObject(ctx, server.Bucket, "site/one/"+gone, minio.RemoveObjectOptions{}))
+	testkit.Check(t, server.Client.RemoveObject(ctx, server.Bucket, "site/one/"+gone, minio.RemoveObjectOptions{}))
 	_, err := server.Client.PutObject(ctx, server.Bucket, "site/one/"+garbled, bytes.NewReader(make([]byte, 60)), 60, minio.PutObjectOptions{})
-	must(t, err)
+	testkit.Check(t, err)
 	report, err := r.Verify(ctx, id, nil)
 	if expectError(t, err, block.ErrCorrupt, gone); report.Damaged != 2 || report.Damage[1].Object != garbled {
 		t.Fatalf("got %+v", report)

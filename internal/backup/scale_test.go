@@ -9,6 +9,8 @@ import (
 	"runtime/metrics"
 	"sync/atomic"
 	"testing"
+
+	"github.com/gabion-storage/gabion/internal/testkit"
 )
 
 // generatedSource is a volume without holes, in which some unaligned pieces of 1 MiB are rewritten.
@@ -53,7 +55,7 @@ func backUpTwice(t *testing.T, r *Repository, source *generatedSource, between f
 		snapshot.Size = source.size
 		source.read.Store(0)
 		b, err := r.Create(t.Context(), snapshot, source, CreateOptions{})
-		if must(t, err); b.Read != source.read.Load() {
+		if testkit.Check(t, err); b.Read != source.read.Load() {
 			t.Fatalf("read %d bytes, but reported %d", source.read.Load(), b.Read)
 		}
 		return b
@@ -84,7 +86,7 @@ func TestRewritingOnePercentCostsAtMostThree(t *testing.T) {
 		source = &generatedSource{size: 4 << 30, noise: chunkSize}
 		var err error
 		r, err = OpenOrCreate(t.Context(), Target{URL: t.TempDir(), Init: true, KeyFile: writeFile(t, testSecret)})
-		must(t, err)
+		testkit.Check(t, err)
 	}
 	counter := &countingStore{store: r.store}
 	r.store = counter
@@ -100,17 +102,17 @@ func TestMemoryAt40GiB(t *testing.T) {
 		t.Skip("takes minutes; set GABION_SOAK=1")
 	}
 	r, err := OpenOrCreate(t.Context(), Target{URL: t.TempDir(), Init: true, KeyFile: writeFile(t, testSecret)})
-	must(t, err)
+	testkit.Check(t, err)
 	debug.FreeOSMemory()
 	meter := &meteredStore{store: r.store}
 	r.store = meter
 	first, second := backUpTwice(t, r, &generatedSource{size: 40 << 30, noise: 64, dense: true}, func() {})
 	_, err = r.Delete(t.Context(), first.ID, nil)
-	must(t, err)
+	testkit.Check(t, err)
 	report, err := r.Verify(t.Context(), second.ID, nil)
-	must(t, err)
+	testkit.Check(t, err)
 	_, err = r.Delete(t.Context(), second.ID, nil)
-	must(t, err)
+	testkit.Check(t, err)
 	if t.Logf("the peak was %d MiB", meter.peak.Load()>>20); meter.peak.Load() > 256<<20 || report.Bytes != 40<<30 {
 		t.Fatalf("verified %d bytes", report.Bytes)
 	}

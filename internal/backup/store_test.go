@@ -11,6 +11,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -21,11 +22,11 @@ func checkStore(t *testing.T, s store) {
 	if !isMissing(err) {
 		t.Fatalf("reading a missing object: %v", err)
 	}
-	must(t, s.putNew(ctx, "a/b/one", []byte("first")))
-	must(t, s.put(ctx, "a/b/one", []byte("second")))
-	must(t, s.putNew(ctx, "a/b/one", []byte("third")))
-	must(t, s.put(ctx, "a/two", nil))
-	must(t, s.put(ctx, "ab/three", nil))
+	testkit.Check(t, s.putNew(ctx, "a/b/one", []byte("first")))
+	testkit.Check(t, s.put(ctx, "a/b/one", []byte("second")))
+	testkit.Check(t, s.putNew(ctx, "a/b/one", []byte("third")))
+	testkit.Check(t, s.put(ctx, "a/two", nil))
+	testkit.Check(t, s.put(ctx, "ab/three", nil))
 	if data, err := s.get(ctx, "a/b/one", 6); err != nil || string(data) != "second" {
 		t.Fatalf("read %q, %v", data, err)
 	}
@@ -35,7 +36,7 @@ func checkStore(t *testing.T, s store) {
 		t.Fatalf("listed %v", got)
 	}
 	for _, key := range []string{"a/b/one", "a/b/one", "a/two", "ab/three"} {
-		must(t, s.remove(ctx, key))
+		testkit.Check(t, s.remove(ctx, key))
 	}
 	if got := listAll(t, s, "a/"); len(got) > 0 {
 		t.Fatalf("listed %v", got)
@@ -54,7 +55,7 @@ func listAll(t *testing.T, s store, prefix string) []object {
 	t.Helper()
 	var all []object
 	for o, err := range s.list(t.Context(), prefix) {
-		must(t, err)
+		testkit.Check(t, err)
 		all = append(all, o)
 	}
 	slices.SortFunc(all, func(a, b object) int { return strings.Compare(a.key, b.key) })
@@ -63,10 +64,10 @@ func listAll(t *testing.T, s store, prefix string) []object {
 
 func TestDirectoryStore(t *testing.T) {
 	d, err := openDir(t.TempDir(), false, false)
-	must(t, err)
+	testkit.Check(t, err)
 	checkStore(t, d)
 	for i := range listPage + 1 {
-		must(t, os.WriteFile(d.path(fmt.Sprint("a/", i)), nil, 0o600))
+		testkit.Check(t, os.WriteFile(d.path(fmt.Sprint("a/", i)), nil, 0o600))
 	}
 	if got := len(listAll(t, d, "a/")); got != listPage+1 {
 		t.Fatalf("listed %d files", got)
@@ -76,17 +77,17 @@ func TestDirectoryStore(t *testing.T) {
 func TestDirectoryRepository(t *testing.T) {
 	target := Target{URL: t.TempDir(), Init: true}
 	r, err := OpenOrCreate(t.Context(), target)
-	must(t, err)
+	testkit.Check(t, err)
 	first, err := create(r, 0)
-	must(t, err)
+	testkit.Check(t, err)
 	second, err := create(r, 2)
-	must(t, err)
+	testkit.Check(t, err)
 	// A killed write leaves a temporary file.
-	must(t, os.WriteFile(filepath.Join(target.URL, listAll(t, r.store, dataRoot)[0].key+"~123"), nil, 0o600))
+	testkit.Check(t, os.WriteFile(filepath.Join(target.URL, listAll(t, r.store, dataRoot)[0].key+"~123"), nil, 0o600))
 
 	moved := Target{URL: filepath.Join(t.TempDir(), "moved")}
-	must(t, os.Rename(target.URL, moved.URL))
-	must(t, os.Mkdir(target.URL, 0o700)) // as after an unmount
+	testkit.Check(t, os.Rename(target.URL, moved.URL))
+	testkit.Check(t, os.Mkdir(target.URL, 0o700)) // as after an unmount
 	_, err = r.List(t.Context(), "")
 	expectError(t, err, block.ErrUnavailable, "unmounted")
 	_, err = r.Verify(t.Context(), first.ID, nil)
@@ -94,14 +95,14 @@ func TestDirectoryRepository(t *testing.T) {
 	expectError(t, r.store.put(t.Context(), "a/b", nil), block.ErrUnavailable, "unmounted")
 
 	again, err := Open(t.Context(), moved)
-	if must(t, err); again.ID() != r.ID() || r.ID() == newRig(t, nil).template.ID() {
+	if testkit.Check(t, err); again.ID() != r.ID() || r.ID() == newRig(t, nil).template.ID() {
 		t.Fatalf("repository %s reopened as %s", r.ID(), again.ID())
 	}
 	_, err = again.Delete(t.Context(), first.ID, nil)
-	must(t, err)
+	testkit.Check(t, err)
 	expectContent(t, again, second.ID, history()[2])
 	_, err = again.Delete(t.Context(), second.ID, nil)
-	must(t, err)
+	testkit.Check(t, err)
 	if left, err := filepath.Glob(moved.URL + "/*/*"); err != nil || len(left) > 0 {
 		t.Fatalf("files remain: %v, %v", left, err)
 	}
@@ -133,7 +134,7 @@ func TestConcurrentUseOfADirectory(t *testing.T) {
 			return nil
 		})
 	}
-	must(t, processes.Wait())
+	testkit.Check(t, processes.Wait())
 }
 
 func TestBareMountPointDoesNotBecomeARepository(t *testing.T) {
@@ -148,10 +149,10 @@ func TestBareMountPointDoesNotBecomeARepository(t *testing.T) {
 		t.Fatalf("the mount point holds %v, %v", entries, err)
 	}
 	_, err := OpenOrCreate(t.Context(), Target{URL: mountPoint + "/a/b", Init: true})
-	must(t, err)
+	testkit.Check(t, err)
 	for _, dir := range []string{"/a/b", "/new"} { // an existing repository, and a new one beside other files
 		_, err = OpenOrCreate(t.Context(), Target{URL: mountPoint + dir})
-		must(t, err)
+		testkit.Check(t, err)
 	}
 	_, err = OpenOrCreate(t.Context(), Target{URL: writeFile(t, "")})
 	expectError(t, err, block.ErrInvalid, "not a directory")

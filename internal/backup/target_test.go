@@ -4,6 +4,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -15,7 +16,7 @@ func TestTargetValidation(t *testing.T) {
 		{URL: "s3://bucket/a/b.c/", Endpoint: "s3.example:9000", Region: "eu-west-1", CAFile: "ca"},
 		{URL: "s3://bucket/", Endpoint: "http://[::1]:9000/"},
 	} {
-		must(t, target.Validate())
+		testkit.Check(t, target.Validate())
 	}
 	for _, target := range []Target{
 		{},

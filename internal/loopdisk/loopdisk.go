@@ -9,6 +9,8 @@ import (
 	"path/filepath"
 	"slices"
 	"testing"
+
+	"github.com/gabion-storage/gabion/internal/testkit"
 )
 
 // Mount makes a file system in a new sparse image, and mounts it on a new directory.
@@ -33,19 +35,10 @@ func MountTemp(tb testing.TB, fstype string, mkfsOptions ...string) (image, poin
 	dir := tb.TempDir()
 	image, point = filepath.Join(dir, "fs.img"), filepath.Join(dir, "mnt")
 	if err := Mount(image, point, fstype, size, mkfsOptions...); err != nil {
-		Unavailable(tb, err)
+		testkit.Unavailable(tb, err.Error())
 	}
 	tb.Cleanup(func() { _ = run("umount", "--lazy", point) }) // the test may have unmounted it
 	return image, point
-}
-
-// Unavailable skips a test whose file system cannot be set up. In CI it fails the test.
-func Unavailable(tb testing.TB, err error) {
-	tb.Helper()
-	if os.Getenv("CI") == "true" {
-		tb.Fatal(err)
-	}
-	tb.Skip(err)
 }
 
 func run(line ...string) error {

@@ -9,6 +9,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image"
 	"github.com/gabion-storage/gabion/server/vfs"
@@ -45,14 +46,14 @@ func newLab(t *testing.T, records bool) *lab {
 	for _, name := range "abc" {
 		l.addDisk(name, labCluster)
 		img, err := l.disks[name].CreateImage(image.Description{ID: labVolume, Name: "db", Size: labSize})
-		check(t, err)
-		check(t, errors.Join(img.Seal(1, 0), img.SetChecksums(records)))
+		testkit.Check(t, err)
+		testkit.Check(t, errors.Join(img.Seal(1, 0), img.SetChecksums(records)))
 		l.layout.Members = append(l.layout.Members, block.LayoutMember{Disk: l.id(name), In: true, Admitted: 1})
 	}
 	for run, names := range []string{"ab", "bc"} {
 		placed := block.LayoutRun{Index: block.RunIndex(run)}
 		for _, name := range names {
-			check(t, l.image(name).Birth(1, []block.RunIndex{placed.Index}))
+			testkit.Check(t, l.image(name).Birth(1, []block.RunIndex{placed.Index}))
 			placed.Disks = append(placed.Disks, l.id(name))
 		}
 		l.layout.Runs = append(l.layout.Runs, placed)
@@ -65,22 +66,15 @@ func newLab(t *testing.T, records bool) *lab {
 	return l
 }
 
-func check(t *testing.T, err error) {
-	t.Helper()
-	if err != nil {
-		t.Fatal(err)
-	}
-}
-
 func path(name rune) string { return "/" + string(name) }
 
 func (l *lab) addDisk(name rune, cluster block.ClusterID) {
-	check(l.t, l.mem.MkdirAll(path(name)))
+	testkit.Check(l.t, l.mem.MkdirAll(path(name)))
 	_, err := image.Init(l.mem, path(name), cluster, labGeometry)
-	check(l.t, err)
+	testkit.Check(l.t, err)
 	d, err := image.Open(l.mem, image.Config{Path: path(name), Cluster: cluster, Geometry: labGeometry})
-	check(l.t, err)
-	l.t.Cleanup(func() { check(l.t, d.Close()) })
+	testkit.Check(l.t, err)
+	l.t.Cleanup(func() { testkit.Check(l.t, d.Close()) })
 	l.disks[name] = d
 }
 
@@ -90,7 +84,7 @@ func (l *lab) member(name rune) *block.LayoutMember { return &l.layout.Members[n
 
 func (l *lab) image(name rune) *image.Image {
 	img, err := l.disks[name].Image(labVolume)
-	check(l.t, err)
+	testkit.Check(l.t, err)
 	return img
 }
 
@@ -99,7 +93,7 @@ func (l *lab) record(names string) {
 	l.layout.Serial++
 	for _, name := range names {
 		stored := l.layout
-		check(l.t, l.image(name).StoreLayout(&stored))
+		testkit.Check(l.t, l.image(name).StoreLayout(&stored))
 	}
 }
 
@@ -109,7 +103,7 @@ func (l *lab) write(names string, off int64, blocks int, fill byte) []byte {
 	for _, name := range names {
 		img := l.image(name)
 		w := &block.IO{Generation: img.Generation(), Sequence: 1, Op: block.OpWrite, Offset: off, Length: int64(len(data)), Data: data}
-		check(l.t, errors.Join(img.Reserve(w), img.Write(w), img.Sync()))
+		testkit.Check(l.t, errors.Join(img.Reserve(w), img.Write(w), img.Sync()))
 	}
 	return data
 }
@@ -122,17 +116,17 @@ func (l *lab) flushed(names string, off int64, blocks int, fill byte) {
 // markClean stores the checksums and clears the dirty bits, as an idle primary does.
 func (l *lab) markClean(names string) {
 	for _, name := range names {
-		check(l.t, l.image(name).ClearMarks(1, image.Behind|image.Unflushed))
+		testkit.Check(l.t, l.image(name).ClearMarks(1, image.Behind|image.Unflushed))
 	}
 }
 
 // damage changes a file of an image behind its back.
 func (l *lab) damage(name rune, file string, change func(vfs.File) error) {
 	dir, err := l.mem.OpenDir(path(name) + "/volumes/" + labVolume.String())
-	check(l.t, err)
+	testkit.Check(l.t, err)
 	f, err := dir.Open(file, 0)
-	check(l.t, err)
-	check(l.t, errors.Join(change(f), f.Sync(), f.Close(), dir.Close()))
+	testkit.Check(l.t, err)
+	testkit.Check(l.t, errors.Join(change(f), f.Sync(), f.Close(), dir.Close()))
 }
 
 // corrupt flips the first byte of a block, and returns its new value.
@@ -161,7 +155,7 @@ func (l *lab) open(names string) (*Disks, error) {
 func (l *lab) mustOpen(names string) *Disks {
 	l.t.Helper()
 	d, err := l.open(names)
-	check(l.t, err)
+	testkit.Check(l.t, err)
 	return d
 }
 
@@ -169,7 +163,7 @@ func (l *lab) mustOpen(names string) *Disks {
 func (l *lab) rescue(names, problems string) Result {
 	l.t.Helper()
 	r, err := l.mustOpen(names).Assemble(l.t.Context(), labVolume, l.output, func(int64, int64) {})
-	check(l.t, err)
+	testkit.Check(l.t, err)
 	l.verify(r, problems)
 	return r
 }
@@ -188,7 +182,7 @@ func (l *lab) verify(r Result, problems string) {
 		l.t.Errorf("the image is %s among %q, want only %s", r.File, left, file)
 	}
 	got, err := os.ReadFile(file)
-	check(l.t, errors.Join(err, os.Remove(file)))
+	testkit.Check(l.t, errors.Join(err, os.Remove(file)))
 	if !bytes.Equal(got, l.model) {
 		l.t.Errorf("the image of %d bytes differs from the model", len(got))
 	}

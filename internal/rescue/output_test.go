@@ -7,6 +7,7 @@ import (
 	"path/filepath"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image"
 	"github.com/gabion-storage/gabion/server/vfs"
@@ -27,9 +28,9 @@ func (l *lab) interrupt(d *Disks) {
 		l.t.Fatalf("got %v, or the image has its final name", err)
 	}
 	f, err := os.OpenFile(l.output+partialSuffix, os.O_WRONLY, 0)
-	check(l.t, err)
+	testkit.Check(l.t, err)
 	_, err = f.WriteAt([]byte("unsaved"), 2*group)
-	check(l.t, errors.Join(err, f.Close()))
+	testkit.Check(l.t, errors.Join(err, f.Close()))
 }
 
 func TestResume(t *testing.T) {
@@ -39,7 +40,7 @@ func TestResume(t *testing.T) {
 	d := l.mustOpen("abc")
 	l.interrupt(d)
 	r, err := d.Assemble(t.Context(), labVolume, l.output, func(int64, int64) {})
-	check(t, err)
+	testkit.Check(t, err)
 	if l.verify(r, "corrupt 0+1"); r.Resumed != extent || r.Data != 6*blockSize {
 		t.Errorf("got %+v", r)
 	}
@@ -55,15 +56,15 @@ func TestNothingIsOverwritten(t *testing.T) {
 	d := l.mustOpen("abc")
 	for _, suffix := range []string{"", incompleteSuffix, partialSuffix, checkpointSuffix} {
 		file := l.output + suffix
-		check(t, os.WriteFile(file, []byte("precious"), 0o600))
+		testkit.Check(t, os.WriteFile(file, []byte("precious"), 0o600))
 		_, err := d.Assemble(t.Context(), labVolume, l.output, nil)
 		mentions(t, err, file)
 		if got, err := os.ReadFile(file); string(got) != "precious" {
 			t.Errorf("%s has %.20q, %v", file, got, err)
 		}
-		check(t, os.Remove(file))
+		testkit.Check(t, os.Remove(file))
 	}
-	_, err := d.Assemble(t.Context(), labVolume, l.output, func(int64, int64) { check(t, os.WriteFile(l.output, nil, 0o600)) })
+	_, err := d.Assemble(t.Context(), labVolume, l.output, func(int64, int64) { testkit.Check(t, os.WriteFile(l.output, nil, 0o600)) })
 	if !errors.Is(err, block.ErrExists) {
 		t.Errorf("a file that appeared meanwhile: %v", err)
 	}
@@ -72,9 +73,9 @@ func TestNothingIsOverwritten(t *testing.T) {
 func TestOutputIsOutsideTheDisks(t *testing.T) {
 	dir, link := t.TempDir(), filepath.Join(t.TempDir(), "link")
 	_, err := image.Init(vfs.OS{}, dir, labCluster, labGeometry)
-	check(t, errors.Join(err, os.Symlink(filepath.Join(dir, "volumes"), link)))
+	testkit.Check(t, errors.Join(err, os.Symlink(filepath.Join(dir, "volumes"), link)))
 	d, err := Open(vfs.OS{}, []string{dir})
-	check(t, err)
+	testkit.Check(t, err)
 	defer d.Close()
 	for _, file := range []string{dir + "/x", dir + "/volumes/x", link + "/x", link + "/../x"} {
 		_, err := d.Assemble(t.Context(), labVolume, file, nil)

@@ -6,6 +6,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image"
@@ -78,7 +79,7 @@ func TestFormat1(t *testing.T) {
 	l.flushed("b", 0, 1, 'n') // /a was out, and only the dirty bit on /b shows it
 	l.rescue("abc", "conflict 0+1, unproven 0+2048, unproven 2048+1024")
 
-	check(t, l.image('b').Seal(2, 1))
+	testkit.Check(t, l.image('b').Seal(2, 1))
 	l.markClean("b")
 	l.rescue("abc", "unproven 0+2048, unproven 2048+1024")
 }
@@ -94,7 +95,7 @@ func TestDiskRestoredFromAnOldCopy(t *testing.T) {
 			"older generation": {func(l *lab) {
 				l.layout.Generation = 2
 				for _, name := range current {
-					check(l.t, l.image(name).Seal(2, 1))
+					testkit.Check(l.t, l.image(name).Seal(2, 1))
 				}
 				for _, name := range "abc" {
 					l.member(name).Admitted = 2
@@ -117,7 +118,7 @@ func TestDiskRestoredFromAnOldCopy(t *testing.T) {
 func TestOldCopyTakenUnderLoad(t *testing.T) {
 	l := newLab(t, true)
 	l.flushed("ab", 0, 1, 'o')
-	check(t, errors.Join(l.image('a').Checkpoint(), l.image('a').Checkpoint()))
+	testkit.Check(t, errors.Join(l.image('a').Checkpoint(), l.image('a').Checkpoint()))
 	l.record("bc")
 	l.flushed("b", 0, 1, 'n')
 	l.markClean("b")
@@ -169,7 +170,7 @@ func TestBadBlocks(t *testing.T) {
 func TestLostBlock(t *testing.T) {
 	l := newLab(t, true)
 	for _, name := range "ab" {
-		check(t, l.image(name).Resolve([]block.Verdict{{Kind: block.CondemnBlind, Offset: blockSize}}))
+		testkit.Check(t, l.image(name).Resolve([]block.Verdict{{Kind: block.CondemnBlind, Offset: blockSize}}))
 	}
 	mentions(t, l.rescue("abc", "corrupt 1+1").Ranges, "recorded it as lost")
 }
@@ -186,7 +187,7 @@ func TestTruncatedImage(t *testing.T) {
 func TestUnusableImages(t *testing.T) {
 	l := newLab(t, true)
 	l.damage('a', "head.idx", func(f vfs.File) error { return f.Truncate(0) })
-	check(t, l.disks['c'].Quarantine(labVolume, "test"))
+	testkit.Check(t, l.disks['c'].Quarantine(labVolume, "test"))
 	r := l.rescue("abc", "unproven 0+1024, unproven 1024+1024, unproven 2048+1024")
 	mentions(t, r.Notes, "the image on /a is not used")
 	mentions(t, r.Notes, "/c has a quarantined image")
@@ -202,7 +203,7 @@ func TestUnusableImages(t *testing.T) {
 
 func TestMigrations(t *testing.T) {
 	l := newLab(t, true)
-	check(t, l.image('c').Arrive(1, []block.RunIndex{0}))
+	testkit.Check(t, l.image('c').Arrive(1, []block.RunIndex{0}))
 	l.write("c", 0, 1, 'x') // partly copied
 	l.rescue("abc", "")
 	model := l.model
@@ -234,7 +235,7 @@ func TestTwoVolumesOfOneName(t *testing.T) {
 	l := newLab(t, true)
 	other := block.VolumeID{UUID: block.UUID{0xb}}
 	_, err := l.disks['c'].CreateImage(image.Description{ID: other, Name: "db", Size: group})
-	check(t, err)
+	testkit.Check(t, err)
 	d := l.mustOpen("abc")
 	if list := d.List(); len(list) != 2 || !list[0].Whole || list[0].Kind != "volume" || inBlocks(list[1].Ranges) != "unproven 0+1024" {
 		t.Errorf("got %+v", list)
@@ -253,7 +254,7 @@ func TestTwoVolumesOfOneName(t *testing.T) {
 func TestRefusedDisks(t *testing.T) {
 	l := newLab(t, true)
 	l.addDisk('f', block.ClusterID{UUID: block.UUID{0xf}})
-	check(t, l.mem.MkdirAll("/e"))
+	testkit.Check(t, l.mem.MkdirAll("/e"))
 	for names, words := range map[string]string{"af": "one cluster at a time", "aba": "give it once", "ae": "gabion.json", "az": "/z", "": "no disk"} {
 		_, err := l.open(names)
 		mentions(t, err, words)

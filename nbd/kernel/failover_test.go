@@ -11,6 +11,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/nbd/client"
 	"github.com/gabion-storage/gabion/nbd/kernel"
 	"github.com/gabion-storage/gabion/nbd/kernel/kerneltest"
@@ -41,7 +42,7 @@ func TestB029ServerKilled(t *testing.T) {
 				here, there = there, here
 			}
 			here.Serve()
-			eventually(t, "connected", 2*time.Second, func() bool { return health(m, v) == "connected" })
+			testkit.Eventually(t, 2*time.Second, "connected", func() bool { return health(m, v) == "connected" })
 		}
 		l.end(t, timer+slack)
 		r.detach(m, v)
@@ -61,7 +62,7 @@ func TestB030TrafficMoves(t *testing.T) {
 		time.Sleep(time.Second)
 		r.one.Stop()
 		r.attachment(v, another)
-		eventually(t, "requests at the new server", timer+slack, func() bool { return r.two.Requests() > 0 })
+		testkit.Eventually(t, timer+slack, "requests at the new server", func() bool { return r.two.Requests() > 0 })
 		l.end(t, timer+slack)
 		before := r.one.Requests()
 		r.one.Serve() // its return changes nothing
@@ -86,7 +87,7 @@ func TestB030PlannedMove(t *testing.T) {
 		l := r.load(d.Index)
 		time.Sleep(time.Second)
 		m.Moved(v.Volume)
-		eventually(t, "a move", 100*time.Millisecond, func() bool { return r.two.Sessions() == 4 })
+		testkit.Eventually(t, 100*time.Millisecond, "a move", func() bool { return r.two.Sessions() == 4 })
 		time.Sleep(time.Second)
 		l.end(t, 100*time.Millisecond) // nothing was in flight on the old sockets
 		before := r.two.Requests()
@@ -212,7 +213,7 @@ func TestH05OneOfFourSockets(t *testing.T) {
 		l := r.load(d.Index)
 		time.Sleep(time.Second)
 		r.one.CloseOne(v)
-		eventually(t, "connected", timer, func() bool { return r.one.Sessions() > 4 && health(m, v) == "connected" })
+		testkit.Eventually(t, timer, "connected", func() bool { return r.one.Sessions() > 4 && health(m, v) == "connected" })
 		time.Sleep(time.Minute)
 		if n := r.one.Sessions(); n != 8 || r.f.Established() != 4 {
 			t.Errorf("%d connections were made, %d stand", n, r.f.Established())
@@ -268,7 +269,7 @@ func TestH85PluginAway(t *testing.T) {
 		time.Sleep(30 * time.Minute)
 		m, stop = r.run()
 		defer stop()
-		eventually(t, "connected", slack, func() bool { return health(m, v) == "connected" })
+		testkit.Eventually(t, slack, "connected", func() bool { return health(m, v) == "connected" })
 		if now, err := m.Find(v.Volume); err != nil || now.Size != gib {
 			t.Errorf("the move changed the size: %+v, %v", now, err)
 		}
@@ -645,7 +646,7 @@ func TestDeafDriver(t *testing.T) {
 		r.f.Deaf = 1
 		r.f.Before("connect", func() { // a device manager reads the new device
 			go func() {
-				eventually(t, "a device", slack, func() bool { places, _ := r.f.Places(); return len(places) == 1 })
+				testkit.Eventually(t, slack, "a device", func() bool { places, _ := r.f.Places(); return len(places) == 1 })
 				<-r.f.Start(0)
 			}()
 		})

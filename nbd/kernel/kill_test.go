@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/nbd/kernel"
 	"github.com/gabion-storage/gabion/nbd/kernel/kerneltest"
 	"github.com/gabion-storage/gabion/server/block"
@@ -28,7 +29,7 @@ func (r *rig) killAt(point string, step func(m *kernel.Manager)) {
 	}
 	m := r.manager()
 	go step(m)
-	eventually(r.t, "being at "+point, 10*time.Second, func() bool { return r.faults.Hits(point) > 0 })
+	testkit.Eventually(r.t, 10*time.Second, "being at "+point, func() bool { return r.faults.Hits(point) > 0 })
 	time.Sleep(10 * time.Millisecond)
 	r.fork()
 	r.f.Orphan()
@@ -171,7 +172,7 @@ func (r *rig) keeps(m *kernel.Manager, v *kerneltest.Volume, d kernel.Device) {
 	case <-time.After(10 * time.Second):
 		r.t.Fatalf("a request waits, ten seconds after the server's return; the device is %s", health(m, v))
 	}
-	eventually(r.t, "connected", time.Second, func() bool { return health(m, v) == "connected" })
+	testkit.Eventually(r.t, time.Second, "connected", func() bool { return health(m, v) == "connected" })
 }
 
 // H76: if the driver is never called, or refuses, the device is unchanged.

@@ -8,6 +8,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/nbd/client"
 	"github.com/gabion-storage/gabion/nbd/kernel"
 	"github.com/gabion-storage/gabion/nbd/kernel/kerneltest"
@@ -182,7 +183,7 @@ func TestB069Unreadable(t *testing.T) {
 		}
 		r.one.Kill()
 		r.one.Serve()
-		eventually(t, "it is connected again", 10*time.Second, func() bool { return health(m, v) == "connected" })
+		testkit.Eventually(t, 10*time.Second, "it is connected again", func() bool { return health(m, v) == "connected" })
 		r.attach(m, v)
 		r.detach(m, v)
 		r.noResidue()
@@ -278,7 +279,7 @@ func TestH76DeviceMadeAndNotConnected(t *testing.T) {
 		ctx, cancel := context.WithCancel(context.Background())
 		ended := make(chan error, 1)
 		go func() { _, err := killed.Attach(ctx, v.Volume, false); ended <- err }()
-		eventually(t, "a device is made", time.Second, func() bool { return r.f.Calls("connect") > 1 })
+		testkit.Eventually(t, time.Second, "a device is made", func() bool { return r.f.Calls("connect") > 1 })
 		r.fork()
 		cancel()
 		if err := <-ended; err == nil {
@@ -288,7 +289,7 @@ func TestH76DeviceMadeAndNotConnected(t *testing.T) {
 		r.f.Curious = 0
 		m, stop := r.run()
 		defer stop()
-		eventually(t, "its record is gone", 5*time.Second, func() bool { return len(r.records()) == 0 })
+		testkit.Eventually(t, 5*time.Second, "its record is gone", func() bool { return len(r.records()) == 0 })
 		other := r.volume()
 		if d := r.attach(m, other); d.Index != 0 {
 			t.Errorf("took %s", d.Path)

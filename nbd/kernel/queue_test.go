@@ -8,6 +8,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/nbd/kernel"
 	"github.com/gabion-storage/gabion/nbd/kernel/kerneltest"
 	"github.com/gabion-storage/gabion/server/block"
@@ -42,7 +43,7 @@ func (q *queues) SetQueue(_ int, backend string, to kernel.Queue) error {
 
 func (q *queues) await(t *testing.T, v *kerneltest.Volume, within time.Duration, want kernel.Queue) {
 	t.Helper()
-	eventually(t, "the queue fits the limits", within, func() bool {
+	testkit.Eventually(t, within, "the queue fits the limits", func() bool {
 		q.mu.Lock()
 		defer q.mu.Unlock()
 		return q.of[v.Backend()] == want

@@ -242,16 +242,6 @@ func (l *load) end(t *testing.T, most time.Duration) {
 	t.Logf("%d requests, the longest took %v", l.count, l.longest)
 }
 
-// eventually waits, in steps of the bubble's time.
-func eventually(t *testing.T, what string, limit time.Duration, is func() bool) {
-	t.Helper()
-	for end := time.Now().Add(limit); !is(); time.Sleep(5 * time.Millisecond) {
-		if time.Now().After(end) {
-			t.Fatalf("not within %v: %s", limit, what)
-		}
-	}
-}
-
 // condition returns the condition of the volume's device.
 func condition(m *kernel.Manager, v *kerneltest.Volume) (kernel.Condition, error) {
 	d, err := m.Find(v.Volume)

@@ -9,6 +9,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/nbd/client"
 	"github.com/gabion-storage/gabion/nbd/kernel"
 	"github.com/gabion-storage/gabion/nbd/wire"
@@ -203,6 +204,6 @@ func TestStalledReceiverUnderTLS(t *testing.T) {
 		r.Change(func() { r.Deaf = 1 })
 		before := r.one.Sessions()
 		r.one.CloseOne(r.v)
-		eventually(t, "the stalled sockets are replaced", timer/2, func() bool { return r.one.Sessions() == before+8 })
+		testkit.Eventually(t, timer/2, "the stalled sockets are replaced", func() bool { return r.one.Sessions() == before+8 })
 	})
 }

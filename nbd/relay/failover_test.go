@@ -12,6 +12,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/nbd"
 	"github.com/gabion-storage/gabion/nbd/client"
 	"github.com/gabion-storage/gabion/nbd/nbdtest"
@@ -108,18 +109,9 @@ func (r trio) grant(p *primary) {
 
 func (r trio) connect(t *testing.T) *client.Client {
 	c, err := r.own.dial(name)
-	must(t, err)
+	testkit.Check(t, err)
 	t.Cleanup(c.Abort)
 	return c
-}
-
-func eventually(t *testing.T, what string, ok func() bool) {
-	t.Helper()
-	for end := time.Now().Add(30 * time.Second); !ok(); time.Sleep(time.Millisecond) {
-		if time.Now().After(end) {
-			t.Fatalf("timed out waiting until %s", what)
-		}
-	}
 }
 
 const parkedWrites = 8
@@ -131,9 +123,9 @@ func (p *primary) park(t *testing.T, c *client.Client) func() error {
 	for i := range byte(parkedWrites) {
 		c.Start(&client.Call{Op: block.OpWrite, Data: bytes.Repeat([]byte{i + 1}, 4096), Done: done})
 	}
-	eventually(t, "the writes are parked", func() bool { return p.parked.Load() == parkedWrites })
+	testkit.Eventually(t, 30*time.Second, "the writes are parked", func() bool { return p.parked.Load() == parkedWrites })
 	return func() (err error) {
-		eventually(t, "the writes have ended", func() bool { return len(done) == parkedWrites })
+		testkit.Eventually(t, 30*time.Second, "the writes have ended", func() bool { return len(done) == parkedWrites })
 		for range parkedWrites {
 			err = errors.Join(err, (<-done).Err)
 		}
@@ -173,7 +165,7 @@ func TestFailoverResendsInOrder(t *testing.T) {
 			outcome := r.old.park(t, r.connect(t))
 			r.grant(r.next)
 			strike(t, r)
-			must(t, outcome())
+			testkit.Check(t, outcome())
 			r.next.holds(t, parkedWrites)
 			first, second := r.old.seen()[0], r.next.seen()[0]
 			if !first.Last.IsZero() || second.Last != served || second.Stream != first.Stream || second.Number <= first.Number {
@@ -193,13 +185,13 @@ func TestFailoverToAndFromTheOwnServer(t *testing.T) {
 	outcome := r.old.park(t, c)
 	r.grant(r.own)
 	r.old.path.reset()
-	must(t, outcome())
+	testkit.Check(t, outcome())
 	r.own.holds(t, parkedWrites)
 	r.grant(r.next)
 	r.own.mu.Lock()
 	r.own.stream.Close(fmt.Errorf("%w: deposed", block.ErrUnavailable))
 	r.own.mu.Unlock()
-	must(t, c.Flush())
+	testkit.Check(t, c.Flush())
 	for _, p := range []*primary{r.old, r.next} {
 		if a := p.seen()[0]; a.Last != served || a.Stream != r.own.seen()[0].Stream {
 			t.Errorf("attempt %+v does not continue the stream", a)
@@ -216,12 +208,12 @@ func TestFailoverInTheMiddleOfARead(t *testing.T) {
 	done := make(chan *client.Call, 2)
 	r.old.parks.Store(true)
 	c.Start(&client.Call{Op: block.OpRead, Data: make([]byte, 1<<20), Done: done})
-	eventually(t, "the first read is parked", func() bool { return r.old.parked.Load() == 1 })
+	testkit.Eventually(t, 30*time.Second, "the first read is parked", func() bool { return r.old.parked.Load() == 1 })
 	r.old.parks.Store(false)
 	r.old.path.allowed.Store(1 << 20)
 	r.grant(r.next)
 	c.Start(&client.Call{Op: block.OpRead, Data: make([]byte, len(want)), Done: done})
-	eventually(t, "both reads are answered", func() bool { return len(done) == 2 })
+	testkit.Eventually(t, 30*time.Second, "both reads are answered", func() bool { return len(done) == 2 })
 	for range 2 {
 		if call := <-done; call.Err != nil || !bytes.HasPrefix(want, call.Data) {
 			t.Errorf("a read of %d bytes has wrong data: %v", len(call.Data), call.Err)
@@ -237,18 +229,18 @@ func TestFailoverDuringBlockStatus(t *testing.T) {
 	if err != nil || !slices.Equal(got, []block.Status{{Length: 1 << 20}}) {
 		t.Errorf("%+v, %v, want data", got, err)
 	}
-	must(t, c.Flush())
+	testkit.Check(t, c.Flush())
 }
 
 func TestFailoverSparesASlowPrimary(t *testing.T) {
 	r := newTrio(t)
-	must(t, r.connect(t).Flush()) // and then idle, without keepalives
+	testkit.Check(t, r.connect(t).Flush()) // and then idle, without keepalives
 	outcome := r.old.park(t, r.connect(t))
 	asked := r.own.asked.Load()
-	eventually(t, "the relay has checked who the primary is", func() bool { return r.own.asked.Load() > asked })
+	testkit.Eventually(t, 30*time.Second, "the relay has checked who the primary is", func() bool { return r.own.asked.Load() > asked })
 	r.old.parks.Store(false)
 	r.old.volume.Release()
-	must(t, outcome())
+	testkit.Check(t, outcome())
 	if got := r.old.seen(); len(got) != 2 || got[0].Stream == got[1].Stream {
 		t.Errorf("two connections made the attempts %+v", got)
 	}
@@ -281,10 +273,10 @@ func TestFailoverPastServersThatMayNotServe(t *testing.T) {
 		p.refusal.Store(&behind)
 		r.grant(p)
 		r.old.path.reset()
-		eventually(t, "the relay retries", func() bool { return len(p.seen()) > 1 })
+		testkit.Eventually(t, 30*time.Second, "the relay retries", func() bool { return len(p.seen()) > 1 })
 	}
 	r.next.refusal.Store(nil)
-	must(t, outcome())
+	testkit.Check(t, outcome())
 }
 
 func TestFailoverTimesOut(t *testing.T) {
@@ -301,23 +293,23 @@ func TestFailoverEndsWithTheConnection(t *testing.T) {
 		t.Run(end, func(t *testing.T) {
 			r := newTrio(t, func(c *nbd.Config) { c.MaxRequests = 2 })
 			nc, err := net.Dial("tcp", r.own.address)
-			must(t, err)
+			testkit.Check(t, err)
 			defer nc.Close()
 			_, err = client.Handshake(t.Context(), nc, client.Target{Export: name}, false)
-			must(t, err)
+			testkit.Check(t, err)
 			r.old.parks.Store(true)
 			_, err = nc.Write(bytes.Repeat(wire.Request{Command: wire.CmdFlush}.Append(nil), 4))
-			must(t, err)
-			eventually(t, "the slots are taken", func() bool { return r.old.parked.Load() == 2 })
+			testkit.Check(t, err)
+			testkit.Eventually(t, 30*time.Second, "the slots are taken", func() bool { return r.old.parked.Load() == 2 })
 			r.own.unknown.Store(true)
 			r.old.path.reset()
-			eventually(t, "the relay retries", func() bool { return r.own.asked.Load() > 2 })
+			testkit.Eventually(t, 30*time.Second, "the relay retries", func() bool { return r.own.asked.Load() > 2 })
 			if end == "shutdown" {
 				r.own.stop(t)
 			} else {
 				nc.Close()
 			}
-			eventually(t, "the connection is gone", func() bool { return r.own.Stats().Connections == 0 })
+			testkit.Eventually(t, 30*time.Second, "the connection is gone", func() bool { return r.own.Stats().Connections == 0 })
 		})
 	}
 }
@@ -334,7 +326,7 @@ func TestFailoverWithOlderPrimaries(t *testing.T) {
 				r.grant(r.next)
 				if event == "handover" {
 					r.old.volume.Move()
-					must(t, outcome())
+					testkit.Check(t, outcome())
 					r.next.holds(t, parkedWrites)
 					return
 				}
@@ -351,8 +343,8 @@ func TestFailoverIsForPlainClientsOnly(t *testing.T) {
 	r := newTrio(t)
 	for _, export := range []string{name, name + "/1/7"} {
 		c, err := client.Follow(t.Context(), []client.Target{{Network: "tcp", Address: r.own.address, Export: export}}, client.Config{})
-		must(t, err)
-		must(t, c.Close())
+		testkit.Check(t, err)
+		testkit.Check(t, c.Close())
 	}
 	if got := slices.Compact(r.old.seen()); !slices.Equal(got, []block.Attempt{{}}) {
 		t.Errorf("attempts %+v", got)

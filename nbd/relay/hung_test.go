@@ -5,7 +5,9 @@ import (
 	"fmt"
 	"sync/atomic"
 	"testing"
+	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/nbd/client"
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -32,23 +34,23 @@ func TestFailoverFromAHungDisk(t *testing.T) {
 				clear(call.Data)
 			}
 			c.Start(call)
-			eventually(t, "the request hangs", hung.Load)
+			testkit.Eventually(t, 30*time.Second, "the request hangs", hung.Load)
 			func() {
 				defer close(thaw)
 				r.grant(r.next)
 				r.own.mu.Lock()
 				r.own.stream.Close(fmt.Errorf("%w: deposed", block.ErrUnavailable))
 				r.own.mu.Unlock()
-				eventually(t, "the request is answered", func() bool { return len(call.Done) == 1 })
+				testkit.Eventually(t, 30*time.Second, "the request is answered", func() bool { return len(call.Done) == 1 })
 				if <-call.Done; call.Err != nil || !bytes.Equal(call.Data, want) {
 					t.Errorf("wrong data, or the error %v", call.Err)
 				}
 				r.next.holds(t, 7)
-				must(t, c.Flush()) // the blocked reader was replaced
+				testkit.Check(t, c.Flush()) // the blocked reader was replaced
 			}()
-			eventually(t, "the original ends", ended.Load)
-			must(t, c.Flush())
-			must(t, c.Close())
+			testkit.Eventually(t, 30*time.Second, "the original ends", ended.Load)
+			testkit.Check(t, c.Flush())
+			testkit.Check(t, c.Close())
 		})
 	}
 }

@@ -12,6 +12,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/internal/tlstest"
 	"github.com/gabion-storage/gabion/nbd"
 	"github.com/gabion-storage/gabion/nbd/client"
@@ -77,20 +78,20 @@ func start(t *testing.T, changes ...func(*server, *nbd.Config)) *server {
 	}
 	var err error
 	s.Server, err = nbd.New(config)
-	must(t, err)
+	testkit.Check(t, err)
 	ln, err := net.Listen("tcp", "127.0.0.1:0")
-	must(t, err)
+	testkit.Check(t, err)
 	s.address = ln.Addr().String()
 	served := make(chan error, 1)
 	go func() { served <- s.Serve(context.Background(), ln) }()
 	c, err := net.Dial("tcp", s.address) // which is taken once the server serves
-	must(t, err)
+	testkit.Check(t, err)
 	_, err = c.Read(make([]byte, 1))
-	must(t, errors.Join(err, c.Close()))
+	testkit.Check(t, errors.Join(err, c.Close()))
 	t.Cleanup(func() {
 		s.volume.Release()
 		s.stop(t)
-		must(t, <-served)
+		testkit.Check(t, <-served)
 	})
 	return s
 }
@@ -98,7 +99,7 @@ func start(t *testing.T, changes ...func(*server, *nbd.Config)) *server {
 func (s *server) stop(t *testing.T) {
 	ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
 	defer cancel()
-	must(t, s.Shutdown(ctx))
+	testkit.Check(t, s.Shutdown(ctx))
 }
 
 // pair is two servers, of which the first relays every client to the second.
@@ -113,13 +114,6 @@ func (s *server) dial(name string) (*client.Client, error) {
 	ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
 	defer cancel()
 	return client.Dial(ctx, client.Target{Network: "tcp", Address: s.address, Export: name, TLS: s.clientTLS}, client.Config{})
-}
-
-func must(t testing.TB, err error) {
-	t.Helper()
-	if err != nil {
-		t.Fatal(err)
-	}
 }
 
 // stream is a connection of the first server without a socket.
@@ -149,7 +143,7 @@ func open(t *testing.T, there *server, s block.Stream) block.Device {
 	where := func(context.Context, block.VolumeID) (string, error) { return there.address, nil }
 	e := relay.NewWithTLS(&nbdtest.Exports{}, where, there.relayTLS)
 	d, err := e.Open(t.Context(), name, stream{s.(*nbdtest.Stream), &net.TCPAddr{IP: net.IPv4(192, 0, 2, 7)}})
-	must(t, err)
+	testkit.Check(t, err)
 	return d
 }
 
@@ -165,9 +159,9 @@ func TestSeesTheSame(t *testing.T) {
 			return nil
 		}
 		direct, err := second.dial(name)
-		must(t, err)
+		testkit.Check(t, err)
 		relayed, err := first.dial(name)
-		must(t, err)
+		testkit.Check(t, err)
 		if direct.Export() != relayed.Export() {
 			t.Errorf("%+v through another server, %+v directly", relayed.Export(), direct.Export())
 		}
@@ -179,7 +173,7 @@ func TestSeesTheSame(t *testing.T) {
 			if _, err := c.WriteAt(make([]byte, 4096), 1<<20); !errors.Is(err, want) {
 				t.Errorf("%v, want %v", err, want)
 			}
-			must(t, c.Close())
+			testkit.Check(t, c.Close())
 		}
 	}
 }
@@ -217,12 +211,12 @@ func TestNoCircles(t *testing.T) {
 	first, second := pair(t)
 	second.elsewhere.Store(&first.address)
 	c, err := first.dial(name)
-	must(t, err)
-	must(t, c.Flush())
+	testkit.Check(t, err)
+	testkit.Check(t, c.Flush())
 	if first.volume.Streams() != 0 || second.volume.Streams() != 1 {
 		t.Errorf("%d and %d streams, want 0 and 1", first.volume.Streams(), second.volume.Streams())
 	}
-	must(t, c.Close())
+	testkit.Check(t, c.Close())
 }
 
 // Two servers each read more for the other's clients than they have memory for. Unread replies must
@@ -241,7 +235,7 @@ func TestServersDoNotWaitForEachOther(t *testing.T) {
 	for _, s := range []*server{first, second} {
 		for range clients {
 			c, err := s.dial(name)
-			must(t, err)
+			testkit.Check(t, err)
 			defer c.Abort()
 			p := make([]byte, 8<<20)
 			for range depth {
@@ -258,7 +252,7 @@ func TestServersDoNotWaitForEachOther(t *testing.T) {
 	for i := range cap(done) {
 		select {
 		case call := <-done:
-			must(t, call.Err)
+			testkit.Check(t, call.Err)
 		case <-time.After(30 * time.Second):
 			t.Fatalf("no reply after the first %d", i)
 		}
@@ -287,7 +281,7 @@ func TestWaitsForTheNextServer(t *testing.T) {
 		}
 	}
 	first.unknown.Store(false)
-	must(t, <-opened)
+	testkit.Check(t, <-opened)
 	if n := second.exports.Calls.Load(); n == 0 {
 		t.Error("it was not served at the second server")
 	}
@@ -298,8 +292,8 @@ func TestUnreachableIsTriedHere(t *testing.T) {
 	first, second := pair(t)
 	second.stop(t)
 	c, err := first.dial(name)
-	must(t, err)
-	must(t, c.Close())
+	testkit.Check(t, err)
+	testkit.Check(t, c.Close())
 
 	// The local server cannot serve it either. The client waits, and finally gets the cause.
 	first.exports.Refuse = map[string]error{name: fmt.Errorf("%w: %w: no copy here", block.ErrUnavailable, block.ErrPrecondition)}
@@ -312,14 +306,14 @@ func TestUnreachableIsTriedHere(t *testing.T) {
 // A server that is stopped takes connections and says nothing.
 func TestSilentServer(t *testing.T) {
 	ln, err := net.Listen("tcp", "127.0.0.1:0")
-	must(t, err)
+	testkit.Check(t, err)
 	defer ln.Close()
 	first := start(t)
 	silent := ln.Addr().String()
 	first.elsewhere.Store(&silent)
 	c, err := first.dial(name)
-	must(t, err)
-	must(t, c.Close())
+	testkit.Check(t, err)
+	testkit.Check(t, c.Close())
 }
 
 // The primary receives the client's address, which its rules for same-host devices depend on.
@@ -338,8 +332,8 @@ func TestTheClientsAddressIsPassedOn(t *testing.T) {
 	first := start(t) // its client is on its own host, so whatever that one's address is, the other server sees it
 	first.elsewhere.Store(&there.address)
 	c, err := first.dial(name)
-	must(t, err)
-	must(t, c.Close())
+	testkit.Check(t, err)
+	testkit.Check(t, c.Close())
 	if got := <-from; !strings.HasPrefix(got, "127.0.0.1:") || !strings.HasSuffix(got, " true") {
 		t.Errorf("the other server heard %q", got)
 	}
@@ -349,17 +343,17 @@ func TestTheClientsAddressIsPassedOn(t *testing.T) {
 func TestGrowth(t *testing.T) {
 	first, second := pair(t)
 	nc, err := net.Dial("tcp", first.address)
-	must(t, err)
+	testkit.Check(t, err)
 	defer nc.Close()
 	_, err = client.Handshake(t.Context(), nc, client.Target{Export: name}, false)
-	must(t, err)
+	testkit.Check(t, err)
 	beyond := wire.Request{Command: 1, Offset: 48 << 20, Length: 512}
 	errno := func() byte {
 		_, err := nc.Write(append(beyond.Append(nil), make([]byte, 512)...))
-		must(t, err)
+		testkit.Check(t, err)
 		var p [wire.SimpleReplySize]byte
 		_, err = nc.Read(p[:])
-		must(t, err)
+		testkit.Check(t, err)
 		return p[7]
 	}
 	if got := errno(); got != byte(wire.ENOSPC) {
@@ -407,7 +401,7 @@ func TestTheEndDoesNotWaitForAStoppedServer(t *testing.T) {
 	}
 	defer close(goOn)
 	c, err := first.dial(name)
-	must(t, err)
+	testkit.Check(t, err)
 	c.Start(&client.Call{Op: block.OpFlush, Done: make(chan *client.Call, 1)})
 	<-inside
 	c.Abort()
@@ -418,7 +412,7 @@ func TestTheEndDoesNotWaitForAStoppedServer(t *testing.T) {
 func TestTheEndOfTheOtherServerIsPassedOn(t *testing.T) {
 	first, second := pair(t)
 	c, err := first.dial(name + "/1/7")
-	must(t, err)
+	testkit.Check(t, err)
 	second.stop(t)
 	if _, err := c.ReadAt(make([]byte, 512), 0); !errors.Is(err, block.ErrUnavailable) {
 		t.Errorf("%v, want the end of the connection", err)
@@ -442,7 +436,7 @@ func TestMovesFromServerToServer(t *testing.T) {
 		s.exports.Volumes = first.exports.Volumes
 	}
 	c, err := first.dial(name)
-	must(t, err)
+	testkit.Check(t, err)
 	p := make([]byte, 4096)
 	for i := range 200 {
 		for k := range p {
@@ -463,14 +457,14 @@ func TestMovesFromServerToServer(t *testing.T) {
 		}
 		first.volume.Move()
 		for range 33 {
-			must(t, (<-done).Err)
+			testkit.Check(t, (<-done).Err)
 		}
 		got := make([]byte, len(p))
 		if _, err := c.ReadAt(got, 31*4096); err != nil || !bytes.Equal(got, p) {
 			t.Fatalf("round %d: %v", i, err)
 		}
 	}
-	must(t, c.Close())
+	testkit.Check(t, c.Close())
 }
 
 // A server stops after handing over its volumes. Clients relayed by another server stay connected,
@@ -479,16 +473,16 @@ func TestIdleClientsOutliveAServerThatStops(t *testing.T) {
 	first, second := pair(t)
 	first.exports.Volumes = second.exports.Volumes
 	c, err := first.dial(name)
-	must(t, err)
-	must(t, c.Flush())
+	testkit.Check(t, err)
+	testkit.Check(t, c.Flush())
 	second.volume.Move()
 	first.elsewhere.Store(nil)
 	second.stop(t)
 	if _, err := c.BlockStatus(0, 1<<20); err != nil {
 		t.Error(err)
 	}
-	must(t, c.Flush())
-	must(t, c.Close())
+	testkit.Check(t, c.Flush())
+	testkit.Check(t, c.Close())
 }
 
 func newGuard(t testing.TB, p socket.Policy) *socket.Guard {

@@ -5,7 +5,9 @@ import (
 	"errors"
 	"strings"
 	"testing"
+	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/internal/tlstest"
 	"github.com/gabion-storage/gabion/nbd"
 	"github.com/gabion-storage/gabion/nbd/client"
@@ -45,7 +47,7 @@ func loadUntil(t *testing.T, c *client.Client, what string, done func() bool) {
 	t.Helper()
 	const depth = 16
 	var round byte
-	eventually(t, what, func() bool {
+	testkit.Eventually(t, 30*time.Second, what, func() bool {
 		last := done()
 		round++
 		data, answers := bytes.Repeat([]byte{round}, 4096), make(chan *client.Call, depth)
@@ -53,7 +55,7 @@ func loadUntil(t *testing.T, c *client.Client, what string, done func() bool) {
 			c.Start(&client.Call{Op: block.OpWrite, Offset: i * 4096, Data: data, Done: answers})
 		}
 		for range depth {
-			must(t, (<-answers).Err)
+			testkit.Check(t, (<-answers).Err)
 		}
 		got := make([]byte, depth*4096)
 		if _, err := c.ReadAt(got, 0); err != nil || !bytes.Equal(got, bytes.Repeat(data, depth)) {
@@ -71,7 +73,7 @@ func TestTLSReplacesPlainSessions(t *testing.T) {
 			var clients [2]*client.Client // the second stays idle
 			for i := range clients {
 				c, err := r.own.dial(export)
-				must(t, err)
+				testkit.Check(t, err)
 				defer c.Abort()
 				clients[i] = c
 			}
@@ -81,7 +83,7 @@ func TestTLSReplacesPlainSessions(t *testing.T) {
 			r.own.tls.Set(tlstest.Optional)
 			loadUntil(t, clients[0], "no relay is plain", func() bool { return plain(r.old.relayGuard) == 0 })
 			r.old.tls.Set(tlstest.Required)
-			must(t, errors.Join(clients[0].Flush(), clients[1].Flush()))
+			testkit.Check(t, errors.Join(clients[0].Flush(), clients[1].Flush()))
 		})
 	}
 }
@@ -95,14 +97,14 @@ func TestTLSReplacementAwaitsParkedWrites(t *testing.T) {
 	r.own.outage.Store(true)
 	r.own.lookups.Store(0)
 	r.own.tls.Set(tlstest.Optional)
-	eventually(t, "the first tries have failed", func() bool { return r.own.lookups.Load() >= 4 })
+	testkit.Eventually(t, 30*time.Second, "the first tries have failed", func() bool { return r.own.lookups.Load() >= 4 })
 	outcome := r.old.park(t, c)
 	r.old.parks.Store(false)
 	r.own.outage.Store(false)
 	loadUntil(t, c, "the idle session is replaced", func() bool { return len(r.old.seen()) == 3 })
 	r.old.volume.Release()
-	must(t, outcome())
-	eventually(t, "no relay is plain", func() bool { return plain(r.old.relayGuard) == 0 })
+	testkit.Check(t, outcome())
+	testkit.Eventually(t, 30*time.Second, "no relay is plain", func() bool { return plain(r.old.relayGuard) == 0 })
 }
 
 func TestTLSClientIsNotRelayedInTheClear(t *testing.T) {
@@ -110,7 +112,7 @@ func TestTLSClientIsNotRelayedInTheClear(t *testing.T) {
 	r.own.exports.Refuse = map[string]error{name: block.ErrUnavailable} // prevents a planned replacement
 	c := r.connect(t)
 	r.own.tls.Set(tlstest.Optional)
-	must(t, c.Flush())
+	testkit.Check(t, c.Flush())
 	if n := len(r.old.seen()); n != 2 {
 		t.Errorf("the request went over connection %d", n)
 	}

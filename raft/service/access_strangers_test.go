@@ -8,6 +8,7 @@ import (
 
 	"google.golang.org/grpc"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
@@ -17,7 +18,7 @@ func TestOneHostCannotOccupyAllReviews(t *testing.T) {
 	w := newGuardedWorld(t, func(c *Config) { c.TokenReviewer = reviewer })
 	ctx, cancel := context.WithCancel(t.Context())
 	enroll := func(ctx context.Context) error { // on a new connection, without the client's retries
-		conn := must(grpc.NewClient(w.address(), append(client.DialOptions(), client.WithTLS(certified("")))...))
+		conn := testkit.Must(grpc.NewClient(w.address(), append(client.DialOptions(), client.WithTLS(certified("")))...))
 		defer conn.Close()
 		return metapb.FromStatus(errorOf(metapb.NewMetadataClient(conn).Enroll(ctx, byKubernetes("node:a", "a", "slow"))))
 	}

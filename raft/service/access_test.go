@@ -14,6 +14,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/internal/tlstest"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/internal/access"
@@ -46,7 +47,7 @@ func newGuardedWorld(t *testing.T, config ...func(*Config)) guardedWorld {
 func (w guardedWorld) address() string { return w.listen.Addr().String() }
 
 func (w guardedWorld) dialWith(policy socket.DialPolicy, options ...grpc.DialOption) *client.Client {
-	c := must(client.Dial([]string{w.address()}, append(options, client.WithTLS(policy))...))
+	c := testkit.Must(client.Dial([]string{w.address()}, append(options, client.WithTLS(policy))...))
 	w.t.Cleanup(func() { _ = c.Close() })
 	return c
 }
@@ -77,8 +78,8 @@ func wantDenied(t *testing.T, err error, reason string) {
 func runningWatch(t *testing.T, c *client.Client) (end func() error) {
 	ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
 	t.Cleanup(cancel)
-	stream := must(c.Watch(ctx, &metapb.WatchRequest{History: true, Follow: true}))
-	must(stream.Recv())
+	stream := testkit.Must(c.Watch(ctx, &metapb.WatchRequest{History: true, Follow: true}))
+	testkit.Must(stream.Recv())
 	return func() (err error) {
 		for err == nil {
 			_, err = stream.Recv()
@@ -92,25 +93,25 @@ func TestWhoObtainsAToken(t *testing.T) {
 	w, ctx := newGuardedWorld(t), t.Context()
 	controller, reader := w.as("controller:a"), w.as("read-only:a")
 	attach, get := &metapb.AttachRequest{Volume: byName("v"), Node: "a"}, &metapb.GetAttachmentRequest{Volume: byName("v"), Node: "a"}
-	attached := must(controller.Attach(ctx, attach))
-	token := must(w.as("node:a").GetAttachment(ctx, get)).GetAttachment().GetToken()
+	attached := testkit.Must(controller.Attach(ctx, attach))
+	token := testkit.Must(w.as("node:a").GetAttachment(ctx, get)).GetAttachment().GetToken()
 	for _, c := range []*client.Client{w.as("admin:b"), w.Client} {
-		if got := must(c.Attach(ctx, attach)).GetAttachment().GetToken(); len(got) == 0 || !bytes.Equal(got, token) {
+		if got := testkit.Must(c.Attach(ctx, attach)).GetAttachment().GetToken(); len(got) == 0 || !bytes.Equal(got, token) {
 			t.Fatal("the node and an operator do not get the same token")
 		}
 	}
 	replies := []proto.Message{
-		attached, must(controller.Attach(ctx, attach)),
-		must(w.as("node:b").GetVolume(ctx, &metapb.GetVolumeRequest{Volume: byName("v")})),
-		must(reader.ListVolumes(ctx, &metapb.ListVolumesRequest{})),
-		must(reader.ReadMap(ctx, &metapb.ReadMapRequest{VolumeId: attached.GetVolume().GetId()})),
+		attached, testkit.Must(controller.Attach(ctx, attach)),
+		testkit.Must(w.as("node:b").GetVolume(ctx, &metapb.GetVolumeRequest{Volume: byName("v")})),
+		testkit.Must(reader.ListVolumes(ctx, &metapb.ListVolumesRequest{})),
+		testkit.Must(reader.ReadMap(ctx, &metapb.ReadMapRequest{VolumeId: attached.GetVolume().GetId()})),
 	}
-	events := must(reader.Watch(ctx, &metapb.WatchRequest{History: true}))
+	events := testkit.Must(reader.Watch(ctx, &metapb.WatchRequest{History: true}))
 	for e, err := events.Recv(); err == nil; e, err = events.Recv() {
 		replies = append(replies, e)
 	}
 	for _, reply := range replies {
-		if bytes.Contains(must(proto.Marshal(reply)), token) {
+		if bytes.Contains(testkit.Must(proto.Marshal(reply)), token) {
 			t.Errorf("a %T holds the token", reply)
 		}
 	}
@@ -123,25 +124,25 @@ func TestNodeActsOnlyAsItself(t *testing.T) {
 	w, ctx := newGuardedWorld(t), t.Context()
 	own, other := w.as("node:a"), w.as("node:b")
 	wantDenied(t, errorOf(other.RegisterConsumer(ctx, &metapb.Consumer{Name: "a", Rack: "r1"})), "may not act for")
-	must(own.RegisterConsumer(ctx, &metapb.Consumer{Name: "a", Rack: "r1"}))
+	testkit.Must(own.RegisterConsumer(ctx, &metapb.Consumer{Name: "a", Rack: "r1"}))
 	attach := &metapb.AttachRequest{Volume: byName("v"), Node: "a", RecordsFormat: true}
 	wantDenied(t, errorOf(own.Attach(ctx, attach)), "may not call Attach")
-	format := &metapb.SetFormatRequest{Volume: byName("v"), AttachmentId: must(w.Attach(ctx, attach)).GetAttachment().GetId(), Format: metapb.Volume_DONE}
+	format := &metapb.SetFormatRequest{Volume: byName("v"), AttachmentId: testkit.Must(w.Attach(ctx, attach)).GetAttachment().GetId(), Format: metapb.Volume_DONE}
 	wantDenied(t, errorOf(other.SetFormat(ctx, format)), "may not act for")
-	must(own.SetFormat(ctx, format))
+	testkit.Must(own.SetFormat(ctx, format))
 }
 
 func TestOnlyAServerActsForOthers(t *testing.T) {
 	t.Parallel()
 	w, ctx := newGuardedWorld(t), t.Context()
-	forAnn := client.OnBehalfOf(must(metapb.ParseIdentity("admin:ann")))
+	forAnn := client.OnBehalfOf(testkit.Must(metapb.ParseIdentity("admin:ann")))
 	remove := &metapb.DeleteVolumeRequest{Volume: byName("v")}
 	for _, id := range []string{"", "node:a", "admin:bob"} {
 		wantDenied(t, errorOf(w.dialWith(certified(id), forAnn).DeleteVolume(ctx, remove)), "only a server may")
 	}
 	wantDenied(t, errorOf(w.dialWith(nil, forAnn).RotateCA(ctx, &metapb.RotateCARequest{})), "needs a TLS connection")
 	wantDenied(t, errorOf(w.as("server:n2").DeleteVolume(ctx, remove)), "may not call DeleteVolume")
-	must(w.dialWith(certified("server:n2"), forAnn).DeleteVolume(ctx, remove))
+	testkit.Must(w.dialWith(certified("server:n2"), forAnn).DeleteVolume(ctx, remove))
 	if log := w.log.String(); !strings.Contains(log, "rpc=DeleteVolume caller=admin:ann") || strings.Contains(log, "rpc=GetVolume") {
 		t.Errorf("the log must record the deletion alone: %s", log)
 	}
@@ -167,7 +168,7 @@ func TestForwardedCallerGainsNoRights(t *testing.T) {
 	}
 	wantDenied(t, forward(channel.Caller{}, "Enroll"), "needs a TLS connection")
 	wantDenied(t, forward(channel.Caller{TLS: true}, "ListNodes"), "no certificate")
-	wantDenied(t, forward(channel.Caller{TLS: true, Identity: must(metapb.ParseIdentity("node:a"))}, "ListNodes"), "node:a may not call")
+	wantDenied(t, forward(channel.Caller{TLS: true, Identity: testkit.Must(metapb.ParseIdentity("node:a"))}, "ListNodes"), "node:a may not call")
 }
 
 func TestLockoutEndsStreamsAndConnections(t *testing.T) {
@@ -185,7 +186,7 @@ func TestStrangersAreBounded(t *testing.T) {
 	t.Parallel()
 	w := newGuardedWorld(t)
 	stranger := func() metapb.MetadataClient {
-		conn := must(grpc.NewClient(w.address(), append(client.DialOptions(), client.WithTLS(certified("")))...))
+		conn := testkit.Must(grpc.NewClient(w.address(), append(client.DialOptions(), client.WithTLS(certified("")))...))
 		t.Cleanup(func() { _ = conn.Close() })
 		return metapb.NewMetadataClient(conn)
 	}
@@ -206,7 +207,7 @@ func TestStrangersAreBounded(t *testing.T) {
 func TestCallLimitIsNoRefusal(t *testing.T) {
 	t.Parallel()
 	w := newGuardedWorld(t)
-	c := must(channel.New(w.address(), certified(""), client.DialOptions()...))
+	c := testkit.Must(channel.New(w.address(), certified(""), client.DialOptions()...))
 	defer c.Close()
 	for i := range 3 * strangerCalls {
 		_, err := metapb.NewMetadataClient(c).Enroll(t.Context(), &metapb.EnrollRequest{})
@@ -251,7 +252,7 @@ func TestClientRecoversFromRefusals(t *testing.T) {
 	stale, current, policy := newGuardedWorld(t), newGuardedWorld(t), certified("admin:a")
 	list := func(c *client.Client) error { return errorOf(c.ListNodes(t.Context(), &metapb.ListNodesRequest{})) }
 	both := func() *client.Client {
-		c := must(client.Dial([]string{stale.address(), current.address()}, client.WithTLS(policy)))
+		c := testkit.Must(client.Dial([]string{stale.address(), current.address()}, client.WithTLS(policy)))
 		t.Cleanup(func() { _ = c.Close() })
 		return c
 	}

@@ -4,6 +4,7 @@ import (
 	"errors"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -20,7 +21,7 @@ func TestPrimaryStaysWithOneOfTwoConsumers(t *testing.T) {
 	first := b.attachAs(sharedDevice("n1")).GetAttachment()
 	b.attachAs(sharedDevice("n2"))
 	for _, entry := range []string{"n2", "n1", "n3", "n2"} {
-		r := must(b.GetPrimary(t.Context(), &metapb.GetPrimaryRequest{VolumeId: b.id, Node: entry}))
+		r := testkit.Must(b.GetPrimary(t.Context(), &metapb.GetPrimaryRequest{VolumeId: b.id, Node: entry}))
 		if plan := b.after(2 * stableAfter); plan != nil || r.GetPrimary().GetNode() != "n1" {
 			t.Fatalf("a client at %s is sent to %s, and the plan is %v", entry, r.GetPrimary().GetNode(), plan)
 		}
@@ -43,7 +44,7 @@ func TestH87UnsafeConsumersDoNotTakeTurns(t *testing.T) {
 	}
 	w.attachAs(sharedDevice("n1"))
 	w.attachAs(sharedDevice("n2"))
-	if r := must(w.GetPrimary(t.Context(), &metapb.GetPrimaryRequest{VolumeId: v, Node: "n1"})); r.GetPrimary().GetNode() != "n2" {
+	if r := testkit.Must(w.GetPrimary(t.Context(), &metapb.GetPrimaryRequest{VolumeId: v, Node: "n1"})); r.GetPrimary().GetNode() != "n2" {
 		t.Errorf("n2 serves the volume, and a client at n1 is sent to %s", r.GetPrimary().GetNode())
 	}
 	if err := w.grant(v, "n1"); !errors.Is(err, block.ErrInUse) {

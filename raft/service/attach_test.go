@@ -15,6 +15,7 @@ import (
 
 	"google.golang.org/grpc/codes"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/fault"
@@ -158,28 +159,22 @@ func TestH74LateDuplicates(t *testing.T) {
 		_, err := w.DeleteVolume(ctx, &metapb.DeleteVolumeRequest{Volume: byName("v")})
 		return err
 	}
-	must := func(err error) {
-		t.Helper()
-		if err != nil {
-			t.Fatal(err)
-		}
-	}
 	old := w.create("v", gib)
 	w.attach("v", "c1")
 
 	var newer string
-	must(hung(detach, func() {
-		must(detach(t.Context()))
+	testkit.Check(t, hung(detach, func() {
+		testkit.Check(t, detach(t.Context()))
 		newer = w.attach("v", "c1").Attachment.Id
 	}))
 	if got := w.attach("v", "c1").Attachment.Id; got != newer {
 		t.Error("a late detach ended a newer attachment")
 	}
-	must(detach(t.Context()))
+	testkit.Check(t, detach(t.Context()))
 
 	var made string
-	must(hung(remove, func() {
-		must(remove(t.Context()))
+	testkit.Check(t, hung(remove, func() {
+		testkit.Check(t, remove(t.Context()))
 		made = w.create("v", gib).Id
 	}))
 	g, err := w.GetVolume(t.Context(), &metapb.GetVolumeRequest{Volume: byName("v")})

@@ -9,6 +9,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/internal/diagnosis"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/fault"
@@ -32,7 +33,7 @@ func wantExplained(t *testing.T, s *metapb.GetStatusResponse) {
 // wantCauses checks all causes, each given as "KIND VOLUMES/BLOCKED".
 func (w *world) wantCauses(want ...string) []*metapb.Cause {
 	w.t.Helper()
-	s := must(w.GetStatus(w.t.Context(), &metapb.GetStatusRequest{}))
+	s := testkit.Must(w.GetStatus(w.t.Context(), &metapb.GetStatusRequest{}))
 	wantExplained(w.t, s)
 	w.wantDisksNamed(s)
 	var got []string
@@ -67,7 +68,7 @@ func (w *world) fill(prefix string, n int, on ...*metapb.Disk) (list []*primary)
 }
 
 func (w *world) complain(node string, list ...*metapb.Condition) {
-	must(w.ReportDisks(w.t.Context(), &metapb.ReportDisksRequest{Node: node, Conditions: list}))
+	testkit.Must(w.ReportDisks(w.t.Context(), &metapb.ReportDisksRequest{Node: node, Conditions: list}))
 }
 
 func (w *world) measure() { w.service.measureProgress() }
@@ -131,7 +132,7 @@ func TestResyncCause(t *testing.T) {
 		w.clock.pass(passed)
 		w.beat(d...)
 		w.measure()
-		return must(w.GetStatus(t.Context(), &metapb.GetStatusRequest{})).Causes[0]
+		return testkit.Must(w.GetStatus(t.Context(), &metapb.GetStatusRequest{})).Causes[0]
 	}
 	tells(t, after(0), 0, "node n3", "degraded", "Resyncing", "No action")
 	w.wantCauses("Resync 3/0")
@@ -190,7 +191,7 @@ func TestSpaceCauses(t *testing.T) {
 	}
 	d[0].State = metapb.Disk_FULL
 	w.beat(d...)
-	must(w.ReportDisks(t.Context(), &metapb.ReportDisksRequest{Node: "n1", Disks: d[:1], Conditions: []*metapb.Condition{
+	testkit.Must(w.ReportDisks(t.Context(), &metapb.ReportDisksRequest{Node: "n1", Disks: d[:1], Conditions: []*metapb.Condition{
 		condition(metapb.Condition_ERROR, "volume a01", "Writes wait for space.", "Add a disk."),
 	}}))
 	causes := w.wantCauses("DiskFull 2/1", "DiskNearlyFull 1/0")
@@ -233,13 +234,13 @@ func TestBackupFailuresAreGroupedByTarget(t *testing.T) {
 	w, _ := clusterOf(t, 1)
 	due := w.clock.Now()
 	for i, target := range append(slices.Repeat([]string{"s3"}, conditionsNamed+2), "nfs", "late") {
-		vol := must(w.CreateVolume(t.Context(), &metapb.CreateVolumeRequest{Name: fmt.Sprint("v", i), Size: gib, Policy: &metapb.Policy{BackupSchedule: "1h", BackupTarget: target}}))
+		vol := testkit.Must(w.CreateVolume(t.Context(), &metapb.CreateVolumeRequest{Name: fmt.Sprint("v", i), Size: gib, Policy: &metapb.Policy{BackupSchedule: "1h", BackupTarget: target}}))
 		c := &metapb.ScheduleCommand{VolumeId: vol.Id, Kind: metapb.ScheduleKind_SCHEDULE_BACKUP}
 		c.Step = &metapb.ScheduleCommand_Plan_{Plan: &metapb.ScheduleCommand_Plan{Timing: &metapb.ScheduleTiming{Schedule: "1h", DueAt: due.UnixNano(), DeadlineAt: due.UnixNano() + 1}}}
-		must(w.service.CommitSchedule(t.Context(), c))
+		testkit.Must(w.service.CommitSchedule(t.Context(), c))
 		if target != "late" {
 			c.Step = &metapb.ScheduleCommand_Fail_{Fail: &metapb.ScheduleCommand_Fail{Message: "access denied"}}
-			must(w.service.CommitSchedule(t.Context(), c))
+			testkit.Must(w.service.CommitSchedule(t.Context(), c))
 		}
 	}
 	w.clock.pass(time.Second)
@@ -250,7 +251,7 @@ func TestIntegrityCauses(t *testing.T) {
 	t.Parallel()
 	g := newGuarded(t, 2)
 	for _, p := range g.fill("v", 2, g.disks...) {
-		must(g.ReportEvent(t.Context(), &metapb.ReportEventRequest{Event: &metapb.Event{Type: "BlocksLost", VolumeId: p.fence.VolumeId, Message: "lost"}}))
+		testkit.Must(g.ReportEvent(t.Context(), &metapb.ReportEventRequest{Event: &metapb.Event{Type: "BlocksLost", VolumeId: p.fence.VolumeId, Message: "lost"}}))
 	}
 	g.corrupt(g.disks[1], DefaultCorruptionLimit)
 	g.wantCauses("VolumeDamaged 2/0", "DiskCorrupting 2/0")
@@ -266,10 +267,10 @@ func TestPolicyCauses(t *testing.T) {
 	w, d := clusterOf(t, 2)
 	w.fill("v", 2, d[0])
 	for _, name := range []string{"v00", "v01"} {
-		must(w.SetVolumePolicy(t.Context(), &metapb.SetVolumePolicyRequest{Volume: byName(name), Changes: &metapb.Policy{Replicas: 2}}))
+		testkit.Must(w.SetVolumePolicy(t.Context(), &metapb.SetVolumePolicyRequest{Volume: byName(name), Changes: &metapb.Policy{Replicas: 2}}))
 	}
 	tells(t, w.wantCauses("PolicyChange 2/0")[0], 0, "1 of 2 replicas", "Moving")
-	must(w.Cordon(t.Context(), &metapb.CordonRequest{Node: "n2"}))
+	testkit.Must(w.Cordon(t.Context(), &metapb.CordonRequest{Node: "n2"}))
 	tells(t, w.wantCauses("PolicyUnmet 2/0", "NodeCordoned 0/0")[0], 0, "cordon")
 }
 
@@ -277,7 +278,7 @@ func TestLoadsAreOneCause(t *testing.T) {
 	t.Parallel()
 	w, _ := clusterOf(t, 1)
 	for i := range conditionsNamed + 1 {
-		must(w.CreateVolume(t.Context(), &metapb.CreateVolumeRequest{Name: fmt.Sprint("v", i), Size: gib, Load: &metapb.Load{Target: "t", Backup: "b"}}))
+		testkit.Must(w.CreateVolume(t.Context(), &metapb.CreateVolumeRequest{Name: fmt.Sprint("v", i), Size: gib, Load: &metapb.Load{Target: "t", Backup: "b"}}))
 	}
 	tells(t, w.wantCauses("Loading 21/0")[0], 0, "21 volumes", "keeps trying")
 }
@@ -299,10 +300,10 @@ func TestOutageIsShownAfterAnElection(t *testing.T) {
 	w.restart()
 	w.volume("v00") // waits for the new term
 	down := &metapb.RecordOutage{Outage: &metapb.Outage{Node: "n3", Since: w.clock.Now().Add(-time.Minute).UnixNano()}}
-	must(w.service.propose(t.Context(), &metapb.Command{Kind: &metapb.Command_RecordOutage{RecordOutage: down}}))
+	testkit.Must(w.service.propose(t.Context(), &metapb.Command{Kind: &metapb.Command_RecordOutage{RecordOutage: down}}))
 	tells(t, w.wantCauses("NodeDown 1/0")[0], 0, "node n3", "no heartbeat for 1m0s")
 	w.wantHealth("v00", metapb.VolumeHealth_DEGRADED, 2)
-	s, listed := must(w.GetStatus(t.Context(), &metapb.GetStatusRequest{})), must(w.ListNodes(t.Context(), &metapb.ListNodesRequest{})).Nodes[2]
+	s, listed := testkit.Must(w.GetStatus(t.Context(), &metapb.GetStatusRequest{})), testkit.Must(w.ListNodes(t.Context(), &metapb.ListNodesRequest{})).Nodes[2]
 	if counted := w.service.Census().Nodes[2]; s.NodesUp != 2 || s.DisksOnline != 2 || listed.Up || counted.Up {
 		t.Errorf("%d nodes and %d disks are up; n3 is listed as %v and counted as %v", s.NodesUp, s.DisksOnline, listed, counted)
 	}

@@ -7,6 +7,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
@@ -25,7 +26,7 @@ const (
 func (w *world) reportLimits(disks []*metapb.Disk, limits ...int64) {
 	w.t.Helper()
 	for i, limit := range limits {
-		must(w.ReportDisks(w.t.Context(), &metapb.ReportDisksRequest{
+		testkit.Must(w.ReportDisks(w.t.Context(), &metapb.ReportDisksRequest{
 			Node: fmt.Sprint("n", i+1), Disks: disks[i : i+1], MaxFileSizes: map[string]int64{disks[i].Id: limit},
 		}))
 	}
@@ -58,7 +59,7 @@ func TestFileSizeLimitsVolumes(t *testing.T) {
 	two := &metapb.Policy{Replicas: 2}
 	wantError(t, w.tryCreate("old", 20*tib, two), nil)
 	capacity := func() *metapb.GetCapacityResponse {
-		return must(w.GetCapacity(t.Context(), &metapb.GetCapacityRequest{Policy: two}))
+		return testkit.Must(w.GetCapacity(t.Context(), &metapb.GetCapacityRequest{Policy: two}))
 	}
 	before := capacity()
 	w.reportLimits(d, ext4Limit, ext4Limit, xfsLimit)
@@ -85,7 +86,7 @@ func TestFileSizeLimitsPlacement(t *testing.T) {
 	w.reportLimits(d, ext4Limit, xfsLimit)
 	p := w.serve(w.create("v", 20*tib).Id, "n1", d...)
 	for run, want := range map[uint32]*metapb.Disk{runAtLimit - 1: d[0], runAtLimit: d[1], highRun: d[1]} {
-		if got := must(p.placeRuns(run)).Runs[0].Disks[0]; got != want.Id {
+		if got := testkit.Must(p.placeRuns(run)).Runs[0].Disks[0]; got != want.Id {
 			t.Errorf("run %d is on %s, want %s", run, got, want.Id)
 		}
 	}
@@ -109,14 +110,14 @@ func TestFileSizeLimitsDrain(t *testing.T) {
 	w.reportLimits(d, xfsLimit, ext4Limit, xfsLimit)
 	w.drain(&metapb.DrainRequest{Node: "n1"})
 	w.plan()
-	r := must(w.ReplaceDisk(t.Context(), &metapb.ReplaceDiskRequest{VolumeId: p.fence.VolumeId, Generation: p.fence.Generation, Run: highRun}))
+	r := testkit.Must(w.ReplaceDisk(t.Context(), &metapb.ReplaceDiskRequest{VolumeId: p.fence.VolumeId, Generation: p.fence.Generation, Run: highRun}))
 	if r.Disks[0] != d[2].Id {
 		t.Fatalf("the run moves to %v", r.Disks)
 	}
 	d[2].State, d[2].Available = metapb.Disk_FULL, 0
 	w.beat(d[2])
 	w.plan()
-	low := must(w.ReplaceDisk(t.Context(), &metapb.ReplaceDiskRequest{VolumeId: p.fence.VolumeId, Generation: p.fence.Generation})) // ext4 can hold it
+	low := testkit.Must(w.ReplaceDisk(t.Context(), &metapb.ReplaceDiskRequest{VolumeId: p.fence.VolumeId, Generation: p.fence.Generation})) // ext4 can hold it
 	p.refresh()
 	p.must(&metapb.ProposeRequest_MoveRun{MoveRun: &metapb.MoveRun{Run: low, Members: []*metapb.Member{p.member(d[1])}}})
 	w.plan()
@@ -143,7 +144,7 @@ func TestFileSizeLimitsAllocatedData(t *testing.T) {
 	}
 
 	w.reportLimits(d, xfsLimit) // so that it is accepted, as by an older leader
-	must(w.service.propose(ctx, &metapb.Command{Kind: &metapb.Command_ResizeVolume{ResizeVolume: &metapb.ResizeVolume{Id: v.Id, Size: grow.Size}}}))
+	testkit.Must(w.service.propose(ctx, &metapb.Command{Kind: &metapb.Command_ResizeVolume{ResizeVolume: &metapb.ResizeVolume{Id: v.Id, Size: grow.Size}}}))
 	w.reportLimits(d, ext4Limit)
 	wantError(t, second(w.ResizeVolume(ctx, grow)), block.ErrTooLarge, remedy)
 	says(t, w.volume("v").Conditions, "volume v", "cannot grow to 20TiB", remedy)
@@ -162,7 +163,7 @@ func TestFileSizeWaitsForFeatureLevel(t *testing.T) {
 	}{{metadata.LevelCuts, ext4Limit, 0}, {metadata.LevelFileSizes, ext4Limit, ext4Limit}, {metadata.LevelFileSizes, 0, ext4Limit}} {
 		n := node("n1")
 		n.FeatureLevel = c.level
-		must(w.RegisterNode(ctx, &metapb.RegisterNodeRequest{Node: n, Disks: []*metapb.Disk{d}, MaxFileSizes: map[string]int64{d.Id: c.reported}}))
+		testkit.Must(w.RegisterNode(ctx, &metapb.RegisterNodeRequest{Node: n, Disks: []*metapb.Disk{d}, MaxFileSizes: map[string]int64{d.Id: c.reported}}))
 		index := w.index()
 		w.reportLimits([]*metapb.Disk{d}, c.reported)
 		if got := query.Disk(w.service.machine.View(), d.Id).MaxFileSize; got != c.stored || w.index() != index {

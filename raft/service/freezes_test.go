@@ -4,6 +4,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
@@ -22,7 +23,7 @@ func TestReportedFreezesAreFlapping(t *testing.T) {
 		{[]int64{-1e18, -1e18, -1e18, -1e18}, false},
 		{nil, false},
 	} {
-		must(w.ReportDisks(t.Context(), &metapb.ReportDisksRequest{Node: "n2", Disks: disks[1:], FreezeAges: tc.ages}))
+		testkit.Must(w.ReportDisks(t.Context(), &metapb.ReportDisksRequest{Node: "n2", Disks: disks[1:], FreezeAges: tc.ages}))
 		if got := w.service.nodes.Flapping("n2"); got != tc.want {
 			t.Errorf("with freezes %v ns ago, flapping is %v", tc.ages, got)
 		}

@@ -5,13 +5,14 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
 // wantHealth checks the health that a listing reports for a volume.
 func (w *world) wantHealth(name string, state metapb.VolumeHealth_State, replicas uint32) *metapb.VolumeHealth {
 	w.t.Helper()
-	page := must(w.ListVolumes(w.t.Context(), &metapb.ListVolumesRequest{Health: true}))
+	page := testkit.Must(w.ListVolumes(w.t.Context(), &metapb.ListVolumesRequest{Health: true}))
 	i := slices.IndexFunc(page.Volumes, func(v *metapb.Volume) bool { return v.Name == name })
 	h := page.Health[i]
 	if h.VolumeId != page.Volumes[i].Id || h.State != state || h.Replicas != replicas {
@@ -31,7 +32,7 @@ func TestHealthFollowsAnOutage(t *testing.T) {
 	t.Parallel()
 	w, d, p := placedVolume(t, 3)
 	w.createCopies("empty", 2)
-	if page := must(w.ListVolumes(t.Context(), &metapb.ListVolumesRequest{})); page.Health != nil {
+	if page := testkit.Must(w.ListVolumes(t.Context(), &metapb.ListVolumesRequest{})); page.Health != nil {
 		t.Errorf("health was not requested: %v", page.Health)
 	}
 	if h := w.wantHealth("v", metapb.VolumeHealth_HEALTHY, 3); h.Primary != "n1" || !slices.Equal(h.DiskIds, ids(d...)) {
@@ -63,9 +64,9 @@ func TestHealthOfARebuild(t *testing.T) {
 func TestHealthOfWhatPrimariesReport(t *testing.T) {
 	t.Parallel()
 	w, _, p := placedVolume(t, 3)
-	must(w.ReportEvent(t.Context(), &metapb.ReportEventRequest{Event: &metapb.Event{Type: "BlocksLost", VolumeId: p.fence.VolumeId, Message: "lost"}}))
+	testkit.Must(w.ReportEvent(t.Context(), &metapb.ReportEventRequest{Event: &metapb.Event{Type: "BlocksLost", VolumeId: p.fence.VolumeId, Message: "lost"}}))
 	w.wantHealth("v", metapb.VolumeHealth_DAMAGED, 3)
-	must(w.ReportDisks(t.Context(), &metapb.ReportDisksRequest{Node: "n1", Conditions: []*metapb.Condition{
+	testkit.Must(w.ReportDisks(t.Context(), &metapb.ReportDisksRequest{Node: "n1", Conditions: []*metapb.Condition{
 		condition(metapb.Condition_ERROR, "volume v", "Writes wait for space.", "Add a disk."),
 	}}))
 	w.wantHealth("v", metapb.VolumeHealth_BLOCKED, 3)
@@ -76,7 +77,7 @@ func TestHealthOfSnapshots(t *testing.T) {
 	w, d, p := placedVolume(t, 3)
 	id := p.snapshotNow("v", "s", true)
 	w.only(d[0], d[1])
-	page := must(w.ListVolumes(t.Context(), &metapb.ListVolumesRequest{Snapshots: true, Health: true}))
+	page := testkit.Must(w.ListVolumes(t.Context(), &metapb.ListVolumesRequest{Snapshots: true, Health: true}))
 	if len(page.Health) != 1 || page.Health[0].VolumeId != id || page.Health[0].State != metapb.VolumeHealth_DEGRADED {
 		t.Errorf("the snapshots' health is %v", page.Health)
 	}
@@ -85,9 +86,9 @@ func TestHealthOfSnapshots(t *testing.T) {
 func TestHealthOfAFailedRestore(t *testing.T) {
 	t.Parallel()
 	w, _ := clusterOf(t, 1)
-	vol := must(w.CreateVolume(t.Context(), &metapb.CreateVolumeRequest{Name: "v", Size: gib, Load: &metapb.Load{Target: "t", Backup: "b"}}))
+	vol := testkit.Must(w.CreateVolume(t.Context(), &metapb.CreateVolumeRequest{Name: "v", Size: gib, Load: &metapb.Load{Target: "t", Backup: "b"}}))
 	w.wantHealth("v", metapb.VolumeHealth_HEALTHY, 1)
-	must(w.UpdateLoad(t.Context(), &metapb.UpdateLoadRequest{VolumeId: vol.Id, Loader: "l", Step: metapb.UpdateLoadRequest_BEGIN}))
-	must(w.UpdateLoad(t.Context(), &metapb.UpdateLoadRequest{VolumeId: vol.Id, Loader: "l", Step: metapb.UpdateLoadRequest_FAIL, Failure: "access denied"}))
+	testkit.Must(w.UpdateLoad(t.Context(), &metapb.UpdateLoadRequest{VolumeId: vol.Id, Loader: "l", Step: metapb.UpdateLoadRequest_BEGIN}))
+	testkit.Must(w.UpdateLoad(t.Context(), &metapb.UpdateLoadRequest{VolumeId: vol.Id, Loader: "l", Step: metapb.UpdateLoadRequest_FAIL, Failure: "access denied"}))
 	w.wantHealth("v", metapb.VolumeHealth_DEGRADED, 1)
 }

@@ -5,6 +5,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/internal/leader"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
@@ -17,7 +18,7 @@ func (w *world) beatWith(disks []*metapb.Disk, impairments ...metapb.Disk_Impair
 		if i < len(impairments) {
 			in.Impairments = map[string]metapb.Disk_Impairment{d.Id: impairments[i]}
 		}
-		must(w.ReportDisks(w.t.Context(), in))
+		testkit.Must(w.ReportDisks(w.t.Context(), in))
 	}
 }
 
@@ -56,7 +57,7 @@ func TestNodeWithAHungDiskIsNotReady(t *testing.T) {
 	t.Parallel()
 	w, d, _ := rebuilding(t, 3)
 	w.beatWith(d, metapb.Disk_HUNG)
-	standings := must(w.ListNodes(t.Context(), &metapb.ListNodesRequest{})).GetStandings()
+	standings := testkit.Must(w.ListNodes(t.Context(), &metapb.ListNodesRequest{})).GetStandings()
 	if standings["n1"].GetProblem() == "" || standings["n2"].GetProblem() != "" {
 		t.Errorf("only n1 must have a problem: %v", standings)
 	}
@@ -111,7 +112,7 @@ func TestSilentNodeHasNoUnreachablePort(t *testing.T) {
 		w, d, _ := rebuilding(t, 3)
 		for range 5 {
 			for witness, other := range map[string]string{"n1": "n2", "n2": "n1"} {
-				must(w.ReportDisks(t.Context(), &metapb.ReportDisksRequest{Node: witness, ReplicaPorts: map[string]bool{other: true, "n3": false}}))
+				testkit.Must(w.ReportDisks(t.Context(), &metapb.ReportDisksRequest{Node: witness, ReplicaPorts: map[string]bool{other: true, "n3": false}}))
 			}
 			if got := w.service.nodes.PortUnreachable("n3"); got && silent {
 				t.Fatal("the port of a silent node is unreachable")

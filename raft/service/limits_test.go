@@ -9,6 +9,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/internal/diagnosis"
 	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/metadata"
@@ -83,7 +84,7 @@ func TestSmallExtentsLimitVolumeSize(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, func(c *Config) { c.ExtentSize = block.MinExtentSize })
 	w.register("n1", disk(1, gib))
-	if c := must(w.GetCapacity(t.Context(), &metapb.GetCapacityRequest{})); c.MaximumVolumeSize != 512*gib {
+	if c := testkit.Must(w.GetCapacity(t.Context(), &metapb.GetCapacityRequest{})); c.MaximumVolumeSize != 512*gib {
 		t.Errorf("capacity: %v", c)
 	}
 	wantError(t, w.tryCreate("v", 512*gib+4096, nil), block.ErrTooLarge, "--extent-size of 256KiB", "is 512GiB")
@@ -139,7 +140,7 @@ func TestConditionsAreBounded(t *testing.T) {
 	w, _ := filled(t)
 	list := slices.Repeat([]*metapb.Condition{condition(metapb.Condition_WARNING, "volume db", "Minor.", "")}, maxConditions+4)
 	list = append(list, condition(metapb.Condition_ERROR, "volume db", "Major.", ""))
-	must(w.ReportDisks(t.Context(), &metapb.ReportDisksRequest{Node: "n1", Conditions: list}))
+	testkit.Must(w.ReportDisks(t.Context(), &metapb.ReportDisksRequest{Node: "n1", Conditions: list}))
 	for _, got := range [][]*metapb.Condition{w.status(), w.volume("db").Conditions} {
 		if len(got) != maxConditions+1 || got[0].Problem != "Major." {
 			t.Fatalf("%d conditions, the first is %v", len(got), got[0])
@@ -161,8 +162,8 @@ func TestPagesAreBoundedInBytes(t *testing.T) {
 		wantError(t, do(attachReader(volumes[i/readers].Id, fmt.Sprintf("%0250d", i))), nil)
 	}
 	v := s.machine.View()
-	page := must(s.listPage(v, volumes, defaultPage, nil))
-	rest := v.Volumes(must(parseToken(page.NextToken)), 0)
+	page := testkit.Must(s.listPage(v, volumes, defaultPage, nil))
+	rest := v.Volumes(testkit.Must(parseToken(page.NextToken)), 0)
 	if len(page.Volumes) != 6 || len(page.Attachments) != 6*readers || len(rest) != 2 {
 		t.Errorf("a page of %d volumes and %d bytes leaves %d", len(page.Volumes), proto.Size(page), len(rest))
 	}
@@ -187,7 +188,7 @@ func TestUsageVersions(t *testing.T) {
 		{"a late repeat", 6, 7, used{"b": 2}, 8, 1, 0},
 		{"an older server", 0, 0, used{"b": 3}, 0, 0, 3},
 	} {
-		r := must(w.ReportDisks(t.Context(), &metapb.ReportDisksRequest{
+		r := testkit.Must(w.ReportDisks(t.Context(), &metapb.ReportDisksRequest{
 			Node: "n1", UsageBase: c.base, UsageVersion: c.version, Contents: []*metapb.DiskContent{{DiskId: d[0].Id, Used: c.contents}},
 		}))
 		u := &w.service.nodes.Usage

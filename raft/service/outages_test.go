@@ -3,6 +3,7 @@ package service
 import (
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
@@ -17,7 +18,7 @@ func TestNewLeaderGrantsNothingToANodeThatWasDown(t *testing.T) {
 	w.restart()
 	w.volume("v") // waits for the new term
 	down := &metapb.RecordOutage{Outage: &metapb.Outage{Node: "n3"}}
-	must(w.service.propose(t.Context(), &metapb.Command{Kind: &metapb.Command_RecordOutage{RecordOutage: down}}))
+	testkit.Must(w.service.propose(t.Context(), &metapb.Command{Kind: &metapb.Command_RecordOutage{RecordOutage: down}}))
 	replaced := func() bool {
 		view := w.service.machine.View()
 		_, id, _ := query.VolumeByID(view, v.Id)

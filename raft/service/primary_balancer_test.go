@@ -7,6 +7,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/internal/leader"
 	"github.com/gabion-storage/gabion/raft/internal/primaries"
 	"github.com/gabion-storage/gabion/raft/metapb"
@@ -38,14 +39,14 @@ func (b *balancing) after(d time.Duration) (plan []primaries.Handover) {
 		b.clock.pass(time.Second)
 		for i := range b.disks {
 			node := fmt.Sprint("n", i+1)
-			must(b.ReportDisks(b.t.Context(), &metapb.ReportDisksRequest{Node: node, Disks: b.disks[i : i+1], Unready: node == b.stopping}))
+			testkit.Must(b.ReportDisks(b.t.Context(), &metapb.ReportDisksRequest{Node: node, Disks: b.disks[i : i+1], Unready: node == b.stopping}))
 		}
 		plan = b.balancer.Decide(b.service.machine.View(), 1)
 	}
 	return plan
 }
 
-func (b *balancing) apply(c *metapb.Command) { must(b.service.propose(b.t.Context(), c)) }
+func (b *balancing) apply(c *metapb.Command) { testkit.Must(b.service.propose(b.t.Context(), c)) }
 
 func (b *balancing) cordon(node string) {
 	b.apply(&metapb.Command{Kind: &metapb.Command_CordonNode{CordonNode: &metapb.CordonNode{Name: node, Cordoned: true}}})
@@ -75,10 +76,10 @@ func TestWhereTheBalancerMovesAPrimary(t *testing.T) {
 			b.disks = b.disks[:2]
 		}},
 		"target gave up": {"n1", "", func(b *balancing) {
-			must(b.Resign(b.t.Context(), &metapb.ResignRequest{VolumeId: b.id, Generation: b.n1.fence.Generation}))
+			testkit.Must(b.Resign(b.t.Context(), &metapb.ResignRequest{VolumeId: b.id, Generation: b.n1.fence.Generation}))
 		}},
 		"pinned": {"n2", "", func(b *balancing) {
-			must(b.MoveVolume(b.t.Context(), &metapb.MoveVolumeRequest{Volume: byID(b.id), Node: "n1"}))
+			testkit.Must(b.MoveVolume(b.t.Context(), &metapb.MoveVolumeRequest{Volume: byID(b.id), Node: "n1"}))
 			wantError(b.t, b.grant(b.id, "n1"), nil)
 		}},
 		"paused": {"n2", "", func(b *balancing) {
@@ -131,7 +132,7 @@ func TestNewPrimariesFollowConsumersAndLoad(t *testing.T) {
 	t.Parallel()
 	b := newBalancing(t)
 	b.attach("v", "n3")
-	if next := must(b.resign(b.id, "")); next != "n3" {
+	if next := testkit.Must(b.resign(b.id, "")); next != "n3" {
 		t.Errorf("the successor is %s", next)
 	}
 	sentTo := func(volume, consumer string) string {

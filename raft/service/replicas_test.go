@@ -8,6 +8,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -66,12 +67,6 @@ func TestH51H97WhoMayLeave(t *testing.T) {
 	v := w.createCopies("v", 3)
 	p := w.serve(v.Id, "n1", d...)
 	p.commit(d...)
-	must := func(err error) {
-		t.Helper()
-		if err != nil {
-			t.Fatal(err)
-		}
-	}
 	refused := func(when string) {
 		t.Helper()
 		err := p.leave(d[1], false)
@@ -79,11 +74,11 @@ func TestH51H97WhoMayLeave(t *testing.T) {
 			t.Fatalf("%s: %v", when, err)
 		}
 	}
-	must(p.leave(d[2], false))
-	must(p.leave(d[2], false)) // again
+	testkit.Check(t, p.leave(d[2], false))
+	testkit.Check(t, p.leave(d[2], false)) // again
 	refused("two are left")
 
-	must(p.leave(d[1], true))
+	testkit.Check(t, p.leave(d[1], true))
 	p.must(&metapb.ProposeRequest_Join{Join: &metapb.Join{Member: p.member(d[1])}})
 	refused("it came back")
 
@@ -96,7 +91,7 @@ func TestH51H97WhoMayLeave(t *testing.T) {
 	refused("nobody has listened yet")
 	w.clock.pass(time.Minute)
 	w.beat(d[0])
-	must(p.leave(d[1], false))
+	testkit.Check(t, p.leave(d[1], false))
 	w.clock.pass(time.Minute)
 	if err := p.leave(d[0], true); !errors.Is(err, block.ErrPrecondition) { // H96
 		t.Errorf("the last one left: %v", err)

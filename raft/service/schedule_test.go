@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
@@ -16,7 +17,7 @@ func TestSchedulesInPolicies(t *testing.T) {
 	w := newWorld(t, func(c *Config) { c.Faults = nil })
 	w.register("n1", disk(1, 100*gib))
 	ctx, frequent := t.Context(), &metapb.Policy{SnapshotSchedule: "59s"}
-	must(w.CreateVolume(ctx, &metapb.CreateVolumeRequest{Name: "db", Size: gib, Policy: &metapb.Policy{SnapshotSchedule: "1m", BackupSchedule: "@daily", BackupKeep: 3}}))
+	testkit.Must(w.CreateVolume(ctx, &metapb.CreateVolumeRequest{Name: "db", Size: gib, Policy: &metapb.Policy{SnapshotSchedule: "1m", BackupSchedule: "@daily", BackupKeep: 3}}))
 	set := func(name string, p *metapb.Policy) (*metapb.Volume, error) {
 		return w.SetVolumePolicy(ctx, &metapb.SetVolumePolicyRequest{Volume: byName(name), Changes: p})
 	}
@@ -25,18 +26,18 @@ func TestSchedulesInPolicies(t *testing.T) {
 	wantError(t, second(set("db", frequent)), block.ErrInvalid, "shortest interval")
 	wantError(t, second(set("db", &metapb.Policy{BackupKeep: metapb.MaxKeep + 1})), block.ErrInvalid, "from 1 to 1000")
 
-	snapshot := must(w.CutVolume(ctx, &metapb.CutVolumeRequest{Source: byName("db"), Snapshot: true, Volume: &metapb.CreateVolumeRequest{Name: "s"}}))
-	clone := must(w.CutVolume(ctx, cloneOfDB("clone", false, nil)))
+	snapshot := testkit.Must(w.CutVolume(ctx, &metapb.CutVolumeRequest{Source: byName("db"), Snapshot: true, Volume: &metapb.CreateVolumeRequest{Name: "s"}}))
+	clone := testkit.Must(w.CutVolume(ctx, cloneOfDB("clone", false, nil)))
 	if snapshot.GetPolicy().SetsSchedules() || clone.GetPolicy().SetsSchedules() {
 		t.Errorf("schedules were inherited: %v, %v", snapshot, clone)
 	}
 	wantError(t, second(set("s", &metapb.Policy{BackupSchedule: "1h"})), block.ErrInvalid, "cannot have a schedule")
 	for range 2 {
-		if p := must(w.CutVolume(ctx, cloneOfDB("claim", true, &metapb.Policy{BackupSchedule: "1h"}))).GetPolicy(); p.GetBackupSchedule() != "1h" || p.GetSnapshotSchedule() != "" {
+		if p := testkit.Must(w.CutVolume(ctx, cloneOfDB("claim", true, &metapb.Policy{BackupSchedule: "1h"}))).GetPolicy(); p.GetBackupSchedule() != "1h" || p.GetSnapshotSchedule() != "" {
 			t.Errorf("a clone with its own schedule has the policy %v", p)
 		}
 	}
-	if p := must(set("db", &metapb.Policy{SnapshotSchedule: metapb.NoSchedule})).GetPolicy(); p.GetSnapshotSchedule() != "" || p.GetBackupSchedule() != "@daily" {
+	if p := testkit.Must(set("db", &metapb.Policy{SnapshotSchedule: metapb.NoSchedule})).GetPolicy(); p.GetSnapshotSchedule() != "" || p.GetBackupSchedule() != "@daily" {
 		t.Errorf("after turning one schedule off, the policy is %v", p)
 	}
 }
@@ -57,12 +58,12 @@ func TestOverdueBackupsInStatus(t *testing.T) {
 	due := w.clock.Now().Add(time.Hour)
 	plan := &metapb.ScheduleCommand_Plan{Timing: &metapb.ScheduleTiming{Schedule: "1h", DueAt: due.UnixNano(), DeadlineAt: due.Add(time.Hour).UnixNano()}}
 	for i := range conditionsNamed + 2 {
-		vol := must(w.CreateVolume(t.Context(), &metapb.CreateVolumeRequest{Name: fmt.Sprint("v", i), Size: gib, Policy: &metapb.Policy{BackupSchedule: "1h"}}))
-		must(w.service.CommitSchedule(t.Context(), &metapb.ScheduleCommand{VolumeId: vol.GetId(), Kind: metapb.ScheduleKind_SCHEDULE_BACKUP, Step: &metapb.ScheduleCommand_Plan_{Plan: plan}}))
+		vol := testkit.Must(w.CreateVolume(t.Context(), &metapb.CreateVolumeRequest{Name: fmt.Sprint("v", i), Size: gib, Policy: &metapb.Policy{BackupSchedule: "1h"}}))
+		testkit.Must(w.service.CommitSchedule(t.Context(), &metapb.ScheduleCommand{VolumeId: vol.GetId(), Kind: metapb.ScheduleKind_SCHEDULE_BACKUP, Step: &metapb.ScheduleCommand_Plan_{Plan: plan}}))
 	}
 	for i, want := range []int{0, conditionsNamed} {
 		w.clock.pass([]time.Duration{2 * time.Hour, time.Second}[i])
-		status := fmt.Sprint(must(w.GetStatus(t.Context(), &metapb.GetStatusRequest{})).GetConditions())
+		status := fmt.Sprint(testkit.Must(w.GetStatus(t.Context(), &metapb.GetStatusRequest{})).GetConditions())
 		if strings.Count(status, "backup is overdue") != want || strings.Contains(status, "omits 2 more") != (want > 0) {
 			t.Errorf("want %d overdue backups: %s", want, status)
 		}

@@ -20,6 +20,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/internal/access"
 	"github.com/gabion-storage/gabion/raft/internal/channel"
 	"github.com/gabion-storage/gabion/raft/metadata"
@@ -30,7 +31,7 @@ import (
 func privateKey(seed []byte) ed25519.PrivateKey { return ed25519.NewKeyFromSeed(sha256Of(seed)) }
 
 func publicKey(name string) []byte {
-	return must(x509.MarshalPKIXPublicKey(privateKey([]byte(name)).Public()))
+	return testkit.Must(x509.MarshalPKIXPublicKey(privateKey([]byte(name)).Public()))
 }
 
 // fakeAuthority is the Authority of n1. A CA's key follows from its serial number.
@@ -51,7 +52,7 @@ func (a *fakeAuthority) Describe() (*metapb.ServerTLS, error) {
 func (a *fakeAuthority) NewCA(state *metapb.Security) (*metapb.Security, error) {
 	ca := &x509.Certificate{IsCA: true, BasicConstraintsValid: true, SerialNumber: big.NewInt(int64(state.Version) + 1)}
 	key, next := privateKey(ca.SerialNumber.Bytes()), proto.CloneOf(state)
-	next.Trust.Ca = must(x509.CreateCertificate(rand.Reader, ca, ca, key.Public(), key))
+	next.Trust.Ca = testkit.Must(x509.CreateCertificate(rand.Reader, ca, ca, key.Public(), key))
 	next.Trust.PreviousCa, next.Trust.CrossCertificate = state.Trust.Ca, state.Trust.Ca
 	for _, c := range next.Credentials {
 		if c.Identity.Role == metapb.Identity_SERVER {
@@ -75,9 +76,9 @@ func (a *fakeAuthority) Seal(state *metapb.Security, _ []byte) ([]byte, error) {
 
 func (a *fakeAuthority) Issue(state *metapb.Security, _ *metapb.Identity, key []byte, lifetime time.Duration) (*x509.Certificate, error) {
 	a.interrupt()
-	ca, now := must(x509.ParseCertificate(state.Trust.Ca)), a.config.Clock()
+	ca, now := testkit.Must(x509.ParseCertificate(state.Trust.Ca)), a.config.Clock()
 	template := &x509.Certificate{NotBefore: now, NotAfter: now.Add(lifetime)}
-	return x509.ParseCertificate(must(x509.CreateCertificate(rand.Reader, template, ca, must(x509.ParsePKIXPublicKey(key)), privateKey(ca.SerialNumber.Bytes()))))
+	return x509.ParseCertificate(testkit.Must(x509.CreateCertificate(rand.Reader, template, ca, testkit.Must(x509.ParsePKIXPublicKey(key)), privateKey(ca.SerialNumber.Bytes()))))
 }
 
 func (a *fakeAuthority) Due(c *x509.Certificate) bool {
@@ -111,15 +112,15 @@ type tlsWorld struct {
 func newTLSWorld(t *testing.T, mode metapb.TLSMode) *tlsWorld {
 	w := &tlsWorld{authority: &fakeAuthority{}, reviewer: fakeReviewer{make(chan struct{})}}
 	if mode != metapb.TLSMode_TLS_OFF {
-		w.authority.bootstrap = must(w.authority.NewCA(&metapb.Security{
+		w.authority.bootstrap = testkit.Must(w.authority.NewCA(&metapb.Security{
 			Trust: &metapb.Trust{Mode: mode}, CertificateLifetime: int64(metapb.DefaultCertificateLifetime),
-			Credentials: []*metapb.Credential{{Identity: must(metapb.ParseIdentity("server:n1")), Fingerprint: sha256Of(publicKey("n1")), SealingKey: []byte("n1")}},
+			Credentials: []*metapb.Credential{{Identity: testkit.Must(metapb.ParseIdentity("server:n1")), Fingerprint: sha256Of(publicKey("n1")), SealingKey: []byte("n1")}},
 		}))
 		w.authority.bootstrap.Version = 1
 	}
 	w.world = newWorld(t, func(c *Config) { w.authority.config, c.Authority, c.TokenReviewer = *c, w.authority, w.reviewer })
 	w.loop, w.admin = &access.Loop{Manager: w.service.security}, w.caller("admin:a")
-	must(w.service.machine.until(t.Context(), func(v *metadata.View) bool { return v.Cluster() != nil }))
+	testkit.Must(w.service.machine.until(t.Context(), func(v *metadata.View) bool { return v.Cluster() != nil }))
 	w.ok(w.join(node("n1")))
 	return w
 }
@@ -168,7 +169,7 @@ func (w *tlsWorld) after(d time.Duration) {
 
 func (w *tlsWorld) warns(problem string) {
 	w.t.Helper()
-	status := must(w.service.GetStatus(w.admin, nil))
+	status := testkit.Must(w.service.GetStatus(w.admin, nil))
 	says := func(c *metapb.Cause) bool { return c.Kind == "TLSIncomplete" && strings.Contains(c.Problem, problem) }
 	if !strings.Contains(fmt.Sprint(status.Conditions), problem) || !slices.ContainsFunc(status.Causes, says) {
 		w.t.Fatalf("no condition or no cause says %q: %v", problem, status)
@@ -189,11 +190,11 @@ func (w *tlsWorld) rotate(force bool) error {
 }
 
 func (w *tlsWorld) createToken() {
-	must(w.service.CreateJoinToken(w.admin, &metapb.CreateJoinTokenRequest{Digest: sha256Of([]byte("secret"))}))
+	testkit.Must(w.service.CreateJoinToken(w.admin, &metapb.CreateJoinTokenRequest{Digest: sha256Of([]byte("secret"))}))
 }
 
 func byToken(identity, key string) *metapb.EnrollRequest {
-	return &metapb.EnrollRequest{Identity: must(metapb.ParseIdentity(identity)), PublicKey: publicKey(key), SealingKey: []byte(key),
+	return &metapb.EnrollRequest{Identity: testkit.Must(metapb.ParseIdentity(identity)), PublicKey: publicKey(key), SealingKey: []byte(key),
 		Proof: &metapb.EnrollRequest_JoinSecret{JoinSecret: []byte("secret")}}
 }
 
@@ -209,12 +210,12 @@ func (w *tlsWorld) enroll(in *metapb.EnrollRequest) error {
 
 // issue returns a certificate for the key that is named like the identity.
 func (w *tlsWorld) issue(identity string, lifetime time.Duration) []byte {
-	return must(w.service.IssueCredential(w.admin, &metapb.IssueCredentialRequest{
-		Identity: must(metapb.ParseIdentity(identity)), PublicKey: publicKey(identity), Lifetime: int64(lifetime)})).Certificate
+	return testkit.Must(w.service.IssueCredential(w.admin, &metapb.IssueCredentialRequest{
+		Identity: testkit.Must(metapb.ParseIdentity(identity)), PublicKey: publicKey(identity), Lifetime: int64(lifetime)})).Certificate
 }
 
 func (w *tlsWorld) renew(identity string, stored []byte) []byte {
-	return must(w.service.RenewCredential(w.caller(identity), &metapb.RenewCredentialRequest{Certificate: stored})).Certificate
+	return testkit.Must(w.service.RenewCredential(w.caller(identity), &metapb.RenewCredentialRequest{Certificate: stored})).Certificate
 }
 
 // fakeServer is n2. It reports what a test tells it to.
@@ -227,7 +228,7 @@ type fakeServer struct {
 }
 
 func (w *tlsWorld) startFakeServer() *fakeServer {
-	f, l, server := &fakeServer{node: node("n2"), world: w}, must(net.Listen("tcp", "127.0.0.1:0")), grpc.NewServer()
+	f, l, server := &fakeServer{node: node("n2"), world: w}, testkit.Must(net.Listen("tcp", "127.0.0.1:0")), grpc.NewServer()
 	f.node.MetadataAddress = l.Addr().String()
 	metapb.RegisterMetadataServer(server, f)
 	go server.Serve(l)

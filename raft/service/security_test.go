@@ -10,6 +10,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/internal/access"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
@@ -26,7 +27,7 @@ func TestBootstrapCommitsTheStoredState(t *testing.T) {
 		t.Errorf("before the first command the mode is %v", mode)
 	}
 	w.createToken()
-	shown := must(w.service.GetTLS(w.admin, nil)).Security
+	shown := testkit.Must(w.service.GetTLS(w.admin, nil)).Security
 	if shown.Credentials[0].SealedCaKey != nil || shown.Tokens[0].Digest != nil || w.key("n1").SealedCaKey == nil {
 		t.Errorf("GetTLS returned %v", shown)
 	}
@@ -104,10 +105,10 @@ func TestServerEnrollment(t *testing.T) {
 		t.Errorf("after the join window: %v", s)
 	}
 
-	must(w.service.RemoveNode(w.admin, &metapb.RemoveNodeRequest{Name: "n2"}))
+	testkit.Must(w.service.RemoveNode(w.admin, &metapb.RemoveNodeRequest{Name: "n2"}))
 	pod := byKubernetes("server:n2", "pod", "server:n2")
 	w.refused(w.enroll(pod), block.ErrPermission, "gabion credentials revoke server:n2 --undo")
-	must(w.service.RevokeCredential(w.admin, &metapb.RevokeCredentialRequest{Identity: pod.Identity, Undo: true}))
+	testkit.Must(w.service.RevokeCredential(w.admin, &metapb.RevokeCredentialRequest{Identity: pod.Identity, Undo: true}))
 	w.ok(w.enroll(pod))
 }
 
@@ -171,7 +172,7 @@ func TestRenewalCommitsOnlyChanges(t *testing.T) {
 	w.unchangedBy(func() { w.renew("node:a", stored) }) // the client failed to store it
 
 	w.authority.meanwhile = func() {
-		must(w.service.RevokeCredential(w.admin, &metapb.RevokeCredentialRequest{Identity: w.key("node:a").Identity}))
+		testkit.Must(w.service.RevokeCredential(w.admin, &metapb.RevokeCredentialRequest{Identity: w.key("node:a").Identity}))
 	}
 	w.refused(errorOf(w.service.RenewCredential(w.caller("node:a"), &metapb.RenewCredentialRequest{Certificate: stored})), block.ErrPermission, "not registered")
 }
@@ -179,7 +180,7 @@ func TestRenewalCommitsOnlyChanges(t *testing.T) {
 func TestExpiredKeysOutliveTheirAttachments(t *testing.T) {
 	t.Parallel()
 	w := newTLSWorld(t, metapb.TLSMode_TLS_OFF)
-	must(w.service.ReportDisks(w.admin, &metapb.ReportDisksRequest{Node: "n1", Disks: []*metapb.Disk{disk(1, 100*gib)}}))
+	testkit.Must(w.service.ReportDisks(w.admin, &metapb.ReportDisksRequest{Node: "n1", Disks: []*metapb.Disk{disk(1, 100*gib)}}))
 	w.create("v", gib)
 	w.attach("v", "busy")
 	w.ok(w.configure(&metapb.ConfigureTLSRequest{Mode: metapb.TLSMode_TLS_OPTIONAL.Enum()}))
@@ -240,7 +241,7 @@ func TestWhatARotationWaitsFor(t *testing.T) {
 				w.after(0)
 				w.after(rotationOverdue)
 				w.warns("waits for a server")
-				must(w.service.RemoveNode(w.admin, &metapb.RemoveNodeRequest{Name: "n2"}))
+				testkit.Must(w.service.RemoveNode(w.admin, &metapb.RemoveNodeRequest{Name: "n2"}))
 			}
 		},
 	} {
@@ -249,9 +250,9 @@ func TestWhatARotationWaitsFor(t *testing.T) {
 			w.createToken()
 			w.ok(w.enroll(byToken("server:n3", "never joins")))
 			resolve, request := prepare(w), &metapb.RotateCARequest{Ca: w.view().Security().Trust.Ca}
-			trust := must(w.service.RotateCA(w.admin, request))
+			trust := testkit.Must(w.service.RotateCA(w.admin, request))
 			w.unchangedBy(func() {
-				must(w.service.RotateCA(w.admin, request))
+				testkit.Must(w.service.RotateCA(w.admin, request))
 				w.refused(w.rotate(false), block.ErrPrecondition, "has not finished")
 				w.after(0)
 				w.after(time.Minute)

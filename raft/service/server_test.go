@@ -17,6 +17,7 @@ import (
 
 	"google.golang.org/grpc/codes"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/consensus"
 	"github.com/gabion-storage/gabion/raft/metapb"
@@ -147,7 +148,7 @@ func TestStopEndsWaiters(t *testing.T) {
 		_, err := w.service.Detach(t.Context(), &metapb.DetachRequest{Volume: byName("v"), Node: "c1"})
 		done <- err
 	}()
-	for w.service.machine.View().Attachment(block.VolumeID{UUID: must(block.ParseUUID(v.Id))}, "c1").GetRevoking() == false {
+	for w.service.machine.View().Attachment(block.VolumeID{UUID: testkit.Must(block.ParseUUID(v.Id))}, "c1").GetRevoking() == false {
 		time.Sleep(time.Millisecond)
 	}
 	if err := w.faults.Arm(fault.Rule{Point: "metadata.create", Hold: true}); err != nil {
@@ -182,13 +183,6 @@ func TestStopEndsWaiters(t *testing.T) {
 	}
 }
 
-func must[T any](v T, err error) T {
-	if err != nil {
-		panic(err)
-	}
-	return v
-}
-
 // three are three metadata servers; each is registered as a node.
 type three struct {
 	t       *testing.T
@@ -201,7 +195,7 @@ type three struct {
 func newThree(t *testing.T) *three {
 	c := &three{t: t, nodes: make([]*consensus.Node, 3), stop: make([]func(), 3)}
 	free := func() string {
-		l := must(net.Listen("tcp", "127.0.0.1:0"))
+		l := testkit.Must(net.Listen("tcp", "127.0.0.1:0"))
 		defer func() { _ = l.Close() }()
 		return l.Addr().String()
 	}
@@ -257,7 +251,7 @@ func (c *three) start(i int) {
 }
 
 func (c *three) client(addresses ...string) *client.Client {
-	cl := must(client.Dial(addresses))
+	cl := testkit.Must(client.Dial(addresses))
 	c.t.Cleanup(func() { _ = cl.Close() })
 	return cl
 }

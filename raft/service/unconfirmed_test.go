@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
@@ -19,14 +20,14 @@ func TestTimeoutNamesCause(t *testing.T) {
 	w.serve(v.Id, "n1", d...).commit(d...)
 	blames := func(words ...string) {
 		t.Helper()
-		err := w.service.unconfirmed(w.service.machine.View(), must(metapb.ParseVolumeID("id", v.Id)), "it is to grow", context.DeadlineExceeded)
+		err := w.service.unconfirmed(w.service.machine.View(), testkit.Must(metapb.ParseVolumeID("id", v.Id)), "it is to grow", context.DeadlineExceeded)
 		wantError(t, err, block.ErrUnavailable, words...)
 	}
 	blames(`node "n1" has not confirmed`, "is up and reports no problem")
 	d[1].State, d[1].Available = metapb.Disk_FULL, 0
 	w.beat(d[1])
 	blames(`n2:/disk2 (d0020000) is full`)
-	must(w.ReportDisks(t.Context(), &metapb.ReportDisksRequest{Node: "n1", Conditions: []*metapb.Condition{{Object: "volume v", Problem: "A disk hangs."}}}))
+	testkit.Must(w.ReportDisks(t.Context(), &metapb.ReportDisksRequest{Node: "n1", Conditions: []*metapb.Condition{{Object: "volume v", Problem: "A disk hangs."}}}))
 	blames("A disk hangs.")
 	d[1].State = metapb.Disk_FAILED
 	w.beat(d[1])

@@ -5,6 +5,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
@@ -16,7 +17,7 @@ func TestUsageDetail(t *testing.T) {
 		if detail != nil {
 			c.Details = map[string]*metapb.ImageUsage{"v": detail}
 		}
-		must(w.ReportDisks(t.Context(), &metapb.ReportDisksRequest{Node: "n1", Disks: d, Contents: []*metapb.DiskContent{c}}))
+		testkit.Must(w.ReportDisks(t.Context(), &metapb.ReportDisksRequest{Node: "n1", Disks: d, Contents: []*metapb.DiskContent{c}}))
 		return w.service.nodes.Usage.Detail("v", d[0].Id)
 	}
 	good := &metapb.ImageUsage{Exclusive: 1, Charged: 5, Runs: []uint32{0, 7}, RunCharged: []int64{2, 3}}

@@ -6,6 +6,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
@@ -18,11 +19,11 @@ func cloneWorld(t *testing.T, level uint32) *world {
 	for i := 1; i <= 3; i++ {
 		n := node(fmt.Sprint("n", i))
 		n.Rack, n.FeatureLevel = fmt.Sprint("r", i), level
-		must(w.RegisterNode(t.Context(), &metapb.RegisterNodeRequest{Node: n, Disks: []*metapb.Disk{disk(i, 100*gib)}}))
+		testkit.Must(w.RegisterNode(t.Context(), &metapb.RegisterNodeRequest{Node: n, Disks: []*metapb.Disk{disk(i, 100*gib)}}))
 	}
 	p := sameRack(1)
 	p.BlockSize = 512
-	must(w.CreateVolume(t.Context(), &metapb.CreateVolumeRequest{Name: "db", Size: gib, Policy: p, Racks: []string{"r2"}}))
+	testkit.Must(w.CreateVolume(t.Context(), &metapb.CreateVolumeRequest{Name: "db", Size: gib, Policy: p, Racks: []string{"r2"}}))
 	return w
 }
 
@@ -55,7 +56,7 @@ func TestClonePolicy(t *testing.T) {
 	createAll("repeated")
 	wantError(t, second(w.CutVolume(t.Context(), cloneOfDB("stock class", true, &metapb.Policy{Replicas: 2}))), block.ErrExists, "replicas 3")
 	wantError(t, second(w.CutVolume(t.Context(), cloneOfDB("preferred rack", true, sameRack(1), "r3"))), block.ErrExists, "rack r1")
-	must(w.DeleteVolume(t.Context(), &metapb.DeleteVolumeRequest{Volume: byName("db")}))
+	testkit.Must(w.DeleteVolume(t.Context(), &metapb.DeleteVolumeRequest{Volume: byName("db")}))
 	createAll("without the source")
 }
 
@@ -63,7 +64,7 @@ func TestClonePolicy(t *testing.T) {
 func TestClonePolicyDuringUpgrade(t *testing.T) {
 	t.Parallel()
 	w := cloneWorld(t, metadata.LevelCuts)
-	before := must(w.CutVolume(t.Context(), cloneOfDB("restored", true, nil)))
+	before := testkit.Must(w.CutVolume(t.Context(), cloneOfDB("restored", true, nil)))
 	if !proto.Equal(before.Wanted(), w.volume("db").Volume.Policy) || before.Family != "" {
 		t.Errorf("the clone is %v", before)
 	}
@@ -82,8 +83,8 @@ func TestSnapshotRacesWithPolicyChange(t *testing.T) {
 	t.Parallel()
 	w := cloneWorld(t, metadata.Level)
 	w.create("v", gib)
-	early, stale := must(w.CutVolume(t.Context(), snapshotOf("v", "early"))), w.service.machine.View()
-	v := must(w.SetVolumePolicy(t.Context(), &metapb.SetVolumePolicyRequest{Volume: byName("v"), Changes: &metapb.Policy{Replicas: 1}}))
+	early, stale := testkit.Must(w.CutVolume(t.Context(), snapshotOf("v", "early"))), w.service.machine.View()
+	v := testkit.Must(w.SetVolumePolicy(t.Context(), &metapb.SetVolumePolicyRequest{Volume: byName("v"), Changes: &metapb.Policy{Replicas: 1}}))
 	if v.Policy.Durability != metapb.Policy_WRITE_THROUGH {
 		t.Errorf("with one replica: %v", v)
 	}
@@ -110,8 +111,8 @@ func TestExclusiveSpaceIsAbsentUntilMeasured(t *testing.T) {
 	w, p := filled(t)
 	for _, measured := range []map[string]*metapb.ImageUsage{nil, {p.fence.VolumeId: {Charged: 4096}}} {
 		content := &metapb.DiskContent{DiskId: disk(1, 0).Id, Used: map[string]int64{p.fence.VolumeId: 8192}, Details: measured}
-		must(w.ReportDisks(t.Context(), &metapb.ReportDisksRequest{Node: "n1", Contents: []*metapb.DiskContent{content}}))
-		listed, place := must(w.ListVolumes(t.Context(), &metapb.ListVolumesRequest{})).Volumes[0], w.volume("db").Places[0]
+		testkit.Must(w.ReportDisks(t.Context(), &metapb.ReportDisksRequest{Node: "n1", Contents: []*metapb.DiskContent{content}}))
+		listed, place := testkit.Must(w.ListVolumes(t.Context(), &metapb.ListVolumesRequest{})).Volumes[0], w.volume("db").Places[0]
 		if (listed.Exclusive == nil) != (measured == nil) || (place.Exclusive == nil) != (measured == nil) || listed.GetExclusive() != 0 {
 			t.Errorf("measured %v: listed as %v, shown as %v", measured, listed, place)
 		}

@@ -6,6 +6,7 @@ import (
 	"math/rand/v2"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/vfs"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
@@ -15,7 +16,7 @@ import (
 func statusOf(t *testing.T, i *Image, off, length int64, limit int) []block.Status {
 	t.Helper()
 	list, err := i.Status(nil, off, length, limit)
-	ok(t, err)
+	testkit.Check(t, err)
 	var sum int64
 	for n, s := range list {
 		sum += s.Length
@@ -37,8 +38,8 @@ func TestB012StatusAtTheEnd(t *testing.T) {
 		if s := statusOf(t, i, 0, size, 10); len(s) != 1 || !s[0].Hole || !s[0].Zero {
 			t.Fatalf("a fresh volume: %+v", s)
 		}
-		ok(t, do(i, put(1, size-4096, fill(1, 512)))) // data in the first bytes of the last block
-		ok(t, do(i, put(1, extent, fill(1, 4096))))
+		testkit.Check(t, do(i, put(1, size-4096, fill(1, 512)))) // data in the first bytes of the last block
+		testkit.Check(t, do(i, put(1, extent, fill(1, 4096))))
 		s := statusOf(t, i, 0, size, 10)
 		if s[len(s)-1].Hole || len(s) != 4 {
 			t.Fatalf("%+v", s)
@@ -50,7 +51,7 @@ func TestB012StatusAtTheEnd(t *testing.T) {
 		// Appending preserves the existing entries.
 		before := []block.Status{{Length: 1, Hole: true, Zero: true}}
 		after, err := i.Status(before, 0, extent, 5)
-		ok(t, err)
+		testkit.Check(t, err)
 		if len(after) != 2 || after[0].Length != 1 {
 			t.Fatalf("%+v", after)
 		}
@@ -70,8 +71,8 @@ func forEachDisk(t *testing.T, test func(t *testing.T, d *Disk)) {
 			if mode == Direct && err != nil {
 				t.Skip(err) // a temporary directory without O_DIRECT
 			}
-			ok(t, err)
-			t.Cleanup(func() { ok(t, d.Close()) })
+			testkit.Check(t, err)
+			t.Cleanup(func() { testkit.Check(t, d.Close()) })
 			test(t, d)
 		})
 	}
@@ -80,12 +81,12 @@ func forEachDisk(t *testing.T, test func(t *testing.T, d *Disk)) {
 func TestB013TrimGivesSpaceBack(t *testing.T) {
 	forEachDisk(t, func(t *testing.T, d *Disk) {
 		i := newImage(t, d, volA, 16*extent)
-		ok(t, do(i, put(1, 0, fill(1, 16*extent))))
+		testkit.Check(t, do(i, put(1, 0, fill(1, 16*extent))))
 		before, err := i.Allocated()
-		ok(t, err)
-		ok(t, do(i, erase(block.OpTrim, false, extent, 14*extent)))
+		testkit.Check(t, err)
+		testkit.Check(t, do(i, erase(block.OpTrim, false, extent, 14*extent)))
 		after, err := i.Allocated()
-		ok(t, err)
+		testkit.Check(t, err)
 		if before-after < 13*extent {
 			t.Fatalf("%d bytes before, %d after", before, after)
 		}
@@ -100,12 +101,12 @@ func TestB013TrimGivesSpaceBack(t *testing.T) {
 		for _, mode := range []Mode{Buffered, Direct} {
 			fs, rules := inject(t, labFS(t))
 			d := openDisk(t, fs, func(c *Config) { c.Mode = mode })
-			ok(t, rules.Add("punch * * unsupported"))
-			ok(t, rules.Add("zero * * unsupported"))
+			testkit.Check(t, rules.Add("punch * * unsupported"))
+			testkit.Check(t, rules.Add("zero * * unsupported"))
 			i := newImage(t, d, volA, 2*extent)
-			ok(t, do(i, put(1, 512, fill(1, extent))))
-			ok(t, do(i, erase(block.OpTrim, false, 1024, extent-4096)))
-			ok(t, do(i, erase(block.OpZero, true, extent+512, 8192)))
+			testkit.Check(t, do(i, put(1, 512, fill(1, extent))))
+			testkit.Check(t, do(i, erase(block.OpTrim, false, 1024, extent-4096)))
+			testkit.Check(t, do(i, erase(block.OpZero, true, extent+512, 8192)))
 			isAll(t, get(t, i, 512, 512), 1)
 			isAll(t, get(t, i, 1024, extent-4096), 0)
 			isAll(t, get(t, i, extent-3072, 3584), 1)
@@ -125,13 +126,13 @@ func TestB014TrimOffTheGrid(t *testing.T) {
 		for n := range model {
 			model[n] = byte(n/512) | 1
 		}
-		ok(t, do(i, put(1, 0, model)))
+		testkit.Check(t, do(i, put(1, 0, model)))
 		for _, op := range []block.Op{block.OpTrim, block.OpZero} {
 			for _, w := range []*block.IO{
 				erase(op, false, 512, 9728), erase(op, true, 20<<10+512, 9728), erase(op, false, size-4096, 4096),
 				erase(op, false, 64<<10+512, 64<<10), erase(op, true, extent-512, 70<<10+512),
 			} {
-				ok(t, do(i, w))
+				testkit.Check(t, do(i, w))
 				clear(model[w.Offset : w.Offset+w.Length])
 			}
 			for _, w := range []*block.IO{erase(op, false, size-4096, 8192), erase(op, false, size, 512), erase(op, false, 0, 0)} {
@@ -146,7 +147,7 @@ func TestB014TrimOffTheGrid(t *testing.T) {
 
 func TestB016OffsetArithmeticWraps(t *testing.T) {
 	i := newImage(t, openDisk(t, labFS(t)), volA, extent)
-	ok(t, do(i, put(1, 0, fill(1, extent))))
+	testkit.Check(t, do(i, put(1, 0, fill(1, extent))))
 	offsets := []int64{math.MinInt64, -512, -1, extent - 512, extent, math.MaxInt64 - 511, math.MaxInt64}
 	for _, off := range offsets {
 		for _, length := range []int64{1024, extent + 512, math.MaxInt64} {
@@ -186,13 +187,13 @@ func TestB018ManyExtents(t *testing.T) {
 			switch w := erase(block.OpTrim, false, off, length); n % 4 {
 			case 0, 1:
 				p := fill(byte(n+1), int(length))
-				ok(t, do(i, put(n, off, p)))
+				testkit.Check(t, do(i, put(n, off, p)))
 				copy(model[off:], p)
 			default:
 				if n%4 == 3 {
 					w = erase(block.OpZero, n%8 == 3, off, length)
 				}
-				ok(t, do(i, w))
+				testkit.Check(t, do(i, w))
 				clear(model[off : off+length])
 			}
 			for _, step := range []int{512, 3 * extent, 1 << 20} {
@@ -228,10 +229,10 @@ func TestB133DamagedMetadataFiles(t *testing.T) {
 				d := openDisk(t, m)
 				newImage(t, d, volB, extent)
 				i := newImage(t, d, volA, 32*extent)
-				ok(t, i.Birth(1, []block.RunIndex{1}))
-				ok(t, do(i, put(1, 0, fill(1, 4096))))
-				ok(t, i.Sync())
-				ok(t, d.Close())
+				testkit.Check(t, i.Birth(1, []block.RunIndex{1}))
+				testkit.Check(t, do(i, put(1, 0, fill(1, 4096))))
+				testkit.Check(t, i.Sync())
+				testkit.Check(t, d.Close())
 				spoil(t, m, file, damages[damage])
 
 				d = openDisk(t, m)
@@ -239,12 +240,12 @@ func TestB133DamagedMetadataFiles(t *testing.T) {
 				i, err := d.Image(volA)
 				if target != nil {
 					want(t, err, target)
-					ok(t, d.Err())
-					ok(t, d.Quarantine(volA, "damaged"))
+					testkit.Check(t, d.Err())
+					testkit.Check(t, d.Quarantine(volA, "damaged"))
 					newImage(t, d, volA, extent) // rebuilt
 					return
 				}
-				ok(t, err)
+				testkit.Check(t, err)
 				lost := i.Lost([]block.RunIndex{0, 1})
 				_, described := i.Description()
 				switch file {
@@ -252,7 +253,7 @@ func TestB133DamagedMetadataFiles(t *testing.T) {
 					if described || len(lost) > 0 {
 						t.Fatalf("described %v, lost %v", described, lost)
 					}
-					ok(t, i.SetDescription(Description{ID: volA, Name: "again"}))
+					testkit.Check(t, i.SetDescription(Description{ID: volA, Name: "again"}))
 					isAll(t, get(t, i, 0, 4096), 1)
 				case imageFile:
 					if n := map[string]int{"empty": 32, "half": 16}[damage]; len(lost) != n || lost[n-1] != 31 {
@@ -271,27 +272,27 @@ func TestB133DamagedMetadataFiles(t *testing.T) {
 func spoil(t *testing.T, m *vfstest.Mem, name string, damage func([]byte) []byte) {
 	t.Helper()
 	dir, err := m.OpenDir("/disk/volumes/" + volA.String())
-	ok(t, err)
+	testkit.Check(t, err)
 	if name == imageFile { // too long to read: truncate it
 		f, err := dir.Open(name, 0)
-		ok(t, err)
+		testkit.Check(t, err)
 		info, err := f.Stat()
-		ok(t, err)
+		testkit.Check(t, err)
 		if p := damage(make([]byte, 1000)); p == nil {
-			ok(t, dir.Unlink(name))
+			testkit.Check(t, dir.Unlink(name))
 		} else {
-			ok(t, f.Truncate(info.Size*int64(len(p))/1000))
+			testkit.Check(t, f.Truncate(info.Size*int64(len(p))/1000))
 		}
-		ok(t, f.Close())
+		testkit.Check(t, f.Close())
 		return
 	}
 	p, err := vfs.ReadFile(dir, name, 1<<30)
-	ok(t, err)
+	testkit.Check(t, err)
 	if p = damage(p); p == nil {
-		ok(t, dir.Unlink(name))
+		testkit.Check(t, dir.Unlink(name))
 		return
 	}
-	ok(t, vfs.Replace(dir, name, p))
+	testkit.Check(t, vfs.Replace(dir, name, p))
 }
 
 // B142: scattered small writes allocate only the blocks that they touch.
@@ -299,11 +300,11 @@ func TestB142HolesAreHoles(t *testing.T) {
 	forEachDisk(t, func(t *testing.T, d *Disk) {
 		i := newImage(t, d, volA, 16*extent)
 		for off := int64(0); off < 16*extent; off += 64 << 10 {
-			ok(t, do(i, put(1, off, fill(1, 4096))))
+			testkit.Check(t, do(i, put(1, off, fill(1, 4096))))
 		}
-		ok(t, i.Sync())
+		testkit.Check(t, i.Sync())
 		used, err := i.img.Stat()
-		ok(t, err)
+		testkit.Check(t, err)
 		if data := int64(16*extent) / 16; used.Allocated > data*3/2 {
 			t.Fatalf("%d bytes for %d of data", used.Allocated, data)
 		}
@@ -314,12 +315,12 @@ func TestB142HolesAreHoles(t *testing.T) {
 func TestB160SmallTrims(t *testing.T) {
 	forEachDisk(t, func(t *testing.T, d *Disk) {
 		i := newImage(t, d, volA, 2*extent)
-		ok(t, do(i, put(1, 0, fill(1, extent))))
+		testkit.Check(t, do(i, put(1, 0, fill(1, extent))))
 		for off := int64(4096); off < 2*extent; off += 16 << 10 {
-			ok(t, do(i, erase(block.OpTrim, false, off, 4096)))
+			testkit.Check(t, do(i, erase(block.OpTrim, false, off, 4096)))
 			isAll(t, get(t, i, off, 4096), 0)
 		}
-		ok(t, i.Sync())
+		testkit.Check(t, i.Sync())
 		if s := statusOf(t, i, 0, 2*extent, 100); len(s) != 2 || s[0].Length != extent {
 			t.Fatalf("%+v", s)
 		}
@@ -335,14 +336,14 @@ func TestB167NoOldTenantsData(t *testing.T) {
 	m := labFS(t)
 	d := openDisk(t, m)
 	i := newImage(t, d, volA, 4*extent)
-	ok(t, do(i, put(1, 0, fill(marker, 4*extent))))
-	ok(t, i.Sync())
-	ok(t, d.Quarantine(volA, "deleted"))
-	ok(t, d.Purge(volA))
+	testkit.Check(t, do(i, put(1, 0, fill(marker, 4*extent))))
+	testkit.Check(t, i.Sync())
+	testkit.Check(t, d.Quarantine(volA, "deleted"))
+	testkit.Check(t, d.Purge(volA))
 	i = newImage(t, d, volA, extent) // the very same id, to be nasty
-	ok(t, do(i, put(2, 512, fill(1, 512))))
-	ok(t, i.Grow(4*extent))
-	ok(t, do(i, put(2, extent+512, fill(1, 512))))
+	testkit.Check(t, do(i, put(2, 512, fill(1, 512))))
+	testkit.Check(t, i.Grow(4*extent))
+	testkit.Check(t, do(i, put(2, extent+512, fill(1, 512))))
 	for seed := range uint64(20) {
 		for _, i := range []*Image{i, getImage(t, openDisk(t, m.Crash(seed)), volA)} {
 			if p := get(t, i, 0, 4*extent); bytes.IndexByte(p, marker) >= 0 {

@@ -8,7 +8,7 @@ import (
 	"sync"
 	"testing"
 
-	"github.com/gabion-storage/gabion/internal/loopdisk"
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
@@ -17,12 +17,12 @@ import (
 func TestCutsOnXFS(t *testing.T) {
 	m := mount(t, "xfs")
 	_, err := Init(vfs.OS{}, m.point, labCluster, labConfig().Geometry)
-	ok(t, err)
+	testkit.Check(t, err)
 	for _, mode := range []Mode{Buffered, Direct} {
 		d := m.open(m.config(mode))
 		const size, writers = 17*extent + 4096*3, 4
 		i := newImage(t, d, volA, size)
-		ok(t, i.Birth(1, []block.RunIndex{1}))
+		testkit.Check(t, i.Birth(1, []block.RunIndex{1}))
 		oracle := make([]byte, size)
 		var moment sync.RWMutex
 		stop := make(chan struct{})
@@ -85,25 +85,25 @@ func TestCutsOnXFS(t *testing.T) {
 			err := i.Cut(c)
 			before := bytes.Clone(oracle)
 			moment.Unlock()
-			ok(t, err)
+			testkit.Check(t, err)
 			if n%2 == 0 {
 				_ = i.Sync()
 			}
-			ok(t, i.FinishCut(t.Context(), volume))
+			testkit.Check(t, i.FinishCut(t.Context(), volume))
 			if !bytes.Equal(get(t, getImage(t, d, volume), 0, size), before) {
 				t.Errorf("%v: cut %d differs", mode, n)
 			}
-			ok(t, d.Quarantine(volume, "deleted"))
-			ok(t, d.Purge(volume))
+			testkit.Check(t, d.Quarantine(volume, "deleted"))
+			testkit.Check(t, d.Purge(volume))
 		}
 		close(stop)
 		wg.Wait()
 		if !bytes.Equal(get(t, i, 0, size), oracle) {
 			t.Errorf("%v: the source differs", mode)
 		}
-		ok(t, d.Quarantine(volA, "deleted"))
-		ok(t, d.Purge(volA))
-		ok(t, d.Close())
+		testkit.Check(t, d.Quarantine(volA, "deleted"))
+		testkit.Check(t, d.Purge(volA))
+		testkit.Check(t, d.Close())
 	}
 }
 
@@ -116,16 +116,16 @@ func TestH19WriteBackFailsDuringACut(t *testing.T) {
 			d := m.open(m.config(Buffered))
 			defer d.Close()
 			i := newImage(t, d, volA, 4*extent)
-			ok(t, do(i, put(1, extent, fill(2, extent)))) // acknowledged, not synced
+			testkit.Check(t, do(i, put(1, extent, fill(2, extent)))) // acknowledged, not synced
 
 			_ = command("dd", "if=/dev/zero", "of="+stuffing, "bs=64k", "status=none") // the device begins to fail
 			if cut {
-				ok(t, i.Cut(into(i, volB, 1)))
-				ok(t, do(i, put(2, extent, fill(3, 4096)))) // has one region cloned, and so written back
+				testkit.Check(t, i.Cut(into(i, volB, 1)))
+				testkit.Check(t, do(i, put(2, extent, fill(3, 4096)))) // has one region cloned, and so written back
 			} else {
 				_ = command("sync", "-f", m.point) // as the kernel does on its own
 			}
-			ok(t, os.Remove(stuffing)) // and works again
+			testkit.Check(t, os.Remove(stuffing)) // and works again
 			if cut && i.FinishCut(t.Context(), volB) == nil {
 				t.Error("the new volume is whole, and lacks what was not written back")
 			}
@@ -143,17 +143,17 @@ func TestH19WriteBackOfARelativeFails(t *testing.T) {
 			d := m.open(m.config(Buffered))
 			defer d.Close()
 			relative, i := newImage(t, d, volA, 4*extent), newImage(t, d, volB, 4*extent)
-			ok(t, do(relative, put(1, 0, fill(2, extent))))
+			testkit.Check(t, do(relative, put(1, 0, fill(2, extent))))
 			_, err := i.Fill(&block.Fill{Length: extent, Dirty: true}, nil)
-			ok(t, err)
+			testkit.Check(t, err)
 
 			_ = command("dd", "if=/dev/zero", "of="+stuffing, "bs=64k", "status=none")
 			if earlier {
 				_ = command("sync", "-d", filepath.Join(m.point, volumesDir, volA.String(), imageFile))
-				ok(t, os.Remove(stuffing))
+				testkit.Check(t, os.Remove(stuffing))
 			}
 			if _, err = i.Fill(fillOf(0, fill(2, extent)), []block.VolumeID{volA}); err == nil && i.Sync() == nil {
-				ok(t, i.img.Evict())
+				testkit.Check(t, i.img.Evict())
 				isAll(t, get(t, i, 0, extent), 2)
 			}
 			if !earlier {
@@ -170,19 +170,19 @@ func mountOverTmpfs(t *testing.T) (m *mounted, stuffing string) {
 	t.Helper()
 	dir := t.TempDir()
 	back := filepath.Join(dir, "back")
-	ok(t, os.Mkdir(back, 0o700))
+	testkit.Check(t, os.Mkdir(back, 0o700))
 	if err := command("mount", "-t", "tmpfs", "-o", "size=400m", "tmpfs", back); err != nil {
-		loopdisk.Unavailable(t, err)
+		testkit.Unavailable(t, err.Error())
 	}
 	t.Cleanup(func() { _ = command("umount", "-l", back) })
 	m = &mounted{t: t, file: filepath.Join(back, "fs.img"), point: filepath.Join(dir, "mnt"), state: filepath.Join(dir, "state.json")}
-	ok(t, os.WriteFile(m.file, nil, 0o600))
-	ok(t, os.Truncate(m.file, 310<<20))
-	ok(t, os.Mkdir(m.point, 0o700))
-	ok(t, command("mkfs.xfs", "-q", "-K", m.file))
-	ok(t, m.mount())
+	testkit.Check(t, os.WriteFile(m.file, nil, 0o600))
+	testkit.Check(t, os.Truncate(m.file, 310<<20))
+	testkit.Check(t, os.Mkdir(m.point, 0o700))
+	testkit.Check(t, command("mkfs.xfs", "-q", "-K", m.file))
+	testkit.Check(t, m.mount())
 	t.Cleanup(func() { _ = command("umount", "-l", m.point) })
 	_, err := Init(vfs.OS{}, m.point, labCluster, labConfig().Geometry)
-	ok(t, err)
+	testkit.Check(t, err)
 	return m, filepath.Join(back, "stuffing")
 }

@@ -3,6 +3,7 @@ package image
 import (
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -11,18 +12,18 @@ import (
 func TestH70CutOfWhatIsUsed(t *testing.T) {
 	d := openDisk(t, labFS(t))
 	i := newImage(t, d, volA, extent)
-	ok(t, do(i, put(1, 0, fill(1, 4096))))
-	ok(t, i.Cut(into(i, volB, 1)))
-	ok(t, i.FinishCut(t.Context(), volB))
+	testkit.Check(t, do(i, put(1, 0, fill(1, 4096))))
+	testkit.Check(t, i.Cut(into(i, volB, 1)))
+	testkit.Check(t, i.FinishCut(t.Context(), volB))
 	b := getImage(t, d, volB)
-	ok(t, b.Seal(2, 1)) // its first primary
+	testkit.Check(t, b.Seal(2, 1)) // its first primary
 	w := put(1, 0, fill(9, 4096))
 	w.Generation = 2
-	ok(t, do(b, w))
-	ok(t, b.Sync())
+	testkit.Check(t, do(b, w))
+	testkit.Check(t, b.Sync())
 
 	for g := block.Generation(1); g < 6; g++ { // the backup is of before; each attempt that fails is followed by another
-		ok(t, i.Cut(into(i, volB, g)))
+		testkit.Check(t, i.Cut(into(i, volB, g)))
 		if err := i.FinishCut(t.Context(), volB); err == nil {
 			t.Errorf("in generation %d the volume was made anew", g)
 			break

@@ -12,6 +12,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
 )
@@ -24,7 +25,7 @@ func into(i *Image, volume block.VolumeID, g block.Generation) block.Cut {
 func names(t testing.TB, d *Disk) (list []string) {
 	t.Helper()
 	entries, err := d.volumes.ReadDir()
-	ok(t, err)
+	testkit.Check(t, err)
 	for _, e := range entries {
 		list = append(list, e.Name)
 	}
@@ -36,26 +37,26 @@ func names(t testing.TB, d *Disk) (list []string) {
 func TestCut(t *testing.T) {
 	d := openDisk(t, labFS(t))
 	i := newImage(t, d, volA, 40*extent-4096)
-	ok(t, i.Birth(1, []block.RunIndex{1}))
-	ok(t, do(i, put(1, 0, fill(1, 3*extent))))
-	ok(t, do(i, put(2, 20*extent, fill(2, extent))))
-	ok(t, i.Sync())
-	ok(t, i.ClearMarks(2, Behind|Unflushed))
-	ok(t, do(i, put(3, 20*extent, fill(3, 4096))))
+	testkit.Check(t, i.Birth(1, []block.RunIndex{1}))
+	testkit.Check(t, do(i, put(1, 0, fill(1, 3*extent))))
+	testkit.Check(t, do(i, put(2, 20*extent, fill(2, extent))))
+	testkit.Check(t, i.Sync())
+	testkit.Check(t, i.ClearMarks(2, Behind|Unflushed))
+	testkit.Check(t, do(i, put(3, 20*extent, fill(3, 4096))))
 	c := into(i, volB, 7)
 	c.Size += 8192
-	ok(t, i.Cut(c))
+	testkit.Check(t, i.Cut(c))
 
-	ok(t, do(i, put(4, region-512, fill(4, 1024))))
-	ok(t, do(i, erase(block.OpTrim, false, extent, extent)))
-	ok(t, do(i, erase(block.OpZero, true, 2*extent, 512)))
-	ok(t, i.Birth(1, []block.RunIndex{2}))
-	ok(t, do(i, put(5, 33*extent, fill(5, 4096))))
-	ok(t, i.Settle(1, nil, []block.RunIndex{1}))
-	ok(t, i.Grow(41*extent))
-	ok(t, do(i, put(6, 40*extent-8192, fill(6, 8192))))
-	ok(t, i.FinishCut(t.Context(), volB))
-	ok(t, i.FinishCut(t.Context(), volB)) // the answer was lost
+	testkit.Check(t, do(i, put(4, region-512, fill(4, 1024))))
+	testkit.Check(t, do(i, erase(block.OpTrim, false, extent, extent)))
+	testkit.Check(t, do(i, erase(block.OpZero, true, 2*extent, 512)))
+	testkit.Check(t, i.Birth(1, []block.RunIndex{2}))
+	testkit.Check(t, do(i, put(5, 33*extent, fill(5, 4096))))
+	testkit.Check(t, i.Settle(1, nil, []block.RunIndex{1}))
+	testkit.Check(t, i.Grow(41*extent))
+	testkit.Check(t, do(i, put(6, 40*extent-8192, fill(6, 8192))))
+	testkit.Check(t, i.FinishCut(t.Context(), volB))
+	testkit.Check(t, i.FinishCut(t.Context(), volB)) // the answer was lost
 
 	b := getImage(t, d, volB)
 	if b.Size() != c.Size || b.Generation() != 7 || b.Content() != 7 {
@@ -75,12 +76,12 @@ func TestCut(t *testing.T) {
 	if m := b.Behind(); len(m) != 1 || m[0] != (block.ExtentMarks{Extent: 20, Regions: 1}) || b.Unflushed(allRuns(b)) {
 		t.Errorf("marked are %v", m)
 	}
-	ok(t, b.Seal(8, 7))
-	ok(t, do(b, put(1, 0, fill(9, 4096))))
+	testkit.Check(t, b.Seal(8, 7))
+	testkit.Check(t, do(b, put(1, 0, fill(9, 4096))))
 	isAll(t, get(t, i, 0, region-512), 1)
 	isAll(t, get(t, i, region-512, 1024), 4)
-	ok(t, d.Quarantine(volA, "deleted"))
-	ok(t, d.Purge(volA))
+	testkit.Check(t, d.Quarantine(volA, "deleted"))
+	testkit.Check(t, d.Purge(volA))
 	isAll(t, get(t, b, 4096, extent), 1)
 	if list := names(t, d); len(list) != 1 {
 		t.Errorf("left: %q", list)
@@ -94,18 +95,18 @@ func TestCutEnds(t *testing.T) {
 		want error
 	}{
 		"given up":   {func(_ *testing.T, i *Image) { i.EndCut(volB) }, block.ErrStale},
-		"sealed":     {func(t *testing.T, i *Image) { ok(t, i.Seal(1, 0)) }, block.ErrStale},
-		"another":    {func(t *testing.T, i *Image) { ok(t, i.Cut(into(i, volC, 1))) }, block.ErrStale},
+		"sealed":     {func(t *testing.T, i *Image) { testkit.Check(t, i.Seal(1, 0)) }, block.ErrStale},
+		"another":    {func(t *testing.T, i *Image) { testkit.Check(t, i.Cut(into(i, volC, 1))) }, block.ErrStale},
 		"never was":  {func(_ *testing.T, i *Image) { i.EndCut(volB); i.RemoveCuts() }, block.ErrStale},
 		"other name": {func(t *testing.T, i *Image) { i.EndCut(volC) }, nil},
 	} {
 		t.Run(name, func(t *testing.T) {
 			d := openDisk(t, labFS(t))
 			i := newImage(t, d, volA, extent)
-			ok(t, do(i, put(1, 0, fill(1, 4096))))
-			ok(t, i.Cut(into(i, volB, 1)))
+			testkit.Check(t, do(i, put(1, 0, fill(1, 4096))))
+			testkit.Check(t, i.Cut(into(i, volB, 1)))
 			c.end(t, i)
-			ok(t, do(i, put(2, 0, fill(2, 4096))))
+			testkit.Check(t, do(i, put(2, 0, fill(2, 4096))))
 			if err := i.FinishCut(t.Context(), volB); !errors.Is(err, c.want) {
 				t.Errorf("it ended with %v", err)
 			}
@@ -130,12 +131,12 @@ func TestCutFails(t *testing.T) {
 			fs, rules := inject(t, labFS(t))
 			d := openDisk(t, fs)
 			i := newImage(t, d, volA, 4*extent)
-			ok(t, do(i, put(1, 0, fill(1, 4*extent))))
-			ok(t, i.Cut(into(i, volB, 1)))
-			ok(t, do(i, put(2, 0, fill(2, 4096))))
-			ok(t, rules.Add(rule))
-			ok(t, do(i, put(3, 4096, fill(3, 4096))))
-			ok(t, do(i, put(3, 8192, fill(3, 4096))))
+			testkit.Check(t, do(i, put(1, 0, fill(1, 4*extent))))
+			testkit.Check(t, i.Cut(into(i, volB, 1)))
+			testkit.Check(t, do(i, put(2, 0, fill(2, 4096))))
+			testkit.Check(t, rules.Add(rule))
+			testkit.Check(t, do(i, put(3, 4096, fill(3, 4096))))
+			testkit.Check(t, do(i, put(3, 8192, fill(3, 4096))))
 			if err := i.FinishCut(t.Context(), volB); !errors.Is(err, want) {
 				t.Errorf("it ended with %v", err)
 			}
@@ -145,12 +146,12 @@ func TestCutFails(t *testing.T) {
 			if list := names(t, d); len(list) != 1 {
 				t.Errorf("left: %q", list)
 			}
-			ok(t, d.Err())
+			testkit.Check(t, d.Err())
 			isAll(t, get(t, i, 4*extent-4096, 4096), 1)
 		})
 	}
 	fs, rules := inject(t, labFS(t))
-	ok(t, rules.Add("clone .probe * unsupported"))
+	testkit.Check(t, rules.Add("clone .probe * unsupported"))
 	i := newImage(t, openDisk(t, fs), volA, extent)
 	want(t, i.Cut(into(i, volB, 1)), block.ErrUnsupported)
 }
@@ -160,12 +161,12 @@ func TestCutAgain(t *testing.T) {
 	d := openDisk(t, labFS(t))
 	i := newImage(t, d, volA, extent)
 	for n := range byte(3) {
-		ok(t, do(i, put(1, 0, fill(n+1, 4096))))
-		ok(t, i.Cut(into(i, volB, block.Generation(n)+4)))
-		ok(t, i.FinishCut(t.Context(), volB))
+		testkit.Check(t, do(i, put(1, 0, fill(n+1, 4096))))
+		testkit.Check(t, i.Cut(into(i, volB, block.Generation(n)+4)))
+		testkit.Check(t, i.FinishCut(t.Context(), volB))
 		isAll(t, get(t, getImage(t, d, volB), 0, 4096), n+1)
 	}
-	ok(t, i.Cut(into(i, volB, 6)))
+	testkit.Check(t, i.Cut(into(i, volB, 6)))
 	want(t, i.FinishCut(t.Context(), volB), block.ErrStale)
 	isAll(t, get(t, getImage(t, d, volB), 0, 4096), 3)
 	if list := d.Quarantined(); len(list) > 0 {
@@ -177,7 +178,7 @@ func TestCutAgain(t *testing.T) {
 // operation.
 func TestCutHoldsNobodyUp(t *testing.T) {
 	for name, end := range map[string]func(t *testing.T, d *Disk, i *Image){
-		"seal": func(t *testing.T, _ *Disk, i *Image) { ok(t, i.Seal(2, 0)) },
+		"seal": func(t *testing.T, _ *Disk, i *Image) { testkit.Check(t, i.Seal(2, 0)) },
 		"close": func(_ *testing.T, d *Disk, i *Image) {
 			go d.Close()
 			for i.enter() == nil { // until it waits
@@ -197,13 +198,13 @@ func TestCutHoldsNobodyUp(t *testing.T) {
 				return nil
 			}))
 			i := newImage(t, d, volA, extent)
-			ok(t, do(i, put(1, 0, fill(1, 4096))))
-			ok(t, i.Cut(into(i, volB, 1)))
+			testkit.Check(t, do(i, put(1, 0, fill(1, 4096))))
+			testkit.Check(t, i.Cut(into(i, volB, 1)))
 			armed.Store(true)
 			finished := make(chan error)
 			go func() { finished <- i.FinishCut(t.Context(), volB) }()
 			<-held
-			ok(t, do(i, put(2, 0, fill(2, 4096))))
+			testkit.Check(t, do(i, put(2, 0, fill(2, 4096))))
 			end(t, d, i)
 			close(release)
 			if err := <-finished; !errors.Is(err, block.ErrStale) && !errors.Is(err, block.ErrShutdown) {
@@ -219,7 +220,7 @@ func TestCutHoldsNobodyUp(t *testing.T) {
 func TestCutIsRefused(t *testing.T) {
 	d := openDisk(t, labFS(t))
 	i := newImage(t, d, volA, 2*extent)
-	ok(t, do(i, put(1, 0, fill(1, 4096))))
+	testkit.Check(t, do(i, put(1, 0, fill(1, 4096))))
 	for name, change := range map[string]func(*block.Cut){
 		"itself":        func(c *block.Cut) { c.Volume = volA },
 		"no volume":     func(c *block.Cut) { c.Volume = block.VolumeID{} },
@@ -239,11 +240,11 @@ func TestCutIsRefused(t *testing.T) {
 	}
 	want(t, i.Cut(into(i, volB, 1)), block.ErrUnavailable)
 	i.index.finish(&running)
-	ok(t, i.Cut(into(i, volB, 1)))
+	testkit.Check(t, i.Cut(into(i, volB, 1)))
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
 	want(t, i.FinishCut(ctx, volB), block.ErrUnavailable)
-	ok(t, i.FinishCut(t.Context(), volB)) // it went on
+	testkit.Check(t, i.FinishCut(t.Context(), volB)) // it went on
 }
 
 // On a full disk, overwriting shared blocks needs space and is refused before it starts. A trim
@@ -252,18 +253,18 @@ func TestCutFillsTheDisk(t *testing.T) {
 	fs := labFS(t)
 	d := openDisk(t, fs)
 	i := newImage(t, d, volA, extent)
-	ok(t, do(i, put(1, 0, fill(1, extent))))
-	ok(t, i.Cut(into(i, volB, 1)))
-	ok(t, i.FinishCut(t.Context(), volB))
+	testkit.Check(t, do(i, put(1, 0, fill(1, extent))))
+	testkit.Check(t, i.Cut(into(i, volB, 1)))
+	testkit.Check(t, i.FinishCut(t.Context(), volB))
 	fs.SetCapacity(0)
 	d.space.available.Store(0)
 	want(t, i.Reserve(put(2, 0, fill(2, 4096))), block.ErrNoSpace)
-	ok(t, do(i, erase(block.OpTrim, false, 0, 4096)))
+	testkit.Check(t, do(i, erase(block.OpTrim, false, 0, 4096)))
 	isAll(t, get(t, i, 0, 4096), 0)
 	isAll(t, get(t, getImage(t, d, volB), 0, extent), 1)
-	ok(t, d.Quarantine(volB, "deleted"))
-	ok(t, d.Purge(volB))
-	ok(t, i.Reserve(put(3, 4096, fill(3, 4096))))
+	testkit.Check(t, d.Quarantine(volB, "deleted"))
+	testkit.Check(t, d.Purge(volB))
+	testkit.Check(t, i.Reserve(put(3, 4096, fill(3, 4096))))
 }
 
 // Clones are created during concurrent writes, trims and zero writes. Each must have exactly the
@@ -275,7 +276,7 @@ func TestCutUnderWrites(t *testing.T) {
 func cutUnderWrites(t *testing.T, d *Disk, rounds int) {
 	const size, writers = 17 * extent, 4
 	i := newImage(t, d, volA, size)
-	ok(t, i.Birth(1, []block.RunIndex{1}))
+	testkit.Check(t, i.Birth(1, []block.RunIndex{1}))
 	oracle := make([]byte, size)
 	var moment sync.RWMutex // writers hold it shared, so none is active at a clone point
 	stop := make(chan struct{})
@@ -317,8 +318,8 @@ func cutUnderWrites(t *testing.T, d *Disk, rounds int) {
 		err := i.Cut(into(i, volume, block.Generation(n)+1))
 		before := bytes.Clone(oracle)
 		moment.Unlock()
-		ok(t, err)
-		ok(t, i.FinishCut(t.Context(), volume))
+		testkit.Check(t, err)
+		testkit.Check(t, i.FinishCut(t.Context(), volume))
 		b := getImage(t, d, volume)
 		if !bytes.Equal(get(t, b, 0, size), before) {
 			t.Fatalf("cut %d has something else than the volume had", n)
@@ -326,8 +327,8 @@ func cutUnderWrites(t *testing.T, d *Disk, rounds int) {
 		if n%3 > 0 { // in any order
 			gone := block.VolumeID{UUID: block.UUID{0xd, byte(n - n%3*n%2)}}
 			if _, err := d.Image(gone); err == nil {
-				ok(t, d.Quarantine(gone, "deleted"))
-				ok(t, d.Purge(gone))
+				testkit.Check(t, d.Quarantine(gone, "deleted"))
+				testkit.Check(t, d.Purge(gone))
 			}
 		}
 	}
@@ -346,15 +347,15 @@ func TestTwoCutsAtOnce(t *testing.T) {
 		return nil
 	}))
 	i := newImage(t, d, volA, extent)
-	ok(t, do(i, put(1, 0, fill(1, extent))))
+	testkit.Check(t, do(i, put(1, 0, fill(1, extent))))
 	armed.Store(true)
 	first := make(chan error)
 	go func() { first <- i.Cut(into(i, volC, 1)) }()
 	<-held
-	ok(t, i.Cut(into(i, volB, 1)))
+	testkit.Check(t, i.Cut(into(i, volB, 1)))
 	close(release)
-	ok(t, <-first)
-	ok(t, do(i, put(2, 0, fill(2, extent))))
+	testkit.Check(t, <-first)
+	testkit.Check(t, do(i, put(2, 0, fill(2, extent))))
 	if i.FinishCut(t.Context(), volB) == nil {
 		isAll(t, get(t, getImage(t, d, volB), 0, extent), 1)
 	}
@@ -366,8 +367,8 @@ func TestH67OverwriteBesideACut(t *testing.T) {
 	fs := labFS(t)
 	d := openDisk(t, fs)
 	i := newImage(t, d, volA, extent)
-	ok(t, do(i, put(1, 0, fill(1, extent))))
-	ok(t, i.Cut(into(i, volB, 1)))
+	testkit.Check(t, do(i, put(1, 0, fill(1, extent))))
+	testkit.Check(t, i.Cut(into(i, volB, 1)))
 	fs.SetCapacity(0)
 	d.space.available.Store(0)
 	w := put(2, 0, fill(2, 4096))
@@ -375,7 +376,7 @@ func TestH67OverwriteBesideACut(t *testing.T) {
 		want(t, err, block.ErrNoSpace)
 		return
 	}
-	ok(t, i.Write(w))
+	testkit.Check(t, i.Write(w))
 }
 
 // Any failing sync ends the instance: a device that failed to empty its cache may have lost what
@@ -384,9 +385,9 @@ func TestSyncOfANewVolumeFails(t *testing.T) {
 	fs, rules := inject(t, labFS(t))
 	d := openDisk(t, fs)
 	i := newImage(t, d, volA, extent)
-	ok(t, do(i, put(1, 0, fill(1, extent))))
-	ok(t, i.Cut(into(i, volB, 1)))
-	ok(t, rules.Add("sync head.img #1 eio"))
+	testkit.Check(t, do(i, put(1, 0, fill(1, extent))))
+	testkit.Check(t, i.Cut(into(i, volB, 1)))
+	testkit.Check(t, rules.Add("sync head.img #1 eio"))
 	want(t, i.FinishCut(t.Context(), volB), block.ErrIO)
 	want(t, d.Err(), block.ErrIO)
 }
@@ -396,13 +397,13 @@ func TestSyncOfANewVolumeFails(t *testing.T) {
 func TestDiskOpenedWhileFull(t *testing.T) {
 	fs := labFS(t)
 	d := openDisk(t, fs)
-	ok(t, do(newImage(t, d, volA, extent), put(1, 0, fill(1, 4096))))
-	ok(t, d.Close())
+	testkit.Check(t, do(newImage(t, d, volA, extent), put(1, 0, fill(1, 4096))))
+	testkit.Check(t, d.Close())
 	hooked, rules := inject(t, fs)
-	ok(t, rules.Add("clone .probe #1 enospc"))
+	testkit.Check(t, rules.Add("clone .probe #1 enospc"))
 	d = openDisk(t, hooked)
 	i := getImage(t, d, volA) // and now there is space
-	ok(t, i.Cut(into(i, volB, 1)))
+	testkit.Check(t, i.Cut(into(i, volB, 1)))
 }
 
 // After a failed sync of the source, the kernel has marked the unwritten pages clean and reported
@@ -422,8 +423,8 @@ func TestH19CutBesideAFailedSync(t *testing.T) {
 		return nil
 	}))
 	i := newImage(t, d, volA, extent)
-	ok(t, do(i, put(1, 0, fill(1, 4096))))
-	ok(t, i.Cut(into(i, volB, 1)))
+	testkit.Check(t, do(i, put(1, 0, fill(1, 4096))))
+	testkit.Check(t, i.Cut(into(i, volB, 1)))
 	failing.Store(true)
 	synced := make(chan error)
 	go func() { synced <- i.Sync() }()

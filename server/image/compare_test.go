@@ -7,6 +7,7 @@ import (
 
 	"github.com/cespare/xxhash/v2"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/vfs"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
@@ -18,7 +19,7 @@ func digestOf(t *testing.T, i *Image, seed uint64, off, length int64) (sums []ui
 	for end := off + length; off < end; off += block.DigestBlock {
 		h := xxhash.NewWithSeed(seed)
 		_, err := h.Write(get(t, i, off, int(min(block.DigestBlock, end-off))))
-		ok(t, err)
+		testkit.Check(t, err)
 		sums = append(sums, h.Sum64())
 	}
 	return sums
@@ -28,18 +29,18 @@ func TestDigest(t *testing.T) {
 	forEachDisk(t, func(t *testing.T, d *Disk) {
 		const size = 12*extent + 4096
 		i := newImage(t, d, volA, size)
-		ok(t, do(i, put(1, 0, fill(1, 5*extent)))) // more than is read at once
-		ok(t, do(i, put(1, 7*extent+8192, fill(2, 512))))
-		ok(t, do(i, put(1, 8*extent, fill(0, 64<<10)))) // zeros that were written
-		ok(t, do(i, put(1, size-4096, fill(3, 4096))))
-		ok(t, do(i, erase(block.OpTrim, false, 1<<20-4096, 128<<10)))
+		testkit.Check(t, do(i, put(1, 0, fill(1, 5*extent)))) // more than is read at once
+		testkit.Check(t, do(i, put(1, 7*extent+8192, fill(2, 512))))
+		testkit.Check(t, do(i, put(1, 8*extent, fill(0, 64<<10)))) // zeros that were written
+		testkit.Check(t, do(i, put(1, size-4096, fill(3, 4096))))
+		testkit.Check(t, do(i, erase(block.OpTrim, false, 1<<20-4096, 128<<10)))
 		for _, r := range [][2]int64{
 			{0, size}, {0, 64 << 10}, {4096, 1 << 20}, {6 * extent, 1 << 20}, {7 * extent, 4096},
 			{8 * extent, 128 << 10}, {9*extent + 4096, 72 << 10}, {size - 4096, 4096}, {11 * extent, extent + 4096},
 		} {
 			for _, seed := range []uint64{0, 1 << 63} {
 				got := make([]uint64, (r[1]+block.DigestBlock-1)/block.DigestBlock)
-				ok(t, i.Digest(seed, r[0], r[1], got))
+				testkit.Check(t, i.Digest(seed, r[0], r[1], got))
 				if want := digestOf(t, i, seed, r[0], r[1]); !slices.Equal(got, want) {
 					t.Errorf("%d bytes at %d under %d: %x, want %x", r[1], r[0], seed, got, want)
 				}
@@ -61,8 +62,8 @@ func TestDigestReadsNoHoles(t *testing.T) {
 	})
 	d := openDisk(t, fs)
 	i := newImage(t, d, volA, 32*extent)
-	ok(t, do(i, put(1, 3*extent, fill(1, 4096))))
-	ok(t, i.Digest(1, 0, 16*extent, make([]uint64, 64)))
+	testkit.Check(t, do(i, put(1, 3*extent, fill(1, 4096))))
+	testkit.Check(t, i.Digest(1, 0, 16*extent, make([]uint64, 64)))
 	if read != block.DigestBlock {
 		t.Errorf("%d bytes were read for one block with data", read)
 	}
@@ -73,24 +74,24 @@ func TestDigestOfABadRange(t *testing.T) {
 	fs, rules := inject(t, labFS(t))
 	d := openDisk(t, fs)
 	i := newImage(t, d, volA, extent)
-	ok(t, do(i, put(1, 0, fill(1, extent))))
-	ok(t, rules.Add("read head.img #1 eio"))
+	testkit.Check(t, do(i, put(1, 0, fill(1, extent))))
+	testkit.Check(t, rules.Add("read head.img #1 eio"))
 	sums := make([]uint64, 4)
 	want(t, i.Digest(1, 0, extent, sums), block.ErrIO)
-	ok(t, d.Err())
-	ok(t, i.Digest(1, 0, extent, sums))
+	testkit.Check(t, d.Err())
+	testkit.Check(t, i.Digest(1, 0, extent, sums))
 }
 
 // Syncing a replica while another is out clears its "unflushed" bits and keeps its "behind" bits.
 func TestBehindOutlivesUnflushed(t *testing.T) {
 	m := labFS(t)
 	i := newImage(t, openDisk(t, m), volA, 40*extent)
-	ok(t, i.Birth(1, []block.RunIndex{2}))
+	testkit.Check(t, i.Birth(1, []block.RunIndex{2}))
 	for n, off := range []int64{33 * extent, 5*extent + 3*region, 0} {
-		ok(t, do(i, put(n+1, off, fill(1, 512))))
+		testkit.Check(t, do(i, put(n+1, off, fill(1, 512))))
 	}
-	ok(t, i.Sync())
-	ok(t, i.ClearMarks(3, Unflushed))
+	testkit.Check(t, i.Sync())
+	testkit.Check(t, i.ClearMarks(3, Unflushed))
 	want := []block.ExtentMarks{{Extent: 0, Regions: 1}, {Extent: 5, Regions: 1 << 3}, {Extent: 33, Regions: 1}}
 	check := func(i *Image, when string) {
 		t.Helper()
@@ -106,13 +107,13 @@ func TestBehindOutlivesUnflushed(t *testing.T) {
 	if done, err := i.TryWrite(put(4, 0, fill(2, 512))); done || err != nil {
 		t.Fatalf("written without a mark: %v, %v", done, err)
 	}
-	ok(t, do(i, put(4, 0, fill(2, 512))))
+	testkit.Check(t, do(i, put(4, 0, fill(2, 512))))
 	cut := getImage(t, openDisk(t, m.Crash(0)), volA)
 	if b, u := marksOf(cut, 0); b != 1 || u != 1 {
 		t.Fatalf("marked %x and %x", b, u)
 	}
-	ok(t, i.Sync())
-	ok(t, i.ClearMarks(4, Behind|Unflushed))
+	testkit.Check(t, i.Sync())
+	testkit.Check(t, i.ClearMarks(4, Behind|Unflushed))
 	want = nil
 	check(i, "equal")
 	for seed := range uint64(10) {
@@ -127,11 +128,11 @@ func damagedImage(t *testing.T, m *vfstest.Mem) (lost []block.ExtentIndex) {
 	d := openDisk(t, m)
 	i := newImage(t, d, volA, 16*extent)
 	for e := range int64(16) {
-		ok(t, do(i, put(1, e*extent, fill(byte(e+1), 8192))))
+		testkit.Check(t, do(i, put(1, e*extent, fill(byte(e+1), 8192))))
 	}
-	ok(t, i.Sync())
-	ok(t, i.ClearMarks(1, Behind|Unflushed))
-	ok(t, d.Close())
+	testkit.Check(t, i.Sync())
+	testkit.Check(t, i.ClearMarks(1, Behind|Unflushed))
+	testkit.Check(t, d.Close())
 	for e := range block.ExtentIndex(2) {
 		for counter := range uint64(2) {
 			scribble(t, m, (&slot{extent: 2 + e, counter: 1 + counter}).offset())
@@ -139,11 +140,11 @@ func damagedImage(t *testing.T, m *vfstest.Mem) (lost []block.ExtentIndex) {
 	}
 	spoil(t, m, imageFile, func(p []byte) []byte { return p[:750] })
 	dir, err := m.OpenDir("/disk/volumes/" + volA.String())
-	ok(t, err)
+	testkit.Check(t, err)
 	f, err := dir.Open(imageFile, 0)
-	ok(t, err)
-	ok(t, f.Sync())
-	ok(t, f.Close())
+	testkit.Check(t, err)
+	testkit.Check(t, f.Sync())
+	testkit.Check(t, f.Close())
 	return []block.ExtentIndex{2, 3, 12, 13, 14, 15}
 }
 
@@ -195,8 +196,8 @@ func TestRestoreAfterDamage(t *testing.T) {
 	want(t, i.Birth(1, []block.RunIndex{0}), block.ErrPrecondition)
 	want(t, i.Restore(2, []block.RunIndex{0}), block.ErrPrecondition) // not sealed
 	looking = false
-	ok(t, i.Restore(1, []block.RunIndex{0}))
-	ok(t, i.Restore(1, []block.RunIndex{0}))
+	testkit.Check(t, i.Restore(1, []block.RunIndex{0}))
+	testkit.Check(t, i.Restore(1, []block.RunIndex{0}))
 	looking = true
 	for seed := range uint64(10) {
 		if n := look(m.Crash(seed)); n > 0 {
@@ -206,7 +207,7 @@ func TestRestoreAfterDamage(t *testing.T) {
 	if i.Unflushed(allRuns(i)) {
 		t.Error("zeros that were synced count as unflushed")
 	}
-	ok(t, do(i, put(2, 2*extent, fill(9, 4096))))
+	testkit.Check(t, do(i, put(2, 2*extent, fill(9, 4096))))
 	isAll(t, get(t, i, 2*extent, 4096), 9)
 	t.Logf("%d power cuts", cuts)
 }
@@ -218,18 +219,18 @@ func TestTruncatedExtentsStayLost(t *testing.T) {
 	lost := damagedImage(t, m)
 	d := openDisk(t, m)
 	i := getImage(t, d, volA)
-	ok(t, i.Grow(40*extent))
-	ok(t, i.Birth(1, []block.RunIndex{1}))
+	testkit.Check(t, i.Grow(40*extent))
+	testkit.Check(t, i.Birth(1, []block.RunIndex{1}))
 	for range 2 {
 		if got := i.Lost([]block.RunIndex{0, 1}); !slices.Equal(got, lost) {
 			t.Fatalf("lost %v, want %v", got, lost)
 		}
 		want(t, i.Birth(1, []block.RunIndex{0}), block.ErrPrecondition)
-		ok(t, d.Close())
+		testkit.Check(t, d.Close())
 		d = openDisk(t, m)
 		i = getImage(t, d, volA)
 	}
-	ok(t, i.Restore(1, []block.RunIndex{0}))
+	testkit.Check(t, i.Restore(1, []block.RunIndex{0}))
 	isAll(t, get(t, i, 12*extent, 4*extent), 0)
 }
 
@@ -239,9 +240,9 @@ func TestImageFromThePast(t *testing.T) {
 	m := labFS(t)
 	d := openDisk(t, m)
 	i := newImage(t, d, volA, 40*extent)
-	ok(t, i.Birth(1, []block.RunIndex{1}))
-	ok(t, i.Seal(7, 5)) // admitted in 5, and sealed at 1 only
-	ok(t, d.Close())
+	testkit.Check(t, i.Birth(1, []block.RunIndex{1}))
+	testkit.Check(t, i.Seal(7, 5)) // admitted in 5, and sealed at 1 only
+	testkit.Check(t, d.Close())
 
 	marked := func(i *Image) bool {
 		got := i.Behind()
@@ -253,27 +254,27 @@ func TestImageFromThePast(t *testing.T) {
 			for seed := range uint64(10) {
 				d := openDisk(t, m.Crash(seed))
 				i := getImage(t, d, volA)
-				ok(t, i.Seal(8, 5))
+				testkit.Check(t, i.Seal(8, 5))
 				found[i.Content()]++
 				if i.Content() != 1 && !marked(i) {
 					t.Fatalf("of generation %d, but marked %v", i.Content(), i.Behind())
 				}
-				ok(t, d.Close())
+				testkit.Check(t, d.Close())
 			}
 		}
 		return nil
 	})), volA)
-	ok(t, i.Seal(8, 5))
+	testkit.Check(t, i.Seal(8, 5))
 	if i.Content() != 1 || len(i.Behind()) > 0 {
 		t.Fatalf("of generation %d, marked %v", i.Content(), i.Behind())
 	}
 	looking = true
-	ok(t, i.Restore(8, []block.RunIndex{0, 1}))
+	testkit.Check(t, i.Restore(8, []block.RunIndex{0, 1}))
 	looking = false
 	if i.Content() != 8 || !marked(i) || found[1] == 0 || found[8] == 0 {
 		t.Fatalf("of generation %d, marked %v; power cuts left %v", i.Content(), i.Behind(), found)
 	}
-	ok(t, i.Seal(9, 8))
+	testkit.Check(t, i.Seal(9, 8))
 	if i.Content() != 9 {
 		t.Fatalf("restored, and of generation %d", i.Content())
 	}

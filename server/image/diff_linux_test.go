@@ -7,6 +7,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
@@ -17,8 +18,8 @@ const diffSize = 17*extent + 3*grain // two extent groups, and a short last exte
 func changes(t *testing.T, base, i *Image) []block.Change {
 	t.Helper()
 	m, err := block.NewChangeMap(0, i.Size())
-	ok(t, err)
-	ok(t, i.Diff(t.Context(), base, m))
+	testkit.Check(t, err)
+	testkit.Check(t, i.Diff(t.Context(), base, m))
 	all := make([]block.Change, i.Size()/grain)
 	for r := range m.Ranges() {
 		for off := r.Offset; off < r.Offset+r.Length; off += grain {
@@ -32,10 +33,10 @@ func changes(t *testing.T, base, i *Image) []block.Change {
 func snapshotOf(t *testing.T, i *Image) *Image {
 	t.Helper()
 	id := block.VolumeID{UUID: block.NewUUID()}
-	ok(t, i.Cut(into(i, id, 1)))
-	ok(t, i.FinishCut(t.Context(), id))
+	testkit.Check(t, i.Cut(into(i, id, 1)))
+	testkit.Check(t, i.FinishCut(t.Context(), id))
 	clone := getImage(t, i.disk, id)
-	ok(t, clone.SetChecksums(i.sums.on()))
+	testkit.Check(t, clone.SetChecksums(i.sums.on()))
 	return clone
 }
 
@@ -44,7 +45,7 @@ func aligned(p []byte) []byte { return append(vfs.AlignedBuffer(len(p))[:0], p..
 func TestDiffOnXFS(t *testing.T) {
 	m := mount(t, "xfs")
 	_, err := Init(vfs.OS{}, m.point, labCluster, labConfig().Geometry)
-	ok(t, err)
+	testkit.Check(t, err)
 	seed := number(t, "SEED", uint64(time.Now().UnixNano()))
 	t.Logf("repeat with: SEED=%d go test ./server/image -run TestDiffOnXFS", seed)
 	for _, mode := range []Mode{Buffered, Direct} {
@@ -65,13 +66,13 @@ func TestDiffOnXFS(t *testing.T) {
 func diffIsExact(t *testing.T, d *Disk) {
 	const same, zero, data = block.Unchanged, block.ChangedToZero, block.Changed
 	i := summedImage(t, d, block.VolumeID{UUID: block.NewUUID()}, diffSize)
-	ok(t, do(i, put(1, 0, aligned(fill(1, 8*grain)))))
-	ok(t, do(i, erase(block.OpZero, true, extent, extent))) // allocated, but unwritten
+	testkit.Check(t, do(i, put(1, 0, aligned(fill(1, 8*grain)))))
+	testkit.Check(t, do(i, erase(block.OpZero, true, extent, extent))) // allocated, but unwritten
 	base := snapshotOf(t, i)
-	ok(t, do(i, put(2, grain+512, aligned(fill(2, 512)))))
-	ok(t, do(i, put(3, 2*grain, aligned(fill(1, grain))))) // the same content and checksum
-	ok(t, do(i, erase(block.OpTrim, false, 4*grain, 4*grain)))
-	ok(t, do(i, put(4, 9*grain, aligned(fill(4, grain)))))
+	testkit.Check(t, do(i, put(2, grain+512, aligned(fill(2, 512)))))
+	testkit.Check(t, do(i, put(3, 2*grain, aligned(fill(1, grain))))) // the same content and checksum
+	testkit.Check(t, do(i, erase(block.OpTrim, false, 4*grain, 4*grain)))
+	testkit.Check(t, do(i, put(4, 9*grain, aligned(fill(4, grain)))))
 	expected := make([]block.Change, diffSize/grain)
 	copy(expected, []block.Change{same, data, data, same, zero, zero, zero, zero, same, data})
 	verify := func(now *Image) {
@@ -85,13 +86,13 @@ func diffIsExact(t *testing.T, d *Disk) {
 
 func diffAssumesDamage(t *testing.T, d *Disk) {
 	i := summedImage(t, d, block.VolumeID{UUID: block.NewUUID()}, diffSize)
-	ok(t, do(i, put(1, 0, aligned(fill(1, 4*grain)))))
+	testkit.Check(t, do(i, put(1, 0, aligned(fill(1, 4*grain)))))
 	base, now := snapshotOf(t, i), snapshotOf(t, i)
-	ok(t, verdict(now, block.CondemnBlind, 0, 0))
-	ok(t, now.img.PunchHole(grain, grain)) // data has turned into a hole
-	ok(t, do(now, put(2, 2*grain, aligned(fill(2, grain)))))
-	ok(t, now.img.CloneRange(base.img, 2*grain, grain)) // and that write is lost
-	ok(t, now.Settle(1, nil, []block.RunIndex{1}))
+	testkit.Check(t, verdict(now, block.CondemnBlind, 0, 0))
+	testkit.Check(t, now.img.PunchHole(grain, grain)) // data has turned into a hole
+	testkit.Check(t, do(now, put(2, 2*grain, aligned(fill(2, grain)))))
+	testkit.Check(t, now.img.CloneRange(base.img, 2*grain, grain)) // and that write is lost
+	testkit.Check(t, now.Settle(1, nil, []block.RunIndex{1}))
 	for n, c := range changes(t, base, now) {
 		if damaged := n < 3 || n >= 16*extent/grain; damaged != (c == block.AssumeChanged) {
 			t.Fatalf("block %d has the change %d", n, c)
@@ -104,7 +105,7 @@ func diffAssumesDamage(t *testing.T, d *Disk) {
 func diffNeverMisses(t *testing.T, d *Disk, rng *rand.Rand, checksums bool) {
 	const size = 2 * extent
 	first := summedImage(t, d, block.VolumeID{UUID: block.NewUUID()}, size)
-	ok(t, first.SetChecksums(checksums))
+	testkit.Check(t, first.SetChecksums(checksums))
 	family := []*Image{first}
 	for seq := 1; seq <= 150; seq++ {
 		n := rng.IntN(len(family))
@@ -113,18 +114,18 @@ func diffNeverMisses(t *testing.T, d *Disk, rng *rand.Rand, checksums bool) {
 		length := min(size-off, 512<<rng.IntN(9))
 		switch choice := rng.IntN(20); {
 		case choice < 8:
-			ok(t, do(i, put(seq, off, aligned(fill(byte(rng.IntN(4)), int(length))))))
+			testkit.Check(t, do(i, put(seq, off, aligned(fill(byte(rng.IntN(4)), int(length))))))
 		case choice < 11:
-			ok(t, do(i, erase([]block.Op{block.OpTrim, block.OpZero, block.OpZero}[choice-8], choice == 10, off, length)))
+			testkit.Check(t, do(i, erase([]block.Op{block.OpTrim, block.OpZero, block.OpZero}[choice-8], choice == 10, off, length)))
 		case choice < 13 && len(family) < 5:
 			family = append(family, snapshotOf(t, i))
 		case choice == 13 && len(family) > 2: // its blocks become free for reuse
-			ok(t, d.Quarantine(i.id, "deleted"))
-			ok(t, d.Purge(i.id))
+			testkit.Check(t, d.Quarantine(i.id, "deleted"))
+			testkit.Check(t, d.Purge(i.id))
 			family = slices.Delete(family, n, n+1)
 		case choice == 14 && i != other:
 			_, err := i.Fill(fillOf(down(off), aligned(get(t, other, down(off), int(up(off+length)-down(off))))), []block.VolumeID{other.id})
-			ok(t, err)
+			testkit.Check(t, err)
 		case choice == 15:
 			verifyChanges(t, nil, i)
 		default:
@@ -167,7 +168,7 @@ func TestDiffNoticesAReusedBlock(t *testing.T) {
 	d := openDisk(t, labFS(t))
 	base, i := newImage(t, d, volA, grain), newImage(t, d, volB, grain)
 	m, err := block.NewChangeMap(0, grain)
-	ok(t, err)
+	testkit.Check(t, err)
 	want(t, i.Diff(t.Context(), base, m), block.ErrUnsupported) // the memory file system has no extent map
 	base.img = &reusedBlock{base.img, []vfs.Address{grain, vfs.AddressPrivate}}
 	i.img = &reusedBlock{i.img, []vfs.Address{grain}}
@@ -178,9 +179,9 @@ func TestDiffNoticesAReusedBlock(t *testing.T) {
 
 func TestMarkBehindListsDirtyRegions(t *testing.T) {
 	i := newImage(t, openDisk(t, labFS(t)), volA, diffSize)
-	ok(t, do(i, put(1, 5*region, fill(1, grain))))
+	testkit.Check(t, do(i, put(1, 5*region, fill(1, grain))))
 	m, err := block.NewChangeMap(0, diffSize)
-	ok(t, err)
+	testkit.Check(t, err)
 	i.MarkBehind(m)
 	expected := []block.ChangedRange{
 		{Offset: 5 * region, Length: region, Change: block.AssumeChanged},

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -25,11 +26,11 @@ func TestDiskFollowsOnlyLaterEpochs(t *testing.T) {
 		c.Epoch = step.server
 		d, err := Open(m, c)
 		if step.opens {
-			ok(t, err)
+			testkit.Check(t, err)
 			if current = step.server; bytes.Contains(d.raw, []byte("epoch")) == current.IsZero() {
 				t.Errorf("gabion.json in epoch %v: %s", current, d.raw)
 			}
-			ok(t, d.Close())
+			testkit.Check(t, d.Close())
 		} else {
 			want(t, err, block.ErrPrecondition)
 		}

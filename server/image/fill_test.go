@@ -5,6 +5,7 @@ import (
 	"math/rand/v2"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/vfs"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
@@ -27,9 +28,9 @@ func imageOf(t *testing.T, d *Disk, id block.VolumeID, letters string) *Image {
 	t.Helper()
 	i := newImage(t, d, id, 4*extent)
 	_, err := i.Fill(fillOf(0, blocksOf(letters)), nil)
-	ok(t, err)
-	ok(t, i.Sync())
-	ok(t, i.ClearMarks(2, Behind|Unflushed))
+	testkit.Check(t, err)
+	testkit.Check(t, i.Sync())
+	testkit.Check(t, i.ClearMarks(2, Behind|Unflushed))
 	return i
 }
 
@@ -37,7 +38,7 @@ func imageOf(t *testing.T, d *Disk, id block.VolumeID, letters string) *Image {
 func fills(t *testing.T, i *Image, letters string, blocks int64, relatives ...block.VolumeID) {
 	t.Helper()
 	written, err := i.Fill(fillOf(0, blocksOf(letters)), relatives)
-	ok(t, err)
+	testkit.Check(t, err)
 	if written.Bytes() != blocks*grain {
 		t.Errorf("%d blocks were written, want %d", written.Bytes()/grain, blocks)
 	}
@@ -54,7 +55,7 @@ func hasBlocks(t *testing.T, i *Image, letters string) {
 func spaceUsed(t *testing.T, d *Disk) int64 {
 	t.Helper()
 	u, err := d.Usage()
-	ok(t, err)
+	testkit.Check(t, err)
 	return u.Capacity - u.Available
 }
 
@@ -70,9 +71,9 @@ func TestFillKeepsPunchesSharesAndWrites(t *testing.T) {
 		if grown := spaceUsed(t, d) - before; grown != -grain {
 			t.Errorf("%v: the used space grew by %d bytes, want two blocks freed and one written", mode, grown)
 		}
-		ok(t, do(a, put(3, 0, blocksOf("zzzzzzz"))))
-		ok(t, d.Quarantine(volB, "deleted"))
-		ok(t, d.Purge(volB))
+		testkit.Check(t, do(a, put(3, 0, blocksOf("zzzzzzz"))))
+		testkit.Check(t, d.Quarantine(volB, "deleted"))
+		testkit.Check(t, d.Purge(volB))
 		hasBlocks(t, i, "k.aba.n")
 	}
 }
@@ -90,11 +91,11 @@ func TestOfferReturnsWhatTheDiskLacks(t *testing.T) {
 	_, err := i.Offer(f, 7, sums[1:], nil)
 	want(t, err, block.ErrInvalid)
 	missing, err := i.Offer(f, 7, sums, []block.VolumeID{volA})
-	ok(t, err)
+	testkit.Check(t, err)
 	hasBlocks(t, i, "k.ax")
 	f.Data, f.Skip = blocksOf("???n"), f.Blocks().Without(missing)
 	_, err = i.Fill(f, nil)
-	ok(t, err)
+	testkit.Check(t, err)
 	hasBlocks(t, i, "k.an")
 }
 
@@ -179,9 +180,9 @@ func TestFillPreservesAPendingClone(t *testing.T) {
 	d := openDisk(t, labFS(t))
 	imageOf(t, d, volA, "a")
 	i := imageOf(t, d, volB, "old")
-	ok(t, i.Cut(into(i, volC, 1)))
+	testkit.Check(t, i.Cut(into(i, volC, 1)))
 	fills(t, i, "a.n", 1, volA)
-	ok(t, i.FinishCut(t.Context(), volC))
+	testkit.Check(t, i.FinishCut(t.Context(), volC))
 	hasBlocks(t, getImage(t, d, volC), "old")
 }
 
@@ -194,13 +195,13 @@ func TestFillDirtyBits(t *testing.T) {
 			t.Errorf("with Dirty %v, a fill that changes nothing left the bits %b: %v", dirty, behind, err)
 		}
 	}
-	ok(t, i.Arrive(1, []block.RunIndex{1}))
-	ok(t, i.Restore(1, []block.RunIndex{2}))
+	testkit.Check(t, i.Arrive(1, []block.RunIndex{1}))
+	testkit.Check(t, i.Restore(1, []block.RunIndex{2}))
 	for _, start := range []int64{16 * extent, 32 * extent} {
 		before := d.Counters().RecordSyncs
 		for off := start; off < start+extent; off += 2 * region {
 			_, err := i.Fill(fillOf(off, blocksOf("a")), nil)
-			ok(t, err)
+			testkit.Check(t, err)
 		}
 		if n := d.Counters().RecordSyncs - before; n != 1 {
 			t.Errorf("copying the extent at %d took %d index syncs, want 1", start, n)
@@ -211,10 +212,10 @@ func TestFillDirtyBits(t *testing.T) {
 func TestWritesToAMigratingExtentShareOneCommit(t *testing.T) {
 	d := openDisk(t, labFS(t))
 	i := newImage(t, d, volA, 32*extent)
-	ok(t, i.Arrive(1, []block.RunIndex{1}))
+	testkit.Check(t, i.Arrive(1, []block.RunIndex{1}))
 	before := d.Counters().RecordSyncs
 	for off := int64(16 * extent); off < 17*extent; off += 2 * region {
-		ok(t, do(i, put(2, off, blocksOf("a"))))
+		testkit.Check(t, do(i, put(2, off, blocksOf("a"))))
 	}
 	if n := d.Counters().RecordSyncs - before; n != 1 {
 		t.Errorf("the writes took %d index syncs, want 1", n)
@@ -240,10 +241,10 @@ func TestPowerCutDuringAFill(t *testing.T) {
 			return nil
 		}), func(c *Config) { c.Mode = mode })
 		i, a := imageOf(t, d, volB, old), imageOf(t, d, volA, ".")
-		ok(t, do(a, put(3, 0, blocksOf("..ab.c"))))
+		testkit.Check(t, do(a, put(3, 0, blocksOf("..ab.c"))))
 		relative = a
 		fills(t, i, content, 2, volA)
-		ok(t, i.Sync())
+		testkit.Check(t, i.Sync())
 		relative = nil
 		for n, fs := range crashes {
 			after := getImage(t, openDisk(t, fs), volB)
@@ -254,7 +255,7 @@ func TestPowerCutDuringAFill(t *testing.T) {
 				}
 			}
 			_, err := after.Fill(fillOf(0, blocksOf(content)), []block.VolumeID{volA})
-			ok(t, err)
+			testkit.Check(t, err)
 			hasBlocks(t, after, content)
 		}
 		hasBlocks(t, getImage(t, openDisk(t, m.Crash(0)), volB), content)

@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/vfs"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
@@ -19,17 +20,17 @@ func TestH39SecondServerOnANode(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			fs, c := lab(t)
 			d, err := Open(fs, c)
-			ok(t, err)
+			testkit.Check(t, err)
 			defer d.Close()
 			_, err = Open(fs, c)
 			want(t, err, block.ErrInUse)
 			if !strings.Contains(err.Error(), d.ID().String()) {
 				t.Fatalf("the refusal names no disk: %v", err)
 			}
-			ok(t, d.Close())
+			testkit.Check(t, d.Close())
 			d, err = Open(fs, c)
-			ok(t, err)
-			ok(t, d.Close())
+			testkit.Check(t, err)
+			testkit.Check(t, d.Close())
 		})
 	}
 }
@@ -38,21 +39,21 @@ func TestH49HolesOverOldBytes(t *testing.T) {
 	m := labFS(t)
 	d := openDisk(t, m)
 	i, err := d.CreateImage(Description{ID: volA, Name: "v", Size: 20 * extent})
-	ok(t, err)
-	ok(t, i.Seal(3, 0))
+	testkit.Check(t, err)
+	testkit.Check(t, i.Seal(3, 0))
 	// Old bytes are present in an unallocated range.
 	_, err = i.img.WriteAt(fill(0xee, 3*extent), extent/2)
-	ok(t, err)
-	ok(t, i.img.Sync())
-	ok(t, i.Birth(3, []block.RunIndex{0}))
+	testkit.Check(t, err)
+	testkit.Check(t, i.img.Sync())
+	testkit.Check(t, i.Birth(3, []block.RunIndex{0}))
 	for seed := range uint64(20) {
 		isAll(t, get(t, getImage(t, openDisk(t, m.Crash(seed)), volA), 0, 4*extent), 0)
 	}
 
 	// A repeat, and a late one of an older generation, never touch what was written since.
-	ok(t, do(i, put(1, extent, fill(7, 4096))))
-	ok(t, i.Birth(3, []block.RunIndex{0}))
-	ok(t, i.Seal(5, 0))
+	testkit.Check(t, do(i, put(1, extent, fill(7, 4096))))
+	testkit.Check(t, i.Birth(3, []block.RunIndex{0}))
+	testkit.Check(t, i.Seal(5, 0))
 	want(t, i.Birth(3, []block.RunIndex{0}), block.ErrStale)
 	want(t, i.Birth(5, []block.RunIndex{0}), block.ErrPrecondition)
 	want(t, i.Birth(6, []block.RunIndex{1}), block.ErrPrecondition) // not sealed
@@ -66,16 +67,16 @@ func TestH49HoleOfABirthThatFailed(t *testing.T) {
 	m := labFS(t)
 	fs, rules := inject(t, m)
 	i := newImage(t, openDisk(t, fs), volA, 64*extent)
-	ok(t, do(i, put(1, 0, fill(1, 4096))))
-	ok(t, i.Sync())
+	testkit.Check(t, do(i, put(1, 0, fill(1, 4096))))
+	testkit.Check(t, i.Sync())
 	for _, r := range []block.RunIndex{1, 3} {
 		_, err := i.img.WriteAt(fill(0xee, 4096), int64(r.First())*extent)
-		ok(t, err)
+		testkit.Check(t, err)
 	}
-	ok(t, i.img.Sync())
-	ok(t, rules.Add("punch head.img #2 enospc"))
+	testkit.Check(t, i.img.Sync())
+	testkit.Check(t, rules.Add("punch head.img #2 enospc"))
 	want(t, i.Birth(1, []block.RunIndex{1, 3}), block.ErrNoSpace)
-	ok(t, i.Birth(1, []block.RunIndex{1}))
+	testkit.Check(t, i.Birth(1, []block.RunIndex{1}))
 	for seed := range uint64(20) {
 		isAll(t, get(t, getImage(t, openDisk(t, m.Crash(seed)), volA), 16*extent, 4096), 0)
 	}
@@ -84,7 +85,7 @@ func TestH49HoleOfABirthThatFailed(t *testing.T) {
 func TestH65BornAndNeverWritten(t *testing.T) {
 	m := labFS(t)
 	i := newImage(t, openDisk(t, m), volA, 40*extent)
-	ok(t, i.Birth(1, []block.RunIndex{2, 0}))
+	testkit.Check(t, i.Birth(1, []block.RunIndex{2, 0}))
 	for name, fs := range map[string]*vfstest.Mem{"nothing more synced": m.Crash(0), "everything": m.Crash(1), "some": m.Crash(7)} {
 		i := getImage(t, openDisk(t, fs), volA)
 		if lost := i.Lost([]block.RunIndex{0, 2}); len(lost) > 0 {
@@ -95,7 +96,7 @@ func TestH65BornAndNeverWritten(t *testing.T) {
 			t.Fatalf("%s: run 1 lost %v", name, lost)
 		}
 		isAll(t, get(t, i, 32*extent, 8*extent), 0)
-		ok(t, do(i, put(1, 39*extent, fill(1, 4096))))
+		testkit.Check(t, do(i, put(1, 39*extent, fill(1, 4096))))
 		if i.Unflushed(allRuns(i)) != true {
 			t.Fatalf("%s: unmarked", name)
 		}
@@ -106,11 +107,11 @@ func TestH65BornAndNeverWritten(t *testing.T) {
 func TestH66BirthNotCommitted(t *testing.T) {
 	m := labFS(t)
 	i := newImage(t, openDisk(t, m), volA, 48*extent) // run 0 is committed
-	ok(t, do(i, put(1, 0, fill(1, 4096))))
-	ok(t, i.Birth(1, []block.RunIndex{1})) // never committed
+	testkit.Check(t, do(i, put(1, 0, fill(1, 4096))))
+	testkit.Check(t, i.Birth(1, []block.RunIndex{1})) // never committed
 	// An older allocation that was never written is simply allocated again.
-	ok(t, i.Seal(3, 0))
-	ok(t, i.Birth(3, []block.RunIndex{1}))
+	testkit.Check(t, i.Seal(3, 0))
+	testkit.Check(t, i.Birth(3, []block.RunIndex{1}))
 	if lost := i.Lost([]block.RunIndex{1}); len(lost) != 0 {
 		t.Fatalf("lost %v", lost)
 	}
@@ -121,11 +122,11 @@ func TestH67NoSpaceOnOneMember(t *testing.T) {
 	m := labFS(t)
 	d := openDisk(t, m)
 	i := newImage(t, d, volA, extent)
-	ok(t, do(i, put(1, 64<<10, fill(1, 64<<10)))) // the middle is allocated
+	testkit.Check(t, do(i, put(1, 64<<10, fill(1, 64<<10)))) // the middle is allocated
 	full(t, m, d, 3*4096)
 	w := put(2, 0, fill(2, extent))
 	want(t, i.Write(w), block.ErrNoSpace)
-	ok(t, d.Err())
+	testkit.Check(t, d.Err())
 	for off := int64(0); off < extent; off += 4096 {
 		p := get(t, i, off, 4096)
 		isAll(t, p, p[0])
@@ -133,9 +134,9 @@ func TestH67NoSpaceOnOneMember(t *testing.T) {
 			t.Fatalf("block at %d holds %d", off, p[0])
 		}
 	}
-	ok(t, i.Sync())
+	testkit.Check(t, i.Sync())
 	m.SetCapacity(vfstest.MemCapacity)
-	ok(t, do(i, w))
+	testkit.Check(t, do(i, w))
 	isAll(t, get(t, i, 0, extent), 2)
 }
 
@@ -143,10 +144,10 @@ func TestH67NoSpaceOnOneMember(t *testing.T) {
 func full(t *testing.T, m *vfstest.Mem, d *Disk, left int64) {
 	t.Helper()
 	u, err := d.Usage()
-	ok(t, err)
+	testkit.Check(t, err)
 	m.SetCapacity(u.Capacity - u.Available + left)
 	_, err = d.Usage()
-	ok(t, err)
+	testkit.Check(t, err)
 }
 
 // An image's usage equals the data written, and falls after a trim.
@@ -154,11 +155,11 @@ func TestUsed(t *testing.T) {
 	d := openDisk(t, labFS(t))
 	i := newImage(t, d, volA, 20*extent)
 	newImage(t, d, volB, extent)
-	ok(t, do(i, put(1, 0, fill(1, 128<<10))))
+	testkit.Check(t, do(i, put(1, 0, fill(1, 128<<10))))
 	if u := d.Used(); len(u) != 2 || u[volA] != 128<<10 || u[volB] != 0 {
 		t.Errorf("%v", u)
 	}
-	ok(t, do(i, erase(block.OpTrim, false, 0, 64<<10)))
+	testkit.Check(t, do(i, erase(block.OpTrim, false, 0, 64<<10)))
 	if u := d.Used(); u[volA] != 64<<10 {
 		t.Errorf("after a trim %v", u)
 	}
@@ -168,20 +169,20 @@ func TestH68FullAndFreeAgain(t *testing.T) {
 	m := labFS(t)
 	d := openDisk(t, m, func(c *Config) { c.Reserve = 1 << 20 })
 	i := newImage(t, d, volA, 20*extent)
-	ok(t, do(i, put(1, 0, fill(1, 128<<10))))
-	ok(t, do(i, erase(block.OpZero, true, extent, 64<<10)))
+	testkit.Check(t, do(i, put(1, 0, fill(1, 128<<10))))
+	testkit.Check(t, do(i, erase(block.OpZero, true, extent, 64<<10)))
 	u, err := d.Usage()
-	ok(t, err)
+	testkit.Check(t, err)
 	m.SetCapacity(u.Capacity - u.Available + 1<<20 + 8192) // room for two blocks before the reserve
 	if u, err = d.Usage(); err != nil || u.Available != 8192 {
 		t.Fatalf("usage %+v, %v", u, err)
 	}
 
 	one := put(2, 2*extent+100*512, fill(1, 4096)) // touches two blocks
-	ok(t, i.Reserve(one))
+	testkit.Check(t, i.Reserve(one))
 	want(t, i.Reserve(put(2, 3*extent, fill(1, 512))), block.ErrNoSpace)
 	i.Release(one)
-	ok(t, i.Reserve(one))
+	testkit.Check(t, i.Reserve(one))
 	i.Release(one)
 	want(t, i.Reserve(put(2, 3*extent, fill(1, 8193))), block.ErrNoSpace)
 	m.SetCapacity(4096) // another program filled the disk
@@ -189,29 +190,29 @@ func TestH68FullAndFreeAgain(t *testing.T) {
 	want(t, i.Birth(1, []block.RunIndex{1}), block.ErrNoSpace)
 
 	// Overwriting data or allocated zeros works, and so does setting a region's first dirty bit.
-	ok(t, do(i, put(3, 0, fill(2, 128<<10))))
-	ok(t, do(i, put(3, extent, fill(2, 64<<10))))
-	ok(t, do(i, erase(block.OpZero, true, 0, 4096)))
+	testkit.Check(t, do(i, put(3, 0, fill(2, 128<<10))))
+	testkit.Check(t, do(i, put(3, extent, fill(2, 64<<10))))
+	testkit.Check(t, do(i, erase(block.OpZero, true, 0, 4096)))
 	want(t, do(i, put(3, 64<<10, fill(2, 128<<10))), block.ErrNoSpace)
 	// So does whatever frees space, with no credit left.
-	ok(t, do(i, erase(block.OpTrim, false, 0, 16*extent)))
-	ok(t, do(i, erase(block.OpZero, false, 512, 1024)))
-	ok(t, i.Sync())
+	testkit.Check(t, do(i, erase(block.OpTrim, false, 0, 16*extent)))
+	testkit.Check(t, do(i, erase(block.OpZero, false, 512, 1024)))
+	testkit.Check(t, i.Sync())
 	m.SetCapacity(1 << 40)
-	ok(t, do(i, put(4, 3*extent, fill(3, 4096))))
+	testkit.Check(t, do(i, put(4, 3*extent, fill(3, 4096))))
 	if held := d.space.held.Load(); held != 0 {
 		t.Fatalf("%d bytes of credit were never given back", held)
 	}
-	ok(t, d.Err())
+	testkit.Check(t, d.Err())
 }
 
 // An unwritable disk is unusable. A full one is usable, since overwrites and trims work.
 func TestOpenOfADiskThatTakesNoFile(t *testing.T) {
 	fs, rules := inject(t, labFS(t))
-	ok(t, rules.Add("open .probe #1 eio"))
+	testkit.Check(t, rules.Add("open .probe #1 eio"))
 	_, err := Open(fs, labConfig())
 	want(t, err, block.ErrIO)
-	ok(t, rules.Add("open .probe #1 enospc"))
+	testkit.Check(t, rules.Add("open .probe #1 enospc"))
 	openDisk(t, fs)
 }
 
@@ -221,7 +222,7 @@ func TestCheckDoesNotWaitForAnOpen(t *testing.T) {
 	m := labFS(t)
 	d := openDisk(t, m)
 	newImage(t, d, volA, extent)
-	ok(t, d.Close())
+	testkit.Check(t, d.Close())
 	reached, release := make(chan struct{}), make(chan struct{})
 	d = openDisk(t, vfstest.Inject(m, func(op vfstest.Op) error {
 		if op.Kind == "datasync" && op.Name == indexFile {
@@ -237,41 +238,44 @@ func TestCheckDoesNotWaitForAnOpen(t *testing.T) {
 	go func() { checked <- d.Check() }()
 	select {
 	case err := <-checked:
-		ok(t, err)
+		testkit.Check(t, err)
 	case <-time.After(10 * time.Second):
 		t.Error("Check waits for the image that is being opened")
 	}
 	close(release)
-	ok(t, <-opened)
+	testkit.Check(t, <-opened)
 }
 
 func TestH69StrangerOnTheDisk(t *testing.T) {
 	replaceFile := func(t *testing.T, m *vfstest.Mem, dir, name string) {
 		d, err := m.OpenDir(dir)
-		ok(t, err)
+		testkit.Check(t, err)
 		p, err := vfs.ReadFile(d, name, 1<<30)
-		ok(t, err)
-		ok(t, vfs.Replace(d, name, p))
+		testkit.Check(t, err)
+		testkit.Check(t, vfs.Replace(d, name, p))
 	}
 	volume := "/disk/volumes/" + volA.String()
 	for name, strange := range map[string]func(t *testing.T, m *vfstest.Mem){
-		"another mount":         func(_ *testing.T, m *vfstest.Mem) { m.Remount() },
-		"gabion.json replaced":  func(t *testing.T, m *vfstest.Mem) { replaceFile(t, m, "/disk", diskFile) },
-		"head.idx replaced":     func(t *testing.T, m *vfstest.Mem) { replaceFile(t, m, volume, indexFile) },
-		"mount missing":         func(t *testing.T, m *vfstest.Mem) { move(t, m, "/", "disk", "elsewhere"); ok(t, m.MkdirAll("/disk")) },
+		"another mount":        func(_ *testing.T, m *vfstest.Mem) { m.Remount() },
+		"gabion.json replaced": func(t *testing.T, m *vfstest.Mem) { replaceFile(t, m, "/disk", diskFile) },
+		"head.idx replaced":    func(t *testing.T, m *vfstest.Mem) { replaceFile(t, m, volume, indexFile) },
+		"mount missing": func(t *testing.T, m *vfstest.Mem) {
+			move(t, m, "/", "disk", "elsewhere")
+			testkit.Check(t, m.MkdirAll("/disk"))
+		},
 		"path gone":             func(t *testing.T, m *vfstest.Mem) { move(t, m, "/", "disk", "elsewhere") },
 		"volume directory gone": func(t *testing.T, m *vfstest.Mem) { move(t, m, "/disk/volumes", volA.String(), "x") },
 		"head.img unlinked": func(t *testing.T, m *vfstest.Mem) {
 			d, err := m.OpenDir(volume)
-			ok(t, err)
-			ok(t, d.Unlink(imageFile))
+			testkit.Check(t, err)
+			testkit.Check(t, d.Unlink(imageFile))
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			m := labFS(t)
 			d := openDisk(t, m)
 			i := newImage(t, d, volA, extent)
-			ok(t, d.Check())
+			testkit.Check(t, d.Check())
 			strange(t, m)
 			want(t, d.Check(), block.ErrIO)
 			want(t, do(i, put(1, 0, fill(1, 512))), block.ErrIO)
@@ -282,7 +286,7 @@ func TestH69StrangerOnTheDisk(t *testing.T) {
 		move(t, m, "/", "disk", "elsewhere")
 		_, err := Probe(m, "/disk")
 		want(t, err, block.ErrNotFound)
-		ok(t, m.MkdirAll("/disk"))
+		testkit.Check(t, m.MkdirAll("/disk"))
 		_, err = Probe(m, "/disk")
 		want(t, err, block.ErrNotFound)
 		_, err = Open(m, labConfig())
@@ -292,23 +296,23 @@ func TestH69StrangerOnTheDisk(t *testing.T) {
 		m := labFS(t)
 		_, err := Init(m, "/disk", labCluster, block.Geometry{ExtentSize: extent})
 		want(t, err, block.ErrExists)
-		ok(t, m.MkdirAll("/home/photos"))
+		testkit.Check(t, m.MkdirAll("/home/photos"))
 		_, err = Init(m, "/home", labCluster, block.Geometry{ExtentSize: extent})
 		want(t, err, block.ErrPrecondition)
 		if !strings.Contains(err.Error(), "photos") {
 			t.Fatalf("names nothing: %v", err)
 		}
-		ok(t, m.MkdirAll("/blank/lost+found"))
+		testkit.Check(t, m.MkdirAll("/blank/lost+found"))
 		_, err = Init(m, "/blank", labCluster, block.Geometry{ExtentSize: extent})
-		ok(t, err)
+		testkit.Check(t, err)
 	})
 	t.Run("one identity twice", func(t *testing.T) {
 		m := labFS(t)
 		d := openDisk(t, m)
-		ok(t, m.MkdirAll("/copy/volumes"))
+		testkit.Check(t, m.MkdirAll("/copy/volumes"))
 		dir, err := m.OpenDir("/copy")
-		ok(t, err)
-		ok(t, vfs.Replace(dir, diskFile, d.raw))
+		testkit.Check(t, err)
+		testkit.Check(t, vfs.Replace(dir, diskFile, d.raw))
 		twin := openDisk(t, m, func(c *Config) { c.Path = "/copy" })
 		if twin.Incarnation().Since(d.Incarnation()) != block.Rebooted {
 			t.Fatal("a copy of a disk claims to be its continuation")
@@ -319,8 +323,8 @@ func TestH69StrangerOnTheDisk(t *testing.T) {
 func move(t *testing.T, m *vfstest.Mem, dir, from, to string) {
 	t.Helper()
 	d, err := m.OpenDir(dir)
-	ok(t, err)
-	ok(t, d.Rename(from, d, to))
+	testkit.Check(t, err)
+	testkit.Check(t, d.Rename(from, d, to))
 }
 
 func TestDiskOfAnotherClusterOrFormat(t *testing.T) {
@@ -334,7 +338,7 @@ func TestDiskOfAnotherClusterOrFormat(t *testing.T) {
 	want(t, open(func(c *Config) { c.Cluster = block.ClusterID{UUID: block.UUID{9}} }), block.ErrPrecondition)
 	want(t, open(func(c *Config) { c.Geometry.ExtentSize *= 2 }), block.ErrPrecondition)
 	dir, err := m.OpenDir("/disk")
-	ok(t, err)
+	testkit.Check(t, err)
 	for content, target := range map[string]error{
 		`{"type":"gabion-disk","format":2,"new":true}`: block.ErrFormat,
 		`{"some":"json"}`:                   block.ErrFormat,
@@ -343,12 +347,12 @@ func TestDiskOfAnotherClusterOrFormat(t *testing.T) {
 		`{"type":"gabion-disk","format":1}`: block.ErrCorrupt,
 		fmt.Sprintf("%070000d", 0):          block.ErrFormat,
 	} {
-		ok(t, vfs.Replace(dir, diskFile, []byte(content)))
+		testkit.Check(t, vfs.Replace(dir, diskFile, []byte(content)))
 		_, err := Probe(m, "/disk")
 		want(t, err, target)
 		want(t, open(func(*Config) {}), target)
 		after, err := vfs.ReadFile(dir, diskFile, 1<<20)
-		ok(t, err)
+		testkit.Check(t, err)
 		if string(after) != content {
 			t.Fatal("a refused disk was touched")
 		}

@@ -8,6 +8,7 @@ import (
 	"testing"
 	"testing/synctest"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/vfs"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
@@ -52,9 +53,9 @@ func TestH19FsyncFailsOnce(t *testing.T) {
 			var volumes []*Image
 			for n := range byte(10) {
 				volumes = append(volumes, newImage(t, d, block.VolumeID{UUID: block.UUID{1, n}}, extent))
-				ok(t, do(volumes[n], put(1, 0, fill(n, 4096))))
+				testkit.Check(t, do(volumes[n], put(1, 0, fill(n, 4096))))
 			}
-			ok(t, rules.Add("datasync head.img #1 "+kind))
+			testkit.Check(t, rules.Add("datasync head.img #1 "+kind))
 			syncs := d.Counters().Syncs
 			want(t, volumes[3].Sync(), block.ErrIO)
 			select {
@@ -77,7 +78,7 @@ func TestH19FsyncFailsOnce(t *testing.T) {
 			if n := d.Counters().Syncs - syncs; n != 1 {
 				t.Fatalf("%d syncs after one failed", n)
 			}
-			ok(t, d.Close())
+			testkit.Check(t, d.Close())
 			again := openDisk(t, fs)
 			if c := again.Incarnation().Since(before); c != block.Rebooted {
 				t.Fatalf("continuity %v after a failed sync", c)
@@ -109,13 +110,13 @@ func TestH19FlushBesideAFailedBirth(t *testing.T) {
 		})
 		d := openDisk(t, fs)
 		i = newImage(t, d, volA, 32*extent)
-		ok(t, do(i, put(1, 0, fill(1, 4096))))
+		testkit.Check(t, do(i, put(1, 0, fill(1, 4096))))
 		_, err := i.img.WriteAt(fill(0xee, 4096), 16*extent)
-		ok(t, err)
+		testkit.Check(t, err)
 		armed = true
 		want(t, i.Birth(1, []block.RunIndex{1}), block.ErrIO)
 		want(t, <-flushed, block.ErrIO)
-		ok(t, d.Close())
+		testkit.Check(t, d.Close())
 	})
 }
 
@@ -133,7 +134,7 @@ func TestH19StaleCacheIsDropped(t *testing.T) {
 	boot := func(c *Config) { c.Boot = block.UUID{0xbb} }
 	restart := func(files int) {
 		t.Helper()
-		ok(t, d.Close())
+		testkit.Check(t, d.Close())
 		d = openDisk(t, fs, boot)
 		dropped = 0
 		getImage(t, d, volA)
@@ -144,7 +145,7 @@ func TestH19StaleCacheIsDropped(t *testing.T) {
 	restart(0) // a reboot leaves no cache
 	restart(0)
 	want(t, d.fail(errSync), block.ErrIO)
-	ok(t, d.Close())
+	testkit.Check(t, d.Close())
 	d = openDisk(t, fs, boot) // does not open the image
 	restart(2)
 	restart(2)
@@ -186,50 +187,53 @@ func TestH24RemountIsNotContinuity(t *testing.T) {
 		config  func(*Config)
 		want    block.Continuity
 	}{
-		"restart":  {func(t *testing.T, _ *vfstest.Mem, _ *vfstest.Rules, d *Disk) { ok(t, d.Close()) }, same, block.Restarted},
-		"kill":     {func(_ *testing.T, m *vfstest.Mem, _ *vfstest.Rules, _ *Disk) { m.Kill() }, same, block.Restarted},
-		"reboot":   {func(t *testing.T, _ *vfstest.Mem, _ *vfstest.Rules, d *Disk) { ok(t, d.Close()) }, reboot, block.Rebooted},
-		"remount":  {func(t *testing.T, m *vfstest.Mem, _ *vfstest.Rules, d *Disk) { ok(t, d.Close()); m.Remount() }, same, block.Rebooted},
-		"no state": {func(t *testing.T, _ *vfstest.Mem, _ *vfstest.Rules, d *Disk) { ok(t, d.Close()) }, func(c *Config) { c.InstanceFile = "" }, block.Rebooted},
+		"restart": {func(t *testing.T, _ *vfstest.Mem, _ *vfstest.Rules, d *Disk) { testkit.Check(t, d.Close()) }, same, block.Restarted},
+		"kill":    {func(_ *testing.T, m *vfstest.Mem, _ *vfstest.Rules, _ *Disk) { m.Kill() }, same, block.Restarted},
+		"reboot":  {func(t *testing.T, _ *vfstest.Mem, _ *vfstest.Rules, d *Disk) { testkit.Check(t, d.Close()) }, reboot, block.Rebooted},
+		"remount": {func(t *testing.T, m *vfstest.Mem, _ *vfstest.Rules, d *Disk) {
+			testkit.Check(t, d.Close())
+			m.Remount()
+		}, same, block.Rebooted},
+		"no state": {func(t *testing.T, _ *vfstest.Mem, _ *vfstest.Rules, d *Disk) { testkit.Check(t, d.Close()) }, func(c *Config) { c.InstanceFile = "" }, block.Rebooted},
 		"read error, then killed": {func(t *testing.T, m *vfstest.Mem, rules *vfstest.Rules, d *Disk) {
-			ok(t, rules.Add("read head.img #1 eio"))
+			testkit.Check(t, rules.Add("read head.img #1 eio"))
 			i := getImage(t, d, volA)
 			want(t, i.ReadAt(make([]byte, 4096), 0), block.ErrIO)
-			ok(t, i.ReadAt(make([]byte, 4096), 0)) // the running instance goes on
-			ok(t, d.Err())
+			testkit.Check(t, i.ReadAt(make([]byte, 4096), 0)) // the running instance goes on
+			testkit.Check(t, d.Err())
 			m.Kill()
 		}, same, block.Rebooted},
 		"write error, then killed": {func(t *testing.T, m *vfstest.Mem, rules *vfstest.Rules, d *Disk) {
-			ok(t, rules.Add("write head.img #1 eio"))
+			testkit.Check(t, rules.Add("write head.img #1 eio"))
 			want(t, do(getImage(t, d, volA), put(2, 0, fill(1, 512))), block.ErrIO)
 			want(t, d.Err(), block.ErrIO)
 			m.Kill()
 		}, same, block.Rebooted},
 		"record error, then killed": {func(t *testing.T, m *vfstest.Mem, rules *vfstest.Rules, d *Disk) {
-			ok(t, rules.Add("datasync head.idx #1 eio"))
+			testkit.Check(t, rules.Add("datasync head.idx #1 eio"))
 			want(t, do(getImage(t, d, volA), put(2, region, fill(1, 512))), block.ErrIO)
 			m.Kill()
 		}, same, block.Rebooted},
 		"error while opening": {func(t *testing.T, m *vfstest.Mem, rules *vfstest.Rules, _ *Disk) {
 			m.Kill()
-			ok(t, rules.Add("syncdir volumes #1 eio")) // reported once; a second open finds nothing wrong
+			testkit.Check(t, rules.Add("syncdir volumes #1 eio")) // reported once; a second open finds nothing wrong
 			_, err := Open(vfstest.Inject(m, rules.Hook), labConfig())
 			want(t, err, block.ErrIO)
 		}, same, block.Rebooted},
 		"recovered error while opening an image": {func(t *testing.T, m *vfstest.Mem, rules *vfstest.Rules, d *Disk) {
-			ok(t, d.Close())
+			testkit.Check(t, d.Close())
 			fs := vfstest.Inject(m, rules.Hook)
 			d, err := Open(fs, labConfig())
-			ok(t, err)
-			ok(t, rules.Add("read head.idx #1 eio"))
+			testkit.Check(t, err)
+			testkit.Check(t, rules.Add("read head.idx #1 eio"))
 			getImage(t, d, volA)
-			ok(t, d.Close())
+			testkit.Check(t, d.Close())
 		}, same, block.Rebooted},
 		"damaged instance file": {func(t *testing.T, m *vfstest.Mem, _ *vfstest.Rules, d *Disk) {
-			ok(t, d.Close())
+			testkit.Check(t, d.Close())
 			state, err := m.OpenDir("/state")
-			ok(t, err)
-			ok(t, vfs.Replace(state, "disk.json", []byte("{")))
+			testkit.Check(t, err)
+			testkit.Check(t, vfs.Replace(state, "disk.json", []byte("{")))
 		}, same, block.Rebooted},
 	}
 	for name, test := range tests {
@@ -237,7 +241,7 @@ func TestH24RemountIsNotContinuity(t *testing.T) {
 			m := labFS(t)
 			fs, rules := inject(t, m)
 			d := openDisk(t, fs)
-			ok(t, do(newImage(t, d, volA, extent), put(1, 0, fill(1, 4096))))
+			testkit.Check(t, do(newImage(t, d, volA, extent), put(1, 0, fill(1, 4096))))
 			before := d.Incarnation()
 			test.between(t, m, rules, d)
 			rules.Clear()
@@ -252,14 +256,14 @@ func TestH25FirstWriteToNewFiles(t *testing.T) {
 	m := labFS(t)
 	d := openDisk(t, m)
 	i := newImage(t, d, volA, 2*extent)
-	ok(t, do(i, put(1, 0, fill(1, 4096)))) // a new image, after allocation
-	ok(t, i.Sync())
-	ok(t, do(i, put(2, extent+region, fill(2, 512)))) // a hole
-	ok(t, i.Sync())
-	ok(t, i.Grow(3*extent))
-	ok(t, do(i, put(3, 3*extent-4096, fill(3, 4096)))) // what growth added
-	ok(t, i.Sync())
-	ok(t, do(i, put(4, 0, fill(4, 4096)))) // never flushed
+	testkit.Check(t, do(i, put(1, 0, fill(1, 4096)))) // a new image, after allocation
+	testkit.Check(t, i.Sync())
+	testkit.Check(t, do(i, put(2, extent+region, fill(2, 512)))) // a hole
+	testkit.Check(t, i.Sync())
+	testkit.Check(t, i.Grow(3*extent))
+	testkit.Check(t, do(i, put(3, 3*extent-4096, fill(3, 4096)))) // what growth added
+	testkit.Check(t, i.Sync())
+	testkit.Check(t, do(i, put(4, 0, fill(4, 4096)))) // never flushed
 	for seed := range uint64(50) {
 		i := getImage(t, openDisk(t, m.Crash(seed)), volA)
 		if lost := i.Lost([]block.RunIndex{0}); i.Size() != 3*extent || len(lost) > 0 {
@@ -281,16 +285,16 @@ func TestH26TornRecordEverywhere(t *testing.T) {
 	d := openDisk(t, m)
 	i := newImage(t, d, volA, 4*extent)
 	for e := range int64(4) {
-		ok(t, do(i, put(1, e*extent, fill(byte(e+1), 4096))))
+		testkit.Check(t, do(i, put(1, e*extent, fill(byte(e+1), 4096))))
 	}
-	ok(t, i.Sync())
-	ok(t, i.ClearMarks(1, Behind|Unflushed))
+	testkit.Check(t, i.Sync())
+	testkit.Check(t, i.ClearMarks(1, Behind|Unflushed))
 	newest := func(e block.ExtentIndex) int64 {
-		ok(t, i.index.load(e))
+		testkit.Check(t, i.index.load(e))
 		return i.index.record(e).offset()
 	}
 	torn, both := newest(1), newest(2)
-	ok(t, d.Close())
+	testkit.Check(t, d.Close())
 
 	scribble(t, m, torn) // the newer slot of extent 1
 	scribble(t, m, both) // both slots of extent 2
@@ -314,19 +318,19 @@ func TestH26TornRecordEverywhere(t *testing.T) {
 		t.Fatalf("an undamaged record has marks %x %x", b, u)
 	}
 	// If the header is torn, the older header is used.
-	ok(t, i.Seal(2, 0))
-	ok(t, i.Seal(3, 0))
+	testkit.Check(t, i.Seal(2, 0))
+	testkit.Check(t, i.Seal(3, 0))
 	last := i.index.header.offset()
-	ok(t, d.Close())
+	testkit.Check(t, d.Close())
 	scribble(t, m, last)
 	d = openDisk(t, m)
 	if i = getImage(t, d, volA); i.Generation() != 2 {
 		t.Fatalf("generation %d after the seal at 3 was torn", i.Generation())
 	}
 	// The record heals with its next write.
-	ok(t, i.Sync())
-	ok(t, i.ClearMarks(9, Behind|Unflushed))
-	ok(t, d.Close())
+	testkit.Check(t, i.Sync())
+	testkit.Check(t, i.ClearMarks(9, Behind|Unflushed))
+	testkit.Check(t, d.Close())
 	i = getImage(t, openDisk(t, m), volA)
 	if i.Unflushed(allRuns(i)) {
 		t.Fatal("still marked")
@@ -358,21 +362,21 @@ func TestH26UnreadableSector(t *testing.T) {
 		fs, bad := badPage(labFS(t), indexFile, at)
 		d := openDisk(t, fs)
 		i := newImage(t, d, volA, extent)
-		ok(t, do(i, put(1, 0, fill(1, 4096))))
-		ok(t, i.Sync())
-		ok(t, i.ClearMarks(1, Behind|Unflushed)) // now no record is in memory
+		testkit.Check(t, do(i, put(1, 0, fill(1, 4096))))
+		testkit.Check(t, i.Sync())
+		testkit.Check(t, i.ClearMarks(1, Behind|Unflushed)) // now no record is in memory
 		for range 2 {
 			*bad = true
-			ok(t, i.Seal(i.Generation()+1, 0))
-			ok(t, i.Seal(i.Generation()+1, 0))
-			ok(t, do(i, put(2, region, fill(2, 4096))))
+			testkit.Check(t, i.Seal(i.Generation()+1, 0))
+			testkit.Check(t, i.Seal(i.Generation()+1, 0))
+			testkit.Check(t, do(i, put(2, region, fill(2, 4096))))
 			isAll(t, get(t, i, 0, 4096), 1)
 			*bad = true
-			ok(t, d.Close())
+			testkit.Check(t, d.Close())
 			d = openDisk(t, fs)
 			i = getImage(t, d, volA)
 		}
-		ok(t, d.Close())
+		testkit.Check(t, d.Close())
 	}
 }
 
@@ -382,14 +386,14 @@ func TestPartOfAnUnreadableBlock(t *testing.T) {
 		fs, bad := badPage(labFS(t), imageFile, 4096)
 		d := openDisk(t, fs, func(c *Config) { c.Mode = mode })
 		i := newImage(t, d, volA, extent)
-		ok(t, do(i, put(1, 0, fill(1, 8192))))
+		testkit.Check(t, do(i, put(1, 0, fill(1, 8192))))
 		*bad = true
 		want(t, do(i, put(2, 6144, fill(2, 512))), block.ErrCorrupt)
 		want(t, do(i, put(2, 0, fill(2, 6144))), block.ErrCorrupt)
-		ok(t, do(i, put(3, 512, fill(3, 512))))
-		ok(t, do(i, put(3, 4096, fill(3, 4096)))) // as a whole it can
-		ok(t, do(i, put(4, 6144, fill(4, 512))))
-		ok(t, d.Err())
+		testkit.Check(t, do(i, put(3, 512, fill(3, 512))))
+		testkit.Check(t, do(i, put(3, 4096, fill(3, 4096)))) // as a whole it can
+		testkit.Check(t, do(i, put(4, 6144, fill(4, 512))))
+		testkit.Check(t, d.Err())
 	}
 }
 
@@ -405,12 +409,12 @@ func otherSlot(off int64) int64 {
 func scribble(t *testing.T, m *vfstest.Mem, off int64) {
 	t.Helper()
 	dir, err := m.OpenDir("/disk/volumes/" + volA.String())
-	ok(t, err)
+	testkit.Check(t, err)
 	f, err := dir.Open(indexFile, 0)
-	ok(t, err)
+	testkit.Check(t, err)
 	_, err = f.WriteAt([]byte("torn"), off+20)
-	ok(t, err)
-	ok(t, f.Close())
+	testkit.Check(t, err)
+	testkit.Check(t, f.Close())
 }
 
 func TestH27RecordBeforeData(t *testing.T) {
@@ -445,7 +449,7 @@ func TestH27RecordBeforeData(t *testing.T) {
 		if done, err := lab.TryWrite(w); done || err != nil {
 			t.Fatalf("%d: an unmarked region was written in line: %v", n, err)
 		}
-		ok(t, do(lab, w))
+		testkit.Check(t, do(lab, w))
 	}
 	if checked < 5 { // the last one finds a hole
 		t.Fatalf("only %d writes seen", checked)
@@ -467,26 +471,26 @@ func TestH28ClearRacesWithAWrite(t *testing.T) {
 	marked := func(e block.ExtentIndex) bool { b, u := marksOf(i, e); return b&u != 0 }
 
 	for e := range int64(3) {
-		ok(t, do(i, put(90, e*extent, fill(1, 512))))
+		testkit.Check(t, do(i, put(90, e*extent, fill(1, 512))))
 	}
-	ok(t, i.ClearMarks(90, Behind|Unflushed))
+	testkit.Check(t, i.ClearMarks(90, Behind|Unflushed))
 	if !marked(0) {
 		t.Fatal("cleared what no sync has covered")
 	}
-	ok(t, i.Sync())
-	ok(t, do(i, put(91, 0, fill(2, 512)))) // overtakes the clear in extent 0
+	testkit.Check(t, i.Sync())
+	testkit.Check(t, do(i, put(91, 0, fill(2, 512)))) // overtakes the clear in extent 0
 	hold = true
 	write := make(chan error)
 	go func() { write <- i.Write(put(89, extent, fill(2, 512))) }() // in flight in extent 1, an old number
 	<-held
-	ok(t, i.ClearMarks(90, Behind|Unflushed))
+	testkit.Check(t, i.ClearMarks(90, Behind|Unflushed))
 	if !marked(0) || !marked(1) || marked(2) {
 		t.Fatalf("marked: %v %v %v; want the overtaken and the running one", marked(0), marked(1), marked(2))
 	}
 	hold = false
 	close(release)
-	ok(t, <-write)
-	ok(t, i.ClearMarks(91, Behind|Unflushed))
+	testkit.Check(t, <-write)
+	testkit.Check(t, i.ClearMarks(91, Behind|Unflushed))
 	if !marked(0) || !marked(1) {
 		t.Fatal("cleared after a sync that did not cover the write")
 	}
@@ -495,23 +499,23 @@ func TestH28ClearRacesWithAWrite(t *testing.T) {
 	if b, u := marksOf(cut, 0); b&u&1 == 0 {
 		t.Fatal("an unsynced write is not marked on the disk")
 	}
-	ok(t, i.Sync())
-	ok(t, i.ClearMarks(91, Unflushed))
+	testkit.Check(t, i.Sync())
+	testkit.Check(t, i.ClearMarks(91, Unflushed))
 	if b, u := marksOf(i, 0); b == 0 || u != 0 {
 		t.Fatalf("cleared only unflushed: behind %x, unflushed %x", b, u)
 	}
 	// Synced here, but the flush that the clear stands for did not cover it everywhere.
-	ok(t, do(i, put(92, 0, fill(3, 512))))
-	ok(t, i.Sync())
-	ok(t, i.ClearMarks(91, Behind|Unflushed))
+	testkit.Check(t, do(i, put(92, 0, fill(3, 512))))
+	testkit.Check(t, i.Sync())
+	testkit.Check(t, i.ClearMarks(91, Behind|Unflushed))
 	if !marked(0) {
 		t.Fatal("cleared beyond upto")
 	}
 	// A new generation counts its own sequences.
-	ok(t, i.Seal(2, 0))
-	ok(t, i.ClearMarks(0, Behind|Unflushed))
+	testkit.Check(t, i.Seal(2, 0))
+	testkit.Check(t, i.ClearMarks(0, Behind|Unflushed))
 	if b, u := marksOf(i, 0); b|u != 0 || i.Unflushed(allRuns(i)) {
 		t.Fatal("older generations' writes stay marked")
 	}
-	ok(t, i.ClearMarks(0, Behind|Unflushed))
+	testkit.Check(t, i.ClearMarks(0, Behind|Unflushed))
 }

@@ -10,6 +10,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/fault"
 	"github.com/gabion-storage/gabion/server/vfs"
@@ -27,7 +28,7 @@ func TestImagesOnADisk(t *testing.T) {
 
 	a := newImage(t, d, volA, extent)
 	again, err := d.CreateImage(Description{ID: volA, Name: "other", Size: 2 * extent})
-	ok(t, err)
+	testkit.Check(t, err)
 	if again != a || a.Size() != extent || getImage(t, d, volA) != a {
 		t.Fatal("a repeated creation made something else")
 	}
@@ -39,20 +40,20 @@ func TestImagesOnADisk(t *testing.T) {
 		if n > 0 {
 			newImage(t, d, volA, extent)
 		}
-		ok(t, d.Quarantine(volA, "test"))
+		testkit.Check(t, d.Quarantine(volA, "test"))
 		want(t, a.ReadAt(make([]byte, 512), 0), block.ErrShutdown)
 		want(t, a.Sync(), block.ErrShutdown)
 	}
 	if q := d.Quarantined(); len(q) != 1 || q[0] != volA || len(d.Images()) != 1 {
 		t.Fatalf("quarantined %v, images %v", q, d.Images())
 	}
-	ok(t, d.Purge(volA))
-	ok(t, d.Purge(volA))
+	testkit.Check(t, d.Purge(volA))
+	testkit.Check(t, d.Purge(volA))
 	if q := d.Quarantined(); len(q) != 0 {
 		t.Fatalf("quarantined %v", q)
 	}
-	ok(t, d.Close())
-	ok(t, d.Close())
+	testkit.Check(t, d.Close())
+	testkit.Check(t, d.Close())
 	_, err = d.Image(volB)
 	want(t, err, block.ErrShutdown)
 	if ids := openDisk(t, m).Images(); len(ids) != 1 {
@@ -62,11 +63,11 @@ func TestImagesOnADisk(t *testing.T) {
 
 func TestUnfinishedImagesGo(t *testing.T) {
 	m := labFS(t)
-	ok(t, m.MkdirAll("/disk/volumes/"+unfinished+volA.String()))
-	ok(t, m.MkdirAll("/disk/volumes/stranger"))
+	testkit.Check(t, m.MkdirAll("/disk/volumes/"+unfinished+volA.String()))
+	testkit.Check(t, m.MkdirAll("/disk/volumes/stranger"))
 	d := openDisk(t, m)
 	list, err := d.volumes.ReadDir()
-	ok(t, err)
+	testkit.Check(t, err)
 	if len(list) != 1 || list[0].Name != "stranger" {
 		t.Fatalf("left: %v", list)
 	}
@@ -77,7 +78,7 @@ func TestRemovedDirectory(t *testing.T) {
 	m := labFS(t)
 	d := openDisk(t, m)
 	newImage(t, d, volA, extent)
-	ok(t, d.Close())
+	testkit.Check(t, d.Close())
 	d = openDisk(t, m)
 	move(t, m, "/disk/volumes", volA.String(), "elsewhere")
 	_, err := d.Image(volA)
@@ -90,18 +91,18 @@ func TestSealGrowDescribe(t *testing.T) {
 	m := labFS(t)
 	d := openDisk(t, m)
 	i := newImage(t, d, volA, extent)
-	ok(t, i.Seal(7, 0))
-	ok(t, i.Seal(7, 0))
+	testkit.Check(t, i.Seal(7, 0))
+	testkit.Check(t, i.Seal(7, 0))
 	want(t, i.Seal(6, 0), block.ErrStale)
 	want(t, i.Grow(4096), block.ErrInvalid)
 	want(t, i.Grow(extent+1), block.ErrInvalid)
 	want(t, i.Grow(block.MaxVolumeSize+4096), block.ErrTooLarge)
-	ok(t, i.Grow(block.MaxVolumeSize))
-	ok(t, i.Grow(block.MaxVolumeSize))
+	testkit.Check(t, i.Grow(block.MaxVolumeSize))
+	testkit.Check(t, i.Grow(block.MaxVolumeSize))
 	want(t, i.SetDescription(Description{ID: volB}), block.ErrInvalid)
 	want(t, i.SetDescription(Description{ID: volA, Name: string(fill('x', 1<<20))}), block.ErrTooLarge)
-	ok(t, i.SetDescription(Description{ID: volA, Name: "new", Version: 5, Policy: map[string]string{"a": "b"}}))
-	ok(t, d.Close())
+	testkit.Check(t, i.SetDescription(Description{ID: volA, Name: "new", Version: 5, Policy: map[string]string{"a": "b"}}))
+	testkit.Check(t, d.Close())
 	i = getImage(t, openDisk(t, m), volA)
 	desc, described := i.Description()
 	if i.Generation() != 7 || i.Size() != block.MaxVolumeSize || !described || desc.Name != "new" ||
@@ -127,10 +128,10 @@ func TestSyncsAreShared(t *testing.T) {
 		})
 		d := openDisk(t, fs)
 		i := newImage(t, d, volA, extent)
-		ok(t, i.Sync())
+		testkit.Check(t, i.Sync())
 		hold.Store(true)
-		ok(t, i.Sync()) // nothing to do
-		ok(t, do(i, put(1, 0, fill(1, 512))))
+		testkit.Check(t, i.Sync()) // nothing to do
+		testkit.Check(t, do(i, put(1, 0, fill(1, 512))))
 		var done atomic.Int32
 		var callers sync.WaitGroup
 		call := func(count int) {
@@ -145,7 +146,7 @@ func TestSyncsAreShared(t *testing.T) {
 		}
 		call(1)
 		<-started
-		ok(t, do(i, put(2, 0, fill(2, 512)))) // not covered by the sync that is running
+		testkit.Check(t, do(i, put(2, 0, fill(2, 512)))) // not covered by the sync that is running
 		call(10)
 		synctest.Wait()
 		proceed <- nil
@@ -158,10 +159,10 @@ func TestSyncsAreShared(t *testing.T) {
 			t.Fatalf("%d syncs for eleven callers", n)
 		}
 		// A write that ends while a sync runs is not covered by it.
-		ok(t, do(i, put(3, 0, fill(3, 512))))
+		testkit.Check(t, do(i, put(3, 0, fill(3, 512))))
 		call(1)
 		<-started
-		ok(t, do(i, put(4, 0, fill(4, 512))))
+		testkit.Check(t, do(i, put(4, 0, fill(4, 512))))
 		proceed <- nil
 		callers.Wait()
 		call(1)
@@ -220,20 +221,20 @@ func TestMarksAhead(t *testing.T) {
 	}
 	if n := commits(func() {
 		for off := int64(0); off < extent; off += 512 {
-			ok(t, do(i, put(1, off, fill(1, 512))))
+			testkit.Check(t, do(i, put(1, off, fill(1, 512))))
 		}
 	}); n > 7 {
 		t.Fatalf("%d commits for a sequential writer", n)
 	}
 	_ = commits(func() {
 		for r := int64(0); r < 16; r += 2 {
-			ok(t, do(i, put(1, extent+r*region, fill(1, 512))))
+			testkit.Check(t, do(i, put(1, extent+r*region, fill(1, 512))))
 		}
 	})
 	if b, u := marksOf(i, 1); b != 0x5555 || u != b {
 		t.Fatalf("random writes marked %x", b)
 	}
-	if n := commits(func() { ok(t, do(i, put(1, 0, fill(1, extent)))) }); n != 0 {
+	if n := commits(func() { testkit.Check(t, do(i, put(1, 0, fill(1, extent)))) }); n != 0 {
 		t.Fatalf("%d commits for marked regions", n)
 	}
 }
@@ -241,12 +242,12 @@ func TestMarksAhead(t *testing.T) {
 func TestHotPathDoesNotAllocate(t *testing.T) {
 	fs, c := realDisk(t)
 	d, err := Open(fs, c)
-	ok(t, err)
+	testkit.Check(t, err)
 	defer d.Close()
 	i := newImage(t, d, volA, extent)
 	p := make([]byte, 4096)
 	w := put(1, 0, p)
-	ok(t, do(i, w))
+	testkit.Check(t, do(i, w))
 	records := d.Counters().RecordSyncs
 	if n := testing.AllocsPerRun(200, func() {
 		if i.Reserve(w) != nil {
@@ -277,28 +278,28 @@ func TestIdleVolumesAreSmall(t *testing.T) {
 		return s.HeapAlloc
 	}
 	m := vfstest.NewMem()
-	ok(t, m.MkdirAll("/disk"))
-	ok(t, m.MkdirAll("/state"))
+	testkit.Check(t, m.MkdirAll("/disk"))
+	testkit.Check(t, m.MkdirAll("/state"))
 	g := block.Geometry{ExtentSize: block.DefaultExtentSize}
 	_, err := Init(m, "/disk", labCluster, g)
-	ok(t, err)
+	testkit.Check(t, err)
 	big := func(c *Config) { c.Geometry = g }
 	d := openDisk(t, m, big)
 	for n := range count {
 		i, err := d.CreateImage(Description{ID: block.VolumeID{UUID: block.UUID{1, byte(n)}}, Size: block.MaxVolumeSize})
-		ok(t, err)
-		ok(t, i.Seal(1, 0))
+		testkit.Check(t, err)
+		testkit.Check(t, i.Seal(1, 0))
 		// A few extent groups at both ends are written and flushed, then go idle.
 		runs := []block.RunIndex{0, 1, 2, 65535}
-		ok(t, i.Birth(1, runs))
-		ok(t, do(i, put(1, block.MaxVolumeSize-4096, fill(1, 4096))))
-		ok(t, i.Sync())
-		ok(t, i.ClearMarks(1, Behind|Unflushed))
+		testkit.Check(t, i.Birth(1, runs))
+		testkit.Check(t, do(i, put(1, block.MaxVolumeSize-4096, fill(1, 4096))))
+		testkit.Check(t, i.Sync())
+		testkit.Check(t, i.ClearMarks(1, Behind|Unflushed))
 		if used, err := i.Allocated(); err != nil || used > 64<<10 {
 			t.Fatalf("%d bytes on the disk, %v", used, err)
 		}
 	}
-	ok(t, d.Close())
+	testkit.Check(t, d.Close())
 	before := memory()
 	disks = append(disks, openDisk(t, m, big))
 	for _, id := range disks[0].Images() {
@@ -316,7 +317,7 @@ func TestIdleVolumesAreSmall(t *testing.T) {
 func TestFaultPoints(t *testing.T) {
 	set := new(fault.Set)
 	m := labFS(t)
-	ok(t, set.Arm(fault.Rule{Point: "disk.open", Error: "unavailable", Count: 1}))
+	testkit.Check(t, set.Arm(fault.Rule{Point: "disk.open", Error: "unavailable", Count: 1}))
 	c := labConfig()
 	c.Fault = set
 	_, err := Open(m, c)
@@ -325,7 +326,7 @@ func TestFaultPoints(t *testing.T) {
 	i := newImage(t, d, volA, extent)
 	arm := func(point, kind string) {
 		set.Clear("")
-		ok(t, set.Arm(fault.Rule{Point: point, Match: volA.String(), Error: kind, Count: 1}))
+		testkit.Check(t, set.Arm(fault.Rule{Point: point, Match: volA.String(), Error: kind, Count: 1}))
 	}
 	arm("disk.space", "nospace")
 	want(t, do(i, put(1, 0, fill(1, 512))), block.ErrNoSpace)
@@ -333,11 +334,11 @@ func TestFaultPoints(t *testing.T) {
 	want(t, do(i, put(1, 0, fill(1, 512))), block.ErrNoSpace)
 	arm("disk.write", "nospace")
 	want(t, do(i, put(1, 0, fill(1, 512))), block.ErrNoSpace)
-	ok(t, do(i, put(1, 0, fill(1, 512))))
+	testkit.Check(t, do(i, put(1, 0, fill(1, 512))))
 	arm("disk.read", "io")
 	want(t, i.ReadAt(make([]byte, 512), 0), block.ErrIO)
 	isAll(t, get(t, i, 0, 512), 1)
-	ok(t, d.Err())
+	testkit.Check(t, d.Err())
 	if d.space.held.Load() != 0 {
 		t.Fatal("credit is lost")
 	}
@@ -396,7 +397,7 @@ func TestConcurrentUse(t *testing.T) {
 		})
 	}
 	all.Wait()
-	ok(t, d.Close())
+	testkit.Check(t, d.Close())
 }
 
 func TestHeldOffReadsAreHandedOff(t *testing.T) {
@@ -406,9 +407,9 @@ func TestHeldOffReadsAreHandedOff(t *testing.T) {
 	tries := func(text string) {
 		t.Helper()
 		rules.Clear()
-		ok(t, do(i, put(1, 0, p))) // sets the region's dirty bits
-		ok(t, rules.Add("tryread * * "+text))
-		ok(t, rules.Add("trywrite * * "+text))
+		testkit.Check(t, do(i, put(1, 0, p))) // sets the region's dirty bits
+		testkit.Check(t, rules.Add("tryread * * "+text))
+		testkit.Check(t, rules.Add("trywrite * * "+text))
 		if done, err := i.TryReadAt(p, 0); done || err != nil {
 			t.Fatalf("%s: %v %v", text, done, err)
 		}
@@ -431,32 +432,32 @@ func TestWriteCached(t *testing.T) {
 	d := openDisk(t, fs)
 	i := newImage(t, d, block.VolumeID{UUID: block.NewUUID()}, 4*block.MinExtentSize)
 	w := put(1, 0, fill(1, 4096))
-	ok(t, i.Reserve(w))
+	testkit.Check(t, i.Reserve(w))
 	if done, err := i.WriteCached(w); done || err != nil {
 		t.Fatalf("into an unmarked region: done %v, %v", done, err)
 	}
-	ok(t, i.Write(w))
+	testkit.Check(t, i.Write(w))
 	w = put(2, 0, fill(2, 4096))
-	ok(t, i.Reserve(w))
+	testkit.Check(t, i.Reserve(w))
 	if done, err := i.WriteCached(w); !done || err != nil {
 		t.Fatalf("into a marked region: done %v, %v", done, err)
 	}
 	isAll(t, get(t, i, 0, 4096), 2)
-	ok(t, i.Sync())
+	testkit.Check(t, i.Sync())
 	z := erase(block.OpTrim, false, 0, 4096)
 	if done, err := i.WriteCached(z); done || err != nil {
 		t.Fatalf("a trim: done %v, %v", done, err)
 	}
-	ok(t, d.Close())
+	testkit.Check(t, d.Close())
 	d = openDisk(t, fs, func(c *Config) { c.Mode = Direct })
 	i = getImage(t, d, i.ID())
 	w = put(3, 0, fill(3, 4096))
-	ok(t, i.Reserve(w))
+	testkit.Check(t, i.Reserve(w))
 	if done, err := i.WriteCached(w); done || err != nil {
 		t.Fatalf("on a direct disk: done %v, %v", done, err)
 	}
 	i.Release(w)
-	ok(t, d.Close())
+	testkit.Check(t, d.Close())
 }
 
 // A write attempted on an image that has been closed releases its credit.
@@ -464,9 +465,9 @@ func TestTriesOnAClosedImageGiveTheirCreditBack(t *testing.T) {
 	d := openDisk(t, labFS(t))
 	i := newImage(t, d, block.VolumeID{UUID: block.NewUUID()}, 4*block.MinExtentSize)
 	w := put(1, 0, fill(1, 4096))
-	ok(t, i.Reserve(w))
-	ok(t, i.Reserve(w))
-	ok(t, d.Close())
+	testkit.Check(t, i.Reserve(w))
+	testkit.Check(t, i.Reserve(w))
+	testkit.Check(t, d.Close())
 	for name, try := range map[string]func(*block.IO) (bool, error){"TryWrite": i.TryWrite, "WriteCached": i.WriteCached} {
 		if done, err := try(w); !done || err == nil {
 			t.Errorf("%s: done %v, %v", name, done, err)
@@ -518,6 +519,6 @@ func TestNothingWaitsForClose(t *testing.T) {
 	}
 	f.posted[0].Complete(nil)
 	f.posted[0].Settle()
-	ok(t, <-outcome)
-	ok(t, <-closed)
+	testkit.Check(t, <-outcome)
+	testkit.Check(t, <-closed)
 }

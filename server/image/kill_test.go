@@ -3,6 +3,7 @@ package image
 import (
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/vfs"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
@@ -37,12 +38,12 @@ func killAtEveryOperation(t *testing.T, sums bool, step int) {
 			}
 			isAll(t, get(t, i, 16*extent, extent), 0)
 			isAll(t, get(t, i, 32*extent, extent), 0)
-			ok(t, d.Close())
+			testkit.Check(t, d.Close())
 		})
 		for seed := range uint64(3) {
 			verifyAfterKill(t, at, m.Crash(seed), sums)
 		}
-		ok(t, d.Close())
+		testkit.Check(t, d.Close())
 		if finished {
 			t.Logf("%d file operations", at-1)
 			return
@@ -65,44 +66,44 @@ func survives(f func()) (finished bool) {
 // group 1 and restores group 2. look is called after steps that no data sync follows.
 func lifetime(t *testing.T, fs vfs.FS, first, sums bool, look func()) *Disk {
 	d, err := Open(fs, labConfig())
-	ok(t, err)
+	testkit.Check(t, err)
 	i, err := d.CreateImage(Description{ID: volA, Name: "a", Size: 33 * extent})
-	ok(t, err)
+	testkit.Check(t, err)
 	if first {
 		for _, off := range []int64{16 * extent, 32 * extent} {
 			_, err = i.img.WriteAt(fill(0xee, extent), off)
-			ok(t, err)
+			testkit.Check(t, err)
 		}
-		ok(t, i.img.Sync())
+		testkit.Check(t, i.img.Sync())
 	}
-	ok(t, i.Seal(2, 0))
-	ok(t, i.SetChecksums(sums))
-	ok(t, i.Birth(2, []block.RunIndex{0, 1}))
-	ok(t, i.Restore(2, []block.RunIndex{2}))
+	testkit.Check(t, i.Seal(2, 0))
+	testkit.Check(t, i.SetChecksums(sums))
+	testkit.Check(t, i.Birth(2, []block.RunIndex{0, 1}))
+	testkit.Check(t, i.Restore(2, []block.RunIndex{2}))
 	look()
 	if sums { // as a new primary does
 		vouchAfterCrash(t, i, 0)
 	}
-	ok(t, do(i, put(1, 0, fill(1, 4096))))
-	ok(t, do(i, put(2, 5*region, fill(2, 512))))
-	ok(t, i.Checkpoint())
-	ok(t, i.Grow(36*extent))
+	testkit.Check(t, do(i, put(1, 0, fill(1, 4096))))
+	testkit.Check(t, do(i, put(2, 5*region, fill(2, 512))))
+	testkit.Check(t, i.Checkpoint())
+	testkit.Check(t, i.Grow(36*extent))
 	look()
-	ok(t, do(i, put(3, 36*extent-4096, fill(3, 4096))))
-	ok(t, i.Sync())
-	ok(t, i.ClearMarks(3, Unflushed))
-	ok(t, do(i, put(4, 0, fill(4, 4096))))
-	ok(t, i.Sync())
+	testkit.Check(t, do(i, put(3, 36*extent-4096, fill(3, 4096))))
+	testkit.Check(t, i.Sync())
+	testkit.Check(t, i.ClearMarks(3, Unflushed))
+	testkit.Check(t, do(i, put(4, 0, fill(4, 4096))))
+	testkit.Check(t, i.Sync())
 	comeAndGo(t, d, sums)
 	g := block.Generation(2)
 	if first {
 		g = 1
 	}
-	ok(t, i.Cut(block.Cut{Volume: volC, Name: "c", Size: 36 * extent, Generation: g, Runs: []block.RunIndex{0, 1}}))
-	ok(t, do(i, put(5, 0, fill(5, 4096))))
-	ok(t, i.FinishCut(t.Context(), volC))
-	ok(t, do(i, put(6, 0, fill(4, 4096))))
-	ok(t, i.Sync())
+	testkit.Check(t, i.Cut(block.Cut{Volume: volC, Name: "c", Size: 36 * extent, Generation: g, Runs: []block.RunIndex{0, 1}}))
+	testkit.Check(t, do(i, put(5, 0, fill(5, 4096))))
+	testkit.Check(t, i.FinishCut(t.Context(), volC))
+	testkit.Check(t, do(i, put(6, 0, fill(4, 4096))))
+	testkit.Check(t, i.Sync())
 	return d
 }
 
@@ -122,25 +123,25 @@ func verifyClones(t *testing.T, at int, d *Disk) {
 // process left.
 func comeAndGo(t *testing.T, d *Disk, sums bool) {
 	i, err := d.CreateImage(Description{ID: volB, Name: "b", Size: 32 * extent})
-	ok(t, err)
-	ok(t, i.Seal(2, 0))
-	ok(t, i.SetChecksums(sums))
-	ok(t, i.Settle(2, nil, []block.RunIndex{0, 1}))
-	ok(t, i.Birth(2, []block.RunIndex{0}))
-	ok(t, do(i, put(1, 0, fill(5, 4096))))
-	ok(t, i.Arrive(2, []block.RunIndex{1}))
-	ok(t, do(i, put(2, 16*extent+region, fill(6, 4096))))
-	ok(t, i.Arrive(2, []block.RunIndex{1}))
-	ok(t, do(i, put(3, 16*extent, fill(7, 4096))))
-	ok(t, i.Sync())
-	ok(t, i.Settle(2, []block.RunIndex{1}, []block.RunIndex{0}))
+	testkit.Check(t, err)
+	testkit.Check(t, i.Seal(2, 0))
+	testkit.Check(t, i.SetChecksums(sums))
+	testkit.Check(t, i.Settle(2, nil, []block.RunIndex{0, 1}))
+	testkit.Check(t, i.Birth(2, []block.RunIndex{0}))
+	testkit.Check(t, do(i, put(1, 0, fill(5, 4096))))
+	testkit.Check(t, i.Arrive(2, []block.RunIndex{1}))
+	testkit.Check(t, do(i, put(2, 16*extent+region, fill(6, 4096))))
+	testkit.Check(t, i.Arrive(2, []block.RunIndex{1}))
+	testkit.Check(t, do(i, put(3, 16*extent, fill(7, 4096))))
+	testkit.Check(t, i.Sync())
+	testkit.Check(t, i.Settle(2, []block.RunIndex{1}, []block.RunIndex{0}))
 }
 
 func verifyMigrations(t *testing.T, at int, d *Disk) {
 	t.Helper()
 	i := getImage(t, d, volB)
 	unsettled, strangers, err := i.Unsettled([]block.RunIndex{1}, 0)
-	ok(t, err)
+	testkit.Check(t, err)
 	if lost := i.Lost([]block.RunIndex{0, 1}); len(unsettled)+len(strangers) > 0 || len(lost) != block.ExtentsPerRun || lost[0] != 0 {
 		t.Fatalf("killed before operation %d: unsettled %v, strangers %v, not here %v", at, unsettled, strangers, lost)
 	}
@@ -176,20 +177,20 @@ func verifyAfterKill(t *testing.T, at int, fs vfs.FS, sums bool) {
 	}
 	verifyMigrations(t, at, d)
 	verifyClones(t, at, d)
-	ok(t, d.Close())
+	testkit.Check(t, d.Close())
 }
 
 // vouchAfterCrash vouches for an extent, which may have doubts but no bad or unchecked blocks.
 func vouchAfterCrash(t *testing.T, i *Image, e block.ExtentIndex) {
 	t.Helper()
 	found, err := inspectExtent(i, e)
-	ok(t, err)
+	testkit.Check(t, err)
 	for n, b := range found {
 		if b.Condition != block.Good && b.Condition != block.Plausible && b.Condition != block.Suspect {
 			t.Fatalf("block %d of extent %d has condition %d", n, e, b.Condition)
 		}
 	}
-	ok(t, i.Resolve(vouchers(int64(e)*extent, found)))
+	testkit.Check(t, i.Resolve(vouchers(int64(e)*extent, found)))
 }
 
 // verifySums turns checksums on, so that all later reads are verified. Only the extents that were
@@ -197,7 +198,7 @@ func vouchAfterCrash(t *testing.T, i *Image, e block.ExtentIndex) {
 func verifySums(t *testing.T, at int, d *Disk) {
 	t.Helper()
 	for _, id := range []block.VolumeID{volA, volB, volC} {
-		ok(t, getImage(t, d, id).SetChecksums(true))
+		testkit.Check(t, getImage(t, d, id).SetChecksums(true))
 	}
 	vouchAfterCrash(t, getImage(t, d, volA), 0)
 	vouchAfterCrash(t, getImage(t, d, volB), 16)

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/vfs"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
@@ -38,10 +39,10 @@ func labConfig() Config {
 func labFS(t testing.TB) *vfstest.Mem {
 	t.Helper()
 	m := vfstest.NewMem()
-	ok(t, m.MkdirAll("/disk"))
-	ok(t, m.MkdirAll("/state"))
+	testkit.Check(t, m.MkdirAll("/disk"))
+	testkit.Check(t, m.MkdirAll("/state"))
 	_, err := Init(m, "/disk", labCluster, block.Geometry{ExtentSize: extent})
-	ok(t, err)
+	testkit.Check(t, err)
 	return m
 }
 
@@ -52,7 +53,7 @@ func openDisk(t testing.TB, fs vfs.FS, change ...func(*Config)) *Disk {
 		f(&c)
 	}
 	d, err := Open(fs, c)
-	ok(t, err)
+	testkit.Check(t, err)
 	t.Cleanup(func() { _ = d.Close() })
 	return d
 }
@@ -61,16 +62,16 @@ func openDisk(t testing.TB, fs vfs.FS, change ...func(*Config)) *Disk {
 func newImage(t testing.TB, d *Disk, id block.VolumeID, size int64) *Image {
 	t.Helper()
 	i, err := d.CreateImage(Description{ID: id, Name: "vol", Size: size, Version: 1, Policy: map[string]string{"replicas": "1"}})
-	ok(t, err)
-	ok(t, i.Seal(1, 0))
-	ok(t, i.Birth(1, []block.RunIndex{0}))
+	testkit.Check(t, err)
+	testkit.Check(t, i.Seal(1, 0))
+	testkit.Check(t, i.Birth(1, []block.RunIndex{0}))
 	return i
 }
 
 func getImage(t testing.TB, d *Disk, id block.VolumeID) *Image {
 	t.Helper()
 	i, err := d.Image(id)
-	ok(t, err)
+	testkit.Check(t, err)
 	return i
 }
 
@@ -95,7 +96,7 @@ func do(i *Image, w *block.IO) error {
 func get(t testing.TB, i *Image, off int64, n int) []byte {
 	t.Helper()
 	p := make([]byte, n)
-	ok(t, i.ReadAt(p, off))
+	testkit.Check(t, i.ReadAt(p, off))
 	return p
 }
 
@@ -103,13 +104,6 @@ func isAll(t testing.TB, p []byte, b byte) {
 	t.Helper()
 	if n := bytes.IndexFunc(p, func(r rune) bool { return r != rune(b) }); len(p) > 0 && bytes.Count(p, []byte{b}) != len(p) {
 		t.Fatalf("byte %d is not %d: %x", n, b, p[max(0, n):min(len(p), max(0, n)+8)])
-	}
-}
-
-func ok(t testing.TB, err error) {
-	t.Helper()
-	if err != nil {
-		t.Fatal(err)
 	}
 }
 
@@ -157,6 +151,6 @@ func realDiskAt(t *testing.T, path string) (vfs.FS, Config) {
 	c.Path = path
 	c.InstanceFile = t.TempDir() + "/disk.json"
 	_, err := Init(vfs.OS{}, c.Path, c.Cluster, c.Geometry)
-	ok(t, err)
+	testkit.Check(t, err)
 	return vfs.OS{}, c
 }

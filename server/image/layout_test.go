@@ -5,6 +5,7 @@ import (
 	"slices"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/vfs"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
@@ -28,7 +29,7 @@ func layoutOn(d *Disk, serial uint64, runs int, otherIn bool) *block.Layout {
 func dirOf(t *testing.T, m *vfstest.Mem, id block.VolumeID) vfs.Dir {
 	t.Helper()
 	dir, err := m.OpenDir("/disk/volumes/" + id.String())
-	ok(t, err)
+	testkit.Check(t, err)
 	t.Cleanup(func() { _ = dir.Close() })
 	return dir
 }
@@ -37,7 +38,7 @@ func dirOf(t *testing.T, m *vfstest.Mem, id block.VolumeID) vfs.Dir {
 func currentSerial(t *testing.T, m *vfstest.Mem) uint64 {
 	t.Helper()
 	e, err := ReadEvidence(dirOf(t, m, volA), block.DiskID{})
-	if ok(t, err); !e.Current {
+	if testkit.Check(t, err); !e.Current {
 		return 0
 	}
 	return e.Layout.Serial
@@ -49,9 +50,9 @@ func saysWhole(t *testing.T, m *vfstest.Mem, id block.VolumeID) bool {
 	if errors.Is(err, block.ErrNotFound) {
 		return false
 	}
-	ok(t, err)
+	testkit.Check(t, err)
 	d, err := decodeDescription(p)
-	ok(t, err)
+	testkit.Check(t, err)
 	return d.Whole
 }
 
@@ -84,7 +85,7 @@ func TestLayoutSurvivesPowerCuts(t *testing.T) {
 			if err := i.StoreLayout(layoutOn(d, storing, runs, n < 3)); dead {
 				dead, d = false, openDisk(t, vfstest.Inject(m, hook))
 				i = getImage(t, d, volA)
-			} else if ok(t, err); currentSerial(t, m.Crash(0)) != storing {
+			} else if testkit.Check(t, err); currentSerial(t, m.Crash(0)) != storing {
 				t.Fatalf("record %d is not durable", storing)
 			} else {
 				stored = storing
@@ -108,9 +109,9 @@ func TestAllocationCostsOneSync(t *testing.T) {
 	i := newImage(t, d, volA, 32*extent)
 	before := layoutOn(d, 1, 65536, true)
 	before.Runs = slices.Delete(before.Runs, 30000, 30001)
-	ok(t, i.StoreLayout(before))
+	testkit.Check(t, i.StoreLayout(before))
 	syncs, written = 0, 0
-	ok(t, i.StoreLayout(layoutOn(d, 2, 65536, true)))
+	testkit.Check(t, i.StoreLayout(layoutOn(d, 2, 65536, true)))
 	if syncs != 1 || written != 2*pageSize {
 		t.Errorf("%d syncs and %d bytes", syncs, written)
 	}
@@ -120,9 +121,9 @@ func TestLayoutOnAFullDisk(t *testing.T) {
 	m := labFS(t)
 	d := openDisk(t, m)
 	i := newImage(t, d, volA, 32*extent)
-	ok(t, i.StoreLayout(layoutOn(d, 1, 1, true)))
+	testkit.Check(t, i.StoreLayout(layoutOn(d, 1, 1, true)))
 	m.SetCapacity(1)
-	ok(t, i.StoreLayout(layoutOn(d, 2, 1, false)))
+	testkit.Check(t, i.StoreLayout(layoutOn(d, 2, 1, false)))
 	if got := currentSerial(t, m.Crash(0)); got != 2 || !saysWhole(t, m, volA) {
 		t.Errorf("after a mark-out: record %d", got)
 	}
@@ -131,7 +132,7 @@ func TestLayoutOnAFullDisk(t *testing.T) {
 		t.Errorf("after a record that does not fit: record %d, disk: %v", got, d.Err())
 	}
 	m.SetCapacity(1 << 30)
-	ok(t, i.StoreLayout(layoutOn(d, 3, 2000, false)))
+	testkit.Check(t, i.StoreLayout(layoutOn(d, 3, 2000, false)))
 	if got := currentSerial(t, m.Crash(0)); got != 3 {
 		t.Errorf("with room again: record %d", got)
 	}
@@ -142,12 +143,12 @@ func TestDamageDoesNotUndoAMarkOut(t *testing.T) {
 		m := labFS(t)
 		d := openDisk(t, m)
 		i := newImage(t, d, volA, 16*extent)
-		ok(t, i.StoreLayout(layoutOn(d, 1, 1, true)))
-		ok(t, i.StoreLayout(layoutOn(d, 2, 1, false)))
+		testkit.Check(t, i.StoreLayout(layoutOn(d, 1, 1, true)))
+		testkit.Check(t, i.StoreLayout(layoutOn(d, 2, 1, false)))
 		f, err := dirOf(t, m, volA).Open(layoutFile, 0)
-		ok(t, err)
+		testkit.Check(t, err)
 		_, err = f.WriteAt([]byte{0xff}, page*pageSize+50)
-		ok(t, errors.Join(err, f.Close()))
+		testkit.Check(t, errors.Join(err, f.Close()))
 		if got := currentSerial(t, m); got != 2 {
 			t.Errorf("damage to copy %d leaves record %d", page, got)
 		}
@@ -159,8 +160,8 @@ func TestOlderServerEndsCurrency(t *testing.T) {
 	m := labFS(t)
 	d := openDisk(t, m)
 	i := newImage(t, d, volA, 16*extent)
-	ok(t, i.StoreLayout(layoutOn(d, 1, 1, true)))
-	ok(t, i.Seal(2, 1))
+	testkit.Check(t, i.StoreLayout(layoutOn(d, 1, 1, true)))
+	testkit.Check(t, i.Seal(2, 1))
 	if currentSerial(t, m) != 1 {
 		t.Error("this server's seal ended the record's currency")
 	}
@@ -169,7 +170,7 @@ func TestOlderServerEndsCurrency(t *testing.T) {
 	page := h.encode()
 	clear(page[headerPayload+4:])
 	_, err := i.index.file.WriteAt(page, h.offset())
-	if ok(t, err); currentSerial(t, m) != 0 {
+	if testkit.Check(t, err); currentSerial(t, m) != 0 {
 		t.Error("the record is still current")
 	}
 }
@@ -191,19 +192,19 @@ func TestWholeImagesAndClones(t *testing.T) {
 		{"marked out", out, false},
 		{"in again", layoutOn(d, 5, 1, false), true},
 	} {
-		ok(t, i.StoreLayout(c.layout))
-		ok(t, i.SetDescription(Description{ID: volA, Name: c.name, Whole: !c.whole}))
+		testkit.Check(t, i.StoreLayout(c.layout))
+		testkit.Check(t, i.SetDescription(Description{ID: volA, Name: c.name, Whole: !c.whole}))
 		cut := block.Cut{
 			Volume: block.VolumeID{UUID: block.UUID{1, byte(n)}}, Name: "s", Size: i.Size(), Generation: 7,
 			Runs: []block.RunIndex{0}, Snapshot: true, Description: "opaque",
 		}
-		ok(t, i.Cut(cut))
-		ok(t, i.FinishCut(t.Context(), cut.Volume))
+		testkit.Check(t, i.Cut(cut))
+		testkit.Check(t, i.FinishCut(t.Context(), cut.Volume))
 		if saysWhole(t, m, volA) != c.whole || saysWhole(t, m, cut.Volume) != c.whole {
 			t.Errorf("%s: the volume or its snapshot does not say whole: %t", c.name, c.whole)
 		}
 		e, err := ReadEvidence(dirOf(t, m.Crash(0), cut.Volume), d.ID())
-		ok(t, err)
+		testkit.Check(t, err)
 		if !e.Current || e.Layout.Generation != 7 || e.Layout.LayoutLabel != (block.LayoutLabel{Name: "s", Snapshot: true, Description: "opaque"}) {
 			t.Errorf("%s: the snapshot has %+v", c.name, e.Layout)
 		}
@@ -219,14 +220,14 @@ func TestLayoutWithoutFileDescriptors(t *testing.T) {
 		return nil
 	}))
 	i := newImage(t, d, volA, 16*extent)
-	ok(t, i.StoreLayout(layoutOn(d, 1, 1, true)))
+	testkit.Check(t, i.StoreLayout(layoutOn(d, 1, 1, true)))
 	exhausted = true
 	want(t, i.StoreLayout(layoutOn(d, 2, 1, false)), block.ErrNoSpace)
 	if got := currentSerial(t, m.Crash(0)); got != 0 {
 		t.Errorf("record %d is still current", got)
 	}
 	exhausted = false
-	ok(t, i.StoreLayout(layoutOn(d, 2, 1, false)))
+	testkit.Check(t, i.StoreLayout(layoutOn(d, 2, 1, false)))
 	if got := currentSerial(t, m.Crash(0)); got != 2 {
 		t.Errorf("after the retry: record %d", got)
 	}

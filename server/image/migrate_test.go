@@ -5,6 +5,7 @@ import (
 	"testing"
 	"testing/synctest"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
 )
@@ -16,7 +17,7 @@ func runs(list ...block.RunIndex) []block.RunIndex { return list }
 func unsettled(t *testing.T, i *Image, committed []block.RunIndex, moved block.Generation, want ...block.RunIndex) {
 	t.Helper()
 	got, strangers, err := i.Unsettled(committed, moved)
-	ok(t, err)
+	testkit.Check(t, err)
 	if len(strangers) > 0 || !slices.Equal(got, want) {
 		t.Fatalf("unsettled %v, want %v; strangers %v", got, want, strangers)
 	}
@@ -30,31 +31,31 @@ func TestH50ArrivingUntilSettled(t *testing.T) {
 	i := newImage(t, d, volA, 64*extent)
 	reopen := func() {
 		t.Helper()
-		ok(t, d.Close())
+		testkit.Check(t, d.Close())
 		d = openDisk(t, m)
 		i = getImage(t, d, volA)
 	}
-	ok(t, do(i, put(1, 0, fill(1, 4096))))
-	ok(t, i.Arrive(1, runs(1, 3)))
+	testkit.Check(t, do(i, put(1, 0, fill(1, 4096))))
+	testkit.Check(t, i.Arrive(1, runs(1, 3)))
 	unsettled(t, i, runs(0), 0, 1, 3)
-	ok(t, do(i, put(2, 16*extent, fill(2, 4096))))
-	ok(t, i.Sync())
-	ok(t, i.ClearMarks(2, Behind|Unflushed))
+	testkit.Check(t, do(i, put(2, 16*extent, fill(2, 4096))))
+	testkit.Check(t, i.Sync())
+	testkit.Check(t, i.ClearMarks(2, Behind|Unflushed))
 	unsettled(t, i, runs(0), 0, 1, 3)
 	reopen()
 	unsettled(t, i, runs(0), 0, 1, 3)
 	scribble(t, m, groupOffset(0)+16*slotSize) // extent 16, page A
 	reopen()
 	unsettled(t, i, runs(0, 1), 0, 1, 3) // also if it was committed
-	ok(t, i.Seal(2, 0))
-	ok(t, i.Grow(65*extent))
-	ok(t, i.Restore(2, runs(1)))
+	testkit.Check(t, i.Seal(2, 0))
+	testkit.Check(t, i.Grow(65*extent))
+	testkit.Check(t, i.Restore(2, runs(1)))
 	want(t, i.Birth(2, runs(1)), block.ErrPrecondition)
 	want(t, i.Settle(1, runs(1), nil), block.ErrStale)
 	want(t, i.Settle(2, runs(1), runs(3, 1)), block.ErrInvalid)
 	unsettled(t, i, runs(0), 0, 1, 3)
 	for range 2 {
-		ok(t, i.Settle(2, runs(1), runs(3)))
+		testkit.Check(t, i.Settle(2, runs(1), runs(3)))
 		unsettled(t, i, runs(0, 1), 0)
 		reopen()
 		unsettled(t, i, runs(0, 1), 0)
@@ -65,7 +66,7 @@ func TestH50ArrivingUntilSettled(t *testing.T) {
 		t.Errorf("lost: %v", lost)
 	}
 	want(t, i.Arrive(2, runs(1)), block.ErrPrecondition) // it is this disk's
-	ok(t, i.Birth(2, runs(3)))
+	testkit.Check(t, i.Birth(2, runs(3)))
 }
 
 // H49: an extent group migrates off a disk and back. Neither its old bytes nor those of a failed
@@ -75,11 +76,11 @@ func TestH49RunComesBack(t *testing.T) {
 	d := openDisk(t, m)
 	i := newImage(t, d, volA, 16*extent)
 	empty, err := i.Allocated()
-	ok(t, err)
+	testkit.Check(t, err)
 	old := func(n int) {
 		t.Helper()
-		ok(t, do(i, put(n, 5*extent, fill(0xee, extent))))
-		ok(t, i.Sync())
+		testkit.Check(t, do(i, put(n, 5*extent, fill(0xee, extent))))
+		testkit.Check(t, i.Sync())
 	}
 	old(1)
 	unsettled(t, i, nil, 1, 0) // it was moved away while the disk was elsewhere
@@ -87,13 +88,13 @@ func TestH49RunComesBack(t *testing.T) {
 		t.Errorf("strangers: %v, %v", strangers, err)
 	}
 	want(t, i.Arrive(1, runs(0)), block.ErrPrecondition)
-	ok(t, i.Settle(1, nil, runs(0)))
+	testkit.Check(t, i.Settle(1, nil, runs(0)))
 	if now, err := i.Allocated(); err != nil || now > empty+groupSize {
 		t.Errorf("%d bytes are allocated, %d before it was written, %v", now, empty, err)
 	}
 	want(t, i.ReadAt(make([]byte, 512), 5*extent), block.ErrCorrupt)
 	for range 2 {
-		ok(t, i.Arrive(1, runs(0)))
+		testkit.Check(t, i.Arrive(1, runs(0)))
 		isAll(t, get(t, i, 5*extent, extent), 0)
 		old(2)
 		d = openDisk(t, m.Crash(0))
@@ -116,8 +117,8 @@ func TestRemovalHoldsUpNobody(t *testing.T) {
 		return nil
 	})
 	i = newImage(t, openDisk(t, fs), volA, 64*extent)
-	ok(t, i.Birth(1, runs(1)))
-	ok(t, do(i, put(1, 16*extent, fill(1, 4096))))
+	testkit.Check(t, i.Birth(1, runs(1)))
+	testkit.Check(t, do(i, put(1, 16*extent, fill(1, 4096))))
 	armed = true
 	settled := make(chan error, 1)
 	go func() { settled <- i.Settle(1, nil, runs(1)) }()
@@ -126,9 +127,9 @@ func TestRemovalHoldsUpNobody(t *testing.T) {
 	case err := <-settled:
 		t.Fatalf("settled without a sync: %v", err)
 	}
-	ok(t, do(i, put(2, 0, fill(2, 4096))))
+	testkit.Check(t, do(i, put(2, 0, fill(2, 4096))))
 	close(hold)
-	ok(t, <-settled)
+	testkit.Check(t, <-settled)
 	isAll(t, get(t, i, 0, 4096), 2)
 }
 
@@ -148,7 +149,7 @@ func TestRemovalWaitsForWrites(t *testing.T) {
 		})
 		d := openDisk(t, fs)
 		i := newImage(t, d, volA, 16*extent)
-		ok(t, do(i, put(1, 0, fill(1, 4096))))
+		testkit.Check(t, do(i, put(1, 0, fill(1, 4096))))
 		armed = true
 		wrote, settled := make(chan error, 1), make(chan error, 1)
 		go func() { wrote <- do(i, put(2, 0, fill(2, 4096))) }()
@@ -160,11 +161,11 @@ func TestRemovalWaitsForWrites(t *testing.T) {
 		}
 		want(t, do(i, put(3, 0, fill(3, 4096))), block.ErrPrecondition)
 		close(hold)
-		ok(t, <-wrote)
-		ok(t, <-settled)
+		testkit.Check(t, <-wrote)
+		testkit.Check(t, <-settled)
 		if at, err := i.img.SeekData(0); err == nil {
 			t.Errorf("there is data at %d", at)
 		}
-		ok(t, d.Close())
+		testkit.Check(t, d.Close())
 	})
 }

@@ -6,6 +6,7 @@ import (
 	"slices"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/vfs"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
@@ -21,10 +22,10 @@ func openOffline(t *testing.T, fs vfs.FS, rules *vfstest.Rules) (_ *OfflineImage
 		}
 		return rules.Hook(op)
 	}), "/disk")
-	ok(t, err)
+	testkit.Check(t, err)
 	i, err := d.Image(volA)
-	ok(t, err)
-	return i, func() { i.Close(); ok(t, d.Close()) }
+	testkit.Check(t, err)
+	return i, func() { i.Close(); testkit.Check(t, d.Close()) }
 }
 
 // After random writes, verdicts, damage and a power cut, both readers judge each block alike.
@@ -41,12 +42,12 @@ func TestOfflineReaderAgreesWithTheServer(t *testing.T) {
 			case 1:
 				tamper(t, l.Image, off, fill(0xee, grain))
 			case 2:
-				ok(t, l.SetChecksums(true))
-				ok(t, verdict(l.Image, block.Condemn, off, 7))
+				testkit.Check(t, l.SetChecksums(true))
+				testkit.Check(t, verdict(l.Image, block.Condemn, off, 7))
 			case 3:
-				ok(t, l.SetChecksums(seed%3 != 0))
+				testkit.Check(t, l.SetChecksums(seed%3 != 0))
 			default:
-				ok(t, do(l.Image, put(seq, off, fill(byte(seq), grain))))
+				testkit.Check(t, do(l.Image, put(seq, off, fill(byte(seq), grain))))
 			}
 		}
 		l.mem = l.mem.Crash(seed)
@@ -85,7 +86,7 @@ func TestOfflineReaderAgreesWithTheServer(t *testing.T) {
 
 func TestOfflineReaderSurvivesUnreadableBlocks(t *testing.T) {
 	l := newSumsLab(t, extent)
-	ok(t, do(l.Image, put(1, 0, fill('a', 3*grain))))
+	testkit.Check(t, do(l.Image, put(1, 0, fill('a', 3*grain))))
 	age(t, l.Image)
 	_, err := OpenOffline(l.mem, "/disk")
 	want(t, err, block.ErrInUse)

@@ -3,6 +3,7 @@ package image
 import (
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -62,5 +63,5 @@ func useSpareBits(w *world) {
 	w.seal(volA, 2)
 	w.clear(volA, true)
 	write(2 * extent)
-	ok(w.t, w.disk.Close())
+	testkit.Check(w.t, w.disk.Close())
 }

@@ -9,6 +9,7 @@ import (
 	"slices"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
@@ -115,7 +116,7 @@ func (w *world) useChecksums(summing func() bool) {
 }
 
 func (w *world) checkpoint(id block.VolumeID) {
-	ok(w.t, w.image(id).Checkpoint())
+	testkit.Check(w.t, w.image(id).Checkpoint())
 	w.vols[id].sums.checkpoint(false)
 }
 
@@ -125,7 +126,7 @@ func (w *world) condemn(id block.VolumeID, kind block.VerdictKind, at int64) {
 		s.condemned[at] = false
 	}
 	s.window[extentAt(at)] = 2
-	ok(w.t, w.image(id).Resolve([]block.Verdict{{Kind: kind, Offset: at, Sum: 0xbad}}))
+	testkit.Check(w.t, w.image(id).Resolve([]block.Verdict{{Kind: kind, Offset: at, Sum: 0xbad}}))
 	s.condemned[at] = true
 }
 
@@ -133,9 +134,9 @@ func (w *world) condemn(id block.VolumeID, kind block.VerdictKind, at int64) {
 func (w *world) scrub(id block.VolumeID, e block.ExtentIndex) {
 	s, i, off := &w.vols[id].sums, w.image(id), int64(e)*extent
 	found, err := inspectExtent(i, e)
-	ok(w.t, err)
+	testkit.Check(w.t, err)
 	s.begin(off, extent)
-	ok(w.t, i.Resolve(vouchers(off, found)))
+	testkit.Check(w.t, i.Resolve(vouchers(off, found)))
 	maps.DeleteFunc(s.condemned, func(at int64, _ bool) bool { return extentAt(at) == e })
 	w.checkpoint(id)            // makes the vouchers durable
 	if off+extent <= i.Size() { // otherwise growth can reveal blocks that it has not seen
@@ -165,11 +166,11 @@ func (w *world) fill(id block.VolumeID, offer bool, off, length int64) {
 			sums = append(sums, hash.sum(p))
 		}
 		missing, err := w.image(id).Offer(f, 0, sums, relatives)
-		ok(w.t, err)
+		testkit.Check(w.t, err)
 		f.Skip = f.Blocks().Without(missing)
 	}
 	_, err := w.image(id).Fill(f, relatives)
-	ok(w.t, err)
+	testkit.Check(w.t, err)
 	m.filling = block.Range{}
 	m.acknowledge(off, length)
 }

@@ -13,6 +13,7 @@ import (
 	"strconv"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/vfs"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
@@ -134,8 +135,8 @@ type world struct {
 
 func newWorld(t testing.TB) *world {
 	w := &world{t: t, fs: vfstest.NewMem(), config: labConfig(), vols: map[block.VolumeID]*model{}, cut: func() {}}
-	ok(t, w.fs.MkdirAll("/disk"))
-	ok(t, w.fs.MkdirAll("/state"))
+	testkit.Check(t, w.fs.MkdirAll("/disk"))
+	testkit.Check(t, w.fs.MkdirAll("/state"))
 	return w
 }
 
@@ -162,13 +163,13 @@ func (w *world) init() {
 func (w *world) open() {
 	var err error
 	w.disk, err = Open(w.hooked(), w.config)
-	ok(w.t, err)
+	testkit.Check(w.t, err)
 }
 
 func (w *world) image(id block.VolumeID) *Image {
 	i := getImage(w.t, w.disk, id)
 	if on := w.vols[id].sums.on; on != i.sums.on() { // as the first seal after an open does
-		ok(w.t, i.SetChecksums(on))
+		testkit.Check(w.t, i.SetChecksums(on))
 	}
 	return i
 }
@@ -179,7 +180,7 @@ func (w *world) create(id block.VolumeID, size int64) {
 	m.names = []string{"first"}
 	w.vols[id] = m
 	_, err := w.disk.CreateImage(Description{ID: id, Name: "first", Size: size})
-	ok(w.t, err)
+	testkit.Check(w.t, err)
 	m.exists[0] = true
 }
 
@@ -187,22 +188,22 @@ func (w *world) seal(id block.VolumeID, g block.Generation) {
 	w.endCut(id)
 	m := w.vols[id]
 	m.generation[1] = g
-	ok(w.t, w.image(id).Seal(g, 0))
+	testkit.Check(w.t, w.image(id).Seal(g, 0))
 	m.generation[0] = g
 	m.sums.on = w.summing != nil && w.summing()
-	ok(w.t, w.image(id).SetChecksums(m.sums.on))
+	testkit.Check(w.t, w.image(id).SetChecksums(m.sums.on))
 }
 
 func (w *world) birth(id block.VolumeID, r block.RunIndex) {
 	m := w.vols[id]
 	delete(m.moves, r)
-	ok(w.t, w.image(id).Birth(m.generation[0], []block.RunIndex{r}))
+	testkit.Check(w.t, w.image(id).Birth(m.generation[0], []block.RunIndex{r}))
 	m.born[r] = true
 }
 
 // orphan makes an allocation that is never committed.
 func (w *world) orphan(id block.VolumeID, r block.RunIndex) {
-	ok(w.t, w.image(id).Birth(w.vols[id].generation[0], []block.RunIndex{r}))
+	testkit.Check(w.t, w.image(id).Birth(w.vols[id].generation[0], []block.RunIndex{r}))
 }
 
 // restore recreates an extent group that the replica missed, over old bytes.
@@ -211,7 +212,7 @@ func (w *world) restore(id block.VolumeID, r block.RunIndex) {
 	delete(m.moves, r)
 	if !i.index.present(r.First()) {
 		_, err := i.img.WriteAt(fill(0xee, 8192), int64(r.First())*extent)
-		ok(w.t, err)
+		testkit.Check(w.t, err)
 	}
 	absent := true // an interrupted removal can leave unwritten extents, which Restore keeps
 	for e := r.First(); e < r.First()+block.ExtentsPerRun; e++ {
@@ -220,7 +221,7 @@ func (w *world) restore(id block.VolumeID, r block.RunIndex) {
 		}
 	}
 	m.missed[r], m.whole[r] = true, m.whole[r] || absent
-	ok(w.t, i.Restore(m.generation[0], []block.RunIndex{r}))
+	testkit.Check(w.t, i.Restore(m.generation[0], []block.RunIndex{r}))
 	m.born[r] = true
 }
 
@@ -228,7 +229,7 @@ func (w *world) restore(id block.VolumeID, r block.RunIndex) {
 func (w *world) arrive(id block.VolumeID, r block.RunIndex) {
 	m := w.vols[id]
 	m.moves[r] = comes
-	ok(w.t, w.image(id).Arrive(m.generation[0], []block.RunIndex{r}))
+	testkit.Check(w.t, w.image(id).Arrive(m.generation[0], []block.RunIndex{r}))
 	m.forget(r)
 	m.moves[r] = arrived
 }
@@ -237,7 +238,7 @@ func (w *world) arrive(id block.VolumeID, r block.RunIndex) {
 func (w *world) keep(id block.VolumeID, r block.RunIndex) {
 	m := w.vols[id]
 	m.moves[r], m.born[r] = stays, true
-	ok(w.t, w.image(id).Settle(m.generation[0], []block.RunIndex{r}, nil))
+	testkit.Check(w.t, w.image(id).Settle(m.generation[0], []block.RunIndex{r}, nil))
 	delete(m.moves, r)
 }
 
@@ -247,7 +248,7 @@ func (w *world) remove(id block.VolumeID, r block.RunIndex) {
 	delete(m.born, r)
 	delete(m.missed, r) // it is not committed here any more, whichever way it came
 	m.moves[r] = goes
-	ok(w.t, w.image(id).Settle(m.generation[0], nil, []block.RunIndex{r}))
+	testkit.Check(w.t, w.image(id).Settle(m.generation[0], nil, []block.RunIndex{r}))
 	m.forget(r)
 	m.moves[r] = gone
 }
@@ -270,12 +271,12 @@ func (w *world) write(id block.VolumeID, op block.Op, noHole bool, off, length i
 	if op == block.OpWrite {
 		io.Data = data
 	}
-	ok(w.t, do(w.image(id), io))
+	testkit.Check(w.t, do(w.image(id), io))
 	m.acknowledge(off, length)
 }
 
 func (w *world) sync(id block.VolumeID) {
-	ok(w.t, w.image(id).Sync())
+	testkit.Check(w.t, w.image(id).Sync())
 	for _, s := range w.vols[id].sectors {
 		s.durable, s.since = s.current(), nil
 	}
@@ -295,21 +296,21 @@ func (w *world) clear(id block.VolumeID, equal bool) {
 		kinds |= Behind
 		clear(m.whole)
 	}
-	ok(w.t, w.image(id).ClearMarks(block.Sequence(m.next), kinds))
+	testkit.Check(w.t, w.image(id).ClearMarks(block.Sequence(m.next), kinds))
 	m.sums.checkpoint(true)
 }
 
 func (w *world) grow(id block.VolumeID, size int64) {
 	m := w.vols[id]
 	m.size = size
-	ok(w.t, w.image(id).Grow(size))
+	testkit.Check(w.t, w.image(id).Grow(size))
 	m.sure = size
 }
 
 func (w *world) rename(id block.VolumeID, name string) {
 	m := w.vols[id]
 	m.names = append(m.names, name)
-	ok(w.t, w.image(id).SetDescription(Description{ID: id, Name: name}))
+	testkit.Check(w.t, w.image(id).SetDescription(Description{ID: id, Name: name}))
 	m.names = []string{name}
 }
 
@@ -319,7 +320,7 @@ func (w *world) begin(source, id block.VolumeID, g block.Generation) {
 	m.origin, m.next, m.names = src.origin, src.next+1<<32, []string{"copy"}
 	m.size, m.sure, m.generation, m.attempt = src.sure, src.sure, [2]block.Generation{g, g}, true
 	c := block.Cut{Volume: id, Name: "copy", Size: src.sure, Generation: g, Runs: slices.Sorted(maps.Keys(src.born))}
-	ok(w.t, w.image(source).Cut(c))
+	testkit.Check(w.t, w.image(source).Cut(c))
 	for r := range src.born {
 		m.born[r] = true
 		if src.whole[r] {
@@ -347,7 +348,7 @@ func (w *world) finish() {
 	m := w.making
 	m.exists, m.older = [2]bool{false, true}, w.vols[m.id]
 	w.vols[m.id] = m
-	ok(w.t, w.image(w.source).FinishCut(context.Background(), m.id))
+	testkit.Check(w.t, w.image(w.source).FinishCut(context.Background(), m.id))
 	m.exists[0], m.older, w.making = true, nil, nil
 }
 
@@ -355,9 +356,9 @@ func (w *world) delete(id block.VolumeID) {
 	w.endCut(id)
 	m := w.vols[id]
 	m.exists = [2]bool{true, false}
-	ok(w.t, w.disk.Quarantine(id, "deleted"))
+	testkit.Check(w.t, w.disk.Quarantine(id, "deleted"))
 	m.exists[0] = false
-	ok(w.t, w.disk.Purge(id))
+	testkit.Check(w.t, w.disk.Purge(id))
 }
 
 // check opens a disk after a power cut, or a kill, and compares. With adopt
@@ -627,21 +628,21 @@ func (w *world) torn(name string) (torn *vfstest.Mem) {
 		if name == sumFile && errors.Is(err, block.ErrNotFound) {
 			continue
 		}
-		ok(w.t, err)
+		testkit.Check(w.t, err)
 		q, err := vfs.ReadFile(now, name, 1<<20)
-		ok(w.t, err)
+		testkit.Check(w.t, err)
 		p = append(p, make([]byte, max(0, len(q)-len(p)))...)
 		f, err := old.Open(name, 0)
-		ok(w.t, err)
+		testkit.Check(w.t, err)
 		for at := 0; at < len(q); at += pageSize {
 			end := min(at+pageSize, len(q))
 			if !bytes.Equal(p[at:end], q[at:end]) {
 				_, err = f.WriteAt(fill(0x5a, end-at), int64(at))
-				ok(w.t, err)
+				testkit.Check(w.t, err)
 				torn = before
 			}
 		}
-		ok(w.t, f.Sync())
+		testkit.Check(w.t, f.Sync())
 	}
 	return torn
 }
@@ -768,7 +769,7 @@ func everything(w *world) {
 	w.finish()                                          //
 	w.delete(volD)                                      //
 	w.clear(volE, false)                                //
-	ok(w.t, w.disk.Close())                             // an orderly end
+	testkit.Check(w.t, w.disk.Close())                  // an orderly end
 }
 
 // TestPowerCutRandom goes on from each power cut or kill, many times over.
@@ -791,7 +792,7 @@ func number(t *testing.T, name string, otherwise uint64) uint64 {
 		return otherwise
 	}
 	n, err := strconv.ParseUint(s, 10, 64)
-	ok(t, err)
+	testkit.Check(t, err)
 	return n
 }
 

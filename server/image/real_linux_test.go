@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/loopdisk"
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
@@ -37,10 +38,10 @@ func (m *mounted) mount() error { return command("mount", "-o", "loop", m.file, 
 // namespace meanwhile keeps a copy.
 func (m *mounted) unmount() {
 	m.t.Helper()
-	ok(m.t, command("umount", m.point))
+	testkit.Check(m.t, command("umount", m.point))
 	for range 600 {
 		out, err := exec.Command("losetup", "-j", m.file).Output()
-		ok(m.t, err)
+		testkit.Check(m.t, err)
 		if len(out) == 0 {
 			return
 		}
@@ -58,7 +59,7 @@ func (m *mounted) config(mode Mode) Config {
 func (m *mounted) open(c Config) *Disk {
 	m.t.Helper()
 	d, err := Open(vfs.OS{}, c)
-	ok(m.t, err)
+	testkit.Check(m.t, err)
 	return d
 }
 
@@ -76,7 +77,7 @@ func TestRealFileSystems(t *testing.T) {
 		t.Run(kind, func(t *testing.T) {
 			m := mount(t, kind)
 			_, err := Init(vfs.OS{}, m.point, labCluster, labConfig().Geometry)
-			ok(t, err)
+			testkit.Check(t, err)
 			for _, mode := range []Mode{Buffered, Direct} {
 				t.Run(mode.String(), func(t *testing.T) {
 					d := m.open(m.config(mode))
@@ -105,11 +106,11 @@ func TestRealFileSystems(t *testing.T) {
 func realData(t *testing.T, d *Disk) {
 	const size = 64 * extent
 	i := newImage(t, d, volA, size)
-	ok(t, i.Birth(1, []block.RunIndex{1, 2, 3}))
+	testkit.Check(t, i.Birth(1, []block.RunIndex{1, 2, 3}))
 	model := make([]byte, size)
 	write := func(w *block.IO) {
 		t.Helper()
-		ok(t, do(i, w))
+		testkit.Check(t, do(i, w))
 		if w.Op == block.OpWrite {
 			copy(model[w.Offset:], w.Data)
 		} else {
@@ -122,13 +123,13 @@ func realData(t *testing.T, d *Disk) {
 	write(erase(block.OpTrim, false, extent-512, 8*extent+1024))
 	write(erase(block.OpZero, true, 50*extent+512, 4*extent))
 	write(erase(block.OpZero, false, 41*extent, 512))
-	ok(t, i.Sync())
-	ok(t, i.ClearMarks(9, Behind|Unflushed))
+	testkit.Check(t, i.Sync())
+	testkit.Check(t, i.ClearMarks(9, Behind|Unflushed))
 	if !bytes.Equal(get(t, i, 0, size), model) {
 		t.Fatal("differs from the model")
 	}
 	used, err := i.Allocated()
-	ok(t, err)
+	testkit.Check(t, err)
 	if data := int64((32 - 8 + 3 + 4) * extent); used < data-extent || used > data+extent {
 		t.Fatalf("%d bytes allocated for %d", used, data)
 	}
@@ -143,7 +144,7 @@ func realData(t *testing.T, d *Disk) {
 	} else if done, _ := i.TryReadAt(make([]byte, 4096), 0); done {
 		t.Fatal("direct I/O claims not to wait for the device")
 	}
-	ok(t, d.Check())
+	testkit.Check(t, d.Check())
 }
 
 // told is a completion that can be waited for.
@@ -162,7 +163,7 @@ func realPosted(t *testing.T, d *Disk) {
 		outcomes := make([]told, len(all))
 		for n, w := range all {
 			if w.Op != block.OpRead {
-				ok(t, i.Reserve(w))
+				testkit.Check(t, i.Reserve(w))
 			}
 			if c := make(told, 1); i.Post(w, c) {
 				outcomes[n], posted = c, posted+1
@@ -172,17 +173,17 @@ func realPosted(t *testing.T, d *Disk) {
 		for n, w := range all {
 			switch {
 			case outcomes[n] != nil:
-				ok(t, <-outcomes[n])
+				testkit.Check(t, <-outcomes[n])
 				<-outcomes[n] // settled
 			case w.Op == block.OpRead:
-				ok(t, i.ReadAt(w.Data, w.Offset))
+				testkit.Check(t, i.ReadAt(w.Data, w.Offset))
 			default:
-				ok(t, i.Write(w))
+				testkit.Check(t, i.Write(w))
 			}
 		}
 		return posted
 	}
-	ok(t, do(i, put(10, at, fill(1, blocks*grain)))) // sets its regions' dirty bits
+	testkit.Check(t, do(i, put(10, at, fill(1, blocks*grain)))) // sets its regions' dirty bits
 	if w := put(11, at+512, vfs.AlignedBuffer(grain)); i.Post(w, make(told, 1)) {
 		t.Error("a write was posted that is not of whole blocks")
 	}
@@ -202,7 +203,7 @@ func realPosted(t *testing.T, d *Disk) {
 			t.Errorf("%d of %d operations were posted", posted, 2*blocks)
 		}
 	}
-	ok(t, i.Sync())
+	testkit.Check(t, i.Sync())
 }
 
 // realHeldUp: a write that the file system does not take yet holds up no read posted after it.
@@ -223,18 +224,18 @@ func realHeldUp(t *testing.T, m *mounted, d *Disk) {
 	}
 	const at = 60 * extent
 	w := put(13, at, vfs.AlignedBuffer(grain))
-	ok(t, i.Reserve(w))
-	ok(t, command("fsfreeze", "-f", m.point))
+	testkit.Check(t, i.Reserve(w))
+	testkit.Check(t, command("fsfreeze", "-f", m.point))
 	write := post(w)
 	read := post(&block.IO{Op: block.OpRead, Offset: at + grain, Length: grain, Data: vfs.AlignedBuffer(grain)})
 	select {
 	case err := <-read:
-		ok(t, err)
+		testkit.Check(t, err)
 	case <-time.After(10 * time.Second):
 		t.Error("a read waits for a write")
 	}
-	ok(t, command("fsfreeze", "-u", m.point))
-	ok(t, <-write)
+	testkit.Check(t, command("fsfreeze", "-u", m.point))
+	testkit.Check(t, <-write)
 }
 
 // realFrozen checks that a write to a frozen file system blocks no other goroutine, nor the garbage
@@ -242,10 +243,10 @@ func realHeldUp(t *testing.T, m *mounted, d *Disk) {
 func realFrozen(t *testing.T, m *mounted, d *Disk) {
 	i := getImage(t, d, volA)
 	w := put(14, 60*extent, vfs.AlignedBuffer(grain))
-	ok(t, i.Reserve(w))
-	ok(t, command("fsfreeze", "-f", m.point))
+	testkit.Check(t, i.Reserve(w))
+	testkit.Check(t, command("fsfreeze", "-f", m.point))
 	thaw := exec.Command("sh", "-c", "sleep 3; fsfreeze -u "+m.point)
-	ok(t, thaw.Start())
+	testkit.Check(t, thaw.Start())
 	began, written := time.Now(), make(chan error, 1)
 	go func() {
 		if done, err := i.TryWrite(w); done || err != nil {
@@ -260,8 +261,8 @@ func realFrozen(t *testing.T, m *mounted, d *Disk) {
 	if stood := time.Since(began); stood > 2*time.Second {
 		t.Errorf("the process stood for %v", stood)
 	}
-	ok(t, thaw.Wait())
-	ok(t, <-written)
+	testkit.Check(t, thaw.Wait())
+	testkit.Check(t, <-written)
 }
 
 // realFull fills the file system through a second volume: H67, H68, B136.
@@ -272,21 +273,21 @@ func realFull(t *testing.T, d *Disk) {
 	for r := range block.RunIndex(256) {
 		runs = append(runs, r)
 	}
-	ok(t, i.Birth(1, runs))
+	testkit.Check(t, i.Birth(1, runs))
 	var off int64
 	for ; ; off += chunk {
 		err := do(i, put(1, off, fill(byte(off/chunk)|1, chunk)))
 		if errors.Is(err, block.ErrNoSpace) {
 			break
 		}
-		ok(t, err)
+		testkit.Check(t, err)
 	}
 	// Without credits, the kernel reports the error. Each block is old or new, and the open
 	// instance survives.
 	err := i.Write(put(2, off-chunk, fill(0x80, 3*chunk)))
 	want(t, err, block.ErrNoSpace)
 	i.disk.space.held.Store(0)
-	ok(t, d.Err())
+	testkit.Check(t, d.Err())
 	for at := off - chunk; at < off+2*chunk; at += 4096 {
 		p := get(t, i, at, 4096)
 		isAll(t, p, p[0])
@@ -300,15 +301,15 @@ func realFull(t *testing.T, d *Disk) {
 		}
 	}
 	// A full disk can be overwritten, trimmed, and then written again.
-	ok(t, do(i, put(3, 0, fill(9, chunk))))
-	ok(t, do(i, erase(block.OpTrim, false, 0, 4096*extent)))
-	ok(t, i.Sync())
-	ok(t, do(i, put(4, 0, fill(9, chunk))))
-	ok(t, i.Sync())
-	ok(t, d.Quarantine(volB, "test"))
-	ok(t, d.Purge(volB))
-	ok(t, d.Quarantine(volA, "test"))
-	ok(t, d.Purge(volA))
+	testkit.Check(t, do(i, put(3, 0, fill(9, chunk))))
+	testkit.Check(t, do(i, erase(block.OpTrim, false, 0, 4096*extent)))
+	testkit.Check(t, i.Sync())
+	testkit.Check(t, do(i, put(4, 0, fill(9, chunk))))
+	testkit.Check(t, i.Sync())
+	testkit.Check(t, d.Quarantine(volB, "test"))
+	testkit.Check(t, d.Purge(volB))
+	testkit.Check(t, d.Quarantine(volA, "test"))
+	testkit.Check(t, d.Purge(volA))
 }
 
 // realCuts: volumes share blocks, and are deleted in any order.
@@ -324,8 +325,8 @@ func realCuts(t *testing.T, d *Disk) {
 		cutUnderWrites(t, d, 5)
 	}
 	for _, id := range d.Images() {
-		ok(t, d.Quarantine(id, "test"))
-		ok(t, d.Purge(id))
+		testkit.Check(t, d.Quarantine(id, "test"))
+		testkit.Check(t, d.Purge(id))
 	}
 }
 
@@ -333,29 +334,29 @@ func realRemount(t *testing.T, m *mounted) {
 	c := m.config(Buffered)
 	d := m.open(c)
 	first := d.Incarnation()
-	ok(t, d.Close())
+	testkit.Check(t, d.Close())
 	c.Process = block.NewUUID()
 	d = m.open(c)
 	if got := d.Incarnation().Since(first); got != block.Restarted {
 		t.Fatalf("continuity %v after a restart", got)
 	}
-	ok(t, d.Close())
+	testkit.Check(t, d.Close())
 	m.unmount()
-	ok(t, m.mount())
+	testkit.Check(t, m.mount())
 	d = m.open(c)
 	if got := d.Incarnation().Since(first); got != block.Rebooted {
 		t.Fatalf("continuity %v after a remount", got)
 	}
-	ok(t, d.Close())
+	testkit.Check(t, d.Close())
 }
 
 // realReadOnly checks that a file system made read-only by an error or an operator is unusable.
 func realReadOnly(t *testing.T, m *mounted) {
-	ok(t, command("mount", "-o", "remount,ro", m.point))
+	testkit.Check(t, command("mount", "-o", "remount,ro", m.point))
 	_, err := Open(vfs.OS{}, m.config(Buffered))
 	want(t, err, block.ErrIO)
-	ok(t, command("mount", "-o", "remount,rw", m.point))
-	ok(t, m.open(m.config(Buffered)).Close())
+	testkit.Check(t, command("mount", "-o", "remount,rw", m.point))
+	testkit.Check(t, m.open(m.config(Buffered)).Close())
 }
 
 // realHuge: the largest volume is made at once and takes nothing, also where files end at 16 TiB.
@@ -363,25 +364,25 @@ func realHuge(t *testing.T, m *mounted, kind string) {
 	d := m.open(m.config(Buffered))
 	defer d.Close()
 	i, err := d.CreateImage(Description{ID: volA, Size: block.MaxVolumeSize})
-	ok(t, err)
-	ok(t, i.Seal(1, 0))
-	ok(t, i.Birth(1, []block.RunIndex{0, 1000}))
-	ok(t, do(i, put(1, 1000*16*extent, fill(1, 4096))))
+	testkit.Check(t, err)
+	testkit.Check(t, i.Seal(1, 0))
+	testkit.Check(t, i.Birth(1, []block.RunIndex{0, 1000}))
+	testkit.Check(t, do(i, put(1, 1000*16*extent, fill(1, 4096))))
 	last := block.RunIndex(block.MaxVolumeSize/(16*extent) - 1)
 	err = i.Birth(1, []block.RunIndex{last})
 	if kind == "ext4" {
 		want(t, err, block.ErrTooLarge)
 	} else {
-		ok(t, err)
-		ok(t, do(i, put(2, block.MaxVolumeSize-4096, fill(2, 4096))))
+		testkit.Check(t, err)
+		testkit.Check(t, do(i, put(2, block.MaxVolumeSize-4096, fill(2, 4096))))
 		isAll(t, get(t, i, block.MaxVolumeSize-4096, 4096), 2)
 	}
-	ok(t, i.Sync())
-	ok(t, d.Err())
+	testkit.Check(t, i.Sync())
+	testkit.Check(t, d.Err())
 	if used, err := i.Allocated(); err != nil || used > 1<<20 {
 		t.Fatalf("%d bytes allocated, %v", used, err)
 	}
-	ok(t, d.Close())
+	testkit.Check(t, d.Close())
 	d = m.open(m.config(Buffered))
 	defer d.Close()
 	i = getImage(t, d, volA)
@@ -397,8 +398,8 @@ func realMountLost(t *testing.T, m *mounted) {
 	d := m.open(c)
 	defer d.Close()
 	i := newImage(t, d, volB, extent)
-	ok(t, d.Check())
-	ok(t, command("umount", "-l", m.point))
+	testkit.Check(t, d.Check())
+	testkit.Check(t, command("umount", "-l", m.point))
 	want(t, d.Check(), block.ErrIO)
 	want(t, do(i, put(1, 0, fill(1, 4096))), block.ErrIO)
 	_, err := Probe(vfs.OS{}, m.point)
@@ -406,7 +407,7 @@ func realMountLost(t *testing.T, m *mounted) {
 	_, err = Open(vfs.OS{}, c)
 	want(t, err, block.ErrNotFound)
 	below, err := os.ReadDir(m.point)
-	ok(t, err)
+	testkit.Check(t, err)
 	if len(below) != 0 {
 		t.Fatalf("under the mount point: %v", below)
 	}

@@ -6,6 +6,7 @@ import (
 	"math/rand/v2"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/vfs"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
@@ -15,10 +16,10 @@ import (
 func largeBlockDisk(t *testing.T, blockSize, extentSize int64) *Disk {
 	t.Helper()
 	m, g := vfstest.NewMem(), block.Geometry{ExtentSize: extentSize}
-	ok(t, m.MkdirAll("/disk"))
-	ok(t, m.MkdirAll("/state"))
+	testkit.Check(t, m.MkdirAll("/disk"))
+	testkit.Check(t, m.MkdirAll("/state"))
 	_, err := Init(m, "/disk", labCluster, g)
-	ok(t, err)
+	testkit.Check(t, err)
 	return openDisk(t, vfstest.Inject(m, func(op vfstest.Op) error {
 		if op.Kind == "clone" && op.Name != probeFile && (op.Offset%blockSize != 0 || op.Length%blockSize != 0) {
 			return block.ErrInvalid
@@ -43,14 +44,14 @@ func TestReflinksOnXFSWithLargeBlocks(t *testing.T) {
 		t.Run(mode.String(), func(t *testing.T) {
 			m := mount(t, "xfs")
 			m.unmount()
-			ok(t, command("mkfs.xfs", "-q", "-f", "-b", "size=16384", m.file))
+			testkit.Check(t, command("mkfs.xfs", "-q", "-f", "-b", "size=16384", m.file))
 			if err := m.mount(); err != nil {
 				t.Skipf("this kernel mounts no XFS with blocks larger than a page: %v", err)
 			}
 			c := m.config(mode)
 			c.Geometry.ExtentSize = 8 << 20
 			_, err := Init(vfs.OS{}, m.point, labCluster, c.Geometry)
-			ok(t, err)
+			testkit.Check(t, err)
 			d := m.open(c)
 			defer d.Close()
 			cloneUnalignedRanges(t, d)
@@ -71,23 +72,23 @@ func cloneUnalignedRanges(t *testing.T, d *Disk) {
 	write := func(off, length int64) []byte {
 		p := make([]byte, length)
 		_, _ = random.Read(p)
-		ok(t, do(i, put(1, off, p)))
+		testkit.Check(t, do(i, put(1, off, p)))
 		return p
 	}
 	starts := []int64{0, extentSize - written, extentSize + grain, 2 * extentSize, 5*extentSize - written/2, size - written}
 	for _, off := range starts {
 		copy(content[off:], write(off, written))
 	}
-	ok(t, i.Sync())
+	testkit.Check(t, i.Sync())
 	c := into(i, volB, 1)
 	c.Size += 5 * grain
-	ok(t, i.Cut(c))
+	testkit.Check(t, i.Cut(c))
 	write(extentSize+grain, grain)
 	write(size-grain, grain)
-	ok(t, i.FinishCut(t.Context(), volB))
+	testkit.Check(t, i.FinishCut(t.Context(), volB))
 
 	clone := getImage(t, d, volB)
-	ok(t, clone.SetChecksums(true))
+	testkit.Check(t, clone.SetChecksums(true))
 	if !bytes.Equal(get(t, clone, 0, int(size)), content) {
 		t.Fatal("the clone differs from its source at the point in time")
 	}
@@ -104,13 +105,13 @@ func fillUnalignedRanges(t *testing.T, d *Disk) {
 	relative, i := newImage(t, d, volC, block.MaxFill), newImage(t, d, volD, block.MaxFill)
 	p := make([]byte, block.MaxFill)
 	_, _ = rand.NewChaCha8([32]byte{1}).Read(p)
-	ok(t, do(relative, put(1, 0, p)))
-	ok(t, relative.Sync())
+	testkit.Check(t, do(relative, put(1, 0, p)))
+	testkit.Check(t, relative.Sync())
 	p[grain]++
 	before := spaceUsed(t, d)
 	_, err := i.Fill(fillOf(0, p), []block.VolumeID{volC})
-	ok(t, err)
-	ok(t, i.Sync())
+	testkit.Check(t, err)
+	testkit.Check(t, i.Sync())
 	if !bytes.Equal(get(t, i, 0, len(p)), p) {
 		t.Fatal("the filled image has wrong data")
 	}

@@ -11,6 +11,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/vfs"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
@@ -71,7 +72,7 @@ func (h *history) copyTo(t *testing.T, d *Disk, order []int, concurrent int, ste
 			return images[n].Sync()
 		})
 	}
-	ok(t, copies.Wait())
+	testkit.Check(t, copies.Wait())
 	ratio := float64(spaceUsed(t, d)-before) / float64(h.space)
 	if t.Logf("the family takes %.3f times its distinct blocks", ratio); ratio > 1.1 {
 		t.Fail()
@@ -132,7 +133,7 @@ func TestFillOnXFS(t *testing.T) {
 		t.Run(mode.String(), func(t *testing.T) {
 			m := mount(t, "xfs")
 			_, err := Init(vfs.OS{}, m.point, labCluster, labConfig().Geometry)
-			ok(t, err)
+			testkit.Check(t, err)
 			d := m.open(m.config(mode))
 			defer d.Close()
 			h := newHistory(6, 1024, 200)
@@ -143,9 +144,9 @@ func TestFillOnXFS(t *testing.T) {
 			i, before := getImage(t, d, snapshotID(3)), spaceUsed(t, d)
 			for n := range int64(replaced) {
 				_, err := i.Fill(fillOf(n*128<<10, blocksOf("n")), nil)
-				ok(t, err)
+				testkit.Check(t, err)
 			}
-			ok(t, i.Sync())
+			testkit.Check(t, i.Sync())
 			if grown := spaceUsed(t, d) - before; grown > 2*replaced*grain {
 				t.Errorf("%d blocks took the space of %d", replaced, grown/grain)
 			}

@@ -11,6 +11,7 @@ import (
 	"testing"
 	"testing/synctest"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
 )
@@ -19,13 +20,13 @@ import (
 func largeImage(t *testing.T, checksums bool) *Image {
 	t.Helper()
 	fs, geometry := vfstest.NewMem(), block.Geometry{ExtentSize: 64 << 20}
-	ok(t, fs.MkdirAll("/disk"))
-	ok(t, fs.MkdirAll("/state"))
+	testkit.Check(t, fs.MkdirAll("/disk"))
+	testkit.Check(t, fs.MkdirAll("/state"))
 	_, err := Init(fs, "/disk", labCluster, geometry)
-	ok(t, err)
+	testkit.Check(t, err)
 	i := newImage(t, openDisk(t, fs, func(c *Config) { c.Geometry = geometry }), volA, 16<<30)
-	ok(t, i.Birth(1, allRuns(i)))
-	ok(t, i.SetChecksums(checksums))
+	testkit.Check(t, i.Birth(1, allRuns(i)))
+	testkit.Check(t, i.SetChecksums(checksums))
 	return i
 }
 
@@ -46,14 +47,14 @@ func TestScatteredWritesShareCommits(t *testing.T) {
 			load := func(writes int) {
 				for range writes {
 					off := down(rng.Int64N(i.Size()))
-					ok(t, do(i, put(1, off, data)))
+					testkit.Check(t, do(i, put(1, off, data)))
 					written[g.Extent(off)] |= g.Regions(g.Extent(off), off, grain)
 				}
 			}
 			for off := int64(0); off < i.Size(); off += g.ExtentSize { // no extent is blank
-				ok(t, do(i, put(1, off, data)))
+				testkit.Check(t, do(i, put(1, off, data)))
 			}
-			ok(t, errors.Join(i.Sync(), i.ClearMarks(1, Behind|Unflushed), i.Checkpoint()))
+			testkit.Check(t, errors.Join(i.Sync(), i.ClearMarks(1, Behind|Unflushed), i.Checkpoint()))
 			commits := commitsDuring(i, func() { load(10_000) })
 			regions := 0
 			for _, m := range i.Behind() {
@@ -66,7 +67,7 @@ func TestScatteredWritesShareCommits(t *testing.T) {
 				t.Errorf("%d commits for %d regions", commits, regions)
 			}
 			for range 3 {
-				ok(t, i.Checkpoint())
+				testkit.Check(t, i.Checkpoint())
 				if n := commitsDuring(i, func() { load(3000) }); n > 10 {
 					t.Errorf("%d commits under steady load, after a checkpoint", n)
 				}
@@ -87,12 +88,12 @@ func scatter(i *Image) {
 func spareLab(t *testing.T, checksums bool) *sumsLab {
 	t.Helper()
 	l := newSumsLab(t, extent)
-	ok(t, l.SetChecksums(checksums))
-	ok(t, do(l.Image, put(1, 2*extent, blocksOf("a"))))
-	ok(t, errors.Join(l.Sync(), l.ClearMarks(1, Behind|Unflushed)))
+	testkit.Check(t, l.SetChecksums(checksums))
+	testkit.Check(t, do(l.Image, put(1, 2*extent, blocksOf("a"))))
+	testkit.Check(t, errors.Join(l.Sync(), l.ClearMarks(1, Behind|Unflushed)))
 	scatter(l.Image)
-	ok(t, do(l.Image, put(1, 0, blocksOf("a"))))
-	ok(t, do(l.Image, put(1, extent, blocksOf("a"))))
+	testkit.Check(t, do(l.Image, put(1, 0, blocksOf("a"))))
+	testkit.Check(t, do(l.Image, put(1, extent, blocksOf("a"))))
 	return l
 }
 
@@ -132,7 +133,7 @@ func TestSpareBitsAfterACrash(t *testing.T) {
 			t.Run(fmt.Sprint(name, ", checksums=", checksums), func(t *testing.T) {
 				l := spareLab(t, checksums)
 				reports(t, l.Image, 1, 1, 0)
-				ok(t, c.before(l))
+				testkit.Check(t, c.before(l))
 				l.crash(0)
 				reports(t, l.Image, c.want...)
 			})
@@ -144,9 +145,9 @@ func TestSpareBitsAfterACrash(t *testing.T) {
 // doubt.
 func TestScatteredWritesKeepTheBoundOnDoubt(t *testing.T) {
 	l := spareLab(t, true)
-	ok(t, l.Checkpoint())
-	ok(t, do(l.Image, put(2, 9*region, blocksOf("b"))))
-	ok(t, l.Checkpoint())
+	testkit.Check(t, l.Checkpoint())
+	testkit.Check(t, do(l.Image, put(2, 9*region, blocksOf("b"))))
+	testkit.Check(t, l.Checkpoint())
 	for e := range int64(3) {
 		tamper(t, l.Image, e*extent, []byte{1})
 	}
@@ -162,22 +163,22 @@ func TestBlankExtentsAreMarkedWithTheirGroup(t *testing.T) {
 		scatter(i)
 		commits := commitsDuring(i, func() {
 			for e := range int64(2 * block.ExtentsPerRun) {
-				ok(t, do(i, put(1, e*i.index.geometry.ExtentSize, fill(1, grain))))
+				testkit.Check(t, do(i, put(1, e*i.index.geometry.ExtentSize, fill(1, grain))))
 			}
 		})
 		if commits != 2 {
 			t.Errorf("checksums=%v: %d commits for two groups", checksums, commits)
 		}
-		ok(t, i.Seal(2, 1))
-		ok(t, i.Birth(2, []block.RunIndex{2})) // the next group may be uncommitted, so it must stay blank
+		testkit.Check(t, i.Seal(2, 1))
+		testkit.Check(t, i.Birth(2, []block.RunIndex{2})) // the next group may be uncommitted, so it must stay blank
 	}
 }
 
 // A hole that counted as good would outvote the replicas that have the flushed data.
 func TestLostFirstWriteIsInDoubt(t *testing.T) {
 	l := spareLab(t, true)
-	ok(t, do(l.Image, put(2, 3*extent, blocksOf("a"))))
-	ok(t, errors.Join(l.Sync(), l.img.PunchHole(3*extent, grain), l.img.Datasync()))
+	testkit.Check(t, do(l.Image, put(2, 3*extent, blocksOf("a"))))
+	testkit.Check(t, errors.Join(l.Sync(), l.img.PunchHole(3*extent, grain), l.img.Datasync()))
 	l.crash(0)
 	hasCondition(t, l.Image, 3*extent, block.Plausible)
 }
@@ -185,11 +186,11 @@ func TestLostFirstWriteIsInDoubt(t *testing.T) {
 // Marking all of an extent for its only write would save no commit, and slow the recovery.
 func TestLoneWritesToExtentsWithDataStayExact(t *testing.T) {
 	l := spareLab(t, true)
-	ok(t, do(l.Image, put(2, 2*extent, blocksOf("b"))))
+	testkit.Check(t, do(l.Image, put(2, 2*extent, blocksOf("b"))))
 	if behind, _ := marksOf(l.Image, 2); behind != 1 {
 		t.Errorf("the first write marked %x", behind)
 	}
-	ok(t, do(l.Image, put(3, 2*extent+9*region, blocksOf("b"))))
+	testkit.Check(t, do(l.Image, put(3, 2*extent+9*region, blocksOf("b"))))
 	if behind, _ := marksOf(l.Image, 2); behind != everywhere {
 		t.Errorf("the second write marked %x", behind)
 	}
@@ -197,16 +198,16 @@ func TestLoneWritesToExtentsWithDataStayExact(t *testing.T) {
 
 func TestCloneInheritsNoSpareBits(t *testing.T) {
 	l := spareLab(t, true)
-	ok(t, l.Cut(block.Cut{Volume: volB, Size: l.Size(), Generation: 1, Runs: allRuns(l.Image)}))
-	ok(t, l.FinishCut(t.Context(), volB))
+	testkit.Check(t, l.Cut(block.Cut{Volume: volB, Size: l.Size(), Generation: 1, Runs: allRuns(l.Image)}))
+	testkit.Check(t, l.FinishCut(t.Context(), volB))
 	reports(t, getImage(t, l.disk, volB), 1, 1, 0)
 }
 
 // A disk that was rolled back may differ anywhere, also where its bits were spare.
 func TestRestoreLeavesNoSpareBits(t *testing.T) {
 	l := spareLab(t, true)
-	ok(t, l.Seal(5, 4))
-	ok(t, l.Restore(5, allRuns(l.Image)))
+	testkit.Check(t, l.Seal(5, 4))
+	testkit.Check(t, l.Restore(5, allRuns(l.Image)))
 	age(t, l.Image)
 	reports(t, l.Image, everywhere, everywhere, everywhere)
 }
@@ -248,7 +249,7 @@ func TestCommitDoesNotAllocate(t *testing.T) {
 	i := newImage(t, openDisk(t, fs, func(lab *Config) { *lab = c }), volA, block.ExtentsPerRun*extent)
 	w := put(1, 0, blocksOf("a"))
 	write := func() {
-		ok(t, do(i, w))
+		testkit.Check(t, do(i, w))
 		w.Offset += extent
 	}
 	write() // with the first run below, it grows the buffers

@@ -4,6 +4,7 @@ import (
 	"slices"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -11,13 +12,13 @@ import (
 func TestHoleInDoubtCountsAsData(t *testing.T) {
 	const extentSize, region = 64 << 20, 1 << 20
 	l := newSumsLab(t, extentSize)
-	ok(t, do(l.Image, put(1, 0, blocksOf("a"))))
-	ok(t, l.Sync())
+	testkit.Check(t, do(l.Image, put(1, 0, blocksOf("a"))))
+	testkit.Check(t, l.Sync())
 	l.crash(0)
 	hasCondition(t, l.Image, grain, block.Plausible)
 	hasCondition(t, l.Image, region, block.Good)
 	status, err := l.Status(nil, 0, extentSize, 9)
-	ok(t, err)
+	testkit.Check(t, err)
 	if expected := []block.Status{{Length: region}, {Length: extentSize - region, Hole: true, Zero: true}}; !slices.Equal(status, expected) {
 		t.Errorf("status %+v, want %+v", status, expected)
 	}

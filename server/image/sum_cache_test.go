@@ -9,6 +9,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -27,11 +28,11 @@ func TestLargeExtents(t *testing.T) {
 			for round := range uint64(40) {
 				for range rng.IntN(30) {
 					if at := places[rng.IntN(len(places))]; rng.IntN(6) == 0 {
-						ok(t, l.Checkpoint())
+						testkit.Check(t, l.Checkpoint())
 					} else if rng.IntN(5) == 0 {
-						ok(t, do(l.Image, erase(block.OpTrim, false, down(at/2), at-down(at/2)+grain)))
+						testkit.Check(t, do(l.Image, erase(block.OpTrim, false, down(at/2), at-down(at/2)+grain)))
 					} else {
-						ok(t, do(l.Image, put(1, at, fill(byte(rng.Uint32()), 2*grain))))
+						testkit.Check(t, do(l.Image, put(1, at, fill(byte(rng.Uint32()), 2*grain))))
 					}
 				}
 				stale := map[block.ExtentIndex]uint64{}
@@ -43,7 +44,7 @@ func TestLargeExtents(t *testing.T) {
 					for _, at := range []int64{at, at + grain} {
 						e := l.index.geometry.Extent(at)
 						if b := inspected(t, l.Image, at); b.Condition != block.Good && stale[e]&l.index.geometry.Regions(e, at, grain) != 0 && b.Condition <= block.Suspect {
-							ok(t, verdict(l.Image, block.Vouch, at, b.Sum))
+							testkit.Check(t, verdict(l.Image, block.Vouch, at, b.Sum))
 						}
 						hasCondition(t, l.Image, at, block.Good)
 					}
@@ -98,10 +99,10 @@ func TestCacheStaysWithinItsBudget(t *testing.T) {
 			return err
 		})
 	}
-	ok(t, running.Wait())
+	testkit.Check(t, running.Wait())
 	age(t, images[0])
 	after := getImage(t, openDisk(t, m.Crash(0)), volA)
-	ok(t, after.SetChecksums(true))
+	testkit.Check(t, after.SetChecksums(true))
 	for at := int64(0); at < after.Size(); at += extent {
 		hasCondition(t, after, at, block.Good)
 		hasCondition(t, after, at+2*grain, block.Good)
@@ -123,28 +124,28 @@ func TestHeadSumIsSmallAndShared(t *testing.T) {
 	const size = 64 << 20
 	l := newSumsLab(t, size)
 	for at := int64(0); at < size; at += pageSpan { // every page that a full extent has
-		ok(t, do(l.Image, put(1, at, blocksOf("a"))))
+		testkit.Check(t, do(l.Image, put(1, at, blocksOf("a"))))
 	}
 	age(t, l.Image)
 	sums, err := l.sums.allocated()
-	ok(t, err)
+	testkit.Check(t, err)
 	if sums != 19*pageSize || sums > size*12/10000 {
 		t.Errorf("%s takes %d bytes", sumFile, sums)
 	}
 	before := spaceUsed(t, l.disk)
-	ok(t, l.Cut(into(l.Image, volB, 1)))
-	ok(t, l.FinishCut(t.Context(), volB))
+	testkit.Check(t, l.Cut(into(l.Image, volB, 1)))
+	testkit.Check(t, l.FinishCut(t.Context(), volB))
 	if grown := spaceUsed(t, l.disk) - before; grown >= sums/2 {
 		t.Errorf("the snapshot takes %d bytes", grown)
 	}
 	clone := getImage(t, l.disk, volB)
-	ok(t, clone.SetChecksums(true))
-	ok(t, do(l.Image, put(2, 0, blocksOf("b"))))
+	testkit.Check(t, clone.SetChecksums(true))
+	testkit.Check(t, do(l.Image, put(2, 0, blocksOf("b"))))
 	age(t, l.Image)
 	hasCondition(t, clone, 0, block.Good)
 	tamper(t, clone, pageSpan, []byte{1})
 	hasCondition(t, clone, pageSpan, block.Corrupt)
-	ok(t, l.Settle(1, nil, allRuns(l.Image)))
+	testkit.Check(t, l.Settle(1, nil, allRuns(l.Image)))
 	if sums, err = l.sums.allocated(); sums != 0 || err != nil {
 		t.Errorf("%d bytes are left after a removal: %v", sums, err)
 	}

@@ -3,6 +3,7 @@ package image
 import (
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
 )
@@ -20,10 +21,10 @@ func TestCheckpointWithoutDescriptors(t *testing.T) {
 			return nil
 		}))
 		i := summedImage(t, d, volA, block.ExtentsPerRun*extent)
-		ok(t, do(i, put(1, 0, blocksOf("a"))))
+		testkit.Check(t, do(i, put(1, 0, blocksOf("a"))))
 		exhausted = true
 		want(t, i.Checkpoint(), block.ErrNoSpace)
-		ok(t, d.Err())
+		testkit.Check(t, d.Err())
 		exhausted = false
 		if age(t, i); len(i.Stale()) > 0 {
 			t.Errorf("regions stay stale: %v", i.Stale())
@@ -36,7 +37,7 @@ func TestSharedDamageCountsOnce(t *testing.T) {
 	d := openDisk(t, labFS(t))
 	for _, id := range []block.VolumeID{volA, volB} {
 		i := summedImage(t, d, id, block.ExtentsPerRun*extent)
-		ok(t, do(i, put(1, 0, blocksOf("a"))))
+		testkit.Check(t, do(i, put(1, 0, blocksOf("a"))))
 		tamper(t, i, 0, blocksOf("x"))
 		hasCondition(t, i, 0, block.Corrupt)
 	}

@@ -3,6 +3,7 @@ package image
 import (
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/vfs"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
@@ -21,10 +22,10 @@ func newSumsLab(t *testing.T, extentSize int64) *sumsLab {
 	t.Helper()
 	l := &sumsLab{t: t, mem: vfstest.NewMem(), config: labConfig()}
 	l.config.Geometry.ExtentSize, l.config.Cache = extentSize, NewCacheBudget(1)
-	ok(t, l.mem.MkdirAll("/disk"))
-	ok(t, l.mem.MkdirAll("/state"))
+	testkit.Check(t, l.mem.MkdirAll("/disk"))
+	testkit.Check(t, l.mem.MkdirAll("/state"))
 	_, err := Init(l.mem, "/disk", labCluster, l.config.Geometry)
-	ok(t, err)
+	testkit.Check(t, err)
 	l.Image = summedImage(t, l.open(), volA, block.ExtentsPerRun*extentSize)
 	return l
 }
@@ -39,13 +40,13 @@ func (l *sumsLab) crash(seed uint64) {
 	l.mem = l.mem.Crash(seed)
 	l.rules.Clear()
 	l.Image = getImage(l.t, l.open(), volA)
-	ok(l.t, l.SetChecksums(true))
+	testkit.Check(l.t, l.SetChecksums(true))
 }
 
 // dir opens the image's directory.
 func (l *sumsLab) dir() vfs.Dir {
 	dir, err := l.mem.OpenDir("/disk/volumes/" + volA.String())
-	ok(l.t, err)
+	testkit.Check(l.t, err)
 	return dir
 }
 
@@ -53,18 +54,18 @@ func (l *sumsLab) dir() vfs.Dir {
 func summedImage(t *testing.T, d *Disk, id block.VolumeID, size int64) *Image {
 	t.Helper()
 	i, err := d.CreateImage(Description{ID: id, Name: "vol", Size: size})
-	ok(t, err)
-	ok(t, i.Seal(1, 0))
-	ok(t, i.SetChecksums(true))
-	ok(t, i.Birth(1, allRuns(i)))
+	testkit.Check(t, err)
+	testkit.Check(t, i.Seal(1, 0))
+	testkit.Check(t, i.SetChecksums(true))
+	testkit.Check(t, i.Birth(1, allRuns(i)))
 	return i
 }
 
 // age runs the checkpoints after which no region is stale.
 func age(t *testing.T, i *Image) {
 	t.Helper()
-	ok(t, i.Checkpoint())
-	ok(t, i.Checkpoint())
+	testkit.Check(t, i.Checkpoint())
+	testkit.Check(t, i.Checkpoint())
 	if stale := i.Stale(); len(stale) > 0 {
 		t.Fatalf("still stale: %x", stale)
 	}
@@ -73,14 +74,14 @@ func age(t *testing.T, i *Image) {
 // tamper changes head.img behind the image's back.
 func tamper(t *testing.T, i *Image, off int64, p []byte) {
 	t.Helper()
-	ok(t, i.writeData(p, off))
-	ok(t, i.img.Sync())
+	testkit.Check(t, i.writeData(p, off))
+	testkit.Check(t, i.img.Sync())
 }
 
 func inspected(t *testing.T, i *Image, off int64) block.Inspected {
 	t.Helper()
 	var found [1]block.Inspected
-	ok(t, i.Inspect(block.Inspection{Offset: off, Length: grain}, found[:]))
+	testkit.Check(t, i.Inspect(block.Inspection{Offset: off, Length: grain}, found[:]))
 	return found[0]
 }
 
@@ -92,7 +93,7 @@ func hasCondition(t *testing.T, i *Image, off int64, expected block.Condition) {
 	}
 	p := make([]byte, grain)
 	if expected.Readable() {
-		ok(t, i.ReadAt(p, off))
+		testkit.Check(t, i.ReadAt(p, off))
 		return
 	}
 	want(t, i.ReadAt(p, off), block.ErrCorrupt)

@@ -4,6 +4,7 @@ import (
 	"errors"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
@@ -16,7 +17,7 @@ func realSummed(t *testing.T, mode Mode) *Image {
 	if errors.Is(err, block.ErrUnsupported) {
 		t.Skip(err)
 	}
-	ok(t, err)
+	testkit.Check(t, err)
 	t.Cleanup(func() { _ = d.Close() })
 	return summedImage(t, d, volA, 16*extent)
 }
@@ -46,7 +47,7 @@ func (p *poster) post(w *block.IO) error {
 	posted := p.i.Post(w, p.done)
 	p.i.Submit(false)
 	if accompanied {
-		ok(p.t, <-p.companions)
+		testkit.Check(p.t, <-p.companions)
 	}
 	if !posted {
 		p.t.Skip("the system has no asynchronous I/O")
@@ -57,20 +58,20 @@ func (p *poster) post(w *block.IO) error {
 func TestPostVerifiesAndSums(t *testing.T) {
 	i := realSummed(t, Direct)
 	p, data := newPoster(t, i), vfs.AlignedBuffer(2*grain)
-	ok(t, do(i, put(1, 0, blocksOf("abc"))))
+	testkit.Check(t, do(i, put(1, 0, blocksOf("abc"))))
 	copy(data, blocksOf("xy"))
 	w := put(2, 0, data)
-	ok(t, i.Reserve(w))
-	ok(t, p.post(w))
+	testkit.Check(t, i.Reserve(w))
+	testkit.Check(t, p.post(w))
 	for _, buffer := range [][]byte{data[:grain], make([]byte, grain+16)[16:]} {
 		read := func(off int64) error {
 			return p.post(&block.IO{Op: block.OpRead, Offset: off, Length: grain, Data: buffer})
 		}
-		ok(t, read(0))
+		testkit.Check(t, read(0))
 		isAll(t, buffer, 'x')
 		tamper(t, i, grain, []byte{1})
 		want(t, read(grain), block.ErrCorrupt)
-		ok(t, i.img.PunchHole(2*grain, grain))
+		testkit.Check(t, i.img.PunchHole(2*grain, grain))
 		want(t, read(2*grain), block.ErrCorrupt)
 	}
 	if pins := i.disk.cache.pins; pins != 0 {
@@ -87,7 +88,7 @@ func TestChecksumsDoNotAllocate(t *testing.T) {
 			i, p := realSummed(t, mode), vfs.AlignedBuffer(2*grain)
 			w, part, posts := put(1, extent-grain, p), put(1, extent+512, p[:512]), newPoster(t, i)
 			read := &block.IO{Op: block.OpRead, Offset: w.Offset, Length: w.Length, Data: p}
-			ok(t, do(i, w))
+			testkit.Check(t, do(i, w))
 			paths := map[string]func() error{
 				"Write":  func() error { return do(i, w) },
 				"ReadAt": func() error { return errors.Join(i.ReadAt(p, w.Offset), i.ReadAt(p[:512], 512)) },
@@ -99,13 +100,13 @@ func TestChecksumsDoNotAllocate(t *testing.T) {
 				paths["TryWrite"] = func() error { return writeQuickly(i, w) }
 				paths["TryReadAt"] = func() error { _, err := i.TryReadAt(p, w.Offset); return err }
 				paths["WriteCached"] = func() error {
-					ok(t, i.Reserve(w))
+					testkit.Check(t, i.Reserve(w))
 					_, err := i.WriteCached(w)
 					return err
 				}
 			}
 			for name, path := range paths {
-				if n := testing.AllocsPerRun(50, func() { p[0]++; ok(t, path()) }); n > 0 {
+				if n := testing.AllocsPerRun(50, func() { p[0]++; testkit.Check(t, path()) }); n > 0 {
 					t.Errorf("%s allocates %v times", name, n)
 				}
 			}

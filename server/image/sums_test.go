@@ -6,6 +6,7 @@ import (
 	"hash/crc32"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
@@ -33,17 +34,17 @@ func TestChecksumsRevealDamage(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			l := newSumsLab(t, extent)
 			if name != "in an unwritten page" {
-				ok(t, do(l.Image, put(1, 0, blocksOf("n"))))
+				testkit.Check(t, do(l.Image, put(1, 0, blocksOf("n"))))
 			}
 			expected := uint32(0)
 			if c.written != nil {
-				ok(t, do(l.Image, put(2, at, c.written)))
+				testkit.Check(t, do(l.Image, put(2, at, c.written)))
 				expected = blockSum(c.written)
 			}
 			age(t, l.Image)
 			if c.found == nil {
-				ok(t, l.img.PunchHole(at, grain))
-				ok(t, l.img.Sync())
+				testkit.Check(t, l.img.PunchHole(at, grain))
+				testkit.Check(t, l.img.Sync())
 			} else {
 				tamper(t, l.Image, at, c.found)
 			}
@@ -52,7 +53,7 @@ func TestChecksumsRevealDamage(t *testing.T) {
 				l.crash(0)
 			}
 			hasCondition(t, l.Image, at, block.Corrupt)
-			ok(t, do(l.Image, put(3, at, blocksOf("r"))))
+			testkit.Check(t, do(l.Image, put(3, at, blocksOf("r"))))
 			hasCondition(t, l.Image, at, block.Good)
 			if n := l.disk.Integrity(); n.CorruptBlocks != 1 || n.RepairedBlocks != 1 || n.DamagedPages != 0 {
 				t.Errorf("%+v", n)
@@ -75,7 +76,7 @@ func isCorrupt(t *testing.T, i *Image, at int64, expected uint32) {
 		t.Errorf("IsHole: %v, %v", hole, err)
 	}
 	status, err := i.Status(nil, at-grain, 3*grain, 9)
-	ok(t, err)
+	testkit.Check(t, err)
 	if len(status) != 3 || !status[0].Hole || status[1] != (block.Status{Length: grain}) || !status[2].Hole {
 		t.Errorf("status %+v", status)
 	}
@@ -96,19 +97,19 @@ func TestDamageToHeadSumIsNotCorruption(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			l := newSumsLab(t, extent)
-			ok(t, do(l.Image, put(1, 0, blocksOf("a"))))
-			ok(t, do(l.Image, put(2, extent, blocksOf("bc"))))
+			testkit.Check(t, do(l.Image, put(1, 0, blocksOf("a"))))
+			testkit.Check(t, do(l.Image, put(2, extent, blocksOf("bc"))))
 			age(t, l.Image)
 			f, err := l.dir().Open(sumFile, 0)
-			ok(t, err)
-			ok(t, damage(l.dir(), f))
+			testkit.Check(t, err)
+			testkit.Check(t, damage(l.dir(), f))
 			l.crash(1)
 			hasCondition(t, l.Image, extent, block.Uncovered)
 			hasCondition(t, l.Image, 2*extent, block.Good)
 			if n := l.disk.Integrity(); n.CorruptBlocks != 0 || n.DamagedPages != 1 {
 				t.Errorf("%+v", n)
 			}
-			ok(t, verdict(l.Image, block.Vouch, extent, blockSum(blocksOf("b"))))
+			testkit.Check(t, verdict(l.Image, block.Vouch, extent, blockSum(blocksOf("b"))))
 			age(t, l.Image)
 			l.crash(0)
 			hasCondition(t, l.Image, extent, block.Good)
@@ -122,9 +123,9 @@ func TestDamageToHeadSumIsNotCorruption(t *testing.T) {
 
 func TestPartialWriteKeepsABlockBad(t *testing.T) {
 	l := newSumsLab(t, extent)
-	ok(t, do(l.Image, put(1, 0, blocksOf("abcd"))))
+	testkit.Check(t, do(l.Image, put(1, 0, blocksOf("abcd"))))
 	tamper(t, l.Image, grain, []byte{1})
-	ok(t, verdict(l.Image, block.CondemnBlind, 3*grain, 0))
+	testkit.Check(t, verdict(l.Image, block.CondemnBlind, 3*grain, 0))
 	for _, w := range []*block.IO{
 		put(2, grain+512, fill(9, 512)), put(2, 0, fill(9, grain+512)), put(2, 2*grain-512, fill(9, 1024)),
 		erase(block.OpTrim, false, grain, 512), put(2, 3*grain, fill(9, 512)),
@@ -139,35 +140,35 @@ func TestPartialWriteKeepsABlockBad(t *testing.T) {
 
 func TestCondemnedBlockIsGoodWithItsRightContent(t *testing.T) {
 	l := newSumsLab(t, extent)
-	ok(t, do(l.Image, put(1, 0, blocksOf("x"))))
-	ok(t, verdict(l.Image, block.Condemn, 0, blockSum(blocksOf("a"))))
+	testkit.Check(t, do(l.Image, put(1, 0, blocksOf("x"))))
+	testkit.Check(t, verdict(l.Image, block.Condemn, 0, blockSum(blocksOf("a"))))
 	l.crash(0)
 	tamper(t, l.Image, 0, blocksOf("x"))
 	hasCondition(t, l.Image, 0, block.Condemned)
 	tamper(t, l.Image, 0, blocksOf("a"))
 	hasCondition(t, l.Image, 0, block.Good)
-	ok(t, l.SetChecksums(false))
+	testkit.Check(t, l.SetChecksums(false))
 	want(t, verdict(l.Image, block.CondemnBlind, 0, 0), block.ErrPrecondition)
 }
 
 func TestWriteOverACondemnedBlockIsDurable(t *testing.T) {
 	l := newSumsLab(t, extent)
-	ok(t, do(l.Image, put(1, 0, blocksOf("x"))))
-	ok(t, verdict(l.Image, block.CondemnBlind, 0, 0))
-	ok(t, do(l.Image, put(2, 0, blocksOf("a"))))
+	testkit.Check(t, do(l.Image, put(1, 0, blocksOf("x"))))
+	testkit.Check(t, verdict(l.Image, block.CondemnBlind, 0, 0))
+	testkit.Check(t, do(l.Image, put(2, 0, blocksOf("a"))))
 	l.crash(0)
 	hasBlocks(t, l.Image, "a")
 }
 
 func TestStaleBitsClearUnderLoadElsewhere(t *testing.T) {
 	l := newSumsLab(t, extent)
-	ok(t, do(l.Image, put(1, 0, blocksOf("a"))))
-	ok(t, do(l.Image, put(1, 5*region, blocksOf("aa"))))
-	ok(t, do(l.Image, put(1, extent, blocksOf("a"))))
+	testkit.Check(t, do(l.Image, put(1, 0, blocksOf("a"))))
+	testkit.Check(t, do(l.Image, put(1, 5*region, blocksOf("aa"))))
+	testkit.Check(t, do(l.Image, put(1, extent, blocksOf("a"))))
 	for range 2 {
 		running := writeOf(put(2, 5*region, blocksOf("bb")))
-		ok(t, l.prepare(&running))
-		ok(t, l.Checkpoint())
+		testkit.Check(t, l.prepare(&running))
+		testkit.Check(t, l.Checkpoint())
 		l.index.finish(&running)
 	}
 	if stale := l.Stale(); len(stale) != 1 || stale[0] != (block.ExtentMarks{Regions: 3 << 5}) {
@@ -187,10 +188,10 @@ func TestStaleBitsClearUnderLoadElsewhere(t *testing.T) {
 func TestSlowWriteKeepsItsStaleBit(t *testing.T) {
 	l := newSumsLab(t, extent)
 	running := writeOf(put(1, 0, blocksOf("a")))
-	ok(t, l.prepare(&running))
+	testkit.Check(t, l.prepare(&running))
 	for range 3 {
-		ok(t, l.Checkpoint())
-		ok(t, l.ClearMarks(1, Behind|Unflushed))
+		testkit.Check(t, l.Checkpoint())
+		testkit.Check(t, l.ClearMarks(1, Behind|Unflushed))
 	}
 	if len(l.Stale()) != 1 {
 		t.Error("the bit was cleared under a running write")
@@ -201,19 +202,19 @@ func TestSlowWriteKeepsItsStaleBit(t *testing.T) {
 
 func TestChecksumsOnAFullDisk(t *testing.T) {
 	l := newSumsLab(t, extent)
-	ok(t, do(l.Image, put(1, 0, blocksOf("ab"))))
-	ok(t, verdict(l.Image, block.CondemnBlind, grain, 0))
-	ok(t, l.rules.Add("write head.sum * enospc"))
+	testkit.Check(t, do(l.Image, put(1, 0, blocksOf("ab"))))
+	testkit.Check(t, verdict(l.Image, block.CondemnBlind, grain, 0))
+	testkit.Check(t, l.rules.Add("write head.sum * enospc"))
 	want(t, do(l.Image, put(2, grain, blocksOf("h"))), block.ErrNoSpace)
 	hasCondition(t, l.Image, grain, block.Condemned)
 	want(t, verdict(l.Image, block.CondemnBlind, 15*extent, 0), block.ErrNoSpace)
 	for e := int64(1); e < 15; e++ { // more pages than the cache has
-		ok(t, do(l.Image, put(3, e*extent, blocksOf("c"))))
+		testkit.Check(t, do(l.Image, put(3, e*extent, blocksOf("c"))))
 	}
 	want(t, l.Checkpoint(), block.ErrNoSpace)
 	want(t, l.Checkpoint(), block.ErrNoSpace)
-	ok(t, l.Sync())
-	ok(t, l.ClearMarks(3, Behind|Unflushed))
+	testkit.Check(t, l.Sync())
+	testkit.Check(t, l.ClearMarks(3, Behind|Unflushed))
 	if stale := l.Stale(); len(stale) != 15 {
 		t.Errorf("stale: %x", stale)
 	}
@@ -232,18 +233,18 @@ func TestDroppedVerdictIsNotDurable(t *testing.T) {
 	l := newSumsLab(t, extent)
 	verdicts := []block.Verdict{{Kind: block.CondemnBlind}}
 	_, err := l.amend(verdicts)
-	ok(t, err)
-	ok(t, l.rules.Add("write head.sum #1 enospc"))
+	testkit.Check(t, err)
+	testkit.Check(t, l.rules.Add("write head.sum #1 enospc"))
 	for e := int64(1); e <= minCachedPages; e++ {
-		ok(t, do(l.Image, put(1, e*extent, blocksOf("a"))))
+		testkit.Check(t, do(l.Image, put(1, e*extent, blocksOf("a"))))
 	}
 	want(t, l.persist(verdicts), block.ErrNoSpace)
 }
 
 func TestFailedWriteIsNotCorruption(t *testing.T) {
 	l := newSumsLab(t, extent)
-	ok(t, do(l.Image, put(1, 0, blocksOf("ab"))))
-	ok(t, l.rules.Add("write head.img #1 enospc short=4096"))
+	testkit.Check(t, do(l.Image, put(1, 0, blocksOf("ab"))))
+	testkit.Check(t, l.rules.Add("write head.img #1 enospc short=4096"))
 	want(t, do(l.Image, put(2, 0, blocksOf("cd"))), block.ErrNoSpace)
 	hasCondition(t, l.Image, 0, block.Suspect)
 	hasCondition(t, l.Image, grain, block.Plausible)
@@ -251,17 +252,17 @@ func TestFailedWriteIsNotCorruption(t *testing.T) {
 
 func TestSaveKeepsTheMinority(t *testing.T) {
 	l := newSumsLab(t, extent)
-	ok(t, do(l.Image, put(1, 0, blocksOf("abc"))))
-	ok(t, verdict(l.Image, block.Save, grain, 0))
-	ok(t, do(l.Image, put(2, 0, blocksOf("xyz"))))
+	testkit.Check(t, do(l.Image, put(1, 0, blocksOf("abc"))))
+	testkit.Check(t, verdict(l.Image, block.Save, grain, 0))
+	testkit.Check(t, do(l.Image, put(2, 0, blocksOf("xyz"))))
 	l.crash(0)
 	saved, err := vfs.ReadFile(l.dir(), minorityFile, 1<<20)
-	ok(t, err)
+	testkit.Check(t, err)
 	if !bytes.Equal(saved, blocksOf(".b")) {
 		t.Errorf("%s has %d other bytes", minorityFile, len(saved))
 	}
-	ok(t, l.disk.Quarantine(volA, "deleted"))
-	ok(t, l.disk.Purge(volA))
+	testkit.Check(t, l.disk.Quarantine(volA, "deleted"))
+	testkit.Check(t, l.disk.Purge(volA))
 }
 
 func TestFormat1StaysUntilChecksumsAreOn(t *testing.T) {
@@ -270,7 +271,7 @@ func TestFormat1StaysUntilChecksumsAreOn(t *testing.T) {
 	versions := func(a, b uint32) {
 		t.Helper()
 		p, err := vfs.ReadFile(l.dir(), indexFile, 1<<20)
-		ok(t, err)
+		testkit.Check(t, err)
 		if le.Uint32(p[8:]) != a || le.Uint32(p[pageSize+8:]) != b {
 			t.Fatalf("versions %d and %d", le.Uint32(p[8:]), le.Uint32(p[pageSize+8:]))
 		}
@@ -281,10 +282,10 @@ func TestFormat1StaysUntilChecksumsAreOn(t *testing.T) {
 		}
 	}
 	i := newImage(t, l.open(), volA, 2*extent)
-	ok(t, i.SetChecksums(false))
-	ok(t, do(i, put(1, 0, blocksOf("a"))))
-	ok(t, i.Checkpoint())
-	ok(t, i.disk.Close())
+	testkit.Check(t, i.SetChecksums(false))
+	testkit.Check(t, do(i, put(1, 0, blocksOf("a"))))
+	testkit.Check(t, i.Checkpoint())
+	testkit.Check(t, i.disk.Close())
 	versions(1, 1)
 	_, err := l.dir().Stat(sumFile)
 	want(t, err, block.ErrNotFound)
@@ -293,17 +294,17 @@ func TestFormat1StaysUntilChecksumsAreOn(t *testing.T) {
 	versions(2, 2)
 	hasCondition(t, l.Image, 0, block.Unchecked)
 	hasCondition(t, l.Image, extent, block.Good)
-	ok(t, do(l.Image, put(2, grain, blocksOf("b"))))
+	testkit.Check(t, do(l.Image, put(2, grain, blocksOf("b"))))
 	hasCondition(t, l.Image, grain, block.Good)
 	hasBlocks(t, l.Image, "ab")
 }
 
 func TestRecordDamagedWhileOpenLeavesDataUnchecked(t *testing.T) {
 	i := newImage(t, openDisk(t, labFS(t)), volA, extent)
-	ok(t, i.ClearMarks(0, Behind|Unflushed)) // drops the records from memory
+	testkit.Check(t, i.ClearMarks(0, Behind|Unflushed)) // drops the records from memory
 	_, err := i.index.file.WriteAt([]byte{0xff}, groupOffset(0))
-	ok(t, err)
-	ok(t, do(i, put(1, 0, blocksOf("a"))))
-	ok(t, i.SetChecksums(true))
+	testkit.Check(t, err)
+	testkit.Check(t, do(i, put(1, 0, blocksOf("a"))))
+	testkit.Check(t, i.SetChecksums(true))
 	hasCondition(t, i, 0, block.Unchecked)
 }

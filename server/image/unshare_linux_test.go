@@ -11,7 +11,7 @@ import (
 	"sync"
 	"testing"
 
-	"github.com/gabion-storage/gabion/internal/loopdisk"
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
@@ -23,14 +23,14 @@ func snapshottedOnXFS(t *testing.T, mode Mode) (*mounted, *Image) {
 	t.Helper()
 	m := mount(t, "xfs")
 	_, err := Init(vfs.OS{}, m.point, labCluster, labConfig().Geometry)
-	ok(t, err)
+	testkit.Check(t, err)
 	d := m.open(m.config(mode))
 	t.Cleanup(func() { _ = d.Close() })
 	i := newImage(t, d, volA, xfsVolume)
-	ok(t, i.Birth(1, allRuns(i)[1:]))
-	ok(t, do(i, put(1, 0, fill(1, xfsVolume))))
-	ok(t, i.Cut(into(i, volB, 1)))
-	ok(t, i.FinishCut(t.Context(), volB))
+	testkit.Check(t, i.Birth(1, allRuns(i)[1:]))
+	testkit.Check(t, do(i, put(1, 0, fill(1, xfsVolume))))
+	testkit.Check(t, i.Cut(into(i, volB, 1)))
+	testkit.Check(t, i.FinishCut(t.Context(), volB))
 	return m, i
 }
 
@@ -58,7 +58,7 @@ func overwrite(t *testing.T, i *Image, blocks []int) {
 		})
 	}
 	wg.Wait()
-	ok(t, i.Sync())
+	testkit.Check(t, i.Sync())
 	if !bytes.Equal(get(t, i, 0, xfsVolume), content) {
 		t.Error("the volume differs")
 	}
@@ -73,7 +73,7 @@ func TestDenseWritesOnXFSLeaveFewFragments(t *testing.T) {
 			overwrite(t, i, rand.New(rand.NewPCG(1, 1)).Perm(blocks)[:blocks/2])
 			extents := make([]vfs.Extent, blocks)
 			n, err := i.img.(vfs.ExtentMapper).Extents(extents, 0)
-			ok(t, err)
+			testkit.Check(t, err)
 			t.Logf("%d fragments", n)
 			if plain := blocks / 2; n > plain/4 {
 				t.Errorf("%d fragments; plain copy-on-write leaves about %d", n, plain)
@@ -81,7 +81,7 @@ func TestDenseWritesOnXFSLeaveFewFragments(t *testing.T) {
 			if mode == Direct {
 				cached, err := exec.Command("fincore", "-nbo", "RES", filepath.Join(m.point, volumesDir, volA.String(), imageFile)).Output()
 				if err != nil {
-					loopdisk.Unavailable(t, err)
+					testkit.Unavailable(t, err.Error())
 				}
 				if got := strings.TrimSpace(string(cached)); got != "0" {
 					t.Errorf("%s bytes remain in the page cache", got)
@@ -97,13 +97,13 @@ func TestAgedPieceOnXFSIsNotCopied(t *testing.T) {
 	buf := vfs.AlignedBuffer(grain)
 	scatter := func(first, count int64) {
 		for n := range count {
-			ok(t, writeFastest(i, put(2, (first+4*n)*grain, buf)))
+			testkit.Check(t, writeFastest(i, put(2, (first+4*n)*grain, buf)))
 		}
 	}
 	i.pieces.surveys = maxSurveys // as if the writes were slow
 	scatter(0, maxFragments)
 	i.pieces.surveys = 0
-	ok(t, errors.Join(i.Cut(into(i, volC, 1)), i.FinishCut(t.Context(), volC)))
+	testkit.Check(t, errors.Join(i.Cut(into(i, volC, 1)), i.FinishCut(t.Context(), volC)))
 	scatter(2, 2*firstSurvey)
 	var m pieceMap
 	_, err := i.pieces.file.BlockStates(m[:], 0)
@@ -132,8 +132,8 @@ func TestSparseWritesOnXFSTakeOneBlockEach(t *testing.T) {
 func TestTrackedWritesDoNotAllocate(t *testing.T) {
 	_, i := snapshottedOnXFS(t, Buffered)
 	w := put(2, 0, fill(2, grain))
-	ok(t, do(i, w))
-	if n := testing.AllocsPerRun(100, func() { ok(t, do(i, w)) }); n != 0 {
+	testkit.Check(t, do(i, w))
+	if n := testing.AllocsPerRun(100, func() { testkit.Check(t, do(i, w)) }); n != 0 {
 		t.Errorf("%v allocations per write", n)
 	}
 }
@@ -143,16 +143,16 @@ func TestWriteBackFailsDuringAnUnshare(t *testing.T) {
 	m, stuffing := mountOverTmpfs(t)
 	d := m.open(m.config(Buffered))
 	i := newImage(t, d, volA, pieceSize)
-	ok(t, do(i, put(1, 0, fill(1, pieceSize))))
-	ok(t, i.Cut(into(i, volB, 1)))
-	ok(t, i.FinishCut(t.Context(), volB))
-	ok(t, do(i, put(2, 0, fill(2, grain))))
+	testkit.Check(t, do(i, put(1, 0, fill(1, pieceSize))))
+	testkit.Check(t, i.Cut(into(i, volB, 1)))
+	testkit.Check(t, i.FinishCut(t.Context(), volB))
+	testkit.Check(t, do(i, put(2, 0, fill(2, grain))))
 
 	_ = command("dd", "if=/dev/zero", "of="+stuffing, "bs=64k", "status=none")
 	err := i.pieces.file.Unshare(0, pieceSize)
-	ok(t, os.Remove(stuffing))
+	testkit.Check(t, os.Remove(stuffing))
 	if errors.Is(err, block.ErrUnsupported) {
-		loopdisk.Unavailable(t, errors.Join(err, d.Close()))
+		testkit.Unavailable(t, errors.Join(err, d.Close()).Error())
 	}
 	want(t, i.Sync(), block.ErrIO)
 	_ = d.Close()

@@ -9,6 +9,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/vfs"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
@@ -40,19 +41,19 @@ func newUnshareLab(t *testing.T) *unshareLab {
 	})
 	l.disk = openDisk(t, l.fs)
 	l.image = newImage(t, l.disk, volA, 2*pieceSize)
-	ok(t, do(l.image, put(1, 0, l.content)))
+	testkit.Check(t, do(l.image, put(1, 0, l.content)))
 	return l
 }
 
 func (l *unshareLab) snapshot(id block.VolumeID) {
 	l.t.Helper()
-	ok(l.t, l.image.Cut(into(l.image, id, 1)))
-	ok(l.t, l.image.FinishCut(l.t.Context(), id))
+	testkit.Check(l.t, l.image.Cut(into(l.image, id, 1)))
+	testkit.Check(l.t, l.image.FinishCut(l.t.Context(), id))
 }
 
 func (l *unshareLab) restart() {
 	l.t.Helper()
-	ok(l.t, l.disk.Close())
+	testkit.Check(l.t, l.disk.Close())
 	l.disk = openDisk(l.t, l.fs)
 	l.image = getImage(l.t, l.disk, volA)
 }
@@ -63,7 +64,7 @@ func (l *unshareLab) write(count, length, stride int) {
 	for n := range count {
 		w := put(2, int64(1+n*stride)*grain, fill(byte(2+n%200), length*grain))
 		copy(l.content[w.Offset:], w.Data)
-		ok(l.t, writeFastest(l.image, w))
+		testkit.Check(l.t, writeFastest(l.image, w))
 	}
 }
 
@@ -190,7 +191,7 @@ func TestEveryKindOfSharingIsNoticed(t *testing.T) {
 	fillRelative := func(l *unshareLab) *Image {
 		relative := newImage(l.t, l.disk, volC, 2*pieceSize)
 		_, err := relative.Fill(fillOf(0, l.content[:pieceSize]), []block.VolumeID{volA})
-		ok(l.t, err)
+		testkit.Check(l.t, err)
 		return relative
 	}
 	for name, share := range map[string]func(*unshareLab){
@@ -217,7 +218,7 @@ func TestFillSharesAnUnsharedPieceAgain(t *testing.T) {
 	l.snapshot(volB)
 	l.scatter()
 	written, err := newImage(t, l.disk, volC, pieceSize).Fill(fillOf(0, l.content[:pieceSize]), []block.VolumeID{volB})
-	ok(t, err)
+	testkit.Check(t, err)
 	var bytes int64
 	for start, end := range written.Ranges() {
 		bytes += end - start
@@ -230,17 +231,17 @@ func TestFillSharesAnUnsharedPieceAgain(t *testing.T) {
 func TestUnsharePreservesAPendingClone(t *testing.T) {
 	l := newUnshareLab(t)
 	l.snapshot(volB)
-	ok(t, l.image.Cut(into(l.image, volC, 1)))
+	testkit.Check(t, l.image.Cut(into(l.image, volC, 1)))
 	l.scatter()
 	l.expect(1)
-	ok(t, l.image.FinishCut(t.Context(), volC))
+	testkit.Check(t, l.image.FinishCut(t.Context(), volC))
 	isAll(t, get(t, getImage(t, l.disk, volC), 0, 2*pieceSize), 1)
 }
 
 func TestUnshareKeepsHoles(t *testing.T) {
 	const hole, length = 200 * grain, 20 * grain
 	l := newUnshareLab(t)
-	ok(t, do(l.image, erase(block.OpTrim, false, hole, length)))
+	testkit.Check(t, do(l.image, erase(block.OpTrim, false, hole, length)))
 	clear(l.content[hole : hole+length])
 	l.snapshot(volB)
 	used := spaceUsed(t, l.disk)
@@ -267,10 +268,10 @@ func TestFailedUnshareDoesNotFailTheWrite(t *testing.T) {
 			t.Run(kind+" "+cause, func(t *testing.T) {
 				l := newUnshareLab(t)
 				l.snapshot(volB)
-				ok(t, l.rules.Add(fmt.Sprintf("%s head.img * %s", kind, cause)))
+				testkit.Check(t, l.rules.Add(fmt.Sprintf("%s head.img * %s", kind, cause)))
 				l.write(120, 1, 2)
 				l.expect(unshares)
-				ok(t, l.image.Sync())
+				testkit.Check(t, l.image.Sync())
 				if noted := l.disk.Counters().ReadErrors > 0; noted != (cause == "eio") {
 					t.Errorf("doubted: %v", uncertain)
 				}
@@ -289,7 +290,7 @@ func TestPowerCutDuringAnUnshare(t *testing.T) {
 		crashes = append(crashes, l.mem.Crash(0), l.mem.Crash(1), l.mem.Crash(random.Uint64()))
 	}
 	l.scatter()
-	ok(t, l.image.Sync())
+	testkit.Check(t, l.image.Sync())
 	l.before = nil
 	l.expect(1)
 	for n, fs := range crashes {

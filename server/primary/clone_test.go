@@ -7,7 +7,9 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
+	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -38,7 +40,7 @@ func TestH56CutUnderLoad(t *testing.T) {
 		})
 	}
 	for k := range clients { // otherwise the first clone is empty and involves no disk
-		eventually(t, "client writes", func() bool { return acknowledged[k].Load() > 0 })
+		testkit.Eventually(t, 10*time.Second, "client writes", func() bool { return acknowledged[k].Load() > 0 })
 	}
 	for i := range cuts {
 		var before [clients]uint64
@@ -48,7 +50,7 @@ func TestH56CutUnderLoad(t *testing.T) {
 		volume := block.VolumeID{UUID: id(byte(i + 100))}
 		r.meta.edit(func(m *Map) { m.Cuts = []PendingCut{{Volume: volume, Name: fmt.Sprint(i), Size: rigSize}} })
 		r.m.Changed(r.meta.m.Volume.ID)
-		eventually(t, "the cut is made", func() bool { return r.read(func(m *Map) bool { return len(m.Cuts) == 0 }) })
+		testkit.Eventually(t, 10*time.Second, "the cut is made", func() bool { return r.read(func(m *Map) bool { return len(m.Cuts) == 0 }) })
 		first := r.disks.members[0].cutData
 		for _, m := range r.disks.members {
 			m.set(func() {

@@ -6,7 +6,9 @@ import (
 	"slices"
 	"sync"
 	"testing"
+	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -82,7 +84,7 @@ func TestMigrationReadsDataOnceAndNoHoles(t *testing.T) {
 				r.meta.place = func(block.RunIndex) []block.DiskID { return []block.DiskID{to.disk} }
 			})
 			r.m.Changed(r.meta.m.Volume.ID)
-			eventually(t, "the extent group has moved", func() bool {
+			testkit.Eventually(t, 10*time.Second, "the extent group has moved", func() bool {
 				return r.read(func(m *Map) bool { return m.Runs[0].Disks[0] == to.disk })
 			})
 			to.set(func() {

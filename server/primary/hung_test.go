@@ -8,6 +8,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/clock"
 	"github.com/gabion-storage/gabion/server/primary/internal/core"
@@ -61,7 +62,7 @@ func TestHungComparisonHoldsUpItsRunsOnly(t *testing.T) {
 	r.written(1, 1, r.addFar(3, 2*run)...)
 	defer r.disk.hang("Digest")()
 	c := r.open("/1/1")
-	eventually(t, "the wait for the hung disk", func() (all bool) {
+	testkit.Eventually(t, 10*time.Second, "the wait for the hung disk", func() (all bool) {
 		r.disk.set(func() { all = r.disk.waiting == 2*core.ReconcileAhead })
 		return all
 	})

@@ -13,21 +13,12 @@ import (
 
 	"go.uber.org/goleak"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/fault"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
-
-// eventually polls a condition that other goroutines bring about.
-func eventually(t testing.TB, what string, f func() bool) {
-	t.Helper()
-	for end := time.Now().Add(10 * time.Second); !f(); time.Sleep(time.Millisecond) {
-		if time.Now().After(end) {
-			t.Fatalf("%s never came", what)
-		}
-	}
-}
 
 func (r *rig) read(f func(m *Map) bool) bool {
 	r.meta.mu.Lock()
@@ -205,7 +196,7 @@ func TestHungDiskHoldsUpItsRunsOnlyInLine(t *testing.T) {
 		c.d.Submit(batch)
 	}()
 	handOff := <-c.s.asked
-	eventually(t, "the wait for the hung disk", func() (held bool) {
+	testkit.Eventually(t, 10*time.Second, "the wait for the hung disk", func() (held bool) {
 		other.set(func() { held = other.waiting > 0 })
 		return held
 	})
@@ -242,7 +233,7 @@ func TestH72DetachIsConfirmedWhenDrained(t *testing.T) {
 	}
 	r.disk.set(func() { r.disk.gate = nil })
 	close(gate)
-	eventually(t, "the confirmation", func() bool { return r.read(func(m *Map) bool { return len(m.Attachments) == 0 }) })
+	testkit.Eventually(t, 10*time.Second, "the confirmation", func() bool { return r.read(func(m *Map) bool { return len(m.Attachments) == 0 }) })
 	c.wait()
 }
 
@@ -258,7 +249,7 @@ func TestIntentOfAClosedVolumeIsConfirmed(t *testing.T) {
 	}
 	r.m.Changed(r.meta.m.Volume.ID)
 	r.m.Changed(r.meta.m.Volume.ID)
-	eventually(t, "the confirmation", func() bool {
+	testkit.Eventually(t, 10*time.Second, "the confirmation", func() bool {
 		return r.read(func(m *Map) bool { return m.Volume.Size == 2*rigSize && len(m.Attachments) == 0 })
 	})
 	if r.meta.grants != 1 {
@@ -293,7 +284,7 @@ func TestChangeDuringAFailedGrantIsConfirmed(t *testing.T) {
 	if err := <-opened; !errors.Is(err, block.ErrUnavailable) {
 		t.Errorf("opened with %v", err)
 	}
-	eventually(t, "the confirmation", func() bool { return r.read(func(m *Map) bool { return len(m.Attachments) == 0 }) })
+	testkit.Eventually(t, 10*time.Second, "the confirmation", func() bool { return r.read(func(m *Map) bool { return len(m.Attachments) == 0 }) })
 }
 
 func TestNothingToConfirmOpensNothing(t *testing.T) {
@@ -304,7 +295,7 @@ func TestNothingToConfirmOpensNothing(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			r := newRig(t, edit)
 			r.m.Changed(r.meta.m.Volume.ID)
-			eventually(t, "the look", func() bool {
+			testkit.Eventually(t, 10*time.Second, "the look", func() bool {
 				r.m.mu.Lock()
 				defer r.m.mu.Unlock()
 				return len(r.m.toCheck) == 0
@@ -321,7 +312,7 @@ func TestGrowthReachesTheClient(t *testing.T) {
 	c := r.open("")
 	r.meta.edit(func(m *Map) { m.Volume.WantedSize = 2 * rigSize })
 	r.m.Changed(r.meta.m.Volume.ID)
-	eventually(t, "the new size", func() bool { return c.d.Info().Size == 2*rigSize })
+	testkit.Eventually(t, 10*time.Second, "the new size", func() bool { return c.d.Info().Size == 2*rigSize })
 	got, err := c.read(2*rigSize-4096, 4096)
 	c.must(err)
 	if !bytes.Equal(got, make([]byte, 4096)) {
@@ -341,7 +332,7 @@ func TestDeletedVolumeIsRetired(t *testing.T) {
 	r.meta.mu.Unlock()
 	r.m.Changed(r.meta.m.Volume.ID)
 	<-c.s.closed
-	eventually(t, "the end", func() bool { return len(r.m.Status()) == 0 })
+	testkit.Eventually(t, 10*time.Second, "the end", func() bool { return len(r.m.Status()) == 0 })
 	if _, err := r.tryOpen(""); !errors.Is(err, block.ErrPermission) {
 		t.Errorf("open: %v", err)
 	}

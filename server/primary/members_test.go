@@ -9,6 +9,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/nbd/nbdtest"
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -85,7 +86,7 @@ func (r *rig) comeAndGo(t *testing.T, rnd *rand.Rand, cut func(block.DiskID)) {
 	clients.Wait()
 	close(stop)
 	trouble.Wait()
-	eventually(t, "all members are in", func() bool {
+	testkit.Eventually(t, 10*time.Second, "all members are in", func() bool {
 		in := 0
 		r.read(func(m *Map) bool {
 			for _, mb := range m.Members {
@@ -135,14 +136,14 @@ func TestRunsMoveUnderLoad(t *testing.T) {
 			})
 		}
 		for _, m := range r.disks.members[:3] {
-			eventually(t, "a run is there", func() bool { return r.read(func(m *Map) bool { return len(m.Runs) > 0 }) })
+			testkit.Eventually(t, 10*time.Second, "a run is there", func() bool { return r.read(func(m *Map) bool { return len(m.Runs) > 0 }) })
 			r.meta.edit(func(mp *Map) {
 				for i := range mp.Members {
 					mp.Members[i].Leaving = mp.Members[i].Disk == m.disk
 				}
 			})
 			r.m.Changed(r.meta.m.Volume.ID)
-			eventually(t, "the disk has no run any more, and forgot them", func() bool {
+			testkit.Eventually(t, 10*time.Second, "the disk has no run any more, and forgot them", func() bool {
 				return r.read(func(mp *Map) bool {
 					return !slices.ContainsFunc(mp.Runs, func(x Run) bool { return slices.Contains(x.Disks, m.disk) }) &&
 						!slices.ContainsFunc(mp.Members, func(mb Membership) bool { return mb.Disk == m.disk && mb.Moved > 0 })

@@ -8,6 +8,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -25,7 +26,7 @@ func TestStatusOfARunThatMoves(t *testing.T) {
 			r.meta.place = func(block.RunIndex) []block.DiskID { return []block.DiskID{to.disk} }
 		})
 		r.m.Changed(r.meta.m.Volume.ID)
-		eventually(t, "the disk has forgotten the run", func() (gone bool) {
+		testkit.Eventually(t, 10*time.Second, "the disk has forgotten the run", func() (gone bool) {
 			r.disk.set(func() { gone = !r.disk.born[0] })
 			return gone
 		})
@@ -56,7 +57,7 @@ func TestMoveAndHandOver(t *testing.T) {
 		}
 	})
 	r.m.Changed(r.meta.m.Volume.ID)
-	eventually(t, "the run has moved", func() bool {
+	testkit.Eventually(t, 10*time.Second, "the run has moved", func() bool {
 		return r.read(func(m *Map) bool { return m.Runs[0].Disks[0] == to.disk })
 	})
 	c.must(c.write(0, block4k(2)))
@@ -92,7 +93,7 @@ func TestMoveOfAClosedVolume(t *testing.T) {
 	<-asked
 	release := r.disk.hang("Write")
 	c.send(&block.Request{Op: block.OpWrite, Length: 4096, Data: block4k(2)})
-	eventually(t, "the write", func() bool { v.mu.Lock(); defer v.mu.Unlock(); return v.core.Running() > 0 })
+	testkit.Eventually(t, 10*time.Second, "the write", func() bool { v.mu.Lock(); defer v.mu.Unlock(); return v.core.Running() > 0 })
 	ctx, cancel := context.WithTimeout(t.Context(), 10*time.Millisecond)
 	defer cancel()
 	if err := v.close(ctx); !errors.Is(err, block.ErrUnavailable) {
@@ -100,5 +101,5 @@ func TestMoveOfAClosedVolume(t *testing.T) {
 	}
 	close(answer)
 	release()
-	eventually(t, "the place for moves is free again", func() bool { return len(r.m.migrations) == 0 })
+	testkit.Eventually(t, 10*time.Second, "the place for moves is free again", func() bool { return len(r.m.migrations) == 0 })
 }

@@ -4,7 +4,9 @@ import (
 	"context"
 	"slices"
 	"testing"
+	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/primary/internal/pace"
 )
@@ -12,13 +14,13 @@ import (
 func TestDisksAreBusyWhileClientsUseThem(t *testing.T) {
 	r := newRig(t, nil)
 	c := r.open("/1/1")
-	eventually(t, "writes make the disk busy", func() bool {
+	testkit.Eventually(t, 10*time.Second, "writes make the disk busy", func() bool {
 		for range busyRequests {
 			c.must(c.write(0, block4k(1)))
 		}
 		return slices.Equal(r.m.BusyDisks(), []block.DiskID{r.disk.disk})
 	})
-	eventually(t, "the disk is idle again", func() bool { return len(r.m.BusyDisks()) == 0 })
+	testkit.Eventually(t, 10*time.Second, "the disk is idle again", func() bool { return len(r.m.BusyDisks()) == 0 })
 }
 
 func TestRebuildDoesNotWaitForOtherMigrations(t *testing.T) {
@@ -34,7 +36,7 @@ func TestRebuildDoesNotWaitForOtherMigrations(t *testing.T) {
 		r.meta.place = func(block.RunIndex) []block.DiskID { return []block.DiskID{to} }
 	})
 	r.open("/1/1")
-	eventually(t, "the replica is rebuilt", func() bool {
+	testkit.Eventually(t, 10*time.Second, "the replica is rebuilt", func() bool {
 		return r.read(func(m *Map) bool { return slices.Contains(m.Runs[0].Disks, to) })
 	})
 }

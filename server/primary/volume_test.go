@@ -11,6 +11,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -176,7 +177,7 @@ func TestStatusWhileTrimming(t *testing.T) {
 		r.disk.asked = nil
 		writes := r.disk.writes
 		c.send(&block.Request{Op: block.OpTrim, FUA: true, Offset: 8 << 10, Length: 8 << 10})
-		eventually(t, "the trim", func() (done bool) { r.disk.set(func() { done = r.disk.writes > writes }); return done })
+		testkit.Eventually(t, 10*time.Second, "the trim", func() (done bool) { r.disk.set(func() { done = r.disk.writes > writes }); return done })
 	}
 	expect := func(want ...block.Status) {
 		t.Helper()

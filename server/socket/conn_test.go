@@ -8,28 +8,23 @@ import (
 	"os"
 	"testing"
 	"time"
+
+	"github.com/gabion-storage/gabion/internal/testkit"
 )
 
 // pair is a Conn and its peer.
 func pair(t *testing.T) (*Conn, net.Conn) {
 	ln, err := net.Listen("tcp", "127.0.0.1:0")
-	must(t, err)
+	testkit.Check(t, err)
 	defer func() { _ = ln.Close() }()
 	peer, err := net.Dial("tcp", ln.Addr().String())
-	must(t, err)
+	testkit.Check(t, err)
 	accepted, err := ln.Accept()
-	must(t, err)
+	testkit.Check(t, err)
 	c, err := NewConn(accepted.(*net.TCPConn))
-	must(t, err)
+	testkit.Check(t, err)
 	t.Cleanup(func() { _, _ = c.Close(), peer.Close() })
 	return c, peer
-}
-
-func must(t *testing.T, err error) {
-	t.Helper()
-	if err != nil {
-		t.Fatal(err)
-	}
 }
 
 // Data passed to TryWrite and then Write arrives once and in order, however much the socket
@@ -47,8 +42,8 @@ func TestTryWriteAndWrite(t *testing.T) {
 		written <- errors.Join(err, c.CloseWrite())
 	}()
 	got, err := io.ReadAll(peer)
-	must(t, err)
-	must(t, <-written)
+	testkit.Check(t, err)
+	testkit.Check(t, <-written)
 	if !bytes.Equal(got, sent) {
 		t.Errorf("%d bytes came of %d, or others", len(got), len(sent))
 	}
@@ -58,21 +53,21 @@ func TestTryWriteAndWrite(t *testing.T) {
 func TestRead(t *testing.T) {
 	c, peer := pair(t)
 	p := make([]byte, 100)
-	must(t, c.SetReadDeadline(time.Now().Add(time.Millisecond)))
+	testkit.Check(t, c.SetReadDeadline(time.Now().Add(time.Millisecond)))
 	if _, err := c.Read(p); !errors.Is(err, os.ErrDeadlineExceeded) {
 		t.Errorf("after the deadline: %v", err)
 	}
-	must(t, c.SetReadDeadline(time.Time{}))
+	testkit.Check(t, c.SetReadDeadline(time.Time{}))
 	_, err := peer.Write([]byte("gabion"))
-	must(t, err)
+	testkit.Check(t, err)
 	if n, err := c.Read(p); err != nil || string(p[:n]) != "gabion" {
 		t.Errorf("read %q, %v", p[:n], err)
 	}
-	must(t, peer.Close())
+	testkit.Check(t, peer.Close())
 	if n, err := c.Read(p); n != 0 || !errors.Is(err, io.EOF) {
 		t.Errorf("at the end: %d bytes, %v", n, err)
 	}
-	must(t, c.Close())
+	testkit.Check(t, c.Close())
 	if _, err := c.Read(p); !errors.Is(err, net.ErrClosed) {
 		t.Errorf("closed: %v", err)
 	}

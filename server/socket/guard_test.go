@@ -12,6 +12,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/internal/tlstest"
 )
 
@@ -46,7 +47,7 @@ func TestStalledConnectionsDisplaceOnlyThemselves(t *testing.T) {
 			}
 		}
 		established, first, late := &silentConn{host: 1}, &silentConn{host: 1}, &silentConn{host: 3}
-		must(t, g.Enter(established).Admit())
+		testkit.Check(t, g.Enter(established).Admit())
 		otherHost, evicted := g.Enter(&silentConn{host: 2}), g.Enter(first)
 		g.Enter(late)
 		flood(2 * g.limit)
@@ -55,8 +56,8 @@ func TestStalledConnectionsDisplaceOnlyThemselves(t *testing.T) {
 		if g.pending.Len() != g.limit || !first.closed || late.closed || evicted.Admit() == nil {
 			t.Errorf("%d pending; closed: the flood's oldest %v, another host's %v", g.pending.Len(), first.closed, late.closed)
 		}
-		must(t, otherHost.Admit())
-		must(t, sameHost.Admit())
+		testkit.Check(t, otherHost.Admit())
+		testkit.Check(t, sameHost.Admit())
 		if lines := strings.Count(log.String(), "\n"); lines != 1 || g.Refusals() < uint64(g.limit) {
 			t.Errorf("%d lines for %d refusals", lines, g.Refusals())
 		}
@@ -80,8 +81,8 @@ func TestTransferredConnectionFollowsTheNewPolicy(t *testing.T) {
 		e := newGuard(t, from).Enter(conn)
 		var reason error
 		e.OnClose(func(err error) { reason = err })
-		must(t, e.Admit())
-		must(t, e.Transfer(newGuard(t, to)).Admit())
+		testkit.Check(t, e.Admit())
+		testkit.Check(t, e.Transfer(newGuard(t, to)).Admit())
 		for _, policy := range []*tlstest.Policy{from, to} {
 			policy.Set(tlstest.Required)
 			if synctest.Wait(); conn.closed != (policy == to) || conn.closed != errors.Is(reason, tlstest.ErrRefused) {

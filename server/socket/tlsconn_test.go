@@ -16,6 +16,7 @@ import (
 	"testing/iotest"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/internal/tlstest"
 )
 
@@ -29,7 +30,7 @@ func securedPair(t *testing.T, dialing, accepting Policy) (client, server *TLSCo
 		accepted <- errors.Join(err, e.Admit())
 	}()
 	stream, err := Secure(t.Context(), near, dialing)
-	must(t, errors.Join(err, <-accepted))
+	testkit.Check(t, errors.Join(err, <-accepted))
 	t.Cleanup(func() { stream.Close() })
 	return stream.(*TLSConn), server
 }
@@ -68,7 +69,7 @@ func TestExchangeWithAnUnbufferedPeer(t *testing.T) {
 	client, data := tls.Client(near, config), noise(1<<20)
 	go sendAndEnd(client, data)
 	server, err := newGuard(t, p).Enter(far).StartTLS()
-	must(t, err)
+	testkit.Check(t, err)
 	expect(t, iotest.OneByteReader(io.LimitReader(server, 5000)), data[:5000])
 	expect(t, server, data[5000:])
 	go sendAndEnd(server, data)
@@ -79,7 +80,7 @@ func TestInterruptedWriteContinues(t *testing.T) {
 	client, server := tlsPair(t)
 	data := noise(24 << 20) // more than the sockets take
 	n, err := client.TryWriteBuffers(slices.Collect(slices.Chunk(data, 40_000)))
-	if must(t, err); n == len(data) {
+	if testkit.Check(t, err); n == len(data) {
 		t.Fatal("the socket took everything")
 	}
 	n += client.TryWrite(data[n:])
@@ -96,7 +97,7 @@ func TestPiecesShareRecordsAndOneSystemCall(t *testing.T) {
 	}
 	data := noise(2*maxContent + 100)
 	_, err := client.WriteBuffers([][]byte{nil, data[:56], data[56 : len(data)-7], {}, data[len(data)-7:]})
-	must(t, err)
+	testkit.Check(t, err)
 	expect(t, io.LimitReader(server, int64(len(data))), data)
 	if want := int64(len(data) + 3*minOverhead); calls != 1 || client.Usage() != want || server.Usage() != want {
 		t.Errorf("%d calls sent %d bytes, and %d arrived; want %d", calls, client.Usage(), server.Usage(), want)
@@ -151,12 +152,12 @@ func TestDetachedKeysOpenTheFirstRecords(t *testing.T) {
 	send, receive := client.Detach()
 	for sender, key := range map[*TLSConn]TrafficKey{client: send, server: receive} {
 		block, err := aes.NewCipher(key.Key)
-		must(t, err)
+		testkit.Check(t, err)
 		gcm, err := cipher.NewGCM(block)
-		must(t, err)
+		testkit.Check(t, err)
 		record := sealed(sender, "gabion")
 		_, err = gcm.Open(nil, key.IV, record[headerSize:], record[:headerSize])
-		must(t, err)
+		testkit.Check(t, err)
 	}
 }
 

@@ -8,6 +8,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/vfs"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
@@ -46,7 +47,7 @@ var conformance = map[string]func(*testing.T, vfs.Dir){
 func openDir(t *testing.T, fs vfs.FS, path string) vfs.Dir {
 	t.Helper()
 	d, err := fs.OpenDir(path)
-	ok(t, err)
+	testkit.Check(t, err)
 	t.Cleanup(func() { _ = d.Close() })
 	return d
 }
@@ -54,16 +55,9 @@ func openDir(t *testing.T, fs vfs.FS, path string) vfs.Dir {
 func openFile(t *testing.T, d vfs.Dir, name string, flag vfs.Flag) vfs.File {
 	t.Helper()
 	f, err := d.Open(name, flag)
-	ok(t, err)
+	testkit.Check(t, err)
 	t.Cleanup(func() { _ = f.Close() })
 	return f
-}
-
-func ok(t *testing.T, err error) {
-	t.Helper()
-	if err != nil {
-		t.Fatal(err)
-	}
 }
 
 func want(t *testing.T, err, target error) {
@@ -95,7 +89,7 @@ func testFiles(t *testing.T, d vfs.Dir) {
 	want(t, err, block.ErrExists)
 
 	n, err := f.WriteAt([]byte("hello"), 4094)
-	ok(t, err)
+	testkit.Check(t, err)
 	if n != 5 {
 		t.Fatalf("wrote %d", n)
 	}
@@ -104,10 +98,10 @@ func testFiles(t *testing.T, d vfs.Dir) {
 	if n != 7 || err != io.EOF || string(p[:n]) != "\x00\x00hello" {
 		t.Fatalf("read %d %q %v", n, p[:n], err)
 	}
-	ok(t, f.Truncate(100))
-	ok(t, f.Truncate(8192))
+	testkit.Check(t, f.Truncate(100))
+	testkit.Check(t, f.Truncate(8192))
 	info, err := f.Stat()
-	ok(t, err)
+	testkit.Check(t, err)
 	if info.Size != 8192 || info.Links != 1 || info.Dir {
 		t.Fatalf("stat %+v", info)
 	}
@@ -115,9 +109,9 @@ func testFiles(t *testing.T, d vfs.Dir) {
 	if n != 10 || err != nil || !bytes.Equal(p, make([]byte, 10)) {
 		t.Fatalf("after shrinking and growing: %d %q %v", n, p, err)
 	}
-	ok(t, f.Datasync())
-	ok(t, f.Sync())
-	ok(t, d.Unlink("f"))
+	testkit.Check(t, f.Datasync())
+	testkit.Check(t, f.Sync())
+	testkit.Check(t, d.Unlink("f"))
 	if info, err = f.Stat(); err != nil || info.Links != 0 {
 		t.Fatalf("an unlinked open file has %d links, %v", info.Links, err)
 	}
@@ -125,41 +119,41 @@ func testFiles(t *testing.T, d vfs.Dir) {
 }
 
 func testDirectories(t *testing.T, d vfs.Dir) {
-	ok(t, d.Mkdir("b"))
+	testkit.Check(t, d.Mkdir("b"))
 	want(t, d.Mkdir("b"), block.ErrExists)
 	b, err := d.OpenDir("b")
-	ok(t, err)
+	testkit.Check(t, err)
 	defer b.Close()
 	openFile(t, b, "f", vfs.Create)
 	_, err = d.OpenDir("nothing")
 	want(t, err, block.ErrNotFound)
 	want(t, d.Rmdir("b"), block.ErrExists)
 	openFile(t, d, "a", vfs.Create)
-	ok(t, b.Rename("f", d, "c"))
+	testkit.Check(t, b.Rename("f", d, "c"))
 	want(t, b.Rename("f", d, "c"), block.ErrNotFound)
 	list, err := d.ReadDir()
-	ok(t, err)
+	testkit.Check(t, err)
 	if len(list) != 3 || list[0] != (vfs.Entry{Name: "a"}) || list[1] != (vfs.Entry{Name: "b", Dir: true}) || list[2].Name != "c" {
 		t.Fatalf("listed %v", list)
 	}
-	ok(t, d.Rename("a", d, "c"))
-	ok(t, d.Rmdir("b"))
-	ok(t, d.Sync())
+	testkit.Check(t, d.Rename("a", d, "c"))
+	testkit.Check(t, d.Rmdir("b"))
+	testkit.Check(t, d.Sync())
 	_, err = d.Stat("a")
 	want(t, err, block.ErrNotFound)
 	_, err = d.Open("c", vfs.ReadOnly)
-	ok(t, err)
+	testkit.Check(t, err)
 }
 
 func testHoles(t *testing.T, d vfs.Dir) {
 	f := openFile(t, d, "f", vfs.Create)
-	ok(t, f.Truncate(1<<40))
+	testkit.Check(t, f.Truncate(1<<40))
 	if _, err := f.SeekData(0); err != io.EOF {
 		t.Fatalf("an empty file has data: %v", err)
 	}
 	data := bytes.Repeat([]byte{7}, 64<<10)
 	_, err := f.WriteAt(data, 1<<20)
-	ok(t, err)
+	testkit.Check(t, err)
 	seeks := func(from, data, hole int64) {
 		t.Helper()
 		if at, err := f.SeekData(from); err != nil || at != data {
@@ -181,7 +175,7 @@ func testHoles(t *testing.T, d vfs.Dir) {
 	clear(data[512 : 512+32<<10])
 	got := make([]byte, len(data))
 	_, err = f.ReadAt(got, 1<<20)
-	ok(t, err)
+	testkit.Check(t, err)
 	if !bytes.Equal(got, data) {
 		t.Fatal("a punch changed something else, or not everything")
 	}
@@ -190,9 +184,9 @@ func testHoles(t *testing.T, d vfs.Dir) {
 	if mapped, err := f.Mapped(1<<20+4096, 32<<10); err != nil || mapped {
 		t.Fatalf("a hole is mapped: %v %v", mapped, err)
 	}
-	ok(t, f.ZeroRange(1<<20+512, 32<<10))
+	testkit.Check(t, f.ZeroRange(1<<20+512, 32<<10))
 	_, err = f.ReadAt(got, 1<<20)
-	ok(t, err)
+	testkit.Check(t, err)
 	if !bytes.Equal(got, data) {
 		t.Fatal("zeroing changed something else")
 	}
@@ -200,7 +194,7 @@ func testHoles(t *testing.T, d vfs.Dir) {
 		t.Fatalf("a zeroed range is not mapped: %v %v", mapped, err)
 	}
 	info, err := f.Stat()
-	ok(t, err)
+	testkit.Check(t, err)
 	if info.Allocated < 64<<10 || info.Allocated > 256<<10 || info.Size != 1<<40 {
 		t.Fatalf("stat %+v", info)
 	}
@@ -211,11 +205,11 @@ func testClone(t *testing.T, d vfs.Dir) {
 	const K = 1 << 10
 	src, f := openFile(t, d, "src", vfs.Create), openFile(t, d, "f", vfs.Create)
 	_, err := src.WriteAt(bytes.Repeat([]byte{1}, 100*K), 0)
-	ok(t, err)
-	ok(t, src.Truncate(200*K))
-	ok(t, f.Truncate(300*K))
+	testkit.Check(t, err)
+	testkit.Check(t, src.Truncate(200*K))
+	testkit.Check(t, f.Truncate(300*K))
 	_, err = f.WriteAt(bytes.Repeat([]byte{2}, 300*K), 0)
-	ok(t, err)
+	testkit.Check(t, err)
 	if err := f.CloneRange(src, 64*K, 64*K); errors.Is(err, block.ErrUnsupported) {
 		t.Skip("no reflink here")
 	} else if err != nil {
@@ -229,14 +223,14 @@ func testClone(t *testing.T, d vfs.Dir) {
 		}
 	}
 	_, err = src.WriteAt(bytes.Repeat([]byte{3}, 4*K), 64*K)
-	ok(t, err)
-	ok(t, src.PunchHole(68*K, 8*K))
+	testkit.Check(t, err)
+	testkit.Check(t, src.PunchHole(68*K, 8*K))
 	if mapped, err := src.Mapped(64*K, 4*K); err != nil || !mapped {
 		t.Fatalf("after a write the range is still shared: %v %v", mapped, err)
 	}
 	p := make([]byte, 300*K)
 	_, err = f.ReadAt(p, 0)
-	ok(t, err)
+	testkit.Check(t, err)
 	for _, part := range []struct {
 		from, to int
 		b        byte
@@ -251,7 +245,7 @@ func testTry(t *testing.T, d vfs.Dir) {
 	f := openFile(t, d, "f", vfs.Create)
 	data := bytes.Repeat([]byte{1, 2, 3, 4}, 1024)
 	_, err := f.WriteAt(data, 0)
-	ok(t, err)
+	testkit.Check(t, err)
 	got := make([]byte, 4096)
 	n, err := f.TryReadAt(got, 0)
 	switch {
@@ -264,7 +258,7 @@ func testTry(t *testing.T, d vfs.Dir) {
 		t.Fatal(err)
 	}
 	_, err = f.ReadAt(got, 0)
-	ok(t, err)
+	testkit.Check(t, err)
 	if !bytes.Equal(got[:n], data[1:1+n]) || !bytes.Equal(got[n:], data[n:]) {
 		t.Fatalf("tried to write: %d bytes said, content differs", n)
 	}
@@ -272,50 +266,50 @@ func testTry(t *testing.T, d vfs.Dir) {
 
 func testReplace(t *testing.T, d vfs.Dir) {
 	for _, content := range []string{"one", "a longer second", ""} {
-		ok(t, vfs.Replace(d, "f", []byte(content)))
+		testkit.Check(t, vfs.Replace(d, "f", []byte(content)))
 		p, err := vfs.ReadFile(d, "f", 100)
-		ok(t, err)
+		testkit.Check(t, err)
 		if string(p) != content {
 			t.Fatalf("read %q", p)
 		}
 	}
-	ok(t, vfs.Replace(d, "f", make([]byte, 101)))
+	testkit.Check(t, vfs.Replace(d, "f", make([]byte, 101)))
 	_, err := vfs.ReadFile(d, "f", 100)
 	want(t, err, block.ErrTooLarge)
 	// Leftovers of an interrupted Replace do no harm.
 	openFile(t, d, "f"+vfs.NewSuffix, vfs.Create)
-	ok(t, vfs.Replace(d, "f", nil))
+	testkit.Check(t, vfs.Replace(d, "f", nil))
 	list, err := d.ReadDir()
-	ok(t, err)
+	testkit.Check(t, err)
 	if len(list) != 1 {
 		t.Fatalf("left behind: %v", list)
 	}
 }
 
 func testLock(t *testing.T, d vfs.Dir) {
-	ok(t, d.Mkdir("locked"))
+	testkit.Check(t, d.Mkdir("locked"))
 	a, err := d.OpenDir("locked")
-	ok(t, err)
+	testkit.Check(t, err)
 	b, err := d.OpenDir("locked")
-	ok(t, err)
-	ok(t, a.Lock())
+	testkit.Check(t, err)
+	testkit.Check(t, a.Lock())
 	want(t, b.Lock(), block.ErrInUse)
-	ok(t, a.Close())
-	ok(t, b.Lock())
-	ok(t, b.Close())
+	testkit.Check(t, a.Close())
+	testkit.Check(t, b.Lock())
+	testkit.Check(t, b.Close())
 }
 
 func testIdentity(t *testing.T, d vfs.Dir) {
-	ok(t, d.Mkdir("sub"))
+	testkit.Check(t, d.Mkdir("sub"))
 	sub, err := d.OpenDir("sub")
-	ok(t, err)
+	testkit.Check(t, err)
 	defer sub.Close()
 	one, err := sub.Identity()
-	ok(t, err)
+	testkit.Check(t, err)
 	info, err := d.Stat("sub")
-	ok(t, err)
+	testkit.Check(t, err)
 	two, err := d.Identity()
-	ok(t, err)
+	testkit.Check(t, err)
 	if one.Inode != info.Inode || one.Inode == two.Inode || one.Mount == "" || one.Mount != two.Mount || one.Type == "" {
 		t.Fatalf("identities %+v and %+v, stat %+v", one, two, info)
 	}
@@ -351,7 +345,7 @@ func testPost(t *testing.T, d vfs.Dir) {
 	if errors.Is(err, block.ErrUnsupported) {
 		t.Skip(err)
 	}
-	ok(t, err)
+	testkit.Check(t, err)
 	t.Cleanup(func() { _ = f.Close() })
 	const blocks = 32
 	content := func(i int) []byte {
@@ -363,9 +357,9 @@ func testPost(t *testing.T, d vfs.Dir) {
 	}
 	for i := range blocks / 2 {
 		_, err := f.WriteAt(content(0), int64(i)*vfs.DirectAlign)
-		ok(t, err)
+		testkit.Check(t, err)
 	}
-	ok(t, f.Truncate(blocks*vfs.DirectAlign)) // the other half is a hole, for which new blocks are needed
+	testkit.Check(t, f.Truncate(blocks*vfs.DirectAlign)) // the other half is a hole, for which new blocks are needed
 	posted := 0
 	outcomes := make([]told, blocks)
 	for i := range outcomes {
@@ -387,7 +381,7 @@ func testPost(t *testing.T, d vfs.Dir) {
 		}
 		want(t, err, vfs.ErrWouldBlock)
 		_, err = f.WriteAt(content(i), int64(i)*vfs.DirectAlign)
-		ok(t, err)
+		testkit.Check(t, err)
 	}
 	for i := range blocks {
 		p, c := vfs.AlignedBuffer(vfs.DirectAlign), make(told, 1)
@@ -395,7 +389,7 @@ func testPost(t *testing.T, d vfs.Dir) {
 		f.Submit(false)
 		if !posted || <-c != nil {
 			_, err := f.ReadAt(p, int64(i)*vfs.DirectAlign)
-			ok(t, err)
+			testkit.Check(t, err)
 		}
 		if !bytes.Equal(p, content(i)) {
 			t.Fatalf("block %d begins with %d", i, p[0])

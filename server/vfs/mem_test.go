@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/vfs"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
@@ -33,9 +34,9 @@ func TestCrashKeepsWhatWasSynced(t *testing.T) {
 	m := vfstest.NewMem()
 	d := openDir(t, m, "/")
 	f := openFile(t, d, "f", vfs.Create)
-	ok(t, d.Sync())
+	testkit.Check(t, d.Sync())
 	synced, _ := f.WriteAt(bytes.Repeat([]byte("s"), 8192), 0)
-	ok(t, f.Sync())
+	testkit.Check(t, f.Sync())
 	_, _ = f.WriteAt(bytes.Repeat([]byte("u"), 4096), 2048)
 	openFile(t, d, "unsynced", vfs.Create)
 
@@ -65,14 +66,14 @@ func TestCrashDropsUnsyncedSizes(t *testing.T) {
 	m := vfstest.NewMem()
 	d := openDir(t, m, "/")
 	f := openFile(t, d, "f", vfs.Create)
-	ok(t, d.Sync())
-	ok(t, f.Truncate(1<<20))
+	testkit.Check(t, d.Sync())
+	testkit.Check(t, f.Truncate(1<<20))
 	_, _ = f.WriteAt([]byte("x"), 100)
-	ok(t, f.Datasync()) // the data's size, not the truncation's
+	testkit.Check(t, f.Datasync()) // the data's size, not the truncation's
 	if got := content(openDir(t, m.Crash(0), "/"), "f"); len(got) != 101 {
 		t.Fatalf("%d bytes", len(got))
 	}
-	ok(t, f.Sync())
+	testkit.Check(t, f.Sync())
 	if got := content(openDir(t, m.Crash(0), "/"), "f"); len(got) != 1<<20 {
 		t.Fatalf("%d bytes after Sync", len(got))
 	}
@@ -81,17 +82,17 @@ func TestCrashDropsUnsyncedSizes(t *testing.T) {
 func TestCrashRenamesAreWhole(t *testing.T) {
 	m := vfstest.NewMem()
 	d := openDir(t, m, "/")
-	ok(t, d.Mkdir("to"))
+	testkit.Check(t, d.Mkdir("to"))
 	to, err := d.OpenDir("to")
-	ok(t, err)
-	ok(t, vfs.Replace(d, "f", []byte("old")))
-	ok(t, vfs.Replace(d, "g", []byte("moved")))
-	ok(t, d.Sync())
+	testkit.Check(t, err)
+	testkit.Check(t, vfs.Replace(d, "f", []byte("old")))
+	testkit.Check(t, vfs.Replace(d, "g", []byte("moved")))
+	testkit.Check(t, d.Sync())
 	tmp := openFile(t, d, "tmp", vfs.Create)
 	_, _ = tmp.WriteAt([]byte("new"), 0)
-	ok(t, tmp.Sync())
-	ok(t, d.Rename("tmp", d, "f"))
-	ok(t, d.Rename("g", to, "g"))
+	testkit.Check(t, tmp.Sync())
+	testkit.Check(t, d.Rename("tmp", d, "f"))
+	testkit.Check(t, d.Rename("g", to, "g"))
 	places := map[string]int{}
 	crashed(t, m, func(d vfs.Dir) error {
 		if c := content(d, "f"); c != "old" && c != "new" {
@@ -112,7 +113,7 @@ func TestCrashRenamesAreWhole(t *testing.T) {
 		t.Fatalf("always the same: %v", places)
 	}
 	// Syncing the target alone makes the whole move durable.
-	ok(t, to.Sync())
+	testkit.Check(t, to.Sync())
 	if content(openDir(t, m.Crash(0), "/"), "g") != "none" {
 		t.Fatal("half of a rename is durable")
 	}
@@ -122,7 +123,7 @@ func TestCrashIsReproducible(t *testing.T) {
 	m := vfstest.NewMem()
 	d := openDir(t, m, "/")
 	f := openFile(t, d, "f", vfs.Create)
-	ok(t, d.Sync())
+	testkit.Check(t, d.Sync())
 	for i := range 100 {
 		_, _ = f.WriteAt(bytes.Repeat([]byte{byte(i)}, 700), int64(i)*500)
 	}
@@ -137,14 +138,14 @@ func TestCrashIsReproducible(t *testing.T) {
 func TestKillEndsHandlesOnly(t *testing.T) {
 	m := vfstest.NewMem()
 	d := openDir(t, m, "/")
-	ok(t, d.Lock())
+	testkit.Check(t, d.Lock())
 	f := openFile(t, d, "f", vfs.Create)
 	_, _ = f.WriteAt([]byte("unsynced"), 0)
 	m.Kill()
 	_, err := f.WriteAt([]byte("ghost"), 0)
 	want(t, err, block.ErrIO)
 	again := openDir(t, m, "/")
-	ok(t, again.Lock())
+	testkit.Check(t, again.Lock())
 	if content(again, "f") != "unsynced" {
 		t.Fatal("a kill lost the page cache")
 	}
@@ -164,15 +165,15 @@ func TestCapacity(t *testing.T) {
 		t.Fatalf("%d bytes fit", n)
 	}
 	_, err = f.WriteAt(make([]byte, 16<<10), 0) // overwriting needs none
-	ok(t, err)
-	ok(t, f.PunchHole(4096, 4096))
+	testkit.Check(t, err)
+	testkit.Check(t, f.PunchHole(4096, 4096))
 	_, err = f.WriteAt(make([]byte, 4096), 1<<20)
-	ok(t, err)
-	ok(t, d.Unlink("f"))
+	testkit.Check(t, err)
+	testkit.Check(t, d.Unlink("f"))
 	if s, _ := d.Space(); s.Available != 0 {
 		t.Fatal("an unlinked open file takes no space")
 	}
-	ok(t, f.Close())
+	testkit.Check(t, f.Close())
 	if s, _ := d.Space(); s.Available != 16<<10 {
 		t.Fatalf("%d bytes free", s.Available)
 	}
@@ -183,13 +184,13 @@ func TestRules(t *testing.T) {
 	d := openDir(t, vfstest.Inject(vfstest.NewMem(), rules.Hook), "/")
 	f := openFile(t, d, "head.img", vfs.Create)
 	for _, r := range []string{"datasync head.* #2 eio", "write head.img #2+ enospc short=3", "tryread * * again"} {
-		ok(t, rules.Add(r))
+		testkit.Check(t, rules.Add(r))
 	}
-	ok(t, f.Datasync())
+	testkit.Check(t, f.Datasync())
 	want(t, f.Datasync(), block.ErrIO)
-	ok(t, f.Datasync())
+	testkit.Check(t, f.Datasync())
 	_, err := f.WriteAt([]byte("hello"), 0)
-	ok(t, err)
+	testkit.Check(t, err)
 	for range 2 {
 		n, err := f.WriteAt([]byte("HELLO"), 0)
 		want(t, err, block.ErrNoSpace)
@@ -204,7 +205,7 @@ func TestRules(t *testing.T) {
 	rules.Clear()
 	p := make([]byte, 5)
 	_, err = f.ReadAt(p, 0)
-	ok(t, err)
+	testkit.Check(t, err)
 	if string(p) != "HELlo" {
 		t.Fatalf("%q", p)
 	}
@@ -234,16 +235,16 @@ func TestCloneAndPowerCut(t *testing.T) {
 	m := vfstest.NewMem()
 	d := openDir(t, m, "/")
 	src, f := openFile(t, d, "src", vfs.Create), openFile(t, d, "f", vfs.Create)
-	ok(t, d.Sync())
+	testkit.Check(t, d.Sync())
 	_, err := src.WriteAt(bytes.Repeat([]byte{1}, 8192), 0)
-	ok(t, err)
+	testkit.Check(t, err)
 	free := func() int64 {
 		s, err := d.Space()
-		ok(t, err)
+		testkit.Check(t, err)
 		return s.Available
 	}
 	before := free()
-	ok(t, f.CloneRange(src, 0, 8192))
+	testkit.Check(t, f.CloneRange(src, 0, 8192))
 	if free() != before {
 		t.Errorf("a clone takes %d bytes", before-free())
 	}
@@ -252,16 +253,16 @@ func TestCloneAndPowerCut(t *testing.T) {
 	want(t, err, block.ErrNoSpace)
 	m.SetCapacity(16384)
 	_, err = src.WriteAt([]byte{2}, 0)
-	ok(t, err)
+	testkit.Check(t, err)
 	content := func(m *vfstest.Mem, name string) string {
 		p, err := vfs.ReadFile(openDir(t, m, "/"), name, 1<<20)
-		ok(t, err)
+		testkit.Check(t, err)
 		return string(bytes.TrimRight(p, "\x00"))
 	}
 	if got := content(m.Crash(0), "f"); got != "" {
 		t.Errorf("%d bytes survive that nobody synced", len(got))
 	}
-	ok(t, f.Sync())
+	testkit.Check(t, f.Sync())
 	after := m.Crash(0)
 	if got := content(after, "f"); got != string(bytes.Repeat([]byte{1}, 8192)) {
 		t.Errorf("after a sync %d bytes survive", len(got))
@@ -269,8 +270,8 @@ func TestCloneAndPowerCut(t *testing.T) {
 	if got := content(after, "src"); got != "" {
 		t.Errorf("%d bytes of the source survive that nobody synced", len(got))
 	}
-	ok(t, d.Unlink("src"))
-	ok(t, src.Close())
+	testkit.Check(t, d.Unlink("src"))
+	testkit.Check(t, src.Close())
 	if free() != 8192 {
 		t.Errorf("%d bytes are free", free())
 	}

@@ -14,6 +14,7 @@ import (
 	"syscall"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/test/cluster"
 )
 
@@ -67,18 +68,10 @@ func TestChaos(t *testing.T) {
 
 // requireHost skips the test on a host that cannot run it, or fails it if CI=true.
 func requireHost(t *testing.T) {
-	refuse := t.Skip
-	if os.Getenv("CI") == "true" {
-		refuse = t.Fatal
-	}
 	if os.Geteuid() != 0 {
-		refuse("only root can mount disks and create network namespaces")
+		testkit.Unavailable(t, "only root can mount disks and create network namespaces")
 	}
-	for _, program := range []string{"ip", "nsenter", "mkfs.xfs", "fsfreeze"} {
-		if _, err := exec.LookPath(program); err != nil {
-			refuse(program + " is not installed: run make setup")
-		}
-	}
+	testkit.Need(t, "ip", "nsenter", "mkfs.xfs", "fsfreeze")
 }
 
 // runIsolated runs the test in a child process with a new network namespace. This process outlives

@@ -14,6 +14,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/test/cluster"
@@ -34,14 +35,14 @@ func TestChangedBlocksAndReverts(t *testing.T) {
 	l.snapshot(t, "v", "blank")
 	l.attachLineage(t, l.servers[0])
 	t.Cleanup(func() { _ = l.members["v"].conn.Close() })
-	check(t, l.write("v", 0, 8*mib))
+	testkit.Check(t, l.write("v", 0, 8*mib))
 
 	inOrder(t, []step{
 		{"writes and a trim", func(t *testing.T) {
 			l.snapshot(t, "v", "a")
 			l.scatter(t, "v", random)
 			l.snapshot(t, "v", "b")
-			check(t, l.members["v"].conn.trim(mib, mib))
+			testkit.Check(t, l.members["v"].conn.trim(mib, mib))
 			maps.DeleteFunc(l.members["v"].blocks, func(off int64, _ uint64) bool { return off/mib == 1 })
 			l.snapshot(t, "v", "c")
 			l.verifyDiffs(t, "a b", "b a", "b c", "c c", "a", "blank a", "a blank")
@@ -62,7 +63,7 @@ func TestChangedBlocksAndReverts(t *testing.T) {
 				l.attachLineage(t, other)
 				// Reads finish a new primary's reconciliation. Until then, dirty regions count as changed.
 				for off := int64(0); off < lineageSize; off += 4 * mib {
-					check(t, l.members["v"].conn.read(off, make([]byte, 4*mib)))
+					testkit.Check(t, l.members["v"].conn.read(off, make([]byte, 4*mib)))
 				}
 				l.scatter(t, "v", random)
 				l.snapshot(t, "v", "d")
@@ -77,7 +78,7 @@ func TestChangedBlocksAndReverts(t *testing.T) {
 		{"growth", func(t *testing.T) {
 			cli(t, l.servers[0], "volume", "resize", "v", "--size", "72MiB")
 			l.attachLineage(t, l.servers[0])
-			check(t, l.write("v", 66*mib, 2*mib))
+			testkit.Check(t, l.write("v", 66*mib, 2*mib))
 			l.snapshot(t, "v", "e")
 			l.verifyDiffs(t, "d e", "e d")
 		}},
@@ -86,14 +87,14 @@ func TestChangedBlocksAndReverts(t *testing.T) {
 			r := l.stateOf(t, "v").Volume.Revert
 			cli(t, l.servers[0], "detach", "v")
 			_, err := api(t, l.servers[0]).RevertVolume(t.Context(), &metapb.RevertVolumeRequest{VolumeId: l.members["v"].id, SnapshotId: r.SnapshotId, Version: r.FromVersion})
-			check(t, err)
+			testkit.Check(t, err)
 			l.attachLineage(t, l.servers[0])
 			l.verifyLineage(t)
 		}},
 		{"reverts to a blank and a later snapshot", func(t *testing.T) {
 			for _, name := range []string{"blank", "e"} {
 				l.revertTo(t, name)
-				check(t, l.write("v", 2*mib, lineageBlock))
+				testkit.Check(t, l.write("v", 2*mib, lineageBlock))
 				l.verifyLineage(t)
 				l.awaitCleanDisks(t)
 			}
@@ -105,10 +106,10 @@ func TestChangedBlocksAndReverts(t *testing.T) {
 func (l *lineage) stateOf(t *testing.T, name string) *metapb.GetVolumeResponse {
 	t.Helper()
 	c, err := client.Dial([]string{l.servers[0].MetadataAddress()}) // it retries during an election
-	check(t, err)
+	testkit.Check(t, err)
 	defer c.Close()
 	v, err := c.GetVolume(t.Context(), &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Name: name}})
-	check(t, err)
+	testkit.Check(t, err)
 	return v
 }
 
@@ -119,7 +120,7 @@ func (l *lineage) attachLineage(t *testing.T, s *cluster.Server) {
 	if v.conn != nil {
 		_ = v.conn.disconnect() // its server may have stopped
 	}
-	eventually(t, time.Minute, "the volume is served", func() bool {
+	testkit.Eventually(t, time.Minute, "the volume is served", func() bool {
 		u, err := s.Attach(t.Context(), "v")
 		if err == nil {
 			v.id = u.VolumeID()
@@ -134,12 +135,12 @@ func (l *lineage) attachLineage(t *testing.T, s *cluster.Server) {
 func (l *lineage) withoutServer(t *testing.T, away, other *cluster.Server, f func()) {
 	t.Helper()
 	all := l.servers
-	check(t, away.Stop())
+	testkit.Check(t, away.Stop())
 	l.servers = []*cluster.Server{other}
 	f()
 	l.servers = all
 	ready(t, away)
-	eventually(t, time.Minute, "all replicas are in sync", func() bool {
+	testkit.Eventually(t, time.Minute, "all replicas are in sync", func() bool {
 		for name := range l.members {
 			if slices.ContainsFunc(l.stateOf(t, name).Members, func(m *metapb.Member) bool { return m.State != metapb.Member_IN }) {
 				return false
@@ -157,7 +158,7 @@ func (l *lineage) moveAll(t *testing.T, name string) {
 		defer cli(t, l.servers[0], "disk", "drain", "--undo", m.DiskId)
 	}
 	service := api(t, l.servers[0])
-	eventually(t, 2*time.Minute, "the drained disks are empty", func() bool {
+	testkit.Eventually(t, 2*time.Minute, "the drained disks are empty", func() bool {
 		disks, err := service.ListDisks(t.Context(), &metapb.ListDisksRequest{})
 		return err == nil && !slices.ContainsFunc(disks.Disks, func(d *metapb.Disk) bool { return d.Drained && d.Runs > 0 })
 	})
@@ -173,7 +174,7 @@ func (l *lineage) revertWithoutServer(t *testing.T) {
 	l.withoutServer(t, l.servers[2], l.servers[0], func() {
 		l.revertTo(t, "a")
 		// The stopped server still has the discarded data of this extent group.
-		check(t, l.write("v", 70*mib, lineageBlock))
+		testkit.Check(t, l.write("v", 70*mib, lineageBlock))
 		l.verifyLineage(t)
 		l.snapshot(t, "v", "f")
 	})
@@ -187,7 +188,7 @@ func (l *lineage) revertWithoutServer(t *testing.T) {
 // rescueAfterRevert loses the cluster right after a revert, which one server has missed.
 func (l *lineage) rescueAfterRevert(t *testing.T) {
 	cli(t, l.servers[0], "detach", "v")
-	check(t, l.servers[2].Stop())
+	testkit.Check(t, l.servers[2].Stop())
 	cli(t, l.servers[0], "snapshot", "revert", "v", "c", "--yes", "v")
 	l.members["v"].blocks = l.members["c"].blocks
 	file := filepath.Join(t.TempDir(), "v.raw")
@@ -224,7 +225,7 @@ func (l *lineage) verifyLineage(t *testing.T) {
 	t.Helper()
 	got := make([]byte, grownLineageSize)
 	for off := 0; off < len(got); off += 4 * mib {
-		check(t, l.members["v"].conn.read(int64(off), got[off:off+4*mib]))
+		testkit.Check(t, l.members["v"].conn.read(int64(off), got[off:off+4*mib]))
 	}
 	if want := l.lineageContent(); !bytes.Equal(got, want) {
 		t.Fatalf("the volume is wrong at %d", firstDifference(got, want))
@@ -235,15 +236,15 @@ func (l *lineage) verifyLineage(t *testing.T) {
 // other data.
 func (l *lineage) awaitCleanDisks(t *testing.T) {
 	t.Helper()
-	check(t, l.members["v"].conn.flush())
+	testkit.Check(t, l.members["v"].conn.flush())
 	want, zeros := l.lineageContent(), make([]byte, lineageBlock)
-	eventually(t, time.Minute, "the disks hold only the volume's current data", func() bool {
+	testkit.Eventually(t, time.Minute, "the disks hold only the volume's current data", func() bool {
 		right := 0
 		for _, s := range l.servers {
 			for _, disk := range s.Disks {
 				got, err := os.ReadFile(filepath.Join(disk, "volumes", l.members["v"].id, "head.img"))
 				if !errors.Is(err, fs.ErrNotExist) {
-					check(t, err)
+					testkit.Check(t, err)
 				}
 				for off := 0; off < len(got); off += lineageBlock {
 					switch b := got[off : off+lineageBlock]; {
@@ -276,7 +277,7 @@ func (l *lineage) verifyDiffs(t *testing.T, lists ...string) {
 				Offset, Length int64
 				Kind           string
 			}
-			check(t, json.Unmarshal([]byte(line), &r))
+			testkit.Check(t, json.Unmarshal([]byte(line), &r))
 			for off := r.Offset; off < r.Offset+r.Length; off += lineageBlock {
 				if reported[off] = true; r.Kind == "zero" && snapshot[off] != 0 {
 					t.Fatalf("diff %s calls the data at %d zero", list, off)

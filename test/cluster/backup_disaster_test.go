@@ -8,6 +8,7 @@ import (
 	"testing"
 
 	"github.com/gabion-storage/gabion/internal/s3test"
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/test/cluster"
 )
 
@@ -20,7 +21,7 @@ func TestBackupSurvivesTheCluster(t *testing.T) {
 func TestS3BackupSurvivesTheCluster(t *testing.T) {
 	store := s3test.Start(t)
 	key := filepath.Join(tempDir(t), "key")
-	check(t, os.WriteFile(key, []byte("a passphrase that is long enough for a test\n"), 0o600))
+	testkit.Check(t, os.WriteFile(key, []byte("a passphrase that is long enough for a test\n"), 0o600))
 	backUpAndDestroy(t, vault{"--target", "s3://" + store.Bucket + "/prod", "--endpoint", store.Endpoint, "--credentials-file", store.CredentialsFile, "--key-file", key})
 }
 
@@ -58,7 +59,7 @@ func backUpAndDestroy(t *testing.T, v vault) {
 	var backups []savedBackup
 	for range 2 {
 		before := writes.Load()
-		eventually(t, patience, "it writes", func() bool { return writes.Load() > before+100 })
+		testkit.Eventually(t, patience, "it writes", func() bool { return writes.Load() > before+100 })
 		backups = append(backups, v.create(t, at, "v"))
 	}
 	stop.Store(true)
@@ -71,8 +72,8 @@ func backUpAndDestroy(t *testing.T, v vault) {
 
 	for _, s := range old.servers {
 		s.Kill()
-		check(t, os.RemoveAll(filepath.Join(s.Dir, "data")))
-		check(t, os.RemoveAll(filepath.Join(s.Disks[0], "volumes")))
+		testkit.Check(t, os.RemoveAll(filepath.Join(s.Dir, "data")))
+		testkit.Check(t, os.RemoveAll(filepath.Join(s.Disks[0], "volumes")))
 	}
 	cli(t, at, v.command("delete", backups[0].ID)...)
 	mentions(t, cli(t, at, v.command("verify", last.ID)...), "intact")

@@ -10,6 +10,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/nbd/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
@@ -49,7 +50,7 @@ func (r images) export(t *testing.T) {
 	}
 	mentions(t, cliRefuses(t, r.s, 1, "volume", "export", "v", file), "--force")
 	cli(t, r.s, "snapshot", "create", "v", "mine")
-	check(t, os.WriteFile(file, noise(1, 0, 40*mib), 0o600))
+	testkit.Check(t, os.WriteFile(file, noise(1, 0, 40*mib), 0o600))
 	cli(t, r.s, "volume", "export", "mine", file, "--force")
 	sameBytes(t, "the image", bytesOfFile(t, file), r.content)
 	if kept := snapshotNames(t, r.s, "v"); !slices.Equal(kept, []string{"mine"}) {
@@ -64,13 +65,13 @@ func (r images) formatting(t *testing.T) {
 	for name, want := range map[string]error{"blank": nil, "v": block.ErrPrecondition} {
 		ref := &metapb.VolumeRef{Name: name}
 		a, err := service.Attach(t.Context(), &metapb.AttachRequest{Volume: ref, Node: "k1", RecordsFormat: true})
-		check(t, err)
+		testkit.Check(t, err)
 		_, err = service.SetFormat(t.Context(), &metapb.SetFormatRequest{Volume: ref, AttachmentId: a.GetAttachment().GetId(), Format: metapb.Volume_STARTED})
 		if err = metapb.FromStatus(err); !errors.Is(err, want) {
 			t.Errorf("formatting %s: got %v, want %v", name, err, want)
 		}
 		_, err = service.Detach(t.Context(), &metapb.DetachRequest{Volume: ref})
-		check(t, err)
+		testkit.Check(t, err)
 	}
 }
 
@@ -89,10 +90,10 @@ func (r images) encrypted(t *testing.T) {
 }
 
 func (r images) blockDevice(t *testing.T) {
-	need(t, "losetup")
+	testkit.Need(t, "losetup")
 	old := noise(2, 0, 40*mib)
 	out, err := exec.Command("losetup", "--find", "--show", imageFile(t, old)).Output()
-	check(t, err)
+	testkit.Check(t, err)
 	device := strings.TrimSpace(string(out))
 	defer system(t, "losetup", "--detach", device)
 	mentions(t, cliRefuses(t, r.s, 1, "volume", "export", "v", device), "--force")
@@ -107,7 +108,7 @@ func (r images) lostBase(t *testing.T) {
 	v, _ := directoryVault(t)
 	cli(t, r.s, "volume", "create", "changing", "--from", "v")
 	cli(t, r.s, "snapshot", "delete", v.create(t, r.s, "changing").SnapshotName)
-	useVolume(t, r.s, "changing", func(c *client.Client) { check(t, c.Trim(0, mib)) })
+	useVolume(t, r.s, "changing", func(c *client.Client) { testkit.Check(t, c.Trim(0, mib)) })
 	cli(t, r.s, "volume", "resize", "changing", "--size", "40MiB")
 	cli(t, r.s, v.command("restore", v.create(t, r.s, "changing").ID, "changed")...)
 	sameBytes(t, "the restored volume", bytesOf(t, r.s, "changed"), bytesOf(t, r.s, "changing"))
@@ -125,7 +126,7 @@ func (r images) concurrentBackups(t *testing.T) {
 	}
 	cli(t, r.s, v.command("delete", first.ID)...)
 	for _, ended := range running {
-		check(t, <-ended)
+		testkit.Check(t, <-ended)
 	}
 	v.create(t, r.s, "v")
 	for _, b := range v.list(t, r.s) {
@@ -154,7 +155,7 @@ func TestImagesAndBackupsWithoutReflink(t *testing.T) {
 	cli(t, s, "volume", "export", "v", file)
 	sameBytes(t, "the image", bytesOfFile(t, file), r.content)
 	v.create(t, s, "v")
-	useVolume(t, s, "v", func(c *client.Client) { check(t, c.Trim(0, mib)) })
+	useVolume(t, s, "v", func(c *client.Client) { testkit.Check(t, c.Trim(0, mib)) })
 	clear(r.content[:mib])
 	cli(t, s, v.command("restore", v.create(t, s, "v").ID, "restored")...)
 	sameBytes(t, "the restored volume", bytesOf(t, s, "restored"), r.content)
@@ -164,9 +165,9 @@ func TestImagesAndBackupsWithoutReflink(t *testing.T) {
 	cli(t, s, "volume", "set", "slow", slowly)
 	before := len(v.list(t, s))
 	command := exec.CommandContext(t.Context(), s.Binary, append(v.command("create", "slow"), "--server", s.MetadataAddress())...)
-	check(t, command.Start())
-	eventually(t, time.Minute, "the backup begins", func() bool { return len(v.list(t, s)) > before })
-	check(t, command.Process.Signal(os.Interrupt))
+	testkit.Check(t, command.Start())
+	testkit.Eventually(t, time.Minute, "the backup begins", func() bool { return len(v.list(t, s)) > before })
+	testkit.Check(t, command.Process.Signal(os.Interrupt))
 	if err := command.Wait(); cluster.ExitCode(err) != 1 || len(v.list(t, s)) != before || len(show(t, s, "slow").Attachments) > 0 {
 		t.Errorf("after %v, the backups are %v and the attachments %v", err, v.list(t, s), show(t, s, "slow").Attachments)
 	}

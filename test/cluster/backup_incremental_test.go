@@ -12,6 +12,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/nbd/client"
 	"github.com/gabion-storage/gabion/test/cluster"
 )
@@ -28,7 +29,7 @@ func TestBackupReadsOnlyChanges(t *testing.T) {
 	useVolume(t, s, "v", func(c *client.Client) {
 		for off := int64(0); off < size; off += mib {
 			_, err := c.WriteAt(bytes.Repeat(noise(1, off, 4096), mib/4096), off)
-			check(t, err)
+			testkit.Check(t, err)
 		}
 	})
 	if first := v.create(t, s, "v"); first.Read != size {
@@ -38,7 +39,7 @@ func TestBackupReadsOnlyChanges(t *testing.T) {
 	useVolume(t, s, "v", func(c *client.Client) {
 		for _, piece := range rewritten {
 			_, err := c.WriteAt(noise(2, int64(piece), mib), int64(piece)*mib)
-			check(t, err)
+			testkit.Check(t, err)
 		}
 	})
 
@@ -55,15 +56,15 @@ func TestBackupReadsOnlyChanges(t *testing.T) {
 	file := filepath.Join(tempDir(t), "v.img")
 	cli(t, s, v.command("restore", b.ID, "--file", file)...)
 	image, err := os.Open(file)
-	check(t, err)
+	testkit.Check(t, err)
 	defer image.Close()
 	useVolume(t, s, "v", func(c *client.Client) {
 		got, want := make([]byte, mib), make([]byte, mib)
 		for off := int64(0); off < size; off += mib {
 			_, err := c.ReadAt(want, off)
-			check(t, err)
+			testkit.Check(t, err)
 			_, err = image.ReadAt(got, off)
-			check(t, err)
+			testkit.Check(t, err)
 			sameBytes(t, fmt.Sprint("the piece at ", off), got, want)
 		}
 	})
@@ -73,7 +74,7 @@ func TestBackupReadsOnlyChanges(t *testing.T) {
 func diskReads(t *testing.T, s *cluster.Server) int64 {
 	t.Helper()
 	n, err := strconv.ParseInt(string(regexp.MustCompile(`read_bytes: (\d+)`).FindSubmatch(bytesOfFile(t, fmt.Sprintf("/proc/%d/io", s.PID())))[1]), 10, 64)
-	check(t, err)
+	testkit.Check(t, err)
 	return n
 }
 
@@ -100,10 +101,10 @@ func TestBackupMemoryIsBounded(t *testing.T) {
 		useVolume(t, s, "v", func(c *client.Client) {
 			for end := int64(mib); end <= size; end += step {
 				_, err := c.WriteAt(noise(uint64(round), end, tail), end-tail)
-				check(t, err)
+				testkit.Check(t, err)
 			}
 		})
-		check(t, json.Unmarshal(measure("create", "v", "-o", "json"), &b))
+		testkit.Check(t, json.Unmarshal(measure("create", "v", "-o", "json"), &b))
 		t.Logf("it read %d MiB", b.Read/mib)
 	}
 	measure("verify", b.ID)
@@ -118,14 +119,14 @@ func peakMemory(t *testing.T, s *cluster.Server, args []string) (output []byte, 
 	var out bytes.Buffer
 	cmd := exec.CommandContext(t.Context(), s.Binary, append(args, "--server", s.MetadataAddress())...)
 	cmd.Stdout, cmd.Stderr = &out, t.Output()
-	check(t, cmd.Start())
+	testkit.Check(t, cmd.Start())
 	ended := make(chan error, 1)
 	go func() { ended <- cmd.Wait() }()
-	eventually(t, time.Hour, "the command ends", func() bool {
+	testkit.Eventually(t, time.Hour, "the command ends", func() bool {
 		now, _ := cluster.RSS(cmd.Process.Pid) // it may have just ended
 		peak = max(peak, now)
 		return len(ended) > 0
 	})
-	check(t, <-ended)
+	testkit.Check(t, <-ended)
 	return out.Bytes(), peak
 }

@@ -10,6 +10,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/nbd/client"
 	"github.com/gabion-storage/gabion/test/cluster"
 )
@@ -83,7 +84,7 @@ func (r *interruptions) killedLoad(t *testing.T, name string, command []string) 
 	sameBytes(t, name, bytesOf(t, r.s, name), r.content)
 
 	// One more repetition leaves newer data alone.
-	useVolume(t, r.s, name, func(c *client.Client) { check(t, c.Trim(0, mib)) })
+	useVolume(t, r.s, name, func(c *client.Client) { testkit.Check(t, c.Trim(0, mib)) })
 	mentions(t, diagnostics(t, r.s, command), "already loaded")
 	sameBytes(t, name, bytesOf(t, r.s, name)[:mib], make([]byte, mib))
 }
@@ -91,23 +92,23 @@ func (r *interruptions) killedLoad(t *testing.T, name string, command []string) 
 func (r *interruptions) secondLoader(t *testing.T) {
 	command := []string{"volume", "import", "contested", r.image, slowly}
 	first := inBackground(t.Context(), r.s, command)
-	eventually(t, time.Minute, "the first loader makes progress", partlyLoaded(t, r.s, "contested"))
+	testkit.Eventually(t, time.Minute, "the first loader makes progress", partlyLoaded(t, r.s, "contested"))
 	second := inBackground(t.Context(), r.s, command)
 	mentions(t, fmt.Sprint(<-first), "taken over")
 	r.unlimit(t, "contested")
-	check(t, <-second)
+	testkit.Check(t, <-second)
 	sameBytes(t, "the volume", bytesOf(t, r.s, "contested"), r.content)
 }
 
 // killedServer loses the server, and with it perhaps unflushed data, while an import runs.
 func (r *interruptions) killedServer(t *testing.T) {
 	ended := inBackground(t.Context(), r.s, []string{"volume", "import", "crashed", r.image, slowly, "--durability", "flush"})
-	eventually(t, time.Minute, "the loader makes progress", partlyLoaded(t, r.s, "crashed"))
+	testkit.Eventually(t, time.Minute, "the loader makes progress", partlyLoaded(t, r.s, "crashed"))
 	r.s.Kill()
 	remount(t, r.s.Disks[0])
 	ready(t, r.s)
 	r.unlimit(t, "crashed")
-	check(t, <-ended)
+	testkit.Check(t, <-ended)
 	t.Logf("the cache epoch is %d", show(t, r.s, "crashed").CacheEpoch)
 	sameBytes(t, "the volume", bytesOf(t, r.s, "crashed"), r.content)
 }
@@ -129,7 +130,7 @@ func (r *interruptions) killedBackup(t *testing.T) {
 
 	newer := slices.Clone(r.content)
 	clear(newer[:mib])
-	useVolume(t, r.s, "saved", func(c *client.Client) { check(t, c.Trim(0, mib)) })
+	useVolume(t, r.s, "saved", func(c *client.Client) { testkit.Check(t, c.Trim(0, mib)) })
 	last := v.create(t, r.s, "saved")
 	list := v.list(t, r.s)
 	if len(list) != 2 || list[0].ID != killed.ID || list[0].State != "finished" || last.Read > 2*mib {
@@ -153,7 +154,7 @@ func (r *interruptions) killedAndBaseDeleted(t *testing.T) {
 	clear(want[slowSize-mib:]) // the base has data here
 	useVolume(t, r.s, "rebased", func(c *client.Client) {
 		_, err := c.WriteAt(want[:slowSize-mib], 0)
-		check(t, errors.Join(err, c.Trim(slowSize-mib, mib)))
+		testkit.Check(t, errors.Join(err, c.Trim(slowSize-mib, mib)))
 	})
 	cli(t, r.s, "volume", "set", "rebased", slowReads)
 	killWhen(t, r.s, v.command("create", "rebased"), func() bool { return used(t, dir) > slowSize+26*mib })
@@ -171,14 +172,14 @@ func (r *interruptions) killedExport(t *testing.T) {
 		offset := make([]byte, 8) // at the start of the record after the image
 		if partial, err := os.Open(file + ".gabion-partial"); err == nil {
 			_, _ = partial.ReadAt(offset, slowSize) // zeros until there is a record
-			check(t, partial.Close())
+			testkit.Check(t, partial.Close())
 		}
 		return slices.Max(offset) > 0
 	})
 	if _, err := os.Stat(file); !os.IsNotExist(err) {
 		t.Fatalf("a partial image has its final name: %v", err)
 	}
-	useVolume(t, r.s, "exported", func(c *client.Client) { check(t, c.Trim(0, slowSize)) })
+	useVolume(t, r.s, "exported", func(c *client.Client) { testkit.Check(t, c.Trim(0, slowSize)) })
 	mentions(t, diagnostics(t, r.s, command), "resuming")
 	sameBytes(t, "the image", bytesOfFile(t, file), r.content)
 	if kept := snapshotNames(t, r.s, "exported"); len(kept) > 0 {
@@ -194,12 +195,12 @@ func TestDamagedBackupIsNotOffered(t *testing.T) {
 	b := v.create(t, s, "source")
 	path := largestFile(t, dir)
 	object, err := filepath.Rel(dir, path)
-	check(t, err)
+	testkit.Check(t, err)
 	intact := bytesOfFile(t, path)
 	flipped := slices.Clone(intact)
 	flipped[len(flipped)/2] ^= 1
 	for _, damage := range []func() error{func() error { return os.WriteFile(path, flipped, 0o600) }, func() error { return os.Remove(path) }} {
-		check(t, damage())
+		testkit.Check(t, damage())
 		mentions(t, cliRefuses(t, s, 1, v.command("restore", b.ID, "restored")...), object, "incomplete")
 		notOffered(t, s, "restored")
 		mentions(t, cli(t, s, "volume", "show", "restored"), object)
@@ -214,11 +215,11 @@ func TestDamagedBackupIsNotOffered(t *testing.T) {
 			Intact bool
 			Damage []struct{ Object string }
 		}
-		if check(t, json.Unmarshal([]byte(out), &report)); cluster.ExitCode(err) != 1 || report.Intact || len(report.Damage) != 1 || report.Damage[0].Object != object {
+		if testkit.Check(t, json.Unmarshal([]byte(out), &report)); cluster.ExitCode(err) != 1 || report.Intact || len(report.Damage) != 1 || report.Damage[0].Object != object {
 			t.Errorf("verify: %v: %s", err, out)
 		}
 	}
-	check(t, os.WriteFile(path, intact, 0o600))
+	testkit.Check(t, os.WriteFile(path, intact, 0o600))
 	cli(t, s, v.command("restore", b.ID, "restored")...)
 	sameBytes(t, "the volume from the repaired backup", bytesOf(t, s, "restored"), content)
 }

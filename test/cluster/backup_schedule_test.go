@@ -9,6 +9,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/nbd/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/test/cluster"
@@ -27,8 +28,8 @@ const scheduledKey = "a key that only the servers' files hold"
 func (c *scheduled) writeTargets(t *testing.T, keyFile string) {
 	t.Helper()
 	text := fmt.Sprintf("targets:\n  default:\n    url: %s/backups\n    init: true\n    min-age: 0\n    key-file: %s\n", c.dir, keyFile)
-	check(t, os.WriteFile(filepath.Join(c.dir, "next"), []byte(text), 0o600))
-	check(t, os.Rename(filepath.Join(c.dir, "next"), filepath.Join(c.dir, "targets.yaml")))
+	testkit.Check(t, os.WriteFile(filepath.Join(c.dir, "next"), []byte(text), 0o600))
+	testkit.Check(t, os.Rename(filepath.Join(c.dir, "next"), filepath.Join(c.dir, "targets.yaml")))
 }
 
 func (c *scheduled) volume(t *testing.T, name string) *metapb.Volume {
@@ -44,7 +45,7 @@ func (c *scheduled) volume(t *testing.T, name string) *metapb.Volume {
 func (c *scheduled) awaitBackups(t *testing.T, n int) string {
 	t.Helper()
 	seen := []string{"", c.volume(t, "v").GetSchedules().GetBackup().GetLast().GetBackupId()}
-	eventually(t, 3*patience, "backups succeed", func() bool {
+	testkit.Eventually(t, 3*patience, "backups succeed", func() bool {
 		if id := c.volume(t, "v").GetSchedules().GetBackup().GetLast().GetBackupId(); !slices.Contains(seen, id) {
 			seen = append(seen, id)
 		}
@@ -57,7 +58,7 @@ func (c *scheduled) awaitBackups(t *testing.T, n int) string {
 func (c *scheduled) snapshots(t *testing.T, kind metapb.ScheduleKind) (n int) {
 	t.Helper()
 	r, err := c.service.ListVolumes(t.Context(), &metapb.ListVolumesRequest{Snapshots: true})
-	check(t, err)
+	testkit.Check(t, err)
 	for _, s := range r.GetVolumes() {
 		if s.GetSchedules().GetMadeBy() == kind {
 			n++
@@ -78,7 +79,7 @@ func (c *scheduled) leaderMetric(t *testing.T, name string) (sum float64) {
 func TestScheduledBackups(t *testing.T) {
 	t.Parallel() // it mostly waits
 	c := &scheduled{dir: tempDir(t)}
-	check(t, os.WriteFile(filepath.Join(c.dir, "key"), []byte(scheduledKey), 0o600))
+	testkit.Check(t, os.WriteFile(filepath.Join(c.dir, "key"), []byte(scheduledKey), 0o600))
 	c.writeTargets(t, "key")
 	var disks []cluster.Options
 	for range 3 {
@@ -92,14 +93,14 @@ func TestScheduledBackups(t *testing.T) {
 	device, want := c.follow(t), make([]byte, 16*mib)
 	write := func(off int64) {
 		_, err := device.WriteAt(want[off:][:copy(want[off:], noise(1, off, 2*mib))], off)
-		check(t, err)
+		testkit.Check(t, err)
 	}
 
 	write(mib)
 	cli(t, c.at, "snapshot", "create", "v", "manual")
 	cli(t, c.at, "volume", "set", "v", "--snapshot-schedule", "1s", "--snapshot-keep", "2", "--backup-schedule", "1s", "--backup-keep", "2")
 	c.awaitBackups(t, 1)
-	eventually(t, patience, "a backup is in progress", func() bool { return c.volume(t, "v").GetSchedules().GetBackup().GetRunning() != nil })
+	testkit.Eventually(t, patience, "a backup is in progress", func() bool { return c.volume(t, "v").GetSchedules().GetBackup().GetRunning() != nil })
 	leader.Kill()
 	write(9 * mib)
 	c.awaitBackups(t, 2) // the first may be the resumed one
@@ -118,7 +119,7 @@ func TestScheduledBackups(t *testing.T) {
 func (c *scheduled) breakAndRepairTarget(t *testing.T) {
 	t.Helper()
 	c.writeTargets(t, "mislaid")
-	eventually(t, patience, "the metrics show the failure", func() bool {
+	testkit.Eventually(t, patience, "the metrics show the failure", func() bool {
 		return c.leaderMetric(t, "gabion_volume_backup_failing") == 1 && c.leaderMetric(t, "gabion_volume_backup_overdue") == 1 &&
 			c.leaderMetric(t, "gabion_volume_last_backup_timestamp_seconds") > 0
 	})
@@ -129,7 +130,7 @@ func (c *scheduled) breakAndRepairTarget(t *testing.T) {
 		t.Error("there is no event")
 	}
 	c.writeTargets(t, "key")
-	eventually(t, 3*patience, "the failure ends", func() bool {
+	testkit.Eventually(t, 3*patience, "the failure ends", func() bool {
 		v := c.volume(t, "v") // the metric alone is also 0 during an election
 		return v != nil && v.GetSchedules().GetBackup().GetFailure() == nil && c.leaderMetric(t, "gabion_volume_backup_failing") == 0
 	})
@@ -139,7 +140,7 @@ func (c *scheduled) breakAndRepairTarget(t *testing.T) {
 func (c *scheduled) stopSchedules(t *testing.T) (last string) {
 	t.Helper()
 	cli(t, c.at, "volume", "set", "v", "--snapshot-schedule", "7d", "--backup-schedule", "7d")
-	eventually(t, patience, "only the snapshots and backups to keep, and the last backup's snapshot, remain", func() bool {
+	testkit.Eventually(t, patience, "only the snapshots and backups to keep, and the last backup's snapshot, remain", func() bool {
 		s := c.volume(t, "v").GetSchedules()
 		last = s.GetBackup().GetLast().GetBackupId()
 		return s.GetBackup().GetTiming().GetSchedule() == "7d" && s.GetBackup().GetRunning() == nil && s.GetSnapshot().GetRunning() == nil &&
@@ -164,15 +165,15 @@ func (c *scheduled) restore(t *testing.T, id string, want []byte) {
 	t.Helper()
 	for name, backup := range map[string]string{"restored": id, "mistyped": "00000000-0000000000000000"} {
 		_, err := c.service.CreateVolume(t.Context(), &metapb.CreateVolumeRequest{Name: name, Size: 16 * mib, Load: &metapb.Load{Target: "default", Backup: backup}})
-		check(t, err)
+		testkit.Check(t, err)
 	}
-	eventually(t, patience, "one restore finishes and one fails", func() bool {
+	testkit.Eventually(t, patience, "one restore finishes and one fails", func() bool {
 		return c.volume(t, "restored").GetLoad().GetFinished() && c.volume(t, "mistyped").GetLoad().GetPermanent()
 	})
 	uris, err := c.at.Attach(t.Context(), "restored")
-	check(t, err)
+	testkit.Check(t, err)
 	device, err := client.Follow(t.Context(), c.targets(uris.Export()), client.Config{Patience: patience})
-	check(t, err)
+	testkit.Check(t, err)
 	defer device.Abort()
 	got := make([]byte, len(want))
 	if _, err := device.ReadAt(got, 0); err != nil || !bytes.Equal(got, want) {

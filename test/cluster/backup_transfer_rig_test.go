@@ -12,6 +12,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/nbd/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/test/cluster"
@@ -45,13 +46,13 @@ func (v vault) command(args ...string) []string {
 
 func (v vault) create(t *testing.T, s *cluster.Server, volume string) (b savedBackup) {
 	t.Helper()
-	check(t, json.Unmarshal([]byte(cli(t, s, v.command("create", volume, "-o", "json")...)), &b))
+	testkit.Check(t, json.Unmarshal([]byte(cli(t, s, v.command("create", volume, "-o", "json")...)), &b))
 	return b
 }
 
 func (v vault) list(t *testing.T, s *cluster.Server) (list []savedBackup) {
 	t.Helper()
-	check(t, json.Unmarshal([]byte(cli(t, s, v.command("list", "-o", "json")...)), &list))
+	testkit.Check(t, json.Unmarshal([]byte(cli(t, s, v.command("list", "-o", "json")...)), &list))
 	return list
 }
 
@@ -67,14 +68,14 @@ func reflinkServer(t *testing.T, diskSize int64) *cluster.Server {
 func useVolume(t *testing.T, s *cluster.Server, name string, f func(*client.Client), flags ...string) {
 	t.Helper()
 	u, err := s.Attach(t.Context(), name, flags...)
-	check(t, err)
+	testkit.Check(t, err)
 	target, err := client.ParseURI(u.TCP)
-	check(t, err)
+	testkit.Check(t, err)
 	c, err := client.Dial(t.Context(), target, client.Config{})
-	check(t, err)
+	testkit.Check(t, err)
 	defer c.Abort()
 	f(c)
-	check(t, c.Close())
+	testkit.Check(t, c.Close())
 	cli(t, s, "detach", name)
 }
 
@@ -84,7 +85,7 @@ func bytesOf(t *testing.T, s *cluster.Server, name string, flags ...string) (p [
 	useVolume(t, s, name, func(c *client.Client) {
 		p = make([]byte, c.Export().Size)
 		_, err := c.ReadAt(p, 0)
-		check(t, err)
+		testkit.Check(t, err)
 	}, flags...)
 	return p
 }
@@ -92,7 +93,7 @@ func bytesOf(t *testing.T, s *cluster.Server, name string, flags ...string) (p [
 func bytesOfFile(t *testing.T, path string) []byte {
 	t.Helper()
 	p, err := os.ReadFile(path)
-	check(t, err)
+	testkit.Check(t, err)
 	return p
 }
 
@@ -112,7 +113,7 @@ func sameBytes(t *testing.T, what string, got, want []byte) {
 func imageFile(t *testing.T, content []byte) string {
 	t.Helper()
 	path := filepath.Join(tempDir(t), "image.raw")
-	check(t, os.WriteFile(path, content, 0o600))
+	testkit.Check(t, os.WriteFile(path, content, 0o600))
 	return path
 }
 
@@ -132,7 +133,7 @@ func killWhen(t *testing.T, s *cluster.Server, args []string, reached func() boo
 	ctx, kill := context.WithCancel(t.Context())
 	defer kill()
 	ended := inBackground(ctx, s, args)
-	eventually(t, time.Minute, "the command makes progress", func() bool { return len(ended) > 0 || reached() })
+	testkit.Eventually(t, time.Minute, "the command makes progress", func() bool { return len(ended) > 0 || reached() })
 	kill()
 	if err := <-ended; cluster.ExitCode(err) != -1 {
 		t.Fatalf("gabion %s ended before it was killed: %v", strings.Join(args, " "), err)
@@ -162,7 +163,7 @@ func partlyLoaded(t *testing.T, s *cluster.Server, name string) func() bool {
 func snapshotNames(t *testing.T, s *cluster.Server, volume string) (names []string) {
 	t.Helper()
 	var list []struct{ Name string }
-	check(t, json.Unmarshal([]byte(cli(t, s, "snapshot", "list", "--volume", volume, "-o", "json")), &list))
+	testkit.Check(t, json.Unmarshal([]byte(cli(t, s, "snapshot", "list", "--volume", volume, "-o", "json")), &list))
 	for _, v := range list {
 		if left := show(t, s, v.Name).Attachments; len(left) > 0 {
 			t.Errorf("snapshot %s is still attached to %v", v.Name, left)
@@ -176,7 +177,7 @@ func snapshotNames(t *testing.T, s *cluster.Server, volume string) (names []stri
 func largestFile(t *testing.T, dir string) (largest string) {
 	t.Helper()
 	var size int64
-	check(t, filepath.Walk(dir, func(path string, info fs.FileInfo, err error) error {
+	testkit.Check(t, filepath.Walk(dir, func(path string, info fs.FileInfo, err error) error {
 		if err == nil && !info.IsDir() && info.Size() > size {
 			largest, size = path, info.Size()
 		}

@@ -11,6 +11,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/test/cluster"
 )
@@ -68,7 +69,7 @@ func forAll(t *testing.T, all []*volumeUser, limit int, f func(*volumeUser) erro
 			return nil
 		})
 	}
-	check(t, calls.Wait())
+	testkit.Check(t, calls.Wait())
 	return time.Since(began).Round(time.Millisecond)
 }
 
@@ -98,7 +99,7 @@ func (v *volumeUser) verify(off int64) error {
 func TestBurstIsOnlySlow(t *testing.T) {
 	r := threeRacks(t, "24MiB", nil)
 	all := r.volumeUsers(t, scaled(300, 1000))
-	eventually(t, time.Minute, "all servers vote", func() bool { return len(statusOf(t, r.servers[0]).Voters) == 3 })
+	testkit.Eventually(t, time.Minute, "all servers vote", func() bool { return len(statusOf(t, r.servers[0]).Voters) == 3 })
 	term := metric(t, r.servers[0], "gabion_raft_term")
 	defer func() {
 		r.noFailover(t)

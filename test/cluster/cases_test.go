@@ -11,6 +11,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/test/cluster"
 )
 
@@ -42,14 +43,14 @@ func (r *racks) trimGivesSpaceBack(t *testing.T) {
 	conn := connect(t, r.servers[0], r.uris)
 	ones, p := bytes.Repeat([]byte{1}, mib), make([]byte, mib)
 	for i := range int64(66) {
-		check(t, conn.write(i*mib, ones))
+		testkit.Check(t, conn.write(i*mib, ones))
 	}
-	check(t, conn.flush())
+	testkit.Check(t, conn.flush())
 	var before []int64
 	for _, s := range r.servers {
 		before = append(before, used(t, r.image(s)))
 	}
-	check(t, conn.trim(mib, 64*mib))
+	testkit.Check(t, conn.trim(mib, 64*mib))
 	for i, s := range r.servers {
 		if back := before[i] - used(t, r.image(s)); back < 60*mib {
 			t.Errorf("%s has %d bytes back of 64 MiB", s.Node, back)
@@ -73,10 +74,10 @@ func (r *racks) offTheGrid(t *testing.T) {
 			for i := range model {
 				model[i] = byte(1 + i/512%200)
 			}
-			check(t, conn.write(base, model))
+			testkit.Check(t, conn.write(base, model))
 			for _, flags := range []uint16{0, flagFUA} {
 				off := int64(512 + 20<<10*int(flags))
-				check(t, conn.do(command, flags, base+off, 9728, nil, nil))
+				testkit.Check(t, conn.do(command, flags, base+off, 9728, nil, nil))
 				clear(model[off : off+9728])
 			}
 			for off, length := range map[int64]int{size - 4096: 8192, size: 512} {
@@ -135,7 +136,7 @@ func (r *racks) without(t *testing.T, end func(), meanwhile func()) {
 	t.Helper()
 	before := r.left()
 	end()
-	eventually(t, time.Minute, "the member is taken out", func() bool { return r.left() > before })
+	testkit.Eventually(t, time.Minute, "the member is taken out", func() bool { return r.left() > before })
 	meanwhile()
 }
 
@@ -148,7 +149,7 @@ func (r *racks) trimWhileCatchingUp(t *testing.T) {
 		for i := range model {
 			model[i] = value
 			_, err := c.WriteAt(bytes.Repeat([]byte{value}, blockSize), int64(i)*blockSize)
-			check(t, err)
+			testkit.Check(t, err)
 		}
 	}
 	fill(1)
@@ -156,12 +157,12 @@ func (r *racks) trimWhileCatchingUp(t *testing.T) {
 	arm(t, primary, `{"point":"disk.read","delay":"10ms"}`)
 	ready(t, member)
 	joining := func() bool { return metric(t, primary, "gabion_volume_members", `state="joining"`) > 0 }
-	eventually(t, time.Minute, "the member catches up", joining)
+	testkit.Eventually(t, time.Minute, "the member catches up", joining)
 	rounds := 0
 	for ; joining(); rounds++ {
 		trimmed, zeroed := rounds*37%blocks, (rounds*53+7)%blocks
 		_, err := c.BlockStatus(int64(trimmed)*blockSize, blockSize)
-		check(t, errors.Join(err, c.Trim(int64(trimmed)*blockSize, blockSize), c.Zero(int64(zeroed)*blockSize, blockSize, false)))
+		testkit.Check(t, errors.Join(err, c.Trim(int64(trimmed)*blockSize, blockSize), c.Zero(int64(zeroed)*blockSize, blockSize, false)))
 		model[trimmed], model[zeroed] = 0, 0
 	}
 	disarm(t, primary)
@@ -180,7 +181,7 @@ func (r *racks) trimWhileCatchingUp(t *testing.T) {
 }
 
 func (r *racks) survivesAny(t *testing.T) {
-	eventually(t, time.Minute, survivesAny, func() bool { return strings.Contains(cli(t, r.servers[0], "status"), survivesAny) })
+	testkit.Eventually(t, time.Minute, survivesAny, func() bool { return strings.Contains(cli(t, r.servers[0], "status"), survivesAny) })
 }
 
 // leavePolitely stops one member gracefully, then all the others, and restarts them in two
@@ -189,23 +190,23 @@ func (r *racks) leavePolitely(t *testing.T) {
 	primary, other, member := r.servers[0], r.servers[1], r.servers[2]
 	for i, starts := range [][][]*cluster.Server{{{member}}, {{member, other}, {primary}}, {{primary, other}, {member}}} {
 		content, p := bytes.Repeat([]byte{byte(10 + i)}, 4096), make([]byte, 4096)
-		r.without(t, func() { check(t, member.Stop()) }, func() {
+		r.without(t, func() { testkit.Check(t, member.Stop()) }, func() {
 			conn := connect(t, primary, r.uris)
 			for i := range int64(1000) {
-				check(t, conn.write(i*64<<10, content))
+				testkit.Check(t, conn.write(i*64<<10, content))
 			}
-			check(t, conn.flush())
+			testkit.Check(t, conn.flush())
 		})
 		if len(starts) > 1 { // the quorum is lost too
-			check(t, other.Stop())
-			check(t, primary.Stop())
+			testkit.Check(t, other.Stop())
+			testkit.Check(t, primary.Stop())
 		}
 		for _, group := range starts {
 			for _, s := range group {
-				check(t, s.Launch())
+				testkit.Check(t, s.Launch())
 			}
 			for _, s := range group {
-				check(t, s.WaitReady(t.Context()))
+				testkit.Check(t, s.WaitReady(t.Context()))
 			}
 		}
 		conn := connect(t, primary, r.uris)
@@ -224,11 +225,11 @@ func (r *racks) leavePolitely(t *testing.T) {
 func (r *racks) failed(t *testing.T, s *cluster.Server) {
 	t.Helper()
 	conn := connect(t, r.servers[0], r.uris)
-	eventually(t, 30*time.Second, "the disk counts as failed", func() bool {
+	testkit.Eventually(t, 30*time.Second, "the disk counts as failed", func() bool {
 		return metric(t, s, "gabion_disk_online") == 0 && strings.Contains(cli(t, r.servers[0], "disk", "list"), "failed")
 	})
 	use(t, conn)
-	eventually(t, 30*time.Second, "the status tells", func() bool {
+	testkit.Eventually(t, 30*time.Second, "the status tells", func() bool {
 		status := cli(t, r.servers[0], "status", "--all")
 		return strings.Contains(status, "failed") && strings.Contains(status, "degraded")
 	})
@@ -239,7 +240,7 @@ func (r *racks) again(t *testing.T) {
 	t.Helper()
 	r.whole(t)
 	r.identical(t)
-	eventually(t, 30*time.Second, "all is well", func() bool { return strings.Contains(cli(t, r.servers[0], "status"), "All is well") })
+	testkit.Eventually(t, 30*time.Second, "all is well", func() bool { return strings.Contains(cli(t, r.servers[0], "status"), "All is well") })
 }
 
 func (r *racks) failedDisk(t *testing.T) {
@@ -256,19 +257,19 @@ func (r *racks) failedDisk(t *testing.T) {
 func (r *racks) emptyDisk(t *testing.T) {
 	s := r.servers[2]
 	disk := s.Disks[0]
-	check(t, errors.Join(os.Rename(disk, disk+".away"), os.Mkdir(disk, 0o700)))
+	testkit.Check(t, errors.Join(os.Rename(disk, disk+".away"), os.Mkdir(disk, 0o700)))
 	r.failed(t, s)
 	if n := entries(t, s, "."); n != 0 {
 		t.Errorf("%d files in the strange directory", n)
 	}
-	check(t, errors.Join(os.Remove(disk), os.Rename(disk+".away", disk)))
+	testkit.Check(t, errors.Join(os.Remove(disk), os.Rename(disk+".away", disk)))
 	r.again(t)
 }
 
 func (r *racks) unlinkedFile(t *testing.T) {
 	before := r.left()
-	check(t, os.Remove(r.image(r.servers[2])))
-	eventually(t, 30*time.Second, "the copy is taken out, though nobody uses it", func() bool { return r.left() > before })
+	testkit.Check(t, os.Remove(r.image(r.servers[2])))
+	testkit.Eventually(t, 30*time.Second, "the copy is taken out, though nobody uses it", func() bool { return r.left() > before })
 	r.again(t)
 }
 
@@ -277,7 +278,7 @@ func (r *racks) oneDownThenTwo(t *testing.T) {
 	cli(t, primary, "detach", "v")
 	r.without(t, lost.Kill, func() {})
 	u, err := other.Attach(t.Context(), "v", "--node", "elsewhere") // a consumer without a replica
-	check(t, err)
+	testkit.Check(t, err)
 	r.uris = u
 	conn := connect(t, primary, u)
 	use(t, conn)
@@ -286,14 +287,14 @@ func (r *racks) oneDownThenTwo(t *testing.T) {
 	other.Kill()
 	page := make([]byte, 4096)
 	_, err = conn.send(cmdWrite, 0, 0, len(page), page)
-	check(t, err)
+	testkit.Check(t, err)
 	_ = conn.SetDeadline(time.Now().Add(3 * time.Second))
 	if _, err := conn.receive(nil); !errors.Is(err, os.ErrDeadlineExceeded) {
 		t.Errorf("a write with one copy of three left: %v", err)
 	}
 	mentions(t, cliRefuses(t, primary, 1, "attach", "v", "--node", "third", "--timeout", "3s"), "unavailable") // a call waits for an election first
-	check(t, other.Launch())
-	check(t, other.WaitReady(t.Context()))
+	testkit.Check(t, other.Launch())
+	testkit.Check(t, other.WaitReady(t.Context()))
 	// The waiting write is still outstanding, so it could land after a write on another connection.
 	_ = conn.SetDeadline(time.Now().Add(time.Minute))
 	if _, err := conn.receive(nil); errors.Is(err, os.ErrDeadlineExceeded) {

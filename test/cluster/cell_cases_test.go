@@ -14,6 +14,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/replica/link"
 	"github.com/gabion-storage/gabion/test/cluster"
@@ -55,7 +56,7 @@ func ownLogDisk(t *testing.T, o *cluster.Options) {
 	t.Helper()
 	o.Dir = tempDir(t)
 	data := filepath.Join(mount(t, "ext4", 64*mib), "data")
-	check(t, errors.Join(os.Mkdir(data, 0o700), os.Symlink(data, filepath.Join(o.Dir, "data"))))
+	testkit.Check(t, errors.Join(os.Mkdir(data, 0o700), os.Symlink(data, filepath.Join(o.Dir, "data"))))
 }
 
 // volume creates a volume whose primary is the first server.
@@ -68,9 +69,9 @@ func (c *tried) volume(t *testing.T, name, size string, replicas int) cluster.UR
 func sprinkle(t *testing.T, r *raw, size int64) {
 	t.Helper()
 	for off := int64(0); off < size; off += 64 << 10 {
-		check(t, r.write(off, bytes.Repeat([]byte{byte(off>>16) | 1}, 4096)))
+		testkit.Check(t, r.write(off, bytes.Repeat([]byte{byte(off>>16) | 1}, 4096)))
 	}
-	check(t, r.flush())
+	testkit.Check(t, r.flush())
 }
 
 func (c *tried) holes(t *testing.T) {
@@ -88,15 +89,15 @@ func (c *tried) holes(t *testing.T) {
 	}
 	before := c.left()
 	c.servers[2].Kill()
-	check(t, r.trim(0, size/2))
+	testkit.Check(t, r.trim(0, size/2))
 	sprinkle(t, r, size/4)
-	eventually(t, time.Minute, "the copy is out", func() bool { return c.left() > before })
+	testkit.Eventually(t, time.Minute, "the copy is out", func() bool { return c.left() > before })
 	ready(t, c.servers[2])
 	c.equal(t, u)
 	if here, there := image(0), image(2); there > here*11/10 {
 		t.Errorf("the copy that caught up uses %d bytes, the others %d", there, here)
 	}
-	check(t, r.trim(0, size))
+	testkit.Check(t, r.trim(0, size))
 	for i := range c.servers {
 		if n := image(i); n > 64<<10 {
 			t.Errorf("after the trim %d bytes are used on n%d", n, i+1)
@@ -110,7 +111,7 @@ func (c *tried) deleted(t *testing.T) {
 	u := c.volume(t, "gone", "64MiB", 3)
 	r := connect(t, n1, u)
 	sprinkle(t, r, 4*mib)
-	check(t, r.Close())
+	testkit.Check(t, r.Close())
 	copyOn := func(s *cluster.Server) string { return filepath.Join(s.Disks[0], "volumes", u.VolumeID()) }
 	if _, err := os.Stat(copyOn(n3)); err != nil {
 		t.Fatal(err)
@@ -120,7 +121,7 @@ func (c *tried) deleted(t *testing.T) {
 	cli(t, n1, "volume", "delete", "gone")
 	ready(t, n3)
 	for _, s := range c.servers {
-		eventually(t, time.Minute, "its files are gone on "+s.Node, func() bool {
+		testkit.Eventually(t, time.Minute, "its files are gone on "+s.Node, func() bool {
 			_, err := os.Stat(copyOn(s))
 			return errors.Is(err, os.ErrNotExist)
 		})
@@ -133,7 +134,7 @@ func (c *tried) deleted(t *testing.T) {
 // equal waits until all three replicas of a volume are in sync.
 func (c *tried) equal(t *testing.T, u cluster.URIs) {
 	t.Helper()
-	eventually(t, 2*time.Minute, "every copy counts", func() bool {
+	testkit.Eventually(t, 2*time.Minute, "every copy counts", func() bool {
 		return metric(t, c.servers[0], "gabion_volume_members", `state="in"`, fmt.Sprintf("volume_id=%q", u.VolumeID())) == 3
 	})
 }
@@ -145,19 +146,19 @@ func (c *tried) fullDisk(t *testing.T) {
 	three := c.volume(t, "three", "64MiB", 3)
 	stuff(t, n2.Disks[0])
 	full := func() bool { return strings.Contains(cli(t, n1, "disk", "list"), "full") }
-	eventually(t, 10*time.Second, "the cell knows that the disk is full", full)
+	testkit.Eventually(t, 10*time.Second, "the cell knows that the disk is full", full)
 	two := connect(t, n1, c.volume(t, "two", "64MiB", 2))
 	use(t, two)
 	var shown struct {
 		Members []struct{ Node string }
 	}
-	check(t, json.Unmarshal([]byte(cli(t, n1, "volume", "show", "two", "-o", "json")), &shown))
+	testkit.Check(t, json.Unmarshal([]byte(cli(t, n1, "volume", "show", "two", "-o", "json")), &shown))
 	if len(shown.Members) != 2 || slices.ContainsFunc(shown.Members, func(m struct{ Node string }) bool { return m.Node == n2.Node }) {
 		t.Errorf("the copies are on %v", shown.Members)
 	}
 	use(t, connect(t, n1, three))
 	mentions(t, cli(t, n1, "volume", "show", "three"), "degraded", "resyncs when the disk has room")
-	check(t, os.Remove(ballast(n2.Disks[0])))
+	testkit.Check(t, os.Remove(ballast(n2.Disks[0])))
 	c.equal(t, three)
 	(&racks{servers: c.servers, uris: three}).identical(t)
 	for _, name := range []string{"two", "three", "holes"} {
@@ -174,7 +175,7 @@ func (c *tried) strangers(t *testing.T) {
 	use(t, r)
 	left := c.left()
 	id, err := block.ParseUUID(c.uris.VolumeID())
-	check(t, err)
+	testkit.Check(t, err)
 	address := net.JoinHostPort(n2.Host(), strconv.Itoa(n2.Ports.Replica))
 	for range 20 {
 		hello := link.Hello{
@@ -185,7 +186,7 @@ func (c *tried) strangers(t *testing.T) {
 		}
 		for _, say := range []string{"GET / HTTP/1.1\r\n\r\n", "GABNLINK\xff\xff\xff\xff", string(make([]byte, 4096))} {
 			stranger, err := net.Dial("tcp", address)
-			check(t, err)
+			testkit.Check(t, err)
 			_, _ = stranger.Write([]byte(say))
 			defer stranger.Close()
 		}

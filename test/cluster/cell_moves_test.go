@@ -13,6 +13,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/daemon"
 	"github.com/gabion-storage/gabion/test/cluster"
@@ -32,17 +33,17 @@ func (c *tried) lead(t *testing.T) (leader, other *cluster.Server) {
 func follows(t *testing.T, s, other *cluster.Server) {
 	t.Helper()
 	index := metric(t, other, "gabion_raft_applied_index")
-	took := eventually(t, 30*time.Second, s.Node+" catches up by itself", func() bool { return metric(t, s, "gabion_raft_applied_index") >= index })
+	took := testkit.Eventually(t, 30*time.Second, s.Node+" catches up by itself", func() bool { return metric(t, s, "gabion_raft_applied_index") >= index })
 	t.Logf("%s had caught up after %v", s.Node, took)
 }
 
 func (c *tried) cutOff(t *testing.T) {
 	leader, other := c.lead(t)
 	term := metric(t, leader, "gabion_raft_term")
-	check(t, other.In.Cut())
+	testkit.Check(t, other.In.Cut())
 	<-time.After(time.Duration(scaled(3, 600)) * time.Second) // many elections long
 	cli(t, leader, "volume", "create", "meanwhile", "--size", "1GiB")
-	check(t, other.In.Mend())
+	testkit.Check(t, other.In.Mend())
 	follows(t, other, leader)
 	if now := metric(t, leader, "gabion_raft_term"); now > term+1 { // a busy machine may cost one election
 		t.Errorf("term %v became %v", term, now)
@@ -54,7 +55,7 @@ func (c *tried) cutOff(t *testing.T) {
 func logDisk(t *testing.T, s *cluster.Server) string {
 	t.Helper()
 	data, err := filepath.EvalSymlinks(filepath.Join(s.Dir, "data"))
-	check(t, err)
+	testkit.Check(t, err)
 	return filepath.Dir(data)
 }
 
@@ -66,7 +67,7 @@ func (c *tried) hangingLog(t *testing.T) {
 	thaw := sync.OnceFunc(func() { _ = exec.Command("fsfreeze", "--unfreeze", disk).Run() })
 	t.Cleanup(thaw)
 	system(t, "fsfreeze", "--freeze", disk)
-	took := eventually(t, 45*time.Second, "a volume can be created", func() bool {
+	took := testkit.Eventually(t, 45*time.Second, "a volume can be created", func() bool {
 		_, err := other.CLI(t.Context(), "volume", "create", "meanwhile", "--size", "1GiB", "--timeout", "2s")
 		return err == nil
 	})
@@ -92,7 +93,7 @@ func (c *tried) fullLog(t *testing.T) {
 		cli(t, other, "volume", "create", "meanwhile", "--size", "1GiB", "--timeout", "45s")
 		cli(t, other, "volume", "delete", "meanwhile")
 	}
-	check(t, exec.Command("rm", ballast(disk)).Run())
+	testkit.Check(t, exec.Command("rm", ballast(disk)).Run())
 	follows(t, sick, other)
 }
 
@@ -106,14 +107,14 @@ func (c *tried) allKilled(t *testing.T) {
 		loaded.killUnderLoad(t, l, random)
 		order := random.Perm(len(c.servers))
 		for _, i := range order {
-			check(t, c.servers[i].Launch())
+			testkit.Check(t, c.servers[i].Launch())
 			<-time.After(time.Duration(random.Int64N(int64(scaled(1, 60)) * int64(time.Second))))
 		}
 		began := time.Now()
 		for _, s := range c.servers {
-			check(t, s.WaitReady(t.Context()))
+			testkit.Check(t, s.WaitReady(t.Context()))
 		}
-		check(t, connect(t, n1, l.uris).read(0, make([]byte, 4096)))
+		testkit.Check(t, connect(t, n1, l.uris).read(0, make([]byte, 4096)))
 		served := time.Since(began)
 		c.equal(t, l.uris)
 		t.Logf("started as %v: served %v after the last start, all copies count after %v", order, served, time.Since(began))
@@ -148,13 +149,13 @@ func (c *tried) move(t *testing.T) {
 	n1 := c.servers[0]
 	r := connect(t, n1, c.uris)
 	page, back := bytes.Repeat([]byte("before the move "), 256), make([]byte, 4096)
-	check(t, errors.Join(r.write(8192, page), r.flush()))
+	testkit.Check(t, errors.Join(r.write(8192, page), r.flush()))
 	for _, s := range c.servers {
 		s.Kill()
 	}
 	for i, s := range c.servers {
 		ports, err := daemon.FreePorts(5)
-		check(t, err)
+		testkit.Check(t, err)
 		s.Ports = cluster.Ports{Metadata: ports[0], Raft: ports[1], Replica: ports[2], NBD: ports[3], HTTP: ports[4]}
 		if i > 0 {
 			s.Join = n1.MetadataAddress()
@@ -162,15 +163,15 @@ func (c *tried) move(t *testing.T) {
 	}
 	began := time.Now()
 	for _, s := range []*cluster.Server{n1, c.servers[2]} {
-		check(t, s.Launch())
+		testkit.Check(t, s.Launch())
 	}
 	for _, s := range []*cluster.Server{n1, c.servers[2]} {
-		check(t, s.WaitReady(t.Context()))
+		testkit.Check(t, s.WaitReady(t.Context()))
 	}
 	ready(t, c.servers[1]) // by now there is a leader, which does not know where this one is
 	t.Logf("all were ready %v after they had moved (goal 30 s)", time.Since(began))
 	u, err := n1.Attach(t.Context(), "v")
-	check(t, err)
+	testkit.Check(t, err)
 	if !strings.Contains(u.TCP, fmt.Sprintf(":%d/", n1.Ports.NBD)) {
 		t.Errorf("clients are sent to %s", u.TCP)
 	}
@@ -186,7 +187,7 @@ func (c *tried) misled(t *testing.T) {
 	n1, n2 := c.servers[0], c.servers[1]
 	stranger := layout(t, cluster.Options{Node: "y1", Rack: "r1", In: n1.In})
 	ready(t, stranger)
-	check(t, n2.Stop())
+	testkit.Check(t, n2.Stop())
 	own := n2.Join
 	n2.Join = stranger.MetadataAddress()
 	// The server already belongs to a cluster: either that cluster finds it, or it is told of the
@@ -194,11 +195,11 @@ func (c *tried) misled(t *testing.T) {
 	if err := n2.Start(t.Context()); err != nil {
 		mentions(t, err.Error(), "belongs to cluster")
 	} else {
-		check(t, n2.Stop())
+		testkit.Check(t, n2.Stop())
 	}
 	n2.Join = own
 	ready(t, n2)
-	check(t, stranger.Stop())
+	testkit.Check(t, stranger.Stop())
 	stranger.Join = n1.MetadataAddress()
 	mentions(t, refused(t, stranger), "bootstrapped cluster", "but --join")
 	stranger.Join = ""
@@ -209,16 +210,16 @@ func (c *tried) misled(t *testing.T) {
 	if list := cli(t, n1, "node", "list"); strings.Count(list, "\n") != 4 || strings.Contains(list, "y1") {
 		t.Errorf("this cluster:\n%s", list)
 	}
-	check(t, stranger.Stop())
+	testkit.Check(t, stranger.Stop())
 }
 
 // renamed checks that a disk is recognised by its identity, so that its replicas need no rebuild.
 func (c *tried) renamed(t *testing.T) {
 	n1, n3 := c.servers[0], c.servers[2]
 	use(t, connect(t, n1, c.uris))
-	check(t, n3.Stop())
+	testkit.Check(t, n3.Stop())
 	n4 := layout(t, cluster.Options{Node: "n4", Rack: "r3", In: n3.In, Join: n1.MetadataAddress(), Disks: n3.Disks})
-	eventually(t, time.Minute, "n3 counts as down", func() bool { return strings.Contains(cli(t, n1, "node", "list"), "down") })
+	testkit.Eventually(t, time.Minute, "n3 counts as down", func() bool { return strings.Contains(cli(t, n1, "node", "list"), "down") })
 	ready(t, n4)
 	c.servers[2] = n4
 	c.equal(t, c.uris)

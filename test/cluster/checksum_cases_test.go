@@ -11,6 +11,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/test/cluster"
 )
@@ -45,7 +46,7 @@ func (r *racks) killedAreNotCorrupt(t *testing.T) {
 			stops = append(stops, l.runUntilKilled(t, n1, random))
 		}
 		for _, s := range r.servers {
-			check(t, s.Signal(os.Kill))
+			testkit.Check(t, s.Signal(os.Kill))
 		}
 		for _, stop := range stops {
 			stop()
@@ -54,10 +55,10 @@ func (r *racks) killedAreNotCorrupt(t *testing.T) {
 			s.Kill()
 		}
 		for _, s := range r.servers {
-			check(t, s.Launch())
+			testkit.Check(t, s.Launch())
 		}
 		for _, s := range r.servers {
-			check(t, s.WaitReady(t.Context()))
+			testkit.Check(t, s.WaitReady(t.Context()))
 		}
 		r.settled(t)
 		for _, l := range loads {
@@ -74,7 +75,7 @@ func (r *racks) killedAreNotCorrupt(t *testing.T) {
 func (l *load) runUntilKilled(t *testing.T, s *cluster.Server, random *rand.Rand) (wait func()) {
 	conn, own, done := connect(t, s, l.uris), rand.New(rand.NewPCG(random.Uint64(), 1)), make(chan struct{})
 	for range 50 {
-		check(t, l.batch(conn, own))
+		testkit.Check(t, l.batch(conn, own))
 	}
 	go func() {
 		defer close(done)
@@ -85,13 +86,13 @@ func (l *load) runUntilKilled(t *testing.T, s *cluster.Server, random *rand.Rand
 
 // A sparse copy skips what block status reports as a hole, without reading it.
 func (r *racks) dataBecomesHole(t *testing.T) {
-	need(t, "nbdcopy")
+	testkit.Need(t, "nbdcopy")
 	n1 := r.servers[0]
 	for _, replicas := range []string{"3", "1"} {
 		v := r.specimen(t, n1, "hole"+replicas, 4*mib, "--replicas", replicas)
 		f, err := os.OpenFile(v.file(t, n1, "head.img"), os.O_WRONLY, 0)
-		check(t, err)
-		check(t, errors.Join(punch(f, mib, 2*mib), f.Close()))
+		testkit.Check(t, err)
+		testkit.Check(t, errors.Join(punch(f, mib, 2*mib), f.Close()))
 		path := filepath.Join(t.TempDir(), "copy")
 		out, err := exec.CommandContext(t.Context(), "nbdcopy", v.uris.TCP, path).CombinedOutput()
 		if replicas == "1" {
@@ -112,8 +113,8 @@ func (r *racks) dataBecomesHole(t *testing.T) {
 func (r *racks) checksumsDeleted(t *testing.T) {
 	n1 := r.servers[0]
 	v := r.specimen(t, n1, "only", 8*mib, "--replicas", "1")
-	check(t, n1.Stop())
-	check(t, os.Remove(v.file(t, n1, "head.sum")))
+	testkit.Check(t, n1.Stop())
+	testkit.Check(t, os.Remove(v.file(t, n1, "head.sum")))
 	ready(t, n1)
 	r.settled(t)
 	v.verify(t, n1)
@@ -181,21 +182,21 @@ func TestScheduledScrub(t *testing.T) {
 	v := r.specimen(t, n1, "v", 4*mib)
 	cli(t, n1, "snapshot", "create", "v", "s")
 	uris, err := n1.Attach(t.Context(), "s")
-	check(t, err)
+	testkit.Check(t, err)
 	both := []*specimen{v, {&racks{r.servers, uris}, "s", v.model}}
 	for _, one := range both {
 		one.verify(t, n1)
 		cli(t, n1, "detach", one.name)
 	}
 	for i, one := range both {
-		eventually(t, time.Minute, one.name+" is complete on n2", func() bool {
+		testkit.Eventually(t, time.Minute, one.name+" is complete on n2", func() bool {
 			return len(one.files(n2, "head.img")) == 1 && one.wrongOn(t, n2) < 0
 		})
 		one.corrupt(t, n2, int64(i+1)*mib)
 	}
 	disk := v.disk(t, n2)
 	for _, one := range both {
-		eventually(t, time.Minute, one.name+" is repaired", func() bool { return one.wrongOn(t, n2) < 0 })
+		testkit.Eventually(t, time.Minute, one.name+" is repaired", func() bool { return one.wrongOn(t, n2) < 0 })
 	}
 	awaitEvent(t, n1, "DiskCorrupting", disk)
 	awaitStatus(t, n1, "no other disk can take its data")

@@ -13,6 +13,7 @@ import (
 	"golang.org/x/sync/errgroup"
 	"golang.org/x/sys/unix"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/nbd/client"
 	"github.com/gabion-storage/gabion/test/cluster"
 )
@@ -46,7 +47,7 @@ func TestRandomCorruption(t *testing.T) {
 				l.progress(t, 8)
 				c.strike(t, r.servers[random.IntN(len(r.servers))])
 			}
-			check(t, s.Stop())
+			testkit.Check(t, s.Stop())
 			for range 100 {
 				c.strike(t, s)
 			}
@@ -107,7 +108,7 @@ type victimFile struct {
 
 func newCorrupter(t *testing.T, random *rand.Rand, volumes []*specimen) *corrupter {
 	buffer, err := unix.Mmap(-1, 0, checksumBlock, unix.PROT_READ|unix.PROT_WRITE, unix.MAP_ANON|unix.MAP_PRIVATE)
-	check(t, err)
+	testkit.Check(t, err)
 	t.Cleanup(func() { _ = unix.Munmap(buffer) })
 	c := &corrupter{random, map[*cluster.Server][]victimFile{}, buffer, map[string]int{}}
 	for _, v := range volumes {
@@ -119,9 +120,9 @@ func newCorrupter(t *testing.T, random *rand.Rand, volumes []*specimen) *corrupt
 					mode |= unix.O_DIRECT
 				}
 				old, err := os.ReadFile(path)
-				check(t, err)
+				testkit.Check(t, err)
 				f, err := os.OpenFile(path, mode, 0)
-				check(t, err)
+				testkit.Check(t, err)
 				t.Cleanup(func() { _ = f.Close() })
 				c.files[s] = append(c.files[s], victimFile{f, name, int64(i), old})
 			}
@@ -180,11 +181,11 @@ func (c *corrupter) damage(t *testing.T, f victimFile, kind string, off int64) b
 		return false
 	}
 	if kind == "hole" {
-		check(t, punch(f.File, off, checksumBlock))
+		testkit.Check(t, punch(f.File, off, checksumBlock))
 		return true
 	}
 	_, err := f.WriteAt(c.buffer, off)
-	check(t, err)
+	testkit.Check(t, err)
 	return true
 }
 
@@ -205,7 +206,7 @@ func startSectorLoad(t *testing.T, random *rand.Rand, volumes []*specimen) *sect
 	t.Cleanup(func() { _ = l.workers.Wait() })
 	for _, v := range volumes {
 		conn, err := client.Follow(t.Context(), v.targets(v.uris.Export()), client.Config{Connections: 2, Patience: time.Minute})
-		check(t, err)
+		testkit.Check(t, err)
 		t.Cleanup(conn.Abort)
 		for i := range workers {
 			own, part := rand.New(rand.NewPCG(random.Uint64(), 0)), len(v.model)/workers
@@ -270,5 +271,5 @@ func (l *sectorLoad) progress(t *testing.T, n int) {
 func (l *sectorLoad) stop(t *testing.T) {
 	t.Helper()
 	l.cancel()
-	check(t, l.workers.Wait())
+	testkit.Check(t, l.workers.Wait())
 }

@@ -7,6 +7,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/test/cluster"
 )
 
@@ -70,7 +71,7 @@ func TestCorruptionAndDrain(t *testing.T) {
 		}},
 		{"an overwrite heals it", func(t *testing.T) {
 			copy(v.model[lost:], page('h'))
-			check(t, connect(t, n2, v.uris).write(lost, page('h')))
+			testkit.Check(t, connect(t, n2, v.uris).write(lost, page('h')))
 			v.verify(t, n2)
 			scrubVolume(t, n1, "v")
 			v.verifyImages(t, n1, n2, n3)
@@ -86,7 +87,7 @@ func awaitStatus(t *testing.T, s *cluster.Server, text string) (status string) {
 			t.Logf("the status is:\n%s", status)
 		}
 	}()
-	eventually(t, time.Minute, "the status says "+text, func() bool {
+	testkit.Eventually(t, time.Minute, "the status says "+text, func() bool {
 		status, _ = s.CLI(t.Context(), "status", "--all")
 		return strings.Contains(status, text)
 	})

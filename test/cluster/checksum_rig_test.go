@@ -14,6 +14,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/test/cluster"
 )
@@ -53,9 +54,9 @@ func (r *racks) specimen(t *testing.T, s *cluster.Server, name string, size int,
 	v := &specimen{&racks{r.servers, u}, name, noise(uint64(name[0]), 0, size)}
 	conn := connect(t, s, u)
 	for off := 0; off < size; off += mib {
-		check(t, conn.write(int64(off), v.model[off:off+mib]))
+		testkit.Check(t, conn.write(int64(off), v.model[off:off+mib]))
 	}
-	check(t, errors.Join(conn.flush(), conn.disconnect()))
+	testkit.Check(t, errors.Join(conn.flush(), conn.disconnect()))
 	v.inSync(t)
 	return v
 }
@@ -70,7 +71,7 @@ func (v *specimen) state(t *testing.T, service metapb.MetadataClient) *metapb.Ge
 func (v *specimen) await(t *testing.T, s *cluster.Server, what string, ok func(*metapb.GetVolumeResponse) bool) (state *metapb.GetVolumeResponse) {
 	t.Helper()
 	service := api(t, s)
-	eventually(t, time.Minute, v.name+": "+what, func() bool {
+	testkit.Eventually(t, time.Minute, v.name+": "+what, func() bool {
 		state = v.state(t, service)
 		return state != nil && ok(state)
 	})
@@ -109,9 +110,9 @@ func (v *specimen) file(t *testing.T, s *cluster.Server, name string) string {
 func (v *specimen) corrupt(t *testing.T, s *cluster.Server, off int64) {
 	t.Helper()
 	f, err := os.OpenFile(v.file(t, s, "head.img"), os.O_WRONLY, 0)
-	check(t, err)
+	testkit.Check(t, err)
 	_, err = f.WriteAt(page('X'), off)
-	check(t, errors.Join(err, f.Sync(), f.Close()))
+	testkit.Check(t, errors.Join(err, f.Sync(), f.Close()))
 }
 
 func punch(f *os.File, off, length int64) error {
@@ -133,7 +134,7 @@ func firstDifference(got, want []byte) int {
 func (v *specimen) wrongOn(t *testing.T, s *cluster.Server) int {
 	t.Helper()
 	got, err := os.ReadFile(v.file(t, s, "head.img"))
-	check(t, err)
+	testkit.Check(t, err)
 	return firstDifference(got, v.model)
 }
 
@@ -170,12 +171,12 @@ func (v *specimen) verify(t *testing.T, s *cluster.Server) {
 // It repeats a partial one, because a busy machine can mark a replica out briefly.
 func scrubVolume(t *testing.T, s *cluster.Server, name string) (repaired int) {
 	t.Helper()
-	eventually(t, time.Minute, "a scrub of "+name+" is complete", func() bool {
+	testkit.Eventually(t, time.Minute, "a scrub of "+name+" is complete", func() bool {
 		var result struct {
 			Repaired int
 			Partial  bool
 		}
-		check(t, json.Unmarshal([]byte(cli(t, s, "volume", "scrub", name, "--timeout", "2m", "-o", "json")), &result))
+		testkit.Check(t, json.Unmarshal([]byte(cli(t, s, "volume", "scrub", name, "--timeout", "2m", "-o", "json")), &result))
 		repaired += result.Repaired
 		return !result.Partial
 	})
@@ -193,7 +194,7 @@ func eventsOf(t *testing.T, s *cluster.Server, types ...string) (found []event) 
 	t.Helper()
 	for line := range strings.Lines(cli(t, s, "events", "-o", "json")) {
 		var e event
-		if check(t, json.Unmarshal([]byte(line), &e)); slices.Contains(types, e.Type) {
+		if testkit.Check(t, json.Unmarshal([]byte(line), &e)); slices.Contains(types, e.Type) {
 			found = append(found, e)
 		}
 	}
@@ -203,7 +204,7 @@ func eventsOf(t *testing.T, s *cluster.Server, types ...string) (found []event) 
 // awaitEvent waits for an event about a disk, or about none if disk is empty.
 func awaitEvent(t *testing.T, s *cluster.Server, kind, disk string) {
 	t.Helper()
-	eventually(t, time.Minute, fmt.Sprintf("an event %s about disk %q", kind, disk), func() bool {
+	testkit.Eventually(t, time.Minute, fmt.Sprintf("an event %s about disk %q", kind, disk), func() bool {
 		return slices.ContainsFunc(eventsOf(t, s, kind), func(e event) bool { return e.Disk == disk })
 	})
 }
@@ -212,7 +213,7 @@ func awaitEvent(t *testing.T, s *cluster.Server, kind, disk string) {
 func (v *specimen) disk(t *testing.T, s *cluster.Server) string {
 	t.Helper()
 	var disks []struct{ ID, Path string }
-	check(t, json.Unmarshal([]byte(cli(t, s, "disk", "list", "-o", "json")), &disks))
+	testkit.Check(t, json.Unmarshal([]byte(cli(t, s, "disk", "list", "-o", "json")), &disks))
 	image := v.file(t, s, "head.img")
 	for _, d := range disks {
 		if strings.HasPrefix(image, d.Path+"/") {

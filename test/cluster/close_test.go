@@ -10,6 +10,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/test/cluster"
 )
@@ -20,9 +21,9 @@ type footprint struct{ descriptors, goroutines, volumeSeries int }
 func footprintOf(t *testing.T, s *cluster.Server) footprint {
 	t.Helper()
 	files, err := cluster.Files(s.PID())
-	check(t, err)
+	testkit.Check(t, err)
 	_, text, err := s.Get(t.Context(), "/metrics")
-	check(t, err)
+	testkit.Check(t, err)
 	return footprint{files, int(metric(t, s, "go_goroutines")), strings.Count(text, "\ngabion_volume_")}
 }
 
@@ -36,7 +37,7 @@ func (f footprint) near(start footprint) bool {
 func TestDetachedVolumesClose(t *testing.T) {
 	t.Parallel() // it mostly waits
 	r := threeRacks(t, "24MiB", nil, "--rebuild-after", "10s")
-	eventually(t, time.Minute, "all servers vote", func() bool { return len(statusOf(t, r.servers[0]).Voters) == 3 })
+	testkit.Eventually(t, time.Minute, "all servers vote", func() bool { return len(statusOf(t, r.servers[0]).Voters) == 3 })
 	var start []footprint
 	for _, s := range r.servers {
 		start = append(start, footprintOf(t, s))
@@ -62,7 +63,7 @@ func TestDetachedVolumesClose(t *testing.T) {
 			service := api(t, r.servers[0])
 			for _, v := range all[4:] { // a status names only the first degraded volumes
 				_, err := service.DeleteVolume(t.Context(), &metapb.DeleteVolumeRequest{Volume: &metapb.VolumeRef{Name: v.name}})
-				check(t, err)
+				testkit.Check(t, err)
 			}
 		}},
 		{"rebuild", func(t *testing.T) { r.rebuildClosed(t, all[3]) }},
@@ -93,8 +94,8 @@ func (r *racks) shrinkTo(t *testing.T, start []footprint) {
 func (r *racks) readBack(t *testing.T, v *volumeUser) {
 	t.Helper()
 	r.attachAll(t, []*volumeUser{v})
-	check(t, v.connect())
-	check(t, errors.Join(v.verify(0), v.conn.disconnect()))
+	testkit.Check(t, v.connect())
+	testkit.Check(t, errors.Join(v.verify(0), v.conn.disconnect()))
 	if epoch := show(t, r.servers[0], v.name).CacheEpoch; epoch != 1 {
 		t.Errorf("volume %s has cache epoch %d", v.name, epoch)
 	}
@@ -116,7 +117,7 @@ func (v *volumeUser) storedOn(s *cluster.Server) bool {
 func (r *racks) rebuildClosed(t *testing.T, v *volumeUser) {
 	r.servers[2].Kill()
 	service := api(t, r.servers[0])
-	eventually(t, time.Minute, "the closed volume is reported as degraded", func() bool {
+	testkit.Eventually(t, time.Minute, "the closed volume is reported as degraded", func() bool {
 		status, err := service.GetStatus(t.Context(), &metapb.GetStatusRequest{})
 		return err == nil && slices.ContainsFunc(status.Conditions, func(c *metapb.Condition) bool {
 			return c.Object == "volume "+v.name && strings.HasPrefix(c.Problem, "It is degraded: disk")
@@ -124,7 +125,7 @@ func (r *racks) rebuildClosed(t *testing.T, v *volumeUser) {
 	})
 	spare := layout(t, cluster.Options{Node: "n4", Rack: "r3", Join: r.servers[0].MetadataAddress(), Flags: r.servers[0].Flags})
 	ready(t, spare)
-	eventually(t, time.Minute, "the replica is rebuilt", func() bool { return v.storedOn(spare) })
+	testkit.Eventually(t, time.Minute, "the replica is rebuilt", func() bool { return v.storedOn(spare) })
 	r.readBack(t, v)
 }
 
@@ -133,15 +134,15 @@ func TestClosedVolumeIsRepaired(t *testing.T) {
 	t.Parallel() // it mostly waits
 	r := threeRacks(t, "24MiB", nil)
 	v := r.volumeUsers(t, 1)[0]
-	check(t, v.connect())
-	check(t, errors.Join(v.use(0), v.conn.disconnect()))
+	testkit.Check(t, v.connect())
+	testkit.Check(t, errors.Join(v.use(0), v.conn.disconnect()))
 	cli(t, r.servers[0], "detach", v.name, "--node", "host-"+v.name)
-	eventually(t, time.Minute, "the volume is closed", func() bool {
+	testkit.Eventually(t, time.Minute, "the volume is closed", func() bool {
 		return slices.ContainsFunc(r.servers, func(s *cluster.Server) bool { return strings.Contains(s.Log(), "because it is idle") })
 	})
 	victim := r.servers[slices.IndexFunc(r.servers, func(s *cluster.Server) bool { return !strings.Contains(s.Log(), "volume opened") })]
 	victim.Kill()
-	check(t, os.RemoveAll(filepath.Join(victim.Disks[0], "volumes", v.uris.VolumeID())))
+	testkit.Check(t, os.RemoveAll(filepath.Join(victim.Disks[0], "volumes", v.uris.VolumeID())))
 	ready(t, victim)
-	eventually(t, time.Minute, fmt.Sprint(victim.Node, " has the replica again"), func() bool { return v.storedOn(victim) })
+	testkit.Eventually(t, time.Minute, fmt.Sprint(victim.Node, " has the replica again"), func() bool { return v.storedOn(victim) })
 }

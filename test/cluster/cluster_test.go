@@ -21,6 +21,7 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 
 	"github.com/gabion-storage/gabion/internal/loopdisk"
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/test/cluster"
@@ -247,7 +248,7 @@ func api(t *testing.T, s *cluster.Server) metapb.MetadataClient {
 	if s.TLS {
 		c, err := client.Dial([]string{s.MetadataAddress()}, client.WithTLS(s.Credentials()),
 			client.OnBehalfOf(&metapb.Identity{Role: metapb.Identity_ADMIN, Name: "test"}))
-		check(t, err)
+		testkit.Check(t, err)
 		t.Cleanup(func() { _ = c.Close() })
 		return c
 	}
@@ -257,21 +258,6 @@ func api(t *testing.T, s *cluster.Server) metapb.MetadataClient {
 	}
 	t.Cleanup(func() { _ = c.Close() })
 	return metapb.NewMetadataClient(c)
-}
-
-// eventually polls until ok is true. Use it to wait for asynchronous work in another process.
-func eventually(t *testing.T, within time.Duration, what string, ok func() bool) time.Duration {
-	t.Helper()
-	began := time.Now()
-	poll := time.NewTicker(20 * time.Millisecond)
-	defer poll.Stop()
-	for !ok() {
-		if time.Since(began) > within {
-			t.Fatalf("not within %v: %s", within, what)
-		}
-		<-poll.C
-	}
-	return time.Since(began)
 }
 
 // used is how many bytes the files below dir occupy.
@@ -300,10 +286,10 @@ func used(t *testing.T, dir string) (n int64) {
 func mount(t *testing.T, fstype string, size int64) string {
 	t.Helper()
 	needRoot(t)
-	need(t, "mkfs."+fstype, "mount", "umount")
+	testkit.Need(t, "mkfs."+fstype, "mount", "umount")
 	dir := tempDir(t)
 	image, point := filepath.Join(dir, "image"), filepath.Join(dir, "disk")
-	check(t, loopdisk.Mount(image, point, fstype, size))
+	testkit.Check(t, loopdisk.Mount(image, point, fstype, size))
 	t.Cleanup(func() { loopdisk.Unmount(point) })
 	return point
 }
@@ -315,29 +301,11 @@ func remount(t *testing.T, point string) {
 	system(t, "mount", "-o", "loop", filepath.Join(filepath.Dir(point), "image"), point)
 }
 
-func need(t *testing.T, programs ...string) {
-	t.Helper()
-	for _, p := range programs {
-		if _, err := exec.LookPath(p); err != nil {
-			skip(t, p+" is not installed: run make setup")
-		}
-	}
-}
-
 func needRoot(t *testing.T) {
 	t.Helper()
 	if os.Geteuid() != 0 {
-		skip(t, "only root can mount")
+		testkit.Unavailable(t, "only root can mount")
 	}
-}
-
-// skip skips a test, or fails it if CI=true, so that CI never omits a test silently.
-func skip(t *testing.T, why string) {
-	t.Helper()
-	if os.Getenv("CI") == "true" {
-		t.Fatal(why)
-	}
-	t.Skip(why)
 }
 
 func system(t *testing.T, program string, args ...string) string {

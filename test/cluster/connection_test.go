@@ -17,6 +17,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/test/cluster"
 )
 
@@ -78,7 +79,7 @@ func TestB024EveryWayToLeave(t *testing.T) {
 	if slowest > 5*time.Second {
 		t.Errorf("a connection took %v", slowest)
 	}
-	eventually(t, 30*time.Second, "the descriptors are back to what they were", func() bool { return files() <= before })
+	testkit.Eventually(t, 30*time.Second, "the descriptors are back to what they were", func() bool { return files() <= before })
 }
 
 // SIGTERM while fifty clients are stalled partway through an exchange and sixteen requests are in
@@ -358,19 +359,19 @@ func TestH02StoppedServer(t *testing.T) {
 	if err := s.Signal(syscall.SIGSTOP); err != nil {
 		t.Fatal(err)
 	}
-	eventually(t, 20*time.Second, "every thread is stopped", func() bool { return stopped(t, s.PID()) })
+	testkit.Eventually(t, 20*time.Second, "every thread is stopped", func() bool { return stopped(t, s.PID()) })
 	if _, err := held.send(cmdWrite, 0, 0, 4096, page(2)); err != nil {
 		t.Fatal(err)
 	}
 	_, err := waiting.send(cmdWrite, 0, 4096, 4096, page(4))
-	check(t, err)
+	testkit.Check(t, err)
 	<-time.After(2 * time.Second) // longer than the client's timeout of one second
-	check(t, held.Conn.(*net.UnixConn).CloseWrite())
+	testkit.Check(t, held.Conn.(*net.UnixConn).CloseWrite())
 	if err := s.Signal(syscall.SIGCONT); err != nil {
 		t.Fatal(err)
 	}
 	for _, r := range []*raw{held, idle, waiting} {
-		check(t, r.SetReadDeadline(time.Now().Add(20*time.Second)))
+		testkit.Check(t, r.SetReadDeadline(time.Now().Add(20*time.Second)))
 	}
 	if cookie, err := held.receive(nil); err == nil || errors.Is(err, os.ErrDeadlineExceeded) {
 		t.Errorf("the abandoned connection was not closed: cookie %d, %v", cookie, err)

@@ -8,6 +8,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/test/cluster"
 )
 
@@ -49,7 +50,7 @@ func TestSnapshotsUnderLoad(t *testing.T) {
 		})
 	}
 	for k := range writers {
-		eventually(t, patience, "it writes", func() bool { return acknowledged[k].Load() > 0 })
+		testkit.Eventually(t, patience, "it writes", func() bool { return acknowledged[k].Load() > 0 })
 	}
 	r.whole(t)
 	r.survivesAny(t)
@@ -70,7 +71,7 @@ func TestSnapshotsUnderLoad(t *testing.T) {
 			}
 			dead.Kill()
 		}
-		eventually(t, time.Minute, "there is a snapshot", func() bool {
+		testkit.Eventually(t, time.Minute, "there is a snapshot", func() bool {
 			_, err := at.CLI(t.Context(), "snapshot", "create", "v", name)
 			return err == nil
 		})
@@ -80,12 +81,12 @@ func TestSnapshotsUnderLoad(t *testing.T) {
 		}
 		t.Logf("snapshot %d took %v, the longest write %v", i, took, time.Duration(longest.Load()))
 		u, err := at.Attach(t.Context(), name)
-		check(t, err)
+		testkit.Check(t, err)
 		snap := connect(t, at, u)
 		for k := range writers {
 			var page [2][4096]byte
-			check(t, snap.read(pageOf(k, 0), page[0][:]))
-			check(t, snap.read(pageOf(k, 1), page[1][:]))
+			testkit.Check(t, snap.read(pageOf(k, 0), page[0][:]))
+			testkit.Check(t, snap.read(pageOf(k, 1), page[1][:]))
 			first, second := binary.LittleEndian.Uint64(page[0][:]), binary.LittleEndian.Uint64(page[1][:])
 			if second < before[k] || first < second || first > second+1 || second > after[k]+1 {
 				t.Errorf("snapshot %d has %d and then %d of writer %d, who had written %d before and %d after", i, first, second, k, before[k], after[k])

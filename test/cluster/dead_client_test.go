@@ -14,6 +14,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/test/cluster"
 )
 
@@ -28,7 +29,7 @@ func ownNetwork(t *testing.T) bool {
 		return true
 	}
 	needRoot(t)
-	need(t, "ip")
+	testkit.Need(t, "ip")
 	path, err := filepath.Abs(gabionPath)
 	if err != nil {
 		t.Fatal(err)
@@ -115,7 +116,7 @@ func TestB025DeadClient(t *testing.T) {
 		t.Errorf("moving the volume took %v", took)
 	}
 	// The first socket is closed by the detach, the forgotten one by a TCP timeout.
-	closed := eventually(t, 60*time.Second, "the server has closed the dead client's sockets", func() bool {
+	closed := testkit.Eventually(t, 60*time.Second, "the server has closed the dead client's sockets", func() bool {
 		return established(t, s.Ports.NBD, "127.0.0.2") == 0
 	})
 	t.Logf("the last socket was closed after %v", closed)

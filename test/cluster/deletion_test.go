@@ -6,6 +6,7 @@ import (
 	"os"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
@@ -43,17 +44,17 @@ func TestScrubOfScatteredBlocks(t *testing.T) {
 	v := &specimen{racks: &racks{r.servers, volume(t, n1, "v", "50GiB", "--replicas", "2", "--rack", n1.Rack)}, name: "v"}
 	conn := connect(t, n1, v.uris)
 	for n := range int64(blocks) {
-		check(t, conn.write(n*stride+n*mib, page('a')))
+		testkit.Check(t, conn.write(n*stride+n*mib, page('a')))
 	}
-	check(t, errors.Join(conn.flush(), conn.disconnect()))
+	testkit.Check(t, errors.Join(conn.flush(), conn.disconnect()))
 	v.inSync(t)
 	f, err := os.OpenFile(v.file(t, n2, "head.img"), os.O_WRONLY, 0)
-	check(t, err)
-	check(t, errors.Join(punch(f, 7*(stride+mib), checksumBlock), f.Sync(), f.Close()))
+	testkit.Check(t, err)
+	testkit.Check(t, errors.Join(punch(f, 7*(stride+mib), checksumBlock), f.Sync(), f.Close()))
 
 	before := metric(t, n2, "gabion_replica_requests_total")
 	var result struct{ Repaired int }
-	check(t, json.Unmarshal([]byte(cli(t, n1, "volume", "scrub", "v", "--timeout", "5m", "-o", "json")), &result))
+	testkit.Check(t, json.Unmarshal([]byte(cli(t, n1, "volume", "scrub", "v", "--timeout", "5m", "-o", "json")), &result))
 	if requests := metric(t, n2, "gabion_replica_requests_total") - before; requests < blocks || requests > 20*blocks || result.Repaired != 1 {
 		t.Errorf("the scrub took %v requests and repaired %d blocks; want %d to %d, and 1", requests, result.Repaired, blocks, 20*blocks)
 	}
@@ -71,7 +72,7 @@ func TestConflictKeepsASurplusReplica(t *testing.T) {
 	if members := v.state(t, api(t, n1)).GetMembers(); len(members) != 2 {
 		t.Fatalf("the replicas are %v, want both", members)
 	}
-	check(t, connect(t, n1, v.uris).write(mib, v.model[mib:mib+checksumBlock]))
+	testkit.Check(t, connect(t, n1, v.uris).write(mib, v.model[mib:mib+checksumBlock]))
 	v.await(t, n1, "one replica is left", func(state *metapb.GetVolumeResponse) bool { return len(state.GetMembers()) == 1 })
 	v.verify(t, n1)
 }

@@ -15,6 +15,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/gabion-storage/gabion/internal/loopdisk"
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/test/cluster"
 )
 
@@ -25,45 +26,45 @@ func TestHungDeviceLeavesTheServerRunning(t *testing.T) {
 	for _, mode := range []string{"buffered", "direct"} {
 		t.Run(mode, func(t *testing.T) {
 			disk, err := loopdisk.New(filepath.Join(tempDir(t), "disk"), 1<<30)
-			check(t, err)
-			t.Cleanup(func() { check(t, disk.Close()) })
+			testkit.Check(t, err)
+			t.Cleanup(func() { testkit.Check(t, disk.Close()) })
 			// GOGC=1 makes the runtime stop the world often, which waits for raw system calls.
 			s := layout(t, cluster.Options{Disks: []string{disk.Point}, Flags: []string{"--io-mode", mode}, Env: []string{"GOGC=1"}})
-			t.Cleanup(func() { check(t, disk.Resume()) })
+			t.Cleanup(func() { testkit.Check(t, disk.Resume()) })
 			ready(t, s)
 			const places, apart = 64, 8 << 20 // each has its own page of checksums
 			page := bytes.Repeat([]byte{7}, 4096)
 			uris := volume(t, s, "hung", "1GiB", "--replicas", "1")
 			r := connect(t, s, uris)
 			for i := range int64(places) {
-				check(t, r.write(i*apart, page))
+				testkit.Check(t, r.write(i*apart, page))
 			}
-			check(t, errors.Join(r.flush(), s.Stop()))
-			check(t, errors.Join(disk.Snapshot("same"), disk.Revert("same"))) // empties the page cache
+			testkit.Check(t, errors.Join(r.flush(), s.Stop()))
+			testkit.Check(t, errors.Join(disk.Snapshot("same"), disk.Revert("same"))) // empties the page cache
 			s.Disks = append(s.Disks, filepath.Join(s.Dir, "other"))
-			check(t, os.Mkdir(s.Disks[1], 0o700))
+			testkit.Check(t, os.Mkdir(s.Disks[1], 0o700))
 			ready(t, s)
 			r = connect(t, s, uris)
-			check(t, r.read(0, make([]byte, 4096)))
+			testkit.Check(t, r.read(0, make([]byte, 4096)))
 			cli(t, s, "disk", "set", "n1:"+s.Disks[1], "--type", "other")
 			other := connect(t, s, volume(t, s, "other", "64MiB", "--replicas", "1", "--type", "other"))
-			check(t, other.writeFUA(0, page))
+			testkit.Check(t, other.writeFUA(0, page))
 
 			fillQueue(t, disk)
 			for i := range int64(places) {
 				_, err := r.send(cmdRead, 0, (places-1-i)*apart, 4096, nil)
-				check(t, err)
+				testkit.Check(t, err)
 			}
 			for range 20 {
-				check(t, other.SetDeadline(time.Now().Add(2*time.Second)))
-				check(t, other.once(cmdWrite, 0, 0, len(page), page, nil))
+				testkit.Check(t, other.SetDeadline(time.Now().Add(2*time.Second)))
+				testkit.Check(t, other.once(cmdWrite, 0, 0, len(page), page, nil))
 				ctx, cancel := context.WithTimeout(t.Context(), 2*time.Second)
 				_, _, err := s.Get(ctx, "/metrics")
 				cancel()
-				check(t, err)
+				testkit.Check(t, err)
 			}
 
-			check(t, errors.Join(disk.Resume(), r.SetDeadline(time.Now().Add(time.Minute))))
+			testkit.Check(t, errors.Join(disk.Resume(), r.SetDeadline(time.Now().Add(time.Minute))))
 			got := make([]byte, 4096)
 			if err := connect(t, s, uris).read((places-1)*apart, got); err != nil || !bytes.Equal(got, page) {
 				t.Errorf("after the hang the block has %d: %v", got[0], err)
@@ -78,18 +79,18 @@ func fillQueue(t *testing.T, disk *loopdisk.Disk) {
 	device := filepath.Base(strings.TrimSpace(system(t, "findmnt", "-no", "SOURCE", disk.Point)))
 	number := func(file string, field int) int {
 		text, err := os.ReadFile(filepath.Join("/sys/block", device, file))
-		check(t, err)
+		testkit.Check(t, err)
 		n, err := strconv.Atoi(strings.Fields(string(text))[field])
-		check(t, err)
+		testkit.Check(t, err)
 		return n
 	}
 	depth := number("queue/nr_requests", 0)
 	f, err := os.OpenFile(filepath.Join(disk.Point, "filler"), os.O_CREATE|os.O_RDWR|syscall.O_DIRECT, 0o600)
-	check(t, err)
+	testkit.Check(t, err)
 	zeros, err := syscall.Mmap(-1, 0, 4*depth*4096, syscall.PROT_READ, syscall.MAP_ANON|syscall.MAP_PRIVATE) // aligned
-	check(t, err)
+	testkit.Check(t, err)
 	_, err = f.Write(zeros)
-	check(t, errors.Join(err, f.Sync(), disk.Hang()))
+	testkit.Check(t, errors.Join(err, f.Sync(), disk.Hang()))
 	var writes errgroup.Group
 	for i := range int64(2 * depth) {
 		writes.Go(func() error {
@@ -97,6 +98,6 @@ func fillQueue(t *testing.T, disk *loopdisk.Disk) {
 			return err
 		})
 	}
-	t.Cleanup(func() { check(t, errors.Join(disk.Resume(), writes.Wait(), f.Close(), syscall.Munmap(zeros))) })
-	eventually(t, 20*time.Second, "the device's queue is full", func() bool { return number("inflight", 0)+number("inflight", 1) >= depth })
+	t.Cleanup(func() { testkit.Check(t, errors.Join(disk.Resume(), writes.Wait(), f.Close(), syscall.Munmap(zeros))) })
+	testkit.Eventually(t, 20*time.Second, "the device's queue is full", func() bool { return number("inflight", 0)+number("inflight", 1) >= depth })
 }

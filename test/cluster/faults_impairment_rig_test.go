@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/loopdisk"
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/test/cluster"
 )
@@ -45,10 +46,10 @@ func newSpared(t *testing.T, options map[int]cluster.Options) *spared {
 func hangingDisk(t *testing.T) *loopdisk.Disk {
 	t.Helper()
 	needRoot(t)
-	need(t, "mkfs.xfs", "fsfreeze")
+	testkit.Need(t, "mkfs.xfs", "fsfreeze")
 	d, err := loopdisk.New(filepath.Join(tempDir(t), "disk"), smallestXFS)
-	check(t, err)
-	t.Cleanup(func() { check(t, d.Close()) })
+	testkit.Check(t, err)
+	t.Cleanup(func() { testkit.Check(t, d.Close()) })
 	return d
 }
 
@@ -67,10 +68,10 @@ func (c *spared) create(t *testing.T, primary string) {
 		c.uris = volume(t, c.servers[0], "v", "24MiB", "--replicas", "3", "--durability", "flush")
 		r := connect(t, c.servers[0], c.uris)
 		for off := int64(0); off < 24*mib; off += 4 * mib {
-			check(t, r.write(off, make([]byte, 4096)))
+			testkit.Check(t, r.write(off, make([]byte, 4096)))
 		}
-		check(t, r.flush())
-		check(t, r.disconnect())
+		testkit.Check(t, r.flush())
+		testkit.Check(t, r.disconnect())
 	})
 	cli(t, c.servers[0], "volume", "move", "v", "--to", primary)
 	if held := c.held(t, c.service); held["n3"] != 6 {
@@ -83,7 +84,7 @@ func (c *spared) causes(t *testing.T) []shownCause {
 	var status struct {
 		Causes []shownCause `json:"causes"`
 	}
-	check(t, json.Unmarshal([]byte(cli(t, c.servers[0], "status", "-o", "json")), &status))
+	testkit.Check(t, json.Unmarshal([]byte(cli(t, c.servers[0], "status", "-o", "json")), &status))
 	return status.Causes
 }
 
@@ -101,7 +102,7 @@ func (c *spared) impaired(t *testing.T) (list []string) {
 // awaitNamed waits until the status has a cause, and n3's disk alone has the matching state.
 func (c *spared) awaitNamed(t *testing.T, kind, state string) {
 	t.Helper()
-	took := eventually(t, 2*time.Minute, "the status has the cause "+kind, func() bool {
+	took := testkit.Eventually(t, 2*time.Minute, "the status has the cause "+kind, func() bool {
 		named := slices.ContainsFunc(c.causes(t), func(x shownCause) bool { return x.Kind == kind })
 		return named && slices.Equal(c.impaired(t), []string{"n3 " + state})
 	})
@@ -113,7 +114,7 @@ func (c *spared) avoids(t *testing.T) {
 	t.Helper()
 	fresh := racks{servers: c.servers, uris: volume(t, c.servers[0], "fresh", "4MiB", "--replicas", "3", "--rack", "r3")}
 	r := connect(t, c.servers[2], fresh.uris)
-	check(t, r.writeFUA(0, make([]byte, 4096)))
+	testkit.Check(t, r.writeFUA(0, make([]byte, 4096)))
 	if held, primary := fresh.held(t, c.service), fresh.granted(t, c.servers[0])(); held["n4"] != 1 || primary == "n3" {
 		t.Errorf("a new volume is on %v, with its primary on %s", held, primary)
 	}
@@ -123,7 +124,7 @@ func (c *spared) awaitWell(t *testing.T) {
 	t.Helper()
 	var causes []shownCause
 	defer func() { t.Logf("remaining causes: %+v", causes) }()
-	eventually(t, 2*time.Minute, "the cluster heals", func() bool {
+	testkit.Eventually(t, 2*time.Minute, "the cluster heals", func() bool {
 		causes = c.causes(t)
 		return len(causes) == 0 && c.impaired(t) == nil
 	})
@@ -175,10 +176,10 @@ func steadyWriter(t *testing.T, r *raw) (stop func() time.Duration) {
 	return func() time.Duration {
 		t.Helper()
 		close(quit)
-		check(t, <-ended)
+		testkit.Check(t, <-ended)
 		got := make([]byte, size)
 		for off := int64(0); off < groups*4*mib; off += 4 * mib {
-			if check(t, r.read(off, got)); !slices.Equal(got, noise(rounds, off, size)) {
+			if testkit.Check(t, r.read(off, got)); !slices.Equal(got, noise(rounds, off, size)) {
 				t.Errorf("wrong data at %d", off)
 			}
 		}

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/loopdisk"
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/test/cluster"
 )
 
@@ -30,10 +31,10 @@ func TestHungDisk(t *testing.T) {
 			t.Parallel()
 			disk := hangingDisk(t)
 			c := newSpared(t, map[int]cluster.Options{2: {Disks: []string{disk.Point}, Flags: []string{"--io-mode", tc.mode}}})
-			defer func() { check(t, disk.Resume()) }()
+			defer func() { testkit.Check(t, disk.Resume()) }()
 			c.create(t, tc.primary)
 			stop := steadyWriter(t, connect(t, c.servers[tc.entry], c.uris))
-			check(t, tc.hang(disk))
+			testkit.Check(t, tc.hang(disk))
 			c.awaitNamed(t, "DiskHung", "hung")
 			answersPromptly(t, c.servers[2])
 			if metric(t, c.servers[2], "gabion_disk_hung") != 1 {
@@ -45,7 +46,7 @@ func TestHungDisk(t *testing.T) {
 				t.Errorf("a write paused for %v", pause)
 			}
 			answersPromptly(t, c.servers[2])
-			check(t, disk.Resume())
+			testkit.Check(t, disk.Resume())
 			c.awaitWell(t)
 		})
 	}
@@ -60,17 +61,17 @@ func TestHungDiskDuringFirstAllocation(t *testing.T) {
 			t.Parallel()
 			disk := hangingDisk(t)
 			r := threeRacks(t, "24MiB", []cluster.Options{{}, {}, {Disks: []string{disk.Point}}})
-			defer func() { check(t, disk.Resume()) }()
+			defer func() { testkit.Check(t, disk.Resume()) }()
 			cli(t, r.servers[0], "volume", "move", "v", "--to", primary)
 			conn := connect(t, r.servers[2], r.uris)
 			if granted := r.granted(t, r.servers[0])(); granted != primary {
 				t.Fatalf("the primary is %s", granted)
 			}
-			check(t, disk.Hang())
+			testkit.Check(t, disk.Hang())
 			if pause := steadyWriter(t, conn)(); pause > hangPause {
 				t.Errorf("the first write paused for %v", pause)
 			}
-			check(t, disk.Resume())
+			testkit.Check(t, disk.Resume())
 			r.whole(t)
 			r.identical(t)
 		})
@@ -87,7 +88,7 @@ func TestSlowDisk(t *testing.T) {
 	func() {
 		defer repeatedly(t, 3*time.Second, 10*time.Millisecond, disk.Hang, disk.Resume)()
 		c.awaitNamed(t, "DiskSlow", "slow")
-		eventually(t, time.Minute, "the primary leaves", func() bool { return c.granted(t, c.servers[0])() != "n3" })
+		testkit.Eventually(t, time.Minute, "the primary leaves", func() bool { return c.granted(t, c.servers[0])() != "n3" })
 		c.avoids(t)
 		c.only(t, c.servers[2])
 	}()
@@ -102,7 +103,7 @@ func TestFlappingServer(t *testing.T) {
 	c.create(t, "n1")
 	victim := c.servers[2]
 	stop := steadyWriter(t, connect(t, c.servers[0], c.uris))
-	check(t, victim.Stop())
+	testkit.Check(t, victim.Stop())
 	ready(t, victim)
 	c.awaitWell(t) // a restart is no flapping
 	func() {
@@ -145,11 +146,11 @@ func TestReplicaPortUnreachable(t *testing.T) {
 		return
 	}
 	network, err := cluster.NewSwitch()
-	check(t, err)
+	testkit.Check(t, err)
 	options := map[int]cluster.Options{}
 	for i := range 4 {
 		rack, err := network.Rack()
-		check(t, err)
+		testkit.Check(t, err)
 		t.Cleanup(rack.Close)
 		options[i] = cluster.Options{In: rack}
 	}
@@ -157,24 +158,24 @@ func TestReplicaPortUnreachable(t *testing.T) {
 	c.create(t, "n1")
 	victim := c.servers[2]
 	stop := steadyWriter(t, connect(t, c.servers[0], c.uris))
-	check(t, victim.In.CutPorts(victim.Ports.Replica))
+	testkit.Check(t, victim.In.CutPorts(victim.Ports.Replica))
 	c.awaitNamed(t, "ReplicaPortUnreachable", "unreachable")
 	c.avoids(t)
 	c.only(t, victim)
 	if pause := stop(); pause > hangPause {
 		t.Errorf("a write paused for %v", pause)
 	}
-	check(t, victim.In.MendPorts(victim.Ports.Replica))
+	testkit.Check(t, victim.In.MendPorts(victim.Ports.Replica))
 
 	// Now the same server reaches no other. That says nothing about their disks.
 	others := slices.DeleteFunc(c.ports(func(p cluster.Ports) []int { return []int{p.Replica} }), func(p int) bool { return p == victim.Ports.Replica })
-	check(t, victim.In.CutPorts(others...))
-	eventually(t, 2*time.Minute, "only the isolated server is reported", func() bool {
+	testkit.Check(t, victim.In.CutPorts(others...))
+	testkit.Eventually(t, 2*time.Minute, "only the isolated server is reported", func() bool {
 		return slices.Equal(c.causes(t), []shownCause{{Kind: "ReplicaPathBroken", Object: "node n3"}})
 	})
 	if impaired := c.impaired(t); impaired != nil {
 		t.Errorf("healthy disks are impaired: %v", impaired)
 	}
-	check(t, victim.In.MendPorts(others...))
+	testkit.Check(t, victim.In.MendPorts(others...))
 	c.awaitWell(t)
 }

@@ -10,6 +10,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/test/cluster"
 )
@@ -18,7 +19,7 @@ import (
 func heartbeatsContinue(t *testing.T, at *cluster.Server, node string) {
 	t.Helper()
 	service, since := api(t, at), time.Now().Add(3*time.Second)
-	eventually(t, time.Minute, "heartbeats of "+node+" continue", func() bool {
+	testkit.Eventually(t, time.Minute, "heartbeats of "+node+" continue", func() bool {
 		r, _ := service.ListNodes(t.Context(), &metapb.ListNodesRequest{})
 		for _, n := range r.GetNodes() {
 			if n.GetName() == node {
@@ -34,7 +35,7 @@ func metricsAnswer(t *testing.T, s *cluster.Server) {
 	ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
 	defer cancel()
 	_, _, err := s.Get(ctx, "/metrics")
-	check(t, err)
+	testkit.Check(t, err)
 }
 
 // The device of the leader's --data hangs. Another server leads, and the old leader stays a complete
@@ -47,18 +48,18 @@ func TestHungDataDirectory(t *testing.T) {
 			o, data := ownDataDisk(t)
 			o.TLS = busy
 			r := threeRacks(t, "4MiB", []cluster.Options{o, {TLS: busy}, {TLS: busy}}, "--fault-injection")
-			t.Cleanup(func() { check(t, data.Resume()) })
+			t.Cleanup(func() { testkit.Check(t, data.Resume()) })
 			n1, n2 := r.servers[0], r.servers[1]
 			local := connect(t, n1, volume(t, n1, "local", "4MiB", "--replicas", "1", "--rack", n1.Rack))
 			unwritten := connect(t, n1, r.uris)
 			use(t, local)
 			soundQuorum(t, r.servers)
 
-			check(t, data.Hang())
+			testkit.Check(t, data.Hang())
 			if busy {
 				use(t, unwritten) // needs an allocation
 			}
-			eventually(t, time.Minute, "another server leads", func() bool {
+			testkit.Eventually(t, time.Minute, "another server leads", func() bool {
 				s := namedBy(t, n1, "DataDirectory", "n1", "--data hangs")
 				return s.GetLeader() != "n1" && s.GetEndurance() != ""
 			})
@@ -73,7 +74,7 @@ func TestHungDataDirectory(t *testing.T) {
 			use(t, unwritten)
 			r.whole(t)
 
-			check(t, data.Resume())
+			testkit.Check(t, data.Resume())
 			soundQuorum(t, r.servers)
 		})
 	}
@@ -84,18 +85,18 @@ func TestOnlyServerWithFrozenData(t *testing.T) {
 	t.Parallel()
 	o, data := ownDataDisk(t)
 	s := layout(t, o)
-	t.Cleanup(func() { check(t, data.Resume()) })
+	t.Cleanup(func() { testkit.Check(t, data.Resume()) })
 	ready(t, s)
 	r := connect(t, s, volume(t, s, "v", "4MiB", "--replicas", "1"))
 	use(t, r)
-	check(t, data.Freeze())
+	testkit.Check(t, data.Freeze())
 	cliRefuses(t, s, 1, "volume", "create", "a", "--size", "4MiB", "--replicas", "1", "--timeout", "1s") // blocks the log
 	namedBy(t, s, "DataDirectory", "n1", "--data hangs")
 	heartbeatsContinue(t, s, "n1")
 	mentions(t, cliRefuses(t, s, 1, "volume", "create", "b", "--size", "4MiB", "--replicas", "1", "--timeout", "3s"), "--data hangs")
 	metricsAnswer(t, s)
 	use(t, r)
-	check(t, data.Resume())
+	testkit.Check(t, data.Resume())
 	cli(t, s, "volume", "create", "b", "--size", "4MiB", "--replicas", "1")
 }
 
@@ -113,23 +114,23 @@ func TestOnlyServerWithFullData(t *testing.T) {
 	writeNoise(t, connect(t, s, u), 1, 0, 4*mib)
 
 	var fs unix.Statfs_t
-	check(t, unix.Statfs(data.Point, &fs))
+	testkit.Check(t, unix.Statfs(data.Point, &fs))
 	f, err := os.Create(data.Point + "/syslog")
-	check(t, err)
-	check(t, unix.Fallocate(int(f.Fd()), 0, 0, int64(fs.Bavail)*fs.Bsize-16*mib))
-	check(t, f.Close())
+	testkit.Check(t, err)
+	testkit.Check(t, unix.Fallocate(int(f.Fd()), 0, 0, int64(fs.Bavail)*fs.Bsize-16*mib))
+	testkit.Check(t, f.Close())
 	namedBy(t, s, "DataDirectory", "n1", "--data is nearly full")
 	cli(t, s, "node", "ready", "n1")
 
 	fillData(t, data)
 	namedBy(t, s, "DataDirectory", "n1", "--data is full")
-	check(t, s.Stop())
+	testkit.Check(t, s.Stop())
 	for i := 0; i < 10000 && os.WriteFile(filepath.Join(data.Point, fmt.Sprint(i)), nil, 0o600) == nil; i++ { // takes the socket's inode
 	}
 	remount(t, o.Disks[0])
 	ready(t, s)
 	r, err := openTCP(s, u)
-	check(t, err)
+	testkit.Check(t, err)
 	defer r.Close()
 	verifyNoise(t, r, 1, 0, 4*mib)
 	namedBy(t, s, "DataDirectory", "n1", "--data is full")

@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/loopdisk"
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/test/cluster"
 )
@@ -21,13 +22,13 @@ import (
 func ownDataDisk(t *testing.T) (cluster.Options, *loopdisk.Disk) {
 	t.Helper()
 	needRoot(t)
-	need(t, "mkfs.xfs", "mount", "umount")
+	testkit.Need(t, "mkfs.xfs", "mount", "umount")
 	o := cluster.Options{Dir: tempDir(t)}
 	d, err := loopdisk.New(filepath.Join(o.Dir, "system"), smallestXFS)
-	check(t, err)
-	t.Cleanup(func() { check(t, d.Close()) })
+	testkit.Check(t, err)
+	t.Cleanup(func() { testkit.Check(t, d.Close()) })
 	data := filepath.Join(d.Point, "data")
-	check(t, errors.Join(os.Mkdir(data, 0o700), os.Symlink(data, filepath.Join(o.Dir, "data"))))
+	testkit.Check(t, errors.Join(os.Mkdir(data, 0o700), os.Symlink(data, filepath.Join(o.Dir, "data"))))
 	return o, d
 }
 
@@ -40,7 +41,7 @@ func namedBy(t *testing.T, at *cluster.Server, kind, node, text string) (status 
 			t.Log(status)
 		}
 	}()
-	eventually(t, time.Minute, fmt.Sprintf("the status names %s of %s: %s", kind, node, text), func() bool {
+	testkit.Eventually(t, time.Minute, fmt.Sprintf("the status names %s of %s: %s", kind, node, text), func() bool {
 		ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)
 		defer cancel()
 		status, _ = service.GetStatus(ctx, &metapb.GetStatusRequest{})
@@ -55,12 +56,12 @@ func namedBy(t *testing.T, at *cluster.Server, kind, node, text string) (status 
 func soundQuorum(t *testing.T, servers []*cluster.Server) {
 	t.Helper()
 	service := api(t, servers[0])
-	eventually(t, 2*time.Minute, "all voters count", func() bool {
+	testkit.Eventually(t, 2*time.Minute, "all voters count", func() bool {
 		s, _ := service.GetStatus(t.Context(), &metapb.GetStatusRequest{})
 		return strings.Contains(s.GetEndurance(), "3 voters in 3 racks; survives the loss of any one server")
 	})
 	for _, s := range servers {
-		eventually(t, time.Minute, s.Node+" is ready", func() bool {
+		testkit.Eventually(t, time.Minute, s.Node+" is ready", func() bool {
 			_, err := servers[0].CLI(t.Context(), "node", "ready", s.Node)
 			return err == nil
 		})
@@ -92,9 +93,9 @@ func growLog(t *testing.T, service metapb.MetadataClient, round int) {
 func fillData(t *testing.T, d *loopdisk.Disk) (free func()) {
 	t.Helper()
 	crumbs := filepath.Join(d.Point, "crumbs")
-	check(t, os.Mkdir(crumbs, 0o700))
+	testkit.Check(t, os.Mkdir(crumbs, 0o700))
 	stuff(t, d.Point)
 	for i := 0; os.WriteFile(filepath.Join(crumbs, fmt.Sprint(i)), []byte{1}, 0o600) == nil; i++ {
 	}
-	return func() { check(t, errors.Join(os.Remove(ballast(d.Point)), os.RemoveAll(crumbs))) }
+	return func() { testkit.Check(t, errors.Join(os.Remove(ballast(d.Point)), os.RemoveAll(crumbs))) }
 }

@@ -11,6 +11,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/test/cluster"
 )
@@ -24,12 +25,12 @@ func TestLearnerConfirmsNoRead(t *testing.T) {
 	leader := r.leader(t)
 	service := api(t, leader)
 	_, err := service.ListVolumes(t.Context(), &metapb.ListVolumesRequest{})
-	check(t, err)
+	testkit.Check(t, err)
 	voters := slices.DeleteFunc(slices.Clone(r.servers), func(s *cluster.Server) bool { return s == leader })
 	for _, s := range voters {
-		check(t, s.Signal(syscall.SIGSTOP))
+		testkit.Check(t, s.Signal(syscall.SIGSTOP))
 	}
-	eventually(t, time.Minute, "the other voters have stopped", func() bool {
+	testkit.Eventually(t, time.Minute, "the other voters have stopped", func() bool {
 		return allThreadsStopped(voters[0].PID()) && allThreadsStopped(voters[1].PID())
 	})
 	ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)
@@ -73,7 +74,7 @@ func TestVoterWithFullLog(t *testing.T) {
 
 	n2.Kill()
 	free()
-	eventually(t, time.Minute, "n1 and n3 commit", func() bool {
+	testkit.Eventually(t, time.Minute, "n1 and n3 commit", func() bool {
 		_, err := n1.CLI(t.Context(), "volume", "create", "z", "--size", "4MiB", "--replicas", "1", "--timeout", "5s")
 		return err == nil
 	})
@@ -88,7 +89,7 @@ func TestLeaderWithFullData(t *testing.T) {
 	r := threeRacks(t, "4MiB", []cluster.Options{o, {}, {}})
 	soundQuorum(t, r.servers)
 	free := fillData(t, data)
-	eventually(t, time.Minute, "another server leads", func() bool {
+	testkit.Eventually(t, time.Minute, "another server leads", func() bool {
 		leader := namedBy(t, r.servers[1], "DataDirectory", "n1", "--data is full").GetLeader()
 		return leader != "" && leader != "n1"
 	})
@@ -105,7 +106,7 @@ func TestRevertedDataDirectory(t *testing.T) {
 	n3 := layout(t, cluster.Options{Node: "n3", Rack: "r3", Join: n1.MetadataAddress()})
 	servers, data := []*cluster.Server{n2, n3, n1}, filepath.Join(n1.Dir, "data")
 	save := func(name string) {
-		check(t, n1.Stop())
+		testkit.Check(t, n1.Stop())
 		system(t, "cp", "-a", data, filepath.Join(n1.Dir, name))
 		ready(t, n1)
 	}
@@ -119,8 +120,8 @@ func TestRevertedDataDirectory(t *testing.T) {
 		cli(t, n2, "volume", "create", fmt.Sprint("v", i), "--size", "4MiB", "--replicas", "1")
 		committed := metric(t, n2, "gabion_raft_applied_index")
 		n1.Kill()
-		check(t, os.RemoveAll(data))
-		check(t, os.Rename(filepath.Join(n1.Dir, name), data))
+		testkit.Check(t, os.RemoveAll(data))
+		testkit.Check(t, os.Rename(filepath.Join(n1.Dir, name), data))
 		before := len(n1.Log())
 		ready(t, n1)
 		soundQuorum(t, servers)
@@ -146,7 +147,7 @@ func TestDrainHandsOverTheVote(t *testing.T) {
 	u := volume(t, n1, "v", "4MiB", "--replicas", "1")
 	r := connect(t, n1, u)
 	writeNoise(t, r, 1, 0, 4*mib)
-	check(t, r.disconnect())
+	testkit.Check(t, r.disconnect())
 
 	n2 := layout(t, cluster.Options{Node: "n2", Join: n1.MetadataAddress()})
 	ready(t, n2)
@@ -155,11 +156,11 @@ func TestDrainHandsOverTheVote(t *testing.T) {
 		t.Fatalf("after the drain: %+v", s)
 	}
 	n1.Kill()
-	eventually(t, time.Minute, "n1 is removed", func() bool {
+	testkit.Eventually(t, time.Minute, "n1 is removed", func() bool {
 		_, err := n2.CLI(t.Context(), "node", "remove", "n1")
 		return err == nil
 	})
-	check(t, n2.Stop())
+	testkit.Check(t, n2.Stop())
 	ready(t, n2)
 	verifyNoise(t, connect(t, n2, u), 1, 0, 4*mib)
 }

@@ -9,16 +9,17 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/loopdisk"
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/test/cluster"
 )
 
 func revertibleDisk(t *testing.T) *loopdisk.Disk {
 	t.Helper()
-	need(t, "mkfs.xfs", "mount", "umount")
+	testkit.Need(t, "mkfs.xfs", "mount", "umount")
 	d, err := loopdisk.New(filepath.Join(tempDir(t), "disk"), smallestXFS)
-	check(t, err)
-	t.Cleanup(func() { check(t, d.Close()) })
+	testkit.Check(t, err)
+	t.Cleanup(func() { testkit.Check(t, d.Close()) })
 	return d
 }
 
@@ -28,9 +29,9 @@ func (v *specimen) overwrite(t *testing.T, s *cluster.Server, seed uint64) {
 	v.model = noise(seed, 0, len(v.model))
 	conn := connect(t, s, v.uris)
 	for off := 0; off < len(v.model); off += mib {
-		check(t, conn.write(int64(off), v.model[off:off+mib]))
+		testkit.Check(t, conn.write(int64(off), v.model[off:off+mib]))
 	}
-	check(t, errors.Join(conn.flush(), conn.disconnect()))
+	testkit.Check(t, errors.Join(conn.flush(), conn.disconnect()))
 }
 
 // A disk is reverted to a snapshot from the generation in which its volume is still attached. Its
@@ -46,14 +47,14 @@ func TestH53RevertedDiskIsResynced(t *testing.T) {
 			v := r.specimen(t, n1, "v", 4*mib)
 			v.overwrite(t, n1, 1)
 			time.Sleep(quiet) // the input: only time clears dirty bits
-			check(t, disk.Snapshot("old"))
+			testkit.Check(t, disk.Snapshot("old"))
 			v.overwrite(t, n1, 2)
 			time.Sleep(quiet)
 
 			before := v.state(t, api(t, n1))
 			id := v.disk(t, n3)
-			check(t, n3.Stop())
-			check(t, disk.Revert("old"))
+			testkit.Check(t, n3.Stop())
+			testkit.Check(t, disk.Revert("old"))
 			if v.wrongOn(t, n3) != 0 {
 				t.Fatal("the reverted disk has the new content")
 			}
@@ -87,11 +88,11 @@ func TestH53RevertedOnlyReplicaIsReported(t *testing.T) {
 	ready(t, s)
 	v.overwrite(t, s, 1)
 	old := v.model
-	check(t, disk.Snapshot("old"))
+	testkit.Check(t, disk.Snapshot("old"))
 	v.overwrite(t, s, 2)
 	id := v.disk(t, s)
-	check(t, s.Stop())
-	check(t, disk.Revert("old"))
+	testkit.Check(t, s.Stop())
+	testkit.Check(t, disk.Revert("old"))
 	ready(t, s)
 
 	served := make(chan bool, 1)
@@ -104,7 +105,7 @@ func TestH53RevertedOnlyReplicaIsReported(t *testing.T) {
 		served <- err == nil
 	}()
 	var status string
-	eventually(t, time.Minute, "the status reports the rollback", func() bool {
+	testkit.Eventually(t, time.Minute, "the status reports the rollback", func() bool {
 		status, _ = s.CLI(t.Context(), "status")
 		return len(served) > 0 || strings.Contains(status, "rolled back") && strings.Contains(cli(t, s, "volume", "declare-lost", "v"), "rolled-back")
 	})
@@ -119,5 +120,5 @@ func TestH53RevertedOnlyReplicaIsReported(t *testing.T) {
 	<-served
 	v.model = old
 	v.verify(t, s)
-	eventually(t, time.Minute, "the cause is gone", func() bool { return !strings.Contains(cli(t, s, "status"), "rolled back") })
+	testkit.Eventually(t, time.Minute, "the cause is gone", func() bool { return !strings.Contains(cli(t, s, "status"), "rolled back") })
 }

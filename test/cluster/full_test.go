@@ -7,6 +7,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/test/cluster"
 )
 
@@ -64,7 +65,7 @@ func fullError(t *testing.T, fstype string, size int64) {
 	if err := r.trim(0, 16*mib); err != nil {
 		t.Errorf("trim on a full disk: %v", err)
 	}
-	eventually(t, 30*time.Second, "the trimmed space can be written again", func() bool {
+	testkit.Eventually(t, 30*time.Second, "the trimmed space can be written again", func() bool {
 		return r.write(end+8*mib, ones) == nil
 	})
 	if !strings.Contains(cli(t, s, "volume", "show", "v"), "v") {
@@ -72,7 +73,7 @@ func fullError(t *testing.T, fstype string, size int64) {
 	}
 	cli(t, s, "detach", "v")
 	cli(t, s, "volume", "delete", "v")
-	eventually(t, 60*time.Second, "the deleted volume's space makes room for another", func() bool {
+	testkit.Eventually(t, 60*time.Second, "the deleted volume's space makes room for another", func() bool {
 		return s.CreateVolume(t.Context(), "next", "64MiB", "--on-full", "error") == nil
 	})
 	u, err := s.Attach(t.Context(), "next")
@@ -80,7 +81,7 @@ func fullError(t *testing.T, fstype string, size int64) {
 		t.Fatal(err)
 	}
 	r = connect(t, s, u)
-	eventually(t, 60*time.Second, "the deleted volume's space can be written", func() bool {
+	testkit.Eventually(t, 60*time.Second, "the deleted volume's space can be written", func() bool {
 		return r.write(0, ones) == nil && r.write(32*mib, ones) == nil
 	})
 }
@@ -113,8 +114,8 @@ func fullWait(t *testing.T, fstype string, size int64) {
 		}
 		ended <- nil
 	}()
-	eventually(t, 60*time.Second, "the status tells that writes wait for space", func() bool { return waitsForSpace(t, s) })
-	eventually(t, 10*time.Second, "the event, once it lasts", func() bool { return strings.Contains(cli(t, s, "events"), "VolumeWaitsForSpace") })
+	testkit.Eventually(t, 60*time.Second, "the status tells that writes wait for space", func() bool { return waitsForSpace(t, s) })
+	testkit.Eventually(t, 10*time.Second, "the event, once it lasts", func() bool { return strings.Contains(cli(t, s, "events"), "VolumeWaitsForSpace") })
 	select {
 	case err := <-ended:
 		t.Fatalf("the writer was not held up: %v", err)
@@ -135,7 +136,7 @@ func fullWait(t *testing.T, fstype string, size int64) {
 	if err := other.trim(0, 64*mib); err != nil {
 		t.Errorf("trim beside a waiting write: %v", err)
 	}
-	took := eventually(t, 30*time.Second, "the writer goes on", func() bool { return len(written) > had })
+	took := testkit.Eventually(t, 30*time.Second, "the writer goes on", func() bool { return len(written) > had })
 	t.Logf("the writer went on %v after the trim", took)
 	select {
 	case err := <-ended:

@@ -8,6 +8,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/test/cluster"
@@ -39,17 +40,17 @@ func TestDeadPrimaryIsReplaced(t *testing.T) {
 				victim, others := r.servers[i], slices.Delete(slices.Clone(r.servers), i, i+1)
 				api := metadataOf(t, others...)
 				v, err := api.CreateVolume(t.Context(), &metapb.CreateVolumeRequest{Name: fmt.Sprint(fate.name, leads, round), Size: 1 << 20})
-				check(t, err)
-				check(t, grant(t.Context(), api, v.GetId(), victim.Node))
-				eventually(t, time.Minute, "the victim is to serve, though it may just have returned", func() bool {
+				testkit.Check(t, err)
+				testkit.Check(t, grant(t.Context(), api, v.GetId(), victim.Node))
+				testkit.Eventually(t, time.Minute, "the victim is to serve, though it may just have returned", func() bool {
 					p, err := api.GetPrimary(t.Context(), &metapb.GetPrimaryRequest{VolumeId: v.GetId()})
 					return err == nil && p.GetPrimary().GetNode() == victim.Node
 				})
-				check(t, fate.begin(victim))
+				testkit.Check(t, fate.begin(victim))
 				began := time.Now()
-				check(t, replace(t.Context(), api, v.GetId(), victim.Node))
+				testkit.Check(t, replace(t.Context(), api, v.GetId(), victim.Node))
 				took = append(took, time.Since(began))
-				check(t, fate.end(victim))
+				testkit.Check(t, fate.end(victim))
 			}
 			longest := slices.Max(took)
 			t.Logf("primary %s, leader: %v: another had the grant after %v", fate.name, leads, took)
@@ -94,7 +95,7 @@ func metadataOf(t *testing.T, servers ...*cluster.Server) *client.Client {
 		addresses = append(addresses, s.MetadataAddress())
 	}
 	c, err := client.Dial(addresses)
-	check(t, err)
+	testkit.Check(t, err)
 	t.Cleanup(func() { _ = c.Close() })
 	return c
 }
@@ -104,7 +105,7 @@ func metadataOf(t *testing.T, servers ...*cluster.Server) *client.Client {
 func (r *racks) settled(t *testing.T) (leader *cluster.Server) {
 	t.Helper()
 	api := metadataOf(t, r.servers...)
-	eventually(t, time.Minute, "the cell is whole", func() bool {
+	testkit.Eventually(t, time.Minute, "the cell is whole", func() bool {
 		ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)
 		defer cancel()
 		nodes, err := api.ListNodes(ctx, &metapb.ListNodesRequest{})

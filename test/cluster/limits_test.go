@@ -14,6 +14,7 @@ import (
 	"golang.org/x/sync/errgroup"
 	"golang.org/x/sys/unix"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/test/cluster"
@@ -61,11 +62,11 @@ func TestLargestFileUnknownToMetadata(t *testing.T) {
 	writeGives(t, r, 0, nil)
 	writeGives(t, r, 1<<40, eNoSpace)
 	writeGives(t, r, 1<<30, nil)
-	eventually(t, time.Minute, "an event names the limit", func() bool { return strings.Contains(cli(t, s, "events"), "FileSizeLimit") })
+	testkit.Eventually(t, time.Minute, "an event names the limit", func() bool { return strings.Contains(cli(t, s, "events"), "FileSizeLimit") })
 
 	r = connect(t, s, volume(t, s, "grows", fmt.Sprint(limit)))
 	writeGives(t, r, limit-4096, nil)
-	eventually(t, time.Minute, "the growth is pending", func() bool {
+	testkit.Eventually(t, time.Minute, "the growth is pending", func() bool {
 		cliRefuses(t, s, 1, "volume", "resize", "grows", "--size", "2TiB", "--timeout", "1s")
 		return strings.Contains(cli(t, s, "volume", "show", "grows"), "growing to")
 	})
@@ -76,7 +77,7 @@ func TestLargestFileUnknownToMetadata(t *testing.T) {
 
 	ready(t, layout(t, cluster.Options{Node: "n2", Join: s.MetadataAddress()}))
 	cli(t, s, "node", "drain", s.Node)
-	eventually(t, time.Minute, "the volume grows on the other disk", func() bool { return show(t, s, "grows").Size == 2<<40 })
+	testkit.Eventually(t, time.Minute, "the volume grows on the other disk", func() bool { return show(t, s, "grows").Size == 2<<40 })
 }
 
 // paddingIDs are ids for n images. The soak creates a volume for each, which takes minutes.
@@ -132,12 +133,12 @@ func TestManyImages(t *testing.T) {
 	ready(t, s)
 
 	client := api(t, s)
-	took := eventually(t, 2*time.Minute, "the usage of the written volumes is listed", func() bool {
+	took := testkit.Eventually(t, 2*time.Minute, "the usage of the written volumes is listed", func() bool {
 		r, err := client.ListVolumes(t.Context(), &metapb.ListVolumesRequest{MaxEntries: written})
 		return err == nil && !slices.ContainsFunc(r.GetVolumes(), func(v *metapb.Volume) bool { return v.GetUsed() == 0 })
 	})
 	listed := time.Now()
-	eventually(t, time.Minute, "another heartbeat arrives", func() bool {
+	testkit.Eventually(t, time.Minute, "another heartbeat arrives", func() bool {
 		r, err := client.ListNodes(t.Context(), &metapb.ListNodesRequest{})
 		return err == nil && r.GetNodes()[0].GetSeenAt() > listed.UnixNano()
 	})

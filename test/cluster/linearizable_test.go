@@ -14,6 +14,7 @@ import (
 
 	"github.com/anishathalye/porcupine"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/nbd/client"
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -117,7 +118,7 @@ func TestBlocksAreRegisters(t *testing.T) {
 	r := threeRacks(t, "24MiB", nil, "--io-mode", "direct")
 	c := r.dial(t)
 	for round := range scaled(2, 50) {
-		check(t, linearizable(t, c, random, nil, func() { r.suffer(t, r.servers[1+round%2], troubles()[round%2]) }))
+		testkit.Check(t, linearizable(t, c, random, nil, func() { r.suffer(t, r.servers[1+round%2], troubles()[round%2]) }))
 	}
 }
 

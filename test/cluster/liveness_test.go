@@ -11,6 +11,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/test/cluster"
 )
 
@@ -24,15 +25,15 @@ func TestDrainCompletesAWaitingWrite(t *testing.T) {
 	c := connect(t, n1, r.uris)
 	data := bytes.Repeat([]byte{7}, mib)
 	for off := int64(0); off < 96*mib; off += 16 * mib {
-		check(t, c.write(off, data))
+		testkit.Check(t, c.write(off, data))
 	}
-	check(t, c.flush())
+	testkit.Check(t, c.flush())
 
 	stuff(t, n2.Disks[0])
 	stuff(t, n3.Disks[0])
 	_, err := c.send(cmdWrite, 0, mib, len(data), data)
-	check(t, err)
-	eventually(t, time.Minute, "the write waits for space", func() bool { return waitsForSpace(t, n1) })
+	testkit.Check(t, err)
+	testkit.Eventually(t, time.Minute, "the write waits for space", func() bool { return waitsForSpace(t, n1) })
 
 	r.servers = []*cluster.Server{n1}
 	for i, full := range []*cluster.Server{n2, n3} {
@@ -43,12 +44,12 @@ func TestDrainCompletesAWaitingWrite(t *testing.T) {
 	}
 	t.Logf("the drain took %v", r.only(t, n2)+r.only(t, n3))
 
-	check(t, c.SetDeadline(time.Now().Add(time.Minute)))
+	testkit.Check(t, c.SetDeadline(time.Now().Add(time.Minute)))
 	if _, err := c.receive(nil); err != nil {
 		t.Fatalf("the write that waited: %v", err)
 	}
 	checkFilled(t, c, 2*mib, data)
-	check(t, c.flush())
+	testkit.Check(t, c.flush())
 	r.identical(t)
 }
 
@@ -56,7 +57,7 @@ func TestDrainCompletesAWaitingWrite(t *testing.T) {
 // left, and `volume map` names the ranges that have none.
 func TestDamageStaysLocal(t *testing.T) {
 	t.Parallel()
-	need(t, "qemu-img")
+	testkit.Need(t, "qemu-img")
 	const groups, groupSize = 64, 1 << 30
 	servers := map[string]*cluster.Server{}
 	for i := range 9 {
@@ -75,7 +76,7 @@ func TestDamageStaysLocal(t *testing.T) {
 	cli(t, n1, "rebalance", "pause")
 	var cordoned []string
 	for group := range groups {
-		check(t, c.write(int64(group)*groupSize, content(group)))
+		testkit.Check(t, c.write(int64(group)*groupSize, content(group)))
 		if group%10 == 9 {
 			ranges, rack := volumeMap(t, n1), fmt.Sprint("r", len(cordoned)%3+1)
 			set := ranges[len(cordoned)].Nodes
@@ -87,11 +88,11 @@ func TestDamageStaysLocal(t *testing.T) {
 	for _, node := range cordoned {
 		cli(t, n1, "node", "uncordon", node)
 	}
-	check(t, c.flush())
-	check(t, c.disconnect())
+	testkit.Check(t, c.flush())
+	testkit.Check(t, c.disconnect())
 
 	var voters []string
-	eventually(t, 2*time.Minute, "there are five voters", func() bool {
+	testkit.Eventually(t, 2*time.Minute, "there are five voters", func() bool {
 		voters = statusOf(t, n1).Voters
 		return len(voters) == 5
 	})
@@ -110,7 +111,7 @@ func TestDamageStaysLocal(t *testing.T) {
 	readable, got := 0, make([]byte, 4096)
 	for _, r := range ranges {
 		for off := r.Offset; off < r.Offset+r.Length && !allAmong(r.Nodes, dead); off += groupSize {
-			check(t, c.SetDeadline(time.Now().Add(time.Minute)))
+			testkit.Check(t, c.SetDeadline(time.Now().Add(time.Minute)))
 			if err := c.read(off, got); err != nil || !bytes.Equal(got, content(int(off/groupSize))) {
 				t.Fatalf("offset %d on %v, with %v dead: first byte %d, %v", off, r.Nodes, dead, got[0], err)
 			}
@@ -121,10 +122,10 @@ func TestDamageStaysLocal(t *testing.T) {
 	if readable == 0 {
 		t.Fatal("the volume lies on one set of servers, so nothing was tested")
 	}
-	eventually(t, time.Minute, "the map tells the lost ranges from the readable ones", func() bool {
+	testkit.Eventually(t, time.Minute, "the map tells the lost ranges from the readable ones", func() bool {
 		return !slices.ContainsFunc(volumeMap(t, survivor), func(r mapped) bool { return r.Readable == allAmong(r.Nodes, dead) })
 	})
-	eventually(t, time.Minute, "the status points to the map", func() bool {
+	testkit.Eventually(t, time.Minute, "the status points to the map", func() bool {
 		return strings.Contains(cli(t, survivor, "status", "--all"), "gabion volume map")
 	})
 
@@ -148,7 +149,7 @@ type mapped struct {
 
 func volumeMap(t *testing.T, s *cluster.Server) (ranges []mapped) {
 	t.Helper()
-	check(t, json.Unmarshal([]byte(cli(t, s, "volume", "map", "v", "-o", "json")), &ranges))
+	testkit.Check(t, json.Unmarshal([]byte(cli(t, s, "volume", "map", "v", "-o", "json")), &ranges))
 	return ranges
 }
 

@@ -8,6 +8,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/test/cluster"
 )
 
@@ -21,15 +22,15 @@ func TestH38OnlyAnOldCopyIsLeft(t *testing.T) {
 	n1, n2, n3 := r.servers[0], r.servers[1], r.servers[2]
 	old, newer := page('a'), page('b')
 	conn := connect(t, n1, r.uris)
-	check(t, conn.write(0, old))
-	check(t, conn.write(1<<20, old))
-	check(t, conn.flush())
+	testkit.Check(t, conn.write(0, old))
+	testkit.Check(t, conn.write(1<<20, old))
+	testkit.Check(t, conn.flush())
 	n3.Kill()
-	check(t, conn.write(0, newer)) // answered when n3 is out
-	const born = 3 << 29           // in a part of the volume that n3 never had
-	check(t, conn.write(born, newer))
-	check(t, conn.flush())
-	check(t, conn.Close())
+	testkit.Check(t, conn.write(0, newer)) // answered when n3 is out
+	const born = 3 << 29                   // in a part of the volume that n3 never had
+	testkit.Check(t, conn.write(born, newer))
+	testkit.Check(t, conn.flush())
+	testkit.Check(t, conn.Close())
 	was := n1.Disks
 	for _, s := range []*cluster.Server{n1, n2} {
 		replaceDisk(t, s)
@@ -49,18 +50,18 @@ func TestH38OnlyAnOldCopyIsLeft(t *testing.T) {
 	}
 	cli(t, n3, "volume", "declare-lost", "v", "--copy", disk, "--yes", "v")
 	began, got := time.Now(), make([]byte, len(old))
-	check(t, connect(t, n3, r.uris).read(0, got))
+	testkit.Check(t, connect(t, n3, r.uris).read(0, got))
 	t.Logf("served %v after it was declared", time.Since(began))
 	if !bytes.Equal(got, old) {
 		t.Errorf("the old copy has %q, not %q", got[:1], old[:1])
 	}
 	conn = connect(t, n3, r.uris)
-	check(t, conn.read(born, got))
+	testkit.Check(t, conn.read(born, got))
 	if !bytes.Equal(got, make([]byte, len(got))) {
 		t.Errorf("what the copy never had is %q, not zeros", got[:1])
 	}
-	check(t, conn.write(born, old))
-	check(t, conn.flush())
+	testkit.Check(t, conn.write(born, old))
+	testkit.Check(t, conn.flush())
 	if _, err := n3.CLI(t.Context(), "volume", "declare-lost", "v", "--copy", disk, "--yes", "v"); err == nil {
 		t.Error("a volume that is served was declared lost")
 	}
@@ -68,11 +69,11 @@ func TestH38OnlyAnOldCopyIsLeft(t *testing.T) {
 	n1.Kill()
 	n1.Disks = was // it was not lost, after all
 	ready(t, n1)
-	eventually(t, time.Minute, "the disk that returned has caught up", func() bool {
+	testkit.Eventually(t, time.Minute, "the disk that returned has caught up", func() bool {
 		return metric(t, n3, "gabion_volume_members", `state="in"`) == 2
 	})
 	image, err := os.Open(filepath.Join(was[0], "volumes", r.uris.VolumeID(), "head.img"))
-	check(t, err)
+	testkit.Check(t, err)
 	defer image.Close()
 	for _, off := range []int64{0, 1 << 20, born} {
 		if _, err := image.ReadAt(got, off); err != nil || !bytes.Equal(got, old) {
@@ -86,7 +87,7 @@ func replaceDisk(t *testing.T, s *cluster.Server) {
 	t.Helper()
 	s.Kill()
 	empty := filepath.Join(s.Dir, "replacement")
-	check(t, os.Mkdir(empty, 0o700))
+	testkit.Check(t, os.Mkdir(empty, 0o700))
 	s.Disks = []string{empty}
 	ready(t, s)
 }

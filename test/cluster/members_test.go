@@ -17,6 +17,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/nbd/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/test/cluster"
@@ -77,9 +78,9 @@ func threeRacks(t *testing.T, volumeSize string, there []cluster.Options, flags 
 func (r *racks) dial(t *testing.T) *client.Client {
 	t.Helper()
 	target, err := client.ParseURI(r.uris.TCP)
-	check(t, err)
+	testkit.Check(t, err)
 	c, err := client.Dial(t.Context(), target, client.Config{Connections: 2})
-	check(t, err)
+	testkit.Check(t, err)
 	t.Cleanup(c.Abort)
 	return c
 }
@@ -88,7 +89,7 @@ func (r *racks) dial(t *testing.T) *client.Client {
 func (r *racks) whole(t *testing.T) time.Duration {
 	t.Helper()
 	service := api(t, r.servers[0])
-	return eventually(t, time.Minute, "every copy counts", func() bool {
+	return testkit.Eventually(t, time.Minute, "every copy counts", func() bool {
 		v, err := service.GetVolume(t.Context(), &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Id: r.uris.VolumeID()}})
 		out := func(m *metapb.Member) bool { return m.State != metapb.Member_IN }
 		return err == nil && v.Grant.GetOpened() && len(v.Members) == len(r.servers) && !slices.ContainsFunc(v.Members, out)
@@ -214,25 +215,18 @@ type trouble struct {
 
 func troubles() []trouble {
 	signal := func(sig syscall.Signal) func(*testing.T, *cluster.Server) {
-		return func(t *testing.T, s *cluster.Server) { check(t, s.Signal(sig)) }
+		return func(t *testing.T, s *cluster.Server) { testkit.Check(t, s.Signal(sig)) }
 	}
 	passes := func(*testing.T, *cluster.Server) {}
 	brief, rounds := time.Second, scaled(1, 100)
 	return []trouble{
 		{name: "killed", begin: func(_ *testing.T, s *cluster.Server) { s.Kill() }, end: func(t *testing.T, s *cluster.Server) { ready(t, s) }, lasts: brief, rounds: rounds},
 		{name: "frozen", begin: signal(syscall.SIGSTOP), end: signal(syscall.SIGCONT), lasts: time.Duration(scaled(1, 60)) * time.Second, rounds: scaled(1, 10)},
-		{name: "cut off", begin: func(t *testing.T, s *cluster.Server) { check(t, s.In.Cut()) }, end: func(t *testing.T, s *cluster.Server) { check(t, s.In.Mend()) }, lasts: brief, rounds: rounds},
-		{name: "its disk is full", begin: stuffAroundImages, end: func(t *testing.T, s *cluster.Server) { check(t, os.Remove(ballast(s.Disks[0]))) }, stays: true, lasts: brief, rounds: rounds},
+		{name: "cut off", begin: func(t *testing.T, s *cluster.Server) { testkit.Check(t, s.In.Cut()) }, end: func(t *testing.T, s *cluster.Server) { testkit.Check(t, s.In.Mend()) }, lasts: brief, rounds: rounds},
+		{name: "its disk is full", begin: stuffAroundImages, end: func(t *testing.T, s *cluster.Server) { testkit.Check(t, os.Remove(ballast(s.Disks[0]))) }, stays: true, lasts: brief, rounds: rounds},
 		{name: "each answer 30 ms late", begin: func(t *testing.T, s *cluster.Server) { arm(t, s, `{"point":"link.request","delay":"30ms"}`) }, end: disarm, stays: true, lasts: brief, rounds: rounds},
 		{name: "its disk cannot write", begin: func(t *testing.T, s *cluster.Server) { arm(t, s, `{"point":"disk.write","error":"io","count":1}`) }, end: passes, lasts: brief, rounds: rounds},
 		{name: "its disk cannot sync", begin: func(t *testing.T, s *cluster.Server) { arm(t, s, `{"point":"disk.sync","error":"io","count":1}`) }, end: passes, lasts: brief, rounds: rounds},
-	}
-}
-
-func check(t *testing.T, err error) {
-	t.Helper()
-	if err != nil {
-		t.Fatal(err)
 	}
 }
 
@@ -243,11 +237,11 @@ func ballast(disk string) string { return filepath.Join(disk, "ballast") }
 func stuffAroundImages(t *testing.T, s *cluster.Server) {
 	t.Helper()
 	images, err := filepath.Glob(filepath.Join(s.Disks[0], "volumes", "*", "head.img"))
-	check(t, err)
+	testkit.Check(t, err)
 	for _, path := range images {
 		f, err := os.OpenFile(path, os.O_WRONLY, 0)
-		check(t, err)
-		check(t, errors.Join(unix.Fallocate(int(f.Fd()), 0, 0, loadSize), f.Close()))
+		testkit.Check(t, err)
+		testkit.Check(t, errors.Join(unix.Fallocate(int(f.Fd()), 0, 0, loadSize), f.Close()))
 	}
 	stuff(t, s.Disks[0])
 }
@@ -256,13 +250,13 @@ func stuffAroundImages(t *testing.T, s *cluster.Server) {
 func stuff(t *testing.T, disk string) {
 	t.Helper()
 	f, err := os.Create(ballast(disk))
-	check(t, err)
-	defer func() { check(t, f.Close()) }()
+	testkit.Check(t, err)
+	defer func() { testkit.Check(t, f.Close()) }()
 	for off, step := int64(0), int64(16*mib); step >= 4096; {
 		if err := unix.Fallocate(int(f.Fd()), 0, off, step); errors.Is(err, unix.ENOSPC) {
 			step /= 2
 		} else if !errors.Is(err, unix.EINTR) {
-			check(t, err)
+			testkit.Check(t, err)
 			off += step
 		}
 	}
@@ -291,7 +285,7 @@ func TestMembersFail(t *testing.T) {
 	if err := conn.zero(0, loadSize); err != nil { // a full disk holds up what needs space, and nothing else
 		t.Fatal(err)
 	}
-	check(t, conn.Close())
+	testkit.Check(t, conn.Close())
 	all := troubles()
 	stalls := make([][]time.Duration, len(all))
 	for round := 0; ; round++ {
@@ -332,14 +326,14 @@ func TestLeaderAndMemberKilled(t *testing.T) {
 	l := newLoad(t, "v", r.uris, false)
 	for round := range scaled(1, 20) {
 		var victim *cluster.Server
-		eventually(t, time.Minute, "another than the load's server leads, and all vote", func() bool {
+		testkit.Eventually(t, time.Minute, "another than the load's server leads, and all vote", func() bool {
 			if victim = r.leader(t); victim == first { // a graceful stop hands over
-				check(t, first.Stop())
+				testkit.Check(t, first.Stop())
 				ready(t, first)
 			}
 			return victim != first
 		})
-		check(t, connect(t, first, r.uris).zero(0, loadGrain)) // allocates all replicas
+		testkit.Check(t, connect(t, first, r.uris).zero(0, loadGrain)) // allocates all replicas
 		r.whole(t)
 		if primary, _ := r.primary(t); primary == victim {
 			cli(t, first, "volume", "move", "v", "--to", first.Node)
@@ -351,7 +345,7 @@ func TestLeaderAndMemberKilled(t *testing.T) {
 // leader waits until all servers are voters, and returns the Raft leader.
 func (r *racks) leader(t *testing.T) (leader *cluster.Server) {
 	t.Helper()
-	eventually(t, time.Minute, "all vote", func() bool {
+	testkit.Eventually(t, time.Minute, "all vote", func() bool {
 		s := statusOf(t, r.servers[0])
 		i := slices.IndexFunc(r.servers, func(one *cluster.Server) bool { return one.Node == s.Leader })
 		if i < 0 || len(s.Voters) < len(r.servers) {
@@ -370,7 +364,7 @@ func (r *racks) suffer(t *testing.T, victim *cluster.Server, trouble trouble) (e
 	before := r.left()
 	trouble.begin(t, victim)
 	if !trouble.stays {
-		eventually(t, time.Minute, "the member is taken out", func() bool { return r.left() > before })
+		testkit.Eventually(t, time.Minute, "the member is taken out", func() bool { return r.left() > before })
 	}
 	<-time.After(trouble.lasts) // it misses something
 	trouble.end(t, victim)
@@ -433,7 +427,7 @@ func TestCatchUpTraffic(t *testing.T) {
 	}{{"nothing missed", 0, false}, {"overwritten meanwhile", missed, false}, {"and the primary restarted", missed, true}} {
 		before := r.left()
 		member.Kill()
-		eventually(t, time.Minute, "the member is taken out", func() bool { return r.left() > before })
+		testkit.Eventually(t, time.Minute, "the member is taken out", func() bool { return r.left() > before })
 		fillWith(byte(len(step.name)), total/2, step.missed)
 		if step.forget {
 			primary.Kill()
@@ -460,17 +454,17 @@ func TestMemoryOfHundredVolumes(t *testing.T) {
 	random := seeded(t)
 	for i := range volumes {
 		u, err := r.servers[0].Attach(t.Context(), fmt.Sprintf("v%04d", i))
-		check(t, err)
+		testkit.Check(t, err)
 		serving := slices.IndexFunc(r.servers, func(s *cluster.Server) bool { return strings.Contains(u.TCP, fmt.Sprintf(":%d/", s.Ports.NBD)) })
 		conn := connect(t, r.servers[serving], u)
 		for range writes {
-			check(t, conn.write(random.Int64N(1<<18)*4096, make([]byte, 4096)))
+			testkit.Check(t, conn.write(random.Int64N(1<<18)*4096, make([]byte, 4096)))
 		}
-		check(t, conn.flush())
+		testkit.Check(t, conn.flush())
 	}
 	for _, s := range r.servers {
 		n, err := cluster.RSS(s.PID())
-		check(t, err)
+		testkit.Check(t, err)
 		t.Logf("%s: %.1f MiB resident with %d open volumes (goal 128)", s.Node, float64(n)/mib, volumes)
 		if n > 2*128*mib {
 			t.Errorf("%s has %d bytes resident", s.Node, n)

@@ -13,6 +13,7 @@ import (
 
 	"google.golang.org/grpc/codes"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/test/cluster"
@@ -217,7 +218,7 @@ func TestH19FsyncFailsOnce(t *testing.T) {
 	}
 	for i := range uris {
 		name := fmt.Sprintf("v%d", i)
-		eventually(t, 30*time.Second, name+" is served again", func() bool {
+		testkit.Eventually(t, 30*time.Second, name+" is served again", func() bool {
 			r, err := openAt("unix", s.Socket, uris[i])
 			if err != nil {
 				return false

@@ -13,6 +13,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/test/cluster"
 )
@@ -32,7 +33,7 @@ func TestOperatorFindsAndReportsAnOutage(t *testing.T) {
 
 	t.Run("healthy", func(t *testing.T) {
 		cli(t, n1, "volume", "resize", "v", "--size", "+16mib")
-		eventually(t, 3*patience, "the volume has grown", func() bool { return strings.Contains(c.ask(t, "volume", "list", "v"), "v 32MiB") })
+		testkit.Eventually(t, 3*patience, "the volume has grown", func() bool { return strings.Contains(c.ask(t, "volume", "list", "v"), "v 32MiB") })
 		mentions(t, c.ask(t, "volume", "list", "--health", "healthy", "--primary", "n1", "--node", "n3"), " 3 healthy n1 ")
 		mentions(t, c.ask(t, "node", "show", "n1"), "state up", "primary of 1 volume: v", "replicas of 1 volume: v", "online", "% 1 ")
 		files := c.bundle(t)
@@ -47,10 +48,10 @@ func TestOperatorFindsAndReportsAnOutage(t *testing.T) {
 
 	n3.Kill()
 	t.Run("one server down", func(t *testing.T) {
-		eventually(t, 3*patience, "the volume is degraded", func() bool {
+		testkit.Eventually(t, 3*patience, "the volume is degraded", func() bool {
 			return strings.Contains(c.ask(t, "volume", "list", "--health", "unhealthy", "--disk", "n3:"+n3.Disks[0]), " 3 degraded n1 ")
 		})
-		eventually(t, 3*patience, "the node's history has the outage", func() bool { return strings.Contains(c.ask(t, "node", "show", "n3"), "NodeDown") })
+		testkit.Eventually(t, 3*patience, "the node's history has the outage", func() bool { return strings.Contains(c.ask(t, "node", "show", "n3"), "NodeDown") })
 		mentions(t, c.ask(t, "node", "show", "n3"), "state down", "unhealthy 1 volume: v", "ERROR: node n3")
 		files := c.bundle(t)
 		mentions(t, files["unhealthy-volumes.json"], `"name": "v"`, `"away": true`)
@@ -59,7 +60,7 @@ func TestOperatorFindsAndReportsAnOutage(t *testing.T) {
 
 	n2.Kill()
 	t.Run("no quorum", func(t *testing.T) {
-		eventually(t, 3*patience, "the quorum is lost", func() bool {
+		testkit.Eventually(t, 3*patience, "the quorum is lost", func() bool {
 			out, _ := n1.CLI(t.Context(), "status", "-o", "json")
 			return strings.Contains(out, "No leader")
 		})
@@ -86,7 +87,7 @@ func startOperated(t *testing.T) *operated {
 		"s3":      fmt.Sprintf("[default]\naws_access_key_id = id\naws_secret_access_key = %s\naws_session_token = %s\n", accessKey, sessionToken),
 		"targets": fmt.Sprintf("targets:\n  default: {url: s3://backups/b, endpoint: %q, region: r, credentials-file: s3, key-file: key}\n", s3.URL),
 	} {
-		check(t, os.WriteFile(filepath.Join(dir, name), []byte(text), 0o600))
+		testkit.Check(t, os.WriteFile(filepath.Join(dir, name), []byte(text), 0o600))
 	}
 	var disks []cluster.Options
 	for range 3 { // snapshots need reflinks
@@ -96,7 +97,7 @@ func startOperated(t *testing.T) *operated {
 	r := threeRacks(t, "16MiB", withTLS(disks), "--backup-targets", filepath.Join(dir, "targets"), "--fault-injection")
 	n1 := r.servers[0]
 	service := api(t, n1)
-	check(t, sessionAt(t, n1, r.uris).WriteDurable([]byte(strings.Repeat(markerData, 256)), 0))
+	testkit.Check(t, sessionAt(t, n1, r.uris).WriteDurable([]byte(strings.Repeat(markerData, 256)), 0))
 	r.whole(t)
 	cli(t, n1, "volume", "move", "v", "--to", "n1")
 	cli(t, n1, "volume", "set", "v", "--backup-schedule", "5s")
@@ -105,8 +106,8 @@ func startOperated(t *testing.T) *operated {
 	cli(t, n1, "credentials", "create", "read-only:support", "--file", c.readOnly)
 	c.secrets["the backup key"], c.secrets["the volume's data"] = []byte(scheduledKey), []byte(markerData)
 	c.secrets["the S3 key"], c.secrets["the S3 session token"] = []byte(accessKey), []byte(sessionToken)
-	eventually(t, 3*patience, "a backup fails", func() bool { return strings.Contains(c.ask(t, "volume", "show", "v"), "AccessDenied") })
-	eventually(t, 3*patience, "all servers vote", func() bool {
+	testkit.Eventually(t, 3*patience, "a backup fails", func() bool { return strings.Contains(c.ask(t, "volume", "show", "v"), "AccessDenied") })
+	testkit.Eventually(t, 3*patience, "all servers vote", func() bool {
 		status, _ := service.GetStatus(t.Context(), &metapb.GetStatusRequest{}) // none during an election
 		return len(status.GetVoters()) == 3
 	})
@@ -128,15 +129,15 @@ func (c *operated) bundle(t *testing.T, flags ...string) map[string]string {
 	}
 	c.ask(t, append([]string{"support-bundle", path}, flags...)...)
 	f, err := os.Open(path)
-	check(t, err)
+	testkit.Check(t, err)
 	defer f.Close()
 	z, err := gzip.NewReader(f)
-	check(t, err)
+	testkit.Check(t, err)
 	files, archive := map[string]string{}, tar.NewReader(z)
 	for h, err := archive.Next(); !errors.Is(err, io.EOF); h, err = archive.Next() {
-		check(t, err)
+		testkit.Check(t, err)
 		content, err := io.ReadAll(archive)
-		check(t, err)
+		testkit.Check(t, err)
 		_, name, _ := strings.Cut(h.Name, "/")
 		files[name] = string(content)
 		c.secrets.absentFrom(t, name, files[name])

@@ -11,6 +11,8 @@ import (
 	"syscall"
 	"testing"
 	"time"
+
+	"github.com/gabion-storage/gabion/internal/testkit"
 )
 
 func TestDemoKeepsTheWebPageRunning(t *testing.T) {
@@ -51,5 +53,5 @@ func TestDemoKeepsTheWebPageRunning(t *testing.T) {
 		t.Fatalf("the page at %q lists %q: %v", url, body, err)
 	}
 	kill()
-	eventually(t, time.Minute, "the printed kill command stops the page", func() bool { _, err := volumes(); return err != nil })
+	testkit.Eventually(t, time.Minute, "the printed kill command stops the page", func() bool { _, err := volumes(); return err != nil })
 }

@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/test/cluster"
 )
 
@@ -20,7 +21,7 @@ func TestEventsRecordTheOutageOfTheLeader(t *testing.T) {
 	}
 	recorded := func(s *cluster.Server, kind string) {
 		t.Helper()
-		eventually(t, time.Minute, s.Node+" lists "+kind, func() bool { return strings.Contains(outages(s), kind) })
+		testkit.Eventually(t, time.Minute, s.Node+" lists "+kind, func() bool { return strings.Contains(outages(s), kind) })
 	}
 
 	leader.Kill()

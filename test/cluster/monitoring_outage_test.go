@@ -9,6 +9,7 @@ import (
 	"time"
 	"unicode/utf8"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/test/cluster"
 )
@@ -29,9 +30,9 @@ func awaitCauses(t *testing.T, at *cluster.Server, conditions int, want ...shown
 		Conditions []struct{}   `json:"conditions"`
 	}
 	defer func() { t.Logf("%d conditions have the causes %+v", len(status.Conditions), status.Causes) }()
-	eventually(t, 3*time.Minute, "the status has the expected causes", func() bool {
+	testkit.Eventually(t, 3*time.Minute, "the status has the expected causes", func() bool {
 		status.Causes = nil
-		check(t, json.Unmarshal([]byte(cli(t, at, "status", "-o", "json")), &status))
+		testkit.Check(t, json.Unmarshal([]byte(cli(t, at, "status", "-o", "json")), &status))
 		return slices.Equal(status.Causes, want) && len(status.Conditions) >= conditions
 	})
 }
@@ -41,7 +42,7 @@ func awaitCauses(t *testing.T, at *cluster.Server, conditions int, want ...shown
 func fitsOnAScreen(t *testing.T, at, down *cluster.Server, problems string) {
 	t.Helper()
 	var text string
-	eventually(t, time.Minute, "the status has "+problems, func() bool {
+	testkit.Eventually(t, time.Minute, "the status has "+problems, func() bool {
 		text = cli(t, at, "status")
 		return strings.HasPrefix(text, problems)
 	})
@@ -63,7 +64,7 @@ func TestMonitoringOutageOfAThousandVolumes(t *testing.T) {
 	const volumes, busy = 1000, 300
 	r := threeRacks(t, "24MiB", nil)
 	n1, n3 := r.servers[0], r.servers[2]
-	eventually(t, time.Minute, "all servers vote", func() bool { return len(statusOf(t, n1).Voters) == 3 })
+	testkit.Eventually(t, time.Minute, "all servers vote", func() bool { return len(statusOf(t, n1).Voters) == 3 })
 	all, service := r.volumeUsers(t, volumes), api(t, n1)
 	write := func(v *volumeUser) error {
 		if err := v.connect(); err != nil {
@@ -81,7 +82,7 @@ func TestMonitoringOutageOfAThousandVolumes(t *testing.T) {
 		_, err := n1.CLI(t.Context(), "status", "--check")
 		return err == nil
 	}
-	eventually(t, time.Minute, "status --check passes", checkPasses)
+	testkit.Eventually(t, time.Minute, "status --check passes", checkPasses)
 
 	n3.Kill()
 	forAll(t, all[:busy], 32, func(v *volumeUser) error {
@@ -101,7 +102,7 @@ func TestMonitoringOutageOfAThousandVolumes(t *testing.T) {
 	cli(t, n1, "rebalance", "resume")
 
 	ready(t, n3)
-	eventually(t, 5*time.Minute, "status --check passes again", checkPasses)
+	testkit.Eventually(t, 5*time.Minute, "status --check passes again", checkPasses)
 	events := cli(t, n1, "events")
 	down, up := strings.Index(events, `node "n3" is down`), strings.LastIndex(events, `node "n3" is up again`)
 	if down < 0 || up < down {

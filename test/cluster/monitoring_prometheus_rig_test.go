@@ -20,6 +20,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/daemon"
 	"github.com/gabion-storage/gabion/test/cluster"
 )
@@ -34,7 +35,7 @@ const (
 func sourceFile(t *testing.T, path string) string {
 	t.Helper()
 	text, err := os.ReadFile(filepath.Join("..", "..", path))
-	check(t, err)
+	testkit.Check(t, err)
 	return string(text)
 }
 
@@ -43,13 +44,13 @@ func sourceFile(t *testing.T, path string) string {
 func serveHTTP(t *testing.T, flag, path string, line ...string) (address string) {
 	t.Helper()
 	ports, err := daemon.FreePorts(1)
-	check(t, err)
+	testkit.Check(t, err)
 	address = fmt.Sprint("127.0.0.1:", ports[0])
 	var log strings.Builder
 	cmd := exec.Command(line[0], append(line[1:], flag+"="+address)...)
 	cmd.Stdout, cmd.Stderr = &log, &log
 	cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
-	check(t, cmd.Start())
+	testkit.Check(t, cmd.Start())
 	t.Cleanup(func() {
 		_ = cmd.Process.Kill()
 		_ = cmd.Wait()
@@ -57,7 +58,7 @@ func serveHTTP(t *testing.T, flag, path string, line ...string) (address string)
 			t.Logf("log of %s:\n%s", line[0], &log)
 		}
 	})
-	eventually(t, 3*patience, line[0]+" is ready", func() bool {
+	testkit.Eventually(t, 3*patience, line[0]+" is ready", func() bool {
 		_, err := fetchPage(address + path)
 		return err == nil
 	})
@@ -85,7 +86,7 @@ func startCSIController(t *testing.T, s *cluster.Server) (string, csi.IdentityCl
 	address := serveHTTP(t, "--http", "/readyz", gabionPath, "csi", "--mode=controller", "--endpoint="+endpoint, "--state="+dir,
 		"--server="+s.MetadataAddress(), "--credentials="+string(newCredentials(t, s, "controller:csi")))
 	conn, err := grpc.NewClient(endpoint, grpc.WithTransportCredentials(insecure.NewCredentials()))
-	check(t, err)
+	testkit.Check(t, err)
 	t.Cleanup(func() { _ = conn.Close() })
 	return address, csi.NewIdentityClient(conn)
 }
@@ -110,8 +111,8 @@ global: {scrape_interval: 1s, evaluation_interval: 1s}
 		t.Fatalf("the manual's targets have changed:\n%s", config)
 	}
 	dir := tempDir(t)
-	check(t, os.WriteFile(filepath.Join(dir, "prometheus.yml"), []byte(config), 0o600))
-	check(t, os.WriteFile(filepath.Join(dir, "alerts.yaml"), []byte(sourceFile(t, alertsFile)), 0o600))
+	testkit.Check(t, os.WriteFile(filepath.Join(dir, "prometheus.yml"), []byte(config), 0o600))
+	testkit.Check(t, os.WriteFile(filepath.Join(dir, "alerts.yaml"), []byte(sourceFile(t, alertsFile)), 0o600))
 	return promServer(serveHTTP(t, "--web.listen-address", "/-/ready",
 		"prometheus", "--config.file="+filepath.Join(dir, "prometheus.yml"), "--storage.tsdb.path="+filepath.Join(dir, "data")))
 }
@@ -120,9 +121,9 @@ global: {scrape_interval: 1s, evaluation_interval: 1s}
 func promData[Data any](t *testing.T, p promServer, path string, query url.Values) Data {
 	t.Helper()
 	body, err := fetchPage(string(p) + "/api/v1/" + path + "?" + query.Encode())
-	check(t, err)
+	testkit.Check(t, err)
 	var answer struct{ Data Data }
-	check(t, json.Unmarshal([]byte(body), &answer))
+	testkit.Check(t, json.Unmarshal([]byte(body), &answer))
 	return answer.Data
 }
 
@@ -146,7 +147,7 @@ func (p promServer) awaitAlerts(t *testing.T, want ...string) {
 	var got []string
 	began := time.Now()
 	defer func() { t.Logf("alerts: %q", got) }()
-	eventually(t, 3*patience, fmt.Sprintf("the alerts are %q", want), func() bool {
+	testkit.Eventually(t, 3*patience, fmt.Sprintf("the alerts are %q", want), func() bool {
 		got = nil
 		groups := promData[struct{ Groups []struct{ Rules []rule } }](t, p, "rules", nil).Groups
 		for _, g := range groups {

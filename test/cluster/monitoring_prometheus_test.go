@@ -14,6 +14,7 @@ import (
 
 	"github.com/container-storage-interface/spec/lib/go/csi"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/nbd/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/test/cluster"
@@ -30,7 +31,7 @@ type scraped struct {
 }
 
 func TestPrometheus(t *testing.T) {
-	need(t, "prometheus", "promtool")
+	testkit.Need(t, "prometheus", "promtool")
 	t.Parallel() // it mostly waits
 	c := startScraped(t)
 	inOrder(t, []step{
@@ -46,7 +47,7 @@ func TestPrometheus(t *testing.T) {
 
 func startScraped(t *testing.T) *scraped {
 	c := &scraped{scheduled: &scheduled{dir: tempDir(t)}}
-	check(t, os.WriteFile(filepath.Join(c.dir, "key"), []byte(scheduledKey), 0o600))
+	testkit.Check(t, os.WriteFile(filepath.Join(c.dir, "key"), []byte(scheduledKey), 0o600))
 	c.writeTargets(t, "key")
 	var disks []cluster.Options
 	for range 3 {
@@ -67,10 +68,10 @@ func startScraped(t *testing.T) *scraped {
 	c.work(t)
 
 	_, err := c.service.CreateVolume(t.Context(), &metapb.CreateVolumeRequest{Name: "claimed", Size: mib, Claim: &metapb.Claim{Namespace: "shop", Name: "db"}})
-	check(t, err)
+	testkit.Check(t, err)
 	cli(t, c.at, "volume", "scrub", "v")
 	cli(t, c.at, "volume", "set", "v", "--iops", "10000", "--throughput", "1GiB/s", "--snapshot-schedule", "1s", "--backup-schedule", "1s")
-	eventually(t, 3*patience, "a snapshot and a backup succeed", func() bool {
+	testkit.Eventually(t, 3*patience, "a snapshot and a backup succeed", func() bool {
 		s := c.volume(t, "v").GetSchedules()
 		return s.GetSnapshot().GetLast() != nil && s.GetBackup().GetLast() != nil
 	})
@@ -82,16 +83,16 @@ func startScraped(t *testing.T) *scraped {
 func (c *scraped) work(t *testing.T) {
 	t.Helper()
 	_, err := c.device.WriteAt(page('a'), 0)
-	check(t, err)
-	check(t, c.device.Flush())
+	testkit.Check(t, err)
+	testkit.Check(t, c.device.Flush())
 	_, err = c.device.ReadAt(page(0), 0)
-	check(t, err)
+	testkit.Check(t, err)
 	_, err = c.plugin.GetPluginInfo(t.Context(), &csi.GetPluginInfoRequest{})
-	check(t, err)
+	testkit.Check(t, err)
 }
 
 func (c *scraped) raisesNothing(t *testing.T) {
-	eventually(t, 3*patience, "Prometheus has scraped every target five times", func() bool {
+	testkit.Eventually(t, 3*patience, "Prometheus has scraped every target five times", func() bool {
 		return c.prometheus.returnsData(t, "count(sum_over_time(up[10m]) >= 5) == 4")
 	})
 	if !c.prometheus.returnsData(t, "gabion_tls_certificate_lifetime_seconds == 90 * 86400") {
@@ -103,7 +104,7 @@ func (c *scraped) raisesNothing(t *testing.T) {
 func (c *scraped) killServer(t *testing.T) {
 	c.victim.Kill()
 	c.work(t)
-	eventually(t, 3*patience, "the volume counts as degraded", func() bool {
+	testkit.Eventually(t, 3*patience, "the volume counts as degraded", func() bool {
 		return c.prometheus.returnsData(t, `gabion_volumes{kind="volume", health="degraded"} == 1`)
 	})
 	c.prometheus.awaitAlerts(t, "GabionServerDown: The leader hears nothing from server n3 in rack r3.")
@@ -116,7 +117,7 @@ func (c *scraped) revert(t *testing.T) {
 	v := c.specimen(t, c.at, "reverted", mib)
 	awaitEpoch := func(epoch int) {
 		connect(t, c.at, v.uris)
-		eventually(t, 3*patience, fmt.Sprint("Prometheus has seen cache epoch ", epoch), func() bool {
+		testkit.Eventually(t, 3*patience, fmt.Sprint("Prometheus has seen cache epoch ", epoch), func() bool {
 			return c.prometheus.returnsData(t, fmt.Sprintf("gabion_volume_cache_epoch{volume_id=%q} == %d", v.uris.VolumeID(), epoch))
 		})
 	}
@@ -126,7 +127,7 @@ func (c *scraped) revert(t *testing.T) {
 	cli(t, c.at, "snapshot", "revert", "reverted", "before", "--yes", "reverted")
 	var err error
 	v.uris, err = c.at.Attach(t.Context(), "reverted")
-	check(t, err)
+	testkit.Check(t, err)
 	awaitEpoch(2)
 	c.prometheus.awaitAlerts(t)
 }
@@ -152,7 +153,7 @@ func (c *scraped) queryDashboard(t *testing.T) {
 			Targets     []struct{ Expr string }
 		}
 	}
-	check(t, json.Unmarshal([]byte(sourceFile(t, dashboardFile)), &dashboard))
+	testkit.Check(t, json.Unmarshal([]byte(sourceFile(t, dashboardFile)), &dashboard))
 	variables := []string{"$__rate_interval", "1m"}
 	for _, v := range dashboard.Templating.List {
 		if v.Type == "datasource" {
@@ -172,7 +173,7 @@ func (c *scraped) queryDashboard(t *testing.T) {
 		}
 		for _, target := range panel.Targets {
 			expr := strings.NewReplacer(variables...).Replace(target.Expr)
-			eventually(t, 3*patience, panel.Title+" has data: "+expr, func() bool {
+			testkit.Eventually(t, 3*patience, panel.Title+" has data: "+expr, func() bool {
 				c.work(t)
 				return c.prometheus.returnsData(t, expr)
 			})
@@ -186,7 +187,7 @@ func (c *scraped) queryDashboard(t *testing.T) {
 func (c *scraped) lintMetrics(t *testing.T) {
 	for _, target := range c.targets {
 		metrics, err := fetchPage(target + "/metrics")
-		check(t, err)
+		testkit.Check(t, err)
 		lint := exec.CommandContext(t.Context(), "promtool", "check", "metrics")
 		lint.Stdin = strings.NewReader(metrics)
 		if out, err := lint.CombinedOutput(); err != nil || !strings.Contains(metrics, "gabion_build_info") {
@@ -205,7 +206,7 @@ func (c *scraped) findNamedMetrics(t *testing.T) {
 	var pages []string
 	for _, pattern := range []string{"docs/*.md", "docs/*/*.md", "test/*.md", "test/compat/*.md", "bench/README.md"} {
 		matches, err := filepath.Glob("../../" + pattern)
-		check(t, err)
+		testkit.Check(t, err)
 		pages = append(pages, matches...)
 	}
 	name := regexp.MustCompile(`\bgabion_[a-z][a-z_]*\*?`)

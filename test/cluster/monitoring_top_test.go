@@ -17,6 +17,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/test/cluster"
 )
 
@@ -68,7 +69,7 @@ func TestMonitoringTop(t *testing.T) {
 	}
 	c.load(t)
 	out, err := os.Create(c.output)
-	check(t, err)
+	testkit.Check(t, err)
 	defer out.Close()
 	interrupt := c.startTop(t, out, "-o", "json")
 	inOrder(t, []step{
@@ -94,7 +95,7 @@ func (c *topCluster) load(t *testing.T) {
 	volume(t, n1, "idle", "64MiB")
 	reader := connect(t, n3, volume(t, n1, "db", "64MiB", "--replicas", "3", "--rack", n2.Rack))
 	writer := connect(t, n1, volume(t, n1, topWriter, "64MiB", "--rack", n1.Rack))
-	check(t, reader.writeFUA(0, make([]byte, topReadSize)))
+	testkit.Check(t, reader.writeFUA(0, make([]byte, topReadSize)))
 	cli(t, n1, "volume", "move", "db", "--to", n2.Node)
 	ctx, cancel := context.WithCancel(t.Context())
 	var clients sync.WaitGroup
@@ -122,22 +123,22 @@ func (c *topCluster) startTop(t *testing.T, out *os.File, flags ...string) (inte
 	cmd := exec.CommandContext(t.Context(), gabionPath, append([]string{"top", "--interval", "200ms", "--server", strings.Join(addresses, ",")}, flags...)...)
 	cmd.Env = append(os.Environ(), "TERM=xterm", "XDG_CONFIG_HOME="+tempDir(t))
 	cmd.Stdout, cmd.Stderr = out, t.Output()
-	check(t, cmd.Start())
+	testkit.Check(t, cmd.Start())
 	wait := sync.OnceValue(cmd.Wait)
 	t.Cleanup(func() { _ = wait() })
 	return func() {
-		check(t, cmd.Process.Signal(os.Interrupt))
-		check(t, wait())
+		testkit.Check(t, cmd.Process.Signal(os.Interrupt))
+		testkit.Check(t, wait())
 	}
 }
 
 func (c *topCluster) frames(t *testing.T) (frames []topFrame) {
 	text, err := os.ReadFile(c.output)
-	check(t, err)
+	testkit.Check(t, err)
 	for line := range strings.Lines(string(text)) {
 		if strings.HasSuffix(line, "\n") {
 			var f topFrame
-			check(t, json.Unmarshal([]byte(line), &f))
+			testkit.Check(t, json.Unmarshal([]byte(line), &f))
 			frames = append(frames, f)
 		}
 	}
@@ -148,7 +149,7 @@ func (c *topCluster) frames(t *testing.T) (frames []topFrame) {
 func (c *topCluster) await(t *testing.T, what string, ok func(topFrame) bool) (found topFrame) {
 	t.Helper()
 	before := len(c.frames(t))
-	eventually(t, topWait, what, func() bool {
+	testkit.Eventually(t, topWait, what, func() bool {
 		return slices.ContainsFunc(c.frames(t)[before:], func(f topFrame) bool { found = f; return ok(f) })
 	})
 	return found
@@ -172,7 +173,7 @@ func (c *topCluster) rates(t *testing.T) {
 func (c *topCluster) flags(t *testing.T) {
 	for order, name := range map[string]string{"iops": "db", "throughput": `"` + topWriter + `"`} {
 		var out string
-		eventually(t, topWait, name+" is first by "+order, func() bool {
+		testkit.Eventually(t, topWait, name+" is first by "+order, func() bool {
 			out = cli(t, c.servers[1], "top", "--sort", order, "--limit", "1", "--count", "2", "--interval", "100ms")
 			return strings.Count(out, "  "+name+"\n") == 2 && !strings.Contains(out, "Incomplete")
 		})
@@ -185,15 +186,15 @@ func (c *topCluster) flags(t *testing.T) {
 // openTerminal returns both ends of a new pseudo-terminal.
 func openTerminal(t *testing.T, columns, rows uint16) (screen, program *os.File) {
 	screen, err := os.OpenFile("/dev/ptmx", os.O_RDWR|unix.O_NOCTTY, 0)
-	check(t, err)
+	testkit.Check(t, err)
 	t.Cleanup(func() { _ = screen.Close() })
 	fd := int(screen.Fd())
-	check(t, unix.IoctlSetPointerInt(fd, unix.TIOCSPTLCK, 0))
-	check(t, unix.IoctlSetWinsize(fd, unix.TIOCSWINSZ, &unix.Winsize{Col: columns, Row: rows}))
+	testkit.Check(t, unix.IoctlSetPointerInt(fd, unix.TIOCSPTLCK, 0))
+	testkit.Check(t, unix.IoctlSetWinsize(fd, unix.TIOCSWINSZ, &unix.Winsize{Col: columns, Row: rows}))
 	number, err := unix.IoctlGetInt(fd, unix.TIOCGPTN)
-	check(t, err)
+	testkit.Check(t, err)
 	program, err = os.OpenFile(fmt.Sprint("/dev/pts/", number), os.O_RDWR|unix.O_NOCTTY, 0)
-	check(t, err)
+	testkit.Check(t, err)
 	return screen, program
 }
 
@@ -201,11 +202,11 @@ func (c *topCluster) terminal(t *testing.T) {
 	const columns, rows = 76, 6 // room for one of the two volumes
 	screen, program := openTerminal(t, columns, rows)
 	interrupt := c.startTop(t, program)
-	check(t, program.Close())
+	testkit.Check(t, program.Close())
 	var seen strings.Builder
 	for buf := make([]byte, 4096); strings.Count(seen.String(), "R-IOPS") < 3; {
 		n, err := screen.Read(buf)
-		check(t, err)
+		testkit.Check(t, err)
 		seen.Write(buf[:n])
 	}
 	interrupt()
@@ -236,7 +237,7 @@ func (c *topCluster) idle(t *testing.T) {
 // leader returns the Raft leader and another server, once the cluster survives the loss of either.
 func (c *topCluster) leader(t *testing.T) (leader, follower *cluster.Server) {
 	var status cellStatus
-	eventually(t, topWait, "there are three voters", func() bool { status = statusOf(t, c.servers[0]); return len(status.Voters) == 3 })
+	testkit.Eventually(t, topWait, "there are three voters", func() bool { status = statusOf(t, c.servers[0]); return len(status.Voters) == 3 })
 	i := slices.IndexFunc(c.servers, func(s *cluster.Server) bool { return s.Node == status.Leader })
 	return c.servers[i], c.servers[(i+1)%3]
 }
@@ -248,9 +249,9 @@ func (c *topCluster) awaitSilent(t *testing.T, nodes ...string) {
 
 func (c *topCluster) frozen(t *testing.T) {
 	_, follower := c.leader(t)
-	check(t, follower.Signal(syscall.SIGSTOP))
+	testkit.Check(t, follower.Signal(syscall.SIGSTOP))
 	c.awaitSilent(t, follower.Node)
-	check(t, follower.Signal(syscall.SIGCONT))
+	testkit.Check(t, follower.Signal(syscall.SIGCONT))
 	c.awaitSilent(t)
 }
 

@@ -10,6 +10,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/nbd/client"
 	"github.com/gabion-storage/gabion/test/cluster"
 )
@@ -18,7 +19,7 @@ import (
 // two connections, 32 requests deep on each, always through the same server: it
 // sees pauses, and neither an error nor a broken connection.
 func TestVolumeMovesUnderLoad(t *testing.T) {
-	need(t, "fio")
+	testkit.Need(t, "fio")
 	r := threeRacks(t, "64MiB", nil)
 	use(t, connect(t, r.servers[0], r.uris))
 	r.whole(t)
@@ -67,7 +68,7 @@ func TestIdleClientsOutliveTheServerBefore(t *testing.T) {
 	r.survivesAny(t)
 	idle, got := connect(t, r.servers[1], r.uris), make([]byte, 4096)
 	idle.again = nil // it must not need to reconnect
-	check(t, idle.write(0, page(7)))
+	testkit.Check(t, idle.write(0, page(7)))
 	cli(t, r.servers[1], "volume", "move", "v", "--to", "n3")
 	r.servers[0].Kill()
 	if err := idle.read(0, got); err != nil || !bytes.Equal(got, page(7)) {
@@ -82,7 +83,7 @@ func TestB146HandOverBrokenOff(t *testing.T) {
 	t.Parallel() // it mostly waits
 	r := threeRacks(t, "24MiB", nil, "--fault-injection", "--io-mode", "direct")
 	c := r.follow(t)
-	check(t, c.Zero(0, 4096, true))
+	testkit.Check(t, c.Zero(0, 4096, true))
 	for _, held := range []struct {
 		step, point string
 		old         bool // at the server that gives the volume up
@@ -106,25 +107,25 @@ func TestB146HandOverBrokenOff(t *testing.T) {
 				stop := make(chan struct{})
 				written := running(func() error { return writeUntil(stop, c) })
 				if held.point == "primary.write" {
-					eventually(t, patience, "a write is held", func() bool { return hits(t, at) > 0 })
+					testkit.Eventually(t, patience, "a write is held", func() bool { return hits(t, at) > 0 })
 				}
 				moved := running(func() error {
 					_, err := third.CLI(t.Context(), "volume", "move", "v", "--to", next.Node, "--timeout", "5s")
 					return err
 				})
-				eventually(t, patience, "the step", func() bool { return hits(t, at) > 0 })
+				testkit.Eventually(t, patience, "the step", func() bool { return hits(t, at) > 0 })
 				dies.Kill()
 				if at != dies {
 					disarm(t, at)
 				}
-				eventually(t, patience, "the move ends, well or not", func() bool { _, over := moved(); return over })
+				testkit.Eventually(t, patience, "the move ends, well or not", func() bool { _, over := moved(); return over })
 				ready(t, dies)
 				r.whole(t)
 				close(stop)
 				finish(t, "the load", written)
 				old, next = r.primary(t)
 				cli(t, old, "volume", "move", "v", "--to", next.Node)
-				check(t, c.Flush())
+				testkit.Check(t, c.Flush())
 				r.whole(t)
 				r.identical(t)
 			})

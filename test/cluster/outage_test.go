@@ -10,6 +10,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/nbd/client"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/test/cluster"
@@ -37,17 +38,17 @@ func (o outage) String() string {
 func (o outage) strike(t *testing.T) {
 	t.Helper()
 	for _, s := range o.unplugged {
-		check(t, s.In.Cut())
+		testkit.Check(t, s.In.Cut())
 	}
 	for _, s := range slices.Concat(o.unplugged, o.killed) {
-		check(t, s.Signal(os.Kill))
+		testkit.Check(t, s.Signal(os.Kill))
 	}
 	for _, s := range o.unplugged {
 		s.Kill()
 		if s.Machine == nil {
 			loseUnsynced(t, s.Disks[0], logDisk(t, s))
 		}
-		check(t, s.In.Mend())
+		testkit.Check(t, s.In.Mend())
 	}
 	for _, s := range o.killed {
 		s.Kill()
@@ -63,7 +64,7 @@ func loseUnsynced(t *testing.T, points ...string) {
 		system(t, "xfs_io", "-x", "-c", "shutdown", point)
 		image := filepath.Join(filepath.Dir(point), "image")
 		system(t, "cp", "--sparse=always", image, image+".kept")
-		check(t, os.Rename(image+".kept", image))
+		testkit.Check(t, os.Rename(image+".kept", image))
 		remount(t, point)
 	}
 }
@@ -75,10 +76,10 @@ func (o outage) pass(t *testing.T, random *rand.Rand) {
 	random.Shuffle(len(all), func(i, j int) { all[i], all[j] = all[j], all[i] })
 	for _, s := range all {
 		<-time.After(time.Duration(random.Int64N(int64(time.Second))))
-		check(t, s.Launch())
+		testkit.Check(t, s.Launch())
 	}
 	for _, s := range all {
-		check(t, s.WaitReady(t.Context()))
+		testkit.Check(t, s.WaitReady(t.Context()))
 	}
 }
 
@@ -115,7 +116,7 @@ func (r *racks) tenants(t *testing.T) (all []*tenant) {
 		}
 		v.open(t)
 		v.write(t)
-		check(t, v.flush())
+		testkit.Check(t, v.flush())
 		all = append(all, v)
 	}
 	return all
@@ -129,7 +130,7 @@ func (v *tenant) String() string {
 func (v *tenant) open(t *testing.T) {
 	t.Helper()
 	v.export = fmt.Sprintf("%s/%d/%d", v.uris.Export(), show(t, v.servers[0], v.load.name).CacheEpoch, time.Now().UnixMilli())
-	check(t, v.connect(t))
+	testkit.Check(t, v.connect(t))
 	t.Cleanup(v.client.Abort)
 }
 
@@ -143,7 +144,7 @@ func (v *tenant) write(t *testing.T) {
 	w, p := v.load.log.Write(0, loadGrain, false), make([]byte, loadGrain)
 	w.Fill(p)
 	_, err := v.client.WriteAt(p, 0)
-	check(t, err)
+	testkit.Check(t, err)
 	w.Acked()
 	v.marked = time.Now()
 }
@@ -233,7 +234,7 @@ func survive(t *testing.T, tenants []*tenant, random *rand.Rand, pause time.Dura
 		if len(v.copies) > 1 {
 			v.whole(t)
 		}
-		check(t, v.flush())
+		testkit.Check(t, v.flush())
 	}
 }
 
@@ -255,7 +256,7 @@ func TestOutages(t *testing.T) {
 	if !ownNetwork(t) {
 		return
 	}
-	need(t, "xfs_io")
+	testkit.Need(t, "xfs_io")
 	random, there := seeded(t), wire(t)
 	for i := range there {
 		ownLogDisk(t, &there[i])

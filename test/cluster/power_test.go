@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/loopdisk"
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/nbd/client"
 	"github.com/gabion-storage/gabion/test/cluster"
 	"github.com/gabion-storage/gabion/test/vm/host"
@@ -31,7 +32,7 @@ func kernels(t *testing.T) (root string, kernel *host.Kernel) {
 		t.Skip("it boots virtual machines: run make power")
 	}
 	root, found, err := host.Prepare(t.Context(), "", os.Stderr, series)
-	check(t, err)
+	testkit.Check(t, err)
 	return root, found[0]
 }
 
@@ -39,12 +40,12 @@ func newMachines(t *testing.T, root string, kernel *host.Kernel) *machines {
 	t.Helper()
 	dir := tempDir(t)
 	first, gabion := filepath.Join(dir, "init"), filepath.Join(dir, "gabion")
-	check(t, host.Build(t.Context(), first, "./test/vm/guest/init"))
+	testkit.Check(t, host.Build(t.Context(), first, "./test/vm/guest/init"))
 	path, err := filepath.Abs(gabionPath)
-	check(t, err)
-	check(t, os.Symlink(path, gabion))
+	testkit.Check(t, err)
+	testkit.Check(t, os.Symlink(path, gabion))
 	m, err := host.NewMachine(t.Context(), dir, root, kernel, first, gabion)
-	check(t, err)
+	testkit.Check(t, err)
 	return &machines{m, map[*cluster.Rack]string{}}
 }
 
@@ -54,7 +55,7 @@ func (m *machines) in(t *testing.T, o cluster.Options) cluster.Options {
 	own := *m.template
 	own.Data = fmt.Sprintf("%s.%d", own.Data, len(m.disks))
 	m.disks[o.In] = own.Data
-	check(t, host.WriteDataDisk(t.Context(), own.Data))
+	testkit.Check(t, host.WriteDataDisk(t.Context(), own.Data))
 	o.Disks = nil
 	o.Machine = func(args []string, ports []int) []string {
 		const memory = 512
@@ -77,8 +78,8 @@ func (m *machines) open(t *testing.T, s *cluster.Server) {
 func powerCut() trouble {
 	return trouble{
 		name:  "without power",
-		begin: func(t *testing.T, s *cluster.Server) { check(t, s.In.Cut()); s.Kill() },
-		end:   func(t *testing.T, s *cluster.Server) { check(t, s.In.Mend()); ready(t, s) },
+		begin: func(t *testing.T, s *cluster.Server) { testkit.Check(t, s.In.Cut()); s.Kill() },
+		end:   func(t *testing.T, s *cluster.Server) { testkit.Check(t, s.In.Mend()); ready(t, s) },
 	}
 }
 
@@ -99,7 +100,7 @@ func TestPowerOfMembers(t *testing.T) {
 	}
 	r := threeRacks(t, "24MiB", there)
 	l := newLoad(t, "v", r.uris, false)
-	check(t, connect(t, r.servers[0], r.uris).zero(0, loadGrain)) // allocates all replicas
+	testkit.Check(t, connect(t, r.servers[0], r.uris).zero(0, loadGrain)) // allocates all replicas
 	r.whole(t)
 	stop := l.calmly(r.dial(t), random, emulatedPause)
 	for range scaled(1, 10) {
@@ -109,13 +110,13 @@ func TestPowerOfMembers(t *testing.T) {
 		t.Logf("%s has everything %v after it was back", victim.Node, whole.Sub(ended))
 	}
 	longest, err := stop()
-	check(t, err)
+	testkit.Check(t, err)
 	t.Logf("%d requests, the longest answer took %v", l.acked, longest)
 	if longest > longestPause {
 		t.Errorf("an answer took %v", longest)
 	}
 	l.settle(t, r.servers[0], 0)
-	check(t, connect(t, r.servers[0], r.uris).flush())
+	testkit.Check(t, connect(t, r.servers[0], r.uris).flush())
 	tenants := r.tenants(t) // only now: dirty bits are cleared while a volume is served
 	rest(tenants)
 	for range scaled(1, 10) {
@@ -144,7 +145,7 @@ func TestPowerOfPrimary(t *testing.T) {
 	r := threeRacks(t, "24MiB", there)
 	emulated := r.servers[0]
 	l, c := newLoad(t, "v", r.uris, false), r.follow(t)
-	check(t, c.Zero(0, loadGrain, true)) // allocates all replicas
+	testkit.Check(t, c.Zero(0, loadGrain, true)) // allocates all replicas
 	epoch := show(t, emulated, "v").CacheEpoch
 	for round := range scaled(1, 10) {
 		r.whole(t)
@@ -156,7 +157,7 @@ func TestPowerOfPrimary(t *testing.T) {
 		<-time.After(time.Second + time.Duration(random.Int64N(int64(time.Second))))
 		_, moved, again := r.strike(t, blow{trouble: powerCut()})
 		pause, err := stop()
-		check(t, err)
+		testkit.Check(t, err)
 		t.Logf("longest answer %v, another had the grant after %v, all copies counted %v after it was back; %d requests so far", pause, moved, again, l.acked)
 		if pause > slack*4*time.Second {
 			t.Errorf("an answer took %v", pause)
@@ -166,7 +167,7 @@ func TestPowerOfPrimary(t *testing.T) {
 	if now := show(t, emulated, "v").CacheEpoch; now != epoch {
 		t.Errorf("cache epoch %d became %d, though only one copy at a time lost anything", epoch, now)
 	}
-	check(t, c.Flush())
+	testkit.Check(t, c.Flush())
 	m.open(t, emulated)
 	r.identical(t)
 }

@@ -11,6 +11,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/nbd/client"
 	"github.com/gabion-storage/gabion/test/cluster"
 )
@@ -22,7 +23,7 @@ func TestCasesOfPrimaries(t *testing.T) {
 	c := &moved{threeRacks(t, "24MiB", nil, "--allow-local-devices", "--fault-injection")}
 	conn := connect(t, c.servers[0], c.uris)
 	use(t, conn)
-	check(t, conn.Close())
+	testkit.Check(t, conn.Close())
 	c.leader(t) // all are voters, so any one may fail
 	inOrder(t, []step{
 		{"H06, H83: a primary that was stopped goes on", c.goesOn},
@@ -43,7 +44,7 @@ func (c *moved) session(t *testing.T, s *cluster.Server, u cluster.URIs, number 
 	t.Helper()
 	d := &device{s: s, export: u.Export()}
 	t.Cleanup(d.close)
-	eventually(t, time.Minute, fmt.Sprintf("%s takes session %d", s.Node, number), func() bool { return d.session(number, 2) == nil })
+	testkit.Eventually(t, time.Minute, fmt.Sprintf("%s takes session %d", s.Node, number), func() bool { return d.session(number, 2) == nil })
 	return d
 }
 
@@ -52,15 +53,15 @@ func (c *moved) session(t *testing.T, s *cluster.Server, u cluster.URIs, number 
 func (c *moved) goesOn(t *testing.T) {
 	primary, other := c.primary(t)
 	old := c.session(t, primary, c.uris, 1)
-	check(t, old.sockets[0].write(0, page(1)))
+	testkit.Check(t, old.sockets[0].write(0, page(1)))
 	release := hold(t, primary)
 	sent(t, primary, old.sockets[0], 0, page(2)) // handed on
-	check(t, primary.Signal(syscall.SIGSTOP))
+	testkit.Check(t, primary.Signal(syscall.SIGSTOP))
 	_, err := old.sockets[1].send(cmdWrite, 0, 0, 4096, page(3)) // lies in its socket
-	check(t, err)
+	testkit.Check(t, err)
 	next := c.session(t, other, c.uris, 2)
-	check(t, next.sockets[0].write(0, page(4)))
-	check(t, primary.Signal(syscall.SIGCONT))
+	testkit.Check(t, next.sockets[0].write(0, page(4)))
+	testkit.Check(t, primary.Signal(syscall.SIGCONT))
 	began := time.Now()
 	release()
 	for i, r := range old.leave() {
@@ -85,10 +86,10 @@ func (c *moved) attachedMeanwhile(t *testing.T) {
 	cli(t, other, "detach", "v")
 	primary.Kill()
 	u, err := other.Attach(t.Context(), "v", "--node", "elsewhere")
-	check(t, err)
+	testkit.Check(t, err)
 	c.uris = u
 	d := c.session(t, other, u, 1)
-	check(t, errors.Join(d.sockets[0].writeFUA(0, page(5)), d.sockets[0].flush()))
+	testkit.Check(t, errors.Join(d.sockets[0].writeFUA(0, page(5)), d.sockets[0].flush()))
 	d.close()
 	ready(t, primary)
 	c.whole(t)
@@ -101,17 +102,17 @@ func (c *moved) attachedMeanwhile(t *testing.T) {
 func (c *moved) comesBack(t *testing.T) {
 	primary, other := c.primary(t)
 	lost := c.session(t, primary, c.uris, 7)
-	check(t, lost.sockets[0].write(0, page(6)))
+	testkit.Check(t, lost.sockets[0].write(0, page(6)))
 	primary.Kill() // and the node knows nothing of it
 	cli(t, other, "detach", "v", "--node", "elsewhere")
 	u, err := other.Attach(t.Context(), "v", "--node", "second")
-	check(t, err)
+	testkit.Check(t, err)
 	second := c.session(t, other, u, 1)
 	p := make([]byte, 4096)
 	if err := second.sockets[0].read(0, p); err != nil || !bytes.Equal(p, page(6)) {
 		t.Errorf("the second node reads %x, %v", p[:4], err)
 	}
-	check(t, second.sockets[0].write(0, page(7)))
+	testkit.Check(t, second.sockets[0].write(0, page(7)))
 	ready(t, primary)
 	for _, s := range c.servers {
 		back := &device{s: s, export: c.uris.Export()}
@@ -123,7 +124,7 @@ func (c *moved) comesBack(t *testing.T) {
 	second.close()
 	cli(t, other, "detach", "v", "--node", "second")
 	c.uris, err = other.Attach(t.Context(), "v", "--node", "elsewhere")
-	check(t, err)
+	testkit.Check(t, err)
 	now, _ := c.primary(t)
 	back := c.session(t, now, c.uris, 1)
 	if err := back.sockets[0].read(0, p); err != nil || !bytes.Equal(p, page(7)) {
@@ -138,7 +139,7 @@ func (c *moved) comesBack(t *testing.T) {
 // same call then succeeds.
 func (c *moved) growsMeanwhile(t *testing.T) {
 	primary, other := c.primary(t)
-	check(t, primary.Signal(syscall.SIGSTOP))
+	testkit.Check(t, primary.Signal(syscall.SIGSTOP))
 	grow := []string{"volume", "resize", "v", "--size", "32MiB"}
 	cliRefuses(t, other, 1, append(grow, "--timeout", "1s")...)
 	d := c.session(t, other, c.uris, 2)
@@ -148,9 +149,9 @@ func (c *moved) growsMeanwhile(t *testing.T) {
 	if size := d.sockets[0].size; size != 32*mib {
 		t.Errorf("clients are told of %d bytes", size)
 	}
-	check(t, d.sockets[0].write(28*mib, page(8)))
+	testkit.Check(t, d.sockets[0].write(28*mib, page(8)))
 	d.close()
-	check(t, primary.Signal(syscall.SIGCONT))
+	testkit.Check(t, primary.Signal(syscall.SIGCONT))
 	c.whole(t)
 	c.identical(t)
 }
@@ -161,21 +162,21 @@ func (c *moved) looksNewest(t *testing.T) {
 	primary, other := c.primary(t)
 	old := c.servers[slices.IndexFunc(c.servers, func(s *cluster.Server) bool { return s != primary && s != other })]
 	d := c.session(t, primary, c.uris, 4)
-	check(t, d.sockets[0].write(0, page(9)))
+	testkit.Check(t, d.sockets[0].write(0, page(9)))
 	old.Kill()
-	check(t, d.sockets[0].write(0, page(10)))
+	testkit.Check(t, d.sockets[0].write(0, page(10)))
 	primary.Kill()
 	other.Kill()
 	f, err := os.OpenFile(c.image(old), os.O_WRONLY, 0)
-	check(t, err)
+	testkit.Check(t, err)
 	_, err = f.WriteAt(page(11), 16*mib)
-	check(t, errors.Join(err, f.Close(), os.Chtimes(c.image(old), time.Now(), time.Now().Add(time.Hour))))
+	testkit.Check(t, errors.Join(err, f.Close(), os.Chtimes(c.image(old), time.Now(), time.Now().Add(time.Hour))))
 	for _, s := range []*cluster.Server{old, other, primary} {
-		check(t, s.Launch())
+		testkit.Check(t, s.Launch())
 		<-time.After(300 * time.Millisecond)
 	}
 	for _, s := range c.servers {
-		check(t, s.WaitReady(t.Context()))
+		testkit.Check(t, s.WaitReady(t.Context()))
 	}
 	p := make([]byte, 4096)
 	if err := c.session(t, other, c.uris, 5).sockets[0].read(0, p); err != nil || !bytes.Equal(p, page(10)) {
@@ -194,11 +195,11 @@ func (c *moved) manyVolumes(t *testing.T) {
 	longest := make([]time.Duration, volumes)
 	for i := range volumes {
 		u, err := other.Attach(t.Context(), fmt.Sprintf("v%04d", i))
-		check(t, err)
+		testkit.Check(t, err)
 		f, err := client.Follow(t.Context(), c.targets(u.Export()), client.Config{Patience: time.Minute})
-		check(t, err)
+		testkit.Check(t, err)
 		t.Cleanup(f.Abort)
-		check(t, f.Zero(0, 4096, true))
+		testkit.Check(t, f.Zero(0, 4096, true))
 		running.Go(func() {
 			for {
 				select {

@@ -11,6 +11,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/nbd/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/test/cluster"
@@ -21,7 +22,7 @@ func (r *racks) follow(t *testing.T) *client.Client {
 	t.Helper()
 	export := fmt.Sprintf("%s/%d/%d", r.uris.Export(), show(t, r.servers[0], "v").CacheEpoch, time.Now().UnixMilli())
 	c, err := client.Follow(t.Context(), r.targets(export), client.Config{Connections: 2, Patience: time.Minute})
-	check(t, err)
+	testkit.Check(t, err)
 	t.Cleanup(c.Abort)
 	return c
 }
@@ -37,7 +38,7 @@ func (r *racks) targets(export string) (all []client.Target) {
 func (r *racks) primary(t *testing.T) (primary, witness *cluster.Server) {
 	t.Helper()
 	i, granted := 0, r.granted(t, r.servers[0])
-	eventually(t, patience, "it is known who serves", func() bool { // not while the metadata service elects a leader
+	testkit.Eventually(t, patience, "it is known who serves", func() bool { // not while the metadata service elects a leader
 		name := granted()
 		i = slices.IndexFunc(r.servers, func(s *cluster.Server) bool { return s.Node == name })
 		return i >= 0
@@ -75,7 +76,7 @@ func (r *racks) ports(kind func(cluster.Ports) []int) (all []int) {
 
 func (r *racks) blows() []blow {
 	signal := func(sig syscall.Signal) func(*testing.T, *cluster.Server) {
-		return func(t *testing.T, s *cluster.Server) { check(t, s.Signal(sig)) }
+		return func(t *testing.T, s *cluster.Server) { testkit.Check(t, s.Signal(sig)) }
 	}
 	passes := func(*testing.T, *cluster.Server) {}
 	thaw := func(_ *testing.T, s *cluster.Server) { _ = exec.Command("fsfreeze", "-u", s.Disks[0]).Run() } // it may be thawed
@@ -91,9 +92,9 @@ func (r *racks) blows() []blow {
 		{trouble{name: "handed over", begin: func(t *testing.T, s *cluster.Server) { cli(t, s, "volume", "move", "v") }, end: passes, lasts: brief, rounds: rounds}, 500 * time.Millisecond},
 		{trouble{name: "frozen", begin: signal(syscall.SIGSTOP), end: signal(syscall.SIGCONT), lasts: time.Duration(scaled(1, 60)) * time.Second, rounds: scaled(1, 10)}, 4 * time.Second},
 		{trouble{name: "its disk hangs", begin: freeze, end: thaw, lasts: brief, rounds: rounds}, 7 * time.Second},
-		{trouble{name: "cut off", begin: func(t *testing.T, s *cluster.Server) { check(t, s.In.Cut()) }, end: func(t *testing.T, s *cluster.Server) { check(t, s.In.Mend()) }, lasts: brief, rounds: rounds}, 4 * time.Second},
-		{trouble{name: "cut off from the other copies", begin: func(t *testing.T, s *cluster.Server) { check(t, s.In.CutPorts(replica...)) }, end: func(t *testing.T, s *cluster.Server) { check(t, s.In.MendPorts(replica...)) }, lasts: brief, rounds: rounds}, 4 * time.Second},
-		{trouble{name: "cut off from the metadata", begin: func(t *testing.T, s *cluster.Server) { check(t, s.In.CutPorts(metadata...)) }, end: func(t *testing.T, s *cluster.Server) { check(t, s.In.MendPorts(metadata...)) }, stays: true, lasts: 3 * time.Second, rounds: rounds}, time.Second},
+		{trouble{name: "cut off", begin: func(t *testing.T, s *cluster.Server) { testkit.Check(t, s.In.Cut()) }, end: func(t *testing.T, s *cluster.Server) { testkit.Check(t, s.In.Mend()) }, lasts: brief, rounds: rounds}, 4 * time.Second},
+		{trouble{name: "cut off from the other copies", begin: func(t *testing.T, s *cluster.Server) { testkit.Check(t, s.In.CutPorts(replica...)) }, end: func(t *testing.T, s *cluster.Server) { testkit.Check(t, s.In.MendPorts(replica...)) }, lasts: brief, rounds: rounds}, 4 * time.Second},
+		{trouble{name: "cut off from the metadata", begin: func(t *testing.T, s *cluster.Server) { testkit.Check(t, s.In.CutPorts(metadata...)) }, end: func(t *testing.T, s *cluster.Server) { testkit.Check(t, s.In.MendPorts(metadata...)) }, stays: true, lasts: 3 * time.Second, rounds: rounds}, time.Second},
 	}
 }
 
@@ -111,7 +112,7 @@ func TestPrimaryFails(t *testing.T) {
 	r := threeRacks(t, "24MiB", wire(t))
 	l, c := newLoad(t, "v", r.uris, false), r.follow(t)
 	all := r.blows()
-	check(t, c.Zero(0, loadSize, true)) // allocates all replicas
+	testkit.Check(t, c.Zero(0, loadSize, true)) // allocates all replicas
 	stalls := map[string][]time.Duration{}
 	for round, done := 0, false; !done; round++ {
 		done = true
@@ -154,7 +155,7 @@ func (r *racks) staysLinearizable(t *testing.T, c *client.Client, random *rand.R
 	}
 	for began := time.Now(); time.Since(began) < time.Duration(scaled(10, 600))*time.Second; {
 		hit := moves[random.IntN(len(moves))]
-		check(t, linearizable(t, c, random, make(writers, registers), func() {
+		testkit.Check(t, linearizable(t, c, random, make(writers, registers), func() {
 			<-time.After(300 * time.Millisecond)
 			primary, moved, _ := r.strike(t, hit)
 			<-time.After(300 * time.Millisecond)
@@ -172,7 +173,7 @@ func (r *racks) strike(t *testing.T, hit blow) (primary *cluster.Server, moved, 
 	began, granted := time.Now(), r.granted(t, witness)
 	hit.begin(t, primary)
 	if !hit.stays {
-		eventually(t, time.Minute, "another serves", func() bool { node := granted(); return node != "" && node != primary.Node })
+		testkit.Eventually(t, time.Minute, "another serves", func() bool { node := granted(); return node != "" && node != primary.Node })
 	}
 	moved = time.Since(began)
 	<-time.After(hit.lasts)
@@ -193,11 +194,11 @@ func (r *racks) outliveAll(t *testing.T, l *load, c *client.Client, random *rand
 	order := random.Perm(len(r.servers))
 	for _, i := range order {
 		<-time.After(time.Duration(random.Int64N(int64(time.Second))))
-		check(t, r.servers[i].Launch())
+		testkit.Check(t, r.servers[i].Launch())
 	}
 	last := time.Now()
 	for _, s := range r.servers {
-		check(t, s.WaitReady(t.Context()))
+		testkit.Check(t, s.WaitReady(t.Context()))
 	}
 	again := r.whole(t)
 	<-time.After(300 * time.Millisecond)
@@ -220,17 +221,17 @@ func (r *racks) withoutMetadata(t *testing.T, l *load, c *client.Client, random 
 	metadata := r.ports(func(p cluster.Ports) []int { return []int{p.Metadata, p.Raft} })
 	stop := l.burden(c, random)
 	for _, s := range r.servers {
-		check(t, s.In.CutPorts(metadata...))
+		testkit.Check(t, s.In.CutPorts(metadata...))
 	}
 	sessions := 0
 	for began := time.Now(); time.Since(began) < time.Duration(scaled(5, 600))*time.Second; sessions++ {
 		conn := connect(t, primary, plain)
 		use(t, conn)
-		check(t, conn.Close())
+		testkit.Check(t, conn.Close())
 		<-time.After(50 * time.Millisecond)
 	}
 	for _, s := range r.servers {
-		check(t, s.In.MendPorts(metadata...))
+		testkit.Check(t, s.In.MendPorts(metadata...))
 	}
 	_, longest := stop().between(time.Time{}, time.Now())
 	t.Logf("longest answer %v; %d sessions were opened meanwhile", longest, sessions)

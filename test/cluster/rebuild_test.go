@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/test/cluster"
 )
@@ -39,7 +40,7 @@ func TestRebuildElsewhere(t *testing.T) {
 	t.Logf("%s had nothing any more after %v", drained.Node, took)
 	cli(t, r.servers[0], "node", "drain", drained.Node, "--undo")
 
-	eventually(t, time.Minute, "any of them can be missed", func() bool { return len(statusOf(t, r.servers[0]).Voters) >= 3 })
+	testkit.Eventually(t, time.Minute, "any of them can be missed", func() bool { return len(statusOf(t, r.servers[0]).Voters) >= 3 })
 	primary, witness := r.primary(t)
 	primary.Kill()
 	took = r.only(t, primary)
@@ -50,7 +51,7 @@ func TestRebuildElsewhere(t *testing.T) {
 
 	ready(t, primary)
 	service := api(t, witness)
-	eventually(t, time.Minute, primary.Node+" has forgotten what it had", func() bool {
+	testkit.Eventually(t, time.Minute, primary.Node+" has forgotten what it had", func() bool {
 		v, err := service.GetVolume(t.Context(), &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Id: r.uris.VolumeID()}})
 		return err == nil && !slices.ContainsFunc(v.Members, func(m *metapb.Member) bool { return m.MovedGeneration > 0 })
 	})
@@ -63,7 +64,7 @@ func (r *racks) other(t *testing.T) (found *cluster.Server) {
 	t.Helper()
 	primary, _ := r.primary(t)
 	service := api(t, primary)
-	eventually(t, time.Minute, "there are other copies", func() bool {
+	testkit.Eventually(t, time.Minute, "there are other copies", func() bool {
 		held := r.held(t, service)
 		i := slices.IndexFunc(r.servers, func(s *cluster.Server) bool { return s != primary && held[s.Node] > 0 })
 		if i >= 0 {
@@ -90,7 +91,7 @@ func (r *racks) only(t *testing.T, without *cluster.Server) time.Duration {
 	t.Helper()
 	others := slices.DeleteFunc(slices.Clone(r.servers), func(s *cluster.Server) bool { return s == without })
 	service := api(t, others[0])
-	return eventually(t, time.Minute, "all but "+without.Node+" have everything", func() bool {
+	return testkit.Eventually(t, time.Minute, "all but "+without.Node+" have everything", func() bool {
 		held := r.held(t, service)
 		return held[without.Node] == 0 && !slices.ContainsFunc(others, func(s *cluster.Server) bool { return held[s.Node] != 6 })
 	})

@@ -7,6 +7,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/test/cluster"
 )
 
@@ -16,8 +17,8 @@ func dataDirOf(s *cluster.Server) string { return filepath.Join(s.Dir, "data") }
 func wipeData(t *testing.T, s *cluster.Server) {
 	t.Helper()
 	s.Kill()
-	check(t, os.RemoveAll(dataDirOf(s)))
-	check(t, os.Mkdir(dataDirOf(s), 0o700))
+	testkit.Check(t, os.RemoveAll(dataDirOf(s)))
+	testkit.Check(t, os.Mkdir(dataDirOf(s), 0o700))
 }
 
 // tryRecover runs `gabion metadata recover` on a server's data directory.
@@ -30,12 +31,12 @@ func recoverMetadata(t *testing.T, s *cluster.Server, flags ...string) {
 	t.Helper()
 	s.Kill()
 	var err error
-	eventually(t, time.Minute, "the remaining servers have lost their leader", func() bool {
+	testkit.Eventually(t, time.Minute, "the remaining servers have lost their leader", func() bool {
 		_, err = tryRecover(t, s, append([]string{"--yes", s.Node}, flags...)...)
 		return err == nil || !strings.Contains(err.Error(), "still has a quorum")
 	})
-	check(t, err)
-	check(t, s.Start(t.Context()))
+	testkit.Check(t, err)
+	testkit.Check(t, s.Start(t.Context()))
 }
 
 // rejoinEpoch starts a stopped server that has no Raft state as a member of via's cluster.
@@ -44,8 +45,8 @@ func rejoinEpoch(t *testing.T, s, via *cluster.Server) {
 	s.Join = via.MetadataAddress()
 	if s.TLS {
 		token, err := via.CreateToken(t.Context())
-		check(t, err)
+		testkit.Check(t, err)
 		s.Token = token
 	}
-	check(t, s.Start(t.Context()))
+	testkit.Check(t, s.Start(t.Context()))
 }

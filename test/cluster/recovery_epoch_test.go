@@ -11,6 +11,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	nbdclient "github.com/gabion-storage/gabion/nbd/client"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
@@ -39,7 +40,7 @@ func newEpochStory(t *testing.T, there []cluster.Options) *epochStory {
 func (e *epochStory) awaitVoters(t *testing.T) {
 	t.Helper()
 	service := api(t, e.n1)
-	eventually(t, 2*time.Minute, "all three servers vote", func() bool {
+	testkit.Eventually(t, 2*time.Minute, "all three servers vote", func() bool {
 		status, err := service.GetStatus(t.Context(), &metapb.GetStatusRequest{})
 		return err == nil && len(status.GetVoters()) == 3
 	})
@@ -53,10 +54,10 @@ func (e *epochStory) openVolume(ctx context.Context, at *cluster.Server, u clust
 func (e *epochStory) write(t *testing.T, b byte) {
 	t.Helper()
 	c, err := e.openVolume(t.Context(), e.n1, e.uris)
-	check(t, err)
+	testkit.Check(t, err)
 	defer c.Abort()
 	e.content = bytes.Repeat([]byte{b}, 4096)
-	check(t, c.WriteDurable(e.content, 0))
+	testkit.Check(t, c.WriteDurable(e.content, 0))
 }
 
 // servedAgain checks that the volume opens with its last write, and only for a new attachment.
@@ -70,13 +71,13 @@ func (e *epochStory) servedAgain(t *testing.T) {
 			t.Log(cli(t, e.n1, "recovery", "status"))
 		}
 	}()
-	eventually(t, 2*time.Minute, "the volume can be attached", func() bool {
+	testkit.Eventually(t, 2*time.Minute, "the volume can be attached", func() bool {
 		e.uris, err = e.n1.Attach(t.Context(), "v")
 		return err == nil
 	})
 	for _, s := range e.servers { // the primary and the relays
 		c, err := e.openVolume(t.Context(), s, e.uris)
-		check(t, err)
+		testkit.Check(t, err)
 		got := make([]byte, len(e.content))
 		_, err = c.ReadAt(got, 0)
 		if c.Abort(); err != nil || !bytes.Equal(got, e.content) {
@@ -93,7 +94,7 @@ func (e *epochStory) servedAgain(t *testing.T) {
 func saveMetadata(t *testing.T, s *cluster.Server, file string) (confirmed bool) {
 	t.Helper()
 	var saved struct{ Confirmed bool }
-	check(t, json.Unmarshal([]byte(cli(t, s, "metadata", "backup", file, "-o", "json")), &saved))
+	testkit.Check(t, json.Unmarshal([]byte(cli(t, s, "metadata", "backup", file, "-o", "json")), &saved))
 	if info, err := os.Stat(file); err != nil || info.Mode().Perm() != 0o600 {
 		t.Fatalf("the backup is missing or open to other users: %v", err)
 	}
@@ -103,7 +104,7 @@ func saveMetadata(t *testing.T, s *cluster.Server, file string) (confirmed bool)
 func diskIdentity(t *testing.T, s *cluster.Server) image.Identity {
 	t.Helper()
 	id, err := image.Probe(vfs.OS{}, s.Disks[0])
-	check(t, err)
+	testkit.Check(t, err)
 	return id
 }
 
@@ -127,7 +128,7 @@ func exitsSuperseded(t *testing.T, s *cluster.Server) {
 
 func moveRaftAway(t *testing.T, s *cluster.Server) {
 	t.Helper()
-	check(t, os.Rename(filepath.Join(dataDirOf(s), "raft"), filepath.Join(dataDirOf(s), "raft."+block.NewUUID().String())))
+	testkit.Check(t, os.Rename(filepath.Join(dataDirOf(s), "raft"), filepath.Join(dataDirOf(s), "raft."+block.NewUUID().String())))
 }
 
 func TestEpochsWithoutTLS(t *testing.T) {
@@ -144,7 +145,7 @@ func TestEpochsWithoutTLS(t *testing.T) {
 }
 
 func (e *epochStory) guards(t *testing.T) {
-	eventually(t, time.Minute, "a leader confirms a follower's backup", func() bool { return saveMetadata(t, e.follower(t), e.backup) })
+	testkit.Eventually(t, time.Minute, "a leader confirms a follower's backup", func() bool { return saveMetadata(t, e.follower(t), e.backup) })
 	e.write(t, 2)
 	mentions(t, recoveryRefused(t, e.n1, "--yes", "n1"), "another server", "stop it")
 	spare := layout(t, cluster.Options{Ports: &e.n1.Ports}) // only an empty data directory
@@ -163,9 +164,9 @@ func (e *epochStory) guards(t *testing.T) {
 
 // A restarted server applies its log only under a leader, so the backup has to replay it.
 func (e *epochStory) backUpSurvivor(t *testing.T) {
-	check(t, e.n1.Launch())
+	testkit.Check(t, e.n1.Launch())
 	file := filepath.Join(t.TempDir(), "metadata")
-	eventually(t, time.Minute, "the survivor answers", func() bool {
+	testkit.Eventually(t, time.Minute, "the survivor answers", func() bool {
 		out, err := e.n1.CLI(t.Context(), "metadata", "backup", file, "-o", "json")
 		if err == nil {
 			mentions(t, out, `"confirmed": false`)
@@ -181,8 +182,8 @@ func (e *epochStory) backUpSurvivor(t *testing.T) {
 // The two old voters are a quorum of the old epoch.
 func (e *epochStory) oldVotersReturn(t *testing.T) {
 	recoverMetadata(t, e.n1)
-	check(t, e.n2.Launch())
-	check(t, e.n3.Launch())
+	testkit.Check(t, e.n2.Launch())
+	testkit.Check(t, e.n3.Launch())
 	exitsSuperseded(t, e.n2)
 	exitsSuperseded(t, e.n3)
 	for _, s := range []*cluster.Server{e.n2, e.n3} {
@@ -192,7 +193,7 @@ func (e *epochStory) oldVotersReturn(t *testing.T) {
 	e.servedAgain(t)
 	e.write(t, 3)
 	e.awaitVoters(t)
-	check(t, e.n1.Stop())
+	testkit.Check(t, e.n1.Stop())
 	ready(t, e.n1) // the new leader must have its real address
 }
 
@@ -204,7 +205,7 @@ func (e *epochStory) portsRefuseOldEpoch(t *testing.T) {
 	_, err := metadataClient(t, e.n2, nil).Grant(t.Context(), &metapb.GrantRequest{})
 	mentions(t, fmt.Sprint(err), "a server of epoch 0 must join again")
 	sibling, err := client.Dial([]string{e.n2.MetadataAddress()}, client.InEpoch(block.MetadataEpoch{Number: 1, ID: block.NewUUID()}))
-	check(t, err)
+	testkit.Check(t, err)
 	defer sibling.Close()
 	events, err := sibling.Watch(t.Context(), &metapb.WatchRequest{History: true})
 	if err == nil {
@@ -213,7 +214,7 @@ func (e *epochStory) portsRefuseOldEpoch(t *testing.T) {
 	mentions(t, fmt.Sprint(err), "is in metadata epoch "+disk.Epoch.String())
 
 	volume, err := block.ParseUUID(e.uris.VolumeID())
-	check(t, err)
+	testkit.Check(t, err)
 	hello := link.Hello{Cluster: disk.Cluster, Disk: disk.Disk, Volume: block.VolumeID{UUID: volume}, Size: 16 * mib}
 	_, err = new(link.Dialer).DialWithin(t.Context(), portAddress(e.n2, e.n2.Ports.Replica), hello, time.Minute)
 	mentions(t, fmt.Sprint(err), "this server belongs to cluster")
@@ -225,10 +226,10 @@ func (e *epochStory) recoverFromOldBackup(t *testing.T) {
 		wipeData(t, s)
 	}
 	first := diskIdentity(t, e.n1).Epoch
-	check(t, os.Rename(e.n1.Disks[0], e.n1.Disks[0]+".unmounted"))
+	testkit.Check(t, os.Rename(e.n1.Disks[0], e.n1.Disks[0]+".unmounted"))
 	_, err := tryRecover(t, e.n1, "--yes", "n1", "--node", "n1", "--from", e.backup)
-	check(t, err)
-	check(t, os.Rename(e.n1.Disks[0]+".unmounted", e.n1.Disks[0]))
+	testkit.Check(t, err)
+	testkit.Check(t, os.Rename(e.n1.Disks[0]+".unmounted", e.n1.Disks[0]))
 	mentions(t, refused(t, e.n1), "it was used in metadata epoch "+first.String(), "--after-epoch 1")
 
 	recoverMetadata(t, e.n1, "--after-epoch", "4")
@@ -264,8 +265,8 @@ func TestEpochsWithTLS(t *testing.T) {
 			rejoinEpoch(t, e.n1, e.n2)
 		}},
 		{"an old voter reports a server that it cannot authenticate", func(t *testing.T) {
-			check(t, e.n3.Launch())
-			eventually(t, 2*time.Minute, "n3 logs the newer epoch", func() bool {
+			testkit.Check(t, e.n3.Launch())
+			testkit.Eventually(t, 2*time.Minute, "n3 logs the newer epoch", func() bool {
 				return strings.Contains(e.n3.Log(), "an unauthenticated server reports a newer metadata epoch")
 			})
 			e.n3.Kill()
@@ -279,7 +280,7 @@ func TestEpochsWithTLS(t *testing.T) {
 			e.n3.Kill()
 			recoverMetadata(t, e.n1)
 			e.n3.Join = e.n1.MetadataAddress()
-			check(t, e.n3.Launch())
+			testkit.Check(t, e.n3.Launch())
 			exitsSuperseded(t, e.n3)
 			moveRaftAway(t, e.n3)
 			rejoinEpoch(t, e.n2, e.n1)

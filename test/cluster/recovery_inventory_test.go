@@ -9,6 +9,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	nbdclient "github.com/gabion-storage/gabion/nbd/client"
 	"github.com/gabion-storage/gabion/server/image"
 	"github.com/gabion-storage/gabion/server/vfs"
@@ -43,10 +44,10 @@ func TestRecoveryFromStaleMetadata(t *testing.T) {
 func (c *staleStory) use(t *testing.T, name string, f func(*raw), flags ...string) {
 	t.Helper()
 	u, err := c.at.Attach(t.Context(), name, flags...)
-	check(t, err)
+	testkit.Check(t, err)
 	conn := connect(t, c.at, u)
 	f(conn)
-	check(t, conn.Close())
+	testkit.Check(t, conn.Close())
 	cli(t, c.at, "detach", name)
 }
 
@@ -82,11 +83,11 @@ func (c *staleStory) awaitClosed(t *testing.T, want ...string) {
 			t.Log(got, cli(t, c.at, "recovery", "status"))
 		}
 	}()
-	eventually(t, time.Minute, "the closed volumes are "+strings.Join(want, " "), func() bool {
+	testkit.Eventually(t, time.Minute, "the closed volumes are "+strings.Join(want, " "), func() bool {
 		var status struct {
 			Closed []struct{ Name, State string }
 		}
-		check(t, json.Unmarshal([]byte(cli(t, c.at, "recovery", "status", "-o", "json")), &status))
+		testkit.Check(t, json.Unmarshal([]byte(cli(t, c.at, "recovery", "status", "-o", "json")), &status))
 		got = nil
 		for _, v := range status.Closed {
 			name, _, renamed := strings.Cut(v.Name, ".")
@@ -103,13 +104,13 @@ func (c *staleStory) awaitClosed(t *testing.T, want ...string) {
 func (c *staleStory) awaitImage(t *testing.T, s *cluster.Server, name string) {
 	t.Helper()
 	var v struct{ ID string }
-	check(t, json.Unmarshal([]byte(cli(t, c.at, "volume", "show", name, "-o", "json")), &v))
+	testkit.Check(t, json.Unmarshal([]byte(cli(t, c.at, "volume", "show", name, "-o", "json")), &v))
 	file, err := os.Open(filepath.Join(s.Disks[0], "volumes", v.ID, "head.img"))
-	check(t, err)
+	testkit.Check(t, err)
 	defer file.Close()
 	got := make([]byte, mib)
 	for off, seed := range c.seeds[name] {
-		eventually(t, time.Minute, s.Node+" has the data of "+name, func() bool {
+		testkit.Eventually(t, time.Minute, s.Node+" has the data of "+name, func() bool {
 			_, err := file.ReadAt(got, off)
 			return err == nil && bytes.Equal(got, noise(seed, off, mib))
 		})
@@ -119,7 +120,7 @@ func (c *staleStory) awaitImage(t *testing.T, s *cluster.Server, name string) {
 // outdateBackup takes a metadata backup, and then changes everything that it says.
 func (c *staleStory) outdateBackup(t *testing.T) {
 	for _, name := range []string{"db", "blank", "empty", "deleted", "reused", "reverted"} {
-		check(t, c.at.CreateVolume(t.Context(), name, "128MiB", "--replicas", "3"))
+		testkit.Check(t, c.at.CreateVolume(t.Context(), name, "128MiB", "--replicas", "3"))
 	}
 	for _, name := range []string{"db", "deleted", "reused", "reverted"} {
 		c.write(t, name, 1, 0)
@@ -128,7 +129,7 @@ func (c *staleStory) outdateBackup(t *testing.T) {
 	c.write(t, "reverted", 2, 0, staleGroup)
 	var err error
 	c.oldToken, err = c.at.Attach(t.Context(), "db")
-	check(t, err)
+	testkit.Check(t, err)
 	cli(t, c.at, "metadata", "backup", c.backup)
 
 	cli(t, c.at, "detach", "db")
@@ -138,7 +139,7 @@ func (c *staleStory) outdateBackup(t *testing.T) {
 	c.write(t, "blank", 4, 0)
 	cli(t, c.at, "volume", "delete", "deleted")
 	cli(t, c.at, "volume", "delete", "reused")
-	check(t, c.at.CreateVolume(t.Context(), "reused", "64MiB", "--replicas", "3", "--block-size", "512"))
+	testkit.Check(t, c.at.CreateVolume(t.Context(), "reused", "64MiB", "--replicas", "3", "--block-size", "512"))
 	c.write(t, "reused", 5, 0)
 	cli(t, c.at, "snapshot", "create", "db", "later")
 	cli(t, c.at, "snapshot", "revert", "reverted", "before", "--yes", "reverted")
@@ -173,7 +174,7 @@ func (c *staleStory) serveAgain(t *testing.T) {
 	}
 	c.use(t, "reverted", func(conn *raw) {
 		got := page('x')
-		if check(t, conn.read(staleGroup, got)); !bytes.Equal(got, page(0)) {
+		if testkit.Check(t, conn.read(staleGroup, got)); !bytes.Equal(got, page(0)) {
 			t.Error("the recovery brought back data that a revert had discarded")
 		}
 	})
@@ -208,7 +209,7 @@ func (c *staleStory) acceptLoss(t *testing.T) {
 	c.at = c.n3
 	recoverMetadata(t, c.n3)
 	lost := firstDiskID(t, c.n2)[:8] + "," + firstDiskID(t, c.n4)
-	eventually(t, time.Minute, "the survivor's disk is inventoried", func() bool {
+	testkit.Eventually(t, time.Minute, "the survivor's disk is inventoried", func() bool {
 		return strings.Contains(cli(t, c.at, "recovery", "status"), "do not prove 192MiB")
 	})
 	cli(t, c.at, "recovery", "accept-loss", "db", "--disk", lost, "--yes", "db")
@@ -230,6 +231,6 @@ func (c *staleStory) lostDisksReturn(t *testing.T) {
 func firstDiskID(t *testing.T, s *cluster.Server) string {
 	t.Helper()
 	id, err := image.Probe(vfs.OS{}, s.Disks[0])
-	check(t, err)
+	testkit.Check(t, err)
 	return id.Disk.String()
 }

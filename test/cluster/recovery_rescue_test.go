@@ -11,6 +11,7 @@ import (
 	"syscall"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/test/cluster"
 )
@@ -73,12 +74,12 @@ func (w *wreck) build(t, whole *testing.T) {
 		for off := 0; off < groups*rescueGroup; off += mib {
 			data := noise(random.Uint64(), 0, checksumBlock*(1+random.IntN(32)))
 			copy(w.model[off:], data)
-			check(t, conn.write(int64(off), data))
+			testkit.Check(t, conn.write(int64(off), data))
 		}
-		check(t, conn.flush())
+		testkit.Check(t, conn.flush())
 	}
 	copy(w.model[rescueQuiet:], page('q'))
-	check(t, conn.write(rescueQuiet, page('q')))
+	testkit.Check(t, conn.write(rescueQuiet, page('q')))
 	scatter(4)
 	setType(1, "chosen")
 	setType(0, "other")
@@ -91,7 +92,7 @@ func (w *wreck) build(t, whole *testing.T) {
 	}
 	mentions(t, cliRefuses(t, n1, 1, "rescue", "list", w.disks[0]), "stop the server")
 
-	check(t, n3.Stop())
+	testkit.Check(t, n3.Stop())
 	n3.Disks = n3.Disks[:1]
 	ready(t, n3)
 	scatter(11) // two more groups are allocated meanwhile, and the last never is
@@ -100,11 +101,11 @@ func (w *wreck) build(t, whole *testing.T) {
 	})
 	scatter(11)
 	for _, s := range r.servers {
-		check(t, s.Signal(syscall.SIGSTOP)) // so that none reacts to the death of another
+		testkit.Check(t, s.Signal(syscall.SIGSTOP)) // so that none reacts to the death of another
 	}
 	for _, s := range r.servers {
 		s.Kill()
-		check(t, os.RemoveAll(filepath.Join(s.Dir, "data")))
+		testkit.Check(t, os.RemoveAll(filepath.Join(s.Dir, "data")))
 	}
 }
 
@@ -121,7 +122,7 @@ func (w *wreck) assemble(t *testing.T, disks ...string) (report rescueReport, pr
 		t.Errorf("exit code %d, %v: %s", code, absent, out)
 	}
 	got, err := os.ReadFile(report.File)
-	check(t, err)
+	testkit.Check(t, err)
 	for _, r := range report.Ranges {
 		copy(got[r.Offset:][:r.Length], w.model[r.Offset:])
 		problems = append(problems, r.Problem)
@@ -136,7 +137,7 @@ func (w *wreck) assemble(t *testing.T, disks ...string) (report rescueReport, pr
 // changes lists the names, sizes and modification times of everything on the disks.
 func (w *wreck) changes(t *testing.T) (list []string) {
 	for _, disk := range w.disks {
-		check(t, filepath.Walk(disk, func(path string, info fs.FileInfo, err error) error {
+		testkit.Check(t, filepath.Walk(disk, func(path string, info fs.FileInfo, err error) error {
 			if err == nil {
 				list = append(list, fmt.Sprint(path, info.Size(), info.ModTime()))
 			}
@@ -183,9 +184,9 @@ func (w *wreck) corruptBlocks(t *testing.T) {
 	for n, s := range w.servers {
 		for _, path := range w.files(s, "head.img") {
 			f, err := os.OpenFile(path, os.O_WRONLY, 0)
-			check(t, err)
+			testkit.Check(t, err)
 			_, err = f.WriteAt(page('X'), off)
-			check(t, errors.Join(err, f.Close()))
+			testkit.Check(t, errors.Join(err, f.Close()))
 		}
 		report, problems := w.assemble(t, w.disks...)
 		if n == 0 && (!report.Whole || report.Replaced != checksumBlock) {

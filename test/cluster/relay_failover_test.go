@@ -8,6 +8,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/nbd/client"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/test/cluster"
@@ -18,7 +19,7 @@ func (r *racks) plainAt(t *testing.T, s *cluster.Server) *client.Client {
 	t.Helper()
 	target := r.targets(r.uris.Export())[slices.Index(r.servers, s)]
 	c, err := client.Dial(t.Context(), target, client.Config{Connections: 2, Timeout: 2 * time.Minute})
-	check(t, err)
+	testkit.Check(t, err)
 	t.Cleanup(c.Abort)
 	return c
 }
@@ -35,7 +36,7 @@ func TestPlainClientOutlivesThePrimary(t *testing.T) {
 	random := seeded(t)
 	r := threeRacks(t, "24MiB", wire(t), "--fault-injection")
 	l, first := newLoad(t, "v", r.uris, false), r.dial(t)
-	check(t, errors.Join(first.Zero(0, loadSize, true), first.Close()))
+	testkit.Check(t, errors.Join(first.Zero(0, loadSize, true), first.Close()))
 	r.leader(t)
 	run := func(name string, f func(t *testing.T, primary, other *cluster.Server)) {
 		r.whole(t)
@@ -61,17 +62,17 @@ func TestPlainClientOutlivesThePrimary(t *testing.T) {
 	run("a cut between relay and primary alone", func(t *testing.T, primary, other *cluster.Server) {
 		r.underPlainLoad(t, l, other, random, func() {
 			before := failovers(other)
-			check(t, primary.In.CutPorts(primary.Ports.NBD))
-			eventually(t, time.Minute, "the relay gives its connection up", func() bool { return failovers(other) > before })
-			check(t, primary.In.MendPorts(primary.Ports.NBD))
+			testkit.Check(t, primary.In.CutPorts(primary.Ports.NBD))
+			testkit.Eventually(t, time.Minute, "the relay gives its connection up", func() bool { return failovers(other) > before })
+			testkit.Check(t, primary.In.MendPorts(primary.Ports.NBD))
 		})
 	})
 	run("that cut lasts, and the volume is moved", func(t *testing.T, primary, other *cluster.Server) {
 		r.underPlainLoad(t, l, other, random, func() {
-			check(t, primary.In.CutPorts(primary.Ports.NBD))
+			testkit.Check(t, primary.In.CutPorts(primary.Ports.NBD))
 			cli(t, other, "volume", "move", "v")
 		})
-		check(t, primary.In.MendPorts(primary.Ports.NBD))
+		testkit.Check(t, primary.In.MendPorts(primary.Ports.NBD))
 	})
 	run("the cache epoch rises", r.losesUnflushedData)
 	run("detached during the outage", r.detachedDuringOutage)
@@ -81,9 +82,9 @@ func TestPlainClientOutlivesThePrimary(t *testing.T) {
 func (r *racks) underPlainLoad(t *testing.T, l *load, s *cluster.Server, random *rand.Rand, fault func()) {
 	c := r.plainAt(t, s)
 	stop := l.burden(c, random)
-	check(t, c.Flush())
+	testkit.Check(t, c.Flush())
 	fault()
-	check(t, c.Flush())
+	testkit.Check(t, c.Flush())
 	_, pause := stop().between(time.Time{}, time.Now())
 	t.Logf("longest answer %v", pause)
 	l.judge(t, c, 0)
@@ -96,14 +97,14 @@ func (r *racks) losesUnflushedData(t *testing.T, primary, other *cluster.Server)
 	single := &racks{r.servers, volume(t, primary, "single", "24MiB", "--replicas", "1", "--durability", "flush", "--rack", primary.Rack)}
 	c := single.plainAt(t, other)
 	_, err := c.WriteAt(page(1), 0)
-	check(t, err)
+	testkit.Check(t, err)
 	arm(t, primary, `{"point":"disk.sync","error":"io","count":1}`)
 	for i := range 4 { // twice on each connection
 		if err := c.Flush(); !errors.Is(err, block.ErrIO) {
 			t.Errorf("flush %d after the loss: %v, want an I/O error", i, err)
 		}
 	}
-	check(t, single.plainAt(t, other).Flush())
+	testkit.Check(t, single.plainAt(t, other).Flush())
 }
 
 // detachedDuringOutage checks that a write which waits in the relay does not outlive its
@@ -111,17 +112,17 @@ func (r *racks) losesUnflushedData(t *testing.T, primary, other *cluster.Server)
 func (r *racks) detachedDuringOutage(t *testing.T, primary, other *cluster.Server) {
 	c := r.plainAt(t, other)
 	_, err := c.WriteAt(page(1), 0)
-	check(t, err)
-	check(t, other.In.CutPorts(primary.Ports.NBD))
+	testkit.Check(t, err)
+	testkit.Check(t, other.In.CutPorts(primary.Ports.NBD))
 	done := make(chan *client.Call, 1)
 	c.Start(&client.Call{Op: block.OpWrite, Data: page(2), Done: done})
 	cli(t, other, "detach", "v")
-	eventually(t, time.Minute, "the write ends", func() bool { return len(done) == 1 })
+	testkit.Eventually(t, time.Minute, "the write ends", func() bool { return len(done) == 1 })
 	if (<-done).Err == nil {
 		t.Error("a write succeeded after the detach")
 	}
-	check(t, other.In.MendPorts(primary.Ports.NBD))
+	testkit.Check(t, other.In.MendPorts(primary.Ports.NBD))
 	r.uris, err = other.Attach(t.Context(), "v")
-	check(t, err)
+	testkit.Check(t, err)
 	r.holds(t, other, 1)
 }

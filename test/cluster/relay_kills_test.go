@@ -13,6 +13,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/test/cluster"
 )
 
@@ -20,7 +21,7 @@ import (
 // other is killed. Neither program reconnects after an error.
 func TestFioAndQemuOutliveKilledPrimaries(t *testing.T) {
 	t.Parallel() // it mostly waits
-	need(t, "fio", "qemu-io")
+	testkit.Need(t, "fio", "qemu-io")
 	r := threeRacks(t, "32MiB", nil)
 	r.leader(t)
 	relay := layout(t, cluster.Options{Node: "n4", Rack: "r4", Disks: []string{}, Join: r.servers[0].MetadataAddress()})
@@ -46,14 +47,14 @@ func TestFioAndQemuOutliveKilledPrimaries(t *testing.T) {
 		r.leader(t)
 		primary, _ := r.primary(t)
 		fio, qemu := passes[0].Load(), passes[1].Load()
-		eventually(t, 2*time.Minute, "both have verified a pass", func() bool {
+		testkit.Eventually(t, 2*time.Minute, "both have verified a pass", func() bool {
 			return t.Failed() || passes[0].Load() > fio && passes[1].Load() > qemu
 		})
 		// qemu-io has one request in flight at most, so the others are from fio's next pass.
-		eventually(t, time.Minute, "fio is writing", func() bool { return t.Failed() || metric(t, relay, "gabion_volume_in_flight") > 1 })
+		testkit.Eventually(t, time.Minute, "fio is writing", func() bool { return t.Failed() || metric(t, relay, "gabion_volume_in_flight") > 1 })
 		qemu = passes[1].Load()
 		primary.Kill()
-		eventually(t, time.Minute, "another primary serves", func() bool { return t.Failed() || passes[1].Load() > qemu+1 })
+		testkit.Eventually(t, time.Minute, "another primary serves", func() bool { return t.Failed() || passes[1].Load() > qemu+1 })
 		ready(t, primary)
 	}
 	stop.Store(true)
@@ -84,7 +85,7 @@ func qemuPasses(t *testing.T, uri string) func(pass int64) error {
 	in, inErr := cmd.StdinPipe()
 	out, outErr := cmd.StdoutPipe()
 	cmd.Stderr = cmd.Stdout
-	check(t, errors.Join(inErr, outErr, cmd.Start()))
+	testkit.Check(t, errors.Join(inErr, outErr, cmd.Start()))
 	t.Cleanup(func() { _ = cmd.Wait() })
 	lines := bufio.NewScanner(out)
 	do := func(verb string, pattern, off int64) error {

@@ -8,6 +8,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/test/cluster"
 )
 
@@ -32,7 +33,7 @@ func at(s *cluster.Server, u cluster.URIs) string {
 }
 
 func foreign(t *testing.T, s *cluster.Server, u cluster.URIs) {
-	need(t, "fio", "nbdcopy", "qemu-img")
+	testkit.Need(t, "fio", "nbdcopy", "qemu-img")
 	uri, dir := at(s, u), t.TempDir()
 	system(t, "fio", "--aux-path="+dir, "--name=verify", "--ioengine=nbd", "--uri="+uri, "--size=64m", "--bsrange=4k-256k", "--blockalign=4k", "--rw=randwrite",
 		"--iodepth=32", "--fsync=64", "--verify=crc32c", "--verify_fatal=1", "--do_verify=1")

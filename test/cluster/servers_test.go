@@ -14,6 +14,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/test/cluster"
 )
 
@@ -103,9 +104,9 @@ func (c *cell) copied(t *testing.T) {
 	n1, n2 := c.servers["n1"], c.servers["n2"]
 	dir := tempDir(t)
 	c.undisturbed(t, n2, func() {
-		check(t, n2.Signal(syscall.SIGSTOP))
+		testkit.Check(t, n2.Signal(syscall.SIGSTOP))
 		err := exec.Command("cp", "-a", filepath.Join(n2.Dir, "data"), n2.Disks[0], dir).Run()
-		check(t, errors.Join(err, n2.Signal(syscall.SIGCONT)))
+		testkit.Check(t, errors.Join(err, n2.Signal(syscall.SIGCONT)))
 		clone := layout(t, cluster.Options{Node: "n2", Rack: "r2", Dir: dir, Join: n1.MetadataAddress()})
 		mentions(t, refused(t, clone), "another server of node", "machine is a clone")
 	})
@@ -172,7 +173,7 @@ func (c *cell) loseMajority(t *testing.T) {
 	if _, err := r.send(cmdWrite, 0, 1<<30, len(page), page); err != nil {
 		t.Fatal(err)
 	}
-	eventually(t, 20*time.Second, "the write waits for its placement", func() bool { return metric(t, bystander, "gabion_volume_requests") > 0 })
+	testkit.Eventually(t, 20*time.Second, "the write waits for its placement", func() bool { return metric(t, bystander, "gabion_volume_requests") > 0 })
 	for _, name := range voters { // together: one alone has no majority either
 		if name != bystander.Node {
 			if err := c.servers[name].Launch(); err != nil {
@@ -210,11 +211,11 @@ func (c *cell) forget(t *testing.T) {
 
 func (c *cell) replace(t *testing.T) {
 	n1 := c.servers["n1"]
-	eventually(t, 2*time.Minute, "n3 counts as down", func() bool {
+	testkit.Eventually(t, 2*time.Minute, "n3 counts as down", func() bool {
 		_, err := n1.CLI(t.Context(), "node", "remove", "n3")
 		return err == nil
 	})
-	eventually(t, 2*time.Minute, "n4 votes instead of n3", func() bool {
+	testkit.Eventually(t, 2*time.Minute, "n4 votes instead of n3", func() bool {
 		voters := statusOf(t, n1).Voters
 		return slices.Contains(voters, "n4") && !slices.Contains(voters, "n3")
 	})
@@ -222,7 +223,7 @@ func (c *cell) replace(t *testing.T) {
 	// The server was not dead after all, and returns with its old state when no peer contacts it
 	// any more. A leader keeps contacting a server that it removed for a while, so the leader has
 	// to change first.
-	eventually(t, time.Minute, "n3 is no member", func() bool {
+	testkit.Eventually(t, time.Minute, "n3 is no member", func() bool {
 		log := c.servers[statusOf(t, n1).Leader].Log()
 		at := strings.LastIndex(log, "updating configuration")
 		members, _, _ := strings.Cut(log[max(at, 0):], "\n")
@@ -264,7 +265,7 @@ func (c *cell) becomes(t *testing.T, at, endurance string) {
 	t.Helper()
 	var s cellStatus
 	defer func() { t.Logf("status: %+v", s) }()
-	eventually(t, 2*time.Minute, endurance, func() bool {
+	testkit.Eventually(t, 2*time.Minute, endurance, func() bool {
 		s = statusOf(t, c.servers[at])
 		return strings.Contains(s.Endurance, endurance)
 	})
@@ -273,7 +274,7 @@ func (c *cell) becomes(t *testing.T, at, endurance string) {
 // leader waits for a leader. It also returns a volume's primary that is not the leader.
 func (c *cell) leader(t *testing.T) (leader, bystander *cluster.Server) {
 	t.Helper()
-	eventually(t, 30*time.Second, "somebody leads", func() bool {
+	testkit.Eventually(t, 30*time.Second, "somebody leads", func() bool {
 		leader = c.servers[statusOf(t, c.servers["n4"]).Leader]
 		return leader != nil
 	})

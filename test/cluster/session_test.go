@@ -12,6 +12,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/test/cluster"
@@ -91,7 +92,7 @@ func sent(t *testing.T, s *cluster.Server, r *raw, off int64, p []byte) {
 	if _, err := r.send(cmdWrite, 0, off, len(p), p); err != nil {
 		t.Fatal(err)
 	}
-	eventually(t, patience, "the write to be in hand", func() bool { return hits(t, s) > before })
+	testkit.Eventually(t, patience, "the write to be in hand", func() bool { return hits(t, s) > before })
 }
 
 // running is a call whose answer is waited for later.
@@ -292,7 +293,7 @@ func TestB114ForcedDetachUnderLoad(t *testing.T) {
 				}
 			})
 		}
-		eventually(t, patience, "n1 to write", func() bool {
+		testkit.Eventually(t, patience, "n1 to write", func() bool {
 			mu.Lock()
 			defer mu.Unlock()
 			return session > 4

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/test/cluster"
 )
 
@@ -15,11 +16,11 @@ func TestSharedVolume(t *testing.T) {
 	cli(t, n1, "detach", "v")
 	attach := func(node string) cluster.URIs {
 		u, err := n1.Attach(t.Context(), "v", "--shared", "--node", node)
-		check(t, err)
+		testkit.Check(t, err)
 		return u
 	}
 	sourceURIs, targetURIs := attach("source"), attach("target")
-	check(t, connect(t, n1, sourceURIs).write(0, page(0)))
+	testkit.Check(t, connect(t, n1, sourceURIs).write(0, page(0)))
 	r.whole(t)
 	cli(t, n1, "volume", "move", "v", "--to", "n1")
 	source, target := connect(t, n2, sourceURIs), connect(t, n3, targetURIs)
@@ -30,8 +31,8 @@ func TestSharedVolume(t *testing.T) {
 		for range 20 {
 			for _, pair := range [][2]*raw{{source, target}, {target, source}} {
 				round++
-				check(t, pair[0].write(0, page(round)))
-				check(t, pair[1].read(0, got))
+				testkit.Check(t, pair[0].write(0, page(round)))
+				testkit.Check(t, pair[1].read(0, got))
 				if !bytes.Equal(got, page(round)) {
 					t.Fatalf("write %d was acknowledged, and the other consumer reads %d", round, got[0])
 				}
@@ -42,7 +43,7 @@ func TestSharedVolume(t *testing.T) {
 		{"each reads the other's writes", takeTurns},
 		{"both outlive the primary", func(t *testing.T) {
 			r.survivesAny(t)
-			check(t, target.flush())
+			testkit.Check(t, target.flush())
 			n1.Kill()
 			takeTurns(t)
 			settled := show(t, n2, "v").Primary.Generation
@@ -53,7 +54,7 @@ func TestSharedVolume(t *testing.T) {
 		}},
 		{"both see a new size", func(t *testing.T) {
 			cli(t, n2, "volume", "resize", "v", "--size", "128MiB")
-			check(t, connect(t, n2, sourceURIs).write(100*mib, page(7)))
+			testkit.Check(t, connect(t, n2, sourceURIs).write(100*mib, page(7)))
 			got := make([]byte, 4096)
 			if err := connect(t, n3, targetURIs).read(100*mib, got); err != nil || !bytes.Equal(got, page(7)) {
 				t.Errorf("the new range reads %d: %v", got[0], err)
@@ -72,7 +73,7 @@ func TestSharedVolume(t *testing.T) {
 			if err := target.read(0, got); err != nil || !bytes.Equal(got, page(round)) {
 				t.Errorf("the other consumer's connection reads %d, want %d: %v", got[0], round, err)
 			}
-			check(t, target.write(0, page(0)))
+			testkit.Check(t, target.write(0, page(0)))
 		}},
 	})
 }

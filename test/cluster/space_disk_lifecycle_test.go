@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/loopdisk"
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/test/cluster"
 )
 
@@ -33,7 +34,7 @@ func holdsNoise(t *testing.T, disk string) {
 		t.Fatalf("images on %s: %v", disk, images)
 	}
 	data, err := os.ReadFile(images[0])
-	check(t, err)
+	testkit.Check(t, err)
 	for off := int64(0); off < 8*mib; off += mib {
 		if !bytes.Equal(data[off:off+mib], noise(1, off, mib)) {
 			t.Fatalf("%s has wrong data at %d MiB", disk, off/mib)
@@ -54,7 +55,7 @@ func writeAndFlush(t *testing.T, r *raw) (stop func()) {
 	}()
 	return func() {
 		stopped.Store(true)
-		check(t, <-done)
+		testkit.Check(t, <-done)
 	}
 }
 
@@ -98,7 +99,7 @@ func TestReplaceADeadDiskInPlace(t *testing.T) {
 				n3.Kill()
 				ready(t, n3)
 			}
-			eventually(t, time.Minute, "the disk has failed", func() bool { return strings.Contains(cli(t, n1, "disk", "list"), "failed") })
+			testkit.Eventually(t, time.Minute, "the disk has failed", func() bool { return strings.Contains(cli(t, n1, "disk", "list"), "failed") })
 			mentions(t, cliRefuses(t, n1, 1, "disk", "replace", "n3:"+path), "not a mount point", "gabion disk add n3")
 			mentions(t, cli(t, n1, "status", "--all"), "was removed")
 
@@ -120,12 +121,12 @@ func TestAServerLearnsOfARemovalWhenItReturns(t *testing.T) {
 	n2.Kill()
 	cli(t, n1, "disk", "remove", "n2:"+first)
 	ready(t, n2)
-	eventually(t, time.Minute, "n2 has closed the disk", func() bool { return strings.Contains(n2.Log(), "disk removed") })
+	testkit.Eventually(t, time.Minute, "n2 has closed the disk", func() bool { return strings.Contains(n2.Log(), "disk removed") })
 	remount(t, first)
 	cli(t, n1, "disk", "add", "n1", first)
 
 	clone := tempDir(t)
-	check(t, os.CopyFS(clone, os.DirFS(first)))
+	testkit.Check(t, os.CopyFS(clone, os.DirFS(first)))
 	mentions(t, cliRefuses(t, n1, 1, "disk", "add", "n2", clone), "or a copy of it")
 	mentions(t, cli(t, n1, "status"), "2 of 2 up, 1 without disks", "2 of 2 online")
 }
@@ -137,10 +138,10 @@ func TestRequireMountsWaitsForTheMount(t *testing.T) {
 	fresh := mount(t, "xfs", smallestXFS)
 	s := layout(t, cluster.Options{Disks: []string{mount(t, "xfs", smallestXFS), late}, Flags: []string{"--require-mounts"}})
 	ready(t, s)
-	eventually(t, time.Minute, "the status names the cause", func() bool { return strings.Contains(cli(t, s, "status", "--all"), "not a mount point") })
+	testkit.Eventually(t, time.Minute, "the status names the cause", func() bool { return strings.Contains(cli(t, s, "status", "--all"), "not a mount point") })
 	mentions(t, cliRefuses(t, s, 1, "disk", "add", "n1", tempDir(t)), "not a mount point")
 	system(t, "mount", "--bind", fresh, late)
-	eventually(t, time.Minute, "the disk is used", func() bool { return strings.Contains(cli(t, s, "status"), "2 of 2 online") })
+	testkit.Eventually(t, time.Minute, "the disk is used", func() bool { return strings.Contains(cli(t, s, "status"), "2 of 2 online") })
 }
 
 func TestDrainWaitSaysWhyItIsStuck(t *testing.T) {

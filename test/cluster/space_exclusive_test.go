@@ -4,6 +4,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
@@ -14,7 +15,7 @@ func TestExclusiveSpaceOfSnapshot(t *testing.T) {
 	service, c := api(t, s), connect(t, s, volume(t, s, "v", "64MiB", "--replicas", "1"))
 	holds := func(name string, want int64, when string) {
 		t.Helper()
-		took := eventually(t, time.Minute, "the figure is right "+when, func() bool {
+		took := testkit.Eventually(t, time.Minute, "the figure is right "+when, func() bool {
 			v, err := service.GetVolume(t.Context(), &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Name: name}})
 			return err == nil && v.Places[0].Used >= 32*mib && v.Places[0].Exclusive != nil && v.Places[0].GetExclusive()/mib == want/mib
 		})

@@ -9,6 +9,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/test/cluster"
 )
@@ -17,14 +18,14 @@ import (
 func exhaust(t *testing.T, s *cluster.Server) (release func()) {
 	t.Helper()
 	stuff(t, s.Disks[0])
-	return func() { check(t, os.Truncate(ballast(s.Disks[0]), 0)) }
+	return func() { testkit.Check(t, os.Truncate(ballast(s.Disks[0]), 0)) }
 }
 
 // nodesInSync names the nodes with in-sync replicas of volume v, such as "n1 n3".
 func (c *site) nodesInSync(t *testing.T) string {
 	t.Helper()
 	v, err := api(t, c.servers[0]).GetVolume(t.Context(), &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Name: "v"}})
-	check(t, err)
+	testkit.Check(t, err)
 	var nodes []string
 	for i, m := range v.Members {
 		if m.State == metapb.Member_IN {
@@ -61,7 +62,7 @@ func TestH67FullReplicaIsMarkedOut(t *testing.T) {
 			c, v, r := partlyWritten(t, "--on-full", k.onFull)
 			release := exhaust(t, c.servers[k.server])
 			writeNoise(t, r, 1, k.from, 72*mib)
-			eventually(t, time.Minute, "the leader knows that the disk is full", func() bool {
+			testkit.Eventually(t, time.Minute, "the leader knows that the disk is full", func() bool {
 				return strings.Contains(cli(t, c.servers[0], "events"), "DiskFull")
 			})
 			writeNoise(t, r, 1, 128*mib, 132*mib)
@@ -91,7 +92,7 @@ func TestH67TrimReachesAFullReplica(t *testing.T) {
 	if got := c.nodesInSync(t); got != "n1 n2" {
 		t.Fatalf("in sync: %s", got)
 	}
-	check(t, r.trim(128*mib, 128*mib))
+	testkit.Check(t, r.trim(128*mib, 128*mib))
 	v := racks{servers: c.servers, uris: u}
 	t.Log("resynced after", v.whole(t))
 	v.identical(t)
@@ -115,7 +116,7 @@ func TestH67FullReplicaMoves(t *testing.T) {
 		t.Errorf("a replica was marked out:\n%s", events)
 	}
 	verifyNoise(t, r, 1, 0, 72*mib)
-	eventually(t, time.Minute, "the full disk has deleted the volume and its snapshot", func() bool {
+	testkit.Eventually(t, time.Minute, "the full disk has deleted the volume and its snapshot", func() bool {
 		return fileSystemUsed(t, c.servers[0].Disks[0]) <= full-7*mib
 	})
 }
@@ -129,7 +130,7 @@ func TestH67TwoFullReplicasStayIn(t *testing.T) {
 	release := []func(){exhaust(t, c.servers[1]), exhaust(t, c.servers[2])}
 	written := make(chan error, 1)
 	go func() { written <- r.write(8*mib, noise(1, 8*mib, mib)) }()
-	eventually(t, time.Minute, "the write waits", func() bool { return waitsForSpace(t, s) })
+	testkit.Eventually(t, time.Minute, "the write waits", func() bool { return waitsForSpace(t, s) })
 	cli(t, s, "volume", "set", "v", "--on-full", "error")
 	if err := <-written; !errors.Is(err, eNoSpace) {
 		t.Fatalf("the write returned %v, want ENOSPC", err)
@@ -141,7 +142,7 @@ func TestH67TwoFullReplicasStayIn(t *testing.T) {
 	for _, f := range release {
 		f()
 	}
-	eventually(t, time.Minute, "volume.json has the new policy", func() bool {
+	testkit.Eventually(t, time.Minute, "volume.json has the new policy", func() bool {
 		text, err := os.ReadFile(filepath.Join(c.servers[2].Disks[0], "volumes", v.uris.VolumeID(), "volume.json"))
 		return err == nil && strings.Contains(string(text), `"error"`)
 	})

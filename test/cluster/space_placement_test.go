@@ -11,6 +11,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
@@ -26,7 +27,7 @@ func TestPreallocatedVolumeFills(t *testing.T) {
 	c.explainFailure(t)
 	r := connect(t, c.servers[0], volume(t, c.servers[0], "v", "512MiB", "--replicas", "3"))
 	for off := int64(0); off < size; off += siteGroup {
-		check(t, r.write(off, noise(0, off, 4096)))
+		testkit.Check(t, r.write(off, noise(0, off, 4096)))
 	}
 	began := time.Now()
 	writeNoise(t, r, 1, 0, size)
@@ -57,13 +58,13 @@ func TestWaitingWriteResumesOnNewCapacity(t *testing.T) {
 				}
 				written <- err
 			}()
-			eventually(t, time.Minute, "a write waits", func() bool { return waitsForSpace(t, n1) })
+			testkit.Eventually(t, time.Minute, "a write waits", func() bool { return waitsForSpace(t, n1) })
 			for i := range 3 {
 				grow(t, c, i)
 			}
 			c.explainFailure(t)
 			began := time.Now()
-			check(t, <-written)
+			testkit.Check(t, <-written)
 			t.Logf("the rest was written after %v", time.Since(began))
 			verifyNoise(t, r, 1, 0, size)
 			t.Logf("healthy after %v", c.awaitHealthy(t))
@@ -77,8 +78,8 @@ func TestRackSpreadIsRestored(t *testing.T) {
 	c.explainFailure(t)
 	c.awaitVoters(t)
 	n1, n3 := c.servers[0], c.servers[2]
-	check(t, n3.Stop())
-	eventually(t, time.Minute, "rack r3 is down", func() bool { return strings.Contains(cli(t, n1, "status"), "The node is down") })
+	testkit.Check(t, n3.Stop())
+	testkit.Eventually(t, time.Minute, "rack r3 is down", func() bool { return strings.Contains(cli(t, n1, "status"), "The node is down") })
 	r := connect(t, n1, volume(t, n1, "v", "64MiB", "--replicas", "3"))
 	writeNoise(t, r, 1, 0, 8*mib)
 	service := api(t, n1)
@@ -86,7 +87,7 @@ func TestRackSpreadIsRestored(t *testing.T) {
 		t.Fatalf("the replicas are in %s", got)
 	}
 	const warning = "more than one replica in rack"
-	eventually(t, time.Minute, "the status warns", func() bool { return strings.Contains(cli(t, n1, "status", "--all"), warning) })
+	testkit.Eventually(t, time.Minute, "the status warns", func() bool { return strings.Contains(cli(t, n1, "status", "--all"), warning) })
 	mentions(t, cli(t, n1, "volume", "show", "v"), warning)
 
 	ready(t, n3)
@@ -104,9 +105,9 @@ func TestSparseVolumeHasThreeWholeImages(t *testing.T) {
 	u := volume(t, c.servers[0], "v", "64GiB", "--replicas", "3")
 	r := connect(t, c.servers[0], u)
 	for off := int64(0); off < size; off += stride {
-		check(t, r.write(off, noise(1, off, 4096)))
+		testkit.Check(t, r.write(off, noise(1, off, 4096)))
 	}
-	check(t, r.flush())
+	testkit.Check(t, r.flush())
 	if got := racksOf(t, api(t, c.servers[0]), "v"); got != "r1 r2 r3" {
 		t.Errorf("the volume has disks in %s", got)
 	}
@@ -116,7 +117,7 @@ func TestSparseVolumeHasThreeWholeImages(t *testing.T) {
 		if os.IsNotExist(err) {
 			continue
 		}
-		check(t, err)
+		testkit.Check(t, err)
 		defer f.Close()
 		images++
 		for off := int64(0); off < size; off += stride {
@@ -146,15 +147,15 @@ func TestBalanceAfterResume(t *testing.T) {
 	mentions(t, cli(t, n1, "status"), "gabion rebalance resume")
 	n4 := c.addServer(t, smallestXFS)
 	c.explainFailure(t)
-	eventually(t, time.Minute, "two volumes are to move", func() bool { return c.plan(t).BytesLeft >= 2*size })
+	testkit.Eventually(t, time.Minute, "two volumes are to move", func() bool { return c.plan(t).BytesLeft >= 2*size })
 	mentions(t, cli(t, n1, "rebalance"), "balance  paused", "n4:")
-	eventually(t, time.Minute, "the metrics show the plan", func() bool { return metric(t, n1, "gabion_rebalance_left_bytes") >= 2*size })
+	testkit.Eventually(t, time.Minute, "the metrics show the plan", func() bool { return metric(t, n1, "gabion_rebalance_left_bytes") >= 2*size })
 	if p := c.plan(t); p.Running > 0 || used(t, n4.Disks[0]) >= size {
 		t.Fatalf("data moves during the pause: %+v", p)
 	}
 
 	cli(t, n1, "rebalance", "resume")
-	took := eventually(t, time.Minute, "the rack's disks are equally full", func() bool {
+	took := testkit.Eventually(t, time.Minute, "the rack's disks are equally full", func() bool {
 		gap := fileSystemUsed(t, n1.Disks[0]) - fileSystemUsed(t, n4.Disks[0])
 		return max(gap, -gap) < size/2 && c.plan(t) == movePlan{}
 	})
@@ -162,7 +163,7 @@ func TestBalanceAfterResume(t *testing.T) {
 	c.awaitHealthy(t)
 	for i, name := range names {
 		u, err := n1.Attach(t.Context(), name)
-		check(t, err)
+		testkit.Check(t, err)
 		verifyNoise(t, connect(t, n1, u), uint64(i), 0, size)
 	}
 }
@@ -175,7 +176,7 @@ type movePlan struct {
 
 func (c *site) plan(t *testing.T) (p movePlan) {
 	t.Helper()
-	check(t, json.Unmarshal([]byte(cli(t, c.servers[0], "rebalance", "-o", "json")), &p))
+	testkit.Check(t, json.Unmarshal([]byte(cli(t, c.servers[0], "rebalance", "-o", "json")), &p))
 	return p
 }
 
@@ -196,7 +197,7 @@ func (c *site) explainFailure(t *testing.T) {
 func racksOf(t *testing.T, service metapb.MetadataClient, name string) string {
 	t.Helper()
 	v, err := service.GetVolume(t.Context(), &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Name: name}})
-	check(t, err)
+	testkit.Check(t, err)
 	var racks []string
 	for _, p := range v.Places {
 		racks = append(racks, p.Rack)

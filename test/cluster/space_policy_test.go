@@ -15,6 +15,7 @@ import (
 	"github.com/gabion-storage/gabion/cmd/adapt"
 	"github.com/gabion-storage/gabion/csi/controller"
 	"github.com/gabion-storage/gabion/csi/driver"
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/test/cluster"
@@ -40,9 +41,9 @@ func awaitPolicy(t *testing.T, s *cluster.Server, name string, ok func(policySho
 			t.Log(cli(t, s, "volume", "show", name))
 		}
 	}()
-	eventually(t, time.Minute, "volume "+name+" has converged", func() bool {
+	testkit.Eventually(t, time.Minute, "volume "+name+" has converged", func() bool {
 		var v policyShown
-		check(t, json.Unmarshal([]byte(cli(t, s, "volume", "show", name, "-o", "json")), &v))
+		testkit.Check(t, json.Unmarshal([]byte(cli(t, s, "volume", "show", name, "-o", "json")), &v))
 		for _, m := range v.Members {
 			if m.State != "in" {
 				return false
@@ -81,7 +82,7 @@ func rewriteVerified(t *testing.T, r *raw) (stop func() uint64) {
 	go func() { done <- rewrite() }()
 	return func() uint64 {
 		cancel()
-		check(t, <-done)
+		testkit.Check(t, <-done)
 		return seed
 	}
 }
@@ -91,7 +92,7 @@ func TestPolicyChangesUnderWrites(t *testing.T) {
 	c := newSite(t, 3, smallestXFS, smallestXFS)
 	s := c.servers[0]
 	disks, err := api(t, s).ListDisks(t.Context(), &metapb.ListDisksRequest{})
-	check(t, err)
+	testkit.Check(t, err)
 	fast := map[string]bool{}
 	for _, d := range disks.Disks {
 		kind := "slow"
@@ -121,7 +122,7 @@ func TestPolicyChangesUnderWrites(t *testing.T) {
 
 	verifyNoise(t, r, stop(), policyDataFrom, policyDataTo)
 	verifyOriginalData(t, s, "before")
-	eventually(t, time.Minute, "the slow disks are empty", func() bool {
+	testkit.Eventually(t, time.Minute, "the slow disks are empty", func() bool {
 		return !slices.ContainsFunc(c.servers, func(s *cluster.Server) bool { return used(t, s.Disks[0]+"/volumes") > mib })
 	})
 	c.awaitHealthy(t)
@@ -130,7 +131,7 @@ func TestPolicyChangesUnderWrites(t *testing.T) {
 func verifyOriginalData(t *testing.T, s *cluster.Server, name string) {
 	t.Helper()
 	u, err := s.Attach(t.Context(), name)
-	check(t, err)
+	testkit.Check(t, err)
 	verifyNoise(t, connect(t, s, u), 0, policyDataFrom, policyDataTo)
 }
 
@@ -142,11 +143,11 @@ func TestRestoreConvergesToItsClass(t *testing.T) {
 	u := volume(t, s, "db", "128MiB", "--replicas", "1", "--access", "rack", "--rack", "r3")
 	writeNoise(t, connect(t, s, u), 0, policyDataFrom, policyDataTo)
 	metadata, err := client.Dial([]string{s.MetadataAddress()})
-	check(t, err)
+	testkit.Check(t, err)
 	defer metadata.Close()
 	csi := controller.New(adapt.Volumes{API: metadata})
 	snapshot, err := csi.CreateSnapshot(ctx, &csispec.CreateSnapshotRequest{Name: "backup", SourceVolumeId: u.VolumeID()})
-	check(t, err)
+	testkit.Check(t, err)
 	restore := func(name string, class map[string]string) *csispec.Volume {
 		out, err := csi.CreateVolume(ctx, &csispec.CreateVolumeRequest{
 			Name: name, Parameters: class, CapacityRange: &csispec.CapacityRange{RequiredBytes: 128 * mib},
@@ -157,12 +158,12 @@ func TestRestoreConvergesToItsClass(t *testing.T) {
 				AccessType: &csispec.VolumeCapability_Block{Block: &csispec.VolumeCapability_BlockVolume{}},
 				AccessMode: &csispec.VolumeCapability_AccessMode{Mode: csispec.VolumeCapability_AccessMode_SINGLE_NODE_WRITER}}},
 		})
-		check(t, err)
+		testkit.Check(t, err)
 		return out.Volume
 	}
 	abnormal := func(v *csispec.Volume) bool {
 		out, err := csi.ControllerGetVolume(ctx, &csispec.ControllerGetVolumeRequest{VolumeId: v.VolumeId})
-		check(t, err)
+		testkit.Check(t, err)
 		abnormal, _, _ := driver.Condition(out.Status)
 		return abnormal
 	}
@@ -181,7 +182,7 @@ func TestRestoreConvergesToItsClass(t *testing.T) {
 
 	awaitPolicy(t, s, "stock", hasPolicy(3, "flush"))
 	awaitPolicy(t, s, "local", func(v policyShown) bool { return v.Members[0].Rack == "r2" })
-	eventually(t, time.Minute, "both are normal", func() bool { return !abnormal(stock) && !abnormal(local) })
+	testkit.Eventually(t, time.Minute, "both are normal", func() bool { return !abnormal(stock) && !abnormal(local) })
 	c.awaitVoters(t)
 	c.servers[2].Kill() // it had the only replica of the snapshot
 	verifyOriginalData(t, s, "stock")

@@ -11,6 +11,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/test/cluster"
 )
@@ -38,7 +39,7 @@ func keepWriting(t *testing.T, all []*volumeUser) (stop func()) {
 	return func() {
 		t.Helper()
 		cancel()
-		check(t, writers.Wait())
+		testkit.Check(t, writers.Wait())
 	}
 }
 
@@ -70,11 +71,11 @@ func TestPrimariesBalanceAfterRollingRestart(t *testing.T) {
 		service := api(t, entry)
 		forAll(t, all, 8, func(v *volumeUser) error { return v.connectTo(entry) })
 		stop := keepWriting(t, all)
-		check(t, s.Stop())
+		testkit.Check(t, s.Stop())
 		ready(t, s)
 		var n map[string]int
 		pace := time.Tick(500 * time.Millisecond)
-		took := eventually(t, time.Minute, "replicas are in sync, and at the end primaries are balanced", func() bool {
+		took := testkit.Eventually(t, time.Minute, "replicas are in sync, and at the end primaries are balanced", func() bool {
 			<-pace
 			n = primaryCounts(t, service, all)
 			return n["n1"]+n["n2"]+n["n3"] == len(all) && (i < 2 || min(n["n1"], n["n2"], n["n3"]) >= 18 && max(n["n1"], n["n2"], n["n3"]) <= 22)
@@ -100,15 +101,15 @@ func TestPrimariesFollowConsumers(t *testing.T) {
 	(&site{r.servers}).awaitVoters(t)
 	entry, near, service := r.servers[0], r.servers[2], api(t, r.servers[0])
 	_, err := service.RegisterConsumer(t.Context(), &metapb.Consumer{Name: "worker", Rack: near.Rack})
-	check(t, err)
+	testkit.Check(t, err)
 	var all []*volumeUser
 	for i, consumer := range []string{"worker", near.Node, near.Node} {
 		v := &volumeUser{name: fmt.Sprint("v", i)}
-		check(t, entry.CreateVolume(t.Context(), v.name, "24MiB", "--replicas", "3"))
+		testkit.Check(t, entry.CreateVolume(t.Context(), v.name, "24MiB", "--replicas", "3"))
 		v.uris, err = entry.Attach(t.Context(), v.name, "--node", consumer)
-		check(t, err)
-		check(t, v.connectTo(entry))
-		check(t, v.use(0))
+		testkit.Check(t, err)
+		testkit.Check(t, v.connectTo(entry))
+		testkit.Check(t, v.use(0))
 		all = append(all, v)
 	}
 	if n := primaryCounts(t, service, all); n[near.Node] != 3 {
@@ -116,9 +117,9 @@ func TestPrimariesFollowConsumers(t *testing.T) {
 	}
 	stop := keepWriting(t, all)
 	cli(t, entry, "volume", "move", all[2].name, "--to", "n2")
-	check(t, near.Stop())
+	testkit.Check(t, near.Stop())
 	ready(t, near)
-	took := eventually(t, time.Minute, "the primaries return", func() bool { return primaryCounts(t, service, all[:2])[near.Node] == 2 })
+	took := testkit.Eventually(t, time.Minute, "the primaries return", func() bool { return primaryCounts(t, service, all[:2])[near.Node] == 2 })
 	t.Logf("the primaries returned after %v", took)
 	stop()
 	if n := primaryCounts(t, service, all[2:]); n["n2"] != 1 {

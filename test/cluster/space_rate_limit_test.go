@@ -3,6 +3,8 @@ package cluster_test
 import (
 	"testing"
 	"time"
+
+	"github.com/gabion-storage/gabion/internal/testkit"
 )
 
 // The limit is an upper bound on speed, so a slow machine cannot fail this test.
@@ -21,7 +23,7 @@ func TestRateLimitHoldsAcrossServersUntilLifted(t *testing.T) {
 	began := time.Now()
 	target := c.addServer(t, smallestXFS).Disks[0]
 	cli(t, n1, "node", "drain", "n3")
-	eventually(t, time.Minute, "the drain advances under the limit", func() bool {
+	testkit.Eventually(t, time.Minute, "the drain advances under the limit", func() bool {
 		copied := used(t, target)
 		if allowed := int64(time.Since(began).Seconds()*rate) + burst; copied > allowed {
 			t.Fatalf("%d MiB were copied; the limit allows %d", copied/mib, allowed/mib)
@@ -29,7 +31,7 @@ func TestRateLimitHoldsAcrossServersUntilLifted(t *testing.T) {
 		return copied >= 16*mib
 	})
 	cli(t, n1, "rebalance", "limit", "none")
-	eventually(t, 45*time.Second, "the rest moves, which the limit would stretch to 56 s", func() bool { return used(t, target) >= 2*size })
+	testkit.Eventually(t, 45*time.Second, "the rest moves, which the limit would stretch to 56 s", func() bool { return used(t, target) >= 2*size })
 	for i, r := range clients {
 		verifyNoise(t, r, uint64(i), 0, size)
 	}

@@ -9,6 +9,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/test/cluster"
 )
 
@@ -51,7 +52,7 @@ func (c *site) addServer(t *testing.T, diskSizes ...int64) *cluster.Server {
 // awaitVoters waits until the metadata service survives the loss of a server.
 func (c *site) awaitVoters(t *testing.T) {
 	t.Helper()
-	eventually(t, time.Minute, "there are three voters", func() bool { return len(statusOf(t, c.servers[0]).Voters) >= 3 })
+	testkit.Eventually(t, time.Minute, "there are three voters", func() bool { return len(statusOf(t, c.servers[0]).Voters) >= 3 })
 }
 
 // awaitHealthy waits until the status reports no problem.
@@ -63,7 +64,7 @@ func (c *site) awaitHealthy(t *testing.T) time.Duration {
 			t.Log(status)
 		}
 	}()
-	return eventually(t, time.Minute, "all is well", func() bool {
+	return testkit.Eventually(t, time.Minute, "all is well", func() bool {
 		status = cli(t, c.servers[0], "status")
 		return strings.Contains(status, "All is well")
 	})
@@ -73,7 +74,7 @@ func (c *site) awaitHealthy(t *testing.T) time.Duration {
 func fileSystemUsed(t *testing.T, disk string) int64 {
 	t.Helper()
 	var st syscall.Statfs_t
-	check(t, syscall.Statfs(disk, &st))
+	testkit.Check(t, syscall.Statfs(disk, &st))
 	return int64(st.Blocks-st.Bfree) * st.Bsize
 }
 
@@ -94,7 +95,7 @@ func writeNoise(t *testing.T, r *raw, seed uint64, from, to int64) {
 			t.Fatalf("writing at %d MiB: %v", off/mib, err)
 		}
 	}
-	check(t, r.flush())
+	testkit.Check(t, r.flush())
 }
 
 // verifyNoise checks what writeNoise wrote.

@@ -12,6 +12,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/test/cluster"
 )
@@ -44,9 +45,9 @@ func newLineage(t *testing.T, dense int64) *lineage {
 	u := volume(t, l.servers[0], "v", "48MiB", "--replicas", "3")
 	l.members = map[string]*lineageMember{"v": {id: u.VolumeID(), conn: connect(t, l.servers[0], u), blocks: map[int64]uint64{}}}
 	for off := int64(0); off < dense; off += mib {
-		check(t, l.write("v", off, mib))
+		testkit.Check(t, l.write("v", off, mib))
 	}
-	check(t, l.members["v"].conn.flush())
+	testkit.Check(t, l.members["v"].conn.flush())
 	l.awaitHealthy(t)
 	return l
 }
@@ -71,10 +72,10 @@ func (l *lineage) scatter(t *testing.T, name string, random *rand.Rand) (offsets
 		if picked[off/mib]++; picked[off/mib] > 7 {
 			continue
 		}
-		check(t, l.write(name, off, lineageBlock))
+		testkit.Check(t, l.write(name, off, lineageBlock))
 		offsets = append(offsets, off)
 	}
-	check(t, l.members[name].conn.flush())
+	testkit.Check(t, l.members[name].conn.flush())
 	return offsets
 }
 
@@ -82,7 +83,7 @@ func (l *lineage) snapshot(t *testing.T, source, name string) {
 	t.Helper()
 	cli(t, l.servers[0], "snapshot", "create", source, name)
 	v, err := api(t, l.servers[0]).GetVolume(t.Context(), &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Name: name}})
-	check(t, err)
+	testkit.Check(t, err)
 	l.members[name] = &lineageMember{id: v.Volume.Id, blocks: maps.Clone(l.members[source].blocks)}
 }
 
@@ -114,7 +115,7 @@ func (l *lineage) awaitOn(t *testing.T, s *cluster.Server) (peak int64) {
 			t.Log(cli(t, l.servers[0], "status"), cli(t, l.servers[0], "volume", "show", "v"))
 		}
 	}()
-	took := eventually(t, 3*time.Minute, "the family is on "+s.Node, func() bool {
+	took := testkit.Eventually(t, 3*time.Minute, "the family is on "+s.Node, func() bool {
 		defer func() { peak = max(peak, fileSystemUsed(t, s.Disks[0])) }()
 		for _, m := range l.members {
 			v, err := service.GetVolume(t.Context(), &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Id: m.id}})
@@ -182,13 +183,13 @@ func TestSnapshotsStayThinAfterAResync(t *testing.T) {
 	l := newLineage(t, lineageSize)
 	n3 := l.servers[2]
 	empty := fileSystemUsed(t, n3.Disks[0]) - lineageSize
-	check(t, n3.Stop())
+	testkit.Check(t, n3.Stop())
 	for n := range 10 {
 		l.snapshot(t, "v", fmt.Sprint("s", n))
 	}
 	ready(t, n3)
 	l.verifyOn(t, n3, empty, l.awaitOn(t, n3))
-	check(t, l.write("v", 0, mib))
+	testkit.Check(t, l.write("v", 0, mib))
 }
 
 func TestSnapshotsStayThinAfterADrain(t *testing.T) {
@@ -214,7 +215,7 @@ func TestAgedFamilyStaysThin(t *testing.T) {
 	n3 := l.servers[2]
 	empty := fileSystemUsed(t, n3.Disks[0]) - dense
 	l.snapshot(t, "v", "base")
-	check(t, n3.Stop())
+	testkit.Check(t, n3.Stop())
 	for n := range 14 {
 		l.scatter(t, "v", random)
 		l.snapshot(t, "v", fmt.Sprint("s", n))

@@ -8,6 +8,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
@@ -44,7 +45,7 @@ func (m *mix) attach(t *testing.T, v *mixVolume, flags ...string) {
 	t.Helper()
 	s := m.servers[m.random.IntN(len(m.servers))]
 	u, err := s.Attach(t.Context(), v.name, flags...)
-	check(t, err)
+	testkit.Check(t, err)
 	v.conn = connect(t, s, u)
 }
 
@@ -83,7 +84,7 @@ func (m *mix) write(t *testing.T) {
 func (m *mix) usable(t *testing.T) int64 {
 	t.Helper()
 	list, err := api(t, m.servers[0]).ListDisks(t.Context(), &metapb.ListDisksRequest{})
-	check(t, err)
+	testkit.Check(t, err)
 	racks := map[string]int64{}
 	for _, s := range m.servers {
 		for _, d := range list.GetDisks() {
@@ -118,7 +119,7 @@ func TestRandomMixReaches85PercentOfUsableCapacity(t *testing.T) {
 		slowest = max(slowest, time.Since(began))
 	}
 	metadata := api(t, m.servers[0])
-	eventually(t, time.Minute, "all replicas are in sync", func() bool {
+	testkit.Eventually(t, time.Minute, "all replicas are in sync", func() bool {
 		list, err := metadata.ListNodes(t.Context(), &metapb.ListNodesRequest{})
 		return err == nil && !slices.ContainsFunc(list.GetNodes(), func(n *metapb.Node) bool { return n.GetOutdated() > 0 })
 	})

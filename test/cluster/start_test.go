@@ -13,6 +13,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/test/cluster"
 )
 
@@ -209,7 +210,7 @@ func TestH69StrangerOnTheDisk(t *testing.T) {
 			t.Fatal(err)
 		}
 		system(t, "umount", "--lazy", point)
-		eventually(t, 30*time.Second, "status names the lost disk", func() bool {
+		testkit.Eventually(t, 30*time.Second, "status names the lost disk", func() bool {
 			return strings.Contains(cli(t, s, "status", "--all"), "Disk "+s.Node+":"+point)
 		})
 		if entries, err := os.ReadDir(point); err != nil || len(entries) != 0 {
@@ -236,7 +237,7 @@ func TestH69StrangerOnTheDisk(t *testing.T) {
 		if err := os.Remove(filepath.Join(s.Disks[0], "volumes", u.VolumeID(), "head.img")); err != nil {
 			t.Fatal(err)
 		}
-		eventually(t, 60*time.Second, "an event names the damage", func() bool {
+		testkit.Eventually(t, 60*time.Second, "an event names the damage", func() bool {
 			told := cli(t, s, "events")
 			return strings.Contains(told, "DiskFailed") && strings.Contains(told, "head.img")
 		})
@@ -315,7 +316,7 @@ func TestH70MetadataKnowsNothing(t *testing.T) {
 		before := used(t, filepath.Join(s.Disks[0], "volumes"))
 		ready(t, s)
 		p := make([]byte, 4096)
-		eventually(t, 30*time.Second, "grants have passed what the disk has seen, and the newest content is served", func() bool {
+		testkit.Eventually(t, 30*time.Second, "grants have passed what the disk has seen, and the newest content is served", func() bool {
 			r, err := open(s, u)
 			if err != nil {
 				return false // refused: the grant is below it
@@ -327,10 +328,10 @@ func TestH70MetadataKnowsNothing(t *testing.T) {
 			t.Errorf("the volume was opened below the generation that its disk has seen")
 		}
 		mentions(t, cli(t, s, "events"), "PrimaryDeposed", "has seen")
-		eventually(t, 30*time.Second, "a metric counts the volume that nobody knows", func() bool {
+		testkit.Eventually(t, 30*time.Second, "a metric counts the volume that nobody knows", func() bool {
 			return metric(t, s, "gabion_disk_unknown_volumes") == 1
 		})
-		eventually(t, 30*time.Second, "the status names it", func() bool {
+		testkit.Eventually(t, 30*time.Second, "the status names it", func() bool {
 			return strings.Contains(cli(t, s, "status"), filepath.Base(later))
 		})
 		if n := used(t, later); n < 4096 {

@@ -9,6 +9,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/nbd/client"
 	"github.com/gabion-storage/gabion/test/cluster"
 )
@@ -95,9 +96,9 @@ func (r *routine) write(t *testing.T) {
 	useVolume(t, r.servers[0], "v", func(c *client.Client) {
 		for _, off := range []int64{0, 100 * mib} {
 			_, err := c.WriteAt(noise(1, off, mib), off)
-			check(t, err)
+			testkit.Check(t, err)
 		}
-		check(t, c.Flush())
+		testkit.Check(t, c.Flush())
 	})
 }
 
@@ -105,31 +106,31 @@ func (r *routine) write(t *testing.T) {
 // replica has to resync.
 func (r *routine) restartAll(t *testing.T) {
 	u, err := r.servers[0].Attach(t.Context(), "v")
-	check(t, err)
+	testkit.Check(t, err)
 	target, err := client.ParseURI(u.TCP)
-	check(t, err)
+	testkit.Check(t, err)
 	for n, s := range r.servers {
 		other := r.servers[(n+1)%len(r.servers)]
 		target.Address = fmt.Sprintf("127.0.0.1:%d", other.Ports.NBD)
 		c, err := client.Dial(t.Context(), target, client.Config{})
-		check(t, err)
+		testkit.Check(t, err)
 		write := func() {
 			_, err := c.WriteAt(noise(uint64(n), 0, mib), 0)
-			check(t, err)
-			check(t, c.Flush())
+			testkit.Check(t, err)
+			testkit.Check(t, c.Flush())
 		}
 		write()
-		check(t, s.Stop())
+		testkit.Check(t, s.Stop())
 		write()
 		ready(t, s)
-		eventually(t, 2*time.Minute, s.Node+" is ready", func() bool {
+		testkit.Eventually(t, 2*time.Minute, s.Node+" is ready", func() bool {
 			ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 			defer cancel()
 			_, err := s.CLI(ctx, "node", "ready", s.Node)
 			return err == nil
 		})
 		r.awaitHealthy(t)
-		check(t, c.Close())
+		testkit.Check(t, c.Close())
 	}
 	cli(t, r.servers[0], "detach", "v")
 }
@@ -137,8 +138,8 @@ func (r *routine) restartAll(t *testing.T) {
 // drain retires n2, as the manual describes.
 func (r *routine) drain(t *testing.T) {
 	cli(t, r.servers[0], "node", "drain", "n2", "--wait", "--timeout=2m")
-	check(t, r.servers[1].Stop())
-	eventually(t, time.Minute, "n2 is removed", func() bool {
+	testkit.Check(t, r.servers[1].Stop())
+	testkit.Eventually(t, time.Minute, "n2 is removed", func() bool {
 		_, err := r.servers[0].CLI(t.Context(), "node", "remove", "n2")
 		return err == nil
 	})
@@ -153,7 +154,7 @@ func (r *routine) stopAll(t *testing.T) {
 	cli(t, r.servers[0], "volume", "create", "v", "--size", "128MiB", "--replicas", "1")
 	r.write(t)
 	for _, s := range r.servers {
-		check(t, s.Signal(syscall.SIGTERM))
+		testkit.Check(t, s.Signal(syscall.SIGTERM))
 	}
 	for _, s := range r.servers {
 		if code, err := s.Wait(t.Context()); code != 0 || err != nil {

@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/test/cluster"
@@ -24,7 +25,7 @@ func useAtFirstStatus(t *testing.T, s *cluster.Server, name string, replicas uin
 			t.Fatalf("no status: %v", err)
 		}
 		c, err = client.Dial([]string{s.MetadataAddress()}) // a new client does not back off
-		check(t, err)
+		testkit.Check(t, err)
 		if status, err = c.GetStatus(ctx, &metapb.GetStatusRequest{}); err != nil {
 			_ = c.Close()
 		}
@@ -35,20 +36,20 @@ func useAtFirstStatus(t *testing.T, s *cluster.Server, name string, replicas uin
 		t.Fatalf("creating %s: %v, after the status %v", name, err, status)
 	}
 	u, err := s.Attach(ctx, name)
-	check(t, err)
+	testkit.Check(t, err)
 	r, err := openTCP(s, u)
-	check(t, err)
+	testkit.Check(t, err)
 	writeNoise(t, r, 1, 0, mib)
 	verifyNoise(t, r, 1, 0, mib)
-	check(t, r.disconnect())
+	testkit.Check(t, r.disconnect())
 	return status
 }
 
 // launchListening starts a server, and returns as soon as its ports accept connections.
 func launchListening(t *testing.T, s *cluster.Server) {
 	t.Helper()
-	check(t, s.Launch())
-	eventually(t, time.Minute, "the server listens", func() bool {
+	testkit.Check(t, s.Launch())
+	testkit.Eventually(t, time.Minute, "the server listens", func() bool {
 		_, _, err := s.Get(t.Context(), "/healthz")
 		return err == nil
 	})
@@ -64,7 +65,7 @@ func TestVolumeAtTheFirstStatus(t *testing.T) {
 				t.Errorf("round %d: the first status of the %s server: %v", round, name, status)
 			}
 			if round%2 == 0 {
-				check(t, s.Stop())
+				testkit.Check(t, s.Stop())
 			}
 			s.Kill()
 		}

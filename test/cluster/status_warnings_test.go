@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/loopdisk"
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/test/cluster"
 )
 
@@ -30,7 +31,7 @@ func warnsLikeDoctor(t *testing.T, s *cluster.Server, checkName, problem string)
 	cliRefuses(t, s, 1, "status", "--check")
 	mentions(t, cli(t, s, "doctor", "--role", "server", "--disk", strings.Join(s.Disks, ",")), checkName, problem)
 
-	check(t, s.Stop())
+	testkit.Check(t, s.Stop())
 	s.Flags = append(s.Flags, "--accept-risk", checkName)
 	ready(t, s)
 	cli(t, s, "status", "--check")
@@ -51,19 +52,19 @@ func TestStatusWarnsOfARemountWithoutBarriers(t *testing.T) {
 	s := strictServer(t, disk)
 	cli(t, s, "status", "--check")
 	system(t, "mount", "-o", "remount,nobarrier", disk)
-	eventually(t, time.Minute, "the status warns", func() bool { return !strings.Contains(cli(t, s, "status"), allIsWell) })
+	testkit.Eventually(t, time.Minute, "the status warns", func() bool { return !strings.Contains(cli(t, s, "status"), allIsWell) })
 	warnsLikeDoctor(t, s, "barriers", "it is mounted with nobarrier")
 }
 
 func TestStatusWarnsOfTwoPartitionsOfOneDrive(t *testing.T) {
 	t.Parallel()
 	needRoot(t)
-	need(t, "losetup", "addpart", "mkfs.ext4")
+	testkit.Need(t, "losetup", "addpart", "mkfs.ext4")
 	image := filepath.Join(tempDir(t), "image")
-	check(t, os.WriteFile(image, nil, 0o600))
-	check(t, os.Truncate(image, 160*mib))
+	testkit.Check(t, os.WriteFile(image, nil, 0o600))
+	testkit.Check(t, os.Truncate(image, 160*mib))
 	drive := strings.TrimSpace(system(t, "losetup", "--find", "--show", "--partscan", image))
-	t.Cleanup(func() { check(t, exec.Command("losetup", "--detach", drive).Run()) })
+	t.Cleanup(func() { testkit.Check(t, exec.Command("losetup", "--detach", drive).Run()) })
 	var disks []string
 	for number, firstSector := range map[string]string{"1": "2048", "2": "163840"} {
 		system(t, "addpart", drive, number, firstSector, "131072")

@@ -10,6 +10,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/test/cluster"
 )
 
@@ -36,7 +37,7 @@ func TestKillAtEveryStep(t *testing.T) {
 			defer cancel()
 			go func() { ended <- l.lead(ctx) }()
 			over := false
-			eventually(t, 20*time.Second, point+" was reached", func() bool {
+			testkit.Eventually(t, 20*time.Second, point+" was reached", func() bool {
 				select {
 				case err := <-ended:
 					over = true
@@ -56,7 +57,7 @@ func TestKillAtEveryStep(t *testing.T) {
 			if err := l.lead(t.Context()); err != nil {
 				t.Fatalf("after a kill at %s: %v", point, err)
 			}
-			eventually(t, 30*time.Second, "nothing is left on the disk", func() bool {
+			testkit.Eventually(t, 30*time.Second, "nothing is left on the disk", func() bool {
 				return entries(t, s, "volumes")+entries(t, s, "quarantine") == 0
 			})
 		})

@@ -5,6 +5,8 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/gabion-storage/gabion/internal/testkit"
 )
 
 // A server that stops gracefully hands over its volumes. Clients see a short pause, including
@@ -20,7 +22,7 @@ func TestStopHandsOver(t *testing.T) {
 
 	through, idle := connect(t, n2, r.uris), connect(t, n2, r.uris)
 	through.again, idle.again = nil, nil // they must not need to reconnect
-	check(t, idle.write(4096, page(7)))
+	testkit.Check(t, idle.write(4096, page(7)))
 	stop, done := make(chan struct{}), make(chan time.Duration)
 	go func() {
 		var longest time.Duration
@@ -40,7 +42,7 @@ func TestStopHandsOver(t *testing.T) {
 		}
 	}()
 	began := time.Now()
-	check(t, n1.Stop())
+	testkit.Check(t, n1.Stop())
 	took := time.Since(began)
 	close(stop)
 	t.Logf("the server stopped within %v, the longest write took %v", took, <-done)

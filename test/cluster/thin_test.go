@@ -6,6 +6,8 @@ import (
 	"path/filepath"
 	"testing"
 	"time"
+
+	"github.com/gabion-storage/gabion/internal/testkit"
 )
 
 // On XFS a volume of 64 TiB is created, attached, read and deleted at once and uses nothing.
@@ -90,7 +92,7 @@ func TestSpaceFollowsUse(t *testing.T) {
 	}
 	cli(t, s, "detach", "v")
 	cli(t, s, "volume", "delete", "v")
-	took := eventually(t, 60*time.Second, "the deleted volume's space is free", func() bool {
+	took := testkit.Eventually(t, 60*time.Second, "the deleted volume's space is free", func() bool {
 		return used(t, disk) < before+256<<10
 	})
 	t.Logf("space was back %v after the delete", took)
@@ -148,7 +150,7 @@ func TestB167OldTenantsData(t *testing.T) {
 	}
 	cli(t, s, "detach", "old")
 	cli(t, s, "volume", "delete", "old")
-	eventually(t, 60*time.Second, "the old volume's space is free", func() bool {
+	testkit.Eventually(t, 60*time.Second, "the old volume's space is free", func() bool {
 		return used(t, filepath.Join(point, "volumes"))+used(t, filepath.Join(point, "quarantine")) < 1<<20
 	})
 
@@ -199,7 +201,7 @@ func TestB053SizeIsOneNumber(t *testing.T) {
 		}
 		grown := c.want + 4096
 		cli(t, s, "volume", "resize", name, "--size", fmt.Sprint(grown))
-		eventually(t, time.Second, c.asked+" grown by a block is shown and served so", func() bool {
+		testkit.Eventually(t, time.Second, c.asked+" grown by a block is shown and served so", func() bool {
 			return show(t, s, name).Size == grown && connect(t, s, u).size == uint64(grown)
 		})
 	}

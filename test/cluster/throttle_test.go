@@ -8,6 +8,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/test/cluster"
 )
 
@@ -15,7 +16,7 @@ import (
 func limit(t *testing.T, primary *cluster.Server, iops string, want float64, flags ...string) {
 	t.Helper()
 	cli(t, primary, append([]string{"volume", "set", "v", "--iops", iops}, flags...)...)
-	eventually(t, time.Minute, "the primary knows the limit", func() bool { return metric(t, primary, "gabion_volume_iops_limit") == want })
+	testkit.Eventually(t, time.Minute, "the primary knows the limit", func() bool { return metric(t, primary, "gabion_volume_iops_limit") == want })
 }
 
 // pipeline sends n writes of p to consecutive ranges without waiting, and then awaits all replies.
@@ -48,7 +49,7 @@ func TestVolumeRateLimits(t *testing.T) {
 				c := connect(t, s, r.uris)
 				clients.Go(func() error { return pipeline(c, int64(i)*mib, 100, page(1)) })
 			}
-			check(t, clients.Wait())
+			testkit.Check(t, clients.Wait())
 			if took := time.Since(began); took < 2400*time.Millisecond {
 				t.Errorf("300 requests took %v; the limit and the burst allow them in 2.5 s", took)
 			}
@@ -69,9 +70,9 @@ func TestVolumeRateLimits(t *testing.T) {
 			waits := func(s *cluster.Server) func() bool {
 				return func() bool { return metric(t, s, "gabion_volume_held_requests", `reason="limit"`) > 0 }
 			}
-			eventually(t, time.Minute, "requests wait", waits(n1))
+			testkit.Eventually(t, time.Minute, "requests wait", waits(n1))
 			cli(t, n1, "volume", "move", "v", "--to", n2.Node)
-			eventually(t, time.Minute, "requests wait at the new primary", waits(n2))
+			testkit.Eventually(t, time.Minute, "requests wait at the new primary", waits(n2))
 			stop.Store(true)
 			limit(t, n2, "unlimited", 0, "--throughput", "unlimited")
 			finish(t, "the writes", done)
@@ -87,7 +88,7 @@ func TestVolumeRateLimits(t *testing.T) {
 			for i, socket := range d.sockets {
 				sockets.Go(func() error { return pipeline(socket, int64(i)*16*mib, 128, make([]byte, 128<<10)) })
 			}
-			check(t, sockets.Wait())
+			testkit.Check(t, sockets.Wait())
 			if metric(t, n2, "gabion_volume_limit_overruns_total") == 0 {
 				t.Error("no overrun was counted")
 			}
@@ -115,9 +116,9 @@ func TestVolumeYieldsToANeighbourOnARemoteDisk(t *testing.T) {
 	}
 	defer func() {
 		stop.Store(true)
-		check(t, clients.Wait())
+		testkit.Check(t, clients.Wait())
 	}()
-	eventually(t, 30*time.Second, "large writes yield", func() bool {
+	testkit.Eventually(t, 30*time.Second, "large writes yield", func() bool {
 		return metric(t, n1, "gabion_volume_held_requests", `reason="sharing"`) > 0
 	})
 }

@@ -19,6 +19,7 @@ import (
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/emptypb"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	nbdclient "github.com/gabion-storage/gabion/nbd/client"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
@@ -84,7 +85,7 @@ func (r *racks) visitors(t *testing.T) []visitor {
 	s := r.servers[0]
 	configOf := func(c cluster.Credentials) *tls.Config {
 		config, err := c.ClientTLS()
-		check(t, err)
+		testkit.Check(t, err)
 		return config
 	}
 	expired := configOf(newCredentials(t, s, "admin:late", "--valid-for", "5s"))
@@ -106,11 +107,11 @@ func (r *racks) visitors(t *testing.T) []visitor {
 		{"server", s.Credentials(), "the role of server:n1 may not", serverRights},
 	}
 	host, err := os.Hostname() // the consumer of the test's volume
-	check(t, err)
+	testkit.Check(t, err)
 	for id, rights := range map[string]string{"admin:a": adminRights, "read-only:a": readerRights, "controller:a": controllerRights, "node:" + host: nodeRights} {
 		visitors = append(visitors, visitor{id, newCredentials(t, s, id), "the role of " + id + " may not", rights})
 	}
-	eventually(t, time.Minute, "the certificate expires", func() bool { return time.Now().After(expired.Certificates[0].Leaf.NotAfter) })
+	testkit.Eventually(t, time.Minute, "the certificate expires", func() bool { return time.Now().After(expired.Certificates[0].Leaf.NotAfter) })
 	return visitors
 }
 
@@ -130,9 +131,9 @@ func portAddress(s *cluster.Server, port int) string { return fmt.Sprint(s.Host(
 func dialPort(t *testing.T, s *cluster.Server, port int) net.Conn {
 	t.Helper()
 	conn, err := net.Dial("tcp", portAddress(s, port))
-	check(t, err)
+	testkit.Check(t, err)
 	t.Cleanup(func() { _ = conn.Close() })
-	check(t, conn.SetDeadline(time.Now().Add(time.Minute)))
+	testkit.Check(t, conn.SetDeadline(time.Now().Add(time.Minute)))
 	return conn
 }
 
@@ -143,9 +144,9 @@ func beforeHandshake(t *testing.T, s *cluster.Server, port int) net.Conn {
 	if port == s.Ports.NBD {
 		const flags, startTLS, greetingAndReply = "\x00\x00\x00\x03", "IHAVEOPT\x00\x00\x00\x05\x00\x00\x00\x00", 18 + 20
 		_, err := io.WriteString(conn, flags+startTLS)
-		check(t, err)
+		testkit.Check(t, err)
 		_, err = io.CopyN(io.Discard, conn, greetingAndReply)
-		check(t, err)
+		testkit.Check(t, err)
 	}
 	return conn
 }
@@ -163,7 +164,7 @@ func (v visitor) expect(t *testing.T, what string, err error) (allowed bool) {
 
 func (v visitor) callEveryRPC(t *testing.T, s *cluster.Server) {
 	conn, err := grpc.NewClient(s.MetadataAddress(), append(client.DialOptions(), client.WithTLS(v.policy))...)
-	check(t, err)
+	testkit.Check(t, err)
 	defer conn.Close()
 	service := metapb.File_metadata_proto.Services().Get(0)
 	for i := range service.Methods().Len() {
@@ -197,7 +198,7 @@ func (v visitor) visitEveryPort(t *testing.T, s *cluster.Server, u cluster.URIs)
 			c.Abort()
 		}
 		if v.expect(t, name, err) && !relayed { // only the primary serves a relayed session
-			check(t, err)
+			testkit.Check(t, err)
 		}
 	}
 	id := block.NewUUID()
@@ -206,9 +207,9 @@ func (v visitor) visitEveryPort(t *testing.T, s *cluster.Server, u cluster.URIs)
 	v.expect(t, "replica", err)
 
 	conn, err := socket.Secure(t.Context(), dialPort(t, s, s.Ports.Raft), v.policy)
-	check(t, err)
+	testkit.Check(t, err)
 	_, err = conn.Write(append([]byte("GABRAFT1"), make([]byte, 16)...))
-	check(t, err)
+	testkit.Check(t, err)
 	answer, err := io.ReadAll(conn)
 	v.expect(t, "raft", fmt.Errorf("%q, %v", answer, err))
 }
@@ -216,7 +217,7 @@ func (v visitor) visitEveryPort(t *testing.T, s *cluster.Server, u cluster.URIs)
 func metadataClient(t *testing.T, s *cluster.Server, policy socket.DialPolicy) *client.Client {
 	t.Helper()
 	c, err := client.Dial([]string{s.MetadataAddress()}, client.WithTLS(policy))
-	check(t, err)
+	testkit.Check(t, err)
 	t.Cleanup(func() { _ = c.Close() })
 	return c
 }
@@ -247,12 +248,12 @@ func (r *racks) keepsTheCaller(t *testing.T) {
 	follower := r.follower(t)
 	as := func(id string) *client.Client { return metadataClient(t, follower, newCredentials(t, follower, id)) }
 	controller, own, other, ref := as("controller:csi"), as("node:own"), as("node:other"), &metapb.VolumeRef{Name: "claim"}
-	check(t, follower.CreateVolume(ctx, ref.Name, "16MiB"))
+	testkit.Check(t, follower.CreateVolume(ctx, ref.Name, "16MiB"))
 	attached, err := controller.Attach(ctx, &metapb.AttachRequest{Volume: ref, Node: "own"})
-	check(t, err)
+	testkit.Check(t, err)
 	get := &metapb.GetAttachmentRequest{Volume: ref, Node: "own"}
 	got, err := own.GetAttachment(ctx, get)
-	check(t, err)
+	testkit.Check(t, err)
 	if len(attached.Attachment.Token) > 0 || len(got.Attachment.Token) == 0 {
 		t.Error("the node must get the token, and the controller must not")
 	}
@@ -260,15 +261,15 @@ func (r *racks) keepsTheCaller(t *testing.T) {
 	mentions(t, fmt.Sprint(err), `node:other may not act for node "own"`)
 
 	_, err = controller.Detach(ctx, &metapb.DetachRequest{Volume: ref})
-	check(t, err)
+	testkit.Check(t, err)
 	_, err = controller.DeleteVolume(ctx, &metapb.DeleteVolumeRequest{Volume: ref})
-	check(t, err)
+	testkit.Check(t, err)
 	events, err := own.Watch(ctx, &metapb.WatchRequest{History: true, Follow: true})
 	var e *metapb.Event
 	for err == nil && e.GetType() != "VolumeDeleted" {
 		e, err = events.Recv()
 	}
-	check(t, err)
+	testkit.Check(t, err)
 	mentions(t, e.Actor, "controller:csi")
 
 	cli(t, follower, "credentials", "revoke", "node:own")
@@ -295,7 +296,7 @@ func (r *racks) limitsPlainCallers(t *testing.T) {
 	plain := visitor{reason: "needs a TLS connection", may: strings.Join(rights, " ")}
 	for _, s := range r.servers {
 		c := metadataClient(t, s, nil)
-		eventually(t, time.Minute, "a plain caller can repeat `tls enable`", func() bool {
+		testkit.Eventually(t, time.Minute, "a plain caller can repeat `tls enable`", func() bool {
 			_, err := c.ConfigureTLS(t.Context(), &metapb.ConfigureTLSRequest{Mode: &optional})
 			return err == nil
 		})

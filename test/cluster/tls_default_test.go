@@ -7,6 +7,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/test/cluster"
 )
 
@@ -21,15 +22,15 @@ func TestNoFlagIsNeededBeyondLoopback(t *testing.T) {
 	binary := layout(t, cluster.Options{}).Binary
 	server := exec.CommandContext(t.Context(), binary, "server", "--node", "n1", "--data", t.TempDir(), "--disk", t.TempDir(), "--listen", "10.0.0.1", "--bootstrap")
 	server.Stderr = t.Output()
-	check(t, server.Start())
+	testkit.Check(t, server.Start())
 	t.Cleanup(func() { server.Wait() })
-	eventually(t, time.Minute, "the CLI finds the server, which requires TLS", func() bool {
+	testkit.Eventually(t, time.Minute, "the CLI finds the server, which requires TLS", func() bool {
 		out, _ := exec.Command(binary, "status", "-o", "json").Output()
 		return strings.Contains(string(out), `"tls": "required"`)
 	})
 
 	tunnel, err := net.Listen("tcp", "127.0.0.1:7400")
-	check(t, err)
+	testkit.Check(t, err)
 	defer tunnel.Close()
 	out, _ := exec.Command(binary, "status", "--timeout", "1s").CombinedOutput()
 	mentions(t, string(out), "127.0.0.1:7400")

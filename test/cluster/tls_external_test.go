@@ -16,6 +16,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/test/cluster"
 )
 
@@ -37,12 +38,12 @@ func newExternalCA(t *testing.T) *externalCA {
 // sign certifies a new key. The first certificate is self-signed.
 func (ca *externalCA) sign(t *testing.T, lifetime time.Duration, template *x509.Certificate) (*x509.Certificate, *ecdsa.PrivateKey) {
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
-	check(t, err)
+	testkit.Check(t, err)
 	template.NotBefore, template.NotAfter = time.Now().Add(-time.Hour), time.Now().Add(lifetime)
 	der, err := x509.CreateCertificate(rand.Reader, template, cmp.Or(ca.certificate, template), key.Public(), cmp.Or(ca.key, key))
-	check(t, err)
+	testkit.Check(t, err)
 	certificate, err := x509.ParseCertificate(der)
-	check(t, err)
+	testkit.Check(t, err)
 	return certificate, key
 }
 
@@ -53,15 +54,15 @@ func (ca *externalCA) issue(t *testing.T, role, name string, lifetime time.Durat
 		KeyUsage: x509.KeyUsageDigitalSignature, ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth, x509.ExtKeyUsageServerAuth},
 	})
 	private, err := x509.MarshalECPrivateKey(key)
-	check(t, err)
+	testkit.Check(t, err)
 	dir = filepath.Join(ca.dir, name)
-	check(t, os.MkdirAll(dir, 0o700))
+	testkit.Check(t, os.MkdirAll(dir, 0o700))
 	for file, content := range map[string]*pem.Block{
 		"tls.key": {Type: "EC PRIVATE KEY", Bytes: private},
 		"tls.crt": {Type: "CERTIFICATE", Bytes: certificate.Raw},
 		"ca.crt":  {Type: "CERTIFICATE", Bytes: ca.certificate.Raw},
 	} {
-		check(t, os.WriteFile(filepath.Join(dir, file), pem.EncodeToMemory(content), 0o600))
+		testkit.Check(t, os.WriteFile(filepath.Join(dir, file), pem.EncodeToMemory(content), 0o600))
 	}
 	return dir, certificate
 }
@@ -103,7 +104,7 @@ func (c externalRacks) reload(t *testing.T) {
 	c.underLoad(t, func() {
 		for _, s := range c.servers {
 			_, certificate := c.ca.issue(t, "server", s.Node, time.Hour)
-			eventually(t, time.Minute, s.Node+" presents its new certificate", func() bool { return presentedBy(t, s).Equal(certificate) })
+			testkit.Eventually(t, time.Minute, s.Node+" presents its new certificate", func() bool { return presentedBy(t, s).Equal(certificate) })
 			cli(t, s, "volume", "list", "--credentials", c.admin)
 		}
 	})
@@ -115,7 +116,7 @@ func (c externalRacks) expire(t *testing.T) {
 			c.ca.issue(t, "server", s.Node, -time.Minute)
 		}
 	})
-	eventually(t, time.Minute, "the status reports the expiry", func() bool { return strings.Contains(cli(t, c.servers[0], "status"), "expired") })
+	testkit.Eventually(t, time.Minute, "the status reports the expiry", func() bool { return strings.Contains(cli(t, c.servers[0], "status"), "expired") })
 	c.reload(t)
 }
 
@@ -129,7 +130,7 @@ func (c externalRacks) revoke(t *testing.T) {
 }
 
 func (c externalRacks) readmit(t *testing.T, n4 *cluster.Server) {
-	check(t, os.RemoveAll(filepath.Join(n4.Dir, "data")))
+	testkit.Check(t, os.RemoveAll(filepath.Join(n4.Dir, "data")))
 	mentions(t, refused(t, n4), "was removed", "gabion credentials revoke server:n4 --undo")
 	cli(t, c.servers[0], "credentials", "revoke", "server:n4", "--undo")
 	ready(t, n4)

@@ -8,6 +8,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/nbd/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/test/cluster"
@@ -47,7 +48,7 @@ func (c newcomer) join(t *testing.T) {
 		c.n4.Token = token
 		mentions(t, refused(t, c.n4), reason, "gabion token create")
 	}
-	check(t, stranger.Stop())
+	testkit.Check(t, stranger.Stop())
 	stranger.Join = c.n4.Join
 	mentions(t, refused(t, stranger), "is another cluster")
 	c.n4.Token = joinToken(t, c.n1)
@@ -60,9 +61,9 @@ func (c newcomer) join(t *testing.T) {
 func tlsDirOf(s *cluster.Server) string { return filepath.Dir(string(s.Credentials())) }
 
 func (c newcomer) copyState(t *testing.T) {
-	check(t, c.n4.Stop())
+	testkit.Check(t, c.n4.Stop())
 	c.n4.Token, c.n4.TLS = "", false // from here on, no flag says that the cluster has TLS
-	check(t, os.Truncate(filepath.Join(tlsDirOf(c.n4), "security.pb"), 100))
+	testkit.Check(t, os.Truncate(filepath.Join(tlsDirOf(c.n4), "security.pb"), 100))
 	mentions(t, refused(t, c.n4), "security.pb")
 	system(t, "cp", filepath.Join(tlsDirOf(c.n1), "security.pb"), tlsDirOf(c.n4))
 	ready(t, c.n4)
@@ -70,9 +71,9 @@ func (c newcomer) copyState(t *testing.T) {
 }
 
 func (c newcomer) loseKeys(t *testing.T) {
-	check(t, c.n4.Stop())
+	testkit.Check(t, c.n4.Stop())
 	lost := filepath.Join(t.TempDir(), "tls")
-	check(t, os.Rename(tlsDirOf(c.n4), lost))
+	testkit.Check(t, os.Rename(tlsDirOf(c.n4), lost))
 	mentions(t, refused(t, c.n4), "token")
 	c.n4.Token = joinToken(t, c.n1)
 	ready(t, c.n4)
@@ -108,9 +109,9 @@ func (c newcomer) remove(t *testing.T) {
 
 func stopAndRemove(t *testing.T, s, at *cluster.Server) {
 	t.Helper()
-	check(t, s.Stop())
+	testkit.Check(t, s.Stop())
 	service := api(t, at)
-	eventually(t, time.Minute, s.Node+" counts as down", func() bool {
+	testkit.Eventually(t, time.Minute, s.Node+" counts as down", func() bool {
 		_, err := service.RemoveNode(t.Context(), &metapb.RemoveNodeRequest{Name: s.Node})
 		return err == nil
 	})
@@ -121,7 +122,7 @@ func TestServerMissesAJoinAndARotation(t *testing.T) {
 	t.Parallel() // it mostly waits
 	c := withNewcomer(t)
 	c.leader(t)
-	check(t, c.n3.Stop())
+	testkit.Check(t, c.n3.Stop())
 	renewed, forgotten := adminFile(t, c.n1, "renewed"), adminFile(t, c.n1, "forgotten")
 	c.n4.Token = joinToken(t, c.n1)
 	mentions(t, cliRefuses(t, c.n1, 1, "tls", "rotate-ca", "--force", "--timeout", "8s"), "n3")
@@ -142,7 +143,7 @@ func TestServerMissesAJoinAndARotation(t *testing.T) {
 
 // electNewcomer makes n4 the leader: in the election, the only other voter has a shorter log.
 func (c newcomer) electNewcomer(t *testing.T) {
-	eventually(t, 2*time.Minute, "n4 votes instead of n3", func() bool {
+	testkit.Eventually(t, 2*time.Minute, "n4 votes instead of n3", func() bool {
 		voters := statusOf(t, c.n4).Voters
 		return slices.Contains(voters, "n4") && !slices.Contains(voters, "n3")
 	})
@@ -153,7 +154,7 @@ func (c newcomer) electNewcomer(t *testing.T) {
 	c.meetStaleServer(t)
 	ready(t, n2)
 	ready(t, c.n1)
-	check(t, c.n4.WaitReady(t.Context()))
+	testkit.Check(t, c.n4.WaitReady(t.Context()))
 	t.Logf("%s leads", statusOf(t, c.n4).Leader) // a busy machine may have held another election
 }
 
@@ -161,8 +162,8 @@ func (c newcomer) electNewcomer(t *testing.T) {
 func (c newcomer) meetStaleServer(t *testing.T) {
 	c.n4.Kill()
 	c.n4.Join, c.n4.Token = c.n3.MetadataAddress(), ""
-	check(t, c.n3.Launch())
-	check(t, c.n4.Launch())
-	eventually(t, time.Minute, "n3 refuses n4", func() bool { return strings.Contains(c.n4.Log(), "cannot authenticate with the --join servers") })
+	testkit.Check(t, c.n3.Launch())
+	testkit.Check(t, c.n4.Launch())
+	testkit.Eventually(t, time.Minute, "n3 refuses n4", func() bool { return strings.Contains(c.n4.Log(), "cannot authenticate with the --join servers") })
 	c.n3.Kill()
 }

@@ -9,6 +9,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/nbd/client"
 	"github.com/gabion-storage/gabion/test/cluster"
 )
@@ -22,7 +23,7 @@ type securedRacks struct {
 func newSecuredRacks(t *testing.T, r *racks) securedRacks {
 	c := securedRacks{r, newLoad(t, "v", r.uris, false)}
 	first := c.attach(t)
-	check(t, errors.Join(first.Zero(0, loadSize, true), first.Close()))
+	testkit.Check(t, errors.Join(first.Zero(0, loadSize, true), first.Close()))
 	return c
 }
 
@@ -31,15 +32,15 @@ func newSecuredRacks(t *testing.T, r *racks) securedRacks {
 func (c securedRacks) attach(t *testing.T) *client.Client {
 	t.Helper()
 	u, err := c.servers[0].Attach(t.Context(), "v")
-	check(t, err)
+	testkit.Check(t, err)
 	target, err := client.ParseURI(u.TCP)
-	check(t, err)
+	testkit.Check(t, err)
 	if target.TLS == nil {
 		t.Fatal("attach printed a URI without TLS")
 	}
 	target.Address = c.targets("")[0].Address
 	connection, err := client.Dial(t.Context(), target, client.Config{Connections: 2, Timeout: 2 * time.Minute})
-	check(t, err)
+	testkit.Check(t, err)
 	t.Cleanup(connection.Abort)
 	return connection
 }
@@ -54,7 +55,7 @@ func (c securedRacks) underLoad(t *testing.T, change func()) {
 	c.whole(t)
 	cli(t, c.servers[0], "volume", "move", "v")
 	longest, err := stop()
-	check(t, errors.Join(err, connection.Flush()))
+	testkit.Check(t, errors.Join(err, connection.Flush()))
 	t.Logf("longest batch of requests: %v", longest)
 	c.load.judge(t, connection, 0)
 	c.whole(t)
@@ -69,10 +70,10 @@ func (c securedRacks) powerCycle(t *testing.T, whileOff func()) {
 	}
 	whileOff()
 	for _, s := range c.servers {
-		check(t, s.Launch())
+		testkit.Check(t, s.Launch())
 	}
 	for _, s := range c.servers {
-		check(t, s.WaitReady(t.Context()))
+		testkit.Check(t, s.WaitReady(t.Context()))
 	}
 }
 
@@ -80,7 +81,7 @@ func (c securedRacks) powerCycle(t *testing.T, whileOff func()) {
 func presentedBy(t *testing.T, s *cluster.Server) *x509.Certificate {
 	t.Helper()
 	conn, err := tls.Dial("tcp", s.MetadataAddress(), &tls.Config{InsecureSkipVerify: true})
-	check(t, err)
+	testkit.Check(t, err)
 	defer conn.Close()
 	return conn.ConnectionState().PeerCertificates[0]
 }

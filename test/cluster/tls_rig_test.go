@@ -3,6 +3,7 @@ package cluster_test
 import (
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/socket"
 	"github.com/gabion-storage/gabion/test/cluster"
 )
@@ -21,7 +22,7 @@ func withTLS(there []cluster.Options) []cluster.Options {
 func joinToken(t *testing.T, s *cluster.Server, flags ...string) string {
 	t.Helper()
 	token, err := s.CreateToken(t.Context(), flags...)
-	check(t, err)
+	testkit.Check(t, err)
 	return token
 }
 

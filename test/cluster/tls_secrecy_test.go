@@ -18,6 +18,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/nbd/client"
 	"github.com/gabion-storage/gabion/test/cluster"
 )
@@ -50,9 +51,9 @@ func TestNoSecretLeavesATLSCluster(t *testing.T) {
 		secrets := r.secrets(t)
 		for _, s := range r.servers {
 			_, metrics, err := s.Get(t.Context(), "/metrics")
-			check(t, err)
+			testkit.Check(t, err)
 			arguments, err := os.ReadFile(fmt.Sprintf("/proc/%d/cmdline", s.PID()))
-			check(t, err)
+			testkit.Check(t, err)
 			secrets.absentFrom(t, "the metrics", metrics)
 			secrets.absentFrom(t, "the arguments", string(arguments))
 			secrets.absentFrom(t, "the events", cli(t, s, "events"))
@@ -70,7 +71,7 @@ func sessionAt(t *testing.T, s *cluster.Server, u cluster.URIs) *client.Client {
 	t.Helper()
 	target := client.Target{Network: "tcp", Address: portAddress(s, s.Ports.NBD), Export: u.Export(), TLS: dialAs(s)}
 	c, err := client.Dial(t.Context(), target, client.Config{})
-	check(t, err)
+	testkit.Check(t, err)
 	t.Cleanup(c.Abort)
 	return c
 }
@@ -81,11 +82,11 @@ func writeMarkers(t *testing.T, there []cluster.Options) (*racks, map[int][]byte
 	captured := captureTCP(t)
 	r := threeRacks(t, "16MiB", there, "--log-level", "debug")
 	r.uris = volume(t, r.servers[1], markerName, "16MiB", "--replicas", "3", "--rack", "r1")
-	check(t, sessionAt(t, r.servers[0], r.uris).WriteDurable(page(1), 0))
+	testkit.Check(t, sessionAt(t, r.servers[0], r.uris).WriteDurable(page(1), 0))
 	r.whole(t)
 	cli(t, r.servers[0], "volume", "move", markerName, "--to", "n1")
 	relayed, data := sessionAt(t, r.servers[1], r.uris), bytes.Repeat([]byte(markerData), 4096)
-	check(t, relayed.WriteDurable(data, 0))
+	testkit.Check(t, relayed.WriteDurable(data, 0))
 	back := make([]byte, len(data))
 	if _, err := relayed.ReadAt(back, 0); err != nil || !bytes.Equal(back, data) {
 		t.Fatalf("the marker was not read back: %v", err)
@@ -99,13 +100,13 @@ func writeMarkers(t *testing.T, there []cluster.Options) (*racks, map[int][]byte
 func captureTCP(t *testing.T) (captured func() map[int][]byte) {
 	ipv4 := binary.NativeEndian.Uint16(binary.BigEndian.AppendUint16(nil, unix.ETH_P_IP))
 	fd, err := unix.Socket(unix.AF_PACKET, unix.SOCK_DGRAM|unix.SOCK_NONBLOCK|unix.SOCK_CLOEXEC, int(ipv4))
-	check(t, err)
+	testkit.Check(t, err)
 	t.Cleanup(func() { _ = unix.Close(fd) })
-	check(t, unix.SetsockoptInt(fd, unix.SOL_SOCKET, unix.SO_RCVBUFFORCE, 256*mib))
+	testkit.Check(t, unix.SetsockoptInt(fd, unix.SOL_SOCKET, unix.SO_RCVBUFFORCE, 256*mib))
 	return func() map[int][]byte {
 		traffic, packet := map[int][]byte{}, make([]byte, 1<<17)
 		for n, err := unix.Read(fd, packet); !errors.Is(err, unix.EAGAIN); n, err = unix.Read(fd, packet) {
-			check(t, err)
+			testkit.Check(t, err)
 			if protocol, segment := packet[9], packet[packet[0]&0xf*4:n]; protocol == unix.IPPROTO_TCP {
 				port := int(binary.BigEndian.Uint16(segment[2:]))
 				traffic[port] = append(traffic[port], segment[segment[12]>>4*4:]...)
@@ -126,7 +127,7 @@ type secretSet map[string][]byte
 func (r *racks) secrets(t *testing.T) secretSet {
 	lastPart := func(token string) []byte {
 		secret, err := base64.RawURLEncoding.DecodeString(token[strings.LastIndexAny(token, "./")+1:])
-		check(t, err)
+		testkit.Check(t, err)
 		return secret
 	}
 	set := secretSet{"the attachment token": lastPart(r.uris.Export()), "a key file": []byte("PRIVATE KEY")}
@@ -135,13 +136,13 @@ func (r *racks) secrets(t *testing.T) secretSet {
 			set["the join token of "+s.Node] = lastPart(s.Token)
 		}
 		text, err := os.ReadFile(filepath.Join(s.Dir, "data", "tls", "keys.pem"))
-		check(t, err)
+		testkit.Check(t, err)
 		for b, rest := pem.Decode(text); b != nil; b, rest = pem.Decode(rest) {
 			key, err := x509.ParsePKCS8PrivateKey(b.Bytes)
 			if signing, ok := key.(*ecdsa.PrivateKey); ok {
 				key, err = signing.ECDH()
 			}
-			check(t, err)
+			testkit.Check(t, err)
 			private := key.(*ecdh.PrivateKey)
 			set[fmt.Sprintf("the %s key of %s", private.Curve(), s.Node)] = private.Bytes()
 		}

@@ -9,6 +9,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/socket"
 	"github.com/gabion-storage/gabion/test/cluster"
 )
@@ -34,14 +35,14 @@ func TestStalledHandshakesStarveNoClient(t *testing.T) {
 		}
 		began := time.Now()
 		_, err := socket.Secure(t.Context(), beforeHandshake(t, s, port), s.Credentials())
-		check(t, err)
+		testkit.Check(t, err)
 		t.Logf("%s: a new handshake took %v", name, time.Since(began))
 
 		// A new volume takes a commit, and new metadata, NBD and replica connections.
 		fresh := &racks{r.servers, volume(t, s, name, "16MiB", "--replicas", "3", "--rack", "r1")}
-		check(t, sessionAt(t, s, fresh.uris).WriteDurable(page(1), 0))
+		testkit.Check(t, sessionAt(t, s, fresh.uris).WriteDurable(page(1), 0))
 		fresh.whole(t)
-		check(t, established.WriteDurable(page(2), 0))
+		testkit.Check(t, established.WriteDurable(page(2), 0))
 	}
 	t.Logf("resident memory: %.0f MiB", metric(t, s, "process_resident_memory_bytes")/mib)
 	for _, conn := range slices.Backward(stalled) {
@@ -50,7 +51,7 @@ func TestStalledHandshakesStarveNoClient(t *testing.T) {
 			t.Fatalf("%s keeps a stalled connection open", conn.RemoteAddr())
 		}
 	}
-	check(t, established.Flush())
+	testkit.Check(t, established.Flush())
 }
 
 // stallHandshake returns a connection that stops before, within or, more rarely, after a handshake
@@ -63,10 +64,10 @@ func stallHandshake(t *testing.T, s *cluster.Server, port, n int) net.Conn {
 	unfinished := "\x16\x03\x01\x02\x00\x01" // the start of a ClientHello
 	if n%100 == 1 {
 		config, err := s.Credentials().ClientTLS()
-		check(t, err)
+		testkit.Check(t, err)
 		config.Certificates = nil
 		conn, err = socket.Secure(t.Context(), conn, socket.Fixed(config))
-		check(t, err)
+		testkit.Check(t, err)
 		unfinished = "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\x00\x00\x00\x04\x00\x00\x00\x00\x00" // an idle gRPC client
 	}
 	_, _ = io.WriteString(conn, unfinished) // the server may have refused it already

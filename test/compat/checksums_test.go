@@ -10,6 +10,7 @@ import (
 	"slices"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/test/cluster"
 )
@@ -40,12 +41,12 @@ func (v *volume) path(s *cluster.Server, file string) string {
 func (v *volume) corrupt(t *testing.T, s *cluster.Server) int64 {
 	t.Helper()
 	content, err := os.ReadFile(v.path(s, "head.img"))
-	check(t, err)
+	testkit.Check(t, err)
 	offset := int64(len(content)-len(bytes.TrimLeft(content, "\x00"))) / blockSize * blockSize
 	image, err := os.OpenFile(v.path(s, "head.img"), os.O_WRONLY, 0)
-	check(t, err)
+	testkit.Check(t, err)
 	_, err = image.WriteAt(wrongBlock(), offset)
-	check(t, errors.Join(err, image.Sync(), image.Close()))
+	testkit.Check(t, errors.Join(err, image.Sync(), image.Close()))
 	return offset
 }
 
@@ -63,7 +64,7 @@ func (o *olderData) requireOldFormat(t *testing.T) {
 			if errors.Is(err, os.ErrNotExist) {
 				continue // the server has no replica
 			}
-			check(t, err)
+			testkit.Check(t, err)
 			for _, slot := range []int{0, 4096} {
 				if version := binary.LittleEndian.Uint32(index[slot+len("GABIONIX"):]); version != 1 {
 					t.Errorf("the index of %s on %s has version %d while a released server remains", v.name, s.Node, version)
@@ -79,7 +80,7 @@ func (o *olderData) requireChecksums(t *testing.T) {
 		return
 	}
 	for _, v := range o.volumes {
-		eventually(t, func() error {
+		testkit.Succeeds(t, timeout, func() error {
 			if state := v.state(t).GetVolume().GetIntegrity(); !state.GetComplete() {
 				return fmt.Errorf("%s lacks checksums: %v", v.name, state)
 			}
@@ -87,7 +88,7 @@ func (o *olderData) requireChecksums(t *testing.T) {
 		})
 	}
 	saved, err := os.ReadFile(o.snapshot.path(o.servers[1], "minority.img"))
-	check(t, err)
+	testkit.Check(t, err)
 	if !bytes.HasPrefix(saved[o.differing:], wrongBlock()) {
 		t.Errorf("minority.img lacks the outvoted block at %d", o.differing)
 	}
@@ -96,7 +97,7 @@ func (o *olderData) requireChecksums(t *testing.T) {
 		v.move(t, n1)
 		offset := v.corrupt(t, n1)
 		v.verifyAt(t, n1)
-		eventually(t, func() error {
+		testkit.Succeeds(t, timeout, func() error {
 			content, err := os.ReadFile(v.path(n1, "head.img"))
 			if err == nil && bytes.HasPrefix(content[offset:], wrongBlock()) {
 				return fmt.Errorf("%s is not repaired at %d", v.name, offset)

@@ -9,6 +9,7 @@ import (
 	"testing"
 
 	"github.com/gabion-storage/gabion/internal/release"
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/test/cluster"
 	"github.com/gabion-storage/gabion/test/compat/internal/surface"
@@ -43,11 +44,11 @@ func TestEveryCommandIsRun(t *testing.T) {
 func (c *testCluster) observeCLI(t *testing.T, b *build) surface.Surface {
 	db := c.create(t, "db", "--replicas", "3", "--rack", "r1")
 	conn := db.dial(t, c.servers[0])
-	check(t, errors.Join(conn.WriteDurable(make([]byte, blockSize), 0), conn.Close()))
+	testkit.Check(t, errors.Join(conn.WriteDurable(make([]byte, blockSize), 0), conn.Close()))
 	db.waitInSync(t)
 	c.waitForHeartbeats(t)
 	disks, err := c.api.ListDisks(bounded(t), &metapb.ListDisksRequest{})
-	check(t, err)
+	testkit.Check(t, err)
 	variables := strings.NewReplacer("$DISK", disks.GetDisks()[0].GetId(), "$DIR", tempDir(t))
 
 	s := surface.Surface{}
@@ -65,7 +66,7 @@ func (c *testCluster) observeCLI(t *testing.T, b *build) surface.Surface {
 		case !mustFail && err != nil:
 			t.Error(err)
 		case strings.HasSuffix(line, " json"):
-			check(t, s.AddJSON(name, out, cliVolatile))
+			testkit.Check(t, s.AddJSON(name, out, cliVolatile))
 		}
 	}
 	return s
@@ -74,7 +75,7 @@ func (c *testCluster) observeCLI(t *testing.T, b *build) surface.Surface {
 // waitForHeartbeats waits until the leader has heard from every node. Until then a new leader omits
 // seen_at.
 func (c *testCluster) waitForHeartbeats(t *testing.T) {
-	eventually(t, func() error {
+	testkit.Succeeds(t, timeout, func() error {
 		r, err := c.api.ListNodes(bounded(t), &metapb.ListNodesRequest{})
 		for _, n := range r.GetNodes() {
 			if n.GetSeenAt() == 0 {

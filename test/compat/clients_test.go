@@ -4,6 +4,7 @@ import (
 	"errors"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/test/compat/internal/surface"
 )
 
@@ -45,12 +46,12 @@ func TestClients(t *testing.T) {
 func (c *testCluster) observeMetrics(t *testing.T) surface.Surface {
 	v := c.create(t, "metrics", "--replicas", "3")
 	conn, data := v.dial(t, c.servers[0]), make([]byte, blockSize)
-	check(t, errors.Join(conn.WriteDurable(data, 0), conn.Zero(blockSize, blockSize, true), conn.Trim(blockSize, blockSize), conn.Flush()))
+	testkit.Check(t, errors.Join(conn.WriteDurable(data, 0), conn.Zero(blockSize, blockSize, true), conn.Trim(blockSize, blockSize), conn.Flush()))
 	_, err := conn.ReadAt(data, 0)
-	check(t, err)
+	testkit.Check(t, err)
 	_, err = conn.BlockStatus(0, blockSize)
-	check(t, err)
-	eventually(t, func() error {
+	testkit.Check(t, err)
+	testkit.Succeeds(t, timeout, func() error {
 		for _, place := range v.state(t).GetPlaces() {
 			if place.GetUsed() > 0 {
 				return nil
@@ -60,8 +61,8 @@ func (c *testCluster) observeMetrics(t *testing.T) surface.Surface {
 	})
 	s := surface.Surface{}
 	for _, server := range c.servers {
-		check(t, s.AddScrape(scrape(t, server)))
+		testkit.Check(t, s.AddScrape(scrape(t, server)))
 	}
-	check(t, errors.Join(conn.Close(), c.try(t, "detach", v.name), c.try(t, "volume", "delete", v.name)))
+	testkit.Check(t, errors.Join(conn.Close(), c.try(t, "detach", v.name), c.try(t, "volume", "delete", v.name)))
 	return s
 }

@@ -9,6 +9,7 @@ import (
 	"testing"
 
 	"github.com/gabion-storage/gabion/csi/mount/mounttest"
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
@@ -38,7 +39,7 @@ func newCluster(t *testing.T, released *build, bootstrapFlags ...string) *testCl
 	}
 	var err error
 	c.api, err = client.Dial(c.addresses())
-	check(t, err)
+	testkit.Check(t, err)
 	t.Cleanup(func() { c.api.Close() })
 	c.waitReady(t)
 	return c
@@ -48,7 +49,7 @@ func startServer(t *testing.T, o cluster.Options) *cluster.Server {
 	t.Helper()
 	o.Dir = tempDir(t)
 	s, err := cluster.Start(t.Context(), o)
-	check(t, err)
+	testkit.Check(t, err)
 	t.Cleanup(func() {
 		s.Kill()
 		logOnFailure(t, s.Node, s.Log())
@@ -59,7 +60,7 @@ func startServer(t *testing.T, o cluster.Options) *cluster.Server {
 // tempDir is shorter than t.TempDir: the path of a UNIX socket has at most 107 bytes.
 func tempDir(t *testing.T) string {
 	dir, err := os.MkdirTemp("", "")
-	check(t, err)
+	testkit.Check(t, err)
 	t.Cleanup(func() { os.RemoveAll(dir) })
 	return dir
 }
@@ -100,7 +101,7 @@ func (c *testCluster) try(t *testing.T, args ...string) error {
 // waitReady waits for the manual's condition for stopping the next server, and for three voters.
 func (c *testCluster) waitReady(t *testing.T) {
 	t.Helper()
-	eventually(t, func() error {
+	testkit.Succeeds(t, timeout, func() error {
 		status, err := c.api.GetStatus(bounded(t), &metapb.GetStatusRequest{})
 		if err == nil && len(status.GetVoters()) < len(c.servers) {
 			return fmt.Errorf("the voters are %v", status.GetVoters())
@@ -108,7 +109,7 @@ func (c *testCluster) waitReady(t *testing.T) {
 		return err
 	})
 	for _, s := range c.servers {
-		eventually(t, func() error { return c.try(t, "node", "ready", s.Node) })
+		testkit.Succeeds(t, timeout, func() error { return c.try(t, "node", "ready", s.Node) })
 	}
 }
 
@@ -116,7 +117,7 @@ func (c *testCluster) waitReady(t *testing.T) {
 func (c *testCluster) upgrade(t *testing.T, s *cluster.Server) {
 	t.Helper()
 	t.Log("upgrading", s.Node)
-	check(t, s.Stop())
+	testkit.Check(t, s.Stop())
 	c.startCurrent(t, s)
 	c.waitReady(t)
 }
@@ -126,11 +127,11 @@ func (c *testCluster) startCurrent(t *testing.T, servers ...*cluster.Server) {
 	t.Helper()
 	for _, s := range servers {
 		s.Binary = current.binary.get(t)
-		check(t, s.Launch())
+		testkit.Check(t, s.Launch())
 	}
 	for _, s := range servers {
-		check(t, s.WaitReady(t.Context()))
-		eventually(t, func() error {
+		testkit.Check(t, s.WaitReady(t.Context()))
+		testkit.Succeeds(t, timeout, func() error {
 			r, err := c.api.ListNodes(bounded(t), &metapb.ListNodesRequest{})
 			if err == nil && !slices.ContainsFunc(r.GetNodes(), func(n *metapb.Node) bool { return n.GetName() == s.Node && n.GetVersion() == current.name }) {
 				return fmt.Errorf("%s has not registered its new version", s.Node)
@@ -144,14 +145,14 @@ func (c *testCluster) startCurrent(t *testing.T, servers ...*cluster.Server) {
 func (c *testCluster) level(t *testing.T) uint32 {
 	t.Helper()
 	status, err := c.api.GetStatus(bounded(t), &metapb.GetStatusRequest{})
-	check(t, err)
+	testkit.Check(t, err)
 	return status.GetFeatureLevel()
 }
 
 // waitCurrentLevel waits until a fully upgraded cluster has enabled the newest features.
 func (c *testCluster) waitCurrentLevel(t *testing.T) {
 	t.Helper()
-	eventually(t, func() error {
+	testkit.Succeeds(t, timeout, func() error {
 		status, err := c.api.GetStatus(bounded(t), &metapb.GetStatusRequest{})
 		if level := status.GetFeatureLevel(); err == nil && level != metadata.Level {
 			return fmt.Errorf("the feature level is %d, want %d", level, metadata.Level)
@@ -163,6 +164,6 @@ func (c *testCluster) waitCurrentLevel(t *testing.T) {
 func scrape(t *testing.T, s *cluster.Server) string {
 	t.Helper()
 	_, text, err := s.Get(bounded(t), "/metrics")
-	check(t, err)
+	testkit.Check(t, err)
 	return text
 }

@@ -19,6 +19,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/gabion-storage/gabion/csi/driver"
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/daemon"
 	"github.com/gabion-storage/gabion/test/cluster"
@@ -42,21 +43,21 @@ type controller struct {
 
 func (c *testCluster) startController(t *testing.T, b *build) *controller {
 	ports, err := daemon.FreePorts(1)
-	check(t, err)
+	testkit.Check(t, err)
 	endpoint := "unix://" + filepath.Join(tempDir(t), "csi.sock")
 	cmd := exec.CommandContext(t.Context(), b.binary.get(t), "csi", "--mode", "controller", "--endpoint", endpoint,
 		"--server", strings.Join(c.addresses(), ","), "--http", fmt.Sprint("127.0.0.1:", ports[0]), "--log-level", "error")
 	var log bytes.Buffer
 	cmd.Stderr, cmd.SysProcAttr = &log, &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
-	check(t, cmd.Start())
+	testkit.Check(t, cmd.Start())
 	t.Cleanup(func() {
 		cmd.Wait()
 		logOnFailure(t, "the CSI controller", log.String())
 	})
 	p := &controller{http: &cluster.Server{Ports: cluster.Ports{HTTP: ports[0]}}, observed: surface.Surface{}, calls: map[string]int{}}
-	check(t, p.http.WaitReady(t.Context()))
+	testkit.Check(t, p.http.WaitReady(t.Context()))
 	conn, err := grpc.NewClient(endpoint, grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithUnaryInterceptor(p.record))
-	check(t, err)
+	testkit.Check(t, err)
 	t.Cleanup(func() { conn.Close() })
 	p.ControllerClient, p.IdentityClient = csi.NewControllerClient(conn), csi.NewIdentityClient(conn)
 	return p
@@ -88,19 +89,19 @@ func createRequest(name string, parameters map[string]string) *csi.CreateVolumeR
 func (c *testCluster) observeCSI(t *testing.T, b *build, parameters []parameter) surface.Surface {
 	for _, node := range []string{"worker1", "worker2"} { // as their node plugins would
 		_, err := c.api.RegisterConsumer(bounded(t), &metapb.Consumer{Name: node, Rack: "r1"})
-		check(t, err)
+		testkit.Check(t, err)
 	}
 	p := c.startController(t, b)
 	p.lifecycle(t)
 	c.observeParameters(t, p, parameters)
-	check(t, p.observed.AddScrape(scrape(t, p.http)))
+	testkit.Check(t, p.observed.AddScrape(scrape(t, p.http)))
 	return p.observed
 }
 
 // lifecycle takes a claim from creation to deletion, and provokes the errors that sidecars act on.
 func (p *controller) lifecycle(t *testing.T) {
 	ctx := bounded(t)
-	succeeds := func(_ proto.Message, err error) { t.Helper(); check(t, err) }
+	succeeds := func(_ proto.Message, err error) { t.Helper(); testkit.Check(t, err) }
 	fails := func(response proto.Message, err error) {
 		if t.Helper(); err == nil {
 			t.Fatalf("got %T, want an error", response)
@@ -114,7 +115,7 @@ func (p *controller) lifecycle(t *testing.T) {
 
 	request := createRequest("claim", map[string]string{"replicas": "3"})
 	created, err := p.CreateVolume(ctx, request)
-	check(t, err)
+	testkit.Check(t, err)
 	id, capabilities := created.GetVolume().GetVolumeId(), request.GetVolumeCapabilities()
 	succeeds(p.CreateVolume(ctx, request))
 	fails(p.CreateVolume(ctx, createRequest("claim", map[string]string{"replicas": "2"})))
@@ -128,7 +129,7 @@ func (p *controller) lifecycle(t *testing.T) {
 	fails(p.DeleteVolume(ctx, &csi.DeleteVolumeRequest{VolumeId: id}))
 
 	snapshot, err := p.CreateSnapshot(ctx, &csi.CreateSnapshotRequest{Name: "claim-snapshot", SourceVolumeId: id})
-	check(t, err)
+	testkit.Check(t, err)
 	snapshotID := snapshot.GetSnapshot().GetSnapshotId()
 	for _, source := range []*csi.VolumeContentSource{
 		{Type: &csi.VolumeContentSource_Snapshot{Snapshot: &csi.VolumeContentSource_SnapshotSource{SnapshotId: snapshotID}}},
@@ -136,7 +137,7 @@ func (p *controller) lifecycle(t *testing.T) {
 	} {
 		request.Name, request.VolumeContentSource = "claim-clone", source
 		clone, err := p.CreateVolume(ctx, request)
-		check(t, err)
+		testkit.Check(t, err)
 		succeeds(p.DeleteVolume(ctx, &csi.DeleteVolumeRequest{VolumeId: clone.GetVolume().GetVolumeId()}))
 	}
 	succeeds(p.ControllerExpandVolume(ctx, &csi.ControllerExpandVolumeRequest{VolumeId: id, CapacityRange: &csi.CapacityRange{RequiredBytes: 2 << 30}}))

@@ -11,6 +11,7 @@ import (
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/descriptorpb"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/test/compat/internal/goapi"
 	"github.com/gabion-storage/gabion/test/compat/internal/surface"
 )
@@ -26,7 +27,7 @@ func TestProto(t *testing.T) {
 	eachRelease(t, func(t *testing.T, released *build) {
 		describe := func(b *build) surface.Surface {
 			var set descriptorpb.FileDescriptorSet
-			check(t, proto.Unmarshal(b.probe.get(t).Descriptors, &set))
+			testkit.Check(t, proto.Unmarshal(b.probe.get(t).Descriptors, &set))
 			return surface.Proto(&set)
 		}
 		compare(t, describe(released), describe(current), "proto gabion.v1.Metadata/Watch", "proto gabion.v1.Command.put_consumer")
@@ -53,7 +54,7 @@ func (b *build) goAPI(t *testing.T) goapi.Module {
 func TestGoAPI(t *testing.T) {
 	eachRelease(t, func(t *testing.T, released *build) {
 		breaks, err := goapi.Breaks(released.goAPI(t), current.goAPI(t))
-		check(t, err)
+		testkit.Check(t, err)
 		report(t, breaks)
 	})
 }
@@ -61,9 +62,9 @@ func TestGoAPI(t *testing.T) {
 // An exported name is a promise from the next release on, so none may appear by accident.
 func TestNewExports(t *testing.T) {
 	text, err := os.ReadFile("exports.txt")
-	check(t, err)
+	testkit.Check(t, err)
 	reasons, err := goapi.ParseReasons(string(text))
-	check(t, err)
+	testkit.Check(t, err)
 	for _, name := range goapi.Added(releases[len(releases)-1].goAPI(t), current.goAPI(t)) {
 		if reason, ok := reasons[name]; ok {
 			t.Logf("%s: %s", name, reason)
@@ -109,17 +110,17 @@ func TestChart(t *testing.T) {
 	eachRelease(t, func(t *testing.T, released *build) {
 		read := func(b *build, name string) string {
 			text, err := os.ReadFile(b.tree.Path("deploy/helm/gabion/" + name))
-			check(t, err)
+			testkit.Check(t, err)
 			return string(text)
 		}
 		defaults := func(b *build) surface.Surface {
 			s, err := surface.ChartDefaults(read(b, "values.yaml"))
-			check(t, err)
+			testkit.Check(t, err)
 			return s
 		}
 		compare(t, defaults(released), defaults(current), "chart default server.directory")
 		breaks, err := surface.SchemaBreaks(read(released, "values.schema.json"), read(current, "values.schema.json"))
-		check(t, err)
+		testkit.Check(t, err)
 		report(t, breaks)
 	})
 }

@@ -13,6 +13,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/test/checker"
@@ -35,7 +36,7 @@ func (p *populated) populateLevel9(t *testing.T) *level9 {
 		return nil
 	}
 	l, n1 := &level9{populated: p, dir: tempDir(t)}, p.servers[0]
-	check(t, errors.Join(os.Mkdir(l.path("disk"), 0o700), os.WriteFile(l.path("key"), []byte("the key of the release's backups\n"), 0o600)))
+	testkit.Check(t, errors.Join(os.Mkdir(l.path("disk"), 0o700), os.WriteFile(l.path("key"), []byte("the key of the release's backups\n"), 0o600)))
 	l.releasedCLI(t, "disk", "add", n1.Node, l.path("disk"), "--type", "spare")
 	l.releasedCLI(t, "disk", "drain", n1.Node+":"+l.path("disk")) // verify expects replicas on the first disk
 	l.releasedCLI(t, "rebalance", "limit", "900MiB/s")
@@ -76,7 +77,7 @@ func (l *level9) target() []string {
 func (l *level9) releasedCLI(t *testing.T, args ...string) string {
 	t.Helper()
 	out, err := l.cliOf(t, l.released).CLI(bounded(t), append(args, "--timeout", timeout.String())...)
-	check(t, err)
+	testkit.Check(t, err)
 	return out
 }
 
@@ -85,7 +86,7 @@ func backupID(t *testing.T, out string) string {
 	var backup struct {
 		ID string `json:"id"`
 	}
-	check(t, json.Unmarshal([]byte(out), &backup))
+	testkit.Check(t, json.Unmarshal([]byte(out), &backup))
 	return backup.ID
 }
 
@@ -101,7 +102,7 @@ func (l *level9) check(t *testing.T) {
 		t.Errorf("the rate limit of moves is lost: %s", out)
 	}
 	disks, err := l.api.ListDisks(bounded(t), &metapb.ListDisksRequest{})
-	check(t, err)
+	testkit.Check(t, err)
 	if !slices.ContainsFunc(disks.GetDisks(), func(d *metapb.Disk) bool {
 		return d.GetPath() == l.path("disk") && d.GetAssignedType() == "spare" && d.GetDrained() && d.GetState() == metapb.Disk_ONLINE
 	}) {
@@ -123,8 +124,8 @@ func (l *level9) checkBackups(t *testing.T) {
 		file := l.path(fmt.Sprint("restored-", i))
 		l.run(t, append([]string{"backup", "restore", id, "--file", file}, l.target()...)...)
 		image, err := os.ReadFile(file)
-		check(t, err)
-		check(t, contents[i].Verify(bytes.NewReader(image), volumeSize))
+		testkit.Check(t, err)
+		testkit.Check(t, contents[i].Verify(bytes.NewReader(image), volumeSize))
 		if i == 0 {
 			l.run(t, append([]string{"backup", "delete", id}, l.target()...)...)
 		}

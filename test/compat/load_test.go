@@ -12,6 +12,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/nbd/client"
 )
 
@@ -20,7 +21,7 @@ func seeded(t *testing.T) *rand.Rand {
 	if s := os.Getenv("GABION_SEED"); s != "" {
 		var err error
 		seed, err = strconv.ParseUint(s, 10, 64)
-		check(t, err)
+		testkit.Check(t, err)
 	}
 	t.Logf("to repeat: GABION_SEED=%d make compat SCENARIO=%s", seed, t.Name())
 	return rand.New(rand.NewPCG(seed, 0))
@@ -101,7 +102,7 @@ func (l *load) progress(t *testing.T) {
 	for i := range goals {
 		goals[i] = l.answered[i].Load() + 10
 	}
-	eventually(t, func() error {
+	testkit.Succeeds(t, timeout, func() error {
 		if l.ctx.Err() != nil {
 			t.Fatal(context.Cause(l.ctx))
 		}
@@ -119,6 +120,6 @@ func (l *load) stop(t *testing.T) {
 	t.Helper()
 	l.progress(t)
 	l.cancel()
-	check(t, l.workers.Wait())
-	check(t, l.conn.Close())
+	testkit.Check(t, l.workers.Wait())
+	testkit.Check(t, l.conn.Close())
 }

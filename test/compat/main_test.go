@@ -18,6 +18,7 @@ import (
 
 	"github.com/gabion-storage/gabion/csi/mount/mounttest"
 	"github.com/gabion-storage/gabion/internal/release"
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/test/compat/internal/surface"
 )
 
@@ -57,7 +58,7 @@ type lazy[T any] func() (T, error)
 func (l lazy[T]) get(t *testing.T) T {
 	t.Helper()
 	value, err := l()
-	check(t, err)
+	testkit.Check(t, err)
 	return value
 }
 
@@ -165,22 +166,4 @@ func compare(t *testing.T, released, now surface.Surface, examples ...string) {
 	}
 	t.Logf("%d released elements", len(released))
 	report(t, surface.Breaks(released, now))
-}
-
-func check(t *testing.T, err error) {
-	t.Helper()
-	if err != nil {
-		t.Fatal(err)
-	}
-}
-
-// eventually polls until attempt succeeds.
-func eventually(t *testing.T, attempt func() error) {
-	t.Helper()
-	deadline, poll := time.Now().Add(timeout), time.Tick(50*time.Millisecond)
-	for err := attempt(); err != nil; err = attempt() {
-		if now := <-poll; now.After(deadline) {
-			t.Fatalf("after %v: %v", timeout, err)
-		}
-	}
 }

@@ -5,6 +5,7 @@ import (
 	"slices"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/test/cluster"
 )
 
@@ -24,22 +25,22 @@ func TestMovesAcrossAnUpgrade(t *testing.T) {
 		// Each drain leaves one possible target. The replica that stays is the primary.
 		for _, step := range [][2]*cluster.Server{{n3, n1}, {n2, n3}, {n1, n3}, {n2, n1}} {
 			drained, nextPrimary := step[0], step[1]
-			check(t, c.try(t, "node", "drain", drained.Node))
+			testkit.Check(t, c.try(t, "node", "drain", drained.Node))
 			c.finishDrain(t, drained, family)
 			v.move(t, nextPrimary)
 		}
 
 		c.upgrade(t, n3)
-		check(t, n2.Stop())
-		eventually(t, func() error { return c.try(t, "node", "drain", n3.Node) })
+		testkit.Check(t, n2.Stop())
+		testkit.Succeeds(t, timeout, func() error { return c.try(t, "node", "drain", n3.Node) })
 		c.startCurrent(t, n2)
 		c.waitCurrentLevel(t)
 		c.finishDrain(t, n3, family)
 
 		_, err := n1.CLI(bounded(t), "volume", "set", v.name, "--replicas", "3")
-		check(t, err)
+		testkit.Check(t, err)
 		for _, v := range family {
-			eventually(t, func() error {
+			testkit.Succeeds(t, timeout, func() error {
 				if n := v.state(t).GetVolume().GetPolicy().GetReplicas(); n != 3 {
 					return fmt.Errorf("%s has %d replicas, want 3", v.name, n)
 				}
@@ -54,7 +55,7 @@ func TestMovesAcrossAnUpgrade(t *testing.T) {
 func (c *testCluster) finishDrain(t *testing.T, drained *cluster.Server, volumes []*volume) {
 	t.Helper()
 	for _, v := range volumes {
-		eventually(t, func() error {
+		testkit.Succeeds(t, timeout, func() error {
 			if slices.Contains(v.waitInSync(t), drained) {
 				return fmt.Errorf("%s is still on %s", v.name, drained.Node)
 			}
@@ -62,5 +63,5 @@ func (c *testCluster) finishDrain(t *testing.T, drained *cluster.Server, volumes
 		})
 		v.verify(t)
 	}
-	check(t, c.try(t, "node", "drain", drained.Node, "--undo"))
+	testkit.Check(t, c.try(t, "node", "drain", drained.Node, "--undo"))
 }

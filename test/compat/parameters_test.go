@@ -10,6 +10,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/test/compat/internal/surface"
 )
 
@@ -43,9 +44,9 @@ func (p *controller) discoverParameters(t *testing.T, words []string) (accepted 
 			if status.Code(err) == codes.InvalidArgument {
 				continue
 			}
-			check(t, err)
+			testkit.Check(t, err)
 			_, err = p.DeleteVolume(ctx, &csi.DeleteVolumeRequest{VolumeId: created.GetVolume().GetVolumeId()})
-			check(t, err)
+			testkit.Check(t, err)
 			if accepted = append(accepted, parameter{key, value}); value == freeText {
 				break
 			}
@@ -65,9 +66,9 @@ func (c *testCluster) observeParameters(t *testing.T, p *controller, parameters 
 			t.Fatalf("%s: %v", name, err)
 		}
 		shown, err := c.cliOf(t, c.released).CLI(bounded(t), "volume", "show", "class", "-o", "json")
-		check(t, err)
-		check(t, p.observed.AddJSON(name, shown, cliVolatile))
+		testkit.Check(t, err)
+		testkit.Check(t, p.observed.AddJSON(name, shown, cliVolatile))
 		_, err = p.DeleteVolume(bounded(t), &csi.DeleteVolumeRequest{VolumeId: created.GetVolume().GetVolumeId()})
-		check(t, err)
+		testkit.Check(t, err)
 	}
 }

@@ -8,6 +8,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/test/cluster"
 )
 
@@ -16,25 +17,25 @@ func TestRescueOfReleasedDisks(t *testing.T) {
 	eachRelease(t, func(t *testing.T, released *build) {
 		s := startServer(t, cluster.Options{Binary: released.binary.get(t), Flags: []string{"--extent-size", "256KiB"}})
 		uris, err := s.Volume(bounded(t), "db", "16MiB", "--replicas", "1")
-		check(t, err)
+		testkit.Check(t, err)
 		const off = groupSize + blockSize
 		want := make([]byte, volumeSize)
 		copy(want[off:], strings.Repeat("data", blockSize))
 		conn := open(t, target(s, uris.Export()))
 		_, err = conn.WriteAt(want[off:][:4*blockSize], off)
-		check(t, errors.Join(err, conn.Flush(), conn.Close()))
+		testkit.Check(t, errors.Join(err, conn.Flush(), conn.Close()))
 		s.Kill()
 
 		s.Binary = current.binary.get(t)
 		file := filepath.Join(tempDir(t), "db.raw")
 		out, err := s.CLI(bounded(t), "rescue", "assemble", "db", file, s.Disks[0])
 		if !released.lacks(t, "rescue assemble") {
-			check(t, err)
+			testkit.Check(t, err)
 		} else if file += ".incomplete"; cluster.ExitCode(err) != 1 || !strings.Contains(err.Error(), "16MiB unproven") || !strings.Contains(out, "format 1") {
 			t.Fatalf("%v\n%s", err, out)
 		}
 		got, err := os.ReadFile(file)
-		if check(t, err); !bytes.Equal(got, want) {
+		if testkit.Check(t, err); !bytes.Equal(got, want) {
 			t.Error("the image differs from the volume")
 		}
 	})

@@ -7,6 +7,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	nbd "github.com/gabion-storage/gabion/nbd/client"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/test/cluster"
@@ -42,11 +43,11 @@ func TestSwitchToTLS(t *testing.T) {
 		legacy := plain.startLoad(t, plain.dial(t, n3), random)
 		legacy.progress(t)
 		c.run(t, "tls", "enable")
-		check(t, c.try(t, "status"))
+		testkit.Check(t, c.try(t, "status"))
 		upgrading.stop(t)
 		loads = append(loads, secured.startLoad(t, secured.dialTLS(t), random))
 
-		check(t, c.api.Close())
+		testkit.Check(t, c.api.Close())
 		c.refused(t, current, "repeat the command", "tls", "require", "--timeout", "3s")
 		c.run(t, "tls", "set", "--plain-nbd")
 		c.run(t, "tls", "require")
@@ -63,7 +64,7 @@ func TestSwitchToTLS(t *testing.T) {
 		c.run(t, "tls", "allow-plain") // verify uses the released CLI
 		var err error
 		c.api, err = client.Dial(c.addresses())
-		check(t, err)
+		testkit.Check(t, err)
 		for _, v := range volumes {
 			v.verify(t)
 		}
@@ -81,7 +82,7 @@ func TestUpgradeWithTLS(t *testing.T) {
 		current.binary.get(t)
 		first := startServer(t, cluster.Options{Binary: released.binary.get(t), Node: "n1", Rack: "r1", TLS: true})
 		token, err := first.CLI(bounded(t), "token", "create")
-		check(t, err)
+		testkit.Check(t, err)
 		servers := []*cluster.Server{first}
 		for _, n := range []string{"2", "3"} {
 			servers = append(servers, startServer(t, cluster.Options{
@@ -89,16 +90,16 @@ func TestUpgradeWithTLS(t *testing.T) {
 			}))
 		}
 		uris, err := first.Volume(bounded(t), "db", "16MiB", "--replicas", "3")
-		check(t, err)
+		testkit.Check(t, err)
 		want, got := make([]byte, blockSize), make([]byte, blockSize)
 		for _, s := range servers {
 			conn := open(t, nbd.Target{Network: "unix", Address: s.Socket, Export: uris.Export()})
 			copy(want, s.Node)
-			check(t, errors.Join(conn.WriteDurable(want, 0), conn.Close()))
+			testkit.Check(t, errors.Join(conn.WriteDurable(want, 0), conn.Close()))
 			waitForNodes(t, servers)
-			check(t, s.Stop())
+			testkit.Check(t, s.Stop())
 			s.Binary = current.binary.get(t)
-			check(t, s.Start(t.Context()))
+			testkit.Check(t, s.Start(t.Context()))
 			waitForNodes(t, servers)
 			conn = open(t, nbd.Target{Network: "unix", Address: s.Socket, Export: uris.Export()})
 			if _, err := conn.ReadAt(got, 0); errors.Join(err, conn.Close()) != nil || !bytes.Equal(got, want) {
@@ -115,7 +116,7 @@ func TestUpgradeWithTLS(t *testing.T) {
 func waitForNodes(t *testing.T, servers []*cluster.Server) {
 	t.Helper()
 	for _, s := range servers {
-		eventually(t, func() error {
+		testkit.Succeeds(t, timeout, func() error {
 			_, err := s.CLI(bounded(t), "node", "ready", s.Node)
 			return err
 		})
@@ -126,7 +127,7 @@ func waitForNodes(t *testing.T, servers []*cluster.Server) {
 func (c *testCluster) run(t *testing.T, args ...string) string {
 	t.Helper()
 	out, err := c.cliOf(t, current).CLI(bounded(t), append(args, "--timeout", timeout.String())...)
-	check(t, err)
+	testkit.Check(t, err)
 	return out
 }
 
@@ -144,6 +145,6 @@ func (v *volume) dialTLS(t *testing.T) *nbd.Client {
 	consumer := v.state(t).GetAttachments()[0].GetNode()
 	uri, _, _ := strings.Cut(v.cluster.run(t, "attach", v.name, "--node", consumer, "--nbd-credentials", tempDir(t)), "\n")
 	to, err := nbd.ParseURI(uri)
-	check(t, err)
+	testkit.Check(t, err)
 	return open(t, to)
 }

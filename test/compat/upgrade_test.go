@@ -9,6 +9,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/test/cluster"
 )
@@ -48,7 +49,7 @@ func populate(t *testing.T, released *build) *populated {
 	p.forceRaftSnapshot(t)
 
 	// n3 misses overwrites and a new extent group. The last group stays unallocated.
-	check(t, n3.Stop())
+	testkit.Check(t, n3.Stop())
 	for _, v := range []*volume{p.flush, p.through, p.relayed, p.idle, p.clone} {
 		v.write(t, n1, p.random, 3*groupSize)
 		p.requireOut(t, v)
@@ -81,7 +82,7 @@ func (p *populated) forceRaftSnapshot(t *testing.T) {
 					return err
 				})
 			}
-			check(t, calls.Wait())
+			testkit.Check(t, calls.Wait())
 		}
 	}
 }
@@ -144,7 +145,7 @@ func (p *populated) upgradePrimary(t *testing.T, s, relay *cluster.Server) {
 func (p *populated) restartFollower(t *testing.T, a, b *cluster.Server) {
 	p.waitReady(t)
 	status, err := p.api.GetStatus(bounded(t), &metapb.GetStatusRequest{})
-	check(t, err)
+	testkit.Check(t, err)
 	t.Log("the Raft leader is", status.GetLeader())
 	if status.GetLeader() == a.Node {
 		a = b
@@ -186,9 +187,9 @@ func (p *populated) resyncReleasedReplica(t *testing.T, old, upgraded *cluster.S
 	t.Log("restarting", old.Node)
 	p.relayed.move(t, upgraded)
 	p.waitReady(t)
-	check(t, old.Stop())
+	testkit.Check(t, old.Stop())
 	p.relayed.write(t, upgraded, p.random, volumeSize)
-	check(t, old.Start(t.Context()))
+	testkit.Check(t, old.Start(t.Context()))
 	p.waitReady(t)
 	p.relayed.verify(t)
 }
@@ -216,7 +217,7 @@ func TestUpgradeAfterCrash(t *testing.T) {
 		w := p.flush.log.Write(groupSize/2, groupSize, false)
 		w.Fill(data)
 		_, err := p.flush.dial(t, n1).WriteAt(data, groupSize/2)
-		check(t, err)
+		testkit.Check(t, err)
 		w.Acked()
 		n1.Kill()
 		n2.Kill()

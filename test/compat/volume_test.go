@@ -11,6 +11,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/nbd/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
@@ -36,10 +37,10 @@ type volume struct {
 
 func (c *testCluster) create(t *testing.T, name string, flags ...string) *volume {
 	t.Helper()
-	check(t, c.try(t, append([]string{"volume", "create", name, "--size", fmt.Sprint(volumeSize)}, flags...)...))
+	testkit.Check(t, c.try(t, append([]string{"volume", "create", name, "--size", fmt.Sprint(volumeSize)}, flags...)...))
 	v := c.attach(t, name)
 	id, err := block.ParseUUID(v.uris.VolumeID())
-	check(t, err)
+	testkit.Check(t, err)
 	v.log = checker.New(block.VolumeID{UUID: id}, blockSize, false)
 	return v
 }
@@ -47,7 +48,7 @@ func (c *testCluster) create(t *testing.T, name string, flags ...string) *volume
 func (c *testCluster) attach(t *testing.T, name string) *volume {
 	t.Helper()
 	uris, err := c.cliOf(t, c.released).Attach(bounded(t), name)
-	check(t, err)
+	testkit.Check(t, err)
 	v := &volume{cluster: c, name: name, uris: uris}
 	v.epoch = v.state(t).GetVolume().GetCacheEpoch()
 	return v
@@ -66,7 +67,7 @@ func (v *volume) clone(t *testing.T, name string) *volume {
 
 func (v *volume) derive(t *testing.T, name string, command ...string) *volume {
 	t.Helper()
-	check(t, v.cluster.try(t, command...))
+	testkit.Check(t, v.cluster.try(t, command...))
 	derived := v.cluster.attach(t, name)
 	derived.log = v.log.Cut(false)
 	return derived
@@ -74,7 +75,7 @@ func (v *volume) derive(t *testing.T, name string, command ...string) *volume {
 
 func (v *volume) state(t *testing.T) (state *metapb.GetVolumeResponse) {
 	t.Helper()
-	eventually(t, func() (err error) {
+	testkit.Succeeds(t, timeout, func() (err error) {
 		state, err = v.cluster.api.GetVolume(bounded(t), &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Id: v.uris.VolumeID()}})
 		return err
 	})
@@ -98,7 +99,7 @@ func (v *volume) replicas(t *testing.T, want metapb.Member_State) (servers []*cl
 func (v *volume) waitInSync(t *testing.T) (servers []*cluster.Server) {
 	t.Helper()
 	want := int(v.state(t).GetVolume().GetPolicy().GetReplicas())
-	eventually(t, func() error {
+	testkit.Succeeds(t, timeout, func() error {
 		if servers = v.replicas(t, metapb.Member_IN); len(servers) != want {
 			return fmt.Errorf("%s has %d of %d replicas in sync", v.name, len(servers), want)
 		}
@@ -110,7 +111,7 @@ func (v *volume) waitInSync(t *testing.T) (servers []*cluster.Server) {
 // move makes s the primary. It retries, because a busy machine can mark a replica out briefly.
 func (v *volume) move(t *testing.T, s *cluster.Server) {
 	t.Helper()
-	eventually(t, func() error { return v.cluster.try(t, "volume", "move", v.name, "--to", s.Node) })
+	testkit.Succeeds(t, timeout, func() error { return v.cluster.try(t, "volume", "move", v.name, "--to", s.Node) })
 }
 
 func target(s *cluster.Server, export string) client.Target {
@@ -154,9 +155,9 @@ func (v *volume) write(t *testing.T, s *cluster.Server, random *rand.Rand, size 
 	t.Helper()
 	conn := v.dial(t, s)
 	for range 60 {
-		check(t, v.request(conn, random, 0, size))
+		testkit.Check(t, v.request(conn, random, 0, size))
 	}
-	check(t, errors.Join(conn.Flush(), conn.Close()))
+	testkit.Check(t, errors.Join(conn.Flush(), conn.Close()))
 }
 
 // verify checks every byte of every replica: in its image file, and over NBD with the replica's
@@ -165,7 +166,7 @@ func (v *volume) verify(t *testing.T) {
 	t.Helper()
 	for _, s := range v.waitInSync(t) {
 		image, err := os.Open(filepath.Join(s.Disks[0], "volumes", v.uris.VolumeID(), "head.img"))
-		check(t, err)
+		testkit.Check(t, err)
 		if err := errors.Join(v.log.Verify(image, volumeSize), image.Close()); err != nil {
 			t.Fatalf("the image of %s on %s: %v", v.name, s.Node, err)
 		}

@@ -2,11 +2,13 @@ package interop
 
 import (
 	"testing"
+
+	"github.com/gabion-storage/gabion/internal/testkit"
 )
 
 // fio writes self-describing blocks at random offsets and reads each back.
 func TestFioVerify(t *testing.T) {
-	need(t, "fio")
+	testkit.Need(t, "fio")
 	for _, c := range []struct {
 		name  string
 		flags []string
@@ -29,7 +31,7 @@ func TestFioVerify(t *testing.T) {
 // Four writers on four connections, each in its quarter of the volume, then one reader that checks
 // all of it.
 func TestFioVerifyFourConnections(t *testing.T) {
-	need(t, "fio")
+	testkit.Need(t, "fio")
 	v := newVolume(t, "64MiB")
 	args := []string{"--name=verify", "--ioengine=nbd", "--uri=" + v.TCP, "--bs=4k", "--rw=randwrite", "--iodepth=16",
 		"--numjobs=4", "--size=16m", "--offset_increment=16m", "--verify=crc32c", "--verify_fatal=1", "--randseed=1"}
@@ -39,7 +41,7 @@ func TestFioVerifyFourConnections(t *testing.T) {
 
 // Trimmed blocks read as zeros while the others keep what was written.
 func TestFioTrim(t *testing.T) {
-	need(t, "fio")
+	testkit.Need(t, "fio")
 	v := newVolume(t, "64MiB")
 	for _, rw := range []string{"write", "randtrim"} {
 		run(t, "fio", "--name="+rw, "--ioengine=nbd", "--uri="+v.Socket, "--size=64m", "--bs=64k", "--rw="+rw, "--iodepth=8")

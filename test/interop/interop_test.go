@@ -48,19 +48,6 @@ func withServer(m *testing.M) (code int) {
 
 func tcpAddress() string { return fmt.Sprintf("127.0.0.1:%d", server.Ports.NBD) }
 
-// need names the third-party programs that a test runs.
-func need(t *testing.T, programs ...string) {
-	t.Helper()
-	for _, p := range programs {
-		if _, err := exec.LookPath(p); err != nil {
-			if os.Getenv("CI") == "true" {
-				t.Fatalf("%s is not installed: run make setup", p)
-			}
-			t.Skipf("%s is not installed: run make setup", p)
-		}
-	}
-}
-
 // volume is one test's volume, attached, gone when the test ends.
 type volume struct {
 	cluster.URIs

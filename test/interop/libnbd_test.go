@@ -6,6 +6,8 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+
+	"github.com/gabion-storage/gabion/internal/testkit"
 )
 
 // nbdinfo's view of an export, as far as Gabion advertises anything.
@@ -41,7 +43,7 @@ func nbdinfo(t *testing.T, uri string) exportInfo {
 }
 
 func TestNBDInfoSeesEveryFeature(t *testing.T) {
-	need(t, "nbdinfo")
+	testkit.Need(t, "nbdinfo")
 	v := newVolume(t, "3GiB")
 	for name, uri := range map[string]string{"TCP": v.TCP, "UNIX socket": v.Socket} {
 		t.Run(name, func(t *testing.T) {
@@ -67,7 +69,7 @@ func TestNBDInfoSeesEveryFeature(t *testing.T) {
 }
 
 func TestNBDInfoReadOnly(t *testing.T) {
-	need(t, "nbdinfo", "nbdcopy")
+	testkit.Need(t, "nbdinfo", "nbdcopy")
 	v := newVolume(t, "1MiB")
 	gabion(t, "detach", v.name)
 	v.attach(t, "--read-only")
@@ -85,7 +87,7 @@ func TestNBDInfoReadOnly(t *testing.T) {
 
 // Names carry tokens, so the list is empty and a wrong name is refused without a hint.
 func TestNBDInfoTellsStrangersNothing(t *testing.T) {
-	need(t, "nbdinfo")
+	testkit.Need(t, "nbdinfo")
 	v := newVolume(t, "1MiB")
 	list := run(t, "nbdinfo", "--list", "--json", strings.Replace(v.Socket, v.Export(), "", 1))
 	if strings.Contains(list, v.VolumeID()) {
@@ -110,7 +112,7 @@ type extentOf struct {
 }
 
 func TestNBDInfoMap(t *testing.T) {
-	need(t, "nbdinfo", "qemu-io")
+	testkit.Need(t, "nbdinfo", "qemu-io")
 	v := newVolume(t, "256MiB")
 	want := func(extents ...extentOf) {
 		t.Helper()
@@ -135,7 +137,7 @@ func TestNBDInfoMap(t *testing.T) {
 }
 
 func TestNBDCopyBothWaysKeepsHoles(t *testing.T) {
-	need(t, "nbdcopy")
+	testkit.Need(t, "nbdcopy")
 	const size = 160 << 20 // the last extent is a partial one
 	source := sparseFile(t, size)
 	a, b := newVolume(t, "160MiB"), volume{}
@@ -158,7 +160,7 @@ func TestNBDCopyBothWaysKeepsHoles(t *testing.T) {
 // A full volume is overwritten by a sparse source: the old data reads as zeros and its space is
 // freed.
 func TestNBDCopyOverOldContent(t *testing.T) {
-	need(t, "nbdcopy", "qemu-io")
+	testkit.Need(t, "nbdcopy", "qemu-io")
 	v := newVolume(t, "96MiB")
 	qemuIO(t, v.Socket, "write -P 0x5a 0 96M")
 	source := sparseFile(t, 96<<20)
@@ -172,7 +174,7 @@ func TestNBDCopyOverOldContent(t *testing.T) {
 }
 
 func TestSizeFollowsGrowth(t *testing.T) {
-	need(t, "nbdinfo", "qemu-io")
+	testkit.Need(t, "nbdinfo", "qemu-io")
 	v := newVolume(t, "64MiB")
 	qemuIO(t, v.Socket, "write -P 7 63M 1M")
 	gabion(t, "volume", "resize", v.name, "--size", "192MiB")

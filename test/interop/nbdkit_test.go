@@ -4,12 +4,14 @@ import (
 	"encoding/json"
 	"path/filepath"
 	"testing"
+
+	"github.com/gabion-storage/gabion/internal/testkit"
 )
 
 // nbdkit's nbd plugin proxies between Gabion and nbdinfo or nbdcopy, so their results show how the
 // plugin interpreted Gabion's replies.
 func TestNBDKitPlugin(t *testing.T) {
-	need(t, "nbdkit", "nbdinfo", "nbdcopy")
+	testkit.Need(t, "nbdkit", "nbdinfo", "nbdcopy")
 	v := newVolume(t, "160MiB")
 	through := func(command string) string {
 		return run(t, "nbdkit", "--exit-with-parent", "--unix", "-", "nbd", "uri="+v.Socket, "--run", command)

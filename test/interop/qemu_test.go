@@ -5,6 +5,8 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+
+	"github.com/gabion-storage/gabion/internal/testkit"
 )
 
 // qemuIO runs commands in one session of qemu-io, which says on standard output what went wrong.
@@ -23,7 +25,7 @@ func qemuIO(t *testing.T, uri string, commands ...string) {
 }
 
 func TestQemuImg(t *testing.T) {
-	need(t, "qemu-img")
+	testkit.Need(t, "qemu-img")
 	const size = 160 << 20
 	source := sparseFile(t, size)
 	v := newVolume(t, "160MiB")
@@ -85,7 +87,7 @@ func compareMaps(t *testing.T, file, uri string) {
 }
 
 func TestQemuIO(t *testing.T) {
-	need(t, "qemu-io")
+	testkit.Need(t, "qemu-io")
 	for _, c := range []struct {
 		name  string
 		flags []string
@@ -122,7 +124,7 @@ func TestQemuIO(t *testing.T) {
 
 // Both flushed and merely acknowledged data survive a server kill, because the host stayed up.
 func TestQemuIOAcrossKill(t *testing.T) {
-	need(t, "qemu-io")
+	testkit.Need(t, "qemu-io")
 	v := newVolume(t, "128MiB")
 	qemuIO(t, v.Socket, "write -P 0x11 0 8M", "flush", "write -P 0x22 4M 1M", "write -f -P 0x33 70M 64k")
 	server.Kill()

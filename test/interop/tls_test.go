@@ -6,6 +6,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/test/cluster"
 )
 
@@ -13,7 +14,7 @@ const tlsVolumeSize = 32 << 20
 
 // useTLSServer replaces the shared server, for one test, by one that requires TLS and has volume v.
 func useTLSServer(t *testing.T) {
-	need(t, "qemu-img", "qemu-io", "nbdinfo", "nbdcopy")
+	testkit.Need(t, "qemu-img", "qemu-io", "nbdinfo", "nbdcopy")
 	secured, err := cluster.Start(t.Context(), cluster.Options{Binary: server.Binary, Dir: t.TempDir(), TLS: true})
 	if err != nil {
 		t.Fatal(err)

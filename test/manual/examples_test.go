@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/loopdisk"
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/test/cluster"
 )
 
@@ -67,7 +68,7 @@ func mountDisk(t *testing.T, dir, name string) string {
 		t.Fatal(err)
 	}
 	if err := loopdisk.Mount(point+".img", point, "xfs", 1<<30); err != nil {
-		lacking(t, "an XFS on a loop device, which needs root: %v", err)
+		testkit.Unavailable(t, "this test needs an XFS on a loop device, which needs root: "+err.Error())
 	}
 	t.Cleanup(func() { loopdisk.Unmount(point) })
 	return point

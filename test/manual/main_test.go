@@ -41,12 +41,3 @@ func installGabion(t *testing.T) {
 	}
 	t.Setenv("PATH", bin+":"+os.Getenv("PATH"))
 }
-
-// lacking skips a test that needs something which this machine lacks. In CI it fails the test.
-func lacking(t *testing.T, format string, args ...any) {
-	t.Helper()
-	if os.Getenv("CI") == "true" {
-		t.Fatalf("this test needs "+format, args...)
-	}
-	t.Skipf("this test needs "+format, args...)
-}

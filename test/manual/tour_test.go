@@ -13,6 +13,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/daemon"
 )
 
@@ -109,11 +110,7 @@ func startServer(ctx context.Context, t *testing.T, command string) (stop func()
 // installPrograms puts the binary under test on PATH, and checks for the tour's other programs.
 func installPrograms(t *testing.T) {
 	t.Helper()
-	for _, program := range []string{"qemu-img", "nbdinfo"} {
-		if _, err := exec.LookPath(program); err != nil {
-			lacking(t, "%s: run make setup", program)
-		}
-	}
+	testkit.Need(t, "qemu-img", "nbdinfo")
 	installGabion(t)
 }
 

@@ -10,6 +10,8 @@ import (
 	"github.com/chromedp/cdproto/network"
 	"github.com/chromedp/cdproto/runtime"
 	"github.com/chromedp/chromedp"
+
+	"github.com/gabion-storage/gabion/internal/testkit"
 )
 
 // maxResponse bounds every response, whatever the number of volumes.
@@ -89,7 +91,7 @@ func (r *recording) answered(part string) (list []request) {
 func (p *tab) awaitRefresh(path string) {
 	p.t.Helper()
 	want := len(p.answered(path)) + 2
-	eventually(p.t, func() error {
+	testkit.Succeeds(p.t, patience, func() error {
 		if len(p.answered(path)) < want {
 			return fmt.Errorf("the page does not refresh %s", path)
 		}

@@ -15,6 +15,8 @@ import (
 	"github.com/chromedp/cdproto/input"
 	"github.com/chromedp/chromedp"
 	"github.com/chromedp/chromedp/kb"
+
+	"github.com/gabion-storage/gabion/internal/testkit"
 )
 
 // foreignHost resolves to loopback in the browser, as another site's name does in DNS rebinding.
@@ -26,7 +28,7 @@ type browser struct{ ctx context.Context }
 func newBrowser(t *testing.T) *browser {
 	t.Helper()
 	path, err := exec.LookPath("chromium")
-	check(t, err)
+	testkit.Check(t, err)
 	// The defaults disable background networking, and the sandbox only for root.
 	options := append(chromedp.DefaultExecAllocatorOptions[:],
 		chromedp.ExecPath(path), chromedp.DisableGPU, chromedp.StartTimeout(patience),
@@ -36,7 +38,7 @@ func newBrowser(t *testing.T) *browser {
 	t.Cleanup(cancel)
 	ctx, _ = chromedp.NewContext(ctx)
 	t.Cleanup(func() { chromedp.Cancel(ctx) })
-	check(t, chromedp.Do(ctx))
+	testkit.Check(t, chromedp.Do(ctx))
 	return &browser{ctx}
 }
 
@@ -51,7 +53,7 @@ func (b *browser) newTab(t *testing.T) *tab {
 	t.Helper()
 	ctx, cancel := chromedp.NewContext(b.ctx)
 	t.Cleanup(cancel)
-	check(t, chromedp.Do(ctx))
+	testkit.Check(t, chromedp.Do(ctx))
 	p := &tab{t: t, ctx: ctx}
 	p.resize(1360, 900)
 	p.setTheme("light")
@@ -62,7 +64,7 @@ func (b *browser) newTab(t *testing.T) *tab {
 func (b *browser) open(t *testing.T, s *site, u *ui, route string) *tab {
 	t.Helper()
 	p := b.newTab(t)
-	check(t, chromedp.Listen(p.ctx, p.record))
+	testkit.Check(t, chromedp.Listen(p.ctx, p.record))
 	t.Cleanup(func() {
 		if t.Failed() {
 			t.Logf("the page shows:\n%.4000s", strings.Join(p.texts("body"), ""))
@@ -79,7 +81,7 @@ func run[T any](p *tab, action chromedp.Action[T]) T {
 	ctx, cancel := context.WithTimeout(p.ctx, patience)
 	defer cancel()
 	result, err := chromedp.Run(ctx, action)
-	check(p.t, err)
+	testkit.Check(p.t, err)
 	return result
 }
 
@@ -87,7 +89,7 @@ func run[T any](p *tab, action chromedp.Action[T]) T {
 func call[T any](p *tab, function string, args ...string) T {
 	p.t.Helper()
 	list, err := json.Marshal(append([]string{}, args...))
-	check(p.t, err)
+	testkit.Check(p.t, err)
 	return run(p, chromedp.Evaluate[T](fmt.Sprintf("(%s)(...%s)", function, list), chromedp.EvalAwaitPromise))
 }
 
@@ -106,7 +108,7 @@ func (p *tab) attributes(selector, name string) []string {
 // await waits for a visible element that matches a selector and contains all the parts.
 func (p *tab) await(selector string, parts ...string) {
 	p.t.Helper()
-	eventually(p.t, func() error {
+	testkit.Succeeds(p.t, patience, func() error {
 		texts := p.texts(selector)
 		if !slices.ContainsFunc(texts, func(text string) bool { return containsAll(text, parts) }) {
 			return fmt.Errorf("no %s contains %q; there are %.300q", selector, parts, texts)
@@ -118,7 +120,7 @@ func (p *tab) await(selector string, parts ...string) {
 // awaitCount waits until a selector matches exactly n visible elements.
 func (p *tab) awaitCount(selector string, n int) {
 	p.t.Helper()
-	eventually(p.t, func() error {
+	testkit.Succeeds(p.t, patience, func() error {
 		if got := len(p.texts(selector)); got != n {
 			return fmt.Errorf("%d elements match %s, want %d", got, selector, n)
 		}
@@ -149,7 +151,7 @@ func (p *tab) press(keys string) {
 		down.Text = events[1].Text
 		for _, event := range []*input.DispatchKeyEventParams{down, up} {
 			_, err := chromedp.Call(p.ctx, input.DispatchKeyEvent, *event)
-			check(p.t, err)
+			testkit.Check(p.t, err)
 		}
 	}
 }
@@ -195,7 +197,7 @@ func (p *tab) setTheme(theme string) {
 	_, err := chromedp.Call(p.ctx, emulation.SetEmulatedMedia, emulation.SetEmulatedMediaParams{
 		Features: []*emulation.MediaFeature{{Name: "prefers-color-scheme", Value: theme}},
 	})
-	check(p.t, err)
+	testkit.Check(p.t, err)
 }
 
 // picture saves what the tab shows, if -pictures asks for it.
@@ -203,6 +205,6 @@ func (p *tab) picture(name string) {
 	p.t.Helper()
 	if *pictures != "" {
 		file := filepath.Join(*pictures, filepath.Base(p.t.Name())+"-"+name+".png")
-		check(p.t, os.WriteFile(file, run(p, chromedp.CaptureScreenshot()), 0o644))
+		testkit.Check(p.t, os.WriteFile(file, run(p, chromedp.CaptureScreenshot()), 0o644))
 	}
 }

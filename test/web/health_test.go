@@ -6,6 +6,7 @@ import (
 	"strconv"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
@@ -18,7 +19,7 @@ func serverIn(state, node string) string {
 // awaitNumber waits until an attribute of an element that a selector matches is in (low, high).
 func (p *tab) awaitNumber(selector, attribute string, low, high float64) {
 	p.t.Helper()
-	eventually(p.t, func() error {
+	testkit.Succeeds(p.t, patience, func() error {
 		values := p.attributes(selector, attribute)
 		for _, value := range values {
 			if n, err := strconv.ParseFloat(value, 64); err == nil && low < n && n < high {
@@ -35,7 +36,7 @@ func testTopology(t *testing.T, s *site, b *browser) {
 	p.awaitCount("#racks [data-rack]", 3)
 	p.awaitCount("#racks [data-disk]", 6)
 	disks, err := s.api.ListDisks(t.Context(), new(metapb.ListDisksRequest))
-	check(t, err)
+	testkit.Check(t, err)
 	for _, server := range s.servers {
 		box := fmt.Sprintf("[data-rack=%q] [data-server=%q][data-state=up]", server.Rack, server.Node)
 		p.await(box, server.Node)
@@ -70,7 +71,7 @@ func testOutage(t *testing.T, s *site, b *browser) {
 	dead := victim.PID()
 	t.Cleanup(func() { // if this test fails early, the others still need the server
 		if victim.PID() == dead {
-			check(t, victim.Launch())
+			testkit.Check(t, victim.Launch())
 		}
 	})
 	p.await(serverIn("down", victim.Node))
@@ -86,7 +87,7 @@ func testOutage(t *testing.T, s *site, b *browser) {
 	p.inspect("degraded")
 
 	release := s.slowCopies(t)
-	check(t, victim.Start(t.Context()))
+	testkit.Check(t, victim.Start(t.Context()))
 	p.click("#health-filter [data-health=resyncing]")
 	p.await(volumeRow(id) + "[data-health=resyncing]")
 	p.show("overview")

@@ -7,6 +7,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/nbd/client"
 )
 
@@ -17,11 +18,11 @@ const dbBytes = 96 * mib
 func (s *site) connect(t *testing.T, volume, consumer string) *client.Client {
 	t.Helper()
 	uris, err := s.servers[0].Attach(t.Context(), volume, "--node", consumer, "--nbd-credentials", "none")
-	check(t, err)
+	testkit.Check(t, err)
 	s.keepTokenSecret(t, uris)
 	target := client.Target{Network: "unix", Address: s.servers[0].Socket, Export: uris.Export()}
 	device, err := client.Follow(t.Context(), []client.Target{target}, client.Config{Timeout: patience, Patience: patience})
-	check(t, err)
+	testkit.Check(t, err)
 	t.Cleanup(device.Abort)
 	return device
 }
@@ -33,10 +34,10 @@ func (s *site) fill(t *testing.T, volume, consumer string, length int64) {
 	rand.Read(data)
 	for off := int64(0); off < length; off += mib {
 		_, err := device.WriteAt(data, off)
-		check(t, err)
+		testkit.Check(t, err)
 	}
-	check(t, device.Flush())
-	check(t, device.Close())
+	testkit.Check(t, device.Flush())
+	testkit.Check(t, device.Close())
 }
 
 // workload is a steady mix of requests within the first MiB of a volume.

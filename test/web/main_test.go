@@ -4,11 +4,11 @@ import (
 	"flag"
 	"fmt"
 	"os"
-	"os/exec"
 	"strings"
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/test/cluster"
 )
 
@@ -72,40 +72,9 @@ func TestPage(t *testing.T) {
 // needTools skips a test that cannot run here, or fails it if CI=true.
 func needTools(t *testing.T) {
 	t.Helper()
-	skip := t.Skipf
-	if os.Getenv("CI") == "true" {
-		skip = t.Fatalf
-	}
-	for _, program := range []string{"chromium", "mkfs.xfs", "mount", "umount"} {
-		if _, err := exec.LookPath(program); err != nil {
-			skip("%s is not installed: run make setup", program)
-		}
-	}
+	testkit.Need(t, "chromium", "mkfs.xfs", "mount", "umount")
 	if os.Geteuid() != 0 {
-		skip("only root can mount")
-	}
-}
-
-func check(t *testing.T, err error) {
-	t.Helper()
-	if err != nil {
-		t.Fatal(err)
-	}
-}
-
-// eventually waits until try returns nil, and otherwise fails with its last error.
-func eventually(t *testing.T, try func() error) {
-	t.Helper()
-	poll := time.NewTicker(100 * time.Millisecond)
-	defer poll.Stop()
-	for deadline := time.Now().Add(patience); ; <-poll.C {
-		err := try()
-		if err == nil {
-			return
-		}
-		if time.Now().After(deadline) {
-			t.Fatalf("after %v: %v", patience, err)
-		}
+		testkit.Unavailable(t, "only root can mount")
 	}
 }
 

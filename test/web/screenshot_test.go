@@ -9,15 +9,17 @@ import (
 	"time"
 
 	"github.com/chromedp/chromedp"
+
+	"github.com/gabion-storage/gabion/internal/testkit"
 )
 
 // memoryDir returns a directory in memory, with a short path, because the page shows disks' paths.
 func memoryDir(t *testing.T) string {
 	t.Helper()
 	dir := filepath.Join(os.TempDir(), "lab")
-	check(t, os.Mkdir(dir, 0o700))
+	testkit.Check(t, os.Mkdir(dir, 0o700))
 	t.Cleanup(func() { os.Remove(dir) })
-	check(t, syscall.Mount("tmpfs", dir, "tmpfs", 0, "size=8g"))
+	testkit.Check(t, syscall.Mount("tmpfs", dir, "tmpfs", 0, "size=8g"))
 	t.Cleanup(func() { syscall.Unmount(dir, syscall.MNT_DETACH) })
 	return dir
 }
@@ -64,5 +66,5 @@ func TestScreenshot(t *testing.T) {
 	victim.Kill()
 	p.awaitNumber("#activity li[data-kind=rebuild]:first-child [role=progressbar]", "aria-valuenow", 40, 100)
 	p.resize(1360, call[int64](p, `() => Math.round(document.querySelector("#racks").getBoundingClientRect().bottom) + 12`))
-	check(t, os.WriteFile(*screenshot, run(p, chromedp.CaptureScreenshot()), 0o644))
+	testkit.Check(t, os.WriteFile(*screenshot, run(p, chromedp.CaptureScreenshot()), 0o644))
 }

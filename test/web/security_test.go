@@ -8,6 +8,8 @@ import (
 	"testing"
 
 	"github.com/chromedp/chromedp"
+
+	"github.com/gabion-storage/gabion/internal/testkit"
 )
 
 // Every element or attribute that these names could create has the class or the name "injected".
@@ -103,13 +105,13 @@ func testForeignHost(t *testing.T, s *site, b *browser) {
 			"127.0.0.1." + foreignHost + ":" + port: http.StatusForbidden,
 		} {
 			r, err := http.NewRequestWithContext(t.Context(), http.MethodGet, url, nil)
-			check(t, err)
+			testkit.Check(t, err)
 			r.Host = host
 			answer, err := http.DefaultClient.Do(r)
-			check(t, err)
+			testkit.Check(t, err)
 			body, err := io.ReadAll(answer.Body)
 			answer.Body.Close()
-			check(t, err)
+			testkit.Check(t, err)
 			if answer.StatusCode != want || want != http.StatusOK && strings.Contains(string(body), "store-") {
 				t.Errorf("%s with Host %s: status %d, want %d: %.200s", url, host, answer.StatusCode, want, body)
 			}

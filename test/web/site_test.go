@@ -16,6 +16,7 @@ import (
 	"testing"
 
 	"github.com/gabion-storage/gabion/internal/loopdisk"
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/test/cluster"
@@ -37,16 +38,16 @@ func newSite(t *testing.T, dir string, servers int, diskSize int64, flags ...str
 	s := &site{dir: dir, secrets: map[string]string{"PRIVATE KEY": "a PEM key"}}
 	key := rand.Text()
 	s.secrets[key] = "the backup key"
-	check(t, os.WriteFile(s.path("key"), []byte(key), 0o600))
+	testkit.Check(t, os.WriteFile(s.path("key"), []byte(key), 0o600))
 	targets := fmt.Sprintf("targets:\n  default: {url: %q, init: true, key-file: key}\n", s.path("backups"))
-	check(t, os.WriteFile(s.path("targets.yaml"), []byte(targets), 0o600))
+	testkit.Check(t, os.WriteFile(s.path("targets.yaml"), []byte(targets), 0o600))
 
 	for range servers {
 		s.addServer(t, diskSize, flags)
 	}
 	var err error
 	s.api, err = client.Dial(s.addresses(), client.WithTLS(cluster.Credentials(s.createCredentials(t, "admin:test"))))
-	check(t, err)
+	testkit.Check(t, err)
 	t.Cleanup(func() { s.api.Close() })
 	t.Cleanup(func() {
 		if t.Failed() {
@@ -60,7 +61,7 @@ func newSite(t *testing.T, dir string, servers int, diskSize int64, flags ...str
 // awaitVoters waits until the cluster survives the loss of a server.
 func (s *site) awaitVoters(t *testing.T) {
 	t.Helper()
-	eventually(t, func() error {
+	testkit.Succeeds(t, patience, func() error {
 		status, err := s.api.GetStatus(t.Context(), new(metapb.GetStatusRequest))
 		if len(status.GetVoters()) < 3 {
 			return fmt.Errorf("the voters are %v: %v", status.GetVoters(), err)
@@ -81,10 +82,10 @@ func (s *site) addServer(t *testing.T, diskSize int64, flags []string) {
 		Binary: gabionPath, Dir: s.path(node), Node: node, Rack: fmt.Sprintf("rack-%c", 'a'+n%3), TLS: true,
 		Flags: append([]string{"--backup-targets", s.path("targets.yaml"), "--fault-injection"}, flags...),
 	}
-	check(t, os.Mkdir(o.Dir, 0o700))
+	testkit.Check(t, os.Mkdir(o.Dir, 0o700))
 	for _, name := range []string{"disk1", "disk2"} {
 		point := s.path(node, name)
-		check(t, loopdisk.Mount(point+".img", point, "xfs", diskSize))
+		testkit.Check(t, loopdisk.Mount(point+".img", point, "xfs", diskSize))
 		t.Cleanup(func() { loopdisk.Unmount(point) })
 		o.Disks = append(o.Disks, point)
 	}
@@ -95,7 +96,7 @@ func (s *site) addServer(t *testing.T, diskSize int64, flags []string) {
 		s.secrets[o.Token[strings.LastIndex(o.Token, ".")+1:]] = "the secret of a join token"
 	}
 	server, err := cluster.Start(t.Context(), o)
-	check(t, err)
+	testkit.Check(t, err)
 	t.Cleanup(server.Kill)
 	s.servers = append(s.servers, server)
 	s.keepKeySecret(t, string(server.Credentials()))
@@ -112,7 +113,7 @@ func (s *site) addresses() (addresses []string) {
 func (s *site) cli(t *testing.T, args ...string) string {
 	t.Helper()
 	out, err := s.servers[0].CLI(context.WithoutCancel(t.Context()), append(args, "--timeout", patience.String())...)
-	check(t, err)
+	testkit.Check(t, err)
 	return out
 }
 
@@ -120,7 +121,7 @@ func (s *site) cli(t *testing.T, args ...string) string {
 func (s *site) volume(t *testing.T, name string) *metapb.GetVolumeResponse {
 	t.Helper()
 	r, err := s.api.GetVolume(t.Context(), &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Name: name}})
-	check(t, err)
+	testkit.Check(t, err)
 	return r
 }
 
@@ -135,7 +136,7 @@ func (s *site) createVolume(t *testing.T, name, namespace, claim string) string 
 	_, err := s.api.CreateVolume(t.Context(), &metapb.CreateVolumeRequest{
 		Name: name, Size: 1024 * mib, Claim: &metapb.Claim{Namespace: namespace, Name: claim},
 	})
-	check(t, err)
+	testkit.Check(t, err)
 	return name
 }
 
@@ -152,7 +153,7 @@ func (s *site) slowCopies(t *testing.T) (release func()) {
 func (s *site) keepKeySecret(t *testing.T, file string) {
 	t.Helper()
 	text, err := os.ReadFile(file)
-	check(t, err)
+	testkit.Check(t, err)
 	_, key, found := strings.Cut(string(text), "-----BEGIN PRIVATE KEY-----\n")
 	if !found {
 		t.Fatalf("%s has no key", file)
@@ -166,7 +167,7 @@ func (s *site) keepTokenSecret(t *testing.T, uris cluster.URIs) {
 	t.Helper()
 	_, text, _ := strings.Cut(uris.Export(), "/")
 	token, err := base64.RawURLEncoding.DecodeString(text)
-	check(t, err)
+	testkit.Check(t, err)
 	for _, spelling := range []string{text, base64.RawStdEncoding.EncodeToString(token), hex.EncodeToString(token)} {
 		s.secrets[spelling] = "an attachment token"
 	}
@@ -202,8 +203,8 @@ func (s *site) runUI(t *testing.T, credentials, address string) *ui {
 	cmd.Stderr = t.Output()
 	cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
 	out, err := cmd.StdoutPipe()
-	check(t, err)
-	check(t, cmd.Start())
+	testkit.Check(t, err)
+	testkit.Check(t, cmd.Start())
 	u := &ui{credentials: credentials, cmd: cmd}
 	t.Cleanup(func() { u.stop(t) })
 	line, err := bufio.NewReader(out).ReadString('\n')

@@ -10,6 +10,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
@@ -23,7 +24,7 @@ func (p *tab) awaitPlots(prefix string) {
 		for _, series := range []string{"reads", "writes"} {
 			p.awaitNumber(fmt.Sprintf("%s-%s [data-now=%s]", prefix, plot, series), "data-value", 0, math.MaxFloat64)
 			line := fmt.Sprintf("%s-%s svg path[data-series=%s]", prefix, plot, series)
-			eventually(p.t, func() error {
+			testkit.Succeeds(p.t, patience, func() error {
 				if call[float64](p, `s => document.querySelector(s)?.getBBox().width ?? 0`, line) == 0 {
 					return fmt.Errorf("%s draws no line", line)
 				}
@@ -41,7 +42,7 @@ func testPlots(t *testing.T, s *site, b *browser) {
 	p.inspect("cluster")
 	// A click could miss, because a note about silent servers above the list comes and goes.
 	link := fmt.Sprintf("#busiest tr[data-volume=%q] a", id)
-	eventually(t, func() error {
+	testkit.Succeeds(t, patience, func() error {
 		if !call[bool](p, `s => { const a = document.querySelector(s); a?.click(); return !!a; }`, link) {
 			return fmt.Errorf("there is no %s", link)
 		}
@@ -63,7 +64,7 @@ func testSnapshotsAndBackups(t *testing.T, s *site, b *browser) {
 	// Fault injection permits intervals of seconds.
 	s.cli(t, "volume", "set", "ledger", "--backup-schedule", "1s")
 	var scheduled string
-	eventually(t, func() error {
+	testkit.Succeeds(t, patience, func() error {
 		if scheduled = s.volume(t, "ledger").GetVolume().GetSchedules().GetBackup().GetLast().GetBackupId(); scheduled == "" {
 			return errors.New("no scheduled backup has succeeded")
 		}
@@ -105,7 +106,7 @@ func testTenThousandVolumes(t *testing.T, s *site, b *browser) {
 			return err
 		})
 	}
-	check(t, creators.Wait())
+	testkit.Check(t, creators.Wait())
 
 	p := b.open(t, s, s.ui, "#/volumes")
 	// awaitRows waits for a page of the list that starts with one volume and goes up or down.
@@ -115,7 +116,7 @@ func testTenThousandVolumes(t *testing.T, s *site, b *browser) {
 		for i := range rows {
 			want = append(want, name(first+i*step))
 		}
-		eventually(t, func() error {
+		testkit.Succeeds(t, patience, func() error {
 			if got := p.texts(volumeNames); !slices.Equal(got, want) {
 				return fmt.Errorf("the list has %q, want %q", got, want)
 			}

@@ -6,6 +6,8 @@ import (
 	"regexp"
 	"strings"
 	"testing"
+
+	"github.com/gabion-storage/gabion/internal/testkit"
 )
 
 const describedFiles = `{
@@ -60,9 +62,9 @@ func TestDescriptionErrors(t *testing.T) {
 
 func TestDescriptionSavedOnWindows(t *testing.T) {
 	want, err := parseDescription([]byte(describedFiles))
-	succeed(t, err)
+	testkit.Check(t, err)
 	got, err := parseDescription([]byte("\ufeff" + strings.ReplaceAll(describedFiles, "\n", "\r\n")))
-	succeed(t, err)
+	testkit.Check(t, err)
 	if !reflect.DeepEqual(got, want) {
 		t.Errorf("got %+v, want %+v", got, want)
 	}
@@ -70,7 +72,7 @@ func TestDescriptionSavedOnWindows(t *testing.T) {
 
 func TestDescriptionsInTheManual(t *testing.T) {
 	page, err := os.ReadFile("../../peers.md")
-	succeed(t, err)
+	testkit.Check(t, err)
 	examples := regexp.MustCompile("(?s)```json\n(.*?)```").FindAllSubmatch(page, -1)
 	if len(examples) == 0 {
 		t.Fatal("the page has no examples")

@@ -10,6 +10,8 @@ import (
 	"slices"
 	"strings"
 	"testing"
+
+	"github.com/gabion-storage/gabion/internal/testkit"
 )
 
 const trialSize = 4 << 20
@@ -23,28 +25,19 @@ func (d directories) New(context.Context) (string, error) { return d.t.TempDir()
 func startForTest(t *testing.T, p Peer, replicas int) Info {
 	t.Helper()
 	setup := Setup{Dir: t.TempDir(), Replicas: replicas, Disks: directories{t}}
-	t.Cleanup(func() { succeed(t, p.Stop()) })
+	t.Cleanup(func() { testkit.Check(t, p.Stop()) })
 	info, err := p.Start(t.Context(), setup)
 	if _, optional := p.(*Ceph); errors.Is(err, errors.ErrUnsupported) && (optional || os.Getenv("CI") != "true") {
 		t.Skip(err)
 	}
-	succeed(t, err)
+	testkit.Check(t, err)
 	return info
-}
-
-func succeed(t *testing.T, err error) {
-	t.Helper()
-	if err != nil {
-		t.Fatal(err)
-	}
 }
 
 // runFio makes fio write or check a byte value on the whole of a volume.
 func runFio(t *testing.T, v Volume, rw string, value byte) {
 	t.Helper()
-	if err := requirePrograms("fio"); err != nil && os.Getenv("CI") != "true" {
-		t.Skip(err)
-	}
+	testkit.Need(t, "fio")
 	target := v.Target()
 	cmd := exec.CommandContext(t.Context(), "fio", "-")
 	cmd.Stdin = strings.NewReader(fmt.Sprintf("[trial]\nthread\n%s\nsize=%d\nrw=%s\nbs=64k\nverify=pattern\nverify_pattern=0x%02x\nverify_state_save=0\n",
@@ -61,19 +54,19 @@ func useVolumes(t *testing.T, p Peer) {
 	var volumes []Volume
 	for i, name := range []string{"first", "second"} {
 		v, err := p.Create(t.Context(), name, trialSize)
-		succeed(t, err)
+		testkit.Check(t, err)
 		runFio(t, v, "read", 0)
 		runFio(t, v, "write", byte(1+i))
 		volumes = append(volumes, v)
 	}
 	for i, v := range volumes {
 		if s, ok := v.(Snapshotter); ok {
-			succeed(t, s.Snapshot(t.Context(), "deleted"))
-			succeed(t, s.Snapshot(t.Context(), "kept"))
-			succeed(t, s.DeleteSnapshot(t.Context(), "deleted"))
+			testkit.Check(t, s.Snapshot(t.Context(), "deleted"))
+			testkit.Check(t, s.Snapshot(t.Context(), "kept"))
+			testkit.Check(t, s.DeleteSnapshot(t.Context(), "deleted"))
 		}
 		runFio(t, v, "read", byte(1+i))
-		succeed(t, v.Delete(t.Context()))
+		testkit.Check(t, v.Delete(t.Context()))
 	}
 }
 
@@ -88,11 +81,11 @@ func TestQemuNBDKeepsDataInEveryMode(t *testing.T) {
 	startForTest(t, &q, 1)
 	for _, q.direct = range []bool{false, true} {
 		v, err := q.Create(t.Context(), fmt.Sprint("direct-", q.direct), trialSize)
-		succeed(t, err)
+		testkit.Check(t, err)
 		runFio(t, v, "write", 1)
-		succeed(t, v.(WriteThrougher).WriteThrough(t.Context()))
+		testkit.Check(t, v.(WriteThrougher).WriteThrough(t.Context()))
 		_, err = v.(Router).Route(t.Context(), TCP)
-		succeed(t, err)
+		testkit.Check(t, err)
 		runFio(t, v, "read", 1)
 	}
 }
@@ -103,7 +96,7 @@ func TestCeph(t *testing.T) {
 	startForTest(t, &c, 3)
 	useVolumes(t, &c)
 	sockets, err := exec.Command("ss", "--no-header", "--listening", "--tcp", "--numeric", "--processes").Output()
-	succeed(t, err)
+	testkit.Check(t, err)
 	for line := range strings.Lines(string(sockets)) {
 		for _, daemon := range c.daemons {
 			if strings.Contains(line, fmt.Sprintf("pid=%d,", daemon.Process.Pid)) && !strings.Contains(line, " 127.0.0.1:") {
@@ -118,27 +111,27 @@ func TestCeph(t *testing.T) {
 func loadForTest(t *testing.T, text string) (p *Described, dir string) {
 	t.Helper()
 	dir = filepath.Join(t.TempDir(), "a b&c")
-	succeed(t, os.Mkdir(dir, 0o700))
+	testkit.Check(t, os.Mkdir(dir, 0o700))
 	file := filepath.Join(t.TempDir(), "peer.json")
-	succeed(t, os.WriteFile(file, []byte(strings.ReplaceAll(text, "DIR", dir)), 0o600))
+	testkit.Check(t, os.WriteFile(file, []byte(strings.ReplaceAll(text, "DIR", dir)), 0o600))
 	p, err := LoadDescribed(file)
-	succeed(t, err)
+	testkit.Check(t, err)
 	return p, dir
 }
 
 func TestDescribedLeavesOnlyTheUsersFiles(t *testing.T) {
 	p, dir := loadForTest(t, describedFiles)
-	succeed(t, os.WriteFile(filepath.Join(dir, "mine"), []byte("the user's"), 0o600))
+	testkit.Check(t, os.WriteFile(filepath.Join(dir, "mine"), []byte("the user's"), 0o600))
 	if startForTest(t, p, 1).Reused {
 		t.Error("a system that creates volumes is marked as reusing one")
 	}
 	useVolumes(t, p)
 	v, err := p.Create(t.Context(), "abandoned", trialSize)
-	succeed(t, err)
-	succeed(t, v.(Snapshotter).Snapshot(t.Context(), "too"))
-	succeed(t, p.Stop())
+	testkit.Check(t, err)
+	testkit.Check(t, v.(Snapshotter).Snapshot(t.Context(), "too"))
+	testkit.Check(t, p.Stop())
 	left, err := os.ReadDir(dir)
-	succeed(t, err)
+	testkit.Check(t, err)
 	if len(left) != 1 || left[0].Name() != "mine" {
 		t.Errorf("the directory holds %v, not just the user's file", left)
 	}
@@ -154,7 +147,7 @@ func TestDescribedLendsItsOnlyVolume(t *testing.T) {
 	}
 	for range 2 {
 		v, err := p.Create(t.Context(), "only", trialSize)
-		succeed(t, err)
+		testkit.Check(t, err)
 		if _, ok := v.(Snapshotter); ok {
 			t.Error("the volume offers snapshots without a command for them")
 		}
@@ -162,7 +155,7 @@ func TestDescribedLendsItsOnlyVolume(t *testing.T) {
 			t.Errorf("a second volume: %v", err)
 		}
 		runFio(t, v, "write", 1)
-		succeed(t, v.Delete(t.Context()))
+		testkit.Check(t, v.Delete(t.Context()))
 	}
 }
 
@@ -170,7 +163,7 @@ func TestDescribedWritesThroughOnlyIfToldHow(t *testing.T) {
 	for text, supported := range map[string]bool{describedFiles: true, describedVolumeOnly: false} {
 		p, _ := loadForTest(t, text)
 		v, err := p.Create(t.Context(), "durable", trialSize)
-		succeed(t, err)
+		testkit.Check(t, err)
 		before := slices.Contains(v.Target().Options, "sync=1")
 		err = v.(WriteThrougher).WriteThrough(t.Context())
 		after := slices.Contains(v.Target().Options, "sync=1")

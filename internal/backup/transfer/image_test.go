@@ -15,28 +15,22 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/gabion-storage/gabion/internal/backup"
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-func check(t *testing.T, err error) {
-	t.Helper()
-	if err != nil {
-		t.Fatal(err)
-	}
-}
-
 func file(t *testing.T, content []byte) string {
 	path := filepath.Join(t.TempDir(), "image")
-	check(t, os.WriteFile(path, content, 0o600))
+	testkit.Check(t, os.WriteFile(path, content, 0o600))
 	return path
 }
 
 func input(t *testing.T, path string) *Input {
 	t.Helper()
 	in, err := OpenInput(path, true)
-	check(t, err)
-	t.Cleanup(func() { check(t, in.Close()) })
+	testkit.Check(t, err)
+	t.Cleanup(func() { testkit.Check(t, in.Close()) })
 	return in
 }
 
@@ -49,15 +43,15 @@ func sparseFile(t *testing.T) (path string, content []byte) {
 	length := 6<<20 + random.Int64N(1<<20)
 	path, content = file(t, nil), make([]byte, roundUp(length))
 	f, err := os.OpenFile(path, os.O_WRONLY, 0)
-	check(t, err)
+	testkit.Check(t, err)
 	for i := range int64(41) {
 		at := min(i*length/40, length-1)
 		p := bytes.Repeat([]byte{byte(random.IntN(4))}, int(min(1+random.Int64N(100_000), length-at)))
 		copy(content[at:], p)
 		_, err := f.WriteAt(p, at)
-		check(t, err)
+		testkit.Check(t, err)
 	}
-	check(t, f.Close())
+	testkit.Check(t, f.Close())
 	return path, content
 }
 
@@ -69,7 +63,7 @@ func TestImageFileResumesAndAppearsOnlyWhenWhole(t *testing.T) {
 	var saved int64
 	for {
 		out, err := to.open()
-		check(t, err)
+		testkit.Check(t, err)
 		if got := out.resumeAt("a", in.size); got != saved || out.resumeAt("b", in.size) != 0 {
 			t.Fatalf("it would resume at %d, want %d, and only for the same content", got, saved)
 		}
@@ -83,7 +77,7 @@ func TestImageFileResumesAndAppearsOnlyWhenWhole(t *testing.T) {
 			t.Fatalf("the file has its name before the commit: %v", err)
 		}
 		if !errors.Is(err, errKilled) {
-			check(t, errors.Join(err, out.commit()))
+			testkit.Check(t, errors.Join(err, out.commit()))
 			out.release()
 			break
 		}
@@ -99,12 +93,12 @@ func TestImageFileResumesAndAppearsOnlyWhenWhole(t *testing.T) {
 
 func TestPartialFileOfOtherContentIsEmptied(t *testing.T) {
 	to := Destination{Path: filepath.Join(t.TempDir(), "copy")}
-	check(t, os.WriteFile(to.Path+partialSuffix, append(bytes.Repeat([]byte{1}, 8192), encodeRecord("a", 8192, 4096)...), 0o600))
+	testkit.Check(t, os.WriteFile(to.Path+partialSuffix, append(bytes.Repeat([]byte{1}, 8192), encodeRecord("a", 8192, 4096)...), 0o600))
 	out, err := to.open()
-	check(t, err)
+	testkit.Check(t, err)
 	defer out.release()
 	zeros := func(context.Context, backup.Sink, int64, backup.ProgressFunc) error { return nil }
-	check(t, errors.Join(fillOutput(t.Context(), out, "b", 8192, zeros, nil), out.commit()))
+	testkit.Check(t, errors.Join(fillOutput(t.Context(), out, "b", 8192, zeros, nil), out.commit()))
 	if got, err := os.ReadFile(to.Path); err != nil || !bytes.Equal(got, make([]byte, 8192)) {
 		t.Fatalf("data of the other content is left: %v", err)
 	}
@@ -113,9 +107,9 @@ func TestPartialFileOfOtherContentIsEmptied(t *testing.T) {
 func TestBadDestinations(t *testing.T) {
 	dir := t.TempDir()
 	pipe, busy := filepath.Join(dir, "pipe"), filepath.Join(dir, "busy")
-	check(t, unix.Mkfifo(pipe, 0o600))
+	testkit.Check(t, unix.Mkfifo(pipe, 0o600))
 	writer, err := Destination{Path: busy}.open()
-	check(t, err)
+	testkit.Check(t, err)
 	for to, want := range map[Destination]error{
 		{Path: file(t, []byte("precious"))}:   block.ErrExists,
 		{Path: dir, Overwrite: true}:          block.ErrInvalid,
@@ -129,7 +123,7 @@ func TestBadDestinations(t *testing.T) {
 		}
 	}
 	_, err = writer.prepare(t.Context(), "a", 4096)
-	check(t, errors.Join(err, writer.checkpoint(4096), os.WriteFile(busy, []byte("precious"), 0o600)))
+	testkit.Check(t, errors.Join(err, writer.checkpoint(4096), os.WriteFile(busy, []byte("precious"), 0o600)))
 	if err := writer.commit(); !errors.Is(err, block.ErrExists) {
 		t.Errorf("a file that appeared meanwhile: %v", err)
 	}
@@ -139,7 +133,7 @@ func TestBadDestinations(t *testing.T) {
 func TestBadInputs(t *testing.T) {
 	dir := t.TempDir()
 	pipe := filepath.Join(dir, "pipe")
-	check(t, unix.Mkfifo(pipe, 0o600))
+	testkit.Check(t, unix.Mkfifo(pipe, 0o600))
 	qcow2 := file(t, []byte("QFI\xfb\x00\x00\x00\x03"))
 	for path, want := range map[string]error{
 		dir: block.ErrInvalid, pipe: block.ErrInvalid, file(t, nil): block.ErrInvalid, filepath.Join(dir, "absent"): block.ErrNotFound,
@@ -160,11 +154,11 @@ func TestModifiedFileIsOtherContent(t *testing.T) {
 	if again := input(t, path); again.origin != before.origin || before.checkUnchanged() != nil {
 		t.Fatalf("an unchanged file is %q and %q", before.origin, again.origin)
 	}
-	check(t, os.Chtimes(path, time.Time{}, before.opened.ModTime().Add(time.Millisecond)))
+	testkit.Check(t, os.Chtimes(path, time.Time{}, before.opened.ModTime().Add(time.Millisecond)))
 	if after := input(t, path); after.origin == before.origin || !errors.Is(before.checkUnchanged(), block.ErrPrecondition) {
 		t.Errorf("the modification of %q goes unnoticed", after.origin)
 	}
-	check(t, os.Truncate(path, 100))
+	testkit.Check(t, os.Truncate(path, 100))
 	if err := before.ReadAt(t.Context(), make([]byte, 4096), 0); !errors.Is(err, block.ErrPrecondition) {
 		t.Errorf("reading a truncated file: %v", err)
 	}

@@ -7,6 +7,7 @@ import (
 
 	"google.golang.org/grpc"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -39,7 +40,7 @@ func TestSnapshotInAnotherCacheEpochIsNoBase(t *testing.T) {
 				base.CacheEpoch++
 			}
 			ok, err := s.Comparable(t.Context(), since)
-			check(t, err)
+			testkit.Check(t, err)
 			_, err = differ{s, since}.DiffSnapshots(t.Context(), &metapb.DiffSnapshotsRequest{})
 			if ok != (want == nil) || !errors.Is(err, want) {
 				t.Errorf("%s in epoch %d: comparable %t, and a page of changes yields %v", since, base.CacheEpoch, ok, err)

@@ -15,6 +15,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/gabion-storage/gabion/internal/security/pki"
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -30,24 +31,10 @@ type issuer struct {
 	reported func(*x509.Certificate)
 }
 
-func must[T any](value T, err error) T {
-	if err != nil {
-		panic(err)
-	}
-	return value
-}
-
-func check(t *testing.T, err error) {
-	t.Helper()
-	if err != nil {
-		t.Fatal(err)
-	}
-}
-
 func issueAt(t *testing.T, path string) (*Source, *issuer) {
 	t.Helper()
-	s, i := At(path), &issuer{ca: must(pki.NewCA()), reported: func(*x509.Certificate) {}}
-	check(t, s.Issue(t.Context(), i, must(metapb.ParseIdentity("node:a")), lifetime))
+	s, i := At(path), &issuer{ca: testkit.Must(pki.NewCA()), reported: func(*x509.Certificate) {}}
+	testkit.Check(t, s.Issue(t.Context(), i, testkit.Must(metapb.ParseIdentity("node:a")), lifetime))
 	return s, i
 }
 
@@ -55,7 +42,7 @@ func (i *issuer) answer(issue bool) (*metapb.IssuedCertificate, error) {
 	r := &metapb.IssuedCertificate{Trust: &metapb.Trust{Ca: i.ca.Certificate.Raw, PlainNbd: i.plainNBD}}
 	if issue {
 		i.request.At = time.Now()
-		r.Certificate = must(i.ca.Issue(i.request)).Raw
+		r.Certificate = testkit.Must(i.ca.Issue(i.request)).Raw
 	}
 	return r, nil
 }
@@ -69,7 +56,7 @@ func (i *issuer) RenewCredential(_ context.Context, in *metapb.RenewCredentialRe
 	if in.GetCertificate() == nil {
 		return i.answer(false)
 	}
-	c := must(x509.ParseCertificate(in.GetCertificate()))
+	c := testkit.Must(x509.ParseCertificate(in.GetCertificate()))
 	i.reported(c)
 	return i.answer(pki.Due(c, time.Now()))
 }
@@ -82,17 +69,17 @@ func inFakeTime(t *testing.T, test func(t *testing.T, file string)) {
 func TestRunReportsOnlyStoredCertificates(t *testing.T) {
 	inFakeTime(t, func(t *testing.T, file string) {
 		_, i := issueAt(t, file)
-		check(t, os.Symlink(file, file+".link"))
+		testkit.Check(t, os.Symlink(file, file+".link"))
 		i.reported = func(c *x509.Certificate) {
-			if !must(pki.Load(file)).Leaf().Equal(c) {
+			if !testkit.Must(pki.Load(file)).Leaf().Equal(c) {
 				t.Error("the reported certificate is not in the link's target")
 			}
 		}
 		ctx, cancel := context.WithTimeout(t.Context(), 3*lifetime)
 		defer cancel()
-		must(openExisting(file+".link")).Run(ctx, i, slog.New(slog.DiscardHandler))
+		testkit.Must(openExisting(file+".link")).Run(ctx, i, slog.New(slog.DiscardHandler))
 		_, err := At(file).Current()
-		check(t, err)
+		testkit.Check(t, err)
 	})
 }
 
@@ -102,7 +89,7 @@ func TestUnstoredCertificateIsNotConfirmed(t *testing.T) {
 		reports := 0
 		i.reported = func(*x509.Certificate) {
 			reports++
-			check(t, os.RemoveAll(filepath.Dir(file)))
+			testkit.Check(t, os.RemoveAll(filepath.Dir(file)))
 		}
 		time.Sleep(lifetime / 2)
 		// The second attempt knows in advance, and has no certificate issued.
@@ -123,7 +110,7 @@ func TestExpiredFileCanBeReplaced(t *testing.T) {
 		}
 		changed := s.Changed()
 		issueAt(t, file)
-		must(s.ClientTLS())
+		testkit.Must(s.ClientTLS())
 		<-changed
 	})
 }
@@ -131,8 +118,8 @@ func TestExpiredFileCanBeReplaced(t *testing.T) {
 func TestDamagedFileNeverMeansPlain(t *testing.T) {
 	inFakeTime(t, func(t *testing.T, file string) {
 		s, _ := issueAt(t, file)
-		check(t, os.Truncate(file, 100))
-		if must(s.ClientTLS()) == nil {
+		testkit.Check(t, os.Truncate(file, 100))
+		if testkit.Must(s.ClientTLS()) == nil {
 			t.Error("a running client lost its credentials")
 		}
 		for _, path := range []string{file, file + ".missing", ""} {
@@ -148,9 +135,9 @@ func TestPlainNBDFollowsTheCluster(t *testing.T) {
 		s, i := issueAt(t, file)
 		for _, i.plainNBD = range []bool{true, false} {
 			changed := ForNBD(s).Changed()
-			check(t, s.Renew(t.Context(), i))
+			testkit.Check(t, s.Renew(t.Context(), i))
 			<-changed
-			if plain := must(ForNBD(s).ClientTLS()) == nil; plain != i.plainNBD || must(s.ClientTLS()) == nil {
+			if plain := testkit.Must(ForNBD(s).ClientTLS()) == nil; plain != i.plainNBD || testkit.Must(s.ClientTLS()) == nil {
 				t.Errorf("plain_nbd=%v must apply to NBD, and only to NBD", i.plainNBD)
 			}
 		}
@@ -160,11 +147,11 @@ func TestPlainNBDFollowsTheCluster(t *testing.T) {
 func TestRenewalDropsThePreviousCA(t *testing.T) {
 	inFakeTime(t, func(t *testing.T, file string) {
 		s, i := issueAt(t, file)
-		rotating := must(pki.Load(file))
-		rotating.CAs = append(rotating.CAs, must(pki.NewCA()).Certificate)
-		check(t, rotating.Save(file))
-		check(t, s.Renew(t.Context(), i))
-		if cas := must(pki.Load(file)).CAs; len(cas) != 1 || !cas[0].Equal(i.ca.Certificate) {
+		rotating := testkit.Must(pki.Load(file))
+		rotating.CAs = append(rotating.CAs, testkit.Must(pki.NewCA()).Certificate)
+		testkit.Check(t, rotating.Save(file))
+		testkit.Check(t, s.Renew(t.Context(), i))
+		if cas := testkit.Must(pki.Load(file)).CAs; len(cas) != 1 || !cas[0].Equal(i.ca.Certificate) {
 			t.Errorf("the file trusts %d CAs, want only the current one", len(cas))
 		}
 	})
@@ -173,18 +160,18 @@ func TestRenewalDropsThePreviousCA(t *testing.T) {
 func TestFindWithoutLocalServer(t *testing.T) {
 	t.Setenv("XDG_CONFIG_HOME", t.TempDir())
 	find := func(path string) (*Source, error) { return Find(t.Context(), path, []string{"127.0.0.1:0"}) }
-	if must(must(find("")).ClientTLS()) != nil {
+	if testkit.Must(testkit.Must(find("")).ClientTLS()) != nil {
 		t.Error("TLS without credentials")
 	}
-	dir := must(UserDir())
+	dir := testkit.Must(UserDir())
 	standard, other := filepath.Join(dir, "credentials.pem"), filepath.Join(dir, "other.pem")
-	check(t, errors.Join(os.Mkdir(dir, 0o700), os.Symlink(other, standard)))
+	testkit.Check(t, errors.Join(os.Mkdir(dir, 0o700), os.Symlink(other, standard)))
 	if _, err := find(""); err == nil {
 		t.Error("a broken default file is ignored")
 	}
 	issueAt(t, other)
 	for given, want := range map[string]string{"": standard, other: other} {
-		if got := must(find(given)).Path(); got != want {
+		if got := testkit.Must(find(given)).Path(); got != want {
 			t.Errorf("Find(%q) uses %q, want %q", given, got, want)
 		}
 	}

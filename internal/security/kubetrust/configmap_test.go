@@ -7,6 +7,7 @@ import (
 	"testing"
 
 	"github.com/gabion-storage/gabion/internal/security/pki"
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -15,7 +16,7 @@ func newCluster() block.ClusterID { return block.ClusterID{UUID: block.NewUUID()
 
 func requiredRecord(t testing.TB) Record {
 	ca, err := pki.NewCA()
-	check(t, err)
+	testkit.Check(t, err)
 	return Record{Cluster: newCluster(), Version: 5, Mode: metapb.TLSMode_TLS_REQUIRED, CAs: []*x509.Certificate{ca.Certificate}}
 }
 
@@ -43,7 +44,7 @@ func TestPublish(t *testing.T) {
 			api.change(func() { maps.Copy(api.data, x.before); api.afterRead = x.meanwhile })
 			wantError(t, api.client.Publish(t.Context(), x.publish), x.err, "")
 			got, err := api.client.Read(t.Context())
-			check(t, err)
+			testkit.Check(t, err)
 			api.change(func() {
 				if !maps.Equal(got.data(), x.want.data()) || api.version != x.versions {
 					t.Errorf("got %v after %d writes, want %v after %d", got.data(), api.version, x.want.data(), x.versions)

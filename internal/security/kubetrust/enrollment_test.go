@@ -17,6 +17,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/security/credentials"
 	"github.com/gabion-storage/gabion/internal/security/pki"
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
@@ -60,15 +61,15 @@ func (i *issuer) RenewCredential(context.Context, *metapb.RenewCredentialRequest
 
 func (i *issuer) serve(t *testing.T) (address string) {
 	key, err := pki.NewKey()
-	check(t, err)
+	testkit.Check(t, err)
 	i.ca, err = pki.NewCA()
-	check(t, err)
+	testkit.Check(t, err)
 	c, err := i.ca.Issue(pki.Request{Identity: &metapb.Identity{Role: metapb.Identity_SERVER, Name: "s"}, PublicKey: key.PublicDER, At: time.Now(), Lifetime: time.Hour})
-	check(t, err)
+	testkit.Check(t, err)
 	server := grpc.NewServer(grpc.Creds(grpccredentials.NewServerTLSFromCert(&tls.Certificate{Certificate: [][]byte{c.Raw}, PrivateKey: key.Signer})))
 	metapb.RegisterMetadataServer(server, i)
 	l, err := net.Listen("tcp", "127.0.0.1:0")
-	check(t, err)
+	testkit.Check(t, err)
 	go server.Serve(l)
 	t.Cleanup(server.Stop)
 	return l.Addr().String()
@@ -86,7 +87,7 @@ type rig struct {
 func newRig(t *testing.T) *rig {
 	r := &rig{t: t, api: newFakeAPI(t), cluster: newCluster()}
 	token := filepath.Join(t.TempDir(), "token")
-	check(t, os.WriteFile(token, []byte("secret\n"), 0o600))
+	testkit.Check(t, os.WriteFile(token, []byte("secret\n"), 0o600))
 	r.start(Plugin{Options: Options{release, token}, Kubeconfig: r.api.kubeconfig, Identity: node1, Servers: []string{r.server.serve(t)}, Dir: t.TempDir()})
 	return r
 }
@@ -94,12 +95,12 @@ func newRig(t *testing.T) *rig {
 func (r *rig) start(p Plugin) {
 	var err error
 	r.Enrollment, err = OpenEnrollment(p)
-	check(r.t, err)
+	testkit.Check(r.t, err)
 }
 
 func (r *rig) publish(mode metapb.TLSMode) {
 	record, err := newRecord(r.cluster, &metapb.Security{Trust: &metapb.Trust{Mode: mode, Ca: r.server.ca.Certificate.Raw, PlainNbd: true}})
-	check(r.t, err)
+	testkit.Check(r.t, err)
 	r.api.change(func() { r.api.data = record.data() })
 }
 
@@ -125,7 +126,7 @@ func allowed(config *tls.Config, err error) connections {
 func (r *rig) step(outcome error, want connections) {
 	r.t.Helper()
 	api, err := client.Dial(r.plugin.Servers, client.WithTLS(r))
-	check(r.t, err)
+	testkit.Check(r.t, err)
 	defer api.Close()
 	wantError(r.t, r.refresh(r.t.Context(), api, slog.New(slog.DiscardHandler)), outcome, "")
 	if got := allowed(r.ClientTLS()); got != want {

@@ -15,6 +15,7 @@ import (
 	"testing"
 
 	"github.com/gabion-storage/gabion/csi/kube"
+	"github.com/gabion-storage/gabion/internal/testkit"
 )
 
 var release = Release{"storage", "gabion"}
@@ -36,13 +37,13 @@ func newFakeAPI(t *testing.T) *fakeAPI {
 	a := &fakeAPI{kubeconfig: filepath.Join(t.TempDir(), "kubeconfig"), data: map[string]string{}}
 	server := httptest.NewServer(a)
 	t.Cleanup(server.Close)
-	check(t, os.WriteFile(a.kubeconfig, fmt.Appendf(nil, `current-context: c
+	testkit.Check(t, os.WriteFile(a.kubeconfig, fmt.Appendf(nil, `current-context: c
 contexts: [{name: c, context: {cluster: c, user: u}}]
 clusters: [{name: c, cluster: {server: %q}}]
 users: [{name: u, user: {token: t}}]`, server.URL), 0o600))
 	var err error
 	a.client, err = release.Connect(a.kubeconfig)
-	check(t, err)
+	testkit.Check(t, err)
 	return a
 }
 
@@ -83,13 +84,6 @@ func (a *fakeAPI) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		fmt.Fprintf(w, `{"status": %s}`, body.Spec.Token)
 	default:
 		w.WriteHeader(http.StatusNotFound)
-	}
-}
-
-func check(t testing.TB, err error) {
-	t.Helper()
-	if err != nil {
-		t.Fatal(err)
 	}
 }
 

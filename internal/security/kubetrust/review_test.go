@@ -6,6 +6,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -36,10 +37,10 @@ func TestReview(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			id, err := metapb.ParseIdentity(x.identity)
-			check(t, err)
+			testkit.Check(t, err)
 			err = api.client.Review(t.Context(), strings.Replace(nodeToken, x.old, x.new, 1), id)
 			if x.refusal == "" {
-				check(t, err)
+				testkit.Check(t, err)
 			} else {
 				wantError(t, err, block.ErrPermission, x.refusal)
 			}

@@ -16,6 +16,7 @@ import (
 
 	"github.com/gabion-storage/gabion/csi/node"
 	"github.com/gabion-storage/gabion/csi/node/nodetest"
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -39,21 +40,19 @@ func (v *volumes) HasOtherAttachment(context.Context, block.VolumeID, block.Atta
 }
 
 func newRig(t *testing.T) *rig {
-	if _, err := exec.LookPath("cryptsetup"); err != nil && os.Getenv("CI") != "true" {
-		t.Skip("cryptsetup is missing: run .ci/setup")
-	}
+	testkit.Need(t, "cryptsetup")
 	r := &rig{t: t, volumes: &volumes{Volumes: nodetest.NewVolumes(nodetest.NewHost())}, container: container{path: filepath.Join(t.TempDir(), "volume")}}
 	r.Attacher = New(Config{Volumes: r.volumes, Log: slog.New(slog.DiscardHandler)})
 	const size = headerSize + 1<<20
 	id := r.volumes.Add(size)
 	r.device = node.Device{Volume: id, Attachment: r.volumes.Get(id).Attachment, Path: r.path}
-	must(t, errors.Join(os.WriteFile(r.path, nil, 0o600), os.Truncate(r.path, size)))
+	testkit.Check(t, errors.Join(os.WriteFile(r.path, nil, 0o600), os.Truncate(r.path, size)))
 	return r
 }
 
 func (r *rig) content() []byte {
 	b, err := os.ReadFile(r.path)
-	must(r.t, err)
+	testkit.Check(r.t, err)
 	return b
 }
 
@@ -119,13 +118,13 @@ func TestRotationLeavesOnlyTheCurrentPassphrase(t *testing.T) {
 	t.Parallel()
 	r := newRig(t)
 	next := passphrase("new\n\x00" + strings.Repeat("x", maxPassphrase-5))
-	must(t, r.format("old"))
-	must(t, r.add("old", "old"))
+	testkit.Check(t, r.format("old"))
+	testkit.Check(t, r.add("old", "old"))
 	k := keys{next, "unrelated", "old"}
 	for _, want := range []passphrase{"old", next} {
 		working, err := r.verify(k)
-		must(t, err)
-		must(t, r.rotate(r.device, r.container, k, working))
+		testkit.Check(t, err)
+		testkit.Check(t, r.rotate(r.device, r.container, k, working))
 		if slots, err := r.slots(); slots != 1 || working != want {
 			t.Fatalf("%d slots remain, opened by %.5q: %v", slots, string(working), err)
 		}
@@ -139,18 +138,18 @@ func TestRotationLeavesOnlyTheCurrentPassphrase(t *testing.T) {
 func TestOnlyALoneNodeWritesTheHeader(t *testing.T) {
 	t.Parallel()
 	r := newRig(t)
-	must(t, r.format("old"))
+	testkit.Check(t, r.format("old"))
 	r.shell(`dd if=/dev/zero of="$0" bs=4096 seek=5 count=1 conv=notrunc`) // the second copy's JSON
 	k := keys{"new", "old"}
 	for _, r.volumes.otherNode = range []bool{true, false} {
 		before := r.content()
 		c, err := r.containerOn(t.Context(), r.device, nil)
-		must(t, err)
+		testkit.Check(t, err)
 		_, err = c.slots()
-		must(t, err)
+		testkit.Check(t, err)
 		working, err := c.verify(k)
-		must(t, err)
-		must(t, r.rotate(r.device, c, k, working))
+		testkit.Check(t, err)
+		testkit.Check(t, r.rotate(r.device, c, k, working))
 		unchanged, outcome := bytes.Equal(before, r.content()), k.rotationOutcome(false, c.shared)
 		if shared := r.volumes.otherNode; unchanged != shared || strings.Contains(outcome, "not rotated") != shared {
 			t.Errorf("with another node %t: header unchanged %t, %q", shared, unchanged, outcome)
@@ -168,9 +167,9 @@ func TestLockOutlivesItsProcessWhileAToolRuns(t *testing.T) {
 		return err
 	}
 	lock, _, err := lockVolume(dir, id)
-	must(t, err)
+	testkit.Check(t, err)
 	fifo := filepath.Join(dir, "fifo")
-	must(t, exec.Command("mkfifo", fifo).Run())
+	testkit.Check(t, exec.Command("mkfifo", fifo).Run())
 	defer lock.Close()
 	descriptor, exited := int(lock.Fd()), make(chan error)
 	go func() {
@@ -179,13 +178,13 @@ func TestLockOutlivesItsProcessWhileAToolRuns(t *testing.T) {
 	}()
 	input, err := os.OpenFile(fifo, os.O_WRONLY, 0) // returns once the tool runs
 	// Overwriting the descriptor drops this process's hold, without a data race with run.
-	must(t, errors.Join(err, syscall.Dup3(syscall.Stderr, descriptor, syscall.O_CLOEXEC)))
+	testkit.Check(t, errors.Join(err, syscall.Dup3(syscall.Stderr, descriptor, syscall.O_CLOEXEC)))
 	if err := try(id); !errors.Is(err, block.ErrUnavailable) {
 		t.Errorf("while the tool runs: %v", err)
 	}
-	must(t, try(block.VolumeID{UUID: block.NewUUID()}))
-	must(t, errors.Join(input.Close(), <-exited))
-	must(t, try(id))
+	testkit.Check(t, try(block.VolumeID{UUID: block.NewUUID()}))
+	testkit.Check(t, errors.Join(input.Close(), <-exited))
+	testkit.Check(t, try(id))
 }
 
 func TestBlockedVolumesDelayOthersForOneTurn(t *testing.T) {

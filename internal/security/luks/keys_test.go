@@ -9,22 +9,16 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 )
-
-func must(t *testing.T, err error) {
-	t.Helper()
-	if err != nil {
-		t.Fatal(err)
-	}
-}
 
 func TestSecrets(t *testing.T) {
 	type secret = map[string]string
 	dir := t.TempDir()
-	must(t, os.Mkdir(filepath.Join(dir, "..data"), 0o700)) // as the kubelet mounts a Secret
-	must(t, os.WriteFile(filepath.Join(dir, currentKey), []byte("default\n"), 0o600))
-	must(t, os.WriteFile(filepath.Join(dir, previousPrefix), []byte("old"), 0o600))
+	testkit.Check(t, os.Mkdir(filepath.Join(dir, "..data"), 0o700)) // as the kubelet mounts a Secret
+	testkit.Check(t, os.WriteFile(filepath.Join(dir, currentKey), []byte("default\n"), 0o600))
+	testkit.Check(t, os.WriteFile(filepath.Join(dir, previousPrefix), []byte("old"), 0o600))
 	tooMany := secret{currentKey: "a"}
 	for i := range maxPrevious + 1 {
 		tooMany[fmt.Sprint(previousPrefix, i)] = fmt.Sprint(i)
@@ -58,7 +52,7 @@ func FuzzPassphrase(f *testing.F) {
 	}
 	f.Fuzz(func(t *testing.T, text string) {
 		path := filepath.Join(t.TempDir(), "key")
-		must(t, os.WriteFile(path, []byte(text), 0o600))
+		testkit.Check(t, os.WriteFile(path, []byte(text), 0o600))
 		secret, _ := ReadKeyFiles(path, nil)
 		ofFile, _ := parseKeys(secret)
 		ofSecret, err := parseKeys(map[string]string{currentKey: text})

@@ -21,14 +21,10 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/gabion-storage/gabion/internal/security/pki"
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 )
-
-func must[T any](value T, err error) T {
-	check(err)
-	return value
-}
 
 func check(err error) {
 	if err != nil {
@@ -37,7 +33,7 @@ func check(err error) {
 }
 
 func bootstrapped(t testing.TB) *Keeper {
-	k := must(New(Config{Data: t.TempDir(), Node: "n1", Log: slog.New(slog.DiscardHandler)}))
+	k := testkit.Must(New(Config{Data: t.TempDir(), Node: "n1", Log: slog.New(slog.DiscardHandler)}))
 	check(k.Bootstrap(false, time.Hour))
 	return k
 }
@@ -52,14 +48,14 @@ func change(k *Keeper, edit func(*metapb.Security)) {
 
 // signed returns a connection whose peer has a certificate of the cluster CA.
 func signed(k *Keeper, identity string, key pki.Key) *tls.ConnectionState {
-	leaf := must(k.Issue(k.Stored(), must(metapb.ParseIdentity(identity)), key.PublicDER, time.Hour))
-	return &tls.ConnectionState{PeerCertificates: must(pki.NewCredentials(key, leaf.Raw, k.Stored().GetTrust())).Chain}
+	leaf := testkit.Must(k.Issue(k.Stored(), testkit.Must(metapb.ParseIdentity(identity)), key.PublicDER, time.Hour))
+	return &tls.ConnectionState{PeerCertificates: testkit.Must(pki.NewCredentials(key, leaf.Raw, k.Stored().GetTrust())).Chain}
 }
 
 func register(k *Keeper, identity string) pki.Key {
-	key := must(pki.NewKey())
+	key := testkit.Must(pki.NewKey())
 	change(k, func(s *metapb.Security) {
-		s.Credentials = append(s.Credentials, &metapb.Credential{Identity: must(metapb.ParseIdentity(identity)), Fingerprint: pki.Fingerprint(key.PublicDER)})
+		s.Credentials = append(s.Credentials, &metapb.Credential{Identity: testkit.Must(metapb.ParseIdentity(identity)), Fingerprint: pki.Fingerprint(key.PublicDER)})
 	})
 	return key
 }
@@ -95,11 +91,11 @@ func TestPortsAdmitTheirRoles(t *testing.T) {
 // A removed server still has the CA key.
 func TestTheCAKeyAloneGrantsNothing(t *testing.T) {
 	k := bootstrapped(t)
-	wantVerdict(t, k, signed(k, "admin:a", must(pki.NewKey())), "not registered")
-	wantVerdict(t, k, signed(k, "server:n1", must(pki.NewKey())), "not registered")
+	wantVerdict(t, k, signed(k, "admin:a", testkit.Must(pki.NewKey())), "not registered")
+	wantVerdict(t, k, signed(k, "server:n1", testkit.Must(pki.NewKey())), "not registered")
 	impostor := signed(k, "server:n1", register(k, "node:a"))
 	wantVerdict(t, k, impostor, "not registered")
-	if err := must(k.ClientTLS()).VerifyConnection(*impostor); !errors.Is(err, block.ErrPermission) {
+	if err := testkit.Must(k.ClientTLS()).VerifyConnection(*impostor); !errors.Is(err, block.ErrPermission) {
 		t.Errorf("dialing an impostor: %v", err)
 	}
 }
@@ -128,7 +124,7 @@ func TestServerRenewsWhileRunningAndAfterYearsOff(t *testing.T) {
 		k := bootstrapped(t)
 		wantFresh := func() {
 			t.Helper()
-			if left := time.Until(must(pki.Load(k.store.path(credentialsFile))).Leaf().NotAfter); left != time.Hour {
+			if left := time.Until(testkit.Must(pki.Load(k.store.path(credentialsFile))).Leaf().NotAfter); left != time.Hour {
 				t.Errorf("the certificate has %v left", left)
 			}
 		}
@@ -136,7 +132,7 @@ func TestServerRenewsWhileRunningAndAfterYearsOff(t *testing.T) {
 		check(k.Refresh())
 		wantFresh()
 		time.Sleep(30 * 365 * 24 * time.Hour)
-		k = must(New(k.config))
+		k = testkit.Must(New(k.config))
 		check(k.Load())
 		wantFresh()
 		check(k.verifyServer(k.view.Load().own.Chain))
@@ -156,7 +152,7 @@ func TestLostFilesNeverTurnTLSOff(t *testing.T) {
 	} {
 		k := bootstrapped(t)
 		check(c.damage(k.store))
-		if err := must(New(k.config)).Load(); !errors.Is(err, c.want) {
+		if err := testkit.Must(New(k.config)).Load(); !errors.Is(err, c.want) {
 			t.Errorf("%s: got %v, want %v", name, err, c.want)
 		}
 	}
@@ -171,23 +167,23 @@ func TestStateHoldsWhileItCannotBeStored(t *testing.T) {
 		t.Errorf("got %v, with version %d in effect and %d confirmed", err, k.Stored().GetVersion(), k.Version())
 	}
 	check(os.Remove(k.store.path(stateFile)))
-	if err := k.Refresh(); err != nil || k.Version() != 2 || must(k.store.loadState()).GetVersion() != 2 {
+	if err := k.Refresh(); err != nil || k.Version() != 2 || testkit.Must(k.store.loadState()).GetVersion() != 2 {
 		t.Errorf("after the repair: %v, version %d", err, k.Version())
 	}
 }
 
 func TestExpiredExternalCAYieldsToTheClusterCA(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		caKey, key, config := must(pki.NewKey()), must(pki.NewKey()), bootstrapped(t).config
+		caKey, key, config := testkit.Must(pki.NewKey()), testkit.Must(pki.NewKey()), bootstrapped(t).config
 		ca := &x509.Certificate{Subject: pkix.Name{CommonName: "ca"}, IsCA: true, BasicConstraintsValid: true, NotAfter: time.Now().Add(time.Hour)}
 		leaf := &x509.Certificate{Subject: pkix.Name{CommonName: "n1", OrganizationalUnit: []string{"gabion:server"}}, NotAfter: time.Now().Add(9 * time.Hour)}
 		sign := func(c *x509.Certificate, key pki.Key) []*x509.Certificate {
-			return must(x509.ParseCertificates(must(x509.CreateCertificate(rand.Reader, c, ca, key.Public(), caKey))))
+			return testkit.Must(x509.ParseCertificates(testkit.Must(x509.CreateCertificate(rand.Reader, c, ca, key.Public(), caKey))))
 		}
 		config.External = t.TempDir()
 		check(pki.CertManagerLayout.Save(config.External, &pki.Credentials{Key: key, Chain: sign(leaf, key), CAs: sign(ca, caKey)}))
 		for _, want := range []bool{false, true} {
-			k := must(New(config))
+			k := testkit.Must(New(config))
 			check(k.Load())
 			if got := pki.Managed(k.view.Load().present(true).Leaf); got != want {
 				t.Errorf("at %v, the server presents its cluster certificate: %v", time.Now(), got)
@@ -198,9 +194,9 @@ func TestExpiredExternalCAYieldsToTheClusterCA(t *testing.T) {
 }
 
 func TestLocalFindsOnlyTheServerAtTheAddress(t *testing.T) {
-	k, metadata := bootstrapped(t), must(net.Listen("tcp", "127.0.0.1:0"))
+	k, metadata := bootstrapped(t), testkit.Must(net.Listen("tcp", "127.0.0.1:0"))
 	defer metadata.Close()
-	go k.ServeLocal(t.Context(), must(ListenLocal(metadata)))
+	go k.ServeLocal(t.Context(), testkit.Must(ListenLocal(metadata)))
 	port := metadata.Addr().(*net.TCPAddr).Port
 	for host, want := range map[string]bool{"127.0.0.1": true, "localhost": true, "127.0.0.2": false} {
 		path, found := Local(t.Context(), []string{fmt.Sprint(host, ":", port)})
@@ -211,7 +207,7 @@ func TestLocalFindsOnlyTheServerAtTheAddress(t *testing.T) {
 }
 
 func FuzzDecodeState(f *testing.F) {
-	f.Add(must(bootstrapped(f).store.read(stateFile)), uint(7))
+	f.Add(testkit.Must(bootstrapped(f).store.read(stateFile)), uint(7))
 	f.Fuzz(func(t *testing.T, content []byte, at uint) {
 		if _, ok := decodeState(content); !ok {
 			return
@@ -226,8 +222,10 @@ func FuzzDecodeState(f *testing.F) {
 
 func TestRemovalIsRecognisedWithoutItsText(t *testing.T) {
 	k := bootstrapped(t)
-	change(k, func(s *metapb.Security) { s.Revoked = append(s.Revoked, must(metapb.ParseIdentity("server:n2"))) })
-	_, refusal := k.Identify(signed(k, "server:n2", must(pki.NewKey())))
+	change(k, func(s *metapb.Security) {
+		s.Revoked = append(s.Revoked, testkit.Must(metapb.ParseIdentity("server:n2")))
+	})
+	_, refusal := k.Identify(signed(k, "server:n2", testkit.Must(pki.NewKey())))
 	reworded := status.Convert(metapb.ToStatus(refusal)).Proto()
 	reworded.Message = "other words"
 	for name, sent := range map[string]error{

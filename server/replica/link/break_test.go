@@ -11,6 +11,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -33,7 +34,7 @@ func TestBrokenConnection(t *testing.T) {
 			defer close(m.gate)
 			s := server(t, m)
 			c, err := new(Dialer).Dial(t.Context(), listen(t, s), hello)
-			must(t, err)
+			testkit.Check(t, err)
 			done := make([]*posted, 2000) // more than the window takes
 			for i := range done {
 				done[i] = newPosted()
@@ -75,7 +76,7 @@ func TestServerEndsWhatItBegan(t *testing.T) {
 		}
 		ended := false
 		go func() {
-			must(t, s.Shutdown(context.Background()))
+			testkit.Check(t, s.Shutdown(context.Background()))
 			ended = true
 		}()
 		synctest.Wait()
@@ -106,7 +107,7 @@ func TestServerEndsWhatWasPosted(t *testing.T) {
 		c.Close()
 		ended := false
 		go func() {
-			must(t, s.Shutdown(context.Background()))
+			testkit.Check(t, s.Shutdown(context.Background()))
 			ended = true
 		}()
 		synctest.Wait()
@@ -133,7 +134,7 @@ func TestAClientThatDoesNotReadHoldsUpNoDisk(t *testing.T) {
 	const requests = 900 // more than the sockets take
 	for i := range requests {
 		_, err := conn.Write(frame(request{op: opRead, cookie: uint64(i + 1), generation: 1, length: smallSize}, nil))
-		must(t, err)
+		testkit.Check(t, err)
 	}
 	for m.told.Load() < requests {
 		runtime.Gosched()
@@ -141,9 +142,9 @@ func TestAClientThatDoesNotReadHoldsUpNoDisk(t *testing.T) {
 	p := make([]byte, replySize+smallSize)
 	for left := requests; left > 0; {
 		_, err := io.ReadFull(conn, p[:replySize])
-		must(t, err)
+		testkit.Check(t, err)
 		r, sum, err := decodeReply(p)
-		must(t, err)
+		testkit.Check(t, err)
 		if r.cookie == 0 { // a sign of life from a reader that was slow
 			continue
 		}
@@ -162,7 +163,7 @@ func TestDiskChanged(t *testing.T) {
 		defer c.Close()
 		s.DiskChanged(block.DiskID{UUID: id(99)})
 		synctest.Wait()
-		must(t, c.Err())
+		testkit.Check(t, c.Err())
 		s.DiskChanged(hello.Disk)
 		synctest.Wait()
 		if !errors.Is(c.Err(), block.ErrUnavailable) {
@@ -207,18 +208,18 @@ func TestSilence(t *testing.T) {
 		s.accept(b)
 		h := &held{Conn: a, closed: make(chan struct{})}
 		c, err := new(Dialer).Connect(context.Background(), h, hello)
-		must(t, err)
+		testkit.Check(t, err)
 		defer c.Close()
 
 		// While nothing is outstanding nothing is sent, and silence means nothing.
-		must(t, c.Sync(t.Context(), 1))
+		testkit.Check(t, c.Sync(t.Context(), 1))
 		time.Sleep(time.Second)
 		before := h.reads.Load()
 		time.Sleep(time.Hour)
 		if n := h.reads.Load() - before; n != 0 {
 			t.Errorf("%d answers on an idle connection", n)
 		}
-		must(t, c.Err())
+		testkit.Check(t, c.Err())
 		if c.ops != nil || c.in.buf != nil || c.out.chunk != nil {
 			t.Error("an idle connection holds memory")
 		}
@@ -250,7 +251,7 @@ func TestSlowIsNotDead(t *testing.T) {
 				c.Post(&block.IO{Op: block.OpWrite, Generation: 1, Length: 4096, Data: make([]byte, 4096)}, done)
 			}
 			time.Sleep(10 * time.Minute)
-			must(t, c.Err())
+			testkit.Check(t, c.Err())
 			if done.told != 0 {
 				t.Fatalf("%d are done", done.told)
 			}
@@ -287,7 +288,7 @@ func TestStatusDoesNotWaitForAHungDisk(t *testing.T) {
 		default:
 			t.Error("it waits")
 		}
-		must(t, c.Err())
+		testkit.Check(t, c.Err())
 	})
 }
 
@@ -307,10 +308,10 @@ func TestALongPayloadIsNoSilence(t *testing.T) {
 		a, b := net.Pipe()
 		server(t, m).accept(slowly{b})
 		c, err := new(Dialer).Connect(context.Background(), a, hello)
-		must(t, err)
+		testkit.Check(t, err)
 		defer c.Close()
 		start := time.Now()
-		must(t, c.Write(&block.IO{Op: block.OpWrite, Generation: 1, Length: 16 << 20, Data: make([]byte, 16<<20)}))
+		testkit.Check(t, c.Write(&block.IO{Op: block.OpWrite, Generation: 1, Length: 16 << 20, Data: make([]byte, 16<<20)}))
 		if d := time.Since(start); d < 4*time.Second {
 			t.Errorf("it took only %v", d)
 		}
@@ -327,25 +328,25 @@ func TestDataIsNotNeededAfterComplete(t *testing.T) {
 			_ = answer(b, newestVersion, nil)
 		}()
 		c, err := new(Dialer).Connect(context.Background(), a, hello)
-		must(t, err)
+		testkit.Check(t, err)
 		done := newPosted()
 		c.Post(&block.IO{Op: block.OpWrite, Generation: 1, Length: 1 << 20, Data: make([]byte, 1<<20)}, done)
 		p := make([]byte, requestSize)
 		_, err = b.Read(p)
-		must(t, err)
+		testkit.Check(t, err)
 		r, _, err := decodeRequest(p)
-		must(t, err)
+		testkit.Check(t, err)
 		q := make([]byte, replySize)
 		(&reply{cookie: r.cookie}).put(q, nil)
 		_, err = b.Write(q)
-		must(t, err)
+		testkit.Check(t, err)
 		synctest.Wait()
 		if done.told != 0 {
 			t.Error("completed while the payload is being sent")
 		}
 		for n := 0; n < 1<<20; {
 			m, err := b.Read(make([]byte, 1<<20))
-			must(t, err)
+			testkit.Check(t, err)
 			n += m
 		}
 		synctest.Wait()

@@ -9,6 +9,7 @@ import (
 	"slices"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -46,7 +47,7 @@ func TestChecksumCalls(t *testing.T) {
 	}
 	q := block.Inspection{Generation: 2, Seed: 1<<64 - 1, Offset: 8192, Length: block.MaxFill, Uncached: true}
 	found := slices.Repeat([]block.Inspected{{Sum: 5}}, maxBlocks)
-	must(t, c.Inspect(t.Context(), q, found))
+	testkit.Check(t, c.Inspect(t.Context(), q, found))
 	if !slices.Equal(found, append(slices.Clone(someBlocks), make([]block.Inspected, maxBlocks-len(someBlocks))...)) {
 		t.Errorf("found %+v", found[:8])
 	}
@@ -54,7 +55,7 @@ func TestChecksumCalls(t *testing.T) {
 	for n := range maxBlocks {
 		verdicts = append(verdicts, block.Verdict{Kind: block.VerdictKind(n % 4), Offset: 1<<40 + int64(n)*4096, Sum: ^uint32(n)})
 	}
-	must(t, c.Resolve(t.Context(), 2, verdicts))
+	testkit.Check(t, c.Resolve(t.Context(), 2, verdicts))
 	if stale, err := c.Stale(t.Context(), 2); err != nil || !slices.Equal(stale, someStale) {
 		t.Errorf("stale: %x, %v", stale, err)
 	}
@@ -79,7 +80,7 @@ func TestChecksumCalls(t *testing.T) {
 			t.Errorf("an invalid request: %v", err)
 		}
 	}
-	must(t, c.Sync(t.Context(), 2))
+	testkit.Check(t, c.Sync(t.Context(), 2))
 }
 
 func TestOlderServerHasNoChecksums(t *testing.T) {
@@ -89,7 +90,7 @@ func TestOlderServerHasNoChecksums(t *testing.T) {
 		_ = answer(b, checksumVersion-1, nil)
 	}()
 	c, err := new(Dialer).Connect(t.Context(), a, hello)
-	must(t, err)
+	testkit.Check(t, err)
 	defer c.Close()
 	_, sealErr := c.Seal(t.Context(), block.Seal{Generation: 1, Checksums: true})
 	_, staleErr := c.Stale(t.Context(), 1)
@@ -108,7 +109,7 @@ func FuzzChecksumPayloads(f *testing.F) {
 	f.Fuzz(func(t *testing.T, p []byte, lastBlock uint8) {
 		first, second := make([]block.Inspected, int(lastBlock)+1), make([]block.Inspected, int(lastBlock)+1)
 		if decodeInspected(p, first) == nil {
-			must(t, decodeInspected(putInspected(first), second))
+			testkit.Check(t, decodeInspected(putInspected(first), second))
 			if !slices.Equal(first, second) {
 				t.Error("the blocks changed in a round trip")
 			}

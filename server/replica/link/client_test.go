@@ -11,16 +11,10 @@ import (
 	"sync"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/fault"
 )
-
-func must(tb testing.TB, err error) {
-	tb.Helper()
-	if err != nil {
-		tb.Fatal(err)
-	}
-}
 
 // Every call arrives as it was made, and its answer comes back as it was given.
 func TestCalls(t *testing.T) {
@@ -31,25 +25,25 @@ func TestCalls(t *testing.T) {
 		t.Errorf("hello arrived as %+v", m.hello)
 	}
 	s, err := c.Seal(ctx, block.Seal{Generation: 5, Admitted: 3, Size: 1 << 30, Born: []block.RunIndex{0, 7}, Moved: 4, Renew: true, Heir: true, Stamp: 6})
-	must(t, err)
+	testkit.Check(t, err)
 	if s.Generation != 1 || !s.Unflushed || !slices.Equal(s.Lost, []block.ExtentIndex{3, 1 << 20}) || !slices.Equal(s.Unsettled, []block.RunIndex{4, 1 << 16}) ||
 		s.Incarnation != (block.Incarnation{Boot: id(4), Process: id(5), Instance: id(6)}) {
 		t.Errorf("sealed: %+v", s)
 	}
-	must(t, c.Promise(ctx, 5))
+	testkit.Check(t, c.Promise(ctx, 5))
 	c.EndPromise(4)
-	must(t, c.Birth(ctx, 5, []block.RunIndex{2}))
-	must(t, c.Arrive(ctx, 5, []block.RunIndex{8, 9}))
-	must(t, c.Settle(ctx, 5, []block.RunIndex{8}, []block.RunIndex{9, 10}))
+	testkit.Check(t, c.Birth(ctx, 5, []block.RunIndex{2}))
+	testkit.Check(t, c.Arrive(ctx, 5, []block.RunIndex{8, 9}))
+	testkit.Check(t, c.Settle(ctx, 5, []block.RunIndex{8}, []block.RunIndex{9, 10}))
 	cut := block.Cut{Volume: block.VolumeID{UUID: id(7)}, Name: "copy", Size: block.MaxVolumeSize, Generation: 3, Runs: []block.RunIndex{0, 7}}
-	must(t, c.Cut(ctx, 5, cut))
-	must(t, c.FinishCut(ctx, 5, cut.Volume))
+	testkit.Check(t, c.Cut(ctx, 5, cut))
+	testkit.Check(t, c.FinishCut(ctx, 5, cut.Volume))
 	c.EndCut(5, cut.Volume)
-	must(t, c.Grow(ctx, 5, 2<<30))
-	must(t, c.Sync(ctx, 5))
-	must(t, c.ClearMarks(ctx, 5, 99, true))
-	must(t, c.Write(&block.IO{Generation: 5, Sequence: 8, Op: block.OpTrim, Offset: 4096, Length: 1 << 20}))
-	must(t, c.Write(&block.IO{Generation: 5, Sequence: 9, Op: block.OpZero, Offset: 0, Length: 512, NoHole: true}))
+	testkit.Check(t, c.Grow(ctx, 5, 2<<30))
+	testkit.Check(t, c.Sync(ctx, 5))
+	testkit.Check(t, c.ClearMarks(ctx, 5, 99, true))
+	testkit.Check(t, c.Write(&block.IO{Generation: 5, Sequence: 8, Op: block.OpTrim, Offset: 4096, Length: 1 << 20}))
+	testkit.Check(t, c.Write(&block.IO{Generation: 5, Sequence: 9, Op: block.OpZero, Offset: 0, Length: 512, NoHole: true}))
 	want := []string{
 		"seal {Generation:5 Admitted:3 Heir:true Size:1073741824 Born:[0 7] Moved:4 Renew:true Checksums:false Layouts:false Stamp:6}", "promise 5", "end promise 4",
 		"birth 5 [2]", "arrive 5 [8 9]", "settle 5 [8] [9 10]",
@@ -60,18 +54,18 @@ func TestCalls(t *testing.T) {
 		t.Errorf("the copy saw %q", m.calls)
 	}
 	marks, err := c.Marks(ctx, 5)
-	must(t, err)
+	testkit.Check(t, err)
 	if !slices.Equal(marks, []block.ExtentMarks{{Extent: 1, Regions: 1 << 63}, {Extent: 9, Regions: 5}}) {
 		t.Errorf("marks: %v", marks)
 	}
 	got, sums := make([]uint64, 3), make([]uint64, 3)
-	must(t, c.Digest(ctx, 5, 42, 4096, 2*block.DigestBlock+1, got))
-	must(t, m.Digest(ctx, 5, 42, 4096, 2*block.DigestBlock+1, sums))
+	testkit.Check(t, c.Digest(ctx, 5, 42, 4096, 2*block.DigestBlock+1, got))
+	testkit.Check(t, m.Digest(ctx, 5, 42, 4096, 2*block.DigestBlock+1, sums))
 	if !slices.Equal(got, sums) {
 		t.Errorf("digest: %x, not %x", got, sums)
 	}
 	list, err := c.Status([]block.Status{{Length: 1}}, 4096, 8192, 100)
-	must(t, err)
+	testkit.Check(t, err)
 	if !slices.Equal(list, []block.Status{{Length: 1}, {Length: 4096, Zero: true}, {Length: 8192, Hole: true, Zero: true}, {Length: 100}}) {
 		t.Errorf("status: %v", list)
 	}
@@ -134,13 +128,13 @@ func TestTheLargestPayload(t *testing.T) {
 		c.Post(&block.IO{Op: block.OpWrite, Generation: 1, Offset: int64(i%2) * block.MaxPayload, Length: block.MaxPayload, Data: p}, done)
 	}
 	for n := 0; n < 5; {
-		must(t, <-done.wake)
+		testkit.Check(t, <-done.wake)
 		done.mu.Lock()
 		n = done.told
 		done.mu.Unlock()
 	}
 	q := make([]byte, block.MaxPayload)
-	must(t, c.Read(1, q, block.MaxPayload))
+	testkit.Check(t, c.Read(1, q, block.MaxPayload))
 	if !bytes.Equal(p, q) {
 		t.Error("read something else")
 	}
@@ -174,7 +168,7 @@ func TestErrors(t *testing.T) {
 			t.Errorf("%v of %d bytes with %d: %v", bad.Op, bad.Length, len(bad.Data), err)
 		}
 	}
-	must(t, c.Err())
+	testkit.Check(t, c.Err())
 }
 
 // A call ends with its context, and its late reply is dropped. Cancelling a seal or a call that
@@ -195,7 +189,7 @@ func TestCallsEndWithTheirContext(t *testing.T) {
 	if err := c.Sync(ctx, 1); !errors.Is(err, block.ErrUnavailable) || !errors.Is(err, context.Canceled) {
 		t.Errorf("a sync that was given up: %v", err)
 	}
-	must(t, c.Grow(t.Context(), 1, 4096))
+	testkit.Check(t, c.Grow(t.Context(), 1, 4096))
 	if _, err := c.Seal(ctx, block.Seal{Generation: 2, Size: 4096}); !errors.Is(err, context.Canceled) {
 		t.Errorf("a seal that was given up: %v", err)
 	}
@@ -210,16 +204,16 @@ func TestFaults(t *testing.T) {
 	m := newCopy()
 	s := server(t, m)
 	s.cfg.Fault = new(fault.Set)
-	must(t, s.cfg.Fault.Arm(fault.Rule{Point: "link.request", Match: hello.Volume.String(), Error: "nospace", Count: 1}))
+	testkit.Check(t, s.cfg.Fault.Arm(fault.Rule{Point: "link.request", Match: hello.Volume.String(), Error: "nospace", Count: 1}))
 	c, err := new(Dialer).Dial(t.Context(), listen(t, s), hello)
-	must(t, err)
+	testkit.Check(t, err)
 	defer c.Close()
 	w := &block.IO{Op: block.OpWrite, Generation: 1, Length: 512, Data: make([]byte, 512)}
 	if err := c.Write(w); !errors.Is(err, block.ErrNoSpace) {
 		t.Errorf("with a fault: %v", err)
 	}
-	must(t, c.Write(w))
-	must(t, s.Shutdown(t.Context()))
+	testkit.Check(t, c.Write(w))
+	testkit.Check(t, s.Shutdown(t.Context()))
 	if m.credits != 0 {
 		t.Errorf("%d credits are left", m.credits)
 	}
@@ -258,7 +252,7 @@ func TestRefusedHellos(t *testing.T) {
 func TestSealOfTheLargestVolumeAfterAMove(t *testing.T) {
 	c := dial(t, newCopy())
 	_, err := c.Seal(t.Context(), block.Seal{Generation: 5, Size: block.MaxVolumeSize, Moved: 4})
-	must(t, err)
+	testkit.Check(t, err)
 }
 
 // Clone requests are not sent to an older server that does not support them.

@@ -8,6 +8,8 @@ import (
 	"go/token"
 	"strconv"
 	"testing"
+
+	"github.com/gabion-storage/gabion/internal/testkit"
 )
 
 // Every sentinel that block declares has a row, and comes back as itself.
@@ -22,12 +24,12 @@ func TestEverySentinelHasARow(t *testing.T) {
 		}
 	}
 	file, err := parser.ParseFile(token.NewFileSet(), "../../block/errors.go", nil, 0)
-	must(t, err)
+	testkit.Check(t, err)
 	found := 0
 	ast.Inspect(file, func(n ast.Node) bool {
 		if call, ok := n.(*ast.CallExpr); ok {
 			text, err := strconv.Unquote(call.Args[0].(*ast.BasicLit).Value)
-			must(t, err)
+			testkit.Check(t, err)
 			if found++; !rows[text] {
 				t.Errorf("the sentinel %q has no row", text)
 			}

@@ -7,6 +7,7 @@ import (
 	"slices"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -65,7 +66,7 @@ func TestFillSendsOnlyMissingBlocks(t *testing.T) {
 			f.Data = append(f.Data, bytes.Repeat([]byte{letter}, block.FillBlock)...)
 		}
 		written, err := c.Fill(&f)
-		must(t, err)
+		testkit.Check(t, err)
 		m.mu.Lock()
 		if written.Bytes() != step.written*block.FillBlock || !slices.Equal(m.calls, step.calls) || !bytes.HasPrefix(m.data[f.Offset:], f.Data) {
 			t.Errorf("%q: %d bytes were written by %q", step.blocks, written.Bytes(), m.calls)
@@ -90,7 +91,7 @@ func TestFillBehindAnOlderServer(t *testing.T) {
 		_ = answer(b, fillVersion-1, nil)
 	}()
 	c, err := new(Dialer).Connect(t.Context(), a, hello)
-	must(t, err)
+	testkit.Check(t, err)
 	defer c.Close()
 	if _, err := c.Fill(&block.Fill{Length: block.FillBlock}); !errors.Is(err, block.ErrUnsupported) {
 		t.Errorf("Fill: %v", err)
@@ -116,8 +117,8 @@ func FuzzFill(f *testing.F) {
 		if r.check() != nil || decodeFill(first, p, make([]byte, r.length)) != nil {
 			return
 		}
-		must(t, first.Validate())
-		must(t, decodeFill(second, putFill(first), make([]byte, r.length)))
+		testkit.Check(t, first.Validate())
+		testkit.Check(t, decodeFill(second, putFill(first), make([]byte, r.length)))
 		if first.Skip != second.Skip || !bytes.Equal(first.Data, second.Data) {
 			t.Error("the fill changed in a round trip")
 		}

@@ -9,6 +9,7 @@ import (
 	"net"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -22,9 +23,9 @@ func frame(r request, payload []byte) []byte {
 // raw is a connection past the handshake, spoken by hand.
 func raw(tb testing.TB, addr string) net.Conn {
 	conn, err := net.Dial("tcp", addr)
-	must(tb, err)
+	testkit.Check(tb, err)
 	_, err = greet(conn, hello)
-	must(tb, err)
+	testkit.Check(tb, err)
 	tb.Cleanup(func() { _ = conn.Close() })
 	return conn
 }
@@ -66,15 +67,15 @@ func TestHostileClients(t *testing.T) {
 	}
 	for _, p := range [][]byte{nil, []byte("GET / HTTP/1.1\r\nHost: x\r\n\r\n"), append([]byte(magic), bytes.Repeat([]byte{0xff}, 16)...)} {
 		conn, err := net.Dial("tcp", addr)
-		must(t, err)
+		testkit.Check(t, err)
 		_, _ = conn.Write(p)
 		_ = conn.(*net.TCPConn).CloseWrite()
 		_, _ = io.Copy(io.Discard, conn)
 		_ = conn.Close()
 	}
 	c, err := new(Dialer).Dial(t.Context(), addr, hello)
-	must(t, err)
-	must(t, c.Grow(t.Context(), 1, 4096))
+	testkit.Check(t, err)
+	testkit.Check(t, c.Grow(t.Context(), 1, 4096))
 	c.Close()
 }
 
@@ -115,7 +116,7 @@ func TestHostileServers(t *testing.T) {
 				_ = b.Close()
 			}()
 			c, err := new(Dialer).Connect(context.Background(), a, hello)
-			must(t, err)
+			testkit.Check(t, err)
 			done := newPosted()
 			c.Post(&block.IO{Op: block.OpRead, Generation: 1, Length: 4096, Data: make([]byte, 4096)}, done)
 			err = <-done.wake
@@ -159,7 +160,7 @@ func TestDamagedFrames(t *testing.T) {
 		s.accept(b)
 		f := &flipping{Conn: a, at: -1}
 		c, err := new(Dialer).Connect(context.Background(), f, hello)
-		must(t, err)
+		testkit.Check(t, err)
 		f.at = at
 		if err := c.Write(&block.IO{Op: block.OpWrite, Generation: 1, Length: 64, Data: p}); !errors.Is(err, block.ErrUnavailable) {
 			t.Fatalf("damage at %d: %v", at, err)
@@ -174,7 +175,7 @@ func TestDamagedFrames(t *testing.T) {
 		f := &flipping{Conn: b, at: -1}
 		s.accept(f)
 		c, err := new(Dialer).Connect(context.Background(), a, hello)
-		must(t, err)
+		testkit.Check(t, err)
 		f.at = at
 		if err := c.Read(1, make([]byte, 64), 0); !errors.Is(err, block.ErrUnavailable) {
 			t.Fatalf("damage at %d: %v", at, err)
@@ -212,11 +213,11 @@ func FuzzServer(f *testing.F) {
 		a, b := net.Pipe()
 		s.accept(b)
 		_, err := greet(a, hello)
-		must(t, err)
+		testkit.Check(t, err)
 		go func() { _, _ = io.Copy(io.Discard, a) }()
 		_, _ = a.Write(p)
 		_ = a.Close()
-		must(t, s.Shutdown(context.Background()))
+		testkit.Check(t, s.Shutdown(context.Background()))
 		if m.credits != 0 {
 			t.Errorf("%d credits are left", m.credits)
 		}
@@ -260,7 +261,7 @@ func TestOlderVersion(t *testing.T) {
 			_ = answer(b, 1, nil)
 		}()
 		c, err := new(Dialer).Connect(t.Context(), a, hello)
-		must(t, err)
+		testkit.Check(t, err)
 		defer c.Close()
 		if err := c.Promise(t.Context(), 1); !errors.Is(err, block.ErrUnsupported) {
 			t.Errorf("a promise: %v", err)
@@ -277,20 +278,20 @@ func TestOlderVersion(t *testing.T) {
 		a, b := net.Pipe()
 		server(t, newCopy()).accept(b)
 		text, err := json.Marshal(hello)
-		must(t, err)
-		must(t, greeting{newest: 1, oldest: 1, payload: text}.send(a))
+		testkit.Check(t, err)
+		testkit.Check(t, greeting{newest: 1, oldest: 1, payload: text}.send(a))
 		g, err := receive(a)
-		must(t, err)
+		testkit.Check(t, err)
 		if g.status != 0 || g.newest != 1 {
 			t.Errorf("it was answered %+v", g)
 		}
 		_, err = a.Write(frame(request{op: opSeal, cookie: 1, generation: 2, length: hello.Size}, nil))
-		must(t, err)
+		testkit.Check(t, err)
 		p := make([]byte, replySize+sealedSize+8) // two lost extents, and nothing of moves
 		_, err = io.ReadFull(a, p)
-		must(t, err)
+		testkit.Check(t, err)
 		r, _, err := decodeReply(p)
-		must(t, err)
+		testkit.Check(t, err)
 		if s, err := decodeSealed(p[replySize:]); err != nil || r.payload != sealedSize+8 || len(s.Lost) != 2 || s.Unsettled != nil {
 			t.Errorf("%d bytes, %+v, %v", r.payload, s, err)
 		}

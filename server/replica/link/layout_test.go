@@ -9,6 +9,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -30,14 +31,14 @@ func TestLayoutCalls(t *testing.T) {
 		Volume: hello.Volume, Generation: 2, Serial: 4, Size: hello.Size, Members: []block.LayoutMember{{Disk: hello.Disk, In: true}},
 		Runs: []block.LayoutRun{{Index: 9, Disks: []block.DiskID{hello.Disk}}},
 	}
-	must(t, c.StoreLayout(ctx, 2, l))
+	testkit.Check(t, c.StoreLayout(ctx, 2, l))
 	huge := *l
 	huge.Description = strings.Repeat("x", block.MaxLayoutDescription+1)
 	if err := c.StoreLayout(ctx, 2, &huge); !errors.Is(err, block.ErrTooLarge) {
 		t.Errorf("a record beyond the limits: %v", err)
 	}
 	cut := block.Cut{Name: "s", Size: hello.Size, Generation: 1, Runs: []block.RunIndex{9}, Snapshot: true, Description: "seven b"}
-	must(t, c.Cut(ctx, 2, cut))
+	testkit.Check(t, c.Cut(ctx, 2, cut))
 	want := []string{fmt.Sprintf("seal %+v", seal), fmt.Sprintf("layout 2 %+v", l), "layout 2 <nil>", fmt.Sprintf("cut 2 %+v", cut)}
 	if !slices.Equal(m.calls, want) {
 		t.Errorf("the copy saw %q", m.calls)
@@ -51,7 +52,7 @@ func TestOlderServerHasNoLayouts(t *testing.T) {
 		_ = answer(b, layoutVersion-1, nil)
 	}()
 	c, err := new(Dialer).Connect(t.Context(), a, hello)
-	must(t, err)
+	testkit.Check(t, err)
 	defer c.Close()
 	if err := c.StoreLayout(t.Context(), 1, &block.Layout{}); !errors.Is(err, block.ErrUnsupported) {
 		t.Errorf("got %v", err)

@@ -13,6 +13,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -85,7 +86,7 @@ func TestDialWithin(t *testing.T) {
 	}
 	addr := listen(t, s)
 	other, err := d.Dial(t.Context(), addr, hello)
-	must(t, err)
+	testkit.Check(t, err)
 	defer other.Close()
 	silent, busy := func() {}, func() { _ = other.Promise(t.Context(), 1) }
 	hold.Store(&silent)
@@ -94,7 +95,7 @@ func TestDialWithin(t *testing.T) {
 	}
 	hold.Store(&busy)
 	c, err := d.DialWithin(t.Context(), addr, hello, time.Second)
-	must(t, err)
+	testkit.Check(t, err)
 	c.Close()
 }
 
@@ -102,10 +103,10 @@ func TestDialWithin(t *testing.T) {
 func TestDeadPathIsNotABusyServer(t *testing.T) {
 	c := dial(t, newCopy())
 	raw, err := c.conn.(syscall.Conn).SyscallConn()
-	must(t, err)
+	testkit.Check(t, err)
 	dropAll := &unix.SockFprog{Len: 1, Filter: &unix.SockFilter{Code: unix.BPF_RET | unix.BPF_K}}
-	must(t, raw.Control(func(fd uintptr) {
-		must(t, unix.SetsockoptSockFprog(int(fd), unix.SOL_SOCKET, unix.SO_ATTACH_FILTER, dropAll))
+	testkit.Check(t, raw.Control(func(fd uintptr) {
+		testkit.Check(t, unix.SetsockoptSockFprog(int(fd), unix.SOL_SOCKET, unix.SO_ATTACH_FILTER, dropAll))
 	}))
 	answer, heard := newPosted(), time.Tick(tickTime/10)
 	c.Post(&block.IO{Op: block.OpTrim, Generation: 1, Length: 4096}, answer)

@@ -4,6 +4,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -15,7 +16,7 @@ func TestSettledBesideACall(t *testing.T) {
 	for i := range 5000 {
 		p := newPosted()
 		c.Post(&block.IO{Op: block.OpWrite, Generation: 1, Length: 512, Data: make([]byte, 512)}, p)
-		must(t, c.Sync(t.Context(), 1))
+		testkit.Check(t, c.Sync(t.Context(), 1))
 		select {
 		case <-p.wake:
 		case <-time.After(10 * time.Second):

@@ -8,6 +8,7 @@ import (
 	"testing"
 	"testing/synctest"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -29,15 +30,15 @@ func TestChainedSync(t *testing.T) {
 			if m.running != 1 {
 				t.Errorf("%d operations run while the write hangs", m.running)
 			}
-			must(t, c.Promise(t.Context(), 1))
+			testkit.Check(t, c.Promise(t.Context(), 1))
 			m.gate <- struct{}{}
-			must(t, <-written.wake)
-			must(t, c.Promise(t.Context(), 1))
+			testkit.Check(t, <-written.wake)
+			testkit.Check(t, c.Promise(t.Context(), 1))
 			if !bytes.Equal(m.data[:size], io.Data) || synced.told != 0 {
 				t.Errorf("the write of %d bytes is missing, or the sync was answered early", size)
 			}
 			m.gate <- struct{}{}
-			must(t, <-synced.wake)
+			testkit.Check(t, <-synced.wake)
 			if !slices.Equal(m.calls, []string{"promise 1", "promise 1", "sync 1"}) {
 				t.Errorf("the replica saw %q", m.calls)
 			}
@@ -64,11 +65,11 @@ func TestWriteWithoutItsChainedSyncKeepsNoCredit(t *testing.T) {
 	a, b := net.Pipe()
 	s.accept(b)
 	_, err := greet(a, hello)
-	must(t, err)
+	testkit.Check(t, err)
 	_, err = a.Write(frame(request{op: opWrite, flags: flagSyncFollows, cookie: 1, generation: 1, length: 1}, []byte{7}))
-	must(t, err)
-	must(t, a.Close())
-	must(t, s.Shutdown(t.Context()))
+	testkit.Check(t, err)
+	testkit.Check(t, a.Close())
+	testkit.Check(t, s.Shutdown(t.Context()))
 	if m.credits != 0 || m.data[0] != 0 {
 		t.Errorf("%d credits are held, and the data is %d", m.credits, m.data[0])
 	}
@@ -81,7 +82,7 @@ func TestOlderServerChainsNoSyncs(t *testing.T) {
 		_ = answer(b, chainVersion-1, nil)
 	}()
 	c, err := new(Dialer).Connect(t.Context(), a, hello)
-	must(t, err)
+	testkit.Check(t, err)
 	defer c.Close()
 	written, synced := newPosted(), newPosted()
 	c.PostThenSync(writeOf(4096), written, synced)

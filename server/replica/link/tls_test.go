@@ -12,6 +12,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/internal/tlstest"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/socket"
@@ -36,7 +37,7 @@ func newGuarded(tb testing.TB, m *memCopy, accepting, dialing tlstest.Mode) *gua
 
 func (g *guarded) dial(tb testing.TB) *Client {
 	c, err := g.Dial(tb.Context(), g.addr, hello)
-	must(tb, err)
+	testkit.Check(tb, err)
 	tb.Cleanup(c.Close)
 	return c
 }
@@ -47,15 +48,6 @@ func session(c *Client) *socket.TLSConn {
 	defer c.mu.Unlock()
 	secured, _ := c.stream.(*socket.TLSConn)
 	return secured
-}
-
-func await(t *testing.T, what string, done func() bool) {
-	t.Helper()
-	for deadline := time.Now().Add(30 * time.Second); !done(); time.Sleep(5 * time.Millisecond) {
-		if time.Now().After(deadline) {
-			t.Fatal("timed out waiting for", what)
-		}
-	}
 }
 
 func TestUpgradeAndKeyRenewalUnderLoad(t *testing.T) {
@@ -73,11 +65,11 @@ func TestUpgradeAndKeyRenewalUnderLoad(t *testing.T) {
 					writeAndVerify(t, c)
 				}
 			})
-			await(t, "plain traffic", func() bool { return g.Stats().Requests > 20 })
+			testkit.Eventually(t, 30*time.Second, "plain traffic", func() bool { return g.Stats().Requests > 20 })
 			g.dialing.Set(tlstest.Optional)
 			var last *socket.TLSConn
 			for range 3 {
-				await(t, "a new session", func() bool { return session(c) != last })
+				testkit.Eventually(t, 30*time.Second, "a new session", func() bool { return session(c) != last })
 				last = session(c)
 				g.accepting.Set(tlstest.Required)
 			}
@@ -95,12 +87,12 @@ func TestUpgradeDoesNotWaitForTrafficOrDisks(t *testing.T) {
 	hung.Post(&block.IO{Op: block.OpTrim, Generation: 1, Length: 4096}, write)
 	before, _ := g.guard.Plain()
 	g.dialing.Set(tlstest.Optional)
-	await(t, "the upgrades", func() bool { return session(idle) != nil && session(hung) != nil })
+	testkit.Eventually(t, 30*time.Second, "the upgrades", func() bool { return session(idle) != nil && session(hung) != nil })
 	if after, _ := g.guard.Plain(); before != 2 || after != 0 {
 		t.Errorf("%d plain connections before, %d after", before, after)
 	}
 	release()
-	must(t, <-write.wake)
+	testkit.Check(t, <-write.wake)
 }
 
 // slowPolicy verifies a server for longer than a link may otherwise be silent.
@@ -122,8 +114,8 @@ func TestUpgradeOutlastsASlowHandshake(t *testing.T) {
 	g.TLS = slowPolicy{g.dialing}
 	c := g.dial(t)
 	g.dialing.Set(tlstest.Optional)
-	await(t, "the upgrade", func() bool { return session(c) != nil || c.Err() != nil })
-	must(t, c.Sync(t.Context(), 1))
+	testkit.Eventually(t, 30*time.Second, "the upgrade", func() bool { return session(c) != nil || c.Err() != nil })
+	testkit.Check(t, c.Sync(t.Context(), 1))
 }
 
 func expectRetryable(t *testing.T, err error, text string) {
@@ -150,7 +142,7 @@ func TestRefusalsAreRetryable(t *testing.T) {
 			c := g.dial(t)
 			g.accepting.Set(test.accepting)
 			g.dialing.Set(test.dialing)
-			await(t, "the link's end", func() bool { return c.Err() != nil })
+			testkit.Eventually(t, 30*time.Second, "the link's end", func() bool { return c.Err() != nil })
 			expectRetryable(t, c.Err(), "")
 			_, err := g.Dial(t.Context(), g.addr, hello)
 			expectRetryable(t, err, test.text)
@@ -184,11 +176,11 @@ func TestBurstOfLinksPassesStalledHandshakes(t *testing.T) {
 	g := newGuarded(t, newCopy(), tlstest.Required, tlstest.Required)
 	for range 2100 { // more than the guard keeps
 		conn, err := net.Dial("tcp", g.addr)
-		must(t, err)
+		testkit.Check(t, err)
 		defer conn.Close()
 		conn.Write([]byte{22, 3})
 	}
-	await(t, "an eviction", func() bool { return g.guard.Refusals() > 0 })
+	testkit.Eventually(t, 30*time.Second, "an eviction", func() bool { return g.guard.Refusals() > 0 })
 	var burst sync.WaitGroup
 	for range 1000 {
 		burst.Go(func() {

@@ -13,6 +13,7 @@ import (
 
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/test/kube/internal/nodelab"
 	"github.com/gabion-storage/gabion/test/kube/lab"
@@ -31,13 +32,6 @@ func TestMain(m *testing.M) {
 	nodelab.Main(newMachine, func() (int, error) { return m.Run(), nil })
 }
 
-func check(t *testing.T, err error) {
-	t.Helper()
-	if err != nil {
-		t.Fatal(err)
-	}
-}
-
 func TestExternalStorageSuite(t *testing.T) {
 	if *reportDir == "" {
 		t.Skip("run make conformance")
@@ -48,7 +42,7 @@ func TestExternalStorageSuite(t *testing.T) {
 	t.Cleanup(populator.Wait)
 
 	kubeconfig, err := l.AdminKubeconfig()
-	check(t, err)
+	testkit.Check(t, err)
 	var results []result
 	for _, p := range append(slices.Clone(variants), mainPass) {
 		some, err := p.run(t.Context(), t.TempDir(), kubeconfig)
@@ -58,8 +52,8 @@ func TestExternalStorageSuite(t *testing.T) {
 	}
 	summary, err := summarize(results, *focus != "")
 	fmt.Print(summary)
-	check(t, err)
-	check(t, lab.Until(t.Context(), nodelab.Patience, func(ctx context.Context) error { return nothingLeft(ctx, l) }))
+	testkit.Check(t, err)
+	testkit.Check(t, lab.Until(t.Context(), nodelab.Patience, func(ctx context.Context) error { return nothingLeft(ctx, l) }))
 }
 
 // startLab starts the smallest cluster in which no test is skipped for its layout: two nodes in one
@@ -76,9 +70,9 @@ func startLab(t *testing.T) *nodelab.Lab {
 		}
 		l.Close()
 	})
-	check(t, err)
+	testkit.Check(t, err)
 	for node := range l.Machines {
-		check(t, l.WaitReady(t.Context(), node))
+		testkit.Check(t, l.WaitReady(t.Context(), node))
 	}
 	fmt.Printf("the lab is ready after %.0f s\n", time.Since(began).Seconds())
 	return l

@@ -12,6 +12,7 @@ import (
 	apierrors "k8s.io/apimachinery/pkg/api/errors"
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/test/kube/lab"
 )
 
@@ -22,7 +23,7 @@ func (s *space) ask(volume, node string) (name string) {
 		ObjectMeta: metav1.ObjectMeta{GenerateName: s.name + "-"},
 		Spec:       storagev1.VolumeAttachmentSpec{Attacher: "csi.gabion.dev", NodeName: node, Source: storagev1.VolumeAttachmentSource{PersistentVolumeName: &volume}},
 	}, metav1.CreateOptions{})
-	check(s.T, err)
+	testkit.Check(s.T, err)
 	return a.Name
 }
 
@@ -30,7 +31,7 @@ func (s *space) ask(volume, node string) (name string) {
 func (s *space) takeBack(name string) {
 	s.Helper()
 	all := there.Client.StorageV1().VolumeAttachments()
-	check(s.T, all.Delete(s.Context(), name, metav1.DeleteOptions{}))
+	testkit.Check(s.T, all.Delete(s.Context(), name, metav1.DeleteOptions{}))
 	s.until("an attachment stays", func(ctx context.Context) error {
 		a, err := all.Get(ctx, name, metav1.GetOptions{})
 		if apierrors.IsNotFound(err) {
@@ -61,7 +62,7 @@ func TestB150MultiAttach(t *testing.T) {
 		return err
 	})
 	a, err := attachment(t.Context(), v.Name, "n3")
-	check(t, err)
+	testkit.Check(t, err)
 	mustSay(t, a.Status.AttachError.Message, "n1")
 	s.takeBack(second)
 	s.deletePod("first")
@@ -77,11 +78,11 @@ func TestB114ForcedDetach(t *testing.T) {
 	s.pod("old", []string{"c"}, on("n1"))
 	s.attached(v.Name, "n1")
 	old, err := there.Open(t.Context(), v.Spec.CSI.VolumeHandle, "n1")
-	check(t, err)
+	testkit.Check(t, err)
 	defer old.Abort()
 	before, after := make([]byte, 4096), make([]byte, 4096)
 	copy(before, "before")
-	check(t, old.WriteDurable(before, 0))
+	testkit.Check(t, old.WriteDurable(before, 0))
 
 	s.deletePod("old")
 	s.pod("new", []string{"c"}, on("n2"))
@@ -91,7 +92,7 @@ func TestB114ForcedDetach(t *testing.T) {
 		t.Error("the node still writes")
 	}
 	now, err := there.Open(t.Context(), v.Spec.CSI.VolumeHandle, "n2")
-	check(t, err)
+	testkit.Check(t, err)
 	defer func() { _ = now.Close() }()
 	got := make([]byte, 4096)
 	if _, err := now.ReadAt(got, 0); err != nil || string(got) != string(before) {
@@ -106,7 +107,7 @@ func TestB151LateAttach(t *testing.T) {
 	s.claim("c", s.class(nil), "1Gi")
 	v := s.bound("c")
 	id := v.Spec.CSI.VolumeHandle
-	check(t, there.Delay(t.Context(), "metadata.log", id, 3*time.Second))
+	testkit.Check(t, there.Delay(t.Context(), "metadata.log", id, 3*time.Second))
 	late := s.ask(v.Name, "n1")
 	s.until("nothing is delayed", func(ctx context.Context) error { return there.Delayed(ctx, "metadata.log", id) })
 	s.takeBack(late)
@@ -120,14 +121,14 @@ func TestB151LateAttach(t *testing.T) {
 func TestB060NodeIsGone(t *testing.T) {
 	t.Parallel()
 	s := newSpace(t)
-	check(t, there.AddNode(t.Context(), s.name, "r2"))
+	testkit.Check(t, there.AddNode(t.Context(), s.name, "r2"))
 	s.claim("c", s.class(nil), "1Gi")
 	v := s.bound("c")
 	s.pod("old", []string{"c"}, on(s.name))
 	s.attached(v.Name, s.name)
 	a, err := attachment(t.Context(), v.Name, s.name)
-	check(t, err)
-	check(t, there.Client.CoreV1().Nodes().Delete(t.Context(), s.name, metav1.DeleteOptions{}))
+	testkit.Check(t, err)
+	testkit.Check(t, there.Client.CoreV1().Nodes().Delete(t.Context(), s.name, metav1.DeleteOptions{}))
 	s.deletePod("old")
 	s.takeBack(a.Name)
 	next := s.ask(v.Name, "n3")

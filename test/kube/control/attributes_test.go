@@ -11,6 +11,7 @@ import (
 	"k8s.io/apimachinery/pkg/types"
 
 	"github.com/gabion-storage/gabion/csi/driver"
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/test/kube/lab"
 )
 
@@ -18,7 +19,7 @@ import (
 func TestVolumeAttributesClass(t *testing.T) {
 	t.Parallel()
 	s := newSpace(t)
-	check(t, there.TypeDisks(t.Context()))
+	testkit.Check(t, there.TypeDisks(t.Context()))
 	silver := s.attributes(map[string]string{"iops": "1000", "replicas": "2"})
 	s.claim("c", s.class(map[string]string{"IOPS": "3000", "throughput": " 125", "fsType": "XFS"}), "1Gi",
 		func(c *corev1.PersistentVolumeClaim) { c.Spec.VolumeAttributesClassName = &silver })
@@ -59,8 +60,8 @@ func (s *space) attributes(parameters map[string]string) string {
 	c, err := classes.Create(s.Context(), &storagev1.VolumeAttributesClass{
 		ObjectMeta: metav1.ObjectMeta{GenerateName: s.name + "-"}, DriverName: driver.Name, Parameters: parameters,
 	}, metav1.CreateOptions{})
-	check(s.T, err)
-	s.Cleanup(func() { check(s.T, classes.Delete(context.Background(), c.Name, metav1.DeleteOptions{})) })
+	testkit.Check(s.T, err)
+	s.Cleanup(func() { testkit.Check(s.T, classes.Delete(context.Background(), c.Name, metav1.DeleteOptions{})) })
 	return c.Name
 }
 
@@ -68,5 +69,5 @@ func (s *space) setAttributes(claim, class string) {
 	s.Helper()
 	patch := fmt.Appendf(nil, `{"spec":{"volumeAttributesClassName":%q}}`, class)
 	_, err := there.Client.CoreV1().PersistentVolumeClaims(s.name).Patch(s.Context(), claim, types.MergePatchType, patch, metav1.PatchOptions{})
-	check(s.T, err)
+	testkit.Check(s.T, err)
 }

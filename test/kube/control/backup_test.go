@@ -3,6 +3,8 @@ package control_test
 import (
 	"encoding/json"
 	"testing"
+
+	"github.com/gabion-storage/gabion/internal/testkit"
 )
 
 // A claim is restored from the backup of a deleted one, and only in the namespace that the class
@@ -19,9 +21,9 @@ func TestRestoreAClaimFromABackup(t *testing.T) {
 	s.attached(v.Name, "n1")
 	s.write(v, "n1", 4096)
 	out, err := there.Servers[0].CLI(t.Context(), "backup", "create", v.Name, "--target", there.Backups, "--init", "-o", "json")
-	check(t, err)
+	testkit.Check(t, err)
 	var backup struct{ ID string }
-	check(t, json.Unmarshal([]byte(out), &backup))
+	testkit.Check(t, json.Unmarshal([]byte(out), &backup))
 	s.deletePod("writer")
 	s.deleteClaim("data")
 
@@ -35,11 +37,11 @@ func TestRestoreAClaimFromABackup(t *testing.T) {
 	s.pod("reader", []string{"restored"}, on("n2"))
 	s.attached(restored.Name, "n2")
 	c, err := there.Open(t.Context(), restored.Spec.CSI.VolumeHandle, "n2")
-	check(t, err)
+	testkit.Check(t, err)
 	p := make([]byte, 2*4096)
 	_, err = c.ReadAt(p, 0)
-	check(t, err)
-	check(t, c.Close())
+	testkit.Check(t, err)
+	testkit.Check(t, c.Close())
 	if p[0] != 0 || string(p[4096:4099]) != "n1\n" {
 		t.Errorf("the restored volume has %q and %q", p[:3], p[4096:4099])
 	}

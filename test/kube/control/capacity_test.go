@@ -11,6 +11,7 @@ import (
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 
 	"github.com/gabion-storage/gabion/csi/driver"
+	"github.com/gabion-storage/gabion/internal/testkit"
 )
 
 // The tests of this file fill racks, so they do not run in parallel. A server can provision 64 TiB,
@@ -104,7 +105,7 @@ func TestB139LargestVolume(t *testing.T) {
 	s.bound("part")
 	s.free(class, "r5", 40*tib)
 	_, largest, err := room(t.Context(), class, "r5")
-	check(t, err)
+	testkit.Check(t, err)
 	now := s.class(inRack, allowed("r5")) // the scheduler would not even let us try
 	s.claim("more", now, fmt.Sprint(largest+4096))
 	s.says("PersistentVolumeClaim", "more", "ProvisioningFailed")
@@ -184,7 +185,7 @@ func (s *space) grow(claim, size string) {
 	c := s.getClaim(claim)
 	c.Spec.Resources.Requests[corev1.ResourceStorage] = resource.MustParse(size)
 	_, err := there.Client.CoreV1().PersistentVolumeClaims(s.name).Update(s.Context(), c, metav1.UpdateOptions{})
-	check(s.T, err)
+	testkit.Check(s.T, err)
 }
 
 // Kubernetes enforces namespace quotas and limits itself. Claims that they reject never reach the
@@ -196,11 +197,11 @@ func TestQuota(t *testing.T) {
 	_, err := core.ResourceQuotas(s.name).Create(t.Context(), &corev1.ResourceQuota{ObjectMeta: metav1.ObjectMeta{Name: "q"}, Spec: corev1.ResourceQuotaSpec{
 		Hard: corev1.ResourceList{corev1.ResourceRequestsStorage: resource.MustParse("3Gi")},
 	}}, metav1.CreateOptions{})
-	check(t, err)
+	testkit.Check(t, err)
 	_, err = core.LimitRanges(s.name).Create(t.Context(), &corev1.LimitRange{ObjectMeta: metav1.ObjectMeta{Name: "l"}, Spec: corev1.LimitRangeSpec{
 		Limits: []corev1.LimitRangeItem{{Type: corev1.LimitTypePersistentVolumeClaim, Max: corev1.ResourceList{corev1.ResourceStorage: resource.MustParse("2Gi")}}},
 	}}, metav1.CreateOptions{})
-	check(t, err)
+	testkit.Check(t, err)
 	used := func(want string) {
 		s.until("the quota", func(ctx context.Context) error {
 			q, err := core.ResourceQuotas(s.name).Get(ctx, "q", metav1.GetOptions{})

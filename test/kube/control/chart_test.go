@@ -8,6 +8,7 @@ import (
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 
 	"github.com/gabion-storage/gabion/deploy"
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/test/kube/lab"
 )
 
@@ -15,7 +16,7 @@ import (
 func TestManifests(t *testing.T) {
 	t.Parallel()
 	applier, err := there.NewApplier()
-	check(t, err)
+	testkit.Check(t, err)
 	for name, values := range map[string]string{
 		"default":   "",
 		"insecure":  "insecure: true",
@@ -28,9 +29,9 @@ func TestManifests(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			manifests, _, err := deploy.Render(values)
-			check(t, err)
+			testkit.Check(t, err)
 			objects, err := lab.ParseManifests([]byte(manifests))
-			check(t, err)
+			testkit.Check(t, err)
 			for _, o := range objects {
 				if err := applier.Apply(t.Context(), o, true); err != nil {
 					t.Error(err)

@@ -13,6 +13,7 @@ import (
 	"k8s.io/apimachinery/pkg/types"
 
 	"github.com/gabion-storage/gabion/deploy"
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/test/kube/lab"
 )
 
@@ -22,15 +23,15 @@ func TestDrain(t *testing.T) {
 	t.Parallel()
 	s := newSpace(t)
 	manifests, _, err := deploy.Render("server: {replicas: 2, defaultReplicas: 2, nodeSelector: {gabion.dev/server: null}}")
-	check(t, err)
+	testkit.Check(t, err)
 	objects, err := lab.ParseManifests([]byte(manifests))
-	check(t, err)
+	testkit.Check(t, err)
 	applier, err := there.NewApplier()
-	check(t, err)
+	testkit.Check(t, err)
 	for _, o := range objects {
 		if o.GetName() == "gabion-server" {
 			o.SetNamespace(s.name)
-			check(t, applier.Apply(t.Context(), o, false))
+			testkit.Check(t, applier.Apply(t.Context(), o, false))
 		}
 	}
 	t.Cleanup(func() { // or its pods come again

@@ -12,6 +12,7 @@ import (
 
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
@@ -32,17 +33,17 @@ func TestEnrollment(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			pod, err := release.Pod(t.Context(), x.account, "n1")
-			check(t, err)
+			testkit.Check(t, err)
 			defer there.Client.CoreV1().Pods(lab.Namespace).Delete(t.Context(), pod.Name, metav1.DeleteOptions{})
 			token, err := release.Token(t.Context(), pod, x.audience)
-			check(t, err)
+			testkit.Check(t, err)
 			id, err := metapb.ParseIdentity(x.identity)
-			check(t, err)
+			testkit.Check(t, err)
 			_, err = api.Enroll(t.Context(), &metapb.EnrollRequest{
 				Identity: id, PublicKey: publicKey(t), Proof: &metapb.EnrollRequest_KubernetesToken{KubernetesToken: token},
 			})
 			if x.refusal == "" {
-				check(t, err)
+				testkit.Check(t, err)
 			} else if !errors.Is(err, block.ErrPermission) || !strings.Contains(err.Error(), x.refusal) || strings.Contains(err.Error(), token) {
 				t.Errorf("got %v, want a refusal with %q", err, x.refusal)
 			}
@@ -61,19 +62,19 @@ func TestEnrollment(t *testing.T) {
 // dialAnonymously returns a client that knows only the published CA.
 func dialAnonymously(t *testing.T) *client.Client {
 	trust, err := there.Client.CoreV1().ConfigMaps(lab.Namespace).Get(t.Context(), "gabion-trust", metav1.GetOptions{})
-	check(t, err)
+	testkit.Check(t, err)
 	config := &tls.Config{ServerName: "cluster.gabion.internal", RootCAs: x509.NewCertPool()}
 	config.RootCAs.AppendCertsFromPEM([]byte(trust.Data["ca.crt"]))
 	api, err := client.Dial(strings.Split(there.Addresses(), ","), client.WithTLS(socket.Fixed(config)))
-	check(t, err)
+	testkit.Check(t, err)
 	t.Cleanup(func() { api.Close() })
 	return api
 }
 
 func publicKey(t *testing.T) []byte {
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
-	check(t, err)
+	testkit.Check(t, err)
 	der, err := x509.MarshalPKIXPublicKey(key.Public())
-	check(t, err)
+	testkit.Check(t, err)
 	return der
 }

@@ -13,6 +13,7 @@ import (
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 
 	"github.com/gabion-storage/gabion/csi/driver"
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -31,7 +32,7 @@ func cell(ctx context.Context, name string) (*metapb.GetVolumeResponse, error) {
 // would.
 func (s *space) removed(v *corev1.PersistentVolume) {
 	s.Helper()
-	check(s.T, there.Client.CoreV1().PersistentVolumes().Delete(s.Context(), v.Name, metav1.DeleteOptions{}))
+	testkit.Check(s.T, there.Client.CoreV1().PersistentVolumes().Delete(s.Context(), v.Name, metav1.DeleteOptions{}))
 	s.until("the cell's volume stays in use", func(ctx context.Context) error {
 		_, err := there.API.DeleteVolume(ctx, &metapb.DeleteVolumeRequest{Volume: &metapb.VolumeRef{Id: v.Spec.CSI.VolumeHandle}})
 		return err
@@ -62,8 +63,8 @@ func TestRetainAndStaticVolume(t *testing.T) {
 			PersistentVolumeSource:        corev1.PersistentVolumeSource{CSI: &corev1.CSIPersistentVolumeSource{Driver: driver.Name, VolumeHandle: v.Spec.CSI.VolumeHandle}},
 		},
 	}, metav1.CreateOptions{})
-	check(t, err)
-	check(t, there.Client.CoreV1().PersistentVolumes().Delete(t.Context(), v.Name, metav1.DeleteOptions{}))
+	testkit.Check(t, err)
+	testkit.Check(t, there.Client.CoreV1().PersistentVolumes().Delete(t.Context(), v.Name, metav1.DeleteOptions{}))
 	s.claim("new", none, "1Gi", func(c *corev1.PersistentVolumeClaim) { c.Spec.VolumeName = static })
 	again := s.bound("new")
 	s.pod("p", []string{"new"}, on("n2"))
@@ -83,12 +84,12 @@ func TestB061DeleteInUse(t *testing.T) {
 	v := s.bound("c")
 	ref := &metapb.VolumeRef{Id: v.Spec.CSI.VolumeHandle}
 	_, err := there.API.Attach(t.Context(), &metapb.AttachRequest{Volume: ref, Node: "n5"})
-	check(t, err)
+	testkit.Check(t, err)
 	s.deleteClaim("c")
 	t.Log(s.says("PersistentVolume", v.Name, "VolumeFailedDelete", "n5"))
 	s.volume(v) // is there
 	_, err = there.API.Detach(t.Context(), &metapb.DetachRequest{Volume: ref, Node: "n5"})
-	check(t, err)
+	testkit.Check(t, err)
 }
 
 // slowClaim makes a claim whose volume takes a while to be made, and returns that volume's name.
@@ -97,7 +98,7 @@ func (s *space) slowClaim(delay time.Duration) string {
 	s.Helper()
 	s.claim("c", s.class(nil, late), "1Gi")
 	name := "pvc-" + string(s.claims[len(s.claims)-1])
-	check(s.T, there.Delay(s.Context(), "metadata.create", name, delay))
+	testkit.Check(s.T, there.Delay(s.Context(), "metadata.create", name, delay))
 	s.pod("p", []string{"c"}, on("n1"))
 	s.until("nothing is delayed", func(ctx context.Context) error { return there.Delayed(ctx, "metadata.create", name) })
 	return name
@@ -152,9 +153,9 @@ func (s *space) forbidVolumes() (allow func()) {
 	admission := there.Client.AdmissionregistrationV1()
 	policy, binding := noVolumes(s.name)
 	_, err := admission.ValidatingAdmissionPolicies().Create(s.Context(), policy, metav1.CreateOptions{})
-	check(s.T, err)
+	testkit.Check(s.T, err)
 	_, err = admission.ValidatingAdmissionPolicyBindings().Create(s.Context(), binding, metav1.CreateOptions{})
-	check(s.T, err)
+	testkit.Check(s.T, err)
 	probe := func(want bool) {
 		s.until("the policy is not in force", func(ctx context.Context) error {
 			if allowed := mayMakeVolume(ctx); allowed != want {
@@ -188,10 +189,10 @@ func TestB148CellIsDown(t *testing.T) {
 	s.claim("meanwhile", class, "1Gi")
 	t.Log(s.says("PersistentVolumeClaim", "meanwhile", "ProvisioningFailed", "server"))
 	for _, server := range there.Servers {
-		check(t, server.Launch())
+		testkit.Check(t, server.Launch())
 	}
 	for _, server := range there.Servers {
-		check(t, server.WaitReady(t.Context()))
+		testkit.Check(t, server.WaitReady(t.Context()))
 	}
 	s.bound("meanwhile")
 	s.write(v, "n1", 4096)
@@ -202,7 +203,7 @@ func TestB115ServerIsDown(t *testing.T) {
 	s := newSpace(t)
 	away := there.Servers[4]
 	away.Kill()
-	defer func() { check(t, away.Start(context.Background())) }()
+	defer func() { testkit.Check(t, away.Start(context.Background())) }()
 	s.claim("c", s.class(nil, late), "1Gi")
 	s.pod("p", []string{"c"}, on("n5"))
 	v := s.bound("c")

@@ -12,6 +12,7 @@ import (
 	"k8s.io/apimachinery/pkg/types"
 
 	"github.com/gabion-storage/gabion/deploy"
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/test/kube/lab"
 )
 
@@ -71,22 +72,22 @@ func (s *space) labelForServer(node string, set bool) {
 	}
 	patch := fmt.Appendf(nil, `{"metadata":{"labels":{%q:%s}}}`, s.serverLabel(), value)
 	_, err := there.Client.CoreV1().Nodes().Patch(s.Context(), node, types.MergePatchType, patch, metav1.PatchOptions{})
-	check(s.T, err)
+	testkit.Check(s.T, err)
 }
 
 // installServers applies the servers' objects of the chart.
 func (s *space) installServers(replicas int) {
 	s.Helper()
 	manifests, _, err := deploy.Render(fmt.Sprintf(`server: {replicas: %d, nodeSelector: {gabion.dev/server: null, %s: "true"}}`, replicas, s.serverLabel()))
-	check(s.T, err)
+	testkit.Check(s.T, err)
 	objects, err := lab.ParseManifests([]byte(manifests))
-	check(s.T, err)
+	testkit.Check(s.T, err)
 	applier, err := there.NewApplier()
-	check(s.T, err)
+	testkit.Check(s.T, err)
 	for _, o := range objects {
 		if o.GetName() == "gabion-server" && o.GetNamespace() != "" {
 			o.SetNamespace(s.name)
-			check(s.T, applier.Apply(s.Context(), o, false))
+			testkit.Check(s.T, applier.Apply(s.Context(), o, false))
 		}
 	}
 }

@@ -7,6 +7,8 @@ import (
 	"testing"
 
 	corev1 "k8s.io/api/core/v1"
+
+	"github.com/gabion-storage/gabion/internal/testkit"
 )
 
 // asDevice gives a pod its one claim as a raw device.
@@ -32,13 +34,13 @@ func TestReadWriteMany(t *testing.T) {
 		s.attached(v.Name, node)
 	}
 	source, err := there.Open(t.Context(), v.Spec.CSI.VolumeHandle, "n1")
-	check(t, err)
+	testkit.Check(t, err)
 	defer source.Abort()
 	target, err := there.Open(t.Context(), v.Spec.CSI.VolumeHandle, "n2")
-	check(t, err)
+	testkit.Check(t, err)
 	defer target.Abort()
 	data, got := bytes.Repeat([]byte{1}, 4096), make([]byte, 4096)
-	check(t, source.WriteDurable(data, 0))
+	testkit.Check(t, source.WriteDurable(data, 0))
 	if _, err := target.ReadAt(got, 0); err != nil || !bytes.Equal(got, data) {
 		t.Errorf("the second node reads %x: %v", got[:4], err)
 	}
@@ -53,5 +55,5 @@ func TestReadWriteMany(t *testing.T) {
 	if err := source.WriteDurable(data, 0); err == nil {
 		t.Error("the first node still writes")
 	}
-	check(t, target.WriteDurable(data, 4096))
+	testkit.Check(t, target.WriteDurable(data, 4096))
 }

@@ -7,6 +7,7 @@ import (
 	corev1 "k8s.io/api/core/v1"
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/test/kube/lab"
 )
 
@@ -27,7 +28,7 @@ func TestSnapshotAndClone(t *testing.T) {
 	s.attached(v.Name, "n1")
 	s.write(v, "n1", 0)
 	taken, err := there.Snapshot(t.Context(), s.name, "taken", "data")
-	check(t, err)
+	testkit.Check(t, err)
 	if size := taken.Status.RestoreSize; size == nil || size.Value() != 1<<30 || taken.Status.CreationTime == nil {
 		t.Errorf("%+v", taken.Status)
 	}
@@ -37,7 +38,7 @@ func TestSnapshotAndClone(t *testing.T) {
 	restored, cloned := s.bound("restored"), s.bound("cloned")
 	s.deletePod("writer")
 	s.deleteClaim("data")
-	check(t, there.Snapshots.SnapshotV1().VolumeSnapshots(s.name).Delete(t.Context(), "taken", metav1.DeleteOptions{}))
+	testkit.Check(t, there.Snapshots.SnapshotV1().VolumeSnapshots(s.name).Delete(t.Context(), "taken", metav1.DeleteOptions{}))
 	s.until("the volume or the snapshot is still there", func(ctx context.Context) error {
 		if err := gone(ctx, v.Name); err != nil {
 			return err
@@ -53,11 +54,11 @@ func TestSnapshotAndClone(t *testing.T) {
 		later bool // it has what was written later
 	}{{"restored", restored, false}, {"cloned", cloned, true}} {
 		c, err := there.Open(t.Context(), x.v.Spec.CSI.VolumeHandle, "n2")
-		check(t, err)
+		testkit.Check(t, err)
 		p := make([]byte, 2*4096)
 		_, err = c.ReadAt(p, 0)
-		check(t, err)
-		check(t, c.Close())
+		testkit.Check(t, err)
+		testkit.Check(t, c.Close())
 		if p[0] != 'n' || (p[4096] == 'n') != x.later {
 			t.Errorf("%s: %q and %q", x.what, p[:3], p[4096:4099])
 		}

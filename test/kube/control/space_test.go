@@ -17,6 +17,7 @@ import (
 	"k8s.io/apimachinery/pkg/types"
 
 	"github.com/gabion-storage/gabion/csi/driver"
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/test/kube/lab"
 )
@@ -33,7 +34,7 @@ type space struct {
 func newSpace(t *testing.T) *space {
 	t.Helper()
 	ns, err := there.Client.CoreV1().Namespaces().Create(t.Context(), &corev1.Namespace{ObjectMeta: metav1.ObjectMeta{GenerateName: "test-"}}, metav1.CreateOptions{})
-	check(t, err)
+	testkit.Check(t, err)
 	s := &space{T: t, name: ns.Name}
 	t.Cleanup(func() {
 		if err := s.empty(context.Background()); err != nil {
@@ -47,13 +48,6 @@ func newSpace(t *testing.T) *space {
 		}
 	})
 	return s
-}
-
-func check(t *testing.T, err error) {
-	t.Helper()
-	if err != nil {
-		t.Fatal(err)
-	}
 }
 
 // until waits until a check returns no error.
@@ -76,7 +70,7 @@ func (s *space) class(parameters map[string]string, change ...func(*storagev1.St
 		f(c)
 	}
 	c, err := there.Client.StorageV1().StorageClasses().Create(s.Context(), c, metav1.CreateOptions{})
-	check(s.T, err)
+	testkit.Check(s.T, err)
 	s.classes = append(s.classes, c.Name)
 	return c.Name
 }
@@ -98,20 +92,20 @@ func (s *space) claim(name, class, size string, change ...func(*corev1.Persisten
 		f(c)
 	}
 	c, err := there.Client.CoreV1().PersistentVolumeClaims(s.name).Create(s.Context(), c, metav1.CreateOptions{})
-	check(s.T, err)
+	testkit.Check(s.T, err)
 	s.claims = append(s.claims, c.UID)
 }
 
 func (s *space) getClaim(name string) *corev1.PersistentVolumeClaim {
 	s.Helper()
 	c, err := there.Client.CoreV1().PersistentVolumeClaims(s.name).Get(s.Context(), name, metav1.GetOptions{})
-	check(s.T, err)
+	testkit.Check(s.T, err)
 	return c
 }
 
 func (s *space) deleteClaim(name string) {
 	s.Helper()
-	check(s.T, there.Client.CoreV1().PersistentVolumeClaims(s.name).Delete(s.Context(), name, metav1.DeleteOptions{}))
+	testkit.Check(s.T, there.Client.CoreV1().PersistentVolumeClaims(s.name).Delete(s.Context(), name, metav1.DeleteOptions{}))
 }
 
 // bound waits until a claim has its volume.
@@ -125,7 +119,7 @@ func (s *space) bound(name string) *corev1.PersistentVolume {
 		return err
 	})
 	v, err := there.Client.CoreV1().PersistentVolumes().Get(s.Context(), s.getClaim(name).Spec.VolumeName, metav1.GetOptions{})
-	check(s.T, err)
+	testkit.Check(s.T, err)
 	return v
 }
 
@@ -133,7 +127,7 @@ func (s *space) bound(name string) *corev1.PersistentVolume {
 func (s *space) volume(v *corev1.PersistentVolume) *metapb.GetVolumeResponse {
 	s.Helper()
 	r, err := there.API.GetVolume(s.Context(), &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Id: v.Spec.CSI.VolumeHandle}})
-	check(s.T, err)
+	testkit.Check(s.T, err)
 	return r
 }
 
@@ -151,7 +145,7 @@ func (s *space) pod(name string, claims []string, change ...func(*corev1.Pod)) {
 		f(p)
 	}
 	_, err := there.Client.CoreV1().Pods(s.name).Create(s.Context(), p, metav1.CreateOptions{})
-	check(s.T, err)
+	testkit.Check(s.T, err)
 }
 
 // on selects a pod's node by label, as users do; the scheduler decides.
@@ -162,7 +156,7 @@ func on(node string) func(*corev1.Pod) {
 func (s *space) deletePod(name string) {
 	s.Helper()
 	now := int64(0) // no kubelet will say that it ended
-	check(s.T, there.Client.CoreV1().Pods(s.name).Delete(s.Context(), name, metav1.DeleteOptions{GracePeriodSeconds: &now}))
+	testkit.Check(s.T, there.Client.CoreV1().Pods(s.name).Delete(s.Context(), name, metav1.DeleteOptions{GracePeriodSeconds: &now}))
 }
 
 // scheduled waits until a pod has a node.
@@ -266,7 +260,7 @@ func (s *space) leftover(ctx context.Context) error {
 func (s *space) write(v *corev1.PersistentVolume, node string, offset int64) {
 	s.Helper()
 	c, err := there.Open(s.Context(), v.Spec.CSI.VolumeHandle, node)
-	check(s.T, err)
+	testkit.Check(s.T, err)
 	defer func() { _ = c.Close() }()
-	check(s.T, c.WriteDurable([]byte(strings.Repeat(node+"\n", 4096)[:4096]), offset))
+	testkit.Check(s.T, c.WriteDurable([]byte(strings.Repeat(node+"\n", 4096)[:4096]), offset))
 }

@@ -13,6 +13,7 @@ import (
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 	"k8s.io/apimachinery/pkg/types"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/test/cluster"
 	"github.com/gabion-storage/gabion/test/kube/lab"
 )
@@ -31,54 +32,54 @@ func TestSwitchToTLS(t *testing.T) {
 	t.Parallel()
 	s := newSpace(t)
 	ctx, release := t.Context(), there.Release(s.name)
-	check(t, release.Apply(ctx, accountsOnly))
+	testkit.Check(t, release.Apply(ctx, accountsOnly))
 	first := s.server("n1", "")
 	upgraded := first.Flags
 	first.Flags = []string{"--insecure"}
-	check(t, first.Start(ctx))
-	check(t, first.Stop())
+	testkit.Check(t, first.Start(ctx))
+	testkit.Check(t, first.Stop())
 	first.Flags = upgraded
-	check(t, first.Start(ctx))
+	testkit.Check(t, first.Start(ctx))
 	s.publishes("off")
 	second := s.server("n2", first.MetadataAddress())
-	check(t, second.Start(ctx))
+	testkit.Check(t, second.Start(ctx))
 	plugin, probe := s.controller(first)
 	s.until("the plugin does not reach the plain cluster", probe)
 
 	for _, command := range []string{"enable", "require"} {
 		s.until("gabion tls "+command, func(ctx context.Context) error {
-			check(t, probe(t.Context()))
+			testkit.Check(t, probe(t.Context()))
 			_, err := first.CLI(ctx, "tls", command)
 			return err
 		})
 	}
-	check(t, probe(ctx))
+	testkit.Check(t, probe(ctx))
 	if log := plugin.Log(); strings.Count(log, `"starting"`) != 1 || strings.Count(log, `"enrolled"`) != 1 {
 		t.Errorf("the plugin must start and enroll once:\n%s", log)
 	}
 	s.publishes("required")
 	third := s.server("n3", first.MetadataAddress())
-	check(t, third.Start(ctx))
+	testkit.Check(t, third.Start(ctx))
 
 	// The ConfigMap survives an upgrade, and a server without a quorum restores it.
 	for _, server := range []*cluster.Server{first, second, third} {
 		server.Kill()
 	}
-	check(t, release.Apply(ctx, accountsOnly))
+	testkit.Check(t, release.Apply(ctx, accountsOnly))
 	s.publishes("required")
 	_, err := there.Client.CoreV1().ConfigMaps(s.name).Patch(ctx, "gabion-trust", types.StrategicMergePatchType, []byte(`{"data":null}`), metav1.PatchOptions{})
-	check(t, err)
+	testkit.Check(t, err)
 	s.publishes("")
-	check(t, third.Launch())
+	testkit.Check(t, third.Launch())
 	s.publishes("required")
 }
 
 // server configures a server of the release in the test's namespace.
 func (s *space) server(node, join string) *cluster.Server {
 	flags, err := there.Release(s.name).ServerFlags(s.Context(), node)
-	check(s.T, err)
+	testkit.Check(s.T, err)
 	server, err := cluster.New(cluster.Options{Binary: there.Servers[0].Binary, Dir: s.TempDir(), Node: node, Join: join, Flags: flags})
-	check(s.T, err)
+	testkit.Check(s.T, err)
 	s.Cleanup(server.Kill)
 	return server
 }
@@ -87,15 +88,15 @@ func (s *space) server(node, join string) *cluster.Server {
 func (s *space) controller(server *cluster.Server) (plugin *lab.Process, probe func(context.Context) error) {
 	release, dir := there.Release(s.name), s.TempDir()
 	pod, err := release.Pod(s.Context(), "gabion-controller", "n1")
-	check(s.T, err)
+	testkit.Check(s.T, err)
 	flags, err := release.Flags(s.Context(), pod)
-	check(s.T, err)
+	testkit.Check(s.T, err)
 	endpoint := "unix://" + filepath.Join(dir, "csi.sock")
 	line := []string{server.Binary, "csi", "--mode=controller", "--node=" + pod.Name, "--state=" + dir, "--endpoint=" + endpoint, "--server=" + server.MetadataAddress()}
 	plugin = there.Run(pod.Name, append(line, flags...)...)
 	s.Cleanup(plugin.Stop)
 	conn, err := grpc.NewClient(endpoint, grpc.WithTransportCredentials(insecure.NewCredentials()))
-	check(s.T, err)
+	testkit.Check(s.T, err)
 	s.Cleanup(func() { conn.Close() })
 	return plugin, func(ctx context.Context) error {
 		_, err := csi.NewControllerClient(conn).ListVolumes(ctx, &csi.ListVolumesRequest{})

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/loopdisk"
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 	imagestore "github.com/gabion-storage/gabion/server/image"
 	"github.com/gabion-storage/gabion/server/vfs"
@@ -13,23 +14,16 @@ import (
 
 const mib = 1 << 20
 
-func check(t *testing.T, err error) {
-	t.Helper()
-	if err != nil {
-		t.Fatal(err)
-	}
-}
-
 // dataFile creates an image and opens its data file.
 func dataFile(t *testing.T, d *imagestore.Disk, path string, n byte) vfs.File {
 	t.Helper()
 	_, err := d.CreateImage(imagestore.Description{ID: id(n), Size: 128 * mib})
-	check(t, err)
+	testkit.Check(t, err)
 	dir, err := vfs.OS{}.OpenDir(filepath.Join(path, "volumes", id(n).String()))
-	check(t, err)
+	testkit.Check(t, err)
 	defer dir.Close()
 	f, err := dir.Open("head.img", 0)
-	check(t, err)
+	testkit.Check(t, err)
 	t.Cleanup(func() { _ = f.Close() })
 	return f
 }
@@ -38,20 +32,20 @@ func TestRealXFS(t *testing.T) {
 	_, point := loopdisk.MountTemp(t, "xfs")
 	c := imagestore.Config{Path: point, Cluster: block.ClusterID{UUID: block.UUID{1}}, Geometry: block.Geometry{ExtentSize: 4 * mib}}
 	_, err := imagestore.Init(vfs.OS{}, c.Path, c.Cluster, c.Geometry)
-	check(t, err)
+	testkit.Check(t, err)
 	d, err := imagestore.Open(vfs.OS{}, c)
-	check(t, err)
+	testkit.Check(t, err)
 	defer d.Close()
 	source, snapshot := dataFile(t, d, c.Path, 1), dataFile(t, d, c.Path, 2)
 	empty, err := d.Usage()
-	check(t, err)
+	testkit.Check(t, err)
 	m := New(c.Geometry, func(block.VolumeID) []block.VolumeID { return d.Images() })
 	measure := func(when string) (ofSource, ofSnapshot *Space) {
 		t.Helper()
 		m.Measure(d, time.Hour)
 		_, spaces := m.Measure(d, time.Hour)
 		now, err := d.Usage()
-		check(t, err)
+		testkit.Check(t, err)
 		ofSource, ofSnapshot = spaces[id(1)], spaces[id(2)]
 		taken, charged := empty.Available-now.Available, ofSource.Charged+ofSnapshot.Charged
 		t.Logf("%s: %d bytes taken, %d charged: %+v, %+v", when, taken, charged, ofSource, ofSnapshot)
@@ -62,7 +56,7 @@ func TestRealXFS(t *testing.T) {
 	}
 	write := func(off int64, n int) {
 		_, err := source.WriteAt(make([]byte, n), off)
-		check(t, err)
+		testkit.Check(t, err)
 	}
 
 	write(48*mib, 48*mib)
@@ -70,22 +64,22 @@ func TestRealXFS(t *testing.T) {
 	if got, _ := measure("before write-back"); !got.Equal(want) {
 		t.Errorf("want %+v", want)
 	}
-	check(t, snapshot.CloneRange(source, 0, 128*mib))
+	testkit.Check(t, snapshot.CloneRange(source, 0, 128*mib))
 	want = &Space{0, 24 * mib, []RunSpace{{0, 8 * mib}, {1, 16 * mib}}}
 	if a, b := measure("cloned"); !a.Equal(want) || !b.Equal(want) {
 		t.Errorf("want %+v", want)
 	}
-	check(t, source.(vfs.Unsharer).SetCopySize(128<<10)) // as under a heavy writer
+	testkit.Check(t, source.(vfs.Unsharer).SetCopySize(128<<10)) // as under a heavy writer
 	const overwritten = 4 * batchExtents
 	for i := range int64(overwritten) {
 		write(48*mib+i*8*page, page)
 	}
 	measure("with copy-on-write reservations")
-	check(t, source.Sync())
+	testkit.Check(t, source.Sync())
 	if a, b := measure("written back"); a.Exclusive < overwritten*page || b.Exclusive != overwritten*page {
 		t.Errorf("want %d exclusive bytes", overwritten*page)
 	}
-	check(t, source.PunchHole(0, 128*mib))
+	testkit.Check(t, source.PunchHole(0, 128*mib))
 	if _, b := measure("trimmed"); b.Exclusive != 48*mib {
 		t.Error("want all of the snapshot exclusive")
 	}

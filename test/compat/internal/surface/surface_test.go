@@ -11,6 +11,8 @@ import (
 
 	"google.golang.org/protobuf/encoding/prototext"
 	"google.golang.org/protobuf/types/descriptorpb"
+
+	"github.com/gabion-storage/gabion/internal/testkit"
 )
 
 // edit replaces text in a released description. want is part of the break that this must cause.
@@ -35,21 +37,14 @@ func by(describe func(string) Surface) func(released, current string) []string {
 	return func(released, current string) []string { return Breaks(describe(released), describe(current)) }
 }
 
-func check(t *testing.T, err error) {
-	t.Helper()
-	if err != nil {
-		t.Fatal(err)
-	}
-}
-
 // typeCheck takes Go declarations, with ' for `.
 func typeCheck(t *testing.T, source string) *types.Info {
 	files := token.NewFileSet()
 	file, err := parser.ParseFile(files, "", "package p\n"+strings.ReplaceAll(source, "'", "`"), 0)
-	check(t, err)
+	testkit.Check(t, err)
 	info := &types.Info{Types: map[ast.Expr]types.TypeAndValue{}, Defs: map[*ast.Ident]types.Object{}}
 	_, err = new(types.Config).Check("p", files, []*ast.File{file}, info)
-	check(t, err)
+	testkit.Check(t, err)
 	return info
 }
 
@@ -59,7 +54,7 @@ func TestFlags(t *testing.T) {
 		{"Name": "all", "Type": "bool", "Default": "false", "Implied": "true"}]}]}`,
 		by(func(text string) Surface {
 			var root Command
-			check(t, json.Unmarshal([]byte(text), &root))
+			testkit.Check(t, json.Unmarshal([]byte(text), &root))
 			return Flags(root)
 		}), []edit{
 			{`"Flags": [`, `"Flags": [{"Name": "new"},`, compatible},
@@ -82,7 +77,7 @@ func TestProto(t *testing.T) {
 		service {name: "S" method {name: "Get" input_type: "M" output_type: "M"}}}`,
 		by(func(text string) Surface {
 			var set descriptorpb.FileDescriptorSet
-			check(t, prototext.Unmarshal([]byte(text), &set))
+			testkit.Check(t, prototext.Unmarshal([]byte(text), &set))
 			return Proto(&set)
 		}), []edit{
 			{`a.proto`, `b.proto`, compatible},
@@ -107,7 +102,7 @@ gabion_seconds_bucket{le="0.5"} 1
 go_threads 1
 `, by(func(text string) Surface {
 		s := Surface{}
-		check(t, s.AddScrape(text))
+		testkit.Check(t, s.AddScrape(text))
 		return s
 	}), []edit{
 		{`Words`, `Other words`, compatible},
@@ -141,7 +136,7 @@ func TestJSON(t *testing.T) {
 	checkEdits(t, `{"id": "a", "used": 1, "members": [{"state": "in"}, {"state": "out"}], "list": []} {"size": 4096}`,
 		by(func(text string) Surface {
 			s := Surface{}
-			check(t, s.AddJSON("show", text, Volatile{Value: []string{"id"}, Presence: []string{"used"}}))
+			testkit.Check(t, s.AddJSON("show", text, Volatile{Value: []string{"id"}, Presence: []string{"used"}}))
 			return s
 		}), []edit{
 			{`"a"`, `"b"`, compatible},
@@ -177,7 +172,7 @@ func TestShapes(t *testing.T) {
 func TestChartDefaults(t *testing.T) {
 	checkEdits(t, `server: {replicas: 3, selector: {}} # words`, by(func(text string) Surface {
 		s, err := ChartDefaults(text)
-		check(t, err)
+		testkit.Check(t, err)
 		return s
 	}), []edit{
 		{`} # words`, `, new: 1}`, compatible},
@@ -196,7 +191,7 @@ func TestChartSchema(t *testing.T) {
 		"definitions": {"arg": {"pattern": "^-"}}}`,
 		func(released, current string) []string {
 			breaks, err := SchemaBreaks(released, current)
-			check(t, err)
+			testkit.Check(t, err)
 			return breaks
 		}, []edit{
 			{`Words`, `Other words`, compatible},
