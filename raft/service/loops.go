@@ -25,7 +25,10 @@ func (s *Service) initLeader() {
 	s.clones = &leader.CloneCollector{Env: env}
 	s.scrubs = &leader.ScrubScheduler{Env: env, Interval: c.ScrubInterval}
 	s.corruption = &leader.CorruptionMonitor{Env: env, Limit: c.CorruptionLimit, Spacing: c.IncidentSpacing, OnDrain: s.mover.Wake}
-	s.recovery = &leader.Recovery{Env: env, ListImages: s.askToListImages}
+	s.recovery = &leader.Recovery{Env: env, ListImages: s.askToListImages, Term: func() uint64 {
+		state, _ := s.consensus.Leadership()
+		return state.Term
+	}}
 }
 
 // startLoops starts the goroutines that DESIGN.md lists.

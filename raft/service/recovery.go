@@ -31,7 +31,7 @@ func (s *Service) GetRecovery(ctx context.Context, in *metapb.GetRecoveryRequest
 		return nil, err
 	}
 	out := &metapb.GetRecoveryResponse{Epoch: v.Epoch()}
-	inv, pending := s.inventory(v)
+	inv, pending := s.recovery.Inventory(v)
 	for _, vol := range v.Closed(in.GetAfter(), closedPerPage+1) {
 		if out.More = len(out.Volumes) == closedPerPage; out.More {
 			break
@@ -54,7 +54,7 @@ func (s *Service) AcceptLoss(ctx context.Context, in *metapb.AcceptLossRequest) 
 	if err != nil || vol.GetRecovery() == nil {
 		return &metapb.AcceptLossResponse{}, err
 	}
-	inv, pending := s.inventory(v)
+	inv, pending := s.recovery.Inventory(v)
 	if len(pending) > 0 {
 		return nil, fmt.Errorf("%w: the leader is still listing %s: try again", block.ErrUnavailable, text.Count(len(pending), "disk"))
 	}
@@ -108,11 +108,6 @@ func (s *Service) ListImages(ctx context.Context, in *metapb.ListImagesRequest) 
 		return nil, fmt.Errorf("%w: this server's state is of metadata epoch %d, not %d", block.ErrUnavailable, epoch, in.GetEpoch())
 	}
 	return s.config.ListImages(ctx, in)
-}
-
-func (s *Service) inventory(v *metadata.View) (inv inventory.Inventory, pending map[string]bool) {
-	state, _ := s.consensus.Leadership()
-	return s.recovery.Inventory(v, state.Term)
 }
 
 func (s *Service) askToListImages(ctx context.Context, n *metapb.Node, in *metapb.ListImagesRequest) (*metapb.ListImagesResponse, error) {

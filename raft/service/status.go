@@ -42,8 +42,10 @@ func (s *Service) GetStatus(ctx context.Context, _ *metapb.GetStatusRequest) (*m
 			Standings: map[string]consensus.Standing{own: s.consensus.Standing(own)}, Unconfirmed: err,
 		})
 	} else {
-		in := s.observeWork(v)
-		in.DrainObstacles = s.corruption.Obstacles(v)
+		in := s.observe(v)
+		s.addPlan(in)
+		s.addInventory(in)
+		in.DrainObstacles, in.AwaitedClients = s.corruption.Obstacles(v), access.AwaitedClients(v.Security(), in.Now)
 		out = in.Status(s.quorum(v))
 	}
 	snapshots, trust := int64(v.Snapshots()), s.security.NewestTrust(v)
@@ -65,16 +67,16 @@ func (s *Service) observe(v *metadata.View) *diagnosis.Input {
 	}
 }
 
-// observeWork is like observe, with the leader's work.
-func (s *Service) observeWork(v *metadata.View) *diagnosis.Input {
-	in := s.observe(v)
-	in.Plan, _ = s.mover.CurrentPlan(v)
-	in.Estimates, in.AwaitedClients = s.meter.Estimates(), access.AwaitedClients(v.Security(), in.Now)
-	if v.Epoch() > 0 { // only a recovered cluster has closed volumes
-		inv, pending := s.inventory(v)
+func (s *Service) addPlan(in *diagnosis.Input) {
+	in.Plan, _ = s.mover.CurrentPlan(in.View)
+	in.Estimates = s.meter.Estimates()
+}
+
+func (s *Service) addInventory(in *diagnosis.Input) {
+	if in.View.Epoch() > 0 { // only a recovered cluster has closed volumes
+		inv, pending := s.recovery.Inventory(in.View)
 		in.Inventory, in.UnlistedDisks = inv, len(pending)
 	}
-	return in
 }
 
 // Census is the part of the cluster's health that only the leader knows, for its metrics. Unlike

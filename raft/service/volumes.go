@@ -195,7 +195,13 @@ func (s *Service) GetVolume(ctx context.Context, in *metapb.GetVolumeRequest) (*
 }
 
 func (s *Service) volumeConditions(v *metadata.View, id block.VolumeID) []*metapb.Condition {
-	in := s.observeWork(v)
+	in := s.observe(v)
+	switch vol := v.Volume(id); { // the inventory and the plan cost time
+	case vol.GetRecovery() != nil:
+		s.addInventory(in)
+	case !vol.GetSource().GetPending() && !vol.GetRevert().GetPending():
+		s.addPlan(in)
+	}
 	up := func(node string) bool { return in.Nodes.ShownUp(v, node) }
 	var successor *metapb.Node
 	if primary := v.Grant(id).GetNode(); primary != "" && !up(primary) {

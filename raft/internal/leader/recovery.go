@@ -26,6 +26,8 @@ const (
 // proves. Nothing writes to the images of a closed volume, so a new leader finds the same.
 type Recovery struct {
 	Env
+	// Term returns the current Raft term, which may change during a round.
+	Term func() uint64
 	// ListImages returns a page of the images on one of a node's disks.
 	ListImages func(context.Context, *metapb.Node, *metapb.ListImagesRequest) (*metapb.ListImagesResponse, error)
 
@@ -52,7 +54,7 @@ func (r *Recovery) Round(ctx context.Context, term uint64) {
 	}
 	listed := r.listDisks(ctx, term)
 	if index := r.View().Index(); listed || index != r.idleAt {
-		if r.idleAt = 0; r.commitInventory(ctx, term) {
+		if r.idleAt = 0; r.commitInventory(ctx) {
 			r.idleAt = index
 		}
 	}
@@ -125,8 +127,8 @@ func (r *Recovery) listDisk(lifetime context.Context, v *metadata.View, id block
 
 // Inventory returns the listings of the disks that are reachable now. pending has the reachable
 // disks that this leader may yet list, for example when their server has started.
-func (r *Recovery) Inventory(v *metadata.View, term uint64) (inv inventory.Inventory, pending map[string]bool) {
-	reachable := r.reachableDisks(v)
+func (r *Recovery) Inventory(v *metadata.View) (inv inventory.Inventory, pending map[string]bool) {
+	reachable, term := r.reachableDisks(v), r.Term()
 	inv, pending = inventory.Inventory{}, map[string]bool{}
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -145,9 +147,9 @@ func (r *Recovery) Inventory(v *metadata.View, term uint64) (inv inventory.Inven
 
 // commitInventory adopts the volumes that only the disks know, and opens those that they prove. It
 // reports whether nothing more can be done before the state changes.
-func (r *Recovery) commitInventory(ctx context.Context, term uint64) (done bool) {
+func (r *Recovery) commitInventory(ctx context.Context) (done bool) {
 	v := r.View()
-	inv, pending := r.Inventory(v, term)
+	inv, pending := r.Inventory(v)
 	done = true
 	for _, stranger := range inv.Strangers(v) {
 		if stranger.Adopt != nil {
