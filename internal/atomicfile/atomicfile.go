@@ -88,9 +88,5 @@ func SyncDir(path string) error {
 	if err != nil {
 		return err
 	}
-	defer dir.Close()
-	if err := dir.Sync(); !errors.Is(err, syscall.EINVAL) { // some network file systems have no such call
-		return err
-	}
-	return nil
+	return errors.Join(dir.Sync(), dir.Close())
 }

@@ -39,7 +39,7 @@ func openDir(root string, create, force bool) (*dirStore, error) {
 		if err := os.MkdirAll(root, 0o700); err != nil {
 			return nil, fileError(err)
 		}
-		if err := atomicfile.SyncDir(filepath.Dir(root)); err != nil {
+		if err := syncDir(filepath.Dir(root)); err != nil {
 			return nil, fileError(err)
 		}
 	}
@@ -175,7 +175,7 @@ func (d *dirStore) writeOnce(key string, data []byte, publish func(from, to stri
 	// The process that made the directories may not have synced them yet.
 	for key != "." {
 		key = path.Dir(key)
-		if err := atomicfile.SyncDir(d.path(key)); err != nil {
+		if err := syncDir(d.path(key)); err != nil {
 			return err
 		}
 	}
@@ -191,7 +191,7 @@ func (d *dirStore) remove(ctx context.Context, key string) error {
 	}
 	// Data that returns after a power failure is only garbage, but a record must stay deleted.
 	if !strings.HasPrefix(key, dataRoot) {
-		if err := atomicfile.SyncDir(d.path(path.Dir(key))); err != nil && !errors.Is(err, fs.ErrNotExist) {
+		if err := syncDir(d.path(path.Dir(key))); err != nil && !errors.Is(err, fs.ErrNotExist) {
 			return fileError(err)
 		}
 	}
@@ -266,4 +266,12 @@ func fileError(err error) error {
 		sentinel = block.ErrInvalid
 	}
 	return fmt.Errorf("%w: %v", sentinel, err)
+}
+
+// syncDir accepts the network file systems that cannot sync a directory.
+func syncDir(name string) error {
+	if err := atomicfile.SyncDir(name); !errors.Is(err, syscall.EINVAL) {
+		return err
+	}
+	return nil
 }
