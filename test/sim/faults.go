@@ -335,11 +335,15 @@ func (f *faults) grantAnew() {
 // healthy, without metadata, frozen, or partitioned.
 func (f *faults) succeed() {
 	p, o := f.primary(), f.anyServer()
-	if o == p || !o.up || o.frozen || !f.mayPartition() {
+	if o == p || !o.up || o.frozen {
 		return
 	}
-	lasts := f.between(10*time.Millisecond, 8*time.Second)
-	switch f.rand.IntN(4) {
+	lasts, fault := f.between(10*time.Millisecond, 8*time.Second), f.rand.IntN(4)
+	if !f.mayPartition() {
+		fault = 0
+	}
+	f.parted = true
+	switch fault {
 	case 0:
 	case 1:
 		if p == f.frail() {

@@ -25,7 +25,7 @@ type ledger struct {
 	reached map[*block.Request][]*disk       // by writes that are not answered yet
 	records map[*disk]durableRecord
 	cut     block.Generation // of the attempt that created a clone; earlier ones have other content
-	stamp   uint64           // the highest that a replica has stored
+	stamps  map[*disk]uint64 // the highest that each replica may have stored
 	// excused means that a disk has lost or given up its record, so some groups may be unproven.
 	excused bool
 }
@@ -46,7 +46,7 @@ func (n *network) ledger(id block.VolumeID) *ledger {
 	if n.ledgers[id] == nil {
 		n.ledgers[id] = &ledger{
 			written: map[block.RunIndex]time.Duration{}, flushed: map[block.RunIndex]bool{}, lacking: map[holding]bool{},
-			reached: map[*block.Request][]*disk{}, records: map[*disk]durableRecord{},
+			reached: map[*block.Request][]*disk{}, records: map[*disk]durableRecord{}, stamps: map[*disk]uint64{},
 		}
 	}
 	return n.ledgers[id]

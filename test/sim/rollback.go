@@ -2,6 +2,7 @@ package sim
 
 import (
 	"context"
+	"maps"
 	"slices"
 
 	"github.com/gabion-storage/gabion/cmd/adapt"
@@ -18,10 +19,9 @@ func (v *volume) storeStamp(a primary.StoreStamp) {
 	v.call(records, m, func() error {
 		err := memberOf(m).StoreStamp(context.Background(), g, a.Stamp)
 		v.tracef("disk %d: stamp %d: %s", diskOf(m), a.Stamp, outcome(err))
-		delete(v.net.ledger(v.id).records, memberOf(m).disk)
-		if err == nil {
-			v.net.ledger(v.id).stamp = max(v.net.ledger(v.id).stamp, uint64(a.Stamp))
-		}
+		l, d := v.net.ledger(v.id), memberOf(m).disk
+		delete(l.records, d)
+		l.stamps[d] = max(l.stamps[d], uint64(a.Stamp)) // a failed call may have stored it too
 		return err
 	}, func(err error) { v.event(func(c *primary.Core) { c.StampStored(a, err) }) })
 }
@@ -55,11 +55,11 @@ func (k backupKind) String() string {
 
 // backup is an earlier state of some disks of one host.
 type backup struct {
-	host  *host
-	kind  backupKind
-	disks []*disk
-	mems  []*vfstest.Mem
-	stamp uint64 // in a random run, the volume's highest stamp at the time
+	host   *host
+	kind   backupKind
+	disks  []*disk
+	mems   []*vfstest.Mem
+	stamps map[*disk]uint64 // in a random run, those of the volume's replicas at the time
 }
 
 func (h *host) backUp(kind backupKind, disks ...*disk) *backup {
@@ -112,7 +112,7 @@ func (f *faults) backUp() {
 		}
 		if !slices.ContainsFunc(disks, func(d *disk) bool { return d.id.IsZero() }) {
 			b := s.host.backUp(backupKind(f.rand.IntN(int(backupKinds))), disks...)
-			b.stamp = f.net.ledger(f.id).stamp
+			b.stamps = maps.Clone(f.net.ledger(f.id).stamps)
 			f.past.backups = append(f.past.backups, b)
 		}
 	}
@@ -143,7 +143,8 @@ func (f *faults) rollBack() {
 // witnessed reports whether the metadata has a later stamp for every replica in the backup.
 func (f *faults) witnessed(b *backup) bool {
 	return !slices.ContainsFunc(f.view().Members(f.id), func(m *metapb.Member) bool {
-		return m.Stamp <= b.stamp && slices.Contains(b.disks, f.net.disk(diskID(m.DiskId)))
+		d := f.net.disk(diskID(m.DiskId))
+		return m.Stamp <= b.stamps[d] && slices.Contains(b.disks, d)
 	})
 }
 
