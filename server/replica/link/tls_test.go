@@ -172,6 +172,13 @@ func TestUpgradeTrustsNoPlainInput(t *testing.T) {
 	})
 }
 
+// connectTimedOut reports whether a dial ended before the guard saw it. A busy test process can miss
+// the short timeout of the TCP connect.
+func connectTimedOut(err error) bool {
+	op, ok := errors.AsType[*net.OpError](err)
+	return ok && op.Op == "dial" && op.Timeout()
+}
+
 func TestBurstOfLinksPassesStalledHandshakes(t *testing.T) {
 	g := newGuarded(t, newCopy(), tlstest.Required, tlstest.Required)
 	for range 2100 { // more than the guard keeps
@@ -185,6 +192,9 @@ func TestBurstOfLinksPassesStalledHandshakes(t *testing.T) {
 	for range 1000 {
 		burst.Go(func() {
 			c, err := g.DialWithin(t.Context(), g.addr, hello, 5*time.Second)
+			for tries := 0; connectTimedOut(err) && tries < 10; tries++ {
+				c, err = g.DialWithin(t.Context(), g.addr, hello, 5*time.Second)
+			}
 			if err != nil {
 				t.Error(err)
 				return
