@@ -30,6 +30,9 @@ const (
 var kinds = map[string]kind{
 	metapb.Metadata_CreateVolume_FullMethodName:       keyed,
 	metapb.Metadata_CutVolume_FullMethodName:          keyed,
+	metapb.Metadata_CutGroup_FullMethodName:           keyed,
+	metapb.Metadata_MeetGroup_FullMethodName:          keyed, // a repeated call can only fail an attempt
+	metapb.Metadata_ReportFlush_FullMethodName:        keyed,
 	metapb.Metadata_GetVolume_FullMethodName:          reads,
 	metapb.Metadata_ListVolumes_FullMethodName:        reads,
 	metapb.Metadata_ResizeVolume_FullMethodName:       keyed,
@@ -118,7 +121,7 @@ func (c *Client) DeleteVolume(ctx context.Context, in *metapb.DeleteVolumeReques
 		if err != nil {
 			return nil, err
 		}
-		in = &metapb.DeleteVolumeRequest{Volume: &metapb.VolumeRef{Id: v.GetVolume().GetId()}}
+		in = &metapb.DeleteVolumeRequest{Volume: &metapb.VolumeRef{Id: v.GetVolume().GetId()}, WithGroup: in.GetWithGroup()}
 	}
 	return c.MetadataClient.DeleteVolume(ctx, in, opts...)
 }

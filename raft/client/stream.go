@@ -2,11 +2,13 @@ package client
 
 import (
 	"context"
+	"errors"
 
 	"google.golang.org/grpc"
 
 	"github.com/gabion-storage/gabion/raft/internal/channel"
 	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
 )
 
 // NewStream implements grpc.ClientConnInterface. A stream that breaks ends
@@ -68,5 +70,8 @@ func (s *stream) RecvMsg(m any) error {
 		err = s.ClientStream.RecvMsg(m)
 	}
 	s.retries = 0
-	return metapb.FromStatus(err)
+	if err = metapb.FromStatus(err); errors.Is(err, block.ErrUnavailable) {
+		s.list.pass(s.at) // the caller resumes on another server
+	}
+	return err
 }

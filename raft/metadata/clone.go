@@ -112,17 +112,30 @@ func (v *View) onWorkingDisks(vol *volume) bool {
 // share blocks between files.
 func (v *View) MayCut(id block.VolumeID) error { return v.checkClonable(v.lookup(id), v.Level()) }
 
+// createSnapshot creates a snapshot that the cluster itself has named. It refuses a name that is
+// taken, because createVolume would return a user's snapshot, which must never expire.
+func (d *draft) createSnapshot(source *volume, id, name string, flush *metapb.Flush, group *metapb.SnapshotGroup) error {
+	if d.VolumeByName(name) != nil {
+		return fmt.Errorf("%w: the name %q is taken", block.ErrExists, name)
+	}
+	policy := proto.CloneOf(source.Wanted())
+	policy.ClearSchedules()
+	c := &metapb.CreateVolume{Id: id, Name: name, Source: source.Id, Snapshot: true, Policy: policy, Rack: source.Rack, Flush: flush}
+	_, err := d.createVolume(c, group)
+	return err
+}
+
 // requestClone asks the source's primary to clone it into v, which is already stored. A source that
-// never had a primary has no data, so its clone is ready at once.
+// never had a primary has no data, so its clone is ready at once, unless it waits for a group.
 func (d *draft) requestClone(source, v *volume) {
-	if source.unserved() {
+	if source.unserved() && v.group() == nil {
 		d.finishEmptyClone(source, v)
 		return
 	}
 	next := source.changed()
 	next.Cuts = append(next.Cuts, v.Id)
 	d.store(next)
-	d.emitVolume(CutRequested, next, next.grant.Node, "snapshot or clone %q of volume %q was requested", v.Name, next.Name)
+	d.emitVolume(CutRequested, next, next.grant.GetNode(), "snapshot or clone %q of volume %q was requested", v.Name, next.Name)
 }
 
 // finishEmptyClone completes a clone whose source has no data.
@@ -150,7 +163,13 @@ func (d *draft) takeCut(v *volume, c *metapb.TakeCut) error {
 	if now := made.grant.GetGeneration(); c.Generation <= now {
 		return fmt.Errorf("%w: volume %q was already cloned in generation %d: a new attempt needs a higher generation, not %d", block.ErrPrecondition, made.Name, now, c.Generation)
 	}
+	if (made.group() == nil) != (c.Attempt == 0) {
+		return fmt.Errorf("%w: volume %q: exactly the members of a group snapshot need an attempt", block.ErrInvalid, made.Name)
+	}
 	next := made.changed()
+	if g := next.group(); g != nil {
+		g.Attempt, g.Finished = c.Attempt, false
+	}
 	next.Version = max(next.Version, c.Generation+1)
 	next.grant = &metapb.Grant{Generation: c.Generation, Node: v.grant.Node, Process: v.grant.Process}
 	if next.Format = v.Format; !next.reverting() {
@@ -210,15 +229,14 @@ func (d *draft) finishCut(v *volume, c *metapb.FinishCut) error {
 	if err != nil || made == nil || !slices.Contains(v.Cuts, made.Id) {
 		return err
 	}
-	if made.unserved() {
+	if made.unserved() || made.group() != nil && made.group().Attempt == 0 {
 		return fmt.Errorf("%w: cloning has not started for volume %q", block.ErrPrecondition, made.Name)
 	}
-	for _, m := range made.members {
-		disk := d.diskOf(m)
-		// An operator may consider a disk empty once the source has left it.
-		if m.State == metapb.Member_IN && (disk.GetNode() == "" || placement.Leaves(disk) && !v.hasDataOn(d.number(m.DiskId))) {
-			return fmt.Errorf("%w: volume %q was cloned on disk %s, which volume %q has since left: the primary must clone it again", block.ErrPrecondition, made.Name, m.DiskId, v.Name)
-		}
+	if err := d.checkClonedDisks(v, made); err != nil {
+		return err
+	}
+	if made.group() != nil {
+		return d.finishMember(v, made)
 	}
 	if made.reverting() {
 		return d.finishRevert(v, made)
@@ -228,6 +246,18 @@ func (d *draft) finishCut(v *volume, c *metapb.FinishCut) error {
 	v.Cuts = without(v.Cuts, made.Id)
 	d.store(next)
 	d.emitReady(next)
+	return nil
+}
+
+// checkClonedDisks refuses a pending clone of v that is on a disk which v has left.
+func (d *draft) checkClonedDisks(v, made *volume) error {
+	for _, m := range made.members {
+		disk := d.diskOf(m)
+		// An operator may consider a disk empty once the source has left it.
+		if m.State == metapb.Member_IN && (disk.GetNode() == "" || placement.Leaves(disk) && !v.hasDataOn(d.number(m.DiskId))) {
+			return fmt.Errorf("%w: volume %q was cloned on disk %s, which volume %q has since left: the primary must clone it again", block.ErrPrecondition, made.Name, m.DiskId, v.Name)
+		}
+	}
 	return nil
 }
 

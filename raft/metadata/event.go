@@ -38,6 +38,7 @@ const (
 	VolumeDeleted         = "VolumeDeleted"
 	PolicyChanged         = "PolicyChanged"
 	WriteThroughConfirmed = "WriteThroughConfirmed"
+	FlushRequested        = "FlushRequested"
 	CutRequested          = "CutRequested"
 	CutDropped            = "CutDropped"
 	Attached              = "Attached"

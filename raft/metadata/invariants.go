@@ -114,6 +114,8 @@ func checkVolumes(v *View) error {
 	switch {
 	case !sameTree(sums.descents, v.descents):
 		return broken("the family index does not match the volumes")
+	case !sameTree(sums.groups, v.groups):
+		return broken("the index of group snapshots does not match the volumes")
 	case !sameTree(sums.busy, v.busy):
 		return broken("the index of busy volumes does not match the volumes")
 	case sums.totals.demand != v.totals.demand || !sameTree(sums.totals.pinned, v.totals.pinned) || !sameTree(sums.totals.typed, v.totals.typed):
@@ -127,7 +129,7 @@ func checkVolumes(v *View) error {
 func checkWholeVolume(v *View, vol *volume) error {
 	for _, check := range []func(*View, *volume) error{
 		checkVolume, checkNoPendingClones, checkRevert, checkAttachments, checkSharing, checkMembers, checkRuns, checkPolicies,
-		checkFamily, checkMove, checkIntegrity, checkLoad, checkRecovery,
+		checkFamily, checkGroup, checkMove, checkIntegrity, checkLoad, checkRecovery,
 	} {
 		if err := check(v, vol); err != nil {
 			return err

@@ -55,8 +55,8 @@ const (
 	LevelBackups = LevelFileSizes
 	// LevelHistory adds the archive of older events, and the outages of nodes.
 	LevelHistory = LevelFileSizes
-	// LevelHealth adds the detection of servers and disks that work only in part, standbys and
-	// locality.
+	// LevelHealth adds the detection of servers and disks that work only in part, standbys,
+	// locality, and flushed and group snapshots.
 	LevelHealth = 10
 )
 
@@ -174,6 +174,10 @@ var features = []feature{
 	{LevelHealth, "standby volumes", usesStandby},
 	{LevelHealth, "changing the overcommit ratio", func(c *metapb.Command) bool { return c.GetSetOvercommit() != nil }},
 	{LevelHealth, "locality", usesLocality},
+	{LevelHealth, "group snapshots", usesGroups},
+	{LevelHealth, "flushed snapshots", func(c *metapb.Command) bool {
+		return c.GetCreateVolume().GetFlush() != nil || c.GetSchedule().GetBegin().GetFlush() != nil
+	}},
 }
 
 // needs returns the newest feature that a command uses, or the zero feature if it uses none.

@@ -31,7 +31,7 @@ func TestLevel9BackupHasNoLocality(t *testing.T) {
 	changes := &metapb.Policy{Locality: metapb.Policy_CONSUMER}
 	l.must(&metapb.Command{Level: Level, Kind: &metapb.Command_SetPolicy{SetPolicy: &metapb.SetPolicy{VolumeId: id("v2"), Changes: changes}}})
 	var old bytes.Buffer
-	testkit.Check(t, Encode(&old, l.View().WithoutStamps()))
+	testkit.Check(t, Encode(&old, l.View().AtLevel9()))
 	if p := testkit.Must(Decode(&old)).Volume(volumeID(id("v2"))).GetPolicy(); p == nil || p.Locality != 0 {
 		t.Errorf("the backup has the policy %v", p)
 	}

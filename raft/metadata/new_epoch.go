@@ -82,6 +82,9 @@ func (d *draft) close(v *volume, recorded bool) *volume {
 	next.attachments, next.move, next.Cuts = nil, nil, nil
 	next.suspendLoad()
 	next.suspendRetention()
+	if v.pending() { // the disks may hold members of different attempts
+		d.ungroup(next)
+	}
 	if next.Source != nil { // a pending clone is kept, since it may have been finished and written since
 		next.Source.Pending = false
 	}

@@ -56,9 +56,13 @@ func (d *draft) endGrant(v *volume) {
 		}
 	}
 	for made := range d.pendingClones(next) {
+		if g := made.group(); g != nil {
+			_ = d.completeGroup(g.Name, next) // otherwise the other sources take the group again
+			continue
+		}
 		d.finishEmptyClone(next, made)
+		next.Cuts = without(next.Cuts, made.Id)
 	}
-	next.Cuts = nil
 	d.store(next)
 }
 

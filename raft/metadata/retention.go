@@ -43,7 +43,16 @@ func (v *View) Retention(now time.Time) (expired, orphans []*metapb.Volume) {
 			}
 		}
 	}
-	return expired, orphans
+	return withoutPartialGroups(expired), orphans
+}
+
+// withoutPartialGroups removes the members of group snapshots that are not listed in full.
+func withoutPartialGroups(snapshots []*metapb.Volume) []*metapb.Volume {
+	listed := map[string]uint32{}
+	for _, s := range snapshots {
+		listed[s.Source.Group.GetId()]++
+	}
+	return slices.DeleteFunc(snapshots, func(s *metapb.Volume) bool { return listed[s.Source.Group.GetId()] < s.Source.Group.GetSize() })
 }
 
 func (v *volume) madeBySchedule() bool {
@@ -90,14 +99,23 @@ func (v *View) expired(made []*volume, now int64) (list []*volume) {
 
 // expireSnapshot repeats the leader's decision, since the state may have changed after it.
 func (d *draft) expireSnapshot(v *volume) error {
-	if v.madeBySchedule() {
-		made := slices.DeleteFunc(d.wholeFamily(v), func(o *volume) bool { return !o.madeBySchedule() || o.Source.VolumeId != v.Source.VolumeId })
-		if slices.Contains(d.expired(made, d.time), v) {
-			d.routine = v.Schedules.MadeBy == backupSchedule
-			return d.deleteVolume(&metapb.DeleteVolume{Id: v.Id})
-		}
+	all := []*volume{v}
+	if g := v.group(); g != nil {
+		all = d.groupMembers(g.Name)
 	}
-	return fmt.Errorf("%w: %s %q has not expired", block.ErrPrecondition, kindOf(v.Volume), v.Name)
+	if i := slices.IndexFunc(all, func(s *volume) bool { return !d.hasExpired(s) }); i >= 0 {
+		return fmt.Errorf("%w: %s %q has not expired", block.ErrPrecondition, kindOf(all[i].Volume), all[i].Name)
+	}
+	d.routine = v.Schedules.MadeBy == backupSchedule
+	return d.deleteVolume(&metapb.DeleteVolume{Id: v.Id, WithGroup: true})
+}
+
+func (d *draft) hasExpired(v *volume) bool {
+	if !v.madeBySchedule() {
+		return false
+	}
+	made := slices.DeleteFunc(d.wholeFamily(v), func(o *volume) bool { return !o.madeBySchedule() || o.Source.VolumeId != v.Source.VolumeId })
+	return slices.Contains(d.expired(made, d.time), v)
 }
 
 func (d *draft) orphanSnapshot(v *volume) error {

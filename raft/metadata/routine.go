@@ -9,10 +9,10 @@ import (
 // BackupConsumer is the name under which scheduled backups attach their snapshots.
 const BackupConsumer = "gabion-backup-schedule"
 
-// isRoutine reports whether an event is an expected step of a scheduled backup or a standby.
-// Servers act on such events, so they are emitted, but the history omits them. See HISTORY.md.
+// isRoutine reports whether an event is an expected step of a flush, a scheduled backup or a
+// standby. Such events are emitted because nodes act on them, but the history omits them.
 func (d *draft) isRoutine(e *metapb.Event) bool {
-	if d.routine {
+	if d.routine || e.Type == FlushRequested {
 		return true
 	}
 	id, _ := parseVolume(e.VolumeId)

@@ -113,24 +113,54 @@ func (d *draft) beginJob(v *volume, kind metapb.ScheduleKind, state *metapb.Sche
 	if state.Running != nil {
 		return nil
 	}
-	if d.VolumeByName(c.GetName()) != nil { // createVolume would return a user's snapshot, which must never expire
-		return fmt.Errorf("%w: the name %q is taken", block.ErrExists, c.GetName())
-	}
-	policy := proto.CloneOf(v.Wanted())
-	policy.ClearSchedules()
 	d.routine = kind == backupSchedule
-	_, err := d.createVolume(&metapb.CreateVolume{Id: c.GetSnapshotId(), Name: c.GetName(), Source: v.Id, Snapshot: true, Policy: policy, Rack: v.Rack})
-	if err != nil {
+	if c.GetGroup() != nil {
+		return d.beginGroupJobs(v, kind, state, c.Group)
+	}
+	if err := d.createSnapshot(v, c.GetSnapshotId(), c.GetName(), c.GetFlush(), nil); err != nil {
 		return err
 	}
-	made, err := d.find(c.SnapshotId)
-	if err != nil {
-		return err
-	}
-	made = made.annotated()
+	state.Running = d.jobOf(kind, c.SnapshotId)
+	return nil
+}
+
+// jobOf marks a new snapshot as made by a schedule, and returns its job.
+func (d *draft) jobOf(kind metapb.ScheduleKind, snapshot string) *metapb.ScheduledJob {
+	made := d.lookupText(snapshot).annotated()
 	made.Schedules = &metapb.Schedules{MadeBy: kind}
 	d.store(made)
-	state.Running = &metapb.ScheduledJob{Name: c.Name, SnapshotId: c.SnapshotId, StartedAt: d.time}
+	return &metapb.ScheduledJob{Name: made.Name, SnapshotId: snapshot, StartedAt: d.time}
+}
+
+// beginGroupJobs creates a group snapshot, and begins a job for each source. state is that of the
+// source v, whose job is due. Sources with the same schedule adopt its timing, or else each of them
+// would begin another group.
+func (d *draft) beginGroupJobs(v *volume, kind metapb.ScheduleKind, state *metapb.ScheduleState, c *metapb.CreateGroup) error {
+	if d.groupMembers(c.Name) != nil { // createGroup would return a user's group, which must never expire
+		return fmt.Errorf("%w: the name %q is taken", block.ErrExists, c.Name)
+	}
+	if _, err := d.createGroup(c); err != nil {
+		return err
+	}
+	for _, m := range c.Members {
+		job := d.jobOf(kind, m.SnapshotId)
+		if m.SourceId == v.Id {
+			state.Running = job
+			continue
+		}
+		other := d.lookupText(m.SourceId).annotated()
+		own := other.Schedules.Of(kind)
+		if own.GetTiming() == nil || own.Running != nil {
+			return fmt.Errorf("%w: the %s schedule of volume %q, which is in the same group, is busy or has changed", block.ErrPrecondition, kind.Text(), other.Name)
+		}
+		if own.Running = job; own.Timing.Schedule == state.Timing.Schedule {
+			own.Timing = proto.CloneOf(state.Timing)
+		}
+		d.store(other)
+	}
+	if state.Running == nil {
+		return fmt.Errorf("%w: group snapshot %q omits volume %q, whose job it is", block.ErrInvalid, c.Name, v.Name)
+	}
 	return nil
 }
 

@@ -17,9 +17,9 @@ const maxStampedVolumes = 256
 // the state's level, which never falls: a server of an earlier release erases stamps.
 func (v *View) Stamps() bool { return v.level >= LevelHealth }
 
-// WithoutStamps returns the state at feature level 9, for a reader that knows no higher one. The
+// AtLevel9 returns the state at feature level 9, for a reader that knows no higher one. The
 // result is only for encoding.
-func (v *View) WithoutStamps() *View {
+func (v *View) AtLevel9() *View {
 	if !v.Stamps() {
 		return v
 	}
@@ -29,6 +29,7 @@ func (v *View) WithoutStamps() *View {
 	for id, vol := range entries(w.volumes) {
 		plain := *vol
 		plain.dropLocality()
+		plain.dropGroupFields()
 		for _, m := range vol.members {
 			m = proto.CloneOf(m)
 			m.Stamp, m.RolledBack = 0, false

@@ -128,15 +128,9 @@ func (d *draft) snapshotRound(v *volume, c *metapb.UpdateLoadRequest) error {
 	if len(r.SnapshotName) > maxName || d.VolumeByName(r.SnapshotName) != nil {
 		r.SnapshotName = "standby-" + c.SnapshotId + "-" + r.Backup
 	}
-	if d.VolumeByName(r.SnapshotName) != nil { // createVolume might return that one
-		return fmt.Errorf("%w: the name %q is taken", block.ErrExists, r.SnapshotName)
-	}
 	d.store(next)
-	policy := proto.CloneOf(v.Wanted())
-	policy.ClearSchedules()
 	d.routine = true
-	_, err := d.createVolume(&metapb.CreateVolume{Id: r.SnapshotId, Name: r.SnapshotName, Source: v.Id, Snapshot: true, Policy: policy, Rack: v.Rack})
-	return err
+	return d.createSnapshot(v, r.SnapshotId, r.SnapshotName, nil, nil)
 }
 
 func (d *draft) commitRound(v *volume, snapshotID string) error {

@@ -198,7 +198,7 @@ func TestExportForLevel9IsReadableAfterAnyStep(t *testing.T) {
 	for _, line := range secondRound {
 		l.steps(line)
 		var old bytes.Buffer
-		if err := Encode(&old, l.View().WithoutStamps()); err != nil {
+		if err := Encode(&old, l.View().AtLevel9()); err != nil {
 			t.Fatal(err)
 		}
 		if _, err := Decode(&old); err != nil {

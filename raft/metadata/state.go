@@ -37,7 +37,8 @@ type Result struct {
 	// Value is the affected object after the command: *metapb.Volume (CreateVolume, ResizeVolume,
 	// SetPolicy, SetFormat, DeclareLost, StartScrub and all fenced commands), *metapb.Attachment
 	// (AttachVolume, with its token; DetachVolume, while revoking), *metapb.Grant,
-	// *metapb.RebalanceSettings, *metapb.Node (CordonNode), *metapb.Disk (SetDiskType), or nil.
+	// *metapb.RebalanceSettings, *metapb.Node (CordonNode), *metapb.Disk (SetDiskType),
+	// *metapb.CutGroupResponse (CreateGroup), or nil.
 	Value proto.Message
 	// Events are the events that the command emitted, in order. The View has them too.
 	Events []*metapb.Event
@@ -129,7 +130,9 @@ func (d *draft) apply(c *metapb.Command) (proto.Message, error) {
 	case *metapb.Command_PutDisks:
 		return nil, d.putDisks(k.PutDisks)
 	case *metapb.Command_CreateVolume:
-		return result(d.createVolume(k.CreateVolume))
+		return result(d.createVolume(k.CreateVolume, nil))
+	case *metapb.Command_CreateGroup:
+		return result(d.createGroup(k.CreateGroup))
 	case *metapb.Command_ResizeVolume:
 		return result(d.resizeVolume(k.ResizeVolume))
 	case *metapb.Command_DeleteVolume:

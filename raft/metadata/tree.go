@@ -44,6 +44,7 @@ func emptyView() *View {
 		names:      immutable.NewSortedMap[string, block.VolumeID](byString{}),
 		busy:       immutable.NewSortedMap[block.VolumeID, *volume](byVolume{}),
 		descents:   immutable.NewSortedMap[descent, struct{}](byDescent{}),
+		groups:     immutable.NewSortedMap[string, block.VolumeID](byString{}),
 		tombstones: immutable.NewSortedMap[block.VolumeID, uint64](byVolume{}),
 		consumers:  immutable.NewSortedMap[string, *metapb.Consumer](byString{}),
 		outages:    immutable.NewSortedMap[string, *metapb.Outage](byString{}),

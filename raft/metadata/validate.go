@@ -25,7 +25,7 @@ const (
 // bytes of UTF-8 without control characters other than tabs and line endings. Names are compared
 // byte by byte and never normalised.
 func ValidateName(name string) error {
-	return checkName("volume name", name, maxName, func(r rune) bool { return control(r) && !strings.ContainsRune(space, r) })
+	return checkName("volume name", name, maxName, controlButSpace)
 }
 
 // ValidateNodeName returns ErrInvalid unless name is valid for a node or a consumer.
@@ -63,6 +63,8 @@ func checkName(what, name string, limit int, banned func(rune) bool) error {
 }
 
 func control(r rune) bool { return r < 0x20 || r >= 0x7f && r <= 0x9f }
+
+func controlButSpace(r rune) bool { return control(r) && !strings.ContainsRune(space, r) }
 
 // space lists the control characters allowed in a volume name since LevelTerms.
 const space = "\t\n\r"

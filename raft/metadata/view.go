@@ -30,6 +30,7 @@ type View struct {
 	names      *immutable.SortedMap[string, block.VolumeID]  // of exactly the volumes
 	busy       *immutable.SortedMap[block.VolumeID, *volume] // exactly the volumes that are busy
 	descents   *immutable.SortedMap[descent, struct{}]       // of exactly the volumes with a source
+	groups     *immutable.SortedMap[string, block.VolumeID]  // of exactly the members of group snapshots
 	tombstones *immutable.SortedMap[block.VolumeID, uint64]
 	consumers  *immutable.SortedMap[string, *metapb.Consumer]
 	outages    *immutable.SortedMap[string, *metapb.Outage] // of the nodes that are recorded as down
@@ -148,6 +149,12 @@ func (v *View) lookup(id block.VolumeID) *volume {
 		return vol
 	}
 	return new(volume)
+}
+
+// lookupText is like lookup, for an id that the state holds as text.
+func (v *View) lookupText(text string) *volume {
+	id, _ := parseVolume(text)
+	return v.lookup(id)
 }
 
 // matching yields the volumes of a tree that match, by id.

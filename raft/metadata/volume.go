@@ -14,7 +14,8 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-func (d *draft) createVolume(c *metapb.CreateVolume) (*metapb.Volume, error) {
+// createVolume creates a volume, snapshot or clone. group is nil unless it is a member of one.
+func (d *draft) createVolume(c *metapb.CreateVolume, group *metapb.SnapshotGroup) (*metapb.Volume, error) {
 	id, err := parseVolume(c.Id)
 	if err != nil {
 		return nil, err
@@ -25,7 +26,7 @@ func (d *draft) createVolume(c *metapb.CreateVolume) (*metapb.Volume, error) {
 	if err := block.ValidateSize(c.Size); err != nil && (c.Size != 0 || c.Source == "") {
 		return nil, fmt.Errorf("volume %q: %w", c.Name, err)
 	}
-	if err := cmp.Or(ValidatePolicy(c.Policy), checkOptionalRack(c.Rack), checkClaim(c.Claim), checkNewLoad(c)); err != nil {
+	if err := cmp.Or(ValidatePolicy(c.Policy), checkOptionalRack(c.Rack), checkClaim(c.Claim), checkNewLoad(c), checkText("a flush", c.Flush.GetProblem())); err != nil {
 		return nil, fmt.Errorf("volume %q: %w", c.Name, err)
 	}
 	if old := d.VolumeByName(c.Name); old != nil {
@@ -49,6 +50,7 @@ func (d *draft) createVolume(c *metapb.CreateVolume) (*metapb.Volume, error) {
 	if source != nil {
 		v.Size = cmp.Or(c.Size, source.WantedSize)
 		v.WantedSize, v.Source = v.Size, &metapb.Source{VolumeId: source.Id, VolumeName: source.Name, Pending: true}
+		v.Source.Flush, v.Source.Group = proto.CloneOf(c.Flush), proto.CloneOf(group)
 		if d.at >= LevelPlanner {
 			v.Family = d.family(source).String()
 		}
@@ -89,6 +91,7 @@ func pinnedTo(p *metapb.Policy, rack string) string {
 func (d *draft) account(v *volume) {
 	d.indexBusy(v)
 	d.joinFamily(v)
+	d.joinGroup(v)
 	d.addProvisioned(v.Volume, v.WantedSize)
 	for _, a := range v.attachments {
 		d.countAttachment(a.Node, 1)
@@ -195,10 +198,18 @@ func (d *draft) deleteVolume(c *metapb.DeleteVolume) error {
 	if err != nil {
 		return err
 	}
-	v, ok := d.volumes.Get(id)
-	if !ok {
+	switch v, ok := d.volumes.Get(id); {
+	case !ok:
 		return nil
+	case v.group() != nil:
+		return d.deleteMember(v, c)
+	default:
+		return d.deleteOne(v, c.Version)
 	}
+}
+
+// deleteOne deletes a volume that is not in use. Unless version is 0, the volume must have it.
+func (d *draft) deleteOne(v *volume, version uint64) error {
 	held := v.attachments
 	// Attachments being revoked do not block deletion: the replica needed to confirm the detach may
 	// be lost.
@@ -208,10 +219,10 @@ func (d *draft) deleteVolume(c *metapb.DeleteVolume) error {
 	if len(held) > 0 && !v.Loading() { // nor does a loader, which may have been killed
 		return fmt.Errorf("%w: volume %q is attached to %s: detach it first", block.ErrInUse, v.Name, nodesOf(held))
 	}
-	stale := v.seenAt(c.Version)
+	stale := v.seenAt(version)
 	if v.Standby() != nil && !v.Load.Suspended {
 		d.deleteRounds(v, "")
-		v, _ = d.volumes.Get(id)
+		v = d.lookup(v.id)
 	}
 	if err := cmp.Or(d.checkNoPendingClones(v, block.ErrInUse), d.checkNotApplied(v), stale); err != nil {
 		return err
@@ -227,6 +238,7 @@ func (d *draft) remove(v *volume) {
 	}
 	d.cancelClone(v)
 	d.leaveFamily(v)
+	d.leaveGroup(v)
 	d.volumes, d.names, d.busy = d.volumes.Delete(v.id), d.names.Delete(v.Name), d.busy.Delete(v.id)
 	d.tombstones = d.tombstones.Set(v.id, d.index)
 	d.addProvisioned(v.Volume, -v.WantedSize)

@@ -121,6 +121,7 @@ type Command struct {
 	//	*Command_RecordOutage
 	//	*Command_ReportStamps
 	//	*Command_SetOvercommit
+	//	*Command_CreateGroup
 	Kind          isCommand_Kind `protobuf_oneof:"kind"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -517,6 +518,15 @@ func (x *Command) GetSetOvercommit() *SetOvercommit {
 	return nil
 }
 
+func (x *Command) GetCreateGroup() *CreateGroup {
+	if x != nil {
+		if x, ok := x.Kind.(*Command_CreateGroup); ok {
+			return x.CreateGroup
+		}
+	}
+	return nil
+}
+
 type isCommand_Kind interface {
 	isCommand_Kind()
 }
@@ -669,6 +679,10 @@ type Command_SetOvercommit struct {
 	SetOvercommit *SetOvercommit `protobuf:"bytes,51,opt,name=set_overcommit,json=setOvercommit,proto3,oneof"`
 }
 
+type Command_CreateGroup struct {
+	CreateGroup *CreateGroup `protobuf:"bytes,52,opt,name=create_group,json=createGroup,proto3,oneof"`
+}
+
 func (*Command_InitCluster) isCommand_Kind() {}
 
 func (*Command_PutNode) isCommand_Kind() {}
@@ -742,6 +756,8 @@ func (*Command_RecordOutage) isCommand_Kind() {}
 func (*Command_ReportStamps) isCommand_Kind() {}
 
 func (*Command_SetOvercommit) isCommand_Kind() {}
+
+func (*Command_CreateGroup) isCommand_Kind() {}
 
 type InitCluster struct {
 	state           protoimpl.MessageState `protogen:"open.v1"`
@@ -995,6 +1011,7 @@ type CreateVolume struct {
 	Converge      bool   `protobuf:"varint,8,opt,name=converge,proto3" json:"converge,omitempty"`
 	Claim         *Claim `protobuf:"bytes,9,opt,name=claim,proto3" json:"claim,omitempty"`
 	Load          *Load  `protobuf:"bytes,10,opt,name=load,proto3" json:"load,omitempty"`
+	Flush         *Flush `protobuf:"bytes,11,opt,name=flush,proto3" json:"flush,omitempty"` // of the source. Since level 10
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1099,6 +1116,13 @@ func (x *CreateVolume) GetLoad() *Load {
 	return nil
 }
 
+func (x *CreateVolume) GetFlush() *Flush {
+	if x != nil {
+		return x.Flush
+	}
+	return nil
+}
+
 type ResizeVolume struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Id            string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
@@ -1154,7 +1178,8 @@ func (x *ResizeVolume) GetSize() int64 {
 type DeleteVolume struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Id            string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
-	Version       uint64                 `protobuf:"varint,2,opt,name=version,proto3" json:"version,omitempty"` // expected version of the volume; 0: any. Since level 8
+	Version       uint64                 `protobuf:"varint,2,opt,name=version,proto3" json:"version,omitempty"`                      // expected version of the volume; 0: any. Since level 8
+	WithGroup     bool                   `protobuf:"varint,3,opt,name=with_group,json=withGroup,proto3" json:"with_group,omitempty"` // also delete the other members of its group. Since level 10
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1201,6 +1226,13 @@ func (x *DeleteVolume) GetVersion() uint64 {
 		return x.Version
 	}
 	return 0
+}
+
+func (x *DeleteVolume) GetWithGroup() bool {
+	if x != nil {
+		return x.WithGroup
+	}
+	return false
 }
 
 type AttachVolume struct {
@@ -2422,8 +2454,8 @@ var File_command_proto protoreflect.FileDescriptor
 
 const file_command_proto_rawDesc = "" +
 	"\n" +
-	"\rcommand.proto\x12\tgabion.v1\x1a\rhistory.proto\x1a\x0fintegrity.proto\x1a\n" +
-	"load.proto\x1a\robjects.proto\x1a\x0erecovery.proto\x1a\frevert.proto\x1a\x0eschedule.proto\x1a\x0esecurity.proto\x1a\x16security_command.proto\x1a\fstamps.proto\"\x9a\x12\n" +
+	"\rcommand.proto\x12\tgabion.v1\x1a\fgroups.proto\x1a\rhistory.proto\x1a\x0fintegrity.proto\x1a\n" +
+	"load.proto\x1a\robjects.proto\x1a\x0erecovery.proto\x1a\frevert.proto\x1a\x0eschedule.proto\x1a\x0esecurity.proto\x1a\x16security_command.proto\x1a\fstamps.proto\"\xd7\x12\n" +
 	"\aCommand\x12\x14\n" +
 	"\x05level\x18\x01 \x01(\rR\x05level\x12\x12\n" +
 	"\x04time\x18\x02 \x01(\x03R\x04time\x12\x14\n" +
@@ -2475,7 +2507,8 @@ const file_command_proto_rawDesc = "" +
 	"\bschedule\x18+ \x01(\v2\x1a.gabion.v1.ScheduleCommandH\x00R\bschedule\x12>\n" +
 	"\rrecord_outage\x18, \x01(\v2\x17.gabion.v1.RecordOutageH\x00R\frecordOutage\x12E\n" +
 	"\rreport_stamps\x182 \x01(\v2\x1e.gabion.v1.ReportStampsRequestH\x00R\freportStamps\x12A\n" +
-	"\x0eset_overcommit\x183 \x01(\v2\x18.gabion.v1.SetOvercommitH\x00R\rsetOvercommitB\x06\n" +
+	"\x0eset_overcommit\x183 \x01(\v2\x18.gabion.v1.SetOvercommitH\x00R\rsetOvercommit\x12;\n" +
+	"\fcreate_group\x184 \x01(\v2\x16.gabion.v1.CreateGroupH\x00R\vcreateGroupB\x06\n" +
 	"\x04kind\"\xc9\x01\n" +
 	"\vInitCluster\x12\x1d\n" +
 	"\n" +
@@ -2496,7 +2529,7 @@ const file_command_proto_rawDesc = "" +
 	"movedDisks\"E\n" +
 	"\bPutDisks\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12%\n" +
-	"\x05disks\x18\x02 \x03(\v2\x0f.gabion.v1.DiskR\x05disks\"\xa2\x02\n" +
+	"\x05disks\x18\x02 \x03(\v2\x0f.gabion.v1.DiskR\x05disks\"\xca\x02\n" +
 	"\fCreateVolume\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x12\n" +
@@ -2508,13 +2541,16 @@ const file_command_proto_rawDesc = "" +
 	"\bconverge\x18\b \x01(\bR\bconverge\x12&\n" +
 	"\x05claim\x18\t \x01(\v2\x10.gabion.v1.ClaimR\x05claim\x12#\n" +
 	"\x04load\x18\n" +
-	" \x01(\v2\x0f.gabion.v1.LoadR\x04load\"2\n" +
+	" \x01(\v2\x0f.gabion.v1.LoadR\x04load\x12&\n" +
+	"\x05flush\x18\v \x01(\v2\x10.gabion.v1.FlushR\x05flush\"2\n" +
 	"\fResizeVolume\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
-	"\x04size\x18\x02 \x01(\x03R\x04size\"8\n" +
+	"\x04size\x18\x02 \x01(\x03R\x04size\"W\n" +
 	"\fDeleteVolume\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x18\n" +
-	"\aversion\x18\x02 \x01(\x04R\aversion\"_\n" +
+	"\aversion\x18\x02 \x01(\x04R\aversion\x12\x1d\n" +
+	"\n" +
+	"with_group\x18\x03 \x01(\bR\twithGroup\"_\n" +
 	"\fAttachVolume\x125\n" +
 	"\n" +
 	"attachment\x18\x01 \x01(\v2\x15.gabion.v1.AttachmentR\n" +
@@ -2660,29 +2696,31 @@ var file_command_proto_goTypes = []any{
 	(*ScheduleCommand)(nil),     // 37: gabion.v1.ScheduleCommand
 	(*RecordOutage)(nil),        // 38: gabion.v1.RecordOutage
 	(*ReportStampsRequest)(nil), // 39: gabion.v1.ReportStampsRequest
-	(*Security)(nil),            // 40: gabion.v1.Security
-	(*Node)(nil),                // 41: gabion.v1.Node
-	(*Disk)(nil),                // 42: gabion.v1.Disk
-	(*Policy)(nil),              // 43: gabion.v1.Policy
-	(*Claim)(nil),               // 44: gabion.v1.Claim
-	(*Load)(nil),                // 45: gabion.v1.Load
-	(*Attachment)(nil),          // 46: gabion.v1.Attachment
-	(*Fence)(nil),               // 47: gabion.v1.Fence
-	(*Takeover)(nil),            // 48: gabion.v1.Takeover
-	(*CommitRuns)(nil),          // 49: gabion.v1.CommitRuns
-	(*ConfirmSize)(nil),         // 50: gabion.v1.ConfirmSize
-	(*ConfirmDetach)(nil),       // 51: gabion.v1.ConfirmDetach
-	(*Leave)(nil),               // 52: gabion.v1.Leave
-	(*Join)(nil),                // 53: gabion.v1.Join
-	(*MoveRun)(nil),             // 54: gabion.v1.MoveRun
-	(*TakeCut)(nil),             // 55: gabion.v1.TakeCut
-	(*FinishCut)(nil),           // 56: gabion.v1.FinishCut
-	(*DropReplica)(nil),         // 57: gabion.v1.DropReplica
-	(*ConfirmWriteThrough)(nil), // 58: gabion.v1.ConfirmWriteThrough
-	(Volume_Format)(0),          // 59: gabion.v1.Volume.Format
-	(*Consumer)(nil),            // 60: gabion.v1.Consumer
-	(*Move)(nil),                // 61: gabion.v1.Move
-	(*Event)(nil),               // 62: gabion.v1.Event
+	(*CreateGroup)(nil),         // 40: gabion.v1.CreateGroup
+	(*Security)(nil),            // 41: gabion.v1.Security
+	(*Node)(nil),                // 42: gabion.v1.Node
+	(*Disk)(nil),                // 43: gabion.v1.Disk
+	(*Policy)(nil),              // 44: gabion.v1.Policy
+	(*Claim)(nil),               // 45: gabion.v1.Claim
+	(*Load)(nil),                // 46: gabion.v1.Load
+	(*Flush)(nil),               // 47: gabion.v1.Flush
+	(*Attachment)(nil),          // 48: gabion.v1.Attachment
+	(*Fence)(nil),               // 49: gabion.v1.Fence
+	(*Takeover)(nil),            // 50: gabion.v1.Takeover
+	(*CommitRuns)(nil),          // 51: gabion.v1.CommitRuns
+	(*ConfirmSize)(nil),         // 52: gabion.v1.ConfirmSize
+	(*ConfirmDetach)(nil),       // 53: gabion.v1.ConfirmDetach
+	(*Leave)(nil),               // 54: gabion.v1.Leave
+	(*Join)(nil),                // 55: gabion.v1.Join
+	(*MoveRun)(nil),             // 56: gabion.v1.MoveRun
+	(*TakeCut)(nil),             // 57: gabion.v1.TakeCut
+	(*FinishCut)(nil),           // 58: gabion.v1.FinishCut
+	(*DropReplica)(nil),         // 59: gabion.v1.DropReplica
+	(*ConfirmWriteThrough)(nil), // 60: gabion.v1.ConfirmWriteThrough
+	(Volume_Format)(0),          // 61: gabion.v1.Volume.Format
+	(*Consumer)(nil),            // 62: gabion.v1.Consumer
+	(*Move)(nil),                // 63: gabion.v1.Move
+	(*Event)(nil),               // 64: gabion.v1.Event
 }
 var file_command_proto_depIdxs = []int32{
 	2,  // 0: gabion.v1.Command.init_cluster:type_name -> gabion.v1.InitCluster
@@ -2722,38 +2760,40 @@ var file_command_proto_depIdxs = []int32{
 	38, // 34: gabion.v1.Command.record_outage:type_name -> gabion.v1.RecordOutage
 	39, // 35: gabion.v1.Command.report_stamps:type_name -> gabion.v1.ReportStampsRequest
 	3,  // 36: gabion.v1.Command.set_overcommit:type_name -> gabion.v1.SetOvercommit
-	40, // 37: gabion.v1.InitCluster.security:type_name -> gabion.v1.Security
-	41, // 38: gabion.v1.PutNode.node:type_name -> gabion.v1.Node
-	42, // 39: gabion.v1.PutNode.disks:type_name -> gabion.v1.Disk
-	42, // 40: gabion.v1.PutDisks.disks:type_name -> gabion.v1.Disk
-	43, // 41: gabion.v1.CreateVolume.policy:type_name -> gabion.v1.Policy
-	44, // 42: gabion.v1.CreateVolume.claim:type_name -> gabion.v1.Claim
-	45, // 43: gabion.v1.CreateVolume.load:type_name -> gabion.v1.Load
-	46, // 44: gabion.v1.AttachVolume.attachment:type_name -> gabion.v1.Attachment
-	47, // 45: gabion.v1.FencedCommand.fence:type_name -> gabion.v1.Fence
-	48, // 46: gabion.v1.FencedCommand.takeover:type_name -> gabion.v1.Takeover
-	49, // 47: gabion.v1.FencedCommand.commit_runs:type_name -> gabion.v1.CommitRuns
-	50, // 48: gabion.v1.FencedCommand.confirm_size:type_name -> gabion.v1.ConfirmSize
-	51, // 49: gabion.v1.FencedCommand.confirm_detach:type_name -> gabion.v1.ConfirmDetach
-	52, // 50: gabion.v1.FencedCommand.leave:type_name -> gabion.v1.Leave
-	53, // 51: gabion.v1.FencedCommand.join:type_name -> gabion.v1.Join
-	54, // 52: gabion.v1.FencedCommand.move_run:type_name -> gabion.v1.MoveRun
-	55, // 53: gabion.v1.FencedCommand.take_cut:type_name -> gabion.v1.TakeCut
-	56, // 54: gabion.v1.FencedCommand.finish_cut:type_name -> gabion.v1.FinishCut
-	57, // 55: gabion.v1.FencedCommand.drop_replica:type_name -> gabion.v1.DropReplica
-	58, // 56: gabion.v1.FencedCommand.confirm_write_through:type_name -> gabion.v1.ConfirmWriteThrough
-	59, // 57: gabion.v1.SetFormat.format:type_name -> gabion.v1.Volume.Format
-	60, // 58: gabion.v1.PutConsumer.consumer:type_name -> gabion.v1.Consumer
-	0,  // 59: gabion.v1.MarkDisks.mark:type_name -> gabion.v1.MarkDisks.Mark
-	19, // 60: gabion.v1.PlanMoves.moves:type_name -> gabion.v1.VolumeMove
-	61, // 61: gabion.v1.VolumeMove.move:type_name -> gabion.v1.Move
-	43, // 62: gabion.v1.SetPolicy.changes:type_name -> gabion.v1.Policy
-	62, // 63: gabion.v1.RecordEvent.event:type_name -> gabion.v1.Event
-	64, // [64:64] is the sub-list for method output_type
-	64, // [64:64] is the sub-list for method input_type
-	64, // [64:64] is the sub-list for extension type_name
-	64, // [64:64] is the sub-list for extension extendee
-	0,  // [0:64] is the sub-list for field type_name
+	40, // 37: gabion.v1.Command.create_group:type_name -> gabion.v1.CreateGroup
+	41, // 38: gabion.v1.InitCluster.security:type_name -> gabion.v1.Security
+	42, // 39: gabion.v1.PutNode.node:type_name -> gabion.v1.Node
+	43, // 40: gabion.v1.PutNode.disks:type_name -> gabion.v1.Disk
+	43, // 41: gabion.v1.PutDisks.disks:type_name -> gabion.v1.Disk
+	44, // 42: gabion.v1.CreateVolume.policy:type_name -> gabion.v1.Policy
+	45, // 43: gabion.v1.CreateVolume.claim:type_name -> gabion.v1.Claim
+	46, // 44: gabion.v1.CreateVolume.load:type_name -> gabion.v1.Load
+	47, // 45: gabion.v1.CreateVolume.flush:type_name -> gabion.v1.Flush
+	48, // 46: gabion.v1.AttachVolume.attachment:type_name -> gabion.v1.Attachment
+	49, // 47: gabion.v1.FencedCommand.fence:type_name -> gabion.v1.Fence
+	50, // 48: gabion.v1.FencedCommand.takeover:type_name -> gabion.v1.Takeover
+	51, // 49: gabion.v1.FencedCommand.commit_runs:type_name -> gabion.v1.CommitRuns
+	52, // 50: gabion.v1.FencedCommand.confirm_size:type_name -> gabion.v1.ConfirmSize
+	53, // 51: gabion.v1.FencedCommand.confirm_detach:type_name -> gabion.v1.ConfirmDetach
+	54, // 52: gabion.v1.FencedCommand.leave:type_name -> gabion.v1.Leave
+	55, // 53: gabion.v1.FencedCommand.join:type_name -> gabion.v1.Join
+	56, // 54: gabion.v1.FencedCommand.move_run:type_name -> gabion.v1.MoveRun
+	57, // 55: gabion.v1.FencedCommand.take_cut:type_name -> gabion.v1.TakeCut
+	58, // 56: gabion.v1.FencedCommand.finish_cut:type_name -> gabion.v1.FinishCut
+	59, // 57: gabion.v1.FencedCommand.drop_replica:type_name -> gabion.v1.DropReplica
+	60, // 58: gabion.v1.FencedCommand.confirm_write_through:type_name -> gabion.v1.ConfirmWriteThrough
+	61, // 59: gabion.v1.SetFormat.format:type_name -> gabion.v1.Volume.Format
+	62, // 60: gabion.v1.PutConsumer.consumer:type_name -> gabion.v1.Consumer
+	0,  // 61: gabion.v1.MarkDisks.mark:type_name -> gabion.v1.MarkDisks.Mark
+	19, // 62: gabion.v1.PlanMoves.moves:type_name -> gabion.v1.VolumeMove
+	63, // 63: gabion.v1.VolumeMove.move:type_name -> gabion.v1.Move
+	44, // 64: gabion.v1.SetPolicy.changes:type_name -> gabion.v1.Policy
+	64, // 65: gabion.v1.RecordEvent.event:type_name -> gabion.v1.Event
+	66, // [66:66] is the sub-list for method output_type
+	66, // [66:66] is the sub-list for method input_type
+	66, // [66:66] is the sub-list for extension type_name
+	66, // [66:66] is the sub-list for extension extendee
+	0,  // [0:66] is the sub-list for field type_name
 }
 
 func init() { file_command_proto_init() }
@@ -2761,6 +2801,7 @@ func file_command_proto_init() {
 	if File_command_proto != nil {
 		return
 	}
+	file_groups_proto_init()
 	file_history_proto_init()
 	file_integrity_proto_init()
 	file_load_proto_init()
@@ -2809,6 +2850,7 @@ func file_command_proto_init() {
 		(*Command_RecordOutage)(nil),
 		(*Command_ReportStamps)(nil),
 		(*Command_SetOvercommit)(nil),
+		(*Command_CreateGroup)(nil),
 	}
 	file_command_proto_msgTypes[11].OneofWrappers = []any{
 		(*FencedCommand_Takeover)(nil),

@@ -73,7 +73,7 @@ func (x Condition_Severity) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Condition_Severity.Descriptor instead.
 func (Condition_Severity) EnumDescriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{35, 0}
+	return file_metadata_proto_rawDescGZIP(), []int{37, 0}
 }
 
 type LookupVolumeResponse_State int32
@@ -125,7 +125,7 @@ func (x LookupVolumeResponse_State) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use LookupVolumeResponse_State.Descriptor instead.
 func (LookupVolumeResponse_State) EnumDescriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{55, 0}
+	return file_metadata_proto_rawDescGZIP(), []int{57, 0}
 }
 
 type CreateVolumeRequest struct {
@@ -227,6 +227,7 @@ type CutVolumeRequest struct {
 	// file system are inherited. Ignored for snapshots, and below level 9.
 	AsNew         bool `protobuf:"varint,4,opt,name=as_new,json=asNew,proto3" json:"as_new,omitempty"`
 	AnyDiskType   bool `protobuf:"varint,5,opt,name=any_disk_type,json=anyDiskType,proto3" json:"any_disk_type,omitempty"` // a clone does not inherit its source's disk type
+	SkipFlush     bool `protobuf:"varint,6,opt,name=skip_flush,json=skipFlush,proto3" json:"skip_flush,omitempty"`         // do not ask the source's consumers to write out their caches first
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -296,6 +297,117 @@ func (x *CutVolumeRequest) GetAnyDiskType() bool {
 	return false
 }
 
+func (x *CutVolumeRequest) GetSkipFlush() bool {
+	if x != nil {
+		return x.SkipFlush
+	}
+	return false
+}
+
+type CutGroupRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	SourceIds     []string               `protobuf:"bytes,2,rep,name=source_ids,json=sourceIds,proto3" json:"source_ids,omitempty"`  // 1 to 64 volumes
+	SkipFlush     bool                   `protobuf:"varint,3,opt,name=skip_flush,json=skipFlush,proto3" json:"skip_flush,omitempty"` // as in CutVolumeRequest
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CutGroupRequest) Reset() {
+	*x = CutGroupRequest{}
+	mi := &file_metadata_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CutGroupRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CutGroupRequest) ProtoMessage() {}
+
+func (x *CutGroupRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_metadata_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CutGroupRequest.ProtoReflect.Descriptor instead.
+func (*CutGroupRequest) Descriptor() ([]byte, []int) {
+	return file_metadata_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *CutGroupRequest) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *CutGroupRequest) GetSourceIds() []string {
+	if x != nil {
+		return x.SourceIds
+	}
+	return nil
+}
+
+func (x *CutGroupRequest) GetSkipFlush() bool {
+	if x != nil {
+		return x.SkipFlush
+	}
+	return false
+}
+
+type CutGroupResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Snapshots     []*Volume              `protobuf:"bytes,1,rep,name=snapshots,proto3" json:"snapshots,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CutGroupResponse) Reset() {
+	*x = CutGroupResponse{}
+	mi := &file_metadata_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CutGroupResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CutGroupResponse) ProtoMessage() {}
+
+func (x *CutGroupResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_metadata_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CutGroupResponse.ProtoReflect.Descriptor instead.
+func (*CutGroupResponse) Descriptor() ([]byte, []int) {
+	return file_metadata_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *CutGroupResponse) GetSnapshots() []*Volume {
+	if x != nil {
+		return x.Snapshots
+	}
+	return nil
+}
+
 // Exactly one of id and name.
 type VolumeRef struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -307,7 +419,7 @@ type VolumeRef struct {
 
 func (x *VolumeRef) Reset() {
 	*x = VolumeRef{}
-	mi := &file_metadata_proto_msgTypes[2]
+	mi := &file_metadata_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -319,7 +431,7 @@ func (x *VolumeRef) String() string {
 func (*VolumeRef) ProtoMessage() {}
 
 func (x *VolumeRef) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[2]
+	mi := &file_metadata_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -332,7 +444,7 @@ func (x *VolumeRef) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VolumeRef.ProtoReflect.Descriptor instead.
 func (*VolumeRef) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{2}
+	return file_metadata_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *VolumeRef) GetId() string {
@@ -358,7 +470,7 @@ type GetVolumeRequest struct {
 
 func (x *GetVolumeRequest) Reset() {
 	*x = GetVolumeRequest{}
-	mi := &file_metadata_proto_msgTypes[3]
+	mi := &file_metadata_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -370,7 +482,7 @@ func (x *GetVolumeRequest) String() string {
 func (*GetVolumeRequest) ProtoMessage() {}
 
 func (x *GetVolumeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[3]
+	mi := &file_metadata_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -383,7 +495,7 @@ func (x *GetVolumeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetVolumeRequest.ProtoReflect.Descriptor instead.
 func (*GetVolumeRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{3}
+	return file_metadata_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *GetVolumeRequest) GetVolume() *VolumeRef {
@@ -410,7 +522,7 @@ type GetVolumeResponse struct {
 
 func (x *GetVolumeResponse) Reset() {
 	*x = GetVolumeResponse{}
-	mi := &file_metadata_proto_msgTypes[4]
+	mi := &file_metadata_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -422,7 +534,7 @@ func (x *GetVolumeResponse) String() string {
 func (*GetVolumeResponse) ProtoMessage() {}
 
 func (x *GetVolumeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[4]
+	mi := &file_metadata_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -435,7 +547,7 @@ func (x *GetVolumeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetVolumeResponse.ProtoReflect.Descriptor instead.
 func (*GetVolumeResponse) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{4}
+	return file_metadata_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *GetVolumeResponse) GetVolume() *Volume {
@@ -518,7 +630,7 @@ type Place struct {
 
 func (x *Place) Reset() {
 	*x = Place{}
-	mi := &file_metadata_proto_msgTypes[5]
+	mi := &file_metadata_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -530,7 +642,7 @@ func (x *Place) String() string {
 func (*Place) ProtoMessage() {}
 
 func (x *Place) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[5]
+	mi := &file_metadata_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -543,7 +655,7 @@ func (x *Place) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Place.ProtoReflect.Descriptor instead.
 func (*Place) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{5}
+	return file_metadata_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *Place) GetNode() string {
@@ -610,13 +722,14 @@ type ListVolumesRequest struct {
 	Snapshots     bool                   `protobuf:"varint,3,opt,name=snapshots,proto3" json:"snapshots,omitempty"`              // list snapshots instead of volumes
 	SourceId      string                 `protobuf:"bytes,4,opt,name=source_id,json=sourceId,proto3" json:"source_id,omitempty"` // if set, list only the snapshots or clones of this volume
 	Health        bool                   `protobuf:"varint,5,opt,name=health,proto3" json:"health,omitempty"`                    // also report the health of the listed volumes
+	Group         string                 `protobuf:"bytes,6,opt,name=group,proto3" json:"group,omitempty"`                       // if set, list only the members of the group snapshot with this name or id
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ListVolumesRequest) Reset() {
 	*x = ListVolumesRequest{}
-	mi := &file_metadata_proto_msgTypes[6]
+	mi := &file_metadata_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -628,7 +741,7 @@ func (x *ListVolumesRequest) String() string {
 func (*ListVolumesRequest) ProtoMessage() {}
 
 func (x *ListVolumesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[6]
+	mi := &file_metadata_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -641,7 +754,7 @@ func (x *ListVolumesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListVolumesRequest.ProtoReflect.Descriptor instead.
 func (*ListVolumesRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{6}
+	return file_metadata_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *ListVolumesRequest) GetMaxEntries() int32 {
@@ -679,6 +792,13 @@ func (x *ListVolumesRequest) GetHealth() bool {
 	return false
 }
 
+func (x *ListVolumesRequest) GetGroup() string {
+	if x != nil {
+		return x.Group
+	}
+	return ""
+}
+
 type ListVolumesResponse struct {
 	state       protoimpl.MessageState `protogen:"open.v1"`
 	Volumes     []*Volume              `protobuf:"bytes,1,rep,name=volumes,proto3" json:"volumes,omitempty"`
@@ -692,7 +812,7 @@ type ListVolumesResponse struct {
 
 func (x *ListVolumesResponse) Reset() {
 	*x = ListVolumesResponse{}
-	mi := &file_metadata_proto_msgTypes[7]
+	mi := &file_metadata_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -704,7 +824,7 @@ func (x *ListVolumesResponse) String() string {
 func (*ListVolumesResponse) ProtoMessage() {}
 
 func (x *ListVolumesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[7]
+	mi := &file_metadata_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -717,7 +837,7 @@ func (x *ListVolumesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListVolumesResponse.ProtoReflect.Descriptor instead.
 func (*ListVolumesResponse) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{7}
+	return file_metadata_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *ListVolumesResponse) GetVolumes() []*Volume {
@@ -758,7 +878,7 @@ type ResizeVolumeRequest struct {
 
 func (x *ResizeVolumeRequest) Reset() {
 	*x = ResizeVolumeRequest{}
-	mi := &file_metadata_proto_msgTypes[8]
+	mi := &file_metadata_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -770,7 +890,7 @@ func (x *ResizeVolumeRequest) String() string {
 func (*ResizeVolumeRequest) ProtoMessage() {}
 
 func (x *ResizeVolumeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[8]
+	mi := &file_metadata_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -783,7 +903,7 @@ func (x *ResizeVolumeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResizeVolumeRequest.ProtoReflect.Descriptor instead.
 func (*ResizeVolumeRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{8}
+	return file_metadata_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *ResizeVolumeRequest) GetVolume() *VolumeRef {
@@ -811,7 +931,7 @@ type SetVolumePolicyRequest struct {
 
 func (x *SetVolumePolicyRequest) Reset() {
 	*x = SetVolumePolicyRequest{}
-	mi := &file_metadata_proto_msgTypes[9]
+	mi := &file_metadata_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -823,7 +943,7 @@ func (x *SetVolumePolicyRequest) String() string {
 func (*SetVolumePolicyRequest) ProtoMessage() {}
 
 func (x *SetVolumePolicyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[9]
+	mi := &file_metadata_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -836,7 +956,7 @@ func (x *SetVolumePolicyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetVolumePolicyRequest.ProtoReflect.Descriptor instead.
 func (*SetVolumePolicyRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{9}
+	return file_metadata_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *SetVolumePolicyRequest) GetVolume() *VolumeRef {
@@ -863,13 +983,14 @@ func (x *SetVolumePolicyRequest) GetAnyDiskType() bool {
 type DeleteVolumeRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Volume        *VolumeRef             `protobuf:"bytes,1,opt,name=volume,proto3" json:"volume,omitempty"`
+	WithGroup     bool                   `protobuf:"varint,2,opt,name=with_group,json=withGroup,proto3" json:"with_group,omitempty"` // required for a member of a group snapshot; deletes all members
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *DeleteVolumeRequest) Reset() {
 	*x = DeleteVolumeRequest{}
-	mi := &file_metadata_proto_msgTypes[10]
+	mi := &file_metadata_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -881,7 +1002,7 @@ func (x *DeleteVolumeRequest) String() string {
 func (*DeleteVolumeRequest) ProtoMessage() {}
 
 func (x *DeleteVolumeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[10]
+	mi := &file_metadata_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -894,7 +1015,7 @@ func (x *DeleteVolumeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteVolumeRequest.ProtoReflect.Descriptor instead.
 func (*DeleteVolumeRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{10}
+	return file_metadata_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *DeleteVolumeRequest) GetVolume() *VolumeRef {
@@ -902,6 +1023,13 @@ func (x *DeleteVolumeRequest) GetVolume() *VolumeRef {
 		return x.Volume
 	}
 	return nil
+}
+
+func (x *DeleteVolumeRequest) GetWithGroup() bool {
+	if x != nil {
+		return x.WithGroup
+	}
+	return false
 }
 
 type DeleteVolumeResponse struct {
@@ -912,7 +1040,7 @@ type DeleteVolumeResponse struct {
 
 func (x *DeleteVolumeResponse) Reset() {
 	*x = DeleteVolumeResponse{}
-	mi := &file_metadata_proto_msgTypes[11]
+	mi := &file_metadata_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -924,7 +1052,7 @@ func (x *DeleteVolumeResponse) String() string {
 func (*DeleteVolumeResponse) ProtoMessage() {}
 
 func (x *DeleteVolumeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[11]
+	mi := &file_metadata_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -937,7 +1065,7 @@ func (x *DeleteVolumeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteVolumeResponse.ProtoReflect.Descriptor instead.
 func (*DeleteVolumeResponse) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{11}
+	return file_metadata_proto_rawDescGZIP(), []int{13}
 }
 
 type MoveVolumeRequest struct {
@@ -950,7 +1078,7 @@ type MoveVolumeRequest struct {
 
 func (x *MoveVolumeRequest) Reset() {
 	*x = MoveVolumeRequest{}
-	mi := &file_metadata_proto_msgTypes[12]
+	mi := &file_metadata_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -962,7 +1090,7 @@ func (x *MoveVolumeRequest) String() string {
 func (*MoveVolumeRequest) ProtoMessage() {}
 
 func (x *MoveVolumeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[12]
+	mi := &file_metadata_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -975,7 +1103,7 @@ func (x *MoveVolumeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MoveVolumeRequest.ProtoReflect.Descriptor instead.
 func (*MoveVolumeRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{12}
+	return file_metadata_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *MoveVolumeRequest) GetVolume() *VolumeRef {
@@ -1001,7 +1129,7 @@ type MoveVolumeResponse struct {
 
 func (x *MoveVolumeResponse) Reset() {
 	*x = MoveVolumeResponse{}
-	mi := &file_metadata_proto_msgTypes[13]
+	mi := &file_metadata_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1013,7 +1141,7 @@ func (x *MoveVolumeResponse) String() string {
 func (*MoveVolumeResponse) ProtoMessage() {}
 
 func (x *MoveVolumeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[13]
+	mi := &file_metadata_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1026,7 +1154,7 @@ func (x *MoveVolumeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MoveVolumeResponse.ProtoReflect.Descriptor instead.
 func (*MoveVolumeResponse) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{13}
+	return file_metadata_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *MoveVolumeResponse) GetNode() string {
@@ -1047,7 +1175,7 @@ type DeclareLostRequest struct {
 
 func (x *DeclareLostRequest) Reset() {
 	*x = DeclareLostRequest{}
-	mi := &file_metadata_proto_msgTypes[14]
+	mi := &file_metadata_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1059,7 +1187,7 @@ func (x *DeclareLostRequest) String() string {
 func (*DeclareLostRequest) ProtoMessage() {}
 
 func (x *DeclareLostRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[14]
+	mi := &file_metadata_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1072,7 +1200,7 @@ func (x *DeclareLostRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeclareLostRequest.ProtoReflect.Descriptor instead.
 func (*DeclareLostRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{14}
+	return file_metadata_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *DeclareLostRequest) GetVolume() *VolumeRef {
@@ -1106,7 +1234,7 @@ type ScrubVolumeRequest struct {
 
 func (x *ScrubVolumeRequest) Reset() {
 	*x = ScrubVolumeRequest{}
-	mi := &file_metadata_proto_msgTypes[15]
+	mi := &file_metadata_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1118,7 +1246,7 @@ func (x *ScrubVolumeRequest) String() string {
 func (*ScrubVolumeRequest) ProtoMessage() {}
 
 func (x *ScrubVolumeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[15]
+	mi := &file_metadata_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1131,7 +1259,7 @@ func (x *ScrubVolumeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScrubVolumeRequest.ProtoReflect.Descriptor instead.
 func (*ScrubVolumeRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{15}
+	return file_metadata_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *ScrubVolumeRequest) GetVolume() *VolumeRef {
@@ -1170,7 +1298,7 @@ type AttachRequest struct {
 
 func (x *AttachRequest) Reset() {
 	*x = AttachRequest{}
-	mi := &file_metadata_proto_msgTypes[16]
+	mi := &file_metadata_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1182,7 +1310,7 @@ func (x *AttachRequest) String() string {
 func (*AttachRequest) ProtoMessage() {}
 
 func (x *AttachRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[16]
+	mi := &file_metadata_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1195,7 +1323,7 @@ func (x *AttachRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AttachRequest.ProtoReflect.Descriptor instead.
 func (*AttachRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{16}
+	return file_metadata_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *AttachRequest) GetVolume() *VolumeRef {
@@ -1273,7 +1401,7 @@ type AttachResponse struct {
 
 func (x *AttachResponse) Reset() {
 	*x = AttachResponse{}
-	mi := &file_metadata_proto_msgTypes[17]
+	mi := &file_metadata_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1285,7 +1413,7 @@ func (x *AttachResponse) String() string {
 func (*AttachResponse) ProtoMessage() {}
 
 func (x *AttachResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[17]
+	mi := &file_metadata_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1298,7 +1426,7 @@ func (x *AttachResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AttachResponse.ProtoReflect.Descriptor instead.
 func (*AttachResponse) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{17}
+	return file_metadata_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *AttachResponse) GetVolume() *Volume {
@@ -1341,7 +1469,7 @@ type Endpoint struct {
 
 func (x *Endpoint) Reset() {
 	*x = Endpoint{}
-	mi := &file_metadata_proto_msgTypes[18]
+	mi := &file_metadata_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1353,7 +1481,7 @@ func (x *Endpoint) String() string {
 func (*Endpoint) ProtoMessage() {}
 
 func (x *Endpoint) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[18]
+	mi := &file_metadata_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1366,7 +1494,7 @@ func (x *Endpoint) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Endpoint.ProtoReflect.Descriptor instead.
 func (*Endpoint) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{18}
+	return file_metadata_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *Endpoint) GetNode() string {
@@ -1409,7 +1537,7 @@ type DetachRequest struct {
 
 func (x *DetachRequest) Reset() {
 	*x = DetachRequest{}
-	mi := &file_metadata_proto_msgTypes[19]
+	mi := &file_metadata_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1421,7 +1549,7 @@ func (x *DetachRequest) String() string {
 func (*DetachRequest) ProtoMessage() {}
 
 func (x *DetachRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[19]
+	mi := &file_metadata_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1434,7 +1562,7 @@ func (x *DetachRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DetachRequest.ProtoReflect.Descriptor instead.
 func (*DetachRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{19}
+	return file_metadata_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *DetachRequest) GetVolume() *VolumeRef {
@@ -1466,7 +1594,7 @@ type DetachResponse struct {
 
 func (x *DetachResponse) Reset() {
 	*x = DetachResponse{}
-	mi := &file_metadata_proto_msgTypes[20]
+	mi := &file_metadata_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1478,7 +1606,7 @@ func (x *DetachResponse) String() string {
 func (*DetachResponse) ProtoMessage() {}
 
 func (x *DetachResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[20]
+	mi := &file_metadata_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1491,7 +1619,7 @@ func (x *DetachResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DetachResponse.ProtoReflect.Descriptor instead.
 func (*DetachResponse) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{20}
+	return file_metadata_proto_rawDescGZIP(), []int{22}
 }
 
 type GetAttachmentRequest struct {
@@ -1505,7 +1633,7 @@ type GetAttachmentRequest struct {
 
 func (x *GetAttachmentRequest) Reset() {
 	*x = GetAttachmentRequest{}
-	mi := &file_metadata_proto_msgTypes[21]
+	mi := &file_metadata_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1517,7 +1645,7 @@ func (x *GetAttachmentRequest) String() string {
 func (*GetAttachmentRequest) ProtoMessage() {}
 
 func (x *GetAttachmentRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[21]
+	mi := &file_metadata_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1530,7 +1658,7 @@ func (x *GetAttachmentRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetAttachmentRequest.ProtoReflect.Descriptor instead.
 func (*GetAttachmentRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{21}
+	return file_metadata_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *GetAttachmentRequest) GetVolume() *VolumeRef {
@@ -1567,7 +1695,7 @@ type SetFormatRequest struct {
 
 func (x *SetFormatRequest) Reset() {
 	*x = SetFormatRequest{}
-	mi := &file_metadata_proto_msgTypes[22]
+	mi := &file_metadata_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1579,7 +1707,7 @@ func (x *SetFormatRequest) String() string {
 func (*SetFormatRequest) ProtoMessage() {}
 
 func (x *SetFormatRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[22]
+	mi := &file_metadata_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1592,7 +1720,7 @@ func (x *SetFormatRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetFormatRequest.ProtoReflect.Descriptor instead.
 func (*SetFormatRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{22}
+	return file_metadata_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *SetFormatRequest) GetVolume() *VolumeRef {
@@ -1624,7 +1752,7 @@ type RegisterConsumerResponse struct {
 
 func (x *RegisterConsumerResponse) Reset() {
 	*x = RegisterConsumerResponse{}
-	mi := &file_metadata_proto_msgTypes[23]
+	mi := &file_metadata_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1636,7 +1764,7 @@ func (x *RegisterConsumerResponse) String() string {
 func (*RegisterConsumerResponse) ProtoMessage() {}
 
 func (x *RegisterConsumerResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[23]
+	mi := &file_metadata_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1649,7 +1777,7 @@ func (x *RegisterConsumerResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegisterConsumerResponse.ProtoReflect.Descriptor instead.
 func (*RegisterConsumerResponse) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{23}
+	return file_metadata_proto_rawDescGZIP(), []int{25}
 }
 
 type GetConsumerRequest struct {
@@ -1661,7 +1789,7 @@ type GetConsumerRequest struct {
 
 func (x *GetConsumerRequest) Reset() {
 	*x = GetConsumerRequest{}
-	mi := &file_metadata_proto_msgTypes[24]
+	mi := &file_metadata_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1673,7 +1801,7 @@ func (x *GetConsumerRequest) String() string {
 func (*GetConsumerRequest) ProtoMessage() {}
 
 func (x *GetConsumerRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[24]
+	mi := &file_metadata_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1686,7 +1814,7 @@ func (x *GetConsumerRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetConsumerRequest.ProtoReflect.Descriptor instead.
 func (*GetConsumerRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{24}
+	return file_metadata_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *GetConsumerRequest) GetName() string {
@@ -1704,7 +1832,7 @@ type ListNodesRequest struct {
 
 func (x *ListNodesRequest) Reset() {
 	*x = ListNodesRequest{}
-	mi := &file_metadata_proto_msgTypes[25]
+	mi := &file_metadata_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1716,7 +1844,7 @@ func (x *ListNodesRequest) String() string {
 func (*ListNodesRequest) ProtoMessage() {}
 
 func (x *ListNodesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[25]
+	mi := &file_metadata_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1729,7 +1857,7 @@ func (x *ListNodesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListNodesRequest.ProtoReflect.Descriptor instead.
 func (*ListNodesRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{25}
+	return file_metadata_proto_rawDescGZIP(), []int{27}
 }
 
 type ListNodesResponse struct {
@@ -1742,7 +1870,7 @@ type ListNodesResponse struct {
 
 func (x *ListNodesResponse) Reset() {
 	*x = ListNodesResponse{}
-	mi := &file_metadata_proto_msgTypes[26]
+	mi := &file_metadata_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1754,7 +1882,7 @@ func (x *ListNodesResponse) String() string {
 func (*ListNodesResponse) ProtoMessage() {}
 
 func (x *ListNodesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[26]
+	mi := &file_metadata_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1767,7 +1895,7 @@ func (x *ListNodesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListNodesResponse.ProtoReflect.Descriptor instead.
 func (*ListNodesResponse) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{26}
+	return file_metadata_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *ListNodesResponse) GetNodes() []*Node {
@@ -1793,7 +1921,7 @@ type RemoveNodeRequest struct {
 
 func (x *RemoveNodeRequest) Reset() {
 	*x = RemoveNodeRequest{}
-	mi := &file_metadata_proto_msgTypes[27]
+	mi := &file_metadata_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1805,7 +1933,7 @@ func (x *RemoveNodeRequest) String() string {
 func (*RemoveNodeRequest) ProtoMessage() {}
 
 func (x *RemoveNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[27]
+	mi := &file_metadata_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1818,7 +1946,7 @@ func (x *RemoveNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveNodeRequest.ProtoReflect.Descriptor instead.
 func (*RemoveNodeRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{27}
+	return file_metadata_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *RemoveNodeRequest) GetName() string {
@@ -1836,7 +1964,7 @@ type RemoveNodeResponse struct {
 
 func (x *RemoveNodeResponse) Reset() {
 	*x = RemoveNodeResponse{}
-	mi := &file_metadata_proto_msgTypes[28]
+	mi := &file_metadata_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1848,7 +1976,7 @@ func (x *RemoveNodeResponse) String() string {
 func (*RemoveNodeResponse) ProtoMessage() {}
 
 func (x *RemoveNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[28]
+	mi := &file_metadata_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1861,7 +1989,7 @@ func (x *RemoveNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveNodeResponse.ProtoReflect.Descriptor instead.
 func (*RemoveNodeResponse) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{28}
+	return file_metadata_proto_rawDescGZIP(), []int{30}
 }
 
 // Exactly one of node and disk.
@@ -1876,7 +2004,7 @@ type DrainRequest struct {
 
 func (x *DrainRequest) Reset() {
 	*x = DrainRequest{}
-	mi := &file_metadata_proto_msgTypes[29]
+	mi := &file_metadata_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1888,7 +2016,7 @@ func (x *DrainRequest) String() string {
 func (*DrainRequest) ProtoMessage() {}
 
 func (x *DrainRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[29]
+	mi := &file_metadata_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1901,7 +2029,7 @@ func (x *DrainRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrainRequest.ProtoReflect.Descriptor instead.
 func (*DrainRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{29}
+	return file_metadata_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *DrainRequest) GetNode() string {
@@ -1934,7 +2062,7 @@ type DrainResponse struct {
 
 func (x *DrainResponse) Reset() {
 	*x = DrainResponse{}
-	mi := &file_metadata_proto_msgTypes[30]
+	mi := &file_metadata_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1946,7 +2074,7 @@ func (x *DrainResponse) String() string {
 func (*DrainResponse) ProtoMessage() {}
 
 func (x *DrainResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[30]
+	mi := &file_metadata_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1959,7 +2087,7 @@ func (x *DrainResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrainResponse.ProtoReflect.Descriptor instead.
 func (*DrainResponse) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{30}
+	return file_metadata_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *DrainResponse) GetDisks() []*Disk {
@@ -1977,7 +2105,7 @@ type ListDisksRequest struct {
 
 func (x *ListDisksRequest) Reset() {
 	*x = ListDisksRequest{}
-	mi := &file_metadata_proto_msgTypes[31]
+	mi := &file_metadata_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1989,7 +2117,7 @@ func (x *ListDisksRequest) String() string {
 func (*ListDisksRequest) ProtoMessage() {}
 
 func (x *ListDisksRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[31]
+	mi := &file_metadata_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2002,7 +2130,7 @@ func (x *ListDisksRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListDisksRequest.ProtoReflect.Descriptor instead.
 func (*ListDisksRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{31}
+	return file_metadata_proto_rawDescGZIP(), []int{33}
 }
 
 type ListDisksResponse struct {
@@ -2014,7 +2142,7 @@ type ListDisksResponse struct {
 
 func (x *ListDisksResponse) Reset() {
 	*x = ListDisksResponse{}
-	mi := &file_metadata_proto_msgTypes[32]
+	mi := &file_metadata_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2026,7 +2154,7 @@ func (x *ListDisksResponse) String() string {
 func (*ListDisksResponse) ProtoMessage() {}
 
 func (x *ListDisksResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[32]
+	mi := &file_metadata_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2039,7 +2167,7 @@ func (x *ListDisksResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListDisksResponse.ProtoReflect.Descriptor instead.
 func (*ListDisksResponse) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{32}
+	return file_metadata_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *ListDisksResponse) GetDisks() []*Disk {
@@ -2057,7 +2185,7 @@ type GetStatusRequest struct {
 
 func (x *GetStatusRequest) Reset() {
 	*x = GetStatusRequest{}
-	mi := &file_metadata_proto_msgTypes[33]
+	mi := &file_metadata_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2069,7 +2197,7 @@ func (x *GetStatusRequest) String() string {
 func (*GetStatusRequest) ProtoMessage() {}
 
 func (x *GetStatusRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[33]
+	mi := &file_metadata_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2082,7 +2210,7 @@ func (x *GetStatusRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetStatusRequest.ProtoReflect.Descriptor instead.
 func (*GetStatusRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{33}
+	return file_metadata_proto_rawDescGZIP(), []int{35}
 }
 
 type GetStatusResponse struct {
@@ -2118,7 +2246,7 @@ type GetStatusResponse struct {
 
 func (x *GetStatusResponse) Reset() {
 	*x = GetStatusResponse{}
-	mi := &file_metadata_proto_msgTypes[34]
+	mi := &file_metadata_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2130,7 +2258,7 @@ func (x *GetStatusResponse) String() string {
 func (*GetStatusResponse) ProtoMessage() {}
 
 func (x *GetStatusResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[34]
+	mi := &file_metadata_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2143,7 +2271,7 @@ func (x *GetStatusResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetStatusResponse.ProtoReflect.Descriptor instead.
 func (*GetStatusResponse) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{34}
+	return file_metadata_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *GetStatusResponse) GetClusterId() string {
@@ -2333,7 +2461,7 @@ type Condition struct {
 
 func (x *Condition) Reset() {
 	*x = Condition{}
-	mi := &file_metadata_proto_msgTypes[35]
+	mi := &file_metadata_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2345,7 +2473,7 @@ func (x *Condition) String() string {
 func (*Condition) ProtoMessage() {}
 
 func (x *Condition) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[35]
+	mi := &file_metadata_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2358,7 +2486,7 @@ func (x *Condition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Condition.ProtoReflect.Descriptor instead.
 func (*Condition) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{35}
+	return file_metadata_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *Condition) GetSeverity() Condition_Severity {
@@ -2423,7 +2551,7 @@ type GetCapacityRequest struct {
 
 func (x *GetCapacityRequest) Reset() {
 	*x = GetCapacityRequest{}
-	mi := &file_metadata_proto_msgTypes[36]
+	mi := &file_metadata_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2435,7 +2563,7 @@ func (x *GetCapacityRequest) String() string {
 func (*GetCapacityRequest) ProtoMessage() {}
 
 func (x *GetCapacityRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[36]
+	mi := &file_metadata_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2448,7 +2576,7 @@ func (x *GetCapacityRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetCapacityRequest.ProtoReflect.Descriptor instead.
 func (*GetCapacityRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{36}
+	return file_metadata_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *GetCapacityRequest) GetRack() string {
@@ -2482,7 +2610,7 @@ type GetCapacityResponse struct {
 
 func (x *GetCapacityResponse) Reset() {
 	*x = GetCapacityResponse{}
-	mi := &file_metadata_proto_msgTypes[37]
+	mi := &file_metadata_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2494,7 +2622,7 @@ func (x *GetCapacityResponse) String() string {
 func (*GetCapacityResponse) ProtoMessage() {}
 
 func (x *GetCapacityResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[37]
+	mi := &file_metadata_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2507,7 +2635,7 @@ func (x *GetCapacityResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetCapacityResponse.ProtoReflect.Descriptor instead.
 func (*GetCapacityResponse) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{37}
+	return file_metadata_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *GetCapacityResponse) GetAvailable() int64 {
@@ -2535,7 +2663,7 @@ type WatchRequest struct {
 
 func (x *WatchRequest) Reset() {
 	*x = WatchRequest{}
-	mi := &file_metadata_proto_msgTypes[38]
+	mi := &file_metadata_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2547,7 +2675,7 @@ func (x *WatchRequest) String() string {
 func (*WatchRequest) ProtoMessage() {}
 
 func (x *WatchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[38]
+	mi := &file_metadata_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2560,7 +2688,7 @@ func (x *WatchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchRequest.ProtoReflect.Descriptor instead.
 func (*WatchRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{38}
+	return file_metadata_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *WatchRequest) GetAfterIndex() uint64 {
@@ -2597,7 +2725,7 @@ type RegisterNodeRequest struct {
 
 func (x *RegisterNodeRequest) Reset() {
 	*x = RegisterNodeRequest{}
-	mi := &file_metadata_proto_msgTypes[39]
+	mi := &file_metadata_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2609,7 +2737,7 @@ func (x *RegisterNodeRequest) String() string {
 func (*RegisterNodeRequest) ProtoMessage() {}
 
 func (x *RegisterNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[39]
+	mi := &file_metadata_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2622,7 +2750,7 @@ func (x *RegisterNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegisterNodeRequest.ProtoReflect.Descriptor instead.
 func (*RegisterNodeRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{39}
+	return file_metadata_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *RegisterNodeRequest) GetNode() *Node {
@@ -2670,7 +2798,7 @@ type RegisterNodeResponse struct {
 
 func (x *RegisterNodeResponse) Reset() {
 	*x = RegisterNodeResponse{}
-	mi := &file_metadata_proto_msgTypes[40]
+	mi := &file_metadata_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2682,7 +2810,7 @@ func (x *RegisterNodeResponse) String() string {
 func (*RegisterNodeResponse) ProtoMessage() {}
 
 func (x *RegisterNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[40]
+	mi := &file_metadata_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2695,7 +2823,7 @@ func (x *RegisterNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegisterNodeResponse.ProtoReflect.Descriptor instead.
 func (*RegisterNodeResponse) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{40}
+	return file_metadata_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *RegisterNodeResponse) GetClusterId() string {
@@ -2741,7 +2869,7 @@ type ReportDisksRequest struct {
 
 func (x *ReportDisksRequest) Reset() {
 	*x = ReportDisksRequest{}
-	mi := &file_metadata_proto_msgTypes[41]
+	mi := &file_metadata_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2753,7 +2881,7 @@ func (x *ReportDisksRequest) String() string {
 func (*ReportDisksRequest) ProtoMessage() {}
 
 func (x *ReportDisksRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[41]
+	mi := &file_metadata_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2766,7 +2894,7 @@ func (x *ReportDisksRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportDisksRequest.ProtoReflect.Descriptor instead.
 func (*ReportDisksRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{41}
+	return file_metadata_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *ReportDisksRequest) GetNode() string {
@@ -2893,7 +3021,7 @@ type DiskContent struct {
 
 func (x *DiskContent) Reset() {
 	*x = DiskContent{}
-	mi := &file_metadata_proto_msgTypes[42]
+	mi := &file_metadata_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2905,7 +3033,7 @@ func (x *DiskContent) String() string {
 func (*DiskContent) ProtoMessage() {}
 
 func (x *DiskContent) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[42]
+	mi := &file_metadata_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2918,7 +3046,7 @@ func (x *DiskContent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiskContent.ProtoReflect.Descriptor instead.
 func (*DiskContent) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{42}
+	return file_metadata_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *DiskContent) GetDiskId() string {
@@ -2952,7 +3080,7 @@ type ReportDisksResponse struct {
 
 func (x *ReportDisksResponse) Reset() {
 	*x = ReportDisksResponse{}
-	mi := &file_metadata_proto_msgTypes[43]
+	mi := &file_metadata_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2964,7 +3092,7 @@ func (x *ReportDisksResponse) String() string {
 func (*ReportDisksResponse) ProtoMessage() {}
 
 func (x *ReportDisksResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[43]
+	mi := &file_metadata_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2977,7 +3105,7 @@ func (x *ReportDisksResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportDisksResponse.ProtoReflect.Descriptor instead.
 func (*ReportDisksResponse) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{43}
+	return file_metadata_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *ReportDisksResponse) GetUsageVersion() uint64 {
@@ -3003,7 +3131,7 @@ type ReportEventRequest struct {
 
 func (x *ReportEventRequest) Reset() {
 	*x = ReportEventRequest{}
-	mi := &file_metadata_proto_msgTypes[44]
+	mi := &file_metadata_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3015,7 +3143,7 @@ func (x *ReportEventRequest) String() string {
 func (*ReportEventRequest) ProtoMessage() {}
 
 func (x *ReportEventRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[44]
+	mi := &file_metadata_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3028,7 +3156,7 @@ func (x *ReportEventRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportEventRequest.ProtoReflect.Descriptor instead.
 func (*ReportEventRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{44}
+	return file_metadata_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *ReportEventRequest) GetEvent() *Event {
@@ -3046,7 +3174,7 @@ type ReportEventResponse struct {
 
 func (x *ReportEventResponse) Reset() {
 	*x = ReportEventResponse{}
-	mi := &file_metadata_proto_msgTypes[45]
+	mi := &file_metadata_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3058,7 +3186,7 @@ func (x *ReportEventResponse) String() string {
 func (*ReportEventResponse) ProtoMessage() {}
 
 func (x *ReportEventResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[45]
+	mi := &file_metadata_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3071,7 +3199,7 @@ func (x *ReportEventResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportEventResponse.ProtoReflect.Descriptor instead.
 func (*ReportEventResponse) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{45}
+	return file_metadata_proto_rawDescGZIP(), []int{47}
 }
 
 type GetPrimaryRequest struct {
@@ -3084,7 +3212,7 @@ type GetPrimaryRequest struct {
 
 func (x *GetPrimaryRequest) Reset() {
 	*x = GetPrimaryRequest{}
-	mi := &file_metadata_proto_msgTypes[46]
+	mi := &file_metadata_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3096,7 +3224,7 @@ func (x *GetPrimaryRequest) String() string {
 func (*GetPrimaryRequest) ProtoMessage() {}
 
 func (x *GetPrimaryRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[46]
+	mi := &file_metadata_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3109,7 +3237,7 @@ func (x *GetPrimaryRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetPrimaryRequest.ProtoReflect.Descriptor instead.
 func (*GetPrimaryRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{46}
+	return file_metadata_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *GetPrimaryRequest) GetVolumeId() string {
@@ -3135,7 +3263,7 @@ type GetPrimaryResponse struct {
 
 func (x *GetPrimaryResponse) Reset() {
 	*x = GetPrimaryResponse{}
-	mi := &file_metadata_proto_msgTypes[47]
+	mi := &file_metadata_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3147,7 +3275,7 @@ func (x *GetPrimaryResponse) String() string {
 func (*GetPrimaryResponse) ProtoMessage() {}
 
 func (x *GetPrimaryResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[47]
+	mi := &file_metadata_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3160,7 +3288,7 @@ func (x *GetPrimaryResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetPrimaryResponse.ProtoReflect.Descriptor instead.
 func (*GetPrimaryResponse) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{47}
+	return file_metadata_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *GetPrimaryResponse) GetPrimary() *Endpoint {
@@ -3181,7 +3309,7 @@ type GrantRequest struct {
 
 func (x *GrantRequest) Reset() {
 	*x = GrantRequest{}
-	mi := &file_metadata_proto_msgTypes[48]
+	mi := &file_metadata_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3193,7 +3321,7 @@ func (x *GrantRequest) String() string {
 func (*GrantRequest) ProtoMessage() {}
 
 func (x *GrantRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[48]
+	mi := &file_metadata_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3206,7 +3334,7 @@ func (x *GrantRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GrantRequest.ProtoReflect.Descriptor instead.
 func (*GrantRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{48}
+	return file_metadata_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *GrantRequest) GetVolumeId() string {
@@ -3243,7 +3371,7 @@ type ResignRequest struct {
 
 func (x *ResignRequest) Reset() {
 	*x = ResignRequest{}
-	mi := &file_metadata_proto_msgTypes[49]
+	mi := &file_metadata_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3255,7 +3383,7 @@ func (x *ResignRequest) String() string {
 func (*ResignRequest) ProtoMessage() {}
 
 func (x *ResignRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[49]
+	mi := &file_metadata_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3268,7 +3396,7 @@ func (x *ResignRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResignRequest.ProtoReflect.Descriptor instead.
 func (*ResignRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{49}
+	return file_metadata_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *ResignRequest) GetVolumeId() string {
@@ -3315,7 +3443,7 @@ type ResignResponse struct {
 
 func (x *ResignResponse) Reset() {
 	*x = ResignResponse{}
-	mi := &file_metadata_proto_msgTypes[50]
+	mi := &file_metadata_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3327,7 +3455,7 @@ func (x *ResignResponse) String() string {
 func (*ResignResponse) ProtoMessage() {}
 
 func (x *ResignResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[50]
+	mi := &file_metadata_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3340,7 +3468,7 @@ func (x *ResignResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResignResponse.ProtoReflect.Descriptor instead.
 func (*ResignResponse) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{50}
+	return file_metadata_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *ResignResponse) GetNode() string {
@@ -3362,7 +3490,7 @@ type HandOverRequest struct {
 
 func (x *HandOverRequest) Reset() {
 	*x = HandOverRequest{}
-	mi := &file_metadata_proto_msgTypes[51]
+	mi := &file_metadata_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3374,7 +3502,7 @@ func (x *HandOverRequest) String() string {
 func (*HandOverRequest) ProtoMessage() {}
 
 func (x *HandOverRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[51]
+	mi := &file_metadata_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3387,7 +3515,7 @@ func (x *HandOverRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HandOverRequest.ProtoReflect.Descriptor instead.
 func (*HandOverRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{51}
+	return file_metadata_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *HandOverRequest) GetVolumeId() string {
@@ -3426,7 +3554,7 @@ type HandOverResponse struct {
 
 func (x *HandOverResponse) Reset() {
 	*x = HandOverResponse{}
-	mi := &file_metadata_proto_msgTypes[52]
+	mi := &file_metadata_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3438,7 +3566,7 @@ func (x *HandOverResponse) String() string {
 func (*HandOverResponse) ProtoMessage() {}
 
 func (x *HandOverResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[52]
+	mi := &file_metadata_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3451,7 +3579,7 @@ func (x *HandOverResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HandOverResponse.ProtoReflect.Descriptor instead.
 func (*HandOverResponse) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{52}
+	return file_metadata_proto_rawDescGZIP(), []int{54}
 }
 
 type ReadMapRequest struct {
@@ -3463,7 +3591,7 @@ type ReadMapRequest struct {
 
 func (x *ReadMapRequest) Reset() {
 	*x = ReadMapRequest{}
-	mi := &file_metadata_proto_msgTypes[53]
+	mi := &file_metadata_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3475,7 +3603,7 @@ func (x *ReadMapRequest) String() string {
 func (*ReadMapRequest) ProtoMessage() {}
 
 func (x *ReadMapRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[53]
+	mi := &file_metadata_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3488,7 +3616,7 @@ func (x *ReadMapRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadMapRequest.ProtoReflect.Descriptor instead.
 func (*ReadMapRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{53}
+	return file_metadata_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *ReadMapRequest) GetVolumeId() string {
@@ -3507,7 +3635,7 @@ type LookupVolumeRequest struct {
 
 func (x *LookupVolumeRequest) Reset() {
 	*x = LookupVolumeRequest{}
-	mi := &file_metadata_proto_msgTypes[54]
+	mi := &file_metadata_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3519,7 +3647,7 @@ func (x *LookupVolumeRequest) String() string {
 func (*LookupVolumeRequest) ProtoMessage() {}
 
 func (x *LookupVolumeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[54]
+	mi := &file_metadata_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3532,7 +3660,7 @@ func (x *LookupVolumeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LookupVolumeRequest.ProtoReflect.Descriptor instead.
 func (*LookupVolumeRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{54}
+	return file_metadata_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *LookupVolumeRequest) GetVolumeId() string {
@@ -3553,7 +3681,7 @@ type LookupVolumeResponse struct {
 
 func (x *LookupVolumeResponse) Reset() {
 	*x = LookupVolumeResponse{}
-	mi := &file_metadata_proto_msgTypes[55]
+	mi := &file_metadata_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3565,7 +3693,7 @@ func (x *LookupVolumeResponse) String() string {
 func (*LookupVolumeResponse) ProtoMessage() {}
 
 func (x *LookupVolumeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[55]
+	mi := &file_metadata_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3578,7 +3706,7 @@ func (x *LookupVolumeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LookupVolumeResponse.ProtoReflect.Descriptor instead.
 func (*LookupVolumeResponse) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{55}
+	return file_metadata_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *LookupVolumeResponse) GetClusterId() string {
@@ -3621,7 +3749,7 @@ type VolumeMap struct {
 
 func (x *VolumeMap) Reset() {
 	*x = VolumeMap{}
-	mi := &file_metadata_proto_msgTypes[56]
+	mi := &file_metadata_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3633,7 +3761,7 @@ func (x *VolumeMap) String() string {
 func (*VolumeMap) ProtoMessage() {}
 
 func (x *VolumeMap) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[56]
+	mi := &file_metadata_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3646,7 +3774,7 @@ func (x *VolumeMap) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VolumeMap.ProtoReflect.Descriptor instead.
 func (*VolumeMap) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{56}
+	return file_metadata_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *VolumeMap) GetIndex() uint64 {
@@ -3737,7 +3865,7 @@ type Cut struct {
 
 func (x *Cut) Reset() {
 	*x = Cut{}
-	mi := &file_metadata_proto_msgTypes[57]
+	mi := &file_metadata_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3749,7 +3877,7 @@ func (x *Cut) String() string {
 func (*Cut) ProtoMessage() {}
 
 func (x *Cut) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[57]
+	mi := &file_metadata_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3762,7 +3890,7 @@ func (x *Cut) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Cut.ProtoReflect.Descriptor instead.
 func (*Cut) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{57}
+	return file_metadata_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *Cut) GetVolume() *Volume {
@@ -3790,7 +3918,7 @@ type PlaceRunsRequest struct {
 
 func (x *PlaceRunsRequest) Reset() {
 	*x = PlaceRunsRequest{}
-	mi := &file_metadata_proto_msgTypes[58]
+	mi := &file_metadata_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3802,7 +3930,7 @@ func (x *PlaceRunsRequest) String() string {
 func (*PlaceRunsRequest) ProtoMessage() {}
 
 func (x *PlaceRunsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[58]
+	mi := &file_metadata_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3815,7 +3943,7 @@ func (x *PlaceRunsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlaceRunsRequest.ProtoReflect.Descriptor instead.
 func (*PlaceRunsRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{58}
+	return file_metadata_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *PlaceRunsRequest) GetVolumeId() string {
@@ -3848,7 +3976,7 @@ type PlaceRunsResponse struct {
 
 func (x *PlaceRunsResponse) Reset() {
 	*x = PlaceRunsResponse{}
-	mi := &file_metadata_proto_msgTypes[59]
+	mi := &file_metadata_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3860,7 +3988,7 @@ func (x *PlaceRunsResponse) String() string {
 func (*PlaceRunsResponse) ProtoMessage() {}
 
 func (x *PlaceRunsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[59]
+	mi := &file_metadata_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3873,7 +4001,7 @@ func (x *PlaceRunsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlaceRunsResponse.ProtoReflect.Descriptor instead.
 func (*PlaceRunsResponse) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{59}
+	return file_metadata_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *PlaceRunsResponse) GetRuns() []*Run {
@@ -3894,7 +4022,7 @@ type ReplaceDiskRequest struct {
 
 func (x *ReplaceDiskRequest) Reset() {
 	*x = ReplaceDiskRequest{}
-	mi := &file_metadata_proto_msgTypes[60]
+	mi := &file_metadata_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3906,7 +4034,7 @@ func (x *ReplaceDiskRequest) String() string {
 func (*ReplaceDiskRequest) ProtoMessage() {}
 
 func (x *ReplaceDiskRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[60]
+	mi := &file_metadata_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3919,7 +4047,7 @@ func (x *ReplaceDiskRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplaceDiskRequest.ProtoReflect.Descriptor instead.
 func (*ReplaceDiskRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{60}
+	return file_metadata_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *ReplaceDiskRequest) GetVolumeId() string {
@@ -3966,7 +4094,7 @@ type ProposeRequest struct {
 
 func (x *ProposeRequest) Reset() {
 	*x = ProposeRequest{}
-	mi := &file_metadata_proto_msgTypes[61]
+	mi := &file_metadata_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3978,7 +4106,7 @@ func (x *ProposeRequest) String() string {
 func (*ProposeRequest) ProtoMessage() {}
 
 func (x *ProposeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[61]
+	mi := &file_metadata_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3991,7 +4119,7 @@ func (x *ProposeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProposeRequest.ProtoReflect.Descriptor instead.
 func (*ProposeRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{61}
+	return file_metadata_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *ProposeRequest) GetFence() *Fence {
@@ -4187,7 +4315,7 @@ type ProposeResponse struct {
 
 func (x *ProposeResponse) Reset() {
 	*x = ProposeResponse{}
-	mi := &file_metadata_proto_msgTypes[62]
+	mi := &file_metadata_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4199,7 +4327,7 @@ func (x *ProposeResponse) String() string {
 func (*ProposeResponse) ProtoMessage() {}
 
 func (x *ProposeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[62]
+	mi := &file_metadata_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4212,7 +4340,7 @@ func (x *ProposeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProposeResponse.ProtoReflect.Descriptor instead.
 func (*ProposeResponse) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{62}
+	return file_metadata_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *ProposeResponse) GetIndex() uint64 {
@@ -4238,7 +4366,7 @@ type GetProgressRequest struct {
 
 func (x *GetProgressRequest) Reset() {
 	*x = GetProgressRequest{}
-	mi := &file_metadata_proto_msgTypes[63]
+	mi := &file_metadata_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4250,7 +4378,7 @@ func (x *GetProgressRequest) String() string {
 func (*GetProgressRequest) ProtoMessage() {}
 
 func (x *GetProgressRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[63]
+	mi := &file_metadata_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4263,7 +4391,7 @@ func (x *GetProgressRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetProgressRequest.ProtoReflect.Descriptor instead.
 func (*GetProgressRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{63}
+	return file_metadata_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *GetProgressRequest) GetNode() string {
@@ -4287,7 +4415,7 @@ type GetProgressResponse struct {
 
 func (x *GetProgressResponse) Reset() {
 	*x = GetProgressResponse{}
-	mi := &file_metadata_proto_msgTypes[64]
+	mi := &file_metadata_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4299,7 +4427,7 @@ func (x *GetProgressResponse) String() string {
 func (*GetProgressResponse) ProtoMessage() {}
 
 func (x *GetProgressResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[64]
+	mi := &file_metadata_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4312,7 +4440,7 @@ func (x *GetProgressResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetProgressResponse.ProtoReflect.Descriptor instead.
 func (*GetProgressResponse) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{64}
+	return file_metadata_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *GetProgressResponse) GetLastContact() int64 {
@@ -4370,7 +4498,7 @@ type LocateRequest struct {
 
 func (x *LocateRequest) Reset() {
 	*x = LocateRequest{}
-	mi := &file_metadata_proto_msgTypes[65]
+	mi := &file_metadata_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4382,7 +4510,7 @@ func (x *LocateRequest) String() string {
 func (*LocateRequest) ProtoMessage() {}
 
 func (x *LocateRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[65]
+	mi := &file_metadata_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4395,7 +4523,7 @@ func (x *LocateRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LocateRequest.ProtoReflect.Descriptor instead.
 func (*LocateRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{65}
+	return file_metadata_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *LocateRequest) GetClusterId() string {
@@ -4443,7 +4571,7 @@ type LocateResponse struct {
 
 func (x *LocateResponse) Reset() {
 	*x = LocateResponse{}
-	mi := &file_metadata_proto_msgTypes[66]
+	mi := &file_metadata_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4455,7 +4583,7 @@ func (x *LocateResponse) String() string {
 func (*LocateResponse) ProtoMessage() {}
 
 func (x *LocateResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[66]
+	mi := &file_metadata_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4468,7 +4596,7 @@ func (x *LocateResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LocateResponse.ProtoReflect.Descriptor instead.
 func (*LocateResponse) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{66}
+	return file_metadata_proto_rawDescGZIP(), []int{68}
 }
 
 func (x *LocateResponse) GetRaftAddresses() map[string]string {
@@ -4482,7 +4610,7 @@ var File_metadata_proto protoreflect.FileDescriptor
 
 const file_metadata_proto_rawDesc = "" +
 	"\n" +
-	"\x0emetadata.proto\x12\tgabion.v1\x1a\rchanges.proto\x1a\vdisks.proto\x1a\vepoch.proto\x1a\fhealth.proto\x1a\rhistory.proto\x1a\x0fintegrity.proto\x1a\n" +
+	"\x0emetadata.proto\x12\tgabion.v1\x1a\rchanges.proto\x1a\vdisks.proto\x1a\vepoch.proto\x1a\fgroups.proto\x1a\fhealth.proto\x1a\rhistory.proto\x1a\x0fintegrity.proto\x1a\n" +
 	"jobs.proto\x1a\n" +
 	"load.proto\x1a\robjects.proto\x1a\x0frebalance.proto\x1a\x0erecovery.proto\x1a\frevert.proto\x1a\x0esecurity.proto\x1a\fstamps.proto\x1a\rtraffic.proto\x1a\vusage.proto\x1a\fvoters.proto\"\xcb\x01\n" +
 	"\x13CreateVolumeRequest\x12\x12\n" +
@@ -4491,13 +4619,23 @@ const file_metadata_proto_rawDesc = "" +
 	"\x06policy\x18\x03 \x01(\v2\x11.gabion.v1.PolicyR\x06policy\x12\x14\n" +
 	"\x05racks\x18\x04 \x03(\tR\x05racks\x12&\n" +
 	"\x05claim\x18\x05 \x01(\v2\x10.gabion.v1.ClaimR\x05claim\x12#\n" +
-	"\x04load\x18\x06 \x01(\v2\x0f.gabion.v1.LoadR\x04load\"\xcf\x01\n" +
+	"\x04load\x18\x06 \x01(\v2\x0f.gabion.v1.LoadR\x04load\"\xee\x01\n" +
 	"\x10CutVolumeRequest\x12,\n" +
 	"\x06source\x18\x01 \x01(\v2\x14.gabion.v1.VolumeRefR\x06source\x126\n" +
 	"\x06volume\x18\x02 \x01(\v2\x1e.gabion.v1.CreateVolumeRequestR\x06volume\x12\x1a\n" +
 	"\bsnapshot\x18\x03 \x01(\bR\bsnapshot\x12\x15\n" +
 	"\x06as_new\x18\x04 \x01(\bR\x05asNew\x12\"\n" +
-	"\rany_disk_type\x18\x05 \x01(\bR\vanyDiskType\"/\n" +
+	"\rany_disk_type\x18\x05 \x01(\bR\vanyDiskType\x12\x1d\n" +
+	"\n" +
+	"skip_flush\x18\x06 \x01(\bR\tskipFlush\"c\n" +
+	"\x0fCutGroupRequest\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1d\n" +
+	"\n" +
+	"source_ids\x18\x02 \x03(\tR\tsourceIds\x12\x1d\n" +
+	"\n" +
+	"skip_flush\x18\x03 \x01(\bR\tskipFlush\"C\n" +
+	"\x10CutGroupResponse\x12/\n" +
+	"\tsnapshots\x18\x01 \x03(\v2\x11.gabion.v1.VolumeR\tsnapshots\"/\n" +
 	"\tVolumeRef\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\"@\n" +
@@ -4525,14 +4663,15 @@ const file_metadata_proto_rawDesc = "" +
 	"\x04runs\x18\a \x01(\x03R\x04runs\x12!\n" +
 	"\texclusive\x18\b \x01(\x03H\x00R\texclusive\x88\x01\x01B\f\n" +
 	"\n" +
-	"_exclusive\"\xaf\x01\n" +
+	"_exclusive\"\xc5\x01\n" +
 	"\x12ListVolumesRequest\x12\x1f\n" +
 	"\vmax_entries\x18\x01 \x01(\x05R\n" +
 	"maxEntries\x12%\n" +
 	"\x0estarting_token\x18\x02 \x01(\tR\rstartingToken\x12\x1c\n" +
 	"\tsnapshots\x18\x03 \x01(\bR\tsnapshots\x12\x1b\n" +
 	"\tsource_id\x18\x04 \x01(\tR\bsourceId\x12\x16\n" +
-	"\x06health\x18\x05 \x01(\bR\x06health\"\xcb\x01\n" +
+	"\x06health\x18\x05 \x01(\bR\x06health\x12\x14\n" +
+	"\x05group\x18\x06 \x01(\tR\x05group\"\xcb\x01\n" +
 	"\x13ListVolumesResponse\x12+\n" +
 	"\avolumes\x18\x01 \x03(\v2\x11.gabion.v1.VolumeR\avolumes\x12\x1d\n" +
 	"\n" +
@@ -4545,9 +4684,11 @@ const file_metadata_proto_rawDesc = "" +
 	"\x16SetVolumePolicyRequest\x12,\n" +
 	"\x06volume\x18\x01 \x01(\v2\x14.gabion.v1.VolumeRefR\x06volume\x12+\n" +
 	"\achanges\x18\x02 \x01(\v2\x11.gabion.v1.PolicyR\achanges\x12\"\n" +
-	"\rany_disk_type\x18\x03 \x01(\bR\vanyDiskType\"C\n" +
+	"\rany_disk_type\x18\x03 \x01(\bR\vanyDiskType\"b\n" +
 	"\x13DeleteVolumeRequest\x12,\n" +
-	"\x06volume\x18\x01 \x01(\v2\x14.gabion.v1.VolumeRefR\x06volume\"\x16\n" +
+	"\x06volume\x18\x01 \x01(\v2\x14.gabion.v1.VolumeRefR\x06volume\x12\x1d\n" +
+	"\n" +
+	"with_group\x18\x02 \x01(\bR\twithGroup\"\x16\n" +
 	"\x14DeleteVolumeResponse\"U\n" +
 	"\x11MoveVolumeRequest\x12,\n" +
 	"\x06volume\x18\x01 \x01(\v2\x14.gabion.v1.VolumeRefR\x06volume\x12\x12\n" +
@@ -4865,10 +5006,11 @@ const file_metadata_proto_rawDesc = "" +
 	"\x0eraft_addresses\x18\x01 \x03(\v2,.gabion.v1.LocateResponse.RaftAddressesEntryR\rraftAddresses\x1a@\n" +
 	"\x12RaftAddressesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x012\xbe'\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x012\x99)\n" +
 	"\bMetadata\x12A\n" +
 	"\fCreateVolume\x12\x1e.gabion.v1.CreateVolumeRequest\x1a\x11.gabion.v1.Volume\x12;\n" +
-	"\tCutVolume\x12\x1b.gabion.v1.CutVolumeRequest\x1a\x11.gabion.v1.Volume\x12F\n" +
+	"\tCutVolume\x12\x1b.gabion.v1.CutVolumeRequest\x1a\x11.gabion.v1.Volume\x12C\n" +
+	"\bCutGroup\x12\x1a.gabion.v1.CutGroupRequest\x1a\x1b.gabion.v1.CutGroupResponse\x12F\n" +
 	"\tGetVolume\x12\x1b.gabion.v1.GetVolumeRequest\x1a\x1c.gabion.v1.GetVolumeResponse\x12L\n" +
 	"\vListVolumes\x12\x1d.gabion.v1.ListVolumesRequest\x1a\x1e.gabion.v1.ListVolumesResponse\x12A\n" +
 	"\fResizeVolume\x12\x1e.gabion.v1.ResizeVolumeRequest\x1a\x11.gabion.v1.Volume\x12G\n" +
@@ -4887,6 +5029,7 @@ const file_metadata_proto_rawDesc = "" +
 	"\x06Detach\x12\x18.gabion.v1.DetachRequest\x1a\x19.gabion.v1.DetachResponse\x12K\n" +
 	"\rGetAttachment\x12\x1f.gabion.v1.GetAttachmentRequest\x1a\x19.gabion.v1.AttachResponse\x12;\n" +
 	"\tSetFormat\x12\x1b.gabion.v1.SetFormatRequest\x1a\x11.gabion.v1.Volume\x12L\n" +
+	"\vReportFlush\x12\x1d.gabion.v1.ReportFlushRequest\x1a\x1e.gabion.v1.ReportFlushResponse\x12L\n" +
 	"\x10RegisterConsumer\x12\x13.gabion.v1.Consumer\x1a#.gabion.v1.RegisterConsumerResponse\x12A\n" +
 	"\vGetConsumer\x12\x1d.gabion.v1.GetConsumerRequest\x1a\x13.gabion.v1.Consumer\x12F\n" +
 	"\tListNodes\x12\x1b.gabion.v1.ListNodesRequest\x1a\x1c.gabion.v1.ListNodesResponse\x12F\n" +
@@ -4937,7 +5080,8 @@ const file_metadata_proto_rawDesc = "" +
 	"\n" +
 	"ReportFull\x12\x1c.gabion.v1.ReportFullRequest\x1a\x1d.gabion.v1.ReportFullResponse\x12L\n" +
 	"\vReportScrub\x12\x1d.gabion.v1.ReportScrubRequest\x1a\x1e.gabion.v1.ReportScrubResponse\x12O\n" +
-	"\fReportStamps\x12\x1e.gabion.v1.ReportStampsRequest\x1a\x1f.gabion.v1.ReportStampsResponse\x12L\n" +
+	"\fReportStamps\x12\x1e.gabion.v1.ReportStampsRequest\x1a\x1f.gabion.v1.ReportStampsResponse\x12F\n" +
+	"\tMeetGroup\x12\x1b.gabion.v1.MeetGroupRequest\x1a\x1c.gabion.v1.MeetGroupResponse\x12L\n" +
 	"\vReserveCopy\x12\x1d.gabion.v1.ReserveCopyRequest\x1a\x1e.gabion.v1.ReserveCopyResponse\x12I\n" +
 	"\n" +
 	"ChangeDisk\x12\x1c.gabion.v1.ChangeDiskRequest\x1a\x1d.gabion.v1.ChangeDiskResponse\x12@\n" +
@@ -4963,418 +5107,431 @@ func file_metadata_proto_rawDescGZIP() []byte {
 }
 
 var file_metadata_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_metadata_proto_msgTypes = make([]protoimpl.MessageInfo, 78)
+var file_metadata_proto_msgTypes = make([]protoimpl.MessageInfo, 80)
 var file_metadata_proto_goTypes = []any{
 	(Condition_Severity)(0),           // 0: gabion.v1.Condition.Severity
 	(LookupVolumeResponse_State)(0),   // 1: gabion.v1.LookupVolumeResponse.State
 	(*CreateVolumeRequest)(nil),       // 2: gabion.v1.CreateVolumeRequest
 	(*CutVolumeRequest)(nil),          // 3: gabion.v1.CutVolumeRequest
-	(*VolumeRef)(nil),                 // 4: gabion.v1.VolumeRef
-	(*GetVolumeRequest)(nil),          // 5: gabion.v1.GetVolumeRequest
-	(*GetVolumeResponse)(nil),         // 6: gabion.v1.GetVolumeResponse
-	(*Place)(nil),                     // 7: gabion.v1.Place
-	(*ListVolumesRequest)(nil),        // 8: gabion.v1.ListVolumesRequest
-	(*ListVolumesResponse)(nil),       // 9: gabion.v1.ListVolumesResponse
-	(*ResizeVolumeRequest)(nil),       // 10: gabion.v1.ResizeVolumeRequest
-	(*SetVolumePolicyRequest)(nil),    // 11: gabion.v1.SetVolumePolicyRequest
-	(*DeleteVolumeRequest)(nil),       // 12: gabion.v1.DeleteVolumeRequest
-	(*DeleteVolumeResponse)(nil),      // 13: gabion.v1.DeleteVolumeResponse
-	(*MoveVolumeRequest)(nil),         // 14: gabion.v1.MoveVolumeRequest
-	(*MoveVolumeResponse)(nil),        // 15: gabion.v1.MoveVolumeResponse
-	(*DeclareLostRequest)(nil),        // 16: gabion.v1.DeclareLostRequest
-	(*ScrubVolumeRequest)(nil),        // 17: gabion.v1.ScrubVolumeRequest
-	(*AttachRequest)(nil),             // 18: gabion.v1.AttachRequest
-	(*AttachResponse)(nil),            // 19: gabion.v1.AttachResponse
-	(*Endpoint)(nil),                  // 20: gabion.v1.Endpoint
-	(*DetachRequest)(nil),             // 21: gabion.v1.DetachRequest
-	(*DetachResponse)(nil),            // 22: gabion.v1.DetachResponse
-	(*GetAttachmentRequest)(nil),      // 23: gabion.v1.GetAttachmentRequest
-	(*SetFormatRequest)(nil),          // 24: gabion.v1.SetFormatRequest
-	(*RegisterConsumerResponse)(nil),  // 25: gabion.v1.RegisterConsumerResponse
-	(*GetConsumerRequest)(nil),        // 26: gabion.v1.GetConsumerRequest
-	(*ListNodesRequest)(nil),          // 27: gabion.v1.ListNodesRequest
-	(*ListNodesResponse)(nil),         // 28: gabion.v1.ListNodesResponse
-	(*RemoveNodeRequest)(nil),         // 29: gabion.v1.RemoveNodeRequest
-	(*RemoveNodeResponse)(nil),        // 30: gabion.v1.RemoveNodeResponse
-	(*DrainRequest)(nil),              // 31: gabion.v1.DrainRequest
-	(*DrainResponse)(nil),             // 32: gabion.v1.DrainResponse
-	(*ListDisksRequest)(nil),          // 33: gabion.v1.ListDisksRequest
-	(*ListDisksResponse)(nil),         // 34: gabion.v1.ListDisksResponse
-	(*GetStatusRequest)(nil),          // 35: gabion.v1.GetStatusRequest
-	(*GetStatusResponse)(nil),         // 36: gabion.v1.GetStatusResponse
-	(*Condition)(nil),                 // 37: gabion.v1.Condition
-	(*GetCapacityRequest)(nil),        // 38: gabion.v1.GetCapacityRequest
-	(*GetCapacityResponse)(nil),       // 39: gabion.v1.GetCapacityResponse
-	(*WatchRequest)(nil),              // 40: gabion.v1.WatchRequest
-	(*RegisterNodeRequest)(nil),       // 41: gabion.v1.RegisterNodeRequest
-	(*RegisterNodeResponse)(nil),      // 42: gabion.v1.RegisterNodeResponse
-	(*ReportDisksRequest)(nil),        // 43: gabion.v1.ReportDisksRequest
-	(*DiskContent)(nil),               // 44: gabion.v1.DiskContent
-	(*ReportDisksResponse)(nil),       // 45: gabion.v1.ReportDisksResponse
-	(*ReportEventRequest)(nil),        // 46: gabion.v1.ReportEventRequest
-	(*ReportEventResponse)(nil),       // 47: gabion.v1.ReportEventResponse
-	(*GetPrimaryRequest)(nil),         // 48: gabion.v1.GetPrimaryRequest
-	(*GetPrimaryResponse)(nil),        // 49: gabion.v1.GetPrimaryResponse
-	(*GrantRequest)(nil),              // 50: gabion.v1.GrantRequest
-	(*ResignRequest)(nil),             // 51: gabion.v1.ResignRequest
-	(*ResignResponse)(nil),            // 52: gabion.v1.ResignResponse
-	(*HandOverRequest)(nil),           // 53: gabion.v1.HandOverRequest
-	(*HandOverResponse)(nil),          // 54: gabion.v1.HandOverResponse
-	(*ReadMapRequest)(nil),            // 55: gabion.v1.ReadMapRequest
-	(*LookupVolumeRequest)(nil),       // 56: gabion.v1.LookupVolumeRequest
-	(*LookupVolumeResponse)(nil),      // 57: gabion.v1.LookupVolumeResponse
-	(*VolumeMap)(nil),                 // 58: gabion.v1.VolumeMap
-	(*Cut)(nil),                       // 59: gabion.v1.Cut
-	(*PlaceRunsRequest)(nil),          // 60: gabion.v1.PlaceRunsRequest
-	(*PlaceRunsResponse)(nil),         // 61: gabion.v1.PlaceRunsResponse
-	(*ReplaceDiskRequest)(nil),        // 62: gabion.v1.ReplaceDiskRequest
-	(*ProposeRequest)(nil),            // 63: gabion.v1.ProposeRequest
-	(*ProposeResponse)(nil),           // 64: gabion.v1.ProposeResponse
-	(*GetProgressRequest)(nil),        // 65: gabion.v1.GetProgressRequest
-	(*GetProgressResponse)(nil),       // 66: gabion.v1.GetProgressResponse
-	(*LocateRequest)(nil),             // 67: gabion.v1.LocateRequest
-	(*LocateResponse)(nil),            // 68: gabion.v1.LocateResponse
-	nil,                               // 69: gabion.v1.ListNodesResponse.StandingsEntry
-	nil,                               // 70: gabion.v1.RegisterNodeRequest.MaxFileSizesEntry
-	nil,                               // 71: gabion.v1.RegisterNodeRequest.TraitsEntry
-	nil,                               // 72: gabion.v1.ReportDisksRequest.MaxFileSizesEntry
-	nil,                               // 73: gabion.v1.ReportDisksRequest.TraitsEntry
-	nil,                               // 74: gabion.v1.ReportDisksRequest.ErrorsEntry
-	nil,                               // 75: gabion.v1.ReportDisksRequest.ImpairmentsEntry
-	nil,                               // 76: gabion.v1.ReportDisksRequest.ReplicaPortsEntry
-	nil,                               // 77: gabion.v1.DiskContent.UsedEntry
-	nil,                               // 78: gabion.v1.DiskContent.DetailsEntry
-	nil,                               // 79: gabion.v1.LocateResponse.RaftAddressesEntry
-	(*Policy)(nil),                    // 80: gabion.v1.Policy
-	(*Claim)(nil),                     // 81: gabion.v1.Claim
-	(*Load)(nil),                      // 82: gabion.v1.Load
-	(*Volume)(nil),                    // 83: gabion.v1.Volume
-	(*Attachment)(nil),                // 84: gabion.v1.Attachment
-	(*Grant)(nil),                     // 85: gabion.v1.Grant
-	(*Member)(nil),                    // 86: gabion.v1.Member
-	(*Move)(nil),                      // 87: gabion.v1.Move
-	(*VolumeHealth)(nil),              // 88: gabion.v1.VolumeHealth
-	(Volume_Format)(0),                // 89: gabion.v1.Volume.Format
-	(*Node)(nil),                      // 90: gabion.v1.Node
-	(*Disk)(nil),                      // 91: gabion.v1.Disk
-	(*TypeCapacity)(nil),              // 92: gabion.v1.TypeCapacity
-	(TLSMode)(0),                      // 93: gabion.v1.TLSMode
-	(*Cause)(nil),                     // 94: gabion.v1.Cause
-	(*NodeTraffic)(nil),               // 95: gabion.v1.NodeTraffic
-	(*Event)(nil),                     // 96: gabion.v1.Event
-	(*Run)(nil),                       // 97: gabion.v1.Run
-	(*Fence)(nil),                     // 98: gabion.v1.Fence
-	(*Takeover)(nil),                  // 99: gabion.v1.Takeover
-	(*CommitRuns)(nil),                // 100: gabion.v1.CommitRuns
-	(*ConfirmSize)(nil),               // 101: gabion.v1.ConfirmSize
-	(*ConfirmDetach)(nil),             // 102: gabion.v1.ConfirmDetach
-	(*Leave)(nil),                     // 103: gabion.v1.Leave
-	(*Join)(nil),                      // 104: gabion.v1.Join
-	(*MoveRun)(nil),                   // 105: gabion.v1.MoveRun
-	(*TakeCut)(nil),                   // 106: gabion.v1.TakeCut
-	(*FinishCut)(nil),                 // 107: gabion.v1.FinishCut
-	(*DropReplica)(nil),               // 108: gabion.v1.DropReplica
-	(*ConfirmWriteThrough)(nil),       // 109: gabion.v1.ConfirmWriteThrough
-	(*Standing)(nil),                  // 110: gabion.v1.Standing
-	(*DiskTraits)(nil),                // 111: gabion.v1.DiskTraits
-	(*DiskErrors)(nil),                // 112: gabion.v1.DiskErrors
-	(Disk_Impairment)(0),              // 113: gabion.v1.Disk.Impairment
-	(*ImageUsage)(nil),                // 114: gabion.v1.ImageUsage
-	(*DiffSnapshotsRequest)(nil),      // 115: gabion.v1.DiffSnapshotsRequest
-	(*RevertVolumeRequest)(nil),       // 116: gabion.v1.RevertVolumeRequest
-	(*UpdateLoadRequest)(nil),         // 117: gabion.v1.UpdateLoadRequest
-	(*BackupJob)(nil),                 // 118: gabion.v1.BackupJob
-	(*Consumer)(nil),                  // 119: gabion.v1.Consumer
-	(*AddDiskRequest)(nil),            // 120: gabion.v1.AddDiskRequest
-	(*RemoveDiskRequest)(nil),         // 121: gabion.v1.RemoveDiskRequest
-	(*SetDiskRequest)(nil),            // 122: gabion.v1.SetDiskRequest
-	(*CordonRequest)(nil),             // 123: gabion.v1.CordonRequest
-	(*GetRebalanceRequest)(nil),       // 124: gabion.v1.GetRebalanceRequest
-	(*ConfigureRebalanceRequest)(nil), // 125: gabion.v1.ConfigureRebalanceRequest
-	(*ListEventsRequest)(nil),         // 126: gabion.v1.ListEventsRequest
-	(*GetTrafficRequest)(nil),         // 127: gabion.v1.GetTrafficRequest
-	(*ExportMetadataRequest)(nil),     // 128: gabion.v1.ExportMetadataRequest
-	(*GetRecoveryRequest)(nil),        // 129: gabion.v1.GetRecoveryRequest
-	(*AcceptLossRequest)(nil),         // 130: gabion.v1.AcceptLossRequest
-	(*GetTLSRequest)(nil),             // 131: gabion.v1.GetTLSRequest
-	(*ConfigureTLSRequest)(nil),       // 132: gabion.v1.ConfigureTLSRequest
-	(*RotateCARequest)(nil),           // 133: gabion.v1.RotateCARequest
-	(*CreateJoinTokenRequest)(nil),    // 134: gabion.v1.CreateJoinTokenRequest
-	(*RevokeJoinTokensRequest)(nil),   // 135: gabion.v1.RevokeJoinTokensRequest
-	(*EnrollRequest)(nil),             // 136: gabion.v1.EnrollRequest
-	(*IssueCredentialRequest)(nil),    // 137: gabion.v1.IssueCredentialRequest
-	(*RenewCredentialRequest)(nil),    // 138: gabion.v1.RenewCredentialRequest
-	(*RevokeCredentialRequest)(nil),   // 139: gabion.v1.RevokeCredentialRequest
-	(*GetServerTLSRequest)(nil),       // 140: gabion.v1.GetServerTLSRequest
-	(*ReportFullRequest)(nil),         // 141: gabion.v1.ReportFullRequest
-	(*ReportScrubRequest)(nil),        // 142: gabion.v1.ReportScrubRequest
-	(*ReportStampsRequest)(nil),       // 143: gabion.v1.ReportStampsRequest
-	(*ReserveCopyRequest)(nil),        // 144: gabion.v1.ReserveCopyRequest
-	(*ChangeDiskRequest)(nil),         // 145: gabion.v1.ChangeDiskRequest
-	(*DiffImagesRequest)(nil),         // 146: gabion.v1.DiffImagesRequest
-	(*ListImagesRequest)(nil),         // 147: gabion.v1.ListImagesRequest
-	(*GetEpochRequest)(nil),           // 148: gabion.v1.GetEpochRequest
-	(*ScrubVolumeResponse)(nil),       // 149: gabion.v1.ScrubVolumeResponse
-	(*DiffSnapshotsResponse)(nil),     // 150: gabion.v1.DiffSnapshotsResponse
-	(*BackupJobUpdate)(nil),           // 151: gabion.v1.BackupJobUpdate
-	(*RemoveDiskResponse)(nil),        // 152: gabion.v1.RemoveDiskResponse
-	(*GetRebalanceResponse)(nil),      // 153: gabion.v1.GetRebalanceResponse
-	(*RebalanceSettings)(nil),         // 154: gabion.v1.RebalanceSettings
-	(*ListEventsResponse)(nil),        // 155: gabion.v1.ListEventsResponse
-	(*GetTrafficResponse)(nil),        // 156: gabion.v1.GetTrafficResponse
-	(*ExportMetadataResponse)(nil),    // 157: gabion.v1.ExportMetadataResponse
-	(*GetRecoveryResponse)(nil),       // 158: gabion.v1.GetRecoveryResponse
-	(*AcceptLossResponse)(nil),        // 159: gabion.v1.AcceptLossResponse
-	(*GetTLSResponse)(nil),            // 160: gabion.v1.GetTLSResponse
-	(*Trust)(nil),                     // 161: gabion.v1.Trust
-	(*CreateJoinTokenResponse)(nil),   // 162: gabion.v1.CreateJoinTokenResponse
-	(*RevokeJoinTokensResponse)(nil),  // 163: gabion.v1.RevokeJoinTokensResponse
-	(*EnrollResponse)(nil),            // 164: gabion.v1.EnrollResponse
-	(*IssuedCertificate)(nil),         // 165: gabion.v1.IssuedCertificate
-	(*RevokeCredentialResponse)(nil),  // 166: gabion.v1.RevokeCredentialResponse
-	(*ServerTLS)(nil),                 // 167: gabion.v1.ServerTLS
-	(*ReportFullResponse)(nil),        // 168: gabion.v1.ReportFullResponse
-	(*ReportScrubResponse)(nil),       // 169: gabion.v1.ReportScrubResponse
-	(*ReportStampsResponse)(nil),      // 170: gabion.v1.ReportStampsResponse
-	(*ReserveCopyResponse)(nil),       // 171: gabion.v1.ReserveCopyResponse
-	(*ChangeDiskResponse)(nil),        // 172: gabion.v1.ChangeDiskResponse
-	(*DiffImagesResponse)(nil),        // 173: gabion.v1.DiffImagesResponse
-	(*ListImagesResponse)(nil),        // 174: gabion.v1.ListImagesResponse
-	(*GetEpochResponse)(nil),          // 175: gabion.v1.GetEpochResponse
+	(*CutGroupRequest)(nil),           // 4: gabion.v1.CutGroupRequest
+	(*CutGroupResponse)(nil),          // 5: gabion.v1.CutGroupResponse
+	(*VolumeRef)(nil),                 // 6: gabion.v1.VolumeRef
+	(*GetVolumeRequest)(nil),          // 7: gabion.v1.GetVolumeRequest
+	(*GetVolumeResponse)(nil),         // 8: gabion.v1.GetVolumeResponse
+	(*Place)(nil),                     // 9: gabion.v1.Place
+	(*ListVolumesRequest)(nil),        // 10: gabion.v1.ListVolumesRequest
+	(*ListVolumesResponse)(nil),       // 11: gabion.v1.ListVolumesResponse
+	(*ResizeVolumeRequest)(nil),       // 12: gabion.v1.ResizeVolumeRequest
+	(*SetVolumePolicyRequest)(nil),    // 13: gabion.v1.SetVolumePolicyRequest
+	(*DeleteVolumeRequest)(nil),       // 14: gabion.v1.DeleteVolumeRequest
+	(*DeleteVolumeResponse)(nil),      // 15: gabion.v1.DeleteVolumeResponse
+	(*MoveVolumeRequest)(nil),         // 16: gabion.v1.MoveVolumeRequest
+	(*MoveVolumeResponse)(nil),        // 17: gabion.v1.MoveVolumeResponse
+	(*DeclareLostRequest)(nil),        // 18: gabion.v1.DeclareLostRequest
+	(*ScrubVolumeRequest)(nil),        // 19: gabion.v1.ScrubVolumeRequest
+	(*AttachRequest)(nil),             // 20: gabion.v1.AttachRequest
+	(*AttachResponse)(nil),            // 21: gabion.v1.AttachResponse
+	(*Endpoint)(nil),                  // 22: gabion.v1.Endpoint
+	(*DetachRequest)(nil),             // 23: gabion.v1.DetachRequest
+	(*DetachResponse)(nil),            // 24: gabion.v1.DetachResponse
+	(*GetAttachmentRequest)(nil),      // 25: gabion.v1.GetAttachmentRequest
+	(*SetFormatRequest)(nil),          // 26: gabion.v1.SetFormatRequest
+	(*RegisterConsumerResponse)(nil),  // 27: gabion.v1.RegisterConsumerResponse
+	(*GetConsumerRequest)(nil),        // 28: gabion.v1.GetConsumerRequest
+	(*ListNodesRequest)(nil),          // 29: gabion.v1.ListNodesRequest
+	(*ListNodesResponse)(nil),         // 30: gabion.v1.ListNodesResponse
+	(*RemoveNodeRequest)(nil),         // 31: gabion.v1.RemoveNodeRequest
+	(*RemoveNodeResponse)(nil),        // 32: gabion.v1.RemoveNodeResponse
+	(*DrainRequest)(nil),              // 33: gabion.v1.DrainRequest
+	(*DrainResponse)(nil),             // 34: gabion.v1.DrainResponse
+	(*ListDisksRequest)(nil),          // 35: gabion.v1.ListDisksRequest
+	(*ListDisksResponse)(nil),         // 36: gabion.v1.ListDisksResponse
+	(*GetStatusRequest)(nil),          // 37: gabion.v1.GetStatusRequest
+	(*GetStatusResponse)(nil),         // 38: gabion.v1.GetStatusResponse
+	(*Condition)(nil),                 // 39: gabion.v1.Condition
+	(*GetCapacityRequest)(nil),        // 40: gabion.v1.GetCapacityRequest
+	(*GetCapacityResponse)(nil),       // 41: gabion.v1.GetCapacityResponse
+	(*WatchRequest)(nil),              // 42: gabion.v1.WatchRequest
+	(*RegisterNodeRequest)(nil),       // 43: gabion.v1.RegisterNodeRequest
+	(*RegisterNodeResponse)(nil),      // 44: gabion.v1.RegisterNodeResponse
+	(*ReportDisksRequest)(nil),        // 45: gabion.v1.ReportDisksRequest
+	(*DiskContent)(nil),               // 46: gabion.v1.DiskContent
+	(*ReportDisksResponse)(nil),       // 47: gabion.v1.ReportDisksResponse
+	(*ReportEventRequest)(nil),        // 48: gabion.v1.ReportEventRequest
+	(*ReportEventResponse)(nil),       // 49: gabion.v1.ReportEventResponse
+	(*GetPrimaryRequest)(nil),         // 50: gabion.v1.GetPrimaryRequest
+	(*GetPrimaryResponse)(nil),        // 51: gabion.v1.GetPrimaryResponse
+	(*GrantRequest)(nil),              // 52: gabion.v1.GrantRequest
+	(*ResignRequest)(nil),             // 53: gabion.v1.ResignRequest
+	(*ResignResponse)(nil),            // 54: gabion.v1.ResignResponse
+	(*HandOverRequest)(nil),           // 55: gabion.v1.HandOverRequest
+	(*HandOverResponse)(nil),          // 56: gabion.v1.HandOverResponse
+	(*ReadMapRequest)(nil),            // 57: gabion.v1.ReadMapRequest
+	(*LookupVolumeRequest)(nil),       // 58: gabion.v1.LookupVolumeRequest
+	(*LookupVolumeResponse)(nil),      // 59: gabion.v1.LookupVolumeResponse
+	(*VolumeMap)(nil),                 // 60: gabion.v1.VolumeMap
+	(*Cut)(nil),                       // 61: gabion.v1.Cut
+	(*PlaceRunsRequest)(nil),          // 62: gabion.v1.PlaceRunsRequest
+	(*PlaceRunsResponse)(nil),         // 63: gabion.v1.PlaceRunsResponse
+	(*ReplaceDiskRequest)(nil),        // 64: gabion.v1.ReplaceDiskRequest
+	(*ProposeRequest)(nil),            // 65: gabion.v1.ProposeRequest
+	(*ProposeResponse)(nil),           // 66: gabion.v1.ProposeResponse
+	(*GetProgressRequest)(nil),        // 67: gabion.v1.GetProgressRequest
+	(*GetProgressResponse)(nil),       // 68: gabion.v1.GetProgressResponse
+	(*LocateRequest)(nil),             // 69: gabion.v1.LocateRequest
+	(*LocateResponse)(nil),            // 70: gabion.v1.LocateResponse
+	nil,                               // 71: gabion.v1.ListNodesResponse.StandingsEntry
+	nil,                               // 72: gabion.v1.RegisterNodeRequest.MaxFileSizesEntry
+	nil,                               // 73: gabion.v1.RegisterNodeRequest.TraitsEntry
+	nil,                               // 74: gabion.v1.ReportDisksRequest.MaxFileSizesEntry
+	nil,                               // 75: gabion.v1.ReportDisksRequest.TraitsEntry
+	nil,                               // 76: gabion.v1.ReportDisksRequest.ErrorsEntry
+	nil,                               // 77: gabion.v1.ReportDisksRequest.ImpairmentsEntry
+	nil,                               // 78: gabion.v1.ReportDisksRequest.ReplicaPortsEntry
+	nil,                               // 79: gabion.v1.DiskContent.UsedEntry
+	nil,                               // 80: gabion.v1.DiskContent.DetailsEntry
+	nil,                               // 81: gabion.v1.LocateResponse.RaftAddressesEntry
+	(*Policy)(nil),                    // 82: gabion.v1.Policy
+	(*Claim)(nil),                     // 83: gabion.v1.Claim
+	(*Load)(nil),                      // 84: gabion.v1.Load
+	(*Volume)(nil),                    // 85: gabion.v1.Volume
+	(*Attachment)(nil),                // 86: gabion.v1.Attachment
+	(*Grant)(nil),                     // 87: gabion.v1.Grant
+	(*Member)(nil),                    // 88: gabion.v1.Member
+	(*Move)(nil),                      // 89: gabion.v1.Move
+	(*VolumeHealth)(nil),              // 90: gabion.v1.VolumeHealth
+	(Volume_Format)(0),                // 91: gabion.v1.Volume.Format
+	(*Node)(nil),                      // 92: gabion.v1.Node
+	(*Disk)(nil),                      // 93: gabion.v1.Disk
+	(*TypeCapacity)(nil),              // 94: gabion.v1.TypeCapacity
+	(TLSMode)(0),                      // 95: gabion.v1.TLSMode
+	(*Cause)(nil),                     // 96: gabion.v1.Cause
+	(*NodeTraffic)(nil),               // 97: gabion.v1.NodeTraffic
+	(*Event)(nil),                     // 98: gabion.v1.Event
+	(*Run)(nil),                       // 99: gabion.v1.Run
+	(*Fence)(nil),                     // 100: gabion.v1.Fence
+	(*Takeover)(nil),                  // 101: gabion.v1.Takeover
+	(*CommitRuns)(nil),                // 102: gabion.v1.CommitRuns
+	(*ConfirmSize)(nil),               // 103: gabion.v1.ConfirmSize
+	(*ConfirmDetach)(nil),             // 104: gabion.v1.ConfirmDetach
+	(*Leave)(nil),                     // 105: gabion.v1.Leave
+	(*Join)(nil),                      // 106: gabion.v1.Join
+	(*MoveRun)(nil),                   // 107: gabion.v1.MoveRun
+	(*TakeCut)(nil),                   // 108: gabion.v1.TakeCut
+	(*FinishCut)(nil),                 // 109: gabion.v1.FinishCut
+	(*DropReplica)(nil),               // 110: gabion.v1.DropReplica
+	(*ConfirmWriteThrough)(nil),       // 111: gabion.v1.ConfirmWriteThrough
+	(*Standing)(nil),                  // 112: gabion.v1.Standing
+	(*DiskTraits)(nil),                // 113: gabion.v1.DiskTraits
+	(*DiskErrors)(nil),                // 114: gabion.v1.DiskErrors
+	(Disk_Impairment)(0),              // 115: gabion.v1.Disk.Impairment
+	(*ImageUsage)(nil),                // 116: gabion.v1.ImageUsage
+	(*DiffSnapshotsRequest)(nil),      // 117: gabion.v1.DiffSnapshotsRequest
+	(*RevertVolumeRequest)(nil),       // 118: gabion.v1.RevertVolumeRequest
+	(*UpdateLoadRequest)(nil),         // 119: gabion.v1.UpdateLoadRequest
+	(*BackupJob)(nil),                 // 120: gabion.v1.BackupJob
+	(*ReportFlushRequest)(nil),        // 121: gabion.v1.ReportFlushRequest
+	(*Consumer)(nil),                  // 122: gabion.v1.Consumer
+	(*AddDiskRequest)(nil),            // 123: gabion.v1.AddDiskRequest
+	(*RemoveDiskRequest)(nil),         // 124: gabion.v1.RemoveDiskRequest
+	(*SetDiskRequest)(nil),            // 125: gabion.v1.SetDiskRequest
+	(*CordonRequest)(nil),             // 126: gabion.v1.CordonRequest
+	(*GetRebalanceRequest)(nil),       // 127: gabion.v1.GetRebalanceRequest
+	(*ConfigureRebalanceRequest)(nil), // 128: gabion.v1.ConfigureRebalanceRequest
+	(*ListEventsRequest)(nil),         // 129: gabion.v1.ListEventsRequest
+	(*GetTrafficRequest)(nil),         // 130: gabion.v1.GetTrafficRequest
+	(*ExportMetadataRequest)(nil),     // 131: gabion.v1.ExportMetadataRequest
+	(*GetRecoveryRequest)(nil),        // 132: gabion.v1.GetRecoveryRequest
+	(*AcceptLossRequest)(nil),         // 133: gabion.v1.AcceptLossRequest
+	(*GetTLSRequest)(nil),             // 134: gabion.v1.GetTLSRequest
+	(*ConfigureTLSRequest)(nil),       // 135: gabion.v1.ConfigureTLSRequest
+	(*RotateCARequest)(nil),           // 136: gabion.v1.RotateCARequest
+	(*CreateJoinTokenRequest)(nil),    // 137: gabion.v1.CreateJoinTokenRequest
+	(*RevokeJoinTokensRequest)(nil),   // 138: gabion.v1.RevokeJoinTokensRequest
+	(*EnrollRequest)(nil),             // 139: gabion.v1.EnrollRequest
+	(*IssueCredentialRequest)(nil),    // 140: gabion.v1.IssueCredentialRequest
+	(*RenewCredentialRequest)(nil),    // 141: gabion.v1.RenewCredentialRequest
+	(*RevokeCredentialRequest)(nil),   // 142: gabion.v1.RevokeCredentialRequest
+	(*GetServerTLSRequest)(nil),       // 143: gabion.v1.GetServerTLSRequest
+	(*ReportFullRequest)(nil),         // 144: gabion.v1.ReportFullRequest
+	(*ReportScrubRequest)(nil),        // 145: gabion.v1.ReportScrubRequest
+	(*ReportStampsRequest)(nil),       // 146: gabion.v1.ReportStampsRequest
+	(*MeetGroupRequest)(nil),          // 147: gabion.v1.MeetGroupRequest
+	(*ReserveCopyRequest)(nil),        // 148: gabion.v1.ReserveCopyRequest
+	(*ChangeDiskRequest)(nil),         // 149: gabion.v1.ChangeDiskRequest
+	(*DiffImagesRequest)(nil),         // 150: gabion.v1.DiffImagesRequest
+	(*ListImagesRequest)(nil),         // 151: gabion.v1.ListImagesRequest
+	(*GetEpochRequest)(nil),           // 152: gabion.v1.GetEpochRequest
+	(*ScrubVolumeResponse)(nil),       // 153: gabion.v1.ScrubVolumeResponse
+	(*DiffSnapshotsResponse)(nil),     // 154: gabion.v1.DiffSnapshotsResponse
+	(*BackupJobUpdate)(nil),           // 155: gabion.v1.BackupJobUpdate
+	(*ReportFlushResponse)(nil),       // 156: gabion.v1.ReportFlushResponse
+	(*RemoveDiskResponse)(nil),        // 157: gabion.v1.RemoveDiskResponse
+	(*GetRebalanceResponse)(nil),      // 158: gabion.v1.GetRebalanceResponse
+	(*RebalanceSettings)(nil),         // 159: gabion.v1.RebalanceSettings
+	(*ListEventsResponse)(nil),        // 160: gabion.v1.ListEventsResponse
+	(*GetTrafficResponse)(nil),        // 161: gabion.v1.GetTrafficResponse
+	(*ExportMetadataResponse)(nil),    // 162: gabion.v1.ExportMetadataResponse
+	(*GetRecoveryResponse)(nil),       // 163: gabion.v1.GetRecoveryResponse
+	(*AcceptLossResponse)(nil),        // 164: gabion.v1.AcceptLossResponse
+	(*GetTLSResponse)(nil),            // 165: gabion.v1.GetTLSResponse
+	(*Trust)(nil),                     // 166: gabion.v1.Trust
+	(*CreateJoinTokenResponse)(nil),   // 167: gabion.v1.CreateJoinTokenResponse
+	(*RevokeJoinTokensResponse)(nil),  // 168: gabion.v1.RevokeJoinTokensResponse
+	(*EnrollResponse)(nil),            // 169: gabion.v1.EnrollResponse
+	(*IssuedCertificate)(nil),         // 170: gabion.v1.IssuedCertificate
+	(*RevokeCredentialResponse)(nil),  // 171: gabion.v1.RevokeCredentialResponse
+	(*ServerTLS)(nil),                 // 172: gabion.v1.ServerTLS
+	(*ReportFullResponse)(nil),        // 173: gabion.v1.ReportFullResponse
+	(*ReportScrubResponse)(nil),       // 174: gabion.v1.ReportScrubResponse
+	(*ReportStampsResponse)(nil),      // 175: gabion.v1.ReportStampsResponse
+	(*MeetGroupResponse)(nil),         // 176: gabion.v1.MeetGroupResponse
+	(*ReserveCopyResponse)(nil),       // 177: gabion.v1.ReserveCopyResponse
+	(*ChangeDiskResponse)(nil),        // 178: gabion.v1.ChangeDiskResponse
+	(*DiffImagesResponse)(nil),        // 179: gabion.v1.DiffImagesResponse
+	(*ListImagesResponse)(nil),        // 180: gabion.v1.ListImagesResponse
+	(*GetEpochResponse)(nil),          // 181: gabion.v1.GetEpochResponse
 }
 var file_metadata_proto_depIdxs = []int32{
-	80,  // 0: gabion.v1.CreateVolumeRequest.policy:type_name -> gabion.v1.Policy
-	81,  // 1: gabion.v1.CreateVolumeRequest.claim:type_name -> gabion.v1.Claim
-	82,  // 2: gabion.v1.CreateVolumeRequest.load:type_name -> gabion.v1.Load
-	4,   // 3: gabion.v1.CutVolumeRequest.source:type_name -> gabion.v1.VolumeRef
+	82,  // 0: gabion.v1.CreateVolumeRequest.policy:type_name -> gabion.v1.Policy
+	83,  // 1: gabion.v1.CreateVolumeRequest.claim:type_name -> gabion.v1.Claim
+	84,  // 2: gabion.v1.CreateVolumeRequest.load:type_name -> gabion.v1.Load
+	6,   // 3: gabion.v1.CutVolumeRequest.source:type_name -> gabion.v1.VolumeRef
 	2,   // 4: gabion.v1.CutVolumeRequest.volume:type_name -> gabion.v1.CreateVolumeRequest
-	4,   // 5: gabion.v1.GetVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
-	83,  // 6: gabion.v1.GetVolumeResponse.volume:type_name -> gabion.v1.Volume
-	84,  // 7: gabion.v1.GetVolumeResponse.attachments:type_name -> gabion.v1.Attachment
-	85,  // 8: gabion.v1.GetVolumeResponse.grant:type_name -> gabion.v1.Grant
-	86,  // 9: gabion.v1.GetVolumeResponse.members:type_name -> gabion.v1.Member
-	37,  // 10: gabion.v1.GetVolumeResponse.conditions:type_name -> gabion.v1.Condition
-	7,   // 11: gabion.v1.GetVolumeResponse.places:type_name -> gabion.v1.Place
-	87,  // 12: gabion.v1.GetVolumeResponse.move:type_name -> gabion.v1.Move
-	83,  // 13: gabion.v1.ListVolumesResponse.volumes:type_name -> gabion.v1.Volume
-	84,  // 14: gabion.v1.ListVolumesResponse.attachments:type_name -> gabion.v1.Attachment
-	88,  // 15: gabion.v1.ListVolumesResponse.health:type_name -> gabion.v1.VolumeHealth
-	4,   // 16: gabion.v1.ResizeVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
-	4,   // 17: gabion.v1.SetVolumePolicyRequest.volume:type_name -> gabion.v1.VolumeRef
-	80,  // 18: gabion.v1.SetVolumePolicyRequest.changes:type_name -> gabion.v1.Policy
-	4,   // 19: gabion.v1.DeleteVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
-	4,   // 20: gabion.v1.MoveVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
-	4,   // 21: gabion.v1.DeclareLostRequest.volume:type_name -> gabion.v1.VolumeRef
-	4,   // 22: gabion.v1.ScrubVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
-	4,   // 23: gabion.v1.AttachRequest.volume:type_name -> gabion.v1.VolumeRef
-	83,  // 24: gabion.v1.AttachResponse.volume:type_name -> gabion.v1.Volume
-	84,  // 25: gabion.v1.AttachResponse.attachment:type_name -> gabion.v1.Attachment
-	20,  // 26: gabion.v1.AttachResponse.endpoints:type_name -> gabion.v1.Endpoint
-	4,   // 27: gabion.v1.DetachRequest.volume:type_name -> gabion.v1.VolumeRef
-	4,   // 28: gabion.v1.GetAttachmentRequest.volume:type_name -> gabion.v1.VolumeRef
-	4,   // 29: gabion.v1.SetFormatRequest.volume:type_name -> gabion.v1.VolumeRef
-	89,  // 30: gabion.v1.SetFormatRequest.format:type_name -> gabion.v1.Volume.Format
-	90,  // 31: gabion.v1.ListNodesResponse.nodes:type_name -> gabion.v1.Node
-	69,  // 32: gabion.v1.ListNodesResponse.standings:type_name -> gabion.v1.ListNodesResponse.StandingsEntry
-	91,  // 33: gabion.v1.DrainResponse.disks:type_name -> gabion.v1.Disk
-	91,  // 34: gabion.v1.ListDisksResponse.disks:type_name -> gabion.v1.Disk
-	37,  // 35: gabion.v1.GetStatusResponse.conditions:type_name -> gabion.v1.Condition
-	92,  // 36: gabion.v1.GetStatusResponse.disk_types:type_name -> gabion.v1.TypeCapacity
-	93,  // 37: gabion.v1.GetStatusResponse.tls_mode:type_name -> gabion.v1.TLSMode
-	94,  // 38: gabion.v1.GetStatusResponse.causes:type_name -> gabion.v1.Cause
-	0,   // 39: gabion.v1.Condition.severity:type_name -> gabion.v1.Condition.Severity
-	80,  // 40: gabion.v1.GetCapacityRequest.policy:type_name -> gabion.v1.Policy
-	90,  // 41: gabion.v1.RegisterNodeRequest.node:type_name -> gabion.v1.Node
-	91,  // 42: gabion.v1.RegisterNodeRequest.disks:type_name -> gabion.v1.Disk
-	70,  // 43: gabion.v1.RegisterNodeRequest.max_file_sizes:type_name -> gabion.v1.RegisterNodeRequest.MaxFileSizesEntry
-	71,  // 44: gabion.v1.RegisterNodeRequest.traits:type_name -> gabion.v1.RegisterNodeRequest.TraitsEntry
-	91,  // 45: gabion.v1.ReportDisksRequest.disks:type_name -> gabion.v1.Disk
-	37,  // 46: gabion.v1.ReportDisksRequest.conditions:type_name -> gabion.v1.Condition
-	44,  // 47: gabion.v1.ReportDisksRequest.contents:type_name -> gabion.v1.DiskContent
-	72,  // 48: gabion.v1.ReportDisksRequest.max_file_sizes:type_name -> gabion.v1.ReportDisksRequest.MaxFileSizesEntry
-	73,  // 49: gabion.v1.ReportDisksRequest.traits:type_name -> gabion.v1.ReportDisksRequest.TraitsEntry
-	74,  // 50: gabion.v1.ReportDisksRequest.errors:type_name -> gabion.v1.ReportDisksRequest.ErrorsEntry
-	95,  // 51: gabion.v1.ReportDisksRequest.traffic:type_name -> gabion.v1.NodeTraffic
-	75,  // 52: gabion.v1.ReportDisksRequest.impairments:type_name -> gabion.v1.ReportDisksRequest.ImpairmentsEntry
-	76,  // 53: gabion.v1.ReportDisksRequest.replica_ports:type_name -> gabion.v1.ReportDisksRequest.ReplicaPortsEntry
-	77,  // 54: gabion.v1.DiskContent.used:type_name -> gabion.v1.DiskContent.UsedEntry
-	78,  // 55: gabion.v1.DiskContent.details:type_name -> gabion.v1.DiskContent.DetailsEntry
-	96,  // 56: gabion.v1.ReportEventRequest.event:type_name -> gabion.v1.Event
-	20,  // 57: gabion.v1.GetPrimaryResponse.primary:type_name -> gabion.v1.Endpoint
-	1,   // 58: gabion.v1.LookupVolumeResponse.state:type_name -> gabion.v1.LookupVolumeResponse.State
-	83,  // 59: gabion.v1.VolumeMap.volume:type_name -> gabion.v1.Volume
-	85,  // 60: gabion.v1.VolumeMap.grant:type_name -> gabion.v1.Grant
-	97,  // 61: gabion.v1.VolumeMap.runs:type_name -> gabion.v1.Run
-	86,  // 62: gabion.v1.VolumeMap.members:type_name -> gabion.v1.Member
-	84,  // 63: gabion.v1.VolumeMap.attachments:type_name -> gabion.v1.Attachment
-	59,  // 64: gabion.v1.VolumeMap.cuts:type_name -> gabion.v1.Cut
-	87,  // 65: gabion.v1.VolumeMap.move:type_name -> gabion.v1.Move
-	83,  // 66: gabion.v1.Cut.volume:type_name -> gabion.v1.Volume
-	97,  // 67: gabion.v1.PlaceRunsResponse.runs:type_name -> gabion.v1.Run
-	98,  // 68: gabion.v1.ProposeRequest.fence:type_name -> gabion.v1.Fence
-	99,  // 69: gabion.v1.ProposeRequest.takeover:type_name -> gabion.v1.Takeover
-	100, // 70: gabion.v1.ProposeRequest.commit_runs:type_name -> gabion.v1.CommitRuns
-	101, // 71: gabion.v1.ProposeRequest.confirm_size:type_name -> gabion.v1.ConfirmSize
-	102, // 72: gabion.v1.ProposeRequest.confirm_detach:type_name -> gabion.v1.ConfirmDetach
-	103, // 73: gabion.v1.ProposeRequest.leave:type_name -> gabion.v1.Leave
-	104, // 74: gabion.v1.ProposeRequest.join:type_name -> gabion.v1.Join
-	105, // 75: gabion.v1.ProposeRequest.move_run:type_name -> gabion.v1.MoveRun
-	106, // 76: gabion.v1.ProposeRequest.take_cut:type_name -> gabion.v1.TakeCut
-	107, // 77: gabion.v1.ProposeRequest.finish_cut:type_name -> gabion.v1.FinishCut
-	108, // 78: gabion.v1.ProposeRequest.drop_replica:type_name -> gabion.v1.DropReplica
-	109, // 79: gabion.v1.ProposeRequest.confirm_write_through:type_name -> gabion.v1.ConfirmWriteThrough
-	79,  // 80: gabion.v1.LocateResponse.raft_addresses:type_name -> gabion.v1.LocateResponse.RaftAddressesEntry
-	110, // 81: gabion.v1.ListNodesResponse.StandingsEntry.value:type_name -> gabion.v1.Standing
-	111, // 82: gabion.v1.RegisterNodeRequest.TraitsEntry.value:type_name -> gabion.v1.DiskTraits
-	111, // 83: gabion.v1.ReportDisksRequest.TraitsEntry.value:type_name -> gabion.v1.DiskTraits
-	112, // 84: gabion.v1.ReportDisksRequest.ErrorsEntry.value:type_name -> gabion.v1.DiskErrors
-	113, // 85: gabion.v1.ReportDisksRequest.ImpairmentsEntry.value:type_name -> gabion.v1.Disk.Impairment
-	114, // 86: gabion.v1.DiskContent.DetailsEntry.value:type_name -> gabion.v1.ImageUsage
-	2,   // 87: gabion.v1.Metadata.CreateVolume:input_type -> gabion.v1.CreateVolumeRequest
-	3,   // 88: gabion.v1.Metadata.CutVolume:input_type -> gabion.v1.CutVolumeRequest
-	5,   // 89: gabion.v1.Metadata.GetVolume:input_type -> gabion.v1.GetVolumeRequest
-	8,   // 90: gabion.v1.Metadata.ListVolumes:input_type -> gabion.v1.ListVolumesRequest
-	10,  // 91: gabion.v1.Metadata.ResizeVolume:input_type -> gabion.v1.ResizeVolumeRequest
-	11,  // 92: gabion.v1.Metadata.SetVolumePolicy:input_type -> gabion.v1.SetVolumePolicyRequest
-	12,  // 93: gabion.v1.Metadata.DeleteVolume:input_type -> gabion.v1.DeleteVolumeRequest
-	14,  // 94: gabion.v1.Metadata.MoveVolume:input_type -> gabion.v1.MoveVolumeRequest
-	16,  // 95: gabion.v1.Metadata.DeclareLost:input_type -> gabion.v1.DeclareLostRequest
-	17,  // 96: gabion.v1.Metadata.ScrubVolume:input_type -> gabion.v1.ScrubVolumeRequest
-	115, // 97: gabion.v1.Metadata.DiffSnapshots:input_type -> gabion.v1.DiffSnapshotsRequest
-	116, // 98: gabion.v1.Metadata.RevertVolume:input_type -> gabion.v1.RevertVolumeRequest
-	117, // 99: gabion.v1.Metadata.UpdateLoad:input_type -> gabion.v1.UpdateLoadRequest
-	118, // 100: gabion.v1.Metadata.RunBackupJob:input_type -> gabion.v1.BackupJob
-	18,  // 101: gabion.v1.Metadata.Attach:input_type -> gabion.v1.AttachRequest
-	21,  // 102: gabion.v1.Metadata.Detach:input_type -> gabion.v1.DetachRequest
-	23,  // 103: gabion.v1.Metadata.GetAttachment:input_type -> gabion.v1.GetAttachmentRequest
-	24,  // 104: gabion.v1.Metadata.SetFormat:input_type -> gabion.v1.SetFormatRequest
-	119, // 105: gabion.v1.Metadata.RegisterConsumer:input_type -> gabion.v1.Consumer
-	26,  // 106: gabion.v1.Metadata.GetConsumer:input_type -> gabion.v1.GetConsumerRequest
-	27,  // 107: gabion.v1.Metadata.ListNodes:input_type -> gabion.v1.ListNodesRequest
-	33,  // 108: gabion.v1.Metadata.ListDisks:input_type -> gabion.v1.ListDisksRequest
-	29,  // 109: gabion.v1.Metadata.RemoveNode:input_type -> gabion.v1.RemoveNodeRequest
-	31,  // 110: gabion.v1.Metadata.Drain:input_type -> gabion.v1.DrainRequest
-	120, // 111: gabion.v1.Metadata.AddDisk:input_type -> gabion.v1.AddDiskRequest
-	121, // 112: gabion.v1.Metadata.RemoveDisk:input_type -> gabion.v1.RemoveDiskRequest
-	122, // 113: gabion.v1.Metadata.SetDisk:input_type -> gabion.v1.SetDiskRequest
-	123, // 114: gabion.v1.Metadata.Cordon:input_type -> gabion.v1.CordonRequest
-	124, // 115: gabion.v1.Metadata.GetRebalance:input_type -> gabion.v1.GetRebalanceRequest
-	125, // 116: gabion.v1.Metadata.ConfigureRebalance:input_type -> gabion.v1.ConfigureRebalanceRequest
-	35,  // 117: gabion.v1.Metadata.GetStatus:input_type -> gabion.v1.GetStatusRequest
-	38,  // 118: gabion.v1.Metadata.GetCapacity:input_type -> gabion.v1.GetCapacityRequest
-	40,  // 119: gabion.v1.Metadata.Watch:input_type -> gabion.v1.WatchRequest
-	126, // 120: gabion.v1.Metadata.ListEvents:input_type -> gabion.v1.ListEventsRequest
-	127, // 121: gabion.v1.Metadata.GetTraffic:input_type -> gabion.v1.GetTrafficRequest
-	128, // 122: gabion.v1.Metadata.ExportMetadata:input_type -> gabion.v1.ExportMetadataRequest
-	129, // 123: gabion.v1.Metadata.GetRecovery:input_type -> gabion.v1.GetRecoveryRequest
-	130, // 124: gabion.v1.Metadata.AcceptLoss:input_type -> gabion.v1.AcceptLossRequest
-	131, // 125: gabion.v1.Metadata.GetTLS:input_type -> gabion.v1.GetTLSRequest
-	132, // 126: gabion.v1.Metadata.ConfigureTLS:input_type -> gabion.v1.ConfigureTLSRequest
-	133, // 127: gabion.v1.Metadata.RotateCA:input_type -> gabion.v1.RotateCARequest
-	134, // 128: gabion.v1.Metadata.CreateJoinToken:input_type -> gabion.v1.CreateJoinTokenRequest
-	135, // 129: gabion.v1.Metadata.RevokeJoinTokens:input_type -> gabion.v1.RevokeJoinTokensRequest
-	136, // 130: gabion.v1.Metadata.Enroll:input_type -> gabion.v1.EnrollRequest
-	137, // 131: gabion.v1.Metadata.IssueCredential:input_type -> gabion.v1.IssueCredentialRequest
-	138, // 132: gabion.v1.Metadata.RenewCredential:input_type -> gabion.v1.RenewCredentialRequest
-	139, // 133: gabion.v1.Metadata.RevokeCredential:input_type -> gabion.v1.RevokeCredentialRequest
-	140, // 134: gabion.v1.Metadata.GetServerTLS:input_type -> gabion.v1.GetServerTLSRequest
-	41,  // 135: gabion.v1.Metadata.RegisterNode:input_type -> gabion.v1.RegisterNodeRequest
-	43,  // 136: gabion.v1.Metadata.ReportDisks:input_type -> gabion.v1.ReportDisksRequest
-	46,  // 137: gabion.v1.Metadata.ReportEvent:input_type -> gabion.v1.ReportEventRequest
-	48,  // 138: gabion.v1.Metadata.GetPrimary:input_type -> gabion.v1.GetPrimaryRequest
-	50,  // 139: gabion.v1.Metadata.Grant:input_type -> gabion.v1.GrantRequest
-	51,  // 140: gabion.v1.Metadata.Resign:input_type -> gabion.v1.ResignRequest
-	53,  // 141: gabion.v1.Metadata.HandOver:input_type -> gabion.v1.HandOverRequest
-	55,  // 142: gabion.v1.Metadata.ReadMap:input_type -> gabion.v1.ReadMapRequest
-	56,  // 143: gabion.v1.Metadata.LookupVolume:input_type -> gabion.v1.LookupVolumeRequest
-	60,  // 144: gabion.v1.Metadata.PlaceRuns:input_type -> gabion.v1.PlaceRunsRequest
-	62,  // 145: gabion.v1.Metadata.ReplaceDisk:input_type -> gabion.v1.ReplaceDiskRequest
-	141, // 146: gabion.v1.Metadata.ReportFull:input_type -> gabion.v1.ReportFullRequest
-	142, // 147: gabion.v1.Metadata.ReportScrub:input_type -> gabion.v1.ReportScrubRequest
-	143, // 148: gabion.v1.Metadata.ReportStamps:input_type -> gabion.v1.ReportStampsRequest
-	144, // 149: gabion.v1.Metadata.ReserveCopy:input_type -> gabion.v1.ReserveCopyRequest
-	145, // 150: gabion.v1.Metadata.ChangeDisk:input_type -> gabion.v1.ChangeDiskRequest
-	63,  // 151: gabion.v1.Metadata.Propose:input_type -> gabion.v1.ProposeRequest
-	65,  // 152: gabion.v1.Metadata.GetProgress:input_type -> gabion.v1.GetProgressRequest
-	67,  // 153: gabion.v1.Metadata.Locate:input_type -> gabion.v1.LocateRequest
-	146, // 154: gabion.v1.Metadata.DiffImages:input_type -> gabion.v1.DiffImagesRequest
-	147, // 155: gabion.v1.Metadata.ListImages:input_type -> gabion.v1.ListImagesRequest
-	148, // 156: gabion.v1.Metadata.GetEpoch:input_type -> gabion.v1.GetEpochRequest
-	83,  // 157: gabion.v1.Metadata.CreateVolume:output_type -> gabion.v1.Volume
-	83,  // 158: gabion.v1.Metadata.CutVolume:output_type -> gabion.v1.Volume
-	6,   // 159: gabion.v1.Metadata.GetVolume:output_type -> gabion.v1.GetVolumeResponse
-	9,   // 160: gabion.v1.Metadata.ListVolumes:output_type -> gabion.v1.ListVolumesResponse
-	83,  // 161: gabion.v1.Metadata.ResizeVolume:output_type -> gabion.v1.Volume
-	83,  // 162: gabion.v1.Metadata.SetVolumePolicy:output_type -> gabion.v1.Volume
-	13,  // 163: gabion.v1.Metadata.DeleteVolume:output_type -> gabion.v1.DeleteVolumeResponse
-	15,  // 164: gabion.v1.Metadata.MoveVolume:output_type -> gabion.v1.MoveVolumeResponse
-	83,  // 165: gabion.v1.Metadata.DeclareLost:output_type -> gabion.v1.Volume
-	149, // 166: gabion.v1.Metadata.ScrubVolume:output_type -> gabion.v1.ScrubVolumeResponse
-	150, // 167: gabion.v1.Metadata.DiffSnapshots:output_type -> gabion.v1.DiffSnapshotsResponse
-	83,  // 168: gabion.v1.Metadata.RevertVolume:output_type -> gabion.v1.Volume
-	83,  // 169: gabion.v1.Metadata.UpdateLoad:output_type -> gabion.v1.Volume
-	151, // 170: gabion.v1.Metadata.RunBackupJob:output_type -> gabion.v1.BackupJobUpdate
-	19,  // 171: gabion.v1.Metadata.Attach:output_type -> gabion.v1.AttachResponse
-	22,  // 172: gabion.v1.Metadata.Detach:output_type -> gabion.v1.DetachResponse
-	19,  // 173: gabion.v1.Metadata.GetAttachment:output_type -> gabion.v1.AttachResponse
-	83,  // 174: gabion.v1.Metadata.SetFormat:output_type -> gabion.v1.Volume
-	25,  // 175: gabion.v1.Metadata.RegisterConsumer:output_type -> gabion.v1.RegisterConsumerResponse
-	119, // 176: gabion.v1.Metadata.GetConsumer:output_type -> gabion.v1.Consumer
-	28,  // 177: gabion.v1.Metadata.ListNodes:output_type -> gabion.v1.ListNodesResponse
-	34,  // 178: gabion.v1.Metadata.ListDisks:output_type -> gabion.v1.ListDisksResponse
-	30,  // 179: gabion.v1.Metadata.RemoveNode:output_type -> gabion.v1.RemoveNodeResponse
-	32,  // 180: gabion.v1.Metadata.Drain:output_type -> gabion.v1.DrainResponse
-	91,  // 181: gabion.v1.Metadata.AddDisk:output_type -> gabion.v1.Disk
-	152, // 182: gabion.v1.Metadata.RemoveDisk:output_type -> gabion.v1.RemoveDiskResponse
-	91,  // 183: gabion.v1.Metadata.SetDisk:output_type -> gabion.v1.Disk
-	90,  // 184: gabion.v1.Metadata.Cordon:output_type -> gabion.v1.Node
-	153, // 185: gabion.v1.Metadata.GetRebalance:output_type -> gabion.v1.GetRebalanceResponse
-	154, // 186: gabion.v1.Metadata.ConfigureRebalance:output_type -> gabion.v1.RebalanceSettings
-	36,  // 187: gabion.v1.Metadata.GetStatus:output_type -> gabion.v1.GetStatusResponse
-	39,  // 188: gabion.v1.Metadata.GetCapacity:output_type -> gabion.v1.GetCapacityResponse
-	96,  // 189: gabion.v1.Metadata.Watch:output_type -> gabion.v1.Event
-	155, // 190: gabion.v1.Metadata.ListEvents:output_type -> gabion.v1.ListEventsResponse
-	156, // 191: gabion.v1.Metadata.GetTraffic:output_type -> gabion.v1.GetTrafficResponse
-	157, // 192: gabion.v1.Metadata.ExportMetadata:output_type -> gabion.v1.ExportMetadataResponse
-	158, // 193: gabion.v1.Metadata.GetRecovery:output_type -> gabion.v1.GetRecoveryResponse
-	159, // 194: gabion.v1.Metadata.AcceptLoss:output_type -> gabion.v1.AcceptLossResponse
-	160, // 195: gabion.v1.Metadata.GetTLS:output_type -> gabion.v1.GetTLSResponse
-	161, // 196: gabion.v1.Metadata.ConfigureTLS:output_type -> gabion.v1.Trust
-	161, // 197: gabion.v1.Metadata.RotateCA:output_type -> gabion.v1.Trust
-	162, // 198: gabion.v1.Metadata.CreateJoinToken:output_type -> gabion.v1.CreateJoinTokenResponse
-	163, // 199: gabion.v1.Metadata.RevokeJoinTokens:output_type -> gabion.v1.RevokeJoinTokensResponse
-	164, // 200: gabion.v1.Metadata.Enroll:output_type -> gabion.v1.EnrollResponse
-	165, // 201: gabion.v1.Metadata.IssueCredential:output_type -> gabion.v1.IssuedCertificate
-	165, // 202: gabion.v1.Metadata.RenewCredential:output_type -> gabion.v1.IssuedCertificate
-	166, // 203: gabion.v1.Metadata.RevokeCredential:output_type -> gabion.v1.RevokeCredentialResponse
-	167, // 204: gabion.v1.Metadata.GetServerTLS:output_type -> gabion.v1.ServerTLS
-	42,  // 205: gabion.v1.Metadata.RegisterNode:output_type -> gabion.v1.RegisterNodeResponse
-	45,  // 206: gabion.v1.Metadata.ReportDisks:output_type -> gabion.v1.ReportDisksResponse
-	47,  // 207: gabion.v1.Metadata.ReportEvent:output_type -> gabion.v1.ReportEventResponse
-	49,  // 208: gabion.v1.Metadata.GetPrimary:output_type -> gabion.v1.GetPrimaryResponse
-	58,  // 209: gabion.v1.Metadata.Grant:output_type -> gabion.v1.VolumeMap
-	52,  // 210: gabion.v1.Metadata.Resign:output_type -> gabion.v1.ResignResponse
-	54,  // 211: gabion.v1.Metadata.HandOver:output_type -> gabion.v1.HandOverResponse
-	58,  // 212: gabion.v1.Metadata.ReadMap:output_type -> gabion.v1.VolumeMap
-	57,  // 213: gabion.v1.Metadata.LookupVolume:output_type -> gabion.v1.LookupVolumeResponse
-	61,  // 214: gabion.v1.Metadata.PlaceRuns:output_type -> gabion.v1.PlaceRunsResponse
-	97,  // 215: gabion.v1.Metadata.ReplaceDisk:output_type -> gabion.v1.Run
-	168, // 216: gabion.v1.Metadata.ReportFull:output_type -> gabion.v1.ReportFullResponse
-	169, // 217: gabion.v1.Metadata.ReportScrub:output_type -> gabion.v1.ReportScrubResponse
-	170, // 218: gabion.v1.Metadata.ReportStamps:output_type -> gabion.v1.ReportStampsResponse
-	171, // 219: gabion.v1.Metadata.ReserveCopy:output_type -> gabion.v1.ReserveCopyResponse
-	172, // 220: gabion.v1.Metadata.ChangeDisk:output_type -> gabion.v1.ChangeDiskResponse
-	64,  // 221: gabion.v1.Metadata.Propose:output_type -> gabion.v1.ProposeResponse
-	66,  // 222: gabion.v1.Metadata.GetProgress:output_type -> gabion.v1.GetProgressResponse
-	68,  // 223: gabion.v1.Metadata.Locate:output_type -> gabion.v1.LocateResponse
-	173, // 224: gabion.v1.Metadata.DiffImages:output_type -> gabion.v1.DiffImagesResponse
-	174, // 225: gabion.v1.Metadata.ListImages:output_type -> gabion.v1.ListImagesResponse
-	175, // 226: gabion.v1.Metadata.GetEpoch:output_type -> gabion.v1.GetEpochResponse
-	157, // [157:227] is the sub-list for method output_type
-	87,  // [87:157] is the sub-list for method input_type
-	87,  // [87:87] is the sub-list for extension type_name
-	87,  // [87:87] is the sub-list for extension extendee
-	0,   // [0:87] is the sub-list for field type_name
+	85,  // 5: gabion.v1.CutGroupResponse.snapshots:type_name -> gabion.v1.Volume
+	6,   // 6: gabion.v1.GetVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
+	85,  // 7: gabion.v1.GetVolumeResponse.volume:type_name -> gabion.v1.Volume
+	86,  // 8: gabion.v1.GetVolumeResponse.attachments:type_name -> gabion.v1.Attachment
+	87,  // 9: gabion.v1.GetVolumeResponse.grant:type_name -> gabion.v1.Grant
+	88,  // 10: gabion.v1.GetVolumeResponse.members:type_name -> gabion.v1.Member
+	39,  // 11: gabion.v1.GetVolumeResponse.conditions:type_name -> gabion.v1.Condition
+	9,   // 12: gabion.v1.GetVolumeResponse.places:type_name -> gabion.v1.Place
+	89,  // 13: gabion.v1.GetVolumeResponse.move:type_name -> gabion.v1.Move
+	85,  // 14: gabion.v1.ListVolumesResponse.volumes:type_name -> gabion.v1.Volume
+	86,  // 15: gabion.v1.ListVolumesResponse.attachments:type_name -> gabion.v1.Attachment
+	90,  // 16: gabion.v1.ListVolumesResponse.health:type_name -> gabion.v1.VolumeHealth
+	6,   // 17: gabion.v1.ResizeVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
+	6,   // 18: gabion.v1.SetVolumePolicyRequest.volume:type_name -> gabion.v1.VolumeRef
+	82,  // 19: gabion.v1.SetVolumePolicyRequest.changes:type_name -> gabion.v1.Policy
+	6,   // 20: gabion.v1.DeleteVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
+	6,   // 21: gabion.v1.MoveVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
+	6,   // 22: gabion.v1.DeclareLostRequest.volume:type_name -> gabion.v1.VolumeRef
+	6,   // 23: gabion.v1.ScrubVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
+	6,   // 24: gabion.v1.AttachRequest.volume:type_name -> gabion.v1.VolumeRef
+	85,  // 25: gabion.v1.AttachResponse.volume:type_name -> gabion.v1.Volume
+	86,  // 26: gabion.v1.AttachResponse.attachment:type_name -> gabion.v1.Attachment
+	22,  // 27: gabion.v1.AttachResponse.endpoints:type_name -> gabion.v1.Endpoint
+	6,   // 28: gabion.v1.DetachRequest.volume:type_name -> gabion.v1.VolumeRef
+	6,   // 29: gabion.v1.GetAttachmentRequest.volume:type_name -> gabion.v1.VolumeRef
+	6,   // 30: gabion.v1.SetFormatRequest.volume:type_name -> gabion.v1.VolumeRef
+	91,  // 31: gabion.v1.SetFormatRequest.format:type_name -> gabion.v1.Volume.Format
+	92,  // 32: gabion.v1.ListNodesResponse.nodes:type_name -> gabion.v1.Node
+	71,  // 33: gabion.v1.ListNodesResponse.standings:type_name -> gabion.v1.ListNodesResponse.StandingsEntry
+	93,  // 34: gabion.v1.DrainResponse.disks:type_name -> gabion.v1.Disk
+	93,  // 35: gabion.v1.ListDisksResponse.disks:type_name -> gabion.v1.Disk
+	39,  // 36: gabion.v1.GetStatusResponse.conditions:type_name -> gabion.v1.Condition
+	94,  // 37: gabion.v1.GetStatusResponse.disk_types:type_name -> gabion.v1.TypeCapacity
+	95,  // 38: gabion.v1.GetStatusResponse.tls_mode:type_name -> gabion.v1.TLSMode
+	96,  // 39: gabion.v1.GetStatusResponse.causes:type_name -> gabion.v1.Cause
+	0,   // 40: gabion.v1.Condition.severity:type_name -> gabion.v1.Condition.Severity
+	82,  // 41: gabion.v1.GetCapacityRequest.policy:type_name -> gabion.v1.Policy
+	92,  // 42: gabion.v1.RegisterNodeRequest.node:type_name -> gabion.v1.Node
+	93,  // 43: gabion.v1.RegisterNodeRequest.disks:type_name -> gabion.v1.Disk
+	72,  // 44: gabion.v1.RegisterNodeRequest.max_file_sizes:type_name -> gabion.v1.RegisterNodeRequest.MaxFileSizesEntry
+	73,  // 45: gabion.v1.RegisterNodeRequest.traits:type_name -> gabion.v1.RegisterNodeRequest.TraitsEntry
+	93,  // 46: gabion.v1.ReportDisksRequest.disks:type_name -> gabion.v1.Disk
+	39,  // 47: gabion.v1.ReportDisksRequest.conditions:type_name -> gabion.v1.Condition
+	46,  // 48: gabion.v1.ReportDisksRequest.contents:type_name -> gabion.v1.DiskContent
+	74,  // 49: gabion.v1.ReportDisksRequest.max_file_sizes:type_name -> gabion.v1.ReportDisksRequest.MaxFileSizesEntry
+	75,  // 50: gabion.v1.ReportDisksRequest.traits:type_name -> gabion.v1.ReportDisksRequest.TraitsEntry
+	76,  // 51: gabion.v1.ReportDisksRequest.errors:type_name -> gabion.v1.ReportDisksRequest.ErrorsEntry
+	97,  // 52: gabion.v1.ReportDisksRequest.traffic:type_name -> gabion.v1.NodeTraffic
+	77,  // 53: gabion.v1.ReportDisksRequest.impairments:type_name -> gabion.v1.ReportDisksRequest.ImpairmentsEntry
+	78,  // 54: gabion.v1.ReportDisksRequest.replica_ports:type_name -> gabion.v1.ReportDisksRequest.ReplicaPortsEntry
+	79,  // 55: gabion.v1.DiskContent.used:type_name -> gabion.v1.DiskContent.UsedEntry
+	80,  // 56: gabion.v1.DiskContent.details:type_name -> gabion.v1.DiskContent.DetailsEntry
+	98,  // 57: gabion.v1.ReportEventRequest.event:type_name -> gabion.v1.Event
+	22,  // 58: gabion.v1.GetPrimaryResponse.primary:type_name -> gabion.v1.Endpoint
+	1,   // 59: gabion.v1.LookupVolumeResponse.state:type_name -> gabion.v1.LookupVolumeResponse.State
+	85,  // 60: gabion.v1.VolumeMap.volume:type_name -> gabion.v1.Volume
+	87,  // 61: gabion.v1.VolumeMap.grant:type_name -> gabion.v1.Grant
+	99,  // 62: gabion.v1.VolumeMap.runs:type_name -> gabion.v1.Run
+	88,  // 63: gabion.v1.VolumeMap.members:type_name -> gabion.v1.Member
+	86,  // 64: gabion.v1.VolumeMap.attachments:type_name -> gabion.v1.Attachment
+	61,  // 65: gabion.v1.VolumeMap.cuts:type_name -> gabion.v1.Cut
+	89,  // 66: gabion.v1.VolumeMap.move:type_name -> gabion.v1.Move
+	85,  // 67: gabion.v1.Cut.volume:type_name -> gabion.v1.Volume
+	99,  // 68: gabion.v1.PlaceRunsResponse.runs:type_name -> gabion.v1.Run
+	100, // 69: gabion.v1.ProposeRequest.fence:type_name -> gabion.v1.Fence
+	101, // 70: gabion.v1.ProposeRequest.takeover:type_name -> gabion.v1.Takeover
+	102, // 71: gabion.v1.ProposeRequest.commit_runs:type_name -> gabion.v1.CommitRuns
+	103, // 72: gabion.v1.ProposeRequest.confirm_size:type_name -> gabion.v1.ConfirmSize
+	104, // 73: gabion.v1.ProposeRequest.confirm_detach:type_name -> gabion.v1.ConfirmDetach
+	105, // 74: gabion.v1.ProposeRequest.leave:type_name -> gabion.v1.Leave
+	106, // 75: gabion.v1.ProposeRequest.join:type_name -> gabion.v1.Join
+	107, // 76: gabion.v1.ProposeRequest.move_run:type_name -> gabion.v1.MoveRun
+	108, // 77: gabion.v1.ProposeRequest.take_cut:type_name -> gabion.v1.TakeCut
+	109, // 78: gabion.v1.ProposeRequest.finish_cut:type_name -> gabion.v1.FinishCut
+	110, // 79: gabion.v1.ProposeRequest.drop_replica:type_name -> gabion.v1.DropReplica
+	111, // 80: gabion.v1.ProposeRequest.confirm_write_through:type_name -> gabion.v1.ConfirmWriteThrough
+	81,  // 81: gabion.v1.LocateResponse.raft_addresses:type_name -> gabion.v1.LocateResponse.RaftAddressesEntry
+	112, // 82: gabion.v1.ListNodesResponse.StandingsEntry.value:type_name -> gabion.v1.Standing
+	113, // 83: gabion.v1.RegisterNodeRequest.TraitsEntry.value:type_name -> gabion.v1.DiskTraits
+	113, // 84: gabion.v1.ReportDisksRequest.TraitsEntry.value:type_name -> gabion.v1.DiskTraits
+	114, // 85: gabion.v1.ReportDisksRequest.ErrorsEntry.value:type_name -> gabion.v1.DiskErrors
+	115, // 86: gabion.v1.ReportDisksRequest.ImpairmentsEntry.value:type_name -> gabion.v1.Disk.Impairment
+	116, // 87: gabion.v1.DiskContent.DetailsEntry.value:type_name -> gabion.v1.ImageUsage
+	2,   // 88: gabion.v1.Metadata.CreateVolume:input_type -> gabion.v1.CreateVolumeRequest
+	3,   // 89: gabion.v1.Metadata.CutVolume:input_type -> gabion.v1.CutVolumeRequest
+	4,   // 90: gabion.v1.Metadata.CutGroup:input_type -> gabion.v1.CutGroupRequest
+	7,   // 91: gabion.v1.Metadata.GetVolume:input_type -> gabion.v1.GetVolumeRequest
+	10,  // 92: gabion.v1.Metadata.ListVolumes:input_type -> gabion.v1.ListVolumesRequest
+	12,  // 93: gabion.v1.Metadata.ResizeVolume:input_type -> gabion.v1.ResizeVolumeRequest
+	13,  // 94: gabion.v1.Metadata.SetVolumePolicy:input_type -> gabion.v1.SetVolumePolicyRequest
+	14,  // 95: gabion.v1.Metadata.DeleteVolume:input_type -> gabion.v1.DeleteVolumeRequest
+	16,  // 96: gabion.v1.Metadata.MoveVolume:input_type -> gabion.v1.MoveVolumeRequest
+	18,  // 97: gabion.v1.Metadata.DeclareLost:input_type -> gabion.v1.DeclareLostRequest
+	19,  // 98: gabion.v1.Metadata.ScrubVolume:input_type -> gabion.v1.ScrubVolumeRequest
+	117, // 99: gabion.v1.Metadata.DiffSnapshots:input_type -> gabion.v1.DiffSnapshotsRequest
+	118, // 100: gabion.v1.Metadata.RevertVolume:input_type -> gabion.v1.RevertVolumeRequest
+	119, // 101: gabion.v1.Metadata.UpdateLoad:input_type -> gabion.v1.UpdateLoadRequest
+	120, // 102: gabion.v1.Metadata.RunBackupJob:input_type -> gabion.v1.BackupJob
+	20,  // 103: gabion.v1.Metadata.Attach:input_type -> gabion.v1.AttachRequest
+	23,  // 104: gabion.v1.Metadata.Detach:input_type -> gabion.v1.DetachRequest
+	25,  // 105: gabion.v1.Metadata.GetAttachment:input_type -> gabion.v1.GetAttachmentRequest
+	26,  // 106: gabion.v1.Metadata.SetFormat:input_type -> gabion.v1.SetFormatRequest
+	121, // 107: gabion.v1.Metadata.ReportFlush:input_type -> gabion.v1.ReportFlushRequest
+	122, // 108: gabion.v1.Metadata.RegisterConsumer:input_type -> gabion.v1.Consumer
+	28,  // 109: gabion.v1.Metadata.GetConsumer:input_type -> gabion.v1.GetConsumerRequest
+	29,  // 110: gabion.v1.Metadata.ListNodes:input_type -> gabion.v1.ListNodesRequest
+	35,  // 111: gabion.v1.Metadata.ListDisks:input_type -> gabion.v1.ListDisksRequest
+	31,  // 112: gabion.v1.Metadata.RemoveNode:input_type -> gabion.v1.RemoveNodeRequest
+	33,  // 113: gabion.v1.Metadata.Drain:input_type -> gabion.v1.DrainRequest
+	123, // 114: gabion.v1.Metadata.AddDisk:input_type -> gabion.v1.AddDiskRequest
+	124, // 115: gabion.v1.Metadata.RemoveDisk:input_type -> gabion.v1.RemoveDiskRequest
+	125, // 116: gabion.v1.Metadata.SetDisk:input_type -> gabion.v1.SetDiskRequest
+	126, // 117: gabion.v1.Metadata.Cordon:input_type -> gabion.v1.CordonRequest
+	127, // 118: gabion.v1.Metadata.GetRebalance:input_type -> gabion.v1.GetRebalanceRequest
+	128, // 119: gabion.v1.Metadata.ConfigureRebalance:input_type -> gabion.v1.ConfigureRebalanceRequest
+	37,  // 120: gabion.v1.Metadata.GetStatus:input_type -> gabion.v1.GetStatusRequest
+	40,  // 121: gabion.v1.Metadata.GetCapacity:input_type -> gabion.v1.GetCapacityRequest
+	42,  // 122: gabion.v1.Metadata.Watch:input_type -> gabion.v1.WatchRequest
+	129, // 123: gabion.v1.Metadata.ListEvents:input_type -> gabion.v1.ListEventsRequest
+	130, // 124: gabion.v1.Metadata.GetTraffic:input_type -> gabion.v1.GetTrafficRequest
+	131, // 125: gabion.v1.Metadata.ExportMetadata:input_type -> gabion.v1.ExportMetadataRequest
+	132, // 126: gabion.v1.Metadata.GetRecovery:input_type -> gabion.v1.GetRecoveryRequest
+	133, // 127: gabion.v1.Metadata.AcceptLoss:input_type -> gabion.v1.AcceptLossRequest
+	134, // 128: gabion.v1.Metadata.GetTLS:input_type -> gabion.v1.GetTLSRequest
+	135, // 129: gabion.v1.Metadata.ConfigureTLS:input_type -> gabion.v1.ConfigureTLSRequest
+	136, // 130: gabion.v1.Metadata.RotateCA:input_type -> gabion.v1.RotateCARequest
+	137, // 131: gabion.v1.Metadata.CreateJoinToken:input_type -> gabion.v1.CreateJoinTokenRequest
+	138, // 132: gabion.v1.Metadata.RevokeJoinTokens:input_type -> gabion.v1.RevokeJoinTokensRequest
+	139, // 133: gabion.v1.Metadata.Enroll:input_type -> gabion.v1.EnrollRequest
+	140, // 134: gabion.v1.Metadata.IssueCredential:input_type -> gabion.v1.IssueCredentialRequest
+	141, // 135: gabion.v1.Metadata.RenewCredential:input_type -> gabion.v1.RenewCredentialRequest
+	142, // 136: gabion.v1.Metadata.RevokeCredential:input_type -> gabion.v1.RevokeCredentialRequest
+	143, // 137: gabion.v1.Metadata.GetServerTLS:input_type -> gabion.v1.GetServerTLSRequest
+	43,  // 138: gabion.v1.Metadata.RegisterNode:input_type -> gabion.v1.RegisterNodeRequest
+	45,  // 139: gabion.v1.Metadata.ReportDisks:input_type -> gabion.v1.ReportDisksRequest
+	48,  // 140: gabion.v1.Metadata.ReportEvent:input_type -> gabion.v1.ReportEventRequest
+	50,  // 141: gabion.v1.Metadata.GetPrimary:input_type -> gabion.v1.GetPrimaryRequest
+	52,  // 142: gabion.v1.Metadata.Grant:input_type -> gabion.v1.GrantRequest
+	53,  // 143: gabion.v1.Metadata.Resign:input_type -> gabion.v1.ResignRequest
+	55,  // 144: gabion.v1.Metadata.HandOver:input_type -> gabion.v1.HandOverRequest
+	57,  // 145: gabion.v1.Metadata.ReadMap:input_type -> gabion.v1.ReadMapRequest
+	58,  // 146: gabion.v1.Metadata.LookupVolume:input_type -> gabion.v1.LookupVolumeRequest
+	62,  // 147: gabion.v1.Metadata.PlaceRuns:input_type -> gabion.v1.PlaceRunsRequest
+	64,  // 148: gabion.v1.Metadata.ReplaceDisk:input_type -> gabion.v1.ReplaceDiskRequest
+	144, // 149: gabion.v1.Metadata.ReportFull:input_type -> gabion.v1.ReportFullRequest
+	145, // 150: gabion.v1.Metadata.ReportScrub:input_type -> gabion.v1.ReportScrubRequest
+	146, // 151: gabion.v1.Metadata.ReportStamps:input_type -> gabion.v1.ReportStampsRequest
+	147, // 152: gabion.v1.Metadata.MeetGroup:input_type -> gabion.v1.MeetGroupRequest
+	148, // 153: gabion.v1.Metadata.ReserveCopy:input_type -> gabion.v1.ReserveCopyRequest
+	149, // 154: gabion.v1.Metadata.ChangeDisk:input_type -> gabion.v1.ChangeDiskRequest
+	65,  // 155: gabion.v1.Metadata.Propose:input_type -> gabion.v1.ProposeRequest
+	67,  // 156: gabion.v1.Metadata.GetProgress:input_type -> gabion.v1.GetProgressRequest
+	69,  // 157: gabion.v1.Metadata.Locate:input_type -> gabion.v1.LocateRequest
+	150, // 158: gabion.v1.Metadata.DiffImages:input_type -> gabion.v1.DiffImagesRequest
+	151, // 159: gabion.v1.Metadata.ListImages:input_type -> gabion.v1.ListImagesRequest
+	152, // 160: gabion.v1.Metadata.GetEpoch:input_type -> gabion.v1.GetEpochRequest
+	85,  // 161: gabion.v1.Metadata.CreateVolume:output_type -> gabion.v1.Volume
+	85,  // 162: gabion.v1.Metadata.CutVolume:output_type -> gabion.v1.Volume
+	5,   // 163: gabion.v1.Metadata.CutGroup:output_type -> gabion.v1.CutGroupResponse
+	8,   // 164: gabion.v1.Metadata.GetVolume:output_type -> gabion.v1.GetVolumeResponse
+	11,  // 165: gabion.v1.Metadata.ListVolumes:output_type -> gabion.v1.ListVolumesResponse
+	85,  // 166: gabion.v1.Metadata.ResizeVolume:output_type -> gabion.v1.Volume
+	85,  // 167: gabion.v1.Metadata.SetVolumePolicy:output_type -> gabion.v1.Volume
+	15,  // 168: gabion.v1.Metadata.DeleteVolume:output_type -> gabion.v1.DeleteVolumeResponse
+	17,  // 169: gabion.v1.Metadata.MoveVolume:output_type -> gabion.v1.MoveVolumeResponse
+	85,  // 170: gabion.v1.Metadata.DeclareLost:output_type -> gabion.v1.Volume
+	153, // 171: gabion.v1.Metadata.ScrubVolume:output_type -> gabion.v1.ScrubVolumeResponse
+	154, // 172: gabion.v1.Metadata.DiffSnapshots:output_type -> gabion.v1.DiffSnapshotsResponse
+	85,  // 173: gabion.v1.Metadata.RevertVolume:output_type -> gabion.v1.Volume
+	85,  // 174: gabion.v1.Metadata.UpdateLoad:output_type -> gabion.v1.Volume
+	155, // 175: gabion.v1.Metadata.RunBackupJob:output_type -> gabion.v1.BackupJobUpdate
+	21,  // 176: gabion.v1.Metadata.Attach:output_type -> gabion.v1.AttachResponse
+	24,  // 177: gabion.v1.Metadata.Detach:output_type -> gabion.v1.DetachResponse
+	21,  // 178: gabion.v1.Metadata.GetAttachment:output_type -> gabion.v1.AttachResponse
+	85,  // 179: gabion.v1.Metadata.SetFormat:output_type -> gabion.v1.Volume
+	156, // 180: gabion.v1.Metadata.ReportFlush:output_type -> gabion.v1.ReportFlushResponse
+	27,  // 181: gabion.v1.Metadata.RegisterConsumer:output_type -> gabion.v1.RegisterConsumerResponse
+	122, // 182: gabion.v1.Metadata.GetConsumer:output_type -> gabion.v1.Consumer
+	30,  // 183: gabion.v1.Metadata.ListNodes:output_type -> gabion.v1.ListNodesResponse
+	36,  // 184: gabion.v1.Metadata.ListDisks:output_type -> gabion.v1.ListDisksResponse
+	32,  // 185: gabion.v1.Metadata.RemoveNode:output_type -> gabion.v1.RemoveNodeResponse
+	34,  // 186: gabion.v1.Metadata.Drain:output_type -> gabion.v1.DrainResponse
+	93,  // 187: gabion.v1.Metadata.AddDisk:output_type -> gabion.v1.Disk
+	157, // 188: gabion.v1.Metadata.RemoveDisk:output_type -> gabion.v1.RemoveDiskResponse
+	93,  // 189: gabion.v1.Metadata.SetDisk:output_type -> gabion.v1.Disk
+	92,  // 190: gabion.v1.Metadata.Cordon:output_type -> gabion.v1.Node
+	158, // 191: gabion.v1.Metadata.GetRebalance:output_type -> gabion.v1.GetRebalanceResponse
+	159, // 192: gabion.v1.Metadata.ConfigureRebalance:output_type -> gabion.v1.RebalanceSettings
+	38,  // 193: gabion.v1.Metadata.GetStatus:output_type -> gabion.v1.GetStatusResponse
+	41,  // 194: gabion.v1.Metadata.GetCapacity:output_type -> gabion.v1.GetCapacityResponse
+	98,  // 195: gabion.v1.Metadata.Watch:output_type -> gabion.v1.Event
+	160, // 196: gabion.v1.Metadata.ListEvents:output_type -> gabion.v1.ListEventsResponse
+	161, // 197: gabion.v1.Metadata.GetTraffic:output_type -> gabion.v1.GetTrafficResponse
+	162, // 198: gabion.v1.Metadata.ExportMetadata:output_type -> gabion.v1.ExportMetadataResponse
+	163, // 199: gabion.v1.Metadata.GetRecovery:output_type -> gabion.v1.GetRecoveryResponse
+	164, // 200: gabion.v1.Metadata.AcceptLoss:output_type -> gabion.v1.AcceptLossResponse
+	165, // 201: gabion.v1.Metadata.GetTLS:output_type -> gabion.v1.GetTLSResponse
+	166, // 202: gabion.v1.Metadata.ConfigureTLS:output_type -> gabion.v1.Trust
+	166, // 203: gabion.v1.Metadata.RotateCA:output_type -> gabion.v1.Trust
+	167, // 204: gabion.v1.Metadata.CreateJoinToken:output_type -> gabion.v1.CreateJoinTokenResponse
+	168, // 205: gabion.v1.Metadata.RevokeJoinTokens:output_type -> gabion.v1.RevokeJoinTokensResponse
+	169, // 206: gabion.v1.Metadata.Enroll:output_type -> gabion.v1.EnrollResponse
+	170, // 207: gabion.v1.Metadata.IssueCredential:output_type -> gabion.v1.IssuedCertificate
+	170, // 208: gabion.v1.Metadata.RenewCredential:output_type -> gabion.v1.IssuedCertificate
+	171, // 209: gabion.v1.Metadata.RevokeCredential:output_type -> gabion.v1.RevokeCredentialResponse
+	172, // 210: gabion.v1.Metadata.GetServerTLS:output_type -> gabion.v1.ServerTLS
+	44,  // 211: gabion.v1.Metadata.RegisterNode:output_type -> gabion.v1.RegisterNodeResponse
+	47,  // 212: gabion.v1.Metadata.ReportDisks:output_type -> gabion.v1.ReportDisksResponse
+	49,  // 213: gabion.v1.Metadata.ReportEvent:output_type -> gabion.v1.ReportEventResponse
+	51,  // 214: gabion.v1.Metadata.GetPrimary:output_type -> gabion.v1.GetPrimaryResponse
+	60,  // 215: gabion.v1.Metadata.Grant:output_type -> gabion.v1.VolumeMap
+	54,  // 216: gabion.v1.Metadata.Resign:output_type -> gabion.v1.ResignResponse
+	56,  // 217: gabion.v1.Metadata.HandOver:output_type -> gabion.v1.HandOverResponse
+	60,  // 218: gabion.v1.Metadata.ReadMap:output_type -> gabion.v1.VolumeMap
+	59,  // 219: gabion.v1.Metadata.LookupVolume:output_type -> gabion.v1.LookupVolumeResponse
+	63,  // 220: gabion.v1.Metadata.PlaceRuns:output_type -> gabion.v1.PlaceRunsResponse
+	99,  // 221: gabion.v1.Metadata.ReplaceDisk:output_type -> gabion.v1.Run
+	173, // 222: gabion.v1.Metadata.ReportFull:output_type -> gabion.v1.ReportFullResponse
+	174, // 223: gabion.v1.Metadata.ReportScrub:output_type -> gabion.v1.ReportScrubResponse
+	175, // 224: gabion.v1.Metadata.ReportStamps:output_type -> gabion.v1.ReportStampsResponse
+	176, // 225: gabion.v1.Metadata.MeetGroup:output_type -> gabion.v1.MeetGroupResponse
+	177, // 226: gabion.v1.Metadata.ReserveCopy:output_type -> gabion.v1.ReserveCopyResponse
+	178, // 227: gabion.v1.Metadata.ChangeDisk:output_type -> gabion.v1.ChangeDiskResponse
+	66,  // 228: gabion.v1.Metadata.Propose:output_type -> gabion.v1.ProposeResponse
+	68,  // 229: gabion.v1.Metadata.GetProgress:output_type -> gabion.v1.GetProgressResponse
+	70,  // 230: gabion.v1.Metadata.Locate:output_type -> gabion.v1.LocateResponse
+	179, // 231: gabion.v1.Metadata.DiffImages:output_type -> gabion.v1.DiffImagesResponse
+	180, // 232: gabion.v1.Metadata.ListImages:output_type -> gabion.v1.ListImagesResponse
+	181, // 233: gabion.v1.Metadata.GetEpoch:output_type -> gabion.v1.GetEpochResponse
+	161, // [161:234] is the sub-list for method output_type
+	88,  // [88:161] is the sub-list for method input_type
+	88,  // [88:88] is the sub-list for extension type_name
+	88,  // [88:88] is the sub-list for extension extendee
+	0,   // [0:88] is the sub-list for field type_name
 }
 
 func init() { file_metadata_proto_init() }
@@ -5385,6 +5542,7 @@ func file_metadata_proto_init() {
 	file_changes_proto_init()
 	file_disks_proto_init()
 	file_epoch_proto_init()
+	file_groups_proto_init()
 	file_health_proto_init()
 	file_history_proto_init()
 	file_integrity_proto_init()
@@ -5399,9 +5557,9 @@ func file_metadata_proto_init() {
 	file_traffic_proto_init()
 	file_usage_proto_init()
 	file_voters_proto_init()
-	file_metadata_proto_msgTypes[5].OneofWrappers = []any{}
-	file_metadata_proto_msgTypes[35].OneofWrappers = []any{}
-	file_metadata_proto_msgTypes[61].OneofWrappers = []any{
+	file_metadata_proto_msgTypes[7].OneofWrappers = []any{}
+	file_metadata_proto_msgTypes[37].OneofWrappers = []any{}
+	file_metadata_proto_msgTypes[63].OneofWrappers = []any{
 		(*ProposeRequest_Takeover)(nil),
 		(*ProposeRequest_CommitRuns)(nil),
 		(*ProposeRequest_ConfirmSize)(nil),
@@ -5420,7 +5578,7 @@ func file_metadata_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_metadata_proto_rawDesc), len(file_metadata_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   78,
+			NumMessages:   80,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

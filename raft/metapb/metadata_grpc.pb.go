@@ -27,6 +27,7 @@ const _ = grpc.SupportPackageIsVersion9
 const (
 	Metadata_CreateVolume_FullMethodName       = "/gabion.v1.Metadata/CreateVolume"
 	Metadata_CutVolume_FullMethodName          = "/gabion.v1.Metadata/CutVolume"
+	Metadata_CutGroup_FullMethodName           = "/gabion.v1.Metadata/CutGroup"
 	Metadata_GetVolume_FullMethodName          = "/gabion.v1.Metadata/GetVolume"
 	Metadata_ListVolumes_FullMethodName        = "/gabion.v1.Metadata/ListVolumes"
 	Metadata_ResizeVolume_FullMethodName       = "/gabion.v1.Metadata/ResizeVolume"
@@ -43,6 +44,7 @@ const (
 	Metadata_Detach_FullMethodName             = "/gabion.v1.Metadata/Detach"
 	Metadata_GetAttachment_FullMethodName      = "/gabion.v1.Metadata/GetAttachment"
 	Metadata_SetFormat_FullMethodName          = "/gabion.v1.Metadata/SetFormat"
+	Metadata_ReportFlush_FullMethodName        = "/gabion.v1.Metadata/ReportFlush"
 	Metadata_RegisterConsumer_FullMethodName   = "/gabion.v1.Metadata/RegisterConsumer"
 	Metadata_GetConsumer_FullMethodName        = "/gabion.v1.Metadata/GetConsumer"
 	Metadata_ListNodes_FullMethodName          = "/gabion.v1.Metadata/ListNodes"
@@ -87,6 +89,7 @@ const (
 	Metadata_ReportFull_FullMethodName         = "/gabion.v1.Metadata/ReportFull"
 	Metadata_ReportScrub_FullMethodName        = "/gabion.v1.Metadata/ReportScrub"
 	Metadata_ReportStamps_FullMethodName       = "/gabion.v1.Metadata/ReportStamps"
+	Metadata_MeetGroup_FullMethodName          = "/gabion.v1.Metadata/MeetGroup"
 	Metadata_ReserveCopy_FullMethodName        = "/gabion.v1.Metadata/ReserveCopy"
 	Metadata_ChangeDisk_FullMethodName         = "/gabion.v1.Metadata/ChangeDisk"
 	Metadata_Propose_FullMethodName            = "/gabion.v1.Metadata/Propose"
@@ -108,6 +111,9 @@ type MetadataClient interface {
 	// CreateVolume: a repeated call waits for the same volume. FAILED_PRECONDITION: a disk of the
 	// source cannot share blocks between files.
 	CutVolume(ctx context.Context, in *CutVolumeRequest, opts ...grpc.CallOption) (*Volume, error)
+	// CutGroup takes snapshots of several volumes at one moment, and returns when all are ready. It is
+	// idempotent by name; ALREADY_EXISTS: that group has other sources.
+	CutGroup(ctx context.Context, in *CutGroupRequest, opts ...grpc.CallOption) (*CutGroupResponse, error)
 	GetVolume(ctx context.Context, in *GetVolumeRequest, opts ...grpc.CallOption) (*GetVolumeResponse, error)
 	ListVolumes(ctx context.Context, in *ListVolumesRequest, opts ...grpc.CallOption) (*ListVolumesResponse, error)
 	// ResizeVolume returns when the new size is served, or would be by the next open.
@@ -149,6 +155,8 @@ type MetadataClient interface {
 	GetAttachment(ctx context.Context, in *GetAttachmentRequest, opts ...grpc.CallOption) (*AttachResponse, error)
 	// SetFormat records formatting progress on behalf of a current attachment.
 	SetFormat(ctx context.Context, in *SetFormatRequest, opts ...grpc.CallOption) (*Volume, error)
+	// ReportFlush answers the event FlushRequested. It succeeds even if no request waits any more.
+	ReportFlush(ctx context.Context, in *ReportFlushRequest, opts ...grpc.CallOption) (*ReportFlushResponse, error)
 	// RegisterConsumer registers a node that volumes can be published to. Nodes call it at every
 	// start; it stores only changes.
 	RegisterConsumer(ctx context.Context, in *Consumer, opts ...grpc.CallOption) (*RegisterConsumerResponse, error)
@@ -250,6 +258,9 @@ type MetadataClient interface {
 	// ReportStamps records the stamps that replicas have stored. It ignores deleted volumes and the
 	// reports of replaced primaries.
 	ReportStamps(ctx context.Context, in *ReportStampsRequest, opts ...grpc.CallOption) (*ReportStampsResponse, error)
+	// MeetGroup waits until the primaries of a group snapshot's other sources have made the same
+	// step. It commits nothing. ABORTED: the caller's map is out of date.
+	MeetGroup(ctx context.Context, in *MeetGroupRequest, opts ...grpc.CallOption) (*MeetGroupResponse, error)
 	// ReserveCopy takes a share of the cluster's rate limit for background copying.
 	ReserveCopy(ctx context.Context, in *ReserveCopyRequest, opts ...grpc.CallOption) (*ReserveCopyResponse, error)
 	// ChangeDisk makes a server open or release one of its disks. It is not forwarded.
@@ -293,6 +304,16 @@ func (c *metadataClient) CutVolume(ctx context.Context, in *CutVolumeRequest, op
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(Volume)
 	err := c.cc.Invoke(ctx, Metadata_CutVolume_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *metadataClient) CutGroup(ctx context.Context, in *CutGroupRequest, opts ...grpc.CallOption) (*CutGroupResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(CutGroupResponse)
+	err := c.cc.Invoke(ctx, Metadata_CutGroup_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -462,6 +483,16 @@ func (c *metadataClient) SetFormat(ctx context.Context, in *SetFormatRequest, op
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(Volume)
 	err := c.cc.Invoke(ctx, Metadata_SetFormat_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *metadataClient) ReportFlush(ctx context.Context, in *ReportFlushRequest, opts ...grpc.CallOption) (*ReportFlushResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ReportFlushResponse)
+	err := c.cc.Invoke(ctx, Metadata_ReportFlush_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -926,6 +957,16 @@ func (c *metadataClient) ReportStamps(ctx context.Context, in *ReportStampsReque
 	return out, nil
 }
 
+func (c *metadataClient) MeetGroup(ctx context.Context, in *MeetGroupRequest, opts ...grpc.CallOption) (*MeetGroupResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(MeetGroupResponse)
+	err := c.cc.Invoke(ctx, Metadata_MeetGroup_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *metadataClient) ReserveCopy(ctx context.Context, in *ReserveCopyRequest, opts ...grpc.CallOption) (*ReserveCopyResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ReserveCopyResponse)
@@ -1017,6 +1058,9 @@ type MetadataServer interface {
 	// CreateVolume: a repeated call waits for the same volume. FAILED_PRECONDITION: a disk of the
 	// source cannot share blocks between files.
 	CutVolume(context.Context, *CutVolumeRequest) (*Volume, error)
+	// CutGroup takes snapshots of several volumes at one moment, and returns when all are ready. It is
+	// idempotent by name; ALREADY_EXISTS: that group has other sources.
+	CutGroup(context.Context, *CutGroupRequest) (*CutGroupResponse, error)
 	GetVolume(context.Context, *GetVolumeRequest) (*GetVolumeResponse, error)
 	ListVolumes(context.Context, *ListVolumesRequest) (*ListVolumesResponse, error)
 	// ResizeVolume returns when the new size is served, or would be by the next open.
@@ -1058,6 +1102,8 @@ type MetadataServer interface {
 	GetAttachment(context.Context, *GetAttachmentRequest) (*AttachResponse, error)
 	// SetFormat records formatting progress on behalf of a current attachment.
 	SetFormat(context.Context, *SetFormatRequest) (*Volume, error)
+	// ReportFlush answers the event FlushRequested. It succeeds even if no request waits any more.
+	ReportFlush(context.Context, *ReportFlushRequest) (*ReportFlushResponse, error)
 	// RegisterConsumer registers a node that volumes can be published to. Nodes call it at every
 	// start; it stores only changes.
 	RegisterConsumer(context.Context, *Consumer) (*RegisterConsumerResponse, error)
@@ -1159,6 +1205,9 @@ type MetadataServer interface {
 	// ReportStamps records the stamps that replicas have stored. It ignores deleted volumes and the
 	// reports of replaced primaries.
 	ReportStamps(context.Context, *ReportStampsRequest) (*ReportStampsResponse, error)
+	// MeetGroup waits until the primaries of a group snapshot's other sources have made the same
+	// step. It commits nothing. ABORTED: the caller's map is out of date.
+	MeetGroup(context.Context, *MeetGroupRequest) (*MeetGroupResponse, error)
 	// ReserveCopy takes a share of the cluster's rate limit for background copying.
 	ReserveCopy(context.Context, *ReserveCopyRequest) (*ReserveCopyResponse, error)
 	// ChangeDisk makes a server open or release one of its disks. It is not forwarded.
@@ -1193,6 +1242,9 @@ func (UnimplementedMetadataServer) CreateVolume(context.Context, *CreateVolumeRe
 }
 func (UnimplementedMetadataServer) CutVolume(context.Context, *CutVolumeRequest) (*Volume, error) {
 	return nil, status.Error(codes.Unimplemented, "method CutVolume not implemented")
+}
+func (UnimplementedMetadataServer) CutGroup(context.Context, *CutGroupRequest) (*CutGroupResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method CutGroup not implemented")
 }
 func (UnimplementedMetadataServer) GetVolume(context.Context, *GetVolumeRequest) (*GetVolumeResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method GetVolume not implemented")
@@ -1241,6 +1293,9 @@ func (UnimplementedMetadataServer) GetAttachment(context.Context, *GetAttachment
 }
 func (UnimplementedMetadataServer) SetFormat(context.Context, *SetFormatRequest) (*Volume, error) {
 	return nil, status.Error(codes.Unimplemented, "method SetFormat not implemented")
+}
+func (UnimplementedMetadataServer) ReportFlush(context.Context, *ReportFlushRequest) (*ReportFlushResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ReportFlush not implemented")
 }
 func (UnimplementedMetadataServer) RegisterConsumer(context.Context, *Consumer) (*RegisterConsumerResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method RegisterConsumer not implemented")
@@ -1374,6 +1429,9 @@ func (UnimplementedMetadataServer) ReportScrub(context.Context, *ReportScrubRequ
 func (UnimplementedMetadataServer) ReportStamps(context.Context, *ReportStampsRequest) (*ReportStampsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ReportStamps not implemented")
 }
+func (UnimplementedMetadataServer) MeetGroup(context.Context, *MeetGroupRequest) (*MeetGroupResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method MeetGroup not implemented")
+}
 func (UnimplementedMetadataServer) ReserveCopy(context.Context, *ReserveCopyRequest) (*ReserveCopyResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ReserveCopy not implemented")
 }
@@ -1451,6 +1509,24 @@ func _Metadata_CutVolume_Handler(srv interface{}, ctx context.Context, dec func(
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(MetadataServer).CutVolume(ctx, req.(*CutVolumeRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Metadata_CutGroup_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(CutGroupRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(MetadataServer).CutGroup(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Metadata_CutGroup_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(MetadataServer).CutGroup(ctx, req.(*CutGroupRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -1732,6 +1808,24 @@ func _Metadata_SetFormat_Handler(srv interface{}, ctx context.Context, dec func(
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(MetadataServer).SetFormat(ctx, req.(*SetFormatRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Metadata_ReportFlush_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ReportFlushRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(MetadataServer).ReportFlush(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Metadata_ReportFlush_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(MetadataServer).ReportFlush(ctx, req.(*ReportFlushRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -2514,6 +2608,24 @@ func _Metadata_ReportStamps_Handler(srv interface{}, ctx context.Context, dec fu
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Metadata_MeetGroup_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(MeetGroupRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(MetadataServer).MeetGroup(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Metadata_MeetGroup_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(MetadataServer).MeetGroup(ctx, req.(*MeetGroupRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Metadata_ReserveCopy_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(ReserveCopyRequest)
 	if err := dec(in); err != nil {
@@ -2674,6 +2786,10 @@ var Metadata_ServiceDesc = grpc.ServiceDesc{
 			Handler:    _Metadata_CutVolume_Handler,
 		},
 		{
+			MethodName: "CutGroup",
+			Handler:    _Metadata_CutGroup_Handler,
+		},
+		{
 			MethodName: "GetVolume",
 			Handler:    _Metadata_GetVolume_Handler,
 		},
@@ -2732,6 +2848,10 @@ var Metadata_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "SetFormat",
 			Handler:    _Metadata_SetFormat_Handler,
+		},
+		{
+			MethodName: "ReportFlush",
+			Handler:    _Metadata_ReportFlush_Handler,
 		},
 		{
 			MethodName: "RegisterConsumer",
@@ -2900,6 +3020,10 @@ var Metadata_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "ReportStamps",
 			Handler:    _Metadata_ReportStamps_Handler,
+		},
+		{
+			MethodName: "MeetGroup",
+			Handler:    _Metadata_MeetGroup_Handler,
 		},
 		{
 			MethodName: "ReserveCopy",

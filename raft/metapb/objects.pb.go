@@ -620,8 +620,11 @@ type Policy struct {
 	BackupKeep       uint32          `protobuf:"varint,16,opt,name=backup_keep,json=backupKeep,proto3" json:"backup_keep,omitempty"`          // 0 means 7
 	BackupTarget     string          `protobuf:"bytes,17,opt,name=backup_target,json=backupTarget,proto3" json:"backup_target,omitempty"`     // a name in the servers' --backup-targets file; empty means "default"
 	Locality         Policy_Locality `protobuf:"varint,18,opt,name=locality,proto3,enum=gabion.v1.Policy_Locality" json:"locality,omitempty"` // CONSUMER: one replica follows the consumer. Since level 10
-	unknownFields    protoimpl.UnknownFields
-	sizeCache        protoimpl.SizeCache
+	// Volumes with the same value and claim namespace take their scheduled snapshots and backups as a
+	// group. In a request, "none" removes it. Since level 10.
+	ScheduleGroup string `protobuf:"bytes,19,opt,name=schedule_group,json=scheduleGroup,proto3" json:"schedule_group,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Policy) Reset() {
@@ -778,6 +781,13 @@ func (x *Policy) GetLocality() Policy_Locality {
 		return x.Locality
 	}
 	return Policy_LOCALITY_UNSPECIFIED
+}
+
+func (x *Policy) GetScheduleGroup() string {
+	if x != nil {
+		return x.ScheduleGroup
+	}
+	return ""
 }
 
 // The Kubernetes PersistentVolumeClaim that a volume was created for. Since level 9.
@@ -1208,7 +1218,9 @@ type Source struct {
 	TakenAt    int64                  `protobuf:"varint,3,opt,name=taken_at,json=takenAt,proto3" json:"taken_at,omitempty"`         // the point in time; 0: not taken yet
 	Pending    bool                   `protobuf:"varint,4,opt,name=pending,proto3" json:"pending,omitempty"`                        // the replicas are incomplete, so the volume cannot be used yet
 	// Its in-sync replicas are known to be identical, even in regions with dirty bits. Since level 9.
-	Identical     bool `protobuf:"varint,5,opt,name=identical,proto3" json:"identical,omitempty"`
+	Identical     bool           `protobuf:"varint,5,opt,name=identical,proto3" json:"identical,omitempty"`
+	Flush         *Flush         `protobuf:"bytes,6,opt,name=flush,proto3" json:"flush,omitempty"` // absent: not known. Since level 10, like the next field
+	Group         *SnapshotGroup `protobuf:"bytes,7,opt,name=group,proto3" json:"group,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1276,6 +1288,20 @@ func (x *Source) GetIdentical() bool {
 		return x.Identical
 	}
 	return false
+}
+
+func (x *Source) GetFlush() *Flush {
+	if x != nil {
+		return x.Flush
+	}
+	return nil
+}
+
+func (x *Source) GetGroup() *SnapshotGroup {
+	if x != nil {
+		return x.Group
+	}
+	return nil
 }
 
 type Attachment struct {
@@ -2772,6 +2798,7 @@ type TakeCut struct {
 	Generation    uint64                 `protobuf:"varint,2,opt,name=generation,proto3" json:"generation,omitempty"`            // the clone's new generation, above that of every earlier attempt
 	Age           int64                  `protobuf:"varint,3,opt,name=age,proto3" json:"age,omitempty"`                          // nanoseconds from the clone's point in time to sending this command
 	Identical     bool                   `protobuf:"varint,4,opt,name=identical,proto3" json:"identical,omitempty"`              // becomes Source.identical. Since level 9
+	Attempt       uint64                 `protobuf:"varint,5,opt,name=attempt,proto3" json:"attempt,omitempty"`                  // of the barrier, for a member of a group. Since level 10
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2832,6 +2859,13 @@ func (x *TakeCut) GetIdentical() bool {
 		return x.Identical
 	}
 	return false
+}
+
+func (x *TakeCut) GetAttempt() uint64 {
+	if x != nil {
+		return x.Attempt
+	}
+	return 0
 }
 
 // Records that a clone is complete and durable on all its in-sync replicas. Since level 8.
@@ -2973,8 +3007,8 @@ var File_objects_proto protoreflect.FileDescriptor
 
 const file_objects_proto_rawDesc = "" +
 	"\n" +
-	"\robjects.proto\x12\tgabion.v1\x1a\x0fintegrity.proto\x1a\n" +
-	"load.proto\x1a\x0erecovery.proto\x1a\frevert.proto\x1a\x0eschedule.proto\"\xa5\b\n" +
+	"\robjects.proto\x12\tgabion.v1\x1a\fgroups.proto\x1a\x0fintegrity.proto\x1a\n" +
+	"load.proto\x1a\x0erecovery.proto\x1a\frevert.proto\x1a\x0eschedule.proto\"\xcc\b\n" +
 	"\x06Policy\x12\x1a\n" +
 	"\breplicas\x18\x01 \x01(\rR\breplicas\x120\n" +
 	"\x06spread\x18\x02 \x01(\x0e2\x18.gabion.v1.Policy.SpreadR\x06spread\x120\n" +
@@ -3000,7 +3034,8 @@ const file_objects_proto_rawDesc = "" +
 	"\vbackup_keep\x18\x10 \x01(\rR\n" +
 	"backupKeep\x12#\n" +
 	"\rbackup_target\x18\x11 \x01(\tR\fbackupTarget\x126\n" +
-	"\blocality\x18\x12 \x01(\x0e2\x1a.gabion.v1.Policy.LocalityR\blocality\"4\n" +
+	"\blocality\x18\x12 \x01(\x0e2\x1a.gabion.v1.Policy.LocalityR\blocality\x12%\n" +
+	"\x0eschedule_group\x18\x13 \x01(\tR\rscheduleGroup\"4\n" +
 	"\x06Spread\x12\x16\n" +
 	"\x12SPREAD_UNSPECIFIED\x10\x00\x12\b\n" +
 	"\x04RACK\x10\x01\x12\b\n" +
@@ -3083,14 +3118,16 @@ const file_objects_proto_rawDesc = "" +
 	"\bLOCALITY\x10\x06\"?\n" +
 	"\x11RebalanceSettings\x12\x16\n" +
 	"\x06paused\x18\x01 \x01(\bR\x06paused\x12\x12\n" +
-	"\x04rate\x18\x02 \x01(\x03R\x04rate\"\x99\x01\n" +
+	"\x04rate\x18\x02 \x01(\x03R\x04rate\"\xf1\x01\n" +
 	"\x06Source\x12\x1b\n" +
 	"\tvolume_id\x18\x01 \x01(\tR\bvolumeId\x12\x1f\n" +
 	"\vvolume_name\x18\x02 \x01(\tR\n" +
 	"volumeName\x12\x19\n" +
 	"\btaken_at\x18\x03 \x01(\x03R\atakenAt\x12\x18\n" +
 	"\apending\x18\x04 \x01(\bR\apending\x12\x1c\n" +
-	"\tidentical\x18\x05 \x01(\bR\tidentical\"\xdf\x02\n" +
+	"\tidentical\x18\x05 \x01(\bR\tidentical\x12&\n" +
+	"\x05flush\x18\x06 \x01(\v2\x10.gabion.v1.FlushR\x05flush\x12.\n" +
+	"\x05group\x18\a \x01(\v2\x18.gabion.v1.SnapshotGroupR\x05group\"\xdf\x02\n" +
 	"\n" +
 	"Attachment\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x1b\n" +
@@ -3258,14 +3295,15 @@ const file_objects_proto_rawDesc = "" +
 	"\vDropReplica\x12\x17\n" +
 	"\adisk_id\x18\x01 \x01(\tR\x06diskId\x12\x12\n" +
 	"\x04runs\x18\x02 \x03(\rR\x04runs\"\x15\n" +
-	"\x13ConfirmWriteThrough\"v\n" +
+	"\x13ConfirmWriteThrough\"\x90\x01\n" +
 	"\aTakeCut\x12\x1b\n" +
 	"\tvolume_id\x18\x01 \x01(\tR\bvolumeId\x12\x1e\n" +
 	"\n" +
 	"generation\x18\x02 \x01(\x04R\n" +
 	"generation\x12\x10\n" +
 	"\x03age\x18\x03 \x01(\x03R\x03age\x12\x1c\n" +
-	"\tidentical\x18\x04 \x01(\bR\tidentical\"(\n" +
+	"\tidentical\x18\x04 \x01(\bR\tidentical\x12\x18\n" +
+	"\aattempt\x18\x05 \x01(\x04R\aattempt\"(\n" +
 	"\tFinishCut\x12\x1b\n" +
 	"\tvolume_id\x18\x01 \x01(\tR\bvolumeId\"!\n" +
 	"\vConfirmSize\x12\x12\n" +
@@ -3331,8 +3369,10 @@ var file_objects_proto_goTypes = []any{
 	(*VolumeRecovery)(nil),      // 40: gabion.v1.VolumeRecovery
 	(*Schedules)(nil),           // 41: gabion.v1.Schedules
 	(*Revert)(nil),              // 42: gabion.v1.Revert
-	(*DiskErrors)(nil),          // 43: gabion.v1.DiskErrors
-	(*Corruption)(nil),          // 44: gabion.v1.Corruption
+	(*Flush)(nil),               // 43: gabion.v1.Flush
+	(*SnapshotGroup)(nil),       // 44: gabion.v1.SnapshotGroup
+	(*DiskErrors)(nil),          // 45: gabion.v1.DiskErrors
+	(*Corruption)(nil),          // 46: gabion.v1.Corruption
 }
 var file_objects_proto_depIdxs = []int32{
 	0,  // 0: gabion.v1.Policy.spread:type_name -> gabion.v1.Policy.Spread
@@ -3351,25 +3391,27 @@ var file_objects_proto_depIdxs = []int32{
 	41, // 13: gabion.v1.Volume.schedules:type_name -> gabion.v1.Schedules
 	42, // 14: gabion.v1.Volume.revert:type_name -> gabion.v1.Revert
 	6,  // 15: gabion.v1.Move.reason:type_name -> gabion.v1.Move.Reason
-	7,  // 16: gabion.v1.Member.state:type_name -> gabion.v1.Member.State
-	21, // 17: gabion.v1.Member.incarnation:type_name -> gabion.v1.Incarnation
-	8,  // 18: gabion.v1.Node.role:type_name -> gabion.v1.Node.Role
-	9,  // 19: gabion.v1.Disk.state:type_name -> gabion.v1.Disk.State
-	21, // 20: gabion.v1.Disk.incarnation:type_name -> gabion.v1.Incarnation
-	43, // 21: gabion.v1.Disk.errors:type_name -> gabion.v1.DiskErrors
-	44, // 22: gabion.v1.Disk.corruption:type_name -> gabion.v1.Corruption
-	10, // 23: gabion.v1.Disk.impairment:type_name -> gabion.v1.Disk.Impairment
-	22, // 24: gabion.v1.Takeover.members:type_name -> gabion.v1.Member
-	20, // 25: gabion.v1.CommitRuns.runs:type_name -> gabion.v1.Run
-	22, // 26: gabion.v1.CommitRuns.members:type_name -> gabion.v1.Member
-	22, // 27: gabion.v1.Join.member:type_name -> gabion.v1.Member
-	20, // 28: gabion.v1.MoveRun.run:type_name -> gabion.v1.Run
-	22, // 29: gabion.v1.MoveRun.members:type_name -> gabion.v1.Member
-	30, // [30:30] is the sub-list for method output_type
-	30, // [30:30] is the sub-list for method input_type
-	30, // [30:30] is the sub-list for extension type_name
-	30, // [30:30] is the sub-list for extension extendee
-	0,  // [0:30] is the sub-list for field type_name
+	43, // 16: gabion.v1.Source.flush:type_name -> gabion.v1.Flush
+	44, // 17: gabion.v1.Source.group:type_name -> gabion.v1.SnapshotGroup
+	7,  // 18: gabion.v1.Member.state:type_name -> gabion.v1.Member.State
+	21, // 19: gabion.v1.Member.incarnation:type_name -> gabion.v1.Incarnation
+	8,  // 20: gabion.v1.Node.role:type_name -> gabion.v1.Node.Role
+	9,  // 21: gabion.v1.Disk.state:type_name -> gabion.v1.Disk.State
+	21, // 22: gabion.v1.Disk.incarnation:type_name -> gabion.v1.Incarnation
+	45, // 23: gabion.v1.Disk.errors:type_name -> gabion.v1.DiskErrors
+	46, // 24: gabion.v1.Disk.corruption:type_name -> gabion.v1.Corruption
+	10, // 25: gabion.v1.Disk.impairment:type_name -> gabion.v1.Disk.Impairment
+	22, // 26: gabion.v1.Takeover.members:type_name -> gabion.v1.Member
+	20, // 27: gabion.v1.CommitRuns.runs:type_name -> gabion.v1.Run
+	22, // 28: gabion.v1.CommitRuns.members:type_name -> gabion.v1.Member
+	22, // 29: gabion.v1.Join.member:type_name -> gabion.v1.Member
+	20, // 30: gabion.v1.MoveRun.run:type_name -> gabion.v1.Run
+	22, // 31: gabion.v1.MoveRun.members:type_name -> gabion.v1.Member
+	32, // [32:32] is the sub-list for method output_type
+	32, // [32:32] is the sub-list for method input_type
+	32, // [32:32] is the sub-list for extension type_name
+	32, // [32:32] is the sub-list for extension extendee
+	0,  // [0:32] is the sub-list for field type_name
 }
 
 func init() { file_objects_proto_init() }
@@ -3377,6 +3419,7 @@ func file_objects_proto_init() {
 	if File_objects_proto != nil {
 		return
 	}
+	file_groups_proto_init()
 	file_integrity_proto_init()
 	file_load_proto_init()
 	file_recovery_proto_init()

@@ -154,6 +154,16 @@ var policyTable = []PolicyParameter{
 		syntax:      &valueSyntax{accepts: isLabel, choices: labelSyntax},
 		field:       stringField(func(p *Policy) *string { return &p.BackupTarget }),
 	},
+	{
+		Name: "schedule group", Flag: "schedule-group", Key: "scheduleGroup",
+		Unset:    NoSchedule,
+		Change:   ChangeInClone,
+		Online:   true,
+		help:     "`NAME` of the group of volumes whose scheduled snapshots and backups capture one moment; or none",
+		optional: true,
+		syntax:   &valueSyntax{accepts: isLabel, choices: labelSyntax},
+		field:    stringField(func(p *Policy) *string { return &p.ScheduleGroup }),
+	},
 }
 
 // AnyDiskType is how users say that a volume needs no particular disk type. No disk can have it.

@@ -62,16 +62,17 @@ func (x *Policy) Schedule(kind ScheduleKind) SchedulePolicy {
 
 // SetsSchedules reports whether any parameter of a schedule is set.
 func (x *Policy) SetsSchedules() bool {
-	return x.GetSnapshotSchedule() != "" || x.GetSnapshotKeep() != 0 || x.GetBackupSchedule() != "" || x.GetBackupKeep() != 0 || x.GetBackupTarget() != ""
+	return x.GetSnapshotSchedule() != "" || x.GetSnapshotKeep() != 0 || x.GetBackupSchedule() != "" || x.GetBackupKeep() != 0 ||
+		x.GetBackupTarget() != "" || x.GetScheduleGroup() != ""
 }
 
 // ClearSchedules unsets all parameters of schedules.
 func (x *Policy) ClearSchedules() {
-	x.SnapshotSchedule, x.SnapshotKeep, x.BackupSchedule, x.BackupKeep, x.BackupTarget = "", 0, "", 0, ""
+	x.SnapshotSchedule, x.SnapshotKeep, x.BackupSchedule, x.BackupKeep, x.BackupTarget, x.ScheduleGroup = "", 0, "", 0, "", ""
 }
 
 func (x *Policy) dropRemovedSchedules() {
-	for _, schedule := range []*string{&x.SnapshotSchedule, &x.BackupSchedule} {
+	for _, schedule := range []*string{&x.SnapshotSchedule, &x.BackupSchedule, &x.ScheduleGroup} {
 		if *schedule == NoSchedule {
 			*schedule = ""
 		}

@@ -677,6 +677,8 @@ type ScheduleCommand_Begin struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	SnapshotId    string                 `protobuf:"bytes,2,opt,name=snapshot_id,json=snapshotId,proto3" json:"snapshot_id,omitempty"`
+	Flush         *Flush                 `protobuf:"bytes,3,opt,name=flush,proto3" json:"flush,omitempty"` // since level 10, like the next field
+	Group         *CreateGroup           `protobuf:"bytes,4,opt,name=group,proto3" json:"group,omitempty"` // in place of the other fields: begins a job for each of its sources
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -723,6 +725,20 @@ func (x *ScheduleCommand_Begin) GetSnapshotId() string {
 		return x.SnapshotId
 	}
 	return ""
+}
+
+func (x *ScheduleCommand_Begin) GetFlush() *Flush {
+	if x != nil {
+		return x.Flush
+	}
+	return nil
+}
+
+func (x *ScheduleCommand_Begin) GetGroup() *CreateGroup {
+	if x != nil {
+		return x.Group
+	}
+	return nil
 }
 
 type ScheduleCommand_Finish struct {
@@ -958,7 +974,7 @@ var File_schedule_proto protoreflect.FileDescriptor
 
 const file_schedule_proto_rawDesc = "" +
 	"\n" +
-	"\x0eschedule.proto\x12\tgabion.v1\"\xc6\x01\n" +
+	"\x0eschedule.proto\x12\tgabion.v1\x1a\fgroups.proto\"\xc6\x01\n" +
 	"\tSchedules\x124\n" +
 	"\bsnapshot\x18\x01 \x01(\v2\x18.gabion.v1.ScheduleStateR\bsnapshot\x120\n" +
 	"\x06backup\x18\x02 \x01(\v2\x18.gabion.v1.ScheduleStateR\x06backup\x120\n" +
@@ -992,7 +1008,7 @@ const file_schedule_proto_rawDesc = "" +
 	"\x0fScheduleFailure\x12\x0e\n" +
 	"\x02at\x18\x01 \x01(\x03R\x02at\x12\x18\n" +
 	"\amessage\x18\x02 \x01(\tR\amessage\x12\x1a\n" +
-	"\battempts\x18\x03 \x01(\rR\battempts\"\xef\x06\n" +
+	"\battempts\x18\x03 \x01(\rR\battempts\"\xc6\a\n" +
 	"\x0fScheduleCommand\x12\x1b\n" +
 	"\tvolume_id\x18\x01 \x01(\tR\bvolumeId\x12+\n" +
 	"\x04kind\x18\x02 \x01(\x0e2\x17.gabion.v1.ScheduleKindR\x04kind\x125\n" +
@@ -1004,11 +1020,13 @@ const file_schedule_proto_rawDesc = "" +
 	"\x06orphan\x18\b \x01(\v2!.gabion.v1.ScheduleCommand.OrphanH\x00R\x06orphan\x12;\n" +
 	"\x06expire\x18\t \x01(\v2!.gabion.v1.ScheduleCommand.ExpireH\x00R\x06expire\x1a9\n" +
 	"\x04Plan\x121\n" +
-	"\x06timing\x18\x01 \x01(\v2\x19.gabion.v1.ScheduleTimingR\x06timing\x1a<\n" +
+	"\x06timing\x18\x01 \x01(\v2\x19.gabion.v1.ScheduleTimingR\x06timing\x1a\x92\x01\n" +
 	"\x05Begin\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1f\n" +
 	"\vsnapshot_id\x18\x02 \x01(\tR\n" +
-	"snapshotId\x1a\xa2\x01\n" +
+	"snapshotId\x12&\n" +
+	"\x05flush\x18\x03 \x01(\v2\x10.gabion.v1.FlushR\x05flush\x12,\n" +
+	"\x05group\x18\x04 \x01(\v2\x16.gabion.v1.CreateGroupR\x05group\x1a\xa2\x01\n" +
 	"\x06Finish\x12\x1f\n" +
 	"\vsnapshot_id\x18\x01 \x01(\tR\n" +
 	"snapshotId\x12-\n" +
@@ -1056,6 +1074,8 @@ var file_schedule_proto_goTypes = []any{
 	(*ScheduleCommand_Miss)(nil),   // 11: gabion.v1.ScheduleCommand.Miss
 	(*ScheduleCommand_Orphan)(nil), // 12: gabion.v1.ScheduleCommand.Orphan
 	(*ScheduleCommand_Expire)(nil), // 13: gabion.v1.ScheduleCommand.Expire
+	(*Flush)(nil),                  // 14: gabion.v1.Flush
+	(*CreateGroup)(nil),            // 15: gabion.v1.CreateGroup
 }
 var file_schedule_proto_depIdxs = []int32{
 	2,  // 0: gabion.v1.Schedules.snapshot:type_name -> gabion.v1.ScheduleState
@@ -1074,12 +1094,14 @@ var file_schedule_proto_depIdxs = []int32{
 	12, // 13: gabion.v1.ScheduleCommand.orphan:type_name -> gabion.v1.ScheduleCommand.Orphan
 	13, // 14: gabion.v1.ScheduleCommand.expire:type_name -> gabion.v1.ScheduleCommand.Expire
 	3,  // 15: gabion.v1.ScheduleCommand.Plan.timing:type_name -> gabion.v1.ScheduleTiming
-	3,  // 16: gabion.v1.ScheduleCommand.Finish.next:type_name -> gabion.v1.ScheduleTiming
-	17, // [17:17] is the sub-list for method output_type
-	17, // [17:17] is the sub-list for method input_type
-	17, // [17:17] is the sub-list for extension type_name
-	17, // [17:17] is the sub-list for extension extendee
-	0,  // [0:17] is the sub-list for field type_name
+	14, // 16: gabion.v1.ScheduleCommand.Begin.flush:type_name -> gabion.v1.Flush
+	15, // 17: gabion.v1.ScheduleCommand.Begin.group:type_name -> gabion.v1.CreateGroup
+	3,  // 18: gabion.v1.ScheduleCommand.Finish.next:type_name -> gabion.v1.ScheduleTiming
+	19, // [19:19] is the sub-list for method output_type
+	19, // [19:19] is the sub-list for method input_type
+	19, // [19:19] is the sub-list for extension type_name
+	19, // [19:19] is the sub-list for extension extendee
+	0,  // [0:19] is the sub-list for field type_name
 }
 
 func init() { file_schedule_proto_init() }
@@ -1087,6 +1109,7 @@ func file_schedule_proto_init() {
 	if File_schedule_proto != nil {
 		return
 	}
+	file_groups_proto_init()
 	file_schedule_proto_msgTypes[5].OneofWrappers = []any{
 		(*ScheduleCommand_Plan_)(nil),
 		(*ScheduleCommand_Begin_)(nil),

@@ -40,7 +40,11 @@ func (s *Service) CutVolume(ctx context.Context, in *metapb.CutVolumeRequest) (*
 func (s *Service) requestClone(ctx context.Context, v *metadata.View, in *metapb.CutVolumeRequest) (*metapb.Volume, error) {
 	c, err := s.cloneCommand(v, in)
 	for err == nil {
-		r, refusal := s.propose(ctx, &metapb.Command{Kind: &metapb.Command_CreateVolume{CreateVolume: c}})
+		command := &metapb.Command{Kind: &metapb.Command_CreateVolume{CreateVolume: c}}
+		if !in.GetSkipFlush() {
+			s.flushSources(ctx, command)
+		}
+		r, refusal := s.propose(ctx, command)
 		if refusal == nil {
 			return value[*metapb.Volume](r)
 		}
@@ -114,7 +118,12 @@ func (s *Service) awaitClone(ctx context.Context, vol *metapb.Volume) (*metapb.V
 			}
 			return nil, fmt.Errorf("volume %q: %w", vol.GetName(), why)
 		}
-		return nil, s.unconfirmed(v, source, fmt.Sprintf("volume %q is being created from volume %q", vol.GetName(), vol.GetSource().GetVolumeName()), err)
+		from := s.observe(v).Holdup(v.Volume(id)).GetSource()
+		what := fmt.Sprintf("volume %q is being created from volume %q", vol.GetName(), from.GetVolumeName())
+		if g := from.GetGroup(); g != nil {
+			what = fmt.Sprintf("group snapshot %q includes volume %q", g.GetName(), from.GetVolumeName())
+		}
+		return nil, s.unconfirmed(v, query.ID(from.GetVolumeId()), what, err)
 	}
 	if now := v.Volume(id); now != nil {
 		return now, nil

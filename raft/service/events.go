@@ -38,8 +38,12 @@ func (s *Service) ListEvents(_ context.Context, in *metapb.ListEventsRequest) (*
 	return &metapb.ListEventsResponse{Groups: groups, Index: v.Index()}, nil
 }
 
+// leaderlessWatch is how long a watch waits for its server to learn of a leader.
+const leaderlessWatch = 5 * time.Second
+
 // Watch implements the API. It reads events from the state, which keeps the newest, so a watcher
-// needs no queue and delays nothing. A watcher that falls too far behind is disconnected.
+// needs no queue and delays nothing. A watcher that falls too far behind is disconnected, and so is
+// one whose server has no leader, because other servers may have newer events.
 func (s *Service) Watch(in *metapb.WatchRequest, stream grpc.ServerStreamingServer[metapb.Event]) error {
 	v, changed := s.machine.watch()
 	after := in.GetAfterIndex()
@@ -50,6 +54,7 @@ func (s *Service) Watch(in *metapb.WatchRequest, stream grpc.ServerStreamingServ
 		after = v.Index()
 	}
 	began := after
+	var cutOff <-chan time.Time
 	for {
 		events, kept := v.Events(after)
 		switch {
@@ -67,8 +72,17 @@ func (s *Service) Watch(in *metapb.WatchRequest, stream grpc.ServerStreamingServ
 		if !in.GetFollow() {
 			return nil
 		}
+		_, leadership := s.consensus.Leadership()
+		if leader, _ := s.consensus.Leader(); leader != "" {
+			cutOff = nil
+		} else if cutOff == nil {
+			cutOff = time.After(leaderlessWatch)
+		}
 		select {
 		case <-changed:
+		case <-leadership:
+		case <-cutOff:
+			return fmt.Errorf("%w: this metadata server has had no leader for %v: watch on another server", block.ErrUnavailable, leaderlessWatch)
 		case <-stream.Context().Done():
 			return stream.Context().Err()
 		case <-s.lifetime.Done():

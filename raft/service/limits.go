@@ -19,6 +19,9 @@ const (
 	maxVolumeRuns    = 1 << 17 // twice as many as the largest volume has with the default extent size
 	maxAttachments   = 5000    // of a volume
 	maxPendingClones = 1024    // of a source
+	// maxPendingMembers is for all group snapshots together. Each may hold one of the maxStreams
+	// calls of its primary's connection.
+	maxPendingMembers = 512
 
 	maxPageBytes = 1 << 20 // a page of volumes ends with the volume that reaches it
 )
@@ -27,6 +30,9 @@ const (
 // leader checks and the state machine does not, so that servers of all releases apply a command
 // alike. Concurrent calls can therefore pass a count by as many as are in flight.
 func checkLimits(v *metadata.View, c *metapb.Command, r metadata.Result) error {
+	if g := groupIn(c); g != nil {
+		return checkGroup(v, g)
+	}
 	switch k := c.GetKind().(type) {
 	case *metapb.Command_PutNode:
 		if name := k.PutNode.GetNode().GetName(); v.Node(name) == nil && len(v.Nodes()) >= maxNodes {
@@ -88,15 +94,41 @@ func checkCreation(v *metadata.View, vol *metapb.Volume) error {
 	if err != nil {
 		return err
 	}
-	if len(source.GetCuts()) >= maxPendingClones {
-		return fmt.Errorf("%w: volume %q can have at most %d unfinished snapshots and clones: wait for them, or delete some",
-			block.ErrNoSpace, source.GetName(), maxPendingClones)
-	}
 	// An existing volume can be cloned on its own disks whatever its size.
 	if vol.GetSize() > source.GetWantedSize() || vol.Wanted().NeedsMoreThan(source.Wanted()) {
 		err = checkSize(v, vol)
 	}
-	return cmp.Or(err, query.CheckSourceDisks(v, id, vol.GetSize()))
+	return cmp.Or(err, checkSource(v, id, vol.GetSize()))
+}
+
+// checkSource refuses another clone of a volume that has too many pending, or whose disks cannot
+// hold one of that size.
+func checkSource(v *metadata.View, id block.VolumeID, size int64) error {
+	if source := v.Volume(id); len(source.GetCuts()) >= maxPendingClones {
+		return fmt.Errorf("%w: volume %q can have at most %d unfinished snapshots and clones: wait for them, or delete some",
+			block.ErrNoSpace, source.GetName(), maxPendingClones)
+	}
+	return query.CheckSourceDisks(v, id, size)
+}
+
+func checkGroup(v *metadata.View, g *metapb.CreateGroup) error {
+	pending := len(g.GetMembers())
+	for vol := range v.Pending() {
+		if vol.GetSource().GetGroup() != nil {
+			pending++
+		}
+	}
+	if pending > maxPendingMembers {
+		return fmt.Errorf("%w: unfinished group snapshots can have at most %d members in all: wait for the others, or delete some",
+			block.ErrNoSpace, maxPendingMembers)
+	}
+	for _, m := range g.GetMembers() {
+		id := query.ID(m.GetSourceId())
+		if err := checkSource(v, id, v.Volume(id).GetWantedSize()); err != nil {
+			return fmt.Errorf("group snapshot %q: %w", g.GetName(), err)
+		}
+	}
+	return nil
 }
 
 func checkGrowth(v *metadata.View, vol *metapb.Volume) error {

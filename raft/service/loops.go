@@ -3,10 +3,12 @@ package service
 import (
 	"context"
 	"errors"
+	"math/rand/v2"
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/wait"
 	"github.com/gabion-storage/gabion/raft/internal/access"
+	"github.com/gabion-storage/gabion/raft/internal/barrier"
 	"github.com/gabion-storage/gabion/raft/internal/leader"
 	"github.com/gabion-storage/gabion/raft/internal/liveness"
 	"github.com/gabion-storage/gabion/raft/metadata"
@@ -26,6 +28,7 @@ func (s *Service) initLeader() {
 	s.mover.LocalityAfter = c.LocalityAfter
 	s.growth = &leader.Growth{Env: env}
 	s.clones = &leader.CloneCollector{Env: env}
+	s.flusher, s.barrier = &leader.Flusher{Env: env}, barrier.New(rand.Uint64())
 	s.scrubs = &leader.ScrubScheduler{Env: env, Interval: c.ScrubInterval}
 	s.corruption = &leader.CorruptionMonitor{Env: env, Limit: c.CorruptionLimit, Spacing: c.IncidentSpacing, OnDrain: s.mover.Wake}
 	s.recovery = &leader.Recovery{Env: env, ListImages: s.askToListImages, Term: func() uint64 {

@@ -175,7 +175,7 @@ func (s *Service) ExportMetadata(in *metapb.ExportMetadataRequest, stream grpc.S
 		return fmt.Errorf("%w: node %q has no metadata yet: ask another server", block.ErrUnavailable, header.Node)
 	}
 	if in.GetFeatureLevel() < metadata.LevelHealth { // the CLI decodes a backup to verify it
-		v = v.WithoutStamps()
+		v = v.AtLevel9()
 	}
 	return metadata.EncodeBackup(exportWriter{stream}, header, v)
 }

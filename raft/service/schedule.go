@@ -14,18 +14,22 @@ import (
 // CommitSchedule commits a step of a schedule, and returns the volume after it unless the step
 // concerns a snapshot. It is no RPC and is not forwarded, so it fails unless this server leads.
 func (s *Service) CommitSchedule(ctx context.Context, c *metapb.ScheduleCommand) (*metapb.Volume, error) {
-	ctx, cancel := context.WithTimeout(ctx, defaultDeadline)
+	ctx, cancel := context.WithTimeout(ctx, defaultDeadline+leader.FlushTimeout)
 	defer cancel()
 	if _, err := s.cluster(ctx); err != nil {
 		return nil, err
 	}
-	r, err := s.propose(ctx, &metapb.Command{Kind: &metapb.Command_Schedule{Schedule: c}})
+	command := &metapb.Command{Kind: &metapb.Command_Schedule{Schedule: c}}
+	if c.GetBegin() != nil {
+		s.flushSources(ctx, command)
+	}
+	r, err := s.propose(ctx, command)
 	vol, _ := r.Value.(*metapb.Volume)
 	return vol, err
 }
 
-// AwaitSnapshot waits until a scheduled snapshot is ready, like CutVolume. Unlike it, it never
-// creates one. It returns ErrNotFound if the snapshot was deleted.
+// AwaitSnapshot waits until a snapshot is ready. Unlike CutVolume, it never creates one. It returns
+// ErrNotFound if the snapshot was deleted.
 func (s *Service) AwaitSnapshot(ctx context.Context, id string) (*metapb.Volume, error) {
 	vol, _, err := query.VolumeByID(s.machine.View(), id)
 	if err != nil || !vol.GetSource().GetPending() {

@@ -14,6 +14,7 @@ import (
 
 	"github.com/gabion-storage/gabion/raft/consensus"
 	"github.com/gabion-storage/gabion/raft/internal/access"
+	"github.com/gabion-storage/gabion/raft/internal/barrier"
 	"github.com/gabion-storage/gabion/raft/internal/diagnosis"
 	"github.com/gabion-storage/gabion/raft/internal/leader"
 	"github.com/gabion-storage/gabion/raft/internal/liveness"
@@ -120,6 +121,8 @@ type Service struct {
 	growth     *leader.Growth
 	pacer      leader.Pacer
 	clones     *leader.CloneCollector
+	flusher    *leader.Flusher
+	barrier    *barrier.Table
 	scrubs     *leader.ScrubScheduler
 	corruption *leader.CorruptionMonitor
 	recovery   *leader.Recovery

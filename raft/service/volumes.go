@@ -250,7 +250,9 @@ func (s *Service) ListVolumes(ctx context.Context, in *metapb.ListVolumesRequest
 	}
 	limit := min(cmp.Or(int(in.GetMaxEntries()), defaultPage), maxPage)
 	page := v.Select(after, limit+1, func(vol *metapb.Volume) bool {
-		return vol.GetSnapshot() == in.GetSnapshots() && (in.GetSourceId() == "" || vol.GetSource().GetVolumeId() == in.GetSourceId())
+		from, group := vol.GetSource(), in.GetGroup()
+		return vol.GetSnapshot() == in.GetSnapshots() && (in.GetSourceId() == "" || from.GetVolumeId() == in.GetSourceId()) &&
+			(group == "" || from.GetGroup().GetId() == group || from.GetGroup().GetName() == group)
 	})
 	var health *diagnosis.Health
 	if in.GetHealth() {
@@ -344,7 +346,7 @@ func (s *Service) DeleteVolume(ctx context.Context, in *metapb.DeleteVolumeReque
 	if err != nil || id.IsZero() {
 		return &metapb.DeleteVolumeResponse{}, err
 	}
-	_, err = s.propose(ctx, &metapb.Command{Kind: &metapb.Command_DeleteVolume{DeleteVolume: &metapb.DeleteVolume{Id: id.String()}}})
+	_, err = s.propose(ctx, &metapb.Command{Kind: &metapb.Command_DeleteVolume{DeleteVolume: &metapb.DeleteVolume{Id: id.String(), WithGroup: in.GetWithGroup()}}})
 	return &metapb.DeleteVolumeResponse{}, err
 }
 

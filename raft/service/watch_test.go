@@ -272,3 +272,21 @@ func TestStatus(t *testing.T) {
 		t.Errorf("%v", s)
 	}
 }
+
+// A server that is cut off gets no events, so its watchers must not wait for them.
+func TestWatchEndsWithoutALeader(t *testing.T) {
+	t.Parallel()
+	n1, n2, n3, end := threeVoters(t)
+	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+	defer cancel()
+	stream, err := n3.Watch(ctx, &metapb.WatchRequest{History: true, Follow: true})
+	end()
+	n1.stop(t)
+	n2.stop(t)
+	for err == nil {
+		_, err = stream.Recv()
+	}
+	if !errors.Is(err, block.ErrUnavailable) || !strings.Contains(err.Error(), "no leader") {
+		t.Errorf("the watch ended with %v", err)
+	}
+}

@@ -110,7 +110,7 @@ func TestScheduledBackupIsOneEvent(t *testing.T) {
 		t.Errorf("the history is %s", got)
 	}
 	w.wantEvents(metadata.VolumeDeleted, 2) // servers act on these
-	older, _ := w.state.View().WithoutStamps().Events(0)
+	older, _ := w.state.View().AtLevel9().Events(0)
 	for _, e := range older {
 		if e.GetRoutine() {
 			t.Errorf("level 9 cannot decode %v", e)

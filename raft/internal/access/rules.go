@@ -66,6 +66,7 @@ var rules = map[string]Rule{
 	// Managing volumes. A controller's Attach returns no token; see withholdToken.
 	"CreateVolume":    {allow: byOperators | byController},
 	"CutVolume":       {allow: byOperators | byController, Recorded: true},
+	"CutGroup":        {allow: byOperators | byController, Recorded: true},
 	"ResizeVolume":    {allow: byOperators | byController, Recorded: true},
 	"DeleteVolume":    {allow: byOperators | byController, Recorded: true},
 	"Attach":          {allow: byOperators | byController, Recorded: true},
@@ -90,6 +91,7 @@ var rules = map[string]Rule{
 	// Using volumes.
 	"RegisterConsumer": {allow: byOperators | byNode, scope: ownName((*metapb.Consumer).GetName)},
 	"GetAttachment":    {allow: byOperators | byNode, scope: ownName((*metapb.GetAttachmentRequest).GetNode)},
+	"ReportFlush":      {allow: byOperators | byNode, scope: ownName((*metapb.ReportFlushRequest).GetNode)},
 	"SetFormat":        {allow: byOperators | byNode, scope: ownAttachment, Recorded: true},
 
 	// Managing servers and disks.
@@ -124,6 +126,7 @@ var rules = map[string]Rule{
 	"PlaceRuns":    {allow: byPeers},
 	"ReplaceDisk":  {allow: byPeers},
 	"ReserveCopy":  {allow: byPeers},
+	"MeetGroup":    {allow: byPeers},
 	"Propose":      {allow: byPeers},
 	"HandOver":     {allow: byPeers, Local: true},
 	"ChangeDisk":   {allow: byPeers, Local: true},

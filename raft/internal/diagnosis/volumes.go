@@ -49,11 +49,15 @@ func (d *diagnoser) loadConditions() []*metapb.Condition {
 // slowClone explains why a clone is still pending after slowAfter.
 func (in *Input) slowClone(vol *metapb.Volume) *metapb.Condition {
 	age := in.Now.Sub(time.Unix(0, vol.GetCreatedAt()))
-	source := query.ID(vol.GetSource().GetVolumeId())
 	if age < slowAfter {
 		return nil
 	}
-	node, name := in.View.Grant(source).GetNode(), vol.GetSource().GetVolumeName()
+	from := in.Holdup(vol).GetSource()
+	source := query.ID(from.GetVolumeId())
+	node, waits := in.View.Grant(source).GetNode(), "it is still being created from volume "+from.GetVolumeName()
+	if g := from.GetGroup(); g != nil {
+		waits = fmt.Sprintf("group snapshot %s still waits for volume %s", g.GetName(), from.GetVolumeName())
+	}
 	remedy := fmt.Sprintf("If this persists, check `gabion events` and the log of node %s, the source's primary.", node)
 	if why := in.View.MayCut(source); why != nil {
 		remedy = NameDisks(in.View, strings.TrimPrefix(why.Error(), block.ErrPrecondition.Error()+": ")) + "."
@@ -61,7 +65,32 @@ func (in *Input) slowClone(vol *metapb.Volume) *metapb.Condition {
 		remedy = fmt.Sprintf("Node %s, the source's primary, is down. Repeat the create request so that another node takes over, if one can.", node)
 	}
 	return condition(metapb.Condition_WARNING, "volume "+vol.GetName(),
-		fmt.Sprintf("The volume is not ready: it is still being created from volume %s after %s.", name, age.Round(time.Second)), remedy)
+		fmt.Sprintf("The volume is not ready: %s after %s.", waits, age.Round(time.Second)), remedy)
+}
+
+// Holdup returns the pending clone whose source most likely delays a given one. That is the clone
+// itself, unless it is a member of a group snapshot.
+func (in *Input) Holdup(clone *metapb.Volume) *metapb.Volume {
+	suspicion := func(member *metapb.Volume) int {
+		source := query.ID(member.GetSource().GetVolumeId())
+		switch node := in.View.Grant(source).GetNode(); {
+		case node == "":
+			return 0
+		case !in.Nodes.Up(node):
+			return 5
+		case slices.ContainsFunc(in.View.Copies(source), func(m *metapb.Member) bool {
+			return m.GetState() == metapb.Member_IN && in.whyUnusable(query.Disk(in.View, m.GetDiskId())) != ""
+		}):
+			return 4
+		case len(in.reportsOn(in.View.Volume(source))) > 0:
+			return 3
+		case !member.GetSource().GetGroup().GetFinished():
+			return 2
+		}
+		return 1
+	}
+	candidates := append([]*metapb.Volume{clone}, in.View.Group(clone.GetSource().GetGroup().GetName())...)
+	return slices.MaxFunc(candidates, func(a, b *metapb.Volume) int { return suspicion(a) - suspicion(b) })
 }
 
 // slowRevert explains why a revert is still pending after slowAfter.

@@ -10,6 +10,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/gabion-storage/gabion/raft/internal/barrier"
 	"github.com/gabion-storage/gabion/raft/internal/leader"
 	"github.com/gabion-storage/gabion/raft/internal/liveness"
 	"github.com/gabion-storage/gabion/raft/metadata"
@@ -24,6 +25,9 @@ const (
 // Leader balances primaries and schedules scrubs for one term. It commits and sends nothing, and
 // its answers depend only on the state, the clock and the heartbeats.
 type Leader struct {
+	// Barrier answers the MeetGroup calls of the term.
+	Barrier *barrier.Table
+
 	env       leader.Env
 	balancer  *leader.Balancer
 	scheduler *leader.ScrubScheduler
@@ -36,7 +40,7 @@ func NewLeader(view func() *metadata.View, clock func() time.Time) *Leader {
 	env := leader.Env{View: view, Nodes: nodes, Clock: clock, Log: slog.New(slog.DiscardHandler)}
 	up := func(_ context.Context, _ *metadata.View, node string, _ time.Duration) bool { return nodes.Up(node) }
 	return &Leader{
-		env: env, scheduler: &leader.ScrubScheduler{Env: env},
+		Barrier: barrier.New(uint64(clock().UnixNano())), env: env, scheduler: &leader.ScrubScheduler{Env: env},
 		balancer: &leader.Balancer{
 			Selector: &leader.Selector{Env: env, Serving: new(liveness.Serving), Answers: up},
 			Read:     func(context.Context) (*metadata.View, error) { return view(), nil },
