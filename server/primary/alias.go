@@ -49,6 +49,8 @@ type (
 	StampKeeper = core.StampKeeper
 	// StampReporter is a Metadata that witnesses stamps.
 	StampReporter = core.StampReporter
+	// GroupBarrier is a Metadata that coordinates group snapshots.
+	GroupBarrier = core.GroupBarrier
 	// ScrubReporter is a Metadata that orders scrubs.
 	ScrubReporter = core.ScrubReporter
 )
@@ -75,6 +77,10 @@ type (
 	Membership = core.Membership
 	// PendingCut is a snapshot or clone that is still to be created.
 	PendingCut = core.PendingCut
+	// MeetGroup is the argument of a GroupBarrier: the step that a primary has reached.
+	MeetGroup = core.MeetGroup
+	// GroupAttempt tells a primary to pause its writes for a group snapshot.
+	GroupAttempt = core.GroupAttempt
 	// Attachment is one consumer's right to connect.
 	Attachment = core.Attachment
 	// Event is an entry for the cluster's event history.

@@ -50,6 +50,8 @@ func (v *volume) call(a Action) {
 		v.startClone(a)
 	case FinishCopy:
 		v.finishClone(a)
+	case MeetGroup:
+		v.meetGroup(a)
 	case ReadMarks:
 		dirtyBits, of, err := v.readDirtyBits(a)
 		v.event(func(c *Core) { c.Marked(a, dirtyBits, of, err) })
@@ -206,6 +208,19 @@ func (v *volume) finishClone(a FinishCopy) {
 		err = a.Member.FinishCut(v.ctx, v.core.Generation(), a.Volume)
 	}
 	v.event(func(c *Core) { c.CopyFinished(a, err) })
+}
+
+// meetGroup bypasses the manager's queues. The call waits for other volumes, which may be behind it
+// in a queue.
+func (v *volume) meetGroup(step MeetGroup) {
+	var attempt GroupAttempt
+	err := fmt.Errorf("%w: the metadata service does not coordinate group snapshots", block.ErrUnsupported)
+	if barrier, ok := v.m.cfg.Metadata.(GroupBarrier); ok {
+		ctx, cancel := context.WithTimeout(v.ctx, metadataTimeout)
+		attempt, err = barrier.MeetGroup(ctx, v.id, v.core.Generation(), step)
+		cancel()
+	}
+	v.event(func(c *Core) { c.GroupMet(step, attempt, err) })
 }
 
 // replace requests a new placement for a run once a migration slot is free. An urgent migration

@@ -33,13 +33,19 @@ func (s *sim) restore(name string, p *metapb.Policy) *sim {
 	return s.cutAs(&metapb.CreateVolume{Name: name, Policy: p, Converge: true})
 }
 
-func (s *sim) cutAs(c *metapb.CreateVolume) *sim {
-	s.t.Helper()
+// expectClone returns a sim for a snapshot or clone that is about to be requested.
+func (s *sim) expectClone() *sim {
 	o := *s
 	o.id, o.epochKnown, o.turned, o.log = block.VolumeID{UUID: block.NewUUID()}, 1, nil, nil
 	s.net.moments[o.id] = &moments{
 		of: &o, by: map[block.Generation]*checker.Log{}, now: func() *checker.Log { return s.log.Cut(s.epoch() > s.epochKnown) },
 	}
+	return &o
+}
+
+func (s *sim) cutAs(c *metapb.CreateVolume) *sim {
+	s.t.Helper()
+	o := s.expectClone()
 	c.Id, c.Size, c.Source = o.id.String(), s.volume().WantedSize, s.id.String()
 	r := s.cell.apply("cut", &metapb.Command{Kind: &metapb.Command_CreateVolume{CreateVolume: c}})
 	if r.Err != nil {
@@ -48,7 +54,7 @@ func (s *sim) cutAs(c *metapb.CreateVolume) *sim {
 	if !o.pending() { // nothing was ever written
 		o.log = s.log.Cut(false)
 	}
-	return &o
+	return o
 }
 
 // taken records a committed TakeCut. The primary makes no other attempt until it knows the outcome.

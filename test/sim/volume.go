@@ -394,6 +394,8 @@ func (v *volume) askCell(a primary.Action) {
 		v.cell.reportFull(v.id, a, func(r primary.Remedy, err error) {
 			v.post(life, func() { v.event(func(c *primary.Core) { c.FullReported(a, r, err) }) })
 		})
+	case primary.MeetGroup:
+		v.meetGroup(a)
 	case primary.ReportScrub:
 		v.reportScrub(a)
 	case primary.ReportStamps:

@@ -21,6 +21,8 @@ type clone struct {
 	identical bool          // the replicas had the same content at that point
 	left      int           // outstanding calls
 	err       error         // why the attempt fails once those calls return
+	attempt   uint64        // of the barrier, if the clone is a member of a group snapshot
+	offered   bool          // the last offer to pause for a group started no attempt
 
 	since       int           // the tick at which mutations were paused
 	notBefore   time.Duration // earliest start of the next attempt
@@ -33,6 +35,7 @@ type clonePhase uint8
 const (
 	cloneIdle      clonePhase = iota
 	cloneSyncing              // the replicas are being synced
+	cloneOffering             // the leader waits for the other sources of a group snapshot
 	clonePausing              // new mutations wait while running ones finish
 	cloneTaking               // CutCopy runs on all replicas; mutations still wait
 	cloneTaken                // TakeCut must be the next command
@@ -61,8 +64,33 @@ func (k *clone) pausesWrites() bool {
 	return (k.phase == clonePausing || k.phase == cloneTaking) && k.err == nil
 }
 
+// pauseLimit returns the longest pause of the current attempt, in ticks. For a group it also counts
+// the attempts that only another source failed, or two slow sources could fail in turn for ever.
+func (k *clone) pauseLimit() int {
+	failures := k.attempts
+	if k.next.Grouped {
+		failures += int(min(k.next.Generation-1, maxPauseDoublings))
+	}
+	return clonePauseTicks << min(failures, maxPauseDoublings)
+}
+
 func (k *clone) wants(volume block.VolumeID) bool {
 	return slices.ContainsFunc(k.wanted, func(p PendingCut) bool { return p.Volume == volume })
+}
+
+// choose returns the clone to start. It rotates, so that a failing clone does not block the others.
+// A group that waits for another source lets a single clone go first.
+func (k *clone) choose() PendingCut {
+	if i := slices.IndexFunc(k.wanted, func(p PendingCut) bool { return !p.Grouped }); i >= 0 && k.offered {
+		return k.wanted[i]
+	}
+	return k.wanted[k.attempts%len(k.wanted)]
+}
+
+// begin makes a pending clone the current one, in a new generation.
+func (k *clone) begin(p PendingCut) {
+	k.next, k.attempt, k.offered = p, 0, false
+	k.next.Generation++
 }
 
 // advanceClone advances the current clone or starts the next.
@@ -89,22 +117,14 @@ func (c *Core) advanceClone() {
 		}
 		if len(k.wanted) > 0 && c.clock.tick >= k.notBefore && c.cmd == nil && c.serving &&
 			c.handover == handoverNone && c.allLive() {
-			// Rotate, so that a failing clone does not block the others.
-			k.next, k.phase = k.wanted[k.attempts%len(k.wanted)], cloneSyncing
-			k.next.Generation++
-			for _, cp := range c.replicas {
-				if cp.holdsData() {
-					// A sync that has already started does not count.
-					if cp.sync.forClone = cloneSyncs; cp.sync.running {
-						cp.sync.forClone++
-					}
-				}
-			}
-			c.advanceReplicas()
-			c.advanceClone()
+			c.startClone()
 		}
 	case cloneSyncing:
-		if c.cmd == nil && !slices.ContainsFunc(c.replicas, func(cp *Copy) bool { return cp.sync.forClone > 0 && cp.holdsData() }) {
+		switch {
+		case c.cmd != nil || slices.ContainsFunc(c.replicas, func(cp *Copy) bool { return cp.sync.forClone > 0 && cp.holdsData() }):
+		case k.next.Grouped:
+			c.offerPause()
+		default:
 			k.phase, k.since = clonePausing, c.ticks
 			c.advanceClone()
 		}
@@ -117,6 +137,25 @@ func (c *Core) advanceClone() {
 			k.phase = cloneFinished
 		}
 	}
+}
+
+// startClone syncs the replicas for the next clone. A repeated offer to a group needs no new syncs.
+func (c *Core) startClone() {
+	k := &c.cloning
+	next := k.choose()
+	synced := k.offered && next.Volume == k.next.Volume
+	k.begin(next)
+	k.phase = cloneSyncing
+	for _, cp := range c.replicas {
+		if cp.holdsData() && !synced {
+			// A sync that has already started does not count.
+			if cp.sync.forClone = cloneSyncs; cp.sync.running {
+				cp.sync.forClone++
+			}
+		}
+	}
+	c.advanceReplicas()
+	c.advanceClone()
 }
 
 // allLive reports whether every replica that may hold acknowledged data is live.
@@ -141,7 +180,10 @@ func (c *Core) cloneError() error {
 		return errChanged
 	case k.phase < cloneTaking && !c.allLive():
 		return fmt.Errorf("%w: a replica became unreachable", block.ErrUnavailable)
-	case k.pausesWrites() && c.ticks-k.since >= clonePauseTicks<<min(k.attempts, maxPauseDoublings):
+	case k.pausesWrites() && c.ticks-k.since >= k.pauseLimit():
+		if k.next.Grouped {
+			return fmt.Errorf("%w: timed out waiting for writes in flight, the disks or the other volumes of the group", block.ErrUnavailable)
+		}
 		return fmt.Errorf("%w: timed out waiting for writes in flight or for the disks", block.ErrUnavailable)
 	}
 	return nil
@@ -167,14 +209,21 @@ func (c *Core) takeClone() {
 			}})
 		}
 	}
-	if k.left = len(k.parts); k.left == 0 {
+	if k.left += len(k.parts); k.left == 0 { // the call to a group's barrier may be outstanding
 		c.cloneTaken()
 	}
 }
 
 // Cut takes the result of CutCopy.
 func (c *Core) Cut(a CutCopy, err error) {
-	if k := &c.cloning; c.partDone(a.Copy, err) && k.left == 0 && k.err == nil {
+	if c.partDone(a.Copy, err) {
+		c.resumeIfTaken()
+	}
+}
+
+// resumeIfTaken ends the pause once all its calls have succeeded.
+func (c *Core) resumeIfTaken() {
+	if k := &c.cloning; k.left == 0 && k.err == nil {
 		if k.err = c.cloneError(); k.err == nil {
 			c.cloneTaken()
 		}
@@ -215,7 +264,7 @@ func (c *Core) cloneCommand() (cmd Command, exclusive bool) {
 	k := &c.cloning
 	switch k.phase {
 	case cloneTaken:
-		return TakeCut{Volume: k.next.Volume, Generation: k.next.Generation, Identical: k.identical}, true
+		return TakeCut{Volume: k.next.Volume, Generation: k.next.Generation, Identical: k.identical, Attempt: k.attempt}, true
 	case cloneFinished:
 		return FinishCut{Volume: k.next.Volume}, false
 	}
@@ -245,6 +294,9 @@ func (c *Core) cloneCommitted(cmd TakeCut) {
 func (c *Core) cloneEnded(cmd FinishCut) {
 	k := &c.cloning
 	k.wanted = slices.DeleteFunc(slices.Clone(k.wanted), func(p PendingCut) bool { return p.Volume == cmd.Volume })
+	if k.next.Grouped { // it is wanted again if the group is still pending
+		c.reads.want()
+	}
 	if k.phase == cloneFinished {
 		k.phase, k.parts, k.attempts, k.lastFailure = cloneIdle, nil, 0, ""
 	}

@@ -202,6 +202,8 @@ type PendingCut struct {
 	// Snapshot and Description go into the new volume's block.LayoutLabel.
 	Snapshot    bool
 	Description string
+	// Grouped means that it is a member of a group snapshot, which needs a GroupBarrier.
+	Grouped bool
 }
 
 // Attachment is one consumer's right to connect.
@@ -280,6 +282,7 @@ type TakeCut struct {
 	Generation block.Generation // of the new volume, as in block.Cut
 	Age        time.Duration    // upper bound on the time between the cut and sending
 	Identical  bool             // the in-sync replicas had the same content at the cut
+	Attempt    uint64           // GroupAttempt.ID, for a member of a group snapshot
 }
 
 // FinishCut records that a snapshot or clone is complete and durable on every in-sync replica.
