@@ -31,6 +31,12 @@ type Snapshot struct {
 	Schedule       string    `json:"schedule,omitempty"`     // empty for a manual backup
 	ClaimNamespace string    `json:"claim_namespace,omitempty"`
 	ClaimName      string    `json:"claim_name,omitempty"`
+	// Flushed means that the volume's consumers wrote out their caches before the snapshot.
+	Flushed bool `json:"flushed,omitempty"`
+	// The remaining fields describe the group snapshot that the snapshot is a member of.
+	GroupID   string `json:"group_id,omitempty"`
+	GroupName string `json:"group_name,omitempty"`
+	GroupSize int    `json:"group_size,omitempty"`
 }
 
 // State says whether a backup can be restored.

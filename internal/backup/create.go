@@ -92,7 +92,8 @@ func (c creation) attempt(ctx context.Context) (known, error) {
 }
 
 func (c creation) same(k known) bool {
-	return k.SnapshotID == c.snapshot.SnapshotID && k.Schedule == c.snapshot.Schedule && k.Size == c.snapshot.Size
+	return k.SnapshotID == c.snapshot.SnapshotID && k.Schedule == c.snapshot.Schedule && k.Size == c.snapshot.Size &&
+		(c.snapshot.GroupID == "" || k.GroupID == c.snapshot.GroupID) // an older release records no group
 }
 
 // reuse checks that a finished backup of the snapshot is still complete.

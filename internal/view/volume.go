@@ -55,6 +55,7 @@ type (
 		BackupSchedule   string `json:"backup_schedule,omitempty"`
 		BackupKeep       uint32 `json:"backup_keep,omitempty"`   // absent: 7
 		BackupTarget     string `json:"backup_target,omitempty"` // absent: default
+		ScheduleGroup    string `json:"schedule_group,omitempty"`
 	}
 	// Source is the volume that a snapshot or clone was created from.
 	Source struct {
@@ -62,6 +63,11 @@ type (
 		VolumeName string    `json:"volume_name"`
 		TakenAt    time.Time `json:"taken_at,omitzero"` // writes acknowledged by then are included
 		Pending    bool      `json:"pending,omitempty"` // the snapshot or clone is not usable yet
+		// Flushed means that the consumers wrote out their caches first. Otherwise the content is only
+		// crash-consistent, and FlushProblem says why, if that is known.
+		Flushed      bool   `json:"flushed"`
+		FlushProblem string `json:"flush_problem,omitempty"`
+		Group        string `json:"group,omitempty"` // the name of its group snapshot
 	}
 	Details struct {
 		Volume
@@ -127,6 +133,7 @@ func policyOf(p *metapb.Policy) Policy {
 		Locality:         p.Text("locality"),
 		SnapshotSchedule: p.GetSnapshotSchedule(), SnapshotKeep: p.GetSnapshotKeep(),
 		BackupSchedule: p.GetBackupSchedule(), BackupKeep: p.GetBackupKeep(), BackupTarget: p.GetBackupTarget(),
+		ScheduleGroup: p.GetScheduleGroup(),
 	}
 }
 
@@ -153,7 +160,10 @@ func VolumeOf(v *metapb.Volume) Volume {
 		view.RevertingTo = r.GetSnapshotName()
 	}
 	if s := v.GetSource(); s != nil {
-		view.Source = &Source{s.GetVolumeId(), s.GetVolumeName(), Time(s.GetTakenAt()), s.GetPending()}
+		view.Source = &Source{
+			VolumeID: s.GetVolumeId(), VolumeName: s.GetVolumeName(), TakenAt: Time(s.GetTakenAt()), Pending: s.GetPending(),
+			Flushed: s.GetFlush().Succeeded(), FlushProblem: s.GetFlush().GetProblem(), Group: s.GetGroup().GetName(),
+		}
 	}
 	if c := v.GetClaim(); c != nil {
 		view.Claim = &Claim{c.GetNamespace(), c.GetName()}

@@ -60,10 +60,12 @@ func ofClaim(list []backup.Backup, claim controller.Claim) (records []controller
 			others[groupOf(b)] = true
 		}
 	}
+	groups := backup.GroupsIn(list)
 	for _, b := range list {
 		if matches(b) || b.State == backup.Unreadable {
 			r := recordOf(b)
 			r.Unrelated = others[groupOf(b)] && !ours[groupOf(b)]
+			r.Grouped, r.PartialGroup = b.GroupID != "", groups.Partial(b)
 			records = append(records, r)
 		}
 	}

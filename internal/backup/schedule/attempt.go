@@ -70,11 +70,19 @@ func (a *attempt) commit(ctx context.Context, c *metapb.ScheduleCommand) error {
 
 // snapshot begins a job unless one is running, and returns its snapshot when that is ready.
 func (a *attempt) snapshot(ctx context.Context) (*metapb.Volume, error) {
-	begin := &metapb.ScheduleCommand_Begin{Name: a.snapshotName(), SnapshotId: block.NewUUID().String()}
+	begin := &metapb.ScheduleCommand_Begin{Group: a.newGroup()}
+	if begin.Group == nil {
+		begin.SnapshotId = block.NewUUID().String()
+		begin.Name = a.timedName(a.vol.GetName(), func(name string) bool { return a.View().VolumeByName(name) != nil })
+	}
 	if err := a.commit(ctx, &metapb.ScheduleCommand{Step: &metapb.ScheduleCommand_Begin_{Begin: begin}}); err != nil {
 		return nil, err
 	}
-	ctx, cancel := context.WithTimeout(ctx, jobs.StallTimeout-time.Second)
+	patience := jobs.StallTimeout - time.Second
+	if begin.Group != nil { // its members wait in turn, but for the same snapshot
+		patience = max(patience-a.Clock().Sub(time.Unix(0, a.state().GetRunning().GetStartedAt())), minPause)
+	}
+	ctx, cancel := context.WithTimeout(ctx, patience)
 	defer cancel()
 	snapshot, err := a.Metadata.AwaitSnapshot(ctx, a.state().GetRunning().GetSnapshotId())
 	a.abandon = err != nil // while it is pending, its volume can be neither resized nor deleted
@@ -82,11 +90,12 @@ func (a *attempt) snapshot(ctx context.Context) (*metapb.Volume, error) {
 	return snapshot, err
 }
 
-// snapshotName returns a name such as db-snapshot-20260102-030405, in UTC.
-func (a *attempt) snapshotName() string {
+// timedName returns a name such as db-snapshot-20260102-030405, in UTC. If that is too long or
+// taken, the volume's id replaces the prefix.
+func (a *attempt) timedName(prefix string, taken func(name string) bool) string {
 	suffix := "-" + a.kind.Text() + a.Clock().UTC().Format("-20060102-150405")
-	if name := a.vol.GetName(); len(name) <= maxNamePrefix && a.View().VolumeByName(name+suffix) == nil {
-		return name + suffix
+	if len(prefix) <= maxNamePrefix && !taken(prefix+suffix) {
+		return prefix + suffix
 	}
 	return a.vol.GetId() + suffix
 }

@@ -210,6 +210,7 @@ func (w *world) BackUp(ctx context.Context, to jobs.Target, s *metapb.Volume, pr
 	return to.Create(ctx, backup.Snapshot{
 		ClusterID: w.state.View().Cluster().GetClusterId(), VolumeID: s.GetSource().GetVolumeId(), VolumeName: s.GetSource().GetVolumeName(),
 		SnapshotID: s.GetId(), TakenAt: time.Unix(0, s.GetCreatedAt()), Size: s.GetSize(), BlockSize: 4096, Schedule: jobs.ScheduleLabel,
+		GroupID: s.GetSource().GetGroup().GetId(), GroupName: s.GetSource().GetGroup().GetName(), GroupSize: int(s.GetSource().GetGroup().GetSize()),
 	}, emptySource{}, backup.CreateOptions{Progress: func(backup.Progress) error { progress(); return nil }})
 }
 

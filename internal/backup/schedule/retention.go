@@ -22,9 +22,16 @@ func (r *runner) sweep(ctx context.Context, v *metadata.View, now time.Time) {
 	for _, s := range orphans {
 		steps = append(steps, &metapb.ScheduleCommand{VolumeId: s.GetId(), Step: &metapb.ScheduleCommand_Orphan_{Orphan: &metapb.ScheduleCommand_Orphan{}}})
 	}
-	for _, s := range expired {
+	needed := func(s *metapb.Volume) bool {
 		busy := s.GetSchedules().GetMadeBy() == backups && r.jobs[jobKey{backups, s.GetSource().GetVolumeId()}] != nil
-		if len(steps) < stepsPerRound && !busy && r.release(ctx, v, s) {
+		return busy || !r.release(ctx, v, s)
+	}
+	for _, s := range expired {
+		together := []*metapb.Volume{s}
+		if g := s.GetSource().GetGroup(); g != nil { // one step deletes all members
+			together = v.Group(g.GetName())
+		}
+		if len(steps) < stepsPerRound && s.GetId() == together[0].GetId() && !slices.ContainsFunc(together, needed) {
 			steps = append(steps, &metapb.ScheduleCommand{VolumeId: s.GetId(), Step: &metapb.ScheduleCommand_Expire_{Expire: &metapb.ScheduleCommand_Expire{}}})
 		}
 	}
@@ -79,6 +86,11 @@ func (a *attempt) expireBackups(ctx context.Context, target jobs.Target, newest 
 		expired := expiredBackups(list, newest, p.Keep, a.Clock().Add(-target.MinAge))
 		for loading := range v.Loading() {
 			expired = slices.DeleteFunc(expired, func(id string) bool { return jobs.ReadsBackup(loading.GetLoad(), id) })
+		}
+		for _, b := range list { // its group may be the last good one of another volume
+			if b.GroupID != "" && v.Group(b.GroupName) != nil {
+				expired = slices.DeleteFunc(expired, func(id string) bool { return id == b.ID })
+			}
 		}
 		if len(expired) == 0 {
 			return nil

@@ -99,6 +99,8 @@ type dueJob struct {
 	since int64
 }
 
+func longestWaitingFirst(a, b dueJob) int { return cmp.Compare(a.since, b.since) }
+
 // Run runs jobs until ctx ends, and waits for them. The caller ends ctx when this server loses the
 // leadership.
 func Run(ctx context.Context, c Config) {
@@ -123,8 +125,8 @@ func (r *runner) round(ctx context.Context) {
 		r.sweep(ctx, v, now)
 	}
 	due := r.scan(ctx, v, now)
-	r.start(ctx, snapshots, due[snapshots], snapshotsAtOnce)
-	r.start(ctx, backups, due[backups], backupsAtOnce)
+	r.start(ctx, snapshots, r.withoutBusyGroups(v, snapshots, due[snapshots]), snapshotsAtOnce)
+	r.start(ctx, backups, r.withoutBusyGroups(v, backups, due[backups]), backupsAtOnce)
 	r.start(ctx, restores, r.dueRestores(v, now), restoresAtOnce)
 	r.start(ctx, standbys, r.dueStandbys(v, now), standbysAtOnce)
 }
@@ -185,7 +187,7 @@ func (r *runner) start(ctx context.Context, kind metapb.ScheduleKind, due []dueJ
 		}
 	}
 	due = slices.DeleteFunc(due, func(d dueJob) bool { return running[targetOf(kind, d.vol)] >= limit })
-	slices.SortFunc(due, func(a, b dueJob) int { return cmp.Compare(a.since, b.since) })
+	slices.SortFunc(due, longestWaitingFirst)
 	started := 0
 	for _, d := range due {
 		target := targetOf(kind, d.vol)

@@ -13,12 +13,15 @@ import (
 // snapshot takes a snapshot of a volume, or returns its snapshot of that name.
 func (c Cluster) snapshot(ctx context.Context, volumeID, name string) (*metapb.Volume, error) {
 	in := &metapb.CutVolumeRequest{Source: byID(volumeID), Volume: &metapb.CreateVolumeRequest{Name: name}, Snapshot: true}
-	v, err := callWithin(ctx, apiclient.CallTimeout, c.API.CutVolume, in)
-	if !apiclient.Transient(err) || ctx.Err() != nil {
-		return v, err
+	v, err := callWithin(ctx, quietSnapshotTimeout, c.API.CutVolume, in)
+	if apiclient.Transient(err) && ctx.Err() == nil {
+		c.noticef("waiting for a snapshot: %v", err)
+		v, err = callWithin(ctx, snapshotTimeout, c.API.CutVolume, in)
 	}
-	c.noticef("waiting for a snapshot: %v", err)
-	return callWithin(ctx, snapshotTimeout, c.API.CutVolume, in)
+	if problem := v.GetSource().GetFlush().GetProblem(); problem != "" {
+		c.noticef("the copy of volume %q is only crash-consistent: %s", v.GetSource().GetVolumeName(), problem)
+	}
+	return v, err
 }
 
 // snapshotsOf lists a volume's snapshots by name.

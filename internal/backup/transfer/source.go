@@ -61,6 +61,9 @@ func (s source) describe(ctx context.Context) (backup.Snapshot, error) {
 	}
 	if v.GetSnapshot() {
 		about.VolumeID, about.VolumeName, about.SnapshotName = v.GetSource().GetVolumeId(), v.GetSource().GetVolumeName(), v.GetName()
+		group := v.GetSource().GetGroup()
+		about.Flushed = v.GetSource().GetFlush().Succeeded()
+		about.GroupID, about.GroupName, about.GroupSize = group.GetId(), group.GetName(), int(group.GetSize())
 		origin, err := s.cluster.volume(ctx, about.VolumeID)
 		if err != nil && !errors.Is(err, block.ErrNotFound) {
 			return about, err

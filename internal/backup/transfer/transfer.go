@@ -23,6 +23,9 @@ const (
 	// outageTimeout is how long an operation outlasts an outage of the metadata service or of a
 	// volume.
 	outageTimeout = 2 * time.Minute
+	// quietSnapshotTimeout is how long a snapshot may take before a notice says why. The leader allows
+	// half of it for the flush.
+	quietSnapshotTimeout = 30 * time.Second
 	// snapshotTimeout bounds the wait for a snapshot, which takes longer for a fragmented volume.
 	snapshotTimeout = 15 * time.Minute
 	// cleanupTimeout bounds each call that tidies up after a failure or an interruption.
