@@ -65,6 +65,7 @@ func Map(m *metapb.VolumeMap) (primary.Map, error) {
 		}
 		out.Cuts = append(out.Cuts, primary.PendingCut{
 			Volume: id, Name: c.Volume.Name, Size: c.Volume.Size, Generation: block.Generation(c.Generation), Snapshot: c.Volume.Snapshot, Description: c.Volume.Description(),
+			Grouped: c.Volume.GetSource().GetGroup() != nil,
 		})
 	}
 	return out, nil
@@ -140,7 +141,7 @@ func ProposeRequest(f primary.Fence, c primary.Command) *metapb.ProposeRequest {
 	case primary.ConfirmWriteThrough:
 		req.Command = &metapb.ProposeRequest_ConfirmWriteThrough{ConfirmWriteThrough: &metapb.ConfirmWriteThrough{}}
 	case primary.TakeCut:
-		req.Command = &metapb.ProposeRequest_TakeCut{TakeCut: &metapb.TakeCut{VolumeId: c.Volume.String(), Generation: uint64(c.Generation), Age: int64(c.Age), Identical: c.Identical}}
+		req.Command = &metapb.ProposeRequest_TakeCut{TakeCut: &metapb.TakeCut{VolumeId: c.Volume.String(), Generation: uint64(c.Generation), Age: int64(c.Age), Identical: c.Identical, Attempt: c.Attempt}}
 	case primary.FinishCut:
 		req.Command = &metapb.ProposeRequest_FinishCut{FinishCut: &metapb.FinishCut{VolumeId: c.Volume.String()}}
 	default:

@@ -195,7 +195,7 @@ func volumeFrom(v *metapb.Volume) (controller.Volume, error) {
 		Restore: restoreFrom(v),
 	}
 	if s := v.GetSource(); s != nil {
-		out.Source = controller.Source{TakenAt: time.Unix(0, s.GetTakenAt()), Pending: s.GetPending()}
+		out.Source = controller.Source{TakenAt: time.Unix(0, s.GetTakenAt()), Pending: s.GetPending(), Group: s.GetGroup().GetId()}
 		if out.Source.Volume, err = metapb.ParseVolumeID("source", s.GetVolumeId()); err != nil {
 			return controller.Volume{}, fmt.Errorf("%w: invalid response from the metadata service: %w", block.ErrCorrupt, err)
 		}

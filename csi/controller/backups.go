@@ -35,6 +35,9 @@ type BackupRecord struct {
 	Unreadable bool // only ID, Problem and Unrelated are known
 	Problem    string
 	Unrelated  bool // other records show that it is of another claim's volume
+	// Grouped means that it is of a group snapshot, and PartialGroup that a member of that group has no
+	// finished backup. Only OfClaim sets them.
+	Grouped, PartialGroup bool
 
 	Cluster      string
 	Snapshot     block.VolumeID

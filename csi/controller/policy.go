@@ -32,6 +32,7 @@ type Policy struct {
 	BackupSchedule   string // empty: none
 	BackupKeep       uint32
 	BackupTarget     string
+	ScheduleGroup    string
 }
 
 // Types of the enumerated parameters; "" selects the default.
@@ -63,6 +64,7 @@ func (p Policy) Proto() *metapb.Policy {
 	out.Iops, out.Throughput = &p.IOPS, &p.Throughput
 	out.SnapshotSchedule, out.SnapshotKeep = p.SnapshotSchedule, p.SnapshotKeep
 	out.BackupSchedule, out.BackupKeep, out.BackupTarget = p.BackupSchedule, p.BackupKeep, p.BackupTarget
+	out.ScheduleGroup = p.ScheduleGroup
 	out.DropRemovedLimits()
 	out.SetText("spread", string(p.Spread))
 	out.SetText("access", string(p.Access))
@@ -95,6 +97,7 @@ func PolicyFromProto(p *metapb.Policy) Policy {
 		BackupSchedule:   p.GetBackupSchedule(),
 		BackupKeep:       p.GetBackupKeep(),
 		BackupTarget:     p.GetBackupTarget(),
+		ScheduleGroup:    p.GetScheduleGroup(),
 	}
 }
 

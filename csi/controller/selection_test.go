@@ -13,13 +13,15 @@ import (
 func day(n int) time.Time { return time.Date(2026, 1, n, 0, 0, 0, 0, time.UTC) }
 
 // recordsOf parses words such as "a3", a finished backup of cluster a on day 3. The suffix "~" makes
-// it unfinished, "!" incomplete, "?" unreadable, and "/" unreadable and unrelated.
+// it unfinished, "!" incomplete, "?" unreadable, and "/" unreadable and unrelated. With "+" it is of a
+// whole group, and with "-" of a partial one.
 func recordsOf(words string) (records []BackupRecord) {
 	for _, w := range strings.Fields(words) {
 		state := w[2:]
 		records = append(records, BackupRecord{
 			ID: w[:2], Cluster: w[:1], TakenAt: day(int(w[1] - '0')),
-			Finished: state == "", Incomplete: state == "!", Unreadable: state == "?" || state == "/", Unrelated: state == "/",
+			Grouped: state == "+" || state == "-", PartialGroup: state == "-",
+			Finished: strings.Trim(state, "+-") == "", Incomplete: state == "!", Unreadable: state == "?" || state == "/", Unrelated: state == "/",
 		})
 	}
 	return records
@@ -38,6 +40,12 @@ func TestSelection(t *testing.T) {
 		{records: "a1 a2!", refuse: `incomplete: set restoreBefore: "2026-01-02T00:00:00Z"`},
 		{records: "a1 a2!", s: selection{before: day(2)}, want: "a1"},
 		{records: "a1 x0?", refuse: "backup x0 is unreadable"},
+
+		{records: "a1+ a2+ a3- a4-", want: "a2"},
+		{records: "a1- a2+", want: "a2"},
+		{records: "a1+ a2 a3-", want: "a1"},
+		{records: "a1 a2-", refuse: "no older whole group"},
+		{records: "a1-", s: orEmpty, refuse: "no older whole group"},
 
 		{records: "", refuse: "has no backup"},
 		{records: "", s: orEmpty},

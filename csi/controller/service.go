@@ -91,6 +91,7 @@ type Source struct {
 	Volume  block.VolumeID // a volume or snapshot, possibly deleted
 	TakenAt time.Time      // point in time of the content; final once Pending is false
 	Pending bool           // not ready for use yet
+	Group   string         // the id of the group snapshot that it is a member of, if any
 }
 
 // Query selects volumes.

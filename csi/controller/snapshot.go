@@ -141,6 +141,6 @@ func (c *Controller) snapshots(ctx context.Context, in *csispec.ListSnapshotsReq
 func describeSnapshot(v Volume) *csispec.Snapshot {
 	return &csispec.Snapshot{
 		SnapshotId: v.ID.String(), SourceVolumeId: v.Source.Volume.String(), SizeBytes: v.Size,
-		CreationTime: timestamppb.New(v.Source.TakenAt), ReadyToUse: !v.Source.Pending,
+		CreationTime: timestamppb.New(v.Source.TakenAt), ReadyToUse: !v.Source.Pending, GroupSnapshotId: v.Source.Group,
 	}
 }

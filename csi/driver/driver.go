@@ -47,8 +47,9 @@ type Config struct {
 	Version    string
 	Controller csispec.ControllerServer
 	Node       csispec.NodeServer
-	// SnapshotMetadata is advertised if it is set. CSI requires the same capabilities of all
-	// instances, so one that does not serve it sets csispec.UnimplementedSnapshotMetadataServer.
+	// The next two services are advertised if they are set. CSI requires the same capabilities of
+	// all instances, so one that does not serve them sets csispec's Unimplemented servers.
+	GroupController  csispec.GroupControllerServer
 	SnapshotMetadata csispec.SnapshotMetadataServer
 	// Ready is called by every Probe. It returns nil if the services are ready, and otherwise the
 	// reason. A nil Ready means always ready.
@@ -78,6 +79,9 @@ func New(c Config) *Server {
 	}
 	if c.Node != nil {
 		csispec.RegisterNodeServer(s.grpc, c.Node)
+	}
+	if c.GroupController != nil {
+		csispec.RegisterGroupControllerServer(s.grpc, c.GroupController)
 	}
 	if c.SnapshotMetadata != nil {
 		csispec.RegisterSnapshotMetadataServer(s.grpc, snapshotMetadata{c.SnapshotMetadata, calls})

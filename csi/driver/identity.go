@@ -30,6 +30,9 @@ func (i *identity) GetPluginCapabilities(context.Context, *csispec.GetPluginCapa
 		}}},
 		service(csispec.PluginCapability_Service_CONTROLLER_SERVICE),
 	}
+	if i.config.GroupController != nil {
+		list = append(list, service(csispec.PluginCapability_Service_GROUP_CONTROLLER_SERVICE))
+	}
 	if i.config.SnapshotMetadata != nil {
 		list = append(list, service(csispec.PluginCapability_Service_SNAPSHOT_METADATA_SERVICE))
 	}

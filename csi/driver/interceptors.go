@@ -83,7 +83,7 @@ var looks = map[string]bool{
 	"GetPluginInfo": true, "GetPluginCapabilities": true, "Probe": true,
 	"ControllerGetCapabilities": true, "ControllerGetVolume": true, "ControllerGetVolumeHealth": true, "ControllerListVolumeHealth": true,
 	"GetCapacity": true, "ListVolumes": true, "ListSnapshots": true, "ValidateVolumeCapabilities": true,
-	"GetMetadataAllocated": true, "GetMetadataDelta": true,
+	"GetMetadataAllocated": true, "GetMetadataDelta": true, "GroupControllerGetCapabilities": true, "GetVolumeGroupSnapshot": true,
 	"NodeGetCapabilities": true, "NodeGetInfo": true, "NodeGetVolumeStats": true, "NodeGetVolumeHealth": true, "NodeGetStorageHealth": true,
 }
 
@@ -138,7 +138,7 @@ func (c *calls) turn(ctx context.Context, req any, info *grpc.UnaryServerInfo, n
 func turnOf(method string, req any) string {
 	switch method {
 	case "CreateVolume", "DeleteVolume", "ControllerPublishVolume", "ControllerUnpublishVolume", "ControllerExpandVolume", "ControllerModifyVolume",
-		"CreateSnapshot", "DeleteSnapshot":
+		"CreateSnapshot", "DeleteSnapshot", "CreateVolumeGroupSnapshot", "DeleteVolumeGroupSnapshot":
 		return method + "\x00" + object(req)
 	}
 	return ""
@@ -151,6 +151,8 @@ func object(req any) string {
 		return shorten(r.GetVolumeId())
 	case interface{ GetSnapshotId() string }:
 		return shorten(r.GetSnapshotId())
+	case interface{ GetGroupSnapshotId() string }:
+		return shorten(r.GetGroupSnapshotId())
 	case interface{ GetName() string }:
 		return shorten(r.GetName())
 	}
@@ -170,6 +172,8 @@ func about(req any) (list []slog.Attr) {
 		text("volume_id", r.GetVolumeId())
 	case interface{ GetSnapshotId() string }:
 		text("snapshot_id", r.GetSnapshotId())
+	case interface{ GetGroupSnapshotId() string }:
+		text("group_snapshot_id", r.GetGroupSnapshotId())
 	case interface{ GetName() string }:
 		text("name", r.GetName())
 	}

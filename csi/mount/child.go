@@ -44,6 +44,7 @@ type job string
 const (
 	doProbe    job = "probe"
 	doSync     job = "sync"
+	doFlush    job = "flush"
 	doTry      job = "try"
 	doMount    job = "mount"
 	doUnmount  job = "unmount"
@@ -132,6 +133,8 @@ func (t task) do() (c Content, err error) {
 		return probe(t.Device)
 	case doSync:
 		return c, syncDevice(t.Device)
+	case doFlush:
+		return c, flush(t.Device)
 	case doUnmount:
 		return c, unmount(t.Point)
 	case doWritable:

@@ -64,6 +64,7 @@ type rig struct {
 
 	controller csispec.ControllerClient
 	node       csispec.NodeClient
+	groups     csispec.GroupControllerClient
 	metadata   csispec.SnapshotMetadataClient
 }
 
@@ -111,6 +112,7 @@ func (r *rig) serve() {
 	c.Backups = claims.Backups{API: r.api}
 	d := driver.New(driver.Config{
 		Version: "test", Controller: c, Node: stager, SnapshotMetadata: controller.NewSnapshotMetadata(adapt.Volumes{API: r.api}), Log: log,
+		GroupController: controller.NewGroupController(adapt.Volumes{API: r.api}),
 	})
 	l, err := net.Listen("unix", r.socket)
 	if err != nil {
@@ -123,7 +125,7 @@ func (r *rig) serve() {
 		r.t.Fatal(err)
 	}
 	r.controller, r.node = csispec.NewControllerClient(conn), csispec.NewNodeClient(conn)
-	r.metadata = csispec.NewSnapshotMetadataClient(conn)
+	r.groups, r.metadata = csispec.NewGroupControllerClient(conn), csispec.NewSnapshotMetadataClient(conn)
 	r.t.Cleanup(func() {
 		ctx, cancel := context.WithTimeout(context.Background(), 20*time.Second)
 		defer cancel()

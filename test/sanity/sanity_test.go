@@ -19,8 +19,7 @@ import (
 // notYet lists the accepted reasons for skipping a spec: capabilities that this version lacks and
 // does not advertise.
 var notYet = []string{
-	"GetSnapshot not supported", "SNAPSHOT_ACCESSIBILITY_CONSTRAINTS not supported", "GroupControllerService not supported", "VolumeGroupSnapshots not supported",
-	"NodeGetStorageHealth not supported",
+	"GetSnapshot not supported", "SNAPSHOT_ACCESSIBILITY_CONSTRAINTS not supported", "NodeGetStorageHealth not supported",
 }
 
 // variant tells a process of this test which suite to run; the suite can run once in a process.

@@ -84,7 +84,7 @@ func (p *Plugin) steps() []daemon.Step {
 			daemon.Step{Name: "kernel devices", Start: p.openDevices, Stop: func(context.Context) error { return p.Devices.Close() }},
 			// From here on, existing devices are supervised, independently of CSI calls.
 			daemon.Loop("device watch", p.watchDevices),
-			daemon.Loop("primary watch", p.watchPrimaries),
+			daemon.Loop("event watch", p.watchEvents),
 		)
 	}
 	if p.Kube.RackLabel != "" {
@@ -206,14 +206,18 @@ func (p *Plugin) watchDevices(ctx context.Context) {
 	}
 }
 
-// watchPrimaries tells a device when its volume has a new primary or policy. Missing an event is
-// harmless, because devices also check both themselves.
-func (p *Plugin) watchPrimaries(ctx context.Context) {
+// watchEvents tells a device when its volume has a new primary or policy, and flushes it on request.
+// Devices also check the first two themselves, and a snapshot records a missed flush.
+func (p *Plugin) watchEvents(ctx context.Context) {
+	flusher := p.flusher()
 	for ctx.Err() == nil {
 		err := apiclient.Watch(ctx, p.client, 0, func(e *metapb.Event) error {
-			matters := e.GetType() == metadata.PrimaryOpened || e.GetType() == metadata.PolicyChanged
-			if id, err := block.ParseUUID(e.GetVolumeId()); err == nil && matters {
+			switch id, err := block.ParseUUID(e.GetVolumeId()); {
+			case err != nil:
+			case e.GetType() == metadata.PrimaryOpened, e.GetType() == metadata.PolicyChanged:
 				p.Devices.Manager.Moved(block.VolumeID{UUID: id})
+			case e.GetType() == metadata.FlushRequested && e.GetNode() == p.Node:
+				flusher.request(ctx, block.VolumeID{UUID: id}, e.GetIndex())
 			}
 			return nil
 		})
@@ -252,10 +256,10 @@ func (p *Plugin) fencer() *fence.Fencer {
 
 func (p *Plugin) startCSI(context.Context) error {
 	config := driver.Config{Version: p.version.Version, Ready: p.Probe, Observe: p.calls.observe, Log: p.log}
-	config.SnapshotMetadata = csispec.UnimplementedSnapshotMetadataServer{}
+	config.GroupController, config.SnapshotMetadata = csispec.UnimplementedGroupControllerServer{}, csispec.UnimplementedSnapshotMetadataServer{}
 	if Mode(p.Mode).controller() {
 		volumes := adapt.Volumes{API: p.client}
-		config.SnapshotMetadata = controller.NewSnapshotMetadata(volumes)
+		config.GroupController, config.SnapshotMetadata = controller.NewGroupController(volumes), controller.NewSnapshotMetadata(volumes)
 		c := controller.New(volumes)
 		c.Backups = claims.Backups{API: p.client}
 		c.LenientCapacity, config.Controller = p.LenientCapacity, c
