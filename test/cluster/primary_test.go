@@ -20,7 +20,7 @@ import (
 // follow opens the volume as a kernel device does, and follows it across changes of primary.
 func (r *racks) follow(t *testing.T) *client.Client {
 	t.Helper()
-	export := fmt.Sprintf("%s/%d/%d", r.uris.Export(), show(t, r.servers[0], "v").CacheEpoch, time.Now().UnixMilli())
+	export := fmt.Sprintf("%s/%d/%d", r.uris.Export(), show(t, r.servers[0], r.uris.VolumeID()).CacheEpoch, time.Now().UnixMilli())
 	c, err := client.Follow(t.Context(), r.targets(export), client.Config{Connections: 2, Patience: time.Minute})
 	testkit.Check(t, err)
 	t.Cleanup(c.Abort)

@@ -17,6 +17,7 @@ import (
 
 func createCommand(a *app.App) *cobra.Command {
 	var options transfer.BackupOptions
+	var group bool
 	cmd := &cobra.Command{
 		Use: "create NAME --target TARGET", Short: "Back up a volume or a snapshot, even while it is in use",
 		Long: `Back up a volume or a snapshot, even while it is in use. For a volume, the command
@@ -24,23 +25,31 @@ takes a snapshot and keeps it, so that the next backup reads only what has
 changed. If the volume's disks lack reflink, it must be detached instead.
 
 After an interruption, repeat the command. It finishes the interrupted backup,
-and then backs up what has changed since.`,
+and then backs up what has changed since.
+
+With --group, NAME is a group snapshot, and each of its snapshots is backed up.`,
 		Example: "  gabion backup create db --target offsite\n  gabion backup create db --target /mnt/backups\n  gabion backup create db --target s3://backups/prod --endpoint https://s3.example.com --key-file backup.key",
 	}
 	target := app.AddTargetFlags(cmd)
 	cmd.Flags().BoolVar(&target.Init, "init", false, "start a repository in an empty directory that is not a mount point")
 	cmd.Flags().BoolVar(&options.Full, "full", false, "read and upload everything, and share no data with earlier backups")
+	cmd.Flags().BoolVar(&group, "group", false, "back up all snapshots of the group snapshot NAME")
 	addIncompleteFlag(cmd, &options.AllowIncomplete)
 	cmd.RunE = longAction(a, "backing up", func(ctx context.Context, args []string, m *meter) error {
 		if args[0] == "" {
 			return process.Usagef("the volume's name is empty")
 		}
+		if group && options.AllowIncomplete {
+			return process.Usagef("a group is backed up whole or not at all: omit --allow-incomplete, or back up its snapshots one by one")
+		}
 		to := &place{TargetFlags: target, app: a, meter: m, needsCluster: true, changes: true}
 		if err := to.resolve(ctx); err != nil {
 			return err
 		}
+		if options.Progress = m.report; group {
+			return backUpGroup(ctx, to, args[0], options)
+		}
 		return withCluster(ctx, a, m, args[0], func(ctx context.Context, c transfer.Cluster, v *metapb.Volume) error {
-			options.Progress = m.report
 			b, err := to.backUp(ctx, c, v, options)
 			if m.Clear(); err != nil && b.Missing == nil {
 				return err
@@ -57,8 +66,11 @@ type createdView struct {
 	Location string `json:"location"` // of its target
 }
 
-func printBackup(a *app.App, b createdView) error {
-	line := fmt.Sprintf("backup %s of volume %s as of %s is %s: read %s, uploaded %s to %s",
+func (b createdView) sentence() string {
+	return fmt.Sprintf("backup %s of volume %s as of %s is %s: read %s, uploaded %s to %s",
 		b.ID, text.Quote(b.VolumeName), app.LocalTime(b.TakenAt), b.State, block.FormatSize(b.Read), block.FormatSize(b.Uploaded), b.Location)
-	return printResult(a, b, line, b.Missing, "backup "+b.ID, "overwrite the volume's lost blocks, and back it up again")
+}
+
+func printBackup(a *app.App, b createdView) error {
+	return printResult(a, b, b.sentence(), b.Missing, "backup "+b.ID, "overwrite the volume's lost blocks, and back it up again")
 }

@@ -19,18 +19,23 @@ import (
 func restoreCommand(a *app.App) *cobra.Command {
 	var file transfer.Destination
 	var options transfer.Options
+	var group bool
+	var prefix string
 	cmd := &cobra.Command{
-		Use: "restore ID {NAME | --file FILE} --target TARGET", Short: "Restore a backup into a new volume or a raw image",
+		Use: "restore ID {NAME | --file FILE | --group} --target TARGET", Short: "Restore a backup into a new volume or a raw image",
 		Long: `Restore a backup into a new volume of any cluster, or into a raw image, which needs
 no cluster. The volume cannot be used, and the file does not get its name, until
 it is complete. Repeating the command resumes.
 
 The volume's size, block size and encryption are the backup's. The rest of its
-policy is that of a new volume.`,
+policy is that of a new volume.
+
+With --group, ID is any backup of a group snapshot. All of the group's volumes are
+restored, each under its original name after --prefix.`,
 		Example: "  gabion backup restore 1a2b3c4d-0123456789abcdef db --target /mnt/backups\n" +
 			"  gabion backup restore 1a2b3c4d-0123456789abcdef --file db.img --target /mnt/backups",
 		Args: func(cmd *cobra.Command, args []string) error {
-			if file.Path != "" {
+			if file.Path != "" || group {
 				return namedArgs("backup id")(cmd, args)
 			}
 			return namedArgs("backup id", "name of the new volume")(cmd, args)
@@ -39,6 +44,8 @@ policy is that of a new volume.`,
 	target, flags := app.AddTargetFlags(cmd), addNewVolumeFlags(cmd, "backup")
 	cmd.Flags().StringVar(&file.Path, "file", "", "write a raw image to this `FILE` or block device instead of creating a volume")
 	cmd.Flags().BoolVar(&file.Overwrite, "force", false, forceHelp)
+	cmd.Flags().BoolVar(&group, "group", false, "restore all volumes of the backup's group snapshot")
+	cmd.Flags().StringVar(&prefix, "prefix", "", "with --group: "+app.PrefixHelp)
 	addIncompleteFlag(cmd, &options.AllowIncomplete)
 	cmd.RunE = longAction(a, "restoring", func(ctx context.Context, args []string, m *meter) error {
 		options.Progress = m.report
@@ -46,26 +53,36 @@ policy is that of a new volume.`,
 		switch {
 		case file.Path == "" && file.Overwrite:
 			return process.Usagef("--force needs --file: a restore never overwrites a volume")
+		case group && (file.Path != "" || flags.size != 0 || options.AllowIncomplete):
+			return process.Usagef("--file, --size and --allow-incomplete are for one backup: omit them or --group")
+		case group:
+			return restoreGroup(ctx, from, args[0], prefix, flags, options)
+		case prefix != "":
+			return process.Usagef("--prefix needs --group")
 		case file.Path == "":
 			return restoreVolume(ctx, from, args[0], args[1], flags, options)
 		case flags.given():
 			return process.Usagef("--file creates no volume: omit the flags for its size, racks and policy")
 		}
-		if err := from.resolve(ctx, args[0]); err != nil {
-			return err
-		}
-		if from.name != "" {
-			return process.Usagef("--file cannot read a target of the servers: give its URL and credentials, or restore into a volume and run `gabion volume export`")
-		}
-		repo, err := target.Open(ctx)
-		if err != nil {
-			return err
-		}
-		b, image, err := transfer.RestoreFile(ctx, repo, args[0], file, options)
-		m.Clear()
-		return printImage(a, image, err, b.VolumeName, b.Encrypted)
+		return restoreFile(ctx, from, args[0], file, options)
 	})
 	return cmd
+}
+
+func restoreFile(ctx context.Context, from *place, id string, file transfer.Destination, options transfer.Options) error {
+	if err := from.resolve(ctx, id); err != nil {
+		return err
+	}
+	if from.name != "" {
+		return process.Usagef("--file cannot read a target of the servers: give its URL and credentials, or restore into a volume and run `gabion volume export`")
+	}
+	repo, err := from.Open(ctx)
+	if err != nil {
+		return err
+	}
+	b, image, err := transfer.RestoreFile(ctx, repo, id, file, options)
+	from.meter.Clear()
+	return printImage(from.app, image, err, b.VolumeName, b.Encrypted)
 }
 
 func restoreVolume(ctx context.Context, from *place, id, name string, flags *newVolumeFlags, options transfer.Options) error {
@@ -78,12 +95,20 @@ func restoreVolume(ctx context.Context, from *place, id, name string, flags *new
 	}
 	return from.withRepository(ctx, func(ctx context.Context, repo repository) error {
 		if flags.policy.Unencrypted() {
-			if b, err := repo.Get(ctx, id); err == nil && b.Encrypted { // RestoreTo reports an error
-				return fmt.Errorf("%w: a restored volume keeps the encryption of the original: omit --encrypted=false", block.ErrInvalid)
+			b, _ := repo.Get(ctx, id) // RestoreTo reports an error
+			if err := flags.checkEncryption(b); err != nil {
+				return err
 			}
 		}
 		return restoreFrom(ctx, from.app, from.meter, repo, id, in, options)
 	})
+}
+
+func (v *newVolumeFlags) checkEncryption(b backup.Backup) error {
+	if b.Encrypted && v.policy.Unencrypted() {
+		return fmt.Errorf("%w: a restored volume keeps the encryption of the original: omit --encrypted=false", block.ErrInvalid)
+	}
+	return nil
 }
 
 func restoreFrom(ctx context.Context, a *app.App, m *meter, repo repository, id string, in *metapb.CreateVolumeRequest, options transfer.Options) error {

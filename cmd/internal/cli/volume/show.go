@@ -48,6 +48,10 @@ func showVolume(t *app.Table, v *metapb.Volume, d view.Details, diskName func(st
 	}
 	if s := d.Source; s != nil {
 		t.Row(app.Choose(d.Snapshot, "snapshot of", "clone of"), text.Quote(s.VolumeName)+", "+describeSourceTime(s))
+		t.Row("flushed", app.Choose(s.Flushed, "yes", strings.TrimSuffix("no: "+app.Printable(s.FlushProblem), ": ")))
+		if s.Group != "" {
+			t.Row("group", text.Quote(s.Group))
+		}
 	}
 	if d.Standby != nil {
 		showStandby(t, d.Standby)

@@ -23,17 +23,19 @@ import (
 // SnapshotCommand returns `gabion snapshot`.
 func SnapshotCommand(a *app.App) *cobra.Command {
 	return app.Group("snapshot", "Create, list, compare, revert to and delete snapshots of volumes",
-		snapshotCreateCommand(a), snapshotListCommand(a), snapshotDiffCommand(a), snapshotRevertCommand(a), snapshotDeleteCommand(a))
+		snapshotCreateCommand(a), snapshotListCommand(a), snapshotDiffCommand(a), snapshotRevertCommand(a), snapshotDeleteCommand(a), groupCommand(a))
 }
 
 func snapshotCreateCommand(a *app.App) *cobra.Command {
-	return &cobra.Command{
+	var noFlush bool
+	cmd := &cobra.Command{
 		Use: "create VOLUME SNAPSHOT", Short: "Take a snapshot of a volume, even while it is in use",
-		Long: `Take a snapshot of a volume, even while it is in use. The snapshot is
-crash-consistent and contains every acknowledged write. It uses additional space
-only as the volume is overwritten. Repeating the command succeeds and changes
-nothing.
+		Long: `Take a snapshot of a volume, even while it is in use. If the volume is mounted,
+its node first syncs the file system. The snapshot contains every acknowledged
+write, and uses additional space only as the volume is overwritten. Repeating the
+command succeeds and changes nothing.
 
+For several volumes at one moment: gabion snapshot group create
 To restore a snapshot: gabion volume create NAME --from SNAPSHOT`,
 		Example:           "  gabion snapshot create db before-upgrade",
 		ValidArgsFunction: a.CompleteVolume,
@@ -43,12 +45,28 @@ To restore a snapshot: gabion volume create NAME --from SNAPSHOT`,
 			if err != nil {
 				return err
 			}
-			v, err := c.CutVolume(ctx, &metapb.CutVolumeRequest{Source: source, Volume: &metapb.CreateVolumeRequest{Name: args[1]}, Snapshot: true})
+			v, err := c.CutVolume(ctx, &metapb.CutVolumeRequest{Source: source, Volume: &metapb.CreateVolumeRequest{Name: args[1]}, Snapshot: true, SkipFlush: noFlush})
 			if err != nil {
 				return err
 			}
+			noticeUnflushed(a, v)
 			return a.PrintVolume(v, app.Label(v)+" is ready")
 		}),
+	}
+	addNoFlushFlag(cmd, &noFlush)
+	return cmd
+}
+
+func addNoFlushFlag(cmd *cobra.Command, skip *bool) {
+	cmd.Flags().BoolVar(skip, "no-flush", false, "do not sync mounted file systems first; the result is only crash-consistent")
+}
+
+// noticeUnflushed says which new snapshots or clones may lack cached data. JSON has a field for it.
+func noticeUnflushed(a *app.App, made ...*metapb.Volume) {
+	for _, v := range made {
+		if problem := v.GetSource().GetFlush().GetProblem(); problem != "" && !a.WantsJSON() {
+			a.Notice(app.Label(v) + " is only crash-consistent: " + problem)
+		}
 	}
 }
 
@@ -74,10 +92,11 @@ func snapshotListCommand(a *app.App) *cobra.Command {
 			snapshots = slices.DeleteFunc(snapshots, func(v *metapb.Volume) bool { return !v.GetSnapshot() })
 			views := view.All(view.VolumeOf, snapshots)
 			return a.Print(views, func(t *app.Table) {
-				t.Row("NAME", "VOLUME", "SIZE", "USED", "AGE", "ID", "EXCLUSIVE")
+				t.Row("NAME", "VOLUME", "SIZE", "USED", "AGE", "ID", "EXCLUSIVE", "FLUSHED")
 				for _, v := range views {
 					taken := app.Choose(v.Source.Pending, "pending", app.Age(v.Source.TakenAt))
-					t.Row(text.Quote(v.Name), text.Quote(v.Source.VolumeName), block.FormatSize(v.Size), block.FormatSize(v.Used), taken, v.ID, measuredSize(v.Exclusive))
+					t.Row(text.Quote(v.Name), text.Quote(v.Source.VolumeName), block.FormatSize(v.Size), block.FormatSize(v.Used), taken, v.ID, measuredSize(v.Exclusive),
+						app.Choose(v.Source.Flushed, "yes", "no"))
 				}
 			})
 		}),

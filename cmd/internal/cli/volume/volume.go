@@ -75,6 +75,7 @@ func createCommand(a *app.App) *cobra.Command {
 				if err != nil {
 					return err
 				}
+				noticeUnflushed(a, v)
 				return a.PrintVolume(v, app.Label(v)+" is ready")
 			})
 		}),

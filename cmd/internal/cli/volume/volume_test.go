@@ -53,7 +53,7 @@ func TestPolicyFlagsAndViewsFollowTheTable(t *testing.T) {
 		if p.Values == nil {
 			p.Values = []string{map[string]string{
 				"type": "nvme", "iops": "3000", "throughput": "7654321B/s",
-				"snapshot-schedule": "6h", "snapshot-keep": "3", "backup-schedule": "30 2 * * *", "backup-keep": "30", "backup-target": "offsite",
+				"snapshot-schedule": "6h", "snapshot-keep": "3", "backup-schedule": "30 2 * * *", "backup-keep": "30", "backup-target": "offsite", "schedule-group": "shop",
 			}[p.Flag]}
 		}
 		for _, value := range p.Values {

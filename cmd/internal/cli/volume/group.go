@@ -1,0 +1,157 @@
+package volume
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	"github.com/gabion-storage/gabion/cmd/internal/cli/app"
+	"github.com/gabion-storage/gabion/internal/apiclient"
+	"github.com/gabion-storage/gabion/internal/text"
+	"github.com/gabion-storage/gabion/internal/view"
+	"github.com/gabion-storage/gabion/raft/client"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+func groupCommand(a *app.App) *cobra.Command {
+	return app.Group("group", "Create, list, restore and delete snapshots of several volumes at one moment",
+		groupCreateCommand(a), groupListCommand(a), groupRestoreCommand(a), groupDeleteCommand(a))
+}
+
+func groupCreateCommand(a *app.App) *cobra.Command {
+	in := new(metapb.CutGroupRequest)
+	cmd := &cobra.Command{
+		Use: "create GROUP VOLUME...", Short: "Take snapshots of several volumes at one moment",
+		Long: `Take snapshots of up to 64 volumes at one moment, even while they are in use. If the
+group holds a write, it also holds every write that was acknowledged before that
+one was sent, on any of the volumes. The snapshots are named GROUP-VOLUME.
+Repeating the command succeeds and changes nothing.`,
+		Example: "  gabion snapshot group create before-upgrade db db-log",
+		ValidArgsFunction: func(cmd *cobra.Command, args []string, typed string) ([]string, cobra.ShellCompDirective) {
+			if len(args) == 0 {
+				return nil, cobra.ShellCompDirectiveNoFileComp
+			}
+			return a.CompleteVolume(cmd, nil, typed)
+		},
+		Args: func(cmd *cobra.Command, args []string) error {
+			if len(args) < 2 {
+				return fmt.Errorf("name the group snapshot and then its volumes: %s GROUP VOLUME [VOLUME...]", cmd.CommandPath())
+			}
+			return nil
+		},
+		RunE: a.ClientAction(func(ctx context.Context, c *client.Client, args []string) error {
+			if _, err := a.FindVolume(ctx, c, args[0]); err == nil { // the user has probably left out the name
+				return fmt.Errorf("%w: %s is a volume or a snapshot: give the group snapshot a name of its own, before its volumes", block.ErrExists, text.Quote(args[0]))
+			}
+			in.Name, in.SourceIds = args[0], nil
+			for _, name := range args[1:] {
+				found, err := a.FindVolume(ctx, c, name)
+				if err != nil {
+					return err
+				}
+				in.SourceIds = append(in.SourceIds, found.GetVolume().GetId())
+			}
+			r, err := c.CutGroup(ctx, in)
+			if err != nil {
+				return err
+			}
+			noticeUnflushed(a, r.GetSnapshots()...)
+			return printGroup(a, r.GetSnapshots(), "is ready")
+		}),
+	}
+	addNoFlushFlag(cmd, &in.SkipFlush)
+	return cmd
+}
+
+func printGroup(a *app.App, members []*metapb.Volume, state string) error {
+	g := view.GroupOf(members)
+	return a.PrintLine(g, fmt.Sprintf("group snapshot %s of %s %s", text.Quote(g.Name), text.Count(len(members), "volume"), state))
+}
+
+func groupListCommand(a *app.App) *cobra.Command {
+	return &cobra.Command{
+		Use: "list", Aliases: []string{"ls"}, Short: "List group snapshots by name", Args: cobra.NoArgs,
+		RunE: a.ClientAction(func(ctx context.Context, c *client.Client, _ []string) error {
+			snapshots, err := apiclient.ListVolumes(ctx, c, &metapb.ListVolumesRequest{Snapshots: true})
+			if err != nil {
+				return err
+			}
+			groups := view.All(view.GroupOf, apiclient.Groups(snapshots))
+			return a.Print(groups, func(t *app.Table) {
+				t.Row("NAME", "VOLUMES", "FLUSHED", "AGE", "ID")
+				for _, g := range groups {
+					sources := view.All(func(s view.Volume) string { return text.Quote(s.Source.VolumeName) }, g.Snapshots)
+					t.Row(text.Quote(g.Name), strings.Join(sources, ","), app.Choose(g.Flushed, "yes", "no"), app.Choose(g.Pending, "pending", app.Age(g.TakenAt)), g.ID)
+				}
+			})
+		}),
+	}
+}
+
+func groupRestoreCommand(a *app.App) *cobra.Command {
+	var prefix string
+	cmd := &cobra.Command{
+		Use: "restore GROUP", Short: "Create a volume from each snapshot of a group",
+		Long: `Create a volume from each snapshot of a group. Each is named like the snapshot's
+source, after --prefix. After an interruption, repeat the command.`,
+		Example:           "  gabion snapshot group restore before-upgrade --prefix restored-",
+		Args:              app.ExactArgs("name the group snapshot", "GROUP"),
+		ValidArgsFunction: app.FirstArgument(a.CompleteGroup),
+		RunE: a.ClientAction(func(ctx context.Context, c *client.Client, args []string) error {
+			members, err := apiclient.Group(ctx, c, args[0])
+			if err != nil {
+				return err
+			}
+			for _, m := range members {
+				existing, err := app.CheckRestoredName(ctx, c, prefix+m.GetSource().GetVolumeName(), func(v *metapb.Volume) bool { return v.GetSource().GetVolumeId() == m.GetId() })
+				if err != nil {
+					return err
+				}
+				if existing != nil && !existing.GetSource().GetPending() && !a.WantsJSON() {
+					a.Notice(app.Label(existing) + " was already restored from this group, so it is left as it is")
+				}
+			}
+			var restored []*metapb.Volume
+			for _, m := range members {
+				in := &metapb.CreateVolumeRequest{Name: prefix + m.GetSource().GetVolumeName()}
+				v, err := c.CutVolume(ctx, &metapb.CutVolumeRequest{Source: &metapb.VolumeRef{Id: m.GetId()}, Volume: in})
+				if err != nil {
+					return app.WithAdvice(err, app.RestoreAdvice)
+				}
+				restored = append(restored, v)
+			}
+			return a.PrintReady(restored)
+		}),
+	}
+	cmd.Flags().StringVar(&prefix, "prefix", "", app.PrefixHelp)
+	return cmd
+}
+
+func groupDeleteCommand(a *app.App) *cobra.Command {
+	var ifExists bool
+	cmd := &cobra.Command{
+		Use: "delete GROUP", Aliases: []string{"rm"}, Short: "Delete all snapshots of a group, by its name or id",
+		Long:              "Delete all snapshots of a group, by its name or id. They must be detached first.\nThis cannot be undone.",
+		Args:              app.ExactArgs("name the group snapshot", "GROUP"),
+		ValidArgsFunction: app.FirstArgument(a.CompleteGroup),
+		RunE: a.ClientAction(func(ctx context.Context, c *client.Client, args []string) error {
+			members, err := apiclient.Group(ctx, c, args[0])
+			if ifExists && errors.Is(err, block.ErrNotFound) {
+				return a.Print(nil, func(*app.Table) {})
+			}
+			if err != nil {
+				return err
+			}
+			if _, err := c.DeleteVolume(ctx, &metapb.DeleteVolumeRequest{Volume: &metapb.VolumeRef{Id: members[0].GetId()}, WithGroup: true}); err != nil {
+				return err
+			}
+			return printGroup(a, members, "is deleted")
+		}),
+	}
+	cmd.Flags().BoolVar(&ifExists, "if-exists", false, "succeed if the group snapshot does not exist; -o json then prints null")
+	return cmd
+}
