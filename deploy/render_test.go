@@ -9,12 +9,14 @@ import (
 	"strings"
 	"testing"
 
+	groupv1beta2 "github.com/kubernetes-csi/external-snapshotter/client/v8/apis/volumegroupsnapshot/v1beta2"
 	snapshotv1 "github.com/kubernetes-csi/external-snapshotter/client/v8/apis/volumesnapshot/v1"
 	"helm.sh/helm/v3/pkg/lint"
 	"helm.sh/helm/v3/pkg/lint/support"
 	corev1 "k8s.io/api/core/v1"
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 	"k8s.io/apimachinery/pkg/runtime"
+	"k8s.io/apimachinery/pkg/runtime/schema"
 	"k8s.io/apimachinery/pkg/runtime/serializer"
 	"k8s.io/client-go/kubernetes/scheme"
 	"sigs.k8s.io/yaml"
@@ -38,7 +40,7 @@ node: {nodeSelector: {a: b}, extraArgs: [--log-level=debug]}
 storageClasses:
   gabion: {default: true, reclaimPolicy: Retain, volumeBindingMode: Immediate, mountOptions: [noatime]}
   here: {allowedTopologies: [{matchLabelExpressions: [{key: topology.gabion.dev/rack, values: [r1]}]}]}
-snapshots: {enabled: true, className: taken, deletionPolicy: Retain}
+snapshots: {enabled: true, groups: true, className: taken, deletionPolicy: Retain}
 openshift: {enabled: true}
 `
 
@@ -64,6 +66,8 @@ func render(t *testing.T, values string) map[string]object {
 // decode reads manifests as strictly as Kubernetes can.
 func decode(t *testing.T, manifests string) map[string]object {
 	t.Helper()
+	// The class has the same fields in both versions.
+	scheme.Scheme.AddKnownTypes(schema.GroupVersion{Group: groupv1beta2.GroupName, Version: "v1"}, &groupv1beta2.VolumeGroupSnapshotClass{})
 	if err := snapshotv1.AddToScheme(scheme.Scheme); err != nil {
 		t.Fatal(err)
 	}
@@ -220,7 +224,8 @@ func TestSwitches(t *testing.T) {
 		{"ui: {enabled: true, passwordSecret: a, tlsSecret: b}", "port: 443", "--plain-http"},
 		{"snapshots: {enabled: true}", "resources: [volumesnapshots], verbs: [get, list, watch, update]", ""},
 		{"", "name: resizer", "snapshot.storage"},
-		{"snapshots: {enabled: true}", "name: snapshotter", ""},
+		{"snapshots: {enabled: true}", "name: snapshotter", "groupsnapshot"},
+		{"snapshots: {enabled: true, groups: true}", "--feature-gates=CSIVolumeGroupSnapshot=true", ""},
 		{"snapshots: {enabled: true, className: taken}", `name: "taken"`, ""},
 		{"snapshots: {enabled: true}", "deletionPolicy: Delete", ""},
 	} {
@@ -267,6 +272,7 @@ func TestRefusals(t *testing.T) {
 		"server: {podLabels: {app.kubernetes.io/component: a}}":         "server.podLabels: the chart sets the label",
 		"ui: {enabled: true, plainHTTP: true}":                          "never served without a login",
 		"ui: {enabled: true, passwordSecret: a}":                        "set either ui.tlsSecret",
+		"snapshots: {groups: true}":                                     "needs snapshots.enabled",
 		"snapshots: {deletionPolicy: Keep}":                             "/snapshots/deletionPolicy",
 		"storageClasses: {gabion: {default: true}, x: {default: true}}": "only one can be the default, not gabion and x",
 	} {

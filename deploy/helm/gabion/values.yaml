@@ -187,7 +187,7 @@ sidecars:
   provisioner: {image: "registry.k8s.io/sig-storage/csi-provisioner:v6.3.0"}
   attacher: {image: "registry.k8s.io/sig-storage/csi-attacher:v4.12.0"}
   resizer: {image: "registry.k8s.io/sig-storage/csi-resizer:v2.2.0"}
-  snapshotter: {image: "registry.k8s.io/sig-storage/csi-snapshotter:v8.4.0"} # with snapshots.enabled
+  snapshotter: {image: "registry.k8s.io/sig-storage/csi-snapshotter:v8.6.0"} # with snapshots.enabled
   resources:
     requests: {cpu: 10m, memory: 32Mi}
 
@@ -271,3 +271,7 @@ snapshots:
   # The name of the VolumeSnapshotClass, which is the default class for Gabion volumes.
   className: gabion
   deletionPolicy: Delete # or Retain, to keep the snapshot when its VolumeSnapshot is deleted
+  # VolumeGroupSnapshot support, with a default class of the same name and policy. It requires the
+  # groupsnapshot.storage.k8s.io/v1 CRDs, and a snapshot-controller that has the feature gate
+  # CSIVolumeGroupSnapshot.
+  groups: false

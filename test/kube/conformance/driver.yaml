@@ -3,6 +3,7 @@
 StorageClass: {FromFile: storageclass.yaml}
 VolumeAttributesClass: {FromFile: volumeattributesclass.yaml}
 SnapshotClass: {FromName: true}
+GroupSnapshotClass: {FromName: true}
 DriverInfo:
   Name: csi.gabion.dev
   SupportedSizeRange: {Min: 320Mi, Max: 64Ti} # XFS needs 300 MiB
@@ -16,6 +17,7 @@ DriverInfo:
     exec: true
     multipods: true
     snapshotDataSource: true
+    groupSnapshot: true
     pvcDataSource: true
     controllerExpansion: true
     nodeExpansion: true
@@ -31,7 +33,6 @@ DriverInfo:
     # Only for raw block volumes. The manifest cannot say that, so ginkgo_test.go filters the tests.
     RWX: true
 
-    groupSnapshot: false
     snapshotMetadata: false
     volumeMountGroup: false # the kubelet applies fsGroup
     singleNodeVolume: false
@@ -41,6 +42,7 @@ DriverInfo:
   MaxFileSize: 104857600
   StressTestOptions: {NumPods: 3, NumRestarts: 2}
   VolumeSnapshotStressTestOptions: {NumPods: 2, NumSnapshots: 5}
+  VolumeGroupSnapshotStressTestOptions: {NumPods: 2, NumSnapshots: 3}
   VolumeModifyStressTestOptions: {NumPods: 3}
   PerformanceTestOptions:
     ProvisioningOptions:

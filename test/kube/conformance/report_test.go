@@ -49,7 +49,6 @@ var skipReasons = []skipReason{
 	{"SSH to a node", regexp.MustCompile(`: No SSH Key`)},
 	{"Volume types that the suite has only for in-tree drivers", regexp.MustCompile(`volume type "(InlineVolume|PreprovisionedPV)"`)},
 	{"Not claimed: CSI inline volumes", regexp.MustCompile(`volume type "CSIInlineVolume"`)},
-	{"Not claimed: group snapshots", regexp.MustCompile(`\[Feature:volumegroupsnapshot\]`)},
 	{"Not deployed: the SnapshotMetadata sidecar", regexp.MustCompile(`(?i)does not support snapshot ?metadata`)},
 	{"Not claimed: ext3", regexp.MustCompile(`doesn't support ext3`)},
 	{"Not claimed: ReadWriteMany with a file system", regexp.MustCompile(sharedFileSystem + `: $`)},

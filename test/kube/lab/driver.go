@@ -46,7 +46,7 @@ func (d *Driver) Stop() {
 func valuesFor(servers string, o Options) string {
 	fence := fmt.Sprintf("{enabled: %t, grace: %s}", o.Fence > 0, max(o.Fence, time.Second))
 	return fmt.Sprintf("server: {enabled: false}\nservers: [%s]\ncontroller: {nodeSelector: {gabion.dev/outside: \"true\"}, fenceDeadNodes: %s}\n"+
-		"tls: {externalServers: true}\nsnapshots: {enabled: true}\n%s",
+		"tls: {externalServers: true}\nsnapshots: {enabled: true, groups: true}\n%s",
 		servers, fence, o.Values)
 }
 

@@ -13,8 +13,8 @@ import (
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 )
 
-// snapshotKinds are the CRD files for VolumeSnapshot and its related kinds.
-const snapshotKinds = "snapshot.storage.k8s.io_*.yaml"
+// snapshotKinds are the CRD files for VolumeSnapshot, VolumeGroupSnapshot and their related kinds.
+const snapshotKinds = "*snapshot.storage.k8s.io_*.yaml"
 
 // startSnapshots installs the snapshot CRDs and controller, which the chart does not include.
 func (l *Lab) startSnapshots(ctx context.Context, programs string) error {
@@ -57,7 +57,8 @@ func (l *Lab) startSnapshots(ctx context.Context, programs string) error {
 	if err != nil {
 		return err
 	}
-	l.Run("snapshot-controller", filepath.Join(programs, "snapshot-controller"), "--kubeconfig="+kubeconfig, "--v=4", "--kube-api-qps=50", "--kube-api-burst=100")
+	l.Run("snapshot-controller", filepath.Join(programs, "snapshot-controller"), "--kubeconfig="+kubeconfig, "--v=4", "--kube-api-qps=50", "--kube-api-burst=100",
+		"--feature-gates=CSIVolumeGroupSnapshot=true")
 	return nil
 }
 

@@ -113,6 +113,9 @@ spec:
             - --leader-election
             - --http-endpoint=:8083
             - --retry-interval-max=1m
+            {{- if .Values.snapshots.groups }}
+            - --feature-gates=CSIVolumeGroupSnapshot=true
+            {{- end }}
           {{- include "gabion.sidecar" (dict "root" $ "name" "snapshotter" "port" 8083) | nindent 10 }}
         {{- end }}
       volumes:
