@@ -88,6 +88,16 @@ func (d *Database) Init() {
 	d.t.Sh("sync", "--file-system", d.dir)
 }
 
+// UseLog makes a stopped database keep its log on another mounted file system. The log of a new
+// database moves there.
+func (d *Database) UseLog(mount string) {
+	link, log := filepath.Join(d.dir, "pg_wal"), filepath.Join(mount, "pg_wal")
+	if !Exists(log) {
+		d.t.Sh("mv", link, log)
+	}
+	d.t.Sh("ln", "-sfn", log, link)
+}
+
 // Start runs the server and waits until it accepts connections. As in a container, it has its own
 // PID and IPC namespaces, so no backend and no shared memory outlives the postmaster.
 func (d *Database) Start() {

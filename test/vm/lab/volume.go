@@ -2,6 +2,7 @@ package lab
 
 import (
 	"context"
+	"encoding/json"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -273,6 +274,19 @@ func (v *Volume) TakeSnapshot(name string) (id string) {
 		return err
 	})
 	return id
+}
+
+// Adopt makes v stand for the existing volume of its name, as a static PersistentVolume does.
+func (v *Volume) Adopt(s *Server) *Volume {
+	v.ID = s.VolumeID(v.Name)
+	return v
+}
+
+// VolumeID returns the id of a volume or snapshot.
+func (s *Server) VolumeID(name string) string {
+	var shown struct{ ID string }
+	s.t.Check(json.Unmarshal([]byte(s.CLI("volume", "show", name, "-o", "json")), &shown), "volume %s", name)
+	return shown.ID
 }
 
 // Up brings the volume to a pod, creating it if need be, and returns the pod's path.

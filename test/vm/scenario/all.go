@@ -18,6 +18,7 @@ func All() []lab.Scenario {
 		member(),
 		primary(),
 		database(),
+		snapshots(),
 		kernelTLS(),
 		failover(),
 		refusals(),

@@ -59,12 +59,13 @@ func rawReadOnly(t *lab.T) {
 
 // cloneInUse returns a ReadOnlyMany clone of a mounted volume, attached but not staged. Only its
 // journal records the file "synced".
-func cloneInUse(t *lab.T, p *lab.Plugin, spec lab.VolumeSpec) *lab.Volume {
+func cloneInUse(t *lab.T, s *lab.Server, p *lab.Plugin, spec lab.VolumeSpec) *lab.Volume {
 	spec.Name, spec.Size = "source", smallest[cmp.Or(spec.FS, "ext4")]
 	source := t.Volume(p, p, spec)
 	pod := source.Up("writer")
 	t.Write(filepath.Join(pod, "synced"), confidential)
-	spec.Name, spec.Snapshot = "clone", source.TakeSnapshot("in-use")
+	s.CLI("snapshot", "create", source.Name, "in-use", "--no-flush")
+	spec.Name, spec.Snapshot = "clone", s.VolumeID("in-use")
 	spec.Access, spec.ReadOnly = csispec.VolumeCapability_AccessMode_MULTI_NODE_READER_ONLY, true
 	source.Down()
 	clone := t.Volume(p, p, spec)
@@ -94,7 +95,7 @@ func readOnlyClone(spec lab.VolumeSpec) func(*lab.T) {
 		t.LoadDriver()
 		s := t.Server()
 		p := t.PluginUnder("unshare", "--mount", "--ipc", "--propagation", "unchanged")
-		v := cloneInUse(t, p, spec)
+		v := cloneInUse(t, s, p, spec)
 		v.Stage()
 		t.Expect(filepath.Join(v.PublishTo("a"), "synced"), confidential)
 		if len(replayLayers(t)) != 2 {
@@ -128,8 +129,8 @@ func readOnlyClone(spec lab.VolumeSpec) func(*lab.T) {
 // replayInterrupted: both a stage and an unstage continue from every state that a killed replay can
 // leave, and a host without dm-snapshot refuses the stage (B081).
 func replayInterrupted(t *lab.T) {
-	_, p := cell(t)
-	v := cloneInUse(t, p, lab.VolumeSpec{})
+	s, p := cell(t)
+	v := cloneInUse(t, s, p, lab.VolumeSpec{})
 	refusesWithoutSnapshots(t, v)
 	// halfMade leaves the staged device with a layer that has no table, an inactive one or an active one.
 	halfMade := func(steps int) {
