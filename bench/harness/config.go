@@ -36,12 +36,12 @@ type config struct {
 	calls                     bool
 	progress                  io.Writer
 
-	rebuild, drain, scrub bool
-	backup                bool
-	limits, neighbour     bool
-	durability            string
-	plots                 string
-	reports               []string // the saved files to plot
+	rebuild, drain, scrub, group bool
+	backup                       bool
+	limits, neighbour            bool
+	durability                   string
+	plots                        string
+	reports                      []string // the saved files to plot
 }
 
 func parseFlags(args []string, diagnostics io.Writer) (config, error) {
@@ -76,6 +76,7 @@ func parseFlags(args []string, diagnostics io.Writer) (config, error) {
 	f.BoolVar(&c.calls, "syscalls", false, "also count system calls per request, in one more, slower round under strace")
 	f.BoolVar(&c.rebuild, "rebuild", false, "measure a rebuild instead: its speed when idle and under writes, and its effect on their latency")
 	f.BoolVar(&c.drain, "drain", false, "like -rebuild, for a drain, which also verifies the replicas that stay")
+	f.BoolVar(&c.group, "group", false, "measure instead the pause of a group snapshot against that of a single snapshot")
 	f.BoolVar(&c.scrub, "scrub", false, "measure instead a scrub of scattered blocks against one of adjacent blocks")
 	f.BoolVar(&c.backup, "backup", false, "measure instead a full backup and its restore against restic's")
 	f.BoolVar(&c.limits, "limits", false, "measure instead how closely volumes follow their rate limits over 30 s")
@@ -90,7 +91,7 @@ func parseFlags(args []string, diagnostics io.Writer) (config, error) {
 }
 
 func (c config) validate() error {
-	special := len(slices.DeleteFunc([]bool{c.rebuild, c.drain, c.scrub, c.backup, c.limits || c.neighbour}, func(set bool) bool { return !set }))
+	special := len(slices.DeleteFunc([]bool{c.rebuild, c.drain, c.scrub, c.group, c.backup, c.limits || c.neighbour}, func(set bool) bool { return !set }))
 	switch {
 	case (c.plots == "") != (len(c.reports) == 0):
 		return errors.New("-plot needs saved files as arguments, and nothing else takes arguments")
@@ -103,9 +104,9 @@ func (c config) validate() error {
 	case c.diskSize != 0 && (c.diskSize < stateDiskSize || c.diskKind() != memoryDisks):
 		return errors.New("-disk-size must be at least 512 MiB, and needs disks in memory: root, mkfs.xfs and no -dir")
 	case c.tls && special > 0:
-		return errors.New("-rebuild, -drain, -scrub, -backup, -limits and -neighbour do not support -tls")
+		return errors.New("-rebuild, -drain, -scrub, -group, -backup, -limits and -neighbour do not support -tls")
 	case special > 1:
-		return errors.New("-rebuild, -drain, -scrub and -backup cannot be combined with each other, or with -limits or -neighbour")
+		return errors.New("-rebuild, -drain, -scrub, -group and -backup cannot be combined with each other, or with -limits or -neighbour")
 	}
 	for _, p := range c.described {
 		if c.peers == "" && !slices.ContainsFunc(c.setups(), func(s Setup) bool { return s.Replicas == p.Replicas() }) {
