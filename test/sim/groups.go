@@ -50,10 +50,14 @@ func (v *volume) meetGroup(step primary.MeetGroup) {
 	if f == unavailable || f == lost || v.blind {
 		return
 	}
+	var lag time.Duration // long enough for the other sources to pause and resume meanwhile
+	if c.chance(25) {
+		lag = c.between(0, 500*time.Millisecond)
+	}
 	c.after(c.replyDelay(), func() {
 		timeout, leave := c.leader.loops.Barrier.Meet(c.state.View(), api.request, func(r *metapb.MeetGroupResponse, err error) {
 			if f == answered {
-				answer(c.replyDelay(), r, err)
+				answer(c.replyDelay()+lag, r, err)
 			}
 		})
 		c.after(timeout, func() { leave(c.state.View()) })
