@@ -70,10 +70,7 @@ func (v *volume) call(a Action) {
 	case HangUp:
 		a.Member.(Poster).Close()
 	case Place:
-		runs, err := queued(v.ctx, v.m.queries, func(ctx context.Context) ([]Run, error) {
-			return v.m.cfg.Metadata.PlaceRuns(ctx, v.id, v.core.Generation(), a.Runs)
-		})
-		v.event(func(c *Core) { c.Placed(runs, err) })
+		v.place(a)
 	case Replace:
 		v.replace(a)
 	case ReportFull:
@@ -85,6 +82,13 @@ func (v *volume) call(a Action) {
 	default:
 		panic(fmt.Sprintf("primary: no such action: %T", a))
 	}
+}
+
+func (v *volume) place(a Place) {
+	runs, err := queued(v.ctx, v.m.queries, func(ctx context.Context) ([]Run, error) {
+		return v.m.cfg.Metadata.PlaceRuns(ctx, v.id, v.core.Generation(), a.Runs)
+	})
+	v.event(func(c *Core) { c.Placed(runs, err) })
 }
 
 func (v *volume) readMap() {
