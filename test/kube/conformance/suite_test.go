@@ -6,6 +6,8 @@ import (
 	"flag"
 	"fmt"
 	"os"
+	"os/exec"
+	"path/filepath"
 	"slices"
 	"sync"
 	"testing"
@@ -43,6 +45,7 @@ func TestExternalStorageSuite(t *testing.T) {
 
 	kubeconfig, err := l.AdminKubeconfig()
 	testkit.Check(t, err)
+	applyFile(t, kubeconfig, "smallest-claim.yaml")
 	var results []result
 	for _, p := range append(slices.Clone(variants), mainPass) {
 		some, err := p.run(t.Context(), t.TempDir(), kubeconfig)
@@ -54,6 +57,17 @@ func TestExternalStorageSuite(t *testing.T) {
 	fmt.Print(summary)
 	testkit.Check(t, err)
 	testkit.Check(t, lab.Until(t.Context(), nodelab.Patience, func(ctx context.Context) error { return nothingLeft(ctx, l) }))
+}
+
+// applyFile creates the objects in a file of this directory.
+func applyFile(t *testing.T, kubeconfig, name string) {
+	programs, err := lab.SuitePrograms()
+	testkit.Check(t, err)
+	file := filepath.Join(lab.Root(), "conformance", name)
+	kubectl := exec.CommandContext(t.Context(), filepath.Join(programs, "kubectl"), "--kubeconfig", kubeconfig, "--cache-dir", t.TempDir(), "apply", "-f", file)
+	if out, err := kubectl.CombinedOutput(); err != nil {
+		t.Fatalf("applying %s: %v\n%s", name, err, out)
+	}
 }
 
 // startLab starts the smallest cluster in which no test is skipped for its layout: two nodes in one
