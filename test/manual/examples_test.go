@@ -22,6 +22,8 @@ type example struct {
 	after       string // commands that check the result
 }
 
+const deleteRestored = "gabion volume delete restored-db; gabion volume delete restored-db-log"
+
 // walkthrough lists the examples that run on loopback. Each continues where the last one ended.
 var walkthrough = []example{
 	{page: "use/volumes", start: "gabion volume create db"},
@@ -30,11 +32,14 @@ var walkthrough = []example{
 	{page: "use/volumes", start: "gabion volume set db"},
 	{page: "use/snapshots", start: "gabion snapshot create db", before: "gabion detach db", after: "gabion volume delete db2"},
 	{page: "use/snapshots", start: "gabion detach db", before: "gabion snapshot create db before-upgrade; gabion attach db"},
+	{page: "use/snapshots", start: "gabion snapshot group create", before: "gabion volume create db-log --size 16MiB", after: deleteRestored},
 	{page: "backups", start: "export GABION_BACKUP_TARGET", after: "cmp -n 1M x.raw db.img"},
+	{page: "backups", start: "gabion snapshot group create", before: "export GABION_BACKUP_TARGET=$PWD/backups", after: deleteRestored},
 	{page: "backups/images", start: "gabion volume import", before: "gabion volume delete db", after: "rm db.img"},
 	{page: "backups/images", start: "gabion volume export", after: "cmp -n 1M x.raw db.img"},
 	{page: "backups/targets", start: "(umask 077"},
 	{page: "backups/schedules", start: "gabion volume set db"},
+	{page: "backups/schedules", start: "gabion volume set db --snapshot-schedule 1h --schedule-group"},
 	{page: "operate/integrity", start: "gabion volume create scratch"},
 	{page: "use/attach", start: "gabion volume create vm-disk"},
 	{page: "operate/monitoring", start: "gabion volume list"},
