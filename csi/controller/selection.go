@@ -49,12 +49,12 @@ func (s selection) choose(records []BackupRecord) (BackupRecord, error) {
 	}
 	newest, err := s.newest(ended)
 	if err == nil && newest.PartialGroup { // all claims of a group must go back to the same moment
-		whole := slices.DeleteFunc(ended, func(r BackupRecord) bool { return r.PartialGroup || !r.Grouped })
-		if len(whole) == 0 {
-			return BackupRecord{}, s.refuse("has the newest backup %s, but other volumes of its group have none of that moment, and there is no older whole group: name a backup in %q",
-				newest.ID, restoreBackupKey)
+		rest := slices.DeleteFunc(ended, func(r BackupRecord) bool { return r.PartialGroup })
+		if len(rest) == 0 || !rest[len(rest)-1].Grouped {
+			return BackupRecord{}, s.refuse("has the newest backup %s, but other volumes of its group have none of that moment, and no whole group directly precedes it: choose a moment with %q",
+				newest.ID, restoreBeforeKey)
 		}
-		newest, err = s.newest(whole)
+		newest, err = s.newest(rest)
 	}
 	if err == nil && newest.Incomplete {
 		return BackupRecord{}, s.refuse("has the newest backup %s, which is incomplete: set %s: %q for an older one, or use `gabion backup restore --allow-incomplete`",

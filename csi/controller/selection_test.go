@@ -43,9 +43,9 @@ func TestSelection(t *testing.T) {
 
 		{records: "a1+ a2+ a3- a4-", want: "a2"},
 		{records: "a1- a2+", want: "a2"},
-		{records: "a1+ a2 a3-", want: "a1"},
-		{records: "a1 a2-", refuse: "no older whole group"},
-		{records: "a1-", s: orEmpty, refuse: "no older whole group"},
+		{records: "a1+ a2 a3-", refuse: "no whole group"},
+		{records: "a1 a2-", refuse: "no whole group"},
+		{records: "a1-", s: orEmpty, refuse: "no whole group"},
 
 		{records: "", refuse: "has no backup"},
 		{records: "", s: orEmpty},
