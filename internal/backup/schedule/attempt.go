@@ -70,16 +70,15 @@ func (a *attempt) commit(ctx context.Context, c *metapb.ScheduleCommand) error {
 
 // snapshot begins a job unless one is running, and returns its snapshot when that is ready.
 func (a *attempt) snapshot(ctx context.Context) (*metapb.Volume, error) {
-	begin := &metapb.ScheduleCommand_Begin{Group: a.newGroup()}
-	if begin.Group == nil {
-		begin.SnapshotId = block.NewUUID().String()
-		begin.Name = a.timedName(a.vol.GetName(), func(name string) bool { return a.View().VolumeByName(name) != nil })
+	err := a.begin(ctx)
+	if errors.Is(err, block.ErrExists) { // a group with another schedule or target has just taken the name
+		err = a.begin(ctx)
 	}
-	if err := a.commit(ctx, &metapb.ScheduleCommand{Step: &metapb.ScheduleCommand_Begin_{Begin: begin}}); err != nil {
+	if err != nil {
 		return nil, err
 	}
 	patience := jobs.StallTimeout - time.Second
-	if begin.Group != nil { // its members wait in turn, but for the same snapshot
+	if groupOf(a.kind, a.vol) != (groupKey{}) { // its members wait in turn, but for the same snapshot
 		patience = max(patience-a.Clock().Sub(time.Unix(0, a.state().GetRunning().GetStartedAt())), minPause)
 	}
 	ctx, cancel := context.WithTimeout(ctx, patience)
@@ -88,6 +87,15 @@ func (a *attempt) snapshot(ctx context.Context) (*metapb.Volume, error) {
 	a.abandon = err != nil // while it is pending, its volume can be neither resized nor deleted
 	a.progress()
 	return snapshot, err
+}
+
+func (a *attempt) begin(ctx context.Context) error {
+	step := &metapb.ScheduleCommand_Begin{Group: a.newGroup()}
+	if step.Group == nil {
+		step.SnapshotId = block.NewUUID().String()
+		step.Name = a.timedName(a.vol.GetName(), func(name string) bool { return a.View().VolumeByName(name) != nil })
+	}
+	return a.commit(ctx, &metapb.ScheduleCommand{Step: &metapb.ScheduleCommand_Begin_{Begin: step}})
 }
 
 // timedName returns a name such as db-snapshot-20260102-030405, in UTC. If that is too long or

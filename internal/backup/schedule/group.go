@@ -44,7 +44,7 @@ func (a *attempt) newGroup() *metapb.CreateGroup {
 
 // withoutBusyGroups removes the due jobs that would begin a group snapshot too early: while another
 // member's job runs or its schedule is not planned yet, or beside a member that has waited longer.
-// A member that has failed leaves the beginning to one that has not.
+// A member that has failed leaves the beginning to one whose last job succeeded.
 func (r *runner) withoutBusyGroups(v *metadata.View, kind metapb.ScheduleKind, due []dueJob) []dueJob {
 	begins := func(d dueJob) bool {
 		return groupOf(kind, d.vol) != groupKey{} && d.vol.GetSchedules().Of(kind).GetRunning() == nil
@@ -60,7 +60,7 @@ func (r *runner) withoutBusyGroups(v *metadata.View, kind metapb.ScheduleKind, d
 		key, state := groupOf(kind, vol), vol.GetSchedules().Of(kind)
 		unplanned := state.GetTiming().GetSchedule() != vol.GetPolicy().Schedule(kind).Schedule
 		busy[key] = busy[key] || unplanned || state.GetRunning() != nil || r.jobs[jobKey{kind, vol.GetId()}] != nil
-		healthy[key] = healthy[key] || state.GetFailure() == nil
+		healthy[key] = healthy[key] || state.GetFailure() == nil && state.GetLast() != nil
 	}
 	slices.SortFunc(due, longestWaitingFirst)
 	return slices.DeleteFunc(due, func(d dueJob) bool {

@@ -91,6 +91,20 @@ func TestFailingMemberKeepsTheGroupsTiming(t *testing.T) {
 	}
 }
 
+// A new member is not due for a whole interval, so the others' retries cannot wait for it.
+func TestNewMemberDelaysNoRetry(t *testing.T) {
+	w := newWorld(t)
+	policy := &metapb.Policy{SnapshotSchedule: "7d", ScheduleGroup: "shop"}
+	db := w.create("db", policy)
+	w.create("log", policy)
+	fail := &metapb.ScheduleCommand_Fail_{Fail: &metapb.ScheduleCommand_Fail{Message: "no space"}}
+	if _, err := w.CommitSchedule(t.Context(), &metapb.ScheduleCommand{VolumeId: db.GetId(), Kind: snapshots, Step: fail}); err != nil {
+		t.Fatal(err)
+	}
+	w.passInGroup(time.Minute)
+	w.wantSnapshots("00:01", "00:01")
+}
+
 // While one volume's backups fail, the other's retention keeps its part of the last whole group.
 func TestLastWholeGroupOfBackupsStays(t *testing.T) {
 	w := newWorld(t)
