@@ -8,7 +8,7 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// This file has a primary's part in a group snapshot; see GROUPS.md in raft/metadata.
+// This file has a primary's part in a group snapshot; see raft/metadata/GROUPS.md.
 
 // GroupBarrier is a Metadata that coordinates group snapshots.
 type GroupBarrier interface {
