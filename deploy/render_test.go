@@ -66,8 +66,9 @@ func render(t *testing.T, values string) map[string]object {
 // decode reads manifests as strictly as Kubernetes can.
 func decode(t *testing.T, manifests string) map[string]object {
 	t.Helper()
-	// The class has the same fields in both versions.
-	scheme.Scheme.AddKnownTypes(schema.GroupVersion{Group: groupv1beta2.GroupName, Version: "v1"}, &groupv1beta2.VolumeGroupSnapshotClass{})
+	// These kinds have the same fields in both versions.
+	scheme.Scheme.AddKnownTypes(schema.GroupVersion{Group: groupv1beta2.GroupName, Version: "v1"},
+		&groupv1beta2.VolumeGroupSnapshotClass{}, &groupv1beta2.VolumeGroupSnapshot{})
 	if err := snapshotv1.AddToScheme(scheme.Scheme); err != nil {
 		t.Fatal(err)
 	}

@@ -42,14 +42,14 @@ const (
 	readerRights = "GetVolume ListVolumes GetStatus GetCapacity GetConsumer Watch ListNodes ListDisks GetRebalance ListEvents GetTraffic ReadMap LookupVolume " +
 		"GetTLS GetRecovery GetEpoch DiffSnapshots RunBackupJob RenewCredential "
 	controllerRights = "GetVolume ListVolumes GetStatus GetCapacity GetConsumer CreateVolume CutVolume ResizeVolume DeleteVolume Attach " +
-		"Detach SetVolumePolicy DiffSnapshots RunBackupJob RenewCredential "
-	nodeRights  = "nbd GetVolume Watch ListEvents RegisterConsumer GetAttachment SetFormat RenewCredential "
+		"CutGroup Detach SetVolumePolicy DiffSnapshots RunBackupJob RenewCredential "
+	nodeRights  = "nbd GetVolume Watch ListEvents RegisterConsumer GetAttachment SetFormat ReportFlush RenewCredential "
 	adminRights = readerRights + controllerRights + nodeRights + "ScrubVolume MoveVolume DeclareLost RemoveNode Cordon Drain AddDisk " +
 		"RemoveDisk SetDisk ConfigureRebalance ConfigureTLS RotateCA CreateJoinToken RevokeJoinTokens IssueCredential RevokeCredential " +
 		"RevertVolume UpdateLoad ExportMetadata AcceptLoss"
 	serverRights = readerRights + "nbd relay raft replica ConfigureTLS Enroll RegisterNode ReportDisks ReportEvent ReportFull ReportScrub GetPrimary " +
 		"Grant Resign PlaceRuns ReplaceDisk ReserveCopy Propose HandOver ChangeDisk GetProgress Locate GetServerTLS " +
-		"DiffImages ListImages ReportStamps"
+		"DiffImages ListImages ReportStamps MeetGroup"
 )
 
 // B165: every port and RPC refuses every client without the right to it, and says why.
