@@ -196,6 +196,9 @@ func (l *list) Invoke(ctx context.Context, method string, args, reply any, opts 
 			return err
 		}
 		failed.note(s, err)
+		if errors.Is(ctx.Err(), context.DeadlineExceeded) {
+			l.pass(at) // the server may be dead, which its connection shows only after 13 s
+		}
 		if !retryable(err, kind) || failed.refusal != nil && failed.shutOut >= refusalRounds*len(l.servers) {
 			return failed.cause(err)
 		}
