@@ -32,7 +32,7 @@ func (n Node) Describe(ctx context.Context, id block.VolumeID) (node.Volume, err
 		return node.Volume{}, err
 	}
 	for _, a := range r.GetAttachments() {
-		if a.GetNode() != n.Name {
+		if a.GetNode() != n.Name || a.GetNfsClient() {
 			continue
 		}
 		if a.GetRevoking() { // listed until the primary confirms the detach, but not usable
@@ -51,7 +51,7 @@ func (n Node) Describe(ctx context.Context, id block.VolumeID) (node.Volume, err
 // HasOtherAttachment reports whether a volume has an attachment besides own, even a revoking one.
 func (n Node) HasOtherAttachment(ctx context.Context, id block.VolumeID, own block.AttachmentID) (bool, error) {
 	r, err := n.API.GetVolume(ctx, &metapb.GetVolumeRequest{Volume: byID(id)})
-	return slices.ContainsFunc(r.GetAttachments(), func(a *metapb.Attachment) bool { return a.GetId() != own.String() }), err
+	return slices.ContainsFunc(r.GetAttachments(), func(a *metapb.Attachment) bool { return a.GetId() != own.String() && !a.GetNfsClient() }), err
 }
 
 // formatFrom treats a state from a newer release as done, so that the volume is never formatted.

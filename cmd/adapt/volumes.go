@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"math"
+	"slices"
 	"time"
 
 	"github.com/gabion-storage/gabion/csi/controller"
@@ -160,6 +161,18 @@ func (v Volumes) Attach(ctx context.Context, id block.VolumeID, node string, t c
 	return attachmentID(r.GetAttachment())
 }
 
+// Share implements controller.Sharer.
+func (v Volumes) Share(ctx context.Context, id block.VolumeID, node string, readOnly bool) (block.AttachmentID, error) {
+	c, err := v.API.ShareVolume(ctx, &metapb.ShareVolumeRequest{VolumeId: id.String(), Node: node, ReadOnly: readOnly})
+	if errors.Is(err, block.ErrUnsupported) {
+		err = fmt.Errorf("%w: the leader's release has no shared file systems: upgrade all servers", block.ErrUnavailable)
+	}
+	if err != nil {
+		return block.AttachmentID{}, err
+	}
+	return attachmentID(&metapb.Attachment{Id: c.GetId()})
+}
+
 // Detach implements controller.VolumeService.
 func (v Volumes) Detach(ctx context.Context, id block.VolumeID, node string) error {
 	_, err := v.API.Detach(ctx, &metapb.DetachRequest{Volume: byID(id), Node: node})
@@ -227,7 +240,7 @@ func attachmentID(a *metapb.Attachment) (block.AttachmentID, error) {
 // nodesOf returns the nodes that the volume is attached to, including those still detaching.
 func nodesOf(list []*metapb.Attachment, volume string) (nodes []string) {
 	for _, a := range list {
-		if a.GetVolumeId() == volume {
+		if a.GetVolumeId() == volume && !slices.Contains(nodes, a.GetNode()) { // an exporter is listed twice
 			nodes = append(nodes, a.GetNode())
 		}
 	}

@@ -13,11 +13,12 @@ import (
 type mode struct {
 	single bool // one node at a time
 	reads  bool // no node writes
-	shared bool // a node writes while others use the volume, which would corrupt ext4 and XFS
+	shared bool // a node writes while others use the volume
 	sole   bool // with shared: only one node writes
+	nfs    bool // with shared: they use a file system, which only one node can mount directly
 }
 
-// modes are the supported access modes. The shared ones are for raw volumes only.
+// modes are the supported access modes.
 var modes = map[csispec.VolumeCapability_AccessMode_Mode]mode{
 	csispec.VolumeCapability_AccessMode_SINGLE_NODE_WRITER:        {single: true},
 	csispec.VolumeCapability_AccessMode_SINGLE_NODE_SINGLE_WRITER: {single: true},
@@ -35,7 +36,20 @@ const defaultFSType = "ext4"
 
 // supported returns the mode of a capability, or ErrInvalid with the supported alternatives.
 // Create, Publish and Validate all use it, so they agree.
-func supported(c *csispec.VolumeCapability) (mode, error) {
+func (c *Controller) supported(capability *csispec.VolumeCapability) (mode, error) {
+	m, err := modeOf(capability)
+	switch wanted := capability.GetAccessMode().GetMode(); {
+	case err != nil, !m.nfs:
+	case m.sole:
+		err = fmt.Errorf("%w: access mode %s needs a raw block volume (volumeMode: Block)", block.ErrInvalid, wanted)
+	case c.Sharer == nil:
+		err = fmt.Errorf("%w: access mode %s needs a raw block volume (ReadWriteMany with volumeMode: Block), because shared file systems are off: "+
+			"set the chart value nfs.enabled, or start the driver with --nfs", block.ErrInvalid, wanted)
+	}
+	return m, err
+}
+
+func modeOf(c *csispec.VolumeCapability) (mode, error) {
 	if c == nil {
 		return mode{}, fmt.Errorf("%w: the request has no volume capability", block.ErrInvalid)
 	}
@@ -53,23 +67,20 @@ func supported(c *csispec.VolumeCapability) (mode, error) {
 	}
 	wanted := c.GetAccessMode().GetMode()
 	m, ok := modes[wanted]
-	switch {
-	case !ok:
+	if !ok {
 		return mode{}, fmt.Errorf("%w: access mode %s is unknown to this driver", block.ErrInvalid, wanted)
-	case m.shared && c.GetBlock() == nil:
-		return mode{}, fmt.Errorf("%w: access mode %s needs a raw block volume (ReadWriteMany with volumeMode: Block): a file system can be written from one node at a time (ReadWriteOnce, ReadWriteOncePod) or read from several (ReadOnlyMany)",
-			block.ErrInvalid, wanted)
 	}
+	m.nfs = m.shared && c.GetMount() != nil
 	return m, nil
 }
 
 // allSupported checks that the list is not empty and that each capability is supported.
-func allSupported(list []*csispec.VolumeCapability) error {
+func (c *Controller) allSupported(list []*csispec.VolumeCapability) error {
 	if len(list) == 0 {
 		return fmt.Errorf("%w: the request names no volume capability", block.ErrInvalid)
 	}
-	for _, c := range list {
-		if _, err := supported(c); err != nil {
+	for _, capability := range list {
+		if _, err := c.supported(capability); err != nil {
 			return err
 		}
 	}

@@ -12,7 +12,7 @@ import (
 
 // CreateVolume implements the Controller service. It is idempotent by name.
 func (c *Controller) CreateVolume(ctx context.Context, in *csispec.CreateVolumeRequest) (*csispec.CreateVolumeResponse, error) {
-	wish, sizes, p, err := wishOf(in)
+	wish, sizes, p, err := c.wishOf(in)
 	if err != nil {
 		return nil, err
 	}
@@ -52,7 +52,7 @@ func (c *Controller) CreateVolume(ctx context.Context, in *csispec.CreateVolumeR
 }
 
 // wishOf parses and validates a request without calling the metadata service.
-func wishOf(in *csispec.CreateVolumeRequest) (w Wish, s span, p parameters, err error) {
+func (c *Controller) wishOf(in *csispec.CreateVolumeRequest) (w Wish, s span, p parameters, err error) {
 	if in.GetName() == "" {
 		return w, s, p, fmt.Errorf("%w: the request names no volume: name is empty", block.ErrInvalid)
 	}
@@ -60,7 +60,7 @@ func wishOf(in *csispec.CreateVolumeRequest) (w Wish, s span, p parameters, err 
 	if p, err = parse(in.GetParameters(), in.GetMutableParameters()); err != nil {
 		return w, s, p, err
 	}
-	if err := allSupported(in.GetVolumeCapabilities()); err != nil {
+	if err := c.allSupported(in.GetVolumeCapabilities()); err != nil {
 		return w, s, p, err
 	}
 	if err := p.agree(in.GetVolumeCapabilities()); err != nil {
@@ -119,7 +119,7 @@ func (c *Controller) ControllerExpandVolume(ctx context.Context, in *csispec.Con
 		return nil, fmt.Errorf("%w: the request has no capacity range", block.ErrInvalid)
 	}
 	if in.GetVolumeCapability() != nil {
-		if _, err := supported(in.GetVolumeCapability()); err != nil {
+		if _, err := c.supported(in.GetVolumeCapability()); err != nil {
 			return nil, err
 		}
 	}

@@ -151,7 +151,7 @@ func TestCreateRefusals(t *testing.T) {
 			r.Parameters = map[string]string{driver.FSTypeKey: "ext4"}
 		},
 		"is empty": func(r *csispec.CreateVolumeRequest) { r.AccessibilityRequirements = topology([]string{""}, nil) },
-		"one node at a time": func(r *csispec.CreateVolumeRequest) {
+		"nfs.enabled": func(r *csispec.CreateVolumeRequest) {
 			r.VolumeCapabilities = append(r.VolumeCapabilities, mounted("", csispec.VolumeCapability_AccessMode_MULTI_NODE_MULTI_WRITER))
 		},
 	} {

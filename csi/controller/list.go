@@ -117,7 +117,7 @@ func (c *Controller) GetCapacity(ctx context.Context, in *csispec.GetCapacityReq
 	if err != nil && !c.LenientCapacity {
 		return nil, err
 	}
-	if len(in.GetVolumeCapabilities()) > 0 && allSupported(in.GetVolumeCapabilities()) != nil {
+	if len(in.GetVolumeCapabilities()) > 0 && c.allSupported(in.GetVolumeCapabilities()) != nil {
 		// No volume can have these capabilities.
 		return &csispec.GetCapacityResponse{MaximumVolumeSize: wrapperspb.Int64(0)}, nil
 	}

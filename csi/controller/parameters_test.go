@@ -122,7 +122,7 @@ func TestMutableParametersTakePrecedence(t *testing.T) {
 
 // external-provisioner copies fsType into the capability as the user typed it.
 func TestFSTypeAsTyped(t *testing.T) {
-	w, _, _, err := wishOf(&csispec.CreateVolumeRequest{
+	w, _, _, err := new(Controller).wishOf(&csispec.CreateVolumeRequest{
 		Name: "v", VolumeCapabilities: caps(mounted("XFS ", writer)), Parameters: map[string]string{"fsType": "XFS "},
 		CapacityRange: &csispec.CapacityRange{RequiredBytes: 1},
 	})

@@ -18,7 +18,7 @@ func (c *Controller) ControllerPublishVolume(ctx context.Context, in *csispec.Co
 	if in.GetNodeId() == "" {
 		return nil, fmt.Errorf("%w: the request names no node: node_id is empty", block.ErrInvalid)
 	}
-	mode, err := supported(in.GetVolumeCapability())
+	mode, err := c.supported(in.GetVolumeCapability())
 	if err != nil {
 		return nil, err
 	}
@@ -31,12 +31,17 @@ func (c *Controller) ControllerPublishVolume(ctx context.Context, in *csispec.Co
 	}
 	terms := Terms{ReadOnly: in.GetReadonly() || mode.reads, Alone: mode.single, Shared: mode.shared}
 	terms.SoleWriter = mode.sole && !terms.ReadOnly
-	attachment, err := c.volumes.Attach(ctx, v.ID, in.GetNodeId(), terms)
+	var attachment block.AttachmentID
+	if mode.nfs {
+		attachment, err = c.Sharer.Share(ctx, v.ID, in.GetNodeId(), terms.ReadOnly)
+	} else {
+		attachment, err = c.volumes.Attach(ctx, v.ID, in.GetNodeId(), terms)
+	}
 	if err != nil {
 		return nil, err
 	}
 	published := map[string]string{driver.AttachmentKey: attachment.String()}
-	if in.GetVolumeContext()[kms.KeyID] != "" {
+	if in.GetVolumeContext()[kms.KeyID] != "" && !mode.nfs {
 		published[driver.AttachmentKey] = kms.AttachmentPrefix + attachment.String()
 	}
 	if terms.Shared {
@@ -62,13 +67,13 @@ func (c *Controller) ControllerUnpublishVolume(ctx context.Context, in *csispec.
 // ValidateVolumeCapabilities implements the Controller service.
 func (c *Controller) ValidateVolumeCapabilities(ctx context.Context, in *csispec.ValidateVolumeCapabilitiesRequest) (*csispec.ValidateVolumeCapabilitiesResponse, error) {
 	if len(in.GetVolumeCapabilities()) == 0 {
-		return nil, allSupported(nil)
+		return nil, c.allSupported(nil)
 	}
 	v, err := c.find(ctx, volume, in.GetVolumeId())
 	if err != nil {
 		return nil, err
 	}
-	if err := valid(v, in); err != nil {
+	if err := c.valid(v, in); err != nil {
 		return &csispec.ValidateVolumeCapabilitiesResponse{Message: err.Error()}, nil
 	}
 	return &csispec.ValidateVolumeCapabilitiesResponse{Confirmed: &csispec.ValidateVolumeCapabilitiesResponse_Confirmed{
@@ -78,8 +83,8 @@ func (c *Controller) ValidateVolumeCapabilities(ctx context.Context, in *csispec
 }
 
 // valid returns an error if the volume does not match the request.
-func valid(v Volume, in *csispec.ValidateVolumeCapabilitiesRequest) error {
-	if err := allSupported(in.GetVolumeCapabilities()); err != nil {
+func (c *Controller) valid(v Volume, in *csispec.ValidateVolumeCapabilitiesRequest) error {
+	if err := c.allSupported(in.GetVolumeCapabilities()); err != nil {
 		return err
 	}
 	s, err := combine(in.GetParameters(), in.GetMutableParameters())

@@ -178,7 +178,7 @@ func TestValidate(t *testing.T) {
 		"replicas is 1, not 2":  {VolumeCapabilities: good, Parameters: map[string]string{"replicas": "2"}},
 		"is unknown":            {VolumeCapabilities: good, Parameters: map[string]string{"x": "2"}},
 		"capability names xfs":  {VolumeCapabilities: good, Parameters: map[string]string{driver.FSTypeKey: "ext4"}},
-		"written from one node": {VolumeCapabilities: append(good, mounted("", csispec.VolumeCapability_AccessMode_MULTI_NODE_MULTI_WRITER))},
+		"nfs.enabled": {VolumeCapabilities: append(good, mounted("", csispec.VolumeCapability_AccessMode_MULTI_NODE_MULTI_WRITER))},
 		"unlimited, not 100":    {VolumeCapabilities: good, MutableParameters: map[string]string{"iops": "100"}},
 	} {
 		in.VolumeId = v.GetVolumeId()

@@ -52,6 +52,12 @@ type CloneMover interface {
 	MovesClones()
 }
 
+// Sharer publishes a volume's file system to nodes that mount it with NFS.
+type Sharer interface {
+	// Share is like VolumeService.Attach, and Detach ends it too.
+	Share(ctx context.Context, id block.VolumeID, node string, readOnly bool) (block.AttachmentID, error)
+}
+
 // Wish is a request to create a volume.
 type Wish struct {
 	Name   string

@@ -168,7 +168,7 @@ func parseCapability(c *csispec.VolumeCapability, wished string) (a access, err 
 		a.readOnly = true
 	case csispec.VolumeCapability_AccessMode_MULTI_NODE_SINGLE_WRITER, csispec.VolumeCapability_AccessMode_MULTI_NODE_MULTI_WRITER:
 		if c.GetMount() != nil {
-			return a, fmt.Errorf("%w: access mode %s needs a raw block volume (volumeMode: Block): only one node can write to a file system", block.ErrInvalid, mode)
+			return a, fmt.Errorf("%w: access mode %s needs a raw block volume (volumeMode: Block), or a node plugin with --nfs", block.ErrInvalid, mode)
 		}
 	default:
 		return a, fmt.Errorf("%w: access mode %s is unknown to this driver", block.ErrInvalid, mode)

@@ -37,6 +37,9 @@ func AndMore(list string, omitted int) string {
 	return fmt.Sprintf("%s and %d more", list, omitted)
 }
 
+// Truncate returns at most limit bytes of s, as valid UTF-8.
+func Truncate(s string, limit int) string { return strings.ToValidUTF8(s[:min(len(s), limit)], "") }
+
 // Quote returns a name unchanged if it is a single printable word, otherwise quoted and escaped.
 func Quote(name string) string {
 	q := strconv.Quote(name)

@@ -91,7 +91,8 @@ type (
 		ID        string    `json:"id"`
 		Node      string    `json:"node"`
 		ReadOnly  bool      `json:"read_only"`
-		Shared    bool      `json:"shared,omitempty"` // other consumers may write too
+		Shared    bool      `json:"shared,omitempty"`     // other consumers may write too
+		NFSClient bool      `json:"nfs_client,omitempty"` // it mounts the file system that the attached node exports
 		Detaching bool      `json:"detaching,omitempty"`
 		CreatedAt time.Time `json:"created_at,omitzero"`
 	}
@@ -244,5 +245,5 @@ func loadOf(v *metapb.Volume) *Load {
 
 // AttachmentOf converts an attachment, without its token.
 func AttachmentOf(t *metapb.Attachment) Attachment {
-	return Attachment{t.GetId(), t.GetNode(), t.GetReadOnly(), t.GetShared(), t.GetRevoking(), Time(t.GetCreatedAt())}
+	return Attachment{t.GetId(), t.GetNode(), t.GetReadOnly(), t.GetShared(), t.GetNfsClient(), t.GetRevoking(), Time(t.GetCreatedAt())}
 }

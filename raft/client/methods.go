@@ -33,6 +33,9 @@ var kinds = map[string]kind{
 	metapb.Metadata_CutGroup_FullMethodName:           keyed,
 	metapb.Metadata_MeetGroup_FullMethodName:          keyed, // a repeated call can only fail an attempt
 	metapb.Metadata_ReportFlush_FullMethodName:        keyed,
+	metapb.Metadata_ShareVolume_FullMethodName:        keyed,
+	metapb.Metadata_ReportShares_FullMethodName:       keyed,
+	metapb.Metadata_RecordOwners_FullMethodName:       keyed,
 	metapb.Metadata_GetVolume_FullMethodName:          reads,
 	metapb.Metadata_ListVolumes_FullMethodName:        reads,
 	metapb.Metadata_ResizeVolume_FullMethodName:       keyed,

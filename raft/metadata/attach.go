@@ -19,14 +19,18 @@ func (d *draft) attachVolume(c *metapb.AttachVolume) (*metapb.Attachment, error)
 	if c.Attachment == nil {
 		return nil, fmt.Errorf("%w: the command has no attachment", block.ErrInvalid)
 	}
-	a := proto.CloneOf(c.Attachment)
-	if err := checkAttachment(a); err != nil {
+	v, err := d.find(c.Attachment.VolumeId)
+	if err = cmp.Or(checkAttachment(c.Attachment), err); err != nil {
 		return nil, err
 	}
-	v, err := d.find(a.VolumeId)
-	if err != nil {
+	if err := v.unshared(); err != nil {
 		return nil, err
 	}
+	return d.attach(v, proto.CloneOf(c.Attachment), c.Version)
+}
+
+// attach adds an attachment, which it may modify, or returns the node's existing one.
+func (d *draft) attach(v *volume, a *metapb.Attachment, version uint64) (*metapb.Attachment, error) {
 	if err := cmp.Or(v.finished(), v.admits(a.Node)); err != nil {
 		return nil, err
 	}
@@ -35,7 +39,7 @@ func (d *draft) attachVolume(c *metapb.AttachVolume) (*metapb.Attachment, error)
 	}
 	a.Foreign = a.Foreign || v.sharedWithoutFormat(a)
 	if has := v.attachedTo(a.Node); has != nil {
-		return d.attachAgain(v, has, a, c.Version)
+		return d.attachAgain(v, has, a, version)
 	}
 	if err := cmp.Or(d.mayShare(v, a), v.mayAddWriter(a)); err != nil {
 		return nil, err
@@ -43,7 +47,7 @@ func (d *draft) attachVolume(c *metapb.AttachVolume) (*metapb.Attachment, error)
 	if err := d.mayTakeMore(a.Node); err != nil {
 		return nil, fmt.Errorf("volume %q: %w", v.Name, err)
 	}
-	if err := v.seenAt(c.Version); err != nil {
+	if err := v.seenAt(version); err != nil {
 		return nil, err
 	}
 	digest := sha256.Sum256(a.Token)
@@ -141,6 +145,9 @@ func (d *draft) countAttachment(node string, more int) {
 
 // nodesOf names the nodes of attachments, of which there is at least one.
 func nodesOf(list []*metapb.Attachment) string {
+	if list[0].NfsClient { // the exporter is one of the clients
+		list = slices.DeleteFunc(slices.Clone(list), func(a *metapb.Attachment) bool { return !a.NfsClient })
+	}
 	if len(list) == 1 {
 		return fmt.Sprintf("node %q", list[0].Node)
 	}
@@ -161,6 +168,9 @@ func checkAttachment(a *metapb.Attachment) error {
 	}
 	if n := len(a.Token); n < minToken || n > maxToken {
 		return fmt.Errorf("%w: the token of attachment %s has %d bytes; it must have %d to %d", block.ErrInvalid, a.Id, n, minToken, maxToken)
+	}
+	if a.NfsClient {
+		return fmt.Errorf("%w: attachment %s is marked as an NFS client", block.ErrInvalid, a.Id)
 	}
 	return checkSharingFlags(a)
 }
@@ -183,18 +193,25 @@ func (d *draft) detachVolume(c *metapb.DetachVolume) (*metapb.Attachment, error)
 	if !ok {
 		return nil, nil
 	}
-	i := v.attachment(c.AttachmentId)
-	if i < 0 {
-		return nil, nil
+	if i := v.attachment(c.AttachmentId); i >= 0 {
+		return d.revokeAttachment(v, i), nil
 	}
+	if v.Share.Client(c.AttachmentId) != nil {
+		d.detachClient(v, c.AttachmentId)
+	}
+	return nil, nil
+}
+
+// revokeAttachment returns attachment i as revoking, or nil if no primary has to confirm its end.
+func (d *draft) revokeAttachment(v *volume, i int) *metapb.Attachment {
 	old := v.attachments[i]
 	if old.Revoking {
-		return old, nil
+		return old
 	}
 	next := v.changed()
 	if v.unserved() {
 		d.detach(next, i)
-		return nil, nil
+		return nil
 	}
 	a := proto.CloneOf(old)
 	a.Revoking = true
@@ -202,7 +219,7 @@ func (d *draft) detachVolume(c *metapb.DetachVolume) (*metapb.Attachment, error)
 	next.attachments[i] = a
 	d.store(next)
 	d.emitVolume(DetachRequested, next, a.Node, "volume %q is being detached from node %q", v.Name, a.Node)
-	return a, nil
+	return a
 }
 
 // attachment returns the index of an attachment id, or -1.
@@ -215,8 +232,9 @@ func (d *draft) detach(v *volume, i int) {
 	node := v.attachments[i].Node
 	v.attachments = slices.Delete(slices.Clone(v.attachments), i, i+1)
 	d.countAttachment(node, -1)
-	d.store(v)
 	d.emitVolume(Detached, v, node, "volume %q was detached from node %q", v.Name, node)
+	d.removeClients(v, (*metapb.ShareClient).GetRevoking) // no exporter is left to cut them off
+	d.store(v)
 }
 
 // WithoutToken is a copy of an attachment that carries the digest only.

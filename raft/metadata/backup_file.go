@@ -57,9 +57,10 @@ func EncodeBackup(w io.Writer, h BackupHeader, v *View) error {
 func withoutTokens(v *View) *View {
 	stripped := *v
 	for id, vol := range entries(v.volumes) {
-		if len(vol.attachments) > 0 {
+		if len(vol.users()) > 0 {
 			detached := *vol
 			detached.attachments = nil
+			detached.dropShare()
 			stripped.volumes = stripped.volumes.Set(id, &detached)
 		}
 	}

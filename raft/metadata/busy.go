@@ -6,10 +6,10 @@ import (
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
-// busy reports whether a volume is in one of the passing states that the leader's loops look for.
+// busy reports whether a volume is in one of the states that the leader's loops look for.
 // It must depend on nothing but the volume, because only store updates the index.
 func (v *volume) busy() bool {
-	return v.move != nil || v.pending() || v.Loading() || v.Integrity.GetRunning() != nil || v.awaitsWriteThrough() ||
+	return v.move != nil || v.Share != nil || v.pending() || v.Loading() || v.Integrity.GetRunning() != nil || v.awaitsWriteThrough() ||
 		slices.ContainsFunc(v.members, func(m *metapb.Member) bool { return isOut(m) || m.MovedGeneration > 0 })
 }
 

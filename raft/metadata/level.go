@@ -56,7 +56,7 @@ const (
 	// LevelHistory adds the archive of older events, and the outages of nodes.
 	LevelHistory = LevelFileSizes
 	// LevelHealth adds the detection of servers and disks that work only in part, standbys,
-	// locality, and flushed and group snapshots.
+	// locality, flushed and group snapshots, and shared file systems.
 	LevelHealth = 10
 )
 
@@ -175,6 +175,7 @@ var features = []feature{
 	{LevelHealth, "changing the overcommit ratio", func(c *metapb.Command) bool { return c.GetSetOvercommit() != nil }},
 	{LevelHealth, "locality", usesLocality},
 	{LevelHealth, "group snapshots", usesGroups},
+	{LevelHealth, "shared file systems", func(c *metapb.Command) bool { return c.GetShare() != nil }},
 	{LevelHealth, "flushed snapshots", func(c *metapb.Command) bool {
 		return c.GetCreateVolume().GetFlush() != nil || c.GetSchedule().GetBegin().GetFlush() != nil
 	}},

@@ -79,7 +79,7 @@ func (d *draft) close(v *volume, recorded bool) *volume {
 	for _, a := range v.attachments {
 		d.countAttachment(a.Node, -1)
 	}
-	next.attachments, next.move, next.Cuts = nil, nil, nil
+	next.attachments, next.Share, next.move, next.Cuts = nil, nil, nil, nil
 	next.suspendLoad()
 	next.suspendRetention()
 	if v.pending() { // the disks may hold members of different attempts

@@ -80,8 +80,8 @@ func (d *draft) mayRevert(v, snapshot *volume) error {
 	case !snapshot.Snapshot || snapshot.Source.VolumeId != v.Id:
 		return fmt.Errorf("%w: %q is not a snapshot of volume %q: `gabion snapshot list --volume %s` shows those",
 			block.ErrInvalid, snapshot.Name, v.Name, v.Name)
-	case len(v.attachments) > 0:
-		return fmt.Errorf("%w: volume %q is attached to %s: detach it first", block.ErrInUse, v.Name, nodesOf(v.attachments))
+	case len(v.users()) > 0:
+		return fmt.Errorf("%w: volume %q is attached to %s: detach it first", block.ErrInUse, v.Name, nodesOf(v.users()))
 	}
 	return cmp.Or(v.recovered(), v.loaded(), snapshot.finished(), d.checkNoPendingClones(v, block.ErrUnavailable), d.checkClonable(snapshot, d.at))
 }

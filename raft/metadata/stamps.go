@@ -30,6 +30,7 @@ func (v *View) AtLevel9() *View {
 		plain := *vol
 		plain.dropLocality()
 		plain.dropGroupFields()
+		plain.dropShare()
 		for _, m := range vol.members {
 			m = proto.CloneOf(m)
 			m.Stamp, m.RolledBack = 0, false

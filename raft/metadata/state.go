@@ -38,7 +38,7 @@ type Result struct {
 	// SetPolicy, SetFormat, DeclareLost, StartScrub and all fenced commands), *metapb.Attachment
 	// (AttachVolume, with its token; DetachVolume, while revoking), *metapb.Grant,
 	// *metapb.RebalanceSettings, *metapb.Node (CordonNode), *metapb.Disk (SetDiskType),
-	// *metapb.CutGroupResponse (CreateGroup), or nil.
+	// *metapb.CutGroupResponse (CreateGroup), *metapb.ShareClient (a share's add), or nil.
 	Value proto.Message
 	// Events are the events that the command emitted, in order. The View has them too.
 	Events []*metapb.Event
@@ -141,6 +141,8 @@ func (d *draft) apply(c *metapb.Command) (proto.Message, error) {
 		return result(d.attachVolume(k.AttachVolume))
 	case *metapb.Command_DetachVolume:
 		return result(d.detachVolume(k.DetachVolume))
+	case *metapb.Command_Share:
+		return result(d.applyShare(k.Share))
 	case *metapb.Command_GrantPrimary:
 		return result(d.grantPrimary(k.GrantPrimary))
 	case *metapb.Command_PinPrimary:

@@ -210,11 +210,11 @@ func (d *draft) deleteVolume(c *metapb.DeleteVolume) error {
 
 // deleteOne deletes a volume that is not in use. Unless version is 0, the volume must have it.
 func (d *draft) deleteOne(v *volume, version uint64) error {
-	held := v.attachments
+	held := v.users()
 	// Attachments being revoked do not block deletion: the replica needed to confirm the detach may
 	// be lost.
 	if d.at >= LevelLosses {
-		held = slices.DeleteFunc(slices.Clone(held), (*metapb.Attachment).GetRevoking)
+		held = slices.DeleteFunc(held, (*metapb.Attachment).GetRevoking)
 	}
 	if len(held) > 0 && !v.Loading() { // nor does a loader, which may have been killed
 		return fmt.Errorf("%w: volume %q is attached to %s: detach it first", block.ErrInUse, v.Name, nodesOf(held))

@@ -74,7 +74,7 @@ func (x MarkDisks_Mark) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use MarkDisks_Mark.Descriptor instead.
 func (MarkDisks_Mark) EnumDescriptor() ([]byte, []int) {
-	return file_command_proto_rawDescGZIP(), []int{16, 0}
+	return file_command_proto_rawDescGZIP(), []int{17, 0}
 }
 
 type Command struct {
@@ -122,6 +122,7 @@ type Command struct {
 	//	*Command_ReportStamps
 	//	*Command_SetOvercommit
 	//	*Command_CreateGroup
+	//	*Command_Share
 	Kind          isCommand_Kind `protobuf_oneof:"kind"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -527,6 +528,15 @@ func (x *Command) GetCreateGroup() *CreateGroup {
 	return nil
 }
 
+func (x *Command) GetShare() *ShareCommand {
+	if x != nil {
+		if x, ok := x.Kind.(*Command_Share); ok {
+			return x.Share
+		}
+	}
+	return nil
+}
+
 type isCommand_Kind interface {
 	isCommand_Kind()
 }
@@ -683,6 +693,10 @@ type Command_CreateGroup struct {
 	CreateGroup *CreateGroup `protobuf:"bytes,52,opt,name=create_group,json=createGroup,proto3,oneof"`
 }
 
+type Command_Share struct {
+	Share *ShareCommand `protobuf:"bytes,53,opt,name=share,proto3,oneof"`
+}
+
 func (*Command_InitCluster) isCommand_Kind() {}
 
 func (*Command_PutNode) isCommand_Kind() {}
@@ -758,6 +772,8 @@ func (*Command_ReportStamps) isCommand_Kind() {}
 func (*Command_SetOvercommit) isCommand_Kind() {}
 
 func (*Command_CreateGroup) isCommand_Kind() {}
+
+func (*Command_Share) isCommand_Kind() {}
 
 type InitCluster struct {
 	state           protoimpl.MessageState `protogen:"open.v1"`
@@ -1341,6 +1357,153 @@ func (x *DetachVolume) GetAttachmentId() string {
 	return ""
 }
 
+// Changes the clients of a shared file system. DetachVolume starts to remove one. Since level 10.
+type ShareCommand struct {
+	state    protoimpl.MessageState `protogen:"open.v1"`
+	VolumeId string                 `protobuf:"bytes,1,opt,name=volume_id,json=volumeId,proto3" json:"volume_id,omitempty"`
+	Version  uint64                 `protobuf:"varint,2,opt,name=version,proto3" json:"version,omitempty"` // for add, as in AttachVolume
+	// Types that are valid to be assigned to Kind:
+	//
+	//	*ShareCommand_Add
+	//	*ShareCommand_Locate
+	//	*ShareCommand_Export
+	//	*ShareCommand_Owners
+	//	*ShareCommand_Remove
+	Kind          isShareCommand_Kind `protobuf_oneof:"kind"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ShareCommand) Reset() {
+	*x = ShareCommand{}
+	mi := &file_command_proto_msgTypes[10]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ShareCommand) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ShareCommand) ProtoMessage() {}
+
+func (x *ShareCommand) ProtoReflect() protoreflect.Message {
+	mi := &file_command_proto_msgTypes[10]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ShareCommand.ProtoReflect.Descriptor instead.
+func (*ShareCommand) Descriptor() ([]byte, []int) {
+	return file_command_proto_rawDescGZIP(), []int{10}
+}
+
+func (x *ShareCommand) GetVolumeId() string {
+	if x != nil {
+		return x.VolumeId
+	}
+	return ""
+}
+
+func (x *ShareCommand) GetVersion() uint64 {
+	if x != nil {
+		return x.Version
+	}
+	return 0
+}
+
+func (x *ShareCommand) GetKind() isShareCommand_Kind {
+	if x != nil {
+		return x.Kind
+	}
+	return nil
+}
+
+func (x *ShareCommand) GetAdd() *ShareClient {
+	if x != nil {
+		if x, ok := x.Kind.(*ShareCommand_Add); ok {
+			return x.Add
+		}
+	}
+	return nil
+}
+
+func (x *ShareCommand) GetLocate() *ShareClient {
+	if x != nil {
+		if x, ok := x.Kind.(*ShareCommand_Locate); ok {
+			return x.Locate
+		}
+	}
+	return nil
+}
+
+func (x *ShareCommand) GetExport() *Attachment {
+	if x != nil {
+		if x, ok := x.Kind.(*ShareCommand_Export); ok {
+			return x.Export
+		}
+	}
+	return nil
+}
+
+func (x *ShareCommand) GetOwners() *RecordOwnersRequest {
+	if x != nil {
+		if x, ok := x.Kind.(*ShareCommand_Owners); ok {
+			return x.Owners
+		}
+	}
+	return nil
+}
+
+func (x *ShareCommand) GetRemove() string {
+	if x != nil {
+		if x, ok := x.Kind.(*ShareCommand_Remove); ok {
+			return x.Remove
+		}
+	}
+	return ""
+}
+
+type isShareCommand_Kind interface {
+	isShareCommand_Kind()
+}
+
+type ShareCommand_Add struct {
+	Add *ShareClient `protobuf:"bytes,3,opt,name=add,proto3,oneof"` // with id, node and read_only
+}
+
+type ShareCommand_Locate struct {
+	Locate *ShareClient `protobuf:"bytes,4,opt,name=locate,proto3,oneof"` // with id, address and key
+}
+
+type ShareCommand_Export struct {
+	Export *Attachment `protobuf:"bytes,5,opt,name=export,proto3,oneof"` // with id, node and token
+}
+
+type ShareCommand_Owners struct {
+	Owners *RecordOwnersRequest `protobuf:"bytes,6,opt,name=owners,proto3,oneof"`
+}
+
+type ShareCommand_Remove struct {
+	Remove string `protobuf:"bytes,7,opt,name=remove,proto3,oneof"` // the id of a revoking client that the exporter has cut off
+}
+
+func (*ShareCommand_Add) isShareCommand_Kind() {}
+
+func (*ShareCommand_Locate) isShareCommand_Kind() {}
+
+func (*ShareCommand_Export) isShareCommand_Kind() {}
+
+func (*ShareCommand_Owners) isShareCommand_Kind() {}
+
+func (*ShareCommand_Remove) isShareCommand_Kind() {}
+
 type GrantPrimary struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	VolumeId string                 `protobuf:"bytes,1,opt,name=volume_id,json=volumeId,proto3" json:"volume_id,omitempty"`
@@ -1356,7 +1519,7 @@ type GrantPrimary struct {
 
 func (x *GrantPrimary) Reset() {
 	*x = GrantPrimary{}
-	mi := &file_command_proto_msgTypes[10]
+	mi := &file_command_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1368,7 +1531,7 @@ func (x *GrantPrimary) String() string {
 func (*GrantPrimary) ProtoMessage() {}
 
 func (x *GrantPrimary) ProtoReflect() protoreflect.Message {
-	mi := &file_command_proto_msgTypes[10]
+	mi := &file_command_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1381,7 +1544,7 @@ func (x *GrantPrimary) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GrantPrimary.ProtoReflect.Descriptor instead.
 func (*GrantPrimary) Descriptor() ([]byte, []int) {
-	return file_command_proto_rawDescGZIP(), []int{10}
+	return file_command_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *GrantPrimary) GetVolumeId() string {
@@ -1442,7 +1605,7 @@ type FencedCommand struct {
 
 func (x *FencedCommand) Reset() {
 	*x = FencedCommand{}
-	mi := &file_command_proto_msgTypes[11]
+	mi := &file_command_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1454,7 +1617,7 @@ func (x *FencedCommand) String() string {
 func (*FencedCommand) ProtoMessage() {}
 
 func (x *FencedCommand) ProtoReflect() protoreflect.Message {
-	mi := &file_command_proto_msgTypes[11]
+	mi := &file_command_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1467,7 +1630,7 @@ func (x *FencedCommand) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FencedCommand.ProtoReflect.Descriptor instead.
 func (*FencedCommand) Descriptor() ([]byte, []int) {
-	return file_command_proto_rawDescGZIP(), []int{11}
+	return file_command_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *FencedCommand) GetFence() *Fence {
@@ -1664,7 +1827,7 @@ type SetFormat struct {
 
 func (x *SetFormat) Reset() {
 	*x = SetFormat{}
-	mi := &file_command_proto_msgTypes[12]
+	mi := &file_command_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1676,7 +1839,7 @@ func (x *SetFormat) String() string {
 func (*SetFormat) ProtoMessage() {}
 
 func (x *SetFormat) ProtoReflect() protoreflect.Message {
-	mi := &file_command_proto_msgTypes[12]
+	mi := &file_command_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1689,7 +1852,7 @@ func (x *SetFormat) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetFormat.ProtoReflect.Descriptor instead.
 func (*SetFormat) Descriptor() ([]byte, []int) {
-	return file_command_proto_rawDescGZIP(), []int{12}
+	return file_command_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *SetFormat) GetVolumeId() string {
@@ -1722,7 +1885,7 @@ type PutConsumer struct {
 
 func (x *PutConsumer) Reset() {
 	*x = PutConsumer{}
-	mi := &file_command_proto_msgTypes[13]
+	mi := &file_command_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1734,7 +1897,7 @@ func (x *PutConsumer) String() string {
 func (*PutConsumer) ProtoMessage() {}
 
 func (x *PutConsumer) ProtoReflect() protoreflect.Message {
-	mi := &file_command_proto_msgTypes[13]
+	mi := &file_command_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1747,7 +1910,7 @@ func (x *PutConsumer) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PutConsumer.ProtoReflect.Descriptor instead.
 func (*PutConsumer) Descriptor() ([]byte, []int) {
-	return file_command_proto_rawDescGZIP(), []int{13}
+	return file_command_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *PutConsumer) GetConsumer() *Consumer {
@@ -1767,7 +1930,7 @@ type RemoveNode struct {
 
 func (x *RemoveNode) Reset() {
 	*x = RemoveNode{}
-	mi := &file_command_proto_msgTypes[14]
+	mi := &file_command_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1779,7 +1942,7 @@ func (x *RemoveNode) String() string {
 func (*RemoveNode) ProtoMessage() {}
 
 func (x *RemoveNode) ProtoReflect() protoreflect.Message {
-	mi := &file_command_proto_msgTypes[14]
+	mi := &file_command_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1792,7 +1955,7 @@ func (x *RemoveNode) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveNode.ProtoReflect.Descriptor instead.
 func (*RemoveNode) Descriptor() ([]byte, []int) {
-	return file_command_proto_rawDescGZIP(), []int{14}
+	return file_command_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *RemoveNode) GetName() string {
@@ -1814,7 +1977,7 @@ type DeclareLost struct {
 
 func (x *DeclareLost) Reset() {
 	*x = DeclareLost{}
-	mi := &file_command_proto_msgTypes[15]
+	mi := &file_command_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1826,7 +1989,7 @@ func (x *DeclareLost) String() string {
 func (*DeclareLost) ProtoMessage() {}
 
 func (x *DeclareLost) ProtoReflect() protoreflect.Message {
-	mi := &file_command_proto_msgTypes[15]
+	mi := &file_command_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1839,7 +2002,7 @@ func (x *DeclareLost) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeclareLost.ProtoReflect.Descriptor instead.
 func (*DeclareLost) Descriptor() ([]byte, []int) {
-	return file_command_proto_rawDescGZIP(), []int{15}
+	return file_command_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *DeclareLost) GetVolumeId() string {
@@ -1874,7 +2037,7 @@ type MarkDisks struct {
 
 func (x *MarkDisks) Reset() {
 	*x = MarkDisks{}
-	mi := &file_command_proto_msgTypes[16]
+	mi := &file_command_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1886,7 +2049,7 @@ func (x *MarkDisks) String() string {
 func (*MarkDisks) ProtoMessage() {}
 
 func (x *MarkDisks) ProtoReflect() protoreflect.Message {
-	mi := &file_command_proto_msgTypes[16]
+	mi := &file_command_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1899,7 +2062,7 @@ func (x *MarkDisks) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MarkDisks.ProtoReflect.Descriptor instead.
 func (*MarkDisks) Descriptor() ([]byte, []int) {
-	return file_command_proto_rawDescGZIP(), []int{16}
+	return file_command_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *MarkDisks) GetDisks() []string {
@@ -1926,7 +2089,7 @@ type PlanMoves struct {
 
 func (x *PlanMoves) Reset() {
 	*x = PlanMoves{}
-	mi := &file_command_proto_msgTypes[17]
+	mi := &file_command_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1938,7 +2101,7 @@ func (x *PlanMoves) String() string {
 func (*PlanMoves) ProtoMessage() {}
 
 func (x *PlanMoves) ProtoReflect() protoreflect.Message {
-	mi := &file_command_proto_msgTypes[17]
+	mi := &file_command_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1951,7 +2114,7 @@ func (x *PlanMoves) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlanMoves.ProtoReflect.Descriptor instead.
 func (*PlanMoves) Descriptor() ([]byte, []int) {
-	return file_command_proto_rawDescGZIP(), []int{17}
+	return file_command_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *PlanMoves) GetMoves() []*VolumeMove {
@@ -1972,7 +2135,7 @@ type VolumeMove struct {
 
 func (x *VolumeMove) Reset() {
 	*x = VolumeMove{}
-	mi := &file_command_proto_msgTypes[18]
+	mi := &file_command_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1984,7 +2147,7 @@ func (x *VolumeMove) String() string {
 func (*VolumeMove) ProtoMessage() {}
 
 func (x *VolumeMove) ProtoReflect() protoreflect.Message {
-	mi := &file_command_proto_msgTypes[18]
+	mi := &file_command_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1997,7 +2160,7 @@ func (x *VolumeMove) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VolumeMove.ProtoReflect.Descriptor instead.
 func (*VolumeMove) Descriptor() ([]byte, []int) {
-	return file_command_proto_rawDescGZIP(), []int{18}
+	return file_command_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *VolumeMove) GetVolumeId() string {
@@ -2033,7 +2196,7 @@ type SetPolicy struct {
 
 func (x *SetPolicy) Reset() {
 	*x = SetPolicy{}
-	mi := &file_command_proto_msgTypes[19]
+	mi := &file_command_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2045,7 +2208,7 @@ func (x *SetPolicy) String() string {
 func (*SetPolicy) ProtoMessage() {}
 
 func (x *SetPolicy) ProtoReflect() protoreflect.Message {
-	mi := &file_command_proto_msgTypes[19]
+	mi := &file_command_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2058,7 +2221,7 @@ func (x *SetPolicy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetPolicy.ProtoReflect.Descriptor instead.
 func (*SetPolicy) Descriptor() ([]byte, []int) {
-	return file_command_proto_rawDescGZIP(), []int{19}
+	return file_command_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *SetPolicy) GetVolumeId() string {
@@ -2093,7 +2256,7 @@ type SetRebalance struct {
 
 func (x *SetRebalance) Reset() {
 	*x = SetRebalance{}
-	mi := &file_command_proto_msgTypes[20]
+	mi := &file_command_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2105,7 +2268,7 @@ func (x *SetRebalance) String() string {
 func (*SetRebalance) ProtoMessage() {}
 
 func (x *SetRebalance) ProtoReflect() protoreflect.Message {
-	mi := &file_command_proto_msgTypes[20]
+	mi := &file_command_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2118,7 +2281,7 @@ func (x *SetRebalance) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetRebalance.ProtoReflect.Descriptor instead.
 func (*SetRebalance) Descriptor() ([]byte, []int) {
-	return file_command_proto_rawDescGZIP(), []int{20}
+	return file_command_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *SetRebalance) GetPaused() bool {
@@ -2145,7 +2308,7 @@ type CordonNode struct {
 
 func (x *CordonNode) Reset() {
 	*x = CordonNode{}
-	mi := &file_command_proto_msgTypes[21]
+	mi := &file_command_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2157,7 +2320,7 @@ func (x *CordonNode) String() string {
 func (*CordonNode) ProtoMessage() {}
 
 func (x *CordonNode) ProtoReflect() protoreflect.Message {
-	mi := &file_command_proto_msgTypes[21]
+	mi := &file_command_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2170,7 +2333,7 @@ func (x *CordonNode) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CordonNode.ProtoReflect.Descriptor instead.
 func (*CordonNode) Descriptor() ([]byte, []int) {
-	return file_command_proto_rawDescGZIP(), []int{21}
+	return file_command_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *CordonNode) GetName() string {
@@ -2197,7 +2360,7 @@ type SetDiskType struct {
 
 func (x *SetDiskType) Reset() {
 	*x = SetDiskType{}
-	mi := &file_command_proto_msgTypes[22]
+	mi := &file_command_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2209,7 +2372,7 @@ func (x *SetDiskType) String() string {
 func (*SetDiskType) ProtoMessage() {}
 
 func (x *SetDiskType) ProtoReflect() protoreflect.Message {
-	mi := &file_command_proto_msgTypes[22]
+	mi := &file_command_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2222,7 +2385,7 @@ func (x *SetDiskType) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetDiskType.ProtoReflect.Descriptor instead.
 func (*SetDiskType) Descriptor() ([]byte, []int) {
-	return file_command_proto_rawDescGZIP(), []int{22}
+	return file_command_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *SetDiskType) GetDiskId() string {
@@ -2252,7 +2415,7 @@ type AddDisk struct {
 
 func (x *AddDisk) Reset() {
 	*x = AddDisk{}
-	mi := &file_command_proto_msgTypes[23]
+	mi := &file_command_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2264,7 +2427,7 @@ func (x *AddDisk) String() string {
 func (*AddDisk) ProtoMessage() {}
 
 func (x *AddDisk) ProtoReflect() protoreflect.Message {
-	mi := &file_command_proto_msgTypes[23]
+	mi := &file_command_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2277,7 +2440,7 @@ func (x *AddDisk) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AddDisk.ProtoReflect.Descriptor instead.
 func (*AddDisk) Descriptor() ([]byte, []int) {
-	return file_command_proto_rawDescGZIP(), []int{23}
+	return file_command_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *AddDisk) GetDiskId() string {
@@ -2318,7 +2481,7 @@ type RemoveDisk struct {
 
 func (x *RemoveDisk) Reset() {
 	*x = RemoveDisk{}
-	mi := &file_command_proto_msgTypes[24]
+	mi := &file_command_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2330,7 +2493,7 @@ func (x *RemoveDisk) String() string {
 func (*RemoveDisk) ProtoMessage() {}
 
 func (x *RemoveDisk) ProtoReflect() protoreflect.Message {
-	mi := &file_command_proto_msgTypes[24]
+	mi := &file_command_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2343,7 +2506,7 @@ func (x *RemoveDisk) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveDisk.ProtoReflect.Descriptor instead.
 func (*RemoveDisk) Descriptor() ([]byte, []int) {
-	return file_command_proto_rawDescGZIP(), []int{24}
+	return file_command_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *RemoveDisk) GetDiskId() string {
@@ -2364,7 +2527,7 @@ type PinPrimary struct {
 
 func (x *PinPrimary) Reset() {
 	*x = PinPrimary{}
-	mi := &file_command_proto_msgTypes[25]
+	mi := &file_command_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2376,7 +2539,7 @@ func (x *PinPrimary) String() string {
 func (*PinPrimary) ProtoMessage() {}
 
 func (x *PinPrimary) ProtoReflect() protoreflect.Message {
-	mi := &file_command_proto_msgTypes[25]
+	mi := &file_command_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2389,7 +2552,7 @@ func (x *PinPrimary) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PinPrimary.ProtoReflect.Descriptor instead.
 func (*PinPrimary) Descriptor() ([]byte, []int) {
-	return file_command_proto_rawDescGZIP(), []int{25}
+	return file_command_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *PinPrimary) GetVolumeId() string {
@@ -2415,7 +2578,7 @@ type RecordEvent struct {
 
 func (x *RecordEvent) Reset() {
 	*x = RecordEvent{}
-	mi := &file_command_proto_msgTypes[26]
+	mi := &file_command_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2427,7 +2590,7 @@ func (x *RecordEvent) String() string {
 func (*RecordEvent) ProtoMessage() {}
 
 func (x *RecordEvent) ProtoReflect() protoreflect.Message {
-	mi := &file_command_proto_msgTypes[26]
+	mi := &file_command_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2440,7 +2603,7 @@ func (x *RecordEvent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordEvent.ProtoReflect.Descriptor instead.
 func (*RecordEvent) Descriptor() ([]byte, []int) {
-	return file_command_proto_rawDescGZIP(), []int{26}
+	return file_command_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *RecordEvent) GetEvent() *Event {
@@ -2455,7 +2618,7 @@ var File_command_proto protoreflect.FileDescriptor
 const file_command_proto_rawDesc = "" +
 	"\n" +
 	"\rcommand.proto\x12\tgabion.v1\x1a\fgroups.proto\x1a\rhistory.proto\x1a\x0fintegrity.proto\x1a\n" +
-	"load.proto\x1a\robjects.proto\x1a\x0erecovery.proto\x1a\frevert.proto\x1a\x0eschedule.proto\x1a\x0esecurity.proto\x1a\x16security_command.proto\x1a\fstamps.proto\"\xd7\x12\n" +
+	"load.proto\x1a\robjects.proto\x1a\x0erecovery.proto\x1a\frevert.proto\x1a\x0eschedule.proto\x1a\x0esecurity.proto\x1a\x16security_command.proto\x1a\vshare.proto\x1a\fstamps.proto\"\x88\x13\n" +
 	"\aCommand\x12\x14\n" +
 	"\x05level\x18\x01 \x01(\rR\x05level\x12\x12\n" +
 	"\x04time\x18\x02 \x01(\x03R\x04time\x12\x14\n" +
@@ -2508,7 +2671,8 @@ const file_command_proto_rawDesc = "" +
 	"\rrecord_outage\x18, \x01(\v2\x17.gabion.v1.RecordOutageH\x00R\frecordOutage\x12E\n" +
 	"\rreport_stamps\x182 \x01(\v2\x1e.gabion.v1.ReportStampsRequestH\x00R\freportStamps\x12A\n" +
 	"\x0eset_overcommit\x183 \x01(\v2\x18.gabion.v1.SetOvercommitH\x00R\rsetOvercommit\x12;\n" +
-	"\fcreate_group\x184 \x01(\v2\x16.gabion.v1.CreateGroupH\x00R\vcreateGroupB\x06\n" +
+	"\fcreate_group\x184 \x01(\v2\x16.gabion.v1.CreateGroupH\x00R\vcreateGroup\x12/\n" +
+	"\x05share\x185 \x01(\v2\x17.gabion.v1.ShareCommandH\x00R\x05shareB\x06\n" +
 	"\x04kind\"\xc9\x01\n" +
 	"\vInitCluster\x12\x1d\n" +
 	"\n" +
@@ -2558,7 +2722,16 @@ const file_command_proto_rawDesc = "" +
 	"\aversion\x18\x02 \x01(\x04R\aversion\"P\n" +
 	"\fDetachVolume\x12\x1b\n" +
 	"\tvolume_id\x18\x01 \x01(\tR\bvolumeId\x12#\n" +
-	"\rattachment_id\x18\x02 \x01(\tR\fattachmentId\"\x87\x01\n" +
+	"\rattachment_id\x18\x02 \x01(\tR\fattachmentId\"\xb0\x02\n" +
+	"\fShareCommand\x12\x1b\n" +
+	"\tvolume_id\x18\x01 \x01(\tR\bvolumeId\x12\x18\n" +
+	"\aversion\x18\x02 \x01(\x04R\aversion\x12*\n" +
+	"\x03add\x18\x03 \x01(\v2\x16.gabion.v1.ShareClientH\x00R\x03add\x120\n" +
+	"\x06locate\x18\x04 \x01(\v2\x16.gabion.v1.ShareClientH\x00R\x06locate\x12/\n" +
+	"\x06export\x18\x05 \x01(\v2\x15.gabion.v1.AttachmentH\x00R\x06export\x128\n" +
+	"\x06owners\x18\x06 \x01(\v2\x1e.gabion.v1.RecordOwnersRequestH\x00R\x06owners\x12\x18\n" +
+	"\x06remove\x18\a \x01(\tH\x00R\x06removeB\x06\n" +
+	"\x04kind\"\x87\x01\n" +
 	"\fGrantPrimary\x12\x1b\n" +
 	"\tvolume_id\x18\x01 \x01(\tR\bvolumeId\x12\x12\n" +
 	"\x04node\x18\x02 \x01(\tR\x04node\x12\x18\n" +
@@ -2654,7 +2827,7 @@ func file_command_proto_rawDescGZIP() []byte {
 }
 
 var file_command_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_command_proto_msgTypes = make([]protoimpl.MessageInfo, 27)
+var file_command_proto_msgTypes = make([]protoimpl.MessageInfo, 28)
 var file_command_proto_goTypes = []any{
 	(MarkDisks_Mark)(0),         // 0: gabion.v1.MarkDisks.Mark
 	(*Command)(nil),             // 1: gabion.v1.Command
@@ -2667,60 +2840,63 @@ var file_command_proto_goTypes = []any{
 	(*DeleteVolume)(nil),        // 8: gabion.v1.DeleteVolume
 	(*AttachVolume)(nil),        // 9: gabion.v1.AttachVolume
 	(*DetachVolume)(nil),        // 10: gabion.v1.DetachVolume
-	(*GrantPrimary)(nil),        // 11: gabion.v1.GrantPrimary
-	(*FencedCommand)(nil),       // 12: gabion.v1.FencedCommand
-	(*SetFormat)(nil),           // 13: gabion.v1.SetFormat
-	(*PutConsumer)(nil),         // 14: gabion.v1.PutConsumer
-	(*RemoveNode)(nil),          // 15: gabion.v1.RemoveNode
-	(*DeclareLost)(nil),         // 16: gabion.v1.DeclareLost
-	(*MarkDisks)(nil),           // 17: gabion.v1.MarkDisks
-	(*PlanMoves)(nil),           // 18: gabion.v1.PlanMoves
-	(*VolumeMove)(nil),          // 19: gabion.v1.VolumeMove
-	(*SetPolicy)(nil),           // 20: gabion.v1.SetPolicy
-	(*SetRebalance)(nil),        // 21: gabion.v1.SetRebalance
-	(*CordonNode)(nil),          // 22: gabion.v1.CordonNode
-	(*SetDiskType)(nil),         // 23: gabion.v1.SetDiskType
-	(*AddDisk)(nil),             // 24: gabion.v1.AddDisk
-	(*RemoveDisk)(nil),          // 25: gabion.v1.RemoveDisk
-	(*PinPrimary)(nil),          // 26: gabion.v1.PinPrimary
-	(*RecordEvent)(nil),         // 27: gabion.v1.RecordEvent
-	(*SecurityCommand)(nil),     // 28: gabion.v1.SecurityCommand
-	(*StartScrub)(nil),          // 29: gabion.v1.StartScrub
-	(*CancelScrub)(nil),         // 30: gabion.v1.CancelScrub
-	(*ReportScrubRequest)(nil),  // 31: gabion.v1.ReportScrubRequest
-	(*RecordCorruption)(nil),    // 32: gabion.v1.RecordCorruption
-	(*DrainCorrupting)(nil),     // 33: gabion.v1.DrainCorrupting
-	(*RevertVolume)(nil),        // 34: gabion.v1.RevertVolume
-	(*UpdateLoadRequest)(nil),   // 35: gabion.v1.UpdateLoadRequest
-	(*RecoveryCommand)(nil),     // 36: gabion.v1.RecoveryCommand
-	(*ScheduleCommand)(nil),     // 37: gabion.v1.ScheduleCommand
-	(*RecordOutage)(nil),        // 38: gabion.v1.RecordOutage
-	(*ReportStampsRequest)(nil), // 39: gabion.v1.ReportStampsRequest
-	(*CreateGroup)(nil),         // 40: gabion.v1.CreateGroup
-	(*Security)(nil),            // 41: gabion.v1.Security
-	(*Node)(nil),                // 42: gabion.v1.Node
-	(*Disk)(nil),                // 43: gabion.v1.Disk
-	(*Policy)(nil),              // 44: gabion.v1.Policy
-	(*Claim)(nil),               // 45: gabion.v1.Claim
-	(*Load)(nil),                // 46: gabion.v1.Load
-	(*Flush)(nil),               // 47: gabion.v1.Flush
-	(*Attachment)(nil),          // 48: gabion.v1.Attachment
-	(*Fence)(nil),               // 49: gabion.v1.Fence
-	(*Takeover)(nil),            // 50: gabion.v1.Takeover
-	(*CommitRuns)(nil),          // 51: gabion.v1.CommitRuns
-	(*ConfirmSize)(nil),         // 52: gabion.v1.ConfirmSize
-	(*ConfirmDetach)(nil),       // 53: gabion.v1.ConfirmDetach
-	(*Leave)(nil),               // 54: gabion.v1.Leave
-	(*Join)(nil),                // 55: gabion.v1.Join
-	(*MoveRun)(nil),             // 56: gabion.v1.MoveRun
-	(*TakeCut)(nil),             // 57: gabion.v1.TakeCut
-	(*FinishCut)(nil),           // 58: gabion.v1.FinishCut
-	(*DropReplica)(nil),         // 59: gabion.v1.DropReplica
-	(*ConfirmWriteThrough)(nil), // 60: gabion.v1.ConfirmWriteThrough
-	(Volume_Format)(0),          // 61: gabion.v1.Volume.Format
-	(*Consumer)(nil),            // 62: gabion.v1.Consumer
-	(*Move)(nil),                // 63: gabion.v1.Move
-	(*Event)(nil),               // 64: gabion.v1.Event
+	(*ShareCommand)(nil),        // 11: gabion.v1.ShareCommand
+	(*GrantPrimary)(nil),        // 12: gabion.v1.GrantPrimary
+	(*FencedCommand)(nil),       // 13: gabion.v1.FencedCommand
+	(*SetFormat)(nil),           // 14: gabion.v1.SetFormat
+	(*PutConsumer)(nil),         // 15: gabion.v1.PutConsumer
+	(*RemoveNode)(nil),          // 16: gabion.v1.RemoveNode
+	(*DeclareLost)(nil),         // 17: gabion.v1.DeclareLost
+	(*MarkDisks)(nil),           // 18: gabion.v1.MarkDisks
+	(*PlanMoves)(nil),           // 19: gabion.v1.PlanMoves
+	(*VolumeMove)(nil),          // 20: gabion.v1.VolumeMove
+	(*SetPolicy)(nil),           // 21: gabion.v1.SetPolicy
+	(*SetRebalance)(nil),        // 22: gabion.v1.SetRebalance
+	(*CordonNode)(nil),          // 23: gabion.v1.CordonNode
+	(*SetDiskType)(nil),         // 24: gabion.v1.SetDiskType
+	(*AddDisk)(nil),             // 25: gabion.v1.AddDisk
+	(*RemoveDisk)(nil),          // 26: gabion.v1.RemoveDisk
+	(*PinPrimary)(nil),          // 27: gabion.v1.PinPrimary
+	(*RecordEvent)(nil),         // 28: gabion.v1.RecordEvent
+	(*SecurityCommand)(nil),     // 29: gabion.v1.SecurityCommand
+	(*StartScrub)(nil),          // 30: gabion.v1.StartScrub
+	(*CancelScrub)(nil),         // 31: gabion.v1.CancelScrub
+	(*ReportScrubRequest)(nil),  // 32: gabion.v1.ReportScrubRequest
+	(*RecordCorruption)(nil),    // 33: gabion.v1.RecordCorruption
+	(*DrainCorrupting)(nil),     // 34: gabion.v1.DrainCorrupting
+	(*RevertVolume)(nil),        // 35: gabion.v1.RevertVolume
+	(*UpdateLoadRequest)(nil),   // 36: gabion.v1.UpdateLoadRequest
+	(*RecoveryCommand)(nil),     // 37: gabion.v1.RecoveryCommand
+	(*ScheduleCommand)(nil),     // 38: gabion.v1.ScheduleCommand
+	(*RecordOutage)(nil),        // 39: gabion.v1.RecordOutage
+	(*ReportStampsRequest)(nil), // 40: gabion.v1.ReportStampsRequest
+	(*CreateGroup)(nil),         // 41: gabion.v1.CreateGroup
+	(*Security)(nil),            // 42: gabion.v1.Security
+	(*Node)(nil),                // 43: gabion.v1.Node
+	(*Disk)(nil),                // 44: gabion.v1.Disk
+	(*Policy)(nil),              // 45: gabion.v1.Policy
+	(*Claim)(nil),               // 46: gabion.v1.Claim
+	(*Load)(nil),                // 47: gabion.v1.Load
+	(*Flush)(nil),               // 48: gabion.v1.Flush
+	(*Attachment)(nil),          // 49: gabion.v1.Attachment
+	(*ShareClient)(nil),         // 50: gabion.v1.ShareClient
+	(*RecordOwnersRequest)(nil), // 51: gabion.v1.RecordOwnersRequest
+	(*Fence)(nil),               // 52: gabion.v1.Fence
+	(*Takeover)(nil),            // 53: gabion.v1.Takeover
+	(*CommitRuns)(nil),          // 54: gabion.v1.CommitRuns
+	(*ConfirmSize)(nil),         // 55: gabion.v1.ConfirmSize
+	(*ConfirmDetach)(nil),       // 56: gabion.v1.ConfirmDetach
+	(*Leave)(nil),               // 57: gabion.v1.Leave
+	(*Join)(nil),                // 58: gabion.v1.Join
+	(*MoveRun)(nil),             // 59: gabion.v1.MoveRun
+	(*TakeCut)(nil),             // 60: gabion.v1.TakeCut
+	(*FinishCut)(nil),           // 61: gabion.v1.FinishCut
+	(*DropReplica)(nil),         // 62: gabion.v1.DropReplica
+	(*ConfirmWriteThrough)(nil), // 63: gabion.v1.ConfirmWriteThrough
+	(Volume_Format)(0),          // 64: gabion.v1.Volume.Format
+	(*Consumer)(nil),            // 65: gabion.v1.Consumer
+	(*Move)(nil),                // 66: gabion.v1.Move
+	(*Event)(nil),               // 67: gabion.v1.Event
 }
 var file_command_proto_depIdxs = []int32{
 	2,  // 0: gabion.v1.Command.init_cluster:type_name -> gabion.v1.InitCluster
@@ -2731,69 +2907,74 @@ var file_command_proto_depIdxs = []int32{
 	8,  // 5: gabion.v1.Command.delete_volume:type_name -> gabion.v1.DeleteVolume
 	9,  // 6: gabion.v1.Command.attach_volume:type_name -> gabion.v1.AttachVolume
 	10, // 7: gabion.v1.Command.detach_volume:type_name -> gabion.v1.DetachVolume
-	11, // 8: gabion.v1.Command.grant_primary:type_name -> gabion.v1.GrantPrimary
-	12, // 9: gabion.v1.Command.fenced:type_name -> gabion.v1.FencedCommand
-	27, // 10: gabion.v1.Command.record_event:type_name -> gabion.v1.RecordEvent
-	13, // 11: gabion.v1.Command.set_format:type_name -> gabion.v1.SetFormat
-	14, // 12: gabion.v1.Command.put_consumer:type_name -> gabion.v1.PutConsumer
-	15, // 13: gabion.v1.Command.remove_node:type_name -> gabion.v1.RemoveNode
-	16, // 14: gabion.v1.Command.declare_lost:type_name -> gabion.v1.DeclareLost
-	17, // 15: gabion.v1.Command.mark_disks:type_name -> gabion.v1.MarkDisks
-	18, // 16: gabion.v1.Command.plan_moves:type_name -> gabion.v1.PlanMoves
-	20, // 17: gabion.v1.Command.set_policy:type_name -> gabion.v1.SetPolicy
-	21, // 18: gabion.v1.Command.set_rebalance:type_name -> gabion.v1.SetRebalance
-	22, // 19: gabion.v1.Command.cordon_node:type_name -> gabion.v1.CordonNode
-	23, // 20: gabion.v1.Command.set_disk_type:type_name -> gabion.v1.SetDiskType
-	24, // 21: gabion.v1.Command.add_disk:type_name -> gabion.v1.AddDisk
-	25, // 22: gabion.v1.Command.remove_disk:type_name -> gabion.v1.RemoveDisk
-	26, // 23: gabion.v1.Command.pin_primary:type_name -> gabion.v1.PinPrimary
-	28, // 24: gabion.v1.Command.security:type_name -> gabion.v1.SecurityCommand
-	29, // 25: gabion.v1.Command.start_scrub:type_name -> gabion.v1.StartScrub
-	30, // 26: gabion.v1.Command.cancel_scrub:type_name -> gabion.v1.CancelScrub
-	31, // 27: gabion.v1.Command.report_scrub:type_name -> gabion.v1.ReportScrubRequest
-	32, // 28: gabion.v1.Command.record_corruption:type_name -> gabion.v1.RecordCorruption
-	33, // 29: gabion.v1.Command.drain_corrupting:type_name -> gabion.v1.DrainCorrupting
-	34, // 30: gabion.v1.Command.revert_volume:type_name -> gabion.v1.RevertVolume
-	35, // 31: gabion.v1.Command.update_load:type_name -> gabion.v1.UpdateLoadRequest
-	36, // 32: gabion.v1.Command.recovery:type_name -> gabion.v1.RecoveryCommand
-	37, // 33: gabion.v1.Command.schedule:type_name -> gabion.v1.ScheduleCommand
-	38, // 34: gabion.v1.Command.record_outage:type_name -> gabion.v1.RecordOutage
-	39, // 35: gabion.v1.Command.report_stamps:type_name -> gabion.v1.ReportStampsRequest
+	12, // 8: gabion.v1.Command.grant_primary:type_name -> gabion.v1.GrantPrimary
+	13, // 9: gabion.v1.Command.fenced:type_name -> gabion.v1.FencedCommand
+	28, // 10: gabion.v1.Command.record_event:type_name -> gabion.v1.RecordEvent
+	14, // 11: gabion.v1.Command.set_format:type_name -> gabion.v1.SetFormat
+	15, // 12: gabion.v1.Command.put_consumer:type_name -> gabion.v1.PutConsumer
+	16, // 13: gabion.v1.Command.remove_node:type_name -> gabion.v1.RemoveNode
+	17, // 14: gabion.v1.Command.declare_lost:type_name -> gabion.v1.DeclareLost
+	18, // 15: gabion.v1.Command.mark_disks:type_name -> gabion.v1.MarkDisks
+	19, // 16: gabion.v1.Command.plan_moves:type_name -> gabion.v1.PlanMoves
+	21, // 17: gabion.v1.Command.set_policy:type_name -> gabion.v1.SetPolicy
+	22, // 18: gabion.v1.Command.set_rebalance:type_name -> gabion.v1.SetRebalance
+	23, // 19: gabion.v1.Command.cordon_node:type_name -> gabion.v1.CordonNode
+	24, // 20: gabion.v1.Command.set_disk_type:type_name -> gabion.v1.SetDiskType
+	25, // 21: gabion.v1.Command.add_disk:type_name -> gabion.v1.AddDisk
+	26, // 22: gabion.v1.Command.remove_disk:type_name -> gabion.v1.RemoveDisk
+	27, // 23: gabion.v1.Command.pin_primary:type_name -> gabion.v1.PinPrimary
+	29, // 24: gabion.v1.Command.security:type_name -> gabion.v1.SecurityCommand
+	30, // 25: gabion.v1.Command.start_scrub:type_name -> gabion.v1.StartScrub
+	31, // 26: gabion.v1.Command.cancel_scrub:type_name -> gabion.v1.CancelScrub
+	32, // 27: gabion.v1.Command.report_scrub:type_name -> gabion.v1.ReportScrubRequest
+	33, // 28: gabion.v1.Command.record_corruption:type_name -> gabion.v1.RecordCorruption
+	34, // 29: gabion.v1.Command.drain_corrupting:type_name -> gabion.v1.DrainCorrupting
+	35, // 30: gabion.v1.Command.revert_volume:type_name -> gabion.v1.RevertVolume
+	36, // 31: gabion.v1.Command.update_load:type_name -> gabion.v1.UpdateLoadRequest
+	37, // 32: gabion.v1.Command.recovery:type_name -> gabion.v1.RecoveryCommand
+	38, // 33: gabion.v1.Command.schedule:type_name -> gabion.v1.ScheduleCommand
+	39, // 34: gabion.v1.Command.record_outage:type_name -> gabion.v1.RecordOutage
+	40, // 35: gabion.v1.Command.report_stamps:type_name -> gabion.v1.ReportStampsRequest
 	3,  // 36: gabion.v1.Command.set_overcommit:type_name -> gabion.v1.SetOvercommit
-	40, // 37: gabion.v1.Command.create_group:type_name -> gabion.v1.CreateGroup
-	41, // 38: gabion.v1.InitCluster.security:type_name -> gabion.v1.Security
-	42, // 39: gabion.v1.PutNode.node:type_name -> gabion.v1.Node
-	43, // 40: gabion.v1.PutNode.disks:type_name -> gabion.v1.Disk
-	43, // 41: gabion.v1.PutDisks.disks:type_name -> gabion.v1.Disk
-	44, // 42: gabion.v1.CreateVolume.policy:type_name -> gabion.v1.Policy
-	45, // 43: gabion.v1.CreateVolume.claim:type_name -> gabion.v1.Claim
-	46, // 44: gabion.v1.CreateVolume.load:type_name -> gabion.v1.Load
-	47, // 45: gabion.v1.CreateVolume.flush:type_name -> gabion.v1.Flush
-	48, // 46: gabion.v1.AttachVolume.attachment:type_name -> gabion.v1.Attachment
-	49, // 47: gabion.v1.FencedCommand.fence:type_name -> gabion.v1.Fence
-	50, // 48: gabion.v1.FencedCommand.takeover:type_name -> gabion.v1.Takeover
-	51, // 49: gabion.v1.FencedCommand.commit_runs:type_name -> gabion.v1.CommitRuns
-	52, // 50: gabion.v1.FencedCommand.confirm_size:type_name -> gabion.v1.ConfirmSize
-	53, // 51: gabion.v1.FencedCommand.confirm_detach:type_name -> gabion.v1.ConfirmDetach
-	54, // 52: gabion.v1.FencedCommand.leave:type_name -> gabion.v1.Leave
-	55, // 53: gabion.v1.FencedCommand.join:type_name -> gabion.v1.Join
-	56, // 54: gabion.v1.FencedCommand.move_run:type_name -> gabion.v1.MoveRun
-	57, // 55: gabion.v1.FencedCommand.take_cut:type_name -> gabion.v1.TakeCut
-	58, // 56: gabion.v1.FencedCommand.finish_cut:type_name -> gabion.v1.FinishCut
-	59, // 57: gabion.v1.FencedCommand.drop_replica:type_name -> gabion.v1.DropReplica
-	60, // 58: gabion.v1.FencedCommand.confirm_write_through:type_name -> gabion.v1.ConfirmWriteThrough
-	61, // 59: gabion.v1.SetFormat.format:type_name -> gabion.v1.Volume.Format
-	62, // 60: gabion.v1.PutConsumer.consumer:type_name -> gabion.v1.Consumer
-	0,  // 61: gabion.v1.MarkDisks.mark:type_name -> gabion.v1.MarkDisks.Mark
-	19, // 62: gabion.v1.PlanMoves.moves:type_name -> gabion.v1.VolumeMove
-	63, // 63: gabion.v1.VolumeMove.move:type_name -> gabion.v1.Move
-	44, // 64: gabion.v1.SetPolicy.changes:type_name -> gabion.v1.Policy
-	64, // 65: gabion.v1.RecordEvent.event:type_name -> gabion.v1.Event
-	66, // [66:66] is the sub-list for method output_type
-	66, // [66:66] is the sub-list for method input_type
-	66, // [66:66] is the sub-list for extension type_name
-	66, // [66:66] is the sub-list for extension extendee
-	0,  // [0:66] is the sub-list for field type_name
+	41, // 37: gabion.v1.Command.create_group:type_name -> gabion.v1.CreateGroup
+	11, // 38: gabion.v1.Command.share:type_name -> gabion.v1.ShareCommand
+	42, // 39: gabion.v1.InitCluster.security:type_name -> gabion.v1.Security
+	43, // 40: gabion.v1.PutNode.node:type_name -> gabion.v1.Node
+	44, // 41: gabion.v1.PutNode.disks:type_name -> gabion.v1.Disk
+	44, // 42: gabion.v1.PutDisks.disks:type_name -> gabion.v1.Disk
+	45, // 43: gabion.v1.CreateVolume.policy:type_name -> gabion.v1.Policy
+	46, // 44: gabion.v1.CreateVolume.claim:type_name -> gabion.v1.Claim
+	47, // 45: gabion.v1.CreateVolume.load:type_name -> gabion.v1.Load
+	48, // 46: gabion.v1.CreateVolume.flush:type_name -> gabion.v1.Flush
+	49, // 47: gabion.v1.AttachVolume.attachment:type_name -> gabion.v1.Attachment
+	50, // 48: gabion.v1.ShareCommand.add:type_name -> gabion.v1.ShareClient
+	50, // 49: gabion.v1.ShareCommand.locate:type_name -> gabion.v1.ShareClient
+	49, // 50: gabion.v1.ShareCommand.export:type_name -> gabion.v1.Attachment
+	51, // 51: gabion.v1.ShareCommand.owners:type_name -> gabion.v1.RecordOwnersRequest
+	52, // 52: gabion.v1.FencedCommand.fence:type_name -> gabion.v1.Fence
+	53, // 53: gabion.v1.FencedCommand.takeover:type_name -> gabion.v1.Takeover
+	54, // 54: gabion.v1.FencedCommand.commit_runs:type_name -> gabion.v1.CommitRuns
+	55, // 55: gabion.v1.FencedCommand.confirm_size:type_name -> gabion.v1.ConfirmSize
+	56, // 56: gabion.v1.FencedCommand.confirm_detach:type_name -> gabion.v1.ConfirmDetach
+	57, // 57: gabion.v1.FencedCommand.leave:type_name -> gabion.v1.Leave
+	58, // 58: gabion.v1.FencedCommand.join:type_name -> gabion.v1.Join
+	59, // 59: gabion.v1.FencedCommand.move_run:type_name -> gabion.v1.MoveRun
+	60, // 60: gabion.v1.FencedCommand.take_cut:type_name -> gabion.v1.TakeCut
+	61, // 61: gabion.v1.FencedCommand.finish_cut:type_name -> gabion.v1.FinishCut
+	62, // 62: gabion.v1.FencedCommand.drop_replica:type_name -> gabion.v1.DropReplica
+	63, // 63: gabion.v1.FencedCommand.confirm_write_through:type_name -> gabion.v1.ConfirmWriteThrough
+	64, // 64: gabion.v1.SetFormat.format:type_name -> gabion.v1.Volume.Format
+	65, // 65: gabion.v1.PutConsumer.consumer:type_name -> gabion.v1.Consumer
+	0,  // 66: gabion.v1.MarkDisks.mark:type_name -> gabion.v1.MarkDisks.Mark
+	20, // 67: gabion.v1.PlanMoves.moves:type_name -> gabion.v1.VolumeMove
+	66, // 68: gabion.v1.VolumeMove.move:type_name -> gabion.v1.Move
+	45, // 69: gabion.v1.SetPolicy.changes:type_name -> gabion.v1.Policy
+	67, // 70: gabion.v1.RecordEvent.event:type_name -> gabion.v1.Event
+	71, // [71:71] is the sub-list for method output_type
+	71, // [71:71] is the sub-list for method input_type
+	71, // [71:71] is the sub-list for extension type_name
+	71, // [71:71] is the sub-list for extension extendee
+	0,  // [0:71] is the sub-list for field type_name
 }
 
 func init() { file_command_proto_init() }
@@ -2811,6 +2992,7 @@ func file_command_proto_init() {
 	file_schedule_proto_init()
 	file_security_proto_init()
 	file_security_command_proto_init()
+	file_share_proto_init()
 	file_stamps_proto_init()
 	file_command_proto_msgTypes[0].OneofWrappers = []any{
 		(*Command_InitCluster)(nil),
@@ -2851,8 +3033,16 @@ func file_command_proto_init() {
 		(*Command_ReportStamps)(nil),
 		(*Command_SetOvercommit)(nil),
 		(*Command_CreateGroup)(nil),
+		(*Command_Share)(nil),
 	}
-	file_command_proto_msgTypes[11].OneofWrappers = []any{
+	file_command_proto_msgTypes[10].OneofWrappers = []any{
+		(*ShareCommand_Add)(nil),
+		(*ShareCommand_Locate)(nil),
+		(*ShareCommand_Export)(nil),
+		(*ShareCommand_Owners)(nil),
+		(*ShareCommand_Remove)(nil),
+	}
+	file_command_proto_msgTypes[12].OneofWrappers = []any{
 		(*FencedCommand_Takeover)(nil),
 		(*FencedCommand_CommitRuns)(nil),
 		(*FencedCommand_ConfirmSize)(nil),
@@ -2865,14 +3055,14 @@ func file_command_proto_init() {
 		(*FencedCommand_DropReplica)(nil),
 		(*FencedCommand_ConfirmWriteThrough)(nil),
 	}
-	file_command_proto_msgTypes[20].OneofWrappers = []any{}
+	file_command_proto_msgTypes[21].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_command_proto_rawDesc), len(file_command_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   27,
+			NumMessages:   28,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -4612,7 +4612,7 @@ const file_metadata_proto_rawDesc = "" +
 	"\n" +
 	"\x0emetadata.proto\x12\tgabion.v1\x1a\rchanges.proto\x1a\vdisks.proto\x1a\vepoch.proto\x1a\fgroups.proto\x1a\fhealth.proto\x1a\rhistory.proto\x1a\x0fintegrity.proto\x1a\n" +
 	"jobs.proto\x1a\n" +
-	"load.proto\x1a\robjects.proto\x1a\x0frebalance.proto\x1a\x0erecovery.proto\x1a\frevert.proto\x1a\x0esecurity.proto\x1a\fstamps.proto\x1a\rtraffic.proto\x1a\vusage.proto\x1a\fvoters.proto\"\xcb\x01\n" +
+	"load.proto\x1a\robjects.proto\x1a\x0frebalance.proto\x1a\x0erecovery.proto\x1a\frevert.proto\x1a\x0esecurity.proto\x1a\vshare.proto\x1a\fstamps.proto\x1a\rtraffic.proto\x1a\vusage.proto\x1a\fvoters.proto\"\xcb\x01\n" +
 	"\x13CreateVolumeRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04size\x18\x02 \x01(\x03R\x04size\x12)\n" +
@@ -5006,7 +5006,7 @@ const file_metadata_proto_rawDesc = "" +
 	"\x0eraft_addresses\x18\x01 \x03(\v2,.gabion.v1.LocateResponse.RaftAddressesEntryR\rraftAddresses\x1a@\n" +
 	"\x12RaftAddressesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x012\x99)\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x012\x81+\n" +
 	"\bMetadata\x12A\n" +
 	"\fCreateVolume\x12\x1e.gabion.v1.CreateVolumeRequest\x1a\x11.gabion.v1.Volume\x12;\n" +
 	"\tCutVolume\x12\x1b.gabion.v1.CutVolumeRequest\x1a\x11.gabion.v1.Volume\x12C\n" +
@@ -5029,7 +5029,10 @@ const file_metadata_proto_rawDesc = "" +
 	"\x06Detach\x12\x18.gabion.v1.DetachRequest\x1a\x19.gabion.v1.DetachResponse\x12K\n" +
 	"\rGetAttachment\x12\x1f.gabion.v1.GetAttachmentRequest\x1a\x19.gabion.v1.AttachResponse\x12;\n" +
 	"\tSetFormat\x12\x1b.gabion.v1.SetFormatRequest\x1a\x11.gabion.v1.Volume\x12L\n" +
-	"\vReportFlush\x12\x1d.gabion.v1.ReportFlushRequest\x1a\x1e.gabion.v1.ReportFlushResponse\x12L\n" +
+	"\vReportFlush\x12\x1d.gabion.v1.ReportFlushRequest\x1a\x1e.gabion.v1.ReportFlushResponse\x12D\n" +
+	"\vShareVolume\x12\x1d.gabion.v1.ShareVolumeRequest\x1a\x16.gabion.v1.ShareClient\x12O\n" +
+	"\fReportShares\x12\x1e.gabion.v1.ReportSharesRequest\x1a\x1f.gabion.v1.ReportSharesResponse\x12O\n" +
+	"\fRecordOwners\x12\x1e.gabion.v1.RecordOwnersRequest\x1a\x1f.gabion.v1.RecordOwnersResponse\x12L\n" +
 	"\x10RegisterConsumer\x12\x13.gabion.v1.Consumer\x1a#.gabion.v1.RegisterConsumerResponse\x12A\n" +
 	"\vGetConsumer\x12\x1d.gabion.v1.GetConsumerRequest\x1a\x13.gabion.v1.Consumer\x12F\n" +
 	"\tListNodes\x12\x1b.gabion.v1.ListNodesRequest\x1a\x1c.gabion.v1.ListNodesResponse\x12F\n" +
@@ -5231,66 +5234,72 @@ var file_metadata_proto_goTypes = []any{
 	(*UpdateLoadRequest)(nil),         // 119: gabion.v1.UpdateLoadRequest
 	(*BackupJob)(nil),                 // 120: gabion.v1.BackupJob
 	(*ReportFlushRequest)(nil),        // 121: gabion.v1.ReportFlushRequest
-	(*Consumer)(nil),                  // 122: gabion.v1.Consumer
-	(*AddDiskRequest)(nil),            // 123: gabion.v1.AddDiskRequest
-	(*RemoveDiskRequest)(nil),         // 124: gabion.v1.RemoveDiskRequest
-	(*SetDiskRequest)(nil),            // 125: gabion.v1.SetDiskRequest
-	(*CordonRequest)(nil),             // 126: gabion.v1.CordonRequest
-	(*GetRebalanceRequest)(nil),       // 127: gabion.v1.GetRebalanceRequest
-	(*ConfigureRebalanceRequest)(nil), // 128: gabion.v1.ConfigureRebalanceRequest
-	(*ListEventsRequest)(nil),         // 129: gabion.v1.ListEventsRequest
-	(*GetTrafficRequest)(nil),         // 130: gabion.v1.GetTrafficRequest
-	(*ExportMetadataRequest)(nil),     // 131: gabion.v1.ExportMetadataRequest
-	(*GetRecoveryRequest)(nil),        // 132: gabion.v1.GetRecoveryRequest
-	(*AcceptLossRequest)(nil),         // 133: gabion.v1.AcceptLossRequest
-	(*GetTLSRequest)(nil),             // 134: gabion.v1.GetTLSRequest
-	(*ConfigureTLSRequest)(nil),       // 135: gabion.v1.ConfigureTLSRequest
-	(*RotateCARequest)(nil),           // 136: gabion.v1.RotateCARequest
-	(*CreateJoinTokenRequest)(nil),    // 137: gabion.v1.CreateJoinTokenRequest
-	(*RevokeJoinTokensRequest)(nil),   // 138: gabion.v1.RevokeJoinTokensRequest
-	(*EnrollRequest)(nil),             // 139: gabion.v1.EnrollRequest
-	(*IssueCredentialRequest)(nil),    // 140: gabion.v1.IssueCredentialRequest
-	(*RenewCredentialRequest)(nil),    // 141: gabion.v1.RenewCredentialRequest
-	(*RevokeCredentialRequest)(nil),   // 142: gabion.v1.RevokeCredentialRequest
-	(*GetServerTLSRequest)(nil),       // 143: gabion.v1.GetServerTLSRequest
-	(*ReportFullRequest)(nil),         // 144: gabion.v1.ReportFullRequest
-	(*ReportScrubRequest)(nil),        // 145: gabion.v1.ReportScrubRequest
-	(*ReportStampsRequest)(nil),       // 146: gabion.v1.ReportStampsRequest
-	(*MeetGroupRequest)(nil),          // 147: gabion.v1.MeetGroupRequest
-	(*ReserveCopyRequest)(nil),        // 148: gabion.v1.ReserveCopyRequest
-	(*ChangeDiskRequest)(nil),         // 149: gabion.v1.ChangeDiskRequest
-	(*DiffImagesRequest)(nil),         // 150: gabion.v1.DiffImagesRequest
-	(*ListImagesRequest)(nil),         // 151: gabion.v1.ListImagesRequest
-	(*GetEpochRequest)(nil),           // 152: gabion.v1.GetEpochRequest
-	(*ScrubVolumeResponse)(nil),       // 153: gabion.v1.ScrubVolumeResponse
-	(*DiffSnapshotsResponse)(nil),     // 154: gabion.v1.DiffSnapshotsResponse
-	(*BackupJobUpdate)(nil),           // 155: gabion.v1.BackupJobUpdate
-	(*ReportFlushResponse)(nil),       // 156: gabion.v1.ReportFlushResponse
-	(*RemoveDiskResponse)(nil),        // 157: gabion.v1.RemoveDiskResponse
-	(*GetRebalanceResponse)(nil),      // 158: gabion.v1.GetRebalanceResponse
-	(*RebalanceSettings)(nil),         // 159: gabion.v1.RebalanceSettings
-	(*ListEventsResponse)(nil),        // 160: gabion.v1.ListEventsResponse
-	(*GetTrafficResponse)(nil),        // 161: gabion.v1.GetTrafficResponse
-	(*ExportMetadataResponse)(nil),    // 162: gabion.v1.ExportMetadataResponse
-	(*GetRecoveryResponse)(nil),       // 163: gabion.v1.GetRecoveryResponse
-	(*AcceptLossResponse)(nil),        // 164: gabion.v1.AcceptLossResponse
-	(*GetTLSResponse)(nil),            // 165: gabion.v1.GetTLSResponse
-	(*Trust)(nil),                     // 166: gabion.v1.Trust
-	(*CreateJoinTokenResponse)(nil),   // 167: gabion.v1.CreateJoinTokenResponse
-	(*RevokeJoinTokensResponse)(nil),  // 168: gabion.v1.RevokeJoinTokensResponse
-	(*EnrollResponse)(nil),            // 169: gabion.v1.EnrollResponse
-	(*IssuedCertificate)(nil),         // 170: gabion.v1.IssuedCertificate
-	(*RevokeCredentialResponse)(nil),  // 171: gabion.v1.RevokeCredentialResponse
-	(*ServerTLS)(nil),                 // 172: gabion.v1.ServerTLS
-	(*ReportFullResponse)(nil),        // 173: gabion.v1.ReportFullResponse
-	(*ReportScrubResponse)(nil),       // 174: gabion.v1.ReportScrubResponse
-	(*ReportStampsResponse)(nil),      // 175: gabion.v1.ReportStampsResponse
-	(*MeetGroupResponse)(nil),         // 176: gabion.v1.MeetGroupResponse
-	(*ReserveCopyResponse)(nil),       // 177: gabion.v1.ReserveCopyResponse
-	(*ChangeDiskResponse)(nil),        // 178: gabion.v1.ChangeDiskResponse
-	(*DiffImagesResponse)(nil),        // 179: gabion.v1.DiffImagesResponse
-	(*ListImagesResponse)(nil),        // 180: gabion.v1.ListImagesResponse
-	(*GetEpochResponse)(nil),          // 181: gabion.v1.GetEpochResponse
+	(*ShareVolumeRequest)(nil),        // 122: gabion.v1.ShareVolumeRequest
+	(*ReportSharesRequest)(nil),       // 123: gabion.v1.ReportSharesRequest
+	(*RecordOwnersRequest)(nil),       // 124: gabion.v1.RecordOwnersRequest
+	(*Consumer)(nil),                  // 125: gabion.v1.Consumer
+	(*AddDiskRequest)(nil),            // 126: gabion.v1.AddDiskRequest
+	(*RemoveDiskRequest)(nil),         // 127: gabion.v1.RemoveDiskRequest
+	(*SetDiskRequest)(nil),            // 128: gabion.v1.SetDiskRequest
+	(*CordonRequest)(nil),             // 129: gabion.v1.CordonRequest
+	(*GetRebalanceRequest)(nil),       // 130: gabion.v1.GetRebalanceRequest
+	(*ConfigureRebalanceRequest)(nil), // 131: gabion.v1.ConfigureRebalanceRequest
+	(*ListEventsRequest)(nil),         // 132: gabion.v1.ListEventsRequest
+	(*GetTrafficRequest)(nil),         // 133: gabion.v1.GetTrafficRequest
+	(*ExportMetadataRequest)(nil),     // 134: gabion.v1.ExportMetadataRequest
+	(*GetRecoveryRequest)(nil),        // 135: gabion.v1.GetRecoveryRequest
+	(*AcceptLossRequest)(nil),         // 136: gabion.v1.AcceptLossRequest
+	(*GetTLSRequest)(nil),             // 137: gabion.v1.GetTLSRequest
+	(*ConfigureTLSRequest)(nil),       // 138: gabion.v1.ConfigureTLSRequest
+	(*RotateCARequest)(nil),           // 139: gabion.v1.RotateCARequest
+	(*CreateJoinTokenRequest)(nil),    // 140: gabion.v1.CreateJoinTokenRequest
+	(*RevokeJoinTokensRequest)(nil),   // 141: gabion.v1.RevokeJoinTokensRequest
+	(*EnrollRequest)(nil),             // 142: gabion.v1.EnrollRequest
+	(*IssueCredentialRequest)(nil),    // 143: gabion.v1.IssueCredentialRequest
+	(*RenewCredentialRequest)(nil),    // 144: gabion.v1.RenewCredentialRequest
+	(*RevokeCredentialRequest)(nil),   // 145: gabion.v1.RevokeCredentialRequest
+	(*GetServerTLSRequest)(nil),       // 146: gabion.v1.GetServerTLSRequest
+	(*ReportFullRequest)(nil),         // 147: gabion.v1.ReportFullRequest
+	(*ReportScrubRequest)(nil),        // 148: gabion.v1.ReportScrubRequest
+	(*ReportStampsRequest)(nil),       // 149: gabion.v1.ReportStampsRequest
+	(*MeetGroupRequest)(nil),          // 150: gabion.v1.MeetGroupRequest
+	(*ReserveCopyRequest)(nil),        // 151: gabion.v1.ReserveCopyRequest
+	(*ChangeDiskRequest)(nil),         // 152: gabion.v1.ChangeDiskRequest
+	(*DiffImagesRequest)(nil),         // 153: gabion.v1.DiffImagesRequest
+	(*ListImagesRequest)(nil),         // 154: gabion.v1.ListImagesRequest
+	(*GetEpochRequest)(nil),           // 155: gabion.v1.GetEpochRequest
+	(*ScrubVolumeResponse)(nil),       // 156: gabion.v1.ScrubVolumeResponse
+	(*DiffSnapshotsResponse)(nil),     // 157: gabion.v1.DiffSnapshotsResponse
+	(*BackupJobUpdate)(nil),           // 158: gabion.v1.BackupJobUpdate
+	(*ReportFlushResponse)(nil),       // 159: gabion.v1.ReportFlushResponse
+	(*ShareClient)(nil),               // 160: gabion.v1.ShareClient
+	(*ReportSharesResponse)(nil),      // 161: gabion.v1.ReportSharesResponse
+	(*RecordOwnersResponse)(nil),      // 162: gabion.v1.RecordOwnersResponse
+	(*RemoveDiskResponse)(nil),        // 163: gabion.v1.RemoveDiskResponse
+	(*GetRebalanceResponse)(nil),      // 164: gabion.v1.GetRebalanceResponse
+	(*RebalanceSettings)(nil),         // 165: gabion.v1.RebalanceSettings
+	(*ListEventsResponse)(nil),        // 166: gabion.v1.ListEventsResponse
+	(*GetTrafficResponse)(nil),        // 167: gabion.v1.GetTrafficResponse
+	(*ExportMetadataResponse)(nil),    // 168: gabion.v1.ExportMetadataResponse
+	(*GetRecoveryResponse)(nil),       // 169: gabion.v1.GetRecoveryResponse
+	(*AcceptLossResponse)(nil),        // 170: gabion.v1.AcceptLossResponse
+	(*GetTLSResponse)(nil),            // 171: gabion.v1.GetTLSResponse
+	(*Trust)(nil),                     // 172: gabion.v1.Trust
+	(*CreateJoinTokenResponse)(nil),   // 173: gabion.v1.CreateJoinTokenResponse
+	(*RevokeJoinTokensResponse)(nil),  // 174: gabion.v1.RevokeJoinTokensResponse
+	(*EnrollResponse)(nil),            // 175: gabion.v1.EnrollResponse
+	(*IssuedCertificate)(nil),         // 176: gabion.v1.IssuedCertificate
+	(*RevokeCredentialResponse)(nil),  // 177: gabion.v1.RevokeCredentialResponse
+	(*ServerTLS)(nil),                 // 178: gabion.v1.ServerTLS
+	(*ReportFullResponse)(nil),        // 179: gabion.v1.ReportFullResponse
+	(*ReportScrubResponse)(nil),       // 180: gabion.v1.ReportScrubResponse
+	(*ReportStampsResponse)(nil),      // 181: gabion.v1.ReportStampsResponse
+	(*MeetGroupResponse)(nil),         // 182: gabion.v1.MeetGroupResponse
+	(*ReserveCopyResponse)(nil),       // 183: gabion.v1.ReserveCopyResponse
+	(*ChangeDiskResponse)(nil),        // 184: gabion.v1.ChangeDiskResponse
+	(*DiffImagesResponse)(nil),        // 185: gabion.v1.DiffImagesResponse
+	(*ListImagesResponse)(nil),        // 186: gabion.v1.ListImagesResponse
+	(*GetEpochResponse)(nil),          // 187: gabion.v1.GetEpochResponse
 }
 var file_metadata_proto_depIdxs = []int32{
 	82,  // 0: gabion.v1.CreateVolumeRequest.policy:type_name -> gabion.v1.Policy
@@ -5401,134 +5410,140 @@ var file_metadata_proto_depIdxs = []int32{
 	25,  // 105: gabion.v1.Metadata.GetAttachment:input_type -> gabion.v1.GetAttachmentRequest
 	26,  // 106: gabion.v1.Metadata.SetFormat:input_type -> gabion.v1.SetFormatRequest
 	121, // 107: gabion.v1.Metadata.ReportFlush:input_type -> gabion.v1.ReportFlushRequest
-	122, // 108: gabion.v1.Metadata.RegisterConsumer:input_type -> gabion.v1.Consumer
-	28,  // 109: gabion.v1.Metadata.GetConsumer:input_type -> gabion.v1.GetConsumerRequest
-	29,  // 110: gabion.v1.Metadata.ListNodes:input_type -> gabion.v1.ListNodesRequest
-	35,  // 111: gabion.v1.Metadata.ListDisks:input_type -> gabion.v1.ListDisksRequest
-	31,  // 112: gabion.v1.Metadata.RemoveNode:input_type -> gabion.v1.RemoveNodeRequest
-	33,  // 113: gabion.v1.Metadata.Drain:input_type -> gabion.v1.DrainRequest
-	123, // 114: gabion.v1.Metadata.AddDisk:input_type -> gabion.v1.AddDiskRequest
-	124, // 115: gabion.v1.Metadata.RemoveDisk:input_type -> gabion.v1.RemoveDiskRequest
-	125, // 116: gabion.v1.Metadata.SetDisk:input_type -> gabion.v1.SetDiskRequest
-	126, // 117: gabion.v1.Metadata.Cordon:input_type -> gabion.v1.CordonRequest
-	127, // 118: gabion.v1.Metadata.GetRebalance:input_type -> gabion.v1.GetRebalanceRequest
-	128, // 119: gabion.v1.Metadata.ConfigureRebalance:input_type -> gabion.v1.ConfigureRebalanceRequest
-	37,  // 120: gabion.v1.Metadata.GetStatus:input_type -> gabion.v1.GetStatusRequest
-	40,  // 121: gabion.v1.Metadata.GetCapacity:input_type -> gabion.v1.GetCapacityRequest
-	42,  // 122: gabion.v1.Metadata.Watch:input_type -> gabion.v1.WatchRequest
-	129, // 123: gabion.v1.Metadata.ListEvents:input_type -> gabion.v1.ListEventsRequest
-	130, // 124: gabion.v1.Metadata.GetTraffic:input_type -> gabion.v1.GetTrafficRequest
-	131, // 125: gabion.v1.Metadata.ExportMetadata:input_type -> gabion.v1.ExportMetadataRequest
-	132, // 126: gabion.v1.Metadata.GetRecovery:input_type -> gabion.v1.GetRecoveryRequest
-	133, // 127: gabion.v1.Metadata.AcceptLoss:input_type -> gabion.v1.AcceptLossRequest
-	134, // 128: gabion.v1.Metadata.GetTLS:input_type -> gabion.v1.GetTLSRequest
-	135, // 129: gabion.v1.Metadata.ConfigureTLS:input_type -> gabion.v1.ConfigureTLSRequest
-	136, // 130: gabion.v1.Metadata.RotateCA:input_type -> gabion.v1.RotateCARequest
-	137, // 131: gabion.v1.Metadata.CreateJoinToken:input_type -> gabion.v1.CreateJoinTokenRequest
-	138, // 132: gabion.v1.Metadata.RevokeJoinTokens:input_type -> gabion.v1.RevokeJoinTokensRequest
-	139, // 133: gabion.v1.Metadata.Enroll:input_type -> gabion.v1.EnrollRequest
-	140, // 134: gabion.v1.Metadata.IssueCredential:input_type -> gabion.v1.IssueCredentialRequest
-	141, // 135: gabion.v1.Metadata.RenewCredential:input_type -> gabion.v1.RenewCredentialRequest
-	142, // 136: gabion.v1.Metadata.RevokeCredential:input_type -> gabion.v1.RevokeCredentialRequest
-	143, // 137: gabion.v1.Metadata.GetServerTLS:input_type -> gabion.v1.GetServerTLSRequest
-	43,  // 138: gabion.v1.Metadata.RegisterNode:input_type -> gabion.v1.RegisterNodeRequest
-	45,  // 139: gabion.v1.Metadata.ReportDisks:input_type -> gabion.v1.ReportDisksRequest
-	48,  // 140: gabion.v1.Metadata.ReportEvent:input_type -> gabion.v1.ReportEventRequest
-	50,  // 141: gabion.v1.Metadata.GetPrimary:input_type -> gabion.v1.GetPrimaryRequest
-	52,  // 142: gabion.v1.Metadata.Grant:input_type -> gabion.v1.GrantRequest
-	53,  // 143: gabion.v1.Metadata.Resign:input_type -> gabion.v1.ResignRequest
-	55,  // 144: gabion.v1.Metadata.HandOver:input_type -> gabion.v1.HandOverRequest
-	57,  // 145: gabion.v1.Metadata.ReadMap:input_type -> gabion.v1.ReadMapRequest
-	58,  // 146: gabion.v1.Metadata.LookupVolume:input_type -> gabion.v1.LookupVolumeRequest
-	62,  // 147: gabion.v1.Metadata.PlaceRuns:input_type -> gabion.v1.PlaceRunsRequest
-	64,  // 148: gabion.v1.Metadata.ReplaceDisk:input_type -> gabion.v1.ReplaceDiskRequest
-	144, // 149: gabion.v1.Metadata.ReportFull:input_type -> gabion.v1.ReportFullRequest
-	145, // 150: gabion.v1.Metadata.ReportScrub:input_type -> gabion.v1.ReportScrubRequest
-	146, // 151: gabion.v1.Metadata.ReportStamps:input_type -> gabion.v1.ReportStampsRequest
-	147, // 152: gabion.v1.Metadata.MeetGroup:input_type -> gabion.v1.MeetGroupRequest
-	148, // 153: gabion.v1.Metadata.ReserveCopy:input_type -> gabion.v1.ReserveCopyRequest
-	149, // 154: gabion.v1.Metadata.ChangeDisk:input_type -> gabion.v1.ChangeDiskRequest
-	65,  // 155: gabion.v1.Metadata.Propose:input_type -> gabion.v1.ProposeRequest
-	67,  // 156: gabion.v1.Metadata.GetProgress:input_type -> gabion.v1.GetProgressRequest
-	69,  // 157: gabion.v1.Metadata.Locate:input_type -> gabion.v1.LocateRequest
-	150, // 158: gabion.v1.Metadata.DiffImages:input_type -> gabion.v1.DiffImagesRequest
-	151, // 159: gabion.v1.Metadata.ListImages:input_type -> gabion.v1.ListImagesRequest
-	152, // 160: gabion.v1.Metadata.GetEpoch:input_type -> gabion.v1.GetEpochRequest
-	85,  // 161: gabion.v1.Metadata.CreateVolume:output_type -> gabion.v1.Volume
-	85,  // 162: gabion.v1.Metadata.CutVolume:output_type -> gabion.v1.Volume
-	5,   // 163: gabion.v1.Metadata.CutGroup:output_type -> gabion.v1.CutGroupResponse
-	8,   // 164: gabion.v1.Metadata.GetVolume:output_type -> gabion.v1.GetVolumeResponse
-	11,  // 165: gabion.v1.Metadata.ListVolumes:output_type -> gabion.v1.ListVolumesResponse
-	85,  // 166: gabion.v1.Metadata.ResizeVolume:output_type -> gabion.v1.Volume
-	85,  // 167: gabion.v1.Metadata.SetVolumePolicy:output_type -> gabion.v1.Volume
-	15,  // 168: gabion.v1.Metadata.DeleteVolume:output_type -> gabion.v1.DeleteVolumeResponse
-	17,  // 169: gabion.v1.Metadata.MoveVolume:output_type -> gabion.v1.MoveVolumeResponse
-	85,  // 170: gabion.v1.Metadata.DeclareLost:output_type -> gabion.v1.Volume
-	153, // 171: gabion.v1.Metadata.ScrubVolume:output_type -> gabion.v1.ScrubVolumeResponse
-	154, // 172: gabion.v1.Metadata.DiffSnapshots:output_type -> gabion.v1.DiffSnapshotsResponse
-	85,  // 173: gabion.v1.Metadata.RevertVolume:output_type -> gabion.v1.Volume
-	85,  // 174: gabion.v1.Metadata.UpdateLoad:output_type -> gabion.v1.Volume
-	155, // 175: gabion.v1.Metadata.RunBackupJob:output_type -> gabion.v1.BackupJobUpdate
-	21,  // 176: gabion.v1.Metadata.Attach:output_type -> gabion.v1.AttachResponse
-	24,  // 177: gabion.v1.Metadata.Detach:output_type -> gabion.v1.DetachResponse
-	21,  // 178: gabion.v1.Metadata.GetAttachment:output_type -> gabion.v1.AttachResponse
-	85,  // 179: gabion.v1.Metadata.SetFormat:output_type -> gabion.v1.Volume
-	156, // 180: gabion.v1.Metadata.ReportFlush:output_type -> gabion.v1.ReportFlushResponse
-	27,  // 181: gabion.v1.Metadata.RegisterConsumer:output_type -> gabion.v1.RegisterConsumerResponse
-	122, // 182: gabion.v1.Metadata.GetConsumer:output_type -> gabion.v1.Consumer
-	30,  // 183: gabion.v1.Metadata.ListNodes:output_type -> gabion.v1.ListNodesResponse
-	36,  // 184: gabion.v1.Metadata.ListDisks:output_type -> gabion.v1.ListDisksResponse
-	32,  // 185: gabion.v1.Metadata.RemoveNode:output_type -> gabion.v1.RemoveNodeResponse
-	34,  // 186: gabion.v1.Metadata.Drain:output_type -> gabion.v1.DrainResponse
-	93,  // 187: gabion.v1.Metadata.AddDisk:output_type -> gabion.v1.Disk
-	157, // 188: gabion.v1.Metadata.RemoveDisk:output_type -> gabion.v1.RemoveDiskResponse
-	93,  // 189: gabion.v1.Metadata.SetDisk:output_type -> gabion.v1.Disk
-	92,  // 190: gabion.v1.Metadata.Cordon:output_type -> gabion.v1.Node
-	158, // 191: gabion.v1.Metadata.GetRebalance:output_type -> gabion.v1.GetRebalanceResponse
-	159, // 192: gabion.v1.Metadata.ConfigureRebalance:output_type -> gabion.v1.RebalanceSettings
-	38,  // 193: gabion.v1.Metadata.GetStatus:output_type -> gabion.v1.GetStatusResponse
-	41,  // 194: gabion.v1.Metadata.GetCapacity:output_type -> gabion.v1.GetCapacityResponse
-	98,  // 195: gabion.v1.Metadata.Watch:output_type -> gabion.v1.Event
-	160, // 196: gabion.v1.Metadata.ListEvents:output_type -> gabion.v1.ListEventsResponse
-	161, // 197: gabion.v1.Metadata.GetTraffic:output_type -> gabion.v1.GetTrafficResponse
-	162, // 198: gabion.v1.Metadata.ExportMetadata:output_type -> gabion.v1.ExportMetadataResponse
-	163, // 199: gabion.v1.Metadata.GetRecovery:output_type -> gabion.v1.GetRecoveryResponse
-	164, // 200: gabion.v1.Metadata.AcceptLoss:output_type -> gabion.v1.AcceptLossResponse
-	165, // 201: gabion.v1.Metadata.GetTLS:output_type -> gabion.v1.GetTLSResponse
-	166, // 202: gabion.v1.Metadata.ConfigureTLS:output_type -> gabion.v1.Trust
-	166, // 203: gabion.v1.Metadata.RotateCA:output_type -> gabion.v1.Trust
-	167, // 204: gabion.v1.Metadata.CreateJoinToken:output_type -> gabion.v1.CreateJoinTokenResponse
-	168, // 205: gabion.v1.Metadata.RevokeJoinTokens:output_type -> gabion.v1.RevokeJoinTokensResponse
-	169, // 206: gabion.v1.Metadata.Enroll:output_type -> gabion.v1.EnrollResponse
-	170, // 207: gabion.v1.Metadata.IssueCredential:output_type -> gabion.v1.IssuedCertificate
-	170, // 208: gabion.v1.Metadata.RenewCredential:output_type -> gabion.v1.IssuedCertificate
-	171, // 209: gabion.v1.Metadata.RevokeCredential:output_type -> gabion.v1.RevokeCredentialResponse
-	172, // 210: gabion.v1.Metadata.GetServerTLS:output_type -> gabion.v1.ServerTLS
-	44,  // 211: gabion.v1.Metadata.RegisterNode:output_type -> gabion.v1.RegisterNodeResponse
-	47,  // 212: gabion.v1.Metadata.ReportDisks:output_type -> gabion.v1.ReportDisksResponse
-	49,  // 213: gabion.v1.Metadata.ReportEvent:output_type -> gabion.v1.ReportEventResponse
-	51,  // 214: gabion.v1.Metadata.GetPrimary:output_type -> gabion.v1.GetPrimaryResponse
-	60,  // 215: gabion.v1.Metadata.Grant:output_type -> gabion.v1.VolumeMap
-	54,  // 216: gabion.v1.Metadata.Resign:output_type -> gabion.v1.ResignResponse
-	56,  // 217: gabion.v1.Metadata.HandOver:output_type -> gabion.v1.HandOverResponse
-	60,  // 218: gabion.v1.Metadata.ReadMap:output_type -> gabion.v1.VolumeMap
-	59,  // 219: gabion.v1.Metadata.LookupVolume:output_type -> gabion.v1.LookupVolumeResponse
-	63,  // 220: gabion.v1.Metadata.PlaceRuns:output_type -> gabion.v1.PlaceRunsResponse
-	99,  // 221: gabion.v1.Metadata.ReplaceDisk:output_type -> gabion.v1.Run
-	173, // 222: gabion.v1.Metadata.ReportFull:output_type -> gabion.v1.ReportFullResponse
-	174, // 223: gabion.v1.Metadata.ReportScrub:output_type -> gabion.v1.ReportScrubResponse
-	175, // 224: gabion.v1.Metadata.ReportStamps:output_type -> gabion.v1.ReportStampsResponse
-	176, // 225: gabion.v1.Metadata.MeetGroup:output_type -> gabion.v1.MeetGroupResponse
-	177, // 226: gabion.v1.Metadata.ReserveCopy:output_type -> gabion.v1.ReserveCopyResponse
-	178, // 227: gabion.v1.Metadata.ChangeDisk:output_type -> gabion.v1.ChangeDiskResponse
-	66,  // 228: gabion.v1.Metadata.Propose:output_type -> gabion.v1.ProposeResponse
-	68,  // 229: gabion.v1.Metadata.GetProgress:output_type -> gabion.v1.GetProgressResponse
-	70,  // 230: gabion.v1.Metadata.Locate:output_type -> gabion.v1.LocateResponse
-	179, // 231: gabion.v1.Metadata.DiffImages:output_type -> gabion.v1.DiffImagesResponse
-	180, // 232: gabion.v1.Metadata.ListImages:output_type -> gabion.v1.ListImagesResponse
-	181, // 233: gabion.v1.Metadata.GetEpoch:output_type -> gabion.v1.GetEpochResponse
-	161, // [161:234] is the sub-list for method output_type
-	88,  // [88:161] is the sub-list for method input_type
+	122, // 108: gabion.v1.Metadata.ShareVolume:input_type -> gabion.v1.ShareVolumeRequest
+	123, // 109: gabion.v1.Metadata.ReportShares:input_type -> gabion.v1.ReportSharesRequest
+	124, // 110: gabion.v1.Metadata.RecordOwners:input_type -> gabion.v1.RecordOwnersRequest
+	125, // 111: gabion.v1.Metadata.RegisterConsumer:input_type -> gabion.v1.Consumer
+	28,  // 112: gabion.v1.Metadata.GetConsumer:input_type -> gabion.v1.GetConsumerRequest
+	29,  // 113: gabion.v1.Metadata.ListNodes:input_type -> gabion.v1.ListNodesRequest
+	35,  // 114: gabion.v1.Metadata.ListDisks:input_type -> gabion.v1.ListDisksRequest
+	31,  // 115: gabion.v1.Metadata.RemoveNode:input_type -> gabion.v1.RemoveNodeRequest
+	33,  // 116: gabion.v1.Metadata.Drain:input_type -> gabion.v1.DrainRequest
+	126, // 117: gabion.v1.Metadata.AddDisk:input_type -> gabion.v1.AddDiskRequest
+	127, // 118: gabion.v1.Metadata.RemoveDisk:input_type -> gabion.v1.RemoveDiskRequest
+	128, // 119: gabion.v1.Metadata.SetDisk:input_type -> gabion.v1.SetDiskRequest
+	129, // 120: gabion.v1.Metadata.Cordon:input_type -> gabion.v1.CordonRequest
+	130, // 121: gabion.v1.Metadata.GetRebalance:input_type -> gabion.v1.GetRebalanceRequest
+	131, // 122: gabion.v1.Metadata.ConfigureRebalance:input_type -> gabion.v1.ConfigureRebalanceRequest
+	37,  // 123: gabion.v1.Metadata.GetStatus:input_type -> gabion.v1.GetStatusRequest
+	40,  // 124: gabion.v1.Metadata.GetCapacity:input_type -> gabion.v1.GetCapacityRequest
+	42,  // 125: gabion.v1.Metadata.Watch:input_type -> gabion.v1.WatchRequest
+	132, // 126: gabion.v1.Metadata.ListEvents:input_type -> gabion.v1.ListEventsRequest
+	133, // 127: gabion.v1.Metadata.GetTraffic:input_type -> gabion.v1.GetTrafficRequest
+	134, // 128: gabion.v1.Metadata.ExportMetadata:input_type -> gabion.v1.ExportMetadataRequest
+	135, // 129: gabion.v1.Metadata.GetRecovery:input_type -> gabion.v1.GetRecoveryRequest
+	136, // 130: gabion.v1.Metadata.AcceptLoss:input_type -> gabion.v1.AcceptLossRequest
+	137, // 131: gabion.v1.Metadata.GetTLS:input_type -> gabion.v1.GetTLSRequest
+	138, // 132: gabion.v1.Metadata.ConfigureTLS:input_type -> gabion.v1.ConfigureTLSRequest
+	139, // 133: gabion.v1.Metadata.RotateCA:input_type -> gabion.v1.RotateCARequest
+	140, // 134: gabion.v1.Metadata.CreateJoinToken:input_type -> gabion.v1.CreateJoinTokenRequest
+	141, // 135: gabion.v1.Metadata.RevokeJoinTokens:input_type -> gabion.v1.RevokeJoinTokensRequest
+	142, // 136: gabion.v1.Metadata.Enroll:input_type -> gabion.v1.EnrollRequest
+	143, // 137: gabion.v1.Metadata.IssueCredential:input_type -> gabion.v1.IssueCredentialRequest
+	144, // 138: gabion.v1.Metadata.RenewCredential:input_type -> gabion.v1.RenewCredentialRequest
+	145, // 139: gabion.v1.Metadata.RevokeCredential:input_type -> gabion.v1.RevokeCredentialRequest
+	146, // 140: gabion.v1.Metadata.GetServerTLS:input_type -> gabion.v1.GetServerTLSRequest
+	43,  // 141: gabion.v1.Metadata.RegisterNode:input_type -> gabion.v1.RegisterNodeRequest
+	45,  // 142: gabion.v1.Metadata.ReportDisks:input_type -> gabion.v1.ReportDisksRequest
+	48,  // 143: gabion.v1.Metadata.ReportEvent:input_type -> gabion.v1.ReportEventRequest
+	50,  // 144: gabion.v1.Metadata.GetPrimary:input_type -> gabion.v1.GetPrimaryRequest
+	52,  // 145: gabion.v1.Metadata.Grant:input_type -> gabion.v1.GrantRequest
+	53,  // 146: gabion.v1.Metadata.Resign:input_type -> gabion.v1.ResignRequest
+	55,  // 147: gabion.v1.Metadata.HandOver:input_type -> gabion.v1.HandOverRequest
+	57,  // 148: gabion.v1.Metadata.ReadMap:input_type -> gabion.v1.ReadMapRequest
+	58,  // 149: gabion.v1.Metadata.LookupVolume:input_type -> gabion.v1.LookupVolumeRequest
+	62,  // 150: gabion.v1.Metadata.PlaceRuns:input_type -> gabion.v1.PlaceRunsRequest
+	64,  // 151: gabion.v1.Metadata.ReplaceDisk:input_type -> gabion.v1.ReplaceDiskRequest
+	147, // 152: gabion.v1.Metadata.ReportFull:input_type -> gabion.v1.ReportFullRequest
+	148, // 153: gabion.v1.Metadata.ReportScrub:input_type -> gabion.v1.ReportScrubRequest
+	149, // 154: gabion.v1.Metadata.ReportStamps:input_type -> gabion.v1.ReportStampsRequest
+	150, // 155: gabion.v1.Metadata.MeetGroup:input_type -> gabion.v1.MeetGroupRequest
+	151, // 156: gabion.v1.Metadata.ReserveCopy:input_type -> gabion.v1.ReserveCopyRequest
+	152, // 157: gabion.v1.Metadata.ChangeDisk:input_type -> gabion.v1.ChangeDiskRequest
+	65,  // 158: gabion.v1.Metadata.Propose:input_type -> gabion.v1.ProposeRequest
+	67,  // 159: gabion.v1.Metadata.GetProgress:input_type -> gabion.v1.GetProgressRequest
+	69,  // 160: gabion.v1.Metadata.Locate:input_type -> gabion.v1.LocateRequest
+	153, // 161: gabion.v1.Metadata.DiffImages:input_type -> gabion.v1.DiffImagesRequest
+	154, // 162: gabion.v1.Metadata.ListImages:input_type -> gabion.v1.ListImagesRequest
+	155, // 163: gabion.v1.Metadata.GetEpoch:input_type -> gabion.v1.GetEpochRequest
+	85,  // 164: gabion.v1.Metadata.CreateVolume:output_type -> gabion.v1.Volume
+	85,  // 165: gabion.v1.Metadata.CutVolume:output_type -> gabion.v1.Volume
+	5,   // 166: gabion.v1.Metadata.CutGroup:output_type -> gabion.v1.CutGroupResponse
+	8,   // 167: gabion.v1.Metadata.GetVolume:output_type -> gabion.v1.GetVolumeResponse
+	11,  // 168: gabion.v1.Metadata.ListVolumes:output_type -> gabion.v1.ListVolumesResponse
+	85,  // 169: gabion.v1.Metadata.ResizeVolume:output_type -> gabion.v1.Volume
+	85,  // 170: gabion.v1.Metadata.SetVolumePolicy:output_type -> gabion.v1.Volume
+	15,  // 171: gabion.v1.Metadata.DeleteVolume:output_type -> gabion.v1.DeleteVolumeResponse
+	17,  // 172: gabion.v1.Metadata.MoveVolume:output_type -> gabion.v1.MoveVolumeResponse
+	85,  // 173: gabion.v1.Metadata.DeclareLost:output_type -> gabion.v1.Volume
+	156, // 174: gabion.v1.Metadata.ScrubVolume:output_type -> gabion.v1.ScrubVolumeResponse
+	157, // 175: gabion.v1.Metadata.DiffSnapshots:output_type -> gabion.v1.DiffSnapshotsResponse
+	85,  // 176: gabion.v1.Metadata.RevertVolume:output_type -> gabion.v1.Volume
+	85,  // 177: gabion.v1.Metadata.UpdateLoad:output_type -> gabion.v1.Volume
+	158, // 178: gabion.v1.Metadata.RunBackupJob:output_type -> gabion.v1.BackupJobUpdate
+	21,  // 179: gabion.v1.Metadata.Attach:output_type -> gabion.v1.AttachResponse
+	24,  // 180: gabion.v1.Metadata.Detach:output_type -> gabion.v1.DetachResponse
+	21,  // 181: gabion.v1.Metadata.GetAttachment:output_type -> gabion.v1.AttachResponse
+	85,  // 182: gabion.v1.Metadata.SetFormat:output_type -> gabion.v1.Volume
+	159, // 183: gabion.v1.Metadata.ReportFlush:output_type -> gabion.v1.ReportFlushResponse
+	160, // 184: gabion.v1.Metadata.ShareVolume:output_type -> gabion.v1.ShareClient
+	161, // 185: gabion.v1.Metadata.ReportShares:output_type -> gabion.v1.ReportSharesResponse
+	162, // 186: gabion.v1.Metadata.RecordOwners:output_type -> gabion.v1.RecordOwnersResponse
+	27,  // 187: gabion.v1.Metadata.RegisterConsumer:output_type -> gabion.v1.RegisterConsumerResponse
+	125, // 188: gabion.v1.Metadata.GetConsumer:output_type -> gabion.v1.Consumer
+	30,  // 189: gabion.v1.Metadata.ListNodes:output_type -> gabion.v1.ListNodesResponse
+	36,  // 190: gabion.v1.Metadata.ListDisks:output_type -> gabion.v1.ListDisksResponse
+	32,  // 191: gabion.v1.Metadata.RemoveNode:output_type -> gabion.v1.RemoveNodeResponse
+	34,  // 192: gabion.v1.Metadata.Drain:output_type -> gabion.v1.DrainResponse
+	93,  // 193: gabion.v1.Metadata.AddDisk:output_type -> gabion.v1.Disk
+	163, // 194: gabion.v1.Metadata.RemoveDisk:output_type -> gabion.v1.RemoveDiskResponse
+	93,  // 195: gabion.v1.Metadata.SetDisk:output_type -> gabion.v1.Disk
+	92,  // 196: gabion.v1.Metadata.Cordon:output_type -> gabion.v1.Node
+	164, // 197: gabion.v1.Metadata.GetRebalance:output_type -> gabion.v1.GetRebalanceResponse
+	165, // 198: gabion.v1.Metadata.ConfigureRebalance:output_type -> gabion.v1.RebalanceSettings
+	38,  // 199: gabion.v1.Metadata.GetStatus:output_type -> gabion.v1.GetStatusResponse
+	41,  // 200: gabion.v1.Metadata.GetCapacity:output_type -> gabion.v1.GetCapacityResponse
+	98,  // 201: gabion.v1.Metadata.Watch:output_type -> gabion.v1.Event
+	166, // 202: gabion.v1.Metadata.ListEvents:output_type -> gabion.v1.ListEventsResponse
+	167, // 203: gabion.v1.Metadata.GetTraffic:output_type -> gabion.v1.GetTrafficResponse
+	168, // 204: gabion.v1.Metadata.ExportMetadata:output_type -> gabion.v1.ExportMetadataResponse
+	169, // 205: gabion.v1.Metadata.GetRecovery:output_type -> gabion.v1.GetRecoveryResponse
+	170, // 206: gabion.v1.Metadata.AcceptLoss:output_type -> gabion.v1.AcceptLossResponse
+	171, // 207: gabion.v1.Metadata.GetTLS:output_type -> gabion.v1.GetTLSResponse
+	172, // 208: gabion.v1.Metadata.ConfigureTLS:output_type -> gabion.v1.Trust
+	172, // 209: gabion.v1.Metadata.RotateCA:output_type -> gabion.v1.Trust
+	173, // 210: gabion.v1.Metadata.CreateJoinToken:output_type -> gabion.v1.CreateJoinTokenResponse
+	174, // 211: gabion.v1.Metadata.RevokeJoinTokens:output_type -> gabion.v1.RevokeJoinTokensResponse
+	175, // 212: gabion.v1.Metadata.Enroll:output_type -> gabion.v1.EnrollResponse
+	176, // 213: gabion.v1.Metadata.IssueCredential:output_type -> gabion.v1.IssuedCertificate
+	176, // 214: gabion.v1.Metadata.RenewCredential:output_type -> gabion.v1.IssuedCertificate
+	177, // 215: gabion.v1.Metadata.RevokeCredential:output_type -> gabion.v1.RevokeCredentialResponse
+	178, // 216: gabion.v1.Metadata.GetServerTLS:output_type -> gabion.v1.ServerTLS
+	44,  // 217: gabion.v1.Metadata.RegisterNode:output_type -> gabion.v1.RegisterNodeResponse
+	47,  // 218: gabion.v1.Metadata.ReportDisks:output_type -> gabion.v1.ReportDisksResponse
+	49,  // 219: gabion.v1.Metadata.ReportEvent:output_type -> gabion.v1.ReportEventResponse
+	51,  // 220: gabion.v1.Metadata.GetPrimary:output_type -> gabion.v1.GetPrimaryResponse
+	60,  // 221: gabion.v1.Metadata.Grant:output_type -> gabion.v1.VolumeMap
+	54,  // 222: gabion.v1.Metadata.Resign:output_type -> gabion.v1.ResignResponse
+	56,  // 223: gabion.v1.Metadata.HandOver:output_type -> gabion.v1.HandOverResponse
+	60,  // 224: gabion.v1.Metadata.ReadMap:output_type -> gabion.v1.VolumeMap
+	59,  // 225: gabion.v1.Metadata.LookupVolume:output_type -> gabion.v1.LookupVolumeResponse
+	63,  // 226: gabion.v1.Metadata.PlaceRuns:output_type -> gabion.v1.PlaceRunsResponse
+	99,  // 227: gabion.v1.Metadata.ReplaceDisk:output_type -> gabion.v1.Run
+	179, // 228: gabion.v1.Metadata.ReportFull:output_type -> gabion.v1.ReportFullResponse
+	180, // 229: gabion.v1.Metadata.ReportScrub:output_type -> gabion.v1.ReportScrubResponse
+	181, // 230: gabion.v1.Metadata.ReportStamps:output_type -> gabion.v1.ReportStampsResponse
+	182, // 231: gabion.v1.Metadata.MeetGroup:output_type -> gabion.v1.MeetGroupResponse
+	183, // 232: gabion.v1.Metadata.ReserveCopy:output_type -> gabion.v1.ReserveCopyResponse
+	184, // 233: gabion.v1.Metadata.ChangeDisk:output_type -> gabion.v1.ChangeDiskResponse
+	66,  // 234: gabion.v1.Metadata.Propose:output_type -> gabion.v1.ProposeResponse
+	68,  // 235: gabion.v1.Metadata.GetProgress:output_type -> gabion.v1.GetProgressResponse
+	70,  // 236: gabion.v1.Metadata.Locate:output_type -> gabion.v1.LocateResponse
+	185, // 237: gabion.v1.Metadata.DiffImages:output_type -> gabion.v1.DiffImagesResponse
+	186, // 238: gabion.v1.Metadata.ListImages:output_type -> gabion.v1.ListImagesResponse
+	187, // 239: gabion.v1.Metadata.GetEpoch:output_type -> gabion.v1.GetEpochResponse
+	164, // [164:240] is the sub-list for method output_type
+	88,  // [88:164] is the sub-list for method input_type
 	88,  // [88:88] is the sub-list for extension type_name
 	88,  // [88:88] is the sub-list for extension extendee
 	0,   // [0:88] is the sub-list for field type_name
@@ -5553,6 +5568,7 @@ func file_metadata_proto_init() {
 	file_recovery_proto_init()
 	file_revert_proto_init()
 	file_security_proto_init()
+	file_share_proto_init()
 	file_stamps_proto_init()
 	file_traffic_proto_init()
 	file_usage_proto_init()

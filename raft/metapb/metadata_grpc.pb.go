@@ -45,6 +45,9 @@ const (
 	Metadata_GetAttachment_FullMethodName      = "/gabion.v1.Metadata/GetAttachment"
 	Metadata_SetFormat_FullMethodName          = "/gabion.v1.Metadata/SetFormat"
 	Metadata_ReportFlush_FullMethodName        = "/gabion.v1.Metadata/ReportFlush"
+	Metadata_ShareVolume_FullMethodName        = "/gabion.v1.Metadata/ShareVolume"
+	Metadata_ReportShares_FullMethodName       = "/gabion.v1.Metadata/ReportShares"
+	Metadata_RecordOwners_FullMethodName       = "/gabion.v1.Metadata/RecordOwners"
 	Metadata_RegisterConsumer_FullMethodName   = "/gabion.v1.Metadata/RegisterConsumer"
 	Metadata_GetConsumer_FullMethodName        = "/gabion.v1.Metadata/GetConsumer"
 	Metadata_ListNodes_FullMethodName          = "/gabion.v1.Metadata/ListNodes"
@@ -157,6 +160,14 @@ type MetadataClient interface {
 	SetFormat(ctx context.Context, in *SetFormatRequest, opts ...grpc.CallOption) (*Volume, error)
 	// ReportFlush answers the event FlushRequested. It succeeds even if no request waits any more.
 	ReportFlush(ctx context.Context, in *ReportFlushRequest, opts ...grpc.CallOption) (*ReportFlushResponse, error)
+	// ShareVolume allows a node to mount the volume's file system with NFS, and is idempotent by
+	// volume and node. Detach ends that, and returns when the exporter has cut the node off.
+	ShareVolume(ctx context.Context, in *ShareVolumeRequest, opts ...grpc.CallOption) (*ShareClient, error)
+	// ReportShares is the heartbeat of a node that has staged such volumes. It returns their exporters.
+	ReportShares(ctx context.Context, in *ReportSharesRequest, opts ...grpc.CallOption) (*ReportSharesResponse, error)
+	// RecordOwners stores which clients may reclaim opens and locks from the next exporter. NOT_FOUND:
+	// the caller no longer exports the volume. ABORTED: the serial number is out of date.
+	RecordOwners(ctx context.Context, in *RecordOwnersRequest, opts ...grpc.CallOption) (*RecordOwnersResponse, error)
 	// RegisterConsumer registers a node that volumes can be published to. Nodes call it at every
 	// start; it stores only changes.
 	RegisterConsumer(ctx context.Context, in *Consumer, opts ...grpc.CallOption) (*RegisterConsumerResponse, error)
@@ -493,6 +504,36 @@ func (c *metadataClient) ReportFlush(ctx context.Context, in *ReportFlushRequest
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ReportFlushResponse)
 	err := c.cc.Invoke(ctx, Metadata_ReportFlush_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *metadataClient) ShareVolume(ctx context.Context, in *ShareVolumeRequest, opts ...grpc.CallOption) (*ShareClient, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ShareClient)
+	err := c.cc.Invoke(ctx, Metadata_ShareVolume_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *metadataClient) ReportShares(ctx context.Context, in *ReportSharesRequest, opts ...grpc.CallOption) (*ReportSharesResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ReportSharesResponse)
+	err := c.cc.Invoke(ctx, Metadata_ReportShares_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *metadataClient) RecordOwners(ctx context.Context, in *RecordOwnersRequest, opts ...grpc.CallOption) (*RecordOwnersResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(RecordOwnersResponse)
+	err := c.cc.Invoke(ctx, Metadata_RecordOwners_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -1104,6 +1145,14 @@ type MetadataServer interface {
 	SetFormat(context.Context, *SetFormatRequest) (*Volume, error)
 	// ReportFlush answers the event FlushRequested. It succeeds even if no request waits any more.
 	ReportFlush(context.Context, *ReportFlushRequest) (*ReportFlushResponse, error)
+	// ShareVolume allows a node to mount the volume's file system with NFS, and is idempotent by
+	// volume and node. Detach ends that, and returns when the exporter has cut the node off.
+	ShareVolume(context.Context, *ShareVolumeRequest) (*ShareClient, error)
+	// ReportShares is the heartbeat of a node that has staged such volumes. It returns their exporters.
+	ReportShares(context.Context, *ReportSharesRequest) (*ReportSharesResponse, error)
+	// RecordOwners stores which clients may reclaim opens and locks from the next exporter. NOT_FOUND:
+	// the caller no longer exports the volume. ABORTED: the serial number is out of date.
+	RecordOwners(context.Context, *RecordOwnersRequest) (*RecordOwnersResponse, error)
 	// RegisterConsumer registers a node that volumes can be published to. Nodes call it at every
 	// start; it stores only changes.
 	RegisterConsumer(context.Context, *Consumer) (*RegisterConsumerResponse, error)
@@ -1296,6 +1345,15 @@ func (UnimplementedMetadataServer) SetFormat(context.Context, *SetFormatRequest)
 }
 func (UnimplementedMetadataServer) ReportFlush(context.Context, *ReportFlushRequest) (*ReportFlushResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ReportFlush not implemented")
+}
+func (UnimplementedMetadataServer) ShareVolume(context.Context, *ShareVolumeRequest) (*ShareClient, error) {
+	return nil, status.Error(codes.Unimplemented, "method ShareVolume not implemented")
+}
+func (UnimplementedMetadataServer) ReportShares(context.Context, *ReportSharesRequest) (*ReportSharesResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ReportShares not implemented")
+}
+func (UnimplementedMetadataServer) RecordOwners(context.Context, *RecordOwnersRequest) (*RecordOwnersResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method RecordOwners not implemented")
 }
 func (UnimplementedMetadataServer) RegisterConsumer(context.Context, *Consumer) (*RegisterConsumerResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method RegisterConsumer not implemented")
@@ -1826,6 +1884,60 @@ func _Metadata_ReportFlush_Handler(srv interface{}, ctx context.Context, dec fun
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(MetadataServer).ReportFlush(ctx, req.(*ReportFlushRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Metadata_ShareVolume_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ShareVolumeRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(MetadataServer).ShareVolume(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Metadata_ShareVolume_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(MetadataServer).ShareVolume(ctx, req.(*ShareVolumeRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Metadata_ReportShares_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ReportSharesRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(MetadataServer).ReportShares(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Metadata_ReportShares_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(MetadataServer).ReportShares(ctx, req.(*ReportSharesRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Metadata_RecordOwners_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(RecordOwnersRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(MetadataServer).RecordOwners(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Metadata_RecordOwners_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(MetadataServer).RecordOwners(ctx, req.(*RecordOwnersRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -2852,6 +2964,18 @@ var Metadata_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "ReportFlush",
 			Handler:    _Metadata_ReportFlush_Handler,
+		},
+		{
+			MethodName: "ShareVolume",
+			Handler:    _Metadata_ShareVolume_Handler,
+		},
+		{
+			MethodName: "ReportShares",
+			Handler:    _Metadata_ReportShares_Handler,
+		},
+		{
+			MethodName: "RecordOwners",
+			Handler:    _Metadata_RecordOwners_Handler,
 		},
 		{
 			MethodName: "RegisterConsumer",

@@ -876,6 +876,7 @@ type Volume struct {
 	Recovery      *VolumeRecovery  `protobuf:"bytes,21,opt,name=recovery,proto3" json:"recovery,omitempty"`   // present while a quorum recovery keeps the volume closed
 	Schedules     *Schedules       `protobuf:"bytes,22,opt,name=schedules,proto3" json:"schedules,omitempty"` // the state of its scheduled snapshots and backups; may be absent
 	Revert        *Revert          `protobuf:"bytes,23,opt,name=revert,proto3" json:"revert,omitempty"`       // its latest revert to a snapshot; absent: none. Since level 9
+	Share         *Share           `protobuf:"bytes,24,opt,name=share,proto3" json:"share,omitempty"`         // present while nodes may mount it with NFS. Since level 10
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1067,6 +1068,13 @@ func (x *Volume) GetSchedules() *Schedules {
 func (x *Volume) GetRevert() *Revert {
 	if x != nil {
 		return x.Revert
+	}
+	return nil
+}
+
+func (x *Volume) GetShare() *Share {
+	if x != nil {
+		return x.Share
 	}
 	return nil
 }
@@ -1320,8 +1328,10 @@ type Attachment struct {
 	Alone   bool `protobuf:"varint,10,opt,name=alone,proto3" json:"alone,omitempty"`   // exclusive, even against other readers
 	Device  bool `protobuf:"varint,11,opt,name=device,proto3" json:"device,omitempty"` // used by a kernel device, not only by a user-space client
 	// The consumer accepts writes by other nodes whose attachments are shared too. Since level 9.
-	Shared        bool `protobuf:"varint,12,opt,name=shared,proto3" json:"shared,omitempty"`
-	SoleWriter    bool `protobuf:"varint,13,opt,name=sole_writer,json=soleWriter,proto3" json:"sole_writer,omitempty"` // of a shared, writable attachment: the other nodes may only read
+	Shared     bool `protobuf:"varint,12,opt,name=shared,proto3" json:"shared,omitempty"`
+	SoleWriter bool `protobuf:"varint,13,opt,name=sole_writer,json=soleWriter,proto3" json:"sole_writer,omitempty"` // of a shared, writable attachment: the other nodes may only read
+	// It stands for a ShareClient, and has no access to the blocks. Only in answers.
+	NfsClient     bool `protobuf:"varint,14,opt,name=nfs_client,json=nfsClient,proto3" json:"nfs_client,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1443,6 +1453,13 @@ func (x *Attachment) GetShared() bool {
 func (x *Attachment) GetSoleWriter() bool {
 	if x != nil {
 		return x.SoleWriter
+	}
+	return false
+}
+
+func (x *Attachment) GetNfsClient() bool {
+	if x != nil {
+		return x.NfsClient
 	}
 	return false
 }
@@ -3008,7 +3025,7 @@ var File_objects_proto protoreflect.FileDescriptor
 const file_objects_proto_rawDesc = "" +
 	"\n" +
 	"\robjects.proto\x12\tgabion.v1\x1a\fgroups.proto\x1a\x0fintegrity.proto\x1a\n" +
-	"load.proto\x1a\x0erecovery.proto\x1a\frevert.proto\x1a\x0eschedule.proto\"\xcc\b\n" +
+	"load.proto\x1a\x0erecovery.proto\x1a\frevert.proto\x1a\x0eschedule.proto\x1a\vshare.proto\"\xcc\b\n" +
 	"\x06Policy\x12\x1a\n" +
 	"\breplicas\x18\x01 \x01(\rR\breplicas\x120\n" +
 	"\x06spread\x18\x02 \x01(\x0e2\x18.gabion.v1.Policy.SpreadR\x06spread\x120\n" +
@@ -3063,7 +3080,7 @@ const file_objects_proto_rawDesc = "" +
 	"_checksums\"9\n" +
 	"\x05Claim\x12\x1c\n" +
 	"\tnamespace\x18\x01 \x01(\tR\tnamespace\x12\x12\n" +
-	"\x04name\x18\x02 \x01(\tR\x04name\"\xfc\x06\n" +
+	"\x04name\x18\x02 \x01(\tR\x04name\"\xa4\a\n" +
 	"\x06Volume\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x12\n" +
@@ -3091,7 +3108,8 @@ const file_objects_proto_rawDesc = "" +
 	"\x04load\x18\x14 \x01(\v2\x0f.gabion.v1.LoadR\x04load\x125\n" +
 	"\brecovery\x18\x15 \x01(\v2\x19.gabion.v1.VolumeRecoveryR\brecovery\x122\n" +
 	"\tschedules\x18\x16 \x01(\v2\x14.gabion.v1.SchedulesR\tschedules\x12)\n" +
-	"\x06revert\x18\x17 \x01(\v2\x11.gabion.v1.RevertR\x06revert\"A\n" +
+	"\x06revert\x18\x17 \x01(\v2\x11.gabion.v1.RevertR\x06revert\x12&\n" +
+	"\x05share\x18\x18 \x01(\v2\x10.gabion.v1.ShareR\x05share\"A\n" +
 	"\x06Format\x12\x16\n" +
 	"\x12FORMAT_UNSPECIFIED\x10\x00\x12\b\n" +
 	"\x04NONE\x10\x01\x12\v\n" +
@@ -3127,7 +3145,7 @@ const file_objects_proto_rawDesc = "" +
 	"\apending\x18\x04 \x01(\bR\apending\x12\x1c\n" +
 	"\tidentical\x18\x05 \x01(\bR\tidentical\x12&\n" +
 	"\x05flush\x18\x06 \x01(\v2\x10.gabion.v1.FlushR\x05flush\x12.\n" +
-	"\x05group\x18\a \x01(\v2\x18.gabion.v1.SnapshotGroupR\x05group\"\xdf\x02\n" +
+	"\x05group\x18\a \x01(\v2\x18.gabion.v1.SnapshotGroupR\x05group\"\xfe\x02\n" +
 	"\n" +
 	"Attachment\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x1b\n" +
@@ -3145,7 +3163,9 @@ const file_objects_proto_rawDesc = "" +
 	"\x06device\x18\v \x01(\bR\x06device\x12\x16\n" +
 	"\x06shared\x18\f \x01(\bR\x06shared\x12\x1f\n" +
 	"\vsole_writer\x18\r \x01(\bR\n" +
-	"soleWriter\"x\n" +
+	"soleWriter\x12\x1d\n" +
+	"\n" +
+	"nfs_client\x18\x0e \x01(\bR\tnfsClient\"x\n" +
 	"\bConsumer\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04rack\x18\x02 \x01(\tR\x04rack\x12\x1f\n" +
@@ -3369,10 +3389,11 @@ var file_objects_proto_goTypes = []any{
 	(*VolumeRecovery)(nil),      // 40: gabion.v1.VolumeRecovery
 	(*Schedules)(nil),           // 41: gabion.v1.Schedules
 	(*Revert)(nil),              // 42: gabion.v1.Revert
-	(*Flush)(nil),               // 43: gabion.v1.Flush
-	(*SnapshotGroup)(nil),       // 44: gabion.v1.SnapshotGroup
-	(*DiskErrors)(nil),          // 45: gabion.v1.DiskErrors
-	(*Corruption)(nil),          // 46: gabion.v1.Corruption
+	(*Share)(nil),               // 43: gabion.v1.Share
+	(*Flush)(nil),               // 44: gabion.v1.Flush
+	(*SnapshotGroup)(nil),       // 45: gabion.v1.SnapshotGroup
+	(*DiskErrors)(nil),          // 46: gabion.v1.DiskErrors
+	(*Corruption)(nil),          // 47: gabion.v1.Corruption
 }
 var file_objects_proto_depIdxs = []int32{
 	0,  // 0: gabion.v1.Policy.spread:type_name -> gabion.v1.Policy.Spread
@@ -3390,28 +3411,29 @@ var file_objects_proto_depIdxs = []int32{
 	40, // 12: gabion.v1.Volume.recovery:type_name -> gabion.v1.VolumeRecovery
 	41, // 13: gabion.v1.Volume.schedules:type_name -> gabion.v1.Schedules
 	42, // 14: gabion.v1.Volume.revert:type_name -> gabion.v1.Revert
-	6,  // 15: gabion.v1.Move.reason:type_name -> gabion.v1.Move.Reason
-	43, // 16: gabion.v1.Source.flush:type_name -> gabion.v1.Flush
-	44, // 17: gabion.v1.Source.group:type_name -> gabion.v1.SnapshotGroup
-	7,  // 18: gabion.v1.Member.state:type_name -> gabion.v1.Member.State
-	21, // 19: gabion.v1.Member.incarnation:type_name -> gabion.v1.Incarnation
-	8,  // 20: gabion.v1.Node.role:type_name -> gabion.v1.Node.Role
-	9,  // 21: gabion.v1.Disk.state:type_name -> gabion.v1.Disk.State
-	21, // 22: gabion.v1.Disk.incarnation:type_name -> gabion.v1.Incarnation
-	45, // 23: gabion.v1.Disk.errors:type_name -> gabion.v1.DiskErrors
-	46, // 24: gabion.v1.Disk.corruption:type_name -> gabion.v1.Corruption
-	10, // 25: gabion.v1.Disk.impairment:type_name -> gabion.v1.Disk.Impairment
-	22, // 26: gabion.v1.Takeover.members:type_name -> gabion.v1.Member
-	20, // 27: gabion.v1.CommitRuns.runs:type_name -> gabion.v1.Run
-	22, // 28: gabion.v1.CommitRuns.members:type_name -> gabion.v1.Member
-	22, // 29: gabion.v1.Join.member:type_name -> gabion.v1.Member
-	20, // 30: gabion.v1.MoveRun.run:type_name -> gabion.v1.Run
-	22, // 31: gabion.v1.MoveRun.members:type_name -> gabion.v1.Member
-	32, // [32:32] is the sub-list for method output_type
-	32, // [32:32] is the sub-list for method input_type
-	32, // [32:32] is the sub-list for extension type_name
-	32, // [32:32] is the sub-list for extension extendee
-	0,  // [0:32] is the sub-list for field type_name
+	43, // 15: gabion.v1.Volume.share:type_name -> gabion.v1.Share
+	6,  // 16: gabion.v1.Move.reason:type_name -> gabion.v1.Move.Reason
+	44, // 17: gabion.v1.Source.flush:type_name -> gabion.v1.Flush
+	45, // 18: gabion.v1.Source.group:type_name -> gabion.v1.SnapshotGroup
+	7,  // 19: gabion.v1.Member.state:type_name -> gabion.v1.Member.State
+	21, // 20: gabion.v1.Member.incarnation:type_name -> gabion.v1.Incarnation
+	8,  // 21: gabion.v1.Node.role:type_name -> gabion.v1.Node.Role
+	9,  // 22: gabion.v1.Disk.state:type_name -> gabion.v1.Disk.State
+	21, // 23: gabion.v1.Disk.incarnation:type_name -> gabion.v1.Incarnation
+	46, // 24: gabion.v1.Disk.errors:type_name -> gabion.v1.DiskErrors
+	47, // 25: gabion.v1.Disk.corruption:type_name -> gabion.v1.Corruption
+	10, // 26: gabion.v1.Disk.impairment:type_name -> gabion.v1.Disk.Impairment
+	22, // 27: gabion.v1.Takeover.members:type_name -> gabion.v1.Member
+	20, // 28: gabion.v1.CommitRuns.runs:type_name -> gabion.v1.Run
+	22, // 29: gabion.v1.CommitRuns.members:type_name -> gabion.v1.Member
+	22, // 30: gabion.v1.Join.member:type_name -> gabion.v1.Member
+	20, // 31: gabion.v1.MoveRun.run:type_name -> gabion.v1.Run
+	22, // 32: gabion.v1.MoveRun.members:type_name -> gabion.v1.Member
+	33, // [33:33] is the sub-list for method output_type
+	33, // [33:33] is the sub-list for method input_type
+	33, // [33:33] is the sub-list for extension type_name
+	33, // [33:33] is the sub-list for extension extendee
+	0,  // [0:33] is the sub-list for field type_name
 }
 
 func init() { file_objects_proto_init() }
@@ -3425,6 +3447,7 @@ func file_objects_proto_init() {
 	file_recovery_proto_init()
 	file_revert_proto_init()
 	file_schedule_proto_init()
+	file_share_proto_init()
 	file_objects_proto_msgTypes[0].OneofWrappers = []any{}
 	file_objects_proto_msgTypes[2].OneofWrappers = []any{}
 	type x struct{}

@@ -130,6 +130,10 @@ func TestNodeActsOnlyAsItself(t *testing.T) {
 	format := &metapb.SetFormatRequest{Volume: byName("v"), AttachmentId: testkit.Must(w.Attach(ctx, attach)).GetAttachment().GetId(), Format: metapb.Volume_DONE}
 	wantDenied(t, errorOf(other.SetFormat(ctx, format)), "may not act for")
 	testkit.Must(own.SetFormat(ctx, format))
+	id := testkit.Must(own.GetVolume(ctx, &metapb.GetVolumeRequest{Volume: byName("v")})).GetVolume().GetId()
+	wantDenied(t, errorOf(own.ShareVolume(ctx, &metapb.ShareVolumeRequest{VolumeId: id, Node: "a"})), "may not call ShareVolume")
+	wantDenied(t, errorOf(other.ReportShares(ctx, &metapb.ReportSharesRequest{Node: "a"})), "may not act for")
+	wantDenied(t, errorOf(other.RecordOwners(ctx, &metapb.RecordOwnersRequest{VolumeId: id, AttachmentId: format.AttachmentId})), "may not act for")
 }
 
 func TestOnlyAServerActsForOthers(t *testing.T) {

@@ -43,24 +43,26 @@ func (s *Service) Attach(ctx context.Context, in *metapb.AttachRequest) (*metapb
 		Device:  (in.GetDevice() || in.GetRecordsFormat()) && v.Level() >= metadata.LevelLosses,
 		Shared:  in.GetShared(), SoleWriter: in.GetSoleWriter() && !in.GetReadOnly(),
 	}
+	r, err := s.proposeAttach(ctx, vol, func(version uint64) *metapb.Command {
+		return &metapb.Command{Kind: &metapb.Command_AttachVolume{AttachVolume: &metapb.AttachVolume{Attachment: a, Version: version}}}
+	})
+	if err != nil {
+		return nil, err
+	}
+	return s.attached(ctx, id, r)
+}
+
+// proposeAttach commits the command for a volume's version, and reads that again if it has changed.
+func (s *Service) proposeAttach(ctx context.Context, vol *metapb.Volume, at func(version uint64) *metapb.Command) (r metadata.Result, err error) {
 	for range attempts {
-		r, err := s.propose(ctx, &metapb.Command{Kind: &metapb.Command_AttachVolume{AttachVolume: &metapb.AttachVolume{
-			Attachment: a, Version: vol.GetVersion(),
-		}}})
-		if err == nil {
-			return s.attached(ctx, id, r)
+		if r, err = s.propose(ctx, at(vol.GetVersion())); !errors.Is(err, block.ErrStale) {
+			return r, err
 		}
-		if !errors.Is(err, block.ErrStale) {
-			return nil, err
-		}
-		if v, err = s.cluster(ctx); err != nil { // the volume changed: read it again
-			return nil, err
-		}
-		if vol, _, err = query.VolumeByID(v, id.String()); err != nil {
-			return nil, err
+		if _, vol, _, err = s.readVolumeByID(ctx, vol.GetId()); err != nil {
+			return r, err
 		}
 	}
-	return nil, fmt.Errorf("%w: volume %q kept changing during the attach: try again", block.ErrUnavailable, vol.GetName())
+	return r, fmt.Errorf("%w: volume %q kept changing during the attach: try again", block.ErrUnavailable, vol.GetName())
 }
 
 func (s *Service) attached(ctx context.Context, id block.VolumeID, r metadata.Result) (*metapb.AttachResponse, error) {
@@ -141,7 +143,7 @@ func (s *Service) Detach(ctx context.Context, in *metapb.DetachRequest) (*metapb
 		return nil, err
 	}
 	var list []*metapb.Attachment
-	for _, a := range s.machine.View().Attachments(id) {
+	for _, a := range s.machine.View().Users(id) {
 		if (in.GetNode() == "" || a.GetNode() == in.GetNode()) && (in.GetAttachmentId() == "" || a.GetId() == in.GetAttachmentId()) {
 			list = append(list, a)
 		}
@@ -162,7 +164,7 @@ func (s *Service) detach(ctx context.Context, id block.VolumeID, name string, li
 	wait, cancel := s.beforeDeadline(ctx)
 	defer cancel()
 	left := func(v *metadata.View) (nodes []string) {
-		for _, a := range v.Attachments(id) {
+		for _, a := range v.Users(id) {
 			if slices.ContainsFunc(list, func(b *metapb.Attachment) bool { return b.GetId() == a.GetId() }) {
 				nodes = append(nodes, fmt.Sprintf("%q", a.GetNode()))
 			}
@@ -170,10 +172,14 @@ func (s *Service) detach(ctx context.Context, id block.VolumeID, name string, li
 		return nodes
 	}
 	v, err := s.awaitPrimary(wait, id, func(v *metadata.View) bool { return left(v) == nil })
-	if err != nil {
-		return s.unconfirmed(v, id, fmt.Sprintf("volume %q is being detached from node %s", name, strings.Join(left(v), ", ")), err)
+	if err == nil {
+		return nil
 	}
-	return nil
+	what := fmt.Sprintf("volume %q is being detached from node %s", name, strings.Join(slices.Compact(left(v)), ", "))
+	if a := v.Attachments(id); v.Volume(id).GetShare() != nil && len(a) > 0 && !a[0].GetRevoking() {
+		return fmt.Errorf("%w: %s, but its exporter, node %q, has not confirmed it yet: %w", block.ErrUnavailable, what, a[0].GetNode(), err)
+	}
+	return s.unconfirmed(v, id, what, err)
 }
 
 // pendingAttaches tracks the attaches that are being committed, by volume. Their callers may have
@@ -230,8 +236,8 @@ func (s *Service) awaitAttaches(ctx context.Context, id block.VolumeID) error {
 
 // applyAttach is apply for an attach. It keeps waiting in the background if the caller gives up, so
 // that awaitAttaches sees the outcome.
-func (s *Service) applyAttach(ctx context.Context, a *metapb.Attachment, command []byte) (r metadata.Result, index uint64, err error) {
-	id, err := metapb.ParseVolumeID("volume id", a.GetVolumeId())
+func (s *Service) applyAttach(ctx context.Context, volume string, command []byte) (r metadata.Result, index uint64, err error) {
+	id, err := metapb.ParseVolumeID("volume id", volume)
 	if err != nil {
 		return r, 0, err
 	}
@@ -249,7 +255,7 @@ func (s *Service) applyAttach(ctx context.Context, a *metapb.Attachment, command
 	s.wait.Go(func() {
 		defer close(done)
 		defer end()
-		if out.err = s.config.Faults.Hit("metadata.log", a.GetVolumeId()); out.err == nil {
+		if out.err = s.config.Faults.Hit("metadata.log", volume); out.err == nil {
 			out.r, out.index, out.err = s.apply(s.lifetime, command)
 		}
 	})

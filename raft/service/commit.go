@@ -114,7 +114,10 @@ func (s *Service) commit(ctx context.Context, c *metapb.Command) (r metadata.Res
 	}
 	access.CallOf(ctx).MarkProposed()
 	if a := c.GetAttachVolume().GetAttachment(); a != nil {
-		return s.applyAttach(ctx, a, b)
+		return s.applyAttach(ctx, a.GetVolumeId(), b)
+	}
+	if c.GetShare().GetAdd() != nil {
+		return s.applyAttach(ctx, c.GetShare().GetVolumeId(), b)
 	}
 	return s.apply(ctx, b)
 }

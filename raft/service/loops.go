@@ -29,6 +29,7 @@ func (s *Service) initLeader() {
 	s.growth = &leader.Growth{Env: env}
 	s.clones = &leader.CloneCollector{Env: env}
 	s.flusher, s.barrier = &leader.Flusher{Env: env}, barrier.New(rand.Uint64())
+	s.exporters = s.newExporters(env)
 	s.scrubs = &leader.ScrubScheduler{Env: env, Interval: c.ScrubInterval}
 	s.corruption = &leader.CorruptionMonitor{Env: env, Limit: c.CorruptionLimit, Spacing: c.IncidentSpacing, OnDrain: s.mover.Wake}
 	s.recovery = &leader.Recovery{Env: env, ListImages: s.askToListImages, Term: func() uint64 {
@@ -53,6 +54,7 @@ func (s *Service) startLoops() {
 		s.logRetry("cannot change the overcommit ratio; retrying", s.updateOvercommit(ctx))
 	})
 	s.whileLeading(liveness.OutagesEvery, func(ctx context.Context, term uint64) { s.recordOutages(ctx, outages.Changes(s.machine.View(), term)) })
+	s.whileLeading(leader.ExportersEvery, s.exporters.Round)
 	s.whileLeading(leader.ScrubsEvery, s.integrityRound)
 	s.whileLeading(access.LoopEvery, func(ctx context.Context, _ uint64) {
 		s.logRetry("cannot update the TLS state; retrying", security.Round(ctx))

@@ -122,6 +122,7 @@ type Service struct {
 	pacer      leader.Pacer
 	clones     *leader.CloneCollector
 	flusher    *leader.Flusher
+	exporters  *leader.Exporters
 	barrier    *barrier.Table
 	scrubs     *leader.ScrubScheduler
 	corruption *leader.CorruptionMonitor

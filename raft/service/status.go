@@ -65,7 +65,7 @@ func (s *Service) GetStatus(ctx context.Context, _ *metapb.GetStatusRequest) (*m
 func (s *Service) observe(v *metadata.View) *diagnosis.Input {
 	c := &s.config
 	return &diagnosis.Input{
-		View: v, Nodes: &s.nodes.Observations, Now: c.Clock(),
+		View: v, Nodes: &s.nodes.Observations, Now: c.Clock(), Shares: s.exporters.Problems(),
 		DownAfter: c.DownAfter, RebuildAfter: c.RebuildAfter, ScrubInterval: c.ScrubInterval, CorruptionLimit: c.CorruptionLimit,
 	}
 }
@@ -137,7 +137,7 @@ func takeCensus(health *diagnosis.Health, lull *leader.Lull) Census {
 			counts = c.Snapshots
 		}
 		counts[health.Of(query.ID(vol.GetId())).GetState()]++
-		if vol.GetSource().GetPending() || vol.GetRevert().GetPending() { // it may get stuck
+		if vol.GetSource().GetPending() || vol.GetRevert().GetPending() || vol.GetShare() != nil { // it may get stuck
 			lull.End()
 		}
 	}

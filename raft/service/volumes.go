@@ -178,7 +178,7 @@ func (s *Service) GetVolume(ctx context.Context, in *metapb.GetVolumeRequest) (*
 		return nil, err
 	}
 	out := &metapb.GetVolumeResponse{Volume: vol, Grant: v.Grant(id), BornExtents: v.BornExtents(id), Members: v.Copies(id), Move: v.Move(id)}
-	out.Attachments, out.Checksums = shown(v.Attachments(id)), v.Checksums(vol)
+	out.Attachments, out.Checksums = shown(v.Users(id)), v.Checksums(vol)
 	out.Conditions = s.volumeConditions(v, id)
 	runs := map[string]int64{}
 	for run := range v.Runs(id) {
@@ -280,7 +280,7 @@ func (s *Service) listPage(v *metadata.View, volumes []*metapb.Volume, limit int
 			h := health.Of(id)
 			out.Health, size = append(out.Health, h), size+proto.Size(h)
 		}
-		for _, a := range shown(v.Attachments(id)) {
+		for _, a := range shown(v.Users(id)) {
 			out.Attachments, size = append(out.Attachments, a), size+proto.Size(a)
 		}
 	}

@@ -42,8 +42,8 @@ const (
 	readerRights = "GetVolume ListVolumes GetStatus GetCapacity GetConsumer Watch ListNodes ListDisks GetRebalance ListEvents GetTraffic ReadMap LookupVolume " +
 		"GetTLS GetRecovery GetEpoch DiffSnapshots RunBackupJob RenewCredential "
 	controllerRights = "GetVolume ListVolumes GetStatus GetCapacity GetConsumer CreateVolume CutVolume ResizeVolume DeleteVolume Attach " +
-		"CutGroup Detach SetVolumePolicy DiffSnapshots RunBackupJob RenewCredential "
-	nodeRights  = "nbd GetVolume Watch ListEvents RegisterConsumer GetAttachment SetFormat ReportFlush RenewCredential "
+		"CutGroup ShareVolume Detach SetVolumePolicy DiffSnapshots RunBackupJob RenewCredential "
+	nodeRights  = "nbd GetVolume Watch ListEvents RegisterConsumer GetAttachment SetFormat ReportFlush ReportShares RecordOwners RenewCredential "
 	adminRights = readerRights + controllerRights + nodeRights + "ScrubVolume MoveVolume DeclareLost RemoveNode Cordon Drain AddDisk " +
 		"RemoveDisk SetDisk ConfigureRebalance ConfigureTLS RotateCA CreateJoinToken RevokeJoinTokens IssueCredential RevokeCredential " +
 		"RevertVolume UpdateLoad ExportMetadata AcceptLoss"

@@ -70,6 +70,7 @@ var rules = map[string]Rule{
 	"ResizeVolume":    {allow: byOperators | byController, Recorded: true},
 	"DeleteVolume":    {allow: byOperators | byController, Recorded: true},
 	"Attach":          {allow: byOperators | byController, Recorded: true},
+	"ShareVolume":     {allow: byOperators | byController, Recorded: true},
 	"Detach":          {allow: byOperators | byController, Recorded: true},
 	"SetVolumePolicy": {allow: byOperators | byController, Recorded: true},
 	"ScrubVolume":     {allow: byOperators, Recorded: true},
@@ -92,7 +93,11 @@ var rules = map[string]Rule{
 	"RegisterConsumer": {allow: byOperators | byNode, scope: ownName((*metapb.Consumer).GetName)},
 	"GetAttachment":    {allow: byOperators | byNode, scope: ownName((*metapb.GetAttachmentRequest).GetNode)},
 	"ReportFlush":      {allow: byOperators | byNode, scope: ownName((*metapb.ReportFlushRequest).GetNode)},
-	"SetFormat":        {allow: byOperators | byNode, scope: ownAttachment, Recorded: true},
+	"ReportShares":     {allow: byOperators | byNode, scope: ownName((*metapb.ReportSharesRequest).GetNode)},
+	"SetFormat":        {allow: byOperators | byNode, scope: ownAttachment((*metapb.SetFormatRequest).GetVolume), Recorded: true},
+	"RecordOwners": {allow: byOperators | byNode, scope: ownAttachment(func(in *metapb.RecordOwnersRequest) *metapb.VolumeRef {
+		return &metapb.VolumeRef{Id: in.GetVolumeId()}
+	})},
 
 	// Managing servers and disks.
 	"RemoveNode":         {allow: byOperators, Recorded: true},
@@ -175,27 +180,35 @@ func actsAs(c channel.Caller, node string) error {
 	return nil
 }
 
-// ownAttachment keeps a node from formatting under another node's attachment. The state machine
-// refuses an attachment that does not exist.
-func ownAttachment(ctx context.Context, env Env, request proto.Message) error {
-	in, c := request.(*metapb.SetFormatRequest), CallOf(ctx).Caller
-	if c.Identity.GetRole() != metapb.Identity_NODE {
+// attachmentRequest is a request on behalf of an attachment.
+type attachmentRequest interface {
+	proto.Message
+	GetAttachmentId() string
+}
+
+// ownAttachment keeps a node from acting under another node's attachment. The state machine refuses
+// an attachment that does not exist.
+func ownAttachment[R attachmentRequest](volume func(R) *metapb.VolumeRef) scope {
+	return func(ctx context.Context, env Env, request proto.Message) error {
+		in, c := request.(R), CallOf(ctx).Caller
+		if c.Identity.GetRole() != metapb.Identity_NODE {
+			return nil
+		}
+		v, err := env.Cluster(ctx)
+		if err != nil {
+			return err
+		}
+		_, id, err := query.Volume(v, volume(in))
+		if err != nil {
+			return err
+		}
+		for _, a := range v.Attachments(id) {
+			if a.GetId() == in.GetAttachmentId() {
+				return actsAs(c, a.GetNode())
+			}
+		}
 		return nil
 	}
-	v, err := env.Cluster(ctx)
-	if err != nil {
-		return err
-	}
-	_, id, err := query.Volume(v, in.GetVolume())
-	if err != nil {
-		return err
-	}
-	for _, a := range v.Attachments(id) {
-		if a.GetId() == in.GetAttachmentId() {
-			return actsAs(c, a.GetNode())
-		}
-	}
-	return nil
 }
 
 // plainOnlyEnables lets a plain caller enable TLS, and repeat that request, but change nothing once

@@ -14,6 +14,7 @@ const (
 	diskFull
 	volumeClosed
 	volumeBlocked
+	exportProblem
 	volumeDamaged
 	dataDirectory
 	voterBehind
@@ -61,6 +62,7 @@ func (k causeKind) about() (name, several string) {
 		diskFull:         {"DiskFull", "disks are full"},
 		volumeClosed:     {"VolumeClosed", "volumes are closed by the quorum recovery"},
 		volumeBlocked:    {"VolumeBlocked", "volumes have blocked I/O"},
+		exportProblem:    {"ExportProblem", "shared file systems have a problem"},
 		volumeDamaged:    {"VolumeDamaged", "volumes have damaged data"},
 		dataDirectory:    {"DataDirectory", "servers have a problem with --data"},
 		voterBehind:      {"VoterBehind", "servers cannot keep up with the metadata log"},

@@ -23,6 +23,8 @@ type Input struct {
 	Nodes *liveness.Observations // may change during a call
 	Now   time.Time
 
+	Shares map[string]leader.ShareProblem // by volume id
+
 	// The server's settings, as in service.Config.
 	DownAfter, RebuildAfter, ScrubInterval time.Duration
 	CorruptionLimit                        int
@@ -86,6 +88,7 @@ func (d *diagnoser) conditions(disks []*metapb.Disk) []*metapb.Condition {
 		d.leavingConditions(disks),
 		d.traceReports(d.Nodes.Conditions(v)),
 		d.degradedConditions(),
+		d.shareConditions(),
 		d.planConditions(),
 		d.unplaceableConditions(),
 		d.integrityConditions(),
@@ -137,7 +140,7 @@ func (in *Input) volumeConditions(id block.VolumeID, successor func() *metapb.No
 	list = append(list, in.degradation(vol))
 	list = append(list, in.volumeIntegrity(vol)...)
 	list = append(list, in.volumeSchedules(vol)...)
-	list = append(list, in.failingSchedule(vol), in.loadCondition(vol))
+	list = append(list, in.failingSchedule(vol), in.loadCondition(vol), in.shareCondition(vol))
 	for _, c := range in.reportsOn(vol) {
 		list = append(list, in.named(c))
 	}

@@ -115,7 +115,7 @@ func (h *Health) Of(id block.VolumeID) *metapb.VolumeHealth {
 	out := &metapb.VolumeHealth{VolumeId: vol.GetId(), Primary: h.View.Grant(id).GetNode()}
 	h.rateReplicas(id, out)
 	switch load := vol.GetLoad(); {
-	case out.State == metapb.VolumeHealth_BLOCKED, vol.GetRecovery() != nil, h.stalled[vol.GetId()], h.stuck(vol):
+	case out.State == metapb.VolumeHealth_BLOCKED, vol.GetRecovery() != nil, h.stalled[vol.GetId()], h.stuck(vol), h.Shares[vol.GetId()].Blocked:
 		out.State = metapb.VolumeHealth_BLOCKED
 	case vol.GetIntegrity().GetDamage() != nil:
 		out.State = metapb.VolumeHealth_DAMAGED

@@ -8,6 +8,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/text"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
@@ -50,7 +51,9 @@ func (f *Flusher) Flush(ctx context.Context, v *metadata.View, id block.VolumeID
 	if vol := v.Volume(id); vol.GetSnapshot() {
 		return vol.GetSource().GetFlush()
 	}
-	writers := slices.DeleteFunc(slices.Clone(v.Attachments(id)), (*metapb.Attachment).GetReadOnly)
+	writers := slices.DeleteFunc(v.Users(id), (*metapb.Attachment).GetReadOnly)
+	slices.SortStableFunc(writers, func(a, b *metapb.Attachment) int { return strings.Compare(a.GetNode(), b.GetNode()) })
+	writers = slices.CompactFunc(writers, func(a, b *metapb.Attachment) bool { return a.GetNode() == b.GetNode() }) // an exporter is listed twice
 	problems := make([]string, len(writers))
 	var nodes sync.WaitGroup
 	for i, a := range writers {
@@ -70,8 +73,7 @@ func (f *Flusher) Flush(ctx context.Context, v *metadata.View, id block.VolumeID
 	nodes.Wait()
 	for i, problem := range problems {
 		if problem != "" {
-			text := fmt.Sprintf("node %s %s", writers[i].GetNode(), problem)
-			return &metapb.Flush{Problem: strings.ToValidUTF8(text[:min(len(text), maxFlushProblem)], "")}
+			return &metapb.Flush{Problem: text.Truncate(fmt.Sprintf("node %s %s", writers[i].GetNode(), problem), maxFlushProblem)}
 		}
 	}
 	return &metapb.Flush{}

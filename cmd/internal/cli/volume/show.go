@@ -107,7 +107,8 @@ func showStandby(t *app.Table, s *view.Standby) {
 }
 
 func describeAttachment(t view.Attachment) string {
-	return t.Node + app.Choose(t.ReadOnly, " (read-only)", "") + app.Choose(t.Shared, " (shared)", "") + app.Choose(t.Detaching, " (being detached)", "")
+	return t.Node + app.Choose(t.ReadOnly, " (read-only)", "") + app.Choose(t.Shared, " (shared)", "") +
+		app.Choose(t.NFSClient, " (NFS)", "") + app.Choose(t.Detaching, " (being detached)", "")
 }
 
 func describeReplica(m view.Member) string {
