@@ -61,6 +61,10 @@ type Config struct {
 	ScaleServers       scaler.Target
 	LenientCapacity    bool // see controller.Controller
 
+	NFS        bool   // enables shared file systems
+	NFSAddress string // IP address of this node's gateway
+	NFSPort    uint16
+
 	Machine Machine
 }
 
@@ -84,7 +88,7 @@ func (c *Config) Complete(servers string) (err error) {
 		return err
 	}
 	c.servers = strings.Split(servers, ",")
-	return cmp.Or(process.CheckPath("--state", c.State), process.CheckServers("--server", servers), c.completeKube(), c.completeHTTP())
+	return cmp.Or(process.CheckPath("--state", c.State), process.CheckServers("--server", servers), c.completeKube(), c.completeHTTP(), c.completeNFS())
 }
 
 func (c *Config) completeKube() error {

@@ -8,6 +8,7 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
+	"sync/atomic"
 	"syscall"
 	"time"
 
@@ -15,6 +16,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/filelock"
 	"github.com/gabion-storage/gabion/internal/process"
 	"github.com/gabion-storage/gabion/internal/security/luks"
+	"github.com/gabion-storage/gabion/internal/share"
 	"github.com/gabion-storage/gabion/nbd/kernel"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
@@ -43,7 +45,8 @@ type Devices struct {
 	Attacher    *luks.Attacher // Manager's devices, decrypted if they are unlocked
 	secretDir   string         // holds the default passphrase
 	metadata    adapt.Node
-	watch       *os.File // locked while this process watches
+	shares      atomic.Pointer[share.Service] // nil without --nfs
+	watch       *os.File                      // locked while this process watches
 }
 
 // Claim is Open for callers that create or supervise devices. It also records the node name.
@@ -78,7 +81,7 @@ func (d *Devices) Open(api metapb.MetadataClient) (err error) {
 	}
 	d.metadata = adapt.Node{API: api, Name: d.Node}
 	d.Manager, err = kernel.New(kernel.Config{
-		State: filepath.Join(d.State, "nbd"), Kernel: d.Kernel, Dialer: d.Dialer, Metadata: d.metadata, Log: d.Log, Faults: d.faults,
+		State: filepath.Join(d.State, "nbd"), Kernel: d.Kernel, Dialer: d.Dialer, Metadata: guarded{d}, Log: d.Log, Faults: d.faults,
 		DeadTimeout: d.OutageLimit, TLS: d.TLS,
 	})
 	d.Attacher = luks.New(luks.Config{

@@ -59,7 +59,11 @@ func (p *Plugin) survey(ctx context.Context) ([]node.Status, error) {
 	for i, d := range devices {
 		devices[i] = luks.Decrypted(d)
 	}
-	return p.stager.Survey(ctx, devices)
+	list, err := p.stager.Survey(ctx, devices)
+	if shares := p.Devices.shares.Load(); shares != nil {
+		list = shares.Survey(list)
+	}
+	return list, err
 }
 
 // reporter turns surveys into events. It is not safe for concurrent use.

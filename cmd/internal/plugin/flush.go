@@ -74,8 +74,13 @@ func (f *flusher) report(ctx context.Context, id block.VolumeID, index uint64, o
 	}
 }
 
-// flush writes out the cache of a volume's device. A volume without a device has none.
+// flush writes out the caches of a volume's NFS mount and of its device, if it has them.
 func (d *Devices) flush(ctx context.Context, id block.VolumeID) error {
+	if shares := d.shares.Load(); shares != nil {
+		if err := shares.Flush(id); err != nil {
+			return err
+		}
+	}
 	device, err := d.Attacher.Find(ctx, id)
 	switch {
 	case errors.Is(err, block.ErrNotFound):

@@ -15,9 +15,9 @@ import (
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
-// nodeService returns the CSI Node service for this machine.
-func (p *Plugin) nodeService() *node.Service {
-	return node.New(node.Config{
+// openNodeService creates the CSI Node service for this machine.
+func (p *Plugin) openNodeService(context.Context) error {
+	p.stager = node.New(node.Config{
 		Name: p.Node, Rack: p.Rack, MaxVolumes: p.MaxVolumes,
 		Attacher: p.Devices.Attacher,
 		Volumes:  p.Devices.metadata,
@@ -25,6 +25,7 @@ func (p *Plugin) nodeService() *node.Service {
 		StateDir: filepath.Join(p.State, "csi"),
 		Log:      p.log,
 	})
+	return nil
 }
 
 // registerWithKubelet lets the kubelet find the driver.

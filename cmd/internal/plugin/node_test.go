@@ -44,7 +44,10 @@ func TestMaxVolumes(t *testing.T) {
 		t.Fatal(err)
 	}
 	p.Devices = new(Devices)
-	info, err := p.nodeService().NodeGetInfo(t.Context(), nil)
+	if err := p.openNodeService(t.Context()); err != nil {
+		t.Fatal(err)
+	}
+	info, err := p.stager.NodeGetInfo(t.Context(), nil)
 	if registered := p.announcer().consumer.GetMaxVolumes(); err != nil || info.GetMaxVolumesPerNode() != 7 || registered != 7 {
 		t.Errorf("reported %v (%v), registered %d", info, err, registered)
 	}

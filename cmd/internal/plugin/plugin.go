@@ -94,7 +94,11 @@ func (p *Plugin) steps() []daemon.Step {
 	if mode.node() {
 		// Attaching requires a registered node. This is a background loop, so that an unreachable
 		// metadata service does not block startup.
-		steps = append(steps, daemon.Loop("registration", func(ctx context.Context) { p.announcer().run(ctx) }))
+		steps = append(steps, daemon.Loop("registration", func(ctx context.Context) { p.announcer().run(ctx) }),
+			// Operations outlive cancelled calls.
+			daemon.Step{Name: "node service", Start: p.openNodeService, Stop: func(ctx context.Context) error { return p.stager.Close(ctx) }},
+			daemon.Step{Name: "shared volumes", Start: p.openShares},
+			daemon.Loop("exports", p.runShares))
 	}
 	if p.socket != "" {
 		steps = append(steps, daemon.Step{Name: "csi", Start: p.startCSI, Stop: p.stopCSI})
@@ -262,13 +266,18 @@ func (p *Plugin) startCSI(context.Context) error {
 		config.GroupController, config.SnapshotMetadata = controller.NewGroupController(volumes), controller.NewSnapshotMetadata(volumes)
 		c := controller.New(volumes)
 		c.Backups = claims.Backups{API: p.client}
+		if p.NFS {
+			c.Sharer = volumes
+		}
 		c.LenientCapacity, config.Controller = p.LenientCapacity, c
 	}
 	if Mode(p.Mode).node() {
-		p.stager = p.nodeService()
 		config.Node = p.stager
+		if shares := p.Devices.shares.Load(); shares != nil {
+			config.Node = shares
+		}
 		if p.unlabelled {
-			config.Node = rackless{p.stager}
+			config.Node = rackless{config.Node}
 		}
 	}
 	p.driver = driver.New(config)
@@ -283,9 +292,6 @@ func (p *Plugin) startCSI(context.Context) error {
 func (p *Plugin) stopCSI(ctx context.Context) error {
 	p.driver.Stop(ctx)
 	p.serving.Wait()
-	if p.stager != nil {
-		return p.stager.Close(ctx) // operations outlive cancelled calls
-	}
 	return nil
 }
 

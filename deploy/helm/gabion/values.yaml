@@ -45,6 +45,11 @@ backups:
   # claims need it; see docs/backups/kubernetes.md.
   secret: ""
 
+# ReadWriteMany claims with a file system; see docs/use/shared.md.
+nfs:
+  enabled: false # needs the kernel modules nfsd and nfsv4 on the nodes that use such claims
+  port: 7403 # at which these nodes reach each other's primary address
+
 networkPolicy:
   enabled: true # needs a network plugin that enforces policies; does not cover hostNetwork pods
   # The address ranges of your nodes. The node plugin uses the host network, so a policy can select

@@ -36,6 +36,9 @@ spec:
             - --http={{ include "gabion.listenHost" . }}:7481
             - --insecure # applies only to --http
             - --lenient-capacity
+            {{- if (.Values.nfs).enabled }}
+            - --nfs
+            {{- end }}
             {{- if $trust }}
             {{- include "gabion.trust.arg" . | nindent 12 }}
             - --node=$(POD_NAME)

@@ -3,6 +3,7 @@
 {{- $name := printf "%s-node" (include "gabion.name" .) }}
 {{- $n := .Values.node }}
 {{- $trust := include "gabion.trust" . }}
+{{- $nfs := (.Values.nfs).enabled }}
 {{- $monitor := (.Values.monitoring).podMonitor }}
 {{- $scraped := and ($monitor).enabled ($monitor).nodes }}
 # docs/install/hosts.md explains the privileges and host paths that the plugin needs.
@@ -42,6 +43,9 @@ spec:
               modprobe tcp_diag
               modprobe tls || echo "This node can attach volumes only over plain NBD."
               modprobe dm-crypt || echo "This node cannot open encrypted volumes."
+              {{- if $nfs }}
+              modprobe -a nfsd nfsv4 || echo "This node cannot use ReadWriteMany file systems."
+              {{- end }}
           securityContext: {privileged: true}
           volumeMounts:
             - {name: modules, mountPath: /lib/modules, readOnly: true}
@@ -68,6 +72,11 @@ spec:
             {{- if (.Values.encryption).defaultSecret }}
             - --encryption-secret-dir=/etc/gabion/encryption
             {{- end }}
+            {{- if $nfs }}
+            - --nfs
+            - --nfs-address=$(POD_IP)
+            - --nfs-port={{ .Values.nfs.port | default 7403 }}
+            {{- end }}
             {{- if $scraped }}
             - --http={{ include "gabion.listenHost" . }}:{{ $n.httpPort }}
             - --insecure # applies only to --http
@@ -78,6 +87,10 @@ spec:
           env:
             - name: NODE_NAME
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
+            {{- if $nfs }}
+            - name: POD_IP
+              valueFrom: {fieldRef: {fieldPath: status.podIP}}
+            {{- end }}
             {{- include "gabion.address" (dict "root" $ "name" "SERVERS" "key" "servers") | nindent 12 }}
             {{- if $trust }}
             {{- include "gabion.trust.env" . | nindent 12 }}

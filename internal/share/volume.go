@@ -1,0 +1,227 @@
+package share
+
+import (
+	"cmp"
+	"context"
+	"crypto/ed25519"
+	"errors"
+	"fmt"
+	"net"
+	"net/netip"
+	"sync"
+	"time"
+
+	"github.com/gabion-storage/gabion/internal/share/tunnel"
+	"github.com/gabion-storage/gabion/internal/text"
+	"github.com/gabion-storage/gabion/internal/wait"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+const (
+	// holdOff is how long a node lets others try after its own export has not worked.
+	holdOff = 10 * time.Second
+	// reportAfter is how long I/O may wait for an exporter before that is a problem.
+	reportAfter = 3 * time.Second
+	maxProblem  = 600 // bytes
+)
+
+// volume is a shared volume that is staged on this node, or is being staged or unstaged. Its
+// goroutine exports it whenever the metadata service says so.
+type volume struct {
+	svc    *Service
+	id     block.VolumeID
+	client client
+	relay  *tunnel.Relay
+	wake   chan struct{} // the state has changed
+	stop   func()        // ends the goroutine, and waits for it
+
+	mu       sync.Mutex
+	rec      record
+	state    *metapb.ShareState // the last answer; nil before the first
+	export   *export            // nil unless one runs
+	resigned string             // the last attachment that it has finished with
+	failure  error              // why its last export did not work; nil once any has
+	failedAt time.Time
+	leaving  bool
+	exports  int // that have served
+}
+
+// startVolume starts the relay and the goroutine of a volume.
+func (s *Service) startVolume(id block.VolumeID, rec record) (v *volume, err error) {
+	v = &volume{svc: s, id: id, rec: rec, client: client{point: mountPoint(rec.Staging)}, wake: make(chan struct{}, 1)}
+	if v.relay, err = tunnel.Listen(netip.AddrPortFrom(rec.Relay, relayPort), v.poke); err != nil {
+		return nil, err
+	}
+	ctx, cancel := context.WithCancel(context.Background())
+	done := make(chan struct{})
+	v.stop = func() { cancel(); <-done }
+	go func() { defer close(done); v.run(ctx) }()
+	return v, nil
+}
+
+// poke makes the kernel's client contact the server, and so reclaim its locks if that is a new one.
+func (v *volume) poke() {
+	v.mu.Lock()
+	defer v.mu.Unlock()
+	if !v.leaving && !v.relay.Abandoned() {
+		v.client.query()
+		v.svc.reportSoon()
+	}
+}
+
+// abandon makes all I/O of the mount fail.
+func (v *volume) abandon(why string) {
+	if !v.relay.Abandoned() {
+		v.svc.cfg.Log.Warn("abandoning the mount of a shared volume; its I/O fails", "volume_id", v.id, "cause", why)
+		v.relay.Abandon()
+	}
+}
+
+func (v *volume) record() record {
+	v.mu.Lock()
+	defer v.mu.Unlock()
+	return v.rec
+}
+
+func (v *volume) current() (*metapb.ShareState, *export) {
+	v.mu.Lock()
+	defer v.mu.Unlock()
+	return v.state, v.export
+}
+
+func (v *volume) run(ctx context.Context) {
+	cfg, staging := &v.svc.cfg, v.record().Staging
+	for state, _ := v.current(); state == nil; state, _ = v.current() {
+		if !wait.SleepOr(ctx, time.Hour, v.wake) {
+			return
+		}
+	}
+	_ = release(ctx, cfg, v.id, staging) // what an earlier process has left; it fails only with ctx
+	for ctx.Err() == nil {
+		e := v.begin(ctx)
+		if e == nil {
+			wait.SleepOr(ctx, time.Hour, v.wake)
+			continue
+		}
+		served := false
+		cause := e.run(func() { served = true; v.serving() })
+		if ctx.Err() != nil {
+			return
+		}
+		cfg.Log.Warn("this node has stopped exporting a volume", "volume_id", v.id, "cause", cause)
+		_ = release(ctx, cfg, v.id, staging)
+		v.mu.Lock()
+		if v.export, v.resigned = nil, e.attachment; !served && !errors.Is(cause, errRevoked) || errors.Is(cause, errUnfit) {
+			v.failure, v.failedAt = cause, time.Now()
+		}
+		v.mu.Unlock()
+		v.svc.reportSoon()
+	}
+}
+
+// attachment returns the attachment under which an answer makes this node the exporter, or "".
+func attachment(state *metapb.ShareState) string {
+	if state.GetShare() == nil {
+		return ""
+	}
+	return state.GetAttachmentId()
+}
+
+// begin returns a new export, or nil if this node is not to start one.
+func (v *volume) begin(ctx context.Context) *export {
+	v.mu.Lock()
+	defer v.mu.Unlock()
+	if a := attachment(v.state); a != "" && a != v.resigned {
+		v.export = &export{cfg: &v.svc.cfg, id: v.id, rec: v.rec, attachment: a, state: v.state}
+		v.export.ctx, v.export.end = context.WithCancelCause(ctx)
+	}
+	return v.export
+}
+
+func (v *volume) serving() {
+	v.svc.cfg.Log.Info("this node exports a volume", "volume_id", v.id)
+	v.mu.Lock()
+	defer v.mu.Unlock()
+	v.failure = nil
+	v.exports++
+}
+
+// apply acts on an answer of the metadata service. It does not block.
+func (v *volume) apply(cluster string, state *metapb.ShareState) error {
+	v.mu.Lock()
+	defer v.mu.Unlock()
+	if v.rec.Cluster == "" && state.GetClient() != nil && !v.leaving {
+		rec := v.rec
+		rec.Cluster, rec.ReadOnly = cluster, state.GetClient().GetReadOnly()
+		if err := rec.save(v.svc.cfg.StateDir); err != nil {
+			return err
+		}
+		v.rec = rec
+	}
+	if v.rec.Cluster != "" && v.rec.Cluster != cluster {
+		return fmt.Errorf("%w: volume %s belongs to cluster %s, but cluster %s has answered: check --server", block.ErrPrecondition, v.id, v.rec.Cluster, cluster)
+	}
+	v.state = state
+	if e := v.export; e != nil && e.attachment == attachment(state) {
+		e.update(state)
+	} else if e != nil {
+		e.stop(errRevoked)
+	}
+	switch exporter := state.GetExporter(); {
+	case state.GetClient() == nil:
+		v.abandon("it is not published to this node")
+	case attachment(state) != "":
+		v.relay.Route(state.GetAttachmentId(), func(context.Context) (net.Conn, error) { return v.connect(v.svc.key.Public) })
+	case len(exporter.GetKey()) == 0:
+		v.relay.Route("", nil)
+	default:
+		if state.GetCapacity() > 0 {
+			v.failure = nil
+		}
+		v.relay.Route(fmt.Sprintf("%s %s %x", state.GetAttachmentId(), exporter.GetAddress(), exporter.GetKey()), func(ctx context.Context) (net.Conn, error) {
+			return v.svc.key.Dial(ctx, exporter.GetAddress(), exporter.GetKey(), v.id.String())
+		})
+	}
+	signal(v.wake)
+	return nil
+}
+
+func (v *volume) connect(key ed25519.PublicKey) (net.Conn, error) {
+	if _, e := v.current(); e != nil {
+		return e.connect(key)
+	}
+	return nil, errNotServing
+}
+
+// report returns what the leader needs to know, and whether the volume has settled on an exporter.
+func (v *volume) report() (r *metapb.ShareReport, settled bool) {
+	status := v.relay.Status()
+	v.mu.Lock()
+	defer v.mu.Unlock()
+	r = &metapb.ShareReport{
+		VolumeId: v.rec.Volume, ClientId: v.rec.Client, Resigned: v.resigned,
+		Candidate: !v.leaving && !v.relay.Abandoned() && time.Since(v.failedAt) > holdOff, Blocked: status.Waiting > reportAfter,
+	}
+	switch node := v.state.GetExporter().GetNode(); {
+	case v.failure != nil:
+		r.Problem, r.Blocked = "cannot export it: "+v.failure.Error(), true
+	case r.Blocked && node != "":
+		r.Problem = fmt.Sprintf("cannot reach its exporter, node %s: %v", node, cmp.Or(status.Cause, context.DeadlineExceeded))
+	case r.Blocked:
+		r.Problem = "waits for a node to export it"
+	}
+	if v.export != nil {
+		v.export.report(r)
+	}
+	r.Problem = text.Truncate(r.Problem, maxProblem)
+	return r, v.relay.Abandoned() || v.state.GetCapacity() > 0 && status.Waiting == 0
+}
+
+// signal wakes the receiver of a channel with room for one value.
+func signal(wake chan<- struct{}) {
+	select {
+	case wake <- struct{}{}:
+	default:
+	}
+}
