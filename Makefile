@@ -3,7 +3,7 @@
 SHELL       := /bin/bash
 .SHELLFLAGS := -eu -o pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help setup build image dist sbom release workflows packages demo test unit unit-race unit-models manual interop cluster sanity chart space security backups monitoring faults chaos web s3 vault compat vm power kube podnet firstrun conformance sim soak fuzz bench check vuln lint generate clean
+.PHONY: help setup build image dist sbom release workflows packages demo test unit unit-race unit-models manual interop cluster sanity chart space security backups monitoring faults chaos web s3 vault compat vm power kube shared podnet firstrun conformance sim soak fuzz bench check vuln lint generate clean
 
 GO      ?= go
 VERSION ?= $(shell git describe --tags --always --dirty 2>/dev/null || echo unknown)
@@ -169,6 +169,9 @@ power: setup-test+vm build ## test power loss of server VMs, with the client on 
 
 kube: setup-test+vm+kube build ## test on Kubernetes (control plane on loopback, kubelets in VMs); SCENARIO=name
 	GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -C test/kube -p 1 -count=1 -timeout 1h -v -run '$(SCENARIO)' $(KUBE)
+
+shared: setup-test+vm+kube+conformance build ## test ReadWriteMany file systems on three Kubernetes nodes; SCENARIO=name
+	GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -C test/kube -count=1 -timeout 1h -v ./node -run '^TestShared$(SCENARIO)' -usermode
 
 podnet: setup-test+image+vm+kube+podnet image ## test the chart with the image on a pod network: helm upgrade from the release, dead nodes, uninstall
 	GABION_PODNET_IMAGE='$(IMAGE):$(VERSION)' $(GO) test -C test/kube -count=1 -timeout 45m -v ./podnet

@@ -31,7 +31,8 @@ func (f Fence) Attachments(ctx context.Context, node string) (list []fence.Attac
 			return nil, err
 		}
 	}
-	for _, a := range all {
+	// An exporter's attachment follows its entry as an NFS client, and is revoked with that.
+	for _, a := range slices.CompactFunc(all, func(a, b *metapb.Attachment) bool { return a.GetVolumeId() == b.GetVolumeId() }) {
 		id, err := attachmentID(a)
 		if err != nil {
 			return nil, err

@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"math"
-	"slices"
 	"time"
 
 	"github.com/gabion-storage/gabion/csi/controller"
@@ -239,10 +238,14 @@ func attachmentID(a *metapb.Attachment) (block.AttachmentID, error) {
 
 // nodesOf returns the nodes that the volume is attached to, including those still detaching.
 func nodesOf(list []*metapb.Attachment, volume string) (nodes []string) {
+	var own []*metapb.Attachment
 	for _, a := range list {
-		if a.GetVolumeId() == volume && !slices.Contains(nodes, a.GetNode()) { // an exporter is listed twice
-			nodes = append(nodes, a.GetNode())
+		if a.GetVolumeId() == volume {
+			own = append(own, a)
 		}
+	}
+	for _, a := range metapb.OnePerNode(own) {
+		nodes = append(nodes, a.GetNode())
 	}
 	return nodes
 }

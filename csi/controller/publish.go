@@ -44,7 +44,9 @@ func (c *Controller) ControllerPublishVolume(ctx context.Context, in *csispec.Co
 	if in.GetVolumeContext()[kms.KeyID] != "" && !mode.nfs {
 		published[driver.AttachmentKey] = kms.AttachmentPrefix + attachment.String()
 	}
-	if terms.Shared {
+	if mode.nfs {
+		published[driver.SharedKey] = driver.SharedByNFS
+	} else if terms.Shared {
 		published[driver.SharedKey] = "true"
 	}
 	return &csispec.ControllerPublishVolumeResponse{PublishContext: published}, nil

@@ -174,12 +174,12 @@ func TestValidate(t *testing.T) {
 	}
 	good := caps(raw(writer), mounted("xfs", writer))
 	for says, in := range map[string]*csispec.ValidateVolumeCapabilitiesRequest{
-		"":                      {VolumeCapabilities: good, Parameters: map[string]string{"replicas": "1"}},
-		"replicas is 1, not 2":  {VolumeCapabilities: good, Parameters: map[string]string{"replicas": "2"}},
-		"is unknown":            {VolumeCapabilities: good, Parameters: map[string]string{"x": "2"}},
-		"capability names xfs":  {VolumeCapabilities: good, Parameters: map[string]string{driver.FSTypeKey: "ext4"}},
-		"nfs.enabled": {VolumeCapabilities: append(good, mounted("", csispec.VolumeCapability_AccessMode_MULTI_NODE_MULTI_WRITER))},
-		"unlimited, not 100":    {VolumeCapabilities: good, MutableParameters: map[string]string{"iops": "100"}},
+		"":                     {VolumeCapabilities: good, Parameters: map[string]string{"replicas": "1"}},
+		"replicas is 1, not 2": {VolumeCapabilities: good, Parameters: map[string]string{"replicas": "2"}},
+		"is unknown":           {VolumeCapabilities: good, Parameters: map[string]string{"x": "2"}},
+		"capability names xfs": {VolumeCapabilities: good, Parameters: map[string]string{driver.FSTypeKey: "ext4"}},
+		"nfs.enabled":          {VolumeCapabilities: append(good, mounted("", csispec.VolumeCapability_AccessMode_MULTI_NODE_MULTI_WRITER))},
+		"unlimited, not 100":   {VolumeCapabilities: good, MutableParameters: map[string]string{"iops": "100"}},
 	} {
 		in.VolumeId = v.GetVolumeId()
 		r, err := ask(in)

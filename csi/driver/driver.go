@@ -27,6 +27,9 @@ const (
 	AttachmentKey = "attachment"
 	// SharedKey is present in the publish context if other nodes may write to the volume too.
 	SharedKey = "shared"
+	// SharedByNFS is its value if they share a file system. The kubelet names only a claim's first
+	// access mode, which need not be ReadWriteMany.
+	SharedByNFS = "nfs"
 	// FSTypeKey is the parameter of a StorageClass, and the key of the volume
 	// context, that names the file system where a volume capability names none.
 	FSTypeKey = "csi.storage.k8s.io/fstype"

@@ -29,8 +29,8 @@ const (
 	checkEvery = 250 * time.Millisecond
 	// surveyEvery is that for the health of its file system, and for another attempt to grow it.
 	surveyEvery = 5 * time.Second
-	// deviceTimeout is how long an exporter keeps a device without a server, if another node could
-	// try instead.
+	// deviceTimeout is how long an exporter keeps a device without a server. Another node may reach one,
+	// or may have taken over already.
 	deviceTimeout = 15 * time.Second
 )
 
@@ -220,7 +220,7 @@ func (e *export) watchDevice() {
 			worked = time.Now()
 		case err == nil && d.Condition.State == node.Failed && d.Attachment.String() == e.attachment:
 			e.stop(fmt.Errorf("%w: its device has failed: %s", block.ErrUnavailable, d.Condition.Message))
-		case time.Since(worked) > deviceTimeout && !e.current().GetAlone():
+		case time.Since(worked) > deviceTimeout:
 			e.stop(errUnfit)
 		}
 	}
@@ -301,31 +301,4 @@ func (e *export) tendFileSystem() {
 		surveyed = time.Now()
 		e.note(func() { e.problem = problem })
 	}
-}
-
-// release unmounts and detaches a volume that this node may have exported. It fails a device that
-// waits for a storage server, which would block both the NFS server's end and the unmount.
-func release(ctx context.Context, cfg *Config, id block.VolumeID, staging string) error {
-	ctx, cancel := context.WithCancel(ctx)
-	defer cancel()
-	go func() {
-		const patience = 2 * time.Second // a restarted plugin is still reconnecting its devices
-		for worked := time.Now(); wait.Sleep(ctx, checkEvery); {
-			if d, err := cfg.Devices.Find(ctx, id); err != nil || d.Condition.State != node.Waiting {
-				worked = time.Now()
-			} else if time.Since(worked) > patience {
-				_ = cfg.Devices.Fail(ctx, id, "its export ended while no server answered") // the unstage reports what matters
-			}
-		}
-	}()
-	var err, logged error
-	wait.Until(ctx, checkEvery, func() bool {
-		_, err = cfg.Block.NodeUnstageVolume(ctx, &csispec.NodeUnstageVolumeRequest{VolumeId: id.String(), StagingTargetPath: exportPoint(staging)})
-		if err != nil && ctx.Err() == nil && (logged == nil || logged.Error() != err.Error()) {
-			logged = err
-			cfg.Log.Warn("cannot release a volume after its export; retrying", "volume_id", id, "err", err)
-		}
-		return err == nil
-	})
-	return err
 }

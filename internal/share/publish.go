@@ -14,7 +14,7 @@ import (
 
 // NodePublishVolume implements the Node service. The ordinary service unpublishes any mount.
 func (s *Service) NodePublishVolume(ctx context.Context, in *csispec.NodePublishVolumeRequest) (*csispec.NodePublishVolumeResponse, error) {
-	if !isShared(in.GetVolumeCapability()) || in.GetVolumeId() == "" {
+	if !isShared(in) || in.GetVolumeId() == "" {
 		return s.NodeServer.NodePublishVolume(ctx, in)
 	}
 	if err := s.publish(ctx, in); err != nil {

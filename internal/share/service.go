@@ -21,6 +21,7 @@ import (
 	"github.com/gabion-storage/gabion/csi/node"
 	"github.com/gabion-storage/gabion/internal/share/tunnel"
 	"github.com/gabion-storage/gabion/internal/wait"
+	"github.com/gabion-storage/gabion/nbd/kernel"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -112,9 +113,7 @@ func (s *Service) Run(ctx context.Context) {
 		wait.SleepOr(ctx, s.report(ctx), s.wake)
 	}
 	for _, v := range s.all() {
-		v.mu.Lock()
-		v.leaving = true
-		v.mu.Unlock()
+		v.enter(gone)
 		v.stop()
 		v.relay.Close()
 	}
@@ -192,12 +191,12 @@ func (s *Service) noteSilence(ctx context.Context, err error) {
 	s.silence = err
 }
 
-// Guard must see each answer about a volume's attachment before the device does. A zero attachment
-// means that this node has none.
-func (s *Service) Guard(id block.VolumeID, attachment block.AttachmentID, epoch block.CacheEpoch) {
+// Guard must see each answer about a volume's attachment before the device does. An answer without
+// an id means that this node has none.
+func (s *Service) Guard(id block.VolumeID, a kernel.Attachment) {
 	if v := s.find(id.String()); v != nil {
-		if _, e := v.current(); e != nil {
-			e.guard(attachment, epoch)
+		if _, e := v.current(); e != nil && e.rec.Cluster == a.Cluster.String() {
+			e.guard(a.ID, a.Epoch)
 		}
 	}
 }

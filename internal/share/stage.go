@@ -1,6 +1,7 @@
 package share
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -20,15 +21,22 @@ import (
 const (
 	// abandonAfter is how long an unmount may get no reply. It is longer than a failover.
 	abandonAfter = 20 * time.Second
-	// closeTimeout is how long the kernel may keep its connection after an unmount, as it does while
-	// another mount namespace has a copy of the mount.
+	// closeTimeout is how long the kernel may keep its connection after an unmount.
 	closeTimeout = 2 * time.Second
 	poll         = 50 * time.Millisecond
 )
 
-// isShared reports whether a capability is that of a ReadWriteMany file system.
-func isShared(c *csispec.VolumeCapability) bool {
-	return c.GetMount() != nil && c.GetAccessMode().GetMode() == csispec.VolumeCapability_AccessMode_MULTI_NODE_MULTI_WRITER
+// request is a stage or a publish request.
+type request interface {
+	GetVolumeCapability() *csispec.VolumeCapability
+	GetPublishContext() map[string]string
+}
+
+// isShared reports whether a request is for a ReadWriteMany file system.
+func isShared(in request) bool {
+	c := in.GetVolumeCapability()
+	return c.GetMount() != nil && (in.GetPublishContext()[driver.SharedKey] == driver.SharedByNFS ||
+		c.GetAccessMode().GetMode() == csispec.VolumeCapability_AccessMode_MULTI_NODE_MULTI_WRITER)
 }
 
 // resolve returns a path of a request as the mount table spells it.
@@ -87,9 +95,9 @@ func (s *Service) give(id block.VolumeID) {
 func (s *Service) NodeStageVolume(ctx context.Context, in *csispec.NodeStageVolumeRequest) (*csispec.NodeStageVolumeResponse, error) {
 	u, err := block.ParseUUID(in.GetVolumeId())
 	switch id := (block.VolumeID{UUID: u}); {
-	case !isShared(in.GetVolumeCapability()) && s.find(in.GetVolumeId()) != nil:
+	case !isShared(in) && s.find(in.GetVolumeId()) != nil:
 		return nil, fmt.Errorf("%w: volume %s is staged as a shared file system", block.ErrExists, id)
-	case !isShared(in.GetVolumeCapability()), in.GetVolumeId() == "":
+	case !isShared(in), in.GetVolumeId() == "":
 		return s.NodeServer.NodeStageVolume(ctx, in)
 	case err != nil:
 		return nil, fmt.Errorf("%w: there is no volume %.60q", block.ErrNotFound, in.GetVolumeId())
@@ -135,7 +143,7 @@ func (s *Service) prepare(id block.VolumeID, rec record) (*volume, error) {
 		old := v.record()
 		_, staged, err := v.client.mounts(rec.Volume)
 		v.mu.Lock()
-		stale := old.Client != rec.Client || v.leaving || v.relay.Abandoned()
+		stale := old.Client != rec.Client || v.phase != inUse || v.relay.Abandoned()
 		v.mu.Unlock()
 		switch {
 		case err != nil:
@@ -203,10 +211,7 @@ func (v *volume) awaitExporter(ctx context.Context) (err error) {
 func (s *Service) NodeUnstageVolume(ctx context.Context, in *csispec.NodeUnstageVolumeRequest) (*csispec.NodeUnstageVolumeResponse, error) {
 	v := s.find(in.GetVolumeId())
 	if v == nil || in.GetStagingTargetPath() == "" {
-		if err := s.unstageForgotten(ctx, in); err != nil {
-			return nil, err
-		}
-		return s.NodeServer.NodeUnstageVolume(ctx, in)
+		return s.unstageUnknown(ctx, in)
 	}
 	if staging, err := host.Resolve(in.GetStagingTargetPath()); err == nil && staging != v.record().Staging {
 		return nil, fmt.Errorf("%w: volume %s is staged at %s", block.ErrInUse, v.id, v.record().Staging)
@@ -219,29 +224,34 @@ func (s *Service) NodeUnstageVolume(ctx context.Context, in *csispec.NodeUnstage
 	})
 }
 
-// unstageForgotten removes the mounts of a shared volume whose state file was lost, if there are any.
-// Without a relay, the unmount ends with the kernel's timeouts.
-func (s *Service) unstageForgotten(ctx context.Context, in *csispec.NodeUnstageVolumeRequest) error {
-	staging, _ := host.Resolve(in.GetStagingTargetPath()) // nothing is mounted below an invalid path
-	u, _ := block.ParseUUID(in.GetVolumeId())
-	id, c := block.VolumeID{UUID: u}, &client{point: mountPoint(staging)}
-	if _, staged, err := c.mounts(id.String()); !staged {
-		return err
+// unstageUnknown unstages an ordinary volume, or a shared one without a state file. Of that, a reboot
+// leaves the directories, which would keep the kubelet from removing the staging path. If only the
+// file was lost, the unmount ends with the kernel's timeouts.
+func (s *Service) unstageUnknown(ctx context.Context, in *csispec.NodeUnstageVolumeRequest) (*csispec.NodeUnstageVolumeResponse, error) {
+	staging, err := host.Resolve(in.GetStagingTargetPath())
+	u, idErr := block.ParseUUID(in.GetVolumeId())
+	if err != nil || idErr != nil {
+		return s.NodeServer.NodeUnstageVolume(ctx, in)
 	}
-	return s.exclusively(ctx, id, func() error {
-		if err := release(ctx, &s.cfg, id, staging); err != nil {
-			return err
-		}
-		if err := host.Unmount(c.point); err != nil {
-			return err
-		}
-		return errors.Join(host.Remove(c.point), host.Remove(exportPoint(staging)))
-	})
+	id := block.VolumeID{UUID: u}
+	table, err := host.Table()
+	if slices.ContainsFunc(table, func(e mount.Entry) bool { return e.Point == mountPoint(staging) || e.Point == exportPoint(staging) }) {
+		err = s.exclusively(ctx, id, func() error {
+			return cmp.Or(release(ctx, &s.cfg, id, staging, func(error) {}), host.Unmount(mountPoint(staging)))
+		})
+	}
+	if err == nil {
+		_, err = s.NodeServer.NodeUnstageVolume(ctx, in)
+	}
+	if err == nil { // only now are these paths outside an ordinary volume
+		err = errors.Join(host.Remove(mountPoint(staging)), host.Remove(exportPoint(staging)))
+	}
+	return &csispec.NodeUnstageVolumeResponse{}, err
 }
 
-// dropIfUnused ends a volume that was unpublished after a failed stage, for which no unstage may come.
+// dropIfUnused ends an abandoned volume that no pod uses, for which no unstage may come.
 func (s *Service) dropIfUnused(v *volume) {
-	if all, _, err := v.client.mounts(v.id.String()); len(all) > 0 || err != nil || !s.take(v.id) {
+	if v.unused() != nil || !s.take(v.id) {
 		return
 	}
 	go func() {
@@ -250,46 +260,48 @@ func (s *Service) dropIfUnused(v *volume) {
 			return
 		}
 		if err := s.leave(v); err != nil {
-			s.cfg.Log.Warn("cannot remove an unused shared volume", "volume_id", v.id, "err", err)
+			s.cfg.Log.Debug("cannot remove an unused shared volume", "volume_id", v.id, "err", err)
 		}
 	}()
 }
 
-// leave unmounts a volume, hands its export over and forgets it.
-func (s *Service) leave(v *volume) error {
-	ctx, rec := context.Background(), v.record()
-	all, _, err := v.client.mounts(rec.Volume)
-	if err != nil {
-		return err
+// unused returns ErrInUse if a volume is published to a pod.
+func (v *volume) unused() error {
+	all, _, err := v.client.mounts(v.id.String())
+	for _, e := range all {
+		if e.Point != v.client.point {
+			return fmt.Errorf("%w: it is still published at %s: delete the pods on this node that use it", block.ErrInUse, e.Point)
+		}
 	}
-	if i := slices.IndexFunc(all, func(e mount.Entry) bool { return e.Point != v.client.point }); i >= 0 {
-		return fmt.Errorf("%w: it is still published at %s: delete the pods on this node that use it", block.ErrInUse, all[i].Point)
-	}
-	v.setLeaving(true)
-	if err := v.unmount(); err != nil {
-		v.setLeaving(false)
-		return err
-	}
-	v.stop()
-	v.relay.Close()
-	if err := release(ctx, &s.cfg, v.id, rec.Staging); err != nil {
-		return err
-	}
-	v.mu.Lock()
-	v.export, v.failure, v.resigned = nil, nil, attachment(v.state)
-	v.mu.Unlock()
-	s.report(ctx) // if it fails, the leader notices the silence or the unpublish
-	if err := errors.Join(host.Remove(v.client.point), host.Remove(exportPoint(rec.Staging)), s.forget(v.id)); err != nil {
-		return err
-	}
-	s.cfg.Log.Info("shared volume unstaged", "volume_id", v.id, "staging", rec.Staging)
-	return nil
+	return err
 }
 
-func (v *volume) setLeaving(leaving bool) {
-	v.mu.Lock()
-	defer v.mu.Unlock()
-	v.leaving = leaving
+// leave unmounts a volume, hands its export over and forgets it.
+func (s *Service) leave(v *volume) error {
+	if err := v.unused(); err != nil {
+		return err
+	}
+	before := v.enter(unmounting)
+	if err := v.unmount(); err != nil {
+		v.enter(before)
+		return err
+	}
+	v.enter(gone)
+	v.stop()
+	v.relay.Close()
+	ctx := context.Background()
+	v.release(ctx)
+	// The first answer may name an attachment that was on its way. If a report fails, the leader
+	// notices the silence or the unpublish.
+	v.resign()
+	if s.report(ctx); v.resign() {
+		s.report(ctx)
+	}
+	if err := s.forget(v.id); err != nil {
+		return err
+	}
+	s.cfg.Log.Info("shared volume unstaged", "volume_id", v.id)
+	return nil
 }
 
 func (s *Service) forget(id block.VolumeID) error {
@@ -329,6 +341,10 @@ func (v *volume) unmount() error {
 		} else if !errors.Is(err, block.ErrInUse) || !excused {
 			return err
 		}
+	}
+	// This also removes the copies of the mount in other mount namespaces.
+	if err := host.Remove(v.client.point); err != nil {
+		return err
 	}
 	// A mount that was never attached, or an earlier process's unmount, may still wait for a server.
 	wait.Until(ctx, poll, func() bool { return v.client.busy.Load() == 0 && v.relay.Status().Waiting == 0 })

@@ -23,7 +23,18 @@ const (
 	holdOff = 10 * time.Second
 	// reportAfter is how long I/O may wait for an exporter before that is a problem.
 	reportAfter = 3 * time.Second
-	maxProblem  = 600 // bytes
+	// releaseTimeout is how long a node keeps its attachment to unmount the volume cleanly.
+	releaseTimeout = 5 * time.Second
+	maxProblem     = 600 // bytes
+)
+
+// phase is how far a volume's removal from this node has come.
+type phase int
+
+const (
+	inUse      phase = iota
+	unmounting       // it may still need an exporter, and so offers to be one
+	gone
 )
 
 // volume is a shared volume that is staged on this node, or is being staged or unstaged. Its
@@ -43,8 +54,9 @@ type volume struct {
 	resigned string             // the last attachment that it has finished with
 	failure  error              // why its last export did not work; nil once any has
 	failedAt time.Time
-	leaving  bool
-	exports  int // that have served
+	phase    phase
+	stuck    error // why the volume is still not released after releaseTimeout
+	exports  int   // that have served
 }
 
 // startVolume starts the relay and the goroutine of a volume.
@@ -64,7 +76,7 @@ func (s *Service) startVolume(id block.VolumeID, rec record) (v *volume, err err
 func (v *volume) poke() {
 	v.mu.Lock()
 	defer v.mu.Unlock()
-	if !v.leaving && !v.relay.Abandoned() {
+	if v.phase == inUse && !v.relay.Abandoned() {
 		v.client.query()
 		v.svc.reportSoon()
 	}
@@ -76,6 +88,14 @@ func (v *volume) abandon(why string) {
 		v.svc.cfg.Log.Warn("abandoning the mount of a shared volume; its I/O fails", "volume_id", v.id, "cause", why)
 		v.relay.Abandon()
 	}
+}
+
+// enter changes the phase, and returns the previous one.
+func (v *volume) enter(next phase) (before phase) {
+	v.mu.Lock()
+	defer v.mu.Unlock()
+	before, v.phase = v.phase, next
+	return before
 }
 
 func (v *volume) record() record {
@@ -91,13 +111,12 @@ func (v *volume) current() (*metapb.ShareState, *export) {
 }
 
 func (v *volume) run(ctx context.Context) {
-	cfg, staging := &v.svc.cfg, v.record().Staging
 	for state, _ := v.current(); state == nil; state, _ = v.current() {
 		if !wait.SleepOr(ctx, time.Hour, v.wake) {
 			return
 		}
 	}
-	_ = release(ctx, cfg, v.id, staging) // what an earlier process has left; it fails only with ctx
+	v.release(ctx) // what an earlier process has left
 	for ctx.Err() == nil {
 		e := v.begin(ctx)
 		if e == nil {
@@ -109,15 +128,43 @@ func (v *volume) run(ctx context.Context) {
 		if ctx.Err() != nil {
 			return
 		}
-		cfg.Log.Warn("this node has stopped exporting a volume", "volume_id", v.id, "cause", cause)
-		_ = release(ctx, cfg, v.id, staging)
+		v.svc.cfg.Log.Warn("this node has stopped exporting a volume", "volume_id", v.id, "cause", cause)
+		v.release(ctx)
 		v.mu.Lock()
-		if v.export, v.resigned = nil, e.attachment; !served && !errors.Is(cause, errRevoked) || errors.Is(cause, errUnfit) {
+		if v.resigned = e.attachment; !served && !errors.Is(cause, errRevoked) || errors.Is(cause, errUnfit) {
 			v.failure, v.failedAt = cause, time.Now()
 		}
 		v.mu.Unlock()
 		v.svc.reportSoon()
 	}
+}
+
+// release unmounts and detaches the volume after an export, until that succeeds or ctx ends. If it
+// takes long, the node resigns meanwhile: the revocation then fences its device.
+func (v *volume) release(ctx context.Context) {
+	began := time.Now()
+	_ = release(ctx, &v.svc.cfg, v.id, v.record().Staging, func(why error) {
+		v.mu.Lock()
+		defer v.mu.Unlock()
+		if time.Since(began) > releaseTimeout {
+			if v.stuck == nil {
+				v.svc.cfg.Log.Warn("cannot release a volume after its export; retrying", "volume_id", v.id, "err", why)
+			}
+			v.stuck = why
+		}
+	})
+	v.mu.Lock()
+	defer v.mu.Unlock()
+	v.export, v.stuck = nil, nil
+}
+
+// resign gives up the attachment of the last answer, and reports whether that is news.
+func (v *volume) resign() bool {
+	v.mu.Lock()
+	defer v.mu.Unlock()
+	before := v.resigned
+	v.resigned = cmp.Or(attachment(v.state), before)
+	return v.resigned != before
 }
 
 // attachment returns the attachment under which an answer makes this node the exporter, or "".
@@ -151,7 +198,7 @@ func (v *volume) serving() {
 func (v *volume) apply(cluster string, state *metapb.ShareState) error {
 	v.mu.Lock()
 	defer v.mu.Unlock()
-	if v.rec.Cluster == "" && state.GetClient() != nil && !v.leaving {
+	if v.rec.Cluster == "" && state.GetClient() != nil && v.phase != gone {
 		rec := v.rec
 		rec.Cluster, rec.ReadOnly = cluster, state.GetClient().GetReadOnly()
 		if err := rec.save(v.svc.cfg.StateDir); err != nil {
@@ -199,19 +246,24 @@ func (v *volume) report() (r *metapb.ShareReport, settled bool) {
 	status := v.relay.Status()
 	v.mu.Lock()
 	defer v.mu.Unlock()
+	if v.stuck != nil {
+		v.resigned = cmp.Or(attachment(v.state), v.resigned)
+	}
 	r = &metapb.ShareReport{
 		VolumeId: v.rec.Volume, ClientId: v.rec.Client, Resigned: v.resigned,
-		Candidate: !v.leaving && !v.relay.Abandoned() && time.Since(v.failedAt) > holdOff, Blocked: status.Waiting > reportAfter,
+		Candidate: v.phase != gone && v.stuck == nil && !v.relay.Abandoned() && time.Since(v.failedAt) > holdOff, Blocked: status.Waiting > reportAfter,
 	}
 	switch node := v.state.GetExporter().GetNode(); {
-	case v.failure != nil:
+	case v.stuck != nil:
+		r.Problem = "cannot unmount it after its export: " + v.stuck.Error()
+	case v.failure != nil && v.phase != gone:
 		r.Problem, r.Blocked = "cannot export it: "+v.failure.Error(), true
 	case r.Blocked && node != "":
 		r.Problem = fmt.Sprintf("cannot reach its exporter, node %s: %v", node, cmp.Or(status.Cause, context.DeadlineExceeded))
 	case r.Blocked:
 		r.Problem = "waits for a node to export it"
 	}
-	if v.export != nil {
+	if v.export != nil && v.stuck == nil {
 		v.export.report(r)
 	}
 	r.Problem = text.Truncate(r.Problem, maxProblem)

@@ -37,7 +37,9 @@ func (v *ListedVolume) PrimaryNode() string {
 
 // Consumers returns the nodes that the volume is attached to.
 func (v *ListedVolume) Consumers() []string {
-	return All(func(t Attachment) string { return t.Node }, v.Attachments)
+	nodes := All(func(t Attachment) string { return t.Node }, v.Attachments)
+	slices.Sort(nodes)
+	return slices.Compact(nodes) // an exporter is also an NFS client
 }
 
 // HasReplicaOn reports whether any of the disks has a replica.

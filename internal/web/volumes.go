@@ -63,7 +63,7 @@ func viewRow(v *metapb.Volume, health *metapb.VolumeHealth, attached []*metapb.A
 	row := &volumeRow{
 		ID: v.GetId(), Name: v.GetName(), Health: word(health.GetState()), InSync: health.GetReplicas(), Replicas: v.Wanted().GetReplicas(),
 		Size: v.GetPolicy().UsableSize(v.GetSize()), Used: v.GetUsed(), Primary: health.GetPrimary(),
-		Consumers: view.All((*metapb.Attachment).GetNode, attached),
+		Consumers: view.All((*metapb.Attachment).GetNode, metapb.OnePerNode(attached)),
 	}
 	if c := v.GetClaim(); c != nil {
 		row.Claim = c.GetNamespace() + "/" + c.GetName()

@@ -145,10 +145,7 @@ func (d *draft) countAttachment(node string, more int) {
 
 // nodesOf names the nodes of attachments, of which there is at least one.
 func nodesOf(list []*metapb.Attachment) string {
-	if list[0].NfsClient { // the exporter is one of the clients
-		list = slices.DeleteFunc(slices.Clone(list), func(a *metapb.Attachment) bool { return !a.NfsClient })
-	}
-	if len(list) == 1 {
+	if list = metapb.OnePerNode(list); len(list) == 1 {
 		return fmt.Sprintf("node %q", list[0].Node)
 	}
 	const most = 5

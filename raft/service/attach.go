@@ -164,10 +164,11 @@ func (s *Service) detach(ctx context.Context, id block.VolumeID, name string, li
 	wait, cancel := s.beforeDeadline(ctx)
 	defer cancel()
 	left := func(v *metadata.View) (nodes []string) {
-		for _, a := range v.Users(id) {
-			if slices.ContainsFunc(list, func(b *metapb.Attachment) bool { return b.GetId() == a.GetId() }) {
-				nodes = append(nodes, fmt.Sprintf("%q", a.GetNode()))
-			}
+		other := func(a *metapb.Attachment) bool {
+			return !slices.ContainsFunc(list, func(b *metapb.Attachment) bool { return b.GetId() == a.GetId() })
+		}
+		for _, a := range metapb.OnePerNode(slices.DeleteFunc(v.Users(id), other)) {
+			nodes = append(nodes, fmt.Sprintf("%q", a.GetNode()))
 		}
 		return nodes
 	}
@@ -175,7 +176,7 @@ func (s *Service) detach(ctx context.Context, id block.VolumeID, name string, li
 	if err == nil {
 		return nil
 	}
-	what := fmt.Sprintf("volume %q is being detached from node %s", name, strings.Join(slices.Compact(left(v)), ", "))
+	what := fmt.Sprintf("volume %q is being detached from node %s", name, strings.Join(left(v), ", "))
 	if a := v.Attachments(id); v.Volume(id).GetShare() != nil && len(a) > 0 && !a[0].GetRevoking() {
 		return fmt.Errorf("%w: %s, but its exporter, node %q, has not confirmed it yet: %w", block.ErrUnavailable, what, a[0].GetNode(), err)
 	}

@@ -54,6 +54,14 @@ func (s *Service) ReportShares(ctx context.Context, in *metapb.ReportSharesReque
 	if n := len(in.GetAddress()); n == 0 || n > maxShareAddress || len(in.GetKey()) != ed25519.PublicKeySize || len(in.GetShares()) > maxShareReports {
 		return nil, fmt.Errorf("%w: a report needs an address of at most %d bytes, an Ed25519 key, and at most %d volumes", block.ErrInvalid, maxShareAddress, maxShareReports)
 	}
+	seen := map[block.VolumeID]bool{}
+	for _, r := range in.GetShares() {
+		id := query.ID(r.GetVolumeId())
+		if seen[id] {
+			return nil, fmt.Errorf("%w: volume %s is reported twice", block.ErrInvalid, id)
+		}
+		seen[id] = true
+	}
 	s.exporters.Hear(s.machine.View(), in) // first, so that a slow read does not make the node silent
 	v, err := s.cluster(ctx)
 	if err != nil {

@@ -120,7 +120,8 @@ func (s *Service) countVolumes(term uint64) *Census {
 	counts := &s.counts
 	counts.mu.Lock()
 	defer counts.mu.Unlock()
-	if in := s.observe(s.machine.View()); !counts.lull.Lasts(in.Now, term, in.View.Index(), s.nodes.Revision()) {
+	revision := s.exporters.Revision() // before the problems that it stands for
+	if in := s.observe(s.machine.View()); !counts.lull.Lasts(in.Now, term, in.View.Index(), s.nodes.Revision(), revision) {
 		counts.last = takeCensus(in.Health(), &counts.lull)
 	}
 	c := counts.last
@@ -137,7 +138,7 @@ func takeCensus(health *diagnosis.Health, lull *leader.Lull) Census {
 			counts = c.Snapshots
 		}
 		counts[health.Of(query.ID(vol.GetId())).GetState()]++
-		if vol.GetSource().GetPending() || vol.GetRevert().GetPending() || vol.GetShare() != nil { // it may get stuck
+		if vol.GetSource().GetPending() || vol.GetRevert().GetPending() { // it may get stuck
 			lull.End()
 		}
 	}

@@ -65,7 +65,7 @@ type guarded struct{ *Devices }
 func (d guarded) Attachment(ctx context.Context, id block.VolumeID) (kernel.Attachment, error) {
 	a, err := d.metadata.Attachment(ctx, id)
 	if shares := d.shares.Load(); shares != nil && (err == nil || errors.Is(err, block.ErrNotFound)) {
-		shares.Guard(id, a.ID, a.Epoch)
+		shares.Guard(id, a)
 	}
 	return a, err
 }

@@ -2,8 +2,10 @@ package leader
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"fmt"
+	"maps"
 	"slices"
 	"sync"
 	"time"
@@ -22,6 +24,9 @@ const (
 	silentAfter = 8 * time.Second
 	// candidateFor is how long a report counts as an offer to export.
 	candidateFor = 2 * time.Second
+	// steadyAfter is how long a candidate must have reported before it replaces a silent exporter.
+	// After an outage of all nodes, the exporter gets that long to report again.
+	steadyAfter = 3 * time.Second
 	// stepTimeout limits one step for one volume. The next round repeats it.
 	stepTimeout = 10 * time.Second
 )
@@ -41,14 +46,16 @@ type Exporters struct {
 	now      time.Duration           // the time that this leader has observed
 	heard    map[string]*lastReport  // by client id
 	stepping map[string]bool         // the volumes with a step in progress
-	refusals map[string]string       // by volume id, why its last step failed
+	refusals map[string]string       // by volume id, why its last step failed, while it needs one
 	problems map[string]ShareProblem // by volume id; replaced by each round
+	revision uint64                  // of problems
 }
 
 // lastReport is what a client has reported. The messages are nil before its first report.
 type lastReport struct {
-	at   time.Duration
-	node *metapb.ReportSharesRequest
+	at    time.Duration
+	since time.Duration // it has reported without a long gap from then on
+	node  *metapb.ReportSharesRequest
 	*metapb.ShareReport
 }
 
@@ -65,7 +72,11 @@ func (e *Exporters) Hear(v *metadata.View, in *metapb.ReportSharesRequest) {
 	for _, r := range in.GetShares() {
 		c := v.Volume(query.ID(r.GetVolumeId())).GetShare().Client(r.GetClientId())
 		if c != nil && c.GetNode() == in.GetNode() && e.heard != nil {
-			e.heard[c.GetId()] = &lastReport{e.now, in, r}
+			last := e.last(c)
+			if last.ShareReport == nil || e.now-last.at >= silentAfter/2 {
+				last.since = e.now
+			}
+			e.heard[c.GetId()] = &lastReport{e.now, last.since, in, r}
 		}
 	}
 }
@@ -79,19 +90,16 @@ func (e *Exporters) State(v *metadata.View, node string, r *metapb.ShareReport) 
 	}
 	e.mu.Lock()
 	defer e.mu.Unlock()
-	out := &metapb.ShareState{Client: c, Size: vol.GetSize(), Alone: true}
-	var silent []string
-	for _, other := range vol.GetShare().GetClients() {
-		if e.silent(other) {
-			silent = append(silent, other.GetId())
-		} else if other != c && e.last(other).ShareReport != nil {
-			out.Alone = false
-		}
-	}
+	out := &metapb.ShareState{Client: c, Size: vol.GetSize()}
 	if a, exporter := exporterOf(v, vol); a != nil && !a.GetRevoking() {
 		out.Exporter, out.AttachmentId, out.Capacity = exporter, a.GetId(), e.last(exporter).GetCapacity()
-		if exporter == c {
-			out.Share, out.Silent = vol.GetShare(), silent
+	}
+	if out.Exporter == c {
+		out.Share = vol.GetShare()
+		for _, other := range out.Share.GetClients() {
+			if e.silent(other) {
+				out.Silent = append(out.Silent, other.GetId())
+			}
 		}
 	}
 	return out
@@ -104,31 +112,41 @@ func (e *Exporters) Problems() map[string]ShareProblem {
 	return e.problems
 }
 
+// Revision rises whenever Problems changes.
+func (e *Exporters) Revision() uint64 {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	return e.revision
+}
+
 // Round starts the next step for each shared volume that needs one.
 func (e *Exporters) Round(_ context.Context, term uint64) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	passed, newTerm := e.timer.lap(term, e.Clock())
 	e.now += min(passed, time.Second) // a leader that was frozen has heard nothing meanwhile
-	v, before := e.View(), e.heard
+	v, before, refusals, problems := e.View(), e.heard, e.refusals, e.problems
 	if newTerm {
-		before, e.refusals = nil, map[string]string{}
+		before, refusals = nil, nil
 	}
-	e.heard, e.problems = map[string]*lastReport{}, map[string]ShareProblem{}
+	e.heard, e.refusals, e.problems = map[string]*lastReport{}, map[string]string{}, map[string]ShareProblem{}
 	for vol := range v.Shared() {
 		for _, c := range vol.GetShare().GetClients() {
 			if e.heard[c.GetId()] = before[c.GetId()]; before[c.GetId()] == nil {
 				e.heard[c.GetId()] = &lastReport{at: e.now}
 			}
 		}
-		if step := e.next(v, vol); step == nil {
-			delete(e.refusals, vol.GetId())
-		} else if !e.stepping[vol.GetId()] {
-			e.start(vol.GetId(), step)
+		if step := e.next(v, vol); step != nil {
+			if e.refusals[vol.GetId()] = refusals[vol.GetId()]; !e.stepping[vol.GetId()] {
+				e.start(vol.GetId(), step)
+			}
 		}
 		if p := e.problem(v, vol); p.Text != "" {
 			e.problems[vol.GetId()] = p
 		}
+	}
+	if !maps.Equal(problems, e.problems) {
+		e.revision++
 	}
 }
 
@@ -145,7 +163,7 @@ func (e *Exporters) start(volume string, step func(context.Context) error) {
 		e.mu.Lock()
 		defer e.mu.Unlock()
 		delete(e.stepping, volume)
-		if delete(e.refusals, volume); err != nil && e.View().Volume(query.ID(volume)).GetShare() != nil {
+		if delete(e.refusals, volume); err != nil {
 			e.refusals[volume] = err.Error()
 		}
 	})
@@ -153,36 +171,39 @@ func (e *Exporters) start(volume string, step func(context.Context) error) {
 
 // next returns the step that a volume needs, or nil.
 func (e *Exporters) next(v *metadata.View, vol *metapb.Volume) func(context.Context) error {
-	propose := func(c *metapb.ShareCommand) func(context.Context) error {
-		c.VolumeId = vol.GetId()
-		return func(ctx context.Context) error {
-			_, err := e.Propose(ctx, &metapb.Command{Kind: &metapb.Command_Share{Share: c}})
-			return err
-		}
-	}
+	var commands []*metapb.ShareCommand
 	clients := vol.GetShare().GetClients()
 	a, exporter := exporterOf(v, vol)
 	candidate := e.candidate(clients)
+	steady := candidate != nil && e.now-e.last(candidate).since >= steadyAfter
 	switch {
-	case a == nil && candidate == nil:
-	case a == nil:
+	case a == nil && candidate != nil:
 		export := &metapb.Attachment{Id: block.NewUUID().String(), Node: candidate.GetNode(), Token: e.NewToken()}
-		return propose(&metapb.ShareCommand{Kind: &metapb.ShareCommand_Export{Export: export}})
+		commands = append(commands, &metapb.ShareCommand{Kind: &metapb.ShareCommand_Export{Export: export}})
+	case a == nil:
 	case a.GetRevoking(), e.last(exporter).GetResigned() == a.GetId(),
-		e.silent(exporter) && (candidate != nil || slices.ContainsFunc(clients, (*metapb.ShareClient).GetRevoking)):
+		e.silent(exporter) && (steady || slices.ContainsFunc(clients, (*metapb.ShareClient).GetRevoking)):
 		return func(ctx context.Context) error { return e.Revoke(ctx, vol, a) }
 	}
-	for _, id := range e.last(exporter).GetClosed() {
-		if vol.GetShare().Client(id).GetRevoking() {
-			return propose(&metapb.ShareCommand{Kind: &metapb.ShareCommand_Remove{Remove: id}})
-		}
-	}
 	for _, c := range clients {
-		if n := e.last(c).node; n != nil && (n.GetAddress() != c.GetAddress() || !bytes.Equal(n.GetKey(), c.GetKey())) {
-			return propose(&metapb.ShareCommand{Kind: &metapb.ShareCommand_Locate{Locate: &metapb.ShareClient{Id: c.GetId(), Address: n.GetAddress(), Key: n.GetKey()}}})
+		if n := e.last(c).node; c.GetRevoking() && slices.Contains(e.last(exporter).GetClosed(), c.GetId()) {
+			commands = append(commands, &metapb.ShareCommand{Kind: &metapb.ShareCommand_Remove{Remove: c.GetId()}})
+		} else if n != nil && (n.GetAddress() != c.GetAddress() || !bytes.Equal(n.GetKey(), c.GetKey())) {
+			at := &metapb.ShareClient{Id: c.GetId(), Address: n.GetAddress(), Key: n.GetKey()}
+			commands = append(commands, &metapb.ShareCommand{Kind: &metapb.ShareCommand_Locate{Locate: at}})
 		}
 	}
-	return nil
+	if commands == nil {
+		return nil
+	}
+	return func(ctx context.Context) (failure error) {
+		for _, c := range commands {
+			c.VolumeId = vol.GetId()
+			_, err := e.Propose(ctx, &metapb.Command{Kind: &metapb.Command_Share{Share: c}})
+			failure = cmp.Or(failure, err)
+		}
+		return failure
+	}
 }
 
 // candidate returns the client that has offered to export most recently, or nil. If the state
@@ -208,7 +229,7 @@ func (e *Exporters) problem(v *metadata.View, vol *metapb.Volume) (worst SharePr
 			continue
 		}
 		if refusal := e.refusals[vol.GetId()]; refusal != "" && r.GetBlocked() {
-			return ShareProblem{"No node can take over its export: " + refusal, true}
+			return ShareProblem{"The metadata service cannot update its export: " + refusal, true}
 		}
 		explains := c == exporter || exporter == nil && !r.GetCandidate()
 		if worst.Text == "" || explains {

@@ -88,7 +88,7 @@ func TestSilentExporterIsReplaced(t *testing.T) {
 	r.want("after 7 s", "a")
 	r.pass(2*time.Second, "b")
 	r.want("after 9 s", "b")
-	if s := r.state("b"); len(s.GetSilent()) != 1 || s.GetShare() == nil || !s.GetAlone() || r.state("a").GetShare() != nil {
+	if s := r.state("b"); len(s.GetSilent()) != 1 || s.GetShare() == nil || r.state("a").GetShare() != nil {
 		t.Errorf("the exporter learns %v, and the other client %v", s, r.state("a"))
 	}
 }
@@ -101,6 +101,14 @@ func TestOnlyObservedSilenceCounts(t *testing.T) {
 	r.term++
 	r.pass(7*time.Second, "b")
 	r.want("in a new term", "a")
+}
+
+func TestExporterSurvivesAnOutageOfAllNodes(t *testing.T) {
+	r := newExportRig(t)
+	r.pass(time.Minute)
+	r.pass(2*time.Second, "b")
+	r.pass(time.Minute, "a", "b")
+	r.want("although the other node returned first", "a")
 }
 
 func TestExporterWithoutSuccessorStays(t *testing.T) {

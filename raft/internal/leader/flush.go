@@ -4,7 +4,6 @@ import (
 	"context"
 	"fmt"
 	"slices"
-	"strings"
 	"sync"
 	"time"
 
@@ -51,9 +50,7 @@ func (f *Flusher) Flush(ctx context.Context, v *metadata.View, id block.VolumeID
 	if vol := v.Volume(id); vol.GetSnapshot() {
 		return vol.GetSource().GetFlush()
 	}
-	writers := slices.DeleteFunc(v.Users(id), (*metapb.Attachment).GetReadOnly)
-	slices.SortStableFunc(writers, func(a, b *metapb.Attachment) int { return strings.Compare(a.GetNode(), b.GetNode()) })
-	writers = slices.CompactFunc(writers, func(a, b *metapb.Attachment) bool { return a.GetNode() == b.GetNode() }) // an exporter is listed twice
+	writers := slices.DeleteFunc(metapb.OnePerNode(v.Users(id)), (*metapb.Attachment).GetReadOnly)
 	problems := make([]string, len(writers))
 	var nodes sync.WaitGroup
 	for i, a := range writers {

@@ -30,7 +30,6 @@ DriverInfo:
     multiplePVsSameID: true
     capReadOnlyMany: true
     seLinuxMount: true
-    # Only for raw block volumes. The manifest cannot say that, so ginkgo_test.go filters the tests.
     RWX: true
 
     snapshotMetadata: false

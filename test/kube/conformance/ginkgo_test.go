@@ -15,9 +15,6 @@ import (
 	"github.com/gabion-storage/gabion/test/kube/lab"
 )
 
-// sharedFileSystem matches the tests of ReadWriteMany on volumes other than raw block.
-const sharedFileSystem = `\((filesystem volmode|ext4|xfs|ntfs)\).*should concurrently access the single volume from pods on different node`
-
 // A pass is one run of Ginkgo. Each test belongs to exactly one.
 type pass struct {
 	name     string
@@ -76,7 +73,7 @@ func (p pass) run(ctx context.Context, scratch, kubeconfig string) ([]result, er
 	}
 	cmd := exec.CommandContext(ctx, filepath.Join(programs, "ginkgo"), append(p.filter(),
 		fmt.Sprint("--procs=", *processes), "--timeout=3h", "--no-color", "--silence-skips",
-		"--focus=External.Storage.*("+*focus+")", "--skip="+sharedFileSystem,
+		"--focus=External.Storage.*("+*focus+")",
 		"--output-dir="+*reportDir, "--json-report="+filepath.Base(report),
 		suite, "--",
 		"--kubeconfig="+kubeconfig, "--kubectl-path="+filepath.Join(programs, "kubectl"), "--repo-root="+here, "--storage.testdriver="+driver)...)

@@ -51,7 +51,6 @@ var skipReasons = []skipReason{
 	{"Not claimed: CSI inline volumes", regexp.MustCompile(`volume type "CSIInlineVolume"`)},
 	{"Not deployed: the SnapshotMetadata sidecar", regexp.MustCompile(`(?i)does not support snapshot ?metadata`)},
 	{"Not claimed: ext3", regexp.MustCompile(`doesn't support ext3`)},
-	{"Not claimed: ReadWriteMany with a file system", regexp.MustCompile(sharedFileSystem + `: $`)},
 	{"Combinations that the suite excludes for every driver", regexp.MustCompile(strings.Join([]string{
 		`raw block volumes cannot be read-only`,
 		`Filesystem volume case should be covered by block volume case`,

@@ -75,7 +75,7 @@ func applyFile(t *testing.T, kubeconfig, name string) {
 func startLab(t *testing.T) *nodelab.Lab {
 	began := time.Now()
 	l, err := nodelab.Start(t.Context(), lab.Options{
-		Grace: 5 * time.Minute, Values: "node: {maxVolumes: 10}\n", FeatureGates: "SELinuxMount=true",
+		Grace: 5 * time.Minute, Values: "node: {maxVolumes: 10}\nnfs: {enabled: true}\n", FeatureGates: "SELinuxMount=true",
 	}, "r1", "r1", "r2")
 	t.Cleanup(func() {
 		if t.Failed() {

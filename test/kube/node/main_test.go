@@ -19,17 +19,28 @@ import (
 // there is the lab that all tests share, with its nodes. Each test has a namespace of its own.
 var there *nodelab.Lab
 
+// userMode selects the lab of the tests of shared file systems: three nodes that reach each other.
+var userMode = flag.Bool("usermode", false, "run the nodes on User-mode Linux, for the tests that start with TestShared")
+
 func TestMain(m *testing.M) {
 	flag.Parse()
 	if err := flag.Set("test.parallel", "8"); err != nil { // the parallel tests mostly wait
 		panic(err)
 	}
-	nodelab.Main(vm.NewMachine, func() (int, error) { return test(context.Background(), m) })
+	machine := vm.NewMachine
+	if *userMode {
+		machine = vm.NewUserModeMachine
+	}
+	nodelab.Main(machine, func() (int, error) { return test(context.Background(), m) })
 }
 
 func test(ctx context.Context, m *testing.M) (code int, err error) {
 	began := time.Now()
-	there, err = nodelab.Start(ctx, lab.Options{Grace: 12 * time.Second, Fence: time.Second, Values: encryptedClasses}, "r1", "r2")
+	options, racks := lab.Options{Grace: 12 * time.Second, Fence: time.Second, Values: encryptedClasses}, []string{"r1", "r2"}
+	if *userMode { // Kubernetes takes minutes to notice a dead node here, so failover cannot rely on it
+		options, racks = lab.Options{Grace: 5 * time.Minute, Values: encryptedClasses + "nfs: {enabled: true}\n"}, append(racks, "r3")
+	}
+	there, err = nodelab.Start(ctx, options, racks...)
 	defer func() { there.Close() }()
 	if err == nil {
 		err = there.WaitReady(ctx, "vm-a")

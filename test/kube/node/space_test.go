@@ -23,7 +23,7 @@ import (
 
 // space is a test's own namespace. It logs the completion of each step.
 type space struct {
-	*testing.T
+	testing.TB
 	name  string
 	began time.Time
 }
@@ -31,9 +31,9 @@ type space struct {
 // prefix begins the names of all spaces.
 const prefix = "test-"
 
-func newSpace(t *testing.T) *space {
+func newSpace(t testing.TB) *space {
 	t.Helper()
-	s := &space{T: t, began: time.Now()}
+	s := &space{TB: t, began: time.Now()}
 	ns, err := there.Client.CoreV1().Namespaces().Create(t.Context(), &corev1.Namespace{ObjectMeta: metav1.ObjectMeta{GenerateName: prefix}}, metav1.CreateOptions{})
 	s.check(err)
 	s.name = ns.Name

@@ -77,6 +77,9 @@ func (p *Plugin) Args() []string {
 	return append(args, p.Flags...)
 }
 
+// NFSFlags enable shared file systems in a plugin on the consumer node.
+var NFSFlags = []string{"--nfs", "--nfs-address", nodeAddr}
+
 // Start runs the process and waits until it answers.
 func (p *Plugin) Start() {
 	p.Launch()

@@ -15,6 +15,8 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/gabion-storage/gabion/raft/client"
+	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/test/netns"
 )
 
@@ -224,4 +226,13 @@ func (s *Server) Used() int64 {
 	})
 	s.t.Check(err, "the server's disk")
 	return n
+}
+
+// Revoke ends one attachment of a volume.
+func (s *Server) Revoke(v *Volume, attachment string) {
+	api, err := client.Dial([]string{s.Metadata()})
+	s.t.Check(err, "the metadata service")
+	defer func() { _ = api.Close() }()
+	_, err = api.Detach(s.t.ctx, &metapb.DetachRequest{Volume: &metapb.VolumeRef{Id: v.ID}, AttachmentId: attachment})
+	s.t.Check(err, "revoking attachment %s", attachment)
 }

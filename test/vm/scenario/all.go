@@ -23,6 +23,7 @@ func All() []lab.Scenario {
 		failover(),
 		refusals(),
 		shared(),
+		nfs(),
 		device(),
 		filesystem(),
 		filesystemPressure(),

@@ -176,7 +176,7 @@ func detach(ctx context.Context, a *app.App, c *client.Client, found *metapb.Get
 // a forgotten --node.
 func attachmentOf(a *app.App, v *metapb.GetVolumeResponse, consumer string) (string, error) {
 	var others []string
-	for _, t := range v.GetAttachments() {
+	for _, t := range metapb.OnePerNode(v.GetAttachments()) {
 		if t.GetNode() == consumer {
 			return t.GetId(), nil
 		}

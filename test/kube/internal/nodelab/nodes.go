@@ -66,7 +66,10 @@ func start(ctx context.Context, o lab.Options, startLab func(context.Context, la
 	if err := ip("link set lo up", "addr add "+address+"/32 dev lo", "addr add "+lab.ServiceIP+"/32 dev lo"); err != nil {
 		return n, err
 	}
-	var err error
+	err := os.WriteFile("/proc/sys/net/ipv4/ip_forward", []byte("1"), 0) // between nodes on User-mode Linux
+	if err != nil {
+		return n, err
+	}
 	if n.Lab, err = startLab(ctx, o); err != nil {
 		return n, err
 	}
@@ -77,9 +80,6 @@ func start(ctx context.Context, o lab.Options, startLab func(context.Context, la
 // Linux whose address ends in N has the subnet 10.244.N.0/24, and must set it up itself.
 func (n *Lab) RoutePods() error {
 	if err := ip("addr add " + services.DNS + "/32 dev lo"); err != nil {
-		return err
-	}
-	if err := os.WriteFile("/proc/sys/net/ipv4/ip_forward", []byte("1"), 0); err != nil {
 		return err
 	}
 	return services.ServeDNS(n.Client)
@@ -138,6 +138,14 @@ func (n *Lab) Boot(ctx context.Context, node Node) (err error) {
 	}
 	n.Machines[node.Name], n.kubelets[node.Name] = n.Run(node.Name, line...), fmt.Sprint(at, ":", port)
 	return nil
+}
+
+// Isolate drops all packets from and to a node on User-mode Linux, until heal is called.
+func (n *Lab) Isolate(name string) (heal func() error, err error) {
+	at, _, _ := strings.Cut(n.kubelets[name], ":")
+	heal = func() error { return ip("route replace " + at + " dev " + name) }
+	// The reverse path filter drops the packets of a source without a route.
+	return heal, errors.Join(os.WriteFile("/proc/sys/net/ipv4/conf/"+name+"/rp_filter", []byte("1"), 0), ip("route replace blackhole "+at))
 }
 
 // maxLockups is how often a node is booted again because its kernel has locked up.
