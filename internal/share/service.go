@@ -108,7 +108,7 @@ func (s *Service) adopt(path string) error {
 // and the relays. The mounts remain, and wait for the next process.
 func (s *Service) Run(ctx context.Context) {
 	var gateway sync.WaitGroup
-	gateway.Go(func() { tunnel.Gateway{Key: s.key, Connect: s.connect}.Serve(ctx, s.cfg.Gateway) })
+	gateway.Go(func() { tunnel.Gateway{Key: s.key, Log: s.cfg.Log, Connect: s.connect}.Serve(ctx, s.cfg.Gateway) })
 	for ctx.Err() == nil {
 		wait.SleepOr(ctx, s.report(ctx), s.wake)
 	}

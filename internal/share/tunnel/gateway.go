@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"log/slog"
 	"net"
 	"sync"
 	"syscall"
@@ -16,6 +17,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/wait"
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/socket"
 )
 
 // The byte that a gateway sends after the TLS handshake.
@@ -27,8 +29,6 @@ const (
 
 const (
 	handshakeTimeout = 5 * time.Second
-	// maxHandshakes bounds the connections whose peer is not known yet. The oldest gives way.
-	maxHandshakes = 512
 	// ackTimeout ends a connection whose peer acknowledges nothing. After a partition, a new one
 	// recovers sooner than TCP's retransmissions do.
 	ackTimeout = 15 * time.Second
@@ -38,44 +38,50 @@ const (
 // Gateway admits the clients of the volumes that this node exports.
 type Gateway struct {
 	Key *Key
+	Log *slog.Logger
 	// Connect returns a connection to a volume's NFS server. It returns ErrPermission if the key is
 	// not that of a client.
 	Connect func(volume string, client ed25519.PublicKey) (net.Conn, error)
 }
 
+// anyKey is the policy of a gateway's port. Connect decides on the key of a peer that has proved one.
+type anyKey struct {
+	socket.DialPolicy
+	config *tls.Config
+}
+
+func (p anyKey) ServerTLS() *tls.Config         { return p.config }
+func (anyKey) Admit(*tls.ConnectionState) error { return nil }
+
 // Serve accepts connections until ctx ends. It then closes them and the listener.
 func (g Gateway) Serve(ctx context.Context, l net.Listener) {
+	guard := socket.NewGuard(anyKey{socket.Fixed(nil), g.Key.config()}, g.Log)
+	defer guard.Close()
 	var all sync.WaitGroup
 	defer all.Wait()
 	context.AfterFunc(ctx, func() { _ = l.Close() })
-	var recent [maxHandshakes]context.CancelFunc
-	for i := 0; ctx.Err() == nil; i = (i + 1) % len(recent) {
+	for ctx.Err() == nil {
 		c, err := l.Accept()
 		if err != nil {
 			wait.Sleep(ctx, retryPause) // such as a lack of descriptors
 			continue
 		}
-		if recent[i] != nil {
-			recent[i]()
-		}
-		handshake, cancel := context.WithTimeout(ctx, handshakeTimeout)
-		recent[i] = cancel
+		entry := guard.Enter(c)
 		all.Go(func() {
-			defer cancel()
+			defer entry.Leave()
+			defer c.Close()
 			defer context.AfterFunc(ctx, func() { _ = c.Close() })()
-			g.serve(handshake, c)
+			g.serve(entry)
 		})
 	}
 }
 
-func (g Gateway) serve(handshake context.Context, raw net.Conn) {
-	c := secure(raw, tls.Server, g.Key.config())
-	defer c.Close()
-	if c.HandshakeContext(handshake) != nil {
+func (g Gateway) serve(entry *socket.Entry) {
+	c, err := entry.StartTLS()
+	if err != nil || entry.Admit() != nil {
 		return
 	}
-	state := c.ConnectionState()
-	server, err := g.Connect(state.ServerName, peerKey(state))
+	server, err := g.Connect(c.State().ServerName, peerKey(*c.State()))
 	switch {
 	case errors.Is(err, block.ErrPermission):
 		_, _ = c.Write([]byte{notPublished})
@@ -108,9 +114,11 @@ func (k *Key) Dial(ctx context.Context, address string, gateway ed25519.PublicKe
 		}
 		return nil
 	}
-	c, verdict := secure(raw, tls.Client, config), make([]byte, 1)
-	stop := context.AfterFunc(ctx, func() { _ = raw.Close() })
-	_, err = io.ReadFull(c, verdict)
+	stop, verdict := context.AfterFunc(ctx, func() { _ = raw.Close() }), make([]byte, 1)
+	c, err := socket.Secure(ctx, raw, socket.Fixed(config)) // it ends before its keys are used up
+	if err == nil {
+		_, err = io.ReadFull(c, verdict)
+	}
 	switch {
 	case !stop():
 		err = fmt.Errorf("%w: %s does not answer", block.ErrUnavailable, address)

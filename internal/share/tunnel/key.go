@@ -40,10 +40,7 @@ func LoadKey(path string) (*Key, error) {
 
 // config returns the settings of both sides. Each side checks the key of its peer itself.
 func (k *Key) config() *tls.Config {
-	return &tls.Config{
-		MinVersion: tls.VersionTLS13, Certificates: []tls.Certificate{k.certificate},
-		ClientAuth: tls.RequireAnyClientCert, InsecureSkipVerify: true, SessionTicketsDisabled: true, DynamicRecordSizingDisabled: true,
-	}
+	return &tls.Config{MinVersion: tls.VersionTLS13, Certificates: []tls.Certificate{k.certificate}, ClientAuth: tls.RequireAnyClientCert, InsecureSkipVerify: true}
 }
 
 // peerKey returns the key that the peer has proved to hold, or nil.

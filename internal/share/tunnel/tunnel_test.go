@@ -7,6 +7,7 @@ import (
 	"encoding/binary"
 	"errors"
 	"io"
+	"log/slog"
 	"net"
 	"net/netip"
 	"os"
@@ -48,7 +49,7 @@ func newExporter(t testing.TB, server string) exporter {
 	var serving sync.WaitGroup
 	t.Cleanup(serving.Wait)
 	serving.Go(func() {
-		Gateway{Key: e.key, Connect: func(volume string, key ed25519.PublicKey) (net.Conn, error) {
+		Gateway{Key: e.key, Log: slog.New(slog.DiscardHandler), Connect: func(volume string, key ed25519.PublicKey) (net.Conn, error) {
 			if volume != "v" {
 				return nil, block.ErrUnavailable
 			}
@@ -128,16 +129,6 @@ func TestKeyOutlivesTheProcess(t *testing.T) {
 	testkit.Check(t, os.WriteFile(path, []byte("damaged"), 0o600))
 	if first := testkit.Must(LoadKey(path)); !first.Public.Equal(testkit.Must(LoadKey(path)).Public) {
 		t.Error("the key has changed")
-	}
-}
-
-func TestConnectionEndsAtItsKeysLimit(t *testing.T) {
-	c := testkit.Must(newExporter(t, listen(t, echo)).dial(t.Context()))
-	defer c.Close()
-	c.(*stream).sent = maxSent - 1
-	testkit.Must(io.WriteString(c, "last"))
-	if _, err := io.WriteString(c, "more"); err == nil {
-		t.Error("the key protects more")
 	}
 }
 
