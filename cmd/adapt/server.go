@@ -4,8 +4,8 @@ import (
 	"context"
 	"fmt"
 	"slices"
-	"strings"
 
+	"github.com/gabion-storage/gabion/internal/text"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
@@ -149,6 +149,4 @@ const maxText = 1024
 
 // TruncateText shortens free text to a length that the metadata service accepts, and drops invalid
 // UTF-8.
-func TruncateText(s string) string {
-	return strings.ToValidUTF8(s[:min(len(s), maxText)], "")
-}
+func TruncateText(s string) string { return text.Truncate(s, maxText) }

@@ -3,8 +3,8 @@ package metadata
 import (
 	"cmp"
 	"fmt"
-	"strings"
 
+	"github.com/gabion-storage/gabion/internal/text"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -135,7 +135,7 @@ func (d *draft) claimName(v *volume) error {
 // displacedName is the name of a volume that lost its own to another.
 func displacedName(v *metapb.Volume) string {
 	suffix := "." + v.Id[:8]
-	return strings.ToValidUTF8(v.Name[:min(len(v.Name), maxName-len(suffix))], "") + suffix
+	return text.Truncate(v.Name, maxName-len(suffix)) + suffix
 }
 
 func checkRecovery(v *View, vol *volume) error {

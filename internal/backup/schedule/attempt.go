@@ -9,6 +9,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/backup"
 	"github.com/gabion-storage/gabion/internal/backup/jobs"
+	"github.com/gabion-storage/gabion/internal/text"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -149,6 +150,5 @@ func message(err error) string { return shorten(err, maxMessage) }
 
 // shorten returns an error as one line of at most limit bytes.
 func shorten(err error, limit int) string {
-	text := strings.Join(strings.Fields(err.Error()), " ")
-	return strings.ToValidUTF8(text[:min(len(text), limit)], "")
+	return text.Truncate(strings.Join(strings.Fields(err.Error()), " "), limit)
 }

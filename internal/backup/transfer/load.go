@@ -10,6 +10,7 @@ import (
 	"unicode"
 
 	"github.com/gabion-storage/gabion/internal/backup"
+	"github.com/gabion-storage/gabion/internal/text"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
@@ -214,11 +215,11 @@ func (c Cluster) Fail(ctx context.Context, volumeID string, cause error) error {
 
 // failureText shortens an error to one line that the metadata service accepts.
 func failureText(err error) string {
-	text := strings.Map(func(r rune) rune {
+	line := strings.Map(func(r rune) rune {
 		if unicode.IsControl(r) {
 			return ' '
 		}
 		return r
 	}, err.Error())
-	return strings.ToValidUTF8(text[:min(len(text), metadata.MaxLoadFailure)], "")
+	return text.Truncate(line, metadata.MaxLoadFailure)
 }
