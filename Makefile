@@ -171,7 +171,7 @@ kube: setup-test+vm+kube build ## test on Kubernetes (control plane on loopback,
 	GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -C test/kube -p 1 -count=1 -timeout 1h -v -run '$(SCENARIO)' $(KUBE)
 
 shared: setup-test+vm+kube+conformance build ## test ReadWriteMany file systems on three Kubernetes nodes; SCENARIO=name
-	GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -C test/kube -count=1 -timeout 1h -v ./node -run '^TestShared$(SCENARIO)' -usermode
+	GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -C test/kube -count=1 -timeout 1h -v ./node -run '^TestShared$(SCENARIO)' -usermode -benchtime 1x $(BENCH)
 
 podnet: setup-test+image+vm+kube+podnet image ## test the chart with the image on a pod network: helm upgrade from the release, dead nodes, uninstall
 	GABION_PODNET_IMAGE='$(IMAGE):$(VERSION)' $(GO) test -C test/kube -count=1 -timeout 45m -v ./podnet

@@ -28,6 +28,16 @@ func TestNodePluginRights(t *testing.T) {
 	}
 }
 
+func TestOneValueEnablesSharedFileSystems(t *testing.T) {
+	for values, on := range map[string]bool{"": false, "nfs: null": false, "nfs: {enabled: true}": true} {
+		all := pods(t, render(t, values))
+		node, controller := all["DaemonSet/gabion-node"].Containers[0].Args, all["Deployment/gabion-controller"].Containers[0].Args
+		if slices.Contains(controller, "--nfs") != on || slices.Contains(node, "--nfs") != on || slices.Contains(node, "--nfs-port=7403") != on {
+			t.Errorf("%q: the controller has %q, and the node %q", values, controller, node)
+		}
+	}
+}
+
 func TestDriverAcceptsSELinuxContexts(t *testing.T) {
 	if on := render(t, "")["CSIDriver/csi.gabion.dev"].(*storagev1.CSIDriver).Spec.SELinuxMount; on == nil || !*on {
 		t.Error("the CSIDriver does not set seLinuxMount")

@@ -29,6 +29,7 @@ const everything = `
 imagePullSecrets: [{name: pull}]
 tls: {plainNBD: true, certificateLifetime: 720h, serverSecret: own}
 backups: {secret: targets}
+nfs: {enabled: true}
 networkPolicy: {nodeCIDRs: [10.0.0.0/8], metricsFrom: [{namespaceSelector: {}}]}
 servers: ["10.0.0.1:7400", "10.0.0.2:7400"]
 commonLabels: {team: storage}

@@ -5,7 +5,6 @@ import (
 	"encoding/base64"
 	"errors"
 	"fmt"
-	"net/http"
 	"os"
 	"path/filepath"
 	"slices"
@@ -254,7 +253,7 @@ func TestSharedDrain(t *testing.T) {
 	s.verify()
 }
 
-// A claim has the pod's group, grows, and is flushed on every node for a snapshot.
+// A claim has the pod's group and metrics, grows, and is flushed on every node for a snapshot.
 func TestSharedFeatures(t *testing.T) {
 	s := newSharedSpace(t, "gabion", "64Mi", "vm-a")
 	user, id := script("vm-b", "exec 3>/data/open; echo cached >&3; touch /tmp/written; exec sleep infinity", "data"), int64(1234)
@@ -278,13 +277,14 @@ func TestSharedFeatures(t *testing.T) {
 		return err
 	})
 	s.run("vm-b", "test $(df --output=size -B1M /data | tail -1) -gt 200")
-	s.until("its usage reported", func(ctx context.Context) error {
-		text, err := there.Kubelet(ctx, "vm-b", http.MethodGet, "/metrics", nil)
-		if err == nil && !strings.Contains(text, fmt.Sprintf(`kubelet_volume_stats_used_bytes{namespace=%q,persistentvolumeclaim="data"}`, s.name)) {
-			err = errors.New("the kubelet has no usage")
+	for node, exporting := range map[string]string{"vm-a": "1", "vm-b": "0"} {
+		metrics, err := s.onNode(node, "bash -c 'exec 3<>/dev/tcp/127.0.0.1/7481; printf \"GET\\x20/metrics\\x20HTTP/1.0\\n\\n\" >&3; cat <&3'")
+		for _, want := range []string{`gabion_share_health{volume_id="` + s.id + `"} 0`, `gabion_share_exporting{volume_id="` + s.id + `"} ` + exporting} {
+			if !strings.Contains(metrics, want) {
+				t.Errorf("%s lacks %s: %v", node, want, err)
+			}
 		}
-		return err
-	})
+	}
 	s.comes("reader", corev1.PodSucceeded)
 	if read := s.log("reader"); read != "cached\n1234:1234" {
 		t.Errorf("the snapshot has %q", read)

@@ -24,14 +24,14 @@ func nfs() []lab.Scenario {
 		{Name: "nfs/features", Run: nfsFeatures, Timeout: 3 * time.Minute},
 		{Name: "nfs/restarts", Run: nfsRestarts, Timeout: 3 * time.Minute},
 		{Name: "nfs/unmount", Run: nfsUnmount, Timeout: 3 * time.Minute},
+		{Name: "nfs/outage-limit", Run: nfsOutageLimit, Once: true},
 	}
 }
 
 // nfsFeatures: a shared file system is flushed, restored, grown and measured like any other.
 func nfsFeatures(t *lab.T) {
 	t.LoadDriver()
-	t.Server()
-	p := t.Plugin(lab.NFSFlags...)
+	s, p := t.Server(), t.Plugin(lab.NFSFlags...)
 	for _, spec := range []lab.VolumeSpec{{Name: "xfs", FS: "xfs", Size: 320 * mib}, encryptedSpec("encrypted", false)} {
 		spec.Access, spec.Flags = manyWriters, []string{"discard,noexec", "actimeo=7"}
 		v := t.Volume(p, p, spec)
@@ -64,6 +64,14 @@ func nfsFeatures(t *lab.T) {
 		if total := stats.GetUsage()[0].GetTotal(); total != t.Usable(dir) || total < before+spec.Size*3/4 {
 			t.Errorf("it had %d bytes, and has %d after growing by %d", before, total, spec.Size)
 		}
+		if spec.Secret == nil {
+			nfsBackup(t, s, p, v)
+			s.CLI("volume", "set", v.Name, "--iops", "100")
+			t.Sh("dd", "if=/dev/zero", "of="+filepath.Join(dir, "limited"), "bs=4k", "count=200", "oflag=direct")
+			if s.Metric("gabion_volume_throttled_seconds_total", v.ID) == 0 {
+				t.Errorf("the rate limit has no effect")
+			}
+		}
 		v.Down()
 		if spec.Secret != nil {
 			v.Secret = secretOf(secondPhrase)
@@ -73,6 +81,45 @@ func nfsFeatures(t *lab.T) {
 		}
 	}
 	t.NoIOErrors()
+}
+
+// nfsBackup backs a mounted volume up, and mounts the restored volume as a second shared one.
+func nfsBackup(t *lab.T, s *lab.Server, p *lab.Plugin, v *lab.Volume) {
+	var made struct{ ID string }
+	target := filepath.Join(t.Dir, "backups")
+	t.Check(json.Unmarshal([]byte(s.CLI("backup", "create", v.Name, "--init", "--target", target, "-o", "json")), &made), "the backup")
+	s.CLI("backup", "restore", made.ID, "from-backup", "--replicas", "1", "--target", target)
+	restored := t.Volume(p, p, lab.VolumeSpec{Name: "from-backup", FS: v.FS, Access: manyWriters}).Adopt(s)
+	if got := lab.ReadText(filepath.Join(restored.Up("check"), "open")); got != confidential {
+		t.Errorf("the backup has %q in the file", got)
+	}
+	restored.Down()
+}
+
+// nfsOutageLimit: without an exporter, I/O fails after the outage limit. A plugin that has lost --nfs
+// complains.
+func nfsOutageLimit(t *lab.T) {
+	t.LoadDriver()
+	t.Server()
+	controller, p := t.ControllerPlugin("--nfs"), t.NodePlugin(slices.Concat(lab.NFSFlags, []string{"--outage-limit", "10s"})...)
+	v := t.Volume(controller, p, lab.VolumeSpec{Name: "shared", Size: 32 * mib, Access: manyWriters})
+	dir, flags := v.Up("pod"), p.Flags
+	p.Flags = nil
+	p.Restart()
+	if !strings.Contains(p.Process().Log(), "--nfs is missing") {
+		t.Errorf("a plugin without --nfs does not complain")
+	}
+	t.Net().Drop()
+	p.Flags = flags
+	p.Restart()
+	t.Refused(os.Mkdir(filepath.Join(dir, "late"), 0o700), "I/O beyond the outage limit", "input/output error")
+	if health := strings.Join(v.Health(), "; "); !strings.Contains(health, "MountAbandoned") {
+		t.Errorf("the volume's health is %q", health)
+	}
+	t.Net().Heal()
+	v.UnpublishFrom("pod")
+	v.Unstage()
+	t.Write(filepath.Join(v.Up("pod"), "again"), "works")
 }
 
 // exporterAttachment returns the id of the attachment that has access to a volume's blocks.

@@ -36,9 +36,6 @@ func CSICommand(a *app.App) *cobra.Command {
 	f.Var(app.NewChoice(&c.Mode, string(plugin.ModeAll), string(plugin.ModeController), string(plugin.ModeNode)), "mode", "which services to run")
 	f.StringVar(&c.Endpoint, "endpoint", "", "`unix:///PATH` of the socket to serve")
 	f.StringVar(&c.EncryptionSecretDir, "encryption-secret-dir", "", "node only: `DIR` with the passphrase files for encrypted volumes whose StorageClass names\nno secret")
-	f.BoolVar(&c.NFS, "nfs", false, "support ReadWriteMany file systems, which one node exports to the others with NFS")
-	f.StringVar(&c.NFSAddress, "nfs-address", "", "node only, with --nfs: the `IP` address at which other nodes reach this one")
-	f.Uint16Var(&c.NFSPort, "nfs-port", 7403, "the `PORT` at that address")
 	AddCSIKubeFlags(f, &c)
 	AddPluginFlags(f, &c)
 	cmd.AddCommand(checkUninstallCommand(a), countServersCommand(a))
@@ -82,6 +79,9 @@ func AddCSIKubeFlags(f *pflag.FlagSet, c *plugin.Config) {
 	f.BoolVar(&c.LenientCapacity, "lenient-capacity", false, "controller only: report capacity even for a StorageClass with invalid parameters, so\n"+
 		"that its claims get an event that names them")
 	f.Uint32Var(&c.MaxVolumes, "max-volumes", 0, "node only: attach at most `N` volumes to this node (default 250, the maximum)")
+	f.BoolVar(&c.NFS, "nfs", false, "support ReadWriteMany file systems, which one node exports to the others with NFS")
+	f.StringVar(&c.NFSAddress, "nfs-address", "", "node only, with --nfs: the `IP` address at which other nodes reach this one")
+	f.Uint16Var(&c.NFSPort, "nfs-port", 7403, "the `PORT` at that address")
 	addKubeFlags(f, &c.Kube)
 	addEnrollmentFlags(f, &c.KubeTrust, "take the TLS mode and CA from the ConfigMap\n"+
 		"NAME-trust, enroll with this pod's token, and keep the credentials in --state")
