@@ -21,7 +21,8 @@ type Controller struct {
 	// Backups enables restores by the claim's name, and snapshots that are backups. It may be nil.
 	// Set it before the first call.
 	Backups BackupService
-	// Sharer enables file systems that several nodes write. It may be nil. Set it before the first call.
+	// Sharer enables file systems that several nodes write. It may be nil. Set it before the first
+	// call.
 	Sharer Sharer
 
 	volumes VolumeService

@@ -72,7 +72,7 @@ func openNFS(r record, o options) (int, error) {
 	}
 	defer unix.Close(config)
 	// A hard mount never times out. The timeouts only bound an unmount that finds no relay, as at a
-	// shutdown, to about 30 s.
+	// shutdown, to under a minute.
 	fixed := []string{"source=" + source(r.Volume), "vers=4.2", "proto=tcp", "addr=" + r.Relay.String(), fmt.Sprint("port=", relayPort), "sec=sys", "hard", "timeo=50", "retrans=2"}
 	for _, option := range append(fixed, o.client...) {
 		key, value, hasValue := strings.Cut(option, "=")

@@ -29,8 +29,8 @@ const (
 	checkEvery = 250 * time.Millisecond
 	// surveyEvery is that for the health of its file system, and for another attempt to grow it.
 	surveyEvery = 5 * time.Second
-	// deviceTimeout is how long an exporter keeps a device without a server. Another node may reach one,
-	// or may have taken over already.
+	// deviceTimeout is how long an exporter retries a stage, or keeps a device without a server.
+	// Another node may do better, or may have taken over already.
 	deviceTimeout = 15 * time.Second
 )
 
@@ -58,9 +58,12 @@ type export struct {
 // run stages the volume and serves it, until the export ends. It returns the reason.
 func (e *export) run(served func()) error {
 	go e.watchDevice()
+	began := time.Now()
 	err := apiclient.Retry(e.ctx, func() error {
 		err := e.stage()
-		if err != nil && e.ctx.Err() == nil {
+		if err != nil && time.Since(began) > deviceTimeout {
+			e.stop(err) // such as a key service that another node may reach
+		} else if err != nil {
 			e.note(func() { e.problem = "cannot export it yet: " + err.Error() })
 		}
 		return err

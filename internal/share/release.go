@@ -15,9 +15,9 @@ import (
 // reconnecting its devices.
 const reconnectTimeout = 2 * time.Second
 
-// release unmounts and detaches a volume that this node may have exported. It retries until ctx ends,
-// and calls failed after each attempt. It fails a device that waits for a storage server, which would
-// block both the NFS server's end and the unmount.
+// release unmounts and detaches a volume that this node may have exported. It retries until ctx
+// ends, and calls failed after each attempt. It fails a device that waits for a storage server,
+// which would block both the NFS server's end and the unmount.
 func release(ctx context.Context, cfg *Config, id block.VolumeID, staging string, failed func(error)) (err error) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()

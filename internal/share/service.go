@@ -27,7 +27,8 @@ import (
 )
 
 const (
-	// reportEvery is the pause between reports, and urgentEvery that while a volume has no exporter.
+	// reportEvery is the pause between reports, and urgentEvery that while a volume has no
+	// exporter.
 	reportEvery = time.Second
 	urgentEvery = 250 * time.Millisecond
 	// reportTimeout is short, so that a dead server does not make this node look silent.

@@ -1,7 +1,6 @@
 package share
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -12,7 +11,6 @@ import (
 	csispec "github.com/container-storage-interface/spec/lib/go/csi"
 
 	"github.com/gabion-storage/gabion/csi/driver"
-	"github.com/gabion-storage/gabion/csi/mount"
 	"github.com/gabion-storage/gabion/internal/atomicfile"
 	"github.com/gabion-storage/gabion/internal/wait"
 	"github.com/gabion-storage/gabion/server/block"
@@ -159,6 +157,9 @@ func (s *Service) prepare(id block.VolumeID, rec record) (*volume, error) {
 			return nil, err
 		}
 	}
+	if all, _, _ := new(client).mounts(rec.Volume); len(all) > 0 { // their relay's address is lost
+		return nil, fmt.Errorf("%w: it is mounted at %s, but its state file is gone: delete the pods on this node that use it", block.ErrPrecondition, all[0].Point)
+	}
 	if _, err := host.MakeDir(rec.Staging); err != nil {
 		return nil, err
 	}
@@ -176,7 +177,8 @@ func (s *Service) prepare(id block.VolumeID, rec record) (*volume, error) {
 	return v, nil
 }
 
-// awaitExporter waits until this node can reach the volume's NFS server, or has failed to become it.
+// awaitExporter waits until this node can reach the volume's NFS server, or has failed to become
+// it.
 func (v *volume) awaitExporter(ctx context.Context) (err error) {
 	var last error
 	wait.Until(ctx, 2*poll, func() bool {
@@ -224,9 +226,9 @@ func (s *Service) NodeUnstageVolume(ctx context.Context, in *csispec.NodeUnstage
 	})
 }
 
-// unstageUnknown unstages an ordinary volume, or a shared one without a state file. Of that, a reboot
-// leaves the directories, which would keep the kubelet from removing the staging path. If only the
-// file was lost, the unmount ends with the kernel's timeouts.
+// unstageUnknown unstages an ordinary volume, or a shared one without a state file. Of that, a
+// reboot leaves the directories, which would keep the kubelet from removing the staging path. If
+// only the file was lost, the unmount ends with the kernel's timeouts.
 func (s *Service) unstageUnknown(ctx context.Context, in *csispec.NodeUnstageVolumeRequest) (*csispec.NodeUnstageVolumeResponse, error) {
 	staging, err := host.Resolve(in.GetStagingTargetPath())
 	u, idErr := block.ParseUUID(in.GetVolumeId())
@@ -235,9 +237,13 @@ func (s *Service) unstageUnknown(ctx context.Context, in *csispec.NodeUnstageVol
 	}
 	id := block.VolumeID{UUID: u}
 	table, err := host.Table()
-	if slices.ContainsFunc(table, func(e mount.Entry) bool { return e.Point == mountPoint(staging) || e.Point == exportPoint(staging) }) {
+	mounted := func(point string) bool { _, ok := table.At(point); return ok }
+	if !mounted(staging) && (mounted(mountPoint(staging)) || mounted(exportPoint(staging))) {
 		err = s.exclusively(ctx, id, func() error {
-			return cmp.Or(release(ctx, &s.cfg, id, staging, func(error) {}), host.Unmount(mountPoint(staging)))
+			if err := release(ctx, &s.cfg, id, staging, func(error) {}); err != nil {
+				return err
+			}
+			return host.Unmount(mountPoint(staging))
 		})
 	}
 	if err == nil {
@@ -346,7 +352,8 @@ func (v *volume) unmount() error {
 	if err := host.Remove(v.client.point); err != nil {
 		return err
 	}
-	// A mount that was never attached, or an earlier process's unmount, may still wait for a server.
+	// A mount that was never attached, or an earlier process's unmount, may still wait for a
+	// server.
 	wait.Until(ctx, poll, func() bool { return v.client.busy.Load() == 0 && v.relay.Status().Waiting == 0 })
 	wait.Within(ctx, closeTimeout, poll, func() bool { return !v.relay.Status().Connected })
 	return nil

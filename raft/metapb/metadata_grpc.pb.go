@@ -163,10 +163,11 @@ type MetadataClient interface {
 	// ShareVolume allows a node to mount the volume's file system with NFS, and is idempotent by
 	// volume and node. Detach ends that, and returns when the exporter has cut the node off.
 	ShareVolume(ctx context.Context, in *ShareVolumeRequest, opts ...grpc.CallOption) (*ShareClient, error)
-	// ReportShares is the heartbeat of a node that has staged such volumes. It returns their exporters.
+	// ReportShares is the heartbeat of a node that has staged such volumes. It returns their
+	// exporters.
 	ReportShares(ctx context.Context, in *ReportSharesRequest, opts ...grpc.CallOption) (*ReportSharesResponse, error)
-	// RecordOwners stores which clients may reclaim opens and locks from the next exporter. NOT_FOUND:
-	// the caller no longer exports the volume. ABORTED: the serial number is out of date.
+	// RecordOwners stores which clients may reclaim opens and locks from the next exporter.
+	// NOT_FOUND: the caller no longer exports the volume. ABORTED: the serial number is out of date.
 	RecordOwners(ctx context.Context, in *RecordOwnersRequest, opts ...grpc.CallOption) (*RecordOwnersResponse, error)
 	// RegisterConsumer registers a node that volumes can be published to. Nodes call it at every
 	// start; it stores only changes.
@@ -1148,10 +1149,11 @@ type MetadataServer interface {
 	// ShareVolume allows a node to mount the volume's file system with NFS, and is idempotent by
 	// volume and node. Detach ends that, and returns when the exporter has cut the node off.
 	ShareVolume(context.Context, *ShareVolumeRequest) (*ShareClient, error)
-	// ReportShares is the heartbeat of a node that has staged such volumes. It returns their exporters.
+	// ReportShares is the heartbeat of a node that has staged such volumes. It returns their
+	// exporters.
 	ReportShares(context.Context, *ReportSharesRequest) (*ReportSharesResponse, error)
-	// RecordOwners stores which clients may reclaim opens and locks from the next exporter. NOT_FOUND:
-	// the caller no longer exports the volume. ABORTED: the serial number is out of date.
+	// RecordOwners stores which clients may reclaim opens and locks from the next exporter.
+	// NOT_FOUND: the caller no longer exports the volume. ABORTED: the serial number is out of date.
 	RecordOwners(context.Context, *RecordOwnersRequest) (*RecordOwnersResponse, error)
 	// RegisterConsumer registers a node that volumes can be published to. Nodes call it at every
 	// start; it stores only changes.

@@ -32,7 +32,8 @@ const (
 	port = 2049
 	// threads is how many requests the server works on at once. Each takes about 1 MiB.
 	threads = 16
-	// leaseSeconds is how long a silent client keeps its locks. Clients renew after two thirds of it.
+	// leaseSeconds is how long a silent client keeps its locks. Clients renew after two thirds of
+	// it.
 	leaseSeconds = 60
 	// graceSeconds is how long a new server waits for its clients at most.
 	graceSeconds = 90

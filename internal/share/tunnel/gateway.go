@@ -44,7 +44,8 @@ type Gateway struct {
 	Connect func(volume string, client ed25519.PublicKey) (net.Conn, error)
 }
 
-// anyKey is the policy of a gateway's port. Connect decides on the key of a peer that has proved one.
+// anyKey is the policy of a gateway's port. Connect decides on the key of a peer that has proved
+// one.
 type anyKey struct {
 	socket.DialPolicy
 	config *tls.Config

@@ -20,8 +20,8 @@ import (
 // Dialer connects to an NFS server.
 type Dialer func(context.Context) (net.Conn, error)
 
-// Relay is the server that the kernel's NFS client sees. It passes the kernel's one connection on to
-// the current route, and holds it open while that has no server. It is safe for concurrent use.
+// Relay is the server that the kernel's NFS client sees. It passes the kernel's one connection on
+// to the current route, and holds it open while that has no server. It is safe for concurrent use.
 type Relay struct {
 	listener *net.TCPListener
 	ended    func() // called after each connection to a server
@@ -48,7 +48,8 @@ const abandoned = "abandoned"
 
 var errNoExporter = errors.New("no node exports it")
 
-// Listen starts a relay without a route. It calls ended whenever a connection to a server has ended.
+// Listen starts a relay without a route. It calls ended whenever a connection to a server has
+// ended.
 func Listen(at netip.AddrPort, ended func()) (*Relay, error) {
 	l, err := net.ListenTCP("tcp4", net.TCPAddrFromAddrPort(at))
 	if err != nil {

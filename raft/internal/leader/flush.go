@@ -1,6 +1,7 @@
 package leader
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -50,7 +51,10 @@ func (f *Flusher) Flush(ctx context.Context, v *metadata.View, id block.VolumeID
 	if vol := v.Volume(id); vol.GetSnapshot() {
 		return vol.GetSource().GetFlush()
 	}
-	writers := slices.DeleteFunc(metapb.OnePerNode(v.Users(id)), (*metapb.Attachment).GetReadOnly)
+	writers := slices.DeleteFunc(v.Users(id), (*metapb.Attachment).GetReadOnly)
+	slices.SortStableFunc(writers, func(a, b *metapb.Attachment) int { return cmp.Compare(a.GetNode(), b.GetNode()) })
+	// An exporter may be listed twice, and flushes both of its caches at one request.
+	writers = slices.CompactFunc(writers, func(a, b *metapb.Attachment) bool { return a.GetNode() == b.GetNode() })
 	problems := make([]string, len(writers))
 	var nodes sync.WaitGroup
 	for i, a := range writers {

@@ -22,8 +22,8 @@ import (
 	"github.com/gabion-storage/gabion/test/kube/lab"
 )
 
-// appender appends two synced lines under one fcntl lock, and then prints their number. It ends with
-// the first error. A second holder of the lock would separate or overwrite the lines.
+// appender appends two synced lines under one fcntl lock, and then prints their number. It ends
+// with the first error. A second holder of the lock would separate or overwrite the lines.
 const appender = `exec perl -e '
 	use Fcntl; use IO::Handle; $| = 1;
 	open my $log, "+>>", "/data/log" or die "open: $!";
@@ -138,8 +138,8 @@ func (s *space) onNode(node, text string) (string, error) {
 	return runIn(s.Context(), p, "driver", text)
 }
 
-// killPlugin kills a node's plugin with its NFS servers. It deletes the pod, which the kubelet would
-// restart after a longer delay each time.
+// killPlugin kills a node's plugin with its NFS servers. It deletes the pod, which the kubelet
+// would restart after a longer delay each time.
 func (s *space) killPlugin(node string) {
 	p, err := there.Plugin(s.Context(), node)
 	s.check(err)
@@ -147,8 +147,8 @@ func (s *space) killPlugin(node string) {
 	s.check(there.Client.CoreV1().Pods(p.Namespace).Delete(s.Context(), p.Name, *metav1.NewDeleteOptions(0)))
 }
 
-// verify checks that the log consists of whole records, and has all that the appenders have printed.
-// A node in cut may have left one record unfinished.
+// verify checks that the log consists of whole records, and has all that the appenders have
+// printed. A node in cut may have left one record unfinished.
 func (s *sharedSpace) verify(cut ...string) {
 	s.Helper()
 	acknowledged := map[string]int{}

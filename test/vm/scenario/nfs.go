@@ -24,7 +24,8 @@ func nfs() []lab.Scenario {
 		{Name: "nfs/features", Run: nfsFeatures, Timeout: 3 * time.Minute},
 		{Name: "nfs/restarts", Run: nfsRestarts, Timeout: 3 * time.Minute},
 		{Name: "nfs/unmount", Run: nfsUnmount, Timeout: 3 * time.Minute},
-		{Name: "nfs/outage-limit", Run: nfsOutageLimit, Once: true},
+		{Name: "nfs/outage-limit", Run: nfsOutageLimit, Once: true, Timeout: 3 * time.Minute},
+		{Name: "nfs/key-service", Run: nfsKeyService, Once: true},
 	}
 }
 
@@ -96,8 +97,8 @@ func nfsBackup(t *lab.T, s *lab.Server, p *lab.Plugin, v *lab.Volume) {
 	restored.Down()
 }
 
-// nfsOutageLimit: without an exporter, I/O fails after the outage limit. A plugin that has lost --nfs
-// complains.
+// nfsOutageLimit: without an exporter, I/O fails after the outage limit. A plugin that has lost
+// --nfs complains.
 func nfsOutageLimit(t *lab.T) {
 	t.LoadDriver()
 	t.Server()
@@ -120,6 +121,26 @@ func nfsOutageLimit(t *lab.T) {
 	v.UnpublishFrom("pod")
 	v.Unstage()
 	t.Write(filepath.Join(v.Up("pod"), "again"), "works")
+
+	p.Kill()
+	t.Sh("rm", "-r", "/run/gabion/nfs")
+	p.Start()
+	t.RefusedAs(v.TryStage(t.Context()), "staging over a mount whose state is lost", lab.FailedPrecondition, "delete the pods")
+	v.Down()
+}
+
+// nfsKeyService: a node that cannot reach a volume's key service gives its export up.
+func nfsKeyService(t *lab.T) {
+	t.LoadDriver()
+	s, p := t.Server(), t.Plugin(lab.NFSFlags...)
+	v := t.Volume(p, p, lab.VolumeSpec{
+		Name: "wrapped", Size: 32 * mib, Access: manyWriters, Parameters: map[string]string{"kmsKeyId": "key"},
+		Secret: map[string]string{"vaultAddress": "https://127.0.0.1:1", "vaultToken": "never-sent"},
+	})
+	v.Create()
+	v.Publish()
+	t.Refused(v.TryStage(t.Context()), "staging without the key service", "key service")
+	await(t, "a resignation", func() bool { return exporterAttachment(t, s, v) == "" })
 }
 
 // exporterAttachment returns the id of the attachment that has access to a volume's blocks.
@@ -140,9 +161,9 @@ func exporterAttachment(t *lab.T, s *lab.Server, v *lab.Volume) string {
 const lockFile = `use Fcntl; use IO::Handle; $| = 1; open my $f, "+>>", $ARGV[0] or die "$!\n";
 	my $all = pack "ssx4qqix4", F_WRLCK, 0, 0, 0, 0; fcntl $f, F_SETLK, $all or die "$!\n";`
 
-// holdLocked starts a process that keeps a file locked, and obeys "write LINE" and "sync". A write is
-// sent to the server and not committed. This process cannot hold the file itself: each program that
-// it starts would close it, and so wait for the server.
+// holdLocked starts a process that keeps a file locked, and obeys "write LINE" and "sync". A write
+// is sent to the server and not committed. This process cannot hold the file itself: each program
+// that it starts would close it, and so wait for the server.
 func holdLocked(t *lab.T, path string) (do func(command string) error) {
 	const syncFileRange, writeAndWait = "277", "6"
 	cmd := exec.Command("perl", "-e", lockFile+`while (<STDIN>) {
@@ -162,8 +183,8 @@ func holdLocked(t *lab.T, path string) (do func(command string) error) {
 	}
 }
 
-// nfsRestarts: an open, locked file of an encrypted volume outlives each way in which an export ends,
-// and so do writes that only the client and the lost NFS server had.
+// nfsRestarts: an open, locked file of an encrypted volume outlives each way in which an export
+// ends, and so do writes that only the client and the lost NFS server had.
 func nfsRestarts(t *lab.T) {
 	t.LoadDriver()
 	s := t.NewServer()
@@ -174,6 +195,11 @@ func nfsRestarts(t *lab.T) {
 	spec.Access, spec.Parameters["durability"] = manyWriters, "flush"
 	v := t.Volume(p, p, spec)
 	do := holdLocked(t, filepath.Join(v.Up("pod"), "locked"))
+	killServer := func() {
+		old := exporterAttachment(t, s, v)
+		t.Sh("pkill", "-KILL", "-f", "^gabion-nfsd "+v.ID)
+		await(t, "a resignation", func() bool { return exporterAttachment(t, s, v) != old })
+	}
 	written := ""
 	for _, fault := range []struct {
 		name string
@@ -181,11 +207,10 @@ func nfsRestarts(t *lab.T) {
 	}{
 		{"the plugin is killed", p.Restart},
 		{"the plugin is stopped", func() { p.Process().Terminate(10 * time.Second); p.Start() }},
-		{"the NFS server is killed", func() { t.Sh("pkill", "-KILL", "-f", "^gabion-nfsd "+v.ID) }},
+		{"the NFS server is killed", killServer},
 		{"the exported file system is busy", func() {
 			release := t.Hold(filepath.Join(v.Staging(), "volume"))
-			t.Sh("pkill", "-KILL", "-f", "^gabion-nfsd "+v.ID)
-			await(t, "a resignation", func() bool { return exporterAttachment(t, s, v) == "" })
+			killServer()
 			if status, _ := s.TryCLI("status"); !strings.Contains(status, "cannot unmount it") {
 				t.Errorf("the status is %s", status)
 			}
@@ -199,7 +224,7 @@ func nfsRestarts(t *lab.T) {
 		fault.make()
 		began := time.Now()
 		t.Check(do("sync"), "syncing after %s", fault.name)
-		t.Check(os.WriteFile(filepath.Join(v.Target("pod"), fault.name), nil, 0o600), "creating a file after %s", fault.name)
+		t.Write(filepath.Join(v.Target("pod"), fault.name), "needs a server beyond its grace period")
 		t.Figure("%s: I/O resumed after %.1f s", fault.name, time.Since(began).Seconds())
 		exported := filepath.Join(v.Staging(), "volume", "locked")
 		if got := lab.ReadText(exported); strings.TrimSpace(got) != strings.TrimSpace(written) {
@@ -213,7 +238,8 @@ func nfsRestarts(t *lab.T) {
 	t.Refused(cmp.Or(do("write unpublished"), do("sync")), "writing after the node was unpublished", "Input/output error")
 }
 
-// nfsUnmount: a node can unmount while nothing answers, also with unwritten pages and without its plugin.
+// nfsUnmount: a node can unmount while nothing answers, also with unwritten pages and without its
+// plugin.
 func nfsUnmount(t *lab.T) {
 	t.LoadDriver()
 	t.Server()
