@@ -32,9 +32,7 @@ func TestH38OnlyAnOldCopyIsLeft(t *testing.T) {
 	testkit.Check(t, conn.flush())
 	testkit.Check(t, conn.Close())
 	was := n1.Disks
-	for _, s := range []*cluster.Server{n1, n2} {
-		replaceDisk(t, s)
-	}
+	replaceDisks(t, n1, n2)
 	ready(t, n3)
 
 	shown := cli(t, n3, "volume", "show", "v")
@@ -82,14 +80,22 @@ func TestH38OnlyAnOldCopyIsLeft(t *testing.T) {
 	}
 }
 
-// replaceDisk restarts a server with an empty disk in place of its own.
-func replaceDisk(t *testing.T, s *cluster.Server) {
+// replaceDisks restarts servers with empty disks. It stops all of them first, because a primary
+// would mark one lost replica stale while it can still reach another.
+func replaceDisks(t *testing.T, servers ...*cluster.Server) {
 	t.Helper()
-	s.Kill()
-	empty := filepath.Join(s.Dir, "replacement")
-	testkit.Check(t, os.Mkdir(empty, 0o700))
-	s.Disks = []string{empty}
-	ready(t, s)
+	for _, s := range servers {
+		s.Kill()
+	}
+	for _, s := range servers {
+		empty := filepath.Join(s.Dir, "replacement")
+		testkit.Check(t, os.Mkdir(empty, 0o700))
+		s.Disks = []string{empty}
+		testkit.Check(t, s.Launch())
+	}
+	for _, s := range servers {
+		testkit.Check(t, s.WaitReady(t.Context()))
+	}
 }
 
 // diskOf is the id of a server's disk.
