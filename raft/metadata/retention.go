@@ -61,8 +61,7 @@ func (v *volume) madeBySchedule() bool {
 
 // sourceVolume returns nil if a snapshot's source was deleted.
 func (v *View) sourceVolume(snapshot *volume) *metapb.Volume {
-	id, _ := parseVolume(snapshot.Source.VolumeId)
-	return v.Volume(id)
+	return v.lookupText(snapshot.Source.VolumeId).Volume
 }
 
 // expired selects from all scheduled snapshots of one volume, which it reorders.
