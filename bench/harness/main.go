@@ -66,7 +66,7 @@ func run(ctx context.Context, c config, out io.Writer) (err error) {
 		return errors.Join(runBackup(ctx, c, s, out), context.Cause(ctx))
 	}
 	if c.group {
-		return errors.Join(runGroup(ctx, c, s, os.Stdout), context.Cause(ctx))
+		return errors.Join(runGroup(ctx, c, s, out), context.Cause(ctx))
 	}
 	if c.scrub {
 		return errors.Join(runScrub(ctx, c, s), context.Cause(ctx))
