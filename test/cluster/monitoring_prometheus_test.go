@@ -199,14 +199,17 @@ func (c *scraped) lintMetrics(t *testing.T) {
 func (c *scraped) findNamedMetrics(t *testing.T) {
 	known := promData[[]string](t, c.prometheus, "label/__name__/values", nil)
 	known = append(known, "gabion_cluster") // a label
-	// Only a plugin with kernel devices, or a cluster with a standby, reports these.
-	for gauge, file := range map[string]string{
+	// Only a plugin with kernel devices or NFS, or a cluster with a standby, reports these.
+	for metric, file := range map[string]string{
 		"device_health":              "cmd/internal/plugin/metrics.go",
+		"share_exporting":            "internal/share/health.go",
+		"share_exports_total":        "internal/share/health.go",
+		"share_health":               "internal/share/health.go",
 		"volume_standby_failing":     "cmd/internal/storagenode/standbymetrics.go",
 		"volume_standby_lag_seconds": "cmd/internal/storagenode/standbymetrics.go",
 	} {
-		if strings.Contains(sourceFile(t, file), fmt.Sprintf("Gauge(%q", gauge)) {
-			known = append(known, "gabion_"+gauge)
+		if regexp.MustCompile(`(Gauge|Counter)\("` + metric + `"`).MatchString(sourceFile(t, file)) {
+			known = append(known, "gabion_"+metric)
 		}
 	}
 	var pages []string

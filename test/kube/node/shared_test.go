@@ -279,8 +279,8 @@ func TestSharedFeatures(t *testing.T) {
 	s.run("vm-b", "test $(df --output=size -B1M /data | tail -1) -gt 200")
 	for node, exporting := range map[string]string{"vm-a": "1", "vm-b": "0"} {
 		metrics, err := s.onNode(node, "bash -c 'exec 3<>/dev/tcp/127.0.0.1/7481; printf \"GET\\x20/metrics\\x20HTTP/1.0\\n\\n\" >&3; cat <&3'")
-		for _, want := range []string{`gabion_share_health{volume_id="` + s.id + `"} 0`, `gabion_share_exporting{volume_id="` + s.id + `"} ` + exporting} {
-			if !strings.Contains(metrics, want) {
+		for name, value := range map[string]string{"health": "0", "exporting": exporting, "exports_total": exporting} {
+			if want := fmt.Sprintf("gabion_share_%s{volume_id=%q} %s\n", name, s.id, value); !strings.Contains(metrics, want) {
 				t.Errorf("%s lacks %s: %v", node, want, err)
 			}
 		}
