@@ -35,7 +35,7 @@ func TestRefusals(t *testing.T) {
 		"file system":   {parameters: map[string]string{"csi.storage.k8s.io/fstype": "btrfs"}, says: []string{"btrfs", "ext4", "xfs"}},
 		"too large":     {size: "65Ti", says: []string{"65TiB", "64TiB"}},
 		"absurd":        {size: "7Ei", says: []string{"64TiB"}},
-		"many writers":  {mode: corev1.ReadWriteMany, says: []string{"one node"}},
+		"many writers":  {mode: corev1.ReadWriteMany, says: []string{"volumeMode: Block", "nfs.enabled"}},
 		"absent secret": {parameters: map[string]string{secret + "name": "absent", secret + "namespace": "default"}, says: []string{"secret", "absent"}},
 	} {
 		t.Run(name, func(t *testing.T) {

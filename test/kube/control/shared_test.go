@@ -17,15 +17,11 @@ func asDevice(p *corev1.Pod) {
 	c.VolumeDevices, c.VolumeMounts = []corev1.VolumeDevice{{Name: c.VolumeMounts[0].Name, DevicePath: "/dev/disk"}}, nil
 }
 
-// A raw claim is written from two nodes, as during a live migration. A file system claim is refused.
+// A raw claim is written from two nodes, as during a live migration.
 func TestReadWriteMany(t *testing.T) {
 	t.Parallel()
 	s := newSpace(t)
-	class := s.class(nil)
-	s.claim("files", class, "1Gi", modes(corev1.ReadWriteMany))
-	s.says("PersistentVolumeClaim", "files", "ProvisioningFailed", "volumeMode: Block")
-
-	s.claim("disk", class, "1Gi", modes(corev1.ReadWriteMany), func(c *corev1.PersistentVolumeClaim) {
+	s.claim("disk", s.class(nil), "1Gi", modes(corev1.ReadWriteMany), func(c *corev1.PersistentVolumeClaim) {
 		c.Spec.VolumeMode = new(corev1.PersistentVolumeBlock)
 	})
 	v := s.bound("disk")
