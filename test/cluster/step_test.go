@@ -57,8 +57,7 @@ func TestKillAtEveryStep(t *testing.T) {
 			ready(t, s)
 			// The server refuses attaches until it has finished an interrupted detach.
 			testkit.Eventually(t, 20*time.Second, "no detach is pending", func() bool {
-				out, err := s.CLI(t.Context(), "volume", "list", "-o", "json")
-				return err == nil && !strings.Contains(out, `"detaching"`)
+				return !strings.Contains(cli(t, s, "volume", "list", "-o", "json"), `"detaching"`)
 			})
 			if err := l.lead(t.Context()); err != nil {
 				t.Fatalf("after a kill at %s: %v", point, err)
