@@ -114,6 +114,7 @@ linters:
           list-mode: strict
           allow:
             - $gostd
+            - github.com/gabion-storage/gabion/internal/base
             - github.com/gabion-storage/gabion/server/block
         vfs:
           files: ["**/server/vfs/**", "!$test"]
@@ -127,6 +128,7 @@ linters:
           files: ["**/server/image/**", "!$test"]
           list-mode: lax
           allow:
+            - github.com/gabion-storage/gabion/internal/base
             - github.com/gabion-storage/gabion/server/block
             - github.com/gabion-storage/gabion/server/fault
             - github.com/gabion-storage/gabion/server/vfs
@@ -137,8 +139,7 @@ linters:
           files: ["**/server/replica/**", "!$test"]
           list-mode: lax
           allow:
-            - github.com/gabion-storage/gabion/internal/text
-            - github.com/gabion-storage/gabion/internal/wait
+            - github.com/gabion-storage/gabion/internal/base
             - github.com/gabion-storage/gabion/server/block
             - github.com/gabion-storage/gabion/server/clock
             - github.com/gabion-storage/gabion/server/fault
@@ -153,8 +154,7 @@ linters:
           files: ["**/server/replica/link/**", "!$test"]
           list-mode: lax
           allow:
-            - github.com/gabion-storage/gabion/internal/text
-            - github.com/gabion-storage/gabion/internal/wait
+            - github.com/gabion-storage/gabion/internal/base
             - github.com/gabion-storage/gabion/server/block
             - github.com/gabion-storage/gabion/server/fault
             - github.com/gabion-storage/gabion/server/buffer
@@ -165,8 +165,7 @@ linters:
           files: ["**/server/primary/**", "!$test"]
           list-mode: lax
           allow:
-            - github.com/gabion-storage/gabion/internal/text
-            - github.com/gabion-storage/gabion/internal/wait
+            - github.com/gabion-storage/gabion/internal/base
             - github.com/gabion-storage/gabion/server/block
             - github.com/gabion-storage/gabion/server/clock
             - github.com/gabion-storage/gabion/server/fault
@@ -177,7 +176,7 @@ linters:
           files: ["**/server/primary/internal/core/*.go", "!$test"]
           list-mode: strict
           allow:
-            - github.com/gabion-storage/gabion/internal/text
+            - github.com/gabion-storage/gabion/internal/base/text
             - cmp
             - context # for the signatures of Member and Metadata
             - crypto/subtle
@@ -194,7 +193,7 @@ linters:
           files: ["**/server/daemon/**", "!$test"]
           list-mode: lax
           allow:
-            - github.com/gabion-storage/gabion/internal/filelock
+            - github.com/gabion-storage/gabion/internal/base
             - github.com/gabion-storage/gabion/server/block
             - github.com/gabion-storage/gabion/server/fault
             - github.com/gabion-storage/gabion/server/daemon
@@ -203,10 +202,7 @@ linters:
           files: ["**/nbd/**", "!$test"]
           list-mode: lax
           allow:
-            - github.com/gabion-storage/gabion/internal/text
-            - github.com/gabion-storage/gabion/internal/atomicfile
-            - github.com/gabion-storage/gabion/internal/filelock
-            - github.com/gabion-storage/gabion/internal/wait
+            - github.com/gabion-storage/gabion/internal/base
             - github.com/gabion-storage/gabion/server/block
             - github.com/gabion-storage/gabion/server/clock
             - github.com/gabion-storage/gabion/server/fault
@@ -219,7 +215,7 @@ linters:
           list-mode: lax
           allow:
             - github.com/gabion-storage/gabion/internal/testkit
-            - github.com/gabion-storage/gabion/internal/text
+            - github.com/gabion-storage/gabion/internal/base
             - github.com/gabion-storage/gabion/server/block
             - github.com/gabion-storage/gabion/csi
             - github.com/gabion-storage/gabion/raft/metapb # for the policy table
@@ -229,11 +225,7 @@ linters:
           list-mode: lax
           allow:
             - github.com/gabion-storage/gabion/internal/testkit
-            - github.com/gabion-storage/gabion/internal/text
-            - github.com/gabion-storage/gabion/internal/atomicfile
-            - github.com/gabion-storage/gabion/internal/filelock
-            - github.com/gabion-storage/gabion/internal/mountinfo
-            - github.com/gabion-storage/gabion/internal/wait
+            - github.com/gabion-storage/gabion/internal/base
             - github.com/gabion-storage/gabion/server/block
             - github.com/gabion-storage/gabion/csi
           deny: *module
@@ -242,8 +234,8 @@ linters:
           files: ["**/raft/metadata/**", "**/raft/placement/**", "**/raft/internal/planner/**", "**/raft/internal/inventory/**", "**/raft/internal/query/**", "**/internal/eventlog/**", "!$test"]
           list-mode: lax
           allow:
-            - github.com/gabion-storage/gabion/internal/detail
-            - github.com/gabion-storage/gabion/internal/text
+            - github.com/gabion-storage/gabion/internal/base/detail
+            - github.com/gabion-storage/gabion/internal/base/text
             - github.com/gabion-storage/gabion/server/block
             - github.com/gabion-storage/gabion/raft/metapb
             - github.com/gabion-storage/gabion/raft/metadata
@@ -260,22 +252,18 @@ linters:
           files: ["**/raft/**", "!$test"]
           list-mode: lax
           allow:
-            - github.com/gabion-storage/gabion/internal/detail
-            - github.com/gabion-storage/gabion/internal/text
-            - github.com/gabion-storage/gabion/internal/atomicfile
-            - github.com/gabion-storage/gabion/internal/filelock
-            - github.com/gabion-storage/gabion/internal/wait
-            - github.com/gabion-storage/gabion/internal/units
+            - github.com/gabion-storage/gabion/internal/base
             - github.com/gabion-storage/gabion/server/block
             - github.com/gabion-storage/gabion/server/fault
             - github.com/gabion-storage/gabion/server/socket
             - github.com/gabion-storage/gabion/raft
             - github.com/gabion-storage/gabion/internal/eventlog
           deny: *module
-        utilities:
-          files: ["**/internal/atomicfile/*.go", "**/internal/filelock/*.go", "**/internal/text/*.go", "**/internal/units/*.go", "**/internal/wait/*.go"]
-          list-mode: strict
-          allow: [$gostd, golang.org/x/sys/unix]
+        base:
+          files: ["**/internal/base/**", "!$test"]
+          list-mode: lax
+          allow: [github.com/gabion-storage/gabion/internal/base]
+          deny: *module
         # Only commands and system tests import cmd.
         subsystems:
           files: ["!**/cmd/**", "!**/test/**", "!**/bench/**"]

@@ -6,7 +6,7 @@ import (
 	"path/filepath"
 
 	"github.com/gabion-storage/gabion/bench/internal/peer"
-	"github.com/gabion-storage/gabion/internal/release"
+	"github.com/gabion-storage/gabion/internal/testkit/release"
 )
 
 // released is the latest release of Gabion. Unless it is given a binary, it builds one.

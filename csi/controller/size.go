@@ -5,7 +5,7 @@ import (
 
 	csispec "github.com/container-storage-interface/spec/lib/go/csi"
 
-	"github.com/gabion-storage/gabion/internal/text"
+	"github.com/gabion-storage/gabion/internal/base/text"
 	"github.com/gabion-storage/gabion/server/block"
 )
 

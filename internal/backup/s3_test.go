@@ -18,8 +18,8 @@ import (
 
 	"github.com/minio/minio-go/v7"
 
-	"github.com/gabion-storage/gabion/internal/s3test"
 	"github.com/gabion-storage/gabion/internal/testkit"
+	"github.com/gabion-storage/gabion/internal/testkit/s3test"
 	"github.com/gabion-storage/gabion/server/block"
 )
 

@@ -11,8 +11,8 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/csi/kube"
-	"github.com/gabion-storage/gabion/internal/atomicfile"
-	"github.com/gabion-storage/gabion/internal/wait"
+	"github.com/gabion-storage/gabion/internal/base/atomicfile"
+	"github.com/gabion-storage/gabion/internal/base/wait"
 	"github.com/gabion-storage/gabion/server/block"
 )
 

@@ -10,7 +10,7 @@ import (
 	"golang.org/x/sys/unix"
 	mountutils "k8s.io/mount-utils"
 
-	"github.com/gabion-storage/gabion/internal/mountinfo"
+	"github.com/gabion-storage/gabion/internal/base/mountinfo"
 	"github.com/gabion-storage/gabion/server/block"
 )
 

@@ -14,8 +14,8 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/gabion-storage/gabion/csi/mount"
-	"github.com/gabion-storage/gabion/internal/namespace"
-	"github.com/gabion-storage/gabion/internal/wait"
+	"github.com/gabion-storage/gabion/internal/base/namespace"
+	"github.com/gabion-storage/gabion/internal/base/wait"
 	"github.com/gabion-storage/gabion/server/block"
 )
 

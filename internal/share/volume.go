@@ -11,9 +11,9 @@ import (
 	"sync"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/base/text"
+	"github.com/gabion-storage/gabion/internal/base/wait"
 	"github.com/gabion-storage/gabion/internal/share/tunnel"
-	"github.com/gabion-storage/gabion/internal/text"
-	"github.com/gabion-storage/gabion/internal/wait"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 )

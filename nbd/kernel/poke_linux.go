@@ -11,7 +11,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/gabion-storage/gabion/internal/wait"
+	"github.com/gabion-storage/gabion/internal/base/wait"
 	"github.com/gabion-storage/gabion/server/block"
 	"golang.org/x/sys/unix"
 )

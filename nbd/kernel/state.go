@@ -11,7 +11,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/gabion-storage/gabion/internal/atomicfile"
+	"github.com/gabion-storage/gabion/internal/base/atomicfile"
 	"github.com/gabion-storage/gabion/server/block"
 )
 

@@ -18,7 +18,7 @@ import (
 
 	hraft "github.com/hashicorp/raft"
 
-	"github.com/gabion-storage/gabion/internal/atomicfile"
+	"github.com/gabion-storage/gabion/internal/base/atomicfile"
 	"github.com/gabion-storage/gabion/server/block"
 )
 

@@ -4,7 +4,7 @@ import (
 	"errors"
 	"fmt"
 
-	"github.com/gabion-storage/gabion/internal/filelock"
+	"github.com/gabion-storage/gabion/internal/base/filelock"
 	"github.com/gabion-storage/gabion/server/block"
 )
 

@@ -17,7 +17,7 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/testkit"
-	"github.com/gabion-storage/gabion/internal/tlstest"
+	"github.com/gabion-storage/gabion/internal/testkit/tlstest"
 )
 
 func securedPair(t *testing.T, dialing, accepting Policy) (client, server *TLSConn) {

@@ -10,7 +10,7 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/gabion-storage/gabion/internal/loopdisk"
+	"github.com/gabion-storage/gabion/internal/testkit/loopdisk"
 )
 
 // dirtyBitsLifetime is long enough for a primary to clear the dirty bits of a write. After that,

@@ -7,8 +7,8 @@ import (
 	"sync/atomic"
 	"testing"
 
-	"github.com/gabion-storage/gabion/internal/s3test"
 	"github.com/gabion-storage/gabion/internal/testkit"
+	"github.com/gabion-storage/gabion/internal/testkit/s3test"
 	"github.com/gabion-storage/gabion/test/cluster"
 )
 

@@ -8,8 +8,8 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/gabion-storage/gabion/internal/release"
 	"github.com/gabion-storage/gabion/internal/testkit"
+	"github.com/gabion-storage/gabion/internal/testkit/release"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/test/cluster"
 	"github.com/gabion-storage/gabion/test/compat/internal/surface"

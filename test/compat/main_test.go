@@ -17,8 +17,8 @@ import (
 	"golang.org/x/tools/go/packages"
 
 	"github.com/gabion-storage/gabion/csi/mount/mounttest"
-	"github.com/gabion-storage/gabion/internal/release"
 	"github.com/gabion-storage/gabion/internal/testkit"
+	"github.com/gabion-storage/gabion/internal/testkit/release"
 	"github.com/gabion-storage/gabion/test/compat/internal/surface"
 )
 

@@ -8,7 +8,7 @@ import (
 	"os"
 	"time"
 
-	"github.com/gabion-storage/gabion/internal/wait"
+	"github.com/gabion-storage/gabion/internal/base/wait"
 	"github.com/gabion-storage/gabion/server/block"
 )
 

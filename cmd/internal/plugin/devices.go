@@ -13,7 +13,7 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/cmd/adapt"
-	"github.com/gabion-storage/gabion/internal/filelock"
+	"github.com/gabion-storage/gabion/internal/base/filelock"
 	"github.com/gabion-storage/gabion/internal/process"
 	"github.com/gabion-storage/gabion/internal/security/luks"
 	"github.com/gabion-storage/gabion/internal/share"

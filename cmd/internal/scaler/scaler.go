@@ -13,8 +13,8 @@ import (
 
 	"github.com/gabion-storage/gabion/csi/driver"
 	"github.com/gabion-storage/gabion/csi/kube"
-	"github.com/gabion-storage/gabion/internal/text"
-	"github.com/gabion-storage/gabion/internal/wait"
+	"github.com/gabion-storage/gabion/internal/base/text"
+	"github.com/gabion-storage/gabion/internal/base/wait"
 	"github.com/gabion-storage/gabion/server/block"
 )
 

@@ -10,7 +10,7 @@ import (
 
 	"github.com/gabion-storage/gabion/cmd/adapt"
 	"github.com/gabion-storage/gabion/cmd/internal/rawdisk"
-	"github.com/gabion-storage/gabion/internal/wait"
+	"github.com/gabion-storage/gabion/internal/base/wait"
 	"github.com/gabion-storage/gabion/raft/consensus"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"

@@ -14,10 +14,10 @@ import (
 
 	"github.com/gabion-storage/gabion/cmd/internal/rawdisk"
 	"github.com/gabion-storage/gabion/internal/backup/jobs"
+	"github.com/gabion-storage/gabion/internal/base/text"
 	"github.com/gabion-storage/gabion/internal/process"
 	"github.com/gabion-storage/gabion/internal/security/kubetrust"
 	"github.com/gabion-storage/gabion/internal/security/trust"
-	"github.com/gabion-storage/gabion/internal/text"
 	"github.com/gabion-storage/gabion/nbd"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/consensus"

@@ -3,7 +3,7 @@ package storagenode
 import (
 	"context"
 
-	"github.com/gabion-storage/gabion/internal/wait"
+	"github.com/gabion-storage/gabion/internal/base/wait"
 	"github.com/gabion-storage/gabion/raft/metadata"
 )
 

@@ -9,7 +9,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/gabion-storage/gabion/internal/detail"
+	"github.com/gabion-storage/gabion/internal/base/detail"
 	"github.com/gabion-storage/gabion/internal/security/pki"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"

@@ -15,8 +15,8 @@ import (
 	"sync"
 	"syscall"
 
-	"github.com/gabion-storage/gabion/internal/namespace"
-	"github.com/gabion-storage/gabion/internal/wait"
+	"github.com/gabion-storage/gabion/internal/base/namespace"
+	"github.com/gabion-storage/gabion/internal/base/wait"
 	"github.com/gabion-storage/gabion/server/block"
 )
 

@@ -12,7 +12,7 @@ import (
 	"io/fs"
 	"os"
 
-	"github.com/gabion-storage/gabion/internal/atomicfile"
+	"github.com/gabion-storage/gabion/internal/base/atomicfile"
 	"github.com/gabion-storage/gabion/server/block"
 )
 

@@ -8,7 +8,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/gabion-storage/gabion/internal/wait"
+	"github.com/gabion-storage/gabion/internal/base/wait"
 	"github.com/gabion-storage/gabion/raft/internal/planner"
 	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/metadata"

@@ -7,7 +7,7 @@ import (
 	"iter"
 	"slices"
 
-	"github.com/gabion-storage/gabion/internal/text"
+	"github.com/gabion-storage/gabion/internal/base/text"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/raft/placement"

@@ -13,7 +13,7 @@ import (
 	"regexp"
 
 	"github.com/gabion-storage/gabion/deploy"
-	"github.com/gabion-storage/gabion/internal/release"
+	"github.com/gabion-storage/gabion/internal/testkit/release"
 	"github.com/gabion-storage/gabion/test/kube/lab"
 	"github.com/gabion-storage/gabion/test/kube/vm"
 )

@@ -9,7 +9,7 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
-	"github.com/gabion-storage/gabion/internal/units"
+	"github.com/gabion-storage/gabion/internal/base/units"
 )
 
 // otherWays has the command lines for tasks that users expect to be commands.

@@ -12,8 +12,8 @@ import (
 	"unicode/utf8"
 
 	"github.com/gabion-storage/gabion/cmd/internal/cli/app"
+	"github.com/gabion-storage/gabion/internal/base/text"
 	"github.com/gabion-storage/gabion/internal/eventlog"
-	"github.com/gabion-storage/gabion/internal/text"
 	"github.com/gabion-storage/gabion/internal/view"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )

@@ -1,6 +1,6 @@
 package core
 
-import "github.com/gabion-storage/gabion/internal/text"
+import "github.com/gabion-storage/gabion/internal/base/text"
 
 // blockedTicks is how long requests wait for a replica before the history calls the volume blocked:
 // 2 s. Marking a replica out, or sealing it again, usually takes milliseconds.
