@@ -133,10 +133,10 @@ func (s *Server) Host() string {
 	return "127.0.0.1"
 }
 
-// Args is the server's command line.
+// Args is the server's command line. Disks use direct I/O, as in the chart, unless Flags override it.
 func (s *Server) Args() []string {
 	args := []string{"server", "--node", s.Node, "--rack", s.Rack, "--data", s.data(),
-		"--listen", "127.0.0.1", "--nbd-socket", s.Socket}
+		"--listen", "127.0.0.1", "--nbd-socket", s.Socket, "--io-mode", "direct"}
 	if s.In != nil {
 		args = append(args, "--listen", "0.0.0.0", "--advertise", s.Host()) // private network
 	}

@@ -37,7 +37,7 @@ func startCell(ctx context.Context, release Release, dir, binary string, cell Op
 	flags := []string{"--fault-injection", "--backup-targets", targets}
 	if cell.Address != "" {
 		// Virtual machines appear to connect from this host, and local devices need direct I/O.
-		flags = append(flags, "--listen=0.0.0.0", "--advertise="+cell.Address, "--io-mode=direct")
+		flags = append(flags, "--listen=0.0.0.0", "--advertise="+cell.Address)
 	}
 	for i, rack := range cell.Racks {
 		identity, err := release.ServerFlags(ctx, "server-"+rack)

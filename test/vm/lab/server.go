@@ -77,10 +77,10 @@ func (t *T) newServer(name, addr string, place, flags []string) *Server {
 	return s
 }
 
-// Args is the server's command line.
+// Args is the server's command line. Disks use direct I/O, as in the chart, unless Flags override it.
 func (s *Server) Args() []string {
 	return slices.Concat([]string{s.t.Binary, "server", "--insecure=" + strconv.FormatBool(!s.secure), "--data", filepath.Join(s.dir, "data"), "--disk", s.Disk,
-		"--listen", s.Addr, "--fault-injection", "--log-format", "text"}, s.place, s.Flags)
+		"--listen", s.Addr, "--io-mode", "direct", "--fault-injection", "--log-format", "text"}, s.place, s.Flags)
 }
 
 // Start runs the process and waits until it is ready to serve.
