@@ -9,6 +9,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/base/faultpoint"
 	"github.com/gabion-storage/gabion/nbd/internal/relaywire"
 	"github.com/gabion-storage/gabion/nbd/wire"
 	"github.com/gabion-storage/gabion/server/block"
@@ -182,7 +183,7 @@ func loggable(name string) string {
 // meanwhile.
 func (n *negotiation) open(name string) error {
 	n.volume = loggable(name)
-	if err := n.srv.cfg.Fault.Hit("nbd.handshake", n.volume); err != nil {
+	if err := n.srv.cfg.Fault.Hit(faultpoint.NBDHandshake, n.volume); err != nil {
 		return err
 	}
 	n.srv.named(n.conn)

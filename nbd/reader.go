@@ -7,6 +7,7 @@ import (
 	"time"
 	"unsafe"
 
+	"github.com/gabion-storage/gabion/internal/base/faultpoint"
 	"github.com/gabion-storage/gabion/nbd/wire"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/buffer"
@@ -279,7 +280,7 @@ func (c *conn) submit(at where) error {
 		}
 		return nil
 	}
-	if err := c.srv.cfg.Fault.Hit("nbd.parse", c.volume); err != nil {
+	if err := c.srv.cfg.Fault.Hit(faultpoint.NBDParse, c.volume); err != nil {
 		return err
 	}
 	if err := c.enter(len(rd.batch), true); err != nil {

@@ -6,6 +6,7 @@ import (
 	"time"
 	"unsafe"
 
+	"github.com/gabion-storage/gabion/internal/base/faultpoint"
 	"github.com/gabion-storage/gabion/nbd/wire"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/buffer"
@@ -65,7 +66,7 @@ func (c *conn) flush() time.Duration {
 // sending.
 func (c *conn) trySend(now time.Duration) {
 	for round := 0; c.first != nil && !c.sending; round++ {
-		if round == maxRounds || c.srv.cfg.Fault != nil { // a delayed reply must not delay others
+		if round == maxRounds || c.srv.cfg.Fault.Armed(faultpoint.NBDReply, c.volume) { // a delayed reply must not delay others
 			c.wakeWriter()
 			break
 		}
@@ -95,7 +96,7 @@ func (c *conn) write() {
 func (c *conn) sendAll() {
 	for {
 		if !c.sender.done() {
-			if c.srv.cfg.Fault.Hit("nbd.reply", c.volume) != nil {
+			if c.srv.cfg.Fault.Hit(faultpoint.NBDReply, c.volume) != nil {
 				c.abort(errFault)
 			}
 			if !c.send(false) {

@@ -7,6 +7,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/base/faultpoint"
 	"github.com/gabion-storage/gabion/internal/base/wait"
 	"github.com/gabion-storage/gabion/nbd/wire"
 	"github.com/gabion-storage/gabion/server/block"
@@ -41,7 +42,7 @@ func (m *Manager) connect(ctx context.Context, r *record, readOnly bool) error {
 	if err != nil {
 		return errors.Join(err, m.state.remove(r.Identity))
 	}
-	if err = m.cfg.Faults.Hit("kernel.connected", r.Volume.String()); err == nil {
+	if err = m.cfg.Faults.Hit(faultpoint.KernelConnected, r.Volume.String()); err == nil {
 		err = m.verify(r)
 	}
 	if err == nil {
@@ -102,7 +103,7 @@ func (m *Manager) takeAt(ctx context.Context, r *record, s *session, flags uint1
 	if err := m.state.save(r); err != nil {
 		return err
 	}
-	if err := m.cfg.Faults.Hit("kernel.connect", r.Volume.String()); err != nil {
+	if err := m.cfg.Faults.Hit(faultpoint.KernelConnect, r.Volume.String()); err != nil {
 		return err
 	}
 	m.deadSockets.reset(r.Index)

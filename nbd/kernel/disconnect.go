@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/base/faultpoint"
 	"github.com/gabion-storage/gabion/internal/base/wait"
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -51,7 +52,7 @@ func (m *Manager) endClaimed(ctx context.Context, r *record, release func()) err
 	was := r.Phase
 	r.Phase = phaseEnding
 	m.write(r)
-	err := m.cfg.Faults.Hit("kernel.disconnect", r.Volume.String())
+	err := m.cfg.Faults.Hit(faultpoint.KernelDisconnect, r.Volume.String())
 	if err == nil {
 		err = m.disconnect(ctx, r)
 	}
@@ -61,7 +62,7 @@ func (m *Manager) endClaimed(ctx context.Context, r *record, release func()) err
 	}
 	release()
 	if err == nil {
-		err = m.cfg.Faults.Hit("kernel.disconnected", r.Volume.String())
+		err = m.cfg.Faults.Hit(faultpoint.KernelDisconnected, r.Volume.String())
 	}
 	if err == nil {
 		err = m.awaitGone(ctx, r)

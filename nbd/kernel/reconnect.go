@@ -7,6 +7,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/base/faultpoint"
 	"github.com/gabion-storage/gabion/internal/base/wait"
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -67,7 +68,7 @@ func (m *Manager) handOver(ctx context.Context, r *record, s *session) error {
 		r.Flags = s.export.Flags & knownFlags
 	}
 	m.write(r)
-	if err := m.cfg.Faults.Hit("kernel.move", r.Volume.String()); err != nil {
+	if err := m.cfg.Faults.Hit(faultpoint.KernelMove, r.Volume.String()); err != nil {
 		return err
 	}
 	m.deadSockets.reset(r.Index)
@@ -84,7 +85,7 @@ func (m *Manager) handOver(ctx context.Context, r *record, s *session) error {
 	if err != nil {
 		return err
 	}
-	return m.cfg.Faults.Hit("kernel.moved", r.Volume.String())
+	return m.cfg.Faults.Hit(faultpoint.KernelMoved, r.Volume.String())
 }
 
 // endSockets destroys all of the device's sockets. It waits until they are gone and the driver has

@@ -10,6 +10,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/base/faultpoint"
 	"github.com/gabion-storage/gabion/nbd/client"
 	"github.com/gabion-storage/gabion/nbd/kernel/internal/ktls"
 	"github.com/gabion-storage/gabion/nbd/wire"
@@ -63,7 +64,7 @@ func (m *Manager) openSession(ctx context.Context, r *record) (*session, error) 
 	if len(r.Addresses) == 0 {
 		return nil, fmt.Errorf("%w: no server of volume %s is known", block.ErrUnavailable, r.Volume)
 	}
-	if err := m.cfg.Faults.Hit("kernel.dial", r.Volume.String()); err != nil {
+	if err := m.cfg.Faults.Hit(faultpoint.KernelDial, r.Volume.String()); err != nil {
 		return nil, err
 	}
 	policy, err := m.policy().forSession(r)

@@ -11,6 +11,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/gabion-storage/gabion/internal/base/faultpoint"
 	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
@@ -256,7 +257,7 @@ func (s *Service) applyAttach(ctx context.Context, volume string, command []byte
 	s.wait.Go(func() {
 		defer close(done)
 		defer end()
-		if out.err = s.config.Faults.Hit("metadata.log", volume); out.err == nil {
+		if out.err = s.config.Faults.Hit(faultpoint.MetadataLog, volume); out.err == nil {
 			out.r, out.index, out.err = s.apply(s.lifetime, command)
 		}
 	})

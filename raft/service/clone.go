@@ -10,6 +10,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/gabion-storage/gabion/internal/base/faultpoint"
 	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
@@ -23,7 +24,7 @@ func (s *Service) CutVolume(ctx context.Context, in *metapb.CutVolumeRequest) (*
 	if err != nil {
 		return nil, err
 	}
-	if err := s.config.Faults.Hit("metadata.create", in.GetVolume().GetName()); err != nil {
+	if err := s.config.Faults.Hit(faultpoint.MetadataCreate, in.GetVolume().GetName()); err != nil {
 		return nil, err
 	}
 	vol, err := s.requestClone(ctx, v, in)

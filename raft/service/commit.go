@@ -10,6 +10,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/gabion-storage/gabion/internal/base/faultpoint"
 	"github.com/gabion-storage/gabion/raft/internal/access"
 	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/metadata"
@@ -19,7 +20,7 @@ import (
 
 // read returns a state that holds everything committed before the call.
 func (s *Service) read(ctx context.Context) (*metadata.View, error) {
-	if err := s.config.Faults.Hit("metadata.read", ""); err != nil {
+	if err := s.config.Faults.Hit(faultpoint.MetadataRead, ""); err != nil {
 		return nil, err
 	}
 	if _, err := s.consensus.Read(ctx); err != nil {
@@ -109,7 +110,7 @@ func (s *Service) commit(ctx context.Context, c *metapb.Command) (r metadata.Res
 	if r, final := s.dryRun(c); final {
 		return r, 0, r.Err
 	}
-	if err := s.config.Faults.Hit("metadata.commit", ""); err != nil {
+	if err := s.config.Faults.Hit(faultpoint.MetadataCommit, ""); err != nil {
 		return r, 0, err
 	}
 	access.CallOf(ctx).MarkProposed()

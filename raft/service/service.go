@@ -7,11 +7,13 @@ import (
 	"fmt"
 	"log/slog"
 	"net"
+	"strings"
 	"sync"
 	"time"
 
 	"google.golang.org/grpc"
 
+	"github.com/gabion-storage/gabion/internal/base/faultpoint"
 	"github.com/gabion-storage/gabion/raft/consensus"
 	"github.com/gabion-storage/gabion/raft/internal/access"
 	"github.com/gabion-storage/gabion/raft/internal/barrier"
@@ -169,9 +171,9 @@ func (s *Service) Serve(l net.Listener) error {
 // Stop refuses new calls and ends streams and waits for confirmation. It lets other calls finish
 // until ctx ends, then cancels them. The caller closes Consensus afterwards.
 func (s *Service) Stop(ctx context.Context) {
-	s.stop()                    // releases calls that wait for a confirmation
-	if s.config.Faults != nil { // and calls held at a fault point
-		for _, point := range []string{"metadata.create", "metadata.commit", "metadata.log", "metadata.read"} {
+	s.stop()                                  // releases calls that wait for a confirmation
+	for _, point := range faultpoint.Server { // and calls held at a fault point
+		if strings.HasPrefix(point, "metadata.") {
 			s.config.Faults.Clear(point)
 		}
 	}

@@ -12,6 +12,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/gabion-storage/gabion/internal/base/faultpoint"
 	"github.com/gabion-storage/gabion/raft/internal/diagnosis"
 	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/metadata"
@@ -42,7 +43,7 @@ func (s *Service) CreateVolume(ctx context.Context, in *metapb.CreateVolumeReque
 	if err != nil {
 		return nil, err
 	}
-	if err := s.config.Faults.Hit("metadata.create", in.GetName()); err != nil {
+	if err := s.config.Faults.Hit(faultpoint.MetadataCreate, in.GetName()); err != nil {
 		return nil, err
 	}
 	for {

@@ -1,29 +1,21 @@
 // Package fault holds the named delay and fail points of a server that was
-// started with --fault-injection. A nil *Set has no points and costs a nil
-// check, so production code calls Hit unconditionally.
+// started with --fault-injection. Production code calls Hit unconditionally: a nil
+// *Set costs a nil check, and one without rules an atomic load.
 package fault
 
 import (
 	"fmt"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/base/faultpoint"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
 // Points are the steps that can be delayed or failed: "operation.step".
-var Points = []string{
-	"disk.open", "disk.read", "disk.write", "disk.sync", "disk.record", "disk.space",
-	"metadata.create", "metadata.commit", "metadata.log", "metadata.read",
-	"primary.open", "primary.seal", "primary.birth", "primary.birth-committed",
-	"primary.write", "primary.flush", "primary.detach", "primary.grow",
-	"nbd.handshake", "nbd.parse", "nbd.reply",
-	"collect.unlink",
-	"link.request",
-	"kernel.dial", "kernel.connect", "kernel.connected", "kernel.move", "kernel.moved", "kernel.disconnect", "kernel.disconnected",
-	"luks.format", "luks.token", "luks.opened", "luks.revoke",
-}
+var Points = slices.Concat(faultpoint.Server, faultpoint.Kernel, faultpoint.LUKS)
 
 // Rule describes the fault to inject at a point. A zero Count means every time.
 type Rule struct {
@@ -53,6 +45,7 @@ type armed struct {
 type Set struct {
 	mu    sync.Mutex
 	rules []*armed
+	inUse atomic.Bool // rules is not empty; an unused Set must not serialise requests on mu
 }
 
 // Arm adds a rule. An unknown point, an unknown error or a negative number is ErrInvalid.
@@ -73,6 +66,7 @@ func (s *Set) Arm(r Rule) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.rules = append(s.rules, a)
+	s.inUse.Store(true)
 	return nil
 }
 
@@ -90,6 +84,19 @@ func (s *Set) Clear(point string) {
 		close(a.cleared)
 		return true
 	})
+	s.inUse.Store(len(s.rules) > 0)
+}
+
+// Armed reports whether Hit would apply a rule. A fast path that must not block, or that bypasses
+// the point, yields to the general path only then, so that tests run the code that production runs.
+func (s *Set) Armed(point, detail string) bool {
+	return s != nil && s.inUse.Load() && s.matches(point, detail)
+}
+
+func (s *Set) matches(point, detail string) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.find(point, detail) != nil
 }
 
 // Hits is how often the rules now armed at a point have been hit.
@@ -125,7 +132,7 @@ func (s *Set) Rules() []Status {
 // Hit is called at a point, with the affected object's id as detail. It applies the first matching
 // rule's delay or hold, and returns that rule's error, wrapped.
 func (s *Set) Hit(point, detail string) error {
-	if s == nil {
+	if s == nil || !s.inUse.Load() {
 		return nil
 	}
 	a := s.take(point, detail)
@@ -151,15 +158,23 @@ func (s *Set) Hit(point, detail string) error {
 func (s *Set) take(point, detail string) *armed {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	a := s.find(point, detail)
+	if a == nil {
+		return nil
+	}
+	if a.left > 0 {
+		a.left--
+	}
+	a.hits++
+	return a
+}
+
+// find returns the first rule that applies. Called with mu held.
+func (s *Set) find(point, detail string) *armed {
 	for _, a := range s.rules {
-		if a.Point != point || a.left == 0 || a.Match != "" && a.Match != detail {
-			continue
+		if a.Point == point && a.left != 0 && (a.Match == "" || a.Match == detail) {
+			return a
 		}
-		if a.left > 0 {
-			a.left--
-		}
-		a.hits++
-		return a
 	}
 	return nil
 }

@@ -3,6 +3,7 @@ package image
 import (
 	"sync"
 
+	"github.com/gabion-storage/gabion/internal/base/faultpoint"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
@@ -48,7 +49,7 @@ func (i *Image) Post(w *block.IO, c block.Completion) bool {
 
 func (p *posted) read() bool {
 	i, w := p.img, p.io
-	if i.disk.fault != nil || i.checkRead("read", w.Offset, w.Length) != nil {
+	if i.disk.fault.Armed(faultpoint.DiskRead, i.name) || i.checkRead("read", w.Offset, w.Length) != nil {
 		return false
 	}
 	data := w.Data

@@ -10,6 +10,7 @@ import (
 	"sync"
 	"sync/atomic"
 
+	"github.com/gabion-storage/gabion/internal/base/faultpoint"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/fault"
 	"github.com/gabion-storage/gabion/server/vfs"
@@ -242,7 +243,7 @@ func (d *Disk) open(c Config) (err error) {
 	if d.instance, err = openInstance(d.fs, c.InstanceFile, d.identity.Disk, c.Boot, d.where, c.Ended); err != nil {
 		return err
 	}
-	if err := d.fault.Hit("disk.open", d.name); err != nil {
+	if err := d.fault.Hit(faultpoint.DiskOpen, d.name); err != nil {
 		return fmt.Errorf("open disk %s: %w", d.name, err)
 	}
 	if d.volumes, err = d.dir.OpenDir(volumesDir); err != nil {

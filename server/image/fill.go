@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"io"
 
+	"github.com/gabion-storage/gabion/internal/base/faultpoint"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
@@ -127,7 +128,7 @@ func (s *filling) execute(relatives []block.VolumeID) error {
 // apply changes the data of a prepared fill.
 func (s *filling) apply(zeros block.BlockSet, relatives []block.VolumeID) error {
 	i := s.image
-	if err := i.disk.fault.Hit("disk.write", i.name); err != nil {
+	if err := i.disk.fault.Hit(faultpoint.DiskWrite, i.name); err != nil {
 		return i.disk.failUnlessFull(err)
 	}
 	if err := s.punch(zeros); err != nil {

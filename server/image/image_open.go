@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 
+	"github.com/gabion-storage/gabion/internal/base/faultpoint"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
@@ -141,7 +142,7 @@ func (i *Image) openIndex() error {
 	x := &i.index
 	x.geometry = i.disk.identity.Geometry
 	x.failed, x.noteReadError = i.disk.failUnlessFull, i.disk.noteReadError
-	x.inject = func() error { return i.disk.fault.Hit("disk.record", i.name) }
+	x.inject = func() error { return i.disk.fault.Hit(faultpoint.DiskRecord, i.name) }
 	x.syncs, x.admit = &i.disk.recordSyncs, i.disk.queue
 	x.turn, x.commits.turn, x.idle.L = newTurn(), newTurn(), &x.mu
 	x.completed.Store(1)

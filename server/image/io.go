@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"io"
 
+	"github.com/gabion-storage/gabion/internal/base/faultpoint"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -63,7 +64,7 @@ func (i *Image) read(p []byte, off int64) error {
 
 func (i *Image) readRaw(p []byte, off int64) error {
 	length := int64(len(p))
-	err := i.disk.fault.Hit("disk.read", i.name)
+	err := i.disk.fault.Hit(faultpoint.DiskRead, i.name)
 	if err == nil {
 		err = i.readData(p, off)
 	}
@@ -94,7 +95,7 @@ func (i *Image) TryReadAt(p []byte, off int64) (done bool, err error) {
 	}
 	defer i.leave()
 	length := int64(len(p))
-	if length == 0 || i.disk.fault != nil || i.checkRange("read", off, length) != nil {
+	if length == 0 || i.disk.fault.Armed(faultpoint.DiskRead, i.name) || i.checkRange("read", off, length) != nil {
 		return false, nil
 	}
 	var pages held
@@ -150,7 +151,7 @@ func (i *Image) write(w *block.IO) error {
 
 // execute changes the data of a prepared write.
 func (i *Image) execute(w *block.IO) error {
-	err := i.disk.fault.Hit("disk.write", i.name)
+	err := i.disk.fault.Hit(faultpoint.DiskWrite, i.name)
 	if err == nil {
 		err = i.apply(w)
 	}
@@ -255,7 +256,7 @@ func (i *Image) sync() error {
 
 func (i *Image) syncOnce() error {
 	covered := i.index.completed.Load()
-	err := i.disk.fault.Hit("disk.sync", i.name)
+	err := i.disk.fault.Hit(faultpoint.DiskSync, i.name)
 	if err == nil {
 		i.disk.syncs.Add(1)
 		err = i.disk.queue.run(i.disk.queue.data, i.img.Datasync)

@@ -3,6 +3,7 @@ package image
 import (
 	"errors"
 
+	"github.com/gabion-storage/gabion/internal/base/faultpoint"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
@@ -65,7 +66,7 @@ type quickWrite struct {
 
 // beginQuick starts a quickWrite; endQuick must follow. If it returns false, it had no effect.
 func (i *Image) beginQuick(q *quickWrite, w *block.IO) bool {
-	if !hasData(w) || i.disk.fault != nil || int64(len(w.Data)) != w.Length ||
+	if !hasData(w) || i.disk.fault.Armed(faultpoint.DiskWrite, i.name) || int64(len(w.Data)) != w.Length ||
 		i.checkRange("write", w.Offset, w.Length) != nil || i.pieces.due(w) {
 		return false
 	}

@@ -5,6 +5,7 @@ import (
 	"sync"
 	"sync/atomic"
 
+	"github.com/gabion-storage/gabion/internal/base/faultpoint"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
@@ -114,7 +115,7 @@ func (i *Image) Reserve(w *block.IO) error {
 	}
 	i.pieces.count(w)
 	d := i.disk
-	err := d.fault.Hit("disk.space", i.name)
+	err := d.fault.Hit(faultpoint.DiskSpace, i.name)
 	if d.space.take(n) && err == nil {
 		return nil
 	}

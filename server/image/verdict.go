@@ -7,6 +7,7 @@ import (
 	"io"
 	"slices"
 
+	"github.com/gabion-storage/gabion/internal/base/faultpoint"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
@@ -56,7 +57,7 @@ func (i *Image) Inspect(q block.Inspection, found []block.Inspected) error {
 // hashBlocks sets the hash and checksum of each block, or marks it as Unreadable.
 func (i *Image) hashBlocks(q block.Inspection, found []block.Inspected) error {
 	clear(found)
-	if err := i.disk.fault.Hit("disk.read", i.name); err != nil {
+	if err := i.disk.fault.Hit(faultpoint.DiskRead, i.name); err != nil {
 		return err
 	}
 	if hole, err := isHole(i.img, q.Offset, q.Length); hole || err != nil {

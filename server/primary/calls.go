@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/gabion-storage/gabion/internal/base/faultpoint"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/primary/internal/core"
 )
@@ -21,7 +22,7 @@ func (v *volume) call(a Action) {
 		err := a.Copy.Member.Promise(v.ctx, v.core.Generation())
 		v.event(func(c *Core) { c.Promised(a.Copy, err) })
 	case BirthRuns:
-		err := v.hit("primary.birth")
+		err := v.hit(faultpoint.PrimaryBirth)
 		if err == nil {
 			err = a.Copy.Member.Birth(v.ctx, v.core.Generation(), a.Runs)
 		}
@@ -31,7 +32,7 @@ func (v *volume) call(a Action) {
 	case StoreStamp, ReportStamps:
 		v.stamp(a)
 	case GrowCopy:
-		err := v.hit("primary.grow")
+		err := v.hit(faultpoint.PrimaryGrow)
 		if err == nil {
 			err = a.Copy.Member.Grow(v.ctx, v.core.Generation(), a.Size)
 		}
@@ -112,7 +113,7 @@ func (v *volume) reportFull(a ReportFull) {
 func (v *volume) seal(a SealCopy) {
 	var member Member
 	var sealed block.Sealed
-	err := v.hit("primary.seal")
+	err := v.hit(faultpoint.PrimarySeal)
 	if err == nil {
 		v.event(func(c *Core) { c.SealQueued(a.Copy, true) })
 		err = v.m.sealQueue(a.Copy.Disk).run(v.ctx, func() (err error) {
@@ -176,7 +177,7 @@ func (v *volume) storeLayout(a StoreLayout) {
 }
 
 func (v *volume) arrive(a ArriveRun) {
-	err := v.hit("primary.arrive")
+	err := v.hit(faultpoint.PrimaryArrive)
 	if err == nil {
 		err = a.Copy.Member.Arrive(v.ctx, v.core.Generation(), []block.RunIndex{a.Run})
 	}
@@ -189,7 +190,7 @@ func (v *volume) arrive(a ArriveRun) {
 }
 
 func (v *volume) cleanUp(a SettleRuns) {
-	err := v.hit("primary.settle")
+	err := v.hit(faultpoint.PrimarySettle)
 	if err == nil {
 		err = a.Copy.Member.Settle(v.ctx, v.core.Generation(), a.Here, a.Gone)
 	}
@@ -197,7 +198,7 @@ func (v *volume) cleanUp(a SettleRuns) {
 }
 
 func (v *volume) startClone(a CutCopy) {
-	err := v.hit("primary.cut")
+	err := v.hit(faultpoint.PrimaryCut)
 	if err == nil {
 		ctx, cancel := context.WithTimeout(v.ctx, sealTimeout)
 		err = a.Member.Cut(ctx, v.core.Generation(), a.Cut)
@@ -207,7 +208,7 @@ func (v *volume) startClone(a CutCopy) {
 }
 
 func (v *volume) finishClone(a FinishCopy) {
-	err := v.hit("primary.finish-cut")
+	err := v.hit(faultpoint.PrimaryFinishCut)
 	if err == nil {
 		err = a.Member.FinishCut(v.ctx, v.core.Generation(), a.Volume)
 	}
@@ -266,7 +267,7 @@ func (v *volume) send(a Send) {
 	var err error
 	var version block.Version
 	if _, detach := a.Command.(ConfirmDetach); detach {
-		err = v.hit("primary.detach")
+		err = v.hit(faultpoint.PrimaryDetach)
 	}
 	if err == nil {
 		version, err = queued(v.ctx, v.m.commands, func(ctx context.Context) (block.Version, error) {
@@ -276,11 +277,11 @@ func (v *volume) send(a Send) {
 	if err == nil {
 		switch a.Command.(type) {
 		case CommitRuns:
-			err = v.hit("primary.birth-committed")
+			err = v.hit(faultpoint.PrimaryBirthCommitted)
 		case MoveRun, DropReplica:
-			err = v.hit("primary.moved")
+			err = v.hit(faultpoint.PrimaryMoved)
 		case TakeCut:
-			err = v.hit("primary.cut-taken")
+			err = v.hit(faultpoint.PrimaryCutTaken)
 		}
 	}
 	v.event(func(c *Core) { c.Proposed(version, err) })

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 
+	"github.com/gabion-storage/gabion/internal/base/faultpoint"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/primary/internal/core"
 )
@@ -176,7 +177,7 @@ func (m *Manager) grant(mp Map, o *opening) {
 	id := mp.Volume.ID
 	ctx, cancel := context.WithTimeout(m.ctx, openTimeout)
 	defer cancel()
-	err := m.cfg.Fault.Hit("primary.open", id.String())
+	err := m.cfg.Fault.Hit(faultpoint.PrimaryOpen, id.String())
 	if err == nil { // check first, so that repeated failures do not each consume a generation
 		err = m.cfg.Replicas.CheckUnwritten(ctx, id, mp.Members)
 	}

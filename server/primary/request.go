@@ -1,6 +1,9 @@
 package primary
 
-import "github.com/gabion-storage/gabion/server/block"
+import (
+	"github.com/gabion-storage/gabion/internal/base/faultpoint"
+	"github.com/gabion-storage/gabion/server/block"
+)
 
 // run executes the non-blocking parts of a request and hands off the rest.
 func (v *volume) run(op *Op, s *scratch) {
@@ -12,9 +15,9 @@ func (v *volume) run(op *Op, s *scratch) {
 		}
 		return
 	}
-	if v.m.cfg.Fault != nil {
+	if v.armed(faultpoint.PrimaryWrite) {
 		v.spawn(func(s *scratch) {
-			if err := v.hit("primary.write"); err != nil {
+			if err := v.hit(faultpoint.PrimaryWrite); err != nil {
 				fail(op, err, s)
 				return
 			}

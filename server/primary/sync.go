@@ -4,6 +4,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/base/faultpoint"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -36,7 +37,7 @@ type laneSync struct {
 func (y *laneSync) start() {
 	v := y.lane.v
 	v.wg.Add(1)
-	if remote, ok := y.lane.cp.Member.(SyncPoster); ok && v.m.cfg.Fault == nil {
+	if remote, ok := y.lane.cp.Member.(SyncPoster); ok && !v.armed(faultpoint.PrimaryFlush) {
 		remote.PostSync(v.core.Generation(), y)
 	} else {
 		go y.run()
@@ -47,7 +48,7 @@ func (y *laneSync) start() {
 // nothing.
 func (y *laneSync) postAfter(io *IO) bool {
 	remote, ok := io.Member.(SyncPoster)
-	if !ok || !remote.ChainsSyncs() || y.lane.v.m.cfg.Fault != nil { // only call has the fault point
+	if !ok || !remote.ChainsSyncs() || y.lane.v.armed(faultpoint.PrimaryFlush) { // only call has the fault point
 		return false
 	}
 	io.Chained = true
@@ -71,7 +72,7 @@ func (y *laneSync) callAfter(io *IO) {
 
 func (y *laneSync) call() {
 	v, began := y.lane.v, time.Now()
-	err := v.hit("primary.flush")
+	err := v.hit(faultpoint.PrimaryFlush)
 	if err == nil {
 		err = y.lane.cp.Member.Sync(v.ctx, v.core.Generation())
 	}

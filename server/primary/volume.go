@@ -232,6 +232,8 @@ func (v *volume) tick(now time.Duration) {
 
 func (v *volume) hit(point string) error { return v.m.cfg.Fault.Hit(point, v.name) }
 
+func (v *volume) armed(point string) bool { return v.m.cfg.Fault.Armed(point, v.name) }
+
 // congestible is a Member that can tell overload from failure.
 type congestible interface {
 	// Congested reports whether its disk or server is working off a backlog. It does not block.

@@ -6,6 +6,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/base/faultpoint"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image"
 )
@@ -97,7 +98,7 @@ func (s *Store) remove(ctx context.Context, d *image.Disk, id block.VolumeID) er
 	if err := d.Quarantine(id, "deleted"); err != nil && !errors.Is(err, block.ErrNotFound) {
 		return err
 	}
-	if err := s.cfg.Fault.Hit("collect.unlink", id.String()); err != nil {
+	if err := s.cfg.Fault.Hit(faultpoint.CollectUnlink, id.String()); err != nil {
 		return err
 	}
 	if err := d.Purge(id); err != nil {

@@ -9,6 +9,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/base/faultpoint"
 	"github.com/gabion-storage/gabion/internal/base/wait"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image"
@@ -84,7 +85,7 @@ func (s *Store) openSlot(sl *slot) error {
 }
 
 func (s *Store) openDisk(sl *slot) (*image.Disk, error) {
-	if err := s.cfg.Fault.Hit("disk.open", sl.path); err != nil {
+	if err := s.cfg.Fault.Hit(faultpoint.DiskOpen, sl.path); err != nil {
 		return nil, fmt.Errorf("disk %s: %w", sl.path, err)
 	}
 	id, err := image.Probe(s.cfg.FS, sl.path)

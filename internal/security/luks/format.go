@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/csi/node"
+	"github.com/gabion-storage/gabion/internal/base/faultpoint"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -33,7 +34,7 @@ func (a *Attacher) ensureHeader(ctx context.Context, d node.Device, c container,
 	if err := a.format(ctx, d, c, key, "--key-slot", wrappedSlot); err != nil {
 		return err
 	}
-	if err := a.cfg.Faults.Hit("luks.token", d.Volume.String()); err != nil {
+	if err := a.cfg.Faults.Hit(faultpoint.LUKSToken, d.Volume.String()); err != nil {
 		return err
 	}
 	return c.store(t)
@@ -63,7 +64,7 @@ func (a *Attacher) format(ctx context.Context, d node.Device, c container, p pas
 	if err := a.cfg.Volumes.SetFormat(ctx, d.Volume, d.Attachment, node.FormatStarted); err != nil {
 		return fmt.Errorf("cannot record the format state: %w", err)
 	}
-	if err := a.cfg.Faults.Hit("luks.format", d.Volume.String()); err != nil {
+	if err := a.cfg.Faults.Hit(faultpoint.LUKSFormat, d.Volume.String()); err != nil {
 		return err
 	}
 	a.cfg.Log.Info("encrypting a blank volume", "volume_id", d.Volume, "device", d.Path)

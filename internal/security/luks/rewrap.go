@@ -6,6 +6,7 @@ import (
 	"log/slog"
 
 	"github.com/gabion-storage/gabion/csi/node"
+	"github.com/gabion-storage/gabion/internal/base/faultpoint"
 )
 
 // rewrap wraps a volume's key with the latest version of its transit key. The manual tells users to
@@ -47,7 +48,7 @@ func (a *Attacher) adopt(ctx context.Context, d node.Device, c container, s secr
 	if err := c.store(t); err != nil {
 		return err
 	}
-	if err := a.cfg.Faults.Hit("luks.token", d.Volume.String()); err != nil {
+	if err := a.cfg.Faults.Hit(faultpoint.LUKSToken, d.Volume.String()); err != nil {
 		return err
 	}
 	if err := c.add(working, key); err != nil {

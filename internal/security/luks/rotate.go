@@ -1,6 +1,9 @@
 package luks
 
-import "github.com/gabion-storage/gabion/csi/node"
+import (
+	"github.com/gabion-storage/gabion/csi/node"
+	"github.com/gabion-storage/gabion/internal/base/faultpoint"
+)
 
 // rotate replaces the previous passphrases with the current one. working opens the container.
 func (a *Attacher) rotate(d node.Device, c container, k keys, working passphrase) error {
@@ -12,7 +15,7 @@ func (a *Attacher) rotate(d node.Device, c container, k keys, working passphrase
 			return err
 		}
 	}
-	if err := a.cfg.Faults.Hit("luks.revoke", d.Volume.String()); err != nil {
+	if err := a.cfg.Faults.Hit(faultpoint.LUKSRevoke, d.Volume.String()); err != nil {
 		return err
 	}
 	return c.revoke(k.previous())

@@ -7,6 +7,7 @@ import (
 	"os"
 
 	"github.com/gabion-storage/gabion/csi/node"
+	"github.com/gabion-storage/gabion/internal/base/faultpoint"
 	"github.com/gabion-storage/gabion/internal/security/luks/transit"
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -127,7 +128,7 @@ func (a *Attacher) openAndRotate(ctx context.Context, d node.Device, c container
 	if err != nil {
 		return err
 	}
-	if err := a.cfg.Faults.Hit("luks.opened", d.Volume.String()); err != nil {
+	if err := a.cfg.Faults.Hit(faultpoint.LUKSOpened, d.Volume.String()); err != nil {
 		return err
 	}
 	switch {

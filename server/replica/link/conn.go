@@ -274,7 +274,7 @@ func (c *conn) try(j *job) bool {
 		return true
 	}
 	switch {
-	case c.srv.cfg.Fault != nil: // a delayed request must not delay the reader
+	case c.faultArmed(): // a delayed request must not delay the reader
 	case j.op == opWrite:
 		done, err := c.copy.TryWrite(&j.io)
 		if !done && err == nil {

@@ -76,7 +76,7 @@ func (c *conn) runChain(write *job) error {
 	r := &c.relief
 	c.flush()
 	c.mu.Lock()
-	if r.slow.Load() || c.requests > 2 || !c.in.drained() || c.srv.cfg.Fault != nil {
+	if r.slow.Load() || c.requests > 2 || !c.in.drained() || c.faultArmed() {
 		c.mu.Unlock()
 		c.handOver(write)
 		return nil

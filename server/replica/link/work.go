@@ -6,6 +6,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/base/faultpoint"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/buffer"
 )
@@ -111,7 +112,7 @@ func (c *conn) run(j *job) {
 
 func (c *conn) execute(j *job) {
 	if j.err == nil {
-		j.err = c.srv.cfg.Fault.Hit("link.request", c.volume)
+		j.err = c.srv.cfg.Fault.Hit(faultpoint.LinkRequest, c.volume)
 	}
 	if j.err == nil {
 		j.answer, j.err = c.do(j)
@@ -119,10 +120,13 @@ func (c *conn) execute(j *job) {
 	c.finish(j)
 }
 
+// faultArmed reports whether requests must go to a worker, which has the fault point.
+func (c *conn) faultArmed() bool { return c.srv.cfg.Fault.Armed(faultpoint.LinkRequest, c.volume) }
+
 // post queues a request for asynchronous execution at the reader's next submit, if the disk
 // supports that. If it returns false, the request was not queued.
 func (c *conn) post(j *job) bool {
-	if c.srv.cfg.Fault != nil || j.err != nil || j.op != opWrite && j.op != opRead {
+	if c.faultArmed() || j.err != nil || j.op != opWrite && j.op != opRead {
 		return false
 	}
 	if j.op == opRead {
