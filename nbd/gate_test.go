@@ -9,6 +9,8 @@ import (
 	"time"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/gabion-storage/gabion/internal/testkit"
 )
 
 // linked is one end of a connection as a link; the other end is the peer's.
@@ -16,26 +18,16 @@ func linked(t *testing.T) (*link, net.Conn) {
 	t.Helper()
 	path := filepath.Join(t.TempDir(), "s")
 	l, err := net.Listen("unix", path)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	defer func() { _ = l.Close() }()
 	peer, err := net.Dial("unix", path)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	ours, err := l.Accept()
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	raw, err := ours.(*net.UnixConn).SyscallConn()
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	lk, err := newLink(raw)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	_ = ours.Close()
 	t.Cleanup(func() { _, _ = lk.Close(), peer.Close() })
 	return lk, peer
@@ -95,9 +87,7 @@ func TestGateDeadline(t *testing.T) {
 	if _, err := peer.Write(p[:]); err != nil {
 		t.Fatal(err)
 	}
-	if err := <-waiting; err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, <-waiting)
 }
 
 // TestGateOut: a full socket lets a sender wait until the peer takes something.
@@ -118,12 +108,8 @@ func TestGateOut(t *testing.T) {
 	}()
 	for taken := 0; taken < full; {
 		n, err := peer.Read(p)
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, err)
 		taken += n
 	}
-	if err := <-sent; err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, <-sent)
 }

@@ -13,6 +13,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/internal/testkit/tlstest"
 	"github.com/gabion-storage/gabion/nbd"
 	"github.com/gabion-storage/gabion/nbd/client"
@@ -87,16 +88,12 @@ func serve(t testing.TB, change func(*nbd.Config, *served)) *served {
 	}
 	s.SetClock(cfg.BootTime)
 	dir, err := os.MkdirTemp("", "nbd") // t.TempDir is too long for a socket's name
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	s.unix = filepath.Join(dir, "s")
 	var serving sync.WaitGroup
 	for _, at := range [][2]string{{"tcp", "127.0.0.1:0"}, {"unix", s.unix}} {
 		ln, err := net.Listen(at[0], at[1])
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, err)
 		if at[0] == "tcp" {
 			s.tcp = ln.Addr().String()
 		}
@@ -137,9 +134,7 @@ func (s *served) dial(t testing.TB, cfg client.Config) *client.Client {
 		target = s.target(t, tlstest.Node)
 	}
 	c, err := client.Dial(ctx, target, cfg)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	return c
 }
 

@@ -8,13 +8,13 @@ import (
 	"slices"
 	"strings"
 	"testing"
+
+	"github.com/gabion-storage/gabion/internal/testkit"
 )
 
 func TestCasesJobFilesAndManualAgree(t *testing.T) {
 	jobs, err := loadJobs(jobsDir)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	manual, _ := os.ReadFile("../README.md")
 	names := caseNames()
 	files, _ := filepath.Glob(filepath.Join(jobsDir, "*.fio"))
@@ -52,9 +52,7 @@ func TestFlagsSelectCases(t *testing.T) {
 		"-copies 3 -jobs read-128k": "hot 1×512 MiB 2s, aged 1×256 MiB 2s",
 	} {
 		c, err := parseFlags(strings.Fields(args), io.Discard)
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, err)
 		selected, _ := selectCases(c, c.setups()[0])
 		var got []string
 		for _, b := range selected {

@@ -8,6 +8,8 @@ import (
 	"slices"
 	"strings"
 	"testing"
+
+	"github.com/gabion-storage/gabion/internal/testkit"
 )
 
 // describeVolume writes the description of a system with three replicas and one existing volume,
@@ -18,18 +20,14 @@ func describeVolume(t *testing.T, name string) (file, volume string) {
 	file, volume = filepath.Join(dir, "peer.json"), filepath.Join(dir, "volume")
 	text := fmt.Appendf(nil, `{"name": %q, "replicas": 3, "durability": "durable after a flush",
 		"size": %d, "fio": ["ioengine=psync", "filename=%s"]}`, name, mib, volume)
-	if err := os.WriteFile(file, text, 0o600); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, os.WriteFile(file, text, 0o600))
 	return file, volume
 }
 
 func TestDescribedSystemJoinsSetupsWithItsReplicas(t *testing.T) {
 	file, _ := describeVolume(t, "other")
 	c, err := parseFlags([]string{"-describe", file}, io.Discard)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	for _, s := range c.setups() {
 		if peers := defaultPeers(c, s); slices.Contains(peers, "other") != (s.Replicas == 3) {
 			t.Errorf("the peers for %s are %v", s, peers)
@@ -56,13 +54,9 @@ func TestExistingVolumeIsNotMeasuredAsBlank(t *testing.T) {
 	c, err := parseFlags([]string{
 		"-describe", file, "-peers", "other", "-copies", "3", "-cases", "fill", "-size", fmt.Sprint(mib), "-fio", "../fio", "-dir", t.TempDir(),
 	}, io.Discard)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	var report strings.Builder
-	if err := compare(t.Context(), c, &storage{dir: c.dir}, &report); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, compare(t.Context(), c, &storage{dir: c.dir}, &report))
 	if _, err := os.Stat(volume); err == nil || !strings.Contains(report.String(), "it cannot create a blank volume") {
 		t.Errorf("the case was not skipped:\n%s", &report)
 	}

@@ -16,9 +16,7 @@ const jobsDir = "../fio"
 
 func TestLoadJobFollowsIncludes(t *testing.T) {
 	j, err := loadJob(jobsDir, writeFlush)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	j = j.lasting(1500 * time.Millisecond)
 	if j.value("bs") != "8k" || j.value("runtime") != "1500ms" || !slices.Contains(j, "group_reporting") {
 		t.Errorf("got %q", j)
@@ -52,9 +50,7 @@ func TestFloorWritesAllFilesAndReadsOne(t *testing.T) {
 		{mixed, 3, "rwmixread", "44"}, // 70 reads beside 3 × 30 writes
 	} {
 		j, err := loadJob(jobsDir, c.job)
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, err)
 		jobs := j.perFile([]string{"a", "b", "c"})
 		if got := jobs[0].value(c.option); len(jobs) != c.files || got != c.value {
 			t.Errorf("%s: %d files and %s=%s, want %d and %s", c.job, len(jobs), c.option, got, c.files, c.value)
@@ -77,9 +73,7 @@ func TestScriptHasASectionPerVolume(t *testing.T) {
 func TestSeedSelectsOffsets(t *testing.T) {
 	testkit.Need(t, "fio")
 	j, err := loadJob(jobsDir, writeDepth1)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	offsets := func(seed int) (offsets []string) {
 		log := filepath.Join(t.TempDir(), "log")
 		l := load{targets: []peer.Target{{Options: []string{"ioengine=null", "write_iolog=" + log}}}, size: gib}

@@ -12,6 +12,7 @@ import (
 	"testing"
 
 	"github.com/gabion-storage/gabion/bench/internal/peer"
+	"github.com/gabion-storage/gabion/internal/testkit"
 )
 
 func withIOPS(values ...float64) *Samples {
@@ -88,26 +89,18 @@ func TestPlotShowsTheLatestSavedRow(t *testing.T) {
 	var paths []string
 	for i, row := range []*Row{flushRow(500), flushRow(3000), {Case: "flush", Job: writeFlush}} { // the last was interrupted
 		paths = append(paths, filepath.Join(dir, fmt.Sprint(i)))
-		if err := (&Report{Results: []*Result{exampleResult(row)}}).save(paths[i]); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, (&Report{Results: []*Result{exampleResult(row)}}).save(paths[i]))
 	}
-	if err := plotSaved(paths, dir, io.Discard); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, plotSaved(paths, dir, io.Discard))
 	svg, err := os.ReadFile(filepath.Join(dir, "3-replicas-direct-xfs-on-tmpfs-flush.svg"))
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	var chart struct {
 		Texts []string `xml:"text"`
 		Rects []struct {
 			Width int `xml:"width,attr"`
 		} `xml:"rect"`
 	}
-	if err := xml.Unmarshal(svg, &chart); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, xml.Unmarshal(svg, &chart))
 	var bars []int
 	for _, rect := range chart.Rects[1:] {
 		bars = append(bars, rect.Width)

@@ -19,14 +19,10 @@ import (
 // newRunner returns a runner with tiny rounds for the first setup of the flags.
 func newRunner(t *testing.T, flags ...string) *runner {
 	c, err := parseFlags(append(strings.Fields("-rounds 1 -length 10ms -idle 0 -size 4194304"), flags...), io.Discard)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	c.ageingRounds = 2
 	jobs, err := loadJobs(jobsDir)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	// On a busy machine, a short round can end before its first request. So rounds count requests.
 	for name, j := range jobs {
 		if j.value("runtime") != "0" {
@@ -39,9 +35,7 @@ func newRunner(t *testing.T, flags ...string) *runner {
 			t.Error(err)
 		}
 	})
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	return &runner{config: c, storage: s, jobs: jobs, result: &Result{Setup: c.setups()[0]}, save: func() error { return nil }}
 }
 
@@ -59,17 +53,13 @@ func oneOfEachCase(c config) (selected []benchCase) {
 func TestEveryCaseRuns(t *testing.T) {
 	testkit.Need(t, "fio", "nbdkit")
 	binary, err := cluster.Binary(t.TempDir())
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	for name, unable := range map[string][]string{"gabion": nil, "floor": {"tcp", "relay"}, "nbdkit": {"relay", "aged", "snapshot-start", "snapshot"}} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			r := newRunner(t, "-binary", binary, "-copies", "2", "-peers", name)
 			contenders, _ := newContenders(r.config, r.result.Setup)
-			if err := r.run(t.Context(), oneOfEachCase(r.config), contenders, io.Discard); err != nil {
-				t.Fatal(err)
-			}
+			testkit.Check(t, r.run(t.Context(), oneOfEachCase(r.config), contenders, io.Discard))
 			for _, row := range r.result.Rows {
 				switch s := row.Peers[name]; {
 				case strings.Contains(s.Skipped, "reflink") && !r.result.Setup.inMemory():
@@ -140,9 +130,7 @@ func TestInterruptKeepsFinishedRounds(t *testing.T) {
 		return (&Report{Results: []*Result{r.result}}).save(path)
 	}
 	selected, _ := selectCases(r.config, r.result.Setup)
-	if err := r.run(ctx, selected, []*contender{{Peer: p, name: "null"}}, io.Discard); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, r.run(ctx, selected, []*contender{{Peer: p, name: "null"}}, io.Discard))
 	var report Report
 	saved, _ := os.ReadFile(path)
 	if err := report.merge(saved); err != nil || len(report.Results[0].Rows[0].rounds("null")) != 1 {

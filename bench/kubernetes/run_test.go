@@ -64,9 +64,7 @@ func TestScriptNamesABadSetting(t *testing.T) {
 
 func TestConfigMapHasEveryJobFile(t *testing.T) {
 	kustomization, err := os.ReadFile("../fio/kustomization.yaml")
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	var listed []string
 	for _, item := range regexp.MustCompile(`(?m)^ +- (\S+)$`).FindAllSubmatch(kustomization, -1) {
 		listed = append(listed, "../fio/"+string(item[1]))

@@ -11,6 +11,7 @@ import (
 	csispec "github.com/container-storage-interface/spec/lib/go/csi"
 
 	"github.com/gabion-storage/gabion/csi/driver"
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -256,9 +257,7 @@ func TestB061Delete(t *testing.T) {
 	if err := del(v.GetVolumeId()); !errors.Is(err, block.ErrInUse) {
 		t.Errorf("published: %v", err)
 	}
-	if err := unpublish(t, c, v.GetVolumeId(), "n1"); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, unpublish(t, c, v.GetVolumeId(), "n1"))
 	for _, id := range []string{v.GetVolumeId(), v.GetVolumeId(), block.NewUUID().String(), "../../etc", strings.Repeat("x", 5000)} {
 		if err := del(id); err != nil {
 			t.Errorf("%.40s: %v", id, err)

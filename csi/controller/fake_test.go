@@ -14,6 +14,7 @@ import (
 	csispec "github.com/container-storage-interface/spec/lib/go/csi"
 	"go.uber.org/goleak"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -311,8 +312,6 @@ func create(t *testing.T, c *Controller, name string, required int64) *csispec.V
 	r, err := c.CreateVolume(t.Context(), &csispec.CreateVolumeRequest{
 		Name: name, CapacityRange: &csispec.CapacityRange{RequiredBytes: required}, VolumeCapabilities: caps(raw(writer)),
 	})
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	return r.GetVolume()
 }

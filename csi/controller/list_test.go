@@ -10,6 +10,7 @@ import (
 	csispec "github.com/container-storage-interface/spec/lib/go/csi"
 
 	"github.com/gabion-storage/gabion/csi/driver"
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -26,9 +27,7 @@ func TestB063List(t *testing.T) {
 	var seen []string
 	for token := ""; ; {
 		r, err := c.ListVolumes(t.Context(), &csispec.ListVolumesRequest{MaxEntries: 10, StartingToken: token})
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, err)
 		for _, e := range r.GetEntries() {
 			seen = append(seen, e.GetVolume().GetVolumeId())
 			if published := len(e.GetStatus().GetPublishedNodeIds()) > 0; published != (e.GetVolume().GetVolumeId() == first.GetVolumeId()) {
@@ -79,9 +78,7 @@ func TestHealth(t *testing.T) {
 		t.Errorf("got %v", list)
 	}
 	listed, err := c.ListVolumes(t.Context(), &csispec.ListVolumesRequest{})
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	for i, e := range listed.GetEntries() {
 		if abnormal, message, ok := driver.Condition(e.GetStatus()); !ok || abnormal != (i%3 == 1) || abnormal && message != "A. B. C." {
 			t.Errorf("v%d: %v, %q, %v", i, abnormal, message, ok)

@@ -10,6 +10,7 @@ import (
 	csispec "github.com/container-storage-interface/spec/lib/go/csi"
 
 	"github.com/gabion-storage/gabion/csi/driver"
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -50,9 +51,7 @@ func TestB066EveryModeEverywhere(t *testing.T) {
 				v := create(t, c, "other", gib)
 				_, created := c.CreateVolume(t.Context(), &csispec.CreateVolumeRequest{Name: "v", VolumeCapabilities: caps(vc)})
 				validated, err := c.ValidateVolumeCapabilities(t.Context(), &csispec.ValidateVolumeCapabilitiesRequest{VolumeId: v.GetVolumeId(), VolumeCapabilities: caps(vc)})
-				if err != nil {
-					t.Fatal(err)
-				}
+				testkit.Check(t, err)
 				_, published := publish(t, c, v.GetVolumeId(), "n1", vc, readOnly)
 				if (created == nil) != want || (validated.GetConfirmed() != nil) != want || (published == nil) != want {
 					t.Errorf("%s: create %v, validate %v, publish %v", name, created, validated, published)
@@ -78,9 +77,7 @@ func TestPublishAgain(t *testing.T) {
 	c := New(newCluster())
 	v := create(t, c, "v", gib)
 	first, err := publish(t, c, v.GetVolumeId(), "n1", raw(writer), false)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	if again, err := publish(t, c, v.GetVolumeId(), "n1", raw(writer), false); err != nil || again != first {
 		t.Errorf("%s, %v", again, err)
 	}
@@ -90,9 +87,7 @@ func TestPublishAgain(t *testing.T) {
 	if _, err := publish(t, c, v.GetVolumeId(), "n2", raw(writer), false); !errors.Is(err, block.ErrInUse) || !strings.Contains(err.Error(), "n1") {
 		t.Errorf("another node: %v", err)
 	}
-	if err := unpublish(t, c, v.GetVolumeId(), "n1"); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, unpublish(t, c, v.GetVolumeId(), "n1"))
 	if other, err := publish(t, c, v.GetVolumeId(), "n2", raw(writer), true); err != nil || other == first {
 		t.Errorf("%s, %v", other, err)
 	}
@@ -153,9 +148,7 @@ func TestB060AllNodes(t *testing.T) {
 	}
 	get := func() []string {
 		r, err := c.ControllerGetVolume(t.Context(), &csispec.ControllerGetVolumeRequest{VolumeId: v.GetVolumeId()})
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, err)
 		return r.GetStatus().GetPublishedNodeIds()
 	}
 	if got := get(); !slices.Equal(got, []string{"n1", "n2"}) {

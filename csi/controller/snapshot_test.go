@@ -13,6 +13,7 @@ import (
 	csispec "github.com/container-storage-interface/spec/lib/go/csi"
 
 	"github.com/gabion-storage/gabion/csi/driver"
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -24,9 +25,7 @@ func takeSnapshot(ctx context.Context, c *Controller, name, source string) (*csi
 func mustSnapshot(t *testing.T, c *Controller, name, source string) *csispec.Snapshot {
 	t.Helper()
 	s, err := takeSnapshot(t.Context(), c, name, source)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	return s
 }
 
@@ -177,9 +176,7 @@ func TestCopyKeepsPolicy(t *testing.T) {
 		Name: "v", VolumeCapabilities: caps(mounted("xfs", writer)), Parameters: map[string]string{"replicas": "2", "access": "rack"},
 		AccessibilityRequirements: topology([]string{"r2"}, nil),
 	})
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	of := ofVolume(r.GetVolume().GetVolumeId())
 	for _, x := range []struct {
 		parameters map[string]string

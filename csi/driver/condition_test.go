@@ -5,6 +5,8 @@ import (
 
 	csispec "github.com/container-storage-interface/spec/lib/go/csi"
 	"google.golang.org/protobuf/proto"
+
+	"github.com/gabion-storage/gabion/internal/testkit"
 )
 
 // The encoding matches that of the removed message, and survives a round trip.
@@ -15,16 +17,12 @@ func TestCondition(t *testing.T) {
 	}
 	SetCondition(in, true, "A.")
 	wire, err := proto.Marshal(in)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	if want := "\x0a\x02n1\x12\x06\x08\x01\x12\x02A."; string(wire) != want {
 		t.Errorf("%q, not %q", wire, want)
 	}
 	out := &csispec.ListVolumesResponse_VolumeStatus{}
-	if err := proto.Unmarshal(wire, out); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, proto.Unmarshal(wire, out))
 	if abnormal, message, ok := Condition(out); !abnormal || message != "A." || !ok || out.GetPublishedNodeIds()[0] != "n1" {
 		t.Errorf("%v %q %v", abnormal, message, ok)
 	}

@@ -20,6 +20,7 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/status"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -86,9 +87,7 @@ func serve(t *testing.T, level slog.Level, c Config) *endpoint {
 	t.Helper()
 	path := filepath.Join(t.TempDir(), "csi.sock")
 	l, err := net.Listen("unix", path)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	e := &endpoint{log: &logbook{}, served: make(chan error, 1)}
 	c.Log = slog.New(slog.NewTextHandler(e.log, &slog.HandlerOptions{Level: level}))
 	e.server = New(c)

@@ -14,6 +14,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -21,9 +22,7 @@ import (
 // added there fails here until it has a row.
 func TestEverySentinelHasARow(t *testing.T) {
 	f, err := parser.ParseFile(token.NewFileSet(), "../../server/block/errors.go", nil, 0)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	texts := map[string]bool{}
 	for _, row := range table {
 		texts[row.sentinel.Error()] = true

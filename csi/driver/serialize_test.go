@@ -16,6 +16,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -25,9 +26,7 @@ func TestTurns(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		turns := newTurns()
 		done, err := turns.take(t.Context(), "v")
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, err)
 		other, err := turns.take(t.Context(), "w")
 		if err != nil {
 			t.Fatalf("another key: %v", err)
@@ -59,9 +58,7 @@ func TestTurnsAreBounded(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		turns := newTurns()
 		done, err := turns.take(t.Context(), "v")
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, err)
 		var wait sync.WaitGroup
 		for range maxInLine - 1 {
 			wait.Go(func() {

@@ -13,6 +13,7 @@ import (
 
 	"github.com/gabion-storage/gabion/csi/kube"
 	"github.com/gabion-storage/gabion/csi/kube/kubetest"
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -110,9 +111,7 @@ func (c *cluster) look(all ...*Fencer) {
 	c.t.Helper()
 	for _, f := range all {
 		nodes, err := f.API.Nodes(c.t.Context())
-		if err != nil {
-			c.t.Fatal(err)
-		}
+		testkit.Check(c.t, err)
 		f.look(c.t.Context(), nodes)
 	}
 }

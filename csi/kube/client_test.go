@@ -15,6 +15,7 @@ import (
 
 	"github.com/gabion-storage/gabion/csi/kube"
 	"github.com/gabion-storage/gabion/csi/kube/kubetest"
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -56,17 +57,13 @@ func TestServiceAccount(t *testing.T) {
 	defer server.Close()
 	dir := t.TempDir()
 	write := func(name, text string) {
-		if err := os.WriteFile(filepath.Join(dir, name), []byte(text), 0o600); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, os.WriteFile(filepath.Join(dir, name), []byte(text), 0o600))
 	}
 	write("ca.crt", string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: server.Certificate().Raw})))
 	write("token", secret+"\n")
 	host, port, _ := strings.Cut(strings.TrimPrefix(server.URL, "https://"), ":")
 	c, err := kube.InPod(dir, host, port)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	defer c.Close()
 	ask := func(ctx context.Context) error { _, err := c.Node(ctx, "n1"); return err }
 	if err := ask(t.Context()); err != nil {
@@ -110,15 +107,11 @@ func TestDeadConnection(t *testing.T) {
 	for name, text := range map[string][]byte{
 		"ca.crt": pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: server.Certificate().Raw}), "token": []byte("t"),
 	} {
-		if err := os.WriteFile(filepath.Join(dir, name), text, 0o600); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, os.WriteFile(filepath.Join(dir, name), text, 0o600))
 	}
 	host, port, _ := strings.Cut(strings.TrimPrefix(server.URL, "https://"), ":")
 	c, err := kube.InPod(dir, host, port)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	defer c.Close()
 	brief, cancel := context.WithTimeout(t.Context(), 200*time.Millisecond)
 	defer cancel()
@@ -146,9 +139,7 @@ func TestKubeconfigErrors(t *testing.T) {
 		"no URL": {"current-context: c\ncontexts: [{name: c, context: {cluster: c, user: u}}]\nclusters: [{name: c, cluster: {server: 'h:1'}}]\n", "such as https://", block.ErrInvalid},
 	} {
 		path := filepath.Join(t.TempDir(), "kubeconfig")
-		if err := os.WriteFile(path, []byte(c.text), 0o600); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, os.WriteFile(path, []byte(c.text), 0o600))
 		_, err := kube.Connect(path)
 		if !errors.Is(err, c.is) || !strings.Contains(err.Error(), c.says) || strings.Contains(err.Error(), secret) {
 			t.Errorf("%s: %v", name, err)

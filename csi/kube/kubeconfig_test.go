@@ -11,6 +11,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -124,9 +125,7 @@ func TestKubeconfigSize(t *testing.T) {
 		t.Error(err)
 	}
 	path := filepath.Join(t.TempDir(), "kubeconfig")
-	if err := errors.Join(os.WriteFile(path, nil, 0o600), os.Truncate(path, maxFile+1)); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, errors.Join(os.WriteFile(path, nil, 0o600), os.Truncate(path, maxFile+1)))
 	if _, err := Connect(path); !strings.Contains(fmt.Sprint(err), "larger than 16 MiB") {
 		t.Error(err)
 	}

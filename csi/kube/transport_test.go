@@ -11,6 +11,7 @@ import (
 	"sync/atomic"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -36,9 +37,7 @@ func TestDeadIdleConnections(t *testing.T) {
 	}))
 	defer server.Close()
 	c, err := access{server: server.URL}.client()
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	defer c.Close()
 	for range kept {
 		calls.Go(func() {
@@ -62,13 +61,9 @@ func TestDeadIdleConnections(t *testing.T) {
 func TestProxyOnlyWithKubeconfig(t *testing.T) {
 	dir := t.TempDir()
 	config := filepath.Join(dir, "kubeconfig")
-	if err := errors.Join(os.WriteFile(config, []byte(sample), 0o600), os.WriteFile(filepath.Join(dir, "ca.crt"), nil, 0o600)); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, errors.Join(os.WriteFile(config, []byte(sample), 0o600), os.WriteFile(filepath.Join(dir, "ca.crt"), nil, 0o600)))
 	usesProxy := func(c *Client, err error) bool {
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, err)
 		return c.http.Transport.(*http.Transport).Proxy != nil
 	}
 	if usesProxy(inPod(dir, "127.0.0.1", "6443")) {

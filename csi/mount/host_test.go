@@ -47,9 +47,7 @@ func refused(t *testing.T, err, sentinel error, words ...string) {
 func dir(t *testing.T, name string) string {
 	t.Helper()
 	p, err := filepath.EvalSymlinks(t.TempDir())
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	p = filepath.Join(p, name)
 	testkit.Check(t, os.Mkdir(p, 0o755))
 	return p

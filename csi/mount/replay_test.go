@@ -9,6 +9,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/gabion-storage/gabion/csi/mount/mounttest"
+	"github.com/gabion-storage/gabion/internal/testkit"
 )
 
 // The store of a replay layer holds decrypted blocks, so it is on ramfs, which is never swapped.
@@ -16,9 +17,7 @@ func TestStoreIsOnRamfs(t *testing.T) {
 	mounttest.Need(t)
 	check := func(err error) {
 		t.Helper()
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, err)
 	}
 	memory, err := openMemory("file")
 	check(err)

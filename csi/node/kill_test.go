@@ -15,6 +15,7 @@ import (
 	"github.com/gabion-storage/gabion/csi/driver"
 	"github.com/gabion-storage/gabion/csi/node"
 	"github.com/gabion-storage/gabion/csi/node/nodetest"
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -335,8 +336,6 @@ func agrees(t *testing.T, r *rig, s spec, last string, err error) {
 			t.Fatalf("publish: %v, %d mounts", err, staged)
 		}
 	case "unpublish":
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, err)
 	}
 }

@@ -18,6 +18,7 @@ import (
 	"github.com/gabion-storage/gabion/csi/mount/mounttest"
 	"github.com/gabion-storage/gabion/csi/node"
 	"github.com/gabion-storage/gabion/csi/node/nodetest"
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -39,9 +40,7 @@ func (h *loops) add(size int64) block.VolumeID {
 	h.t.Helper()
 	id := block.VolumeID{UUID: block.NewUUID()}
 	f, err := os.Create(h.file(id))
-	if err := errors.Join(err, f.Truncate(size), f.Close()); err != nil {
-		h.t.Fatal(err)
-	}
+	testkit.Check(h.t, errors.Join(err, f.Truncate(size), f.Close()))
 	h.volumes[id] = node.Volume{Attachment: block.AttachmentID{UUID: block.NewUUID()}, Size: size}
 	return id
 }
@@ -51,9 +50,7 @@ func (h *loops) copy(of block.VolumeID, size int64) block.VolumeID {
 	h.t.Helper()
 	id := h.add(size)
 	mounttest.Sh(h.t, "cp", "--sparse=always", h.file(of), h.file(id))
-	if err := os.Truncate(h.file(id), size); err != nil {
-		h.t.Fatal(err)
-	}
+	testkit.Check(h.t, os.Truncate(h.file(id), size))
 	v := h.volumes[id]
 	v.Format = h.volumes[of].Format
 	h.volumes[id] = v
@@ -163,9 +160,7 @@ func newRealRig(t *testing.T, tools ...string) (*rig, *loops) {
 	t.Helper()
 	mounttest.Need(t, tools...)
 	dir, err := filepath.EvalSymlinks(t.TempDir())
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	h := &loops{t: t, l: mount.NewLinux(), dir: dir, volumes: map[block.VolumeID]node.Volume{}, devices: map[block.VolumeID]node.Device{}}
 	r := &rig{t: t, dir: dir, state: filepath.Join(dir, "state"), log: &lockedBuffer{}, vols: nodetest.NewVolumes(nodetest.NewHost())}
 	r.startReal(h, nil)

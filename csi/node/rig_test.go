@@ -20,6 +20,7 @@ import (
 	"github.com/gabion-storage/gabion/csi/mount/mounttest"
 	"github.com/gabion-storage/gabion/csi/node"
 	"github.com/gabion-storage/gabion/csi/node/nodetest"
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -54,9 +55,7 @@ func newRig(t *testing.T) *rig {
 	t.Helper()
 	h := nodetest.NewHost()
 	dir, err := filepath.EvalSymlinks(memoryDir(t))
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	r := &rig{t: t, host: h, vols: nodetest.NewVolumes(h), dir: dir, state: filepath.Join(dir, "state"), log: &lockedBuffer{}}
 	r.start(nil)
 	t.Cleanup(func() {
@@ -134,9 +133,7 @@ const (
 func (r *rig) use(id block.VolumeID) spec {
 	r.t.Helper()
 	s := spec{id: id, mode: rwo, staging: filepath.Join(r.dir, id.String(), "globalmount")}
-	if err := os.MkdirAll(s.staging, 0o750); err != nil {
-		r.t.Fatal(err)
-	}
+	testkit.Check(r.t, os.MkdirAll(s.staging, 0o750))
 	return s
 }
 
@@ -196,9 +193,7 @@ func (r *rig) expand(s spec, required int64, path, staging string) (int64, error
 
 func (r *rig) must(err error) {
 	r.t.Helper()
-	if err != nil {
-		r.t.Fatal(err)
-	}
+	testkit.Check(r.t, err)
 }
 
 // refused checks an error's sentinel and what it names.

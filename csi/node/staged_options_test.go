@@ -6,6 +6,7 @@ import (
 	"path/filepath"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -14,9 +15,7 @@ func TestForgetRemovesWhatACrashLeft(t *testing.T) {
 	s := &Service{cfg: Config{StateDir: dir, Log: slog.New(slog.DiscardHandler)}}
 	id, other := block.VolumeID{UUID: block.NewUUID()}, block.VolumeID{UUID: block.NewUUID()}
 	for _, name := range []string{"." + id.String() + ".json.123", id.String() + ".json.new"} {
-		if err := os.WriteFile(filepath.Join(dir, name), nil, 0o600); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, os.WriteFile(filepath.Join(dir, name), nil, 0o600))
 	}
 	s.saveOptions(id, "/staging", nil)
 	s.saveOptions(other, "/staging", nil)

@@ -11,6 +11,7 @@ import (
 	"testing"
 
 	"github.com/gabion-storage/gabion/internal/process"
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -125,9 +126,7 @@ func TestListenAcceptsOnlyLoopback(t *testing.T) {
 		}
 	}
 	l, err := Listen(Access{Address: "localhost:0"})
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	defer l.Close()
 	if at := l.Addr().(*net.TCPAddr); !at.IP.IsLoopback() || at.Port == 0 {
 		t.Errorf("listening on %v", at)

@@ -11,6 +11,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/nbd/client"
 	"github.com/gabion-storage/gabion/nbd/wire"
 	"github.com/gabion-storage/gabion/server/block"
@@ -35,13 +36,9 @@ type fake struct {
 func (f fake) serve(t *testing.T) client.Target {
 	t.Helper()
 	dir, err := os.MkdirTemp("", "nbd")
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	ln, err := net.Listen("unix", filepath.Join(dir, "s"))
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	done := make(chan struct{})
 	go func() {
 		defer close(done)
@@ -241,9 +238,7 @@ func TestB170HostileReplies(t *testing.T) {
 				_, _ = nc.Write(c.answer(asked(t, nc)))
 			}}
 			cl, err := client.Dial(context.Background(), f.serve(t), client.Config{Timeout: 500 * time.Millisecond, Simple: !c.structured})
-			if err != nil {
-				t.Fatal(err)
-			}
+			testkit.Check(t, err)
 			if _, err := cl.ReadAt(make([]byte, 4096), 8192); !c.is(err) {
 				t.Errorf("ReadAt: %v", err)
 			}
@@ -259,9 +254,7 @@ func TestB170DuplicateReply(t *testing.T) {
 		_, _ = nc.Write(append(simple(0, r.Cookie, 4096), simple(0, r.Cookie, 4096)...))
 	}}
 	cl, err := client.Dial(context.Background(), f.serve(t), client.Config{Simple: true})
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	defer cl.Abort()
 	p := make([]byte, 4096)
 	if _, err := cl.ReadAt(p, 0); err != nil {
@@ -284,9 +277,7 @@ func TestTimeoutIsOfOneReply(t *testing.T) {
 		}
 	}}
 	cl, err := client.Dial(context.Background(), f.serve(t), client.Config{Simple: true, Timeout: time.Second})
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	defer cl.Abort()
 	done := make(chan *client.Call, calls)
 	for range calls {
@@ -308,9 +299,7 @@ func TestB170LateDuplicate(t *testing.T) {
 		_, _ = nc.Write(simple(0, r.Cookie, 4096))
 	}}
 	cl, err := client.Dial(context.Background(), f.serve(t), client.Config{Simple: true})
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	defer cl.Abort()
 	p := make([]byte, 4096)
 	if _, err := cl.ReadAt(p, 0); err != nil {
@@ -345,9 +334,7 @@ func TestB170HostileStatus(t *testing.T) {
 			_, _ = nc.Write(chunk(1, 5, asked(t, nc).Cookie, c.body))
 		}}
 		cl, err := client.Dial(context.Background(), f.serve(t), client.Config{})
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, err)
 		got, err := cl.BlockStatus(0, 4096)
 		if c.ok != (err == nil) || !c.ok && !errors.Is(err, client.ErrProtocol) {
 			t.Errorf("%s: %v, %v", c.name, got, err)

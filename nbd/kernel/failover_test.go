@@ -421,9 +421,7 @@ func TestRecordChanges(t *testing.T) {
 				unmount := r.f.Mount(d.Index, "/mnt")
 				time.Sleep(10 * time.Second)
 				for _, name := range r.records() {
-					if err := change(filepath.Join(r.dir, name)); err != nil {
-						t.Fatal(err)
-					}
+					testkit.Check(t, change(filepath.Join(r.dir, name)))
 				}
 				r.keeps(m, v, d)
 				unmount()
@@ -444,9 +442,7 @@ func TestStateGoes(t *testing.T) {
 		d := r.attach(m, v)
 		l := r.load(d.Index)
 		time.Sleep(time.Second) // until no operation on the device is pending
-		if err := os.RemoveAll(r.dir); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, os.RemoveAll(r.dir))
 		r.one.Kill()
 		r.one.Serve()
 		time.Sleep(10 * time.Second)
@@ -594,9 +590,7 @@ func TestResizeKilled(t *testing.T) {
 			t.Fatal(err)
 		}
 		_ = m.Close()
-		if err := r.f.Reconfigure(d.Index, v.Backend(), kernel.Change{DeadTimeout: 10 * time.Second}); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, r.f.Reconfigure(d.Index, v.Backend(), kernel.Change{DeadTimeout: 10 * time.Second}))
 		m, stop := r.run()
 		defer stop()
 		time.Sleep(5 * time.Second)
@@ -686,9 +680,7 @@ func TestUndoThatFails(t *testing.T) {
 		v, other := r.volume(), r.volume(r.two)
 		r.attachment(other, another)
 		r.attach(m, other)
-		if err := r.faults.Arm(fault.Rule{Point: "kernel.connected", Match: v.Volume.String(), Hold: true, Count: 1}); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, r.faults.Arm(fault.Rule{Point: "kernel.connected", Match: v.Volume.String(), Hold: true, Count: 1}))
 		attached := make(chan error, 1)
 		go func() {
 			_, err := m.Attach(context.Background(), v.Volume, false)

@@ -11,6 +11,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/nbd/kernel"
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -191,9 +192,7 @@ func TestDamagedRecord(t *testing.T) {
 			if fi, err := os.Stat(path); err != nil || fi.Mode().Perm() != 0o600 {
 				t.Errorf("%v, %v", fi.Mode(), err)
 			}
-			if err := os.WriteFile(path, []byte(`{"version": 1, "connections": `), 0o600); err != nil {
-				t.Fatal(err)
-			}
+			testkit.Check(t, os.WriteFile(path, []byte(`{"version": 1, "connections": `), 0o600))
 		}
 		m, stop = r.run()
 		defer stop()
@@ -213,9 +212,7 @@ func TestNothingGrows(t *testing.T) {
 		count := func() (goroutines, files int) {
 			time.Sleep(time.Second)
 			fds, err := os.ReadDir("/proc/self/fd")
-			if err != nil {
-				t.Fatal(err)
-			}
+			testkit.Check(t, err)
 			return runtime.NumGoroutine(), len(fds)
 		}
 		cycle := func() {
@@ -223,9 +220,7 @@ func TestNothingGrows(t *testing.T) {
 			d := r.attach(m, v)
 			r.one.Kill()
 			r.one.Serve()
-			if err := <-r.f.Start(d.Index); err != nil {
-				t.Fatal(err)
-			}
+			testkit.Check(t, <-r.f.Start(d.Index))
 			r.detach(m, v)
 			r.md.Remove(v.Volume)
 		}

@@ -24,9 +24,7 @@ var points = map[string][]string{
 // that moment. Its descriptors stay open, which does not affect the next process.
 func (r *rig) killAt(point string, step func(m *kernel.Manager)) {
 	r.t.Helper()
-	if err := r.faults.Arm(fault.Rule{Point: point, Hold: true, Count: 1}); err != nil {
-		r.t.Fatal(err)
-	}
+	testkit.Check(r.t, r.faults.Arm(fault.Rule{Point: point, Hold: true, Count: 1}))
 	m := r.manager()
 	go step(m)
 	testkit.Eventually(r.t, 10*time.Second, "being at "+point, func() bool { return r.faults.Hits(point) > 0 })

@@ -14,6 +14,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/mdlayher/netlink"
 )
@@ -84,12 +85,8 @@ func TestPlaces(t *testing.T) {
 		"nbd10/dev": "43:320\n", "nbd10/size": "0\n", "sda/dev": "8:0\n", "nbd02/dev": "43:1\n", "nbd3/size": "0\n",
 	} {
 		path := filepath.Join(root, "block", name)
-		if err := os.MkdirAll(filepath.Dir(path), 0o700); err != nil {
-			t.Fatal(err)
-		}
-		if err := os.WriteFile(path, []byte(content), 0o600); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, os.MkdirAll(filepath.Dir(path), 0o700))
+		testkit.Check(t, os.WriteFile(path, []byte(content), 0o600))
 	}
 	l := &Linux{sys: root, proc: "/proc"}
 	used := Place{Index: 2, Backend: "gabion/x", Configured: true}
@@ -129,12 +126,8 @@ func TestNodeCannotBeRead(t *testing.T) {
 	for _, file := range []string{"dev", "backend", "size", "queue/logical_block_size", "ro", "mq", "pid"} {
 		root := t.TempDir()
 		dir := filepath.Join(root, "block/nbd0")
-		if err := os.MkdirAll(filepath.Join(dir, "queue"), 0o700); err != nil {
-			t.Fatal(err)
-		}
-		if err := os.WriteFile(filepath.Join(dir, "dev"), []byte("43:0\n"), 0o600); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, os.MkdirAll(filepath.Join(dir, "queue"), 0o700))
+		testkit.Check(t, os.WriteFile(filepath.Join(dir, "dev"), []byte("43:0\n"), 0o600))
 		l := &Linux{sys: root, proc: "/proc"}
 		if _, err := l.Node(0); err != nil {
 			t.Fatal(err)
@@ -159,9 +152,7 @@ func TestNodeCannotBeRead(t *testing.T) {
 // A process that has a device open is found without opening or waiting for anything.
 func TestOpeners(t *testing.T) {
 	f, err := os.Open("/dev/null")
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	defer f.Close()
 	if opens(filepath.Join("/proc/self/fd", itoa(int(f.Fd()))), Node{Major: 1, Minor: 3}) {
 		t.Error("a character device is no disk")
@@ -175,30 +166,22 @@ func TestOpeners(t *testing.T) {
 func TestB043ClaimWritesBack(t *testing.T) {
 	dir := t.TempDir()
 	disk := filepath.Join(dir, "disk")
-	if err := os.WriteFile(disk, make([]byte, 1<<20), 0o600); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, os.WriteFile(disk, make([]byte, 1<<20), 0o600))
 	out, err := exec.Command("losetup", "--find", "--show", disk).Output()
 	if err != nil {
 		t.Skipf("this machine lets nobody make loop devices: %v", err)
 	}
 	device := strings.TrimSpace(string(out))
 	defer func() { _ = exec.Command("losetup", "--detach", device).Run() }()
-	if err := os.Symlink(device, filepath.Join(dir, "nbd0")); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, os.Symlink(device, filepath.Join(dir, "nbd0")))
 	user, err := os.OpenFile(device, os.O_WRONLY, 0)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	defer user.Close()
 	if _, err := user.WriteString("dirty"); err != nil {
 		t.Fatal(err)
 	}
 	release, err := (&Linux{dev: dir}).Claim(t.Context(), 0)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	defer release()
 	if got, err := os.ReadFile(disk); err != nil || !strings.HasPrefix(string(got), "dirty") {
 		t.Errorf("the disk has %q, %v", got[:5], err)
@@ -212,9 +195,7 @@ func TestEventIndex(t *testing.T) {
 	e.Uint64(attrSize, 7)
 	e.Uint32(attrIndex, 12)
 	data, err := e.Encode()
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	for _, c := range []struct {
 		data []byte
 		want int
@@ -264,19 +245,13 @@ func TestSocketIsFoundAndEnded(t *testing.T) {
 		}
 		defer ln.Close()
 		conn, err := new(net.Dialer).DialContext(context.Background(), "tcp", ln.Addr().String())
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, err)
 		s := &tcpSocket{TCPConn: conn.(*net.TCPConn)}
 		defer s.Close()
 		peer, err := ln.Accept()
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, err)
 		defer peer.Close()
-		if err := s.configure(); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, s.configure())
 		if _, err := peer.Write(make([]byte, 100)); err != nil {
 			t.Fatal(err)
 		}

@@ -11,6 +11,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 	"golang.org/x/sys/unix"
 )
@@ -49,16 +50,12 @@ func TestQueueDrainsInTimeAndReachesTheLimits(t *testing.T) {
 func queueInSysfs(t *testing.T, scheduler string) (*Linux, *sysDir) {
 	l := &Linux{sys: t.TempDir()}
 	d := l.device(0)
-	if err := os.MkdirAll(filepath.Join(d.path, "queue"), 0o700); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, os.MkdirAll(filepath.Join(d.path, "queue"), 0o700))
 	for name, content := range map[string]string{
 		"dev": "43:0", "backend": "gabion/x", "queue/scheduler": scheduler, blockSizeAttribute: "512",
 		"queue/nr_requests": "9", "queue/max_sectors_kb": "8", "queue/max_hw_sectors_kb": "32768",
 	} {
-		if err := os.WriteFile(filepath.Join(d.path, name), []byte(content+"\n"), 0o600); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, os.WriteFile(filepath.Join(d.path, name), []byte(content+"\n"), 0o600))
 	}
 	return l, d
 }
@@ -85,14 +82,10 @@ func TestSetQueue(t *testing.T) {
 func TestNodeSkipsAQueueThatIsBeingChanged(t *testing.T) {
 	l, d := queueInSysfs(t, "[none]")
 	lock, err := os.Open(filepath.Join(d.path, blockSizeAttribute))
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	defer lock.Close()
 	for how, want := range map[int]int64{unix.LOCK_EX: 0, unix.LOCK_UN: 512} {
-		if err := unix.Flock(int(lock.Fd()), how); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, unix.Flock(int(lock.Fd()), how))
 		if n, err := l.Node(0); err != nil || n.BlockSize != want {
 			t.Errorf("block size %d, want %d: %v", n.BlockSize, want, err)
 		}
@@ -102,9 +95,7 @@ func TestNodeSkipsAQueueThatIsBeingChanged(t *testing.T) {
 // flockWaiter returns the process that waits for a lock on f.
 func flockWaiter(t *testing.T, f *os.File) int {
 	var stat unix.Stat_t
-	if err := unix.Fstat(int(f.Fd()), &stat); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, unix.Fstat(int(f.Fd()), &stat))
 	for end := time.Now().Add(time.Minute); time.Now().Before(end); time.Sleep(5 * time.Millisecond) {
 		locks, _ := os.ReadFile("/proc/locks")
 		for line := range strings.Lines(string(locks)) { // 1: -> FLOCK ADVISORY WRITE pid major:minor:inode 0 EOF
@@ -122,18 +113,12 @@ func TestQueueChangeHoldsNothingOfItsCaller(t *testing.T) {
 	l, d := queueInSysfs(t, "[none]")
 	volumeLock := filepath.Join(t.TempDir(), "lock")
 	unlock, err := lockByte(context.Background(), volumeLock, block.VolumeID{})
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	defer unlock()
 	lock, err := os.Open(filepath.Join(d.path, blockSizeAttribute))
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	defer lock.Close()
-	if err := unix.Flock(int(lock.Fd()), unix.LOCK_SH); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, unix.Flock(int(lock.Fd()), unix.LOCK_SH))
 	done := make(chan error, 1)
 	go func() { done <- l.SetQueue(0, "gabion/x", Queue{4, 64}) }()
 	pid := flockWaiter(t, lock)
@@ -149,9 +134,7 @@ func TestQueueChangeHoldsNothingOfItsCaller(t *testing.T) {
 			t.Error("the child holds the volume's lock")
 		}
 	}
-	if err := unix.Kill(pid, unix.SIGKILL); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, unix.Kill(pid, unix.SIGKILL))
 	if err := <-done; !errors.Is(err, block.ErrUnavailable) {
 		t.Errorf("after the child was killed: %v", err)
 	}

@@ -53,18 +53,14 @@ func (q *queues) await(t *testing.T, v *kerneltest.Volume, within time.Duration,
 func (r *rig) limit(v *kerneltest.Volume, l block.Limits) {
 	r.t.Helper()
 	a, err := r.md.Attachment(context.Background(), v.Volume)
-	if err != nil {
-		r.t.Fatal(err)
-	}
+	testkit.Check(r.t, err)
 	a.Limits = l
 	r.md.Set(v.Volume, a)
 }
 
 func (r *rig) loseState() {
 	r.t.Helper()
-	if err := os.Remove(filepath.Join(r.dir, r.records()[0])); err != nil {
-		r.t.Fatal(err)
-	}
+	testkit.Check(r.t, os.Remove(filepath.Join(r.dir, r.records()[0])))
 }
 
 var (

@@ -15,6 +15,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/nbd/kernel"
 	"github.com/gabion-storage/gabion/nbd/kernel/kerneltest"
 	"github.com/gabion-storage/gabion/server/block"
@@ -80,9 +81,7 @@ func (r *rig) manager(change ...func(*kernel.Config)) *kernel.Manager {
 		c(&cfg)
 	}
 	m, err := kernel.New(cfg)
-	if err != nil {
-		r.t.Fatal(err)
-	}
+	testkit.Check(r.t, err)
 	return m
 }
 
@@ -130,17 +129,13 @@ func (r *rig) attachment(v *kerneltest.Volume, addresses ...string) {
 func (r *rig) attach(m *kernel.Manager, v *kerneltest.Volume) kernel.Device {
 	r.t.Helper()
 	d, err := m.Attach(context.Background(), v.Volume, false)
-	if err != nil {
-		r.t.Fatal(err)
-	}
+	testkit.Check(r.t, err)
 	return d
 }
 
 func (r *rig) detach(m *kernel.Manager, v *kerneltest.Volume) {
 	r.t.Helper()
-	if err := m.Detach(context.Background(), v.Volume); err != nil {
-		r.t.Fatal(err)
-	}
+	testkit.Check(r.t, m.Detach(context.Background(), v.Volume))
 }
 
 // noResidue checks that no device, connection and record is left.
@@ -180,9 +175,7 @@ func (r *rig) fork() {
 		if err == nil {
 			err = os.WriteFile(filepath.Join(dir, name), p, 0o600)
 		}
-		if err != nil {
-			r.t.Fatal(err)
-		}
+		testkit.Check(r.t, err)
 	}
 	r.dir = dir
 }

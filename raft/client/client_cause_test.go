@@ -18,6 +18,7 @@ import (
 	"google.golang.org/grpc/test/bufconn"
 
 	"github.com/gabion-storage/gabion/internal/base/wait"
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/internal/channel"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
@@ -29,9 +30,7 @@ func TestProxyIsIgnored(t *testing.T) {
 	const target = "GABION_TEST_METADATA"
 	if address := os.Getenv(target); address != "" {
 		conn, err := grpc.NewClient("passthrough:///"+address, DialOptions()...)
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, err)
 		defer func() { _ = conn.Close() }()
 		for _, c := range []metapb.MetadataClient{metapb.NewMetadataClient(conn), dial(t, address)} {
 			if _, err := c.ReadMap(t.Context(), &metapb.ReadMapRequest{}); err != nil {
@@ -69,9 +68,7 @@ func dialInMemory(t *testing.T, s *script, addresses string, before func(ctx con
 		}
 		return l.DialContext(ctx)
 	}))
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	t.Cleanup(func() { _ = api.Close() })
 	return api, server
 }

@@ -13,6 +13,7 @@ import (
 	"go.uber.org/goleak"
 	"google.golang.org/grpc"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -81,9 +82,7 @@ func (s *script) Detach(ctx context.Context, in *metapb.DetachRequest) (*metapb.
 func serve(t *testing.T, s *script) string {
 	t.Helper()
 	l, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	server := grpc.NewServer(grpc.WaitForHandlers(true))
 	metapb.RegisterMetadataServer(server, s)
 	done := make(chan error, 1)
@@ -101,9 +100,7 @@ func serve(t *testing.T, s *script) string {
 func dead(t *testing.T) string {
 	t.Helper()
 	l, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	defer func() { _ = l.Close() }()
 	return l.Addr().String()
 }
@@ -111,9 +108,7 @@ func dead(t *testing.T) string {
 func dial(t *testing.T, addresses ...string) *Client {
 	t.Helper()
 	c, err := Dial(addresses)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	t.Cleanup(func() { _ = c.Close() })
 	return c
 }
@@ -122,9 +117,7 @@ func dial(t *testing.T, addresses ...string) *Client {
 func connected(t *testing.T, address string) *Client {
 	t.Helper()
 	c := dial(t, address)
-	if err := c.list.servers[0].ready(t.Context()); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, c.list.servers[0].ready(t.Context()))
 	return c
 }
 
@@ -233,9 +226,7 @@ func TestPassesOverDeadServers(t *testing.T) {
 		}
 	}
 	stream, err := c.Watch(t.Context(), &metapb.WatchRequest{})
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	if _, err := stream.Recv(); !errors.Is(err, block.ErrUnsupported) {
 		t.Errorf("got %v", err)
 	}

@@ -6,7 +6,11 @@
 
 package consensus
 
-import "testing"
+import (
+	"testing"
+
+	"github.com/gabion-storage/gabion/internal/testkit"
+)
 
 // B129: all members change address at once. They find each other by exchanging addresses, which are
 // then committed to the log.
@@ -40,9 +44,7 @@ func TestB129AllAddressesChanged(t *testing.T) {
 	}
 	leader := c.leader()
 	for name, config := range c.configs { // as each does that registers
-		if err := leader.Admit(t.Context(), name, config.Listen); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, leader.Admit(t.Context(), name, config.Listen))
 	}
 	if got := c.converged(); got["a"] != "2" {
 		t.Errorf("%v", got)

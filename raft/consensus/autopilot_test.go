@@ -12,6 +12,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -192,9 +193,7 @@ func TestServersJoin(t *testing.T) {
 	f.stop(name)
 	config := f.configs[name]
 	for _, dir := range []string{"log", "snapshots"} {
-		if err := os.RemoveAll(filepath.Join(config.Dir, dir)); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, os.RemoveAll(filepath.Join(config.Dir, dir)))
 	}
 	config.Machine = newList()
 	if _, err := Open(config); !errors.Is(err, block.ErrCorrupt) {

@@ -13,6 +13,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -57,9 +58,7 @@ func newCluster(t testing.TB) *cluster {
 // while its node is stopped.
 func freePort(t testing.TB) string {
 	l, err := net.Listen("tcp", fmt.Sprintf("127.1.%d.%d:0", rand.N(256), 1+rand.N(254)))
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	defer func() { _ = l.Close() }()
 	return l.Addr().String()
 }
@@ -71,9 +70,7 @@ func (c *cluster) start(name string) {
 	m.knowsNewer(c.newer)
 	config.Machine = m
 	n, err := Open(config)
-	if err != nil {
-		c.t.Fatal(err)
-	}
+	testkit.Check(c.t, err)
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.nodes[name], c.lists[name] = n, m
@@ -336,9 +333,7 @@ func TestB147StrangersOnTheRaftPort(t *testing.T) {
 	} {
 		for _, n := range c.all() {
 			conn, err := net.Dial("tcp", n.Address())
-			if err != nil {
-				t.Fatal(err)
-			}
+			testkit.Check(t, err)
 			_, _ = conn.Write(bytes)
 			if len(bytes) >= len(greeting)+16 {
 				_ = conn.SetReadDeadline(time.Now().Add(10 * time.Second))
@@ -352,9 +347,7 @@ func TestB147StrangersOnTheRaftPort(t *testing.T) {
 	// Silent connections delay no command.
 	for range 200 {
 		conn, err := net.Dial("tcp", leader.Address())
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, err)
 		t.Cleanup(func() { _ = conn.Close() })
 	}
 	if _, err := c.do(t.Context(), "a 1"); err != nil {

@@ -17,6 +17,7 @@ import (
 
 	"github.com/hashicorp/raft-wal/metadb"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -53,21 +54,15 @@ func victim(dir string) {
 // snapshots: every acknowledged command is there.
 func TestKillNine(t *testing.T) {
 	exe, err := os.Executable()
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	dir := t.TempDir()
 	acked := map[string]bool{}
 	for round := range 6 {
 		cmd := exec.CommandContext(t.Context(), exe)
 		cmd.Env = append(os.Environ(), "GABION_TEST_VICTIM="+dir, fmt.Sprint("GABION_TEST_ROUND=", round))
 		out, err := cmd.StdoutPipe()
-		if err != nil {
-			t.Fatal(err)
-		}
-		if err := cmd.Start(); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, err)
+		testkit.Check(t, cmd.Start())
 		lines := bufio.NewScanner(out)
 		for n := 0; n < 60+37*round && lines.Scan(); n++ {
 			note(t, acked, lines.Text())
@@ -112,9 +107,7 @@ func withSnapshots(t *testing.T, commands int) string {
 	for i := range commands {
 		put(t, n, fmt.Sprint("k", i), "v")
 		if i%10 == 9 {
-			if err := n.Snapshot(t.Context()); err != nil {
-				t.Fatal(err)
-			}
+			testkit.Check(t, n.Snapshot(t.Context()))
 		}
 	}
 	closeNode(t, n)
@@ -132,9 +125,7 @@ func TestB128DamagedSnapshot(t *testing.T) {
 	flip := func(path string, at int64) {
 		t.Helper()
 		f, err := os.OpenFile(path, os.O_RDWR, 0)
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, err)
 		b := make([]byte, 1)
 		if at < 0 {
 			size, _ := f.Seek(0, io.SeekEnd)
@@ -143,9 +134,7 @@ func TestB128DamagedSnapshot(t *testing.T) {
 		_, err1 := f.ReadAt(b, at)
 		b[0] ^= 0x10
 		_, err2 := f.WriteAt(b, at)
-		if err := errors.Join(err1, err2, f.Close()); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, errors.Join(err1, err2, f.Close()))
 	}
 	for name, damage := range map[string]func(newest, older string){
 		"head":      func(newest, _ string) { flip(newest, 20) },
@@ -187,9 +176,7 @@ func TestB128DamagedSnapshot(t *testing.T) {
 func TestB128LogGoneSnapshotDamaged(t *testing.T) {
 	dir := withSnapshots(t, 30)
 	files := snapshotFiles(t, dir)
-	if err := errors.Join(os.Truncate(files[1], 30), os.RemoveAll(filepath.Join(dir, "log"))); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, errors.Join(os.Truncate(files[1], 30), os.RemoveAll(filepath.Join(dir, "log"))))
 	if _, err := Open(single(t, dir, newList())); !errors.Is(err, block.ErrCorrupt) {
 		t.Errorf("got %v", err)
 	}
@@ -209,14 +196,10 @@ func TestRottenEntry(t *testing.T) {
 		t.Fatalf("%v, %v", segments, err)
 	}
 	b, err := os.ReadFile(segments[0])
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	at := strings.Index(string(b), "k7 value")
 	b[at+4] ^= 1
-	if err := os.WriteFile(segments[0], b, 0o600); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, os.WriteFile(segments[0], b, 0o600))
 	m := newList()
 	if _, err := Open(single(t, dir, m)); !errors.Is(err, block.ErrCorrupt) || len(m.copy()) != 0 {
 		t.Errorf("got %v", err)
@@ -229,29 +212,19 @@ func TestCrashBetweenSealAndRotation(t *testing.T) {
 	for _, torn := range []bool{false, true} {
 		dir := filepath.Join(t.TempDir(), "log")
 		s, err := openLog(dir, 64<<10, testLog(t))
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, err)
 		var before []byte
 		index := uint64(1)
 		for len(segments(t, dir)) == 1 {
 			before, err = os.ReadFile(filepath.Join(dir, metadb.FileName))
-			if err != nil {
-				t.Fatal(err)
-			}
-			if err := s.StoreLogs(entries(index, index+4)); err != nil {
-				t.Fatal(err)
-			}
+			testkit.Check(t, err)
+			testkit.Check(t, s.StoreLogs(entries(index, index+4)))
 			index += 5
 			rotated(t, dir)
 		}
-		if err := s.close(); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, s.close())
 		crashed := copyDir(t, dir)
-		if err := os.WriteFile(filepath.Join(crashed, metadb.FileName), before, 0o600); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, os.WriteFile(filepath.Join(crashed, metadb.FileName), before, 0o600))
 		last := index - 1
 		if torn { // the batch that sealed did not arrive whole
 			tear(t, crashed)
@@ -259,9 +232,7 @@ func TestCrashBetweenSealAndRotation(t *testing.T) {
 		}
 		for range 2 { // the second finds nothing to do
 			s, err = openLog(crashed, 64<<10, testLog(t))
-			if err != nil {
-				t.Fatal(err)
-			}
+			testkit.Check(t, err)
 			if _, got, _ := bounds(s); got != last {
 				t.Errorf("torn %v: last %d, want %d", torn, got, last)
 			}
@@ -269,9 +240,7 @@ func TestCrashBetweenSealAndRotation(t *testing.T) {
 				t.Fatalf("torn %v: append: %v", torn, err)
 			}
 			last += 3
-			if err := s.close(); err != nil {
-				t.Fatal(err)
-			}
+			testkit.Check(t, s.close())
 		}
 	}
 }
@@ -281,9 +250,7 @@ func rotated(t *testing.T, dir string) {
 	t.Helper()
 	files := segments(t, dir)
 	b, err := os.ReadFile(files[0])
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	if used := len(bytes.TrimRight(b, "\x00")); used < 64<<10 {
 		return // the index that seals takes it past the limit
 	}
@@ -295,9 +262,7 @@ func rotated(t *testing.T, dir string) {
 func segments(t *testing.T, dir string) []string {
 	t.Helper()
 	files, err := filepath.Glob(filepath.Join(dir, "*.wal"))
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	return files
 }
 
@@ -306,9 +271,7 @@ func tear(t *testing.T, dir string) {
 	t.Helper()
 	path := segments(t, dir)[0]
 	b, err := os.ReadFile(path)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	end := len(b)
 	for end > 0 && b[end-1] == 0 {
 		end--
@@ -316,7 +279,5 @@ func tear(t *testing.T, dir string) {
 	for i := max(end-8, 0); i < end; i++ {
 		b[i] = 0
 	}
-	if err := os.WriteFile(path, b, 0o600); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, os.WriteFile(path, b, 0o600))
 }

@@ -6,6 +6,8 @@ import (
 	"time"
 
 	hraft "github.com/hashicorp/raft"
+
+	"github.com/gabion-storage/gabion/internal/testkit"
 )
 
 // timeless are timeouts that no test reaches. No hold ends by its limit, and only a read or prompt
@@ -38,9 +40,7 @@ func quietClusterWith(t *testing.T, configure func(*Config), voters int, timings
 		if i < voters {
 			add = c.leader().AddVoter
 		}
-		if err := add(t.Context(), config.Node, config.Listen); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, add(t.Context(), config.Node, config.Listen))
 	}
 	n := c.leader()
 	put(t, n, "a", "0")
@@ -67,9 +67,7 @@ func (c *cluster) awaitHolds(leader *Node) {
 // prompt has Raft offer every follower a heartbeat, as it does when its timeout is shortened.
 func prompt(t *testing.T, leader *Node) {
 	t.Helper()
-	if err := leader.setTimeouts(leader.raft.ReloadableConfig().HeartbeatTimeout - time.Millisecond); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, leader.setTimeouts(leader.raft.ReloadableConfig().HeartbeatTimeout-time.Millisecond))
 }
 
 func awaitPatience(t *testing.T, leader *Node, name string) {
@@ -191,9 +189,7 @@ func TestIdleLeaderYieldsToANewerTerm(t *testing.T) {
 	c, n := quietCluster(t, 3, timeless, timeless, timeless)
 	header := hraft.RPCHeader{ProtocolVersion: hraft.ProtocolVersionMax, ID: []byte("n3"), Addr: []byte(c.configs["n3"].Listen)}
 	newer := &hraft.AppendEntriesRequest{RPCHeader: header, Term: n.Term() + 1}
-	if err := c.nodes["n3"].trans.appendEntries("n2", hraft.ServerAddress(c.configs["n2"].Listen), newer, new(hraft.AppendEntriesResponse)); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, c.nodes["n3"].trans.appendEntries("n2", hraft.ServerAddress(c.configs["n2"].Listen), newer, new(hraft.AppendEntriesResponse)))
 	prompt(t, n)
 	waitUntil(t, "the leader steps down", func() bool { return n.raft.State() != hraft.Leader })
 }
@@ -220,9 +216,7 @@ func TestPromotionFollowsAnAnswer(t *testing.T) {
 		}
 		announce(last)
 	}
-	if err := n.AddVoter(t.Context(), "n2", c.configs["n2"].Listen); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, n.AddVoter(t.Context(), "n2", c.configs["n2"].Listen))
 	if _, err := n.Read(t.Context()); err != nil { // needs the new voter
 		t.Error(err)
 	}
@@ -237,9 +231,7 @@ func TestNonVoterKeepsAQuietLeader(t *testing.T) {
 	awaitLeader(t, c.nodes["n3"], "") // its patience ends
 
 	patient := c.nodes["n2"]
-	if err := patient.setTimeouts(brief); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, patient.setTimeouts(brief))
 	waitUntil(t, "Raft forgets the leader", func() bool { return patient.raft.Leader() == "" })
 	if name, address := patient.Leader(); name != "n1" || address != n.Address() {
 		t.Errorf("the leader is %q at %q", name, address)

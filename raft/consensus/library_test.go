@@ -5,6 +5,8 @@ import (
 	"testing"
 
 	hraft "github.com/hashicorp/raft"
+
+	"github.com/gabion-storage/gabion/internal/testkit"
 )
 
 var (
@@ -52,17 +54,13 @@ func TestTakenBackEntriesAndRestart(t *testing.T) {
 	dir := t.TempDir()
 	for round := range uint64(3) {
 		s, err := openLog(dir, 64<<10, testLog(t))
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, err)
 		for index := uint64(1); index <= 5*round; index++ {
 			if err := s.GetLog(index, new(hraft.Log)); err != nil {
 				t.Fatalf("entry %d: %v", index, err)
 			}
 		}
 		next := 5*round + 1
-		if err := errors.Join(s.StoreLogs(entries(next, next+9)), s.DeleteRange(next+5, next+9), s.close()); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, errors.Join(s.StoreLogs(entries(next, next+9)), s.DeleteRange(next+5, next+9), s.close()))
 	}
 }

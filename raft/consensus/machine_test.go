@@ -14,6 +14,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -121,9 +122,7 @@ var testCluster = block.ClusterID{UUID: block.UUID{1, 2, 3}}
 func open(t testing.TB, c Config) *Node {
 	t.Helper()
 	n, err := Open(c)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	t.Cleanup(func() { _ = n.Close() })
 	return n
 }
@@ -158,9 +157,7 @@ func put(t testing.TB, n *Node, key, value string) uint64 {
 
 func closeNode(t testing.TB, n *Node) {
 	t.Helper()
-	if err := n.Close(); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, n.Close())
 }
 
 // copyDir is what another machine would find if this one lost power now:
@@ -168,17 +165,13 @@ func closeNode(t testing.TB, n *Node) {
 func copyDir(t testing.TB, from string) string {
 	t.Helper()
 	to := t.TempDir()
-	if err := os.CopyFS(to, os.DirFS(from)); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, os.CopyFS(to, os.DirFS(from)))
 	return to
 }
 
 func snapshotFiles(t testing.TB, dir string) []string {
 	t.Helper()
 	files, err := filepath.Glob(filepath.Join(dir, "snapshots", "*.snap"))
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	return files
 }

@@ -15,6 +15,7 @@ import (
 	"go.uber.org/goleak"
 	"golang.org/x/sys/unix"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -164,13 +165,9 @@ func TestB125FullDiskResumes(t *testing.T) {
 func TestFailedAppendIsUndone(t *testing.T) {
 	dir := filepath.Join(t.TempDir(), "log")
 	s, err := openLog(dir, 64<<10, testLog(t))
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	defer func() { _ = s.close() }()
-	if err := s.StoreLogs(entries(1, 3)); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, s.StoreLogs(entries(1, 3)))
 	fillDisk(t, segments(t, dir)[0])
 	if err := s.StoreLogs(entries(4, 6)); !errors.Is(err, unix.ENOSPC) {
 		t.Fatalf("on a full disk: %v", err)
@@ -179,9 +176,7 @@ func TestFailedAppendIsUndone(t *testing.T) {
 		t.Fatal(err)
 	}
 	s.broken = true // as far as raft knows those failed, though they reached the disk
-	if err := s.StoreLogs(entries(4, 4)); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, s.StoreLogs(entries(4, 4)))
 	if _, last, _ := bounds(s); last != 4 {
 		t.Errorf("last %d", last)
 	}
@@ -192,23 +187,17 @@ func TestFailedAppendIsUndone(t *testing.T) {
 func fillDisk(t *testing.T, path string) {
 	t.Helper()
 	full, err := os.OpenFile("/dev/full", os.O_RDWR, 0)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	defer func() { _ = full.Close() }()
 	fds, err := os.ReadDir("/proc/self/fd")
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	for _, fd := range fds {
 		if to, err := os.Readlink("/proc/self/fd/" + fd.Name()); err == nil && to == path {
 			n, err := strconv.Atoi(fd.Name())
 			if err == nil {
 				err = unix.Dup3(int(full.Fd()), n, unix.O_CLOEXEC)
 			}
-			if err != nil {
-				t.Fatal(err)
-			}
+			testkit.Check(t, err)
 		}
 	}
 }
@@ -278,9 +267,7 @@ func TestIdentity(t *testing.T) {
 	if err := fresh(func(c *Config) { c.Cluster, c.Bootstrap = block.ClusterID{}, false }); !errors.Is(err, block.ErrPrecondition) {
 		t.Errorf("neither: %v", err)
 	}
-	if err := fresh(func(*Config) {}); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, fresh(func(*Config) {}))
 	if err := fresh(func(c *Config) { c.Node = "n2" }); !errors.Is(err, block.ErrPrecondition) {
 		t.Errorf("other node: %v", err)
 	}
@@ -292,26 +279,18 @@ func TestIdentity(t *testing.T) {
 	}
 	path := filepath.Join(dir, "identity.json")
 	good, err := os.ReadFile(path)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	for text, want := range map[string]error{
 		strings.Replace(string(good), `"format": 1`, `"format": 2`, 1): block.ErrFormat,
 		"{": block.ErrCorrupt,
 	} {
-		if err := os.WriteFile(path, []byte(text), 0o600); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, os.WriteFile(path, []byte(text), 0o600))
 		if err := fresh(func(*Config) {}); !errors.Is(err, want) {
 			t.Errorf("%q: %v", text, err)
 		}
 	}
-	if err := os.WriteFile(path, good, 0o600); err != nil {
-		t.Fatal(err)
-	}
-	if err := errors.Join(os.RemoveAll(filepath.Join(dir, "log")), os.RemoveAll(filepath.Join(dir, "snapshots"))); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, os.WriteFile(path, good, 0o600))
+	testkit.Check(t, errors.Join(os.RemoveAll(filepath.Join(dir, "log")), os.RemoveAll(filepath.Join(dir, "snapshots"))))
 	if err := fresh(func(*Config) {}); !errors.Is(err, block.ErrCorrupt) {
 		t.Errorf("state removed: %v", err)
 	}
@@ -325,15 +304,11 @@ func TestBootstrapCutShort(t *testing.T) {
 		t.Fatal(err)
 	}
 	s, err := openLog(filepath.Join(dir, "log"), 64<<10, testLog(t))
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	if err := s.SetUint64([]byte("CurrentTerm"), 1); err != nil { // the term, not the entry
 		t.Fatal(err)
 	}
-	if err := s.close(); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, s.close())
 	c.Bootstrap, c.Cluster = false, block.ClusterID{}
 	n := open(t, c)
 	lead(t, n)
@@ -378,13 +353,9 @@ func TestB127NewerSnapshot(t *testing.T) {
 	n := open(t, single(t, dir, newList()))
 	lead(t, n)
 	put(t, n, "a", "1")
-	if err := n.Snapshot(t.Context()); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, n.Snapshot(t.Context()))
 	put(t, n, "level", "9")
-	if err := n.Snapshot(t.Context()); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, n.Snapshot(t.Context()))
 	closeNode(t, n)
 	if _, err := Open(single(t, dir, newList())); !errors.Is(err, block.ErrFormat) {
 		t.Errorf("got %v", err)

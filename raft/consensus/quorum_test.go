@@ -9,6 +9,8 @@ import (
 	"time"
 
 	hraft "github.com/hashicorp/raft"
+
+	"github.com/gabion-storage/gabion/internal/testkit"
 )
 
 func TestOnlyVotersConfirm(t *testing.T) {
@@ -98,13 +100,9 @@ func TestFailedAppendAfterTruncation(t *testing.T) {
 func TestFailedReopenKeepsTheLog(t *testing.T) {
 	dir := filepath.Join(t.TempDir(), "log")
 	s, err := openLog(dir, 64<<10, testLog(t))
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	defer func() { _ = s.close() }()
-	if err := s.StoreLogs(entries(1, 3)); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, s.StoreLogs(entries(1, 3)))
 	s.broken, s.next, s.dir = true, 4, filepath.Join(dir, "missing")
 	if err := s.StoreLogs(entries(4, 4)); err == nil {
 		t.Fatal("the log was reopened in a missing directory")

@@ -10,6 +10,7 @@ import (
 
 	hraft "github.com/hashicorp/raft"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -19,31 +20,21 @@ func TestDamagedSnapshotIsRefusedEachTime(t *testing.T) {
 	dir := t.TempDir()
 	log := slog.New(slog.DiscardHandler)
 	snapshots, err := openSnapshots(filepath.Join(dir, "snapshots"), log)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	for _, index := range []uint64{100, 200} {
 		sink, err := snapshots.Create(1, index, 1, hraft.Configuration{}, 1, nil)
 		if err == nil {
 			_, err = sink.Write([]byte("state"))
 		}
-		if err := errors.Join(err, sink.Close()); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, errors.Join(err, sink.Close()))
 	}
 	path := snapshots.path(snapshotID(200, 1))
 	b, err := os.ReadFile(path)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	b[len(b)-1] ^= 1
-	if err := os.WriteFile(path, b, 0o600); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, os.WriteFile(path, b, 0o600))
 	logs, err := openLog(filepath.Join(dir, "log"), 1<<20, log)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	defer func() { _ = logs.close() }()
 	for start := range 3 {
 		// Beside other servers a backup could elect a leader that lacks what was acknowledged

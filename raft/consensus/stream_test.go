@@ -10,15 +10,14 @@ import (
 
 	hraft "github.com/hashicorp/raft"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
 // A dial succeeds as soon as a starting server listens, and does not delay shutdown.
 func TestDialWaitsForServer(t *testing.T) {
 	own, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	s := newStream(own, own.Addr(), block.ClusterID{UUID: block.UUID{1}}, nil, slog.New(slog.DiscardHandler))
 	defer s.Close()
 	address := freePort(t)
@@ -41,16 +40,12 @@ func TestDialWaitsForServer(t *testing.T) {
 	case <-time.After(2 * redialEvery):
 	}
 	other, err := net.Listen("tcp", address)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	d := <-done
 	if d.error != nil {
 		t.Fatal(d.error)
 	}
-	if err := errors.Join(d.Close(), other.Close()); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, errors.Join(d.Close(), other.Close()))
 	done = dial()
 	s.leave()
 	if d := <-done; !errors.Is(d.error, syscall.ECONNREFUSED) {

@@ -8,6 +8,7 @@ import (
 
 	hraft "github.com/hashicorp/raft"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/internal/testkit/tlstest"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/socket"
@@ -27,9 +28,7 @@ func guardedNode(t *testing.T, name string) (*Node, *tlstest.IdentityPolicy) {
 	config.Node, config.Bootstrap = name, false
 	policy := addGuard(t, &config)
 	n, err := Open(config)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	t.Cleanup(func() { _ = n.Close() })
 	return n, policy
 }

@@ -8,6 +8,8 @@ import (
 	"fmt"
 	"testing"
 	"time"
+
+	"github.com/gabion-storage/gabion/internal/testkit"
 )
 
 // n3 was down and lacks acknowledged entries. All servers restart, and n3 gets the address of n1,
@@ -36,9 +38,7 @@ func TestStaleMemberAtAnothersAddress(t *testing.T) {
 		leader := c.leader()
 		c.start("n1")
 		for _, name := range []string{"n3", "n1"} { // as each does that registers
-			if err := leader.Admit(t.Context(), name, c.nodes[name].Address()); err != nil {
-				t.Fatal(err)
-			}
+			testkit.Check(t, leader.Admit(t.Context(), name, c.nodes[name].Address()))
 		}
 		if got := c.converged(); len(got) != 20 {
 			t.Fatalf("%d of 20 acknowledged keys are left", len(got))

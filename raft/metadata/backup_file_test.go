@@ -9,14 +9,13 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
 func backupFile(t testing.TB, h BackupHeader, v *View) []byte {
 	var file bytes.Buffer
-	if err := EncodeBackup(&file, h, v); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, EncodeBackup(&file, h, v))
 	return file.Bytes()
 }
 
@@ -74,8 +73,6 @@ func FuzzDecodeBackup(f *testing.F) {
 		} else if errors.Is(err, block.ErrFormat) || errors.Is(err, block.ErrCorrupt) {
 			return
 		}
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, err)
 	})
 }

@@ -14,6 +14,7 @@ import (
 	"github.com/klauspost/compress/zstd"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -34,9 +35,7 @@ func busy(t failer, commands int) *State {
 func encoded(t testing.TB, v *View) []byte {
 	t.Helper()
 	var b bytes.Buffer
-	if err := Encode(&b, v); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, Encode(&b, v))
 	return b.Bytes()
 }
 
@@ -45,9 +44,7 @@ func TestSnapshotRoundTrip(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			raw := encoded(t, s.View())
 			v, err := Decode(iotest.OneByteReader(bytes.NewReader(raw)))
-			if err != nil {
-				t.Fatal(err)
-			}
+			testkit.Check(t, err)
 			if Hash(v) != Hash(s.View()) || describe(v) != describe(s.View()) {
 				t.Error("another state came back")
 			}
@@ -258,15 +255,11 @@ func framed(t testing.TB, records []byte) []byte {
 	b.WriteString(snapshotMagic)
 	b.Write(binary.BigEndian.AppendUint32(binary.BigEndian.AppendUint32(nil, snapshotFormat), Level))
 	z, err := zstd.NewWriter(&b, zstd.WithEncoderConcurrency(1), zstd.WithEncoderLevel(zstd.SpeedFastest), zstd.WithWindowSize(1<<16))
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	if _, err := z.Write(records); err != nil {
 		t.Fatal(err)
 	}
-	if err := z.Close(); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, z.Close())
 	return b.Bytes()
 }
 
@@ -305,9 +298,7 @@ func FuzzDecode(f *testing.F) {
 		digest := sha256.Sum256(data)
 		tail, err := proto.Marshal(&metapb.SnapshotRecord{Kind: &metapb.SnapshotRecord_Tail{Tail: &metapb.SnapshotTail{
 			Records: countRecords(data), Digest: digest[:]}}})
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, err)
 		behind := append(binary.AppendUvarint(bytes.Clone(data), uint64(len(tail))), tail...)
 		for _, input := range [][]byte{data, framed(t, behind)} {
 			v, err := Decode(bytes.NewReader(input))

@@ -12,6 +12,7 @@ import (
 	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -89,9 +90,7 @@ func TestB126StateDependsOnTheLogOnly(t *testing.T) {
 	for i := range uint64(entries) {
 		c := g.command(first.View())
 		raw, err := proto.Marshal(c)
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, err)
 		log = append(log, raw)
 		if first.Apply(2*i+1, c).Err != nil {
 			refused++
@@ -107,9 +106,7 @@ func TestB126StateDependsOnTheLogOnly(t *testing.T) {
 		}
 		for _, s := range []*State{second, third} {
 			c := &metapb.Command{}
-			if err := proto.Unmarshal(raw, c); err != nil {
-				t.Fatal(err)
-			}
+			testkit.Check(t, proto.Unmarshal(raw, c))
 			s.Apply(uint64(2*i+1), c)
 		}
 	}
@@ -129,13 +126,9 @@ func TestB126StateDependsOnTheLogOnly(t *testing.T) {
 func throughSnapshot(t *testing.T, s *State) *State {
 	t.Helper()
 	var b bytes.Buffer
-	if err := Encode(&b, s.View()); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, Encode(&b, s.View()))
 	v, err := Decode(&b)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	restored := New()
 	restored.Restore(v)
 	return restored
@@ -151,9 +144,7 @@ func TestH81NewerCommandOlderVoter(t *testing.T) {
 	plain := func() *metapb.Command { return create("v1", "alpha", 1<<30) }
 	higher, entry250, policy, enum, nested := plain(), &metapb.Command{}, plain(), plain(), allocation(New().View(), "v1", 0, 2)
 	higher.Level = Level + 1
-	if err := proto.Unmarshal(protowire.AppendBytes(protowire.AppendTag(nil, 250, protowire.BytesType), []byte("new")), entry250); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, proto.Unmarshal(protowire.AppendBytes(protowire.AppendTag(nil, 250, protowire.BytesType), []byte("new")), entry250))
 	enum.GetCreateVolume().Policy.Spread = 77
 	top, inside := plain(), plain()
 	for name, c := range map[string]*metapb.Command{
@@ -399,9 +390,7 @@ func TestB063Paging(t *testing.T) {
 		apply(&metapb.Command{Kind: &metapb.Command_DeleteVolume{DeleteVolume: &metapb.DeleteVolume{Id: volumes[0].Id}}})
 		apply(create(fmt.Sprint("v", 1000+page), volumes[0].Name, 1<<30))
 	}
-	if err := Check(s.View()); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, Check(s.View()))
 	for i := range names {
 		if v := id(fmt.Sprint("v", i+1)); seen[v] != 1 {
 			t.Errorf("%s was seen %d times (seed %d)", named(v), seen[v], *seed)
@@ -469,9 +458,7 @@ func TestEventsAreForgottenInOrder(t *testing.T) {
 		s.next++
 		s.Apply(s.next, record)
 	}
-	if err := Check(s.View()); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, Check(s.View()))
 	oldest := s.next - EventsKept + 1
 	for after, complete := range map[uint64]bool{0: false, oldest - 2: false, oldest - 1: true, oldest: true, s.next: true} {
 		events, ok := s.View().Events(after)

@@ -8,6 +8,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -58,13 +59,9 @@ func TestStormKeepsItsCause(t *testing.T) {
 	c.volumes(MemberJoined, 10_000, time.Millisecond)
 
 	_, backedUp, err := DecodeBackup(backupFile(t, BackupHeader{}, c.View()))
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	recovered, err := NewEpoch(backedUp, Epoch{Number: 1})
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	want := []string{"NodeDown 1", "MemberLeft 10000", "NodeUp 1", "MemberJoined 10000"}
 	for name, v := range map[string]*View{"state": c.View(), "snapshot": throughSnapshot(t, c.State).View(), "recovery": recovered} {
 		if got := historyOf(v, NodeDown, NodeUp, MemberLeft, MemberJoined); !slices.Equal(got, want) {
@@ -168,9 +165,7 @@ func TestDecodeRefusesABrokenHistory(t *testing.T) {
 		v := *c.View()
 		change(&v)
 		var file bytes.Buffer
-		if err := Encode(&file, &v); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, Encode(&file, &v))
 		if _, err := Decode(&file); !errors.Is(err, block.ErrCorrupt) {
 			t.Errorf("%s: %v", name, err)
 		}

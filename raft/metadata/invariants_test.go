@@ -6,6 +6,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -40,9 +41,7 @@ func alter(v *View, change func(*volume)) *View {
 // TestCheckSeesWhatIsBroken breaks each invariant once.
 func TestCheckSeesWhatIsBroken(t *testing.T) {
 	good := served(t).View()
-	if err := Check(good); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, Check(good))
 	with := func(change func(*View)) *View {
 		w := *good
 		change(&w)
@@ -111,9 +110,7 @@ func TestCheckSeesWhatIsBroken(t *testing.T) {
 // TestCheckTransitionSeesWhatWentBackwards.
 func TestCheckTransitionSeesWhatWentBackwards(t *testing.T) {
 	good := served(t).View()
-	if err := CheckTransition(good, good); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, CheckTransition(good, good))
 	with := func(change func(*View)) *View {
 		w := *good
 		change(&w)

@@ -8,6 +8,8 @@ import (
 	"testing"
 
 	"github.com/cockroachdb/datadriven"
+
+	"github.com/gabion-storage/gabion/internal/testkit"
 )
 
 // TestReleasedEventMessages replays the scripts at feature level 8. The golden file has one example
@@ -15,13 +17,9 @@ import (
 func TestReleasedEventMessages(t *testing.T) {
 	t.Parallel()
 	golden, err := os.ReadFile("testdata/events_level8.golden")
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	scripts, err := filepath.Glob("testdata/*.txt")
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	queries := []string{"show", "list", "consumers", "nodes", "capacity", "history", "snapshot"}
 	stored := map[string]bool{}
 	for _, path := range scripts {

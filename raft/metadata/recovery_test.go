@@ -9,6 +9,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -103,9 +104,7 @@ func TestNewEpochRefusals(t *testing.T) {
 		t.Errorf("without a cluster: %v", err)
 	}
 	last, err := NewEpoch(s.View(), Epoch{Number: MaxEpoch})
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	if vol := last.VolumeByName("a"); vol.Version >= 1<<53 || !proto.Equal(vol.Recovery, s.View().VolumeByName("a").Recovery) {
 		t.Errorf("a second recovery gives %v", vol)
 	}

@@ -11,6 +11,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -198,9 +199,7 @@ func TestExportForLevel9IsReadableAfterAnyStep(t *testing.T) {
 	for _, line := range secondRound {
 		l.steps(line)
 		var old bytes.Buffer
-		if err := Encode(&old, l.View().AtLevel9()); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, Encode(&old, l.View().AtLevel9()))
 		if _, err := Decode(&old); err != nil {
 			t.Errorf("after %s: %v", line, err)
 		}
@@ -241,9 +240,7 @@ func TestRecoverySuspendsAStandby(t *testing.T) {
 	l := newStandbyLab(t).applyFirst()
 	l.steps(secondRound[:2]...)
 	v, err := NewEpoch(l.View(), Epoch{Number: 1, Keep: []string{"n1"}})
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	l.Restore(v)
 	l.next = v.Index() + 1
 	open := &metapb.RecoveryCommand_Open{Version: l.db().Version, Size: 2 * gib, Description: []byte(l.db().Description())}

@@ -5,6 +5,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -81,9 +82,7 @@ func TestPlaceWithAWish(t *testing.T) {
 		for _, near := range []string{"", "a", "c"} {
 			q := Request{Policy: p, Runs: []block.RunIndex{0, 1, 2, 3, 4, 5}, ExtentSize: 1 << 20, Near: near, Rack: "r2"}
 			runs, err := c.Place(q)
-			if err != nil {
-				t.Fatal(err)
-			}
+			testkit.Check(t, err)
 			for _, run := range runs {
 				first, second := rackOf[run.Disks[0]], rackOf[run.Disks[1]]
 				if near == "" && first != "r2" || near == "a" && (first != "r1" || second != "r2") || near == "c" && (first != "r3" || second != "r2") {

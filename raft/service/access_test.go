@@ -261,9 +261,7 @@ func TestClientRecoversFromRefusals(t *testing.T) {
 		return c
 	}
 	single := stale.dialWith(policy)
-	if err := list(single); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, list(single))
 	stale.policy.Change(func(s *tlstest.IdentitySettings) { s.Revoked = "admin:a" })
 	if err := list(both()); err != nil {
 		t.Errorf("the other server was not tried: %v", err)

@@ -133,9 +133,7 @@ func TestH74LateDuplicates(t *testing.T) {
 	// hung runs call, which stops before its command, runs meanwhile, and lets it go on.
 	hung := func(call func(context.Context) error, meanwhile func()) error {
 		t.Helper()
-		if err := w.faults.Arm(fault.Rule{Point: "metadata.commit", Hold: true, Count: 1}); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, w.faults.Arm(fault.Rule{Point: "metadata.commit", Hold: true, Count: 1}))
 		done := make(chan error, 1)
 		ctx, cancel := context.WithCancel(t.Context())
 		defer cancel()
@@ -260,9 +258,7 @@ func TestH77MapAfterGrant(t *testing.T) {
 		p.must(&metapb.ProposeRequest_CommitRuns{CommitRuns: &metapb.CommitRuns{Runs: []*metapb.Run{{Index: run, Disks: []string{d.Id}}}}})
 		before := w.index()
 		m, err := w.Grant(t.Context(), &metapb.GrantRequest{VolumeId: v.Id, Node: "n1", Process: proc})
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, err)
 		if m.Index <= before || len(m.Runs) != int(run)+1 || m.Grant.Opened || m.Grant.Generation != p.fence.Generation+1 {
 			t.Errorf("run %d: index %d after %d, %d runs, %v", run, m.Index, before, len(m.Runs), m.Grant)
 		}
@@ -367,9 +363,7 @@ func TestB166TokensAreNotLogged(t *testing.T) {
 		t.Error("the token is not given to whom it belongs")
 	}
 	stream, err := w.Watch(t.Context(), &metapb.WatchRequest{History: true})
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	for {
 		e, err := stream.Recv()
 		if err != nil {

@@ -11,6 +11,7 @@ import (
 
 	"google.golang.org/grpc/codes"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/internal/leader"
 	"github.com/gabion-storage/gabion/raft/internal/liveness"
 	"github.com/gabion-storage/gabion/raft/metadata"
@@ -126,9 +127,7 @@ func TestCutRefusals(t *testing.T) {
 	w.registerIn("r2", "n2", flat)
 	w.serve(w.create("flat", gib).Id, "n2", flat).commit(flat)
 	local, err := w.CreateVolume(t.Context(), &metapb.CreateVolumeRequest{Name: "local", Size: gib, Policy: sameRack(1), Racks: []string{"r2"}})
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	for name, c := range map[string]struct {
 		in   *metapb.CutVolumeRequest
 		code codes.Code
@@ -229,9 +228,7 @@ func TestListSnapshots(t *testing.T) {
 		var pages []string
 		for more := true; more; more = c.in.StartingToken != "" {
 			l, err := w.ListVolumes(t.Context(), c.in)
-			if err != nil {
-				t.Fatal(err)
-			}
+			testkit.Check(t, err)
 			var names []string
 			for _, v := range l.Volumes {
 				names = append(names, v.Name)

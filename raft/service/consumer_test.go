@@ -11,6 +11,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -166,9 +167,7 @@ func TestSetFormat(t *testing.T) {
 	for _, id := range []string{v.Id, raw.VolumeId} {
 		p := w.serve(id, "n1", d)
 		if id == v.Id {
-			if err := set("v", a, metapb.Volume_STARTED); err != nil {
-				t.Fatal(err)
-			}
+			testkit.Check(t, set("v", a, metapb.Volume_STARTED))
 			p.refresh()
 		}
 		p.must(&metapb.ProposeRequest_CommitRuns{CommitRuns: &metapb.CommitRuns{Runs: []*metapb.Run{{Index: 0, Disks: []string{d.Id}}}}})
@@ -223,9 +222,7 @@ func TestB069BegunAndThenForeign(t *testing.T) {
 				_, err := w.SetFormat(t.Context(), &metapb.SetFormatRequest{Volume: byName(name), AttachmentId: a.Id, Format: metapb.Volume_STARTED})
 				return err
 			}
-			if err := format(); err != nil {
-				t.Fatal(err)
-			}
+			testkit.Check(t, format())
 			if tt.then != nil && !(same && tt.then.ReadOnly) {
 				in := proto.CloneOf(tt.then)
 				if in.Volume = byName(name); same {

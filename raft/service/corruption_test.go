@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
@@ -34,9 +35,7 @@ func (g *guarded) corrupt(d *metapb.Disk, incidents int) {
 func (g *guarded) shown(d *metapb.Disk) *metapb.Disk {
 	g.t.Helper()
 	r, err := g.ListDisks(g.t.Context(), &metapb.ListDisksRequest{})
-	if err != nil {
-		g.t.Fatal(err)
-	}
+	testkit.Check(g.t, err)
 	return r.Disks[slices.IndexFunc(r.Disks, func(o *metapb.Disk) bool { return o.Id == d.Id })]
 }
 

@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -17,9 +18,7 @@ func TestH38WhatMayBeDeclaredLost(t *testing.T) {
 	v := w.createCopies("v", 3)
 	p := w.serve(v.Id, "n1", d...)
 	p.commit(d...)
-	if err := p.leave(d[2], true); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, p.leave(d[2], true))
 	declare := func(disks ...*metapb.Disk) error {
 		_, err := w.DeclareLost(t.Context(), &metapb.DeclareLostRequest{Volume: byName("v"), Version: w.volume("v").Volume.Version, Disks: ids(disks...)})
 		return err
@@ -45,9 +44,7 @@ func TestH38WhatMayBeDeclaredLost(t *testing.T) {
 	if at := shown.Places[2]; at.Away || at.LeftAt == 0 || !shown.Places[0].Away || shown.Places[0].LeftAt != 0 {
 		t.Errorf("places %v", shown.Places)
 	}
-	if err := declare(d[2]); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, declare(d[2]))
 	if err := p.leave(d[1], true); !errors.Is(err, block.ErrStale) {
 		t.Errorf("the earlier primary still serves: %v", err)
 	}

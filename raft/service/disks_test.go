@@ -7,6 +7,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/internal/liveness"
 	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/metadata"
@@ -63,9 +64,7 @@ func TestAnAllocationThatRacesWithARemovalFails(t *testing.T) {
 	w, d := clusterOf(t, 2)
 	p := w.serve(w.createCopies("v", 2).Id, "n1", d...)
 	w.clock.pass(time.Minute) // so that the leader does not ask n2 to close the disk
-	if err := w.removeDisk(d[1]); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, w.removeDisk(d[1]))
 	late := &metapb.PutDisks{Node: "n2", Disks: d[1:]}
 	if _, err := w.service.propose(t.Context(), &metapb.Command{Kind: &metapb.Command_PutDisks{PutDisks: late}}); err != nil {
 		t.Fatal(err)

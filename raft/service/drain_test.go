@@ -7,6 +7,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
@@ -15,9 +16,7 @@ import (
 func (w *world) drain(in *metapb.DrainRequest) []*metapb.Disk {
 	w.t.Helper()
 	r, err := w.Drain(w.t.Context(), in)
-	if err != nil {
-		w.t.Fatal(err)
-	}
+	testkit.Check(w.t, err)
 	return r.Disks
 }
 
@@ -36,9 +35,7 @@ func says(t *testing.T, list []*metapb.Condition, object string, words ...string
 func (w *world) status() []*metapb.Condition {
 	w.t.Helper()
 	s, err := w.GetStatus(w.t.Context(), &metapb.GetStatusRequest{})
-	if err != nil {
-		w.t.Fatal(err)
-	}
+	testkit.Check(w.t, err)
 	wantExplained(w.t, s)
 	w.wantDisksNamed(s)
 	return s.Conditions
@@ -178,9 +175,7 @@ func TestDrainNeedsADiskOfTheType(t *testing.T) {
 	}
 	makeFast(d[0])
 	v, err := w.CreateVolume(t.Context(), &metapb.CreateVolumeRequest{Name: "v", Size: gib, Policy: &metapb.Policy{DiskType: "fast"}})
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	w.serve(v.Id, "n1", d[0]).commit(d[0])
 	if _, err := w.Drain(t.Context(), &metapb.DrainRequest{Node: "n1"}); !errors.Is(err, block.ErrPrecondition) || !strings.Contains(err.Error(), `of type "fast"`) {
 		t.Errorf("draining the only disk of a type: %v", err)

@@ -8,6 +8,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/internal/liveness"
 	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/metadata"
@@ -19,9 +20,7 @@ func (w *world) resign(id, to string) (string, error) {
 	w.t.Helper()
 	g := w.service.machine.View()
 	_, parsed, err := query.VolumeByID(g, id)
-	if err != nil {
-		w.t.Fatal(err)
-	}
+	testkit.Check(w.t, err)
 	r, err := w.Resign(w.t.Context(), &metapb.ResignRequest{VolumeId: id, Generation: g.Grant(parsed).GetGeneration(), To: to, Why: "it is tired", Orderly: true})
 	return r.GetNode(), err
 }
@@ -61,9 +60,7 @@ func TestResign(t *testing.T) {
 	}
 
 	p := w.serve(v, "n2", d...)
-	if err := errors.Join(p.leave(d[0], true), p.leave(d[2], true)); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, errors.Join(p.leave(d[0], true), p.leave(d[2], true)))
 	for _, to := range []string{"", "n1"} {
 		if _, err := w.resign(v, to); !errors.Is(err, block.ErrPrecondition) {
 			t.Errorf("the last complete copy was given up for %q: %v", to, err)
@@ -131,9 +128,7 @@ func TestH72DetachFromADeadPrimary(t *testing.T) {
 		_, id, _ := query.VolumeByID(v, a.VolumeId)
 		return v.Attachment(id, "c1").GetRevoking() && v.Grant(id).GetNode() != "n2"
 	})
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	select {
 	case err := <-detached:
 		t.Fatalf("detached before anybody confirmed: %v", err)

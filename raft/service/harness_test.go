@@ -12,6 +12,7 @@ import (
 
 	"go.uber.org/goleak"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/consensus"
 	"github.com/gabion-storage/gabion/raft/metadata"
@@ -106,9 +107,7 @@ func (w *world) start() {
 		Dir: w.dir, Node: "n1", Cluster: clusterID, Bootstrap: true, Listen: "127.0.0.1:0", Machine: machine, Log: log,
 		Policy: consensus.Policy{Segment: 1 << 20},
 	})
-	if err != nil {
-		w.t.Fatal(err)
-	}
+	testkit.Check(w.t, err)
 	w.node = node
 	c := Config{Consensus: node, Machine: machine, Log: log, Faults: w.faults, DefaultReplicas: 1, Clock: w.clock.Now}
 	w.config(&c)
@@ -192,18 +191,14 @@ func (w *world) detach(name, node string) {
 func (w *world) volume(name string) *metapb.GetVolumeResponse {
 	w.t.Helper()
 	v, err := w.GetVolume(w.t.Context(), &metapb.GetVolumeRequest{Volume: byName(name)})
-	if err != nil {
-		w.t.Fatal(err)
-	}
+	testkit.Check(w.t, err)
 	return v
 }
 
 func (w *world) create(name string, size int64) *metapb.Volume {
 	w.t.Helper()
 	v, err := w.CreateVolume(w.t.Context(), &metapb.CreateVolumeRequest{Name: name, Size: size})
-	if err != nil {
-		w.t.Fatal(err)
-	}
+	testkit.Check(w.t, err)
 	return v
 }
 
@@ -215,9 +210,7 @@ func (w *world) attach(name, node string) *metapb.AttachResponse {
 func (w *world) attachAs(in *metapb.AttachRequest) *metapb.AttachResponse {
 	w.t.Helper()
 	a, err := w.Attach(w.t.Context(), in)
-	if err != nil {
-		w.t.Fatal(err)
-	}
+	testkit.Check(w.t, err)
 	return a
 }
 
@@ -228,9 +221,7 @@ func byID(id string) *metapb.VolumeRef     { return &metapb.VolumeRef{Id: id} }
 func (w *world) serve(id, node string, disks ...*metapb.Disk) *primary {
 	w.t.Helper()
 	m, err := w.Grant(w.t.Context(), &metapb.GrantRequest{VolumeId: id, Node: node, Process: proc})
-	if err != nil {
-		w.t.Fatal(err)
-	}
+	testkit.Check(w.t, err)
 	p := &primary{w: w, fence: &metapb.Fence{VolumeId: id, Generation: m.Grant.Generation, Version: m.Volume.Version}}
 	takeover := &metapb.Takeover{}
 	for _, d := range disks {

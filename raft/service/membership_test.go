@@ -40,9 +40,7 @@ func startPeer(t *testing.T, name, rack, dir string, founds bool) *peer {
 		Dir: dir, Node: name, Cluster: clusterID, Bootstrap: founds, Listen: "127.0.0.1:0", Machine: machine, Log: log,
 		Policy: consensus.Policy{Segment: 1 << 20}, Timing: consensus.Timing{Survey: 200 * time.Millisecond, Stable: time.Second},
 	})
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	p.service = New(Config{Consensus: p.node, Machine: machine, Log: log, Process: proc, DefaultReplicas: 1, DownAfter: time.Second})
 	if p.listen, err = net.Listen("tcp", "127.0.0.1:0"); err != nil {
 		t.Fatal(err)
@@ -117,9 +115,7 @@ func nodesAt(t *testing.T, at *peer, ok func(map[string]metapb.Node_Role) bool) 
 	var roles map[string]metapb.Node_Role
 	for deadline := time.Now().Add(40 * time.Second); time.Now().Before(deadline); time.Sleep(5 * time.Millisecond) {
 		r, err := at.ListNodes(t.Context(), &metapb.ListNodesRequest{})
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, err)
 		roles = map[string]metapb.Node_Role{}
 		for _, n := range r.GetNodes() {
 			roles[n.GetName()] = n.GetRole()
@@ -310,17 +306,13 @@ func TestH81OlderServerInTheCell(t *testing.T) {
 		_, err := w.RegisterNode(t.Context(), &metapb.RegisterNodeRequest{Node: n})
 		return err
 	}
-	if err := register(old); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, register(old))
 	if v := w.service.machine.View(); v.Level() != metadata.LevelServers-1 {
 		t.Fatalf("level %d", v.Level())
 	}
 	newer := node("n2")
 	newer.Directory = "e2"
-	if err := register(newer); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, register(newer))
 	if got := w.service.machine.View().Node("n2").GetDirectory(); got != "" {
 		t.Errorf("the older server would halt at directory %q", got)
 	}
@@ -371,9 +363,7 @@ func TestH81LocalCopies(t *testing.T) {
 		t.Errorf("two copies: %v", err)
 	}
 	v, err := w.CreateVolume(t.Context(), &metapb.CreateVolumeRequest{Name: "v", Size: gib, Policy: &metapb.Policy{Replicas: 1}})
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	_, err = w.CreateVolume(t.Context(), &metapb.CreateVolumeRequest{Name: "v", Size: gib, Policy: &metapb.Policy{Replicas: 2}})
 	if !errors.Is(err, block.ErrExists) { // B051
 		t.Errorf("two copies of what is there with one: %v", err)
@@ -384,9 +374,7 @@ func TestH81LocalCopies(t *testing.T) {
 		}
 	}
 	g, err := w.Grant(t.Context(), &metapb.GrantRequest{VolumeId: v.GetId(), Node: "n1", Process: proc})
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	place := &metapb.PlaceRunsRequest{VolumeId: v.GetId(), Generation: g.GetGrant().GetGeneration(), Runs: []uint32{0}}
 	r, err := w.PlaceRuns(t.Context(), place)
 	if err != nil || !slices.Equal(r.GetRuns()[0].GetDisks(), []string{full.GetId()}) {
@@ -431,9 +419,7 @@ func TestEndpointsOfDownPrimary(t *testing.T) {
 	}
 	first := func() string {
 		a, err := w.Attach(t.Context(), &metapb.AttachRequest{Volume: &metapb.VolumeRef{Id: v.GetId()}, Node: "k1"})
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, err)
 		return a.GetEndpoints()[0].GetNode()
 	}
 	if got := first(); got != "n1" {

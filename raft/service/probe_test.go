@@ -11,6 +11,7 @@ import (
 
 	"google.golang.org/grpc"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/internal/liveness"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
@@ -42,9 +43,7 @@ func (p *mate) GetProgress(ctx context.Context, _ *metapb.GetProgressRequest) (*
 func newMate(t *testing.T) *mate {
 	t.Helper()
 	l, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	p := &mate{listener: l, server: grpc.NewServer(), process: proc}
 	metapb.RegisterMetadataServer(p.server, p)
 	var served sync.WaitGroup
@@ -80,9 +79,7 @@ func (w *world) hear(d *metapb.Disk, p *mate) {
 func (w *world) primary(id string) string {
 	w.t.Helper()
 	r, err := w.GetPrimary(w.t.Context(), &metapb.GetPrimaryRequest{VolumeId: id})
-	if err != nil {
-		w.t.Fatal(err)
-	}
+	testkit.Check(w.t, err)
 	return r.Primary.Node
 }
 

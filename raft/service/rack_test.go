@@ -10,6 +10,7 @@ import (
 
 	"google.golang.org/grpc/codes"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/fault"
@@ -142,9 +143,7 @@ func TestB138B139CapacityOfRacks(t *testing.T) {
 		_, err := w.CreateVolume(t.Context(), &metapb.CreateVolumeRequest{Name: fmt.Sprint("v", made), Size: size, Policy: p, Racks: racks})
 		if err == nil && size > 4096 { // only asked
 			_, err := w.DeleteVolume(t.Context(), &metapb.DeleteVolumeRequest{Volume: byName(fmt.Sprint("v", made))})
-			if err != nil {
-				t.Fatal(err)
-			}
+			testkit.Check(t, err)
 		}
 		return err
 	}
@@ -264,9 +263,7 @@ func TestB056TheOtherRackMeanwhile(t *testing.T) {
 	create := func(racks ...string) (*metapb.Volume, error) {
 		return w.CreateVolume(t.Context(), &metapb.CreateVolumeRequest{Name: "v", Size: gib, Policy: sameRack(1), Racks: racks})
 	}
-	if err := w.faults.Arm(fault.Rule{Point: "metadata.create", Hold: true, Count: 1}); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, w.faults.Arm(fault.Rule{Point: "metadata.create", Hold: true, Count: 1}))
 	type answer struct {
 		v   *metapb.Volume
 		err error
@@ -280,9 +277,7 @@ func TestB056TheOtherRackMeanwhile(t *testing.T) {
 		time.Sleep(time.Millisecond)
 	}
 	first, err := create("r1", "r2")
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	w.faults.Clear("metadata.create")
 	if a := <-late; a.err != nil || a.v.Id != first.Id || a.v.Rack != "r1" {
 		t.Errorf("%v, %v", a.v, a.err)

@@ -9,6 +9,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -24,9 +25,7 @@ func (w *world) plan() {
 func (w *world) rebalance() *metapb.GetRebalanceResponse {
 	w.t.Helper()
 	r, err := w.GetRebalance(w.t.Context(), &metapb.GetRebalanceRequest{})
-	if err != nil {
-		w.t.Fatal(err)
-	}
+	testkit.Check(w.t, err)
 	return r
 }
 
@@ -42,9 +41,7 @@ func placedVolume(t *testing.T, nodes int) (*world, []*metapb.Disk, *primary) {
 	t.Helper()
 	w, d := clusterOf(t, nodes)
 	v, err := w.CreateVolume(t.Context(), &metapb.CreateVolumeRequest{Name: "v", Size: 8 * gib, Policy: &metapb.Policy{Replicas: 3}})
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	p := w.serve(v.Id, "n1", d[:3]...)
 	p.commit(d[:3]...)
 	return w, d, p

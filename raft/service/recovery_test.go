@@ -8,6 +8,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
@@ -23,9 +24,7 @@ func imageOf(t *testing.T, vol *metapb.Volume, secondIn bool) *metapb.FoundImage
 		Runs:    []block.LayoutRun{{Disks: []block.DiskID{first, second}}},
 	}
 	record, encoding := l.Encode()
-	if err := errors.Join(err, encoding); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, errors.Join(err, encoding))
 	return &metapb.FoundImage{VolumeId: vol.Id, Layout: record, Current: true, Content: 7, Sealed: 7, Size: l.Size, Written: []uint32{0}}
 }
 
@@ -53,9 +52,7 @@ func recoveredWorld(t *testing.T) *world {
 	images = []*metapb.FoundImage{imageOf(t, old, true), imageOf(t, w.create("new", gib), false), {VolumeId: proc, Name: "stray"}}
 	close(ready)
 	v, err := metadata.NewEpoch(stale, metadata.Epoch{Number: 1, Keep: []string{"n1"}})
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	w.service.machine.state.Restore(v)
 	return w
 }

@@ -36,9 +36,7 @@ func (w *world) beat(disks ...*metapb.Disk) {
 func (w *world) createCopies(name string, replicas uint32) *metapb.Volume {
 	w.t.Helper()
 	v, err := w.CreateVolume(w.t.Context(), &metapb.CreateVolumeRequest{Name: name, Size: gib, Policy: &metapb.Policy{Replicas: replicas}})
-	if err != nil {
-		w.t.Fatal(err)
-	}
+	testkit.Check(w.t, err)
 	return v
 }
 
@@ -105,9 +103,7 @@ func TestFailedDiskLeaves(t *testing.T) {
 	v := w.createCopies("v", 3)
 	p := w.serve(v.Id, "n1", d...)
 	p.commit(d...)
-	if err := p.leave(d[2], false); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, p.leave(d[2], false))
 	d[1].State, d[1].Problem = metapb.Disk_FAILED, "it clicks"
 	w.beat(d[1])
 	if err := p.leave(d[1], false); err != nil {
@@ -157,9 +153,7 @@ func TestWhoServesCopies(t *testing.T) {
 	v := w.createCopies("v", 3)
 	p := w.serve(v.Id, "n2", d[:3]...)
 	p.commit(d[:3]...)
-	if err := p.leave(d[2], false); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, p.leave(d[2], false))
 	endpoints := func(want ...string) {
 		t.Helper()
 		var got []string
@@ -199,9 +193,7 @@ func TestDegradedVolumes(t *testing.T) {
 		v := w.createCopies(fmt.Sprintf("v%02d", i), 2)
 		p := w.serve(v.Id, "n1", d...)
 		p.commit(d...)
-		if err := p.leave(d[1], false); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, p.leave(d[1], false))
 	}
 	expect := func(list []*metapb.Condition, count int, says ...string) {
 		t.Helper()
@@ -216,17 +208,13 @@ func TestDegradedVolumes(t *testing.T) {
 		}
 	}
 	status, err := w.GetStatus(t.Context(), &metapb.GetStatusRequest{})
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	expect(status.Conditions, conditionsNamed+1, "newer writes are missing on disk n2:/disk2 (d0020000)", "resyncs automatically", "primary, node n1")
 	if last := status.Conditions[len(status.Conditions)-1]; !strings.HasPrefix(last.Problem, "2 more volumes are degraded") {
 		t.Errorf("the last says %v", last)
 	}
 	nodes, err := w.ListNodes(t.Context(), &metapb.ListNodesRequest{})
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	for _, n := range nodes.Nodes {
 		if want := map[string]int64{"n2": conditionsNamed + 2}[n.Name]; n.Outdated != want {
 			t.Errorf("node %s lacks writes of %d copies, not %d", n.Name, n.Outdated, want)

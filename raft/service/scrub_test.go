@@ -8,6 +8,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
@@ -73,9 +74,7 @@ func (g *guarded) scrub(name string, cancel bool) (*metapb.Scrub, error) {
 func (g *guarded) mustScrub(name string, cancel bool) *metapb.Scrub {
 	g.t.Helper()
 	s, err := g.scrub(name, cancel)
-	if err != nil {
-		g.t.Fatal(err)
-	}
+	testkit.Check(g.t, err)
 	return s
 }
 
@@ -150,9 +149,7 @@ func TestScrubSchedule(t *testing.T) {
 	old, wide := g.filled("old", d[0]), g.filled("wide", d[0], d[1])
 	young, apart := g.filled("young", d[1]), g.filled("apart", d[3])
 	degraded := g.filled("degraded", d[2], d[3])
-	if err := degraded.leave(d[3], true); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, degraded.leave(d[3], true))
 	g.after(6 * day)
 	g.scrubbing()
 	g.after(day)
@@ -249,9 +246,7 @@ func TestScrubOfADegradedVolume(t *testing.T) {
 	g.after(minPartialRest)
 	g.scrubbing("a")
 	p.refresh()
-	if err := p.leave(g.disks[1], true); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, p.leave(g.disks[1], true))
 	g.after(time.Second)
 	g.after(2 * scrubStuckAfter)
 	g.scrubbing("a")

@@ -133,9 +133,7 @@ func (w *tlsWorld) caller(identity string) context.Context {
 
 func (w *tlsWorld) ok(err error) {
 	w.t.Helper()
-	if err != nil {
-		w.t.Fatal(err)
-	}
+	testkit.Check(w.t, err)
 }
 
 func (w *tlsWorld) refused(err, kind error, reason string) {

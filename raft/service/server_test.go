@@ -45,9 +45,7 @@ func TestB147StrangersOnTheMetadataPort(t *testing.T) {
 	runtime.ReadMemStats(&before)
 	for i := range 200 {
 		conn, err := net.Dial("tcp", w.listen.Addr().String())
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, err)
 		t.Cleanup(func() { _ = conn.Close() })
 		_, _ = conn.Write([][]byte{
 			noise, []byte("GET / HTTP/1.1\r\nHost: x\r\n\r\n"), huge, append(bytes.Clone(preface), noise...), []byte("NBDMAGIC"),
@@ -120,9 +118,7 @@ func TestReadFault(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t)
 	w.register("n1", disk(1, 100*gib))
-	if err := w.faults.Arm(fault.Rule{Point: "metadata.read", Error: "io", Count: 1}); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, w.faults.Arm(fault.Rule{Point: "metadata.read", Error: "io", Count: 1}))
 	if _, err := w.ListNodes(t.Context(), &metapb.ListNodesRequest{}); !errors.Is(err, block.ErrIO) {
 		t.Errorf("got %v", err)
 	}
@@ -137,9 +133,7 @@ func TestStopEndsWaiters(t *testing.T) {
 	w.attach("v", "c1")
 	w.serve(v.Id, "n1", d)
 	stream, err := w.Watch(t.Context(), &metapb.WatchRequest{Follow: true, History: true})
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	if _, err := stream.Recv(); err != nil {
 		t.Fatal(err)
 	}
@@ -151,9 +145,7 @@ func TestStopEndsWaiters(t *testing.T) {
 	for w.service.machine.View().Attachment(block.VolumeID{UUID: testkit.Must(block.ParseUUID(v.Id))}, "c1").GetRevoking() == false {
 		time.Sleep(time.Millisecond)
 	}
-	if err := w.faults.Arm(fault.Rule{Point: "metadata.create", Hold: true}); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, w.faults.Arm(fault.Rule{Point: "metadata.create", Hold: true}))
 	held := make(chan error, 1)
 	go func() {
 		_, err := w.service.CreateVolume(t.Context(), &metapb.CreateVolumeRequest{Name: "held", Size: gib})
@@ -229,14 +221,10 @@ func (c *three) start(i int) {
 	machine := NewMachine()
 	config.Machine = machine
 	node, err := consensus.Open(config)
-	if err != nil {
-		c.t.Fatal(err)
-	}
+	testkit.Check(c.t, err)
 	s := New(Config{Consensus: node, Machine: machine, Log: config.Log, DefaultReplicas: 1})
 	l, err := net.Listen("tcp", c.listen[i])
-	if err != nil {
-		c.t.Fatal(err)
-	}
+	testkit.Check(c.t, err)
 	served := make(chan error, 1)
 	go func() { served <- s.Serve(l) }()
 	c.nodes[i] = node

@@ -12,6 +12,7 @@ import (
 
 	"google.golang.org/grpc/codes"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/fault"
@@ -44,9 +45,7 @@ func TestB066SeveralReaders(t *testing.T) {
 	tokens := map[string]bool{}
 	for _, node := range []string{"k2", "k1", "k3", "k2"} {
 		a, err := attach(node, true)
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, err)
 		tokens[string(a.Attachment.Token)] = true
 	}
 	if len(tokens) != 3 || !slices.Equal(w.nodesOf("v"), []string{"k1", "k2", "k3"}) {
@@ -233,9 +232,7 @@ func TestListShowsAttachments(t *testing.T) {
 	var got []string
 	for token := ""; ; {
 		l, err := w.ListVolumes(t.Context(), &metapb.ListVolumesRequest{MaxEntries: 2, StartingToken: token})
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, err)
 		for _, a := range l.Attachments {
 			i := slices.IndexFunc(l.Volumes, func(v *metapb.Volume) bool { return v.Id == a.VolumeId })
 			if i < 0 || a.Token != nil {

@@ -7,6 +7,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -32,9 +33,7 @@ func (w *world) busiest(in *metapb.GetTrafficRequest) (r *metapb.GetTrafficRespo
 	w.t.Helper()
 	w.clock.pass(trafficSumLifetime)
 	r, err := w.GetTraffic(w.t.Context(), in)
-	if err != nil {
-		w.t.Fatal(err)
-	}
+	testkit.Check(w.t, err)
 	for _, v := range r.GetVolumes() {
 		names = append(names, v.GetVolumeName())
 	}

@@ -127,9 +127,7 @@ func TestB053B054B055Sizes(t *testing.T) {
 func TestB057TimedOutCreate(t *testing.T) {
 	w := newWorld(t)
 	w.register("n1", disk(1, 100*gib))
-	if err := w.faults.Arm(fault.Rule{Point: "metadata.create", Match: "slow", Hold: true}); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, w.faults.Arm(fault.Rule{Point: "metadata.create", Match: "slow", Hold: true}))
 	var wait sync.WaitGroup
 	for range 5 {
 		wait.Go(func() {
@@ -206,9 +204,7 @@ func TestB063Paging(t *testing.T) {
 	var token, first string
 	for page := 0; ; page++ {
 		l, err := w.ListVolumes(t.Context(), &metapb.ListVolumesRequest{MaxEntries: 10, StartingToken: token})
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, err)
 		for _, v := range l.Volumes {
 			seen[v.Name]++
 			first = v.Name
@@ -272,9 +268,7 @@ func TestB138B139Capacity(t *testing.T) {
 		w.create(name, c.MaximumVolumeSize/2/4096*4096)
 	}
 	c, err := w.GetCapacity(t.Context(), &metapb.GetCapacityRequest{})
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	w.create("rest", c.MaximumVolumeSize)
 	if c, err = w.GetCapacity(t.Context(), &metapb.GetCapacityRequest{Replicas: 1}); err != nil || c.MaximumVolumeSize != 0 {
 		t.Errorf("full: %v, %v", c, err)

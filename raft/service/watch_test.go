@@ -13,6 +13,7 @@ import (
 
 	"google.golang.org/grpc/codes"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
@@ -65,9 +66,7 @@ func TestWatch(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
 	stream, err := w.Watch(ctx, &metapb.WatchRequest{AfterIndex: all[2].Index, Follow: true})
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	for i := range 50 {
 		w.create(fmt.Sprint("b", i), 4096)
 	}
@@ -94,12 +93,8 @@ func TestH77WatchResumesAcrossARestart(t *testing.T) {
 		w.create(fmt.Sprint("v", i), 4096)
 	}
 	before, err := w.collect(&metapb.WatchRequest{History: true})
-	if err != nil {
-		t.Fatal(err)
-	}
-	if err := w.node.Snapshot(t.Context()); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
+	testkit.Check(t, w.node.Snapshot(t.Context()))
 	w.create("after", 4096)
 	w.restart()
 	w.create("last", 4096) // a server answers this when it has caught up
@@ -120,9 +115,7 @@ func TestH77WatcherFallsBehind(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
 	slow, err := w.Watch(ctx, &metapb.WatchRequest{History: true, Follow: true})
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	for range 3 {
 		if _, err := slow.Recv(); err != nil {
 			t.Fatal(err)
@@ -181,9 +174,7 @@ func TestB162EventsAreLimited(t *testing.T) {
 	for range 100 {
 		for _, id := range []string{v.Id, u.Id} {
 			_, err := w.ReportEvent(t.Context(), &metapb.ReportEventRequest{Event: &metapb.Event{Type: "VolumeWaitsForSpace", VolumeId: id, Node: "n1", Message: "m"}})
-			if err != nil {
-				t.Fatal(err)
-			}
+			testkit.Check(t, err)
 		}
 	}
 	refills := uint64(time.Since(began) / eventEvery)
@@ -201,9 +192,7 @@ func TestStatus(t *testing.T) {
 	status := func() (*metapb.GetStatusResponse, string) {
 		t.Helper()
 		s, err := w.GetStatus(t.Context(), &metapb.GetStatusRequest{})
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, err)
 		var lines []string
 		for _, c := range s.Conditions {
 			lines = append(lines, c.Object+": "+c.Problem+" "+c.Remedy)
@@ -227,9 +216,7 @@ func TestStatus(t *testing.T) {
 	w.register("n1", d)
 	wants("3 replicas by default, but only 1 node has disks", "--replicas 1")
 	_, err := w.CreateVolume(t.Context(), &metapb.CreateVolumeRequest{Name: "v", Size: gib, Policy: &metapb.Policy{Replicas: 1}})
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	report := func(wrong ...*metapb.Condition) {
 		t.Helper()
 		if _, err := w.ReportDisks(t.Context(), &metapb.ReportDisksRequest{Node: "n1", Disks: []*metapb.Disk{d}, Conditions: wrong}); err != nil {

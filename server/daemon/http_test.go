@@ -14,6 +14,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/fault"
 )
@@ -85,9 +86,7 @@ func TestFaultHitThroughHTTP(t *testing.T) {
 
 func TestHTTPStop(t *testing.T) {
 	l, err := ListenTCP("127.0.0.1", 0, "--http-port")
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	h := NewHTTP(HTTPConfig{Metrics: prometheus.NewRegistry(), Ready: func() error { return nil }, Log: quiet})
 	h.Start(l, func(err error) { t.Errorf("failed: %v", err) })
 	profile := make(chan error, 1)
@@ -116,9 +115,7 @@ func TestHTTPStop(t *testing.T) {
 // B147: non-HTTP traffic is not served, is not logged, and disturbs no other client.
 func TestB147ForeignBytesOnTheHTTPPort(t *testing.T) {
 	l, err := ListenTCP("127.0.0.1", 0, "--http-port")
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	var log strings.Builder
 	h := NewHTTP(HTTPConfig{
 		Metrics: prometheus.NewRegistry(), Ready: func() error { return nil }, Log: slog.New(slog.NewTextHandler(&log, nil)),
@@ -132,9 +129,7 @@ func TestB147ForeignBytesOnTheHTTPPort(t *testing.T) {
 		"nothing":     "",
 	} {
 		c, err := net.Dial("tcp", l.Addr().String())
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, err)
 		_, _ = io.WriteString(c, bytes)
 		_ = c.(*net.TCPConn).CloseWrite()
 		if b, _ := io.ReadAll(c); len(b) > 4096 {

@@ -9,14 +9,13 @@ import (
 	"sync"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
 func TestListenTCPTaken(t *testing.T) {
 	l, err := ListenTCP("127.0.0.1", 0, "--nbd-port")
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	defer l.Close()
 	_, err = ListenTCP("127.0.0.1", l.Addr().(*net.TCPAddr).Port, "--nbd-port")
 	if !errors.Is(err, block.ErrInUse) || !strings.Contains(err.Error(), "--nbd-port") || !strings.Contains(err.Error(), l.Addr().String()) {
@@ -42,9 +41,7 @@ func TestIsLoopback(t *testing.T) {
 func deadSocket(t *testing.T, path string) {
 	t.Helper()
 	l, err := net.ListenUnix("unix", &net.UnixAddr{Name: path, Net: "unix"})
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	l.SetUnlinkOnClose(false)
 	l.Close()
 }
@@ -89,9 +86,7 @@ func TestB145StaleSocket(t *testing.T) {
 		"directory":    func() error { return os.Mkdir(path, 0o700) },
 		"symlink":      func() error { return os.Symlink("elsewhere", path) },
 	} {
-		if err := make(); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, make())
 		if _, err := ListenUnix(path, "--nbd-socket"); !errors.Is(err, block.ErrExists) {
 			t.Errorf("%s: got %v", name, err)
 		}
@@ -137,9 +132,7 @@ func TestFreePortsAreHeld(t *testing.T) {
 	seen := map[int]bool{}
 	for range 100 {
 		ports, err := FreePorts(10)
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, err)
 		for _, port := range ports {
 			if seen[port] {
 				t.Fatalf("port %d was given out twice", port)
@@ -148,15 +141,11 @@ func TestFreePortsAreHeld(t *testing.T) {
 		}
 		for range 2 { // a server and its next start
 			l, err := ListenTCP("127.0.0.1", ports[0], "--port")
-			if err != nil {
-				t.Fatal(err)
-			}
+			testkit.Check(t, err)
 			if _, err := ListenTCP("127.0.0.1", ports[0], "--port"); !errors.Is(err, block.ErrInUse) {
 				t.Errorf("a second server on the port: %v", err)
 			}
-			if err := l.Close(); err != nil {
-				t.Fatal(err)
-			}
+			testkit.Check(t, l.Close())
 		}
 	}
 }

@@ -7,15 +7,14 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
 func TestLockDir(t *testing.T) {
 	dir := t.TempDir()
 	unlock, err := LockDir(dir)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	_, err = LockDir(dir)
 	if !errors.Is(err, block.ErrInUse) || !strings.Contains(err.Error(), strconv.Itoa(os.Getpid())) || !strings.Contains(err.Error(), dir) {
 		t.Errorf("a second lock: got %v, want the holder named", err)

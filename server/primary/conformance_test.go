@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/nbd/nbdtest"
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -17,9 +18,7 @@ func TestConformance(t *testing.T) {
 				r := newRig(t, func(m *Map) { m.Volume.WriteThrough = slow })
 				r.disk.slow = slow
 				d, err := r.m.Open(t.Context(), r.name("/1/1"), s)
-				if err != nil {
-					t.Fatal(err)
-				}
+				testkit.Check(t, err)
 				return d
 			})
 		})

@@ -53,9 +53,7 @@ func TestH40HandOver(t *testing.T) {
 			t.Fatalf("a write that waited: %v", req.Err)
 		}
 	}
-	if err := <-done; err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, <-done)
 	if err := <-refused; !errors.Is(err, block.ErrUnavailable) {
 		t.Errorf("opened while it was given up: %v", err)
 	}
@@ -145,9 +143,7 @@ func TestHandOverOfAClosedVolume(t *testing.T) {
 	r := newRig(t, nil)
 	told := 0
 	for range 2 {
-		if err := r.m.HandOver(t.Context(), r.meta.m.Volume.ID, func(context.Context, bool) error { told++; return nil }); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, r.m.HandOver(t.Context(), r.meta.m.Volume.ID, func(context.Context, bool) error { told++; return nil }))
 	}
 	if told != 2 || r.meta.grants != 0 {
 		t.Errorf("told %d times, %d grants", told, r.meta.grants)

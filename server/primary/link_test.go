@@ -12,6 +12,7 @@ import (
 
 	"google.golang.org/grpc/test/bufconn"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/replica/link"
 )
@@ -31,9 +32,7 @@ var linkCluster = block.ClusterID{UUID: id(0x77)}
 // overLinks puts links between a rig and its remote replicas.
 func overLinks(t testing.TB, r *rig) *linkDisks {
 	ln, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	return linkBy(t, r, ln, func(ctx context.Context) (net.Conn, error) {
 		return new(net.Dialer).DialContext(ctx, "tcp", ln.Addr().String())
 	})

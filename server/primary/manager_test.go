@@ -379,9 +379,7 @@ func TestOpenGivesUpWithItsContext(t *testing.T) {
 		m.Members = []Membership{{Disk: disk, In: true}}
 	})
 	r.m.cfg.Fault = faults
-	if err := faults.Arm(fault.Rule{Point: "primary.seal", Hold: true}); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, faults.Arm(fault.Rule{Point: "primary.seal", Hold: true}))
 	ctx, cancel := context.WithTimeout(t.Context(), 20*time.Millisecond)
 	defer cancel()
 	if _, err := r.m.Open(ctx, r.name("/1/1"), newStream()); !errors.Is(err, block.ErrUnavailable) {

@@ -41,9 +41,7 @@ func TestConformanceOfMembers(t *testing.T) {
 	nbdtest.Conformance(t, func(t *testing.T, s block.Stream) block.Device {
 		r := newMembersRig(t)
 		d, err := r.m.Open(t.Context(), r.name("/1/1"), s)
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, err)
 		return d
 	})
 }

@@ -15,6 +15,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -33,17 +34,13 @@ func TestScripts(t *testing.T) {
 	for _, file := range files {
 		t.Run(strings.TrimSuffix(filepath.Base(file), ".txt"), func(t *testing.T) {
 			want, err := os.ReadFile(file)
-			if err != nil {
-				t.Fatal(err)
-			}
+			testkit.Check(t, err)
 			got := runScript(t, string(want))
 			if got == string(want) {
 				return
 			}
 			if *rewrite {
-				if err := os.WriteFile(file, []byte(got), 0o644); err != nil {
-					t.Fatal(err)
-				}
+				testkit.Check(t, os.WriteFile(file, []byte(got), 0o644))
 				return
 			}
 			w, g := strings.Split(string(want), "\n"), strings.Split(got, "\n")
@@ -222,9 +219,7 @@ func (s *script) verb(verb string, args []string) {
 			before = Map{Node: "n1", Generation: s.meta.m.Generation, Orderly: true}
 		}
 		m, err := s.meta.Grant(context.Background(), s.meta.m.Volume.ID)
-		if err != nil {
-			s.t.Fatal(err)
-		}
+		testkit.Check(s.t, err)
 		s.core = NewCore(block.Geometry{ExtentSize: scriptExtent}, m, s.now, before)
 	case "usurp": // another server gets the grant
 		if _, err := s.meta.Grant(context.Background(), s.meta.m.Volume.ID); err != nil {
@@ -272,9 +267,7 @@ func (s *script) verb(verb string, args []string) {
 		s.core.Changed()
 	case "tick": // 30s [times=1]
 		d, err := time.ParseDuration(args[0])
-		if err != nil {
-			s.t.Fatal(err)
-		}
+		testkit.Check(s.t, err)
 		for range number(args, "times", 1) {
 			s.now += d
 			s.core.Tick(s.now)

@@ -42,9 +42,7 @@ func newRig(t testing.TB, edit func(*Map)) *rig {
 	}
 	r.disks = &memDisks{members: []*memMember{r.disk}}
 	m, err := New(Config{Metadata: r.meta, Replicas: r.disks, Geometry: g, Node: "n1"})
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	r.m = m
 	t.Cleanup(func() {
 		ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
@@ -123,9 +121,7 @@ func (c *client) read(off, n int64) ([]byte, error) {
 
 func (c *client) must(err error) {
 	c.t.Helper()
-	if err != nil {
-		c.t.Fatal(err)
-	}
+	testkit.Check(c.t, err)
 }
 
 func block4k(b byte) []byte { return bytes.Repeat([]byte{b}, 4096) }

@@ -11,6 +11,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image"
 	"github.com/gabion-storage/gabion/server/vfs"
@@ -81,9 +82,7 @@ func newNode(t *testing.T, paths ...string) *node {
 
 func (n *node) must(err error) {
 	n.t.Helper()
-	if err != nil {
-		n.t.Fatal(err)
-	}
+	testkit.Check(n.t, err)
 }
 
 func (n *node) open() *Store {
@@ -155,9 +154,7 @@ func write(c *Copy, g block.Generation, seq block.Sequence, b byte) error {
 func read(t *testing.T, c *Copy, g block.Generation) byte {
 	t.Helper()
 	p := make([]byte, 4096)
-	if err := c.Read(g, p, 0); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, c.Read(g, p, 0))
 	return p[0]
 }
 

@@ -51,9 +51,7 @@ func TestChaos(t *testing.T) {
 	t.Log(repeat)
 
 	dir, err := os.MkdirTemp("", "gabion-chaos-") // short, for the paths of UNIX sockets
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	err = runIsolated(t, dir, seed)
 	removeDisks(t, dir)
 	if err != nil {
@@ -104,9 +102,7 @@ func runIsolated(t *testing.T, dir string, seed uint64) error {
 // removeDisks unmounts what is left below dir and deletes the disk images. The logs stay.
 func removeDisks(t *testing.T, dir string) {
 	mounts, err := os.ReadFile("/proc/self/mounts")
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	for _, line := range slices.Backward(strings.Split(string(mounts), "\n")) {
 		if fields := strings.Fields(line); len(fields) > 1 && strings.HasPrefix(fields[1], dir+"/") {
 			// Lazily, because a loop device may still hold a file in it.

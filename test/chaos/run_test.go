@@ -13,6 +13,8 @@ import (
 	"syscall"
 	"testing"
 	"time"
+
+	"github.com/gabion-storage/gabion/internal/testkit"
 )
 
 // patience limits every wait for which the product promises no time.
@@ -52,9 +54,7 @@ type run struct {
 
 func runChaos(t *testing.T, dir string) {
 	journal, err := os.Create(filepath.Join(dir, "chaos.log"))
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	defer journal.Close()
 	ctx, stop := signal.NotifyContext(t.Context(), os.Interrupt, syscall.SIGTERM)
 	defer stop()

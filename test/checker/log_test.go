@@ -9,6 +9,7 @@ import (
 	"sync"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -156,9 +157,7 @@ func TestVerifyNamesTheBlock(t *testing.T) {
 	w := l.Write(1<<20, 1<<20, false)
 	w.Fill(image[1<<20 : 2<<20])
 	w.Acked()
-	if err := l.Verify(bytes.NewReader(image), int64(len(image))); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, l.Verify(bytes.NewReader(image), int64(len(image))))
 	clear(image[1<<20+8192 : 1<<20+8192+4096])
 	var v *Violation
 	if err := l.Verify(bytes.NewReader(image), int64(len(image))); !errors.As(err, &v) || v.Offset != 1<<20+8192 {

@@ -75,9 +75,7 @@ func seeded(t *testing.T) *rand.Rand {
 func tempDir(t *testing.T) string {
 	t.Helper()
 	dir, err := os.MkdirTemp("", "gabion-")
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	t.Cleanup(func() {
 		if err := os.RemoveAll(dir); err != nil {
 			t.Error(err)
@@ -94,9 +92,7 @@ func layout(t *testing.T, o cluster.Options) *cluster.Server {
 	}
 	o.Binary = gabionPath
 	s, err := cluster.New(o)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	t.Cleanup(func() {
 		s.Kill()
 		if t.Failed() {
@@ -119,9 +115,7 @@ func start(t *testing.T, flags ...string) *cluster.Server {
 func ready(t *testing.T, s *cluster.Server) time.Duration {
 	t.Helper()
 	began := time.Now()
-	if err := s.Start(t.Context()); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, s.Start(t.Context()))
 	return time.Since(began)
 }
 
@@ -129,15 +123,11 @@ func ready(t *testing.T, s *cluster.Server) time.Duration {
 func refused(t *testing.T, s *cluster.Server) string {
 	t.Helper()
 	before := len(s.Log())
-	if err := s.Launch(); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, s.Launch())
 	ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
 	defer cancel()
 	code, err := s.Wait(ctx)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	if said := s.Log()[before:]; code == 1 || code == 2 {
 		return said
 	}
@@ -164,9 +154,7 @@ func inOrder(t *testing.T, steps []step) {
 func cli(t *testing.T, s *cluster.Server, args ...string) string {
 	t.Helper()
 	out, err := s.CLI(t.Context(), args...)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	return out
 }
 
@@ -193,9 +181,7 @@ func mentions(t *testing.T, said string, words ...string) {
 func volume(t *testing.T, s *cluster.Server, name, size string, flags ...string) cluster.URIs {
 	t.Helper()
 	u, err := s.Volume(t.Context(), name, size, flags...)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	return u
 }
 
@@ -213,9 +199,7 @@ type shown struct {
 
 func show(t *testing.T, s *cluster.Server, name string) (v shown) {
 	t.Helper()
-	if err := json.Unmarshal([]byte(cli(t, s, "volume", "show", name, "-o", "json")), &v); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, json.Unmarshal([]byte(cli(t, s, "volume", "show", name, "-o", "json")), &v))
 	return v
 }
 
@@ -253,9 +237,7 @@ func api(t *testing.T, s *cluster.Server) metapb.MetadataClient {
 		return c
 	}
 	c, err := grpc.NewClient(s.MetadataAddress(), grpc.WithTransportCredentials(insecure.NewCredentials()))
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	t.Cleanup(func() { _ = c.Close() })
 	return metapb.NewMetadataClient(c)
 }
@@ -276,9 +258,7 @@ func used(t *testing.T, dir string) (n int64) {
 		}
 		return nil
 	})
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	return n
 }
 

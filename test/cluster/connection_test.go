@@ -50,14 +50,10 @@ func TestB024EveryWayToLeave(t *testing.T) {
 	ways := []string{"DISC", "FIN", "RST", "amid a request"}
 	files := func() int {
 		n, err := cluster.Files(s.PID())
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, err)
 		return n
 	}
-	if err := connect(t, s, u).read(0, page); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, connect(t, s, u).read(0, page))
 	before := files()
 	slowest := time.Duration(0)
 	for i := range scaled(400, 10_000) {
@@ -92,9 +88,7 @@ func TestB026StopWhileClientsSitInHandshake(t *testing.T) {
 	address := fmt.Sprintf("127.0.0.1:%d", s.Ports.NBD)
 	must := func(err error) {
 		t.Helper()
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, err)
 	}
 	for i := range 50 {
 		c, err := net.Dial("tcp", address)
@@ -154,9 +148,7 @@ func TestB147ForeignBytesOnEveryPort(t *testing.T) {
 	u := volume(t, s, "v", "64MiB")
 	running := connect(t, s, u)
 	page := bytes.Repeat([]byte{8}, 4096)
-	if err := running.write(0, page); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, running.write(0, page))
 	random := seeded(t)
 	noise := make([]byte, 4096)
 	for i := range noise {
@@ -171,9 +163,7 @@ func TestB147ForeignBytesOnEveryPort(t *testing.T) {
 	}
 	logged := len(s.Log())
 	memory, err := cluster.RSS(s.PID())
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	rounds := scaled(5, 200)
 	for name, port := range map[string]int{"metadata": s.Ports.Metadata, "raft": s.Ports.Raft, "replica": s.Ports.Replica, "nbd": s.Ports.NBD, "http": s.Ports.HTTP} {
 		for what, bytes := range greetings {
@@ -205,9 +195,7 @@ func TestB147ForeignBytesOnEveryPort(t *testing.T) {
 		t.Errorf("the log grew by %d bytes", grown)
 	}
 	after, err := cluster.RSS(s.PID())
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	if after > memory+32<<20 {
 		t.Errorf("the server grew by %d bytes", after-memory)
 	}
@@ -242,17 +230,13 @@ func TestB169WorkDoneForStrangers(t *testing.T) {
 	}
 	began := time.Now()
 	u, err := s.Attach(t.Context(), "v")
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	r, err := openTCP(s, u)
 	if err != nil {
 		t.Fatalf("a legitimate client: %v", err)
 	}
 	defer r.Close()
-	if err := r.write(0, noise(1, 0, 4096)); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, r.write(0, noise(1, 0, 4096)))
 	took := time.Since(began)
 	t.Logf("attach and first write among %d strangers: %v", len(strangers), took)
 	if took > 5*time.Second {
@@ -278,9 +262,7 @@ func TestB145StaleSocketFile(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			s := layout(t, cluster.Options{})
-			if err := lay(s.Socket); err != nil {
-				t.Fatal(err)
-			}
+			testkit.Check(t, lay(s.Socket))
 			before := tree(t, s.Socket)
 			mentions(t, refused(t, s), s.Socket)
 			if after := tree(t, s.Socket); after != before {
@@ -296,9 +278,7 @@ func TestB145StaleSocketFile(t *testing.T) {
 		}
 		ready(t, s)
 		connect(t, s, volume(t, s, "v", "1MiB"))
-		if err := s.Stop(); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, s.Stop())
 		if _, err := os.Lstat(s.Socket); !errors.Is(err, os.ErrNotExist) {
 			t.Errorf("a stopped server left its socket: %v", err)
 		}
@@ -312,17 +292,11 @@ func TestB145StaleSocketFile(t *testing.T) {
 	})
 	t.Run("another's socket survives a stop", func(t *testing.T) {
 		s := start(t)
-		if err := os.Remove(s.Socket); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, os.Remove(s.Socket))
 		l, err := net.Listen("unix", s.Socket)
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, err)
 		defer l.Close()
-		if err := s.Stop(); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, s.Stop())
 		if _, err := os.Lstat(s.Socket); err != nil {
 			t.Errorf("the socket of another listener is gone: %v", err)
 		}
@@ -355,12 +329,8 @@ func TestH02StoppedServer(t *testing.T) {
 	held := connect(t, s, u)
 	idle, waiting := connect(t, s, u), connect(t, s, u)
 	page := func(b byte) []byte { return bytes.Repeat([]byte{b}, 4096) }
-	if err := held.write(0, page(1)); err != nil {
-		t.Fatal(err)
-	}
-	if err := s.Signal(syscall.SIGSTOP); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, held.write(0, page(1)))
+	testkit.Check(t, s.Signal(syscall.SIGSTOP))
 	testkit.Eventually(t, 20*time.Second, "every thread is stopped", func() bool { return stopped(t, s.PID()) })
 	if _, err := held.send(cmdWrite, 0, 0, 4096, page(2)); err != nil {
 		t.Fatal(err)
@@ -369,9 +339,7 @@ func TestH02StoppedServer(t *testing.T) {
 	testkit.Check(t, err)
 	<-time.After(2 * time.Second) // longer than the client's timeout of one second
 	testkit.Check(t, held.Conn.(*net.UnixConn).CloseWrite())
-	if err := s.Signal(syscall.SIGCONT); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, s.Signal(syscall.SIGCONT))
 	for _, r := range []*raw{held, idle, waiting} {
 		testkit.Check(t, r.SetReadDeadline(time.Now().Add(20*time.Second)))
 	}
@@ -389,9 +357,7 @@ func TestH02StoppedServer(t *testing.T) {
 	if err := again.read(0, p); err != nil || !bytes.Equal(p, page(1)) {
 		t.Errorf("after the stall the block has %d…: %v", p[0], err)
 	}
-	if err := again.write(0, page(3)); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, again.write(0, page(3)))
 	if err := again.read(0, p); err != nil || !bytes.Equal(p, page(3)) {
 		t.Errorf("the newer write did not stay: %d… %v", p[0], err)
 	}
@@ -409,9 +375,7 @@ func TestB166NoTokenIsTold(t *testing.T) {
 	connect(t, s, u)
 	for _, name := range []string{u.VolumeID() + "/" + token + "x", u.Export() + "/0/0/0", token, "/" + token} {
 		r, err := dial(context.Background(), "unix", s.Socket)
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, err)
 		if err := r.goTo(name); err == nil {
 			t.Errorf("a wrong name was served")
 		} else if strings.Contains(err.Error(), token) {
@@ -420,13 +384,9 @@ func TestB166NoTokenIsTold(t *testing.T) {
 		_ = r.Close()
 	}
 	_, metrics, err := s.Get(t.Context(), "/metrics")
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	command, err := os.ReadFile(fmt.Sprintf("/proc/%d/cmdline", s.PID()))
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	cli(t, s, "detach", "v")
 	for what, text := range map[string]string{
 		"log": s.Log(), "metrics": metrics, "command line": string(command), "status": cli(t, s, "status"),
@@ -444,9 +404,7 @@ func TestDetachClosesAndDrains(t *testing.T) {
 	s := start(t)
 	cli(t, s, "volume", "create", "v", "--size", "64MiB", "--replicas", "1", "--durability", "flush")
 	a, err := s.Attach(t.Context(), "v", "--node", "a")
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	page := func(b byte) []byte { return bytes.Repeat([]byte{b}, 4096) }
 	var writers sync.WaitGroup
 	for i := range 4 {
@@ -460,17 +418,13 @@ func TestDetachClosesAndDrains(t *testing.T) {
 	cli(t, s, "detach", "v", "--node", "a")
 	writers.Wait()
 	b, err := s.Attach(t.Context(), "v", "--node", "b")
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	if _, err := open(s, a); err == nil {
 		t.Error("the old URI still opens the volume")
 	}
 	r := connect(t, s, b)
 	for off := int64(0); off < 4<<20; off += 4096 {
-		if err := r.write(off, page(2)); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, r.write(off, page(2)))
 	}
 	p := make([]byte, 4<<20)
 	if err := r.read(0, p); err != nil || !bytes.Equal(p, bytes.Repeat([]byte{2}, 4<<20)) {

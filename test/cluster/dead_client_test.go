@@ -31,9 +31,7 @@ func ownNetwork(t *testing.T) bool {
 	needRoot(t)
 	testkit.Need(t, "ip")
 	path, err := filepath.Abs(gabionPath)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	run := "^" + t.Name() + "$"
 	if _, parts, some := strings.Cut(flag.Lookup("test.run").Value.String(), "/"); some {
 		run += "/" + parts
@@ -74,21 +72,13 @@ func TestB025DeadClient(t *testing.T) {
 	page := func(b byte) []byte { return bytes.Repeat([]byte{b}, 4096) }
 
 	a, err := s.Attach(t.Context(), "v", "--node", "a")
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	dead := connectFrom(t, s, a, "127.0.0.2")
 	w, err := s.Attach(t.Context(), "w", "--node", "a")
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	forgotten := connectFrom(t, s, w, "127.0.0.2") // never detached
-	if err := dead.write(0, page(1)); err != nil {
-		t.Fatal(err)
-	}
-	if err := forgotten.write(0, page(1)); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, dead.write(0, page(1)))
+	testkit.Check(t, forgotten.write(0, page(1)))
 	if n := established(t, s.Ports.NBD, "127.0.0.2"); n != 2 {
 		t.Fatalf("%d connections of the client, want 2", n)
 	}
@@ -102,9 +92,7 @@ func TestB025DeadClient(t *testing.T) {
 	began := time.Now()
 	cli(t, s, "detach", "v", "--node", "a")
 	b, err := s.Attach(t.Context(), "v", "--node", "b")
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	r := connect(t, s, b)
 	p := make([]byte, 4096)
 	if err := r.read(0, p); err != nil || !bytes.Equal(p, page(1)) {
@@ -131,9 +119,7 @@ func TestB025DeadClient(t *testing.T) {
 func established(t *testing.T, port int, address string) (n int) {
 	t.Helper()
 	b, err := os.ReadFile("/proc/self/net/tcp")
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	local, remote := fmt.Sprintf(":%04X", port), fmt.Sprintf("%08X", binary.NativeEndian.Uint32(net.ParseIP(address).To4()))
 	for line := range strings.Lines(string(b)) {
 		const state = 3 // 01 is ESTABLISHED
@@ -148,16 +134,10 @@ func connectFrom(t *testing.T, s *cluster.Server, u cluster.URIs, address string
 	t.Helper()
 	d := net.Dialer{LocalAddr: &net.TCPAddr{IP: net.ParseIP(address)}}
 	c, err := d.Dial("tcp", fmt.Sprintf("127.0.0.1:%d", s.Ports.NBD))
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	t.Cleanup(func() { _ = c.Close() })
 	r := &raw{Conn: c}
-	if err := r.hello(); err != nil {
-		t.Fatal(err)
-	}
-	if err := r.goTo(u.Export()); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, r.hello())
+	testkit.Check(t, r.goTo(u.Export()))
 	return r
 }

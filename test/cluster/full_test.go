@@ -77,9 +77,7 @@ func fullError(t *testing.T, fstype string, size int64) {
 		return s.CreateVolume(t.Context(), "next", "64MiB", "--on-full", "error") == nil
 	})
 	u, err := s.Attach(t.Context(), "next")
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	r = connect(t, s, u)
 	testkit.Eventually(t, 60*time.Second, "the deleted volume's space can be written", func() bool {
 		return r.write(0, ones) == nil && r.write(32*mib, ones) == nil

@@ -8,6 +8,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/test/cluster"
 )
@@ -51,9 +52,7 @@ func TestRestartWithThousandVolumes(t *testing.T) {
 			t.Fatal(err)
 		}
 		r := connect(t, s, uris[i])
-		if err := r.write(0, block); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, r.write(0, block))
 		_ = r.Close()
 	}
 	for _, end := range []string{"kill", "stop"} {
@@ -84,9 +83,7 @@ func TestIdleMemoryAndCPU(t *testing.T) {
 	rss := func() int64 {
 		t.Helper()
 		n, err := cluster.RSS(s.PID())
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, err)
 		return n
 	}
 	idle := rss()
@@ -99,9 +96,7 @@ func TestIdleMemoryAndCPU(t *testing.T) {
 	createMany(t, s, volumes, 1)
 	// Let the server release the memory used by the burst of calls, then measure the cost of the
 	// volumes alone.
-	if err := s.Stop(); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, s.Stop())
 	ready(t, s)
 	closed := rss()
 	perClosed := (closed - idle) / volumes
@@ -110,16 +105,10 @@ func TestIdleMemoryAndCPU(t *testing.T) {
 	open := scaled(100, volumes)
 	for i := range open {
 		u, err := s.Attach(t.Context(), fmt.Sprintf("v%04d", i))
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, err)
 		r := connect(t, s, u)
-		if err := r.write(0, noise(1, 0, 4096)); err != nil {
-			t.Fatal(err)
-		}
-		if err := r.disconnect(); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, r.write(0, noise(1, 0, 4096)))
+		testkit.Check(t, r.disconnect())
 	}
 	opened := rss()
 	perOpen := (opened - closed) / int64(open)
@@ -130,14 +119,10 @@ func TestIdleMemoryAndCPU(t *testing.T) {
 
 	const window = 5 * time.Second
 	before, err := cluster.CPUTime(s.PID())
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	<-time.After(window) // the measured idle interval
 	after, err := cluster.CPUTime(s.PID())
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	share := float64(after-before) / float64(window)
 	t.Logf("idle with %d served volumes: %.1f %% of a core (goal 1)", open, 100*share)
 	if share > 0.05 {

@@ -11,6 +11,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/nbd/client"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/test/checker"
@@ -39,9 +40,7 @@ func TestKillUnderLoad(t *testing.T) {
 			for range 3 {
 				seed := random.Uint64()
 				r, err := openEither(s, l.uris, seed)
-				if err != nil {
-					t.Fatal(err)
-				}
+				testkit.Check(t, err)
 				running.Go(func() { l.run(r, rand.New(rand.NewPCG(seed, 1))) })
 			}
 		}
@@ -98,9 +97,7 @@ const (
 func newLoad(t *testing.T, name string, u cluster.URIs, writeThrough bool) *load {
 	t.Helper()
 	id, err := block.ParseUUID(u.VolumeID())
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	return &load{name: name, uris: u, log: checker.New(block.VolumeID{UUID: id}, loadGrain, writeThrough)}
 }
 

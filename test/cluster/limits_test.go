@@ -56,9 +56,7 @@ func TestLargestFileUnknownToMetadata(t *testing.T) {
 	t.Parallel()
 	const limit = 1<<40 - 4096
 	s := start(t)
-	if err := unix.Prlimit(s.PID(), unix.RLIMIT_FSIZE, &unix.Rlimit{Cur: limit, Max: limit}, nil); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, unix.Prlimit(s.PID(), unix.RLIMIT_FSIZE, &unix.Rlimit{Cur: limit, Max: limit}, nil))
 	r := connect(t, s, volume(t, s, "large", "2TiB"))
 	writeGives(t, r, 0, nil)
 	writeGives(t, r, 1<<40, eNoSpace)
@@ -98,9 +96,7 @@ func paddingIDs(t *testing.T, s *cluster.Server, n int) []string {
 			return err
 		})
 	}
-	if err := calls.Wait(); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, calls.Wait())
 	return ids
 }
 
@@ -109,9 +105,7 @@ func padDisk(t *testing.T, disk string, ids []string) {
 	t.Helper()
 	for _, id := range ids {
 		dir := filepath.Join(disk, "volumes", id)
-		if err := errors.Join(os.Mkdir(dir, 0o700), os.WriteFile(filepath.Join(dir, "head.img"), make([]byte, 4096), 0o600)); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, errors.Join(os.Mkdir(dir, 0o700), os.WriteFile(filepath.Join(dir, "head.img"), make([]byte, 4096), 0o600)))
 	}
 }
 
@@ -121,9 +115,7 @@ func TestManyImages(t *testing.T) {
 	const written = 10
 	images := scaled(26_000, 100_000)
 	disk, err := os.MkdirTemp("/dev/shm", "gabion-") // on a real disk, making and removing the files takes minutes
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	t.Cleanup(func() { _ = os.RemoveAll(disk) })
 	s := startOn(t, disk)
 	for i := range written {
@@ -174,9 +166,7 @@ func logIdleCost(t *testing.T, s *cluster.Server) {
 		}
 		after, errAfter := cluster.CPUTime(s.PID())
 		rss, err := cluster.RSS(s.PID())
-		if err := errors.Join(errBefore, errAfter, err); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, errors.Join(errBefore, errAfter, err))
 		t.Logf("minute %d: %v of CPU time, %s resident", minute+1, after-before, block.FormatSize(rss))
 	}
 }

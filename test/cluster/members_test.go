@@ -35,14 +35,10 @@ type racks struct {
 func wire(t *testing.T) (wired []cluster.Options) {
 	t.Helper()
 	s, err := cluster.NewSwitch()
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	for range 3 {
 		rack, err := s.Rack()
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, err)
 		t.Cleanup(rack.Close)
 		wired = append(wired, cluster.Options{In: rack, Disks: []string{mount(t, "ext4", 160*mib)}})
 	}
@@ -102,9 +98,7 @@ func (r *racks) identical(t *testing.T) {
 	var images []*os.File
 	for _, s := range r.servers {
 		f, err := os.Open(filepath.Join(s.Disks[0], "volumes", r.uris.VolumeID(), "head.img"))
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, err)
 		defer f.Close()
 		images = append(images, f)
 	}
@@ -411,13 +405,9 @@ func TestCatchUpTraffic(t *testing.T) {
 		p := make([]byte, 1<<20)
 		for off := from; off < from+length; off += int64(len(p)) {
 			rand.NewChaCha8([32]byte{seed, byte(off >> 20), byte(off >> 28)}).Read(p)
-			if err := conn.write(off, p); err != nil {
-				t.Fatal(err)
-			}
+			testkit.Check(t, conn.write(off, p))
 		}
-		if err := conn.flush(); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, conn.flush())
 	}
 	fillWith(1, 0, total)
 	for _, step := range []struct {

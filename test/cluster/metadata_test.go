@@ -27,9 +27,7 @@ type volumeList []struct {
 
 func volumes(t *testing.T, s *cluster.Server) (v volumeList) {
 	t.Helper()
-	if err := json.Unmarshal([]byte(cli(t, s, "volume", "list", "-o", "json")), &v); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, json.Unmarshal([]byte(cli(t, s, "volume", "list", "-o", "json")), &v))
 	return v
 }
 
@@ -43,18 +41,12 @@ func TestB056CreateFiftyTimesAtOnce(t *testing.T) {
 		return v, metapb.FromStatus(err)
 	}
 	first, err := ask(1 << 30)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	u, err := s.Attach(t.Context(), "v")
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	page := make([]byte, 4096)
 	page[0] = 1
-	if err := connect(t, s, u).write(0, page); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, connect(t, s, u).write(0, page))
 	var all sync.WaitGroup
 	for i := range 50 {
 		all.Go(func() {
@@ -204,9 +196,7 @@ func TestH19FsyncFailsOnce(t *testing.T) {
 		name := fmt.Sprintf("v%d", i)
 		uris = append(uris, volume(t, s, name, "64MiB", "--durability", "flush"))
 		r := connect(t, s, uris[i])
-		if err := r.write(0, page); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, r.write(0, page))
 		open = append(open, r)
 		before = append(before, show(t, s, name))
 	}
@@ -292,9 +282,7 @@ func TestH80RefusalIsNotSuccess(t *testing.T) {
 		_, err := client.CreateVolume(t.Context(), &metapb.CreateVolumeRequest{Name: name, Size: size, Policy: &metapb.Policy{Replicas: replicas}})
 		return metapb.FromStatus(err)
 	}
-	if err := create("v", 1<<30, 1); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, create("v", 1<<30, 1))
 	for name, c := range map[string]struct {
 		err  error
 		code codes.Code

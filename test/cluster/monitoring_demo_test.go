@@ -18,9 +18,7 @@ import (
 func TestDemoKeepsTheWebPageRunning(t *testing.T) {
 	t.Parallel()
 	dir, err := os.MkdirTemp("", "keep") // the path of t.TempDir is too long for a UNIX socket
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	t.Cleanup(func() { _ = os.RemoveAll(dir) })
 	demo := exec.Command(gabionPath, "demo", "--keep", "--write", "8MiB")
 	demo.Env = append(os.Environ(), "TMPDIR="+dir, "GABION_CREDENTIALS=/of/another/cluster")

@@ -12,6 +12,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/test/cluster"
 )
 
@@ -246,9 +247,7 @@ func openAt(network, address string, u cluster.URIs) (*raw, error) {
 func connect(t *testing.T, s *cluster.Server, u cluster.URIs) *raw {
 	t.Helper()
 	r, err := open(s, u)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	r.again = func() (*raw, error) { return open(s, u) }
 	t.Cleanup(func() { _ = r.Close() })
 	return r

@@ -40,9 +40,7 @@ func foreign(t *testing.T, s *cluster.Server, u cluster.URIs) {
 	there, back := filepath.Join(dir, "there"), filepath.Join(dir, "back")
 	want := bytes.Repeat(page(7), 64<<20/4096)
 	clear(want[8<<20 : 24<<20])
-	if err := os.WriteFile(there, want, 0o600); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, os.WriteFile(there, want, 0o600))
 	system(t, "nbdcopy", "--connections=4", there, uri)
 	system(t, "qemu-img", "convert", "-O", "raw", uri, back)
 	if got, err := os.ReadFile(back); err != nil || !bytes.Equal(got, want) {
@@ -55,9 +53,7 @@ func (r *racks) behind(t *testing.T, first *raw) {
 	r.whole(t)
 	r.servers[1].Kill()
 	for i := range int64(64) {
-		if err := first.write(i<<20, page(byte(i))); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, first.write(i<<20, page(byte(i))))
 	}
 	ready(t, r.servers[1])
 	c := connect(t, r.servers[1], r.uris)
@@ -71,13 +67,9 @@ func (r *racks) behind(t *testing.T, first *raw) {
 
 func (r *racks) relayDies(t *testing.T, bare *cluster.Server) {
 	c, err := openTCP(bare, r.uris)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	defer c.Close()
-	if err := c.write(0, page(200)); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, c.write(0, page(200)))
 	bare.Kill()
 	if err := c.write(0, page(201)); err == nil {
 		t.Error("a dead server answers")
@@ -101,13 +93,9 @@ func (r *racks) primaryDies(t *testing.T) {
 	r.whole(t)
 	r.survivesAny(t)
 	c, err := openTCP(r.servers[1], r.uris)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	defer c.Close()
-	if err := c.write(0, page(210)); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, c.write(0, page(210)))
 	r.servers[0].Kill()
 	if err := c.flush(); err != nil {
 		t.Errorf("the connection did not outlive the primary: %v", err)

@@ -56,14 +56,10 @@ func TestCellOfSeveralServers(t *testing.T) {
 func (c *cell) form(t *testing.T) {
 	// The start order does not matter: a joining server waits for one that knows the cluster.
 	for _, name := range []string{"n3", "n2", "n1"} {
-		if err := c.servers[name].Launch(); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, c.servers[name].Launch())
 	}
 	for _, name := range []string{"n1", "n2", "n3"} {
-		if err := c.servers[name].WaitReady(t.Context()); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, c.servers[name].WaitReady(t.Context()))
 	}
 	c.becomes(t, "n3", survivesAny)
 	ready(t, c.servers["n4"]) // a spare
@@ -78,9 +74,7 @@ func (c *cell) serve(t, whole *testing.T) {
 		name := "v" + s.Node[1:]
 		cli(t, n3, "volume", "create", name, "--size", "2GiB", "--rack", s.Rack)
 		u, err := c.servers["n4"].Attach(t.Context(), name)
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, err)
 		c.open[s] = connect(whole, s, u)
 		use(t, c.open[s])
 		for _, any := range []*cluster.Server{n3, other} {
@@ -121,9 +115,7 @@ func (c *cell) handOver(t *testing.T) {
 		before[name] = len(s.Log())
 	}
 	c.undisturbed(t, bystander, func() {
-		if err := leader.Stop(); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, leader.Stop())
 		cli(t, bystander, "volume", "list")
 	})
 	for name, s := range c.servers {
@@ -137,14 +129,10 @@ func (c *cell) handOver(t *testing.T) {
 func (c *cell) hang(t *testing.T) {
 	leader, bystander := c.leader(t)
 	c.undisturbed(t, bystander, func() {
-		if err := leader.Signal(syscall.SIGSTOP); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, leader.Signal(syscall.SIGSTOP))
 	})
 	cli(t, bystander, "volume", "create", "meanwhile", "--size", "1GiB")
-	if err := leader.Signal(syscall.SIGCONT); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, leader.Signal(syscall.SIGCONT))
 	cli(t, leader, "volume", "delete", "meanwhile") // it follows, and forwards
 }
 
@@ -176,15 +164,11 @@ func (c *cell) loseMajority(t *testing.T) {
 	testkit.Eventually(t, 20*time.Second, "the write waits for its placement", func() bool { return metric(t, bystander, "gabion_volume_requests") > 0 })
 	for _, name := range voters { // together: one alone has no majority either
 		if name != bystander.Node {
-			if err := c.servers[name].Launch(); err != nil {
-				t.Fatal(err)
-			}
+			testkit.Check(t, c.servers[name].Launch())
 		}
 	}
 	for _, name := range voters {
-		if err := c.servers[name].WaitReady(t.Context()); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, c.servers[name].WaitReady(t.Context()))
 	}
 	_ = r.SetDeadline(time.Now().Add(30 * time.Second))
 	if _, err := r.receive(nil); err != nil {
@@ -197,13 +181,9 @@ func (c *cell) loseMajority(t *testing.T) {
 
 func (c *cell) forget(t *testing.T) {
 	n3 := c.servers["n3"]
-	if err := n3.Stop(); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, n3.Stop())
 	data := filepath.Join(n3.Dir, "data")
-	if err := os.Rename(data, data+".lost"); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, os.Rename(data, data+".lost"))
 	mentions(t, refused(t, n3), "another data directory", "gabion node remove n3")
 	mentions(t, cliRefuses(t, c.servers["n1"], 1, "node", "remove", "n3"), "is up")
 	mentions(t, cliRefuses(t, c.servers["n1"], 1, "node", "remove", "n5"), "gabion node list")
@@ -230,14 +210,10 @@ func (c *cell) replace(t *testing.T) {
 		return at >= 0 && !strings.Contains(members, "ID:n3 ")
 	})
 	leader, _ := c.leader(t)
-	if err := leader.Stop(); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, leader.Stop())
 	ready(t, leader)
 	data := filepath.Join(c.servers["n3"].Dir, "data")
-	if err := errors.Join(os.RemoveAll(data), os.Rename(data+".lost", data)); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, errors.Join(os.RemoveAll(data), os.Rename(data+".lost", data)))
 	ready(t, c.servers["n3"])
 	if list := cli(t, n1, "node", "list"); strings.Count(list, "voter")+strings.Count(list, "leader") != 3 || strings.Count(list, "learner") != 1 {
 		t.Errorf("the nodes:\n%s", list)
@@ -254,9 +230,7 @@ type cellStatus struct {
 
 func statusOf(t *testing.T, at *cluster.Server) (s cellStatus) {
 	t.Helper()
-	if err := json.Unmarshal([]byte(cli(t, at, "status", "-o", "json")), &s); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, json.Unmarshal([]byte(cli(t, at, "status", "-o", "json")), &s))
 	return s
 }
 

@@ -58,9 +58,7 @@ func connectDevice(t *testing.T, s *cluster.Server, u cluster.URIs, number uint6
 	t.Helper()
 	d := &device{s: s, export: u.Export()}
 	t.Cleanup(d.close)
-	if err := d.session(number, 4); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, d.session(number, 4))
 	return d
 }
 
@@ -155,9 +153,7 @@ func TestH04NewerSessionDrainsTheOlder(t *testing.T) {
 		t.Fatal(err)
 	}
 	for _, r := range d.sockets {
-		if err := r.write(0, page(3)); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, r.write(0, page(3)))
 	}
 	late := &device{s: s, export: u.Export()}
 	for _, number := range []uint64{100, 1} {
@@ -179,17 +175,11 @@ func TestH72UnpublishMeansIt(t *testing.T) {
 	t.Parallel()
 	s := start(t, "--allow-local-devices", "--fault-injection")
 	client := api(t, s)
-	if err := s.CreateVolume(t.Context(), "v", "64MiB", "--durability", "flush"); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, s.CreateVolume(t.Context(), "v", "64MiB", "--durability", "flush"))
 	first, err := s.Attach(t.Context(), "v", "--node", "n1")
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	d := connectDevice(t, s, first, 7)
-	if err := d.sockets[2].write(4096, page(1)); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, d.sockets[2].write(4096, page(1)))
 	if _, err := s.Attach(t.Context(), "v", "--node", "n2"); err == nil || !strings.Contains(err.Error(), `attached to node "n1"`) {
 		t.Fatalf("published twice: %v", err)
 	}
@@ -245,9 +235,7 @@ func TestH72UnpublishMeansIt(t *testing.T) {
 	if err := e.sockets[0].read(4096, p); err != nil || !bytes.Equal(p, page(1)) {
 		t.Errorf("acknowledged to n1, and n2 reads %x, %v", p[:4], err)
 	}
-	if err := e.sockets[1].write(0, page(9)); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, e.sockets[1].write(0, page(9)))
 	if err := e.sockets[2].read(0, p); err != nil || !bytes.Equal(p, page(9)) {
 		t.Errorf("n2 reads %x of what it wrote, %v", p[:4], err)
 	}
@@ -259,15 +247,11 @@ func TestB114ForcedDetachUnderLoad(t *testing.T) {
 	t.Parallel()
 	s := start(t, "--allow-local-devices")
 	client := api(t, s)
-	if err := s.CreateVolume(t.Context(), "v", "64MiB", "--durability", "flush"); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, s.CreateVolume(t.Context(), "v", "64MiB", "--durability", "flush"))
 	p := make([]byte, 4096)
 	for round := range scaled(5, 100) {
 		u, err := s.Attach(t.Context(), "v", "--node", "n1")
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, err)
 		var writers sync.WaitGroup
 		var mu sync.Mutex
 		session := uint64(1)
@@ -299,21 +283,13 @@ func TestB114ForcedDetachUnderLoad(t *testing.T) {
 			return session > 4
 		})
 		_, err = client.Detach(t.Context(), &metapb.DetachRequest{Volume: &metapb.VolumeRef{Name: "v"}, Node: "n1"})
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, err)
 		w, err := s.Attach(t.Context(), "v", "--node", "n2") // n1 goes on trying
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, err)
 		e := &device{s: s, export: w.Export()}
-		if err := e.session(1, 1); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, e.session(1, 1))
 		for i := range int64(16) {
-			if err := e.sockets[0].write(i*4096, page(byte(100+round))); err != nil {
-				t.Fatal(err)
-			}
+			testkit.Check(t, e.sockets[0].write(i*4096, page(byte(100+round))))
 		}
 		time.Sleep(20 * time.Millisecond) // for what must not happen
 		for i := range int64(16) {
@@ -335,13 +311,9 @@ func TestH72DetachWithTheServerDead(t *testing.T) {
 	s := start(t, "--allow-local-devices", "--fault-injection")
 	u := volume(t, s, "v", "64MiB")
 	d := connectDevice(t, s, u, 1)
-	if err := d.sockets[0].writeFUA(0, page(1)); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, d.sockets[0].writeFUA(0, page(1)))
 	v, err := api(t, s).GetVolume(t.Context(), &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Name: "v"}})
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	node := v.Attachments[0].Node
 	detach := func(limit time.Duration) error {
 		ctx, cancel := context.WithTimeout(t.Context(), limit)
@@ -359,13 +331,9 @@ func TestH72DetachWithTheServerDead(t *testing.T) {
 	if err := d.session(2, 1); !errors.Is(err, errRefused) {
 		t.Errorf("what is being detached came back: %v", err)
 	}
-	if err := detach(patience); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, detach(patience))
 	w, err := s.Attach(t.Context(), "v", "--node", "n2")
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	p := make([]byte, 4096)
 	if err := connectDevice(t, s, w, 1).sockets[0].read(0, p); err != nil || !bytes.Equal(p, page(1)) {
 		t.Errorf("n2 reads %x, %v", p[:4], err)
@@ -401,17 +369,13 @@ func TestH87BufferedDiskRefusesTheLocalConsumer(t *testing.T) {
 		t.Errorf("a plain client: %v", err)
 	}
 	r, err := dial(t.Context(), "unix", s.Socket)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	defer func() { _ = r.Close() }()
 	if err := r.goTo(u.Export() + "/1/1"); !errors.Is(err, errRefused) {
 		t.Errorf("a device over the socket: %v", err)
 	}
 	for _, flags := range [][]string{{"--io-mode", "direct"}, {"--io-mode", "buffered", "--allow-local-devices"}} {
-		if err := s.Stop(); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, s.Stop())
 		s.Flags = flags
 		ready(t, s)
 		if err := d.session(1, 4); err != nil {

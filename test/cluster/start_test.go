@@ -68,9 +68,7 @@ func TestRefusalsOfStart(t *testing.T) {
 	t.Run("port in use", func(t *testing.T) {
 		s := layout(t, cluster.Options{})
 		l, err := net.Listen("tcp", fmt.Sprintf("127.0.0.1:%d", s.Ports.NBD))
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, err)
 		defer l.Close()
 		mentions(t, refused(t, s), fmt.Sprint(s.Ports.NBD), "--nbd-port")
 	})
@@ -84,9 +82,7 @@ func TestRefusalsOfStart(t *testing.T) {
 	})
 	t.Run("newer format", func(t *testing.T) {
 		s := start(t)
-		if err := s.Stop(); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, s.Stop())
 		path := filepath.Join(s.Disks[0], "gabion.json")
 		before := editJSON(t, path, "format", 99)
 		mentions(t, refused(t, s), s.Disks[0], "99")
@@ -96,12 +92,8 @@ func TestRefusalsOfStart(t *testing.T) {
 	})
 	t.Run("disk of another cluster", func(t *testing.T) {
 		a, b := start(t), start(t)
-		if err := a.Stop(); err != nil {
-			t.Fatal(err)
-		}
-		if err := b.Stop(); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, a.Stop())
+		testkit.Check(t, b.Stop())
 		a.Disks = append(a.Disks, b.Disks[0])
 		before := tree(t, b.Disks[0])
 		mentions(t, refused(t, a), b.Disks[0], "cluster")
@@ -111,9 +103,7 @@ func TestRefusalsOfStart(t *testing.T) {
 	})
 	t.Run("not blank", func(t *testing.T) {
 		s := layout(t, cluster.Options{})
-		if err := os.WriteFile(filepath.Join(s.Disks[0], "holiday.jpg"), []byte("x"), 0o600); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, os.WriteFile(filepath.Join(s.Disks[0], "holiday.jpg"), []byte("x"), 0o600))
 		mentions(t, refused(t, s), s.Disks[0], "holiday.jpg")
 	})
 }
@@ -122,13 +112,9 @@ func TestRefusalsOfStart(t *testing.T) {
 func editJSON(t *testing.T, path, field string, value any) []byte {
 	t.Helper()
 	b, err := os.ReadFile(path)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	var m map[string]any
-	if err := json.Unmarshal(b, &m); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, json.Unmarshal(b, &m))
 	if _, ok := m[field]; !ok {
 		t.Fatalf("%s has no field %q: %s", path, field, b)
 	}
@@ -136,9 +122,7 @@ func editJSON(t *testing.T, path, field string, value any) []byte {
 	if b, err = json.Marshal(m); err != nil {
 		t.Fatal(err)
 	}
-	if err := os.WriteFile(path, b, 0o600); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, os.WriteFile(path, b, 0o600))
 	return b
 }
 
@@ -169,12 +153,8 @@ func TestH39SecondServerOnANode(t *testing.T) {
 	u := volume(t, s, "v", "64MiB")
 	r := connect(t, s, u)
 	block := bytes.Repeat([]byte{5}, 4096)
-	if err := r.write(0, block); err != nil {
-		t.Fatal(err)
-	}
-	if err := s.Signal(syscall.SIGSTOP); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, r.write(0, block))
+	testkit.Check(t, s.Signal(syscall.SIGSTOP))
 	same := cluster.Options{Dir: s.Dir, Ports: &s.Ports}
 	sibling := func(o cluster.Options) *cluster.Server {
 		second := layout(t, o)
@@ -189,9 +169,7 @@ func TestH39SecondServerOnANode(t *testing.T) {
 	t.Run("another data directory", func(t *testing.T) {
 		mentions(t, refused(t, sibling(cluster.Options{Disks: s.Disks})), s.Disks[0])
 	})
-	if err := s.Signal(syscall.SIGCONT); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, s.Signal(syscall.SIGCONT))
 	r = connect(t, s, u)
 	p := make([]byte, 4096)
 	if err := r.read(0, p); err != nil || !bytes.Equal(p, block) {
@@ -205,9 +183,7 @@ func TestH69StrangerOnTheDisk(t *testing.T) {
 		point := mount(t, "ext4", 192<<20)
 		s := startOn(t, point)
 		cli(t, s, "volume", "create", "v", "--size", "16MiB", "--replicas", "1")
-		if err := s.Stop(); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, s.Stop())
 		system(t, "umount", point)
 		mentions(t, refused(t, s), point, "mount")
 		if entries, err := os.ReadDir(point); err != nil || len(entries) != 0 {
@@ -221,9 +197,7 @@ func TestH69StrangerOnTheDisk(t *testing.T) {
 		s := startOn(t, point)
 		u := volume(t, s, "v", "16MiB", "--durability", "flush")
 		r := connect(t, s, u)
-		if err := r.write(0, noise(1, 0, 4096)); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, r.write(0, noise(1, 0, 4096)))
 		system(t, "umount", "--lazy", point)
 		testkit.Eventually(t, 30*time.Second, "status names the lost disk", func() bool {
 			return strings.Contains(cli(t, s, "status", "--all"), "Disk "+s.Node+":"+point)
@@ -234,9 +208,7 @@ func TestH69StrangerOnTheDisk(t *testing.T) {
 	})
 	t.Run("one disk twice", func(t *testing.T) {
 		s := start(t)
-		if err := s.Stop(); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, s.Stop())
 		twin := filepath.Join(s.Dir, "twin")
 		system(t, "cp", "-a", s.Disks[0], twin)
 		s.Disks = append(s.Disks, twin)
@@ -246,12 +218,8 @@ func TestH69StrangerOnTheDisk(t *testing.T) {
 		s := start(t)
 		u := volume(t, s, "v", "16MiB", "--durability", "flush")
 		r := connect(t, s, u)
-		if err := r.write(0, noise(1, 0, 4096)); err != nil {
-			t.Fatal(err)
-		}
-		if err := os.Remove(filepath.Join(s.Disks[0], "volumes", u.VolumeID(), "head.img")); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, r.write(0, noise(1, 0, 4096)))
+		testkit.Check(t, os.Remove(filepath.Join(s.Disks[0], "volumes", u.VolumeID(), "head.img")))
 		testkit.Eventually(t, 60*time.Second, "an event names the damage", func() bool {
 			told := cli(t, s, "events")
 			return strings.Contains(told, "DiskFailed") && strings.Contains(told, "head.img")
@@ -278,29 +246,21 @@ func TestH70MetadataKnowsNothing(t *testing.T) {
 		s := start(t)
 		u := volume(t, s, "v", "64MiB")
 		r := connect(t, s, u)
-		if err := r.writeFUA(0, block); err != nil {
-			t.Fatal(err)
-		}
-		if err := s.Stop(); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, r.writeFUA(0, block))
+		testkit.Check(t, s.Stop())
 		return s, u
 	}
 	data := func(s *cluster.Server) string { return filepath.Join(s.Dir, "data") }
 
 	t.Run("empty", func(t *testing.T) {
 		s, u := prepared(t)
-		if err := os.Rename(data(s), data(s)+".away"); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, os.Rename(data(s), data(s)+".away"))
 		before := tree(t, filepath.Join(s.Disks[0], "volumes"))
 		mentions(t, refused(t, s), s.Disks[0], "cluster")
 		if after := tree(t, filepath.Join(s.Disks[0], "volumes")); after != before {
 			t.Errorf("the disk was touched:\n%s\n%s", before, after)
 		}
-		if err := errors.Join(os.RemoveAll(data(s)), os.Rename(data(s)+".away", data(s))); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, errors.Join(os.RemoveAll(data(s)), os.Rename(data(s)+".away", data(s))))
 		ready(t, s)
 		p := make([]byte, 4096)
 		if err := connect(t, s, u).read(0, p); err != nil || !bytes.Equal(p, block) {
@@ -316,18 +276,12 @@ func TestH70MetadataKnowsNothing(t *testing.T) {
 			if i == 0 {
 				w := volume(t, s, "later", "64MiB")
 				later = filepath.Join(s.Disks[0], "volumes", w.VolumeID())
-				if err := connect(t, s, w).writeFUA(0, block); err != nil {
-					t.Fatal(err)
-				}
+				testkit.Check(t, connect(t, s, w).writeFUA(0, block))
 			}
-			if err := connect(t, s, u).writeFUA(4096, block); err != nil {
-				t.Fatal(err)
-			}
+			testkit.Check(t, connect(t, s, u).writeFUA(4096, block))
 			s.Kill()
 		}
-		if err := errors.Join(os.RemoveAll(data(s)), os.Rename(data(s)+".backup", data(s))); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, errors.Join(os.RemoveAll(data(s)), os.Rename(data(s)+".backup", data(s))))
 		before := used(t, filepath.Join(s.Disks[0], "volumes"))
 		ready(t, s)
 		p := make([]byte, 4096)
@@ -359,17 +313,11 @@ func TestH70MetadataKnowsNothing(t *testing.T) {
 	t.Run("backup from before the first write", func(t *testing.T) {
 		s := start(t)
 		u := volume(t, s, "v", "64MiB")
-		if err := s.Stop(); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, s.Stop())
 		system(t, "cp", "-a", data(s), data(s)+".backup")
 		ready(t, s)
-		if err := connect(t, s, u).writeFUA(0, block); err != nil {
-			t.Fatal(err)
-		}
-		if err := errors.Join(s.Stop(), os.RemoveAll(data(s)), os.Rename(data(s)+".backup", data(s))); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, connect(t, s, u).writeFUA(0, block))
+		testkit.Check(t, errors.Join(s.Stop(), os.RemoveAll(data(s)), os.Rename(data(s)+".backup", data(s))))
 		ready(t, s)
 		if r, err := open(s, u); err == nil {
 			p := make([]byte, 4096)
@@ -404,9 +352,7 @@ func TestH24RemountIsNotContinuity(t *testing.T) {
 		t.Helper()
 		for _, x := range []cluster.URIs{u, w} {
 			r := connect(t, s, x)
-			if err := r.write(0, block); err != nil {
-				t.Fatal(err)
-			}
+			testkit.Check(t, r.write(0, block))
 			_ = r.Close()
 		}
 	}

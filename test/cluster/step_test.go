@@ -145,9 +145,7 @@ func disarm(t *testing.T, s *cluster.Server) {
 func hits(t *testing.T, s *cluster.Server) (n int) {
 	t.Helper()
 	_, body, err := s.Get(t.Context(), "/faults")
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	var rules []struct{ Hits int }
 	if err := json.Unmarshal([]byte(body), &rules); err != nil {
 		t.Fatalf("%s: %v", body, err)
@@ -161,8 +159,6 @@ func hits(t *testing.T, s *cluster.Server) (n int) {
 func entries(t *testing.T, s *cluster.Server, dir string) int {
 	t.Helper()
 	list, err := os.ReadDir(filepath.Join(s.Disks[0], dir))
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	return len(list)
 }

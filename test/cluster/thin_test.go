@@ -37,9 +37,7 @@ func TestB055HugeVolumeUsesNothing(t *testing.T) {
 	if grown := used(t, disk) - before; grown > 256<<10 {
 		t.Errorf("an unwritten volume uses %d bytes", grown)
 	}
-	if err := r.disconnect(); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, r.disconnect())
 	cli(t, s, "detach", "huge")
 	began = time.Now()
 	cli(t, s, "volume", "delete", "huge")
@@ -70,28 +68,20 @@ func TestSpaceFollowsUse(t *testing.T) {
 	p := bytes.Repeat([]byte{0xa5}, piece)
 	write := func() {
 		for off := int64(0); off < size; off += piece {
-			if err := r.write(off, p); err != nil {
-				t.Fatal(err)
-			}
+			testkit.Check(t, r.write(off, p))
 		}
-		if err := r.flush(); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, r.flush())
 	}
 	write()
 	if n := used(t, disk) - before; n < size || n > size+size/50 {
 		t.Errorf("1 GiB written uses %d bytes", n)
 	}
-	if err := r.trim(0, size); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, r.trim(0, size))
 	if n := used(t, disk) - before; n > 1<<20 {
 		t.Errorf("1 GiB trimmed still uses %d bytes", n)
 	}
 	write()
-	if err := r.disconnect(); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, r.disconnect())
 	cli(t, s, "detach", "v")
 	cli(t, s, "volume", "delete", "v")
 	took := testkit.Eventually(t, 60*time.Second, "the deleted volume's space is free", func() bool {
@@ -111,20 +101,14 @@ func TestB142HolesAreHoles(t *testing.T) {
 	p := bytes.Repeat([]byte{3}, 4096)
 	total, step := int64(scaled(128<<20, 1<<30)), int64(64<<10)
 	for off := int64(0); off < total; off += step {
-		if err := r.write(off, p); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, r.write(off, p))
 	}
-	if err := r.flush(); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, r.flush())
 	data := total / step * 4096
 	if n := used(t, image); n > data*3/2 {
 		t.Errorf("%d bytes of data use %d", data, n)
 	}
-	if err := r.trim(0, int(total)); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, r.trim(0, int(total)))
 	if n := used(t, image); n > 64<<10 {
 		t.Errorf("after the trim %d bytes are still used", n)
 	}
@@ -140,16 +124,10 @@ func TestB167OldTenantsData(t *testing.T) {
 	u := volume(t, s, "old", "64MiB")
 	r := connect(t, s, u)
 	for off := int64(0); off < 64<<20; off += 1 << 20 {
-		if err := r.write(off, marker); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, r.write(off, marker))
 	}
-	if err := r.flush(); err != nil {
-		t.Fatal(err)
-	}
-	if err := r.disconnect(); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, r.flush())
+	testkit.Check(t, r.disconnect())
 	cli(t, s, "detach", "old")
 	cli(t, s, "volume", "delete", "old")
 	testkit.Eventually(t, 60*time.Second, "the old volume's space is free", func() bool {
@@ -160,9 +138,7 @@ func TestB167OldTenantsData(t *testing.T) {
 	r = connect(t, s, u)
 	own := bytes.Repeat([]byte{0xee}, 512)
 	for off := int64(512); off < 64<<20; off += 1<<20 + 4096 { // part of a block here and there
-		if err := r.write(off, own); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, r.write(off, own))
 	}
 	cli(t, s, "volume", "resize", "new", "--size", "96MiB")
 	if got := connect(t, s, u).size; got != 96<<20 {
@@ -173,9 +149,7 @@ func TestB167OldTenantsData(t *testing.T) {
 	r = connect(t, s, u)
 	p := make([]byte, 1<<20)
 	for off := int64(0); off < 96<<20; off += 1 << 20 {
-		if err := r.read(off, p); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, r.read(off, p))
 		for i, b := range p {
 			if b != 0 && b != 0xee {
 				t.Fatalf("byte %d is %#x: %q", off+int64(i), b, p[i:min(i+40, len(p))])

@@ -6,6 +6,8 @@ import (
 	"testing"
 
 	"github.com/pojntfx/go-nbd/pkg/client"
+
+	"github.com/gabion-storage/gabion/internal/testkit"
 )
 
 // go-nbd's client shakes hands and asks for the list, which is empty.
@@ -13,9 +15,7 @@ func TestGoNBDList(t *testing.T) {
 	for network, address := range map[string]string{"unix": server.Socket, "tcp": tcpAddress()} {
 		t.Run(network, func(t *testing.T) {
 			conn, err := net.Dial(network, address)
-			if err != nil {
-				t.Fatal(err)
-			}
+			testkit.Check(t, err)
 			defer conn.Close()
 			names, err := client.List(conn)
 			if err != nil || len(names) != 0 {
@@ -34,9 +34,7 @@ func TestGoNBDKernelDevice(t *testing.T) {
 	defer device.Close()
 	v := newVolume(t, "64MiB")
 	conn, err := net.Dial("unix", server.Socket)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	connected, ended := make(chan struct{}), make(chan error, 1)
 	go func() {
 		ended <- client.Connect(conn, device, &client.Options{ExportName: v.Export(), OnConnected: func() { close(connected) }})

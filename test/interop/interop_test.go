@@ -14,6 +14,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/test/cluster"
 )
 
@@ -82,9 +83,7 @@ func gabion(t *testing.T, args ...string) string {
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute) // t.Context has ended when cleanups run
 	defer cancel()
 	out, err := server.CLI(ctx, args...)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	return out
 }
 
@@ -109,9 +108,7 @@ func run(t *testing.T, program string, args ...string) string {
 func stalls(t *testing.T) string {
 	t.Helper()
 	_, metrics, err := server.Get(t.Context(), "/metrics")
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	_, rest, _ := strings.Cut(metrics, "\ngabion_nbd_stalls_total ")
 	n, _, _ := strings.Cut(rest, "\n")
 	return n
@@ -137,13 +134,9 @@ func sparseFile(t *testing.T, size int64) string {
 	t.Helper()
 	path := filepath.Join(t.TempDir(), "sparse.raw")
 	f, err := os.Create(path)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	defer f.Close()
-	if err := f.Truncate(size); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, f.Truncate(size))
 	for i, piece := range []struct{ off, length int64 }{
 		{0, 4096}, {1<<20 - 512, 1024}, {size / 2, 3 << 20}, {size/2 + 8<<20, 512}, {size - 4096, 4096},
 	} {
@@ -167,9 +160,7 @@ func pattern(seed byte, n int64) []byte {
 func allocated(t *testing.T, path string) int64 {
 	t.Helper()
 	var st syscall.Stat_t
-	if err := syscall.Stat(path, &st); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, syscall.Stat(path, &st))
 	return st.Blocks * 512
 }
 

@@ -33,9 +33,7 @@ type exportInfo struct {
 func nbdinfo(t *testing.T, uri string) exportInfo {
 	t.Helper()
 	var info exportInfo
-	if err := json.Unmarshal([]byte(run(t, "nbdinfo", "--json", uri)), &info); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, json.Unmarshal([]byte(run(t, "nbdinfo", "--json", uri)), &info))
 	if len(info.Exports) != 1 {
 		t.Fatalf("nbdinfo sees %d exports", len(info.Exports))
 	}
@@ -77,9 +75,7 @@ func TestNBDInfoReadOnly(t *testing.T) {
 		t.Error("a read-only attachment is not a read-only export")
 	}
 	zeros := filepath.Join(t.TempDir(), "zeros")
-	if err := os.WriteFile(zeros, make([]byte, 1<<20), 0o600); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, os.WriteFile(zeros, make([]byte, 1<<20), 0o600))
 	if _, diagnostics, err := try(t, "nbdcopy", zeros, v.Socket); err == nil || !strings.Contains(diagnostics, "read-only") {
 		t.Errorf("nbdcopy wrote to a read-only export: %v %s", err, diagnostics)
 	}
@@ -117,9 +113,7 @@ func TestNBDInfoMap(t *testing.T) {
 	want := func(extents ...extentOf) {
 		t.Helper()
 		var got []extentOf
-		if err := json.Unmarshal([]byte(run(t, "nbdinfo", "--map", "--json", v.Socket)), &got); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, json.Unmarshal([]byte(run(t, "nbdinfo", "--map", "--json", v.Socket)), &got))
 		if len(got) != len(extents) {
 			t.Fatalf("map %v, want %v", got, extents)
 		}

@@ -18,9 +18,7 @@ func TestNBDKitPlugin(t *testing.T) {
 	}
 	direct := nbdinfo(t, v.Socket).Exports[0]
 	var info exportInfo
-	if err := json.Unmarshal([]byte(through(`nbdinfo --json "$uri"`)), &info); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, json.Unmarshal([]byte(through(`nbdinfo --json "$uri"`)), &info))
 	e := info.Exports[0]
 	if e.Size != direct.Size || e.ReadOnly || !e.CanFlush || !e.CanFUA || !e.CanTrim || !e.CanZero || !e.MultiConn {
 		t.Errorf("through nbdkit: %+v, directly: %+v", e, direct)

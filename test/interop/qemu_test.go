@@ -48,9 +48,7 @@ func TestQemuImg(t *testing.T) {
 		var info struct {
 			Size int64 `json:"virtual-size"`
 		}
-		if err := json.Unmarshal([]byte(run(t, "qemu-img", "info", "--output=json", v.Socket)), &info); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, json.Unmarshal([]byte(run(t, "qemu-img", "info", "--output=json", v.Socket)), &info))
 		if info.Size != size {
 			t.Errorf("virtual size %d, want %d", info.Size, size)
 		}
@@ -67,9 +65,7 @@ func compareMaps(t *testing.T, file, uri string) {
 	}
 	read := func(what string) []extent {
 		var m []extent
-		if err := json.Unmarshal([]byte(run(t, "qemu-img", "map", "-f", "raw", "--output=json", what)), &m); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, json.Unmarshal([]byte(run(t, "qemu-img", "map", "-f", "raw", "--output=json", what)), &m))
 		return m
 	}
 	data := func(m []extent) (n int64) {
@@ -128,8 +124,6 @@ func TestQemuIOAcrossKill(t *testing.T) {
 	v := newVolume(t, "128MiB")
 	qemuIO(t, v.Socket, "write -P 0x11 0 8M", "flush", "write -P 0x22 4M 1M", "write -f -P 0x33 70M 64k")
 	server.Kill()
-	if err := server.Start(t.Context()); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, server.Start(t.Context()))
 	qemuIO(t, v.Socket, "read -P 0x11 0 4M", "read -P 0x22 4M 1M", "read -P 0x11 5M 3M", "read -P 0x33 70M 64k")
 }

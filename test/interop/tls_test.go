@@ -16,9 +16,7 @@ const tlsVolumeSize = 32 << 20
 func useTLSServer(t *testing.T) {
 	testkit.Need(t, "qemu-img", "qemu-io", "nbdinfo", "nbdcopy")
 	secured, err := cluster.Start(t.Context(), cluster.Options{Binary: server.Binary, Dir: t.TempDir(), TLS: true})
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	shared := server
 	server = secured
 	t.Cleanup(func() {

@@ -9,6 +9,8 @@ import (
 	"testing"
 
 	"go.yaml.in/yaml/v3"
+
+	"github.com/gabion-storage/gabion/internal/testkit"
 )
 
 var (
@@ -96,9 +98,7 @@ func chartValues(t *testing.T, page string, topLevel []string) []string {
 
 func TestChartValues(t *testing.T) {
 	var chart schema
-	if err := json.Unmarshal([]byte(read(t, "deploy/helm/gabion/values.schema.json")), &chart); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, json.Unmarshal([]byte(read(t, "deploy/helm/gabion/values.schema.json")), &chart))
 	for _, wrong := range []string{"replicas", "server.replica", "server.resources.limit", "storageClasses.fast.type"} {
 		if chart.allows(wrong) {
 			t.Errorf("the check accepts %s, which the chart refuses", wrong)

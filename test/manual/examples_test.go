@@ -73,9 +73,7 @@ func (e example) script(t *testing.T, dir string) string {
 func mountDisk(t *testing.T, dir, name string) string {
 	t.Helper()
 	point := filepath.Join(dir, "disks", name)
-	if err := os.MkdirAll(filepath.Dir(point), 0o700); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, os.MkdirAll(filepath.Dir(point), 0o700))
 	if err := loopdisk.Mount(point+".img", point, "xfs", 1<<30); err != nil {
 		testkit.Unavailable(t, "this test needs an XFS on a loop device, which needs root: "+err.Error())
 	}
@@ -94,9 +92,7 @@ func startCluster(ctx context.Context, t *testing.T, dir string) {
 		options.Node, options.Rack = fmt.Sprint("n", i+1), fmt.Sprint("r", i+1)
 		options.Dir, options.Disks = filepath.Join(dir, options.Node), []string{mountDisk(t, dir, disk)}
 		server, err := cluster.Start(ctx, options)
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, err)
 		t.Cleanup(server.Kill)
 		if options.Join == "" {
 			options.Join = server.MetadataAddress()

@@ -6,6 +6,7 @@ import (
 	"sync"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/test/cluster"
 )
 
@@ -32,12 +33,8 @@ func TestMain(m *testing.M) {
 func installGabion(t *testing.T) {
 	t.Helper()
 	path, err := binary()
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	bin := t.TempDir()
-	if err := os.Symlink(path, filepath.Join(bin, "gabion")); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, os.Symlink(path, filepath.Join(bin, "gabion")))
 	t.Setenv("PATH", bin+":"+os.Getenv("PATH"))
 }

@@ -84,9 +84,7 @@ func startServer(ctx context.Context, t *testing.T, command string) (stop func()
 	var log strings.Builder
 	server := shell(ctx, "exec "+command)
 	server.Stdout, server.Stderr = &log, &log
-	if err := server.Start(); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, server.Start())
 	exited := make(chan error, 1)
 	go func() { exited <- server.Wait() }()
 	for shell(ctx, "gabion node ready n1").Run() != nil {
@@ -117,9 +115,7 @@ func installPrograms(t *testing.T) {
 func TestTour(t *testing.T) {
 	installPrograms(t)
 	ports, err := daemon.FreePorts(5)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	portFlags := fmt.Sprintf(" --metadata-port %d --nbd-port %d --raft-port %d --replica-port %d --http-port %d",
 		ports[0], ports[1], ports[2], ports[3], ports[4])
 	t.Setenv("GABION_SERVER", fmt.Sprintf("127.0.0.1:%d", ports[0]))

@@ -6,6 +6,8 @@ import (
 	"regexp"
 	"strings"
 	"testing"
+
+	"github.com/gabion-storage/gabion/internal/testkit"
 )
 
 const (
@@ -45,9 +47,7 @@ func files(t *testing.T, pattern string) []string {
 func read(t *testing.T, name string) string {
 	t.Helper()
 	text, err := fs.ReadFile(os.DirFS(root), name)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	return string(text)
 }
 

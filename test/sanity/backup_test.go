@@ -18,6 +18,7 @@ import (
 
 	"github.com/gabion-storage/gabion/csi/mount/mounttest"
 	"github.com/gabion-storage/gabion/internal/backup"
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
@@ -28,9 +29,7 @@ func newVault(t *testing.T) (vault string, flags []string) {
 	mounttest.Need(t)
 	dir := t.TempDir()
 	vault, targets := filepath.Join(dir, "vault"), filepath.Join(dir, "targets.yaml")
-	if err := os.WriteFile(targets, fmt.Appendf(nil, "targets:\n  vault: {url: %s, min-age: 0}\n  guarded: {url: %[1]s}\n", vault), 0o600); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, os.WriteFile(targets, fmt.Appendf(nil, "targets:\n  vault: {url: %s, min-age: 0}\n  guarded: {url: %[1]s}\n", vault), 0o600))
 	return vault, []string{"--backup-targets", targets}
 }
 

@@ -14,6 +14,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	nbd "github.com/gabion-storage/gabion/nbd/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
@@ -116,9 +117,7 @@ func (r *rig) listed() map[string]*csispec.ListVolumesResponse_Entry {
 	all := map[string]*csispec.ListVolumesResponse_Entry{}
 	for token, first := "", true; first || token != ""; first = false {
 		answer, err := r.controller.ListVolumes(r.t.Context(), &csispec.ListVolumesRequest{StartingToken: token})
-		if err != nil {
-			r.t.Fatal(err)
-		}
+		testkit.Check(r.t, err)
 		for _, e := range answer.GetEntries() {
 			all[e.GetVolume().GetVolumeId()] = e
 		}
@@ -147,9 +146,7 @@ func want(t *testing.T, what string, err error, code codes.Code, words ...string
 func (r *rig) target(id, node string) nbd.Target {
 	r.t.Helper()
 	a, err := r.api.GetAttachment(r.t.Context(), &metapb.GetAttachmentRequest{Volume: &metapb.VolumeRef{Id: id}, Node: node, KnowsEncryption: true})
-	if err != nil {
-		r.t.Fatal(err)
-	}
+	testkit.Check(r.t, err)
 	return nbd.Target{
 		Network: "tcp", Address: a.GetEndpoints()[0].GetNbdAddress(),
 		Export: id + "/" + base64.RawURLEncoding.EncodeToString(a.GetAttachment().GetToken()),
@@ -159,9 +156,7 @@ func (r *rig) target(id, node string) nbd.Target {
 func (r *rig) connect(t nbd.Target) *nbd.Client {
 	r.t.Helper()
 	c, err := nbd.Dial(r.t.Context(), t, nbd.Config{})
-	if err != nil {
-		r.t.Fatal(err)
-	}
+	testkit.Check(r.t, err)
 	r.t.Cleanup(c.Abort)
 	return c
 }
@@ -183,9 +178,7 @@ func (r *rig) fault(rule string) {
 func (r *rig) applied() uint64 {
 	r.t.Helper()
 	s, err := r.api.GetStatus(r.t.Context(), &metapb.GetStatusRequest{})
-	if err != nil {
-		r.t.Fatal(err)
-	}
+	testkit.Check(r.t, err)
 	return s.GetAppliedIndex()
 }
 
@@ -193,9 +186,7 @@ func (r *rig) applied() uint64 {
 func (r *rig) extentFiles(id string) []string {
 	r.t.Helper()
 	files, err := filepath.Glob(filepath.Join(r.server.Disks[0], "*", id+"*"))
-	if err != nil {
-		r.t.Fatal(err)
-	}
+	testkit.Check(r.t, err)
 	return files
 }
 

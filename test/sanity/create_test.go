@@ -16,6 +16,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/gabion-storage/gabion/csi/driver"
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/test/cluster"
 )
 
@@ -107,9 +108,7 @@ func TestB055Enormous(t *testing.T) {
 	}
 	memory := func() int64 {
 		rss, err := cluster.RSS(r.server.PID())
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, err)
 		return rss
 	}
 	before := memory()
@@ -186,9 +185,7 @@ func TestB057TimedOutCreate(t *testing.T) {
 		}
 		if i == 2 {
 			r.server.Kill()
-			if err := r.server.Start(t.Context()); err != nil {
-				t.Fatal(err)
-			}
+			testkit.Check(t, r.server.Start(t.Context()))
 			r.fault(slow)
 		}
 	}
@@ -208,12 +205,8 @@ func TestB057TimedOutCreate(t *testing.T) {
 	if err := c.Close(); err != nil {
 		t.Error(err)
 	}
-	if err := r.unpublish(v.GetVolumeId(), "n1"); err != nil {
-		t.Fatal(err)
-	}
-	if err := r.delete(v.GetVolumeId()); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, r.unpublish(v.GetVolumeId(), "n1"))
+	testkit.Check(t, r.delete(v.GetVolumeId()))
 	for begin := time.Now(); len(r.extentFiles(v.GetVolumeId())) > 0; time.Sleep(10 * time.Millisecond) {
 		if time.Since(begin) > time.Minute {
 			t.Fatalf("still there: %v", r.extentFiles(v.GetVolumeId()))
@@ -282,9 +275,7 @@ func TestB063Paging(t *testing.T) {
 			break
 		}
 		seen := answer.GetEntries()[9].GetVolume().GetVolumeId() // the last of the page, on which the token stands
-		if err := r.delete(seen); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, r.delete(seen))
 		delete(stays, seen)
 		r.create(wish(name("new%d", page), mib))
 	}
@@ -394,12 +385,8 @@ func TestB138B139Capacity(t *testing.T) {
 	if got := r.capacity(all).GetAvailableCapacity(); got != before-10*gib { // provisioned, written or not
 		t.Errorf("%d after a write", got)
 	}
-	if err := r.unpublish(v.GetVolumeId(), "n1"); err != nil {
-		t.Fatal(err)
-	}
-	if err := r.delete(v.GetVolumeId()); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, r.unpublish(v.GetVolumeId(), "n1"))
+	testkit.Check(t, r.delete(v.GetVolumeId()))
 	if got := r.capacity(all).GetAvailableCapacity(); got != before {
 		t.Errorf("%d after the delete, not %d", got, before)
 	}
@@ -420,9 +407,7 @@ func TestB138B139Capacity(t *testing.T) {
 		if v.GetCapacityBytes() != most {
 			t.Errorf("%s: %v", what, v)
 		}
-		if err := r.delete(v.GetVolumeId()); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, r.delete(v.GetVolumeId()))
 	}
 }
 
@@ -459,9 +444,7 @@ func TestB140FiftyCreatesAtOnce(t *testing.T) {
 	}
 	made := round("a", 10)
 	for _, id := range made[:5] {
-		if err := r.delete(id); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, r.delete(id))
 	}
 	round("b", 5)
 }

@@ -10,15 +10,14 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
 func (r *rig) stored(id string) *metapb.Volume {
 	r.t.Helper()
 	v, err := r.api.GetVolume(r.t.Context(), &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Id: id}})
-	if err != nil {
-		r.t.Fatal(err)
-	}
+	testkit.Check(r.t, err)
 	return v.GetVolume()
 }
 

@@ -16,6 +16,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/gabion-storage/gabion/csi/driver"
+	"github.com/gabion-storage/gabion/internal/testkit"
 	nbd "github.com/gabion-storage/gabion/nbd/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
@@ -25,9 +26,7 @@ import (
 func TestB059HopelessPublishesStarveNobody(t *testing.T) {
 	r := newRig(t)
 	gone := r.create(wish("gone", mib)).GetVolumeId()
-	if err := r.delete(gone); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, r.delete(gone))
 	var ids []string
 	for i := range 50 {
 		ids = append(ids, r.create(wish(name("v%d", i), mib)).GetVolumeId())
@@ -299,9 +298,7 @@ func TestB161RetriesWithoutPause(t *testing.T) {
 	r.create(wish("rest", r.capacity(&csispec.GetCapacityRequest{}).GetMaximumVolumeSize().GetValue()))
 	unknown, entries := block.NewUUID().String(), r.applied()
 	logged, err := os.Stat(filepath.Join(r.dir, "driver.log"))
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	calls := 1200 // a minute of twenty a second
 	if os.Getenv("GABION_SOAK") != "" {
 		calls *= 5
@@ -322,9 +319,7 @@ func TestB161RetriesWithoutPause(t *testing.T) {
 		t.Errorf("%d log entries for %d failing calls", n, calls)
 	}
 	now, err := os.Stat(filepath.Join(r.dir, "driver.log"))
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	t.Logf("%d bytes of log for %d failing calls, at debug level", now.Size()-logged.Size(), calls)
 	want(t, "unpublish", r.unpublish(id, "n1"), codes.OK)
 	r.mustPublish(id, "n2")
@@ -343,13 +338,9 @@ func TestB154TwoPodsOneNode(t *testing.T) {
 		v := r.create(wish(mode.String(), gib, as(c), with(driver.FSTypeKey, "xfs")))
 		id := v.GetVolumeId()
 		published, err := r.publish(t.Context(), id, "n1", c, false)
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, err)
 		staging := filepath.Join(r.dir, mode.String())
-		if err := os.Mkdir(staging, 0o750); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, os.Mkdir(staging, 0o750))
 		if _, err := r.node.NodeStageVolume(t.Context(), &csispec.NodeStageVolumeRequest{
 			VolumeId: id, StagingTargetPath: staging, VolumeCapability: c, PublishContext: published, VolumeContext: v.GetVolumeContext(),
 		}); err != nil {
@@ -400,14 +391,10 @@ func TestB166SecretsReachNobody(t *testing.T) {
 	published, err := r.controller.ControllerPublishVolume(t.Context(), &csispec.ControllerPublishVolumeRequest{
 		VolumeId: id, NodeId: "n1", VolumeCapability: c, Secrets: secrets("publish"), VolumeContext: map[string]string{"x": "MARKER-context"},
 	})
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	token := r.target(id, "n1").Export
 	staging := filepath.Join(r.dir, "staging")
-	if err := os.Mkdir(staging, 0o750); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, os.Mkdir(staging, 0o750))
 	var failed []error
 	for _, context := range []map[string]string{published.GetPublishContext(), {driver.AttachmentKey: "MARKER-attachment"}, {"other": "MARKER-other"}} {
 		_, err := r.node.NodeStageVolume(t.Context(), &csispec.NodeStageVolumeRequest{

@@ -14,6 +14,8 @@ import (
 	csispec "github.com/container-storage-interface/spec/lib/go/csi"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
+
+	"github.com/gabion-storage/gabion/internal/testkit"
 )
 
 // restoring is a request of the namespace "shop" for a backup in the target "vault".
@@ -56,18 +58,14 @@ func (r *rig) backUp(directory string) (backup string) {
 
 func (r *rig) check(err error) {
 	r.t.Helper()
-	if err != nil {
-		r.t.Fatal(err)
-	}
+	testkit.Check(r.t, err)
 }
 
 func TestRestoreFromBackup(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	vault, targets := filepath.Join(dir, "vault"), filepath.Join(dir, "targets.yaml")
-	if err := os.WriteFile(targets, []byte("targets:\n  vault: {url: "+vault+"}\n"), 0o600); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, os.WriteFile(targets, []byte("targets:\n  vault: {url: "+vault+"}\n"), 0o600))
 	r := newRig(t, "--backup-targets", targets)
 	backup := r.backUp(vault + ".unmounted")
 

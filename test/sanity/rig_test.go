@@ -22,6 +22,7 @@ import (
 	"github.com/gabion-storage/gabion/csi/node"
 	"github.com/gabion-storage/gabion/csi/node/nodetest"
 	"github.com/gabion-storage/gabion/internal/backup/claims"
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/test/cluster"
@@ -73,13 +74,9 @@ type rig struct {
 func newRig(t *testing.T, flags ...string) *rig {
 	t.Helper()
 	dir, err := filepath.EvalSymlinks(t.TempDir())
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	server, err := cluster.Start(t.Context(), cluster.Options{Binary: binary, Dir: filepath.Join(dir, "server"), Flags: append([]string{"--default-replicas", "1", "--fault-injection"}, flags...)})
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	t.Cleanup(server.Kill)
 	r := &rig{t: t, dir: dir, server: server, host: nodetest.NewHost(), socket: filepath.Join(dir, "csi.sock")}
 	if r.api, err = client.Dial([]string{fmt.Sprintf("127.0.0.1:%d", server.Ports.Metadata)}); err != nil {
@@ -99,9 +96,7 @@ func newRig(t *testing.T, flags ...string) *rig {
 func (r *rig) serve() {
 	r.t.Helper()
 	file, err := os.Create(filepath.Join(r.dir, "driver.log"))
-	if err != nil {
-		r.t.Fatal(err)
-	}
+	testkit.Check(r.t, err)
 	r.t.Cleanup(func() { _ = file.Close() })
 	log := slog.New(slog.NewTextHandler(file, &slog.HandlerOptions{Level: slog.LevelDebug}))
 	here := nodetest.NewPlugin(r.host, adapt.Node{API: r.api, Name: "n1"}, nil)
@@ -115,15 +110,11 @@ func (r *rig) serve() {
 		GroupController: controller.NewGroupController(adapt.Volumes{API: r.api}),
 	})
 	l, err := net.Listen("unix", r.socket)
-	if err != nil {
-		r.t.Fatal(err)
-	}
+	testkit.Check(r.t, err)
 	served := make(chan error, 1)
 	go func() { served <- d.Serve(l) }()
 	conn, err := grpc.NewClient("unix:"+r.socket, grpc.WithTransportCredentials(insecure.NewCredentials()))
-	if err != nil {
-		r.t.Fatal(err)
-	}
+	testkit.Check(r.t, err)
 	r.controller, r.node = csispec.NewControllerClient(conn), csispec.NewNodeClient(conn)
 	r.groups, r.metadata = csispec.NewGroupControllerClient(conn), csispec.NewSnapshotMetadataClient(conn)
 	r.t.Cleanup(func() {

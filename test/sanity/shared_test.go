@@ -10,6 +10,7 @@ import (
 	"google.golang.org/grpc/codes"
 
 	"github.com/gabion-storage/gabion/cmd/adapt"
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -43,9 +44,7 @@ func TestReadWriteManyBlock(t *testing.T) {
 	want(t, "the same node, exclusive", err, codes.AlreadyExists, "shared")
 
 	stage := &csispec.NodeStageVolumeRequest{VolumeId: id, StagingTargetPath: filepath.Join(r.dir, "staging"), PublishContext: published}
-	if err := os.Mkdir(stage.StagingTargetPath, 0o750); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, os.Mkdir(stage.StagingTargetPath, 0o750))
 	stage.VolumeCapability = mounted("", rwo)
 	_, err = r.node.NodeStageVolume(t.Context(), stage)
 	want(t, "a mount beside another writer", err, codes.FailedPrecondition, "cannot be mounted")
@@ -106,16 +105,12 @@ func TestOneNodeCreatesTheEncryptionHeader(t *testing.T) {
 	r.mustShare(id, "n1")
 	ref := &metapb.VolumeRef{Id: id}
 	first, err := r.api.GetAttachment(t.Context(), &metapb.GetAttachmentRequest{Volume: ref, Node: "n1", KnowsEncryption: true})
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	accompanied := func() bool {
 		volume, _ := block.ParseUUID(id)
 		own, _ := block.ParseUUID(first.GetAttachment().GetId())
 		other, err := adapt.Node{API: r.api, Name: "n1"}.HasOtherAttachment(t.Context(), block.VolumeID{UUID: volume}, block.AttachmentID{UUID: own})
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, err)
 		return other
 	}
 	if accompanied() {

@@ -11,6 +11,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/gabion-storage/gabion/csi/mount/mounttest"
+	"github.com/gabion-storage/gabion/internal/testkit"
 )
 
 // newSnapshotRig is a rig whose server's disk can share blocks between files.
@@ -42,9 +43,7 @@ func (r *rig) deleteSnapshot(id string) error {
 func (r *rig) snapshots() []*csispec.ListSnapshotsResponse_Entry {
 	r.t.Helper()
 	answer, err := r.controller.ListSnapshots(r.t.Context(), &csispec.ListSnapshotsRequest{})
-	if err != nil {
-		r.t.Fatal(err)
-	}
+	testkit.Check(r.t, err)
 	return answer.GetEntries()
 }
 
@@ -103,9 +102,7 @@ func TestB095TimedOutSnapshot(t *testing.T) {
 		}
 		if i == 4 {
 			r.server.Kill()
-			if err := r.server.Start(t.Context()); err != nil {
-				t.Fatal(err)
-			}
+			testkit.Check(t, r.server.Start(t.Context()))
 			r.fault(slow)
 		}
 	}

@@ -6,6 +6,8 @@ import (
 	"slices"
 	"testing"
 	"time"
+
+	"github.com/gabion-storage/gabion/internal/testkit"
 )
 
 // Failures of replicated volumes that no hazard test covers.
@@ -124,13 +126,9 @@ func TestB117DamagedCopyIsMadeAnew(t *testing.T) {
 			s.on(1).host.server.kill()
 			s.on(1).host.server.start()
 			dir, err := c.mem.OpenDir(filepath.Join(diskPath, "volumes", s.id.String()))
-			if err != nil {
-				t.Fatal(err)
-			}
+			testkit.Check(t, err)
 			for _, name := range files {
-				if err := dir.Unlink(name); err != nil {
-					t.Fatal(err)
-				}
+				testkit.Check(t, dir.Unlink(name))
 			}
 			c.host.server.start()
 			r := n1.submit(read(X, blockSize))
@@ -153,9 +151,7 @@ func TestB119PowerCutOfAllCopies(t *testing.T) {
 			s, n1 := onThree(t, 1+seed)
 			s.do(n1, write(X, 32*blockSize), flush())
 			s.do(n1, trim(X, 32*blockSize))
-			if err := s.resize(4 * runSize); err != nil {
-				t.Fatal(err)
-			}
+			testkit.Check(t, s.resize(4*runSize))
 			s.until("the new size is served", func() bool { return s.status().Size == 4*runSize })
 			all := []*call{write(X+blockSize, blockSize), write(runSize+X, blockSize), write(3*runSize+X, blockSize)}
 			for _, w := range all {

@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/primary"
 	"github.com/gabion-storage/gabion/server/vfs"
@@ -49,9 +50,7 @@ func TestOutdatedChecksumsYieldNoZeros(t *testing.T) {
 	old := s.blockOf(s.on(0), sumFile, 0)
 	s.do(dev, write(filledSize, blockSize).withFUA())
 	s.run(70 * time.Second)
-	if err := s.damage(s.on(0), sumFile, overwritten(0, old)); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, s.damage(s.on(0), sumFile, overwritten(0, old)))
 	s.on(0).harm.data = true // that is how it looks
 	s.killed()
 	s.evacuate(s.on(0))
@@ -85,9 +84,7 @@ func TestPartialWriteDoesNotRestartAResync(t *testing.T) {
 	late := s.on(1)
 	late.host.server.kill()
 	s.do(dev, write(0, blockSize))
-	if err := s.damage(late, dataFile, func(f vfs.File) error { return f.PunchHole(victimAt, blockSize) }); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, s.damage(late, dataFile, func(f vfs.File) error { return f.PunchHole(victimAt, blockSize) }))
 	late.hold(looks)
 	late.host.server.start()
 	s.until("the resync has begun", func() bool { return len(late.held[looks]) > 0 })

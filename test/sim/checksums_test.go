@@ -8,6 +8,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image"
@@ -365,9 +366,7 @@ func TestFullReplicaThatCrashedDoesNotWin(t *testing.T) {
 	full := s.on(0)
 	s.do(dev, write(filledSize, blockSize).withFUA())
 	s.server.kill()
-	if err := s.damage(full, dataFile, func(f vfs.File) error { return f.PunchHole(filledSize, blockSize) }); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, s.damage(full, dataFile, func(f vfs.File) error { return f.PunchHole(filledSize, blockSize) }))
 	full.leave(overfull)
 	s.restart()
 	s.run(time.Second)

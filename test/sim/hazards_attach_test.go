@@ -8,6 +8,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -115,9 +116,7 @@ func TestH80RefusalIsNotSuccess(t *testing.T) {
 				w := write(X, blockSize)
 				s.do(n1, w)
 				s.do(n1, write(runSize, blockSize))
-				if err := s.resize(4 * runSize); err != nil {
-					t.Fatal(err)
-				}
+				testkit.Check(t, s.resize(4*runSize))
 				s.until("the growth", func() bool { return s.volume().Size == 4*runSize })
 				s.killed()
 				s.do(n1, write(3*runSize, blockSize))

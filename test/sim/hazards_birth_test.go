@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/primary"
 )
@@ -32,9 +33,7 @@ func TestH64GrowInterrupted(t *testing.T) {
 				s.do(n1, flush())
 				s.run(time.Minute)
 				steps[name](s)
-				if err := s.resize(larger); err != nil {
-					t.Fatal(err)
-				}
+				testkit.Check(t, s.resize(larger))
 				s.run(50 * time.Millisecond)
 				switch end {
 				case "kill":

@@ -7,6 +7,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -83,9 +84,7 @@ func TestH08ReadAndPowerCut(t *testing.T) {
 		t.Run(fmt.Sprintf("of a write whose client left, %d copies", copies), func(t *testing.T) {
 			s := start(t, 1, setup{copies: copies, writeThrough: true})
 			a, err := s.attach("n1")
-			if err != nil {
-				t.Fatal(err)
-			}
+			testkit.Check(t, err)
 			n1 := s.stage(a)
 			s.connected(n1)
 			s.do(n1, write(X, blockSize))

@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -196,9 +197,7 @@ func TestH55DrainUnderWrites(t *testing.T) {
 				s.run(s.between(0, 20*time.Millisecond))
 			}
 			if i == 0 {
-				if err := s.resize(s.size + 2*runSize); err != nil {
-					t.Fatal(err)
-				}
+				testkit.Check(t, s.resize(s.size+2*runSize))
 				s.mark(metapb.MarkDisks_KEPT, from)
 			}
 		}

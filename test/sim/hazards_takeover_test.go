@@ -4,6 +4,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -132,9 +133,7 @@ func TestH73UnpublishWithARunOutOfReach(t *testing.T) {
 	a := s.view().Attachment(s.id, "n1")
 	s.detach(a.Id)
 	m, err := mapOf(s.view(), s.id)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	s.net.servers[1].open(m, func(_ *volume, err error) {
 		if err != nil {
 			s.failf("open: %v", err)

@@ -5,6 +5,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -80,9 +81,7 @@ func TestSharedCacheEpoch(t *testing.T) {
 
 func TestSharedGrowth(t *testing.T) {
 	s, n1, n2 := twoWriters(t, 3)
-	if err := s.resize(4 * runSize); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, s.resize(4*runSize))
 	s.until("the growth", func() bool { return s.status().Size == 4*runSize })
 	w := write(3*runSize, blockSize)
 	s.do(n1, w)

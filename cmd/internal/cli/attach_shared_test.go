@@ -15,6 +15,7 @@ import (
 	"github.com/gabion-storage/gabion/csi/fence"
 	"github.com/gabion-storage/gabion/csi/kube"
 	"github.com/gabion-storage/gabion/csi/kube/kubetest"
+	"github.com/gabion-storage/gabion/internal/testkit"
 	nbd "github.com/gabion-storage/gabion/nbd/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
@@ -28,9 +29,7 @@ func TestFenceOneOfTwoWriters(t *testing.T) {
 	defer b.close()
 	b.server.gabion(t, "volume", "create", "v", "--size", "16MiB", "--replicas", "1")
 	v, err := b.api.GetVolume(t.Context(), &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Name: "v"}})
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	writers := map[string]*nbd.Client{}
 	for _, node := range []string{"dead", "alive"} {
 		if _, err := b.api.RegisterConsumer(t.Context(), &metapb.Consumer{Name: node, Rack: "r1"}); err != nil {

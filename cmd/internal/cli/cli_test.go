@@ -13,6 +13,7 @@ import (
 
 	"github.com/gabion-storage/gabion/cmd/internal/cli/app"
 	"github.com/gabion-storage/gabion/internal/base/text"
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/internal/view"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
@@ -98,9 +99,7 @@ func (c *fakeService) GetStatus(context.Context, *metapb.GetStatusRequest) (*met
 func (c *fakeService) serve(t *testing.T) string {
 	t.Helper()
 	l, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	s := grpc.NewServer()
 	metapb.RegisterMetadataServer(s, c)
 	done := make(chan struct{})

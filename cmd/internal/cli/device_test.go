@@ -18,6 +18,7 @@ import (
 
 	"github.com/gabion-storage/gabion/cmd/internal/cli/app"
 	"github.com/gabion-storage/gabion/cmd/internal/plugin"
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/nbd/kernel"
 	"github.com/gabion-storage/gabion/nbd/kernel/kerneltest"
 	"github.com/gabion-storage/gabion/raft/client"
@@ -81,17 +82,11 @@ func (b *deviceFixture) serve(name, node string) *kerneltest.Volume {
 func (b *deviceFixture) serveAs(in *metapb.AttachRequest) *kerneltest.Volume {
 	b.t.Helper()
 	r, err := b.api.Attach(b.t.Context(), in)
-	if err != nil {
-		b.t.Fatal(err)
-	}
+	testkit.Check(b.t, err)
 	id, err := metapb.ParseVolumeID("volume", r.GetVolume().GetId())
-	if err != nil {
-		b.t.Fatal(err)
-	}
+	testkit.Check(b.t, err)
 	attachment, err := block.ParseUUID(r.GetAttachment().GetId())
-	if err != nil {
-		b.t.Fatal(err)
-	}
+	testkit.Check(b.t, err)
 	v := &kerneltest.Volume{
 		Identity: kernel.Identity{Volume: id, Attachment: block.AttachmentID{UUID: attachment}, Epoch: block.CacheEpoch(r.GetVolume().GetCacheEpoch())},
 		Token:    kernel.Token(base64.RawURLEncoding.EncodeToString(r.GetAttachment().GetToken())), Size: r.GetVolume().GetSize(), Flags: kerneltest.DefaultFlags,
@@ -111,9 +106,7 @@ func (b *deviceFixture) device(name, node string) {
 func (b *deviceFixture) attachments(name string) int {
 	b.t.Helper()
 	r, err := b.api.GetVolume(b.t.Context(), &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Name: name}})
-	if err != nil {
-		b.t.Fatal(err)
-	}
+	testkit.Check(b.t, err)
 	return len(r.GetAttachments())
 }
 
@@ -226,9 +219,7 @@ func TestDetachWithoutState(t *testing.T) {
 	defer b.close()
 	b.volume("db", "n1")
 	b.device("db", "n1")
-	if err := os.RemoveAll(b.state); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, os.RemoveAll(b.state))
 	// With the wrong --node, the advice names the node that owns the local device.
 	if code, _, errs := b.run("detach", "db", "--node", "host", "--state", b.state); code != 1 || !strings.Contains(errs, "add --node n1") {
 		t.Errorf("attached: exit %d, %q", code, errs)
@@ -306,9 +297,7 @@ func TestAttachd(t *testing.T) {
 	}
 	other := pluginFlags(t, "--node=elsewhere", "--state="+b.state)
 	other.Machine = c.Machine
-	if err := other.Complete("127.0.0.1:1"); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, other.Complete("127.0.0.1:1"))
 	if second, err := plugin.New(other, &p.log); err != nil {
 		t.Error(err)
 	} else if err := second.Run(t.Context()); err == nil || !strings.Contains(err.Error(), "--node here") {

@@ -16,6 +16,7 @@ import (
 
 	"github.com/gabion-storage/gabion/cmd/internal/cli/app"
 	"github.com/gabion-storage/gabion/internal/eventlog"
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/internal/view"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
@@ -113,9 +114,7 @@ func (h *eventService) events(flags string) (code int, out, errs string) {
 
 func (h *eventService) gabion(line string) (code int, out, errs string) {
 	l, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		h.t.Fatal(err)
-	}
+	testkit.Check(h.t, err)
 	s := grpc.NewServer(grpc.WaitForHandlers(true))
 	metapb.RegisterMetadataServer(s, h)
 	done := make(chan struct{})
@@ -196,9 +195,7 @@ func archivedLines(t *testing.T, text string) (lines []string) {
 	t.Helper()
 	for line := range strings.Lines(text) {
 		var g view.EventGroup
-		if err := json.Unmarshal([]byte(line), &g); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, json.Unmarshal([]byte(line), &g))
 		mark := app.Choose(strings.Contains(line, `"archived":true`), "", " unmarked")
 		lines = append(lines, fmt.Sprint(g.Type, " ", g.Count, " ", g.LastIndex, " ", g.SeveralVolumes, mark))
 	}

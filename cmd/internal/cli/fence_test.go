@@ -18,6 +18,7 @@ import (
 	"github.com/gabion-storage/gabion/csi/kube"
 	"github.com/gabion-storage/gabion/csi/kube/kubetest"
 	"github.com/gabion-storage/gabion/internal/process"
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/nbd/client"
 	raftclient "github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
@@ -58,14 +59,10 @@ func TestFenceDeadNodes(t *testing.T) {
 		AccessMode: &csispec.VolumeCapability_AccessMode{Mode: csispec.VolumeCapability_AccessMode_SINGLE_NODE_WRITER},
 	}
 	v, err := controller.CreateVolume(t.Context(), &csispec.CreateVolumeRequest{Name: "v", VolumeCapabilities: []*csispec.VolumeCapability{block}})
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	id := v.GetVolume().GetVolumeId()
 	metadataAPI, err := raftclient.Dial([]string{fmt.Sprintf("127.0.0.1:%d", ports[0])})
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	defer metadataAPI.Close()
 	publish := func(node string) (*client.Client, error) {
 		if _, err := metadataAPI.RegisterConsumer(t.Context(), &metapb.Consumer{Name: node, Rack: "r7"}); err != nil {
@@ -77,9 +74,7 @@ func TestFenceDeadNodes(t *testing.T) {
 		return r.connect(t, r.gabion(t, "attach", "v", "--node", node)), nil
 	}
 	old, err := publish("k1")
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	defer old.Abort()
 	data := bytes.Repeat([]byte{1}, 4096)
 	if _, err := old.WriteAt(data, 0); err != nil {
@@ -103,9 +98,7 @@ func TestFenceDeadNodes(t *testing.T) {
 		t.Error("the old node writes")
 	}
 	next, err := publish("k2")
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	defer next.Abort()
 	got := make([]byte, 4096)
 	if _, err := next.ReadAt(got, 0); err != nil || !bytes.Equal(got, data) {

@@ -22,6 +22,7 @@ import (
 	"github.com/gabion-storage/gabion/cmd/internal/plugin"
 	"github.com/gabion-storage/gabion/csi/kube"
 	"github.com/gabion-storage/gabion/csi/kube/kubetest"
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/nbd/kernel/kerneltest"
 	"github.com/gabion-storage/gabion/server/daemon"
 )
@@ -97,27 +98,21 @@ func (p *nodePlugin) asKubelet(refusal string) (rack string) {
 	p.t.Helper()
 	dial := func(path string) *grpc.ClientConn {
 		c, err := grpc.NewClient("unix:"+path, grpc.WithTransportCredentials(insecure.NewCredentials()))
-		if err != nil {
-			p.t.Fatal(err)
-		}
+		testkit.Check(p.t, err)
 		return c
 	}
 	found := dial(p.RegistrationSocket)
 	defer found.Close()
 	registration := registerapi.NewRegistrationClient(found)
 	info, err := registration.GetInfo(p.t.Context(), &registerapi.InfoRequest{})
-	if err != nil {
-		p.t.Fatal(err)
-	}
+	testkit.Check(p.t, err)
 	if info.GetType() != registerapi.CSIPlugin || info.GetName() != "csi.gabion.dev" || len(info.GetSupportedVersions()) == 0 {
 		p.t.Errorf("registers as %v", info)
 	}
 	driver := dial(info.GetEndpoint())
 	defer driver.Close()
 	node, err := csispec.NewNodeClient(driver).NodeGetInfo(p.t.Context(), &csispec.NodeGetInfoRequest{})
-	if err != nil {
-		p.t.Fatal(err)
-	}
+	testkit.Check(p.t, err)
 	if _, err := registration.NotifyRegistrationStatus(p.t.Context(), &registerapi.RegistrationStatus{PluginRegistered: refusal == "", Error: refusal}); err != nil {
 		p.t.Fatal(err)
 	}
@@ -135,9 +130,7 @@ func TestNodePluginOfKubernetes(t *testing.T) {
 	fake := kerneltest.New()
 	defer fake.Close()
 	ports, err := daemon.FreePorts(1)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	dir := t.TempDir()
 	socket := filepath.Join(dir, "registry", "gabion.sock")
 	c := pluginFlags(t, "--mode=node", "--endpoint=unix://"+filepath.Join(dir, "csi.sock"), "--node=n1", "--state="+filepath.Join(dir, "state"), "--harden=false",
@@ -157,9 +150,7 @@ func TestNodePluginOfKubernetes(t *testing.T) {
 	p.stop()
 
 	dead, err := net.ListenUnix("unix", &net.UnixAddr{Name: socket}) // of a plugin that was killed
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	dead.SetUnlinkOnClose(false)
 	_ = dead.Close()
 	api.Down(true)

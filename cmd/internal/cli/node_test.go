@@ -11,6 +11,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/gabion-storage/gabion/cmd/internal/cli/app"
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
@@ -27,9 +28,7 @@ func (r *restarted) ListNodes(context.Context, *metapb.ListNodesRequest) (*metap
 func TestNodeReadyFor(t *testing.T) {
 	t.Parallel()
 	l, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	s, r, done := grpc.NewServer(), new(restarted), make(chan struct{})
 	metapb.RegisterMetadataServer(s, r)
 	go func() { defer close(done); _ = s.Serve(l) }()

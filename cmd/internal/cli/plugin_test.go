@@ -20,6 +20,7 @@ import (
 	"github.com/gabion-storage/gabion/cmd/internal/cli/daemons"
 	"github.com/gabion-storage/gabion/cmd/internal/demo"
 	"github.com/gabion-storage/gabion/cmd/internal/plugin"
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/daemon"
 )
@@ -48,9 +49,7 @@ func connectPlugin(t *testing.T, c plugin.Config, servers string) *runningPlugin
 func runPlugin(t *testing.T, c plugin.Config, servers string) *runningPlugin {
 	t.Helper()
 	p := &runningPlugin{done: make(chan error, 1)}
-	if err := c.Complete(servers); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, c.Complete(servers))
 	var err error
 	if p.Plugin, err = plugin.New(c, &p.log); err != nil {
 		t.Fatal(err)
@@ -89,9 +88,7 @@ func pluginFlags(t *testing.T, args ...string) (c plugin.Config) {
 	daemons.AddCSIKubeFlags(f, &c)
 	f.StringVar(&c.Mode, "mode", "", "")
 	f.StringVar(&c.Endpoint, "endpoint", "", "")
-	if err := f.Parse(args); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, f.Parse(args))
 	return c
 }
 
@@ -100,21 +97,15 @@ func TestCSIController(t *testing.T) {
 	defer goleak.VerifyNone(t, goleak.IgnoreCurrent())
 	defer http.DefaultClient.CloseIdleConnections()
 	dir := t.TempDir()
-	if err := os.Mkdir(filepath.Join(dir, "disk"), 0o700); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, os.Mkdir(filepath.Join(dir, "disk"), 0o700))
 	ports, err := daemon.FreePorts(len(demo.PortNames) + 1)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	socket := filepath.Join(dir, "new", "csi.sock")
 	flags := []string{"--mode=controller", "--endpoint=unix://" + socket, "--node=n1", fmt.Sprintf("--http=127.0.0.1:%d", ports[len(demo.PortNames)])}
 	p := connectPlugin(t, pluginFlags(t, flags...), fmt.Sprintf("127.0.0.1:%d", ports[0]))
 	probe := func() bool {
 		r, err := csispec.NewIdentityClient(p.conn).Probe(t.Context(), &csispec.ProbeRequest{})
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, err)
 		return r.GetReady().GetValue()
 	}
 	if probe() {
@@ -144,9 +135,7 @@ func TestCSIController(t *testing.T) {
 			AccessMode: &csispec.VolumeCapability_AccessMode{Mode: csispec.VolumeCapability_AccessMode_SINGLE_NODE_WRITER},
 		}},
 	})
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	if out := r.gabion(t, "volume", "list"); !strings.Contains(out, made.GetVolume().GetVolumeId()) {
 		t.Errorf("not in the cluster: %s", out)
 	}
@@ -158,9 +147,7 @@ func TestCSIController(t *testing.T) {
 		t.Errorf("the allocated blocks of a volume: %v", err)
 	}
 	answer, err := http.Get("http://" + p.HTTPAddress + "/metrics")
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	_ = answer.Body.Close()
 	if _, err := controller.DeleteVolume(t.Context(), &csispec.DeleteVolumeRequest{VolumeId: made.GetVolume().GetVolumeId()}); err != nil {
 		t.Error(err)
@@ -175,9 +162,7 @@ func TestCSIController(t *testing.T) {
 func stat(t *testing.T, path string) os.FileInfo {
 	t.Helper()
 	i, err := os.Stat(path)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	return i
 }
 
@@ -189,14 +174,10 @@ func TestCSINodeRefusesAMachineWithoutDevices(t *testing.T) {
 	defer goleak.VerifyNone(t, goleak.IgnoreCurrent())
 	dir := t.TempDir()
 	c := pluginFlags(t, "--mode=node", "--endpoint=unix://"+filepath.Join(dir, "csi.sock"), "--node=n1", "--state="+filepath.Join(dir, "state"))
-	if err := c.Complete("127.0.0.1:1"); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, c.Complete("127.0.0.1:1"))
 	var log logBuffer
 	p, err := plugin.New(c, &log)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	if err := p.Run(t.Context()); err == nil || !strings.Contains(err.Error(), "kernel devices") {
 		t.Errorf("got %v", err)
 	}

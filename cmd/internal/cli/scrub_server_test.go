@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/cmd/internal/cli/app"
+	"github.com/gabion-storage/gabion/internal/testkit"
 )
 
 // The procedure of docs/operate/integrity.md#lost-blocks, with a real server.
@@ -57,11 +58,7 @@ func corruptOnlyImage(t *testing.T, disk string, offset int64) {
 		t.Fatalf("images %q: %v", images, err)
 	}
 	f, err := os.OpenFile(images[0], os.O_WRONLY, 0)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	_, err = f.WriteAt([]byte("wrong"), offset)
-	if err := errors.Join(err, f.Close()); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, errors.Join(err, f.Close()))
 }

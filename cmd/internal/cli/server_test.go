@@ -19,6 +19,7 @@ import (
 	"github.com/gabion-storage/gabion/cmd/internal/demo"
 	"github.com/gabion-storage/gabion/cmd/internal/storagenode"
 	"github.com/gabion-storage/gabion/internal/process"
+	"github.com/gabion-storage/gabion/internal/testkit"
 	nbd "github.com/gabion-storage/gabion/nbd/client"
 	"github.com/gabion-storage/gabion/server/daemon"
 )
@@ -53,13 +54,9 @@ func (b *logBuffer) String() string {
 func newServerDir(t *testing.T) (dir string, ports []int) {
 	t.Helper()
 	dir = t.TempDir()
-	if err := os.Mkdir(filepath.Join(dir, "disk"), 0o700); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, os.Mkdir(filepath.Join(dir, "disk"), 0o700))
 	ports, err := daemon.FreePorts(len(demo.PortNames))
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	return dir, ports
 }
 
@@ -76,9 +73,7 @@ func start(t *testing.T, dir string, ports []int, change ...func(*storagenode.Co
 	for _, f := range change {
 		f(&c)
 	}
-	if err := c.Complete(); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, c.Complete())
 	r := &runningServer{done: make(chan error, 1)}
 	var err error
 	if r.Server, err = storagenode.New(c, &r.log); err != nil {
@@ -118,14 +113,10 @@ func (r *runningServer) url(path string) string {
 func (r *runningServer) get(t *testing.T, path string) (int, string) {
 	t.Helper()
 	answer, err := http.Get(r.url(path))
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	defer answer.Body.Close()
 	b, err := io.ReadAll(answer.Body)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	return answer.StatusCode, string(b)
 }
 
@@ -144,9 +135,7 @@ func (r *runningServer) connect(t *testing.T, attached string) *nbd.Client {
 	t.Helper()
 	uri, _, _ := strings.Cut(attached, "\n")
 	target, err := nbd.ParseURI(uri)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	c, err := nbd.Dial(t.Context(), target, nbd.Config{})
 	if err != nil {
 		t.Fatalf("%v\n%s", err, r.log.String())

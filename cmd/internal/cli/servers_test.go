@@ -6,6 +6,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
@@ -13,9 +14,7 @@ import (
 func serversFile(t *testing.T) string {
 	t.Setenv("XDG_CONFIG_HOME", t.TempDir())
 	dir := filepath.Join(os.Getenv("XDG_CONFIG_HOME"), "gabion")
-	if err := os.Mkdir(dir, 0o700); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, os.Mkdir(dir, 0o700))
 	return filepath.Join(dir, "servers")
 }
 
@@ -47,9 +46,7 @@ func TestUnusableServersFileStopsOnlyCommandsThatConnect(t *testing.T) {
 		"is a directory":             func(path string) error { return os.Mkdir(path, 0o700) },
 	} {
 		path := serversFile(t)
-		if err := create(path); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, create(path))
 		for _, line := range []string{"status", "credentials renew"} {
 			code, _, errs := gabion(t, append(strings.Fields(line), "--timeout=200ms")...)
 			if code != 1 || !strings.Contains(errs, path) || !strings.Contains(errs, says) || strings.Contains(errs, "secret") {

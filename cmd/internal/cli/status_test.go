@@ -4,6 +4,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/fault"
 )
@@ -16,9 +17,7 @@ func TestStatusWithoutLeader(t *testing.T) {
 	if got := r.gabion(t, "status"); !strings.Contains(got, "All is well") || !strings.Contains(got, "1 of 1 up") || !strings.Contains(got, "1 of 1 online") {
 		t.Errorf("of a new server:\n%s", got)
 	}
-	if err := r.Faults.Arm(fault.Rule{Point: "metadata.read", Error: "unavailable"}); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, r.Faults.Arm(fault.Rule{Point: "metadata.read", Error: "unavailable"}))
 	if got := r.gabion(t, "status"); !strings.Contains(got, "No leader confirms") || strings.Contains(got, "is down") ||
 		!says(got, "nodes 1, state unknown", "disks 1, state unknown", "space unknown") {
 		t.Errorf("of a server that cannot read:\n%s", got)

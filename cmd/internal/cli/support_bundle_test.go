@@ -15,6 +15,7 @@ import (
 	"testing"
 
 	"github.com/gabion-storage/gabion/cmd/internal/support"
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/internal/view"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
@@ -23,9 +24,7 @@ import (
 func unpack(t *testing.T, archive string) map[string]string {
 	t.Helper()
 	z, err := gzip.NewReader(strings.NewReader(archive))
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	files, r := map[string]string{}, tar.NewReader(z)
 	for h, err := r.Next(); !errors.Is(err, io.EOF); h, err = r.Next() {
 		content, readErr := io.ReadAll(r)
@@ -62,9 +61,7 @@ func TestBundleRecordsWhatFailed(t *testing.T) {
 	}
 	files := unpack(t, out)
 	var manifest support.Bundle
-	if err := json.Unmarshal([]byte(files["manifest.json"]), &manifest); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, json.Unmarshal([]byte(files["manifest.json"]), &manifest))
 	for _, e := range manifest.Parts {
 		if content, saved := files[e.File]; saved != (e.Error == "") || len(content) != e.Size {
 			t.Errorf("%+v: the archive has %q", e, content)
@@ -90,9 +87,7 @@ func TestBundleIsPrivateAndReplacesNothing(t *testing.T) {
 	if err != nil || before.Mode() != 0o600 || !strings.HasPrefix(v.File, "gabion-support-") {
 		t.Fatalf("%s: %v, %v", v.File, before, err)
 	}
-	if err := os.Symlink("absent", "link"); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, os.Symlink("absent", "link"))
 	for _, path := range []string{v.File, "link"} {
 		if code, _, errs := forBundle().gabion(t, "support-bundle", path); code != 1 || !says(errs, "already exists") {
 			t.Errorf("%s: exit %d, %s", path, code, errs)

@@ -10,6 +10,8 @@ import (
 
 	"golang.org/x/sys/unix"
 	mountutils "k8s.io/mount-utils"
+
+	"github.com/gabion-storage/gabion/internal/testkit"
 )
 
 // fakeHost has one file system for each minor number of major 8.
@@ -18,9 +20,7 @@ func fakeHost(t *testing.T) Host {
 	h := Host{sysfs: t.TempDir()}
 	inTree := func(name string) string {
 		path := filepath.Join(h.sysfs, name)
-		if err := os.MkdirAll(filepath.Dir(path), 0o700); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, os.MkdirAll(filepath.Dir(path), 0o700))
 		return path
 	}
 	var err error
@@ -34,9 +34,7 @@ func fakeHost(t *testing.T) Host {
 	} {
 		err = errors.Join(err, os.Symlink(inTree(target), inTree(name)))
 	}
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	for minor := 1; minor <= 7; minor++ {
 		h.mounts = append(h.mounts, mountutils.MountInfo{Major: 8, Minor: minor, MountPoint: "/elsewhere", FsType: "xfs"})
 	}

@@ -5,6 +5,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -15,9 +16,7 @@ func TestClaimNode(t *testing.T) {
 		t.Errorf("%q, %v", name, err)
 	}
 	for range 2 {
-		if err := claimNode(dir, "n1"); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, claimNode(dir, "n1"))
 	}
 	if err := claimNode(dir, "n2"); !errors.Is(err, block.ErrPrecondition) || !strings.Contains(err.Error(), "--node n1") {
 		t.Errorf("got %v", err)

@@ -13,6 +13,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/gabion-storage/gabion/internal/process"
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -40,13 +41,9 @@ func (r *consumerRegistry) RegisterConsumer(_ context.Context, in *metapb.Consum
 // The scheduler and the metadata service must get the same limit.
 func TestMaxVolumes(t *testing.T) {
 	p, err := New(Config{Options: process.Options{Node: "n1", Rack: "r1", LogLevel: "info", LogFormat: "text"}, MaxVolumes: 7}, io.Discard)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	p.Devices = new(Devices)
-	if err := p.openNodeService(t.Context()); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, p.openNodeService(t.Context()))
 	info, err := p.stager.NodeGetInfo(t.Context(), nil)
 	if registered := p.announcer().consumer.GetMaxVolumes(); err != nil || info.GetMaxVolumesPerNode() != 7 || registered != 7 {
 		t.Errorf("reported %v (%v), registered %d", info, err, registered)
@@ -61,9 +58,7 @@ func TestAnnouncer(t *testing.T) {
 		}}
 		var log strings.Builder
 		p, err := New(Config{Options: process.Options{Node: "n1", Rack: "r1", LogLevel: "info", LogFormat: "text"}}, &log)
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, err)
 		a := p.announcer()
 		a.api = r
 		ctx, cancel := context.WithCancel(t.Context())

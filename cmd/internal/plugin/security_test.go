@@ -9,14 +9,13 @@ import (
 	"testing/fstest"
 
 	"github.com/gabion-storage/gabion/internal/process"
+	"github.com/gabion-storage/gabion/internal/testkit"
 )
 
 func TestEnrolledNodeWithoutKubeTrustIsNeitherPlainNorReady(t *testing.T) {
 	p := &Plugin{Config: Config{Mode: "node", State: t.TempDir(), servers: []string{"unused.invalid:1"}}, log: slog.New(slog.DiscardHandler)}
 	state := fstest.MapFS{"tls/node/mode.json": {Data: []byte(`{"cluster": "c", "tls": true}`)}}
-	if err := errors.Join(os.CopyFS(p.State, state), p.dial(t.Context())); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, errors.Join(os.CopyFS(p.State, state), p.dial(t.Context())))
 	defer p.client.Close()
 	if config, err := p.security.ClientTLS(); config == nil && err == nil {
 		t.Error("the plugin connects without TLS")
@@ -33,9 +32,7 @@ func TestConflictingSecurityOptions(t *testing.T) {
 		"use only one of them":             {Mode: "node", Credentials: "file"},
 		"--encryption-secret-dir requires": {Mode: "controller", EncryptionSecretDir: "dir"},
 	} {
-		if err := c.KubeTrust.Release.Set("gabion/gabion"); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, c.KubeTrust.Release.Set("gabion/gabion"))
 		if err := c.completeKube(); !errors.Is(err, process.ErrUsage) || !strings.Contains(err.Error(), want) {
 			t.Errorf("got %v, want a usage error with %q", err, want)
 		}

@@ -8,15 +8,15 @@ import (
 	"testing"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/gabion-storage/gabion/internal/testkit"
 )
 
 func TestDiskTypeFromSysfs(t *testing.T) {
 	root := t.TempDir()
 	inTree := func(name string) string {
 		path := filepath.Join(root, name)
-		if err := os.MkdirAll(filepath.Dir(path), 0o700); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, os.MkdirAll(filepath.Dir(path), 0o700))
 		return path
 	}
 	host, err := deviceOf(root)
@@ -36,9 +36,7 @@ func TestDiskTypeFromSysfs(t *testing.T) {
 	} {
 		err = errors.Join(err, os.Symlink(inTree(target), inTree(name)))
 	}
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	for device, want := range map[string]string{
 		"sda": "hdd", "sda/sda1": "hdd", "sdb": "ssd", "nvme0n1/nvme0n1p2": "nvme", "nvme1n1": "hdd",
 		"dm-0": "nvme", "md0/md0p1": "ssd", "md1": "hdd", "md2": "", "loop0": "nvme", "loop1": "ssd", "cycle": "", "absent": "",

@@ -6,6 +6,7 @@ import (
 	"net"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/nbd"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/replica"
@@ -29,9 +30,7 @@ func TestOnThisHost(t *testing.T) {
 		}
 	}
 	own, err := net.InterfaceAddrs()
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	for _, a := range own {
 		if n, ok := a.(*net.IPNet); ok {
 			if here, err := onThisHost(&net.TCPAddr{IP: n.IP, Port: 1}); err != nil || !here {
@@ -61,9 +60,7 @@ func TestLocalDevicesAndNewBufferedDisksExcludeEachOther(t *testing.T) {
 	var s Server
 	guard := localDeviceGuard{anyExport{}, func() []replica.Report { return nil }, &s.localDevices}
 	d, err := guard.Open(t.Context(), export, localClient{})
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	if _, err := s.openPath(t.Context(), t.TempDir(), nil); !errors.Is(err, block.ErrPrecondition) {
 		t.Errorf("adding a disk under a device: %v", err)
 	}

@@ -171,9 +171,7 @@ func TestFollowerTellsOfDisks(t *testing.T) {
 		{Type: "DiskDrained", DiskId: "other"}, {Type: "DiskFull", DiskId: "d"}, {Type: "MemberLeft", DiskId: "d", VolumeId: "none"}, {Type: "NodeRegistered"},
 		{Type: "DiskDrained", DiskId: "d"},
 	} {
-		if err := f.event(e); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, f.event(e))
 		if want := e.Type == "DiskDrained" && e.DiskId == "d"; want != (len(changed) == 1) {
 			t.Errorf("after %v: %v", e, changed)
 		}

@@ -7,6 +7,7 @@ import (
 
 	"google.golang.org/grpc"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/consensus"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
@@ -45,9 +46,7 @@ func TestRecoveryIsRefusedWhileAQuorumExists(t *testing.T) {
 
 func TestRecoveryIsRefusedBesideAnEarlierRelease(t *testing.T) {
 	l, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	earlier := grpc.NewServer() // it does not know GetEpoch
 	go earlier.Serve(l)
 	defer earlier.Stop()

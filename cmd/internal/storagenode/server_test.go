@@ -12,6 +12,7 @@ import (
 	"go.uber.org/goleak"
 
 	"github.com/gabion-storage/gabion/internal/process"
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -91,13 +92,9 @@ func startAlone(ctx context.Context, t *testing.T, log io.Writer) (*Server, <-ch
 		Data: t.TempDir(), Disks: []string{t.TempDir()}, Listen: "127.0.0.1", NBDSocket: noSocket, Bootstrap: true, ExtentSize: 1 << 20, DefaultReplicas: 1,
 		Options: process.Options{Node: "n1", Rack: "r1", LogLevel: "debug", LogFormat: "json", Grace: 5 * time.Second},
 	}
-	if err := c.Complete(); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, c.Complete())
 	s, err := New(c, log)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	s.WaitFor("it was not started")
 	done := make(chan error, 1)
 	go func() { done <- s.Run(ctx) }()
@@ -116,8 +113,6 @@ func TestStopsInReverseOrder(t *testing.T) {
 	ctx, stop := context.WithCancel(t.Context())
 	_, done := startAlone(ctx, t, &log)
 	stop()
-	if err := <-done; err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, <-done)
 	checkOrder(t, log.String(), log.String())
 }

@@ -4,15 +4,15 @@ import (
 	"net"
 	"strings"
 	"testing"
+
+	"github.com/gabion-storage/gabion/internal/testkit"
 )
 
 func TestAddressInSubnet(t *testing.T) {
 	var own []net.Addr
 	for _, cidr := range []string{"127.0.0.1/8", "10.1.0.100/32", "10.3.0.3/32", "192.0.2.7/24", "10.1.0.7/24", "10.1.0.8/24", "fe80::7/64", "fd00::7/64"} {
 		ip, n, err := net.ParseCIDR(cidr)
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, err)
 		own = append(own, &net.IPNet{IP: ip, Mask: n.Mask})
 	}
 	for _, c := range []struct{ subnet, listen, want, says string }{

@@ -13,6 +13,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/gabion-storage/gabion/internal/process"
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/replica"
@@ -77,9 +78,7 @@ func registrarWith(l *usageLeader, disks, images int) (*registrar, []replica.Rep
 func heartbeats(t *testing.T, r *registrar) int {
 	t.Helper()
 	for n := 1; n < 100; n++ {
-		if err := r.send(t.Context()); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, r.send(t.Context()))
 		if len(r.changed) == 0 {
 			return n
 		}

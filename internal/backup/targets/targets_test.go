@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/backup"
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -33,9 +34,7 @@ targets:
 func read(t *testing.T, dir, text string) (Set, error) {
 	t.Helper()
 	path := filepath.Join(dir, "targets.yaml")
-	if err := os.WriteFile(path, []byte(text), 0o600); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, os.WriteFile(path, []byte(text), 0o600))
 	return Read(path)
 }
 

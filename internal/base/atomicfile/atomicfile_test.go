@@ -7,14 +7,14 @@ import (
 	"path/filepath"
 	"testing"
 	"time"
+
+	"github.com/gabion-storage/gabion/internal/testkit"
 )
 
 func expect(t *testing.T, path, content string, mode fs.FileMode, entries int) {
 	t.Helper()
 	got, err := os.ReadFile(path)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	info, _ := os.Stat(path)
 	list, _ := os.ReadDir(filepath.Dir(path))
 	if string(got) != content || info.Mode() != mode || len(list) != entries {
@@ -24,21 +24,15 @@ func expect(t *testing.T, path, content string, mode fs.FileMode, entries int) {
 
 func TestWriteKeepsGroupAccess(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "file")
-	if err := Write(path, []byte("old")); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, Write(path, []byte("old")))
 	expect(t, path, "old", 0o600, 1)
-	if err := errors.Join(os.Chmod(path, 0o644), Write(path, []byte("new"))); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, errors.Join(os.Chmod(path, 0o644), Write(path, []byte("new"))))
 	expect(t, path, "new", 0o640, 1)
 }
 
 func TestFailedWriteLeavesNothing(t *testing.T) {
 	dir := t.TempDir()
-	if err := os.Mkdir(filepath.Join(dir, "taken"), 0o700); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, os.Mkdir(filepath.Join(dir, "taken"), 0o700))
 	err := Write(filepath.Join(dir, "taken"), nil)
 	if list, _ := os.ReadDir(dir); err == nil || len(list) != 1 {
 		t.Errorf("replacing a directory: %v, and %v is left", err, list)
@@ -47,9 +41,7 @@ func TestFailedWriteLeavesNothing(t *testing.T) {
 
 func TestRenameNewReplacesNothing(t *testing.T) {
 	t.Chdir(t.TempDir())
-	if err := errors.Join(Write("a", []byte("a")), Write("b", []byte("b")), RenameNew("a", "c")); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, errors.Join(Write("a", []byte("a")), Write("b", []byte("b")), RenameNew("a", "c")))
 	if err := RenameNew("b", "c"); !errors.Is(err, fs.ErrExist) {
 		t.Errorf("got %v, want ErrExist", err)
 	}
@@ -63,12 +55,8 @@ func TestLeftoversOfACrashAreRemoved(t *testing.T) {
 	err := errors.Join(
 		os.WriteFile(abandoned, nil, 0o600), os.WriteFile(concurrent, nil, 0o600), os.WriteFile(foreign, nil, 0o600),
 		os.Chtimes(abandoned, old, old), os.Chtimes(foreign, old, old), Write("a", []byte("a")))
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	expect(t, concurrent, "", 0o600, 3)
-	if err := Remove("a"); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, Remove("a"))
 	expect(t, foreign, "", 0o600, 1)
 }

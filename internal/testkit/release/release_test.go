@@ -5,6 +5,8 @@ import (
 	"slices"
 	"strings"
 	"testing"
+
+	"github.com/gabion-storage/gabion/internal/testkit"
 )
 
 const hash = "0123456789abcdef0123456789abcdef01234567"
@@ -40,16 +42,12 @@ func TestExtract(t *testing.T) {
 	full, shallow := Tree(t.TempDir()), Tree(t.TempDir())
 	git := func(args ...string) string {
 		out, err := full.run("git", append([]string{"-c", "user.name=test", "-c", "user.email=test@example.org"}, args...)...)
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, err)
 		return strings.TrimSpace(out)
 	}
 	git("init")
 	for _, content := range []string{"released", "current"} {
-		if err := os.WriteFile(full.Path("file"), []byte(content), 0o600); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, os.WriteFile(full.Path("file"), []byte(content), 0o600))
 		git("add", "file")
 		git("commit", "-m", content)
 	}

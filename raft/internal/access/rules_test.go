@@ -11,6 +11,7 @@ import (
 
 	"google.golang.org/protobuf/reflect/protoreflect"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -64,9 +65,7 @@ func TestStrangerHostsAreCountedApart(t *testing.T) {
 	var leaves []func()
 	for i := range 2 * strangerCallsPerHost {
 		leave, err := hosts.enter(t.Context(), &net.TCPAddr{IP: net.IPv4(192, 0, 2, byte(i%2)), Port: 1000 + i})
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Check(t, err)
 		leaves = append(leaves, leave)
 	}
 	ended, cancel := context.WithCancel(t.Context())

@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/internal/liveness"
 	"github.com/gabion-storage/gabion/raft/internal/statetest"
 	"github.com/gabion-storage/gabion/raft/metadata"
@@ -59,9 +60,7 @@ func TestQuorumRiskBelongsToAVotersOutage(t *testing.T) {
 
 func TestEveryKindIsInTheManual(t *testing.T) {
 	manual, err := os.ReadFile("../../../docs/operate/monitoring.md")
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	for k := noQuorum; k <= omittedCauses; k++ {
 		if name, _ := k.about(); name == "" || !strings.Contains(string(manual), "`"+name+"`") {
 			t.Errorf("kind %d, %q, is not in the manual", k, name)

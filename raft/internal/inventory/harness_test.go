@@ -6,6 +6,7 @@ import (
 	"slices"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
@@ -90,9 +91,7 @@ func (c *cluster) allocate() {
 // recover starts a new epoch, which all nodes join.
 func (c *cluster) recover() {
 	v, err := metadata.NewEpoch(c.state.View(), metadata.Epoch{Number: 1})
-	if err != nil {
-		c.t.Fatal(err)
-	}
+	testkit.Check(c.t, err)
 	c.state.Restore(v)
 	c.level = metadata.Level
 	c.register()

@@ -7,6 +7,8 @@ import (
 	"testing"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/gabion-storage/gabion/internal/testkit"
 )
 
 func randomize(p []byte) { _, _ = rand.NewChaCha8([32]byte{1}).Read(p) }
@@ -18,13 +20,9 @@ func TestEveryLengthMatchesTheStandardLibrary(t *testing.T) {
 	}
 	size := 2 * os.Getpagesize()
 	memory, err := unix.Mmap(-1, 0, size+os.Getpagesize(), unix.PROT_READ|unix.PROT_WRITE, unix.MAP_ANON|unix.MAP_PRIVATE)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, err)
 	defer func() { _ = unix.Munmap(memory) }()
-	if err := unix.Mprotect(memory[size:], unix.PROT_NONE); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, unix.Mprotect(memory[size:], unix.PROT_NONE))
 	randomize(memory[:size])
 	var sum uint32
 	for length := range size + 1 {

@@ -6,6 +6,7 @@ import (
 	"testing"
 
 	"github.com/gabion-storage/gabion/cmd/internal/cli/app"
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
@@ -43,9 +44,7 @@ func TestRebalanceTable(t *testing.T) {
 		Obstacles: []*metapb.Obstacle{{VolumeName: "old\nlogs", Problem: "No disk\x1bhas room.", Remedy: "Add one."}},
 	})
 	var out strings.Builder
-	if err := (&app.App{Out: &out, Err: &out}).Print(v, func(t *app.Table) { v.write(t, strings.ToUpper) }); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, (&app.App{Out: &out, Err: &out}).Print(v, func(t *app.Table) { v.write(t, strings.ToUpper) }))
 	const want = `Rebalancing:  on
 Rate limit:   200MiB/s
 Moves:        1 running, 2 queued, 1 blocked

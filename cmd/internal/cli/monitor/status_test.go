@@ -7,15 +7,14 @@ import (
 	"unicode"
 
 	"github.com/gabion-storage/gabion/cmd/internal/cli/app"
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/internal/view"
 )
 
 func problemsText(t *testing.T, s statusView, all bool) string {
 	t.Helper()
 	var out strings.Builder
-	if err := (&app.App{Out: &out, Err: &out}).Print(s, func(t *app.Table) { showProblems(t, s, all, nil) }); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Check(t, (&app.App{Out: &out, Err: &out}).Print(s, func(t *app.Table) { showProblems(t, s, all, nil) }))
 	return out.String()
 }
 

@@ -14,6 +14,7 @@ import (
 
 	"github.com/gabion-storage/gabion/cmd/internal/cli/app"
 	"github.com/gabion-storage/gabion/cmd/internal/progress"
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/internal/view"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
@@ -62,9 +63,7 @@ func TestPolicyFlagsAndViewsFollowTheTable(t *testing.T) {
 			}
 			f := pflag.NewFlagSet("create", pflag.ContinueOnError)
 			flags := app.AddPolicyFlags(f)
-			if err := f.Parse([]string{"--" + p.Flag + "=" + value}); err != nil {
-				t.Fatal(err)
-			}
+			testkit.Check(t, f.Parse([]string{"--" + p.Flag + "=" + value}))
 			policy, err := flags.Policy()
 			if got := describePolicy(policy); err != nil || got != p.Name+" "+value {
 				t.Errorf("--%s %s is shown as %q, %v", p.Flag, value, got, err)

@@ -12,6 +12,7 @@ import (
 	"net/http/httptest"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/nbd/kernel/internal/ktls"
 	"github.com/gabion-storage/gabion/server/socket"
 )
@@ -29,9 +30,7 @@ func TestKernelSpeaksEverySuite(t *testing.T) {
 			if errors.Is(err, ktls.ErrUnsupported) {
 				t.Skip(err)
 			}
-			if err != nil {
-				t.Fatal(err)
-			}
+			testkit.Check(t, err)
 			defer answer.Body.Close()
 			if got, err := io.ReadAll(answer.Body); err != nil || !bytes.Equal(got, sent) {
 				t.Errorf("the echo of %d bytes differs: %d bytes, %v", len(sent), len(got), err)
