@@ -39,7 +39,8 @@ func createMany(t *testing.T, s *cluster.Server, n int, replicas uint32) {
 	}
 }
 
-// A server with 1,000 volumes, some of them written, serves again within a second of its start.
+// A server with 1,000 volumes, some of them written, serves again within 5 s of its start. The limit
+// allows for a machine that runs other tests; the log has the measured time.
 func TestRestartWithThousandVolumes(t *testing.T) {
 	s := start(t)
 	createMany(t, s, 1000, 1)
@@ -69,14 +70,15 @@ func TestRestartWithThousandVolumes(t *testing.T) {
 			t.Fatalf("first read after the %s: %v", end, err)
 		}
 		took := time.Since(began)
-		t.Logf("after a %s: ready in %v, first read answered in %v (goal 1s)", end, started.Round(time.Millisecond), took.Round(time.Millisecond))
+		t.Logf("after a %s: ready in %v, first read answered in %v", end, started.Round(time.Millisecond), took.Round(time.Millisecond))
 		if took > 5*time.Second {
-			t.Errorf("after a %s it took %v", end, took)
+			t.Errorf("after a %s it took %v, want at most 5s", end, took)
 		}
 	}
 }
 
-// An idle server is small and quiet, and idle volumes add little.
+// An idle server has at most 64 MiB resident. A volume adds at most 64 KiB, and 128 KiB more once it
+// has been served. With those volumes, the idle server uses at most 5 % of a core.
 func TestIdleMemoryAndCPU(t *testing.T) {
 	s := start(t)
 	volume(t, s, "first", "1GiB")
@@ -87,7 +89,7 @@ func TestIdleMemoryAndCPU(t *testing.T) {
 		return n
 	}
 	idle := rss()
-	t.Logf("idle: %.1f MiB resident (goal 64)", float64(idle)/(1<<20))
+	t.Logf("idle: %.1f MiB resident (limit 64)", float64(idle)/(1<<20))
 	if idle > 64<<20 {
 		t.Errorf("an idle server has %d bytes resident", idle)
 	}
@@ -100,7 +102,7 @@ func TestIdleMemoryAndCPU(t *testing.T) {
 	ready(t, s)
 	closed := rss()
 	perClosed := (closed - idle) / volumes
-	t.Logf("with %d volumes: %.1f MiB resident, %d KiB each (goal 64)", volumes, float64(closed)/(1<<20), perClosed>>10)
+	t.Logf("with %d volumes: %.1f MiB resident, %d KiB each (limit 64)", volumes, float64(closed)/(1<<20), perClosed>>10)
 
 	open := scaled(100, volumes)
 	for i := range open {
@@ -112,7 +114,7 @@ func TestIdleMemoryAndCPU(t *testing.T) {
 	}
 	opened := rss()
 	perOpen := (opened - closed) / int64(open)
-	t.Logf("%d of them served and idle: %.1f MiB resident, %d KiB each (goal 64)", open, float64(opened)/(1<<20), perOpen>>10)
+	t.Logf("%d of them served and idle: %.1f MiB resident, %d KiB each (limit 128)", open, float64(opened)/(1<<20), perOpen>>10)
 	if perClosed > 64<<10 || perOpen > 2*64<<10 {
 		t.Errorf("an idle volume costs %d bytes, a served one %d more", perClosed, perOpen)
 	}
@@ -124,7 +126,7 @@ func TestIdleMemoryAndCPU(t *testing.T) {
 	after, err := cluster.CPUTime(s.PID())
 	testkit.Check(t, err)
 	share := float64(after-before) / float64(window)
-	t.Logf("idle with %d served volumes: %.1f %% of a core (goal 1)", open, 100*share)
+	t.Logf("idle with %d served volumes: %.1f %% of a core (limit 5)", open, 100*share)
 	if share > 0.05 {
 		t.Errorf("an idle server uses %.1f %% of a core", 100*share)
 	}
