@@ -18,6 +18,7 @@ import (
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/test/cluster"
+	"github.com/gabion-storage/gabion/test/internal/rig"
 )
 
 // grownLineageSize has a second extent group, which the early snapshots lack.
@@ -28,12 +29,12 @@ const grownLineageSize = 72 * mib
 func TestChangedBlocksAndReverts(t *testing.T) {
 	t.Parallel()
 	random := seeded(t)
-	l := &lineage{site: newSite(t, 3, smallestXFS, smallestXFS)}
-	l.awaitVoters(t)
-	cli(t, l.servers[0], "volume", "create", "v", "--size", "48MiB", "--replicas", "3")
+	l := &lineage{site: &site{rig.Start(t, siteSpec(3, rig.SmallestXFS, rig.SmallestXFS))}}
+	l.AwaitVoters(t)
+	cli(t, l.Servers[0], "volume", "create", "v", "--size", "48MiB", "--replicas", "3")
 	l.members = map[string]*lineageMember{"v": {blocks: map[int64]uint64{}}}
 	l.snapshot(t, "v", "blank")
-	l.attachLineage(t, l.servers[0])
+	l.attachLineage(t, l.Servers[0])
 	t.Cleanup(func() { _ = l.members["v"].conn.Close() })
 	testkit.Check(t, l.write("v", 0, 8*mib))
 
@@ -46,19 +47,19 @@ func TestChangedBlocksAndReverts(t *testing.T) {
 			maps.DeleteFunc(l.members["v"].blocks, func(off int64, _ uint64) bool { return off/mib == 1 })
 			l.snapshot(t, "v", "c")
 			l.verifyDiffs(t, "a b", "b a", "b c", "c c", "a", "blank a", "a blank")
-			mentions(t, cli(t, l.servers[0], "snapshot", "diff", "b", "c"), "OFFSET", "1048576         1048576         zero")
-			mentions(t, cliRefuses(t, l.servers[0], 1, "snapshot", "diff", "a", "v"), "only snapshots")
+			mentions(t, cli(t, l.Servers[0], "snapshot", "diff", "b", "c"), "OFFSET", "1048576         1048576         zero")
+			mentions(t, cliRefuses(t, l.Servers[0], 1, "snapshot", "diff", "a", "v"), "only snapshots")
 		}},
 		{"a deleted snapshot in between", func(t *testing.T) {
-			cli(t, l.servers[0], "snapshot", "delete", "b")
+			cli(t, l.Servers[0], "snapshot", "delete", "b")
 			delete(l.members, "b")
 			l.verifyDiffs(t, "a c")
 		}},
 		{"a resync", func(t *testing.T) {
 			// The leader asks the first member, which is then the resynced one.
 			first := l.stateOf(t, "c").Places[0].Node
-			n := slices.IndexFunc(l.servers, func(s *cluster.Server) bool { return s.Node == first })
-			away, other := l.servers[n], l.servers[(n+1)%3]
+			n := slices.IndexFunc(l.Servers, func(s *cluster.Server) bool { return s.Node == first })
+			away, other := l.Servers[n], l.Servers[(n+1)%3]
 			l.withoutServer(t, away, other, func() {
 				l.attachLineage(t, other)
 				// Reads finish a new primary's reconciliation. Until then, dirty regions count as changed.
@@ -76,8 +77,8 @@ func TestChangedBlocksAndReverts(t *testing.T) {
 			l.verifyDiffs(t, "a c", "c d", "d a")
 		}},
 		{"growth", func(t *testing.T) {
-			cli(t, l.servers[0], "volume", "resize", "v", "--size", "72MiB")
-			l.attachLineage(t, l.servers[0])
+			cli(t, l.Servers[0], "volume", "resize", "v", "--size", "72MiB")
+			l.attachLineage(t, l.Servers[0])
 			testkit.Check(t, l.write("v", 66*mib, 2*mib))
 			l.snapshot(t, "v", "e")
 			l.verifyDiffs(t, "d e", "e d")
@@ -85,10 +86,10 @@ func TestChangedBlocksAndReverts(t *testing.T) {
 		{"a revert without one server", l.revertWithoutServer},
 		{"a repeated revert", func(t *testing.T) {
 			r := l.stateOf(t, "v").Volume.Revert
-			cli(t, l.servers[0], "detach", "v")
-			_, err := api(t, l.servers[0]).RevertVolume(t.Context(), &metapb.RevertVolumeRequest{VolumeId: l.members["v"].id, SnapshotId: r.SnapshotId, Version: r.FromVersion})
+			cli(t, l.Servers[0], "detach", "v")
+			_, err := api(t, l.Servers[0]).RevertVolume(t.Context(), &metapb.RevertVolumeRequest{VolumeId: l.members["v"].id, SnapshotId: r.SnapshotId, Version: r.FromVersion})
 			testkit.Check(t, err)
-			l.attachLineage(t, l.servers[0])
+			l.attachLineage(t, l.Servers[0])
 			l.verifyLineage(t)
 		}},
 		{"reverts to a blank and a later snapshot", func(t *testing.T) {
@@ -105,7 +106,7 @@ func TestChangedBlocksAndReverts(t *testing.T) {
 
 func (l *lineage) stateOf(t *testing.T, name string) *metapb.GetVolumeResponse {
 	t.Helper()
-	c, err := client.Dial([]string{l.servers[0].MetadataAddress()}) // it retries during an election
+	c, err := client.Dial([]string{l.Servers[0].MetadataAddress()}) // it retries during an election
 	testkit.Check(t, err)
 	defer c.Close()
 	v, err := c.GetVolume(t.Context(), &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Name: name}})
@@ -134,11 +135,11 @@ func (l *lineage) attachLineage(t *testing.T, s *cluster.Server) {
 // resync afterwards.
 func (l *lineage) withoutServer(t *testing.T, away, other *cluster.Server, f func()) {
 	t.Helper()
-	all := l.servers
+	all := l.Servers
 	testkit.Check(t, away.Stop())
-	l.servers = []*cluster.Server{other}
+	l.Servers = []*cluster.Server{other}
 	f()
-	l.servers = all
+	l.Servers = all
 	ready(t, away)
 	testkit.Eventually(t, time.Minute, "all replicas are in sync", func() bool {
 		for name := range l.members {
@@ -154,10 +155,10 @@ func (l *lineage) withoutServer(t *testing.T, away, other *cluster.Server, f fun
 func (l *lineage) moveAll(t *testing.T, name string) {
 	t.Helper()
 	for _, m := range l.stateOf(t, name).Members {
-		cli(t, l.servers[0], "disk", "drain", m.DiskId)
-		defer cli(t, l.servers[0], "disk", "drain", "--undo", m.DiskId)
+		cli(t, l.Servers[0], "disk", "drain", m.DiskId)
+		defer cli(t, l.Servers[0], "disk", "drain", "--undo", m.DiskId)
 	}
-	service := api(t, l.servers[0])
+	service := api(t, l.Servers[0])
 	testkit.Eventually(t, 2*time.Minute, "the drained disks are empty", func() bool {
 		disks, err := service.ListDisks(t.Context(), &metapb.ListDisksRequest{})
 		return err == nil && !slices.ContainsFunc(disks.Disks, func(d *metapb.Disk) bool { return d.Drained && d.Runs > 0 })
@@ -166,12 +167,12 @@ func (l *lineage) moveAll(t *testing.T, name string) {
 
 func (l *lineage) revertWithoutServer(t *testing.T) {
 	before := l.stateOf(t, "v").Volume
-	mentions(t, cliRefuses(t, l.servers[0], 1, "snapshot", "revert", "v", "a", "--yes", "v"), "detach it first")
-	mentions(t, cliRefuses(t, l.servers[0], 1, "snapshot", "revert", "v", "a"), "nothing was changed")
-	mentions(t, cliRefuses(t, l.servers[0], 1, "snapshot", "revert", "v", "a", "--yes", "a"), "nothing was changed")
-	mentions(t, cliRefuses(t, l.servers[0], 1, "snapshot", "revert", "a", "v", "--yes", "a"), "name the volume first")
+	mentions(t, cliRefuses(t, l.Servers[0], 1, "snapshot", "revert", "v", "a", "--yes", "v"), "detach it first")
+	mentions(t, cliRefuses(t, l.Servers[0], 1, "snapshot", "revert", "v", "a"), "nothing was changed")
+	mentions(t, cliRefuses(t, l.Servers[0], 1, "snapshot", "revert", "v", "a", "--yes", "a"), "nothing was changed")
+	mentions(t, cliRefuses(t, l.Servers[0], 1, "snapshot", "revert", "a", "v", "--yes", "a"), "name the volume first")
 	l.verifyLineage(t)
-	l.withoutServer(t, l.servers[2], l.servers[0], func() {
+	l.withoutServer(t, l.Servers[2], l.Servers[0], func() {
 		l.revertTo(t, "a")
 		// The stopped server still has the discarded data of this extent group.
 		testkit.Check(t, l.write("v", 70*mib, lineageBlock))
@@ -187,17 +188,17 @@ func (l *lineage) revertWithoutServer(t *testing.T) {
 
 // rescueAfterRevert loses the cluster right after a revert, which one server has missed.
 func (l *lineage) rescueAfterRevert(t *testing.T) {
-	cli(t, l.servers[0], "detach", "v")
-	testkit.Check(t, l.servers[2].Stop())
-	cli(t, l.servers[0], "snapshot", "revert", "v", "c", "--yes", "v")
+	cli(t, l.Servers[0], "detach", "v")
+	testkit.Check(t, l.Servers[2].Stop())
+	cli(t, l.Servers[0], "snapshot", "revert", "v", "c", "--yes", "v")
 	l.members["v"].blocks = l.members["c"].blocks
 	file := filepath.Join(t.TempDir(), "v.raw")
 	args := []string{"rescue", "assemble", "v", file}
-	for _, s := range l.servers {
+	for _, s := range l.Servers {
 		s.Kill()
 		args = append(args, s.Disks...)
 	}
-	cli(t, l.servers[0], args...)
+	cli(t, l.Servers[0], args...)
 	got, err := os.ReadFile(file)
 	if want := l.lineageContent(); err != nil || !bytes.Equal(got, want) {
 		t.Errorf("the rescued image is wrong at %d: %v", firstDifference(got, want), err)
@@ -206,10 +207,10 @@ func (l *lineage) rescueAfterRevert(t *testing.T) {
 
 func (l *lineage) revertTo(t *testing.T, snapshot string) {
 	t.Helper()
-	cli(t, l.servers[0], "detach", "v")
-	mentions(t, cli(t, l.servers[0], "snapshot", "revert", "v", snapshot, "--yes", "v"), "was reverted to snapshot "+snapshot)
+	cli(t, l.Servers[0], "detach", "v")
+	mentions(t, cli(t, l.Servers[0], "snapshot", "revert", "v", snapshot, "--yes", "v"), "was reverted to snapshot "+snapshot)
 	l.members["v"].blocks = maps.Clone(l.members[snapshot].blocks)
-	l.attachLineage(t, l.servers[0])
+	l.attachLineage(t, l.Servers[0])
 }
 
 // lineageContent returns what "v" must contain.
@@ -240,7 +241,7 @@ func (l *lineage) awaitCleanDisks(t *testing.T) {
 	want, zeros := l.lineageContent(), make([]byte, lineageBlock)
 	testkit.Eventually(t, time.Minute, "the disks hold only the volume's current data", func() bool {
 		right := 0
-		for _, s := range l.servers {
+		for _, s := range l.Servers {
 			for _, disk := range s.Disks {
 				got, err := os.ReadFile(filepath.Join(disk, "volumes", l.members["v"].id, "head.img"))
 				if !errors.Is(err, fs.ErrNotExist) {
@@ -272,7 +273,7 @@ func (l *lineage) verifyDiffs(t *testing.T, lists ...string) {
 			base = l.members[names[0]].blocks
 		}
 		reported := map[int64]bool{}
-		for line := range strings.Lines(cli(t, l.servers[0], append([]string{"snapshot", "diff", "-o", "json"}, names...)...)) {
+		for line := range strings.Lines(cli(t, l.Servers[0], append([]string{"snapshot", "diff", "-o", "json"}, names...)...)) {
 			var r struct {
 				Offset, Length int64
 				Kind           string

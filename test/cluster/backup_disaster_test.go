@@ -9,7 +9,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/internal/testkit/s3test"
-	"github.com/gabion-storage/gabion/test/cluster"
+	"github.com/gabion-storage/gabion/test/internal/rig"
 )
 
 func TestBackupSurvivesTheCluster(t *testing.T) {
@@ -29,12 +29,12 @@ func TestS3BackupSurvivesTheCluster(t *testing.T) {
 // the cluster, and restores the incremental backup into a file and into a new cluster.
 func backUpAndDestroy(t *testing.T, v vault) {
 	const size = 48 * mib
-	var disks []cluster.Options
-	for range 3 {
-		disks = append(disks, cluster.Options{Disks: []string{mount(t, "xfs", 2*smallestXFS)}})
-	}
-	old := threeRacks(t, "48MiB", withTLS(disks), "--io-mode", "direct", "--extent-size", "4MiB")
-	c, random := old.follow(t), seeded(t)
+	old := startWithVolume(t, "48MiB", rig.Spec{
+		TLS:   true,
+		Disks: rig.XFS(2 * rig.SmallestXFS),
+		Flags: []string{"--extent-size", "4MiB"},
+	})
+	c, random := old.Follow(t, old.uris), seeded(t)
 	var writes atomic.Int64
 	var stop atomic.Bool
 	var writer sync.WaitGroup
@@ -55,7 +55,7 @@ func backUpAndDestroy(t *testing.T, v vault) {
 			}
 		}
 	})
-	at := old.servers[0]
+	at := old.Servers[0]
 	var backups []savedBackup
 	for range 2 {
 		before := writes.Load()
@@ -70,7 +70,7 @@ func backUpAndDestroy(t *testing.T, v vault) {
 	}
 	want := bytesOf(t, at, last.SnapshotName)
 
-	for _, s := range old.servers {
+	for _, s := range old.Servers {
 		s.Kill()
 		testkit.Check(t, os.RemoveAll(filepath.Join(s.Dir, "data")))
 		testkit.Check(t, os.RemoveAll(filepath.Join(s.Disks[0], "volumes")))

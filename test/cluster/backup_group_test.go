@@ -16,6 +16,7 @@ import (
 	"github.com/gabion-storage/gabion/nbd/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/test/cluster"
+	"github.com/gabion-storage/gabion/test/internal/rig"
 )
 
 // countInOrder writes a counter to one volume and then to another, until stop is called.
@@ -52,13 +53,9 @@ func counterIn(t *testing.T, s *cluster.Server, name string) uint64 {
 // are killed and primaries handed over while group snapshots are taken. In none is w ahead of v.
 func TestGroupSnapshotsKeepWriteOrder(t *testing.T) {
 	t.Parallel() // it mostly waits
-	var disks []cluster.Options
-	for range 3 {
-		disks = append(disks, cluster.Options{Disks: []string{mount(t, "xfs", 512*mib)}})
-	}
-	v, random := threeRacks(t, "4MiB", disks, "--io-mode", "direct"), seeded(t)
-	w := &racks{servers: v.servers, uris: volume(t, v.servers[0], "w", "4MiB", "--replicas", "3", "--durability", "flush", "--rack", "r2")}
-	acknowledged, stop := countInOrder(t, v.follow(t), w.follow(t))
+	v, random := startWithVolume(t, "4MiB", rig.Spec{Disks: rig.XFS(512 * mib)}), seeded(t)
+	w := &racks{v.Cluster, volume(t, v.Servers[0], "w", "4MiB", "--replicas", "3", "--durability", "flush", "--rack", "r2")}
+	acknowledged, stop := countInOrder(t, v.Follow(t, v.uris), w.Follow(t, w.uris))
 	defer stop()
 	const perRound = 10
 	rounds, kills := scaled(4, 20), 0
@@ -95,7 +92,7 @@ func TestGroupSnapshotsKeepWriteOrder(t *testing.T) {
 		}
 	}
 	t.Logf("%d group snapshots, %d kills, %d handovers requested, %d pairs of writes", rounds*perRound, kills, rounds/2*perRound/2, acknowledged.Load())
-	if left := snapshotNames(t, v.servers[0], "v"); len(left) > 0 {
+	if left := snapshotNames(t, v.Servers[0], "v"); len(left) > 0 {
 		t.Errorf("snapshots are left: %v", left)
 	}
 }
@@ -131,7 +128,7 @@ func TestGroupSnapshotCommands(t *testing.T) {
 	dir := tempDir(t)
 	targets := filepath.Join(dir, "targets.yaml")
 	testkit.Check(t, os.WriteFile(targets, []byte("targets:\n  default: {url: "+filepath.Join(dir, "backups")+", init: true}\n"), 0o600))
-	s := layout(t, cluster.Options{Disks: []string{mount(t, "xfs", smallestXFS)}, Flags: []string{"--default-replicas", "1", "--backup-targets", targets, "--fault-injection"}})
+	s := layout(t, cluster.Options{Disks: []string{rig.Mount(t, "xfs", rig.SmallestXFS)}, Flags: []string{"--default-replicas", "1", "--backup-targets", targets, "--fault-injection"}})
 	ready(t, s)
 	var devices []*client.Client
 	for _, name := range []string{"db", "log"} {

@@ -15,6 +15,7 @@ import (
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/test/cluster"
+	"github.com/gabion-storage/gabion/test/internal/rig"
 )
 
 // images is a server, and a volume "v" whose content is mostly zeros.
@@ -144,7 +145,7 @@ func (r images) concurrentBackups(t *testing.T) {
 // Without reflink there are no snapshots, so only a detached volume can be read.
 func TestImagesAndBackupsWithoutReflink(t *testing.T) {
 	t.Parallel()
-	s := layout(t, cluster.Options{Disks: []string{mount(t, "ext4", 2*smallestXFS)}, Flags: []string{"--extent-size", "4MiB", "--default-replicas", "1"}})
+	s := layout(t, cluster.Options{Disks: []string{rig.Mount(t, "ext4", 2*rig.SmallestXFS)}, Flags: []string{"--extent-size", "4MiB", "--default-replicas", "1"}})
 	ready(t, s)
 	r, file := newImages(t, s), filepath.Join(tempDir(t), "v.img")
 	v, _ := directoryVault(t)

@@ -15,6 +15,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/nbd/client"
 	"github.com/gabion-storage/gabion/test/cluster"
+	"github.com/gabion-storage/gabion/test/internal/rig"
 )
 
 // After 1 % of a full volume is rewritten in pieces of 1 MiB, a backup reads and uploads at most 3 %.
@@ -22,7 +23,7 @@ func TestBackupReadsOnlyChanges(t *testing.T) {
 	t.Parallel()
 	pieces := int64(scaled(200, 4096))
 	size, random := pieces*mib, seeded(t)
-	s := reflinkServer(t, 2*size+smallestXFS)
+	s := reflinkServer(t, 2*size+rig.SmallestXFS)
 	v, dir := directoryVault(t)
 	cli(t, s, "volume", "create", "v", "--size", fmt.Sprint(size), "--durability", "flush")
 	// The first content is compressible, which keeps the test fast. The rewritten pieces are not.

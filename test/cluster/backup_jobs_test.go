@@ -13,6 +13,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/nbd/client"
 	"github.com/gabion-storage/gabion/test/cluster"
+	"github.com/gabion-storage/gabion/test/internal/rig"
 )
 
 // jobStarts is in a server's log once for each job whose data it moves.
@@ -39,14 +40,14 @@ func newWithTargets(t *testing.T) *withTargets {
 	} {
 		testkit.Check(t, os.WriteFile(filepath.Join(c.dir, name), []byte(text), 0o600))
 	}
-	var disks []cluster.Options
-	for range 3 {
-		disks = append(disks, cluster.Options{Disks: []string{mount(t, "xfs", 512*mib)}})
-	}
-	c.racks = threeRacks(t, "32MiB", withTLS(disks), "--backup-targets", filepath.Join(c.dir, "targets.yaml"), "--backup-rate", "4MiB/s", "--fault-injection", "--io-mode", "direct")
-	leader := slices.Index(c.servers, c.leader(t))
-	c.at, c.worker = c.servers[(leader+1)%3], c.servers[(leader+2)%3]
-	c.service, c.device = api(t, c.at), c.follow(t)
+	c.racks = startWithVolume(t, "32MiB", rig.Spec{
+		TLS:   true,
+		Disks: rig.XFS(512 * mib),
+		Flags: []string{"--backup-targets", filepath.Join(c.dir, "targets.yaml"), "--backup-rate", "4MiB/s", "--fault-injection"},
+	})
+	leader := slices.Index(c.Servers, c.leader(t))
+	c.at, c.worker = c.Servers[(leader+1)%3], c.Servers[(leader+2)%3]
+	c.service, c.device = api(t, c.at), c.Follow(t, c.uris)
 	c.write(t, 0, 2*mib)
 	cli(t, c.at, "volume", "move", "v", "--to", c.worker.Node)
 	return c
@@ -73,7 +74,7 @@ func TestBackupJobs(t *testing.T) {
 		{"another server resumes the job of a killed one", c.outlastsKilledWorker},
 		{"damage and deletion", c.verifiesAndDeletes},
 	})
-	for _, s := range c.servers {
+	for _, s := range c.Servers {
 		if strings.Contains(s.Log(), scheduledKey) {
 			t.Errorf("the log of %s has the key", s.Node)
 		}
@@ -143,7 +144,7 @@ func (c *withTargets) outlastsKilledWorker(t *testing.T) {
 	mentions(t, cli(t, c.at, offsite("restore", list[len(list)-1].ID, "restored")...), "is ready")
 	uris, err := c.at.Attach(t.Context(), "restored")
 	testkit.Check(t, err)
-	device, err := client.Follow(t.Context(), c.targets(uris.Export()), client.Config{Patience: patience})
+	device, err := client.Follow(t.Context(), c.Targets(uris.Export()), client.Config{Patience: patience})
 	testkit.Check(t, err)
 	defer device.Abort()
 	got := make([]byte, len(c.content))

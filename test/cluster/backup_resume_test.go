@@ -13,6 +13,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/nbd/client"
 	"github.com/gabion-storage/gabion/test/cluster"
+	"github.com/gabion-storage/gabion/test/internal/rig"
 )
 
 // Under these rate limits, slowSize takes long enough for a checkpoint and a kill. That of a load is
@@ -189,7 +190,7 @@ func (r *interruptions) killedExport(t *testing.T) {
 
 func TestDamagedBackupIsNotOffered(t *testing.T) {
 	t.Parallel()
-	s, content := reflinkServer(t, 2*smallestXFS), noise(seeded(t).Uint64(), 0, 8*mib)
+	s, content := reflinkServer(t, 2*rig.SmallestXFS), noise(seeded(t).Uint64(), 0, 8*mib)
 	v, dir := directoryVault(t)
 	cli(t, s, "volume", "import", "source", imageFile(t, content))
 	b := v.create(t, s, "source")

@@ -13,6 +13,7 @@ import (
 	"github.com/gabion-storage/gabion/nbd/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/test/cluster"
+	"github.com/gabion-storage/gabion/test/internal/rig"
 )
 
 // scheduled is a cluster that requires TLS, whose volume "v" has both kinds of schedule.
@@ -70,7 +71,7 @@ func (c *scheduled) snapshots(t *testing.T, kind metapb.ScheduleKind) (n int) {
 // leaderMetric relies on only the leader reporting it.
 func (c *scheduled) leaderMetric(t *testing.T, name string) (sum float64) {
 	t.Helper()
-	for _, s := range c.servers {
+	for _, s := range c.Servers {
 		sum += metric(t, s, name, c.uris.VolumeID())
 	}
 	return sum
@@ -81,16 +82,16 @@ func TestScheduledBackups(t *testing.T) {
 	c := &scheduled{dir: tempDir(t)}
 	testkit.Check(t, os.WriteFile(filepath.Join(c.dir, "key"), []byte(scheduledKey), 0o600))
 	c.writeTargets(t, "key")
-	var disks []cluster.Options
-	for range 3 {
-		disks = append(disks, cluster.Options{Disks: []string{mount(t, "xfs", 320*mib)}})
-	}
 	// Fault injection permits intervals of seconds.
-	c.racks = threeRacks(t, "16MiB", withTLS(disks), "--backup-targets", filepath.Join(c.dir, "targets.yaml"), "--fault-injection", "--io-mode", "direct")
+	c.racks = startWithVolume(t, "16MiB", rig.Spec{
+		TLS:   true,
+		Disks: rig.XFS(320 * mib),
+		Flags: []string{"--backup-targets", filepath.Join(c.dir, "targets.yaml"), "--fault-injection"},
+	})
 	leader := c.leader(t)
-	c.at = c.servers[(slices.Index(c.servers, leader)+1)%3]
+	c.at = c.Servers[(slices.Index(c.Servers, leader)+1)%3]
 	c.service = api(t, c.at)
-	device, want := c.follow(t), make([]byte, 16*mib)
+	device, want := c.Follow(t, c.uris), make([]byte, 16*mib)
 	write := func(off int64) {
 		_, err := device.WriteAt(want[off:][:copy(want[off:], noise(1, off, 2*mib))], off)
 		testkit.Check(t, err)
@@ -109,7 +110,7 @@ func TestScheduledBackups(t *testing.T) {
 	c.breakAndRepairTarget(t)
 	last := c.stopSchedules(t)
 	c.restore(t, last, want)
-	for _, s := range c.servers {
+	for _, s := range c.Servers {
 		if strings.Contains(s.Log(), scheduledKey) {
 			t.Errorf("the log of %s has the key", s.Node)
 		}
@@ -172,7 +173,7 @@ func (c *scheduled) restore(t *testing.T, id string, want []byte) {
 	})
 	uris, err := c.at.Attach(t.Context(), "restored")
 	testkit.Check(t, err)
-	device, err := client.Follow(t.Context(), c.targets(uris.Export()), client.Config{Patience: patience})
+	device, err := client.Follow(t.Context(), c.Targets(uris.Export()), client.Config{Patience: patience})
 	testkit.Check(t, err)
 	defer device.Abort()
 	got := make([]byte, len(want))

@@ -11,6 +11,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/nbd/client"
 	"github.com/gabion-storage/gabion/test/cluster"
+	"github.com/gabion-storage/gabion/test/internal/rig"
 )
 
 // shownStandby holds the fields of `volume show -o json` that the tests of standbys use.
@@ -46,7 +47,7 @@ func standbyFlags(t *testing.T, backups string, flags ...string) []string {
 func standbyServer(t *testing.T, backups string, flags ...string) *cluster.Server {
 	t.Helper()
 	flags = standbyFlags(t, backups, flags...)
-	s := layout(t, cluster.Options{Disks: []string{mount(t, "xfs", 1024*mib)}, Flags: flags})
+	s := layout(t, cluster.Options{Disks: []string{rig.Mount(t, "xfs", 1024*mib)}, Flags: flags})
 	ready(t, s)
 	return s
 }
@@ -175,12 +176,11 @@ func (c *twoSites) promotesAfterKill(t *testing.T) {
 func TestStandbyPromotesWithoutItsPrimary(t *testing.T) {
 	t.Parallel() // it mostly waits
 	backups, dir := directoryVault(t)
-	var disks []cluster.Options
-	for range 3 {
-		disks = append(disks, cluster.Options{Disks: []string{mount(t, "xfs", 512*mib)}})
-	}
-	r := threeRacks(t, "4MiB", disks, standbyFlags(t, dir, "--backup-rate", "1MiB/s")...)
-	at := r.servers[0]
+	r := startWithVolume(t, "4MiB", rig.Spec{
+		Disks: rig.XFS(512 * mib),
+		Flags: standbyFlags(t, dir, "--backup-rate", "1MiB/s"),
+	})
+	at := r.Servers[0]
 	cli(t, at, "volume", "create", "db", "--size", "8MiB")
 	want := changeSource(t, at, 1, [2]int64{0, mib}, [2]int64{})
 	first := backups.create(t, at, "db")
@@ -191,8 +191,8 @@ func TestStandbyPromotesWithoutItsPrimary(t *testing.T) {
 	changeSource(t, at, 2, [2]int64{60 * mib, 128 * mib}, [2]int64{0, mib})
 	backups.create(t, at, "db")
 	v := awaitStandby(t, at, "copy", "writes", func(v shownStandby) bool { return v.BornExtents > before.BornExtents })
-	i := slices.IndexFunc(r.servers, func(s *cluster.Server) bool { return s.Node == v.Primary.Node })
-	victim, at := r.servers[i], r.servers[(i+1)%3]
+	i := slices.IndexFunc(r.Servers, func(s *cluster.Server) bool { return s.Node == v.Primary.Node })
+	victim, at := r.Servers[i], r.Servers[(i+1)%3]
 	victim.Kill()
 	mentions(t, cli(t, at, "standby", "promote", "copy"), first.ID)
 	sameBytes(t, "the promoted volume", bytesOf(t, at, "copy"), want)

@@ -16,6 +16,7 @@ import (
 	"github.com/gabion-storage/gabion/nbd/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/test/cluster"
+	"github.com/gabion-storage/gabion/test/internal/rig"
 )
 
 // savedBackup holds the fields of `backup create -o json` and `backup list -o json` that tests use.
@@ -59,7 +60,7 @@ func (v vault) list(t *testing.T, s *cluster.Server) (list []savedBackup) {
 // reflinkServer starts a single server whose disk can hold snapshots.
 func reflinkServer(t *testing.T, diskSize int64) *cluster.Server {
 	t.Helper()
-	s := layout(t, cluster.Options{Disks: []string{mount(t, "xfs", diskSize)}, Flags: []string{"--extent-size", "4MiB", "--default-replicas", "1"}})
+	s := layout(t, cluster.Options{Disks: []string{rig.Mount(t, "xfs", diskSize)}, Flags: []string{"--extent-size", "4MiB", "--default-replicas", "1"}})
 	ready(t, s)
 	return s
 }

@@ -14,6 +14,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/test/cluster"
+	"github.com/gabion-storage/gabion/test/internal/rig"
 )
 
 // volumeUser is one of many attached volumes, with its client.
@@ -27,7 +28,7 @@ type volumeUser struct {
 // volumeUsers creates and attaches n volumes with three replicas each.
 func (r *racks) volumeUsers(t *testing.T, n int) []*volumeUser {
 	t.Helper()
-	createMany(t, r.servers[0], n, 3)
+	createMany(t, r.Servers[0], n, 3)
 	all := make([]*volumeUser, n)
 	for i := range all {
 		all[i] = &volumeUser{name: fmt.Sprintf("v%04d", i)}
@@ -38,7 +39,7 @@ func (r *racks) volumeUsers(t *testing.T, n int) []*volumeUser {
 
 func (r *racks) attachAll(t *testing.T, all []*volumeUser) {
 	t.Helper()
-	service := api(t, r.servers[0])
+	service := api(t, r.Servers[0])
 	forAll(t, all, 8, func(v *volumeUser) error {
 		a, err := service.Attach(t.Context(), &metapb.AttachRequest{Volume: &metapb.VolumeRef{Name: v.name}, Node: "host-" + v.name})
 		if err != nil {
@@ -46,7 +47,7 @@ func (r *racks) attachAll(t *testing.T, all []*volumeUser) {
 		}
 		first := a.Endpoints[0]
 		v.uris.TCP = fmt.Sprintf("nbd://%s/%s/%s", first.NbdAddress, a.Volume.Id, base64.RawURLEncoding.EncodeToString(a.Attachment.Token))
-		for _, s := range r.servers {
+		for _, s := range r.Servers {
 			if s.Node == first.Node {
 				v.server = s
 			}
@@ -97,13 +98,13 @@ func (v *volumeUser) verify(off int64) error {
 // One read, write and flush on many volumes at once is slow and nothing worse: no request fails,
 // no replica is marked out, no volume changes its primary and the Raft leader stays.
 func TestBurstIsOnlySlow(t *testing.T) {
-	r := threeRacks(t, "24MiB", nil)
+	r := startWithVolume(t, "24MiB", rig.Spec{})
 	all := r.volumeUsers(t, scaled(300, 1000))
-	testkit.Eventually(t, time.Minute, "all servers vote", func() bool { return len(statusOf(t, r.servers[0]).Voters) == 3 })
-	term := metric(t, r.servers[0], "gabion_raft_term")
+	testkit.Eventually(t, time.Minute, "all servers vote", func() bool { return len(statusOf(t, r.Servers[0]).Voters) == 3 })
+	term := metric(t, r.Servers[0], "gabion_raft_term")
 	defer func() {
 		r.noFailover(t)
-		if now := metric(t, r.servers[0], "gabion_raft_term"); now != term {
+		if now := metric(t, r.Servers[0], "gabion_raft_term"); now != term {
 			t.Errorf("the Raft term rose from %v to %v", term, now)
 		}
 	}()
@@ -127,7 +128,7 @@ func TestBurstIsOnlySlow(t *testing.T) {
 // volume.
 func (r *racks) noFailover(t *testing.T) {
 	t.Helper()
-	for _, s := range r.servers {
+	for _, s := range r.Servers {
 		log := s.Log()
 		for _, sign := range []string{"MemberLeft", "MemberJoined", "ReplicaUnreachable", "PrimaryDeposed", "did not answer a probe", "cannot serve the volume"} {
 			for line := range strings.Lines(log) {

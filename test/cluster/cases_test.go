@@ -13,13 +13,14 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/test/cluster"
+	"github.com/gabion-storage/gabion/test/internal/rig"
 )
 
 // Known bug patterns for three-replica volumes. The steps share one cluster, and each starts from
 // the state that the previous one left.
 func TestCasesOfThreeCopies(t *testing.T) {
 	t.Parallel() // it waits now and then
-	r := threeRacks(t, "72MiB", nil, "--fault-injection")
+	r := startWithVolume(t, "72MiB", rig.Spec{Flags: []string{"--fault-injection"}})
 	inOrder(t, []step{
 		{"B013: a trim gives space back everywhere", r.trimGivesSpaceBack},
 		{"B014: trims across the end and off the grid", r.offTheGrid},
@@ -40,18 +41,18 @@ func (r *racks) image(s *cluster.Server) string {
 }
 
 func (r *racks) trimGivesSpaceBack(t *testing.T) {
-	conn := connect(t, r.servers[0], r.uris)
+	conn := connect(t, r.Servers[0], r.uris)
 	ones, p := bytes.Repeat([]byte{1}, mib), make([]byte, mib)
 	for i := range int64(66) {
 		testkit.Check(t, conn.write(i*mib, ones))
 	}
 	testkit.Check(t, conn.flush())
 	var before []int64
-	for _, s := range r.servers {
+	for _, s := range r.Servers {
 		before = append(before, used(t, r.image(s)))
 	}
 	testkit.Check(t, conn.trim(mib, 64*mib))
-	for i, s := range r.servers {
+	for i, s := range r.Servers {
 		if back := before[i] - used(t, r.image(s)); back < 60*mib {
 			t.Errorf("%s has %d bytes back of 64 MiB", s.Node, back)
 		}
@@ -65,7 +66,7 @@ func (r *racks) trimGivesSpaceBack(t *testing.T) {
 }
 
 func (r *racks) offTheGrid(t *testing.T) {
-	conn := connect(t, r.servers[0], r.uris)
+	conn := connect(t, r.Servers[0], r.uris)
 	const window = 64 << 10
 	size := int64(conn.size)
 	for _, base := range []int64{0, size - window} {
@@ -98,7 +99,7 @@ func (r *racks) offTheGrid(t *testing.T) {
 // killed and then the primary.
 func (r *racks) neighbours(t *testing.T) {
 	r.whole(t)
-	cli(t, r.servers[0], "volume", "move", "v", "--to", r.servers[0].Node) // while two servers were away another one may have taken it
+	cli(t, r.Servers[0], "volume", "move", "v", "--to", r.Servers[0].Node) // while two servers were away another one may have taken it
 	c := r.dial(t)
 	var writers sync.WaitGroup
 	last := make([]byte, 4096)
@@ -118,13 +119,13 @@ func (r *racks) neighbours(t *testing.T) {
 			}
 		})
 	}
-	r.servers[1].Kill()
+	r.Servers[1].Kill()
 	writers.Wait()
-	ready(t, r.servers[1])
-	r.servers[0].Kill()
-	ready(t, r.servers[0])
+	ready(t, r.Servers[1])
+	r.Servers[0].Kill()
+	ready(t, r.Servers[0])
 	p := make([]byte, 4096)
-	if err := connect(t, r.servers[0], r.uris).read(0, p); err != nil || !bytes.Equal(p, last) {
+	if err := connect(t, r.Servers[0], r.uris).read(0, p); err != nil || !bytes.Equal(p, last) {
 		t.Errorf("after the kill the block is not as it was acknowledged: %v", err)
 	}
 	r.whole(t)
@@ -141,7 +142,7 @@ func (r *racks) without(t *testing.T, end func(), meanwhile func()) {
 }
 
 func (r *racks) trimWhileCatchingUp(t *testing.T) {
-	primary, member := r.servers[0], r.servers[2]
+	primary, member := r.Servers[0], r.Servers[2]
 	c := r.dial(t)
 	const blocks, blockSize = 512, 64 << 10
 	model := make([]byte, blocks) // what each holds
@@ -181,13 +182,13 @@ func (r *racks) trimWhileCatchingUp(t *testing.T) {
 }
 
 func (r *racks) survivesAny(t *testing.T) {
-	testkit.Eventually(t, time.Minute, survivesAny, func() bool { return strings.Contains(cli(t, r.servers[0], "status"), survivesAny) })
+	testkit.Eventually(t, time.Minute, survivesAny, func() bool { return strings.Contains(cli(t, r.Servers[0], "status"), survivesAny) })
 }
 
 // leavePolitely stops one member gracefully, then all the others, and restarts them in two
 // different orders.
 func (r *racks) leavePolitely(t *testing.T) {
-	primary, other, member := r.servers[0], r.servers[1], r.servers[2]
+	primary, other, member := r.Servers[0], r.Servers[1], r.Servers[2]
 	for i, starts := range [][][]*cluster.Server{{{member}}, {{member, other}, {primary}}, {{primary, other}, {member}}} {
 		content, p := bytes.Repeat([]byte{byte(10 + i)}, 4096), make([]byte, 4096)
 		r.without(t, func() { testkit.Check(t, member.Stop()) }, func() {
@@ -224,13 +225,13 @@ func (r *racks) leavePolitely(t *testing.T) {
 // is unaffected.
 func (r *racks) failed(t *testing.T, s *cluster.Server) {
 	t.Helper()
-	conn := connect(t, r.servers[0], r.uris)
+	conn := connect(t, r.Servers[0], r.uris)
 	testkit.Eventually(t, 30*time.Second, "the disk counts as failed", func() bool {
-		return metric(t, s, "gabion_disk_online") == 0 && strings.Contains(cli(t, r.servers[0], "disk", "list"), "failed")
+		return metric(t, s, "gabion_disk_online") == 0 && strings.Contains(cli(t, r.Servers[0], "disk", "list"), "failed")
 	})
 	use(t, conn)
 	testkit.Eventually(t, 30*time.Second, "the status tells", func() bool {
-		status := cli(t, r.servers[0], "status", "--all")
+		status := cli(t, r.Servers[0], "status", "--all")
 		return strings.Contains(status, "failed") && strings.Contains(status, "degraded")
 	})
 }
@@ -240,22 +241,22 @@ func (r *racks) again(t *testing.T) {
 	t.Helper()
 	r.whole(t)
 	r.identical(t)
-	testkit.Eventually(t, 30*time.Second, "all is well", func() bool { return strings.Contains(cli(t, r.servers[0], "status"), "All is well") })
+	testkit.Eventually(t, 30*time.Second, "all is well", func() bool { return strings.Contains(cli(t, r.Servers[0], "status"), "All is well") })
 }
 
 func (r *racks) failedDisk(t *testing.T) {
-	s := r.servers[2]
+	s := r.Servers[2]
 	for _, point := range []string{"disk.open", "disk.read", "disk.write", "disk.sync"} {
 		arm(t, s, fmt.Sprintf(`{"point":%q,"error":"io"}`, point))
 	}
-	use(t, connect(t, r.servers[0], r.uris))
+	use(t, connect(t, r.Servers[0], r.uris))
 	r.failed(t, s)
 	disarm(t, s)
 	r.again(t)
 }
 
 func (r *racks) emptyDisk(t *testing.T) {
-	s := r.servers[2]
+	s := r.Servers[2]
 	disk := s.Disks[0]
 	testkit.Check(t, errors.Join(os.Rename(disk, disk+".away"), os.Mkdir(disk, 0o700)))
 	r.failed(t, s)
@@ -268,13 +269,13 @@ func (r *racks) emptyDisk(t *testing.T) {
 
 func (r *racks) unlinkedFile(t *testing.T) {
 	before := r.left()
-	testkit.Check(t, os.Remove(r.image(r.servers[2])))
+	testkit.Check(t, os.Remove(r.image(r.Servers[2])))
 	testkit.Eventually(t, 30*time.Second, "the copy is taken out, though nobody uses it", func() bool { return r.left() > before })
 	r.again(t)
 }
 
 func (r *racks) oneDownThenTwo(t *testing.T) {
-	primary, other, lost := r.servers[0], r.servers[1], r.servers[2]
+	primary, other, lost := r.Servers[0], r.Servers[1], r.Servers[2]
 	cli(t, primary, "detach", "v")
 	r.without(t, lost.Kill, func() {})
 	u, err := other.Attach(t.Context(), "v", "--node", "elsewhere") // a consumer without a replica

@@ -18,6 +18,7 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/replica/link"
 	"github.com/gabion-storage/gabion/test/cluster"
+	"github.com/gabion-storage/gabion/test/internal/rig"
 )
 
 // tried is a three-rack cluster that undergoes a series of faults.
@@ -30,11 +31,7 @@ func TestFieldCasesOfACell(t *testing.T) {
 	if !ownNetwork(t) {
 		return
 	}
-	there := wire(t)
-	for i := range there {
-		ownLogDisk(t, &there[i])
-	}
-	c := &tried{threeRacks(t, "24MiB", there)}
+	c := &tried{startWithVolume(t, "24MiB", partitionable(ownLogDisk(t), ownLogDisk(t), ownLogDisk(t)))}
 	inOrder(t, []step{
 		{"B142: holes stay holes in every copy", c.holes},
 		{"H71: a volume is deleted while a copy of it is away", c.deleted},
@@ -52,17 +49,18 @@ func TestFieldCasesOfACell(t *testing.T) {
 
 // ownLogDisk gives a server's metadata a disk of its own, which can be full, hang, or lose what was
 // not synced.
-func ownLogDisk(t *testing.T, o *cluster.Options) {
+func ownLogDisk(t *testing.T) (o cluster.Options) {
 	t.Helper()
 	o.Dir = tempDir(t)
-	data := filepath.Join(mount(t, "ext4", 64*mib), "data")
+	data := filepath.Join(rig.Mount(t, "ext4", 64*mib), "data")
 	testkit.Check(t, errors.Join(os.Mkdir(data, 0o700), os.Symlink(data, filepath.Join(o.Dir, "data"))))
+	return o
 }
 
 // volume creates a volume whose primary is the first server.
 func (c *tried) volume(t *testing.T, name, size string, replicas int) cluster.URIs {
 	t.Helper()
-	return volume(t, c.servers[0], name, size, "--replicas", fmt.Sprint(replicas), "--rack", "r1", "--durability", "flush")
+	return volume(t, c.Servers[0], name, size, "--replicas", fmt.Sprint(replicas), "--rack", "r1", "--durability", "flush")
 }
 
 // sprinkle writes one block every 64 KiB.
@@ -77,28 +75,28 @@ func sprinkle(t *testing.T, r *raw, size int64) {
 func (c *tried) holes(t *testing.T) {
 	const size, data = 32 * mib, 32 * mib / 16
 	u := c.volume(t, "holes", "64MiB", 3)
-	r := connect(t, c.servers[0], u)
+	r := connect(t, c.Servers[0], u)
 	image := func(i int) int64 {
-		return used(t, filepath.Join(c.servers[i].Disks[0], "volumes", u.VolumeID(), "head.img"))
+		return used(t, filepath.Join(c.Servers[i].Disks[0], "volumes", u.VolumeID(), "head.img"))
 	}
 	sprinkle(t, r, size)
-	for i := range c.servers {
+	for i := range c.Servers {
 		if n := image(i); n > data*3/2 {
 			t.Errorf("%d bytes of data use %d on n%d", data, n, i+1)
 		}
 	}
 	before := c.left()
-	c.servers[2].Kill()
+	c.Servers[2].Kill()
 	testkit.Check(t, r.trim(0, size/2))
 	sprinkle(t, r, size/4)
 	testkit.Eventually(t, time.Minute, "the copy is out", func() bool { return c.left() > before })
-	ready(t, c.servers[2])
+	ready(t, c.Servers[2])
 	c.equal(t, u)
 	if here, there := image(0), image(2); there > here*11/10 {
 		t.Errorf("the copy that caught up uses %d bytes, the others %d", there, here)
 	}
 	testkit.Check(t, r.trim(0, size))
-	for i := range c.servers {
+	for i := range c.Servers {
 		if n := image(i); n > 64<<10 {
 			t.Errorf("after the trim %d bytes are used on n%d", n, i+1)
 		}
@@ -107,7 +105,7 @@ func (c *tried) holes(t *testing.T) {
 
 // deleted checks that a disk that was unreachable removes only the deleted volumes.
 func (c *tried) deleted(t *testing.T) {
-	n1, n3 := c.servers[0], c.servers[2]
+	n1, n3 := c.Servers[0], c.Servers[2]
 	u := c.volume(t, "gone", "64MiB", 3)
 	r := connect(t, n1, u)
 	sprinkle(t, r, 4*mib)
@@ -120,7 +118,7 @@ func (c *tried) deleted(t *testing.T) {
 	cli(t, n1, "detach", "gone")
 	cli(t, n1, "volume", "delete", "gone")
 	ready(t, n3)
-	for _, s := range c.servers {
+	for _, s := range c.Servers {
 		testkit.Eventually(t, time.Minute, "its files are gone on "+s.Node, func() bool {
 			_, err := os.Stat(copyOn(s))
 			return errors.Is(err, os.ErrNotExist)
@@ -135,14 +133,14 @@ func (c *tried) deleted(t *testing.T) {
 func (c *tried) equal(t *testing.T, u cluster.URIs) {
 	t.Helper()
 	testkit.Eventually(t, 2*time.Minute, "every copy counts", func() bool {
-		return metric(t, c.servers[0], "gabion_volume_members", `state="in"`, fmt.Sprintf("volume_id=%q", u.VolumeID())) == 3
+		return metric(t, c.Servers[0], "gabion_volume_members", `state="in"`, fmt.Sprintf("volume_id=%q", u.VolumeID())) == 3
 	})
 }
 
 // fullDisk checks that new extent groups avoid a full disk. A volume that needs the disk starts with
 // that replica out, and resyncs it once the disk has space.
 func (c *tried) fullDisk(t *testing.T) {
-	n1, n2 := c.servers[0], c.servers[1]
+	n1, n2 := c.Servers[0], c.Servers[1]
 	three := c.volume(t, "three", "64MiB", 3)
 	stuff(t, n2.Disks[0])
 	full := func() bool { return strings.Contains(cli(t, n1, "disk", "list"), "full") }
@@ -160,7 +158,7 @@ func (c *tried) fullDisk(t *testing.T) {
 	mentions(t, cli(t, n1, "volume", "show", "three"), "degraded", "resyncs when the disk has room")
 	testkit.Check(t, os.Remove(ballast(n2.Disks[0])))
 	c.equal(t, three)
-	(&racks{servers: c.servers, uris: three}).identical(t)
+	(&racks{c.Cluster, three}).identical(t)
 	for _, name := range []string{"two", "three", "holes"} {
 		cli(t, n1, "detach", name)
 		cli(t, n1, "volume", "delete", name)
@@ -170,7 +168,7 @@ func (c *tried) fullDisk(t *testing.T) {
 // strangers checks that a peer that is not a primary of this cluster gets no data and blocks no
 // other connection.
 func (c *tried) strangers(t *testing.T) {
-	n1, n2 := c.servers[0], c.servers[1]
+	n1, n2 := c.Servers[0], c.Servers[1]
 	r := connect(t, n1, c.uris)
 	use(t, r)
 	left := c.left()

@@ -26,7 +26,7 @@ import (
 func (c *tried) lead(t *testing.T) (leader, other *cluster.Server) {
 	t.Helper()
 	leader = c.leader(t)
-	return leader, c.servers[1+(slices.Index(c.servers, leader)&1)]
+	return leader, c.Servers[1+(slices.Index(c.Servers, leader)&1)]
 }
 
 // follows waits until a server has applied what another one has now.
@@ -61,7 +61,7 @@ func logDisk(t *testing.T, s *cluster.Server) string {
 
 func (c *tried) hangingLog(t *testing.T) {
 	sick, other := c.lead(t)
-	r := connect(t, c.servers[0], c.uris)
+	r := connect(t, c.Servers[0], c.uris)
 	use(t, r)
 	disk := logDisk(t, sick)
 	thaw := sync.OnceFunc(func() { _ = exec.Command("fsfreeze", "--unfreeze", disk).Run() })
@@ -100,18 +100,18 @@ func (c *tried) fullLog(t *testing.T) {
 // allKilled checks that the servers recover without an operator in any restart order, and that
 // in-sync replicas are not rebuilt.
 func (c *tried) allKilled(t *testing.T) {
-	n1, random := c.servers[0], seeded(t)
-	loaded := &racks{servers: c.servers, uris: c.volume(t, "loaded", "24MiB", 3)}
+	n1, random := c.Servers[0], seeded(t)
+	loaded := &racks{c.Cluster, c.volume(t, "loaded", "24MiB", 3)}
 	l := newLoad(t, "loaded", loaded.uris, false)
 	for round := range scaled(1, 20) {
 		loaded.killUnderLoad(t, l, random)
-		order := random.Perm(len(c.servers))
+		order := random.Perm(len(c.Servers))
 		for _, i := range order {
-			testkit.Check(t, c.servers[i].Launch())
+			testkit.Check(t, c.Servers[i].Launch())
 			<-time.After(time.Duration(random.Int64N(int64(scaled(1, 60)) * int64(time.Second))))
 		}
 		began := time.Now()
-		for _, s := range c.servers {
+		for _, s := range c.Servers {
 			testkit.Check(t, s.WaitReady(t.Context()))
 		}
 		testkit.Check(t, connect(t, n1, l.uris).read(0, make([]byte, 4096)))
@@ -120,7 +120,7 @@ func (c *tried) allKilled(t *testing.T) {
 		t.Logf("started as %v: served %v after the last start, all copies count after %v", order, served, time.Since(began))
 		l.settle(t, n1, round)
 		loaded.identical(t)
-		for _, s := range c.servers[1:] {
+		for _, s := range c.Servers[1:] {
 			if moved := metric(t, s, "gabion_replica_received_bytes_total", `side="served"`); moved > loadSize/2 {
 				t.Errorf("%s was given %v bytes, and was in step", s.Node, moved)
 			}
@@ -137,7 +137,7 @@ func (r *racks) killUnderLoad(t *testing.T, l *load, random *rand.Rand) {
 		over <- err
 	}()
 	<-time.After(time.Second)
-	for _, s := range r.servers {
+	for _, s := range r.Servers {
 		s.Kill()
 	}
 	if err := <-over; !errors.Is(err, block.ErrUnavailable) {
@@ -146,14 +146,14 @@ func (r *racks) killUnderLoad(t *testing.T, l *load, random *rand.Rand) {
 }
 
 func (c *tried) move(t *testing.T) {
-	n1 := c.servers[0]
+	n1 := c.Servers[0]
 	r := connect(t, n1, c.uris)
 	page, back := bytes.Repeat([]byte("before the move "), 256), make([]byte, 4096)
 	testkit.Check(t, errors.Join(r.write(8192, page), r.flush()))
-	for _, s := range c.servers {
+	for _, s := range c.Servers {
 		s.Kill()
 	}
-	for i, s := range c.servers {
+	for i, s := range c.Servers {
 		ports, err := daemon.FreePorts(5)
 		testkit.Check(t, err)
 		s.Ports = cluster.Ports{Metadata: ports[0], Raft: ports[1], Replica: ports[2], NBD: ports[3], HTTP: ports[4]}
@@ -162,13 +162,13 @@ func (c *tried) move(t *testing.T) {
 		}
 	}
 	began := time.Now()
-	for _, s := range []*cluster.Server{n1, c.servers[2]} {
+	for _, s := range []*cluster.Server{n1, c.Servers[2]} {
 		testkit.Check(t, s.Launch())
 	}
-	for _, s := range []*cluster.Server{n1, c.servers[2]} {
+	for _, s := range []*cluster.Server{n1, c.Servers[2]} {
 		testkit.Check(t, s.WaitReady(t.Context()))
 	}
-	ready(t, c.servers[1]) // by now there is a leader, which does not know where this one is
+	ready(t, c.Servers[1]) // by now there is a leader, which does not know where this one is
 	t.Logf("all were ready %v after they had moved (goal 30 s)", time.Since(began))
 	u, err := n1.Attach(t.Context(), "v")
 	testkit.Check(t, err)
@@ -184,7 +184,7 @@ func (c *tried) move(t *testing.T) {
 
 // misled checks that a server given another cluster's addresses changes neither cluster.
 func (c *tried) misled(t *testing.T) {
-	n1, n2 := c.servers[0], c.servers[1]
+	n1, n2 := c.Servers[0], c.Servers[1]
 	stranger := layout(t, cluster.Options{Node: "y1", Rack: "r1", In: n1.In})
 	ready(t, stranger)
 	testkit.Check(t, n2.Stop())
@@ -215,13 +215,13 @@ func (c *tried) misled(t *testing.T) {
 
 // renamed checks that a disk is recognised by its identity, so that its replicas need no rebuild.
 func (c *tried) renamed(t *testing.T) {
-	n1, n3 := c.servers[0], c.servers[2]
+	n1, n3 := c.Servers[0], c.Servers[2]
 	use(t, connect(t, n1, c.uris))
 	testkit.Check(t, n3.Stop())
 	n4 := layout(t, cluster.Options{Node: "n4", Rack: "r3", In: n3.In, Join: n1.MetadataAddress(), Disks: n3.Disks})
 	testkit.Eventually(t, time.Minute, "n3 counts as down", func() bool { return strings.Contains(cli(t, n1, "node", "list"), "down") })
 	ready(t, n4)
-	c.servers[2] = n4
+	c.Servers[2] = n4
 	c.equal(t, c.uris)
 	if moved := metric(t, n4, "gabion_replica_received_bytes_total", `side="served"`); moved > mib {
 		t.Errorf("n4 was given %v bytes, and had nearly everything", moved)

@@ -14,14 +14,12 @@ import (
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/test/cluster"
+	"github.com/gabion-storage/gabion/test/internal/rig"
 )
 
 func TestChecksumCases(t *testing.T) {
 	t.Parallel()
-	r := new(racks)
-	for range 3 {
-		r.addServer(t, nil, "--fault-injection")
-	}
+	r := &racks{Cluster: rig.Start(t, rig.Spec{Flags: []string{"--fault-injection"}})}
 	r.settled(t)
 	// The first step requires that nothing was reported before.
 	inOrder(t, []step{
@@ -34,7 +32,7 @@ func TestChecksumCases(t *testing.T) {
 }
 
 func (r *racks) killedAreNotCorrupt(t *testing.T) {
-	random, n1 := seeded(t), r.servers[0]
+	random, n1 := seeded(t), r.Servers[0]
 	var loads []*load
 	for _, replicas := range []string{"1", "3"} {
 		name := "killed" + replicas
@@ -45,19 +43,19 @@ func (r *racks) killedAreNotCorrupt(t *testing.T) {
 		for _, l := range loads {
 			stops = append(stops, l.runUntilKilled(t, n1, random))
 		}
-		for _, s := range r.servers {
+		for _, s := range r.Servers {
 			testkit.Check(t, s.Signal(os.Kill))
 		}
 		for _, stop := range stops {
 			stop()
 		}
-		for _, s := range r.servers {
+		for _, s := range r.Servers {
 			s.Kill()
 		}
-		for _, s := range r.servers {
+		for _, s := range r.Servers {
 			testkit.Check(t, s.Launch())
 		}
-		for _, s := range r.servers {
+		for _, s := range r.Servers {
 			testkit.Check(t, s.WaitReady(t.Context()))
 		}
 		r.settled(t)
@@ -87,7 +85,7 @@ func (l *load) runUntilKilled(t *testing.T, s *cluster.Server, random *rand.Rand
 // A sparse copy skips what block status reports as a hole, without reading it.
 func (r *racks) dataBecomesHole(t *testing.T) {
 	testkit.Need(t, "nbdcopy")
-	n1 := r.servers[0]
+	n1 := r.Servers[0]
 	for _, replicas := range []string{"3", "1"} {
 		v := r.specimen(t, n1, "hole"+replicas, 4*mib, "--replicas", replicas)
 		f, err := os.OpenFile(v.file(t, n1, "head.img"), os.O_WRONLY, 0)
@@ -111,7 +109,7 @@ func (r *racks) dataBecomesHole(t *testing.T) {
 }
 
 func (r *racks) checksumsDeleted(t *testing.T) {
-	n1 := r.servers[0]
+	n1 := r.Servers[0]
 	v := r.specimen(t, n1, "only", 8*mib, "--replicas", "1")
 	testkit.Check(t, n1.Stop())
 	testkit.Check(t, os.Remove(v.file(t, n1, "head.sum")))
@@ -126,9 +124,9 @@ func (r *racks) checksumsDeleted(t *testing.T) {
 }
 
 func (r *racks) checksumsSwitchedOn(t *testing.T) {
-	n1 := r.servers[0]
+	n1 := r.Servers[0]
 	v := r.specimen(t, n1, "unchecked", 8*mib, "--checksums", "false")
-	for _, s := range r.servers {
+	for _, s := range r.Servers {
 		if paths := v.files(s, "head.sum"); len(paths) > 0 {
 			t.Errorf("a volume without checksums has %s", paths)
 		}
@@ -146,13 +144,13 @@ func (r *racks) checksumsSwitchedOn(t *testing.T) {
 	}
 	v.verify(t, primary)
 	scrubVolume(t, n1, v.name)
-	v.verifyImages(t, r.servers...)
+	v.verifyImages(t, r.Servers...)
 }
 
 // No client is connected, so the cluster itself has to find a new primary.
 func (r *racks) scrubResumes(t *testing.T) {
 	const size = 32 * mib
-	n1, n2, n3 := r.servers[0], r.servers[1], r.servers[2]
+	n1, n2, n3 := r.Servers[0], r.Servers[1], r.Servers[2]
 	v := r.specimen(t, n1, "resumed", size)
 	v.corrupt(t, n3, size-checksumBlock)
 	arm(t, n1, fmt.Sprintf(`{"point":"disk.read","match":%q,"delay":"300ms"}`, v.uris.VolumeID()))
@@ -173,17 +171,16 @@ func (r *racks) scrubResumes(t *testing.T) {
 // Scheduled scrubs find damage in data that no client reads. The disk with the damage is drained.
 func TestScheduledScrub(t *testing.T) {
 	t.Parallel()
-	r := new(racks)
-	xfs := func() []string { return []string{mount(t, "xfs", smallestXFS)} } // for snapshots
-	for range 3 {
-		r.addServer(t, xfs(), "--scrub-interval", "2s", "--corruption-limit", "1")
-	}
-	n1, n2 := r.servers[0], r.servers[1]
+	r := &racks{Cluster: rig.Start(t, rig.Spec{
+		Disks: rig.XFS(rig.SmallestXFS), // for snapshots
+		Flags: []string{"--scrub-interval", "2s", "--corruption-limit", "1"},
+	})}
+	n1, n2 := r.Servers[0], r.Servers[1]
 	v := r.specimen(t, n1, "v", 4*mib)
 	cli(t, n1, "snapshot", "create", "v", "s")
 	uris, err := n1.Attach(t.Context(), "s")
 	testkit.Check(t, err)
-	both := []*specimen{v, {&racks{r.servers, uris}, "s", v.model}}
+	both := []*specimen{v, {&racks{r.Cluster, uris}, "s", v.model}}
 	for _, one := range both {
 		one.verify(t, n1)
 		cli(t, n1, "detach", one.name)
@@ -201,10 +198,10 @@ func TestScheduledScrub(t *testing.T) {
 	awaitEvent(t, n1, "DiskCorrupting", disk)
 	awaitStatus(t, n1, "no other disk can take its data")
 
-	n4 := r.addServer(t, xfs(), n1.Flags...)
+	n4 := r.Add(t)
 	awaitEvent(t, n1, "DiskDrained", disk)
 	for _, one := range both {
 		one.await(t, n1, "the disk is empty", func(state *metapb.GetVolumeResponse) bool { return !isInSyncOn(state, n2.Node) })
-		one.verifyImages(t, n1, r.servers[2], n4)
+		one.verifyImages(t, n1, r.Servers[2], n4)
 	}
 }

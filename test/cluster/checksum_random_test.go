@@ -16,6 +16,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/nbd/client"
 	"github.com/gabion-storage/gabion/test/cluster"
+	"github.com/gabion-storage/gabion/test/internal/rig"
 )
 
 const (
@@ -29,23 +30,24 @@ const (
 // Random damage to one replica of each block never reaches a client, and a scrub removes all of it.
 func TestRandomCorruption(t *testing.T) {
 	t.Parallel()
-	random, r := seeded(t), new(racks)
 	twoDisks := func() []string { return []string{tempDir(t), tempDir(t)} }
-	r.addServer(t, twoDisks(), "--checksum-cache", "256KiB", "--io-mode", "direct", "--extent-size", "256KiB")
-	r.addServer(t, twoDisks(), "--checksum-cache", "256KiB", "--io-mode", "buffered")
-	r.addServer(t, twoDisks(), "--checksum-cache", "256KiB", "--io-mode", "direct")
+	random, r := seeded(t), &racks{Cluster: rig.Start(t, rig.Spec{
+		Flags:          []string{"--checksum-cache", "256KiB"},
+		BootstrapFlags: []string{"--extent-size", "256KiB"},
+		Overrides:      []cluster.Options{{Disks: twoDisks()}, {Disks: twoDisks(), Flags: buffered().Flags}, {Disks: twoDisks()}},
+	})}
 	r.settled(t)
 	volumes := []*specimen{
-		r.specimen(t, r.servers[0], "a", corruptedLen, "--block-size", "512"),
-		r.specimen(t, r.servers[1], "b", corruptedLen, "--block-size", "512"),
+		r.specimen(t, r.Servers[0], "a", corruptedLen, "--block-size", "512"),
+		r.specimen(t, r.Servers[1], "b", corruptedLen, "--block-size", "512"),
 	}
 	c := newCorrupter(t, random, volumes)
 	l := startSectorLoad(t, random, volumes)
 	for range scaled(1, 20) {
-		for _, s := range r.servers {
+		for _, s := range r.Servers {
 			for range 234 {
 				l.progress(t, 8)
-				c.strike(t, r.servers[random.IntN(len(r.servers))])
+				c.strike(t, r.Servers[random.IntN(len(r.Servers))])
 			}
 			testkit.Check(t, s.Stop())
 			for range 100 {
@@ -63,19 +65,19 @@ func TestRandomCorruption(t *testing.T) {
 	l.stop(t)
 	t.Logf("corruptions: %v", c.done)
 
-	first := r.servers[0]
+	first := r.Servers[0]
 	for _, v := range volumes {
 		t.Logf("the scrub of %s repaired %d blocks", v.name, scrubVolume(t, first, v.name))
-		v.verifyImages(t, r.servers...)
+		v.verifyImages(t, r.Servers...)
 		if n := scrubVolume(t, first, v.name); n > 0 {
 			t.Errorf("a second scrub of %s repaired %d blocks", v.name, n)
 		}
 		v.verify(t, first)
-		for _, s := range r.servers {
+		for _, s := range r.Servers {
 			awaitEvent(t, first, "BlocksRepaired", v.disk(t, s))
 		}
 	}
-	for _, s := range r.servers {
+	for _, s := range r.Servers {
 		for _, name := range []string{corruptBlocks, damagedPages, "gabion_disk_repaired_blocks_total"} {
 			if metric(t, s, name) == 0 {
 				t.Errorf("%s of %s is 0", name, s.Node)
@@ -112,11 +114,11 @@ func newCorrupter(t *testing.T, random *rand.Rand, volumes []*specimen) *corrupt
 	t.Cleanup(func() { _ = unix.Munmap(buffer) })
 	c := &corrupter{random, map[*cluster.Server][]victimFile{}, buffer, map[string]int{}}
 	for _, v := range volumes {
-		for i, s := range v.servers {
+		for i, s := range v.Servers {
 			for _, name := range []string{"head.img", "head.sum"} {
 				// Mixing buffered and direct writes to a block can make the server's next sync fail.
 				path, mode := v.file(t, s, name), os.O_RDWR
-				if name == "head.img" && slices.Contains(s.Flags, "direct") {
+				if name == "head.img" && !slices.Contains(s.Flags, "buffered") {
 					mode |= unix.O_DIRECT
 				}
 				old, err := os.ReadFile(path)
@@ -205,7 +207,7 @@ func startSectorLoad(t *testing.T, random *rand.Rand, volumes []*specimen) *sect
 	l.workers, l.ctx = errgroup.WithContext(ctx)
 	t.Cleanup(func() { _ = l.workers.Wait() })
 	for _, v := range volumes {
-		conn, err := client.Follow(t.Context(), v.targets(v.uris.Export()), client.Config{Connections: 2, Patience: time.Minute})
+		conn, err := client.Follow(t.Context(), v.Targets(v.uris.Export()), client.Config{Connections: 2, Patience: time.Minute})
 		testkit.Check(t, err)
 		t.Cleanup(conn.Abort)
 		for i := range workers {

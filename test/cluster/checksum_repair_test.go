@@ -9,23 +9,24 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/test/cluster"
+	"github.com/gabion-storage/gabion/test/internal/rig"
 )
 
 const eIO errno = 5
 
 func (r *racks) drain(t *testing.T, s *cluster.Server) {
 	t.Helper()
-	cli(t, r.servers[0], "node", "drain", s.Node, "--wait", "--timeout", "1m")
+	cli(t, r.Servers[0], "node", "drain", s.Node, "--wait", "--timeout", "1m")
 }
 
 // A drain copies neither a corrupt block nor a lost one as good data, and neither stalls it.
 func TestCorruptionAndDrain(t *testing.T) {
 	t.Parallel()
 	const read, unread, lost = mib, 2*mib + checksumBlock, 3*mib + 2*checksumBlock
-	r := new(racks)
-	n1, n2, n3 := r.addServer(t, nil), r.addServer(t, nil), r.addServer(t, nil)
+	r := &racks{Cluster: rig.New(rig.Spec{})}
+	n1, n2, n3 := r.Add(t), r.Add(t), r.Add(t)
 	v := r.specimen(t, n1, "v", 8*mib)
-	n4, n5 := r.addServer(t, nil), r.addServer(t, nil)
+	n4, n5 := r.Add(t), r.Add(t)
 	inOrder(t, []step{
 		{"a read repairs the primary's block", func(t *testing.T) {
 			v.corrupt(t, n1, read)

@@ -26,20 +26,6 @@ const (
 	allIsWell     = "All is well"
 )
 
-// addServer starts the next server, in a rack of its own. Without disks, it gets a directory.
-func (r *racks) addServer(t *testing.T, disks []string, flags ...string) *cluster.Server {
-	t.Helper()
-	n := len(r.servers) + 1
-	o := cluster.Options{Node: fmt.Sprint("n", n), Rack: fmt.Sprint("r", n), Disks: disks, Flags: flags}
-	if n > 1 {
-		o.Join = r.servers[0].MetadataAddress()
-	}
-	s := layout(t, o)
-	r.servers = append(r.servers, s)
-	ready(t, s)
-	return s
-}
-
 // specimen is a volume or snapshot with a model of its content.
 type specimen struct {
 	*racks
@@ -51,7 +37,7 @@ type specimen struct {
 func (r *racks) specimen(t *testing.T, s *cluster.Server, name string, size int, flags ...string) *specimen {
 	t.Helper()
 	u := volume(t, s, name, fmt.Sprint(size), append([]string{"--replicas", "3", "--rack", s.Rack}, flags...)...)
-	v := &specimen{&racks{r.servers, u}, name, noise(uint64(name[0]), 0, size)}
+	v := &specimen{&racks{r.Cluster, u}, name, noise(uint64(name[0]), 0, size)}
 	conn := connect(t, s, u)
 	for off := 0; off < size; off += mib {
 		testkit.Check(t, conn.write(int64(off), v.model[off:off+mib]))
@@ -80,7 +66,7 @@ func (v *specimen) await(t *testing.T, s *cluster.Server, what string, ok func(*
 
 func (v *specimen) inSync(t *testing.T) {
 	t.Helper()
-	v.await(t, v.servers[0], "all replicas are in sync", func(state *metapb.GetVolumeResponse) bool {
+	v.await(t, v.Servers[0], "all replicas are in sync", func(state *metapb.GetVolumeResponse) bool {
 		return !slices.ContainsFunc(state.Members, func(m *metapb.Member) bool { return m.State != metapb.Member_IN })
 	})
 }
@@ -227,10 +213,10 @@ func (v *specimen) disk(t *testing.T, s *cluster.Server) string {
 // noCorruptionReported fails if an event or a metric blames a disk or reports damage.
 func (r *racks) noCorruptionReported(t *testing.T) {
 	t.Helper()
-	for _, e := range eventsOf(t, r.servers[0], "BlocksRepaired", "ChecksumsRebuilt", "BlocksOutvoted", "BlocksLost", "ReplicasDisagree") {
+	for _, e := range eventsOf(t, r.Servers[0], "BlocksRepaired", "ChecksumsRebuilt", "BlocksOutvoted", "BlocksLost", "ReplicasDisagree") {
 		t.Errorf("false report: %+v", e)
 	}
-	for _, s := range r.servers {
+	for _, s := range r.Servers {
 		if blocks, pages := metric(t, s, corruptBlocks), metric(t, s, damagedPages); blocks+pages > 0 {
 			t.Errorf("%s counts %v corrupt blocks and %v damaged pages", s.Node, blocks, pages)
 		}

@@ -13,6 +13,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/test/cluster"
+	"github.com/gabion-storage/gabion/test/internal/rig"
 )
 
 // footprint is a server's resource usage.
@@ -36,10 +37,10 @@ func (f footprint) near(start footprint) bool {
 // closed volumes can still be used, grown and rebuilt.
 func TestDetachedVolumesClose(t *testing.T) {
 	t.Parallel() // it mostly waits
-	r := threeRacks(t, "24MiB", nil, "--rebuild-after", "10s")
-	testkit.Eventually(t, time.Minute, "all servers vote", func() bool { return len(statusOf(t, r.servers[0]).Voters) == 3 })
+	r := startWithVolume(t, "24MiB", rig.Spec{Flags: []string{"--rebuild-after", "10s"}})
+	testkit.Eventually(t, time.Minute, "all servers vote", func() bool { return len(statusOf(t, r.Servers[0]).Voters) == 3 })
 	var start []footprint
-	for _, s := range r.servers {
+	for _, s := range r.Servers {
 		start = append(start, footprintOf(t, s))
 	}
 	var all []*volumeUser
@@ -48,7 +49,7 @@ func TestDetachedVolumesClose(t *testing.T) {
 			all = r.volumeUsers(t, 100)
 			forAll(t, all, 8, (*volumeUser).connect)
 			forAll(t, all, 8, func(v *volumeUser) error { return errors.Join(v.use(0), v.conn.disconnect()) })
-			service := api(t, r.servers[0])
+			service := api(t, r.Servers[0])
 			forAll(t, all, 8, func(v *volumeUser) error {
 				_, err := service.Detach(t.Context(), &metapb.DetachRequest{Volume: &metapb.VolumeRef{Name: v.name}})
 				return err
@@ -57,10 +58,10 @@ func TestDetachedVolumesClose(t *testing.T) {
 		{"close", func(t *testing.T) { r.shrinkTo(t, start) }},
 		{"reopen", func(t *testing.T) {
 			r.readBack(t, all[0])
-			cli(t, r.servers[0], "volume", "resize", all[1].name, "--size", "2GiB")
+			cli(t, r.Servers[0], "volume", "resize", all[1].name, "--size", "2GiB")
 			r.attachAll(t, all[2:3])
-			cli(t, r.servers[0], "detach", all[2].name, "--node", "host-"+all[2].name)
-			service := api(t, r.servers[0])
+			cli(t, r.Servers[0], "detach", all[2].name, "--node", "host-"+all[2].name)
+			service := api(t, r.Servers[0])
 			for _, v := range all[4:] { // a status names only the first degraded volumes
 				_, err := service.DeleteVolume(t.Context(), &metapb.DeleteVolumeRequest{Volume: &metapb.VolumeRef{Name: v.name}})
 				testkit.Check(t, err)
@@ -75,10 +76,10 @@ func (r *racks) shrinkTo(t *testing.T, start []footprint) {
 	poll := time.NewTicker(2 * time.Second)
 	defer poll.Stop()
 	var peak []footprint
-	for _, s := range r.servers {
+	for _, s := range r.Servers {
 		peak = append(peak, footprintOf(t, s))
 	}
-	for i, s := range r.servers {
+	for i, s := range r.Servers {
 		now := footprintOf(t, s)
 		for ; !now.near(start[i]) && time.Since(detached) < time.Minute; now = footprintOf(t, s) {
 			<-poll.C
@@ -96,7 +97,7 @@ func (r *racks) readBack(t *testing.T, v *volumeUser) {
 	r.attachAll(t, []*volumeUser{v})
 	testkit.Check(t, v.connect())
 	testkit.Check(t, errors.Join(v.verify(0), v.conn.disconnect()))
-	if epoch := show(t, r.servers[0], v.name).CacheEpoch; epoch != 1 {
+	if epoch := show(t, r.Servers[0], v.name).CacheEpoch; epoch != 1 {
 		t.Errorf("volume %s has cache epoch %d", v.name, epoch)
 	}
 }
@@ -115,16 +116,15 @@ func (v *volumeUser) storedOn(s *cluster.Server) bool {
 
 // rebuildClosed kills the server of one replica of a closed volume, and adds an empty one.
 func (r *racks) rebuildClosed(t *testing.T, v *volumeUser) {
-	r.servers[2].Kill()
-	service := api(t, r.servers[0])
+	r.Servers[2].Kill()
+	service := api(t, r.Servers[0])
 	testkit.Eventually(t, time.Minute, "the closed volume is reported as degraded", func() bool {
 		status, err := service.GetStatus(t.Context(), &metapb.GetStatusRequest{})
 		return err == nil && slices.ContainsFunc(status.Conditions, func(c *metapb.Condition) bool {
 			return c.Object == "volume "+v.name && strings.HasPrefix(c.Problem, "It is degraded: disk")
 		})
 	})
-	spare := layout(t, cluster.Options{Node: "n4", Rack: "r3", Join: r.servers[0].MetadataAddress(), Flags: r.servers[0].Flags})
-	ready(t, spare)
+	spare := r.AddUnlisted(t, cluster.Options{Rack: "r3"})
 	testkit.Eventually(t, time.Minute, "the replica is rebuilt", func() bool { return v.storedOn(spare) })
 	r.readBack(t, v)
 }
@@ -132,15 +132,15 @@ func (r *racks) rebuildClosed(t *testing.T, v *volumeUser) {
 // A disk comes back without its replica of a closed volume. It is resynced with no client's help.
 func TestClosedVolumeIsRepaired(t *testing.T) {
 	t.Parallel() // it mostly waits
-	r := threeRacks(t, "24MiB", nil)
+	r := startWithVolume(t, "24MiB", rig.Spec{})
 	v := r.volumeUsers(t, 1)[0]
 	testkit.Check(t, v.connect())
 	testkit.Check(t, errors.Join(v.use(0), v.conn.disconnect()))
-	cli(t, r.servers[0], "detach", v.name, "--node", "host-"+v.name)
+	cli(t, r.Servers[0], "detach", v.name, "--node", "host-"+v.name)
 	testkit.Eventually(t, time.Minute, "the volume is closed", func() bool {
-		return slices.ContainsFunc(r.servers, func(s *cluster.Server) bool { return strings.Contains(s.Log(), "because it is idle") })
+		return slices.ContainsFunc(r.Servers, func(s *cluster.Server) bool { return strings.Contains(s.Log(), "because it is idle") })
 	})
-	victim := r.servers[slices.IndexFunc(r.servers, func(s *cluster.Server) bool { return !strings.Contains(s.Log(), "volume opened") })]
+	victim := r.Servers[slices.IndexFunc(r.Servers, func(s *cluster.Server) bool { return !strings.Contains(s.Log(), "volume opened") })]
 	victim.Kill()
 	testkit.Check(t, os.RemoveAll(filepath.Join(victim.Disks[0], "volumes", v.uris.VolumeID())))
 	ready(t, victim)

@@ -4,7 +4,6 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
-	"fmt"
 	"io/fs"
 	"math/rand/v2"
 	"os"
@@ -21,10 +20,10 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 
 	"github.com/gabion-storage/gabion/internal/testkit"
-	"github.com/gabion-storage/gabion/internal/testkit/loopdisk"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/test/cluster"
+	"github.com/gabion-storage/gabion/test/internal/rig"
 )
 
 // gabionPath is the gabion under test.
@@ -33,20 +32,11 @@ var gabionPath string
 // soak asks for the versions of the tests that take hours or thousands of rounds.
 var soak = os.Getenv("GABION_SOAK") != ""
 
-func TestMain(m *testing.M) { os.Exit(withBinary(m)) }
-
-func withBinary(m *testing.M) int {
-	dir, err := os.MkdirTemp("", "gabion-cluster-")
-	if err != nil {
-		fmt.Fprintln(os.Stderr, err)
-		return 1
-	}
-	defer func() { _ = os.RemoveAll(dir) }()
-	if gabionPath, err = cluster.Binary(dir); err != nil {
-		fmt.Fprintln(os.Stderr, err)
-		return 1
-	}
-	return m.Run()
+func TestMain(m *testing.M) {
+	os.Exit(rig.Main(func() int {
+		gabionPath = os.Getenv("GABION_BINARY")
+		return m.Run()
+	}))
 }
 
 // scaled is how many rounds a test does: few in `make test`, many in `make soak`.
@@ -84,32 +74,27 @@ func tempDir(t *testing.T) string {
 	return dir
 }
 
-// layout configures a server for this test without starting it.
+// layout configures a server outside the test's cluster, without starting it.
 func layout(t *testing.T, o cluster.Options) *cluster.Server {
 	t.Helper()
-	if o.Dir == "" {
-		o.Dir = tempDir(t)
-	}
-	o.Binary = gabionPath
-	s, err := cluster.New(o)
-	testkit.Check(t, err)
-	t.Cleanup(func() {
-		s.Kill()
-		if t.Failed() {
-			log := s.Log()
-			t.Logf("log of the server in %s:\n%s", s.Dir, log[max(0, len(log)-8000):])
-		}
-	})
-	return s
+	return rig.New(rig.Spec{}).Prepare(t, o)
 }
 
-// start runs a server of this test.
+// start runs a cluster of one server.
 func start(t *testing.T, flags ...string) *cluster.Server {
 	t.Helper()
-	s := layout(t, cluster.Options{Flags: flags})
-	ready(t, s)
-	return s
+	return rig.New(rig.Spec{Flags: flags}).Add(t)
 }
+
+// inBothIOModes runs a test with direct I/O, which is the chart's default, and with buffered I/O,
+// which is the flag's.
+func inBothIOModes(t *testing.T, test func(*testing.T, rig.Spec)) {
+	t.Run("direct", func(t *testing.T) { test(t, rig.Spec{}) })
+	t.Run("buffered", func(t *testing.T) { test(t, rig.Spec{Buffered: true}) })
+}
+
+// buffered returns the overrides of a server that uses buffered I/O.
+func buffered() cluster.Options { return cluster.Options{Flags: []string{"--io-mode", "buffered"}} }
 
 // ready starts a new or stopped server and returns how long it took to be ready.
 func ready(t *testing.T, s *cluster.Server) time.Duration {
@@ -262,23 +247,11 @@ func used(t *testing.T, dir string) (n int64) {
 	return n
 }
 
-// mount makes a file system of its own for a disk, on a loop device.
-func mount(t *testing.T, fstype string, size int64) string {
-	t.Helper()
-	needRoot(t)
-	testkit.Need(t, "mkfs."+fstype, "mount", "umount")
-	dir := tempDir(t)
-	image, point := filepath.Join(dir, "image"), filepath.Join(dir, "disk")
-	testkit.Check(t, loopdisk.Mount(image, point, fstype, size))
-	t.Cleanup(func() { loopdisk.Unmount(point) })
-	return point
-}
-
 // remount mounts a disk again, as an operator would after a transient controller fault.
 func remount(t *testing.T, point string) {
 	t.Helper()
 	system(t, "umount", point)
-	system(t, "mount", "-o", "loop", filepath.Join(filepath.Dir(point), "image"), point)
+	system(t, "mount", "-o", "loop", point+".img", point)
 }
 
 func needRoot(t *testing.T) {

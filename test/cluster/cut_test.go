@@ -10,6 +10,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/test/cluster"
+	"github.com/gabion-storage/gabion/test/internal/rig"
 )
 
 // Several writers each write a number to one block and then to another. Meanwhile snapshots are
@@ -17,12 +18,8 @@ import (
 // snapshot captures one instant between its call and its reply.
 func TestSnapshotsUnderLoad(t *testing.T) {
 	t.Parallel() // it mostly waits
-	var disks []cluster.Options
-	for range 3 {
-		disks = append(disks, cluster.Options{Disks: []string{mount(t, "xfs", 320*mib)}})
-	}
-	r := threeRacks(t, "64MiB", disks, "--io-mode", "direct")
-	c := r.follow(t)
+	r := startWithVolume(t, "64MiB", rig.Spec{Disks: rig.XFS(320 * mib)})
+	c := r.Follow(t, r.uris)
 	const writers = 8
 	var acknowledged [writers]atomic.Uint64
 	var longest atomic.Int64
@@ -63,11 +60,11 @@ func TestSnapshotsUnderLoad(t *testing.T) {
 			before[k] = acknowledged[k].Load()
 		}
 		longest.Store(0)
-		at, name, began := r.servers[0], fmt.Sprint("s", i), time.Now()
+		at, name, began := r.Servers[0], fmt.Sprint("s", i), time.Now()
 		var dead *cluster.Server
 		if kill != nil {
 			if dead = kill(); at == dead {
-				at = r.servers[1]
+				at = r.Servers[1]
 			}
 			dead.Kill()
 		}

@@ -8,16 +8,17 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/test/internal/rig"
 )
 
 // Each of three replicas has another bad block. The one that stays is repaired before the others go.
 func TestLowerReplicaCountKeepsEveryBlock(t *testing.T) {
 	t.Parallel()
-	r := new(racks)
-	n1, _, _ := r.addServer(t, nil), r.addServer(t, nil), r.addServer(t, nil)
+	r := &racks{Cluster: rig.New(rig.Spec{})}
+	n1, _, _ := r.Add(t), r.Add(t), r.Add(t)
 	for name, checksums := range map[string]string{"checked": "--checksums=true", "unchecked": "--checksums=false"} {
 		v := r.specimen(t, n1, name, 4*mib, checksums)
-		for i, s := range r.servers {
+		for i, s := range r.Servers {
 			v.corrupt(t, s, int64(i)*(mib+checksumBlock))
 		}
 		cli(t, n1, "volume", "set", name, "--replicas", "1")
@@ -39,9 +40,9 @@ func TestLowerReplicaCountKeepsEveryBlock(t *testing.T) {
 func TestScrubOfScatteredBlocks(t *testing.T) {
 	t.Parallel()
 	const blocks, stride = 50, 1 << 30
-	r := new(racks)
-	n1, n2 := r.addServer(t, nil), r.addServer(t, nil)
-	v := &specimen{racks: &racks{r.servers, volume(t, n1, "v", "50GiB", "--replicas", "2", "--rack", n1.Rack)}, name: "v"}
+	r := &racks{Cluster: rig.New(rig.Spec{})}
+	n1, n2 := r.Add(t), r.Add(t)
+	v := &specimen{racks: &racks{r.Cluster, volume(t, n1, "v", "50GiB", "--replicas", "2", "--rack", n1.Rack)}, name: "v"}
 	conn := connect(t, n1, v.uris)
 	for n := range int64(blocks) {
 		testkit.Check(t, conn.write(n*stride+n*mib, page('a')))
@@ -63,8 +64,8 @@ func TestScrubOfScatteredBlocks(t *testing.T) {
 // Without checksums, neither of two replicas that differ is dropped until the block is overwritten.
 func TestConflictKeepsASurplusReplica(t *testing.T) {
 	t.Parallel()
-	r := new(racks)
-	n1, n2 := r.addServer(t, nil), r.addServer(t, nil)
+	r := &racks{Cluster: rig.New(rig.Spec{})}
+	n1, n2 := r.Add(t), r.Add(t)
 	v := r.specimen(t, n1, "v", 4*mib, "--replicas", "2", "--checksums=false")
 	v.corrupt(t, n2, mib)
 	cli(t, n1, "volume", "set", "v", "--replicas", "1")

@@ -2,7 +2,6 @@ package cluster_test
 
 import (
 	"encoding/json"
-	"fmt"
 	"net/http"
 	"path/filepath"
 	"slices"
@@ -14,6 +13,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/testkit/loopdisk"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/test/cluster"
+	"github.com/gabion-storage/gabion/test/internal/rig"
 )
 
 // spared is four servers in the racks r1, r2, r3 and r3, so that a replica in r3 has a spare.
@@ -22,24 +22,13 @@ type spared struct {
 	service metapb.MetadataClient
 }
 
-// newSpared starts the servers with the given options, by index.
-func newSpared(t *testing.T, options map[int]cluster.Options) *spared {
+// newSpared completes a spec with the servers, racks and flags, and starts it.
+func newSpared(t *testing.T, spec rig.Spec) *spared {
 	t.Helper()
-	c := new(spared)
-	for i, rack := range []string{"r1", "r2", "r3", "r3"} {
-		o := options[i]
-		o.Node, o.Rack, o.Flags = fmt.Sprint("n", i+1), rack, append(o.Flags, "--rebuild-after", "10s")
-		if i == 0 {
-			o.Flags = append(o.Flags, "--extent-size", "256KiB") // six extent groups in 24 MiB
-		} else {
-			o.Join = c.servers[0].MetadataAddress()
-		}
-		s := layout(t, o)
-		c.servers = append(c.servers, s)
-		ready(t, s)
-	}
-	c.service = api(t, c.servers[0])
-	return c
+	spec.Servers, spec.Racks, spec.Flags = 4, "r1 r2 r3 r3", []string{"--rebuild-after", "10s"}
+	spec.BootstrapFlags = []string{"--extent-size", "256KiB"} // six extent groups in 24 MiB
+	c := rig.Start(t, spec)
+	return &spared{racks{Cluster: c}, api(t, c.Servers[0])}
 }
 
 // hangingDisk returns a disk that can really hang. The caller must resume it before servers stop.
@@ -47,7 +36,7 @@ func hangingDisk(t *testing.T) *loopdisk.Disk {
 	t.Helper()
 	needRoot(t)
 	testkit.Need(t, "mkfs.xfs", "fsfreeze")
-	d, err := loopdisk.New(filepath.Join(tempDir(t), "disk"), smallestXFS)
+	d, err := loopdisk.New(filepath.Join(tempDir(t), "disk"), rig.SmallestXFS)
 	testkit.Check(t, err)
 	t.Cleanup(func() { testkit.Check(t, d.Close()) })
 	return d
@@ -56,24 +45,24 @@ func hangingDisk(t *testing.T) *loopdisk.Disk {
 // avoidingSpare runs f, which allocates volumes, while n4 takes no data.
 func (c *spared) avoidingSpare(t *testing.T, f func()) {
 	t.Helper()
-	cli(t, c.servers[0], "node", "cordon", "n4")
+	cli(t, c.Servers[0], "node", "cordon", "n4")
 	f()
-	cli(t, c.servers[0], "node", "uncordon", "n4")
+	cli(t, c.Servers[0], "node", "uncordon", "n4")
 }
 
 // create makes the volume v on n1, n2 and n3, with its primary on the given node, and fills it.
 func (c *spared) create(t *testing.T, primary string) {
 	t.Helper()
 	c.avoidingSpare(t, func() {
-		c.uris = volume(t, c.servers[0], "v", "24MiB", "--replicas", "3", "--durability", "flush")
-		r := connect(t, c.servers[0], c.uris)
+		c.uris = volume(t, c.Servers[0], "v", "24MiB", "--replicas", "3", "--durability", "flush")
+		r := connect(t, c.Servers[0], c.uris)
 		for off := int64(0); off < 24*mib; off += 4 * mib {
 			testkit.Check(t, r.write(off, noise(1, 0, 4096)))
 		}
 		testkit.Check(t, r.flush())
 		testkit.Check(t, r.disconnect())
 	})
-	cli(t, c.servers[0], "volume", "move", "v", "--to", primary)
+	cli(t, c.Servers[0], "volume", "move", "v", "--to", primary)
 	if held := c.held(t, c.service); held["n3"] != 6 {
 		t.Fatalf("the extent groups are on %v", held)
 	}
@@ -84,14 +73,14 @@ func (c *spared) causes(t *testing.T) []shownCause {
 	var status struct {
 		Causes []shownCause `json:"causes"`
 	}
-	testkit.Check(t, json.Unmarshal([]byte(cli(t, c.servers[0], "status", "-o", "json")), &status))
+	testkit.Check(t, json.Unmarshal([]byte(cli(t, c.Servers[0], "status", "-o", "json")), &status))
 	return status.Causes
 }
 
 // impaired returns the impairments that `disk list` shows, as "node state".
 func (c *spared) impaired(t *testing.T) (list []string) {
 	t.Helper()
-	for line := range strings.Lines(cli(t, c.servers[0], "disk", "list")) {
+	for line := range strings.Lines(cli(t, c.Servers[0], "disk", "list")) {
 		if f := strings.Fields(line); len(f) > 2 && slices.Contains([]string{"hung", "slow", "unreachable", "flapping"}, f[2]) {
 			list = append(list, f[0]+" "+f[2])
 		}
@@ -106,16 +95,16 @@ func (c *spared) awaitNamed(t *testing.T, kind, state string) {
 		named := slices.ContainsFunc(c.causes(t), func(x shownCause) bool { return x.Kind == kind })
 		return named && slices.Equal(c.impaired(t), []string{"n3 " + state})
 	})
-	t.Logf("%s after %v:\n%s", kind, took, cli(t, c.servers[0], "status"))
+	t.Logf("%s after %v:\n%s", kind, took, cli(t, c.Servers[0], "status"))
 }
 
 // avoids checks that a new volume in n3's rack gets neither its primary nor a replica there.
 func (c *spared) avoids(t *testing.T) {
 	t.Helper()
-	fresh := racks{servers: c.servers, uris: volume(t, c.servers[0], "fresh", "4MiB", "--replicas", "3", "--rack", "r3")}
-	r := connect(t, c.servers[2], fresh.uris)
+	fresh := racks{c.Cluster, volume(t, c.Servers[0], "fresh", "4MiB", "--replicas", "3", "--rack", "r3")}
+	r := connect(t, c.Servers[2], fresh.uris)
 	testkit.Check(t, r.writeFUA(0, noise(1, 0, 4096)))
-	if held, primary := fresh.held(t, c.service), fresh.granted(t, c.servers[0])(); held["n4"] != 1 || primary == "n3" {
+	if held, primary := fresh.held(t, c.service), fresh.granted(t, c.Servers[0])(); held["n4"] != 1 || primary == "n3" {
 		t.Errorf("a new volume is on %v, with its primary on %s", held, primary)
 	}
 }
@@ -143,47 +132,7 @@ func answersPromptly(t *testing.T, s *cluster.Server) {
 	}
 }
 
-// steadyWriter writes durably over one plain connection until stop, which returns the longest pause
-// after it has verified the last content of every extent group.
-func steadyWriter(t *testing.T, r *raw) (stop func() time.Duration) {
-	t.Helper()
-	const groups, size = 6, 4096
-	quit, ended := make(chan struct{}), make(chan error, 1)
-	var longest time.Duration
-	var rounds uint64
-	r.again = nil // the connection must survive
-	go func() {
-		pace := time.NewTicker(20 * time.Millisecond)
-		defer pace.Stop()
-		for ; ; rounds++ {
-			for off := int64(0); off < groups*4*mib; off += 4 * mib {
-				<-pace.C
-				began := time.Now()
-				if err := r.writeFUA(off, noise(rounds, off, size)); err != nil {
-					ended <- err
-					return
-				}
-				longest = max(longest, time.Since(began))
-			}
-			select {
-			case <-quit:
-				ended <- nil
-				return
-			default:
-			}
-		}
-	}()
-	return func() time.Duration {
-		t.Helper()
-		close(quit)
-		testkit.Check(t, <-ended)
-		got := make([]byte, size)
-		for off := int64(0); off < groups*4*mib; off += 4 * mib {
-			if testkit.Check(t, r.read(off, got)); !slices.Equal(got, noise(rounds, off, size)) {
-				t.Errorf("wrong data at %d", off)
-			}
-		}
-		t.Logf("the longest pause was %v", longest)
-		return longest
-	}
+// steadyLoad writes durably to each of the six extent groups in turn.
+func steadyLoad() rig.Load {
+	return rig.Load{Offsets: []int64{0, 4 * mib, 8 * mib, 12 * mib, 16 * mib, 20 * mib}, Rate: 50, Durable: true}
 }

@@ -9,6 +9,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/internal/testkit/loopdisk"
 	"github.com/gabion-storage/gabion/test/cluster"
+	"github.com/gabion-storage/gabion/test/internal/rig"
 )
 
 const hangPause = 10 * time.Second
@@ -30,22 +31,22 @@ func TestHungDisk(t *testing.T) {
 		t.Run(tc.name, func(t *testing.T) {
 			t.Parallel()
 			disk := hangingDisk(t)
-			c := newSpared(t, map[int]cluster.Options{2: {Disks: []string{disk.Point}, Flags: []string{"--io-mode", tc.mode}}})
+			c := newSpared(t, rig.Spec{Overrides: []cluster.Options{2: {Disks: []string{disk.Point}, Flags: []string{"--io-mode", tc.mode}}}})
 			defer func() { testkit.Check(t, disk.Resume()) }()
 			c.create(t, tc.primary)
-			stop := steadyWriter(t, connect(t, c.servers[tc.entry], c.uris))
+			w := rig.StartWriter(t, rig.Dial(t, c.Servers[tc.entry], c.uris), steadyLoad())
 			testkit.Check(t, tc.hang(disk))
 			c.awaitNamed(t, "DiskHung", "hung")
-			answersPromptly(t, c.servers[2])
-			if metric(t, c.servers[2], "gabion_disk_hung") != 1 {
+			answersPromptly(t, c.Servers[2])
+			if metric(t, c.Servers[2], "gabion_disk_hung") != 1 {
 				t.Error("the metrics do not show the hung disk")
 			}
 			c.avoids(t)
-			t.Logf("rebuilt after another %v", c.only(t, c.servers[2]))
-			if pause := stop(); pause > hangPause {
+			t.Logf("rebuilt after another %v", c.only(t, c.Servers[2]))
+			if pause := w.Stop(t).LongestPause; pause > hangPause {
 				t.Errorf("a write paused for %v", pause)
 			}
-			answersPromptly(t, c.servers[2])
+			answersPromptly(t, c.Servers[2])
 			testkit.Check(t, disk.Resume())
 			c.awaitWell(t)
 		})
@@ -60,15 +61,17 @@ func TestHungDiskDuringFirstAllocation(t *testing.T) {
 		t.Run("primary on "+primary, func(t *testing.T) {
 			t.Parallel()
 			disk := hangingDisk(t)
-			r := threeRacks(t, "24MiB", []cluster.Options{{}, {}, {Disks: []string{disk.Point}}})
+			r := startWithVolume(t, "24MiB", rig.Spec{Overrides: []cluster.Options{2: {Disks: []string{disk.Point}}}})
 			defer func() { testkit.Check(t, disk.Resume()) }()
-			cli(t, r.servers[0], "volume", "move", "v", "--to", primary)
-			conn := connect(t, r.servers[2], r.uris)
-			if granted := r.granted(t, r.servers[0])(); granted != primary {
+			cli(t, r.Servers[0], "volume", "move", "v", "--to", primary)
+			conn := rig.Dial(t, r.Servers[2], r.uris)
+			if granted := r.granted(t, r.Servers[0])(); granted != primary {
 				t.Fatalf("the primary is %s", granted)
 			}
 			testkit.Check(t, disk.Hang())
-			if pause := steadyWriter(t, conn)(); pause > hangPause {
+			w := rig.StartWriter(t, conn, steadyLoad())
+			w.Await(t, int64(len(steadyLoad().Offsets)))
+			if pause := w.Stop(t).LongestPause; pause > hangPause {
 				t.Errorf("the first write paused for %v", pause)
 			}
 			testkit.Check(t, disk.Resume())
@@ -82,27 +85,27 @@ func TestHungDiskDuringFirstAllocation(t *testing.T) {
 func TestSlowDisk(t *testing.T) {
 	t.Parallel()
 	disk := hangingDisk(t)
-	c := newSpared(t, map[int]cluster.Options{2: {Disks: []string{disk.Point}}})
+	c := newSpared(t, rig.Spec{Overrides: []cluster.Options{2: {Disks: []string{disk.Point}}}})
 	c.create(t, "n3")
-	stop := steadyWriter(t, connect(t, c.servers[0], c.uris))
+	w := rig.StartWriter(t, rig.Dial(t, c.Servers[0], c.uris), steadyLoad())
 	func() {
 		defer repeatedly(t, 3*time.Second, 10*time.Millisecond, disk.Hang, disk.Resume)()
 		c.awaitNamed(t, "DiskSlow", "slow")
-		testkit.Eventually(t, time.Minute, "the primary leaves", func() bool { return c.granted(t, c.servers[0])() != "n3" })
+		testkit.Eventually(t, time.Minute, "the primary leaves", func() bool { return c.granted(t, c.Servers[0])() != "n3" })
 		c.avoids(t)
-		c.only(t, c.servers[2])
+		c.only(t, c.Servers[2])
 	}()
-	stop()
+	w.Stop(t)
 	c.awaitWell(t)
 }
 
 // A server freezes again and again, never for long enough to count as down.
 func TestFlappingServer(t *testing.T) {
 	t.Parallel()
-	c := newSpared(t, nil)
+	c := newSpared(t, rig.Spec{})
 	c.create(t, "n1")
-	victim := c.servers[2]
-	stop := steadyWriter(t, connect(t, c.servers[0], c.uris))
+	victim := c.Servers[2]
+	w := rig.StartWriter(t, rig.Dial(t, c.Servers[0], c.uris), steadyLoad())
 	testkit.Check(t, victim.Stop())
 	ready(t, victim)
 	c.awaitWell(t) // a restart is no flapping
@@ -112,7 +115,7 @@ func TestFlappingServer(t *testing.T) {
 		c.awaitNamed(t, "NodeFlapping", "flapping")
 		c.only(t, victim)
 	}()
-	stop()
+	w.Stop(t)
 	c.awaitWell(t)
 }
 
@@ -145,24 +148,15 @@ func TestReplicaPortUnreachable(t *testing.T) {
 	if !ownNetwork(t) {
 		return
 	}
-	network, err := cluster.NewSwitch()
-	testkit.Check(t, err)
-	options := map[int]cluster.Options{}
-	for i := range 4 {
-		rack, err := network.Rack()
-		testkit.Check(t, err)
-		t.Cleanup(rack.Close)
-		options[i] = cluster.Options{In: rack}
-	}
-	c := newSpared(t, options)
+	c := newSpared(t, rig.Spec{Namespaces: true})
 	c.create(t, "n1")
-	victim := c.servers[2]
-	stop := steadyWriter(t, connect(t, c.servers[0], c.uris))
+	victim := c.Servers[2]
+	w := rig.StartWriter(t, rig.Dial(t, c.Servers[0], c.uris), steadyLoad())
 	testkit.Check(t, victim.In.CutPorts(victim.Ports.Replica))
 	c.awaitNamed(t, "ReplicaPortUnreachable", "unreachable")
 	c.avoids(t)
 	c.only(t, victim)
-	if pause := stop(); pause > hangPause {
+	if pause := w.Stop(t).LongestPause; pause > hangPause {
 		t.Errorf("a write paused for %v", pause)
 	}
 	testkit.Check(t, victim.In.MendPorts(victim.Ports.Replica))

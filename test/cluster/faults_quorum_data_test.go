@@ -13,6 +13,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/test/cluster"
+	"github.com/gabion-storage/gabion/test/internal/rig"
 )
 
 // heartbeatsContinue waits until the leader has heard from a node twice more.
@@ -46,14 +47,13 @@ func TestHungDataDirectory(t *testing.T) {
 		t.Run(map[bool]string{false: "idle", true: "during an append"}[busy], func(t *testing.T) {
 			t.Parallel()
 			o, data := ownDataDisk(t)
-			o.TLS = busy
-			r := threeRacks(t, "4MiB", []cluster.Options{o, {TLS: busy}, {TLS: busy}}, "--fault-injection")
+			r := startWithVolume(t, "4MiB", rig.Spec{TLS: busy, Flags: []string{"--fault-injection"}, Overrides: []cluster.Options{o}})
 			t.Cleanup(func() { testkit.Check(t, data.Resume()) })
-			n1, n2 := r.servers[0], r.servers[1]
+			n1, n2 := r.Servers[0], r.Servers[1]
 			local := connect(t, n1, volume(t, n1, "local", "4MiB", "--replicas", "1", "--rack", n1.Rack))
 			unwritten := connect(t, n1, r.uris)
 			use(t, local)
-			soundQuorum(t, r.servers)
+			soundQuorum(t, r.Servers)
 
 			testkit.Check(t, data.Hang())
 			if busy {
@@ -75,7 +75,7 @@ func TestHungDataDirectory(t *testing.T) {
 			r.whole(t)
 
 			testkit.Check(t, data.Resume())
-			soundQuorum(t, r.servers)
+			soundQuorum(t, r.Servers)
 		})
 	}
 }
@@ -106,7 +106,7 @@ func TestOnlyServerWithFullData(t *testing.T) {
 	t.Parallel()
 	o, data := ownDataDisk(t)
 	socket := filepath.Join(o.Dir, "data", "nbd.sock") // the default
-	o.Disks, o.Flags = []string{mount(t, "ext4", 160*mib)}, []string{"--extent-size", "4MiB", "--nbd-socket", socket}
+	o.Disks, o.Flags = []string{rig.Mount(t, "ext4", 160*mib)}, []string{"--extent-size", "4MiB", "--nbd-socket", socket}
 	s := layout(t, o)
 	s.Socket = socket
 	ready(t, s)

@@ -16,6 +16,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/testkit/loopdisk"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/test/cluster"
+	"github.com/gabion-storage/gabion/test/internal/rig"
 )
 
 // ownDataDisk returns options that put --data on an XFS file system, which can hang or fill up.
@@ -24,7 +25,7 @@ func ownDataDisk(t *testing.T) (cluster.Options, *loopdisk.Disk) {
 	needRoot(t)
 	testkit.Need(t, "mkfs.xfs", "mount", "umount")
 	o := cluster.Options{Dir: tempDir(t)}
-	d, err := loopdisk.New(filepath.Join(o.Dir, "system"), smallestXFS)
+	d, err := loopdisk.New(filepath.Join(o.Dir, "system"), rig.SmallestXFS)
 	testkit.Check(t, err)
 	t.Cleanup(func() { testkit.Check(t, d.Close()) })
 	data := filepath.Join(d.Point, "data")

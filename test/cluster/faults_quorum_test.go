@@ -14,19 +14,20 @@ import (
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/test/cluster"
+	"github.com/gabion-storage/gabion/test/internal/rig"
 )
 
 // A leader that reaches only a learner confirms no read, not even within its lease.
 func TestLearnerConfirmsNoRead(t *testing.T) {
 	t.Parallel()
-	r := threeRacks(t, "4MiB", nil)
-	soundQuorum(t, r.servers)
-	ready(t, layout(t, cluster.Options{Node: "n4", Rack: "r1", Join: r.servers[0].MetadataAddress()}))
+	r := startWithVolume(t, "4MiB", rig.Spec{})
+	soundQuorum(t, r.Servers)
+	r.AddUnlisted(t, cluster.Options{Rack: "r1"})
 	leader := r.leader(t)
 	service := api(t, leader)
 	_, err := service.ListVolumes(t.Context(), &metapb.ListVolumesRequest{})
 	testkit.Check(t, err)
-	voters := slices.DeleteFunc(slices.Clone(r.servers), func(s *cluster.Server) bool { return s == leader })
+	voters := slices.DeleteFunc(slices.Clone(r.Servers), func(s *cluster.Server) bool { return s == leader })
 	for _, s := range voters {
 		testkit.Check(t, s.Signal(syscall.SIGSTOP))
 	}
@@ -55,9 +56,9 @@ func allThreadsStopped(pid int) bool {
 func TestVoterWithFullLog(t *testing.T) {
 	t.Parallel()
 	o, data := ownDataDisk(t)
-	r := threeRacks(t, "4MiB", []cluster.Options{{}, {}, o})
-	n1, n2, n3 := r.servers[0], r.servers[1], r.servers[2]
-	soundQuorum(t, r.servers)
+	r := startWithVolume(t, "4MiB", rig.Spec{Overrides: []cluster.Options{2: o}})
+	n1, n2, n3 := r.Servers[0], r.Servers[1], r.Servers[2]
+	soundQuorum(t, r.Servers)
 	free := fillData(t, data)
 	service := api(t, n1)
 	for round := 0; metric(t, n1, "gabion_raft_last_index") < metric(t, n3, "gabion_raft_last_index")+1500; round++ {
@@ -79,31 +80,30 @@ func TestVoterWithFullLog(t *testing.T) {
 		return err == nil
 	})
 	ready(t, n2)
-	soundQuorum(t, r.servers)
+	soundQuorum(t, r.Servers)
 }
 
 // A leader whose --data is full gives up leadership before an append fails.
 func TestLeaderWithFullData(t *testing.T) {
 	t.Parallel()
 	o, data := ownDataDisk(t)
-	r := threeRacks(t, "4MiB", []cluster.Options{o, {}, {}})
-	soundQuorum(t, r.servers)
+	r := startWithVolume(t, "4MiB", rig.Spec{Overrides: []cluster.Options{o}})
+	soundQuorum(t, r.Servers)
 	free := fillData(t, data)
 	testkit.Eventually(t, time.Minute, "another server leads", func() bool {
-		leader := namedBy(t, r.servers[1], "DataDirectory", "n1", "--data is full").GetLeader()
+		leader := namedBy(t, r.Servers[1], "DataDirectory", "n1", "--data is full").GetLeader()
 		return leader != "" && leader != "n1"
 	})
 	free()
-	soundQuorum(t, r.servers)
+	soundQuorum(t, r.Servers)
 }
 
 // A server whose --data is an older copy catches up. That includes a copy from the time when it was
 // the only voter, with which it must not elect itself.
 func TestRevertedDataDirectory(t *testing.T) {
 	t.Parallel()
-	n1 := start(t)
-	n2 := layout(t, cluster.Options{Node: "n2", Rack: "r2", Join: n1.MetadataAddress()})
-	n3 := layout(t, cluster.Options{Node: "n3", Rack: "r3", Join: n1.MetadataAddress()})
+	c := rig.New(rig.Spec{})
+	n1, n2, n3 := c.Add(t), c.Prepare(t, cluster.Options{}), c.Prepare(t, cluster.Options{})
 	servers, data := []*cluster.Server{n2, n3, n1}, filepath.Join(n1.Dir, "data")
 	save := func(name string) {
 		testkit.Check(t, n1.Stop())
@@ -140,7 +140,8 @@ func TestRevertedDataDirectory(t *testing.T) {
 // A drain hands the vote and the leadership over, so that one server can replace another.
 func TestDrainHandsOverTheVote(t *testing.T) {
 	t.Parallel()
-	n1 := start(t)
+	c := rig.New(rig.Spec{Racks: "r1"})
+	n1 := c.Add(t)
 	mentions(t, cli(t, n1, "node", "drain", "n1"), "cannot hand over its vote", "--join")
 	mentions(t, cliRefuses(t, n1, 1, "node", "drain", "n1", "--wait"), "cannot hand over its vote")
 	cli(t, n1, "node", "drain", "n1", "--undo")
@@ -149,8 +150,7 @@ func TestDrainHandsOverTheVote(t *testing.T) {
 	writeNoise(t, r, 1, 0, 4*mib)
 	testkit.Check(t, r.disconnect())
 
-	n2 := layout(t, cluster.Options{Node: "n2", Join: n1.MetadataAddress()})
-	ready(t, n2)
+	n2 := c.Add(t)
 	mentions(t, cli(t, n1, "node", "drain", "n1", "--wait", "--timeout", "2m"), "can be removed")
 	if s := statusOf(t, n2); s.Leader != "n2" || !slices.Equal(s.Voters, []string{"n2"}) {
 		t.Fatalf("after the drain: %+v", s)

@@ -12,12 +12,13 @@ import (
 	"github.com/gabion-storage/gabion/internal/testkit/loopdisk"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/test/cluster"
+	"github.com/gabion-storage/gabion/test/internal/rig"
 )
 
 func revertibleDisk(t *testing.T) *loopdisk.Disk {
 	t.Helper()
 	testkit.Need(t, "mkfs.xfs", "mount", "umount")
-	d, err := loopdisk.New(filepath.Join(tempDir(t), "disk"), smallestXFS)
+	d, err := loopdisk.New(filepath.Join(tempDir(t), "disk"), rig.SmallestXFS)
 	testkit.Check(t, err)
 	t.Cleanup(func() { testkit.Check(t, d.Close()) })
 	return d
@@ -41,8 +42,8 @@ func TestH53RevertedDiskIsResynced(t *testing.T) {
 	for name, quiet := range map[string]time.Duration{"at once": 0, "after the dirty bits were cleared": 35 * time.Second} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel() // it mostly waits
-			r, disk := new(racks), revertibleDisk(t)
-			n1, _, n3 := r.addServer(t, nil), r.addServer(t, nil), r.addServer(t, []string{disk.Point})
+			r, disk := &racks{Cluster: rig.New(rig.Spec{})}, revertibleDisk(t)
+			n1, _, n3 := r.Add(t), r.Add(t), r.AddWith(t, cluster.Options{Disks: []string{disk.Point}})
 			r.settled(t)
 			v := r.specimen(t, n1, "v", 4*mib)
 			v.overwrite(t, n1, 1)
@@ -69,7 +70,7 @@ func TestH53RevertedDiskIsResynced(t *testing.T) {
 			v.await(t, n1, "the reverted replica is marked in", func(state *metapb.GetVolumeResponse) bool {
 				return process(state) != "" && process(state) != process(before)
 			})
-			v.verifyImages(t, r.servers...)
+			v.verifyImages(t, r.Servers...)
 			cli(t, n1, "volume", "move", "v", "--to", n3.Node)
 			v.verify(t, n3)
 			r.noCorruptionReported(t)
@@ -81,8 +82,8 @@ func TestH53RevertedDiskIsResynced(t *testing.T) {
 // alone raises no alarm.
 func TestH53RevertedOnlyReplicaIsReported(t *testing.T) {
 	t.Parallel()
-	r, disk := new(racks), revertibleDisk(t)
-	s := r.addServer(t, []string{disk.Point})
+	r, disk := &racks{Cluster: rig.New(rig.Spec{})}, revertibleDisk(t)
+	s := r.AddWith(t, cluster.Options{Disks: []string{disk.Point}})
 	v := r.specimen(t, s, "v", 4*mib, "--replicas", "1")
 	s.Kill()
 	ready(t, s)

@@ -9,18 +9,23 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/test/cluster"
+	"github.com/gabion-storage/gabion/test/internal/rig"
 )
 
 // Disks fill up under ext4 and XFS, with both on-full policies, and serve again when there is
 // space.
 func TestH68FullAndFreeAgain(t *testing.T) {
 	t.Parallel()
+	inBothIOModes(t, fullAndFreeAgain)
+}
+
+func fullAndFreeAgain(t *testing.T, spec rig.Spec) {
 	for _, c := range []struct {
 		fstype string
 		size   int64
 	}{{"ext4", 160 << 20}, {"xfs", 320 << 20}} {
-		t.Run(c.fstype+"/error", func(t *testing.T) { fullError(t, c.fstype, c.size) })
-		t.Run(c.fstype+"/wait", func(t *testing.T) { fullWait(t, c.fstype, c.size) })
+		t.Run(c.fstype+"/error", func(t *testing.T) { fullError(t, spec, c.fstype, c.size) })
+		t.Run(c.fstype+"/wait", func(t *testing.T) { fullWait(t, spec, c.fstype, c.size) })
 	}
 }
 
@@ -40,8 +45,9 @@ func fill(t *testing.T, r *raw, off int64, p []byte) int64 {
 	return 0
 }
 
-func fullError(t *testing.T, fstype string, size int64) {
-	s := startOn(t, mount(t, fstype, size))
+func fullError(t *testing.T, spec rig.Spec, fstype string, size int64) {
+	spec.Disks = []rig.Disk{{FS: fstype, Size: size}}
+	s := rig.New(spec).Add(t)
 	r := connect(t, s, volume(t, s, "v", "1GiB", "--on-full", "error", "--durability", "flush"))
 	ones, twos := bytes.Repeat([]byte{1}, mib), bytes.Repeat([]byte{2}, mib)
 	end := fill(t, r, 0, ones)
@@ -94,8 +100,9 @@ func checkFilled(t *testing.T, r *raw, end int64, want []byte) {
 	}
 }
 
-func fullWait(t *testing.T, fstype string, size int64) {
-	s := startOn(t, mount(t, fstype, size))
+func fullWait(t *testing.T, spec rig.Spec, fstype string, size int64) {
+	spec.Disks = []rig.Disk{{FS: fstype, Size: size}}
+	s := rig.New(spec).Add(t)
 	u := volume(t, s, "v", "1GiB", "--on-full", "wait", "--durability", "flush")
 	filler := connect(t, s, u)
 	p := bytes.Repeat([]byte{1}, mib)

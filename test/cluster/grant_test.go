@@ -21,7 +21,7 @@ func TestDeadPrimaryIsReplaced(t *testing.T) {
 	if !ownNetwork(t) {
 		return
 	}
-	r := threeRacks(t, "24MiB", wire(t))
+	r := startWithVolume(t, "24MiB", partitionable())
 	fates := []struct {
 		name       string
 		begin, end func(*cluster.Server) error
@@ -36,8 +36,8 @@ func TestDeadPrimaryIsReplaced(t *testing.T) {
 			var took []time.Duration
 			for round := range scaled(1, 20) {
 				leader := r.settled(t)
-				i := slices.IndexFunc(r.servers, func(s *cluster.Server) bool { return (s == leader) == leads })
-				victim, others := r.servers[i], slices.Delete(slices.Clone(r.servers), i, i+1)
+				i := slices.IndexFunc(r.Servers, func(s *cluster.Server) bool { return (s == leader) == leads })
+				victim, others := r.Servers[i], slices.Delete(slices.Clone(r.Servers), i, i+1)
 				api := metadataOf(t, others...)
 				v, err := api.CreateVolume(t.Context(), &metapb.CreateVolumeRequest{Name: fmt.Sprint(fate.name, leads, round), Size: 1 << 20})
 				testkit.Check(t, err)
@@ -104,7 +104,7 @@ func metadataOf(t *testing.T, servers ...*cluster.Server) *client.Client {
 // its leader.
 func (r *racks) settled(t *testing.T) (leader *cluster.Server) {
 	t.Helper()
-	api := metadataOf(t, r.servers...)
+	api := metadataOf(t, r.Servers...)
 	testkit.Eventually(t, time.Minute, "the cell is whole", func() bool {
 		ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)
 		defer cancel()
@@ -113,7 +113,7 @@ func (r *racks) settled(t *testing.T) (leader *cluster.Server) {
 		if err != nil || err2 != nil || slices.ContainsFunc(nodes.GetNodes(), func(n *metapb.Node) bool { return !n.GetUp() }) {
 			return false
 		}
-		for _, s := range r.servers {
+		for _, s := range r.Servers {
 			if s.Node == status.GetLeader() {
 				leader = s
 			}

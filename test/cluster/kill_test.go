@@ -16,14 +16,19 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/test/checker"
 	"github.com/gabion-storage/gabion/test/cluster"
+	"github.com/gabion-storage/gabion/test/internal/rig"
 )
 
 // kill -9 at random moments under load. Every acknowledged byte survives, since the host stayed up.
 // Unacknowledged writes read as old or new data, never as unrelated data.
 func TestKillUnderLoad(t *testing.T) {
 	t.Parallel()
+	inBothIOModes(t, killUnderLoad)
+}
+
+func killUnderLoad(t *testing.T, spec rig.Spec) {
 	random := seeded(t)
-	s := start(t)
+	s := rig.New(spec).Add(t)
 	var loads []*load
 	for i, durability := range []string{"flush", "flush", "write-through"} {
 		name := fmt.Sprintf("v%d", i)

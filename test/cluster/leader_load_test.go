@@ -16,11 +16,12 @@ import (
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/test/cluster"
+	"github.com/gabion-storage/gabion/test/internal/rig"
 )
 
 // fleet is a cluster of servers on plain directories, in the racks r1, r2 and r3 in turn.
 type fleet struct {
-	servers []*cluster.Server
+	*rig.Cluster
 	api     *client.Client
 	volumes int // created so far
 }
@@ -28,18 +29,8 @@ type fleet struct {
 // newFleet starts n servers with the given flags.
 func newFleet(t *testing.T, n int, flags ...string) *fleet {
 	t.Helper()
-	f := new(fleet)
-	for i := range n {
-		o := cluster.Options{Node: fmt.Sprint("n", i+1), Rack: fmt.Sprint("r", i%3+1), Flags: flags}
-		if i > 0 {
-			o.Join = f.servers[0].MetadataAddress()
-		}
-		s := layout(t, o)
-		ready(t, s)
-		f.servers = append(f.servers, s)
-	}
-	f.api = metadataOf(t, f.servers[0])
-	return f
+	c := rig.Start(t, rig.Spec{Servers: n, Racks: "r1 r2 r3", Flags: flags})
+	return &fleet{Cluster: c, api: metadataOf(t, c.Servers[0])}
 }
 
 func (f *fleet) create(ctx context.Context, number int) (*metapb.Volume, error) {
@@ -102,22 +93,22 @@ func TestLeaderReadsAreConstant(t *testing.T) {
 		perStart  = 30
 	)
 	f := newFleet(t, 5, "--fault-injection")
-	n := f.reads(t, f.servers, func() {
+	n := f.reads(t, f.Servers, func() {
 		f.createAll(t, volumes, 8)
-		for _, s := range f.servers {
+		for _, s := range f.Servers {
 			f.awaitEvents(t, s)
 		}
 	})
-	t.Logf("%d reads for %d new volumes on %d servers", n, volumes, len(f.servers))
-	if limit := volumes + perServer*len(f.servers); n > limit {
+	t.Logf("%d reads for %d new volumes on %d servers", n, volumes, len(f.Servers))
+	if limit := volumes + perServer*len(f.Servers); n > limit {
 		t.Errorf("creating %d volumes took %d reads, want at most %d", volumes, n, limit)
 	}
 
-	leader := statusOf(t, f.servers[0]).Leader
-	i := 1 + slices.IndexFunc(f.servers[1:], func(s *cluster.Server) bool { return s.Node != leader })
-	empty := f.servers[i]
+	leader := statusOf(t, f.Servers[0]).Leader
+	i := 1 + slices.IndexFunc(f.Servers[1:], func(s *cluster.Server) bool { return s.Node != leader })
+	empty := f.Servers[i]
 	testkit.Check(t, empty.Stop())
-	n = f.reads(t, slices.Concat(f.servers[:i], f.servers[i+1:]), func() {
+	n = f.reads(t, slices.Concat(f.Servers[:i], f.Servers[i+1:]), func() {
 		ready(t, empty)
 		f.awaitEvents(t, empty)
 	})
@@ -139,17 +130,17 @@ func TestManyServersCreateWithoutElection(t *testing.T) {
 	}
 	volumes := 100 * servers
 	f := newFleet(t, servers)
-	testkit.Eventually(t, 2*time.Minute, "there are three voters", func() bool { return len(statusOf(t, f.servers[0]).Voters) >= 3 })
+	testkit.Eventually(t, 2*time.Minute, "there are three voters", func() bool { return len(statusOf(t, f.Servers[0]).Voters) >= 3 })
 	before, err := f.api.GetStatus(t.Context(), &metapb.GetStatusRequest{})
 	testkit.Check(t, err)
-	leader := f.servers[slices.IndexFunc(f.servers, func(s *cluster.Server) bool { return s.Node == before.GetLeader() })]
+	leader := f.Servers[slices.IndexFunc(f.Servers, func(s *cluster.Server) bool { return s.Node == before.GetLeader() })]
 	t.Logf("idle leader of %d servers and no volumes: %v of CPU per second", servers, idleCPU(t, leader))
 
 	began, spent := time.Now(), testkit.Must(cluster.CPUTime(leader.PID()))
 	f.createAll(t, volumes, servers)
 	t.Logf("created %d volumes in %v, with %v of the leader's CPU",
 		volumes, time.Since(began).Round(time.Millisecond), testkit.Must(cluster.CPUTime(leader.PID()))-spent)
-	for _, s := range f.servers {
+	for _, s := range f.Servers {
 		f.awaitEvents(t, s)
 	}
 	t.Logf("idle leader of %d servers and %d volumes: %v of CPU per second", servers, volumes, idleCPU(t, leader))
@@ -159,7 +150,7 @@ func TestManyServersCreateWithoutElection(t *testing.T) {
 	if after.GetVolumes() != int64(volumes) {
 		t.Errorf("the cluster has %d volumes, want %d", after.GetVolumes(), volumes)
 	}
-	for _, s := range f.servers {
+	for _, s := range f.Servers {
 		if term := uint64(metric(t, s, "gabion_raft_term")); term != before.GetTerm() {
 			t.Errorf("%s went from Raft term %d to %d", s.Node, before.GetTerm(), term)
 		}

@@ -18,6 +18,7 @@ import (
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/test/cluster"
+	"github.com/gabion-storage/gabion/test/internal/rig"
 )
 
 // writeGives writes a block at off and expects the outcome want, which may be nil.
@@ -32,7 +33,7 @@ func TestLargestFileOfExt4(t *testing.T) {
 	t.Parallel()
 	const limit = 16<<40 - 4096
 	// The XFS disk is only there so that a volume beyond the limit exists.
-	s := layout(t, cluster.Options{Disks: []string{mount(t, "ext4", 1<<30), mount(t, "xfs", 512<<20)}})
+	s := layout(t, cluster.Options{Disks: []string{rig.Mount(t, "ext4", 1<<30), rig.Mount(t, "xfs", 512<<20)}})
 	ready(t, s)
 	old := volume(t, s, "old", "20TiB")
 	s.Kill()
@@ -55,7 +56,8 @@ func TestLargestFileOfExt4(t *testing.T) {
 func TestLargestFileUnknownToMetadata(t *testing.T) {
 	t.Parallel()
 	const limit = 1<<40 - 4096
-	s := start(t)
+	c := rig.New(rig.Spec{Racks: "r1"})
+	s := c.Add(t)
 	testkit.Check(t, unix.Prlimit(s.PID(), unix.RLIMIT_FSIZE, &unix.Rlimit{Cur: limit, Max: limit}, nil))
 	r := connect(t, s, volume(t, s, "large", "2TiB"))
 	writeGives(t, r, 0, nil)
@@ -74,7 +76,7 @@ func TestLargestFileUnknownToMetadata(t *testing.T) {
 		t.Errorf("a healthy replica was taken out of service:\n%s", log)
 	}
 
-	ready(t, layout(t, cluster.Options{Node: "n2", Join: s.MetadataAddress()}))
+	c.Add(t)
 	cli(t, s, "node", "drain", s.Node)
 	testkit.Eventually(t, time.Minute, "the volume grows on the other disk", func() bool { return show(t, s, "grows").Size == 2<<40 })
 }
@@ -117,7 +119,8 @@ func TestManyImages(t *testing.T) {
 	disk, err := os.MkdirTemp("/dev/shm", "gabion-") // on a real disk, making and removing the files takes minutes
 	testkit.Check(t, err)
 	t.Cleanup(func() { _ = os.RemoveAll(disk) })
-	s := startOn(t, disk)
+	// tmpfs has no direct I/O before Linux 6.6.
+	s := rig.New(rig.Spec{Buffered: true}).AddWith(t, cluster.Options{Disks: []string{disk}})
 	for i := range written {
 		writeGives(t, connect(t, s, volume(t, s, fmt.Sprint("a", i), "1GiB")), 0, nil)
 	}

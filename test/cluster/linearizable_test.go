@@ -17,6 +17,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/nbd/client"
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/test/internal/rig"
 )
 
 // access is a read or a write of one block that holds one repeated number.
@@ -115,10 +116,10 @@ func history(c *client.Client, user int, random *rand.Rand, depth int, w writers
 func TestBlocksAreRegisters(t *testing.T) {
 	t.Parallel()
 	random := seeded(t)
-	r := threeRacks(t, "24MiB", nil, "--io-mode", "direct")
+	r := startWithVolume(t, "24MiB", rig.Spec{})
 	c := r.dial(t)
 	for round := range scaled(2, 50) {
-		testkit.Check(t, linearizable(t, c, random, nil, func() { r.suffer(t, r.servers[1+round%2], troubles()[round%2]) }))
+		testkit.Check(t, linearizable(t, c, random, nil, func() { r.suffer(t, r.Servers[1+round%2], troubles()[round%2]) }))
 	}
 }
 

@@ -13,15 +13,19 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/test/cluster"
+	"github.com/gabion-storage/gabion/test/internal/rig"
 )
 
 // A write waits for two full disks, so that neither is marked out. Draining their servers finishes,
 // and the write completes on the connection that sent it.
 func TestDrainCompletesAWaitingWrite(t *testing.T) {
 	t.Parallel()
-	small := func() cluster.Options { return cluster.Options{Disks: []string{mount(t, "ext4", 160*mib)}} }
-	r := threeRacks(t, "96MiB", []cluster.Options{{}, small(), small()}, "--extent-size", "1MiB")
-	n1, n2, n3 := r.servers[0], r.servers[1], r.servers[2]
+	small := func() cluster.Options { return cluster.Options{Disks: []string{rig.Mount(t, "ext4", 160*mib)}} }
+	r := startWithVolume(t, "96MiB", rig.Spec{
+		Overrides: []cluster.Options{{}, small(), small()},
+		Flags:     []string{"--extent-size", "1MiB"},
+	})
+	n1, n2, n3 := r.Servers[0], r.Servers[1], r.Servers[2]
 	c := connect(t, n1, r.uris)
 	data := bytes.Repeat([]byte{7}, mib)
 	for off := int64(0); off < 96*mib; off += 16 * mib {
@@ -35,11 +39,9 @@ func TestDrainCompletesAWaitingWrite(t *testing.T) {
 	testkit.Check(t, err)
 	testkit.Eventually(t, time.Minute, "the write waits for space", func() bool { return waitsForSpace(t, n1) })
 
-	r.servers = []*cluster.Server{n1}
-	for i, full := range []*cluster.Server{n2, n3} {
-		s := layout(t, cluster.Options{Node: fmt.Sprint("n", i+4), Rack: fmt.Sprint("r", i+4), Join: n1.MetadataAddress()})
-		ready(t, s)
-		r.servers = append(r.servers, s)
+	r.Servers = []*cluster.Server{n1}
+	for _, full := range []*cluster.Server{n2, n3} {
+		r.Add(t)
 		cli(t, n1, "node", "drain", full.Node)
 	}
 	t.Logf("the drain took %v", r.only(t, n2)+r.only(t, n3))
@@ -60,13 +62,8 @@ func TestDamageStaysLocal(t *testing.T) {
 	testkit.Need(t, "qemu-img")
 	const groups, groupSize = 64, 1 << 30
 	servers := map[string]*cluster.Server{}
-	for i := range 9 {
-		o := cluster.Options{Node: fmt.Sprint("n", i+1), Rack: fmt.Sprint("r", i%3+1)}
-		if i > 0 {
-			o.Join = servers["n1"].MetadataAddress()
-		}
-		servers[o.Node] = layout(t, o)
-		ready(t, servers[o.Node])
+	for _, s := range rig.Start(t, rig.Spec{Servers: 9, Racks: "r1 r2 r3"}).Servers {
+		servers[s.Node] = s
 	}
 	n1 := servers["n1"]
 	u := volume(t, n1, "v", "64GiB", "--replicas", "3")

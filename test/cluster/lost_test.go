@@ -10,6 +10,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/test/cluster"
+	"github.com/gabion-storage/gabion/test/internal/rig"
 )
 
 // H38: one replica is out, and the disks of the in-sync replicas are lost. The stale replica is not
@@ -17,9 +18,9 @@ import (
 // returns.
 func TestH38OnlyAnOldCopyIsLeft(t *testing.T) {
 	t.Parallel() // it mostly waits
-	r := threeRacks(t, "2GiB", nil)
+	r := startWithVolume(t, "2GiB", rig.Spec{})
 	r.settled(t)
-	n1, n2, n3 := r.servers[0], r.servers[1], r.servers[2]
+	n1, n2, n3 := r.Servers[0], r.Servers[1], r.Servers[2]
 	old, newer := page('a'), page('b')
 	conn := connect(t, n1, r.uris)
 	testkit.Check(t, conn.write(0, old))

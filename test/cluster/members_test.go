@@ -21,53 +21,28 @@ import (
 	"github.com/gabion-storage/gabion/nbd/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/test/cluster"
+	"github.com/gabion-storage/gabion/test/internal/rig"
 )
 
-// racks is three servers in three racks with a disk each, and a volume with three replicas whose
-// primary is the first server.
+// racks is a cluster and one of its volumes.
 type racks struct {
-	servers []*cluster.Server
-	uris    cluster.URIs
+	*rig.Cluster
+	uris cluster.URIs
 }
 
-// wire connects three racks, any of which can be partitioned. The test runs in its own network
-// namespace.
-func wire(t *testing.T) (wired []cluster.Options) {
-	t.Helper()
-	s, err := cluster.NewSwitch()
-	testkit.Check(t, err)
-	for range 3 {
-		rack, err := s.Rack()
-		testkit.Check(t, err)
-		t.Cleanup(rack.Close)
-		wired = append(wired, cluster.Options{In: rack, Disks: []string{mount(t, "ext4", 160*mib)}})
-	}
-	return wired
+// partitionable describes three servers with small disks, any of which can be cut off. The test must
+// run in its own network namespace.
+func partitionable(overrides ...cluster.Options) rig.Spec {
+	return rig.Spec{Namespaces: true, Disks: []rig.Disk{{FS: "ext4", Size: 160 * mib}}, Overrides: overrides}
 }
 
-// threeRacks starts the servers on the network and disks already set up, or else on loopback and in
-// directories.
-func threeRacks(t *testing.T, volumeSize string, there []cluster.Options, flags ...string) *racks {
+// startWithVolume starts a cluster, and attaches a new volume "v" with three replicas whose primary
+// is the first server.
+func startWithVolume(t *testing.T, size string, spec rig.Spec) *racks {
 	t.Helper()
-	r := new(racks)
-	for i := range 3 {
-		var o cluster.Options
-		if there != nil {
-			o = there[i]
-		}
-		o.Node, o.Rack, o.Flags = fmt.Sprint("n", i+1), fmt.Sprint("r", i+1), flags
-		if i > 0 {
-			o.Join = r.servers[0].MetadataAddress()
-		}
-		if i > 0 && o.TLS {
-			o.Token = joinToken(t, r.servers[0])
-		}
-		s := layout(t, o)
-		r.servers = append(r.servers, s)
-		ready(t, s)
-	}
-	r.uris = volume(t, r.servers[0], "v", volumeSize, "--replicas", "3", "--durability", "flush", "--rack", r.servers[0].Rack)
-	return r
+	c := rig.Start(t, spec)
+	n1 := c.Servers[0]
+	return &racks{c, volume(t, n1, "v", size, "--replicas", "3", "--durability", "flush", "--rack", n1.Rack)}
 }
 
 // dial opens two connections to the volume where it was attached. They do not reconnect.
@@ -84,11 +59,11 @@ func (r *racks) dial(t *testing.T) *client.Client {
 // whole waits until the volume is served and every replica is in sync.
 func (r *racks) whole(t *testing.T) time.Duration {
 	t.Helper()
-	service := api(t, r.servers[0])
+	service := api(t, r.Servers[0])
 	return testkit.Eventually(t, time.Minute, "every copy counts", func() bool {
 		v, err := service.GetVolume(t.Context(), &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Id: r.uris.VolumeID()}})
 		out := func(m *metapb.Member) bool { return m.State != metapb.Member_IN }
-		return err == nil && v.Grant.GetOpened() && len(v.Members) == len(r.servers) && !slices.ContainsFunc(v.Members, out)
+		return err == nil && v.Grant.GetOpened() && len(v.Members) == len(r.Servers) && !slices.ContainsFunc(v.Members, out)
 	})
 }
 
@@ -96,7 +71,7 @@ func (r *racks) whole(t *testing.T) time.Duration {
 func (r *racks) identical(t *testing.T) {
 	t.Helper()
 	var images []*os.File
-	for _, s := range r.servers {
+	for _, s := range r.Servers {
 		f, err := os.Open(filepath.Join(s.Disks[0], "volumes", r.uris.VolumeID(), "head.img"))
 		testkit.Check(t, err)
 		defer f.Close()
@@ -258,7 +233,7 @@ func stuff(t *testing.T, disk string) {
 
 // left counts how often a replica was marked out.
 func (r *racks) left() (n int) {
-	for _, s := range r.servers { // any of them may be the primary
+	for _, s := range r.Servers { // any of them may be the primary
 		n += strings.Count(s.Log(), "MemberLeft")
 	}
 	return n
@@ -272,10 +247,12 @@ func TestMembersFail(t *testing.T) {
 		return
 	}
 	random := seeded(t)
-	r := threeRacks(t, "24MiB", wire(t), "--fault-injection")
+	spec := partitionable(cluster.Options{}, buffered())
+	spec.Flags = []string{"--fault-injection"}
+	r := startWithVolume(t, "24MiB", spec)
 	l := newLoad(t, "v", r.uris, false)
 	l.keeps = true
-	conn := connect(t, r.servers[0], r.uris)
+	conn := connect(t, r.Servers[0], r.uris)
 	if err := conn.zero(0, loadSize); err != nil { // a full disk holds up what needs space, and nothing else
 		t.Fatal(err)
 	}
@@ -289,7 +266,7 @@ func TestMembersFail(t *testing.T) {
 				continue
 			}
 			done = false
-			victim := r.servers[1+(round+i)%2]
+			victim := r.Servers[1+(round+i)%2]
 			t.Run(fmt.Sprintf("%d/%s %s", round, victim.Node, trouble.name), func(t *testing.T) {
 				stalls[i] = append(stalls[i], r.endure(t, l, random, victim, trouble))
 			})
@@ -315,8 +292,8 @@ func TestMembersFail(t *testing.T) {
 func TestLeaderAndMemberKilled(t *testing.T) {
 	t.Parallel() // it mostly waits until three servers vote
 	random := seeded(t)
-	r := threeRacks(t, "24MiB", nil)
-	first, killed := r.servers[0], troubles()[0]
+	r := startWithVolume(t, "24MiB", rig.Spec{})
+	first, killed := r.Servers[0], troubles()[0]
 	l := newLoad(t, "v", r.uris, false)
 	for round := range scaled(1, 20) {
 		var victim *cluster.Server
@@ -340,12 +317,12 @@ func TestLeaderAndMemberKilled(t *testing.T) {
 func (r *racks) leader(t *testing.T) (leader *cluster.Server) {
 	t.Helper()
 	testkit.Eventually(t, time.Minute, "all vote", func() bool {
-		s := statusOf(t, r.servers[0])
-		i := slices.IndexFunc(r.servers, func(one *cluster.Server) bool { return one.Node == s.Leader })
-		if i < 0 || len(s.Voters) < len(r.servers) {
+		s := statusOf(t, r.Servers[0])
+		i := slices.IndexFunc(r.Servers, func(one *cluster.Server) bool { return one.Node == s.Leader })
+		if i < 0 || len(s.Voters) < len(r.Servers) {
 			return false
 		}
-		leader = r.servers[i]
+		leader = r.Servers[i]
 		return true
 	})
 	return leader
@@ -388,7 +365,7 @@ func (r *racks) endure(t *testing.T, l *load, random *rand.Rand, victim *cluster
 	if longest > longestPause {
 		t.Errorf("an answer took %v", longest)
 	}
-	l.settle(t, r.servers[0], 0)
+	l.settle(t, r.Servers[0], 0)
 	r.identical(t)
 	return longest
 }
@@ -397,8 +374,8 @@ func (r *racks) endure(t *testing.T, l *load, random *rand.Rand, victim *cluster
 // missed writes is gone. It transfers almost nothing to a member that missed nothing.
 func TestCatchUpTraffic(t *testing.T) {
 	total, missed := int64(scaled(64, 4096))<<20, int64(scaled(8, 64))<<20
-	r := threeRacks(t, fmt.Sprintf("%dMiB", 2*total>>20), nil)
-	primary, member := r.servers[0], r.servers[2]
+	r := startWithVolume(t, fmt.Sprintf("%dMiB", 2*total>>20), rig.Spec{})
+	primary, member := r.Servers[0], r.Servers[2]
 	fillWith := func(seed byte, from, length int64) {
 		conn := connect(t, primary, r.uris)
 		defer conn.Close()
@@ -439,20 +416,20 @@ func TestCatchUpTraffic(t *testing.T) {
 // memory.
 func TestMemoryOfHundredVolumes(t *testing.T) {
 	const volumes, writes = 100, 8
-	r := threeRacks(t, "24MiB", nil)
-	createMany(t, r.servers[0], volumes, 3)
+	r := startWithVolume(t, "24MiB", rig.Spec{})
+	createMany(t, r.Servers[0], volumes, 3)
 	random := seeded(t)
 	for i := range volumes {
-		u, err := r.servers[0].Attach(t.Context(), fmt.Sprintf("v%04d", i))
+		u, err := r.Servers[0].Attach(t.Context(), fmt.Sprintf("v%04d", i))
 		testkit.Check(t, err)
-		serving := slices.IndexFunc(r.servers, func(s *cluster.Server) bool { return strings.Contains(u.TCP, fmt.Sprintf(":%d/", s.Ports.NBD)) })
-		conn := connect(t, r.servers[serving], u)
+		serving := slices.IndexFunc(r.Servers, func(s *cluster.Server) bool { return strings.Contains(u.TCP, fmt.Sprintf(":%d/", s.Ports.NBD)) })
+		conn := connect(t, r.Servers[serving], u)
 		for range writes {
 			testkit.Check(t, conn.write(random.Int64N(1<<18)*4096, noise(1, 0, 4096)))
 		}
 		testkit.Check(t, conn.flush())
 	}
-	for _, s := range r.servers {
+	for _, s := range r.Servers {
 		n, err := cluster.RSS(s.PID())
 		testkit.Check(t, err)
 		t.Logf("%s: %.1f MiB resident with %d open volumes (goal 128)", s.Node, float64(n)/mib, volumes)

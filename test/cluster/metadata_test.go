@@ -17,6 +17,7 @@ import (
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/test/cluster"
+	"github.com/gabion-storage/gabion/test/internal/rig"
 )
 
 type volumeList []struct {
@@ -187,7 +188,12 @@ func churn(ctx context.Context, client metapb.MetadataClient, known map[string]f
 // takeover, and no FLUSH succeeds despite the loss.
 func TestH19FsyncFailsOnce(t *testing.T) {
 	t.Parallel()
-	s := start(t, "--fault-injection")
+	inBothIOModes(t, fsyncFailsOnce)
+}
+
+func fsyncFailsOnce(t *testing.T, spec rig.Spec) {
+	spec.Flags = []string{"--fault-injection"}
+	s := rig.New(spec).Add(t)
 	page := make([]byte, 4096)
 	var uris []cluster.URIs
 	var before []shown

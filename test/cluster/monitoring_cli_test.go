@@ -15,7 +15,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/test/cluster"
+	"github.com/gabion-storage/gabion/test/internal/rig"
 )
 
 // operated is a TLS cluster that holds every kind of secret, and an operator with read-only
@@ -29,7 +29,7 @@ type operated struct {
 func TestOperatorFindsAndReportsAnOutage(t *testing.T) {
 	t.Parallel()
 	c := startOperated(t)
-	n1, n2, n3 := c.servers[0], c.servers[1], c.servers[2]
+	n1, n2, n3 := c.Servers[0], c.Servers[1], c.Servers[2]
 
 	t.Run("healthy", func(t *testing.T) {
 		cli(t, n1, "volume", "resize", "v", "--size", "+16mib")
@@ -89,13 +89,13 @@ func startOperated(t *testing.T) *operated {
 	} {
 		testkit.Check(t, os.WriteFile(filepath.Join(dir, name), []byte(text), 0o600))
 	}
-	var disks []cluster.Options
-	for range 3 { // snapshots need reflinks
-		disks = append(disks, cluster.Options{Disks: []string{mount(t, "xfs", 320*mib)}})
-	}
-	// Fault injection permits intervals of seconds.
-	r := threeRacks(t, "16MiB", withTLS(disks), "--backup-targets", filepath.Join(dir, "targets"), "--fault-injection")
-	n1 := r.servers[0]
+	// Snapshots need XFS. Fault injection permits intervals of seconds.
+	r := startWithVolume(t, "16MiB", rig.Spec{
+		TLS:   true,
+		Disks: rig.XFS(320 * mib),
+		Flags: []string{"--backup-targets", filepath.Join(dir, "targets"), "--fault-injection"},
+	})
+	n1 := r.Servers[0]
 	service := api(t, n1)
 	testkit.Check(t, sessionAt(t, n1, r.uris).WriteDurable([]byte(strings.Repeat(markerData, 256)), 0))
 	r.whole(t)
@@ -117,14 +117,14 @@ func startOperated(t *testing.T) *operated {
 // ask returns the output of a command with single spaces between its words.
 func (c *operated) ask(t *testing.T, args ...string) string {
 	t.Helper()
-	return strings.Join(strings.Fields(cli(t, c.servers[0], append(args, "--credentials", c.readOnly)...)), " ")
+	return strings.Join(strings.Fields(cli(t, c.Servers[0], append(args, "--credentials", c.readOnly)...)), " ")
 }
 
 // bundle returns the files of a new support bundle by name, and checks that none has a secret.
 func (c *operated) bundle(t *testing.T, flags ...string) map[string]string {
 	t.Helper()
 	path := filepath.Join(t.TempDir(), "bundle.tar.gz")
-	for _, s := range c.servers {
+	for _, s := range c.Servers {
 		flags = append(flags, "--metrics", portAddress(s, s.Ports.HTTP))
 	}
 	c.ask(t, append([]string{"support-bundle", path}, flags...)...)

@@ -8,14 +8,15 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/test/cluster"
+	"github.com/gabion-storage/gabion/test/internal/rig"
 )
 
 // The next leader records the outage of the previous one, and each server has it once.
 func TestEventsRecordTheOutageOfTheLeader(t *testing.T) {
 	t.Parallel() // it mostly waits for votes, and for a server to count as down
-	r := threeRacks(t, "16MiB", nil)
+	r := startWithVolume(t, "16MiB", rig.Spec{})
 	leader := r.leader(t)
-	others := slices.DeleteFunc(slices.Clone(r.servers), func(s *cluster.Server) bool { return s == leader })
+	others := slices.DeleteFunc(slices.Clone(r.Servers), func(s *cluster.Server) bool { return s == leader })
 	outages := func(s *cluster.Server) string {
 		return cli(t, s, "events", "--node", leader.Node, "--type", "NodeDown,NodeUp")
 	}
@@ -36,7 +37,7 @@ func TestEventsRecordTheOutageOfTheLeader(t *testing.T) {
 	ready(t, others[0])
 	cli(t, others[0], "node", "list")
 	ready(t, leader)
-	for _, s := range r.servers {
+	for _, s := range r.Servers {
 		recorded(s, "NodeUp")
 		listed := outages(s)
 		if strings.Count(listed, "NodeDown") != 1 || strings.Count(listed, "is up again after at least") != 1 {

@@ -12,6 +12,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/test/cluster"
+	"github.com/gabion-storage/gabion/test/internal/rig"
 )
 
 // shownCause holds the fields of a cause in `status -o json` that tests use.
@@ -62,8 +63,8 @@ func fitsOnAScreen(t *testing.T, at, down *cluster.Server, problems string) {
 // primaries have more to report than a heartbeat holds.
 func TestMonitoringOutageOfAThousandVolumes(t *testing.T) {
 	const volumes, busy = 1000, 300
-	r := threeRacks(t, "24MiB", nil)
-	n1, n3 := r.servers[0], r.servers[2]
+	r := startWithVolume(t, "24MiB", rig.Spec{})
+	n1, n3 := r.Servers[0], r.Servers[2]
 	testkit.Eventually(t, time.Minute, "all servers vote", func() bool { return len(statusOf(t, n1).Voters) == 3 })
 	all, service := r.volumeUsers(t, volumes), api(t, n1)
 	write := func(v *volumeUser) error {

@@ -18,6 +18,7 @@ import (
 	"github.com/gabion-storage/gabion/nbd/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/test/cluster"
+	"github.com/gabion-storage/gabion/test/internal/rig"
 )
 
 // scraped is a cluster with schedules, a client and a CSI controller, and their Prometheus.
@@ -49,22 +50,21 @@ func startScraped(t *testing.T) *scraped {
 	c := &scraped{scheduled: &scheduled{dir: tempDir(t)}}
 	testkit.Check(t, os.WriteFile(filepath.Join(c.dir, "key"), []byte(scheduledKey), 0o600))
 	c.writeTargets(t, "key")
-	var disks []cluster.Options
-	for range 3 {
-		disks = append(disks, cluster.Options{Disks: []string{mount(t, "xfs", 512*mib)}})
-	}
 	// Fault injection permits schedules of seconds.
-	c.racks = threeRacks(t, "16MiB", withTLS(disks), "--backup-targets", filepath.Join(c.dir, "targets.yaml"), "--fault-injection",
-		"--io-mode", "direct", "--corruption-limit", "1")
-	c.at, c.victim = c.servers[0], c.servers[2]
+	c.racks = startWithVolume(t, "16MiB", rig.Spec{
+		TLS:   true,
+		Disks: rig.XFS(512 * mib),
+		Flags: []string{"--backup-targets", filepath.Join(c.dir, "targets.yaml"), "--fault-injection", "--corruption-limit", "1"},
+	})
+	c.at, c.victim = c.Servers[0], c.Servers[2]
 	c.leader(t)
 	c.service = api(t, c.at)
-	for _, s := range c.servers {
+	for _, s := range c.Servers {
 		c.targets = append(c.targets, fmt.Sprint("127.0.0.1:", s.Ports.HTTP))
 	}
 	controller, plugin := startCSIController(t, c.at)
 	c.prometheus = startPrometheus(t, c.targets, controller)
-	c.targets, c.plugin, c.device = append(c.targets, controller), plugin, c.follow(t)
+	c.targets, c.plugin, c.device = append(c.targets, controller), plugin, c.Follow(t, c.uris)
 	c.work(t)
 
 	_, err := c.service.CreateVolume(t.Context(), &metapb.CreateVolumeRequest{Name: "claimed", Size: mib, Claim: &metapb.Claim{Namespace: "shop", Name: "db"}})
@@ -135,7 +135,7 @@ func (c *scraped) revert(t *testing.T) {
 // damage corrupts a block of a volume's only replica.
 func (c *scraped) damage(t *testing.T) {
 	v := c.specimen(t, c.at, "single", mib, "--replicas", "1")
-	holder := c.servers[slices.IndexFunc(c.servers, func(s *cluster.Server) bool { return len(v.files(s, "head.img")) > 0 })]
+	holder := c.Servers[slices.IndexFunc(c.Servers, func(s *cluster.Server) bool { return len(v.files(s, "head.img")) > 0 })]
 	v.corrupt(t, holder, 0)
 	cliRefuses(t, c.at, 1, "volume", "scrub", "single")
 	c.prometheus.awaitAlerts(t,

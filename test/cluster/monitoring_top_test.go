@@ -19,6 +19,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/test/cluster"
+	"github.com/gabion-storage/gabion/test/internal/rig"
 )
 
 const (
@@ -64,9 +65,7 @@ type topCluster struct {
 func TestMonitoringTop(t *testing.T) {
 	t.Parallel()
 	c := &topCluster{output: filepath.Join(tempDir(t), "top.json")}
-	for range 3 {
-		c.addServer(t, nil)
-	}
+	c.Cluster = rig.Start(t, rig.Spec{})
 	c.load(t)
 	out, err := os.Create(c.output)
 	testkit.Check(t, err)
@@ -91,7 +90,7 @@ func TestMonitoringTop(t *testing.T) {
 }
 
 func (c *topCluster) load(t *testing.T) {
-	n1, n2, n3 := c.servers[0], c.servers[1], c.servers[2]
+	n1, n2, n3 := c.Servers[0], c.Servers[1], c.Servers[2]
 	volume(t, n1, "idle", "64MiB")
 	reader := connect(t, n3, volume(t, n1, "db", "64MiB", "--replicas", "3", "--rack", n2.Rack))
 	writer := connect(t, n1, volume(t, n1, topWriter, "64MiB", "--rack", n1.Rack))
@@ -116,11 +115,7 @@ func (c *topCluster) load(t *testing.T) {
 
 // startTop starts an endless `gabion top`. After the interrupt, it must exit with 0.
 func (c *topCluster) startTop(t *testing.T, out *os.File, flags ...string) (interrupt func()) {
-	var addresses []string
-	for _, s := range c.servers {
-		addresses = append(addresses, s.MetadataAddress())
-	}
-	cmd := exec.CommandContext(t.Context(), gabionPath, append([]string{"top", "--interval", "200ms", "--server", strings.Join(addresses, ",")}, flags...)...)
+	cmd := exec.CommandContext(t.Context(), gabionPath, append([]string{"top", "--interval", "200ms", "--server", strings.Join(c.Addresses(), ",")}, flags...)...)
 	cmd.Env = append(os.Environ(), "TERM=xterm", "XDG_CONFIG_HOME="+tempDir(t))
 	cmd.Stdout, cmd.Stderr = out, t.Output()
 	testkit.Check(t, cmd.Start())
@@ -174,7 +169,7 @@ func (c *topCluster) flags(t *testing.T) {
 	for order, name := range map[string]string{"iops": "db", "throughput": `"` + topWriter + `"`} {
 		var out string
 		testkit.Eventually(t, topWait, name+" is first by "+order, func() bool {
-			out = cli(t, c.servers[1], "top", "--sort", order, "--limit", "1", "--count", "2", "--interval", "100ms")
+			out = cli(t, c.Servers[1], "top", "--sort", order, "--limit", "1", "--count", "2", "--interval", "100ms")
 			return strings.Count(out, "  "+name+"\n") == 2 && !strings.Contains(out, "Incomplete")
 		})
 		if strings.Count(out, "\n") != 9 || strings.Contains(out, "\x1b") {
@@ -224,7 +219,7 @@ func (c *topCluster) terminal(t *testing.T) {
 }
 
 func (c *topCluster) handover(t *testing.T) {
-	cli(t, c.servers[0], "volume", "move", "db", "--to", "n3")
+	cli(t, c.Servers[0], "volume", "move", "db", "--to", "n3")
 	first := c.await(t, "n3 is the primary", func(f topFrame) bool { return f.row("db").Primary == "n3" }).row("db")
 	c.await(t, "db is measured again", func(f topFrame) bool { return f.row("db").Reads.IOPS > 0 && f.row("db").Reads != first.Reads })
 }
@@ -237,9 +232,9 @@ func (c *topCluster) idle(t *testing.T) {
 // leader returns the Raft leader and another server, once the cluster survives the loss of either.
 func (c *topCluster) leader(t *testing.T) (leader, follower *cluster.Server) {
 	var status cellStatus
-	testkit.Eventually(t, topWait, "there are three voters", func() bool { status = statusOf(t, c.servers[0]); return len(status.Voters) == 3 })
-	i := slices.IndexFunc(c.servers, func(s *cluster.Server) bool { return s.Node == status.Leader })
-	return c.servers[i], c.servers[(i+1)%3]
+	testkit.Eventually(t, topWait, "there are three voters", func() bool { status = statusOf(t, c.Servers[0]); return len(status.Voters) == 3 })
+	i := slices.IndexFunc(c.Servers, func(s *cluster.Server) bool { return s.Node == status.Leader })
+	return c.Servers[i], c.Servers[(i+1)%3]
 }
 
 func (c *topCluster) awaitSilent(t *testing.T, nodes ...string) {

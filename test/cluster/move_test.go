@@ -13,6 +13,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/nbd/client"
 	"github.com/gabion-storage/gabion/test/cluster"
+	"github.com/gabion-storage/gabion/test/internal/rig"
 )
 
 // A volume moves round between three servers while fio writes and verifies over
@@ -20,10 +21,10 @@ import (
 // sees pauses, and neither an error nor a broken connection.
 func TestVolumeMovesUnderLoad(t *testing.T) {
 	testkit.Need(t, "fio")
-	r := threeRacks(t, "64MiB", nil)
-	use(t, connect(t, r.servers[0], r.uris))
+	r := startWithVolume(t, "64MiB", rig.Spec{})
+	use(t, connect(t, r.Servers[0], r.uris))
 	r.whole(t)
-	cmd := exec.CommandContext(t.Context(), "fio", "--name=moves", "--ioengine=nbd", "--uri="+at(r.servers[0], r.uris), "--aux-path="+t.TempDir(),
+	cmd := exec.CommandContext(t.Context(), "fio", "--name=moves", "--ioengine=nbd", "--uri="+at(r.Servers[0], r.uris), "--aux-path="+t.TempDir(),
 		"--numjobs=2", "--size=32m", "--offset_increment=32m", "--rw=randrw", "--bs=4k", "--iodepth=32", "--time_based", "--runtime=20", "--fsync=100",
 		"--verify=crc32c", "--verify_fatal=1", "--verify_backlog=256", "--randrepeat=0", "--group_reporting", "--output-format=json")
 	type result struct {
@@ -43,7 +44,7 @@ func TestVolumeMovesUnderLoad(t *testing.T) {
 		case <-time.After(500 * time.Millisecond):
 		}
 		began := time.Now()
-		cli(t, r.servers[i%3], "volume", "move", "v", "--to", fmt.Sprint("n", 1+(i+1)%3))
+		cli(t, r.Servers[i%3], "volume", "move", "v", "--to", fmt.Sprint("n", 1+(i+1)%3))
 		slowest = max(slowest, time.Since(began))
 	}
 	e := <-ended
@@ -62,15 +63,15 @@ func TestVolumeMovesUnderLoad(t *testing.T) {
 // although it has been idle since the handover.
 func TestIdleClientsOutliveTheServerBefore(t *testing.T) {
 	t.Parallel() // it mostly waits
-	r := threeRacks(t, "24MiB", nil)
-	use(t, connect(t, r.servers[0], r.uris))
+	r := startWithVolume(t, "24MiB", rig.Spec{})
+	use(t, connect(t, r.Servers[0], r.uris))
 	r.whole(t)
 	r.survivesAny(t)
-	idle, got := connect(t, r.servers[1], r.uris), make([]byte, 4096)
+	idle, got := connect(t, r.Servers[1], r.uris), make([]byte, 4096)
 	idle.again = nil // it must not need to reconnect
 	testkit.Check(t, idle.write(0, page(7)))
-	cli(t, r.servers[1], "volume", "move", "v", "--to", "n3")
-	r.servers[0].Kill()
+	cli(t, r.Servers[1], "volume", "move", "v", "--to", "n3")
+	r.Servers[0].Kill()
 	if err := idle.read(0, got); err != nil || !bytes.Equal(got, page(7)) {
 		t.Errorf("it reads %x, %v", got[:4], err)
 	}
@@ -81,8 +82,8 @@ func TestIdleClientsOutliveTheServerBefore(t *testing.T) {
 // leader.
 func TestB146HandOverBrokenOff(t *testing.T) {
 	t.Parallel() // it mostly waits
-	r := threeRacks(t, "24MiB", nil, "--fault-injection", "--io-mode", "direct")
-	c := r.follow(t)
+	r := startWithVolume(t, "24MiB", rig.Spec{Flags: []string{"--fault-injection"}})
+	c := r.Follow(t, r.uris)
 	testkit.Check(t, c.Zero(0, 4096, true))
 	for _, held := range []struct {
 		step, point string
@@ -97,7 +98,7 @@ func TestB146HandOverBrokenOff(t *testing.T) {
 				r.whole(t)
 				leader := r.leader(t) // all are voters, so any one may fail
 				old, next := r.primary(t)
-				third := r.servers[slices.IndexFunc(r.servers, func(s *cluster.Server) bool { return s != old && s != next })]
+				third := r.Servers[slices.IndexFunc(r.Servers, func(s *cluster.Server) bool { return s != old && s != next })]
 				at, dies := next, []*cluster.Server{old, next, third}[k]
 				if held.old {
 					at = old

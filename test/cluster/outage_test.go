@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"os"
-	"path/filepath"
 	"slices"
 	"testing"
 	"time"
@@ -62,7 +61,7 @@ func loseUnsynced(t *testing.T, points ...string) {
 	t.Helper()
 	for _, point := range points {
 		system(t, "xfs_io", "-x", "-c", "shutdown", point)
-		image := filepath.Join(filepath.Dir(point), "image")
+		image := point + ".img"
 		system(t, "cp", "--sparse=always", image, image+".kept")
 		testkit.Check(t, os.Rename(image+".kept", image))
 		remount(t, point)
@@ -105,12 +104,12 @@ func (r *racks) tenants(t *testing.T) (all []*tenant) {
 		copies     int
 		safe, idle bool
 	}{{1, false, false}, {1, false, true}, {1, true, false}, {3, false, false}, {3, false, true}, {3, true, false}} {
-		first, name, durability := r.servers[i%len(r.servers)], fmt.Sprint("tenant", i), "flush"
+		first, name, durability := r.Servers[i%len(r.Servers)], fmt.Sprint("tenant", i), "flush"
 		if kind.safe {
 			durability = "write-through"
 		}
 		u := volume(t, first, name, "24MiB", "--replicas", fmt.Sprint(kind.copies), "--durability", durability, "--rack", first.Rack)
-		v := &tenant{racks: &racks{r.servers, u}, load: newLoad(t, name, u, kind.safe), copies: r.servers, safe: kind.safe, idle: kind.idle}
+		v := &tenant{racks: &racks{r.Cluster, u}, load: newLoad(t, name, u, kind.safe), copies: r.Servers, safe: kind.safe, idle: kind.idle}
 		if kind.copies == 1 {
 			v.copies = []*cluster.Server{first}
 		}
@@ -129,13 +128,13 @@ func (v *tenant) String() string {
 // open begins a session of the newest cache epoch.
 func (v *tenant) open(t *testing.T) {
 	t.Helper()
-	v.export = fmt.Sprintf("%s/%d/%d", v.uris.Export(), show(t, v.servers[0], v.load.name).CacheEpoch, time.Now().UnixMilli())
+	v.export = fmt.Sprintf("%s/%d/%d", v.uris.Export(), show(t, v.Servers[0], v.load.name).CacheEpoch, time.Now().UnixMilli())
 	testkit.Check(t, v.connect(t))
 	t.Cleanup(v.client.Abort)
 }
 
 func (v *tenant) connect(t *testing.T) (err error) {
-	v.client, err = client.Follow(t.Context(), v.targets(v.export), client.Config{Patience: 3 * time.Minute})
+	v.client, err = client.Follow(t.Context(), v.Targets(v.export), client.Config{Patience: 3 * time.Minute})
 	return err
 }
 
@@ -251,21 +250,24 @@ func identical(t *testing.T, tenants []*tenant) {
 // Processes are killed and machines lose power simultaneously, while the clients stay alive. All
 // flushed data survives, and a client is refused permanently if and only if acknowledged data may
 // have been lost (H15, H21, H22, H36).
-func TestOutages(t *testing.T) {
+func TestOutages(t *testing.T) { testOutages(t, false) }
+
+// With buffered I/O, a power cut also loses the page cache.
+func TestOutagesWithBufferedIO(t *testing.T) { testOutages(t, true) }
+
+func testOutages(t *testing.T, buffered bool) {
 	t.Parallel() // it mostly waits
 	if !ownNetwork(t) {
 		return
 	}
 	testkit.Need(t, "xfs_io")
-	random, there := seeded(t), wire(t)
-	for i := range there {
-		ownLogDisk(t, &there[i])
-	}
-	r := threeRacks(t, "24MiB", there)
+	random, spec := seeded(t), partitionable(ownLogDisk(t), ownLogDisk(t), ownLogDisk(t))
+	spec.Buffered = buffered
+	r := startWithVolume(t, "24MiB", spec)
 	tenants := r.tenants(t)
 	r.leader(t) // all vote
 	rest(tenants)
-	outages := []outage{{unplugged: r.servers}, {killed: r.servers}, {unplugged: r.servers[:1]}, {unplugged: r.servers}}
+	outages := []outage{{unplugged: r.Servers}, {killed: r.Servers}, {unplugged: r.Servers[:1]}, {unplugged: r.Servers}}
 	for range scaled(0, 200) {
 		outages = append(outages, r.outage(random))
 	}
@@ -280,7 +282,7 @@ func TestOutages(t *testing.T) {
 
 // outage generates a random outage.
 func (r *racks) outage(random *rand.Rand) (o outage) {
-	for _, s := range r.servers {
+	for _, s := range r.Servers {
 		switch random.IntN(4) {
 		case 0:
 		case 1:

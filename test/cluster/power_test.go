@@ -20,7 +20,7 @@ import (
 // machines configures virtual machines, whose power can be cut.
 type machines struct {
 	template *host.Machine
-	disks    map[*cluster.Rack]string // images
+	disks    map[string]string // images, by node
 }
 
 // kernels fetches and builds the components of the VMs, which needs the network. GABION_VM is a
@@ -46,17 +46,17 @@ func newMachines(t *testing.T, root string, kernel *host.Kernel) *machines {
 	testkit.Check(t, os.Symlink(path, gabion))
 	m, err := host.NewMachine(t.Context(), dir, root, kernel, first, gabion)
 	testkit.Check(t, err)
-	return &machines{m, map[*cluster.Rack]string{}}
+	return &machines{m, map[string]string{}}
 }
 
 // in changes a server's options so that it runs in its own VM in its rack.
-func (m *machines) in(t *testing.T, o cluster.Options) cluster.Options {
+func (m *machines) in(t *testing.T, node string, o cluster.Options) cluster.Options {
 	t.Helper()
 	own := *m.template
 	own.Data = fmt.Sprintf("%s.%d", own.Data, len(m.disks))
-	m.disks[o.In] = own.Data
+	m.disks[node] = own.Data
 	testkit.Check(t, host.WriteDataDisk(t.Context(), own.Data))
-	o.Disks = nil
+	o.Disks = []string{filepath.Join(cluster.MachineDir, "disk")}
 	o.Machine = func(args []string, ports []int) []string {
 		const memory = 512
 		return own.Node(memory, 1, ports, fmt.Sprintf("mkdir -p %[1]s/data %[1]s/disk; exec /gabion/bin/gabion %s", cluster.MachineDir, strings.Join(args, " ")))
@@ -69,7 +69,7 @@ func (m *machines) open(t *testing.T, s *cluster.Server) {
 	t.Helper()
 	s.Kill()
 	point := tempDir(t)
-	system(t, "mount", "-o", "loop", m.disks[s.In], point)
+	system(t, "mount", "-o", "loop", m.disks[s.Node], point)
 	t.Cleanup(func() { loopdisk.Unmount(point) })
 	s.Disks = []string{filepath.Join(point, "disk")}
 }
@@ -91,20 +91,16 @@ func TestPowerOfMembers(t *testing.T) {
 	if !ownNetwork(t) {
 		return
 	}
-	random, there := seeded(t), wire(t)
-	m := newMachines(t, root, kernel)
-	ownLogDisk(t, &there[0]) // three emulated machines would hardly agree on a leader
-	emulated := there[1:]
-	for i := range emulated {
-		emulated[i] = m.in(t, emulated[i])
-	}
-	r := threeRacks(t, "24MiB", there)
+	random, m := seeded(t), newMachines(t, root, kernel)
+	// n1 runs on the host, because three emulated machines would hardly agree on a leader.
+	r := startWithVolume(t, "24MiB", partitionable(ownLogDisk(t), m.in(t, "n2", buffered()), m.in(t, "n3", cluster.Options{})))
+	emulated := r.Servers[1:]
 	l := newLoad(t, "v", r.uris, false)
-	testkit.Check(t, connect(t, r.servers[0], r.uris).zero(0, loadGrain)) // allocates all replicas
+	testkit.Check(t, connect(t, r.Servers[0], r.uris).zero(0, loadGrain)) // allocates all replicas
 	r.whole(t)
 	stop := l.calmly(r.dial(t), random, emulatedPause)
 	for range scaled(1, 10) {
-		victim := r.servers[1+random.IntN(len(emulated))]
+		victim := emulated[random.IntN(len(emulated))]
 		<-time.After(time.Duration(random.Int64N(int64(time.Second))))
 		ended, whole := r.suffer(t, victim, powerCut())
 		t.Logf("%s has everything %v after it was back", victim.Node, whole.Sub(ended))
@@ -115,14 +111,14 @@ func TestPowerOfMembers(t *testing.T) {
 	if longest > longestPause {
 		t.Errorf("an answer took %v", longest)
 	}
-	l.settle(t, r.servers[0], 0)
-	testkit.Check(t, connect(t, r.servers[0], r.uris).flush())
+	l.settle(t, r.Servers[0], 0)
+	testkit.Check(t, connect(t, r.Servers[0], r.uris).flush())
 	tenants := r.tenants(t) // only now: dirty bits are cleared while a volume is served
 	rest(tenants)
 	for range scaled(1, 10) {
-		survive(t, tenants, random, emulatedPause, outage{unplugged: r.servers})
+		survive(t, tenants, random, emulatedPause, outage{unplugged: r.Servers})
 	}
-	for _, s := range r.servers[1:] {
+	for _, s := range r.Servers[1:] {
 		m.open(t, s)
 	}
 	r.identical(t)
@@ -139,12 +135,10 @@ func TestPowerOfPrimary(t *testing.T) {
 	if !ownNetwork(t) {
 		return
 	}
-	random, there := seeded(t), wire(t)
-	m := newMachines(t, root, kernel)
-	there[0] = m.in(t, there[0])
-	r := threeRacks(t, "24MiB", there)
-	emulated := r.servers[0]
-	l, c := newLoad(t, "v", r.uris, false), r.follow(t)
+	random, m := seeded(t), newMachines(t, root, kernel)
+	r := startWithVolume(t, "24MiB", partitionable(m.in(t, "n1", buffered()))) // so that n1 loses its page cache
+	emulated := r.Servers[0]
+	l, c := newLoad(t, "v", r.uris, false), r.Follow(t, r.uris)
 	testkit.Check(t, c.Zero(0, loadGrain, true)) // allocates all replicas
 	epoch := show(t, emulated, "v").CacheEpoch
 	for round := range scaled(1, 10) {

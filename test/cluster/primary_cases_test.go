@@ -14,14 +14,15 @@ import (
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/nbd/client"
 	"github.com/gabion-storage/gabion/test/cluster"
+	"github.com/gabion-storage/gabion/test/internal/rig"
 )
 
 // Known bug patterns for a change of primary. The steps share one cluster, and each starts from the
 // state that the previous one left.
 func TestCasesOfPrimaries(t *testing.T) {
 	t.Parallel() // it waits now and then
-	c := &moved{threeRacks(t, "24MiB", nil, "--allow-local-devices", "--fault-injection")}
-	conn := connect(t, c.servers[0], c.uris)
+	c := &moved{startWithVolume(t, "24MiB", rig.Spec{Buffered: true, Flags: []string{"--fault-injection"}})}
+	conn := connect(t, c.Servers[0], c.uris)
 	use(t, conn)
 	testkit.Check(t, conn.Close())
 	c.leader(t) // all are voters, so any one may fail
@@ -114,7 +115,7 @@ func (c *moved) comesBack(t *testing.T) {
 	}
 	testkit.Check(t, second.sockets[0].write(0, page(7)))
 	ready(t, primary)
-	for _, s := range c.servers {
+	for _, s := range c.Servers {
 		back := &device{s: s, export: c.uris.Export()}
 		if err := back.session(8, 1); !errors.Is(err, errRefused) {
 			t.Errorf("%s takes the session of a node that the volume was taken from: %v", s.Node, err)
@@ -160,7 +161,7 @@ func (c *moved) growsMeanwhile(t *testing.T) {
 // largest files, and starts first.
 func (c *moved) looksNewest(t *testing.T) {
 	primary, other := c.primary(t)
-	old := c.servers[slices.IndexFunc(c.servers, func(s *cluster.Server) bool { return s != primary && s != other })]
+	old := c.Servers[slices.IndexFunc(c.Servers, func(s *cluster.Server) bool { return s != primary && s != other })]
 	d := c.session(t, primary, c.uris, 4)
 	testkit.Check(t, d.sockets[0].write(0, page(9)))
 	old.Kill()
@@ -175,7 +176,7 @@ func (c *moved) looksNewest(t *testing.T) {
 		testkit.Check(t, s.Launch())
 		<-time.After(300 * time.Millisecond)
 	}
-	for _, s := range c.servers {
+	for _, s := range c.Servers {
 		testkit.Check(t, s.WaitReady(t.Context()))
 	}
 	p := make([]byte, 4096)
@@ -188,7 +189,7 @@ func (c *moved) looksNewest(t *testing.T) {
 // volumes continue.
 func (c *moved) manyVolumes(t *testing.T) {
 	volumes := scaled(9, 50)
-	victim, other := c.servers[0], c.servers[1]
+	victim, other := c.Servers[0], c.Servers[1]
 	createMany(t, other, volumes, 3)
 	stop := make(chan struct{})
 	var running sync.WaitGroup
@@ -196,7 +197,7 @@ func (c *moved) manyVolumes(t *testing.T) {
 	for i := range volumes {
 		u, err := other.Attach(t.Context(), fmt.Sprintf("v%04d", i))
 		testkit.Check(t, err)
-		f, err := client.Follow(t.Context(), c.targets(u.Export()), client.Config{Patience: time.Minute})
+		f, err := client.Follow(t.Context(), c.Targets(u.Export()), client.Config{Patience: time.Minute})
 		testkit.Check(t, err)
 		t.Cleanup(f.Abort)
 		testkit.Check(t, f.Zero(0, 4096, true))

@@ -3,10 +3,8 @@ package cluster_test
 import (
 	"fmt"
 	"math/rand/v2"
-	"net"
 	"os/exec"
 	"slices"
-	"strconv"
 	"syscall"
 	"testing"
 	"time"
@@ -17,33 +15,16 @@ import (
 	"github.com/gabion-storage/gabion/test/cluster"
 )
 
-// follow opens the volume as a kernel device does, and follows it across changes of primary.
-func (r *racks) follow(t *testing.T) *client.Client {
-	t.Helper()
-	export := fmt.Sprintf("%s/%d/%d", r.uris.Export(), show(t, r.servers[0], r.uris.VolumeID()).CacheEpoch, time.Now().UnixMilli())
-	c, err := client.Follow(t.Context(), r.targets(export), client.Config{Connections: 2, Patience: time.Minute})
-	testkit.Check(t, err)
-	t.Cleanup(c.Abort)
-	return c
-}
-
-func (r *racks) targets(export string) (all []client.Target) {
-	for _, s := range r.servers {
-		all = append(all, client.Target{Network: "tcp", Address: net.JoinHostPort(s.Host(), strconv.Itoa(s.Ports.NBD)), Export: export, TLS: dialAs(s)})
-	}
-	return all
-}
-
 // primary returns the server that has the grant, and the other server that reported it.
 func (r *racks) primary(t *testing.T) (primary, witness *cluster.Server) {
 	t.Helper()
-	i, granted := 0, r.granted(t, r.servers[0])
+	i, granted := 0, r.granted(t, r.Servers[0])
 	testkit.Eventually(t, patience, "it is known who serves", func() bool { // not while the metadata service elects a leader
 		name := granted()
-		i = slices.IndexFunc(r.servers, func(s *cluster.Server) bool { return s.Node == name })
+		i = slices.IndexFunc(r.Servers, func(s *cluster.Server) bool { return s.Node == name })
 		return i >= 0
 	})
-	return r.servers[i], r.servers[(i+1)%len(r.servers)]
+	return r.Servers[i], r.Servers[(i+1)%len(r.Servers)]
 }
 
 // granted returns a function that asks a server which node has the grant. The result is empty if
@@ -68,7 +49,7 @@ type blow struct {
 
 // ports lists selected ports of every server.
 func (r *racks) ports(kind func(cluster.Ports) []int) (all []int) {
-	for _, s := range r.servers {
+	for _, s := range r.Servers {
 		all = append(all, kind(s.Ports)...)
 	}
 	return all
@@ -109,8 +90,8 @@ func TestPrimaryFails(t *testing.T) {
 		return
 	}
 	random := seeded(t)
-	r := threeRacks(t, "24MiB", wire(t))
-	l, c := newLoad(t, "v", r.uris, false), r.follow(t)
+	r := startWithVolume(t, "24MiB", partitionable(buffered()))
+	l, c := newLoad(t, "v", r.uris, false), r.Follow(t, r.uris)
 	all := r.blows()
 	testkit.Check(t, c.Zero(0, loadSize, true)) // allocates all replicas
 	stalls := map[string][]time.Duration{}
@@ -188,16 +169,16 @@ func (r *racks) outliveAll(t *testing.T, l *load, c *client.Client, random *rand
 	r.whole(t)
 	stop := l.burden(c, random)
 	<-time.After(300 * time.Millisecond)
-	for _, s := range r.servers {
+	for _, s := range r.Servers {
 		s.Kill()
 	}
-	order := random.Perm(len(r.servers))
+	order := random.Perm(len(r.Servers))
 	for _, i := range order {
 		<-time.After(time.Duration(random.Int64N(int64(time.Second))))
-		testkit.Check(t, r.servers[i].Launch())
+		testkit.Check(t, r.Servers[i].Launch())
 	}
 	last := time.Now()
-	for _, s := range r.servers {
+	for _, s := range r.Servers {
 		testkit.Check(t, s.WaitReady(t.Context()))
 	}
 	again := r.whole(t)
@@ -220,7 +201,7 @@ func (r *racks) withoutMetadata(t *testing.T, l *load, c *client.Client, random 
 	use(t, connect(t, primary, plain))
 	metadata := r.ports(func(p cluster.Ports) []int { return []int{p.Metadata, p.Raft} })
 	stop := l.burden(c, random)
-	for _, s := range r.servers {
+	for _, s := range r.Servers {
 		testkit.Check(t, s.In.CutPorts(metadata...))
 	}
 	sessions := 0
@@ -230,7 +211,7 @@ func (r *racks) withoutMetadata(t *testing.T, l *load, c *client.Client, random 
 		testkit.Check(t, conn.Close())
 		<-time.After(50 * time.Millisecond)
 	}
-	for _, s := range r.servers {
+	for _, s := range r.Servers {
 		testkit.Check(t, s.In.MendPorts(metadata...))
 	}
 	_, longest := stop().between(time.Time{}, time.Now())

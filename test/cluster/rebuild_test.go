@@ -1,7 +1,6 @@
 package cluster_test
 
 import (
-	"fmt"
 	"slices"
 	"testing"
 	"time"
@@ -9,6 +8,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/test/cluster"
+	"github.com/gabion-storage/gabion/test/internal/rig"
 )
 
 // With four servers, three replicas and continuous writes, a node is drained, and then the
@@ -17,30 +17,23 @@ import (
 func TestRebuildElsewhere(t *testing.T) {
 	t.Parallel() // it mostly waits
 	random := seeded(t)
-	r := &racks{}
-	for i := range 4 {
-		o := cluster.Options{Node: fmt.Sprint("n", i+1), Rack: fmt.Sprint("r", i+1), Flags: []string{"--rebuild-after", "4s", "--io-mode", "direct"}}
-		if i == 0 {
-			o.Flags = append(o.Flags, "--extent-size", "256KiB") // six extent groups
-		} else {
-			o.Join = r.servers[0].MetadataAddress()
-		}
-		s := layout(t, o)
-		r.servers = append(r.servers, s)
-		ready(t, s)
-	}
-	r.uris = volume(t, r.servers[0], "v", "24MiB", "--replicas", "3", "--durability", "flush")
-	l, c := newLoad(t, "v", r.uris, false), r.follow(t)
+	r := &racks{Cluster: rig.Start(t, rig.Spec{
+		Servers:        4,
+		Flags:          []string{"--rebuild-after", "4s"},
+		BootstrapFlags: []string{"--extent-size", "256KiB"}, // six extent groups
+	})}
+	r.uris = volume(t, r.Servers[0], "v", "24MiB", "--replicas", "3", "--durability", "flush")
+	l, c := newLoad(t, "v", r.uris, false), r.Follow(t, r.uris)
 	stop := l.burden(c, random)
 	<-time.After(300 * time.Millisecond) // let the load start
 
 	drained := r.other(t)
-	cli(t, r.servers[0], "node", "drain", drained.Node)
+	cli(t, r.Servers[0], "node", "drain", drained.Node)
 	took := r.only(t, drained)
 	t.Logf("%s had nothing any more after %v", drained.Node, took)
-	cli(t, r.servers[0], "node", "drain", drained.Node, "--undo")
+	cli(t, r.Servers[0], "node", "drain", drained.Node, "--undo")
 
-	testkit.Eventually(t, time.Minute, "any of them can be missed", func() bool { return len(statusOf(t, r.servers[0]).Voters) >= 3 })
+	testkit.Eventually(t, time.Minute, "any of them can be missed", func() bool { return len(statusOf(t, r.Servers[0]).Voters) >= 3 })
 	primary, witness := r.primary(t)
 	primary.Kill()
 	took = r.only(t, primary)
@@ -55,7 +48,7 @@ func TestRebuildElsewhere(t *testing.T) {
 		v, err := service.GetVolume(t.Context(), &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Id: r.uris.VolumeID()}})
 		return err == nil && !slices.ContainsFunc(v.Members, func(m *metapb.Member) bool { return m.MovedGeneration > 0 })
 	})
-	r.servers = slices.DeleteFunc(r.servers, func(s *cluster.Server) bool { return s == primary })
+	r.Servers = slices.DeleteFunc(r.Servers, func(s *cluster.Server) bool { return s == primary })
 	r.identical(t)
 }
 
@@ -66,9 +59,9 @@ func (r *racks) other(t *testing.T) (found *cluster.Server) {
 	service := api(t, primary)
 	testkit.Eventually(t, time.Minute, "there are other copies", func() bool {
 		held := r.held(t, service)
-		i := slices.IndexFunc(r.servers, func(s *cluster.Server) bool { return s != primary && held[s.Node] > 0 })
+		i := slices.IndexFunc(r.Servers, func(s *cluster.Server) bool { return s != primary && held[s.Node] > 0 })
 		if i >= 0 {
-			found = r.servers[i]
+			found = r.Servers[i]
 		}
 		return i >= 0
 	})
@@ -89,7 +82,7 @@ func (r *racks) held(t *testing.T, service metapb.MetadataClient) map[string]int
 // only waits until a server has nothing of the volume, and all others have all of it.
 func (r *racks) only(t *testing.T, without *cluster.Server) time.Duration {
 	t.Helper()
-	others := slices.DeleteFunc(slices.Clone(r.servers), func(s *cluster.Server) bool { return s == without })
+	others := slices.DeleteFunc(slices.Clone(r.Servers), func(s *cluster.Server) bool { return s == without })
 	service := api(t, others[0])
 	return testkit.Eventually(t, time.Minute, "all but "+without.Node+" have everything", func() bool {
 		held := r.held(t, service)

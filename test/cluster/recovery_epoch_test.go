@@ -20,6 +20,7 @@ import (
 	"github.com/gabion-storage/gabion/server/replica/link"
 	"github.com/gabion-storage/gabion/server/vfs"
 	"github.com/gabion-storage/gabion/test/cluster"
+	"github.com/gabion-storage/gabion/test/internal/rig"
 )
 
 // epochStory is a cluster of three servers with one volume, which is recovered several times.
@@ -30,20 +31,11 @@ type epochStory struct {
 	content    []byte // of the volume's first block
 }
 
-func newEpochStory(t *testing.T, there []cluster.Options) *epochStory {
-	r := threeRacks(t, "16MiB", there)
-	e := &epochStory{racks: r, n1: r.servers[0], n2: r.servers[1], n3: r.servers[2], backup: filepath.Join(t.TempDir(), "metadata")}
+func newEpochStory(t *testing.T, spec rig.Spec) *epochStory {
+	r := startWithVolume(t, "16MiB", spec)
+	e := &epochStory{racks: r, n1: r.Servers[0], n2: r.Servers[1], n3: r.Servers[2], backup: filepath.Join(t.TempDir(), "metadata")}
 	e.write(t, 1)
 	return e
-}
-
-func (e *epochStory) awaitVoters(t *testing.T) {
-	t.Helper()
-	service := api(t, e.n1)
-	testkit.Eventually(t, 2*time.Minute, "all three servers vote", func() bool {
-		status, err := service.GetStatus(t.Context(), &metapb.GetStatusRequest{})
-		return err == nil && len(status.GetVoters()) == 3
-	})
 }
 
 func (e *epochStory) openVolume(ctx context.Context, at *cluster.Server, u cluster.URIs) (*nbdclient.Client, error) {
@@ -75,7 +67,7 @@ func (e *epochStory) servedAgain(t *testing.T) {
 		e.uris, err = e.n1.Attach(t.Context(), "v")
 		return err == nil
 	})
-	for _, s := range e.servers { // the primary and the relays
+	for _, s := range e.Servers { // the primary and the relays
 		c, err := e.openVolume(t.Context(), s, e.uris)
 		testkit.Check(t, err)
 		got := make([]byte, len(e.content))
@@ -133,8 +125,8 @@ func moveRaftAway(t *testing.T, s *cluster.Server) {
 
 func TestEpochsWithoutTLS(t *testing.T) {
 	t.Parallel() // it mostly waits for timeouts
-	e := newEpochStory(t, nil)
-	e.awaitVoters(t)
+	e := newEpochStory(t, rig.Spec{})
+	e.AwaitVoters(t)
 	inOrder(t, []step{
 		{"guards", e.guards},
 		{"a survivor without a quorum can be backed up", e.backUpSurvivor},
@@ -192,7 +184,7 @@ func (e *epochStory) oldVotersReturn(t *testing.T) {
 	}
 	e.servedAgain(t)
 	e.write(t, 3)
-	e.awaitVoters(t)
+	e.AwaitVoters(t)
 	testkit.Check(t, e.n1.Stop())
 	ready(t, e.n1) // the new leader must have its real address
 }
@@ -222,7 +214,7 @@ func (e *epochStory) portsRefuseOldEpoch(t *testing.T) {
 
 // The backup is of epoch 0. A recovery that cannot see a disk of epoch 1 chooses that number again.
 func (e *epochStory) recoverFromOldBackup(t *testing.T) {
-	for _, s := range e.servers {
+	for _, s := range e.Servers {
 		wipeData(t, s)
 	}
 	first := diskIdentity(t, e.n1).Epoch
@@ -243,7 +235,7 @@ func (e *epochStory) recoverFromOldBackup(t *testing.T) {
 
 func TestEpochsWithTLS(t *testing.T) {
 	t.Parallel() // it mostly waits for timeouts
-	e := newEpochStory(t, withTLS(nil))
+	e := newEpochStory(t, rig.Spec{TLS: true})
 	token, admin := joinToken(t, e.n1), newCredentials(t, e.n1, "admin:gone")
 	saveMetadata(t, e.n1, e.backup)
 	cli(t, e.n1, "token", "revoke")

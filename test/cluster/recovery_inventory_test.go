@@ -14,6 +14,7 @@ import (
 	"github.com/gabion-storage/gabion/server/image"
 	"github.com/gabion-storage/gabion/server/vfs"
 	"github.com/gabion-storage/gabion/test/cluster"
+	"github.com/gabion-storage/gabion/test/internal/rig"
 )
 
 // staleStory is a cluster whose metadata is recovered from states that know too little.
@@ -31,8 +32,8 @@ const staleGroup = 64 * mib
 // Quorum recovery serves every volume with its newest data, however stale the metadata is.
 func TestRecoveryFromStaleMetadata(t *testing.T) {
 	t.Parallel()
-	c := &staleStory{site: newSite(t, 3, smallestXFS), backup: filepath.Join(t.TempDir(), "metadata"), seeds: map[string]map[int64]uint64{}}
-	c.n1, c.n2, c.n3, c.at = c.servers[0], c.servers[1], c.servers[2], c.servers[0]
+	c := &staleStory{site: &site{rig.Start(t, siteSpec(3, rig.SmallestXFS))}, backup: filepath.Join(t.TempDir(), "metadata"), seeds: map[string]map[int64]uint64{}}
+	c.n1, c.n2, c.n3, c.at = c.Servers[0], c.Servers[1], c.Servers[2], c.Servers[0]
 	for _, step := range []func(*testing.T){
 		c.outdateBackup, c.waitForNewDisk, c.serveAgain, c.decideAboutTheRest, c.acceptLoss, c.lostDisksReturn,
 	} {
@@ -145,12 +146,12 @@ func (c *staleStory) outdateBackup(t *testing.T) {
 	cli(t, c.at, "snapshot", "revert", "reverted", "before", "--yes", "reverted")
 	c.seeds["reverted"], c.seeds["before"], c.seeds["later"] = map[int64]uint64{0: 1}, map[int64]uint64{0: 1}, map[int64]uint64{0: 1, 2 * staleGroup: 3}
 
-	c.n4 = c.addServer(t, smallestXFS)
+	c.n4 = c.Add(t)
 	cli(t, c.at, "node", "drain", "n1", "--wait")
-	c.awaitVoters(t)
+	c.AwaitVoters(t)
 	c.n3.Kill()
 	c.write(t, "db", 6, 0, staleGroup)
-	for _, s := range c.servers {
+	for _, s := range c.Servers {
 		wipeData(t, s)
 	}
 }
@@ -200,7 +201,7 @@ func (c *staleStory) decideAboutTheRest(t *testing.T) {
 
 // acceptLoss recovers from a stale survivor, without the disks that have the newest writes.
 func (c *staleStory) acceptLoss(t *testing.T) {
-	c.awaitVoters(t)
+	c.AwaitVoters(t)
 	c.n3.Kill()
 	c.use(t, "db", func(conn *raw) { writeNoise(t, conn, 8, 0, 2*mib) })
 	for _, s := range []*cluster.Server{c.n1, c.n2, c.n4} {

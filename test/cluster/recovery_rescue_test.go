@@ -14,6 +14,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/test/cluster"
+	"github.com/gabion-storage/gabion/test/internal/rig"
 )
 
 const (
@@ -51,18 +52,18 @@ func TestRescueWithoutMetadata(t *testing.T) {
 }
 
 func (w *wreck) build(t, whole *testing.T) {
-	random, r := seeded(t), new(racks)
-	for _, flags := range [][]string{{"--extent-size", "256KiB"}, nil, nil} {
+	random, r := seeded(t), &racks{Cluster: rig.New(rig.Spec{BootstrapFlags: []string{"--extent-size", "256KiB"}})}
+	for range 3 {
 		disks := []string{tempDir(whole), tempDir(whole)}
-		r.addServer(whole, disks, flags...)
+		r.AddWith(whole, cluster.Options{Disks: disks})
 		w.disks = append(w.disks, disks...)
 	}
 	r.settled(t)
-	n1, n3 := r.servers[0], r.servers[2]
+	n1, n3 := r.Servers[0], r.Servers[2]
 	// A volume stays on its disks while it fits. Only a change of their type makes it use others.
 	cli(t, n1, "rebalance", "pause")
 	setType := func(disk int, diskType string) {
-		for _, s := range r.servers {
+		for _, s := range r.Servers {
 			cli(t, n1, "disk", "set", s.Node+":"+s.Disks[disk], "--type", diskType)
 		}
 	}
@@ -85,7 +86,7 @@ func (w *wreck) build(t, whole *testing.T) {
 	setType(0, "other")
 	scatter(9)
 	setType(0, "chosen")
-	for _, s := range r.servers {
+	for _, s := range r.Servers {
 		if len(w.files(s, "head.img")) != 2 {
 			t.Fatalf("the volume is not on both disks of %s", s.Node)
 		}
@@ -100,10 +101,10 @@ func (w *wreck) build(t, whole *testing.T) {
 		return len(slices.DeleteFunc(state.Members, func(m *metapb.Member) bool { return m.State == metapb.Member_IN })) == 1
 	})
 	scatter(11)
-	for _, s := range r.servers {
+	for _, s := range r.Servers {
 		testkit.Check(t, s.Signal(syscall.SIGSTOP)) // so that none reacts to the death of another
 	}
-	for _, s := range r.servers {
+	for _, s := range r.Servers {
 		s.Kill()
 		testkit.Check(t, os.RemoveAll(filepath.Join(s.Dir, "data")))
 	}
@@ -113,7 +114,7 @@ func (w *wreck) build(t, whole *testing.T) {
 func (w *wreck) assemble(t *testing.T, disks ...string) (report rescueReport, problems []string) {
 	t.Helper()
 	file := filepath.Join(t.TempDir(), "db.raw")
-	out, err := w.servers[0].CLI(t.Context(), append([]string{"rescue", "assemble", "-o", "json", "db", file}, disks...)...)
+	out, err := w.Servers[0].CLI(t.Context(), append([]string{"rescue", "assemble", "-o", "json", "db", file}, disks...)...)
 	if jsonErr := json.Unmarshal([]byte(out), &report); jsonErr != nil {
 		t.Fatal(err, jsonErr)
 	}
@@ -149,7 +150,7 @@ func (w *wreck) changes(t *testing.T) (list []string) {
 
 func (w *wreck) whole(t *testing.T) {
 	before := w.changes(t)
-	list := cli(t, w.servers[0], append([]string{"rescue", "list"}, w.disks...)...)
+	list := cli(t, w.Servers[0], append([]string{"rescue", "list"}, w.disks...)...)
 	mentions(t, list, "db", w.uris.VolumeID(), "48MiB", "whole", w.disks[5]+" is stale")
 	staleFirst := slices.Clone(w.disks)
 	slices.Reverse(staleFirst)
@@ -181,7 +182,7 @@ func (w *wreck) absentDisks(t *testing.T) {
 // corruptBlocks damages a region that is not dirty, so that the crash has left its checksums trusted.
 func (w *wreck) corruptBlocks(t *testing.T) {
 	const off = rescueQuiet + 128<<10
-	for n, s := range w.servers {
+	for n, s := range w.Servers {
 		for _, path := range w.files(s, "head.img") {
 			f, err := os.OpenFile(path, os.O_WRONLY, 0)
 			testkit.Check(t, err)

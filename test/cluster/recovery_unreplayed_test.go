@@ -17,7 +17,7 @@ func TestRescueDoubtsAnUnreplayedLog(t *testing.T) {
 	disk := s.Disks[0]
 	mountWith := func(options string) {
 		system(t, "umount", disk)
-		system(t, "mount", "-o", options, filepath.Join(filepath.Dir(disk), "image"), disk)
+		system(t, "mount", "-o", options, disk+".img", disk)
 	}
 	mountWith("loop,ro,norecovery")
 	failsSaying(t, s, "is mounted with norecovery", "rescue", "assemble", "db", file, disk)

@@ -17,7 +17,7 @@ import (
 // plainAt opens two connections to a server with a client that never reconnects or resends.
 func (r *racks) plainAt(t *testing.T, s *cluster.Server) *client.Client {
 	t.Helper()
-	target := r.targets(r.uris.Export())[slices.Index(r.servers, s)]
+	target := r.Targets(r.uris.Export())[slices.Index(r.Servers, s)]
 	c, err := client.Dial(t.Context(), target, client.Config{Connections: 2, Timeout: 2 * time.Minute})
 	testkit.Check(t, err)
 	t.Cleanup(c.Abort)
@@ -34,7 +34,9 @@ func TestPlainClientOutlivesThePrimary(t *testing.T) {
 		return
 	}
 	random := seeded(t)
-	r := threeRacks(t, "24MiB", wire(t), "--fault-injection")
+	spec := partitionable()
+	spec.Flags = []string{"--fault-injection"}
+	r := startWithVolume(t, "24MiB", spec)
 	l, first := newLoad(t, "v", r.uris, false), r.dial(t)
 	testkit.Check(t, errors.Join(first.Zero(0, loadSize, true), first.Close()))
 	r.leader(t)
@@ -94,7 +96,7 @@ func (r *racks) underPlainLoad(t *testing.T, l *load, s *cluster.Server, random 
 
 // losesUnflushedData fails a sync on the only disk of a volume.
 func (r *racks) losesUnflushedData(t *testing.T, primary, other *cluster.Server) {
-	single := &racks{r.servers, volume(t, primary, "single", "24MiB", "--replicas", "1", "--durability", "flush", "--rack", primary.Rack)}
+	single := &racks{r.Cluster, volume(t, primary, "single", "24MiB", "--replicas", "1", "--durability", "flush", "--rack", primary.Rack)}
 	c := single.plainAt(t, other)
 	_, err := c.WriteAt(page(1), 0)
 	testkit.Check(t, err)

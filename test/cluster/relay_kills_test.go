@@ -15,6 +15,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/test/cluster"
+	"github.com/gabion-storage/gabion/test/internal/rig"
 )
 
 // fio and qemu-io write and verify through a server without disks, while one primary after the
@@ -22,10 +23,9 @@ import (
 func TestFioAndQemuOutliveKilledPrimaries(t *testing.T) {
 	t.Parallel() // it mostly waits
 	testkit.Need(t, "fio", "qemu-io")
-	r := threeRacks(t, "32MiB", nil)
+	r := startWithVolume(t, "32MiB", rig.Spec{})
 	r.leader(t)
-	relay := layout(t, cluster.Options{Node: "n4", Rack: "r4", Disks: []string{}, Join: r.servers[0].MetadataAddress()})
-	ready(t, relay)
+	relay := r.AddUnlisted(t, cluster.Options{Disks: []string{}})
 	uri, dir := at(relay, r.uris), t.TempDir()
 	var stop atomic.Bool
 	var passes [2]atomic.Int64

@@ -10,16 +10,16 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/test/cluster"
+	"github.com/gabion-storage/gabion/test/internal/rig"
 )
 
 // Any server accepts a session for any volume, even with no replica or a stale one. A connection
 // still ends if the server that the client is connected to dies.
 func TestAnyServerTakesASession(t *testing.T) {
 	t.Parallel()
-	r := threeRacks(t, "64MiB", nil)
-	bare := layout(t, cluster.Options{Node: "n4", Rack: "r4", Disks: []string{}, Join: r.servers[0].MetadataAddress()})
-	ready(t, bare)
-	first := connect(t, r.servers[0], r.uris) // which takes the volume
+	r := startWithVolume(t, "64MiB", rig.Spec{})
+	bare := r.AddUnlisted(t, cluster.Options{Disks: []string{}})
+	first := connect(t, r.Servers[0], r.uris) // which takes the volume
 	inOrder(t, []step{
 		{"foreign programs, at a server without a copy", func(t *testing.T) { foreign(t, bare, r.uris) }},
 		{"a copy that is behind", func(t *testing.T) { r.behind(t, first) }},
@@ -51,12 +51,12 @@ func foreign(t *testing.T, s *cluster.Server, u cluster.URIs) {
 // behind writes while a server is down and reads there as soon as it is back.
 func (r *racks) behind(t *testing.T, first *raw) {
 	r.whole(t)
-	r.servers[1].Kill()
+	r.Servers[1].Kill()
 	for i := range int64(64) {
 		testkit.Check(t, first.write(i<<20, page(byte(i))))
 	}
-	ready(t, r.servers[1])
-	c := connect(t, r.servers[1], r.uris)
+	ready(t, r.Servers[1])
+	c := connect(t, r.Servers[1], r.uris)
 	p := make([]byte, 4096)
 	for i := range int64(64) {
 		if err := c.read(i<<20, p); err != nil || !bytes.Equal(p, page(byte(i))) {
@@ -74,7 +74,7 @@ func (r *racks) relayDies(t *testing.T, bare *cluster.Server) {
 	if err := c.write(0, page(201)); err == nil {
 		t.Error("a dead server answers")
 	}
-	r.holds(t, r.servers[2], 200)
+	r.holds(t, r.Servers[2], 200)
 	ready(t, bare)
 	r.holds(t, bare, 200)
 }
@@ -92,16 +92,16 @@ func (r *racks) holds(t *testing.T, s *cluster.Server, want byte) {
 func (r *racks) primaryDies(t *testing.T) {
 	r.whole(t)
 	r.survivesAny(t)
-	c, err := openTCP(r.servers[1], r.uris)
+	c, err := openTCP(r.Servers[1], r.uris)
 	testkit.Check(t, err)
 	defer c.Close()
 	testkit.Check(t, c.write(0, page(210)))
-	r.servers[0].Kill()
+	r.Servers[0].Kill()
 	if err := c.flush(); err != nil {
 		t.Errorf("the connection did not outlive the primary: %v", err)
 	}
-	r.holds(t, r.servers[1], 210)
-	if shown := cli(t, r.servers[1], "volume", "show", "v"); !strings.Contains(shown, "n2") {
+	r.holds(t, r.Servers[1], 210)
+	if shown := cli(t, r.Servers[1], "volume", "show", "v"); !strings.Contains(shown, "n2") {
 		t.Errorf("n2 was asked, and does not serve:\n%s", shown)
 	}
 }

@@ -16,6 +16,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/test/cluster"
+	"github.com/gabion-storage/gabion/test/internal/rig"
 )
 
 // cell is a four-server cluster: n1 and n2 have a disk each and serve a volume each, v1 and v2; n3
@@ -33,12 +34,10 @@ const survivesAny = "3 voters in 3 racks; survives the loss of any one server or
 func TestCellOfSeveralServers(t *testing.T) {
 	t.Parallel() // it mostly waits for what takes ten seconds: to be trusted with a vote, and to count as dead
 	c := &cell{servers: map[string]*cluster.Server{}, open: map[*cluster.Server]*raw{}}
-	for i, disks := range [][]string{nil, nil, {}, {}} {
-		o := cluster.Options{Node: fmt.Sprint("n", i+1), Rack: fmt.Sprint("r", i+1), Disks: disks, Flags: []string{"--default-replicas", "1"}}
-		if i > 0 {
-			o.Join = c.servers["n1"].MetadataAddress()
-		}
-		c.servers[o.Node] = layout(t, o)
+	prepared := rig.New(rig.Spec{Flags: []string{"--default-replicas", "1"}})
+	for _, disks := range [][]string{nil, nil, {}, {}} {
+		s := prepared.Prepare(t, cluster.Options{Disks: disks})
+		c.servers[s.Node] = s
 	}
 	inOrder(t, []step{
 		{"three servers become one cell, one of them without disks", c.form},

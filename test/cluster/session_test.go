@@ -16,6 +16,7 @@ import (
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/test/cluster"
+	"github.com/gabion-storage/gabion/test/internal/rig"
 )
 
 // device is the sockets of one numbered session, as a kernel's device has them.
@@ -124,7 +125,7 @@ func finish(t *testing.T, what string, done func() (error, bool)) {
 // of the older one is applied afterwards. H05: the sockets of one session do not evict each other.
 func TestH04NewerSessionDrainsTheOlder(t *testing.T) {
 	t.Parallel()
-	s := start(t, "--allow-local-devices", "--fault-injection")
+	s := start(t, "--fault-injection")
 	u := volume(t, s, "v", "64MiB")
 	d := connectDevice(t, s, u, 100)
 	for i, r := range d.sockets {
@@ -173,7 +174,7 @@ func TestH04NewerSessionDrainsTheOlder(t *testing.T) {
 // cooperation is not needed.
 func TestH72UnpublishMeansIt(t *testing.T) {
 	t.Parallel()
-	s := start(t, "--allow-local-devices", "--fault-injection")
+	s := start(t, "--fault-injection")
 	client := api(t, s)
 	testkit.Check(t, s.CreateVolume(t.Context(), "v", "64MiB", "--durability", "flush"))
 	first, err := s.Attach(t.Context(), "v", "--node", "n1")
@@ -245,7 +246,7 @@ func TestH72UnpublishMeansIt(t *testing.T) {
 // returns, no write from n1 is acknowledged or applied.
 func TestB114ForcedDetachUnderLoad(t *testing.T) {
 	t.Parallel()
-	s := start(t, "--allow-local-devices")
+	s := start(t)
 	client := api(t, s)
 	testkit.Check(t, s.CreateVolume(t.Context(), "v", "64MiB", "--durability", "flush"))
 	p := make([]byte, 4096)
@@ -308,7 +309,7 @@ func TestB114ForcedDetachUnderLoad(t *testing.T) {
 // the next process, though no client opens the volume.
 func TestH72DetachWithTheServerDead(t *testing.T) {
 	t.Parallel()
-	s := start(t, "--allow-local-devices", "--fault-injection")
+	s := start(t, "--fault-injection")
 	u := volume(t, s, "v", "64MiB")
 	d := connectDevice(t, s, u, 1)
 	testkit.Check(t, d.sockets[0].writeFUA(0, page(1)))
@@ -344,7 +345,8 @@ func TestH72DetachWithTheServerDead(t *testing.T) {
 // clients and clients without a token see no difference.
 func TestH87BufferedDiskRefusesTheLocalConsumer(t *testing.T) {
 	t.Parallel()
-	s := start(t, "--io-mode", "buffered")
+	c := rig.New(rig.Spec{Racks: "r1"})
+	s := c.AddWith(t, buffered())
 	u := volume(t, s, "v", "64MiB")
 	d := &device{s: s, export: u.Export()}
 	t.Cleanup(d.close)
@@ -354,8 +356,7 @@ func TestH87BufferedDiskRefusesTheLocalConsumer(t *testing.T) {
 			t.Errorf("%v does not say %q", err, says)
 		}
 	}
-	other := layout(t, cluster.Options{Node: "n2", Disks: []string{}, Join: s.MetadataAddress()}) // is no way round
-	ready(t, other)
+	other := c.AddWith(t, cluster.Options{Disks: []string{}}) // a relay does not avoid the refusal
 	through := &device{s: other, export: u.Export()}
 	if err := through.session(1, 1); !errors.Is(err, errRefused) || !strings.Contains(err.Error(), s.Disks[0]) {
 		t.Errorf("through another server: %v", err)

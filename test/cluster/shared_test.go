@@ -6,13 +6,14 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/test/cluster"
+	"github.com/gabion-storage/gabion/test/internal/rig"
 )
 
 // Two consumers write one volume through different servers.
 func TestSharedVolume(t *testing.T) {
 	t.Parallel()
-	r := threeRacks(t, "64MiB", nil)
-	n1, n2, n3 := r.servers[0], r.servers[1], r.servers[2]
+	r := startWithVolume(t, "64MiB", rig.Spec{})
+	n1, n2, n3 := r.Servers[0], r.Servers[1], r.Servers[2]
 	cli(t, n1, "detach", "v")
 	attach := func(node string) cluster.URIs {
 		u, err := n1.Attach(t.Context(), "v", "--shared", "--node", node)

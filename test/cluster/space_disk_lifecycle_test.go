@@ -15,13 +15,14 @@ import (
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/internal/testkit/loopdisk"
 	"github.com/gabion-storage/gabion/test/cluster"
+	"github.com/gabion-storage/gabion/test/internal/rig"
 )
 
 // siteWithData returns three servers with one disk each, and an open volume with 8 MiB of noise.
 func siteWithData(t *testing.T) (*site, *raw) {
 	t.Helper()
-	c := newSite(t, 3, smallestXFS)
-	r := connect(t, c.servers[0], volume(t, c.servers[0], "v", "128MiB", "--replicas", "3"))
+	c := &site{rig.Start(t, siteSpec(3, rig.SmallestXFS))}
+	r := connect(t, c.Servers[0], volume(t, c.Servers[0], "v", "128MiB", "--replicas", "3"))
 	writeNoise(t, r, 1, 0, 8*mib)
 	return c, r
 }
@@ -63,8 +64,8 @@ func TestReplaceAWorkingDiskUnderWrites(t *testing.T) {
 	t.Parallel()
 	c, r := siteWithData(t)
 	stop := writeAndFlush(t, r)
-	for _, s := range c.servers { // one of them is the primary
-		old, fresh := s.Node+":"+s.Disks[0], mount(t, "xfs", smallestXFS)
+	for _, s := range c.Servers { // one of them is the primary
+		old, fresh := s.Node+":"+s.Disks[0], rig.Mount(t, "xfs", rig.SmallestXFS)
 		t.Cleanup(s.Kill) // before the new disk is unmounted
 		mentions(t, cliRefuses(t, s, 1, "disk", "remove", old), `holds data of volume "v"`)
 		cli(t, s, "rebalance", "pause")
@@ -79,10 +80,10 @@ func TestReplaceAWorkingDiskUnderWrites(t *testing.T) {
 	}
 	stop()
 	verifyNoise(t, r, 1, 0, 8*mib)
-	c.servers[2].Kill()
-	ready(t, c.servers[2])
+	c.Servers[2].Kill()
+	ready(t, c.Servers[2])
 	c.awaitHealthy(t)
-	mentions(t, cli(t, c.servers[0], "status"), "3 of 3 online")
+	mentions(t, cli(t, c.Servers[0], "status"), "3 of 3 online")
 }
 
 func TestReplaceADeadDiskInPlace(t *testing.T) {
@@ -90,7 +91,7 @@ func TestReplaceADeadDiskInPlace(t *testing.T) {
 	for _, restart := range []bool{false, true} {
 		t.Run(fmt.Sprint("restart=", restart), func(t *testing.T) {
 			c, r := siteWithData(t)
-			n1, n3 := c.servers[0], c.servers[2]
+			n1, n3 := c.Servers[0], c.Servers[2]
 			cli(t, n1, "volume", "move", "v", "--to", "n1")
 			path := n3.Disks[0]
 			cli(t, n1, "disk", "set", "n3:"+path, "--type", "gold")
@@ -103,7 +104,7 @@ func TestReplaceADeadDiskInPlace(t *testing.T) {
 			mentions(t, cliRefuses(t, n1, 1, "disk", "replace", "n3:"+path), "not a mount point", "gabion disk add n3")
 			mentions(t, cli(t, n1, "status", "--all"), "was removed")
 
-			system(t, "mount", "--bind", mount(t, "xfs", smallestXFS), path)
+			system(t, "mount", "--bind", rig.Mount(t, "xfs", rig.SmallestXFS), path)
 			mentions(t, cli(t, n1, "disk", "replace", "n3:"+path, "-o", "json"), `"type": "gold"`)
 			t.Logf("rebuilt after %v", c.awaitHealthy(t))
 			holdsNoise(t, path)
@@ -114,9 +115,9 @@ func TestReplaceADeadDiskInPlace(t *testing.T) {
 
 func TestAServerLearnsOfARemovalWhenItReturns(t *testing.T) {
 	t.Parallel()
-	first := mount(t, "xfs", smallestXFS)
-	c := newSite(t, 1, smallestXFS)
-	n1, n2 := c.servers[0], c.addServer(t)
+	first := rig.Mount(t, "xfs", rig.SmallestXFS)
+	c := &site{rig.Start(t, siteSpec(1, rig.SmallestXFS))}
+	n1, n2 := c.Servers[0], c.AddWith(t, cluster.Options{Disks: []string{}})
 	cli(t, n1, "disk", "add", "n2", first)
 	n2.Kill()
 	cli(t, n1, "disk", "remove", "n2:"+first)
@@ -135,8 +136,8 @@ func TestRequireMountsWaitsForTheMount(t *testing.T) {
 	t.Parallel()
 	late := tempDir(t)
 	t.Cleanup(func() { loopdisk.Unmount(late) })
-	fresh := mount(t, "xfs", smallestXFS)
-	s := layout(t, cluster.Options{Disks: []string{mount(t, "xfs", smallestXFS), late}, Flags: []string{"--require-mounts"}})
+	fresh := rig.Mount(t, "xfs", rig.SmallestXFS)
+	s := layout(t, cluster.Options{Disks: []string{rig.Mount(t, "xfs", rig.SmallestXFS), late}, Flags: []string{"--require-mounts"}})
 	ready(t, s)
 	testkit.Eventually(t, time.Minute, "the status names the cause", func() bool { return strings.Contains(cli(t, s, "status", "--all"), "not a mount point") })
 	mentions(t, cliRefuses(t, s, 1, "disk", "add", "n1", tempDir(t)), "not a mount point")
@@ -147,7 +148,7 @@ func TestRequireMountsWaitsForTheMount(t *testing.T) {
 func TestDrainWaitSaysWhyItIsStuck(t *testing.T) {
 	t.Parallel()
 	c, _ := siteWithData(t)
-	n1, n4 := c.servers[0], c.addServer(t, smallestXFS)
+	n1, n4 := c.Servers[0], c.Add(t)
 	cli(t, n1, "node", "cordon", n4.Node)
 	mentions(t, cliRefuses(t, n1, 1, "node", "drain", "n1", "--wait", "--timeout", "12s"), "MiB in 1 extent group left", "waiting: ")
 	cli(t, n1, "node", "uncordon", n4.Node)

@@ -6,12 +6,13 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/test/internal/rig"
 )
 
 // A snapshot's own files never change, but the space that it holds alone does.
 func TestExclusiveSpaceOfSnapshot(t *testing.T) {
 	t.Parallel()
-	s := newSite(t, 1, smallestXFS).servers[0]
+	s := rig.Start(t, siteSpec(1, rig.SmallestXFS)).Servers[0]
 	service, c := api(t, s), connect(t, s, volume(t, s, "v", "64MiB", "--replicas", "1"))
 	holds := func(name string, want int64, when string) {
 		t.Helper()

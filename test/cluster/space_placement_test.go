@@ -13,6 +13,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/test/internal/rig"
 )
 
 // siteGroup is the size of an extent group in a site.
@@ -23,9 +24,9 @@ const siteGroup = 64 * mib
 func TestPreallocatedVolumeFills(t *testing.T) {
 	t.Parallel()
 	const size = 512 * mib
-	c := newSite(t, 6, smallestXFS, smallestXFS)
+	c := &site{rig.Start(t, siteSpec(6, rig.SmallestXFS, rig.SmallestXFS))}
 	c.explainFailure(t)
-	r := connect(t, c.servers[0], volume(t, c.servers[0], "v", "512MiB", "--replicas", "3"))
+	r := connect(t, c.Servers[0], volume(t, c.Servers[0], "v", "512MiB", "--replicas", "3"))
 	for off := int64(0); off < size; off += siteGroup {
 		testkit.Check(t, r.write(off, noise(0, off, 4096)))
 	}
@@ -39,16 +40,16 @@ func TestPreallocatedVolumeFills(t *testing.T) {
 func TestWaitingWriteResumesOnNewCapacity(t *testing.T) {
 	t.Parallel()
 	for name, grow := range map[string]func(t *testing.T, c *site, i int){
-		"servers": func(t *testing.T, c *site, _ int) { c.addServer(t, smallestXFS) },
+		"servers": func(t *testing.T, c *site, _ int) { c.Add(t) },
 		"disks": func(t *testing.T, c *site, i int) {
-			cli(t, c.servers[0], "disk", "add", c.servers[i].Node, mount(t, "xfs", smallestXFS))
-			t.Cleanup(c.servers[i].Kill) // before its new disk is unmounted
+			cli(t, c.Servers[0], "disk", "add", c.Servers[i].Node, rig.Mount(t, "xfs", rig.SmallestXFS))
+			t.Cleanup(c.Servers[i].Kill) // before its new disk is unmounted
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			const size = 256 * mib
-			c := newSite(t, 3, smallestXFS)
-			n1 := c.servers[0]
+			c := &site{rig.Start(t, siteSpec(3, rig.SmallestXFS))}
+			n1 := c.Servers[0]
 			r := connect(t, n1, volume(t, n1, "v", "256MiB", "--replicas", "3"))
 			written := make(chan error, 1)
 			go func() {
@@ -74,10 +75,10 @@ func TestWaitingWriteResumesOnNewCapacity(t *testing.T) {
 
 func TestRackSpreadIsRestored(t *testing.T) {
 	t.Parallel()
-	c := newSite(t, 4, smallestXFS)
+	c := &site{rig.Start(t, siteSpec(4, rig.SmallestXFS))}
 	c.explainFailure(t)
-	c.awaitVoters(t)
-	n1, n3 := c.servers[0], c.servers[2]
+	c.AwaitVoters(t)
+	n1, n3 := c.Servers[0], c.Servers[2]
 	testkit.Check(t, n3.Stop())
 	testkit.Eventually(t, time.Minute, "rack r3 is down", func() bool { return strings.Contains(cli(t, n1, "status"), "The node is down") })
 	r := connect(t, n1, volume(t, n1, "v", "64MiB", "--replicas", "3"))
@@ -101,18 +102,18 @@ func TestRackSpreadIsRestored(t *testing.T) {
 func TestSparseVolumeHasThreeWholeImages(t *testing.T) {
 	t.Parallel()
 	const size, stride = 64 << 30, 4 * siteGroup
-	c := newSite(t, 9, smallestXFS)
-	u := volume(t, c.servers[0], "v", "64GiB", "--replicas", "3")
-	r := connect(t, c.servers[0], u)
+	c := &site{rig.Start(t, siteSpec(9, rig.SmallestXFS))}
+	u := volume(t, c.Servers[0], "v", "64GiB", "--replicas", "3")
+	r := connect(t, c.Servers[0], u)
 	for off := int64(0); off < size; off += stride {
 		testkit.Check(t, r.write(off, noise(1, off, 4096)))
 	}
 	testkit.Check(t, r.flush())
-	if got := racksOf(t, api(t, c.servers[0]), "v"); got != "r1 r2 r3" {
+	if got := racksOf(t, api(t, c.Servers[0]), "v"); got != "r1 r2 r3" {
 		t.Errorf("the volume has disks in %s", got)
 	}
 	images, got := 0, make([]byte, 4096)
-	for _, s := range c.servers {
+	for _, s := range c.Servers {
 		f, err := os.Open(filepath.Join(s.Disks[0], "volumes", u.VolumeID(), "head.img"))
 		if os.IsNotExist(err) {
 			continue
@@ -137,15 +138,15 @@ func TestBalanceAfterResume(t *testing.T) {
 	t.Parallel()
 	const size = 24 * mib
 	names := []string{"a", "b", "c", "d"}
-	c := newSite(t, 3, smallestXFS)
-	n1 := c.servers[0]
+	c := &site{rig.Start(t, siteSpec(3, rig.SmallestXFS))}
+	n1 := c.Servers[0]
 	for i, name := range names {
 		writeNoise(t, connect(t, n1, volume(t, n1, name, "24MiB", "--replicas", "3")), uint64(i), 0, size)
 		cli(t, n1, "detach", name)
 	}
 	cli(t, n1, "rebalance", "pause")
 	mentions(t, cli(t, n1, "status"), "gabion rebalance resume")
-	n4 := c.addServer(t, smallestXFS)
+	n4 := c.Add(t)
 	c.explainFailure(t)
 	testkit.Eventually(t, time.Minute, "two volumes are to move", func() bool { return c.plan(t).BytesLeft >= 2*size })
 	mentions(t, cli(t, n1, "rebalance"), "balance  paused", "n4:")
@@ -176,18 +177,18 @@ type movePlan struct {
 
 func (c *site) plan(t *testing.T) (p movePlan) {
 	t.Helper()
-	testkit.Check(t, json.Unmarshal([]byte(cli(t, c.servers[0], "rebalance", "-o", "json")), &p))
+	testkit.Check(t, json.Unmarshal([]byte(cli(t, c.Servers[0], "rebalance", "-o", "json")), &p))
 	return p
 }
 
-// explainFailure logs the cluster's state if the test fails. Call it after the last addServer.
+// explainFailure logs the cluster's state if the test fails. Call it after adding the last server.
 func (c *site) explainFailure(t *testing.T) {
 	t.Cleanup(func() {
 		if !t.Failed() {
 			return
 		}
 		for _, command := range []string{"status", "rebalance", "disk list", "events"} {
-			out, err := c.servers[0].CLI(context.Background(), strings.Fields(command)...)
+			out, err := c.Servers[0].CLI(context.Background(), strings.Fields(command)...)
 			t.Logf("gabion %s: %v\n%s", command, err, out)
 		}
 	})

@@ -19,6 +19,7 @@ import (
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/test/cluster"
+	"github.com/gabion-storage/gabion/test/internal/rig"
 )
 
 // policyShown holds the fields of `volume show -o json` that tell how far a policy is in effect.
@@ -89,14 +90,14 @@ func rewriteVerified(t *testing.T, r *raw) (stop func() uint64) {
 
 func TestPolicyChangesUnderWrites(t *testing.T) {
 	t.Parallel()
-	c := newSite(t, 3, smallestXFS, smallestXFS)
-	s := c.servers[0]
+	c := &site{rig.Start(t, siteSpec(3, rig.SmallestXFS, rig.SmallestXFS))}
+	s := c.Servers[0]
 	disks, err := api(t, s).ListDisks(t.Context(), &metapb.ListDisksRequest{})
 	testkit.Check(t, err)
 	fast := map[string]bool{}
 	for _, d := range disks.Disks {
 		kind := "slow"
-		if slices.ContainsFunc(c.servers, func(s *cluster.Server) bool { return s.Disks[1] == d.Path }) {
+		if slices.ContainsFunc(c.Servers, func(s *cluster.Server) bool { return s.Disks[1] == d.Path }) {
 			kind, fast[d.Id] = "fast", true
 		}
 		cli(t, s, "disk", "set", d.Id, "--type", kind)
@@ -123,7 +124,7 @@ func TestPolicyChangesUnderWrites(t *testing.T) {
 	verifyNoise(t, r, stop(), policyDataFrom, policyDataTo)
 	verifyOriginalData(t, s, "before")
 	testkit.Eventually(t, time.Minute, "the slow disks are empty", func() bool {
-		return !slices.ContainsFunc(c.servers, func(s *cluster.Server) bool { return used(t, s.Disks[0]+"/volumes") > mib })
+		return !slices.ContainsFunc(c.Servers, func(s *cluster.Server) bool { return used(t, s.Disks[0]+"/volumes") > mib })
 	})
 	c.awaitHealthy(t)
 }
@@ -138,8 +139,8 @@ func verifyOriginalData(t *testing.T, s *cluster.Server, name string) {
 // A snapshot with one replica is restored into the stock class, and into a class of another rack.
 func TestRestoreConvergesToItsClass(t *testing.T) {
 	t.Parallel()
-	c := newSite(t, 3, smallestXFS)
-	s, ctx := c.servers[0], t.Context()
+	c := &site{rig.Start(t, siteSpec(3, rig.SmallestXFS))}
+	s, ctx := c.Servers[0], t.Context()
 	u := volume(t, s, "db", "128MiB", "--replicas", "1", "--access", "rack", "--rack", "r3")
 	writeNoise(t, connect(t, s, u), 0, policyDataFrom, policyDataTo)
 	metadata, err := client.Dial([]string{s.MetadataAddress()})
@@ -183,8 +184,8 @@ func TestRestoreConvergesToItsClass(t *testing.T) {
 	awaitPolicy(t, s, "stock", hasPolicy(3, "flush"))
 	awaitPolicy(t, s, "local", func(v policyShown) bool { return v.Members[0].Rack == "r2" })
 	testkit.Eventually(t, time.Minute, "both are normal", func() bool { return !abnormal(stock) && !abnormal(local) })
-	c.awaitVoters(t)
-	c.servers[2].Kill() // it had the only replica of the snapshot
+	c.AwaitVoters(t)
+	c.Servers[2].Kill() // it had the only replica of the snapshot
 	verifyOriginalData(t, s, "stock")
 	verifyOriginalData(t, s, "local")
 }

@@ -14,6 +14,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/test/cluster"
+	"github.com/gabion-storage/gabion/test/internal/rig"
 )
 
 // keepWriting writes and verifies blocks until stop is called. The connections do not reconnect,
@@ -57,8 +58,8 @@ func primaryCounts(t *testing.T, service metapb.MetadataClient, all []*volumeUse
 
 func TestPrimariesBalanceAfterRollingRestart(t *testing.T) {
 	t.Parallel()
-	r := threeRacks(t, "24MiB", nil)
-	(&site{servers: r.servers}).awaitVoters(t)
+	r := startWithVolume(t, "24MiB", rig.Spec{})
+	r.AwaitVoters(t)
 	all := r.volumeUsers(t, 60)
 	forAll(t, all, 8, func(v *volumeUser) error {
 		if err := v.connect(); err != nil {
@@ -66,8 +67,8 @@ func TestPrimariesBalanceAfterRollingRestart(t *testing.T) {
 		}
 		return errors.Join(v.use(mib), v.conn.disconnect())
 	})
-	for i, s := range r.servers {
-		entry := r.servers[(i+1)%3] // a client cannot outlive the server that it is connected to
+	for i, s := range r.Servers {
+		entry := r.Servers[(i+1)%3] // a client cannot outlive the server that it is connected to
 		service := api(t, entry)
 		forAll(t, all, 8, func(v *volumeUser) error { return v.connectTo(entry) })
 		stop := keepWriting(t, all)
@@ -97,9 +98,9 @@ func (v *volumeUser) connectTo(s *cluster.Server) error {
 // has moved them.
 func TestPrimariesFollowConsumers(t *testing.T) {
 	t.Parallel()
-	r := threeRacks(t, "24MiB", nil)
-	(&site{servers: r.servers}).awaitVoters(t)
-	entry, near, service := r.servers[0], r.servers[2], api(t, r.servers[0])
+	r := startWithVolume(t, "24MiB", rig.Spec{})
+	r.AwaitVoters(t)
+	entry, near, service := r.Servers[0], r.Servers[2], api(t, r.Servers[0])
 	_, err := service.RegisterConsumer(t.Context(), &metapb.Consumer{Name: "worker", Rack: near.Rack})
 	testkit.Check(t, err)
 	var all []*volumeUser

@@ -2,7 +2,6 @@ package cluster_test
 
 import (
 	"bytes"
-	"cmp"
 	"fmt"
 	"math/rand/v2"
 	"strings"
@@ -11,54 +10,16 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/testkit"
-	"github.com/gabion-storage/gabion/test/cluster"
+	"github.com/gabion-storage/gabion/test/internal/rig"
 )
 
-// smallestXFS is the smallest file system that mkfs.xfs creates.
-const smallestXFS = 300 * mib
+// site is a cluster with the checks of the space tests.
+type site struct{ *rig.Cluster }
 
-// site is a cluster whose disks are small XFS file systems. Its servers are n1, n2 and so on, in
-// the racks r1, r2 and r3 in turn. By default, an extent group has 64 MiB.
-type site struct {
-	servers    []*cluster.Server
-	extentSize string   // default: 4MiB
-	flags      []string // of every server
-}
-
-// newSite starts n servers that each have disks of the given sizes.
-func newSite(t *testing.T, n int, diskSizes ...int64) *site {
-	t.Helper()
-	c := new(site)
-	for range n {
-		c.addServer(t, diskSizes...)
-	}
-	return c
-}
-
-// addServer starts the next server, with disks of the given sizes.
-func (c *site) addServer(t *testing.T, diskSizes ...int64) *cluster.Server {
-	t.Helper()
-	n := len(c.servers)
-	o := cluster.Options{Node: fmt.Sprint("n", n+1), Rack: fmt.Sprint("r", n%3+1), Disks: []string{}}
-	for _, size := range diskSizes {
-		o.Disks = append(o.Disks, mount(t, "xfs", size))
-	}
-	if n == 0 {
-		o.Flags = []string{"--extent-size", cmp.Or(c.extentSize, "4MiB"), "--default-replicas", "3"}
-	} else {
-		o.Join = c.servers[0].MetadataAddress()
-	}
-	o.Flags = append(o.Flags, c.flags...)
-	s := layout(t, o)
-	ready(t, s)
-	c.servers = append(c.servers, s)
-	return s
-}
-
-// awaitVoters waits until the metadata service survives the loss of a server.
-func (c *site) awaitVoters(t *testing.T) {
-	t.Helper()
-	testkit.Eventually(t, time.Minute, "there are three voters", func() bool { return len(statusOf(t, c.servers[0]).Voters) >= 3 })
+// siteSpec describes n servers in three racks, each with XFS disks of the given sizes. An extent
+// group has 64 MiB.
+func siteSpec(n int, diskSizes ...int64) rig.Spec {
+	return rig.Spec{Servers: n, Racks: "r1 r2 r3", Disks: rig.XFS(diskSizes...), BootstrapFlags: []string{"--extent-size", "4MiB"}}
 }
 
 // awaitHealthy waits until the status reports no problem.
@@ -71,7 +32,7 @@ func (c *site) awaitHealthy(t *testing.T) time.Duration {
 		}
 	}()
 	return testkit.Eventually(t, time.Minute, "all is well", func() bool {
-		status = cli(t, c.servers[0], "status")
+		status = cli(t, c.Servers[0], "status")
 		return strings.Contains(status, "All is well")
 	})
 }

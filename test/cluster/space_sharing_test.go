@@ -15,6 +15,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/test/cluster"
+	"github.com/gabion-storage/gabion/test/internal/rig"
 )
 
 const (
@@ -40,10 +41,10 @@ type lineageMember struct {
 // newLineage starts three servers and writes the first dense bytes of a new volume.
 func newLineage(t *testing.T, dense int64) *lineage {
 	t.Helper()
-	l := &lineage{site: newSite(t, 3, 500*mib)}
-	l.awaitVoters(t)
-	u := volume(t, l.servers[0], "v", "48MiB", "--replicas", "3")
-	l.members = map[string]*lineageMember{"v": {id: u.VolumeID(), conn: connect(t, l.servers[0], u), blocks: map[int64]uint64{}}}
+	l := &lineage{site: &site{rig.Start(t, siteSpec(3, 500*mib))}}
+	l.AwaitVoters(t)
+	u := volume(t, l.Servers[0], "v", "48MiB", "--replicas", "3")
+	l.members = map[string]*lineageMember{"v": {id: u.VolumeID(), conn: connect(t, l.Servers[0], u), blocks: map[int64]uint64{}}}
 	for off := int64(0); off < dense; off += mib {
 		testkit.Check(t, l.write("v", off, mib))
 	}
@@ -80,16 +81,16 @@ func (l *lineage) scatter(t *testing.T, name string, random *rand.Rand) (offsets
 
 func (l *lineage) snapshot(t *testing.T, source, name string) {
 	t.Helper()
-	cli(t, l.servers[0], "snapshot", "create", source, name)
-	v, err := api(t, l.servers[0]).GetVolume(t.Context(), &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Name: name}})
+	cli(t, l.Servers[0], "snapshot", "create", source, name)
+	v, err := api(t, l.Servers[0]).GetVolume(t.Context(), &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Name: name}})
 	testkit.Check(t, err)
 	l.members[name] = &lineageMember{id: v.Volume.Id, blocks: maps.Clone(l.members[source].blocks)}
 }
 
 func (l *lineage) clone(t *testing.T, source, name string) {
 	t.Helper()
-	u := volume(t, l.servers[0], name, "48MiB", "--from", source, "--replicas", "3")
-	l.members[name] = &lineageMember{id: u.VolumeID(), conn: connect(t, l.servers[0], u), blocks: maps.Clone(l.members[source].blocks)}
+	u := volume(t, l.Servers[0], name, "48MiB", "--from", source, "--replicas", "3")
+	l.members[name] = &lineageMember{id: u.VolumeID(), conn: connect(t, l.Servers[0], u), blocks: maps.Clone(l.members[source].blocks)}
 }
 
 // leastSpace returns the space of the family when every block is stored once. No replica took less
@@ -108,10 +109,10 @@ func (l *lineage) leastSpace() int64 {
 // its disk was seen to use.
 func (l *lineage) awaitOn(t *testing.T, s *cluster.Server) (peak int64) {
 	t.Helper()
-	service := api(t, l.servers[0])
+	service := api(t, l.Servers[0])
 	defer func() {
 		if t.Failed() {
-			t.Log(cli(t, l.servers[0], "status"), cli(t, l.servers[0], "volume", "show", "v"))
+			t.Log(cli(t, l.Servers[0], "status"), cli(t, l.Servers[0], "volume", "show", "v"))
 		}
 	}()
 	took := testkit.Eventually(t, 3*time.Minute, "the family is on "+s.Node, func() bool {
@@ -180,7 +181,7 @@ func (l *lineage) keepWriting(t *testing.T, offsets []int64) (stop func()) {
 func TestSnapshotsStayThinAfterAResync(t *testing.T) {
 	t.Parallel()
 	l := newLineage(t, lineageSize)
-	n3 := l.servers[2]
+	n3 := l.Servers[2]
 	empty := fileSystemUsed(t, n3.Disks[0]) - lineageSize
 	testkit.Check(t, n3.Stop())
 	for n := range 10 {
@@ -197,8 +198,8 @@ func TestSnapshotsStayThinAfterADrain(t *testing.T) {
 	for n := range 12 {
 		l.snapshot(t, "v", fmt.Sprint("s", n))
 	}
-	empty := fileSystemUsed(t, l.servers[0].Disks[0]) - l.leastSpace()
-	n4 := l.addServer(t, 500*mib)
+	empty := fileSystemUsed(t, l.Servers[0].Disks[0]) - l.leastSpace()
+	n4 := l.Add(t)
 	cli(t, n4, "node", "drain", "n1") // in the same rack
 	l.verifyOn(t, n4, empty, l.awaitOn(t, n4))
 }
@@ -211,7 +212,7 @@ func TestAgedFamilyStaysThin(t *testing.T) {
 	const dense = 16 * mib
 	random := seeded(t)
 	l := newLineage(t, dense)
-	n3 := l.servers[2]
+	n3 := l.Servers[2]
 	empty := fileSystemUsed(t, n3.Disks[0]) - dense
 	l.snapshot(t, "v", "base")
 	testkit.Check(t, n3.Stop())
@@ -222,12 +223,12 @@ func TestAgedFamilyStaysThin(t *testing.T) {
 	for _, source := range []string{"s3", "s9"} {
 		name := "from-" + source
 		l.clone(t, source, name)
-		cli(t, l.servers[0], "volume", "move", name, "--to", "n2")
+		cli(t, l.Servers[0], "volume", "move", name, "--to", "n2")
 		for n := range 2 {
 			l.snapshot(t, name, fmt.Sprint(name, "-", n))
 			l.scatter(t, name, random)
 		}
-		cli(t, l.servers[0], "snapshot", "delete", source)
+		cli(t, l.Servers[0], "snapshot", "delete", source)
 		delete(l.members, source)
 	}
 	hot := l.scatter(t, "v", random)
@@ -236,7 +237,7 @@ func TestAgedFamilyStaysThin(t *testing.T) {
 	l.verifyOn(t, n3, empty, l.awaitOn(t, n3))
 
 	stop := l.keepWriting(t, hot)
-	n4 := l.addServer(t, 500*mib)
+	n4 := l.Add(t)
 	cli(t, n4, "node", "drain", "n1")
 	peak := l.awaitOn(t, n4)
 	stop()

@@ -10,6 +10,8 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/test/cluster"
+	"github.com/gabion-storage/gabion/test/internal/rig"
 )
 
 // mixVolume is a volume, snapshot or clone, with the content that it should have.
@@ -43,7 +45,7 @@ func (m *mix) stored() int64 {
 
 func (m *mix) attach(t *testing.T, v *mixVolume, flags ...string) {
 	t.Helper()
-	s := m.servers[m.random.IntN(len(m.servers))]
+	s := m.Servers[m.random.IntN(len(m.Servers))]
 	u, err := s.Attach(t.Context(), v.name, flags...)
 	testkit.Check(t, err)
 	v.conn = connect(t, s, u)
@@ -60,13 +62,13 @@ func (m *mix) add(t *testing.T) {
 	}
 	switch len(m.all) % 3 {
 	case 0:
-		cli(t, m.servers[0], "volume", "create", v.name, "--size", fmt.Sprint(v.size))
+		cli(t, m.Servers[0], "volume", "create", v.name, "--size", fmt.Sprint(v.size))
 	case 1:
-		cli(t, m.servers[0], "snapshot", "create", inherit(m.writable), v.name)
+		cli(t, m.Servers[0], "snapshot", "create", inherit(m.writable), v.name)
 		m.all = append(m.all, v)
 		return
 	case 2:
-		cli(t, m.servers[0], "volume", "create", v.name, "--from", inherit(m.all))
+		cli(t, m.Servers[0], "volume", "create", v.name, "--from", inherit(m.all))
 	}
 	m.attach(t, v)
 	m.all, m.writable = append(m.all, v), append(m.writable, v)
@@ -83,10 +85,10 @@ func (m *mix) write(t *testing.T) {
 // usable is the free space of the smallest rack, since each rack holds one replica of everything.
 func (m *mix) usable(t *testing.T) int64 {
 	t.Helper()
-	list, err := api(t, m.servers[0]).ListDisks(t.Context(), &metapb.ListDisksRequest{})
+	list, err := api(t, m.Servers[0]).ListDisks(t.Context(), &metapb.ListDisksRequest{})
 	testkit.Check(t, err)
 	racks := map[string]int64{}
-	for _, s := range m.servers {
+	for _, s := range m.Servers {
 		for _, d := range list.GetDisks() {
 			if d.GetNode() == s.Node {
 				racks[s.Rack] += d.GetAvailable()
@@ -100,14 +102,15 @@ func TestRandomMixReaches85PercentOfUsableCapacity(t *testing.T) {
 	t.Parallel()
 	// The planner moves whole extent groups. They must be small next to a disk, as in a real cluster,
 	// or the space that remains on the disks of a rack may be too small for any of them.
-	m := &mix{site: &site{extentSize: "512KiB"}, random: seeded(t)}
+	spec := rig.Spec{Racks: "r1 r2 r3", BootstrapFlags: []string{"--extent-size", "512KiB"}}
+	m := &mix{site: &site{rig.New(spec)}, random: seeded(t)}
 	// The racks are equal in total, so that none has room to spare for another.
 	for _, extra := range []int64{0, 20, 200, 60, 160, 0, 180, 60, 40} {
-		m.addServer(t, smallestXFS+extra*mib)
+		m.AddWith(t, cluster.Options{Disks: []string{rig.Mount(t, "xfs", rig.SmallestXFS+extra*mib)}})
 	}
 	usable := m.usable(t)
 	defer func() {
-		if s := m.servers[0]; t.Failed() {
+		if s := m.Servers[0]; t.Failed() {
 			t.Logf("at %d%%:\n%s%s%s", 100*m.stored()/usable, cli(t, s, "disk", "list"), cli(t, s, "rebalance"), cli(t, s, "status"))
 		}
 	}()
@@ -120,13 +123,13 @@ func TestRandomMixReaches85PercentOfUsableCapacity(t *testing.T) {
 		m.write(t)
 		slowest = max(slowest, time.Since(began))
 	}
-	metadata := api(t, m.servers[0])
+	metadata := api(t, m.Servers[0])
 	testkit.Eventually(t, time.Minute, "all replicas are in sync", func() bool {
 		list, err := metadata.ListNodes(t.Context(), &metapb.ListNodesRequest{})
 		return err == nil && !slices.ContainsFunc(list.GetNodes(), func(n *metapb.Node) bool { return n.GetOutdated() > 0 })
 	})
 	t.Logf("%d volumes, snapshots and clones hold %d of %d MiB; the slowest write took %v\n%s",
-		len(m.all), m.stored()/mib, usable/mib, slowest, cli(t, m.servers[0], "disk", "list"))
+		len(m.all), m.stored()/mib, usable/mib, slowest, cli(t, m.Servers[0], "disk", "list"))
 	for _, v := range m.all {
 		if v.conn == nil {
 			m.attach(t, v, "--read-only")

@@ -16,14 +16,13 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/test/cluster"
+	"github.com/gabion-storage/gabion/test/internal/rig"
 )
 
 // startOn runs a server with the given disks.
 func startOn(t *testing.T, disks ...string) *cluster.Server {
 	t.Helper()
-	s := layout(t, cluster.Options{Disks: disks})
-	ready(t, s)
-	return s
+	return rig.New(rig.Spec{}).AddWith(t, cluster.Options{Disks: disks})
 }
 
 // The refusals of the command line name the thing and the remedy.
@@ -180,7 +179,7 @@ func TestH39SecondServerOnANode(t *testing.T) {
 func TestH69StrangerOnTheDisk(t *testing.T) {
 	t.Parallel()
 	t.Run("mount missing at start", func(t *testing.T) {
-		point := mount(t, "ext4", 192<<20)
+		point := rig.Mount(t, "ext4", 192<<20)
 		s := startOn(t, point)
 		cli(t, s, "volume", "create", "v", "--size", "16MiB", "--replicas", "1")
 		testkit.Check(t, s.Stop())
@@ -189,11 +188,11 @@ func TestH69StrangerOnTheDisk(t *testing.T) {
 		if entries, err := os.ReadDir(point); err != nil || len(entries) != 0 {
 			t.Errorf("something was written below the mount point: %v %v", entries, err)
 		}
-		system(t, "mount", "-o", "loop", filepath.Join(filepath.Dir(point), "image"), point)
+		system(t, "mount", "-o", "loop", point+".img", point)
 		ready(t, s)
 	})
 	t.Run("mount lost while it runs", func(t *testing.T) {
-		point := mount(t, "ext4", 192<<20)
+		point := rig.Mount(t, "ext4", 192<<20)
 		s := startOn(t, point)
 		u := volume(t, s, "v", "16MiB", "--durability", "flush")
 		r := connect(t, s, u)
@@ -343,8 +342,12 @@ func TestH70MetadataKnowsNothing(t *testing.T) {
 // continuity.
 func TestH24RemountIsNotContinuity(t *testing.T) {
 	t.Parallel()
-	point := mount(t, "ext4", 128<<20)
-	s := startOn(t, point)
+	inBothIOModes(t, remountIsNotContinuity)
+}
+
+func remountIsNotContinuity(t *testing.T, spec rig.Spec) {
+	point := rig.Mount(t, "ext4", 128<<20)
+	s := rig.New(spec).AddWith(t, cluster.Options{Disks: []string{point}})
 	u := volume(t, s, "v", "32MiB", "--durability", "flush")
 	w := volume(t, s, "w", "32MiB", "--durability", "write-through")
 	block := bytes.Repeat([]byte{4}, 4096)

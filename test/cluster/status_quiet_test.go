@@ -11,7 +11,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/nbd/client"
-	"github.com/gabion-storage/gabion/test/cluster"
+	"github.com/gabion-storage/gabion/test/internal/rig"
 )
 
 // routine is a cluster on which nothing fails.
@@ -24,21 +24,23 @@ type routine struct {
 // Each step is routine work, after which no server has logged a warning or an error.
 func TestRoutineWorkLogsNoWarnings(t *testing.T) {
 	t.Parallel()
-	r := &routine{whole: t, read: map[string]int{}}
+	// Hardening needs capabilities that a test may lack, and rightly warns without them.
+	spec := rig.Spec{Servers: 1, TLS: true, Disks: rig.XFS(rig.SmallestXFS), Flags: []string{"--harden=false", "--extent-size", "4MiB"}}
+	r := &routine{site: site{rig.Start(t, spec)}, whole: t, read: map[string]int{}}
 	do := func(commands ...string) func(*testing.T) {
 		return func(t *testing.T) {
 			for _, command := range commands {
-				cli(t, r.servers[0], append(strings.Fields(command), "--timeout=2m")...)
+				cli(t, r.Servers[0], append(strings.Fields(command), "--timeout=2m")...)
 			}
 		}
 	}
 	for _, s := range []step{
-		{"bootstrap", r.addServer},
+		{"bootstrap", do()},
 		{"join", func(t *testing.T) {
 			for range 3 {
-				r.addServer(t)
+				r.Add(r.whole)
 			}
-			r.awaitVoters(t)
+			r.AwaitVoters(t)
 		}},
 		{"create", do("volume create v --size 128MiB")},
 		{"attach and write", r.write},
@@ -65,7 +67,7 @@ func TestRoutineWorkLogsNoWarnings(t *testing.T) {
 }
 
 func (r *routine) checkLogs(t *testing.T) {
-	for _, s := range r.servers {
+	for _, s := range r.Servers {
 		log := s.Log()
 		log = log[:strings.LastIndexByte(log, '\n')+1]
 		for line := range strings.Lines(log[r.read[s.Node]:]) {
@@ -77,23 +79,8 @@ func (r *routine) checkLogs(t *testing.T) {
 	}
 }
 
-func (r *routine) addServer(t *testing.T) {
-	n := len(r.servers)
-	// Hardening needs capabilities that a test may lack, and rightly warns without them.
-	o := cluster.Options{
-		Node: fmt.Sprint("n", n+1), Rack: fmt.Sprint("r", n+1), TLS: true,
-		Disks: []string{mount(r.whole, "xfs", smallestXFS)}, Flags: []string{"--harden=false", "--extent-size", "4MiB"},
-	}
-	if n > 0 {
-		o.Join, o.Token = r.servers[0].MetadataAddress(), joinToken(t, r.servers[0])
-	}
-	s := layout(r.whole, o)
-	r.servers = append(r.servers, s)
-	ready(t, s)
-}
-
 func (r *routine) write(t *testing.T) {
-	useVolume(t, r.servers[0], "v", func(c *client.Client) {
+	useVolume(t, r.Servers[0], "v", func(c *client.Client) {
 		for _, off := range []int64{0, 100 * mib} {
 			_, err := c.WriteAt(noise(1, off, mib), off)
 			testkit.Check(t, err)
@@ -105,12 +92,12 @@ func (r *routine) write(t *testing.T) {
 // restartAll follows the manual's upgrade. A client writes while each server is stopped, so its
 // replica has to resync.
 func (r *routine) restartAll(t *testing.T) {
-	u, err := r.servers[0].Attach(t.Context(), "v")
+	u, err := r.Servers[0].Attach(t.Context(), "v")
 	testkit.Check(t, err)
 	target, err := client.ParseURI(u.TCP)
 	testkit.Check(t, err)
-	for n, s := range r.servers {
-		other := r.servers[(n+1)%len(r.servers)]
+	for n, s := range r.Servers {
+		other := r.Servers[(n+1)%len(r.Servers)]
 		target.Address = fmt.Sprintf("127.0.0.1:%d", other.Ports.NBD)
 		c, err := client.Dial(t.Context(), target, client.Config{})
 		testkit.Check(t, err)
@@ -132,31 +119,31 @@ func (r *routine) restartAll(t *testing.T) {
 		r.awaitHealthy(t)
 		testkit.Check(t, c.Close())
 	}
-	cli(t, r.servers[0], "detach", "v")
+	cli(t, r.Servers[0], "detach", "v")
 }
 
 // drain retires n2, as the manual describes.
 func (r *routine) drain(t *testing.T) {
-	cli(t, r.servers[0], "node", "drain", "n2", "--wait", "--timeout=2m")
-	testkit.Check(t, r.servers[1].Stop())
+	cli(t, r.Servers[0], "node", "drain", "n2", "--wait", "--timeout=2m")
+	testkit.Check(t, r.Servers[1].Stop())
 	testkit.Eventually(t, time.Minute, "n2 is removed", func() bool {
-		_, err := r.servers[0].CLI(t.Context(), "node", "remove", "n2")
+		_, err := r.Servers[0].CLI(t.Context(), "node", "remove", "n2")
 		return err == nil
 	})
 	r.checkLogs(t)
-	r.servers = slices.Delete(r.servers, 1, 2)
-	r.awaitVoters(t)
+	r.Servers = slices.Delete(r.Servers, 1, 2)
+	r.AwaitVoters(t)
 	r.awaitHealthy(t)
 }
 
 // stopAll stops the cluster just after a volume with one replica was used.
 func (r *routine) stopAll(t *testing.T) {
-	cli(t, r.servers[0], "volume", "create", "v", "--size", "128MiB", "--replicas", "1")
+	cli(t, r.Servers[0], "volume", "create", "v", "--size", "128MiB", "--replicas", "1")
 	r.write(t)
-	for _, s := range r.servers {
+	for _, s := range r.Servers {
 		testkit.Check(t, s.Signal(syscall.SIGTERM))
 	}
-	for _, s := range r.servers {
+	for _, s := range r.Servers {
 		if code, err := s.Wait(t.Context()); code != 0 || err != nil {
 			t.Errorf("%s exited with %d: %v", s.Node, code, err)
 		}

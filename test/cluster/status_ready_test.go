@@ -2,7 +2,6 @@ package cluster_test
 
 import (
 	"context"
-	"fmt"
 	"testing"
 	"time"
 
@@ -10,6 +9,7 @@ import (
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/test/cluster"
+	"github.com/gabion-storage/gabion/test/internal/rig"
 )
 
 // useAtFirstStatus waits for a server's first status, and at once creates and writes a volume. It
@@ -74,27 +74,26 @@ func TestVolumeAtTheFirstStatus(t *testing.T) {
 
 func TestVolumeAtTheFirstStatusOfThreeServers(t *testing.T) {
 	t.Parallel()
-	c := &site{servers: []*cluster.Server{start(t)}}
+	c := &site{rig.Start(t, rig.Spec{Servers: 1})}
 	for n := 2; n <= 3; n++ {
-		s := layout(t, cluster.Options{Node: fmt.Sprint("n", n), Rack: fmt.Sprint("r", n), Join: c.servers[0].MetadataAddress()})
-		c.servers = append(c.servers, s)
+		s := c.Prepare(t, cluster.Options{})
 		launchListening(t, s)
 		useAtFirstStatus(t, s, "joined-"+s.Node, uint32(n))
 	}
-	c.awaitVoters(t)
+	c.AwaitVoters(t)
 
-	for _, s := range c.servers {
+	for _, s := range c.Servers {
 		s.Kill()
 	}
-	for _, s := range c.servers {
+	for _, s := range c.Servers {
 		launchListening(t, s)
 	}
-	useAtFirstStatus(t, c.servers[2], "restarted", 3)
+	useAtFirstStatus(t, c.Servers[2], "restarted", 3)
 
 	c.awaitHealthy(t)
-	leader := statusOf(t, c.servers[0]).Leader
+	leader := statusOf(t, c.Servers[0]).Leader
 	var survivor *cluster.Server
-	for _, s := range c.servers {
+	for _, s := range c.Servers {
 		if s.Node == leader {
 			s.Kill()
 		} else {

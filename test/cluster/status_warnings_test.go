@@ -11,16 +11,16 @@ import (
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/internal/testkit/loopdisk"
 	"github.com/gabion-storage/gabion/test/cluster"
+	"github.com/gabion-storage/gabion/test/internal/rig"
 )
 
-// strictServer starts a server that accepts no risk.
+// strictServer starts a server that accepts no risk. It uses buffered I/O, because tmpfs has no
+// direct I/O before Linux 6.6.
 func strictServer(t *testing.T, disks ...string) *cluster.Server {
 	t.Helper()
-	s := layout(t, cluster.Options{
-		Dir: mount(t, "xfs", smallestXFS), Disks: disks, Flags: []string{"--default-replicas", "1"}, Env: []string{"GABION_ACCEPT_RISK="},
+	return rig.New(rig.Spec{Buffered: true}).AddWith(t, cluster.Options{
+		Dir: rig.Mount(t, "xfs", rig.SmallestXFS), Disks: disks, Flags: []string{"--default-replicas", "1"}, Env: []string{"GABION_ACCEPT_RISK="},
 	})
-	ready(t, s)
-	return s
 }
 
 // warnsLikeDoctor checks that the status and doctor report the same problem of a server's storage,
@@ -48,7 +48,7 @@ func TestStatusWarnsOfADiskInMemory(t *testing.T) {
 
 func TestStatusWarnsOfARemountWithoutBarriers(t *testing.T) {
 	t.Parallel()
-	disk := mount(t, "ext4", 64*mib)
+	disk := rig.Mount(t, "ext4", 64*mib)
 	s := strictServer(t, disk)
 	cli(t, s, "status", "--check")
 	system(t, "mount", "-o", "remount,nobarrier", disk)
@@ -80,9 +80,9 @@ func TestStatusWarnsOfTwoPartitionsOfOneDrive(t *testing.T) {
 // The planner knows only volumes with data, so nothing else reports these.
 func TestStatusWarnsOfAnEmptyVolumeThatCannotBeWritten(t *testing.T) {
 	t.Parallel()
-	n1 := start(t, "--default-replicas", "1", "--disk-type", "hdd")
-	n2 := layout(t, cluster.Options{Node: "n2", Rack: "r2", Join: n1.MetadataAddress(), Flags: []string{"--disk-type", "ssd"}})
-	ready(t, n2)
+	c := rig.New(rig.Spec{})
+	n1 := c.AddWith(t, cluster.Options{Flags: []string{"--default-replicas", "1", "--disk-type", "hdd"}})
+	n2 := c.AddWith(t, cluster.Options{Flags: []string{"--disk-type", "ssd"}})
 	policies := map[string]string{"pair": "--replicas 2", "fast": "--type ssd", "near": "--access rack --rack r2", "any": ""}
 	for name, flags := range policies {
 		cli(t, n1, append([]string{"volume", "create", name, "--size", "4MiB"}, strings.Fields(flags)...)...)
@@ -103,8 +103,8 @@ func TestStatusWarnsOfAnEmptyVolumeThatCannotBeWritten(t *testing.T) {
 
 func TestStatusWarnsOfAVolumeBeyondTheLargestFile(t *testing.T) {
 	t.Parallel()
-	xfs := mount(t, "xfs", smallestXFS)
-	s := strictServer(t, xfs, mount(t, "ext4", 64*mib))
+	xfs := rig.Mount(t, "xfs", rig.SmallestXFS)
+	s := strictServer(t, xfs, rig.Mount(t, "ext4", 64*mib))
 	cli(t, s, "volume", "create", "large", "--size", "20TiB")
 	cli(t, s, "status", "--check")
 	cli(t, s, "disk", "remove", "n1:"+xfs)
@@ -113,7 +113,7 @@ func TestStatusWarnsOfAVolumeBeyondTheLargestFile(t *testing.T) {
 
 func TestStatusWarnsOfAScheduleThatWillFail(t *testing.T) {
 	t.Parallel()
-	s := strictServer(t, mount(t, "ext4", 256*mib))
+	s := strictServer(t, rig.Mount(t, "ext4", 256*mib))
 	r := connect(t, s, volume(t, s, "v", "4MiB"))
 	writeNoise(t, r, 1, 0, mib)
 	cli(t, s, "status", "--check")

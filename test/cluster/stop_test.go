@@ -7,14 +7,15 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/testkit"
+	"github.com/gabion-storage/gabion/test/internal/rig"
 )
 
 // A server that stops gracefully hands over its volumes. Clients see a short pause, including
 // relayed sessions. The server names the volumes that have no other replica.
 func TestStopHandsOver(t *testing.T) {
 	t.Parallel() // it mostly waits
-	r := threeRacks(t, "24MiB", nil)
-	n1, n2 := r.servers[0], r.servers[1]
+	r := startWithVolume(t, "24MiB", rig.Spec{})
+	n1, n2 := r.Servers[0], r.Servers[1]
 	use(t, connect(t, n1, r.uris))
 	single := connect(t, n1, volume(t, n1, "single", "24MiB", "--replicas", "1", "--rack", "r1"))
 	use(t, single)

@@ -8,11 +8,12 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/testkit"
+	"github.com/gabion-storage/gabion/test/internal/rig"
 )
 
 // On XFS a volume of 64 TiB is created, attached, read and deleted at once and uses nothing.
 func TestB055HugeVolumeUsesNothing(t *testing.T) {
-	s := startOn(t, mount(t, "xfs", 512<<20))
+	s := startOn(t, rig.Mount(t, "xfs", 512<<20))
 	disk := s.Disks[0]
 	before := used(t, disk)
 	began := time.Now()
@@ -118,7 +119,7 @@ func TestB142HolesAreHoles(t *testing.T) {
 // as zeros.
 func TestB167OldTenantsData(t *testing.T) {
 	t.Parallel()
-	point := mount(t, "ext4", 192<<20)
+	point := rig.Mount(t, "ext4", 192<<20)
 	s := startOn(t, point)
 	marker := bytes.Repeat([]byte("the old tenant's secret. "), 1<<20/25+1)[:1<<20]
 	u := volume(t, s, "old", "64MiB")

@@ -10,6 +10,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/test/cluster"
+	"github.com/gabion-storage/gabion/test/internal/rig"
 )
 
 // limit sets a volume's limits, and waits until its primary reports the new IOPS limit.
@@ -36,8 +37,8 @@ func pipeline(r *raw, off int64, n int, p []byte) error {
 
 // A limit is an upper bound on speed, so a slow machine cannot fail these steps.
 func TestVolumeRateLimits(t *testing.T) {
-	r := threeRacks(t, "64MiB", nil, "--allow-local-devices")
-	n1, n2 := r.servers[0], r.servers[1]
+	r := startWithVolume(t, "64MiB", rig.Spec{Buffered: true})
+	n1, n2 := r.Servers[0], r.Servers[1]
 	direct := connect(t, n1, r.uris)
 	writeNoise(t, direct, 1, 0, 64*mib)
 	inOrder(t, []step{
@@ -45,7 +46,7 @@ func TestVolumeRateLimits(t *testing.T) {
 			limit(t, n1, "100", 100)
 			began := time.Now()
 			var clients errgroup.Group
-			for i, s := range r.servers {
+			for i, s := range r.Servers {
 				c := connect(t, s, r.uris)
 				clients.Go(func() error { return pipeline(c, int64(i)*mib, 100, page(1)) })
 			}
@@ -98,9 +99,8 @@ func TestVolumeRateLimits(t *testing.T) {
 
 // The quiet volume's primary is on another server, so only the replica can tell of it.
 func TestVolumeYieldsToANeighbourOnARemoteDisk(t *testing.T) {
-	n1 := start(t)
-	n2 := layout(t, cluster.Options{Node: "n2", Rack: "r2", Join: n1.MetadataAddress()})
-	ready(t, n2)
+	c := rig.New(rig.Spec{})
+	n1, n2 := c.Add(t), c.Add(t)
 	noisy := connect(t, n1, volume(t, n1, "v", "64MiB", "--replicas", "2", "--rack", n1.Rack))
 	quiet := connect(t, n2, volume(t, n2, "quiet", "64MiB", "--rack", n2.Rack))
 	writeNoise(t, noisy, 1, 0, 32*mib)

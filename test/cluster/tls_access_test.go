@@ -27,6 +27,7 @@ import (
 	"github.com/gabion-storage/gabion/server/replica/link"
 	"github.com/gabion-storage/gabion/server/socket"
 	"github.com/gabion-storage/gabion/test/cluster"
+	"github.com/gabion-storage/gabion/test/internal/rig"
 )
 
 // visitor is a client of every port and RPC.
@@ -55,9 +56,9 @@ const (
 // B165: every port and RPC refuses every client without the right to it, and says why.
 func TestB165EveryPortAndRPC(t *testing.T) {
 	t.Parallel() // it mostly waits for a certificate to expire
-	r := threeRacks(t, "16MiB", withTLS(nil))
+	r := startWithVolume(t, "16MiB", rig.Spec{TLS: true})
 	visitors := r.visitors(t)
-	for _, s := range r.servers { // the leader and its followers
+	for _, s := range r.Servers { // the leader and its followers
 		for _, v := range visitors {
 			t.Run(s.Node+"/"+v.name, func(t *testing.T) {
 				v.callEveryRPC(t, s)
@@ -82,7 +83,7 @@ func newCredentials(t *testing.T, s *cluster.Server, id string, flags ...string)
 }
 
 func (r *racks) visitors(t *testing.T) []visitor {
-	s := r.servers[0]
+	s := r.Servers[0]
 	configOf := func(c cluster.Credentials) *tls.Config {
 		config, err := c.ClientTLS()
 		testkit.Check(t, err)
@@ -223,12 +224,12 @@ func metadataClient(t *testing.T, s *cluster.Server, policy socket.DialPolicy) *
 }
 
 func (r *racks) follower(t *testing.T) *cluster.Server {
-	return r.servers[(slices.Index(r.servers, r.leader(t))+1)%len(r.servers)]
+	return r.Servers[(slices.Index(r.Servers, r.leader(t))+1)%len(r.Servers)]
 }
 
 func (r *racks) bindsTokensToNodes(t *testing.T) {
-	other := newCredentials(t, r.servers[0], "node:elsewhere")
-	for _, s := range r.servers { // the primary and the servers that relay to it
+	other := newCredentials(t, r.Servers[0], "node:elsewhere")
+	for _, s := range r.Servers { // the primary and the servers that relay to it
 		target := nbdclient.Target{Network: "tcp", Address: portAddress(s, s.Ports.NBD), Export: r.uris.Export(), TLS: other}
 		c, err := nbdclient.Dial(t.Context(), target, nbdclient.Config{})
 		if err == nil {
@@ -289,12 +290,12 @@ func (r *racks) overrulesStaleFollower(t *testing.T) {
 }
 
 func (r *racks) limitsPlainCallers(t *testing.T) {
-	cli(t, r.servers[0], "tls", "allow-plain")
+	cli(t, r.Servers[0], "tls", "allow-plain")
 	optional, required := metapb.TLSMode_TLS_OPTIONAL, metapb.TLSMode_TLS_REQUIRED
 	managing := []string{"ConfigureTLS", "RotateCA", "CreateJoinToken", "RevokeJoinTokens", "Enroll", "IssueCredential", "RenewCredential", "RevokeCredential"}
 	rights := slices.DeleteFunc(strings.Fields(adminRights+" "+serverRights), func(rpc string) bool { return slices.Contains(managing, rpc) })
 	plain := visitor{reason: "needs a TLS connection", may: strings.Join(rights, " ")}
-	for _, s := range r.servers {
+	for _, s := range r.Servers {
 		c := metadataClient(t, s, nil)
 		testkit.Eventually(t, time.Minute, "a plain caller can repeat `tls enable`", func() bool {
 			_, err := c.ConfigureTLS(t.Context(), &metapb.ConfigureTLSRequest{Mode: &optional})

@@ -8,7 +8,6 @@ import (
 	"crypto/x509"
 	"crypto/x509/pkix"
 	"encoding/pem"
-	"fmt"
 	"net"
 	"os"
 	"path/filepath"
@@ -18,6 +17,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/test/cluster"
+	"github.com/gabion-storage/gabion/test/internal/rig"
 )
 
 // externalCA writes certificates as cert-manager does, each with a new key.
@@ -76,20 +76,15 @@ type externalRacks struct {
 
 func TestExternalCertificates(t *testing.T) {
 	t.Parallel() // it mostly waits
-	ca, r := newExternalCA(t), new(racks)
-	for i := range 4 {
-		o := cluster.Options{Node: fmt.Sprint("n", i+1), Rack: fmt.Sprint("r", i+1), TLS: true}
-		dir, _ := ca.issue(t, "server", o.Node, time.Hour)
-		if o.Flags = []string{"--tls-dir", dir}; i > 0 {
-			o.Join = r.servers[0].MetadataAddress()
-		}
-		r.servers = append(r.servers, layout(t, o))
-		ready(t, r.servers[i])
+	ca, r := newExternalCA(t), &racks{Cluster: rig.New(rig.Spec{TLS: true, ExternalCA: true})}
+	for _, node := range []string{"n1", "n2", "n3", "n4"} {
+		dir, _ := ca.issue(t, "server", node, time.Hour)
+		r.AddWith(t, cluster.Options{Node: node, Flags: []string{"--tls-dir", dir}})
 	}
-	n4 := r.servers[3]
-	r.servers = r.servers[:3]
-	stopAndRemove(t, n4, r.servers[0])
-	r.uris = volume(t, r.servers[0], "v", "24MiB", "--replicas", "3", "--durability", "flush")
+	n4 := r.Servers[3]
+	r.Servers = r.Servers[:3]
+	stopAndRemove(t, n4, r.Servers[0])
+	r.uris = volume(t, r.Servers[0], "v", "24MiB", "--replicas", "3", "--durability", "flush")
 	c := externalRacks{securedRacks: newSecuredRacks(t, r), ca: ca}
 	c.admin, _ = ca.issue(t, "admin", "alice", time.Hour)
 	inOrder(t, []step{
@@ -102,7 +97,7 @@ func TestExternalCertificates(t *testing.T) {
 
 func (c externalRacks) reload(t *testing.T) {
 	c.underLoad(t, func() {
-		for _, s := range c.servers {
+		for _, s := range c.Servers {
 			_, certificate := c.ca.issue(t, "server", s.Node, time.Hour)
 			testkit.Eventually(t, time.Minute, s.Node+" presents its new certificate", func() bool { return presentedBy(t, s).Equal(certificate) })
 			cli(t, s, "volume", "list", "--credentials", c.admin)
@@ -112,16 +107,16 @@ func (c externalRacks) reload(t *testing.T) {
 
 func (c externalRacks) expire(t *testing.T) {
 	c.powerCycle(t, func() {
-		for _, s := range c.servers {
+		for _, s := range c.Servers {
 			c.ca.issue(t, "server", s.Node, -time.Minute)
 		}
 	})
-	testkit.Eventually(t, time.Minute, "the status reports the expiry", func() bool { return strings.Contains(cli(t, c.servers[0], "status"), "expired") })
+	testkit.Eventually(t, time.Minute, "the status reports the expiry", func() bool { return strings.Contains(cli(t, c.Servers[0], "status"), "expired") })
 	c.reload(t)
 }
 
 func (c externalRacks) revoke(t *testing.T) {
-	n2 := c.servers[1]
+	n2 := c.Servers[1]
 	cli(t, n2, "credentials", "revoke", "admin:alice")
 	cli(t, n2, "volume", "list", "--credentials", adminFile(t, n2, "alice"))
 	mentions(t, cliRefuses(t, n2, 1, "volume", "list", "--credentials", c.admin), "revoked")
@@ -132,6 +127,6 @@ func (c externalRacks) revoke(t *testing.T) {
 func (c externalRacks) readmit(t *testing.T, n4 *cluster.Server) {
 	testkit.Check(t, os.RemoveAll(filepath.Join(n4.Dir, "data")))
 	mentions(t, refused(t, n4), "was removed", "gabion credentials revoke server:n4 --undo")
-	cli(t, c.servers[0], "credentials", "revoke", "server:n4", "--undo")
+	cli(t, c.Servers[0], "credentials", "revoke", "server:n4", "--undo")
 	ready(t, n4)
 }

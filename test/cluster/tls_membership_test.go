@@ -12,6 +12,7 @@ import (
 	"github.com/gabion-storage/gabion/nbd/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/test/cluster"
+	"github.com/gabion-storage/gabion/test/internal/rig"
 )
 
 // newcomer is a cluster with TLS and n4, a server without disks that joins and leaves it.
@@ -21,9 +22,9 @@ type newcomer struct {
 }
 
 func withNewcomer(t *testing.T) newcomer {
-	r := threeRacks(t, "24MiB", withTLS(nil))
-	n4 := layout(t, cluster.Options{Node: "n4", Rack: "r4", Disks: []string{}, Join: r.servers[1].MetadataAddress(), TLS: true})
-	return newcomer{newSecuredRacks(t, r), r.servers[0], r.servers[2], n4}
+	r := startWithVolume(t, "24MiB", rig.Spec{TLS: true})
+	n4 := layout(t, cluster.Options{Node: "n4", Rack: "r4", Disks: []string{}, Join: r.Servers[1].MetadataAddress(), TLS: true})
+	return newcomer{newSecuredRacks(t, r), r.Servers[0], r.Servers[2], n4}
 }
 
 func TestServerKeys(t *testing.T) {
@@ -84,13 +85,13 @@ func (c newcomer) loseKeys(t *testing.T) {
 // lockedOut checks that every server refuses credentials, for metadata and for data.
 func (c newcomer) lockedOut(t *testing.T, credentials cluster.Credentials, reason string) {
 	t.Helper()
-	for i, target := range c.targets(c.uris.Export()) {
-		mentions(t, cliRefuses(t, c.servers[i], 1, "volume", "list", "--credentials", string(credentials)), reason)
+	for i, target := range c.Targets(c.uris.Export()) {
+		mentions(t, cliRefuses(t, c.Servers[i], 1, "volume", "list", "--credentials", string(credentials)), reason)
 		target.TLS = credentials
 		connection, err := client.Dial(t.Context(), target, client.Config{})
 		if err == nil {
 			connection.Abort()
-			t.Fatalf("%s served the volume", c.servers[i].Node)
+			t.Fatalf("%s served the volume", c.Servers[i].Node)
 		}
 		mentions(t, err.Error(), reason)
 	}
@@ -147,7 +148,7 @@ func (c newcomer) electNewcomer(t *testing.T) {
 		voters := statusOf(t, c.n4).Voters
 		return slices.Contains(voters, "n4") && !slices.Contains(voters, "n3")
 	})
-	n2 := c.servers[1]
+	n2 := c.Servers[1]
 	n2.Kill()
 	joinToken(t, c.n4) // any log entry will do
 	c.n1.Kill()

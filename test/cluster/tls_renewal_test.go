@@ -12,6 +12,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/nbd/client"
 	"github.com/gabion-storage/gabion/test/cluster"
+	"github.com/gabion-storage/gabion/test/internal/rig"
 )
 
 // securedRacks is a cluster that requires TLS, with the record of all writes to its volume.
@@ -31,14 +32,14 @@ func newSecuredRacks(t *testing.T, r *racks) securedRacks {
 // client never reconnects.
 func (c securedRacks) attach(t *testing.T) *client.Client {
 	t.Helper()
-	u, err := c.servers[0].Attach(t.Context(), "v")
+	u, err := c.Servers[0].Attach(t.Context(), "v")
 	testkit.Check(t, err)
 	target, err := client.ParseURI(u.TCP)
 	testkit.Check(t, err)
 	if target.TLS == nil {
 		t.Fatal("attach printed a URI without TLS")
 	}
-	target.Address = c.targets("")[0].Address
+	target.Address = c.Targets("")[0].Address
 	connection, err := client.Dial(t.Context(), target, client.Config{Connections: 2, Timeout: 2 * time.Minute})
 	testkit.Check(t, err)
 	t.Cleanup(connection.Abort)
@@ -53,7 +54,7 @@ func (c securedRacks) underLoad(t *testing.T, change func()) {
 	stop := c.load.calmly(connection, seeded(t), 20*time.Millisecond)
 	change()
 	c.whole(t)
-	cli(t, c.servers[0], "volume", "move", "v")
+	cli(t, c.Servers[0], "volume", "move", "v")
 	longest, err := stop()
 	testkit.Check(t, errors.Join(err, connection.Flush()))
 	t.Logf("longest batch of requests: %v", longest)
@@ -65,14 +66,14 @@ func (c securedRacks) underLoad(t *testing.T, change func()) {
 // powerCycle kills all servers, and starts them together after whileOff.
 func (c securedRacks) powerCycle(t *testing.T, whileOff func()) {
 	t.Helper()
-	for _, s := range c.servers {
+	for _, s := range c.Servers {
 		s.Kill()
 	}
 	whileOff()
-	for _, s := range c.servers {
+	for _, s := range c.Servers {
 		testkit.Check(t, s.Launch())
 	}
-	for _, s := range c.servers {
+	for _, s := range c.Servers {
 		testkit.Check(t, s.WaitReady(t.Context()))
 	}
 }
@@ -97,7 +98,7 @@ const shortLifetime = 10 * time.Second
 
 func TestCertificatesOfSeconds(t *testing.T) {
 	t.Parallel() // it mostly waits
-	c := newSecuredRacks(t, threeRacks(t, "24MiB", withTLS(nil), "--certificate-lifetime", shortLifetime.String()))
+	c := newSecuredRacks(t, startWithVolume(t, "24MiB", rig.Spec{TLS: true, Flags: []string{"--certificate-lifetime", shortLifetime.String()}}))
 	inOrder(t, []step{
 		{"servers and clients renew under load", c.renew},
 		{"the CA rotates under load", c.rotate},
@@ -106,13 +107,13 @@ func TestCertificatesOfSeconds(t *testing.T) {
 }
 
 func (c securedRacks) renew(t *testing.T) {
-	n2 := c.servers[1]
+	n2 := c.Servers[1]
 	c.underLoad(t, func() {
 		unused, used := adminFile(t, n2, "unused"), adminFile(t, n2, "used")
 		for expiry := time.Now().Add(shortLifetime); time.Now().Before(expiry); <-time.After(time.Second) {
 			cli(t, n2, "volume", "list", "--credentials", used)
 		}
-		for _, s := range c.servers {
+		for _, s := range c.Servers {
 			cli(t, s, "volume", "list", "--credentials", used)
 		}
 		mentions(t, cliRefuses(t, n2, 1, "volume", "list", "--credentials", unused), "expired")
@@ -120,11 +121,11 @@ func (c securedRacks) renew(t *testing.T) {
 }
 
 func (c securedRacks) rotate(t *testing.T) {
-	n1 := c.servers[0]
+	n1 := c.Servers[0]
 	c.underLoad(t, func() {
 		old := presentedBy(t, n1).Issuer.String()
 		cli(t, n1, "tls", "rotate-ca", "--force", "--timeout", "2m")
-		for _, s := range c.servers {
+		for _, s := range c.Servers {
 			if presentedBy(t, s).Issuer.String() == old {
 				t.Errorf("%s still uses the previous CA", s.Node)
 			}
@@ -134,7 +135,7 @@ func (c securedRacks) rotate(t *testing.T) {
 
 // expireWhileOff follows the manual: start the servers, then create the clients' credentials again.
 func (c securedRacks) expireWhileOff(t *testing.T) {
-	n1 := c.servers[0]
+	n1 := c.Servers[0]
 	expired := adminFile(t, n1, "alice")
 	c.powerCycle(t, func() { <-time.After(shortLifetime) })
 	mentions(t, cliRefuses(t, n1, 1, "status", "--credentials", expired), "expired", "gabion credentials create")

@@ -8,17 +8,6 @@ import (
 	"github.com/gabion-storage/gabion/test/cluster"
 )
 
-// withTLS makes threeRacks start a cluster that requires TLS. Nil means three servers on loopback.
-func withTLS(there []cluster.Options) []cluster.Options {
-	if there == nil {
-		there = make([]cluster.Options, 3)
-	}
-	for i := range there {
-		there[i].TLS = true
-	}
-	return there
-}
-
 func joinToken(t *testing.T, s *cluster.Server, flags ...string) string {
 	t.Helper()
 	token, err := s.CreateToken(t.Context(), flags...)

@@ -21,6 +21,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/nbd/client"
 	"github.com/gabion-storage/gabion/test/cluster"
+	"github.com/gabion-storage/gabion/test/internal/rig"
 )
 
 const (
@@ -35,10 +36,10 @@ func TestNoSecretLeavesATLSCluster(t *testing.T) {
 	}
 	system(t, "ip", "link", "set", "lo", "up")
 	t.Run("plain control", func(t *testing.T) {
-		r, traffic := writeMarkers(t, nil)
-		primary, relay := r.servers[0].Ports, r.servers[1].Ports
+		r, traffic := writeMarkers(t, rig.Spec{})
+		primary, relay := r.Servers[0].Ports, r.Servers[1].Ports
 		for port, marker := range map[int]string{
-			relay.NBD: markerData, primary.NBD: markerData, relay.Replica: markerData, r.servers[2].Ports.Replica: markerData,
+			relay.NBD: markerData, primary.NBD: markerData, relay.Replica: markerData, r.Servers[2].Ports.Replica: markerData,
 			relay.Metadata: markerName, primary.Metadata: markerName, r.follower(t).Ports.Raft: markerName,
 		} {
 			if !bytes.Contains(traffic[port], []byte(marker)) {
@@ -47,9 +48,9 @@ func TestNoSecretLeavesATLSCluster(t *testing.T) {
 		}
 	})
 	t.Run("TLS", func(t *testing.T) {
-		r, traffic := writeMarkers(t, withTLS(nil))
+		r, traffic := writeMarkers(t, rig.Spec{TLS: true})
 		secrets := r.secrets(t)
-		for _, s := range r.servers {
+		for _, s := range r.Servers {
 			_, metrics, err := s.Get(t.Context(), "/metrics")
 			testkit.Check(t, err)
 			arguments, err := os.ReadFile(fmt.Sprintf("/proc/%d/cmdline", s.PID()))
@@ -78,14 +79,15 @@ func sessionAt(t *testing.T, s *cluster.Server, u cluster.URIs) *client.Client {
 
 // writeMarkers forms a cluster, and writes and reads three replicas through a relay on the second
 // server. It returns all traffic, from the bootstrap on.
-func writeMarkers(t *testing.T, there []cluster.Options) (*racks, map[int][]byte) {
+func writeMarkers(t *testing.T, spec rig.Spec) (*racks, map[int][]byte) {
 	captured := captureTCP(t)
-	r := threeRacks(t, "16MiB", there, "--log-level", "debug")
-	r.uris = volume(t, r.servers[1], markerName, "16MiB", "--replicas", "3", "--rack", "r1")
-	testkit.Check(t, sessionAt(t, r.servers[0], r.uris).WriteDurable(page(1), 0))
+	spec.Flags = []string{"--log-level", "debug"}
+	r := startWithVolume(t, "16MiB", spec)
+	r.uris = volume(t, r.Servers[1], markerName, "16MiB", "--replicas", "3", "--rack", "r1")
+	testkit.Check(t, sessionAt(t, r.Servers[0], r.uris).WriteDurable(page(1), 0))
 	r.whole(t)
-	cli(t, r.servers[0], "volume", "move", markerName, "--to", "n1")
-	relayed, data := sessionAt(t, r.servers[1], r.uris), bytes.Repeat([]byte(markerData), 4096)
+	cli(t, r.Servers[0], "volume", "move", markerName, "--to", "n1")
+	relayed, data := sessionAt(t, r.Servers[1], r.uris), bytes.Repeat([]byte(markerData), 4096)
 	testkit.Check(t, relayed.WriteDurable(data, 0))
 	back := make([]byte, len(data))
 	if _, err := relayed.ReadAt(back, 0); err != nil || !bytes.Equal(back, data) {
@@ -131,7 +133,7 @@ func (r *racks) secrets(t *testing.T) secretSet {
 		return secret
 	}
 	set := secretSet{"the attachment token": lastPart(r.uris.Export()), "a key file": []byte("PRIVATE KEY")}
-	for _, s := range r.servers {
+	for _, s := range r.Servers {
 		if s.Token != "" {
 			set["the join token of "+s.Node] = lastPart(s.Token)
 		}

@@ -12,6 +12,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/socket"
 	"github.com/gabion-storage/gabion/test/cluster"
+	"github.com/gabion-storage/gabion/test/internal/rig"
 )
 
 // More handshakes stall on each port than a server keeps, from the address of the real clients. The
@@ -24,8 +25,8 @@ func TestStalledHandshakesStarveNoClient(t *testing.T) {
 	}
 	system(t, "ip", "link", "set", "lo", "up")
 	const stalledPerPort = 2200
-	r := threeRacks(t, "16MiB", withTLS(nil))
-	s := r.servers[2]
+	r := startWithVolume(t, "16MiB", rig.Spec{TLS: true})
+	s := r.Servers[2]
 	established := sessionAt(t, s, r.uris)
 	var stalled []net.Conn
 	for _, name := range []string{"nbd", "replica", "raft", "metadata"} {
@@ -39,7 +40,7 @@ func TestStalledHandshakesStarveNoClient(t *testing.T) {
 		t.Logf("%s: a new handshake took %v", name, time.Since(began))
 
 		// A new volume takes a commit, and new metadata, NBD and replica connections.
-		fresh := &racks{r.servers, volume(t, s, name, "16MiB", "--replicas", "3", "--rack", "r1")}
+		fresh := &racks{r.Cluster, volume(t, s, name, "16MiB", "--replicas", "3", "--rack", "r1")}
 		testkit.Check(t, sessionAt(t, s, fresh.uris).WriteDurable(page(1), 0))
 		fresh.whole(t)
 		testkit.Check(t, established.WriteDurable(page(2), 0))
