@@ -9,8 +9,10 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/internal/testkit/loopdisk"
 	"github.com/gabion-storage/gabion/test/cluster"
+	"github.com/gabion-storage/gabion/test/internal/rig"
 )
 
 const (
@@ -18,6 +20,8 @@ const (
 	servers  = 4
 	diskSize = 2 << 30
 	dataSize = 512 << 20
+	// The other servers use direct I/O, as in the chart.
+	bufferedNode = "n2"
 )
 
 // Every server has its own network namespace, so all use the same ports.
@@ -53,13 +57,18 @@ func (n *node) fileSystems() (all []*loopdisk.Disk) {
 }
 
 func (r *run) startCluster() {
-	network, err := cluster.NewSwitch()
-	r.must(err)
+	c := rig.New(rig.Spec{
+		TLS: true, Namespaces: true,
+		// The cluster must heal without an operator, so a disk that corrupts blocks is not retired.
+		Flags:          []string{"--rebuild-after=20s", "--corruption-limit=0"},
+		BootstrapFlags: []string{fmt.Sprint("--extent-size=", extentSize)},
+	})
+	r.t.Cleanup(func() { testkit.Check(r.t, c.Close()) })
 	for range servers {
-		r.addServer(network)
+		r.addServer(c)
 	}
 	r.must(os.Mkdir(r.backupTarget(), 0o700))
-	_, err = r.nodes[0].CLI(r.ctx, "credentials", "create", "admin:chaos", "--file", string(r.credentials()))
+	_, err := r.nodes[0].CLI(r.ctx, "credentials", "create", "admin:chaos", "--file", string(r.credentials()))
 	r.must(err)
 	r.await("there are three voters", func() error {
 		if s := query[statusView](r, "status"); len(s.Voters) < 3 || s.DisksOnline < 2*servers {
@@ -76,21 +85,17 @@ func (r *run) startCluster() {
 	}
 }
 
-func (r *run) addServer(network *cluster.Switch) {
+// addServer adds a server on file systems that faults can hang and revert.
+func (r *run) addServer(c *rig.Cluster) {
 	n := new(node)
 	r.nodes = append(r.nodes, n)
 	name := fmt.Sprint("n", len(r.nodes))
-	o := cluster.Options{
-		Binary: os.Getenv("GABION_BINARY"), Dir: filepath.Join(r.dir, name), Node: name, Rack: "rack-" + name,
-		TLS: true, Ports: &ports,
-		// The cluster must heal without an operator, so a disk that corrupts blocks is not retired.
-		Flags: []string{"--rebuild-after=20s", "--corruption-limit=0"},
+	o := cluster.Options{Dir: filepath.Join(r.dir, name), Node: name, Rack: "rack-" + name, Ports: &ports}
+	if name == bufferedNode {
+		o.Flags = []string{"--io-mode", "buffered"}
 	}
 	r.must(os.Mkdir(o.Dir, 0o700))
 	var err error
-	n.rack, err = network.Rack()
-	r.must(err)
-	o.In = n.rack
 	n.data, err = loopdisk.New(filepath.Join(o.Dir, "data"), dataSize)
 	r.must(err)
 	for _, name := range []string{"a", "b"} {
@@ -98,21 +103,19 @@ func (r *run) addServer(network *cluster.Switch) {
 		r.must(err)
 		n.disks, o.Disks = append(n.disks, &disk{Disk: d, node: n}), append(o.Disks, d.Point)
 	}
-	if first := r.nodes[0]; n == first {
-		o.Flags = append(o.Flags, fmt.Sprint("--extent-size=", extentSize))
-	} else {
-		o.Join = first.MetadataAddress()
-		o.Token, err = first.CreateToken(r.ctx)
-		r.must(err)
-	}
-	n.Server, err = cluster.New(o)
+	n.Server, err = c.Join(r.ctx, o)
 	r.must(err)
-	r.startServer(n)
+	n.rack = n.In
+	r.watchServer(n)
 }
 
-// startServer starts a server, and fails the run if it later exits by itself.
 func (r *run) startServer(n *node) {
 	r.must(n.Start(r.ctx))
+	r.watchServer(n)
+}
+
+// watchServer fails the run if a server exits by itself.
+func (r *run) watchServer(n *node) {
 	pid, exited := int64(n.PID()), n.Exited()
 	n.running.Store(pid)
 	r.start(func() {
@@ -177,9 +180,6 @@ func (r *run) stopCluster() {
 			if err := d.Close(); err != nil {
 				r.t.Error(err)
 			}
-		}
-		if n.rack != nil {
-			n.rack.Close()
 		}
 	}
 }

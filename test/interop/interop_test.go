@@ -16,6 +16,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/test/cluster"
+	"github.com/gabion-storage/gabion/test/internal/rig"
 )
 
 // server is the one that all tests share, each with volumes of its own.
@@ -24,17 +25,10 @@ var server *cluster.Server
 func TestMain(m *testing.M) { os.Exit(withServer(m)) }
 
 func withServer(m *testing.M) (code int) {
-	dir, err := os.MkdirTemp("", "gabion-interop-")
-	if err != nil {
-		fmt.Fprintln(os.Stderr, err)
-		return 1
-	}
-	defer func() { _ = os.RemoveAll(dir) }()
-	binary, err := cluster.Binary(dir)
-	if err == nil {
-		server, err = cluster.Start(context.Background(), cluster.Options{Binary: binary, Dir: dir})
-	}
-	if err != nil {
+	c := rig.New(rig.Spec{})
+	defer c.Close()
+	var err error
+	if server, err = c.Join(context.Background(), cluster.Options{}); err != nil {
 		fmt.Fprintln(os.Stderr, err)
 		return 1
 	}

@@ -7,7 +7,7 @@ import (
 	"testing"
 
 	"github.com/gabion-storage/gabion/internal/testkit"
-	"github.com/gabion-storage/gabion/test/cluster"
+	"github.com/gabion-storage/gabion/test/internal/rig"
 )
 
 const tlsVolumeSize = 32 << 20
@@ -15,8 +15,7 @@ const tlsVolumeSize = 32 << 20
 // useTLSServer replaces the shared server, for one test, by one that requires TLS and has volume v.
 func useTLSServer(t *testing.T) {
 	testkit.Need(t, "qemu-img", "qemu-io", "nbdinfo", "nbdcopy")
-	secured, err := cluster.Start(t.Context(), cluster.Options{Binary: server.Binary, Dir: t.TempDir(), TLS: true})
-	testkit.Check(t, err)
+	secured := rig.New(rig.Spec{Binary: server.Binary, TLS: true}).Add(t)
 	shared := server
 	server = secured
 	t.Cleanup(func() {

@@ -2,7 +2,6 @@ package manual
 
 import (
 	"context"
-	"fmt"
 	"os"
 	"path/filepath"
 	"slices"
@@ -13,6 +12,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/internal/testkit/loopdisk"
 	"github.com/gabion-storage/gabion/test/cluster"
+	"github.com/gabion-storage/gabion/test/internal/rig"
 )
 
 // example is a code block of the manual.
@@ -83,25 +83,15 @@ func mountDisk(t *testing.T, dir, name string) string {
 
 // startCluster starts three servers with TLS, and points the CLI to them. The disk of n1 is disks/1
 // in dir, and disks/2 is a spare.
-func startCluster(ctx context.Context, t *testing.T, dir string) {
+func startCluster(t *testing.T, dir string) {
 	t.Helper()
 	mountDisk(t, dir, "2")
-	options := cluster.Options{TLS: true, Flags: []string{"--disk-type", "nvme"}}
-	options.Binary, _ = binary() // installPrograms has checked it
-	for i, disk := range []string{"1", "n2", "n3"} {
-		options.Node, options.Rack = fmt.Sprint("n", i+1), fmt.Sprint("r", i+1)
-		options.Dir, options.Disks = filepath.Join(dir, options.Node), []string{mountDisk(t, dir, disk)}
-		server, err := cluster.Start(ctx, options)
-		testkit.Check(t, err)
-		t.Cleanup(server.Kill)
-		if options.Join == "" {
-			options.Join = server.MetadataAddress()
-			if options.Token, err = server.CreateToken(ctx); err != nil {
-				t.Fatal(err)
-			}
-		}
+	spec := rig.Spec{Dir: dir, TLS: true, Flags: []string{"--disk-type", "nvme"}}
+	spec.Binary, _ = binary() // installPrograms has checked it
+	for _, disk := range []string{"1", "n2", "n3"} {
+		spec.Overrides = append(spec.Overrides, cluster.Options{Disks: []string{mountDisk(t, dir, disk)}})
 	}
-	t.Setenv("GABION_SERVER", options.Join)
+	t.Setenv("GABION_SERVER", rig.Start(t, spec).Servers[0].MetadataAddress())
 	t.Setenv("XDG_CONFIG_HOME", filepath.Join(dir, "config"))
 }
 
@@ -110,7 +100,7 @@ func TestExamples(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), 5*time.Minute)
 	defer cancel()
 	dir := t.TempDir()
-	startCluster(ctx, t, dir)
+	startCluster(t, dir)
 	for _, e := range walkthrough {
 		cmd := shell(ctx, "set -ex\n"+e.script(t, dir))
 		cmd.Dir, cmd.Stdin = dir, strings.NewReader("db\n") // the answer if a command asks for confirmation

@@ -34,7 +34,7 @@ func newVault(t *testing.T) (vault string, flags []string) {
 }
 
 // settled repeats a call while it answers ABORTED, as the sidecars do.
-func (r *rig) settled(call func(context.Context) error) error {
+func (r *fixture) settled(call func(context.Context) error) error {
 	ctx, cancel := context.WithTimeout(r.t.Context(), 2*time.Minute)
 	defer cancel()
 	for { // each call waits for the work
@@ -45,7 +45,7 @@ func (r *rig) settled(call func(context.Context) error) error {
 }
 
 // write fills one page of a volume that is published nowhere.
-func (r *rig) write(id string, offset int64, b byte) {
+func (r *fixture) write(id string, offset int64, b byte) {
 	r.t.Helper()
 	r.mustPublish(id, "n2")
 	c := r.connect(r.target(id, "n2"))
@@ -53,7 +53,7 @@ func (r *rig) write(id string, offset int64, b byte) {
 	r.check(errors.Join(err, c.Flush(), c.Close(), r.unpublish(id, "n2")))
 }
 
-func (r *rig) tryBackupSnapshot(name, source, target string) (s *csispec.Snapshot, err error) {
+func (r *fixture) tryBackupSnapshot(name, source, target string) (s *csispec.Snapshot, err error) {
 	in := &csispec.CreateSnapshotRequest{Name: name, SourceVolumeId: source, Parameters: map[string]string{"backupTarget": target}}
 	err = r.settled(func(ctx context.Context) error {
 		for !s.GetReadyToUse() {
@@ -67,14 +67,14 @@ func (r *rig) tryBackupSnapshot(name, source, target string) (s *csispec.Snapsho
 	return s, err
 }
 
-func (r *rig) backupSnapshot(name, source string) string {
+func (r *fixture) backupSnapshot(name, source string) string {
 	r.t.Helper()
 	s, err := r.tryBackupSnapshot(name, source, "vault")
 	r.check(err)
 	return s.GetSnapshotId()
 }
 
-func (r *rig) backups() (list []backup.Backup) {
+func (r *fixture) backups() (list []backup.Backup) {
 	r.t.Helper()
 	out, err := r.server.CLI(r.t.Context(), "backup", "list", "--target", "cluster://vault", "-o", "json")
 	r.check(err)
@@ -82,7 +82,7 @@ func (r *rig) backups() (list []backup.Backup) {
 	return list
 }
 
-func (r *rig) localSnapshots() (names string) {
+func (r *fixture) localSnapshots() (names string) {
 	r.t.Helper()
 	list, err := r.api.ListVolumes(r.t.Context(), &metapb.ListVolumesRequest{Snapshots: true})
 	r.check(err)
@@ -92,7 +92,7 @@ func (r *rig) localSnapshots() (names string) {
 	return names
 }
 
-func (r *rig) restores(in *csispec.CreateVolumeRequest, want byte) string {
+func (r *fixture) restores(in *csispec.CreateVolumeRequest, want byte) string {
 	r.t.Helper()
 	v, err := r.provision(in, "")
 	r.check(err)
@@ -103,7 +103,7 @@ func (r *rig) restores(in *csispec.CreateVolumeRequest, want byte) string {
 func TestSnapshotThatIsABackup(t *testing.T) {
 	t.Parallel()
 	vault, flags := newVault(t)
-	r, other := newRig(t, flags...), newRig(t, flags...)
+	r, other := newFixture(t, flags...), newFixture(t, flags...)
 	source := r.create(wish("source", 8*mib)).GetVolumeId()
 	_, err := r.tryBackupSnapshot("mistyped", source, "fault")
 	want(t, "an unknown target", err, codes.FailedPrecondition, "fault")
@@ -136,7 +136,7 @@ func TestSnapshotThatIsABackup(t *testing.T) {
 		})
 		return entries, err
 	}
-	remove := func(in *rig, id string) error {
+	remove := func(in *fixture, id string) error {
 		return in.settled(func(context.Context) error { return in.deleteSnapshot(id) })
 	}
 	if got, err := list(first); len(got) != 1 || !got[0].GetSnapshot().GetReadyToUse() || got[0].GetSnapshot().GetSizeBytes() != 8*mib {
@@ -173,7 +173,7 @@ func TestSnapshotThatIsABackup(t *testing.T) {
 func TestRestoreByClaimName(t *testing.T) {
 	t.Parallel()
 	vault, flags := newVault(t)
-	a, b := newRig(t, flags...), newRig(t, flags...)
+	a, b := newFixture(t, flags...), newFixture(t, flags...)
 	claim := func(name, namespace string, changes ...func(*csispec.CreateVolumeRequest)) *csispec.CreateVolumeRequest {
 		return wish(name, 8*mib, append(changes, with("restoreTarget", "vault"), with("restoreBackup", "latest"),
 			with("csi.storage.k8s.io/pvc/namespace", namespace), with("csi.storage.k8s.io/pvc/name", "data"))...)

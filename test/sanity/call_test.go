@@ -73,12 +73,12 @@ func as(c *csispec.VolumeCapability) func(*csispec.CreateVolumeRequest) {
 	return func(in *csispec.CreateVolumeRequest) { in.VolumeCapabilities = []*csispec.VolumeCapability{c} }
 }
 
-func (r *rig) tryCreate(ctx context.Context, in *csispec.CreateVolumeRequest) (*csispec.Volume, error) {
+func (r *fixture) tryCreate(ctx context.Context, in *csispec.CreateVolumeRequest) (*csispec.Volume, error) {
 	answer, err := r.controller.CreateVolume(ctx, in)
 	return answer.GetVolume(), err
 }
 
-func (r *rig) create(in *csispec.CreateVolumeRequest) *csispec.Volume {
+func (r *fixture) create(in *csispec.CreateVolumeRequest) *csispec.Volume {
 	r.t.Helper()
 	v, err := r.tryCreate(r.t.Context(), in)
 	if err != nil {
@@ -87,32 +87,32 @@ func (r *rig) create(in *csispec.CreateVolumeRequest) *csispec.Volume {
 	return v
 }
 
-func (r *rig) delete(id string) error {
+func (r *fixture) delete(id string) error {
 	_, err := r.controller.DeleteVolume(r.t.Context(), &csispec.DeleteVolumeRequest{VolumeId: id})
 	return err
 }
 
-func (r *rig) publish(ctx context.Context, id, node string, c *csispec.VolumeCapability, readOnly bool) (map[string]string, error) {
+func (r *fixture) publish(ctx context.Context, id, node string, c *csispec.VolumeCapability, readOnly bool) (map[string]string, error) {
 	answer, err := r.controller.ControllerPublishVolume(ctx, &csispec.ControllerPublishVolumeRequest{
 		VolumeId: id, NodeId: node, VolumeCapability: c, Readonly: readOnly,
 	})
 	return answer.GetPublishContext(), err
 }
 
-func (r *rig) mustPublish(id, node string) {
+func (r *fixture) mustPublish(id, node string) {
 	r.t.Helper()
 	if _, err := r.publish(r.t.Context(), id, node, raw(rwo), false); err != nil {
 		r.t.Fatalf("publish to %s: %v", node, err)
 	}
 }
 
-func (r *rig) unpublish(id, node string) error {
+func (r *fixture) unpublish(id, node string) error {
 	_, err := r.controller.ControllerUnpublishVolume(r.t.Context(), &csispec.ControllerUnpublishVolumeRequest{VolumeId: id, NodeId: node})
 	return err
 }
 
 // listed is every volume, with the nodes it is published to.
-func (r *rig) listed() map[string]*csispec.ListVolumesResponse_Entry {
+func (r *fixture) listed() map[string]*csispec.ListVolumesResponse_Entry {
 	r.t.Helper()
 	all := map[string]*csispec.ListVolumesResponse_Entry{}
 	for token, first := "", true; first || token != ""; first = false {
@@ -143,7 +143,7 @@ func want(t *testing.T, what string, err error, code codes.Code, words ...string
 // Helpers that use a published volume as a node would.
 
 // target is where a node's attachment connects.
-func (r *rig) target(id, node string) nbd.Target {
+func (r *fixture) target(id, node string) nbd.Target {
 	r.t.Helper()
 	a, err := r.api.GetAttachment(r.t.Context(), &metapb.GetAttachmentRequest{Volume: &metapb.VolumeRef{Id: id}, Node: node, KnowsEncryption: true})
 	testkit.Check(r.t, err)
@@ -153,7 +153,7 @@ func (r *rig) target(id, node string) nbd.Target {
 	}
 }
 
-func (r *rig) connect(t nbd.Target) *nbd.Client {
+func (r *fixture) connect(t nbd.Target) *nbd.Client {
 	r.t.Helper()
 	c, err := nbd.Dial(r.t.Context(), t, nbd.Config{})
 	testkit.Check(r.t, err)
@@ -162,7 +162,7 @@ func (r *rig) connect(t nbd.Target) *nbd.Client {
 }
 
 // fault arms (a rule in JSON) or clears ("") the server's faults.
-func (r *rig) fault(rule string) {
+func (r *fixture) fault(rule string) {
 	r.t.Helper()
 	method := http.MethodPost
 	if rule == "" {
@@ -175,7 +175,7 @@ func (r *rig) fault(rule string) {
 }
 
 // applied is how many entries the metadata log has.
-func (r *rig) applied() uint64 {
+func (r *fixture) applied() uint64 {
 	r.t.Helper()
 	s, err := r.api.GetStatus(r.t.Context(), &metapb.GetStatusRequest{})
 	testkit.Check(r.t, err)
@@ -183,7 +183,7 @@ func (r *rig) applied() uint64 {
 }
 
 // extentFiles are the files of a volume on the server's disk.
-func (r *rig) extentFiles(id string) []string {
+func (r *fixture) extentFiles(id string) []string {
 	r.t.Helper()
 	files, err := filepath.Glob(filepath.Join(r.server.Disks[0], "*", id+"*"))
 	testkit.Check(r.t, err)
@@ -191,7 +191,7 @@ func (r *rig) extentFiles(id string) []string {
 }
 
 // within2s fails the test if a step takes longer.
-func (r *rig) within2s(what string, f func()) {
+func (r *fixture) within2s(what string, f func()) {
 	r.t.Helper()
 	begin := time.Now()
 	f()

@@ -33,7 +33,7 @@ type rangeMessage interface {
 	GetBlockMetadata() []*csispec.BlockMetadata
 }
 
-func (r *rig) open(l listing) (next func() (rangeMessage, error)) {
+func (r *fixture) open(l listing) (next func() (rangeMessage, error)) {
 	if l.base == "" {
 		stream := testkit.Must(r.metadata.GetMetadataAllocated(r.t.Context(), &csispec.GetMetadataAllocatedRequest{
 			SnapshotId: l.target, StartingOffset: l.start, MaxResults: l.limit,
@@ -48,7 +48,7 @@ func (r *rig) open(l listing) (next func() (rangeMessage, error)) {
 
 // blocks reads a whole stream, checks it against CSI's rules, and returns the offset of each 4 KiB
 // block that it covers.
-func (r *rig) blocks(l listing, capacity int64) (offsets []int64) {
+func (r *fixture) blocks(l listing, capacity int64) (offsets []int64) {
 	r.t.Helper()
 	next, end := r.open(l), int64(0)
 	for messages := 0; ; messages++ {
@@ -74,7 +74,7 @@ func (r *rig) blocks(l listing, capacity int64) (offsets []int64) {
 
 // change applies random writes, zeroes and discards to a volume and to its model, which begins
 // after the header. It also writes to the header, as a change of passphrase does.
-func (r *rig) change(id string, header int64, model []byte, random *rand.Rand) {
+func (r *fixture) change(id string, header int64, model []byte, random *rand.Rand) {
 	r.t.Helper()
 	c := r.connect(r.target(id, "n1"))
 	if header > 0 {
@@ -107,7 +107,7 @@ func TestBasePlusDeltaIsTheTarget(t *testing.T) {
 	for encryption, header := range map[string]int64{"false": 0, "true": metapb.EncryptionHeaderSize} {
 		t.Run("encrypted="+encryption, func(t *testing.T) {
 			t.Logf("RAPID_SEED=%d", seed)
-			r, random, model := newSnapshotRig(t), rand.New(rand.NewPCG(seed, uint64(header))), make([]byte, 6*mib)
+			r, random, model := newSnapshotFixture(t), rand.New(rand.NewPCG(seed, uint64(header))), make([]byte, 6*mib)
 			id := r.create(wish("v", int64(len(model)), with("encrypted", encryption), with("blockSize", "512"))).GetVolumeId()
 			r.mustPublish(id, "n1")
 			bases := []string{""}
@@ -145,7 +145,7 @@ func TestBasePlusDeltaIsTheTarget(t *testing.T) {
 
 func TestOnlyWrittenBlocksAreListed(t *testing.T) {
 	t.Parallel()
-	r := newSnapshotRig(t)
+	r := newSnapshotFixture(t)
 	id := r.create(wish("v", gib, encrypted)).GetVolumeId()
 	r.mustPublish(id, "n1")
 	c := r.connect(r.target(id, "n1"))
@@ -171,7 +171,7 @@ func TestOnlyWrittenBlocksAreListed(t *testing.T) {
 
 func TestListingRefusals(t *testing.T) {
 	t.Parallel()
-	r := newSnapshotRig(t)
+	r := newSnapshotFixture(t)
 	v := r.create(wish("v", gib, encrypted)).GetVolumeId()
 	s, other := r.snapshot("s", v).GetSnapshotId(), r.snapshot("other", r.create(wish("w", gib)).GetVolumeId()).GetSnapshotId()
 	backup := "backup:offsite:" + v + ":" + s

@@ -22,7 +22,7 @@ import (
 
 func TestB051SameNameDifferentVolume(t *testing.T) {
 	t.Parallel()
-	r := newRig(t)
+	r := newFixture(t)
 	v := r.create(wish("n", gib))
 	for what, in := range map[string]*csispec.CreateVolumeRequest{
 		"size":          wish("n", 2*gib),
@@ -56,7 +56,7 @@ func TestB051SameNameDifferentVolume(t *testing.T) {
 // The returned, listed and served sizes agree, also after growth.
 func TestB053SizesAgree(t *testing.T) {
 	t.Parallel()
-	r := newRig(t)
+	r := newFixture(t)
 	const asked, rounded = gib + gib/2 + 1, gib + gib/2 + 4096
 	v := r.create(wish("v", asked))
 	r.mustPublish(v.GetVolumeId(), "n1")
@@ -81,7 +81,7 @@ func TestB053SizesAgree(t *testing.T) {
 
 func TestB054OddRanges(t *testing.T) {
 	t.Parallel()
-	r := newRig(t)
+	r := newFixture(t)
 	if v := r.create(wish("tiny", 1)); v.GetCapacityBytes() < 1 || v.GetCapacityBytes() > mib {
 		t.Errorf("tiny: %v", v)
 	}
@@ -101,7 +101,7 @@ func TestB054OddRanges(t *testing.T) {
 
 // Enormous sizes are refused at once; the largest volume costs nothing.
 func TestB055Enormous(t *testing.T) {
-	r := newRig(t)
+	r := newFixture(t)
 	for _, size := range []int64{1e16, math.MaxInt64} {
 		_, err := r.tryCreate(t.Context(), wish("x", size))
 		want(t, name("%d", size), err, codes.OutOfRange, "64TiB")
@@ -137,7 +137,7 @@ func TestB055Enormous(t *testing.T) {
 // Fifty repetitions at once, matching and not, leave a used volume alone.
 func TestB056DuplicatesInParallel(t *testing.T) {
 	t.Parallel()
-	r := newRig(t)
+	r := newFixture(t)
 	v := r.create(wish("n", gib))
 	r.mustPublish(v.GetVolumeId(), "n1")
 	c := r.connect(r.target(v.GetVolumeId(), "n1"))
@@ -173,7 +173,7 @@ func TestB056DuplicatesInParallel(t *testing.T) {
 
 // Abandoned create calls produce one volume, whichever process dies in between.
 func TestB057TimedOutCreate(t *testing.T) {
-	r := newRig(t)
+	r := newFixture(t)
 	const slow = `{"point": "metadata.create", "match": "slow", "delay": "10s"}`
 	r.fault(slow)
 	for i := range 5 {
@@ -216,7 +216,7 @@ func TestB057TimedOutCreate(t *testing.T) {
 
 func TestB062Names(t *testing.T) {
 	t.Parallel()
-	r := newRig(t)
+	r := newFixture(t)
 	long := strings.Repeat("n", 127)
 	good := []string{long + "a", long + "b", "🧱", "ע\u05d1רית", "\u00e9", "e\u0301", "a b", "a\tb", "a\nb", "a\rb", "\n", "a/b", "..", ".", "-rf", "'; --", "%00", "{}", strings.Repeat("é", 64)}
 	ids := map[string]bool{}
@@ -241,7 +241,7 @@ func TestB062Names(t *testing.T) {
 // A volume at a page boundary is neither skipped nor listed twice.
 func TestB063Paging(t *testing.T) {
 	t.Parallel()
-	r := newRig(t)
+	r := newFixture(t)
 	const n = 250
 	stays := map[string]int{}
 	var wait sync.WaitGroup
@@ -307,7 +307,7 @@ func racks(names ...string) (list []*csispec.Topology) {
 // The server is in rack r1, alone.
 func TestB064Topology(t *testing.T) {
 	t.Parallel()
-	r := newRig(t)
+	r := newFixture(t)
 	at := func(requisite, preferred []*csispec.Topology) func(*csispec.CreateVolumeRequest) {
 		return func(in *csispec.CreateVolumeRequest) {
 			in.AccessibilityRequirements = &csispec.TopologyRequirement{Requisite: requisite, Preferred: preferred}
@@ -347,14 +347,14 @@ func TestB064Topology(t *testing.T) {
 
 func TestUnknownRack(t *testing.T) {
 	t.Parallel()
-	r := newRig(t)
+	r := newFixture(t)
 	_, err := r.tryCreate(t.Context(), wish("db", mib, func(in *csispec.CreateVolumeRequest) {
 		in.AccessibilityRequirements = &csispec.TopologyRequirement{Requisite: racks("nope")}
 	}))
 	want(t, "unknown rack", err, codes.ResourceExhausted, `volume "db": no such rack "nope": the cluster's racks are "r1"`)
 }
 
-func (r *rig) capacity(in *csispec.GetCapacityRequest) *csispec.GetCapacityResponse {
+func (r *fixture) capacity(in *csispec.GetCapacityRequest) *csispec.GetCapacityResponse {
 	r.t.Helper()
 	c, err := r.controller.GetCapacity(r.t.Context(), in)
 	if err != nil || c.GetAvailableCapacity() < 0 || c.GetMaximumVolumeSize().GetValue() < 0 {
@@ -366,7 +366,7 @@ func (r *rig) capacity(in *csispec.GetCapacityRequest) *csispec.GetCapacityRespo
 // GetCapacity tracks provisioned space. Its largest size is accepted, and the next size is not.
 func TestB138B139Capacity(t *testing.T) {
 	t.Parallel()
-	r := newRig(t)
+	r := newFixture(t)
 	all, here := &csispec.GetCapacityRequest{}, &csispec.GetCapacityRequest{AccessibleTopology: racks("r1")[0]}
 	nowhere := &csispec.GetCapacityRequest{AccessibleTopology: racks("r2")[0], Parameters: map[string]string{"access": "rack"}}
 	anywhere := &csispec.GetCapacityRequest{AccessibleTopology: racks("r2")[0]} // consumers only: their volumes lie elsewhere
@@ -414,7 +414,7 @@ func TestB138B139Capacity(t *testing.T) {
 // Of fifty concurrent creates with capacity for ten, ten succeed and the rest are told why they
 // failed.
 func TestB140FiftyCreatesAtOnce(t *testing.T) {
-	r := newRig(t)
+	r := newFixture(t)
 	for i := 0; r.capacity(&csispec.GetCapacityRequest{}).GetAvailableCapacity() > 64*tib; i++ {
 		r.create(wish(name("fill%d", i), 64*tib))
 	}

@@ -16,7 +16,7 @@ var encrypted = with("encrypted", "true")
 
 func TestEncryptedSizesExcludeTheHeader(t *testing.T) {
 	t.Parallel()
-	r := newSnapshotRig(t)
+	r := newSnapshotFixture(t)
 	check := func(what, id string, reported, size int64) {
 		t.Helper()
 		v, err := r.api.GetVolume(t.Context(), &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Id: id}})
@@ -51,7 +51,7 @@ func TestEncryptedSizesExcludeTheHeader(t *testing.T) {
 
 func TestKMSKeyReachesTheNode(t *testing.T) {
 	t.Parallel()
-	r := newSnapshotRig(t)
+	r := newSnapshotFixture(t)
 	source := r.create(wish("v", gib, with("kmsKeyId", "Volumes")))
 	snapshot := r.snapshot("s", source.GetVolumeId()).GetSnapshotId()
 	for key, v := range map[string]*csispec.Volume{
@@ -74,7 +74,7 @@ func TestKMSKeyReachesTheNode(t *testing.T) {
 
 func TestEncryptionRefusals(t *testing.T) {
 	t.Parallel()
-	r := newSnapshotRig(t)
+	r := newSnapshotFixture(t)
 	secret, plain := r.create(wish("secret", gib, encrypted)).GetVolumeId(), r.create(wish("plain", gib, with("encrypted", "false"))).GetVolumeId()
 	r.create(wish("clone", gib, encrypted, ofVolume(secret)))
 	for _, c := range []struct {

@@ -26,36 +26,21 @@ import (
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/test/cluster"
+	"github.com/gabion-storage/gabion/test/internal/rig"
 )
-
-var binary string // of the server under test
 
 func TestMain(m *testing.M) {
 	flag.Parse()
 	if os.Getenv(endpoint) != "" {
 		// The driver is another process with its own servers. It could not see staging and target
 		// paths on a file system that is mounted in a private namespace.
-		os.Exit(run(m))
+		os.Exit(rig.Main(m.Run))
 	}
-	mounttest.MainOnXFS(func() int { return run(m) })
+	mounttest.MainOnXFS(func() int { return rig.Main(m.Run) })
 }
 
-func run(m *testing.M) int {
-	dir, err := os.MkdirTemp("", "gabion-sanity-")
-	if err != nil {
-		fmt.Fprintln(os.Stderr, err)
-		return 1
-	}
-	defer func() { _ = os.RemoveAll(dir) }()
-	if binary, err = cluster.Binary(dir); err != nil {
-		fmt.Fprintln(os.Stderr, err)
-		return 1
-	}
-	return m.Run()
-}
-
-// rig is a server, and a driver with all services on its socket.
-type rig struct {
+// fixture is a server, and a driver with all services on its socket.
+type fixture struct {
 	t      *testing.T
 	dir    string
 	server *cluster.Server
@@ -69,16 +54,15 @@ type rig struct {
 	metadata   csispec.SnapshotMetadataClient
 }
 
-// newRig starts both, the server alone in rack r1; three nodes are made known, of which n1 is the
+// newFixture starts both, the server alone in rack r1; three nodes are made known, of which n1 is the
 // driver's own and n3 is in r2.
-func newRig(t *testing.T, flags ...string) *rig {
+func newFixture(t *testing.T, flags ...string) *fixture {
 	t.Helper()
 	dir, err := filepath.EvalSymlinks(t.TempDir())
 	testkit.Check(t, err)
-	server, err := cluster.Start(t.Context(), cluster.Options{Binary: binary, Dir: filepath.Join(dir, "server"), Flags: append([]string{"--default-replicas", "1", "--fault-injection"}, flags...)})
-	testkit.Check(t, err)
-	t.Cleanup(server.Kill)
-	r := &rig{t: t, dir: dir, server: server, host: nodetest.NewHost(), socket: filepath.Join(dir, "csi.sock")}
+	spec := rig.Spec{Flags: []string{"--default-replicas", "1", "--fault-injection"}}
+	server := rig.New(spec).AddWith(t, cluster.Options{Dir: filepath.Join(dir, "server"), Flags: flags})
+	r := &fixture{t: t, dir: dir, server: server, host: nodetest.NewHost(), socket: filepath.Join(dir, "csi.sock")}
 	if r.api, err = client.Dial([]string{fmt.Sprintf("127.0.0.1:%d", server.Ports.Metadata)}); err != nil {
 		t.Fatal(err)
 	}
@@ -93,7 +77,7 @@ func newRig(t *testing.T, flags ...string) *rig {
 }
 
 // serve runs the driver until the test's end.
-func (r *rig) serve() {
+func (r *fixture) serve() {
 	r.t.Helper()
 	file, err := os.Create(filepath.Join(r.dir, "driver.log"))
 	testkit.Check(r.t, err)

@@ -9,7 +9,7 @@ import (
 )
 
 func TestGroupSnapshot(t *testing.T) {
-	r := newSnapshotRig(t)
+	r := newSnapshotFixture(t)
 	ctx, content := t.Context(), map[string]byte{}
 	in := &csispec.CreateVolumeGroupSnapshotRequest{Name: "group"}
 	for i, name := range []string{"blank", "db", "log"} {

@@ -14,7 +14,7 @@ import (
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
-func (r *rig) stored(id string) *metapb.Volume {
+func (r *fixture) stored(id string) *metapb.Volume {
 	r.t.Helper()
 	v, err := r.api.GetVolume(r.t.Context(), &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Id: id}})
 	testkit.Check(r.t, err)
@@ -23,7 +23,7 @@ func (r *rig) stored(id string) *metapb.Volume {
 
 func TestModifyVolume(t *testing.T) {
 	t.Parallel()
-	r := newSnapshotRig(t)
+	r := newSnapshotFixture(t)
 	disks, err := r.api.ListDisks(t.Context(), &metapb.ListDisksRequest{})
 	want(t, "list disks", err, codes.OK)
 	_, err = r.api.SetDisk(t.Context(), &metapb.SetDiskRequest{Disk: disks.GetDisks()[0].GetId(), Type: "fast"})
@@ -62,7 +62,7 @@ func TestModifyVolume(t *testing.T) {
 
 func TestClaimIsShown(t *testing.T) {
 	t.Parallel()
-	r := newSnapshotRig(t)
+	r := newSnapshotFixture(t)
 	namespace := with("csi.storage.k8s.io/pvc/namespace", "shop")
 	id := r.create(wish("pvc-1", gib, namespace, with("csi.storage.k8s.io/pvc/name", "db"))).GetVolumeId()
 	clone := r.create(wish("pvc-2", gib, ofVolume(id), namespace, with("csi.storage.k8s.io/pvc/name", "copy"))).GetVolumeId()
@@ -76,7 +76,7 @@ func TestClaimIsShown(t *testing.T) {
 	for command, text := range map[string]string{
 		"volume list": " shop/copy ", "volume show pvc-1": " shop/db\n", "volume show pvc-1 -o json": `"namespace": "shop"`,
 	} {
-		out, err := exec.CommandContext(t.Context(), binary, append(strings.Fields(command), server)...).CombinedOutput()
+		out, err := exec.CommandContext(t.Context(), r.server.Binary, append(strings.Fields(command), server)...).CombinedOutput()
 		if err != nil || !strings.Contains(string(out), text) {
 			t.Errorf("gabion %s does not print %q: %v\n%s", command, text, err, out)
 		}

@@ -21,7 +21,7 @@ import (
 // unpublished only when the exporter has cut it off.
 func TestSharedFileSystem(t *testing.T) {
 	t.Parallel()
-	r, ctx := newRig(t), t.Context()
+	r, ctx := newFixture(t), t.Context()
 	volumes := adapt.Volumes{API: r.api}
 	c := controller.New(volumes)
 	c.Sharer = volumes

@@ -24,7 +24,7 @@ import (
 
 // Retries for a deleted volume do not block other publishes to the same node.
 func TestB059HopelessPublishesStarveNobody(t *testing.T) {
-	r := newRig(t)
+	r := newFixture(t)
 	gone := r.create(wish("gone", mib)).GetVolumeId()
 	testkit.Check(t, r.delete(gone))
 	var ids []string
@@ -69,7 +69,7 @@ func TestB059HopelessPublishesStarveNobody(t *testing.T) {
 
 func TestB060WhatIsGone(t *testing.T) {
 	t.Parallel()
-	r := newRig(t)
+	r := newFixture(t)
 	id := r.create(wish("v", mib)).GetVolumeId()
 	unknown := block.NewUUID().String()
 	for range 2 {
@@ -97,7 +97,7 @@ func TestB060WhatIsGone(t *testing.T) {
 
 func TestB061DeleteOfAVolumeInUse(t *testing.T) {
 	t.Parallel()
-	r := newRig(t)
+	r := newFixture(t)
 	id := r.create(wish("v", gib)).GetVolumeId()
 	r.mustPublish(id, "n1")
 	c := r.connect(r.target(id, "n1"))
@@ -119,7 +119,7 @@ func TestB061DeleteOfAVolumeInUse(t *testing.T) {
 // The total is a constant; one volume more is refused, and repeats are not counted.
 func TestB065AttachLimit(t *testing.T) {
 	t.Parallel()
-	r := newRig(t)
+	r := newFixture(t)
 	info, err := r.node.NodeGetInfo(t.Context(), &csispec.NodeGetInfoRequest{})
 	if err != nil || info.GetMaxVolumesPerNode() != 250 || info.GetNodeId() != "n1" {
 		t.Fatalf("%v, %v", info, err)
@@ -155,7 +155,7 @@ func TestB065AttachLimit(t *testing.T) {
 // Which nodes may have a volume together, and how.
 func TestB066ModesOnSeveralNodes(t *testing.T) {
 	t.Parallel()
-	r := newRig(t)
+	r := newFixture(t)
 	id := r.create(wish("v", mib)).GetVolumeId()
 	r.mustPublish(id, "n1")
 	_, err := r.publish(t.Context(), id, "n1", raw(rwo), true)
@@ -181,7 +181,7 @@ func TestB066ModesOnSeveralNodes(t *testing.T) {
 // A force-detached node can no longer write, whatever state it still holds.
 func TestB114ForcedDetach(t *testing.T) {
 	t.Parallel()
-	r := newRig(t)
+	r := newFixture(t)
 	id := r.create(wish("v", gib)).GetVolumeId()
 	r.mustPublish(id, "n1")
 	old := r.target(id, "n1")
@@ -221,7 +221,7 @@ func TestB114ForcedDetach(t *testing.T) {
 // The controller is stateless: attachments are stored in the cluster.
 func TestB150SecondNode(t *testing.T) {
 	t.Parallel()
-	r := newRig(t)
+	r := newFixture(t)
 	id := r.create(wish("v", mib)).GetVolumeId()
 	r.mustPublish(id, "n1")
 	_, err := r.publish(t.Context(), id, "n2", raw(rwo), false)
@@ -257,7 +257,7 @@ func TestB150SecondNode(t *testing.T) {
 func TestB151LatePublish(t *testing.T) {
 	t.Parallel()
 	for _, point := range []string{"metadata.commit", "metadata.log"} {
-		r := newRig(t)
+		r := newFixture(t)
 		id := r.create(wish("v", mib)).GetVolumeId()
 		r.fault(`{"point": "` + point + `", "hold": true}`) // the server's own reports meet it, too
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
@@ -289,7 +289,7 @@ func TestB151LatePublish(t *testing.T) {
 
 // Repeatedly failing calls add no entries to the Raft log.
 func TestB161RetriesWithoutPause(t *testing.T) {
-	r := newRig(t)
+	r := newFixture(t)
 	id := r.create(wish("v", mib)).GetVolumeId()
 	r.mustPublish(id, "n1")
 	for i := 0; r.capacity(&csispec.GetCapacityRequest{}).GetAvailableCapacity() > 64*tib; i++ {
@@ -328,7 +328,7 @@ func TestB161RetriesWithoutPause(t *testing.T) {
 // Two pods on one node, as the access mode says. Unpublish of one leaves the other.
 func TestB154TwoPodsOneNode(t *testing.T) {
 	t.Parallel()
-	r := newRig(t)
+	r := newFixture(t)
 	for mode, second := range map[csispec.VolumeCapability_AccessMode_Mode]codes.Code{
 		csispec.VolumeCapability_AccessMode_SINGLE_NODE_WRITER:        codes.OK,
 		csispec.VolumeCapability_AccessMode_SINGLE_NODE_MULTI_WRITER:  codes.OK,
@@ -380,7 +380,7 @@ func TestB154TwoPodsOneNode(t *testing.T) {
 // Markers placed in secret fields appear in no log and no stored state.
 func TestB166SecretsReachNobody(t *testing.T) {
 	t.Parallel()
-	r := newRig(t, "--log-level", "debug")
+	r := newFixture(t, "--log-level", "debug")
 	secrets := func(rpc string) map[string]string { return map[string]string{"passphrase": "MARKER-" + rpc} }
 	c := mounted("", rwo)
 	c.GetMount().MountFlags = []string{"noatime", "password=MARKER-flag"}

@@ -25,7 +25,7 @@ func restoring(name, backup string, size int64) *csispec.CreateVolumeRequest {
 }
 
 // provision repeats a request as external-provisioner does, until the answer is final or says until.
-func (r *rig) provision(in *csispec.CreateVolumeRequest, until string) (*csispec.Volume, error) {
+func (r *fixture) provision(in *csispec.CreateVolumeRequest, until string) (*csispec.Volume, error) {
 	r.t.Helper()
 	tick := time.NewTicker(50 * time.Millisecond)
 	defer tick.Stop()
@@ -41,7 +41,7 @@ func (r *rig) provision(in *csispec.CreateVolumeRequest, until string) (*csispec
 }
 
 // backUp makes a backup of a deleted volume of 8 MiB, which has the page 'b' at 5 MiB.
-func (r *rig) backUp(directory string) (backup string) {
+func (r *fixture) backUp(directory string) (backup string) {
 	r.t.Helper()
 	id := r.create(wish("source", 8*mib)).GetVolumeId()
 	r.mustPublish(id, "n2")
@@ -56,7 +56,7 @@ func (r *rig) backUp(directory string) (backup string) {
 	return made.ID
 }
 
-func (r *rig) check(err error) {
+func (r *fixture) check(err error) {
 	r.t.Helper()
 	testkit.Check(r.t, err)
 }
@@ -66,7 +66,7 @@ func TestRestoreFromBackup(t *testing.T) {
 	dir := t.TempDir()
 	vault, targets := filepath.Join(dir, "vault"), filepath.Join(dir, "targets.yaml")
 	testkit.Check(t, os.WriteFile(targets, []byte("targets:\n  vault: {url: "+vault+"}\n"), 0o600))
-	r := newRig(t, "--backup-targets", targets)
+	r := newFixture(t, "--backup-targets", targets)
 	backup := r.backUp(vault + ".unmounted")
 
 	in := restoring("restored", backup, 16*mib)

@@ -41,7 +41,7 @@ func TestSanity(t *testing.T) {
 	for _, access := range []string{"mount", "block"} {
 		t.Run(access, func(t *testing.T) {
 			cmd := exec.CommandContext(t.Context(), os.Args[0], "-test.run=^TestSanity$", "-test.v")
-			cmd.Env = append(os.Environ(), variant+"="+access, "GABION_BINARY="+binary)
+			cmd.Env = append(os.Environ(), variant+"="+access)
 			out, err := cmd.CombinedOutput()
 			if err != nil {
 				t.Fatalf("%v\n%s", err, out)
@@ -58,7 +58,7 @@ func TestSanity(t *testing.T) {
 func suite(t *testing.T, access string) {
 	address, dir := os.Getenv(endpoint), t.TempDir()
 	if address == "" {
-		r := newRig(t)
+		r := newFixture(t)
 		address, dir = "unix:"+r.socket, r.dir
 	}
 	config := csitest.NewTestConfig()

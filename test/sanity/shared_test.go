@@ -20,7 +20,7 @@ const (
 	oneWriter = csispec.VolumeCapability_AccessMode_MULTI_NODE_SINGLE_WRITER
 )
 
-func (r *rig) mustShare(id, node string) map[string]string {
+func (r *fixture) mustShare(id, node string) map[string]string {
 	r.t.Helper()
 	published, err := r.publish(r.t.Context(), id, node, raw(rwx), false)
 	if err != nil {
@@ -31,7 +31,7 @@ func (r *rig) mustShare(id, node string) map[string]string {
 
 func TestReadWriteManyBlock(t *testing.T) {
 	t.Parallel()
-	r := newRig(t)
+	r := newFixture(t)
 	id := r.create(wish("v", gib, as(raw(rwx)))).GetVolumeId()
 	published := r.mustShare(id, "n1")
 	r.mustShare(id, "n2")
@@ -71,7 +71,7 @@ func TestReadWriteManyBlock(t *testing.T) {
 
 func TestFileSystemsHaveOneWriter(t *testing.T) {
 	t.Parallel()
-	r := newRig(t)
+	r := newFixture(t)
 	id := r.create(wish("v", gib)).GetVolumeId()
 	for _, c := range []*csispec.VolumeCapability{mounted("", rwx), mounted("xfs", oneWriter)} {
 		_, err := r.tryCreate(t.Context(), wish("fs", gib, as(c)))
@@ -85,7 +85,7 @@ func TestFileSystemsHaveOneWriter(t *testing.T) {
 
 func TestOneWriterBesideReaders(t *testing.T) {
 	t.Parallel()
-	r := newRig(t)
+	r := newFixture(t)
 	id := r.create(wish("v", gib, as(raw(oneWriter)))).GetVolumeId()
 	_, err := r.publish(t.Context(), id, "n1", raw(oneWriter), true)
 	want(t, "a reader", err, codes.OK)
@@ -100,7 +100,7 @@ func TestOneWriterBesideReaders(t *testing.T) {
 
 func TestOneNodeCreatesTheEncryptionHeader(t *testing.T) {
 	t.Parallel()
-	r := newRig(t)
+	r := newFixture(t)
 	id := r.create(wish("v", gib, encrypted, as(raw(rwx)))).GetVolumeId()
 	r.mustShare(id, "n1")
 	ref := &metapb.VolumeRef{Id: id}

@@ -14,19 +14,19 @@ import (
 	"github.com/gabion-storage/gabion/internal/testkit"
 )
 
-// newSnapshotRig is a rig whose server's disk can share blocks between files.
-func newSnapshotRig(t *testing.T) *rig {
+// newSnapshotFixture is a fixture whose server's disk can share blocks between files.
+func newSnapshotFixture(t *testing.T) *fixture {
 	t.Helper()
 	mounttest.Need(t)
-	return newRig(t)
+	return newFixture(t)
 }
 
-func (r *rig) trySnapshot(ctx context.Context, name, source string) (*csispec.Snapshot, error) {
+func (r *fixture) trySnapshot(ctx context.Context, name, source string) (*csispec.Snapshot, error) {
 	answer, err := r.controller.CreateSnapshot(ctx, &csispec.CreateSnapshotRequest{Name: name, SourceVolumeId: source})
 	return answer.GetSnapshot(), err
 }
 
-func (r *rig) snapshot(name, source string) *csispec.Snapshot {
+func (r *fixture) snapshot(name, source string) *csispec.Snapshot {
 	r.t.Helper()
 	s, err := r.trySnapshot(r.t.Context(), name, source)
 	if err != nil || !s.GetReadyToUse() || s.GetSourceVolumeId() != source {
@@ -35,12 +35,12 @@ func (r *rig) snapshot(name, source string) *csispec.Snapshot {
 	return s
 }
 
-func (r *rig) deleteSnapshot(id string) error {
+func (r *fixture) deleteSnapshot(id string) error {
 	_, err := r.controller.DeleteSnapshot(r.t.Context(), &csispec.DeleteSnapshotRequest{SnapshotId: id})
 	return err
 }
 
-func (r *rig) snapshots() []*csispec.ListSnapshotsResponse_Entry {
+func (r *fixture) snapshots() []*csispec.ListSnapshotsResponse_Entry {
 	r.t.Helper()
 	answer, err := r.controller.ListSnapshots(r.t.Context(), &csispec.ListSnapshotsRequest{})
 	testkit.Check(r.t, err)
@@ -66,7 +66,7 @@ func ofVolume(id string) func(*csispec.CreateVolumeRequest) {
 func page(b byte) []byte { return bytes.Repeat([]byte{b}, 4096) }
 
 // reads checks the page at an offset of a volume that is published nowhere.
-func (r *rig) reads(what, id string, off int64, want byte) {
+func (r *fixture) reads(what, id string, off int64, want byte) {
 	r.t.Helper()
 	r.mustPublish(id, "n2")
 	c := r.connect(r.target(id, "n2"))
@@ -84,7 +84,7 @@ func (r *rig) reads(what, id string, off int64, want byte) {
 
 // Abandoned calls produce one snapshot, whichever process dies in between.
 func TestB095TimedOutSnapshot(t *testing.T) {
-	r := newSnapshotRig(t)
+	r := newSnapshotFixture(t)
 	v, other := r.create(wish("v", gib)).GetVolumeId(), r.create(wish("other", gib)).GetVolumeId()
 	r.mustPublish(v, "n1")
 	c := r.connect(r.target(v, "n1"))
@@ -133,7 +133,7 @@ func TestB095TimedOutSnapshot(t *testing.T) {
 // requested size and outlives its source.
 func TestB100RestoreAndClone(t *testing.T) {
 	t.Parallel()
-	r := newSnapshotRig(t)
+	r := newSnapshotFixture(t)
 	v := r.create(wish("v", gib)).GetVolumeId()
 	r.mustPublish(v, "n1")
 	c := r.connect(r.target(v, "n1"))
@@ -185,7 +185,7 @@ func TestB100RestoreAndClone(t *testing.T) {
 // restored volume is complete or absent.
 func TestB152SourceDeletedMeanwhile(t *testing.T) {
 	t.Parallel()
-	r := newSnapshotRig(t)
+	r := newSnapshotFixture(t)
 	v := r.create(wish("v", gib)).GetVolumeId()
 	r.mustPublish(v, "n1")
 	c := r.connect(r.target(v, "n1"))

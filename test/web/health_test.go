@@ -37,7 +37,7 @@ func testTopology(t *testing.T, s *site, b *browser) {
 	p.awaitCount("#racks [data-disk]", 6)
 	disks, err := s.api.ListDisks(t.Context(), new(metapb.ListDisksRequest))
 	testkit.Check(t, err)
-	for _, server := range s.servers {
+	for _, server := range s.Servers {
 		box := fmt.Sprintf("[data-rack=%q] [data-server=%q][data-state=up]", server.Rack, server.Node)
 		p.await(box, server.Node)
 		for _, d := range disks.GetDisks() {
@@ -62,11 +62,11 @@ func testTopology(t *testing.T, s *site, b *browser) {
 
 // One tab follows a server from its death through its resync to health.
 func testOutage(t *testing.T, s *site, b *browser) {
-	victim, id := s.servers[2], s.id(t, "db")
+	victim, id := s.Servers[2], s.id(t, "db")
 	p := b.open(t, s, s.ui, "")
 	p.await(healthy)
 
-	s.awaitVoters(t)
+	s.AwaitVoters(t)
 	victim.Kill()
 	dead := victim.PID()
 	t.Cleanup(func() { // if this test fails early, the others still need the server
@@ -131,7 +131,7 @@ func testDrain(t *testing.T, s *site, b *browser) {
 
 func (s *site) faults(t *testing.T, server int, method, body string) {
 	t.Helper()
-	status, answer, err := s.servers[server].HTTP(t.Context(), method, "/faults", body)
+	status, answer, err := s.Servers[server].HTTP(t.Context(), method, "/faults", body)
 	if err != nil || status/100 != 2 {
 		t.Fatalf("%s /faults: %d %s %v", method, status, answer, err)
 	}
@@ -142,18 +142,18 @@ func testNoQuorum(t *testing.T, s *site, b *browser) {
 	p := b.open(t, s, s.ui, "")
 	p.awaitCount("#racks [data-key=role]", 1)
 	func() {
-		for i := range s.servers {
+		for i := range s.Servers {
 			s.faults(t, i, http.MethodPost, `{"point":"metadata.read","error":"unavailable"}`)
 			defer s.faults(t, i, http.MethodDelete, "")
 		}
 		p.await("#figures [data-key=Servers]", "Unknown")
 		p.await("#figures [data-key=Metadata]", "No leader")
-		p.awaitCount("#racks.stale .server[data-state=unknown]", len(s.servers))
+		p.awaitCount("#racks.stale .server[data-state=unknown]", len(s.Servers))
 		p.awaitCount("#racks [data-key=role]", 0)
 		p.inspect("no-quorum")
 	}()
 	p.await(healthy)
-	p.awaitCount("#racks .server[data-state=up]", len(s.servers))
+	p.awaitCount("#racks .server[data-state=up]", len(s.Servers))
 }
 
 func testScrub(t *testing.T, s *site, b *browser) {

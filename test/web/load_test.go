@@ -17,10 +17,10 @@ const dbBytes = 96 * mib
 // connect attaches a volume to a consumer, and opens it through the first server.
 func (s *site) connect(t *testing.T, volume, consumer string) *client.Client {
 	t.Helper()
-	uris, err := s.servers[0].Attach(t.Context(), volume, "--node", consumer, "--nbd-credentials", "none")
+	uris, err := s.Servers[0].Attach(t.Context(), volume, "--node", consumer, "--nbd-credentials", "none")
 	testkit.Check(t, err)
 	s.keepTokenSecret(t, uris)
-	target := client.Target{Network: "unix", Address: s.servers[0].Socket, Export: uris.Export()}
+	target := client.Target{Network: "unix", Address: s.Servers[0].Socket, Export: uris.Export()}
 	device, err := client.Follow(t.Context(), []client.Target{target}, client.Config{Timeout: patience, Patience: patience})
 	testkit.Check(t, err)
 	t.Cleanup(device.Abort)

@@ -2,14 +2,13 @@ package web
 
 import (
 	"flag"
-	"fmt"
 	"os"
 	"strings"
 	"testing"
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/testkit"
-	"github.com/gabion-storage/gabion/test/cluster"
+	"github.com/gabion-storage/gabion/test/internal/rig"
 )
 
 const (
@@ -21,24 +20,9 @@ const (
 var (
 	screenshot = flag.String("screenshot", "", "write README's screenshot to this `FILE`")
 	pictures   = flag.String("pictures", "", "write a picture of each state that the tests inspect into this `DIR`")
-
-	gabionPath string
 )
 
-func TestMain(m *testing.M) {
-	dir, err := os.MkdirTemp("", "gabion-web-")
-	if err == nil {
-		gabionPath, err = cluster.Binary(dir)
-	}
-	code := 1
-	if err == nil {
-		code = m.Run()
-	} else {
-		fmt.Fprintln(os.Stderr, err)
-	}
-	os.RemoveAll(dir)
-	os.Exit(code)
-}
+func TestMain(m *testing.M) { os.Exit(rig.Main(m.Run)) }
 
 // TestPage runs all cases on one cluster. Each leaves the cluster healthy, and can run alone.
 func TestPage(t *testing.T) {

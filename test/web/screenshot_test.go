@@ -49,7 +49,7 @@ func TestScreenshot(t *testing.T) {
 		s.fill(t, s.createVolume(t, v.name, v.namespace, "data-"+v.name), consumer(i), v.written)
 	}
 
-	s.awaitVoters(t)
+	s.AwaitVoters(t)
 	s.cli(t, "rebalance", "limit", "8MiB/s")
 
 	p := b.open(t, s, s.ui, "")
@@ -57,10 +57,10 @@ func TestScreenshot(t *testing.T) {
 		v.run(t, s.connect(t, v.name, consumer(i)))
 		p.awaitRefresh("/api/traffic")
 	}
-	victim := s.servers[1]
+	victim := s.Servers[1]
 	for _, place := range s.volume(t, volumes[0].name).GetPlaces() {
-		if place.GetNode() == s.servers[4].Node { // the other server of rack-b
-			victim = s.servers[4]
+		if place.GetNode() == s.Servers[4].Node { // the other server of rack-b
+			victim = s.Servers[4]
 		}
 	}
 	victim.Kill()

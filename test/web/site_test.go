@@ -16,19 +16,19 @@ import (
 	"testing"
 
 	"github.com/gabion-storage/gabion/internal/testkit"
-	"github.com/gabion-storage/gabion/internal/testkit/loopdisk"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/test/cluster"
+	"github.com/gabion-storage/gabion/test/internal/rig"
 )
 
 // site is a cluster that requires TLS, with `gabion ui` in front. Its servers are store-1, store-2
 // and so on, in rack-a, rack-b and rack-c in turn. Each has two XFS disks.
 type site struct {
-	dir     string
-	servers []*cluster.Server
-	api     *client.Client // with admin credentials
-	ui      *ui            // with read-only credentials
+	*rig.Cluster
+	dir string
+	api *client.Client // with admin credentials
+	ui  *ui            // with read-only credentials
 
 	secrets map[string]string // what must never reach the browser, and its description
 }
@@ -42,11 +42,20 @@ func newSite(t *testing.T, dir string, servers int, diskSize int64, flags ...str
 	targets := fmt.Sprintf("targets:\n  default: {url: %q, init: true, key-file: key}\n", s.path("backups"))
 	testkit.Check(t, os.WriteFile(s.path("targets.yaml"), []byte(targets), 0o600))
 
-	for range servers {
-		s.addServer(t, diskSize, flags)
+	s.Cluster = rig.New(rig.Spec{
+		Dir: dir, Racks: "rack-a rack-b rack-c", TLS: true, Disks: rig.XFS(diskSize, diskSize),
+		Flags:          append([]string{"--backup-targets", s.path("targets.yaml"), "--fault-injection"}, flags...),
+		BootstrapFlags: []string{"--extent-size", "1MiB"},
+	})
+	for i := range servers {
+		server := s.AddWith(t, cluster.Options{Node: fmt.Sprint("store-", i+1)})
+		s.keepKeySecret(t, string(server.Credentials()))
+		if token := server.Token; token != "" {
+			s.secrets[token[strings.LastIndex(token, ".")+1:]] = "the secret of a join token"
+		}
 	}
 	var err error
-	s.api, err = client.Dial(s.addresses(), client.WithTLS(cluster.Credentials(s.createCredentials(t, "admin:test"))))
+	s.api, err = client.Dial(s.Addresses(), client.WithTLS(cluster.Credentials(s.createCredentials(t, "admin:test"))))
 	testkit.Check(t, err)
 	t.Cleanup(func() { s.api.Close() })
 	t.Cleanup(func() {
@@ -58,61 +67,14 @@ func newSite(t *testing.T, dir string, servers int, diskSize int64, flags ...str
 	return s
 }
 
-// awaitVoters waits until the cluster survives the loss of a server.
-func (s *site) awaitVoters(t *testing.T) {
-	t.Helper()
-	testkit.Succeeds(t, patience, func() error {
-		status, err := s.api.GetStatus(t.Context(), new(metapb.GetStatusRequest))
-		if len(status.GetVoters()) < 3 {
-			return fmt.Errorf("the voters are %v: %v", status.GetVoters(), err)
-		}
-		return nil
-	})
-}
-
 func (s *site) path(elements ...string) string {
 	return filepath.Join(s.dir, filepath.Join(elements...))
-}
-
-func (s *site) addServer(t *testing.T, diskSize int64, flags []string) {
-	t.Helper()
-	n := len(s.servers)
-	node := fmt.Sprint("store-", n+1)
-	o := cluster.Options{
-		Binary: gabionPath, Dir: s.path(node), Node: node, Rack: fmt.Sprintf("rack-%c", 'a'+n%3), TLS: true,
-		Flags: append([]string{"--backup-targets", s.path("targets.yaml"), "--fault-injection"}, flags...),
-	}
-	testkit.Check(t, os.Mkdir(o.Dir, 0o700))
-	for _, name := range []string{"disk1", "disk2"} {
-		point := s.path(node, name)
-		testkit.Check(t, loopdisk.Mount(point+".img", point, "xfs", diskSize))
-		t.Cleanup(func() { loopdisk.Unmount(point) })
-		o.Disks = append(o.Disks, point)
-	}
-	if n == 0 {
-		o.Flags = append(o.Flags, "--extent-size", "1MiB")
-	} else {
-		o.Join, o.Token = s.servers[0].MetadataAddress(), strings.TrimSpace(s.cli(t, "token", "create"))
-		s.secrets[o.Token[strings.LastIndex(o.Token, ".")+1:]] = "the secret of a join token"
-	}
-	server, err := cluster.Start(t.Context(), o)
-	testkit.Check(t, err)
-	t.Cleanup(server.Kill)
-	s.servers = append(s.servers, server)
-	s.keepKeySecret(t, string(server.Credentials()))
-}
-
-func (s *site) addresses() (addresses []string) {
-	for _, server := range s.servers {
-		addresses = append(addresses, server.MetadataAddress())
-	}
-	return addresses
 }
 
 // cli runs a command on the first server, which no test kills. It also works in a cleanup.
 func (s *site) cli(t *testing.T, args ...string) string {
 	t.Helper()
-	out, err := s.servers[0].CLI(context.WithoutCancel(t.Context()), append(args, "--timeout", patience.String())...)
+	out, err := s.Servers[0].CLI(context.WithoutCancel(t.Context()), append(args, "--timeout", patience.String())...)
 	testkit.Check(t, err)
 	return out
 }
@@ -197,8 +159,8 @@ func (s *site) startUI(t *testing.T, identity string) *ui {
 
 func (s *site) runUI(t *testing.T, credentials, address string) *ui {
 	t.Helper()
-	cmd := exec.Command(gabionPath, slices.Concat(
-		[]string{"ui", "--listen", address, "--server", strings.Join(s.addresses(), ","), "--credentials", credentials},
+	cmd := exec.Command(s.Servers[0].Binary, slices.Concat(
+		[]string{"ui", "--listen", address, "--server", strings.Join(s.Addresses(), ","), "--credentials", credentials},
 		s.targetFlags())...)
 	cmd.Stderr = t.Output()
 	cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}

@@ -14,6 +14,7 @@ import (
 
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/test/cluster"
+	"github.com/gabion-storage/gabion/test/internal/rig"
 )
 
 // Cell is a cluster of Gabion servers, one in each rack.
@@ -36,19 +37,15 @@ func startCell(ctx context.Context, release Release, dir, binary string, cell Op
 	}
 	flags := []string{"--fault-injection", "--backup-targets", targets}
 	if cell.Address != "" {
-		// Virtual machines appear to connect from this host, and local devices need direct I/O.
 		flags = append(flags, "--listen=0.0.0.0", "--advertise="+cell.Address)
 	}
-	for i, rack := range cell.Racks {
+	servers := rig.New(rig.Spec{Binary: binary, Dir: dir}) // owns only processes, which stop kills
+	for _, rack := range cell.Racks {
 		identity, err := release.ServerFlags(ctx, "server-"+rack)
 		if err != nil {
 			return c, err
 		}
-		o := cluster.Options{Binary: binary, Dir: filepath.Join(dir, "server-"+rack), Node: "server-" + rack, Rack: rack, Flags: append(identity, flags...)}
-		if i > 0 {
-			o.Join = c.Servers[0].MetadataAddress()
-		}
-		s, err := cluster.Start(ctx, o)
+		s, err := servers.Join(ctx, cluster.Options{Node: "server-" + rack, Rack: rack, Flags: append(identity, flags...)})
 		if err != nil {
 			return c, fmt.Errorf("server of rack %s: %w", rack, err)
 		}
