@@ -82,7 +82,7 @@ func (cp *Copy) suspect() bool { return cp.seal.checksums && cp.seal.Suspect }
 
 // checksAlone reports whether a repair has work even if a stretch has only one replica.
 func (m *repair) checksAlone(set *replicaSet) bool {
-	return m.verifies || m.reconciliation && slices.ContainsFunc(set.replicas, (*Copy).suspect)
+	return m.kind.verifies() || m.kind == kindReconcile && slices.ContainsFunc(set.replicas, (*Copy).suspect)
 }
 
 // checks reports whether a repair of a stretch is a Check instead of an Equalise for each target.
@@ -93,29 +93,29 @@ func (c *Core) checks(m *repair, set *replicaSet) bool {
 	if !slices.ContainsFunc(set.replicas, (*Copy).verifies) {
 		return false
 	}
-	return m.resyncing == nil || m.resyncing.host == nil || m.thorough || c.info.Unchecked
+	return !m.migrates() || m.phase == phaseThorough || c.info.Unchecked
 }
 
 // planCheck completes the Check of a stretch. It returns false if it has to wait for a replica.
 func (c *Core) planCheck(a Check, set *replicaSet, from *Copy) (_ Check, ok bool) {
 	m, end := a.Op.repair, a.Offset+a.Length
 	// After a crash, a lost write can match an outdated checksum, and must not undo a good block.
-	a.Preferred = from == m.from && !(m.reconciliation && from.suspect())
-	a.Sources, a.Uncached = []*Copy{from}, m.step != nil || m.leaving != nil
-	a.Equal = (m.verifies || m.resyncing != nil) && len(m.bad) == 0 && !m.amidWrite && !c.diverged &&
-		c.reconciliation.finished() && !c.reconciliation.due
-	a.Cautious, a.Store = m.verifies && !a.Equal, m.step != nil && m.step.stores
+	a.Preferred = from == m.from && (m.kind != kindReconcile || !from.suspect())
+	a.Sources, a.Uncached = []*Copy{from}, m.kind == kindScrub || m.leaving != nil
+	a.Equal = (m.kind.verifies() || m.kind == kindResync) && len(m.bad) == 0 && m.overtook != overtookPartial &&
+		!c.diverged && c.reconciliation.finished() && !c.reconciliation.due
+	a.Cautious, a.Store = m.kind.verifies() && !a.Equal, m.kind == kindScrub && m.step.stores
 	a.Turn, a.Leaving = m.turn, m.leaving
 	if j := m.resyncing; j != nil {
 		a.Resync, a.GiveUp = true, j.verifies() && c.damage.unreadable[c.geometry.Run(a.Offset)] >= giveUpAfter
-		if j.host == nil && !m.thorough && !c.info.Unchecked {
+		if j.host == nil && m.phase == phaseOptimistic && !c.info.Unchecked {
 			a.Tentative = true
 			return a, true
 		}
 		if slices.ContainsFunc(set.replicas, func(cp *Copy) bool {
 			return cp.inSync() && !cp.serves(c.geometry, a.Offset, end) && !a.Op.skips(cp)
 		}) {
-			if m.thorough || c.info.Unchecked {
+			if m.phase == phaseThorough || c.info.Unchecked {
 				return a, false
 			}
 			a.Tentative = true
@@ -140,7 +140,7 @@ func (c *Core) Checked(a Check, r CheckResult) {
 	switch {
 	case r.Err != nil || c.over != nil:
 	case r.Stopped:
-		m.again, m.thorough, m.mustWrite = true, true, true
+		m.again, m.phase = true, phaseThorough
 	default:
 		c.checkEnded(a, &r)
 	}
@@ -154,20 +154,20 @@ func (c *Core) checkEnded(a Check, r *CheckResult) {
 	if len(r.Lost) > 0 && m.err == nil {
 		m.err = errUnreadable
 	}
-	if r.Unreadable && !a.Equal && !a.Resync && !m.verifies { // the replicas may differ there
+	if r.Unreadable && !a.Equal && !a.Resync && !m.kind.verifies() { // the replicas may differ there
 		c.diverged = true
 	}
-	if r.Unreadable && a.Resync && m.resyncing.life == m.life {
+	if r.Unreadable && a.Resync && !m.obsolete() {
 		c.damage.noteUnreadable(c.geometry.Run(a.Offset))
 		c.lose(m.resyncing, errNoSource)
 	}
 	if r.SourceDamaged {
 		c.repairSources(a)
 	}
-	if m.verification != nil {
+	if m.kind == kindDrop {
 		m.verification.add(a, r)
 	}
-	if m.step != nil {
+	if m.kind == kindScrub {
 		set := c.runs.committed(block.RunIndex(a.Offset >> c.runShift))
 		m.step.add(a, r, a.Equal && len(a.Sources) == len(set.replicas))
 	}
@@ -177,11 +177,11 @@ func (c *Core) checkEnded(a Check, r *CheckResult) {
 // another. Damage seldom ends at a request's edge, so a check covers whole steps.
 func (c *Core) repairAround(cp *Copy, off, length int64) {
 	if !cp.verifies() {
-		c.startRepair(&repair{off: off, length: length, bad: []*Copy{cp}, optional: true})
+		c.startRepair(badSectorsRepair(off, length, cp))
 		return
 	}
 	start, end := off/RepairStep*RepairStep, min(c.info.Size, (off+length+RepairStep-1)/RepairStep*RepairStep)
-	c.startRepair(&repair{off: start, length: end - start, verifies: true, optional: true, mustWrite: true})
+	c.startRepair(damageRepair(start, end-start))
 }
 
 // mayCheckAndRetry reports whether a check could still help a request that has failed on all
@@ -195,7 +195,7 @@ func (c *Core) mayCheckAndRetry(op *Op) bool {
 func (c *Core) checkAndRetry(op *Op) {
 	op.checkDue, op.checked, op.bad = false, true, nil
 	c.setState(op, opBlocked)
-	c.startRepair(&repair{off: op.window.off, length: op.window.end - op.window.off, verifies: true, optional: true})
+	c.startRepair(retryRepair(op.window))
 	c.overtake()
 	c.setState(op, opQueued)
 }

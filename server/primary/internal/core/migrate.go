@@ -225,10 +225,10 @@ func (c *Core) copiesLater(cp *Copy, off, end int64) bool {
 // mayDiffer reports whether the replicas that a migration leaves in place may differ from its
 // source in a range. The new replica then needs dirty bits there even if it has nothing to copy:
 // the only record of a trim may be on the disk being replaced.
-func (c *Core) mayDiffer(m *repair, set *replicaSet, off, end int64) bool {
-	return m.overtook || c.diverged || !c.reconciliation.finished() ||
+func (c *Core) mayDiffer(guest *Copy, set *replicaSet, off, end int64) bool {
+	return c.diverged || !c.reconciliation.finished() ||
 		slices.ContainsFunc(set.replicas, func(cp *Copy) bool {
-			return cp != m.resyncing && cp != c.migration.from && !cp.readable(c.geometry, off, end)
+			return cp != guest && cp != c.migration.from && !cp.readable(c.geometry, off, end)
 		})
 }
 

@@ -29,8 +29,10 @@ func (c *Core) overtake() {
 			if other.active() {
 				return false
 			}
-			op.repair.overtook = true
-			op.repair.amidWrite = op.repair.amidWrite || other.differs()
+			op.repair.overtook = max(op.repair.overtook, overtookOp)
+			if other.differs() {
+				op.repair.overtook = overtookPartial
+			}
 			other.overtaken()
 			return true
 		})
@@ -52,7 +54,7 @@ func (op *Op) active() bool {
 
 // differs reports whether the in-sync replicas may differ in an op's range until it has finished.
 func (op *Op) differs() bool {
-	return op.partial || op.repair != nil && !op.repair.verifies && op.repair.resyncing == nil
+	return op.partial || op.repair != nil && !op.repair.kind.verifies() && op.repair.kind != kindResync
 }
 
 // overtaken turns a repair that was to complete a write back into that write. The repair ahead of

@@ -174,7 +174,7 @@ func (c *Core) reconcileRegions(x block.ExtentIndex, regions uint64) {
 		regions &^= some
 		if off, length := c.regionRange(x, some); length > 0 {
 			e.running++
-			c.startRepair(&repair{off: off, length: length, reconciliation: true})
+			c.startRepair(reconcileRepair(off, length))
 		}
 	}
 }

@@ -11,31 +11,27 @@ import (
 const RepairStep = 1 << 20
 
 // repair makes the replicas of a range identical. It runs in an op that locks the range
-// exclusively.
+// exclusively. repair_kind.go has the constructors.
 type repair struct {
-	off, length    int64
-	resyncing      *Copy   // if set, the only target: a replica that resyncs
-	life           uint64  // of that replica
-	old            *Copy   // preferred source: it has the content from before a failed write
-	stale          []*Copy // never a source: they failed a write that the others did
-	reconciliation bool    // part of the reconciliation
-	optional       bool    // it only rewrites bad sectors, so it does not wait for space
-	overtook       bool    // an op behind it may have left the replicas different
-	err            error   // the answer to its request, if it has one
-	copied         int64   // bytes copied
+	kind        repairKind
+	off, length int64
+	phase       repairPhase
+	overtook    overtaking
+	err         error // the answer to its request, if it has one
+	copied      int64 // bytes copied
 
-	// For checks.
-	verifies  bool       // it looks for damage in replicas that should be equal
-	mustWrite bool       // it verifies, and expects or has found blocks to rewrite
-	thorough  bool       // it is a step of a resync or migration that needs all sources
-	amidWrite bool       // it overtook an op that has left the replicas different
-	step      *scrubStep // set for a step of a scrub or patrol
+	// Each of these belongs to one kind.
+	old          *Copy         // kindPartial: the preferred source, with the content before the write
+	stale        []*Copy       // kindPartial: never sources, because they failed the write
+	resyncing    *Copy         // kindResync: the only target
+	life         uint64        // kindResync: the target's life
+	delays       *resync       // kindSources: the migration that waits for it, or nil
+	step         *scrubStep    // kindScrub
+	verification *verification // kindDrop
 
-	// For checks that precede the deletion of a replica; see verify.go.
-	leaving      *Copy         // that replica
-	spared       bool          // it had no room, so it is only a source
-	verification *verification // set for a step of a drop
-	delays       *resync       // the migration that waits for this repair of its sources
+	// For repairs that precede the deletion of a replica; see verify.go.
+	leaving *Copy // that replica
+	spared  bool  // it had no room, so it is only a source
 
 	// For the op's present window.
 	from     *Copy   // preferred source; if nil, repairSource chooses
@@ -51,7 +47,13 @@ type repair struct {
 }
 
 // readOnly reports whether the repair has not had to change any data. It then is no mutation.
-func (m *repair) readOnly() bool { return m.verifies && !m.mustWrite }
+func (m *repair) readOnly() bool { return m.kind.verifies() && m.phase == phaseOptimistic }
+
+// migrates reports whether the repair is a step of a migration.
+func (m *repair) migrates() bool { return m.kind == kindResync && m.resyncing.host != nil }
+
+// obsolete reports whether the repair is a step of a resync or migration that was abandoned.
+func (m *repair) obsolete() bool { return m.kind == kindResync && m.resyncing.life != m.life }
 
 // whole is the repair's range in whole blocks, which the lock's grain covers.
 func (m *repair) whole() window {
@@ -82,11 +84,7 @@ func (c *Core) startRepair(m *repair) {
 // its place in the lock. A client that is gone is answered at once.
 func (c *Core) repairPartial(op *Op, err error) {
 	op.partial = false
-	m := &repair{off: op.Req.Offset, length: op.Req.Length, old: op.old, stale: op.bad, err: err}
-	if err != nil && op.checked { // the write has failed everywhere, so any content will do
-		m.stale = nil
-	}
-	m.next(true)
+	m := partialRepair(op, err)
 	if op.conn.state == connClosed {
 		c.answer(op, err)
 	}
@@ -106,14 +104,14 @@ func (c *Core) examineRepair(op *Op) {
 		if len(m.bad) > len(m.stale) && m.next(op.window.shrink()) {
 			return // still ready
 		}
-		c.diverged = c.diverged || !m.verifies
+		c.diverged = c.diverged || !m.kind.verifies()
 		if m.err == nil {
 			m.err = errUnreadable
 		}
-		if m.verification != nil {
+		if m.kind == kindDrop {
 			m.verification.mayBeIntact = true
 		}
-		if m.resyncing != nil { // never invent content for a block that no replica can read
+		if m.kind == kindResync { // never invent content for a block that no replica can read
 			c.lose(m.resyncing, errNoSource)
 			work = nil
 		}
@@ -167,7 +165,7 @@ func (c *Core) Equalised(a Equalise, copied int64, of *Copy, err error) {
 	a.To.busy--
 	unreadable := of == a.From && IsRangeError(err)
 	if m := a.Op.repair; unreadable && a.From.verifies() { // a check tells the good blocks from the bad
-		m.thorough, m.again, err = true, true, nil
+		m.phase, m.again, err = phaseThorough, true, nil
 	}
 	c.repairAnswered(a.Op, a.From, a.To, copied, of, err, unreadable)
 }
@@ -186,7 +184,7 @@ func (c *Core) repairAnswered(op *Op, from, to *Copy, copied int64, of *Copy, er
 		c.diverged = true
 	case unreadable:
 		m.bad, m.again = append(m.bad, of), true
-	case errors.Is(err, block.ErrNoSpace) && of == m.leaving && m.verifies && !m.spared:
+	case errors.Is(err, block.ErrNoSpace) && of == m.leaving && m.kind.verifies() && !m.spared:
 		m.spared, m.again = true, true
 	case errors.Is(err, block.ErrNoSpace) && of == to && reversible(op, from, to):
 		m.from, m.reversed, m.again = of, true, true
@@ -213,8 +211,8 @@ func (c *Core) repairAnswered(op *Op, from, to *Copy, copied int64, of *Copy, er
 		c.windowRepaired(op)
 	case m.full == nil, m.next(op.window.shrink()): // each full replica may lack other blocks
 		c.setState(op, opReady)
-	case m.optional:
-		if m.verification != nil {
+	case m.kind.optional():
+		if m.kind == kindDrop {
 			m.verification.full = m.full
 		}
 		c.windowRepaired(op)
@@ -229,10 +227,8 @@ func (c *Core) repairAnswered(op *Op, from, to *Copy, copied int64, of *Copy, er
 // splitOff leaves a block that has to wait for space to a repair of its own, so that the rest of
 // the range can be released. The new repair goes ahead of the requests that wait for the block.
 func (c *Core) splitOff(op *Op) {
-	m, w := op.repair, op.window
-	part := &repair{off: w.off, length: w.end - w.off, old: m.old, stale: m.stale, reconciliation: m.reconciliation}
-	part.next(true)
-	if part.reconciliation {
+	part := splitRepair(op.repair, op.window)
+	if part.kind == kindReconcile {
 		c.reconciliation.running++
 	}
 	c.startRepair(part)
@@ -243,7 +239,7 @@ func (c *Core) splitOff(op *Op) {
 // told of the content that it lacks, or read it, so the other replicas can take the old one back.
 func reversible(op *Op, from, to *Copy) bool {
 	m := op.repair
-	return m.resyncing == nil && !m.reversed && (m.from == nil || op.window.blocks() == 1) &&
+	return m.kind != kindResync && !m.reversed && (m.from == nil || op.window.blocks() == 1) &&
 		to.inSync() && to.reconciled == from.reconciled
 }
 
@@ -256,7 +252,7 @@ func (c *Core) syncRepair(op *Op) {
 		return
 	}
 	// A resync has its own final sync.
-	if !c.syncsWrites() && !op.durable || m.resyncing != nil || m.readOnly() {
+	if !c.syncsWrites() && !op.durable || m.kind == kindResync || m.readOnly() {
 		c.repaired(op)
 		return
 	}
@@ -291,15 +287,15 @@ func (c *Core) repaired(op *Op) {
 	}
 	c.drop(op)
 	switch {
-	case m.reconciliation:
+	case m.kind == kindReconcile:
 		c.reconciliation.running--
-	case m.verification != nil:
+	case m.kind == kindDrop:
 		m.verification.running--
 	case m.delays != nil:
 		m.delays.running--
-	case m.step != nil && c.over == nil:
+	case m.kind == kindScrub && c.over == nil:
 		c.stepEnded(m)
-	case m.resyncing != nil && m.resyncing.life == m.life:
+	case m.kind == kindResync && !m.obsolete():
 		m.resyncing.resync.compared(m.copied)
 	}
 }

@@ -17,7 +17,7 @@ const (
 // planRepair lists the Equalise and Check actions that repair an op's window.
 func (c *Core) planRepair(op *Op) (work []Action, found obstacle) {
 	m := op.repair
-	if m.resyncing != nil && m.resyncing.life != m.life {
+	if m.obsolete() {
 		return nil, noObstacle
 	}
 	for off, stop := op.window.off, int64(0); off < op.window.end; off = stop {
@@ -26,7 +26,7 @@ func (c *Core) planRepair(op *Op) (work []Action, found obstacle) {
 			continue
 		}
 		set := c.runs.set(index)
-		if m.verifies && !c.checks(m, set) { // checksums were switched off
+		if m.kind.verifies() && !c.checks(m, set) { // checksums were switched off
 			continue
 		}
 		if m.writeLost(set) {
@@ -51,7 +51,7 @@ func (c *Core) planRepair(op *Op) (work []Action, found obstacle) {
 			found = noReadableSource
 			continue
 		}
-		all := m.resyncing != nil && m.resyncing.host != nil && c.mayDiffer(m, set, off, stop)
+		all := m.migrates() && (m.overtook != overtookNothing || c.mayDiffer(m.resyncing, set, off, stop))
 		if c.checks(m, set) {
 			a, ok := c.planCheck(Check{Op: op, Offset: off, Length: stop - off, Targets: targets, All: all, MayBeSlow: c.mayBeSlow(m)}, set, from)
 			if !ok {

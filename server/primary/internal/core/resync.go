@@ -202,7 +202,7 @@ func (c *Core) compareAhead(cp *Copy) {
 			continue
 		}
 		j.running++
-		c.startStep(&repair{off: off, length: length, resyncing: cp, life: cp.life, leaving: c.leavingFor(cp)})
+		c.startStep(resyncRepair(off, length, cp, c.leavingFor(cp)))
 	}
 	switch {
 	case j.next < len(j.dirtyBits) || j.running > 0:

@@ -186,7 +186,7 @@ func (c *Core) surveyForScrub(run block.RunIndex) *survey {
 
 func (c *Core) startScrubStep(t *scrubStep, off, length int64) {
 	c.scrub.stepping = true
-	c.startStep(&repair{off: off, length: length, verifies: true, optional: true, step: t})
+	c.startStep(scrubRepair(off, length, t))
 }
 
 func (t *scrubStep) add(a Check, r *CheckResult, compared bool) {

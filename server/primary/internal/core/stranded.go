@@ -44,7 +44,7 @@ func (c *Core) mayRead(op *Op, set *replicaSet) bool {
 // skips reports whether a repair proceeds without a replica. A repair that answers a request never
 // does. The check before a deletion does not wait for the leaving replica, which may be dead.
 func (op *Op) skips(cp *Copy) bool {
-	return op.Req == nil && (cp.stranded() || op.repair.verifies && cp == op.repair.leaving && !isComplete(cp))
+	return op.Req == nil && (cp.stranded() || op.repair.kind.verifies() && cp == op.repair.leaving && !isComplete(cp))
 }
 
 // partlyUnavailable reports whether some extent group has no reachable in-sync replica.

@@ -129,7 +129,7 @@ func (c *Core) surveyFor(cp *Copy, run block.RunIndex) *survey {
 	of := set.current()
 	if cp.host != nil {
 		off, end := c.runRange(run)
-		return c.startSurvey(run, of, c.mayDiffer(&repair{resyncing: cp, overtook: c.parked() > 0}, set, off, end))
+		return c.startSurvey(run, of, c.parked() > 0 || c.mayDiffer(cp, set, off, end))
 	}
 	if len(of) > 0 {
 		of = append(of, cp)

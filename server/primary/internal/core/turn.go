@@ -29,7 +29,7 @@ func (c *Core) startStep(m *repair) {
 	}
 	a := AskTurn{Length: m.length, MayBeSlow: c.mayBeSlow(m), repair: m}
 	replicas := c.runs.committed(block.RunIndex(m.off >> c.runShift)).replicas
-	if a.To = replicas[len(replicas)-1].Disk; m.resyncing != nil {
+	if a.To = replicas[len(replicas)-1].Disk; m.kind == kindResync {
 		a.To = m.resyncing.Disk
 	}
 	for _, cp := range replicas {
@@ -44,7 +44,7 @@ func (c *Core) startStep(m *repair) {
 // is no longer needed.
 func (c *Core) TurnCame(a AskTurn, paced bool) bool {
 	m := a.repair
-	if c.over != nil || m.resyncing != nil && m.life != m.resyncing.life {
+	if c.over != nil || m.obsolete() {
 		return false
 	}
 	if paced {
@@ -67,7 +67,7 @@ func (a Equalise) Migrates() bool { return a.To.host != nil }
 
 // mayBeSlow reports whether a repair is a step of a scrub or of a move that only balances space.
 func (c *Core) mayBeSlow(m *repair) bool {
-	return m.step != nil || m.resyncing != nil && m.resyncing.host != nil && c.migration.plan.Balances
+	return m.kind == kindScrub || m.migrates() && c.migration.plan.Balances
 }
 
 // ServesClients reports whether requests go to the replica.

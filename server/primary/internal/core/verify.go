@@ -89,9 +89,7 @@ func (c *Core) verifyAhead(v *verification) bool {
 		var off int64
 		if off, v.offset = c.nextData(v.survey, v.offset); off < v.offset {
 			v.running++
-			c.startStep(&repair{
-				off: off, length: v.offset - off, verifies: true, optional: true, leaving: c.migration.from, verification: v,
-			})
+			c.startStep(dropRepair(off, v.offset-off, c.migration.from, v))
 		}
 	}
 	return v.running == 0
@@ -145,7 +143,7 @@ func (c *Core) endBatch() {
 // compares reports whether a repair is a check even without checksums, because a replica that could
 // correct the others is about to be deleted.
 func (m *repair) compares(set *replicaSet) bool {
-	return m.leaving != nil && (m.verifies || isCurrent(m.leaving) && set.sources() > 1)
+	return m.leaving != nil && (m.kind.verifies() || isCurrent(m.leaving) && set.sources() > 1)
 }
 
 // leavingFor returns the replica that a guest replaces, or nil. In a cluster without a planner, some
@@ -157,13 +155,11 @@ func (c *Core) leavingFor(cp *Copy) *Copy {
 	return c.migration.from
 }
 
-// repairSources starts the check of sources that a step has found damaged. A migration waits for
-// it, so that the leaving replica can still be a source.
+// repairSources starts the check of sources that a step has found damaged.
 func (c *Core) repairSources(a Check) {
-	m, next := a.Op.repair, &repair{off: a.Offset, length: a.Length, verifies: true, optional: true}
-	if j := m.resyncing; m.leaving != nil && j != nil && j.life == m.life {
-		next.leaving, next.delays = m.leaving, j.resync
-		j.resync.running++
+	m := sourcesRepair(a.Offset, a.Length, a.Op.repair)
+	if m.delays != nil {
+		m.delays.running++
 	}
-	c.startRepair(next)
+	c.startRepair(m)
 }
