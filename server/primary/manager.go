@@ -44,6 +44,8 @@ type Manager struct {
 	pacer                              pacer
 	witness                            *witness
 
+	brokenInvariant func(error) // set by tests; see Core.CheckInvariants
+
 	// pairs maps two disks to a chan struct{} that limits their concurrent repair steps, so that a
 	// hung disk blocks only its own repairs.
 	pairs     sync.Map

@@ -221,6 +221,7 @@ func (s *script) verb(verb string, args []string) {
 		m, err := s.meta.Grant(context.Background(), s.meta.m.Volume.ID)
 		testkit.Check(s.t, err)
 		s.core = NewCore(block.Geometry{ExtentSize: scriptExtent}, m, s.now, before)
+		s.core.CheckInvariants(func(err error) { s.t.Fatal(err) })
 	case "usurp": // another server gets the grant
 		if _, err := s.meta.Grant(context.Background(), s.meta.m.Volume.ID); err != nil {
 			s.t.Fatal(err)

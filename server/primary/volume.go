@@ -80,6 +80,9 @@ func newVolume(m *Manager, mp, before Map) *volume {
 	v := &volume{m: m, id: mp.Volume.ID, name: mp.Volume.ID.String(), core: NewCore(m.cfg.Geometry, mp, clock.Boot(), before)}
 	v.core.TakeTurns()
 	v.core.SkipHoles()
+	if m.brokenInvariant != nil {
+		v.core.CheckInvariants(m.brokenInvariant)
+	}
 	v.ctx, v.cancel = context.WithCancel(context.Background())
 	v.scratchPool.New = func() any {
 		s := new(scratch)

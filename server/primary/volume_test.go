@@ -44,6 +44,9 @@ func newRig(t testing.TB, edit func(*Map)) *rig {
 	m, err := New(Config{Metadata: r.meta, Replicas: r.disks, Geometry: g, Node: "n1"})
 	testkit.Check(t, err)
 	r.m = m
+	if _, benchmark := t.(*testing.B); !benchmark {
+		m.brokenInvariant = func(err error) { panic(err) } // on any goroutine, under the volume's lock
+	}
 	t.Cleanup(func() {
 		ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
 		defer cancel()

@@ -42,6 +42,7 @@ func (v *volume) opened(m, before primary.Map, err error) {
 		v.core = primary.NewCore(v.geometry, m, v.now, before)
 		v.core.TakeTurns()
 		v.core.SkipHoles()
+		v.core.CheckInvariants(func(err error) { v.failf("%v", err) })
 		v.tracef("volume: opened in generation %d, cache epoch %d", m.Generation, m.Volume.CacheEpoch)
 		v.event(func(c *primary.Core) {
 			c.Tick(v.now)

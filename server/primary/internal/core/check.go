@@ -31,10 +31,13 @@ type Check struct {
 	// migration takes its version, which would otherwise be lost.
 	Leaving *Copy
 
+	// How it judges the sources. Equal and Cautious exclude each other.
 	Equal     bool // the sources should be identical
 	Cautious  bool // it only replaces blocks that their replicas cannot serve
 	Store     bool // it ends by making all verdicts so far durable
 	Preferred bool // the first source's content must win if possible
+
+	// Tentative, GiveUp and All require Resync, which excludes Cautious and Store.
 	Resync    bool // the only target is not in sync, so it takes a block.Fill
 	Tentative bool // there are more sources, so the check ends at a block that these cannot serve
 	GiveUp    bool // a block that no source's device can read counts as lost
@@ -135,6 +138,7 @@ func (c *Core) Checked(a Check, r CheckResult) {
 	m := a.Op.repair
 	for _, cp := range slices.Concat(a.Sources, a.Targets) {
 		cp.busy--
+		c.audit.returned(cp)
 	}
 	c.noteDamage(r.Findings)
 	switch {

@@ -83,6 +83,7 @@ type Core struct {
 	copied   int64 // bytes copied by repairs
 	diverged bool  // a repair was abandoned, so the replicas may differ
 	out      Output
+	audit    *audit // nil outside tests; see invariants.go
 }
 
 // clock is what the driver has told the core about the time.
@@ -146,6 +147,9 @@ func New(g block.Geometry, m Map, now time.Duration, before Map) *Core {
 func (c *Core) Take(o *Output) {
 	c.advance()
 	c.countThrottled()
+	if c.audit != nil {
+		c.audit.check(c)
+	}
 	c.clock.exact = unknown
 	clear(o.Start)
 	clear(o.Done)

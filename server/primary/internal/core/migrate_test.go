@@ -46,6 +46,7 @@ func byHand(t *testing.T, leaving byte, runs []Run, members ...byte) *handled {
 		mp.Members = append(mp.Members, Membership{Disk: numbered(b), In: true, Incarnation: present, Admitted: 1, Leaving: b == leaving})
 	}
 	m := &handled{t: t, c: New(g, mp, 0, Map{}), version: 1, down: map[byte]bool{}}
+	m.c.CheckInvariants(func(err error) { t.Fatal(err) })
 	return m
 }
 

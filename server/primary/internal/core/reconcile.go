@@ -103,6 +103,7 @@ func (c *Core) readDirtyBits(resyncing *Copy, of []*Copy) {
 func (c *Core) Marked(a ReadMarks, dirtyBits []block.ExtentMarks, of *Copy, err error) {
 	for _, cp := range a.Of {
 		cp.busy--
+		c.audit.returned(cp)
 	}
 	if a.For == nil {
 		c.reconciliation.reading = false

@@ -163,6 +163,7 @@ func (c *Core) windowRepaired(op *Op) {
 func (c *Core) Equalised(a Equalise, copied int64, of *Copy, err error) {
 	a.From.busy--
 	a.To.busy--
+	c.audit.returned(a.From, a.To)
 	unreadable := of == a.From && IsRangeError(err)
 	if m := a.Op.repair; unreadable && a.From.verifies() { // a check tells the good blocks from the bad
 		m.phase, m.again, err = phaseThorough, true, nil

@@ -253,6 +253,7 @@ func (c *Core) admitting() bool {
 // nil unless the seal was sent.
 func (c *Core) Sealed(cp *Copy, member Member, s block.Sealed, err error) {
 	cp.busy--
+	c.audit.returned(cp)
 	cp.state, cp.seal.switching = replicaUnreachable, false
 	switch {
 	case errors.Is(err, block.ErrStale):

@@ -271,6 +271,7 @@ func (c *Core) startPatrol() {
 // StaleListed takes the result of ListStale. After an error, the next patrol tries again.
 func (c *Core) StaleListed(cp *Copy, regions []block.ExtentMarks, err error) {
 	cp.busy--
+	c.audit.returned(cp)
 	if err != nil {
 		return
 	}

@@ -67,6 +67,7 @@ func (c *Core) startSurvey(run block.RunIndex, of []*Copy, dirty bool) *survey {
 // Surveyed takes the result of a Survey from one of its replicas.
 func (c *Core) Surveyed(a Survey, cp *Copy, data Regions) {
 	cp.busy--
+	c.audit.returned(cp)
 	a.into.waits--
 	for n, regions := range data {
 		a.into.data[n] |= regions

@@ -44,6 +44,7 @@ func (c *Core) startStep(m *repair) {
 // is no longer needed.
 func (c *Core) TurnCame(a AskTurn, paced bool) bool {
 	m := a.repair
+	c.audit.turnCame(m)
 	if c.over != nil || m.obsolete() {
 		return false
 	}
