@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/gabion-storage/gabion/internal/equalise"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/primary/internal/core"
 )
@@ -152,7 +153,9 @@ func (k *Checker) write(cp *Copy, start, end int64, zeros bool) CheckCall {
 	if !zeros {
 		io.Op, io.Data = block.OpWrite, k.buffer[start:end]
 	}
-	return CheckCall{Copy: cp, Kind: CheckWrites, Do: func(context.Context) error { return reserveAndWrite(m, io) }}
+	return CheckCall{Copy: cp, Kind: CheckWrites, Do: func(context.Context) error {
+		return equalise.ReserveAndWrite(m, io)
+	}}
 }
 
 // fill is like write, for a target that is not in sync. It stores the bytes that took space.

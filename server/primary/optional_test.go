@@ -1,6 +1,7 @@
 package primary
 
 import (
+	"github.com/gabion-storage/gabion/internal/equalise"
 	"github.com/gabion-storage/gabion/server/replica"
 	"github.com/gabion-storage/gabion/server/replica/link"
 )
@@ -19,5 +20,6 @@ var (
 	_ sharer        = (*link.Client)(nil)
 	_ sharer        = (*replica.Copy)(nil)
 
+	_ equalise.Filler                  = Filler(nil)
 	_ interface{ KeepsLayouts() bool } = (*link.Client)(nil)
 )

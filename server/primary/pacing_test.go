@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/equalise"
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/primary/internal/pace"
@@ -53,8 +54,8 @@ func (m *digestLog) Digest(_ context.Context, _ block.Generation, _ uint64, _, l
 }
 
 func TestSteadyRepairUsesSmallPiecesWhileClientsAreActive(t *testing.T) {
-	const length = 2*contendedPiece + block.DigestBlock
-	whole, pieces := []int64{length}, []int64{contendedPiece, contendedPiece, block.DigestBlock}
+	const length = 2*equalise.ContendedStep + block.DigestBlock
+	whole, pieces := []int64{length}, []int64{equalise.ContendedStep, equalise.ContendedStep, block.DigestBlock}
 	for name, test := range map[string]struct {
 		busy, paced, yielding bool
 		want                  []int64

@@ -15,6 +15,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/equalise"
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -691,7 +692,7 @@ func (s *script) marks(a ReadMarks) {
 	for _, cp := range a.Of {
 		names += " " + diskName(cp.Disk)
 		list, _ := s.member(diskName(cp.Disk)).Marks(context.Background(), s.core.Generation())
-		all = mergeDirtyBits(all, list)
+		all = equalise.MergeDirtyBits(all, list)
 	}
 	s.printf("marks of%s: %v %s", names, all, errorName(err))
 	s.core.Marked(a, all, a.Of[0], err)

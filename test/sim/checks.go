@@ -21,48 +21,17 @@ var checkKinds = [...]kind{
 
 // check runs the production checker.
 func (v *volume) check(a primary.Check) {
-	var buffer []byte
-	if n := len(v.buffers); n > 0 {
-		buffer, v.buffers = v.buffers[n-1], v.buffers[:n-1]
-	} else {
-		buffer = make([]byte, block.MaxFill)
-	}
+	buffer := v.takeBuffer()
 	k := primary.NewChecker(a, v.core.Generation(), v.rand.Uint64(), buffer)
-	v.runBatches(k, func() {
+	runBatches(v, k, a.Offset, func(c primary.CheckCall) replicaCall {
+		return replicaCall{checkKinds[c.Kind], c.Copy.Member, c.Do}
+	}, func() {
 		r := k.Result()
-		if r.Err == nil { // after an error, a call may still arrive and use it
-			v.buffers = append(v.buffers, buffer)
-		}
+		v.releaseBuffer(buffer, r.Err)
 		v.tracef("volume: check of [%d, +%d) seq %d, disks %v to %v, equal %t: %s, stopped %t, %d bytes copied, lost %v, conflicts %v",
 			a.Offset, a.Length, a.Sequence, disksOf(a.Sources), disksOf(a.Targets), a.Equal, outcome(r.Err), r.Stopped, r.Copied, r.Lost, r.Conflicts)
 		v.event(func(c *primary.Core) { c.Checked(a, r) })
 	})
-}
-
-func (v *volume) runBatches(k *primary.Checker, done func()) {
-	calls := k.Next()
-	left := len(calls)
-	if left == 0 {
-		done()
-		return
-	}
-	for _, c := range calls {
-		m := c.Copy.Member
-		v.call(checkKinds[c.Kind], m, func() error {
-			err := c.Do(context.Background())
-			if err != nil || checkKinds[c.Kind] == repairs {
-				v.tracef("disk %d: call of kind %d in the check at %d: %s", diskOf(m), c.Kind, k.Offset, outcome(err))
-			}
-			return err
-		}, func(err error) {
-			if err != nil {
-				k.Failed(c, err)
-			}
-			if left--; left == 0 {
-				v.runBatches(k, done)
-			}
-		})
-	}
 }
 
 func disksOf(replicas []*primary.Copy) (numbers []int) {

@@ -163,7 +163,7 @@ func (s *sim) leftovers() error {
 				}
 				clear(p)
 				err := s.readImage(d.id.UUID, p, int64(run)*runSize)
-				if err != nil || !isZero(p) {
+				if err != nil || bytes.Count(p, []byte{0}) != len(p) {
 					return fmt.Errorf("disk %d has something of run %d, which is not there: %v", d.n, run, err)
 				}
 			}

@@ -370,8 +370,7 @@ func (v *volume) copyData(a primary.Action) {
 	case primary.ReadMarks:
 		v.readMarks(a, a.Of, nil)
 	case primary.Equalise:
-		e := &equaliser{volume: v, Equalise: a, from: a.From.Member, to: a.To.Member}
-		e.step(a.Offset)
+		v.equalise(a)
 	default:
 		v.askCell(a)
 	}

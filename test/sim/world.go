@@ -22,7 +22,7 @@ type world struct {
 	effects     int             // writes, trims and zeroes that reached a disk
 	dirty       int             // regions that the last resync or reconciliation had to compare
 	transitions map[string]int  // from one state to another: how often
-	buffers     [][]byte        // that checks no longer use
+	buffers     [][]byte        // that repairs no longer use
 	rand        *rand.Rand
 	now         time.Duration
 	queue       events
