@@ -51,7 +51,7 @@ type Core struct {
 	layouts        layouts
 	stamps         stamps
 	throttle       throttle
-	sharing        share
+	fairness       fairness
 	cmd            *command // sent, outcome not yet known
 	reads          mapReads
 
@@ -225,7 +225,7 @@ func (c *Core) Tick(now time.Duration) {
 	c.Now(now)
 	c.clock.tick = now
 	c.ticks++
-	c.sharing.tick()
+	c.fairness.tick()
 	c.freeIdleMemory() // first, because it discards pending output
 	c.checkTimeouts()  // also after the end, because the driver waits for requests in flight
 	if c.over != nil {

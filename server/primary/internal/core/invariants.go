@@ -173,7 +173,7 @@ func checkCounters(c *Core, ops []*Op) error {
 		if op.Req != nil && op.Req.Op != block.OpWrite {
 			timed++
 		}
-		if op.round == c.sharing.round {
+		if op.round == c.fairness.round {
 			inFlight += op.weight
 		} else {
 			stuck += op.weight
@@ -182,7 +182,7 @@ func checkCounters(c *Core, ops []*Op) error {
 	return cmp.Or(
 		checkCount("count", c.count, count), checkCount("begun", c.begun, begun),
 		checkCount("mutating", c.mutating, mutating), checkCount("timed", c.timed, timed),
-		checkCount("inFlight", c.sharing.inFlight, inFlight), checkCount("stuck", c.sharing.stuck, stuck),
+		checkCount("inFlight", c.fairness.inFlight, inFlight), checkCount("stuck", c.fairness.stuck, stuck),
 	)
 }
 
@@ -200,7 +200,7 @@ func checkLists(c *Core, ops []*Op) error {
 	for s := range c.lists {
 		walk(&c.lists[s])
 	}
-	for _, w := range []*waitList{&c.throttle.waiting, &c.sharing.waiting} {
+	for _, w := range []*waitList{&c.throttle.waiting, &c.fairness.waiting} {
 		walk(&w.plain)
 		walk(&w.resending)
 	}

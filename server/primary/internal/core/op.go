@@ -45,9 +45,9 @@ type Op struct {
 	resends   bool          // its client, or that of a request behind it, has a request timeout
 	hurried   bool          // it may start during a handover; see Hurry
 	charged   bool          // it has passed the rate limits
-	shared    bool          // it has passed the window for shared disks
+	inWindow  bool          // it has passed the window for shared disks
 	weight    int64         // bytes that it takes of that window
-	round     uint64        // sharing.round when it took them
+	round     uint64        // fairness.round when it took them
 
 	refusal   *refusal      // of the disk or placement that last had no room for it, or nil
 	refusedAt time.Duration // when it was first refused
@@ -155,7 +155,7 @@ func (c *Core) newOp(cn *Conn, r *block.Request) *Op {
 	op := c.takeOp()
 	op.Req, op.conn, op.window = r, cn, wholeRange(r.Offset, r.Offset+r.Length)
 	op.arrival, op.layout = c.reads.started, c.layouts.committed
-	op.submitted, op.resends, op.charged, op.shared = c.clock.latest, cn.Number > 0, false, false
+	op.submitted, op.resends, op.charged, op.inWindow = c.clock.latest, cn.Number > 0, false, false
 	op.hurried = false
 	if r.Op != block.OpWrite {
 		c.timed++
@@ -180,10 +180,10 @@ func (c *Core) setState(op *Op, to opState) {
 		c.unsync(op)
 	}
 	if op.weight > 0 && to != opSyncing {
-		c.sharing.leave(op)
+		c.fairness.leave(op)
 	}
 	if to == opBlocked { // or all that were blocked would start together
-		op.shared = false
+		op.inWindow = false
 	}
 	op.hurried = op.hurried && !to.parked()
 	c.count[op.state]--
@@ -207,7 +207,7 @@ func (c *Core) list(op *Op) *opList {
 	case opThrottled:
 		return c.throttle.waiting.of(op)
 	case opYielding:
-		return c.sharing.waiting.of(op)
+		return c.fairness.waiting.of(op)
 	case opQueued:
 		if op.repair != nil {
 			return &c.lists[opQueued]

@@ -88,7 +88,7 @@ func (c *Core) examine(op *Op) {
 		c.setState(op, opBlocked)
 	case !c.withinLimits(op):
 		c.setState(op, opThrottled)
-	case !c.withinShare(op):
+	case !c.withinWindow(op):
 		c.setState(op, opYielding)
 	default:
 		c.start(op)
@@ -200,7 +200,7 @@ func (c *Core) start(op *Op) {
 	}
 	c.enterEpoch(op)
 	c.setState(op, opRunning)
-	c.sharing.enter(op)
+	c.fairness.enter(op)
 	c.out.Start = append(c.out.Start, op)
 }
 

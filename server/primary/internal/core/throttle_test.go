@@ -254,7 +254,7 @@ func TestLoneVolumeBoundsItsBacklog(t *testing.T) {
 }
 
 func TestSharedDiskBoundsLargeRequestsInFlight(t *testing.T) {
-	const length, fit = largeRequest, shareWindow / largeRequest
+	const length, fit = largeRequest, contendedWindow / largeRequest
 	m := newLimited(t, block.Limits{})
 	cn := m.open()
 	running := func(when string, want int) {
@@ -291,7 +291,7 @@ func TestWindowCoversTheSync(t *testing.T) {
 	m.c.info.WriteThrough = true
 	m.c.SharesDisk(true)
 	m.hold = func(a Action) bool { _, ok := a.(SyncCopy); return ok }
-	m.submit(cn, block.OpWrite, shareWindow, 2)
+	m.submit(cn, block.OpWrite, contendedWindow, 2)
 	if m.finish(1); len(m.ops) != 0 {
 		t.Fatal("a write started during the sync")
 	}
@@ -303,7 +303,7 @@ func TestWindowCoversTheSync(t *testing.T) {
 func TestDeviceYieldsOnlyUntilItsDeadline(t *testing.T) {
 	m := newLimited(t, block.Limits{})
 	m.c.SharesDisk(true)
-	m.submit(m.openDevice(), block.OpWrite, shareWindow, 8)
+	m.submit(m.openDevice(), block.OpWrite, contendedWindow, 8)
 	at, held := m.c.HeldUntil()
 	if !held || at != m.now+block.MaxThrottleDelay || len(m.ops) != 1 {
 		t.Fatalf("%d requests run, and the rest are held until %v (%v)", len(m.ops), at, held)
@@ -319,12 +319,12 @@ func TestStuckRequestsDoNotPaceTheOthers(t *testing.T) {
 	m := newLimited(t, block.Limits{})
 	cn := m.open()
 	m.c.SharesDisk(true)
-	m.submit(cn, block.OpRead, shareWindow, 101)
+	m.submit(cn, block.OpRead, contendedWindow, 101)
 	if m.tick(2); len(m.ops) != 101 {
 		t.Fatalf("%d of 101 requests started", len(m.ops))
 	}
 	m.finish(101)
-	if m.submit(cn, block.OpRead, shareWindow, 2); len(m.ops) != 1 {
+	if m.submit(cn, block.OpRead, contendedWindow, 2); len(m.ops) != 1 {
 		t.Errorf("%d requests started after the hang", len(m.ops))
 	}
 }

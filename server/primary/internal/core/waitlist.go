@@ -69,14 +69,14 @@ func (l *opList) insert(op *Op) {
 
 // Throttles reports whether the volume has limits or shares a disk. If so, the driver calls Now
 // before Submit, because deadlines count from then. Otherwise they may come up to a tick early.
-func (c *Core) Throttles() bool { return c.throttle.limits != block.Limits{} || c.sharing.on }
+func (c *Core) Throttles() bool { return c.throttle.limits != block.Limits{} || c.fairness.on }
 
 // HeldUntil returns when the driver must next call Now and Take for a request that is held back.
 func (c *Core) HeldUntil() (at time.Duration, held bool) {
 	if c.held() == 0 || !c.Active() {
 		return 0, false
 	}
-	at = min(c.throttle.waiting.deadline(), c.sharing.waiting.deadline())
+	at = min(c.throttle.waiting.deadline(), c.fairness.waiting.deadline())
 	if c.count[opThrottled] > 0 {
 		at = min(at, c.throttle.paidUntil())
 	}
@@ -114,7 +114,7 @@ func (c *Core) Hurry() {
 		for _, cn := range a.conns {
 			for op := cn.firstOp; op != nil; op = op.nextConn {
 				if op.resends && (op.state.held() || op.state == opQueued) {
-					op.charged, op.shared, op.hurried = true, true, true
+					op.charged, op.inWindow, op.hurried = true, true, true
 					c.unhold(op)
 				}
 			}

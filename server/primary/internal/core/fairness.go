@@ -1,9 +1,9 @@
 package core
 
 const (
-	// shareWindow is how many bytes of large requests a volume keeps in flight on a shared disk.
+	// contendedWindow is how many bytes of large requests a volume keeps in flight on a shared disk.
 	// Another volume's request queues behind no more than this in sockets, links and devices.
-	shareWindow = 1 << 20
+	contendedWindow = 1 << 20
 	// soloWindow applies otherwise. It bounds the backlog that a new neighbour finds, whose
 	// requests might complete too rarely for the disk to count as shared.
 	soloWindow = 16 << 20
@@ -12,9 +12,9 @@ const (
 	largeRequest = 64 << 10
 )
 
-// share bounds a volume's data in flight, tightly while other volumes use its disks. See "Sharing a
-// disk" in server/primary/LOAD.md.
-type share struct {
+// fairness bounds a volume's data in flight, tightly while other volumes use its disks. See
+// "Sharing a disk" in server/primary/LOAD.md.
+type fairness struct {
 	on       bool
 	inFlight int64  // bytes of the running and syncing requests that started in this round
 	round    uint64 // see tick
@@ -27,21 +27,21 @@ type share struct {
 }
 
 // SharesDisk says, before a Tick, whether another volume is using a disk of this one.
-func (c *Core) SharesDisk(shared bool) { c.sharing.on = shared }
+func (c *Core) SharesDisk(shared bool) { c.fairness.on = shared }
 
-func (s *share) open() bool {
-	return s.hung || s.inFlight < shareWindow || !s.on && s.inFlight < soloWindow
+func (s *fairness) open() bool {
+	return s.hung || s.inFlight < contendedWindow || !s.on && s.inFlight < soloWindow
 }
 
 // enter counts a request that has started.
-func (s *share) enter(op *Op) {
+func (s *fairness) enter(op *Op) {
 	if n := transferred(op.Req); n >= largeRequest {
 		op.weight, op.round = n, s.round
 		s.inFlight += n
 	}
 }
 
-func (s *share) leave(op *Op) {
+func (s *fairness) leave(op *Op) {
 	if op.round == s.round {
 		s.inFlight -= op.weight
 		s.moved = true
@@ -56,13 +56,13 @@ func (s *share) leave(op *Op) {
 // occupies no disk meanwhile, so it leaves the window.
 func (c *Core) AwaitsBuffer(op *Op) {
 	if op.weight > 0 {
-		c.sharing.leave(op)
+		c.fairness.leave(op)
 	}
 }
 
 // tick empties a window that has stood still. If its requests stand still for another tick, it
 // suspends the window: each further request to a hung replica would block it again.
-func (s *share) tick() {
+func (s *fairness) tick() {
 	s.hung = s.stuck > 0 && !s.eased
 	if !s.moved {
 		s.stuck += s.inFlight
@@ -72,15 +72,15 @@ func (s *share) tick() {
 	s.moved, s.eased = false, false
 }
 
-// withinShare reports whether a request may start without yielding to other volumes.
-func (c *Core) withinShare(op *Op) bool {
-	op.shared = op.shared || transferred(op.Req) < largeRequest || c.count[opYielding] == 0 && c.sharing.open()
-	return op.shared
+// withinWindow reports whether a request may start without yielding to other volumes.
+func (c *Core) withinWindow(op *Op) bool {
+	op.inWindow = op.inWindow || transferred(op.Req) < largeRequest || c.count[opYielding] == 0 && c.fairness.open()
+	return op.inWindow
 }
 
 // releaseYielding makes the next yielding request ready, if it may start.
 func (c *Core) releaseYielding() bool {
-	s := &c.sharing
+	s := &c.fairness
 	op := s.waiting.overdue(c.clock.latest)
 	if op == nil && c.count[opYielding] > 0 && s.open() {
 		op = s.waiting.next()
@@ -88,7 +88,7 @@ func (c *Core) releaseYielding() bool {
 	if op == nil {
 		return false
 	}
-	op.shared = true
+	op.inWindow = true
 	c.setState(op, opReady)
 	return true
 }
