@@ -161,11 +161,16 @@ linters:
             - github.com/gabion-storage/gabion/server/socket
             - github.com/gabion-storage/gabion/server/internal/crc32c
           deny: *module
+        equalise:
+          files: ["**/internal/equalise/*.go", "!$test"]
+          list-mode: strict
+          allow: [bytes, context, errors, github.com/gabion-storage/gabion/server/block]
         primary:
           files: ["**/server/primary/**", "!$test"]
           list-mode: lax
           allow:
             - github.com/gabion-storage/gabion/internal/base
+            - github.com/gabion-storage/gabion/internal/equalise
             - github.com/gabion-storage/gabion/server/block
             - github.com/gabion-storage/gabion/server/clock
             - github.com/gabion-storage/gabion/server/fault
