@@ -371,7 +371,8 @@ func remountIsNotContinuity(t *testing.T, spec rig.Spec) {
 		t.Errorf("after kill -9 the cache epochs are %v, they were %v", got, first)
 	}
 	s.Kill()
-	remount(t, point)
+	system(t, "sync", "--file-system", point)
+	remountCopy(t, point)
 	ready(t, s)
 	got := epochs()
 	if got[0] <= first[0] {
