@@ -1,32 +1,25 @@
 package mount
 
 import (
-	"bytes"
-	"encoding/json"
 	"errors"
 	"fmt"
-	"io"
-	"os"
-	"os/exec"
-	"runtime"
-	"slices"
-	"syscall"
 
 	"golang.org/x/sys/unix"
 
-	"github.com/gabion-storage/gabion/internal/base/text"
+	"github.com/gabion-storage/gabion/internal/base/child"
+	"github.com/gabion-storage/gabion/internal/base/tool"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// childName is argv[0] of a child process. Its task follows as the only argument.
-const childName = "gabion-mount"
-
-// A process started as a child performs its task and exits before main runs.
-func init() {
-	if len(os.Args) == 2 && os.Args[0] == childName {
-		os.Exit(work(os.Args[1], os.Stdout))
-	}
+// children describes the child processes that access devices.
+func children() child.Kind[task, Content] {
+	return child.Kind[task, Content]{Name: "gabion-mount", OwnGroup: true, Sentinels: []error{
+		block.ErrIO, block.ErrInvalid, block.ErrNotFound, block.ErrInUse, block.ErrReadOnly,
+		block.ErrUnavailable, block.ErrCorrupt, block.ErrUnsupported, block.ErrPrecondition,
+	}}
 }
+
+func init() { children().Serve(task.do) }
 
 // task describes one Linux operation for a child process to perform.
 type task struct {
@@ -58,73 +51,23 @@ const (
 	doReleaseLayer job = "release a replay layer"
 )
 
-// answer is the result that a child writes to standard output.
-type answer struct {
-	Content Content
-	Error   string // empty on success
-	Kind    int    // index of the error's sentinel in kindsOfErrors
-}
-
 // mountTask builds a task that mounts f.
 func mountTask(do job, f FileSystem, point string) task {
 	return task{Do: do, Device: f.Device, Point: point, Type: f.Type, Options: f.Options.Strings(), ReadOnly: f.ReadOnly, View: view{Volume: f.Volume}}
 }
 
-// child prepares the command that performs t.
-func child(t task) (*exec.Cmd, error) {
-	b, err := json.Marshal(t)
-	if err != nil {
-		return nil, fmt.Errorf("%w: %s: %w", block.ErrInvalid, t.Do, err)
+// inChild runs a task in a child process and waits for it.
+func inChild(t task) (Content, error) {
+	c, err := children().Run(t)
+	var failed *child.ProcessError
+	if !errors.As(err, &failed) {
+		return c, err
 	}
-	cmd := exec.Command("/proc/self/exe")
-	cmd.Args = []string{childName, string(b)}
-	return cmd, nil
-}
-
-// apart runs a task in a child process and waits for it. A process blocked on a device in the
-// kernel cannot be killed. If that were the plugin, its successor could not take over its socket
-// and locks; a child holds neither.
-func apart(t task) (Content, error) {
-	cmd, err := child(t)
-	if err != nil {
-		return Content{}, err
+	if code, exited := tool.ExitCode(failed.Err); exited || failed.NoAnswer {
+		return Content{}, fmt.Errorf("%w: the child process for %q exited with code %d: %s",
+			block.ErrUnavailable, t.Do, code, oneLine(failed.Stderr))
 	}
-	var said bytes.Buffer
-	cmd.Stdout = &said
-	// Kill the child when the plugin dies, so that no mount appears late. Pdeathsig is tied to the
-	// parent thread, so the goroutine must stay on it.
-	cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
-	runtime.LockOSThread()
-	defer runtime.UnlockOSThread()
-	o, err := complete(cmd)
-	if err != nil {
-		return Content{}, err
-	}
-	var a answer
-	if err := json.Unmarshal(said.Bytes(), &a); o.code != 0 || err != nil {
-		return Content{}, fmt.Errorf("%w: the child process for %q exited with code %d: %s", block.ErrUnavailable, t.Do, o.code, o.text)
-	}
-	return a.Content, a.err()
-}
-
-// work is the main function of a child process.
-func work(text string, to io.Writer) (code int) {
-	var t task
-	if err := json.Unmarshal([]byte(text), &t); err != nil {
-		fmt.Fprintln(os.Stderr, err)
-		return 2
-	}
-	var a answer
-	var err error
-	a.Content, err = t.do()
-	a.set(err)
-	if err := json.NewEncoder(to).Encode(a); err != nil {
-		return 1
-	}
-	if t.Do == doHold {
-		_, _ = io.Copy(io.Discard, os.Stdin) // until the parent closes the pipe
-	}
-	return 0
+	return Content{}, runError(children().Name, failed.Err)
 }
 
 func (t task) do() (c Content, err error) {
@@ -161,25 +104,4 @@ func (t task) do() (c Content, err error) {
 		return c, try(f)
 	}
 	return c, mountAt(f, t.Point)
-}
-
-// kindsOfErrors lists the sentinels that a child's errors may wrap. The first is the default.
-func kindsOfErrors() []error {
-	return []error{block.ErrIO, block.ErrInvalid, block.ErrNotFound, block.ErrInUse, block.ErrReadOnly,
-		block.ErrUnavailable, block.ErrCorrupt, block.ErrUnsupported, block.ErrPrecondition}
-}
-
-func (a *answer) set(err error) {
-	if err == nil {
-		return
-	}
-	a.Error = err.Error()
-	a.Kind = max(0, slices.IndexFunc(kindsOfErrors(), func(kind error) bool { return errors.Is(err, kind) }))
-}
-
-func (a *answer) err() error {
-	if a.Error == "" {
-		return nil
-	}
-	return text.Error(kindsOfErrors()[a.Kind], a.Error)
 }

@@ -30,7 +30,7 @@ func (l *Linux) Format(f Format) error {
 	if err != nil {
 		return err
 	}
-	_, err = apart(task{Do: doSync, Device: f.Device})
+	_, err = inChild(task{Do: doSync, Device: f.Device})
 	return err
 }
 
@@ -118,7 +118,7 @@ func (l *Linux) Grow(device, point string, t FS) error {
 // ErrReadOnly if the file system was mounted read-only or became so after an error, which newer
 // kernels report in no other way. It may block indefinitely.
 func (l *Linux) Writable(point string) error {
-	_, err := apart(task{Do: doWritable, Point: point})
+	_, err := inChild(task{Do: doWritable, Point: point})
 	return err
 }
 

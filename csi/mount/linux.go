@@ -27,7 +27,7 @@ func NewLinux() *Linux { return &Linux{} }
 // Try mounts and unmounts a file system without making it visible at any path. It skips the
 // journal of a read-only device, because nothing reads the trial mount.
 func (l *Linux) Try(f FileSystem) error {
-	_, err := apart(mountTask(doTry, f, ""))
+	_, err := inChild(mountTask(doTry, f, ""))
 	return err
 }
 
@@ -55,7 +55,7 @@ func needsReplay(f FileSystem, err error) bool { return f.ReadOnly && errors.Is(
 // crash an incomplete layer may remain: see ReleaseLayers. A layer claims its device, so a second
 // Mount returns ErrInUse: use BindFS.
 func (l *Linux) Mount(f FileSystem, point string) error {
-	_, err := apart(mountTask(doMount, f, point))
+	_, err := inChild(mountTask(doMount, f, point))
 	return err
 }
 
@@ -250,7 +250,7 @@ func bind(source, target string, readOnly bool, check func(*unix.Stat_t) error) 
 
 // Unmount removes the topmost mount at point. It fails if the mount is in use.
 func (l *Linux) Unmount(point string) error {
-	_, err := apart(task{Do: doUnmount, Point: point})
+	_, err := inChild(task{Do: doUnmount, Point: point})
 	return err
 }
 

@@ -62,7 +62,7 @@ const (
 // Probe identifies a device's content. It opens the device exclusively, and so detects whether a
 // mount, or a tool started by an earlier process, is using it.
 func (l *Linux) Probe(device string) (Content, error) {
-	return apart(task{Do: doProbe, Device: device})
+	return inChild(task{Do: doProbe, Device: device})
 }
 
 func probe(device string) (Content, error) {

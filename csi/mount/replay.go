@@ -178,7 +178,7 @@ func (l *Linux) ReleaseLayers(volume block.VolumeID) error {
 		if slices.ContainsFunc(table, func(e Entry) bool { return e.Number == v.Of && e.Layer != Number{} }) {
 			continue
 		}
-		_, err := apart(task{Do: doReleaseLayer, View: v})
+		_, err := inChild(task{Do: doReleaseLayer, View: v})
 		if errors.Is(err, block.ErrInUse) {
 			inUse = err
 		} else if err != nil {

@@ -3,17 +3,16 @@ package mount
 import (
 	"errors"
 	"fmt"
-	"os"
 	"os/exec"
 	"strings"
-	"syscall"
 
+	"github.com/gabion-storage/gabion/internal/base/tool"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
 // packages returns the distribution package that provides a tool.
-func packages(tool string) string {
-	switch tool {
+func packages(program string) string {
+	switch program {
 	case "mkfs.ext4", "e2fsck", "resize2fs":
 		return "e2fsprogs"
 	case "mkfs.xfs", "xfs_growfs":
@@ -29,62 +28,36 @@ type outcome struct {
 }
 
 // run runs a tool to completion. An error means that it did not start or was killed.
-func run(tool string, args ...string) (outcome, error) { return complete(exec.Command(tool, args...)) }
-
-// mustRun is run for a tool whose only success is exit code 0. Its last argument is its object.
-func mustRun(tool string, args ...string) error {
-	o, err := run(tool, args...)
-	if err == nil && o.code != 0 {
-		err = fmt.Errorf("%w: %s %s: %s (exit code %d)", block.ErrIO, tool, args[len(args)-1], o.text, o.code)
-	}
-	return err
-}
-
-// complete is run for a prepared command. It captures standard error, and standard output unless
-// the caller redirected it.
-func complete(cmd *exec.Cmd) (outcome, error) {
-	out := &tail{limit: 4096}
-	cmd.Stderr = out
-	if cmd.Stdout == nil {
-		cmd.Stdout = out
-	}
-	cmd.Env = append(os.Environ(), "LC_ALL=C")
-	if cmd.SysProcAttr == nil {
-		cmd.SysProcAttr = &syscall.SysProcAttr{}
-	}
-	// Use a separate process group, so that a signal to the plugin's group cannot interrupt a
-	// repair.
-	cmd.SysProcAttr.Setpgid = true
-	err := cmd.Run()
-	o := outcome{text: oneLine(string(out.kept))}
-	tool := cmd.Args[0]
-	var exit *exec.ExitError
-	switch {
-	case err == nil:
-	case errors.Is(err, exec.ErrNotFound):
-		return o, fmt.Errorf("%w: this host has no %s: install %s", block.ErrUnsupported, tool, packages(tool))
-	case errors.As(err, &exit) && exit.Exited():
-		o.code = exit.ExitCode()
-	case errors.As(err, &exit):
-		return o, fmt.Errorf("%w: %s was terminated (%s): retry the call", block.ErrUnavailable, tool, exit)
-	default:
-		return o, fmt.Errorf("%w: %s: %w", block.ErrUnavailable, tool, err)
+func run(program string, args ...string) (outcome, error) {
+	// Neither the plugin's death nor a signal to its group may interrupt a repair.
+	out, err := tool.Command{Program: program, Args: args, MergeOutput: true, OwnGroup: true}.Run()
+	code, exited := tool.ExitCode(err)
+	o := outcome{code: code, text: oneLine(out.Stderr)}
+	if !exited {
+		return o, runError(program, err)
 	}
 	return o, nil
 }
 
-// tail is a writer that keeps the last limit bytes.
-type tail struct {
-	limit int
-	kept  []byte
+// mustRun is run for a tool whose only success is exit code 0. Its last argument is its object.
+func mustRun(program string, args ...string) error {
+	o, err := run(program, args...)
+	if err == nil && o.code != 0 {
+		err = fmt.Errorf("%w: %s %s: %s (exit code %d)", block.ErrIO, program, args[len(args)-1], o.text, o.code)
+	}
+	return err
 }
 
-func (t *tail) Write(p []byte) (int, error) {
-	t.kept = append(t.kept, p...)
-	if over := len(t.kept) - t.limit; over > 0 {
-		t.kept = append(t.kept[:0], t.kept[over:]...)
+// runError translates the error of a program that did not start or was killed.
+func runError(program string, err error) error {
+	var exit *exec.ExitError
+	switch {
+	case errors.Is(err, exec.ErrNotFound):
+		return fmt.Errorf("%w: this host has no %s: install %s", block.ErrUnsupported, program, packages(program))
+	case errors.As(err, &exit):
+		return fmt.Errorf("%w: %s was terminated (%s): retry the call", block.ErrUnavailable, program, exit)
 	}
-	return len(p), nil
+	return fmt.Errorf("%w: %s: %w", block.ErrUnavailable, program, err)
 }
 
 // oneLine returns the end of a tool's output as one line that fits an error message.

@@ -84,14 +84,14 @@ func isViewOf(path string, volume block.VolumeID) (Number, bool) {
 // BindView creates a read-only view of a volume's device n and binds its node at the file
 // target. After an error an unbound view may remain: ReleaseViews removes it.
 func (l *Linux) BindView(volume block.VolumeID, n Number, target string) error {
-	_, err := apart(task{Do: doBindView, View: view{Volume: volume, Of: n}, Point: target})
+	_, err := inChild(task{Do: doBindView, View: view{Volume: volume, Of: n}, Point: target})
 	return err
 }
 
 // GrowViews makes every view of a volume as large as the volume's device.
 func (l *Linux) GrowViews(volume block.VolumeID) error {
 	for path := range viewsOf(volume) {
-		if _, err := apart(task{Do: doGrowView, View: view{Volume: volume}, Device: path}); err != nil {
+		if _, err := inChild(task{Do: doGrowView, View: view{Volume: volume}, Device: path}); err != nil {
 			return err
 		}
 	}
@@ -114,7 +114,7 @@ func (l *Linux) ReleaseViews(volume block.VolumeID) error {
 		if slices.ContainsFunc(table, func(e Entry) bool { return e.View == n }) {
 			continue
 		}
-		_, err := apart(task{Do: doReleaseView, View: view{Volume: volume}, Device: path})
+		_, err := inChild(task{Do: doReleaseView, View: view{Volume: volume}, Device: path})
 		if errors.Is(err, block.ErrInUse) {
 			inUse = err
 		} else if err != nil {

@@ -9,8 +9,10 @@ import (
 	"strconv"
 	"strings"
 
-	"github.com/gabion-storage/gabion/server/block"
 	"golang.org/x/sys/unix"
+
+	"github.com/gabion-storage/gabion/internal/base/child"
+	"github.com/gabion-storage/gabion/server/block"
 )
 
 // While a write to a queue attribute waits for the requests in flight, the kernel blocks reads of
@@ -20,10 +22,36 @@ const blockSizeAttribute = "queue/logical_block_size"
 
 var _ QueueSetter = (*Linux)(nil)
 
+// queueChange is the task of a child process.
+type queueChange struct {
+	Dir     string // the device's directory in sysfs
+	Backend string
+	Queue   Queue
+}
+
+// queueChildren describes the child processes that change queues. A process that waits for a frozen
+// queue cannot be killed, and the plugin's successor must be able to reconnect the device.
+func queueChildren() child.Kind[queueChange, struct{}] {
+	return child.Kind[queueChange, struct{}]{Name: "gabion-queue", Isolated: true, Sentinels: []error{
+		block.ErrUnavailable, block.ErrNotFound, block.ErrPrecondition, block.ErrInUse,
+	}}
+}
+
+func init() {
+	queueChildren().Serve(func(c queueChange) (struct{}, error) {
+		return struct{}{}, (&sysDir{path: c.Dir}).setQueue(c.Backend, c.Queue)
+	})
+}
+
 // SetQueue implements QueueSetter.
 func (l *Linux) SetQueue(index int, backend string, q Queue) error {
-	change := queueChange{Dir: l.device(index).path, Backend: backend, Queue: q}
-	if err := change.runInChild(); err != nil {
+	_, err := queueChildren().Run(queueChange{Dir: l.device(index).path, Backend: backend, Queue: q})
+	var failed *child.ProcessError
+	if errors.As(err, &failed) {
+		reason := strings.TrimSpace(failed.Error() + " " + failed.Stderr)
+		err = fmt.Errorf("%w: the child process failed: %s", block.ErrUnavailable, reason)
+	}
+	if err != nil {
 		return fmt.Errorf("nbd%d: setting the queue's depth and request size: %w", index, err)
 	}
 	return nil

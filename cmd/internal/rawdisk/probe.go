@@ -46,7 +46,7 @@ func parseSuperblock(output string) superblock {
 }
 
 func (h *Host) read(ctx context.Context, d device, program string, args ...string) (string, error) {
-	return tool{limit: h.readLimit, device: d.path}.run(ctx, program, args...)
+	return runner{limit: h.readLimit, device: d.path}.run(ctx, program, args...)
 }
 
 func (h *Host) superblock(ctx context.Context, d device) (superblock, error) {

@@ -1,7 +1,6 @@
 package rawdisk
 
 import (
-	"bytes"
 	"context"
 	"errors"
 	"fmt"
@@ -10,6 +9,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/base/tool"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -21,44 +21,35 @@ const (
 // errHung marks a program that was abandoned.
 var errHung = errors.New("is not responding")
 
-// tool is one run of a program.
-type tool struct {
+// runner runs programs that access one device.
+type runner struct {
 	limit  time.Duration
-	device string   // what it accesses, for messages
-	file   *os.File // if set, its descriptor 3
+	device string   // for messages
+	file   *os.File // if set, their descriptor 3
 }
 
 // run returns the program's standard output. It does not wait for a program that has exceeded the
 // limit, because a hung device makes it unkillable.
-func (t tool) run(ctx context.Context, program string, args ...string) (string, error) {
-	limited, cancel := context.WithTimeout(ctx, t.limit)
+func (r runner) run(ctx context.Context, program string, args ...string) (string, error) {
+	limited, cancel := context.WithTimeout(ctx, r.limit)
 	defer cancel()
-	var out, complaint bytes.Buffer
-	cmd := exec.CommandContext(limited, find(program), args...)
-	cmd.Stdout, cmd.Stderr, cmd.Env = &out, &complaint, append(os.Environ(), "LC_ALL=C")
-	if t.file != nil {
-		cmd.ExtraFiles = []*os.File{t.file}
+	c := tool.Command{Program: find(program), Args: args}
+	if r.file != nil {
+		c.Files = []*os.File{r.file}
 	}
-	done := make(chan error, 1)
-	go func() { done <- cmd.Run() }()
-	var err error
-	select {
-	case err = <-done:
-		if err == nil {
-			return out.String(), nil
-		}
-	case <-limited.Done():
-	}
+	out, err := c.RunContext(limited)
 	switch {
+	case err == nil:
+		return string(out.Stdout), nil
 	case ctx.Err() != nil:
 		return "", ctx.Err()
 	case limited.Err() != nil:
-		return "", fmt.Errorf("%w: %s %w (%s took more than %v): check the kernel log", block.ErrIO, t.device, errHung, program, t.limit)
+		return "", fmt.Errorf("%w: %s %w (%s took more than %v): check the kernel log", block.ErrIO, r.device, errHung, program, r.limit)
 	case errors.Is(err, exec.ErrNotFound):
 		return "", fmt.Errorf("%w: the program %s is missing: install xfsprogs, util-linux and mount", block.ErrUnsupported, program)
 	}
-	line, _, _ := strings.Cut(strings.TrimSpace(complaint.String()), "\n")
-	return "", fmt.Errorf("%w: %s of %s failed (%w): %s", block.ErrIO, program, t.device, err, line)
+	line, _, _ := strings.Cut(strings.TrimSpace(out.Stderr), "\n")
+	return "", fmt.Errorf("%w: %s of %s failed (%w): %s", block.ErrIO, program, r.device, err, line)
 }
 
 // find also looks in the sbin directories, which an ordinary user's PATH lacks.

@@ -25,7 +25,7 @@ func (h *Host) makeXFS(ctx context.Context, d device, uuid block.UUID, overwrite
 	if overwrite {
 		args = append([]string{"-f"}, args...)
 	}
-	t := tool{limit: changeLimit, device: d.path, file: prototype}
+	t := runner{limit: changeLimit, device: d.path, file: prototype}
 	if _, err := t.run(ctx, "mkfs.xfs", args...); err != nil {
 		return err
 	}
@@ -79,7 +79,7 @@ func (h *Host) mount(ctx context.Context, d device, f *fileSystem) error {
 	if err := os.MkdirAll(point, 0o755); err != nil {
 		return fmt.Errorf("%w: mounting %s: %w", block.ErrIO, d.path, err)
 	}
-	_, err := tool{limit: changeLimit, device: d.path}.run(ctx, "mount", "-n", "-t", "xfs", "-o", "noatime,nodev,nosuid", d.path, point)
+	_, err := runner{limit: changeLimit, device: d.path}.run(ctx, "mount", "-n", "-t", "xfs", "-o", "noatime,nodev,nosuid", d.path, point)
 	if err != nil && statErr != nil {
 		_ = os.Remove(point) // the chart would take it for a disk
 	}
@@ -87,6 +87,6 @@ func (h *Host) mount(ctx context.Context, d device, f *fileSystem) error {
 }
 
 func (h *Host) unmount(ctx context.Context, f *fileSystem) error {
-	_, err := tool{limit: h.readLimit, device: h.point(f)}.run(ctx, "umount", "-n", "-l", h.point(f))
+	_, err := runner{limit: h.readLimit, device: h.point(f)}.run(ctx, "umount", "-n", "-l", h.point(f))
 	return err
 }

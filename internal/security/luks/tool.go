@@ -1,15 +1,13 @@
 package luks
 
 import (
-	"bytes"
 	"errors"
 	"fmt"
 	"os"
 	"os/exec"
-	"runtime"
 	"strings"
-	"syscall"
 
+	"github.com/gabion-storage/gabion/internal/base/tool"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -54,40 +52,35 @@ type command struct {
 
 // run waits for the tool and returns its standard output.
 func (c command) run() ([]byte, error) {
-	cmd := exec.Command(c.tool, c.args...)
-	cmd.Env = append(os.Environ(), "LC_ALL=C", "DM_DISABLE_UDEV=1")
-	if c.input != nil {
-		cmd.Stdin = bytes.NewReader(c.input)
+	cmd := tool.Command{
+		Program: c.tool, Args: c.args, Env: []string{"DM_DISABLE_UDEV=1"}, Stdin: c.input,
+		OwnGroup: true, DiesWithParent: true,
 	}
 	for _, p := range c.keys {
 		pipe, err := pipeOf(p)
 		if err != nil {
-			return nil, c.explain(err)
+			return nil, c.explain(err, "")
 		}
 		defer pipe.Close()
-		cmd.ExtraFiles = append(cmd.ExtraFiles, pipe)
+		cmd.Files = append(cmd.Files, pipe)
 	}
 	if c.lock != nil {
-		cmd.ExtraFiles = append(cmd.ExtraFiles, c.lock)
+		cmd.Files = append(cmd.Files, c.lock)
 	}
-	// Pdeathsig is tied to the parent thread, so the goroutine must stay on it.
-	cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL, Setpgid: true}
-	runtime.LockOSThread()
-	defer runtime.UnlockOSThread()
-	out, err := cmd.Output()
-	return out, c.explain(err)
+	out, err := cmd.Run()
+	return out.Stdout, c.explain(err, out.Stderr)
 }
 
-func (c command) explain(err error) error {
+func (c command) explain(err error, stderr string) error {
 	name := c.tool + " " + c.args[0]
-	var exit *exec.ExitError
+	code, exited := tool.ExitCode(err)
 	switch {
 	case err == nil:
 		return nil
 	case errors.Is(err, exec.ErrNotFound):
 		return fmt.Errorf("%w: this host has no %s: install cryptsetup-bin and dmsetup", block.ErrPrecondition, c.tool)
-	case errors.As(err, &exit) && exit.Exited():
-		return &toolError{name, exit.ExitCode(), strings.Join(strings.Fields(string(exit.Stderr)), " ")}
+	case exited:
+		return &toolError{name, code, strings.Join(strings.Fields(stderr), " ")}
 	}
 	return fmt.Errorf("%w: %s: %w", block.ErrUnavailable, name, err)
 }
