@@ -8,7 +8,6 @@ import (
 	"strings"
 
 	"golang.org/x/sys/unix"
-	mountutils "k8s.io/mount-utils"
 
 	"github.com/gabion-storage/gabion/internal/base/mountinfo"
 	"github.com/gabion-storage/gabion/server/block"
@@ -102,12 +101,12 @@ func (l *Linux) Table() (Table, error) {
 	return table, nil
 }
 
-func entry(i mountutils.MountInfo) Entry {
+func entry(i mountinfo.Mount) Entry {
 	e := Entry{
-		ID: i.ID, Parent: i.ParentID,
-		Number: Number{Major: uint32(i.Major), Minor: uint32(i.Minor)},
-		Root:   unescape(i.Root), Point: unescape(i.MountPoint), Type: i.FsType, Source: unescape(i.Source),
-		ReadOnly:      slices.Contains(i.MountOptions, "ro"),
+		ID: i.ID, Parent: i.Parent,
+		Number: Number{Major: i.Major, Minor: i.Minor},
+		Root:   i.Root, Point: i.Point, Type: i.Type, Source: i.Source,
+		ReadOnly:      slices.Contains(i.Options, "ro"),
 		SuperReadOnly: slices.ContainsFunc(i.SuperOptions, takesNone),
 		StopsOnError:  slices.Contains(i.SuperOptions, "errors=remount-ro"),
 		Unreplayed:    slices.Contains(i.SuperOptions, "norecovery"),
@@ -129,11 +128,6 @@ func entry(i mountutils.MountInfo) Entry {
 	}
 	return e
 }
-
-// escapes decodes the octal escapes of mountinfo fields.
-var escapes = strings.NewReplacer(`\040`, " ", `\011`, "\t", `\012`, "\n", `\043`, "#", `\134`, `\`)
-
-func unescape(field string) string { return escapes.Replace(field) }
 
 // takesNone reports whether a superblock option means that writes are rejected. On newer kernels
 // ext4 stays "rw" after an error and adds a separate option.

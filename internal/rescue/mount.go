@@ -8,7 +8,6 @@ import (
 	"strings"
 
 	"golang.org/x/sys/unix"
-	mountutils "k8s.io/mount-utils"
 
 	"github.com/gabion-storage/gabion/internal/base/mountinfo"
 	"github.com/gabion-storage/gabion/server/block"
@@ -52,8 +51,8 @@ func mountID(path string) (int, error) {
 }
 
 // doubtIn is doubtMount for the mount with that id.
-func doubtIn(mounts []mountutils.MountInfo, id int) string {
-	i := slices.IndexFunc(mounts, func(m mountutils.MountInfo) bool { return m.ID == id })
+func doubtIn(mounts []mountinfo.Mount, id int) string {
+	i := slices.IndexFunc(mounts, func(m mountinfo.Mount) bool { return m.ID == id })
 	if i < 0 {
 		return unknownMount + ": run the command where the disk was mounted, and not in a chroot"
 	}

@@ -3,8 +3,7 @@ package rescue
 import (
 	"testing"
 
-	mountutils "k8s.io/mount-utils"
-
+	"github.com/gabion-storage/gabion/internal/base/mountinfo"
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
@@ -14,7 +13,7 @@ func TestMountsThatProveNothing(t *testing.T) {
 		"noquota": false, "rescue=usebackuproot": false,
 		"norecovery": true, "noload": true, "nologreplay": true, "rescue=usebackuproot:nologreplay": true,
 	} {
-		mounts := []mountutils.MountInfo{{ID: 1}, {ID: 7, SuperOptions: []string{"ro", option}}}
+		mounts := []mountinfo.Mount{{ID: 1}, {ID: 7, SuperOptions: []string{"ro", option}}}
 		if got := doubtIn(mounts, 7); (got != "") != doubted {
 			t.Errorf("with %s, the doubt is %q", option, got)
 		}

@@ -10,9 +10,11 @@ import (
 	"strconv"
 	"strings"
 
+	"golang.org/x/sys/unix"
+
+	"github.com/gabion-storage/gabion/internal/base/mountinfo"
 	"github.com/gabion-storage/gabion/internal/base/wait"
 	"github.com/gabion-storage/gabion/server/block"
-	"golang.org/x/sys/unix"
 )
 
 // Users implements Kernel. It sees the mounts of this namespace, and the processes whose
@@ -42,28 +44,19 @@ func (l *Linux) Users(index int) (Users, error) {
 
 // mountsOf returns the mount points of a device's file system and, for raw block volumes, of its
 // node. A bound node outlives its device and would open the next device with the same number.
-// Unlike mount-utils, it does not fail on an unrelated mount that has an empty source.
-func mountsOf(mountinfo []byte, n Node) []string {
+func mountsOf(table []byte, n Node) []string {
 	var points []string
-	for line := range strings.Lines(string(mountinfo)) {
-		before, after, ok := strings.Cut(line, " - ")
-		f := strings.Fields(before)
-		kind := strings.Fields(after)
-		if !ok || len(f) < 5 || len(kind) == 0 {
-			continue
-		}
-		name := strings.TrimSuffix(f[3], "//deleted")
-		fileSystem := n.Major != 0 && f[2] == fmt.Sprintf("%d:%d", n.Major, n.Minor)
-		node := (kind[0] == "devtmpfs" || kind[0] == "tmpfs") && filepath.Base(name) == devicePrefix+strconv.Itoa(n.Index)
+	mounts, _ := mountinfo.Parse(string(table)) // an unrelated, malformed line must not prevent a detach
+	for _, m := range mounts {
+		name := filepath.Base(strings.TrimSuffix(m.Root, "//deleted"))
+		fileSystem := n.Major != 0 && m.Major == n.Major && m.Minor == n.Minor
+		node := (m.Type == "devtmpfs" || m.Type == "tmpfs") && name == devicePrefix+strconv.Itoa(n.Index)
 		if fileSystem || node {
-			points = append(points, mountEscapes.Replace(f[4]))
+			points = append(points, m.Point)
 		}
 	}
 	return points
 }
-
-// mountEscapes undoes the escapes of a path in the mount table.
-var mountEscapes = strings.NewReplacer(`\040`, " ", `\011`, "\t", `\012`, "\n", `\134`, `\`)
 
 // openers finds the processes that have the device open.
 func (l *Linux) openers(n Node) []string {

@@ -7,7 +7,6 @@ import (
 	"strings"
 
 	"golang.org/x/sys/unix"
-	mountutils "k8s.io/mount-utils"
 
 	"github.com/gabion-storage/gabion/internal/base/mountinfo"
 )
@@ -17,7 +16,7 @@ const maxStacking = 16
 
 // Host is a machine's mount table at one moment, and its block devices.
 type Host struct {
-	mounts []mountutils.MountInfo
+	mounts []mountinfo.Mount
 	sysfs  string
 }
 
@@ -40,18 +39,18 @@ func Stat(path string) (Dir, error) {
 func (h Host) describe(d Dir) subject {
 	m := h.mountOf(d)
 	link := fmt.Sprintf("%s/dev/block/%d:%d", h.sysfs, unix.Major(d.Device), unix.Minor(d.Device))
-	return subject{Dir: d, fileSystem: m.FsType, options: m.SuperOptions, drives: drivesBelow(link, maxStacking)}
+	return subject{Dir: d, fileSystem: m.Type, options: m.SuperOptions, drives: drivesBelow(link, maxStacking)}
 }
 
 // mountOf finds a directory's file system by its device number. A btrfs subvolume has a number of
 // its own, so the fallback is the innermost mount that contains the path.
-func (h Host) mountOf(d Dir) (found mountutils.MountInfo) {
+func (h Host) mountOf(d Dir) (found mountinfo.Mount) {
 	path, _ := filepath.Abs(d.Path)
 	for _, m := range h.mounts {
-		if unix.Mkdev(uint32(m.Major), uint32(m.Minor)) == d.Device {
+		if unix.Mkdev(m.Major, m.Minor) == d.Device {
 			return m
 		}
-		if strings.HasPrefix(path+"/", strings.TrimSuffix(m.MountPoint, "/")+"/") && len(m.MountPoint) >= len(found.MountPoint) {
+		if strings.HasPrefix(path+"/", strings.TrimSuffix(m.Point, "/")+"/") && len(m.Point) >= len(found.Point) {
 			found = m
 		}
 	}

@@ -9,8 +9,8 @@ import (
 	"testing"
 
 	"golang.org/x/sys/unix"
-	mountutils "k8s.io/mount-utils"
 
+	"github.com/gabion-storage/gabion/internal/base/mountinfo"
 	"github.com/gabion-storage/gabion/internal/testkit"
 )
 
@@ -36,13 +36,13 @@ func fakeHost(t *testing.T) Host {
 	}
 	testkit.Check(t, err)
 	for minor := 1; minor <= 7; minor++ {
-		h.mounts = append(h.mounts, mountutils.MountInfo{Major: 8, Minor: minor, MountPoint: "/elsewhere", FsType: "xfs"})
+		h.mounts = append(h.mounts, mountinfo.Mount{Major: 8, Minor: uint32(minor), Point: "/elsewhere", Type: "xfs"})
 	}
 	h.mounts = append(h.mounts,
-		mountutils.MountInfo{Major: 8, Minor: 8, MountPoint: "/", FsType: "overlay"},
-		mountutils.MountInfo{Major: 8, Minor: 9, MountPoint: "/run", FsType: "tmpfs"},
-		mountutils.MountInfo{Major: 8, Minor: 10, MountPoint: "/fast", FsType: "ext4", SuperOptions: []string{"rw", "nobarrier"}},
-		mountutils.MountInfo{Minor: 40, MountPoint: "/pool", FsType: "btrfs", SuperOptions: []string{"nobarrier"}},
+		mountinfo.Mount{Major: 8, Minor: 8, Point: "/", Type: "overlay"},
+		mountinfo.Mount{Major: 8, Minor: 9, Point: "/run", Type: "tmpfs"},
+		mountinfo.Mount{Major: 8, Minor: 10, Point: "/fast", Type: "ext4", SuperOptions: []string{"rw", "nobarrier"}},
+		mountinfo.Mount{Minor: 40, Point: "/pool", Type: "btrfs", SuperOptions: []string{"nobarrier"}},
 	)
 	return h
 }
