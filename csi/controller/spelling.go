@@ -8,6 +8,7 @@ import (
 
 	"github.com/gabion-storage/gabion/csi/driver"
 	"github.com/gabion-storage/gabion/csi/internal/kms"
+	"github.com/gabion-storage/gabion/internal/base/text"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
@@ -45,11 +46,11 @@ var foreignKeys = map[string]string{
 
 // describeUnknown names a key that is no parameter, with the one that was probably meant.
 func describeUnknown(key string) string {
-	text := fmt.Sprintf("parameter %.80q is unknown", key)
+	message := fmt.Sprintf("parameter %.80q is unknown", key)
 	if meant := suggest(fold(key)); meant != "" {
-		text += fmt.Sprintf(" (did you mean %q?)", meant)
+		message += fmt.Sprintf(" (did you mean %q?)", meant)
 	}
-	return text
+	return message
 }
 
 // suggest returns the parameter that a folded key resembles, or "".
@@ -63,32 +64,9 @@ func suggest(key string) string {
 		if max(len(key)-len(k), len(k)-len(key)) >= best {
 			continue
 		}
-		if d := editDistance(key, k); d < best {
+		if d := text.EditDistance(key, k); d < best {
 			meant, best = known[k].Key, d
 		}
 	}
 	return meant
-}
-
-// editDistance counts the insertions, deletions, replacements and swaps of neighbouring bytes that
-// turn a into b.
-func editDistance(a, b string) int {
-	d := make([][]int, len(a)+1)
-	for i := range d {
-		d[i] = make([]int, len(b)+1)
-		for j := range d[i] {
-			switch {
-			case i == 0 || j == 0:
-				d[i][j] = i + j
-			case a[i-1] == b[j-1]:
-				d[i][j] = d[i-1][j-1]
-			default:
-				d[i][j] = 1 + min(d[i-1][j], d[i][j-1], d[i-1][j-1])
-				if i > 1 && j > 1 && a[i-1] == b[j-2] && a[i-2] == b[j-1] {
-					d[i][j] = min(d[i][j], 1+d[i-2][j-2])
-				}
-			}
-		}
-	}
-	return d[len(a)][len(b)]
 }

@@ -1,4 +1,4 @@
-// Package text formats counts, lists and names for messages. It is pure.
+// Package text formats counts, lists and names for messages, and compares spellings. It is pure.
 package text
 
 import (
@@ -56,4 +56,27 @@ func JoinErrors(errs []error) string {
 		texts = append(texts, err.Error())
 	}
 	return strings.Join(texts, "; ")
+}
+
+// EditDistance counts the insertions, deletions, replacements and swaps of adjacent bytes that
+// turn a into b.
+func EditDistance(a, b string) int {
+	var older, previous []int
+	for i := range len(a) + 1 {
+		row := make([]int, len(b)+1)
+		for j := range row {
+			switch {
+			case i == 0 || j == 0:
+				row[j] = i + j
+			case a[i-1] == b[j-1]:
+				row[j] = previous[j-1]
+			case i > 1 && j > 1 && a[i-1] == b[j-2] && a[i-2] == b[j-1]:
+				row[j] = 1 + min(older[j-2], previous[j], row[j-1])
+			default:
+				row[j] = 1 + min(previous[j-1], previous[j], row[j-1])
+			}
+		}
+		older, previous = previous, row
+	}
+	return previous[len(b)]
 }

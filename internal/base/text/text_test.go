@@ -23,3 +23,11 @@ func TestFormats(t *testing.T) {
 		}
 	}
 }
+
+func TestEditDistance(t *testing.T) {
+	for typed, want := range map[string]int{"size": 0, "sze": 1, "sise": 1, "szie": 1, "isez": 2, "resize": 2, "": 4} {
+		if to, from := EditDistance(typed, "size"), EditDistance("size", typed); to != want || from != want {
+			t.Errorf("%q: got %d and %d, want %d", typed, to, from, want)
+		}
+	}
+}

@@ -9,6 +9,7 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
+	"github.com/gabion-storage/gabion/internal/base/text"
 	"github.com/gabion-storage/gabion/internal/base/units"
 )
 
@@ -133,7 +134,7 @@ func commandFor(group *cobra.Command, word string) *cobra.Command {
 func nearest(word string, names []string) (best []string) {
 	limit := min(1+len(word)/5, 2)
 	for _, name := range names {
-		d := editDistance(word, name)
+		d := text.EditDistance(word, name)
 		if word != "" && strings.HasPrefix(name, word) {
 			d = 0
 		}
@@ -145,28 +146,6 @@ func nearest(word string, names []string) (best []string) {
 		}
 	}
 	return best
-}
-
-// editDistance counts insertions, deletions, replacements and swaps of adjacent bytes.
-func editDistance(a, b string) int {
-	var older, previous []int
-	for i := range len(a) + 1 {
-		row := make([]int, len(b)+1)
-		for j := range row {
-			switch {
-			case i == 0 || j == 0:
-				row[j] = i + j
-			case a[i-1] == b[j-1]:
-				row[j] = previous[j-1]
-			case i > 1 && j > 1 && a[i-1] == b[j-2] && a[i-2] == b[j-1]:
-				row[j] = 1 + min(older[j-2], previous[j], row[j-1])
-			default:
-				row[j] = 1 + min(previous[j-1], previous[j], row[j-1])
-			}
-		}
-		older, previous = previous, row
-	}
-	return previous[len(b)]
 }
 
 // unknownFlag blames a misspelt command before the flags that only the right one has.
