@@ -13,9 +13,12 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/internal/testkit/loopdisk"
+	"github.com/gabion-storage/gabion/internal/testkit/mountns"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
+
+func TestMain(m *testing.M) { mountns.Main(m.Run) }
 
 // mounted is a small file system of its own in a loop device.
 type mounted struct {

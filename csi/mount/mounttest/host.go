@@ -13,40 +13,22 @@ import (
 	"testing"
 
 	"github.com/gabion-storage/gabion/internal/testkit"
+	"github.com/gabion-storage/gabion/internal/testkit/mountns"
 )
 
-// private is set in a test process that has a mount namespace of its own.
-const private = "GABION_TEST_PRIVATE_MOUNTS"
+// onXFS is set once the temporary directory is on a private XFS, so child processes reuse it.
+const onXFS = "GABION_TEST_ON_XFS"
 
 // Main runs a package's tests in a private mount namespace, if permitted. It must be TestMain's
 // only statement, and does not return.
-func Main(run func() int) {
-	if os.Getenv(private) != "" || os.Geteuid() != 0 {
-		os.Exit(run())
-	}
-	cmd := exec.Command("/proc/self/exe", os.Args[1:]...)
-	cmd.Stdin, cmd.Stdout, cmd.Stderr = os.Stdin, os.Stdout, os.Stderr
-	// Under the race detector a process sleeps for a second at its end, and mount.Linux starts
-	// many.
-	cmd.Env = append(os.Environ(), private+"=1", "GORACE="+os.Getenv("GORACE")+" atexit_sleep_ms=0")
-	cmd.SysProcAttr = &syscall.SysProcAttr{Unshareflags: syscall.CLONE_NEWNS, Pdeathsig: syscall.SIGKILL}
-	err := cmd.Run()
-	var exit *exec.ExitError
-	switch {
-	case err == nil:
-		os.Exit(0)
-	case errors.As(err, &exit):
-		os.Exit(exit.ExitCode())
-	}
-	os.Exit(run()) // no permission to unshare; tests that need it skip
-}
+func Main(run func() int) { mountns.Main(run) }
 
 // MainOnXFS is Main with the tests' temporary directories on a private XFS, whose reflinks let
 // servers take snapshots. The file system disappears however the tests end. Without permission to
 // mount, the tests run without it.
 func MainOnXFS(run func() int) {
 	Main(func() int {
-		if os.Getenv(private) != "1" {
+		if !mountns.Private() || os.Getenv(onXFS) != "" {
 			return run() // no permission to mount, or a child process of such a test
 		}
 		dir, err := mountXFS()
@@ -55,7 +37,7 @@ func MainOnXFS(run func() int) {
 			return 1
 		}
 		defer func() { _ = errors.Join(syscall.Unmount(dir, syscall.MNT_DETACH), os.Remove(dir)) }()
-		if err := errors.Join(os.Setenv("TMPDIR", dir), os.Setenv(private, "xfs")); err != nil {
+		if err := errors.Join(os.Setenv("TMPDIR", dir), os.Setenv(onXFS, "1")); err != nil {
 			panic(err)
 		}
 		return run()
@@ -87,7 +69,7 @@ func mountXFS() (dir string, err error) {
 // Need skips a test that cannot mount or lacks a tool. In CI it fails the test instead.
 func Need(t testing.TB, tools ...string) {
 	t.Helper()
-	if os.Getenv(private) == "" {
+	if !mountns.Private() {
 		testkit.Unavailable(t, "mounting needs root")
 	}
 	testkit.Need(t, append([]string{"losetup", "blkid", "mkfs.ext4", "mkfs.xfs"}, tools...)...)

@@ -7,10 +7,13 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/internal/testkit/loopdisk"
+	"github.com/gabion-storage/gabion/internal/testkit/mountns"
 	"github.com/gabion-storage/gabion/server/block"
 	imagestore "github.com/gabion-storage/gabion/server/image"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
+
+func TestMain(m *testing.M) { mountns.Main(m.Run) }
 
 const mib = 1 << 20
 
