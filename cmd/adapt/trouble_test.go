@@ -15,3 +15,15 @@ func TestDamageIsNoOutage(t *testing.T) {
 		t.Errorf("outage: %+v", got)
 	}
 }
+
+func TestTroubleIsMatchedByIDBeforeName(t *testing.T) {
+	got := troubleByVolume([]*metapb.Condition{
+		{Object: "reworded", VolumeId: "1"},
+		{Object: "volume b"},                // from an older leader
+		{Object: "volume c", VolumeId: "4"}, // another volume has taken the name
+		{Object: "node c"},
+	}, []*metapb.Volume{{Id: "1", Name: "a"}, {Id: "2", Name: "b"}, {Id: "3", Name: "c"}})
+	if len(got["1"]) != 1 || len(got["2"]) != 1 || len(got["3"]) != 0 {
+		t.Errorf("got %+v", got)
+	}
+}

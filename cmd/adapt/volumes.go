@@ -1,6 +1,7 @@
 package adapt
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -8,6 +9,7 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/csi/controller"
+	"github.com/gabion-storage/gabion/internal/view"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -98,10 +100,7 @@ func (v Volumes) ListVolumes(ctx context.Context, q controller.Query) (controlle
 	if err != nil {
 		return controller.Page{}, err
 	}
-	trouble := map[string][]controller.Trouble{}
-	for _, c := range status.GetConditions() {
-		trouble[c.GetObject()] = append(trouble[c.GetObject()], troubleFrom(c))
-	}
+	trouble := troubleByVolume(status.GetConditions(), r.GetVolumes())
 	page := controller.Page{Next: r.GetNextToken()}
 	for _, vol := range r.GetVolumes() {
 		out, err := volumeFrom(vol)
@@ -109,7 +108,7 @@ func (v Volumes) ListVolumes(ctx context.Context, q controller.Query) (controlle
 			return controller.Page{}, err
 		}
 		out.Nodes = nodesOf(r.GetAttachments(), vol.GetId())
-		out.Trouble = trouble["volume "+vol.GetName()]
+		out.Trouble = trouble[vol.GetId()]
 		if have, want := vol.GetPolicy().GetReplicas(), vol.Wanted().GetReplicas(); have < want && out.Trouble == nil { // the status names only some volumes
 			out.Trouble = append(out.Trouble, troubleFrom(&metapb.Condition{
 				Problem: fmt.Sprintf("It is degraded: it has %d of %d replicas.", have, want), Remedy: "`gabion rebalance` shows the progress of the others.",
@@ -118,6 +117,21 @@ func (v Volumes) ListVolumes(ctx context.Context, q controller.Query) (controlle
 		page.Volumes = append(page.Volumes, out)
 	}
 	return page, nil
+}
+
+// troubleByVolume groups conditions by volume id. An older leader sends only the volume's name.
+func troubleByVolume(conditions []*metapb.Condition, volumes []*metapb.Volume) map[string][]controller.Trouble {
+	ids := map[view.Object]string{}
+	for _, vol := range volumes {
+		ids[view.VolumeObject(vol.GetName())] = vol.GetId()
+	}
+	trouble := map[string][]controller.Trouble{}
+	for _, c := range conditions {
+		if id := cmp.Or(c.GetVolumeId(), ids[view.Object(c.GetObject())]); id != "" {
+			trouble[id] = append(trouble[id], troubleFrom(c))
+		}
+	}
+	return trouble
 }
 
 // ResizeVolume implements controller.VolumeService.

@@ -7,6 +7,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/gabion-storage/gabion/internal/base/detail"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -111,7 +112,7 @@ func (d *draft) forgetNodes(keep []string) {
 	for name := range entries(d.nodes) {
 		if !slices.Contains(keep, name) {
 			d.nodes, d.outages = d.nodes.Delete(name), d.outages.Delete(name)
-			d.orphanDisks(name, nil, fmt.Sprintf("node %q has not joined metadata epoch %d", name, d.epoch))
+			d.orphanDisks(name, nil, fmt.Sprintf("node %q has not joined%s%d", name, detail.AwaitedInEpoch, d.epoch))
 		}
 	}
 }

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"fmt"
 
+	"github.com/gabion-storage/gabion/internal/base/detail"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -121,7 +122,8 @@ func (d *draft) knownDisk(text string) (*metapb.Disk, error) {
 	id, err := parseDisk(text)
 	if err == nil && d.Disk(id) == nil {
 		d.setDisk(id, &metapb.Disk{
-			Id: id.String(), State: metapb.Disk_FAILED, Problem: fmt.Sprintf("no server has reported it in metadata epoch %d", d.epoch),
+			Id: id.String(), State: metapb.Disk_FAILED,
+			Problem: fmt.Sprintf("no server has reported it in%s%d", detail.AwaitedInEpoch, d.epoch),
 		})
 	}
 	return d.Disk(id), err

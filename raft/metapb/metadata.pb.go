@@ -2453,7 +2453,7 @@ type Condition struct {
 	// Only in heartbeats. Present if the problem is a resync that is under way: the bytes left to
 	// compare.
 	ResyncLeft *int64 `protobuf:"varint,6,opt,name=resync_left,json=resyncLeft,proto3,oneof" json:"resync_left,omitempty"`
-	// Only in heartbeats: the volume that object names, if any. Older servers do not send it.
+	// The volume that object names, if any. Older servers do not send it.
 	VolumeId      string `protobuf:"bytes,7,opt,name=volume_id,json=volumeId,proto3" json:"volume_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

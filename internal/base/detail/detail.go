@@ -1,5 +1,5 @@
-// Package detail names the machine-readable parts of the metadata API's errors that one package
-// writes and another reads. Their values cross the wire between releases, and must not change.
+// Package detail names the machine-readable parts of the metadata API's errors and problems that
+// one package writes and another reads. Their values pass between releases, and must not change.
 package detail
 
 const (
@@ -10,4 +10,7 @@ const (
 	// RefusalDomain marks the ErrorInfo of a refused certificate. It has details, but is no answer
 	// of the service.
 	RefusalDomain = "gabion-refusal"
+	// AwaitedInEpoch precedes the epoch's number in the problem of a disk that has not rejoined since
+	// a quorum recovery. The replicated state has no other record of that.
+	AwaitedInEpoch = " metadata epoch "
 )

@@ -122,15 +122,15 @@ func (in *Input) volumeConditions(id block.VolumeID, successor func() *metapb.No
 	if vol.GetRevert().GetPending() {
 		return append(list, in.slowRevert(vol))
 	}
-	object, grant, waits := "volume "+vol.GetName(), v.Grant(id), false
+	grant, waits := v.Grant(id), false
 	if node := grant.GetNode(); node != "" && !in.Nodes.ShownUp(v, node) {
 		problem := fmt.Sprintf("Its primary, node %s, is down: it has sent no heartbeat for %s", node, in.silence(node))
 		next := successor()
 		if waits = next == nil; waits {
-			list = append(list, condition(metapb.Condition_ERROR, object, problem+". I/O is blocked.",
+			list = append(list, volumeCondition(metapb.Condition_ERROR, vol, problem+". I/O is blocked.",
 				"Start `gabion server` on that node, or check its log and network. I/O resumes automatically when it returns."))
 		} else {
-			list = append(list, condition(metapb.Condition_WARNING, object, problem+".",
+			list = append(list, volumeCondition(metapb.Condition_WARNING, vol, problem+".",
 				fmt.Sprintf("Node %s or another node takes over as soon as a client uses the volume.", next.GetName())))
 		}
 	}
@@ -146,7 +146,7 @@ func (in *Input) volumeConditions(id block.VolumeID, successor func() *metapb.No
 	}
 	for _, a := range v.Attachments(id) {
 		if a.GetRevoking() {
-			list = append(list, condition(metapb.Condition_WARNING, object,
+			list = append(list, volumeCondition(metapb.Condition_WARNING, vol,
 				fmt.Sprintf("It is being detached from node %s: the primary, node %s, has not yet confirmed that the attachment's I/O has stopped.", a.GetNode(), grant.GetNode()),
 				confirmation(waits)))
 		}
@@ -154,7 +154,7 @@ func (in *Input) volumeConditions(id block.VolumeID, successor func() *metapb.No
 	if c := hardwareOf(v).unplaceable(vol); c != nil {
 		list = append(list, c)
 	} else if vol.GetWantedSize() > vol.GetSize() {
-		list = append(list, condition(metapb.Condition_WARNING, object,
+		list = append(list, volumeCondition(metapb.Condition_WARNING, vol,
 			fmt.Sprintf("It is growing to %s: the primary, node %s, has not yet confirmed the new size.", block.FormatSize(vol.GetWantedSize()), grant.GetNode()), confirmation(waits)))
 	}
 	return list

@@ -113,3 +113,11 @@ func TestOverdueBackupNamesItsTarget(t *testing.T) {
 		}
 	}
 }
+
+func TestAnswersIdentifyVolumes(t *testing.T) {
+	vol := &metapb.Volume{Id: "00000000-0000-4000-8000-000000000001", Name: "a"}
+	c := Bound([]*metapb.Condition{volumeCondition(metapb.Condition_ERROR, vol, "", "")})[0]
+	if c.GetVolumeId() != vol.GetId() || c.GetObject() != "volume a" {
+		t.Errorf("got %v", c)
+	}
+}

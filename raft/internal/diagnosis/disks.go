@@ -9,6 +9,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/gabion-storage/gabion/internal/base/detail"
 	"github.com/gabion-storage/gabion/internal/base/text"
 	"github.com/gabion-storage/gabion/raft/internal/liveness"
 	"github.com/gabion-storage/gabion/raft/metadata"
@@ -22,7 +23,7 @@ const spaceRemedy = "To make room, add a disk (`gabion disk add NODE PATH`), del
 // awaited reports whether no server has brought a disk back since a quorum recovery. The metadata
 // records such a disk as failed, and only its problem tells it from the others.
 func awaited(d *metapb.Disk) bool {
-	return d.GetNode() == "" && strings.Contains(d.GetProblem(), " metadata epoch ")
+	return d.GetNode() == "" && strings.Contains(d.GetProblem(), detail.AwaitedInEpoch)
 }
 
 // stateCondition returns the condition of a disk that has failed or lacks space, or nil.

@@ -30,3 +30,16 @@ func TestDisksThatHaveNotRejoinedAreNotCalledFailed(t *testing.T) {
 		t.Errorf("the causes are %v", causes)
 	}
 }
+
+// Released servers have stored these problems.
+func TestStoredProblemsIdentifyAwaitedDisks(t *testing.T) {
+	for problem, want := range map[string]bool{
+		`node "n1" has not joined metadata epoch 1`:     true,
+		"no server has reported it in metadata epoch 1": true,
+		`node "n1" started without it`:                  false,
+	} {
+		if got := awaited(&metapb.Disk{Problem: problem}); got != want {
+			t.Errorf("%s: awaited is %v", problem, got)
+		}
+	}
+}

@@ -67,7 +67,7 @@ func (in *Input) degradation(vol *metapb.Volume) *metapb.Condition {
 		return in.unreachableReplicas(vol, id)
 	}
 	if in.Nodes.Blocked(v, id) {
-		return condition(metapb.Condition_ERROR, "volume "+vol.GetName(),
+		return volumeCondition(metapb.Condition_ERROR, vol,
 			fmt.Sprintf("I/O is blocked: part of the volume has no reachable in-sync replica. Newer writes are missing on %s.", strings.Join(out, " and ")),
 			fmt.Sprintf("Start the servers of its other disks; I/O then resumes automatically. If none will return, `gabion volume declare-lost %s` shows the remaining replicas and the data that would be lost.", vol.GetId()))
 	}
@@ -80,7 +80,7 @@ func (in *Input) degradation(vol *metapb.Volume) *metapb.Condition {
 	case gone != nil:
 		remedy = fmt.Sprintf("Start `gabion server` with %s; the replica then resyncs automatically.", strings.Join(gone, " and "))
 	}
-	return condition(metapb.Condition_WARNING, "volume "+vol.GetName(),
+	return volumeCondition(metapb.Condition_WARNING, vol,
 		fmt.Sprintf("It is degraded: newer writes are missing on %s.", strings.Join(out, " and ")), remedy)
 }
 
@@ -114,12 +114,12 @@ func (in *Input) unreachableReplicas(vol *metapb.Volume, id block.VolumeID) *met
 	if disks == nil || len(v.Attachments(id)) > 0 {
 		return nil
 	}
-	object, where := "volume "+vol.GetName(), strings.Join(disks, " and ")
+	where := strings.Join(disks, " and ")
 	if in.Nodes.Blocked(v, id) {
-		return condition(metapb.Condition_ERROR, object,
+		return volumeCondition(metapb.Condition_ERROR, vol,
 			fmt.Sprintf("Part of it has no reachable replica: %s cannot be reached.", where), "Bring the disk or its server back.")
 	}
-	return condition(metapb.Condition_WARNING, object,
+	return volumeCondition(metapb.Condition_WARNING, vol,
 		fmt.Sprintf("It is degraded: %s cannot be reached.", where),
 		"Bring the disk or its server back. Otherwise the replica is rebuilt on another server after --rebuild-after.")
 }
@@ -159,13 +159,12 @@ func (d *diagnoser) policyProblem(vol *metapb.Volume, problem planner.Problem) {
 }
 
 func (in *Input) violation(vol *metapb.Volume, problem planner.Problem) *metapb.Condition {
-	return in.named(condition(metapb.Condition_WARNING, "volume "+vol.GetName(), problem.Cause, problem.Remedy))
+	return in.named(volumeCondition(metapb.Condition_WARNING, vol, problem.Cause, problem.Remedy))
 }
 
 // policyConditions lists the ways in which a volume differs from its wanted policy.
 func (in *Input) policyConditions(id block.VolumeID) (list []*metapb.Condition) {
 	vol := in.View.Volume(id)
-	object := "volume " + vol.GetName()
 	for _, problem := range in.Plan.ByVolume[id] {
 		if problem.Reason == metapb.Move_POLICY {
 			list = append(list, in.violation(vol, problem))
@@ -173,11 +172,11 @@ func (in *Input) policyConditions(id block.VolumeID) (list []*metapb.Condition) 
 	}
 	now, wanted := vol.GetPolicy(), vol.Wanted()
 	if list == nil && now.GetReplicas() < wanted.GetReplicas() { // the plan may be older than the volume
-		list = append(list, condition(metapb.Condition_WARNING, object,
+		list = append(list, volumeCondition(metapb.Condition_WARNING, vol,
 			fmt.Sprintf("It is degraded: it has data with %d of %d replicas.", now.GetReplicas(), wanted.GetReplicas()), "See `gabion rebalance`."))
 	}
 	if now.GetDurability() != wanted.GetDurability() {
-		list = append(list, condition(metapb.Condition_WARNING, object,
+		list = append(list, volumeCondition(metapb.Condition_WARNING, vol,
 			"Write-through is not in effect yet: the primary has not confirmed that it synced every replica.", confirmation(false)))
 	}
 	return list
@@ -305,7 +304,7 @@ func (in *Input) moving(vol *metapb.Volume, id block.VolumeID) (list []*metapb.C
 		if remedy == "" {
 			remedy = "The data moves automatically."
 		}
-		list = append(list, condition(metapb.Condition_WARNING, "volume "+vol.GetName(),
+		list = append(list, volumeCondition(metapb.Condition_WARNING, vol,
 			fmt.Sprintf("Disk %s %s: the volume's data on it must move to other disks.", metadata.DiskName(d), whyLeaves(d, false)), remedy))
 	}
 	return list

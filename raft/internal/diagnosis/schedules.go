@@ -96,17 +96,17 @@ func (in *Input) lateCondition(vol *metapb.Volume, kind metapb.ScheduleKind) *me
 	} else {
 		problems = append(problems, "None has succeeded yet.")
 	}
-	return condition(metapb.Condition_WARNING, "volume "+vol.GetName(), strings.Join(problems, " "), remedy)
+	return volumeCondition(metapb.Condition_WARNING, vol, strings.Join(problems, " "), remedy)
 }
 
 func (in *Input) retentionCondition(vol *metapb.Volume, kind metapb.ScheduleKind) *metapb.Condition {
-	state, object := vol.GetSchedules().Of(kind), "volume "+vol.GetName()
+	state := vol.GetSchedules().Of(kind)
 	if state.GetRetentionSuspended() {
-		return condition(metapb.Condition_WARNING, object,
+		return volumeCondition(metapb.Condition_WARNING, vol,
 			fmt.Sprintf("Its scheduled %ss do not expire, because a quorum recovery may have restored an outdated policy.", kind.Text()),
 			fmt.Sprintf("Confirm or correct the number to keep: `gabion volume set %s --%s-keep %d`.", vol.GetId(), kind.Text(), vol.GetPolicy().Schedule(kind).Keep))
 	}
-	return condition(metapb.Condition_WARNING, object,
+	return volumeCondition(metapb.Condition_WARNING, vol,
 		fmt.Sprintf("Its last backup succeeded, but expired backups remain in target %q: %s.", state.GetTarget(), in.quote(state.GetRetentionProblem())),
 		"Remove the cause. The cluster tries again after the next backup.")
 }
@@ -126,7 +126,7 @@ func (in *Input) failingSchedule(vol *metapb.Volume) *metapb.Condition {
 	disks, _ := in.View.Intact(query.ID(vol.GetId())) // a degraded volume is reported anyway
 	for _, disk := range disks {
 		if lacksReflink(query.Disk(in.View, disk)) {
-			return condition(metapb.Condition_WARNING, "volume "+vol.GetName(),
+			return volumeCondition(metapb.Condition_WARNING, vol,
 				fmt.Sprintf("Its schedule will fail: it has data on disk %s, whose file system has no reflink and so cannot hold snapshots.", in.diskName(disk)),
 				fmt.Sprintf("Add a disk with XFS and move the data there with `gabion disk drain %s`, or remove the schedule.", disk))
 		}

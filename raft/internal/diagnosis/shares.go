@@ -25,5 +25,5 @@ func (in *Input) shareCondition(vol *metapb.Volume) *metapb.Condition {
 	if p.Blocked {
 		severity, remedy = metapb.Condition_ERROR, "I/O waits, and resumes automatically. Check the node plugins of the nodes that use the volume, and the network between them."
 	}
-	return condition(severity, "volume "+vol.GetName(), NameDisks(in.View, p.Text)+".", remedy)
+	return volumeCondition(severity, vol, NameDisks(in.View, p.Text)+".", remedy)
 }

@@ -26,5 +26,5 @@ func (in *Input) standbyCondition(vol *metapb.Volume) *metapb.Condition {
 		problem = fmt.Sprintf("The standby cannot follow its source: %s.", NameDisks(in.View, l.GetFailure()))
 		remedy = "The cluster keeps trying. `gabion standby list` shows the backup that a promotion would use."
 	}
-	return condition(metapb.Condition_WARNING, "volume "+name, problem, remedy)
+	return volumeCondition(metapb.Condition_WARNING, vol, problem, remedy)
 }

@@ -20,7 +20,9 @@ import (
 const (
 	// maxConditions bounds the conditions in one answer, apart from one that counts the rest.
 	maxConditions = 1000
-	maxTextBytes  = 2048 // of a problem or a remedy
+	// idBytes is the length of a UUID. A heartbeat could report a longer id.
+	idBytes      = 36
+	maxTextBytes = 2048 // of a problem or a remedy
 
 	// conditionsNamed bounds the conditions of one kind in a status: a rack failure can affect all
 	// volumes, and all disks of the rack.
@@ -30,6 +32,13 @@ const (
 
 func condition(severity metapb.Condition_Severity, object, problem, remedy string) *metapb.Condition {
 	return &metapb.Condition{Severity: severity, Object: object, Problem: problem, Remedy: remedy}
+}
+
+// volumeCondition returns a condition whose object is a volume.
+func volumeCondition(severity metapb.Condition_Severity, vol *metapb.Volume, problem, remedy string) *metapb.Condition {
+	c := condition(severity, "volume "+vol.GetName(), problem, remedy)
+	c.VolumeId = vol.GetId()
+	return c
 }
 
 // namedList keeps the first conditions of one kind and counts the rest.
@@ -100,7 +109,7 @@ func Bound(list []*metapb.Condition) []*metapb.Condition {
 	}
 	for i, c := range list {
 		list[i] = condition(c.GetSeverity(), Clip(c.GetObject()), Clip(c.GetProblem()), Clip(c.GetRemedy()))
-		list[i].Damage = c.GetDamage()
+		list[i].Damage, list[i].VolumeId = c.GetDamage(), text.Truncate(c.GetVolumeId(), idBytes)
 	}
 	return list
 }

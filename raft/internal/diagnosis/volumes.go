@@ -64,7 +64,7 @@ func (in *Input) slowClone(vol *metapb.Volume) *metapb.Condition {
 	} else if !in.Nodes.Up(node) {
 		remedy = fmt.Sprintf("Node %s, the source's primary, is down. Repeat the create request so that another node takes over, if one can.", node)
 	}
-	return condition(metapb.Condition_WARNING, "volume "+vol.GetName(),
+	return volumeCondition(metapb.Condition_WARNING, vol,
 		fmt.Sprintf("The volume is not ready: %s after %s.", waits, age.Round(time.Second)), remedy)
 }
 
@@ -101,7 +101,7 @@ func (in *Input) slowRevert(vol *metapb.Volume) *metapb.Condition {
 	if age < slowAfter || err != nil {
 		return nil
 	}
-	return condition(metapb.Condition_WARNING, "volume "+vol.GetName(),
+	return volumeCondition(metapb.Condition_WARNING, vol,
 		fmt.Sprintf("The volume cannot be used: it is still being reverted to snapshot %s after %s. Node %s clones the snapshot; %s.",
 			r.GetSnapshotName(), age.Round(time.Second), cmp.Or(in.View.Grant(snapshot).GetNode(), "none"), in.Delay(snapshot)),
 		"If this persists, check `gabion events`, or revert to another snapshot.")
@@ -115,7 +115,7 @@ func (in *Input) loadCondition(vol *metapb.Volume) *metapb.Condition {
 	if vol.Standby() != nil {
 		return in.standbyCondition(vol)
 	}
-	l, object := vol.GetLoad(), "volume "+vol.GetName()
+	l := vol.GetLoad()
 	remedy := "Wait for the command that loads it. If that has ended, repeat it to resume, or delete the volume."
 	if l.GetTarget() != "" && l.GetPermanent() {
 		remedy = "The cluster has given up. Delete the volume, and restore again when the cause is removed."
@@ -131,7 +131,7 @@ func (in *Input) loadCondition(vol *metapb.Volume) *metapb.Condition {
 	case l.GetFailure() != "":
 		problem = fmt.Sprintf("The volume is not ready: loading it from %s failed: %s.", l.Content(), NameDisks(in.View, l.GetFailure()))
 	}
-	return condition(metapb.Condition_WARNING, object, problem, remedy)
+	return volumeCondition(metapb.Condition_WARNING, vol, problem, remedy)
 }
 
 // hardware is what the cluster has to place new data on. Nodes that are down and disks that have
@@ -171,18 +171,18 @@ func (h hardware) unplaceable(vol *metapb.Volume) *metapb.Condition {
 	if vol.GetSnapshot() || nodes >= replicas && vol.GetWantedSize() <= h.smallestFile {
 		return nil
 	}
-	object, id := "volume "+vol.GetName(), query.ID(vol.GetId())
+	id := query.ID(vol.GetId())
 	if nodes < replicas && len(h.view.Copies(id)) == 0 && !vol.GetSource().GetPending() {
-		return condition(metapb.Condition_WARNING, object,
+		return volumeCondition(metapb.Condition_WARNING, vol,
 			fmt.Sprintf("It cannot be written: it needs %s with a disk%s, and the cluster has %d.", text.Count(replicas, "node"), class, nodes),
 			"Add nodes or disks, or change the volume's policy with `gabion volume set`.")
 	}
 	if err := query.CheckLastRun(h.view, id, vol.GetWantedSize()); err != nil {
-		return condition(metapb.Condition_WARNING, object,
+		return volumeCondition(metapb.Condition_WARNING, vol,
 			fmt.Sprintf("It cannot grow to %s, and is served at its present size.", block.FormatSize(vol.GetWantedSize())), fmt.Sprintf("It is %v.", err))
 	}
 	if err := query.CheckFileSize(h.view, vol); err != nil {
-		return condition(metapb.Condition_WARNING, object, "Writes near its end will fail, because too few disks can hold a file of its size.", fmt.Sprintf("It is %v.", err))
+		return volumeCondition(metapb.Condition_WARNING, vol, "Writes near its end will fail, because too few disks can hold a file of its size.", fmt.Sprintf("It is %v.", err))
 	}
 	return nil
 }
@@ -217,7 +217,7 @@ func (d *diagnoser) recoveryConditions() []*metapb.Condition {
 func (in *Input) closedCondition(vol *metapb.Volume) *metapb.Condition {
 	c := in.Inventory.Assess(in.View, query.ID(vol.GetId())).ClosedVolume
 	problem, remedy := ExplainClosed(in.View, c, in.UnlistedDisks)
-	return condition(metapb.Condition_ERROR, "volume "+c.GetName(), "The quorum recovery keeps it closed. "+problem, remedy)
+	return volumeCondition(metapb.Condition_ERROR, vol, "The quorum recovery keeps it closed. "+problem, remedy)
 }
 
 // ExplainClosed says why a volume is closed, and what an operator can do. It gives no advice while
@@ -310,7 +310,7 @@ func (in *Input) damageCondition(vol *metapb.Volume) *metapb.Condition {
 		remedy = fmt.Sprintf("A snapshot cannot be overwritten: `gabion volume scrub %s` lists the damaged ranges. Delete it when its other data is no longer needed.", vol.GetId())
 	}
 	detail := cmp.Or(in.quote(vol.GetIntegrity().GetDamage().GetMessage()), "its primary gave no details")
-	c := condition(metapb.Condition_ERROR, "volume "+vol.GetName(), fmt.Sprintf("It has damaged data that cannot be repaired: %s.", detail), remedy)
+	c := volumeCondition(metapb.Condition_ERROR, vol, fmt.Sprintf("It has damaged data that cannot be repaired: %s.", detail), remedy)
 	c.Damage = true
 	return c
 }
@@ -332,7 +332,7 @@ func (in *Input) overdueCondition(vol *metapb.Volume) *metapb.Condition {
 	if vol.GetIntegrity().GetRunning() != nil {
 		remedy = fmt.Sprintf("A scrub is running: `gabion volume scrub %s` shows its progress.", vol.GetId())
 	}
-	return condition(metapb.Condition_WARNING, "volume "+vol.GetName(),
+	return volumeCondition(metapb.Condition_WARNING, vol,
 		fmt.Sprintf("Its scrub is overdue: none has finished for more than twice the --scrub-interval of %v.", in.ScrubInterval), remedy)
 }
 
