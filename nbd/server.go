@@ -11,6 +11,8 @@ import (
 	"sync/atomic"
 	"time"
 
+	"golang.org/x/time/rate"
+
 	"github.com/gabion-storage/gabion/internal/base/wait"
 	"github.com/gabion-storage/gabion/nbd/internal/relaywire"
 	"github.com/gabion-storage/gabion/server/block"
@@ -18,7 +20,6 @@ import (
 	"github.com/gabion-storage/gabion/server/clock"
 	"github.com/gabion-storage/gabion/server/fault"
 	"github.com/gabion-storage/gabion/server/socket"
-	"golang.org/x/time/rate"
 )
 
 // Config configures a Server. Exports is required; a zero number selects the default.
@@ -312,3 +313,24 @@ var (
 	errShutdown  = fmt.Errorf("nbd: %w", block.ErrShutdown)
 	errPushedOut = errors.New("nbd: too many unfinished handshakes; closing the oldest")
 )
+
+// awaitHandshakeSlot delays accepting while recent clients occupy all handshake slots, so that a
+// burst waits in the listen queue and no client is evicted. Once the oldest has used a tenth of its
+// timeout, the server assumes a flood and evicts without delay until half of the slots are free.
+func (s *Server) awaitHandshakeSlot() {
+	for s.busyWithHandshakes() {
+		time.Sleep(time.Millisecond)
+	}
+}
+
+func (s *Server) busyWithHandshakes() bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if n := s.halfOpen.Len(); n < s.cfg.MaxHandshakes {
+		s.flooded = s.flooded && n > s.cfg.MaxHandshakes/2
+		return false
+	}
+	_, accepted := s.halfOpen.Next()
+	s.flooded = s.flooded || time.Since(accepted) >= s.cfg.HandshakeTimeout/10
+	return !s.flooded && !s.closing
+}

@@ -1,7 +1,9 @@
 package adapt
 
 import (
+	"context"
 	"fmt"
+	"time"
 
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
@@ -246,4 +248,70 @@ func Incarnation(i *metapb.Incarnation) (out block.Incarnation, err error) {
 		}
 	}
 	return out, nil
+}
+
+var _ primary.CopyAdviser = Metadata{}
+
+// ReserveCopy implements primary.CopyAdviser.
+func (m Metadata) ReserveCopy(ctx context.Context, from, to block.DiskID, reserve bool) (primary.CopyAdvice, error) {
+	r, err := m.API.ReserveCopy(ctx, &metapb.ReserveCopyRequest{Node: m.Node, FromDisk: from.String(), ToDisk: to.String(), Reserve: reserve})
+	return primary.CopyAdvice{
+		Contenders: int(r.GetContenders()), Limited: r.GetLimited(), Bytes: r.GetBytes(), Delay: time.Duration(r.GetDelay()),
+	}, err
+}
+
+var _ primary.ScrubReporter = Metadata{}
+
+// ReportScrub implements primary.ScrubReporter.
+func (m Metadata) ReportScrub(ctx context.Context, id block.VolumeID, g block.Generation, s primary.Scrub) error {
+	_, err := m.API.ReportScrub(ctx, ScrubRequest(id, g, s))
+	return err
+}
+
+// ScrubRequest converts a scrub's progress to its API request, which is also the command that the
+// Raft log stores.
+func ScrubRequest(id block.VolumeID, g block.Generation, s primary.Scrub) *metapb.ReportScrubRequest {
+	out := &metapb.Scrub{Id: s.ID, Offset: s.Offset, Checked: s.Checked, Repaired: s.Repaired, Lost: s.Lost, Conflicts: s.Conflicts, Partial: s.Partial}
+	for _, r := range s.Damaged[:min(len(s.Damaged), metapb.MaxDamagedRanges)] {
+		out.Damaged = append(out.Damaged, &metapb.ByteRange{Offset: r.Offset, Length: r.Length})
+	}
+	return &metapb.ReportScrubRequest{VolumeId: id.String(), Generation: uint64(g), Scrub: out, Done: s.Done}
+}
+
+// scrubFrom converts a running scrub, which may be nil.
+func scrubFrom(s *metapb.Scrub) primary.Scrub {
+	out := primary.Scrub{
+		ID: s.GetId(), Offset: s.GetOffset(), Checked: s.GetChecked(), Repaired: s.GetRepaired(),
+		Lost: s.GetLost(), Conflicts: s.GetConflicts(), Partial: s.GetPartial(),
+	}
+	for _, r := range s.GetDamaged() {
+		out.Damaged = append(out.Damaged, block.Range{Offset: r.GetOffset(), Length: r.GetLength()})
+	}
+	return out
+}
+
+var _ primary.StampReporter = Metadata{}
+
+// ReportStamps implements primary.StampReporter.
+func (m Metadata) ReportStamps(ctx context.Context, reports []primary.ReportStamps) error {
+	_, err := m.API.ReportStamps(ctx, StampsRequest(reports...))
+	return err
+}
+
+// StampsRequest converts reports to their API request, which is also the command that the Raft log
+// stores.
+func StampsRequest(reports ...primary.ReportStamps) *metapb.ReportStampsRequest {
+	req := new(metapb.ReportStampsRequest)
+	for _, report := range reports {
+		v := &metapb.VolumeStamps{VolumeId: report.Fence.Volume.String(), Generation: uint64(report.Fence.Generation)}
+		for _, r := range report.Replicas {
+			replica := &metapb.ReplicaStamp{DiskId: r.Disk.String(), Stamp: uint64(r.Stamp)}
+			if r.RolledBack {
+				replica.RolledBackVersion = uint64(report.Fence.Version)
+			}
+			v.Replicas = append(v.Replicas, replica)
+		}
+		req.Volumes = append(req.Volumes, v)
+	}
+	return req
 }

@@ -12,6 +12,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/cenkalti/backoff/v5"
 	"google.golang.org/grpc"
 
 	"github.com/gabion-storage/gabion/internal/base/wait"
@@ -108,4 +109,33 @@ func VolumePages(ctx context.Context, c metapb.MetadataClient, in *metapb.ListVo
 func ListVolumes(ctx context.Context, c metapb.MetadataClient, in *metapb.ListVolumesRequest) (all []*metapb.Volume, err error) {
 	err = VolumePages(ctx, c, in, func(page *metapb.ListVolumesResponse) { all = append(all, page.GetVolumes()...) })
 	return all, err
+}
+
+// ContactTimeout bounds one attempt to contact a service that may be down.
+const ContactTimeout = 3 * time.Second
+
+const (
+	minRetryDelay = 50 * time.Millisecond
+	MaxRetryDelay = 2 * time.Second
+	CallTimeout   = 10 * time.Second
+)
+
+// Retry calls f with exponential backoff until it succeeds, fails permanently, or ctx ends.
+func Retry(ctx context.Context, f func() error) error {
+	delays := backoff.ExponentialBackOff{InitialInterval: minRetryDelay, Multiplier: 2, MaxInterval: MaxRetryDelay}
+	for {
+		err := f()
+		if !Transient(err) {
+			return err
+		}
+		if !wait.Sleep(ctx, delays.NextBackOff()) {
+			return errors.Join(err, context.Cause(ctx))
+		}
+	}
+}
+
+// Transient reports whether the same call may succeed later.
+func Transient(err error) bool {
+	return errors.Is(err, block.ErrUnavailable) || errors.Is(err, block.ErrShutdown) || errors.Is(err, block.ErrUnknown) ||
+		errors.Is(err, context.DeadlineExceeded)
 }

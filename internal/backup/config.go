@@ -6,6 +6,8 @@ import (
 	"crypto/sha256"
 	"encoding/json"
 	"fmt"
+	"os"
+	"path/filepath"
 
 	"golang.org/x/crypto/scrypt"
 
@@ -116,4 +118,10 @@ func (c config) unlock(secret []byte) (*keys, error) {
 		return nil, fmt.Errorf("%w: wrong key%s; give the key file that the repository was created with", block.ErrPermission, keytext.Hint(string(secret)))
 	}
 	return k, nil
+}
+
+// IsRepository reports whether a directory has the configuration of a repository. It needs no key.
+func IsRepository(dir string) bool {
+	_, err := os.Lstat(filepath.Join(dir, configKey))
+	return err == nil
 }

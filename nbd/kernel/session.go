@@ -10,13 +10,14 @@ import (
 	"sync"
 	"time"
 
+	"github.com/pojntfx/go-nbd/pkg/protocol"
+
 	"github.com/gabion-storage/gabion/internal/base/faultpoint"
 	"github.com/gabion-storage/gabion/nbd/client"
 	"github.com/gabion-storage/gabion/nbd/kernel/internal/ktls"
 	"github.com/gabion-storage/gabion/nbd/wire"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/socket"
-	"github.com/pojntfx/go-nbd/pkg/protocol"
 )
 
 const (
@@ -185,4 +186,15 @@ func (r *record) suits(told []client.Export) error {
 		return fmt.Errorf("%w: the export's flags are %#x, but the device was created with %#x", block.ErrUnsupported, e.Flags, r.Flags)
 	}
 	return nil
+}
+
+// Dialer opens sessions at servers.
+type Dialer interface {
+	// Dial connects to a server and opens an export with simple replies, so that the socket can be
+	// passed to the kernel. With t.TLS, the kernel encrypts it. ctx bounds both steps. Errors are
+	// those of client.Negotiate, or wrap block.ErrUnavailable or, if the kernel lacks TLS,
+	// block.ErrPrecondition.
+	Dial(ctx context.Context, t client.Target) (Socket, client.Export, error)
+	// Reach returns nil if the server at an address sends an NBD greeting.
+	Reach(ctx context.Context, address string) error
 }

@@ -2,12 +2,17 @@ package consensus
 
 import (
 	"context"
+	"encoding/binary"
 	"errors"
+	"fmt"
+	"hash/crc32"
 	"io"
 	"sync"
 	"sync/atomic"
 
 	hraft "github.com/hashicorp/raft"
+
+	"github.com/gabion-storage/gabion/server/block"
 )
 
 // fsm is the machine as the library drives it, from its FSM goroutine.
@@ -142,4 +147,51 @@ func (w *watermark) wait(ctx context.Context, index uint64, quit <-chan struct{}
 			return false
 		}
 	}
+}
+
+// Machine is the state machine that is replicated. Apply, Snapshot and Restore
+// are called from one goroutine at a time.
+type Machine interface {
+	// Apply applies one committed command. The response goes to the proposer
+	// and carries the machine's refusals. An error means the machine cannot
+	// apply the command at all (a newer feature level, an undecodable entry):
+	// then nothing may have changed, and the node halts.
+	Apply(index uint64, command []byte) (response any, err error)
+	// Snapshot returns a function that writes the state as it is now. It is
+	// quick; the function runs beside later calls of Apply, or never.
+	Snapshot() (write func(io.Writer) error)
+	// Restore replaces the state by a written one, wholly or not at all.
+	Restore(r io.Reader) error
+}
+
+const (
+	envelopeFormat = 1
+	envelopeSize   = 5
+)
+
+func castagnoli(b []byte) uint32 { return crc32.Checksum(b, crc32.MakeTable(crc32.Castagnoli)) }
+
+// wrap puts a command into its envelope, as it is stored in the log.
+func wrap(command []byte) []byte {
+	b := make([]byte, envelopeSize+len(command))
+	b[0] = envelopeFormat
+	binary.LittleEndian.PutUint32(b[1:], castagnoli(command))
+	copy(b[envelopeSize:], command)
+	return b
+}
+
+// unwrap is the command in a log entry, checked.
+func unwrap(index uint64, b []byte) ([]byte, error) {
+	if len(b) < envelopeSize {
+		return nil, fmt.Errorf("%w: log entry %d has %d bytes", block.ErrCorrupt, index, len(b))
+	}
+	if b[0] != envelopeFormat {
+		return nil, fmt.Errorf("%w: log entry %d has envelope %d, this binary knows %d: start the newer binary",
+			block.ErrFormat, index, b[0], envelopeFormat)
+	}
+	command := b[envelopeSize:]
+	if castagnoli(command) != binary.LittleEndian.Uint32(b[1:]) {
+		return nil, fmt.Errorf("%w: log entry %d does not match its checksum", block.ErrCorrupt, index)
+	}
+	return command, nil
 }

@@ -20,3 +20,11 @@ type Policy interface {
 	// connection is nil. Admit does not block.
 	Admit(state *tls.ConnectionState) error
 }
+
+// Fixed returns a DialPolicy that never changes. A nil configuration means plain connections.
+func Fixed(config *tls.Config) DialPolicy { return fixed{config} }
+
+type fixed struct{ config *tls.Config }
+
+func (f fixed) ClientTLS() (*tls.Config, error) { return f.config.Clone(), nil }
+func (fixed) Changed() <-chan struct{}          { return nil }

@@ -16,6 +16,7 @@ import (
 	"fmt"
 	"io"
 	"strings"
+	"unsafe"
 
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -225,4 +226,64 @@ func CheckName(op, name string) error {
 		return fmt.Errorf("%s %.80q: %w: not a file name", op, name, block.ErrInvalid)
 	}
 	return nil
+}
+
+// AddressedBlock is the size of the blocks that an Addresser locates, in bytes.
+const AddressedBlock = 4096
+
+// Address says where a block of a file is stored. A value of 0 or more is the position in the file
+// system of a block that several files share.
+type Address int64
+
+const (
+	AddressUnknown Address = -1 - iota // nothing is known of the block
+	AddressZeros                       // it is a hole, or allocated but unwritten
+	AddressPrivate                     // no other file has it
+)
+
+// Addresser is a File that can locate each of its blocks.
+type Addresser interface {
+	// Addresses fills dst with the addresses of the blocks from off on, which must be aligned. The
+	// result ignores writes since the last sync. ErrUnsupported: the file system has no extent map.
+	Addresses(dst []Address, off int64) error
+}
+
+// AlignedBuffer returns size zero bytes whose address direct I/O accepts.
+func AlignedBuffer(size int) []byte {
+	p := make([]byte, size+DirectAlign)
+	skip := 0
+	if size > 0 {
+		skip = int(-uintptr(unsafe.Pointer(&p[0])) & (DirectAlign - 1))
+	}
+	return p[skip : skip+size : skip+size]
+}
+
+// Aligned reports whether direct I/O can use p as it is.
+func Aligned(p []byte) bool {
+	return len(p)%DirectAlign == 0 && (len(p) == 0 || uintptr(unsafe.Pointer(&p[0]))%DirectAlign == 0)
+}
+
+// BlockState says whether a block of a file takes space, and whether another file uses that space.
+type BlockState uint8
+
+const (
+	Empty   BlockState = iota // a hole, or allocated but unwritten
+	Private                   // data that is not known to be shared
+	Shared                    // data that another file has too
+)
+
+// Unsharer is a File that can copy its shared blocks ahead of the writes to them. Each method
+// returns ErrUnsupported if the file system or the kernel cannot do it.
+type Unsharer interface {
+	// BlockStates fills dst with the states of the blocks of AddressedBlock bytes from off on, which
+	// must be aligned. A block that was overwritten in the page cache may still appear as shared.
+	// It returns the number of contiguous fragments in which the shared blocks are stored.
+	BlockStates(dst []BlockState, off int64) (fragments int, err error)
+	// Unshare gives the file its own copy of the shared blocks in a range, and may allocate the holes
+	// in it. The content never changes, not even after an error or a power cut. The call blocks all
+	// I/O on the file. If it fails to write data back, the next sync reports that too.
+	Unshare(off, length int64) error
+	// SetCopySize sets the space, in bytes, that the file system reserves around a write to a shared
+	// block. The setting stays with the file.
+	SetCopySize(size uint32) error
 }

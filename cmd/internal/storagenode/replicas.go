@@ -8,7 +8,12 @@ import (
 	"strconv"
 	"time"
 
+	"google.golang.org/protobuf/proto"
+
+	"github.com/gabion-storage/gabion/cmd/adapt"
+	"github.com/gabion-storage/gabion/internal/base/wait"
 	"github.com/gabion-storage/gabion/raft/metadata"
+	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image"
 	"github.com/gabion-storage/gabion/server/primary"
@@ -109,4 +114,46 @@ func localReplicaOpener(store *replica.Store) func(context.Context, link.Hello) 
 		cp.SuggestRelatives(h.Relatives)
 		return cp, nil
 	}
+}
+
+// describer implements replica.Config.Describe with this server's copy of the metadata.
+func describer(view func() *metadata.View) func(block.VolumeID) (image.Description, bool) {
+	return func(id block.VolumeID) (image.Description, bool) {
+		m, err := adapt.Map(&metapb.VolumeMap{Volume: view().Volume(id)}) // fails for an unknown volume
+		return description(m.Volume), err == nil
+	}
+}
+
+// recheckRestartedDisks rechecks closed volumes whenever one of their disks returns with a new
+// incarnation, until ctx ends. An open volume notices the restart through its connection.
+func (s *Server) recheckRestartedDisks(ctx context.Context) {
+	seen := map[string]*metapb.Incarnation{}
+	for _, d := range s.machine.View().Disks() { // no volume has closed yet, and Granted scans all
+		seen[d.GetId()] = d.GetIncarnation()
+	}
+	for wait.Sleep(ctx, heartbeatInterval) {
+		view := s.machine.View()
+		for _, d := range view.Disks() {
+			if now := d.GetIncarnation(); now != nil && !proto.Equal(seen[d.GetId()], now) {
+				seen[d.GetId()] = now
+				s.manager.Recheck(view.Granted(s.Node, d.GetId()))
+			}
+		}
+	}
+}
+
+// enableStamps makes the volumes that stayed open through an upgrade keep stamps, once every server
+// supports them. It then waits until ctx ends.
+func (s *Server) enableStamps(ctx context.Context) {
+	for ; ctx.Err() == nil && !s.machine.View().Stamps(); wait.Sleep(ctx, heartbeatInterval) {
+		if s.machine.View().Level() >= metadata.LevelHealth && len(s.manager.Status()) > 0 {
+			attempt, cancel := context.WithTimeout(ctx, 10*heartbeatInterval)
+			_ = s.metadata().ReportStamps(attempt, nil) // raises the state's level; retried until it has
+			cancel()
+		}
+	}
+	for _, v := range s.manager.Status() {
+		s.manager.Changed(v.ID)
+	}
+	<-ctx.Done()
 }

@@ -344,3 +344,50 @@ func (in *Input) corruptionCondition(d *metapb.Disk) *metapb.Condition {
 	incidents := text.Count(leader.Incidents(d, in.Now), "incident")
 	return condition(metapb.Condition_WARNING, "disk "+d.GetId(), fmt.Sprintf("Disk %s keeps corrupting data: it had %s in the last 7 days.", metadata.DiskName(d), incidents), remedy)
 }
+
+// shareConditions lists the shared file systems that have a problem.
+func (d *diagnoser) shareConditions() []*metapb.Condition {
+	var list namedList
+	for vol := range d.View.Shared() {
+		if p, ok := d.Shares[vol.GetId()]; ok {
+			list.addVolume(d.ofVolumes(exportProblem, ""), vol, p.Blocked, func() *metapb.Condition { return d.shareCondition(vol) })
+		}
+	}
+	return list.volumeConditions(metapb.Condition_WARNING, "also affected by a problem with NFS", "See `gabion volume list`.")
+}
+
+// shareCondition returns the problem of a volume's shared file system, or nil.
+func (in *Input) shareCondition(vol *metapb.Volume) *metapb.Condition {
+	p, ok := in.Shares[vol.GetId()]
+	if !ok || vol.GetShare() == nil {
+		return nil
+	}
+	severity, remedy := metapb.Condition_WARNING, "Check the log of the node plugin there."
+	if p.Blocked {
+		severity, remedy = metapb.Condition_ERROR, "I/O waits, and resumes automatically. Check the node plugins of the nodes that use the volume, and the network between them."
+	}
+	return volumeCondition(severity, vol, NameDisks(in.View, p.Text)+".", remedy)
+}
+
+// isFollowing reports whether a volume is a standby that can be promoted, and has no problem.
+func isFollowing(vol *metapb.Volume) bool {
+	s, l := vol.Standby(), vol.GetLoad()
+	return s.GetApplied() != nil && !s.GetStopped() && !l.GetSuspended() && l.GetFailure() == ""
+}
+
+// standbyCondition explains why a standby does not follow its source, or cannot be promoted yet.
+func (in *Input) standbyCondition(vol *metapb.Volume) *metapb.Condition {
+	l, name := vol.GetLoad(), vol.GetName()
+	problem, remedy := "The standby cannot be promoted yet: it is applying its first backup.", "Wait, or delete the volume to give up."
+	switch {
+	case l.GetSuspended():
+		problem = "The standby has stopped: the recovered metadata does not say whether it had been promoted."
+		remedy = fmt.Sprintf("If it had, run `gabion volume release %s`. Otherwise clone the snapshot that `gabion volume show` names, or delete it and create it again.", name)
+	case l.GetStandby().GetStopped():
+		problem, remedy = "The standby has stopped: its promotion has not finished.", fmt.Sprintf("Repeat `gabion standby promote %s`.", name)
+	case l.GetFailure() != "":
+		problem = fmt.Sprintf("The standby cannot follow its source: %s.", NameDisks(in.View, l.GetFailure()))
+		remedy = "The cluster keeps trying. `gabion standby list` shows the backup that a promotion would use."
+	}
+	return volumeCondition(metapb.Condition_WARNING, vol, problem, remedy)
+}
