@@ -3,9 +3,12 @@ package kernel_test
 import (
 	"context"
 	"errors"
+	"maps"
+	"slices"
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/base/faultpoint"
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/nbd/kernel"
 	"github.com/gabion-storage/gabion/nbd/kernel/kerneltest"
@@ -18,6 +21,15 @@ var points = map[string][]string{
 	"attach": {"kernel.dial", "kernel.connect", "kernel.connected"},
 	"move":   {"kernel.dial", "kernel.move", "kernel.moved"},
 	"detach": {"kernel.disconnect", "kernel.disconnected"},
+}
+
+func TestEveryPointIsKilled(t *testing.T) {
+	killed := slices.Concat(slices.Collect(maps.Values(points))...)
+	for _, point := range faultpoint.Kernel {
+		if !slices.Contains(killed, point) {
+			t.Errorf("no test kills the process at %s", point)
+		}
+	}
 }
 
 // killAt runs a manager's step up to a point and blocks it there forever, preserving the state at

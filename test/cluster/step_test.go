@@ -11,23 +11,20 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/base/faultpoint"
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/test/cluster"
 )
 
 // The server is paused and killed at each fault point of a volume's lifecycle. After each kill the
 // lifecycle can be repeated from the start, acknowledged changes persist, and nothing is left
-// behind at the end.
+// behind at the end. A new point fails here until the lifecycle or replicatedSteps reaches it.
 func TestKillAtEveryStep(t *testing.T) {
 	t.Parallel()
-	for _, point := range []string{
-		"metadata.create", "metadata.read", "metadata.commit",
-		"primary.open", "primary.seal", "primary.birth", "primary.birth-committed", "primary.write", "primary.flush",
-		"primary.grow", "primary.detach",
-		"disk.space", "disk.record", "disk.write", "disk.sync", "disk.read",
-		"nbd.handshake", "nbd.parse", "nbd.reply",
-		"collect.unlink",
-	} {
+	for _, point := range faultpoint.Server {
+		if replicatedSteps[point] != nil {
+			continue
+		}
 		t.Run(point, func(t *testing.T) {
 			t.Parallel()
 			s := start(t, "--fault-injection")
