@@ -26,7 +26,7 @@ import (
 func TestScripts(t *testing.T) {
 	datadriven.Walk(t, "testdata", func(t *testing.T, path string) {
 		if filepath.Ext(path) != ".txt" {
-			t.Skip("not a script")
+			return // other tests keep their data here too
 		}
 		s := &script{newChecked(t)}
 		datadriven.RunTest(t, path, s.run)

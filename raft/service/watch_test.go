@@ -11,9 +11,11 @@ import (
 	"testing"
 	"time"
 
+	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 
 	"github.com/gabion-storage/gabion/internal/testkit"
+	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
@@ -114,19 +116,24 @@ func TestH77WatcherFallsBehind(t *testing.T) {
 	first := w.create("v", gib)
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
-	slow, err := w.Watch(ctx, &metapb.WatchRequest{History: true, Follow: true})
+	// By default, gRPC may grow the stream's window until it holds all events.
+	conn := testkit.Must(grpc.NewClient(w.listen.Addr().String(), append(client.DialOptions(), grpc.WithStaticStreamWindowSize(64<<10))...))
+	defer conn.Close()
+	slow, err := metapb.NewMetadataClient(conn).Watch(ctx, &metapb.WatchRequest{History: true, Follow: true})
 	testkit.Check(t, err)
 	for range 3 {
 		if _, err := slow.Recv(); err != nil {
 			t.Fatal(err)
 		}
 	}
-	// Long messages fill the stream's window, which blocks the server's sends.
+	// Long messages fill the stream's window, which blocks the server's sends. The server may have
+	// read all kept events just before that.
+	const sent = 2*metadata.EventsKept + 300
 	text := strings.Repeat("x", 1000)
 	var wait sync.WaitGroup
 	for part := range 20 {
 		wait.Go(func() {
-			for i := part; i < metadata.EventsKept+300; i += 20 {
+			for i := part; i < sent; i += 20 {
 				_, err := w.ReportEvent(t.Context(), &metapb.ReportEventRequest{Event: &metapb.Event{
 					Type: "T", VolumeId: first.Id, DiskId: block.UUID{byte(i), byte(i >> 8), 1}.String(), Message: text,
 				}})
@@ -148,7 +155,7 @@ func TestH77WatcherFallsBehind(t *testing.T) {
 	for {
 		e, err := slow.Recv()
 		if err != nil {
-			if !errors.Is(err, metapb.ErrSlowWatcher) || code(err) != codes.Aborted {
+			if !errors.Is(metapb.FromStatus(err), metapb.ErrSlowWatcher) || code(err) != codes.Aborted {
 				t.Errorf("slow watcher: %v after %d events", err, got)
 			}
 			break
@@ -157,8 +164,8 @@ func TestH77WatcherFallsBehind(t *testing.T) {
 			t.Fatalf("index %d after %d", e.Index, last)
 		}
 		last = e.Index
-		if got++; got == metadata.EventsKept+303 {
-			t.Skip("the stream's window held everything: nothing to see")
+		if got++; got == 3+sent {
+			t.Fatal("the slow watcher got all events")
 		}
 	}
 }

@@ -9,6 +9,7 @@ import (
 	"testing"
 
 	"github.com/gabion-storage/gabion/internal/testkit"
+	"github.com/gabion-storage/gabion/internal/testkit/loopdisk"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/vfs"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
@@ -17,7 +18,11 @@ import (
 // TestConformance holds every implementation to the same contract.
 func TestConformance(t *testing.T) {
 	for name, start := range map[string]func(t *testing.T) vfs.Dir{
-		"os":  func(t *testing.T) vfs.Dir { return openDir(t, vfs.OS{}, t.TempDir()) },
+		"os": func(t *testing.T) vfs.Dir { return openDir(t, vfs.OS{}, t.TempDir()) },
+		"xfs": func(t *testing.T) vfs.Dir {
+			_, point := loopdisk.MountTemp(t, "xfs")
+			return openDir(t, vfs.OS{}, point)
+		},
 		"mem": func(t *testing.T) vfs.Dir { return openDir(t, vfstest.NewMem(), "/") },
 		"injected": func(t *testing.T) vfs.Dir {
 			return openDir(t, vfstest.Inject(vfstest.NewMem(), new(vfstest.Rules).Hook), "/")

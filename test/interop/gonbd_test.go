@@ -6,6 +6,7 @@ import (
 	"testing"
 
 	"github.com/pojntfx/go-nbd/pkg/client"
+	"golang.org/x/sys/unix"
 
 	"github.com/gabion-storage/gabion/internal/testkit"
 )
@@ -25,12 +26,14 @@ func TestGoNBDList(t *testing.T) {
 	}
 }
 
-// go-nbd's client drives a kernel device; there is one only where the kernel has the nbd module.
+// go-nbd's client drives a kernel device. The VM scenario go-nbd provides one.
 func TestGoNBDKernelDevice(t *testing.T) {
-	device, err := os.OpenFile("/dev/nbd0", os.O_RDWR, 0)
-	if err != nil {
-		t.Skipf("no kernel device to attach: %v", err)
+	path := os.Getenv("GABION_TEST_DEVICE")
+	if path == "" {
+		t.Skip("run make vm SCENARIO=go-nbd")
 	}
+	device, err := os.OpenFile(path, os.O_RDWR, 0)
+	testkit.Check(t, err)
 	defer device.Close()
 	v := newVolume(t, "64MiB")
 	conn, err := net.Dial("unix", server.Socket)
@@ -51,6 +54,7 @@ func TestGoNBDKernelDevice(t *testing.T) {
 	if err := device.Sync(); err != nil {
 		t.Error(err)
 	}
+	testkit.Check(t, unix.Fadvise(int(device.Fd()), 0, 0, unix.FADV_DONTNEED)) // read from the server
 	if _, err := device.ReadAt(got, 1<<20); err != nil || string(got) != string(want) {
 		t.Errorf("the device does not hold what was written: %v", err)
 	}

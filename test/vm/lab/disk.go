@@ -45,7 +45,8 @@ func (t *T) format(s *Server, device string, from ...string) *Disk {
 func (d *Disk) mount() { d.t.Sh("mount", append(d.from, d.s.Disk)...) }
 
 // LoseUnsynced kills the server and makes its disk what it would be after a power cut: all that was
-// not synced is gone. The server is not started again.
+// not synced is gone. The server is not started again. A direct overwrite survives this even without
+// a sync, so a scenario that looks for a missing sync needs buffered I/O.
 func (d *Disk) LoseUnsynced() {
 	d.s.Kill()
 	d.t.Sh("xfs_io", "-x", "-c", "shutdown", d.s.Disk)

@@ -24,18 +24,19 @@ import (
 )
 
 type options struct {
-	kernels  string
-	scenario string
-	long     bool
-	verbose  bool
-	list     bool
-	binary   string
-	cache    string
-	append   string
-	cpu      string
-	keep     string
-	parallel int
-	seed     uint64
+	kernels   string
+	scenario  string
+	long      bool
+	verbose   bool
+	list      bool
+	dependent bool
+	binary    string
+	cache     string
+	append    string
+	cpu       string
+	keep      string
+	parallel  int
+	seed      uint64
 }
 
 func main() {
@@ -45,6 +46,7 @@ func main() {
 	flag.BoolVar(&o.long, "long", false, "longer rounds, and the scenarios that are only for them")
 	flag.BoolVar(&o.verbose, "v", false, "print what scenarios log as they go, and who has used the guest's processors")
 	flag.BoolVar(&o.list, "list", false, "list the scenarios and end")
+	flag.BoolVar(&o.dependent, "kernel-dependent", false, "with -list: only the scenarios that run on every kernel")
 	flag.StringVar(&o.binary, "binary", os.Getenv("GABION_BINARY"), "static gabion binary to test; default: built from the tree")
 	flag.StringVar(&o.cache, "cache", "", "directory for kernels and the root image; default: gabion-vm in the user's cache directory")
 	flag.StringVar(&o.cpu, "cpu", host.CPU, "model of the guest's processors, as QEMU names it")
@@ -71,7 +73,9 @@ func (o *options) run(ctx context.Context) error {
 	}
 	if o.list {
 		for _, s := range scenarios {
-			fmt.Println(s.Name)
+			if !o.dependent || !s.Once {
+				fmt.Println(s.Name)
+			}
 		}
 		return nil
 	}
@@ -133,13 +137,14 @@ func (o *options) build(ctx context.Context, dir string, scenarios []lab.Scenari
 		host.Build(ctx, at("init"), "./test/vm/guest/init"),
 		host.Build(ctx, at("agent"), "./test/vm/guest/agent"),
 		host.BuildTest(ctx, at("ktls"), "./nbd/kernel/internal/ktls"),
+		host.BuildTest(ctx, at("interop"), "./test/interop"),
 		host.BuildTest(ctx, at("sanity"), "./test/sanity"))
 	if o.binary == "" {
 		err = errors.Join(err, host.Build(ctx, at("gabion"), "./cmd/gabion"))
 	} else {
 		err = errors.Join(err, os.Symlink(o.binary, at("gabion")))
 	}
-	binaries := []string{at("init"), at("agent"), at("gabion"), at("ktls"), at("sanity")}
+	binaries := []string{at("init"), at("agent"), at("gabion"), at("ktls"), at("interop"), at("sanity")}
 	if slices.ContainsFunc(scenarios, func(s lab.Scenario) bool { return s.Released }) {
 		released := at(filepath.Base(lab.Released))
 		binaries, err = append(binaries, released), errors.Join(err, host.BuildRelease(ctx, released))

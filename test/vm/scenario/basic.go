@@ -10,6 +10,7 @@ func basic() []lab.Scenario {
 	return []lab.Scenario{
 		{Name: "module", Run: module},
 		{Name: "serve", Run: serve},
+		{Name: "go-nbd", Run: goNBD, Once: true},
 	}
 }
 
@@ -40,4 +41,18 @@ func serve(t *lab.T) {
 	t.Sh("cmp", "/tmp/source", "/tmp/copy")
 	t.Figure("the disk holds %d MiB", s.Used()>>20)
 	t.Sh("rm", "/tmp/source", "/tmp/copy")
+}
+
+// goNBD runs the test of go-nbd's client. It uses the driver's ioctl interface, which needs an
+// existing device.
+func goNBD(t *lab.T) {
+	t.Sh("modprobe", "-r", "nbd")
+	t.Sh("modprobe", "nbd", "nbds_max=1", "max_part=0")
+	out := t.Sh("env", "GABION_BINARY="+lab.Gabion, "GABION_TEST_DEVICE=/dev/nbd0", "TMPDIR="+t.Dir,
+		"/gabion/bin/interop", "-test.run=^TestGoNBDKernelDevice$", "-test.v")
+	if !strings.Contains(out, "--- PASS: TestGoNBDKernelDevice") {
+		t.Errorf("%s", out)
+	}
+	t.Sh("modprobe", "-r", "nbd")
+	t.LoadDriver()
 }

@@ -116,7 +116,7 @@ func cacheLost(t *lab.T) {
 // write-through: the client sees a stall and no more (H22).
 func cacheKept(t *lab.T) {
 	t.LoadDriver()
-	s := t.NewServer()
+	s := t.NewServer("--io-mode", "buffered") // see LoseUnsynced
 	disk := t.DiskOf(s, 1024)
 	s.Start()
 	p := t.Plugin()

@@ -28,7 +28,8 @@ func deviceAttach() []lab.Scenario {
 		{Name: "B065-attach-and-detach", Run: attachAndDetach, Once: true, Timeout: 5 * time.Minute},
 		{Name: "volumes-at-once", Run: volumesAtOnce, Once: true, Timeout: 6 * time.Minute},
 		{Name: "B047-many-volumes", Run: manyVolumes, Once: true, Timeout: 6 * time.Minute},
-		{Name: "B020-flush-survives", Run: flushSurvives, Cuts: true},
+		{Name: "B020-flush-survives", Run: func(t *lab.T) { flushSurvives(t) }, Cuts: true},
+		{Name: "B020-flush-survives/buffered", Run: func(t *lab.T) { flushSurvives(t, "--io-mode", "buffered") }, Cuts: true, Once: true},
 	}
 }
 
@@ -495,9 +496,9 @@ func manyVolumes(t *lab.T) {
 
 // flushSurvives: the kernel knows of the write cache, and what was flushed is there after the power
 // of the server's machine failed (B020).
-func flushSurvives(t *lab.T) {
+func flushSurvives(t *lab.T, flags ...string) {
 	t.LoadDriver()
-	s := t.Server()
+	s := t.Server(flags...)
 	if t.Boot == 0 {
 		p := t.Plugin()
 		v := t.Volume(p, p, lab.VolumeSpec{Name: "flushed", Size: 16 * mib, Block: true})

@@ -193,7 +193,7 @@ func shutdown(t *lab.T) {
 // the page cache and synced (H87, B049). What happens is reported; it does not have to pass yet.
 func littleMemory(t *lab.T) {
 	t.LoadDriver()
-	s := t.Server("--io-mode", "direct")
+	s := t.Server()
 	p := t.Plugin()
 	v := t.Volume(p, p, lab.VolumeSpec{Name: "v", Size: 4 * gib, FS: "xfs"})
 	pod := v.Up("a")

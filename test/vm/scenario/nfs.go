@@ -187,7 +187,7 @@ func holdLocked(t *lab.T, path string) (do func(command string) error) {
 // ends, and so do writes that only the client and the lost NFS server had.
 func nfsRestarts(t *lab.T) {
 	t.LoadDriver()
-	s := t.NewServer()
+	s := t.NewServer("--io-mode", "buffered") // see LoseUnsynced
 	disk := t.DiskOf(s, 1024)
 	s.Start()
 	p := t.Plugin(lab.NFSFlags...)
