@@ -14,7 +14,7 @@ import (
 const (
 	// namedWithin is the age from which `gabion status` must name a fault.
 	namedWithin = 30 * time.Second
-	faultLasts  = pauseLimit + 2*time.Second
+	faultLasts  = 42 * time.Second
 )
 
 // object is how the status names a server or a disk.

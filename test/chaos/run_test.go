@@ -36,7 +36,8 @@ type run struct {
 	quiet  *volume // attached throughout, and written only by the faults that revert disks
 	users  []*user
 
-	rollbacks int64
+	rollbacks  int64
+	pauseLimit atomic.Int64 // of a request, in nanoseconds; it also holds before and after its fault
 
 	victim   atomic.Pointer[node] // the server with a fault, if any
 	calm     atomic.Bool          // no new operation starts, so that the status can become clean
@@ -76,6 +77,9 @@ func runChaos(t *testing.T, dir string) {
 func (r *run) scenario() {
 	plan, err := schedule(*seedFlag, *faultsFlag, *lengthFlag)
 	r.must(err)
+	limits, err := pauseLimits()
+	r.must(err)
+	r.pauseLimit.Store(int64(limits[plan[0].name]))
 	r.startCluster()
 	r.steady = r.create("steady", 3)
 	r.quiet = r.create("quiet", 3)
@@ -87,6 +91,7 @@ func (r *run) scenario() {
 	}
 	r.report("the cluster and its load are running")
 	for i, f := range plan {
+		r.pauseLimit.Store(int64(limits[f.name]))
 		r.inject(f, r.random(100+uint64(i)))
 	}
 	r.await("every kind of operation has run", r.allOperationsRan)

@@ -20,10 +20,6 @@ const (
 
 	// pace is the time between two requests of a writer. The load must leave two CPUs mostly idle.
 	pace = 40 * time.Millisecond
-	// pauseLimit is the longest that a request may take. It is shorter than a lasting fault, so a
-	// request cannot pass by waiting for the repair. A server that accepts connections but opens none
-	// can cost 13 s until it counts as down, and two timeouts of 10 s.
-	pauseLimit = 40 * time.Second
 	// changesPerCapture bounds the states that a snapshot of a volume in use may have.
 	changesPerCapture = 48
 )
@@ -110,9 +106,9 @@ func (v *volume) detach() {
 	v.do("detach", v.name, "--node", "chaos")
 }
 
-// request sends a request that must succeed within pauseLimit.
+// request sends a request that must succeed within the current fault's limit.
 func (v *volume) request(what string, send func() error) {
-	began := time.Now()
+	began, pauseLimit := time.Now(), time.Duration(v.pauseLimit.Load())
 	limit := time.AfterFunc(pauseLimit, func() {
 		v.cancel(fmt.Errorf("%s of %s (%s) has had no answer for %v", what, v.name, v.id, pauseLimit))
 	})
