@@ -3,17 +3,19 @@
 SHELL       := /bin/bash
 .SHELLFLAGS := -eu -o pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help setup build image dist sbom release workflows packages demo test unit unit-race unit-models manual interop cluster sanity chart space security backups monitoring faults chaos web s3 vault compat vm power kube shared podnet firstrun conformance sim soak fuzz bench check vuln lint generate clean
+.PHONY: help setup build image dist sbom release workflows packages demo test test-all suites race skips manual interop cluster sanity chart space security backups monitoring faults chaos web s3 vault compat vm power kube shared podnet firstrun conformance sim soak fuzz bench check vuln lint generate clean
 
 GO      ?= go
 VERSION ?= $(shell git describe --tags --always --dirty 2>/dev/null || echo unknown)
 TOOL    := $(GO) tool -modfile=.ci/tools/go.mod
 BINARY  := bin/gabion
-# Without the race detector, tests use the binary's build settings and so its compiled packages.
-# With it, a process would sleep for a second at its exit. make check runs go vet once; go test
-# would repeat it for each of these settings.
-TEST    := GABION_BINARY=$(CURDIR)/$(BINARY) CGO_ENABLED=0 $(GO) test -trimpath -vet=off
-RACE    := GABION_BINARY=$(CURDIR)/$(BINARY) GORACE="atexit_sleep_ms=0 $${GORACE-}" $(GO) test -trimpath -vet=off -race
+# All modules, tools and tests use the binary's build settings, so each package is compiled once.
+# Only the race detector needs other settings. By default it sleeps for a second at each exit.
+export CGO_ENABLED := 0
+export GOFLAGS     := $(filter-out -trimpath,$(shell $(GO) env GOFLAGS)) -trimpath
+GOTEST  := GO='$(GO)' .ci/gotest
+TEST    := GABION_BINARY=$(CURDIR)/$(BINARY) $(GOTEST)
+RACE    := CGO_ENABLED=1 GORACE="atexit_sleep_ms=0 $${GORACE-}" $(TEST) -race
 # Many unit tests wait for timers or disks, so even two CPUs take four tests of a package at once.
 WIDTH    = $(shell cpus=$$(nproc); echo $$((cpus > 4 ? cpus : 4)))
 # Flags of a sub-make that runs two targets at a time, and prints the output of each at its end.
@@ -51,17 +53,19 @@ KUBE ?= ./...
 ROUNDS ?= 3
 BENCH  ?=
 
-# These packages test real server processes. The simulator has its own target.
+# These packages test real server processes.
 PROCESSES := ./test/interop ./test/cluster ./test/sanity
-# These packages start no goroutines, and the race detector makes their model tests take minutes.
-PURE      := ./raft/metadata ./raft/placement ./raft/internal/planner
-UNITS      = $(shell $(GO) list ./... | grep -v $(patsubst .%,-e %,$(PROCESSES) $(PURE) ./test/sim ./test/chaos ./test/manual ./bench/harness))
+# make test runs all packages but these, which have their own targets.
+SUITES    := $(PROCESSES) ./test/chaos ./test/manual ./bench/harness
+# The race detector has nothing to find in these: they start no goroutines, or only drive servers.
+NO_RACE   := ./raft/metadata ./raft/placement ./raft/internal/planner ./test/sim ./test/internal ./test/lifecycle
+except     = $(shell $(GO) list -f '{{if or .TestGoFiles .XTestGoFiles}}{{.ImportPath}}{{end}}' ./... | grep -v $(patsubst .%,-e %,$1))
 # The tests in test/cluster/space_*, tls_*, backup_*, recovery_*, monitoring_* and faults_* take
 # minutes, so they have their own targets too.
 tests_in   = ^($(shell sed -n 's/^func \(Test\w*\).*/\1/p' $(1:%=test/cluster/%_*_test.go) | paste -sd '|'))$$
 
 help: ## list the targets
-	@awk -F ':.*## ' '/^[a-z0-9]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 setup: ## install the Debian packages of all targets; each target also installs its own
 	@.ci/setup
@@ -70,7 +74,7 @@ setup-%:
 	@.ci/setup $(subst +, ,$*)
 
 build: ## build bin/gabion, one static binary
-	CGO_ENABLED=0 $(GO) build -trimpath -ldflags '-s -w -X main.version=$(VERSION)' -o $(BINARY) ./cmd/gabion
+	$(GO) build -ldflags '-s -w -X main.version=$(VERSION)' -o $(BINARY) ./cmd/gabion
 
 image: ## build the container image with buildah; IMAGE=repository VERSION=tag
 	@.ci/image '$(IMAGE)' '$(VERSION)' '$(BASES)'
@@ -87,23 +91,24 @@ release: ## build and push the image, and a chart that names it; IMAGE=REGISTRY/
 demo: build ## show a volume's life cycle on loopback servers: a corrupt block, two crashes, a new server
 	@$(BINARY) demo
 
-# The cluster tests mostly wait, and unit-models takes the CPU time that they leave. Other suites do
-# not run beside them, because some of them measure time.
-test: unit-race ## run the unit, cluster, manual, chart, sanity and interop tests
-	@$(MAKE) $(IN_PAIRS) cluster unit-models
-	@$(MAKE) $(IN_PAIRS) manual chart sanity interop
+test: setup-test build ## run the unit tests, models, simulator and a three-server life cycle
+	@$(TEST) -p $(WIDTH) -parallel $(WIDTH) -timeout 20m $(call except,$(SUITES))
 
-unit: ## run unit tests, scripts and fuzz seeds with -race, and a short simulation
-	@$(MAKE) $(IN_PAIRS) unit-race unit-models
+test-all: test ## run make test, the race detector, and the cluster, manual, chart, sanity and interop suites
+	@$(MAKE) --no-print-directory suites
 
-unit-race: setup-test build
-	@$(RACE) -parallel $(WIDTH) -timeout 20m $(UNITS)
+# Nothing runs beside the cluster tests, because some of them measure time.
+suites:
+	@$(MAKE) $(IN_PAIRS) race chart
+	@$(MAKE) --no-print-directory cluster
+	@$(MAKE) $(IN_PAIRS) sanity manual interop
+
+race: setup-test build ## run the unit tests of concurrent code with the race detector
+	@$(RACE) -parallel $(WIDTH) -timeout 20m $(call except,$(SUITES) $(NO_RACE))
 	$(RACE) -run H82 ./raft/metadata
-	$(TEST) -run 'B129|AtEveryOperation|PowerCutRandom|LargeFamily' ./raft/consensus ./server/image
 
-# These tests never read the clock, so they can run at the lowest priority.
-unit-models:
-	nice -n 19 env $(TEST) -timeout 1h ./test/sim $(PURE)
+skips: ## fail if a test ran in no tier; reads the results in GABION_TEST_RESULTS
+	@$(GO) run ./test/internal/skips '$(GABION_TEST_RESULTS)'
 
 manual: setup-test build ## test the manual's examples, links and messages, and the benchmark harness
 	$(TEST) -count=1 -timeout 20m ./test/manual ./bench/harness
@@ -133,7 +138,7 @@ chaos: setup-test build ## run all operations at once under faults, on real serv
 	@$(TEST) -count=1 -timeout 0 -v ./test/chaos -seed $(SEED) -length $(LENGTH) -faults '$(FAULTS)'
 
 web: setup-test+web build ## test the web page in headless Chromium against real servers
-	GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -C test/web -count=1 -timeout 20m ./...
+	$(TEST) -C test/web -count=1 -timeout 20m ./...
 
 s3: setup-test build ## test backups against a real S3 server; installs MinIO with micromamba
 	.ci/s3 env $(TEST) -count=1 -timeout 20m -run '^TestS3' ./internal/backup ./test/cluster
@@ -146,50 +151,50 @@ sanity: setup-test build ## run csi-sanity and the CSI field cases against a rea
 	$(TEST) -count=1 -parallel 4 -timeout 20m ./test/sanity
 
 chart: setup-test build ## test the Helm chart: rendering, validation, and bootstrap of exactly one cluster
-	GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -C deploy -count=1 ./...
+	$(TEST) -C deploy -count=1 ./...
 
 # The two builds overlap, because the image's mostly waits for apt.
 packages: setup-test+image workflows ## build and test the container image, the files in dist/, make release, and go install
 	@$(MAKE) $(IN_PAIRS) sbom
-	GABION_VERSION='$(VERSION)' GABION_IMAGE='$(IMAGE):$(VERSION)' $(GO) test -C deploy -count=1 -timeout 20m -v -run '^TestPackaged' .
+	GABION_VERSION='$(VERSION)' GABION_IMAGE='$(IMAGE):$(VERSION)' $(GOTEST) -C deploy -count=1 -timeout 20m -v -run '^TestPackaged' .
 
 workflows: ## check the GitHub workflow (part of packages); installs actionlint with micromamba
 	"$$(.ci/conda actionlint actionlint)" .github/workflows/*.yml
 
 compat: setup-test ## test upgrades from each release and interface compatibility; SCENARIO=name
-	$(GO) test -C test/compat ./internal/...
-	$(GO) test -C test/compat -count=1 -parallel 3 -timeout 30m -v -run '$(SCENARIO)'
+	$(GOTEST) -C test/compat ./internal/...
+	$(GOTEST) -C test/compat -count=1 -parallel 3 -timeout 30m -v -run '$(SCENARIO)'
 
 vm: setup-test+vm ## run scenarios on real kernels in VMs; KERNEL=6.1 SCENARIO=name LONG=1
 	$(GO) run ./test/vm/run -kernel '$(KERNEL)' -scenario '$(SCENARIO)' $(if $(PARALLEL),-parallel $(PARALLEL)) $(if $(LONG),-long)
 	$(if $(SCENARIO),,@$(MAKE) --no-print-directory power)
 
 power: setup-test+vm build ## test power loss of server VMs, with the client on the host (part of vm)
-	GABION_VM='$(KERNEL)' $(if $(LONG),GABION_SOAK=1) GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -count=1 -timeout 1h -v ./test/cluster -run '^TestPower'
+	GABION_VM='$(KERNEL)' $(if $(LONG),GABION_SOAK=1) $(TEST) -count=1 -timeout 1h -v ./test/cluster -run '^TestPower$(SCENARIO)'
 
 kube: setup-test+vm+kube build ## test on Kubernetes (control plane on loopback, kubelets in VMs); SCENARIO=name
-	GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -C test/kube -p 1 -count=1 -timeout 1h -v -run '$(SCENARIO)' $(KUBE)
+	$(TEST) -C test/kube -p 1 -count=1 -timeout 1h -v -run '$(SCENARIO)' $(KUBE)
 
 shared: setup-test+vm+kube+conformance build ## test ReadWriteMany file systems on three Kubernetes nodes; SCENARIO=name
-	GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -C test/kube -count=1 -timeout 1h -v ./node -run '^TestShared$(SCENARIO)' -usermode -benchtime 1x $(BENCH)
+	$(TEST) -C test/kube -count=1 -timeout 1h -v ./node -run '^TestShared$(SCENARIO)' -usermode -benchtime 1x $(BENCH)
 
 podnet: setup-test+image+vm+kube+podnet image ## test the chart with the image on a pod network: helm upgrade from the release, dead nodes, uninstall
-	GABION_PODNET_IMAGE='$(IMAGE):$(VERSION)' $(GO) test -C test/kube -count=1 -timeout 45m -v ./podnet
+	GABION_PODNET_IMAGE='$(IMAGE):$(VERSION)' $(GOTEST) -C test/kube -count=1 -timeout 45m -v ./podnet
 
 firstrun: setup-test+image+vm+kube+conformance+podnet build image ## test the manual's installation on blank disks, and a reboot with renamed devices
-	GABION_INSTALL_IMAGE='$(IMAGE):$(VERSION)' GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -C test/kube -count=1 -timeout 1h -v ./install
+	GABION_INSTALL_IMAGE='$(IMAGE):$(VERSION)' $(TEST) -C test/kube -count=1 -timeout 1h -v ./install
 
 conformance: setup-test+vm+kube+conformance build ## run Kubernetes' external storage suite; SCENARIO=regexp
-	GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -C test/kube/conformance -count=1 -timeout 4h -v -report $(CURDIR)/bin/conformance -focus '$(SCENARIO)'
+	$(TEST) -C test/kube/conformance -count=1 -timeout 4h -v -report $(CURDIR)/bin/conformance -focus '$(SCENARIO)'
 
 sim: ## simulate random schedules; SEED=n replays one
 	$(TEST) -count=1 -timeout 2h ./test/sim -run '^TestRandom$$|^TestGroupWriteOrder$$|^TestEveryStateIsMet$$|^TestLiveness' -seed $(SEED) -base $(BASE) -runs $(RUNS)
 
 soak: setup-test build ## run the tests that take hours or thousands of rounds
-	GABION_SOAK=1 GABION_BINARY=$(CURDIR)/$(BINARY) $(GO) test -count=1 -timeout 6h -v -p 1 $(PROCESSES)
-	GABION_SOAK=1 $(GO) test -count=1 -timeout 1h -v ./raft/consensus -run B125
-	GABION_SOAK=1 $(GO) test -count=1 -timeout 1h -v ./internal/backup
-	$(GO) test -count=1 -timeout 6h -v ./test/sim -run TestRandom -runs 50000
+	GABION_SOAK=1 $(TEST) -count=1 -timeout 6h -v -p 1 $(PROCESSES)
+	GABION_SOAK=1 $(GOTEST) -count=1 -timeout 1h -v ./raft/consensus -run B125
+	GABION_SOAK=1 $(GOTEST) -count=1 -timeout 1h -v ./internal/backup
+	$(GOTEST) -count=1 -timeout 6h -v ./test/sim -run TestRandom -runs 50000
 
 fuzz: ## run every fuzz target for FUZZTIME
 	@.ci/fuzz $(FUZZTIME)
@@ -204,11 +209,8 @@ vuln: build ## scan the binary for known vulnerabilities; VULNDB=URL selects the
 	@.ci/vuln $(BINARY)
 
 lint: ## run golangci-lint, including the import rules between layers
-	CGO_ENABLED=0 GOFLAGS=-trimpath "$$($(TOOL) -n golangci-lint)" run ./...
-	$(GO) -C deploy tool -modfile=$(CURDIR)/.ci/tools/go.mod golangci-lint run ./...
-	$(GO) -C test/compat tool -modfile=$(CURDIR)/.ci/tools/go.mod golangci-lint run ./...
-	$(GO) -C test/kube tool -modfile=$(CURDIR)/.ci/tools/go.mod golangci-lint run ./...
-	$(GO) -C test/web tool -modfile=$(CURDIR)/.ci/tools/go.mod golangci-lint run ./...
+	linter=$$($(TOOL) -n golangci-lint) && \
+		for module in . deploy test/compat test/kube test/web; do (cd $$module && "$$linter" run ./...); done
 
 generate: setup-generate ## regenerate the protobuf code and the kustomize manifests
 	@.ci/generate

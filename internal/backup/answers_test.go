@@ -73,6 +73,10 @@ func retention(r *Repository) (_, deleted []string, err error) {
 }
 
 func TestWrongAnswerAtEachRequest(t *testing.T) {
+	stride := 1
+	if testkit.Race {
+		stride = 7
+	}
 	g := newRig(t, nil)
 	ids := []string{g.create(0).ID, g.create(1).ID, g.create(2).ID}
 	g.check() // sets up the codec's channels outside the bubbles
@@ -102,7 +106,7 @@ func TestWrongAnswerAtEachRequest(t *testing.T) {
 			t.Run(name+"/"+kind, func(t *testing.T) {
 				synctest.Test(t, func(t *testing.T) {
 					for n := 0; answerWrongly(&rig{g.clone(), t, g.template}, n, answer, c.run, c.kept); {
-						n++
+						n += stride
 					}
 				})
 			})

@@ -1,0 +1,100 @@
+package main
+
+import (
+	"encoding/json"
+	"fmt"
+	"io/fs"
+	"path"
+	"regexp"
+	"slices"
+	"strings"
+)
+
+// test identifies a test or subtest. In an exception, name is a pattern of path.Match.
+type test struct {
+	dir  string // of its package, relative to the repository
+	name string
+}
+
+func (t test) String() string { return t.dir + " " + t.name }
+
+func (t test) compare(other test) int { return strings.Compare(t.String(), other.String()) }
+
+func (t test) matches(exception test) bool {
+	ok, _ := path.Match(exception.name, t.name) // a malformed pattern excuses nothing
+	return ok && t.dir == exception.dir
+}
+
+var testFunction = regexp.MustCompile(`(?m)^func ((?:Test|Fuzz)\w*)\((?:\w+ )?\*testing\.[TF]\)`)
+
+// declaredTests lists the tests of all modules. It reads the source, because `go test -list` omits
+// tests that a build constraint excludes.
+func declaredTests(source fs.FS) (tests []test, err error) {
+	err = fs.WalkDir(source, ".", func(file string, entry fs.DirEntry, err error) error {
+		switch {
+		case err != nil:
+			return err
+		case entry.IsDir() && (entry.Name() == "testdata" || entry.Name() == ".git"):
+			return fs.SkipDir
+		case !strings.HasSuffix(file, "_test.go"):
+			return nil
+		}
+		code, err := fs.ReadFile(source, file)
+		for _, match := range testFunction.FindAllSubmatch(code, -1) {
+			tests = append(tests, test{path.Dir(file), string(match[1])})
+		}
+		return err
+	})
+	return tests, err
+}
+
+// readExceptions reads exceptionsFile. Each entry must be below a comment, and name a declared test.
+func readExceptions(source fs.FS, declared []test) (exceptions []test, err error) {
+	text, err := fs.ReadFile(source, exceptionsFile)
+	if err != nil {
+		return nil, err
+	}
+	explained := false
+	for i, line := range strings.Split(string(text), "\n") {
+		fields := strings.Fields(line)
+		if len(fields) == 0 || strings.HasPrefix(fields[0], "#") {
+			explained = len(fields) > 0
+			continue
+		}
+		if len(fields) != 2 || !explained {
+			return nil, fmt.Errorf("%s:%d: want a directory and a test, below a comment with the reason", exceptionsFile, i+1)
+		}
+		function, _, _ := strings.Cut(fields[1], "/")
+		if !slices.ContainsFunc(declared, func(t test) bool { return t.matches(test{fields[0], function}) }) {
+			return nil, fmt.Errorf("%s:%d: %s has no test %s", exceptionsFile, i+1, fields[0], function)
+		}
+		exceptions = append(exceptions, test{fields[0], fields[1]})
+	}
+	return exceptions, nil
+}
+
+// readResults reads outputs of `go test -json`. A test that was only ever skipped maps to false.
+func readResults(results fs.FS) (map[test]bool, error) {
+	files, err := fs.ReadDir(results, ".")
+	if err != nil {
+		return nil, err
+	}
+	ran := map[test]bool{}
+	for _, file := range files {
+		events, err := fs.ReadFile(results, file.Name())
+		if err != nil {
+			return nil, err
+		}
+		for line := range strings.Lines(string(events)) {
+			var event struct{ Action, Package, Test string }
+			if err := json.Unmarshal([]byte(line), &event); err != nil {
+				return nil, fmt.Errorf("%s: %w", file.Name(), err)
+			}
+			if event.Test != "" && slices.Contains([]string{"pass", "fail", "skip"}, event.Action) {
+				t := test{strings.TrimPrefix(event.Package, module+"/"), event.Test}
+				ran[t] = ran[t] || event.Action != "skip"
+			}
+		}
+	}
+	return ran, nil
+}
