@@ -85,7 +85,7 @@ func (w wrapped) Open(ctx context.Context, name string, s block.Stream) (block.D
 
 // No request allocates: read or write, small or large, inline or handed off, observed or not.
 func TestRequestsAllocateNothing(t *testing.T) {
-	if raceEnabled {
+	if testkit.Race {
 		t.Skip("the race detector empties pools")
 	}
 	handoff := func(d block.Device, s block.Stream) block.Device {
@@ -152,7 +152,7 @@ func TestRequestsAllocateNothing(t *testing.T) {
 			for range 20 {
 				round()
 			}
-			if n := testing.AllocsPerRun(200, round); n >= 1 {
+			if n := testkit.SteadyAllocs(200, round); n >= 1 {
 				t.Errorf("%v allocations per %d requests", n, depth)
 			}
 			close(again)
@@ -270,7 +270,7 @@ func TestIdleConnectionsAreSmall(t *testing.T) {
 		}
 	}
 	limit := int64(32 << 10)
-	if raceEnabled { // it enlarges the stacks
+	if testkit.Race { // it enlarges the stacks
 		limit += 8 << 10
 	}
 	testkit.Eventually(t, 20*time.Second, "200 small idle connections", func() bool {

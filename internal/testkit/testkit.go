@@ -75,3 +75,13 @@ func Need(t testing.TB, programs ...string) {
 		}
 	}
 }
+
+// SteadyAllocs is testing.AllocsPerRun for concurrent code. A stall on a busy machine can start
+// workers or refill pools, so it returns the lowest of three results. A cost per request is in all.
+func SteadyAllocs(runs int, run func()) float64 {
+	lowest := testing.AllocsPerRun(runs, run)
+	for i := 1; i < 3 && lowest > 0; i++ {
+		lowest = min(lowest, testing.AllocsPerRun(runs, run))
+	}
+	return lowest
+}

@@ -99,8 +99,8 @@ func TestLargeFamilyStaysThinInAnyOrder(t *testing.T) {
 		"concurrent":                {shuffled, 32},
 	} {
 		t.Run(name, func(t *testing.T) {
-			if c.concurrent == 1 && strikeEvery > 1 {
-				t.Skip("one copy at a time gains nothing from the race detector; make unit runs it without")
+			if c.concurrent == 1 && testkit.Race {
+				t.Skip("one copy at a time gains nothing from the race detector; make test runs it without")
 			}
 			yielding := vfstest.Inject(labFS(t), func(op vfstest.Op) error {
 				if op.Kind == "write" {

@@ -80,7 +80,7 @@ func TestPostVerifiesAndSums(t *testing.T) {
 }
 
 func TestChecksumsDoNotAllocate(t *testing.T) {
-	if strikeEvery > 1 {
+	if testkit.Race {
 		t.Skip("the race detector makes pools drop buffers")
 	}
 	for _, mode := range []Mode{Buffered, Direct} {
@@ -106,7 +106,7 @@ func TestChecksumsDoNotAllocate(t *testing.T) {
 				}
 			}
 			for name, path := range paths {
-				if n := testing.AllocsPerRun(50, func() { p[0]++; testkit.Check(t, path()) }); n > 0 {
+				if n := testkit.SteadyAllocs(50, func() { p[0]++; testkit.Check(t, path()) }); n > 0 {
 					t.Errorf("%s allocates %v times", name, n)
 				}
 			}

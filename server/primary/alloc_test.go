@@ -5,6 +5,7 @@ import (
 	"sync/atomic"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -48,7 +49,7 @@ func batches(tb testing.TB, r *rig, op block.Op, fua bool, depth int) func() {
 }
 
 func TestNothingIsAllocatedPerRequest(t *testing.T) {
-	if raceEnabled {
+	if testkit.Race {
 		t.Skip("the race detector makes pools forget")
 	}
 	r := newRig(t, nil)
@@ -73,7 +74,7 @@ func TestNothingIsAllocatedPerRequest(t *testing.T) {
 			for range 10 {
 				run()
 			}
-			if n := testing.AllocsPerRun(200, run); n >= 1 {
+			if n := testkit.SteadyAllocs(200, run); n >= 1 {
 				t.Errorf("%.2f allocations per 32 requests", n)
 			}
 		})

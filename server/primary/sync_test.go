@@ -5,6 +5,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/clock"
 )
@@ -121,7 +122,7 @@ func TestSlowEarlySyncLeavesTheSubmitter(t *testing.T) {
 }
 
 func TestEarlySyncsAllocateNothing(t *testing.T) {
-	if raceEnabled {
+	if testkit.Race {
 		t.Skip("the race detector makes pools forget")
 	}
 	r := newMembersRig(t)
@@ -136,7 +137,7 @@ func TestEarlySyncsAllocateNothing(t *testing.T) {
 	for range 20 {
 		round()
 	}
-	if n := testing.AllocsPerRun(200, round); n >= 1 {
+	if n := testkit.SteadyAllocs(200, round); n >= 1 {
 		t.Errorf("%.2f allocations per round", n)
 	}
 }

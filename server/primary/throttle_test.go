@@ -5,13 +5,14 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/clock"
 )
 
 // Once the burst allowance is used up, the alarm starts every request.
 func TestThrottledRequestsAllocateNothing(t *testing.T) {
-	if raceEnabled {
+	if testkit.Race {
 		t.Skip("the race detector makes pools forget")
 	}
 	r := newRig(t, nil)
@@ -26,7 +27,7 @@ func TestThrottledRequestsAllocateNothing(t *testing.T) {
 		}
 	}
 	// Ticks and the refilling of pools allocate a little meanwhile.
-	if n := testing.AllocsPerRun(10, run); n >= 16 {
+	if n := testkit.SteadyAllocs(10, run); n >= 16 {
 		t.Errorf("%.2f allocations per 32 requests", n)
 	}
 }

@@ -6,6 +6,7 @@ import (
 	"sync/atomic"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/internal/testkit/tlstest"
 	"github.com/gabion-storage/gabion/server/block"
 	"golang.org/x/sys/unix"
@@ -46,7 +47,7 @@ func rounds(tb testing.TB, m *memCopy, op block.Op, size int64, depth int) func(
 }
 
 func TestNothingIsAllocatedPerRequest(t *testing.T) {
-	if raceEnabled {
+	if testkit.Race {
 		t.Skip("the race detector makes pools forget")
 	}
 	for _, slow := range []bool{false, true} {
@@ -59,7 +60,7 @@ func TestNothingIsAllocatedPerRequest(t *testing.T) {
 					for range 20 {
 						run()
 					}
-					if n := testing.AllocsPerRun(50, run); n >= 8 { // pools forget now and then, the more so on a busy machine
+					if n := testkit.SteadyAllocs(50, run); n >= 8 { // pools forget now and then, the more so on a busy machine
 						t.Errorf("%.1f allocations per 32 requests", n)
 					}
 				})

@@ -1,5 +1,0 @@
-//go:build race
-
-package primary
-
-const raceEnabled = true
