@@ -14,6 +14,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/base/mountinfo"
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/mdlayher/netlink"
@@ -34,12 +35,13 @@ func TestMountsOf(t *testing.T) {
 		`broken`, ``,
 	}, "\n")
 	table = strings.ReplaceAll(table, `\\`, `\`)
-	got := mountsOf([]byte(table), Node{Place: Place{Index: 3}, Major: 43, Minor: 3})
+	mounts, _ := mountinfo.Parse(table)
+	got := mountsOf(mounts, Node{Place: Place{Index: 3}, Major: 43, Minor: 3})
 	want := []string{"/var/lib/kubelet/x y", "/mnt", "/pods/raw", "/pods/stale"}
 	if !slices.Equal(got, want) {
 		t.Errorf("in use: %q, want %q", got, want)
 	}
-	if got := mountsOf([]byte(table), Node{Place: Place{Index: 3}}); !slices.Equal(got, want[2:]) {
+	if got := mountsOf(mounts, Node{Place: Place{Index: 3}}); !slices.Equal(got, want[2:]) {
 		t.Errorf("a device that is gone: %q", got)
 	}
 }

@@ -26,11 +26,11 @@ func (l *Linux) Users(index int) (Users, error) {
 	} else if err != nil {
 		return Users{}, err
 	}
-	table, err := os.ReadFile(filepath.Join(l.proc, "self/mountinfo"))
-	if err != nil {
+	mounts, err := mountinfo.Read(filepath.Join(l.proc, "self/mountinfo"))
+	if err != nil && !errors.Is(err, mountinfo.ErrMalformed) { // an unrelated line must not prevent a detach
 		return Users{}, fmt.Errorf("%w: reading the mount table: %w", block.ErrUnavailable, err)
 	}
-	u := Users{Mounts: mountsOf(table, n)}
+	u := Users{Mounts: mountsOf(mounts, n)}
 	if n.Major == 0 {
 		return u, nil
 	}
@@ -44,9 +44,8 @@ func (l *Linux) Users(index int) (Users, error) {
 
 // mountsOf returns the mount points of a device's file system and, for raw block volumes, of its
 // node. A bound node outlives its device and would open the next device with the same number.
-func mountsOf(table []byte, n Node) []string {
+func mountsOf(mounts []mountinfo.Mount, n Node) []string {
 	var points []string
-	mounts, _ := mountinfo.Parse(string(table)) // an unrelated, malformed line must not prevent a detach
 	for _, m := range mounts {
 		name := filepath.Base(strings.TrimSuffix(m.Root, "//deleted"))
 		fileSystem := n.Major != 0 && m.Major == n.Major && m.Minor == n.Minor

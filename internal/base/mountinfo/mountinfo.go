@@ -1,14 +1,16 @@
-// Package mountinfo parses the kernel's mount table, as described in proc_pid_mountinfo(5).
-//
-// The usual libraries reject the whole table because of one unrelated mount: k8s.io/mount-utils if
-// its source is empty, and moby/sys/mountinfo if its line exceeds 64 KiB.
+// Package mountinfo reads the kernel's mount table with mount-utils. That library rejects the whole
+// table if one mount has an empty source, and leaves paths escaped; this package corrects both.
 package mountinfo
 
 import (
-	"cmp"
+	"errors"
 	"fmt"
 	"os"
+	"regexp"
 	"strings"
+
+	"golang.org/x/sys/unix"
+	mountutils "k8s.io/mount-utils"
 )
 
 // Mount is one line of the table. Its paths are unescaped.
@@ -23,8 +25,20 @@ type Mount struct {
 	SuperOptions []string
 }
 
+// ErrMalformed accompanies the mounts of the other lines if a line cannot be parsed.
+var ErrMalformed = errors.New("malformed mountinfo line")
+
+var (
+	wellFormed = regexp.MustCompile(`^\d+ \d+ \d+:\d+ (\S+ ){3,}- \S+ \S+ \S`)
+	noSource   = regexp.MustCompile(`( - \S+)  `)
+	escapes    = strings.NewReplacer(`\040`, " ", `\011`, "\t", `\012`, "\n", `\043`, "#", `\134`, `\`)
+)
+
 // Read parses a mountinfo file.
 func Read(path string) ([]Mount, error) {
+	if mounts, err := parseFile(path); err == nil {
+		return mounts, nil
+	}
 	table, err := os.ReadFile(path)
 	if err != nil {
 		return nil, err
@@ -32,45 +46,37 @@ func Read(path string) ([]Mount, error) {
 	return Parse(string(table))
 }
 
-// Parse returns the mounts of all well-formed lines, and an error if there is any other line.
-func Parse(table string) (mounts []Mount, err error) {
-	for line := range strings.Lines(table) {
-		if m, ok := parseLine(strings.TrimSuffix(line, "\n")); ok {
-			mounts = append(mounts, m)
-		} else if err == nil {
-			err = fmt.Errorf("malformed mountinfo line %.200q", line)
+// Parse parses the text of a mountinfo file.
+func Parse(table string) ([]Mount, error) {
+	fd, err := unix.MemfdCreate("mountinfo", unix.MFD_CLOEXEC) // the library reads only files
+	if err != nil {
+		return nil, os.NewSyscallError("memfd_create", err)
+	}
+	corrected := os.NewFile(uintptr(fd), "mountinfo")
+	defer corrected.Close()
+	var malformed error
+	for line := range strings.Lines(noSource.ReplaceAllString(table, "$1 none ")) {
+		if !wellFormed.MatchString(line) {
+			malformed = fmt.Errorf("%w %.200q", ErrMalformed, line)
+		} else if _, err := corrected.WriteString(line); err != nil {
+			return nil, err
 		}
+	}
+	mounts, err := parseFile(fmt.Sprintf("/proc/self/fd/%d", fd))
+	if err != nil {
+		return nil, err
+	}
+	return mounts, malformed
+}
+
+func parseFile(path string) (mounts []Mount, err error) {
+	infos, err := mountutils.ParseMountInfo(path)
+	for _, i := range infos {
+		mounts = append(mounts, Mount{
+			ID: i.ID, Parent: i.ParentID, Major: uint32(i.Major), Minor: uint32(i.Minor),
+			Root: escapes.Replace(i.Root), Point: escapes.Replace(i.MountPoint), Options: i.MountOptions,
+			Type: i.FsType, Source: escapes.Replace(i.Source), SuperOptions: i.SuperOptions,
+		})
 	}
 	return mounts, err
-}
-
-// escapes decodes the kernel's octal escapes.
-var escapes = strings.NewReplacer(`\040`, " ", `\011`, "\t", `\012`, "\n", `\043`, "#", `\134`, `\`)
-
-func parseLine(line string) (m Mount, ok bool) {
-	before, after, _ := strings.Cut(line, " - ")
-	// A field may be empty, or contain white space that the kernel does not escape.
-	mount, super := strings.Split(before, " "), strings.SplitN(after, " ", 3)
-	if len(mount) < 6 || len(super) < 3 {
-		return Mount{}, false
-	}
-	m = Mount{
-		Root: escapes.Replace(mount[3]), Point: escapes.Replace(mount[4]), Options: splitOptions(mount[5]),
-		Type: super[0], Source: cmp.Or(escapes.Replace(super[1]), "none"), SuperOptions: splitOptions(super[2]),
-	}
-	_, err := fmt.Sscanf(before, "%d %d %d:%d", &m.ID, &m.Parent, &m.Major, &m.Minor)
-	return m, err == nil
-}
-
-// splitOptions splits a list at the commas outside quotes. An SELinux context may contain some.
-func splitOptions(list string) (options []string) {
-	start, quoted := 0, false
-	for i, c := range list {
-		if c == '"' {
-			quoted = !quoted
-		} else if c == ',' && !quoted {
-			options, start = append(options, list[start:i]), i+1
-		}
-	}
-	return append(options, list[start:])
 }
