@@ -205,8 +205,8 @@ func (c *scraped) findNamedMetrics(t *testing.T) {
 		"share_exporting":            "internal/share/health.go",
 		"share_exports_total":        "internal/share/health.go",
 		"share_health":               "internal/share/health.go",
-		"volume_standby_failing":     "cmd/internal/storagenode/standbymetrics.go",
-		"volume_standby_lag_seconds": "cmd/internal/storagenode/standbymetrics.go",
+		"volume_standby_failing":     "cmd/internal/storagenode/metrics_cluster.go",
+		"volume_standby_lag_seconds": "cmd/internal/storagenode/metrics_cluster.go",
 	} {
 		if regexp.MustCompile(`(Gauge|Counter)\("` + metric + `"`).MatchString(sourceFile(t, file)) {
 			known = append(known, "gabion_"+metric)
