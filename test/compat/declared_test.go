@@ -23,14 +23,15 @@ func TestFlags(t *testing.T) {
 	})
 }
 
+func (b *build) protobuf(t *testing.T) surface.Surface {
+	var set descriptorpb.FileDescriptorSet
+	testkit.Check(t, proto.Unmarshal(b.probe.get(t).Descriptors, &set))
+	return surface.Proto(&set)
+}
+
 func TestProto(t *testing.T) {
 	eachRelease(t, func(t *testing.T, released *build) {
-		describe := func(b *build) surface.Surface {
-			var set descriptorpb.FileDescriptorSet
-			testkit.Check(t, proto.Unmarshal(b.probe.get(t).Descriptors, &set))
-			return surface.Proto(&set)
-		}
-		compare(t, describe(released), describe(current), "proto gabion.v1.Metadata/Watch", "proto gabion.v1.Command.put_consumer")
+		compare(t, released.protobuf(t), current.protobuf(t), "proto gabion.v1.Metadata/Watch", "proto gabion.v1.Command.put_consumer")
 	})
 }
 
