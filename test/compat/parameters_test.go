@@ -1,9 +1,11 @@
 package compat
 
 import (
+	"errors"
 	"go/ast"
 	"regexp"
 	"slices"
+	"strings"
 	"testing"
 
 	"github.com/container-storage-interface/spec/lib/go/csi"
@@ -36,12 +38,16 @@ func parameterWords(t *testing.T, b *build) (words []string) {
 // discoverParameters returns the pairs of words that the controller accepts. This depends neither
 // on the structure of its parser nor on the wording of its errors.
 func (p *controller) discoverParameters(t *testing.T, words []string) (accepted []parameter) {
-	const freeText = "free-text"
+	const freeText, unknownKey = "free-text", "no-parameter-has-this-name"
+	_, unknown := p.CreateVolume(bounded(t), createRequest("class", map[string]string{unknownKey: freeText}))
 	for _, key := range words {
 		ctx := bounded(t)
 		for _, value := range append([]string{freeText}, words...) {
 			created, err := p.CreateVolume(ctx, createRequest("class", map[string]string{key: value}))
 			if status.Code(err) == codes.InvalidArgument {
+				if refusal(err) == strings.ReplaceAll(refusal(unknown), unknownKey, key) {
+					break // the word is no key, so no other value can succeed
+				}
 				continue
 			}
 			testkit.Check(t, err)
@@ -55,6 +61,9 @@ func (p *controller) discoverParameters(t *testing.T, words []string) (accepted 
 	t.Logf("released StorageClass parameters, from %d words: %v", len(words), accepted)
 	return accepted
 }
+
+// refusal returns the controller's message, without the number that record gave the call.
+func refusal(err error) string { return status.Convert(errors.Unwrap(err)).Message() }
 
 // observeParameters records the volume that each parameter produces, which also shows the defaults
 // of the other parameters.
