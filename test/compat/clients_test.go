@@ -11,11 +11,8 @@ import (
 // The released CLI and CSI controller run against released servers, which gives the expected
 // results. Then the clients of both builds must get those results during and after an upgrade.
 func TestClients(t *testing.T) {
-	t.Parallel()
-	eachRelease(t, func(t *testing.T, released *build) {
+	eachReleaseInParallel(t, func(t *testing.T, released *build) {
 		words := parameterWords(t, released)
-		released.probe.get(t) // build both before the cluster runs
-		current.probe.get(t)
 		c := newCluster(t, released, "--default-replicas", "1") // so that access=rack is possible
 		parameters := c.startController(t, released).discoverParameters(t, words)
 		cli, csi, metrics := c.observeCLI(t, released), c.observeCSI(t, released, parameters), c.observeMetrics(t)

@@ -4,8 +4,8 @@ import (
 	"context"
 	"fmt"
 	"os"
+	"path/filepath"
 	"slices"
-	"strings"
 	"testing"
 
 	"github.com/gabion-storage/gabion/csi/mount/mounttest"
@@ -14,6 +14,7 @@ import (
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/test/cluster"
+	"github.com/gabion-storage/gabion/test/internal/rig"
 )
 
 // testCluster is the servers n1, n2 and n3 in the racks r1, r2 and r3, created by a release.
@@ -25,18 +26,8 @@ type testCluster struct {
 
 func newCluster(t *testing.T, released *build, bootstrapFlags ...string) *testCluster {
 	mounttest.Need(t)
-	current.binary.get(t) // so that no compiler competes with the running cluster
-	c := &testCluster{released: released}
-	for i := 1; i <= 3; i++ {
-		o := cluster.Options{Binary: released.binary.get(t), Node: fmt.Sprint("n", i), Rack: fmt.Sprint("r", i)}
-		o.Flags = []string{"--io-mode", "direct", "--insecure"} // as in the chart; buffered refuses local numbered sessions
-		if i == 1 {
-			o.Flags = append(o.Flags, bootstrapFlags...)
-		} else {
-			o.Join = c.servers[0].MetadataAddress()
-		}
-		c.servers = append(c.servers, startServer(t, o))
-	}
+	spec := rig.Spec{Binary: released.binary.get(t), Flags: targetFlags(t, released), BootstrapFlags: bootstrapFlags}
+	c := &testCluster{released: released, servers: rig.Start(t, spec).Servers}
 	var err error
 	c.api, err = client.Dial(c.addresses())
 	testkit.Check(t, err)
@@ -45,16 +36,17 @@ func newCluster(t *testing.T, released *build, bootstrapFlags ...string) *testCl
 	return c
 }
 
-func startServer(t *testing.T, o cluster.Options) *cluster.Server {
-	t.Helper()
-	o.Dir = tempDir(t)
-	s, err := cluster.Start(t.Context(), o)
-	testkit.Check(t, err)
-	t.Cleanup(func() {
-		s.Kill()
-		logOnFailure(t, s.Node, s.Log())
-	})
-	return s
+// serverTarget is the servers' backup target, a directory. Only releases with standbys get it.
+const serverTarget = "offsite"
+
+// targetFlags returns the server flags that define a new serverTarget.
+func targetFlags(t *testing.T, released *build) []string {
+	if released.lacks(t, "standby create") {
+		return nil
+	}
+	file := filepath.Join(tempDir(t), "targets.yaml")
+	testkit.Check(t, os.WriteFile(file, fmt.Appendf(nil, "targets: {%s: {url: %s, init: true}}", serverTarget, tempDir(t)), 0o600))
+	return []string{"--backup-targets", file}
 }
 
 // tempDir is shorter than t.TempDir: the path of a UNIX socket has at most 107 bytes.
@@ -63,14 +55,6 @@ func tempDir(t *testing.T) string {
 	testkit.Check(t, err)
 	t.Cleanup(func() { os.RemoveAll(dir) })
 	return dir
-}
-
-func logOnFailure(t *testing.T, process, log string) {
-	if t.Failed() {
-		// The Raft library logs every attempt to reach a stopped server.
-		lines := slices.DeleteFunc(strings.Split(log, "\n"), func(line string) bool { return strings.Contains(line, `"component":"raft"`) })
-		t.Logf("end of the log of %s:\n%s", process, strings.Join(lines[max(0, len(lines)-20):], "\n"))
-	}
 }
 
 // bounded is the context of one call.
@@ -96,6 +80,14 @@ func (c *testCluster) cliOf(t *testing.T, b *build) *cluster.Server {
 func (c *testCluster) try(t *testing.T, args ...string) error {
 	_, err := c.cliOf(t, c.released).CLI(bounded(t), args...)
 	return err
+}
+
+// releasedCLI runs a command of the released CLI that must succeed, and returns its output.
+func (c *testCluster) releasedCLI(t *testing.T, args ...string) string {
+	t.Helper()
+	out, err := c.cliOf(t, c.released).CLI(bounded(t), append(args, "--timeout", timeout.String())...)
+	testkit.Check(t, err)
+	return out
 }
 
 // waitReady waits for the manual's condition for stopping the next server, and for three voters.

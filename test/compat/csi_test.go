@@ -52,7 +52,9 @@ func (c *testCluster) startController(t *testing.T, b *build) *controller {
 	testkit.Check(t, cmd.Start())
 	t.Cleanup(func() {
 		cmd.Wait()
-		logOnFailure(t, "the CSI controller", log.String())
+		if t.Failed() {
+			t.Logf("end of the log of the CSI controller:\n%s", log.Bytes()[max(0, log.Len()-4000):])
+		}
 	})
 	p := &controller{http: &cluster.Server{Ports: cluster.Ports{HTTP: ports[0]}}, observed: surface.Surface{}, calls: map[string]int{}}
 	testkit.Check(t, p.http.WaitReady(t.Context()))

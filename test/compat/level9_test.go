@@ -74,13 +74,6 @@ func (l *level9) target() []string {
 	return []string{"--target", l.path("backups"), "--key-file", l.path("key")}
 }
 
-func (l *level9) releasedCLI(t *testing.T, args ...string) string {
-	t.Helper()
-	out, err := l.cliOf(t, l.released).CLI(bounded(t), append(args, "--timeout", timeout.String())...)
-	testkit.Check(t, err)
-	return out
-}
-
 type backupView struct {
 	ID   string `json:"id"`
 	Base string `json:"base"`

@@ -112,13 +112,15 @@ func loadPackages(tree release.Tree) ([]*packages.Package, error) {
 func newBuild(name string, tree release.Tree, dir string) *build {
 	binary := filepath.Join(dir, "gabion-"+name)
 	b := &build{name: name, tree: tree}
-	b.binary = sync.OnceValues(func() (string, error) { return binary, tree.Build(binary, name) })
+	b.binary = sync.OnceValues(func() (string, error) {
+		return binary, tree.BuildWith(binary, name, current.tree.Path("test/compat/testdata/probe.go"))
+	})
 	b.packages = sync.OnceValues(func() ([]*packages.Package, error) { return loadPackages(tree) })
 	b.probe = sync.OnceValues(func() (p probe, err error) {
-		if err := tree.BuildWith(binary+"-probe", current.tree.Path("test/compat/testdata/probe.go")); err != nil {
+		if _, err := b.binary(); err != nil {
 			return p, err
 		}
-		cmd := exec.Command(binary+"-probe", "__complete", "--compat-probe", "")
+		cmd := exec.Command(binary, "__complete", "--compat-probe", "")
 		cmd.Env, cmd.Stderr = []string{}, os.Stderr // the environment can change defaults
 		out, err := cmd.Output()
 		if err != nil {
@@ -141,6 +143,17 @@ func eachRelease(t *testing.T, test func(t *testing.T, released *build)) {
 	for _, released := range releases {
 		t.Run(released.name, func(t *testing.T) { test(t, released) })
 	}
+}
+
+// eachReleaseInParallel is eachRelease for tests that run servers, which spend much time waiting.
+func eachReleaseInParallel(t *testing.T, test func(t *testing.T, released *build)) {
+	t.Parallel()
+	eachRelease(t, func(t *testing.T, released *build) {
+		released.binary.get(t) // first, so that no compiler competes with a running cluster
+		current.binary.get(t)
+		t.Parallel()
+		test(t, released)
+	})
 }
 
 // report fails the test for each break that accepted.txt does not list.

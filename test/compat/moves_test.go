@@ -12,8 +12,7 @@ import (
 // Drains work between the builds, a drain that the upgrade interrupts finishes, and the release's
 // volumes can then change their policy.
 func TestMovesAcrossAnUpgrade(t *testing.T) {
-	t.Parallel()
-	eachRelease(t, func(t *testing.T, released *build) {
+	eachReleaseInParallel(t, func(t *testing.T, released *build) {
 		random, c := seeded(t), newCluster(t, released, "--extent-size", fmt.Sprint(extentSize))
 		n1, n2, n3 := c.servers[0], c.servers[1], c.servers[2]
 		v := c.create(t, "pair", "--replicas", "2")

@@ -10,12 +10,13 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/test/cluster"
+	"github.com/gabion-storage/gabion/test/internal/rig"
 )
 
 // rescue returns the data of a release's disks. It vouches for it only if they have layout records.
 func TestRescueOfReleasedDisks(t *testing.T) {
-	eachRelease(t, func(t *testing.T, released *build) {
-		s := startServer(t, cluster.Options{Binary: released.binary.get(t), Flags: []string{"--extent-size", "256KiB"}})
+	eachReleaseInParallel(t, func(t *testing.T, released *build) {
+		s := rig.New(rig.Spec{Binary: released.binary.get(t), Flags: []string{"--extent-size", "256KiB"}}).Add(t)
 		uris, err := s.Volume(bounded(t), "db", "16MiB", "--replicas", "1")
 		testkit.Check(t, err)
 		const off = groupSize + blockSize

@@ -11,13 +11,13 @@ import (
 	nbd "github.com/gabion-storage/gabion/nbd/client"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/test/cluster"
+	"github.com/gabion-storage/gabion/test/internal/rig"
 )
 
 // A released --insecure cluster is upgraded and switched to required TLS under load. The clients
 // never reconnect, so a restart or a dropped connection during the switch fails the test.
 func TestSwitchToTLS(t *testing.T) {
-	t.Parallel()
-	eachRelease(t, func(t *testing.T, released *build) {
+	eachReleaseInParallel(t, func(t *testing.T, released *build) {
 		if !released.lacks(t, "tls enable") {
 			return // see TestUpgradeWithTLS
 		}
@@ -74,21 +74,12 @@ func TestSwitchToTLS(t *testing.T) {
 // The keys, certificates and TLS mode of a release survive a rolling upgrade, and its servers and
 // the upgraded ones accept each other meanwhile.
 func TestUpgradeWithTLS(t *testing.T) {
-	t.Parallel()
-	eachRelease(t, func(t *testing.T, released *build) {
+	eachReleaseInParallel(t, func(t *testing.T, released *build) {
 		if released.lacks(t, "tls enable") {
 			return // see TestSwitchToTLS
 		}
-		current.binary.get(t)
-		first := startServer(t, cluster.Options{Binary: released.binary.get(t), Node: "n1", Rack: "r1", TLS: true})
-		token, err := first.CLI(bounded(t), "token", "create")
-		testkit.Check(t, err)
-		servers := []*cluster.Server{first}
-		for _, n := range []string{"2", "3"} {
-			servers = append(servers, startServer(t, cluster.Options{
-				Binary: first.Binary, Node: "n" + n, Rack: "r" + n, TLS: true, Join: first.MetadataAddress(), Token: strings.TrimSpace(token),
-			}))
-		}
+		servers := rig.Start(t, rig.Spec{Binary: released.binary.get(t), TLS: true}).Servers
+		first := servers[0]
 		uris, err := first.Volume(bounded(t), "db", "16MiB", "--replicas", "3")
 		testkit.Check(t, err)
 		want, got := make([]byte, blockSize), make([]byte, blockSize)

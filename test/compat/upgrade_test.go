@@ -28,10 +28,19 @@ type populated struct {
 	idle, single *volume
 	all          []*volume
 
-	level9 *level9
+	level9  *level9
+	level10 *level10
 }
 
-func populate(t *testing.T, released *build) *populated {
+// raftStore is where the new binary finds the metadata of level 10.
+type raftStore int
+
+const (
+	inRaftSnapshot raftStore = iota
+	inRaftLog
+)
+
+func populate(t *testing.T, released *build, store raftStore) *populated {
 	p := &populated{random: seeded(t), testCluster: newCluster(t, released, "--extent-size", fmt.Sprint(extentSize))}
 	n1, n3 := p.servers[0], p.servers[2]
 	p.flush, p.through = p.create(t, "flush"), p.create(t, "through", "--durability", "write-through")
@@ -45,8 +54,14 @@ func populate(t *testing.T, released *build) *populated {
 	p.snapshot = p.flush.snapshot(t, "snapshot")
 	p.clone = p.snapshot.clone(t, "clone")
 	p.all = append(p.all, p.snapshot, p.clone)
+	if store == inRaftSnapshot {
+		p.level10 = p.populateLevel10(t) // before level 9, so that the metadata backup has it too
+	}
 	p.level9 = p.populateLevel9(t)
 	p.forceRaftSnapshot(t)
+	if store == inRaftLog {
+		p.level10 = p.populateLevel10(t)
+	}
 
 	// n3 misses overwrites and a new extent group. The last group stays unallocated.
 	testkit.Check(t, n3.Stop())
@@ -90,9 +105,8 @@ func (p *populated) forceRaftSnapshot(t *testing.T) {
 // One server at a time is upgraded under load. No request fails and no byte is wrong. Existing data
 // gains checksums once the last server is upgraded.
 func TestRollingUpgrade(t *testing.T) {
-	t.Parallel()
-	eachRelease(t, func(t *testing.T, released *build) {
-		p := populate(t, released)
+	eachReleaseInParallel(t, func(t *testing.T, released *build) {
+		p := populate(t, released, inRaftSnapshot)
 		n1, n2, n3 := p.servers[0], p.servers[1], p.servers[2]
 		older := p.withoutChecksums(t)
 		loads := []*load{
@@ -202,6 +216,7 @@ func (p *populated) checkUpgraded(t *testing.T) {
 		v.verify(t)
 	}
 	t.Logf("verified every replica of %d volumes and snapshots", len(p.all)+1)
+	p.level10.check(t)
 	p.level9.check(t)
 }
 
@@ -209,9 +224,8 @@ func (p *populated) checkUpgraded(t *testing.T) {
 // No released server is left to repair what the new binary cannot read, and the replicas that are
 // out are resynced from the write-intent bitmaps that the release wrote.
 func TestUpgradeAfterCrash(t *testing.T) {
-	t.Parallel()
-	eachRelease(t, func(t *testing.T, released *build) {
-		p := populate(t, released)
+	eachReleaseInParallel(t, func(t *testing.T, released *build) {
+		p := populate(t, released, inRaftLog)
 		n1, n2, n3 := p.servers[0], p.servers[1], p.servers[2]
 		data := make([]byte, groupSize)
 		w := p.flush.log.Write(groupSize/2, groupSize, false)
@@ -223,6 +237,7 @@ func TestUpgradeAfterCrash(t *testing.T) {
 		n2.Kill()
 
 		p.startCurrent(t, n1, n2)
+		p.level10.checkStamp(t) // while n3 cannot report the stamp again
 		p.idle.verifyAt(t, n1)
 		p.requireOut(t, p.idle)
 		p.upgrade(t, n3) // also resyncs the volumes that no client has opened since the crash

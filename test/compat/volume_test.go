@@ -68,15 +68,26 @@ func (v *volume) clone(t *testing.T, name string) *volume {
 func (v *volume) derive(t *testing.T, name string, command ...string) *volume {
 	t.Helper()
 	testkit.Check(t, v.cluster.try(t, command...))
+	return v.attachCopy(t, name)
+}
+
+// attachCopy attaches a volume that must have the present content of v.
+func (v *volume) attachCopy(t *testing.T, name string) *volume {
+	t.Helper()
 	derived := v.cluster.attach(t, name)
 	derived.log = v.log.Cut(false)
 	return derived
 }
 
-func (v *volume) state(t *testing.T) (state *metapb.GetVolumeResponse) {
+func (v *volume) state(t *testing.T) *metapb.GetVolumeResponse {
+	t.Helper()
+	return v.cluster.state(t, &metapb.VolumeRef{Id: v.uris.VolumeID()})
+}
+
+func (c *testCluster) state(t *testing.T, ref *metapb.VolumeRef) (state *metapb.GetVolumeResponse) {
 	t.Helper()
 	testkit.Succeeds(t, timeout, func() (err error) {
-		state, err = v.cluster.api.GetVolume(bounded(t), &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Id: v.uris.VolumeID()}})
+		state, err = c.api.GetVolume(bounded(t), &metapb.GetVolumeRequest{Volume: ref})
 		return err
 	})
 	return state

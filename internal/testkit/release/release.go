@@ -79,7 +79,7 @@ func (t Tree) Build(binary, version string, flags ...string) error {
 
 // BuildWith builds the gabion binary with one more file in its main package. It does not change
 // the tree.
-func (t Tree) BuildWith(binary, file string) error {
+func (t Tree) BuildWith(binary, version, file string) error {
 	overlay, err := json.Marshal(map[string]map[string]string{"Replace": {t.Path("cmd/gabion/compat_overlay.go"): file}})
 	if err != nil {
 		return err
@@ -87,7 +87,7 @@ func (t Tree) BuildWith(binary, file string) error {
 	if err := os.WriteFile(binary+".json", overlay, 0o600); err != nil {
 		return err
 	}
-	return t.Build(binary, "overlay", "-overlay", binary+".json")
+	return t.Build(binary, version, "-overlay", binary+".json")
 }
 
 // Environment is the environment of the Go tools that build or load a tree.

@@ -9,6 +9,7 @@ package main
 import (
 	"encoding/json"
 	"os"
+	"slices"
 	"strings"
 
 	"github.com/spf13/cobra"
@@ -33,6 +34,9 @@ type (
 )
 
 func init() {
+	if !slices.Contains(os.Args, "--"+compatProbe) {
+		return // the same binary runs the servers and the CLI, which must not get the flag
+	}
 	pflag.String(compatProbe, "", "")
 	var holder cobra.Command
 	holder.Flags().AddFlag(pflag.Lookup(compatProbe))
