@@ -46,7 +46,7 @@ var onFlush = map[string]string{"durability": "flush"}
 // its state (H23). A new device has all flushed data.
 func cacheLost(t *lab.T) {
 	t.LoadDriver()
-	s := t.NewServer()
+	s := t.NewServer("--io-mode", "buffered") // see LoseUnsynced
 	disk := t.DiskOf(s, 1024)
 	s.Start()
 	p := t.Plugin()

@@ -21,9 +21,9 @@ func await(t *lab.T, what string, ok func() bool) {
 }
 
 // cell starts a server, and a plugin of all services on the consumer node.
-func cell(t *lab.T) (*lab.Server, *lab.Plugin) {
+func cell(t *lab.T, serverFlags ...string) (*lab.Server, *lab.Plugin) {
 	t.LoadDriver()
-	s := t.Server()
+	s := t.Server(serverFlags...)
 	return s, t.Plugin()
 }
 

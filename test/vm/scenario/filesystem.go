@@ -180,7 +180,7 @@ func mkfsKilled(t *lab.T) {
 func powerCutUnderLoad(t *lab.T) {
 	names := []string{"ext4", "xfs"}
 	if t.Boot == 0 {
-		_, p := cell(t)
+		_, p := cell(t, "--io-mode", "buffered") // the power cut loses only the page cache
 		ids, pods := map[string]string{}, map[string]string{}
 		for _, fs := range names {
 			v := t.Volume(p, p, lab.VolumeSpec{Name: fs, FS: fs})

@@ -190,7 +190,7 @@ func shutdown(t *lab.T) {
 }
 
 // littleMemory: server and consumer share a machine of 512 MiB; more than that is written through
-// the page cache and synced (H87, B049). What happens is reported; it does not have to pass yet.
+// the page cache and synced (H87, B049).
 func littleMemory(t *lab.T) {
 	t.LoadDriver()
 	s := t.Server()
