@@ -59,6 +59,8 @@ PROCESSES := ./test/interop ./test/cluster ./test/sanity
 SUITES    := $(PROCESSES) ./test/chaos ./test/manual ./bench/harness
 # The race detector has nothing to find in these: they start no goroutines, or only drive servers.
 NO_RACE   := ./raft/metadata ./raft/placement ./raft/internal/planner ./test/sim ./test/internal ./test/lifecycle
+# These start first, so that none of them runs alone at the end.
+SLOWEST   := ./test/sim ./server/image
 except     = $(shell $(GO) list -f '{{if or .TestGoFiles .XTestGoFiles}}{{.ImportPath}}{{end}}' ./... | grep -v $(patsubst .%,-e %,$1))
 # The tests in test/cluster/space_*, tls_*, backup_*, recovery_*, monitoring_* and faults_* take
 # minutes, so they have their own targets too.
@@ -92,7 +94,7 @@ demo: build ## show a volume's life cycle on loopback servers: a corrupt block, 
 	@$(BINARY) demo
 
 test: setup-test build ## run the unit tests, models, simulator and a three-server life cycle
-	@$(TEST) -p $(WIDTH) -parallel $(WIDTH) -timeout 20m $(call except,$(SUITES))
+	@$(TEST) -p $(WIDTH) -parallel $(WIDTH) -timeout 20m $(SLOWEST) $(call except,$(SUITES))
 
 test-all: test ## run make test, the race detector, and the cluster, manual, chart, sanity and interop suites
 	@$(MAKE) --no-print-directory suites

@@ -39,7 +39,7 @@ func TestMain(m *testing.M) {
 	}))
 }
 
-// scaled is how many rounds a test does: few in `make test`, many in `make soak`.
+// scaled is how many rounds a test does: few by default, many in `make soak`.
 func scaled(few, many int) int {
 	if soak {
 		return many
