@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"context"
 	"net"
 	"os"
 	"path/filepath"
@@ -74,6 +75,16 @@ func listen(t *testing.T) net.Listener {
 	return l
 }
 
+// serveAll starts a server that answers every call with one handler, and returns its address.
+func serveAll(t *testing.T, handler grpc.StreamHandler) string {
+	l, s := listen(t), grpc.NewServer(grpc.UnknownServiceHandler(handler))
+	var serving sync.WaitGroup
+	serving.Go(func() { s.Serve(l) })
+	t.Cleanup(serving.Wait)
+	t.Cleanup(s.Stop)
+	return l.Addr().String()
+}
+
 func TestTimeoutWithoutAHandshake(t *testing.T) {
 	t.Parallel()
 	timesOut(t, listen(t).Addr().String(), timedLines(t), "timeout") // the kernel accepts
@@ -97,15 +108,11 @@ func TestTimeoutWithoutAConnection(t *testing.T) {
 // A change that has been sent may have been applied, and its code says so.
 func TestTimeoutWithoutAnAnswer(t *testing.T) {
 	t.Parallel()
-	l, s := listen(t), grpc.NewServer(grpc.UnknownServiceHandler(func(_ any, call grpc.ServerStream) error {
+	server := serveAll(t, func(_ any, call grpc.ServerStream) error {
 		<-call.Context().Done()
 		return status.FromContextError(call.Context().Err()).Err()
-	}))
-	var serving sync.WaitGroup
-	serving.Go(func() { s.Serve(l) })
-	defer serving.Wait()
-	defer s.Stop()
-	timesOut(t, l.Addr().String(), timedLines(t), "timeout", "outcome_unknown")
+	})
+	timesOut(t, server, timedLines(t), "timeout", "outcome_unknown")
 }
 
 func TestTimeoutOfAWait(t *testing.T) {
@@ -121,4 +128,13 @@ func TestTimeoutOfAWait(t *testing.T) {
 	for _, line := range []string{"volume scrub db", "disk drain n1:/d --wait", "node drain n1 --wait"} {
 		timesOut(t, c.serve(t), []string{line}, "timeout", "outcome_unknown") // a slow machine may not reach the wait
 	}
+}
+
+// The server can notice the deadline before the client does.
+func TestRenewalReportsTheServersTimeout(t *testing.T) {
+	t.Parallel()
+	server := serveAll(t, func(any, grpc.ServerStream) error {
+		return status.FromContextError(context.DeadlineExceeded).Err()
+	})
+	timesOut(t, server, []string{"credentials renew"}, "timeout", "outcome_unknown")
 }

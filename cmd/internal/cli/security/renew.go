@@ -45,8 +45,9 @@ func ownPaths(ctx context.Context, a *app.App) (paths []string, err error) {
 		if a.Identity.Path() != "" {
 			paths = append(paths, a.Identity.Path())
 		}
-		paths = append(paths, attachDirs(ctx, c)...)
-		return ctx.Err()
+		dirs, err := attachDirs(ctx, c)
+		paths = append(paths, dirs...)
+		return err
 	})
 	if err == nil && len(paths) == 0 {
 		err = fmt.Errorf("%w: this user has no credentials file, and servers renew their own certificates: name a PATH", block.ErrNotFound)
@@ -56,10 +57,12 @@ func ownPaths(ctx context.Context, a *app.App) (paths []string, err error) {
 
 // attachDirs returns the directories that attach created for this user and cluster. A user who
 // cannot find or read their parent has none.
-func attachDirs(ctx context.Context, c metapb.MetadataClient) (paths []string) {
+func attachDirs(ctx context.Context, c metapb.MetadataClient) (paths []string, err error) {
 	root, err := nbdRoot(ctx, c, "")
-	if err != nil {
-		return nil
+	if apiclient.Transient(err) { // the directories may exist
+		return nil, err
+	} else if err != nil {
+		return nil, ctx.Err()
 	}
 	entries, _ := os.ReadDir(root)
 	for _, e := range entries {
@@ -67,14 +70,16 @@ func attachDirs(ctx context.Context, c metapb.MetadataClient) (paths []string) {
 			paths = append(paths, path)
 		}
 	}
-	return paths
+	return paths, nil
 }
 
 // renewOwn renews the command's credentials and the attachDirs. It returns a failure that may pass,
 // and prints the others.
 func renewOwn(ctx context.Context, a *app.App, c metapb.MetadataClient) error {
 	errs := []error{a.Identity.Renew(ctx, c)}
-	for _, dir := range attachDirs(ctx, c) {
+	dirs, err := attachDirs(ctx, c)
+	errs = append(errs, err)
+	for _, dir := range dirs {
 		_, err := renewAt(ctx, a, dir)
 		errs = append(errs, err)
 	}
