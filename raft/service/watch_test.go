@@ -155,7 +155,7 @@ func TestH77WatcherFallsBehind(t *testing.T) {
 	for {
 		e, err := slow.Recv()
 		if err != nil {
-			if !errors.Is(metapb.FromStatus(err), metapb.ErrSlowWatcher) || code(err) != codes.Aborted {
+			if err := metapb.FromStatus(err); !errors.Is(err, metapb.ErrSlowWatcher) || code(err) != codes.Aborted {
 				t.Errorf("slow watcher: %v after %d events", err, got)
 			}
 			break
