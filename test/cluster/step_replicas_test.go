@@ -1,9 +1,11 @@
 package cluster_test
 
 import (
+	"bytes"
 	"context"
 	"encoding/json"
 	"fmt"
+	"io"
 	"os"
 	"path/filepath"
 	"slices"
@@ -46,7 +48,8 @@ func TestKillAtEveryReplicatedStep(t *testing.T) {
 	})
 	u := volume(t, c.Servers[0], "v", "12MiB", "--replicas", "3")
 	conn := c.Follow(t, u)
-	writeNoise(t, connect(t, c.Servers[0], u), 1, 0, staticEnd)
+	_, err := conn.WriteAt(noise(1, 0, staticEnd), 0)
+	testkit.Check(t, err)
 	w := rig.StartWriter(t, conn, rig.Load{Offsets: rig.Scatter(staticEnd, 12*mib, 256), Rate: 100, ReadBack: true})
 	c.AwaitVoters(t)
 	var steps []step
@@ -56,7 +59,7 @@ func TestKillAtEveryReplicatedStep(t *testing.T) {
 				i := interrupted{c, u.VolumeID()}
 				operation(i, t, point)
 				w.Await(t, 10)
-				i.verify(t, "v", u)
+				i.verify(t, "v", conn)
 			}})
 		}
 	}
@@ -125,11 +128,11 @@ func (i interrupted) snapshot(t *testing.T, point string) {
 	i.killDuring(t, point, "snapshot", "create", "v", point)
 	u, err := i.Servers[0].Attach(t.Context(), point)
 	testkit.Check(t, err)
-	i.verify(t, point, u)
+	i.verify(t, point, rig.Dial(t, i.Servers[0], u))
 }
 
 // verify checks a volume's constant data, and has a scrub compare all its replicas.
-func (i interrupted) verify(t *testing.T, name string, u cluster.URIs) {
+func (i interrupted) verify(t *testing.T, name string, device io.ReaderAt) {
 	t.Helper()
 	s := i.Servers[0]
 	testkit.Eventually(t, patience, "a scrub covers all replicas", func() bool {
@@ -143,5 +146,8 @@ func (i interrupted) verify(t *testing.T, name string, u cluster.URIs) {
 		}
 		return !scrub.Partial
 	})
-	verifyNoise(t, connect(t, s, u), 1, 0, staticEnd)
+	got := make([]byte, staticEnd)
+	if _, err := device.ReadAt(got, 0); err != nil || !bytes.Equal(got, noise(1, 0, staticEnd)) {
+		t.Fatalf("%s has lost its data; error: %v", name, err)
+	}
 }
