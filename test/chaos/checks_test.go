@@ -15,6 +15,9 @@ const (
 	// namedWithin is the age from which `gabion status` must name a fault.
 	namedWithin = 30 * time.Second
 	faultLasts  = 42 * time.Second
+	// relearnedWithin is how long a new Raft leader may take to name it again. A drain of the leader
+	// can transfer the leadership at any time.
+	relearnedWithin = 15 * time.Second
 )
 
 // object is how the status names a server or a disk.
@@ -26,13 +29,19 @@ func (d *disk) image(volumeID string) string {
 }
 
 // expectCause lets a fault that has just begun last. From namedWithin on, every status must have a
-// cause of one of the kinds for the object.
+// cause of one of the kinds for the object, unless the leader is new. The last status must have one.
 func (r *run) expectCause(object string, kinds ...string) {
 	var first time.Duration
+	var leader string
+	dueFrom := namedWithin
 	for began := time.Now(); ; r.pass(2 * time.Second) {
-		due := time.Since(began) >= namedWithin
+		age := time.Since(began)
 		status, kind := query[statusView](r, "status"), ""
-		r.note("causes: %v", status.Causes)
+		r.note("leader: %s; causes: %v", status.Leader, status.Causes)
+		if leader != "" && status.Leader != leader {
+			dueFrom = min(max(dueFrom, time.Since(began)+relearnedWithin), patience)
+		}
+		leader = status.Leader
 		for _, c := range status.Causes {
 			if c.Object == object && slices.Contains(kinds, c.Kind) {
 				kind = c.Kind
@@ -42,9 +51,9 @@ func (r *run) expectCause(object string, kinds ...string) {
 			first = time.Since(began)
 		}
 		switch {
-		case due && kind == "":
-			r.failf("after %v the status has no cause %s for %s, only %v", namedWithin, strings.Join(kinds, " or "), object, status.Causes)
-		case due && time.Since(began) >= faultLasts:
+		case age >= dueFrom && kind == "":
+			r.failf("after %v the status has no cause %s for %s, only %v", dueFrom, strings.Join(kinds, " or "), object, status.Causes)
+		case kind != "" && time.Since(began) >= faultLasts:
 			r.report("  the status has %s, and first named the fault after %.0fs", kind, first.Seconds())
 			return
 		}
