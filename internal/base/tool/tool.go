@@ -41,14 +41,17 @@ type Output struct {
 }
 
 // Run starts the program in the namespaces of the calling thread, and waits for it.
-func (c Command) Run() (Output, error) { return c.run(context.Background()) }
+func (c Command) Run() (Output, error) { return c.run(context.Background(), func() {}) }
 
 // RunContext is Run from another goroutine. When ctx ends, it kills the program and returns without
-// waiting for it, because a program that is blocked on a hung device does not exit.
+// waiting for it, because a program that is blocked on a hung device does not exit. It does
+// not use Files after it returns.
 func (c Command) RunContext(ctx context.Context) (Output, error) {
 	var out Output
 	var err error
-	if !wait.For(ctx, func() { out, err = c.run(ctx) }) {
+	started := make(chan struct{})
+	if !wait.For(ctx, func() { out, err = c.run(ctx, func() { close(started) }) }) {
+		<-started
 		return Output{}, ctx.Err()
 	}
 	if err != nil {
@@ -57,7 +60,8 @@ func (c Command) RunContext(ctx context.Context) (Output, error) {
 	return out, nil
 }
 
-func (c Command) run(ctx context.Context) (Output, error) {
+// run calls started once the program has started or has failed to.
+func (c Command) run(ctx context.Context, started func()) (Output, error) {
 	var stdout bytes.Buffer
 	var stderr headAndTail
 	cmd := c.Prepare(ctx)
@@ -71,7 +75,11 @@ func (c Command) run(ctx context.Context) (Output, error) {
 		runtime.LockOSThread()
 		defer runtime.UnlockOSThread()
 	}
-	err := cmd.Run()
+	err := cmd.Start()
+	started()
+	if err == nil {
+		err = cmd.Wait()
+	}
 	return Output{Stdout: stdout.Bytes(), Stderr: string(stderr.kept)}, err
 }
 
