@@ -64,7 +64,7 @@ SLOWEST   := ./test/sim ./server/image
 except     = $(shell $(GO) list -f '{{if or .TestGoFiles .XTestGoFiles}}{{.ImportPath}}{{end}}' ./... | grep -v $(patsubst .%,-e %,$1))
 # The tests in test/cluster/space_*, tls_*, backup_*, recovery_*, monitoring_* and faults_* take
 # minutes, so they have their own targets too.
-tests_in   = ^($(shell sed -n 's/^func \(Test\w*\).*/\1/p' $(1:%=test/cluster/%_*_test.go) | paste -sd '|'))$$
+tests_in   = ^($(shell .ci/tests-in $(1:%=test/cluster/%_*_test.go) | paste -sd '|'))$$
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)

@@ -30,15 +30,10 @@ func releasedBinary(repository string) (string, error) {
 		return "", err
 	}
 	current := release.Tree(root)
-	list, err := os.ReadFile(current.Path("test/compat/releases.txt"))
+	commit, err := release.Newest(current)
 	if err != nil {
 		return "", err
 	}
-	commits, err := release.ParseCommits(string(list))
-	if err != nil {
-		return "", err
-	}
-	commit := commits[len(commits)-1]
 	binary := current.Path("bin/gabion-" + commit)
 	if _, err := os.Stat(binary); err == nil {
 		return binary, nil

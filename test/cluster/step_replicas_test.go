@@ -3,7 +3,6 @@ package cluster_test
 import (
 	"bytes"
 	"context"
-	"encoding/json"
 	"fmt"
 	"io"
 	"os"
@@ -134,18 +133,9 @@ func (i interrupted) snapshot(t *testing.T, point string) {
 // verify checks a volume's constant data, and has a scrub compare all its replicas.
 func (i interrupted) verify(t *testing.T, name string, device io.ReaderAt) {
 	t.Helper()
-	s := i.Servers[0]
-	testkit.Eventually(t, patience, "a scrub covers all replicas", func() bool {
-		var scrub struct {
-			Repaired int
-			Partial  bool
-		}
-		testkit.Check(t, json.Unmarshal([]byte(cli(t, s, "volume", "scrub", name, "-o", "json")), &scrub))
-		if scrub.Repaired > 0 {
-			t.Fatalf("a scrub of %s repaired %d blocks", name, scrub.Repaired)
-		}
-		return !scrub.Partial
-	})
+	if repaired := scrubVolume(t, i.Servers[0], name); repaired > 0 {
+		t.Fatalf("a scrub of %s repaired %d blocks", name, repaired)
+	}
 	got := make([]byte, staticEnd)
 	if _, err := device.ReadAt(got, 0); err != nil || !bytes.Equal(got, noise(1, 0, staticEnd)) {
 		t.Fatalf("%s has lost its data; error: %v", name, err)

@@ -43,6 +43,20 @@ func ParseCommits(text string) ([]string, error) {
 // Tree is the absolute path of a Gabion source tree.
 type Tree string
 
+// Newest returns the commit of the newest release that a repository lists.
+func Newest(repository Tree) (string, error) {
+	const listFile = "test/compat/releases.txt"
+	list, err := os.ReadFile(repository.Path(listFile))
+	if err != nil {
+		return "", err
+	}
+	commits, err := ParseCommits(string(list))
+	if err != nil {
+		return "", fmt.Errorf("%s: %w", listFile, err)
+	}
+	return commits[len(commits)-1], nil
+}
+
 // Extract writes the files of a commit into dir. It does not change the repository.
 func Extract(repository Tree, commit, dir string) (Tree, error) {
 	shallow, err := repository.run("git", "rev-parse", "--is-shallow-repository")

@@ -73,15 +73,10 @@ func (s *setup) build(ctx context.Context) (err error) {
 // buildRelease extracts the newest release from git history, and builds its binary.
 func (s *setup) buildRelease() error {
 	checkout := release.Tree(lab.Repository())
-	list, err := os.ReadFile(checkout.Path("test/compat/releases.txt"))
+	commit, err := release.Newest(checkout)
 	if err != nil {
 		return err
 	}
-	commits, err := release.ParseCommits(string(list))
-	if err != nil {
-		return fmt.Errorf("releases.txt: %w", err)
-	}
-	commit := commits[len(commits)-1]
 	fmt.Printf("the release is %.8s\n", commit)
 	if s.Release, err = release.Extract(checkout, commit, s.path("release")); err != nil {
 		return err

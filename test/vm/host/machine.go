@@ -2,14 +2,14 @@ package host
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"io"
 	"os"
 	"os/exec"
 	"path/filepath"
-	"regexp"
 	"strings"
+
+	"github.com/gabion-storage/gabion/internal/testkit/release"
 )
 
 // CPU is the model of the guests' processors unless a machine says otherwise, as the emulator names
@@ -53,24 +53,16 @@ func BuildRelease(ctx context.Context, binary string) error {
 	if err != nil {
 		return err
 	}
-	list, err := os.ReadFile(filepath.Join(root, "test/compat/releases.txt"))
+	commit, err := release.Newest(release.Tree(root))
 	if err != nil {
 		return err
-	}
-	commits := regexp.MustCompile(`(?m)^[0-9a-f]{40}$`).FindAllString(string(list), -1)
-	if len(commits) == 0 {
-		return errors.New("test/compat/releases.txt lists no release")
 	}
 	tree, err := os.MkdirTemp("", "gabion-release-")
 	if err != nil {
 		return err
 	}
 	defer func() { _ = os.RemoveAll(tree) }()
-	archive := filepath.Join(tree, "release.tar")
-	if _, err := output(ctx, root, "git", "archive", "--output", archive, commits[len(commits)-1]); err != nil {
-		return fmt.Errorf("the release is built from git history, so this must be a full clone: %w", err)
-	}
-	if _, err := output(ctx, tree, "tar", "-xf", archive); err != nil {
+	if _, err := release.Extract(release.Tree(root), commit, tree); err != nil {
 		return err
 	}
 	return build(ctx, "the release", "build", "-C", tree, "-trimpath", "-buildvcs=false", "-ldflags=-s -w", "-o", binary, "./cmd/gabion")
