@@ -9,6 +9,7 @@ import (
 
 	csispec "github.com/container-storage-interface/spec/lib/go/csi"
 
+	"github.com/gabion-storage/gabion/internal/base/faultpoint"
 	"github.com/gabion-storage/gabion/test/vm/lab"
 )
 
@@ -185,15 +186,18 @@ func encryptedInterrupted(t *lab.T) {
 	s := t.Server()
 	p := t.Plugin(lab.Injectable()...)
 	v := t.Volume(p, p, encryptedSpec("source", false))
+	// LUKSToken needs a Vault, which a guest lacks. The tests of package luks interrupt that step.
+	covered := map[string]bool{faultpoint.LUKSToken: true}
 	killAt := func(point string) {
+		covered[point] = true
 		v.Publish()
 		p.KillAt(point, v.TryStage)
 		p.Start()
 	}
 	v.Create()
-	killAt("luks.format")
+	killAt(faultpoint.LUKSFormat)
 	t.Sh("dmsetup", "create", "--notable", "gabion-"+v.ID+"-"+v.Device()) // as a killed cryptsetup leaves it
-	killAt("luks.opened")
+	killAt(faultpoint.LUKSOpened)
 	if t.Long {
 		half := t.Volume(p, p, encryptedSpec("half-formatted", false))
 		half.Snapshot = v.TakeSnapshot("half")
@@ -205,7 +209,12 @@ func encryptedInterrupted(t *lab.T) {
 	v.Down()
 
 	v.Secret = map[string]string{"passphrase": secondPhrase, "previousPassphrase": firstPhrase}
-	killAt("luks.revoke")
+	killAt(faultpoint.LUKSRevoke)
+	for _, point := range faultpoint.LUKS {
+		if !covered[point] {
+			t.Errorf("the scenario does not kill the plugin at %s", point)
+		}
+	}
 	t.Expect(filepath.Join(v.Up("a"), "file"), confidential)
 	v.Down()
 	if !strings.Contains(p.Process().Log(), "passphrase rotated") {
