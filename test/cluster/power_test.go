@@ -99,8 +99,8 @@ func TestPowerOfMembers(t *testing.T) {
 	testkit.Check(t, connect(t, r.Servers[0], r.uris).zero(0, loadGrain)) // allocates all replicas
 	r.whole(t)
 	stop := l.calmly(r.dial(t), random, emulatedPause)
-	for range scaled(1, 10) {
-		victim := emulated[random.IntN(len(emulated))]
+	for round := range scaled(1, 10) {
+		victim := emulated[round%len(emulated)] // n2 first, because it has a page cache to lose
 		<-time.After(time.Duration(random.Int64N(int64(time.Second))))
 		ended, whole := r.suffer(t, victim, powerCut())
 		t.Logf("%s has everything %v after it was back", victim.Node, whole.Sub(ended))

@@ -21,7 +21,7 @@ import (
 // state that the previous one left.
 func TestCasesOfPrimaries(t *testing.T) {
 	t.Parallel() // it waits now and then
-	c := &moved{startWithVolume(t, "24MiB", rig.Spec{Buffered: true, Flags: []string{"--fault-injection"}})}
+	c := &moved{startWithVolume(t, "24MiB", rig.Spec{Flags: []string{"--fault-injection"}})}
 	conn := connect(t, c.Servers[0], c.uris)
 	use(t, conn)
 	testkit.Check(t, conn.Close())

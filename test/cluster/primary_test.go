@@ -90,7 +90,7 @@ func TestPrimaryFails(t *testing.T) {
 		return
 	}
 	random := seeded(t)
-	r := startWithVolume(t, "24MiB", partitionable(buffered()))
+	r := startWithVolume(t, "24MiB", partitionable(cluster.Options{}, buffered()))
 	l, c := newLoad(t, "v", r.uris, false), r.Follow(t, r.uris)
 	all := r.blows()
 	testkit.Check(t, c.Zero(0, loadSize, true)) // allocates all replicas

@@ -117,7 +117,11 @@ func (i interrupted) drain(t *testing.T, point string) {
 		_, err := os.Stat(image)
 		return err == nil && used(t, image) > 0
 	}
-	disk := s.Disks[slices.IndexFunc(s.Disks, holdsData)]
+	n := slices.IndexFunc(s.Disks, holdsData)
+	if n < 0 {
+		t.Fatalf("no disk of %s holds the replica", s.Node)
+	}
+	disk := s.Disks[n]
 	i.killDuring(t, point, "disk", "drain", s.Node+":"+disk, "--wait")
 	testkit.Eventually(t, patience, "the old replica is deleted", func() bool { return !holdsData(disk) })
 	cli(t, s, "disk", "drain", s.Node+":"+disk, "--undo")

@@ -37,7 +37,7 @@ func pipeline(r *raw, off int64, n int, p []byte) error {
 
 // A limit is an upper bound on speed, so a slow machine cannot fail these steps.
 func TestVolumeRateLimits(t *testing.T) {
-	r := startWithVolume(t, "64MiB", rig.Spec{Buffered: true})
+	r := startWithVolume(t, "64MiB", rig.Spec{})
 	n1, n2 := r.Servers[0], r.Servers[1]
 	direct := connect(t, n1, r.uris)
 	writeNoise(t, direct, 1, 0, 64*mib)

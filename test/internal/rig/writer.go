@@ -199,6 +199,9 @@ func (w *Writer) Verify() error {
 // open until the test ends.
 func (w *Writer) Stop(t testing.TB) Progress {
 	t.Helper()
+	if w.Progress().Writes == 0 {
+		w.Await(t, 1) // or there would be nothing to verify
+	}
 	w.cancel()
 	w.workers.Wait()
 	if w.failed.Load() {

@@ -27,7 +27,7 @@ func TestScatterPicksABlockFromEachPart(t *testing.T) {
 
 func TestWriterSurvivesARestart(t *testing.T) {
 	const depth, blocks = 4, 16
-	c := Start(t, Spec{Servers: 1, Buffered: true})
+	c := Start(t, Spec{Servers: 1})
 	s := c.Servers[0]
 	u, err := s.Volume(t.Context(), "v", "2TiB")
 	testkit.Check(t, err)
