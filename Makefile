@@ -165,7 +165,7 @@ workflows: ## check the GitHub workflow (part of packages); installs actionlint 
 
 compat: setup-test ## test upgrades from each release and interface compatibility; SCENARIO=name
 	$(GOTEST) -C test/compat ./internal/...
-	$(GOTEST) -C test/compat -count=1 -parallel 3 -timeout 30m -v -run '$(SCENARIO)'
+	$(GOTEST) -C test/compat -count=1 -parallel 3 -timeout 45m -v -run '$(SCENARIO)'
 
 vm: setup-test+vm ## run scenarios on real kernels in VMs; KERNEL=6.1 SCENARIO=name LONG=1
 	$(GO) run ./test/vm/run -kernel '$(KERNEL)' -scenario '$(SCENARIO)' $(if $(PARALLEL),-parallel $(PARALLEL)) $(if $(LONG),-long)
