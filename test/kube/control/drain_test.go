@@ -40,7 +40,7 @@ func TestDrain(t *testing.T) {
 		}
 	})
 	first, second := s.serverReady("gabion-server-0", ""), s.serverReady("gabion-server-1", "")
-	s.until("the first server may not go", func(ctx context.Context) error { return s.evict(ctx, "gabion-server-0") })
+	s.drainServer("gabion-server-0")
 	s.until("the second server may go", func(ctx context.Context) error {
 		p, err := there.Client.CoreV1().Pods(s.name).Get(ctx, "gabion-server-0", metav1.GetOptions{})
 		if err != nil || p.UID == first {
@@ -52,16 +52,31 @@ func TestDrain(t *testing.T) {
 		return nil
 	})
 	s.serverReady("gabion-server-0", first)
-	s.until("the second server may not go", func(ctx context.Context) error { return s.evict(ctx, "gabion-server-1") })
+	s.drainServer("gabion-server-1")
 	s.serverReady("gabion-server-1", second)
 }
 
 // evict does what `kubectl drain` does with a pod.
 func (s *space) evict(ctx context.Context, pod string) error {
-	now := int64(0) // no kubelet will say that it ended
 	return there.Client.PolicyV1().Evictions(s.name).Evict(ctx, &policyv1.Eviction{
-		ObjectMeta: metav1.ObjectMeta{Namespace: s.name, Name: pod}, DeleteOptions: &metav1.DeleteOptions{GracePeriodSeconds: &now},
+		ObjectMeta: metav1.ObjectMeta{Namespace: s.name, Name: pod},
 	})
+}
+
+// drainServer evicts a pod, and deletes it as its kubelet would. The budget records evictions by
+// name. If its controller never saw the old pod terminate, it would count the new pod as evicted
+// for two minutes.
+func (s *space) drainServer(pod string) {
+	s.Helper()
+	s.until(pod+" cannot be evicted", func(ctx context.Context) error { return s.evict(ctx, pod) })
+	s.until("the budget has not seen "+pod+" terminate", func(ctx context.Context) error {
+		budget, err := there.Client.PolicyV1().PodDisruptionBudgets(s.name).Get(ctx, "gabion-server", metav1.GetOptions{})
+		if err == nil && len(budget.Status.DisruptedPods) > 0 {
+			return fmt.Errorf("it waits for %v", budget.Status.DisruptedPods)
+		}
+		return err
+	})
+	testkit.Check(s, there.Client.CoreV1().Pods(s.name).Delete(s.Context(), pod, *metav1.NewDeleteOptions(0)))
 }
 
 // serverReady waits until a pod has been replaced, then sets its readiness as its probe would.
