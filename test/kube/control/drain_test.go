@@ -76,7 +76,7 @@ func (s *space) drainServer(pod string) {
 		}
 		return err
 	})
-	testkit.Check(s, there.Client.CoreV1().Pods(s.name).Delete(s.Context(), pod, *metav1.NewDeleteOptions(0)))
+	s.deletePod(pod)
 }
 
 // serverReady waits until a pod has been replaced, then sets its readiness as its probe would.
