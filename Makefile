@@ -58,7 +58,8 @@ PROCESSES := ./test/interop ./test/cluster ./test/sanity
 # make test runs all packages but these, which have their own targets.
 SUITES    := $(PROCESSES) ./test/chaos ./test/manual ./bench/harness
 # The race detector has nothing to find in these: they start no goroutines, or only drive servers.
-NO_RACE   := ./raft/metadata ./raft/placement ./raft/internal/planner ./test/sim ./test/internal ./test/lifecycle
+NO_RACE   := ./raft/metadata ./raft/placement ./raft/internal/planner ./server/primary/internal/core \
+             ./test/sim ./test/internal ./test/lifecycle
 # These start first, so that none of them runs alone at the end.
 SLOWEST   := ./test/sim ./server/image
 except     = $(shell $(GO) list -f '{{if or .TestGoFiles .XTestGoFiles}}{{.ImportPath}}{{end}}' ./... | grep -v $(patsubst .%,-e %,$1))
