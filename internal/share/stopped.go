@@ -3,13 +3,13 @@ package share
 import (
 	"context"
 	"errors"
-	"os"
-	"strings"
+	"math"
 	"time"
 
 	"golang.org/x/sys/unix"
 
 	"github.com/gabion-storage/gabion/csi/mount"
+	"github.com/gabion-storage/gabion/internal/base/blockstat"
 	"github.com/gabion-storage/gabion/internal/base/child"
 	"github.com/gabion-storage/gabion/internal/base/wait"
 	"github.com/gabion-storage/gabion/server/block"
@@ -60,7 +60,7 @@ func (v *volume) cutOffStopped(ctx context.Context) {
 // probeExt4 notices the stops that ext4 does not count: a shutdown, and a journal that has aborted
 // with no later write. Testing the journal writes to it, so an idle volume is spared that.
 func (e *export) probeExt4(entry mount.Entry) {
-	for tested := ""; wait.Sleep(e.ctx, probeEvery); {
+	for tested := uint64(math.MaxUint64); wait.Sleep(e.ctx, probeEvery); {
 		p := probe{Point: entry.Point, Journal: writesTo(entry.Number) != tested}
 		if stopped, _ := prober().Run(p); stopped {
 			e.stop(errStopped)
@@ -71,14 +71,10 @@ func (e *export) probeExt4(entry mount.Entry) {
 	}
 }
 
-// writesTo returns the number of writes that a device has completed or failed, or "".
-func writesTo(device mount.Number) string {
-	const writes = 4 // the index of that field
-	stat, _ := os.ReadFile("/sys/dev/block/" + device.String() + "/stat")
-	if fields := strings.Fields(string(stat)); len(fields) > writes {
-		return fields[writes]
-	}
-	return ""
+// writesTo returns the number of writes that a device has completed or failed, or 0.
+func writesTo(device mount.Number) uint64 {
+	stat, _ := blockstat.Of(device.Major, device.Minor)
+	return stat.Writes
 }
 
 // probe is a test of a mounted ext4 that changes no file. It may wait for the device.

@@ -260,11 +260,9 @@ func TestNoProgramJoinsTheQueueOfAHungDevice(t *testing.T) {
 	}
 }
 
-func FuzzParseStatAndTrimmed(f *testing.F) {
-	f.Add("5 0 0 0 7 0 0 0 3 0 0 0 0 0 0 0 0\n")
+func FuzzParseTrimmed(f *testing.F) {
 	f.Add("/disk: 1 MiB (1048576 bytes) trimmed\n")
 	f.Fuzz(func(t *testing.T, s string) {
-		parseStat(s)
 		if next := (stride{slice: minSlice}).next(parseTrimmed(s), time.Second); next.length() < minSlice || next.slice > maxSlice {
 			t.Errorf("the next slice is %+v", next)
 		}

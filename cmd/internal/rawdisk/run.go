@@ -10,6 +10,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/base/blockstat"
 	"github.com/gabion-storage/gabion/internal/base/tool"
 	"github.com/gabion-storage/gabion/internal/base/wait"
 	"github.com/gabion-storage/gabion/server/block"
@@ -64,9 +65,9 @@ func awaitProgress(ctx context.Context, d device) bool {
 	if d.sys == "" {
 		return true
 	}
-	before, _ := parseStat(d.attribute("stat"))
+	before := d.stat()
 	for {
-		if completed, busy := parseStat(d.attribute("stat")); !busy || completed != before {
+		if now := d.stat(); now.InFlight == 0 || now.Completed != before.Completed {
 			return true
 		}
 		if !wait.Sleep(ctx, 10*time.Millisecond) {
@@ -75,16 +76,10 @@ func awaitProgress(ctx context.Context, d device) bool {
 	}
 }
 
-// completions are a device's counts of requests. They are only compared.
-type completions struct{ reads, writes, discards, flushes string }
-
-// parseStat parses a device's stat file. busy means that requests are in flight.
-func parseStat(stat string) (completed completions, busy bool) {
-	f := strings.Fields(stat)
-	if len(f) < 16 {
-		return completed, false
-	}
-	return completions{f[0], f[4], f[11], f[15]}, f[8] != "0"
+// stat returns the device's statistics, or zeros.
+func (d device) stat() blockstat.Stat {
+	stat, _ := blockstat.Parse(d.attribute("stat"))
+	return stat
 }
 
 // find also looks in the sbin directories, which an ordinary user's PATH lacks.

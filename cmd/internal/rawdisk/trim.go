@@ -95,9 +95,9 @@ func (k *Keeper) trim(ctx context.Context, f *fileSystem, d device) error {
 // before their discards complete, so it watches the device's count of them.
 func (k *Keeper) rest(ctx context.Context, d device, began time.Time) time.Duration {
 	took := time.Since(began)
-	before, _ := parseStat(d.attribute("stat"))
+	before := d.stat().Discards
 	for time.Since(began) < min(max((1+pauseFactor)*took, k.tick/2), longestDelay) && wait.Sleep(ctx, sliceTime/5) {
-		if now, _ := parseStat(d.attribute("stat")); now.discards != before.discards {
+		if now := d.stat().Discards; now != before {
 			before, took = now, time.Since(began)
 		}
 	}

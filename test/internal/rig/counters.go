@@ -3,12 +3,12 @@ package rig
 import (
 	"errors"
 	"fmt"
-	"os"
 	"path/filepath"
 	"testing"
 
 	"golang.org/x/sys/unix"
 
+	"github.com/gabion-storage/gabion/internal/base/blockstat"
 	"github.com/gabion-storage/gabion/internal/testkit"
 )
 
@@ -60,17 +60,12 @@ func deviceIO(point string) (IO, error) {
 	if disk.Dev == parent.Dev {
 		return IO{}, fmt.Errorf("disk %s has no device of its own to count at: set Spec.Disks", point)
 	}
-	stat, err := os.Open(fmt.Sprintf("/sys/dev/block/%d:%d/stat", unix.Major(disk.Dev), unix.Minor(disk.Dev)))
+	s, err := blockstat.Of(unix.Major(disk.Dev), unix.Minor(disk.Dev))
 	if err != nil {
 		return IO{}, fmt.Errorf("disk %s: %w", point, err)
 	}
-	defer stat.Close()
-	var f [16]int64 // see the kernel's Documentation/block/stat.rst
-	for i := range f {
-		if _, err := fmt.Fscan(stat, &f[i]); err != nil {
-			return IO{}, fmt.Errorf("field %d of %s: %w", i+1, stat.Name(), err)
-		}
-	}
-	const sector = 512
-	return IO{Reads: f[0], ReadBytes: f[2] * sector, Writes: f[4], WrittenBytes: f[6] * sector, Flushes: f[15]}, nil
+	return IO{
+		Reads: int64(s.Reads), Writes: int64(s.Writes), Flushes: int64(s.Flushes),
+		ReadBytes: int64(s.ReadBytes), WrittenBytes: int64(s.WrittenBytes),
+	}, nil
 }

@@ -1,6 +1,10 @@
 package progress
 
-import "testing"
+import (
+	"testing"
+
+	"github.com/gabion-storage/gabion/internal/base/blockstat"
+)
 
 // disk completes a given amount of work in every tick of a probe.
 type disk struct {
@@ -78,24 +82,12 @@ func TestHangEndsWithTheFirstWrite(t *testing.T) {
 	}
 }
 
-const sampleStat = "     120        3     2000       40      300        7     6000      900        0      500      940\n"
-
-func TestParseStat(t *testing.T) {
-	if w, ok := parseStat(sampleStat); !ok || w != (Work{Written: 6000, Ops: 420, Bytes: 8000 * 512}) {
+func TestWorkOfADevice(t *testing.T) {
+	c := blockstat.Completed{Reads: 120, Writes: 300, ReadBytes: 2000, WrittenBytes: 6000}
+	if w, ok := workOf(c); !ok || w != (Work{Written: 6000, Ops: 420, Bytes: 8000}) {
 		t.Errorf("got %+v, %t", w, ok)
 	}
-	for _, stat := range []string{"", "1 2 3 4", "0 0 0 0 0 0 0 0 0 0 0", "1 2 3 4 5 6 x"} {
-		if _, ok := parseStat(stat); ok {
-			t.Errorf("%q was accepted", stat)
-		}
+	if _, ok := workOf(blockstat.Completed{}); ok {
+		t.Error("a device without statistics has some")
 	}
-}
-
-func FuzzParseStat(f *testing.F) {
-	f.Add(sampleStat)
-	f.Fuzz(func(t *testing.T, stat string) {
-		if w, ok := parseStat(stat); ok && w.Ops == 0 {
-			t.Errorf("%q has no operations, but counts as statistics", stat)
-		}
-	})
 }
