@@ -211,7 +211,7 @@ func (d *draft) storeDisk(id block.DiskID, next *metapb.Disk, moved bool) error 
 // endSwapsAt ends the wait of the removed disks whose place a new disk has taken.
 func (d *draft) endSwapsAt(successor *metapb.Disk) {
 	for id, old := range entries(d.disks) {
-		if old.Swapping && old.LastNode() == successor.Node && (old.IsAt(successor.Place()) || old.IsAt(successor.Location.Alias)) {
+		if old.Swapping && successor.TookPlaceOf(old.Disk) {
 			next := proto.CloneOf(old.Disk)
 			next.Swapping = false
 			d.setDisk(id, next)

@@ -17,3 +17,8 @@ func (x *Disk) Place() string {
 func (x *Disk) IsAt(path string) bool {
 	return path != "" && (path == x.GetPath() || path == x.GetLocation().GetDevice() || path == x.GetLocation().GetAlias())
 }
+
+// TookPlaceOf reports whether the disk is on the node of another, at its directory or device.
+func (x *Disk) TookPlaceOf(old *Disk) bool {
+	return old.LastNode() == x.GetNode() && (old.IsAt(x.Place()) || old.IsAt(x.GetLocation().GetAlias()))
+}

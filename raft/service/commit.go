@@ -39,12 +39,12 @@ func (s *Service) cluster(ctx context.Context) (*metadata.View, error) {
 	return v, err
 }
 
-// upgradedCluster is like cluster, but refuses an operation during the upgrade to LevelPlanner.
-func (s *Service) upgradedCluster(ctx context.Context, operation string) (*metadata.View, error) {
+// upgradedCluster is like cluster, but refuses an operation until the cluster has a feature level.
+func (s *Service) upgradedCluster(ctx context.Context, level uint32, operation string) (*metadata.View, error) {
 	v, err := s.cluster(ctx)
-	if err == nil && v.Level() < metadata.LevelPlanner {
+	if err == nil && v.Level() < level {
 		err = fmt.Errorf("%w: %s needs feature level %d, but the cluster is at %d: upgrade all servers first",
-			block.ErrPrecondition, operation, metadata.LevelPlanner, v.Level())
+			block.ErrPrecondition, operation, level, v.Level())
 	}
 	return v, err
 }

@@ -2,23 +2,16 @@ package service
 
 import (
 	"context"
-	"fmt"
 
 	"github.com/gabion-storage/gabion/raft/internal/leader"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 // SetDeparture implements the API.
 func (s *Service) SetDeparture(ctx context.Context, in *metapb.SetDepartureRequest) (*metapb.SetDepartureResponse, error) {
-	v, err := s.cluster(ctx)
-	if err != nil {
+	if _, err := s.upgradedCluster(ctx, metadata.LevelReplacement, "preparing a stop"); err != nil {
 		return nil, err
-	}
-	if v.Level() < metadata.LevelReplacement {
-		return nil, fmt.Errorf("%w: preparing a stop needs feature level %d, but the cluster is at %d: upgrade all servers first",
-			block.ErrPrecondition, metadata.LevelReplacement, v.Level())
 	}
 	if _, err := s.propose(ctx, &metapb.Command{Kind: &metapb.Command_SetDeparture{SetDeparture: in}}); err != nil {
 		return nil, err

@@ -34,7 +34,7 @@ func (s *Service) ListDisks(ctx context.Context, _ *metapb.ListDisksRequest) (*m
 func (s *Service) AddDisk(ctx context.Context, in *metapb.AddDiskRequest) (*metapb.Disk, error) {
 	ctx, cancel := s.beforeDeadline(ctx)
 	defer cancel()
-	v, err := s.upgradedCluster(ctx, "adding a disk online")
+	v, err := s.upgradedCluster(ctx, metadata.LevelPlanner, "adding a disk online")
 	if err != nil {
 		return nil, err
 	}
@@ -93,7 +93,7 @@ func (s *Service) mayAddDisk(v *metadata.View, in *metapb.AddDiskRequest) (*meta
 func (s *Service) RemoveDisk(ctx context.Context, in *metapb.RemoveDiskRequest) (*metapb.RemoveDiskResponse, error) {
 	ctx, cancel := s.beforeDeadline(ctx)
 	defer cancel()
-	v, err := s.upgradedCluster(ctx, "removing a disk online")
+	v, err := s.upgradedCluster(ctx, metadata.LevelPlanner, "removing a disk online")
 	if err != nil {
 		return nil, err
 	}
@@ -139,7 +139,7 @@ func (s *Service) mayRemoveDisk(v *metadata.View, disk string) error {
 
 // SetDisk implements the API.
 func (s *Service) SetDisk(ctx context.Context, in *metapb.SetDiskRequest) (*metapb.Disk, error) {
-	if _, err := s.upgradedCluster(ctx, "setting a disk's type"); err != nil {
+	if _, err := s.upgradedCluster(ctx, metadata.LevelPlanner, "setting a disk's type"); err != nil {
 		return nil, err
 	}
 	c := &metapb.SetDiskType{DiskId: in.GetDisk(), Type: in.GetType()}

@@ -221,7 +221,7 @@ func (s *Service) ListNodes(ctx context.Context, _ *metapb.ListNodesRequest) (*m
 
 // Cordon implements the API.
 func (s *Service) Cordon(ctx context.Context, in *metapb.CordonRequest) (*metapb.Node, error) {
-	v, err := s.upgradedCluster(ctx, "cordoning a node")
+	v, err := s.upgradedCluster(ctx, metadata.LevelPlanner, "cordoning a node")
 	if err != nil {
 		return nil, err
 	}

@@ -24,13 +24,8 @@ func (s *Service) SetMaintenance(ctx context.Context, in *metapb.SetMaintenanceR
 		return nil, fmt.Errorf("%w: a maintenance lasts up to %s, not %s: start it again to extend it",
 			block.ErrInvalid, units.FormatDuration(maxMaintenance), units.FormatDuration(period))
 	}
-	v, err := s.cluster(ctx)
-	if err != nil {
+	if _, err := s.upgradedCluster(ctx, metadata.LevelReplacement, "maintenance"); err != nil {
 		return nil, err
-	}
-	if v.Level() < metadata.LevelReplacement {
-		return nil, fmt.Errorf("%w: maintenance needs feature level %d, but the cluster is at %d: upgrade all servers first",
-			block.ErrPrecondition, metadata.LevelReplacement, v.Level())
 	}
 	if period > 0 {
 		c.Until = s.config.Clock().Add(period).UnixNano()
@@ -41,8 +36,8 @@ func (s *Service) SetMaintenance(ctx context.Context, in *metapb.SetMaintenanceR
 	return &metapb.SetMaintenanceResponse{Until: c.Until}, nil
 }
 
-// updateDefaultReplicas stores the --default-replicas of a heartbeat, if no running server has
-// another value.
+// updateDefaultReplicas stores the --default-replicas of a heartbeat, if all servers are up and
+// none has another value.
 func (s *Service) updateDefaultReplicas(ctx context.Context, v *metadata.View, replicas uint32) error {
 	if replicas == 0 || replicas == v.Cluster().GetDefaultReplicas() || v.Level() < metadata.LevelReplacement || s.nodes.AgreedReplicas(v) != replicas {
 		return nil

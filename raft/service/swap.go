@@ -270,7 +270,7 @@ func (s *Service) endSwaps(ctx context.Context, added string, replaced *metapb.D
 	v := s.machine.View()
 	successor := query.Disk(v, added)
 	for _, d := range v.Disks() {
-		if d.GetSwapping() && (d.GetId() == replaced.GetId() || d.LastNode() == successor.GetNode() && d.IsAt(successor.Place())) {
+		if d.GetSwapping() && (d.GetId() == replaced.GetId() || successor.TookPlaceOf(d)) {
 			err = errors.Join(err, s.commitRemoval(ctx, d.GetId(), false))
 		}
 	}

@@ -54,10 +54,8 @@ func (in *Input) silence(node string) string {
 func defaultReplicaConditions(v *metadata.View) (list []*metapb.Condition) {
 	serving := map[string]bool{}
 	for _, d := range v.Disks() {
-		if d.GetNode() != "" { // a disk that has failed, or is being swapped, is a cause of its own
-			serving[d.GetNode()] = true
-		} else if d.GetSwapping() {
-			serving[d.GetLocation().GetNode()] = true
+		if d.GetNode() != "" || d.GetSwapping() { // a failed or swapped disk is a cause of its own
+			serving[d.LastNode()] = true
 		}
 	}
 	switch want := int(v.Cluster().GetDefaultReplicas()); {

@@ -35,7 +35,7 @@ func (d *diagnoser) settingConditions() (list []*metapb.Condition) {
 			continue
 		}
 		if own := s.GetDefaultReplicas(); own != 0 && own != replicas {
-			remedy := "The default changes when all running servers that have the flag agree: restart the others with the same value, or without the flag."
+			remedy := "The default changes when all servers are up, and those that have the flag agree: restart the others with the same value, or without the flag."
 			if d.View.Level() < metadata.LevelReplacement {
 				remedy = "The default can change when all servers are upgraded."
 			}

@@ -1,7 +1,6 @@
 package query
 
 import (
-	"cmp"
 	"time"
 
 	"github.com/gabion-storage/gabion/raft/metadata"
@@ -25,5 +24,5 @@ func MaintenanceLeft(v *metadata.View, node string, now time.Time) time.Duration
 
 // RebuildPostponed is like MaintenanceLeft for one disk, even if its node has started without it.
 func RebuildPostponed(v *metadata.View, d *metapb.Disk, now time.Time) time.Duration {
-	return MaintenanceLeft(v, cmp.Or(d.GetNode(), d.GetLocation().GetNode()), now)
+	return MaintenanceLeft(v, d.LastNode(), now)
 }
