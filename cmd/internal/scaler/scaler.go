@@ -180,12 +180,7 @@ func (s *Scaler) tell(ctx context.Context, set kube.StatefulSet, now time.Time, 
 
 // Count returns the number of replicas that the storage nodes call for, whether or not a Scaler
 // has applied it yet.
-func Count(ctx context.Context, kubeconfig string, t Target) (int, error) {
-	api, err := kube.Connect(kubeconfig)
-	if err != nil {
-		return 0, err
-	}
-	defer api.Close()
+func Count(ctx context.Context, api *kube.Client, t Target) (_ int, err error) {
 	var seen sight
 	if seen.set, err = api.StatefulSet(ctx, t.namespace, t.name); err != nil {
 		return 0, err

@@ -86,6 +86,16 @@ func NewOptionalChoice(value *string, allowed ...string) pflag.Value {
 	})
 }
 
+// IntervalFlag is the period of a recurring task, which 0 turns off.
+func IntervalFlag(interval *time.Duration) pflag.Value {
+	return Flag(interval, "DURATION", units.FormatDuration, func(s string) (time.Duration, error) {
+		if d, ok := units.ParseDuration(s); ok {
+			return d, nil
+		}
+		return 0, errors.New("must be a positive duration with a unit, such as 12h or 7d, or 0 for never")
+	})
+}
+
 // SizeFlag is a size in bytes, which parse reads.
 func SizeFlag(size *int64, parse func(string) (int64, error)) pflag.Value {
 	return Flag(size, "SIZE", block.FormatSize, parse)

@@ -2,7 +2,6 @@ package cluster
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"io"
 	"os"
@@ -16,7 +15,6 @@ import (
 
 	"github.com/gabion-storage/gabion/cmd/internal/cli/app"
 	"github.com/gabion-storage/gabion/cmd/internal/rawdisk"
-	"github.com/gabion-storage/gabion/internal/base/units"
 	"github.com/gabion-storage/gabion/internal/process"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/replica"
@@ -87,12 +85,7 @@ func (d *deviceFlags) add(f *pflag.FlagSet) {
 }
 
 func (d *deviceFlags) addTrimInterval(f *pflag.FlagSet) {
-	f.Var(app.Flag(&d.trimInterval, "DURATION", units.FormatDuration, func(s string) (time.Duration, error) {
-		if interval, ok := units.ParseDuration(s); ok {
-			return interval, nil
-		}
-		return 0, errors.New("must be a positive duration with a unit, such as 12h or 7d, or 0 for never")
-	}), "trim-interval", "trim the file systems this often; 0 disables this")
+	f.Var(app.IntervalFlag(&d.trimInterval), "trim-interval", "trim the file systems this often; 0 disables this")
 }
 
 // applyServerFlags takes what concerns devices from the flags of a server.

@@ -4,7 +4,6 @@ package daemons
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"os"
 	"strings"
@@ -15,6 +14,7 @@ import (
 
 	"github.com/gabion-storage/gabion/cmd/internal/cli/app"
 	"github.com/gabion-storage/gabion/cmd/internal/hostcheck"
+	"github.com/gabion-storage/gabion/cmd/internal/rawdisk"
 	"github.com/gabion-storage/gabion/cmd/internal/storagenode"
 	"github.com/gabion-storage/gabion/internal/base/units"
 	"github.com/gabion-storage/gabion/internal/process"
@@ -34,8 +34,8 @@ func addServerFlags(f *pflag.FlagSet, c *storagenode.Config) {
 	f.StringVar(&c.Data, "data", "", "`DIR` for the server's own state")
 	f.StringSliceVar(&c.Disks, "disk", nil, "`PATH[,...]` with one entry per disk: the root directory of a dedicated file system,\nor a block device, which is formatted if it is blank")
 	f.StringSliceVar(&c.Overwrite, "overwrite", nil, "format a device of --disk although it has unknown data with this `FINGERPRINT`,\nwhich its refusal names")
-	c.TrimInterval = 7 * 24 * time.Hour
-	f.Var(app.Flag(&c.TrimInterval, "DURATION", units.FormatDuration, parseInterval), "trim-interval", "trim the block devices this often; 0 disables this")
+	c.TrimInterval = rawdisk.DefaultTrimInterval
+	f.Var(app.IntervalFlag(&c.TrimInterval), "trim-interval", "trim the block devices this often; 0 disables this")
 	f.Var(app.DiskTypeFlag(&c.DiskType), "disk-type", "type of this server's disks; auto detects nvme, ssd or hdd for each")
 	f.BoolVar(&c.RequireMounts, "require-mounts", false, "turn an empty directory into a disk only if it is a mount point")
 	f.StringSliceVar(&c.AcceptedRisks, "accept-risk", strings.FieldsFunc(os.Getenv("GABION_ACCEPT_RISK"), func(r rune) bool { return r == ',' }),
@@ -56,7 +56,7 @@ func addServerFlags(f *pflag.FlagSet, c *storagenode.Config) {
 	c.ExtentSize = block.DefaultExtentSize
 	f.Var(app.SizeFlag(&c.ExtentSize, units.ParseSize), "extent-size", "with --bootstrap: `SIZE` of an extent; a power of two that cannot be changed later")
 	f.Uint32Var(&c.DefaultReplicas, "default-replicas", 3, "number of replicas of a new volume that specifies none. In an existing cluster,\n"+
-		"it applies when all running servers that have this flag agree")
+		"it applies when all servers are up, and those that have this flag agree")
 	f.Uint32Var(&c.OvercommitLimit, "overcommit-limit", 0, "provision at most `RATIO` times each node's capacity, a whole number; 1 forbids overcommit.\n"+
 		"The Raft leader's value applies (default 10, and at least 64TiB per node)")
 	f.DurationVar(&c.RebuildAfter, "rebuild-after", 10*time.Minute, "rebuild a disk's replicas elsewhere after it has been failed or unreachable for this long;\n"+
@@ -87,7 +87,7 @@ func addServerFlags(f *pflag.FlagSet, c *storagenode.Config) {
 func addChecksumFlags(f *pflag.FlagSet, c *storagenode.Config) {
 	c.ChecksumCache, c.ScrubInterval = image.DefaultChecksumCache, service.DefaultScrubInterval
 	f.Var(app.SizeFlag(&c.ChecksumCache, parseCacheSize), "checksum-cache", "memory for block checksums; a fixed limit for all disks and volumes of this server")
-	f.Var(app.Flag(&c.ScrubInterval, "DURATION", units.FormatDuration, parseInterval), "scrub-interval", "scrub every volume and snapshot this often; 0 disables this. The Raft leader's value applies")
+	f.Var(app.IntervalFlag(&c.ScrubInterval), "scrub-interval", "scrub every volume and snapshot this often; 0 disables this. The Raft leader's value applies")
 	f.Uint32Var(&c.CorruptionLimit, "corruption-limit", service.DefaultCorruptionLimit, "drain a disk after this many incidents of corruption in 7 days; 0 disables this.\n"+
 		"The Raft leader's value applies")
 }
@@ -159,13 +159,6 @@ func parseCacheSize(s string) (int64, error) {
 		return 0, fmt.Errorf("must be %s or more", block.FormatSize(image.MinChecksumCache))
 	}
 	return n, err
-}
-
-func parseInterval(s string) (time.Duration, error) {
-	if d, ok := units.ParseDuration(s); ok {
-		return d, nil
-	}
-	return 0, errors.New("must be a positive duration with a unit, such as 12h or 7d, or 0 for never")
 }
 
 func addProcessFlags(f *pflag.FlagSet, c *process.Options) {
