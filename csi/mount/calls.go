@@ -10,6 +10,7 @@ import (
 func init() {
 	usageCall().Register()
 	removeCall().Register()
+	errorCountCall().Register()
 }
 
 // usageCall can block, because statfs may read quotas or wait for the file system's background work.
@@ -25,5 +26,13 @@ func removeCall() child.Call[string, struct{}] {
 	return child.Call[string, struct{}]{
 		Name: "remove", Sentinels: []error{block.ErrUnavailable, block.ErrIO, block.ErrPrecondition, block.ErrInUse},
 		Func: func(_ context.Context, path string) (struct{}, error) { return struct{}{}, removePath(path) },
+	}
+}
+
+// errorCountCall can block, because it reads the device of an unmounted ext4.
+func errorCountCall() child.Call[string, uint32] {
+	return child.Call[string, uint32]{
+		Name: "error count", Sentinels: []error{block.ErrUnavailable, block.ErrIO},
+		Func: func(_ context.Context, device string) (uint32, error) { return errorCount.read(device) },
 	}
 }

@@ -89,23 +89,7 @@ func (l *Linux) Check(device string, t FS) error {
 	if t != Ext4 {
 		return nil
 	}
-	if _, err := inChild(task{Do: doRecover, Device: device}); err != nil {
-		return err
-	}
-	const corrected, left, refused = 1 | 2, 4, 8
-	o, err := run("e2fsck", "-p", device)
-	switch {
-	case err != nil:
-		return err
-	case o.code&^corrected == 0:
-		return nil
-	case o.code&left != 0:
-		return fmt.Errorf("%w: %s has errors that need manual repair: attach the volume elsewhere and run e2fsck: %s",
-			block.ErrCorrupt, device, o.text)
-	case o.code&refused != 0:
-		return fmt.Errorf("%w: e2fsck could not check %s: %s", block.ErrIO, device, o.text)
-	}
-	return fmt.Errorf("%w: e2fsck %s: %s (exit code %d)", block.ErrIO, device, o.text, o.code)
+	return checkExt4(device)
 }
 
 // Grow expands a mounted file system to the size of its device, and is idempotent. The ext4 tool

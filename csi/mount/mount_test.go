@@ -157,6 +157,22 @@ func TestB068DamageIsTold(t *testing.T) {
 	})
 }
 
+// An old error count would make the next mount look stopped.
+func TestCheckClearsTheErrorCount(t *testing.T) {
+	l := needHost(t, "debugfs")
+	d := mounttest.NewDisk(t, 64*MiB)
+	testkit.Check(t, l.Format(mount.Format{Device: d.Path, Type: mount.Ext4, Blank: true}))
+	mounttest.Sh(t, "debugfs", "-w", "-R", "ssv error_count 3", d.Path)
+	counted := func() bool {
+		return strings.Contains(mounttest.Sh(t, "debugfs", "-R", "stats -h", d.Path), "FS Error count")
+	}
+	before := counted()
+	testkit.Check(t, l.Check(d.Path, mount.Ext4))
+	if after := counted(); !before || after {
+		t.Errorf("errors are counted before the check: %t, and after it: %t", before, after)
+	}
+}
+
 // A repeated format gives the same result, whatever the first attempt left.
 func TestFormatAfterAnInterruptedOne(t *testing.T) {
 	l := needHost(t)

@@ -35,7 +35,7 @@ func (e *export) watchFileSystem() {
 	if entry.Type == string(mount.Ext4) {
 		go e.probeExt4(entry)
 	}
-	first, _ := host.Usage(point) // e2fsck leaves the error count of a clean file system
+	first, _ := host.Usage(point) // a mount that was not checked can start with an error count
 	for wait.Sleep(e.ctx, checkEvery) {
 		if now, err := host.Usage(point); errors.Is(err, mount.ErrShutDown) || entry.StopsOnError && now.Errors > first.Errors {
 			e.stop(errStopped)
