@@ -2,28 +2,27 @@ package kube
 
 import (
 	"bytes"
-	"encoding/binary"
 	"errors"
 	"fmt"
 	"sort"
 	"strings"
-	"unicode/utf16"
 
 	"go.yaml.in/yaml/v3"
 
+	"github.com/gabion-storage/gabion/internal/base/text"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
 // parseKubeconfig decodes a kubeconfig. An error has a line number and a cause from a fixed list.
 // The YAML library's messages are never passed on, because they can quote a token.
-func parseKubeconfig(text []byte) (*kubeconfig, error) {
-	text = normalize(text)
-	if len(bytes.TrimSpace(text)) == 0 {
+func parseKubeconfig(file []byte) (*kubeconfig, error) {
+	file = []byte(text.Normalize(file))
+	if len(bytes.TrimSpace(file)) == 0 {
 		return nil, fmt.Errorf("%w: the file is empty", block.ErrInvalid)
 	}
 	var k kubeconfig
-	if err := yaml.Unmarshal(text, &k); err != nil {
-		line, cause := diagnose(bytes.SplitAfter(text, []byte("\n")), err)
+	if err := yaml.Unmarshal(file, &k); err != nil {
+		line, cause := diagnose(bytes.SplitAfter(file, []byte("\n")), err)
 		return nil, fmt.Errorf("%w: not a kubeconfig file: line %d: %s", block.ErrInvalid, line, cause)
 	}
 	return &k, nil
@@ -56,22 +55,6 @@ func diagnose(lines [][]byte, err error) (line int, cause string) {
 		}
 	}
 	return line, causeOf(message)
-}
-
-// normalize converts text to UTF-8 with LF line endings and no byte-order mark. Windows
-// PowerShell writes UTF-16 when it redirects kubectl's output.
-func normalize(text []byte) []byte {
-	const mark = '\ufeff'
-	for _, order := range []binary.ByteOrder{binary.LittleEndian, binary.BigEndian} {
-		if len(text) >= 2 && len(text)%2 == 0 && order.Uint16(text) == mark {
-			units := make([]uint16, len(text)/2)
-			for i := range units {
-				units[i] = order.Uint16(text[2*i:])
-			}
-			text = []byte(string(utf16.Decode(units)))
-		}
-	}
-	return []byte(strings.NewReplacer("\r\n", "\n", "\r", "\n").Replace(strings.TrimPrefix(string(text), string(mark))))
 }
 
 // failingLine finds the line of a syntax error, by bisecting for the prefix of the text that fails

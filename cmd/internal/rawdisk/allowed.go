@@ -5,17 +5,25 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 
+	"github.com/gabion-storage/gabion/internal/base/text"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
 // patternsIn reads an allow file. Nothing caches the result, so that a change needs no restart.
-func patternsIn(allowFile string) (list []string) {
+func patternsIn(allowFile string) []string {
 	b, _ := os.ReadFile(allowFile) // an unreadable file allows nothing
-	for line := range strings.Lines(string(b)) {
-		if line = strings.TrimSpace(line); filepath.IsAbs(line) {
+	return parsePatterns(b)
+}
+
+var trailingComment = regexp.MustCompile(`\s#.*`)
+
+func parsePatterns(file []byte) (list []string) {
+	for line := range strings.Lines(text.Normalize(file)) {
+		if line = strings.TrimSpace(trailingComment.ReplaceAllString(line, "")); filepath.IsAbs(line) {
 			list = append(list, line)
 		}
 	}
