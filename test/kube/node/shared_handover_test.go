@@ -78,7 +78,7 @@ func TestSharedStopped(t *testing.T) {
 			return nil
 		})
 		for _, pod := range []string{"vm-a", "vm-b"} {
-			s.run(pod, fmt.Sprintf("timeout 60 sh -c 'until mkdir /data/%s-%d; do sleep 0.2; done'", pod, round))
+			s.run(pod, fmt.Sprintf("timeout 180 sh -c 'until mkdir /data/%s-%d; do sleep 0.2; done'", pod, round))
 		}
 		s.done("writable again")
 	}

@@ -19,7 +19,8 @@ func (c *cluster) replaceDeadNode() {
 	dead := c.volume().Primary.Node
 	defer c.expectNoRestart(dead)()
 	c.powerOff(dead)
-	c.kubectl("drain", dead, "--ignore-daemonsets", "--delete-emptydir-data", "--skip-wait-for-delete-timeout=1", "--timeout="+patience.String())
+	c.kubectl("drain", dead, "--ignore-daemonsets", "--delete-emptydir-data",
+		"--grace-period=1", "--skip-wait-for-delete-timeout=1", "--timeout="+patience.String())
 	c.kubectl("delete", "node", dead)
 	c.checkWriters()
 	c.label(c.boot(c.nodes[dead].rack), true)

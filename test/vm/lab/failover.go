@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"strconv"
 	"strings"
 
 	csispec "github.com/container-storage-interface/spec/lib/go/csi"
@@ -28,6 +29,14 @@ func (v *Volume) Grow(size int64) {
 
 // NodeExpand makes device and file system as large as the volume.
 func (v *Volume) NodeExpand() { v.must("node expand", v.TryNodeExpand) }
+
+// Total sums a count, such as Threads, over the plugin's process and its worker.
+func (p *Plugin) Total(count func(pid int) int) int {
+	pid := p.Process().PID()
+	worker, err := strconv.Atoi(strings.TrimSpace(p.t.Sh("pgrep", "--parent", strconv.Itoa(pid), "--full", "^gabion-worker")))
+	p.t.Check(err, "the plugin's worker")
+	return count(pid) + count(worker)
+}
 
 // Threads is how many threads a process has.
 func Threads(pid int) int {

@@ -409,7 +409,7 @@ func limit(t *lab.T, p *lab.Plugin) {
 func cycles(t *lab.T, p *lab.Plugin, v *lab.Volume) {
 	settle := func() (goroutines float64, fds int) {
 		t.Pause(3 * time.Second)
-		return p.Metric("go_goroutines"), lab.FDs(p.Process().PID())
+		return p.Metric("go_goroutines"), p.Total(lab.FDs)
 	}
 	v.Stage()
 	v.Unstage()

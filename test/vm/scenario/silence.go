@@ -170,7 +170,7 @@ func statsOfTheSilent(t *lab.T) {
 	}
 	l := t.LoadOf(lab.Light, places...)
 	l.Steady(20 * time.Second)
-	threads := lab.Threads(p.Process().PID())
+	threads := p.Total(lab.Threads)
 	s.Process().Freeze()
 	t.Pause(time.Second)
 	longest, late := time.Duration(0), 0
@@ -188,12 +188,12 @@ func statsOfTheSilent(t *lab.T) {
 			p.WaitReady()
 		}
 	}
-	stuck := lab.Threads(p.Process().PID()) - threads
+	stuck := p.Total(lab.Threads) - threads
 	t.Figure("%d stats of silent volumes: longest %.2f s, refused %d, more threads %d", calls, longest.Seconds(), late, stuck)
 	if longest > 1200*time.Millisecond {
 		t.Errorf("a call with a deadline of 1 s took %v", longest)
 	}
-	if parked := lab.Parked(p.Process().PID()); parked > len(volumes) {
+	if parked := p.Total(lab.Parked); parked > len(volumes) {
 		t.Errorf("%d threads of the plugin wait in the kernel for %d volumes", parked, len(volumes))
 	}
 	s.Process().Thaw()
