@@ -8,6 +8,7 @@ import (
 	"github.com/gabion-storage/gabion/raft/internal/planner"
 	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/internal/redundancy"
+	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
@@ -48,6 +49,8 @@ func (in *Input) movesFrom(node string) (moving bool, progress string) {
 		return true, "; the data is moving to other nodes: see `gabion rebalance`"
 	case blocked >= 0:
 		return false, ". " + strings.TrimSuffix(in.Plan.Blocked[blocked].Remedy, ".")
+	case in.View.Level() < metadata.LevelReplacement:
+		return false, "; one-replica volumes move only when all older servers are upgraded or removed: see `gabion status`"
 	}
 	return false, ""
 }
