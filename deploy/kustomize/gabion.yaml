@@ -594,6 +594,118 @@ roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: gabion-s
 subjects:
   - {kind: ServiceAccount, name: gabion-server, namespace: gabion}
 ---
+# A disruption budget gives no reason. This policy adds the controller's as a warning, which
+# `kubectl drain` prints. It refuses nothing.
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: gabion-eviction
+  labels:
+    app.kubernetes.io/name: gabion
+    app.kubernetes.io/instance: gabion
+    app.kubernetes.io/component: server
+    app.kubernetes.io/version: "0.1.0"
+spec:
+  policyName: gabion-eviction
+  validationActions: [Warn]
+  paramRef:
+    namespace: gabion
+    parameterNotFoundAction: Allow
+    selector:
+      matchLabels:
+        app.kubernetes.io/name: gabion
+        app.kubernetes.io/instance: gabion
+        app.kubernetes.io/component: server
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  name: gabion-eviction
+  labels:
+    app.kubernetes.io/name: gabion
+    app.kubernetes.io/instance: gabion
+    app.kubernetes.io/component: server
+    app.kubernetes.io/version: "0.1.0"
+spec:
+  failurePolicy: Ignore
+  paramKind: {apiVersion: v1, kind: Pod}
+  matchConditions:
+    - name: guarded
+      expression: params.metadata.name == request.name && params.metadata.labels[?'gabion.dev/eviction'].orValue('') != 'allowed'
+  variables:
+    - name: status
+      expression: string(params.metadata.?annotations[?'gabion.dev/eviction-status'].orValue(''))
+  matchConstraints:
+    namespaceSelector:
+      matchLabels: {kubernetes.io/metadata.name: "gabion"}
+    resourceRules:
+      - {apiGroups: [""], apiVersions: [v1], operations: [CREATE], resources: [pods/eviction]}
+  validations:
+    - expression: "false"
+      messageExpression: variables.status
+      message: Gabion's controller has yet to check this server. It does so when the node is cordoned.
+---
+# A disruption budget stops neither the eviction of a pending pod nor a rolling update. Either would
+# let a drain finish while the cluster needs the node's data.
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: gabion-keep-server
+  labels:
+    app.kubernetes.io/name: gabion
+    app.kubernetes.io/instance: gabion
+    app.kubernetes.io/component: server
+    app.kubernetes.io/version: "0.1.0"
+spec:
+  policyName: gabion-keep-server
+  validationActions: [Deny]
+  paramRef:
+    namespace: gabion
+    parameterNotFoundAction: Allow
+    selector:
+      matchLabels:
+        app.kubernetes.io/name: gabion
+        app.kubernetes.io/instance: gabion
+        app.kubernetes.io/component: server
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  name: gabion-keep-server
+  labels:
+    app.kubernetes.io/name: gabion
+    app.kubernetes.io/instance: gabion
+    app.kubernetes.io/component: server
+    app.kubernetes.io/version: "0.1.0"
+spec:
+  failurePolicy: Ignore
+  paramKind: {apiVersion: v1, kind: Pod}
+  matchConditions:
+    - name: guarded
+      expression: params.metadata.name == request.name && params.metadata.labels[?'gabion.dev/eviction'].orValue('') != 'allowed'
+  variables:
+    - name: status
+      expression: string(params.metadata.?annotations[?'gabion.dev/eviction-status'].orValue(''))
+  matchConstraints:
+    namespaceSelector:
+      matchLabels: {kubernetes.io/metadata.name: "gabion"}
+    resourceRules:
+      - {apiGroups: [""], apiVersions: [v1], operations: [CREATE], resources: [pods/eviction]}
+      - {apiGroups: [""], apiVersions: [v1], operations: [DELETE], resources: [pods]}
+  validations:
+    - expression: >-
+        request.operation != 'CREATE' || params.status.phase != 'Pending' ||
+        !has(params.spec.nodeName) || has(params.metadata.deletionTimestamp)
+      reason: Forbidden
+      messageExpression: >-
+        'this Gabion server has not started, and the cluster may need the data on its node. Repeat the drain, ' +
+        'or override this with `kubectl -n ' + request.namespace + ' delete pod ' + request.name + '`'
+    - expression: >-
+        request.userInfo.username != 'system:serviceaccount:kube-system:statefulset-controller' ||
+        variables.status == '' || params.status.phase in ['Failed', 'Succeeded']
+      reason: Forbidden
+      messageExpression: variables.status
+---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:

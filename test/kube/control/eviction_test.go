@@ -1,11 +1,17 @@
 package control_test
 
 import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
 	"strings"
 	"testing"
 
 	corev1 "k8s.io/api/core/v1"
 	apierrors "k8s.io/apimachinery/pkg/api/errors"
+	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
+	"k8s.io/apimachinery/pkg/types"
 
 	"github.com/gabion-storage/gabion/internal/testkit"
 )
@@ -20,6 +26,7 @@ func TestEvictionGuard(t *testing.T) {
 		s.labelForServer(node, true)
 	}
 	s.installWithServers()
+	s.untilEviction("gabion-server-0", "has not started", "kubectl -n "+s.name+" delete pod gabion-server-0")
 	podOn := map[string]string{}
 	for i := range 3 {
 		p := s.runServer(i, "")
@@ -40,8 +47,42 @@ func TestEvictionGuard(t *testing.T) {
 			t.Errorf("the eviction on %s returned %v", node, err)
 		}
 	}
+	s.untilEviction(podOn["n1"], "Warning: ", "the metadata quorum needs its vote")
+	s.untilEviction(podOn["n3"], "Warning: ", "has yet to check this server")
 	testkit.Check(t, s.evict(t.Context(), podOn["n2"]))
 	if list, err := server.CLI(t.Context(), "node", "list"); !strings.Contains(list, "up,leaving") {
 		t.Errorf("the cluster does not know that n1 leaves: %s %v", list, err)
 	}
+
+	// Kubernetes itself must not end the drain by deleting the pod, but an operator may.
+	_, err := there.Client.AppsV1().StatefulSets(s.name).Patch(t.Context(), "gabion-server", types.MergePatchType,
+		[]byte(`{"spec":{"replicas":0}}`), metav1.PatchOptions{})
+	testkit.Check(t, err)
+	s.until("the deletion is not refused", func(ctx context.Context) error {
+		events, err := there.Client.CoreV1().Events(s.name).List(ctx, metav1.ListOptions{FieldSelector: "reason=FailedDelete"})
+		if err == nil && !slices.ContainsFunc(events.Items, func(e corev1.Event) bool { return strings.Contains(e.Message, "Gabion keeps the server on node n1") }) {
+			err = fmt.Errorf("the events are %v", events.Items)
+		}
+		return err
+	})
+	testkit.Check(t, there.Client.CoreV1().Pods(s.name).Delete(t.Context(), podOn["n1"], metav1.DeleteOptions{}))
+}
+
+// untilEviction repeats a dry run of an eviction until its error and its warnings contain some texts.
+func (s *space) untilEviction(pod string, texts ...string) {
+	s.Helper()
+	body := fmt.Appendf(nil, `{"apiVersion":"policy/v1","kind":"Eviction","metadata":{"name":%q},"deleteOptions":{"dryRun":["All"]}}`, pod)
+	s.until(fmt.Sprintf("the eviction of %s does not say %q", pod, texts), func(ctx context.Context) error {
+		result := there.Client.CoreV1().RESTClient().Post().MaxRetries(0).
+			Namespace(s.name).Resource("pods").Name(pod).SubResource("eviction").
+			SetHeader("Content-Type", "application/json").Body(body).Do(ctx)
+		said := fmt.Sprint(result.Error())
+		for _, w := range result.Warnings() {
+			said += "\nWarning: " + w.Text
+		}
+		if slices.ContainsFunc(texts, func(text string) bool { return !strings.Contains(said, text) }) {
+			return errors.New(said)
+		}
+		return nil
+	})
 }

@@ -2,6 +2,7 @@ package lab
 
 import (
 	"context"
+	"fmt"
 	"os"
 	"path/filepath"
 	"strings"
@@ -34,7 +35,7 @@ func (r Release) Apply(ctx context.Context, values string, edits ...func(*unstru
 	if err != nil {
 		return err
 	}
-	objects, err := ParseManifests([]byte(strings.ReplaceAll(manifests, "namespace: "+Namespace, "namespace: "+r.Namespace)))
+	objects, err := ParseManifests([]byte(r.relocate(manifests)))
 	if err != nil {
 		return err
 	}
@@ -47,7 +48,7 @@ func (r Release) Apply(ctx context.Context, values string, edits ...func(*unstru
 			continue
 		}
 		if r.Namespace != Namespace && o.GetNamespace() == "" {
-			if o.GetKind() != "ClusterRoleBinding" {
+			if o.GetKind() != "ClusterRoleBinding" && !strings.HasPrefix(o.GetKind(), "ValidatingAdmissionPolicy") {
 				continue
 			}
 			o.SetName(r.Namespace + "-" + o.GetName())
@@ -60,6 +61,17 @@ func (r Release) Apply(ctx context.Context, values string, edits ...func(*unstru
 		}
 	}
 	return nil
+}
+
+// relocate makes the manifests of the chart's usual namespace refer to the release's.
+func (r Release) relocate(manifests string) string {
+	if r.Namespace == Namespace {
+		return manifests
+	}
+	for _, reference := range []string{"namespace: %s", "kubernetes.io/metadata.name: %q", "await-turn %s/"} {
+		manifests = strings.ReplaceAll(manifests, fmt.Sprintf(reference, Namespace), fmt.Sprintf(reference, r.Namespace))
+	}
+	return strings.ReplaceAll(manifests, "policyName: ", "policyName: "+r.Namespace+"-")
 }
 
 // Pod creates a pod of a ServiceAccount, only to request its tokens. The node must have no kubelet.
