@@ -6,6 +6,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit/advice"
 	"github.com/gabion-storage/gabion/test/vm/lab"
 )
 
@@ -68,9 +69,10 @@ func tlsNoModule(t *lab.T) {
 	v := t.Volume(controller, node, lab.VolumeSpec{Name: "v", Size: 16 * mib, Block: true})
 	v.Create()
 	v.Publish()
-	t.RefusedAs(v.TryStage(t.Context()), "stage", lab.FailedPrecondition, "modprobe tls", "--plain-nbd")
+	refusal := v.TryStage(t.Context())
+	t.RefusedAs(refusal, "stage", lab.FailedPrecondition, "modprobe tls", "--plain-nbd")
 
-	s.CLI("tls", "set", "--plain-nbd=true")
+	s.CLI(advice.Find(refusal.Error(), "tls set")...)
 	await(t, "a plain device", func() bool { return v.TryStage(t.Context()) == nil })
 	l := t.LoadOf(lab.Light, v.PublishTo("pod"))
 	restore()
