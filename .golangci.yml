@@ -240,6 +240,7 @@ linters:
           list-mode: lax
           allow:
             - github.com/gabion-storage/gabion/internal/base/detail
+            - github.com/gabion-storage/gabion/internal/base/remedy
             - github.com/gabion-storage/gabion/internal/base/text
             - github.com/gabion-storage/gabion/server/block
             - github.com/gabion-storage/gabion/raft/metapb

@@ -9,6 +9,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/gabion-storage/gabion/internal/base/detail"
+	"github.com/gabion-storage/gabion/internal/base/remedy"
 	"github.com/gabion-storage/gabion/internal/base/text"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
@@ -152,7 +153,7 @@ func (d *draft) makeRoomFor(c *metapb.Credential) error {
 func (d *draft) extendCredential(e *metapb.SecurityCommand_ExtendCredential) error {
 	c := proto.CloneOf(d.Credential(e.Fingerprint))
 	if c == nil || isServer(c) {
-		return fmt.Errorf("%w: the key is not registered for a client: ask an admin to run `gabion credentials create ROLE:NAME --file FILE`", block.ErrPermission)
+		return fmt.Errorf("%w: the key is not registered for a client: %s", block.ErrPermission, remedy.NewCredentials("ROLE:NAME"))
 	}
 	c.ExpiresAt, c.Outdated = max(c.ExpiresAt, e.ExpiresAt), c.Outdated && !e.Confirmed
 	d.storeCredential(c)

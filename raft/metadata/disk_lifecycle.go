@@ -7,6 +7,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/gabion-storage/gabion/internal/base/remedy"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -65,9 +66,8 @@ func (d *draft) removeDisk(c *metapb.RemoveDisk) error {
 		return fmt.Errorf("%w: disk %s holds data of %s: to swap it for a new one, run `gabion disk replace %[2]s`; "+
 			"if other disks can take its data, run `gabion disk drain %[2]s --wait` first", block.ErrInUse, id, volumeList(names))
 	default:
-		return fmt.Errorf("%w: disk %s holds data of %s that no working disk has in sync: bring a replica back; "+
-			"if none will return, see `gabion volume declare-lost %s`, or delete the volume",
-			block.ErrInUse, id, volumeList(names), d.VolumeByName(slices.Min(names)).GetId())
+		return fmt.Errorf("%w: disk %s holds data of %s that no working disk has in sync: %s",
+			block.ErrInUse, id, volumeList(names), remedy.NoReplica(d.VolumeByName(slices.Min(names)).GetId()))
 	}
 	next := proto.CloneOf(old.Disk)
 	next.Node, next.State, next.Available, next.Problem = "", metapb.Disk_FAILED, 0, "it was removed"

@@ -5,6 +5,7 @@ import (
 	"slices"
 
 	"github.com/gabion-storage/gabion/internal/base/detail"
+	"github.com/gabion-storage/gabion/internal/base/remedy"
 	"github.com/gabion-storage/gabion/internal/base/text"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
@@ -24,9 +25,8 @@ func (d *draft) removeNode(c *metapb.RemoveNode) error {
 		return nil
 	}
 	if held := d.heldBy(c.Name, d.at < LevelMoves); len(held) > 0 {
-		return fmt.Errorf("%w: disks of node %q hold data of %s: move it with `gabion node drain %s`, which also works while the node is down; "+
-			"to reinstall or replace the machine under the same name, run `gabion node readmit %[4]s` instead",
-			block.ErrInUse, c.Name, volumeList(held), text.ShellWord(c.Name))
+		return fmt.Errorf("%w: disks of node %q hold data of %s: move it with `gabion node drain %s`, which also works while the node is down; %s instead",
+			block.ErrInUse, c.Name, volumeList(held), text.ShellWord(c.Name), remedy.Readmit(c.Name))
 	}
 	d.nodes, d.outages = d.nodes.Delete(c.Name), d.outages.Delete(c.Name)
 	for id := range entries(d.volumes) {

@@ -7,6 +7,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/gabion-storage/gabion/internal/base/remedy"
 	"github.com/gabion-storage/gabion/internal/base/text"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
@@ -117,7 +118,7 @@ func (c Cell) noPlace(rack string, fits func(node, rack string) bool, apart, spa
 		where = " in a rack without another replica"
 	}
 	if apart && spare && len(down) > 0 {
-		giveUp = fmt.Sprintf("; if node %s will not return, run `gabion node drain %s`", down[0], text.ShellWord(down[0]))
+		giveUp = "; " + remedy.GiveUpNode(down[0])
 	}
 	switch {
 	case len(full) > 0:

@@ -8,6 +8,7 @@ import (
 	"path/filepath"
 	"slices"
 
+	"github.com/gabion-storage/gabion/internal/base/remedy"
 	"github.com/gabion-storage/gabion/internal/base/text"
 	"github.com/gabion-storage/gabion/raft/internal/liveness"
 	"github.com/gabion-storage/gabion/raft/internal/query"
@@ -130,8 +131,8 @@ func (s *Service) awaitRelease(ctx context.Context, n *metapb.Node, disk string)
 func (s *Service) mayRemoveDisk(v *metadata.View, disk string) error {
 	for _, id := range v.Contents(func(d *metapb.Disk) bool { return d.GetId() == disk && !d.GetRemoved() })[disk].Volumes {
 		if s.nodes.Blocked(v, id) {
-			return fmt.Errorf("%w: disk %s holds data of volume %q, part of which has no reachable in-sync replica: bring one back; "+
-				"if none will return, see `gabion volume declare-lost %s`, or delete the volume", block.ErrInUse, disk, v.Volume(id).GetName(), id)
+			return fmt.Errorf("%w: disk %s holds data of volume %q, part of which has no reachable in-sync replica: %s",
+				block.ErrInUse, disk, v.Volume(id).GetName(), remedy.NoReplica(id.String()))
 		}
 	}
 	return nil
@@ -221,7 +222,7 @@ func (s *Service) withoutSpare(v *metadata.View, in *metapb.DrainRequest) string
 	case s.nodes.HeardRecently(in.GetNode()):
 		return fmt.Sprintf("; to replace the machine without a spare, run `gabion node vacate %s`", node)
 	default:
-		return fmt.Sprintf("; to reinstall or replace the machine under the same name, run `gabion node readmit %s`", node)
+		return "; " + remedy.Readmit(in.GetNode())
 	}
 }
 

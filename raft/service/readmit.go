@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/base/detail"
-	"github.com/gabion-storage/gabion/internal/base/text"
+	"github.com/gabion-storage/gabion/internal/base/remedy"
 	"github.com/gabion-storage/gabion/raft/internal/liveness"
 	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/metadata"
@@ -124,6 +124,6 @@ func checkHasSpare(v *metadata.View, node string) error {
 	if query.CheckDrain(v, disks) == nil {
 		return nil
 	}
-	return fmt.Errorf("%w: disks of node %q hold data that the other nodes cannot take: add a node with a disk first; "+
-		"or, to reinstall or replace the machine under the same name, run `gabion node readmit %s`", block.ErrInUse, node, text.ShellWord(node))
+	return fmt.Errorf("%w: disks of node %q hold data that the other nodes cannot take: add a node with a disk first; or, %s",
+		block.ErrInUse, node, remedy.Readmit(node))
 }

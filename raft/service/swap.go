@@ -12,6 +12,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/gabion-storage/gabion/internal/base/detail"
+	"github.com/gabion-storage/gabion/internal/base/remedy"
 	"github.com/gabion-storage/gabion/internal/base/text"
 	"github.com/gabion-storage/gabion/internal/base/wait"
 	"github.com/gabion-storage/gabion/raft/internal/planner"
@@ -74,7 +75,7 @@ func (s *Service) newSwap(ctx context.Context, in *metapb.SwapDiskRequest) (*swa
 	case old == nil:
 		return nil, fmt.Errorf("%w: there is no disk %.80q: see `gabion disk list`", block.ErrNotFound, in.GetDisk())
 	case w.node == nil:
-		return nil, fmt.Errorf("%w: no node has disk %s any more: run `gabion disk remove %[2]s`, and add a disk to any node", block.ErrPrecondition, old.GetId())
+		return nil, fmt.Errorf("%w: no node has disk %s any more: %s", block.ErrPrecondition, old.GetId(), remedy.OrphanedDisk(old.GetId()))
 	case !old.GetRemoved() && (stage > metapb.SwapProgress_MOVING || stage == metapb.SwapProgress_MOVING && !old.GetDrained()):
 		return nil, w.cancelled()
 	}
@@ -139,8 +140,8 @@ func (w *swap) retire(ctx context.Context) (*metapb.SwapProgress, error) {
 			return moving, err
 		}
 	case risk.Last != nil:
-		return nil, fmt.Errorf("%w: disk %s has the last in-sync replica of volume %q: bring that disk or another replica back; if none will return, "+
-			"see `gabion volume declare-lost %s`, or delete the volume", block.ErrInUse, id, risk.Last[0], v.VolumeByName(risk.Last[0]).GetId())
+		return nil, fmt.Errorf("%w: disk %s has the last in-sync replica of volume %q: %s",
+			block.ErrInUse, id, risk.Last[0], remedy.NoReplica(v.VolumeByName(risk.Last[0]).GetId()))
 	}
 	if err := w.mayRemoveDisk(v, id); err != nil { // its stale replica may be all that remains
 		return nil, err

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/testkit"
+	"github.com/gabion-storage/gabion/internal/testkit/advice"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/test/cluster"
 	"github.com/gabion-storage/gabion/test/internal/rig"
@@ -151,13 +152,15 @@ func TestDrainHandsOverTheVote(t *testing.T) {
 	testkit.Check(t, r.disconnect())
 
 	n2 := c.Add(t)
-	mentions(t, cli(t, n1, "node", "drain", "n1", "--wait", "--timeout", "2m"), "can be removed")
+	cli(t, n1, "disk", "drain", "n1:"+n1.Disks[0])
+	next := adviceOf(t, n1, "DiskEmpty", "")
+	mentions(t, asAdvised(t, n1, next, "node drain", "--timeout", "2m"), "can be removed")
 	if s := statusOf(t, n2); s.Leader != "n2" || !slices.Equal(s.Voters, []string{"n2"}) {
 		t.Fatalf("after the drain: %+v", s)
 	}
 	n1.Kill()
 	testkit.Eventually(t, time.Minute, "n1 is removed", func() bool {
-		_, err := n2.CLI(t.Context(), "node", "remove", "n1")
+		_, err := n2.CLI(t.Context(), advice.Find(next, "node remove")...)
 		return err == nil
 	})
 	testkit.Check(t, n2.Stop())

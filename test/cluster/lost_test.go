@@ -4,11 +4,13 @@ import (
 	"bytes"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/testkit"
+	"github.com/gabion-storage/gabion/internal/testkit/advice"
 	"github.com/gabion-storage/gabion/test/cluster"
 	"github.com/gabion-storage/gabion/test/internal/rig"
 )
@@ -32,7 +34,7 @@ func TestH38OnlyAnOldCopyIsLeft(t *testing.T) {
 	testkit.Check(t, conn.write(born, newer))
 	testkit.Check(t, conn.flush())
 	testkit.Check(t, conn.Close())
-	was := n1.Disks
+	was, lost := n1.Disks, firstDiskID(t, n1)
 	replaceDisks(t, n1, n2)
 	ready(t, n3)
 
@@ -47,7 +49,11 @@ func TestH38OnlyAnOldCopyIsLeft(t *testing.T) {
 	if _, err := n3.CLI(t.Context(), "volume", "declare-lost", "v", "--copy", disk, "--yes", "w"); err == nil {
 		t.Error("another name was taken for a yes")
 	}
-	asAdvised(t, n3, shown, "volume declare-lost", "--copy", disk, "--yes", "v")
+	declare := advice.Find(shown, "volume declare-lost")
+	if refusal := cliRefuses(t, n3, 1, "disk", "remove", lost); !slices.Equal(advice.Find(refusal, "volume declare-lost"), declare) {
+		t.Errorf("the volume suggests %q, but: %s", declare, refusal)
+	}
+	cli(t, n3, advice.Complete(declare, "--copy", disk, "--yes", "v")...)
 	began, got := time.Now(), make([]byte, len(old))
 	testkit.Check(t, connect(t, n3, r.uris).read(0, got))
 	t.Logf("served %v after it was declared", time.Since(began))

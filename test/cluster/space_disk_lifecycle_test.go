@@ -157,3 +157,23 @@ func TestDrainWaitSaysWhyItIsStuck(t *testing.T) {
 	}
 	holdsNoise(t, n4.Disks[0])
 }
+
+func TestTheDisksOfARemovedNodeAreRemovedAsAdvised(t *testing.T) {
+	t.Parallel() // it mostly waits
+	c := rig.Start(t, rig.Spec{Servers: 1, Flags: []string{"--default-replicas", "1"}})
+	n1, n2 := c.Servers[0], c.Add(t)
+	cli(t, n1, "volume", "import", "v", imageFile(t, noise(1, 0, mib)), "--replicas", "2")
+	cli(t, n1, "node", "cordon", "n2")
+	replaceDisks(t, n2) // the old disk keeps its replica, and the new one stays empty
+	stopAndRemove(t, n2, n1)
+	empty := firstDiskID(t, n2)
+	refusal := cliRefuses(t, n1, 1, "disk", "replace", empty)
+	mentions(t, refusal, "no node has disk")
+	asAdvised(t, n1, refusal, "disk remove")
+	asAdvised(t, n1, adviceOf(t, n1, "DiskFailed", "If it is broken"), "disk remove")
+	c.Add(t)
+	awaitHealth(t, n1)
+	if list := cli(t, n1, "disk", "list"); strings.Contains(list, empty[:8]) {
+		t.Errorf("the removed disk is listed:\n%s", list)
+	}
+}

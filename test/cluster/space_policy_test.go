@@ -179,7 +179,7 @@ func TestRestoreConvergesToItsClass(t *testing.T) {
 	}
 	mentions(t, cli(t, s, "volume", "show", "stock"), "changing to", "replicas 3", "degraded")
 	mentions(t, cli(t, s, "volume", "list"), "1->3")
-	cli(t, s, "rebalance", "resume")
+	asAdvised(t, s, adviceOf(t, s, "PolicyChange", "is paused"), "rebalance resume")
 
 	awaitPolicy(t, s, "stock", hasPolicy(3, "flush"))
 	awaitPolicy(t, s, "local", func(v policyShown) bool { return v.Members[0].Rack == "r2" })

@@ -68,6 +68,7 @@ func TestB165EveryPortAndRPC(t *testing.T) {
 	}
 	inOrder(t, []step{
 		{"a token is useless to another node", r.bindsTokensToNodes},
+		{"a refused client gets credentials as advised", r.advisesCredentials},
 		{"followers keep the caller", r.keepsTheCaller},
 		{"the leader overrules a stale follower", r.overrulesStaleFollower},
 		{"plain callers manage no security", r.limitsPlainCallers},
@@ -80,6 +81,27 @@ func newCredentials(t *testing.T, s *cluster.Server, id string, flags ...string)
 	file := filepath.Join(t.TempDir(), "credentials.pem")
 	cli(t, s, append([]string{"credentials", "create", id, "--file", file}, flags...)...)
 	return cluster.Credentials(file)
+}
+
+func (r *racks) advisesCredentials(t *testing.T) {
+	s, id := r.Servers[0], &metapb.Identity{Role: metapb.Identity_ADMIN, Name: "new"}
+	config := testkit.Must(s.Credentials().ClientTLS())
+	config.Certificates = nil
+	anonymous := testkit.Must(client.Dial([]string{s.MetadataAddress()}, client.WithTLS(socket.Fixed(config))))
+	defer anonymous.Close()
+	follow := func(refusal error, reason string, choices ...string) {
+		t.Helper()
+		mentions(t, fmt.Sprint(refusal), reason)
+		file := filepath.Join(t.TempDir(), "new.pem")
+		asAdvised(t, s, fmt.Sprint(refusal), "credentials create", append(choices, "FILE="+file)...)
+		cli(t, s, "volume", "list", "--credentials", file)
+	}
+	_, err := anonymous.ListVolumes(t.Context(), &metapb.ListVolumesRequest{})
+	follow(err, "no certificate", "ROLE:NAME="+id.Text())
+	_, err = anonymous.Enroll(t.Context(), &metapb.EnrollRequest{Identity: id})
+	follow(err, "only with a Kubernetes token")
+	_, err = anonymous.Enroll(t.Context(), &metapb.EnrollRequest{Identity: id, Proof: &metapb.EnrollRequest_KubernetesToken{KubernetesToken: "token"}})
+	follow(err, "does not run in Kubernetes", "ROLE:NAME="+id.Text())
 }
 
 func (r *racks) visitors(t *testing.T) []visitor {

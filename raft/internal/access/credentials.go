@@ -11,7 +11,7 @@ import (
 
 	"golang.org/x/sync/semaphore"
 
-	"github.com/gabion-storage/gabion/internal/base/text"
+	"github.com/gabion-storage/gabion/internal/base/remedy"
 	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
@@ -108,8 +108,8 @@ func (m *Manager) renew(ctx context.Context, state *metapb.Security, c *metapb.C
 		expiry = stored.NotAfter
 	}
 	if !m.Clock().Before(expiry) { // the connection has outlived the certificate
-		return nil, fmt.Errorf("%w: the certificate of %s has expired, or its CA was replaced: ask an admin to run `gabion credentials create %s --file FILE`",
-			block.ErrPermission, c.GetIdentity().Text(), text.ShellWord(c.GetIdentity().Text()))
+		return nil, fmt.Errorf("%w: the certificate of %s has expired, or its CA was replaced: %s",
+			block.ErrPermission, c.GetIdentity().Text(), remedy.NewCredentials(c.GetIdentity().Text()))
 	}
 	if !confirmed || m.Authority.Due(stored) {
 		if latest, err = m.issue(state, c, stored.RawSubjectPublicKeyInfo); err != nil {
@@ -195,8 +195,8 @@ func (m *Manager) checkProof(ctx context.Context, in *metapb.EnrollRequest) erro
 	case in.GetKubernetesToken() != "":
 		return m.reviewToken(ctx, in.GetKubernetesToken(), id)
 	case id.GetRole() != metapb.Identity_SERVER:
-		return fmt.Errorf("%w: %s can enroll only with a Kubernetes token: ask an admin to run `gabion credentials create %s --file FILE`",
-			block.ErrPermission, id.Text(), text.ShellWord(id.Text()))
+		return fmt.Errorf("%w: %s can enroll only with a Kubernetes token: %s",
+			block.ErrPermission, id.Text(), remedy.NewCredentials(id.Text()))
 	case len(in.GetJoinSecret()) > 0:
 		return m.checkJoinSecret(ctx, in.GetJoinSecret())
 	case !caller.Identity.Equal(id):

@@ -7,6 +7,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/gabion-storage/gabion/internal/base/remedy"
 	"github.com/gabion-storage/gabion/internal/base/text"
 	"github.com/gabion-storage/gabion/raft/internal/planner"
 	"github.com/gabion-storage/gabion/raft/internal/query"
@@ -284,8 +285,8 @@ func (in *Input) moveObstacle(id block.VolumeID, disk string) string {
 	v := in.View
 	name := v.Volume(id).GetName()
 	if in.Nodes.Blocked(v, id) {
-		return fmt.Sprintf("Volume %s cannot move: part of it has no reachable in-sync replica to copy from. "+
-			"Bring one back; if none will return, see `gabion volume declare-lost %s`, or delete the volume.", name, id)
+		return fmt.Sprintf("Volume %s cannot move: part of it has no reachable in-sync replica to copy from: %s.",
+			name, remedy.NoReplica(id.String()))
 	}
 	if query.PlansMoves(v) {
 		return in.plannedObstacle(id, disk)

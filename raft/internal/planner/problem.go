@@ -5,6 +5,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/gabion-storage/gabion/internal/base/remedy"
 	"github.com/gabion-storage/gabion/internal/base/text"
 	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/metapb"
@@ -29,7 +30,7 @@ func (r *round) report(j *job, proceeds bool) {
 		case !proceeds:
 			p.Remedy = fmt.Sprintf("Volume %s cannot move: %s.", v.Name, r.obstacle(j, parts[0]))
 		case r.paused(j):
-			p.Remedy = "Data movement is paused: run `gabion rebalance resume`."
+			p.Remedy = remedy.MovesPaused
 		default:
 			p.Remedy = "The data moves automatically; see `gabion rebalance`."
 		}
@@ -110,8 +111,7 @@ func (r *round) hindrance(j *job, p part, d *disk) hindrance {
 func (r *round) obstacle(j *job, p part) string {
 	switch {
 	case p.redundancy() == 0:
-		return fmt.Sprintf("part of it has no reachable in-sync replica to copy from: bring one back; "+
-			"if none will return, see `gabion volume declare-lost %s`, or delete the volume", p.Id)
+		return "part of it has no reachable in-sync replica to copy from: " + remedy.NoReplica(p.Id)
 	case j.goal == dropReplica:
 		return "a replica is dropped only while the others are reachable and in sync: start their nodes"
 	case j.staysInRack(p):
@@ -171,7 +171,7 @@ func (r *round) giveUpAdvice(j *job, p part) string {
 	case awaited.State == metapb.Disk_FAILED:
 		return fmt.Sprintf("; to rebuild in the other racks instead, run `gabion disk drain %s`", awaited.Id)
 	}
-	return fmt.Sprintf("; if node %s will not return, run `gabion node drain %s`", awaited.Node, text.ShellWord(awaited.Node))
+	return "; " + remedy.GiveUpNode(awaited.Node)
 }
 
 // nearestMiss returns the least hindrance of any disk, and names some of the nodes that have it.

@@ -15,6 +15,7 @@ import (
 	"github.com/gabion-storage/gabion/cmd/internal/cli/app"
 	"github.com/gabion-storage/gabion/cmd/internal/progress"
 	"github.com/gabion-storage/gabion/cmd/internal/rawdisk"
+	"github.com/gabion-storage/gabion/internal/base/remedy"
 	"github.com/gabion-storage/gabion/internal/base/text"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metadata"
@@ -109,8 +110,8 @@ func diskToReplace(disks []*metapb.Disk, given string) (*metapb.Disk, error) {
 	case earlier >= 0 && d.GetState() != metapb.Disk_FAILED:
 		return disks[earlier], nil
 	case d.LastNode() == "":
-		return nil, fmt.Errorf("%w: no node has disk %s any more: run `gabion disk remove %s`, and add a disk to any node",
-			block.ErrPrecondition, metadata.DiskName(d), d.GetId())
+		return nil, fmt.Errorf("%w: no node has disk %s any more: %s",
+			block.ErrPrecondition, metadata.DiskName(d), remedy.OrphanedDisk(d.GetId()))
 	}
 	return d, nil
 }

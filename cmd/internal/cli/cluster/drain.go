@@ -13,6 +13,7 @@ import (
 
 	"github.com/gabion-storage/gabion/cmd/internal/cli/app"
 	"github.com/gabion-storage/gabion/cmd/internal/progress"
+	"github.com/gabion-storage/gabion/internal/base/remedy"
 	"github.com/gabion-storage/gabion/internal/base/text"
 	"github.com/gabion-storage/gabion/internal/process"
 	"github.com/gabion-storage/gabion/internal/view"
@@ -259,7 +260,7 @@ func (w *drainWatch) watches(id string) bool {
 // obstacle returns why the drain does not advance, or "" if the server knows no reason.
 func (w *drainWatch) obstacle(ctx context.Context, c metapb.MetadataClient, plan *metapb.GetRebalanceResponse) string {
 	if plan.GetSettings().GetPaused() {
-		return "Data movement is paused: run `gabion rebalance resume`."
+		return remedy.MovesPaused
 	}
 	for _, o := range plan.GetObstacles() {
 		if w.watches(o.GetDiskId()) {
