@@ -102,6 +102,33 @@ func TestAdviceForALostRack(t *testing.T) {
 	c.AwaitInSync(t, "v", 3) // two racks cannot be healthy: the quorum depends on one of them
 }
 
+func TestAdviceForARackOfTwoNodes(t *testing.T) {
+	t.Parallel()
+	spare := tempDir(t)
+	c := startWithVolume(t, "4MiB", rig.Spec{Flags: []string{"--rebuild-after", "0", "--scrub-interval", "5s"}})
+	n1, n3 := c.Servers[0], c.Servers[2]
+	writeNoise(t, connect(t, n1, c.uris), 1, 0, mib)
+	n4 := c.AddWith(t, cluster.Options{Rack: n3.Rack, Disks: []string{}})
+	c.AwaitVoters(t)
+	n3.Kill()
+	n4.Kill()
+	c.AddWith(t, cluster.Options{Disks: []string{}})
+	mentions(t, adviceOf(t, n1, "RackDown", ""), "gabion node readmit n3")
+	suggestsNoDrain(t, n1)
+
+	// The schedule skips a degraded volume.
+	asAdvised(t, n1, adviceOf(t, n1, "ScrubOverdue", ""), "volume scrub")
+	if status := cli(t, n1, "status"); strings.Contains(status, "overdue") {
+		t.Errorf("after the scrub:\n%s", status)
+	}
+
+	cli(t, n1, "disk", "add", "n5", spare)
+	asAdvised(t, n1, adviceOf(t, n1, "RackDown", "If node n3 will not return"), "node drain")
+	asAdvised(t, n1, adviceOf(t, n1, "RackDown", "hold no volume data"), "node remove")
+	asAdvised(t, n1, adviceOf(t, n1, "NodeDown", "holds no volume data"), "node remove")
+	awaitHealth(t, n1)
+}
+
 // leaveFree fills a file system up to a percentage of its size.
 func leaveFree(t *testing.T, dir string, percent uint64) {
 	t.Helper()

@@ -44,7 +44,7 @@ func (d *diagnoser) describeActivity() {
 		case unavailable:
 			d.describeWait(c, &trials)
 		}
-		if c.kind == nodeDown && planned.moves == 0 {
+		if (c.kind == nodeDown || c.kind == rackDown) && planned.moves == 0 {
 			c.nextStep += d.deadNodeAdvice(c, &trials)
 		}
 		if blocked := c.blocked(); len(blocked) > 0 && c.kind != diskFull && c.obstacle == "" {
@@ -103,15 +103,21 @@ func (d *diagnoser) describeWait(c *cause, trials *int) {
 }
 
 // deadNodeAdvice returns a sentence, with a leading space, on how to do without a node that is down.
-// It may be empty. Once the trials are used up, it assumes that the cluster has a spare.
+// It may be empty. Of a rack's nodes it names the first with data, so the advice takes them in turn.
+// Once the trials are used up, it assumes that the cluster has a spare.
 func (d *diagnoser) deadNodeAdvice(c *cause, trials *int) string {
-	n := d.View.Node(d.disks[c.disks[0]].GetNode())
+	n, subject, machine := d.View.Node(d.disks[c.disks[0]].GetNode()), "it", "the machine"
+	if c.kind == rackDown {
+		nodes := d.downRacks[n.GetRack()]
+		n = d.View.Node(nodes[max(slices.IndexFunc(nodes, func(node string) bool { return d.downWithData[node] }), 0)])
+		subject, machine = "node "+n.GetName(), "node "+n.GetName()
+	}
 	*trials--
 	switch spare := *trials < 0 || query.CheckDrain(d.View, c.disks) == nil; {
 	case spare && !c.leaving && d.mayRebuild(c, trials):
-		return fmt.Sprintf(" If it will not return, `gabion node drain %s` rebuilds them now.", text.ShellWord(n.GetName()))
+		return fmt.Sprintf(" If %s will not return, `gabion node drain %s` rebuilds them now.", subject, text.ShellWord(n.GetName()))
 	case !spare && !query.AwaitsServer(n) && d.View.Level() >= metadata.LevelReplacement:
-		return fmt.Sprintf(" To reinstall or replace the machine, run `gabion node readmit %s`.", text.ShellWord(n.GetName()))
+		return fmt.Sprintf(" To reinstall or replace %s, run `gabion node readmit %s`.", machine, text.ShellWord(n.GetName()))
 	}
 	return ""
 }

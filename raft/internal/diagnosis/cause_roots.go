@@ -3,6 +3,7 @@ package diagnosis
 import (
 	"fmt"
 	"maps"
+	"slices"
 
 	"github.com/gabion-storage/gabion/internal/base/text"
 	"github.com/gabion-storage/gabion/raft/internal/liveness"
@@ -25,6 +26,14 @@ func (d *diagnoser) findDownRacks() map[string][]string {
 	return racks
 }
 
+func (d *diagnoser) findDownWithData() map[string]bool {
+	nodes := map[string]bool{}
+	for id := range d.View.Contents(func(disk *metapb.Disk) bool { return !d.up[disk.GetNode()] }) {
+		nodes[query.Disk(d.View, id).GetNode()] = true
+	}
+	return nodes
+}
+
 // outage returns the cause for a node that is down, and nil for any other name.
 func (d *diagnoser) outage(node string) *cause {
 	n := d.View.Node(node)
@@ -39,6 +48,10 @@ func (d *diagnoser) outage(node string) *cause {
 	if c.problem == "" {
 		c.problem = fmt.Sprintf("All %d nodes of the rack are down: %s.", len(nodes), text.FirstFew(nodes, itemsNamed))
 		c.nextStep = "Check the rack's power and network, and start `gabion server` on its nodes."
+		if !slices.ContainsFunc(nodes, func(node string) bool { return d.downWithData[node] }) {
+			c.nextStep += fmt.Sprintf(" They hold no volume data, so if they will not return, remove each, starting with `gabion node remove %s`.",
+				text.ShellWord(nodes[0]))
+		}
 	}
 	return c
 }

@@ -65,9 +65,10 @@ func (c *cause) byName() []*metapb.Volume {
 // problem that they find, including those that their lists omit.
 type diagnoser struct {
 	*Health
-	downRacks map[string][]string // the nodes of each rack that has several, and none up
-	causes    []*cause
-	index     map[causeKey]*cause
+	downRacks    map[string][]string // the nodes of each rack that has several, and none up
+	downWithData map[string]bool     // the nodes that are down, and hold volume data
+	causes       []*cause
+	index        map[causeKey]*cause
 }
 
 type causeKey struct {
@@ -77,7 +78,7 @@ type causeKey struct {
 
 func newDiagnoser(in *Input) *diagnoser {
 	d := &diagnoser{Health: in.Health(), index: map[causeKey]*cause{}}
-	d.downRacks = d.findDownRacks()
+	d.downRacks, d.downWithData = d.findDownRacks(), d.findDownWithData()
 	return d
 }
 

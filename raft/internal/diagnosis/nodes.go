@@ -14,16 +14,12 @@ import (
 )
 
 func (d *diagnoser) nodeConditions() (list []*metapb.Condition) {
-	v, holds := d.View, map[string]bool{}
-	for id := range v.Contents(func(disk *metapb.Disk) bool { return !d.up[disk.GetNode()] }) {
-		holds[query.Disk(v, id).GetNode()] = true
-	}
-	for _, n := range v.Nodes() {
+	for _, n := range d.View.Nodes() {
 		if c := d.outage(n.GetName()); c != nil {
 			remedy := "Start `gabion server` on it, or check its log and network."
 			if query.AwaitsServer(n) {
 				remedy = "It was readmitted: start `gabion server` on it with --join, an empty --data and its disks."
-			} else if !holds[n.GetName()] {
+			} else if !d.downWithData[n.GetName()] {
 				remedy = fmt.Sprintf("Start `gabion server` on it. It holds no volume data, so if it will not return, run `gabion node remove %s`.", text.ShellWord(n.GetName()))
 			}
 			list = append(list, condition(metapb.Condition_ERROR, "node "+n.GetName(),
