@@ -13,6 +13,7 @@ import (
 
 	"github.com/gabion-storage/gabion/csi/mount/mounttest"
 	"github.com/gabion-storage/gabion/internal/testkit"
+	"github.com/gabion-storage/gabion/internal/testkit/advice"
 	"github.com/gabion-storage/gabion/internal/testkit/loopdisk"
 	"github.com/gabion-storage/gabion/test/cluster"
 	"github.com/gabion-storage/gabion/test/internal/rig"
@@ -159,6 +160,24 @@ func TestAMissingBlockDeviceIsReplaced(t *testing.T) {
 	}
 }
 
+func TestDevicesAreForgottenAsAdvised(t *testing.T) {
+	t.Parallel()
+	h := newDeviceHost(t, "--disk", "/dev/sdb,/dev/sdc")
+	h.plug("sdb")
+	h.plug("sdc")
+	gone := h.plug("sdd")
+	ready(t, h.Server)
+	mentions(t, h.run("disk", "prepare", "--data", h.data(), "--device", "/dev/sdd"), filepath.Base(gone.Path))
+	system(t, "rm", filepath.Join(h.dev, "sdd"), filepath.Join(h.dev, filepath.Base(gone.Path)))
+	h.reboot()
+	mentions(t, h.run(advised(t, h.Server, "A block device is not in use", "disk forget")...), "/dev/sdd is forgotten")
+	h.awaitStatus(allIsWell, true)
+
+	forget := []string{"disk", "forget", "--data", h.data(), "/dev/sdc"}
+	asAdvised(t, h.Server, h.run(forget...), "disk remove", "NODE=n1")
+	mentions(t, h.run(forget...), "/dev/sdc is forgotten")
+}
+
 // The Debian package and the chart prepare the devices for a server that may not mount.
 func TestAServerWithoutPrivilegesUsesPreparedDevices(t *testing.T) {
 	t.Parallel()
@@ -176,8 +195,11 @@ func TestAServerWithoutPrivilegesUsesPreparedDevices(t *testing.T) {
 	requireNeverWritten(t, second)
 	mentions(t, h.run(prepare...), filepath.Base(second.Path))
 	cli(t, h.Server, "disk", "add", "n1", "/dev/sdc")
+	third, add := h.plug("sdd"), []string{"disk", "add", "n1", "/dev/sdd"}
+	mentions(t, h.run(advice.Find(cliRefuses(t, h.Server, 1, add...), "disk prepare")...), filepath.Base(third.Path))
+	cli(t, h.Server, add...)
 	h.reboot()
-	if disks := h.disks(); len(disks) != 2 {
+	if disks := h.disks(); len(disks) != 3 {
 		t.Errorf("after a reboot: %v", disks)
 	}
 	h.awaitStatus(allIsWell, true)

@@ -121,10 +121,10 @@ func TestOnlyAnOperatorReplacesAMissingDevice(t *testing.T) {
 	next := m.plug("sdb")
 	m.refuses("sdb", "No other device is formatted in its place")
 
-	if err := m.Forget(t.Context(), m.path("sdb"), func(string) bool { return true }); !errors.Is(err, block.ErrInUse) {
+	if err := m.Forget(t.Context(), m.path("sdb"), []string{"/disks/" + old.Directory()}); !errors.Is(err, block.ErrInUse) {
 		t.Fatalf("forgetting a disk of the server: %v", err)
 	}
-	testkit.Check(t, m.Forget(t.Context(), m.path("sdb"), func(string) bool { return false }))
+	testkit.Check(t, m.Forget(t.Context(), m.path("sdb"), nil))
 	if now := m.mountsOnly(next, "sdb"); now.UUID == old.UUID || len(entries(m.mounts)) != 1 {
 		t.Errorf("got %+v after %+v, and the mount points %v", now, old, entries(m.mounts))
 	}

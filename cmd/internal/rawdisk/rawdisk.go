@@ -237,18 +237,20 @@ func (h *Host) unprepared(name string) error {
 		"Otherwise run `gabion disk prepare --data %s --mounts %s --device %[2]s` as root", block.ErrPrecondition, text.ShellWord(name), text.ShellWord(h.data), text.ShellWord(h.mounts))
 }
 
-// Forget frees a name for another device. It keeps the file systems whose mount point's name inUse
-// reports, and fails if that leaves nothing to forget.
-func (h *Host) Forget(ctx context.Context, name string, inUse func(directory string) bool) error {
+// Forget frees a name for another device. It keeps the file systems of the server's disks, whose
+// paths are inUse, and fails if that leaves nothing to forget.
+func (h *Host) Forget(ctx context.Context, name string, inUse []string) error {
 	return h.locked(ctx, func(r *record) error {
 		var used []string
 		_, found := r.Problems[name]
 		found = found || r.Pins[name] != ""
 		for _, f := range r.FileSystems {
+			// A server in a container sees the mount point in another directory.
+			disk := slices.IndexFunc(inUse, func(path string) bool { return filepath.Base(path) == f.directory() })
 			switch {
 			case !slices.Contains(f.Names, name):
-			case f.State == ready && inUse(f.directory()):
-				used = append(used, f.directory())
+			case f.State == ready && disk >= 0:
+				used = append(used, inUse[disk])
 			default:
 				f.State, found = forgotten, true
 				delete(r.Problems, f.key())

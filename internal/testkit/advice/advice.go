@@ -38,11 +38,13 @@ func Find(message, start string) []string {
 }
 
 // Complete replaces placeholders in a command, given as "PATH=/disks/2", and appends the other words.
+// A placeholder is a whole argument, or the part before a colon.
 func Complete(args []string, words ...string) []string {
 	for _, w := range words {
 		placeholder, value, assigns := strings.Cut(w, "=")
-		if i := slices.Index(args, placeholder); assigns && i >= 0 {
-			args[i] = value
+		i := slices.IndexFunc(args, func(arg string) bool { return strings.HasPrefix(arg+":", placeholder+":") })
+		if assigns && i >= 0 {
+			args[i] = value + args[i][len(placeholder):]
 		} else {
 			args = append(args, w)
 		}

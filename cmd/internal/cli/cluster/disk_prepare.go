@@ -201,10 +201,7 @@ func diskForgetCommand(a *app.App) *cobra.Command {
 				return err
 			}
 			name := filepath.Clean(args[0])
-			err = rawdisk.Recorded(data).Forget(ctx, name, func(directory string) bool {
-				return slices.ContainsFunc(paths, func(path string) bool { return filepath.Base(path) == directory })
-			})
-			if err != nil {
+			if err := rawdisk.Recorded(data).Forget(ctx, name, paths); err != nil {
 				return err
 			}
 			return a.PrintLine(rawdisk.Disk{Names: []string{name}}, "device "+name+" is forgotten")
