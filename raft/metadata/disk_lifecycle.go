@@ -28,8 +28,11 @@ func (d *draft) addDisk(c *metapb.AddDisk) error {
 		next.Problem = fmt.Sprintf("node %q has not opened it yet; if this lasts, repeat `gabion disk add`", c.Node)
 	case c.Node:
 	default:
-		return fmt.Errorf("%w: %q holds disk %s, or a copy of it: if the disk was moved, run `gabion disk remove %s` first",
-			block.ErrInUse, c.Path, id, id)
+		step := fmt.Sprintf("run `gabion disk remove %s` first", id)
+		if d.dependents(old, inService(old.Disk)) != nil { // the removal would be refused
+			step = fmt.Sprintf("add it to this server's --disk, and restart this server while node %q is down", old.Node)
+		}
+		return fmt.Errorf("%w: %q holds disk %s, or a copy of it: if the disk was moved, %s", block.ErrInUse, c.Path, id, step)
 	}
 	next.AssignedType = cmp.Or(c.Type, next.AssignedType)
 	if err := checkDisk(next); err != nil || proto.Equal(old.Disk, next) {

@@ -9,7 +9,6 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/gabion-storage/gabion/internal/base/text"
 	"github.com/gabion-storage/gabion/raft/internal/liveness"
 	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/metadata"
@@ -63,12 +62,9 @@ func (s *Service) mayRegister(ctx context.Context, v *metadata.View, n *metapb.N
 	}
 	for _, other := range v.Nodes() {
 		if a := n.GetRaftAddress(); a != "" && a == other.GetRaftAddress() && other.GetName() != n.GetName() && s.keepsAddress(ctx, other) {
-			remedy := "run `gabion node remove " + text.ShellWord(other.GetName()) + "` first"
-			if checkHasSpare(v, other.GetName()) != nil {
-				remedy = "run `gabion node readmit " + text.ShellWord(other.GetName()) + "`, and start this server under that name with an empty --data"
-			}
-			return fmt.Errorf("%w: the Raft address %s of node %q is in use by node %q: choose another address or --raft-port or, if that node is permanently gone, %s",
-				block.ErrInUse, a, n.GetName(), other.GetName(), remedy)
+			return fmt.Errorf("%w: the Raft address %s of node %q is in use by node %q: choose another address or --raft-port or, "+
+				"if that node's server has stopped, try again when it has been silent for %v",
+				block.ErrInUse, a, n.GetName(), other.GetName(), s.config.DownAfter)
 		}
 	}
 	return nil

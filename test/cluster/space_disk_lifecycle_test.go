@@ -128,8 +128,11 @@ func TestAServerLearnsOfARemovalWhenItReturns(t *testing.T) {
 
 	clone := tempDir(t)
 	testkit.Check(t, os.CopyFS(clone, os.DirFS(first)))
-	mentions(t, cliRefuses(t, n1, 1, "disk", "add", "n2", clone), "or a copy of it")
+	refusal := cliRefuses(t, n1, 1, "disk", "add", "n2", clone)
+	mentions(t, refusal, "or a copy of it")
 	mentions(t, cli(t, n1, "status"), "2 of 2 up, 1 without disks", "2 of 2 online")
+	asAdvised(t, n1, refusal, "disk remove")
+	cli(t, n1, "disk", "add", "n2", clone)
 }
 
 func TestRequireMountsWaitsForTheMount(t *testing.T) {

@@ -91,6 +91,32 @@ func TestAdviceForADeadNode(t *testing.T) {
 	awaitHealth(t, n1)
 }
 
+// A new server takes the Raft address and the disk of a dead one.
+func TestAdviceForASuccessorWithAnotherName(t *testing.T) {
+	t.Parallel()
+	c := rig.Start(t, rig.Spec{Servers: 2, Flags: []string{"--default-replicas", "1"}})
+	n1, n2 := c.Servers[0], c.Servers[1]
+	u := volume(t, n1, "v", "4MiB", "--rack", n2.Rack)
+	writeNoise(t, connect(t, n1, u), 1, 0, mib)
+	n3 := c.Prepare(t, cluster.Options{Disks: []string{}})
+	n3.Ports.Raft = n2.Ports.Raft
+	n2.Kill()
+	mentions(t, refused(t, n3), `is in use by node "n2"`, "try again when it has been silent")
+	service := api(t, n1)
+	testkit.Eventually(t, time.Minute, "n2 has been silent for long enough", func() bool {
+		_, err := service.RemoveNode(t.Context(), &metapb.RemoveNodeRequest{Name: "n2"})
+		return strings.Contains(fmt.Sprint(err), "hold data")
+	})
+	ready(t, n3)
+
+	mentions(t, cliRefuses(t, n1, 1, "disk", "add", "n3", n2.Disks[0]), "add it to this server's --disk")
+	n3.Disks = n2.Disks
+	restartWith(t, n3, n3.Flags...)
+	asAdvised(t, n1, adviceOf(t, n1, "NodeDown", "holds no volume data"), "node remove")
+	verifyNoise(t, connect(t, n1, u), 1, 0, mib)
+	awaitHealth(t, n1)
+}
+
 func TestAdviceForALostRack(t *testing.T) {
 	t.Parallel()
 	c, n1, _ := withDeadThird(t, "1s")
