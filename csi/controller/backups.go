@@ -62,7 +62,10 @@ func targetError(target string, cause error) error {
 	return fmt.Errorf("%w: the backups of target %q cannot be listed: %v", block.ErrPrecondition, target, cause)
 }
 
+// unreadableError asks for the target's URL, because the servers delete no unreadable backup from a
+// target with a minimum age.
 func (r BackupRecord) unreadableError(target string) error {
-	return fmt.Errorf("%w: backup %s is unreadable, and may be the one that is needed: repair it, or remove it with `gabion backup delete %[2]s --target %s` (%s)",
+	return fmt.Errorf("%w: backup %s is unreadable, and may be the one that is needed: repair it, or remove it with "+
+		"`gabion backup delete %[2]s --target URL`, using the URL and the credentials of target %q (%s)",
 		block.ErrPrecondition, r.ID, target, r.Problem)
 }

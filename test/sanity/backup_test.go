@@ -19,6 +19,7 @@ import (
 	"github.com/gabion-storage/gabion/csi/mount/mounttest"
 	"github.com/gabion-storage/gabion/internal/backup"
 	"github.com/gabion-storage/gabion/internal/testkit"
+	"github.com/gabion-storage/gabion/internal/testkit/advice"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
@@ -164,10 +165,28 @@ func TestSnapshotThatIsABackup(t *testing.T) {
 	}
 	r.restores(wish("survivor", 8*mib, ofSnapshot(second)), 'b')
 
-	_, err = other.server.CLI(t.Context(), "backup", "create", "restored", "--target", "cluster://vault")
+	for _, target := range []string{"vault", "guarded"} {
+		_, err = other.server.CLI(t.Context(), "backup", "create", "restored", "--target", "cluster://vault")
+		r.check(err)
+		manual := r.backups()[1]
+		id := "backup:" + target + ":" + manual.VolumeID + ":" + manual.SnapshotID
+		err = remove(other, id)
+		want(t, "a backup made by hand", err, codes.PermissionDenied, "Retain")
+		other.asAdvised(err, "backup delete")
+		r.check(remove(other, id))
+	}
+}
+
+// asAdvised runs the command of a refusal that starts with the given words. See advice.Complete for
+// more.
+func (r *fixture) asAdvised(refusal error, start string, more ...string) {
+	r.t.Helper()
+	args := advice.Find(fmt.Sprint(refusal), start)
+	if args == nil {
+		r.t.Fatalf("no `gabion %s` in: %v", start, refusal)
+	}
+	_, err := r.server.CLI(r.t.Context(), advice.Complete(args, more...)...)
 	r.check(err)
-	manual := r.backups()[1]
-	want(t, "a backup made by hand", remove(other, "backup:vault:"+manual.VolumeID+":"+manual.SnapshotID), codes.PermissionDenied, "Retain")
 }
 
 func TestRestoreByClaimName(t *testing.T) {
@@ -229,4 +248,9 @@ func TestRestoreByClaimName(t *testing.T) {
 	a.check(os.WriteFile(filepath.Join(vault, "backups", strings.Replace(list[3].ID, "-", "/", 1)+".manifest"), []byte("damaged"), 0o600))
 	refused(claim("unreadable", "shop"), list[3].ID, "unreadable")
 	refused(claim("unreadable-or-empty", "other", empty, identified), "unreadable")
+	guarded := claim("guarded", "shop")
+	with("restoreTarget", "guarded")(guarded)
+	_, err = b.provision(guarded, "")
+	b.asAdvised(err, "backup delete", "URL="+vault)
+	b.restores(guarded, '2')
 }

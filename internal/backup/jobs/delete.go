@@ -63,7 +63,11 @@ func (s *Server) checkDelete(ctx context.Context, t Target, id string, onlyCSI b
 	if err != nil {
 		return err
 	}
-	remedy := fmt.Sprintf("set deletionPolicy: Retain, or remove it with `gabion backup delete %s --target %s`", b.ID, text.ShellWord(t.Name))
+	target, needs, tooYoung := t.Name, "", t.checkAge(b, time.Now())
+	if tooYoung != nil { // the servers would refuse the suggested command too
+		target, needs = t.Location, " and the target's credentials"
+	}
+	remedy := fmt.Sprintf("set deletionPolicy: Retain, or remove it with `gabion backup delete %s --target %s`%s", b.ID, text.ShellWord(target), needs)
 	if onlyCSI && !strings.HasPrefix(b.SnapshotName, csiSnapshotPrefix) {
 		return fmt.Errorf("%w: backup %s was not made for a VolumeSnapshot: %s", block.ErrPermission, b.ID, remedy)
 	}
@@ -76,7 +80,7 @@ func (s *Server) checkDelete(ctx context.Context, t Target, id string, onlyCSI b
 				block.ErrInUse, v.GetName(), b.ID)
 		}
 	}
-	return t.checkAge(b, time.Now())
+	return tooYoung
 }
 
 // checkAge refuses a backup that the target's minimum age protects, or may protect.
