@@ -1,6 +1,7 @@
 package cluster_test
 
 import (
+	"bytes"
 	"os"
 	"path/filepath"
 	"slices"
@@ -9,6 +10,7 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/testkit"
+	"github.com/gabion-storage/gabion/internal/testkit/advice"
 	"github.com/gabion-storage/gabion/nbd/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/test/cluster"
@@ -42,11 +44,14 @@ func (c newcomer) join(t *testing.T) {
 	stranger := layout(t, cluster.Options{TLS: true})
 	ready(t, stranger)
 	revoked := joinToken(t, c.n1)
-	cli(t, c.n1, "token", "revoke")
+	careless := layout(t, cluster.Options{Node: "n4", Join: c.n4.Join, Flags: []string{"--join-token-file", revoked}})
+	asAdvised(t, c.n1, refused(t, careless), "token revoke")
 	expired := joinToken(t, c.n1, "--valid-for", "1s")
 	<-time.After(time.Second)
 	var fresh string
-	for token, reason := range map[string]string{"": "needs a token", revoked: "revoked", expired: "expired", joinToken(t, stranger): "another cluster"} {
+	for token, reason := range map[string]string{
+		"": "needs a token", "text": "not a join token", revoked: "revoked", expired: "expired", joinToken(t, stranger): "another cluster",
+	} {
 		c.n4.Token = token
 		refusal := refused(t, c.n4)
 		mentions(t, refusal, reason)
@@ -102,17 +107,29 @@ func (c newcomer) lockedOut(t *testing.T, credentials cluster.Credentials, reaso
 
 func (c newcomer) remove(t *testing.T) {
 	refusal := cliRefuses(t, c.n1, 1, "credentials", "revoke", "server:n4")
+	var notice string
 	c.underLoad(t, func() {
 		testkit.Check(t, c.n4.Stop())
 		adviceOf(t, c.n1, "NodeDown", "")
-		asAdvised(t, c.n1, refusal, "node remove n4")
+		notice = diagnostics(t, c.n1, advice.Find(refusal, "node remove n4"))
 	})
-	mentions(t, cli(t, c.n1, "events"), "gabion tls rotate-ca")
+	events := cli(t, c.n1, "events")
 	c.lockedOut(t, c.n4.Credentials(), "was removed")
 	mentions(t, refused(t, c.n4), "gabion token create") // although its token has not expired
 	c.n4.Token = joinToken(t, c.n1)
 	ready(t, c.n4)
 	mentions(t, cli(t, c.n4, "status"), "4 of 4 up")
+	for _, message := range []string{notice, events} {
+		replacesCA(t, c.n1, func() { asAdvised(t, c.n1, message, "tls rotate-ca") })
+	}
+}
+
+// replacesCA checks that another CA signs a server's certificate after rotate.
+func replacesCA(t *testing.T, s *cluster.Server, rotate func()) {
+	t.Helper()
+	old := presentedBy(t, s).AuthorityKeyId
+	rotate()
+	testkit.Eventually(t, time.Minute, s.Node+" has a new CA", func() bool { return !bytes.Equal(presentedBy(t, s).AuthorityKeyId, old) })
 }
 
 func stopAndRemove(t *testing.T, s, at *cluster.Server) {

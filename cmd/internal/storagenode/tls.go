@@ -60,6 +60,10 @@ func (s *Server) checkPlain() error {
 	if daemon.IsLoopback(s.Listen) {
 		reason = "--tls or --tls-dir asks for TLS"
 	}
+	insecure := "--insecure"
+	if s.TLS.Use == TLSOn {
+		insecure += " instead of --tls on"
+	}
 	switch {
 	case s.tlsLost:
 		return trust.ErrStateLost
@@ -68,9 +72,10 @@ func (s *Server) checkPlain() error {
 	case s.TLS.Use == TLSStored && (!s.joining() || s.KubeTrust.Enabled()): // the mode is known, not probed
 		return nil
 	case s.joining():
-		return fmt.Errorf("%w: %s, so %s; or join a cluster without TLS with --insecure", block.ErrPrecondition, reason, s.tokenAdvice())
+		return fmt.Errorf("%w: %s, so %s; or join a cluster without TLS with %s", block.ErrPrecondition, reason, s.tokenAdvice(), insecure)
 	}
-	return fmt.Errorf("%w: %s, but this cluster has no encryption or authentication: start with --insecure, then run `gabion tls enable`", block.ErrPrecondition, reason)
+	return fmt.Errorf("%w: %s, but this cluster has no encryption or authentication: start with %s, then run `gabion tls enable`",
+		block.ErrPrecondition, reason, insecure)
 }
 
 // startTLS creates the TLS state of a new cluster, and the guards of the ports.

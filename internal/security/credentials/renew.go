@@ -37,7 +37,7 @@ func (s *Source) Renew(ctx context.Context, api metapb.MetadataClient) error {
 	if unwritable := s.writable(); unwritable != nil || !Renewable(c) {
 		r, err := s.ask(ctx, api, nil)
 		if err == nil && Renewable(c) && outdated(c, r.GetTrust()) {
-			return fmt.Errorf("%w: %s is due for renewal, but cannot be replaced (%v): run `gabion credentials renew` on a writable copy",
+			return fmt.Errorf("%w: %s is due for renewal, but cannot be replaced (%v): run `gabion credentials renew PATH` on a writable copy",
 				block.ErrReadOnly, s.describe(c), unwritable)
 		}
 		return err
