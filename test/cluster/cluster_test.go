@@ -172,6 +172,7 @@ func volume(t *testing.T, s *cluster.Server, name, size string, flags ...string)
 
 // shown holds the fields of `volume show -o json` that tests use.
 type shown struct {
+	ID         string `json:"id"`
 	Size       int64  `json:"size"`
 	CacheEpoch uint64 `json:"cache_epoch"`
 	Primary    struct {

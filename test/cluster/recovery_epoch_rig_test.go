@@ -26,17 +26,19 @@ func tryRecover(t *testing.T, s *cluster.Server, flags ...string) (string, error
 	return s.CLI(t.Context(), append([]string{"metadata", "recover", "--data", dataDirOf(s)}, flags...)...)
 }
 
-// recoverMetadata kills a server, makes it the only voter of a new epoch, and starts it.
-func recoverMetadata(t *testing.T, s *cluster.Server, flags ...string) {
+// recoverMetadata kills a server, makes it the only voter of a new epoch, and starts it. It returns
+// the output of the recovery.
+func recoverMetadata(t *testing.T, s *cluster.Server, flags ...string) (out string) {
 	t.Helper()
 	s.Kill()
 	var err error
 	testkit.Eventually(t, time.Minute, "the remaining servers have lost their leader", func() bool {
-		_, err = tryRecover(t, s, append([]string{"--yes", s.Node}, flags...)...)
+		out, err = tryRecover(t, s, append([]string{"--yes", s.Node}, flags...)...)
 		return err == nil || !strings.Contains(err.Error(), "still has a quorum")
 	})
 	testkit.Check(t, err)
 	testkit.Check(t, s.Start(t.Context()))
+	return out
 }
 
 // rejoinEpoch starts a stopped server that has no Raft state as a member of via's cluster.

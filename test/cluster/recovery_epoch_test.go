@@ -222,7 +222,10 @@ func (e *epochStory) recoverFromOldBackup(t *testing.T) {
 	_, err := tryRecover(t, e.n1, "--yes", "n1", "--node", "n1", "--from", e.backup)
 	testkit.Check(t, err)
 	testkit.Check(t, os.Rename(e.n1.Disks[0]+".unmounted", e.n1.Disks[0]))
-	mentions(t, refused(t, e.n1), "it was used in metadata epoch "+first.String(), "--after-epoch 1")
+	refusal := refused(t, e.n1)
+	mentions(t, refusal, "it was used in metadata epoch "+first.String(), "--after-epoch 1")
+	asAdvised(t, e.n1, refusal, "metadata recover", "DIR="+dataDirOf(e.n1), "--yes", "n1")
+	ready(t, e.n1)
 
 	recoverMetadata(t, e.n1, "--after-epoch", "4")
 	if got := diskIdentity(t, e.n1).Epoch.Number; got != 5 {
@@ -249,12 +252,13 @@ func TestEpochsWithTLS(t *testing.T) {
 			e.n3.Kill()
 			wipeData(t, e.n1)
 			wipeData(t, e.n2)
-			recoverMetadata(t, e.n2, "--node", "n2", "--from", e.backup)
+			next := recoverMetadata(t, e.n2, "--node", "n2", "--from", e.backup)
 			cliRefuses(t, e.n2, 1, "status", "--credentials", string(admin))
 			cli(t, e.n2, "status", "--credentials", string(newCredentials(t, e.n2, "admin:new")))
 			e.n1.Join, e.n1.Token = e.n2.MetadataAddress(), token
 			mentions(t, refused(t, e.n1), "token")
-			rejoinEpoch(t, e.n1, e.n2)
+			e.n1.Token = strings.TrimSpace(asAdvised(t, e.n2, next, "token create"))
+			ready(t, e.n1)
 		}},
 		{"an old voter reports a server that it cannot authenticate", func(t *testing.T) {
 			testkit.Check(t, e.n3.Launch())
