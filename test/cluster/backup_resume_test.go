@@ -1,10 +1,12 @@
 package cluster_test
 
 import (
+	"bytes"
 	"encoding/json"
 	"errors"
 	"fmt"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"slices"
 	"testing"
@@ -40,6 +42,7 @@ func TestInterruptedTransfersResume(t *testing.T) {
 	done := make(chan bool)
 	steps := []step{
 		{"backup", r.killedBackup}, {"lost base", r.killedAndBaseDeleted}, {"export", r.killedExport}, {"second loader", r.secondLoader},
+		{"pipe", r.killedPipe},
 		{"restore", func(t *testing.T) { r.killedLoad(t, "restored", r.vault.command("restore", r.backup.ID, "restored")) }},
 		{"import", func(t *testing.T) { r.killedLoad(t, "imported", []string{"volume", "import", "imported", r.image}) }},
 	}
@@ -88,6 +91,25 @@ func (r *interruptions) killedLoad(t *testing.T, name string, command []string) 
 	useVolume(t, r.s, name, func(c *client.Client) { testkit.Check(t, c.Trim(0, mib)) })
 	mentions(t, diagnostics(t, r.s, command), "already loaded")
 	sameBytes(t, name, bytesOf(t, r.s, name)[:mib], make([]byte, mib))
+}
+
+func (r *interruptions) killedPipe(t *testing.T) {
+	importer := func(flags ...string) *exec.Cmd {
+		args := []string{"volume", "import", "piped", "-", "--size", fmt.Sprint(slowSize), "--server", r.s.MetadataAddress()}
+		cmd := exec.CommandContext(t.Context(), r.s.Binary, append(args, flags...)...)
+		cmd.Stdin = bytes.NewReader(r.content)
+		return cmd
+	}
+	first := importer(slowly)
+	testkit.Check(t, first.Start())
+	testkit.Eventually(t, time.Minute, "the loader makes progress", partlyLoaded(t, r.s, "piped"))
+	testkit.Check(t, first.Process.Kill())
+	mentions(t, fmt.Sprint(first.Wait()), "killed")
+	refusal, err := importer().CombinedOutput()
+	mentions(t, fmt.Sprint(string(refusal), err), "may still be running", "exit status 1")
+	asAdvised(t, r.s, string(refusal), "volume delete")
+	testkit.Check(t, importer().Run())
+	sameBytes(t, "the volume", bytesOf(t, r.s, "piped"), r.content)
 }
 
 func (r *interruptions) secondLoader(t *testing.T) {
@@ -223,4 +245,6 @@ func TestDamagedBackupIsNotOffered(t *testing.T) {
 	testkit.Check(t, os.WriteFile(path, intact, 0o600))
 	cli(t, s, v.command("restore", b.ID, "restored")...)
 	sameBytes(t, "the volume from the repaired backup", bytesOf(t, s, "restored"), content)
+	asAdvised(t, s, cliRefuses(t, s, 2, "volume", "restore"), "backup restore", "ID="+b.ID, "NAME=advised", "TARGET="+dir)
+	sameBytes(t, "the volume restored as advised", bytesOf(t, s, "advised"), content)
 }

@@ -280,6 +280,21 @@ func TestAHungDiskIsReplacedAsAdvised(t *testing.T) {
 	holdsNoise(t, fresh)
 }
 
+func TestASlowDiskIsReplacedAsAdvised(t *testing.T) {
+	t.Parallel() // it mostly waits
+	slow, fresh := hangingDisk(t), rig.Mount(t, "xfs", rig.SmallestXFS)
+	c := &site{rig.Start(t, siteSpec(2, rig.SmallestXFS))}
+	c.AddWith(t, cluster.Options{Disks: []string{slow.Point}})
+	n1 := c.Servers[0]
+	writeNoise(t, connect(t, n1, volume(t, n1, "v", "128MiB", "--replicas", "3")), 1, 0, 8*mib)
+	defer repeatedly(t, 3*time.Second, 10*time.Millisecond, slow.Hang, slow.Resume)()
+	command := runUntil(t, n1, "swap the drive", advice.Find(adviceOf(t, n1, "DiskSlow", ""), "disk replace")...)
+	system(t, "mount", "--bind", fresh, slow.Point)
+	command.succeeds()
+	c.awaitHealthy(t)
+	holdsNoise(t, fresh)
+}
+
 // The test's hosts lose their mounts with their server, so each boot runs the erasing command.
 func TestStartingAfresh(t *testing.T) {
 	t.Parallel()

@@ -155,6 +155,32 @@ func TestAdviceForARackOfTwoNodes(t *testing.T) {
 	awaitHealth(t, n1)
 }
 
+func TestAdviceForTheFailedDiskOfARack(t *testing.T) {
+	t.Parallel()
+	c := startWithVolume(t, "4MiB", rig.Spec{Flags: []string{"--rebuild-after", "1s"}})
+	n1, n3 := c.Servers[0], c.Servers[2]
+	writeNoise(t, connect(t, n1, c.uris), 1, 0, mib)
+	testkit.Check(t, n3.Stop())
+	erase(t, n3, "disk")
+	ready(t, n3)
+	c.AddWith(t, cluster.Options{Rack: n1.Rack})
+	asAdvised(t, n1, adviceOf(t, n1, "DiskFailed", "to rebuild in the other racks"), "disk drain")
+	cli(t, n1, advised(t, n1, "holds no volume data", "disk remove")...)
+	awaitHealth(t, n1)
+}
+
+func TestAdviceForADiskThatIsNoMountPoint(t *testing.T) {
+	t.Parallel()
+	spare := rig.Mount(t, "xfs", rig.SmallestXFS)
+	s := rig.New(rig.Spec{Flags: []string{"--default-replicas", "1"}}).Add(t)
+	restartWith(t, s, "--require-mounts")
+	r := connect(t, s, volume(t, s, "v", "4MiB"))
+	writeNoise(t, r, 1, 0, mib)
+	asAdvised(t, s, adviceOf(t, s, "ServerProblem", "--require-mounts"), "disk replace", "DISK=n1:"+s.Disks[0], "PATH="+spare)
+	awaitHealth(t, s)
+	verifyNoise(t, r, 1, 0, mib)
+}
+
 // leaveFree fills a file system up to a percentage of its size.
 func leaveFree(t *testing.T, dir string, percent uint64) {
 	t.Helper()

@@ -1,6 +1,7 @@
 package cluster_test
 
 import (
+	"fmt"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -43,7 +44,13 @@ func TestStatusWarnsOfADiskInMemory(t *testing.T) {
 	disk := tempDir(t)
 	system(t, "mount", "-t", "tmpfs", "tmpfs", disk)
 	t.Cleanup(func() { loopdisk.Unmount(disk) })
-	warnsLikeDoctor(t, strictServer(t, disk), "volatile", "it is on tmpfs")
+	s := strictServer(t, disk)
+	warnsLikeDoctor(t, s, "volatile", "it is on tmpfs")
+
+	// Without a device, the disk has no type.
+	create := []string{"volume", "create", "v", "--size", "4MiB", "--type", "fast"}
+	asAdvised(t, s, cliRefuses(t, s, 1, create...), "disk set", "DISK=n1:"+disk)
+	cli(t, s, create...)
 }
 
 func TestStatusWarnsOfARemountWithoutBarriers(t *testing.T) {
@@ -109,6 +116,21 @@ func TestStatusWarnsOfAVolumeBeyondTheLargestFile(t *testing.T) {
 	cli(t, s, "status", "--check")
 	cli(t, s, "disk", "remove", "n1:"+xfs)
 	mentions(t, cli(t, s, "status", "--all"), "volume large: Writes near its end will fail", "add disks with XFS")
+}
+
+func TestAVolumeOutgrowsExt4AsAdvised(t *testing.T) {
+	t.Parallel()
+	xfs := rig.Mount(t, "xfs", 4<<30)
+	s := strictServer(t, rig.Mount(t, "ext4", 4<<30))
+	const size = 16<<40 - 4*mib // its last extent group cannot be completed on ext4
+	r := connect(t, s, volume(t, s, "v", fmt.Sprint(size)))
+	writeNoise(t, r, 1, size-mib, size)
+	cli(t, s, "disk", "add", "n1", xfs)
+	resize := []string{"volume", "resize", "v", "--size", "17TiB"}
+	asAdvised(t, s, cliRefuses(t, s, 1, resize...), "disk drain")
+	adviceOf(t, s, "DiskEmpty", "")
+	cli(t, s, resize...)
+	verifyNoise(t, r, 1, size-mib, size)
 }
 
 func TestStatusWarnsOfAScheduleThatWillFail(t *testing.T) {
