@@ -19,6 +19,7 @@ import (
 	"github.com/gabion-storage/gabion/cmd/internal/cli/app"
 	"github.com/gabion-storage/gabion/cmd/internal/plugin"
 	"github.com/gabion-storage/gabion/internal/testkit"
+	"github.com/gabion-storage/gabion/internal/testkit/advice"
 	"github.com/gabion-storage/gabion/nbd/kernel"
 	"github.com/gabion-storage/gabion/nbd/kernel/kerneltest"
 	"github.com/gabion-storage/gabion/raft/client"
@@ -64,6 +65,21 @@ func (b *deviceFixture) run(args ...string) (code int, out, errs string) {
 	a.Machine = b.Machine
 	code = run(b.t.Context(), a, append([]string{"--server", fmt.Sprintf("127.0.0.1:%d", b.server.Ports.Metadata)}, args...))
 	return code, stdout.String(), stderr.String()
+}
+
+// asAdvised runs the command of a message that starts with the given words, and returns its output.
+// See advice.Complete for more.
+func (b *deviceFixture) asAdvised(message, start string, more ...string) string {
+	b.t.Helper()
+	args := advice.Find(message, start)
+	if args == nil {
+		b.t.Fatalf("no `gabion %s` in: %s", start, message)
+	}
+	code, out, errs := b.run(append(advice.Complete(args, more...), "--state", b.state)...)
+	if code != 0 {
+		b.t.Fatalf("%q: exit %d, %q", args, code, errs)
+	}
+	return out
 }
 
 // volume creates a volume, and serves it.
@@ -363,5 +379,65 @@ func TestDeviceWithNodeCredentials(t *testing.T) {
 		if code != 0 || !strings.Contains(out, "has no device") || b.attachments("v") != 1 {
 			t.Fatalf("detach: exit %d, %q, %q, %d attachments", code, out, errs, b.attachments("v"))
 		}
+	}
+}
+
+// Each message about a device that its cluster no longer knows leads to the device's removal.
+func TestAdviceForAnAbandonedDevice(t *testing.T) {
+	t.Parallel() // it mostly waits for attachd
+	for words, provoke := range map[string]func(*deviceFixture) string{
+		"revoked attachment": func(b *deviceFixture) string {
+			testkit.Check(b.t, os.RemoveAll(b.state))
+			b.move("v", "here", "elsewhere")
+			_, _, errs := b.run("detach", "v", "--node", "here", "--state", b.state)
+			return errs
+		},
+		"ignoring a device": func(b *deviceFixture) string {
+			testkit.Check(b.t, os.RemoveAll(b.state))
+			b.move("v", "here", "elsewhere")
+			return b.attachdLog(b.server, "ignoring a device")
+		},
+		"belongs to cluster": func(b *deviceFixture) string {
+			other := newDeviceFixture(b.t)
+			defer other.close()
+			return b.attachdLog(other.server, "belongs to cluster")
+		},
+	} {
+		t.Run(words, func(t *testing.T) {
+			b := newDeviceFixture(t)
+			defer b.close()
+			b.volume("v", "here")
+			b.device("v", "here")
+			message := provoke(b)
+			b.asAdvised(message, "detach --give-up")
+			nodes := testkit.Must(b.fake.Places())
+			if !strings.Contains(message, words) || len(nodes) > 0 && nodes[0].Configured || b.attachments("v") != 1 {
+				t.Errorf("the devices %v and %d attachments after: %s", nodes, b.attachments("v"), message)
+			}
+		})
+	}
+}
+
+// attachdLog runs attachd against a server until it has logged some words, and returns its log.
+func (b *deviceFixture) attachdLog(s *runningServer, words string) string {
+	b.t.Helper()
+	c := pluginFlags(b.t, "--node=here", "--state="+b.state)
+	c.Machine = b.Machine
+	p := runPlugin(b.t, c, fmt.Sprintf("127.0.0.1:%d", s.Ports.Metadata))
+	testkit.Eventually(b.t, time.Minute, "attachd logs "+words, func() bool { return strings.Contains(p.log.String(), words) })
+	p.end()
+	testkit.Check(b.t, <-p.done)
+	return p.log.String()
+}
+
+func TestAdviceToAttachAndDetachADevice(t *testing.T) {
+	b := newDeviceFixture(t)
+	defer b.close()
+	b.volume("v", testkit.Must(os.Hostname()))
+	_, _, errs := b.run("mount")
+	device := strings.TrimSpace(b.asAdvised(errs, "attach", "NAME=v"))
+	_, out, _ := b.run("detach", "--give-up", device, "--state", b.state)
+	if b.asAdvised(out, "detach"); b.attachments("v") != 0 {
+		t.Error("the volume is still attached")
 	}
 }
