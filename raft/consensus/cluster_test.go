@@ -51,6 +51,13 @@ func newCluster(t testing.TB) *cluster {
 			}
 		}
 	}
+	// The last promotion commits without n3, which does not vote until it has a log.
+	for _, n := range c.all() {
+		waitUntil(t, n.Name()+" knows all voters", func() bool {
+			voters, _ := n.Members()
+			return len(voters) == len(c.configs)
+		})
+	}
 	return c
 }
 
