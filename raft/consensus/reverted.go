@@ -14,8 +14,11 @@ import (
 // forever is the election timeout of a node that must not campaign.
 const forever = 100 * 365 * 24 * time.Hour
 
+// slowAnswer is how many election timeouts a sole voter waits for a member that is running.
+const slowAnswer = 10
+
 // memberAhead returns a member whose log or term is newer than that of this sole voter, or "". No
-// member can be ahead, unless this directory has lost state. Members that do not answer promptly
+// member can be ahead, unless this directory has lost state. Members that do not answer in time
 // are ignored, because a sole voter must start without them.
 func (n *Node) memberAhead(c contents, trans *transport) string {
 	term, err := n.logs.GetUint64([]byte("CurrentTerm"))
@@ -39,15 +42,19 @@ func (n *Node) memberAhead(c contents, trans *transport) string {
 			}
 		})
 	}
-	late := time.After(n.config.Timing.Election)
-	for range asked {
+	tick := time.NewTicker(n.config.Timing.Election)
+	defer tick.Stop()
+	for waited := 0; asked > 0; {
 		select {
 		case name := <-answers:
 			if name != "" {
 				return name
 			}
-		case <-late:
-			return ""
+			asked--
+		case <-tick.C:
+			if waited++; waited == slowAnswer || !n.stream.connected.Load() {
+				return ""
+			}
 		}
 	}
 	return ""

@@ -54,6 +54,8 @@ type stream struct {
 	hungUp func()
 	// switched is called when a dialled connection was closed because the policy has turned to TLS.
 	switched func()
+	// connected is set once any peer's port has accepted a connection.
+	connected atomic.Bool
 
 	mu     sync.Mutex
 	peers  map[*peer]struct{} // accepted and open
@@ -220,6 +222,7 @@ func (s *stream) Addr() net.Addr { return s.advertise }
 func (s *stream) Dial(address hraft.ServerAddress, timeout time.Duration) (net.Conn, error) {
 	conn, err := s.reach(string(address), timeout)
 	if err == nil {
+		s.connected.Store(true)
 		conn, err = s.secure(conn, timeout)
 	}
 	if err != nil {
