@@ -1,0 +1,21 @@
+package diagnosis
+
+import (
+	"strings"
+	"testing"
+
+	"github.com/gabion-storage/gabion/raft/internal/leader"
+	"github.com/gabion-storage/gabion/raft/internal/statetest"
+	"github.com/gabion-storage/gabion/raft/metadata"
+)
+
+func TestUnfinishedUpgradeExplainsWhyNothingMoves(t *testing.T) {
+	for level, want := range map[uint32]bool{metadata.LevelReplacement - 1: true, metadata.LevelReplacement: false} {
+		state := statetest.New(t, level)
+		state.AddNode("n1")
+		in := &Input{View: state.View(), Plan: &leader.Plan{}}
+		if moving, progress := in.movesFrom("n1"); moving || strings.Contains(progress, "older servers") != want {
+			t.Errorf("at level %d: moving %t, progress %q", level, moving, progress)
+		}
+	}
+}
