@@ -121,6 +121,16 @@ func TestRackOutageIsOneCause(t *testing.T) {
 	w.wantCauses("NodeDown 2/0")
 }
 
+func TestRackOutageSaysHowToStartAReadmittedNode(t *testing.T) {
+	t.Parallel()
+	w, d := clusterOf(t, 3)
+	w.registerIn("r3", "n4", disk(4, 100*gib))
+	w.fill("v", 2, d...)
+	w.only(d[0], d[1])
+	testkit.Must(w.ReadmitNode(t.Context(), &metapb.ReadmitNodeRequest{Name: "n3"}))
+	tells(t, w.wantCauses("RackDown 2/0")[0], 0, "Node n3 was readmitted", "--join, an empty --data")
+}
+
 func TestResyncCause(t *testing.T) {
 	t.Parallel()
 	w, d := clusterOf(t, 3)

@@ -48,7 +48,9 @@ func (d *diagnoser) outage(node string) *cause {
 	if c.problem == "" {
 		c.problem = fmt.Sprintf("All %d nodes of the rack are down: %s.", len(nodes), text.FirstFew(nodes, itemsNamed))
 		c.nextStep = "Check the rack's power and network, and start `gabion server` on its nodes."
-		if !slices.ContainsFunc(nodes, func(node string) bool { return d.downWithData[node] }) {
+		if i := slices.IndexFunc(nodes, func(node string) bool { return query.AwaitsServer(d.View.Node(node)) }); i >= 0 {
+			c.nextStep += fmt.Sprintf(" Node %s was readmitted: %s", nodes[i], startReadmitted)
+		} else if !slices.ContainsFunc(nodes, func(node string) bool { return d.downWithData[node] }) {
 			c.nextStep += fmt.Sprintf(" They hold no volume data, so if they will not return, remove each, starting with `gabion node remove %s`.",
 				text.ShellWord(nodes[0]))
 		}

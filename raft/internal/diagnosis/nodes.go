@@ -13,12 +13,14 @@ import (
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
+const startReadmitted = "start `gabion server` on it with --join, an empty --data and its disks."
+
 func (d *diagnoser) nodeConditions() (list []*metapb.Condition) {
 	for _, n := range d.View.Nodes() {
 		if c := d.outage(n.GetName()); c != nil {
 			remedy := "Start `gabion server` on it, or check its log and network."
 			if query.AwaitsServer(n) {
-				remedy = "It was readmitted: start `gabion server` on it with --join, an empty --data and its disks."
+				remedy = "It was readmitted: " + startReadmitted
 			} else if !d.downWithData[n.GetName()] {
 				remedy = fmt.Sprintf("Start `gabion server` on it. It holds no volume data, so if it will not return, run `gabion node remove %s`.", text.ShellWord(n.GetName()))
 			}
