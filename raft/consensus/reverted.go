@@ -14,7 +14,7 @@ import (
 // forever is the election timeout of a node that must not campaign.
 const forever = 100 * 365 * 24 * time.Hour
 
-// slowAnswer is how many election timeouts a sole voter waits for a member that is running.
+// slowAnswer is how many election timeouts a sole voter waits if any member is running.
 const slowAnswer = 10
 
 // memberAhead returns a member whose log or term is newer than that of this sole voter, or "". No
