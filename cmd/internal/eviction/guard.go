@@ -111,7 +111,7 @@ func (g *Guard) judge(ctx context.Context, s *survey, p kube.PodState, now time.
 	switch {
 	case n.dead(now) && g.down(ctx, s, name):
 		return &verdict{pod: p, permit: allowed}
-	case n.stage() == metapb.Departure_STAGE_UNSPECIFIED:
+	case s.shutdown, n.stage() == metapb.Departure_STAGE_UNSPECIFIED:
 		return &verdict{pod: p}
 	case s.outage != nil:
 		return &verdict{pod: p, obstacle: noAnswer}

@@ -32,6 +32,7 @@ type world struct {
 	servers   map[string]*metapb.Node
 	obstacles map[string]string
 	events    []string
+	set       kube.StatefulSet
 
 	outage, nodeError error
 	beforeMark        func()
@@ -40,7 +41,7 @@ type world struct {
 func newWorld(t *testing.T) *world {
 	w := &world{t: t, now: time.Unix(1e9, 0), nodes: map[string]*kube.Node{}, pods: map[string]*kube.PodState{},
 		servers: map[string]*metapb.Node{}, obstacles: map[string]string{}, beforeMark: func() {}}
-	w.guard = w.newGuard()
+	w.guard, w.set.Spec.Replicas = w.newGuard(), 3
 	for _, name := range []string{"a", "b", "c"} {
 		w.nodes[name] = &kube.Node{Metadata: kube.Metadata{Name: name, UID: name, Labels: map[string]string{"server": "true"}}}
 		w.servers[name] = &metapb.Node{Name: name, Up: true}
@@ -94,7 +95,7 @@ func (w *world) expect(after time.Duration, want string) {
 }
 
 func (w *world) StatefulSet(context.Context, string, string) (kube.StatefulSet, error) {
-	return kube.StatefulSet{}, nil
+	return w.set, nil
 }
 
 func (w *world) Pods(context.Context, string, map[string]string) (all []kube.PodState, _ error) {
@@ -172,6 +173,19 @@ func TestRefusalNamesReasonAndOverride(t *testing.T) {
 	w.expect(settle, "")
 	w.expect(pause, "b")
 	w.expect(time.Hour, "b")
+}
+
+// The annotation blocks a scale-down, and a quorum recovery starts with one.
+func TestScalingToZeroClearsTheAnnotation(t *testing.T) {
+	w := newWorld(t)
+	w.taint("c", cordonTaint)
+	w.outage = block.ErrUnavailable
+	for _, w.set.Spec.Replicas = range []int{3, 0} {
+		w.expect(pause, "")
+		if got := w.pods["c"].Metadata.Annotations[statusAnnotation]; (got == "") != (w.set.Spec.Replicas == 0) {
+			t.Errorf("with %d replicas, the annotation is %q", w.set.Spec.Replicas, got)
+		}
+	}
 }
 
 func TestPermitIsWithdrawn(t *testing.T) {

@@ -26,6 +26,7 @@ const (
 // survey is one reading of Kubernetes and of the cluster.
 type survey struct {
 	generation int64                   // of the StatefulSet
+	shutdown   bool                    // an operator has scaled it to 0
 	pods       []kube.PodState         // by name
 	nodes      map[string]node         // those that have one of the pods, or had one
 	servers    map[string]*metapb.Node // registered
@@ -53,7 +54,7 @@ func (g *Guard) survey(ctx context.Context) (*survey, error) {
 		return nil, err
 	}
 	slices.SortFunc(s.pods, func(a, b kube.PodState) int { return strings.Compare(a.Metadata.Name, b.Metadata.Name) })
-	s.generation = set.Metadata.Generation
+	s.generation, s.shutdown = set.Metadata.Generation, set.Spec.Replicas == 0
 	for name := range s.nodeNames() {
 		if s.nodes[name], err = g.node(ctx, name, selected); err != nil {
 			return nil, err

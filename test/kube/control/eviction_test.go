@@ -54,10 +54,12 @@ func TestEvictionGuard(t *testing.T) {
 		t.Errorf("the cluster does not know that n1 leaves: %s %v", list, err)
 	}
 
-	// Kubernetes itself must not end the drain by deleting the pod, but an operator may.
-	_, err := there.Client.AppsV1().StatefulSets(s.name).Patch(t.Context(), "gabion-server", types.MergePatchType,
-		[]byte(`{"spec":{"replicas":0}}`), metav1.PatchOptions{})
-	testkit.Check(t, err)
+	// Kubernetes itself must not end the drain by deleting the pod. New ordinals make it try.
+	patchServers := func(patch string) {
+		_, err := there.Client.AppsV1().StatefulSets(s.name).Patch(t.Context(), "gabion-server", types.MergePatchType, []byte(patch), metav1.PatchOptions{})
+		testkit.Check(t, err)
+	}
+	patchServers(`{"spec":{"ordinals":{"start":3}}}`)
 	s.until("the deletion is not refused", func(ctx context.Context) error {
 		events, err := there.Client.CoreV1().Events(s.name).List(ctx, metav1.ListOptions{FieldSelector: "reason=FailedDelete"})
 		if err == nil && !slices.ContainsFunc(events.Items, func(e corev1.Event) bool { return strings.Contains(e.Message, "Gabion keeps the server on node n1") }) {
@@ -65,7 +67,11 @@ func TestEvictionGuard(t *testing.T) {
 		}
 		return err
 	})
-	testkit.Check(t, there.Client.CoreV1().Pods(s.name).Delete(t.Context(), podOn["n1"], metav1.DeleteOptions{}))
+
+	// An operator may delete the pod, or stop all servers.
+	testkit.Check(t, there.Client.CoreV1().Pods(s.name).Delete(t.Context(), podOn["n1"], metav1.DeleteOptions{DryRun: []string{metav1.DryRunAll}}))
+	patchServers(`{"spec":{"replicas":0}}`)
+	s.untilPod(podOn["n1"], "terminating", func(p *corev1.Pod) bool { return p.DeletionTimestamp != nil })
 }
 
 // untilEviction repeats a dry run of an eviction until its error and its warnings contain some texts.

@@ -59,7 +59,7 @@ spec:
         !has(params.spec.nodeName) || has(params.metadata.deletionTimestamp)
       reason: Forbidden
       messageExpression: >-
-        'this Gabion server has not started, and the cluster may need the data on its node. Repeat the drain, ' +
+        'this Gabion server has not started, and the cluster may need the data on its node. Repeat the drain when the pod runs, ' +
         'or override this with `kubectl -n ' + request.namespace + ' delete pod ' + request.name + '`'
     - expression: >-
         request.userInfo.username != 'system:serviceaccount:kube-system:statefulset-controller' ||
