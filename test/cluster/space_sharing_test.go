@@ -9,6 +9,7 @@ import (
 	"path/filepath"
 	"slices"
 	"sync"
+	"syscall"
 	"testing"
 	"time"
 
@@ -23,6 +24,8 @@ const (
 	lineageBlock = 4096
 	// imageOverhead allows for an image's index, description and extent map.
 	imageOverhead = 32 << 10
+	// imageChecksums is the most that an image stores: two pages for each extent of 4 MiB.
+	imageChecksums = lineageSize / (4 * mib) * 2 * lineageBlock
 )
 
 // lineage is the volume "v" with its snapshots and clones, and what each must contain.
@@ -134,13 +137,34 @@ func isInSyncOn(v *metapb.GetVolumeResponse, node string) bool {
 	return i >= 0 && v.Members[i].State == metapb.Member_IN
 }
 
+// checksumSpace checks the size of the family's checksum files on a server, and returns the space
+// that they take. That space depends on timing: an image writes the file at its first checkpoint,
+// and XFS preallocates as much again until the file is closed.
+func (l *lineage) checksumSpace(t *testing.T, s *cluster.Server) (space int64) {
+	t.Helper()
+	for name, m := range l.members {
+		var st syscall.Stat_t
+		if err := syscall.Stat(filepath.Join(s.Disks[0], "volumes", m.id, "head.sum"), &st); !os.IsNotExist(err) {
+			testkit.Check(t, err)
+		}
+		if st.Size > imageChecksums {
+			t.Errorf("the checksums of %s on %s have %d bytes, want at most %d", name, s.Node, st.Size, imageChecksums)
+		}
+		space += st.Blocks * 512
+	}
+	return space
+}
+
 // verifyOn checks the space that the family took on a server, and every byte of its images there.
 // The peak has a looser bound, because statfs briefly shows a few MiB more while a copy runs.
 func (l *lineage) verifyOn(t *testing.T, s *cluster.Server, empty, peak int64) {
 	t.Helper()
 	least := float64(l.leastSpace())
-	after, during := float64(fileSystemUsed(t, s.Disks[0])-empty), float64(peak-empty)
-	t.Logf("%d members take %.1f MiB on %s: %.3f times the minimum, and %.3f at the peak", len(l.members), after/mib, s.Node, after/least, during/least)
+	used := fileSystemUsed(t, s.Disks[0])
+	checksums := l.checksumSpace(t, s) // after used, which a checkpoint may increase at any time
+	after, during := float64(used-empty-checksums), float64(peak-empty)
+	t.Logf("%d members take %.1f MiB on %s, besides %d KiB of checksums: %.3f times the minimum, and %.3f at the peak",
+		len(l.members), after/mib, s.Node, checksums>>10, after/least, during/least)
 	if after > 1.1*least || during > 1.5*least {
 		t.Error("the family lost its sharing")
 	}
