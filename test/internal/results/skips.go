@@ -1,6 +1,3 @@
-// Command skips fails if a test ran in no tier of CI, unless test/skips.txt gives a reason. It runs
-// in the repository's root, and its argument is the directory of the results that .ci/gotest
-// recorded.
 package main
 
 import (
@@ -8,26 +5,10 @@ import (
 	"fmt"
 	"io/fs"
 	"maps"
-	"os"
 	"slices"
 )
 
-const (
-	module         = "github.com/gabion-storage/gabion"
-	exceptionsFile = "test/skips.txt"
-)
-
-func main() {
-	if len(os.Args) != 2 || os.Args[1] == "" {
-		fmt.Fprintln(os.Stderr, "skips: name the directory that was GABION_TEST_RESULTS while the tests ran")
-		os.Exit(2)
-	}
-	if err := check(os.DirFS("."), os.DirFS(os.Args[1])); err != nil {
-		fmt.Fprintln(os.Stderr, err)
-		os.Exit(1)
-	}
-	fmt.Println("every test ran, or is listed in", exceptionsFile)
-}
+const exceptionsFile = "test/skips.txt"
 
 // check returns an error for each test that did not run and has no exception.
 func check(source, results fs.FS) error {

@@ -1,7 +1,6 @@
 package main
 
 import (
-	"encoding/json"
 	"fmt"
 	"io/fs"
 	"path"
@@ -75,26 +74,10 @@ func readExceptions(source fs.FS, declared []test) (exceptions []test, err error
 
 // readResults reads outputs of `go test -json`. A test that was only ever skipped maps to false.
 func readResults(results fs.FS) (map[test]bool, error) {
-	files, err := fs.ReadDir(results, ".")
-	if err != nil {
-		return nil, err
-	}
 	ran := map[test]bool{}
-	for _, file := range files {
-		events, err := fs.ReadFile(results, file.Name())
-		if err != nil {
-			return nil, err
+	return ran, readEvents(results, func(t test, e event) {
+		if slices.Contains([]string{"pass", "fail", "skip"}, e.Action) {
+			ran[t] = ran[t] || e.Action != "skip"
 		}
-		for line := range strings.Lines(string(events)) {
-			var event struct{ Action, Package, Test string }
-			if err := json.Unmarshal([]byte(line), &event); err != nil {
-				return nil, fmt.Errorf("%s: %w", file.Name(), err)
-			}
-			if event.Test != "" && slices.Contains([]string{"pass", "fail", "skip"}, event.Action) {
-				t := test{strings.TrimPrefix(event.Package, module+"/"), event.Test}
-				ran[t] = ran[t] || event.Action != "skip"
-			}
-		}
-	}
-	return ran, nil
+	})
 }
