@@ -23,7 +23,7 @@ const (
 )
 
 // Pacer is the leader's knowledge of background copying and of the clients that it must yield to.
-// See "Pacing" in server/primary/LOAD.md. The zero value is empty.
+// See server/primary/PACING.md. The zero value is empty.
 type Pacer struct {
 	mu       sync.Mutex
 	reserved time.Time                           // the end of the last slice handed out

@@ -1,5 +1,5 @@
 // Package pace decides when background copying may take its next step, so that it yields to clients
-// and obeys the cluster's rate limit. See "Pacing" in server/primary/LOAD.md.
+// and obeys the cluster's rate limit. See server/primary/PACING.md.
 package pace
 
 import (
