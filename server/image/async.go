@@ -15,6 +15,14 @@ type posted struct {
 	quick  quickWrite       // a read uses only its pages
 	bounce *[]byte          // aligned buffer for a read into unaligned memory, or nil
 	done   block.Completion // nil: a goroutine retries synchronously and reports the result
+
+	succeeded bool // the transfer, and the checksums so far
+	missed    bool // the pages were not cached
+	miss      miss
+
+	// Its place in a stepQueue.
+	step func(*posted)
+	next *posted
 }
 
 // maxBounce is the longest asynchronous read through a bounce buffer, in bytes. Data for clients
@@ -27,14 +35,17 @@ var postings = sync.Pool{New: func() any { return new(posted) }}
 
 // Submit starts the operations that Post queued. If wait is set it may block on the disk, which is
 // faster when the caller has no other work.
-func (i *Image) Submit(wait bool) { i.img.Submit(wait) }
+func (i *Image) Submit(wait bool) {
+	i.sums.lookups.start(1, wait) // first, because a lone transfer is synchronous
+	i.img.Submit(wait)
+}
 
 // Post queues an asynchronous ReadAt or Write for the next Submit. It requires a direct disk and
-// whole blocks; a write must also use aligned memory and meet the conditions of TryWrite. If Post
+// whole blocks; a write must also use aligned memory and go to dirty regions. If Post
 // returns false it had no effect, and a write's credit is still held. Otherwise c is completed and
 // settled once, from another goroutine or in Submit.
 func (i *Image) Post(w *block.IO, c block.Completion) bool {
-	if i.disk.mode != Direct || w.Offset%grain != 0 || w.Length%grain != 0 || i.enter() != nil {
+	if i.disk.mode != Direct || w.Offset%grain != 0 || w.Length%grain != 0 || !i.sums.canHold(w.Offset, w.Length) || i.enter() != nil {
 		return false
 	}
 	p := postings.Get().(*posted)
@@ -60,10 +71,8 @@ func (p *posted) read() bool {
 		p.bounce = bounces.Get().(*[]byte)
 		data = (*p.bounce)[:len(data)]
 	}
-	if !i.sums.hold(&p.quick.pages, w.Offset, w.Length) {
-		return false
-	}
-	begun := i.img.PostRead(data, w.Offset, p)
+	p.missed = !i.sums.hold(&p.quick.pages, w.Offset, w.Length)
+	begun := p.transfer(vfs.File.PostRead, data)
 	if !begun {
 		p.quick.pages.release()
 	}
@@ -72,34 +81,66 @@ func (p *posted) read() bool {
 
 func (p *posted) write() bool {
 	i, w := p.img, p.io
-	if !vfs.Aligned(w.Data) || !i.beginQuick(&p.quick, w) {
+	if !vfs.Aligned(w.Data) || !i.registerQuick(&p.quick, w) {
 		return false
 	}
-	begun := i.img.PostWrite(w.Data, w.Offset, p)
+	p.missed = !i.sums.hold(&p.quick.pages, w.Offset, w.Length)
+	begun := !p.quick.pages.anyCondemned(w.Offset, w.Offset+w.Length) && p.transfer(vfs.File.PostWrite, w.Data)
 	if !begun {
 		i.endQuick(&p.quick)
 	}
 	return begun
 }
 
+// transfer queues the I/O of the data, and after a miss also the lookup of the pages.
+func (p *posted) transfer(post func(vfs.File, []byte, int64, block.Completion) bool, data []byte) bool {
+	if !p.missed {
+		return post(p.img.img, data, p.io.Offset, p)
+	}
+	p.miss.pending.Store(2)
+	begun := post(p.img.img, data, p.io.Offset, p)
+	if begun {
+		p.img.sums.lookups.put(p, (*posted).lookUp)
+	}
+	return begun
+}
+
 // Complete implements block.Completion.
 func (p *posted) Complete(err error) {
-	i, w, c := p.img, p.io, p.done
-	done := err == nil
+	if p.succeeded = err == nil; p.succeeded && p.bounce != nil {
+		copy(p.io.Data, *p.bounce)
+	}
+	if p.missed && (p.miss.pending.Load() > 1 || !p.miss.found) {
+		p.miss.early = true // Settle joins, because p must not be freed before that call
+		return
+	}
+	p.applySums(&p.quick.pages)
+	p.finish()
+}
+
+// applySums verifies a read or records a write, as far as the pages cover it.
+func (p *posted) applySums(pages *held) {
+	w := p.io
 	if w.Op == block.OpRead {
-		if done && p.bounce != nil {
-			copy(w.Data, *p.bounce)
-		}
-		done = done && p.quick.pages.readable(w.Data, w.Offset)
+		p.succeeded = p.succeeded && pages.readable(w.Data, w.Offset)
+		return
+	}
+	if p.missed && pages.anyCondemned(w.Offset, w.Offset+w.Length) {
+		p.succeeded = false // ending a verdict needs syncs
+	}
+	pages.wrote(w, p.succeeded)
+}
+
+// finish completes the operation, or repeats it on the blocking path. settle must follow.
+func (p *posted) finish() {
+	i, w, c := p.img, p.io, p.done
+	if w.Op == block.OpRead {
 		p.quick.pages.release()
-	} else {
-		p.quick.pages.wrote(w, done)
-		if i.endQuick(&p.quick); done {
-			i.disk.space.give(credit(w), true)
-		}
+	} else if i.endQuick(&p.quick); p.succeeded {
+		i.disk.space.give(credit(w), true)
 	}
 	i.leave()
-	if done {
+	if p.succeeded {
 		c.Complete(nil)
 		return
 	}
@@ -116,6 +157,14 @@ func (p *posted) Complete(err error) {
 
 // Settle implements block.Completion.
 func (p *posted) Settle() {
+	if p.miss.early {
+		p.join()
+	} else {
+		p.settle()
+	}
+}
+
+func (p *posted) settle() {
 	if p.done != nil {
 		p.done.Settle()
 	}

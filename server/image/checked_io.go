@@ -31,6 +31,7 @@ func (i *Image) readChecked(p []byte, off int64) error {
 }
 
 func (i *Image) readBlocks(p []byte, off int64) error {
+	i.sums.prefetch(off, int64(len(p)))
 	if err := i.readRaw(p, off); err != nil {
 		return err
 	}
@@ -44,6 +45,9 @@ func (i *Image) readBlocks(p []byte, off int64) error {
 // that it has overwritten.
 func (i *Image) writeChecked(w *block.IO) (healed []int64, err error) {
 	off, end := w.Offset, w.Offset+w.Length
+	if w.Op == block.OpWrite {
+		i.sums.prefetch(off, w.Length)
+	}
 	var edges [2]entry
 	partial := [2]bool{off%grain != 0, end%grain != 0 && (down(end) > off || off%grain == 0)}
 	at := [2]int64{down(off), down(end)}

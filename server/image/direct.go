@@ -25,7 +25,7 @@ func (i *Image) readData(p []byte, off int64) error {
 		_, err := i.img.ReadAt(p, off)
 		return err
 	}
-	buf := i.disk.buffers.get()
+	buf := i.disk.buffers.getFor(off, len(p))
 	defer i.disk.buffers.put(buf)
 	for len(p) > 0 {
 		start := down(off)
@@ -44,7 +44,7 @@ func (i *Image) writeData(p []byte, off int64) error {
 		_, err := i.img.WriteAt(p, off)
 		return err
 	}
-	buf := i.disk.buffers.get()
+	buf := i.disk.buffers.getFor(off, len(p))
 	defer i.disk.buffers.put(buf)
 	for len(p) > 0 {
 		n := min(int64(len(p)), bounceSize-off%grain)
@@ -92,7 +92,7 @@ func (i *Image) readBlock(p []byte, off int64) error {
 
 // readEdges is readBlock for the blocks that a range covers in part.
 func (i *Image) readEdges(off, end int64) error {
-	buf := i.disk.buffers.get()
+	buf := i.disk.buffers.getFor(0, grain)
 	defer i.disk.buffers.put(buf)
 	for _, at := range []int64{off, end} {
 		if at%grain == 0 {
@@ -148,7 +148,19 @@ func (b *buffers) get() *[]byte {
 	return b.pool.Get().(*[]byte)
 }
 
+// getFor is get for the blocks of one range. A short range gets a small buffer, and never waits.
+func (b *buffers) getFor(off int64, length int) *[]byte {
+	if up(off+int64(length))-down(off) <= maxBounce {
+		return bounces.Get().(*[]byte)
+	}
+	return b.get()
+}
+
 func (b *buffers) put(p *[]byte) {
+	if len(*p) == maxBounce {
+		bounces.Put(p)
+		return
+	}
 	b.pool.Put(p)
 	<-b.slots
 }

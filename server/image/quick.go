@@ -66,12 +66,7 @@ type quickWrite struct {
 
 // beginQuick starts a quickWrite; endQuick must follow. If it returns false, it had no effect.
 func (i *Image) beginQuick(q *quickWrite, w *block.IO) bool {
-	if !hasData(w) || i.disk.fault.Armed(faultpoint.DiskWrite, i.name) || int64(len(w.Data)) != w.Length ||
-		i.checkRange("write", w.Offset, w.Length) != nil || i.pieces.due(w) {
-		return false
-	}
-	q.access = writeOf(w)
-	if state, _ := i.index.begin(&q.access); state != ready {
+	if !i.registerQuick(q, w) {
 		return false
 	}
 	if !i.sums.hold(&q.pages, w.Offset, w.Length) || q.pages.anyCondemned(w.Offset, w.Offset+w.Length) {
@@ -79,6 +74,17 @@ func (i *Image) beginQuick(q *quickWrite, w *block.IO) bool {
 		return false
 	}
 	return true
+}
+
+// registerQuick is beginQuick without the pages.
+func (i *Image) registerQuick(q *quickWrite, w *block.IO) bool {
+	if !hasData(w) || i.disk.fault.Armed(faultpoint.DiskWrite, i.name) || int64(len(w.Data)) != w.Length ||
+		i.checkRange("write", w.Offset, w.Length) != nil || i.pieces.due(w) {
+		return false
+	}
+	q.access = writeOf(w)
+	state, _ := i.index.begin(&q.access)
+	return state == ready
 }
 
 func (i *Image) endQuick(q *quickWrite) {

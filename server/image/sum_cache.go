@@ -29,8 +29,9 @@ func NewCacheBudget(bytes int64) *CacheBudget {
 
 // sumCache holds the checksum pages of one disk's images.
 type sumCache struct {
-	budget *CacheBudget
-	wake   chan struct{} // capacity 1: many pages are dirty
+	budget  *CacheBudget
+	wake    chan struct{} // capacity 1: many pages are dirty
+	waiting stepQueue     // asynchronous operations that wait for pages
 
 	// mu guards the rest, all cached pages and sums.pages. It is never held across I/O, nor together
 	// with index.mu.
@@ -38,6 +39,7 @@ type sumCache struct {
 	changed      sync.Cond // a page was loaded, written or unpinned
 	waiters      int
 	clean, dirty pageList // the least recently used first
+	unused       pageList // vacated for a load that gave up
 	pins         int
 
 	hits, misses, corrupt, repaired, damaged uint64
@@ -136,6 +138,8 @@ func (c *sumCache) capacity() int {
 
 func (c *sumCache) size() int { return c.clean.length + c.dirty.length }
 
+func (c *sumCache) full() bool { return c.size()+c.unused.length >= c.capacity() }
+
 func (c *sumCache) list(p *cachedPage) *pageList {
 	if p.dirty {
 		return &c.dirty
@@ -179,7 +183,7 @@ func (c *sumCache) discard(p *cachedPage) {
 // vacant returns a page that is in no list, or nil if all are dirty or in use. Called with mu held.
 func (c *sumCache) vacant() *cachedPage {
 	capacity := c.capacity()
-	if c.size() >= capacity && c.dirty.length > capacity/2 {
+	if c.full() && c.dirty.length > capacity/2 {
 		select {
 		case c.wake <- struct{}{}:
 		default:
@@ -193,15 +197,37 @@ func (c *sumCache) vacant() *cachedPage {
 		c.discard(p)
 	}
 	if p == nil {
-		return &cachedPage{data: new(sumPage)}
+		if p = c.unused.head; p == nil {
+			return &cachedPage{data: new(sumPage)}
+		}
+		c.unused.remove(p)
 	}
 	*p = cachedPage{data: p.data}
 	return p
 }
 
+// pageSource says how far a caller goes for a page that is not cached.
+type pageSource uint8
+
+const (
+	fromMemory    pageSource = iota // only a page that was never stored; this never blocks
+	fromPageCache                   // waits for no transfer, but can block on a hung device
+	fromDevice
+)
+
 // pin returns a page, which stays cached until unpin. Unless wait is set, it returns nil instead of
 // blocking.
 func (c *sumCache) pin(s *sums, number int64, wait bool) (*cachedPage, error) {
+	if wait {
+		return c.pinFrom(fromDevice, s, number)
+	}
+	return c.pinFrom(fromMemory, s, number)
+}
+
+// pinFrom returns a page, which stays cached until unpin. Only fromDevice waits for the page or for
+// room; the other sources yield nil instead.
+func (c *sumCache) pinFrom(source pageSource, s *sums, number int64) (*cachedPage, error) {
+	wait := source == fromDevice
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if !wait && c.pins >= c.capacity()/2 { // leave pages for the callers that cannot give up
@@ -218,7 +244,7 @@ func (c *sumCache) pin(s *sums, number int64, wait bool) (*cachedPage, error) {
 		}
 		if p == nil {
 			if free := c.vacant(); free != nil {
-				return c.load(free, s, number, wait)
+				return c.load(free, s, number, source)
 			}
 		}
 		if !wait {
@@ -233,18 +259,20 @@ func (c *sumCache) pin(s *sums, number int64, wait bool) (*cachedPage, error) {
 }
 
 // load fills a vacant page and pins it. Called with mu held, which it releases meanwhile.
-func (c *sumCache) load(p *cachedPage, s *sums, number int64, wait bool) (*cachedPage, error) {
+func (c *sumCache) load(p *cachedPage, s *sums, number int64, source pageSource) (*cachedPage, error) {
 	p.owner, p.number, p.pins, p.loading = s, number, 1, true
 	p.start, p.end = s.layout.span(number)
 	s.pages[number] = p
 	c.clean.push(p)
 	var found pageFound
 	var err error
-	c.unlocked(func() { found, err = s.read(p, wait) })
+	c.unlocked(func() { found, err = s.read(p, source) })
 	defer c.notify()
 	p.loading = false
 	if found == pageMissed {
 		c.discard(p)
+		*p = cachedPage{data: p.data}
+		c.unused.push(p)
 		return nil, err
 	}
 	c.misses++
@@ -305,7 +333,7 @@ func (c *sumCache) writeBack(p *cachedPage, expendable bool) error {
 func (c *sumCache) trim() error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	for c.size() >= c.capacity() && c.dirty.length > c.capacity()/4 {
+	for c.full() && c.dirty.length > c.capacity()/4 {
 		p := c.dirty.oldestIdle()
 		if p == nil {
 			break

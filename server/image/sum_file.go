@@ -17,7 +17,8 @@ type sums struct {
 	index  *index
 	layout sumLayout
 
-	pages map[int64]*cachedPage // guarded by the cache's mu
+	pages   map[int64]*cachedPage // guarded by the cache's mu
+	lookups stepQueue             // asynchronous operations whose pages were not cached
 
 	// file is nil until the first page is written. creating is held to create it, and to write the
 	// first pages of a bit of slot.paged.
@@ -69,6 +70,23 @@ func (s *sums) cached(match func(*cachedPage) bool) (numbers []int64) {
 	return numbers
 }
 
+func (s *sums) isCached(number int64) bool {
+	s.disk.cache.mu.Lock()
+	defer s.disk.cache.mu.Unlock()
+	return s.pages[number] != nil
+}
+
+// prefetch makes the kernel read the pages of a range that are not cached. It blocks like
+// fromPageCache.
+func (s *sums) prefetch(off, length int64) {
+	f := s.file.Load()
+	for n, last := s.layout.page(off), s.layout.page(off+length-1); f != nil && n <= last; n++ {
+		if !s.isCached(n) && s.index.origin(n).stored {
+			vfs.StartRead(*f, n*pageSize, pageSize)
+		}
+	}
+}
+
 // pagesOf lists the numbers of an extent's pages.
 func (s *sums) pagesOf(e block.ExtentIndex) []int64 {
 	numbers := make([]int64, s.layout.perExtent)
@@ -89,15 +107,16 @@ const (
 )
 
 // read loads a page that is not in use yet.
-func (s *sums) read(p *cachedPage, wait bool) (pageFound, error) {
+func (s *sums) read(p *cachedPage, source pageSource) (pageFound, error) {
 	o := s.index.origin(p.number)
 	found := pageIntact
 	if o.stored {
-		if !wait { // even a read with RWF_NOWAIT can block on a hung device
+		if source == fromDevice {
+			if err := s.readStored(p); err != nil {
+				return pageMissed, err
+			}
+		} else if source == fromMemory || !s.tryRead(p) {
 			return pageMissed, nil
-		}
-		if err := s.readStored(p); err != nil {
-			return pageMissed, err
 		}
 		lost := destroyed
 		if o.uncertain {
@@ -121,6 +140,16 @@ func (s *sums) read(p *cachedPage, wait bool) (pageFound, error) {
 		}
 	}
 	return pageUncertain, nil
+}
+
+// tryRead copies a page from the kernel's page cache. It leaves errors to readStored.
+func (s *sums) tryRead(p *cachedPage) bool {
+	f := s.file.Load()
+	if f == nil {
+		return false
+	}
+	n, err := (*f).TryReadAt(p.data[:], p.number*pageSize)
+	return err == nil && n == pageSize
 }
 
 // readStored reads a page from the file. What is missing or unreadable becomes zeros, which are

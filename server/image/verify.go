@@ -123,10 +123,7 @@ func (s *sums) each(off, end int64, sparse bool, visit func(*cachedPage) error) 
 // pristine reports whether a page has never changed since its extent was allocated. It looks at the
 // cache first, because a page leaves it only after its origin is up to date.
 func (s *sums) pristine(number int64) bool {
-	s.disk.cache.mu.Lock()
-	cached := s.pages[number] != nil
-	s.disk.cache.mu.Unlock()
-	return !cached && s.index.origin(number) == origin{}
+	return !s.isCached(number) && s.index.origin(number) == origin{}
 }
 
 // verify returns ErrCorrupt unless a read may return all of data, whole blocks from off.
@@ -187,17 +184,20 @@ type held struct {
 	n     int
 }
 
-// hold pins the pages of a range. It returns false if the operation must take the blocking path.
+// canHold reports whether a non-blocking operation can use the checksums of a range.
+func (s *sums) canHold(off, length int64) bool {
+	return !s.on() || off%grain == 0 && length%grain == 0 && s.layout.page(off+length-1)-s.layout.page(off) < maxHeld
+}
+
+// hold pins the pages of a range without a system call. If it returns false, it has pinned none.
 func (s *sums) hold(h *held, off, length int64) bool {
-	if !s.on() {
-		return true
-	}
-	first, last := s.layout.page(off), s.layout.page(off+length-1)
-	if off%grain != 0 || length%grain != 0 || last-first >= maxHeld {
-		return false
-	}
-	for n := first; n <= last; n++ {
-		p, _ := s.disk.cache.pin(s, n, false) // the blocking path reports any error
+	return !s.on() || s.canHold(off, length) && s.holdFrom(fromMemory, h, off, length)
+}
+
+// holdFrom pins all pages of a range that canHold has accepted, or none.
+func (s *sums) holdFrom(source pageSource, h *held, off, length int64) bool {
+	for n, last := s.layout.page(off), s.layout.page(off+length-1); n <= last; n++ {
+		p, _ := s.disk.cache.pinFrom(source, s, n) // only fromDevice yields errors
 		if p == nil {
 			h.release()
 			return false
