@@ -13,6 +13,8 @@ const (
 	congestedAt = 8
 	// congestedFor is how long a completed sync proves that the disk works off its backlog.
 	congestedFor = time.Second
+	// longOperation is the age from which the pieces of an operation prove the same.
+	longOperation = 500 * time.Millisecond
 )
 
 // syncQueue admits the syncs of one disk in order of arrival. Index files have slots of their own,
@@ -36,14 +38,24 @@ func (q *syncQueue) run(slots chan struct{}, sync func() error) error {
 	defer func() { <-slots }()
 	err := sync()
 	if err == nil && q.pending.Load() >= congestedAt {
-		q.until.Store(int64(time.Since(q.epoch) + congestedFor))
+		q.congest()
 	}
 	return err
 }
 
-// Congested reports whether the disk has a backlog of syncs and completed one of them within the
-// last second. Such a disk is slow, not hung. Reads and writes prove nothing, because the page
-// cache serves them while the device hangs.
+func (q *syncQueue) congest() { q.until.Store(int64(time.Since(q.epoch) + congestedFor)) }
+
+// advanced records that an operation of many pieces, such as a trim, has completed one more. A short
+// operation proves nothing, because the journal's buffers accept it while the device hangs.
+func (q *syncQueue) advanced(began time.Time) {
+	if time.Since(began) >= longOperation {
+		q.congest()
+	}
+}
+
+// Congested reports whether the disk completed one of a backlog of syncs, or a piece of a long
+// operation, within the last second. Such a disk is slow, not hung. Reads and writes prove nothing,
+// because the page cache serves them while the device hangs.
 func (d *Disk) Congested() bool {
 	q := d.queue
 	until := q.until.Load()

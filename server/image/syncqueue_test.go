@@ -45,3 +45,19 @@ func TestCongestion(t *testing.T) {
 		})
 	}
 }
+
+func TestOnlyPiecesOfALongOperationAreProgress(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		d, began := &Disk{queue: newSyncQueue()}, time.Now()
+		if d.queue.advanced(began); d.Congested() {
+			t.Error("congested by a short operation")
+		}
+		time.Sleep(longOperation)
+		if d.queue.advanced(began); !d.Congested() {
+			t.Error("not congested by a long operation")
+		}
+		if time.Sleep(congestedFor); d.Congested() {
+			t.Error("congested although the operation has stopped")
+		}
+	})
+}
