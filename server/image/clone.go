@@ -199,6 +199,10 @@ func (i *Image) give(e block.ExtentIndex, regions uint64) {
 	i.giveSums(c, e)
 	for ; pending != 0; pending &= pending - 1 {
 		i.cloneRegion(c, e, bits.TrailingZeros64(pending))
+		if pending&(pending-1) != 0 { // other writers need not wait for all regions of a long trim
+			c.turn.Unlock()
+			c.turn.Lock()
+		}
 	}
 }
 

@@ -46,6 +46,9 @@ type Image struct {
 	// moves serializes checkpoints, removing extents and making them present again. It is taken
 	// before index.turn, which other goroutines can acquire between the steps.
 	moves turn
+	steps turn // held for one step of a trim or a zeroing
+
+	preload preload
 
 	clones []*clone // clones with a directory, and the last completed one; guarded by index.mu
 

@@ -215,7 +215,7 @@ func (i *Image) apply(w *block.IO) error {
 	case w.Op == block.OpWrite:
 		return i.zeroAllocated(w.Offset, w.Length)
 	case w.Op == block.OpZero && w.NoHole:
-		err := i.img.ZeroRange(w.Offset, w.Length)
+		err := i.inSteps(w.Offset, w.Length, i.img.ZeroRange)
 		if errors.Is(err, block.ErrUnsupported) {
 			return i.writeZeros(w.Offset, w.Length)
 		}

@@ -156,10 +156,9 @@ func (x *index) waitIdle(extents []block.ExtentIndex) {
 	}
 }
 
-// free releases the space of an extent that is being removed.
+// free releases the space of an extent that is being removed. Its record keeps Birth away, and the
+// caller's hold on moves keeps Arrive and Restore away.
 func (i *Image) free(e block.ExtentIndex) error {
-	i.index.turn.Lock()
-	defer i.index.turn.Unlock()
 	extent := i.index.geometry.ExtentSize
 	start, end := int64(e)*extent, min(i.size.Load(), (int64(e)+1)*extent)
 	if end <= start {
@@ -167,6 +166,8 @@ func (i *Image) free(e block.ExtentIndex) error {
 	}
 	err := i.trim(start, end-start)
 	if err != nil {
+		i.index.turn.Lock()
+		defer i.index.turn.Unlock()
 		i.punched = true // the holes punched so far will not be synced
 	}
 	return err

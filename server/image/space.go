@@ -46,10 +46,13 @@ func (s *space) take(n int64) bool {
 
 // takeSpare acquires a credit of n bytes for an optional copy, if the disk has ample room. If it
 // returns false, no credit is held.
-func (s *space) takeSpare(n int64) bool {
+func (s *space) takeSpare(n int64) bool { return s.takeLeaving(n, spareFraction) }
+
+// takeLeaving is takeSpare for a copy that must leave the given part of the disk free.
+func (s *space) takeLeaving(n int64, fraction float64) bool {
 	held := s.held.Add(n)
 	now, err := s.usage()
-	if err != nil || float64(now.Available-held) < spareFraction*float64(now.Capacity) {
+	if err != nil || float64(now.Available-held) < fraction*float64(now.Capacity) {
 		s.give(n, false)
 		return false
 	}

@@ -17,7 +17,7 @@ func hasData(w *block.IO) bool {
 
 // trim zeroes a range, by punching a hole where possible.
 func (i *Image) trim(off, length int64) error {
-	err := i.img.PunchHole(off, length)
+	err := i.inSteps(off, length, i.img.PunchHole)
 	if errors.Is(err, block.ErrUnsupported) {
 		i.disk.trimsWritten.Add(1)
 		return i.zeroAllocated(off, length)

@@ -60,8 +60,8 @@ func (c *Copy) Congested() bool { return c.disk.Congested() }
 //   - ErrStale: the disk has seen a higher generation.
 //   - ErrPrecondition: the replica has data outside its committed extent groups that no migration
 //     explains.
-//   - ErrUnavailable: ctx ended before older operations or a lease did, and the fence stays closed;
-//     or the primary has since sealed a newer Copy, which remains usable.
+//   - ErrUnavailable: ctx ended before older operations, a lease or the image's preload did, and the
+//     fence stays closed; or the primary has since sealed a newer Copy, which remains usable.
 //   - ErrIO: the disk instance has failed.
 func (c *Copy) Seal(ctx context.Context, by block.Seal) (block.Sealed, error) {
 	g := by.Generation
@@ -79,6 +79,9 @@ func (c *Copy) Seal(ctx context.Context, by block.Seal) (block.Sealed, error) {
 		return block.Sealed{}, c.wrap("seal", err)
 	}
 	img, err := c.open(by.Size, by.Renew)
+	if err == nil {
+		err = img.Preload(ctx)
+	}
 	if err != nil {
 		return block.Sealed{}, c.wrap("seal", err)
 	}

@@ -1,0 +1,64 @@
+package image
+
+import (
+	"errors"
+
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/vfs"
+)
+
+// The most that one call to the file system frees or lists; see FRAGMENTS.md.
+const (
+	stepFragments = 64
+	stepBytes     = 32 << 20 // of data; the kernel also has to drop its cached pages
+)
+
+// firstFragments returns up to stepFragments fragments of [off, end); see vfs.FragmentLister.
+func firstFragments(f vfs.File, off, end int64) ([]vfs.Fragment, error) {
+	file, ok := f.(vfs.FragmentLister)
+	if !ok {
+		return nil, block.ErrUnsupported
+	}
+	list := make([]vfs.Fragment, stepFragments)
+	n, err := file.Fragments(list, off, end)
+	return list[:n], err
+}
+
+// inSteps divides a range among calls of change, which blocks all I/O on head.img.
+func (i *Image) inSteps(off, length int64, change func(off, length int64) error) error {
+	for end := off + length; off < end; {
+		i.steps.Lock()
+		next, err := i.stepEnd(off, end)
+		if err == nil {
+			err = change(off, next-off)
+		}
+		i.steps.Unlock()
+		if err != nil {
+			return err
+		}
+		off = next
+	}
+	return nil
+}
+
+// stepEnd returns the end of the first step of [off, end).
+func (i *Image) stepEnd(off, end int64) (int64, error) {
+	if end-off <= stepFragments*grain {
+		return end, nil
+	}
+	fragments, err := firstFragments(i.img, off, end)
+	if errors.Is(err, block.ErrUnsupported) {
+		data, err := i.seekData(off, end)
+		return min(end, down(data)+stepBytes), err
+	}
+	left := int64(stepBytes)
+	for n, f := range fragments {
+		if f.End-f.Offset > left { // a file system frees no block that two steps divide
+			return (f.Offset + left) / maxFileSystemBlock * maxFileSystemBlock, err
+		}
+		if left -= f.End - f.Offset; n == stepFragments-1 {
+			return f.End, err
+		}
+	}
+	return end, err
+}

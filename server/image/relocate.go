@@ -1,0 +1,82 @@
+package image
+
+import (
+	"errors"
+	"fmt"
+
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/vfs"
+)
+
+// relocationSpare is the part of a disk that relocations leave free for the writes of clients.
+const relocationSpare = 0.05
+
+var errNoRoomToRelocate = fmt.Errorf("%w: the file system refuses to share blocks, as XFS with rmapbt=1 does in a full "+
+	"allocation group, and the disk is too full to copy them; delete snapshots or add a disk", block.ErrNoSpace)
+
+// reflinkOrRelocate completes a reflink of whole file system blocks that has failed for lack of
+// space; see "Refused reflinks" in FRAGMENTS.md. That attempt has written the range back, so the
+// extent map is complete, or else the source's sync will fail the clone.
+// ErrUnsupported: the file system has no extent map.
+func (d *Disk) reflinkOrRelocate(dst, src vfs.File, off, end int64) error {
+	refused, err := reflinkFragments(dst, src, off, end)
+	if err != nil || len(refused) == 0 {
+		return err
+	}
+	for _, f := range refused {
+		if err := d.copyFragment(dst, src, f); err != nil {
+			return err
+		}
+	}
+	if err := d.queue.run(d.queue.data, dst.Datasync); err != nil {
+		return d.failOnIOError(err)
+	}
+	if source, ok := src.(vfs.Deduplicator); ok {
+		for _, f := range refused {
+			if err := source.Deduplicate(dst, f.Offset, f.End-f.Offset); errors.Is(err, block.ErrIO) {
+				d.noteReadError(err) // a read failed, or a write-back, which the next sync reports
+			}
+		}
+	}
+	return dst.Evict()
+}
+
+// reflinkFragments reflinks each fragment of a range. It returns those that were refused for lack
+// of space, with adjacent ones joined.
+func reflinkFragments(dst, src vfs.File, off, end int64) (refused []vfs.Fragment, err error) {
+	for off < end {
+		fragments, err := firstFragments(src, off, end)
+		if err != nil || len(fragments) == 0 {
+			return refused, err
+		}
+		for _, f := range fragments {
+			switch err := dst.CloneRange(src, f.Offset, f.End-f.Offset); {
+			case err == nil:
+			case !errors.Is(err, block.ErrNoSpace):
+				return nil, err
+			case len(refused) > 0 && refused[len(refused)-1].End == f.Offset:
+				refused[len(refused)-1].End = f.End
+			default:
+				refused = append(refused, f)
+			}
+			off = f.End
+		}
+	}
+	return refused, nil
+}
+
+// copyFragment copies zeros too, so that the source keeps its space when it adopts the copy.
+func (d *Disk) copyFragment(dst, src vfs.File, f vfs.Fragment) error {
+	length := f.End - f.Offset
+	if !d.space.takeLeaving(length, relocationSpare) {
+		return errNoRoomToRelocate
+	}
+	defer d.space.give(length, true)
+	p := vfs.AlignedBuffer(int(length)) // not a bounce buffer: the writer that waits may hold one
+	if _, err := src.ReadAt(p, f.Offset); err != nil {
+		d.noteReadError(err)
+		return err
+	}
+	_, err := dst.WriteAt(p, f.Offset)
+	return err
+}
