@@ -130,6 +130,7 @@ type holder struct {
 	// reflinks counts the events that may have shared the image's blocks: its clones, its fills, those
 	// of relatives, and all that happened before the disk was opened.
 	reflinks atomic.Uint64
+	written  atomic.Int64 // see Disk.ImageWritten
 }
 
 func newHolder() *holder { return &holder{mu: newTurn()} }

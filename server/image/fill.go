@@ -84,6 +84,7 @@ func (s *filling) run(relatives []block.VolumeID) (block.BlockSet, error) {
 		return block.BlockSet{}, err
 	}
 	defer i.leave()
+	i.written.Add(s.Length)
 	if err := s.execute(relatives); err != nil {
 		return block.BlockSet{}, i.errorAt("fill", s.Offset, s.Length, err)
 	}

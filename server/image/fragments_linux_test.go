@@ -80,7 +80,9 @@ func TestFragmentsAreFreedInBoundedSteps(t *testing.T) {
 	} {
 		for _, count := range []int{150, 1500} {
 			i, most := newImage(t, d.Disk, block.VolumeID{UUID: block.NewUUID()}, size), 0
-			writeFragments(t, i, count, grain)
+			if writeFragments(t, i, count, grain); d.ImageWritten(i.id) != int64(count)*grain {
+				t.Errorf("%d blocks count as %d written bytes", count, d.ImageWritten(i.id))
+			}
 			d.watch(func(op vfstest.Op) error {
 				if op.Kind == "punch" || op.Kind == "zero" {
 					if most = max(most, fragmentsIn(t, i, op.Offset, op.Offset+op.Length)); len(i.index.turn) > 0 {

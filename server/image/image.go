@@ -49,6 +49,7 @@ type Image struct {
 	steps turn // held for one step of a trim or a zeroing
 
 	preload preload
+	written *atomic.Int64 // its holder's
 
 	clones []*clone // clones with a directory, and the last completed one; guarded by index.mu
 

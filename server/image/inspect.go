@@ -17,22 +17,26 @@ func (d *Disk) StatImage(id block.VolumeID) (info vfs.Info, err error) {
 	return info, err
 }
 
-// ImageExtents reads the extent map of an image's data file; see vfs.ExtentMapper.
+// ImageWritten returns the bytes written to a volume's image since the disk was opened.
+func (d *Disk) ImageWritten(id block.VolumeID) int64 { return d.place(id).written.Load() }
+
+// ImageExtents reads the extent map of an image's data file; see vfs.ExtentMapper. It holds no lock
+// meanwhile, because the file system may first load the whole map.
 func (d *Disk) ImageExtents(id block.VolumeID, dst []vfs.Extent, off int64) (n int, err error) {
+	var f vfs.File
 	err = d.inspect(id, func(dir vfs.Dir) error {
-		f, err := dir.Open(imageFile, vfs.ReadOnly)
-		if err != nil {
-			return err
-		}
-		defer f.Close()
-		mapper, ok := f.(vfs.ExtentMapper)
-		if !ok {
-			return fmt.Errorf("map volume %s: %w", id, block.ErrUnsupported)
-		}
-		n, err = mapper.Extents(dst, off)
+		f, err = dir.Open(imageFile, vfs.ReadOnly)
 		return err
 	})
-	return n, err
+	if err != nil {
+		return 0, err
+	}
+	defer f.Close()
+	mapper, ok := f.(vfs.ExtentMapper)
+	if !ok {
+		return 0, fmt.Errorf("map volume %s: %w", id, block.ErrUnsupported)
+	}
+	return mapper.Extents(dst, off)
 }
 
 func (d *Disk) inspect(id block.VolumeID, read func(vfs.Dir) error) error {

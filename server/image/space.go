@@ -117,6 +117,7 @@ func (i *Image) Reserve(w *block.IO) error {
 		return nil
 	}
 	i.pieces.count(w)
+	i.written.Add(n)
 	d := i.disk
 	err := d.fault.Hit(faultpoint.DiskSpace, i.name)
 	if d.space.take(n) && err == nil {

@@ -59,6 +59,7 @@ func (i *Image) unsharePiece(start int64) (copied bool, err error) {
 		return false, nil
 	}
 	defer i.disk.space.give(shared*grain, true)
+	i.written.Add(shared * grain)
 	for from, to := range m.data {
 		if to-from < minUnshare || !slices.Contains(m[from:to], vfs.Shared) {
 			continue

@@ -12,11 +12,19 @@ import (
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
+const (
+	// cheapScan is the most extents of a family that is scanned after every change.
+	cheapScan = 16384
+	// A larger family is scanned when one part in so many of an image has changed.
+	driftParts = 100
+)
+
 // Disk is the part of image.Disk that a Meter reads.
 type Disk interface {
 	Images() []block.VolumeID
 	StatImage(block.VolumeID) (vfs.Info, error)
 	ImageExtents(id block.VolumeID, dst []vfs.Extent, off int64) (int, error)
+	ImageWritten(block.VolumeID) int64
 	Reflink() bool
 }
 
@@ -33,10 +41,13 @@ type Meter struct {
 type image struct {
 	id            block.VolumeID
 	file          vfs.Info
-	familySize    int  // on this disk
-	seen, grouped int  // the last pass that found the image, and that found its family
-	changed       int  // the last pass in which file or familySize changed
-	due           bool // it needs a scan that starts from now on
+	written       int64 // Disk.ImageWritten in the last pass
+	drift         int64 // bytes changed since the last scan began
+	scanCost      int   // extents of the family in the last scan
+	familySize    int   // on this disk
+	seen, grouped int   // the last pass that found the image, and that found its family
+	changed       int   // the last pass with a change that deserves a scan
+	due           bool  // it needs a scan that starts from now on
 	scanning      bool
 	tally         *tally // from the last scan; nil: not measured
 	space         *Space // computed from tally and file; nil after either changed
@@ -85,13 +96,25 @@ func (m *Meter) stat(d Disk) (found []*image) {
 			img = &image{id: id}
 			m.images[id] = img
 		}
-		if img.file != file {
-			img.file, img.changed, img.space = file, m.pass, nil
+		if img.observe(file, d.ImageWritten(id)) {
+			img.changed = m.pass
 		}
 		img.seen, found = m.pass, append(found, img)
 	}
 	maps.DeleteFunc(m.images, func(_ block.VolumeID, img *image) bool { return img.seen != m.pass })
 	return found
+}
+
+// observe records an image's state, and reports whether it has changed enough for a scan.
+func (img *image) observe(file vfs.Info, written int64) bool {
+	old := img.file
+	if file == old {
+		return false
+	}
+	grown := file.Allocated - old.Allocated
+	img.drift += max(written-img.written, grown, -grown)
+	img.file, img.written, img.space = file, written, nil
+	return img.scanCost <= cheapScan || file.Inode != old.Inode || img.drift >= file.Allocated/driftParts
 }
 
 // family returns an image and its relatives on this disk.
@@ -122,7 +145,7 @@ func (m *Meter) schedule(family []*image) {
 	}
 	s := &scan{runSize: m.runSize}
 	for _, img := range family {
-		img.due, img.scanning = false, true
+		img.due, img.scanning, img.drift = false, true, 0
 		s.cursors = append(s.cursors, &cursor{image: img, tally: &tally{}})
 	}
 	m.scans = append(m.scans, s)
@@ -159,7 +182,7 @@ func (m *Meter) scanUntil(d Disk, deadline time.Time) {
 func (s *scan) finish(d Disk, err error) {
 	for _, c := range s.cursors {
 		img := c.image
-		img.scanning, img.space = false, nil
+		img.scanning, img.space, img.scanCost = false, nil, s.extents
 		switch {
 		case err == nil:
 			img.tally = c.tally

@@ -79,6 +79,8 @@ func (d *fakeDisk) remove(n byte) {
 	delete(d.files, n)
 }
 
+func (d *fakeDisk) ImageWritten(id block.VolumeID) int64 { return d.files[id.UUID[0]].changed * page }
+
 func (d *fakeDisk) Reflink() bool { return !d.noReflink }
 
 func (d *fakeDisk) Images() (list []block.VolumeID) {
@@ -189,6 +191,29 @@ func TestUnchangedFamiliesAreSkipped(t *testing.T) {
 	d.write(10, 0, 1)
 	if d.measure(100, time.Hour); !maps.Equal(d.reads, map[byte]int{10: 2}) {
 		t.Errorf("reads by image: %v", d.reads)
+	}
+}
+
+func TestScansOfALargeFamilyFollowItsChanges(t *testing.T) {
+	for _, pages := range []int{cheapScan, 10 * cheapScan} {
+		d := newFakeDisk()
+		for at := range pages {
+			d.write(0, pages-1-at, 1)
+		}
+		d.clone(0, 1)
+		d.measure(2, time.Hour)
+		clear(d.reads)
+		for at := range 100 {
+			d.write(0, at, 1)
+			d.measure(1, time.Hour)
+		}
+		if len(d.reads) > 0 {
+			t.Errorf("%d pages: 100 writes caused these reads by image: %v", pages, d.reads)
+		}
+		d.write(0, 0, pages/driftParts)
+		d.verify(t, d.measure(2, time.Hour))
+		d.remove(1)
+		d.verify(t, d.measure(1, time.Hour))
 	}
 }
 

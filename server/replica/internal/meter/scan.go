@@ -18,6 +18,7 @@ const batchExtents = 128
 type scan struct {
 	runSize int64
 	cursors []*cursor
+	extents int    // read so far
 	edges   []edge // of the current window
 }
 
@@ -44,7 +45,9 @@ func (s *scan) step(d Disk) (done bool, err error) {
 		if len(c.extents) > 0 {
 			start, end = min(start, c.extents[0].Offset), min(end, c.known)
 		} else if c.known != math.MaxInt64 {
-			return false, c.read(d)
+			err := c.read(d)
+			s.extents += len(c.extents)
+			return false, err
 		}
 	}
 	if start == math.MaxInt64 {
