@@ -2,6 +2,7 @@ package image
 
 import (
 	"errors"
+	"time"
 
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/vfs"
@@ -26,6 +27,7 @@ func firstFragments(f vfs.File, off, end int64) ([]vfs.Fragment, error) {
 
 // inSteps divides a range among calls of change, which blocks all I/O on head.img.
 func (i *Image) inSteps(off, length int64, change func(off, length int64) error) error {
+	began := time.Now()
 	for end := off + length; off < end; {
 		i.steps.Lock()
 		next, err := i.stepEnd(off, end)
@@ -36,6 +38,7 @@ func (i *Image) inSteps(off, length int64, change func(off, length int64) error)
 		if err != nil {
 			return err
 		}
+		i.disk.queue.advanced(began)
 		off = next
 	}
 	return nil

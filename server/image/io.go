@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"time"
 
 	"github.com/gabion-storage/gabion/internal/base/faultpoint"
 	"github.com/gabion-storage/gabion/server/block"
@@ -178,7 +179,7 @@ func (i *Image) writeFailed(w *block.IO, err error) error {
 
 // prepare makes a write's dirty bits durable and registers the write as in flight.
 func (i *Image) prepare(a *access) error {
-	x := &i.index
+	x, began := &i.index, time.Now()
 	var err error
 	for {
 		state, e := x.begin(a)
@@ -191,6 +192,7 @@ func (i *Image) prepare(a *access) error {
 			return i.errNoRecord(e)
 		case state == clonePending:
 			i.give(e, x.dataRegions(a, e))
+			i.disk.queue.advanced(began)
 		case state == covered:
 			err = i.uncover(e)
 		case state == unloaded:

@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"time"
 
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -99,10 +100,12 @@ func (i *Image) remove(g block.Generation, runs []block.RunIndex, force bool) er
 	if err := i.giveAll(left); err != nil {
 		return err
 	}
+	began := time.Now()
 	for _, e := range left {
 		if err := errors.Join(i.sums.forget(e, false), i.free(e)); err != nil {
 			return i.disk.failUnlessFull(err)
 		}
+		i.disk.queue.advanced(began)
 	}
 	if err := i.syncAll(); err != nil {
 		return err
