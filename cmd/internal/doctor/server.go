@@ -53,7 +53,10 @@ func blockDevice(ctx context.Context, data, path string) []Finding {
 			return usedDisk(plan.Path, id)
 		}
 	}
-	return ok(plan.Text)
+	if plan.Path == "" {
+		return ok(plan.Text)
+	}
+	return append(ok(plan.Text), reverseMapping(plan.Path)...)
 }
 
 // usedDisk is the finding for a cluster's disk beside an empty --data.
@@ -122,7 +125,7 @@ func (d *directories) disk(path string) (findings []Finding) {
 	add("reflink", feature(path, reflink, "snapshots and clones", "use XFS made with reflink=1"))
 	add("direct-io", feature(path, directIO, "--io-mode direct and volumes attached to this host", "use XFS, or --io-mode buffered"))
 	add("holes", feature(path, punchHole, "freeing trimmed space", "use XFS"))
-	return findings
+	return append(findings, reverseMapping(path)...)
 }
 
 // unwritable returns an error unless the path is a directory that this user can write to.
