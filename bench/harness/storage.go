@@ -86,7 +86,7 @@ func (s *storage) mount(ctx context.Context, path string, size int64) (err error
 		return err
 	}
 	// -K keeps the written pages. The default log of a sparse disk would take 1 GiB of memory.
-	if err := peer.Run(ctx, "mkfs.xfs", "-q", "-K", "-l", "size=64m", image.Name()); err != nil {
+	if err := peer.Run(ctx, "mkfs.xfs", "-q", "-K", "-m", "rmapbt=0", "-l", "size=64m", image.Name()); err != nil {
 		return err
 	}
 	// An interrupt must not leave it open whether the file system is mounted.

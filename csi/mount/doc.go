@@ -76,6 +76,8 @@
 //	      Blank: nodiscard,assume_storage_prezeroed=1; else discard
 //	xfs   from 512 GiB on: -l size=256m; Blank: -K; else the device is discarded
 //
+// Package fsfeature names the features, so that every supported host can mount the volume.
+//
 // On a 64 TiB volume, mkfs.ext4 allocates 32 extents of 64 MiB (32,797 without packed_meta_blocks)
 // and mkfs.xfs allocates 72.
 //

@@ -11,12 +11,14 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/gabion-storage/gabion/internal/base/fsfeature"
+	"github.com/gabion-storage/gabion/internal/base/tool"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
 // Format creates a file system, destroying the device's content. It is durable on return.
 func (l *Linux) Format(f Format) error {
-	mkfs := func(tool string, args ...string) error { return mustRun(tool, append(args, f.Device)...) }
+	mkfs := func(program string, args ...string) error { return mustRun(program, append(args, f.Device)...) }
 	b, err := l.Inspect(f.Device)
 	switch {
 	case err != nil:
@@ -35,7 +37,7 @@ func (l *Linux) Format(f Format) error {
 }
 
 func formatExt4(blank bool, mkfs func(string, ...string) error) error {
-	args := []string{"-q", "-F", "-b", "4096", "-m", "0", "-E"}
+	args := []string{"-q", "-F", "-b", "4096", "-m", "0", "-O", fsfeature.Ext4, "-E"}
 	if blank {
 		err := mkfs("mkfs.ext4", append(args, ext4Layout+",nodiscard,assume_storage_prezeroed=1")...)
 		if err == nil || errors.Is(err, block.ErrUnavailable) {
@@ -57,7 +59,11 @@ func formatXFS(blank bool, size int64, mkfs func(string, ...string) error) error
 	if blank {
 		args = append(args, "-K")
 	}
-	return mkfs("mkfs.xfs", args...)
+	usage, err := tool.Command{Program: "mkfs.xfs", OwnGroup: true}.Run()
+	if _, exited := tool.ExitCode(err); !exited {
+		return runError("mkfs.xfs", err)
+	}
+	return mkfs("mkfs.xfs", append(args, fsfeature.XFS(usage.Stderr)...)...)
 }
 
 // ext4Layout minimizes and packs the writes of mkfs. See the package documentation.

@@ -4,7 +4,6 @@ import (
 	"errors"
 	"os"
 	"path/filepath"
-	"slices"
 	"strings"
 	"testing"
 
@@ -64,9 +63,6 @@ func TestFeaturesDoNotDependOnTheDefaultsOfMkfs(t *testing.T) {
 	info := mounttest.Sh(t, "xfs_db", "-r", "-c", "version", m.path("sdb"))
 	if strings.Contains(info, "RMAPBT") || !strings.Contains(info, "REFLINK") || !strings.Contains(info, "BIGTIME") {
 		t.Error(info)
-	}
-	if flags := featureFlags("[-i sparse=0|1,nrext64=0|1]"); !slices.Contains(flags, "nrext64=0") || slices.Contains(flags, "parent=0") {
-		t.Errorf("got %q", flags)
 	}
 }
 

@@ -5,10 +5,10 @@ import (
 	"errors"
 	"fmt"
 	"os"
-	"strings"
 
 	"golang.org/x/sys/unix"
 
+	"github.com/gabion-storage/gabion/internal/base/fsfeature"
 	"github.com/gabion-storage/gabion/internal/base/tool"
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -23,7 +23,7 @@ func (h *Host) makeXFS(ctx context.Context, d device, uuid block.UUID, overwrite
 	defer prototype.Close()
 	usage, _ := tool.Command{Program: find("mkfs.xfs")}.RunContext(ctx) // the real run reports a missing program
 	// -K, because discarding a large device can take longer than changeLimit. The first trim does that.
-	args := append(featureFlags(usage.Stderr), "-q", "-K", "-m", "uuid="+uuid.String(), "-L", labelUnfinished, "-p", "/proc/self/fd/3", d.path)
+	args := append(fsfeature.XFS(usage.Stderr), "-q", "-K", "-m", "uuid="+uuid.String(), "-L", labelUnfinished, "-p", "/proc/self/fd/3", d.path)
 	if overwrite {
 		args = append([]string{"-f"}, args...)
 	}
@@ -40,21 +40,6 @@ func (h *Host) makeXFS(ctx context.Context, d device, uuid block.UUID, overwrite
 		err = fmt.Errorf("%w: %s does not show the file system that was just made: check the kernel log", block.ErrIO, d.path)
 	}
 	return err
-}
-
-// featureFlags names every feature that the usage text of mkfs.xfs offers, because its defaults
-// change. Linux 5.10 mounts the result. With rmapbt, reflinks fail long before the disk is full.
-func featureFlags(usage string) []string {
-	flags := []string{"-m", "crc=1,finobt=1,reflink=1,rmapbt=0", "-i", "sparse=1", "-n", "ftype=1"}
-	for _, f := range []struct{ section, name, value string }{
-		{"-m", "bigtime", "1"}, {"-m", "inobtcount", "1"}, {"-m", "metadir", "0"},
-		{"-i", "nrext64", "0"}, {"-i", "exchange", "0"}, {"-n", "parent", "0"},
-	} {
-		if strings.Contains(usage, f.name+"=") {
-			flags = append(flags, f.section, f.name+"="+f.value)
-		}
-	}
-	return flags
 }
 
 // prototype returns the file that makes mkfs.xfs give the root directory to the owner of --data.

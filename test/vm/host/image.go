@@ -7,6 +7,9 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
+
+	"github.com/gabion-storage/gabion/internal/base/fsfeature"
+	"github.com/gabion-storage/gabion/internal/base/tool"
 )
 
 // packages are installed on top of Debian's minimum: those of a storage node, and the scenarios'
@@ -135,7 +138,9 @@ func WriteDataDisk(ctx context.Context, file string) error {
 	if err := os.Truncate(file, size); err != nil {
 		return err
 	}
-	_, err := output(ctx, "", "mkfs.xfs", "-q", file)
+	// The guest's kernel may be older than this machine's mkfs.xfs.
+	usage, _ := tool.Command{Program: "mkfs.xfs"}.RunContext(ctx) // the real run reports a missing program
+	_, err := output(ctx, "", "mkfs.xfs", append(fsfeature.XFS(usage.Stderr), "-q", file)...)
 	return err
 }
 
