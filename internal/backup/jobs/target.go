@@ -8,6 +8,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/backup"
 	"github.com/gabion-storage/gabion/internal/backup/targets"
+	"github.com/gabion-storage/gabion/internal/backup/transfer"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -65,7 +66,8 @@ func Watch(ctx context.Context, target string, work func(ctx context.Context, pr
 	defer cancel(nil)
 	watchdog := time.AfterFunc(StallTimeout, func() { cancel(ErrStalled) })
 	defer watchdog.Stop()
-	err := work(ctx, func() { watchdog.Reset(StallTimeout) })
+	progress := func() { watchdog.Reset(StallTimeout) }
+	err := work(transfer.WithKeepAlive(ctx, progress), progress)
 	switch {
 	case err == nil || !errors.Is(context.Cause(ctx), ErrStalled):
 		return err

@@ -9,6 +9,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/backup"
 	"github.com/gabion-storage/gabion/internal/backup/jobs"
+	"github.com/gabion-storage/gabion/internal/backup/transfer"
 	"github.com/gabion-storage/gabion/internal/base/text"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
@@ -78,16 +79,41 @@ func (a *attempt) snapshot(ctx context.Context) (*metapb.Volume, error) {
 	if err != nil {
 		return nil, err
 	}
-	patience := jobs.StallTimeout - time.Second
+	id := a.state().GetRunning().GetSnapshotId()
+	began := a.Clock()
 	if groupOf(a.kind, a.vol) != (groupKey{}) { // its members wait in turn, but for the same snapshot
-		patience = max(patience-a.Clock().Sub(time.Unix(0, a.state().GetRunning().GetStartedAt())), minPause)
+		began = time.Unix(0, a.state().GetRunning().GetStartedAt())
 	}
-	ctx, cancel := context.WithTimeout(ctx, patience)
-	defer cancel()
-	snapshot, err := a.Metadata.AwaitSnapshot(ctx, a.state().GetRunning().GetSnapshotId())
+	snapshot, err := a.await(ctx, id, began.Add(jobs.StallTimeout-time.Second))
+	if extra := a.cloneTime(id); errors.Is(err, block.ErrUnavailable) && extra > 0 {
+		snapshot, err = a.await(ctx, id, began.Add(jobs.StallTimeout+extra))
+	}
 	a.abandon = err != nil // while it is pending, its volume can be neither resized nor deleted
 	a.progress()
 	return snapshot, err
+}
+
+func (a *attempt) await(ctx context.Context, id string, until time.Time) (*metapb.Volume, error) {
+	return transfer.AwaitClone(ctx, max(until.Sub(a.Clock()), minPause), func(timeout time.Duration) (*metapb.Volume, error) {
+		ctx, cancel := context.WithTimeout(ctx, timeout)
+		defer cancel()
+		return a.Metadata.AwaitSnapshot(ctx, id)
+	})
+}
+
+// cloneTime returns how long the servers may need for a snapshot and the rest of its group. It is 0
+// if they have not begun, so that a job which cannot start frees its turn.
+func (a *attempt) cloneTime(id string) time.Duration {
+	v := a.View()
+	snapshot := volumeOf(v, id)
+	if snapshot.GetSource().GetTakenAt() == 0 {
+		return 0
+	}
+	size := snapshot.GetSize()
+	for _, member := range v.Group(snapshot.GetSource().GetGroup().GetName()) {
+		size = max(size, member.GetSize())
+	}
+	return transfer.CloneTime(size)
 }
 
 func (a *attempt) begin(ctx context.Context) error {

@@ -75,7 +75,7 @@ func (e *export) openSource(ctx context.Context, v *metapb.Volume) (d *device, e
 	if err := e.dropStale(ctx, v); err != nil {
 		return nil, err
 	}
-	if e.temporary, err = e.snapshot(ctx, v.GetId(), e.name); err != nil {
+	if e.temporary, err = e.snapshot(ctx, v, e.name); err != nil {
 		return e.openDetached(ctx, v, e.consumer, err)
 	}
 	if d, err = e.open(ctx, e.temporary.GetId(), e.consumer, true); err == nil {

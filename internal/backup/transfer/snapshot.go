@@ -11,12 +11,12 @@ import (
 )
 
 // snapshot takes a snapshot of a volume, or returns its snapshot of that name.
-func (c Cluster) snapshot(ctx context.Context, volumeID, name string) (*metapb.Volume, error) {
-	in := &metapb.CutVolumeRequest{Source: byID(volumeID), Volume: &metapb.CreateVolumeRequest{Name: name}, Snapshot: true}
+func (c Cluster) snapshot(ctx context.Context, of *metapb.Volume, name string) (*metapb.Volume, error) {
+	in := &metapb.CutVolumeRequest{Source: byID(of.GetId()), Volume: &metapb.CreateVolumeRequest{Name: name}, Snapshot: true}
 	v, err := callWithin(ctx, quietSnapshotTimeout, c.API.CutVolume, in)
 	if apiclient.Transient(err) && ctx.Err() == nil {
 		c.noticef("waiting for a snapshot: %v", err)
-		v, err = callWithin(ctx, snapshotTimeout, c.API.CutVolume, in)
+		v, err = callClone(ctx, of.GetSize(), c.API.CutVolume, in)
 	}
 	if problem := v.GetSource().GetFlush().GetProblem(); problem != "" {
 		c.noticef("the copy of volume %q is only crash-consistent: %s", v.GetSource().GetVolumeName(), problem)

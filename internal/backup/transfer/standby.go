@@ -113,7 +113,7 @@ func (l *loader) round(ctx context.Context, repo *backup.Repository, b backup.Ba
 		Step: metapb.UpdateLoadRequest_SNAPSHOT, VolumeId: l.volumeID, Loader: l.name,
 		Round: round, CacheEpoch: v.Standby().GetApplying().GetCacheEpoch(), SnapshotId: block.NewUUID().String(),
 	}
-	if _, err := callWithin(ctx, snapshotTimeout, l.API.UpdateLoad, snapshot); err != nil {
+	if _, err := callClone(ctx, b.Size, l.API.UpdateLoad, snapshot); err != nil {
 		return nil, err
 	}
 	return l.update(ctx, &metapb.UpdateLoadRequest{Step: metapb.UpdateLoadRequest_COMMIT, SnapshotId: snapshot.GetSnapshotId()})
@@ -136,5 +136,5 @@ func (c Cluster) Promote(ctx context.Context, volumeID string) (*metapb.Volume, 
 			}
 		}
 	}
-	return callWithin(ctx, snapshotTimeout, c.API.UpdateLoad, &metapb.UpdateLoadRequest{VolumeId: volumeID, Step: metapb.UpdateLoadRequest_PROMOTE})
+	return callClone(ctx, r.GetVolume().GetSize(), c.API.UpdateLoad, &metapb.UpdateLoadRequest{VolumeId: volumeID, Step: metapb.UpdateLoadRequest_PROMOTE})
 }

@@ -26,7 +26,7 @@ const (
 	// quietSnapshotTimeout is how long a snapshot may take before a notice says why. The leader allows
 	// half of it for the flush.
 	quietSnapshotTimeout = 30 * time.Second
-	// snapshotTimeout bounds the wait for a snapshot, which takes longer for a fragmented volume.
+	// snapshotTimeout bounds the wait for a snapshot, together with its CloneTime.
 	snapshotTimeout = 15 * time.Minute
 	// cleanupTimeout bounds each call that tidies up after a failure or an interruption.
 	cleanupTimeout = 10 * time.Second
