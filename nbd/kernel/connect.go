@@ -53,7 +53,7 @@ func (m *Manager) connect(ctx context.Context, r *record, readOnly bool) error {
 		return m.undo(ctx, r, err)
 	}
 	if err := m.cfg.Kernel.Tune(r.Index); err != nil {
-		m.cfg.Log.Warn("cannot raise the device's maximum request size", "volume_id", r.Volume, "device", r.path(), "err", err)
+		m.cfg.Log.Warn("cannot set the device's maximum request sizes", "volume_id", r.Volume, "device", r.path(), "err", err)
 	}
 	m.conditions.with(r.Backend(), func(k *memory) { *k = memory{made: time.Now(), phase: r.Phase, upToDate: true} })
 	m.deadSockets.touch(r.Index) // make the watcher start monitoring the new device

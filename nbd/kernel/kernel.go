@@ -44,7 +44,7 @@ type Kernel interface {
 	// its page cache. ErrInUse: it is mounted or held, possibly in another mount namespace.
 	// ErrUnavailable: write-back has not finished.
 	Claim(ctx context.Context, index int) (release func(), err error)
-	// Tune raises the queue limits of a device that was just connected. It is not essential.
+	// Tune sets the queue limits of a device that was just connected. It is not essential.
 	Tune(index int) error
 	// Poke reads one uncached page in [0, size) through each of the device's queues, so that every
 	// socket carries a request. It returns when all pages have arrived or ctx ends. A page that the

@@ -16,6 +16,7 @@ import (
 const (
 	sectorSize   = 512 // the unit of sysfs, regardless of the device's block size
 	wantedKiB    = 1280
+	discardBytes = 32 << 20 // the largest discard request; see "Discards" in DESIGN.md
 	devicePrefix = "nbd"
 )
 
@@ -97,10 +98,26 @@ func (d *sysDir) inFlight() int {
 	return sum
 }
 
-// Tune implements Kernel. Linux 6.1 limits requests of nbd to 128 KiB, where
-// later kernels take 1280.
+// Tune implements Kernel.
 func (l *Linux) Tune(index int) error {
 	d := l.device(index)
+	return errors.Join(d.raiseRequestSize(index), d.limitDiscards(index))
+}
+
+func (d *sysDir) limitDiscards(index int) error {
+	const name = "queue/discard_max_bytes"
+	if d.number(name) <= discardBytes {
+		return nil
+	}
+	if err := os.WriteFile(filepath.Join(d.path, name), strconv.AppendInt(nil, discardBytes, 10), 0); err != nil {
+		return fmt.Errorf("nbd%d: lowering the maximum discard size: %w", index, refused(err))
+	}
+	return nil
+}
+
+// raiseRequestSize is for Linux 6.1, which limits requests of nbd to 128 KiB, where later kernels
+// take 1280.
+func (d *sysDir) raiseRequestSize(index int) error {
 	kib := min(wantedKiB, d.number("queue/max_hw_sectors_kb"))
 	if d.number("queue/max_sectors_kb") >= kib {
 		return nil

@@ -51,8 +51,8 @@ func queue(t *lab.T, v *lab.Volume) {
 			t.Errorf("%s is %q, not %q", name, got, want)
 		}
 	}
-	if v.Queue("queue/discard_max_bytes") == "0" {
-		t.Errorf("the device takes no trim")
+	if got := v.Queue("queue/discard_max_bytes"); got != "33554432" {
+		t.Errorf("the device takes trims of %s bytes, not of 32 MiB", got)
 	}
 	if v.DeviceSize() != v.Size {
 		t.Errorf("the device has %d bytes, the volume %d", v.DeviceSize(), v.Size)
