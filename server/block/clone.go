@@ -11,4 +11,7 @@ type Cut struct {
 	// Snapshot and Description go into the new volume's LayoutLabel.
 	Snapshot    bool
 	Description string
+	// Identical means that the source's in-sync replicas have the same content, so the new volume
+	// needs no dirty bits.
+	Identical bool
 }

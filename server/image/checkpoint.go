@@ -63,13 +63,15 @@ func (i *Image) uncover(e block.ExtentIndex) error {
 }
 
 // Checkpoint makes the checksums durable. It clears the stale bits and the spare dirty bits that
-// writes have not needed since the previous call. After ErrNoSpace, all bits stay set.
+// the recovery budget does not keep. After ErrNoSpace, all bits stay set.
 func (i *Image) Checkpoint() error {
 	return i.operation("checkpoint of volume "+i.name, func() error {
+		i.index.endPeriod()
 		if err := i.checkpoint(agedRegions); err != nil {
 			return err
 		}
-		return i.index.ageSpares()
+		defer i.index.evict()
+		return i.index.unmark(func(r *record) bool { return r.withdraw(^r.activity.kept) })
 	})
 }
 
@@ -78,7 +80,7 @@ type selection uint8
 
 const (
 	noRegions   selection = iota
-	agedRegions           // not written since the previous such checkpoint
+	agedRegions           // not written since the previous such checkpoint, nor kept by the budget
 	idleExtents           // without a write in flight
 )
 
@@ -151,10 +153,9 @@ func (x *index) selectStale(which selection) (plan []recordChange) {
 		next := recordChange{record: r}
 		switch {
 		case aged:
-			next.regions = r.agedStale()
-			r.touchedBefore, r.touched = r.touched, 0
+			next.regions, r.touched = r.stale&^(r.touched|r.activity.kept), 0
 		case which == idleExtents && r.busy+r.amending == 0:
-			next.regions, r.touchedBefore, r.touched = r.stale, 0, 0
+			next.regions, r.touched = r.stale, 0
 		}
 		plan = append(plan, next)
 	})
@@ -165,15 +166,6 @@ func (x *index) selectStale(which selection) (plan []recordChange) {
 		x.mu.Unlock()
 	}
 	return plan
-}
-
-// agedStale returns the stale bits that writes no longer need. An extent that has them all keeps
-// them while writes move between its regions, because the next write would set them again.
-func (r *record) agedStale() uint64 {
-	if r.stale == everywhere && r.touched&^r.touchedBefore != 0 {
-		return 0
-	}
-	return r.stale &^ r.touched
 }
 
 // noteStored completes the plan with the pages that the file has now. It reports whether any stale

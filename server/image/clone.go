@@ -169,6 +169,9 @@ func (i *Image) takeMoment(c *clone) error {
 				if record.busy > 0 {
 					return fmt.Errorf("%w: a write is in progress on extent %d", block.ErrUnavailable, e)
 				}
+				if c.Identical {
+					continue
+				}
 				if g.behind[n] = record.differing(); record.flags&suspect != 0 {
 					g.suspect |= 1 << n
 				}

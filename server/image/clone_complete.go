@@ -57,8 +57,7 @@ func (c *clone) fill(d *Disk) error {
 	)
 }
 
-// writeIndex writes both pages of each record. The clone has no unflushed bits. It inherits the
-// behind bits, because a replica that is out lacks the same data in both volumes.
+// writeIndex writes both pages of each record. The clone has no unflushed bits.
 func (c *clone) writeIndex(f vfs.File, g block.Geometry, hasLayout bool) error {
 	h := header{extentSize: g.ExtentSize, volume: c.Volume, generation: c.Generation, content: c.Generation, size: c.Size, format2: c.format2}
 	h.layoutCurrent = hasLayout

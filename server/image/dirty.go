@@ -86,9 +86,10 @@ func (x *index) begin(a *access) (readiness, block.ExtentIndex) {
 		if r.touched |= regions; a.amends {
 			r.amending++
 		} else {
-			r.use(regions)
+			x.account(r, regions, a.length)
+			r.spare, r.recent = r.spare&^regions, r.recent|regions
 			r.busy++
-			r.seq = max(r.seq, a.seq)
+			r.newest.seq = max(r.newest.seq, a.seq)
 		}
 	}
 	a.period = x.period
@@ -112,7 +113,7 @@ func (x *index) finish(a *access) {
 			r.amending--
 		} else {
 			r.busy--
-			r.tick = tick
+			r.newest.tick = tick
 		}
 		if r.busy+r.amending == 0 && r.flags&present == 0 {
 			x.idle.Broadcast()
@@ -140,6 +141,7 @@ func (x *index) want(a *access) {
 		if need := x.dataRegions(a, e) &^ (r.dirty() &^ x.missingStale(a, r)); need != 0 {
 			x.enqueue(r, x.widen(r, need))
 			x.wantBlank(e.RunOf())
+			x.wantAffordable(x.group(e))
 		}
 	}
 }
@@ -250,75 +252,6 @@ func (x *index) marked(r *record) slot {
 	return s
 }
 
-// clear clears the given kinds of dirty bits in every extent whose last write is synced and has a
-// sequence number of at most upto. It keeps the behind bit of a region with a stale bit.
-func (x *index) clear(upto block.Sequence, kinds Marks) error {
-	var behind, unflushed uint64
-	if kinds&Behind != 0 {
-		behind = everywhere
-	}
-	if kinds&Unflushed != 0 {
-		unflushed = everywhere
-	}
-	defer x.evict()
-	return x.unmark(func(r *record) bool {
-		if r.busy > 0 || r.queued || r.tick > x.synced.Load() || r.seq > upto {
-			return false
-		}
-		before := r.slot
-		r.withdraw()
-		if r.behind &^= behind &^ r.stale; r.behind == 0 {
-			r.flags &^= suspect
-		}
-		r.unflushed &^= unflushed
-		return r.slot != before
-	})
-}
-
-// unmark lets change clear dirty bits in each record, and stores those for which it returns true.
-func (x *index) unmark(change func(*record) bool) error {
-	x.turn.Lock()
-	defer x.turn.Unlock()
-
-	var batch []*record
-	var slots []slot
-	x.each(func(r *record) {
-		if change(r) { // from here a new writer must set the bits again, and therefore waits for x.turn
-			s := r.slot
-			s.toPageA()
-			batch, slots = append(batch, r), append(slots, s)
-		}
-	})
-
-	var err error
-	if len(batch) > 0 {
-		err = x.writeSlots(slots)
-	}
-
-	x.mu.Lock()
-	for i, r := range batch {
-		if err == nil {
-			r.counter = slots[i].counter
-		}
-	}
-	x.mu.Unlock()
-	return err
-}
-
-// evict drops the index groups that are clean from memory.
-func (x *index) evict() {
-	x.turn.Lock()
-	defer x.turn.Unlock()
-	x.eachGroup(func(g *group) {
-		for i := range g.live {
-			if !g.live[i].clean() {
-				return
-			}
-		}
-		g.live = nil
-	})
-}
-
 // marks lists the regions that dirty bits select. Records with such bits are always in memory.
 func (x *index) marks(selected func(*record) uint64) (list []block.ExtentMarks) {
 	x.each(func(r *record) {
@@ -331,5 +264,5 @@ func (x *index) marks(selected func(*record) uint64) (list []block.ExtentMarks) 
 
 // sealed starts a new generation, in which sequence numbers restart at 1.
 func (x *index) sealed() {
-	x.each(func(r *record) { r.seq = 0 })
+	x.each(func(r *record) { r.newest.seq, r.older.seq = 0, 0 })
 }

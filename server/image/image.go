@@ -125,7 +125,7 @@ func (i *Image) syncForClose() error {
 	if err := i.clearIdleStaleBits(); err != nil {
 		return err
 	}
-	return i.index.unmark((*record).withdraw)
+	return i.index.unmark(func(r *record) bool { return r.withdraw(everywhere) })
 }
 
 func (i *Image) closeFiles() {
@@ -381,18 +381,6 @@ func setOf(runs []block.RunIndex) runSet {
 // Behind lists, in order, the present extents with regions that may differ from other replicas.
 // Concurrent writes may mark more.
 func (i *Image) Behind() []block.ExtentMarks { return i.index.marks((*record).differing) }
-
-// ClearMarks durably clears the given kinds of dirty bits in extents whose newest write is covered
-// by a completed Sync and has a sequence ≤ upto. Sequences refer to the sealed generation; those of
-// older generations count as lower. Other extents stay dirty.
-func (i *Image) ClearMarks(upto block.Sequence, kinds Marks) error {
-	return i.operation("clear dirty bits of volume "+i.name, func() error {
-		if err := i.clearIdleStaleBits(); err != nil {
-			return err
-		}
-		return i.index.clear(upto, kinds)
-	})
-}
 
 // Allocated is the space the image takes on the disk, in bytes.
 func (i *Image) Allocated() (int64, error) {

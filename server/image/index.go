@@ -13,7 +13,7 @@ import (
 )
 
 // groupsPerNode makes a node cover 8192 extents: 512 GiB of a volume with
-// extents of 64 MiB, in 2 KiB of memory.
+// extents of 64 MiB, in 5 KiB of memory.
 const groupsPerNode = 128
 
 // index is head.idx in memory. It is divided into index groups of 64 extents, one per page pair,
@@ -52,6 +52,7 @@ type index struct {
 	mu        sync.Mutex
 	queue     []*record // records with dirty bits to commit
 	committed int       // records committed since the last checkpoint
+	isolated  int       // isolated writes since then; see budget.go
 	format2   bool      // the image may have checksums
 	uncertain map[block.ExtentIndex]*uncertainty
 	// running counts the writes in flight by the period in which they began. A checkpoint that clears
@@ -78,6 +79,8 @@ type group struct {
 	// flight or migrations. Guarded by mu.
 	live     *records
 	coverage *coverage // nil: like the zero value; guarded by mu
+	budget   int64     // regions that may stay marked for one period; guarded by mu
+	paid     bool      // the budget has covered this period; guarded by mu
 }
 
 type records [slotsPerPage]record
@@ -86,18 +89,20 @@ type records [slotsPerPage]record
 type record struct {
 	slot // as on disk, except that dirty bits are cleared here first
 
-	spare         uint64         // behind bits that were set in advance, and that no write has used
-	wanted        uint64         // requested dirty bits that are not durable yet
-	wantedStale   uint64         // likewise for stale bits
-	touched       uint64         // regions in which a write began since a checkpoint looked
-	touchedBefore uint64         // what that checkpoint found in touched
-	seq           block.Sequence // the newest write in the sealed generation
-	tick          uint64         // index.completed when the last write finished
-	busy          int32          // writes running on the extent
-	amending      int32          // running changes of checksums alone
-	damaged       bool           // neither slot on disk is good
-	queued        bool           // in index.queue
-	spareUsed     bool           // a write has used a spare bit since a checkpoint looked
+	spare       uint64 // behind bits of regions that do not differ; see spare.go
+	wanted      uint64 // requested dirty bits that are not durable yet
+	wantedStale uint64 // likewise for stale bits
+	touched     uint64 // regions in which an access began since a checkpoint looked
+	activity    activity
+
+	newest lastWrite // of all writes
+	older  lastWrite // of those before the last expiry
+	recent uint64    // regions in which a write began since then
+
+	busy     int32 // writes running on the extent
+	amending int32 // running changes of checksums alone
+	damaged  bool  // neither slot on disk is good
+	queued   bool  // in index.queue
 }
 
 // clean reports whether the record can be dropped from memory.
@@ -313,11 +318,11 @@ func readUpTo(f vfs.File, p []byte, off int64) error {
 // decodeGroup decodes the records in the pages of group k. Damaged slots are rewritten, because the
 // next write may damage the remaining good one.
 func (x *index) decodeGroup(pages []byte, k int64) (*records, error) {
-	live, tick := new(records), x.completed.Load()
+	live, last := new(records), lastWrite{tick: x.completed.Load()}
 	for i := range live {
 		e := block.ExtentIndex(k*slotsPerPage + int64(i))
 		s, state := decodeRecord(pages[i*slotSize:], pages[pageSize+i*slotSize:], e)
-		live[i] = record{slot: s, damaged: state == damaged, tick: tick}
+		live[i] = record{slot: s, damaged: state == damaged, newest: last, older: last}
 	}
 	for page := range int64(2) {
 		if err := x.heal(live, pages[page*pageSize:][:pageSize], groupOffset(k)+page*pageSize); err != nil {

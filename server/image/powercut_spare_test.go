@@ -23,6 +23,17 @@ func (w *world) checkReport(id block.VolumeID) {
 	}
 }
 
+// expire lets the dirty bits expire as a busy primary does.
+func (w *world) expire(id block.VolumeID) {
+	w.sync(id)
+	m := w.vols[id]
+	for _, s := range m.sectors {
+		s.flushed, s.equal = s.durable, s.durable
+	}
+	clear(m.whole)
+	w.image(id).ExpireMarks(block.Sequence(m.next))
+}
+
 // TestPowerCutWithSpareBits interrupts each step of setting, using and withdrawing spare bits.
 func TestPowerCutWithSpareBits(t *testing.T) {
 	for name, checksums := range map[string]bool{"plain": false, "checksums": true} {
@@ -60,6 +71,12 @@ func useSpareBits(w *world) {
 	w.clear(volA, false) // a replica is out
 	w.checkReport(volA)
 	write(30 * region)
+	w.expire(volA)
+	write(30 * region)
+	w.checkpoint(volA)
+	write(9 * region)
+	w.expire(volA)
+	w.checkpoint(volA) // withdraws expired bits
 	w.seal(volA, 2)
 	w.clear(volA, true)
 	write(2 * extent)

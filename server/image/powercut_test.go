@@ -874,6 +874,9 @@ func life(w *world, rng *rand.Rand) {
 		if rng.IntN(20) == 0 {
 			scatter(w.image(id))
 		}
+		if rng.IntN(10) == 0 {
+			w.checkpoint(id)
+		}
 		if randomStep(w, rng, id, m); m.exists[0] {
 			w.checkReport(id)
 		}
@@ -944,6 +947,8 @@ func randomStep(w *world, rng *rand.Rand, id block.VolumeID, m *model) {
 		w.checkpoint(id)
 	case n < 60:
 		w.writeSome(rng, id, r)
+	case n < 68:
+		w.expire(id)
 	case n < 75:
 		w.sync(id)
 	case n < 85:

@@ -6,9 +6,9 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// A commit sets dirty bits in more regions than its writers need, so that later writes find them
-// set. Such a behind bit is spare until a write begins in its region. Only memory knows which bits
-// are spare: an open image leaves them out of its reports, and after a crash they all count.
+// A behind bit is spare if it was set in advance or has expired, until a write begins in its region.
+// That write needs no commit. Only memory knows which bits are spare: an open image leaves them out
+// of its reports, and after a crash they all count.
 
 // scatteredAfter is the number of records that an image commits between two checkpoints before it
 // marks whole extents. A volume that is seldom written thus keeps exact bits, and recovers cheaply.
@@ -17,13 +17,6 @@ const scatteredAfter = 16
 // differing returns the regions that may differ from other replicas.
 func (r *record) differing() uint64 { return r.behind &^ r.spare }
 
-// use records that a write begins in the regions.
-func (r *record) use(regions uint64) {
-	if r.spare&regions != 0 {
-		r.spare, r.spareUsed = r.spare&^regions, true
-	}
-}
-
 // scattered reports whether the image marks whole extents. Called with mu held.
 func (x *index) scattered() bool { return x.committed >= scatteredAfter }
 
@@ -31,7 +24,7 @@ func (x *index) scattered() bool { return x.committed >= scatteredAfter }
 // marked whole only at its second commit since a checkpoint: a lone write would gain nothing, and a
 // crash would cost 64 times the reading. Called with mu held.
 func (x *index) widen(r *record, need uint64) uint64 {
-	if x.scattered() && (r.spareUsed || r.flags&written == 0) || r.flags&arriving != 0 {
+	if x.scattered() && (r.activity.moves() || r.flags&written == 0) || r.flags&arriving != 0 {
 		return everywhere
 	}
 	return need | ahead(r.dirty()|need, need)
@@ -64,21 +57,10 @@ func ahead(marked, need uint64) uint64 {
 	return (uint64(1)<<min(row, 63) - 1) << (top + 1)
 }
 
-// withdraw clears the spare bits in memory, and reports whether there were any.
-func (r *record) withdraw() bool {
-	spare := r.spare
-	r.behind, r.spare = r.behind&^spare, 0
-	return spare != 0
-}
-
-// ageSpares withdraws the spare bits of the extents that have used none since the previous call.
-func (x *index) ageSpares() error {
-	x.mu.Lock()
-	x.committed = 0
-	x.mu.Unlock()
-	return x.unmark(func(r *record) bool {
-		used := r.spareUsed
-		r.spareUsed = false
-		return !used && r.withdraw()
-	})
+// withdraw clears the dirty bits of those regions that are spare and not stale, in memory. It reports
+// whether there were any.
+func (r *record) withdraw(regions uint64) bool {
+	regions &= r.spare &^ r.stale
+	r.behind, r.unflushed, r.spare = r.behind&^regions, r.unflushed&^regions, r.spare&^regions
+	return regions != 0
 }

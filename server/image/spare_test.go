@@ -19,12 +19,17 @@ import (
 // largeImage returns an allocated image of 16 GiB, with extents of 64 MiB.
 func largeImage(t *testing.T, checksums bool) *Image {
 	t.Helper()
+	return imageOfSize(t, 16<<30, checksums)
+}
+
+func imageOfSize(t *testing.T, size int64, checksums bool) *Image {
+	t.Helper()
 	fs, geometry := vfstest.NewMem(), block.Geometry{ExtentSize: 64 << 20}
 	testkit.Check(t, fs.MkdirAll("/disk"))
 	testkit.Check(t, fs.MkdirAll("/state"))
 	_, err := Init(fs, "/disk", labCluster, geometry)
 	testkit.Check(t, err)
-	i := newImage(t, openDisk(t, fs, func(c *Config) { c.Geometry = geometry }), volA, 16<<30)
+	i := newImage(t, openDisk(t, fs, func(c *Config) { c.Geometry = geometry }), volA, size)
 	testkit.Check(t, i.Birth(1, allRuns(i)))
 	testkit.Check(t, i.SetChecksums(checksums))
 	return i

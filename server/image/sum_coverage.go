@@ -81,7 +81,7 @@ func (x *index) addUncertain(r *record, page int64) {
 		x.uncertain[r.extent] = d
 	}
 	page %= x.layout.perExtent
-	d.regions |= r.stale & r.differing()
+	d.regions |= r.stale & r.behind
 	d.pages[page/64] |= 1 << (page % 64)
 }
 
@@ -180,4 +180,15 @@ func (i *Image) Suspect() bool {
 // Stale lists, in order, the regions whose checksums a crash would make uncertain now.
 func (i *Image) Stale() (list []block.ExtentMarks) {
 	return i.index.marks(func(r *record) uint64 { return r.stale & r.behind })
+}
+
+// RecentlyStale is Stale without the regions that only the recovery budget keeps marked, which can be
+// the whole volume.
+func (i *Image) RecentlyStale() []block.ExtentMarks {
+	return i.index.marks(func(r *record) uint64 {
+		if g := i.index.group(r.extent); g.paid || g.budget > 0 {
+			return r.stale & r.behind & r.activity.written()
+		}
+		return r.stale & r.behind
+	})
 }
