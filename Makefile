@@ -3,7 +3,7 @@
 SHELL       := /bin/bash
 .SHELLFLAGS := -eu -o pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help setup build image dist sbom release workflows packages demo test test-all suites race skips manual interop cluster sanity chart space security backups monitoring faults chaos web s3 vault compat vm power kube shared podnet firstrun conformance sim soak fuzz bench check vuln lint generate clean
+.PHONY: help setup build image dist sbom release workflows packages demo test test-all suites race skips manual interop cluster sanity chart space security backups monitoring faults scale chaos web s3 vault compat vm power kube shared podnet firstrun conformance sim soak fuzz bench check vuln lint generate clean
 
 GO      ?= go
 VERSION ?= $(shell git describe --tags --always --dirty 2>/dev/null || echo unknown)
@@ -63,8 +63,8 @@ NO_RACE   := ./raft/metadata ./raft/placement ./raft/internal/planner ./server/p
 # These start first, so that none of them runs alone at the end.
 SLOWEST   := ./test/sim ./server/image
 except     = $(shell $(GO) list -f '{{if or .TestGoFiles .XTestGoFiles}}{{.ImportPath}}{{end}}' ./... | grep -v $(patsubst .%,-e %,$1))
-# The tests in test/cluster/space_*, tls_*, backup_*, recovery_*, monitoring_* and faults_* take
-# minutes, so they have their own targets too.
+# The tests in test/cluster/space_*, tls_*, backup_*, recovery_*, monitoring_*, faults_* and
+# scale_* take minutes, so they have their own targets too.
 tests_in   = ^($(shell .ci/tests-in $(1:%=test/cluster/%_*_test.go) | paste -sd '|'))$$
 
 help: ## list the targets
@@ -120,7 +120,7 @@ interop: setup-test build ## test third-party NBD clients against a real server
 	$(TEST) -count=1 -timeout 20m ./test/interop
 
 cluster: setup-test build ## test real servers: crashes, full disks, bad clients, memory and size limits
-	@$(TEST) -count=1 -parallel 4 -timeout 20m ./test/cluster -skip '$(call tests_in,space tls backup recovery monitoring faults)'
+	@$(TEST) -count=1 -parallel 4 -timeout 20m ./test/cluster -skip '$(call tests_in,space tls backup recovery monitoring faults scale)'
 
 space: setup-test build ## test placement, rebalancing, policy changes and disk commands on small XFS disks
 	@$(TEST) -count=1 -parallel 2 -timeout 20m -v ./test/cluster -run '$(call tests_in,space)'
@@ -136,6 +136,9 @@ monitoring: setup-test build ## test status, events, top, the support bundle, al
 
 faults: setup-test build ## test hung, slow and reverted disks, flapping servers, and a full or hung --data
 	@$(TEST) -count=1 -parallel 4 -timeout 20m -v ./test/cluster -run '$(call tests_in,faults)'
+
+scale: setup-test build ## count the device I/O of large volumes that are never idle, at two sizes
+	@$(TEST) -count=1 -parallel 4 -timeout 20m -v ./test/cluster -run '$(call tests_in,scale)'
 
 chaos: setup-test build ## run all operations at once under faults, on real servers; SEED=n LENGTH=2m FAULTS=name
 	@$(TEST) -count=1 -timeout 0 -v ./test/chaos -seed $(SEED) -length $(LENGTH) -faults '$(FAULTS)'
@@ -193,7 +196,7 @@ conformance: setup-test+vm+kube+conformance build ## run Kubernetes' external st
 	$(TEST) -C test/kube/conformance -count=1 -timeout 4h -v -report $(CURDIR)/bin/conformance -focus '$(SCENARIO)'
 
 sim: ## simulate random schedules; SEED=n replays one
-	$(TEST) -count=1 -timeout 2h ./test/sim -run '^TestRandom$$|^TestGroupWriteOrder$$|^TestEveryStateIsMet$$|^TestLiveness' -seed $(SEED) -base $(BASE) -runs $(RUNS)
+	$(TEST) -count=1 -timeout 2h ./test/sim -run '^TestRandom(NeverIdle)?$$|^TestGroupWriteOrder$$|^TestEveryStateIsMet$$|^TestLiveness' -seed $(SEED) -base $(BASE) -runs $(RUNS)
 
 soak: setup-test build ## run the tests that take hours or thousands of rounds
 	GABION_SOAK=1 $(TEST) -count=1 -timeout 6h -v -p 1 $(PROCESSES)

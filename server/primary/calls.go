@@ -38,7 +38,7 @@ func (v *volume) call(a Action) {
 		}
 		v.event(func(c *Core) { c.Grown(a.Copy, err) })
 	case ClearMarks:
-		err := a.Copy.Member.ClearMarks(v.ctx, v.core.Generation(), a.Upto, a.Equal)
+		err := v.clearMarks(a)
 		v.event(func(c *Core) { c.Cleared(a.Copy, err) })
 	case RestoreRuns:
 		err := a.Copy.Member.Restore(v.ctx, v.core.Generation(), a.Runs)
@@ -285,4 +285,11 @@ func (v *volume) send(a Send) {
 		}
 	}
 	v.event(func(c *Core) { c.Proposed(version, err) })
+}
+
+func (v *volume) clearMarks(a ClearMarks) error {
+	if m, ok := a.Copy.Member.(core.MarkExpirer); ok && a.Expire {
+		return m.ExpireMarks(v.ctx, v.core.Generation(), a.Upto)
+	}
+	return a.Copy.Member.ClearMarks(v.ctx, v.core.Generation(), a.Upto, a.Equal)
 }

@@ -629,6 +629,8 @@ func (s *script) answer(a Action) {
 		kinds := ""
 		if !a.Equal {
 			kinds = ", unflushed only"
+		} else if a.Expire {
+			kinds = ", by expiry"
 		}
 		s.printf("clear %s up to %d%s", diskName(a.Copy.Disk), a.Upto, kinds)
 		c.Cleared(a.Copy, nil)

@@ -26,14 +26,14 @@ func (c *Copy) Resolve(_ context.Context, g block.Generation, verdicts []block.V
 	return c.use(g, func(img *image.Image) error { return c.noteSpace(img.Resolve(verdicts)) })
 }
 
-// Stale lists, in order, the regions whose checksums a crash would make uncertain now.
+// Stale lists, in order, the recently written regions whose checksums a crash would make uncertain.
 func (c *Copy) Stale(_ context.Context, g block.Generation) ([]block.ExtentMarks, error) {
 	img, err := c.enter(g)
 	if err != nil {
 		return nil, err
 	}
 	defer c.seat.exit()
-	return img.Stale(), nil
+	return img.RecentlyStale(), nil
 }
 
 // Checkpoint makes the checksums of all open images durable, one image at a time; see

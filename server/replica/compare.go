@@ -26,6 +26,15 @@ func (c *Copy) ClearMarks(_ context.Context, g block.Generation, upto block.Sequ
 	return img.ClearMarks(upto, kinds)
 }
 
+// ExpireMarks is ClearMarks for equal replicas that are being written; see image.Image.ExpireMarks.
+func (c *Copy) ExpireMarks(_ context.Context, g block.Generation, upto block.Sequence) error {
+	return c.use(g, func(img *image.Image) error {
+		c.seat.equal.Store(true)
+		img.ExpireMarks(upto)
+		return nil
+	})
+}
+
 // Marks lists, in order, the extents whose dirty bits say that they may differ from other replicas.
 func (c *Copy) Marks(_ context.Context, g block.Generation) ([]block.ExtentMarks, error) {
 	img, err := c.enter(g)

@@ -14,7 +14,7 @@ var rows = []string{
 	"copy: sealed to admitted", "copy: sealed to live", "copy: sealed to joining",
 	"copy: admitted to live", "copy: admitted to away", "copy: joining to live", "copy: joining to away", "copy: live to away",
 	"member: none to in", "member: none to out", "member: in to out", "member: out to in", "member: in to in as another incarnation",
-	"run: unborn to born", "sync: chained", "sync: separate",
+	"run: unborn to born", "sync: chained", "sync: separate", "dirty bits: expired",
 	"volume: idle to granted", "volume: granted to open", "volume: granted to granted", "volume: open to granted",
 	"volume: open to open with a new cache epoch", "volume: write-through confirmed",
 	"run: allocated on another replica set",

@@ -315,12 +315,7 @@ func (v *volume) do(a primary.Action) {
 		v.call(grows, a.Copy.Member, func() error { return a.Copy.Member.Grow(ctx, g, a.Size) },
 			func(err error) { v.event(func(c *primary.Core) { c.Grown(a.Copy, err) }) })
 	case primary.ClearMarks:
-		m := a.Copy.Member
-		v.call(clears, m, func() error {
-			err := m.ClearMarks(ctx, g, a.Upto, a.Equal)
-			v.tracef("disk %d: clear marks up to %d, equal %t: %s", diskOf(m), a.Upto, a.Equal, outcome(err))
-			return err
-		}, func(err error) { v.event(func(c *primary.Core) { c.Cleared(a.Copy, err) }) })
+		v.clearMarks(a)
 	case primary.RestoreRuns:
 		m := a.Copy.Member
 		v.call(births, m, func() error {

@@ -164,6 +164,7 @@ func (c *Client) Cut(ctx context.Context, g block.Generation, cut block.Cut) err
 	if c.version >= layoutVersion {
 		payload, flags = putCloneDescription(payload, cut.Description), flagDescribed|uint8(bit(cut.Snapshot, flagSnapshot))
 	}
+	flags |= uint8(bit(cut.Identical, flagIdentical))
 	return c.closeIfLate(ctx, c.run(ctx, request{
 		op: opCut, flags: flags, generation: g, number: uint64(cut.Generation), offset: int64(len(cut.Name)), length: cut.Size, payload: len(payload),
 	}, payload))

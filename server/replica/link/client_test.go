@@ -42,12 +42,13 @@ func TestCalls(t *testing.T) {
 	testkit.Check(t, c.Grow(ctx, 5, 2<<30))
 	testkit.Check(t, c.Sync(ctx, 5))
 	testkit.Check(t, c.ClearMarks(ctx, 5, 99, true))
+	testkit.Check(t, c.ExpireMarks(ctx, 5, 100))
 	testkit.Check(t, c.Write(&block.IO{Generation: 5, Sequence: 8, Op: block.OpTrim, Offset: 4096, Length: 1 << 20}))
 	testkit.Check(t, c.Write(&block.IO{Generation: 5, Sequence: 9, Op: block.OpZero, Offset: 0, Length: 512, NoHole: true}))
 	want := []string{
 		"seal {Generation:5 Admitted:3 Heir:true Size:1073741824 Born:[0 7] Moved:4 Renew:true Checksums:false Layouts:false Stamp:6}", "promise 5", "end promise 4",
 		"birth 5 [2]", "arrive 5 [8 9]", "settle 5 [8] [9 10]",
-		fmt.Sprintf("cut 5 %+v", cut), fmt.Sprintf("finish cut 5 %v", cut.Volume), fmt.Sprintf("end cut 5 %v", cut.Volume), "grow 5 2147483648", "sync 5", "clear 5 99 true",
+		fmt.Sprintf("cut 5 %+v", cut), fmt.Sprintf("finish cut 5 %v", cut.Volume), fmt.Sprintf("end cut 5 %v", cut.Volume), "grow 5 2147483648", "sync 5", "clear 5 99 true", "expire 5 100",
 		"trim 4096 1048576 nohole=false seq=8", "zero 0 512 nohole=true seq=9",
 	}
 	if !slices.Equal(m.calls, want) {

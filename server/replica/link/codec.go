@@ -38,7 +38,7 @@ func putClone(c block.Cut) []byte {
 func decodeClone(r *request, p []byte) (c block.Cut, err error) {
 	c = block.Cut{
 		Volume: decodeVolume(p), Name: string(p[volumeSize:][:r.offset]), Size: r.length,
-		Generation: block.Generation(r.number), Snapshot: r.flags&flagSnapshot != 0,
+		Generation: block.Generation(r.number), Snapshot: r.flags&flagSnapshot != 0, Identical: r.flags&flagIdentical != 0,
 	}
 	runs := p[volumeSize+r.offset:]
 	if r.flags&flagDescribed != 0 {

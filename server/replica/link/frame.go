@@ -61,6 +61,8 @@ const (
 	flagLayouts     = flagDirty     // for opSeal
 	flagSyncFollows = flagDirty     // for opWrite: the next request is an opChainedSync
 	flagSnapshot    = flagEqual     // for opCut
+	flagIdentical   = flagRenew     // for opCut
+	flagExpire      = flagHeir      // for opClearMarks, with flagEqual
 	flagDescribed   = flagDirty     // for opCut: the payload ends with a description
 )
 

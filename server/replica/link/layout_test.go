@@ -37,7 +37,7 @@ func TestLayoutCalls(t *testing.T) {
 	if err := c.StoreLayout(ctx, 2, &huge); !errors.Is(err, block.ErrTooLarge) {
 		t.Errorf("a record beyond the limits: %v", err)
 	}
-	cut := block.Cut{Name: "s", Size: hello.Size, Generation: 1, Runs: []block.RunIndex{9}, Snapshot: true, Description: "seven b"}
+	cut := block.Cut{Name: "s", Size: hello.Size, Generation: 1, Runs: []block.RunIndex{9}, Snapshot: true, Identical: true, Description: "seven b"}
 	testkit.Check(t, c.Cut(ctx, 2, cut))
 	want := []string{fmt.Sprintf("seal %+v", seal), fmt.Sprintf("layout 2 %+v", l), "layout 2 <nil>", fmt.Sprintf("cut 2 %+v", cut)}
 	if !slices.Equal(m.calls, want) {

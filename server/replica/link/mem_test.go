@@ -159,6 +159,11 @@ func (m *memCopy) Sync(_ context.Context, g block.Generation) error {
 	return m.err
 }
 
+func (m *memCopy) ExpireMarks(_ context.Context, g block.Generation, upto block.Sequence) error {
+	m.note("expire %d %d", g, upto)
+	return nil
+}
+
 func (m *memCopy) ClearMarks(_ context.Context, g block.Generation, upto block.Sequence, equal bool) error {
 	m.note("clear %d %d %v", g, upto, equal)
 	return nil

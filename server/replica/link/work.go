@@ -287,7 +287,7 @@ func (c *conn) control(j *job) (answer []byte, err error) {
 		list, err = c.copy.Status(nil, j.offset, j.length, int(j.number))
 		answer = putStatus(list)
 	case opClearMarks:
-		err = c.copy.ClearMarks(c.ctx, g, block.Sequence(j.number), j.flags&flagEqual != 0)
+		err = c.clearMarks(j)
 	case opMarks:
 		var marks []block.ExtentMarks
 		marks, err = c.copy.Marks(c.ctx, g)

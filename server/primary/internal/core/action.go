@@ -41,6 +41,9 @@ type ClearMarks struct {
 	Copy  *Copy
 	Upto  block.Sequence
 	Equal bool
+	// Expire means that the volume is being written, and implies Equal. The driver should then call
+	// ExpireMarks instead, if the Member has it.
+	Expire bool
 }
 
 // RestoreRuns recreates missing extents with Member.Restore. The result goes to Restored.

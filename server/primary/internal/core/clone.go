@@ -198,14 +198,15 @@ var (
 // takeClone starts the clone on every in-sync replica. No mutation is in flight.
 func (c *Core) takeClone() {
 	k := &c.cloning
-	k.identical = c.planned && c.identical() // an older leader refuses the field
+	identical := c.identical()
+	k.identical = c.planned && identical // an older leader refuses the field
 	k.phase, k.parts, k.at, k.version = cloneTaking, k.parts[:0], c.clock.tick, c.info.Version
 	for _, cp := range c.replicas {
 		if cp.holdsData() {
 			k.parts = append(k.parts, part{cp, cp.Member, cp.life})
 			c.act(CutCopy{Copy: cp, Member: cp.Member, Cut: block.Cut{
 				Volume: k.next.Volume, Name: k.next.Name, Size: k.next.Size, Generation: k.next.Generation, Runs: c.runs.allocatedOn(cp),
-				Snapshot: k.next.Snapshot, Description: k.next.Description,
+				Snapshot: k.next.Snapshot, Description: k.next.Description, Identical: identical,
 			}})
 		}
 	}

@@ -50,6 +50,7 @@ type Core struct {
 	flushes        flushHistory
 	layouts        layouts
 	stamps         stamps
+	expiry         expiry
 	throttle       throttle
 	fairness       fairness
 	cmd            *command // sent, outcome not yet known
@@ -242,8 +243,10 @@ func (c *Core) Tick(now time.Duration) {
 		c.reads.want()
 	}
 	if c.tickSeq != c.sequence {
+		c.startExpiry()
 		c.tickSeq, c.lastWrite = c.sequence, now
 	}
+	c.advanceExpiry()
 	if now >= c.retryAt {
 		c.retryAt = now + RetryEvery
 		c.holdSend, c.reads.deferred, c.allocation.deferred = false, false, false

@@ -1,17 +1,17 @@
 package core
 
-// identical reports whether the in-sync replicas have the same content. No mutation may be running.
-// Unlike ReplicasEqual, it tolerates requests that have changed nothing.
+import "slices"
+
+// identical reports whether the in-sync replicas have the same content, apart from mutations that
+// are in flight for the first time. Unlike ReplicasEqual, it tolerates all other requests, and the
+// steps of scrubs and resyncs.
 func (c *Core) identical() bool {
-	harmless := 0
-	for _, a := range c.attachments {
-		for _, cn := range a.conns {
-			for op := cn.firstOp; op != nil; op = op.nextConn {
-				if op.lock.held && op.repair == nil && !op.partial {
-					harmless++
-				}
-			}
-		}
-	}
-	return c.reconciliation.finished() && !c.reconciliation.due && !c.diverged && c.locks.entries == harmless
+	return c.reconciliation.finished() && !c.reconciliation.due && !c.diverged && !c.locks.some((*Op).differs)
+}
+
+// allInService reports whether every replica with data is in sync and live.
+func (c *Core) allInService() bool {
+	return !slices.ContainsFunc(c.replicas, func(cp *Copy) bool {
+		return cp.recorded && cp.runs > 0 && (!cp.inSync() || cp.state != replicaLive)
+	})
 }

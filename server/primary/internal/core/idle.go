@@ -58,5 +58,5 @@ func (c *Core) needsPrimary(cp *Copy) bool {
 // dirty reports whether a replica may still have dirty bits. Closing waits for them to be cleared,
 // or a later reboot would raise the cache epoch.
 func (c *Core) dirty(cp *Copy) bool {
-	return cp.holdsData() && (cp.busy > 0 || !cp.clearedAll || !cp.cleared.reached(c.sequence))
+	return cp.holdsData() && (cp.busy > 0 || !cp.clearedUpTo(c.sequence))
 }

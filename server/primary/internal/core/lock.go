@@ -1,6 +1,10 @@
 package core
 
-import "github.com/gabion-storage/gabion/server/block"
+import (
+	"slices"
+
+	"github.com/gabion-storage/gabion/server/block"
+)
 
 // rangeLock orders operations on overlapping ranges, at a granularity of block.LockGrain. Each
 // waits for all earlier conflicting ones, so writes run in order of arrival and reads share.
@@ -188,4 +192,10 @@ func (l *rangeLock) bucket(i int) *[]span {
 		return &l.long
 	}
 	return &l.buckets[i]
+}
+
+// some reports whether any op in the lock matches, waiting or not.
+func (l *rangeLock) some(match func(*Op) bool) bool {
+	holds := func(spans []span) bool { return slices.ContainsFunc(spans, func(s span) bool { return match(s.op) }) }
+	return holds(l.long) || slices.ContainsFunc(l.buckets[:], holds)
 }

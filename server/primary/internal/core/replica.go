@@ -102,6 +102,7 @@ type call struct {
 	covers  bool
 	early   bool   // a sync that follows a write; see early_sync.go
 	barrier uint64 // the barrier's number when the call began
+	expiry  uint64 // likewise, the number of the round of expiry
 	ticks   int    // ticks since the call began
 }
 
@@ -312,6 +313,9 @@ func (c *Core) lose(cp *Copy, err error) {
 		c.resyncFailed(cp, err)
 	}
 	c.scrubLoses(cp)
+	if cp.holdsData() {
+		c.expiry.phase = expiryIdle
+	}
 	if cp.guest != nil {
 		c.lose(cp.guest, err)
 	}

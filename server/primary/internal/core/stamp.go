@@ -167,11 +167,20 @@ func (c *Core) StampsReported(a ReportStamps, err error) {
 	}
 }
 
-// contentWitnessed reports whether the metadata would reveal any rollback to before the last
-// mutation. Until then, only the "behind" bits show what a rolled-back replica lacks.
-func (c *Core) contentWitnessed() bool {
-	return !c.info.Stamps || !c.stamps.written &&
-		!slices.ContainsFunc(c.replicas, func(cp *Copy) bool { return cp.holdsData() && cp.stamp.witnessed < c.stamps.content })
+// covering returns the first stamp after all mutations that have ended. It may not be issued yet.
+func (s *stamps) covering() block.Stamp {
+	if s.written {
+		return s.issued + 1
+	}
+	return s.content
+}
+
+// witnessed reports whether the metadata would reveal any rollback to before a stamp. Until then,
+// only the "behind" bits show what a rolled-back replica lacks. A replica that is commit pending may
+// be marked in with an earlier stamp.
+func (c *Core) witnessed(s block.Stamp) bool {
+	return !c.info.Stamps ||
+		!slices.ContainsFunc(c.replicas, func(cp *Copy) bool { return cp.commitPending || cp.holdsData() && cp.stamp.witnessed < s })
 }
 
 // finalStamp returns the stamp for the replicas of a stopped core, or 0 if they need none.

@@ -18,6 +18,7 @@ type syncState struct {
 	// has succeeded.
 	lastEarly block.Sequence
 	passed    uint64 // the barrier's number when the last completed sync began
+	secured   uint64 // likewise, the number of the round of expiry
 	// quiet is how far the last quiet sync reached. A sync is quiet if no mutation was running when
 	// it began, so it covers all mutations up to then.
 	quiet progress
@@ -114,7 +115,7 @@ func (c *Core) startSync(cp *Copy) {
 func (c *Core) beginSync(cp *Copy) {
 	cp.sync.diskChanged = false
 	cp.sync.waiters, cp.sync.next = cp.sync.next, cp.sync.waiters[:0]
-	cp.sync.call = call{running: true, life: cp.life, upto: c.sequence, covers: c.mutating == 0, barrier: c.barrier.number}
+	cp.sync.call = call{running: true, life: cp.life, upto: c.sequence, covers: c.mutating == 0, barrier: c.barrier.number, expiry: c.expiry.number}
 	cp.busy++
 }
 
@@ -123,7 +124,7 @@ func (c *Core) Synced(cp *Copy, err error) {
 	if !c.answered(cp, &cp.sync.call, "sync", err) {
 		return
 	}
-	cp.sync.forClone, cp.sync.passed = max(0, cp.sync.forClone-1), cp.sync.barrier
+	cp.sync.forClone, cp.sync.passed, cp.sync.secured = max(0, cp.sync.forClone-1), cp.sync.barrier, cp.sync.expiry
 	c.stamps.synced = c.stamps.synced || cp.sync.upto > 0 && !cp.sync.quiet.reached(cp.sync.upto)
 	if cp.sync.covers {
 		cp.sync.quiet = progress{cp.sync.upto, true}
