@@ -71,9 +71,10 @@ func (x *index) wantAffordable(g *group) {
 		}
 	}
 	extents &= g.present.Load()
-	if int64(bits.OnesCount64(extents))*block.MarksPerExtent > g.budget {
+	if extents == 0 || int64(bits.OnesCount64(extents))*block.MarksPerExtent > g.budget {
 		return
 	}
+	g.paid = true
 	for ; extents != 0; extents &= extents - 1 {
 		r := &g.live[bits.TrailingZeros64(extents)]
 		if r.dirty() != everywhere || x.summing.Load() && r.stale != everywhere {

@@ -80,7 +80,7 @@ type group struct {
 	live     *records
 	coverage *coverage // nil: like the zero value; guarded by mu
 	budget   int64     // regions that may stay marked for one period; guarded by mu
-	paid     bool      // the budget has covered this period; guarded by mu
+	paid     bool      // the budget has set or kept its bits in this period; guarded by mu
 }
 
 type records [slotsPerPage]record

@@ -186,7 +186,7 @@ func (i *Image) Stale() (list []block.ExtentMarks) {
 // the whole volume.
 func (i *Image) RecentlyStale() []block.ExtentMarks {
 	return i.index.marks(func(r *record) uint64 {
-		if g := i.index.group(r.extent); g.paid || g.budget > 0 {
+		if i.index.group(r.extent).paid {
 			return r.stale & r.behind & r.activity.written()
 		}
 		return r.stale & r.behind
