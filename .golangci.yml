@@ -194,6 +194,7 @@ linters:
             - strings
             - time # for Duration; forbidigo denies the clock and timers
             - github.com/gabion-storage/gabion/server/block
+            - github.com/gabion-storage/gabion/server/primary/internal/window
         daemon:
           files: ["**/server/daemon/**", "!$test"]
           list-mode: lax

@@ -53,6 +53,7 @@ type Core struct {
 	expiry         expiry
 	throttle       throttle
 	fairness       fairness
+	backlog        backlog
 	cmd            *command // sent, outcome not yet known
 	reads          mapReads
 
@@ -135,6 +136,7 @@ func New(g block.Geometry, m Map, now time.Duration, before Map) *Core {
 	c.layouts.label = labelOf(m.Volume)
 	c.layouts.changeAll()
 	c.throttle.setLimits(now, m.Volume.Limits)
+	c.fairness = newFairness()
 	c.adoptAttachments(m.Attachments)
 	c.adoptPlan(m)
 	c.cloning.wanted = m.Cuts
@@ -146,6 +148,9 @@ func New(g block.Geometry, m Map, now time.Duration, before Map) *Core {
 // Take processes the consequences of all events since the last Take and stores the resulting work
 // in o. It keeps o's previous slices for reuse.
 func (c *Core) Take(o *Output) {
+	if len(c.fairness.ended) > 0 {
+		c.fairness.observe(c.clock.latest)
+	}
 	c.advance()
 	c.countThrottled()
 	if c.audit != nil {
@@ -226,7 +231,8 @@ func (c *Core) Tick(now time.Duration) {
 	c.Now(now)
 	c.clock.tick = now
 	c.ticks++
-	c.fairness.tick()
+	c.fairness.tick(c.anyCongested())
+	c.backlog.tick(c.anyCongested())
 	c.freeIdleMemory() // first, because it discards pending output
 	c.checkTimeouts()  // also after the end, because the driver waits for requests in flight
 	if c.over != nil {

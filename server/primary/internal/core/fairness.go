@@ -1,8 +1,14 @@
 package core
 
+import (
+	"time"
+
+	inflight "github.com/gabion-storage/gabion/server/primary/internal/window"
+)
+
 const (
-	// contendedWindow is how many bytes of large requests a volume keeps in flight on a shared disk.
-	// Another volume's request queues behind no more than this in sockets, links and devices.
+	// contendedWindow is how many bytes of large requests a volume keeps in flight on a shared disk,
+	// unless their latency shows that more would not queue.
 	contendedWindow = 1 << 20
 	// soloWindow applies otherwise. It bounds the backlog that a new neighbour finds, whose
 	// requests might complete too rarely for the disk to count as shared.
@@ -21,24 +27,48 @@ type fairness struct {
 	moved    bool   // a request left the window since the last tick
 	waiting  waitList
 
+	shared inflight.Window     // applies while on
+	ended  []inflight.Transfer // since the last Take, which knows the time
+
 	stuck int64 // bytes of the requests of earlier rounds that are still in flight
 	eased bool  // one of them ended since the last tick
 	hung  bool  // none of them has ended for a whole tick
 }
 
+func newFairness() fairness { return fairness{shared: inflight.New(contendedWindow, soloWindow)} }
+
 // SharesDisk says, before a Tick, whether another volume is using a disk of this one.
 func (c *Core) SharesDisk(shared bool) { c.fairness.on = shared }
 
 func (s *fairness) open() bool {
-	return s.hung || s.inFlight < contendedWindow || !s.on && s.inFlight < soloWindow
+	return s.hung || s.inFlight < s.shared.Size() || !s.on && s.inFlight < soloWindow
 }
 
 // enter counts a request that has started.
-func (s *fairness) enter(op *Op) {
+func (s *fairness) enter(op *Op, now time.Duration) {
 	if n := transferred(op.Req); n >= largeRequest {
-		op.weight, op.round = n, s.round
+		op.weight, op.round, op.startTime = n, s.round, unknown
+		// A request beyond the window, or one that reaches no disk, says nothing about the window.
+		if s.on && s.inFlight < s.shared.Size() && op.IOs[0].Copy != nil {
+			op.startTime = now
+		}
 		s.inFlight += n
 	}
+}
+
+// measure notes the end of a request for observe.
+func (s *fairness) measure(op *Op, limited bool) {
+	if op.startTime != unknown {
+		s.ended = append(s.ended, inflight.Transfer{Bytes: op.weight, Start: op.startTime, Limited: limited})
+	}
+}
+
+func (s *fairness) observe(now time.Duration) {
+	for _, t := range s.ended {
+		t.End = now
+		s.shared.Observe(t)
+	}
+	s.ended = s.ended[:0]
 }
 
 func (s *fairness) leave(op *Op) {
@@ -55,16 +85,18 @@ func (s *fairness) leave(op *Op) {
 // AwaitsBuffer reports that a started read waits for its client to consume earlier replies. It
 // occupies no disk meanwhile, so it leaves the window.
 func (c *Core) AwaitsBuffer(op *Op) {
+	c.backlog.leave(op)
 	if op.weight > 0 {
 		c.fairness.leave(op)
 	}
 }
 
 // tick empties a window that has stood still. If its requests stand still for another tick, it
-// suspends the window: each further request to a hung replica would block it again.
-func (s *fairness) tick() {
-	s.hung = s.stuck > 0 && !s.eased
-	if !s.moved {
+// suspends the window: each further request to a hung replica would block it again. Congestion
+// explains a standstill.
+func (s *fairness) tick(congested bool) {
+	s.hung = s.stuck > 0 && !s.eased && !congested
+	if !s.moved && !congested {
 		s.stuck += s.inFlight
 		s.inFlight = 0
 		s.round++
@@ -81,7 +113,10 @@ func (c *Core) withinWindow(op *Op) bool {
 // releaseYielding makes the next yielding request ready, if it may start.
 func (c *Core) releaseYielding() bool {
 	s := &c.fairness
-	op := s.waiting.overdue(c.clock.latest)
+	var op *Op
+	if c.backlog.open() { // otherwise an overdue request would only wait at the disk
+		op = s.waiting.overdue(c.clock.latest)
+	}
 	if op == nil && c.count[opYielding] > 0 && s.open() {
 		op = s.waiting.next()
 	}

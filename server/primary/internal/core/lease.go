@@ -38,10 +38,10 @@ type leaseState struct {
 // as expired.
 func (c *Core) Now(now time.Duration) { c.clock.exact, c.clock.latest = now, max(c.clock.latest, now) }
 
-// NeedsTime reports whether the next Take may check a lease or a rate limit, and so needs a call of
-// Now first.
+// NeedsTime reports whether the next Take may check a lease or a rate limit, or time a request, and
+// so needs a call of Now first.
 func (c *Core) NeedsTime() bool {
-	if c.clock.exact == unknown && (c.held() > 0 || c.Throttles() && c.count[opReady]+c.count[opQueued] > 0) {
+	if c.clock.exact == unknown && (c.held()+len(c.fairness.ended) > 0 || c.Throttles() && c.count[opReady]+c.count[opQueued] > 0) {
 		return true
 	}
 	return c.timed > 0 && c.count[opReady]+c.count[opQueued]+c.count[opBlocked]+c.count[opAllocating]+c.count[opSpace] > 0

@@ -45,9 +45,12 @@ type Op struct {
 	resends   bool          // its client, or that of a request behind it, has a request timeout
 	hurried   bool          // it may start during a handover; see Hurry
 	charged   bool          // it has passed the rate limits
-	inWindow  bool          // it has passed the window for shared disks
-	weight    int64         // bytes that it takes of that window
+	inWindow  bool          // it has passed the bounds on requests and bytes in flight
+	atDisk    bool          // it counts in backlog.depth
+	weight    int64         // bytes that it takes of the window for shared disks
 	round     uint64        // fairness.round when it took them
+	startTime time.Duration // when it took them on a shared disk, or unknown
+	startTick int
 
 	refusal   *refusal      // of the disk or placement that last had no room for it, or nil
 	refusedAt time.Duration // when it was first refused
@@ -100,6 +103,7 @@ const (
 	opAllocating         // waits for the allocation of a run
 	opSpace              // waits for space on a replica
 	opThrottled          // waits for the volume's rate limits
+	opBacklogged         // waits until the queues of its disks are shorter
 	opYielding           // waits so that other volumes can use a shared disk
 	opRunning            // in flight
 	opSyncing            // written, waits for syncs
@@ -180,6 +184,7 @@ func (c *Core) setState(op *Op, to opState) {
 		c.unsync(op)
 	}
 	if op.weight > 0 && to != opSyncing {
+		c.fairness.measure(op, c.count[opYielding] > 0)
 		c.fairness.leave(op)
 	}
 	if to == opBlocked { // or all that were blocked would start together
@@ -202,7 +207,7 @@ func (c *Core) setState(op *Op, to opState) {
 // list returns the list that holds an op, or nil.
 func (c *Core) list(op *Op) *opList {
 	switch op.state {
-	case opReady, opBlocked, opAllocating, opSpace, opRepairing:
+	case opReady, opBlocked, opAllocating, opSpace, opBacklogged, opRepairing:
 		return &c.lists[op.state]
 	case opThrottled:
 		return c.throttle.waiting.of(op)

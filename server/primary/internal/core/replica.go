@@ -41,6 +41,7 @@ type Copy struct {
 	local        bool    // on a disk of this server
 	reconciled   int     // number of its reconciliation; 0 if it still needs one
 	excused      int     // it is congested and does not time out before this tick
+	lag          int     // ticks that its last slow answer took
 	attempts     int     // consecutive failed resyncs
 	lastFailure  string  // why the last attempt failed
 	leaveRefused bool    // a Leave was rejected; reset at the next retry

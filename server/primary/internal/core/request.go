@@ -88,6 +88,8 @@ func (c *Core) examine(op *Op) {
 		c.setState(op, opBlocked)
 	case !c.withinLimits(op):
 		c.setState(op, opThrottled)
+	case !c.withinDepth(op):
+		c.setState(op, opBacklogged)
 	case !c.withinWindow(op):
 		c.setState(op, opYielding)
 	default:
@@ -200,7 +202,9 @@ func (c *Core) start(op *Op) {
 	}
 	c.enterEpoch(op)
 	c.setState(op, opRunning)
-	c.fairness.enter(op)
+	op.startTick = c.ticks
+	c.backlog.enter(op)
+	c.fairness.enter(op, c.clock.exact)
 	c.out.Start = append(c.out.Start, op)
 }
 
@@ -210,6 +214,9 @@ func (c *Core) Finished(io *IO) {
 	io.answered = true
 	if cp := io.Copy; cp != nil {
 		cp.busy--
+		if (c.backlog.bound > 0 || op.startTick != c.ticks) && op.atDisk && io.Err == nil && !op.Undone {
+			c.timeAnswer(io)
+		}
 	}
 	c.continueEarlySync(io)
 	if op.pending--; op.pending == 0 {
@@ -222,6 +229,7 @@ func (c *Core) returned(op *Op) {
 	cn := op.conn
 	c.begun[op.epoch%2]--
 	cn.running--
+	c.backlog.leave(op)
 	if op.Req.Op.Mutates() {
 		c.mutating--
 		c.stamps.written = true

@@ -32,7 +32,7 @@ type VolumeStatus struct {
 	Syncing  int // waiting for a sync
 
 	Throttled int // waiting for a rate limit
-	Yielding  int // waiting so that other volumes can use a shared disk
+	Yielding  int // waiting so that other volumes can use a shared disk, or for a shorter queue
 	Limits    block.Limits
 	// ThrottledTime is how long at least one request was throttled since the volume was opened.
 	ThrottledTime time.Duration
@@ -67,7 +67,7 @@ func (c *Core) Status() VolumeStatus {
 		ID: c.info.ID, Name: c.info.Name, Size: c.info.Size, Generation: c.generation, CacheEpoch: c.info.CacheEpoch,
 		InFlight: c.count[opRunning], Queued: c.count[opQueued], Blocked: c.count[opBlocked],
 		Births: c.count[opAllocating], Space: c.count[opSpace], Syncing: c.count[opSyncing], Copied: c.copied, Hung: c.hung,
-		Throttled: c.count[opThrottled], Yielding: c.count[opYielding],
+		Throttled: c.count[opThrottled], Yielding: c.count[opYielding] + c.count[opBacklogged],
 		Limits: c.throttle.limits, ThrottledTime: c.throttle.waited, Overruns: c.throttle.overruns,
 	}
 	for _, cp := range c.replicas {

@@ -14,19 +14,23 @@ const (
 	LongTicks = 75 // 15 s: a sync, unless others are slow too, or any other call
 
 	excusedTicks   = 5   // 1 s: grace period after congestion
-	congestedTicks = 150 // 30 s: any operation on a congested replica
+	congestedTicks = 150 // 30 s: any operation on a congested replica, beyond Copy.lag
 )
 
 // Congested says, before a Tick, that a replica's disk or server is overloaded but makes progress.
 // Marking it out would only add a resync to its load.
 func (c *Core) Congested(cp *Copy) { cp.excused = c.ticks + excusedTicks }
 
+func (c *Core) anyCongested() bool {
+	return slices.ContainsFunc(c.replicas, func(cp *Copy) bool { return c.ticks <= cp.excused })
+}
+
 // MayDelay reports whether requests can come to wait for the replica's disk.
 func (cp *Copy) MayDelay() bool { return cp.busy > 0 || cp.state > replicaSealed }
 
 // excuses reports whether congestion explains that a replica has not answered for so many ticks.
 func (c *Core) excuses(cp *Copy, waited int) bool {
-	return c.ticks <= cp.excused && waited < congestedTicks
+	return c.ticks <= cp.excused && waited < congestedTicks+cp.lag
 }
 
 // checkTimeouts disconnects remote replicas that have timed out. I/O to a local disk cannot be
@@ -53,6 +57,9 @@ func (c *Core) checkTimeouts() {
 		}
 	}
 	for _, cp := range c.replicas {
+		if c.ticks > cp.excused {
+			cp.lag = 0
+		}
 		if c.hangs(cp) {
 			blame(cp)
 		}

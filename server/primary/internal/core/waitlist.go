@@ -76,7 +76,10 @@ func (c *Core) HeldUntil() (at time.Duration, held bool) {
 	if c.held() == 0 || !c.Active() {
 		return 0, false
 	}
-	at = min(c.throttle.waiting.deadline(), c.fairness.waiting.deadline())
+	at = c.throttle.waiting.deadline()
+	if c.backlog.open() {
+		at = min(at, c.fairness.waiting.deadline())
+	}
 	if c.count[opThrottled] > 0 {
 		at = min(at, c.throttle.paidUntil())
 	}
@@ -140,12 +143,12 @@ func (c *Core) unhold(op *Op) {
 	}
 }
 
-// held reports whether ops of this state are in a waitList.
-func (s opState) held() bool { return s == opThrottled || s == opYielding }
+// held reports whether ops of this state could start but are held back.
+func (s opState) held() bool { return s >= opThrottled && s <= opYielding }
 
-func (c *Core) held() int { return c.count[opThrottled] + c.count[opYielding] }
+func (c *Core) held() int { return c.count[opThrottled] + c.count[opBacklogged] + c.count[opYielding] }
 
 // releaseHeld makes one held request ready, and reports whether there was one that may proceed.
 func (c *Core) releaseHeld() bool {
-	return c.held() > 0 && c.Active() && (c.releaseYielding() || c.releaseThrottled())
+	return c.held() > 0 && c.Active() && (c.releaseBacklogged() || c.releaseYielding() || c.releaseThrottled())
 }
