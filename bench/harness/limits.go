@@ -25,12 +25,24 @@ type workload struct {
 	size  int64 // bytes per request
 	depth int   // per connection
 	extra int   // connections beyond the first
+	rate  int   // requests per second; 0: no limit
 }
 
-var (
-	quietWorkload = workload{rw: "randwrite", size: 4 << 10, depth: 1}
-	noisyWorkload = workload{rw: "randwrite", size: 1 << 20, depth: 32, extra: 3} // 128 in all, as from a kernel device
-)
+// neighbourCase is a pair of workloads on the same disks.
+type neighbourCase struct {
+	name, target string
+	quiet, noisy workload
+}
+
+var neighbourCases = []neighbourCase{{
+	name: "bulk writer", target: "p99 ratio ≤ 5",
+	quiet: workload{rw: "randwrite", size: 4 << 10, depth: 1},
+	noisy: workload{rw: "randwrite", size: 1 << 20, depth: 32, extra: 3}, // 128 in all, as from a kernel device
+}, {
+	name: "bulk reader", target: "rate ratio ≥ 0.8",
+	quiet: workload{rw: "randread", size: 4 << 10, depth: 1, rate: 100},
+	noisy: workload{rw: "randread", size: 1 << 20, depth: 32},
+}}
 
 // limitCases run at the same time, each on its own volume.
 var limitCases = []struct {
@@ -48,7 +60,7 @@ func (w workload) run(ctx context.Context, l load, length time.Duration) (Sample
 	return l.run(ctx, job{
 		"rw=" + w.rw, fmt.Sprint("bs=", w.size), fmt.Sprint("iodepth=", w.depth), fmt.Sprint("numjobs=", 1+w.extra),
 		"thread", "norandommap", "time_based", fmt.Sprintf("runtime=%dms", length.Milliseconds()),
-		"lat_percentiles=1", "percentile_list=50:99", "group_reporting",
+		"lat_percentiles=1", "percentile_list=50:99", "group_reporting", fmt.Sprint("rate_iops=", w.rate),
 	})
 }
 
@@ -122,41 +134,53 @@ func runNeighbour(ctx context.Context, c config, name, binary, dir string) error
 		if err != nil {
 			return err
 		}
-		var ratios, alone, beside []float64
-		for i := range c.rounds {
-			r, err := neighbourRound(ctx, quiet, noisy, c.length)
-			if err != nil {
+		for _, k := range neighbourCases {
+			if err := k.measure(ctx, c, name+", "+k.name, quiet, noisy); err != nil {
 				return err
 			}
-			fmt.Printf("%s round %d/%d: write p50 %.0f → %.0f µs, p99 %.0f → %.0f µs; neighbour %.0f MiB/s alone, %.0f beside it\n",
-				name, i+1, c.rounds, r.idle.P50Micros, r.loaded.P50Micros, r.idle.P99Micros, r.loaded.P99Micros, r.alone.IOPS, r.beside.IOPS)
-			ratios, alone, beside = append(ratios, r.loaded.P99Micros/r.idle.P99Micros), append(alone, r.alone.IOPS), append(beside, r.beside.IOPS)
 		}
-		fmt.Printf("%s: p99 beside the neighbour ÷ idle: %.1f (target ≤ 5); neighbour %.0f MiB/s alone, %.0f beside it\n",
-			name, median(ratios), median(alone), median(beside))
 		return nil
 	})
+}
+
+func (k neighbourCase) measure(ctx context.Context, c config, name string, quiet, noisy load) error {
+	var ratios, shares, alone, beside []float64
+	for i := range c.rounds {
+		r, err := k.round(ctx, quiet, noisy, c.length)
+		if err != nil {
+			return err
+		}
+		fmt.Printf("%s, round %d/%d: p50 %.0f → %.0f µs, p99 %.0f → %.0f µs; neighbour %.0f MiB/s alone, %.0f beside it\n",
+			name, i+1, c.rounds, r.idle.P50Micros, r.loaded.P50Micros, r.idle.P99Micros, r.loaded.P99Micros, r.alone.IOPS, r.beside.IOPS)
+		ratios, shares = append(ratios, r.loaded.P99Micros/r.idle.P99Micros), append(shares, r.beside.IOPS/r.alone.IOPS)
+		alone, beside = append(alone, r.alone.IOPS), append(beside, r.beside.IOPS)
+	}
+	fmt.Printf("%s: p99 beside the neighbour ÷ idle: %.1f; neighbour %.0f MiB/s alone, %.0f beside it, rate ratio %.2f (target: %s)\n",
+		name, median(ratios), median(alone), median(beside), median(shares), k.target)
+	return nil
 }
 
 // neighbourSamples are the quiet volume's idle and loaded samples, and the noisy one's.
 type neighbourSamples struct{ idle, loaded, alone, beside Sample }
 
-func neighbourRound(ctx context.Context, quiet, noisy load, length time.Duration) (r neighbourSamples, err error) {
-	if r.idle, err = quietWorkload.run(ctx, quiet, length); err != nil {
+func (k neighbourCase) round(ctx context.Context, quiet, noisy load, length time.Duration) (r neighbourSamples, err error) {
+	if r.idle, err = k.quiet.run(ctx, quiet, length); err != nil {
 		return r, err
 	}
 	var neighbour errgroup.Group
 	neighbour.Go(func() (err error) {
-		r.beside, err = noisyWorkload.run(ctx, noisy, neighbourLead+length)
+		r.beside, err = k.noisy.run(ctx, noisy, neighbourLead+length)
 		return err
 	})
-	time.Sleep(neighbourLead)
-	r.loaded, err = quietWorkload.run(ctx, quiet, length)
+	// The disks are shared during the lead too, because it counts in the neighbour's rate.
+	if _, err = k.quiet.run(ctx, quiet, neighbourLead); err == nil {
+		r.loaded, err = k.quiet.run(ctx, quiet, length)
+	}
 	if err = errors.Join(err, neighbour.Wait()); err != nil {
 		return r, err
 	}
 	time.Sleep(2 * neighbourLead) // until the disks no longer count as shared
-	r.alone, err = noisyWorkload.run(ctx, noisy, length)
+	r.alone, err = k.noisy.run(ctx, noisy, length)
 	return r, err
 }
 
