@@ -25,7 +25,7 @@ type prober struct {
 	detector progress.Detector
 }
 
-// probeLoop finds out when a disk is hung or slow. See "Hung and slow disks" in DESIGN.md.
+// probeLoop finds out when a disk is hung, slow or congested. See "Hung and slow disks" in DESIGN.md.
 func (s *Store) probeLoop(ctx context.Context, sl *slot) {
 	for wait.Sleep(ctx, probeEvery) {
 		if d := s.current(sl); d != nil {
@@ -39,20 +39,31 @@ func (s *Store) probeLoop(ctx context.Context, sl *slot) {
 func (p *prober) run(ctx context.Context) {
 	for ended := false; !ended; {
 		p.probe()
-		select {
-		case <-time.After(probeEvery):
-		case <-p.disk.Failed():
-			ended = true
-		case <-ctx.Done():
-			ended = true
-		}
+		ended = !p.rest(ctx)
 	}
+	p.slot.congested.Store(false)
 	if p.file != nil {
 		_ = p.file.Close()
 	}
 	p.store.mu.Lock()
 	defer p.store.mu.Unlock()
 	p.slot.hung, p.slot.slow = false, false
+}
+
+// rest observes the device until the next probe is due. It returns false if ctx or the instance ends.
+func (p *prober) rest(ctx context.Context) bool {
+	for range probeEvery / progress.Tick {
+		select {
+		case <-time.After(progress.Tick):
+			p.detector.Resting(p.work())
+			p.publish()
+		case <-p.disk.Failed():
+			return false
+		case <-ctx.Done():
+			return false
+		}
+	}
+	return true
 }
 
 // probe returns when one write has ended, and publishes the verdict meanwhile.
@@ -105,6 +116,7 @@ func (p *prober) work() progress.Work {
 
 func (p *prober) publish() {
 	s, sl, hung, slow := p.store, p.slot, p.detector.Hung(), p.detector.Slow()
+	sl.congested.Store(p.detector.Congested())
 	s.mu.Lock()
 	wasHung, wasSlow := sl.hung, sl.slow
 	sl.hung, sl.slow = hung, slow

@@ -120,6 +120,7 @@ type slot struct {
 	tasks   sync.WaitGroup
 
 	neighbours neighbours
+	congested  atomic.Bool // the prober sees the device work off a backlog
 
 	// Guarded by Store.mu.
 	stop       func() // ends the tasks

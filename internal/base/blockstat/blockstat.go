@@ -22,6 +22,8 @@ type Stat struct {
 type Completed struct {
 	Reads, Writes, Discards, Flushes uint64
 	ReadBytes, WrittenBytes          uint64
+	// Millis sums the latencies of the reads and writes. It wraps, as in the kernel.
+	Millis uint32
 }
 
 // Of returns the statistics of the device with that number.
@@ -49,6 +51,6 @@ func Parse(stat string) (Stat, error) {
 	}
 	return Stat{InFlight: f[8], Completed: Completed{
 		Reads: f[0], Writes: f[4], Discards: f[11], Flushes: f[15],
-		ReadBytes: f[2] * sectorSize, WrittenBytes: f[6] * sectorSize,
+		ReadBytes: f[2] * sectorSize, WrittenBytes: f[6] * sectorSize, Millis: uint32(f[3] + f[7]),
 	}}, nil
 }

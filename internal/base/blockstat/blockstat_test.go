@@ -5,7 +5,7 @@ import "testing"
 const oldSample = "     120        3     2000       40      300        7     6000      900        2      500      940"
 
 func TestParse(t *testing.T) {
-	want := Stat{InFlight: 2, Completed: Completed{Reads: 120, Writes: 300, ReadBytes: 2000 * 512, WrittenBytes: 6000 * 512}}
+	want := Stat{InFlight: 2, Completed: Completed{Reads: 120, Writes: 300, ReadBytes: 2000 * 512, WrittenBytes: 6000 * 512, Millis: 940}}
 	if got, err := Parse(oldSample + "\n"); err != nil || got != want {
 		t.Errorf("the old format gives %+v, %v", got, err)
 	}

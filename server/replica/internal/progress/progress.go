@@ -4,8 +4,8 @@ package progress
 
 import "time"
 
-// Tick is the interval at which a running probe is observed. Durations are counted in ticks, so a
-// process that was itself stalled does not blame its disk.
+// Tick is the interval at which a disk is observed. Durations are counted in ticks, so a process
+// that was itself stalled does not blame its disk.
 const Tick = 250 * time.Millisecond
 
 const (
@@ -22,6 +22,13 @@ const (
 	// rotating disk or a small cloud volume delivers.
 	busyOpsPerSecond   = 50
 	busyBytesPerSecond = 4 << 20
+
+	// A busy device has a long queue if its requests take this long on average.
+	queuedMillis = 200
+	// queuedTicks is how long a probe may wait behind such a queue of reads before that counts.
+	queuedTicks = 30 * ticksPerSecond
+	// congestedTicks is how long one sample proves congestion.
+	congestedTicks = 2
 )
 
 // Work is what a disk has completed, as totals.
@@ -29,8 +36,15 @@ type Work struct {
 	Written uint64 // rises only when a write reaches the device; the unit is arbitrary
 	Ops     uint64 // reads and writes
 	Bytes   uint64 // read and written
+	Millis  uint32 // sum of the latencies of Ops; it wraps
 	// Partial means that the totals count only syncs, so a busy disk cannot be told from a slow one.
 	Partial bool
+}
+
+// busySince reports whether the device has sustained a busy rate over so many ticks.
+func (w Work) busySince(before Work, ticks int) bool {
+	perSecond := func(n uint64) uint64 { return n * uint64(ticksPerSecond) / uint64(ticks) }
+	return perSecond(w.Ops-before.Ops) >= busyOpsPerSecond || perSecond(w.Bytes-before.Bytes) >= busyBytesPerSecond
 }
 
 // Detector follows the probes of one disk. The zero value is a healthy disk.
@@ -38,7 +52,10 @@ type Detector struct {
 	ticks   int  // of the running probe, since its start or its last strike
 	start   Work // at the first of those ticks
 	last    Work // at the latest tick
-	stalled int  // ticks since the last completed write
+	stalled int  // ticks since the last completed write, except those in behind
+	behind  int  // ticks since then in which the device worked off a long queue of reads
+
+	congested int // ticks left
 
 	strikes, prompt int
 }
@@ -51,15 +68,39 @@ func (d *Detector) Hung() bool {
 // Slow reports whether probes keep being late while the disk is not busy.
 func (d *Detector) Slow() bool { return d.strikes >= slowStrikes }
 
+// Congested reports whether the device is working off a backlog.
+func (d *Detector) Congested() bool { return d.congested > 0 }
+
+// Resting records a tick between two probes.
+func (d *Detector) Resting(now Work) { d.sample(now, false) }
+
+// sample reports whether the device has worked off a backlog since the last tick. A probe that waits
+// while other writes complete reveals a queue that the device's statistics do not include.
+func (d *Detector) sample(now Work, probeWaits bool) bool {
+	queued := uint64(now.Millis-d.last.Millis) >= queuedMillis*(now.Ops-d.last.Ops)
+	backlog := !now.Partial && d.last.Ops > 0 && now.busySince(d.last, 1) &&
+		(queued || probeWaits && now.Written != d.last.Written)
+	d.last, d.congested = now, max(d.congested-1, 0)
+	if backlog {
+		d.congested = congestedTicks
+	}
+	return backlog
+}
+
 // Waiting records that the probe has run for another tick.
 func (d *Detector) Waiting(now Work) {
-	if d.stalled > 0 && now.Written != d.last.Written {
-		d.stalled = 0
+	if now.Written != d.last.Written {
+		d.stalled, d.behind = 0, 0
+	}
+	if d.sample(now, true) && d.stalled > 0 && d.behind < queuedTicks {
+		d.behind++
+	} else {
+		d.stalled++
 	}
 	if d.ticks == 0 {
 		d.start = now
 	}
-	d.ticks, d.stalled, d.last = d.ticks+1, d.stalled+1, now
+	d.ticks++
 	if d.ticks >= hungTicks && now.Written != d.start.Written { // a trickle of writes hides no endless probe
 		d.late()
 	}
@@ -72,14 +113,13 @@ func (d *Detector) Done() {
 	} else if d.prompt++; d.prompt >= promptProbes {
 		d.strikes = 0
 	}
-	d.ticks, d.stalled = 0, 0
+	d.ticks, d.stalled, d.behind = 0, 0, 0
 }
 
 func (d *Detector) late() {
-	perSecond := func(n uint64) uint64 { return n * uint64(ticksPerSecond) / uint64(d.ticks-1) }
 	switch {
 	case d.last.Partial:
-	case perSecond(d.last.Ops-d.start.Ops) < busyOpsPerSecond && perSecond(d.last.Bytes-d.start.Bytes) < busyBytesPerSecond:
+	case !d.last.busySince(d.start, d.ticks-1):
 		d.strikes, d.prompt = d.strikes+1, 0
 	case !d.Slow(): // the reads of its own rebuild must not clear a slow disk
 		d.strikes = max(d.strikes-1, 0)

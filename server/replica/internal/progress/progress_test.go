@@ -13,10 +13,16 @@ type disk struct {
 	everHung bool
 }
 
+func (d *disk) add(w Work) Work {
+	d.total = Work{d.total.Written + w.Written, d.total.Ops + w.Ops, d.total.Bytes + w.Bytes, d.total.Millis + w.Millis, w.Partial}
+	return d.total
+}
+
+var queuedReads = Work{Ops: 30, Bytes: 120 << 10, Millis: 30_000}
+
 func (d *disk) wait(ticks int, perTick Work) {
 	for range ticks {
-		d.total = Work{d.total.Written + perTick.Written, d.total.Ops + perTick.Ops, d.total.Bytes + perTick.Bytes, perTick.Partial}
-		d.Waiting(d.total)
+		d.Waiting(d.add(perTick))
 		d.everHung = d.everHung || d.Hung()
 	}
 }
@@ -40,6 +46,8 @@ func TestVerdicts(t *testing.T) {
 		{"just in time", 100, lateTicks - 1, Work{}, false, false},
 		{"one long hang", 1, 400, Work{}, true, false},
 		{"reads do not excuse a frozen file system", 1, hungTicks, Work{Ops: 1000, Bytes: 1 << 30}, true, false},
+		{"behind a long queue of reads", 10, queuedTicks, queuedReads, false, false},
+		{"reads overtake the probe for ever", 1, queuedTicks + hungTicks, queuedReads, true, false},
 		{"three late probes", 3, 8, trickle, false, false},
 		{"four late probes", 4, 8, trickle, false, true},
 		{"hangs again and again", 4, 24, Work{}, true, true},
@@ -56,6 +64,38 @@ func TestVerdicts(t *testing.T) {
 			}
 			if d.probes(promptProbes, 0, Work{}); d.Hung() || d.Slow() {
 				t.Errorf("after its recovery: hung: %t, slow: %t", d.Hung(), d.Slow())
+			}
+		})
+	}
+}
+
+func TestCongestion(t *testing.T) {
+	for _, tc := range []struct {
+		name             string
+		perTick          Work
+		resting, waiting bool
+	}{
+		{"idle or hung", Work{}, false, false},
+		{"a long queue", queuedReads, true, true},
+		{"prompt reads, as from a frozen file system", Work{Ops: 1000, Millis: 1000}, false, false},
+		{"prompt writes", Work{Written: 1, Ops: 1000, Millis: 1000}, false, true},
+		{"slow with little to do", Work{Written: 1, Ops: 2, Millis: 6000}, false, false},
+		{"no statistics", Work{Written: 100, Partial: true}, false, false},
+	} {
+		t.Run(tc.name, func(t *testing.T) {
+			d := &disk{total: Work{Millis: 1<<32 - 1500}} // about to wrap
+			d.Resting(d.add(tc.perTick))
+			if d.Resting(d.add(tc.perTick)); d.Congested() != tc.resting {
+				t.Errorf("congested between probes: %t", d.Congested())
+			}
+			if d.wait(congestedTicks, tc.perTick); d.Congested() != tc.waiting {
+				t.Errorf("congested while a probe waits: %t", d.Congested())
+			}
+			if d.wait(congestedTicks, Work{}); d.Congested() {
+				t.Error("congested after the device has stopped")
+			}
+			if d.wait(hungTicks-congestedTicks, Work{}); !d.Hung() {
+				t.Error("not hung after 4 s")
 			}
 		})
 	}
