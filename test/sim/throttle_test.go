@@ -41,12 +41,13 @@ func (s *sim) changeLimits() {
 }
 
 // burst submits large requests, because the usual workload never fills a shared disk's window.
-func (o *owner) burst() {
-	const length = runSize / 8
+func (o *owner) burst() { o.burstOf(8, runSize/8) }
+
+func (o *owner) burstOf(n int, length int64) {
 	if o.dev.broken != nil || o.moving {
 		return
 	}
-	for range 8 {
+	for range n {
 		k := read(o.rand.Int64N(runSize/length)*length, length)
 		if o.chance(30) {
 			k = write(k.off, length)

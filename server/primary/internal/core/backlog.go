@@ -1,5 +1,7 @@
 package core
 
+import "github.com/gabion-storage/gabion/server/block"
+
 // Ages of requests, in ticks since their start.
 const (
 	promptTicks = 1 // less than 400 ms
@@ -13,32 +15,45 @@ const (
 	slackTicks = 50
 )
 
-// backlog bounds a volume's requests in flight while its disks answer slowly. See "Long queues" in
-// server/primary/LOAD.md.
+// backlog bounds a volume's reads, or its writes, in flight while its disks answer them slowly. See
+// "Long queues" in server/primary/LOAD.md.
 type backlog struct {
-	depth        int // running requests, except reads that had to wait for a buffer
-	bound        int // of depth; 0: none
-	still, slack int // ticks in a row
+	waiting      opState // of the requests that it holds back
+	depth        int     // running requests, except reads that had to wait for a buffer
+	bound        int     // of depth; 0: none
+	still, slack int     // ticks in a row
 }
 
 func (b *backlog) open() bool { return b.bound == 0 || b.depth < b.bound }
 
-func (b *backlog) enter(op *Op) {
-	op.atDisk = true
-	b.depth++
+// backlogOf returns nil for a trim or zeroing, whose duration says nothing about a queue.
+func (c *Core) backlogOf(op *Op) *backlog {
+	switch op.Req.Op {
+	case block.OpRead:
+		return &c.readBacklog
+	case block.OpWrite:
+		return &c.writeBacklog
+	}
+	return nil
 }
 
-func (b *backlog) leave(op *Op) {
-	if op.atDisk {
-		op.atDisk = false
-		b.depth--
+func (c *Core) enterBacklog(op *Op) {
+	if op.startTick, op.backlog = c.ticks, c.backlogOf(op); op.backlog != nil {
+		op.backlog.depth++
+	}
+}
+
+func (op *Op) leaveBacklog() {
+	if op.backlog != nil {
+		op.backlog.depth--
+		op.backlog = nil
 	}
 }
 
 // timeAnswer draws the conclusions from the age of a successful IO. A request that was queued for
 // long is not replaced, and a prompt one is replaced by two.
 func (c *Core) timeAnswer(io *IO) {
-	b, age := &c.backlog, c.ticks-io.op.startTick
+	b, age := io.op.backlog, c.ticks-io.op.startTick
 	if age >= queuedTicks {
 		cp, _ := io.owner()
 		c.Congested(cp)
@@ -52,7 +67,7 @@ func (c *Core) timeAnswer(io *IO) {
 		b.bound, b.slack = max(b.depth-1, minDepth), 0
 	case age >= queuedTicks:
 		b.bound = max(b.bound-1, minDepth)
-	case age <= promptTicks && b.bound > 0 && c.held() > 0:
+	case age <= promptTicks && b.bound > 0 && c.count[b.waiting]+c.count[opYielding] > 0:
 		b.bound++
 	}
 }
@@ -68,16 +83,26 @@ func (b *backlog) tick(congested bool) {
 	}
 }
 
+func (c *Core) backlogged() int { return c.count[opReadBacklog] + c.count[opWriteBacklog] }
+
+// mayOverrunWindow reports whether a device's request leaves the window's list at its deadline.
+// Beyond its backlog's bound it would only wait at the disk.
+func (c *Core) mayOverrunWindow() bool {
+	op := c.fairness.waiting.resending.head
+	return op != nil && c.backlogOf(op).open()
+}
+
 // withinDepth reports whether a request may join the disks' queues. Large requests wait for the
 // window instead.
 func (c *Core) withinDepth(op *Op) bool {
-	return c.count[opBacklogged] == 0 && c.backlog.open() || op.inWindow || transferred(op.Req) >= largeRequest
+	b := c.backlogOf(op)
+	return b == nil || c.count[b.waiting] == 0 && b.open() || op.inWindow || op.Req.Length >= largeRequest
 }
 
 // releaseBacklogged makes the oldest backlogged request ready, if it may start.
-func (c *Core) releaseBacklogged() bool {
-	op := c.lists[opBacklogged].head
-	if op == nil || !c.backlog.open() {
+func (c *Core) releaseBacklogged(b *backlog) bool {
+	op := c.lists[b.waiting].head
+	if op == nil || !b.open() {
 		return false
 	}
 	op.inWindow = true

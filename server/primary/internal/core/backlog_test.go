@@ -104,6 +104,35 @@ func TestBoundOnTheQueueEnds(t *testing.T) {
 	}
 }
 
+func TestSlowRequestsHoldBackOnlyTheirKind(t *testing.T) {
+	for slow, other := range map[block.Op]block.Op{block.OpWrite: block.OpRead, block.OpRead: block.OpWrite, block.OpTrim: block.OpWrite} {
+		m := newModelled(t, 32*time.Millisecond, 0)
+		cn := m.open()
+		m.submit(cn, slow, 4*kib, 64)
+		m.serve(64)
+		before := len(m.ops)
+		if m.submit(cn, other, 4*kib, 64); len(m.ops) != before+64 {
+			t.Errorf("%v beside %v: %d of 64 started", other, slow, len(m.ops)-before)
+		}
+	}
+}
+
+func TestLongTrimOnACongestedReplica(t *testing.T) {
+	m := byHand(t, 0, []Run{{0, []block.DiskID{numbered(1), numbered(2)}}}, 1, 2)
+	m.pump()
+	m.c.Submit(m.open(), &block.Request{Op: block.OpTrim, Length: mib})
+	m.pump()
+	m.c.Finished(&m.ops[0].IOs[0])
+	slow, ticks := m.ops[0].IOs[1].Copy, 0
+	for ; !m.c.hung && slow.state == replicaLive && ticks <= punchTicks; ticks++ {
+		m.c.Congested(slow)
+		m.tick(1)
+	}
+	if ticks != punchTicks {
+		t.Errorf("blamed after %d ticks", ticks)
+	}
+}
+
 func TestCongestionKeepsTheWindowClosed(t *testing.T) {
 	m := newLimited(t, block.Limits{})
 	m.c.SharesDisk(true)

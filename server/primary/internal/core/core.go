@@ -53,7 +53,8 @@ type Core struct {
 	expiry         expiry
 	throttle       throttle
 	fairness       fairness
-	backlog        backlog
+	readBacklog    backlog
+	writeBacklog   backlog
 	cmd            *command // sent, outcome not yet known
 	reads          mapReads
 
@@ -137,6 +138,7 @@ func New(g block.Geometry, m Map, now time.Duration, before Map) *Core {
 	c.layouts.changeAll()
 	c.throttle.setLimits(now, m.Volume.Limits)
 	c.fairness = newFairness()
+	c.readBacklog.waiting, c.writeBacklog.waiting = opReadBacklog, opWriteBacklog
 	c.adoptAttachments(m.Attachments)
 	c.adoptPlan(m)
 	c.cloning.wanted = m.Cuts
@@ -231,8 +233,10 @@ func (c *Core) Tick(now time.Duration) {
 	c.Now(now)
 	c.clock.tick = now
 	c.ticks++
-	c.fairness.tick(c.anyCongested())
-	c.backlog.tick(c.anyCongested())
+	congested := c.anyCongested()
+	c.fairness.tick(congested)
+	c.readBacklog.tick(congested)
+	c.writeBacklog.tick(congested)
 	c.freeIdleMemory() // first, because it discards pending output
 	c.checkTimeouts()  // also after the end, because the driver waits for requests in flight
 	if c.over != nil {

@@ -85,7 +85,7 @@ func (s *fairness) leave(op *Op) {
 // AwaitsBuffer reports that a started read waits for its client to consume earlier replies. It
 // occupies no disk meanwhile, so it leaves the window.
 func (c *Core) AwaitsBuffer(op *Op) {
-	c.backlog.leave(op)
+	op.leaveBacklog()
 	if op.weight > 0 {
 		c.fairness.leave(op)
 	}
@@ -114,7 +114,7 @@ func (c *Core) withinWindow(op *Op) bool {
 func (c *Core) releaseYielding() bool {
 	s := &c.fairness
 	var op *Op
-	if c.backlog.open() { // otherwise an overdue request would only wait at the disk
+	if c.mayOverrunWindow() {
 		op = s.waiting.overdue(c.clock.latest)
 	}
 	if op == nil && c.count[opYielding] > 0 && s.open() {

@@ -46,7 +46,7 @@ type Op struct {
 	hurried   bool          // it may start during a handover; see Hurry
 	charged   bool          // it has passed the rate limits
 	inWindow  bool          // it has passed the bounds on requests and bytes in flight
-	atDisk    bool          // it counts in backlog.depth
+	backlog   *backlog      // in whose depth it counts, or nil
 	weight    int64         // bytes that it takes of the window for shared disks
 	round     uint64        // fairness.round when it took them
 	startTime time.Duration // when it took them on a shared disk, or unknown
@@ -96,18 +96,19 @@ func (op *Op) Conn() *Conn { return op.conn }
 type opState uint8
 
 const (
-	opFree       opState = iota
-	opQueued             // waits in the range lock
-	opReady              // to be examined by the next Take
-	opBlocked            // waits for a replica, a lease, a layout record or the end of a pause
-	opAllocating         // waits for the allocation of a run
-	opSpace              // waits for space on a replica
-	opThrottled          // waits for the volume's rate limits
-	opBacklogged         // waits until the queues of its disks are shorter
-	opYielding           // waits so that other volumes can use a shared disk
-	opRunning            // in flight
-	opSyncing            // written, waits for syncs
-	opRepairing          // a repair is in flight
+	opFree         opState = iota
+	opQueued               // waits in the range lock
+	opReady                // to be examined by the next Take
+	opBlocked              // waits for a replica, a lease, a layout record or the end of a pause
+	opAllocating           // waits for the allocation of a run
+	opSpace                // waits for space on a replica
+	opThrottled            // waits for the volume's rate limits
+	opReadBacklog          // waits until fewer reads are queued at its disks
+	opWriteBacklog         // the same for writes
+	opYielding             // waits so that other volumes can use a shared disk
+	opRunning              // in flight
+	opSyncing              // written, waits for syncs
+	opRepairing            // a repair is in flight
 	opStates
 )
 
@@ -207,7 +208,7 @@ func (c *Core) setState(op *Op, to opState) {
 // list returns the list that holds an op, or nil.
 func (c *Core) list(op *Op) *opList {
 	switch op.state {
-	case opReady, opBlocked, opAllocating, opSpace, opBacklogged, opRepairing:
+	case opReady, opBlocked, opAllocating, opSpace, opReadBacklog, opWriteBacklog, opRepairing:
 		return &c.lists[op.state]
 	case opThrottled:
 		return c.throttle.waiting.of(op)

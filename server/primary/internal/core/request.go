@@ -89,7 +89,7 @@ func (c *Core) examine(op *Op) {
 	case !c.withinLimits(op):
 		c.setState(op, opThrottled)
 	case !c.withinDepth(op):
-		c.setState(op, opBacklogged)
+		c.setState(op, c.backlogOf(op).waiting)
 	case !c.withinWindow(op):
 		c.setState(op, opYielding)
 	default:
@@ -202,8 +202,7 @@ func (c *Core) start(op *Op) {
 	}
 	c.enterEpoch(op)
 	c.setState(op, opRunning)
-	op.startTick = c.ticks
-	c.backlog.enter(op)
+	c.enterBacklog(op)
 	c.fairness.enter(op, c.clock.exact)
 	c.out.Start = append(c.out.Start, op)
 }
@@ -214,7 +213,7 @@ func (c *Core) Finished(io *IO) {
 	io.answered = true
 	if cp := io.Copy; cp != nil {
 		cp.busy--
-		if (c.backlog.bound > 0 || op.startTick != c.ticks) && op.atDisk && io.Err == nil && !op.Undone {
+		if b := op.backlog; b != nil && (b.bound > 0 || op.startTick != c.ticks) && io.Err == nil && !op.Undone {
 			c.timeAnswer(io)
 		}
 	}
@@ -229,7 +228,7 @@ func (c *Core) returned(op *Op) {
 	cn := op.conn
 	c.begun[op.epoch%2]--
 	cn.running--
-	c.backlog.leave(op)
+	op.leaveBacklog()
 	if op.Req.Op.Mutates() {
 		c.mutating--
 		c.stamps.written = true

@@ -67,7 +67,7 @@ func (c *Core) Status() VolumeStatus {
 		ID: c.info.ID, Name: c.info.Name, Size: c.info.Size, Generation: c.generation, CacheEpoch: c.info.CacheEpoch,
 		InFlight: c.count[opRunning], Queued: c.count[opQueued], Blocked: c.count[opBlocked],
 		Births: c.count[opAllocating], Space: c.count[opSpace], Syncing: c.count[opSyncing], Copied: c.copied, Hung: c.hung,
-		Throttled: c.count[opThrottled], Yielding: c.count[opYielding] + c.count[opBacklogged],
+		Throttled: c.count[opThrottled], Yielding: c.count[opYielding] + c.backlogged(),
 		Limits: c.throttle.limits, ThrottledTime: c.throttle.waited, Overruns: c.throttle.overruns,
 	}
 	for _, cp := range c.replicas {

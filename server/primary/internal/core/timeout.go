@@ -13,8 +13,9 @@ const (
 	LateTicks = 10 // 2 s: a remote read, or a mutation or record that another replica completed
 	LongTicks = 75 // 15 s: a sync, unless others are slow too, or any other call
 
-	excusedTicks   = 5   // 1 s: grace period after congestion
-	congestedTicks = 150 // 30 s: any operation on a congested replica, beyond Copy.lag
+	excusedTicks   = 5    // 1 s: grace period after congestion
+	congestedTicks = 150  // 30 s: any operation on a congested replica, beyond Copy.lag
+	punchTicks     = 3000 // 10 min: the same for an operation whose work grows with the fragments
 )
 
 // Congested says, before a Tick, that a replica's disk or server is overloaded but makes progress.
@@ -29,8 +30,9 @@ func (c *Core) anyCongested() bool {
 func (cp *Copy) MayDelay() bool { return cp.busy > 0 || cp.state > replicaSealed }
 
 // excuses reports whether congestion explains that a replica has not answered for so many ticks.
-func (c *Core) excuses(cp *Copy, waited int) bool {
-	return c.ticks <= cp.excused && waited < congestedTicks+cp.lag
+// An operation punches if it trims, zeroes or removes a range.
+func (c *Core) excuses(cp *Copy, waited int, punches bool) bool {
+	return c.ticks <= cp.excused && (waited < congestedTicks+cp.lag || punches && waited < punchTicks)
 }
 
 // checkTimeouts disconnects remote replicas that have timed out. I/O to a local disk cannot be
@@ -50,7 +52,7 @@ func (c *Core) checkTimeouts() {
 	for op := c.lists[opRunning].head; op != nil; op = op.next {
 		if op.ticks++; op.ticks >= LateTicks {
 			op.slow(func(cp *Copy) {
-				if cp != nil && !c.excuses(cp, op.ticks) {
+				if cp != nil && !c.excuses(cp, op.ticks, transferred(op.Req) == 0) {
 					blame(cp)
 				}
 			})
@@ -115,7 +117,7 @@ func (c *Core) hangs(cp *Copy) bool {
 		others := (k == &cp.sync.call || record) && slices.ContainsFunc(c.replicas, func(o *Copy) bool {
 			return o != cp && (o.sync.late() || record && (o.layout.call.late() || o.stamp.call.late()))
 		})
-		long = long || k.ticks >= LongTicks && !others && !c.excuses(cp, k.ticks)
+		long = long || k.ticks >= LongTicks && !others && !c.excuses(cp, k.ticks, k == &cp.migration.cleanup)
 	}
 	return long || c.lagsWithLayout(cp)
 }
@@ -127,6 +129,6 @@ func (k *call) late() bool { return k.running && k.ticks >= LateTicks }
 func (c *Core) lagsWithLayout(cp *Copy) bool {
 	k := &cp.layout.call
 	has := func(o *Copy) bool { return o.hasLayout(c.layouts.committed) }
-	return k.late() && c.count[opBlocked] > 0 && cp.holdsData() && !has(cp) && !c.excuses(cp, k.ticks) &&
+	return k.late() && c.count[opBlocked] > 0 && cp.holdsData() && !has(cp) && !c.excuses(cp, k.ticks, false) &&
 		c.coveredElsewhere(cp, func(o *Copy) bool { return isComplete(o) && has(o) })
 }

@@ -77,7 +77,7 @@ func (c *Core) HeldUntil() (at time.Duration, held bool) {
 		return 0, false
 	}
 	at = c.throttle.waiting.deadline()
-	if c.backlog.open() {
+	if c.mayOverrunWindow() {
 		at = min(at, c.fairness.waiting.deadline())
 	}
 	if c.count[opThrottled] > 0 {
@@ -146,9 +146,10 @@ func (c *Core) unhold(op *Op) {
 // held reports whether ops of this state could start but are held back.
 func (s opState) held() bool { return s >= opThrottled && s <= opYielding }
 
-func (c *Core) held() int { return c.count[opThrottled] + c.count[opBacklogged] + c.count[opYielding] }
+func (c *Core) held() int { return c.count[opThrottled] + c.backlogged() + c.count[opYielding] }
 
 // releaseHeld makes one held request ready, and reports whether there was one that may proceed.
 func (c *Core) releaseHeld() bool {
-	return c.held() > 0 && c.Active() && (c.releaseBacklogged() || c.releaseYielding() || c.releaseThrottled())
+	return c.held() > 0 && c.Active() && (c.releaseBacklogged(&c.readBacklog) || c.releaseBacklogged(&c.writeBacklog) ||
+		c.releaseYielding() || c.releaseThrottled())
 }
