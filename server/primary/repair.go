@@ -103,8 +103,11 @@ func (v *volume) readDirtyBits(a ReadMarks) (all []block.ExtentMarks, of *Copy, 
 }
 
 // stepTimeout limits one repair step on a remote replica, whose link may stay up while its disk
-// hangs.
-const stepTimeout = 10 * time.Second
+// hangs. A congested replica has up to congestedStepTimeouts times as long.
+const (
+	stepTimeout           = 10 * time.Second
+	congestedStepTimeouts = 6
+)
 
 // startStepTimer closes a remote replica's link unless stop is called within stepTimeout. Timing
 // each replica separately attributes the error to the one that hangs.
@@ -113,6 +116,20 @@ func startStepTimer(cp *Copy) (stop func()) {
 	if !remote {
 		return func() {}
 	}
-	t := time.AfterFunc(stepTimeout, p.Close)
-	return func() { t.Stop() }
+	stopped := make(chan struct{})
+	t := time.AfterFunc(stepTimeout, func() {
+		m, ok := p.(congestible)
+		for n := 1; ok && n < congestedStepTimeouts && m.Congested(); n++ {
+			select {
+			case <-stopped:
+				return
+			case <-time.After(stepTimeout):
+			}
+		}
+		p.Close()
+	})
+	return func() {
+		t.Stop()
+		close(stopped)
+	}
 }
