@@ -73,6 +73,7 @@ func newMissLab(t *testing.T, pages int) *missLab {
 	l := &missLab{Image: i, t: t, device: st.Dev, done: make(outcome, missDepth)}
 	for _, n := range rand.New(rand.NewPCG(1, 2)).Perm(pages) {
 		at, _ := i.sums.layout.span(int64(n))
+		at += grain // the first block would look like part of a stream
 		l.places = append(l.places, at)
 		testkit.Check(t, do(i, put(1, at, blocksOf("a"))))
 	}
@@ -196,6 +197,21 @@ func TestPagesAreReadWithoutWaitingForTheData(t *testing.T) {
 	get(t, l.Image, 0, grain)
 	l.data.beforeCall = expect(1)
 	testkit.Check(t, do(l.Image, l.request(block.OpWrite, 0)))
+}
+
+// The blocks are holes, so the device reads only pages.
+func TestAStreamReadsPagesAhead(t *testing.T) {
+	t.Parallel()
+	const pages = 128
+	l := newMissLab(t, pages)
+	before := l.deviceIO().Reads
+	for n := range int64(pages) {
+		start, _ := l.sums.layout.span(n)
+		get(t, l.Image, start, grain)
+	}
+	if reads := l.deviceIO().Reads - before; reads > pages/8 {
+		t.Errorf("%d device reads for %d pages", reads, pages)
+	}
 }
 
 func TestWritesThatAwaitPagesShareThreadsAndStayStale(t *testing.T) {

@@ -76,14 +76,22 @@ func (s *sums) isCached(number int64) bool {
 	return s.pages[number] != nil
 }
 
+// streamPages is the size of the aligned batches in which sequential requests read pages.
+const streamPages = 32
+
 // prefetch makes the kernel read the pages of a range that are not cached. It blocks like
 // fromPageCache.
 func (s *sums) prefetch(off, length int64) {
 	f := s.file.Load()
 	for n, last := s.layout.page(off), s.layout.page(off+length-1); f != nil && n <= last; n++ {
-		if !s.isCached(n) && s.index.origin(n).stored {
-			vfs.StartRead(*f, n*pageSize, pageSize)
+		if s.isCached(n) || !s.index.origin(n).stored {
+			continue
 		}
+		pages := int64(1)
+		if start, _ := s.layout.span(n); off <= start && s.isCached(n-1) {
+			pages = streamPages - n%streamPages // StartRead bypasses the kernel's own read-ahead
+		}
+		vfs.StartRead(*f, n*pageSize, pages*pageSize)
 	}
 }
 
