@@ -193,5 +193,7 @@ func (d *osDir) Close() error {
 	if d.top {
 		d.ring.close()
 	}
+	// A child process shares the descriptor until its exec, and would keep the lock that long.
+	_ = unix.Flock(d.fd, unix.LOCK_UN)
 	return wrap("close", d.name, unix.Close(d.fd))
 }
