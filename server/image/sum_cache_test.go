@@ -100,7 +100,7 @@ func TestCacheStaysWithinItsBudget(t *testing.T) {
 		})
 	}
 	testkit.Check(t, running.Wait())
-	age(t, images[0])
+	testkit.Check(t, images[0].clearIdleStaleBits())
 	after := getImage(t, openDisk(t, m.Crash(0)), volA)
 	testkit.Check(t, after.SetChecksums(true))
 	for at := int64(0); at < after.Size(); at += extent {
