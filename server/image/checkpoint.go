@@ -131,7 +131,7 @@ func (i *Image) clearIdleStaleBits() error {
 // touch loads pages, which makes the uncertain ones dirty.
 func (s *sums) touch(numbers []int64) error {
 	for _, n := range numbers {
-		p, err := s.disk.cache.pin(s, n, true)
+		p, err := s.disk.cache.pin(fromDevice, s, n)
 		if err != nil {
 			return err
 		}

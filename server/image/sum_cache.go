@@ -215,18 +215,9 @@ const (
 	fromDevice
 )
 
-// pin returns a page, which stays cached until unpin. Unless wait is set, it returns nil instead of
-// blocking.
-func (c *sumCache) pin(s *sums, number int64, wait bool) (*cachedPage, error) {
-	if wait {
-		return c.pinFrom(fromDevice, s, number)
-	}
-	return c.pinFrom(fromMemory, s, number)
-}
-
-// pinFrom returns a page, which stays cached until unpin. Only fromDevice waits for the page or for
+// pin returns a page, which stays cached until unpin. Only fromDevice waits for the page or for
 // room; the other sources yield nil instead.
-func (c *sumCache) pinFrom(source pageSource, s *sums, number int64) (*cachedPage, error) {
+func (c *sumCache) pin(source pageSource, s *sums, number int64) (*cachedPage, error) {
 	wait := source == fromDevice
 	c.mu.Lock()
 	defer c.mu.Unlock()

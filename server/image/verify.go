@@ -107,7 +107,7 @@ func (s *sums) each(off, end int64, sparse bool, visit func(*cachedPage) error) 
 		if sparse && s.pristine(n) {
 			continue
 		}
-		p, err := s.disk.cache.pin(s, n, true)
+		p, err := s.disk.cache.pin(fromDevice, s, n)
 		if err != nil {
 			return err
 		}
@@ -197,7 +197,7 @@ func (s *sums) hold(h *held, off, length int64) bool {
 // holdFrom pins all pages of a range that canHold has accepted, or none.
 func (s *sums) holdFrom(source pageSource, h *held, off, length int64) bool {
 	for n, last := s.layout.page(off), s.layout.page(off+length-1); n <= last; n++ {
-		p, _ := s.disk.cache.pinFrom(source, s, n) // only fromDevice yields errors
+		p, _ := s.disk.cache.pin(source, s, n) // only fromDevice yields errors
 		if p == nil {
 			h.release()
 			return false
