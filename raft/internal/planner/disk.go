@@ -53,8 +53,9 @@ type space struct {
 	contested bool  // this round has started a transfer to it
 	reserved  bool  // a job waits for room here, so lower priorities must not take it
 
-	transfers     int // active, to or from it
-	transferBytes int64
+	transfers        int // active, to or from it
+	transferBytes    int64
+	snapshotRebuilds int // the transfers that rebuild only snapshots
 }
 
 // level returns the bytes that fill the space to a fraction.
@@ -79,8 +80,12 @@ func (s *space) futureRoom(limit float64) int64 { return s.level(limit) - s.leas
 
 func (s *space) aboveHighWater() bool { return s.full || s.used > s.level(placement.HighWater) }
 
-func (s *space) hasSlot(size int64) bool {
-	return s.transfers < maxTransfers || s.transfers < maxSmallTransfers && s.transferBytes+size <= smallBytes
+func (s *space) hasSlot(j *job, size int64) bool {
+	ahead := s.transfers
+	if j.reason == metapb.Move_REBUILD && !j.onlySnapshots() {
+		ahead -= s.snapshotRebuilds // their primaries make them yield
+	}
+	return s.transfers < maxSmallTransfers && (ahead < maxTransfers || s.transferBytes+size <= smallBytes)
 }
 
 // expect accounts for arriving bytes, and keeps the pools in order.

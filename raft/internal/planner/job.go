@@ -63,6 +63,10 @@ func (j *job) redundancy() int {
 	return least
 }
 
+func (j *job) onlySnapshots() bool {
+	return !slices.ContainsFunc(j.parts, func(p part) bool { return !p.Snapshot })
+}
+
 func (j *job) source() *disk { return j.parts[0].source(j.from) }
 
 // optional reports whether nothing is at risk if the job is left undone.

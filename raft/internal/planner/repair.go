@@ -135,8 +135,9 @@ func (r *round) repair() {
 // rankedJob is a job that is not measured yet, with the keys of its priority.
 type rankedJob struct {
 	*job
-	live     int
-	restores bool // it adds a live replica
+	live      int
+	restores  bool // it adds a live replica
+	snapshots bool // it has nothing else
 }
 
 // repairJobs gathers the needs of each family into jobs, the least redundant first.
@@ -168,9 +169,11 @@ func (r *round) repairJobs() (jobs []rankedJob) {
 		}
 	}
 	for i := range jobs {
-		jobs[i].live = jobs[i].redundancy()
+		jobs[i].live, jobs[i].snapshots = jobs[i].redundancy(), jobs[i].onlySnapshots()
 	}
-	slices.SortStableFunc(jobs, func(a, b rankedJob) int { return cmp.Or(a.live-b.live, query.TrueFirst(a.restores, b.restores)) })
+	slices.SortStableFunc(jobs, func(a, b rankedJob) int {
+		return cmp.Or(a.live-b.live, query.TrueFirst(a.restores, b.restores), query.TrueFirst(!a.snapshots, !b.snapshots))
+	})
 	return jobs
 }
 

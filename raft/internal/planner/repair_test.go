@@ -76,6 +76,32 @@ func TestRebuild(t *testing.T) {
 			w.lose("a1")
 			w.expectMoves("v a1>a2 [0] REBUILD; u a3>a2 [1] DRAIN")
 		}},
+		{"gives the last room to a live volume", "a1 a2 b1", func(w *world) {
+			w.volume("snapshot", "a1 b1", 60).Snapshot = true
+			w.volume("live", "a1 b1", 60)
+			w.fillTo(880, "a2")
+			w.lose("a1")
+			w.expectMoves("live a1>a2 [0] REBUILD")
+		}},
+		{"of a live volume does not wait for other families' snapshots", "a1 b1", func(w *world) {
+			w.addDisk("a2", 2000)
+			var live []*testVolume
+			for i := range 2*maxTransfers + 1 {
+				live = append(live, w.volume(fmt.Sprint("v", i), "a1 b1", 64))
+				w.clone(fmt.Sprint("s", i), live[i]).Snapshot = true
+			}
+			w.lose("a1")
+			for batch := range slices.Chunk(live, maxTransfers) {
+				w.plan()
+				for _, v := range live {
+					if moves := v.move != nil; moves != slices.Contains(batch, v) {
+						w.t.Fatalf("%s moves: %t: %s", v.Name, moves, w.moves())
+					} else if moves {
+						w.advance(v)
+					}
+				}
+			}
+		}},
 		{"ends when the disk returns", "a1 a2 b1", func(w *world) {
 			w.volume("v", "a1 b1", 10)
 			w.lose("a1")

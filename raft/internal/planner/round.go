@@ -78,7 +78,7 @@ func (r *round) mayStart(t *transfer) bool {
 	case t.reason != metapb.Move_REBUILD && t.family.movesOtherThan(t.from):
 		return false // relatives stay in step, so that they get the same targets
 	}
-	return t.to == nil || t.to.hasSlot(t.size(t.to)) && t.source().hasSlot(t.size(t.to))
+	return t.to == nil || t.to.hasSlot(t.job, t.size(t.to)) && t.source().hasSlot(t.job, t.size(t.to))
 }
 
 func (r *round) paused(j *job) bool {
@@ -103,6 +103,9 @@ func (r *round) activate(t *transfer, uncopied int64) {
 		for _, d := range []*disk{t.to, t.source()} {
 			d.transfers++
 			d.transferBytes += t.size(t.to)
+			if t.reason == metapb.Move_REBUILD && t.onlySnapshots() {
+				d.snapshotRebuilds++
+			}
 		}
 	}
 }

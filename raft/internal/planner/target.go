@@ -93,7 +93,7 @@ func (j *job) compare(a, b offer) int {
 		by(func(o offer) bool { return slices.Contains(j.family.disks, o.to) && (!j.urgent || fill(o) <= ceiling) }),
 		by(func(o offer) bool { return fill(o) <= lowWater }),
 		len(b.runs)-len(a.runs),
-		by(func(o offer) bool { return o.to.hasSlot(o.size) }),
+		by(func(o offer) bool { return o.to.hasSlot(j, o.size) }),
 		cmp.Compare(fill(a), fill(b)),
 		a.to.number-b.to.number,
 	)
