@@ -636,6 +636,7 @@ type ReserveCopyRequest struct {
 	FromDisk      string                 `protobuf:"bytes,2,opt,name=from_disk,json=fromDisk,proto3" json:"from_disk,omitempty"`
 	ToDisk        string                 `protobuf:"bytes,3,opt,name=to_disk,json=toDisk,proto3" json:"to_disk,omitempty"`
 	Reserve       bool                   `protobuf:"varint,4,opt,name=reserve,proto3" json:"reserve,omitempty"` // false: only ask for advice
+	Rebuild       bool                   `protobuf:"varint,5,opt,name=rebuild,proto3" json:"rebuild,omitempty"` // it restores the redundancy of volumes that are not snapshots
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -698,6 +699,13 @@ func (x *ReserveCopyRequest) GetReserve() bool {
 	return false
 }
 
+func (x *ReserveCopyRequest) GetRebuild() bool {
+	if x != nil {
+		return x.Rebuild
+	}
+	return false
+}
+
 type ReserveCopyResponse struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	Bytes   int64                  `protobuf:"varint,1,opt,name=bytes,proto3" json:"bytes,omitempty"`     // that the caller may copy after the delay; 0: ask again then
@@ -705,6 +713,8 @@ type ReserveCopyResponse struct {
 	Limited bool                   `protobuf:"varint,3,opt,name=limited,proto3" json:"limited,omitempty"` // the cluster has a rate limit
 	// How many streams of copying compete with clients on one of the nodes; 0: no client is active.
 	Contenders    uint32 `protobuf:"varint,4,opt,name=contenders,proto3" json:"contenders,omitempty"`
+	ScrubRate     int64  `protobuf:"varint,5,opt,name=scrub_rate,json=scrubRate,proto3" json:"scrub_rate,omitempty"` // bytes per second that a scrub on to_disk needs for its deadline
+	Rebuilding    bool   `protobuf:"varint,6,opt,name=rebuilding,proto3" json:"rebuilding,omitempty"`                // another server has just asked about to_disk with rebuild set
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -765,6 +775,20 @@ func (x *ReserveCopyResponse) GetContenders() uint32 {
 		return x.Contenders
 	}
 	return 0
+}
+
+func (x *ReserveCopyResponse) GetScrubRate() int64 {
+	if x != nil {
+		return x.ScrubRate
+	}
+	return 0
+}
+
+func (x *ReserveCopyResponse) GetRebuilding() bool {
+	if x != nil {
+		return x.Rebuilding
+	}
+	return false
 }
 
 var File_rebalance_proto protoreflect.FileDescriptor
@@ -834,19 +858,25 @@ const file_rebalance_proto_rawDesc = "" +
 	"\x12REMEDY_UNSPECIFIED\x10\x00\x12\b\n" +
 	"\x04NONE\x10\x01\x12\b\n" +
 	"\x04MOVE\x10\x02\x12\f\n" +
-	"\bMARK_OUT\x10\x03\"x\n" +
+	"\bMARK_OUT\x10\x03\"\x92\x01\n" +
 	"\x12ReserveCopyRequest\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12\x1b\n" +
 	"\tfrom_disk\x18\x02 \x01(\tR\bfromDisk\x12\x17\n" +
 	"\ato_disk\x18\x03 \x01(\tR\x06toDisk\x12\x18\n" +
-	"\areserve\x18\x04 \x01(\bR\areserve\"{\n" +
+	"\areserve\x18\x04 \x01(\bR\areserve\x12\x18\n" +
+	"\arebuild\x18\x05 \x01(\bR\arebuild\"\xba\x01\n" +
 	"\x13ReserveCopyResponse\x12\x14\n" +
 	"\x05bytes\x18\x01 \x01(\x03R\x05bytes\x12\x14\n" +
 	"\x05delay\x18\x02 \x01(\x03R\x05delay\x12\x18\n" +
 	"\alimited\x18\x03 \x01(\bR\alimited\x12\x1e\n" +
 	"\n" +
 	"contenders\x18\x04 \x01(\rR\n" +
-	"contendersB.Z,github.com/gabion-storage/gabion/raft/metapbb\x06proto3"
+	"contenders\x12\x1d\n" +
+	"\n" +
+	"scrub_rate\x18\x05 \x01(\x03R\tscrubRate\x12\x1e\n" +
+	"\n" +
+	"rebuilding\x18\x06 \x01(\bR\n" +
+	"rebuildingB.Z,github.com/gabion-storage/gabion/raft/metapbb\x06proto3"
 
 var (
 	file_rebalance_proto_rawDescOnce sync.Once

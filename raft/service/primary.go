@@ -242,5 +242,10 @@ func (s *Service) ReserveCopy(_ context.Context, in *metapb.ReserveCopyRequest) 
 	if !s.leads() {
 		return nil, fmt.Errorf("%w: the metadata service has no leader", block.ErrUnavailable)
 	}
-	return s.pacer.Reserve(s.machine.View(), in, s.config.Clock())
+	out, err := s.pacer.Reserve(s.machine.View(), in, s.config.Clock())
+	if err != nil {
+		return nil, err
+	}
+	out.ScrubRate = s.scrubs.Rate(in.GetToDisk())
+	return out, nil
 }

@@ -49,6 +49,7 @@ func (s *Service) GetStatus(ctx context.Context, _ *metapb.GetStatusRequest) (*m
 		s.addPlan(in)
 		s.addInventory(in)
 		in.DrainObstacles, in.AwaitedClients = s.corruption.Obstacles(v), access.AwaitedClients(v.Security(), in.Now)
+		in.LateScrubs = s.scrubs.Late()
 		out = in.Status(s.quorum(v))
 	}
 	snapshots, trust := int64(v.Snapshots()), s.security.NewestTrust(v)

@@ -40,6 +40,7 @@ const (
 	scheduleOverdue
 	retentionProblem
 	scrubOverdue
+	scrubsBehind
 	tooFewNodes
 	sharedFileSystem
 	settingIgnored
@@ -90,6 +91,7 @@ func (k causeKind) about() (name, several string) {
 		scheduleOverdue:  {"ScheduleOverdue", "volumes have an overdue schedule"},
 		retentionProblem: {"RetentionStopped", "volumes keep expired snapshots or backups"},
 		scrubOverdue:     {"ScrubOverdue", "volumes have an overdue scrub"},
+		scrubsBehind:     {"ScrubsBehind", "disks cannot finish their scrubs in time"},
 		tooFewNodes:      {"TooFewNodes"},
 		sharedFileSystem: {"SharedFileSystem", "file systems hold several disks"},
 		settingIgnored:   {"SettingIgnored", "flags of servers have no effect"},

@@ -36,6 +36,8 @@ type Input struct {
 	Inventory      inventory.Inventory // after a quorum recovery
 	UnlistedDisks  int                 // that the inventory still waits for
 	AwaitedClients []string            // that delay the end of a CA rotation
+
+	LateScrubs map[string]leader.LateScrubs // by disk id; only Status uses it
 }
 
 // Status returns the counts of nodes and disks, the capacity, the fault tolerance, the conditions
@@ -94,6 +96,7 @@ func (d *diagnoser) conditions(disks []*metapb.Disk) []*metapb.Condition {
 		d.planConditions(),
 		d.unplaceableConditions(),
 		d.integrityConditions(),
+		d.lateScrubConditions(),
 		d.recoveryConditions(),
 		d.scheduleConditions(),
 		d.failingSchedules(),

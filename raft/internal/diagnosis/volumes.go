@@ -344,8 +344,7 @@ func (in *Input) ScrubOverdue(vol *metapb.Volume) bool {
 
 // ScrubOverdueAt returns when ScrubOverdue begins to hold, if the volume has scheduled scrubs.
 func (in *Input) ScrubOverdueAt(vol *metapb.Volume) time.Time {
-	since := time.Unix(0, max(leader.LastScrubbed(vol), vol.GetIntegrity().GetEnabledAt()))
-	return since.Add(in.ScrubInterval).Add(in.ScrubInterval).Add(time.Nanosecond) // their sum may overflow
+	return leader.ScrubDeadline(vol, in.ScrubInterval).Add(time.Nanosecond)
 }
 
 func (in *Input) overdueCondition(vol *metapb.Volume) *metapb.Condition {

@@ -30,6 +30,7 @@ type Pacer struct {
 	busy     map[string]map[string]time.Time     // by the node in use and the node that reported it
 	reported map[string][]string                 // the nodes in use, by the node that reported them
 	streams  map[string]map[copyStream]time.Time // last calls, by each node involved
+	rebuilds map[string]map[string]time.Time     // last calls for a rebuild, by target disk and caller
 }
 
 // copyStream is all copying from one server to one disk.
@@ -45,6 +46,7 @@ func (p *Pacer) Reserve(v *metadata.View, in *metapb.ReserveCopyRequest, now tim
 	involved := []string{in.GetNode(), to.GetNode(), query.Disk(v, in.GetFromDisk()).GetNode()}
 	out := &metapb.ReserveCopyResponse{
 		Limited: rate > 0, Contenders: uint32(p.contenders(copyStream{in.GetNode(), to.GetId()}, involved, now)),
+		Rebuilding: p.othersRebuild(in, now),
 	}
 	if rate > 0 && in.GetReserve() {
 		bytes, delay := p.nextSlice(rate, now)
@@ -94,6 +96,25 @@ func (p *Pacer) contenders(stream copyStream, nodes []string, now time.Time) (mo
 		}
 	}
 	return most
+}
+
+// othersRebuild records a call for a rebuild, and reports whether another server rebuilds to the
+// same disk.
+func (p *Pacer) othersRebuild(in *metapb.ReserveCopyRequest, now time.Time) bool {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.rebuilds == nil {
+		p.rebuilds = map[string]map[string]time.Time{}
+	}
+	if in.GetRebuild() {
+		stamp(p.rebuilds, in.GetToDisk(), in.GetNode(), now)
+	}
+	for node, at := range p.rebuilds[in.GetToDisk()] {
+		if node != in.GetNode() && now.Sub(at) <= streamLife {
+			return true
+		}
+	}
+	return false
 }
 
 // nextSlice hands out the next free slice of the rate limit, if one starts within copyHorizon.

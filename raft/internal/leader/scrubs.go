@@ -16,7 +16,7 @@ import (
 const (
 	ScrubsEvery  = time.Second
 	scrubsAtOnce = 32 // started in one round
-	// scrubStuckAfter is how long a scrub may report no progress before it loses its servers.
+	// scrubStuckAfter is how long a scrub may report no progress before it loses its disks.
 	scrubStuckAfter = 15 * time.Minute
 	// restAfterCancel is how long a volume gets no scheduled scrub after one was cancelled.
 	restAfterCancel = time.Hour
@@ -25,7 +25,7 @@ const (
 )
 
 // ScrubScheduler starts the scrubs that are due, and cancels those that are stuck. See "Scrubs" in
-// DESIGN.md. It is not safe for concurrent use.
+// DESIGN.md. Only Rate and Late are safe for concurrent use.
 type ScrubScheduler struct {
 	Env
 	Interval time.Duration // between two scrubs of a volume; 0: only to add checksums
@@ -33,6 +33,7 @@ type ScrubScheduler struct {
 	lull     Lull
 	term     uint64
 	progress map[block.VolumeID]scrubProgress // of the running scrubs
+	backlog  scrubBacklog
 }
 
 type scrubProgress struct {
@@ -70,6 +71,7 @@ func (s *ScrubScheduler) Decide(v *metadata.View, term uint64) (commands []*meta
 	}
 	if s.term != term {
 		s.term, s.progress = term, nil
+		s.backlog.reset()
 	}
 	now := s.Clock()
 	if s.lull.Lasts(now, term, v.Index(), s.Nodes.Revision(), uint64(s.Interval)) {
@@ -83,7 +85,7 @@ func (s *ScrubScheduler) Decide(v *metadata.View, term uint64) (commands []*meta
 
 func (s *ScrubScheduler) decide(v *metadata.View, now time.Time) (commands []*metapb.Command) {
 	busy, progress := map[string]bool{}, map[block.VolumeID]scrubProgress{}
-	var due []dueScrub
+	var started, due []dueScrub
 	for id, vol := range v.Scrubbable() {
 		running := vol.GetIntegrity().GetRunning()
 		if running == nil {
@@ -103,22 +105,27 @@ func (s *ScrubScheduler) decide(v *metadata.View, now time.Time) (commands []*me
 		case !s.fitForScrub(v, id, copies): // its primary pauses it for a resync or a move
 			p.since = now
 		case now.Sub(p.since) < scrubStuckAfter:
-			occupy(busy, serversOf(v, copies))
+			occupy(busy, disksOf(copies))
 		case !running.GetManual():
 			commands = append(commands, CancelScrub(vol, "it made no progress for 15 minutes"))
 		}
-		progress[id] = p
+		progress[id], started = p, append(started, dueScrub{id: id, vol: vol})
 	}
 	s.progress = progress
-	if !slices.ContainsFunc(v.Disks(), func(d *metapb.Disk) bool { return d.GetNode() != "" && !busy[d.GetNode()] }) {
+	free := slices.ContainsFunc(v.Disks(), func(d *metapb.Disk) bool { return d.GetNode() != "" && !busy[d.GetId()] })
+	fresh := s.backlog.fresh(now)
+	if fresh && !free {
 		return commands // after an upgrade, all volumes are due
 	}
 	slices.SortStableFunc(due, func(a, b dueScrub) int { return cmp.Compare(a.waiting, b.waiting) })
+	if !fresh || len(started)+len(due) == 0 {
+		s.updateBacklog(v, now, append(started, due...))
+	}
 	return append(commands, s.startScrubs(v, due, busy)...)
 }
 
-// startScrubs orders the scrubs whose servers are free. The first that must wait reserves its
-// servers; otherwise a volume on many servers might never find them all free.
+// startScrubs orders the scrubs whose disks are free. The first that must wait reserves its
+// disks; otherwise a volume on many disks might never find them all free.
 func (s *ScrubScheduler) startScrubs(v *metadata.View, due []dueScrub, busy map[string]bool) (commands []*metapb.Command) {
 	reserved := false
 	for _, d := range due {
@@ -126,12 +133,12 @@ func (s *ScrubScheduler) startScrubs(v *metadata.View, due []dueScrub, busy map[
 			break
 		}
 		copies := v.Copies(d.id)
-		servers := serversOf(v, copies)
-		waits := slices.ContainsFunc(servers, func(node string) bool { return busy[node] })
+		disks := disksOf(copies)
+		waits := slices.ContainsFunc(disks, func(id string) bool { return busy[id] })
 		if waits && reserved || !s.fitForScrub(v, d.id, copies) {
 			continue
 		}
-		if occupy(busy, servers); waits {
+		if occupy(busy, disks); waits {
 			reserved = true
 			continue
 		}
@@ -148,17 +155,69 @@ func (s *ScrubScheduler) fitForScrub(v *metadata.View, id block.VolumeID, copies
 	})
 }
 
-func serversOf(v *metadata.View, copies []*metapb.Member) (nodes []string) {
+func disksOf(copies []*metapb.Member) (disks []string) {
 	for _, m := range copies {
-		nodes = append(nodes, query.Disk(v, m.GetDiskId()).GetNode())
+		disks = append(disks, m.GetDiskId())
 	}
-	return nodes
+	return disks
 }
 
-func occupy(busy map[string]bool, servers []string) {
-	for _, node := range servers {
-		busy[node] = true
+func occupy(busy map[string]bool, disks []string) {
+	for _, id := range disks {
+		busy[id] = true
 	}
+}
+
+// updateBacklog passes the scrubs that can advance to the backlog, in the given order.
+func (s *ScrubScheduler) updateBacklog(v *metadata.View, now time.Time, scrubs []dueScrub) {
+	var jobs []scrubJob
+	for _, d := range scrubs {
+		if copies := v.Copies(d.id); d.vol.GetIntegrity().GetRunning().GetManual() || s.fitForScrub(v, d.id, copies) {
+			jobs = append(jobs, s.jobFor(d, disksOf(copies)))
+		}
+	}
+	s.backlog.measure(now, jobs, func(j scrubJob) bool { return v.Volume(j.volume).GetIntegrity().GetLast().GetId() >= j.id })
+	s.backlog.update(now, jobs, s.Interval/2)
+}
+
+func (s *ScrubScheduler) jobFor(d dueScrub, disks []string) scrubJob {
+	j := scrubJob{volume: d.id, id: d.vol.GetIntegrity().GetScrubs() + 1, disks: disks}
+	for _, id := range disks {
+		j.left += s.Nodes.Usage.Used(d.vol.GetId(), id)
+	}
+	j.left /= int64(max(d.vol.GetPolicy().GetReplicas(), 1))
+	if r := d.vol.GetIntegrity().GetRunning(); r != nil {
+		// Checked omits zeros, and the position takes all extent groups as equally full.
+		passed := float64(r.GetBytesDone()) / float64(max(r.GetBytesTotal(), 1))
+		j.left = max(j.left-max(r.GetChecked(), int64(passed*float64(j.left))), 0)
+		j.id, j.running, j.manual = r.GetId(), true, r.GetManual()
+	}
+	if s.Interval > 0 {
+		j.deadline = ScrubDeadline(d.vol, s.Interval)
+	}
+	return j
+}
+
+// Rate returns the bytes per second that a scrub on a disk should reach even beside clients.
+func (s *ScrubScheduler) Rate(disk string) int64 {
+	if f := s.backlog.forecast.Load(); f != nil {
+		return f.rates[disk]
+	}
+	return 0
+}
+
+// Late returns the disks whose scrubs will miss a deadline, by id. The caller must not modify it.
+func (s *ScrubScheduler) Late() map[string]LateScrubs {
+	if f := s.backlog.forecast.Load(); f != nil {
+		return f.late
+	}
+	return nil
+}
+
+// ScrubDeadline returns the time after which a volume's scrub is overdue.
+func ScrubDeadline(vol *metapb.Volume, interval time.Duration) time.Time {
+	since := time.Unix(0, max(LastScrubbed(vol), vol.GetIntegrity().GetEnabledAt()))
+	return since.Add(interval).Add(interval) // their sum may overflow
 }
 
 // LastScrubbed returns when a volume's last scrub finished or, without one, when it was created.
