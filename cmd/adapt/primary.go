@@ -250,13 +250,26 @@ func Incarnation(i *metapb.Incarnation) (out block.Incarnation, err error) {
 	return out, nil
 }
 
-var _ primary.CopyAdviser = Metadata{}
+var (
+	_ primary.CopyAdviser    = Metadata{}
+	_ primary.RebuildAdviser = Metadata{}
+)
 
 // ReserveCopy implements primary.CopyAdviser.
 func (m Metadata) ReserveCopy(ctx context.Context, from, to block.DiskID, reserve bool) (primary.CopyAdvice, error) {
-	r, err := m.API.ReserveCopy(ctx, &metapb.ReserveCopyRequest{Node: m.Node, FromDisk: from.String(), ToDisk: to.String(), Reserve: reserve})
+	return m.reserve(ctx, &metapb.ReserveCopyRequest{Node: m.Node, FromDisk: from.String(), ToDisk: to.String(), Reserve: reserve})
+}
+
+// ReserveRebuild implements primary.RebuildAdviser.
+func (m Metadata) ReserveRebuild(ctx context.Context, from, to block.DiskID, reserve bool) (primary.CopyAdvice, error) {
+	return m.reserve(ctx, &metapb.ReserveCopyRequest{Node: m.Node, FromDisk: from.String(), ToDisk: to.String(), Reserve: reserve, Rebuild: true})
+}
+
+func (m Metadata) reserve(ctx context.Context, in *metapb.ReserveCopyRequest) (primary.CopyAdvice, error) {
+	r, err := m.API.ReserveCopy(ctx, in)
 	return primary.CopyAdvice{
 		Contenders: int(r.GetContenders()), Limited: r.GetLimited(), Bytes: r.GetBytes(), Delay: time.Duration(r.GetDelay()),
+		ScrubRate: r.GetScrubRate(), Rebuilding: r.GetRebuilding(),
 	}, err
 }
 

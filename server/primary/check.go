@@ -18,7 +18,7 @@ const maxCheckCalls = 8
 // check carries out a Check and reports its result.
 func (v *volume) check(a Check) {
 	began := time.Now()
-	release := v.m.repairSlot(a.Sources[0].Disk, a.Targets[len(a.Targets)-1].Disk)
+	release := v.m.repairSlot(diskPair{a.Sources[0].Disk, a.Targets[len(a.Targets)-1].Disk, !a.Turn.IsZero()})
 	buf := repairBuffers.Get().(*[core.RepairStep]byte)
 	k := NewChecker(a, v.core.Generation(), rand.Uint64(), buf[:])
 	for calls := k.Next(); len(calls) > 0; calls = k.Next() {
@@ -32,7 +32,7 @@ func (v *volume) check(a Check) {
 	release()
 	r := k.Result()
 	if !a.Turn.IsZero() {
-		v.m.streamTo(a.Turn, a.MayBeSlow).Done(a.Length-r.Copied, restAfter(max(r.Copied, r.Checked), time.Since(began)))
+		v.m.endTurn(a.Turn, core.TurnOf(a.Op), a.Length-r.Copied, max(r.Copied, r.Checked), time.Since(began))
 	}
 	v.event(func(c *Core) { c.Checked(a, r) })
 }

@@ -39,6 +39,8 @@ type Manager struct {
 	migrations chan struct{}  // limits concurrent migrations
 	rebuilds   chan struct{}  // likewise, for runs that lack a replica
 
+	snapshotRebuilds chan struct{} // like rebuilds, for snapshots
+
 	lookups, grants, queries, commands callQueue
 	waking                             *workQueue
 	pacer                              pacer
@@ -46,7 +48,7 @@ type Manager struct {
 
 	brokenInvariant func(error) // set by tests; see Core.CheckInvariants
 
-	// pairs maps two disks to a chan struct{} that limits their concurrent repair steps, so that a
+	// pairs maps a diskPair to a chan struct{} that limits its concurrent repair steps, so that a
 	// hung disk blocks only its own repairs.
 	pairs     sync.Map
 	mu        sync.Mutex
@@ -89,7 +91,7 @@ func New(cfg Config) (*Manager, error) {
 	m := &Manager{
 		cfg: cfg, log: cfg.Log, witness: newWitness(cfg.Metadata),
 		events: make(chan Event, eventsKept), checks: make(chan struct{}, maxChecks),
-		migrations: make(chan struct{}, maxMigrations), rebuilds: make(chan struct{}, maxMigrations),
+		migrations: make(chan struct{}, maxMigrations), rebuilds: make(chan struct{}, maxMigrations), snapshotRebuilds: make(chan struct{}, maxMigrations),
 		volumes: make(map[block.VolumeID]*opening), toCheck: make(map[block.VolumeID]*workCheck),
 		lookups: make(callQueue, maxLookups), grants: make(callQueue, maxGrants),
 		queries: make(callQueue, maxQueries), commands: make(callQueue, maxCommands),

@@ -41,16 +41,16 @@ type CopyAdviser interface {
 	ReserveCopy(ctx context.Context, from, to block.DiskID, reserve bool) (CopyAdvice, error)
 }
 
-// streamKey names a stream. A disk has two, so that a rebuild does not wait while a scrub rests.
-type streamKey struct {
-	to     block.DiskID
-	yields bool
+// RebuildAdviser is a CopyAdviser that makes other servers' snapshots wait for live volumes.
+type RebuildAdviser interface {
+	// ReserveRebuild is ReserveCopy for copying that restores the redundancy of a live volume.
+	ReserveRebuild(ctx context.Context, from, to block.DiskID, reserve bool) (CopyAdvice, error)
 }
 
 // pacer is a server's state for pacing. The zero value is ready.
 type pacer struct {
 	mu        sync.Mutex
-	streams   map[streamKey]*pace.Stream
+	streams   map[block.DiskID]*pace.Streams
 	busyUntil map[block.DiskID]time.Duration
 }
 
@@ -76,30 +76,29 @@ func (p *pacer) markBusy(replicas []*Copy, now time.Duration) {
 	}
 }
 
-func (m *Manager) streamTo(disk block.DiskID, yields bool) *pace.Stream {
-	p, key := &m.pacer, streamKey{disk, yields}
+func (m *Manager) streamTo(disk block.DiskID, work core.Work) *pace.Stream {
+	p := &m.pacer
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.streams == nil {
-		p.streams = map[streamKey]*pace.Stream{}
+		p.streams = map[block.DiskID]*pace.Streams{}
 	}
-	switch {
-	case p.streams[key] != nil:
-	case yields:
-		p.streams[key] = pace.NewStream(disk, m.askAdvice)
-	default:
-		p.streams[key] = pace.NewSteadyStream(disk, m.askAdvice)
+	if p.streams[disk] == nil {
+		p.streams[disk] = pace.NewStreams(disk, m.askAdvice)
 	}
-	return p.streams[key]
+	return p.streams[disk][work]
 }
 
-func (m *Manager) askAdvice(ctx context.Context, from, to block.DiskID, reserve bool) (CopyAdvice, error) {
+func (m *Manager) askAdvice(ctx context.Context, work core.Work, from, to block.DiskID, reserve bool) (CopyAdvice, error) {
 	adviser, ok := m.cfg.Metadata.(CopyAdviser)
 	if !ok {
 		return CopyAdvice{}, nil
 	}
 	ctx, cancel := context.WithTimeout(ctx, adviceTimeout)
 	defer cancel()
+	if rebuilds, ok := adviser.(RebuildAdviser); ok && work == core.WorkRebuild {
+		return rebuilds.ReserveRebuild(ctx, from, to, reserve)
+	}
 	return adviser.ReserveCopy(ctx, from, to, reserve)
 }
 
@@ -143,24 +142,34 @@ func (v *volume) untilUrgent() context.Context {
 
 func (v *volume) awaitTurn(a core.AskTurn) {
 	step := pace.Step{From: a.From, Bytes: a.Length, Busy: len(v.m.BusyDisks()) > 0}
-	stream := v.m.streamTo(a.To, a.MayBeSlow)
-	paced := stream.Wait(v.untilUrgent(), step)
+	turn := core.TurnAsked(a)
+	stream := v.m.streamTo(a.To, turn.Work)
+	permit := stream.Wait(v.untilUrgent(), step)
 	v.event(func(c *Core) {
-		if !c.TurnCame(a, paced) && paced {
-			stream.Done(a.Length, 0)
+		turn.Permit = permit
+		if paced := permit.Ticket != 0; !c.TurnCame(a, paced) && paced {
+			stream.Done(permit.Ticket, pace.Result{Unused: a.Length})
 		}
 	})
 }
 
+// endTurn reports a paced step to its stream. moved is the data that it copied or verified.
+func (m *Manager) endTurn(to block.DiskID, turn core.Turn, unused, moved int64, took time.Duration) {
+	m.streamTo(to, turn.Work).Done(turn.Ticket, pace.Result{Unused: unused, Took: took, Rest: restAfter(moved, took)})
+}
+
 // slotsFor returns the slots that limit the migration of a run. Rebuilds have their own, so that
-// they do not queue behind balancing.
+// they do not queue behind balancing, nor those of live volumes behind those of snapshots.
 func (v *volume) slotsFor(run block.RunIndex) chan struct{} {
 	v.mu.Lock()
 	defer v.mu.Unlock()
-	if v.core.Degraded(run) {
-		return v.m.rebuilds
+	switch {
+	case !v.core.Degraded(run):
+		return v.m.migrations
+	case core.IsSnapshot(v.core):
+		return v.m.snapshotRebuilds
 	}
-	return v.m.migrations
+	return v.m.rebuilds
 }
 
 // restAfter returns how long a yielding stream rests after a step that moved so many bytes.

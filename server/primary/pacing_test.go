@@ -9,6 +9,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/equalise"
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/primary/internal/core"
 	"github.com/gabion-storage/gabion/server/primary/internal/pace"
 )
 
@@ -25,13 +26,24 @@ func TestDisksAreBusyWhileClientsUseThem(t *testing.T) {
 }
 
 func TestRebuildDoesNotWaitForOtherMigrations(t *testing.T) {
+	t.Run("live volume", func(t *testing.T) { rebuildWithOtherSlotsTaken(t, false) })
+	t.Run("snapshot", func(t *testing.T) { rebuildWithOtherSlotsTaken(t, true) })
+}
+
+func rebuildWithOtherSlotsTaken(t *testing.T, snapshot bool) {
 	r := newRig(t, nil)
+	others := r.m.snapshotRebuilds
+	if snapshot {
+		others = r.m.rebuilds
+	}
 	to, lost := r.addFar(1, 2*rigSize)[0].disk, block.DiskID{UUID: id(0xfe)}
 	for range maxMigrations {
 		r.m.migrations <- struct{}{}
+		others <- struct{}{}
 	}
 	r.disk.set(func() { r.disk.born = map[block.RunIndex]bool{0: true} })
 	r.meta.edit(func(m *Map) {
+		m.Volume.Snapshot = snapshot
 		m.Volume.Replicas, m.Runs = 2, []Run{{Disks: []block.DiskID{r.disk.disk, lost}}}
 		m.Members = []Membership{{Disk: r.disk.disk, In: true}, {Disk: lost, Leaving: true}}
 		r.meta.place = func(block.RunIndex) []block.DiskID { return []block.DiskID{to} }
@@ -72,8 +84,8 @@ func TestSteadyRepairUsesSmallPiecesWhileClientsAreActive(t *testing.T) {
 				From: &Copy{Member: source}, To: &Copy{Member: new(digestLog)},
 				Length: length, Paced: test.paced, MayBeSlow: test.yielding,
 			}
-			v.m.streamTo(a.To.Disk, false).Wait(t.Context(), pace.Step{Bytes: length, Busy: test.busy})
-			if _, _, err := v.repair(a); err != nil || !slices.Equal(source.lengths, test.want) {
+			v.m.streamTo(a.To.Disk, core.WorkRebuild).Wait(t.Context(), pace.Step{Bytes: length, Busy: test.busy})
+			if _, _, err := v.repair(a, core.WorkRebuild); err != nil || !slices.Equal(source.lengths, test.want) {
 				t.Errorf("compared %v, want %v; error: %v", source.lengths, test.want, err)
 			}
 		})

@@ -8,6 +8,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/equalise"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/primary/internal/core"
+	"github.com/gabion-storage/gabion/server/primary/internal/pace"
 )
 
 // repairBuffers holds buffers of core.RepairStep bytes.
@@ -25,17 +26,28 @@ type Filler interface {
 
 // equalise carries out an Equalise and reports its result.
 func (v *volume) equalise(a Equalise) {
-	began := time.Now()
-	copied, of, err := v.repair(a)
+	began, turn := time.Now(), core.TurnOf(a.Op)
+	copied, of, err := v.repair(a, turn.Work)
 	if a.Paced {
-		v.m.streamTo(a.To.Disk, a.MayBeSlow).Done(a.Length-copied, restAfter(copied, time.Since(began)))
+		v.m.endTurn(a.To.Disk, turn, a.Length-copied, copied, time.Since(began))
 	}
 	v.event(func(c *Core) { c.Equalised(a, copied, of, err) })
 }
 
+// diskPair names the repairs between two disks that share a limit. Paced ones have their own, so
+// that a full window does not delay the repairs that requests wait for.
+type diskPair struct {
+	from, to block.DiskID
+	paced    bool
+}
+
 // repairSlot waits until one more repair may run between two disks.
-func (m *Manager) repairSlot(from, to block.DiskID) (release func()) {
-	pair, _ := m.pairs.LoadOrStore([2]block.DiskID{from, to}, make(chan struct{}, maxRepairSteps))
+func (m *Manager) repairSlot(key diskPair) (release func()) {
+	limit := maxRepairSteps
+	if key.paced {
+		limit = pace.MaxWindow
+	}
+	pair, _ := m.pairs.LoadOrStore(key, make(chan struct{}, limit))
 	slots := pair.(chan struct{})
 	slots <- struct{}{}
 	return func() { <-slots }
@@ -43,9 +55,9 @@ func (m *Manager) repairSlot(from, to block.DiskID) (release func()) {
 
 // repair compares a range of two replicas block by block and copies the blocks that differ. of is
 // the replica that caused err.
-func (v *volume) repair(a Equalise) (copied int64, of *Copy, err error) {
+func (v *volume) repair(a Equalise, work core.Work) (copied int64, of *Copy, err error) {
 	size := int64(equalise.MaxStep)
-	if a.Paced && !a.MayBeSlow && v.m.streamTo(a.To.Disk, false).Contended() {
+	if a.Paced && !a.MayBeSlow && v.m.streamTo(a.To.Disk, work).Contended() {
 		size = equalise.ContendedStep
 	}
 	job := equalise.Job{
@@ -54,7 +66,9 @@ func (v *volume) repair(a Equalise) (copied int64, of *Copy, err error) {
 	}
 	sides := [2]*Copy{equalise.Source: a.From, equalise.Target: a.To}
 	for _, part := range job.Split(size) {
+		release := v.m.repairSlot(diskPair{a.From.Disk, a.To.Disk, a.Paced})
 		r := v.repairStep(part, sides)
+		release()
 		if copied += r.Copied; r.Err != nil {
 			return copied, sides[r.Of], r.Err
 		}
@@ -64,7 +78,6 @@ func (v *volume) repair(a Equalise) (copied int64, of *Copy, err error) {
 
 // repairStep runs one step. The calls of a batch run concurrently, the first on this goroutine.
 func (v *volume) repairStep(job equalise.Job, sides [2]*Copy) equalise.Result {
-	defer v.m.repairSlot(sides[equalise.Source].Disk, sides[equalise.Target].Disk)()
 	buf := repairBuffers.Get().(*[core.RepairStep]byte)
 	defer repairBuffers.Put(buf)
 	run := func(c equalise.Call) error {

@@ -338,9 +338,7 @@ func checkRepairOwners(c *Core, repairs []*repair) error {
 		return err
 	}
 	n = countFunc(repairs, func(m *repair) bool { return m.kind == kindScrub })
-	if n > 1 || c.scrub.stepping != (n == 1) {
-		return fmt.Errorf("scrub.stepping is %t with %d steps", c.scrub.stepping, n)
-	}
+	err = cmp.Or(err, checkCount("scrub.steps", countFunc(c.scrub.steps, func(t *scrubStep) bool { return !t.ended }), n))
 	if v := c.migration.checks.current; v != nil {
 		n = countFunc(repairs, func(m *repair) bool { return m.verification == v })
 		err = cmp.Or(err, checkCount("verification.running", v.running, n))

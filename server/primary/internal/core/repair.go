@@ -44,6 +44,7 @@ type repair struct {
 	full  *Copy // an in-sync target that had no room
 
 	turn block.DiskID // AskTurn.To, if the next attempt has waited for its turn; else zero
+	pace Turn
 }
 
 // readOnly reports whether the repair has not had to change any data. It then is no mutation.

@@ -18,6 +18,7 @@ type resync struct {
 	dirtyBits []block.ExtentMarks // regions to compare, starting at next
 	next      int
 	survey    *survey // of the latest run that had one
+	lookahead lookahead
 	// Repairs in progress, regions in total, regions started, and bytes copied.
 	running, total, done int
 	copied               int64
@@ -36,8 +37,6 @@ const (
 	resyncSyncing // all data is copied; the final sync runs
 	resyncDone    // ready to be marked in
 )
-
-const resyncAhead = 4 // concurrent repairs
 
 var (
 	errNoSource    = errors.New("no in-sync replica can supply the missing data")
@@ -181,11 +180,11 @@ func (c *Core) resyncRegions(cp *Copy, dirtyBits []block.ExtentMarks) {
 	}
 }
 
-// compareAhead keeps up to resyncAhead repairs running. After the last one it starts the final
+// compareAhead keeps several repairs running. After the last one it starts the final
 // sync, and from then on every acknowledgement requires the replica.
 func (c *Core) compareAhead(cp *Copy) {
 	j := cp.resync
-	for j.next < len(j.dirtyBits) && j.running < resyncAhead {
+	for j.next < len(j.dirtyBits) && j.running < j.lookahead.steps() {
 		if !c.skipHoles(cp) {
 			return
 		}

@@ -41,14 +41,19 @@ type scrubbing struct {
 	patrolAt  time.Duration
 	patrolled bool // the last step was the patrol's
 
-	stepping bool
+	steps     []*scrubStep // started and not yet counted, in order
+	lookahead lookahead
 }
 
 // scrubStep collects the findings of one background check.
 type scrubStep struct {
 	scrub           uint64 // 0 for a patrol
-	stores          bool   // it makes added checksums durable
-	compared        int64  // bytes of its range that were compared on all replicas
+	after           int64  // the offset that it continues from; only holes lie between that and off
+	off, end        int64
+	final           bool // no data follows in its run
+	ended           bool
+	stores          bool  // it makes added checksums durable
+	compared        int64 // bytes of its range that were compared on all replicas
 	checked         int64
 	repaired        int64
 	lost, conflicts []block.Range
@@ -80,7 +85,7 @@ func (k *scrubbing) markSafe() {
 
 // scrubLoses notes that a replica which leaves service may forget the checksums that it has gained.
 func (c *Core) scrubLoses(cp *Copy) {
-	if k := &c.scrub; k.current.ID != 0 && c.info.Unchecked && cp.holdsData() && (k.stepping || k.current.Offset != k.safe.Offset) {
+	if k := &c.scrub; k.current.ID != 0 && c.info.Unchecked && cp.holdsData() && (len(k.steps) > 0 || k.current.Offset != k.safe.Offset) {
 		k.current.Partial = true
 	}
 }
@@ -91,15 +96,16 @@ func (c *Core) advanceScrub() {
 	if k.current.ID == 0 && len(k.patrol) == 0 {
 		return
 	}
-	if !k.stepping && c.mayCheck() {
+	if len(k.steps) == 0 && c.mayCheck() {
 		// A patrol does not wait for copying, because a rebuild is when a replica is alone.
-		scrubs := k.current.ID != 0 && !k.current.Done && !slices.ContainsFunc(c.replicas, func(cp *Copy) bool { return cp.resync != nil })
+		scrubs := k.current.ID != 0 && !k.current.Done && !c.copying()
 		if k.patrolled = len(k.patrol) > 0 && (!k.patrolled || !scrubs); k.patrolled {
 			c.patrolNext()
 		} else if scrubs && !c.reconcileDiverged() {
 			c.scrubNext()
 		}
 	}
+	c.scrubAhead()
 	if s := k.safe; k.current.ID != 0 && !k.reporting && c.clock.tick >= k.reportAt && (s.Done || s.Offset != k.reported) {
 		k.reporting = true
 		c.act(ReportScrub{Scrub: s})
@@ -148,7 +154,7 @@ func (c *Core) scrubNext() {
 		var stop int64
 		if s.Offset, stop = c.nextData(k.survey, s.Offset); s.Offset < stop {
 			stores := c.info.Unchecked && (stop == c.info.Size || stop%min(scrubStoreEvery, c.geometry.RunSize()) < RepairStep)
-			c.startScrubStep(&scrubStep{scrub: s.ID, stores: stores}, s.Offset, stop-s.Offset)
+			c.startScrubStep(&scrubStep{scrub: s.ID, after: s.Offset, stores: stores}, s.Offset, stop-s.Offset)
 			return
 		}
 		if !c.info.Unchecked {
@@ -157,6 +163,30 @@ func (c *Core) scrubNext() {
 	}
 	s.Done, k.reportAt = true, c.clock.tick
 	k.markSafe()
+}
+
+// scrubAhead adds steps behind those that run, up to the end of their run. A scrub that adds
+// checksums gets none, because a step that stores them must follow all earlier ones.
+func (c *Core) scrubAhead() {
+	k := &c.scrub
+	if k.survey == nil || len(k.patrol) > 0 || c.info.Unchecked || c.diverged {
+		return
+	}
+	for len(k.steps) > 0 && len(k.steps) < k.lookahead.steps() && c.mayCheck() && !c.copying() {
+		last := k.steps[len(k.steps)-1]
+		if last.scrub != k.current.ID || last.final {
+			return
+		}
+		off, stop := c.nextData(k.survey, last.end)
+		if last.final = off == stop; !last.final {
+			c.startScrubStep(&scrubStep{scrub: last.scrub, after: last.end}, off, stop-off)
+		}
+	}
+}
+
+// copying reports whether a resync or migration is under way.
+func (c *Core) copying() bool {
+	return slices.ContainsFunc(c.replicas, func(cp *Copy) bool { return cp.resync != nil })
 }
 
 // scrubReaches provides the surveys of an allocated run and of the next one.
@@ -185,7 +215,8 @@ func (c *Core) surveyForScrub(run block.RunIndex) *survey {
 }
 
 func (c *Core) startScrubStep(t *scrubStep, off, length int64) {
-	c.scrub.stepping = true
+	t.off, t.end = off, off+length
+	c.scrub.steps = append(c.scrub.steps, t)
 	c.startStep(scrubRepair(off, length, t))
 }
 
@@ -202,17 +233,24 @@ func (t *scrubStep) add(a Check, r *CheckResult, compared bool) {
 	}
 }
 
-// stepEnded adds a finished step to its scrub, unless that was cancelled.
+// stepEnded counts finished steps in order, so that the scrub's offset passes no unverified data.
 func (c *Core) stepEnded(m *repair) {
-	c.scrub.stepping = false
-	s, t := &c.scrub.current, m.step
-	if t.scrub == 0 || t.scrub != s.ID || m.off != s.Offset {
+	k := &c.scrub
+	for m.step.ended = true; len(k.steps) > 0 && k.steps[0].ended; k.steps = k.steps[1:] {
+		c.countStep(k.steps[0])
+	}
+}
+
+// countStep adds a finished step to its scrub, unless that was cancelled.
+func (c *Core) countStep(t *scrubStep) {
+	s := &c.scrub.current
+	if t.scrub == 0 || t.scrub != s.ID || t.after != s.Offset {
 		return
 	}
-	s.Offset += m.length
+	s.Offset = t.end
 	s.Checked += t.checked
 	s.Repaired += t.repaired
-	s.Partial = s.Partial || t.compared < m.length
+	s.Partial = s.Partial || t.compared < t.end-t.off
 	s.Lost += s.addDamaged(t.lost)
 	s.Conflicts += s.addDamaged(t.conflicts)
 	if t.stores || !c.info.Unchecked {

@@ -6,6 +6,56 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
+// Work is a kind of background work. The driver paces each kind separately.
+type Work uint8
+
+// The kinds of Work. See server/primary/PACING.md.
+const (
+	WorkRebuild         Work = iota // a resync or migration of a live volume that lacks a replica
+	WorkSnapshotRebuild             // the same of a snapshot
+	WorkMove                        // any other migration or drop that is not for balance
+	WorkBalance
+	WorkScrub // also a patrol
+	WorkKinds // their number
+)
+
+// Yields reports whether a delay of the work puts nothing at risk.
+func (w Work) Yields() bool { return w == WorkBalance || w == WorkScrub }
+
+// Ticket identifies a step that the driver has admitted. It is never 0.
+type Ticket uint64
+
+// Permit is the driver's admission of a step. It is zero if the step is not paced.
+type Permit struct {
+	Ticket Ticket
+	Window int // how many steps the driver now runs at a time
+}
+
+// Turn is how a step is paced. The functions that reach it are not methods, which would become
+// public through the aliases of package primary.
+type Turn struct {
+	Work   Work
+	Permit // the driver may set it before TurnCame
+}
+
+// TurnAsked returns the turn that an action asks for.
+func TurnAsked(a AskTurn) *Turn { return &a.repair.pace }
+
+// TurnOf returns the turn of the op of a running Equalise or Check.
+func TurnOf(op *Op) Turn { return op.repair.pace }
+
+// IsSnapshot reports whether a core serves a snapshot.
+func IsSnapshot(c *Core) bool { return c.info.Snapshot }
+
+// lookahead is the window in an activity's last permit.
+type lookahead int
+
+// steps returns how many steps the activity keeps started: enough that one waits for the window.
+func (l lookahead) steps() int {
+	const least = 4
+	return max(int(l)+1, least)
+}
+
 // AskTurn waits until a resync, migration or scrub may compare and copy a range. The range is not
 // locked meanwhile. The result goes to TurnCame.
 type AskTurn struct {
@@ -37,7 +87,24 @@ func (c *Core) startStep(m *repair) {
 			a.From = cp.Disk
 		}
 	}
+	m.pace.Work = c.workOf(m, replicas)
 	c.act(a)
+}
+
+// workOf classifies a step, given the replicas of its run.
+func (c *Core) workOf(m *repair, replicas []*Copy) Work {
+	degraded := slices.ContainsFunc(replicas, func(cp *Copy) bool { return cp.host == nil && !isCurrent(cp) })
+	switch {
+	case m.kind == kindScrub:
+		return WorkScrub
+	case c.mayBeSlow(m):
+		return WorkBalance
+	case m.kind != kindResync || !degraded:
+		return WorkMove
+	case c.info.Snapshot:
+		return WorkSnapshotRebuild
+	}
+	return WorkRebuild
 }
 
 // TurnCame takes the result of AskTurn. paced becomes Equalise.Paced. It returns false if the step
@@ -50,6 +117,14 @@ func (c *Core) TurnCame(a AskTurn, paced bool) bool {
 	}
 	if paced {
 		m.turn = a.To
+	}
+	switch window := lookahead(m.pace.Window); m.kind {
+	case kindResync:
+		m.resyncing.resync.lookahead = window
+	case kindDrop:
+		m.verification.lookahead = window
+	case kindScrub:
+		c.scrub.lookahead = window
 	}
 	c.startRepair(m)
 	return true

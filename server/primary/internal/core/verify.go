@@ -35,9 +35,10 @@ type dropChecks struct {
 
 // verification is the progress of checking one run.
 type verification struct {
-	survey  *survey
-	offset  int64 // of the next step
-	running int
+	survey    *survey
+	offset    int64 // of the next step
+	running   int
+	lookahead lookahead
 
 	conflicts   []block.Range // the first that were found
 	mayBeIntact bool          // a lost block may be intact on a replica that could not be read
@@ -79,13 +80,13 @@ func (c *Core) advanceVerification() {
 	}
 }
 
-// verifyAhead keeps up to resyncAhead checks running, and reports whether all have ended.
+// verifyAhead keeps several checks running, and reports whether all have ended.
 func (c *Core) verifyAhead(v *verification) bool {
 	if v.survey.waits > 0 {
 		return false
 	}
 	_, end := c.runRange(v.survey.run)
-	for v.offset < end && v.running < resyncAhead {
+	for v.offset < end && v.running < v.lookahead.steps() {
 		var off int64
 		if off, v.offset = c.nextData(v.survey, v.offset); off < v.offset {
 			v.running++

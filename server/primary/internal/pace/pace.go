@@ -9,19 +9,10 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/base/wait"
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/primary/internal/core"
 )
 
-const (
-	adviceLife = 500 * time.Millisecond
-	// burst is how many steps of a yielding stream start together while clients are active. They
-	// overlap, and so disturb clients for little longer than one.
-	burst = 4
-	// width is how many steps of a steady stream run at a time while clients are active.
-	width = 2
-	// maxRest bounds the pause after a burst, so that copying advances under any load. It is also
-	// how long a step that never reports back delays the next.
-	maxRest = 200 * time.Millisecond
-)
+const adviceLife = 500 * time.Millisecond
 
 // Advice is the metadata leader's answer about one stream of copying.
 type Advice struct {
@@ -31,10 +22,12 @@ type Advice struct {
 	Limited    bool          // the cluster has a rate limit
 	Bytes      int64         // reserved under that limit
 	Delay      time.Duration // before the bytes may be copied, or before asking again
+	ScrubRate  int64         // bytes per second that a scrub on the disk needs for its deadline
+	Rebuilding bool          // another server rebuilds or resyncs a live volume on the disk
 }
 
 // Ask fetches advice for copying between disks, and reserves bytes if reserve is set.
-type Ask func(ctx context.Context, from, to block.DiskID, reserve bool) (Advice, error)
+type Ask func(ctx context.Context, work core.Work, from, to block.DiskID, reserve bool) (Advice, error)
 
 // Step is one comparison and copy of a range.
 type Step struct {
@@ -43,73 +36,75 @@ type Step struct {
 	Busy  bool  // clients are active on this server, which the leader may not know yet
 }
 
-// Stream paces copying from one server to one disk. While clients are active, a yielding stream rests
-// between bursts of steps, and a steady one runs fewer steps at a time. It is safe for concurrent use.
+// Result is the outcome of an admitted step.
+type Result struct {
+	Unused int64         // the part of its range that needed no copying
+	Took   time.Duration // 0: it did not run
+	// Rest is how long a stream that yields to clients pauses now, for each contending stream.
+	Rest time.Duration
+}
+
+// Stream paces one kind of work from one server to one disk. It is safe for concurrent use.
 type Stream struct {
 	to       block.DiskID
-	steady   bool
+	work     core.Work
+	superior *Stream   // that goes first, or nil
+	began    time.Time // the origin of the gate's times
 	ask      Ask
 	turn     chan struct{} // held by the first waiter; guards advice and askedAt
 	advice   Advice
 	askedAt  time.Time
 	finished chan struct{} // wakes the first waiter
 
-	mu         sync.Mutex
-	credit     int64         // reserved bytes, less those of admitted steps
-	contenders int           // when the last step was admitted
-	burstLeft  int           // steps that may still join the current burst
-	rest       time.Duration // the longest that a step of the current burst asked for
-	restUntil  time.Time
-	running    int // steps of a steady stream that have not reported back
+	mu     sync.Mutex
+	credit int64 // reserved bytes, less those of admitted steps
+	gate   gate
 }
 
-// NewSteadyStream returns a stream to a disk that never rests.
-func NewSteadyStream(to block.DiskID, ask Ask) *Stream {
-	s := NewStream(to, ask)
-	s.steady = true
-	return s
+// Streams are a server's streams to one disk, by core.Work.
+type Streams [core.WorkKinds]*Stream
+
+// NewStreams returns the streams to a disk.
+func NewStreams(to block.DiskID, ask Ask) *Streams {
+	var all Streams
+	for work := range core.WorkKinds {
+		all[work] = &Stream{
+			to: to, work: work, began: time.Now(), ask: ask, gate: newGate(work),
+			turn: make(chan struct{}, 1), finished: make(chan struct{}, 1),
+		}
+	}
+	all[core.WorkSnapshotRebuild].superior = all[core.WorkRebuild]
+	return &all
 }
 
-// NewStream returns a yielding stream to a disk.
-func NewStream(to block.DiskID, ask Ask) *Stream {
-	return &Stream{to: to, ask: ask, turn: make(chan struct{}, 1), finished: make(chan struct{}, 1)}
-}
-
-// Wait blocks until the step may start or ctx ends, and reports whether the step was admitted.
+// Wait blocks until the step may start, and returns its permit. That is zero if ctx ended first.
 // Waiters are admitted in order.
-func (s *Stream) Wait(ctx context.Context, step Step) bool {
+func (s *Stream) Wait(ctx context.Context, step Step) core.Permit {
 	select {
 	case s.turn <- struct{}{}:
 		defer func() { <-s.turn }()
 	case <-ctx.Done():
-		return false
+		return core.Permit{}
 	}
 	for ctx.Err() == nil {
 		if time.Since(s.askedAt) >= adviceLife || s.needsCredit() {
 			s.refresh(ctx, step.From)
 			continue
 		}
-		rest := s.admit(step)
+		permit, rest := s.admit(step)
 		if rest <= 0 {
-			return true
+			return permit
 		}
-		wait.SleepOr(ctx, rest, s.finished)
+		wait.SleepOr(ctx, min(rest, maxRest), s.finished) // the conditions may change meanwhile
 	}
-	return false
+	return core.Permit{}
 }
 
-// Done ends an admitted step. unused is the part of its range that needed no copying. While clients
-// are active, the next step of a yielding stream waits for rest, multiplied by the number of
-// contending streams.
-func (s *Stream) Done(unused int64, rest time.Duration) {
+// Done ends an admitted step.
+func (s *Stream) Done(ticket core.Ticket, r Result) {
 	s.mu.Lock()
-	s.credit, s.burstLeft = s.credit+unused, 0
-	if s.steady {
-		s.running = max(s.running-1, 0)
-	} else {
-		s.rest = max(s.rest, rest)
-		s.restUntil = time.Now().Add(min(s.rest*time.Duration(s.contenders), maxRest))
-	}
+	s.credit += r.Unused
+	s.gate.done(time.Since(s.began), ticket, r)
 	s.mu.Unlock()
 	select {
 	case s.finished <- struct{}{}:
@@ -117,11 +112,18 @@ func (s *Stream) Done(unused int64, rest time.Duration) {
 	}
 }
 
+// active reports whether a step waits, runs or has just ended.
+func (s *Stream) active() bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return len(s.turn) > 0 || s.gate.active(time.Since(s.began))
+}
+
 // Contended reports whether clients were active when the last step was admitted.
 func (s *Stream) Contended() bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.contenders > 0
+	return s.gate.contenders > 0
 }
 
 func (s *Stream) needsCredit() bool {
@@ -130,12 +132,13 @@ func (s *Stream) needsCredit() bool {
 	return s.advice.Limited && s.credit <= 0
 }
 
-// refresh fetches advice and waits out its delay. Without an answer, the last advice still holds.
+// refresh fetches advice and waits out its delay. Without an answer, the last advice still holds,
+// except that the stream stops waiting for other servers.
 func (s *Stream) refresh(ctx context.Context, from block.DiskID) {
 	reserve := s.needsCredit()
-	advice, err := s.ask(ctx, from, s.to, reserve)
+	advice, err := s.ask(ctx, s.work, from, s.to, reserve)
 	if err != nil {
-		advice = Advice{Contenders: s.advice.Contenders, Limited: s.advice.Limited}
+		advice = Advice{Contenders: s.advice.Contenders, Limited: s.advice.Limited, ScrubRate: s.advice.ScrubRate}
 		if reserve {
 			advice.Delay = adviceLife
 		}
@@ -151,29 +154,20 @@ func (s *Stream) refresh(ctx context.Context, from block.DiskID) {
 }
 
 // admit starts a step, or returns how long it must still wait.
-func (s *Stream) admit(step Step) time.Duration {
+func (s *Stream) admit(step Step) (core.Permit, time.Duration) {
+	c := conditions{contenders: s.advice.Contenders, outranked: s.superior != nil && (s.advice.Rebuilding || s.superior.active())}
+	if step.Busy {
+		c.contenders = max(c.contenders, 1)
+	}
+	if s.work == core.WorkScrub {
+		c.rate = s.advice.ScrubRate
+	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.contenders = s.advice.Contenders; step.Busy {
-		s.contenders = max(s.contenders, 1)
+	s.gate.conditions = c
+	ticket, rest := s.gate.admit(time.Since(s.began), step.Bytes)
+	if rest <= 0 {
+		s.credit -= step.Bytes
 	}
-	switch {
-	case s.steady:
-		if s.contenders > 0 && s.running >= width {
-			if rest := time.Until(s.restUntil); rest > 0 {
-				return rest
-			}
-			s.running = 0
-		}
-		s.running, s.restUntil = s.running+1, time.Now().Add(maxRest)
-	case s.burstLeft > 0:
-		s.burstLeft--
-	case s.contenders > 0:
-		if rest := time.Until(s.restUntil); rest > 0 {
-			return rest
-		}
-		s.burstLeft, s.rest, s.restUntil = burst-1, 0, time.Now().Add(maxRest)
-	}
-	s.credit -= step.Bytes
-	return 0
+	return core.Permit{Ticket: ticket, Window: s.gate.width()}, rest
 }

@@ -9,18 +9,23 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/primary/internal/core"
 )
 
 const mib = 1 << 20
 
 func always(advice Advice, err error) Ask {
-	return func(_ context.Context, _, _ block.DiskID, reserve bool) (Advice, error) {
+	return func(_ context.Context, _ core.Work, _, _ block.DiskID, reserve bool) (Advice, error) {
 		if !reserve {
-			return Advice{Contenders: advice.Contenders, Limited: advice.Limited}, err
+			free := advice
+			free.Bytes, free.Delay = 0, 0
+			return free, err
 		}
 		return advice, err
 	}
 }
+
+func newStream(work core.Work, ask Ask) *Stream { return NewStreams(block.DiskID{}, ask)[work] }
 
 // copyAll runs 100 steps of 1 ms on four workers, and returns the virtual time that they took.
 func copyAll(ctx context.Context, s *Stream, busy bool, unused int64) time.Duration {
@@ -29,9 +34,9 @@ func copyAll(ctx context.Context, s *Stream, busy bool, unused int64) time.Durat
 	for range 4 {
 		workers.Go(func() {
 			for range 25 {
-				s.Wait(ctx, Step{Bytes: mib, Busy: busy})
+				permit := s.Wait(ctx, Step{Bytes: mib, Busy: busy})
 				time.Sleep(time.Millisecond)
-				s.Done(unused, 9*time.Millisecond)
+				s.Done(permit.Ticket, Result{Unused: unused, Took: time.Millisecond, Rest: 9 * time.Millisecond})
 			}
 		})
 	}
@@ -59,7 +64,7 @@ func TestPace(t *testing.T) {
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				if took := copyAll(t.Context(), NewStream(block.DiskID{}, c.ask), c.busy, c.unused); took < c.least || took > c.most {
+				if took := copyAll(t.Context(), newStream(core.WorkBalance, c.ask), c.busy, c.unused); took < c.least || took > c.most {
 					t.Errorf("took %v, want %v to %v", took, c.least, c.most)
 				}
 			})
@@ -70,7 +75,7 @@ func TestPace(t *testing.T) {
 func TestLimitOutlastsTheLeaderUntilLifted(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var calls atomic.Int64
-		s := NewStream(block.DiskID{}, func(context.Context, block.DiskID, block.DiskID, bool) (Advice, error) {
+		s := newStream(core.WorkBalance, func(context.Context, core.Work, block.DiskID, block.DiskID, bool) (Advice, error) {
 			if n := calls.Add(1); n == 1 || n > 20 {
 				return Advice{Limited: n == 1}, nil
 			}
@@ -78,10 +83,10 @@ func TestLimitOutlastsTheLeaderUntilLifted(t *testing.T) {
 		})
 		ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)
 		defer cancel()
-		if s.Wait(ctx, Step{Bytes: mib}) {
+		if s.Wait(ctx, Step{Bytes: mib}).Ticket != 0 {
 			t.Error("a step was admitted without a reservation")
 		}
-		if !s.Wait(t.Context(), Step{Bytes: mib}) {
+		if s.Wait(t.Context(), Step{Bytes: mib}).Ticket == 0 {
 			t.Error("a step was refused after the limit was lifted")
 		}
 	})
@@ -90,11 +95,10 @@ func TestLimitOutlastsTheLeaderUntilLifted(t *testing.T) {
 func TestACheapStepDoesNotShortenTheRest(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const rest = 50 * time.Millisecond
-		s, step, began := NewStream(block.DiskID{}, always(Advice{}, nil)), Step{Bytes: mib, Busy: true}, time.Now()
-		s.Wait(t.Context(), step)
-		s.Wait(t.Context(), step)
-		s.Done(0, rest)
-		s.Done(mib, 0)
+		s, step, began := newStream(core.WorkBalance, always(Advice{}, nil)), Step{Bytes: mib, Busy: true}, time.Now()
+		costly, cheap := s.Wait(t.Context(), step), s.Wait(t.Context(), step)
+		s.Done(costly.Ticket, Result{Took: 1, Rest: rest})
+		s.Done(cheap.Ticket, Result{Took: 1, Unused: mib})
 		if s.Wait(t.Context(), step); time.Since(began) != rest {
 			t.Errorf("rested for %v, want %v", time.Since(began), rest)
 		}
@@ -109,14 +113,14 @@ func TestSteadyStreamNeverRests(t *testing.T) {
 		want   time.Duration
 	}{
 		"idle":          {want: 25 * ms},
-		"local clients": {busy: true, want: 100 * ms / width},
-		"many streams":  {advice: Advice{Contenders: 8}, want: 100 * ms / width},
+		"local clients": {busy: true, want: 100 * ms / contendedFloor},
+		"many streams":  {advice: Advice{Contenders: 8}, want: 100 * ms / contendedFloor},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				s := NewSteadyStream(block.DiskID{}, always(c.advice, nil))
-				if took := copyAll(t.Context(), s, c.busy, 0); took != c.want {
-					t.Errorf("took %v, want %v", took, c.want)
+				s := newStream(core.WorkRebuild, always(c.advice, nil))
+				if took := copyAll(t.Context(), s, c.busy, 0); took > c.want {
+					t.Errorf("took %v, want at most %v", took, c.want)
 				}
 				if want := name != "idle"; s.Contended() != want {
 					t.Errorf("contended: %t, want %t", s.Contended(), want)
@@ -126,14 +130,14 @@ func TestSteadyStreamNeverRests(t *testing.T) {
 	}
 }
 
-func TestSteadyStreamOutlastsStepsThatHang(t *testing.T) {
+func TestStreamOutlastsStepsThatHang(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s, began := NewSteadyStream(block.DiskID{}, always(Advice{}, nil)), time.Now()
-		for range width + 1 {
+		s, began := newStream(core.WorkRebuild, always(Advice{}, nil)), time.Now()
+		for range contendedFloor + 1 {
 			s.Wait(t.Context(), Step{Bytes: mib, Busy: true})
 		}
-		if time.Since(began) != maxRest {
-			t.Errorf("waited for %v, want %v", time.Since(began), maxRest)
+		if want := patience * minPatience; time.Since(began) != want {
+			t.Errorf("waited for %v, want %v", time.Since(began), want)
 		}
 	})
 }
