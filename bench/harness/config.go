@@ -77,7 +77,7 @@ func parseFlags(args []string, diagnostics io.Writer) (config, error) {
 	f.BoolVar(&c.rebuild, "rebuild", false, "measure a rebuild instead: its speed when idle and under writes, and its effect on their latency")
 	f.BoolVar(&c.drain, "drain", false, "like -rebuild, for a drain, which also verifies the replicas that stay")
 	f.BoolVar(&c.group, "group", false, "measure instead the pause of a group snapshot against that of a single snapshot")
-	f.BoolVar(&c.scrub, "scrub", false, "measure instead a scrub of scattered blocks against one of adjacent blocks")
+	f.BoolVar(&c.scrub, "scrub", false, "measure instead a scrub of scattered blocks against one of adjacent blocks, and a due scrub beside a client against an idle one")
 	f.BoolVar(&c.backup, "backup", false, "measure instead a full backup and its restore against restic's")
 	f.BoolVar(&c.limits, "limits", false, "measure instead how closely volumes follow their rate limits over 30 s")
 	f.BoolVar(&c.neighbour, "neighbour", false, "measure instead a volume's write latency beside a noisy neighbour on the disks in -dir")

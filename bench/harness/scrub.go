@@ -26,9 +26,16 @@ const (
 // CPU time during the command, in milliseconds.
 type scrubTimes struct{ command, recorded, cpu float64 }
 
-// runScrub compares the scrubs of two volumes with the same data, adjacent in one and scattered in
-// the other.
-func runScrub(ctx context.Context, c config, s *storage) (err error) {
+func runScrub(ctx context.Context, c config, s *storage) error {
+	if err := runScatteredScrub(ctx, c, s); err != nil {
+		return err
+	}
+	return runDueScrub(ctx, c, s)
+}
+
+// runScatteredScrub compares the scrubs of two volumes with the same data, adjacent in one and
+// scattered in the other.
+func runScatteredScrub(ctx context.Context, c config, s *storage) (err error) {
 	g := &peer.Gabion{Binary: c.binary, IOMode: cmp.Or(c.mode, "auto"), Checksums: true}
 	d := &disks{storage: s, dir: s.dir}
 	defer func() { err = errors.Join(err, g.Stop(), d.release()) }()
