@@ -44,8 +44,8 @@ type Copy struct {
 // Disk returns the disk that holds the replica.
 func (c *Copy) Disk() block.DiskID { return c.disk.ID() }
 
-// Congested reports whether the disk is working off a backlog; see image.Disk.Congested.
-func (c *Copy) Congested() bool { return c.disk.Congested() }
+// Congested reports whether the disk is working off a backlog; see server/primary/LOAD.md.
+func (c *Copy) Congested() bool { return c.slot.congested.Load() || c.disk.Congested() }
 
 // Seal durably raises the replica's generation, after all admitted operations have finished and any
 // read lease of another primary has ended. It creates the image if there is none. A
