@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"os"
 	"regexp"
+	"slices"
 	"strconv"
 	"strings"
 	"testing"
@@ -42,6 +43,26 @@ func TestServerRequestsTheMemoryOfTheManualsExample(t *testing.T) {
 	for _, text := range []string{fmt.Sprintf("| Total | | %v MiB |", need), fmt.Sprintf("The chart requests `%s`", &request)} {
 		if !strings.Contains(string(manual), text) {
 			t.Errorf("the manual lacks %q", text)
+		}
+	}
+}
+
+// Values that set only a limit were valid with the request of earlier releases.
+func TestServerRequestsAtMostItsMemoryLimit(t *testing.T) {
+	for limit, want := range map[string]string{"768Mi": "768Mi", "1G": "1G", "900000000": "900M", "0.75Gi": "768Mi", "2Gi": "1Gi"} {
+		limited := 0
+		for _, pod := range pods(t, render(t, "server: {resources: {limits: {memory: "+limit+"}}}")) {
+			for _, c := range slices.Concat(pod.InitContainers, pod.Containers) {
+				if !c.Resources.Limits.Memory().Equal(resource.MustParse(limit)) {
+					continue
+				}
+				if limited++; !c.Resources.Requests.Memory().Equal(resource.MustParse(want)) {
+					t.Errorf("with the limit %s, container %s requests %s", limit, c.Name, c.Resources.Requests.Memory())
+				}
+			}
+		}
+		if limited == 0 {
+			t.Errorf("no container has the limit %s", limit)
 		}
 	}
 }

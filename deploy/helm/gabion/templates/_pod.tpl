@@ -74,6 +74,23 @@ tolerations:
 {{- dig "priorityClassName" (eq .component "node" | ternary "system-node-critical" "") .values | default "" }}
 {{- end }}
 
+{{/* The number of bytes in a quantity such as 1.5Gi. */}}
+{{- define "gabion.bytes" -}}
+{{- $units := dict "k" 1e3 "M" 1e6 "G" 1e9 "T" 1e12 "Ki" 1024 "Mi" 1048576 "Gi" 1073741824 "Ti" 1099511627776 -}}
+{{- $unit := regexFind "[kKMGT]i?$" (toString .) -}}
+{{- mulf (toString . | trimSuffix $unit) (get $units $unit | default 1) | int64 -}}
+{{- end }}
+
+{{/* A container's resources. Kubernetes refuses a default request that exceeds a user's limit. */}}
+{{- define "gabion.resources" -}}
+{{- $r := deepCopy (. | default dict) -}}
+{{- $limit := include "gabion.bytes" (($r.limits).memory | default 0) | int64 -}}
+{{- if and $limit (lt $limit (include "gabion.bytes" (($r.requests).memory | default 0) | int64)) -}}
+{{- $_ := set $r.requests "memory" $r.limits.memory -}}
+{{- end -}}
+{{- toYaml $r -}}
+{{- end }}
+
 {{/* Continues a list with the items of a value, such as env: (list ITEMS INDENT). */}}
 {{- define "gabion.more" -}}
 {{- with first . }}{{ toYaml . | nindent (last $) }}{{ end -}}

@@ -70,7 +70,7 @@ spec:
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext: {privileged: true, runAsUser: 0}
           resources:
-            {{- toYaml $s.resources | nindent 12 }}
+            {{- include "gabion.resources" $s.resources | nindent 12 }}
           volumeMounts:
             - {name: gabion, mountPath: {{ $s.directory | quote }}, mountPropagation: Bidirectional}
             - {name: dev, mountPath: /dev}
@@ -190,7 +190,7 @@ spec:
             timeoutSeconds: 7
           {{- include "gabion.securityContext" (list "gabion.security.server" $s.securityContext) | nindent 10 }}
           resources:
-            {{- toYaml $s.resources | nindent 12 }}
+            {{- include "gabion.resources" $s.resources | nindent 12 }}
           volumeMounts:
             # Makes disks visible that the node mounts or remounts later.
             - {name: gabion, mountPath: {{ $s.directory | quote }}, mountPropagation: HostToContainer}
