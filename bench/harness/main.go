@@ -62,6 +62,9 @@ func run(ctx context.Context, c config, out io.Writer) (err error) {
 	if err != nil {
 		return err
 	}
+	if c.trim {
+		return errors.Join(runTrim(ctx, c, s), context.Cause(ctx))
+	}
 	if c.backup {
 		return errors.Join(runBackup(ctx, c, s, out), context.Cause(ctx))
 	}
