@@ -20,11 +20,21 @@ const (
 type backlog struct {
 	waiting      opState // of the requests that it holds back
 	depth        int     // running requests, except reads that had to wait for a buffer
+	small        int     // of depth, those below largeRequest
 	bound        int     // of depth; 0: none
 	still, slack int     // ticks in a row
 }
 
 func (b *backlog) open() bool { return b.bound == 0 || b.depth < b.bound }
+
+// admitsSmall reports whether a small request may start. Large ones can keep the bound reached.
+func (b *backlog) admitsSmall() bool { return b.open() || b.small < minDepth }
+
+func (b *backlog) count(op *Op, change int) {
+	if b.depth += change; op.Req.Length < largeRequest {
+		b.small += change
+	}
+}
 
 // backlogOf returns nil for a trim or zeroing, whose duration says nothing about a queue.
 func (c *Core) backlogOf(op *Op) *backlog {
@@ -39,19 +49,19 @@ func (c *Core) backlogOf(op *Op) *backlog {
 
 func (c *Core) enterBacklog(op *Op) {
 	if op.startTick, op.backlog = c.ticks, c.backlogOf(op); op.backlog != nil {
-		op.backlog.depth++
+		op.backlog.count(op, 1)
 	}
 }
 
 func (op *Op) leaveBacklog() {
 	if op.backlog != nil {
-		op.backlog.depth--
+		op.backlog.count(op, -1)
 		op.backlog = nil
 	}
 }
 
 // timeAnswer draws the conclusions from the age of a successful IO. A request that was queued for
-// long is not replaced, and a prompt one is replaced by two.
+// long lowers the bound by one, and a prompt one raises it.
 func (c *Core) timeAnswer(io *IO) {
 	b, age := io.op.backlog, c.ticks-io.op.startTick
 	if age >= queuedTicks {
@@ -96,13 +106,13 @@ func (c *Core) mayOverrunWindow() bool {
 // window instead.
 func (c *Core) withinDepth(op *Op) bool {
 	b := c.backlogOf(op)
-	return b == nil || c.count[b.waiting] == 0 && b.open() || op.inWindow || op.Req.Length >= largeRequest
+	return b == nil || c.count[b.waiting] == 0 && b.admitsSmall() || op.inWindow || op.Req.Length >= largeRequest
 }
 
 // releaseBacklogged makes the oldest backlogged request ready, if it may start.
 func (c *Core) releaseBacklogged(b *backlog) bool {
 	op := c.lists[b.waiting].head
-	if op == nil || !b.open() {
+	if op == nil || !b.admitsSmall() {
 		return false
 	}
 	op.inWindow = true

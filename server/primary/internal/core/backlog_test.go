@@ -117,6 +117,17 @@ func TestSlowRequestsHoldBackOnlyTheirKind(t *testing.T) {
 	}
 }
 
+func TestLargeRequestsLeaveRoomForSmallOnes(t *testing.T) {
+	m := newModelled(t, 8*time.Millisecond, 0)
+	cn := m.open()
+	m.submit(cn, block.OpRead, 128*kib, 128)
+	m.serve(512)
+	before := len(m.ops)
+	if m.submit(cn, block.OpRead, 4*kib, 64); len(m.ops) != before+minDepth {
+		t.Errorf("%d small requests started", len(m.ops)-before)
+	}
+}
+
 func TestLongTrimOnACongestedReplica(t *testing.T) {
 	m := byHand(t, 0, []Run{{0, []block.DiskID{numbered(1), numbered(2)}}}, 1, 2)
 	m.pump()
