@@ -146,7 +146,7 @@ func (v *volume) awaitTurn(a core.AskTurn) {
 	stream := v.m.streamTo(a.To, turn.Work)
 	permit := stream.Wait(v.untilUrgent(), step)
 	v.event(func(c *Core) {
-		turn.Permit = permit
+		turn.Ticket, a.Window = permit.Ticket, permit.Window
 		if paced := permit.Ticket != 0; !c.TurnCame(a, paced) && paced {
 			stream.Done(permit.Ticket, pace.Result{Unused: a.Length})
 		}

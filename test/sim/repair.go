@@ -149,12 +149,14 @@ func (v *volume) releaseBuffer(buffer []byte, err error) {
 }
 
 // takeTurn models pacing: now and then a step of a resync or migration waits before it locks its
-// range.
+// range. The seed chooses the window, and a step that waited narrows it until the next one.
 func (v *volume) takeTurn(a primary.AskTurn) {
 	v.count("step")
 	var wait time.Duration
+	windows := [...]int{16, 1, 16, 4, 8}
+	a.Window = windows[v.seed%uint64(len(windows))]
 	if v.chance(5) {
-		wait = v.between(0, 100*time.Millisecond)
+		wait, a.Window = v.between(0, 100*time.Millisecond), 1
 	}
 	v.later(wait, func() { v.event(func(c *primary.Core) { c.TurnCame(a, wait > 0) }) })
 }

@@ -35,7 +35,7 @@ type Permit struct {
 // public through the aliases of package primary.
 type Turn struct {
 	Work   Work
-	Permit // the driver may set it before TurnCame
+	Ticket Ticket // the driver may set it before TurnCame
 }
 
 // TurnAsked returns the turn that an action asks for.
@@ -62,6 +62,7 @@ type AskTurn struct {
 	From, To  block.DiskID // From is the likely source
 	Length    int64
 	MayBeSlow bool // it should yield to clients as far as possible
+	Window    int  // how many steps the driver now runs at a time; it may set this before TurnCame
 
 	repair *repair
 }
@@ -118,7 +119,7 @@ func (c *Core) TurnCame(a AskTurn, paced bool) bool {
 	if paced {
 		m.turn = a.To
 	}
-	switch window := lookahead(m.pace.Window); m.kind {
+	switch window := lookahead(a.Window); m.kind {
 	case kindResync:
 		m.resyncing.resync.lookahead = window
 	case kindDrop:
