@@ -714,7 +714,7 @@ type ReserveCopyResponse struct {
 	// How many streams of copying compete with clients on one of the nodes; 0: no client is active.
 	Contenders    uint32 `protobuf:"varint,4,opt,name=contenders,proto3" json:"contenders,omitempty"`
 	ScrubRate     int64  `protobuf:"varint,5,opt,name=scrub_rate,json=scrubRate,proto3" json:"scrub_rate,omitempty"` // bytes per second that a scrub on to_disk needs for its deadline
-	Rebuilding    bool   `protobuf:"varint,6,opt,name=rebuilding,proto3" json:"rebuilding,omitempty"`                // another server has just asked about to_disk with rebuild set
+	Rebuilding    bool   `protobuf:"varint,6,opt,name=rebuilding,proto3" json:"rebuilding,omitempty"`                // another stream has just asked about either disk with rebuild set
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }

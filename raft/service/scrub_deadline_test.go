@@ -56,7 +56,7 @@ func TestStatusWarnsBeforeScrubsAreOverdue(t *testing.T) {
 		}
 	}
 	scrubTwoHours(2 << 10)
-	says(t, g.status(), "disk "+d.Id, "will become overdue", "13 days", "--scrub-interval to 20d")
+	says(t, g.status(), "disk "+d.Id, "will be overdue", "13 days", "--scrub-interval to 20d")
 	scrubTwoHours(8 << 10)
 	g.mentions("overdue", false)
 
@@ -80,4 +80,16 @@ func TestServersLearnOfEachOthersRebuilds(t *testing.T) {
 	if g.after(2 * time.Second); g.advice("n2", target, false).Rebuilding {
 		t.Error("the rebuild still counts after its end")
 	}
+}
+
+func TestStreamsLearnOfRebuildsFromTheirSource(t *testing.T) {
+	t.Parallel()
+	g := newGuarded(t, 3)
+	outranked := func(to *metapb.Disk, rebuild bool) bool {
+		in := &metapb.ReserveCopyRequest{Node: "n1", FromDisk: g.disks[0].Id, ToDisk: to.Id, Rebuild: rebuild}
+		return testkit.Must(g.ReserveCopy(t.Context(), in)).Rebuilding
+	}
+	testkit.Eventually(t, 10*time.Second, "the stream to another target yields", func() bool {
+		return !outranked(g.disks[1], true) && outranked(g.disks[2], false)
+	})
 }

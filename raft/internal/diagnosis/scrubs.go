@@ -11,7 +11,7 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// lateScrubConditions lists the disks whose scrubs will become overdue.
+// lateScrubConditions lists the disks whose scrubs will be overdue.
 func (d *diagnoser) lateScrubConditions() []*metapb.Condition {
 	var list namedList
 	for _, disk := range d.View.Disks() {
@@ -28,7 +28,7 @@ func (in *Input) lateScrubCondition(disk *metapb.Disk, late leader.LateScrubs) *
 	const secondsPerDay = 24 * 60 * 60
 	days := func(seconds float64) int64 { return int64(math.Ceil(seconds / secondsPerDay)) }
 	takes := float64(late.Bytes) / float64(late.Speed)
-	problem := fmt.Sprintf("Scrubs on disk %s will become overdue: %s are due, which takes up to %s at the measured %s/s.",
+	problem := fmt.Sprintf("Scrubs on disk %s will be overdue: %s are due, which takes up to %s at the measured %s/s.",
 		metadata.DiskName(disk), block.FormatSize(late.Bytes), text.Count(days(takes), "day"), block.FormatSize(late.Speed))
 	remedy := fmt.Sprintf("Raise --scrub-interval to %dd on all servers, add disks, or keep fewer snapshots: a scrub reads each one in full.",
 		days(in.ScrubInterval.Seconds()+takes))

@@ -30,7 +30,7 @@ type Pacer struct {
 	busy     map[string]map[string]time.Time     // by the node in use and the node that reported it
 	reported map[string][]string                 // the nodes in use, by the node that reported them
 	streams  map[string]map[copyStream]time.Time // last calls, by each node involved
-	rebuilds map[string]map[string]time.Time     // last calls for a rebuild, by target disk and caller
+	rebuilds map[string]map[copyStream]time.Time // last calls for a rebuild, by source and by target disk
 }
 
 // copyStream is all copying from one server to one disk.
@@ -43,10 +43,11 @@ func (p *Pacer) Reserve(v *metadata.View, in *metapb.ReserveCopyRequest, now tim
 		return nil, fmt.Errorf("%w: node %.300q or disk %.80q is not registered", block.ErrNotFound, in.GetNode(), in.GetToDisk())
 	}
 	rate := v.Rebalance().GetRate()
-	involved := []string{in.GetNode(), to.GetNode(), query.Disk(v, in.GetFromDisk()).GetNode()}
+	from, stream := query.Disk(v, in.GetFromDisk()), copyStream{in.GetNode(), to.GetId()}
+	involved := []string{in.GetNode(), to.GetNode(), from.GetNode()}
 	out := &metapb.ReserveCopyResponse{
-		Limited: rate > 0, Contenders: uint32(p.contenders(copyStream{in.GetNode(), to.GetId()}, involved, now)),
-		Rebuilding: p.othersRebuild(in, now),
+		Limited: rate > 0, Contenders: uint32(p.contenders(stream, involved, now)),
+		Rebuilding: p.othersRebuild(stream, []string{from.GetId(), to.GetId()}, in.GetRebuild(), now),
 	}
 	if rate > 0 && in.GetReserve() {
 		bytes, delay := p.nextSlice(rate, now)
@@ -98,23 +99,28 @@ func (p *Pacer) contenders(stream copyStream, nodes []string, now time.Time) (mo
 	return most
 }
 
-// othersRebuild records a call for a rebuild, and reports whether another server rebuilds to the
-// same disk.
-func (p *Pacer) othersRebuild(in *metapb.ReserveCopyRequest, now time.Time) bool {
+// othersRebuild records a call for a rebuild, and reports whether another stream rebuilds from or
+// to one of its disks.
+func (p *Pacer) othersRebuild(stream copyStream, disks []string, rebuild bool, now time.Time) (others bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.rebuilds == nil {
-		p.rebuilds = map[string]map[string]time.Time{}
+		p.rebuilds = map[string]map[copyStream]time.Time{}
 	}
-	if in.GetRebuild() {
-		stamp(p.rebuilds, in.GetToDisk(), in.GetNode(), now)
-	}
-	for node, at := range p.rebuilds[in.GetToDisk()] {
-		if node != in.GetNode() && now.Sub(at) <= streamLife {
-			return true
+	for _, disk := range disks {
+		if disk == "" {
+			continue
 		}
+		if rebuild {
+			stamp(p.rebuilds, disk, stream, now)
+		}
+		n := countSince(p.rebuilds[disk], now.Add(-streamLife))
+		if _, own := p.rebuilds[disk][stream]; own {
+			n--
+		}
+		others = others || n > 0
 	}
-	return false
+	return others
 }
 
 // nextSlice hands out the next free slice of the rate limit, if one starts within copyHorizon.

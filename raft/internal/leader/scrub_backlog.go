@@ -1,6 +1,7 @@
 package leader
 
 import (
+	"cmp"
 	"math"
 	"sync/atomic"
 	"time"
@@ -51,7 +52,7 @@ type scrubBacklog struct {
 type diskBacklog struct {
 	bytes   int64
 	wanted  float64 // the rate that meets every deadline with the margin
-	needed  float64 // the rate that just meets every deadline that has not passed
+	needed  float64 // the rate that just meets every deadline, and ends overdue scrubs in an interval
 	running bool
 	meter   scrubMeter
 }
@@ -139,15 +140,11 @@ func (d *diskBacklog) add(j scrubJob, now time.Time, margin time.Duration) {
 	if j.deadline.IsZero() {
 		return
 	}
-	remaining := j.deadline.Sub(now)
-	if remaining > 0 {
-		d.needed = max(d.needed, float64(d.bytes)/remaining.Seconds())
-	}
-	if remaining > margin {
-		d.wanted = max(d.wanted, float64(d.bytes)/(remaining-margin).Seconds())
-	} else {
-		d.wanted = fullSpeed
-	}
+	rate := func(within time.Duration) float64 { return float64(d.bytes) / max(within, 1).Seconds() }
+	remaining := max(j.deadline.Sub(now), 0)
+	needed := rate(cmp.Or(remaining, 2*margin))
+	// Once the margin is used up, the rate stays in proportion to the backlog.
+	d.needed, d.wanted = max(d.needed, needed), max(d.wanted, 2*needed, rate(max(remaining-margin, margin/4)))
 }
 
 // rates gives all disks of a job the rate of the most pressed one, which has to wait for the others.

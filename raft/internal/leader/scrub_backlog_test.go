@@ -19,8 +19,8 @@ func TestScrubsFollowTheirDeadline(t *testing.T) {
 		within      time.Duration // 0: it misses the deadline
 	}{
 		"little data stays gentle": {tib / 10, 1 << 30, gentle, week / 2},
-		"200 GiB and 24 snapshots": {tib / 5, 1 << 30, 18 << 20, week / 2},
-		"2 TiB and 24 snapshots":   {2 * tib, 1 << 30, 180 << 20, week / 2},
+		"200 GiB and 24 snapshots": {tib / 5, 1 << 30, 18 << 20, week * 5 / 8},
+		"2 TiB and 24 snapshots":   {2 * tib, 1 << 30, 180 << 20, week * 7 / 8},
 		"the margin suffices":      {2 * tib, 100 << 20, 100 << 20, week},
 		"too slow":                 {2 * tib, 50 << 20, 50 << 20, 0},
 	} {
@@ -57,14 +57,38 @@ func TestScrubsFollowTheirDeadline(t *testing.T) {
 func TestAScrubHurriesForTheDiskThatWaitsForIt(t *testing.T) {
 	var b scrubBacklog
 	now := time.Unix(1, 0)
-	end := now.Add(time.Second)
+	end := now.Add(2 * time.Second)
 	b.update(now, []scrubJob{
 		{disks: []string{"a", "b"}, left: 1, running: true, deadline: end},
 		{disks: []string{"b", "c"}, left: 1, deadline: end},
 		{disks: []string{"c"}, left: 99, deadline: end},
 		{disks: []string{"d"}, left: 99},
-	}, 0)
+	}, time.Second)
 	if got, want := b.forecast.Load().rates, (map[string]int64{"a": 100, "b": 100, "c": 100, "d": 0}); !maps.Equal(got, want) {
 		t.Errorf("the rates are %v, want %v", got, want)
+	}
+}
+
+func TestOverdueScrubsGetAFiniteRateAndAWarning(t *testing.T) {
+	const horizon = int64(week / 8 / time.Second)
+	var b scrubBacklog
+	now := time.Unix(1, 0)
+	jobs := []scrubJob{
+		{disks: []string{"stuck"}, left: 1000 * horizon, running: true, deadline: now.Add(-week)},
+		{disks: []string{"empty"}, deadline: now.Add(-week)},
+		{disks: []string{"close"}, left: 10 * horizon, deadline: now.Add(speedSample + week/2 + time.Second)},
+	}
+	for i := range jobs {
+		jobs[i].volume.UUID[0] = byte(i)
+	}
+	b.update(now, jobs, week/2)
+	b.measure(now.Add(speedSample), jobs, func(scrubJob) bool { return false })
+	b.update(now.Add(speedSample), jobs, week/2)
+	f := b.forecast.Load()
+	if want := (map[string]int64{"stuck": 1000, "empty": 0, "close": 10}); !maps.Equal(f.rates, want) {
+		t.Errorf("the rates are %v, want %v", f.rates, want)
+	}
+	if len(f.late) != 1 || f.late["stuck"].Bytes == 0 {
+		t.Errorf("the late disks are %v", f.late)
 	}
 }
