@@ -231,14 +231,10 @@ func (v *volume) meetGroup(step MeetGroup) {
 // replace requests a new placement for a run once a migration slot is free. An urgent migration
 // needs none.
 func (v *volume) replace(a Replace) {
-	slots := v.slotsFor(a.Run)
-	select {
-	case slots <- struct{}{}:
-	case <-v.untilUrgent().Done():
-		slots = nil
-		if v.ctx.Err() != nil { // the core has ended
-			return
-		}
+	slots := v.slotsFor(a.Run).take(v.untilUrgent())
+	if v.ctx.Err() != nil { // the core has ended
+		slots.free()
+		return
 	}
 	ctx, cancel := context.WithTimeout(v.ctx, metadataTimeout)
 	run, err := v.m.cfg.Metadata.ReplaceDisk(ctx, v.id, v.core.Generation(), a.Run)
@@ -255,9 +251,7 @@ func (v *volume) endMigration() {
 	slots := v.slotIn
 	v.slotIn = nil
 	v.mu.Unlock()
-	if slots != nil {
-		<-slots
-	}
+	slots.free()
 }
 
 func (v *volume) send(a Send) {

@@ -49,9 +49,10 @@ type RebuildAdviser interface {
 
 // pacer is a server's state for pacing. The zero value is ready.
 type pacer struct {
-	mu        sync.Mutex
-	streams   map[block.DiskID]*pace.Streams
-	busyUntil map[block.DiskID]time.Duration
+	mu            sync.Mutex
+	streams       map[block.DiskID]*pace.Streams
+	busyUntil     map[block.DiskID]time.Duration
+	snapshotSlots map[block.DiskID]chan struct{} // by target
 }
 
 // BusyDisks returns the disks, local or remote, that this server's clients are using now.
@@ -156,20 +157,6 @@ func (v *volume) awaitTurn(a core.AskTurn) {
 // endTurn reports a paced step to its stream. moved is the data that it copied or verified.
 func (m *Manager) endTurn(to block.DiskID, turn core.Turn, unused, moved int64, took time.Duration) {
 	m.streamTo(to, turn.Work).Done(turn.Ticket, pace.Result{Unused: unused, Took: took, Rest: restAfter(moved, took)})
-}
-
-// slotsFor returns the slots that limit the migration of a run. Rebuilds have their own, so that
-// they do not queue behind balancing, nor those of live volumes behind those of snapshots.
-func (v *volume) slotsFor(run block.RunIndex) chan struct{} {
-	v.mu.Lock()
-	defer v.mu.Unlock()
-	switch {
-	case !v.core.Degraded(run):
-		return v.m.migrations
-	case core.IsSnapshot(v.core):
-		return v.m.snapshotRebuilds
-	}
-	return v.m.rebuilds
 }
 
 // restAfter returns how long a yielding stream rests after a step that moved so many bytes.

@@ -4,6 +4,7 @@ import (
 	"context"
 	"slices"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/equalise"
@@ -51,6 +52,20 @@ func rebuildWithOtherSlotsTaken(t *testing.T, snapshot bool) {
 	r.open("/1/1")
 	testkit.Eventually(t, 10*time.Second, "the replica is rebuilt", func() bool {
 		return r.read(func(m *Map) bool { return slices.Contains(m.Runs[0].Disks, to) })
+	})
+}
+
+func TestSnapshotsForOneDiskLeaveSlotsForAnother(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		m := &Manager{snapshotRebuilds: make(chan struct{}, maxMigrations)}
+		for range 2 * maxMigrations {
+			go m.snapshotSlots(block.DiskID{UUID: id(1)}).take(t.Context())
+		}
+		synctest.Wait()
+		m.snapshotSlots(block.DiskID{UUID: id(2)}).take(t.Context()).free()
+		if held := len(m.snapshotRebuilds); held != maxSnapshotsPerTarget {
+			t.Errorf("the first disk holds %d slots", held)
+		}
 	})
 }
 

@@ -29,9 +29,9 @@ type volume struct {
 	idle   chan struct{} // created by drain; closed when no request is running
 	// resizing is closed when the pending ConfirmSize returns. It is nil if none is pending.
 	resizing chan struct{}
-	callDone chan struct{} // closed when a call returns; nil unless locate is waiting
-	slotIn   chan struct{} // where the volume holds a migration slot, or nil
-	durable  bool          // set by close if all acknowledged writes were synced
+	callDone chan struct{}  // closed when a call returns; nil unless locate is waiting
+	slotIn   migrationSlots // where the volume holds a migration slot, or nil
+	durable  bool           // set by close if all acknowledged writes were synced
 }
 
 const (

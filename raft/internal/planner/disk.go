@@ -82,7 +82,7 @@ func (s *space) aboveHighWater() bool { return s.full || s.used > s.level(placem
 
 func (s *space) hasSlot(j *job, size int64) bool {
 	ahead := s.transfers
-	if j.reason == metapb.Move_REBUILD && !j.onlySnapshots() {
+	if j.reason == metapb.Move_REBUILD && !j.yields() {
 		ahead -= s.snapshotRebuilds // their primaries make them yield
 	}
 	return s.transfers < maxSmallTransfers && (ahead < maxTransfers || s.transferBytes+size <= smallBytes)

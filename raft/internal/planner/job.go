@@ -63,8 +63,10 @@ func (j *job) redundancy() int {
 	return least
 }
 
-func (j *job) onlySnapshots() bool {
-	return !slices.ContainsFunc(j.parts, func(p part) bool { return !p.Snapshot })
+// yields reports whether primaries put the job behind other rebuilds: it has only snapshots, and
+// none is down to the last of three or more replicas.
+func (j *job) yields() bool {
+	return !slices.ContainsFunc(j.parts, func(p part) bool { return !p.Snapshot || len(p.disks) > 2 && p.redundancy() <= 1 })
 }
 
 func (j *job) source() *disk { return j.parts[0].source(j.from) }

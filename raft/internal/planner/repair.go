@@ -137,7 +137,7 @@ type rankedJob struct {
 	*job
 	live      int
 	restores  bool // it adds a live replica
-	snapshots bool // it has nothing else
+	snapshots bool // see job.yields
 }
 
 // repairJobs gathers the needs of each family into jobs, the least redundant first.
@@ -169,7 +169,7 @@ func (r *round) repairJobs() (jobs []rankedJob) {
 		}
 	}
 	for i := range jobs {
-		jobs[i].live, jobs[i].snapshots = jobs[i].redundancy(), jobs[i].onlySnapshots()
+		jobs[i].live, jobs[i].snapshots = jobs[i].redundancy(), jobs[i].yields()
 	}
 	slices.SortStableFunc(jobs, func(a, b rankedJob) int {
 		return cmp.Or(a.live-b.live, query.TrueFirst(a.restores, b.restores), query.TrueFirst(!a.snapshots, !b.snapshots))

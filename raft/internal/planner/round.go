@@ -103,7 +103,7 @@ func (r *round) activate(t *transfer, uncopied int64) {
 		for _, d := range []*disk{t.to, t.source()} {
 			d.transfers++
 			d.transferBytes += t.size(t.to)
-			if t.reason == metapb.Move_REBUILD && t.onlySnapshots() {
+			if t.reason == metapb.Move_REBUILD && t.yields() {
 				d.snapshotRebuilds++
 			}
 		}

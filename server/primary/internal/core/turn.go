@@ -12,7 +12,7 @@ type Work uint8
 // The kinds of Work. See server/primary/PACING.md.
 const (
 	WorkRebuild         Work = iota // a resync or migration of a live volume that lacks a replica
-	WorkSnapshotRebuild             // the same of a snapshot
+	WorkSnapshotRebuild             // the same of a snapshot; see rebuildYields
 	WorkMove                        // any other migration or drop that is not for balance
 	WorkBalance
 	WorkScrub // also a patrol
@@ -44,8 +44,29 @@ func TurnAsked(a AskTurn) *Turn { return &a.repair.pace }
 // TurnOf returns the turn of the op of a running Equalise or Check.
 func TurnOf(op *Op) Turn { return op.repair.pace }
 
-// IsSnapshot reports whether a core serves a snapshot.
-func IsSnapshot(c *Core) bool { return c.info.Snapshot }
+// RebuildYields reports whether the rebuild of a committed run is WorkSnapshotRebuild.
+func RebuildYields(c *Core, run block.RunIndex) bool {
+	return c.rebuildYields(c.runs.committed(run).replicas)
+}
+
+// rebuildYields is true for a snapshot, unless it is down to the last of three or more replicas.
+// With two replicas, the live volumes that it would compete with are on their last one too.
+func (c *Core) rebuildYields(replicas []*Copy) bool {
+	var current, missing int
+	for _, cp := range replicas {
+		switch {
+		case cp.host != nil:
+		case isCurrent(cp):
+			current++
+		default:
+			missing++
+		}
+	}
+	return c.info.Snapshot && (current > 1 || missing < 2)
+}
+
+// PlannedTarget returns the target of the volume's planned move, or zero.
+func PlannedTarget(c *Core) block.DiskID { return c.migration.plan.To }
 
 // lookahead is the window in an activity's last permit.
 type lookahead int
@@ -102,7 +123,7 @@ func (c *Core) workOf(m *repair, replicas []*Copy) Work {
 		return WorkBalance
 	case m.kind != kindResync || !degraded:
 		return WorkMove
-	case c.info.Snapshot:
+	case c.rebuildYields(replicas):
 		return WorkSnapshotRebuild
 	}
 	return WorkRebuild

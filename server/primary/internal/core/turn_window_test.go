@@ -34,18 +34,19 @@ func (m *handled) admitAll(window int) (work Work, calls []Action) {
 
 func TestMigrationTakesItsStreamAndFillsItsWindow(t *testing.T) {
 	for name, c := range map[string]struct {
-		lost, snapshot bool
-		want           Work
+		lost, last, snapshot bool
+		want                 Work
 	}{
 		"drain":                 {want: WorkMove},
 		"drain of a snapshot":   {snapshot: true, want: WorkMove},
 		"rebuild":               {lost: true, want: WorkRebuild},
 		"rebuild of a snapshot": {lost: true, snapshot: true, want: WorkSnapshotRebuild},
+		"its last replica":      {lost: true, last: true, snapshot: true, want: WorkRebuild},
 	} {
 		t.Run(name, func(t *testing.T) {
 			m := byHand(t, 3, []Run{{0, []block.DiskID{numbered(1), numbered(2), numbered(3)}}}, 1, 2, 3)
 			m.replace = func() (Run, error) { return Run{0, []block.DiskID{numbered(1), numbered(2), numbered(4)}}, nil }
-			m.down[3], m.c.info.Snapshot = c.lost, c.snapshot
+			m.down[2], m.down[3], m.c.info.Snapshot = c.last, c.lost, c.snapshot
 			m.holdSteps()
 			m.pump()
 			m.tick(50)

@@ -21,8 +21,10 @@ const (
 	maxRest = 200 * time.Millisecond
 	// outrankedRest is the pause after a step of a snapshot while a live volume is rebuilt.
 	outrankedRest = time.Second
-	// catchUp is how much lost time a scrub may make up for, since timers fire late.
-	catchUp = 20 * time.Millisecond
+	// For the last clientShare of each shareCycle, a scrub yields to clients whatever its rate.
+	clientShare, shareCycle = 100 * time.Millisecond, 500 * time.Millisecond
+	// catchUp is how much lost time a scrub may make up for: that share, and timers that fire late.
+	catchUp = clientShare + 20*time.Millisecond
 	// A step may never report back. It stops counting after patience times the duration of recent
 	// steps, within these limits.
 	patience                 = 4
@@ -33,7 +35,7 @@ const (
 type conditions struct {
 	contenders int   // as in Advice
 	rate       int64 // bytes per second that it should reach even beside clients
-	outranked  bool  // more important copying goes to the same disk
+	outranked  bool  // more important copying uses one of its disks
 }
 
 // flight is an admitted step that has not reported back.
@@ -88,12 +90,16 @@ func (g *gate) admit(now time.Duration, bytes int64) (_ core.Ticket, wait time.D
 	if g.rate > 0 {
 		due = g.paidUntil + time.Duration(bytes)*time.Second/time.Duration(g.rate)
 	}
+	hurryAt := due
+	if left := shareCycle - now%shareCycle; left <= clientShare {
+		hurryAt = max(due, now+left)
+	}
 	switch rests := g.outranked || g.contenders > 0 && g.work.Yields(); {
-	case !rests, now >= due:
+	case !rests, now >= hurryAt:
 		wait = g.untilFewer(now, g.width())
 		g.full, g.rest = wait > 0, 0
 	default:
-		wait, g.full = min(g.joinBurst(now), due-now), false
+		wait, g.full = min(g.joinBurst(now), hurryAt-now), false
 	}
 	if wait > 0 {
 		return 0, wait

@@ -69,10 +69,10 @@ func TestWindowsFollowLatency(t *testing.T) {
 		"long pipe, idle copy":       {core.WorkRebuild, idle, ms, 120 * ms, 110, 2},
 		"long pipe, copy by clients": {core.WorkRebuild, busy, ms, 120 * ms, 110, 2},
 		"long pipe, idle scrub":      {core.WorkScrub, idle, ms, 120 * ms, 100, 2},
-		"long pipe, due scrub":       {core.WorkScrub, busy, ms, 120 * ms, 100, 2},
-		"short pipe, due scrub":      {core.WorkScrub, busy, 8 * ms, 24 * ms, 110, 4},
+		"long pipe, due scrub":       {core.WorkScrub, busy, ms, 120 * ms, 100, 4},
+		"short pipe, due scrub":      {core.WorkScrub, busy, 8 * ms, 24 * ms, 96, 4},
 		"serial, copy by clients":    {core.WorkRebuild, busy, 8 * ms, 0, 120, 1.2 * contendedFloor},
-		"serial, due scrub":          {core.WorkScrub, busy, 8 * ms, 0, 120, 1.2},
+		"serial, due scrub":          {core.WorkScrub, busy, 8 * ms, 0, 96, 1.2},
 		"very slow, copy by clients": {core.WorkRebuild, busy, 300 * ms, 0, 3, 1.2 * contendedFloor},
 		"very slow, gentle scrub":    {core.WorkScrub, Advice{Contenders: 1}, 300 * ms, 0, 1.9, 1},
 	} {
@@ -123,4 +123,16 @@ func TestSnapshotsYieldToLiveVolumes(t *testing.T) {
 		expect("snapshot beside another server's rebuild", streams[core.WorkSnapshotRebuild], 0.5, 1)
 		expect("drain beside it", streams[core.WorkMove], 98, 101)
 	})
+}
+
+func TestALateScrubLeavesRoomForClientsAndRebuilds(t *testing.T) {
+	for advice, want := range map[Advice]float64{{}: 100, {Contenders: 1}: 80, {Rebuilding: true}: 6.25} {
+		synctest.Test(t, func(t *testing.T) {
+			p := &path{service: 10 * time.Millisecond}
+			advice.ScrubRate = unlimited
+			if got := p.drive(t, newStream(core.WorkScrub, always(advice, nil)), 10*time.Second); got < 0.95*want || got > 1.05*want {
+				t.Errorf("%+v: %.1f MiB/s, want %v", advice, got, want)
+			}
+		})
+	}
 }

@@ -23,7 +23,7 @@ type Advice struct {
 	Bytes      int64         // reserved under that limit
 	Delay      time.Duration // before the bytes may be copied, or before asking again
 	ScrubRate  int64         // bytes per second that a scrub on the disk needs for its deadline
-	Rebuilding bool          // another server rebuilds or resyncs a live volume on the disk
+	Rebuilding bool          // another stream rebuilds or resyncs a live volume from or to either disk
 }
 
 // Ask fetches advice for copying between disks, and reserves bytes if reserve is set.
@@ -74,6 +74,7 @@ func NewStreams(to block.DiskID, ask Ask) *Streams {
 		}
 	}
 	all[core.WorkSnapshotRebuild].superior = all[core.WorkRebuild]
+	all[core.WorkScrub].superior = all[core.WorkRebuild]
 	return &all
 }
 
@@ -161,6 +162,9 @@ func (s *Stream) admit(step Step) (core.Permit, time.Duration) {
 	}
 	if s.work == core.WorkScrub {
 		c.rate = s.advice.ScrubRate
+		if c.outranked { // it yields as it does to clients while there is time
+			c = conditions{contenders: max(c.contenders, 1)}
+		}
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -1,0 +1,59 @@
+package primary
+
+import (
+	"context"
+
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/primary/internal/core"
+)
+
+// maxSnapshotsPerTarget keeps snapshots that yield on one disk from holding all of a server's slots.
+const maxSnapshotsPerTarget = 2
+
+// migrationSlots are the semaphores that one migration must hold, in the order of taking them.
+type migrationSlots []chan struct{}
+
+// take waits for each slot until ctx ends, and returns those that it got.
+func (s migrationSlots) take(ctx context.Context) migrationSlots {
+	for i, slots := range s {
+		select {
+		case slots <- struct{}{}:
+		case <-ctx.Done():
+			return s[:i]
+		}
+	}
+	return s
+}
+
+func (s migrationSlots) free() {
+	for _, slots := range s {
+		<-slots
+	}
+}
+
+// slotsFor returns the slots that limit the migration of a run. Rebuilds have their own, so that
+// they do not queue behind balancing, nor those of live volumes behind those of snapshots.
+func (v *volume) slotsFor(run block.RunIndex) migrationSlots {
+	v.mu.Lock()
+	defer v.mu.Unlock()
+	switch {
+	case !v.core.Degraded(run):
+		return migrationSlots{v.m.migrations}
+	case core.RebuildYields(v.core, run):
+		return v.m.snapshotSlots(core.PlannedTarget(v.core))
+	}
+	return migrationSlots{v.m.rebuilds}
+}
+
+func (m *Manager) snapshotSlots(to block.DiskID) migrationSlots {
+	p := &m.pacer
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.snapshotSlots == nil {
+		p.snapshotSlots = map[block.DiskID]chan struct{}{}
+	}
+	if p.snapshotSlots[to] == nil {
+		p.snapshotSlots[to] = make(chan struct{}, maxSnapshotsPerTarget)
+	}
+	return migrationSlots{p.snapshotSlots[to], m.snapshotRebuilds}
+}
