@@ -136,7 +136,8 @@ func TestRandomNeverIdle(t *testing.T) {
 			o.hot = append(o.hot, off)
 		}
 		f, end := &faults{owner: o}, s.now+3*time.Minute
-		for o.work(end); s.now < end; s.until("all replicas are in sync", s.whole) {
+		o.work(end + time.Minute) // beyond the last fault, since only a client reopens the volume
+		for ; s.now < end; s.until("all replicas are in sync", s.whole) {
 			s.run(s.between(0, 20*time.Second))
 			f.past = rollbacks{}
 			f.backUp()
