@@ -20,13 +20,19 @@ import (
 // SetQueue holds a file lock on the only such attribute that Node reads, and Node skips it then.
 const blockSizeAttribute = "queue/logical_block_size"
 
-var _ QueueSetter = (*Linux)(nil)
+const discardAttribute = "queue/discard_max_bytes"
+
+var (
+	_ QueueSetter    = (*Linux)(nil)
+	_ discardLimiter = (*Linux)(nil)
+)
 
 // queueChange is the task of a child process.
 type queueChange struct {
-	Dir     string // the device's directory in sysfs
-	Backend string
-	Queue   Queue
+	Dir      string // the device's directory in sysfs
+	Backend  string
+	Queue    Queue
+	Discards bool // limit discards, and ignore Queue
 }
 
 // queueChildren describes the child processes that change queues. A process that waits for a frozen
@@ -39,34 +45,73 @@ func queueChildren() child.Kind[queueChange, struct{}] {
 
 func init() {
 	queueChildren().Serve(func(c queueChange) (struct{}, error) {
-		return struct{}{}, (&sysDir{path: c.Dir}).setQueue(c.Backend, c.Queue)
+		return struct{}{}, (&sysDir{path: c.Dir}).change(c)
 	})
 }
 
 // SetQueue implements QueueSetter.
 func (l *Linux) SetQueue(index int, backend string, q Queue) error {
-	_, err := queueChildren().Run(queueChange{Dir: l.device(index).path, Backend: backend, Queue: q})
-	var failed *child.ProcessError
-	if errors.As(err, &failed) {
-		reason := strings.TrimSpace(failed.Error() + " " + failed.Stderr)
-		err = fmt.Errorf("%w: the child process failed: %s", block.ErrUnavailable, reason)
-	}
-	if err != nil {
+	if err := changeInChild(queueChange{Dir: l.device(index).path, Backend: backend, Queue: q}); err != nil {
 		return fmt.Errorf("nbd%d: setting the queue's depth and request size: %w", index, err)
 	}
 	return nil
 }
 
-// setQueue may wait uninterruptibly, so only the child process calls it.
-func (d *sysDir) setQueue(backend string, q Queue) error {
-	lock, err := os.Open(filepath.Join(d.path, blockSizeAttribute))
+// LimitDiscards sets Tune's discard limit on a device that is in use. It may wait like SetQueue.
+func (l *Linux) LimitDiscards(index int, backend string) error {
+	return changeInChild(queueChange{Dir: l.device(index).path, Backend: backend, Discards: true})
+}
+
+// LacksDiscardLimit reports whether a device has the driver's own maximum discard size. It returns
+// false while the queue is being changed.
+func (l *Linux) LacksDiscardLimit(index int) bool {
+	d := l.device(index)
+	lock, err := d.lockQueue(unix.LOCK_SH | unix.LOCK_NB)
 	if err != nil {
-		return refused(err)
+		return false
 	}
 	defer func() { _ = lock.Close() }()
-	if err := unix.Flock(int(lock.Fd()), unix.LOCK_EX); err != nil {
-		return refused(err)
+	size := d.number(discardAttribute)
+	return size > discardBytes && size == d.number("queue/discard_max_hw_bytes")
+}
+
+func changeInChild(c queueChange) error {
+	_, err := queueChildren().Run(c)
+	var failed *child.ProcessError
+	if errors.As(err, &failed) {
+		reason := strings.TrimSpace(failed.Error() + " " + failed.Stderr)
+		err = fmt.Errorf("%w: the child process failed: %s", block.ErrUnavailable, reason)
 	}
+	return err
+}
+
+// lockQueue takes the lock on blockSizeAttribute, until the file is closed.
+func (d *sysDir) lockQueue(how int) (*os.File, error) {
+	lock, err := os.Open(filepath.Join(d.path, blockSizeAttribute))
+	if err != nil {
+		return nil, refused(err)
+	}
+	if err := unix.Flock(int(lock.Fd()), how); err != nil {
+		_ = lock.Close()
+		return nil, refused(err)
+	}
+	return lock, nil
+}
+
+// change may wait uninterruptibly, so only the child process calls it.
+func (d *sysDir) change(c queueChange) error {
+	lock, err := d.lockQueue(unix.LOCK_EX)
+	if err != nil {
+		return err
+	}
+	defer func() { _ = lock.Close() }()
+	if c.Discards {
+		return d.set(c.Backend, discardAttribute, discardBytes)
+	}
+	return d.setQueue(c.Backend, c.Queue)
+}
+
+func (d *sysDir) setQueue(backend string, q Queue) error {
 	depth := int64(maxDepth)
 	if scheduler := d.text("queue/scheduler"); strings.Contains(scheduler, "[") && !strings.Contains(scheduler, "[none]") {
 		depth *= 2 // the kernel's default with a scheduler

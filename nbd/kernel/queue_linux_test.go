@@ -139,3 +139,17 @@ func TestQueueChangeHoldsNothingOfItsCaller(t *testing.T) {
 		t.Errorf("after the child was killed: %v", err)
 	}
 }
+
+func TestLimitDiscards(t *testing.T) {
+	l, d := queueInSysfs(t, "[none]")
+	for _, name := range []string{discardAttribute, "queue/discard_max_hw_bytes"} {
+		testkit.Check(t, os.WriteFile(filepath.Join(d.path, name), []byte("67108864\n"), 0o600))
+	}
+	if !l.LacksDiscardLimit(0) {
+		t.Error("the driver's maximum counts as a limit")
+	}
+	testkit.Check(t, l.LimitDiscards(0, "gabion/x"))
+	if l.LacksDiscardLimit(0) || d.number("queue/nr_requests") != 9 {
+		t.Errorf("discards of %d bytes at depth %d", d.number(discardAttribute), d.number("queue/nr_requests"))
+	}
+}

@@ -5,6 +5,7 @@ import (
 	"os"
 	"path/filepath"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -253,5 +254,40 @@ func TestQueueOfABusyDeviceIsChanged(t *testing.T) {
 		m.Moved(v.Volume)
 		q.await(t, v, 100*time.Millisecond, smallQueue) // the sockets are old enough by now
 		l.end(t, 100*time.Millisecond)
+	})
+}
+
+// discards is a machine with one device, whose discard limit lasts until a resize.
+type discards struct {
+	*kerneltest.Fake
+	limitedAt atomic.Int64 // the device's size then
+}
+
+func (d *discards) LacksDiscardLimit(index int) bool {
+	n, err := d.Node(index)
+	return err == nil && n.Size != d.limitedAt.Load()
+}
+
+func (d *discards) LimitDiscards(index int, _ string) error {
+	n, err := d.Node(index)
+	d.limitedAt.Store(n.Size)
+	return err
+}
+
+func TestDiscardsAreLimitedAfterARestartAndAResize(t *testing.T) {
+	bubble(t, func(t *testing.T, r *rig) {
+		m, stop := r.run()
+		v, k := r.volume(), &discards{Fake: r.f}
+		d := r.attach(m, v)
+		stop()
+		m, stop = r.run(func(c *kernel.Config) { c.Kernel = k })
+		defer stop()
+		limited := func() bool { return !k.LacksDiscardLimit(d.Index) }
+		testkit.Eventually(t, 2*time.Minute, "the limit after the restart", limited)
+		r.f.Change(func() { v.Size = 3 * gib })
+		r.attachment(v, oneHost)
+		_, err := m.Resize(t.Context(), v.Volume, 3*gib)
+		testkit.Check(t, err)
+		testkit.Eventually(t, 10*time.Second, "the limit after the resize", limited)
 	})
 }

@@ -42,6 +42,7 @@ func (m *Manager) resize(ctx context.Context, r *record, size int64) error {
 		return err
 	}
 	r.Size = size
+	m.conditions.checkWithin(r, 0) // the kernel may have lifted the discard limit
 	m.cfg.Log.Info("resized", "volume_id", r.Volume, "device", r.path(), "size", size)
 	return m.state.save(r)
 }

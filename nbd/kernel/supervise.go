@@ -240,6 +240,9 @@ func (k *supervisor) checkMetadata(ctx context.Context, d found, alive bool) err
 	if err := m.fitQueue(ctx, d.rec, a.Limits); err != nil {
 		return err
 	}
+	if err := m.restoreDiscardLimit(ctx, d.rec); err != nil {
+		return err
+	}
 	elsewhere := a.Addresses[0] != d.rec.Server && d.rec.Server != ""
 	return m.replaceSockets(ctx, d.rec, elsewhere)
 }

@@ -105,11 +105,10 @@ func (l *Linux) Tune(index int) error {
 }
 
 func (d *sysDir) limitDiscards(index int) error {
-	const name = "queue/discard_max_bytes"
-	if d.number(name) <= discardBytes {
+	if d.number(discardAttribute) <= discardBytes {
 		return nil
 	}
-	if err := os.WriteFile(filepath.Join(d.path, name), strconv.AppendInt(nil, discardBytes, 10), 0); err != nil {
+	if err := os.WriteFile(filepath.Join(d.path, discardAttribute), strconv.AppendInt(nil, discardBytes, 10), 0); err != nil {
 		return fmt.Errorf("nbd%d: lowering the maximum discard size: %w", index, refused(err))
 	}
 	return nil
