@@ -84,36 +84,25 @@ func (a *attempt) snapshot(ctx context.Context) (*metapb.Volume, error) {
 	if groupOf(a.kind, a.vol) != (groupKey{}) { // its members wait in turn, but for the same snapshot
 		began = time.Unix(0, a.state().GetRunning().GetStartedAt())
 	}
-	snapshot, err := a.await(ctx, id, began.Add(jobs.StallTimeout-time.Second))
-	if extra := a.cloneTime(id); errors.Is(err, block.ErrUnavailable) && extra > 0 {
-		snapshot, err = a.await(ctx, id, began.Add(jobs.StallTimeout+extra))
+	snapshot, err := a.await(ctx, id, began.Add(jobs.StallTimeout-time.Second), func() bool { return false })
+	if extra := cloneTime(a.View(), id); errors.Is(err, block.ErrUnavailable) && extra > 0 {
+		snapshot, err = a.await(ctx, id, began.Add(jobs.StallTimeout+extra), func() bool { return keepsFailing(a.View(), id, a.Clock()) })
 	}
 	a.abandon = err != nil // while it is pending, its volume can be neither resized nor deleted
 	a.progress()
 	return snapshot, err
 }
 
-func (a *attempt) await(ctx context.Context, id string, until time.Time) (*metapb.Volume, error) {
+func (a *attempt) await(ctx context.Context, id string, until time.Time, hopeless func() bool) (*metapb.Volume, error) {
 	return transfer.AwaitClone(ctx, max(until.Sub(a.Clock()), minPause), func(timeout time.Duration) (*metapb.Volume, error) {
 		ctx, cancel := context.WithTimeout(ctx, timeout)
 		defer cancel()
-		return a.Metadata.AwaitSnapshot(ctx, id)
+		snapshot, err := a.Metadata.AwaitSnapshot(ctx, id)
+		if errors.Is(err, block.ErrUnavailable) && hopeless() {
+			return nil, fmt.Errorf("%w: cloning has failed repeatedly; see the log of the volume's primary: %v", block.ErrIO, err)
+		}
+		return snapshot, err
 	})
-}
-
-// cloneTime returns how long the servers may need for a snapshot and the rest of its group. It is 0
-// if they have not begun, so that a job which cannot start frees its turn.
-func (a *attempt) cloneTime(id string) time.Duration {
-	v := a.View()
-	snapshot := volumeOf(v, id)
-	if snapshot.GetSource().GetTakenAt() == 0 {
-		return 0
-	}
-	size := snapshot.GetSize()
-	for _, member := range v.Group(snapshot.GetSource().GetGroup().GetName()) {
-		size = max(size, member.GetSize())
-	}
-	return transfer.CloneTime(size)
 }
 
 func (a *attempt) begin(ctx context.Context) error {
