@@ -17,6 +17,10 @@ const (
 	cheapScan = 16384
 	// A larger family is scanned when one part in so many of an image has changed.
 	driftParts = 100
+	// extentBytes is the least that each extent of the family adds to an image's size for that rule.
+	extentBytes = 4096
+	// A smaller change waits one pass for so many extents of the family.
+	extentsPerPass = 128
 )
 
 // Disk is the part of image.Disk that a Meter reads.
@@ -43,6 +47,7 @@ type image struct {
 	file          vfs.Info
 	written       int64 // Disk.ImageWritten in the last pass
 	drift         int64 // bytes changed since the last scan began
+	driftAge      int   // passes in which drift was not zero
 	scanCost      int   // extents of the family in the last scan
 	familySize    int   // on this disk
 	seen, grouped int   // the last pass that found the image, and that found its family
@@ -108,13 +113,18 @@ func (m *Meter) stat(d Disk) (found []*image) {
 // observe records an image's state, and reports whether it has changed enough for a scan.
 func (img *image) observe(file vfs.Info, written int64) bool {
 	old := img.file
+	if img.drift > 0 {
+		img.driftAge++
+	}
+	overdue := img.scanCost > cheapScan && img.driftAge > img.scanCost/extentsPerPass
 	if file == old {
-		return false
+		return overdue
 	}
 	grown := file.Allocated - old.Allocated
 	img.drift += max(written-img.written, grown, -grown)
 	img.file, img.written, img.space = file, written, nil
-	return img.scanCost <= cheapScan || file.Inode != old.Inode || img.drift >= file.Allocated/driftParts
+	size := max(file.Allocated, int64(img.scanCost)*extentBytes)
+	return overdue || img.scanCost <= cheapScan || file.Inode != old.Inode || img.drift >= size/driftParts
 }
 
 // family returns an image and its relatives on this disk.
@@ -145,7 +155,7 @@ func (m *Meter) schedule(family []*image) {
 	}
 	s := &scan{runSize: m.runSize}
 	for _, img := range family {
-		img.due, img.scanning, img.drift = false, true, 0
+		img.due, img.scanning, img.drift, img.driftAge = false, true, 0, 0
 		s.cursors = append(s.cursors, &cursor{image: img, tally: &tally{}})
 	}
 	m.scans = append(m.scans, s)

@@ -210,11 +210,28 @@ func TestScansOfALargeFamilyFollowItsChanges(t *testing.T) {
 		if len(d.reads) > 0 {
 			t.Errorf("%d pages: 100 writes caused these reads by image: %v", pages, d.reads)
 		}
-		d.write(0, 0, pages/driftParts)
+		d.write(0, 0, 2*pages/driftParts)
 		d.verify(t, d.measure(2, time.Hour))
 		d.remove(1)
 		d.verify(t, d.measure(1, time.Hour))
 	}
+}
+
+func TestSmallImageOfALargeFamilyIsMeasuredLate(t *testing.T) {
+	const pages = 2 * cheapScan
+	d := newFakeDisk()
+	d.write(0, 0, 100)
+	d.clone(0, 1)
+	for at := range pages {
+		d.write(1, 100+pages-at, 1)
+	}
+	d.measure(2, time.Hour)
+	clear(d.reads)
+	d.write(0, 0, 50)
+	if d.measure(100, time.Hour); len(d.reads) > 0 {
+		t.Errorf("reads by image: %v", d.reads)
+	}
+	d.verify(t, d.measure(pages/extentsPerPass, time.Hour))
 }
 
 // The file system frees a deleted image some time after it has left the disk's list.
