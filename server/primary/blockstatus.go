@@ -34,6 +34,7 @@ func (d *device) Status(dst []block.Status, off, length int64, limit int) ([]blo
 		if covered <= 0 || covered > p.Length {
 			return dst[:first], fmt.Errorf("%w: a block status query for %d bytes returned %d bytes", block.ErrIO, p.Length, covered)
 		}
+		short := covered < p.Length // the replica has done as much work as one request may cause
 		if p.Member != nil {
 			stable := d.v.stable(off, covered, p.Member) // a write may have started meanwhile
 			dst, covered = shorten(dst, covered-stable), stable
@@ -44,6 +45,9 @@ func (d *device) Status(dst []block.Status, off, length int64, limit int) ([]blo
 		if from > first && from < len(dst) && sameKind(dst[from-1], dst[from]) {
 			dst[from-1].Length += dst[from].Length
 			dst = slices.Delete(dst, from, from+1)
+		}
+		if short {
+			break
 		}
 		off += covered
 		length -= covered

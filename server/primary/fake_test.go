@@ -55,6 +55,7 @@ type memMember struct {
 	tickets   int    // given out by seals over links
 	exact     bool   // a seal reports missing allocations
 	asked     func() // not nil: called before each Status
+	brief     bool   // Status describes only one block
 }
 
 func newMember(disk block.DiskID, g block.Geometry, size int64) *memMember {
@@ -339,6 +340,9 @@ func (m *memMember) Status(dst []block.Status, off, length int64, limit int) ([]
 	}
 	m.mu.Lock()
 	defer m.mu.Unlock()
+	if m.brief {
+		length = min(length, 4096)
+	}
 	for first := len(dst); length > 0; {
 		n := min(length, 4096)
 		zero := !slices.ContainsFunc(m.data[off:off+n], func(b byte) bool { return b != 0 })

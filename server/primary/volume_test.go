@@ -192,6 +192,16 @@ func TestStatusWhileTrimming(t *testing.T) {
 	expect(block.Status{Length: 8 << 10}, block.Status{Length: 8 << 10, Hole: true, Zero: true}, block.Status{Length: 48 << 10})
 }
 
+func TestStatusPassesOnAShortAnswer(t *testing.T) {
+	r := newRig(t, nil)
+	c := r.open("/1/1")
+	c.must(c.write(0, bytes.Repeat([]byte{1}, 64<<10)))
+	r.disk.set(func() { r.disk.brief = true })
+	if got, err := c.d.Status(nil, 0, 64<<10, 64); !slices.Equal(got, []block.Status{{Length: 4096}}) {
+		t.Errorf("got %+v, %v", got, err)
+	}
+}
+
 func TestSecondOpenSeesData(t *testing.T) {
 	r := newRig(t, nil)
 	c := r.open("/1/1")
