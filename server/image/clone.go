@@ -9,6 +9,7 @@ import (
 	"math"
 	"math/bits"
 	"slices"
+	"time"
 
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/vfs"
@@ -29,6 +30,8 @@ type clone struct {
 	// turn is held while reflinking a region, and while completing or removing the clone.
 	turn turn
 	gone bool // the directory was renamed or removed; guarded by turn
+
+	warned bool // a relocated block stayed unshared, which is logged once; guarded by turn
 
 	over error // why the clone ended, or nil while it is in progress; guarded by index.mu
 }
@@ -197,11 +200,13 @@ func (i *Image) give(e block.ExtentIndex, regions uint64) {
 	if pending == 0 && !sumsPending {
 		return
 	}
+	began := time.Now()
 	c.turn.Lock()
 	defer c.turn.Unlock()
 	i.giveSums(c, e)
 	for ; pending != 0; pending &= pending - 1 {
 		i.cloneRegion(c, e, bits.TrailingZeros64(pending))
+		i.disk.queue.advanced(began)
 		if pending&(pending-1) != 0 { // other writers need not wait for all regions of a long trim
 			c.turn.Unlock()
 			c.turn.Lock()
@@ -220,7 +225,7 @@ func (i *Image) cloneRegion(c *clone, e block.ExtentIndex, region int) {
 		return
 	}
 	off := int64(e)*x.geometry.ExtentSize + int64(region)*x.geometry.RegionSize()
-	if err := i.disk.reflinkOrCopy(c.img, i.img, off, min(off+x.geometry.RegionSize(), c.limit)); err != nil {
+	if err := i.disk.reflinkOrCopy(c, c.img, i.img, off, min(off+x.geometry.RegionSize(), c.limit)); err != nil {
 		i.abandonClone(c, err)
 		return
 	}
@@ -241,7 +246,8 @@ func (i *Image) giveAll(extents []block.ExtentIndex) error {
 	if c == nil {
 		return nil
 	}
-	return i.cloneRest(context.Background(), c, slices.Values(extents))
+	began := time.Now()
+	return i.cloneRest(context.Background(), c, slices.Values(extents), func() { i.disk.queue.advanced(began) })
 }
 
 // clearPending records that the regions are no longer pending.
@@ -273,7 +279,8 @@ func (i *Image) finishClone(ctx context.Context, c *clone) error {
 	case c == nil:
 		return fmt.Errorf("%w: no clone is in progress", block.ErrStale)
 	case i.cloneOutcome(c) == nil:
-		if err := i.cloneRest(ctx, c, c.extents); err != nil {
+		// No request waits for all regions, so their progress must not suspend the disk's timeouts.
+		if err := i.cloneRest(ctx, c, c.extents, func() {}); err != nil {
 			return err
 		}
 		err := i.sync() // reports a failed write-back, after which the reflinks share stale blocks
@@ -319,7 +326,7 @@ func (i *Image) cloneOutcome(c *clone) error {
 
 // cloneRest reflinks the extents' pending regions. It does so one region at a time, because a
 // reflink blocks all I/O on the image.
-func (i *Image) cloneRest(ctx context.Context, c *clone, extents iter.Seq[block.ExtentIndex]) error {
+func (i *Image) cloneRest(ctx context.Context, c *clone, extents iter.Seq[block.ExtentIndex], advanced func()) error {
 	g := i.index.geometry
 	data := dataFinder{file: i.img}
 	for e := range extents {
@@ -352,6 +359,7 @@ func (i *Image) cloneRest(ctx context.Context, c *clone, extents iter.Seq[block.
 			c.turn.Lock()
 			i.cloneRegion(c, e, region)
 			c.turn.Unlock()
+			advanced()
 		}
 	}
 	return nil

@@ -73,7 +73,7 @@ func (i *Image) reflinkSums(c *clone, e block.ExtentIndex) error {
 			return err
 		}
 	}
-	return i.disk.reflinkOrCopy(c.sums, *source, off, end)
+	return i.disk.reflinkOrCopy(c, c.sums, *source, off, end)
 }
 
 // describeSums completes the clone's record of the n-th extent of the group.

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"time"
 
 	"github.com/gabion-storage/gabion/internal/base/faultpoint"
 	"github.com/gabion-storage/gabion/server/block"
@@ -76,6 +77,7 @@ type filling struct {
 	missing  block.BlockSet                // blocks that do not have the right content yet
 	occupied bool                          // the range had data before
 	sums     [block.MaxFill / grain]uint32 // of the blocks that are not missing, or were written
+	waited   time.Duration                 // for relatives to open
 }
 
 func (s *filling) run(relatives []block.VolumeID) (block.BlockSet, error) {

@@ -7,6 +7,7 @@ import (
 	"slices"
 	"sync"
 	"sync/atomic"
+	"time"
 
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/vfs"
@@ -18,6 +19,9 @@ const (
 	provenRelatives = 4 // the distant ones that most recently had blocks which the near ones lacked
 	randomRelatives = 4 // other distant ones, to discover such relatives
 )
+
+// relativesWait is how long one fill waits for the extent maps of relatives; see FRAGMENTS.md.
+const relativesWait = 3 * time.Second
 
 // sharing coordinates the fills of related volumes on one disk.
 type sharing struct {
@@ -96,8 +100,8 @@ func (s *filling) share(ids []block.VolumeID) error {
 // search takes missing blocks from the first limit relatives that have data in the range, and calls
 // found for each that supplied any. It returns the relatives that it did not reach.
 func (s *filling) search(list []relative, limit int, found func(relative)) (rest []relative, err error) {
-	for ; len(list) > 0 && limit > 0 && !s.missing.Empty(); list = list[1:] {
-		source := s.openRelative(list[0].id)
+	for ; len(list) > 0 && limit > 0 && !s.missing.Empty() && s.waited < relativesWait; list = list[1:] {
+		source := s.awaitRelative(list[0].id)
 		if source == nil {
 			continue
 		}
@@ -117,15 +121,42 @@ func (s *filling) search(list []relative, limit int, found func(relative)) (rest
 	return list, nil
 }
 
+// awaitRelative is an openRelative that gives up when the fill has waited for relativesWait. The
+// file system then continues to load the extent map, for later fills.
+func (s *filling) awaitRelative(id block.VolumeID) vfs.File {
+	began := time.Now()
+	defer func() { s.waited += time.Since(began) }()
+	var f vfs.File
+	opened, abandoned := make(chan func() error), make(chan struct{})
+	go func(off, length int64) {
+		outcome := deferOutcome(func() error {
+			f = s.image.disk.openRelative(id, off, length)
+			return nil
+		})
+		select {
+		case opened <- outcome:
+		case <-abandoned:
+			closeAll(f)
+		}
+	}(s.Offset, s.Length)
+	select {
+	case outcome := <-opened:
+		_ = outcome() // repeats a panic
+		return f
+	case <-time.After(relativesWait - s.waited):
+		close(abandoned)
+		return nil
+	}
+}
+
 // openRelative returns a relative's head.img, or nil if it is unavailable or has no data in the
 // range. Only its content matters, so this needs neither its index nor any of its locks.
-func (s *filling) openRelative(id block.VolumeID) vfs.File {
-	d := s.image.disk
+func (d *Disk) openRelative(id block.VolumeID, off, length int64) vfs.File {
 	f, err := d.openFile(id.String(), imageFile, d.mode.flag()|vfs.ReadOnly)
 	if err != nil {
 		return nil
 	}
-	if hole, err := isHole(f, s.Offset, s.Length); hole || err != nil {
+	if hole, err := isHole(f, off, length); hole || err != nil {
 		_ = f.Close()
 		return nil
 	}

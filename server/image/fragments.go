@@ -2,6 +2,7 @@ package image
 
 import (
 	"errors"
+	"math"
 	"time"
 
 	"github.com/gabion-storage/gabion/server/block"
@@ -13,6 +14,10 @@ const (
 	stepFragments = 64
 	stepBytes     = 32 << 20 // of data; the kernel also has to drop its cached pages
 )
+
+// batchSteps is how many steps a long trim takes before the next one's turn. It suffices for the
+// largest discard of a kernel device.
+const batchSteps = 128
 
 // firstFragments returns up to stepFragments fragments of [off, end); see vfs.FragmentLister.
 func firstFragments(f vfs.File, off, end int64) ([]vfs.Fragment, error) {
@@ -27,21 +32,39 @@ func firstFragments(f vfs.File, off, end int64) ([]vfs.Fragment, error) {
 
 // inSteps divides a range among calls of change, which blocks all I/O on head.img.
 func (i *Image) inSteps(off, length int64, change func(off, length int64) error) error {
-	began := time.Now()
-	for end := off + length; off < end; {
-		i.steps.Lock()
-		next, err := i.stepEnd(off, end)
-		if err == nil {
-			err = change(off, next-off)
+	began, end := time.Now(), off+length
+	run := func(steps int) error {
+		for ; steps > 0 && off < end; steps-- {
+			next, err := i.runStep(off, end, change)
+			if err != nil {
+				return err
+			}
+			i.disk.queue.advanced(began)
+			off = next
 		}
-		i.steps.Unlock()
-		if err != nil {
-			return err
-		}
-		i.disk.queue.advanced(began)
-		off = next
+		return nil
 	}
-	return nil
+	if length <= block.MaxFill {
+		return run(math.MaxInt)
+	}
+	err := run(1) // enough for an empty range
+	for err == nil && off < end {
+		i.batch.Lock()
+		err = run(batchSteps)
+		i.batch.Unlock()
+	}
+	return err
+}
+
+// runStep changes the first step of [off, end), and returns its end.
+func (i *Image) runStep(off, end int64, change func(off, length int64) error) (int64, error) {
+	i.steps.Lock()
+	defer i.steps.Unlock()
+	next, err := i.stepEnd(off, end)
+	if err != nil {
+		return off, err
+	}
+	return next, change(off, next-off)
 }
 
 // stepEnd returns the end of the first step of [off, end).

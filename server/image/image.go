@@ -47,6 +47,7 @@ type Image struct {
 	// before index.turn, which other goroutines can acquire between the steps.
 	moves turn
 	steps turn // held for one step of a trim or a zeroing
+	batch turn // held for batchSteps steps of a long one; taken before steps
 
 	preload preload
 	written *atomic.Int64 // its holder's

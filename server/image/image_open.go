@@ -78,7 +78,7 @@ func writeNew(dir vfs.Dir, name string, write func(vfs.File) error) error {
 
 func openImage(d *Disk, id block.VolumeID) (_ *Image, err error) {
 	i := &Image{disk: d, id: id, name: id.String(), syncs: rounds{turn: newTurn()}, moves: newTurn(), punched: true}
-	i.layout.turn, i.steps = newTurn(), newTurn()
+	i.layout.turn, i.steps, i.batch = newTurn(), newTurn(), newTurn()
 	i.written = &d.place(id).written
 	i.index.layout = newSumLayout(d.identity.Geometry)
 	i.sums = sums{disk: d, name: i.name, index: &i.index, layout: i.index.layout, pages: map[int64]*cachedPage{}, creating: newTurn(), syncs: newTurn()}

@@ -3,6 +3,7 @@ package image
 import (
 	"errors"
 	"fmt"
+	"time"
 
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/vfs"
@@ -18,7 +19,8 @@ var errNoRoomToRelocate = fmt.Errorf("%w: the file system refuses to share block
 // space; see "Refused reflinks" in FRAGMENTS.md. That attempt has written the range back, so the
 // extent map is complete, or else the source's sync will fail the clone.
 // ErrUnsupported: the file system has no extent map.
-func (d *Disk) reflinkOrRelocate(dst, src vfs.File, off, end int64) error {
+func (d *Disk) reflinkOrRelocate(c *clone, dst, src vfs.File, off, end int64) error {
+	began := time.Now()
 	refused, err := reflinkFragments(dst, src, off, end)
 	if err != nil || len(refused) == 0 {
 		return err
@@ -27,18 +29,33 @@ func (d *Disk) reflinkOrRelocate(dst, src vfs.File, off, end int64) error {
 		if err := d.copyFragment(dst, src, f); err != nil {
 			return err
 		}
+		d.queue.advanced(began)
 	}
 	if err := d.queue.run(d.queue.data, dst.Datasync); err != nil {
 		return d.failOnIOError(err)
 	}
 	if source, ok := src.(vfs.Deduplicator); ok {
 		for _, f := range refused {
-			if err := source.Deduplicate(dst, f.Offset, f.End-f.Offset); errors.Is(err, block.ErrIO) {
-				d.noteReadError(err) // a read failed, or a write-back, which the next sync reports
+			if err := source.Deduplicate(dst, f.Offset, f.End-f.Offset); err != nil {
+				d.noteUnshared(c, err)
+			} else {
+				d.queue.advanced(began)
 			}
 		}
 	}
 	return dst.Evict()
+}
+
+// noteUnshared reports that the source of c could not adopt a copy.
+func (d *Disk) noteUnshared(c *clone, err error) {
+	if errors.Is(err, block.ErrIO) {
+		d.noteReadError(err) // a read failed, or a write-back, which the next sync reports
+	}
+	if !c.warned {
+		c.warned = true
+		d.log.Warn("a snapshot or clone cannot share some blocks with its source, so it takes more space",
+			"disk_id", d.name, "new_volume_id", c.Volume.String(), "err", err)
+	}
 }
 
 // reflinkFragments reflinks each fragment of a range. It returns those that were refused for lack

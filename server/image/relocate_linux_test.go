@@ -1,7 +1,9 @@
 package image
 
 import (
+	"log/slog"
 	"slices"
+	"strings"
 	"testing"
 
 	"github.com/gabion-storage/gabion/internal/testkit"
@@ -96,4 +98,24 @@ func TestRelocationLeavesRoomForWrites(t *testing.T) {
 	testkit.Check(t, do(newImage(t, d.Disk, volC, 1<<30), erase(block.OpZero, true, 0, down(u.Available-u.Capacity/25))))
 	want(t, i.FinishCut(t.Context(), volB), errNoRoomToRelocate)
 	testkit.Check(t, do(i, put(2, 8*grain, fill(2, grain))))
+}
+
+func TestFailedAdoptionsAreLoggedOnce(t *testing.T) {
+	t.Parallel()
+	var log strings.Builder
+	d := newWatchedXFS(t, Direct)
+	d.log = slog.New(slog.NewTextHandler(&log, nil))
+	i := newImage(t, d.Disk, volA, 2<<20)
+	content := writeFragments(t, i, 2, 1<<20)
+	testkit.Check(t, i.Cut(into(i, volB, 1)))
+	d.watch(func(op vfstest.Op) error {
+		if op.Kind == "clone" || op.Kind == "deduplicate" {
+			return block.ErrNoSpace
+		}
+		return nil
+	})
+	if testkit.Check(t, i.FinishCut(t.Context(), volB)); strings.Count(log.String(), "cannot share") != 1 {
+		t.Errorf("the log is %q", log.String())
+	}
+	hasContent(t, d.Disk, volB, content)
 }

@@ -29,7 +29,7 @@ func (i *Image) Status(dst []block.Status, off, length int64, limit int) ([]bloc
 	for end := off + length; off < end && steps < maxStatusSteps; {
 		next, hole, err := i.piece(off, end)
 		if hole { // if data has turned into a hole, the client must read it to get a good replica's
-			next, hole, err = i.sums.holeEnd(off, next, mayBeHole)
+			next, hole, err = i.sums.holeEnd(off, i.sums.stepEnd(off, next), mayBeHole)
 		}
 		if err != nil {
 			i.disk.noteReadError(err)

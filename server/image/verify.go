@@ -175,6 +175,17 @@ func (s *sums) holeEnd(off, end int64, accept func(block.Condition) bool) (next 
 	return next, right, err
 }
 
+// stepEnd returns how far, up to end, holeEnd gets from off by loading one page.
+func (s *sums) stepEnd(off, end int64) int64 {
+	for n, last := s.layout.page(off), s.layout.page(end-1); s.on() && n < last; n++ {
+		if !s.pristine(n) && !s.isCached(n) {
+			_, stop := s.layout.span(n)
+			return stop
+		}
+	}
+	return end
+}
+
 // maxHeld is the largest number of pages that a non-blocking operation uses.
 const maxHeld = 4
 
