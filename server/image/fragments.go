@@ -5,27 +5,30 @@ import (
 	"math"
 	"time"
 
+	"golang.org/x/sys/unix"
+
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
 // The most that one call to the file system frees or lists; see FRAGMENTS.md.
 const (
-	stepFragments = 64
+	listFragments = 64
+	stepFragments = 16
 	stepBytes     = 32 << 20 // of data; the kernel also has to drop its cached pages
 )
 
 // batchSteps is how many steps a long trim takes before the next one's turn. It suffices for the
 // largest discard of a kernel device.
-const batchSteps = 128
+const batchSteps = 512
 
-// firstFragments returns up to stepFragments fragments of [off, end); see vfs.FragmentLister.
+// firstFragments returns up to listFragments fragments of [off, end); see vfs.FragmentLister.
 func firstFragments(f vfs.File, off, end int64) ([]vfs.Fragment, error) {
 	file, ok := f.(vfs.FragmentLister)
 	if !ok {
 		return nil, block.ErrUnsupported
 	}
-	list := make([]vfs.Fragment, stepFragments)
+	list := make([]vfs.Fragment, listFragments)
 	n, err := file.Fragments(list, off, end)
 	return list[:n], err
 }
@@ -40,7 +43,9 @@ func (i *Image) inSteps(off, length int64, change func(off, length int64) error)
 				return err
 			}
 			i.disk.queue.advanced(began)
-			off = next
+			if off = next; off < end {
+				letWaitersLock()
+			}
 		}
 		return nil
 	}
@@ -54,6 +59,13 @@ func (i *Image) inSteps(off, length int64, change func(off, length int64) error)
 		i.batch.Unlock()
 	}
 	return err
+}
+
+// letWaitersLock pauses between two steps. The kernel would otherwise give the file's lock to the
+// next step before a woken read has run. time.Sleep can take a millisecond, which is two steps.
+func letWaitersLock() {
+	pause := unix.NsecToTimespec(int64(50 * time.Microsecond))
+	_ = unix.Nanosleep(&pause, nil) // a signal only shortens it
 }
 
 // runStep changes the first step of [off, end), and returns its end.

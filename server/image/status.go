@@ -90,7 +90,7 @@ func (i *Image) dataEnd(off, end int64) (int64, error) {
 		at = f.End
 	}
 	if at == off && err == nil { // only the page cache has the data
-		_, at, err = i.nextData(off, min(end, down(off)+stepFragments*grain))
+		_, at, err = i.nextData(off, min(end, down(off)+listFragments*grain))
 	}
 	return at, err
 }
