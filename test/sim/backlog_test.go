@@ -15,6 +15,7 @@ func TestRandomBacklogged(t *testing.T) {
 				o.after(at, func() { o.setLag(time.Second); o.burstOf(16, blockSize) })
 				o.after(at+time.Second, func() { o.burstOf(48, blockSize) })
 				o.after(at+1100*time.Millisecond, func() { held += o.status().Yielding })
+				o.after(at+1200*time.Millisecond, o.discardBurst)
 				o.after(at+2*time.Second, func() { o.setLag(0) })
 			}
 		})
@@ -29,5 +30,12 @@ func (s *sim) setLag(lag time.Duration) {
 		for _, d := range sv.host.disks {
 			d.lag = lag
 		}
+	}
+}
+
+// discardBurst trims more extents at once than a primary lets run.
+func (o *owner) discardBurst() {
+	for n := range int64(6) {
+		o.submitExtra(trim(n*geometry.ExtentSize, geometry.ExtentSize))
 	}
 }

@@ -44,21 +44,23 @@ func (s *sim) changeLimits() {
 func (o *owner) burst() { o.burstOf(8, runSize/8) }
 
 func (o *owner) burstOf(n int, length int64) {
-	if o.dev.broken != nil || o.moving {
-		return
-	}
 	for range n {
 		k := read(o.rand.Int64N(runSize/length)*length, length)
 		if o.chance(30) {
 			k = write(k.off, length)
 		}
-		if !o.overlap && o.conflicts(k) {
-			continue
-		}
-		o.dev.submit(k).then = func() {
-			if k.err != nil && !o.mayFail(k) {
-				o.failf("%s: %v", k, k.err)
-			}
+		o.submitExtra(k)
+	}
+}
+
+// submitExtra adds a request to the workload, if the device and the rule on overlaps allow it.
+func (o *owner) submitExtra(k *call) {
+	if o.dev.broken != nil || o.moving || !o.overlap && o.conflicts(k) {
+		return
+	}
+	o.dev.submit(k).then = func() {
+		if k.err != nil && !o.mayFail(k) {
+			o.failf("%s: %v", k, k.err)
 		}
 	}
 }

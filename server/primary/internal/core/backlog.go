@@ -93,7 +93,9 @@ func (b *backlog) tick(congested bool) {
 	}
 }
 
-func (c *Core) backlogged() int { return c.count[opReadBacklog] + c.count[opWriteBacklog] }
+func (c *Core) backlogged() int {
+	return c.count[opReadBacklog] + c.count[opWriteBacklog] + c.count[opDiscardBacklog]
+}
 
 // mayOverrunWindow reports whether a device's request leaves the window's list at its deadline.
 // Beyond its backlog's bound it would only wait at the disk.
@@ -111,8 +113,12 @@ func (c *Core) withinDepth(op *Op) bool {
 
 // releaseBacklogged makes the oldest backlogged request ready, if it may start.
 func (c *Core) releaseBacklogged(b *backlog) bool {
-	op := c.lists[b.waiting].head
-	if op == nil || !b.admitsSmall() {
+	return b.admitsSmall() && c.releaseOldest(b.waiting)
+}
+
+func (c *Core) releaseOldest(s opState) bool {
+	op := c.lists[s].head
+	if op == nil {
 		return false
 	}
 	op.inWindow = true

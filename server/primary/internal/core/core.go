@@ -34,6 +34,7 @@ type Core struct {
 	lists    [opStates]opList
 	count    [opStates]int
 	mutating int    // running mutations
+	discards int    // of those, the long discards
 	epoch    uint64 // migration epoch, from 1; see epochDrained
 	begun    [2]int // requests and repairs in flight, by the parity of their epoch
 	free     *Op    // free list, linked through next

@@ -96,19 +96,20 @@ func (op *Op) Conn() *Conn { return op.conn }
 type opState uint8
 
 const (
-	opFree         opState = iota
-	opQueued               // waits in the range lock
-	opReady                // to be examined by the next Take
-	opBlocked              // waits for a replica, a lease, a layout record or the end of a pause
-	opAllocating           // waits for the allocation of a run
-	opSpace                // waits for space on a replica
-	opThrottled            // waits for the volume's rate limits
-	opReadBacklog          // waits until fewer reads are queued at its disks
-	opWriteBacklog         // the same for writes
-	opYielding             // waits so that other volumes can use a shared disk
-	opRunning              // in flight
-	opSyncing              // written, waits for syncs
-	opRepairing            // a repair is in flight
+	opFree           opState = iota
+	opQueued                 // waits in the range lock
+	opReady                  // to be examined by the next Take
+	opBlocked                // waits for a replica, a lease, a layout record or the end of a pause
+	opAllocating             // waits for the allocation of a run
+	opSpace                  // waits for space on a replica
+	opThrottled              // waits for the volume's rate limits
+	opReadBacklog            // waits until fewer reads are queued at its disks
+	opWriteBacklog           // the same for writes
+	opDiscardBacklog         // the same for long discards
+	opYielding               // waits so that other volumes can use a shared disk
+	opRunning                // in flight
+	opSyncing                // written, waits for syncs
+	opRepairing              // a repair is in flight
 	opStates
 )
 
@@ -208,7 +209,7 @@ func (c *Core) setState(op *Op, to opState) {
 // list returns the list that holds an op, or nil.
 func (c *Core) list(op *Op) *opList {
 	switch op.state {
-	case opReady, opBlocked, opAllocating, opSpace, opReadBacklog, opWriteBacklog, opRepairing:
+	case opReady, opBlocked, opAllocating, opSpace, opReadBacklog, opWriteBacklog, opDiscardBacklog, opRepairing:
 		return &c.lists[op.state]
 	case opThrottled:
 		return c.throttle.waiting.of(op)

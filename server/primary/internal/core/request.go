@@ -88,6 +88,8 @@ func (c *Core) examine(op *Op) {
 		c.setState(op, opBlocked)
 	case !c.withinLimits(op):
 		c.setState(op, opThrottled)
+	case !c.withinDiscards(op):
+		c.setState(op, opDiscardBacklog)
 	case !c.withinDepth(op):
 		c.setState(op, c.backlogOf(op).waiting)
 	case !c.withinWindow(op):
@@ -203,6 +205,9 @@ func (c *Core) start(op *Op) {
 	c.enterEpoch(op)
 	c.setState(op, opRunning)
 	c.enterBacklog(op)
+	if op.isLongDiscard() {
+		c.discards++
+	}
 	c.fairness.enter(op, c.clock.exact)
 	c.out.Start = append(c.out.Start, op)
 }
@@ -229,6 +234,9 @@ func (c *Core) returned(op *Op) {
 	c.begun[op.epoch%2]--
 	cn.running--
 	op.leaveBacklog()
+	if op.isLongDiscard() {
+		c.discards--
+	}
 	if op.Req.Op.Mutates() {
 		c.mutating--
 		c.stamps.written = true

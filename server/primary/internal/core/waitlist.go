@@ -151,5 +151,5 @@ func (c *Core) held() int { return c.count[opThrottled] + c.backlogged() + c.cou
 // releaseHeld makes one held request ready, and reports whether there was one that may proceed.
 func (c *Core) releaseHeld() bool {
 	return c.held() > 0 && c.Active() && (c.releaseBacklogged(&c.readBacklog) || c.releaseBacklogged(&c.writeBacklog) ||
-		c.releaseYielding() || c.releaseThrottled())
+		c.releaseDiscard() || c.releaseYielding() || c.releaseThrottled())
 }
