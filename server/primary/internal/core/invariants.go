@@ -266,7 +266,7 @@ func unansweredIOs(op *Op, on *Copy) (n int) {
 func checkReplicas(c *Core, ops []*Op) error {
 	for _, cp := range c.replicas {
 		calls := []*call{
-			&cp.allocate, &cp.grow, &cp.clear, &cp.sync.call, &cp.lease.call, &cp.layout.call, &cp.stamp.call,
+			&cp.allocate, &cp.restore, &cp.grow, &cp.clear, &cp.sync.call, &cp.lease.call, &cp.layout.call, &cp.stamp.call,
 			&cp.migration.cleanup,
 		}
 		busy := c.audit.calls[cp] + countFunc(calls, func(k *call) bool { return k.running })

@@ -75,8 +75,8 @@ type Copy struct {
 	problem string            // why it is unreachable; empty before the first attempt
 	failed  block.Incarnation // an incarnation that had an I/O error; never trusted again
 
-	allocate, grow, clear call
-	requestedSize         int64 // size in the last SealCopy or GrowCopy
+	allocate, restore, grow, clear call
+	requestedSize                  int64 // size in the last SealCopy or GrowCopy
 
 	cleared    progress // of the last ClearMarks
 	clearedAll bool     // the last ClearMarks included the "behind" bits

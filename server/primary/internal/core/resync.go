@@ -90,7 +90,7 @@ func (c *Core) startResync(cp *Copy) {
 		c.mirror(cp)
 		return
 	}
-	cp.allocate = call{running: true, life: cp.life}
+	cp.restore = call{running: true, life: cp.life}
 	cp.busy++
 	c.act(RestoreRuns{Copy: cp, Runs: c.runsToRestore(cp)})
 }
@@ -110,7 +110,7 @@ func (c *Core) runsToRestore(cp *Copy) (runs []block.RunIndex) {
 
 // Restored takes the result of RestoreRuns.
 func (c *Core) Restored(cp *Copy, err error) {
-	if c.answered(cp, &cp.allocate, "restore", err) {
+	if c.answered(cp, &cp.restore, "restore", err) {
 		cp.seal.Lost = nil
 		c.mirror(cp)
 	} else if cp.resync != nil { // the disk is full; retry later
