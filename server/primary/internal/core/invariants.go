@@ -265,10 +265,7 @@ func unansweredIOs(op *Op, on *Copy) (n int) {
 
 func checkReplicas(c *Core, ops []*Op) error {
 	for _, cp := range c.replicas {
-		calls := []*call{
-			&cp.allocate, &cp.restore, &cp.grow, &cp.clear, &cp.sync.call, &cp.lease.call, &cp.layout.call, &cp.stamp.call,
-			&cp.migration.cleanup,
-		}
+		calls := cp.calls()
 		busy := c.audit.calls[cp] + countFunc(calls, func(k *call) bool { return k.running })
 		for _, op := range ops {
 			busy += unansweredIOs(op, cp)

@@ -107,6 +107,14 @@ type call struct {
 	ticks   int    // ticks since the call began
 }
 
+// calls lists the records of all kinds of call to a replica.
+func (cp *Copy) calls() []*call {
+	return []*call{
+		&cp.allocate, &cp.restore, &cp.grow, &cp.clear, &cp.lease.call, &cp.migration.cleanup,
+		&cp.stamp.call, &cp.layout.call, &cp.sync.call,
+	}
+}
+
 // progress is the sequence number that an activity has reached in the replica's current life.
 type progress struct {
 	upto  block.Sequence

@@ -107,7 +107,7 @@ func (op *Op) doneAt(off int64) bool {
 // stamp or layout record is not a failure while another replica's is slow too.
 func (c *Core) hangs(cp *Copy) bool {
 	long := false
-	for _, k := range []*call{&cp.allocate, &cp.restore, &cp.grow, &cp.clear, &cp.lease.call, &cp.migration.cleanup, &cp.stamp.call, &cp.layout.call, &cp.sync.call} {
+	for _, k := range cp.calls() {
 		if !k.running {
 			k.ticks = 0
 			continue
