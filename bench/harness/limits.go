@@ -40,7 +40,7 @@ var neighbourCases = []neighbourCase{{
 	noisy: workload{rw: "randwrite", size: 1 << 20, depth: 32, extra: 3}, // 128 in all, as from a kernel device
 }, {
 	name: "bulk reader", target: "rate ratio ≥ 0.8",
-	quiet: workload{rw: "randread", size: 4 << 10, depth: 1, rate: 100},
+	quiet: workload{rw: "randread", size: 4 << 10, depth: 1, rate: lightRate},
 	noisy: workload{rw: "randread", size: 1 << 20, depth: 32},
 }}
 
