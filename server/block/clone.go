@@ -14,4 +14,7 @@ type Cut struct {
 	// Identical means that the source's in-sync replicas have the same content, so the new volume
 	// needs no dirty bits.
 	Identical bool
+	// Logged stores a snapshot as a log of its source's later changes. The replica's server decides
+	// that, so the link does not carry it.
+	Logged bool
 }

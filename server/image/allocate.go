@@ -2,6 +2,7 @@ package image
 
 import (
 	"fmt"
+	"slices"
 
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -16,6 +17,9 @@ func (i *Image) Birth(g block.Generation, runs []block.RunIndex) error {
 }
 
 func (i *Image) allocateRuns(g block.Generation, runs []block.RunIndex) error {
+	if err := i.vacate(runs); err != nil {
+		return err
+	}
 	x := &i.index
 	// One allocation or record write at a time, so that a concurrent retry sees the first call's
 	// records.
@@ -97,6 +101,9 @@ func (i *Image) allocate(s slot, extents []block.ExtentIndex, runs int) error {
 	if len(extents) == 0 {
 		return nil
 	}
+	if slices.ContainsFunc(extents, i.index.kept) {
+		return fmt.Errorf("%w: snapshots still use an extent that has just left disk %s", block.ErrUnavailable, i.disk.name)
+	}
 	// The index grows by at most two pages per group. No allocation starts on a full disk.
 	space := int64(runs) * groupSize
 	enough := i.disk.space.take(space)
@@ -123,6 +130,9 @@ func (i *Image) allocate(s slot, extents []block.ExtentIndex, runs int) error {
 
 // blank durably zeroes the extents, so that a new allocation never exposes old data (H49).
 func (i *Image) blank(extents []block.ExtentIndex) error {
+	if i.logged != nil {
+		return i.logged.mask(extents)
+	}
 	size, extent := i.size.Load(), i.index.geometry.ExtentSize
 	for first, last := range ranges(extents) {
 		start, end := int64(first)*extent, min(size, (int64(last)+1)*extent)

@@ -36,6 +36,12 @@ var postings = sync.Pool{New: func() any { return new(posted) }}
 // Submit starts the operations that Post queued. If wait is set it may block on the disk, which is
 // faster when the caller has no other work.
 func (i *Image) Submit(wait bool) {
+	if i.logged != nil {
+		return
+	}
+	if i.history() != nil {
+		i.saves.start(i)
+	}
 	i.sums.lookups.start(1, wait) // first, because a lone transfer is synchronous
 	i.img.Submit(wait)
 }
@@ -45,7 +51,7 @@ func (i *Image) Submit(wait bool) {
 // returns false it had no effect, and a write's credit is still held. Otherwise c is completed and
 // settled once, from another goroutine or in Submit.
 func (i *Image) Post(w *block.IO, c block.Completion) bool {
-	if i.disk.mode != Direct || w.Offset%grain != 0 || w.Length%grain != 0 || !i.sums.canHold(w.Offset, w.Length) || i.enter() != nil {
+	if i.disk.mode != Direct || i.logged != nil || w.Offset%grain != 0 || w.Length%grain != 0 || !i.sums.canHold(w.Offset, w.Length) || i.enter() != nil {
 		return false
 	}
 	p := postings.Get().(*posted)
@@ -81,8 +87,14 @@ func (p *posted) read() bool {
 
 func (p *posted) write() bool {
 	i, w := p.img, p.io
-	if !vfs.Aligned(w.Data) || !i.registerQuick(&p.quick, w) {
+	if !vfs.Aligned(w.Data) {
 		return false
+	}
+	if state := i.registerQuick(&p.quick, w); state != ready {
+		if state == unsaved {
+			i.saves.put(p)
+		}
+		return state == unsaved
 	}
 	p.missed = !i.sums.hold(&p.quick.pages, w.Offset, w.Length)
 	begun := !p.quick.pages.anyCondemned(w.Offset, w.Offset+w.Length) && p.transfer(vfs.File.PostWrite, w.Data)
@@ -145,6 +157,11 @@ func (p *posted) finish() {
 		return
 	}
 	p.done = nil
+	i.repeat(w, c)
+}
+
+// repeat executes a posted operation on the blocking path.
+func (i *Image) repeat(w *block.IO, c block.Completion) {
 	go func() {
 		if w.Op == block.OpRead {
 			c.Complete(i.ReadAt(w.Data, w.Offset))

@@ -21,6 +21,13 @@ func (i *Image) SetChecksums(on bool) error {
 		return err
 	}
 	defer i.leave()
+	if i.logged != nil {
+		i.logged.verifies.Store(on)
+		return nil
+	}
+	i.mode.turn.Lock()
+	defer i.mode.turn.Unlock()
+	i.mode.chosen = true
 	x := &i.index
 	x.turn.Lock()
 	defer x.turn.Unlock()
@@ -147,7 +154,7 @@ func (x *index) selectStale(which selection) (plan []recordChange) {
 	aged := which == agedRegions && x.running[previous] == 0
 	x.mu.Unlock()
 	x.each(func(r *record) {
-		if r.stale == 0 || !x.present(r.extent) { // the pages of a truncated extent are unknown
+		if r.stale == 0 || !x.holds(r.extent) { // the pages of a truncated extent are unknown
 			return
 		}
 		next := recordChange{record: r}

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/chain"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
@@ -26,6 +27,11 @@ type clone struct {
 	limit   int64         // the source's size at the clone's point in time
 	groups  []*cloneGroup // by index group; nil if the clone has no extents there
 	source  *block.Layout // the source's layout record at that point, or nil
+
+	// A logged snapshot has these instead of img and sums.
+	history *history
+	layer   *chain.Layer
+	holder  *holder // the new volume's
 
 	// turn is held while reflinking a region, and while completing or removing the clone.
 	turn turn
@@ -93,7 +99,8 @@ func (i *Image) Cut(c block.Cut) error {
 
 func (i *Image) startClone(spec block.Cut) error {
 	i.endClones(errAnother)
-	if !i.disk.reflink {
+	spec.Logged = spec.Logged && spec.Snapshot && i.logged == nil
+	if !i.disk.reflink && !spec.Logged || i.logged != nil {
 		return fmt.Errorf("%w: the file system of disk %s cannot share blocks between files; use XFS made with reflink=1", block.ErrUnsupported, i.disk.name)
 	}
 	if err := i.checkClone(spec); err != nil {
@@ -107,6 +114,9 @@ func (i *Image) startClone(spec block.Cut) error {
 		if k := r.First() / slotsPerPage; c.groups[k] == nil {
 			c.groups[k] = new(cloneGroup)
 		}
+	}
+	if c.Logged {
+		c.history, c.holder = i.join(true), i.disk.place(c.Volume)
 	}
 	err := c.create(i.disk.volumes)
 	if err == nil {
@@ -133,7 +143,7 @@ func (i *Image) checkClone(c block.Cut) error {
 
 // create makes the directory and head.img, without a sync.
 func (c *clone) create(volumes vfs.Dir) error {
-	if err := volumes.Mkdir(c.dir); err != nil {
+	if err := volumes.Mkdir(c.dir); err != nil || c.Logged {
 		return err
 	}
 	dir, err := volumes.OpenDir(c.dir)
@@ -155,7 +165,7 @@ func (i *Image) takeMoment(c *clone) error {
 	if c.limit = i.size.Load(); c.Size < c.limit {
 		return fmt.Errorf("%w: the clone has %d bytes, but its source has grown to %d", block.ErrInvalid, c.Size, c.limit)
 	}
-	c.format2, c.source = x.format2, i.layout.last.Load()
+	c.format2, c.source = x.format2 && !c.Logged, i.layout.last.Load()
 	for _, r := range c.Runs {
 		for e := r.First(); e < r.First()+block.ExtentsPerRun; e++ {
 			if !x.present(e) {
@@ -165,7 +175,7 @@ func (i *Image) takeMoment(c *clone) error {
 			if g.present |= 1 << n; c.format2 {
 				g.pendingSums |= 1 << n
 			}
-			if start := int64(e) * x.geometry.ExtentSize; start < c.limit {
+			if start := int64(e) * x.geometry.ExtentSize; start < c.limit && !c.Logged {
 				g.pending[n] = x.geometry.Regions(e, start, min(x.geometry.ExtentSize, c.limit-start))
 			}
 			if record := x.record(e); record != nil {
@@ -184,7 +194,9 @@ func (i *Image) takeMoment(c *clone) error {
 	if x.making != nil { // a concurrent Cut started after this one called endClones
 		x.making.over = errAnother
 	}
-	x.making = c
+	if x.making = c; c.Logged {
+		c.appendLayer(x)
+	}
 	i.clones = append(i.clones, c)
 	return nil
 }
@@ -286,6 +298,9 @@ func (i *Image) finishClone(ctx context.Context, c *clone) error {
 		err := i.sync() // reports a failed write-back, after which the reflinks share stale blocks
 		if err == nil {
 			err = i.sums.sync()
+		}
+		if err == nil && c.Logged {
+			err = i.commitLayer(c)
 		}
 		if err == nil {
 			err = i.complete(c)
@@ -443,6 +458,9 @@ func (i *Image) removeClones() {
 func (c *clone) remove(d *Disk) {
 	if c.leave() && d.Err() == nil {
 		_ = removeDir(d.volumes, c.dir) // without c.turn, which a writer may still be waiting for
+		if c.layer != nil {
+			_ = c.layer.Delete()
+		}
 	}
 }
 
@@ -453,7 +471,6 @@ func (c *clone) leave() bool {
 	if c.gone {
 		return false
 	}
-	c.gone = true
-	closeAll(c.img, c.sums)
+	c.closeFiles()
 	return true
 }

@@ -19,7 +19,9 @@ func (i *Image) complete(c *clone) error {
 	if err := c.fill(i.disk); err != nil {
 		return err
 	}
-	i.pieces.reflinks.Add(1)
+	if !c.Logged {
+		i.pieces.reflinks.Add(1)
+	}
 	return i.disk.adoptClone(c, func() error {
 		if err := i.disk.Err(); err != nil {
 			return err
@@ -49,8 +51,7 @@ func (c *clone) fill(d *Disk) error {
 		}
 	}
 	return errors.Join(
-		c.img.Sync(),
-		c.syncSums(),
+		c.syncFiles(),
 		writeNew(dir, indexFile, func(f vfs.File) error { return c.writeIndex(f, d.identity.Geometry, record != nil) }),
 		writeNew(dir, volumeFile, func(f vfs.File) error { return writeAll(f, text) }),
 		dir.Sync(),
@@ -60,7 +61,7 @@ func (c *clone) fill(d *Disk) error {
 // writeIndex writes both pages of each record. The clone has no unflushed bits.
 func (c *clone) writeIndex(f vfs.File, g block.Geometry, hasLayout bool) error {
 	h := header{extentSize: g.ExtentSize, volume: c.Volume, generation: c.Generation, content: c.Generation, size: c.Size, format2: c.format2}
-	h.layoutCurrent = hasLayout
+	h.layoutCurrent, h.link = hasLayout, c.link()
 	if err := writeAll(f, h.pages()); err != nil {
 		return err
 	}
@@ -74,9 +75,12 @@ func (c *clone) writeIndex(f vfs.File, g block.Geometry, hasLayout bool) error {
 		for here := group.present; here != 0; here &= here - 1 {
 			n := bits.TrailingZeros64(here)
 			s := slot{counter: 1, extent: block.ExtentIndex(k*slotsPerPage + n), flags: present, allocatedAt: c.Generation, behind: group.behind[n]}
-			at, err := data.from(int64(s.extent) * g.ExtentSize)
-			if err != nil {
-				return err
+			var at int64 // any extent of a logged snapshot may have data
+			if !c.Logged {
+				var err error
+				if at, err = data.from(int64(s.extent) * g.ExtentSize); err != nil {
+					return err
+				}
 			}
 			if s.behind != 0 || at < (int64(s.extent)+1)*g.ExtentSize {
 				s.flags |= written
@@ -130,8 +134,7 @@ func (d *Disk) adoptClone(c *clone, may func() error, done func()) error {
 	if err := d.volumes.Rename(c.dir, d.volumes, c.Volume.String()); err != nil {
 		return err
 	}
-	c.gone = true
-	closeAll(c.img, c.sums)
+	c.closeFiles()
 	h.exists.Store(true)
 	h.reflinks.Add(1)
 	if err := d.volumes.Sync(); err != nil {

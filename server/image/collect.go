@@ -1,6 +1,7 @@
 package image
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"slices"
@@ -87,12 +88,21 @@ func (d *Disk) Image(id block.VolumeID) (*Image, error) {
 // open is called with the holder's lock.
 func (h *holder) open(d *Disk, id block.VolumeID) (_ *Image, err error) {
 	if h.img == nil {
-		if h.img, err = openImage(d, id); err != nil {
+		if h.img, err = openImage(d, id, cmp.Or(h.dir, id.String())); err != nil {
 			return nil, err
 		}
 	}
 	h.img.idle = false
 	return h.img, nil
+}
+
+// close closes the image if it is open. Called with the holder's lock.
+func (h *holder) close(sync bool) error {
+	img := h.img
+	if h.img = nil; img == nil {
+		return nil
+	}
+	return img.close(sync)
 }
 
 // Arriving returns the migrating extent groups of a volume's image, in order, and its sealed
@@ -118,8 +128,7 @@ func (d *Disk) Arriving(id block.VolumeID) (runs []block.RunIndex, g block.Gener
 	}
 	runs, g = img.index.arriving(), img.Generation()
 	if first && len(runs) == 0 { // it need not stay open
-		h.img = nil
-		err = img.close(false)
+		err = h.close(false)
 	}
 	return runs, g, err
 }
@@ -127,6 +136,11 @@ func (d *Disk) Arriving(id block.VolumeID) (runs []block.RunIndex, g block.Gener
 // CreateImage durably creates and opens an empty image, with no extents and generation 0. An
 // existing image is returned unchanged.
 func (d *Disk) CreateImage(desc Description) (*Image, error) {
+	return d.create(desc, func() error { return createImage(d, desc, link{}) })
+}
+
+// create opens an image, after calling write if it does not exist.
+func (d *Disk) create(desc Description, write func() error) (*Image, error) {
 	if err := block.ValidateSize(desc.Size); err != nil {
 		return nil, err
 	}
@@ -138,7 +152,7 @@ func (d *Disk) CreateImage(desc Description) (*Image, error) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	if !h.exists.Load() {
-		if err := createImage(d, desc); err != nil {
+		if err := write(); err != nil {
 			return nil, fmt.Errorf("create volume %s on disk %s: %w", desc.ID, d.name, d.failOnIOError(err))
 		}
 		h.exists.Store(true)
@@ -153,7 +167,7 @@ type reasonJSON struct {
 }
 
 // Quarantine waits for an image's operations, closes it, and durably moves its files to
-// quarantine/. ErrNotFound: this disk has no such image.
+// quarantine/, unless its snapshots still need them. ErrNotFound: this disk has no such image.
 func (d *Disk) Quarantine(id block.VolumeID, reason string) error {
 	if err := d.enter(); err != nil {
 		return err
@@ -169,10 +183,10 @@ func (d *Disk) Quarantine(id block.VolumeID, reason string) error {
 
 // putAside is Quarantine, called with the holder's lock.
 func (d *Disk) putAside(h *holder, id block.VolumeID, reason string) error {
-	if h.img != nil {
-		_ = h.img.close(false) // no sync: quarantined data has no durability guarantee
-		h.img = nil
+	if retired, err := d.retire(h, id); retired || err != nil {
+		return err
 	}
+	_ = h.close(false) // no sync: quarantined data has no durability guarantee
 	if err := d.moveAway(id.String(), reason); err != nil {
 		if errors.Is(err, block.ErrNotFound) { // already removed
 			h.exists.Store(false)
@@ -231,7 +245,7 @@ func (d *Disk) Quarantined() []block.VolumeID {
 	if err != nil {
 		d.log.Warn("cannot list the quarantine directory", "disk_id", d.name, "err", err)
 	}
-	var ids []block.VolumeID
+	ids := d.orphans()
 	for _, name := range list {
 		text, _, _ := strings.Cut(name, ".")
 		if id, err := block.ParseUUID(text); err == nil {
@@ -249,7 +263,10 @@ func (d *Disk) Purge(id block.VolumeID) error {
 		return err
 	}
 	defer d.leave()
-	return d.purge(id)
+	if err := d.purge(id); err != nil {
+		return err
+	}
+	return d.purgeLayers(id)
 }
 
 func (d *Disk) purge(id block.VolumeID) error {

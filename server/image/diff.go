@@ -45,6 +45,9 @@ func (i *Image) Diff(ctx context.Context, base *Image, m *block.ChangeMap) error
 }
 
 func (i *Image) diffWindow(base *Image, m *block.ChangeMap, off, length int64) error {
+	if i.logged != nil && (base == nil || i.logged.sameChain(base)) {
+		return i.logged.diff(base, m, wholeBlocks(off, length))
+	}
 	old, errOld := base.survey(off, length)
 	now, errNow := i.survey(off, length)
 	// A block that the base has given up meanwhile may have been reused by the image.
@@ -95,6 +98,9 @@ func (i *Image) survey(off, length int64) ([]storedBlock, error) {
 		}
 		return blocks, nil
 	}
+	if i.logged != nil {
+		return blocks, i.logged.survey(blocks, wholeBlocks(off, length))
+	}
 	file, ok := i.img.(vfs.Addresser)
 	if !ok {
 		return nil, fmt.Errorf("%w: disk %s has no extent maps", block.ErrUnsupported, i.disk.name)
@@ -114,10 +120,7 @@ func (i *Image) survey(off, length int64) ([]storedBlock, error) {
 // surveySums adds the stored checksums, and forgets the address of each block that a read would not
 // return as it is. It ignores the checksum mode, which is off until an image is sealed.
 func (i *Image) surveySums(blocks []storedBlock, off int64) error {
-	i.index.mu.Lock()
-	mayHaveSums := i.index.format2
-	i.index.mu.Unlock()
-	if !mayHaveSums {
+	if !i.index.mayHaveSums() {
 		return nil
 	}
 	end := off + int64(len(blocks))*grain

@@ -67,6 +67,11 @@ func (i *Image) verifyHole(off, end int64) error {
 // has data, it returns the end of the next read instead: up to the next such block, at most one
 // buffer. It avoids SeekHole, which may scan all the remaining fragments of a dense file.
 func (i *Image) blocks(off, end int64) (next int64, hole bool, err error) {
+	if i.logged != nil {
+		next = min(end, off+bounceSize)
+		hole, err = i.logged.isHole(off, next-off)
+		return next, hole, err
+	}
 	data := dataFinder{file: i.img}
 	for next = off; next < end && (hole || next-off < bounceSize); {
 		at, err := data.from(next)

@@ -80,6 +80,9 @@ func (i *Image) writeBlocks(buf, p []byte, off int64) error {
 
 // readBlock reads a block for a read-modify-write. ErrCorrupt: it cannot be read.
 func (i *Image) readBlock(p []byte, off int64) error {
+	if i.logged != nil {
+		return i.logged.readBlock(p, off)
+	}
 	_, err := i.img.ReadAt(p, off)
 	switch {
 	case errors.Is(err, io.EOF):

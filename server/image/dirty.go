@@ -4,6 +4,7 @@ import (
 	"slices"
 
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/chain"
 )
 
 // Marks selects kinds of dirty bits.
@@ -27,6 +28,8 @@ const (
 	unloaded                      // an index group's records are not in memory
 	covered                       // checksums are off, and the write would outdate some
 	unmarked                      // a region's dirty bits are not durably set
+	unsaved                       // a snapshot may need the old content
+	unsuited                      // only the blocking path can execute it
 )
 
 // access is a write as the index sees it.
@@ -35,9 +38,14 @@ type access struct {
 	seq         block.Sequence
 	amends      bool  // it changes only checksums, so it needs no dirty bits
 	period      uint8 // set by begin
+
+	data []byte        // the new content, if it is known
+	only *chain.Ranges // the blocks that change; nil stands for all
 }
 
-func writeOf(w *block.IO) access { return access{off: w.Offset, length: w.Length, seq: w.Sequence} }
+func writeOf(w *block.IO) access {
+	return access{off: w.Offset, length: w.Length, seq: w.Sequence, data: w.Data}
+}
 
 // dirty returns the regions in which a write needs no more dirty bits.
 func (s *slot) dirty() uint64 { return s.behind & s.unflushed }
@@ -80,6 +88,9 @@ func (x *index) begin(a *access) (readiness, block.ExtentIndex) {
 			return unmarked, e
 		}
 	}
+	if !x.saved(a) {
+		return unsaved, first
+	}
 	for e := first; e <= last; e++ {
 		r := x.record(e)
 		regions := x.geometry.Regions(e, a.off, a.length)
@@ -115,7 +126,7 @@ func (x *index) finish(a *access) {
 			r.busy--
 			r.newest.tick = tick
 		}
-		if r.busy+r.amending == 0 && r.flags&present == 0 {
+		if r.busy+r.amending == 0 {
 			x.idle.Broadcast()
 		}
 	}
@@ -166,6 +177,14 @@ func (x *index) wantBacklog(off, length int64) bool {
 	}
 	x.enqueue(r, backlog)
 	return true
+}
+
+// markBacklog commits what wantBacklog requests.
+func (x *index) markBacklog(off, length int64) error {
+	if x.wantBacklog(off, length) {
+		return x.commit()
+	}
+	return nil
 }
 
 // enqueue adds regions to the next commit. Called with mu held.

@@ -84,7 +84,8 @@ type Disk struct {
 	raw      []byte // gabion.json as it was read
 	mode     Mode
 	reflink  bool
-	maxFile  int64 // see MaxFileSize
+	uncached vfs.Flag // Direct, if the file system supports it
+	maxFile  int64    // see MaxFileSize
 	boot     block.UUID
 	process  block.UUID
 	log      *slog.Logger
@@ -95,6 +96,8 @@ type Disk struct {
 	digests  *buffers // a separate pool, so that client I/O never waits for a digest or a fill
 	sharing  sharing
 	cache    *sumCache
+
+	histories histories
 
 	dir, volumes, quarantine vfs.Dir
 	where                    vfs.Identity // of dir
@@ -131,9 +134,13 @@ type holder struct {
 	// of relatives, and all that happened before the disk was opened.
 	reflinks atomic.Uint64
 	written  atomic.Int64 // see Disk.ImageWritten
+
+	dir     string       // set if the directory is not named after the volume
+	joining turn         // held to choose the volume's chain
+	cutting atomic.Int32 // unfinished attempts to create the volume that have a layer
 }
 
-func newHolder() *holder { return &holder{mu: newTurn()} }
+func newHolder() *holder { return &holder{mu: newTurn(), joining: newTurn()} }
 
 // Probe reads gabion.json under path and nothing else. ErrNotFound: there is
 // none (a blank directory, or a mount that is missing). ErrFormat: newer or
@@ -260,7 +267,7 @@ func (d *Disk) open(c Config) (err error) {
 	if err := errors.Join(d.dir.Sync(), d.volumes.Sync(), d.quarantine.Sync()); err != nil {
 		return fmt.Errorf("disk %s: %w", d.name, err)
 	}
-	if err := d.list(); err != nil {
+	if err := errors.Join(d.listHistories(), d.list()); err != nil {
 		return fmt.Errorf("disk %s: %w", d.name, err)
 	}
 	if err := d.probe(); err != nil {
@@ -321,6 +328,8 @@ func (d *Disk) list() error {
 			h.exists.Store(true)
 			h.reflinks.Add(1)
 			d.holders[block.VolumeID{UUID: id}] = h
+		} else if id, ok := parseChainID(strings.TrimPrefix(e.Name, retiredPrefix)); ok && e.Name == retiredPrefix+id.String() {
+			d.histories.found(d, id).retired.exists.Store(true)
 		} else if strings.HasPrefix(e.Name, unfinished) && e.Dir {
 			if err := removeDir(d.volumes, e.Name); err != nil {
 				return err
@@ -339,12 +348,11 @@ func (d *Disk) probe() error {
 		return err
 	}
 	defer f.Close()
-	if d.mode == Direct {
-		direct, err := d.dir.Open(diskFile, vfs.ReadOnly|vfs.Direct)
-		if err != nil {
-			return fmt.Errorf("%w; use buffered mode on this file system", err)
-		}
+	if direct, err := d.dir.Open(diskFile, vfs.ReadOnly|vfs.Direct); err == nil {
+		d.uncached = vfs.Direct
 		_ = direct.Close()
+	} else if d.mode == Direct {
+		return fmt.Errorf("%w; use buffered mode on this file system", err)
 	}
 	d.reflink = true // assumed on a full disk; if that is wrong, the first clone fails
 	clone, err := d.dir.Open(probeFile, vfs.Create)
@@ -458,16 +466,32 @@ func (d *Disk) Close() error {
 		return nil
 	}
 	d.closed = true
-	var errs []error
-	for _, h := range d.all() {
-		if h.img != nil {
-			errs = append(errs, h.img.close(true))
-			h.img = nil
+	// Snapshots come first, because they open their bases.
+	err := d.closeImages(d.all(), func(i *Image) bool { return i.logged != nil })
+	rest := d.all()
+	for _, h := range d.histories.all() {
+		rest = append(rest, h.retired)
+	}
+	err = errors.Join(err, d.closeImages(rest, func(*Image) bool { return true }))
+	for _, h := range d.histories.all() {
+		if h.chain != nil {
+			h.chain.Close()
 		}
 	}
 	d.closeDirs()
 	d.cache.budget.disks.Add(-1)
-	return errors.Join(errs...)
+	return err
+}
+
+func (d *Disk) closeImages(holders []*holder, match func(*Image) bool) (err error) {
+	for _, h := range holders {
+		h.mu.Lock()
+		if h.img != nil && match(h.img) {
+			err = errors.Join(err, h.close(true))
+		}
+		h.mu.Unlock()
+	}
+	return err
 }
 
 func (d *Disk) closeDirs() {

@@ -135,6 +135,9 @@ func (h *holder) compare() error {
 }
 
 func sameFile(dir vfs.Dir, name string, f vfs.File) error {
+	if f == nil {
+		return nil
+	}
 	opened, err := f.Stat()
 	if err != nil {
 		return err

@@ -5,10 +5,12 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"slices"
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/base/faultpoint"
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/chain"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
@@ -50,6 +52,9 @@ func (i *Image) IsHole(off, length int64) (bool, error) {
 	defer i.leave()
 	if err := i.checkRead("read", off, length); err != nil {
 		return false, err
+	}
+	if i.logged != nil {
+		return i.logged.isHole(off, length)
 	}
 	hole, err := isHole(i.img, off, length)
 	if err != nil {
@@ -101,17 +106,29 @@ func (s *filling) execute(relatives []block.VolumeID) error {
 	if e, ok := i.index.absent(s.Offset, s.Length); !ok {
 		return i.errNoRecord(e)
 	}
+	if i.logged != nil {
+		return i.logged.fill(s)
+	}
+	if err := s.executePlain(relatives); err != nil || i.history() == nil {
+		return err
+	}
+	return i.disk.failOnIOError(i.history().chain.Share(i.asBase(), wholeBlocks(s.Offset, s.Length), s.sums[:]))
+}
+
+func (s *filling) executePlain(relatives []block.VolumeID) error {
+	i := s.image
 	zeros := s.survey()
 	if s.missing.Empty() && zeros.Empty() && !s.Dirty && s.summed() {
 		return nil
 	}
-	if i.index.wantBacklog(s.Offset, s.Length) {
-		if err := i.index.commit(); err != nil {
-			return err
-		}
+	if err := i.index.markBacklog(s.Offset, s.Length); err != nil {
+		return err
 	}
 	// For dirty bits, pending clones and syncs, all that follows is one write to the whole range.
 	a := writeOf(s.request(0, s.Length))
+	if err := s.limitSaves(&a, zeros); err != nil {
+		return err
+	}
 	if err := i.prepare(&a); err != nil {
 		return err
 	}
@@ -126,6 +143,28 @@ func (s *filling) execute(relatives []block.VolumeID) error {
 		return err
 	}
 	return i.persistHealed(healed)
+}
+
+// limitSaves makes a base save only the blocks that the fill changes, if it has room for them.
+func (s *filling) limitSaves(a *access, zeros block.BlockSet) error {
+	i := s.image
+	if i.history() == nil {
+		return nil
+	}
+	misjudged, err := i.contradicted(wholeBlocks(s.Offset, s.Length), func(off int64) uint32 { return s.sums[(off-s.Offset)/grain] })
+	if err != nil {
+		return err
+	}
+	missing := rangesOf(s.missing, s.Offset)
+	changed := misjudged.Without(rangesOf(s.Skip, s.Offset)).Union(missing).Union(rangesOf(zeros, s.Offset))
+	if a.only = &changed; s.write {
+		a.data = s.Data
+	}
+	err = device{i.disk}.Room(s.missing.Bytes())
+	if err != nil && slices.ContainsFunc(missing, func(r chain.Range) bool { return i.mustSave(r.Off, r.Len()) }) {
+		return err
+	}
+	return nil
 }
 
 // apply changes the data of a prepared fill.

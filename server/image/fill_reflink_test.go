@@ -17,15 +17,15 @@ import (
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
 )
 
-// history is a chain of snapshots with random 4 KiB overwrites between them.
-type history struct {
+// lineage is a chain of snapshots with random 4 KiB overwrites between them.
+type lineage struct {
 	versions [][]uint32 // by snapshot and block: the number of the last write; 0 for a hole
 	space    int64      // bytes of all distinct blocks
 }
 
-func newHistory(snapshots, blocks, overwrites int) *history {
+func newLineage(snapshots, blocks, overwrites int) *lineage {
 	random := rand.New(rand.NewPCG(1, 2))
-	h, now := new(history), make([]uint32, blocks)
+	h, now := new(lineage), make([]uint32, blocks)
 	for writes := blocks / 2; len(h.versions) < snapshots; writes = overwrites {
 		for _, b := range random.Perm(blocks)[:writes] {
 			h.space += grain
@@ -40,7 +40,7 @@ func snapshotID(n int) block.VolumeID {
 	return block.VolumeID{UUID: block.UUID{0xf, byte(n >> 8), byte(n)}}
 }
 
-func (h *history) content(n int) []byte {
+func (h *lineage) content(n int) []byte {
 	p := make([]byte, len(h.versions[n])*grain)
 	for b, version := range h.versions[n] {
 		binary.LittleEndian.PutUint32(p[b*grain:], version)
@@ -49,7 +49,7 @@ func (h *history) content(n int) []byte {
 }
 
 // copyTo fills the snapshots in the given order, and checks their content and the space they take.
-func (h *history) copyTo(t *testing.T, d *Disk, order []int, concurrent int, step int) {
+func (h *lineage) copyTo(t *testing.T, d *Disk, order []int, concurrent int, step int) {
 	t.Helper()
 	images := make([]*Image, len(h.versions))
 	for n := range images {
@@ -86,7 +86,7 @@ func (h *history) copyTo(t *testing.T, d *Disk, order []int, concurrent int, ste
 
 func TestLargeFamilyStaysThinInAnyOrder(t *testing.T) {
 	const snapshots = 200
-	h := newHistory(snapshots, 256, 2)
+	h := newLineage(snapshots, 256, 2)
 	shuffled := rand.New(rand.NewPCG(3, 4)).Perm(snapshots)
 	sorted := slices.Sorted(slices.Values(shuffled))
 	for name, c := range map[string]struct {
@@ -139,7 +139,7 @@ func TestFillOnXFS(t *testing.T) {
 			testkit.Check(t, err)
 			d := m.open(m.config(mode))
 			defer d.Close()
-			h := newHistory(6, 1024, 200)
+			h := newLineage(6, 1024, 200)
 			h.copyTo(t, d, []int{5, 1, 3, 0, 4, 2}, 6, block.MaxFill)
 
 			// Replacing shared blocks leaves no copy-on-write reservation behind.

@@ -4,7 +4,7 @@ import "github.com/gabion-storage/gabion/server/block"
 
 // noteSum records the checksum of a block that has its right content.
 func (s *filling) noteSum(at int64, content []byte) {
-	if s.image.sums.on() {
+	if s.image.sums.on() || s.image.history() != nil {
 		s.sums[at/grain] = blockSum(content)
 	}
 }

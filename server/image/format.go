@@ -5,12 +5,13 @@ import (
 	"fmt"
 
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/chain"
 	"github.com/gabion-storage/gabion/server/internal/crc32c"
 )
 
 // The layout of head.idx; DESIGN.md has the table.
 const (
-	idxVersion    = 2 // the newest; an image keeps version 1 until it gets checksums
+	idxVersion    = 3 // the newest; an image has the lowest version that describes it
 	pageSize      = 4096
 	slotSize      = 64
 	slotsPerPage  = pageSize / slotSize // extents per index group
@@ -20,6 +21,7 @@ const (
 	headerSector  = 508 // bytes before the second CRC of version 2
 	headerLayout  = 72  // in the extension area: repeats the counter while the layout record is current
 	headerStamp   = 80  // in the extension area: the stamp and its CRC, or zeros
+	headerLink    = 96  // the fields of version 3
 )
 
 var (
@@ -40,17 +42,25 @@ type header struct {
 	// maintained that record. A server that does not know the field writes zeros over it.
 	layoutCurrent bool
 	stamp         block.Stamp // only grows, unless a server of an earlier release writes zeros over it
+	link          link
 }
 
 func (h *header) offset() int64 { return int64((h.counter+1)%2) * pageSize }
 
+func (h *header) version() uint32 {
+	switch {
+	case h.link != link{}:
+		return 3
+	case h.format2:
+		return 2
+	}
+	return 1
+}
+
 func (h *header) encode() []byte {
 	p := make([]byte, pageSize)
 	copy(p, idxMagic[:])
-	le.PutUint32(p[8:], 1)
-	if h.format2 {
-		le.PutUint32(p[8:], idxVersion)
-	}
+	le.PutUint32(p[8:], h.version())
 	le.PutUint64(p[12:], uint64(h.extentSize))
 	copy(p[20:36], h.volume.UUID[:])
 	le.PutUint64(p[36:], uint64(h.generation))
@@ -65,7 +75,13 @@ func (h *header) encode() []byte {
 		le.PutUint64(p[headerStamp:], uint64(h.stamp))
 		le.PutUint32(p[headerStamp+8:], crc32c.Checksum(p[:headerStamp+8]))
 	}
-	if h.format2 {
+	if h.version() == 3 && h.format2 {
+		le.PutUint32(p[headerLink:], 1)
+	}
+	le.PutUint32(p[headerLink+4:], h.link.chain.n)
+	le.PutUint32(p[headerLink+8:], uint32(h.link.layer))
+	copy(p[headerLink+12:], h.link.chain.source.UUID[:])
+	if h.version() > 1 {
 		le.PutUint32(p[headerSector:], crc32c.Checksum(p[headerPayload+4:headerSector]))
 	}
 	return p
@@ -91,10 +107,10 @@ func decodeHeader(p []byte) (header, error) {
 		return header{}, fmt.Errorf("%w: no valid header", block.ErrCorrupt)
 	}
 	v := le.Uint32(p[8:])
-	if v != 1 && v != idxVersion {
+	if v < 1 || v > idxVersion {
 		return header{}, fmt.Errorf("%w: index version %d, but this server supports %d; use a newer server", block.ErrFormat, v, idxVersion)
 	}
-	if v == idxVersion && le.Uint32(p[headerSector:]) != crc32c.Checksum(p[headerPayload+4:headerSector]) {
+	if v > 1 && le.Uint32(p[headerSector:]) != crc32c.Checksum(p[headerPayload+4:headerSector]) {
 		return header{}, fmt.Errorf("%w: no valid header", block.ErrCorrupt)
 	}
 	h := header{
@@ -102,7 +118,11 @@ func decodeHeader(p []byte) (header, error) {
 		generation: block.Generation(le.Uint64(p[36:])),
 		size:       int64(le.Uint64(p[44:])),
 		counter:    le.Uint64(p[52:]),
-		format2:    v == idxVersion,
+		format2:    v == 2 || v == 3 && le.Uint32(p[headerLink:]) == 1,
+	}
+	if v == 3 {
+		source := block.VolumeID{UUID: block.UUID(p[headerLink+12:])}
+		h.link = link{chainID{source, le.Uint32(p[headerLink+4:])}, chain.Number(le.Uint32(p[headerLink+8:]))}
 	}
 	h.content = h.generation - block.Generation(le.Uint64(p[60:]))
 	h.layoutCurrent = h.counter != 0 && le.Uint64(p[headerLayout:]) == h.counter
@@ -160,8 +180,10 @@ const (
 	summed
 	// suspect means that a crash has made checksums uncertain, in regions that are marked behind.
 	suspect
+	// kept means that the extent has left this disk, but snapshots may still read its data.
+	kept
 
-	knownFlags = present | written | arriving | summed | suspect
+	knownFlags = present | written | arriving | summed | suspect | kept
 )
 
 // slot is one extent's record as it is on disk.
@@ -249,7 +271,7 @@ func decodeRecord(a, b []byte, e block.ExtentIndex) (s slot, state slotState) {
 	default:
 		s = sb
 	}
-	if stateA == damaged && s.flags&present != 0 {
+	if stateA == damaged && s.flags&(present|kept) != 0 {
 		// The damaged slot may have been newer, with any dirty bit set. Damage to page B needs no
 		// such handling, because bits always reach page A first.
 		s.flags |= written

@@ -26,7 +26,7 @@ func (d *Disk) IdleImages() (idle []*Image) {
 	}
 	defer d.leave()
 	d.eachOpen(func(i *Image) {
-		if i.idle && !i.preload.running.Load() {
+		if !i.borrowed.Swap(false) && i.idle && !i.preload.running.Load() {
 			idle = append(idle, i)
 		}
 		i.idle = true

@@ -24,8 +24,9 @@ const (
 type Image struct {
 	disk   *Disk
 	id     block.VolumeID
-	name   string // the volume's id as text
-	img    vfs.File
+	name   string   // of its directory: the volume's id as text, unless it is a retired base
+	img    vfs.File // nil in a logged snapshot
+	logged *logged  // nil in a plain image
 	index  index
 	sums   sums
 	layout layoutState
@@ -36,7 +37,13 @@ type Image struct {
 	gate   sync.RWMutex
 	closed bool
 
-	idle bool // not looked up since the last IdleImages; guarded by its holder's lock
+	idle     bool        // not looked up since the last IdleImages; guarded by its holder's lock
+	borrowed atomic.Bool // a snapshot has used it since then
+
+	mode struct { // of checksums
+		turn   turn
+		chosen bool // SetChecksums was called
+	}
 
 	size       atomic.Int64 // mirrors index.header
 	generation atomic.Uint64
@@ -49,6 +56,7 @@ type Image struct {
 	steps turn // held for one step of a trim or a zeroing
 	batch turn // held for batchSteps steps of a long one; taken before steps
 
+	saves   saveQueue
 	preload preload
 	written *atomic.Int64 // its holder's
 
@@ -109,6 +117,12 @@ func (i *Image) close(sync bool) (err error) {
 	i.closed = true
 	i.endClones(closed)
 	i.removeClones()
+	if h := i.history(); h != nil {
+		h.attach(nil)
+		if i.disk.Err() == nil {
+			_ = h.chain.Rest(i.asBase()) // after a failure, the journal stays valid
+		}
+	}
 	i.closeFiles()
 	return err
 }
@@ -225,6 +239,13 @@ func (i *Image) Seal(g, admitted block.Generation) error {
 		return err
 	}
 	defer i.leave()
+	if err := i.seal(g, admitted); err != nil {
+		return err
+	}
+	return i.joinDurably(false)
+}
+
+func (i *Image) seal(g, admitted block.Generation) error {
 	x := &i.index
 	x.turn.Lock()
 	defer x.turn.Unlock()
@@ -309,7 +330,7 @@ func (i *Image) lastPresent(size int64) int64 {
 // extend durably extends head.img to size bytes, or to at least need bytes if size exceeds the file
 // system's limit. Called with index.turn held.
 func (i *Image) extend(size, need int64) error {
-	if size <= i.fileSize {
+	if size <= i.fileSize || i.logged != nil {
 		return nil
 	}
 	if err := i.index.giveUpTruncated(); err != nil {
@@ -389,7 +410,7 @@ func (i *Image) Allocated() (int64, error) {
 		return 0, err
 	}
 	defer i.leave()
-	img, err := i.img.Stat()
+	data, err := i.dataAllocated()
 	if err != nil {
 		return 0, fmt.Errorf("volume %s: %w", i.name, err)
 	}
@@ -401,5 +422,13 @@ func (i *Image) Allocated() (int64, error) {
 	if err != nil {
 		return 0, fmt.Errorf("volume %s: %w", i.name, err)
 	}
-	return img.Allocated + idx.Allocated + sums, nil
+	return data + idx.Allocated + sums, nil
+}
+
+func (i *Image) dataAllocated() (int64, error) {
+	if i.logged != nil {
+		return i.logged.layer.Allocated()
+	}
+	info, err := i.img.Stat()
+	return info.Allocated, err
 }

@@ -10,7 +10,7 @@ import (
 )
 
 // createImage creates a complete image directory atomically.
-func createImage(d *Disk, desc Description) error {
+func createImage(d *Disk, desc Description, place link) error {
 	tmp := unfinished + desc.ID.String()
 	if err := removeDir(d.volumes, tmp); err != nil && !errors.Is(err, block.ErrNotFound) {
 		return err
@@ -18,7 +18,7 @@ func createImage(d *Disk, desc Description) error {
 	if err := d.volumes.Mkdir(tmp); err != nil {
 		return err
 	}
-	err := d.fill(tmp, desc)
+	err := d.fill(tmp, desc, place)
 	if err == nil {
 		err = d.volumes.Rename(tmp, d.volumes, desc.ID.String())
 	}
@@ -33,7 +33,7 @@ func createImage(d *Disk, desc Description) error {
 }
 
 // fill writes and syncs the files and directory of a new image.
-func (d *Disk) fill(tmp string, desc Description) error {
+func (d *Disk) fill(tmp string, desc Description, place link) error {
 	dir, err := d.volumes.OpenDir(tmp)
 	if err != nil {
 		return err
@@ -44,15 +44,18 @@ func (d *Disk) fill(tmp string, desc Description) error {
 	if err != nil {
 		return err
 	}
-	h := header{extentSize: d.identity.Geometry.ExtentSize, volume: desc.ID, size: desc.Size}
-	return errors.Join(
-		writeNew(dir, imageFile, func(f vfs.File) error {
+	h := header{extentSize: d.identity.Geometry.ExtentSize, volume: desc.ID, size: desc.Size, link: place}
+	if place.layer == 0 {
+		err = writeNew(dir, imageFile, func(f vfs.File) error {
 			err := f.Truncate(desc.Size)
 			if errors.Is(err, block.ErrTooLarge) {
 				return nil // beyond the file system's limit; Birth extends the file as needed
 			}
 			return err
-		}),
+		})
+	}
+	return errors.Join(
+		err,
 		writeNew(dir, indexFile, func(f vfs.File) error { return writeAll(f, h.pages()) }),
 		writeNew(dir, volumeFile, func(f vfs.File) error { return writeAll(f, text) }),
 		dir.Sync(),
@@ -76,9 +79,9 @@ func writeNew(dir vfs.Dir, name string, write func(vfs.File) error) error {
 	return errors.Join(err, f.Close())
 }
 
-func openImage(d *Disk, id block.VolumeID) (_ *Image, err error) {
-	i := &Image{disk: d, id: id, name: id.String(), syncs: rounds{turn: newTurn()}, moves: newTurn(), punched: true}
-	i.layout.turn, i.steps, i.batch = newTurn(), newTurn(), newTurn()
+func openImage(d *Disk, id block.VolumeID, name string) (_ *Image, err error) {
+	i := &Image{disk: d, id: id, name: name, syncs: rounds{turn: newTurn()}, moves: newTurn(), punched: true}
+	i.layout.turn, i.steps, i.batch, i.mode.turn = newTurn(), newTurn(), newTurn(), newTurn()
 	i.written = &d.place(id).written
 	i.index.layout = newSumLayout(d.identity.Geometry)
 	i.sums = sums{disk: d, name: i.name, index: &i.index, layout: i.index.layout, pages: map[int64]*cachedPage{}, creating: newTurn(), syncs: newTurn()}
@@ -96,16 +99,13 @@ func openImage(d *Disk, id block.VolumeID) (_ *Image, err error) {
 		return nil, missingIsCorrupt(err)
 	}
 	defer dir.Close()
-	if i.img, err = dir.Open(imageFile, d.mode.flag()); err != nil {
-		return nil, missingIsCorrupt(err)
-	}
 	if i.index.file, err = dir.Open(indexFile, 0); err != nil {
 		return nil, missingIsCorrupt(err)
 	}
 	if err := i.harden(); err != nil {
 		return nil, err
 	}
-	if err := i.openIndex(); err != nil {
+	if err := i.openIndex(dir); err != nil {
 		return nil, err
 	}
 	if i.index.format2 {
@@ -115,6 +115,14 @@ func openImage(d *Disk, id block.VolumeID) (_ *Image, err error) {
 	}
 	i.openPieces()
 	i.readDescription(dir)
+	if i.img == nil {
+		err = i.openLogged()
+	} else {
+		err = i.openAsBase()
+	}
+	if err != nil {
+		return nil, err
+	}
 	return i, nil
 }
 
@@ -136,10 +144,27 @@ func (i *Image) harden() error {
 	if !i.disk.instance.cacheUntrusted {
 		return nil
 	}
-	return errors.Join(i.index.file.Evict(), i.img.Evict())
+	return i.index.file.Evict()
 }
 
-func (i *Image) openIndex() error {
+// openData opens head.img, unless the image is a logged snapshot, and returns the size of the data.
+func (i *Image) openData(dir vfs.Dir) (size int64, err error) {
+	if h := i.index.header; h.link.layer != 0 {
+		return h.size, nil
+	}
+	if i.img, err = dir.Open(imageFile, i.disk.mode.flag()); err != nil {
+		return 0, missingIsCorrupt(err)
+	}
+	if i.disk.instance.cacheUntrusted {
+		if err := i.img.Evict(); err != nil {
+			return 0, err
+		}
+	}
+	info, err := i.img.Stat()
+	return info.Size, err
+}
+
+func (i *Image) openIndex(dir vfs.Dir) error {
 	x := &i.index
 	x.geometry = i.disk.identity.Geometry
 	x.failed, x.noteReadError = i.disk.failUnlessFull, i.disk.noteReadError
@@ -159,12 +184,15 @@ func (i *Image) openIndex() error {
 		return fmt.Errorf("%s: %w: it belongs to volume %s with extents of %d bytes", indexFile, block.ErrCorrupt, h.volume, h.extentSize)
 	}
 	x.header, x.oldSlots, x.format2 = h, oldSlots(pages, h), h.format2
+	if older, err := decodeHeader(pages[pageSize-h.offset():]); err == nil {
+		x.olderLink = older.link
+	}
 	x.resize(h.size)
-	info, err := i.img.Stat()
+	dataSize, err := i.openData(dir)
 	if err != nil {
 		return err
 	}
-	damage, err := x.scan(info.Size)
+	damage, err := x.scan(dataSize)
 	if err != nil {
 		return fmt.Errorf("%s: %w", indexFile, err)
 	}
@@ -175,7 +203,7 @@ func (i *Image) openIndex() error {
 	i.generation.Store(uint64(h.generation))
 	// Trust head.img's length only as far as the header or the last record proves: the length was
 	// synced before they were written.
-	if i.fileSize = h.size; info.Size < h.size {
+	if i.fileSize = h.size; dataSize < h.size {
 		i.fileSize = i.lastPresent(h.size)
 	}
 	return nil

@@ -33,9 +33,10 @@ type index struct {
 	syncs         *atomic.Uint64    // counts syncs of the file
 
 	// turn is held across every write to the file.
-	turn     turn
-	header   header // guarded by turn
-	oldSlots int    // header slots that have version 1; guarded by turn
+	turn      turn
+	header    header // guarded by turn
+	oldSlots  int    // header slots that have version 1; guarded by turn
+	olderLink link   // in the other header slot; guarded by turn
 	// truncated lists the extents that are recorded as present, but lay beyond the end of head.img
 	// when it was opened. Guarded by turn.
 	truncated []block.ExtentIndex
@@ -44,9 +45,10 @@ type index struct {
 	slots   []slot
 	encoded []byte
 
-	commits rounds       // group commit of dirty bits
-	summing atomic.Bool  // writes maintain checksums; changed under mu
-	extents atomic.Int64 // within the volume's size
+	commits rounds                  // group commit of dirty bits
+	summing atomic.Bool             // writes maintain checksums; changed under mu
+	extents atomic.Int64            // within the volume's size
+	history atomic.Pointer[history] // the chain that the image is the base of, or nil
 
 	// mu guards the fields below. It is held briefly, never across I/O.
 	mu        sync.Mutex
@@ -61,7 +63,7 @@ type index struct {
 	period  uint8
 	// making is the clone in progress, or nil. Its pending regions are reflinked before a change.
 	making *clone
-	idle   sync.Cond // broadcast when the last write to a removed extent ends
+	idle   sync.Cond // broadcast when the last write to an extent ends
 	// tree is replaced when the volume grows; its pointers are set once.
 	tree atomic.Pointer[[]atomic.Pointer[node]]
 	// completed counts finished writes to the image, from 1: the open counts as one.
@@ -75,6 +77,7 @@ type node [groupsPerNode]group
 type group struct {
 	// Bit i is set if extent i has a valid record and lies within head.img. Changed only under mu.
 	present atomic.Uint64
+	kept    atomic.Uint64 // likewise for the extents with that flag
 	// live is nil if the records are only in the file, which implies no dirty bits, writes in
 	// flight or migrations. Guarded by mu.
 	live     *records
@@ -413,9 +416,13 @@ func (x *index) adopt(pages []byte, k, fileSize int64) (damage int, err error) {
 			damage++
 		}
 		switch {
-		case r.flags&present == 0:
+		case r.flags&(present|kept) == 0:
 		case min(x.header.size, (int64(r.extent)+1)*x.geometry.ExtentSize) <= fileSize:
-			g.present.Store(g.present.Load() | 1<<i)
+			if r.flags&kept != 0 {
+				g.kept.Or(1 << i)
+			} else {
+				g.present.Or(1 << i)
+			}
 			x.adoptSums(r)
 		default:
 			x.truncated = append(x.truncated, r.extent)

@@ -37,8 +37,13 @@ func (x *index) rewritten(slots []slot) {
 	for _, s := range slots {
 		r := x.record(s.extent)
 		if r.slot, r.spare, r.damaged = s, 0, false; s.flags&present == 0 {
-			group := x.group(s.extent)
-			group.present.Store(group.present.Load() &^ (1 << (s.extent % slotsPerPage)))
+			group, bit := x.group(s.extent), uint64(1)<<(s.extent%slotsPerPage)
+			if s.flags&kept == 0 {
+				group.kept.And(^bit)
+			} else if x.present(s.extent) {
+				group.kept.Or(bit) // first, so that snapshots never miss the extent
+			}
+			group.present.And(^bit)
 		}
 	}
 }
@@ -76,7 +81,7 @@ func (x *index) deallocate(extents []block.ExtentIndex) error {
 // the next open would mistake the zeros for their data. Called with turn held.
 func (x *index) giveUpTruncated() error {
 	err := x.rewrite(x.truncated, func(s *slot) {
-		s.flags &^= present | summed | suspect
+		s.flags &^= present | kept | summed | suspect
 		s.behind, s.unflushed, s.stale, s.paged = 0, 0, 0, 0
 	})
 	if err == nil {
@@ -148,6 +153,6 @@ func (x *index) writeHeader(h header) error {
 	if err := x.sync(); err != nil {
 		return err
 	}
-	x.header = h
+	x.header, x.olderLink = h, x.header.link
 	return nil
 }

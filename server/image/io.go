@@ -57,6 +57,9 @@ func (i *Image) ReadAt(p []byte, off int64) error {
 
 // read is ReadAt for a range that checkRead has accepted.
 func (i *Image) read(p []byte, off int64) error {
+	if i.logged != nil {
+		return i.logged.read(p, off)
+	}
 	if i.sums.on() {
 		return i.readChecked(p, off)
 	}
@@ -96,7 +99,7 @@ func (i *Image) TryReadAt(p []byte, off int64) (done bool, err error) {
 	}
 	defer i.leave()
 	length := int64(len(p))
-	if length == 0 || i.disk.fault.Armed(faultpoint.DiskRead, i.name) || i.checkRange("read", off, length) != nil {
+	if length == 0 || i.logged != nil || i.disk.fault.Armed(faultpoint.DiskRead, i.name) || i.checkRange("read", off, length) != nil {
 		return false, nil
 	}
 	var pages held
@@ -133,6 +136,16 @@ func (i *Image) write(w *block.IO) error {
 	if err := i.checkRange(w.Op.String(), w.Offset, w.Length); err != nil {
 		return err
 	}
+	switch a := writeOf(w); {
+	case i.logged != nil:
+		return i.logged.write(w)
+	case credit(w) == 0 && !i.index.saved(&a):
+		return i.eraseInSteps(w)
+	}
+	return i.writePlain(w)
+}
+
+func (i *Image) writePlain(w *block.IO) error {
 	a := writeOf(w)
 	if err := i.prepare(&a); err != nil {
 		return err
@@ -177,7 +190,8 @@ func (i *Image) writeFailed(w *block.IO, err error) error {
 	return i.disk.failUnlessFull(err)
 }
 
-// prepare makes a write's dirty bits durable and registers the write as in flight.
+// prepare makes a write's dirty bits durable, gives clones and snapshots the old content, and
+// registers the write as in flight.
 func (i *Image) prepare(a *access) error {
 	x, began := &i.index, time.Now()
 	var err error
@@ -193,6 +207,8 @@ func (i *Image) prepare(a *access) error {
 		case state == clonePending:
 			i.give(e, x.dataRegions(a, e))
 			i.disk.queue.advanced(began)
+		case state == unsaved:
+			err = i.preserve(a.change())
 		case state == covered:
 			err = i.uncover(e)
 		case state == unloaded:
@@ -259,7 +275,11 @@ func (i *Image) sync() error {
 func (i *Image) syncOnce() error {
 	covered := i.index.completed.Load()
 	err := i.disk.fault.Hit(faultpoint.DiskSync, i.name)
-	if err == nil {
+	if err == nil && i.logged != nil {
+		if err := i.logged.commit(); err != nil {
+			return err // after ErrNoSpace, the changes are still in memory
+		}
+	} else if err == nil {
 		i.disk.syncs.Add(1)
 		err = i.disk.queue.run(i.disk.queue.data, i.img.Datasync)
 	}

@@ -20,6 +20,14 @@ func (i *Image) Arrive(g block.Generation, runs []block.RunIndex) error {
 }
 
 func (i *Image) arrive(g block.Generation, runs []block.RunIndex) error {
+	if i.history() != nil { // saves must not hold moves
+		if err := i.removing(runs, func() error { return i.remove(g, runs, false) }); err != nil {
+			return err
+		}
+		if err := i.vacate(runs); err != nil {
+			return err
+		}
+	}
 	i.moves.Lock()
 	defer i.moves.Unlock()
 	if err := i.remove(g, runs, false); err != nil {
@@ -41,13 +49,30 @@ func (i *Image) arrive(g block.Generation, runs []block.RunIndex) error {
 // in progress. ErrInvalid: a group is in both lists.
 func (i *Image) Settle(g block.Generation, here, gone []block.RunIndex) error {
 	return i.operation(fmt.Sprintf("finish migrating extent groups of volume %s at generation %d", i.name, g), func() error {
-		i.moves.Lock()
-		defer i.moves.Unlock()
-		if err := i.keep(g, here, gone); err != nil {
+		err := i.removing(gone, func() error {
+			if err := i.keep(g, here, gone); err != nil {
+				return err
+			}
+			return i.remove(g, gone, true)
+		})
+		if err != nil {
 			return err
 		}
-		return i.remove(g, gone, true)
+		if i.logged != nil {
+			return i.logged.reclaimRuns(gone)
+		}
+		return i.reclaimRuns(gone)
 	})
+}
+
+// removing calls remove with moves held, once the snapshots have the groups' extents that are not kept.
+func (i *Image) removing(runs []block.RunIndex, remove func() error) error {
+	if err := i.preserveBlank(runs); err != nil {
+		return err
+	}
+	i.moves.Lock()
+	defer i.moves.Unlock()
+	return remove()
 }
 
 // keep completes the migration of the extent groups in here, none of which may be in gone.
@@ -100,19 +125,27 @@ func (i *Image) remove(g block.Generation, runs []block.RunIndex, force bool) er
 	if err := i.giveAll(left); err != nil {
 		return err
 	}
+	if err := i.freeAll(slices.DeleteFunc(slices.Clone(left), x.kept)); err != nil {
+		return err
+	}
+	x.turn.Lock()
+	defer x.turn.Unlock()
+	return x.rewrite(left, func(s *slot) { s.flags &^= arriving })
+}
+
+// freeAll durably releases the space of extents that are being removed.
+func (i *Image) freeAll(extents []block.ExtentIndex) error {
+	if i.logged != nil {
+		return i.logged.mask(extents)
+	}
 	began := time.Now()
-	for _, e := range left {
+	for _, e := range extents {
 		if err := errors.Join(i.sums.forget(e, false), i.free(e)); err != nil {
 			return i.disk.failUnlessFull(err)
 		}
 		i.disk.queue.advanced(began)
 	}
-	if err := i.syncAll(); err != nil {
-		return err
-	}
-	x.turn.Lock()
-	defer x.turn.Unlock()
-	return x.rewrite(left, func(s *slot) { s.flags = 0 })
+	return i.syncAll()
 }
 
 // giveUp flags the groups' existing extents as being removed, and returns them. They are no longer
@@ -145,15 +178,22 @@ func (i *Image) giveUp(g block.Generation, runs []block.RunIndex, force bool) (l
 	if err := x.deallocate(left); err != nil {
 		return nil, err
 	}
-	return left, x.rewrite(left, func(s *slot) { *s = slot{counter: s.counter, extent: s.extent, flags: arriving} })
+	keeping := i.hasSnapshots()
+	return left, x.rewrite(left, func(s *slot) {
+		if keeping && x.holds(s.extent) {
+			s.flags, s.unflushed = s.flags&(written|summed)|kept|arriving, 0
+		} else {
+			*s = slot{counter: s.counter, extent: s.extent, flags: arriving}
+		}
+	})
 }
 
-// waitIdle waits for writes in flight on the extents. They are not present, so no new write starts.
+// waitIdle waits for writes in flight on the extents. The caller keeps new ones from starting.
 func (x *index) waitIdle(extents []block.ExtentIndex) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	for _, e := range extents {
-		for r := x.record(e); r.busy+r.amending > 0; {
+		for r := x.record(e); r != nil && r.busy+r.amending > 0; {
 			x.idle.Wait()
 		}
 	}

@@ -118,7 +118,7 @@ func (i *OfflineImage) Runs() (runs []block.RunIndex, err error) {
 
 func (i *OfflineImage) hasRun(run block.RunIndex) bool {
 	for e := run.First(); e < run.First()+block.ExtentsPerRun; e++ {
-		if s, state := i.record(e); state == damaged || s.flags&(present|written) != 0 {
+		if s, state := i.record(e); state == damaged || s.flags&(present|written) != 0 && s.flags&kept == 0 {
 			return true
 		}
 	}

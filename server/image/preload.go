@@ -7,6 +7,7 @@ import (
 	"sync/atomic"
 
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/chain"
 )
 
 // preload is the progress of reading an image's extent maps.
@@ -45,6 +46,19 @@ func (i *Image) readExtentMaps() {
 		return
 	}
 	defer i.leave()
+	if i.logged == nil {
+		i.seekFiles()
+		return
+	}
+	_ = i.logged.history.borrow(func(b chain.Base) error {
+		if b, ok := b.(base); ok {
+			b.image.seekFiles()
+		}
+		return nil
+	})
+}
+
+func (i *Image) seekFiles() {
 	_, _ = i.img.SeekData(0)
 	if sums := i.sums.file.Load(); sums != nil {
 		_, _ = (*sums).SeekData(0)

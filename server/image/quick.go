@@ -66,7 +66,7 @@ type quickWrite struct {
 
 // beginQuick starts a quickWrite; endQuick must follow. If it returns false, it had no effect.
 func (i *Image) beginQuick(q *quickWrite, w *block.IO) bool {
-	if !i.registerQuick(q, w) {
+	if i.registerQuick(q, w) != ready {
 		return false
 	}
 	if !i.sums.hold(&q.pages, w.Offset, w.Length) || q.pages.anyCondemned(w.Offset, w.Offset+w.Length) {
@@ -77,14 +77,14 @@ func (i *Image) beginQuick(q *quickWrite, w *block.IO) bool {
 }
 
 // registerQuick is beginQuick without the pages.
-func (i *Image) registerQuick(q *quickWrite, w *block.IO) bool {
-	if !hasData(w) || i.disk.fault.Armed(faultpoint.DiskWrite, i.name) || int64(len(w.Data)) != w.Length ||
+func (i *Image) registerQuick(q *quickWrite, w *block.IO) readiness {
+	if !hasData(w) || i.logged != nil || i.disk.fault.Armed(faultpoint.DiskWrite, i.name) || int64(len(w.Data)) != w.Length ||
 		i.checkRange("write", w.Offset, w.Length) != nil || i.pieces.due(w) {
-		return false
+		return unsuited
 	}
 	q.access = writeOf(w)
 	state, _ := i.index.begin(&q.access)
-	return state == ready
+	return state
 }
 
 func (i *Image) endQuick(q *quickWrite) {

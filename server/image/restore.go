@@ -21,6 +21,9 @@ func (i *Image) Restore(g block.Generation, runs []block.RunIndex) error {
 }
 
 func (i *Image) restore(g block.Generation, runs []block.RunIndex) error {
+	if err := i.vacate(runs); err != nil {
+		return err
+	}
 	i.moves.Lock()
 	defer i.moves.Unlock()
 	x := &i.index

@@ -59,6 +59,14 @@ func (s *space) takeLeaving(n int64, fraction float64) bool {
 	return true
 }
 
+// canLend reports whether n bytes may be written without credit, because as many are freed next. That
+// may use half of the reserve.
+func (s *space) canLend(n int64) bool {
+	fits := s.take(n)
+	s.give(n, true)
+	return fits || s.available.Load() >= -s.reserve/2
+}
+
 // give releases a credit. used means that its bytes were written.
 func (s *space) give(n int64, used bool) {
 	if used {
@@ -124,13 +132,22 @@ func (i *Image) Reserve(w *block.IO) error {
 		return nil
 	}
 	if err == nil {
-		if mapped, e := i.img.Mapped(w.Offset, w.Length); e == nil && mapped && !i.index.owing(w.Offset, w.Length) {
+		if i.overwritesInPlace(w) {
 			return nil // overwriting works on a full disk
 		}
 		err = block.ErrNoSpace
 	}
 	d.space.give(n, false)
 	return fmt.Errorf("volume %s: %d bytes at %d: disk %s: %w", i.name, w.Length, w.Offset, d.name, err)
+}
+
+// overwritesInPlace reports whether a write needs no space.
+func (i *Image) overwritesInPlace(w *block.IO) bool {
+	if i.logged != nil {
+		return false
+	}
+	mapped, err := i.img.Mapped(w.Offset, w.Length)
+	return err == nil && mapped && !i.index.owing(w.Offset, w.Length) && !i.mustSave(w.Offset, w.Length)
 }
 
 // Release releases the credit of an operation that will not be executed.

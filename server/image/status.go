@@ -25,6 +25,9 @@ func (i *Image) Status(dst []block.Status, off, length int64, limit int) ([]bloc
 	if err := i.checkRead("status", off, length); err != nil {
 		return dst, err
 	}
+	if i.logged != nil {
+		return i.logged.status(dst, off, length, limit)
+	}
 	begun, steps := len(dst), 0
 	for end := off + length; off < end && steps < maxStatusSteps; {
 		next, hole, err := i.piece(off, end)

@@ -35,6 +35,12 @@ func (x *index) coverageOf(e block.ExtentIndex) (legacy bool, stored uint32) {
 	return g.coverage.legacy>>(e%slotsPerPage)&1 != 0, g.coverage.stored[e%slotsPerPage]
 }
 
+func (x *index) mayHaveSums() bool {
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	return x.format2
+}
+
 // setCoverage is called with mu held, or before the index is in use.
 func (x *index) setCoverage(e block.ExtentIndex, legacy bool, stored uint32) {
 	g, n := x.group(e), e%slotsPerPage

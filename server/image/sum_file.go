@@ -311,6 +311,7 @@ func (s *sums) discard(numbers []int64) {
 // record must no longer refer to them.
 func (s *sums) forget(e block.ExtentIndex, legacy bool) error {
 	s.discard(s.pagesOf(e))
+	defer s.discard(s.pagesOf(e)) // a snapshot may load pages meanwhile
 	f := s.file.Load()
 	if !s.index.uncovered(e, legacy) || f == nil {
 		return nil

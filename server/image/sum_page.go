@@ -20,12 +20,8 @@ const (
 	maxExtentPages = (block.MaxExtentSize + pageSpan - 1) / pageSpan
 )
 
-var zerosCRC = crc32c.Checksum(make([]byte, grain))
-
 // blockSum returns the checksum of the block at the start of p. It is 0 for zeros.
-func blockSum(p []byte) uint32 {
-	return crc32c.Update(crc32c.Checksum(p[grain-4:grain]), p[:grain-4]) ^ zerosCRC
-}
+func blockSum(p []byte) uint32 { return crc32c.Block(p) }
 
 // sumState says what a stored checksum is worth.
 type sumState uint8
@@ -66,6 +62,16 @@ func (e entry) condition(sum uint32) block.Condition {
 		return block.Uncovered
 	}
 	return block.Condemned
+}
+
+// describe completes the description of a block that is Unreadable or has its Sum.
+func (e entry) describe(b *block.Inspected) {
+	if b.Condition != block.Unreadable {
+		b.Condition = e.condition(b.Sum)
+	}
+	if b.Condition.Bad() && (e.state == trusted || e.state == condemned) {
+		b.Expected, b.Expects = e.sum, true
+	}
 }
 
 // sumPage is a page of head.sum, in its stored form. Each sector is valid on its own, so that a torn

@@ -29,6 +29,9 @@ func (i *Image) Inspect(q block.Inspection, found []block.Inspected) error {
 	if q.Offset%grain != 0 || q.Length > block.MaxFill || int64(len(found))*grain != q.Length {
 		return i.errorAt("inspect", q.Offset, q.Length, fmt.Errorf("%w: the range is not %d whole blocks", block.ErrInvalid, len(found)))
 	}
+	if i.logged != nil {
+		return i.logged.inspect(q, found)
+	}
 	if err := i.hashBlocks(q, found); err != nil {
 		return i.readFailed(q.Offset, q.Length, err)
 	}
@@ -43,11 +46,8 @@ func (i *Image) Inspect(q block.Inspection, found []block.Inspected) error {
 	return i.sums.each(q.Offset, q.Offset+q.Length, sparse, func(p *cachedPage) error {
 		p.entries(q.Offset, q.Offset+q.Length, func(at int64, e entry) {
 			b := &found[(at-q.Offset)/grain]
-			if b.Condition != block.Unreadable {
-				b.Condition = p.classify(at, b.Sum)
-			}
-			if b.Condition.Bad() && (e.state == trusted || e.state == condemned) {
-				b.Expected, b.Expects = e.sum, true
+			if e.describe(b); b.Condition == block.Corrupt {
+				p.classify(at, b.Sum) // counts it
 			}
 		})
 		return nil
@@ -147,11 +147,16 @@ func (i *Image) resolve(verdicts []block.Verdict) error {
 			return i.disk.failOnIOError(err)
 		}
 	}
-	switch {
-	case condemns && !i.sums.on():
+	switch on := i.sums.on() || i.logged != nil && i.logged.verifies.Load(); {
+	case condemns && !on:
 		return fmt.Errorf("%w: a lost block cannot be recorded without checksums", block.ErrPrecondition)
-	case len(others) == 0 || !i.sums.on():
+	case len(others) == 0 || !on:
 		return nil
+	case i.logged != nil:
+		return i.logged.resolve(others)
+	}
+	if err := i.preserveJudged(others); err != nil {
+		return err
 	}
 	healed, err := i.amend(others)
 	if err == nil && (condemns || healed) {

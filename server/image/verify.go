@@ -153,6 +153,11 @@ func (s *sums) holeEnd(off, end int64, accept func(block.Condition) bool) (next 
 	if !s.on() {
 		return end, true, nil
 	}
+	return s.storedHoleEnd(off, end, accept)
+}
+
+// storedHoleEnd is holeEnd whatever the checksum mode.
+func (s *sums) storedHoleEnd(off, end int64, accept func(block.Condition) bool) (next int64, right bool, err error) {
 	next, right = end, true
 	for at := down(off); at < next && err == nil; {
 		_, stop := s.layout.span(s.layout.page(at))

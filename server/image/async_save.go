@@ -1,0 +1,60 @@
+package image
+
+import (
+	"sync"
+
+	"github.com/gabion-storage/gabion/server/image/internal/chain"
+)
+
+// saveQueue holds the posted writes of a base that wait for their old blocks to be saved. One
+// goroutine saves them in batches, and then starts them.
+type saveQueue struct {
+	mu      sync.Mutex
+	waiting []*posted
+	running bool
+}
+
+// put queues a write; start must follow.
+func (q *saveQueue) put(p *posted) {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	q.waiting = append(q.waiting, p)
+}
+
+func (q *saveQueue) start(i *Image) {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	if len(q.waiting) > 0 && !q.running {
+		q.running = true
+		go func() {
+			for batch := q.take(); len(batch) > 0; batch = q.take() {
+				i.saveAndWrite(batch)
+			}
+		}()
+	}
+}
+
+// take empties the queue. After an empty result, the caller must stop.
+func (q *saveQueue) take() (batch []*posted) {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	batch, q.waiting, q.running = q.waiting, nil, len(q.waiting) > 0
+	return batch
+}
+
+// saveAndWrite leaves any write that cannot start to the blocking path, which reports the cause.
+func (i *Image) saveAndWrite(batch []*posted) {
+	changes := make([]chain.Change, len(batch))
+	for n, p := range batch {
+		changes[n] = p.quick.access.change()
+	}
+	err := i.history().chain.Save(i.asBase(), changes...)
+	for _, p := range batch {
+		if err != nil || !p.write() {
+			i.leave()
+			i.repeat(p.io, p.done)
+			p.free()
+		}
+	}
+	i.Submit(true)
+}

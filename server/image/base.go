@@ -1,0 +1,150 @@
+package image
+
+import (
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/chain"
+	"github.com/gabion-storage/gabion/server/vfs"
+)
+
+// base implements chain.Base. It uses the stored checksums whatever the image's mode, which is off
+// until a seal.
+type base struct {
+	image *Image
+	file  vfs.File // head.img
+}
+
+func (i *Image) asBase() base { return base{i, i.img} }
+
+func (b base) Read(parts []chain.Blocks) error {
+	if len(parts) == 0 {
+		return nil
+	}
+	i := b.image
+	for _, part := range parts {
+		i.sums.prefetch(part.Off, int64(len(part.Data)))
+	}
+	if err := chain.ReadFile(device{i.disk}, b.file, parts); err != nil {
+		return err
+	}
+	for _, part := range parts {
+		for r := range part.Range().Split(i.index.geometry.ExtentSize) {
+			if err := b.classify(part.Part(r)); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+// classify completes the descriptions of blocks within one extent. It counts no corrupt block, because
+// a concurrent write looks the same.
+func (b base) classify(part chain.Blocks) error {
+	x, r := &b.image.index, part.Range()
+	if !x.holds(x.geometry.Extent(r.Off)) {
+		part.Clear(block.Unreadable)
+		return nil
+	}
+	if !x.mayHaveSums() {
+		return nil
+	}
+	return b.image.sums.each(r.Off, r.End, false, func(p *cachedPage) error {
+		p.entries(r.Off, r.End, func(at int64, e entry) {
+			_, found := part.At(at)
+			e.describe(found)
+		})
+		return nil
+	})
+}
+
+func (b base) Probe(r chain.Range) (chain.Kind, int64, error) {
+	i, e := b.image, b.image.index.geometry.Extent(r.Off)
+	if r = r.Clip(i.index.rangeOf(e)); !i.index.holds(e) {
+		return chain.Lost, r.End, nil
+	}
+	next, hole, err := i.piece(r.Off, r.End)
+	if err != nil {
+		return 0, 0, i.readFailed(r.Off, r.Len(), err)
+	}
+	if hole = hole && down(next) > r.Off; hole && i.index.mayHaveSums() {
+		next, hole, err = i.sums.storedHoleEnd(r.Off, down(next), mayBeHole)
+	}
+	if hole {
+		return chain.Zeros, down(next), err
+	}
+	return chain.Inherited, up(next), err
+}
+
+// Drain refuses an extent that was never written, because that is deallocated without being kept.
+func (b base) Drain(r chain.Range) bool {
+	x := &b.image.index
+	e := x.geometry.Extent(r.Off)
+	if !x.present(e) {
+		return false
+	}
+	usable, err := x.extentsWhere([]block.ExtentIndex{e}, func(r *record) bool { return x.present(e) && r.flags&written != 0 })
+	x.waitIdle(usable)
+	return err == nil && len(usable) > 0
+}
+
+func (b base) Vouch(verdicts []block.Verdict) (bool, error) {
+	i := b.image
+	i.mode.turn.Lock()
+	defer i.mode.turn.Unlock()
+	if !i.mode.chosen && i.index.mayHaveSums() { // no primary uses the image
+		i.index.summing.Store(true)
+	}
+	if !i.sums.on() {
+		return false, nil
+	}
+	_, err := i.amend(verdicts)
+	if errors.Is(err, block.ErrPrecondition) { // the extent is only kept
+		return false, nil
+	}
+	return true, err
+}
+
+func (b base) Sync() error {
+	if err := errors.Join(b.image.storeLink(), b.image.sync()); err != nil {
+		return err
+	}
+	return b.image.checkpoint(noRegions)
+}
+
+// device implements chain.Device.
+type device struct{ disk *Disk }
+
+func (v device) Sync(sync func() error) error {
+	d := v.disk
+	if err := d.Err(); err != nil {
+		return err
+	}
+	d.recordSyncs.Add(1)
+	if err := d.queue.run(d.queue.index, sync); err != nil {
+		return d.fail(err)
+	}
+	return d.Err()
+}
+
+func (v device) WriteFailed(err error) error { return v.disk.failUnlessFull(postponed(err)) }
+
+func (v device) ReadFailed(err error) error {
+	v.disk.noteReadError(err)
+	return v.disk.probeDevice(vfs.AlignedBuffer(grain))
+}
+
+func (v device) Room(bytes int64) error {
+	if bytes == 0 {
+		return nil
+	}
+	fits := v.disk.space.take(bytes)
+	if v.disk.space.give(bytes, fits); !fits {
+		return fmt.Errorf("disk %s: %w", v.disk.name, block.ErrNoSpace)
+	}
+	return nil
+}
+
+func (v device) Advanced(began time.Time) { v.disk.queue.advanced(began) }

@@ -1,0 +1,159 @@
+package image
+
+import (
+	"errors"
+
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/chain"
+)
+
+// This file frees the data that a base keeps only for its snapshots.
+
+// holds reports whether head.img has an extent, for the volume or only for its snapshots.
+func (x *index) holds(e block.ExtentIndex) bool { return x.present(e) || x.kept(e) }
+
+func (x *index) kept(e block.ExtentIndex) bool {
+	g := x.group(e)
+	return g != nil && g.kept.Load()>>(e%slotsPerPage)&1 != 0
+}
+
+func (x *index) rangeOf(e block.ExtentIndex) chain.Range {
+	return wholeBlocks(int64(e)*x.geometry.ExtentSize, x.geometry.ExtentSize)
+}
+
+// extentsWhere returns the extents whose records match.
+func (x *index) extentsWhere(extents []block.ExtentIndex, match func(*record) bool) (found []block.ExtentIndex, err error) {
+	x.turn.Lock()
+	defer x.turn.Unlock()
+	for _, e := range extents {
+		if err := x.loadInTurn(e); err != nil {
+			return nil, x.failed(err)
+		}
+		x.mu.Lock()
+		if match(x.record(e)) {
+			found = append(found, e)
+		}
+		x.mu.Unlock()
+	}
+	return found, nil
+}
+
+// hasSnapshots reports whether the image is the base of any layer.
+func (i *Image) hasSnapshots() bool { return i.history() != nil && len(i.history().chain.Layers()) > 0 }
+
+// vacate prepares extent groups for their allocation: the snapshots get what they need of them.
+func (i *Image) vacate(runs []block.RunIndex) error {
+	extents, _ := i.extents(runs) // the allocation reports an invalid group
+	for _, e := range extents {
+		if !i.index.kept(e) {
+			continue
+		}
+		r := i.index.rangeOf(e)
+		if i.mustSave(r.Off, r.Len()) {
+			if err := (device{i.disk}).Room(r.Len()); err != nil {
+				return err
+			}
+		}
+		if err := i.preserve(chain.Change{Ranges: chain.Ranges{r}}); err != nil {
+			return err
+		}
+		if err := i.reclaim(e); err != nil {
+			return err
+		}
+	}
+	return i.preserveBlank(runs)
+}
+
+// reclaimable reports whether only snapshots can have a use for an extent's data.
+func (i *Image) reclaimable(e block.ExtentIndex) bool {
+	return i.index.kept(e) || i.index.present(e) && i.retired()
+}
+
+// reclaimRuns is reclaim for whole extent groups.
+func (i *Image) reclaimRuns(runs []block.RunIndex) error {
+	for _, run := range runs {
+		for e := run.First(); e < run.First()+block.ExtentsPerRun; e++ {
+			if err := i.reclaim(e); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+// reclaim frees the blocks of an extent that neither the volume nor a snapshot needs.
+func (i *Image) reclaim(e block.ExtentIndex) error {
+	if !i.reclaimable(e) {
+		return nil
+	}
+	whole := i.index.rangeOf(e)
+	free := func(unneeded chain.Ranges) error {
+		i.moves.Lock()
+		defer i.moves.Unlock()
+		if !i.reclaimable(e) {
+			return nil
+		}
+		for _, r := range unneeded.Within(chain.Ranges{{End: i.Size()}}) {
+			if hole, _ := isHole(i.img, r.Off, r.Len()); !hole {
+				if err := i.trim(r.Off, r.Len()); err != nil {
+					return i.disk.failUnlessFull(err)
+				}
+			}
+		}
+		if len(unneeded) == 1 && unneeded[0] == whole {
+			return i.dropRecord(e)
+		}
+		return nil
+	}
+	if h := i.history(); h != nil {
+		return h.chain.Unneeded(i.asBase(), whole, free)
+	}
+	return free(chain.Ranges{whole})
+}
+
+// dropRecord removes an extent whose data was freed. Called with moves held.
+func (i *Image) dropRecord(e block.ExtentIndex) error {
+	if err := i.syncAll(); err != nil {
+		return err
+	}
+	x := &i.index
+	x.turn.Lock()
+	defer x.turn.Unlock()
+	if err := x.rewrite([]block.ExtentIndex{e}, func(s *slot) { *s = slot{counter: s.counter, extent: e} }); err != nil {
+		return err
+	}
+	return i.sums.forget(e, false)
+}
+
+// retire closes a volume's image if it is a base, and leaves it to its snapshots if there are any. Called
+// with the holder's lock.
+func (d *Disk) retire(h *holder, id block.VolumeID) (retired bool, err error) {
+	if len(d.histories.of(id)) == 0 {
+		return false, nil
+	}
+	img, err := h.open(d, id)
+	if err != nil && !errors.Is(err, block.ErrCorrupt) {
+		return false, err
+	}
+	for _, other := range d.histories.of(id) {
+		defer other.linked.Store(false)
+	}
+	if img == nil {
+		return false, nil
+	}
+	h.img = nil
+	if err := errors.Join(img.close(img.history() != nil), d.Err()); err != nil || !img.hasSnapshots() {
+		return false, err
+	}
+	base := img.history().retired
+	if err := d.volumes.Rename(img.name, d.volumes, base.dir); err != nil {
+		return false, d.failOnIOError(err)
+	}
+	h.exists.Store(false)
+	if err := d.volumes.Sync(); err != nil {
+		return false, d.fail(err)
+	}
+	base.exists.Store(true)
+	img.history().mayReclaim.Store(true)
+	return true, nil
+}

@@ -1,0 +1,157 @@
+package image
+
+import (
+	"fmt"
+	"slices"
+
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/chain"
+)
+
+// This file decides what a base saves for its snapshots; SNAPSHOTS.md has the table.
+
+// trimStep is the most data that a trim saves before it frees it, in bytes.
+const trimStep = 4 << 20
+
+// wholeBlocks returns the blocks that a range touches.
+func wholeBlocks(off, length int64) chain.Range {
+	return chain.Range{Off: down(off), End: up(off + length)}
+}
+
+// rangesOf returns the blocks of a set whose first one is at off.
+func rangesOf(set block.BlockSet, off int64) (list chain.Ranges) {
+	for start, end := range set.Ranges() {
+		list.Add(chain.Range{Off: off + start, End: off + end})
+	}
+	return list
+}
+
+// saved reports whether an access is known to change nothing that a snapshot needs.
+func (x *index) saved(a *access) bool {
+	switch h := x.history.Load(); {
+	case h == nil || a.amends:
+		return true
+	case a.only == nil:
+		return h.chain.Saved(wholeBlocks(a.off, a.length))
+	default:
+		return !slices.ContainsFunc(*a.only, func(r chain.Range) bool { return !h.chain.Saved(r) })
+	}
+}
+
+func (a *access) change() chain.Change {
+	c := chain.Change{Ranges: chain.Ranges{wholeBlocks(a.off, a.length)}, Off: a.off, Data: a.data}
+	if a.only != nil {
+		c.Ranges = *a.only
+	}
+	return c
+}
+
+// preserve saves the blocks of a change, if the image is a base. The caller must hold none of the
+// image's locks.
+func (i *Image) preserve(c chain.Change) error {
+	h := i.history()
+	if h == nil || len(c.Ranges) == 0 {
+		return nil
+	}
+	if err := h.chain.Save(i.asBase(), c); err != nil {
+		return fmt.Errorf("save blocks for snapshots: %w", i.disk.failOnIOError(err))
+	}
+	return nil
+}
+
+// mustSave reports whether overwriting a range may need space for its old content.
+func (i *Image) mustSave(off, length int64) bool {
+	h := i.history()
+	if h == nil {
+		return false
+	}
+	needed, err := h.chain.Needs(wholeBlocks(off, length))
+	return needed || err != nil
+}
+
+// eraseInSteps executes a trim or a zeroing of blocks that may need a save. It holds no credit, so it
+// borrows the space of one step from the disk's reserve.
+func (i *Image) eraseInSteps(w *block.IO) error {
+	for step, end := *w, w.Offset+w.Length; step.Offset < end; step.Offset += step.Length {
+		data, err := i.seekData(step.Offset, end)
+		if err != nil {
+			return i.disk.failUnlessFull(err)
+		}
+		if step.Length = end - step.Offset; end-data > trimStep+minPunch {
+			step.Length = (data+trimStep)/maxFileSystemBlock*maxFileSystemBlock - step.Offset
+		}
+		if data < end && !i.disk.space.canLend(trimStep) && i.mustSave(step.Offset, step.Length) {
+			return fmt.Errorf("disk %s: %w", i.disk.name, block.ErrNoSpace)
+		}
+		if err := i.writePlain(&step); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// contradicted returns the blocks of a range that are known to have, or to need, other content than
+// that with the checksum which sum returns.
+func (i *Image) contradicted(r chain.Range, sum func(off int64) uint32) (found chain.Ranges, err error) {
+	if !i.sums.on() {
+		return nil, nil
+	}
+	err = i.sums.each(r.Off, r.End, false, func(p *cachedPage) error {
+		p.entries(r.Off, r.End, func(at int64, e entry) {
+			if c := e.condition(sum(at)); c.Bad() || c == block.Suspect && e.state == uncertain {
+				found.Add(wholeBlocks(at, grain))
+			}
+		})
+		return nil
+	})
+	return found, err
+}
+
+// preserveJudged saves the blocks about which the verdicts would mislead a snapshot.
+func (i *Image) preserveJudged(verdicts []block.Verdict) error {
+	if i.history() == nil {
+		return nil
+	}
+	var judged chain.Ranges
+	for _, v := range verdicts {
+		r := wholeBlocks(v.Offset, grain)
+		other, err := i.contradicted(r, func(int64) uint32 { return v.Sum })
+		if err != nil {
+			return err
+		}
+		if len(other) > 0 || v.Kind != block.Vouch && !i.expects(v) {
+			judged.Add(r)
+		}
+	}
+	return i.preserve(chain.Change{Ranges: judged})
+}
+
+// expects reports whether a verdict condemns a block with the checksum that it has anyway.
+func (i *Image) expects(v block.Verdict) (same bool) {
+	err := i.sums.each(v.Offset, v.Offset+grain, false, func(p *cachedPage) error {
+		p.entries(v.Offset, v.Offset+grain, func(_ int64, e entry) { same = e.condition(v.Sum) == block.Good })
+		return nil
+	})
+	return err == nil && same && v.Kind == block.Condemn
+}
+
+// preserveBlank saves those extents of some groups that are absent or were never written. That takes
+// at most one record for each.
+func (i *Image) preserveBlank(runs []block.RunIndex) error {
+	if i.history() == nil {
+		return nil
+	}
+	x := &i.index
+	extents, err := i.extents(slices.Compact(slices.Sorted(slices.Values(runs))))
+	if err == nil {
+		extents, err = x.extentsWhere(extents, func(r *record) bool { return !x.holds(r.extent) || r.flags&written == 0 })
+	}
+	if err != nil {
+		return err
+	}
+	var blank chain.Ranges
+	for _, e := range extents {
+		blank.Add(x.rangeOf(e))
+	}
+	return i.preserve(chain.Change{Ranges: blank})
+}

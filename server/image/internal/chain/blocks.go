@@ -1,0 +1,138 @@
+package chain
+
+import (
+	"bytes"
+	"errors"
+	"io"
+	"sync"
+
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/internal/crc32c"
+	"github.com/gabion-storage/gabion/server/vfs"
+)
+
+// Blocks is consecutive blocks in memory. To read into Data, it must be aligned for direct I/O.
+type Blocks struct {
+	Off   int64
+	Data  []byte
+	Found []block.Inspected // one for each block, without its hash
+}
+
+// Range returns the blocks' range.
+func (b Blocks) Range() Range { return Range{b.Off, b.Off + int64(len(b.Data))} }
+
+// Part returns some of the blocks, in the same memory.
+func (b Blocks) Part(r Range) Blocks {
+	at := r.shift(-b.Off)
+	return Blocks{r.Off, b.Data[at.Off:at.End], b.Found[at.Off/BlockSize : at.End/BlockSize]}
+}
+
+// At returns one block and its description.
+func (b Blocks) At(off int64) ([]byte, *block.Inspected) {
+	return b.Data[off-b.Off:][:BlockSize], &b.Found[(off-b.Off)/BlockSize]
+}
+
+// Clear makes all blocks zeros of one condition.
+func (b Blocks) Clear(condition block.Condition) {
+	clear(b.Data)
+	for n := range b.Found {
+		b.Found[n] = block.Inspected{Condition: condition}
+	}
+}
+
+// equal reports whether a block is readable in both, with the same content.
+func (b Blocks) equal(other Blocks, off int64) bool {
+	p, found := b.At(off)
+	q, otherFound := other.At(off)
+	return found.Condition.Readable() && otherFound.Condition.Readable() && bytes.Equal(p, q)
+}
+
+func newPool(size int) *sync.Pool {
+	return &sync.Pool{New: func() any {
+		return &Blocks{Data: vfs.AlignedBuffer(size), Found: make([]block.Inspected, size/BlockSize)}
+	}}
+}
+
+var buffers = newPool(block.MaxFill)
+
+// NewBlocks returns memory of undefined content for at most block.MaxFill bytes.
+func NewBlocks(r Range) (b Blocks, free func()) {
+	whole := buffers.Get().(*Blocks)
+	whole.Off = r.Off
+	return whole.Part(r), func() { buffers.Put(whole) }
+}
+
+var zeros = sync.OnceValue(func() []byte { return vfs.AlignedBuffer(maxAhead) })
+
+func isZeros(p []byte) bool { return bytes.Equal(p, zeros()[:len(p)]) }
+
+// ReadFile reads parts of a file in parallel. It describes each block as Unchecked, with its
+// checksum, or as Unreadable if the rest of the device works.
+func ReadFile(d Device, f vfs.File, parts []Blocks) error {
+	reads := startReads(f, parts)
+	for n, part := range parts {
+		var err error
+		if !reads[n].succeeded {
+			_, err = f.ReadAt(part.Data, part.Off)
+		}
+		for r := range part.Range().Split(BlockSize) {
+			if err := describe(d, f, part.Part(r), err != nil); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+// describe completes the read of one block.
+func describe(d Device, f vfs.File, b Blocks, retry bool) (err error) {
+	if retry {
+		_, err = f.ReadAt(b.Data, b.Off)
+	}
+	if err == nil {
+		b.Found[0] = block.Inspected{Condition: block.Unchecked, Sum: crc32c.Block(b.Data)}
+		return nil
+	}
+	switch b.Clear(block.Unreadable); {
+	case errors.Is(err, io.EOF):
+		return nil
+	case errors.Is(err, block.ErrIO):
+		return d.ReadFailed(err)
+	}
+	return err
+}
+
+// postedRead implements block.Completion.
+type postedRead struct {
+	running   *sync.WaitGroup
+	succeeded bool
+}
+
+func (r *postedRead) Complete(err error) { r.succeeded = err == nil }
+func (r *postedRead) Settle()            { r.running.Done() }
+
+// startReads executes the reads that the file can do asynchronously, and makes the kernel cache the
+// data of the others.
+func startReads(f vfs.File, parts []Blocks) []postedRead {
+	reads := make([]postedRead, len(parts))
+	if len(parts) < 2 {
+		return reads
+	}
+	var running sync.WaitGroup
+	posted := false
+	for n, part := range parts {
+		reads[n].running = &running
+		running.Add(1)
+		if f.PostRead(part.Data, part.Off, &reads[n]) {
+			posted = true
+			continue
+		}
+		running.Done()
+		if !posted { // otherwise the file is direct, and its queue is full
+			vfs.StartRead(f, part.Off, int64(len(part.Data)))
+		}
+	}
+	f.Submit(true)
+	running.Wait()
+	return reads
+}

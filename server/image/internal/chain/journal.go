@@ -1,0 +1,88 @@
+package chain
+
+import (
+	"slices"
+
+	"github.com/gabion-storage/gabion/server/vfs"
+)
+
+const (
+	minJournal = 8 // pages
+	maxJournal = 512
+	pairSize   = 2 * pageSize
+)
+
+// journal is the part of a log that holds the records of the latest saves. The zero value is none.
+type journal struct {
+	number Number
+	off    int64
+	pages  int
+	used   int
+	closed bool // it may have a torn batch, so it takes no other
+}
+
+func (j *journal) area() Range { return Range{j.off, j.off + int64(j.pages+1)*pairSize} }
+
+func (j *journal) fits(pages int) bool { return !j.closed && j.used+pages <= j.pages }
+
+// offset returns the place of a page in the first or the second half.
+func (j *journal) offset(half, position int) int64 {
+	return j.off + int64(half*(j.pages+1)+position)*pageSize
+}
+
+// successor returns an empty journal of at least some pages. It is larger if j was mostly used.
+func (j *journal) successor(g *log, pages int) (next journal, err error) {
+	next = journal{number: g.dir.newNumber(), off: j.off, pages: max(minJournal, pages, j.pages)}
+	if 2*j.used > j.pages {
+		next.pages = min(maxJournal, 4*next.pages)
+	}
+	if j.pages >= pages && !j.closed && (next.pages == j.pages || g.dir.Device.Room(next.area().Len()) != nil) {
+		next.pages = j.pages
+		return next, nil
+	}
+	p := vfs.AlignedBuffer(int(next.area().Len()))
+	for position := range next.pages + 1 {
+		page{position: position}.encode(p[position*pageSize:])
+	}
+	copy(p[len(p)/2:], p)
+	next.off, err = g.append(p)
+	return next, err
+}
+
+// write appends a batch that fits, without a sync. It uses an aligned buffer.
+func (j *journal) write(g *log, list entries, buffer []byte) error {
+	first := j.used
+	for part := range slices.Chunk(list, entriesPerPage) {
+		page{file: j.number, position: j.used, batch: first, entries: part}.encode(buffer[(j.used-first)*pageSize:])
+		j.used++
+	}
+	for half := range 2 {
+		if err := g.writeAt(buffer[:(j.used-first)*pageSize], j.offset(half, first)); err != nil {
+			j.closed = true
+			return err
+		}
+	}
+	return nil
+}
+
+// read returns the used pages. complete is false if damage has destroyed a committed batch.
+func (j *journal) read(g *log) (used []page, complete bool, err error) {
+	p := vfs.AlignedBuffer(pageSize)
+	for position := range j.pages + 1 {
+		complete = false
+		for half := range 2 {
+			if err := g.dir.readPage(g.name, g.dir.LogFlags, p, j.offset(half, position)); err != nil {
+				return nil, false, err
+			}
+			found, ok := decodePage(p, position)
+			if complete = complete || ok; ok && found.file == j.number {
+				used = append(used, found)
+				break
+			}
+		}
+	}
+	for n, found := range used { // all pages before a batch were durable when it began
+		complete = complete && found.batch <= n && (found.batch == 0 || used[found.batch-1].position == found.batch-1)
+	}
+	return used, complete, nil
+}

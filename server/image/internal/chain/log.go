@@ -1,0 +1,160 @@
+package chain
+
+import (
+	"errors"
+
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/vfs"
+)
+
+// The zeros that a log writes ahead of small batches are an eighth of its size, within these limits.
+const (
+	minAhead = 64 << 10
+	maxAhead = 1 << 20
+)
+
+// log is a layer's file of blocks. Changes need the chain's turn.
+type log struct {
+	dir  *directory
+	name string
+
+	// file stays open from a write until after its sync, or the kernel could forget an error.
+	file     *handle
+	unsynced bool
+	end      int64 // of the used part
+	written  int64 // the end of the zeros that follow it
+}
+
+func (g *log) writeAt(p []byte, off int64) (err error) {
+	if g.file == nil {
+		if g.file, err = g.dir.open(g.name, g.dir.LogFlags|vfs.Create); err != nil {
+			return g.dir.Device.WriteFailed(err)
+		}
+	}
+	g.unsynced = true
+	if _, err := g.file.WriteAt(p, off); err != nil {
+		return g.dir.Device.WriteFailed(err)
+	}
+	g.written = max(g.written, off+int64(len(p)))
+	return nil
+}
+
+// append writes aligned memory to the end, and returns its offset.
+func (g *log) append(p []byte) (off int64, err error) {
+	if len(p) > 0 {
+		err = g.writeAt(p, g.end)
+	}
+	if off = g.end; err == nil {
+		g.end += int64(len(p))
+	}
+	return off, err
+}
+
+// store appends the content of the Stored records in a list, and sets their slots.
+func (g *log) store(list []entry, content []byte) error {
+	slot, err := g.append(content)
+	for n := range list {
+		if list[n].Kind == Stored {
+			list[n].slot, slot = slot, slot+BlockSize
+		}
+	}
+	return err
+}
+
+// writeAhead prepares for further small appends, if the last one has extended the file.
+func (g *log) writeAhead() error {
+	if g.end < g.written {
+		return nil
+	}
+	err := g.writeAt(zeros()[:min(maxAhead, max(minAhead, g.end/8/BlockSize*BlockSize))], g.end)
+	if errors.Is(err, block.ErrNoSpace) {
+		return nil
+	}
+	return err
+}
+
+func (g *log) sync() error {
+	if !g.unsynced {
+		return nil
+	}
+	err := g.dir.Device.Sync(g.file.Datasync)
+	g.unsynced = err != nil
+	return err
+}
+
+// finish frees the space beyond the end of a synced log, and closes it.
+func (g *log) finish() {
+	if g.file != nil {
+		_ = g.file.Truncate(g.end) // a failure costs only space
+		g.written = g.end
+	}
+	g.close()
+}
+
+func (g *log) close() {
+	if g.file != nil {
+		g.file.release()
+		g.file = nil
+	}
+}
+
+// read reads and verifies Stored records. place returns the memory for consecutive ones.
+func (g *log) read(list entries, place func(Range) Blocks) error {
+	var parts []Blocks
+	for rest := list; len(rest) > 0; {
+		n := 1
+		for n < len(rest) && rest[n].Off == rest[n-1].End && rest[n].slot == rest[n-1].slot+BlockSize {
+			n++
+		}
+		part := place(Range{rest[0].Off, rest[n-1].End})
+		part.Off = rest[0].slot
+		parts, rest = append(parts, part), rest[n:]
+	}
+	if err := g.readParts(parts); err != nil {
+		return err
+	}
+	for _, part := range parts {
+		for n, found := range part.Found {
+			part.Found[n], list = list[0].judge(found), list[1:]
+		}
+	}
+	return nil
+}
+
+func (g *log) readParts(parts []Blocks) error {
+	if len(parts) == 0 {
+		return nil
+	}
+	f, err := g.dir.open(g.name, g.dir.LogFlags)
+	if err != nil {
+		for _, part := range parts {
+			part.Clear(block.Unreadable)
+		}
+		return g.dir.unlessDamage(err)
+	}
+	defer f.release()
+	return ReadFile(g.dir.Device, f.File, parts)
+}
+
+// judge describes the block of a Stored record, given what ReadFile has found.
+func (e entry) judge(read block.Inspected) block.Inspected {
+	found := e.Found()
+	if read.Condition != block.Unreadable && read.Sum == e.sum {
+		return found
+	}
+	if e.condition.Readable() {
+		found.Expected, found.Expects = e.sum, true
+	}
+	found.Condition, found.Sum = max(block.Corrupt, e.condition, read.Condition), read.Sum
+	return found
+}
+
+// packed returns a function that places blocks one after the other in a buffer.
+func packed(buffer Blocks) func(Range) Blocks {
+	at := buffer.Off
+	return func(r Range) Blocks {
+		part := buffer.Part(Range{at, at + r.Len()})
+		part.Off, at = r.Off, at+r.Len()
+		return part
+	}
+}

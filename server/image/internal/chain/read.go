@@ -1,0 +1,179 @@
+package chain
+
+import (
+	"errors"
+	"slices"
+
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// View calls visit with the snapshot's pieces in a set, in order. The base may change during that
+// call. A second call then has the pieces that were saved meanwhile, which replace what visit has
+// taken from the base. visit must not call the chain, except for ReadPieces.
+func (l *Layer) View(set Ranges, visit func([]Piece) error) error {
+	c := l.chain
+	defer c.share()()
+	saves, list := c.saves.Load(), c.current()
+	at, err := list.position(l)
+	if err != nil {
+		return err
+	}
+	found, err := list[at:].content(set)
+	if err != nil {
+		return err
+	}
+	set = found.where(inBase)
+	if err := visit(found); err != nil || len(set) == 0 || c.saves.Load() == saves {
+		return err
+	}
+	// Only Append changes the list meanwhile, so the position holds.
+	targets := slices.DeleteFunc(slices.Clone(c.current()[at:]), func(m member) bool { return m.saved.Load() <= saves })
+	if found, err = targets.resolve(set); err != nil {
+		return err
+	}
+	if found = slices.DeleteFunc(found, inBase); len(found) == 0 {
+		return nil
+	}
+	return visit(found)
+}
+
+// Read fills those blocks of b that are in a set, and describes them. A bad block is no error.
+func (l *Layer) Read(base Base, b Blocks, set Ranges) error {
+	return l.View(set, func(found []Piece) error { return ReadPieces(base, b, found) })
+}
+
+// ReadPieces is Read for pieces in ascending order, during their View.
+func ReadPieces(base Base, b Blocks, list []Piece) error {
+	var fromBase []Blocks
+	var stored byLayer
+	for _, p := range list {
+		switch p.Kind {
+		case Inherited:
+			fromBase = append(fromBase, b.Part(p.Range))
+		case Stored:
+			stored.add(p)
+		default:
+			b.Part(p.Range).Clear(p.Found().Condition)
+		}
+	}
+	err := base.Read(fromBase)
+	for n := 0; err == nil && n < len(stored); n++ {
+		err = stored[n].layer.log.read(stored[n].entries, b.Part)
+	}
+	return err
+}
+
+// byLayer groups entries, which must be added in ascending order.
+type byLayer []layerEntries
+
+type layerEntries struct {
+	layer   *Layer
+	entries entries
+}
+
+func (s *byLayer) add(p Piece) {
+	n := slices.IndexFunc(*s, func(group layerEntries) bool { return group.layer == p.layer })
+	if n < 0 {
+		n, *s = len(*s), append(*s, layerEntries{layer: p.layer})
+	}
+	(*s)[n].entries.add(p.entry)
+}
+
+// Holes returns the parts of a set that are known to be zeros. It reads no data.
+func (l *Layer) Holes(base Base, set Ranges) (holes Ranges, err error) {
+	err = l.View(set, func(list []Piece) error {
+		var seen, found Ranges
+		for _, p := range list {
+			if seen.Add(p.Range); p.Kind == Zeros {
+				found.Add(p.Range)
+			}
+		}
+		inBase, err := probe(base, pieces(list).where(inBase), Zeros)
+		holes = holes.Without(seen).Union(found).Union(inBase)
+		return err
+	})
+	return holes, err
+}
+
+// probe returns the parts of a set that are of one kind in the base.
+func probe(base Base, set Ranges, wanted Kind) (found Ranges, err error) {
+	for rest := set.bounds(); rest.Len() > 0; {
+		rest.Off = max(rest.Off, set.overlapping(rest)[0].Off)
+		kind, end, err := base.Probe(rest)
+		if err != nil {
+			return nil, err
+		}
+		if kind == wanted {
+			found.Add(Range{rest.Off, end})
+		}
+		rest.Off = end
+	}
+	return found.Within(set), nil
+}
+
+// Differences returns the parts of a range that two snapshots of a chain do not read from the same
+// place. It reads only the indexes of the layers from one to the other.
+func (l *Layer) Differences(other *Layer, r Range) (Ranges, error) {
+	defer l.chain.share()()
+	list := l.chain.current()
+	a, errA := list.position(l)
+	b, errB := list.position(other)
+	if err := errors.Join(errA, errB); err != nil {
+		return nil, err
+	}
+	found, err := list[min(a, b):max(a, b)].resolve(Ranges{r})
+	same := found.where(inBase)
+	for _, m := range []member{list[a], list[b]} {
+		masked, doubtful, failure := m.mask(same)
+		same, err = same.Without(masked).Without(doubtful), errors.Join(err, failure)
+	}
+	return Ranges{r}.Without(same), err
+}
+
+// Own returns the parts of a range that no newer snapshot reads from the same place: those in logs or
+// lost, and those in the base. It also verifies that part of the layer's index.
+func (l *Layer) Own(r Range) (inLogs, inBase Ranges, err error) {
+	defer l.chain.share()()
+	list := l.chain.current()
+	at, err := list.position(l)
+	if err != nil {
+		return nil, nil, err
+	}
+	masked, inLogs, err := list[at].mask(Ranges{r})
+	open := Ranges{r}.Without(masked)
+	for _, s := range l.index.Load().segments {
+		err = errors.Join(err, s.verify(r), s.verify(r.shift(maskOffset)))
+	}
+	for n := at; err == nil && n < len(list) && len(open) > 0; n++ {
+		if n > at {
+			open, _, err = list[n].mask(open)
+		}
+		own, failure := list[n].records(open)
+		open, err = open.Without(own.ranges()), errors.Join(err, failure)
+		inLogs = inLogs.Union(slices.DeleteFunc(own, func(e entry) bool { return e.Kind == Zeros }).ranges())
+	}
+	return inLogs, open, err
+}
+
+// NoBase is the Base of a chain whose volume is not on the disk.
+type NoBase struct{}
+
+// Read implements Base.
+func (NoBase) Read(parts []Blocks) error {
+	for _, part := range parts {
+		part.Clear(block.Unreadable)
+	}
+	return nil
+}
+
+// Probe implements Base.
+func (NoBase) Probe(r Range) (Kind, int64, error) { return Lost, r.End, nil }
+
+// Drain implements Base.
+func (NoBase) Drain(Range) bool { return false }
+
+// Vouch implements Base.
+func (NoBase) Vouch([]block.Verdict) (bool, error) { return false, nil }
+
+// Sync implements Base.
+func (NoBase) Sync() error { return nil }

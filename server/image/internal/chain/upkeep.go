@@ -1,0 +1,113 @@
+package chain
+
+import (
+	"context"
+	"errors"
+	"math"
+	"slices"
+
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/vfs"
+)
+
+// Age notes which layers have not changed since the previous call, and frees garbage. It reports
+// whether the chain should Rest.
+func (c *Chain) Age() (rest bool, err error) {
+	err = c.collect()
+	defer c.takeTurn()()
+	list, busy := c.current(), false
+	for _, m := range list {
+		m.idle, m.active = !m.active, false
+		busy = busy || !m.idle
+	}
+	return !busy && c.unsettled(list), err
+}
+
+func (c *Chain) unsettled(list layers) bool {
+	return c.changes.Load() != c.committed || slices.ContainsFunc(list, func(m member) bool { return m.journal.number != 0 })
+}
+
+// Rest is a Commit that also gives up the journal and the bitmaps, until the next save.
+func (c *Chain) Rest(base Base) error {
+	err := func() error {
+		defer c.takeTurn()()
+		c.mu.Lock()
+		c.bitmaps = bitmaps{}
+		c.mu.Unlock()
+		if !c.unsettled(c.current()) {
+			return nil
+		}
+		return c.checkpoint(base, nil, 0)
+	}()
+	return errors.Join(err, c.collect())
+}
+
+// Compact merges the segments that are too large for a checkpoint, and rewrites damaged ones. Saves
+// and reads continue meanwhile. Only one call may run at a time.
+func (c *Chain) Compact(ctx context.Context) error {
+	for _, l := range c.Layers() {
+		if err := l.compact(ctx); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (l *Layer) compact(ctx context.Context) error {
+	c := l.chain
+	segments, first := l.pin()
+	if len(segments) == 0 {
+		return nil
+	}
+	merged, err := (&index{segments: segments}).merge(ctx, c.dir, first)
+	defer c.takeTurn()()
+	l.pinned = 0
+	if _, deleted := c.current().position(l); deleted != nil {
+		return c.dir.unlink(filesOf(merged))
+	}
+	if err != nil {
+		return err
+	}
+	x := l.index.Load()
+	l.index.Store(&index{segments: slices.Concat(segments[:first], merged, x.segments[len(segments):]), buffered: x.buffered})
+	c.dropped.files = append(c.dropped.files, filesOf(segments[first:])...)
+	c.changes.Add(1)
+	return nil
+}
+
+// pin returns the layer's segments if those from a position on should be merged.
+func (l *Layer) pin() (segments []*segment, first int) {
+	c := l.chain
+	defer c.takeTurn()()
+	segments = l.index.Load().segments
+	damaged := slices.ContainsFunc(segments, func(s *segment) bool { return s.damaged.Load() })
+	if damaged {
+		c.dir.Log.Warn("rewriting the damaged index of a snapshot", "volume_id", l.Volume.String())
+	} else if !l.idle || l == c.current().target() {
+		first = similar(segments, maxInlineMerge, math.MaxInt)
+	}
+	pages := 0
+	for _, s := range segments[first:] {
+		pages += s.pages
+	}
+	if !damaged && (len(segments)-first < 2 || !l.idle && pages <= maxInlineMerge) || c.dir.Device.Room(int64(pages)*pairSize) != nil {
+		return nil, 0
+	}
+	l.pinned = len(segments)
+	return segments, first
+}
+
+// Allocated returns the space that the layer's files take, in bytes.
+func (l *Layer) Allocated() (bytes int64, err error) {
+	err = l.chain.dir.in(func(dir vfs.Dir) error {
+		for _, name := range l.files() {
+			info, err := dir.Stat(name)
+			if err != nil && !errors.Is(err, block.ErrNotFound) {
+				return err
+			}
+			bytes += info.Allocated
+		}
+		return nil
+	})
+	return bytes, err
+}

@@ -1,0 +1,103 @@
+package image
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+	"sync/atomic"
+
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/chain"
+)
+
+// logged is the content of a logged snapshot. It takes the place of head.img and head.sum.
+type logged struct {
+	image    *Image
+	history  *history
+	layer    *chain.Layer
+	verifies atomic.Bool // checksums are on
+}
+
+// openLogged finds the layer of an image that is being opened.
+func (i *Image) openLogged() error {
+	place := i.index.header.link
+	h, err := i.disk.histories.open(place.chain)
+	if err != nil {
+		return err
+	}
+	layer, err := findLayer(h.chain, place, i.id)
+	if err != nil {
+		return err
+	}
+	i.logged = &logged{image: i, history: h, layer: layer}
+	return h.checkBase()
+}
+
+func findLayer(c *chain.Chain, place link, id block.VolumeID) (*chain.Layer, error) {
+	layers := c.Layers()
+	n := slices.IndexFunc(layers, func(l *chain.Layer) bool { return l.Number == place.layer && l.Volume == id && !l.Broken })
+	if n < 0 {
+		return nil, fmt.Errorf("%w: layer %d of %s/%s is missing or broken", block.ErrCorrupt, place.layer, snapshotsDir, place.chain)
+	}
+	return layers[n], nil
+}
+
+// CreateSnapshotImage is CreateImage for a logged snapshot of a source, which need not be on this disk.
+// older lists the source's earlier snapshots, or the latest of them. A wrong list costs only space.
+func (d *Disk) CreateSnapshotImage(desc Description, source block.VolumeID, older []block.VolumeID) (*Image, error) {
+	if source.IsZero() || source == desc.ID {
+		return nil, fmt.Errorf("%w: volume %s cannot be a snapshot of volume %s", block.ErrInvalid, desc.ID, source)
+	}
+	return d.create(desc, func() error {
+		for {
+			h, err := d.historyFor(source)
+			if err == nil {
+				err = h.borrow(func(b chain.Base) error { return h.insert(b, desc, older) })
+			}
+			if !errors.Is(err, errChainGone) {
+				return err
+			}
+		}
+	})
+}
+
+func (h *history) insert(b chain.Base, desc Description, older []block.VolumeID) error {
+	layer := h.chain.Insert(desc.ID, older)
+	err := h.chain.Commit(b)
+	if err == nil {
+		err = createImage(h.disk, desc, link{h.id, layer.Number})
+	}
+	if err != nil && h.disk.Err() == nil {
+		return errors.Join(err, layer.Delete())
+	}
+	return err
+}
+
+// edit borrows the base for a change, which may have failed the disk if it returns ErrIO.
+func (l *logged) edit(change func(chain.Base) error) error {
+	return l.image.disk.failOnIOError(l.history.borrow(change))
+}
+
+func (l *logged) commit() error { return l.edit(l.history.chain.Commit) }
+
+// mask makes extents read as zeros, durably.
+func (l *logged) mask(extents []block.ExtentIndex) error {
+	return l.edit(func(b chain.Base) error {
+		for _, e := range extents {
+			if err := l.layer.Mask(b, l.image.index.rangeOf(e)); err != nil {
+				return err
+			}
+		}
+		return l.history.chain.Commit(b)
+	})
+}
+
+// reclaimRuns frees what the base has kept for extent groups that the snapshot has given up.
+func (l *logged) reclaimRuns(runs []block.RunIndex) error {
+	return l.edit(func(b chain.Base) error {
+		if b, ok := b.(base); ok {
+			return b.image.reclaimRuns(runs)
+		}
+		return nil
+	})
+}

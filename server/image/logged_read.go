@@ -1,0 +1,139 @@
+package image
+
+import (
+	"bytes"
+
+	"github.com/gabion-storage/gabion/internal/base/faultpoint"
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/chain"
+	"github.com/gabion-storage/gabion/server/vfs"
+)
+
+// loggedStep is the longest range whose records one step of a search holds, in bytes.
+const loggedStep = 64 << 20
+
+// readBlocks reads and describes a set of blocks, as the checksum mode has it.
+func (l *logged) readBlocks(into chain.Blocks, set chain.Ranges, uncached bool) error {
+	i, d := l.image, l.image.disk
+	if err := d.fault.Hit(faultpoint.DiskRead, i.name); err != nil {
+		return i.readFailed(into.Off, int64(len(into.Data)), err)
+	}
+	err := l.history.borrow(func(b chain.Base) error {
+		if direct, ok := b.(base); ok && uncached && d.mode != Direct {
+			if f, err := d.openFile(direct.image.name, imageFile, vfs.ReadOnly|d.uncached); err == nil {
+				defer f.Close()
+				b = base{direct.image, f}
+			}
+		}
+		return l.layer.Read(b, into, set)
+	})
+	if err != nil {
+		return i.errorAt("read", into.Off, int64(len(into.Data)), err)
+	}
+	for off := range set.Blocks {
+		switch _, found := into.At(off); {
+		case !l.verifies.Load() && found.Condition == block.Unreadable:
+			*found = block.Inspected{Condition: block.Unreadable}
+		case !l.verifies.Load():
+			*found = block.Inspected{Condition: block.Unchecked, Sum: found.Sum}
+		case found.Condition == block.Corrupt:
+			d.cache.mu.Lock()
+			d.cache.countCorrupt(corruption{off, found.Expected, found.Sum})
+			d.cache.mu.Unlock()
+		}
+	}
+	return nil
+}
+
+func (l *logged) read(p []byte, off int64) error {
+	for r := range wholeBlocks(off, int64(len(p))).Split(block.MaxFill) {
+		if err := l.readPart(p[max(0, r.Off-off):], max(off, r.Off), r); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// readPart reads the blocks r, and copies their bytes from off on.
+func (l *logged) readPart(p []byte, off int64, r chain.Range) error {
+	b, free := chain.NewBlocks(r)
+	defer free()
+	if err := l.readBlocks(b, chain.Ranges{r}, false); err != nil {
+		return err
+	}
+	for n, found := range b.Found {
+		if !found.Condition.Readable() {
+			return l.image.errorAt("read", r.Off, r.Len(), l.image.sums.blockError(r.Off+int64(n)*grain, found.Condition))
+		}
+	}
+	copy(p, b.Data[off-r.Off:])
+	return nil
+}
+
+func (l *logged) inspect(q block.Inspection, found []block.Inspected) error {
+	b, free := chain.NewBlocks(wholeBlocks(q.Offset, q.Length))
+	defer free()
+	clear(found)
+	b.Found = found
+	set := chain.Ranges{b.Range()}
+	if err := l.readBlocks(b, set, q.Uncached); err != nil {
+		return err
+	}
+	hash, zeros := summer{seed: q.Seed}, l.image.disk.buffers.zeros()[:grain]
+	for off := range set.Blocks {
+		if content, found := b.At(off); !bytes.Equal(content, zeros) {
+			found.Hash = max(1, hash.sum(content))
+		}
+	}
+	return nil
+}
+
+// readBlock reads one block, whatever its checksum says. ErrCorrupt: it cannot be read.
+func (l *logged) readBlock(p []byte, off int64) error {
+	b := chain.Blocks{Off: off, Data: p, Found: make([]block.Inspected, 1)}
+	if err := l.readBlocks(b, chain.Ranges{b.Range()}, false); err != nil || b.Found[0].Condition != block.Unreadable {
+		return err
+	}
+	return l.image.sums.blockError(off, block.Unreadable)
+}
+
+// holes returns the parts of a set that are known to be zeros.
+func (l *logged) holes(set ...chain.Range) (holes chain.Ranges, err error) {
+	if len(set) == 0 {
+		return nil, nil
+	}
+	err = l.history.borrow(func(b chain.Base) (err error) {
+		holes, err = l.layer.Holes(b, set)
+		return err
+	})
+	return holes, err
+}
+
+func (l *logged) isHole(off, length int64) (bool, error) {
+	for r := range wholeBlocks(off, length).Split(loggedStep) {
+		if holes, err := l.holes(r); err != nil || len(holes) != 1 || holes[0] != r {
+			return false, err
+		}
+	}
+	return true, nil
+}
+
+func (l *logged) status(dst []block.Status, off, length int64, limit int) ([]block.Status, error) {
+	length, limit = min(length, loggedStep), len(dst)+limit
+	holes, err := l.holes(wholeBlocks(off, length))
+	if err != nil {
+		return dst, l.image.errorAt("status", off, length, err)
+	}
+	end := off + length
+	add := func(next int64, hole bool) {
+		if next = min(next, end); next > off && len(dst) < limit {
+			dst, off = append(dst, block.Status{Length: next - off, Hole: hole, Zero: hole}), next
+		}
+	}
+	for _, r := range holes {
+		add(r.Off, false)
+		add(r.End, true)
+	}
+	add(end, false)
+	return dst, nil
+}

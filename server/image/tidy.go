@@ -1,0 +1,260 @@
+package image
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/chain"
+)
+
+// tidySteps is how many steps one chain takes before it is the next one's turn.
+const tidySteps = 256
+
+// Tidy frees the space of deleted snapshots and sources, and compacts indexes. The disk's owner calls it
+// after a Purge and every CheckpointEvery, one call at a time. A chain that has not changed since the
+// previous call gives up its journal and its memory. The work resumes after any interruption.
+func (d *Disk) Tidy(ctx context.Context) error {
+	step := func(do func() error) error {
+		if err := ctx.Err(); err != nil {
+			return err
+		}
+		if err := d.enter(); err != nil {
+			return err
+		}
+		defer d.leave()
+		return do()
+	}
+	errs := []error{step(d.releaseSuperseded)}
+	for pending := slices.Clone(d.histories.all()); len(pending) > 0 && ctx.Err() == nil; pending = pending[1:] {
+		h := pending[0]
+		more, err := h.tidy(ctx, step)
+		if more {
+			pending = append(pending, h)
+		}
+		if err != nil && !errors.Is(err, errChainGone) && !errors.Is(err, block.ErrCorrupt) {
+			errs = append(errs, fmt.Errorf("tidy the snapshots of volume %s on disk %s: %w", h.id.source, d.name, err))
+		}
+	}
+	return errors.Join(errs...)
+}
+
+// stepper runs a short step of background work, unless that work must stop.
+type stepper func(do func() error) error
+
+func (h *history) tidy(ctx context.Context, step stepper) (more bool, err error) {
+	err = step(h.open)
+	for n := 0; err == nil && h.chain.Merging(); n++ {
+		if n == tidySteps {
+			return true, nil
+		}
+		err = step(func() error { return h.borrow(h.chain.Merge) })
+	}
+	if err != nil && !errors.Is(err, block.ErrNoSpace) {
+		return false, err
+	}
+	err = errors.Join(err, step(h.removeIfUnused))
+	if more, failure := h.sweepSome(step); more || failure != nil {
+		return more, errors.Join(err, failure)
+	}
+	return false, errors.Join(err, step(func() error {
+		rest, err := h.chain.Age()
+		if err = errors.Join(err, h.chain.Compact(ctx)); rest {
+			return errors.Join(err, h.borrow(h.chain.Rest))
+		}
+		return err
+	}))
+}
+
+// sweep is the progress of a search for blocks that nothing needs: in the layers, and then in the base.
+type sweep struct {
+	layers []*chain.Layer
+	off    int64 // in the first of them
+	run    block.RunIndex
+}
+
+// sweepSome continues the sweep, or starts one that is due.
+func (h *history) sweepSome(step stepper) (more bool, err error) {
+	for range tidySteps {
+		if h.sweep == nil && h.mayReclaim.Swap(false) {
+			h.sweep = &sweep{layers: h.chain.Layers()}
+		}
+		if h.sweep == nil {
+			return false, nil
+		}
+		if err := step(func() error { return h.borrow(h.sweepStep) }); err != nil {
+			return false, err
+		}
+	}
+	return true, nil
+}
+
+func (h *history) sweepStep(borrowed chain.Base) error {
+	s := h.sweep
+	if len(s.layers) > 0 {
+		next, err := s.layers[0].Prune(borrowed, s.off)
+		if err != nil && !errors.Is(err, block.ErrNotFound) {
+			return err
+		}
+		if s.off = next; err != nil || next == block.MaxVolumeSize {
+			s.layers, s.off = s.layers[1:], 0
+		}
+		return nil
+	}
+	b, ok := borrowed.(base)
+	if !ok || int64(s.run) >= b.image.index.geometry.Runs(b.image.Size()) {
+		h.sweep = nil
+		return h.chain.Commit(borrowed)
+	}
+	if err := b.image.reclaimRuns([]block.RunIndex{s.run}); err != nil {
+		return err
+	}
+	s.run++
+	return nil
+}
+
+// placedLayer is a layer and its chain.
+type placedLayer struct {
+	history *history
+	*chain.Layer
+}
+
+// layers lists the layers of all chains that can be opened, by volume.
+func (d *Disk) layers() map[block.VolumeID][]placedLayer {
+	found := map[block.VolumeID][]placedLayer{}
+	for _, h := range d.histories.all() {
+		if h.open() == nil {
+			for _, l := range h.chain.Layers() {
+				found[l.Volume] = append(found[l.Volume], placedLayer{h, l})
+			}
+		}
+	}
+	return found
+}
+
+// orphans lists the snapshots that have a layer but no image, and the sources of damaged chains.
+func (d *Disk) orphans() (ids []block.VolumeID) {
+	for id := range d.layers() {
+		if h := d.place(id); h.cutting.Load() == 0 && !h.exists.Load() {
+			ids = append(ids, id)
+		}
+	}
+	for _, h := range d.histories.all() {
+		if errors.Is(h.open(), block.ErrCorrupt) {
+			ids = append(ids, h.id.source)
+		}
+	}
+	return ids
+}
+
+// releaseSuperseded deletes the layers of earlier attempts, once a snapshot's image names another.
+func (d *Disk) releaseSuperseded() (err error) {
+	found := d.layers()
+	maps.DeleteFunc(found, func(id block.VolumeID, list []placedLayer) bool { return len(list) < 2 })
+	for _, id := range slices.SortedFunc(maps.Keys(found), compareVolumes) {
+		err = errors.Join(err, release(d.unusedLayers(id, found[id], false)))
+	}
+	return err
+}
+
+// purgeLayers is the part of Purge that concerns chains.
+func (d *Disk) purgeLayers(id block.VolumeID) error {
+	err := release(d.unusedLayers(id, d.layers()[id], true))
+	for _, h := range d.histories.of(id) {
+		if failure := h.open(); failure == nil {
+			err = errors.Join(err, h.removeIfUnused())
+		} else if errors.Is(failure, block.ErrCorrupt) {
+			d.histories.remove(h)
+			err = errors.Join(err, h.removeFiles())
+		}
+	}
+	return err
+}
+
+// unusedLayers returns those of a snapshot's layers that its image does not name. If it has no image,
+// that is all of them for a purge, and otherwise none.
+func (d *Disk) unusedLayers(id block.VolumeID, list []placedLayer, purging bool) []placedLayer {
+	if len(list) == 0 {
+		return nil
+	}
+	h := d.place(id)
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if h.cutting.Load() > 0 || !h.exists.Load() && !purging {
+		return nil
+	}
+	if !h.exists.Load() {
+		return list
+	}
+	img, err := h.open(d, id)
+	return slices.DeleteFunc(list, func(l placedLayer) bool { return err != nil || img.logged != nil && img.logged.layer == l.Layer })
+}
+
+func release(list []placedLayer) error {
+	for _, l := range list {
+		h := l.history
+		err := l.Delete()
+		if h.mayReclaim.Store(true); err == nil {
+			err = errors.Join(h.removeIfUnused(), unlessGone(h.borrow(h.chain.Commit)))
+		}
+		if err != nil {
+			return h.disk.failOnIOError(err)
+		}
+	}
+	return nil
+}
+
+func unlessGone(err error) error {
+	if errors.Is(err, errChainGone) {
+		return nil
+	}
+	return err
+}
+
+// removeIfUnused removes a chain that has no layer, unless the source's image is its base.
+func (h *history) removeIfUnused() error {
+	unused := func() bool { return !h.linked.Load() && len(h.chain.Layers()) == 0 }
+	if !unused() {
+		return nil
+	}
+	if err := h.openBase(); err != nil {
+		return unlessGone(err)
+	}
+	admit := h.excludeBorrowers()
+	removing := !h.gone && unused() && (h.base == nil || h.base.retired())
+	if removing {
+		h.gone = true
+		h.disk.histories.remove(h)
+	}
+	if admit(); !removing {
+		return nil
+	}
+	return h.removeFiles()
+}
+
+// removeFiles deletes the retired base and the chain's directory.
+func (h *history) removeFiles() error {
+	d := h.disk
+	h.retired.mu.Lock()
+	defer h.retired.mu.Unlock()
+	if _ = h.retired.close(false); h.chain != nil {
+		h.chain.Close()
+	}
+	if h.retired.exists.Swap(false) {
+		if err := removeDir(d.volumes, h.retired.dir); err != nil {
+			return err
+		}
+	}
+	all, err := d.dir.OpenDir(snapshotsDir)
+	if err == nil {
+		defer all.Close()
+		err = removeDir(all, h.id.String())
+	}
+	if errors.Is(err, block.ErrNotFound) {
+		return nil
+	}
+	return err
+}
