@@ -28,6 +28,8 @@ type clone struct {
 	groups  []*cloneGroup // by index group; nil if the clone has no extents there
 	source  *block.Layout // the source's layout record at that point, or nil
 
+	checked bool // the source verifies its checksums
+
 	// A logged snapshot has these instead of img and sums.
 	history *history
 	layer   *chain.Layer
@@ -44,11 +46,14 @@ type clone struct {
 
 // cloneGroup is a clone's state for one index group of 64 extents.
 type cloneGroup struct {
-	present uint64
+	taken   uint64               // the extents that the source had
+	present uint64               // those that were not lost since; guarded by clone.turn
 	behind  [slotsPerPage]uint64 // dirty bits at the clone's point in time
 	pending [slotsPerPage]uint64 // pending regions, not reflinked yet; guarded by index.mu
 
-	pendingSums uint64 // extents whose checksums are not reflinked yet; guarded by index.mu
+	// pendingSums has the extents whose checksums the clone lacks. A further layer lacks their blocks
+	// too. Guarded by index.mu.
+	pendingSums uint64
 	suspect     uint64 // extents with that flag
 	coverage           // of the extents whose checksums are reflinked
 }
@@ -74,13 +79,13 @@ func (x *index) owing(off, length int64) bool {
 	return false
 }
 
-// extents yields the clone's present extents, in order.
+// extents yields the extents to clone, in order.
 func (c *clone) extents(yield func(block.ExtentIndex) bool) {
 	for k, g := range c.groups {
 		if g == nil {
 			continue
 		}
-		for here := g.present; here != 0; here &= here - 1 {
+		for here := g.taken; here != 0; here &= here - 1 {
 			if !yield(block.ExtentIndex(k*slotsPerPage + bits.TrailingZeros64(here))) {
 				return
 			}
@@ -91,7 +96,8 @@ func (c *clone) extents(yield func(block.ExtentIndex) bool) {
 // Cut starts a snapshot or clone on this disk, with the current contents of c's extent groups;
 // FinishCut completes it. It waits for no sync. From then on a write clones its region first. It
 // aborts any clone of this image in progress. ErrUnavailable: a write is in progress.
-// ErrUnsupported: the file system has no reflink. ErrInvalid: c does not fit this volume.
+// ErrUnsupported: the file system has no reflink, and c.Logged is not set. ErrInvalid: c does not fit
+// this volume.
 func (i *Image) Cut(c block.Cut) error {
 	what := fmt.Sprintf("clone volume %s into %s", i.name, c.Volume)
 	return i.operation(what, func() error { return i.startClone(c) })
@@ -99,13 +105,13 @@ func (i *Image) Cut(c block.Cut) error {
 
 func (i *Image) startClone(spec block.Cut) error {
 	i.endClones(errAnother)
-	spec.Logged = spec.Logged && spec.Snapshot && i.logged == nil
-	if !i.disk.reflink && !spec.Logged || i.logged != nil {
+	if !i.disk.reflink && !spec.Logged {
 		return fmt.Errorf("%w: the file system of disk %s cannot share blocks between files; use XFS made with reflink=1", block.ErrUnsupported, i.disk.name)
 	}
 	if err := i.checkClone(spec); err != nil {
 		return err
 	}
+	spec.Logged = spec.Logged && spec.Snapshot
 	c := &clone{
 		Cut: spec, turn: newTurn(), dir: fmt.Sprintf("%s%s.%d", unfinished, spec.Volume, i.disk.clones.Add(1)),
 		groups: make([]*cloneGroup, i.index.nodesFor(spec.Size)*groupsPerNode),
@@ -116,7 +122,7 @@ func (i *Image) startClone(spec block.Cut) error {
 		}
 	}
 	if c.Logged {
-		c.history, c.holder = i.join(true), i.disk.place(c.Volume)
+		i.chooseChain(c)
 	}
 	err := c.create(i.disk.volumes)
 	if err == nil {
@@ -165,14 +171,16 @@ func (i *Image) takeMoment(c *clone) error {
 	if c.limit = i.size.Load(); c.Size < c.limit {
 		return fmt.Errorf("%w: the clone has %d bytes, but its source has grown to %d", block.ErrInvalid, c.Size, c.limit)
 	}
-	c.format2, c.source = x.format2 && !c.Logged, i.layout.last.Load()
+	c.format2, c.source = (x.format2 || i.logged != nil) && !c.Logged, i.layout.last.Load()
+	c.checked = i.sums.on() || i.logged != nil && i.logged.verifies.Load()
 	for _, r := range c.Runs {
 		for e := r.First(); e < r.First()+block.ExtentsPerRun; e++ {
 			if !x.present(e) {
 				continue // lost in the source, so absent in the clone
 			}
 			g, n := c.groups[e/slotsPerPage], e%slotsPerPage
-			if g.present |= 1 << n; c.format2 {
+			g.taken |= 1 << n
+			if g.present = g.taken; c.format2 || i.logged != nil {
 				g.pendingSums |= 1 << n
 			}
 			if start := int64(e) * x.geometry.ExtentSize; start < c.limit && !c.Logged {
@@ -194,7 +202,7 @@ func (i *Image) takeMoment(c *clone) error {
 	if x.making != nil { // a concurrent Cut started after this one called endClones
 		x.making.over = errAnother
 	}
-	if x.making = c; c.Logged {
+	if x.making = c; c.Logged && c.layer == nil {
 		c.appendLayer(x)
 	}
 	i.clones = append(i.clones, c)
@@ -237,11 +245,24 @@ func (i *Image) cloneRegion(c *clone, e block.ExtentIndex, region int) {
 		return
 	}
 	off := int64(e)*x.geometry.ExtentSize + int64(region)*x.geometry.RegionSize()
-	if err := i.disk.reflinkOrCopy(c, c.img, i.img, off, min(off+x.geometry.RegionSize(), c.limit)); err != nil {
+	if err := i.cloneData(c, chain.Range{Off: off, End: min(off+x.geometry.RegionSize(), c.limit)}); err != nil {
 		i.abandonClone(c, err)
 		return
 	}
 	i.clearPending(c, e, 1<<region)
+}
+
+// cloneData gives a clone the blocks of a range within one extent. Called with c.turn held.
+func (i *Image) cloneData(c *clone, r chain.Range) error {
+	if i.logged == nil && i.disk.reflink {
+		return i.disk.reflinkOrCopy(c, c.img, i.img, r.Off, r.End)
+	}
+	for part := range r.Split(block.MaxFill) {
+		if err := i.assemble(c, part); err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 // abandonClone aborts a clone after a failed reflink.
@@ -343,8 +364,14 @@ func (i *Image) cloneOutcome(c *clone) error {
 // reflink blocks all I/O on the image.
 func (i *Image) cloneRest(ctx context.Context, c *clone, extents iter.Seq[block.ExtentIndex], advanced func()) error {
 	g := i.index.geometry
-	data := dataFinder{file: i.img}
+	dataFrom := (&dataFinder{file: i.img}).from
+	if i.logged != nil {
+		dataFrom = (&loggedFinder{logged: i.logged}).from
+	}
 	for e := range extents {
+		if i.logged != nil && ctx.Err() != nil { // even an extent without pending regions takes work
+			return fmt.Errorf("%w: %w", block.ErrUnavailable, ctx.Err())
+		}
 		i.give(e, 0) // its checksums
 		i.index.mu.Lock()
 		pending := c.pendingRegions(e)
@@ -357,7 +384,7 @@ func (i *Image) cloneRest(ctx context.Context, c *clone, extents iter.Seq[block.
 				return nil
 			}
 			region := bits.TrailingZeros64(pending)
-			at, err := data.from(start + int64(region)*g.RegionSize())
+			at, err := dataFrom(start + int64(region)*g.RegionSize())
 			if err != nil {
 				i.disk.noteReadError(err)
 				i.endClone(c, err)

@@ -21,11 +21,34 @@ func (c *clone) sumsPending(e block.ExtentIndex) bool {
 func (i *Image) giveSums(c *clone, e block.ExtentIndex) {
 	x := &i.index
 	x.mu.Lock()
-	pending, pages := x.making == c && c.sumsPending(e), x.uncertainPages(e)
+	pending := x.making == c && c.sumsPending(e)
 	x.mu.Unlock()
-	if !pending {
+	var err error
+	switch {
+	case !pending:
+		return
+	case c.layer != nil:
+		err = i.logged.giveExtent(c, e)
+	case i.logged != nil:
+		err = i.logged.composeSums(c, e)
+	default:
+		err = i.shareSums(c, e)
+	}
+	if err != nil {
+		i.abandonClone(c, fmt.Errorf("checksums of extent %d: %w", e, err))
 		return
 	}
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	c.groups[e/slotsPerPage].pendingSums &^= 1 << (e % slotsPerPage)
+}
+
+// shareSums is giveSums for a plain image.
+func (i *Image) shareSums(c *clone, e block.ExtentIndex) error {
+	x := &i.index
+	x.mu.Lock()
+	pages := x.uncertainPages(e)
+	x.mu.Unlock()
 	err := i.sums.touch(pages)
 	if err == nil {
 		err = i.sums.flush(i.sums.pagesOf(e))
@@ -36,20 +59,26 @@ func (i *Image) giveSums(c *clone, e block.ExtentIndex) {
 		err = block.ErrNoSpace
 	}
 	x.mu.Unlock()
-	if err == nil && stored != 0 {
-		err = i.reflinkSums(c, e)
+	if c.cover(e, legacy, stored); err != nil || stored == 0 {
+		return err
 	}
-	if err != nil {
-		i.abandonClone(c, fmt.Errorf("%s: %w", sumFile, err))
-		return
-	}
-	x.mu.Lock()
-	defer x.mu.Unlock()
+	return i.reflinkSums(c, e)
+}
+
+// cover records which checksums the clone has of an extent. Called with c.turn held.
+func (c *clone) cover(e block.ExtentIndex, legacy bool, stored uint32) {
 	g, n := c.groups[e/slotsPerPage], e%slotsPerPage
-	g.pendingSums &^= 1 << n
 	if g.stored[n] = stored; legacy {
 		g.legacy |= 1 << n
 	}
+}
+
+// createSums creates the clone's head.sum, unless it has one.
+func (c *clone) createSums(d *Disk) (err error) {
+	if c.sums == nil {
+		c.sums, err = d.openFile(c.dir, sumFile, vfs.Create|vfs.Exclusive)
+	}
+	return err
 }
 
 // reflinkSums shares an extent's pages. Those that a damaged head.sum lacks are damaged in the
@@ -68,10 +97,8 @@ func (i *Image) reflinkSums(c *clone, e block.ExtentIndex) error {
 	if end <= off {
 		return nil
 	}
-	if c.sums == nil {
-		if c.sums, err = i.disk.openFile(c.dir, sumFile, vfs.Create|vfs.Exclusive); err != nil {
-			return err
-		}
+	if err := c.createSums(i.disk); err != nil {
+		return err
 	}
 	return i.disk.reflinkOrCopy(c, c.sums, *source, off, end)
 }

@@ -2,10 +2,39 @@ package image
 
 import (
 	"errors"
+	"slices"
 
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image/internal/chain"
 )
+
+// chooseChain finds the chain of a logged snapshot. If its source is logged too, it gets an empty
+// layer just before that one's, where adopting an extent copies nothing.
+func (i *Image) chooseChain(c *clone) {
+	if c.holder = i.disk.place(c.Volume); i.logged == nil {
+		c.history = i.join(true)
+		return
+	}
+	c.history = i.logged.history
+	var older []block.VolumeID
+	layers := c.history.chain.Layers()
+	if at := slices.Index(layers, i.logged.layer); at > 0 {
+		older = append(older, layers[at-1].Volume)
+	}
+	c.holder.cutting.Add(1)
+	c.layer = c.history.chain.Insert(c.Volume, older)
+}
+
+// giveExtent gives a further layer the content of an extent. Called with c.turn held.
+func (l *logged) giveExtent(c *clone, e block.ExtentIndex) error {
+	return l.edit(func(b chain.Base) error {
+		missing, err := c.layer.Adopt(b, l.layer, chain.Ranges{l.image.index.rangeOf(e)})
+		if len(missing) > 0 {
+			c.lose(e)
+		}
+		return err
+	})
+}
 
 // appendLayer fixes the content of a logged snapshot. Called with index.mu held.
 func (c *clone) appendLayer(x *index) {
@@ -19,6 +48,9 @@ func (c *clone) appendLayer(x *index) {
 
 // commitLayer makes the content of a logged snapshot durable.
 func (i *Image) commitLayer(c *clone) error {
+	if i.logged != nil {
+		return i.logged.commit()
+	}
 	if err := i.asBase().Sync(); err != nil {
 		return err
 	}
@@ -46,5 +78,5 @@ func (c *clone) syncFiles() error {
 	if c.layer != nil {
 		return nil
 	}
-	return errors.Join(c.img.Sync(), c.syncSums())
+	return errors.Join(c.img.Sync(), c.syncSums(), c.img.Evict())
 }

@@ -29,8 +29,11 @@ func reflinkBlocks(dst, src vfs.File, off, end int64) (from, to int64, err error
 // reflinkOrCopy gives dst the content of src in [off, end), where dst has no data yet. It copies
 // the ends of the range that do not fill a file system block, and the blocks that the file system
 // refuses to share. dst is a file of c.
-func (d *Disk) reflinkOrCopy(c *clone, dst, src vfs.File, off, end int64) error {
-	from, to, err := reflinkBlocks(dst, src, off, end)
+func (d *Disk) reflinkOrCopy(c *clone, dst, src vfs.File, off, end int64) (err error) {
+	from, to := end, end
+	if d.reflink {
+		from, to, err = reflinkBlocks(dst, src, off, end)
+	}
 	if err == nil && from == off && to == end {
 		return nil
 	}

@@ -155,20 +155,24 @@ func (f *osFile) seek(off int64, whence int) (int64, error) {
 	return n, wrap("seek", f.name, err)
 }
 
-// CloneRange writes back dirty pages before the reflink. Otherwise the kernel would do so while
-// blocking all I/O on both files.
 func (f *osFile) CloneRange(src File, off, length int64) error {
+	return f.CloneFrom(src, off, off, length)
+}
+
+// CloneFrom writes back dirty pages before the reflink. Otherwise the kernel would do so while
+// blocking all I/O on both files.
+func (f *osFile) CloneFrom(src File, srcOff, off, length int64) error {
 	s, ok := src.(*osFile)
 	if !ok {
 		return &OpError{Op: "clone", Name: f.name, Kind: block.ErrUnsupported}
 	}
-	if off < 0 || length <= 0 { // to the kernel, length 0 means the rest of the file
+	if srcOff < 0 || off < 0 || length <= 0 { // to the kernel, length 0 means the rest of the file
 		return &OpError{Op: "clone", Name: f.name, Kind: block.ErrInvalid}
 	}
-	if err := s.writeBack(off, length); err != nil {
+	if err := s.writeBack(srcOff, length); err != nil {
 		return wrap("clone", f.name, err)
 	}
-	r := unix.FileCloneRange{Src_fd: int64(s.fd), Src_offset: uint64(off), Src_length: uint64(length), Dest_offset: uint64(off)}
+	r := unix.FileCloneRange{Src_fd: int64(s.fd), Src_offset: uint64(srcOff), Src_length: uint64(length), Dest_offset: uint64(off)}
 	return wrap("clone", f.name, retry(func() error { return unix.IoctlFileCloneRange(f.fd, &r) }))
 }
 

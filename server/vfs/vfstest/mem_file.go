@@ -291,9 +291,13 @@ func (f *memFile) Mapped(off, length int64) (bool, error) {
 	return true, nil
 }
 
-// CloneRange shares the current blocks. src can still lose its unsynced data, because write-back
-// does not make it durable.
 func (f *memFile) CloneRange(src vfs.File, off, length int64) error {
+	return f.CloneFrom(src, off, off, length)
+}
+
+// CloneFrom shares the current blocks. src can still lose its unsynced data, because write-back
+// does not make it durable.
+func (f *memFile) CloneFrom(src vfs.File, srcOff, off, length int64) error {
 	s, ok := src.(*memFile)
 	if !ok || s.m != f.m {
 		return memErr("clone", f.name, block.ErrUnsupported)
@@ -302,12 +306,12 @@ func (f *memFile) CloneRange(src vfs.File, off, length int64) error {
 		return err
 	}
 	defer f.m.mu.Unlock()
-	end := off + length
-	if s.n == nil || off < 0 || length <= 0 || off%memBlock != 0 || end > s.n.size || end%memBlock != 0 && end != s.n.size {
+	end, srcEnd := off+length, srcOff+length
+	if s.n == nil || min(off, srcOff) < 0 || length <= 0 || (off|srcOff)%memBlock != 0 || srcEnd > s.n.size || end%memBlock != 0 && srcEnd != s.n.size {
 		return memErr("clone", f.name, block.ErrInvalid)
 	}
 	for i := off / memBlock; i*memBlock < end; i++ {
-		b, old := s.n.blocks[i], f.n.blocks[i]
+		b, old := s.n.blocks[i+(srcOff-off)/memBlock], f.n.blocks[i]
 		if b == old {
 			continue
 		}

@@ -1,0 +1,196 @@
+package image
+
+import (
+	"bytes"
+	"errors"
+	"fmt"
+	"slices"
+	"sync"
+
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/chain"
+	"github.com/gabion-storage/gabion/server/vfs"
+)
+
+// assembly gives a clone at most block.MaxFill bytes that no single reflink can; see COPIES.md.
+type assembly struct {
+	source *Image
+	clone  *clone
+	extent block.ExtentIndex
+	blocks chain.Blocks // those that were not read count as good
+}
+
+func (i *Image) assemble(c *clone, r chain.Range) (err error) {
+	blocks, free := chain.NewBlocks(r)
+	defer free()
+	clear(blocks.Found)
+	a := assembly{source: i, clone: c, extent: i.index.geometry.Extent(r.Off), blocks: blocks}
+	if i.logged != nil {
+		err = i.logged.history.borrow(a.fromChain)
+	} else if err = chain.ReadFile(device{i.disk}, i.img, []chain.Blocks{blocks}); err == nil {
+		err = a.write(chain.Ranges{r})
+	}
+	if err != nil {
+		return err
+	}
+	return a.recordDamage()
+}
+
+func (a *assembly) fromChain(b chain.Base) error {
+	again := false
+	return a.source.logged.layer.View(chain.Ranges{a.blocks.Range()}, func(list []chain.Piece) error {
+		if again {
+			if err := a.undo(chain.Where(list, chain.Zeros, chain.Stored, chain.Lost)); err != nil {
+				return err
+			}
+		}
+		again = true
+		shared, err := a.share(holding(b, a.extent), list)
+		if err != nil {
+			return err
+		}
+		// A good record's checksum also reveals damage later, so its shared block needs no read.
+		unverified := slices.DeleteFunc(slices.Clone(list), func(p chain.Piece) bool {
+			return p.Kind == chain.Zeros || p.Found().Condition == block.Good && len(chain.Ranges{p.Range}.Within(shared)) > 0
+		})
+		if err := chain.ReadPieces(b, a.blocks, unverified); err != nil {
+			return err
+		}
+		return a.write(chain.Where(list, chain.Inherited, chain.Stored).Without(shared))
+	})
+}
+
+// undo removes what the clone has of some blocks.
+func (a *assembly) undo(set chain.Ranges) error {
+	for _, r := range set {
+		part := a.blocks.Part(r)
+		part.Clear(block.Good)
+		err := a.clone.img.PunchHole(r.Off, r.Len())
+		if errors.Is(err, block.ErrUnsupported) {
+			_, err = a.clone.img.WriteAt(part.Data, r.Off)
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// share reflinks the pieces for which that is possible and worthwhile. from is the base, or nil.
+func (a *assembly) share(from *Image, list []chain.Piece) (shared chain.Ranges, err error) {
+	d, c := a.source.disk, a.clone
+	if !d.reflink {
+		return nil, nil
+	}
+	ample := sync.OnceValue(func() bool { return d.space.takeLeaving(0, relocationSpare) })
+	for _, s := range chain.Stretches(list) {
+		if s.Len() < min(chain.MinShared, a.blocks.Range().Len()) && ample() {
+			continue
+		}
+		if s.Reflink(c.img) == nil {
+			shared.Add(s.Range)
+		} else if err := a.undo(chain.Ranges{s.Range}); err != nil { // the copy finds out what is wrong
+			return nil, err
+		}
+	}
+	if from == nil {
+		return shared, nil
+	}
+	inherited := chain.Where(list, chain.Inherited)
+	for _, r := range inherited {
+		if err := d.reflinkOrCopy(c, c.img, from.img, r.Off, r.End); err != nil {
+			return nil, err
+		}
+	}
+	return shared.Union(inherited), nil
+}
+
+// write stores those blocks of a set that are not zeros.
+func (a *assembly) write(set chain.Ranges) error {
+	d := a.source.disk
+	var data chain.Ranges
+	for off := range set.Blocks {
+		if content, _ := a.blocks.At(off); !bytes.Equal(content, d.buffers.zeros()[:grain]) {
+			data.Add(wholeBlocks(off, grain))
+		}
+	}
+	if len(data) == 0 {
+		return nil
+	}
+	if !d.space.takeLeaving(sizeOf(data), relocationSpare) {
+		return fmt.Errorf("%w: the clone needs a copy of blocks that the file system cannot share", block.ErrNoSpace)
+	}
+	defer d.space.give(sizeOf(data), true)
+	for _, r := range data {
+		if _, err := a.clone.img.WriteAt(a.blocks.Part(r).Data, r.Off); err != nil {
+			return err
+		}
+	}
+	vfs.StartWriteBack(a.clone.img, a.blocks.Off, int64(len(a.blocks.Data)))
+	return nil
+}
+
+func sizeOf(set chain.Ranges) (size int64) {
+	for _, r := range set {
+		size += r.Len()
+	}
+	return size
+}
+
+// recordDamage keeps the blocks that were found bad from passing for good ones in the clone.
+func (a *assembly) recordDamage() error {
+	c, worst := a.clone, worstOf(a.blocks)
+	if worst == block.Unreadable && !c.checked {
+		c.lose(a.extent)
+	}
+	if !worst.Bad() || !c.format2 {
+		return nil
+	}
+	pages, err := a.source.loadPages(c, a.extent)
+	if err != nil {
+		return err
+	}
+	for k, found := range a.blocks.Found {
+		off := a.blocks.Off + int64(k)*grain
+		if page, n := pages.locate(off); found.Condition.Bad() && page.get(n).state != trusted && !page.get(n).condemned() {
+			pages.set(off, entryOf(found))
+		}
+	}
+	return pages.store()
+}
+
+func worstOf(b chain.Blocks) (worst block.Condition) {
+	for _, found := range b.Found {
+		worst = max(worst, found.Condition)
+	}
+	return worst
+}
+
+// lose leaves an extent for a resync to supply. Called with c.turn held.
+func (c *clone) lose(e block.ExtentIndex) {
+	c.groups[e/slotsPerPage].present &^= 1 << (e % slotsPerPage)
+}
+
+// loggedFinder is a dataFinder for a logged snapshot. It may stop short of the data.
+type loggedFinder struct {
+	logged *logged
+	end    int64        // of the last search
+	data   chain.Ranges // that it has found
+}
+
+func (f *loggedFinder) from(off int64) (int64, error) {
+	if off >= f.end {
+		r := chain.Range{Off: off, End: (off/loggedStep + 1) * loggedStep}
+		holes, err := f.logged.holes(r)
+		if err != nil {
+			return 0, err
+		}
+		f.end, f.data = r.End, chain.Ranges{r}.Without(holes)
+	}
+	for ; len(f.data) > 0; f.data = f.data[1:] {
+		if f.data[0].End > off {
+			return max(off, f.data[0].Off), nil
+		}
+	}
+	return f.end, nil
+}

@@ -1,0 +1,163 @@
+package image
+
+import (
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/chain"
+)
+
+// entryOf returns the checksum with which a block keeps its condition in another image.
+func entryOf(b block.Inspected) entry {
+	switch {
+	case b.Condition == block.Good:
+		return entry{sum: b.Sum}
+	case b.Condition == block.Unchecked:
+		return entry{state: absent}
+	case b.Condition == block.Plausible:
+		return entry{b.Sum, uncertain}
+	case b.Condition == block.Suspect:
+		return entry{state: interrupted}
+	case b.Condition == block.Uncovered:
+		return entry{state: destroyed}
+	case !b.Expects:
+		return entry{state: condemnedBlind}
+	case b.Condition == block.Condemned:
+		return entry{b.Expected, condemned}
+	}
+	return entry{sum: b.Expected}
+}
+
+// clonePages edits the checksums of one extent of a clone, whose turn must be held.
+type clonePages struct {
+	clone  *clone
+	disk   *Disk
+	layout sumLayout
+	extent block.ExtentIndex
+	blank  sumState // of the pages that are not stored
+	stored *uint32  // see slot.paged
+	data   []byte
+}
+
+// loadPages returns the checksums that a clone of the image has so far.
+func (i *Image) loadPages(c *clone, e block.ExtentIndex) (_ *clonePages, err error) {
+	g, n, l := c.groups[e/slotsPerPage], e%slotsPerPage, i.sums.layout
+	p := &clonePages{clone: c, disk: i.disk, layout: l, extent: e, stored: &g.stored[n]}
+	if g.legacy>>n&1 != 0 {
+		p.blank = absent
+	}
+	if p.data, err = p.read(); err != nil {
+		return nil, err
+	}
+	for number := l.first(e); number < l.first(e+1); number++ {
+		if page := p.page(p.data, number); *p.stored&l.bit(number) == 0 {
+			page.reset(p.blank)
+		} else {
+			page.salvage(number, destroyed)
+		}
+	}
+	return p, nil
+}
+
+// read returns the extent's part of the file.
+func (p *clonePages) read() ([]byte, error) {
+	data := make([]byte, p.layout.perExtent*pageSize)
+	if p.clone.sums == nil || *p.stored == 0 {
+		return data, nil
+	}
+	return data, readUpTo(p.clone.sums, data, p.layout.first(p.extent)*pageSize)
+}
+
+func (p *clonePages) page(data []byte, number int64) *sumPage {
+	return (*sumPage)(data[number%p.layout.perExtent*pageSize:])
+}
+
+// locate returns the page of a block, and its position there.
+func (p *clonePages) locate(off int64) (*sumPage, int) {
+	return p.page(p.data, p.layout.page(off)), int(off % p.layout.ExtentSize % pageSpan / grain)
+}
+
+func (p *clonePages) set(off int64, e entry) {
+	if page, n := p.locate(off); page.get(n) != e {
+		page.set(n, e)
+		*p.stored |= p.layout.bit(p.layout.page(off))
+	}
+}
+
+func (p *clonePages) setAll(r chain.Range, e entry) {
+	if *p.stored == 0 && e == (entry{state: p.blank}) {
+		return
+	}
+	for off := r.Off; off < r.End; off += grain {
+		p.set(off, e)
+	}
+}
+
+// store writes the pages that differ from the file's, so that the others stay shared.
+func (p *clonePages) store() error {
+	old, err := p.read()
+	for number := p.layout.first(p.extent); err == nil && number < p.layout.first(p.extent+1); number++ {
+		page := p.page(p.data, number)
+		if page.seal(number); *p.stored&p.layout.bit(number) == 0 || *page == *p.page(old, number) {
+			continue
+		}
+		if err = p.clone.createSums(p.disk); err == nil {
+			_, err = p.clone.sums.WriteAt(page[:], number*pageSize)
+		}
+	}
+	return err
+}
+
+// composeSums is giveSums for a logged snapshot. It reads no data.
+func (l *logged) composeSums(c *clone, e block.ExtentIndex) error {
+	c.cover(e, !c.checked, 0)
+	p, err := l.image.loadPages(c, e)
+	if err != nil {
+		return err
+	}
+	return l.history.borrow(func(b chain.Base) error {
+		from := holding(b, e)
+		for r := range l.image.index.rangeOf(e).Split(loggedStep) {
+			if err := l.layer.View(chain.Ranges{r}, func(list []chain.Piece) error { return p.compose(holding(b, e), list) }); err != nil {
+				return err
+			}
+		}
+		if from != nil && p.disk.reflink && *p.stored != 0 {
+			if err := onlyIO(from.reflinkSums(c, e)); err != nil {
+				return err
+			}
+		}
+		return p.store()
+	})
+}
+
+// holding returns the image of a base that has an extent, or nil.
+func holding(b chain.Base, e block.ExtentIndex) *Image {
+	if b, ok := b.(base); ok && b.image.index.holds(e) {
+		return b.image
+	}
+	return nil
+}
+
+// compose sets the checksums of pieces. from is the base, or nil.
+func (p *clonePages) compose(from *Image, list []chain.Piece) error {
+	for _, piece := range list {
+		switch {
+		case piece.Kind == chain.Zeros:
+			p.setAll(piece.Range, entry{state: p.blank})
+		case piece.Kind != chain.Inherited:
+			p.setAll(piece.Range, entryOf(piece.Found()))
+		case from == nil:
+			p.setAll(piece.Range, entry{state: condemnedBlind})
+		case !from.index.mayHaveSums():
+			p.setAll(piece.Range, entry{state: absent})
+		default:
+			err := from.sums.each(piece.Off, piece.End, true, func(page *cachedPage) error {
+				page.entries(piece.Off, piece.End, p.set)
+				return nil
+			})
+			if err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}

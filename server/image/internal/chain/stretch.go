@@ -1,0 +1,50 @@
+package chain
+
+import (
+	"slices"
+
+	"github.com/gabion-storage/gabion/server/vfs"
+)
+
+// MinShared is the shortest stretch of a log that is worth a reflink, in bytes.
+const MinShared = 32 << 10
+
+// Stretch is blocks that are consecutive both in the volume and in one log.
+type Stretch struct {
+	Range
+	Slot int64 // of the first block
+	log  *log
+}
+
+// Stretches joins the Stored pieces of a sorted list.
+func Stretches(list []Piece) (found []Stretch) {
+	for _, p := range list {
+		switch last := len(found) - 1; {
+		case p.Kind != Stored:
+		case last >= 0 && found[last].precedes(p):
+			found[last].End = p.End
+		default:
+			found = append(found, Stretch{p.Range, p.slot, &p.layer.log})
+		}
+	}
+	return found
+}
+
+func (s Stretch) precedes(p Piece) bool {
+	return s.log == &p.layer.log && s.End == p.Off && s.Slot+s.Len() == p.slot
+}
+
+// Reflink shares the blocks with a file that has the volume's offsets, during their View.
+func (s Stretch) Reflink(dst vfs.File) error {
+	f, err := s.log.dir.open(s.log.name, s.log.dir.LogFlags)
+	if err != nil {
+		return err
+	}
+	defer f.release()
+	return vfs.CloneFrom(dst, f.File, s.Slot, s.Off, s.Len())
+}
+
+// Where returns the ranges of those pieces of a sorted list that have one of the kinds.
+func Where(list []Piece, kinds ...Kind) Ranges {
+	return pieces(list).where(func(p Piece) bool { return slices.Contains(kinds, min(p.Kind, Lost)) })
+}
