@@ -134,6 +134,7 @@ linters:
             - github.com/gabion-storage/gabion/server/vfs
             - github.com/gabion-storage/gabion/server/image
             - github.com/gabion-storage/gabion/server/internal/crc32c
+            - github.com/gabion-storage/gabion/server/internal/usage
           deny: *module
         replica:
           files: ["**/server/replica/**", "!$test"]
@@ -148,6 +149,7 @@ linters:
             - github.com/gabion-storage/gabion/server/buffer
             - github.com/gabion-storage/gabion/server/socket
             - github.com/gabion-storage/gabion/server/internal/crc32c
+            - github.com/gabion-storage/gabion/server/internal/usage
             - github.com/gabion-storage/gabion/server/replica
           deny: *module
         link:

@@ -69,6 +69,8 @@ type Chain struct {
 	changes  atomic.Uint64 // other changes so far, which need a checkpoint
 	hasTorn  atomic.Bool
 
+	baseEdits atomic.Uint64 // see Census
+
 	// Guarded by turn.
 	version   uint64
 	committed uint64         // the value of changes that is durable

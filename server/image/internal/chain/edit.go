@@ -40,6 +40,7 @@ func (c *Chain) edit(base Base, l *Layer, do func(*edit) error) error {
 		if err != nil {
 			return err
 		}
+		defer c.countEdit(l, c.changes.Load())
 		return do(&e)
 	}()
 	return errors.Join(err, c.collect())

@@ -30,6 +30,8 @@ type Layer struct {
 	idle    bool    // it had not changed between the last two
 
 	merged int64 // once deleted, it has no records before this offset; guarded by exclusive access
+
+	activity activity
 }
 
 func (c *Chain) newLayer(number Number, volume block.VolumeID, masked Ranges) *Layer {
@@ -52,6 +54,7 @@ func (l *Layer) put(list entries) {
 		if list[len(list)-1].End > maskOffset {
 			l.masks.Store(new(maskCache))
 		}
+		l.activity.entries.Add(int64(len(list)))
 	}
 }
 
