@@ -1,0 +1,324 @@
+package image
+
+import (
+	"bytes"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"slices"
+	"testing"
+
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// The volumes of a family have two extent groups. In each, only a window across an extent boundary is
+// ever written.
+const (
+	familyRuns   = 2
+	familySize   = familyRuns * block.ExtentsPerRun * extent
+	windowBlocks = 24
+	windowSize   = windowBlocks * grain
+)
+
+func windowAt(run block.RunIndex) int64 { return int64(run.First()+1)*extent - windowSize/2 }
+
+// modelVolume is what a volume should hold, and which parts of it are on the disk.
+type modelVolume struct {
+	id      block.VolumeID
+	source  *modelVolume // nil unless it is a snapshot
+	content [familyRuns][windowSize]byte
+	here    [familyRuns]bool
+}
+
+func (v *modelVolume) runs() (list []block.RunIndex) {
+	for run, here := range v.here {
+		if here {
+			list = append(list, block.RunIndex(run))
+		}
+	}
+	return list
+}
+
+// verify checks reads and block status.
+func (v *modelVolume) verify(d *Disk) error {
+	for _, run := range v.runs() {
+		i, err := d.Image(v.id)
+		if err != nil {
+			return err
+		}
+		p := make([]byte, windowSize)
+		if err := errors.Join(i.SetChecksums(true), i.ReadAt(p, windowAt(run))); err != nil {
+			return err
+		}
+		for at := 0; at < windowSize; at += 512 {
+			if !bytes.Equal(p[at:][:512], v.content[run][at:][:512]) {
+				return fmt.Errorf("volume %s, group %d, block %d: got %x, want %x", v.id, run, at/grain, p[at:][:4], v.content[run][at:][:4])
+			}
+		}
+		status, err := i.Status(nil, windowAt(run), windowSize, windowBlocks)
+		for _, s := range status {
+			if s.Hole && !allZero(p[:s.Length]) {
+				return fmt.Errorf("volume %s, group %d: data is reported as a hole", v.id, run)
+			}
+			p = p[s.Length:]
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// familyModel applies random operations to a disk, as primaries and the collector would.
+type familyModel struct {
+	t          *testing.T
+	random     *rand.Rand
+	disk       *Disk
+	volumes    []*modelVolume // oldest first
+	busy       *modelVolume   // the volume whose content is undefined until the operation succeeds
+	generation block.Generation
+	created    byte
+}
+
+func (f *familyModel) add(v modelVolume) *modelVolume {
+	f.created++
+	v.id = block.VolumeID{UUID: block.UUID{f.created, 1}}
+	f.busy, f.volumes = &v, append(f.volumes, &v)
+	return &v
+}
+
+// use opens or creates a volume's image, and seals it.
+func (f *familyModel) use(v *modelVolume, do func(*Image) error) (err error) {
+	var i *Image
+	if desc := (Description{ID: v.id, Size: familySize}); v.source == nil {
+		i, err = f.disk.CreateImage(desc)
+	} else {
+		var older []block.VolumeID
+		for _, other := range f.volumes[:slices.Index(f.volumes, v)] {
+			if f.random.IntN(8) > 0 {
+				older = append(older, other.id)
+			}
+		}
+		i, err = f.disk.CreateSnapshotImage(desc, v.source.id, older)
+	}
+	if err == nil {
+		err = errors.Join(i.Seal(f.generation, 0), i.SetChecksums(true))
+	}
+	if err != nil {
+		return err
+	}
+	return do(i)
+}
+
+// step runs one random operation, and returns its name.
+func (f *familyModel) step() (string, error) {
+	if len(f.volumes) == 0 {
+		f.add(modelVolume{})
+	}
+	v, run := f.volumes[f.random.IntN(len(f.volumes))], block.RunIndex(f.random.IntN(familyRuns))
+	n := f.random.IntN(100)
+	if n < 52 && slices.Contains(f.volumes, v.source) {
+		v = v.source
+	}
+	f.busy = v
+	name := fmt.Sprintf(" volume %d, group %d", v.id.UUID[0], run)
+	switch {
+	case n < 64 && !v.here[run]:
+		return "arrive" + name, f.arrive(v, run)
+	case n < 36, n >= 52 && n < 60:
+		return "write" + name, f.use(v, func(i *Image) error { return f.write(v, i, run) })
+	case n < 52 && v.source == nil, n == 60:
+		return "snapshot" + name, f.cut(v, f.add(modelVolume{source: v}))
+	case n < 63:
+		return "clone" + name, f.cut(v, f.add(modelVolume{}))
+	case n < 68 && slices.Contains(f.volumes, v.source) && v.source.source == nil && len(v.runs()) > 0:
+		return "revert to" + name, f.revert(v)
+	case n < 78 && v.here[run]:
+		v.here[run] = false
+		return "leave" + name, f.use(v, func(i *Image) error { return i.Settle(f.generation, nil, []block.RunIndex{run}) })
+	case n < 78:
+		return "arrive" + name, f.arrive(v, run)
+	case n < 82:
+		return "evict" + name, f.evict(v)
+	case n < 92:
+		return "delete" + name, f.delete(v)
+	}
+	f.busy = nil
+	for _, i := range f.disk.IdleImages() {
+		if err := i.CloseIfIdle(); err != nil {
+			return "close", err
+		}
+	}
+	return "tidy", f.disk.Tidy(f.t.Context())
+}
+
+// write changes a volume, or repairs a snapshot. Few contents exist, so that equal blocks are common.
+func (f *familyModel) write(v *modelVolume, i *Image, run block.RunIndex) error {
+	unit := []int{grain, grain, 512}[f.random.IntN(3)]
+	at := f.random.IntN(windowSize/unit) * unit
+	p := v.content[run][at:min(windowSize, at+(1+f.random.IntN(20))*unit)]
+	w := put(1, windowAt(run)+int64(at), fill(byte(f.random.IntN(12)), len(p)))
+	if copy(p, w.Data); f.random.IntN(5) == 0 {
+		w = erase([]block.Op{block.OpTrim, block.OpZero}[f.random.IntN(2)], false, w.Offset, w.Length)
+		clear(p)
+	}
+	return do(i, w)
+}
+
+// cut clones a volume, and may write to it before the clone is complete.
+func (f *familyModel) cut(from, to *modelVolume) error {
+	to.content, to.here = from.content, from.here
+	f.generation++
+	return f.use(from, func(i *Image) error {
+		defer i.RemoveCuts()
+		defer i.EndCut(to.id)
+		err := i.Cut(block.Cut{
+			Volume: to.id, Size: familySize, Generation: f.generation, Runs: from.runs(),
+			Snapshot: to.source != nil, Identical: true, Logged: true,
+		})
+		if err == nil && from.source == nil && f.random.IntN(2) == 0 {
+			err = f.write(from, i, from.runs()[0])
+		}
+		if f.generation++; err != nil {
+			return err
+		}
+		if f.random.IntN(10) == 0 { // the attempt is abandoned
+			to.here = [familyRuns]bool{}
+			return nil
+		}
+		return i.FinishCut(f.t.Context(), to.id)
+	})
+}
+
+func (f *familyModel) revert(snapshot *modelVolume) error {
+	f.busy = snapshot.source
+	if err := f.evict(snapshot.source); err != nil {
+		return err
+	}
+	return f.cut(snapshot, snapshot.source)
+}
+
+// evict removes a volume from the disk.
+func (f *familyModel) evict(v *modelVolume) error {
+	v.here = [familyRuns]bool{}
+	if err := f.disk.Quarantine(v.id, "test"); err != nil && !errors.Is(err, block.ErrNotFound) {
+		return err
+	}
+	return f.disk.Purge(v.id)
+}
+
+func (f *familyModel) delete(v *modelVolume) error {
+	f.volumes = slices.DeleteFunc(f.volumes, func(other *modelVolume) bool { return other == v })
+	return f.evict(v)
+}
+
+// arrive migrates an extent group to the disk.
+func (f *familyModel) arrive(v *modelVolume, run block.RunIndex) error {
+	v.here[run] = true
+	return f.use(v, func(i *Image) error {
+		list := []block.RunIndex{run}
+		if err := i.Arrive(f.generation, list); err != nil {
+			return err
+		}
+		if err := f.copy(v, i, run); err != nil {
+			return err
+		}
+		return i.Settle(f.generation, list, nil)
+	})
+}
+
+// copy gives a window its content, in one of the ways that a primary may choose.
+func (f *familyModel) copy(v *modelVolume, i *Image, run block.RunIndex) (err error) {
+	rest := &block.Fill{Offset: windowAt(run), Length: windowSize, Data: v.content[run][:]}
+	missing := rest.Blocks()
+	if other := f.volumes[f.random.IntN(len(f.volumes))]; other != v && other.source == v.source && other.here[run] {
+		missing, err = f.adopt(v, other, i, run)
+	} else if f.random.IntN(2) == 0 {
+		var hash summer
+		var sums []uint64
+		for p := range slices.Chunk(rest.Data, grain) {
+			sums = append(sums, hash.sum(p))
+		}
+		missing, err = i.Offer(rest, 0, sums, nil)
+	}
+	if rest.Skip = rest.Blocks().Without(missing); err == nil {
+		_, err = i.Fill(rest, nil)
+	}
+	if err != nil {
+		return err
+	}
+	return i.Sync()
+}
+
+// differences marks the blocks in which two volumes differ.
+func (v *modelVolume) differences(other *modelVolume, run block.RunIndex) *block.ChangeMap {
+	m, _ := block.NewChangeMap(windowAt(run), windowSize)
+	for at := int64(0); at < windowSize; at += grain {
+		if !bytes.Equal(v.content[run][at:][:grain], other.content[run][at:][:grain]) {
+			m.Mark(windowAt(run)+at, grain, block.Changed)
+		}
+	}
+	return m
+}
+
+func markedIn(m *block.ChangeMap) (set block.BlockSet) {
+	off, _ := m.Bounds()
+	for r := range m.Ranges() {
+		for at := r.Offset; at < r.Offset+r.Length; at += grain {
+			set.Add(at - off)
+		}
+	}
+	return set
+}
+
+func (f *familyModel) adopt(v, other *modelVolume, i *Image, run block.RunIndex) (missing block.BlockSet, err error) {
+	m := v.differences(other, run)
+	err = f.use(other, func(from *Image) error { return i.Adopt(from, m, 1) })
+	if errors.Is(err, block.ErrUnsupported) {
+		return block.BlocksBetween(0, windowSize), nil
+	}
+	return markedIn(m), err
+}
+
+// resume discards the result of an interrupted operation, and resyncs the writable volumes.
+func (f *familyModel) resume() (err error) {
+	f.generation++
+	if v := f.busy; v != nil && (!slices.Contains(f.volumes, v) || f.random.IntN(2) == 0) {
+		err = f.evict(v)
+	} else if v != nil {
+		v.here = [familyRuns]bool{}
+		err = f.use(v, func(i *Image) error { return i.Settle(f.generation, nil, allRuns(i)) })
+	}
+	for _, v := range f.volumes {
+		for _, run := range v.runs() {
+			if v.source == nil {
+				err = errors.Join(err, f.use(v, func(i *Image) error { return f.copy(v, i, run) }))
+			}
+		}
+	}
+	return err
+}
+
+// verifyDiff checks that the comparison of two random snapshots misses no change.
+func (f *familyModel) verifyDiff() error {
+	a, b := f.volumes[f.random.IntN(len(f.volumes))], f.volumes[f.random.IntN(len(f.volumes))]
+	for _, run := range a.runs() {
+		if a.source == nil || b.source == nil || !b.here[run] {
+			continue
+		}
+		m, _ := block.NewChangeMap(windowAt(run), windowSize)
+		err := getImage(f.t, f.disk, a.id).Diff(f.t.Context(), getImage(f.t, f.disk, b.id), m)
+		if errors.Is(err, block.ErrUnsupported) { // different chains, and no extent maps
+			continue
+		}
+		if missed := markedIn(a.differences(b, run)).Without(markedIn(m)); err != nil || !missed.Empty() {
+			return fmt.Errorf("comparing %s with %s missed %x: %v", a.id, b.id, missed, err)
+		}
+		for r := range m.Ranges() {
+			if r.Change == block.ChangedToZero && !allZero(a.content[run][r.Offset-windowAt(run):][:r.Length]) {
+				return fmt.Errorf("comparing %s with %s took data for zeros", a.id, b.id)
+			}
+		}
+	}
+	return nil
+}

@@ -1,0 +1,153 @@
+package image
+
+import (
+	"errors"
+	"math/rand/v2"
+	"slices"
+	"strconv"
+	"testing"
+
+	"github.com/gabion-storage/gabion/internal/testkit"
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/vfs/vfstest"
+)
+
+// familyRun runs a familyModel on a memory disk that fails.
+type familyRun struct {
+	familyModel
+	mem      *vfstest.Mem
+	mode     Mode
+	reflinks bool
+	before   func(vfstest.Op) error // called before each operation that changes a file, or nil
+}
+
+func eachFamilySeed(t *testing.T, seeds uint64, run func(*familyRun)) {
+	t.Parallel()
+	first := number(t, "SEED", 1)
+	for seed := first; seed < first+number(t, "SEEDS", seeds); seed++ {
+		passed := t.Run(strconv.FormatUint(seed, 10), func(t *testing.T) {
+			r := &familyRun{mem: labFS(t), mode: Direct + Mode(seed%2), reflinks: seed%3 > 0}
+			r.familyModel = familyModel{t: t, random: rand.New(rand.NewPCG(seed, 2)), generation: 1}
+			r.open()
+			empty := r.used()
+			run(r)
+			for len(r.volumes) > 0 {
+				testkit.Check(t, r.delete(r.volumes[r.random.IntN(len(r.volumes))]))
+				r.verifyAll()
+			}
+			testkit.Check(t, r.disk.Tidy(t.Context()))
+			if left := r.used() - empty; left > 0 {
+				t.Fatalf("%d bytes are left without any volume", left)
+			}
+		})
+		if !passed {
+			t.Fatalf("reproduce with: SEED=%d SEEDS=1 go test ./server/image -run %s", seed, t.Name())
+		}
+	}
+}
+
+func (r *familyRun) open() {
+	mem := r.mem
+	changing := []string{"mkdir", "rename", "unlink", "rmdir", "syncdir", "write", "datasync", "sync", "punch", "zero", "truncate", "clone"}
+	fs := vfstest.Inject(mem, func(op vfstest.Op) error {
+		switch {
+		case op.Kind == "clone" && !r.reflinks:
+			return block.ErrUnsupported
+		case r.before != nil && slices.Contains(changing, op.Kind):
+			return r.before(op)
+		}
+		return nil
+	})
+	r.disk = openDisk(r.t, fs, func(c *Config) { c.Mode, c.InstanceFile = r.mode, "" })
+}
+
+func (r *familyRun) used() int64 {
+	usage := testkit.Must(r.disk.Usage())
+	return usage.Capacity - usage.Available
+}
+
+func (r *familyRun) verifyAll() {
+	for _, v := range r.volumes {
+		testkit.Check(r.t, v.verify(r.disk))
+	}
+	if len(r.volumes) > 0 {
+		testkit.Check(r.t, r.verifyDiff())
+	}
+}
+
+// verifySnapshots checks all snapshots but the one that is changing.
+func (r *familyRun) verifySnapshots(d *Disk) (err error) {
+	for _, v := range r.volumes {
+		if v.source != nil && v != r.busy {
+			err = errors.Join(err, v.verify(d))
+		}
+	}
+	return err
+}
+
+// stepWith runs a step during which before sees the changes to files.
+func (r *familyRun) stepWith(before func(vfstest.Op) error) error {
+	r.before = before
+	name, err := r.step()
+	r.before = nil
+	r.t.Log(name, err)
+	return err
+}
+
+// faultyStep runs a step that a power cut, a kill, an I/O error or a full disk may interrupt.
+func (r *familyRun) faultyStep() {
+	fault, countdown, restart := r.random.IntN(20), r.random.IntN(1+r.random.IntN(60)), false
+	if fault == 0 {
+		r.mem.SetCapacity(r.used() + int64(countdown)*grain)
+	}
+	err := r.stepWith(func(op vfstest.Op) error {
+		if countdown--; countdown >= 0 || fault > 3 || fault == 0 {
+			return nil
+		}
+		if restart = true; fault == 1 && countdown < -1 { // a single error
+			return nil
+		}
+		return block.ErrIO
+	})
+	r.mem.SetCapacity(vfstest.MemCapacity)
+	switch {
+	case restart:
+		if r.mem.Kill(); fault == 2 {
+			r.mem = r.mem.Crash(r.random.Uint64N(8))
+		}
+		r.t.Log("restart after fault", fault)
+		r.open()
+	case fault != 0 || !errors.Is(err, block.ErrNoSpace):
+		testkit.Check(r.t, err)
+		return
+	}
+	testkit.Check(r.t, r.verifySnapshots(r.disk))
+	testkit.Check(r.t, r.resume())
+}
+
+func TestFamilyModel(t *testing.T) {
+	eachFamilySeed(t, 20, func(r *familyRun) {
+		for range 150 {
+			r.faultyStep()
+			r.verifyAll()
+		}
+	})
+}
+
+func TestSnapshotsSurviveAPowerCutAtEveryOperation(t *testing.T) {
+	eachFamilySeed(t, 3, func(r *familyRun) {
+		cut := func(op vfstest.Op) error {
+			d, err := Open(r.mem.Crash(r.random.Uint64N(6)), labConfig())
+			if err == nil {
+				err = errors.Join(r.verifySnapshots(d), d.Close())
+			}
+			if err != nil && !r.t.Failed() {
+				r.t.Errorf("after a power cut before %+v: %v", op, err)
+			}
+			return nil
+		}
+		for n := 0; n < 60 && !r.t.Failed(); n++ {
+			testkit.Check(r.t, r.stepWith(cut))
+		}
+	})
+}
