@@ -43,7 +43,8 @@ func (a *activity) endPeriod(paid bool) {
 func (x *index) account(r *record, regions uint64, length int64) {
 	if length <= maxIsolatedWrite && x.isIsolated(r, regions) {
 		if x.isolated++; x.isolated > unpaidWrites {
-			x.group(r.extent).budget += regionsPerWrite
+			g := x.group(r.extent)
+			g.budget = min(g.budget+regionsPerWrite, maxPaidPeriods*slotsPerPage*block.MarksPerExtent)
 		}
 	}
 	r.activity.now |= regions
@@ -71,7 +72,7 @@ func (x *index) wantAffordable(g *group) {
 		}
 	}
 	extents &= g.present.Load()
-	if extents == 0 || int64(bits.OnesCount64(extents))*block.MarksPerExtent > g.budget {
+	if extents == 0 || int32(bits.OnesCount64(extents))*block.MarksPerExtent > g.budget {
 		return
 	}
 	g.paid = true
@@ -85,9 +86,9 @@ func (x *index) wantAffordable(g *group) {
 
 // pay charges a group for keeping its dirty bits for another period.
 func (g *group) pay() {
-	var cost int64
+	var cost int32
 	for n := range g.live {
-		cost += int64(bits.OnesCount64(g.live[n].behind))
+		cost += int32(bits.OnesCount64(g.live[n].behind))
 	}
 	g.paid = cost > 0 && g.budget >= cost
 	g.budget = max(0, min(g.budget, maxPaidPeriods*cost)-cost)

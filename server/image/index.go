@@ -82,7 +82,7 @@ type group struct {
 	// flight or migrations. Guarded by mu.
 	live     *records
 	coverage *coverage // nil: like the zero value; guarded by mu
-	budget   int64     // regions that may stay marked for one period; guarded by mu
+	budget   int32     // regions that may stay marked for one period; guarded by mu
 	paid     bool      // the budget has set or kept its bits in this period; guarded by mu
 }
 
