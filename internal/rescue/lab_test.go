@@ -37,11 +37,13 @@ type lab struct {
 	layout block.Layout
 	model  []byte // the flushed content
 	output string
+	wanted block.VolumeID // what rescue assembles
 }
 
 // newLab writes three blocks to each allocated group. Without records, the disks have format 1.
 func newLab(t *testing.T, records bool) *lab {
 	l := &lab{t: t, mem: vfstest.NewMem(), disks: map[rune]*image.Disk{}, model: make([]byte, labSize), output: filepath.Join(t.TempDir(), "out")}
+	l.wanted = labVolume
 	l.layout = block.Layout{Volume: labVolume, Generation: 1, Size: labSize, LayoutLabel: block.LayoutLabel{Name: "db"}}
 	for _, name := range "abc" {
 		l.addDisk(name, labCluster)
@@ -162,7 +164,7 @@ func (l *lab) mustOpen(names string) *Disks {
 // rescue assembles the volume from some disks, and checks the result with verify.
 func (l *lab) rescue(names, problems string) Result {
 	l.t.Helper()
-	r, err := l.mustOpen(names).Assemble(l.t.Context(), labVolume, l.output, func(int64, int64) {})
+	r, err := l.mustOpen(names).Assemble(l.t.Context(), l.wanted, l.output, func(int64, int64) {})
 	testkit.Check(l.t, err)
 	l.verify(r, problems)
 	return r

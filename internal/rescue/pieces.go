@@ -14,7 +14,7 @@ type piece struct {
 	Range
 	sources []source // the newest first
 	spares  []source // other replicas, for blocks that are bad on all sources
-	guessed bool     // no record says that the sources are in sync
+	guessed bool     // the sources are not known to have the current content
 }
 
 // source is a replica that has a piece.
@@ -77,11 +77,13 @@ func (v *volume) unallocated(off, end int64) piece {
 
 // pieceAt returns the piece that starts at off. proof is nil if no record lists its extent group.
 func (v *volume) pieceAt(off, size int64, proof *block.RunProof) piece {
-	var inSync, others []source
+	var inSync, doubtful, others []source
 	e := v.geometry.Extent(off)
 	for _, r := range v.replicas {
 		switch s := (source{r, r.image.Extent(e)}); {
 		case s.extent.End <= off:
+		case proof != nil && slices.Contains(proof.InSync, r.disk.Disk) && r.image.Doubt != "":
+			doubtful = append(doubtful, s)
 		case proof != nil && slices.Contains(proof.InSync, r.disk.Disk):
 			inSync = append(inSync, s) // even if it is still flagged as arriving
 		case !s.extent.Arriving && (len(others) == 0 || others[0].compareAge(r) == 0):
@@ -91,9 +93,11 @@ func (v *volume) pieceAt(off, size int64, proof *block.RunProof) piece {
 	p := piece{Range: Range{Offset: off}, sources: inSync}
 	switch {
 	case len(inSync) > 0 && len(proof.Needs) > 0:
-		p.spares, p.Problem, p.Detail = others, Unproven, "newer data may be on "+v.names(proof.Needs)
+		p.spares, p.Problem, p.Detail = append(others, doubtful...), Unproven, "newer data may be on "+v.names(proof.Needs)
 	case len(inSync) > 0:
-		p.spares = others
+		p.spares = append(others, doubtful...)
+	case len(doubtful) > 0:
+		p.sources, p.spares, p.guessed, p.Problem, p.Detail = doubtful, others, true, Unproven, doubtful[0].doubt()
 	case len(others) > 0 && proof == nil:
 		p.sources, p.guessed, p.Problem, p.Detail = others, true, Unproven, noRecord
 	case len(others) > 0:

@@ -51,6 +51,8 @@ func (r *replica) compareAge(o *replica) int {
 	return cmp.Or(cmp.Compare(b.Content, a.Content), cmp.Compare(b.Stamp, a.Stamp), b.Layout.Compare(a.Layout))
 }
 
+func (r *replica) doubt() string { return "on " + r.disk.path + ", " + r.image.Doubt }
+
 // openVolume opens a volume's images. One that cannot be opened becomes a note.
 func (d *Disks) openVolume(id block.VolumeID) *volume {
 	v := &volume{Volume: Volume{ID: id}, geometry: d.all[0].Geometry, disks: d}
@@ -70,6 +72,9 @@ func (d *Disks) openVolume(id block.VolumeID) *volume {
 		if err != nil {
 			v.note("the image on %s is not used: %v", one.path, err)
 			continue
+		}
+		if r.image.Doubt != "" {
+			v.note("%s", r.doubt())
 		}
 		v.replicas, v.Disks, evidence = append(v.replicas, r), append(v.Disks, one.path), append(evidence, r.image.Evidence)
 		v.Size = max(v.Size, r.image.Size)
@@ -169,12 +174,12 @@ func (v *volume) with(found ranges) Volume {
 	return out
 }
 
-// fingerprint changes when the set of images changes, any of their files, or the doubts
-// about their mounts.
+// fingerprint changes when the set of images changes, any file that they read, or the doubts about
+// them or their mounts.
 func (v *volume) fingerprint() string {
 	text := fmt.Sprintln(v.ID, v.Size, v.disks.Doubts)
 	for _, r := range v.replicas {
-		text += fmt.Sprintln(r.disk.Disk, r.image.Evidence.Content, r.image.Changed)
+		text += fmt.Sprintln(r.disk.Disk, r.image.Evidence.Content, r.image.Changed) + r.image.Doubt
 	}
 	if l := v.proof.Layout; l != nil {
 		text += fmt.Sprintln(l.Generation, l.Serial, v.Needs)

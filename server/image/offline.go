@@ -13,7 +13,8 @@ import (
 // it works on a read-only mount.
 type OfflineDisk struct {
 	Identity
-	dir vfs.Dir // holds the lock
+	dir    vfs.Dir // holds the lock
+	chains *offlineChains
 }
 
 // OpenOffline takes a disk's lock, which keeps servers out until Close. ErrInUse: another process
@@ -33,11 +34,16 @@ func OpenOffline(fs vfs.FS, path string) (*OfflineDisk, error) {
 		_ = dir.Close()
 		return nil, err
 	}
-	return &OfflineDisk{Identity: id, dir: dir}, nil
+	return &OfflineDisk{Identity: id, dir: dir, chains: &offlineChains{open: map[chainID]offlineChain{}}}, nil
 }
 
 // Close releases the lock. The disk's images must be closed first.
-func (d *OfflineDisk) Close() error { return d.dir.Close() }
+func (d *OfflineDisk) Close() error {
+	for _, c := range d.chains.open {
+		c.Close()
+	}
+	return d.dir.Close()
+}
 
 // Images lists the volumes that have an image here, sorted. It omits unfinished images.
 func (d *OfflineDisk) Images() ([]block.VolumeID, error) {
@@ -72,12 +78,16 @@ func (d *OfflineDisk) volumesIn(name string, idOf func(entry string) string) (id
 }
 
 func (d *OfflineDisk) imageDir(id block.VolumeID) (vfs.Dir, error) {
-	volumes, err := d.dir.OpenDir(volumesDir)
+	return d.openDir(volumesDir, id.String())
+}
+
+func (d *OfflineDisk) openDir(parent, name string) (vfs.Dir, error) {
+	dir, err := d.dir.OpenDir(parent)
 	if err != nil {
 		return nil, err
 	}
-	defer volumes.Close()
-	return volumes.OpenDir(id.String())
+	defer dir.Close()
+	return dir.OpenDir(name)
 }
 
 // Describe reads an image's volume.json, even if its other files are damaged.

@@ -14,12 +14,16 @@ import (
 type OfflineImage struct {
 	Size     int64 // of the volume, as far as this replica knows
 	Evidence block.Evidence
-	// Changed is the last change of the image's files, in Unix nanoseconds; see vfs.Info.
+	// Changed is the last change of the files that it reads, in Unix nanoseconds; see vfs.Info.
 	Changed int64
+	// Doubt says why a server would refuse this logged snapshot, or is empty. Its blocks are then the
+	// best that the disk has, and may be wrong whatever their condition.
+	Doubt string
 
 	index    index // only its file, geometry, layout and header are set
 	img, sum vfs.File
-	dataEnd  int64 // of the whole blocks in head.img
+	dataEnd  int64          // of the whole blocks in head.img
+	logged   *offlineLogged // replaces img and sum
 
 	group      int64 // of pages; -1: none
 	pages      [groupSize]byte
@@ -37,16 +41,22 @@ type OfflineExtent struct {
 	Behind   uint64 // the regions that may differ from other replicas
 }
 
-// Image opens a volume's image. ErrCorrupt, ErrFormat as Disk.Image.
+// Image opens a volume's image. ErrCorrupt, ErrFormat as Disk.Image, except for a Doubt.
 func (d *OfflineDisk) Image(id block.VolumeID) (*OfflineImage, error) {
 	dir, err := d.imageDir(id)
 	if err != nil {
 		return nil, err
 	}
 	defer dir.Close()
-	i := &OfflineImage{group: -1, pageNumber: -1}
-	i.index.geometry, i.index.layout, i.index.noteReadError = d.Geometry, newSumLayout(d.Geometry), func(error) {}
-	if err := i.open(dir, id); err != nil {
+	i := newOfflineImage(d.Geometry)
+	switch err = i.openIndex(dir, id); {
+	case err != nil:
+	case i.index.header.link.layer != 0:
+		err = d.openLogged(i)
+	default:
+		err = i.openData(dir)
+	}
+	if err != nil {
 		i.Close()
 		return nil, err
 	}
@@ -54,7 +64,13 @@ func (d *OfflineDisk) Image(id block.VolumeID) (*OfflineImage, error) {
 	return i, nil
 }
 
-func (i *OfflineImage) open(dir vfs.Dir, id block.VolumeID) (err error) {
+func newOfflineImage(g block.Geometry) *OfflineImage {
+	i := &OfflineImage{group: -1, pageNumber: -1}
+	i.index.geometry, i.index.layout, i.index.noteReadError = g, newSumLayout(g), func(error) {}
+	return i
+}
+
+func (i *OfflineImage) openIndex(dir vfs.Dir, id block.VolumeID) (err error) {
 	x := &i.index
 	if x.file, _, err = i.openFile(dir, indexFile); err != nil {
 		return missingIsCorrupt(err)
@@ -71,10 +87,14 @@ func (i *OfflineImage) open(dir vfs.Dir, id block.VolumeID) (err error) {
 		return fmt.Errorf("%s: %w: it belongs to volume %s with extents of %d bytes", indexFile, block.ErrCorrupt, h.volume, h.extentSize)
 	}
 	i.Size = h.size
+	return nil
+}
+
+func (i *OfflineImage) openData(dir vfs.Dir) (err error) {
 	if i.img, i.dataEnd, err = i.openFile(dir, imageFile); err != nil {
 		return missingIsCorrupt(err)
 	}
-	i.dataEnd = min(down(i.dataEnd), h.size)
+	i.dataEnd = min(down(i.dataEnd), i.Size)
 	if i.sum, _, err = i.openFile(dir, sumFile); errors.Is(err, block.ErrNotFound) || errors.Is(err, block.ErrIO) {
 		return nil // its pages count as damaged
 	}
@@ -92,7 +112,11 @@ func (i *OfflineImage) openFile(dir vfs.Dir, name string) (_ vfs.File, size int6
 }
 
 // Close closes the files.
-func (i *OfflineImage) Close() { closeAll(i.index.file, i.img, i.sum) }
+func (i *OfflineImage) Close() {
+	if closeAll(i.index.file, i.img, i.sum); i.logged != nil {
+		i.logged.base.image.Close()
+	}
+}
 
 // Runs lists, in order, the extent groups with a record that is present, lost or damaged.
 func (i *OfflineImage) Runs() (runs []block.RunIndex, err error) {

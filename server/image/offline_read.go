@@ -5,38 +5,53 @@ import (
 	"io"
 
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/chain"
 )
 
 // ReadBlocks fills p with the whole blocks at off, which must lie within present extents, and
 // describes each in found, without a hash. It classifies them as a server would after opening the
 // image. A block that the device cannot read is Unreadable, and zeros in p.
 func (i *OfflineImage) ReadBlocks(p []byte, off int64, found []block.Inspected) {
-	_, failed := i.img.ReadAt(p, off)
-	for n := range found[:len(p)/grain] {
-		data, at := p[n*grain:][:grain], off+int64(n)*grain
-		e, b := i.entry(at), block.Inspected{Condition: block.Unreadable}
-		var err error
+	b := chain.Blocks{Off: off, Data: p, Found: found[:len(p)/grain]}
+	if i.logged != nil {
+		i.logged.read(b)
+		return
+	}
+	i.readUnchecked(b)
+	for n := range b.Found {
+		i.entry(off + int64(n)*grain).describe(&found[n])
+	}
+}
+
+// readUnchecked reads head.img. Any error makes only the blocks Unreadable at which it recurs.
+func (i *OfflineImage) readUnchecked(b chain.Blocks) {
+	_, failed := i.img.ReadAt(b.Data, b.Off)
+	for r := range b.Range().Split(grain) {
+		data, found := b.At(r.Off)
 		if failed != nil {
-			_, err = i.img.ReadAt(data, at)
+			if _, err := i.img.ReadAt(data, r.Off); err != nil {
+				b.Part(r).Clear(block.Unreadable)
+				continue
+			}
 		}
-		if err != nil {
-			clear(data)
-		} else {
-			b.Sum = blockSum(data)
-			b.Condition = e.condition(b.Sum)
-		}
-		if b.Condition.Bad() && (e.state == trusted || e.state == condemned) {
-			b.Expected, b.Expects = e.sum, true
-		}
-		found[n] = b
+		*found = block.Inspected{Condition: block.Unchecked, Sum: blockSum(data)}
 	}
 }
 
 // IsHole reports whether a range of whole blocks has no data, and its checksums expect none.
 func (i *OfflineImage) IsHole(off, length int64) bool {
-	if at, err := i.img.SeekData(off); !errors.Is(err, io.EOF) && (err != nil || at < off+length) {
-		return false
+	if i.logged != nil {
+		return i.logged.isHole(wholeBlocks(off, length))
 	}
+	return i.lacksData(off, length) && i.expectsZeros(off, length)
+}
+
+func (i *OfflineImage) lacksData(off, length int64) bool {
+	at, err := i.img.SeekData(off)
+	return errors.Is(err, io.EOF) || err == nil && at >= off+length
+}
+
+func (i *OfflineImage) expectsZeros(off, length int64) bool {
 	for at := off; at < off+length; at += grain {
 		if i.entry(at).condition(0).Bad() {
 			return false

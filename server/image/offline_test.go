@@ -15,7 +15,7 @@ import (
 // openOffline opens volA on a file system that fails the test at any change.
 func openOffline(t *testing.T, fs vfs.FS, rules *vfstest.Rules) (_ *OfflineImage, closeAll func()) {
 	t.Helper()
-	reads := []string{"opendir", "open", "readdir", "stat", "lock", "read", "seek", "statfile"}
+	reads := []string{"opendir", "open", "readdir", "stat", "lock", "read", "seek", "statfile", "evict"}
 	d, err := OpenOffline(vfstest.Inject(fs, func(op vfstest.Op) error {
 		if !slices.Contains(reads, op.Kind) {
 			t.Errorf("the offline reader calls %+v", op)

@@ -116,6 +116,7 @@ func showRecovery(t *app.Table, r *metapb.GetRecoveryResponse, diskName func(str
 	for _, s := range r.GetStrays() {
 		t.Line(fmt.Sprintf("\nvolume %s (%s) is on %s, but not in the metadata.\n  If this persists, it cannot be adopted: "+
 			"stop the servers of those disks, and copy it out with `gabion rescue assemble %[2]s FILE DISK...`.\n"+
+			"  Copy out its snapshots too, because they read its files.\n"+
 			"  Then move volumes/%[2]s off those disks, and start the servers.",
 			text.Quote(s.GetName()), s.GetId(), strings.Join(view.All(diskName, s.GetDisks()), ", ")))
 	}

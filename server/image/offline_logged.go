@@ -1,0 +1,144 @@
+package image
+
+import (
+	"errors"
+	"fmt"
+	"log/slog"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/chain"
+	"github.com/gabion-storage/gabion/server/vfs"
+)
+
+// offlineChains is the chains that an OfflineDisk has opened. Each serves all its snapshots.
+type offlineChains struct {
+	cache chain.Cache
+	mu    sync.Mutex
+	open  map[chainID]offlineChain
+}
+
+type offlineChain struct {
+	*chain.Chain
+	changed int64 // as OfflineImage.Changed
+}
+
+func (d *OfflineDisk) chainConfig(id chainID) chain.Config {
+	return chain.Config{
+		OpenDir: func() (vfs.Dir, error) { return d.openDir(snapshotsDir, id.String()) },
+		Device:  offlineDevice{}, LogFlags: vfs.ReadOnly, ExtentSize: d.Geometry.ExtentSize,
+		Cache: &d.chains.cache, Log: slog.New(slog.DiscardHandler),
+	}
+}
+
+func (d *OfflineDisk) openChain(id chainID) (c offlineChain, err error) {
+	d.chains.mu.Lock()
+	defer d.chains.mu.Unlock()
+	if c, ok := d.chains.open[id]; ok {
+		return c, nil
+	}
+	if c.changed, err = d.lastChange(id); err != nil {
+		return c, err
+	}
+	if c.Chain, err = chain.Open(d.chainConfig(id)); err == nil {
+		d.chains.open[id] = c
+	}
+	return c, err
+}
+
+// lastChange covers a chain's files, and its directory, which shows that one was removed.
+func (d *OfflineDisk) lastChange(id chainID) (int64, error) {
+	all, err := d.dir.OpenDir(snapshotsDir)
+	if err != nil {
+		return 0, err
+	}
+	defer all.Close()
+	dir, err := all.OpenDir(id.String())
+	if err != nil {
+		return 0, err
+	}
+	defer dir.Close()
+	last, errDir := all.Stat(id.String())
+	files, err := dir.ReadDir()
+	for _, f := range files {
+		info, _ := dir.Stat(f.Name) // a damaged file costs only its own blocks
+		last.Changed = max(last.Changed, info.Changed)
+	}
+	return last.Changed, errors.Join(errDir, err)
+}
+
+// offlineDevice implements chain.Device. It syncs nothing, and takes every read error for local damage.
+type offlineDevice struct{}
+
+func (offlineDevice) Sync(func() error) error     { return nil }
+func (offlineDevice) WriteFailed(err error) error { return err }
+func (offlineDevice) ReadFailed(error) error      { return nil }
+func (offlineDevice) Room(int64) error            { return block.ErrNoSpace }
+func (offlineDevice) Advanced(time.Time)          {}
+
+// offlineLogged is the content of a logged snapshot on an OfflineDisk.
+type offlineLogged struct {
+	layer *chain.Layer
+	base  offlineBase
+}
+
+// openLogged finds a snapshot's layer and base. Where a server would refuse, it sets Doubt instead.
+func (d *OfflineDisk) openLogged(i *OfflineImage) error {
+	id, place := i.index.header.volume, i.index.header.link
+	c, errChain := d.openChain(place.chain)
+	l := &offlineLogged{base: offlineBase{image: newOfflineImage(d.Geometry)}}
+	errBase := l.base.open(d, place.chain)
+	i.logged, i.dataEnd, i.Changed = l, i.Size, max(i.Changed, c.changed, l.base.image.Changed)
+	if errChain == nil && !c.UsesBase() {
+		errBase = nil
+	}
+	for _, err := range []error{errChain, errBase} {
+		if errors.Is(err, block.ErrFormat) {
+			return err
+		}
+	}
+	if errBase != nil {
+		i.Doubt = fmt.Sprintf("the image of volume %s, which holds its unchanged blocks, is missing or damaged (%v)", place.chain.source, errBase)
+	}
+	if errChain == nil {
+		errChain = l.findLayer(c.Chain, place.layer, id)
+	}
+	if errChain != nil {
+		i.Doubt = fmt.Sprintf("%s/%s is damaged, so later writes to the source may show (%v)", snapshotsDir, place.chain, errChain)
+		l.base.later = true
+	}
+	if l.layer == nil { // only the base is left
+		l.layer = chain.New(d.chainConfig(place.chain)).Append(id, nil)
+	}
+	return nil
+}
+
+// findLayer sets the layer even if it is broken.
+func (l *offlineLogged) findLayer(c *chain.Chain, number chain.Number, id block.VolumeID) error {
+	layers := c.Layers()
+	n := slices.IndexFunc(layers, func(l *chain.Layer) bool { return l.Number == number && l.Volume == id })
+	if n < 0 {
+		return fmt.Errorf("layer %d is missing", number)
+	}
+	if l.layer = layers[n]; l.layer.Broken {
+		return errors.New("a journal is incomplete")
+	}
+	return c.Recover(l.base)
+}
+
+func (l *offlineLogged) read(b chain.Blocks) {
+	if l.layer.Read(l.base, b, chain.Ranges{b.Range()}) != nil {
+		b.Clear(block.Unreadable)
+	}
+}
+
+func (l *offlineLogged) isHole(whole chain.Range) bool {
+	for r := range whole.Split(loggedStep) {
+		if holes, err := l.layer.Holes(l.base, chain.Ranges{r}); err != nil || !slices.Equal(holes, chain.Ranges{r}) {
+			return false
+		}
+	}
+	return true
+}
