@@ -32,8 +32,10 @@ type ImageUsage struct {
 	Charged int64 `protobuf:"varint,2,opt,name=charged,proto3" json:"charged,omitempty"`
 	// The extent groups that hold data, ascending, and the charged bytes of each. Both are empty if
 	// there are too many to report.
-	Runs          []uint32 `protobuf:"varint,3,rep,packed,name=runs,proto3" json:"runs,omitempty"`
-	RunCharged    []int64  `protobuf:"varint,4,rep,packed,name=run_charged,json=runCharged,proto3" json:"run_charged,omitempty"`
+	Runs       []uint32 `protobuf:"varint,3,rep,packed,name=runs,proto3" json:"runs,omitempty"`
+	RunCharged []int64  `protobuf:"varint,4,rep,packed,name=run_charged,json=runCharged,proto3" json:"run_charged,omitempty"`
+	// It is a snapshot that is not charged for blocks that its source or a newer snapshot has.
+	Logged        bool `protobuf:"varint,5,opt,name=logged,proto3" json:"logged,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -96,18 +98,26 @@ func (x *ImageUsage) GetRunCharged() []int64 {
 	return nil
 }
 
+func (x *ImageUsage) GetLogged() bool {
+	if x != nil {
+		return x.Logged
+	}
+	return false
+}
+
 var File_usage_proto protoreflect.FileDescriptor
 
 const file_usage_proto_rawDesc = "" +
 	"\n" +
-	"\vusage.proto\x12\tgabion.v1\"y\n" +
+	"\vusage.proto\x12\tgabion.v1\"\x91\x01\n" +
 	"\n" +
 	"ImageUsage\x12\x1c\n" +
 	"\texclusive\x18\x01 \x01(\x03R\texclusive\x12\x18\n" +
 	"\acharged\x18\x02 \x01(\x03R\acharged\x12\x12\n" +
 	"\x04runs\x18\x03 \x03(\rR\x04runs\x12\x1f\n" +
 	"\vrun_charged\x18\x04 \x03(\x03R\n" +
-	"runChargedB.Z,github.com/gabion-storage/gabion/raft/metapbb\x06proto3"
+	"runCharged\x12\x16\n" +
+	"\x06logged\x18\x05 \x01(\bR\x06loggedB.Z,github.com/gabion-storage/gabion/raft/metapbb\x06proto3"
 
 var (
 	file_usage_proto_rawDescOnce sync.Once

@@ -8,9 +8,10 @@ import (
 )
 
 // StatImage describes the data file of a volume's image. Like ImageExtents, it neither opens the
-// Image nor keeps it from being closed as idle.
+// Image nor keeps it from being closed as idle. ErrNotFound includes a logged snapshot, which has no
+// data file; see ChainUsage.
 func (d *Disk) StatImage(id block.VolumeID) (info vfs.Info, err error) {
-	err = d.inspect(id, func(dir vfs.Dir) error {
+	err = d.inspect(id.String(), func(dir vfs.Dir) error {
 		info, err = dir.Stat(imageFile)
 		return err
 	})
@@ -23,26 +24,34 @@ func (d *Disk) ImageWritten(id block.VolumeID) int64 { return d.place(id).writte
 // ImageExtents reads the extent map of an image's data file; see vfs.ExtentMapper. It holds no lock
 // meanwhile, because the file system may first load the whole map.
 func (d *Disk) ImageExtents(id block.VolumeID, dst []vfs.Extent, off int64) (n int, err error) {
-	var f vfs.File
-	err = d.inspect(id, func(dir vfs.Dir) error {
-		f, err = dir.Open(imageFile, vfs.ReadOnly)
-		return err
-	})
+	f, err := d.openForInspection(id.String())
 	if err != nil {
 		return 0, err
 	}
 	defer f.Close()
+	return readExtents(f, dst, off)
+}
+
+func (d *Disk) openForInspection(image string) (f vfs.File, err error) {
+	err = d.inspect(image, func(dir vfs.Dir) error {
+		f, err = dir.Open(imageFile, vfs.ReadOnly)
+		return err
+	})
+	return f, err
+}
+
+func readExtents(f vfs.File, dst []vfs.Extent, off int64) (int, error) {
 	mapper, ok := f.(vfs.ExtentMapper)
 	if !ok {
-		return 0, fmt.Errorf("map volume %s: %w", id, block.ErrUnsupported)
+		return 0, fmt.Errorf("map %s: %w", imageFile, block.ErrUnsupported)
 	}
 	return mapper.Extents(dst, off)
 }
 
-func (d *Disk) inspect(id block.VolumeID, read func(vfs.Dir) error) error {
+func (d *Disk) inspect(image string, read func(vfs.Dir) error) error {
 	if err := d.enter(); err != nil {
 		return err
 	}
 	defer d.leave()
-	return d.inDir(id.String(), read)
+	return d.inDir(image, read)
 }

@@ -118,7 +118,7 @@ func imageSpaceTo(s *replica.ImageSpace) *metapb.ImageUsage {
 	if s == nil {
 		return nil
 	}
-	out := &metapb.ImageUsage{Exclusive: s.Exclusive, Charged: s.Charged}
+	out := &metapb.ImageUsage{Exclusive: s.Exclusive, Charged: s.Charged, Logged: s.Logged}
 	for _, r := range s.Runs {
 		out.Runs, out.RunCharged = append(out.Runs, uint32(r.Run)), append(out.RunCharged, r.Charged)
 	}

@@ -1,26 +1,15 @@
 // Package meter measures the space of a disk's images, taking into account the blocks that they
-// share. See "Measuring space" in server/replica/DESIGN.md.
+// share. See DESIGN.md.
 package meter
 
 import (
-	"errors"
 	"maps"
-	"math/bits"
+	"slices"
 	"time"
 
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/internal/usage"
 	"github.com/gabion-storage/gabion/server/vfs"
-)
-
-const (
-	// cheapScan is the most extents of a family that is scanned after every change.
-	cheapScan = 16384
-	// A larger family is scanned when one part in so many of an image has changed.
-	driftParts = 100
-	// extentBytes is the least that each extent of the family adds to an image's size for that rule.
-	extentBytes = 4096
-	// A smaller change waits one pass for so many extents of the family.
-	extentsPerPass = 128
 )
 
 // Disk is the part of image.Disk that a Meter reads.
@@ -29,6 +18,7 @@ type Disk interface {
 	StatImage(block.VolumeID) (vfs.Info, error)
 	ImageExtents(id block.VolumeID, dst []vfs.Extent, off int64) (int, error)
 	ImageWritten(block.VolumeID) int64
+	ChainUsage() []usage.Chain
 	Reflink() bool
 }
 
@@ -36,170 +26,169 @@ type Disk interface {
 type Meter struct {
 	runSize   int64
 	relatives func(block.VolumeID) []block.VolumeID
-	images    map[block.VolumeID]*image
-	scans     []*scan // unfinished; they take turns
+	files     map[string]*file
+	chains    map[string]*chain
+	images    images // of the last pass
+	jobs      []job  // unfinished; they take turns
 	pass      int
 }
 
-// image is what a Meter remembers about one image.
-type image struct {
-	id            block.VolumeID
-	file          vfs.Info
-	written       int64 // Disk.ImageWritten in the last pass
-	drift         int64 // bytes changed since the last scan began
-	driftAge      int   // passes in which drift was not zero
-	scanCost      int   // extents of the family in the last scan
-	familySize    int   // on this disk
-	seen, grouped int   // the last pass that found the image, and that found its family
-	changed       int   // the last pass with a change that deserves a scan
-	due           bool  // it needs a scan that starts from now on
-	scanning      bool
-	tally         *tally // from the last scan; nil: not measured
-	space         *Space // computed from tally and file; nil after either changed
-}
+// job is a measurement that proceeds in short steps.
+type job interface{ step(Disk) (done bool) }
 
 // New returns a Meter. relatives lists all volumes that may share blocks with a volume.
 func New(g block.Geometry, relatives func(block.VolumeID) []block.VolumeID) *Meter {
-	return &Meter{runSize: g.ExtentSize * block.ExtentsPerRun, relatives: relatives, images: map[block.VolumeID]*image{}}
+	return &Meter{runSize: g.RunSize(), relatives: relatives, files: map[string]*file{}, chains: map[string]*chain{}}
 }
 
-// Measure makes one pass. It returns the allocated bytes of every image, and the Space of those
-// that have been scanned. Scans get the budget, or as long as the rest of the pass took if that is
-// longer, and continue in the next pass.
-func (m *Meter) Measure(d Disk, budget time.Duration) (allocated map[block.VolumeID]int64, spaces map[block.VolumeID]*Space) {
+// Measure makes one pass. It returns the used bytes of every image, and the Space of those that have
+// been scanned. Jobs get the budget, or as long as the rest of the pass took if that is longer, and
+// continue in the next pass.
+func (m *Meter) Measure(d Disk, budget time.Duration) (used map[block.VolumeID]int64, spaces map[block.VolumeID]*Space) {
 	began := time.Now()
 	m.pass++
-	for _, img := range m.stat(d) {
-		if img.grouped != m.pass {
-			m.schedule(m.family(img))
+	var found []*file
+	reshared := m.reshared()
+	for _, c := range d.ChainUsage() {
+		if m.observeChain(d, c, reshared); c.Base != nil {
+			found = append(found, m.observe(d, *c.Base, false))
 		}
 	}
-	m.scanUntil(d, time.Now().Add(max(budget, time.Since(began))))
-	allocated, spaces = make(map[block.VolumeID]int64, len(m.images)), make(map[block.VolumeID]*Space, len(m.images))
-	for id, img := range m.images {
-		allocated[id] = img.file.Allocated
-		if img.tally == nil {
-			continue
-		}
-		if img.space == nil {
-			img.space = img.tally.space(img.file.Allocated)
-		}
-		spaces[id] = img.space
-	}
-	return allocated, spaces
+	m.scheduleFamilies(append(found, m.observePlain(d)...))
+	maps.DeleteFunc(m.files, func(_ string, f *file) bool { return f.seen != m.pass })
+	maps.DeleteFunc(m.chains, func(_ string, c *chain) bool { return c.seen != m.pass })
+	m.workUntil(d, time.Now().Add(max(budget, time.Since(began))))
+	return m.report()
 }
 
-// stat updates the set of images and notes which have changed. It returns them in the disk's order.
-func (m *Meter) stat(d Disk) (found []*image) {
-	for _, id := range d.Images() {
-		file, err := d.StatImage(id)
-		if err != nil {
-			continue // it was deleted meanwhile, or is damaged
-		}
-		img := m.images[id]
-		if img == nil {
-			img = &image{id: id}
-			m.images[id] = img
-		}
-		if img.observe(file, d.ImageWritten(id)) {
-			img.changed = m.pass
-		}
-		img.seen, found = m.pass, append(found, img)
+// observe notes whether a file has changed.
+func (m *Meter) observe(d Disk, now usage.File, log bool) *file {
+	f := m.files[now.Name]
+	if f == nil {
+		f = &file{log: log}
+		f.watch.log = f
+		m.files[now.Name] = f
 	}
-	maps.DeleteFunc(m.images, func(_ block.VolumeID, img *image) bool { return img.seen != m.pass })
+	if f.seen = m.pass; f.observe(now, d.ImageWritten(now.Owner)) {
+		f.changed = m.pass
+	}
+	return f
+}
+
+// observePlain returns the data files that are not bases, in the disk's order.
+func (m *Meter) observePlain(d Disk) (found []*file) {
+	for _, id := range d.Images() {
+		name := id.String()
+		if f := m.files[name]; f != nil && f.seen == m.pass {
+			continue
+		}
+		if info, err := d.StatImage(id); err == nil { // otherwise it is logged, deleted or damaged
+			found = append(found, m.observe(d, usage.File{Name: name, Info: info, Account: usage.Account{Owner: id}}, false))
+		}
+	}
 	return found
 }
 
-// observe records an image's state, and reports whether it has changed enough for a scan.
-func (img *image) observe(file vfs.Info, written int64) bool {
-	old := img.file
-	if img.drift > 0 {
-		img.driftAge++
+// observeChain queues the jobs for a chain's layers.
+func (m *Meter) observeChain(d Disk, now usage.Chain, reshared map[block.VolumeID]bool) {
+	c := m.chains[now.Name]
+	if c == nil {
+		c = new(chain)
+		m.chains[now.Name] = c
 	}
-	overdue := img.scanCost > cheapScan && img.driftAge > img.scanCost/extentsPerPass
-	if file == old {
-		return overdue
+	c.Chain, c.seen = now, m.pass
+	if s := c.outdated(); s != nil {
+		m.jobs = append(m.jobs, s)
 	}
-	grown := file.Allocated - old.Allocated
-	img.drift += max(written-img.written, grown, -grown)
-	img.file, img.written, img.space = file, written, nil
-	size := max(file.Allocated, int64(img.scanCost)*extentBytes)
-	return overdue || img.scanCost <= cheapScan || file.Inode != old.Inode || img.drift >= size/driftParts
-}
-
-// family returns an image and its relatives on this disk.
-func (m *Meter) family(first *image) []*image {
-	first.grouped = m.pass
-	family := []*image{first}
-	for _, id := range m.relatives(first.id) {
-		if img := m.images[id]; img != nil && img.grouped != m.pass {
-			img.grouped, family = m.pass, append(family, img)
+	queue := func(j job) {
+		if c.jobs = append(c.jobs, j); len(c.jobs) == 1 {
+			m.jobs = append(m.jobs, c)
 		}
 	}
-	return family
-}
-
-// schedule queues a scan of a family that may have changed. A running scan is never restarted, or a
-// large and busy family would never be measured.
-func (m *Meter) schedule(family []*image) {
-	due, scanning := false, false
-	for _, img := range family {
-		if img.familySize != len(family) {
-			img.familySize, img.changed = len(family), m.pass
+	for _, log := range slices.Backward(now.Logs) {
+		f := m.observe(d, log, true)
+		if s := m.dueScan([]*file{f}); s != nil {
+			queue(s)
 		}
-		img.due = img.due || img.needsScan(m.pass-img.changed)
-		due, scanning = due || img.due, scanning || img.scanning
+		if f.watch.suspected = f.watch.suspected || reshared[f.Owner]; f.watch.due(len(now.Logs)) {
+			queue(&f.watch)
+		}
 	}
-	if !due || scanning {
-		return
-	}
-	s := &scan{runSize: m.runSize}
-	for _, img := range family {
-		img.due, img.scanning, img.drift, img.driftAge = false, true, 0, 0
-		s.cursors = append(s.cursors, &cursor{image: img, tally: &tally{}})
-	}
-	m.scans = append(m.scans, s)
 }
 
-// needsScan reports whether to scan an image that has looked the same for so many passes. One more
-// scan follows the last change, because timestamps are coarse and are set before the data is
-// written. Unexplained results are checked at doubling intervals.
-func (img *image) needsScan(quiet int) bool {
-	unexplained := img.tally == nil || img.tally.sharedElsewhere
-	return quiet <= 1 || unexplained && bits.OnesCount(uint(quiet)) == 1
+// reshared returns the relatives of the data files whose last scan found a change in their reflinks.
+func (m *Meter) reshared() map[block.VolumeID]bool {
+	found := map[block.VolumeID]bool{}
+	for _, f := range m.files {
+		if f.reshared && !f.log && !found[f.Owner] {
+			found[f.Owner] = true
+			for _, id := range m.relatives(f.Owner) {
+				found[id] = true
+			}
+		}
+		f.reshared = false
+	}
+	return found
 }
 
-// scanUntil works on the queued scans. One that the deadline interrupts goes last, so that a large
-// family does not hold up the others.
-func (m *Meter) scanUntil(d Disk, deadline time.Time) {
-	for late := false; len(m.scans) > 0 && !late; {
-		s := m.scans[0]
-		done, err := s.step(d)
-		late = !time.Now().Before(deadline)
-		switch {
-		case done || err != nil:
-			s.finish(d, err)
-		case late:
-			m.scans = append(m.scans, s)
-		default:
+// scheduleFamilies groups the data files that may share blocks, and queues their scans.
+func (m *Meter) scheduleFamilies(files []*file) {
+	byOwner := make(map[block.VolumeID][]*file, len(files))
+	for _, f := range files {
+		byOwner[f.Owner] = append(byOwner[f.Owner], f)
+	}
+	for _, first := range files {
+		if first.grouped == m.pass {
 			continue
 		}
-		m.scans[0], m.scans = nil, m.scans[1:]
+		first.grouped = m.pass
+		family := []*file{first}
+		for _, id := range m.relatives(first.Owner) {
+			for _, f := range byOwner[id] {
+				if f.grouped != m.pass {
+					f.grouped, family = m.pass, append(family, f)
+				}
+			}
+		}
+		if s := m.dueScan(family); s != nil {
+			m.jobs = append(m.jobs, s)
+		}
 	}
 }
 
-// finish gives the images the results of a scan that ended with err.
-func (s *scan) finish(d Disk, err error) {
-	for _, c := range s.cursors {
-		img := c.image
-		img.scanning, img.space, img.scanCost = false, nil, s.extents
-		switch {
-		case err == nil:
-			img.tally = c.tally
-		case errors.Is(err, block.ErrUnsupported) && (len(s.cursors) == 1 || !d.Reflink()):
-			img.tally = &tally{} // it can share nothing, so all its space is exclusive
-		default:
-			img.tally = nil
+// dueScan returns a scan of a family that may have changed, or nil. A running scan is never restarted,
+// or a large and busy family would never be measured.
+func (m *Meter) dueScan(family []*file) *scan {
+	due, scanning := false, false
+	for _, f := range family {
+		if f.familySize != len(family) {
+			f.familySize, f.changed = len(family), m.pass
+		}
+		f.due = f.due || f.needsScan(m.pass-f.changed)
+		due, scanning = due || f.due, scanning || f.scanning
+	}
+	if !due || scanning {
+		return nil
+	}
+	s := &scan{runSize: m.runSize}
+	for _, f := range family {
+		f.due, f.scanning, f.drift, f.driftAge = false, true, 0, 0
+		s.cursors = append(s.cursors, &cursor{file: f, tallies: map[block.VolumeID]*tally{}})
+	}
+	return s
+}
+
+// workUntil works on the queued jobs. One that the deadline interrupts goes last, so that a large
+// family does not hold up the others.
+func (m *Meter) workUntil(d Disk, deadline time.Time) {
+	for late := false; len(m.jobs) > 0 && !late; {
+		j := m.jobs[0]
+		done := j.step(d)
+		if late = !time.Now().Before(deadline); late && !done {
+			m.jobs = append(m.jobs, j)
+		}
+		if late || done {
+			m.jobs[0], m.jobs = nil, m.jobs[1:]
 		}
 	}
 }

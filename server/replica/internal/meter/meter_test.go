@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/internal/usage"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
@@ -80,6 +81,8 @@ func (d *fakeDisk) remove(n byte) {
 }
 
 func (d *fakeDisk) ImageWritten(id block.VolumeID) int64 { return d.files[id.UUID[0]].changed * page }
+
+func (d *fakeDisk) ChainUsage() []usage.Chain { return nil }
 
 func (d *fakeDisk) Reflink() bool { return !d.noReflink }
 

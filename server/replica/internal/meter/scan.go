@@ -3,10 +3,10 @@ package meter
 import (
 	"cmp"
 	"errors"
-	"math"
 	"slices"
 
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/internal/usage"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
@@ -18,17 +18,18 @@ const batchExtents = 128
 type scan struct {
 	runSize int64
 	cursors []*cursor
-	extents int    // read so far
+	cost    int    // extents and records read so far
 	edges   []edge // of the current window
 }
 
-// cursor is a scan's position in one image.
+// cursor is a scan's position in one file.
 type cursor struct {
-	image   *image
-	tally   *tally
-	buffer  []vfs.Extent
-	extents []vfs.Extent // the part of buffer that is not counted yet
-	known   int64        // the map was read up to this offset; math.MaxInt64: to its end
+	file    *file
+	tallies map[block.VolumeID]*tally
+	pieces  []usage.Piece // not counted yet
+	known   int64         // the map was read up to this offset
+	depth   int
+	shared  usage.Reflinks // of a data file, only the bytes so far
 }
 
 // edge is the start or the end of a shared extent, in physical addresses.
@@ -38,19 +39,32 @@ type edge struct {
 	tally   *tally
 }
 
-// step reads one batch of extents, or accounts for one window.
-func (s *scan) step(d Disk) (done bool, err error) {
-	start, end := int64(math.MaxInt64), int64(math.MaxInt64)
+func (s *scan) step(d Disk) (done bool) {
+	done, err := s.advance(d)
+	if !done && err == nil {
+		return false
+	}
 	for _, c := range s.cursors {
-		if len(c.extents) > 0 {
-			start, end = min(start, c.extents[0].Offset), min(end, c.known)
-		} else if c.known != math.MaxInt64 {
-			err := c.read(d)
-			s.extents += len(c.extents)
-			return false, err
+		f := c.file
+		f.reshared, f.reflinked = c.shared.Bytes != f.reflinked, c.shared.Bytes
+		if f.scanning, f.scanCost, f.depth, f.tallies = false, s.cost, c.depth, c.tallies; err != nil {
+			f.tallies = nil
 		}
 	}
-	if start == math.MaxInt64 {
+	return true
+}
+
+// advance reads one batch of extents, or accounts for one window.
+func (s *scan) advance(d Disk) (done bool, err error) {
+	var start, end int64 = usage.End, usage.End
+	for _, c := range s.cursors {
+		if len(c.pieces) > 0 {
+			start, end = min(start, c.pieces[0].Offset), min(end, c.known)
+		} else if c.known < usage.End {
+			return false, s.read(d, c)
+		}
+	}
+	if start == usage.End {
 		return true, nil
 	}
 	run := start / s.runSize
@@ -62,37 +76,64 @@ func (s *scan) step(d Disk) (done bool, err error) {
 	return false, nil
 }
 
-func (c *cursor) read(d Disk) error {
-	if c.buffer == nil {
-		c.buffer = make([]vfs.Extent, batchExtents)
+func (s *scan) read(d Disk, c *cursor) error {
+	b, err := c.read(d)
+	// A deleted file has no more extents, and one that can share nothing needs no map.
+	if errors.Is(err, block.ErrNotFound) || errors.Is(err, block.ErrUnsupported) && (len(s.cursors) == 1 || !d.Reflink()) {
+		b, err = usage.Batch{Next: usage.End}, nil
 	}
-	n, err := d.ImageExtents(c.image.id, c.buffer, c.known)
-	if err != nil && !errors.Is(err, block.ErrNotFound) { // a deleted image has no more extents
-		return err
-	}
-	c.extents, c.known = c.buffer[:n], math.MaxInt64
-	if n == batchExtents {
-		c.known = c.extents[n-1].Offset + c.extents[n-1].Length
-	}
-	return nil
+	c.pieces, c.known, c.depth = b.Pieces, b.Next, max(c.depth, b.Depth)
+	s.cost, c.file.depth = s.cost+b.Cost, max(c.file.depth, b.Depth)
+	return err
 }
 
-// count consumes an image's extents up to end, which lie in one extent group. It leaves the shared
+func (c *cursor) read(d Disk) (_ usage.Batch, err error) {
+	f := c.file
+	if f.log && c.known == 0 {
+		if c.shared, err = f.Reflinks(); err != nil {
+			return usage.Batch{}, err
+		}
+		f.watch.bytes, f.watch.extents = c.shared.Bytes, c.shared.Cost
+	}
+	if f.Map != nil {
+		return f.Map(c.known, c.shared)
+	}
+	extents := make([]vfs.Extent, batchExtents)
+	n, err := d.ImageExtents(f.Owner, extents, c.known)
+	b := usage.Batch{Pieces: make([]usage.Piece, n), Next: usage.End, Cost: n}
+	for i, e := range extents[:n] {
+		b.Pieces[i] = usage.Piece{Extent: e, Owner: f.Owner, Sole: true}
+	}
+	if n == batchExtents {
+		b.Next = extents[n-1].Offset + extents[n-1].Length
+	}
+	return b, err
+}
+
+// count consumes a file's pieces up to end, which lie in one extent group. It leaves the reflinked
 // ones to divideShared.
 func (s *scan) count(c *cursor, run block.RunIndex, end int64) {
-	for len(c.extents) > 0 && c.extents[0].Offset < end {
-		e, t := &c.extents[0], c.tally
-		n := min(e.Length, end-e.Offset)
+	for len(c.pieces) > 0 && c.pieces[0].Offset < end {
+		e := &c.pieces[0]
+		t, n := c.tallies[e.Owner], min(e.Length, end-e.Offset)
+		if t == nil {
+			t = new(tally)
+			c.tallies[e.Owner] = t
+		}
 		t.enter(run)
 		t.mapped += n
-		if e.Shared {
+		switch {
+		case e.Shared && c.file.log: // the data files that share it are charged
+		case e.Shared:
+			c.shared.Bytes += n
 			s.edges = append(s.edges, edge{e.Physical, true, t}, edge{e.Physical + n, false, t})
-		} else {
-			t.Exclusive += n
-			t.charge(n)
+		default:
+			if t.charge(n); e.Sole {
+				t.Exclusive += n
+			}
 		}
 		if e.Offset, e.Physical, e.Length = e.Offset+n, e.Physical+n, e.Length-n; e.Length == 0 {
-			c.extents = c.extents[1:]
+			c.pieces = c.pieces[1:]
 		}
 	}
 }

@@ -1,6 +1,8 @@
 package meter
 
 import (
+	"iter"
+	"maps"
 	"slices"
 
 	"github.com/gabion-storage/gabion/server/block"
@@ -11,11 +13,13 @@ const maxRuns = 4096
 
 // Space is the space of one image, in bytes. It is immutable.
 type Space struct {
-	Exclusive int64 // in blocks that no other file shares
-	Charged   int64 // Exclusive, plus an equal part of each block that it shares with relatives
+	Exclusive int64 // in blocks that no other image shares
+	Charged   int64 // Exclusive, plus a part of the blocks that it shares with relatives
 	// Runs divides Charged among the extent groups with data, in ascending order. It is empty if
 	// they are unknown or too many.
 	Runs []RunSpace
+	// Logged means that it is not charged for blocks that its source or a newer snapshot has.
+	Logged bool
 }
 
 // RunSpace is the part of an image's charge that lies in one extent group.
@@ -26,10 +30,10 @@ type RunSpace struct {
 
 // Equal reports whether two Spaces, which may be nil, have the same figures.
 func (s *Space) Equal(o *Space) bool {
-	return s == o || s != nil && o != nil && s.Exclusive == o.Exclusive && s.Charged == o.Charged && slices.Equal(s.Runs, o.Runs)
+	return s == o || s != nil && o != nil && s.Exclusive == o.Exclusive && s.Charged == o.Charged && s.Logged == o.Logged && slices.Equal(s.Runs, o.Runs)
 }
 
-// tally is what a scan found in an image's extent map. Its Runs end with the first beyond maxRuns.
+// tally is what a scan found in a file for one image. Its Runs end with the first beyond maxRuns.
 type tally struct {
 	Space
 	mapped int64 // shared or not
@@ -50,16 +54,41 @@ func (t *tally) charge(bytes int64) {
 	t.Runs[len(t.Runs)-1].Charged += bytes
 }
 
-// space returns the Space of the image now that it has so many bytes allocated. Those that the map
-// lacked are exclusive: copy-on-write reservations, the map's own blocks, and writes since the scan.
-func (t *tally) space(allocated int64) *Space {
-	unmapped := max(0, allocated-t.mapped)
-	s := &Space{Exclusive: min(t.Exclusive+unmapped, allocated), Charged: min(t.Charged+unmapped, allocated)}
-	if len(t.Runs) > maxRuns || t.Charged == 0 {
+// share is an image's part of a file.
+type share struct {
+	tally     *tally // nil if no scan has found anything
+	allocated int64  // by now
+	proxy     bool   // the file is not the image's own
+}
+
+// spaceOf adds up an image's shares. Bytes of its own files that their maps lacked are exclusive:
+// copy-on-write reservations, indexes, journals, and writes since the scan.
+func spaceOf(shares iter.Seq[share]) *Space {
+	s, runs, scanned := new(Space), map[block.RunIndex]int64{}, int64(0)
+	for part := range shares {
+		var t tally
+		if part.tally != nil {
+			t = *part.tally
+		}
+		unmapped := max(0, part.allocated-t.mapped)
+		if !part.proxy {
+			t.Exclusive += unmapped
+		}
+		s.Exclusive += min(t.Exclusive, part.allocated)
+		s.Charged += min(t.Charged+unmapped, part.allocated)
+		scanned += t.Charged
+		for _, r := range t.Runs {
+			runs[r.Run] += r.Charged
+		}
+	}
+	if len(runs) > maxRuns || scanned == 0 {
 		return s
 	}
-	s.Runs = slices.Clone(t.Runs)
-	scale, left := float64(s.Charged)/float64(t.Charged), s.Charged
+	s.Runs = make([]RunSpace, len(runs))
+	for i, run := range slices.Sorted(maps.Keys(runs)) {
+		s.Runs[i] = RunSpace{run, runs[run]}
+	}
+	scale, left := float64(s.Charged)/float64(scanned), s.Charged
 	for i, r := range s.Runs {
 		s.Runs[i].Charged = min(left, int64(float64(r.Charged)*scale))
 		left -= s.Runs[i].Charged

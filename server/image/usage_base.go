@@ -1,0 +1,115 @@
+package image
+
+import (
+	"errors"
+	"io"
+
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/chain"
+	"github.com/gabion-storage/gabion/server/internal/usage"
+	"github.com/gabion-storage/gabion/server/vfs"
+)
+
+// This file reads a base's files for a chainSurvey, whether its Image is open or not.
+
+// surveyExtents bounds the file's extents in one step, and the volume's extents that they span.
+const surveyExtents = 128
+
+// baseDir returns the directory of the chain's base, or "".
+func (h *history) baseDir() string {
+	if h.retired.exists.Load() {
+		return h.retired.dir
+	}
+	linked := h.linked.Load()
+	if !linked { // a missing or damaged image is no base
+		_ = h.disk.peekIndex(h.id.source, func(i *OfflineImage) { linked = i.index.header.link == link{chain: h.id} })
+	}
+	if !linked {
+		return ""
+	}
+	return h.id.source.String()
+}
+
+// peekIndex calls read with an image of which only head.idx is open. Concurrent writes do no harm,
+// because they leave one of two slots intact.
+func (d *Disk) peekIndex(id block.VolumeID, read func(*OfflineImage)) error {
+	return d.inDir(id.String(), func(dir vfs.Dir) error {
+		i := newOfflineImage(d.identity.Geometry)
+		defer i.Close()
+		err := i.openIndex(dir, id)
+		if err == nil {
+			read(i)
+		}
+		return err
+	})
+}
+
+// live returns the parts of the base's data that are not only there for snapshots.
+func (s *chainSurvey) live(data chain.Ranges) (chain.Ranges, error) {
+	h := s.history
+	if s.base == h.retired.dir || len(data) == 0 {
+		return nil, nil
+	}
+	var left chain.Ranges
+	err := h.disk.peekIndex(h.id.source, func(i *OfflineImage) {
+		g := i.index.geometry
+		for e := g.Extent(data[0].Off); e <= g.Extent(data[len(data)-1].End-1); e++ {
+			if r, _ := i.record(e); r.flags&kept != 0 {
+				left.Add(i.index.rangeOf(e))
+			}
+		}
+	})
+	return data.Without(left), err
+}
+
+// baseMap is a part of the extent map of a base, which is complete up to end.
+type baseMap struct {
+	extents []vfs.Extent
+	data    chain.Ranges
+	end     int64
+}
+
+// readBase holds no lock while it reads the map, like ImageExtents.
+func (s *chainSurvey) readBase(off int64) (baseMap, error) {
+	d, m := s.history.disk, baseMap{end: usage.End}
+	if s.base == "" {
+		return m, nil
+	}
+	f, err := d.openForInspection(s.base)
+	if err != nil {
+		return m, err
+	}
+	defer f.Close()
+	found := make([]vfs.Extent, surveyExtents)
+	n, err := readExtents(f, found, off)
+	if errors.Is(err, block.ErrUnsupported) {
+		n, err = seekExtents(f, found, off)
+	}
+	if err != nil || n == 0 {
+		return m, err
+	}
+	m.extents = found[:n]
+	m.end = min(m.end, found[n-1].Offset+found[n-1].Length, found[0].Offset+surveyExtents*d.identity.Geometry.ExtentSize)
+	for _, e := range m.extents {
+		m.data.Add(chain.Range{Off: e.Offset, End: min(m.end, e.Offset+e.Length)})
+	}
+	return m, nil
+}
+
+// seekExtents is readExtents for a file system without extent maps.
+func seekExtents(f vfs.File, dst []vfs.Extent, off int64) (n int, err error) {
+	for ; n < len(dst); n++ {
+		start, err := f.SeekData(off)
+		if errors.Is(err, io.EOF) {
+			break
+		}
+		if err == nil {
+			off, err = f.SeekHole(start)
+		}
+		if err != nil {
+			return 0, err
+		}
+		dst[n] = vfs.Extent{Offset: start, Length: off - start}
+	}
+	return n, nil
+}

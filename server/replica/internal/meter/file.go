@@ -1,0 +1,85 @@
+package meter
+
+import (
+	"math/bits"
+
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/internal/usage"
+)
+
+const (
+	// cheapScan is the most extents of a family that is scanned after every change.
+	cheapScan = 16384
+	// A larger family is scanned when one part in so many of a file has changed.
+	driftParts = 100
+	// extentBytes is the least that each extent of the family adds to a file's size for that rule.
+	extentBytes = 4096
+	// A smaller change waits one pass for so many extents of the family.
+	extentsPerPass = 128
+)
+
+// file is what a Meter remembers about a data file or a log.
+type file struct {
+	usage.File
+	log           bool
+	written       int64 // Disk.ImageWritten in the last pass
+	drift         int64 // bytes changed since the last scan began
+	driftAge      int   // passes in which drift was not zero
+	depth         int   // the newest Layers that the last scan and the running one depend on
+	scanCost      int   // extents and records of the family in the last scan
+	familySize    int   // on this disk
+	seen, grouped int   // the last pass that found the file, and that found its family
+	changed       int   // the last pass with a change that deserves a scan
+	due           bool  // it needs a scan that starts from now on
+	scanning      bool
+	reflinked     int64                     // bytes in the last scan
+	reshared      bool                      // they have changed, and the family's logs have yet to learn that
+	watch         reflinkWatch              // of a log
+	tallies       map[block.VolumeID]*tally // from the last scan; nil: not measured
+}
+
+// observe records a file's state, and reports whether it has changed enough for a scan.
+func (f *file) observe(now usage.File, written int64) bool {
+	old := f.File
+	entries, reshaped := compareLayers(old.Layers, now.Layers, max(1, f.depth))
+	changed := entries*block.ChecksumBlock + f.watch.change
+	if f.File, f.watch.change = now, 0; f.drift > 0 {
+		f.driftAge++
+	}
+	due := reshaped || now.Account != old.Account || now.Edits != old.Edits || now.Inode != old.Inode ||
+		f.scanCost > cheapScan && f.driftAge > f.scanCost/extentsPerPass
+	if changed == 0 && (f.log || now.Info == old.Info) {
+		return due
+	}
+	grown := now.Allocated - old.Allocated
+	f.drift += max(written-f.written, grown, -grown, changed)
+	f.written = written
+	size := max(now.Allocated, int64(f.scanCost)*extentBytes)
+	return due || f.scanCost <= cheapScan || f.drift >= size/driftParts
+}
+
+// compareLayers returns the new entries of some of the newest layers, unless their shapes differ.
+func compareLayers(old, now []usage.Layer, depth int) (entries int64, reshaped bool) {
+	old, now = old[max(0, len(old)-depth):], now[max(0, len(now)-depth):]
+	if len(old) != len(now) {
+		return 0, true
+	}
+	for n, l := range now {
+		if l.Shape != old[n].Shape || l.Entries < old[n].Entries {
+			return 0, true
+		}
+		entries += l.Entries - old[n].Entries
+	}
+	return entries, false
+}
+
+// needsScan reports whether to scan a file that has looked the same for so many passes. One more
+// scan follows the last change of a data file, because timestamps are coarse and are set before the
+// data is written. Unexplained results are checked at doubling intervals.
+func (f *file) needsScan(quiet int) bool {
+	unexplained := f.tallies == nil && !f.scanning
+	for _, t := range f.tallies {
+		unexplained = unexplained || t.sharedElsewhere
+	}
+	return quiet == 0 || quiet == 1 && !f.log || unexplained && bits.OnesCount(uint(quiet)) == 1
+}
