@@ -24,11 +24,15 @@ const batchSteps = 512
 
 // firstFragments returns up to listFragments fragments of [off, end); see vfs.FragmentLister.
 func firstFragments(f vfs.File, off, end int64) ([]vfs.Fragment, error) {
+	return fragmentsUpTo(listFragments, f, off, end)
+}
+
+func fragmentsUpTo(limit int, f vfs.File, off, end int64) ([]vfs.Fragment, error) {
 	file, ok := f.(vfs.FragmentLister)
 	if !ok {
 		return nil, block.ErrUnsupported
 	}
-	list := make([]vfs.Fragment, listFragments)
+	list := make([]vfs.Fragment, limit)
 	n, err := file.Fragments(list, off, end)
 	return list[:n], err
 }
@@ -84,7 +88,7 @@ func (i *Image) stepEnd(off, end int64) (int64, error) {
 	if end-off <= stepFragments*grain {
 		return end, nil
 	}
-	fragments, err := firstFragments(i.img, off, end)
+	fragments, err := fragmentsUpTo(stepFragments, i.img, off, end)
 	if errors.Is(err, block.ErrUnsupported) {
 		data, err := i.seekData(off, end)
 		return min(end, down(data)+stepBytes), err

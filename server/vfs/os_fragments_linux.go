@@ -38,7 +38,7 @@ func (f *osFile) Deduplicate(src File, off, length int64) error {
 	if !ok {
 		return &OpError{Op: "deduplicate", Name: f.name, Kind: block.ErrUnsupported}
 	}
-	_ = unix.Fadvise(f.fd, off, length, unix.FADV_WILLNEED)
+	StartRead(f, off, length)
 	r := unix.FileDedupeRange{
 		Src_offset: uint64(off), Src_length: uint64(length),
 		Info: []unix.FileDedupeRangeInfo{{Dest_fd: int64(f.fd), Dest_offset: uint64(off)}},

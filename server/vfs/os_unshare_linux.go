@@ -79,7 +79,7 @@ func (f *osFile) Unshare(off, length int64) error {
 	case unshareUnsafe:
 		return block.ErrUnsupported
 	case unshareByPage:
-		_ = unix.Fadvise(f.fd, off, length, unix.FADV_WILLNEED)
+		StartRead(f, off, length)
 	case unshareEfficient: // reading ahead would fill the cache with small pages, and halve the speed
 	}
 	err := f.fallocate(unix.FALLOC_FL_UNSHARE_RANGE|unix.FALLOC_FL_KEEP_SIZE, off, length)
