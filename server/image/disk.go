@@ -71,6 +71,7 @@ type Counters struct {
 	RecordSyncs  uint64 // of index files
 	ReadErrors   uint64
 	TrimsWritten uint64 // trims that wrote zeros because the file system cannot make holes
+	Defragmented uint64 // bytes that Defragment has made contiguous
 }
 
 // Disk is one open instance of a disk. It is safe for concurrent use. When an I/O error fails the
@@ -111,7 +112,9 @@ type Disk struct {
 
 	clones atomic.Uint64 // clones started; gives each a unique directory name
 
-	syncs, recordSyncs, readErrors, trimsWritten atomic.Uint64
+	syncs, recordSyncs, readErrors, trimsWritten, defragmented atomic.Uint64
+
+	scratch sync.Mutex // held while a scratch file has a name
 
 	// gate is held shared by operations on the disk, exclusively by Close.
 	gate   sync.RWMutex
@@ -134,6 +137,7 @@ type holder struct {
 	// of relatives, and all that happened before the disk was opened.
 	reflinks atomic.Uint64
 	written  atomic.Int64 // see Disk.ImageWritten
+	scanned  scanResult   // belongs to Disk.Defragment
 
 	dir     string       // set if the directory is not named after the volume
 	joining turn         // held to choose the volume's chain
@@ -422,7 +426,7 @@ func (d *Disk) Used() map[block.VolumeID]int64 {
 func (d *Disk) Counters() Counters {
 	return Counters{
 		Syncs: d.syncs.Load(), RecordSyncs: d.recordSyncs.Load(),
-		ReadErrors: d.readErrors.Load(), TrimsWritten: d.trimsWritten.Load(),
+		ReadErrors: d.readErrors.Load(), TrimsWritten: d.trimsWritten.Load(), Defragmented: d.defragmented.Load(),
 	}
 }
 

@@ -12,6 +12,8 @@ func (d *Disk) OpenScratch() (vfs.File, error) {
 		return nil, err
 	}
 	defer d.leave()
+	d.scratch.Lock()
+	defer d.scratch.Unlock()
 	f, err := d.dir.Open(probeFile, vfs.Create) // after a crash, Open removes it
 	if err != nil {
 		return nil, err

@@ -4,6 +4,7 @@ package vfs
 type Fragment struct {
 	Offset, End int64
 	Unwritten   bool // it reads as zeros, except where the page cache has newer data
+	Shared      bool // another file has the same blocks
 }
 
 // FragmentLister is a File that can list the fragments of a range.

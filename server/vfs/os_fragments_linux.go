@@ -21,7 +21,7 @@ func (f *osFile) Fragments(dst []Fragment, off, end int64) (n int, err error) {
 			if to <= from {
 				return n, nil
 			}
-			dst[n] = Fragment{Offset: from, End: to, Unwritten: e.flags&fiemapExtentUnwritten != 0}
+			dst[n] = Fragment{Offset: from, End: to, Unwritten: e.flags&fiemapExtentUnwritten != 0, Shared: e.flags&fiemapExtentShared != 0}
 			n, off = n+1, to
 		}
 		if len(extents) < len(m.extents) {
