@@ -4,6 +4,7 @@ import (
 	"errors"
 	"slices"
 	"sync"
+	"time"
 
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/vfs"
@@ -24,39 +25,37 @@ var pieceMaps = sync.Pool{New: func() any { return new(pieceMap) }}
 
 // openPieces prepares the image for writes to shared blocks.
 func (i *Image) openPieces() {
-	i.pieces.reflinks, i.pieces.zones = &i.disk.place(i.id).reflinks, map[int64]*zone{}
+	i.pieces.reflinks, i.pieces.opened = &i.disk.place(i.id).reflinks, time.Now()
 	if file, ok := i.img.(vfs.Unsharer); ok && i.disk.reflink {
 		i.pieces.file = file
 		_ = file.SetCopySize(grain) // without the hint, XFS only reserves more space for a while
 	}
 }
 
-// unshareAround copies the shared blocks of a prepared write's piece, if the piece is hot. Later
+// unshareAround copies the shared blocks of a prepared write's piece, if that is due. Later
 // writes to the piece then need no copy-on-write. A failure costs only speed.
 func (i *Image) unshareAround(w *block.IO) {
-	i.pieces.copySize.apply(i.pieces.file)
 	if !i.pieces.claim(w) {
 		return
 	}
-	copied, err := i.unsharePiece(w.Offset / pieceSize * pieceSize)
-	if errors.Is(err, block.ErrIO) {
+	defer i.pieces.release()
+	if err := i.unsharePiece(pieceStart(w.Offset)); errors.Is(err, block.ErrIO) {
 		i.disk.noteReadError(err) // a read failed, or a write-back, which the next sync reports
 	}
-	i.pieces.release(copied)
 }
 
 // unsharePiece surveys the piece at start, and unshares it if that pays and the disk has room.
-func (i *Image) unsharePiece(start int64) (copied bool, err error) {
+func (i *Image) unsharePiece(start int64) error {
 	file := i.pieces.file
 	m := pieceMaps.Get().(*pieceMap)
 	defer pieceMaps.Put(m)
 	fragments, err := file.BlockStates(m[:], start)
 	if err != nil {
-		return false, err
+		return err
 	}
 	shared := m.shared()
 	if shared == 0 || fragments > maxFragments || !i.disk.space.takeSpare(shared*grain) {
-		return false, nil
+		return nil
 	}
 	defer i.disk.space.give(shared*grain, true)
 	i.written.Add(shared * grain)
@@ -64,12 +63,11 @@ func (i *Image) unsharePiece(start int64) (copied bool, err error) {
 		if to-from < minUnshare || !slices.Contains(m[from:to], vfs.Shared) {
 			continue
 		}
-		copied = true
 		if err = file.Unshare(start+int64(from)*grain, int64(to-from)*grain); err != nil {
 			break
 		}
 	}
-	return copied, err
+	return err
 }
 
 // shared counts the shared blocks.

@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"fmt"
 	"math/rand/v2"
-	"slices"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -68,16 +67,6 @@ func (l *unshareLab) write(count, length, stride int) {
 	}
 }
 
-// writeAt writes single blocks.
-func (l *unshareLab) writeAt(blocks ...int64) {
-	l.t.Helper()
-	for _, n := range blocks {
-		w := put(2, n*grain, fill(2, grain))
-		copy(l.content[w.Offset:], w.Data)
-		testkit.Check(l.t, writeFastest(l.image, w))
-	}
-}
-
 // scatter writes just enough to have the first piece unshared.
 func (l *unshareLab) scatter() { l.write(writesPerCopy, 1, 10) }
 
@@ -122,15 +111,12 @@ func TestConcurrentCopiesAreBounded(t *testing.T) {
 	l.expect(1)
 }
 
-func TestOnlyHotPiecesAreUnshared(t *testing.T) {
+func TestOnlyBusyPiecesAreUnshared(t *testing.T) {
 	for name, c := range map[string]struct{ count, length, stride, unshares, blocks, surveys int }{
-		"scattered":     {writesPerCopy, 1, 10, 1, pieceSize / grain, 1},
-		"many":          {120, 1, 2, 1, pieceSize / grain, 1},
-		"sequential":    {writesPerCopy, 1, 1, 1, pieceSize / grain, 1},
-		"aligned pages": {writesPerCopy, 4, 16, 1, pieceSize / grain, 1},
-		"few":           {writesPerCopy - 1, 1, 10, 0, writesPerCopy - 1, 0},
-		"one block":     {1000, 1, 0, 0, 1, 0},
-		"large":         {12, 16, 20, 0, 16 * 12, 0},
+		"scattered": {writesPerCopy, 1, 10, 1, pieceSize / grain, 1},
+		"many":      {120, 1, 2, 1, pieceSize / grain, 1},
+		"few":       {writesPerCopy - 1, 1, 10, 0, writesPerCopy - 1, 0},
+		"large":     {12, 16, 20, 0, 16 * 12, 0},
 	} {
 		t.Run(name, func(t *testing.T) {
 			l := newUnshareLab(t)
@@ -151,76 +137,24 @@ func TestSlowWriterDoesNotUnshare(t *testing.T) {
 		l := newUnshareLab(t)
 		l.snapshot(volB)
 		for range 5 {
-			l.writeAt(0, 1, 2)
-			time.Sleep(2 * pieceWindow)
-			l.writeAt(3, 4, 5)
-			time.Sleep(2 * pieceWindow)
+			time.Sleep(countPeriod)
+			l.write(writesPerCopy-1, 1, 10)
 		}
 		l.expect(0)
-		l.writeAt(0, 1, 2)
-		time.Sleep(pieceWindow)
-		l.writeAt(3)
+		l.write(1, 1, 1)
 		l.expect(1)
 	})
 }
 
-// A database that was busy before a snapshot must not pay for copy-on-write first.
-func TestHotPieceIsUnsharedByItsFirstWrite(t *testing.T) {
-	for pause, unshares := range map[time.Duration]int{pieceWindow: 1, 2 * pieceWindow: 0} {
-		synctest.Test(t, func(t *testing.T) {
-			l := newUnshareLab(t)
-			l.scatter()
-			l.snapshot(volB)
-			time.Sleep(pause)
-			l.writeAt(pieceSize / grain) // a cold piece
-			l.expect(0)
-			l.writeAt(0)
-			l.expect(unshares)
-		})
-	}
-}
-
-func TestSmallWritesPayForEachCopy(t *testing.T) {
-	const second = pieceSize / grain
+func TestDistantPiecesAreCountedApart(t *testing.T) {
 	l := newUnshareLab(t)
 	l.snapshot(volB)
-	l.writeAt(0, 1, 2, 3, second, second+1, second+2)
-	l.expect(0)
-	l.writeAt(second + 3)
-	l.expect(1)
-	l.write(writesPerCopy-1, 1, 1)
-	l.expect(0)
-	l.writeAt(0)
-	l.expect(1)
-
-	l.write(2*maxSavedCopies*writesPerCopy, 1, 0)
-	if saved := l.image.pieces.budget / writesPerCopy; saved != maxSavedCopies {
-		t.Errorf("earlier writes pay for %d copies, want %d", saved, maxSavedCopies)
+	for n := range int64(2 * writesPerCopy) {
+		w := put(2, n*maxCounters*pieceSize, fill(2, grain))
+		if l.image.pieces.count(w); l.image.pieces.due(w) {
+			t.Fatalf("write %d is due", n)
+		}
 	}
-}
-
-func TestOnlySustainedWritesWidenTheCopySize(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		l := newUnshareLab(t)
-		l.snapshot(volB)
-		var sizes []int64
-		l.before = func(op vfstest.Op) {
-			if op.Kind == "hint" {
-				sizes = append(sizes, op.Length)
-			}
-		}
-		for n, step := range []struct {
-			rate  int
-			sizes []int64
-		}{{heavyRate / 2, nil}, {heavyRate + 1, []int64{wideCopy}}, {heavyRate + 1, nil}, {1, []int64{grain}}, {1, nil}} {
-			sizes = nil
-			l.write(step.rate*int(rateWindow.Seconds()), 1, 0)
-			time.Sleep(rateWindow)
-			if l.write(1, 1, 0); !slices.Equal(sizes, step.sizes) {
-				t.Errorf("step %d set the sizes %v, want %v", n, sizes, step.sizes)
-			}
-		}
-	})
 }
 
 func TestUnsharedDataIsSurveyedAtMostOnce(t *testing.T) {
