@@ -13,8 +13,9 @@ const (
 )
 
 // neighbours notices when several volumes use one disk at a time. A volume that has the disk to
-// itself pays one atomic load per request. The zero value is ready to use.
+// itself pays two atomic loads per request. The zero value is ready to use.
 type neighbours struct {
+	used    atomic.Bool          // since the last call of active
 	last    atomic.Pointer[seat] // of the latest request
 	changes atomic.Uint64        // of last
 	// Times are in nanoseconds of the wall clock. A step of it costs at most one wrong second.
@@ -24,6 +25,9 @@ type neighbours struct {
 
 // use records a request to a replica.
 func (n *neighbours) use(s *seat) {
+	if !n.used.Load() {
+		n.used.Store(true)
+	}
 	if n.last.Load() == s {
 		return
 	}
@@ -35,6 +39,9 @@ func (n *neighbours) use(s *seat) {
 		n.sharedAt.Store(now)
 	}
 }
+
+// active reports whether any volume has used the disk since the previous call.
+func (n *neighbours) active() bool { return n.used.Swap(false) }
 
 func (n *neighbours) shared() bool {
 	at := n.sharedAt.Load()

@@ -86,6 +86,7 @@ type Report struct {
 	Used                map[block.VolumeID]int64       // bytes that each volume takes; not to be changed
 	Spaces              map[block.VolumeID]*ImageSpace // of the measured images in Used; not to be changed
 	TrimsWritten        uint64                         // trims that wrote zeros, in this open instance
+	Defragmented        uint64                         // bytes made contiguous, in this open instance
 	Integrity           image.Integrity                // totals since this process started
 }
 
@@ -259,7 +260,8 @@ func (s *Store) Reports() []Report {
 			r.Type, r.Device = sl.hardware.diskType, sl.hardware.device
 			r.MaxFileSize = sl.disk.MaxFileSize()
 			r.Mode, r.Reflink, r.Incarnation = sl.disk.Mode().String(), sl.disk.Reflink(), sl.disk.Incarnation()
-			r.TrimsWritten = sl.disk.Counters().TrimsWritten
+			counters := sl.disk.Counters()
+			r.TrimsWritten, r.Defragmented = counters.TrimsWritten, counters.Defragmented
 			r.Used, r.Spaces = sl.images.used, sl.images.spaces
 		}
 		out = append(out, r)

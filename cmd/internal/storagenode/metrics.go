@@ -27,6 +27,7 @@ func (s *Server) diskMetrics(m process.Scrape) {
 			m.Gauge("disk_capacity_bytes", "Capacity of the disk, excluding the reserve.", "disk_id", "path").Set(float64(r.Capacity), labels...)
 			m.Gauge("disk_available_bytes", "Free space on the disk, excluding the reserve.", "disk_id", "path").Set(float64(r.Available), labels...)
 			m.Counter("disk_trims_written_total", "Trims that wrote zeros because the file system cannot punch holes.", "disk_id", "path").Set(float64(r.TrimsWritten), labels...)
+			m.Counter("disk_defragmented_bytes_total", "Fragmented data that the disk has made contiguous.", "disk_id", "path").Set(float64(r.Defragmented), labels...)
 			m.Gauge("disk_unknown_volumes", "Volumes on the disk that the metadata service does not know; they are left alone.", "disk_id", "path").Set(float64(len(r.Unknown)), labels...)
 			var total int64
 			for _, bytes := range r.Used {
