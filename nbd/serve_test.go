@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/testkit"
+	"github.com/gabion-storage/gabion/internal/testkit/loopback"
 	"github.com/gabion-storage/gabion/internal/testkit/tlstest"
 	"github.com/gabion-storage/gabion/nbd"
 	"github.com/gabion-storage/gabion/nbd/client"
@@ -91,7 +92,7 @@ func serve(t testing.TB, change func(*nbd.Config, *served)) *served {
 	testkit.Check(t, err)
 	s.unix = filepath.Join(dir, "s")
 	var serving sync.WaitGroup
-	for _, at := range [][2]string{{"tcp", "127.0.0.1:0"}, {"unix", s.unix}} {
+	for _, at := range [][2]string{{"tcp", loopback.Address(t)}, {"unix", s.unix}} {
 		ln, err := net.Listen(at[0], at[1])
 		testkit.Check(t, err)
 		if at[0] == "tcp" {

@@ -9,7 +9,7 @@ import (
 	"sync/atomic"
 	"testing"
 
-	"github.com/gabion-storage/gabion/internal/testkit"
+	"github.com/gabion-storage/gabion/internal/testkit/loopback"
 	"github.com/gabion-storage/gabion/nbd/wire"
 	"github.com/pojntfx/go-nbd/pkg/protocol"
 )
@@ -25,8 +25,7 @@ type path struct {
 }
 
 func newPath(t *testing.T, to string) *path {
-	ln, err := net.Listen("tcp", "127.0.0.1:0")
-	testkit.Check(t, err)
+	ln := loopback.Listen(t)
 	p := &path{address: ln.Addr().String()}
 	var accepting, copying sync.WaitGroup
 	accepting.Go(func() {

@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/testkit"
+	"github.com/gabion-storage/gabion/internal/testkit/loopback"
 	"github.com/gabion-storage/gabion/internal/testkit/tlstest"
 	"github.com/gabion-storage/gabion/nbd"
 	"github.com/gabion-storage/gabion/nbd/client"
@@ -79,8 +80,7 @@ func start(t *testing.T, changes ...func(*server, *nbd.Config)) *server {
 	var err error
 	s.Server, err = nbd.New(config)
 	testkit.Check(t, err)
-	ln, err := net.Listen("tcp", "127.0.0.1:0")
-	testkit.Check(t, err)
+	ln := loopback.Listen(t)
 	s.address = ln.Addr().String()
 	served := make(chan error, 1)
 	go func() { served <- s.Serve(context.Background(), ln) }()
@@ -305,8 +305,7 @@ func TestUnreachableIsTriedHere(t *testing.T) {
 
 // A server that is stopped takes connections and says nothing.
 func TestSilentServer(t *testing.T) {
-	ln, err := net.Listen("tcp", "127.0.0.1:0")
-	testkit.Check(t, err)
+	ln := loopback.Listen(t)
 	defer ln.Close()
 	first := start(t)
 	silent := ln.Addr().String()

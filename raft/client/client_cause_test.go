@@ -19,6 +19,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/base/wait"
 	"github.com/gabion-storage/gabion/internal/testkit"
+	"github.com/gabion-storage/gabion/internal/testkit/loopback"
 	"github.com/gabion-storage/gabion/raft/internal/channel"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
@@ -150,7 +151,7 @@ func TestUnusableAddresses(t *testing.T) {
 	if c, err := Dial([]string{bad, "127.0.0.1:"}); !errors.Is(err, block.ErrInvalid) {
 		t.Errorf("no valid port: %v", errors.Join(err, c.Close()))
 	}
-	_, err := dial(t, bad, dead(t)).Watch(t.Context(), &metapb.WatchRequest{})
+	_, err := dial(t, bad, loopback.Address(t)).Watch(t.Context(), &metapb.WatchRequest{})
 	if !errors.Is(err, block.ErrUnavailable) || !strings.Contains(err.Error(), "invalid port") {
 		t.Errorf("one valid port: %v", err)
 	}

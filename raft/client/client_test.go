@@ -14,6 +14,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/gabion-storage/gabion/internal/testkit"
+	"github.com/gabion-storage/gabion/internal/testkit/loopback"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -96,15 +97,6 @@ func serve(t *testing.T, s *script) string {
 	return l.Addr().String()
 }
 
-// dead is an address with no listener.
-func dead(t *testing.T) string {
-	t.Helper()
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	testkit.Check(t, err)
-	defer func() { _ = l.Close() }()
-	return l.Addr().String()
-}
-
 func dial(t *testing.T, addresses ...string) *Client {
 	t.Helper()
 	c, err := Dial(addresses)
@@ -171,7 +163,7 @@ func TestB122WhatIsRepeated(t *testing.T) {
 			t.Errorf("no answer to %s: %v", c.name, err)
 		}
 		ctx, cancel = context.WithTimeout(t.Context(), 100*time.Millisecond)
-		err = c.call(ctx, dial(t, dead(t)))
+		err = c.call(ctx, dial(t, loopback.Address(t)))
 		cancel()
 		if !errors.Is(err, block.ErrUnavailable) || errors.Is(err, block.ErrUnknown) {
 			t.Errorf("nobody there for %s: %v", c.name, err)
@@ -219,7 +211,7 @@ func TestTheReasonSurvivesTheDeadline(t *testing.T) {
 
 func TestPassesOverDeadServers(t *testing.T) {
 	s := &script{}
-	c := dial(t, dead(t), dead(t), serve(t, s))
+	c := dial(t, loopback.Address(t), loopback.Address(t), serve(t, s))
 	for range 2 {
 		if _, err := c.ReadMap(t.Context(), &metapb.ReadMapRequest{}); err != nil {
 			t.Fatal(err)

@@ -13,6 +13,7 @@ import (
 	"go.uber.org/goleak"
 
 	"github.com/gabion-storage/gabion/internal/testkit"
+	"github.com/gabion-storage/gabion/internal/testkit/loopback"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/consensus"
 	"github.com/gabion-storage/gabion/raft/metadata"
@@ -112,9 +113,7 @@ func (w *world) start() {
 	c := Config{Consensus: node, Machine: machine, Log: log, Faults: w.faults, DefaultReplicas: 1, Clock: w.clock.Now}
 	w.config(&c)
 	w.service = New(c)
-	if w.listen, err = net.Listen("tcp", "127.0.0.1:0"); err != nil {
-		w.t.Fatal(err)
-	}
+	w.listen = loopback.Listen(w.t)
 	w.served = make(chan error, 1)
 	go func() { w.served <- w.service.Serve(w.listen) }()
 	if w.Client, err = client.Dial([]string{w.listen.Addr().String()}); err != nil {

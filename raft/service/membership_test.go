@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/testkit"
+	"github.com/gabion-storage/gabion/internal/testkit/loopback"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/consensus"
 	"github.com/gabion-storage/gabion/raft/metadata"
@@ -37,14 +38,12 @@ func startPeer(t *testing.T, name, rack, dir string, founds bool) *peer {
 	p := &peer{name: name, rack: rack, dir: dir, served: make(chan error, 1)}
 	var err error
 	p.node, err = consensus.Open(consensus.Config{
-		Dir: dir, Node: name, Cluster: clusterID, Bootstrap: founds, Listen: "127.0.0.1:0", Machine: machine, Log: log,
+		Dir: dir, Node: name, Cluster: clusterID, Bootstrap: founds, Listen: loopback.Address(t), Machine: machine, Log: log,
 		Policy: consensus.Policy{Segment: 1 << 20}, Timing: consensus.Timing{Survey: 200 * time.Millisecond, Stable: time.Second},
 	})
 	testkit.Check(t, err)
 	p.service = New(Config{Consensus: p.node, Machine: machine, Log: log, Process: proc, DefaultReplicas: 1, DownAfter: time.Second})
-	if p.listen, err = net.Listen("tcp", "127.0.0.1:0"); err != nil {
-		t.Fatal(err)
-	}
+	p.listen = loopback.Listen(t)
 	go func() { p.served <- p.service.Serve(p.listen) }()
 	if p.Client, err = client.Dial([]string{p.listen.Addr().String()}); err != nil {
 		t.Fatal(err)

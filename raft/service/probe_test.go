@@ -12,6 +12,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/gabion-storage/gabion/internal/testkit"
+	"github.com/gabion-storage/gabion/internal/testkit/loopback"
 	"github.com/gabion-storage/gabion/raft/internal/liveness"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
@@ -42,8 +43,7 @@ func (p *mate) GetProgress(ctx context.Context, _ *metapb.GetProgressRequest) (*
 
 func newMate(t *testing.T) *mate {
 	t.Helper()
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	testkit.Check(t, err)
+	l := loopback.Listen(t)
 	p := &mate{listener: l, server: grpc.NewServer(), process: proc}
 	metapb.RegisterMetadataServer(p.server, p)
 	var served sync.WaitGroup

@@ -18,6 +18,7 @@ import (
 	"google.golang.org/grpc/codes"
 
 	"github.com/gabion-storage/gabion/internal/testkit"
+	"github.com/gabion-storage/gabion/internal/testkit/loopback"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/consensus"
 	"github.com/gabion-storage/gabion/raft/metapb"
@@ -186,18 +187,13 @@ type three struct {
 
 func newThree(t *testing.T) *three {
 	c := &three{t: t, nodes: make([]*consensus.Node, 3), stop: make([]func(), 3)}
-	free := func() string {
-		l := testkit.Must(net.Listen("tcp", "127.0.0.1:0"))
-		defer func() { _ = l.Close() }()
-		return l.Addr().String()
-	}
 	for i := range 3 {
 		c.configs = append(c.configs, consensus.Config{
-			Dir: t.TempDir(), Node: fmt.Sprint("n", i), Cluster: clusterID, Bootstrap: i == 0, Listen: free(),
+			Dir: t.TempDir(), Node: fmt.Sprint("n", i), Cluster: clusterID, Bootstrap: i == 0, Listen: loopback.Address(t),
 			Log: slog.New(slog.DiscardHandler), Timing: consensus.Timing{Election: 400 * time.Millisecond, Lease: 350 * time.Millisecond},
 			Policy: consensus.Policy{Segment: 256 << 10, Commands: 200},
 		})
-		c.listen = append(c.listen, free())
+		c.listen = append(c.listen, loopback.Address(t))
 		c.start(i)
 		t.Cleanup(func() { c.stop[i]() })
 	}

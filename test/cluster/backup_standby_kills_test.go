@@ -16,6 +16,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/backup"
 	"github.com/gabion-storage/gabion/internal/backup/transfer"
 	"github.com/gabion-storage/gabion/internal/testkit"
+	"github.com/gabion-storage/gabion/internal/testkit/loopback"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
@@ -38,8 +39,7 @@ type mortal struct {
 func newMortal(t *testing.T, s *cluster.Server, steps int) *mortal {
 	m := &mortal{left: steps}
 	m.ctx, m.kill = context.WithCancel(t.Context())
-	proxy, err := net.Listen("tcp", "127.0.0.1:0")
-	testkit.Check(t, err)
+	proxy := loopback.Listen(t)
 	c, err := client.Dial([]string{s.MetadataAddress()}, grpc.WithChainUnaryInterceptor(m.intercept(proxy.Addr().String())))
 	testkit.Check(t, err)
 	m.API = c

@@ -16,6 +16,7 @@ import (
 
 	"github.com/gabion-storage/gabion/cmd/internal/support"
 	"github.com/gabion-storage/gabion/internal/testkit"
+	"github.com/gabion-storage/gabion/internal/testkit/loopback"
 	"github.com/gabion-storage/gabion/internal/view"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
@@ -100,9 +101,7 @@ func TestBundleIsPrivateAndReplacesNothing(t *testing.T) {
 
 func TestBundleWithoutAServer(t *testing.T) {
 	t.Parallel() // it waits for a server to start
-	stopped := httptest.NewServer(nil)
-	stopped.Close()
-	path, server := filepath.Join(t.TempDir(), "bundle"), "--server="+stopped.Listener.Addr().String()
+	path, server := filepath.Join(t.TempDir(), "bundle"), "--server="+loopback.Address(t)
 	if code, _, errs := new(fakeService).gabion(t, "support-bundle", path, server); code != 1 || !says(errs, "no metadata server listens") {
 		t.Errorf("exit %d, %s", code, errs)
 	}

@@ -2,7 +2,6 @@ package luks
 
 import (
 	"errors"
-	"net"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -14,6 +13,7 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/testkit"
+	"github.com/gabion-storage/gabion/internal/testkit/loopback"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -30,15 +30,14 @@ func startVault(t *testing.T) *vault {
 	if program == "" {
 		t.Skip("needs a Vault server: run make vault")
 	}
-	free := testkit.Must(net.Listen("tcp", "127.0.0.1:0"))
-	testkit.Check(t, free.Close())
-	v := &vault{t: t, dir: t.TempDir(), address: "https://" + free.Addr().String()}
+	address := loopback.Address(t)
+	v := &vault{t: t, dir: t.TempDir(), address: "https://" + address}
 	testkit.Check(t, os.Symlink(testkit.Must(filepath.Abs(testkit.Must(exec.LookPath(program)))), filepath.Join(v.dir, "vault")))
 	v.env = []string{ // none of the user's own Vault settings
 		"PATH=" + v.dir + ":" + os.Getenv("PATH"), "HOME=" + v.dir,
 		"VAULT_ADDR=" + v.address, "VAULT_TOKEN=root", "VAULT_CACERT=" + filepath.Join(v.dir, "vault-ca.pem"),
 	}
-	server := exec.Command(program, "server", "-dev-tls", "-dev-tls-cert-dir", v.dir, "-dev-listen-address", free.Addr().String(),
+	server := exec.Command(program, "server", "-dev-tls", "-dev-tls-cert-dir", v.dir, "-dev-listen-address", address,
 		"-dev-root-token-id", "root", "-dev-no-store-token")
 	log := testkit.Must(os.Create(filepath.Join(v.dir, "log")))
 	defer log.Close()

@@ -7,7 +7,6 @@ import (
 	"crypto/rand"
 	"errors"
 	"fmt"
-	"net"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -17,6 +16,8 @@ import (
 
 	"github.com/minio/minio-go/v7"
 	"github.com/minio/minio-go/v7/pkg/credentials"
+
+	"github.com/gabion-storage/gabion/internal/testkit/loopback"
 )
 
 // Variable is the environment variable that names the MinIO binary.
@@ -56,15 +57,7 @@ func Start(t testing.TB) *Server {
 }
 
 func (s *Server) start(t testing.TB, binary string) error {
-	listener, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		return err
-	}
-	address := listener.Addr().String()
-	if err := listener.Close(); err != nil {
-		return err
-	}
-	dir := t.TempDir()
+	address, dir := loopback.Address(t), t.TempDir()
 	log, err := os.Create(filepath.Join(dir, "log"))
 	if err != nil {
 		return err

@@ -2,7 +2,6 @@ package backup
 
 import (
 	"fmt"
-	"net"
 	"os"
 	"strings"
 	"testing"
@@ -15,6 +14,7 @@ import (
 	"github.com/gabion-storage/gabion/cmd/internal/cli/app"
 	"github.com/gabion-storage/gabion/internal/backup"
 	"github.com/gabion-storage/gabion/internal/testkit"
+	"github.com/gabion-storage/gabion/internal/testkit/loopback"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -39,7 +39,7 @@ func (targetServer) RunBackupJob(job *metapb.BackupJob, stream grpc.ServerStream
 }
 
 func TestWhatATargetMeans(t *testing.T) {
-	l, server := testkit.Must(net.Listen("tcp", "127.0.0.1:0")), grpc.NewServer()
+	l, server := loopback.Listen(t), grpc.NewServer()
 	metapb.RegisterMetadataServer(server, targetServer{})
 	go func() { _ = server.Serve(l) }()
 	defer server.Stop()
@@ -93,7 +93,7 @@ func TestWhatATargetMeans(t *testing.T) {
 }
 
 func TestNoChangeInAGuessedDirectory(t *testing.T) {
-	l, server := testkit.Must(net.Listen("tcp", "127.0.0.1:0")), grpc.NewServer()
+	l, server := loopback.Listen(t), grpc.NewServer()
 	metapb.RegisterMetadataServer(server, targetServer{})
 	go func() { _ = server.Serve(l) }()
 	defer server.Stop()
