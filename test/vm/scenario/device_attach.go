@@ -165,7 +165,8 @@ func randomKills(t *lab.T) {
 		}
 		t.TryUntil(time.Minute, what, call)
 	}
-	for round := 0; failures < rounds && round < 3*rounds; round++ {
+	// Each volume needs a round, which creates the image that is checked below.
+	for round := 0; round < len(volumes) || failures < rounds && round < 3*rounds; round++ {
 		v := volumes[round%len(volumes)]
 		text := fmt.Sprintf("round %d", round/len(volumes))
 		cut("controller publish", v.TryPublish)
