@@ -31,13 +31,12 @@ type backupBench struct {
 type backupTimes struct{ backup, restore float64 } // in seconds
 
 func runBackup(ctx context.Context, c config, s *storage, out io.Writer) (err error) {
-	g := &peer.Gabion{Binary: c.binary, IOMode: cmp.Or(c.mode, "buffered"), Checksums: true}
-	d := &disks{storage: s, dir: s.dir}
-	defer func() { err = errors.Join(err, g.Stop(), d.release()) }()
-	if _, err := g.Start(ctx, peer.Setup{Dir: s.dir, Replicas: cmp.Or(c.copies, 1), Disks: d}); err != nil {
+	g, err := startCluster(ctx, s, cmp.Or(c.copies, 1), &peer.Gabion{Binary: c.binary, IOMode: cmp.Or(c.mode, "buffered")})
+	if err != nil {
 		return err
 	}
-	disk, err := d.New(ctx)
+	defer func() { err = errors.Join(err, g.close()) }()
+	disk, err := g.disks.New(ctx)
 	if err != nil {
 		return err
 	}

@@ -34,18 +34,12 @@ type groupBench struct {
 }
 
 func runGroup(ctx context.Context, c config, s *storage, out io.Writer) (err error) {
-	g := &peer.Gabion{Binary: c.binary, IOMode: cmp.Or(c.mode, "auto"), Checksums: true}
-	d := &disks{storage: s, dir: s.dir}
-	defer func() { err = errors.Join(err, g.Stop(), d.release()) }()
-	if _, err := g.Start(ctx, peer.Setup{Dir: s.dir, Replicas: cmp.Or(c.copies, 3), Disks: d}); err != nil {
-		return err
-	}
-	conn, err := dialMetadata(g.Servers[0])
+	g, err := startCluster(ctx, s, cmp.Or(c.copies, 3), &peer.Gabion{Binary: c.binary, IOMode: cmp.Or(c.mode, "auto")})
 	if err != nil {
 		return err
 	}
-	defer func() { _ = conn.Close() }()
-	b := &groupBench{api: metapb.NewMetadataClient(conn)}
+	defer func() { err = errors.Join(err, g.close()) }()
+	b := &groupBench{api: g.api}
 	defer b.disconnect()
 	for i := range groupVolumes {
 		if err := b.addVolume(ctx, g, i); err != nil {
@@ -72,7 +66,7 @@ func runGroup(ctx context.Context, c config, s *storage, out io.Writer) (err err
 }
 
 // addVolume creates a volume with data, and connects to it. The servers are its primary in turn.
-func (b *groupBench) addVolume(ctx context.Context, g *peer.Gabion, i int) error {
+func (b *groupBench) addVolume(ctx context.Context, g *ownCluster, i int) error {
 	name, primary := fmt.Sprint("member-", i), g.Servers[i%len(g.Servers)]
 	if _, err := primary.CLI(ctx, "volume", "create", name, "--size", "2GiB", "--replicas", fmt.Sprint(len(g.Servers)), "--rack", primary.Rack); err != nil {
 		return err

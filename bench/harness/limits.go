@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"path/filepath"
 	"time"
 
 	"golang.org/x/sync/errgroup"
@@ -65,7 +64,7 @@ func (w workload) run(ctx context.Context, l load, length time.Duration) (Sample
 }
 
 // filledVolume creates a volume and fills it.
-func filledVolume(ctx context.Context, c config, g *peer.Gabion, name string, size int64) (peer.Volume, load, error) {
+func filledVolume(ctx context.Context, c config, g *ownCluster, name string, size int64) (peer.Volume, load, error) {
 	j, err := loadJob(c.jobsDir, fill)
 	if err != nil {
 		return nil, load{}, err
@@ -80,18 +79,18 @@ func filledVolume(ctx context.Context, c config, g *peer.Gabion, name string, si
 }
 
 // withCluster runs f on a cluster whose disks are directories.
-func withCluster(ctx context.Context, c config, binary, dir string, f func(*peer.Gabion) error) (err error) {
-	g := &peer.Gabion{Binary: binary, IOMode: cmp.Or(c.mode, "auto"), Durability: c.durability, Checksums: true, TCP: true}
-	defer func() { err = errors.Join(err, g.Stop()) }()
-	if _, err := g.Start(ctx, peer.Setup{Dir: dir, Replicas: cmp.Or(c.copies, 1), Disks: &disks{storage: &storage{}, dir: dir}}); err != nil {
+func withCluster(ctx context.Context, c config, binary, dir string, f func(*ownCluster) error) (err error) {
+	g, err := startCluster(ctx, &storage{dir: dir}, cmp.Or(c.copies, 1), &peer.Gabion{Binary: binary, IOMode: cmp.Or(c.mode, "auto"), Durability: c.durability, TCP: true})
+	if err != nil {
 		return err
 	}
+	defer func() { err = errors.Join(err, g.close()) }()
 	return f(g)
 }
 
 // runLimits measures how closely volumes follow their rate limits.
 func runLimits(ctx context.Context, c config, dir string) error {
-	return withCluster(ctx, c, c.binary, filepath.Join(dir, "limits"), func(g *peer.Gabion) error {
+	return withCluster(ctx, c, c.binary, dir, func(g *ownCluster) error {
 		var targets []load
 		for _, l := range limitCases {
 			name := l.flag + "-" + l.value
@@ -125,7 +124,7 @@ func runLimits(ctx context.Context, c config, dir string) error {
 
 // runNeighbour measures one volume's latency while another saturates the same disks.
 func runNeighbour(ctx context.Context, c config, name, binary, dir string) error {
-	return withCluster(ctx, c, binary, filepath.Join(dir, name), func(g *peer.Gabion) error {
+	return withCluster(ctx, c, binary, dir, func(g *ownCluster) error {
 		_, quiet, err := filledVolume(ctx, c, g, "quiet", min(c.size, 64<<20))
 		if err != nil {
 			return err

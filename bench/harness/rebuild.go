@@ -42,22 +42,15 @@ type rebuildRound struct{ cp, idle, loaded, p99Before, p99During float64 }
 
 func runRebuild(ctx context.Context, c config, s *storage) (err error) {
 	c.size, c.length = cmp.Or(c.size, usualSize), cmp.Or(c.length, usualLength)
-	g := &peer.Gabion{Binary: c.binary, IOMode: cmp.Or(c.mode, "auto"), Checksums: true, Moves: true}
-	d := &disks{storage: s, dir: s.dir}
-	defer func() { err = errors.Join(err, g.Stop(), d.release()) }()
-	if _, err := g.Start(ctx, peer.Setup{Dir: s.dir, Replicas: 3, Disks: d}); err != nil {
-		return err
-	}
-	b := &rebuildBench{config: c}
-	if err := b.start(ctx, g); err != nil {
-		return err
-	}
-	conn, err := dialMetadata(g.Servers[0])
+	g, err := startCluster(ctx, s, 3, &peer.Gabion{Binary: c.binary, IOMode: cmp.Or(c.mode, "auto"), Moves: true})
 	if err != nil {
 		return err
 	}
-	defer func() { _ = conn.Close() }()
-	b.api = metapb.NewMetadataClient(conn)
+	defer func() { err = errors.Join(err, g.close()) }()
+	b := &rebuildBench{config: c, api: g.api}
+	if err := b.start(ctx, g); err != nil {
+		return err
+	}
 
 	what := "rebuild"
 	if c.drain {
@@ -78,7 +71,7 @@ func runRebuild(ctx context.Context, c config, s *storage) (err error) {
 	return b.volume.(peer.Checker).Check(ctx)
 }
 
-func (b *rebuildBench) start(ctx context.Context, g *peer.Gabion) (err error) {
+func (b *rebuildBench) start(ctx context.Context, g *ownCluster) (err error) {
 	if b.job, err = loadJob(b.jobsDir, writeDepth1); err != nil {
 		return err
 	}

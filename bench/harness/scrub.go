@@ -7,12 +7,8 @@ import (
 	"fmt"
 	"time"
 
-	"google.golang.org/grpc"
-	"google.golang.org/grpc/credentials/insecure"
-
 	"github.com/gabion-storage/gabion/bench/internal/peer"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/test/cluster"
 )
 
 const (
@@ -36,26 +32,19 @@ func runScrub(ctx context.Context, c config, s *storage) error {
 // runScatteredScrub compares the scrubs of two volumes with the same data, adjacent in one and
 // scattered in the other.
 func runScatteredScrub(ctx context.Context, c config, s *storage) (err error) {
-	g := &peer.Gabion{Binary: c.binary, IOMode: cmp.Or(c.mode, "auto"), Checksums: true}
-	d := &disks{storage: s, dir: s.dir}
-	defer func() { err = errors.Join(err, g.Stop(), d.release()) }()
-	if _, err := g.Start(ctx, peer.Setup{Dir: s.dir, Replicas: cmp.Or(c.copies, 3), Disks: d}); err != nil {
-		return err
-	}
-	if err := errors.Join(writeBlocks(ctx, c, g, "adjacent", scrubBlockSize), writeBlocks(ctx, c, g, "scattered", scrubStride)); err != nil {
-		return err
-	}
-	conn, err := dialMetadata(g.Servers[0])
+	g, err := startCluster(ctx, s, cmp.Or(c.copies, 3), &peer.Gabion{Binary: c.binary, IOMode: cmp.Or(c.mode, "auto")})
 	if err != nil {
 		return err
 	}
-	defer func() { _ = conn.Close() }()
-	api := metapb.NewMetadataClient(conn)
+	defer func() { err = errors.Join(err, g.close()) }()
+	if err := errors.Join(writeBlocks(ctx, c, g, "adjacent", scrubBlockSize), writeBlocks(ctx, c, g, "scattered", scrubStride)); err != nil {
+		return err
+	}
 
 	var command, recorded []float64
 	for i := range c.rounds {
-		adjacent, first := timeScrub(ctx, g.Servers, api, "adjacent")
-		scattered, second := timeScrub(ctx, g.Servers, api, "scattered")
+		adjacent, first := timeScrub(ctx, g, "adjacent")
+		scattered, second := timeScrub(ctx, g, "scattered")
 		if err := errors.Join(first, second); err != nil {
 			return err
 		}
@@ -68,12 +57,8 @@ func runScatteredScrub(ctx context.Context, c config, s *storage) (err error) {
 	return nil
 }
 
-func dialMetadata(s *cluster.Server) (*grpc.ClientConn, error) {
-	return grpc.NewClient(s.MetadataAddress(), grpc.WithTransportCredentials(insecure.NewCredentials()))
-}
-
 // writeBlocks creates a volume, and writes a block every stride bytes.
-func writeBlocks(ctx context.Context, c config, g *peer.Gabion, name string, stride int64) error {
+func writeBlocks(ctx context.Context, c config, g *ownCluster, name string, stride int64) error {
 	j, err := loadJob(c.jobsDir, writeDepth1)
 	if err != nil {
 		return err
@@ -88,26 +73,22 @@ func writeBlocks(ctx context.Context, c config, g *peer.Gabion, name string, str
 }
 
 // timeScrub scrubs a volume, and fails unless that has compared all its data on all replicas.
-func timeScrub(ctx context.Context, servers []*cluster.Server, api metapb.MetadataClient, name string) (t scrubTimes, err error) {
-	var pids []int
-	for _, s := range servers {
-		pids = append(pids, s.PID())
-	}
-	_, before, err := readClocks(pids)
+func timeScrub(ctx context.Context, g *ownCluster, name string) (t scrubTimes, err error) {
+	_, before, err := readClocks(g.pids())
 	if err != nil {
 		return t, err
 	}
 	began := time.Now()
-	if _, err := servers[0].CLI(ctx, "volume", "scrub", name, "--timeout", moveTimeout.String()); err != nil {
+	if _, err := g.Servers[0].CLI(ctx, "volume", "scrub", name, "--timeout", moveTimeout.String()); err != nil {
 		return t, err
 	}
 	t.command = time.Since(began).Seconds() * 1e3
-	_, after, err := readClocks(pids)
+	_, after, err := readClocks(g.pids())
 	if err != nil {
 		return t, err
 	}
 	t.cpu = (after - before).Seconds() * 1e3
-	state, err := api.GetVolume(ctx, &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Name: name}})
+	state, err := g.api.GetVolume(ctx, &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Name: name}})
 	if err != nil {
 		return t, err
 	}

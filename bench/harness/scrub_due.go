@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"os"
 	"time"
 
 	"golang.org/x/sync/errgroup"
@@ -20,16 +19,11 @@ const lightRate = 100
 // runDueScrub compares the speed of a scheduled scrub beside a light client with its idle speed.
 // The interval is so short that every scrub is short of time.
 func runDueScrub(ctx context.Context, c config, s *storage) (err error) {
-	dir, err := os.MkdirTemp(s.dir, "due")
+	g, err := startCluster(ctx, s, cmp.Or(c.copies, 3), &peer.Gabion{Binary: c.binary, IOMode: cmp.Or(c.mode, "auto"), ServerFlags: []string{"--scrub-interval", "10ms"}})
 	if err != nil {
 		return err
 	}
-	g := &peer.Gabion{Binary: c.binary, IOMode: cmp.Or(c.mode, "auto"), Checksums: true, ServerFlags: []string{"--scrub-interval", "10ms"}}
-	d := &disks{storage: s, dir: dir}
-	defer func() { err = errors.Join(err, g.Stop(), d.release()) }()
-	if _, err := g.Start(ctx, peer.Setup{Dir: dir, Replicas: cmp.Or(c.copies, 3), Disks: d}); err != nil {
-		return err
-	}
+	defer func() { err = errors.Join(err, g.close()) }()
 	reads, err := loadJob(c.jobsDir, readDepth1)
 	if err != nil {
 		return err
@@ -38,16 +32,10 @@ func runDueScrub(ctx context.Context, c config, s *storage) (err error) {
 	if err != nil {
 		return err
 	}
-	conn, err := dialMetadata(g.Servers[0])
-	if err != nil {
-		return err
-	}
-	defer func() { _ = conn.Close() }()
-	api := metapb.NewMetadataClient(conn)
 
 	var ratios []float64
 	for i := range c.rounds {
-		idle, err := nextScrubSpeed(ctx, api)
+		idle, err := nextScrubSpeed(ctx, g.api)
 		if err != nil {
 			return err
 		}
@@ -56,7 +44,7 @@ func runDueScrub(ctx context.Context, c config, s *storage) (err error) {
 		scrubbing, stop := context.WithCancelCause(ctx)
 		observer.Go(func() (err error) {
 			defer stop(errEnough)
-			loaded, err = nextScrubSpeed(ctx, api)
+			loaded, err = nextScrubSpeed(ctx, g.api)
 			return err
 		})
 		during, err := client.run(scrubbing, reads.lasting(moveTimeout).with(fmt.Sprint("rate_iops=", lightRate)))

@@ -20,12 +20,11 @@ const (
 
 // runTrim compares reads beside the trim of a fragmented range with reads alone.
 func runTrim(ctx context.Context, c config, s *storage) (err error) {
-	g := &peer.Gabion{Binary: c.binary, IOMode: cmp.Or(c.mode, "direct"), Checksums: true}
-	d := &disks{storage: s, dir: s.dir}
-	defer func() { err = errors.Join(err, g.Stop(), d.release()) }()
-	if _, err := g.Start(ctx, peer.Setup{Dir: s.dir, Replicas: cmp.Or(c.copies, 1), Direct: true, Disks: d}); err != nil {
+	g, err := startCluster(ctx, s, cmp.Or(c.copies, 1), &peer.Gabion{Binary: c.binary, IOMode: cmp.Or(c.mode, "direct")})
+	if err != nil {
 		return err
 	}
+	defer func() { err = errors.Join(err, g.close()) }()
 	length := cmp.Or(c.size, 4*gib-mib) // one request is shorter than 4 GiB
 	var p99s, longest []float64
 	for i := range c.rounds {
@@ -34,7 +33,7 @@ func runTrim(ctx context.Context, c config, s *storage) (err error) {
 			return err
 		}
 		beside, alone, took, err := readBesideTrim(ctx, v, length)
-		if err := errors.Join(err, v.Delete(ctx), d.trim(ctx)); err != nil {
+		if err := errors.Join(err, v.Delete(ctx), g.disks.trim(ctx)); err != nil {
 			return err
 		}
 		fmt.Printf("round %d/%d: the trim took %.1f s; reads beside it and alone: p99 %.2f and %.2f ms, longest %.2f and %.2f ms\n",
@@ -46,7 +45,7 @@ func runTrim(ctx context.Context, c config, s *storage) (err error) {
 }
 
 // fragmentedVolume creates a volume, writes each block once in random order, and takes a snapshot.
-func fragmentedVolume(ctx context.Context, c config, g *peer.Gabion, name string, size int64) (peer.Volume, error) {
+func fragmentedVolume(ctx context.Context, c config, g *ownCluster, name string, size int64) (peer.Volume, error) {
 	j, err := loadJob(c.jobsDir, writeDepth32)
 	if err != nil {
 		return nil, err
@@ -64,11 +63,7 @@ func fragmentedVolume(ctx context.Context, c config, g *peer.Gabion, name string
 
 // readBesideTrim reads while it trims the first length bytes, and then for as long again.
 func readBesideTrim(ctx context.Context, v peer.Volume, length int64) (beside, alone readWaits, took time.Duration, err error) {
-	target, err := client.ParseURI(job(v.Target().Options).value("uri"))
-	if err != nil {
-		return beside, alone, 0, err
-	}
-	volume, err := client.Dial(ctx, target, client.Config{Timeout: moveTimeout})
+	volume, err := dial(ctx, v)
 	if err != nil {
 		return beside, alone, 0, err
 	}
