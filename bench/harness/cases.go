@@ -30,7 +30,6 @@ const (
 	fill         = "fill-1m"
 )
 
-// hotJobs has the reads first, because writes change the layout of an aged volume.
 var hotJobs = []string{readBulk, readDepth1, readDepth32, readConns4, mixed, writeDepth1, writeDepth32, writeBulk}
 
 // benchCase is a volume state, the jobs that run in it, and the transport that they use.
@@ -57,7 +56,6 @@ var cases = []benchCase{
 	{name: "clients", title: "32 clients of one volume", state: filled, jobs: []string{writeConns32}},
 	{name: "tcp", title: "Over TCP", state: filled, jobs: []string{readDepth32, writeDepth1, writeDepth32}, transport: peer.TCP},
 	{name: "relay", title: "Through a relay", state: filled, jobs: []string{readDepth32, writeDepth1, writeDepth32}, transport: peer.Relay},
-	{name: "aged", title: "After 20 rounds of snapshot and writes", state: aged, jobs: hotJobs, size: 256 * mib},
 	{name: "idle", title: "After a pause", state: idle, jobs: []string{writeDepth1}, slow: true},
 	{name: "snapshot-start", title: "The first seconds after a snapshot", state: snapshotted, jobs: []string{writeDepth32}, length: 4 * time.Second},
 	{name: "snapshot", title: "After a snapshot", state: snapshotted, jobs: []string{writeDepth32}, size: 2 * gib, length: time.Minute, slow: true},
@@ -92,7 +90,7 @@ func selectCases(c config, s Setup) (selected []benchCase, err error) {
 	names, jobs := splitNames(c.cases), splitNames(c.jobs)
 	for _, name := range names {
 		if !slices.Contains(caseNames(), name) {
-			return nil, fmt.Errorf("no case %q; the cases are %s", name, strings.Join(caseNames(), ", "))
+			return nil, fmt.Errorf("no case %q; the cases are %s, or %s alone", name, strings.Join(caseNames(), ", "), agedCase)
 		}
 	}
 	if len(names) == 0 {
@@ -134,7 +132,7 @@ func (b benchCase) footprint() int64 {
 	switch {
 	case b.sparse():
 		return int64(b.length.Seconds() * 200 * mib)
-	case b.state == aged, b.state == snapshotted:
+	case b.state == snapshotted:
 		return 2 * b.size
 	default:
 		return int64(b.volumes) * b.size

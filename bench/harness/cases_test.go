@@ -49,7 +49,7 @@ func TestFlagsSelectCases(t *testing.T) {
 		"-cases new,flush -jobs randwrite-4k-depth32": "new 1×512000 MiB 5s",
 		"-tls":                      "hot 1×512 MiB 2s, flush 1×512 MiB 2s",
 		"-copies 1 -jobs read-128k": "hot 1×512 MiB 2s",
-		"-copies 3 -jobs read-128k": "hot 1×512 MiB 2s, aged 1×256 MiB 2s",
+		"-copies 3 -jobs read-128k": "hot 1×512 MiB 2s",
 	} {
 		c, err := parseFlags(strings.Fields(args), io.Discard)
 		testkit.Check(t, err)
@@ -81,6 +81,10 @@ func TestBadFlagsAreRefused(t *testing.T) {
 		"-peers before":                "-before FILE",
 		"-tls -peers gabion,nbdkit":    "does not support -tls",
 		"-checksums uncached":          "needs a -size",
+		"-cases aged,hot":              "aged alone",
+		"-cases aged -writes dense":    "uniform or clustered",
+		"-cases aged -peers floor":     "gabion, before and release",
+		"-quick":                       "need -cases aged",
 		"-rounds 0":                    "at least 1",
 		"-io-mode fast":                "-io-mode must be",
 		"-plot charts":                 "needs saved files",

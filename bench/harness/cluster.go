@@ -4,10 +4,16 @@ import (
 	"context"
 	"errors"
 	"os"
+	"time"
+
+	"golang.org/x/sync/errgroup"
 
 	"github.com/gabion-storage/gabion/bench/internal/peer"
+	"github.com/gabion-storage/gabion/internal/base/wait"
 	"github.com/gabion-storage/gabion/nbd/client"
 	metadata "github.com/gabion-storage/gabion/raft/client"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/test/cluster"
 )
 
 // ownCluster is a Gabion cluster for a measurement that needs more than a peer offers.
@@ -47,6 +53,58 @@ func (c *ownCluster) pids() (pids []int) {
 		pids = append(pids, s.PID())
 	}
 	return pids
+}
+
+// restart stops all servers, starts them again, and waits until their replicas are in sync.
+func (c *ownCluster) restart(ctx context.Context) error {
+	for _, step := range []func(*cluster.Server) error{
+		(*cluster.Server).Stop,
+		func(s *cluster.Server) error { return s.Start(ctx) },
+		func(s *cluster.Server) error {
+			return retry(ctx, func() error { return c.command(ctx, "node", "ready", s.Node) })
+		},
+	} {
+		var servers errgroup.Group
+		for _, s := range c.Servers {
+			servers.Go(func() error { return step(s) })
+		}
+		if err := servers.Wait(); err != nil {
+			return err
+		}
+	}
+	_, err := c.api.GetStatus(ctx, &metapb.GetStatusRequest{}) // so that no timed call has to reconnect
+	return err
+}
+
+func (c *ownCluster) command(ctx context.Context, args ...string) error {
+	_, err := c.Servers[0].CLI(ctx, args...)
+	return err
+}
+
+// retry calls try until it succeeds, for at most moveTimeout.
+func retry(ctx context.Context, try func() error) error {
+	ctx, cancel := context.WithTimeout(ctx, moveTimeout)
+	defer cancel()
+	for {
+		if err := try(); err == nil || !wait.Sleep(ctx, 100*time.Millisecond) {
+			return err
+		}
+	}
+}
+
+// cost is what some work has taken of a cluster.
+type cost struct {
+	took, cpu time.Duration
+	deviceIO
+}
+
+func (c *ownCluster) costOf(work func() error) (cost, error) {
+	_, cpuBefore, first := readClocks(c.pids())
+	ioBefore, began := c.disks.completed(), time.Now()
+	err := work()
+	took := time.Since(began)
+	_, cpu, second := readClocks(c.pids())
+	return cost{took, cpu - cpuBefore, c.disks.completed().since(ioBefore)}, errors.Join(err, first, second)
 }
 
 // dial connects to a volume, for requests that fio cannot send.

@@ -21,9 +21,12 @@ type config struct {
 	cases, jobs, peers string
 	described          []*peer.Described
 	rounds, slowRounds int
-	ageingRounds       int
 	length, idle       time.Duration
 	size               int64
+
+	age    int // rounds of the case aged
+	writes string
+	quick  bool
 
 	copies    int
 	mode      string
@@ -45,13 +48,13 @@ type config struct {
 }
 
 func parseFlags(args []string, diagnostics io.Writer) (config, error) {
-	c := config{ageingRounds: ageingRounds, progress: diagnostics}
+	c := config{progress: diagnostics}
 	f := flag.NewFlagSet("harness", flag.ContinueOnError)
 	f.SetOutput(diagnostics)
 	f.StringVar(&c.binary, "binary", "bin/gabion", "the gabion `file` to measure")
 	f.StringVar(&c.before, "before", "", "another gabion `file` to compare with, as the peer named before")
 	f.StringVar(&c.release, "release", "", "the gabion `file` of the peer named release; default: built from git history")
-	f.StringVar(&c.cases, "cases", "", "comma-separated `names` among "+strings.Join(caseNames(), ", "))
+	f.StringVar(&c.cases, "cases", "", "comma-separated `names` among "+strings.Join(caseNames(), ", ")+"; or "+agedCase+" alone")
 	f.StringVar(&c.jobs, "jobs", "", "comma-separated `names` of jobs; default: all jobs of each case")
 	f.StringVar(&c.peers, "peers", "", "comma-separated `names`; ratios compare the first with each of the others; default: all that can run")
 	f.Func("describe", "add the running system that this JSON `file` describes, and OVERWRITE its volume; see bench/peers.md", func(file string) error {
@@ -64,10 +67,13 @@ func parseFlags(args []string, diagnostics io.Writer) (config, error) {
 	f.DurationVar(&c.length, "length", 0, "length of one round of one peer; default: 2s, but 5s in the case new, 4s in snapshot-start and 1m in snapshot")
 	f.DurationVar(&c.idle, "idle", 75*time.Second, "length of the pause in the case idle")
 	f.Int64Var(&c.size, "size", 0, "`bytes` of volume in every case but new; default: each case's own")
+	f.IntVar(&c.age, "age", 0, "`rounds` of a snapshot and writes that age the volume in the case aged; default: 48, but none with -quick")
+	f.StringVar(&c.writes, "writes", "", "`pattern` of the writes in the case aged: uniform or clustered; default: both, but uniform with -quick")
+	f.BoolVar(&c.quick, "quick", false, "in the case aged, measure only the writes, at one size")
 	f.IntVar(&c.copies, "copies", 0, "replicas; 1 implies buffered I/O without checksums, more imply direct I/O with checksums; default: 3, then 1")
 	f.StringVar(&c.mode, "io-mode", "", "`mode` of the servers' disks: direct, buffered or auto; default: as -copies implies")
 	f.StringVar(&c.dir, "dir", "", "keep all disks in this `directory`; default: XFS in memory, which requires root")
-	f.Int64Var(&c.diskSize, "disk-size", 0, "let all peers share one disk in memory per replica, of this many `bytes`, written in advance; default: sparse disks")
+	f.Int64Var(&c.diskSize, "disk-size", 0, "let all peers share one XFS per replica, of this many `bytes`, written in advance to memory or to -dir; default: sparse disks")
 	f.BoolVar(&c.tls, "tls", false, "use TCP, and TLS on every connection except those of the peer named plain")
 	f.StringVar(&c.checksums, "checksums", "", "compare with a volume without checksums; `cache` is cached, or uncached for a volume ten times what the cache covers")
 	f.StringVar(&c.jobsDir, "fio", "bench/fio", "`directory` of the job files")
@@ -102,12 +108,16 @@ func (c config) validate() error {
 		return errors.New("-length must be at least 10ms, and -size at least 1 MiB")
 	case !slices.Contains([]string{"", "direct", "buffered", "auto"}, c.mode):
 		return errors.New("-io-mode must be direct, buffered or auto")
-	case c.diskSize != 0 && (c.diskSize < stateDiskSize || c.diskKind() != memoryDisks):
-		return errors.New("-disk-size must be at least 512 MiB, and needs disks in memory: root, mkfs.xfs and no -dir")
+	case c.diskSize != 0 && (c.diskSize < stateDiskSize || !canMount()):
+		return errors.New("-disk-size must be at least 512 MiB, and needs root and mkfs.xfs")
 	case c.tls && special > 0:
 		return errors.New("-rebuild, -drain, -scrub, -trim, -group, -backup, -limits and -neighbour do not support -tls")
 	case special > 1:
 		return errors.New("-rebuild, -drain, -scrub, -trim, -group and -backup cannot be combined with each other, or with -limits or -neighbour")
+	case c.cases == agedCase && special == 0:
+		return c.validateAged()
+	case c.age != 0, c.writes != "", c.quick:
+		return errors.New("-age, -writes and -quick need -cases aged")
 	}
 	for _, p := range c.described {
 		if c.peers == "" && !slices.ContainsFunc(c.setups(), func(s Setup) bool { return s.Replicas == p.Replicas() }) {
@@ -156,10 +166,19 @@ func (c config) setups() (setups []Setup) {
 
 // diskKind chooses disks in memory unless the user names a directory or cannot mount them.
 func (c config) diskKind() string {
-	if _, err := exec.LookPath("mkfs.xfs"); err == nil && c.dir == "" && os.Geteuid() == 0 {
+	if c.dir == "" && canMount() {
 		return memoryDisks
 	}
-	return peer.FirstLine("findmnt", "--noheadings", "--output=FSTYPE", "--target", cmp.Or(c.dir, os.TempDir()))
+	kind := peer.FirstLine("findmnt", "--noheadings", "--output=FSTYPE", "--target", cmp.Or(c.dir, os.TempDir()))
+	if c.diskSize > 0 {
+		return "XFS on " + kind
+	}
+	return kind
+}
+
+func canMount() bool {
+	_, err := exec.LookPath("mkfs.xfs")
+	return err == nil && os.Geteuid() == 0
 }
 
 func (s Setup) inMemory() bool { return s.Disks == memoryDisks }

@@ -10,6 +10,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/gabion-storage/gabion/bench/internal/peer"
+	"github.com/gabion-storage/gabion/internal/base/blockstat"
 )
 
 // disks are the disks of one peer.
@@ -25,7 +26,7 @@ func (d *disks) New(ctx context.Context) (path string, err error) {
 	switch {
 	case d.storage.sparse():
 		err = d.storage.mount(ctx, path, 0)
-	case d.storage.inMemory:
+	case d.storage.sharedSize > 0:
 		if path, err = d.storage.sharedDisk(ctx, len(d.paths)); err == nil {
 			path, err = os.MkdirTemp(path, "")
 		}
@@ -57,19 +58,47 @@ func (d *disks) trim(ctx context.Context) error {
 	return nil
 }
 
+// fileSystems returns a path on each file system of the disks. Directories share one.
+func (d *disks) fileSystems() []string {
+	if d.storage.inMemory || d.storage.sharedSize > 0 {
+		return d.paths
+	}
+	return d.paths[:min(1, len(d.paths))]
+}
+
 // used returns the bytes in use on the file systems of the disks.
 func (d *disks) used() (total int64, err error) {
-	for _, path := range d.paths {
+	for _, path := range d.fileSystems() {
 		var fs unix.Statfs_t
 		if err := unix.Statfs(path, &fs); err != nil {
 			return 0, err
 		}
 		total += int64(fs.Blocks-fs.Bfree) * fs.Bsize
-		if !d.storage.inMemory {
-			break // directories share one file system
-		}
 	}
 	return total, nil
+}
+
+// deviceIO is the requests that block devices have completed.
+type deviceIO struct{ reads, readBytes, writtenBytes, flushes float64 }
+
+func (a deviceIO) since(b deviceIO) deviceIO {
+	return deviceIO{a.reads - b.reads, a.readBytes - b.readBytes, a.writtenBytes - b.writtenBytes, a.flushes - b.flushes}
+}
+
+// completed sums the counters of the disks' devices. A file system without a device adds nothing.
+func (d *disks) completed() (sum deviceIO) {
+	for _, path := range d.fileSystems() {
+		var dir unix.Stat_t
+		if unix.Stat(path, &dir) != nil {
+			continue
+		}
+		s, _ := blockstat.Of(unix.Major(dir.Dev), unix.Minor(dir.Dev))
+		sum.reads += float64(s.Reads)
+		sum.readBytes += float64(s.ReadBytes)
+		sum.writtenBytes += float64(s.WrittenBytes)
+		sum.flushes += float64(s.Flushes)
+	}
+	return sum
 }
 
 func (d *disks) release() (err error) {

@@ -69,7 +69,7 @@ func TestScriptHasASectionPerVolume(t *testing.T) {
 	}
 }
 
-// Ageing and repeated rounds rely on fio taking its offsets from the seed.
+// Repeated rounds rely on fio taking its offsets from the seed.
 func TestSeedSelectsOffsets(t *testing.T) {
 	testkit.Need(t, "fio")
 	j, err := loadJob(jobsDir, writeDepth1)

@@ -25,9 +25,9 @@ func spareMemory() (int64, error) {
 	return availableKiB<<10 - memoryReserve, nil
 }
 
-// checkMemory fails if the volumes of a case are not expected to fit into memory.
+// checkMemory fails if the volumes of a case are not expected to fit into memory or -disk-size.
 func (r *runner) checkMemory(b benchCase) error {
-	if !r.result.Setup.inMemory() {
+	if !r.result.Setup.inMemory() && r.diskSize == 0 {
 		return nil
 	}
 	var peers, replicas int // that have volumes at the same time

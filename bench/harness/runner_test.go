@@ -20,7 +20,6 @@ import (
 func newRunner(t *testing.T, flags ...string) *runner {
 	c, err := parseFlags(append(strings.Fields("-rounds 1 -length 10ms -idle 0 -size 4194304"), flags...), io.Discard)
 	testkit.Check(t, err)
-	c.ageingRounds = 2
 	jobs, err := loadJobs(jobsDir)
 	testkit.Check(t, err)
 	// On a busy machine, a short round can end before its first request. So rounds count requests.
@@ -54,7 +53,7 @@ func TestEveryCaseRuns(t *testing.T) {
 	testkit.Need(t, "fio", "nbdkit")
 	binary, err := cluster.Binary(t.TempDir())
 	testkit.Check(t, err)
-	for name, unable := range map[string][]string{"gabion": nil, "floor": {"tcp", "relay"}, "nbdkit": {"relay", "aged", "snapshot-start", "snapshot"}} {
+	for name, unable := range map[string][]string{"gabion": nil, "floor": {"tcp", "relay"}, "nbdkit": {"relay", "snapshot-start", "snapshot"}} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			r := newRunner(t, "-binary", binary, "-copies", "2", "-peers", name)

@@ -21,22 +21,13 @@ const (
 	writeThrough              // filled, and every write is durable when it is acknowledged
 	idle                      // filled, and then unused for the length of -idle
 	snapshotted               // filled, and all its blocks are shared with a snapshot
-	aged                      // filled, and then fragmented by snapshots and random writes
 )
 
 // consumed reports whether a round destroys the state, so that each round needs a new volume.
 func (s state) consumed() bool { return s == blank || s == snapshotted }
 
-const (
-	ageingRounds        = 20
-	ageingRoundsPerTrim = 4
-	// ageingStride is the bytes of volume per random write of one ageing round: 3 % of the blocks.
-	ageingStride = 128 << 10
-	// ageingSeed keeps the offsets of ageing apart from those of the measured rounds.
-	ageingSeed = 1 << 20
-	// cleanupTime bounds the deletion of volumes after an interrupt.
-	cleanupTime = 10 * time.Second
-)
+// cleanupTime bounds the deletion of volumes after an interrupt.
+const cleanupTime = 10 * time.Second
 
 var errNoSnapshots = peer.Unsupported("it has no snapshots")
 
@@ -70,11 +61,6 @@ func (r *runner) prepare(ctx context.Context, b benchCase, c *contender) (*subje
 			return s, fmt.Errorf("filling the volume: %w", err)
 		}
 	}
-	if b.state == aged {
-		if err := r.age(ctx, s); err != nil {
-			return s, fmt.Errorf("ageing the volume: %w", err)
-		}
-	}
 	return s, s.route(ctx, b.transport)
 }
 
@@ -83,7 +69,7 @@ func adapt(ctx context.Context, b benchCase, v peer.Volume) error {
 	if _, ok := v.(peer.Router); !ok && b.transport != peer.Usual {
 		return peer.Unsupported("it has no choice of transport")
 	}
-	if _, ok := v.(peer.Snapshotter); !ok && (b.state == snapshotted || b.state == aged) {
+	if _, ok := v.(peer.Snapshotter); !ok && b.state == snapshotted {
 		return errNoSnapshots
 	}
 	if b.state != writeThrough {
@@ -103,33 +89,6 @@ func (s *subject) route(ctx context.Context, t peer.Transport) (err error) {
 	for i, v := range s.volumes {
 		if s.targets[i], err = v.(peer.Router).Route(ctx, t); err != nil {
 			return err
-		}
-	}
-	return nil
-}
-
-// age takes snapshots and writes between them. Like a schedule, it deletes old snapshots: only the
-// newest remains. Every peer gets the same writes.
-func (r *runner) age(ctx context.Context, s *subject) error {
-	volume, previous := s.volumes[0].(peer.Snapshotter), ""
-	for round := range r.ageingRounds {
-		name := r.newName()
-		if err := volume.Snapshot(ctx, name); err != nil {
-			return err
-		}
-		if previous != "" {
-			if err := volume.DeleteSnapshot(ctx, previous); err != nil {
-				return err
-			}
-		}
-		previous = name
-		if _, err := s.run(ctx, r.jobs[writeDepth32].counting(s.size/ageingStride).seeded(ageingSeed+round)); err != nil {
-			return err
-		}
-		if round%ageingRoundsPerTrim == ageingRoundsPerTrim-1 {
-			if err := s.disks.trim(ctx); err != nil {
-				return err
-			}
 		}
 	}
 	return nil

@@ -24,8 +24,8 @@ const (
 //
 //   - directories on a real file system;
 //   - in memory, a sparse XFS for each disk of each peer;
-//   - in memory with sharedSize, one XFS per replica for all peers. It is written once in advance
-//     and never trimmed, so that no round pays for the first touch of a page.
+//   - with sharedSize, one XFS per replica for all peers, in memory or in a file. It is written once
+//     in advance and never trimmed, so that no round pays for the first touch of a page or block.
 type storage struct {
 	dir        string // for the servers' state; on the same kind of storage as the disks
 	inMemory   bool
@@ -58,8 +58,15 @@ func (s *storage) sharedDisk(ctx context.Context, replica int) (string, error) {
 	return s.shared[replica], nil
 }
 
-// mount mounts a new XFS in memory. It writes all size bytes first; a size of 0 makes it sparse.
+// mount mounts a new XFS. It writes all size bytes first; a size of 0 makes it sparse.
 func (s *storage) mount(ctx context.Context, path string, size int64) (err error) {
+	if !s.inMemory {
+		if err := s.mountImage(ctx, path+".img", path, size); err != nil {
+			return err
+		}
+		// Without direct I/O, the loop device would read its file from the page cache.
+		return peer.Run(ctx, "losetup", "--direct-io=on", peer.FirstLine("findmnt", "--noheadings", "--output=SOURCE", "--mountpoint", path))
+	}
 	// /dev/shm is often limited to half of the memory, so the image gets a tmpfs without a limit.
 	memory, err := os.MkdirTemp("", "gabion-bench-")
 	if err != nil {
@@ -70,7 +77,11 @@ func (s *storage) mount(ctx context.Context, path string, size int64) (err error
 		return fmt.Errorf("mounting a tmpfs: %w", err)
 	}
 	defer func() { err = errors.Join(err, unix.Unmount(memory, unix.MNT_DETACH)) }() // the loop device keeps it alive
-	image, err := os.Create(filepath.Join(memory, "image"))
+	return s.mountImage(ctx, filepath.Join(memory, "image"), path, size)
+}
+
+func (s *storage) mountImage(ctx context.Context, file, path string, size int64) error {
+	image, err := os.Create(file)
 	if err != nil {
 		return err
 	}
@@ -82,7 +93,7 @@ func (s *storage) mount(ctx context.Context, path string, size int64) (err error
 		_, err = image.Write(zeros)
 		err = errors.Join(err, context.Cause(ctx))
 	}
-	if err := errors.Join(err, image.Close(), os.MkdirAll(path, 0o700)); err != nil {
+	if err := errors.Join(err, image.Sync(), image.Close(), os.MkdirAll(path, 0o700)); err != nil {
 		return err
 	}
 	// -K keeps the written pages. The default log of a sparse disk would take 1 GiB of memory.

@@ -29,6 +29,11 @@ var (
 		{"hot", "", iops, "release", 1},
 		{"", "", iops, rivals, 1},
 	}
+	agedTargets = []target{
+		{metric: metric{name: listedScan.name + agedRatio}, bound: 0.9},
+		{metric: metric{name: queuedWrites.name + agedRatio}, bound: 0.5},
+		{metric: metric{name: flushedWrites.name + agedRate}, peer: "release", bound: 1},
+	}
 	cachedTargets = []target{{"", "", iops, "nbdkit", 1.1}}
 	tlsTargets    = []target{
 		{"hot", readDepth32, iops, "plain", 0.8},

@@ -1,39 +1,23 @@
 package cluster
 
 import (
-	"bytes"
 	"fmt"
 	"os"
 	"strconv"
 	"strings"
 	"time"
+
+	"golang.org/x/sys/unix"
 )
 
-// clockTick is the unit of /proc/PID/stat's times: USER_HZ, 100 on every Linux port that Gabion
-// supports.
-const clockTick = 10 * time.Millisecond
-
-// CPUTime returns the user and system time of a process, including exited threads, with a
-// resolution of 10 ms.
+// CPUTime returns the user and system time of a process, including exited threads.
 func CPUTime(pid int) (time.Duration, error) {
-	b, err := os.ReadFile(fmt.Sprintf("/proc/%d/stat", pid))
-	if err != nil {
-		return 0, err
+	const schedulerClock = 2 // the id below is that of clock_getcpuclockid(3)
+	var used unix.Timespec
+	if err := unix.ClockGettime(int32(^pid<<3|schedulerClock), &used); err != nil {
+		return 0, fmt.Errorf("the CPU clock of process %d: %w", pid, err)
 	}
-	// The second field is the program's name in parentheses, which may hold anything.
-	fields := strings.Fields(string(b[bytes.LastIndexByte(b, ')')+1:]))
-	if len(fields) < 13 {
-		return 0, fmt.Errorf("/proc/%d/stat has %d fields after the name", pid, len(fields))
-	}
-	user, err := strconv.ParseInt(fields[11], 10, 64)
-	if err != nil {
-		return 0, err
-	}
-	system, err := strconv.ParseInt(fields[12], 10, 64)
-	if err != nil {
-		return 0, err
-	}
-	return time.Duration(user+system) * clockTick, nil
+	return time.Duration(used.Nano()), nil
 }
 
 // RSS is a process's resident memory, in bytes.
