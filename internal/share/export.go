@@ -48,6 +48,7 @@ type export struct {
 	ctx        context.Context
 	end        context.CancelCauseFunc
 	fellBack   bool // it was staged with rec.Fallback; only for the goroutine of run
+	staged     atomic.Bool
 
 	mu       sync.Mutex
 	state    *metapb.ShareState // the last answer under this attachment
@@ -73,6 +74,7 @@ func (e *export) run(served func()) error {
 	})
 	var server *nfsd.Server
 	if err == nil {
+		e.staged.Store(true)
 		server, err = e.serve()
 	}
 	if err == nil {
@@ -221,10 +223,14 @@ func (e *export) report(r *metapb.ShareReport) {
 // watchDevice ends the export when its device has failed, or has had no server for too long.
 func (e *export) watchDevice() {
 	for worked := time.Now(); wait.Sleep(e.ctx, checkEvery); {
-		switch d, err := e.cfg.Devices.Find(e.ctx, e.id); {
+		staged := e.staged.Load()
+		d, err := e.cfg.Devices.Find(e.ctx, e.id)
+		// A stage that fails detaches its device. It then reports the real cause, or is retried.
+		undoing := !staged && d.Condition.Reason == "StillOpen"
+		switch {
 		case err == nil && d.Condition.State == node.Healthy:
 			worked = time.Now()
-		case err == nil && d.Condition.State == node.Failed && d.Attachment.String() == e.attachment:
+		case err == nil && d.Condition.State == node.Failed && d.Attachment.String() == e.attachment && !undoing:
 			e.stop(fmt.Errorf("%w: its device has failed: %s", block.ErrUnavailable, d.Condition.Message))
 		case time.Since(worked) > deviceTimeout:
 			e.stop(errUnfit)
