@@ -159,7 +159,7 @@ func TestDefragmentedImageReadsLikeANewOne(t *testing.T) {
 		})
 		after, ideal := l.scanReads(l.image), l.scanReads(fresh)
 		t.Logf("%d MiB: %d device reads when aged, %d afterwards, %d when new; calls: %v", pieces, aged, after, ideal, calls)
-		if aged < 100*pieces || after > ideal+pieces {
+		if aged < 100*pieces || after > ideal+pieces || calls["deduplicate"] == 0 {
 			t.Error("the image does not read like a new one")
 		}
 		if c := l.disk.Counters(); c.Defragmented != uint64(len(l.content)) || c.RecordSyncs != syncs || !strings.Contains(l.log.String(), "image defragmented") {
@@ -235,7 +235,9 @@ func TestDefragmentingCopiesAChangedStepAgain(t *testing.T) {
 			seen[op.Offset] = true
 			return l.change(op.Offset)
 		})
-		l.expect(1)
+		if l.expect(1); len(seen) == 0 {
+			t.Error("no step was changed")
+		}
 	}
 }
 
