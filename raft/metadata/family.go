@@ -126,7 +126,7 @@ func (v *View) Relatives(id block.VolumeID) []block.VolumeID {
 		if o.Id == vol.line() {
 			return math.MaxInt64
 		}
-		return cmp.Or(o.Source.GetTakenAt(), o.CreatedAt)
+		return o.takenAt()
 	}
 	history := v.wholeFamily(vol)
 	slices.SortStableFunc(history, func(a, b *volume) int { return cmp.Compare(moment(a), moment(b)) })

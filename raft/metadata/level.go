@@ -58,8 +58,8 @@ const (
 	// LevelHealth adds the detection of servers and disks that work only in part, standbys,
 	// locality, flushed and group snapshots, and shared file systems.
 	LevelHealth = 10
-	// LevelReplacement adds the replacement of nodes and disks without a spare, maintenance, and
-	// changes of the default number of replicas.
+	// LevelReplacement adds the replacement of nodes and disks without a spare, maintenance,
+	// changes of the default number of replicas, and logged snapshots.
 	LevelReplacement = 11
 )
 

@@ -40,10 +40,21 @@ func (m *Manager) openWith(ctx context.Context, mp Map) (*volume, error) {
 // when one of their disks has restarted: it may have lost replicas, which only a seal detects. It
 // does not block.
 func (m *Manager) Recheck(ids []block.VolumeID) {
+	m.queueRechecks(ids, func(id block.VolumeID) bool { return m.dormant[id] == closedIdle })
+}
+
+// Examine is like Recheck, but includes volumes that this manager has never opened. Call it when
+// some of their replicas are known to be damaged.
+func (m *Manager) Examine(ids []block.VolumeID) {
+	m.queueRechecks(ids, func(id block.VolumeID) bool { return m.volumes[id] == nil && m.dormant[id] < recheckQueued })
+}
+
+// queueRechecks calls due with mu held.
+func (m *Manager) queueRechecks(ids []block.VolumeID, due func(block.VolumeID) bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	for _, id := range ids {
-		if m.dormant[id] == closedIdle {
+		if due(id) {
 			m.dormant[id] = recheckQueued
 			m.toRecheck = append(m.toRecheck, id)
 		}

@@ -43,7 +43,8 @@ func (s *Store) collectLoop(ctx context.Context, sl *slot) {
 	}
 }
 
-// CollectNow runs one garbage collection pass over all disks. Run does this periodically.
+// CollectNow runs one garbage collection pass over all disks, and tidies them. Run does both
+// periodically.
 //
 // Deprecated: only the simulator needs it.
 func (s *Store) CollectNow(ctx context.Context) {
@@ -52,6 +53,9 @@ func (s *Store) CollectNow(ctx context.Context) {
 	s.mu.Unlock()
 	for _, sl := range slots {
 		s.collectAll(ctx, sl)
+	}
+	for _, d := range s.online() {
+		s.tidy(ctx, d)
 	}
 }
 
@@ -75,6 +79,7 @@ func (s *Store) collectAll(ctx context.Context, sl *slot) {
 			unknown = append(unknown, id)
 		case fate == Tombstone:
 			err = s.remove(ctx, d, id)
+			wake(sl.tidy)
 		case i >= len(images):
 			err = s.removeReplaced(d, id)
 		default:

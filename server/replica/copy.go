@@ -39,6 +39,7 @@ type Copy struct {
 	ticket atomic.Pointer[ticket] // of its last Seal; nil: never sealed
 
 	suggested atomic.Pointer[[]block.VolumeID] // see SuggestRelatives
+	lineage   block.Lineage                    // see SuggestLineage
 }
 
 // Disk returns the disk that holds the replica.
@@ -170,11 +171,10 @@ func (c *Copy) open(size int64, renew bool) (*image.Image, error) {
 		if err = c.disk.Quarantine(c.desc.ID, "it cannot be opened, and other replicas have its data: "+err.Error()); err == nil {
 			img, err = c.disk.Image(c.desc.ID)
 		}
+		defer wake(c.slot.tidy) // its snapshots are damaged too
 	}
 	if errors.Is(err, block.ErrNotFound) {
-		desc := c.desc
-		desc.Size = size
-		img, err = c.disk.CreateImage(desc)
+		img, err = c.create(size)
 	}
 	return img, err
 }
@@ -222,6 +222,7 @@ func (c *Copy) Cut(ctx context.Context, g block.Generation, cut block.Cut) error
 	if err != nil {
 		return err
 	}
+	cut.Logged = c.store.logsSnapshots()
 	err = c.noteSpace(img.Cut(cut))
 	c.seat.exit()
 	if errors.Is(err, block.ErrNoSpace) { // the image that a revert replaces may be all that can make room
@@ -255,7 +256,10 @@ func (c *Copy) EndCut(g block.Generation, volume block.VolumeID) {
 	}
 	defer c.seat.exit()
 	img.EndCut(volume)
-	go img.RemoveCuts()
+	go func() {
+		img.RemoveCuts()
+		wake(c.slot.tidy)
+	}()
 }
 
 // Grow makes the image at least size bytes long, durably.
@@ -423,7 +427,7 @@ func (c *Copy) Sync(_ context.Context, g block.Generation) error {
 		return err
 	}
 	defer c.seat.exit()
-	return img.Sync()
+	return c.noteSpace(img.Sync())
 }
 
 // noteSpace records an out-of-space error, so that the store signals when space is available.

@@ -43,8 +43,8 @@ func (s *Store) closeIdle(d *image.Disk) {
 		s.mu.Lock()
 		st := s.seat(key{d.ID(), img.ID()})
 		s.mu.Unlock()
-		// The first sync may take long, so it runs where no seal waits for it. Its failure ends the
-		// disk's instance, which reports it.
+		// The first sync may take long, so it runs where no seal waits for it. A logged snapshot on a
+		// full disk stays open until a later pass. Any other failure ends the disk's instance.
 		if !st.vacant() || img.Sync() != nil {
 			continue
 		}

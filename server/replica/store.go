@@ -1,6 +1,7 @@
 package replica
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"log/slog"
@@ -66,6 +67,11 @@ type Config struct {
 	// Describe returns a volume's current description, if it is known. It must not block. If it is
 	// nil, only seals update volume.json.
 	Describe func(block.VolumeID) (d image.Description, ok bool)
+	// Snapshots, if set, lets the disks store snapshots as logs.
+	Snapshots SnapshotRegistry
+	// Damaged, if set, is called when a source's snapshots on a disk cannot be opened, and every ten
+	// minutes until they are replaced. After an error it is called again sooner.
+	Damaged func(ctx context.Context, disk block.DiskID, source block.VolumeID) error
 }
 
 // Report is the state of one disk, as sent to the metadata service.
@@ -117,6 +123,7 @@ type slot struct {
 	path    string
 	late    chan error    // result of the first open, for watch; nil if Open waited for it
 	collect chan struct{} // capacity 1: look for deleted volumes now
+	tidy    chan struct{} // capacity 1: free the space of deleted snapshots now
 	starved atomic.Bool   // an operation failed for lack of space
 	tasks   sync.WaitGroup
 
@@ -145,7 +152,7 @@ type hardware struct {
 }
 
 func newSlot(path string, id block.DiskID) *slot {
-	return &slot{path: path, id: id, collect: make(chan struct{}, 1), problem: errHangs, stop: func() {}}
+	return &slot{path: path, id: id, collect: make(chan struct{}, 1), tidy: make(chan struct{}, 1), problem: errHangs, stop: func() {}}
 }
 
 // Open opens all disks concurrently. It formats an empty directory as a disk of the cluster, unless
@@ -274,10 +281,15 @@ func (s *Store) Collect() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, sl := range s.slots {
-		select {
-		case sl.collect <- struct{}{}:
-		default:
-		}
+		wake(sl.collect)
+	}
+}
+
+// wake asks a loop for one more pass. It does not block.
+func wake(loop chan<- struct{}) {
+	select {
+	case loop <- struct{}{}:
+	default:
 	}
 }
 

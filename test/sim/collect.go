@@ -10,7 +10,7 @@ import (
 )
 
 // collect runs the garbage collector on a server's disks. Among other files it deletes those that
-// an abandoned move left on its target.
+// an abandoned move left on its target. It also tidies the logs of snapshots.
 func (s *server) collect() {
 	for _, d := range s.host.disks {
 		if d.store == nil || d.ended || s.host.dead || s.blind || s.cell.down {
@@ -26,9 +26,10 @@ func (s *server) collect() {
 // registry answers the garbage collector from the current metadata.
 type registry struct{ *cell }
 
-// Fate reports deleted volumes as live. Removing one waits for its operations in flight, and the
-// simulation cannot block.
-func (registry) Fate(context.Context, block.ClusterID, block.VolumeID) (replica.Fate, error) {
+func (r registry) Fate(_ context.Context, _ block.ClusterID, id block.VolumeID) (replica.Fate, error) {
+	if _, deleted := r.state.View().Tombstone(id); deleted {
+		return replica.Tombstone, nil
+	}
 	return replica.Live, nil
 }
 

@@ -158,7 +158,7 @@ func (s *sim) leftovers() error {
 				continue
 			}
 			for run := block.RunIndex(0); int64(run)*runSize < s.volume().Size; run++ {
-				if slices.Contains(s.holders(run), d) {
+				if slices.Contains(s.holders(run), d) || s.keptForSnapshot(d, run) {
 					continue
 				}
 				clear(p)
@@ -170,6 +170,14 @@ func (s *sim) leftovers() error {
 		}
 	}
 	return nil
+}
+
+// keptForSnapshot reports whether a snapshot of the volume has an extent group on a disk, so that the
+// volume's image may keep its blocks.
+func (s *sim) keptForSnapshot(d *disk, run block.RunIndex) bool {
+	return slices.ContainsFunc(s.view().Relatives(s.id), func(id block.VolumeID) bool {
+		return s.view().Volume(id).Snapshot && slices.Contains(s.view().Run(id, run).GetDisks(), d.id.String())
+	})
 }
 
 // blackout cuts the power of every node, and starts them again.

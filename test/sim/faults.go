@@ -55,6 +55,9 @@ func newFaults(o *owner) *faults {
 	} else if o.chance(25) {
 		f.kinds = append(f.kinds, f.upgrade)
 	}
+	if o.reflinked {
+		f.kinds = append(f.kinds, f.copyVolume, f.copyVolume, f.upgrade)
+	}
 	for _, k := range kinds {
 		if o.chance(45) {
 			f.kinds = append(f.kinds, k)

@@ -7,10 +7,12 @@ import (
 	"slices"
 
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
-// ReadAt reads a range directly from the image files, which must be usable without Gabion.
+// ReadAt reads a range directly from the image files, which must be usable without Gabion unless
+// they belong to a logged snapshot.
 func (s *sim) ReadAt(p []byte, off int64) (int, error) {
 	for done := int64(0); done < int64(len(p)); {
 		at := off + done
@@ -38,6 +40,9 @@ func (s *sim) readImage(id block.UUID, p []byte, off int64) error {
 	}
 	defer dir.Close()
 	f, err := dir.Open("head.img", vfs.ReadOnly)
+	if errors.Is(err, block.ErrNotFound) && s.volume().Snapshot {
+		return s.readLogged(d, p, off)
+	}
 	if err != nil {
 		return err
 	}
@@ -46,4 +51,20 @@ func (s *sim) readImage(id block.UUID, p []byte, off int64) error {
 		return err
 	}
 	return nil
+}
+
+// readLogged reads a logged snapshot from a copy of the disk's files.
+func (s *sim) readLogged(d *disk, p []byte, off int64) error {
+	files := d.mem.Backup()
+	files.SetCapacity(d.capacity)
+	copied, err := image.Open(files, image.Config{Path: diskPath, Cluster: d.host.server.cluster, Geometry: geometry})
+	if err != nil {
+		return err
+	}
+	defer copied.Close()
+	img, err := copied.Image(s.id)
+	if err != nil {
+		return err
+	}
+	return img.ReadAt(p[:min(int64(len(p)), img.Size()-off)], off)
 }

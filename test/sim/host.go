@@ -8,6 +8,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/gabion-storage/gabion/cmd/adapt"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image"
 	"github.com/gabion-storage/gabion/server/replica"
@@ -111,6 +112,9 @@ func (d *disk) hook(op vfstest.Op) error {
 	if h.dead {
 		return errDead
 	}
+	if d.noReflink && slices.Contains([]string{"clone", "unshare", "deduplicate"}, op.Kind) {
+		return block.ErrUnsupported
+	}
 	if h.faultIn > 0 {
 		if h.faultIn--; h.faultIn == 0 {
 			h.tracef("disk %d: struck before %s %s", d.n, op.Kind, op.Name)
@@ -160,6 +164,7 @@ func (d *disk) open(cluster block.ClusterID, g block.Geometry, process block.UUI
 		Mode: d.host.mode, Boot: d.host.boot, Process: process, Registry: registry{d.host.server.cell}, Log: slog.New(slog.DiscardHandler),
 		Changed: func(block.DiskID) {}, Space: func() {}, Clock: promises{d.host.world}, ChecksumCache: d.host.server.switches.checksumCache,
 		Relatives: func(id block.VolumeID) []block.VolumeID { return d.host.server.cell.state.View().Relatives(id) },
+		Snapshots: adapt.LocalRegistry{View: d.host.server.cell.state.View},
 	})
 	if err != nil {
 		return err

@@ -21,7 +21,7 @@ func (f *faults) plannerKinds() []func() {
 	}
 }
 
-// upgrade makes the servers announce the level of the planner, while moves may be in progress.
+// upgrade makes the servers announce the current level, while moves may be in progress.
 func (f *faults) upgrade() {
 	for _, s := range f.net.servers {
 		s.level = metadata.Level

@@ -110,6 +110,8 @@ func randomSetup(seed uint64, copies int) setup {
 		relayed: r.IntN(4) == 0 || *relayedFlag, unchecked: r.IntN(5) == 0, tinyCache: r.IntN(3) == 0, restless: r.IntN(2) == 0,
 	}
 	c.rots = copies > 1 && !c.legacy && !c.unchecked && r.IntN(3) == 0
+	c.reflinked = !c.legacy && r.IntN(5) == 0
+	c.mixed = !c.legacy && !c.reflinked && r.IntN(4) == 0
 	return c
 }
 

@@ -37,6 +37,8 @@ type setup struct {
 	unequal      bool  // the disks have random sizes, types and ballast
 	scatter      bool  // extent groups are placed on different sets of disks
 	legacy       bool  // the cluster is at feature level 8, without the planner
+	reflinked    bool  // the cluster starts at feature level 10, with reflinked snapshots
+	mixed        bool  // every other disk has no reflink
 	copies       int   // replicas of the volume; 0: 1
 	moves        bool  // clients fail over to an in-sync node when the primary is unreachable
 	size         int64 // of the volume, bytes
@@ -132,6 +134,9 @@ func (s *sim) addNode(t *testing.T, cluster block.ClusterID) {
 			h.install(model{capacity: diskCapacity})
 		}
 	}
+	for i, d := range h.disks {
+		d.noReflink = s.mixed && (h.number+i)%2 == 0
+	}
 	if s.direct {
 		h.mode = image.Direct
 	}
@@ -139,6 +144,8 @@ func (s *sim) addNode(t *testing.T, cluster block.ClusterID) {
 	o.switches, o.level = s.switches, metadata.Level
 	if s.legacy {
 		o.level = metadata.LevelCuts
+	} else if s.reflinked {
+		o.level = metadata.LevelHealth
 	}
 	if s.racks > 0 {
 		o.rack = fmt.Sprintf("rack-%d", 1+h.number%s.racks)

@@ -17,6 +17,8 @@ type model struct {
 	capacity int64
 	diskType string
 	ballast  int64 // bytes that stay in use when no fault fills the disk
+
+	noReflink bool
 }
 
 // diskCapacity is the default, and small enough for the store to ask the file system for every

@@ -25,6 +25,7 @@ type follower struct {
 	changed func(block.VolumeID)
 	deleted func(block.VolumeID)
 	collect func()                             // starts the disks' collectors
+	examine func([]block.VolumeID)             // opens closed volumes, to find their damaged replicas
 	tracks  func(block.VolumeID) bool          // the volume's changes matter, whatever its grant in view
 	tracked func() []block.VolumeID            // volumes with state in this process
 	granted func(disk string) []block.VolumeID // volumes on that disk whose primary is this node
@@ -94,6 +95,9 @@ func (f *follower) event(e *metapb.Event) error {
 	}
 	if f.concerns(f.view(), id) {
 		f.changed(id)
+	}
+	if e.GetType() == snapshotsDamaged {
+		f.examineLine(id, e.GetDiskId())
 	}
 	// After an adoption, the collector runs only to stop reporting the volume as unknown.
 	if e.GetType() == metadata.VolumeDeleted || e.GetType() == metadata.VolumeAdopted {

@@ -49,9 +49,11 @@ func (c replicaConnector) Member(ctx context.Context, v primary.VolumeInfo, disk
 		return nil, fmt.Errorf("%w: no node is known to have disk %s", block.ErrUnavailable, disk)
 	}
 	d, relatives := description(v), view.Relatives(v.ID)
+	lineage, _ := view.Lineage(v.ID)
+	lineage.Older = lineage.Older[:min(len(lineage.Older), link.MaxRelatives)]
 	remote, err := c.dialer.DialWithin(ctx, address, link.Hello{
 		Cluster: c.cluster, Disk: disk, Volume: d.ID, Name: d.Name, Size: d.Size, Version: d.Version, Policy: d.Policy,
-		Relatives: relatives[:min(len(relatives), link.MaxRelatives)],
+		Relatives: relatives[:min(len(relatives), link.MaxRelatives)], Lineage: lineage,
 	}, dialTimeout)
 	if err != nil {
 		c.ports.suspect(node)
@@ -112,6 +114,7 @@ func localReplicaOpener(store *replica.Store) func(context.Context, link.Hello) 
 			return nil, err
 		}
 		cp.SuggestRelatives(h.Relatives)
+		cp.SuggestLineage(h.Lineage)
 		return cp, nil
 	}
 }

@@ -225,9 +225,10 @@ func (s *Server) stopService(ctx context.Context) error {
 
 func (s *Server) openDisks(context.Context) (err error) {
 	s.WaitFor("opening disks")
+	registry := adapt.LocalRegistry{Registry: s.metadata(), View: s.machine.View}
 	s.store, err = replica.Open(replica.Config{
 		FS: s.fs, Paths: s.Disks, StateDir: s.Data, Cluster: s.cluster, Epoch: s.epoch, Geometry: s.geometry,
-		Mode: s.ImageMode(), Boot: s.boot, Process: s.process, Registry: adapt.LocalRegistry{Registry: s.metadata(), View: s.machine.View}, Log: s.log, Fault: s.Faults,
+		Mode: s.ImageMode(), Boot: s.boot, Process: s.process, Registry: registry, Log: s.log, Fault: s.Faults,
 		Describe: describer(s.machine.View), ChecksumCache: s.ChecksumCache,
 		Changed: func(id block.DiskID) {
 			if s.manager == nil { // from reopenFormerDisks
@@ -241,6 +242,8 @@ func (s *Server) openDisks(context.Context) (err error) {
 		Filled: func() { s.registrar.reportNow() }, HighWater: placement.HighWater,
 		MayFormat: s.checkMount, TypeOf: s.diskType,
 		Relatives: func(id block.VolumeID) []block.VolumeID { return s.machine.View().Relatives(id) },
+		Damaged:   s.reportDamagedSnapshots,
+		Snapshots: registry,
 	})
 	if err != nil {
 		return err
@@ -305,7 +308,7 @@ func (s *Server) startVolumes(context.Context) (err error) {
 	s.follower = &follower{
 		client: s.client, node: s.Node, view: s.machine.View, log: s.log,
 		changed: s.manager.Changed, deleted: s.traffic.Forget, collect: s.store.Collect,
-		tracks: s.manager.Tracks, tracked: s.trackedVolumes,
+		examine: s.manager.Examine, tracks: s.manager.Tracks, tracked: s.trackedVolumes,
 		granted: func(disk string) []block.VolumeID { return s.machine.View().Granted(s.Node, disk) },
 	}
 	return nil

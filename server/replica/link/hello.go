@@ -21,6 +21,8 @@ type Hello struct {
 	Policy map[string]string `json:"policy,omitempty"`
 	// Relatives lists at most MaxRelatives volumes that may share blocks with it, the nearest first.
 	Relatives []block.VolumeID `json:"relatives,omitempty"`
+	// Lineage is set for a snapshot, and lists at most MaxRelatives older ones.
+	Lineage block.Lineage `json:"lineage,omitzero"`
 }
 
 // MaxRelatives limits Hello.Relatives, so that a greeting stays small.
@@ -132,6 +134,7 @@ func welcome(conn io.Reader) (h Hello, version uint16, err error) {
 		return h, version, fmt.Errorf("%w: hello without a cluster, a disk or a volume", block.ErrInvalid)
 	}
 	h.Relatives = h.Relatives[:min(len(h.Relatives), MaxRelatives)]
+	h.Lineage.Older = h.Lineage.Older[:min(len(h.Lineage.Older), MaxRelatives)]
 	return h, version, block.ValidateSize(h.Size)
 }
 

@@ -1,0 +1,47 @@
+package storagenode
+
+import (
+	"context"
+	"fmt"
+	"slices"
+
+	"github.com/gabion-storage/gabion/raft/metadata"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/primary"
+)
+
+// snapshotsDamaged is the event by which a disk's server makes the primaries of a volume's snapshots
+// open them. It names one of the snapshots, because their source may have been deleted.
+const snapshotsDamaged = "SnapshotsDamaged"
+
+// reportDamagedSnapshots implements replica.Config.Damaged. It reports nothing once all the
+// snapshots are marked out on the disk.
+func (s *Server) reportDamagedSnapshots(ctx context.Context, disk block.DiskID, source block.VolumeID) error {
+	view := s.machine.View()
+	inSync := func(m *metapb.Member) bool { return m.GetDiskId() == disk.String() && m.GetState() == metapb.Member_IN }
+	found := view.Select(metadata.Position{}, 1, func(v *metapb.Volume) bool {
+		id, _ := parseVolumeID(v.GetId())
+		return v.GetSnapshot() && v.GetSource().GetVolumeId() == source.String() && slices.ContainsFunc(view.Copies(id), inSync)
+	})
+	if len(found) == 0 {
+		return nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, 10*heartbeatInterval)
+	defer cancel()
+	id, _ := parseVolumeID(found[0].GetId())
+	return s.metadata().ReportEvent(ctx, primary.Event{
+		Type: snapshotsDamaged, Volume: id, Disk: disk,
+		Message: fmt.Sprintf("snapshots of volume %q are damaged on disk %s; they are rebuilt if they have other replicas",
+			found[0].GetSource().GetVolumeName(), disk),
+	})
+}
+
+// examineLine examines a snapshot's source and then all its snapshots from the newest, as far as
+// they are on a disk and granted to this node.
+func (f *follower) examineLine(snapshot block.VolumeID, disk string) {
+	l, newer := f.view().Lineage(snapshot)
+	slices.Reverse(newer)
+	line, granted := slices.Concat([]block.VolumeID{l.Source}, newer, []block.VolumeID{snapshot}, l.Older), f.granted(disk)
+	f.examine(slices.DeleteFunc(line, func(id block.VolumeID) bool { return !slices.Contains(granted, id) }))
+}
