@@ -24,7 +24,14 @@ type Config struct {
 	Node     string         // this server's name in grants
 	Log      *slog.Logger   // nil disables logging
 	Fault    *fault.Set     // nil disables fault injection
+
+	// NewHold, if set, orders the copies of snapshots to a disk. The Hold calls wake, from another
+	// goroutine, when its answer may have changed.
+	NewHold func(snapshot block.VolumeID, to block.DiskID, wake func()) Hold
 }
+
+// Hold delays a snapshot's resync or move until its relatives have reached the disk.
+type Hold = core.Hold
 
 // Manager opens volumes for clients and closes them when they are idle. It satisfies
 // nbd.Exports. Safe for concurrent use.

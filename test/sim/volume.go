@@ -6,6 +6,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/copyorder"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/primary"
@@ -20,6 +21,7 @@ type volume struct {
 	copies    []*primary.Copy
 	was       map[*primary.Copy]string // the replicas' last observed states
 	waiting   []func(*volume, error)
+	stuck     bool // its migrations never get a slot
 	early     bool // changed before it was open
 	out       primary.Output
 	failed    []*primary.IO // finished in line
@@ -42,6 +44,8 @@ func (v *volume) opened(m, before primary.Map, err error) {
 		v.core = primary.NewCore(v.geometry, m, v.now, before)
 		v.core.TakeTurns()
 		v.core.SkipHoles()
+		order := copyorder.New(v.cell.state.View) // it does not run, so only ticks end a wait
+		v.core.FollowRelatives(func(to block.DiskID) primary.Hold { return order.Hold(v.id, to, nil) })
 		v.core.CheckInvariants(func(err error) { v.failf("%v", err) })
 		v.tracef("volume: opened in generation %d, cache epoch %d", m.Generation, m.Volume.CacheEpoch)
 		v.event(func(c *primary.Core) {
@@ -380,6 +384,9 @@ func (v *volume) askCell(a primary.Action) {
 			v.post(life, func() { v.event(func(c *primary.Core) { c.Placed(runs, err) }) })
 		})
 	case primary.Replace:
+		if v.stuck {
+			break
+		}
 		life := v.life
 		v.cell.replace(v.id, a.Run, func(run primary.Run, err error) {
 			v.post(life, func() { v.event(func(c *primary.Core) { c.Replaced(run, err) }) })

@@ -14,6 +14,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/backup/jobs"
 	"github.com/gabion-storage/gabion/internal/base/text"
+	"github.com/gabion-storage/gabion/internal/copyorder"
 	"github.com/gabion-storage/gabion/internal/process"
 	"github.com/gabion-storage/gabion/internal/security/kubetrust"
 	"github.com/gabion-storage/gabion/internal/security/trust"
@@ -102,6 +103,7 @@ type Server struct {
 	dialer        link.Dialer  // connects to remote replicas
 	registrar     *registrar
 	unlabelled    bool // started without its optional rack label
+	order         *copyorder.Order
 	manager       *primary.Manager
 	follower      *follower
 	locating      chan struct{} // bounds the concurrent calls of askPrimary
@@ -159,6 +161,7 @@ func (s *Server) steps() []daemon.Step {
 		daemon.Loop("metadata watch", s.followOwnState),
 		daemon.Loop("leader watch", s.followLeader),
 		daemon.Loop("recheck", s.recheckRestartedDisks),
+		daemon.Loop("copy order", func(ctx context.Context) { s.order.Run(ctx) }),
 		daemon.Loop("stamps", s.enableStamps),
 		daemon.Loop("resignation", func(ctx context.Context) { s.resigner().run(ctx) }),
 		{Name: "nbd", Start: s.startNBD, Stop: s.stopNBD},

@@ -15,6 +15,7 @@ import (
 
 	"github.com/gabion-storage/gabion/cmd/adapt"
 	"github.com/gabion-storage/gabion/internal/apiclient"
+	"github.com/gabion-storage/gabion/internal/copyorder"
 	"github.com/gabion-storage/gabion/internal/process"
 	"github.com/gabion-storage/gabion/internal/security/trust"
 	"github.com/gabion-storage/gabion/nbd"
@@ -289,9 +290,11 @@ func (s *Server) stopReplicaServer(ctx context.Context) error { return s.replica
 
 func (s *Server) startVolumes(context.Context) (err error) {
 	s.WaitFor("opening volumes")
+	s.order = copyorder.New(s.machine.View)
 	s.manager, err = primary.New(primary.Config{
 		Metadata: s.metadata(), Geometry: s.geometry, Node: s.Node, Log: s.log, Fault: s.Faults,
 		Replicas: replicaConnector{node: s.Node, cluster: s.cluster.InEpoch(s.epoch), store: s.store, dialer: &s.dialer, view: s.machine.View, ports: &s.registrar.ports},
+		NewHold:  func(id block.VolumeID, to block.DiskID, wake func()) primary.Hold { return s.order.Hold(id, to, wake) },
 	})
 	if err != nil {
 		return err

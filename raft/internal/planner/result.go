@@ -62,7 +62,7 @@ func (r *round) result() Result {
 }
 
 // emit adds an active transfer to the command. A family that does not fit waits for the next round,
-// unless it would fit no command; then the rest of it follows.
+// unless it would fit no command; then its older snapshots follow.
 func (r *round) emit(t *transfer, c *command, out *Result) {
 	var moves []activeMove
 	var changes []*metapb.VolumeMove
@@ -78,6 +78,7 @@ func (r *round) emit(t *transfer, c *command, out *Result) {
 	deferred := map[string]bool{}
 	if !c.add(changes...) {
 		oversized := !new(command).add(changes...)
+		t.sortForCopying(changes)
 		for _, change := range changes {
 			deferred[change.VolumeId] = !oversized || !c.add(change)
 		}
@@ -89,6 +90,18 @@ func (r *round) emit(t *transfer, c *command, out *Result) {
 			out.Active, r.next.active = append(out.Active, t.toCopy(m.Work)), append(r.next.active, m)
 		}
 	}
+}
+
+// sortForCopying orders moves as primaries carry them out: live volumes, then snapshots from the newest.
+func (t *transfer) sortForCopying(changes []*metapb.VolumeMove) {
+	byID := map[string]*volume{}
+	for v := range byVolume(t.parts) {
+		byID[v.Id] = v
+	}
+	slices.SortStableFunc(changes, func(x, y *metapb.VolumeMove) int {
+		a, b := byID[x.VolumeId], byID[y.VolumeId]
+		return cmp.Or(query.TrueFirst(!a.Snapshot, !b.Snapshot), cmp.Compare(b.Source.GetTakenAt(), a.Source.GetTakenAt()))
+	})
 }
 
 // work yields each volume's portion of a transfer, with its parts.

@@ -80,8 +80,9 @@ type Core struct {
 	short   shortage
 	problem string // why an allocation that requests wait for is failing
 
-	takesTurns bool // see turn.go
-	skipsHoles bool // see survey.go
+	newHold    func(to block.DiskID) Hold // nil: copies wait for no relative
+	takesTurns bool                       // see turn.go
+	skipsHoles bool                       // see survey.go
 
 	requests int64 // answered
 	copied   int64 // bytes copied by repairs

@@ -24,6 +24,7 @@ type migration struct {
 	cancelled bool // the plan no longer includes this migration
 
 	plan        Move          // the planner's order, less the runs that are done
+	hold        Hold          // of plan
 	due         bool          // some replica has runs to migrate
 	notBefore   time.Duration // earliest start of the next attempt
 	abandonedAt time.Duration // when a migration last left a partial run on its target
@@ -85,10 +86,14 @@ func (c *Core) startMigration() {
 		best, ok = c.nextLeaving()
 		m.due = slices.ContainsFunc(c.replicas, func(cp *Copy) bool { return cp.migration.leaving && cp.runs > 0 })
 	case m.plan.To.IsZero():
-		c.startDrop()
+		if !c.migrationHeld(m.plan.Runs[0]) {
+			c.startDrop()
+		}
 		return
 	default:
-		best, ok = c.nextPlanned()
+		if best, ok = c.nextPlanned(); ok && c.migrationHeld(best) {
+			return
+		}
 	}
 	if !ok { // no run has a live source
 		m.notBefore = c.clock.tick + resyncBackoff

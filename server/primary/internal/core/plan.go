@@ -15,7 +15,7 @@ import (
 func (c *Core) adoptPlan(mp Map) {
 	m, next := &c.migration, mp.Move
 	if next.From != m.plan.From || next.To != m.plan.To || next.Urgent && !m.plan.Urgent {
-		m.attempts, m.lastFailure, m.notBefore = 0, "", c.clock.tick
+		m.attempts, m.lastFailure, m.notBefore, m.hold = 0, "", c.clock.tick, nil
 		m.checks.held, m.checks.giveUpAt, m.checks.reconciled = nil, 0, false
 	}
 	next.Runs = slices.Clone(next.Runs)
@@ -91,6 +91,8 @@ func (c *Core) nextPlanned() (run block.RunIndex, ok bool) {
 			first = append(first, r)
 		case len(rest) <= c.migration.attempts:
 			rest = append(rest, r)
+		case len(waiting) == 0: // a held move asks often
+			return rest[c.migration.attempts], true
 		}
 	}
 	all := append(first, rest...)

@@ -19,6 +19,8 @@ type resync struct {
 	next      int
 	survey    *survey // of the latest run that had one
 	lookahead lookahead
+	hold      Hold
+	released  bool // by hold
 	// Repairs in progress, regions in total, regions started, and bytes copied.
 	running, total, done int
 	copied               int64
@@ -183,6 +185,9 @@ func (c *Core) resyncRegions(cp *Copy, dirtyBits []block.ExtentMarks) {
 // compareAhead keeps several repairs running. After the last one it starts the final
 // sync, and from then on every acknowledgement requires the replica.
 func (c *Core) compareAhead(cp *Copy) {
+	if c.resyncHeld(cp) {
+		return
+	}
 	j := cp.resync
 	for j.next < len(j.dirtyBits) && j.running < j.lookahead.steps() {
 		if !c.skipHoles(cp) {

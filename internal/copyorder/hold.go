@@ -1,0 +1,154 @@
+package copyorder
+
+import (
+	"cmp"
+	"iter"
+	"slices"
+	"time"
+
+	"github.com/gabion-storage/gabion/raft/metadata"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+const (
+	// maxLag is how long a hold waits for the server's metadata to show its own copy.
+	maxLag = 2 * time.Second
+	// A relative gets minPatience, and the time for its data at slowCopy bytes a second or at one of
+	// rateShares parts of the rate limit.
+	minPatience = time.Minute
+	slowCopy    = 64 << 20
+	rateShares  = 4
+)
+
+// Hold implements primary.Hold. It is not safe for concurrent use.
+type Hold struct {
+	order    *Order
+	snapshot block.VolumeID
+	disk     string // empty for a drop
+	wake     func()
+
+	lagUntil time.Duration
+	// newer is the later snapshots, the nearest first, and then the source. It is fixed at the start,
+	// so that further snapshots cannot prolong the wait.
+	newer []block.VolumeID
+
+	reviewAt time.Duration // 0 before the first review
+	left     int           // the least work that a review found for newer
+	stalls   int           // consecutive reviews without progress
+	passes   bool          // it waits for nobody until the next review
+}
+
+// standing is the state of a volume's data on the disk.
+type standing uint8
+
+const (
+	elsewhere standing = iota
+	due                // it is to be copied there
+	arrived
+)
+
+// standings returns the standing of any volume, for the data that a hold was asked about.
+type standings func(block.VolumeID) standing
+
+// HoldsResync reports whether the snapshot's resync must wait.
+func (h *Hold) HoldsResync(now time.Duration) bool {
+	v := h.order.view()
+	return h.holds(v, now, v.RunCount(h.snapshot), func(id block.VolumeID) standing { return h.ofReplica(v, id) })
+}
+
+// HoldsRun reports whether the move of one extent group must wait.
+func (h *Hold) HoldsRun(run block.RunIndex, now time.Duration) bool {
+	v := h.order.view()
+	return h.holds(v, now, 1, func(id block.VolumeID) standing {
+		if slices.Contains(v.Run(id, run).GetDisks(), h.disk) {
+			return h.ofReplica(v, id)
+		}
+		if slices.Contains(h.arriving(v, id), uint32(run)) {
+			return due
+		}
+		return elsewhere
+	})
+}
+
+func (h *Hold) ofReplica(v *metadata.View, id block.VolumeID) standing {
+	for _, m := range v.Copies(id) {
+		switch {
+		case m.GetDiskId() != h.disk, v.Volume(id).GetSource().GetPending():
+		case m.GetState() == metapb.Member_IN:
+			return arrived
+		case !m.GetFull():
+			return due
+		}
+	}
+	return elsewhere
+}
+
+// arriving returns the extent groups that a volume has yet to move to the disk.
+func (h *Hold) arriving(v *metadata.View, id block.VolumeID) []uint32 {
+	if m := v.Move(id); m.GetToDisk() == h.disk && v.Moving(id) {
+		return m.GetRuns()
+	}
+	return nil
+}
+
+// holds decides about a copy of so many extent groups.
+func (h *Hold) holds(v *metadata.View, now time.Duration, runs int, of standings) bool {
+	if h.newer == nil {
+		if h.lagUntil = cmp.Or(h.lagUntil, now+maxLag); of(h.snapshot) != due && now < h.lagUntil {
+			h.order.watch(h, v, h.snapshot)
+			return true
+		}
+		l, newer := v.Lineage(h.snapshot)
+		h.newer = append(newer, l.Source)
+	}
+	for nearest := range h.ahead(of) {
+		if now >= h.reviewAt {
+			h.review(v, of)
+			h.reviewAt = now + patience(v, runs)
+		}
+		if h.passes {
+			break
+		}
+		h.order.watch(h, v, nearest)
+		return true
+	}
+	return false
+}
+
+// ahead yields the relatives that are due, from the nearest up to one that has arrived.
+func (h *Hold) ahead(of standings) iter.Seq[block.VolumeID] {
+	return func(yield func(block.VolumeID) bool) {
+		for _, id := range h.newer {
+			if s := of(id); s == arrived || s == due && !yield(id) {
+				return
+			}
+		}
+	}
+}
+
+// review decides whether to pass the relatives. Each one ahead gets a review's time, so only the
+// first snapshot behind a stuck relative passes it, and the others follow that one.
+func (h *Hold) review(v *metadata.View, of standings) {
+	left := 0
+	for _, id := range h.newer {
+		if left += len(h.arriving(v, id)); h.ofReplica(v, id) == due {
+			left++
+		}
+	}
+	if h.stalls++; h.reviewAt == 0 || left < h.left {
+		h.left, h.stalls = left, 0
+	}
+	h.passes = h.stalls >= len(slices.Collect(h.ahead(of)))
+}
+
+// patience returns how long a relative may take for so many extent groups.
+func patience(v *metadata.View, runs int) time.Duration {
+	const longest = 7 * 24 * 60 * 60 // seconds
+	rate := int64(slowCopy)
+	if limit := v.Rebalance().GetRate(); limit > 0 {
+		rate = min(rate, limit/rateShares+1)
+	}
+	size := int64(runs) * block.ExtentsPerRun * v.Geometry().ExtentSize
+	return minPatience + time.Duration(min(size/rate, longest))*time.Second
+}

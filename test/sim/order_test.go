@@ -1,0 +1,39 @@
+package sim
+
+import (
+	"fmt"
+	"slices"
+	"testing"
+	"time"
+)
+
+// TestSnapshotsPassAStuckSource: the source's move never starts, and its snapshots still leave a drained
+// disk, from the newest. Only the first extent group waits for the source.
+func TestSnapshotsPassAStuckSource(t *testing.T) {
+	s := start(t, 1, setup{nodes: 3, copies: 2})
+	n1, from, to := s.device("n1"), s.on(1), s.on(2)
+	s.allocate(n1, 0, s.on(0), from)
+	s.allocate(n1, 1, s.on(0), from)
+	var snapshots []*sim
+	for i := range int64(3) {
+		s.do(n1, write(i*X, blockSize), flush())
+		o := s.cut(fmt.Sprint("snapshot-", i), true)
+		s.until("the snapshot is taken", func() bool { return !o.pending() })
+		snapshots = append(snapshots, o)
+	}
+	s.server.find(s.id).stuck = true
+	s.drain(from)
+	begun := func(o *sim) bool { return o.hasRuns(to.id.String()) }
+	if s.run(50 * time.Second); slices.ContainsFunc(snapshots, begun) {
+		s.failf("a snapshot did not wait for its source")
+	}
+	for i, o := range slices.Backward(snapshots) {
+		s.until("the next snapshot arrives", func() bool { return begun(o) })
+		if slices.ContainsFunc(snapshots[:i], begun) {
+			s.failf("an older snapshot passed snapshot %d", i)
+		}
+	}
+	if s.run(10 * time.Second); snapshots[0].hasRuns(from.id.String()) || begun(s) {
+		s.failf("the snapshots have not left, or their source is not stuck")
+	}
+}
