@@ -74,7 +74,8 @@ func (v *volume) placementDifferences(p *metapb.Policy, rack string) (differs di
 	return differs
 }
 
-// checkClonable refuses a source with data on a disk that cannot share blocks between files.
+// checkClonable refuses a source with data only on failed disks or, below LevelReplacement, on a
+// disk that cannot share blocks between files.
 func (v *View) checkClonable(source *volume, level uint32) error {
 	for _, m := range source.members {
 		if disk := v.diskOf(m); !isOut(m) && !disk.GetReflink() && source.hasDataOn(v.number(m.DiskId)) {
@@ -84,6 +85,9 @@ func (v *View) checkClonable(source *volume, level uint32) error {
 				}
 				return fmt.Errorf("%w: volume %q has data on disk %s, at %q, which has failed: repair the disk, or see `gabion status` for how to replace it",
 					block.ErrPrecondition, source.Name, disk.GetId(), disk.GetPath())
+			}
+			if level >= LevelReplacement {
+				continue
 			}
 			return fmt.Errorf("%w: volume %q has data on disk %s, at %q of node %q, whose file system cannot share blocks between files: "+
 				"snapshots and clones need XFS with reflink; add such a disk if none is spare, and move the data with `gabion disk drain %s`",
@@ -108,8 +112,7 @@ func (v *View) onWorkingDisks(vol *volume) bool {
 	return true
 }
 
-// MayCut returns ErrPrecondition, with a remedy, while a volume has data on a disk that cannot
-// share blocks between files.
+// MayCut returns ErrPrecondition, with a remedy, while a volume's disks prevent snapshots and clones.
 func (v *View) MayCut(id block.VolumeID) error { return v.checkClonable(v.lookup(id), v.Level()) }
 
 // createSnapshot creates a snapshot that the cluster itself has named. It refuses a name that is

@@ -403,7 +403,7 @@ func (m *model) checkClonable(source *modelVolume, c *metapb.CreateVolume, level
 		skipFailed = skipFailed && slices.ContainsFunc(strings.Fields(disks), works)
 	}
 	for d, member := range source.members {
-		if member.in && source.uses(d) && !m.disks[d].reflink && (works(d) || !skipFailed) {
+		if member.in && source.uses(d) && !m.disks[d].reflink && (works(d) && level < 11 || !works(d) && !skipFailed) {
 			return block.ErrPrecondition
 		}
 	}

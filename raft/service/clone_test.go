@@ -122,10 +122,7 @@ func TestB095OneSnapshot(t *testing.T) {
 func TestCutRefusals(t *testing.T) {
 	t.Parallel()
 	w, _ := filled(t)
-	flat := disk(2, 100*gib)
-	flat.Reflink = false
-	w.registerIn("r2", "n2", flat)
-	w.serve(w.create("flat", gib).Id, "n2", flat).commit(flat)
+	w.registerIn("r2", "n2", disk(2, 100*gib))
 	local, err := w.CreateVolume(t.Context(), &metapb.CreateVolumeRequest{Name: "local", Size: gib, Policy: sameRack(1), Racks: []string{"r2"}})
 	testkit.Check(t, err)
 	for name, c := range map[string]struct {
@@ -138,7 +135,6 @@ func TestCutRefusals(t *testing.T) {
 		"smaller":      {&metapb.CutVolumeRequest{Source: byName("db"), Volume: &metapb.CreateVolumeRequest{Name: "x", Size: gib / 2}}, codes.InvalidArgument, "has 1073741824"},
 		"other copies": {&metapb.CutVolumeRequest{Source: byName("db"), Volume: &metapb.CreateVolumeRequest{Name: "x", Policy: &metapb.Policy{Replicas: 3}}}, codes.FailedPrecondition, "only 2 nodes"},
 		"absent":       {snapshotOf("nothing", "x"), codes.NotFound, "nothing"},
-		"no reflink":   {snapshotOf("flat", "x"), codes.FailedPrecondition, "/disk2"},
 		"another rack": {&metapb.CutVolumeRequest{Source: byID(local.Id), Volume: &metapb.CreateVolumeRequest{Name: "x", Racks: []string{"r9"}}}, codes.ResourceExhausted, `no such rack "r9"`},
 	} {
 		if _, err := w.CutVolume(t.Context(), c.in); code(err) != c.code || !strings.Contains(err.Error(), c.says) {
@@ -329,9 +325,9 @@ func TestB152FinalRefusal(t *testing.T) {
 	defer cancel()
 	done := w.creating(ctx, snapshotOf("db", "snap"))
 	p.asked()
-	flat := disk(1, 100*gib)
-	flat.Reflink = false // or an extent group was since allocated on such a disk
-	w.register("n1", flat)
+	failed := disk(1, 100*gib)
+	failed.State, failed.Reflink = metapb.Disk_FAILED, false
+	w.register("n1", failed)
 	if a := <-done; code(a.err) != codes.FailedPrecondition || w.service.machine.View().VolumeByName("snap") != nil {
 		t.Errorf("%v, and there is %v", a.err, w.service.machine.View().VolumeByName("snap"))
 	}

@@ -76,16 +76,14 @@ func TestSnapshotRefusalNamesCause(t *testing.T) {
 	defer cancel()
 	call := w.creating(ctx, snapshotOf("db", "s"))
 	p.asked()
-	d[0].Reflink = false
+	d[0].State, d[0].Reflink = metapb.Disk_FAILED, false
 	w.beat(d...)
 	select {
 	case a := <-call:
-		wantError(t, a.err, block.ErrPrecondition, "cannot share blocks")
+		wantError(t, a.err, block.ErrPrecondition, "which has failed")
 	case <-time.After(defaultDeadline):
 		t.Fatal("the call waits for a snapshot that the disk cannot make")
 	}
-	d[0].State = metapb.Disk_FAILED
-	w.beat(d...)
 	wantError(t, second(w.CutVolume(ctx, snapshotOf("db", "s"))), block.ErrPrecondition, "which has failed")
 }
 

@@ -8,7 +8,6 @@ import (
 	"slices"
 	"strings"
 	"testing"
-	"time"
 
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/nbd/client"
@@ -142,34 +141,27 @@ func (r images) concurrentBackups(t *testing.T) {
 	}
 }
 
-// Without reflink there are no snapshots, so only a detached volume can be read.
-func TestImagesAndBackupsWithoutReflink(t *testing.T) {
+func TestSnapshotsWithoutReflink(t *testing.T) {
 	t.Parallel()
 	s := layout(t, cluster.Options{Disks: []string{rig.Mount(t, "ext4", 2*rig.SmallestXFS)}, Flags: []string{"--extent-size", "4MiB", "--default-replicas", "1"}})
 	ready(t, s)
 	r, file := newImages(t, s), filepath.Join(tempDir(t), "v.img")
 	v, _ := directoryVault(t)
-	useVolume(t, s, "v", func(*client.Client) {
-		mentions(t, cliRefuses(t, s, 1, "volume", "export", "v", file), "detach it first", "reflink")
-		mentions(t, cliRefuses(t, s, 1, v.command("create", "v")...), "detach it first", "reflink")
+	cli(t, s, "snapshot", "create", "v", "first")
+	trimmed := append(make([]byte, mib), r.content[mib:]...)
+	useVolume(t, s, "v", func(c *client.Client) {
+		cli(t, s, "volume", "export", "v", file)
+		v.create(t, s, "v")
+		testkit.Check(t, c.Trim(0, mib))
+		cli(t, s, v.command("restore", v.create(t, s, "v").ID, "restored")...)
 	})
-	cli(t, s, "volume", "export", "v", file)
 	sameBytes(t, "the image", bytesOfFile(t, file), r.content)
-	v.create(t, s, "v")
-	useVolume(t, s, "v", func(c *client.Client) { testkit.Check(t, c.Trim(0, mib)) })
-	clear(r.content[:mib])
-	cli(t, s, v.command("restore", v.create(t, s, "v").ID, "restored")...)
-	sameBytes(t, "the restored volume", bytesOf(t, s, "restored"), r.content)
+	sameBytes(t, "the restored volume", bytesOf(t, s, "restored"), trimmed)
 
-	// An interruption frees the volume, and leaves nothing that could not be resumed.
-	cli(t, s, "volume", "import", "slow", imageFile(t, noise(3, 0, slowSize)))
-	cli(t, s, "volume", "set", "slow", slowly)
-	before := len(v.list(t, s))
-	command := exec.CommandContext(t.Context(), s.Binary, append(v.command("create", "slow"), "--server", s.MetadataAddress())...)
-	testkit.Check(t, command.Start())
-	testkit.Eventually(t, time.Minute, "the backup begins", func() bool { return len(v.list(t, s)) > before })
-	testkit.Check(t, command.Process.Signal(os.Interrupt))
-	if err := command.Wait(); cluster.ExitCode(err) != 1 || len(v.list(t, s)) != before || len(show(t, s, "slow").Attachments) > 0 {
-		t.Errorf("after %v, the backups are %v and the attachments %v", err, v.list(t, s), show(t, s, "slow").Attachments)
+	cli(t, s, "volume", "create", "then", "--from", "first")
+	cli(t, s, "volume", "create", "now", "--from", "v")
+	cli(t, s, "snapshot", "revert", "v", "first", "--yes", "v")
+	for name, want := range map[string][]byte{"then": r.content, "now": trimmed, "v": r.content} {
+		sameBytes(t, "volume "+name, bytesOf(t, s, name), want)
 	}
 }

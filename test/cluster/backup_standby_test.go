@@ -47,7 +47,7 @@ func standbyFlags(t *testing.T, backups string, flags ...string) []string {
 func standbyServer(t *testing.T, backups string, flags ...string) *cluster.Server {
 	t.Helper()
 	flags = standbyFlags(t, backups, flags...)
-	s := layout(t, cluster.Options{Disks: []string{rig.Mount(t, "xfs", 1024*mib)}, Flags: flags})
+	s := layout(t, cluster.Options{Disks: []string{rig.Mount(t, "ext4", 1024*mib)}, Flags: flags})
 	ready(t, s)
 	return s
 }

@@ -133,28 +133,20 @@ func TestAVolumeOutgrowsExt4AsAdvised(t *testing.T) {
 	verifyNoise(t, r, 1, size-mib, size)
 }
 
-func TestStatusWarnsOfAScheduleThatWillFail(t *testing.T) {
+func TestAnOccupiedDiskIsRemovedAsAdvised(t *testing.T) {
 	t.Parallel()
 	xfs := rig.Mount(t, "xfs", 1<<30)
 	s := strictServer(t, rig.Mount(t, "ext4", 256*mib))
 	r := connect(t, s, volume(t, s, "v", "4MiB"))
 	writeNoise(t, r, 1, 0, mib)
-	cli(t, s, "status", "--check")
 	cli(t, s, "volume", "set", "v", "--snapshot-schedule", "@yearly")
-	mentions(t, cli(t, s, "status", "--all"), "volume v: Its schedule will fail", "no reflink")
-	mentions(t, cli(t, s, "volume", "show", "v"), "Its schedule will fail")
-	cli(t, s, "volume", "set", "v", "--snapshot-schedule", "none")
-	cli(t, s, "status", "--check")
+	cli(t, s, "status", "--check") // a schedule needs no reflink
 
-	cli(t, s, "volume", "set", "v", "--snapshot-schedule", "@yearly")
-	status, refusal := cli(t, s, "status"), cliRefuses(t, s, 1, "snapshot", "create", "v", "first")
 	cli(t, s, "disk", "add", "n1", xfs)
 	cli(t, s, "rebalance", "pause")
 	occupied := cliRefuses(t, s, 1, "disk", "remove", "n1:"+s.Disks[0])
-	asAdvised(t, s, status, "disk drain")
-	asAdvised(t, s, refusal, "disk drain")
-	asAdvised(t, s, adviceOf(t, s, "Drain", "is paused"), "rebalance resume")
 	asAdvised(t, s, occupied, "disk drain")
+	asAdvised(t, s, adviceOf(t, s, "Drain", "is paused"), "rebalance resume")
 	asAdvised(t, s, adviceOf(t, s, "DiskEmpty", ""), "disk remove")
 	cli(t, s, "snapshot", "create", "v", "first")
 	awaitHealth(t, s)

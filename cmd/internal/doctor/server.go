@@ -122,7 +122,7 @@ func (d *directories) disk(path string) (findings []Finding) {
 		return findings
 	}
 	findings = append(findings, d.hostChecks(path, false)...)
-	add("reflink", feature(path, reflink, "snapshots and clones", "use XFS made with reflink=1"))
+	add("reflink", feature(path, reflink, "clones that share blocks instead of copying them", "use XFS made with reflink=1"))
 	add("direct-io", feature(path, directIO, "--io-mode direct and volumes attached to this host", "use XFS, or --io-mode buffered"))
 	add("holes", feature(path, punchHole, "freeing trimmed space", "use XFS"))
 	return append(findings, reverseMapping(path)...)

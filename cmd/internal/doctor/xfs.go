@@ -32,7 +32,7 @@ func reverseMapping(dir string) []Finding {
 	}
 	findings := ok("off")
 	if g.flags&xfsHasRmapbt != 0 {
-		findings = found(Warning, "XFS was made with rmapbt=1, so snapshots and clones of fragmented volumes can take more space and time",
+		findings = found(Warning, "XFS was made with rmapbt=1, so clones of fragmented volumes can take more space and time",
 			"while the disk holds no data, format it with `mkfs.xfs -m reflink=1,rmapbt=0`; otherwise keep more space free, or replace the disk")
 	}
 	findings[0].Check = "rmapbt"

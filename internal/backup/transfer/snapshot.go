@@ -65,8 +65,8 @@ func (c Cluster) discard(ctx context.Context, snapshot *metapb.Volume, consumer 
 // startsOver is the notice for a failure to read a device of openDetached.
 const startsOver = "a volume without a snapshot may change from now on, so the next attempt starts from the beginning"
 
-// openDetached opens a volume whose snapshot failed with refusal, if that was for lack of reflink.
-// The read-only attachment keeps writers away.
+// openDetached opens a volume whose snapshot failed with refusal, if that was for lack of reflink
+// below feature level 11. The read-only attachment keeps writers away.
 func (c Cluster) openDetached(ctx context.Context, v *metapb.Volume, consumer string, refusal error) (*device, error) {
 	if !errors.Is(refusal, block.ErrPrecondition) || v.Loading() {
 		return nil, refusal

@@ -99,7 +99,6 @@ func (d *diagnoser) conditions(disks []*metapb.Disk) []*metapb.Condition {
 		d.lateScrubConditions(),
 		d.recoveryConditions(),
 		d.scheduleConditions(),
-		d.failingSchedules(),
 		d.loadConditions(),
 		d.slowReverts(),
 		d.slowClones(),
@@ -147,7 +146,7 @@ func (in *Input) volumeConditions(id block.VolumeID, successor func() *metapb.No
 	list = append(list, in.degradation(vol))
 	list = append(list, in.volumeIntegrity(vol)...)
 	list = append(list, in.volumeSchedules(vol)...)
-	list = append(list, in.failingSchedule(vol), in.loadCondition(vol), in.shareCondition(vol))
+	list = append(list, in.loadCondition(vol), in.shareCondition(vol))
 	for _, c := range in.reportsOn(vol) {
 		list = append(list, in.named(c))
 	}

@@ -2,12 +2,10 @@ package diagnosis
 
 import (
 	"fmt"
-	"slices"
 	"strconv"
 	"strings"
 	"time"
 
-	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
@@ -109,35 +107,4 @@ func (in *Input) retentionCondition(vol *metapb.Volume, kind metapb.ScheduleKind
 	return volumeCondition(metapb.Condition_WARNING, vol,
 		fmt.Sprintf("Its last backup succeeded, but expired backups remain in target %q: %s.", state.GetTarget(), in.quote(state.GetRetentionProblem())),
 		"Remove the cause. The cluster tries again after the next backup.")
-}
-
-func lacksReflink(d *metapb.Disk) bool {
-	return d.GetState() != metapb.Disk_FAILED && !d.GetReflink() // a failed disk reports no features
-}
-
-// failingSchedule returns a condition if a volume's next scheduled snapshot or backup will be
-// refused, or nil. Its failure would show that too, but perhaps only in a month.
-func (in *Input) failingSchedule(vol *metapb.Volume) *metapb.Condition {
-	failed := vol.GetSchedules().Of(metapb.ScheduleKind_SCHEDULE_SNAPSHOT).GetFailure() != nil ||
-		vol.GetSchedules().Of(metapb.ScheduleKind_SCHEDULE_BACKUP).GetFailure() != nil
-	if failed || vol.GetPolicy().GetSnapshotSchedule()+vol.GetPolicy().GetBackupSchedule() == "" {
-		return nil
-	}
-	disks, _ := in.View.Intact(query.ID(vol.GetId())) // a degraded volume is reported anyway
-	for _, disk := range disks {
-		if lacksReflink(query.Disk(in.View, disk)) {
-			return volumeCondition(metapb.Condition_WARNING, vol,
-				fmt.Sprintf("Its schedule will fail: it has data on disk %s, whose file system has no reflink and so cannot hold snapshots.", in.diskName(disk)),
-				fmt.Sprintf("Add a disk with XFS and move the data there with `gabion disk drain %s`, or remove the schedule.", disk))
-		}
-	}
-	return nil
-}
-
-func (d *diagnoser) failingSchedules() []*metapb.Condition {
-	if !slices.ContainsFunc(d.View.Disks(), lacksReflink) {
-		return nil
-	}
-	list := d.listVolumes(causeKey{volumeProblem, "reflink"}, false, d.View.Scheduled(), d.failingSchedule)
-	return list.conditions("failing schedule", "Resolve the listed ones first.")
 }

@@ -25,6 +25,9 @@ func (f footprint) size(to *disk) int64 {
 	return f.unshared
 }
 
+// sharesOn reports whether the family's volumes store their common blocks once on disks of a class.
+func (f *family) sharesOn(c class) bool { return c.reflink || !f.needsReflink }
+
 // group is one extent group of all volumes of a job.
 type group struct {
 	run uint32
@@ -51,7 +54,7 @@ func (r *round) measure(parts []part, from *disk) (e estimate) {
 				sources = append(sources, source)
 			}
 			img := r.image(v, source)
-			e.guessed = e.guessed || img.detail == nil && (img.used == 0 || source.reflink && len(v.family.volumes) > 1)
+			e.guessed = e.guessed || img.detail == nil && (img.used == 0 || v.family.sharesOn(source.class) && len(v.family.volumes) > 1)
 			for _, run := range p.runs {
 				g := group{run, img.footprint(run, r.span(v, run))}
 				e.groups = append(e.groups, g)
@@ -68,12 +71,18 @@ func (r *round) measure(parts []part, from *disk) (e estimate) {
 	}
 	switch {
 	case e.guessed && e.shared > onSources:
-		e.shrink(onSources, len(e.charged) == 1 || !sources[0].reflink)
+		e.shrink(onSources, len(e.charged) == 1 || !parts[0].family.sharesOn(sources[0].class))
 	case e.shared < largest: // the rest is charged to relatives that stay
 		for i, g := range e.groups {
 			e.groups[i].shared += portion(largest-e.shared, g.unshared-g.shared, e.unshared-e.shared)
 		}
 		e.shared = largest
+	}
+	if !parts[0].family.needsReflink {
+		e.unshared = e.shared
+		for i, g := range e.groups {
+			e.groups[i].unshared = g.shared
+		}
 	}
 	return e
 }
@@ -178,7 +187,7 @@ type pricing struct {
 func (r *round) pricing(j *job, to *disk) pricing {
 	p := pricing{round: r, job: j, to: to}
 	_, p.wary = r.next.overflows[volumeDisk{j.family.id, to.Id}]
-	if !p.wary && j.goal != freeSpace && to.reflink && len(j.family.volumes) > 1 {
+	if !p.wary && j.goal != freeSpace && j.family.sharesOn(to.class) && len(j.family.volumes) > 1 {
 		p.present = runsOf(j.family.share(to))
 		for _, t := range j.family.active {
 			if t.to == to {

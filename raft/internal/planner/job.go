@@ -121,7 +121,7 @@ func (j *job) admitsClass(p part, c class) bool {
 		return true
 	}
 	leavesHome := j.from.rack == p.home && c.rack != p.home && !p.inRack(p.home, j.from)
-	needsReflink := j.from.reflink && (j.optional() || len(j.family.volumes) > 1)
+	needsReflink := j.from.reflink && (j.optional() || j.family.needsReflink && len(j.family.volumes) > 1)
 	return !leavesHome && (c.reflink || !needsReflink)
 }
 

@@ -211,6 +211,12 @@ func TestFamilies(t *testing.T) {
 			w.disks["a2"].Reflink = false
 			w.expectMoves("v a1>a3 [0] DRAIN; s a1>a3 [0] DRAIN")
 		}},
+		{"count the blocks of snapshots once without reflinks", "a1 a2", func(w *world) {
+			_, s := draining(w, 60)
+			s.Snapshot, w.disks["a2"].Reflink = true, false
+			w.fillTo(900, "a2")
+			w.expectMoves("v a1>a2 [0] DRAIN; s a1>a2 [0] DRAIN")
+		}},
 		{"take no more than their disk holds when unmeasured", "a1 a2", func(w *world) {
 			draining(w, 60)
 			w.fillTo(900, "a2")

@@ -36,14 +36,15 @@ type part struct {
 
 // family is the volumes that may share blocks.
 type family struct {
-	id          block.VolumeID
-	volumes     []*volume
-	disks       []*disk
-	targets     []*disk // of its stored moves
-	active      []*transfer
-	cloning     bool     // it has a pending clone
-	consumers   []string // the nodes that its volumes follow
-	recentDisks []*disk  // it has just moved from or to these, so its figures there are unreliable
+	id           block.VolumeID
+	volumes      []*volume
+	disks        []*disk
+	targets      []*disk // of its stored moves
+	active       []*transfer
+	needsReflink bool     // it has clones, or snapshots are not logged
+	cloning      bool     // it has a pending clone
+	consumers    []string // the nodes that its volumes follow
+	recentDisks  []*disk  // it has just moved from or to these, so its figures there are unreliable
 }
 
 func (r *round) loadVolumes() {
@@ -68,6 +69,7 @@ func (r *round) loadVolumes() {
 			v.home = r.view.RackOf(v.id)
 		}
 		r.loadLocality(v)
+		f.needsReflink = f.needsReflink || v.id != f.id && !v.Snapshot || !r.view.LogsSnapshots()
 		f.cloning = f.cloning || len(v.Cuts) > 0
 		f.volumes, r.volumeByID[v.id] = append(f.volumes, v), v
 	}

@@ -22,7 +22,7 @@ func createCommand(a *app.App) *cobra.Command {
 		Use: "create NAME --target TARGET", Short: "Back up a volume or a snapshot, even while it is in use",
 		Long: `Back up a volume or a snapshot, even while it is in use. For a volume, the command
 takes a snapshot and keeps it, so that the next backup reads only what has
-changed. If the volume's disks lack reflink, it must be detached instead.
+changed.
 
 After an interruption, repeat the command. It finishes the interrupted backup,
 and then backs up what has changed since.
