@@ -65,6 +65,7 @@ func (r *round) measure(parts []part, from *disk) (e estimate) {
 		e.charged, largest = append(e.charged, total.shared), max(largest, total.unshared)
 	}
 	e.mergeGroups()
+	r.addInherited(&e, parts, from)
 	var onSources int64
 	for _, d := range sources {
 		onSources += d.most()
@@ -153,7 +154,7 @@ func (r *round) image(v *volume, d *disk) image {
 }
 
 // footprint estimates one extent group. Bytes charged to relatives are spread like the image's own,
-// and those written since it was measured are spread evenly.
+// and those written since it was measured are spread evenly, like those of a logged snapshot.
 func (img image) footprint(run uint32, span int64) footprint {
 	if img.detail == nil {
 		if img.used > 0 {
@@ -168,7 +169,7 @@ func (img image) footprint(run uint32, span int64) footprint {
 		charged = img.detail.RunCharged[i]
 	}
 	rest := max(img.used-img.detail.Charged, 0)
-	if img.detail.Exclusive < img.detail.Charged {
+	if img.detail.Exclusive < img.detail.Charged && !img.detail.Logged {
 		return footprint{charged, charged + portion(rest, charged, img.detail.Charged)}
 	}
 	return footprint{charged, charged + rest/img.groups}
@@ -213,7 +214,7 @@ func (r *round) exclusive(j *job) (size int64) {
 		var reported []int64
 		for _, d := range parts[0].disks {
 			if v.live(d) && slices.ContainsFunc(others, func(o *volume) bool { return o.groupsOn(d) > 0 }) {
-				reported = append(reported, r.image(v, d).detail.GetExclusive())
+				reported = append(reported, r.image(v, d).own())
 			}
 		}
 		if len(reported) > 0 {
