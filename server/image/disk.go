@@ -402,23 +402,20 @@ func (d *Disk) Usage() (Usage, error) {
 	return u, nil
 }
 
-// Used returns the bytes allocated to each volume's image. It omits inaccessible images.
+// Used returns the bytes of each volume's image, including shared ones. It omits inaccessible images.
+// It reads the indexes of all logged snapshots.
 func (d *Disk) Used() map[block.VolumeID]int64 {
 	if d.enter() != nil {
 		return nil
 	}
-	defer d.leave()
+	d.leave()
 	used := map[block.VolumeID]int64{}
 	for _, id := range d.Images() {
-		dir, err := d.volumes.OpenDir(id.String())
-		if err != nil {
-			continue // it was deleted meanwhile, or is damaged
-		}
-		if info, err := dir.Stat(imageFile); err == nil {
+		if info, err := d.StatImage(id); err == nil { // otherwise it is logged, deleted or damaged
 			used[id] = info.Allocated
 		}
-		_ = dir.Close()
 	}
+	d.addLoggedSizes(used)
 	return used
 }
 

@@ -80,6 +80,12 @@ func TestIndexesOfManyBatches(t *testing.T) {
 		}
 	}
 	l.verify("written")
+	used := l.Used()
+	for n, blocks := range l.model {
+		if used[id(n)] != int64(len(blocks))*page {
+			t.Errorf("image %d has %d blocks, but Used returns %d bytes", n, len(blocks), used[id(n)])
+		}
+	}
 	l.remove(source)
 	l.verify("retired")
 }
