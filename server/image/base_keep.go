@@ -9,8 +9,14 @@ import (
 
 // This file frees the data that a base keeps only for its snapshots.
 
-// holds reports whether head.img has an extent, for the volume or only for its snapshots.
-func (x *index) holds(e block.ExtentIndex) bool { return x.present(e) || x.kept(e) }
+// holds reports whether head.img has an extent, for the volume or only for its snapshots. It looks
+// twice, because the extent may be changing from either state to the other.
+func (x *index) holds(e block.ExtentIndex) bool {
+	if x.present(e) {
+		return true
+	}
+	return x.kept(e) || x.present(e)
+}
 
 func (x *index) kept(e block.ExtentIndex) bool {
 	g := x.group(e)
@@ -48,13 +54,7 @@ func (i *Image) vacate(runs []block.RunIndex) error {
 		if !i.index.kept(e) {
 			continue
 		}
-		r := i.index.rangeOf(e)
-		if i.mustSave(r.Off, r.Len()) {
-			if err := (device{i.disk}).Room(r.Len()); err != nil {
-				return err
-			}
-		}
-		if err := i.preserve(chain.Change{Ranges: chain.Ranges{r}}); err != nil {
+		if err := i.evacuate(i.index.rangeOf(e)); err != nil {
 			return err
 		}
 		if err := i.reclaim(e); err != nil {
@@ -64,9 +64,44 @@ func (i *Image) vacate(runs []block.RunIndex) error {
 	return i.preserveBlank(runs)
 }
 
+// evacuate saves a range of one extent that is about to be freed, if the disk has room for that.
+func (i *Image) evacuate(r chain.Range) error {
+	if hole, _ := isHole(i.img, r.Off, r.Len()); !hole && i.mustSave(r.Off, r.Len()) {
+		if err := (device{i.disk}).Room(r.Len()); err != nil {
+			return err
+		}
+	}
+	return i.preserve(chain.Change{Ranges: chain.Ranges{r}})
+}
+
+// readmit makes a kept extent of a retired base present. Only the blocks that snapshots need are valid.
+func (i *Image) readmit(e block.ExtentIndex) error {
+	x := &i.index
+	i.moves.Lock()
+	defer i.moves.Unlock()
+	x.turn.Lock()
+	defer x.turn.Unlock()
+	if !x.kept(e) {
+		return nil
+	}
+	if err := x.rewrite([]block.ExtentIndex{e}, func(s *slot) { s.flags = s.flags&^(kept|arriving) | present }); err != nil {
+		return err
+	}
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	group, bit := x.group(e), uint64(1)<<(e%slotsPerPage)
+	group.present.Or(bit) // first, so that snapshots never miss the extent
+	group.kept.And(^bit)
+	return nil
+}
+
 // reclaimable reports whether only snapshots can have a use for an extent's data.
 func (i *Image) reclaimable(e block.ExtentIndex) bool {
-	return i.index.kept(e) || i.index.present(e) && i.retired()
+	if !i.retired() {
+		return i.index.kept(e)
+	}
+	h := i.history()
+	return i.index.holds(e) && (h == nil || h.retired.cutting.Load() == 0) // see planRevert
 }
 
 // reclaimRuns is reclaim for whole extent groups.
@@ -82,15 +117,17 @@ func (i *Image) reclaimRuns(runs []block.RunIndex) error {
 }
 
 // reclaim frees the blocks of an extent that neither the volume nor a snapshot needs.
-func (i *Image) reclaim(e block.ExtentIndex) error {
-	if !i.reclaimable(e) {
+func (i *Image) reclaim(e block.ExtentIndex) error { return i.reclaimIf(e, i.reclaimable) }
+
+func (i *Image) reclaimIf(e block.ExtentIndex, unused func(block.ExtentIndex) bool) error {
+	if !unused(e) {
 		return nil
 	}
 	whole := i.index.rangeOf(e)
 	free := func(unneeded chain.Ranges) error {
 		i.moves.Lock()
 		defer i.moves.Unlock()
-		if !i.reclaimable(e) {
+		if !unused(e) {
 			return nil
 		}
 		for _, r := range unneeded.Within(chain.Ranges{{End: i.Size()}}) {

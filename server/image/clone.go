@@ -35,6 +35,11 @@ type clone struct {
 	layer   *chain.Layer
 	holder  *holder // the new volume's
 
+	reverts *history // the source's chain, if its base may become the new image
+	// mustCopy is set once regions may have ceased to be pending, so that the source may differ from the
+	// clone. Guarded by index.mu.
+	mustCopy bool
+
 	// turn is held while reflinking a region, and while completing or removing the clone.
 	turn turn
 	gone bool // the directory was renamed or removed; guarded by turn
@@ -124,6 +129,7 @@ func (i *Image) startClone(spec block.Cut) error {
 	if c.Logged {
 		i.chooseChain(c)
 	}
+	i.planRevert(c)
 	err := c.create(i.disk.volumes)
 	if err == nil {
 		err = i.takeMoment(c)
@@ -216,6 +222,9 @@ func (i *Image) give(e block.ExtentIndex, regions uint64) {
 	x.mu.Lock()
 	c := x.making
 	pending, sumsPending := c.pendingRegions(e)&regions, c.sumsPending(e)
+	if pending != 0 {
+		c.mustCopy = true
+	}
 	x.mu.Unlock()
 	if pending == 0 && !sumsPending {
 		return
@@ -308,10 +317,13 @@ func (i *Image) Finish(volume block.VolumeID) func(context.Context) error {
 
 func (i *Image) finishClone(ctx context.Context, c *clone) error {
 	i.removeClones()
-	switch {
-	case c == nil:
+	if c == nil {
 		return fmt.Errorf("%w: no clone is in progress", block.ErrStale)
-	case i.cloneOutcome(c) == nil:
+	}
+	if err := i.tryRevert(ctx, c); err != nil {
+		return err
+	}
+	if i.cloneOutcome(c) == nil {
 		// No request waits for all regions, so their progress must not suspend the disk's timeouts.
 		if err := i.cloneRest(ctx, c, c.extents, func() {}); err != nil {
 			return err
@@ -329,8 +341,8 @@ func (i *Image) finishClone(ctx context.Context, c *clone) error {
 		if err != nil {
 			i.endClone(c, i.disk.failOnIOError(err))
 		}
-		i.removeClones()
 	}
+	i.removeClones()
 	if err := i.cloneOutcome(c); !errors.Is(err, errWhole) {
 		return err
 	}
@@ -375,6 +387,7 @@ func (i *Image) cloneRest(ctx context.Context, c *clone, extents iter.Seq[block.
 		i.give(e, 0) // its checksums
 		i.index.mu.Lock()
 		pending := c.pendingRegions(e)
+		c.mustCopy = true
 		i.index.mu.Unlock()
 		for start := int64(e) * g.ExtentSize; pending != 0; pending &= pending - 1 {
 			if ctx.Err() != nil {

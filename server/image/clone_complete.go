@@ -32,37 +32,52 @@ func (i *Image) complete(c *clone) error {
 
 // fill writes the new volume's other files, and syncs all files and the directory.
 func (c *clone) fill(d *Disk) error {
-	record, whole, err := c.firstLayout(d.ID(), d.identity.Geometry)
-	if err != nil {
-		return err
-	}
-	text, err := Description{ID: c.Volume, Name: c.Name, Size: c.Size, Whole: whole}.encode()
-	if err != nil {
-		return err
-	}
-	dir, err := d.volumes.OpenDir(c.dir)
-	if err != nil {
-		return err
-	}
-	defer dir.Close()
-	if record != nil {
-		if err := writeNewLayout(dir, record); err != nil {
+	return d.inDir(c.dir, func(dir vfs.Dir) error {
+		hasLayout, err := c.describe(d, dir)
+		if err != nil {
 			return err
 		}
+		return errors.Join(
+			c.syncFiles(),
+			writeNew(dir, indexFile, func(f vfs.File) error { return c.writeIndex(f, d.identity.Geometry, hasLayout) }),
+			dir.Sync(),
+		)
+	})
+}
+
+// describe creates and syncs volume.json, and head.lay if the clone has a layout record.
+func (c *clone) describe(d *Disk, dir vfs.Dir) (hasLayout bool, err error) {
+	record, whole, err := c.firstLayout(d.ID(), d.identity.Geometry)
+	if err != nil {
+		return false, err
 	}
-	return errors.Join(
-		c.syncFiles(),
-		writeNew(dir, indexFile, func(f vfs.File) error { return c.writeIndex(f, d.identity.Geometry, record != nil) }),
-		writeNew(dir, volumeFile, func(f vfs.File) error { return writeAll(f, text) }),
-		dir.Sync(),
-	)
+	text, err := Description{ID: c.Volume, Name: c.Name, Size: c.Size, Whole: whole}.encode()
+	if err == nil && record != nil {
+		err = writeNewLayout(dir, record)
+	}
+	if err != nil {
+		return false, err
+	}
+	return record != nil, writeNew(dir, volumeFile, func(f vfs.File) error { return writeAll(f, text) })
+}
+
+func (c *clone) header(g block.Geometry, hasLayout bool) header {
+	return header{
+		extentSize: g.ExtentSize, volume: c.Volume, generation: c.Generation, content: c.Generation, size: c.Size,
+		format2: c.format2, layoutCurrent: hasLayout, link: c.link(),
+	}
+}
+
+// encodeNewRecord puts a record into both pages of its index group.
+func encodeNewRecord(pages []byte, s slot) {
+	for s.counter = 1; s.counter <= 2; s.counter++ {
+		s.encode(pages[s.offset()%groupSize:])
+	}
 }
 
 // writeIndex writes both pages of each record. The clone has no unflushed bits.
 func (c *clone) writeIndex(f vfs.File, g block.Geometry, hasLayout bool) error {
-	h := header{extentSize: g.ExtentSize, volume: c.Volume, generation: c.Generation, content: c.Generation, size: c.Size, format2: c.format2}
-	h.layoutCurrent, h.link = hasLayout, c.link()
-	if err := writeAll(f, h.pages()); err != nil {
+	if err := writeAll(f, c.header(g, hasLayout).pages()); err != nil {
 		return err
 	}
 	data := dataFinder{file: c.img}
@@ -74,7 +89,7 @@ func (c *clone) writeIndex(f vfs.File, g block.Geometry, hasLayout bool) error {
 		clear(pages)
 		for here := group.present; here != 0; here &= here - 1 {
 			n := bits.TrailingZeros64(here)
-			s := slot{counter: 1, extent: block.ExtentIndex(k*slotsPerPage + n), flags: present, allocatedAt: c.Generation, behind: group.behind[n]}
+			s := slot{extent: block.ExtentIndex(k*slotsPerPage + n), flags: present, allocatedAt: c.Generation, behind: group.behind[n]}
 			var at int64 // any extent of a logged snapshot may have data
 			if !c.Logged {
 				var err error
@@ -88,9 +103,7 @@ func (c *clone) writeIndex(f vfs.File, g block.Geometry, hasLayout bool) error {
 			if c.format2 {
 				group.describeSums(&s, n)
 			}
-			s.encode(pages[n*slotSize:])
-			s.counter++
-			s.encode(pages[pageSize+n*slotSize:])
+			encodeNewRecord(pages, s)
 		}
 		if _, err := f.WriteAt(pages, groupOffset(int64(k))); err != nil {
 			return err
@@ -99,10 +112,31 @@ func (c *clone) writeIndex(f vfs.File, g block.Geometry, hasLayout bool) error {
 	return nil
 }
 
-// adoptClone installs a complete clone as its volume's image, unless may returns an error. An
-// existing image must come from an earlier attempt, because the volume is not used until an attempt
-// has succeeded. Called with c.turn held.
+// adoptClone installs a complete clone as its volume's image, unless may returns an error. Called with
+// c.turn held.
 func (d *Disk) adoptClone(c *clone, may func() error, done func()) error {
+	return d.replacing(c, may, func(h *holder) error {
+		if err := may(); err != nil {
+			return err
+		}
+		if err := d.volumes.Rename(c.dir, d.volumes, c.Volume.String()); err != nil {
+			return err
+		}
+		c.closeFiles()
+		h.exists.Store(true)
+		h.reflinks.Add(1)
+		if err := d.volumes.Sync(); err != nil {
+			return d.fail(err)
+		}
+		done()
+		return nil
+	})
+}
+
+// replacing calls install with the lock of the clone's volume, once that has no image, unless may
+// returns an error. An existing image must come from an earlier attempt, because the volume is not used
+// until an attempt has succeeded.
+func (d *Disk) replacing(c *clone, may func() error, install func(*holder) error) error {
 	if !d.gate.TryRLock() { // only Close takes the write lock, and Close waits for this caller
 		return fmt.Errorf("disk %s: closing: %w", d.name, block.ErrShutdown)
 	}
@@ -110,6 +144,9 @@ func (d *Disk) adoptClone(c *clone, may func() error, done func()) error {
 	h := d.place(c.Volume)
 	h.mu.Lock()
 	defer h.mu.Unlock()
+	if err := may(); err != nil {
+		return err
+	}
 	if h.exists.Load() {
 		before, err := h.open(d, c.Volume)
 		if err == nil && before.Sealed() {
@@ -128,18 +165,5 @@ func (d *Disk) adoptClone(c *clone, may func() error, done func()) error {
 		}
 		defer func() { _ = d.purge(c.Volume) }() // on failure, the collector purges it later
 	}
-	if err := may(); err != nil {
-		return err
-	}
-	if err := d.volumes.Rename(c.dir, d.volumes, c.Volume.String()); err != nil {
-		return err
-	}
-	c.closeFiles()
-	h.exists.Store(true)
-	h.reflinks.Add(1)
-	if err := d.volumes.Sync(); err != nil {
-		return d.fail(err)
-	}
-	done()
-	return nil
+	return install(h)
 }

@@ -68,6 +68,10 @@ func (c *clone) link() link {
 // closeFiles ends the attempt's hold on its files or its layer. Called once, with c.turn held.
 func (c *clone) closeFiles() {
 	closeAll(c.img, c.sums)
+	if h := c.reverts; h != nil {
+		h.retired.cutting.Add(-1)
+		h.mayReclaim.Store(true)
+	}
 	if c.gone = true; c.layer != nil {
 		c.holder.cutting.Add(-1)
 	}

@@ -1,0 +1,294 @@
+package image
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/chain"
+)
+
+// errNotInPlace means that a revert must create its image like any other clone.
+var errNotInPlace = errors.New("the retired base cannot be reused")
+
+// revert gives a retired base the content of one of its snapshots; see COPIES.md.
+type revert struct {
+	*clone
+	snapshot *logged
+	base     *Image // valid while it is borrowed
+}
+
+// planRevert recognises a clone into the source of the image's chain. Until the attempt ends, the disk
+// does not reclaim the retired base, which would fragment it.
+func (i *Image) planRevert(c *clone) {
+	if l := i.logged; l != nil && !c.Snapshot && c.Volume == l.history.id.source {
+		c.reverts = l.history
+		c.reverts.retired.cutting.Add(1)
+	}
+}
+
+// tryRevert ends a clone that can reuse the retired base, or fails it. It leaves any other in progress,
+// and returns an error only if ctx ends.
+func (i *Image) tryRevert(ctx context.Context, c *clone) error {
+	if c.reverts == nil {
+		return nil
+	}
+	attempts := c.reverts.retired.joining
+	select {
+	case attempts <- struct{}{}:
+		defer attempts.Unlock()
+	case <-ctx.Done():
+		return fmt.Errorf("%w: %w", block.ErrUnavailable, ctx.Err())
+	}
+	switch err := (&revert{clone: c, snapshot: i.logged}).run(ctx); {
+	case err == nil, errors.Is(err, errNotInPlace):
+	case errors.Is(err, block.ErrNoSpace) && i.disk.reflink:
+	case errors.Is(err, ctx.Err()):
+		return fmt.Errorf("%w: %w", block.ErrUnavailable, err)
+	default:
+		i.endClone(c, i.disk.failOnIOError(err))
+	}
+	return nil
+}
+
+func (r *revert) run(ctx context.Context) error {
+	d := r.reverts.disk
+	if err := d.replacing(r.clone, r.proceed, func(*holder) error { return nil }); err != nil {
+		return err
+	}
+	if err := r.step(ctx, r.open); err != nil {
+		return err
+	}
+	// Freeing comes first, because the writes may need that space.
+	for _, pass := range []func(block.RunIndex) error{r.free, r.restore} {
+		for run := range block.RunIndex(d.identity.Geometry.Runs(r.base.Size())) {
+			if err := r.step(ctx, func() error { return r.changeRun(run, pass) }); err != nil {
+				return err
+			}
+		}
+	}
+	if err := r.step(ctx, r.sync); err != nil {
+		return err
+	}
+	return r.install()
+}
+
+// proceed returns an error if the attempt has ended, or the snapshot may have changed since its Cut.
+func (r *revert) proceed() error {
+	x := &r.snapshot.image.index
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	if r.over == nil && r.mustCopy {
+		return errNotInPlace
+	}
+	return cmp.Or(r.over, r.reverts.disk.Err())
+}
+
+// step runs do with the base.
+func (r *revert) step(ctx context.Context, do func() error) error {
+	if err := cmp.Or(ctx.Err(), r.proceed()); err != nil {
+		return err
+	}
+	return r.reverts.borrow(func(borrowed chain.Base) error {
+		b, ok := borrowed.(base)
+		if !ok || !b.image.retired() {
+			return errNotInPlace
+		}
+		r.base = b.image
+		return do()
+	})
+}
+
+// open prepares the base for writes.
+func (r *revert) open() error {
+	if err := r.base.SetChecksums(r.checked || r.base.index.mayHaveSums()); err != nil {
+		return err
+	}
+	return r.base.grow(max(r.Size, r.base.Size()))
+}
+
+// sync also covers the holes that reclaiming has left, which no write counts.
+func (r *revert) sync() error {
+	b := r.base.asBase()
+	return errors.Join(r.base.syncAll(), b.Sync(), r.reverts.chain.Commit(b))
+}
+
+// changeRun ends with a checkpoint, so that a crash leaves the checksums of one group uncertain.
+func (r *revert) changeRun(run block.RunIndex, change func(block.RunIndex) error) error {
+	before := r.base.index.completed.Load()
+	if err := change(run); err != nil || r.base.index.completed.Load() == before {
+		return err
+	}
+	if err := r.base.sync(); err != nil {
+		return err
+	}
+	return r.base.ClearMarks(0, Behind|Unflushed)
+}
+
+// takes reports whether the clone gets an extent.
+func (c *clone) takes(e block.ExtentIndex) bool {
+	k := int(e / slotsPerPage)
+	return k < len(c.groups) && c.groups[k] != nil && c.groups[k].taken>>(e%slotsPerPage)&1 != 0
+}
+
+// free removes the data that the reverted volume does not have in a group.
+func (r *revert) free(run block.RunIndex) error {
+	i := r.base
+	for e := run.First(); e < run.First()+block.ExtentsPerRun; e++ {
+		var err error
+		if r.takes(e) && i.index.holds(e) {
+			if err = i.readmit(e); err == nil {
+				err = r.eachStep(e, r.trim)
+			}
+		}
+		// The file ends at the new size, so the snapshots must not read it beyond.
+		if tail := i.index.rangeOf(e).Clip(chain.Range{Off: r.Size, End: i.Size()}); err == nil && tail.Len() > 0 && i.index.holds(e) {
+			err = i.evacuate(tail)
+		}
+		if err == nil && !r.takes(e) {
+			err = i.reclaimIf(e, func(e block.ExtentIndex) bool { return i.index.holds(e) || i.index.moving(e) })
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// restore writes the blocks of a group that the snapshot does not read from the base.
+func (r *revert) restore(run block.RunIndex) error {
+	extents, err := r.base.extents([]block.RunIndex{run})
+	if err != nil {
+		return err
+	}
+	extents = slices.DeleteFunc(extents, func(e block.ExtentIndex) bool { return !r.takes(e) })
+	err = r.allocate(slices.DeleteFunc(slices.Clone(extents), r.base.index.present))
+	for n := 0; err == nil && n < len(extents); n++ {
+		err = r.eachStep(extents[n], r.write)
+	}
+	return err
+}
+
+func (r *revert) allocate(extents []block.ExtentIndex) error {
+	i := r.base
+	var set chain.Ranges
+	for _, e := range extents {
+		set.Add(i.index.rangeOf(e))
+	}
+	if err := i.preserve(chain.Change{Ranges: set}); err != nil {
+		return err
+	}
+	i.moves.Lock()
+	defer i.moves.Unlock()
+	i.index.turn.Lock()
+	defer i.index.turn.Unlock()
+	return i.allocate(slot{flags: present, allocatedAt: r.Generation}, extents, 1)
+}
+
+// eachStep calls change with the snapshot's pieces of an extent, a limited range at a time.
+func (r *revert) eachStep(e block.ExtentIndex, change func(chain.Range, []chain.Piece) error) error {
+	for step := range r.base.index.rangeOf(e).Clip(chain.Range{End: r.base.Size()}).Split(loggedStep) {
+		list, err := r.view(chain.Ranges{step}, func([]chain.Piece) error { return nil })
+		if err = cmp.Or(err, r.proceed()); err == nil {
+			err = change(step, list)
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// view returns the snapshot's pieces. The first visit suffices, because only the revert writes the base.
+func (r *revert) view(set chain.Ranges, visit func([]chain.Piece) error) (first []chain.Piece, err error) {
+	err = r.snapshot.layer.View(set, func(list []chain.Piece) error {
+		if first != nil {
+			return nil
+		}
+		first = list
+		return visit(list)
+	})
+	return first, err
+}
+
+func (r *revert) trim(_ chain.Range, list []chain.Piece) error {
+	for _, zeros := range chain.Where(list, chain.Zeros) {
+		kind, end, err := r.base.asBase().Probe(zeros)
+		if err == nil && (kind != chain.Zeros || end < zeros.End) {
+			err = r.base.Write(&block.IO{Op: block.OpTrim, Offset: zeros.Off, Length: zeros.Len()})
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// write copies the pieces that are in logs, or lost, to the base.
+func (r *revert) write(step chain.Range, list []chain.Piece) error {
+	i, set := r.base, chain.Where(list, chain.Stored, chain.Lost)
+	// The saves share their syncs. On a full disk, each write finds out whether it needs space.
+	if (device{i.disk}).Room(sizeOf(set)) == nil {
+		if err := i.preserve(chain.Change{Ranges: set}); err != nil {
+			return err
+		}
+	}
+	var restored []chain.Piece
+	for part := range step.Split(block.MaxFill) {
+		intact, err := r.writePart(part, chain.Ranges{part}.Within(set))
+		if err != nil {
+			return err
+		}
+		restored = append(restored, intact...)
+	}
+	return r.reverts.chain.Restored(i.asBase(), restored)
+}
+
+// writePart returns the pieces for which the base is now as good as their records.
+func (r *revert) writePart(part chain.Range, set chain.Ranges) ([]chain.Piece, error) {
+	if len(set) == 0 {
+		return nil, nil
+	}
+	b, free := chain.NewBlocks(part)
+	defer free()
+	clear(b.Found)
+	list, err := r.view(set, func(list []chain.Piece) error { return chain.ReadPieces(r.base.asBase(), b, list) })
+	if err == nil && !r.checked && worstOf(b) == block.Unreadable {
+		err = errNotInPlace // only an absent extent can stand for it
+	}
+	for n := 0; err == nil && n < len(set); n++ {
+		err = r.base.writeDescribed(b.Part(set[n]))
+	}
+	return slices.DeleteFunc(list, func(p chain.Piece) bool {
+		_, found := b.At(p.Off)
+		return !found.Condition.Readable()
+	}), err
+}
+
+// writeDescribed is a Write of blocks that keep their conditions. A checkpoint must follow.
+func (i *Image) writeDescribed(b chain.Blocks) error {
+	r := b.Range()
+	w := &block.IO{Op: block.OpWrite, Offset: r.Off, Length: r.Len(), Data: b.Data}
+	if err := i.Reserve(w); err != nil {
+		return err
+	}
+	defer i.disk.space.give(credit(w), true)
+	a := writeOf(w)
+	if err := i.prepare(&a); err != nil {
+		return err
+	}
+	defer i.index.finish(&a)
+	if !i.sums.on() {
+		return i.execute(w)
+	}
+	_, err := i.change(r.Off, r.End, false, func() error { return i.execute(w) }, func(p *cachedPage) {
+		p.entries(r.Off, r.End, func(off int64, _ entry) {
+			_, found := b.At(off)
+			p.put(off, entryOf(*found))
+		})
+	})
+	return err
+}
