@@ -130,14 +130,17 @@ func (i *Image) reclaimIf(e block.ExtentIndex, unused func(block.ExtentIndex) bo
 		if !unused(e) {
 			return nil
 		}
+		all := len(unneeded) == 1 && unneeded[0] == whole
 		for _, r := range unneeded.Within(chain.Ranges{{End: i.Size()}}) {
-			if hole, _ := isHole(i.img, r.Off, r.Len()); !hole {
-				if err := i.trim(r.Off, r.Len()); err != nil {
-					return i.disk.failUnlessFull(err)
-				}
+			// The writers of a live base wait meanwhile, so short ranges stay until they have grown.
+			if !all && !i.retired() && r.Len() < block.MaxFill {
+				continue
+			}
+			if err := i.freeRange(r); err != nil {
+				return i.disk.failUnlessFull(err)
 			}
 		}
-		if len(unneeded) == 1 && unneeded[0] == whole {
+		if all {
 			return i.dropRecord(e)
 		}
 		return nil
@@ -146,6 +149,15 @@ func (i *Image) reclaimIf(e block.ExtentIndex, unused func(block.ExtentIndex) bo
 		return h.chain.Unneeded(i.asBase(), whole, free)
 	}
 	return free(chain.Ranges{whole})
+}
+
+// freeRange counts as a write, so that a snapshot which comes to read the hole makes it durable.
+func (i *Image) freeRange(r chain.Range) error {
+	if hole, _ := isHole(i.img, r.Off, r.Len()); hole {
+		return nil
+	}
+	defer i.index.completed.Add(1)
+	return i.trim(r.Off, r.Len())
 }
 
 // dropRecord removes an extent whose data was freed. Called with moves held.

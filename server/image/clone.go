@@ -46,7 +46,16 @@ type clone struct {
 
 	warned bool // a relocated block stayed unshared, which is logged once; guarded by turn
 
-	over error // why the clone ended, or nil while it is in progress; guarded by index.mu
+	over  error         // why the clone ended, or nil while it is in progress; guarded by index.mu
+	ended chan struct{} // closed when over is set
+}
+
+// end is called with index.mu held.
+func (c *clone) end(why error) {
+	if c.over == nil {
+		c.over = why
+		close(c.ended)
+	}
 }
 
 // cloneGroup is a clone's state for one index group of 64 extents.
@@ -118,7 +127,8 @@ func (i *Image) startClone(spec block.Cut) error {
 	}
 	spec.Logged = spec.Logged && spec.Snapshot
 	c := &clone{
-		Cut: spec, turn: newTurn(), dir: fmt.Sprintf("%s%s.%d", unfinished, spec.Volume, i.disk.clones.Add(1)),
+		Cut: spec, turn: newTurn(), ended: make(chan struct{}),
+		dir:    fmt.Sprintf("%s%s.%d", unfinished, spec.Volume, i.disk.clones.Add(1)),
 		groups: make([]*cloneGroup, i.index.nodesFor(spec.Size)*groupsPerNode),
 	}
 	for _, r := range spec.Runs {
@@ -206,7 +216,7 @@ func (i *Image) takeMoment(c *clone) error {
 		}
 	}
 	if x.making != nil { // a concurrent Cut started after this one called endClones
-		x.making.over = errAnother
+		x.making.end(errAnother)
 	}
 	if x.making = c; c.Logged && c.layer == nil {
 		c.appendLayer(x)
@@ -451,10 +461,7 @@ func (i *Image) EndCut(volume block.VolumeID) {
 func (i *Image) endClone(c *clone, why error) {
 	i.index.mu.Lock()
 	defer i.index.mu.Unlock()
-	if c.over == nil {
-		c.over = why
-	}
-	if i.index.making == c {
+	if c.end(why); i.index.making == c {
 		i.index.making = nil
 	}
 }
@@ -464,7 +471,8 @@ func (i *Image) endClones(why error) {
 	i.index.mu.Lock()
 	defer i.index.mu.Unlock()
 	if c := i.index.making; c != nil {
-		c.over, i.index.making = why, nil
+		c.end(why)
+		i.index.making = nil
 	}
 	i.clones = slices.DeleteFunc(i.clones, func(c *clone) bool { return errors.Is(c.over, errWhole) })
 }

@@ -142,20 +142,24 @@ func (d *Disk) replacing(c *clone, may func() error, install func(*holder) error
 	}
 	defer d.gate.RUnlock()
 	h := d.place(c.Volume)
-	h.mu.Lock()
+	select {
+	case h.mu <- struct{}{}:
+	case <-c.ended: // the lock's holder may be waiting for the source to close
+		return may()
+	}
 	defer h.mu.Unlock()
 	if err := may(); err != nil {
 		return err
 	}
 	if h.exists.Load() {
-		before, err := h.open(d, c.Volume)
-		if err == nil && before.Sealed() {
+		before, err := h.peek(d, c.Volume)
+		if err == nil && before.counter > newCounter {
 			return fmt.Errorf("%w: disk %s already has a used replica of the volume: the metadata service must have been "+
 				"restored from an older backup; restore a newer one",
 				block.ErrPrecondition, d.name)
 		}
-		if err == nil && before.Generation() >= c.Generation {
-			return fmt.Errorf("%w: disk %s has the volume at generation %d", block.ErrStale, d.name, before.Generation())
+		if err == nil && before.generation >= c.Generation {
+			return fmt.Errorf("%w: disk %s has the volume at generation %d", block.ErrStale, d.name, before.generation)
 		}
 		if err != nil && !errors.Is(err, block.ErrCorrupt) {
 			return err
@@ -166,4 +170,30 @@ func (d *Disk) replacing(c *clone, may func() error, install func(*holder) error
 		defer func() { _ = d.purge(c.Volume) }() // on failure, the collector purges it later
 	}
 	return install(h)
+}
+
+// peek returns an image's header, or the errors of an open. It opens no logged snapshot, which would
+// wait for its source's lock. Called with the holder's lock.
+func (h *holder) peek(d *Disk, id block.VolumeID) (header, error) {
+	if h.img == nil {
+		f, err := d.openFile(id.String(), indexFile, vfs.ReadOnly)
+		if err != nil {
+			return header{}, missingIsCorrupt(err)
+		}
+		defer f.Close()
+		pages := make([]byte, headerSize)
+		if err := (&index{file: f, noteReadError: d.noteReadError}).read(pages, 0); err != nil {
+			return header{}, err
+		}
+		if stored, err := newestHeader(pages); err != nil || stored.link.layer != 0 {
+			return stored, err
+		}
+	}
+	img, err := h.open(d, id)
+	if err != nil {
+		return header{}, err
+	}
+	img.index.turn.Lock()
+	defer img.index.turn.Unlock()
+	return img.index.header, nil
 }

@@ -8,6 +8,7 @@ import (
 	"strings"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
@@ -271,4 +272,17 @@ func TestSnapshotOfASnapshotIsALayer(t *testing.T) {
 	}
 	k.write(volA, 0, 2*extent)
 	k.check(volA, volB, volC, volD)
+}
+
+func TestSourceClosesWhileItsCloneWaitsForTheNewVolume(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		k := newKin(t, true, extent)
+		finish, result := k.start(volA, volB, cutsSnapshot), make(chan error)
+		k.disk.place(volB).mu.Lock() // as by an open that waits for the source
+		defer k.disk.place(volB).mu.Unlock()
+		go func() { result <- finish() }()
+		synctest.Wait()
+		testkit.Check(t, k.disk.Quarantine(volA, "deleted"))
+		want(t, <-result, block.ErrShutdown)
+	})
 }

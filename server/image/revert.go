@@ -40,6 +40,8 @@ func (i *Image) tryRevert(ctx context.Context, c *clone) error {
 	select {
 	case attempts <- struct{}{}:
 		defer attempts.Unlock()
+	case <-c.ended:
+		return nil
 	case <-ctx.Done():
 		return fmt.Errorf("%w: %w", block.ErrUnavailable, ctx.Err())
 	}
@@ -110,10 +112,9 @@ func (r *revert) open() error {
 	return r.base.grow(max(r.Size, r.base.Size()))
 }
 
-// sync also covers the holes that reclaiming has left, which no write counts.
 func (r *revert) sync() error {
 	b := r.base.asBase()
-	return errors.Join(r.base.syncAll(), b.Sync(), r.reverts.chain.Commit(b))
+	return errors.Join(b.Sync(), r.reverts.chain.Commit(b))
 }
 
 // changeRun ends with a checkpoint, so that a crash leaves the checksums of one group uncertain.
