@@ -10,7 +10,6 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/server/block"
-	"github.com/gabion-storage/gabion/server/vfs"
 )
 
 // The number of relatives that one fill reads, however large the family is; see CLONES.md.
@@ -63,16 +62,18 @@ func (s *sharing) lock(volume block.VolumeID, relatives []block.VolumeID, off, l
 type relative struct {
 	id     block.VolumeID
 	holder *holder
-	proven uint64 // holder.proven when the fill began
+	proven uint64       // holder.proven when the fill began
+	chains *chainSearch // shared by the relatives of one fill
 }
 
 // relativesHere returns those of the volumes that are on this disk, in the same order.
 func (d *Disk) relativesHere(ids []block.VolumeID) (here []relative) {
+	chains := &chainSearch{volumes: ids}
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	for _, id := range ids {
 		if h := d.holders[id]; h != nil && h.exists.Load() {
-			here = append(here, relative{id: id, holder: h, proven: h.proven.Load()})
+			here = append(here, relative{id: id, holder: h, proven: h.proven.Load(), chains: chains})
 		}
 	}
 	return here
@@ -101,14 +102,16 @@ func (s *filling) share(ids []block.VolumeID) error {
 // found for each that supplied any. It returns the relatives that it did not reach.
 func (s *filling) search(list []relative, limit int, found func(relative)) (rest []relative, err error) {
 	for ; len(list) > 0 && limit > 0 && !s.missing.Empty() && s.waited < relativesWait; list = list[1:] {
-		source := s.awaitRelative(list[0].id)
-		if source == nil {
+		donors := s.awaitRelative(list[0])
+		if len(donors) == 0 {
 			continue
 		}
 		limit--
 		before := s.missing
-		err := s.reflink(source, s.matching(source, s.missing))
-		_ = source.Close()
+		for n := 0; err == nil && n < len(donors); n++ {
+			err = s.reflink(donors[n], s.matching(donors[n], s.missing.Without(donors[n].lacks)))
+		}
+		closeDonors(donors)
 		if err != nil {
 			return nil, err
 		}
@@ -123,50 +126,21 @@ func (s *filling) search(list []relative, limit int, found func(relative)) (rest
 
 // awaitRelative is an openRelative that gives up when the fill has waited for relativesWait. The
 // file system then continues to load the extent map, for later fills.
-func (s *filling) awaitRelative(id block.VolumeID) vfs.File {
+func (s *filling) awaitRelative(r relative) []donor {
 	began := time.Now()
 	defer func() { s.waited += time.Since(began) }()
-	var f vfs.File
-	opened, abandoned := make(chan func() error), make(chan struct{})
-	go func(off, length int64) {
-		outcome := deferOutcome(func() error {
-			f = s.image.disk.openRelative(id, off, length)
-			return nil
-		})
-		select {
-		case opened <- outcome:
-		case <-abandoned:
-			closeAll(f)
-		}
-	}(s.Offset, s.Length)
-	select {
-	case outcome := <-opened:
-		_ = outcome() // repeats a panic
-		return f
-	case <-time.After(relativesWait - s.waited):
-		close(abandoned)
+	var donors []donor
+	span := wholeBlocks(s.Offset, s.Length)
+	if !callWithin(relativesWait-s.waited, func() { donors = s.image.openRelative(r, span) }, func() { closeDonors(donors) }) {
 		return nil
 	}
-}
-
-// openRelative returns a relative's head.img, or nil if it is unavailable or has no data in the
-// range. Only its content matters, so this needs neither its index nor any of its locks.
-func (d *Disk) openRelative(id block.VolumeID, off, length int64) vfs.File {
-	f, err := d.openFile(id.String(), imageFile, d.mode.flag()|vfs.ReadOnly)
-	if err != nil {
-		return nil
-	}
-	if hole, err := isHole(f, off, length); hole || err != nil {
-		_ = f.Close()
-		return nil
-	}
-	return f
+	return donors
 }
 
 // reflink shares blocks of source with the image, and verifies the result: the source may have
 // changed since it was compared, or its cached pages may never have reached the device. Blocks that
 // turn out wrong are punched out and stay missing.
-func (s *filling) reflink(source vfs.File, blocks block.BlockSet) error {
+func (s *filling) reflink(source donor, blocks block.BlockSet) error {
 	if blocks.Empty() {
 		return nil
 	}
@@ -177,7 +151,7 @@ func (s *filling) reflink(source vfs.File, blocks block.BlockSet) error {
 		return nil
 	}
 	for start, end := range blocks.Ranges() {
-		_, _, err := reflinkBlocks(i.img, source, s.Offset+start, s.Offset+end)
+		err := source.reflink(i.img, s.Offset+start, s.Offset+end)
 		if err == nil {
 			continue
 		}

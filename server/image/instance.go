@@ -64,42 +64,23 @@ func openInstance(fs vfs.FS, path string, disk block.DiskID, boot block.UUID, wh
 		Type: instanceType, Format: jsonFormat, Disk: disk, Boot: boot,
 		Mount: where.Mount, Device: where.Device, Directory: where.Inode,
 	}
-	i, recorded, abandoned := &instance{fs: fs, path: path}, make(chan func() error), make(chan struct{})
-	go func() { // nothing can wait for a call that hangs
-		result := deferOutcome(func() error { return i.record(now, ended) })
-		select {
-		case recorded <- result:
-		case <-abandoned:
-			_ = i.remove()
-			i.close()
-		}
-	}()
-	select {
-	case result := <-recorded:
-		switch err := result(); {
-		case err == nil:
-			return i, nil
-		case i.dir == nil:
-			return nil, fmt.Errorf("disk %s: instance file in --data %s: %w", disk, filepath.Dir(path), err)
-		}
+	i := &instance{fs: fs, path: path}
+	var err error
+	finished := callWithin(recordLimit, func() { err = i.record(now, ended) }, func() {
+		_ = i.remove()
+		i.close()
+	})
+	switch {
+	case !finished:
+	case err == nil:
+		return i, nil
+	case i.dir == nil:
+		return nil, fmt.Errorf("disk %s: instance file in --data %s: %w", disk, filepath.Dir(path), err)
+	default:
 		unrecorded.dir = i.dir
 		_ = unrecorded.end() // an earlier file may remain; the server reports the directory's problem
-	case <-time.After(recordLimit):
-		close(abandoned)
 	}
 	return unrecorded, nil
-}
-
-// deferOutcome calls f. The result returns f's error or repeats its panic, on the goroutine that
-// waits for f.
-func deferOutcome(f func() error) (result func() error) {
-	defer func() {
-		if p := recover(); p != nil {
-			result = func() error { panic(p) }
-		}
-	}()
-	err := f()
-	return func() error { return err }
 }
 
 // record adopts the instance of the file if it continues, or durably replaces it.

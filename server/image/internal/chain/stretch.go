@@ -48,3 +48,23 @@ func (s Stretch) Reflink(dst vfs.File) error {
 func Where(list []Piece, kinds ...Kind) Ranges {
 	return pieces(list).where(func(p Piece) bool { return slices.Contains(kinds, min(p.Kind, Lost)) })
 }
+
+// Open opens the log read-only, for the caller to close.
+func (s Stretch) Open() (f vfs.File, err error) {
+	err = s.log.dir.in(func(dir vfs.Dir) error {
+		f, err = dir.Open(s.log.name, s.log.dir.LogFlags|vfs.ReadOnly)
+		return err
+	})
+	return f, err
+}
+
+// Guess returns the snapshot's pieces in a range, or none. It waits for no edit, so they may be wrong.
+func (l *Layer) Guess(r Range) []Piece {
+	list := l.chain.current()
+	at, err := list.position(l)
+	if err != nil {
+		return nil
+	}
+	found, _ := list[at:].content(Ranges{r})
+	return found
+}

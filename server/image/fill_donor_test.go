@@ -1,0 +1,45 @@
+package image
+
+import (
+	"errors"
+	"testing"
+
+	"github.com/gabion-storage/gabion/internal/testkit"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+func TestClonesOfAGoldenSnapshotStayThin(t *testing.T) {
+	for name, prepare := range map[string]func(*kin){
+		"in the base":       func(*kin) {},
+		"in a retired base": func(k *kin) { testkit.Check(k.t, k.disk.Quarantine(volA, "deleted")) },
+		"in a log":          func(k *kin) { k.write(volA, 0, block.MaxFill) },
+		"without a base": func(k *kin) {
+			k.mem = labFS(k.t)
+			k.open()
+			_, err := k.disk.CreateSnapshotImage(Description{ID: volB, Name: "golden", Size: block.MaxFill}, volA, nil)
+			testkit.Check(k.t, err)
+			testkit.Check(k.t, k.image(volB).Birth(1, []block.RunIndex{0}))
+			_, err = k.image(volB).Fill(fillOf(0, k.content[volB]), nil)
+			testkit.Check(k.t, errors.Join(err, k.image(volB).Sync()))
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			k := newKin(t, true, block.MaxFill)
+			k.write(volA, 0, block.MaxFill)
+			k.snapshot(volB)
+			prepare(k)
+			k.read.Store(0)
+			k.written.Store(0)
+			if testkit.Check(t, k.start(volB, volC)()); k.read.Load() > 0 {
+				t.Errorf("a new clone has read %d bytes", k.read.Load())
+			}
+			k.content[volD] = k.content[volB]
+			_, err := summedImage(t, k.disk, volD, block.MaxFill).Fill(fillOf(0, k.content[volD]), []block.VolumeID{volB})
+			if testkit.Check(t, err); k.written.Load() > 0 {
+				t.Errorf("a new and a moved clone have written %d bytes", k.written.Load())
+			}
+			testkit.Check(t, errors.Join(k.disk.Quarantine(volB, "deleted"), k.disk.Purge(volB)))
+			k.check(volC, volD)
+		})
+	}
+}
