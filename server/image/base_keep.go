@@ -66,6 +66,9 @@ func (i *Image) vacate(runs []block.RunIndex) error {
 
 // evacuate saves a range of one extent that is about to be freed, if the disk has room for that.
 func (i *Image) evacuate(r chain.Range) error {
+	if err := i.handOver(r); err != nil {
+		return err
+	}
 	if hole, _ := isHole(i.img, r.Off, r.Len()); !hole && i.mustSave(r.Off, r.Len()) {
 		if err := (device{i.disk}).Room(r.Len()); err != nil {
 			return err

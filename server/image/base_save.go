@@ -72,6 +72,7 @@ func (i *Image) mustSave(off, length int64) bool {
 // eraseInSteps executes a trim or a zeroing of blocks that may need a save. It holds no credit, so it
 // borrows the space of one step from the disk's reserve.
 func (i *Image) eraseInSteps(w *block.IO) error {
+	var handed int64
 	for step, end := *w, w.Offset+w.Length; step.Offset < end; step.Offset += step.Length {
 		data, err := i.seekData(step.Offset, end)
 		if err != nil {
@@ -82,6 +83,13 @@ func (i *Image) eraseInSteps(w *block.IO) error {
 		}
 		if data < end && !i.disk.space.canLend(trimStep) && i.mustSave(step.Offset, step.Length) {
 			return fmt.Errorf("disk %s: %w", i.disk.name, block.ErrNoSpace)
+		}
+		if data < end && handed < step.Offset+step.Length {
+			from := max(handed, up(data))
+			handed = min(down(end), from+chain.MaxHandOver)
+			if err := i.handOver(chain.Range{Off: from, End: handed}); err != nil {
+				return err
+			}
 		}
 		if err := i.writePlain(&step); err != nil {
 			return err

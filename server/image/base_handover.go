@@ -1,0 +1,43 @@
+package image
+
+import (
+	"fmt"
+
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/chain"
+	"github.com/gabion-storage/gabion/server/vfs"
+)
+
+// minHandOver is the shortest range for which reflinks are worth a sync of their own, in bytes.
+const minHandOver = 256 << 10
+
+// handOver spares the copy of blocks that are about to be saved and freed; see COPIES.md.
+func (i *Image) handOver(r chain.Range) error {
+	h := i.history()
+	if h == nil || !i.disk.reflink || r.Len() < minHandOver {
+		return nil
+	}
+	for ; r.Len() > 0; r.Off += chain.MaxHandOver {
+		if err := h.chain.HandOver(i.asBase(), r.Clip(chain.Range{End: r.Off + chain.MaxHandOver})); err != nil {
+			return fmt.Errorf("hand blocks over to snapshots: %w", i.disk.failOnIOError(err))
+		}
+	}
+	return nil
+}
+
+func (b base) File() vfs.File { return b.file }
+
+func (b base) Trust(blocks chain.Blocks) (all bool, err error) {
+	if all = b.image.index.mayHaveSums(); !all {
+		return false, nil
+	}
+	r := blocks.Range()
+	err = b.image.sums.each(r.Off, r.End, false, func(p *cachedPage) error {
+		p.entries(r.Off, r.End, func(off int64, e entry) {
+			_, found := blocks.At(off)
+			*found, all = block.Inspected{Sum: e.sum}, all && e.state == trusted
+		})
+		return nil
+	})
+	return all, err
+}

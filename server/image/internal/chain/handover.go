@@ -1,0 +1,120 @@
+package chain
+
+import (
+	"errors"
+	"slices"
+	"time"
+
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/vfs"
+)
+
+// MaxHandOver is the longest range of a HandOver, in bytes.
+const MaxHandOver = 32 << 20
+
+// batchReflinks is how many reflinks other saves may have to wait for.
+const batchReflinks = 64
+
+// Donor is a Base whose blocks a log can share.
+type Donor interface {
+	Base
+	// Trust describes blocks by their stored checksums. It returns false unless all are trusted.
+	Trust(b Blocks) (bool, error)
+	// File returns the data, at the volume's offsets.
+	File() vfs.File
+}
+
+// HandOver saves the long needed parts of a range that the base is about to free, by reflinks. A Save
+// must follow for the rest, and for what the file system refuses.
+func (c *Chain) HandOver(base Donor, r Range) (err error) {
+	for began := time.Now(); err == nil && r.Len() >= MinShared && !c.Saved(r); c.dir.Device.Advanced(began) {
+		r.Off, err = c.handOverBatch(base, r)
+	}
+	return err
+}
+
+// handOverBatch returns how far it has come.
+func (c *Chain) handOverBatch(base Donor, r Range) (end int64, err error) {
+	defer c.takeTurn()()
+	b := batch{chain: c, base: base, buffer: batchBuffers.Get().(*Blocks)}
+	defer batchBuffers.Put(b.buffer)
+	c.mu.Lock()
+	b.layers, b.bitmaps = c.layers, c.bitmaps
+	c.mu.Unlock()
+	for r.Len() > 0 && b.steps < batchReflinks && b.used < batchBytes {
+		if r.Off, err = b.reflinkFirst(base, r); err != nil {
+			return 0, err
+		}
+	}
+	if len(b.records) == 0 {
+		return r.Off, nil
+	}
+	target := b.layers.target()
+	if pages := pagesFor(len(b.records)); !target.journal.fits(pages) || c.buffered > maxBuffered {
+		if err := c.checkpoint(base, target, pages); err != nil {
+			return 0, err
+		}
+	}
+	if err := target.journal.write(&target.log, b.records, b.buffer.Data); err != nil {
+		return 0, err
+	}
+	if err := target.log.sync(); err != nil {
+		return 0, err
+	}
+	b.publish(target, b.records)
+	return r.Off, nil
+}
+
+// reflinkFirst adds the first needed blocks of a range to the batch, or skips them. It returns their end.
+func (b *batch) reflinkFirst(base Donor, r Range) (end int64, err error) {
+	needed, err := b.bitmapAt(r.Off)
+	if err != nil {
+		return 0, err
+	}
+	part := needed.first(r.Clip(b.chain.extentAt(r.Off)).Clip(Range{0, r.Off + block.MaxFill}))
+	if part.Len() < MinShared {
+		return part.End, nil
+	}
+	b.steps++
+	var kind Kind
+	if kind, part.End, err = base.Probe(part); err != nil || kind != Inherited || part.Len() < MinShared {
+		return part.End, err
+	}
+	blocks := packed(*b.buffer)(part)
+	trusted, err := base.Trust(blocks)
+	if err == nil && !trusted {
+		b.used += part.Len()
+		err = base.Read([]Blocks{blocks})
+	}
+	if err != nil || slices.ContainsFunc(blocks.Found, func(f block.Inspected) bool { return f.Condition.Bad() }) {
+		return part.End, err
+	}
+	slot, err := b.layers.target().log.appendShared(base.File(), part)
+	if errors.Is(err, block.ErrIO) {
+		return 0, b.chain.dir.Device.WriteFailed(err)
+	}
+	if err != nil {
+		return r.End, nil //nolint:nilerr // the Save copies the rest
+	}
+	for n, found := range blocks.Found {
+		at := int64(n) * BlockSize
+		b.records = append(b.records, entry{Range: blockAt(part.Off + at), Kind: Stored, condition: found.Condition, sum: found.Sum, slot: slot + at})
+	}
+	return part.End, nil
+}
+
+// appendShared is append for a range of another file.
+func (g *log) appendShared(src vfs.File, r Range) (off int64, err error) {
+	if g.file == nil {
+		if g.file, err = g.dir.open(g.name, g.dir.LogFlags|vfs.Create); err != nil {
+			return 0, err
+		}
+	}
+	g.unsynced = true
+	if err := vfs.CloneFrom(g.file.File, src, r.Off, g.end, r.Len()); err != nil {
+		return 0, err
+	}
+	off, g.end = g.end, g.end+r.Len()
+	g.written = max(g.written, g.end)
+	return off, nil
+}
