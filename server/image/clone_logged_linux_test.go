@@ -1,0 +1,50 @@
+package image
+
+import (
+	"math/rand/v2"
+	"testing"
+
+	"github.com/gabion-storage/gabion/internal/testkit"
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/vfs"
+)
+
+func TestClonesTrimsAndRevertsOnRealFileSystems(t *testing.T) {
+	for _, kind := range []string{"xfs", "ext4"} {
+		for _, mode := range []Mode{Buffered, Direct} {
+			t.Run(kind+"/"+mode.String(), func(t *testing.T) {
+				t.Parallel()
+				const size = 16 << 20
+				m := mount(t, kind)
+				config := m.config(mode)
+				config.Geometry.ExtentSize = 64 << 20
+				_, err := Init(vfs.OS{}, m.point, labCluster, config.Geometry)
+				testkit.Check(t, err)
+				k := &kin{t: t, disk: m.open(config), content: map[block.VolumeID][]byte{volA: make([]byte, size)}, last: 1, random: rand.NewChaCha8([32]byte{})}
+				defer k.disk.Close()
+				summedImage(t, k.disk, volA, size)
+				k.write(volA, 0, size)
+				k.snapshot(volB)
+				k.write(volA, grain, grain)
+				k.trim(volA, size/2, size/2)
+				k.snapshot(volC)
+
+				before := spaceUsed(t, k.disk)
+				testkit.Check(t, k.start(volB, volD)())
+				if grown := spaceUsed(t, k.disk) - before; kind == "xfs" && grown > size/16 {
+					t.Errorf("a clone takes %d bytes", grown)
+				}
+				k.revert(volB)
+				k.check(volA)
+
+				finish, result := k.start(volB, volE), make(chan error, 1)
+				go func() { result <- finish() }()
+				for len(result) == 0 {
+					k.write(volA, down(int64(k.random.Uint64()%size)), grain)
+				}
+				testkit.Check(t, <-result)
+				k.check(volA, volB, volC, volD, volE)
+			})
+		}
+	}
+}
