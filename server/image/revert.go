@@ -228,8 +228,11 @@ func (r *revert) trim(_ chain.Range, list []chain.Piece) error {
 	return nil
 }
 
-// write copies the pieces that are in logs, or lost, to the base.
+// write gives the base the content of all pieces.
 func (r *revert) write(step chain.Range, list []chain.Piece) error {
+	if err := r.trim(step, list); err != nil { // a merge may have found stored blocks to be zeros
+		return err
+	}
 	i, set := r.base, chain.Where(list, chain.Stored, chain.Lost)
 	// The saves share their syncs. On a full disk, each write finds out whether it needs space.
 	if (device{i.disk}).Room(sizeOf(set)) == nil {

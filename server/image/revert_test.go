@@ -186,3 +186,23 @@ func TestRevertWithoutRoomForNewerSnapshots(t *testing.T) {
 		k.check(volA, volB, volC)
 	})
 }
+
+func TestRevertWhileAMergeTurnsStoredBlocksIntoZeros(t *testing.T) {
+	k := newKin(t, true, 2*extent)
+	testkit.Check(t, do(k.image(volA), erase(block.OpZero, true, 0, extent)))
+	k.snapshot(volB)
+	k.snapshot(volC)
+	k.trim(volA, 0, extent)
+	k.write(volA, 0, 2*extent)
+	testkit.Check(t, k.disk.Quarantine(volC, "deleted"))
+	testkit.Check(t, k.disk.Purge(volC))
+	k.hook = func(op vfstest.Op) error {
+		if op.Kind == "punch" && op.Name == imageFile && op.Offset == extent {
+			k.hook = nil
+			testkit.Check(t, k.disk.Tidy(t.Context()))
+		}
+		return nil
+	}
+	k.revert(volB)
+	k.check(volA, volB)
+}
