@@ -9,6 +9,8 @@ import (
 	"slices"
 	"strings"
 	"time"
+
+	"github.com/gabion-storage/gabion/test/internal/rig"
 )
 
 const (
@@ -139,6 +141,8 @@ func (v *volume) compareGroup(state volumeView, server string, offset, length in
 				err = nil
 			}
 			image.Close()
+		} else if os.IsNotExist(err) { // a logged snapshot
+			err = rig.ReadReplica(d.Point, v.id, data, offset)
 		}
 		if err == nil {
 			err = v.log.Read(offset).Returned(data)

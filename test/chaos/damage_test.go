@@ -7,6 +7,8 @@ import (
 	"io/fs"
 	"math/rand/v2"
 	"os"
+	"path/filepath"
+	"slices"
 	"syscall"
 	"time"
 
@@ -91,9 +93,12 @@ func (r *run) corrupt(random *rand.Rand) {
 		return blocks
 	}
 	before, damaged := found(), 0
+	snapshots := query[[]volumeView](r, "snapshot", "list")
 	for _, v := range r.listAll() {
-		if v.Replicas == 3 {
-			damaged += r.overwriteBlocks(d.image(v.ID), v.Size, random)
+		// Snapshots read their source's image, and may have another policy.
+		if v.Replicas == 3 && !slices.ContainsFunc(snapshots, func(s volumeView) bool { return s.Source.VolumeID == v.ID && s.Replicas < 3 }) {
+			damaged += r.overwriteBlocks(d.image(v.ID), v.Size, blockSize, random)
+			r.overwriteLogs(d, v.ID, random)
 		}
 	}
 	r.report("  %d blocks are overwritten", damaged)
@@ -111,8 +116,21 @@ func (r *run) corrupt(random *rand.Rand) {
 	})
 }
 
-// overwriteBlocks damages some blocks of an image that hold data, and returns their number.
-func (r *run) overwriteBlocks(path string, size int64, random *rand.Rand) (damaged int) {
+// overwriteLogs damages the old blocks of a volume's snapshots. It spares one copy of each journal page.
+// The damage is not counted, because no snapshot may read it.
+func (r *run) overwriteLogs(d *disk, source string, random *rand.Rand) {
+	const pair = 2 * blockSize
+	logs, err := filepath.Glob(filepath.Join(d.Point, "snapshots", source+".*", "*.log"))
+	r.must(err)
+	for _, path := range logs {
+		if info, err := os.Stat(path); err == nil && info.Size() >= pair {
+			r.overwriteBlocks(path, info.Size(), pair, random)
+		}
+	}
+}
+
+// overwriteBlocks damages some blocks that hold data, at multiples of stride, and returns their number.
+func (r *run) overwriteBlocks(path string, size, stride int64, random *rand.Rand) (damaged int) {
 	image, err := os.OpenFile(path, os.O_RDWR, 0)
 	if errors.Is(err, fs.ErrNotExist) {
 		return 0
@@ -121,7 +139,7 @@ func (r *run) overwriteBlocks(path string, size int64, random *rand.Rand) (damag
 	defer image.Close()
 	data, zeros := make([]byte, blockSize), make([]byte, blockSize)
 	for range 32 {
-		offset := random.Int64N(size/blockSize) * blockSize
+		offset := random.Int64N(size/stride) * stride
 		if n, _ := image.ReadAt(data, offset); n == blockSize && !bytes.Equal(data, zeros) {
 			_, err := image.WriteAt([]byte("corrupt"), offset+random.Int64N(blockSize-8))
 			r.must(err)

@@ -7,6 +7,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -180,17 +181,21 @@ func TestScheduledScrub(t *testing.T) {
 	cli(t, n1, "snapshot", "create", "v", "s")
 	uris, err := n1.Attach(t.Context(), "s")
 	testkit.Check(t, err)
-	both := []*specimen{v, {&racks{r.Cluster, uris}, "s", v.model}}
+	both := []*specimen{v, {&racks{r.Cluster, uris}, "s", slices.Clone(v.model)}}
+	conn := connect(t, n1, v.uris)
+	copy(v.model[2*mib:], page('n')) // so that only the snapshot has the old block
+	testkit.Check(t, errors.Join(conn.write(2*mib, page('n')), conn.flush(), conn.disconnect()))
 	for _, one := range both {
 		one.verify(t, n1)
 		cli(t, n1, "detach", one.name)
 	}
-	for i, one := range both {
+	for _, one := range both {
 		testkit.Eventually(t, time.Minute, one.name+" is complete on n2", func() bool {
-			return len(one.files(n2, "head.img")) == 1 && one.wrongOn(t, n2) < 0
+			return len(one.files(n2, "head.idx")) == 1 && one.wrongOn(t, n2) < 0
 		})
-		one.corrupt(t, n2, int64(i+1)*mib)
 	}
+	v.corrupt(t, n2, mib)
+	both[1].corruptSaved(t, n2, 2*mib)
 	disk := v.disk(t, n2)
 	for _, one := range both {
 		testkit.Eventually(t, time.Minute, one.name+" is repaired", func() bool { return one.wrongOn(t, n2) < 0 })

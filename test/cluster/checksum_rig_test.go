@@ -17,6 +17,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/test/cluster"
+	"github.com/gabion-storage/gabion/test/internal/rig"
 )
 
 const (
@@ -101,6 +102,16 @@ func (v *specimen) corrupt(t *testing.T, s *cluster.Server, off int64) {
 	testkit.Check(t, errors.Join(err, f.Sync(), f.Close()))
 }
 
+// corruptSaved is corrupt for a block of a server's only snapshot that its source has overwritten.
+func (v *specimen) corruptSaved(t *testing.T, s *cluster.Server, off int64) {
+	t.Helper()
+	log := testkit.Must(filepath.Glob(s.Disks[0] + "/snapshots/*/*.log"))[0]
+	f, err := os.OpenFile(log, os.O_WRONLY, 0)
+	testkit.Check(t, err)
+	_, err = f.WriteAt(page('X'), int64(bytes.Index(bytesOfFile(t, log), v.model[off:][:checksumBlock])))
+	testkit.Check(t, errors.Join(err, f.Sync(), f.Close()))
+}
+
 func punch(f *os.File, off, length int64) error {
 	return unix.Fallocate(int(f.Fd()), unix.FALLOC_FL_PUNCH_HOLE|unix.FALLOC_FL_KEEP_SIZE, off, length)
 }
@@ -119,7 +130,12 @@ func firstDifference(got, want []byte) int {
 // wrongOn returns the offset of the first wrong block in a server's image, or -1.
 func (v *specimen) wrongOn(t *testing.T, s *cluster.Server) int {
 	t.Helper()
-	got, err := os.ReadFile(v.file(t, s, "head.img"))
+	dir := filepath.Dir(v.file(t, s, "head.idx"))
+	got, err := os.ReadFile(filepath.Join(dir, "head.img"))
+	if os.IsNotExist(err) { // a logged snapshot
+		got = make([]byte, len(v.model))
+		err = rig.ReadReplica(filepath.Join(dir, "../.."), v.uris.VolumeID(), got, 0)
+	}
 	testkit.Check(t, err)
 	return firstDifference(got, v.model)
 }

@@ -88,7 +88,7 @@ func TestLifeCycle(t *testing.T) {
 	gabion(t, n1, "volume", "delete", "v")
 	for _, s := range c.Servers {
 		testkit.Eventually(t, time.Minute, s.Node+" has deleted its images", func() bool {
-			return len(testkit.Must(filepath.Glob(imagePath(s, "*")))) == 0
+			return len(testkit.Must(filepath.Glob(s.Disks[0]+"/volumes/*")))+len(testkit.Must(filepath.Glob(s.Disks[0]+"/snapshots/*"))) == 0
 		})
 	}
 }
