@@ -49,20 +49,10 @@ func (c *Chain) handOverBatch(base Donor, r Range) (end int64, err error) {
 	if len(b.records) == 0 {
 		return r.Off, nil
 	}
-	target := b.layers.target()
-	if pages := pagesFor(len(b.records)); !target.journal.fits(pages) || c.buffered > maxBuffered {
-		if err := c.checkpoint(base, target, pages); err != nil {
-			return 0, err
-		}
-	}
-	if err := target.journal.write(&target.log, b.records, b.buffer.Data); err != nil {
+	if err := b.prepareJournal(); err != nil {
 		return 0, err
 	}
-	if err := target.log.sync(); err != nil {
-		return 0, err
-	}
-	b.publish(target, b.records)
-	return r.Off, nil
+	return r.Off, b.commit()
 }
 
 // reflinkFirst adds the first needed blocks of a range to the batch, or skips them. It returns their end.

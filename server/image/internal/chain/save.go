@@ -159,12 +159,10 @@ func (b *batch) save() error {
 	if err := b.widenHoles(); err != nil {
 		return err
 	}
-	c, target := b.chain, b.layers.target()
-	if pages := pagesFor(len(b.records)); !target.journal.fits(pages) || c.buffered > maxBuffered {
-		if err := c.checkpoint(b.base, target, pages); err != nil {
-			return err
-		}
+	if err := b.prepareJournal(); err != nil {
+		return err
 	}
+	target := b.layers.target()
 	if err := target.log.store(b.records, content); err != nil {
 		return err
 	}
@@ -173,7 +171,21 @@ func (b *batch) save() error {
 			return err
 		}
 	}
-	list := sorted(b.records)
+	return b.commit()
+}
+
+// prepareJournal makes room for the records.
+func (b *batch) prepareJournal() error {
+	c, target := b.chain, b.layers.target()
+	if pages := pagesFor(len(b.records)); !target.journal.fits(pages) || c.buffered > maxBuffered {
+		return c.checkpoint(b.base, target, pages)
+	}
+	return nil
+}
+
+// commit makes the records durable, with their blocks in the log.
+func (b *batch) commit() error {
+	target, list := b.layers.target(), sorted(b.records)
 	if err := target.journal.write(&target.log, list, b.buffer.Data); err != nil {
 		return err
 	}
