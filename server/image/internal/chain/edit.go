@@ -178,13 +178,21 @@ func (e *edit) hold(set Ranges) (Ranges, error) {
 	return held, nil
 }
 
+// pruneDepth is how many layers a prune visits while older snapshots remain. The last snapshot to
+// leave, or Prune, drops the rest. Otherwise a family's departure would take quadratic time.
+const pruneDepth = 4
+
 // prune drops the records in a set that are not needed, from the edited layer on.
 func (e *edit) prune(set Ranges) error {
 	needed, _, err := e.chain.firmNeeds(e.layers[:e.at], set)
 	if err != nil {
 		return err
 	}
-	for n := e.at; n < len(e.layers) && len(set) > 0; n++ {
+	end := len(e.layers)
+	if len(needed) > 0 {
+		end = min(end, e.at+pruneDepth)
+	}
+	for n := e.at; n < end && len(set) > 0; n++ {
 		m := e.layers[n]
 		masked, _, errMask := m.mask(set)
 		own, errOwn := m.records(set)
