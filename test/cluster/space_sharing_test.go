@@ -173,14 +173,8 @@ func (l *lineage) verifyOn(t *testing.T, s *cluster.Server, empty, peak int64) {
 		for off, seed := range m.blocks {
 			copy(want[off:], noise(seed, off, lineageBlock))
 		}
-		if m.conn == nil { // a snapshot has no data file
-			if repaired := scrubVolume(t, s, name); repaired > 0 {
-				t.Errorf("a scrub repaired %d blocks of %s", repaired, name)
-			}
-			sameBytes(t, name, bytesOf(t, s, name, "--read-only"), want)
-			continue
-		}
-		got, err := os.ReadFile(filepath.Join(s.Disks[0], "volumes", m.id, "head.img"))
+		got := make([]byte, lineageSize)
+		err := rig.ReadReplica(s.Disks[0], m.id, got, 0)
 		if err != nil || !bytes.Equal(got, want) {
 			t.Errorf("the image of %s on %s is wrong: %v", name, s.Node, err)
 		}

@@ -54,9 +54,9 @@ func TestLowerReplicaCountRepairsFirst(t *testing.T) {
 					v.until("the snapshot is complete", func() bool { return !v.pending() })
 					s.run(time.Minute)
 				}
-				v.flip(dataFile, victimAt, s.on(0))
-				v.flip(dataFile, victimAt+blockSize, s.on(1))
-				v.punch(victimAt+2*blockSize, s.on(2))
+				s.flip(dataFile, victimAt, s.on(0)) // a snapshot reads these blocks in its source
+				s.flip(dataFile, victimAt+blockSize, s.on(1))
+				s.punch(victimAt+2*blockSize, s.on(2))
 				s.setPaused(false)
 				v.set(&metapb.Policy{Replicas: 1})
 				v.until("one replica is left", func() bool { return len(v.holders(0)) == 1 })
