@@ -52,7 +52,7 @@ func (g *generator) scrub(c *metapb.Command, v *View) {
 }
 
 type modelIntegrity struct {
-	off, complete         bool
+	off, complete, manual bool
 	scrubs, running, last uint64
 	offset, lost          int64
 	partial, damaged      bool
@@ -91,7 +91,7 @@ func (m *model) applyIntegrity(c *metapb.Command) error {
 		}
 		return nil
 	case *metapb.Command_StartScrub:
-		return m.volumes[k.StartScrub.VolumeId].startScrub()
+		return m.volumes[k.StartScrub.VolumeId].startScrub(k.StartScrub.Manual, c.Level)
 	case *metapb.Command_ReportScrub:
 		return m.volumes[k.ReportScrub.VolumeId].reportScrub(k.ReportScrub)
 	case *metapb.Command_CancelScrub:
@@ -112,20 +112,22 @@ func (m *model) applyIntegrity(c *metapb.Command) error {
 	panic("unknown command")
 }
 
-func (v *modelVolume) startScrub() error {
+func (v *modelVolume) startScrub(manual bool, level uint32) error {
 	switch {
 	case v == nil:
 		return block.ErrNotFound
 	case v.pending, v.sums.off:
 		return block.ErrPrecondition
-	case v.sums.running == 0:
+	case v.sums.running == 0, manual && !v.sums.manual && v.snapshot && level >= 11:
 		v.version++
+		v.sums.manual = false
 		v.sums.scrubs++
 		v.sums.running, v.sums.offset, v.sums.lost, v.sums.partial = v.sums.scrubs, 0, 0, false
 		if len(v.runs) == 0 {
 			v.sums.finish()
 		}
 	}
+	v.sums.manual = v.sums.manual || manual
 	return nil
 }
 

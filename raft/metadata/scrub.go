@@ -85,6 +85,8 @@ func (d *draft) startScrub(c *metapb.StartScrub) (*metapb.Volume, error) {
 	case !v.Policy.WantsChecksums():
 		return nil, fmt.Errorf("%w: %s %q has no checksums, so it cannot be scrubbed: turn them on with `gabion volume set %s --checksums=true`",
 			block.ErrPrecondition, kind, v.Name, v.Id)
+	case running != nil && c.Manual && !running.Manual && v.Snapshot && d.at >= LevelReplacement:
+		d.emitCancelled(v, "an operator asked for one that also reads the shared blocks")
 	case running != nil && c.Manual && !running.Manual:
 		next := v.annotated()
 		next.Integrity.Running.Manual = true
