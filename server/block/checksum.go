@@ -29,10 +29,14 @@ func (c Condition) Bad() bool { return c >= Corrupt }
 // Inspection asks a replica to read a range and to describe each block.
 type Inspection struct {
 	Generation     Generation
-	Seed           uint64 // of Inspected.Hash
-	Offset, Length int64  // multiples of ChecksumBlock; Length is at most MaxFill
-	Uncached       bool   // read the device instead of the page cache
+	Seed           uint64   // of Inspected.Hash
+	Offset, Length int64    // multiples of ChecksumBlock; Length is at most MaxFill
+	Uncached       bool     // read the device instead of the page cache
+	Skip           BlockSet // blocks that need not be read; their descriptions are undefined
 }
+
+// Blocks returns the blocks of the range that are not skipped.
+func (q *Inspection) Blocks() BlockSet { return BlocksBetween(0, q.Length).Without(q.Skip) }
 
 // Inspected describes one block. The zero value is a good block of zeros.
 type Inspected struct {

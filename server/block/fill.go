@@ -70,6 +70,14 @@ func (s BlockSet) Bytes() (n int64) {
 	return n
 }
 
+// Union returns the blocks that are in either set.
+func (s BlockSet) Union(other BlockSet) BlockSet {
+	for i := range s {
+		s[i] |= other[i]
+	}
+	return s
+}
+
 // Without returns the blocks that are not in other.
 func (s BlockSet) Without(other BlockSet) BlockSet {
 	for i := range s {

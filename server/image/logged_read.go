@@ -70,19 +70,23 @@ func (l *logged) readPart(p []byte, off int64, r chain.Range) error {
 	return nil
 }
 
-func (l *logged) inspect(q block.Inspection, found []block.Inspected) error {
+func (l *logged) inspect(q block.Inspection, found []block.Inspected, data []byte) error {
 	b, free := chain.NewBlocks(wholeBlocks(q.Offset, q.Length))
 	defer free()
 	clear(found)
 	b.Found = found
-	set := chain.Ranges{b.Range()}
+	set := rangesOf(q.Blocks(), q.Offset)
 	if err := l.readBlocks(b, set, q.Uncached); err != nil {
 		return err
 	}
 	hash, zeros := summer{seed: q.Seed}, l.image.disk.buffers.zeros()[:grain]
 	for off := range set.Blocks {
-		if content, found := b.At(off); !bytes.Equal(content, zeros) {
+		content, found := b.At(off)
+		if !bytes.Equal(content, zeros) {
 			found.Hash = max(1, hash.sum(content))
+		}
+		if data != nil {
+			copy(data[off-q.Offset:], content)
 		}
 	}
 	return nil

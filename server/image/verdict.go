@@ -19,6 +19,11 @@ const minorityFile = "minority.img"
 // blocks are Unchecked. It reports single blocks as Unreadable only while the rest of the device
 // works; otherwise it returns the errors of ReadAt.
 func (i *Image) Inspect(q block.Inspection, found []block.Inspected) error {
+	return i.Fetch(q, found, nil)
+}
+
+// Fetch is Inspect, and also copies the described blocks to their places in data, unless that is nil.
+func (i *Image) Fetch(q block.Inspection, found []block.Inspected, data []byte) error {
 	if err := i.enter(); err != nil {
 		return err
 	}
@@ -26,13 +31,27 @@ func (i *Image) Inspect(q block.Inspection, found []block.Inspected) error {
 	if err := i.checkRead("inspect", q.Offset, q.Length); err != nil {
 		return err
 	}
-	if q.Offset%grain != 0 || q.Length > block.MaxFill || int64(len(found))*grain != q.Length {
+	if q.Offset%grain != 0 || q.Length > block.MaxFill || int64(len(found))*grain != q.Length || data != nil && int64(len(data)) != q.Length {
 		return i.errorAt("inspect", q.Offset, q.Length, fmt.Errorf("%w: the range is not %d whole blocks", block.ErrInvalid, len(found)))
 	}
 	if i.logged != nil {
-		return i.logged.inspect(q, found)
+		return i.logged.inspect(q, found, data)
 	}
-	if err := i.hashBlocks(q, found); err != nil {
+	for start, end := range q.Blocks().Ranges() {
+		part, into := block.Inspection{Seed: q.Seed, Offset: q.Offset + start, Length: end - start, Uncached: q.Uncached}, data
+		if data != nil {
+			into = data[start:end]
+		}
+		if err := i.inspectPlain(part, found[start/grain:end/grain], into); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// inspectPlain is Fetch for consecutive blocks of a plain image.
+func (i *Image) inspectPlain(q block.Inspection, found []block.Inspected, data []byte) error {
+	if err := i.hashBlocks(q, found, data); err != nil {
 		return i.readFailed(q.Offset, q.Length, err)
 	}
 	if !i.sums.on() {
@@ -55,12 +74,13 @@ func (i *Image) Inspect(q block.Inspection, found []block.Inspected) error {
 }
 
 // hashBlocks sets the hash and checksum of each block, or marks it as Unreadable.
-func (i *Image) hashBlocks(q block.Inspection, found []block.Inspected) error {
+func (i *Image) hashBlocks(q block.Inspection, found []block.Inspected, data []byte) error {
 	clear(found)
 	if err := i.disk.fault.Hit(faultpoint.DiskRead, i.name); err != nil {
 		return err
 	}
 	if hole, err := isHole(i.img, q.Offset, q.Length); hole || err != nil {
+		clear(data)
 		return err
 	}
 	f := i.img
@@ -90,7 +110,7 @@ func (i *Image) hashBlocks(q block.Inspection, found []block.Inspected) error {
 			found[n].Sum, found[n].Hash = blockSum(content), max(1, hash.sum(content))
 		}
 	}
-	if failure == nil {
+	if copy(data, *buf); failure == nil {
 		return nil
 	}
 	i.disk.noteReadError(failure)

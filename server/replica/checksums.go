@@ -21,6 +21,11 @@ func (c *Copy) Inspect(_ context.Context, q block.Inspection, found []block.Insp
 	return c.use(q.Generation, func(img *image.Image) error { return c.rangeError(img.Inspect(q, found)) })
 }
 
+// Fetch is Inspect, and also returns the blocks; see image.Image.Fetch.
+func (c *Copy) Fetch(_ context.Context, q block.Inspection, found []block.Inspected, data []byte) error {
+	return c.use(q.Generation, func(img *image.Image) error { return c.rangeError(img.Fetch(q, found, data)) })
+}
+
 // Resolve carries out verdicts on inspected blocks; see image.Image.Resolve.
 func (c *Copy) Resolve(_ context.Context, g block.Generation, verdicts []block.Verdict) error {
 	return c.use(g, func(img *image.Image) error { return c.noteSpace(img.Resolve(verdicts)) })

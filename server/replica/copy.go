@@ -207,6 +207,7 @@ func (c *Copy) Birth(_ context.Context, g block.Generation, runs []block.RunInde
 // Arrive durably allocates zero-filled extent groups as the target of a migration. The disk does
 // not own them until Settle; see image.Image.Arrive.
 func (c *Copy) Arrive(_ context.Context, g block.Generation, runs []block.RunIndex) error {
+	c.store.notes.withdraw(key{c.disk.ID(), c.desc.ID}, c.store.cfg.Geometry, runs)
 	return c.use(g, func(img *image.Image) error { return c.noteSpace(img.Arrive(g, runs)) })
 }
 

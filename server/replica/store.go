@@ -101,6 +101,7 @@ type Store struct {
 	cfg     Config
 	started time.Duration // on the clock; leases granted earlier are unknown
 	cache   *image.CacheBudget
+	notes   notebook
 
 	mu      sync.Mutex
 	slots   []*slot                        // in the order of Config.Paths, then the added ones

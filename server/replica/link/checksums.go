@@ -26,6 +26,9 @@ const (
 
 // Inspect describes each block of a range in found. ErrUnsupported: the server is too old.
 func (c *Client) Inspect(ctx context.Context, q block.Inspection, found []block.Inspected) error {
+	if !q.Skip.Empty() && c.version >= siblingVersion {
+		return c.Fetch(ctx, q, found, nil)
+	}
 	if int64(len(found))*block.ChecksumBlock != q.Length {
 		return fmt.Errorf("%w: room for %d blocks, but %d bytes to inspect", block.ErrInvalid, len(found), q.Length)
 	}
@@ -77,9 +80,7 @@ func (c *conn) verify(j *job) (answer []byte, err error) {
 	switch j.op {
 	case opInspect:
 		found := make([]block.Inspected, j.length/block.ChecksumBlock)
-		err = replica.Inspect(c.ctx, block.Inspection{
-			Generation: j.generation, Seed: j.number, Offset: j.offset, Length: j.length, Uncached: j.flags&flagUncached != 0,
-		}, found)
+		err = replica.Inspect(c.ctx, j.inspection(), found)
 		return putInspected(found), err
 	case opResolve:
 		verdicts := decodeVerdicts(j.io.Data)
@@ -92,6 +93,11 @@ func (c *conn) verify(j *job) (answer []byte, err error) {
 	return putMarks(marks), err
 }
 
+// inspection returns the fields of an inspection or a fetch that are in the header.
+func (r *request) inspection() block.Inspection {
+	return block.Inspection{Generation: r.generation, Seed: r.number, Offset: r.offset, Length: r.length, Uncached: r.flags&flagUncached != 0}
+}
+
 // putInspected omits the good blocks of zeros at the end, so a hole takes no bytes.
 func putInspected(found []block.Inspected) []byte {
 	for len(found) > 0 && found[len(found)-1] == (block.Inspected{}) {
@@ -99,10 +105,14 @@ func putInspected(found []block.Inspected) []byte {
 	}
 	p := make([]byte, 0, inspectedSize*len(found))
 	for _, b := range found {
-		p = append(p, byte(b.Condition)|byte(bit(b.Expects, expectsBit)))
-		p = le.AppendUint32(le.AppendUint32(le.AppendUint64(p, b.Hash), b.Sum), b.Expected)
+		p = appendInspected(p, b)
 	}
 	return p
+}
+
+func appendInspected(p []byte, b block.Inspected) []byte {
+	p = append(p, byte(b.Condition)|byte(bit(b.Expects, expectsBit)))
+	return le.AppendUint32(le.AppendUint32(le.AppendUint64(p, b.Hash), b.Sum), b.Expected)
 }
 
 func decodeInspected(p []byte, found []block.Inspected) error {

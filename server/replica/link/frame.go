@@ -43,6 +43,8 @@ const (
 	opStoreLayout
 	opChainedSync
 	opStoreStamp
+	opFetch
+	opCompare
 	opEnd // no opcode; one more than the last
 )
 
@@ -57,7 +59,8 @@ const (
 	flagSecured
 	flagChecksums // for opSeal
 
-	flagUncached    = flagChecksums // for opInspect
+	flagUncached    = flagChecksums // for opInspect and opFetch
+	flagData        = flagDirty     // for opFetch: the reply has the blocks too
 	flagLayouts     = flagDirty     // for opSeal
 	flagSyncFollows = flagDirty     // for opWrite: the next request is an opChainedSync
 	flagSnapshot    = flagEqual     // for opCut
@@ -177,6 +180,10 @@ func (r *request) check() error {
 		ok = r.fill().Validate() == nil && r.payload == offerSize(r.length)
 	case opInspect:
 		ok = r.fill().Validate() == nil && r.payload == 0
+	case opFetch:
+		ok = r.fill().Validate() == nil && r.payload == blockSetSize
+	case opCompare:
+		ok = r.length > 0 && r.length <= block.MaxDiff && r.payload == comparisonSize+blockSets(r.length)*blockSetSize
 	case opResolve:
 		ok = r.payload%verdictSize == 0 && r.payload <= maxBlocks*verdictSize
 	case opStoreLayout:
@@ -207,7 +214,7 @@ func (r *request) check() error {
 
 // weight returns the bytes that a request counts against the window.
 func (r *request) weight() int64 {
-	if r.op == opRead {
+	if r.op == opRead || r.op == opFetch && r.flags&flagData != 0 {
 		return r.length
 	}
 	return int64(r.payload)
@@ -228,6 +235,10 @@ func (r *request) maxAnswer() int {
 		return 1
 	case opInspect:
 		return maxBlocks * inspectedSize
+	case opFetch:
+		return maxBlocks*inspectedSize + int(r.length)
+	case opCompare:
+		return blockSets(r.length) * blockSetSize
 	case opSeal, opMarks, opStale:
 		return block.MaxPayload
 	}

@@ -36,7 +36,7 @@ const (
 	helloSize = 24       // bytes of the header
 	maxHello  = 64 << 10 // maximum payload, in bytes
 
-	newestVersion = 6
+	newestVersion = 7
 	oldestVersion = 1
 
 	promiseVersion  = 2 // adds read leases, which seals wait for

@@ -300,6 +300,10 @@ func (c *conn) control(j *job) (answer []byte, err error) {
 		answer, err = c.fill(j)
 	case opInspect, opResolve, opStale:
 		answer, err = c.verify(j)
+	case opFetch:
+		answer, err = c.fetch(j)
+	case opCompare:
+		answer, err = c.compare(j)
 	}
 	if err == nil && len(answer) > j.maxAnswer() {
 		err = fmt.Errorf("%w: a reply of %d bytes", block.ErrTooLarge, len(answer))

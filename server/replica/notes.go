@@ -1,0 +1,97 @@
+package replica
+
+import (
+	"cmp"
+	"fmt"
+	"maps"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+const (
+	noteLifetime = 24 * time.Hour
+	// maxNotedSets limits the notes of a server to 128 MiB.
+	maxNotedSets = 4 << 20
+	// noteOverhead is the memory of a note without its blocks, in sets.
+	noteOverhead = 8
+)
+
+// notebook keeps what moving snapshots have verified for their heirs; see "Notes" in
+// server/primary/FAMILIES.md. The zero value is empty. It is safe for concurrent use.
+type notebook struct {
+	mu    sync.Mutex
+	notes map[noteKey]note
+	sets  int
+}
+
+type noteKey struct {
+	heir           key
+	offset, length int64
+}
+
+type note struct {
+	author   block.VolumeID
+	verified [3]block.DiskID
+	blocks   []block.BlockSet // those that the heir must still check
+	expires  time.Duration
+}
+
+// leave stores a note, in place of the one that its author has inherited.
+func (b *notebook) leave(author key, q block.Comparison, blocks []block.BlockSet, now time.Duration) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	at := noteKey{key{author.disk, q.Sibling}, q.Offset, q.Length}
+	b.remove(at)
+	b.remove(noteKey{author, q.Offset, q.Length})
+	size := len(blocks) + noteOverhead
+	if b.sets+size > maxNotedSets {
+		b.removeOlderHalf()
+	}
+	if b.notes == nil {
+		b.notes = map[noteKey]note{}
+	}
+	b.notes[at] = note{author.volume, q.Verified, slices.Clone(blocks), now + noteLifetime}
+	b.sets += size
+}
+
+// read adds the blocks of a note.
+func (b *notebook) read(heir key, q block.Comparison, blocks []block.BlockSet, now time.Duration) error {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	n, ok := b.notes[noteKey{heir, q.Offset, q.Length}]
+	if !ok || n.author != q.Sibling || n.verified != q.Verified || n.expires <= now {
+		return fmt.Errorf("%w: snapshot %s has left no note for snapshot %s at offset %d", block.ErrNotFound, q.Sibling, heir.volume, q.Offset)
+	}
+	for i, set := range n.blocks {
+		blocks[i] = blocks[i].Union(set)
+	}
+	return nil
+}
+
+// withdraw removes an author's notes about some extent groups.
+func (b *notebook) withdraw(author key, g block.Geometry, runs []block.RunIndex) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	for at, n := range b.notes {
+		if (key{at.heir.disk, n.author}) == author && slices.Contains(runs, g.Run(at.offset)) {
+			b.remove(at)
+		}
+	}
+}
+
+func (b *notebook) removeOlderHalf() {
+	byAge := slices.SortedFunc(maps.Keys(b.notes), func(x, y noteKey) int { return cmp.Compare(b.notes[x].expires, b.notes[y].expires) })
+	for _, at := range byAge[:len(byAge)/2] {
+		b.remove(at)
+	}
+}
+
+func (b *notebook) remove(at noteKey) {
+	if n, ok := b.notes[at]; ok {
+		b.sets -= len(n.blocks) + noteOverhead
+		delete(b.notes, at)
+	}
+}
