@@ -33,14 +33,17 @@ type checkPlan struct {
 // plan decides every block of an inspected step.
 func (k *Checker) plan() *checkPlan {
 	p := &checkPlan{Checker: k, verdicts: make([][]block.Verdict, len(k.replicas)), wrong: make([]block.BlockSet, len(k.replicas))}
-	if k.Tentative && slices.ContainsFunc(k.found[0], func(b block.Inspected) bool { return !b.Condition.Readable() }) {
-		k.result.Stopped = true
-		return p
-	}
 	blocks := make([]block.Inspected, len(k.replicas))
 	for at := int64(0); at < k.end-k.off; at += checkBlock {
+		if k.skip.Has(at) {
+			continue
+		}
 		for i := range blocks {
 			blocks[i] = k.found[i][at/checkBlock]
+		}
+		if k.Tentative && !blocks[0].Condition.Readable() {
+			k.result.Stopped = true
+			return p
 		}
 		o := vote.Decide(blocks, vote.Rules{Sources: len(k.Sources), Equal: k.Equal, Preferred: k.Preferred})
 		if i := slices.Index(k.Sources, k.Leaving); o.Conflict && i >= 0 && blocks[i].Condition.Readable() {
@@ -226,12 +229,7 @@ func (p *checkPlan) stores() (calls []CheckCall) {
 func (p *checkPlan) writes() (calls []CheckCall) {
 	for i, cp := range p.replicas {
 		if target, ok := cp.Member.(Filler); ok && p.Resync {
-			p.bridge(&p.wrong[i])
-			for start, end := range p.wrong[i].Ranges() {
-				written := new(int64)
-				p.filled = append(p.filled, written)
-				calls = append(calls, p.fill(cp, target, start, end, p.onlyZeros(start, end), written))
-			}
+			calls = append(calls, p.fills(cp, target, &p.wrong[i])...)
 			continue
 		}
 		zeros := p.wrong[i].Without(p.data)
@@ -242,6 +240,26 @@ func (p *checkPlan) writes() (calls []CheckCall) {
 			calls = append(calls, p.write(cp, start, end, false))
 			p.outcome.Copied += end - start
 		}
+	}
+	return calls
+}
+
+// fills returns the calls that copy some blocks to a target that is not in sync.
+func (p *checkPlan) fills(cp *Copy, target Filler, blocks *block.BlockSet) (calls []CheckCall) {
+	add := func(start, end int64, skip block.BlockSet) {
+		written := new(int64)
+		p.filled = append(p.filled, written)
+		calls = append(calls, p.fill(cp, target, start, end, skip, p.onlyZeros(start, end), written))
+	}
+	switch length := p.end - p.off; {
+	case blocks.Empty():
+	case p.skip.Empty(): // a link offers only whole ranges by their checksums
+		p.bridge(blocks)
+		for start, end := range blocks.Ranges() {
+			add(start, end, block.BlockSet{})
+		}
+	default:
+		add(0, length, block.BlocksBetween(0, length).Without(*blocks))
 	}
 	return calls
 }
@@ -265,6 +283,9 @@ func (p *checkPlan) onlyZeros(start, end int64) bool {
 // reads returns the calls that fill the buffer with the winners that some replica needs.
 func (p *checkPlan) reads() (calls []CheckCall) {
 	for i, cp := range p.replicas {
+		if i == 0 && p.fetched {
+			continue
+		}
 		var supplies block.BlockSet
 		for at := int64(0); at < p.end-p.off; at += checkBlock {
 			if p.winners[at/checkBlock] == i && slices.ContainsFunc(p.wrong, func(s block.BlockSet) bool { return s.Has(at) }) {

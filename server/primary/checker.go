@@ -50,6 +50,8 @@ type Checker struct {
 
 	off, end int64               // the present step
 	found    [][]block.Inspected // by replica; nil until the step is inspected
+	skip     block.BlockSet      // the blocks that the step leaves out
+	fetched  bool                // the buffer has the blocks of the first source
 	blind    bool                // a source could not read the step at all
 	planned  *checkPlan          // nil until the step is decided
 }
@@ -116,14 +118,26 @@ func (k *Checker) Failed(c CheckCall, err error) {
 // Result returns the outcome of a check that has ended.
 func (k *Checker) Result() CheckResult { return k.result }
 
+// fetcher is a Verifier that returns the blocks which it inspects, so that a copy reads them once.
+type fetcher interface {
+	Fetch(ctx context.Context, q block.Inspection, found []block.Inspected, data []byte) error
+}
+
 // inspect begins the next step.
 func (k *Checker) inspect() (calls []CheckCall) {
 	k.off, k.end, k.blind = k.end, min(k.end+block.MaxFill, k.Offset+k.Length), false
-	q := block.Inspection{Generation: k.generation, Seed: k.seed, Offset: k.off, Length: k.end - k.off, Uncached: k.Uncached}
-	for _, cp := range k.replicas {
+	k.skip, k.fetched = core.Skipped(k.Check, k.off, k.end), false
+	q := block.Inspection{Generation: k.generation, Seed: k.seed, Offset: k.off, Length: k.end - k.off, Uncached: k.Uncached, Skip: k.skip}
+	for i, cp := range k.replicas {
 		found := make([]block.Inspected, q.Length/block.ChecksumBlock)
 		k.found = append(k.found, found)
 		calls = append(calls, verifierCall(cp, CheckInspects, func(ctx context.Context, v Verifier) error {
+			if source, ok := v.(fetcher); ok && i == 0 && core.Fetches(k.Check) {
+				err := source.Fetch(ctx, q, found, k.buffer[:q.Length])
+				if k.fetched = err == nil; !errors.Is(err, block.ErrUnsupported) {
+					return err
+				}
+			}
 			return v.Inspect(ctx, q, found)
 		}))
 	}
@@ -159,8 +173,8 @@ func (k *Checker) write(cp *Copy, start, end int64, zeros bool) CheckCall {
 }
 
 // fill is like write, for a target that is not in sync. It stores the bytes that took space.
-func (k *Checker) fill(cp *Copy, target Filler, start, end int64, zeros bool, written *int64) CheckCall {
-	f := &block.Fill{Generation: k.generation, Sequence: k.Sequence, Offset: k.off + start, Length: end - start, Dirty: k.All}
+func (k *Checker) fill(cp *Copy, target Filler, start, end int64, skip block.BlockSet, zeros bool, written *int64) CheckCall {
+	f := &block.Fill{Generation: k.generation, Sequence: k.Sequence, Offset: k.off + start, Length: end - start, Skip: skip, Dirty: k.All}
 	if !zeros {
 		f.Data = k.buffer[start:end]
 	}

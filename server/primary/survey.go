@@ -22,6 +22,9 @@ type (
 )
 
 func (v *volume) survey(a Survey) {
+	if lineage, ok := v.m.cfg.Replicas.(Lineage); ok {
+		Relate(a, v.core.Generation(), blockingDriver{lineage, v}, func() {})
+	}
 	var running sync.WaitGroup
 	for _, cp := range a.Of {
 		running.Go(func() {
@@ -32,6 +35,24 @@ func (v *volume) survey(a Survey) {
 		})
 	}
 	running.Wait()
+}
+
+// blockingDriver makes the calls of a relation on its caller's goroutine.
+type blockingDriver struct {
+	Lineage
+	v *volume
+}
+
+func (d blockingDriver) Call(cp *Copy, do func(context.Context) error, then func(error)) {
+	stop := startStepTimer(cp)
+	err := do(d.v.ctx)
+	stop()
+	then(err)
+}
+
+func (d blockingDriver) ReadMap(id block.VolumeID, then func(Map, error)) {
+	m := d.v.m
+	then(queued(d.v.ctx, m.queries, func(ctx context.Context) (Map, error) { return m.cfg.Metadata.ReadMap(ctx, id) }))
 }
 
 // FindData carries out a Survey on one replica. It relies on Member.Status, which reports a hole only
@@ -45,6 +66,15 @@ func FindData(ctx context.Context, a Survey, g block.Generation, m Member) (data
 		for x := a.Geometry.Extent(from); x <= a.Geometry.Extent(to-1); x++ {
 			data[x-first] |= a.Geometry.Regions(x, from, to-from)
 		}
+	}
+	if r := core.RelationOf(a); r != nil && (r.Selected != nil || r.Purpose == core.ForHeir) {
+		for n, set := range r.Selected {
+			off := a.Offset + int64(n)*block.MaxFill
+			for start, stop := range set.Spans(block.MaxFill) { // as one step
+				add(off+start, off+stop)
+			}
+		}
+		return data
 	}
 	var list []block.Status
 	for off := a.Offset; off < end; {

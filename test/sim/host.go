@@ -59,6 +59,7 @@ type disk struct {
 	rolledBack bool // it was restored from a backup, with data that no metadata knows of any more
 
 	harm      harm
+	bytesRead int64   // without head.idx, whose reads extend far past its end
 	badReads  int     // number of injected read errors
 	badBlocks []int64 // offsets of image blocks that cannot be read until they are overwritten
 
@@ -123,6 +124,9 @@ func (d *disk) hook(op vfstest.Op) error {
 			h.after(0, f)
 			return errDead
 		}
+	}
+	if op.Kind == "read" && op.Name != "head.idx" {
+		d.bytesRead += op.Length
 	}
 	err := d.meetBadBlocks(op)
 	if err == nil {

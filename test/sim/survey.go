@@ -3,11 +3,47 @@ package sim
 import (
 	"context"
 
+	"github.com/gabion-storage/gabion/internal/lineage"
+	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/primary"
 )
 
-// survey runs the production survey on each replica, at a different moment on each.
+// survey runs the production survey.
 func (v *volume) survey(a primary.Survey) {
+	primary.Relate(a, v.core.Generation(), relationDriver{v}, func() { v.findData(a) })
+}
+
+// relationDriver schedules the calls that relate a snapshot to its siblings.
+type relationDriver struct{ *volume }
+
+func (d relationDriver) Sibling(id block.VolumeID, run block.RunIndex, disks []block.DiskID) block.VolumeID {
+	return lineage.Sibling(d.cell.state.View(), id, run, disks)
+}
+
+func (d relationDriver) SharesScrub(id block.VolumeID, scrub uint64) bool {
+	return lineage.SharesScrub(d.cell.state.View(), id, scrub)
+}
+
+func (d relationDriver) Call(cp *primary.Copy, do func(context.Context) error, then func(error)) {
+	m := cp.Member
+	d.call(looks, m, func() error {
+		if memberOf(m).older {
+			return block.ErrUnsupported
+		}
+		err := do(context.Background())
+		d.count("comparison")
+		d.tracef("disk %d: comparison for snapshot %.8s: %s", diskOf(m), d.id, outcome(err))
+		return err
+	}, then)
+}
+
+func (d relationDriver) ReadMap(id block.VolumeID, then func(primary.Map, error)) {
+	life := d.life
+	d.consult("sibling", id, func(m primary.Map, err error) { d.post(life, func() { then(m, err) }) })
+}
+
+// findData asks each replica at a different moment.
+func (v *volume) findData(a primary.Survey) {
 	for _, cp := range a.Of {
 		m, g := cp.Member, v.core.Generation()
 		var data primary.Regions

@@ -46,6 +46,10 @@ type Check struct {
 
 	Turn      block.DiskID // AskTurn.To, if it waited for its turn
 	MayBeSlow bool         // it should yield to clients as far as possible
+
+	selected []block.BlockSet // see Skipped
+	runStart int64
+	fetches  bool
 }
 
 func (Check) action() {}
@@ -90,7 +94,7 @@ func (m *repair) checksAlone(set *replicaSet) bool {
 
 // checks reports whether a repair of a stretch is a Check instead of an Equalise for each target.
 func (c *Core) checks(m *repair, set *replicaSet) bool {
-	if m.compares(set) {
+	if m.compares(set) || m.kind == kindResync && m.survey.selected() != nil {
 		return true
 	}
 	if !slices.ContainsFunc(set.replicas, (*Copy).verifies) {
@@ -109,7 +113,11 @@ func (c *Core) planCheck(a Check, set *replicaSet, from *Copy) (_ Check, ok bool
 		!c.diverged && c.reconciliation.finished() && !c.reconciliation.due
 	a.Cautious, a.Store = m.kind.verifies() && !a.Equal, m.kind == kindScrub && m.step.stores
 	a.Turn, a.Leaving = m.turn, m.leaving
+	if m.survey != nil {
+		a.selected, a.runStart = m.survey.selected(), m.survey.off
+	}
 	if j := m.resyncing; j != nil {
+		a.fetches = j.host != nil || c.info.Snapshot || from.local
 		a.Resync, a.GiveUp = true, j.verifies() && c.damage.unreadable[c.geometry.Run(a.Offset)] >= giveUpAfter
 		if j.host == nil && m.phase == phaseOptimistic && !c.info.Unchecked {
 			a.Tentative = true
@@ -164,6 +172,9 @@ func (c *Core) checkEnded(a Check, r *CheckResult) {
 	if r.Unreadable && a.Resync && !m.obsolete() {
 		c.damage.noteUnreadable(c.geometry.Run(a.Offset))
 		c.lose(m.resyncing, errNoSource)
+	}
+	if a.Equal && r.intact() {
+		m.noteIntact(a.Length, a.Sources...)
 	}
 	if r.SourceDamaged {
 		c.repairSources(a)

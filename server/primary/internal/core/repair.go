@@ -17,8 +17,9 @@ type repair struct {
 	off, length int64
 	phase       repairPhase
 	overtook    overtaking
-	err         error // the answer to its request, if it has one
-	copied      int64 // bytes copied
+	err         error   // the answer to its request, if it has one
+	copied      int64   // bytes copied
+	survey      *survey // the one with a relation that it is a step of, or nil
 
 	// Each of these belongs to one kind.
 	old          *Copy         // kindPartial: the preferred source, with the content before the write
@@ -165,6 +166,9 @@ func (c *Core) Equalised(a Equalise, copied int64, of *Copy, err error) {
 	a.From.busy--
 	a.To.busy--
 	c.audit.returned(a.From, a.To)
+	if err == nil {
+		a.Op.repair.noteIntact(a.Length, a.From)
+	}
 	unreadable := of == a.From && IsRangeError(err)
 	if m := a.Op.repair; unreadable && a.From.verifies() { // a check tells the good blocks from the bad
 		m.phase, m.again, err = phaseThorough, true, nil

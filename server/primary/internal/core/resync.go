@@ -206,12 +206,13 @@ func (c *Core) compareAhead(cp *Copy) {
 			continue
 		}
 		j.running++
-		c.startStep(resyncRepair(off, length, cp, c.leavingFor(cp)))
+		c.startStep(resyncRepair(off, length, cp, c.leavingFor(cp)).following(j.survey))
 	}
 	switch {
 	case j.next < len(j.dirtyBits) || j.running > 0:
 	case j.noRoom:
 		c.lose(cp, errFull)
+	case c.leavingNote(j.survey):
 	case cp.size >= c.wantedSize: // a required replica must be large enough for every write
 		j.phase, cp.commitPending = resyncSyncing, true
 		c.startSync(cp)

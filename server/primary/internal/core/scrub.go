@@ -211,13 +211,17 @@ func (c *Core) surveyForScrub(run block.RunIndex) *survey {
 	}
 	of := set.current()
 	c.scrub.current.Partial = c.scrub.current.Partial || len(of) < len(set.replicas)
-	return c.startSurvey(run, of, false)
+	return c.startRelatedSurvey(run, Relation{Purpose: ForScrub, Sources: of, Scrub: c.scrub.current.ID}, false)
 }
 
 func (c *Core) startScrubStep(t *scrubStep, off, length int64) {
 	t.off, t.end = off, off+length
 	c.scrub.steps = append(c.scrub.steps, t)
-	c.startStep(scrubRepair(off, length, t))
+	m := scrubRepair(off, length, t)
+	if t.scrub != 0 {
+		m = m.following(c.scrub.survey)
+	}
+	c.startStep(m)
 }
 
 func (t *scrubStep) add(a Check, r *CheckResult, compared bool) {

@@ -28,11 +28,17 @@ func (Survey) action() {}
 
 // survey is a Survey that is under way or has ended. Its owner cancels it by forgetting it.
 type survey struct {
-	run   block.RunIndex
-	waits int // replicas that have not answered
-	data  Regions
+	run      block.RunIndex
+	off, end int64
+	waits    int // replicas that have not answered
+	data     Regions
 	// applied means that the holes have left a resync's list of regions.
 	applied bool
+
+	// For a snapshot; see relation.go.
+	relation   *Relation
+	unverified int64   // bytes of its steps that were not found intact on all of the relation's sources
+	note       *survey // the one that leaves a note for an heir
 }
 
 // SkipHoles makes the core use Survey.
@@ -45,8 +51,8 @@ func (c *Core) runRange(run block.RunIndex) (off, end int64) {
 
 // startSurvey surveys a run on some replicas. Without any, all regions count as data.
 func (c *Core) startSurvey(run block.RunIndex, of []*Copy, dirty bool) *survey {
-	s := &survey{run: run}
 	off, end := c.runRange(run)
+	s := &survey{run: run, off: off, end: end}
 	for n := range s.data { // the volume may grow into the regions that are not surveyed
 		x := run.First() + block.ExtentIndex(n)
 		if s.data[n] = ^uint64(0); c.skipsHoles && len(of) > 0 && int64(x)*c.geometry.ExtentSize < end {
@@ -69,6 +75,10 @@ func (c *Core) Surveyed(a Survey, cp *Copy, data Regions) {
 	cp.busy--
 	c.audit.returned(cp)
 	a.into.waits--
+	if r := a.into.relation; r != nil && r.Purpose.Adopts() && cp == r.Target {
+		c.sequence++ // a sync that began during the adoption does not cover it
+		c.stamps.written = true
+	}
 	for n, regions := range data {
 		a.into.data[n] |= regions
 	}
@@ -127,13 +137,16 @@ func (c *Core) skipHoles(cp *Copy) bool {
 // the dirty bits of its sources if the replicas that stay may differ from them; see mayDiffer.
 func (c *Core) surveyFor(cp *Copy, run block.RunIndex) *survey {
 	set := c.runs.committed(run)
-	of := set.current()
+	r := Relation{Purpose: ForRebuild, Sources: set.current(), Target: cp}
 	if cp.host != nil {
+		if from := c.migration.from; from != nil && from.required() {
+			r.Purpose = ForReplacement
+		}
 		off, end := c.runRange(run)
-		return c.startSurvey(run, of, c.parked() > 0 || c.mayDiffer(cp, set, off, end))
+		return c.startRelatedSurvey(run, r, c.parked() > 0 || c.mayDiffer(cp, set, off, end))
 	}
-	if len(of) > 0 {
-		of = append(of, cp)
+	if j := cp.resync; len(r.Sources) > 0 && !c.whollyDirty(run, j.dirtyBits[j.next:]) {
+		return c.startSurvey(run, append(r.Sources, cp), false)
 	}
-	return c.startSurvey(run, of, false)
+	return c.startRelatedSurvey(run, r, false)
 }

@@ -51,7 +51,9 @@ func (c *Core) verifyNext() bool {
 	for r, set := range c.plannedRuns() {
 		if set.restAre(m.from, isCurrent) && !m.checks.held[r] && !slices.Contains(m.dropping, r) {
 			off, _ := c.runRange(r)
-			m.checks.current = &verification{survey: c.startSurvey(r, set.current(), false), offset: off}
+			sources := set.current()
+			relation := Relation{Purpose: ForDrop, Sources: sources, Target: keeperOfNotes(sources, m.from)}
+			m.checks.current = &verification{survey: c.startRelatedSurvey(r, relation, false), offset: off}
 			m.dropping = append(m.dropping, r)
 			return true
 		}
@@ -90,10 +92,10 @@ func (c *Core) verifyAhead(v *verification) bool {
 		var off int64
 		if off, v.offset = c.nextData(v.survey, v.offset); off < v.offset {
 			v.running++
-			c.startStep(dropRepair(off, v.offset-off, c.migration.from, v))
+			c.startStep(dropRepair(off, v.offset-off, c.migration.from, v).following(v.survey))
 		}
 	}
-	return v.running == 0
+	return v.running == 0 && !c.leavingNote(v.survey)
 }
 
 // add notes what one check has found.

@@ -1,0 +1,17 @@
+package storagenode
+
+import (
+	"github.com/gabion-storage/gabion/internal/lineage"
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/primary"
+)
+
+var _ primary.Lineage = replicaConnector{}
+
+func (c replicaConnector) Sibling(id block.VolumeID, run block.RunIndex, disks []block.DiskID) block.VolumeID {
+	return lineage.Sibling(c.view(), id, run, disks)
+}
+
+func (c replicaConnector) SharesScrub(id block.VolumeID, scrub uint64) bool {
+	return lineage.SharesScrub(c.view(), id, scrub)
+}

@@ -1,0 +1,229 @@
+package primary
+
+import (
+	"context"
+	"slices"
+
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/primary/internal/core"
+)
+
+const (
+	// maxRelationAttempts limits how often a relation starts over because its sibling has changed.
+	maxRelationAttempts = 8
+	// The bytes that one call covers. An adoption may have to copy them within stepTimeout.
+	compareStep, adoptStep = 64 << 20, 16 << 20
+)
+
+// Lineage is a Replicas that knows how snapshots are related, so that they can be copied and scrubbed
+// by their differences; see FAMILIES.md. Its methods do not block, and may use outdated metadata.
+type Lineage interface {
+	// Sibling returns the nearest other snapshot of the same source that was taken from identical
+	// replicas, and has an extent group in sync on all the disks. It returns zero if there is none.
+	Sibling(id block.VolumeID, run block.RunIndex, disks []block.DiskID) block.VolumeID
+	// SharesScrub reports whether a scrub may leave the shared blocks to the scrubs of other volumes.
+	SharesScrub(id block.VolumeID, scrub uint64) bool
+}
+
+// comparer is a Member that relates a snapshot to its siblings.
+type comparer interface {
+	Compare(ctx context.Context, q block.Comparison, blocks []block.BlockSet) error
+}
+
+// relationDriver schedules the calls of a relation. Call and ReadMap pass their result to then, at
+// once or later.
+type relationDriver interface {
+	Lineage
+	Call(cp *Copy, do func(context.Context) error, then func(error))
+	ReadMap(id block.VolumeID, then func(Map, error))
+}
+
+// relating carries out a core.Relation, one call at a time.
+type relating struct {
+	*core.Relation
+	driver     relationDriver
+	survey     Survey
+	run        block.RunIndex
+	generation block.Generation
+	done       func()
+
+	attempts int
+	sibling  Map // as the attempt began
+	blocks   []block.BlockSet
+}
+
+// comparison is one kind of call on one replica, for the whole extent group.
+type comparison struct {
+	kind block.ComparisonKind
+	on   *Copy
+}
+
+// Relate carries out the part of a Survey that precedes FindData, and then calls done. It cannot
+// fail: FindData then finds all data.
+//
+// Deprecated: only the simulator needs it outside this package.
+func Relate(a Survey, g block.Generation, driver relationDriver, done func()) {
+	r := &relating{Relation: core.RelationOf(a), driver: driver, survey: a, run: a.Geometry.Run(a.Offset), generation: g, done: done}
+	switch {
+	case r.Relation == nil || len(r.Sources) > len(block.Comparison{}.Verified):
+		done()
+	case r.Purpose != core.ForScrub:
+		r.attempt()
+	case driver.SharesScrub(r.Volume.ID, r.Scrub):
+		r.compare(onEach(block.AddOwn, r.Sources), r.selectOwn)
+	default:
+		done()
+	}
+}
+
+func onEach(kind block.ComparisonKind, replicas []*Copy) (list []comparison) {
+	for _, cp := range replicas {
+		list = append(list, comparison{kind, cp})
+	}
+	return list
+}
+
+// selectOwn leaves a plain image to FindData, because that owns even its holes.
+func (r *relating) selectOwn(ok bool) {
+	var own int64
+	for _, set := range r.blocks {
+		own += set.Bytes()
+	}
+	if ok && own < r.survey.Length {
+		r.Selected = r.blocks
+	}
+	r.done()
+}
+
+// attempt compares with a sibling, between two reads of its map.
+func (r *relating) attempt() {
+	id := r.chooseSibling()
+	if r.attempts++; id.IsZero() || r.attempts > maxRelationAttempts {
+		r.done()
+		return
+	}
+	r.driver.ReadMap(id, func(m Map, err error) {
+		r.sibling = m
+		if calls := r.plan(); err == nil && len(calls) > 0 {
+			r.compare(calls, r.confirm)
+		} else {
+			r.done()
+		}
+	})
+}
+
+func (r *relating) chooseSibling() (id block.VolumeID) {
+	nearestOn := func(replicas ...*Copy) block.VolumeID {
+		return r.driver.Sibling(r.Volume.ID, r.run, sortedDisks(replicas))
+	}
+	switch r.Purpose {
+	case core.ForHeir:
+		return nearestOn(r.Sources...)
+	case core.ForRebuild:
+		for n := 0; n < len(r.Sources) && id.IsZero(); n++ {
+			id = nearestOn(r.Sources[n], r.Target)
+		}
+		return id
+	}
+	return nearestOn(r.Target)
+}
+
+func sortedDisks(replicas []*Copy) (disks []block.DiskID) {
+	for _, cp := range replicas {
+		disks = append(disks, cp.Disk)
+	}
+	slices.SortFunc(disks, func(a, b block.DiskID) int { return a.Compare(b.UUID) })
+	return disks
+}
+
+// plan returns the comparisons of an attempt, or none if the sibling is unfit.
+func (r *relating) plan() []comparison {
+	own, other := &r.Volume, &r.sibling.Volume
+	if other.CacheEpoch != 1 || own.CacheEpoch != 1 && r.Purpose != core.ForRebuild ||
+		other.Checksums != own.Checksums || other.Unchecked != own.Unchecked || other.Size < r.survey.Offset+r.survey.Length {
+		return nil
+	}
+	sources := slices.DeleteFunc(slices.Clone(r.Sources), func(cp *Copy) bool { return !r.siblingOn(cp).In })
+	switch {
+	case r.Purpose == core.ForHeir && len(sources) == len(r.Sources):
+		return onEach(block.AddDifferences, sources)
+	case !r.siblingOn(r.Target).In:
+	case r.Purpose == core.ForRebuild && len(sources) > 0:
+		return append(onEach(block.AddDifferences, sources), comparison{block.AdoptRest, r.Target})
+	case r.Purpose == core.ForReplacement:
+		return []comparison{{block.AddNoted, r.Target}, {block.AdoptRest, r.Target}}
+	case r.Purpose == core.ForDrop:
+		return []comparison{{block.AddNoted, r.Target}}
+	}
+	return nil
+}
+
+// siblingOn returns the sibling's record on a replica's disk, or zero if its group is not there.
+func (r *relating) siblingOn(cp *Copy) Membership {
+	n := slices.IndexFunc(r.sibling.Members, func(m Membership) bool { return m.Disk == cp.Disk })
+	if n < 0 || !slices.ContainsFunc(r.sibling.Runs, func(run Run) bool { return run.Index == r.run && slices.Contains(run.Disks, cp.Disk) }) {
+		return Membership{}
+	}
+	return r.sibling.Members[n]
+}
+
+// confirm uses the comparisons if the sibling has not changed meanwhile.
+func (r *relating) confirm(ok bool) {
+	r.driver.ReadMap(r.sibling.Volume.ID, func(m Map, err error) {
+		switch {
+		case err != nil || m.Volume.Version != r.sibling.Volume.Version:
+			r.attempt()
+		case !ok:
+			r.done()
+		case r.Purpose == core.ForHeir:
+			r.call([]comparison{{block.LeaveNote, r.Target}}, 0, func(bool) { r.done() })
+		default:
+			r.Selected = r.blocks
+			r.done()
+		}
+	})
+}
+
+// compare collects the blocks of some comparisons, in order.
+func (r *relating) compare(list []comparison, then func(ok bool)) {
+	r.blocks = make([]block.BlockSet, (r.survey.Length+block.MaxFill-1)/block.MaxFill)
+	r.call(list, 0, then)
+}
+
+// call continues the first comparison at a position in the group, and then runs the others.
+func (r *relating) call(list []comparison, at int64, then func(ok bool)) {
+	if at == r.survey.Length {
+		list, at = list[1:], 0
+	}
+	if len(list) == 0 {
+		then(true)
+		return
+	}
+	replica, ok := list[0].on.Member.(comparer)
+	if !ok {
+		then(false)
+		return
+	}
+	q := r.request(list[0], at)
+	blocks := r.blocks[at/block.MaxFill : (at+q.Length+block.MaxFill-1)/block.MaxFill]
+	r.driver.Call(list[0].on, func(ctx context.Context) error { return replica.Compare(ctx, q, blocks) }, func(err error) {
+		if err != nil {
+			then(false)
+		} else {
+			r.call(list, at+q.Length, then)
+		}
+	})
+}
+
+func (r *relating) request(c comparison, at int64) block.Comparison {
+	member := r.siblingOn(c.on)
+	q := block.Comparison{
+		Kind: c.kind, Generation: r.generation, Sequence: r.Sequence, Offset: r.survey.Offset + at, Length: min(compareStep, r.survey.Length-at),
+		Sibling: r.sibling.Volume.ID, Admitted: member.Admitted, Stamp: member.Stamp,
+	}
+	if c.kind == block.AdoptRest {
+		q.Length = min(q.Length, adoptStep)
+	}
+	copy(q.Verified[:], sortedDisks(r.Sources))
+	return q
+}

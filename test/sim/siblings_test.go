@@ -1,0 +1,286 @@
+package sim
+
+import (
+	"fmt"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// Snapshots are copied and scrubbed by their differences; see server/primary/FAMILIES.md.
+
+// family is a full volume of one extent group on the first nodes, and its snapshots.
+type family struct {
+	*sim
+	dev       *device
+	snapshots []*sim // oldest first
+	stored    int64  // bytes of data on each replica
+}
+
+// sharedAt is a block that no round rewrites.
+const sharedAt = 0
+
+func newFamily(t *testing.T, c setup) *family {
+	t.Helper()
+	c.size = runSize
+	s := start(t, 1, c)
+	f := &family{sim: s, dev: s.device("n1"), stored: runSize}
+	var disks []*disk
+	for n := range s.copies {
+		disks = append(disks, s.on(n))
+	}
+	s.allocate(f.dev, 0, disks...)
+	s.fillAll(f.dev)
+	s.do(f.dev, flush())
+	s.run(70 * time.Second)
+	return f
+}
+
+// age takes snapshots, and after each rewrites three pages per MiB and trims a block.
+func (f *family) age(rounds int) {
+	f.t.Helper()
+	const page = 2 * blockSize
+	for range rounds {
+		o := f.cut(fmt.Sprint("snapshot-", len(f.snapshots)), true)
+		f.until("the snapshot is taken", func() bool { return !o.pending() })
+		f.snapshots = append(f.snapshots, o)
+		for range 3 * runSize >> 20 {
+			f.do(f.dev, write((1+f.rand.Int64N(runSize/page-1))*page, page))
+			f.stored += page
+		}
+		f.do(f.dev, trim(int64(len(f.snapshots))*page, blockSize), flush())
+	}
+}
+
+func (f *family) each(do func(*sim)) {
+	f.t.Helper()
+	do(f.sim)
+	for _, o := range slices.Backward(f.snapshots) {
+		do(o)
+	}
+}
+
+// readsAtMost limits what each disk reads during some work.
+func (f *family) readsAtMost(limit int64, work func()) {
+	f.t.Helper()
+	for n := range f.nodes {
+		f.on(n).bytesRead = 0
+	}
+	work()
+	for n := range f.nodes {
+		read := f.on(n).bytesRead
+		if f.t.Logf("node %d read %.2f times the stored bytes", n, float64(read)/float64(f.stored)); read > limit {
+			f.t.Errorf("node %d read %d bytes, want at most %d", n, read, limit)
+		}
+	}
+}
+
+// exact compares the files of every replica with the expected content.
+func (s *sim) exact() {
+	s.t.Helper()
+	if err := s.alike(); err != nil {
+		s.failf("%s: %v", s.volume().Name, err)
+	}
+	if err := s.log.Verify(s, s.size); err != nil {
+		s.failf("%s: %v", s.volume().Name, err)
+	}
+}
+
+func (f *family) drainAll(d *disk) {
+	f.drain(d)
+	f.each(func(o *sim) { o.emptied(d) })
+}
+
+func (f *family) dropAll(d *disk) {
+	f.each(func(o *sim) {
+		o.orderDrop(uint32(f.copies-1), d, 0)
+		o.emptied(d)
+	})
+}
+
+func (f *family) rebuildAll(d *disk) {
+	d.host.server.kill()
+	f.leaves(d)
+	f.drainAll(d)
+}
+
+// startMove orders a move of the volume alone.
+func (s *sim) startMove(from, to *disk) {
+	s.cell.manualUntil = never
+	s.setPaused(false)
+	s.order(&metapb.Move{FromDisk: from.id.String(), ToDisk: to.id.String(), Runs: []uint32{0}, Reason: metapb.Move_BALANCE})
+}
+
+func (s *sim) migrates(from, to *disk) {
+	s.t.Helper()
+	s.startMove(from, to)
+	s.emptied(from)
+	s.run(5 * time.Second)
+}
+
+func (s *sim) orderScrub(manual bool) {
+	s.must("scrub", &metapb.Command{Kind: &metapb.Command_StartScrub{StartScrub: &metapb.StartScrub{VolumeId: s.id.String(), Manual: manual}}})
+}
+
+func (s *sim) scheduledScrub() *metapb.Scrub {
+	s.orderScrub(false)
+	return s.scrubbed()
+}
+
+func TestFamilyCostsItsStoredBytes(t *testing.T) {
+	for name, c := range map[string]struct {
+		setup
+		work func(*family, *disk)
+	}{
+		"rebuild":                   {setup{copies: 3, nodes: 4}, (*family).rebuildAll},
+		"rebuild without checksums": {setup{copies: 2, nodes: 3, unchecked: true}, (*family).rebuildAll},
+		"drain":                     {setup{copies: 3, nodes: 4}, (*family).drainAll},
+		"drain of the only replica": {setup{copies: 1, nodes: 2}, (*family).drainAll},
+		"drop":                      {setup{copies: 3}, (*family).dropAll},
+		"scrub":                     {setup{copies: 2}, func(f *family, _ *disk) { f.each(func(o *sim) { o.scheduledScrub() }) }},
+	} {
+		t.Run(name, func(t *testing.T) {
+			f := newFamily(t, c.setup)
+			f.age(8)
+			f.readsAtMost(2*f.stored, func() { c.work(f, f.on(f.copies-1)) })
+			f.each((*sim).exact)
+		})
+	}
+}
+
+func TestMissedSnapshotsCostTheirChanges(t *testing.T) {
+	f := newFamily(t, setup{copies: 3})
+	f.age(1)
+	f.run(70 * time.Second)
+	d := f.on(2)
+	d.host.server.kill()
+	f.leaves(d)
+	f.age(6)
+	f.readsAtMost(2*f.stored, func() {
+		d.host.server.start()
+		f.each(func(o *sim) { o.joins(d) })
+	})
+	if read := f.on(0).bytesRead + f.on(1).bytesRead; read >= runSize {
+		t.Errorf("the sources read %d bytes, as much as the whole volume", read)
+	}
+	f.each((*sim).exact)
+}
+
+// spoilOwnBlock damages a block that only the snapshots so far have.
+func (f *family) spoilOwnBlock(d *disk) {
+	f.flip(dataFile, sharedAt, d)
+	f.do(f.dev, write(sharedAt, blockSize), flush())
+}
+
+func TestDamageOfAnOlderSnapshotIsRepaired(t *testing.T) {
+	for name, work := range map[string]func(*family, *disk){
+		"drain": (*family).drainAll,
+		"drop":  (*family).dropAll,
+		"scrub": func(f *family, _ *disk) { f.each(func(o *sim) { o.scheduledScrub() }) },
+	} {
+		t.Run(name, func(t *testing.T) {
+			f := newFamily(t, setup{copies: 2, nodes: 3})
+			f.age(2)
+			f.spoilOwnBlock(f.on(0))
+			f.age(2)
+			work(f, f.on(1))
+			f.each((*sim).exact)
+		})
+	}
+}
+
+// A sibling on the target spares no check, unless its move has verified the same disks lately.
+func TestOnlyANoteSparesTheCheck(t *testing.T) {
+	for name, prepare := range map[string]func(f *family, older *sim) (from *disk){
+		"the note is gone": func(f *family, _ *sim) *disk {
+			f.on(2).host.server.kill()
+			f.on(2).host.server.start()
+			f.run(10 * time.Second)
+			return f.on(1)
+		},
+		"other sources": func(f *family, older *sim) *disk {
+			older.migrates(f.on(1), f.on(3))
+			return f.on(3)
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			f := newFamily(t, setup{copies: 2, nodes: 4})
+			f.age(2)
+			older, newer := f.snapshots[0], f.snapshots[1]
+			newer.migrates(f.on(1), f.on(2))
+			from := prepare(f, older)
+			f.flip(dataFile, sharedAt, f.on(0))
+			older.migrates(from, f.on(2))
+			older.exact()
+		})
+	}
+}
+
+// While an adoption is delayed, its reference leaves the target and arrives there again as zeros.
+func TestReferenceChangesDuringAnAdoption(t *testing.T) {
+	f := newFamily(t, setup{copies: 2, nodes: 4})
+	f.age(2)
+	older, newer, target := f.snapshots[0], f.snapshots[1], f.on(2)
+	newer.migrates(f.on(1), target)
+	f.on(1).host.server.kill()
+	target.holdNext(looks)
+	older.startMove(f.on(1), target)
+	f.until("the adoption is delayed", func() bool { return len(target.held[looks]) > 0 })
+	newer.migrates(target, f.on(3))
+	target.hold(repairs)
+	newer.startMove(f.on(3), target)
+	f.until("the reference is arriving", func() bool { return len(target.held[repairs]) > 0 })
+	target.release(looks)
+	f.run(100 * time.Millisecond)
+	target.release(repairs)
+	older.emptied(f.on(1))
+	older.exact()
+}
+
+func TestScrubReadsSharedBlocksThatNoOtherCovers(t *testing.T) {
+	for name, prepare := range map[string]func(f *family, older *sim){
+		"manual":                   func(_ *family, o *sim) { o.orderScrub(true) },
+		"source without checksums": func(f *family, o *sim) { f.switchChecksums(false); o.switchChecksums(true); o.scheduledScrub() },
+		"newer scrub cancelled": func(f *family, _ *sim) {
+			newer := f.snapshots[1]
+			newer.orderScrub(false)
+			f.must("cancel", &metapb.Command{Kind: &metapb.Command_CancelScrub{CancelScrub: &metapb.CancelScrub{VolumeId: newer.id.String(), Id: 1}}})
+		},
+		"joined by an operator": func(f *family, o *sim) {
+			steps := f.transitions["step"]
+			o.orderScrub(false)
+			f.until("the scrub has begun", func() bool { return f.transitions["step"] > steps })
+			o.orderScrub(true)
+		},
+		"source has lost a block": func(f *family, _ *sim) {
+			f.net.overwhelmed = true
+			f.flip(dataFile, sharedAt, f.on(0))
+			f.scrubFinds(0, 1, 0)
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			f := newFamily(t, setup{})
+			f.age(2)
+			prepare(f, f.snapshots[0])
+			if r := f.snapshots[0].scheduledScrub(); r.Checked+r.Lost*block.ChecksumBlock != runSize {
+				t.Errorf("the scrub ended with {%v}", r)
+			}
+		})
+	}
+}
+
+func TestNewestSnapshotScrubsADeletedSource(t *testing.T) {
+	f := newFamily(t, setup{copies: 2})
+	f.age(2)
+	f.flip(dataFile, sharedAt, f.on(0))
+	f.release(f.dev)
+	f.drop()
+	f.run(5 * time.Second)
+	if r := f.snapshots[1].scheduledScrub(); r.Repaired != 1 {
+		t.Errorf("the scrub ended with {%v}", r)
+	}
+	f.snapshots[0].exact()
+}
