@@ -2,6 +2,7 @@ package image
 
 import (
 	"math/rand/v2"
+	"slices"
 	"testing"
 
 	"github.com/gabion-storage/gabion/internal/testkit"
@@ -44,6 +45,15 @@ func TestClonesTrimsAndRevertsOnRealFileSystems(t *testing.T) {
 				}
 				testkit.Check(t, <-result)
 				k.check(volA, volB, volC, volD, volE)
+
+				other := block.VolumeID{UUID: block.UUID{0xf}}
+				k.write(volD, size/2, grain)
+				testkit.Check(t, k.start(volD, other, cutsSnapshot)())
+				changes, _ := block.NewChangeMap(size/2, size/2)
+				testkit.Check(t, k.image(other).Diff(t.Context(), k.image(volB), changes))
+				if list := slices.Collect(changes.Ranges()); len(list) != 1 || list[0].Length != grain {
+					t.Errorf("a snapshot of another chain differs from the log in %v", list)
+				}
 			})
 		}
 	}

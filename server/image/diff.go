@@ -6,6 +6,7 @@ import (
 	"fmt"
 
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/chain"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
@@ -13,8 +14,8 @@ import (
 const diffWindow = 16 << 20
 
 // Diff marks the blocks of m in which the image may differ from base, an image on the same disk; nil
-// stands for zeros. It reads no data; see server/replica/CHANGES.md. Neither image may be receiving
-// a resync or a migration. ErrUnsupported: the file system has no extent map.
+// stands for zeros. It reads data only across a revert; see server/replica/CHANGES.md. Neither image may
+// be receiving a resync or a migration. ErrUnsupported: the file system has no extent map.
 func (i *Image) Diff(ctx context.Context, base *Image, m *block.ChangeMap) error {
 	off, end := m.Bounds()
 	for _, img := range []*Image{i, base} {
@@ -55,12 +56,22 @@ func (i *Image) diffWindow(base *Image, m *block.ChangeMap, off, length int64) e
 	if err := errors.Join(errOld, errNow, errAgain); err != nil {
 		return err
 	}
+	var likely chain.Ranges
 	for n := range now {
 		if old[n] != again[n] {
 			old[n].address = vfs.AddressUnknown
 		}
-		if c := now[n].changeFrom(old[n]); c != block.Unchanged {
+		if c := now[n].changeFrom(old[n]); c == block.Changed && now[n].resembles(old[n]) && i.logged != nil && base.logged != nil {
+			likely.Add(wholeBlocks(off+int64(n)*grain, grain))
+		} else if c != block.Unchanged {
 			m.Mark(off+int64(n)*grain, grain, c)
+		}
+	}
+	for _, r := range likely {
+		for part := range r.Split(block.MaxFill) {
+			if err := i.logged.markUnequal(base.logged, m, part); err != nil {
+				return err
+			}
 		}
 	}
 	return nil
@@ -71,6 +82,12 @@ type storedBlock struct {
 	address vfs.Address
 	sum     uint32
 	summed  bool
+	inLog   bool
+}
+
+// resembles reports whether two blocks are probably equal, although no address can show it.
+func (b storedBlock) resembles(old storedBlock) bool {
+	return (b.inLog || old.inLog) && b.summed && old.summed && b.sum == old.sum
 }
 
 func (b storedBlock) changeFrom(old storedBlock) block.Change {

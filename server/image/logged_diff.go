@@ -1,6 +1,7 @@
 package image
 
 import (
+	"bytes"
 	"errors"
 
 	"github.com/gabion-storage/gabion/server/block"
@@ -18,7 +19,7 @@ func (l *logged) diff(old *Image, m *block.ChangeMap, r chain.Range) error {
 	changed := chain.Ranges{r}
 	var errChanged, errOld error
 	if old != nil {
-		changed, errChanged = l.layer.Differences(old.logged.layer, r)
+		changed, errChanged = l.differences(old.logged, r)
 		old.markAbsent(m, r)
 	}
 	zeros, err := l.holes(changed...)
@@ -29,6 +30,33 @@ func (l *logged) diff(old *Image, m *block.ChangeMap, r chain.Range) error {
 	}
 	l.image.markAbsent(m, r)
 	return errors.Join(errChanged, err, errOld)
+}
+
+// differences returns the parts of a range in which two layers may differ.
+func (l *logged) differences(old *logged, r chain.Range) (chain.Ranges, error) {
+	changed, err := l.layer.Differences(old.layer, r)
+	if err != nil || len(changed) == 0 {
+		return nil, err
+	}
+	var undone chain.Ranges
+	err = l.history.borrow(func(b chain.Base) (err error) {
+		undone, err = l.layer.Undone(b, old.layer, changed)
+		return err
+	})
+	return changed.Without(undone), err
+}
+
+// markUnequal compares at most block.MaxFill bytes with a snapshot of another chain, by content.
+func (l *logged) markUnequal(old *logged, m *block.ChangeMap, r chain.Range) error {
+	now, before := make([]byte, r.Len()), make([]byte, r.Len())
+	err := errors.Join(l.read(now, r.Off), old.read(before, r.Off))
+	if err != nil && !errors.Is(err, block.ErrCorrupt) {
+		return err
+	}
+	if err != nil || !bytes.Equal(now, before) {
+		m.Mark(r.Off, r.Len(), block.Changed)
+	}
+	return nil
 }
 
 // survey is Image.survey. A block in a log shares its address with no plain image.
@@ -50,7 +78,7 @@ func (l *logged) survey(blocks []storedBlock, r chain.Range) error {
 					case p.Kind == chain.Zeros:
 						blocks[n].address = vfs.AddressZeros
 					case p.Kind == chain.Stored:
-						blocks[n].address = vfs.AddressPrivate
+						blocks[n] = storedBlock{address: vfs.AddressPrivate, sum: p.Found().Sum, summed: true, inLog: true}
 					}
 				}
 			}

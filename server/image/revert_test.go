@@ -206,3 +206,17 @@ func TestRevertWhileAMergeTurnsStoredBlocksIntoZeros(t *testing.T) {
 	k.revert(volB)
 	k.check(volA, volB)
 }
+
+func TestDiffOmitsWhatARevertHasUndone(t *testing.T) {
+	k := newKin(t, false, 2*extent)
+	k.diverge()
+	k.revert(volB)
+	k.write(volA, extent, grain)
+	k.snapshot(volD)
+	k.read.Store(0)
+	m, _ := block.NewChangeMap(0, 2*extent)
+	testkit.Check(t, k.image(volD).Diff(t.Context(), k.image(volB), m))
+	if list := slices.Collect(m.Ranges()); len(list) != 1 || list[0].Offset != extent || k.read.Load() != 2*grain {
+		t.Errorf("it reports %v after reading %d bytes", list, k.read.Load())
+	}
+}

@@ -1,0 +1,88 @@
+package chain
+
+import (
+	"errors"
+
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// Undone returns the blocks of a set that have changed between two snapshots and then changed back, as
+// in a revert. It reads only those that have changed twice and have equal checksums.
+func (l *Layer) Undone(base Base, other *Layer, set Ranges) (same Ranges, err error) {
+	if set, err = l.changedTwice(other, set); err != nil {
+		return nil, err
+	}
+	for r := range set.bounds().Split(block.MaxFill) {
+		equal, err := l.equalIn(base, other, Ranges{r}.Within(set))
+		if err != nil {
+			return nil, err
+		}
+		same = append(same, equal...)
+	}
+	return same, nil
+}
+
+// changedTwice returns the parts of a set that have several records between two snapshots.
+func (l *Layer) changedTwice(other *Layer, set Ranges) (twice Ranges, err error) {
+	defer l.chain.share()()
+	list := l.chain.current()
+	a, errA := list.position(l)
+	b, errB := list.position(other)
+	between := list[min(a, b):max(a, b)]
+	if err := errors.Join(errA, errB); err != nil || len(between) < 2 {
+		return nil, err
+	}
+	var once Ranges
+	for _, m := range between {
+		own, err := m.records(set)
+		if err != nil {
+			return nil, err
+		}
+		twice, once = twice.Union(own.ranges().Within(once)), once.Union(own.ranges())
+	}
+	return twice, nil
+}
+
+// equalIn compares two snapshots in a set within block.MaxFill bytes.
+func (l *Layer) equalIn(base Base, other *Layer, set Ranges) (same Ranges, err error) {
+	if len(set) == 0 {
+		return nil, nil
+	}
+	a, freeA := NewBlocks(set.bounds())
+	defer freeA()
+	b, freeB := NewBlocks(set.bounds())
+	defer freeB()
+	if err := errors.Join(l.guessSums(base, a, set), other.guessSums(base, b, set)); err != nil {
+		return nil, err
+	}
+	var likely Ranges
+	for off := range set.Blocks {
+		if n := (off - a.Off) / BlockSize; a.Found[n].Sum != 0 && a.Found[n].Sum == b.Found[n].Sum {
+			likely.Add(blockAt(off))
+		}
+	}
+	if err := errors.Join(l.Read(base, a, likely), other.Read(base, b, likely)); err != nil {
+		return nil, err
+	}
+	for off := range likely.Blocks {
+		if a.equal(b, off) {
+			same.Add(blockAt(off))
+		}
+	}
+	return same, nil
+}
+
+// guessSums gives the blocks of a set their stored checksums, or 0.
+func (l *Layer) guessSums(base Base, b Blocks, set Ranges) error {
+	clear(b.Found)
+	return l.View(set, func(list []Piece) error {
+		for _, p := range list {
+			if donor, ok := base.(Donor); !ok || !inBase(p) {
+				b.Part(p.Range).Found[0] = p.Found()
+			} else if _, err := donor.Trust(b.Part(p.Range)); err != nil {
+				return err
+			}
+		}
+		return nil
+	})
+}
