@@ -312,7 +312,7 @@ func (i *Image) grow(size int64) error {
 	return nil
 }
 
-// lastPresent is the end of the last extent that is present, at most size.
+// lastPresent is the end of the last extent that is present or kept, at most size.
 func (i *Image) lastPresent(size int64) int64 {
 	x := &i.index
 	for e := int64(x.nodesFor(i.size.Load()))*groupsPerNode*slotsPerPage - 1; e >= 0; e-- {
@@ -320,7 +320,7 @@ func (i *Image) lastPresent(size int64) int64 {
 			e -= e % (groupsPerNode * slotsPerPage) // nothing in the whole node
 			continue
 		}
-		if x.present(block.ExtentIndex(e)) {
+		if x.holds(block.ExtentIndex(e)) {
 			return min(size, (e+1)*x.geometry.ExtentSize)
 		}
 	}

@@ -99,6 +99,11 @@ func openImage(d *Disk, id block.VolumeID, name string) (_ *Image, err error) {
 		return nil, missingIsCorrupt(err)
 	}
 	defer dir.Close()
+	if i.retired() { // a killed revert may have replaced the index
+		if err := dir.Sync(); err != nil {
+			return nil, d.fail(err)
+		}
+	}
 	if i.index.file, err = dir.Open(indexFile, 0); err != nil {
 		return nil, missingIsCorrupt(err)
 	}
