@@ -36,6 +36,13 @@ func TestMovesAcrossAnUpgrade(t *testing.T) {
 		c.waitCurrentLevel(t)
 		c.finishDrain(t, n3, family)
 
+		family = append(family, v.snapshot(t, "logged"))
+		v.requireSnapshot(t, plainImage)
+		v.requireSnapshot(t, loggedImage)
+		v.write(t, n1, random, volumeSize)
+		testkit.Check(t, c.try(t, "node", "drain", n1.Node))
+		c.finishDrain(t, n1, family)
+
 		_, err := n1.CLI(bounded(t), "volume", "set", v.name, "--replicas", "3")
 		testkit.Check(t, err)
 		for _, v := range family {

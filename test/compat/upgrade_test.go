@@ -216,6 +216,7 @@ func (p *populated) checkUpgraded(t *testing.T) {
 		v.verify(t)
 	}
 	t.Logf("verified every replica of %d volumes and snapshots", len(p.all)+1)
+	p.deleteReleasedSnapshot(t, restored)
 	p.level10.check(t)
 	p.level9.check(t)
 }

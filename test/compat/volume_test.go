@@ -6,7 +6,6 @@ import (
 	"math/rand/v2"
 	"net"
 	"os"
-	"path/filepath"
 	"strconv"
 	"testing"
 	"time"
@@ -171,21 +170,28 @@ func (v *volume) write(t *testing.T, s *cluster.Server, random *rand.Rand, size 
 	testkit.Check(t, errors.Join(conn.Flush(), conn.Close()))
 }
 
-// verify checks every byte of every replica: in its image file, and over NBD with the replica's
-// server as the primary, which also depends on the replica's index.
+// verify checks every byte of every replica: in its image file if it has one, and over NBD with the
+// replica's server as the primary, which also depends on the replica's index.
 func (v *volume) verify(t *testing.T) {
 	t.Helper()
 	for _, s := range v.waitInSync(t) {
-		image, err := os.Open(filepath.Join(s.Disks[0], "volumes", v.uris.VolumeID(), "head.img"))
-		testkit.Check(t, err)
-		if err := errors.Join(v.log.Verify(image, volumeSize), image.Close()); err != nil {
-			t.Fatalf("the image of %s on %s: %v", v.name, s.Node, err)
+		if !v.state(t).GetVolume().GetSnapshot() || formOn(s, v.uris.VolumeID()) != loggedImage {
+			v.verifyImage(t, s)
 		}
 		v.move(t, s)
 		v.verifyAt(t, s)
 	}
 	if epoch := v.state(t).GetVolume().GetCacheEpoch(); epoch != v.epoch {
 		t.Errorf("the cache epoch of %s rose from %d to %d", v.name, v.epoch, epoch)
+	}
+}
+
+func (v *volume) verifyImage(t *testing.T, s *cluster.Server) {
+	t.Helper()
+	image, err := os.Open(v.path(s, "head.img"))
+	testkit.Check(t, err)
+	if err := errors.Join(v.log.Verify(image, volumeSize), image.Close()); err != nil {
+		t.Fatalf("the image of %s on %s: %v", v.name, s.Node, err)
 	}
 }
 
