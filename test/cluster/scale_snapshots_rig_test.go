@@ -122,7 +122,7 @@ func (d *database) age(t *testing.T, rounds int) (costs []rig.IO) {
 // awaitAll waits until the volume and each snapshot have been in some state.
 func (d *database) awaitAll(t *testing.T, what string, reached func(*metapb.GetVolumeResponse) bool) {
 	t.Helper()
-	for _, member := range d.family() {
+	for _, member := range slices.Backward(d.family()) { // the order of copies
 		testkit.Succeeds(t, d.patience(), func() error {
 			v, err := d.api.GetVolume(t.Context(), &metapb.GetVolumeRequest{Volume: member.ref()})
 			if err == nil && !reached(v) {
