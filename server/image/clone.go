@@ -508,6 +508,7 @@ func (c *clone) remove(d *Disk) {
 		_ = removeDir(d.volumes, c.dir) // without c.turn, which a writer may still be waiting for
 		if c.layer != nil {
 			_ = c.layer.Delete()
+			c.history.mayReclaim.Store(true) // the base may have kept extents for it
 		}
 	}
 }
