@@ -44,6 +44,7 @@ type write struct {
 	inherited version // what it would read without them
 	older     version // the records that keep older snapshots from reading this layer
 	needed    Ranges  // where older snapshots do read it
+	readers   pieces  // for needed: the layers that get the old content
 }
 
 // version is some pieces and their content. Blocks that were not read count as Unreadable.
@@ -74,6 +75,9 @@ func (w *write) run() error {
 	}
 	masked, doubtful, err := w.layers[w.at].mask(w.set)
 	if err != nil {
+		return err
+	}
+	if w.readers, err = w.layers[:w.at].readers(w.needed); err != nil {
 		return err
 	}
 	for off := range w.set.Blocks {
@@ -140,6 +144,25 @@ func (w *write) recognise() {
 	w.set = known
 }
 
+// readers assigns each part of a needed set to the newest layer that has not masked it. A masked one
+// would have to pass its records on when it is filled, and so would each one after it.
+func (s layers) readers(set Ranges) (found pieces, err error) {
+	for n := len(s) - 1; n >= 0 && len(set) > 0; n-- {
+		own, errOwn := s[n].records(set)
+		masked, _, errMask := s[n].mask(set)
+		if err := errors.Join(errOwn, errMask); err != nil {
+			return nil, err
+		}
+		if len(own) > 0 {
+			break
+		}
+		found.add(s[n].Layer, entriesOf(set.Without(masked), Inherited, 0))
+		set = masked
+	}
+	found.add(s.target(), entriesOf(set, Inherited, 0))
+	return found.sort(), nil
+}
+
 // decide plans the records of one block.
 func (w *write) decide(off int64) {
 	l, current := w.layers[w.at].Layer, &w.own
@@ -151,7 +174,7 @@ func (w *write) decide(off int64) {
 	repairs := old.Expects && old.Expected == next.Sum && next.Condition == block.Good
 	unchanged := current.equal(w.next, off)
 	if !unchanged && !repairs && w.needed.has(off) {
-		w.planBlock(w.layers[:w.at].target(), current.Blocks, off)
+		w.planBlock(w.readers.at(off).layer, current.Blocks, off)
 	}
 	switch {
 	case w.inherited.equal(w.next, off):
