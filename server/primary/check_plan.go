@@ -253,13 +253,17 @@ func (p *checkPlan) fills(cp *Copy, target Filler, blocks *block.BlockSet) (call
 	}
 	switch length := p.end - p.off; {
 	case blocks.Empty():
-	case p.skip.Empty(): // a link offers only whole ranges by their checksums
+	// A link offers only whole ranges by their checksums. That makes the target read its data again.
+	case p.skip.Empty() && p.data.Without(*blocks).Empty():
 		p.bridge(blocks)
 		for start, end := range blocks.Ranges() {
 			add(start, end, block.BlockSet{})
 		}
 	default:
 		add(0, length, block.BlocksBetween(0, length).Without(*blocks))
+		if p.skip.Empty() {
+			p.bridge(blocks) // for the reads
+		}
 	}
 	return calls
 }
