@@ -11,8 +11,12 @@ import (
 )
 
 // Sibling returns the nearest other snapshot of the same source that was taken from identical
-// replicas, and has an extent group in sync on all the disks. It returns zero if there is none.
+// replicas, and has an extent group in sync on all the disks. It returns zero if there is none, or if
+// the family has recorded damage: the snapshot may then have the last good copy of a shared block.
 func Sibling(v *metadata.View, id block.VolumeID, run block.RunIndex, disks []block.DiskID) block.VolumeID {
+	if slices.ContainsFunc(append(v.Relatives(id), id), func(o block.VolumeID) bool { return damaged(v.Volume(o)) }) {
+		return block.VolumeID{}
+	}
 	newer, older := siblings(v, id)
 	for distance := range max(len(newer), len(older)) {
 		for _, side := range [][]block.VolumeID{newer, older} {
@@ -61,19 +65,25 @@ func SharesScrub(v *metadata.View, id block.VolumeID, scrub uint64) bool {
 	if running := vol.GetIntegrity().GetRunning(); err != nil || running.GetId() != scrub || running.GetManual() {
 		return false
 	}
-	owners, _ := siblings(v, id)
-	if v.Volume(source) != nil {
-		owners = append(owners, source)
-	} else if len(owners) == 0 { // a disk may not have retired the source's image yet
+	// A disk may not have retired the image of a deleted source yet.
+	if newer, _ := siblings(v, id); len(newer) == 0 && v.Volume(source) == nil || damaged(vol) {
 		return false
 	}
-	return vol.GetIntegrity().GetDamage() == nil && !slices.ContainsFunc(owners, func(o block.VolumeID) bool { return !scrubsCleanly(v, o) })
+	return !slices.ContainsFunc(v.Relatives(id), func(other block.VolumeID) bool {
+		o := v.Volume(other)
+		mayOwn := other == source || o.GetSnapshot() && o.GetSource().GetTakenAt() >= vol.GetSource().GetTakenAt()
+		return mayOwn && !scrubsCleanly(v, other, vol.GetIntegrity().GetLast().GetStartedAt())
+	})
 }
 
-// scrubsCleanly reports whether a volume's scrubs reach all its replicas, and it has no known damage.
-func scrubsCleanly(v *metadata.View, id block.VolumeID) bool {
+func damaged(vol *metapb.Volume) bool { return vol.GetIntegrity().GetDamage() != nil }
+
+// scrubsCleanly reports whether a volume's scrubs have kept up since a time, reach all its replicas,
+// and find nothing. A repair may have left the bad version to older snapshots.
+func scrubsCleanly(v *metadata.View, id block.VolumeID, since int64) bool {
 	vol := v.Volume(id)
 	state := vol.GetIntegrity()
-	return v.Checksums(vol) && state.GetDamage() == nil && state.GetPartials() == 0 && state.GetCancelledAt() == 0 &&
-		!slices.ContainsFunc(v.Copies(id), isOut)
+	keepsUp := max(vol.GetCreatedAt(), state.GetLast().GetFinishedAt(), state.GetRunning().GetStartedAt()) >= since
+	return keepsUp && v.Checksums(vol) && !damaged(vol) && state.GetLast().GetRepaired() == 0 &&
+		state.GetPartials() == 0 && state.GetCancelledAt() == 0 && !slices.ContainsFunc(v.Copies(id), isOut)
 }

@@ -172,6 +172,9 @@ func (r *relating) confirm(ok bool) {
 	r.driver.ReadMap(r.sibling.Volume.ID, func(m Map, err error) {
 		switch {
 		case err != nil || m.Volume.Version != r.sibling.Volume.Version:
+			if ok && err == nil && len(m.Move.Runs) < len(r.sibling.Move.Runs) {
+				r.attempts = 0 // it is moving its other groups, which will end
+			}
 			r.attempt()
 		case !ok:
 			r.done()

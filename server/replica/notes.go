@@ -37,15 +37,21 @@ type note struct {
 	verified [3]block.DiskID
 	blocks   []block.BlockSet // those that the heir must still check
 	expires  time.Duration
+	used     bool
 }
 
-// leave stores a note, in place of the one that its author has inherited.
+// leave stores a note, in place of the one that its author has inherited. It relies on the same
+// checks, so it ends at the same time.
 func (b *notebook) leave(author key, q block.Comparison, blocks []block.BlockSet, now time.Duration) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	at := noteKey{key{author.disk, q.Sibling}, q.Offset, q.Length}
 	b.remove(at)
-	b.remove(noteKey{author, q.Offset, q.Length})
+	inherited, expires := noteKey{author, q.Offset, q.Length}, now+noteLifetime
+	if n := b.notes[inherited]; n.used {
+		expires = n.expires
+	}
+	b.remove(inherited)
 	size := len(blocks) + noteOverhead
 	if b.sets+size > maxNotedSets {
 		b.removeOlderHalf()
@@ -53,7 +59,7 @@ func (b *notebook) leave(author key, q block.Comparison, blocks []block.BlockSet
 	if b.notes == nil {
 		b.notes = map[noteKey]note{}
 	}
-	b.notes[at] = note{author.volume, q.Verified, slices.Clone(blocks), now + noteLifetime}
+	b.notes[at] = note{author: author.volume, verified: q.Verified, blocks: slices.Clone(blocks), expires: expires}
 	b.sets += size
 }
 
@@ -61,10 +67,13 @@ func (b *notebook) leave(author key, q block.Comparison, blocks []block.BlockSet
 func (b *notebook) read(heir key, q block.Comparison, blocks []block.BlockSet, now time.Duration) error {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	n, ok := b.notes[noteKey{heir, q.Offset, q.Length}]
+	at := noteKey{heir, q.Offset, q.Length}
+	n, ok := b.notes[at]
 	if !ok || n.author != q.Sibling || n.verified != q.Verified || n.expires <= now {
 		return fmt.Errorf("%w: snapshot %s has left no note for snapshot %s at offset %d", block.ErrNotFound, q.Sibling, heir.volume, q.Offset)
 	}
+	n.used = true
+	b.notes[at] = n
 	for i, set := range n.blocks {
 		blocks[i] = blocks[i].Union(set)
 	}

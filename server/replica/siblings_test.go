@@ -64,4 +64,8 @@ func TestNotesAreBounded(t *testing.T) {
 	if has(0, 2) || !has(1, 2) || !has(2, 2) || has(2, 2+noteLifetime) {
 		t.Errorf("want the two newer notes until they expire: %v", b.notes)
 	}
+	b.leave(heir, block.Comparison{Offset: 2}, blocks, time.Hour)
+	if b.read(author, block.Comparison{Offset: 2, Sibling: heir.volume}, blocks, 2+noteLifetime) == nil {
+		t.Error("an heir has extended the life of a note")
+	}
 }

@@ -12,7 +12,7 @@ import (
 
 // Snapshots are copied and scrubbed by their differences; see server/primary/FAMILIES.md.
 
-// family is a full volume of one extent group on the first nodes, and its snapshots.
+// family is a full volume on the first nodes, and its snapshots.
 type family struct {
 	*sim
 	dev       *device
@@ -25,14 +25,16 @@ const sharedAt = 0
 
 func newFamily(t *testing.T, c setup) *family {
 	t.Helper()
-	c.size = runSize
+	c.size = max(c.size, runSize)
 	s := start(t, 1, c)
-	f := &family{sim: s, dev: s.device("n1"), stored: runSize}
+	f := &family{sim: s, dev: s.device("n1"), stored: c.size}
 	var disks []*disk
 	for n := range s.copies {
 		disks = append(disks, s.on(n))
 	}
-	s.allocate(f.dev, 0, disks...)
+	for run := range block.RunIndex(c.size / runSize) {
+		s.allocate(f.dev, run, disks...)
+	}
 	s.fillAll(f.dev)
 	s.do(f.dev, flush())
 	s.run(70 * time.Second)
@@ -47,8 +49,8 @@ func (f *family) age(rounds int) {
 		o := f.cut(fmt.Sprint("snapshot-", len(f.snapshots)), true)
 		f.until("the snapshot is taken", func() bool { return !o.pending() })
 		f.snapshots = append(f.snapshots, o)
-		for range 3 * runSize >> 20 {
-			f.do(f.dev, write((1+f.rand.Int64N(runSize/page-1))*page, page))
+		for range 3 * f.size >> 20 {
+			f.do(f.dev, write((1+f.rand.Int64N(f.size/page-1))*page, page))
 			f.stored += page
 		}
 		f.do(f.dev, trim(int64(len(f.snapshots))*page, blockSize), flush())
@@ -138,7 +140,7 @@ func TestFamilyCostsItsStoredBytes(t *testing.T) {
 		"rebuild":                   {setup{copies: 3, nodes: 4}, (*family).rebuildAll},
 		"rebuild without checksums": {setup{copies: 2, nodes: 3, unchecked: true}, (*family).rebuildAll},
 		"drain":                     {setup{copies: 3, nodes: 4}, (*family).drainAll},
-		"drain of the only replica": {setup{copies: 1, nodes: 2}, (*family).drainAll},
+		"drain of the only replica": {setup{copies: 1, nodes: 2, size: 4 * runSize}, (*family).drainAll},
 		"drop":                      {setup{copies: 3}, (*family).dropAll},
 		"scrub":                     {setup{copies: 2}, func(f *family, _ *disk) { f.each(func(o *sim) { o.scheduledScrub() }) }},
 	} {
@@ -158,7 +160,7 @@ func TestMissedSnapshotsCostTheirChanges(t *testing.T) {
 	d := f.on(2)
 	d.host.server.kill()
 	f.leaves(d)
-	f.age(6)
+	f.age(12)
 	f.readsAtMost(2*f.stored, func() {
 		d.host.server.start()
 		f.each(func(o *sim) { o.joins(d) })
@@ -219,6 +221,28 @@ func TestOnlyANoteSparesTheCheck(t *testing.T) {
 	}
 }
 
+func TestKnownDamageEndsANote(t *testing.T) {
+	f := newFamily(t, setup{nodes: 2})
+	f.age(2)
+	f.net.overwhelmed = true
+	f.migrates(f.on(0), f.on(1))
+	f.snapshots[1].migrates(f.on(0), f.on(1))
+	f.flip(dataFile, sharedAt, f.on(1))
+	f.scrubFinds(0, 1, 0)
+	f.snapshots[0].migrates(f.on(0), f.on(1))
+	f.snapshots[0].exact()
+}
+
+func TestScrubReadsEverythingAfterARepair(t *testing.T) {
+	f := newFamily(t, setup{copies: 2})
+	f.age(2)
+	f.flip(dataFile, sharedAt, f.on(0))
+	f.scrubFinds(1, 0, 0)
+	if r := f.snapshots[0].scheduledScrub(); r.Checked != runSize {
+		t.Errorf("the scrub ended with {%v}", r)
+	}
+}
+
 // While an adoption is delayed, its reference leaves the target and arrives there again as zeros.
 func TestReferenceChangesDuringAnAdoption(t *testing.T) {
 	f := newFamily(t, setup{copies: 2, nodes: 4})
@@ -243,7 +267,7 @@ func TestReferenceChangesDuringAnAdoption(t *testing.T) {
 func TestScrubReadsSharedBlocksThatNoOtherCovers(t *testing.T) {
 	for name, prepare := range map[string]func(f *family, older *sim){
 		"manual":                   func(_ *family, o *sim) { o.orderScrub(true) },
-		"source without checksums": func(f *family, o *sim) { f.switchChecksums(false); o.switchChecksums(true); o.scheduledScrub() },
+		"source without checksums": func(f *family, _ *sim) { f.switchChecksums(false) },
 		"newer scrub cancelled": func(f *family, _ *sim) {
 			newer := f.snapshots[1]
 			newer.orderScrub(false)
@@ -255,6 +279,7 @@ func TestScrubReadsSharedBlocksThatNoOtherCovers(t *testing.T) {
 			f.until("the scrub has begun", func() bool { return f.transitions["step"] > steps })
 			o.orderScrub(true)
 		},
+		"source not scrubbed since": func(_ *family, o *sim) { o.scheduledScrub() },
 		"source has lost a block": func(f *family, _ *sim) {
 			f.net.overwhelmed = true
 			f.flip(dataFile, sharedAt, f.on(0))

@@ -30,7 +30,7 @@ func (in *Input) lateScrubCondition(disk *metapb.Disk, late leader.LateScrubs) *
 	takes := float64(late.Bytes) / float64(late.Speed)
 	problem := fmt.Sprintf("Scrubs on disk %s will be overdue: %s are due, which takes up to %s at the measured %s/s.",
 		metadata.DiskName(disk), block.FormatSize(late.Bytes), text.Count(days(takes), "day"), block.FormatSize(late.Speed))
-	remedy := fmt.Sprintf("Raise --scrub-interval to %dd on all servers, add disks, or keep fewer snapshots: a scrub reads each one in full.",
+	remedy := fmt.Sprintf("Raise --scrub-interval to %dd on all servers, add disks, or keep fewer snapshots.",
 		days(in.ScrubInterval.Seconds()+takes))
 	return condition(metapb.Condition_WARNING, "disk "+disk.GetId(), problem, remedy)
 }
