@@ -218,7 +218,11 @@ func (r *revert) view(set chain.Ranges, visit func([]chain.Piece) error) (first 
 func (r *revert) trim(_ chain.Range, list []chain.Piece) error {
 	for _, zeros := range chain.Where(list, chain.Zeros) {
 		kind, end, err := r.base.asBase().Probe(zeros)
-		if err == nil && (kind != chain.Zeros || end < zeros.End) {
+		switch {
+		case err != nil, kind == chain.Zeros && end == zeros.End:
+		case zeros.Len() < minPunch: // a trim would write zeros, which count as changed data
+			_, err = r.base.Fill(&block.Fill{Offset: zeros.Off, Length: zeros.Len()}, nil)
+		default:
 			err = r.base.Write(&block.IO{Op: block.OpTrim, Offset: zeros.Off, Length: zeros.Len()})
 		}
 		if err != nil {

@@ -209,7 +209,9 @@ func TestRevertWhileAMergeTurnsStoredBlocksIntoZeros(t *testing.T) {
 
 func TestDiffOmitsWhatARevertHasUndone(t *testing.T) {
 	k := newKin(t, false, 2*extent)
+	k.write(volA, 13*grain, grain) // leaves a hole of one block
 	k.diverge()
+	k.write(volA, 12*grain, grain)
 	k.revert(volB)
 	k.write(volA, extent, grain)
 	k.snapshot(volD)
