@@ -99,6 +99,7 @@ type Disk struct {
 	cache    *sumCache
 
 	histories histories
+	ballast   ballast
 
 	dir, volumes, quarantine vfs.Dir
 	where                    vfs.Identity // of dir
@@ -226,7 +227,7 @@ func Open(fs vfs.FS, c Config) (*Disk, error) {
 	d := &Disk{
 		fs: fs, path: c.Path, mode: c.Mode, boot: c.Boot, process: c.Process, log: c.Log, fault: c.Fault,
 		failed: make(chan struct{}), holders: map[block.VolumeID]*holder{}, buffers: newBuffers(), digests: newBuffers(),
-		queue: newSyncQueue(), cache: newSumCache(c.Cache),
+		queue: newSyncQueue(), ballast: ballast{turn: newTurn()}, cache: newSumCache(c.Cache),
 	}
 	if d.log == nil {
 		d.log = slog.New(slog.DiscardHandler)
@@ -479,6 +480,7 @@ func (d *Disk) Close() error {
 			h.chain.Close()
 		}
 	}
+	d.dropBallast()
 	d.closeDirs()
 	d.cache.budget.disks.Add(-1)
 	return err

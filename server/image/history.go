@@ -92,6 +92,9 @@ func (h *history) openDir() (vfs.Dir, error) {
 	if err == nil {
 		h.stored.Store(true)
 	}
+	if err == nil && create {
+		d.takeBallast()
+	}
 	return dir, err
 }
 

@@ -336,3 +336,19 @@ func TestSnapshotsUnderWrites(t *testing.T) {
 		}
 	}
 }
+
+func TestFamilyLeavesADiskWithoutAFreeBlock(t *testing.T) {
+	mem := labFS(t)
+	d := openDisk(t, mem, func(c *Config) { c.Reserve = ballastSize })
+	source := summedImage(t, d, volA, 2*extent)
+	testkit.Check(t, do(source, put(1, 0, fill('a', extent))))
+	snapshot := takeLogged(t, source, volB)
+	space := testkit.Must(d.dir.Space())
+	mem.SetCapacity(space.Capacity - space.Available)
+	testkit.Check(t, source.Settle(1, nil, allRuns(source)))
+	isAll(t, get(t, snapshot, 0, extent), 'a')
+	testkit.Check(t, snapshot.Settle(1, nil, allRuns(source)))
+	if left := testkit.Must(source.dataAllocated()); left > 0 {
+		t.Fatalf("the source still has %d bytes", left)
+	}
+}

@@ -49,20 +49,24 @@ func (i *Image) arrive(g block.Generation, runs []block.RunIndex) error {
 // in progress. ErrInvalid: a group is in both lists.
 func (i *Image) Settle(g block.Generation, here, gone []block.RunIndex) error {
 	return i.operation(fmt.Sprintf("finish migrating extent groups of volume %s at generation %d", i.name, g), func() error {
-		err := i.removing(gone, func() error {
-			if err := i.keep(g, here, gone); err != nil {
-				return err
-			}
-			return i.remove(g, gone, true)
-		})
-		if err != nil {
+		return i.disk.freeing(func() error { return i.settle(g, here, gone) })
+	})
+}
+
+func (i *Image) settle(g block.Generation, here, gone []block.RunIndex) error {
+	err := i.removing(gone, func() error {
+		if err := i.keep(g, here, gone); err != nil {
 			return err
 		}
-		if i.logged != nil {
-			return i.logged.reclaimRuns(gone)
-		}
-		return i.reclaimRuns(gone)
+		return i.remove(g, gone, true)
 	})
+	if err != nil {
+		return err
+	}
+	if i.logged != nil {
+		return i.logged.reclaimRuns(gone)
+	}
+	return i.reclaimRuns(gone)
 }
 
 // removing calls remove with moves held, once the snapshots have the groups' extents that are not kept.

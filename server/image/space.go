@@ -25,6 +25,7 @@ const (
 type space struct {
 	dir     vfs.Dir
 	reserve int64
+	ballast atomic.Int64 // the part of the reserve that a file holds
 
 	mu        sync.Mutex   // one refresh at a time
 	available atomic.Int64 // free bytes at the last refresh, minus the reserve
@@ -83,6 +84,7 @@ func (s *space) refresh() (vfs.Space, error) {
 	if err != nil {
 		return now, err
 	}
+	now.Available += s.ballast.Load()
 	s.available.Store(now.Available - s.reserve)
 	s.spent.Add(-spent)
 	return now, nil

@@ -26,9 +26,9 @@ func (d *Disk) Tidy(ctx context.Context) error {
 			return err
 		}
 		defer d.leave()
-		return do()
+		return d.freeing(do)
 	}
-	errs := []error{step(d.releaseSuperseded)}
+	errs := []error{step(d.releaseSuperseded), step(d.adjustBallast)}
 	for pending := slices.Clone(d.histories.all()); len(pending) > 0 && ctx.Err() == nil; pending = pending[1:] {
 		h := pending[0]
 		more, err := h.tidy(ctx, step)
