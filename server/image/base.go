@@ -19,6 +19,9 @@ type base struct {
 
 func (i *Image) asBase() base { return base{i, i.img} }
 
+// noteReflink records that another image may share blocks of the base.
+func (h *history) noteReflink() { h.disk.place(h.id.source).reflinks.Add(1) }
+
 func (b base) Read(parts []chain.Blocks) error {
 	if len(parts) == 0 {
 		return nil
@@ -78,8 +81,11 @@ func (b base) Probe(r chain.Range) (chain.Kind, int64, error) {
 	return chain.Inherited, up(next), err
 }
 
-// Drain refuses an extent that was never written, because that is deallocated without being kept.
-func (b base) Drain(r chain.Range) bool {
+// Drain refuses everything during a revert, which may cut off blocks that it has already saved.
+func (b base) Drain(r chain.Range) bool { return !b.image.reverting() && b.drain(r) }
+
+// drain refuses an extent that was never written, because that is deallocated without being kept.
+func (b base) drain(r chain.Range) bool {
 	x := &b.image.index
 	e := x.geometry.Extent(r.Off)
 	if !x.present(e) {

@@ -103,8 +103,7 @@ func (i *Image) reclaimable(e block.ExtentIndex) bool {
 	if !i.retired() {
 		return i.index.kept(e)
 	}
-	h := i.history()
-	return i.index.holds(e) && (h == nil || h.retired.cutting.Load() == 0) // see planRevert
+	return i.index.holds(e) && !i.reverting()
 }
 
 // reclaimRuns is reclaim for whole extent groups.

@@ -140,7 +140,7 @@ func (i *Image) startClone(spec block.Cut) error {
 		i.chooseChain(c)
 	}
 	i.planRevert(c)
-	err := c.create(i.disk.volumes)
+	err := c.create(i.disk.volumes, i.index.geometry)
 	if err == nil {
 		err = i.takeMoment(c)
 	}
@@ -164,7 +164,7 @@ func (i *Image) checkClone(c block.Cut) error {
 }
 
 // create makes the directory and head.img, without a sync.
-func (c *clone) create(volumes vfs.Dir) error {
+func (c *clone) create(volumes vfs.Dir, g block.Geometry) error {
 	if err := volumes.Mkdir(c.dir); err != nil || c.Logged {
 		return err
 	}
@@ -176,7 +176,14 @@ func (c *clone) create(volumes vfs.Dir) error {
 	if c.img, err = dir.Open(imageFile, vfs.Create|vfs.Exclusive); err != nil {
 		return err
 	}
-	return c.img.Truncate(c.Size)
+	if err := c.img.Truncate(c.Size); !errors.Is(err, block.ErrTooLarge) {
+		return err
+	}
+	var end int64 // beyond the file system's limit, the file has to hold only its extent groups
+	for _, r := range c.Runs {
+		end = max(end, int64(r.First()+block.ExtentsPerRun)*g.ExtentSize)
+	}
+	return c.img.Truncate(min(end, c.Size))
 }
 
 // takeMoment fixes the clone's point in time: the new volume gets the image's current contents.
@@ -344,6 +351,8 @@ func (i *Image) finishClone(ctx context.Context, c *clone) error {
 		}
 		if err == nil && c.Logged {
 			err = i.commitLayer(c)
+		} else if err == nil && i.logged != nil {
+			err = i.logged.commit() // edits for other volumes may have left its blocks unsynced
 		}
 		if err == nil {
 			err = i.complete(c)

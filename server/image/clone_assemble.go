@@ -82,7 +82,7 @@ func (a *assembly) share(from *Image, list []chain.Piece) (shared chain.Ranges, 
 	if !d.reflink {
 		return nil, nil
 	}
-	ample := sync.OnceValue(func() bool { return d.space.takeLeaving(0, relocationSpare) })
+	ample := sync.OnceValue(func() bool { return d.space.leaves(a.blocks.Range().Len(), spareFraction) })
 	for _, s := range chain.Stretches(list) {
 		if s.Len() < min(chain.MinShared, a.blocks.Range().Len()) && ample() {
 			continue
@@ -128,6 +128,15 @@ func (a *assembly) write(set chain.Ranges) error {
 	}
 	vfs.StartWriteBack(a.clone.img, a.blocks.Off, int64(len(a.blocks.Data)))
 	return nil
+}
+
+// leaves reports whether a part of the disk stays free after a write of n bytes.
+func (s *space) leaves(n int64, fraction float64) bool {
+	fits := s.takeLeaving(n, fraction)
+	if fits {
+		s.give(n, false)
+	}
+	return fits
 }
 
 func sizeOf(set chain.Ranges) (size int64) {

@@ -21,6 +21,9 @@ func (i *Image) complete(c *clone) error {
 	}
 	if !c.Logged {
 		i.pieces.reflinks.Add(1)
+		if i.logged != nil {
+			i.logged.history.noteReflink()
+		}
 	}
 	return i.disk.adoptClone(c, func() error {
 		if err := i.disk.Err(); err != nil {

@@ -6,6 +6,7 @@ import (
 	"math/rand/v2"
 	"slices"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
@@ -125,7 +126,10 @@ func (k *kin) has(id block.VolumeID) bool { return slices.Contains(k.disk.Images
 // cutPower runs an operation, and checks what a power cut could leave before each change of a file.
 func (k *kin) cutPower(operation func(), check func(after *kin, finished bool)) {
 	var crashes []*vfstest.Mem
+	var mu sync.Mutex
 	k.hook = func(op vfstest.Op) error {
+		mu.Lock()
+		defer mu.Unlock()
 		if !slices.Contains([]string{"opendir", "readdir", "stat", "statfile", "space", "read", "seek", "map", "evict"}, op.Kind) {
 			crashes = append(crashes, k.mem.Crash(0), k.mem.Crash(1), k.mem.Crash(k.random.Uint64()))
 		}
@@ -285,4 +289,74 @@ func TestSourceClosesWhileItsCloneWaitsForTheNewVolume(t *testing.T) {
 		testkit.Check(t, k.disk.Quarantine(volA, "deleted"))
 		want(t, <-result, block.ErrShutdown)
 	})
+}
+
+// count counts the operations of one kind on files with a suffix, from now on.
+func (k *kin) count(kind, suffix string) *atomic.Int64 {
+	var n atomic.Int64
+	k.hook = func(op vfstest.Op) error {
+		if op.Kind == kind && strings.HasSuffix(op.Name, suffix) {
+			n.Add(1)
+		}
+		return nil
+	}
+	return &n
+}
+
+func (k *kin) hasFree(fraction float64) {
+	k.t.Helper()
+	if u := testkit.Must(k.disk.Usage()); float64(u.Available) < fraction*float64(u.Capacity) {
+		k.t.Errorf("less than %v of the disk is free: %+v", fraction, u)
+	}
+}
+
+func TestCloneSharesShortStretchesOnATightDisk(t *testing.T) {
+	k := newKin(t, true, kinRun)
+	k.mem = vfstest.NewMem() // with regions of more than one block
+	testkit.Check(t, k.mem.MkdirAll("/disk"))
+	testkit.Check(t, k.mem.MkdirAll("/state"))
+	testkit.Must(Init(k.mem, "/disk", labCluster, block.Geometry{ExtentSize: kinRun}))
+	k.disk = openDisk(t, k.mem, func(c *Config) { c.Geometry.ExtentSize = kinRun })
+	summedImage(t, k.disk, volA, kinRun)
+	k.write(volA, 0, kinRun)
+	k.snapshot(volB)
+	for off := int64(0); off < kinRun; off += 8 * grain {
+		k.write(volA, off, 7*grain)
+	}
+	k.mem.SetCapacity(spaceUsed(t, k.disk) * 13 / 10)
+	testkit.Check(t, k.start(volB, volC)())
+	k.hasFree(0.15)
+	k.check(volC)
+}
+
+func TestCloneAndRevertBeyondTheFileSizeLimit(t *testing.T) {
+	k := newKin(t, false, 2*extent)
+	k.diverge()
+	k.hook = func(op vfstest.Op) error {
+		if op.Kind == "truncate" && op.Name == imageFile && op.Offset+op.Length > kinRun {
+			return block.ErrTooLarge
+		}
+		return nil
+	}
+	larger := func(c *block.Cut) { c.Size = 2 * kinRun }
+	testkit.Check(t, k.start(volB, volD, larger)())
+	testkit.Check(t, k.startRevert(volB, larger)())
+	for _, id := range []block.VolumeID{volA, volD} {
+		if !bytes.Equal(get(t, k.image(id), 0, kinRun), k.content[id][:kinRun]) {
+			t.Errorf("volume %s has the wrong content", id)
+		}
+	}
+}
+
+func TestCloneOfASnapshotSyncsTheBlocksThatItShares(t *testing.T) {
+	k := newKin(t, true, extent)
+	k.write(volA, 0, grain)
+	k.snapshot(volB)
+	k.write(volA, 0, grain)
+	testkit.Check(t, k.image(volB).Sync())
+	testkit.Must(k.image(volA).Fill(fillOf(0, k.content[volB][:grain]), nil))
+	finish, syncs := k.start(volB, volC), k.count("datasync", imageFile)
+	if testkit.Check(t, finish()); syncs.Load() == 0 {
+		t.Error("the base was not synced")
+	}
 }

@@ -40,8 +40,7 @@ func (i *Image) openRelative(r relative, span chain.Range) []donor {
 	if !errors.Is(err, block.ErrNotFound) {
 		return donors
 	}
-	// A base must not share with its own logs: the chain drops equal records instead.
-	if l, ok := r.chains.find(i.disk, r.id); ok && l.history != i.history() {
+	if l, ok := r.chains.find(i.disk, r.id); ok && !r.chains.skips(r.id, i) {
 		return r.chains.open(l, span)
 	}
 	return nil
@@ -68,8 +67,15 @@ type chainSearch struct {
 	searched  int // relatives
 }
 
-// find returns a relative's layer. It gives up after as many relatives as a fill reads, because each
-// costs a lookup in all newer layers.
+// skips reports, without I/O, whether a relative is known to be a logged snapshot that a fill of i
+// ignores. A base must not share with its own logs: the chain drops equal records instead. Other
+// layers are limited in number, because each costs a lookup in all newer ones.
+func (s *chainSearch) skips(id block.VolumeID, i *Image) bool {
+	h := s.layers[id].history
+	return h != nil && (h == i.history() || s.searched >= nearRelatives+provenRelatives+randomRelatives)
+}
+
+// find returns a relative's layer.
 func (s *chainSearch) find(d *Disk, id block.VolumeID) (placedLayer, bool) {
 	if s.layers == nil {
 		s.layers = map[block.VolumeID]placedLayer{}
@@ -87,7 +93,7 @@ func (s *chainSearch) find(d *Disk, id block.VolumeID) (placedLayer, bool) {
 			}
 		}
 	}
-	return s.layers[id], s.layers[id].Layer != nil && s.searched < nearRelatives+provenRelatives+randomRelatives
+	return s.layers[id], s.layers[id].Layer != nil
 }
 
 // open returns a layer's base and its long stretches.

@@ -43,3 +43,25 @@ func TestClonesOfAGoldenSnapshotStayThin(t *testing.T) {
 		})
 	}
 }
+
+func TestBaseLearnsThatItsSnapshotWasShared(t *testing.T) {
+	k := newKin(t, true, extent)
+	k.write(volA, 0, extent)
+	k.snapshot(volB)
+	testkit.Check(t, k.start(volB, volC)())
+	testkit.Must(summedImage(t, k.disk, volD, extent).Fill(fillOf(0, k.content[volB]), []block.VolumeID{volB}))
+	if n := k.image(volA).pieces.reflinks.Load(); n != 2 {
+		t.Errorf("the base counts %d events for a clone and a fill", n)
+	}
+}
+
+func TestFillOfABaseSkipsItsSnapshots(t *testing.T) {
+	k, snapshots := newKin(t, true, extent), []block.VolumeID{volB, volC, volD, volE}
+	for _, id := range snapshots {
+		k.snapshot(id)
+	}
+	opens := k.count("open", imageFile)
+	if testkit.Must(k.image(volA).Fill(fillOf(0, fill(1, grain)), snapshots)); opens.Load() > 1 {
+		t.Errorf("%d opens", opens.Load())
+	}
+}

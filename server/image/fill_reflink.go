@@ -102,6 +102,9 @@ func (s *filling) share(ids []block.VolumeID) error {
 // found for each that supplied any. It returns the relatives that it did not reach.
 func (s *filling) search(list []relative, limit int, found func(relative)) (rest []relative, err error) {
 	for ; len(list) > 0 && limit > 0 && !s.missing.Empty() && s.waited < relativesWait; list = list[1:] {
+		if list[0].chains.skips(list[0].id, s.image) {
+			continue
+		}
 		donors := s.awaitRelative(list[0])
 		if len(donors) == 0 {
 			continue
@@ -118,6 +121,9 @@ func (s *filling) search(list []relative, limit int, found func(relative)) (rest
 		if s.missing != before {
 			s.image.pieces.reflinks.Add(1)
 			list[0].holder.reflinks.Add(1)
+			if h := list[0].chains.layers[list[0].id].history; h != nil {
+				h.noteReflink()
+			}
 			found(list[0])
 		}
 	}

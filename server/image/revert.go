@@ -19,6 +19,7 @@ type revert struct {
 	*clone
 	snapshot *logged
 	base     *Image // valid while it is borrowed
+	buffer   []byte // of the current batch
 }
 
 // planRevert recognises a clone into the source of the image's chain. Until the attempt ends, the disk
@@ -28,6 +29,12 @@ func (i *Image) planRevert(c *clone) {
 		c.reverts = l.history
 		c.reverts.retired.cutting.Add(1)
 	}
+}
+
+// reverting reports whether the image is a retired base that an attempt plans to reuse.
+func (i *Image) reverting() bool {
+	h := i.history()
+	return h != nil && h.retired.cutting.Load() > 0 && i.retired()
 }
 
 // tryRevert ends a clone that can reuse the retired base, or fails it. It leaves any other in progress,
@@ -190,11 +197,11 @@ func (r *revert) allocate(extents []block.ExtentIndex) error {
 }
 
 // eachStep calls change with the snapshot's pieces of an extent, a limited range at a time.
-func (r *revert) eachStep(e block.ExtentIndex, change func(chain.Range, []chain.Piece) error) error {
+func (r *revert) eachStep(e block.ExtentIndex, change func([]chain.Piece) error) error {
 	for step := range r.base.index.rangeOf(e).Clip(chain.Range{End: r.base.Size()}).Split(loggedStep) {
 		list, err := r.view(chain.Ranges{step}, func([]chain.Piece) error { return nil })
 		if err = cmp.Or(err, r.proceed()); err == nil {
-			err = change(step, list)
+			err = change(list)
 		}
 		if err != nil {
 			return err
@@ -215,88 +222,52 @@ func (r *revert) view(set chain.Ranges, visit func([]chain.Piece) error) (first 
 	return first, err
 }
 
-func (r *revert) trim(_ chain.Range, list []chain.Piece) error {
-	for _, zeros := range chain.Where(list, chain.Zeros) {
-		kind, end, err := r.base.asBase().Probe(zeros)
-		switch {
-		case err != nil, kind == chain.Zeros && end == zeros.End:
-		case zeros.Len() < minPunch: // a trim would write zeros, which count as changed data
-			_, err = r.base.Fill(&block.Fill{Offset: zeros.Off, Length: zeros.Len()}, nil)
-		default:
-			err = r.base.Write(&block.IO{Op: block.OpTrim, Offset: zeros.Off, Length: zeros.Len()})
+// trim frees the ranges in which the snapshot has zeros.
+func (r *revert) trim(list []chain.Piece) error {
+	i := r.base
+	set, err := r.withoutHoles(chain.Where(list, chain.Zeros))
+	if err != nil {
+		return err
+	}
+	for len(set) > 0 {
+		// Ranges that are not handed over share the sync of their saves.
+		n, size := 0, int64(0)
+		for ; n < len(set) && set[n].Len() < minHandOver && size+set[n].Len() <= trimStep; n++ {
+			size += set[n].Len()
 		}
-		if err != nil {
-			return err
+		if n > 1 && i.disk.space.canLend(size) {
+			if err := i.preserve(chain.Change{Ranges: set[:n]}); err != nil {
+				return err
+			}
+		}
+		for range max(n, 1) {
+			if err := r.punch(set[0]); err != nil {
+				return err
+			}
+			set = set[1:]
 		}
 	}
 	return nil
 }
 
-// write gives the base the content of all pieces.
-func (r *revert) write(step chain.Range, list []chain.Piece) error {
-	if err := r.trim(step, list); err != nil { // a merge may have found stored blocks to be zeros
+func (r *revert) punch(zeros chain.Range) error {
+	if zeros.Len() < minPunch { // a trim would write zeros, which count as changed data
+		_, err := r.base.Fill(&block.Fill{Offset: zeros.Off, Length: zeros.Len()}, nil)
 		return err
 	}
-	i, set := r.base, chain.Where(list, chain.Stored, chain.Lost)
-	// The saves share their syncs. On a full disk, each write finds out whether it needs space.
-	if (device{i.disk}).Room(sizeOf(set)) == nil {
-		if err := i.preserve(chain.Change{Ranges: set}); err != nil {
-			return err
-		}
-	}
-	var restored []chain.Piece
-	for part := range step.Split(block.MaxFill) {
-		intact, err := r.writePart(part, chain.Ranges{part}.Within(set))
+	return r.base.Write(&block.IO{Op: block.OpTrim, Offset: zeros.Off, Length: zeros.Len()})
+}
+
+// withoutHoles returns those ranges that are not wholly a hole of the base.
+func (r *revert) withoutHoles(list chain.Ranges) (rest chain.Ranges, err error) {
+	for _, part := range list {
+		kind, end, err := r.base.asBase().Probe(part)
 		if err != nil {
-			return err
+			return nil, err
 		}
-		restored = append(restored, intact...)
+		if kind != chain.Zeros || end < part.End {
+			rest.Add(part)
+		}
 	}
-	return r.reverts.chain.Restored(i.asBase(), restored)
-}
-
-// writePart returns the pieces for which the base is now as good as their records.
-func (r *revert) writePart(part chain.Range, set chain.Ranges) ([]chain.Piece, error) {
-	if len(set) == 0 {
-		return nil, nil
-	}
-	b, free := chain.NewBlocks(part)
-	defer free()
-	clear(b.Found)
-	list, err := r.view(set, func(list []chain.Piece) error { return chain.ReadPieces(r.base.asBase(), b, list) })
-	if err == nil && !r.checked && worstOf(b) == block.Unreadable {
-		err = errNotInPlace // only an absent extent can stand for it
-	}
-	for n := 0; err == nil && n < len(set); n++ {
-		err = r.base.writeDescribed(b.Part(set[n]))
-	}
-	return slices.DeleteFunc(list, func(p chain.Piece) bool {
-		_, found := b.At(p.Off)
-		return !found.Condition.Readable()
-	}), err
-}
-
-// writeDescribed is a Write of blocks that keep their conditions. A checkpoint must follow.
-func (i *Image) writeDescribed(b chain.Blocks) error {
-	r := b.Range()
-	w := &block.IO{Op: block.OpWrite, Offset: r.Off, Length: r.Len(), Data: b.Data}
-	if err := i.Reserve(w); err != nil {
-		return err
-	}
-	defer i.disk.space.give(credit(w), true)
-	a := writeOf(w)
-	if err := i.prepare(&a); err != nil {
-		return err
-	}
-	defer i.index.finish(&a)
-	if !i.sums.on() {
-		return i.execute(w)
-	}
-	_, err := i.change(r.Off, r.End, false, func() error { return i.execute(w) }, func(p *cachedPage) {
-		p.entries(r.Off, r.End, func(off int64, _ entry) {
-			_, found := b.At(off)
-			p.put(off, entryOf(*found))
-		})
-	})
-	return err
+	return rest, nil
 }

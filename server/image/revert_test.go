@@ -1,6 +1,7 @@
 package image
 
 import (
+	"errors"
 	"slices"
 	"testing"
 
@@ -173,15 +174,19 @@ func TestRevertWithoutRoomForNewerSnapshots(t *testing.T) {
 		k.snapshot(volB)
 		k.write(volA, 0, kinRun)
 		k.snapshot(volC)
-		k.disk.space.reserve = 2 * extent
-		k.mem.SetCapacity(spaceUsed(t, k.disk) + 3*extent)
+		k.mem.SetCapacity(spaceUsed(t, k.disk) * 13 / 10)
 		spaceUsed(t, k.disk) // refreshes the estimate
 		if err := k.startRevert(volB)(); k.reflink {
 			testkit.Check(t, err)
+			k.hasFree(0.15)
 		} else {
 			want(t, err, block.ErrNoSpace)
+			k.hasFree(0.04)
 			k.mem.SetCapacity(4 * kinRun)
-			k.revert(volB)
+			writes := k.count("write", imageFile)
+			if k.revert(volB); writes.Load() >= block.ExtentsPerRun {
+				t.Errorf("the second attempt started over, with %d writes", writes.Load())
+			}
 		}
 		k.check(volA, volB, volC)
 	})
@@ -221,4 +226,44 @@ func TestDiffOmitsWhatARevertHasUndone(t *testing.T) {
 	if list := slices.Collect(m.Ranges()); len(list) != 1 || list[0].Offset != extent || k.read.Load() != 2*grain {
 		t.Errorf("it reports %v after reading %d bytes", list, k.read.Load())
 	}
+}
+
+func TestRevertSavesShortRangesOfZerosTogether(t *testing.T) {
+	for _, length := range []int64{grain, minPunch} {
+		k := newKin(t, false, extent)
+		for off := int64(0); off < extent; off += extent / 8 {
+			k.write(volA, off+length, extent/8-length)
+		}
+		k.snapshot(volB)
+		for off := int64(0); off < extent; off += extent / 8 {
+			k.write(volA, off, length)
+		}
+		k.snapshot(volC)
+		finish, syncs := k.startRevert(volB), k.count("datasync", ".log")
+		if testkit.Check(t, finish()); syncs.Load() > 3 {
+			t.Errorf("%d syncs for 8 ranges of %d bytes", syncs.Load(), length)
+		}
+		k.check(volA, volB, volC)
+	}
+}
+
+func TestShrinkingRevertWhileALargerSnapshotIsRewritten(t *testing.T) {
+	const size = extent + 4*grain
+	k := newKin(t, false, size)
+	k.write(volA, 0, size)
+	k.snapshot(volB)
+	k.write(volA, 0, grain)
+	k.grow(2 * extent)
+	k.write(volA, size, grain)
+	k.snapshot(volC)
+	larger, finish := k.image(volC), k.startRevert(volB)
+	k.hook = func(op vfstest.Op) (err error) {
+		if op.Kind == "write" && op.Name == imageFile && op.Offset == 0 {
+			k.hook = nil
+			err = errors.Join(do(larger, put(1, size, fill(1, grain))), do(larger, put(1, size, k.content[volC][size:][:grain])))
+		}
+		return err
+	}
+	testkit.Check(t, finish())
+	k.check(volA, volB, volC)
 }

@@ -23,3 +23,11 @@ func (c *Chain) Restored(base Base, list []Piece) error {
 		return e.apply()
 	})
 }
+
+// RestoreCost returns the parts of a set for which writing the sorted pieces to the base frees no
+// record: those that need a save first, and those of which a newer layer has another version.
+func (c *Chain) RestoreCost(list []Piece, set Ranges) (needed, hidden Ranges, err error) {
+	defer c.share()()
+	needed, newest, err := c.current().needs(set)
+	return needed, newest.where(func(p Piece) bool { return p != pieces(list).at(p.Off) }), err
+}

@@ -1,0 +1,222 @@
+package image
+
+import (
+	"bytes"
+	"fmt"
+	"slices"
+	"sort"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/chain"
+	"github.com/gabion-storage/gabion/server/vfs"
+)
+
+const (
+	revertBatch = 8 << 20 // bytes of changed blocks that share a lookup in the layers
+	revertDepth = 16      // concurrent reads or writes
+)
+
+// restoredBase is the base for the revert's own edits.
+type restoredBase struct {
+	base
+	size int64 // at which the file will end
+}
+
+func (b restoredBase) Drain(r chain.Range) bool {
+	return r.End <= b.size && b.drain(r)
+}
+
+// revertPart is consecutive blocks of the snapshot, at most block.MaxFill bytes.
+type revertPart struct {
+	chain.Blocks
+	intact    []chain.Piece // the readable ones
+	differing chain.Ranges  // from the base
+}
+
+// write gives the base the content of all pieces.
+func (r *revert) write(list []chain.Piece) error {
+	err := r.trim(list) // a merge may have found stored blocks to be zeros
+	for set := chain.Where(list, chain.Stored, chain.Lost); err == nil && len(set) > 0; {
+		batch := firstBytes(set, revertBatch)
+		set, err = set.Without(batch), r.writeBatch(batch)
+	}
+	return err
+}
+
+func firstBytes(set chain.Ranges, limit int64) (first chain.Ranges) {
+	for n := 0; n < len(set) && limit > 0; n++ {
+		first.Add(set[n].Clip(chain.Range{End: set[n].Off + limit}))
+		limit -= set[n].Len()
+	}
+	return first
+}
+
+func (r *revert) writeBatch(set chain.Ranges) error {
+	i, parts := r.base, r.newParts(set)
+	list, err := r.view(set, func(list []chain.Piece) error {
+		return eachPart(parts, func(p *revertPart) error { return r.read(p, list) })
+	})
+	if err != nil {
+		return err
+	}
+	var differing chain.Ranges
+	var intact []chain.Piece
+	for _, p := range parts {
+		differing, intact = append(differing, p.differing...), append(intact, p.intact...)
+	}
+	if err := r.checkRoom(list, differing); err != nil {
+		return err
+	}
+	if err := i.preserve(chain.Change{Ranges: differing}); err != nil {
+		return err
+	}
+	err = eachPart(parts, func(p *revertPart) (err error) {
+		for n := 0; err == nil && n < len(p.differing); n++ {
+			err = i.writeDescribed(p.Part(p.differing[n]))
+		}
+		return err
+	})
+	if err != nil {
+		return err
+	}
+	return r.reverts.chain.Restored(restoredBase{i.asBase(), r.Size}, intact)
+}
+
+// newParts packs a set into the buffer.
+func (r *revert) newParts(set chain.Ranges) (parts []revertPart) {
+	size := int(sizeOf(set))
+	if len(r.buffer) < size {
+		r.buffer = vfs.AlignedBuffer(size)
+	}
+	data, found := r.buffer, make([]block.Inspected, size/grain)
+	for _, whole := range set {
+		for part := range whole.Split(block.MaxFill) {
+			n := part.Len()
+			parts = append(parts, revertPart{Blocks: chain.Blocks{Off: part.Off, Data: data[:n], Found: found[:n/grain]}})
+			data, found = data[n:], found[n/grain:]
+		}
+	}
+	return parts
+}
+
+func eachPart(parts []revertPart, do func(*revertPart) error) error {
+	var running errgroup.Group
+	running.SetLimit(revertDepth)
+	for n := range parts {
+		running.Go(func() error { return do(&parts[n]) })
+	}
+	return running.Wait()
+}
+
+// read completes a part, during the view of its batch's pieces.
+func (r *revert) read(p *revertPart, list []chain.Piece) error {
+	span := p.Range()
+	var own []chain.Piece
+	for _, piece := range list[sort.Search(len(list), func(n int) bool { return list[n].End > span.Off }):] {
+		if piece.Range = piece.Clip(span); piece.Len() <= 0 {
+			break
+		}
+		own = append(own, piece)
+	}
+	if err := chain.ReadPieces(r.base.asBase(), p.Blocks, own); err != nil {
+		return err
+	}
+	if !r.checked && worstOf(p.Blocks) == block.Unreadable {
+		return errNotInPlace // only an absent extent can stand for it
+	}
+	p.intact = slices.DeleteFunc(own, func(piece chain.Piece) bool {
+		_, found := p.At(piece.Off)
+		return !found.Condition.Readable()
+	})
+	equal, err := r.base.asBase().equal(p.Blocks)
+	p.differing = chain.Ranges{span}.Without(equal)
+	return err
+}
+
+// equal returns the good blocks that the base has too. It reads only those whose checksums match.
+func (b base) equal(wanted chain.Blocks) (equal chain.Ranges, err error) {
+	if !b.image.sums.on() {
+		return nil, nil
+	}
+	own, free := chain.NewBlocks(wanted.Range())
+	defer free()
+	if _, err := b.Trust(own); err != nil {
+		return nil, err
+	}
+	var likely chain.Ranges
+	for n, found := range wanted.Found {
+		if found.Condition == block.Good && found.Sum == own.Found[n].Sum {
+			likely.Add(wholeBlocks(wanted.Off+int64(n)*grain, grain))
+		}
+	}
+	parts := make([]chain.Blocks, len(likely))
+	for n, r := range likely {
+		parts[n] = own.Part(r)
+	}
+	if err := b.Read(parts); err != nil {
+		return nil, err
+	}
+	for off := range likely.Blocks {
+		content, _ := wanted.At(off)
+		if has, found := own.At(off); found.Condition == block.Good && bytes.Equal(has, content) {
+			equal.Add(wholeBlocks(off, grain))
+		}
+	}
+	return equal, nil
+}
+
+// checkRoom returns ErrNoSpace if writing a set of the pieces takes space that other volumes need.
+func (r *revert) checkRoom(list []chain.Piece, set chain.Ranges) error {
+	d, spare := r.base.disk, relocationSpare
+	if d.reflink { // a clone needs no copies, so these are optional
+		spare = spareFraction
+	}
+	if len(set) == 0 || d.space.leaves(sizeOf(set), spare) {
+		return nil
+	}
+	needed, hidden, err := r.reverts.chain.RestoreCost(list, set)
+	if err != nil {
+		return err
+	}
+	growth := sizeOf(needed)
+	for _, part := range hidden {
+		if mapped, err := r.base.img.Mapped(part.Off, part.Len()); err != nil || !mapped {
+			growth += part.Len()
+		}
+	}
+	if growth == 0 || d.space.leaves(growth, spare) {
+		return nil
+	}
+	// The commit frees the records of earlier batches.
+	if err := r.reverts.chain.Commit(r.base.asBase()); err != nil || d.space.leaves(growth, spare) {
+		return err
+	}
+	return fmt.Errorf("%w: the revert would leave less than %.0f%% of disk %s free", block.ErrNoSpace, 100*spare, d.name)
+}
+
+// writeDescribed is a Write of blocks that keep their conditions. A checkpoint must follow.
+func (i *Image) writeDescribed(b chain.Blocks) error {
+	r := b.Range()
+	w := &block.IO{Op: block.OpWrite, Offset: r.Off, Length: r.Len(), Data: b.Data}
+	if err := i.Reserve(w); err != nil {
+		return err
+	}
+	defer i.disk.space.give(credit(w), true)
+	a := writeOf(w)
+	if err := i.prepare(&a); err != nil {
+		return err
+	}
+	defer i.index.finish(&a)
+	if !i.sums.on() {
+		return i.execute(w)
+	}
+	_, err := i.change(r.Off, r.End, false, func() error { return i.execute(w) }, func(p *cachedPage) {
+		p.entries(r.Off, r.End, func(off int64, _ entry) {
+			_, found := b.At(off)
+			p.put(off, entryOf(*found))
+		})
+	})
+	return err
+}
