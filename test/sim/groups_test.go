@@ -106,15 +106,19 @@ func (c *chain) snapshot(name string, of ...*owner) chainGroup {
 // judge fails unless a ready group holds an unbroken beginning of the chain.
 func (c *chain) judge(g chainGroup) {
 	c.t.Helper()
-	missing, sector := -1, make([]byte, grain)
+	missing, contents := -1, map[*sim][]byte{}
 	for step, o := range c.steps {
 		m := g.members[o]
 		if m == nil {
 			continue
 		}
-		if _, err := m.ReadAt(sector, int64(step)*grain); err != nil {
-			c.failf("%s: %v", m.volume().Name, err)
+		if contents[m] == nil {
+			contents[m] = make([]byte, len(c.steps)*grain)
+			if _, err := m.ReadAt(contents[m], 0); err != nil {
+				c.failf("%s: %v", m.volume().Name, err)
+			}
 		}
+		sector := contents[m][step*grain:][:grain]
 		switch held := slices.ContainsFunc(sector, func(b byte) bool { return b != 0 }); {
 		case held && missing >= 0:
 			c.failf("%s holds step %d, but its group lacks step %d", m.volume().Name, step, missing)
