@@ -1,7 +1,6 @@
 package image
 
 import (
-	"errors"
 	"slices"
 	"testing"
 
@@ -260,7 +259,8 @@ func TestShrinkingRevertWhileALargerSnapshotIsRewritten(t *testing.T) {
 	k.hook = func(op vfstest.Op) (err error) {
 		if op.Kind == "write" && op.Name == imageFile && op.Offset == 0 {
 			k.hook = nil
-			err = errors.Join(do(larger, put(1, size, fill(1, grain))), do(larger, put(1, size, k.content[volC][size:][:grain])))
+			clear(k.content[volC][size:]) // as the base has it by now
+			err = do(larger, put(1, size, make([]byte, grain)))
 		}
 		return err
 	}
