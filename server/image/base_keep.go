@@ -190,21 +190,50 @@ func (d *Disk) retire(h *holder, id block.VolumeID) (retired bool, err error) {
 		defer other.linked.Store(false)
 	}
 	if img == nil {
-		return false, nil
+		return d.retireCorrupt(h, id)
 	}
 	h.img = nil
 	if err := errors.Join(img.close(img.history() != nil), d.Err()); err != nil || !img.hasSnapshots() {
 		return false, err
 	}
-	base := img.history().retired
-	if err := d.volumes.Rename(img.name, d.volumes, base.dir); err != nil {
+	return img.history().inherit(h)
+}
+
+// retireCorrupt leaves an image that cannot be opened to the newest chain that it may be the base of.
+// Its data may be the last copy of those snapshots.
+func (d *Disk) retireCorrupt(live *holder, id block.VolumeID) (retired bool, err error) {
+	var heir *history
+	for _, h := range d.histories.of(id) {
+		h.hasBase.Store(false)
+		if err := h.open(); errors.Is(err, block.ErrCorrupt) {
+			continue
+		} else if err != nil {
+			return false, err
+		}
+		if !h.retired.exists.Load() && h.chain.UsesBase() && (heir == nil || h.id.n > heir.id.n) {
+			heir = h
+		}
+	}
+	if heir == nil || len(heir.chain.Layers()) == 0 {
+		return false, nil
+	}
+	if retired, err = heir.inherit(live); errors.Is(err, block.ErrNotFound) {
+		return false, nil
+	}
+	return retired, err
+}
+
+// inherit makes the source's closed image the retired base. Called with its holder's lock.
+func (h *history) inherit(live *holder) (retired bool, err error) {
+	d, base := h.disk, h.retired
+	if err := d.volumes.Rename(h.id.source.String(), d.volumes, base.dir); err != nil {
 		return false, d.failOnIOError(err)
 	}
-	h.exists.Store(false)
+	live.exists.Store(false)
 	if err := d.volumes.Sync(); err != nil {
 		return false, d.fail(err)
 	}
 	base.exists.Store(true)
-	img.history().mayReclaim.Store(true)
+	h.mayReclaim.Store(true)
 	return true, nil
 }

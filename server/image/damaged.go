@@ -8,8 +8,8 @@ import (
 	"github.com/gabion-storage/gabion/server/image/internal/chain"
 )
 
-// DamagedChains returns the source of each chain with snapshots that cannot be opened. It opens no
-// snapshot, and no base that an earlier call has found.
+// DamagedChains returns the source of each chain with snapshots that cannot be opened, or that need a
+// new primary to repair them. It opens no snapshot, and no base that an earlier call has found.
 func (d *Disk) DamagedChains() (sources []block.VolumeID) {
 	if d.enter() != nil {
 		return nil
@@ -31,5 +31,5 @@ func (h *history) damaged() bool {
 	if slices.ContainsFunc(layers, func(l *chain.Layer) bool { return l.Broken }) {
 		return true
 	}
-	return len(layers) > 0 && !h.linked.Load() && !h.retired.exists.Load() && errors.Is(h.checkBase(), block.ErrCorrupt)
+	return len(layers) > 0 && !h.hasBase.Load() && errors.Is(h.checkBase(), block.ErrCorrupt) || h.losses.await(layers)
 }

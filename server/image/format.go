@@ -22,6 +22,7 @@ const (
 	headerLayout  = 72  // in the extension area: repeats the counter while the layout record is current
 	headerStamp   = 80  // in the extension area: the stamp and its CRC, or zeros
 	headerLink    = 96  // the fields of version 3
+	headerPairing = 128
 )
 
 var (
@@ -43,6 +44,7 @@ type header struct {
 	layoutCurrent bool
 	stamp         block.Stamp // only grows, unless a server of an earlier release writes zeros over it
 	link          link
+	pairing       pairing
 }
 
 func (h *header) offset() int64 { return int64((h.counter+1)%2) * pageSize }
@@ -81,6 +83,8 @@ func (h *header) encode() []byte {
 	le.PutUint32(p[headerLink+4:], h.link.chain.n)
 	le.PutUint32(p[headerLink+8:], uint32(h.link.layer))
 	copy(p[headerLink+12:], h.link.chain.source.UUID[:])
+	le.PutUint64(p[headerPairing:], h.pairing.progress)
+	le.PutUint64(p[headerPairing+8:], h.pairing.revision)
 	if h.version() > 1 {
 		le.PutUint32(p[headerSector:], crc32c.Checksum(p[headerPayload+4:headerSector]))
 	}
@@ -123,6 +127,7 @@ func decodeHeader(p []byte) (header, error) {
 	if v == 3 {
 		source := block.VolumeID{UUID: block.UUID(p[headerLink+12:])}
 		h.link = link{chainID{source, le.Uint32(p[headerLink+4:])}, chain.Number(le.Uint32(p[headerLink+8:]))}
+		h.pairing = pairing{le.Uint64(p[headerPairing:]), le.Uint64(p[headerPairing+8:])}
 	}
 	h.content = h.generation - block.Generation(le.Uint64(p[60:]))
 	h.layoutCurrent = h.counter != 0 && le.Uint64(p[headerLayout:]) == h.counter

@@ -181,9 +181,16 @@ func (i *Image) openAsBase() error {
 	if err != nil {
 		return err
 	}
+	if err := i.index.checkPairing(h.chain); err != nil {
+		i.disk.log.Error("the snapshots of a volume are lost on this disk", "disk_id", i.disk.name, "volume_id", i.id.String(), "err", err)
+		return i.storeLink()
+	}
 	i.index.history.Store(h)
 	if err := errors.Join(h.chain.Recover(i.asBase()), i.storeLink()); err != nil {
 		return err
+	}
+	if !h.hasBase.Load() {
+		i.noteLosses(slices.Concat(i.index.truncated, i.index.destroyed))
 	}
 	if !h.attach(i) {
 		return errChainGone

@@ -55,8 +55,10 @@ type history struct {
 
 	stored     atomic.Bool // its directory exists
 	linked     atomic.Bool // the source's image is known to be its base
+	hasBase    atomic.Bool // the last search found a base, live or retired
 	mayReclaim atomic.Bool // it may have blocks that nothing needs
 	sweep      *sweep      // the running search for them, or nil; only Tidy uses it
+	losses     losses
 
 	// lending is held shared by borrowers, and exclusively to change the fields below.
 	lending     *semaphore.Weighted
@@ -143,6 +145,7 @@ func (h *history) attach(base *Image) bool {
 	}
 	if h.base = base; base != nil {
 		base.index.history.Store(h)
+		h.hasBase.Store(true)
 	}
 	h.attachments++
 	return true
@@ -164,6 +167,8 @@ func (h *history) borrow(use func(chain.Base) error) error {
 		case searchedAt != h.attachments:
 			searchedAt = h.attachments
 			return false, nil
+		default:
+			h.hasBase.Store(false)
 		}
 		if err := h.chain.Recover(b); err != nil {
 			return true, err

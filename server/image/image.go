@@ -122,6 +122,9 @@ func (i *Image) close(sync bool) (err error) {
 		if i.disk.Err() == nil {
 			_ = h.chain.Rest(i.asBase()) // after a failure, the journal stays valid
 		}
+		if i.disk.Err() == nil {
+			_, _ = i.storePairing(0) // an older one is valid too
+		}
 	}
 	i.closeFiles()
 	return err
@@ -256,6 +259,9 @@ func (i *Image) seal(g, admitted block.Generation) error {
 	i.endClones(fmt.Errorf("%w: the volume was sealed again", block.ErrStale))
 	if g == h.generation {
 		return nil
+	}
+	if err := i.markLosses(); err != nil {
+		return fmt.Errorf("seal volume %s: %w", i.name, err)
 	}
 	if h.generation = g; h.content >= admitted {
 		h.content = g

@@ -9,6 +9,7 @@ import (
 	"sync/atomic"
 
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/chain"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
@@ -40,6 +41,7 @@ type index struct {
 	// truncated lists the extents that are recorded as present, but lay beyond the end of head.img
 	// when it was opened. Guarded by turn.
 	truncated []block.ExtentIndex
+	destroyed []block.ExtentIndex // the extents whose records the open found damaged
 	// Buffers that keep a commit from allocating. Guarded by turn.
 	batch   []*record
 	slots   []slot
@@ -49,6 +51,7 @@ type index struct {
 	summing atomic.Bool             // writes maintain checksums; changed under mu
 	extents atomic.Int64            // within the volume's size
 	history atomic.Pointer[history] // the chain that the image is the base of, or nil
+	layer   *chain.Layer            // of a logged snapshot; set by its open
 
 	// mu guards the fields below. It is held briefly, never across I/O.
 	mu        sync.Mutex
@@ -413,7 +416,7 @@ func (x *index) adopt(pages []byte, k, fileSize int64) (damage int, err error) {
 		r := &live[i]
 		clean = clean && r.clean()
 		if r.damaged {
-			damage++
+			damage, x.destroyed = damage+1, append(x.destroyed, r.extent)
 		}
 		switch {
 		case r.flags&(present|kept) == 0:

@@ -143,7 +143,7 @@ func (x *index) sync() error {
 
 // writeHeader replaces the header, durably. Called with turn held.
 func (x *index) writeHeader(h header) error {
-	h.counter = x.header.counter + 1
+	h.counter, h.pairing = x.header.counter+1, x.pairingFor(h)
 	if err := x.inject(); err != nil {
 		return x.failed(err)
 	}

@@ -29,7 +29,10 @@ func (i *Image) openLogged() error {
 	if err != nil {
 		return err
 	}
-	i.logged = &logged{image: i, history: h, layer: layer}
+	if layer.Revision() < i.index.header.pairing.revision {
+		return fmt.Errorf("%w: %w", block.ErrCorrupt, errOlderChain)
+	}
+	i.logged, i.index.layer = &logged{image: i, history: h, layer: layer}, layer
 	return h.checkBase()
 }
 

@@ -86,6 +86,9 @@ func (i *OfflineImage) openIndex(dir vfs.Dir, id block.VolumeID) (err error) {
 	if h.volume != id || h.extentSize != x.geometry.ExtentSize {
 		return fmt.Errorf("%s: %w: it belongs to volume %s with extents of %d bytes", indexFile, block.ErrCorrupt, h.volume, h.extentSize)
 	}
+	if older, err := decodeHeader(pages[pageSize-h.offset():]); err == nil {
+		x.olderLink = older.link
+	}
 	i.Size = h.size
 	return nil
 }

@@ -105,6 +105,12 @@ func (d *OfflineDisk) openLogged(i *OfflineImage) error {
 	if errChain == nil {
 		errChain = l.findLayer(c.Chain, place.layer, id)
 	}
+	if errChain == nil && l.layer.Revision() < i.index.header.pairing.revision {
+		errChain = errOlderChain
+	}
+	if errChain == nil && errBase == nil && c.UsesBase() {
+		errChain = l.base.image.index.checkPairing(c.Chain)
+	}
 	if errChain != nil {
 		i.Doubt = fmt.Sprintf("%s/%s is damaged, so later writes to the source may show (%v)", snapshotsDir, place.chain, errChain)
 		l.base.later = true

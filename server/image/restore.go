@@ -21,6 +21,7 @@ func (i *Image) Restore(g block.Generation, runs []block.RunIndex) error {
 }
 
 func (i *Image) restore(g block.Generation, runs []block.RunIndex) error {
+	i.noteLosses(i.Lost(runs))
 	if err := i.vacate(runs); err != nil {
 		return err
 	}
@@ -51,14 +52,18 @@ func (i *Image) distrust(extents []block.ExtentIndex) error {
 	if h.content == h.generation {
 		return nil
 	}
-	here := slices.DeleteFunc(slices.Clone(extents), func(e block.ExtentIndex) bool { return !x.present(e) })
-	err := x.rewrite(here, func(s *slot) {
-		s.flags |= written
-		s.behind = everywhere
-	})
-	if err != nil {
+	if err := x.markAllBehind(extents); err != nil {
 		return err
 	}
 	h.content = h.generation
 	return x.writeHeader(h)
+}
+
+// markAllBehind sets all behind bits of those extents that are present. Called with turn held.
+func (x *index) markAllBehind(extents []block.ExtentIndex) error {
+	here := slices.DeleteFunc(slices.Clone(extents), func(e block.ExtentIndex) bool { return !x.present(e) })
+	return x.rewrite(here, func(s *slot) {
+		s.flags |= written
+		s.behind = everywhere
+	})
 }

@@ -77,6 +77,7 @@ func (r *revert) renewIndex(f, old vfs.File, hasLayout bool) error {
 	x := &r.base.index
 	h := r.header(x.geometry, hasLayout)
 	h.format2, h.link = x.header.format2, link{chain: r.reverts.id}
+	h.pairing = x.header.pairing.with(r.reverts.chain)
 	if err := writeAll(f, h.pages()); err != nil {
 		return err
 	}

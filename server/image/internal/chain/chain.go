@@ -56,6 +56,8 @@ type Base interface {
 	Vouch(verdicts []block.Verdict) (bool, error)
 	// Sync makes the data and the checksums durable.
 	Sync() error
+	// Revise durably sets the image apart from its earlier copies, and returns its revision.
+	Revise() (uint64, error)
 }
 
 // Chain is safe for concurrent use.
@@ -70,6 +72,9 @@ type Chain struct {
 	hasTorn  atomic.Bool
 
 	baseEdits atomic.Uint64 // see Census
+
+	steps        atomic.Uint64 // Progress, without saves
+	baseRevision atomic.Uint64
 
 	// Guarded by turn.
 	version   uint64
@@ -120,6 +125,7 @@ func (c *Chain) Layers() (list []*Layer) {
 func (c *Chain) Append(volume block.VolumeID, absent Ranges) *Layer {
 	c.usesBase.Store(true)
 	l := c.newLayer(c.dir.newNumber(), volume, absent)
+	l.appended = true
 	c.rearrange(func(list layers) layers { return append(list, member{Layer: l}) })
 	return l
 }

@@ -49,6 +49,10 @@ func (c *Chain) checkpoint(base Base, target *Layer, pages int) (err error) {
 			return err
 		}
 	}
+	baseRevision, err := c.reviseBase(base, list)
+	if err != nil {
+		return err
+	}
 	for _, m := range list {
 		if err := m.storeIndex(); err != nil {
 			return err
@@ -67,6 +71,7 @@ func (c *Chain) checkpoint(base Base, target *Layer, pages int) (err error) {
 		}
 	}
 	next := manifest{manifestHeader: manifestHeader{Version: c.version + 1, Last: Number(c.dir.last.Load()), UsesBase: c.UsesBase()}}
+	next.Progress, next.BaseRevision = c.Progress()+1, baseRevision
 	for _, m := range list {
 		if err := m.log.sync(); err != nil {
 			return err
@@ -80,6 +85,7 @@ func (c *Chain) checkpoint(base Base, target *Layer, pages int) (err error) {
 		m.replaceJournal(journals[m.Layer])
 	}
 	c.version, c.committed, c.buffered, c.syncBase = next.Version, changes, 0, false
+	c.advance(list, baseRevision)
 	clear(c.edited)
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -106,7 +112,7 @@ func (l *Layer) storeIndex() error {
 func (m member) manifest(j journal) layerManifest {
 	stored := layerManifest{layerHeader: layerHeader{
 		Number: m.Number, Volume: m.Volume.UUID, Deleted: m.deleted, Broken: m.Broken, LogEnd: m.log.end,
-		Journal: j.number, JournalOff: j.off, JournalPages: uint32(j.pages),
+		Journal: j.number, JournalOff: j.off, JournalPages: uint32(j.pages), Revision: m.nextRevision,
 	}}
 	for _, s := range m.index.Load().segments {
 		stored.segments = append(stored.segments, segmentHeader{s.number, uint32(s.pages)})

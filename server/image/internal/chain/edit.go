@@ -154,6 +154,7 @@ func (l *Layer) giveUpUnknown(list ...entry) {
 
 // setMask masks a set of the edited layer with Zeros, or unmasks it with Inherited.
 func (e *edit) setMask(set Ranges, kind Kind) {
+	e.layers[e.at].nextRevision++ // every change of content comes here, if only with an empty set
 	e.layers[e.at].put(entriesOf(set, kind, maskOffset))
 	for _, r := range set {
 		e.chain.noteEdit(r)

@@ -31,6 +31,10 @@ type Layer struct {
 
 	merged int64 // once deleted, it has no records before this offset; guarded by exclusive access
 
+	revision     atomic.Uint64
+	nextRevision uint64 // for the next checkpoint; guarded by the chain's turn
+	appended     bool   // by Append, since the last checkpoint; likewise
+
 	activity activity
 }
 

@@ -36,6 +36,8 @@ type manifestHeader struct {
 	Last     Number
 	Layers   uint32
 	UsesBase bool
+
+	Progress, BaseRevision uint64
 }
 
 type layerManifest struct {
@@ -51,6 +53,7 @@ type layerHeader struct {
 	Journal         Number
 	JournalOff      int64
 	JournalPages    uint32
+	Revision        uint64
 	Segments        uint32
 }
 

@@ -29,6 +29,8 @@ func (c *Chain) open(dir vfs.Dir) error {
 		return err
 	}
 	c.version = m.Version
+	c.steps.Store(m.Progress)
+	c.baseRevision.Store(m.BaseRevision)
 	c.dir.last.Store(uint32(m.Last))
 	c.usesBase.Store(m.UsesBase)
 	for _, stored := range m.layers {
@@ -49,7 +51,8 @@ func (c *Chain) open(dir vfs.Dir) error {
 
 func (c *Chain) restoreLayer(m layerManifest) *Layer {
 	l := c.newLayer(m.Number, block.VolumeID{UUID: m.Volume}, nil)
-	l.Broken, l.log.end = m.Broken, m.LogEnd
+	l.Broken, l.log.end, l.nextRevision = m.Broken, m.LogEnd, m.Revision
+	l.revision.Store(m.Revision)
 	l.journal = journal{number: m.Journal, off: m.JournalOff, pages: int(m.JournalPages), closed: true}
 	x := new(index)
 	for _, s := range m.segments {
@@ -90,6 +93,7 @@ func (c *Chain) replay(l *Layer) error {
 	if err != nil {
 		return err
 	}
+	c.steps.Add(batchesIn(used, complete))
 	if !complete {
 		c.dir.Log.Error("the journal of a snapshot is damaged: it and the older snapshots are lost on this disk", "volume_id", l.Volume.String())
 		for _, m := range c.layers {

@@ -177,3 +177,6 @@ func (NoBase) Vouch([]block.Verdict) (bool, error) { return false, nil }
 
 // Sync implements Base.
 func (NoBase) Sync() error { return nil }
+
+// Revise implements Base.
+func (NoBase) Revise() (uint64, error) { return 0, nil }

@@ -1,0 +1,53 @@
+package image
+
+import (
+	"errors"
+	"testing"
+
+	"github.com/gabion-storage/gabion/internal/testkit"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+func hasDamagedChains(t *testing.T, d *Disk, count int) {
+	t.Helper()
+	if found := d.DamagedChains(); len(found) != count {
+		t.Fatalf("damaged chains: %v, want %d", found, count)
+	}
+}
+
+func TestCorruptSourceStaysForItsSnapshots(t *testing.T) {
+	l := threeVersions(t)
+	testkit.Check(t, errors.Join(l.disk.Close(), l.dir().Unlink(indexFile)))
+	d := l.open()
+	deleteImage(t, d, volA)
+	newImage(t, d, volA, extent)
+	testkit.Check(t, d.Tidy(t.Context()))
+	hasDamagedChains(t, d, 1)
+	data, _ := l.rescued(volB)
+	isAll(t, data, 'a')
+	deleteImage(t, d, volB)
+	deleteImage(t, d, volC)
+	if left := testkit.Must(d.volumes.ReadDir()); len(left) != 1 {
+		t.Fatalf("the disk has %v", left)
+	}
+}
+
+func TestLostExtentsOfABaseAreMarkedInItsSnapshots(t *testing.T) {
+	for _, file := range []string{indexFile, imageFile} {
+		l := threeVersions(t)
+		testkit.Check(t, errors.Join(l.disk.Close(), testkit.Must(l.dir().Open(file, 0)).Truncate(headerSize)))
+		d := l.open()
+		if file == indexFile { // only the primary knows that these extents existed
+			testkit.Check(t, getImage(t, d, volA).Restore(1, []block.RunIndex{0}))
+		}
+		for _, id := range []block.VolumeID{volB, volC} {
+			hasDamagedChains(t, d, 1)
+			i := getImage(t, d, id)
+			testkit.Check(t, i.Seal(2, 1))
+			if marks := i.Behind(); len(marks) == 0 || marks[0].Extent != 0 || marks[0].Regions != everywhere {
+				t.Fatalf("%s: the snapshot is behind in %v", file, marks)
+			}
+		}
+		hasDamagedChains(t, d, 0)
+	}
+}
