@@ -19,6 +19,8 @@ const (
 	minPatience = time.Minute
 	slowCopy    = 64 << 20
 	rateShares  = 4
+	// examineEach is how long a primary takes to get to the next snapshot of a damaged chain.
+	examineEach = 200 * time.Millisecond
 )
 
 // Hold implements primary.Hold. It is not safe for concurrent use.
@@ -32,6 +34,8 @@ type Hold struct {
 	// newer is the later snapshots, the nearest first, and then the source. It is fixed at the start,
 	// so that further snapshots cannot prolong the wait.
 	newer []block.VolumeID
+	// Until examinedAt, a snapshot may count as arrived only because nobody has found its damage yet.
+	examinedAt time.Duration
 
 	reviewAt time.Duration // 0 before the first review
 	left     int           // the least work that a review found for newer
@@ -51,16 +55,47 @@ const (
 // standings returns the standing of any volume, for the data that a hold was asked about.
 type standings func(block.VolumeID) standing
 
-// HoldsResync reports whether the snapshot's resync must wait.
-func (h *Hold) HoldsResync(now time.Duration) bool {
+// HoldsResync reports whether the snapshot's resync of so many bytes must wait.
+func (h *Hold) HoldsResync(bytes int64, now time.Duration) bool {
 	v := h.order.view()
-	return h.holds(v, now, v.RunCount(h.snapshot), func(id block.VolumeID) standing { return h.ofReplica(v, id) })
+	if bytes < min(v.Geometry().ExtentSize, v.Volume(h.snapshot).GetSize()) {
+		return false
+	}
+	last := usableReplicas(v, h.snapshot) == 1
+	of := func(id block.VolumeID) standing {
+		if s := h.ofReplica(v, id); s != due || !last || usableReplicas(v, id) == 1 {
+			return s
+		}
+		return elsewhere // it is less urgent
+	}
+	if h.holds(v, now, bytes, of) {
+		return true
+	}
+	source := h.newer[len(h.newer)-1]
+	if now >= h.examinedAt || of(source) != due {
+		return false
+	}
+	h.order.watch(h, v, source)
+	return true
+}
+
+// usableReplicas counts a volume's in-sync replicas whose disks and nodes are not known to be down.
+func usableReplicas(v *metadata.View, id block.VolumeID) (count int) {
+	for _, m := range v.Copies(id) {
+		uuid, _ := block.ParseUUID(m.GetDiskId())
+		d := v.Disk(block.DiskID{UUID: uuid})
+		up := d.GetState() != metapb.Disk_FAILED && !d.GetLost() && v.Outage(d.GetNode()) == nil
+		if up && m.GetState() == metapb.Member_IN && !m.GetRolledBack() {
+			count++
+		}
+	}
+	return count
 }
 
 // HoldsRun reports whether the move of one extent group must wait.
 func (h *Hold) HoldsRun(run block.RunIndex, now time.Duration) bool {
 	v := h.order.view()
-	return h.holds(v, now, 1, func(id block.VolumeID) standing {
+	return h.holds(v, now, block.ExtentsPerRun*v.Geometry().ExtentSize, func(id block.VolumeID) standing {
 		if slices.Contains(v.Run(id, run).GetDisks(), h.disk) {
 			return h.ofReplica(v, id)
 		}
@@ -77,7 +112,7 @@ func (h *Hold) ofReplica(v *metadata.View, id block.VolumeID) standing {
 		case m.GetDiskId() != h.disk, v.Volume(id).GetSource().GetPending():
 		case m.GetState() == metapb.Member_IN:
 			return arrived
-		case !m.GetFull():
+		case !m.GetFull() && usableReplicas(v, id) > 0:
 			return due
 		}
 	}
@@ -86,14 +121,14 @@ func (h *Hold) ofReplica(v *metadata.View, id block.VolumeID) standing {
 
 // arriving returns the extent groups that a volume has yet to move to the disk.
 func (h *Hold) arriving(v *metadata.View, id block.VolumeID) []uint32 {
-	if m := v.Move(id); m.GetToDisk() == h.disk && v.Moving(id) {
+	if m := v.Move(id); m.GetToDisk() == h.disk && v.Moving(id) && usableReplicas(v, id) > 0 {
 		return m.GetRuns()
 	}
 	return nil
 }
 
-// holds decides about a copy of so many extent groups.
-func (h *Hold) holds(v *metadata.View, now time.Duration, runs int, of standings) bool {
+// holds decides about a copy of so many bytes.
+func (h *Hold) holds(v *metadata.View, now time.Duration, bytes int64, of standings) bool {
 	if h.newer == nil {
 		if h.lagUntil = cmp.Or(h.lagUntil, now+maxLag); of(h.snapshot) != due && now < h.lagUntil {
 			h.order.watch(h, v, h.snapshot)
@@ -101,11 +136,12 @@ func (h *Hold) holds(v *metadata.View, now time.Duration, runs int, of standings
 		}
 		l, newer := v.Lineage(h.snapshot)
 		h.newer = append(newer, l.Source)
+		h.examinedAt = now + minPatience + time.Duration(len(newer))*examineEach
 	}
 	for nearest := range h.ahead(of) {
 		if now >= h.reviewAt {
 			h.review(v, of)
-			h.reviewAt = now + patience(v, runs)
+			h.reviewAt = now + patience(v, bytes)
 		}
 		if h.passes {
 			break
@@ -142,13 +178,12 @@ func (h *Hold) review(v *metadata.View, of standings) {
 	h.passes = h.stalls >= len(slices.Collect(h.ahead(of)))
 }
 
-// patience returns how long a relative may take for so many extent groups.
-func patience(v *metadata.View, runs int) time.Duration {
+// patience returns how long a relative may take for so many bytes.
+func patience(v *metadata.View, bytes int64) time.Duration {
 	const longest = 7 * 24 * 60 * 60 // seconds
 	rate := int64(slowCopy)
 	if limit := v.Rebalance().GetRate(); limit > 0 {
 		rate = min(rate, limit/rateShares+1)
 	}
-	size := int64(runs) * block.ExtentsPerRun * v.Geometry().ExtentSize
-	return minPatience + time.Duration(min(size/rate, longest))*time.Second
+	return minPatience + time.Duration(min(bytes/rate, longest))*time.Second
 }

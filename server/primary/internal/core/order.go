@@ -10,7 +10,7 @@ import (
 // "The order of a family" in server/primary/PACING.md. Its methods do no I/O. The core asks again
 // after every event.
 type Hold interface {
-	HoldsResync(now time.Duration) bool
+	HoldsResync(bytes int64, now time.Duration) bool
 	HoldsRun(run block.RunIndex, now time.Duration) bool
 }
 
@@ -31,7 +31,7 @@ func (c *Core) resyncHeld(cp *Copy) bool {
 	if j.hold == nil {
 		j.hold = c.newHold(cp.Disk)
 	}
-	j.released = !j.hold.HoldsResync(c.clock.tick)
+	j.released = !j.hold.HoldsResync(int64(j.total)*c.geometry.RegionSize(), c.clock.tick)
 	return !j.released
 }
 

@@ -1,0 +1,38 @@
+package sim
+
+import (
+	"fmt"
+	"testing"
+	"time"
+
+	"github.com/gabion-storage/gabion/internal/copyorder"
+	"github.com/gabion-storage/gabion/raft/metapb"
+)
+
+// The source is out on a disk, where its snapshots still count as in sync.
+func TestHowLongAResyncWaitsForTheSource(t *testing.T) {
+	s := start(t, 1, setup{nodes: 3, copies: 2})
+	n1, target := s.device("n1"), s.on(1)
+	s.allocate(n1, 0, s.on(0), target)
+	var snapshots []*sim
+	for i := range 2 {
+		o := s.cut(fmt.Sprint("snapshot-", i), true)
+		s.until("the snapshot is taken", func() bool { return !o.pending() })
+		snapshots = append(snapshots, o)
+	}
+	s.away(n1, target, 1)
+	waits := func(what string, o *sim, bytes int64, minutes time.Duration) {
+		h, now := copyorder.New(s.view).Hold(o.id, target.id, nil), time.Duration(0)
+		for now < time.Hour && h.HoldsResync(bytes, now) {
+			now += time.Second
+		}
+		if now/time.Minute != minutes {
+			t.Errorf("%s waits for %v", what, now)
+		}
+	}
+	waits("a large resync", snapshots[1], 4<<30, 2)
+	waits("one region", snapshots[1], X/64, 0)
+	waits("a snapshot whose neighbour seems in sync", snapshots[0], 4<<30, 1)
+	s.mark(metapb.MarkDisks_LOST, s.on(0))
+	waits("the snapshot of an unreachable source", snapshots[1], 4<<30, 0)
+}
