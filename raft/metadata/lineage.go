@@ -12,8 +12,9 @@ import (
 func (v *View) LogsSnapshots() bool { return v.level >= LevelReplacement }
 
 // Lineage returns a snapshot's place among the snapshots of its source, and the later ones, the
-// earliest first. A snapshot of a snapshot ranks just before that one, whose content it has. Both
-// results are zero for any other volume. It takes time in proportion to the family.
+// earliest first. A snapshot of a snapshot ranks just before that one, whose content it has, and starts
+// a line of its own once that is deleted. Both results are zero for any other volume.
+// It takes time in proportion to the family.
 func (v *View) Lineage(id block.VolumeID) (l block.Lineage, newer []block.VolumeID) {
 	vol := v.lookup(id)
 	if !vol.GetSnapshot() {

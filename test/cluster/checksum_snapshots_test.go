@@ -20,6 +20,8 @@ func TestSnapshotsOfADamagedImageAreRebuilt(t *testing.T) {
 		l.snapshot(t, "v", name)
 		testkit.Check(t, l.write("v", 0, lineageBlock))
 	}
+	l.snapshot(t, "s1", "nested")
+	names = append(names, "nested")
 	testkit.Check(t, n3.Stop())
 	testkit.Check(t, os.Remove(filepath.Join(n3.Disks[0], "volumes", l.members["v"].id, "head.idx")))
 	ready(t, n3)
@@ -31,4 +33,17 @@ func TestSnapshotsOfADamagedImageAreRebuilt(t *testing.T) {
 			t.Errorf("a scrub repaired %d blocks of %s", repaired, name)
 		}
 	}
+}
+
+func TestSnapshotOfATruncatedImageIsRepaired(t *testing.T) {
+	t.Parallel()
+	l := newLineage(t, mib)
+	n1, n3 := l.Servers[0], l.Servers[2]
+	l.snapshot(t, "v", "s")
+	testkit.Check(t, n3.Stop())
+	testkit.Check(t, os.Truncate(filepath.Join(n3.Disks[0], "volumes", l.members["v"].id, "head.img"), 0))
+	ready(t, n3)
+	testkit.Eventually(t, time.Minute, "the snapshot is repaired", func() bool {
+		return slices.ContainsFunc(eventsOf(t, n1, "BlocksRepaired"), func(e event) bool { return e.Volume == "s" })
+	})
 }

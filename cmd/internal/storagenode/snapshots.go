@@ -22,7 +22,7 @@ func (s *Server) reportDamagedSnapshots(ctx context.Context, disk block.DiskID, 
 	inSync := func(m *metapb.Member) bool { return m.GetDiskId() == disk.String() && m.GetState() == metapb.Member_IN }
 	found := view.Select(metadata.Position{}, 1, func(v *metapb.Volume) bool {
 		id, _ := parseVolumeID(v.GetId())
-		return v.GetSnapshot() && v.GetSource().GetVolumeId() == source.String() && slices.ContainsFunc(view.Copies(id), inSync)
+		return v.GetSnapshot() && mayBeInChainOf(view, id, source) && slices.ContainsFunc(view.Copies(id), inSync)
 	})
 	if len(found) == 0 {
 		return nil
@@ -37,11 +37,28 @@ func (s *Server) reportDamagedSnapshots(ctx context.Context, disk block.DiskID, 
 	})
 }
 
+// mayBeInChainOf reports whether a disk may store a snapshot in a source's chain. The metadata does
+// not say whether a deleted volume was a snapshot, so its snapshots count for the whole family.
+func mayBeInChainOf(view *metadata.View, snapshot, source block.VolumeID) bool {
+	origin := snapshot
+	for origin != source && view.Volume(origin).GetSnapshot() {
+		origin, _ = parseVolumeID(view.Volume(origin).GetSource().GetVolumeId())
+	}
+	return origin == source || view.Volume(origin) == nil && view.Family(snapshot) == view.Family(source)
+}
+
 // examineLine examines a snapshot's source and then all its snapshots from the newest, as far as
-// they are on a disk and granted to this node.
+// they are on a disk and granted to this node. Snapshots of snapshots come last. A deleted source may
+// have been a snapshot of any relative.
 func (f *follower) examineLine(snapshot block.VolumeID, disk string) {
-	l, newer := f.view().Lineage(snapshot)
+	view := f.view()
+	l, newer := view.Lineage(snapshot)
 	slices.Reverse(newer)
 	line, granted := slices.Concat([]block.VolumeID{l.Source}, newer, []block.VolumeID{snapshot}, l.Older), f.granted(disk)
+	for _, id := range view.Relatives(snapshot) {
+		if !slices.Contains(line, id) && view.Volume(id).GetSnapshot() && (view.Volume(l.Source) == nil || mayBeInChainOf(view, id, l.Source)) {
+			line = append(line, id)
+		}
+	}
 	f.examine(slices.DeleteFunc(line, func(id block.VolumeID) bool { return !slices.Contains(granted, id) }))
 }
