@@ -69,7 +69,10 @@ func isZeros(p []byte) bool { return bytes.Equal(p, zeros()[:len(p)]) }
 // ReadFile reads parts of a file in parallel. It describes each block as Unchecked, with its
 // checksum, or as Unreadable if the rest of the device works.
 func ReadFile(d Device, f vfs.File, parts []Blocks) error {
-	reads := startReads(f, parts)
+	reads, posted := inParallel(f, vfs.File.PostRead, parts)
+	for n := 1; !posted && n < len(parts); n++ {
+		vfs.StartRead(f, parts[n].Off, int64(len(parts[n].Data)))
+	}
 	for n, part := range parts {
 		var err error
 		if !reads[n].succeeded {
@@ -102,37 +105,32 @@ func describe(d Device, f vfs.File, b Blocks, retry bool) (err error) {
 	return err
 }
 
-// postedRead implements block.Completion.
-type postedRead struct {
+// transfer implements block.Completion.
+type transfer struct {
 	running   *sync.WaitGroup
 	succeeded bool
 }
 
-func (r *postedRead) Complete(err error) { r.succeeded = err == nil }
-func (r *postedRead) Settle()            { r.running.Done() }
+func (t *transfer) Complete(err error) { t.succeeded = err == nil }
+func (t *transfer) Settle()            { t.running.Done() }
 
-// startReads executes the reads that the file can do asynchronously, and makes the kernel cache the
-// data of the others.
-func startReads(f vfs.File, parts []Blocks) []postedRead {
-	reads := make([]postedRead, len(parts))
+// inParallel posts several transfers and waits for them. The caller must repeat those that have not
+// succeeded. posted is false if the file took none.
+func inParallel(f vfs.File, post func(vfs.File, []byte, int64, block.Completion) bool, parts []Blocks) (list []transfer, posted bool) {
+	list = make([]transfer, len(parts))
 	if len(parts) < 2 {
-		return reads
+		return list, false
 	}
 	var running sync.WaitGroup
-	posted := false
+	running.Add(len(parts))
 	for n, part := range parts {
-		reads[n].running = &running
-		running.Add(1)
-		if f.PostRead(part.Data, part.Off, &reads[n]) {
+		if list[n].running = &running; post(f, part.Data, part.Off, &list[n]) {
 			posted = true
-			continue
-		}
-		running.Done()
-		if !posted { // otherwise the file is direct, and its queue is full
-			vfs.StartRead(f, part.Off, int64(len(part.Data)))
+		} else {
+			running.Done()
 		}
 	}
 	f.Submit(true)
 	running.Wait()
-	return reads
+	return list, posted
 }

@@ -9,8 +9,11 @@ import (
 const (
 	minJournal = 8 // pages
 	maxJournal = 512
+	longLog    = 64 << 20 // the size from which a log is worth the largest journal
 	pairSize   = 2 * pageSize
 )
+
+var journalBuffers = newPool(maxJournal * pageSize)
 
 // journal is the part of a log that holds the records of the latest saves. The zero value is none.
 type journal struct {
@@ -33,7 +36,7 @@ func (j *journal) offset(half, position int) int64 {
 // successor returns an empty journal of at least some pages. It is larger if j was mostly used.
 func (j *journal) successor(g *log, pages int) (next journal, err error) {
 	next = journal{number: g.dir.newNumber(), off: j.off, pages: max(minJournal, pages, j.pages)}
-	if 2*j.used > j.pages {
+	if 2*j.used > j.pages && (j.pages < maxJournal/4 || g.end >= longLog) {
 		next.pages = min(maxJournal, 4*next.pages)
 	}
 	if j.pages >= pages && !j.closed && (next.pages == j.pages || g.dir.Device.Room(next.area().Len()) != nil) {
@@ -49,20 +52,18 @@ func (j *journal) successor(g *log, pages int) (next journal, err error) {
 	return next, err
 }
 
-// write appends a batch that fits, without a sync. It uses an aligned buffer.
-func (j *journal) write(g *log, list entries, buffer []byte) error {
-	first := j.used
+// write appends a batch that fits, together with other parts of the log, without a sync.
+func (j *journal) write(g *log, list entries, parts ...Blocks) error {
+	buffer, first := journalBuffers.Get().(*Blocks), j.used
+	defer journalBuffers.Put(buffer)
 	for part := range slices.Chunk(list, entriesPerPage) {
-		page{file: j.number, position: j.used, batch: first, entries: part}.encode(buffer[(j.used-first)*pageSize:])
+		page{file: j.number, position: j.used, batch: first, entries: part}.encode(buffer.Data[(j.used-first)*pageSize:])
 		j.used++
 	}
-	for half := range 2 {
-		if err := g.writeAt(buffer[:(j.used-first)*pageSize], j.offset(half, first)); err != nil {
-			j.closed = true
-			return err
-		}
-	}
-	return nil
+	p := buffer.Data[:(j.used-first)*pageSize]
+	err := g.writeAll(append(parts, Blocks{Off: j.offset(0, first), Data: p}, Blocks{Off: j.offset(1, first), Data: p}))
+	j.closed = err != nil
+	return err
 }
 
 // read returns the used pages. complete is false if damage has destroyed a committed batch.

@@ -23,6 +23,7 @@ type log struct {
 	unsynced bool
 	end      int64 // of the used part
 	written  int64 // the end of the zeros that follow it
+	small    int   // batches in a row
 }
 
 func (g *log) writeAt(p []byte, off int64) (err error) {
@@ -53,17 +54,38 @@ func (g *log) append(p []byte) (off int64, err error) {
 // store appends the content of the Stored records in a list, and sets their slots.
 func (g *log) store(list []entry, content []byte) error {
 	slot, err := g.append(content)
+	setSlots(list, slot)
+	return err
+}
+
+func setSlots(list []entry, slot int64) {
 	for n := range list {
 		if list[n].Kind == Stored {
 			list[n].slot, slot = slot, slot+BlockSize
 		}
 	}
-	return err
 }
 
-// writeAhead prepares for further small appends, if the last one has extended the file.
-func (g *log) writeAhead() error {
-	if g.end < g.written {
+// writeAll writes parts of an open log in parallel.
+func (g *log) writeAll(parts []Blocks) error {
+	g.unsynced = true
+	writes, _ := inParallel(g.file.File, vfs.File.PostWrite, parts)
+	for n, part := range parts {
+		if writes[n].succeeded {
+			g.written = max(g.written, part.Range().End)
+		} else if err := g.writeAt(part.Data, part.Off); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// writeAhead prepares for further small batches, if several in a row have used up the zeros.
+func (g *log) writeAhead(batch int) error {
+	if g.small++; batch > smallBatch {
+		g.small = 0
+	}
+	if g.small < smallInARow || g.end < g.written {
 		return nil
 	}
 	err := g.writeAt(zeros()[:min(maxAhead, max(minAhead, g.end/8/BlockSize*BlockSize))], g.end)

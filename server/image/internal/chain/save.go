@@ -10,10 +10,11 @@ import (
 )
 
 const (
-	batchBytes = 4 << 20  // of data in one batch
-	batchSteps = 1024     // ranges and extents that one batch looks at
-	probeFrom  = 64 << 10 // the shortest range that is worth a search for holes before it is read
-	smallBatch = 64 << 10 // the most data for which zeros are written ahead
+	batchBytes  = 4 << 20  // of data in one batch
+	batchSteps  = 1024     // ranges and extents that one batch looks at
+	probeFrom   = 64 << 10 // the shortest range that is worth a search for holes before it is read
+	smallBatch  = 64 << 10 // the most data for which zeros are written ahead
+	smallInARow = 4
 )
 
 var batchBuffers = newPool(batchBytes)
@@ -162,16 +163,17 @@ func (b *batch) save() error {
 	if err := b.prepareJournal(); err != nil {
 		return err
 	}
-	target := b.layers.target()
-	if err := target.log.store(b.records, content); err != nil {
+	if len(content) == 0 {
+		return b.commit()
+	}
+	g := &b.layers.target().log
+	appended := Blocks{Off: g.end, Data: content}
+	setSlots(b.records, g.end)
+	g.end += int64(len(content))
+	if err := g.writeAhead(len(content)); err != nil {
 		return err
 	}
-	if len(content) > 0 && len(content) <= smallBatch {
-		if err := target.log.writeAhead(); err != nil {
-			return err
-		}
-	}
-	return b.commit()
+	return b.commit(appended)
 }
 
 // prepareJournal makes room for the records.
@@ -184,9 +186,9 @@ func (b *batch) prepareJournal() error {
 }
 
 // commit makes the records durable, with their blocks in the log.
-func (b *batch) commit() error {
+func (b *batch) commit(appended ...Blocks) error {
 	target, list := b.layers.target(), sorted(b.records)
-	if err := target.journal.write(&target.log, list, b.buffer.Data); err != nil {
+	if err := target.journal.write(&target.log, list, appended...); err != nil {
 		return err
 	}
 	if err := target.log.sync(); err != nil {
