@@ -1,6 +1,7 @@
 package image
 
 import (
+	"math/bits"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -14,8 +15,9 @@ const (
 	pieceSize = 1 << 20
 	// smallWrite is the longest write that counts towards unsharing its piece, in bytes.
 	smallWrite = 32 << 10
-	// A piece is unshared after writesPerCopy small writes within one countPeriod.
-	writesPerCopy = 5
+	// A piece is unshared after small writes to writesPerCopy of its 8 block classes within one
+	// countPeriod, which takes about five random ones.
+	writesPerCopy = 4
 	countPeriod   = 20 * time.Second
 	// maxSurveys bounds how long queued copies can block the file.
 	maxSurveys = 8
@@ -41,8 +43,8 @@ type pieces struct {
 type pieceCounter struct {
 	piece    uint32
 	period   uint16
-	writes   uint8
-	surveyed bool // the piece has no shared blocks, or they will not be unshared
+	classes  uint8 // a bit for each that was written
+	surveyed bool  // the piece has no shared blocks, or they will not be unshared
 }
 
 // with calls use, under mu, with the counter of w's piece. It does nothing if w does not count.
@@ -72,14 +74,15 @@ func (t *pieces) with(w *block.IO, use func(*pieceCounter)) {
 func (t *pieces) count(w *block.IO) {
 	t.with(w, func(c *pieceCounter) {
 		if period := uint16(time.Since(t.opened) / countPeriod); c.period != period {
-			c.period, c.writes = period, 0
+			c.period, c.classes = period, 0
 		}
-		c.writes = min(c.writes+1, writesPerCopy)
+		n := uint8(w.Offset / grain) // hashed, so that aligned pages of any size reach all classes
+		c.classes |= 1 << ((n ^ n>>3 ^ n>>6) % 8)
 	})
 }
 
 func (t *pieces) ripe(c *pieceCounter) bool {
-	return c.writes == writesPerCopy && t.surveys < maxSurveys
+	return bits.OnesCount8(c.classes) >= writesPerCopy && t.surveys < maxSurveys
 }
 
 // due reports whether w must survey its piece, which the non-blocking paths cannot do.

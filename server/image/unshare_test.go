@@ -116,6 +116,7 @@ func TestOnlyBusyPiecesAreUnshared(t *testing.T) {
 		"scattered": {writesPerCopy, 1, 10, 1, pieceSize / grain, 1},
 		"many":      {120, 1, 2, 1, pieceSize / grain, 1},
 		"few":       {writesPerCopy - 1, 1, 10, 0, writesPerCopy - 1, 0},
+		"rewrites":  {50, 1, 0, 0, 1, 0},
 		"large":     {12, 16, 20, 0, 16 * 12, 0},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -141,7 +142,7 @@ func TestSlowWriterDoesNotUnshare(t *testing.T) {
 			l.write(writesPerCopy-1, 1, 10)
 		}
 		l.expect(0)
-		l.write(1, 1, 1)
+		l.scatter()
 		l.expect(1)
 	})
 }

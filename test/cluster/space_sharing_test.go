@@ -24,6 +24,8 @@ const (
 	lineageBlock = 4096
 	// imageOverhead allows for an image's index, description and extent map.
 	imageOverhead = 32 << 10
+	// ballast is the part of its reserve that a disk with snapshots holds in a file.
+	ballast = 2 * mib
 	// imageChecksums is the most that an image stores: two pages for each extent of 4 MiB.
 	imageChecksums = lineageSize / (4 * mib) * 2 * lineageBlock
 )
@@ -37,6 +39,7 @@ type lineage struct {
 
 type lineageMember struct {
 	id     string
+	line   string           // the clone that it is, or is a snapshot of
 	conn   *raw             // nil for a snapshot
 	blocks map[int64]uint64 // by offset: the seed of the block's noise
 }
@@ -87,25 +90,34 @@ func (l *lineage) snapshot(t *testing.T, source, name string) {
 	cli(t, l.Servers[0], "snapshot", "create", source, name)
 	v, err := api(t, l.Servers[0]).GetVolume(t.Context(), &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Name: name}})
 	testkit.Check(t, err)
-	l.members[name] = &lineageMember{id: v.Volume.Id, blocks: maps.Clone(l.members[source].blocks)}
+	l.members[name] = &lineageMember{id: v.Volume.Id, line: l.members[source].line, blocks: maps.Clone(l.members[source].blocks)}
 }
 
 func (l *lineage) clone(t *testing.T, source, name string) {
 	t.Helper()
 	u := volume(t, l.Servers[0], name, "48MiB", "--from", source, "--replicas", "3")
-	l.members[name] = &lineageMember{id: u.VolumeID(), conn: connect(t, l.Servers[0], u), blocks: maps.Clone(l.members[source].blocks)}
+	l.members[name] = &lineageMember{id: u.VolumeID(), line: name, conn: connect(t, l.Servers[0], u), blocks: maps.Clone(l.members[source].blocks)}
 }
 
-// leastSpace returns the space of the family when every block is stored once. No replica took less
-// before a move, whereas statfs would also count XFS's temporary copy-on-write reservations.
+// leastSpace returns the space of the family when every block is stored once, except that a clone and
+// its snapshots have their own copy of what "v" has overwritten.
 func (l *lineage) leastSpace() int64 {
-	distinct := map[[2]uint64]bool{}
+	type stored struct {
+		off  int64
+		seed uint64
+		line string
+	}
+	distinct := map[stored]bool{}
 	for _, m := range l.members {
 		for off, seed := range m.blocks {
-			distinct[[2]uint64{uint64(off), seed}] = true
+			if l.members["v"].blocks[off] == seed {
+				distinct[stored{off, seed, ""}] = true
+			} else {
+				distinct[stored{off, seed, m.line}] = true
+			}
 		}
 	}
-	return int64(len(distinct)*lineageBlock + len(l.members)*imageOverhead)
+	return int64(len(distinct)*lineageBlock + len(l.members)*imageOverhead + ballast)
 }
 
 // awaitOn waits until a server has in-sync replicas of all members, and returns the most space that
