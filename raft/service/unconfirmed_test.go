@@ -76,15 +76,15 @@ func TestSnapshotRefusalNamesCause(t *testing.T) {
 	defer cancel()
 	call := w.creating(ctx, snapshotOf("db", "s"))
 	p.asked()
-	d[0].MaxFileSize = gib / 2
-	w.beat(d...)
+	w.reportLimits(d, gib/2)
 	select {
 	case a := <-call:
 		wantError(t, a.err, block.ErrTooLarge, "add a disk with XFS")
 	case <-time.After(defaultDeadline):
 		t.Fatal("the call waits for a snapshot that the disk cannot make")
 	}
-	d[0].State, d[0].Reflink, d[0].MaxFileSize = metapb.Disk_FAILED, false, 0
+	w.reportLimits(d, gib)
+	d[0].State, d[0].Reflink = metapb.Disk_FAILED, false
 	w.beat(d...)
 	wantError(t, second(w.CutVolume(ctx, snapshotOf("db", "s"))), block.ErrPrecondition, "which has failed")
 }
