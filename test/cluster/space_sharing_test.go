@@ -24,8 +24,8 @@ const (
 	lineageBlock = 4096
 	// imageOverhead allows for an image's index, description and extent map.
 	imageOverhead = 32 << 10
-	// ballast is the part of its reserve that a disk with snapshots holds in a file.
-	ballast = 2 * mib
+	// diskBallast is the part of its reserve that a disk with snapshots holds in a file.
+	diskBallast = 2 * mib
 	// imageChecksums is the most that an image stores: two pages for each extent of 4 MiB.
 	imageChecksums = lineageSize / (4 * mib) * 2 * lineageBlock
 )
@@ -117,7 +117,7 @@ func (l *lineage) leastSpace() int64 {
 			}
 		}
 	}
-	return int64(len(distinct)*lineageBlock + len(l.members)*imageOverhead + ballast)
+	return int64(len(distinct)*lineageBlock + len(l.members)*imageOverhead + diskBallast)
 }
 
 // awaitOn waits until a server has in-sync replicas of all members, and returns the most space that
