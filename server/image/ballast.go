@@ -37,19 +37,18 @@ func (d *Disk) takeBallast() {
 	d.space.ballast.Store(ballastSize)
 }
 
-// dropBallast frees the ballast, and reports whether there was any.
-func (d *Disk) dropBallast() bool {
+// dropBallast frees the ballast.
+func (d *Disk) dropBallast() {
 	b := &d.ballast
 	b.turn.Lock()
 	defer b.turn.Unlock()
 	if b.file == nil {
-		return false
+		return
 	}
 	d.space.ballast.Store(0)
 	_ = b.file.Truncate(0) // a close frees the blocks only later
 	_ = b.file.Close()
 	b.file = nil
-	return true
 }
 
 // adjustBallast restores the ballast, or frees it after the last chain.
@@ -62,9 +61,9 @@ func (d *Disk) adjustBallast() error {
 
 // freeing runs repeatable work that frees space, with the ballast's space if necessary.
 func (d *Disk) freeing(work func() error) error {
-	err := work()
-	if errors.Is(err, block.ErrNoSpace) && d.dropBallast() {
-		return work()
+	if err := work(); !errors.Is(err, block.ErrNoSpace) {
+		return err
 	}
-	return err
+	d.dropBallast()
+	return work()
 }

@@ -36,7 +36,9 @@ func (j *journal) offset(half, position int) int64 {
 // successor returns an empty journal of at least some pages. It is larger if j was mostly used.
 func (j *journal) successor(g *log, pages int) (next journal, err error) {
 	next = journal{number: g.dir.newNumber(), off: j.off, pages: max(minJournal, pages, j.pages)}
-	if 2*j.used > j.pages && (j.pages < maxJournal/4 || g.end >= longLog) {
+	if j.closed { // perhaps by a full disk
+		next.pages = max(minJournal, pages)
+	} else if 2*j.used > j.pages && (j.pages < maxJournal/4 || g.end >= longLog) {
 		next.pages = min(maxJournal, 4*next.pages)
 	}
 	if j.pages >= pages && !j.closed && (next.pages == j.pages || g.dir.Device.Room(next.area().Len()) != nil) {

@@ -173,7 +173,11 @@ func (b *batch) save() error {
 	if err := g.writeAhead(len(content)); err != nil {
 		return err
 	}
-	return b.commit(appended)
+	if err = b.commit(appended); err != nil { // the journal may name these slots, so none is reused
+		b.layers.target().drop(appended.Range())
+		b.chain.changes.Add(1)
+	}
+	return err
 }
 
 // prepareJournal makes room for the records.
