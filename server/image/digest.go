@@ -23,8 +23,12 @@ func (i *Image) Digest(seed uint64, off, length int64, sums []uint64) error {
 	if off%grain != 0 || length%grain != 0 || int64(len(sums)) != (length+block.DigestBlock-1)/block.DigestBlock {
 		return i.errorAt("digest", off, length, fmt.Errorf("%w: the range is not aligned to %d bytes, or does not match %d checksums", block.ErrInvalid, grain, len(sums)))
 	}
-	buf := i.disk.digests.get()
-	defer i.disk.digests.put(buf)
+	pool := i.disk.digests
+	if i.logged != nil {
+		pool = i.disk.loggedDigests
+	}
+	buf := pool.get()
+	defer pool.put(buf)
 	s := summer{seed: seed, zeros: i.disk.buffers.zeros()[:block.DigestBlock]}
 	for end := off + length; off < end; {
 		next, hole, err := i.blocks(off, end)

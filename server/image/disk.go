@@ -99,7 +99,9 @@ type Disk struct {
 	cache    *sumCache
 
 	histories histories
-	ballast   ballast
+	// A read of a logged snapshot may wait for a fill of its base, so it must not hold that fill's buffer.
+	loggedDigests *buffers
+	ballast       ballast
 
 	dir, volumes, quarantine vfs.Dir
 	where                    vfs.Identity // of dir
@@ -227,7 +229,7 @@ func Open(fs vfs.FS, c Config) (*Disk, error) {
 	d := &Disk{
 		fs: fs, path: c.Path, mode: c.Mode, boot: c.Boot, process: c.Process, log: c.Log, fault: c.Fault,
 		failed: make(chan struct{}), holders: map[block.VolumeID]*holder{}, buffers: newBuffers(), digests: newBuffers(),
-		queue: newSyncQueue(), ballast: ballast{turn: newTurn()}, cache: newSumCache(c.Cache),
+		loggedDigests: newBuffers(), queue: newSyncQueue(), ballast: ballast{turn: newTurn()}, cache: newSumCache(c.Cache),
 	}
 	if d.log == nil {
 		d.log = slog.New(slog.DiscardHandler)

@@ -9,6 +9,7 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
@@ -351,4 +352,14 @@ func TestFamilyLeavesADiskWithoutAFreeBlock(t *testing.T) {
 	if left := testkit.Must(source.dataAllocated()); left > 0 {
 		t.Fatalf("the source still has %d bytes", left)
 	}
+}
+
+func TestDigestOfASnapshotTakesNoBufferOfFills(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		l := threeVersions(t)
+		for range bounceCount {
+			defer l.disk.digests.put(l.disk.digests.get())
+		}
+		testkit.Check(t, getImage(t, l.disk, volB).Digest(1, 0, grain, make([]uint64, 1)))
+	})
 }
