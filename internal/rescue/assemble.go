@@ -151,6 +151,8 @@ func (a *assembler) copy(p piece, off, length int64) error {
 		c := choose(versions, !p.guessed)
 		if c.problem == Corrupt {
 			c = p.substitute(c, versions, off+at)
+		} else if p.guessed && !slices.ContainsFunc(versions, func(v version) bool { return v.Condition != block.Uncovered }) {
+			c = p.recall(c, off+at)
 		}
 		empty := bytes.Equal(c.data, zeros[:])
 		a.count(c, off+at, empty)

@@ -3,6 +3,7 @@ package rescue
 import (
 	"bytes"
 	"fmt"
+	"iter"
 	"slices"
 	"strings"
 
@@ -132,17 +133,39 @@ func salvage(all []version) choice {
 // substitute takes a corrupt block from a spare replica, if that has exactly the content that the
 // sources' checksums expect. Otherwise it returns c.
 func (p piece) substitute(c choice, all []version, off int64) choice {
-	data, found := make([]byte, blockSize), make([]block.Inspected, 1)
-	for _, s := range p.spares {
-		if off+blockSize > s.extent.End {
-			continue
-		}
-		s.image.ReadBlocks(data, off, found)
-		expects := func(v version) bool { return v.Expects && v.Expected == found[0].Sum }
+	for data, found := range p.spareVersions(off) {
+		expects := func(v version) bool { return v.Expects && v.Expected == found.Sum }
 		objects := func(v version) bool { return v.Expects && !expects(v) }
-		if !found[0].Condition.Bad() && slices.ContainsFunc(all, expects) && !slices.ContainsFunc(all, objects) {
+		if !found.Condition.Bad() && slices.ContainsFunc(all, expects) && !slices.ContainsFunc(all, objects) {
 			return choice{data: data, verified: true, replaced: true}
 		}
 	}
 	return c
+}
+
+// recall takes a block from a spare replica, in place of one that a snapshot's source may have
+// overwritten since. Zeros prove nothing, because a resync may not have reached the block.
+func (p piece) recall(c choice, off int64) choice {
+	var zeros [blockSize]byte
+	for data, found := range p.spareVersions(off) {
+		if found.Condition == block.Good && !bytes.Equal(data, zeros[:]) {
+			return choice{data: data, verified: true}
+		}
+	}
+	return c
+}
+
+// spareVersions reads a block from each spare replica that has it, into the same memory.
+func (p piece) spareVersions(off int64) iter.Seq2[[]byte, block.Inspected] {
+	return func(yield func([]byte, block.Inspected) bool) {
+		data, found := make([]byte, blockSize), make([]block.Inspected, 1)
+		for _, s := range p.spares {
+			if off+blockSize > s.extent.End {
+				continue
+			}
+			if s.image.ReadBlocks(data, off, found); !yield(data, found[0]) {
+				return
+			}
+		}
+	}
 }

@@ -86,10 +86,11 @@ func (v *volume) pieceAt(off, size int64, proof *block.RunProof) piece {
 			doubtful = append(doubtful, s)
 		case proof != nil && slices.Contains(proof.InSync, r.disk.Disk):
 			inSync = append(inSync, s) // even if it is still flagged as arriving
-		case !s.extent.Arriving && (len(others) == 0 || others[0].compareAge(r) == 0):
+		case !s.extent.Arriving:
 			others = append(others, s)
 		}
 	}
+	others = mostReliable(others)
 	p := piece{Range: Range{Offset: off}, sources: inSync}
 	switch {
 	case len(inSync) > 0 && len(proof.Needs) > 0:
@@ -111,6 +112,19 @@ func (v *volume) pieceAt(off, size int64, proof *block.RunProof) piece {
 	}
 	p.Length = end - off
 	return p
+}
+
+// mostReliable returns the newest of some replicas, which are in order of age. It prefers those that
+// are not doubtful.
+func mostReliable(list []source) []source {
+	isDoubtful := func(s source) bool { return s.image.Doubt != "" }
+	if sound := slices.DeleteFunc(slices.Clone(list), isDoubtful); len(sound) > 0 {
+		list = sound
+	}
+	if n := slices.IndexFunc(list, func(s source) bool { return list[0].compareAge(s.replica) != 0 }); n >= 0 {
+		return list[:n]
+	}
+	return list
 }
 
 // whyLacking explains why no in-sync replica has a part of an allocated extent group.

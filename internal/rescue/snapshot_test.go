@@ -113,3 +113,22 @@ func TestOldBlocksBeatTheSourcesLaterOnes(t *testing.T) {
 	l.damage('b', "head.idx", func(f vfs.File) error { return f.Truncate(0) })
 	l.rescue("abc", "unproven 0+1024")
 }
+
+func TestOutOfSyncSnapshotBeatsTheSourcesLaterBlocks(t *testing.T) {
+	for out, problems := range map[string]string{"b": "unproven 0+1024", "ab": "stale 0+1024, unproven 2048+1024"} {
+		t.Run(out, func(t *testing.T) {
+			l := newSnapshotLab(t)
+			l.layout.Volume = labSnapshot
+			for _, name := range out {
+				l.member(name).In = false
+			}
+			l.layout.Serial++
+			for _, name := range "ac" {
+				img, stored := testkit.Must(l.disks[name].Image(labSnapshot)), l.layout
+				testkit.Check(t, errors.Join(img.Seal(1, 0), img.StoreLayout(&stored)))
+			}
+			l.truncateChain('a', "manifest")
+			l.rescue("abc", problems)
+		})
+	}
+}
