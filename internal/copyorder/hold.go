@@ -34,13 +34,13 @@ type Hold struct {
 	// newer is the later snapshots, the nearest first, and then the source. It is fixed at the start,
 	// so that further snapshots cannot prolong the wait.
 	newer []block.VolumeID
-	// Until examinedAt, a snapshot may count as arrived only because nobody has found its damage yet.
+	// Until examinedAt, a snapshot may count as arrived only because its damage is not known yet.
 	examinedAt time.Duration
 
 	reviewAt time.Duration // 0 before the first review
 	left     int           // the least work that a review found for newer
 	stalls   int           // consecutive reviews without progress
-	passes   bool          // it waits for nobody until the next review
+	passes   bool          // it waits for no relative until the next review
 }
 
 // standing is the state of a volume's data on the disk.

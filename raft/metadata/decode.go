@@ -280,7 +280,7 @@ func (l *loader) addRuns(r *metapb.SnapshotRuns) error {
 
 func (l *loader) endVolume() {
 	if l.current != nil {
-		l.current.runs = l.runs.Map()
+		l.current.runs = runsOf(l.runs.Map())
 	}
 	l.current = nil
 }

@@ -184,14 +184,7 @@ func record(m *metapb.Member, moved uint64) *metapb.Member {
 
 // hasDataOn reports whether a disk holds any run of a volume. A member without runs is not a
 // replica.
-func (v *volume) hasDataOn(on diskNumber) bool {
-	for _, r := range entries(v.runs) {
-		if slices.Contains(r[:], on) {
-			return true
-		}
-	}
-	return false
-}
+func (v *volume) hasDataOn(on diskNumber) bool { return v.runs.perDisk[on] > 0 }
 
 // behind reports whether a member is an out-of-sync replica.
 func (v *View) behind(vol *volume, m *metapb.Member) bool {

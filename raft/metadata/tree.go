@@ -34,8 +34,6 @@ func (byTypedRack) Compare(a, b typedRack) int {
 	return cmp.Or(cmp.Compare(a.diskType, b.diskType), cmp.Compare(a.rack, b.rack))
 }
 
-func newRuns() *runs { return immutable.NewSortedMap[block.RunIndex, replicas](byRun{}) }
-
 func emptyView() *View {
 	return &View{
 		nodes:      immutable.NewSortedMap[string, *metapb.Node](byString{}),
@@ -57,8 +55,13 @@ func emptyView() *View {
 	}
 }
 
+// tree is an immutable.SortedMap, or a type that is built on one.
+type tree[K, V any] interface {
+	Iterator() *immutable.SortedMapIterator[K, V]
+}
+
 // entries are the keys and values of a tree in order.
-func entries[K, V any](m *immutable.SortedMap[K, V]) iter.Seq2[K, V] {
+func entries[K, V any](m tree[K, V]) iter.Seq2[K, V] {
 	return func(yield func(K, V) bool) {
 		for it := m.Iterator(); !it.Done(); {
 			k, v, _ := it.Next()
@@ -69,7 +72,7 @@ func entries[K, V any](m *immutable.SortedMap[K, V]) iter.Seq2[K, V] {
 	}
 }
 
-func values[K, V any](m *immutable.SortedMap[K, V]) iter.Seq[V] {
+func values[K, V any](m tree[K, V]) iter.Seq[V] {
 	return func(yield func(V) bool) {
 		for _, v := range entries(m) {
 			if !yield(v) {

@@ -66,9 +66,6 @@ type diskNumber uint32
 // a cluster can have a million runs.
 type replicas [placement.MaxReplicas]diskNumber
 
-// runs are the allocated runs of a volume.
-type runs = immutable.SortedMap[block.RunIndex, replicas]
-
 // volume is the complete state of a volume. Like everything in a View it is immutable: a command
 // stores a modified copy.
 type volume struct {
