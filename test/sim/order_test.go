@@ -37,3 +37,21 @@ func TestSnapshotsPassAStuckSource(t *testing.T) {
 		s.failf("the snapshots have not left, or their source is not stuck")
 	}
 }
+
+// A drop verifies several extent groups in one batch. A snapshot that passed its relative in a later one
+// would find no note, and read that group in full.
+func TestDropWaitsForEveryGroup(t *testing.T) {
+	f := newFamily(t, setup{copies: 2, size: 2 * runSize, unchecked: true})
+	f.age(1)
+	d, snapshot := f.on(1), f.snapshots[0]
+	f.do(f.dev, write(runSize, blockSize), flush())
+	f.run(70 * time.Second)
+	f.net.overwhelmed = true
+	f.flip(dataFile, runSize, f.on(0)) // the conflict keeps the source's second group
+	f.each(func(o *sim) { o.orderDrop(1, d, 0, 1) })
+	f.until("the first group is dropped", func() bool { return !slices.Contains(snapshot.holders(0), d) })
+	if f.run(30 * time.Second); !slices.Contains(f.holders(1), d) || !slices.Contains(snapshot.holders(1), d) {
+		f.failf("the snapshot has passed its source, or the source is not stuck")
+	}
+	snapshot.emptied(d)
+}

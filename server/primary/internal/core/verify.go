@@ -50,6 +50,9 @@ func (c *Core) verifyNext() bool {
 	m := &c.migration
 	for r, set := range c.plannedRuns() {
 		if set.restAre(m.from, isCurrent) && !m.checks.held[r] && !slices.Contains(m.dropping, r) {
+			if len(m.dropping) > 0 && c.migrationHeld(r) { // the batch ends, and the next one waits
+				return false
+			}
 			off, _ := c.runRange(r)
 			sources := set.current()
 			relation := Relation{Purpose: ForDrop, Sources: sources, Target: keeperOfNotes(sources, m.from)}
