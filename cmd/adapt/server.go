@@ -32,7 +32,18 @@ func (m Metadata) Grant(ctx context.Context, id block.VolumeID) (primary.Map, er
 
 // ReadMap implements primary.Metadata.
 func (m Metadata) ReadMap(ctx context.Context, id block.VolumeID) (primary.Map, error) {
-	r, err := m.API.ReadMap(ctx, &metapb.ReadMapRequest{VolumeId: id.String()})
+	return m.readMap(ctx, &metapb.ReadMapRequest{VolumeId: id.String()})
+}
+
+// ReadRunMap implements primary.RunMapReader.
+func (m Metadata) ReadRunMap(ctx context.Context, id block.VolumeID, run block.RunIndex) (primary.Map, error) {
+	return m.readMap(ctx, &metapb.ReadMapRequest{VolumeId: id.String(), OnlyRun: new(uint32(run))})
+}
+
+var _ primary.RunMapReader = Metadata{}
+
+func (m Metadata) readMap(ctx context.Context, in *metapb.ReadMapRequest) (primary.Map, error) {
+	r, err := m.API.ReadMap(ctx, in)
 	if err != nil {
 		return primary.Map{}, err
 	}

@@ -343,13 +343,24 @@ func (v *View) BornExtents(id block.VolumeID) int64 {
 // Map is the whole map of a volume, nil if it is not live. Its attachments
 // carry digests, never tokens.
 func (v *View) Map(id block.VolumeID) *metapb.VolumeMap {
+	return v.mapWith(id, slices.AppendSeq(make([]*metapb.Run, 0, v.RunCount(id)), v.Runs(id)))
+}
+
+// RunMap is Map without the other runs.
+func (v *View) RunMap(id block.VolumeID, index block.RunIndex) *metapb.VolumeMap {
+	if run := v.Run(id, index); run != nil {
+		return v.mapWith(id, []*metapb.Run{run})
+	}
+	return v.mapWith(id, nil)
+}
+
+func (v *View) mapWith(id block.VolumeID, listed []*metapb.Run) *metapb.VolumeMap {
 	vol, ok := v.volumes.Get(id)
 	if !ok {
 		return nil
 	}
 	m := &metapb.VolumeMap{Index: v.index, Volume: vol.Volume, Grant: vol.grant, Members: v.flaggedMembers(vol), Move: v.activeMove(vol), Planned: v.planned()}
-	m.Checksums, m.Stamps = v.Checksums(vol.Volume), v.Stamps()
-	m.Runs = slices.AppendSeq(make([]*metapb.Run, 0, vol.runs.Len()), v.Runs(id))
+	m.Checksums, m.Stamps, m.Runs = v.Checksums(vol.Volume), v.Stamps(), listed
 	for _, a := range vol.attachments {
 		m.Attachments = append(m.Attachments, WithoutToken(a))
 	}

@@ -3641,6 +3641,7 @@ func (*HandOverResponse) Descriptor() ([]byte, []int) {
 type ReadMapRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	VolumeId      string                 `protobuf:"bytes,1,opt,name=volume_id,json=volumeId,proto3" json:"volume_id,omitempty"`
+	OnlyRun       *uint32                `protobuf:"varint,2,opt,name=only_run,json=onlyRun,proto3,oneof" json:"only_run,omitempty"` // omit the other extent groups; earlier releases ignore this
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3680,6 +3681,13 @@ func (x *ReadMapRequest) GetVolumeId() string {
 		return x.VolumeId
 	}
 	return ""
+}
+
+func (x *ReadMapRequest) GetOnlyRun() uint32 {
+	if x != nil && x.OnlyRun != nil {
+		return *x.OnlyRun
+	}
+	return 0
 }
 
 type LookupVolumeRequest struct {
@@ -4987,9 +4995,11 @@ const file_metadata_proto_rawDesc = "" +
 	"\x02to\x18\x02 \x01(\tR\x02to\x12\x10\n" +
 	"\x03why\x18\x03 \x01(\tR\x03why\x12\x1b\n" +
 	"\tif_smooth\x18\x04 \x01(\bR\bifSmooth\"\x12\n" +
-	"\x10HandOverResponse\"-\n" +
+	"\x10HandOverResponse\"Z\n" +
 	"\x0eReadMapRequest\x12\x1b\n" +
-	"\tvolume_id\x18\x01 \x01(\tR\bvolumeId\"2\n" +
+	"\tvolume_id\x18\x01 \x01(\tR\bvolumeId\x12\x1e\n" +
+	"\bonly_run\x18\x02 \x01(\rH\x00R\aonlyRun\x88\x01\x01B\v\n" +
+	"\t_only_run\"2\n" +
 	"\x13LookupVolumeRequest\x12\x1b\n" +
 	"\tvolume_id\x18\x01 \x01(\tR\bvolumeId\"\xce\x01\n" +
 	"\x14LookupVolumeResponse\x12\x1d\n" +
@@ -5679,6 +5689,7 @@ func file_metadata_proto_init() {
 	file_voters_proto_init()
 	file_metadata_proto_msgTypes[7].OneofWrappers = []any{}
 	file_metadata_proto_msgTypes[37].OneofWrappers = []any{}
+	file_metadata_proto_msgTypes[55].OneofWrappers = []any{}
 	file_metadata_proto_msgTypes[63].OneofWrappers = []any{
 		(*ProposeRequest_Takeover)(nil),
 		(*ProposeRequest_CommitRuns)(nil),

@@ -267,7 +267,7 @@ type MetadataClient interface {
 	Resign(ctx context.Context, in *ResignRequest, opts ...grpc.CallOption) (*ResignResponse, error)
 	// HandOver makes a server finish its requests for a volume and resign. It is not forwarded.
 	HandOver(ctx context.Context, in *HandOverRequest, opts ...grpc.CallOption) (*HandOverResponse, error)
-	// ReadMap returns the whole map, linearizably.
+	// ReadMap returns a volume's map, linearizably.
 	ReadMap(ctx context.Context, in *ReadMapRequest, opts ...grpc.CallOption) (*VolumeMap, error)
 	// LookupVolume returns the state of a volume id, linearizably. A disk deletes files only on this
 	// answer, and only if it comes from the disk's own cluster.
@@ -1315,7 +1315,7 @@ type MetadataServer interface {
 	Resign(context.Context, *ResignRequest) (*ResignResponse, error)
 	// HandOver makes a server finish its requests for a volume and resign. It is not forwarded.
 	HandOver(context.Context, *HandOverRequest) (*HandOverResponse, error)
-	// ReadMap returns the whole map, linearizably.
+	// ReadMap returns a volume's map, linearizably.
 	ReadMap(context.Context, *ReadMapRequest) (*VolumeMap, error)
 	// LookupVolume returns the state of a volume id, linearizably. A disk deletes files only on this
 	// answer, and only if it comes from the disk's own cluster.

@@ -31,6 +31,9 @@ func (s *Service) ReadMap(ctx context.Context, in *metapb.ReadMapRequest) (*meta
 	if err != nil {
 		return nil, err
 	}
+	if in.OnlyRun != nil {
+		return v.RunMap(id, block.RunIndex(in.GetOnlyRun())), nil
+	}
 	return mapOf(v, id)
 }
 

@@ -655,3 +655,16 @@ func TestOvercommitFollowsTheLeader(t *testing.T) {
 		t.Errorf("the existing volume has %d bytes", size)
 	}
 }
+
+func TestReadMapOfOneRun(t *testing.T) {
+	t.Parallel()
+	g := newGuarded(t, 1)
+	p := g.filled("a", g.disks...)
+	whole := p.refresh()
+	for run, want := range map[uint32]int{0: 1, 1: 0} {
+		m := testkit.Must(g.ReadMap(t.Context(), &metapb.ReadMapRequest{VolumeId: p.fence.VolumeId, OnlyRun: &run}))
+		if len(m.Runs) != want || m.Volume.Version != whole.Volume.Version || len(m.Members) != 1 {
+			t.Errorf("the map of run %d is {%v}, want %d runs of {%v}", run, m, want, whole)
+		}
+	}
+}

@@ -25,17 +25,23 @@ type Lineage interface {
 	SharesScrub(id block.VolumeID, scrub uint64) bool
 }
 
+// RunMapReader is a Metadata that can leave out the other extent groups of a map. Each group of a
+// snapshot reads its sibling's map, so whole maps would cost the square of the volume's size.
+type RunMapReader interface {
+	ReadRunMap(ctx context.Context, id block.VolumeID, run block.RunIndex) (Map, error)
+}
+
 // comparer is a Member that relates a snapshot to its siblings.
 type comparer interface {
 	Compare(ctx context.Context, q block.Comparison, blocks []block.BlockSet) error
 }
 
-// relationDriver schedules the calls of a relation. Call and ReadMap pass their result to then, at
-// once or later.
+// relationDriver schedules the calls of a relation. Call and ReadRunMap pass their result to then,
+// at once or later.
 type relationDriver interface {
 	Lineage
 	Call(cp *Copy, do func(context.Context) error, then func(error))
-	ReadMap(id block.VolumeID, then func(Map, error))
+	ReadRunMap(id block.VolumeID, run block.RunIndex, then func(Map, error))
 }
 
 // relating carries out a core.Relation, one call at a time.
@@ -102,7 +108,7 @@ func (r *relating) attempt() {
 		r.done()
 		return
 	}
-	r.driver.ReadMap(id, func(m Map, err error) {
+	r.driver.ReadRunMap(id, r.run, func(m Map, err error) {
 		r.sibling = m
 		if calls := r.plan(); err == nil && len(calls) > 0 {
 			r.compare(calls, r.confirm)
@@ -169,7 +175,7 @@ func (r *relating) siblingOn(cp *Copy) Membership {
 
 // confirm uses the comparisons if the sibling has not changed meanwhile.
 func (r *relating) confirm(ok bool) {
-	r.driver.ReadMap(r.sibling.Volume.ID, func(m Map, err error) {
+	r.driver.ReadRunMap(r.sibling.Volume.ID, r.run, func(m Map, err error) {
 		switch {
 		case err != nil || m.Volume.Version != r.sibling.Volume.Version:
 			if ok && err == nil && len(m.Move.Runs) < len(r.sibling.Move.Runs) {

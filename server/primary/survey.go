@@ -50,9 +50,14 @@ func (d blockingDriver) Call(cp *Copy, do func(context.Context) error, then func
 	then(err)
 }
 
-func (d blockingDriver) ReadMap(id block.VolumeID, then func(Map, error)) {
+func (d blockingDriver) ReadRunMap(id block.VolumeID, run block.RunIndex, then func(Map, error)) {
 	m := d.v.m
-	then(queued(d.v.ctx, m.queries, func(ctx context.Context) (Map, error) { return m.cfg.Metadata.ReadMap(ctx, id) }))
+	then(queued(d.v.ctx, m.queries, func(ctx context.Context) (Map, error) {
+		if reader, ok := m.cfg.Metadata.(RunMapReader); ok {
+			return reader.ReadRunMap(ctx, id, run)
+		}
+		return m.cfg.Metadata.ReadMap(ctx, id)
+	}))
 }
 
 // FindData carries out a Survey on one replica. It relies on Member.Status, which reports a hole only

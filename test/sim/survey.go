@@ -2,6 +2,7 @@ package sim
 
 import (
 	"context"
+	"slices"
 
 	"github.com/gabion-storage/gabion/internal/lineage"
 	"github.com/gabion-storage/gabion/server/block"
@@ -37,9 +38,12 @@ func (d relationDriver) Call(cp *primary.Copy, do func(context.Context) error, t
 	}, then)
 }
 
-func (d relationDriver) ReadMap(id block.VolumeID, then func(primary.Map, error)) {
+func (d relationDriver) ReadRunMap(id block.VolumeID, run block.RunIndex, then func(primary.Map, error)) {
 	life := d.life
-	d.consult("sibling", id, func(m primary.Map, err error) { d.post(life, func() { then(m, err) }) })
+	d.consult("sibling", id, func(m primary.Map, err error) {
+		m.Runs = slices.DeleteFunc(m.Runs, func(r primary.Run) bool { return r.Index != run })
+		d.post(life, func() { then(m, err) })
+	})
 }
 
 // findData asks each replica at a different moment.
