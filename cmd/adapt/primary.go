@@ -2,6 +2,7 @@ package adapt
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"time"
 
@@ -278,13 +279,20 @@ var _ primary.ScrubReporter = Metadata{}
 // ReportScrub implements primary.ScrubReporter.
 func (m Metadata) ReportScrub(ctx context.Context, id block.VolumeID, g block.Generation, s primary.Scrub) error {
 	_, err := m.API.ReportScrub(ctx, ScrubRequest(id, g, s))
+	if errors.Is(err, block.ErrUnsupported) && s.Proven != 0 { // the leader is of an earlier release
+		s.Proven = 0
+		return m.ReportScrub(ctx, id, g, s)
+	}
 	return err
 }
 
 // ScrubRequest converts a scrub's progress to its API request, which is also the command that the
 // Raft log stores.
 func ScrubRequest(id block.VolumeID, g block.Generation, s primary.Scrub) *metapb.ReportScrubRequest {
-	out := &metapb.Scrub{Id: s.ID, Offset: s.Offset, Checked: s.Checked, Repaired: s.Repaired, Lost: s.Lost, Conflicts: s.Conflicts, Partial: s.Partial}
+	out := &metapb.Scrub{
+		Id: s.ID, Offset: s.Offset, Checked: s.Checked, Repaired: s.Repaired, Proven: s.Proven,
+		Lost: s.Lost, Conflicts: s.Conflicts, Partial: s.Partial,
+	}
 	for _, r := range s.Damaged[:min(len(s.Damaged), metapb.MaxDamagedRanges)] {
 		out.Damaged = append(out.Damaged, &metapb.ByteRange{Offset: r.Offset, Length: r.Length})
 	}
@@ -294,7 +302,7 @@ func ScrubRequest(id block.VolumeID, g block.Generation, s primary.Scrub) *metap
 // scrubFrom converts a running scrub, which may be nil.
 func scrubFrom(s *metapb.Scrub) primary.Scrub {
 	out := primary.Scrub{
-		ID: s.GetId(), Offset: s.GetOffset(), Checked: s.GetChecked(), Repaired: s.GetRepaired(),
+		ID: s.GetId(), Offset: s.GetOffset(), Checked: s.GetChecked(), Repaired: s.GetRepaired(), Proven: s.GetProven(),
 		Lost: s.GetLost(), Conflicts: s.GetConflicts(), Partial: s.GetPartial(),
 	}
 	for _, r := range s.GetDamaged() {

@@ -1,8 +1,11 @@
 package adapt
 
 import (
+	"context"
 	"reflect"
 	"testing"
+
+	"google.golang.org/grpc"
 
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
@@ -12,7 +15,7 @@ import (
 // A new primary continues from exactly what the previous one reported.
 func TestScrubSurvivesTheMap(t *testing.T) {
 	id := block.VolumeID{UUID: block.UUID{1}}
-	want := primary.Scrub{ID: 1, Offset: 2, Checked: 3, Repaired: 4, Lost: 5, Conflicts: 6, Damaged: []block.Range{{Offset: 7, Length: 8}}, Partial: true}
+	want := primary.Scrub{ID: 1, Offset: 2, Checked: 3, Repaired: 4, Proven: 3, Lost: 5, Conflicts: 6, Damaged: []block.Range{{Offset: 7, Length: 8}}, Partial: true}
 	state := &metapb.VolumeIntegrity{Running: ScrubRequest(id, 9, want).Scrub}
 	for _, c := range []struct{ checksums, complete, unchecked bool }{{false, false, false}, {true, false, true}, {true, true, false}} {
 		state.Complete = c.complete
@@ -23,5 +26,27 @@ func TestScrubSurvivesTheMap(t *testing.T) {
 	}
 	if r := ScrubRequest(id, 9, primary.Scrub{Done: true}); !r.Done || r.Generation != 9 || r.VolumeId != id.String() {
 		t.Errorf("request: %v", r)
+	}
+}
+
+// level10Leader refuses fields that it does not know.
+type level10Leader struct {
+	metapb.MetadataClient
+	recorded *metapb.Scrub
+}
+
+func (l *level10Leader) ReportScrub(_ context.Context, in *metapb.ReportScrubRequest, _ ...grpc.CallOption) (*metapb.ReportScrubResponse, error) {
+	if in.Scrub.Proven != 0 {
+		return nil, block.ErrUnsupported
+	}
+	l.recorded = in.Scrub
+	return &metapb.ReportScrubResponse{}, nil
+}
+
+func TestRepairsAreReportedToAnOlderLeader(t *testing.T) {
+	var leader level10Leader
+	err := Metadata{API: &leader}.ReportScrub(t.Context(), block.VolumeID{}, 1, primary.Scrub{Repaired: 2, Proven: 1})
+	if err != nil || leader.recorded.GetRepaired() != 2 {
+		t.Errorf("recorded %v: %v", leader.recorded, err)
 	}
 }

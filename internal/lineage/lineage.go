@@ -14,10 +14,11 @@ import (
 // replicas, and has an extent group in sync on all the disks. It returns zero if there is none, or if
 // the family has recorded damage: the snapshot may then have the last good copy of a shared block.
 func Sibling(v *metadata.View, id block.VolumeID, run block.RunIndex, disks []block.DiskID) block.VolumeID {
-	if slices.ContainsFunc(append(v.Relatives(id), id), func(o block.VolumeID) bool { return damaged(v.Volume(o)) }) {
+	relatives := v.Relatives(id)
+	if damaged(v.Volume(id)) || slices.ContainsFunc(relatives, func(o block.VolumeID) bool { return damaged(v.Volume(o)) }) {
 		return block.VolumeID{}
 	}
-	newer, older := siblings(v, id)
+	newer, older := siblings(v, id, relatives)
 	for distance := range max(len(newer), len(older)) {
 		for _, side := range [][]block.VolumeID{newer, older} {
 			if distance < len(side) && usable(v, side[distance], run, disks) {
@@ -28,10 +29,10 @@ func Sibling(v *metadata.View, id block.VolumeID, run block.RunIndex, disks []bl
 	return block.VolumeID{}
 }
 
-// siblings returns the other finished snapshots of a snapshot's source, the nearest first.
-func siblings(v *metadata.View, id block.VolumeID) (newer, older []block.VolumeID) {
+// siblings returns those relatives of a snapshot that are snapshots of its source, the nearest first.
+func siblings(v *metadata.View, id block.VolumeID, relatives []block.VolumeID) (newer, older []block.VolumeID) {
 	own := v.Volume(id).GetSource()
-	for _, other := range v.Relatives(id) {
+	for _, other := range relatives {
 		switch vol := v.Volume(other); {
 		case !vol.GetSnapshot() || vol.GetSource().GetVolumeId() != own.GetVolumeId():
 		case vol.GetSource().GetTakenAt() < own.GetTakenAt():
@@ -65,11 +66,12 @@ func SharesScrub(v *metadata.View, id block.VolumeID, scrub uint64) bool {
 	if running := vol.GetIntegrity().GetRunning(); err != nil || running.GetId() != scrub || running.GetManual() {
 		return false
 	}
+	relatives := v.Relatives(id)
 	// A disk may not have retired the image of a deleted source yet.
-	if newer, _ := siblings(v, id); len(newer) == 0 && v.Volume(source) == nil || damaged(vol) {
+	if newer, _ := siblings(v, id, relatives); len(newer) == 0 && v.Volume(source) == nil || damaged(vol) {
 		return false
 	}
-	return !slices.ContainsFunc(v.Relatives(id), func(other block.VolumeID) bool {
+	return !slices.ContainsFunc(relatives, func(other block.VolumeID) bool {
 		o := v.Volume(other)
 		mayOwn := other == source || o.GetSnapshot() && o.GetSource().GetTakenAt() >= vol.GetSource().GetTakenAt()
 		return mayOwn && !scrubsCleanly(v, other, vol.GetIntegrity().GetLast().GetStartedAt())
@@ -79,11 +81,11 @@ func SharesScrub(v *metadata.View, id block.VolumeID, scrub uint64) bool {
 func damaged(vol *metapb.Volume) bool { return vol.GetIntegrity().GetDamage() != nil }
 
 // scrubsCleanly reports whether a volume's scrubs have kept up since a time, reach all its replicas,
-// and find nothing. A repair may have left the bad version to older snapshots.
+// and leave no damage. Only a proven repair also reaches the older snapshots.
 func scrubsCleanly(v *metadata.View, id block.VolumeID, since int64) bool {
 	vol := v.Volume(id)
 	state := vol.GetIntegrity()
 	keepsUp := max(vol.GetCreatedAt(), state.GetLast().GetFinishedAt(), state.GetRunning().GetStartedAt()) >= since
-	return keepsUp && v.Checksums(vol) && !damaged(vol) && state.GetLast().GetRepaired() == 0 &&
+	return keepsUp && v.Checksums(vol) && !damaged(vol) && state.GetLast().GetRepaired() == state.GetLast().GetProven() &&
 		state.GetPartials() == 0 && state.GetCancelledAt() == 0 && !slices.ContainsFunc(v.Copies(id), isOut)
 }

@@ -189,6 +189,7 @@ var features = []feature{
 	}},
 	{LevelReplacement, "readmission", usesReadmission},
 	{LevelReplacement, "maintenance", usesMaintenance},
+	{LevelReplacement, "counting proven repairs", func(c *metapb.Command) bool { return c.GetReportScrub().GetScrub().GetProven() != 0 }},
 	{LevelReplacement, "changing the default number of replicas", func(c *metapb.Command) bool { return c.GetSetDefaultReplicas() != nil }},
 }
 

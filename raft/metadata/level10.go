@@ -2,6 +2,8 @@ package metadata
 
 import (
 	"google.golang.org/protobuf/proto"
+
+	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
 // AtLevel10 returns the state at feature level 10, for a reader that knows no higher one. The
@@ -25,6 +27,14 @@ func (v *View) AtLevel10() *View {
 		d.Disk = proto.CloneOf(d.Disk)
 		d.Location, d.Swapping = nil, false
 		w.disks = w.disks.Set(id, d)
+	}
+	for id, vol := range entries(v.volumes) {
+		plain := vol.annotated()
+		for _, s := range []*metapb.Scrub{plain.Integrity.GetRunning(), plain.Integrity.GetLast()} {
+			if s.GetProven() != 0 {
+				s.Proven, w.volumes = 0, w.volumes.Set(id, plain)
+			}
+		}
 	}
 	return &w
 }

@@ -170,7 +170,7 @@ func checkScrub(s *metapb.Scrub) error {
 	if s == nil {
 		return fmt.Errorf("%w: the report has no scrub", block.ErrInvalid)
 	}
-	least := min(s.Offset, s.Checked, s.Repaired, s.Lost, s.Conflicts)
+	least := min(s.Offset, s.Checked, s.Repaired, s.Proven, s.Lost, s.Conflicts)
 	for _, r := range s.Damaged {
 		least = min(least, r.GetOffset(), r.GetLength())
 	}

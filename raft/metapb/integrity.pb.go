@@ -136,6 +136,7 @@ type Scrub struct {
 	Conflicts int64                  `protobuf:"varint,6,opt,name=conflicts,proto3" json:"conflicts,omitempty"` // blocks in which the replicas disagree without a majority
 	Damaged   []*ByteRange           `protobuf:"bytes,7,rep,name=damaged,proto3" json:"damaged,omitempty"`      // the first 32 ranges with lost or conflicting blocks
 	Partial   bool                   `protobuf:"varint,8,opt,name=partial,proto3" json:"partial,omitempty"`     // a part was verified without one of its replicas, or without comparing them
+	Proven    int64                  `protobuf:"varint,14,opt,name=proven,proto3" json:"proven,omitempty"`      // of repaired: their stored checksum matched the new content; from level 11
 	// The metadata service sets the remaining fields.
 	Manual        bool  `protobuf:"varint,9,opt,name=manual,proto3" json:"manual,omitempty"` // an operator started or joined it
 	StartedAt     int64 `protobuf:"varint,10,opt,name=started_at,json=startedAt,proto3" json:"started_at,omitempty"`
@@ -230,6 +231,13 @@ func (x *Scrub) GetPartial() bool {
 		return x.Partial
 	}
 	return false
+}
+
+func (x *Scrub) GetProven() int64 {
+	if x != nil {
+		return x.Proven
+	}
+	return 0
 }
 
 func (x *Scrub) GetManual() bool {
@@ -945,7 +953,7 @@ const file_integrity_proto_rawDesc = "" +
 	"\bpartials\x18\x06 \x01(\rR\bpartials\x12)\n" +
 	"\x06damage\x18\a \x01(\v2\x11.gabion.v1.DamageR\x06damage\x12\x1d\n" +
 	"\n" +
-	"enabled_at\x18\b \x01(\x03R\tenabledAt\"\xf9\x02\n" +
+	"enabled_at\x18\b \x01(\x03R\tenabledAt\"\x91\x03\n" +
 	"\x05Scrub\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x16\n" +
 	"\x06offset\x18\x02 \x01(\x03R\x06offset\x12\x18\n" +
@@ -955,6 +963,7 @@ const file_integrity_proto_rawDesc = "" +
 	"\tconflicts\x18\x06 \x01(\x03R\tconflicts\x12.\n" +
 	"\adamaged\x18\a \x03(\v2\x14.gabion.v1.ByteRangeR\adamaged\x12\x18\n" +
 	"\apartial\x18\b \x01(\bR\apartial\x12\x16\n" +
+	"\x06proven\x18\x0e \x01(\x03R\x06proven\x12\x16\n" +
 	"\x06manual\x18\t \x01(\bR\x06manual\x12\x1d\n" +
 	"\n" +
 	"started_at\x18\n" +

@@ -7,6 +7,7 @@ import (
 
 	"github.com/gabion-storage/gabion/raft/internal/leader"
 	"github.com/gabion-storage/gabion/raft/internal/query"
+	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -78,5 +79,8 @@ func (s *Service) ScrubVolume(ctx context.Context, in *metapb.ScrubVolumeRequest
 
 // ReportScrub implements the API.
 func (s *Service) ReportScrub(ctx context.Context, in *metapb.ReportScrubRequest) (*metapb.ReportScrubResponse, error) {
+	if in.GetScrub() != nil && s.machine.View().Level() < metadata.LevelReplacement {
+		in.Scrub.Proven = 0
+	}
 	return &metapb.ReportScrubResponse{}, s.readAndPropose(ctx, &metapb.Command{Kind: &metapb.Command_ReportScrub{ReportScrub: in}})
 }

@@ -142,6 +142,9 @@ func (p *checkPlan) planReplace(i int, at int64, b, winner block.Inspected, o vo
 		p.outvote(i, at)
 	case b.Condition.Bad(), b.Condition == block.Uncovered && p.Equal && source:
 		p.note(core.EventBlocksRepaired, p.replicas[i].Disk, at)
+		if b.Expects && b.Expected == winner.Sum {
+			p.outcome.Proven++
+		}
 	case b.Condition == block.Uncovered:
 		p.note(core.EventChecksumsRebuilt, p.replicas[i].Disk, at)
 	}
@@ -320,6 +323,7 @@ func (p *checkPlan) addFailedTo(r *CheckResult) {
 func (p *checkPlan) addTo(r *CheckResult) {
 	r.Checked += p.data.Bytes()
 	r.Copied += p.outcome.Copied
+	r.Proven += p.outcome.Proven
 	for _, written := range p.filled {
 		r.Copied += *written
 	}

@@ -233,13 +233,21 @@ func TestKnownDamageEndsANote(t *testing.T) {
 	f.snapshots[0].exact()
 }
 
-func TestScrubReadsEverythingAfterARepair(t *testing.T) {
-	f := newFamily(t, setup{copies: 2})
-	f.age(2)
-	f.flip(dataFile, sharedAt, f.on(0))
-	f.scrubFinds(1, 0, 0)
-	if r := f.snapshots[0].scheduledScrub(); r.Checked != runSize {
-		t.Errorf("the scrub ended with {%v}", r)
+func TestScrubReadsEverythingOnlyAfterAnUnprovenRepair(t *testing.T) {
+	for _, proven := range []bool{true, false} {
+		f := newFamily(t, setup{copies: 2})
+		f.age(2)
+		f.run(70 * time.Second) // clears the dirty bits, so that no resync finds the block
+		f.flip(dataFile, sharedAt, f.on(0))
+		if !proven {
+			f.flip(sumFile, 0, f.on(0))
+			f.killed() // empties the checksum cache
+		}
+		f.scrubFinds(1, 0, 0)
+		if r := f.snapshots[0].scheduledScrub(); (r.Checked < runSize) != proven || (r.Repaired == 0) != proven {
+			t.Errorf("proven is %t, and the scrub ended with {%v}", proven, r)
+		}
+		f.snapshots[0].exact()
 	}
 }
 

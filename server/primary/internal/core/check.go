@@ -67,6 +67,7 @@ type CheckResult struct {
 	Lost, Conflicts []block.Range // in order
 	Unreadable      bool          // a lost block is not condemned, because it may be readable later
 	SourceDamaged   bool          // a source that is not a target needs a repair
+	Proven          int64         // see Scrub
 	Findings        []Finding
 }
 

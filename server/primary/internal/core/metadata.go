@@ -58,6 +58,7 @@ type Scrub struct {
 	Offset   int64  // everything below was verified, so a new primary continues here
 	Checked  int64  // bytes of data that were verified, counted once and without zeros
 	Repaired int64  // blocks that were rewritten, counted per replica
+	Proven   int64  // of Repaired: their stored checksum matched the new content
 	Lost     int64  // blocks that no replica has
 	// Conflicts counts the blocks in which the replicas disagree without a majority.
 	Conflicts int64

@@ -56,6 +56,7 @@ type scrubStep struct {
 	compared        int64 // bytes of its range that were compared on all replicas
 	checked         int64
 	repaired        int64
+	proven          int64
 	lost, conflicts []block.Range
 }
 
@@ -229,6 +230,7 @@ func (t *scrubStep) add(a Check, r *CheckResult, compared bool) {
 		t.compared += a.Length
 	}
 	t.checked += r.Checked
+	t.proven += r.Proven
 	t.lost, t.conflicts = append(t.lost, r.Lost...), append(t.conflicts, r.Conflicts...)
 	for _, f := range r.Findings {
 		if f.Type == EventBlocksRepaired || f.Type == EventBlocksOutvoted {
@@ -254,6 +256,7 @@ func (c *Core) countStep(t *scrubStep) {
 	s.Offset = t.end
 	s.Checked += t.checked
 	s.Repaired += t.repaired
+	s.Proven += t.proven
 	s.Partial = s.Partial || t.compared < t.end-t.off
 	s.Lost += s.addDamaged(t.lost)
 	s.Conflicts += s.addDamaged(t.conflicts)
