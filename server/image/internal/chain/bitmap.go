@@ -81,7 +81,7 @@ func (c *Chain) durableNeeds(base Base, list layers, r Range) (Ranges, error) {
 	if err != nil {
 		return nil, err
 	}
-	if c.edited[c.extentAt(r.Off).Off] {
+	if c.editedAll || c.edited[c.extentAt(r.Off).Off] {
 		err = c.commit(base)
 	}
 	return needed, err
@@ -121,6 +121,10 @@ func (b *batch) bitmapAt(off int64) (bitmap, error) {
 func (c *Chain) forget(r Range) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+	if c.isLong(r) {
+		clear(c.bitmaps)
+		return
+	}
 	for part := range r.Split(c.dir.ExtentSize) {
 		delete(c.bitmaps, c.extentAt(part.Off).Off)
 	}

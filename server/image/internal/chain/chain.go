@@ -81,6 +81,7 @@ type Chain struct {
 	committed uint64         // the value of changes that is durable
 	buffered  int            // entries since the last checkpoint
 	edited    map[int64]bool // extents with edits since then
+	editedAll bool           // an edit was too long to list them
 	syncBase  bool           // an edit since then relies on the base
 	dropped   garbage        // what only the durable state still uses
 

@@ -148,3 +148,21 @@ func TestMemoryOfAThousandSnapshotsOfTwoTiB(t *testing.T) {
 		t.Errorf("the limits are %d MiB and %d files", limit>>20, cachedFiles)
 	}
 }
+
+// A crash during Delete leaves a layer without its files, whose whole index is unknown.
+func TestDestroyedIndexIsGivenUpInBoundedWork(t *testing.T) {
+	cfg := configIn(t, noFaults)
+	c := New(cfg)
+	l := c.Append(block.VolumeID{}, Ranges{{1 << 30, block.MaxVolumeSize}})
+	testkit.Check(t, errors.Join(c.Commit(NoBase{}), l.Delete()))
+	c.Close()
+	c = testkit.Must(Open(cfg))
+	defer c.Close()
+	if next := testkit.Must(c.Layers()[0].Prune(NoBase{}, 0)); next != block.MaxVolumeSize || len(c.edited) > maxNoted {
+		t.Errorf("the step ended at %d, and noted %d extents", next, len(c.edited))
+	}
+	before := c.version
+	if testkit.Check(t, c.Save(NoBase{}, Change{Ranges: Ranges{blockAt(1 << 40)}})); c.version == before {
+		t.Error("the base may change before the loss is durable")
+	}
+}

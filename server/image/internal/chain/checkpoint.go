@@ -86,6 +86,7 @@ func (c *Chain) checkpoint(base Base, target *Layer, pages int) (err error) {
 	}
 	c.version, c.committed, c.buffered, c.syncBase = next.Version, changes, 0, false
 	c.advance(list, baseRevision)
+	c.editedAll = false
 	clear(c.edited)
 	c.mu.Lock()
 	defer c.mu.Unlock()

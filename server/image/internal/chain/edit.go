@@ -124,9 +124,18 @@ func (l *Layer) dropBlocks(list entries) {
 	}
 }
 
+// maxNoted is the most extents that an edit visits. The range of a damaged page can end at
+// block.MaxVolumeSize.
+const maxNoted = 1024
+
+func (c *Chain) isLong(r Range) bool { return r.Len() > maxNoted*c.dir.ExtentSize }
+
 // noteEdit records that the entries of a range are not durable. Called with the turn held.
 func (c *Chain) noteEdit(r Range) {
-	c.changes.Add(1)
+	if c.changes.Add(1); c.isLong(r) {
+		c.editedAll = true
+		return
+	}
 	for part := range r.Split(c.dir.ExtentSize) {
 		c.edited[c.extentAt(part.Off).Off] = true
 	}
