@@ -24,10 +24,12 @@ type Config struct {
 	Node     string         // this server's name in grants
 	Log      *slog.Logger   // nil disables logging
 	Fault    *fault.Set     // nil disables fault injection
+}
 
-	// NewHold, if set, orders the copies of snapshots to a disk. The Hold calls wake, from another
-	// goroutine, when its answer may have changed.
-	NewHold func(snapshot block.VolumeID, to block.DiskID, wake func()) Hold
+// CopyOrder is a Replicas that orders the copies of snapshots to a disk.
+type CopyOrder interface {
+	// NewHold returns a Hold that calls wake, from another goroutine, when its answer may have changed.
+	NewHold(snapshot block.VolumeID, to block.DiskID, wake func()) Hold
 }
 
 // Hold delays a snapshot's resync or move until its relatives have reached the disk.

@@ -80,9 +80,9 @@ func newVolume(m *Manager, mp, before Map) *volume {
 	v := &volume{m: m, id: mp.Volume.ID, name: mp.Volume.ID.String(), core: NewCore(m.cfg.Geometry, mp, clock.Boot(), before)}
 	v.core.TakeTurns()
 	v.core.SkipHoles()
-	if m.cfg.NewHold != nil {
+	if order, ok := m.cfg.Replicas.(CopyOrder); ok {
 		wake := func() { v.event(func(*Core) {}) }
-		v.core.FollowRelatives(func(to block.DiskID) Hold { return m.cfg.NewHold(v.id, to, wake) })
+		v.core.FollowRelatives(func(to block.DiskID) Hold { return order.NewHold(v.id, to, wake) })
 	}
 	if m.brokenInvariant != nil {
 		v.core.CheckInvariants(m.brokenInvariant)

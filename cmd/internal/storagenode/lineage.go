@@ -6,7 +6,14 @@ import (
 	"github.com/gabion-storage/gabion/server/primary"
 )
 
-var _ primary.Lineage = replicaConnector{}
+var (
+	_ primary.Lineage   = replicaConnector{}
+	_ primary.CopyOrder = replicaConnector{}
+)
+
+func (c replicaConnector) NewHold(snapshot block.VolumeID, to block.DiskID, wake func()) primary.Hold {
+	return c.order.Hold(snapshot, to, wake)
+}
 
 func (c replicaConnector) Sibling(id block.VolumeID, run block.RunIndex, disks []block.DiskID) block.VolumeID {
 	return lineage.Sibling(c.view(), id, run, disks)

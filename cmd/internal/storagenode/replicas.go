@@ -12,6 +12,7 @@ import (
 
 	"github.com/gabion-storage/gabion/cmd/adapt"
 	"github.com/gabion-storage/gabion/internal/base/wait"
+	"github.com/gabion-storage/gabion/internal/copyorder"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
@@ -29,6 +30,7 @@ type replicaConnector struct {
 	dialer  *link.Dialer
 	view    func() *metadata.View // the local state, which is available without a quorum
 	ports   *portWatch
+	order   *copyorder.Order
 }
 
 // dialTimeout bounds how long an unresponsive node delays the opening of a volume.

@@ -293,8 +293,10 @@ func (s *Server) startVolumes(context.Context) (err error) {
 	s.order = copyorder.New(s.machine.View)
 	s.manager, err = primary.New(primary.Config{
 		Metadata: s.metadata(), Geometry: s.geometry, Node: s.Node, Log: s.log, Fault: s.Faults,
-		Replicas: replicaConnector{node: s.Node, cluster: s.cluster.InEpoch(s.epoch), store: s.store, dialer: &s.dialer, view: s.machine.View, ports: &s.registrar.ports},
-		NewHold:  func(id block.VolumeID, to block.DiskID, wake func()) primary.Hold { return s.order.Hold(id, to, wake) },
+		Replicas: replicaConnector{
+			node: s.Node, cluster: s.cluster.InEpoch(s.epoch), store: s.store, dialer: &s.dialer,
+			view: s.machine.View, ports: &s.registrar.ports, order: s.order,
+		},
 	})
 	if err != nil {
 		return err
