@@ -60,6 +60,8 @@ SUITES    := $(PROCESSES) ./test/chaos ./test/manual ./bench/harness
 # The race detector has nothing to find in these: they start no goroutines, or only drive servers.
 NO_RACE   := ./raft/metadata ./raft/placement ./raft/internal/planner ./server/primary/internal/core \
              ./test/sim ./test/internal ./test/lifecycle
+# Nor in these long tests of other packages, which do one thing at a time.
+SERIAL    := ^Test(PowerCut(During|AtEvery|With|Random)|FamilyModel|SnapshotsSurviveAPowerCut|OfflineSnapshotIsExact|MemoryOfAThousand|LongLogKeeps)
 # These start first, so that none of them runs alone at the end.
 SLOWEST   := ./test/sim ./server/image
 except     = $(shell $(GO) list -f '{{if or .TestGoFiles .XTestGoFiles}}{{.ImportPath}}{{end}}' ./... | grep -v $(patsubst .%,-e %,$1))
@@ -107,7 +109,7 @@ suites:
 	@$(MAKE) $(IN_PAIRS) sanity manual interop
 
 race: setup-test build ## run the unit tests of concurrent code with the race detector
-	@$(RACE) -parallel $(WIDTH) -timeout 20m $(call except,$(SUITES) $(NO_RACE))
+	@$(RACE) -parallel $(WIDTH) -timeout 20m -skip '$(SERIAL)' $(call except,$(SUITES) $(NO_RACE))
 	$(RACE) -run H82 ./raft/metadata
 
 skips: ## fail if a test ran in no tier; reads the results in GABION_TEST_RESULTS
