@@ -389,7 +389,7 @@ func (d *Disk) Incarnation() block.Incarnation {
 // Mode is Direct or Buffered, never Auto.
 func (d *Disk) Mode() Mode { return d.mode }
 
-// Reflink reports whether the file system clones files (snapshots need it).
+// Reflink reports whether the file system can share blocks between files, as thin clones do.
 func (d *Disk) Reflink() bool { return d.reflink }
 
 // Usage queries the file system for its capacity and free space.

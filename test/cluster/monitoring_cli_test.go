@@ -89,7 +89,7 @@ func startOperated(t *testing.T) *operated {
 	} {
 		testkit.Check(t, os.WriteFile(filepath.Join(dir, name), []byte(text), 0o600))
 	}
-	// Snapshots need XFS. Fault injection permits intervals of seconds.
+	// Fault injection permits intervals of seconds.
 	r := startWithVolume(t, "16MiB", rig.Spec{
 		TLS:   true,
 		Disks: rig.XFS(320 * mib),

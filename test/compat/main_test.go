@@ -63,7 +63,7 @@ func (l lazy[T]) get(t *testing.T) T {
 }
 
 func TestMain(m *testing.M) {
-	mounttest.MainOnXFS(func() int { // snapshots need reflinks
+	mounttest.MainOnXFS(func() int { // the releases' snapshots need reflinks
 		dir, err := os.MkdirTemp("", "gabion-compat-")
 		if err == nil {
 			defer os.RemoveAll(dir)
