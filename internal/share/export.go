@@ -57,6 +57,7 @@ type export struct {
 	expired  []string           // the revoking clients that have lost their opens and locks
 	capacity int64              // of the file system, once it has grown to the volume's size
 	problem  string             // as in ShareReport
+	stageErr error              // of the last attempt that has failed
 }
 
 // run stages the volume and serves it, until the export ends. It returns the reason.
@@ -68,7 +69,7 @@ func (e *export) run(served func()) error {
 		if err != nil && time.Since(began) > deviceTimeout {
 			e.stop(err) // such as a key service that another node may reach
 		} else if err != nil {
-			e.note(func() { e.problem = "cannot export it yet: " + err.Error() })
+			e.note(func() { e.stageErr, e.problem = err, "cannot export it yet: "+err.Error() })
 		}
 		return err
 	})
@@ -233,7 +234,7 @@ func (e *export) watchDevice() {
 		case err == nil && d.Condition.State == node.Failed && d.Attachment.String() == e.attachment && !undoing:
 			e.stop(fmt.Errorf("%w: its device has failed: %s", block.ErrUnavailable, d.Condition.Message))
 		case time.Since(worked) > deviceTimeout:
-			e.stop(errUnfit)
+			e.stop(e.whyNoDevice())
 		}
 	}
 }
@@ -317,4 +318,14 @@ func (e *export) tendFileSystem() {
 		surveyed = time.Now()
 		e.note(func() { e.problem = problem })
 	}
+}
+
+// whyNoDevice blames the storage servers, unless failed stages have detached the device.
+func (e *export) whyNoDevice() error {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	if e.stageErr != nil && !e.staged.Load() {
+		return e.stageErr
+	}
+	return errUnfit
 }

@@ -2,6 +2,7 @@ package share
 
 import (
 	"context"
+	"errors"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -33,6 +34,20 @@ func TestOnlyAStageMayDetachTheDevice(t *testing.T) {
 			time.Sleep(deviceTimeout / 2)
 			if cause := context.Cause(e.ctx); (cause != nil) != c.ends {
 				t.Errorf("%+v: the export has ended with %v", c, cause)
+			}
+		})
+	}
+}
+
+func TestTimeoutBetweenStagesReportsTheirError(t *testing.T) {
+	stageErr := errors.New("the key service is unreachable")
+	for staged, want := range map[bool]error{false: stageErr, true: errUnfit} {
+		synctest.Test(t, func(t *testing.T) {
+			e := &export{cfg: &Config{Devices: failedDevice{}}, attachment: "another", stageErr: stageErr}
+			e.ctx, e.end = context.WithCancelCause(t.Context())
+			e.staged.Store(staged)
+			if e.watchDevice(); !errors.Is(context.Cause(e.ctx), want) {
+				t.Errorf("staged is %t, and the export has ended with %v", staged, context.Cause(e.ctx))
 			}
 		})
 	}
