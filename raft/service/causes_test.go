@@ -95,10 +95,7 @@ func TestOutageIsOneCause(t *testing.T) {
 	if !c.Error || !slices.Equal(c.Examples, []string{"single00", "v00", "v01"}) {
 		t.Errorf("the cause is %v", c)
 	}
-	if left := c.GetSecondsLeft(); left > 55 || left < 49 { // the service's own caretaker may have looked too
-		t.Errorf("%d s are left of a minute, 5 s into the outage", left)
-	}
-	tells(t, c, c.GetSecondsLeft(), "node n3", "is down", "before rebuilding", "gabion node drain n3", "declare-lost")
+	tells(t, c, 55, "node n3", "is down", "before rebuilding", "gabion node drain n3", "declare-lost")
 }
 
 // A countdown would promise a rebuild that cannot happen.

@@ -41,8 +41,6 @@ func TestCensus(t *testing.T) {
 func TestCensusCountsAgainOnlyAfterAChange(t *testing.T) {
 	t.Parallel()
 	g := newGuarded(t, 1, func(c *Config) { c.ScrubInterval, c.DownAfter = time.Minute, time.Hour })
-	g.service.integrityMu.Lock() // so that no scrub starts
-	defer g.service.integrityMu.Unlock()
 	g.filled("v", g.disks...)
 	g.service.Census()
 	g.service.counts.last.OverdueScrubs = -1 // a count would replace it

@@ -31,7 +31,9 @@ const (
 
 var clusterID = block.ClusterID{UUID: block.UUID{0xc1}}
 
-// world is one metadata server, a real voter on a real directory, and its client.
+// world is one metadata server, a real voter on a real directory, and its client. The leader's
+// periodic work is off, because it would change the state at arbitrary points of a slow test. A
+// test runs the rounds that it needs, or calls startRounds and waits for their result.
 type world struct {
 	t       *testing.T
 	dir     string
@@ -112,7 +114,7 @@ func (w *world) start() {
 	w.node = node
 	c := Config{Consensus: node, Machine: machine, Log: log, Faults: w.faults, DefaultReplicas: 1, Clock: w.clock.Now}
 	w.config(&c)
-	w.service = New(c)
+	w.service = newService(c)
 	w.listen = loopback.Listen(w.t)
 	w.served = make(chan error, 1)
 	go func() { w.served <- w.service.Serve(w.listen) }()

@@ -38,14 +38,17 @@ func (s *Service) initLeader() {
 	}}
 }
 
-// startLoops starts the goroutines that DESIGN.md lists.
+// startLoops starts the goroutines that react to changes. DESIGN.md lists them.
 func (s *Service) startLoops() {
 	s.wait.Go(s.lead)
-	s.withPauses(leader.BalanceEvery, s.newBalancer().Round)
-	s.withPauses(leader.MaintainEvery, s.growth.Round)
 	s.wait.Go(s.planMoves)
 	s.wait.Go(func() { s.consensus.Pilot(s.lifetime, raftServers{s}) })
+}
 
+// startRounds starts the leader's periodic work. Its timers use real time, not Config.Clock.
+func (s *Service) startRounds() {
+	s.withPauses(leader.BalanceEvery, s.newBalancer().Round)
+	s.withPauses(leader.MaintainEvery, s.growth.Round)
 	rebuilder, outages, security := s.newRebuilder(), &liveness.OutageRecorder{Nodes: s.nodes}, &access.Loop{Manager: s.security}
 	s.whileLeading(leader.MaintainEvery, func(ctx context.Context, term uint64) {
 		rebuilder.Round(ctx, term)
@@ -208,8 +211,6 @@ func (s *Service) planRound() (cost time.Duration, err error) {
 }
 
 func (s *Service) integrityRound(ctx context.Context, term uint64) {
-	s.integrityMu.Lock()
-	defer s.integrityMu.Unlock()
 	s.logRetry("cannot schedule a scrub; will retry", s.scrubs.Round(ctx, term))
 	s.logRetry("cannot drain a disk that corrupts data; will retry", s.corruption.Round(ctx))
 }

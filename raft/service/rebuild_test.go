@@ -11,8 +11,8 @@ import (
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
-// cared is a cluster whose disks count as lost after a minute. The test triggers the Rebuilder's
-// rounds.
+// rebuilding returns a cluster whose disks count as lost after a minute, and a function that runs
+// a round of the Rebuilder.
 func rebuilding(t *testing.T, nodes int) (*world, []*metapb.Disk, func()) {
 	t.Helper()
 	w, disks := newWorld(t, func(c *Config) { c.RebuildAfter = time.Minute }), []*metapb.Disk(nil)
@@ -93,7 +93,6 @@ func TestEntrust(t *testing.T) {
 		}
 		return n
 	}
-	began := time.Now()
 	look()
 	if n := moved(); n != 0 {
 		t.Errorf("%d volumes have another primary, and nothing is to be moved", n)
@@ -101,7 +100,7 @@ func TestEntrust(t *testing.T) {
 	w.drain(&metapb.DrainRequest{Node: "n3"})
 	for _, want := range []int{grantsAtOnce, volumes, volumes} {
 		look()
-		if n := moved(); n < want || n > want && time.Since(began) < leader.MaintainEvery { // the service's own Rebuilder runs, too
+		if n := moved(); n != want {
 			t.Errorf("%d volumes have another primary, not %d", n, want)
 		}
 	}

@@ -54,6 +54,7 @@ func recoveredWorld(t *testing.T) *world {
 	v, err := metadata.NewEpoch(stale, metadata.Epoch{Number: 1, Keep: []string{"n1"}})
 	testkit.Check(t, err)
 	w.service.machine.state.Restore(v)
+	w.service.startRounds()
 	return w
 }
 

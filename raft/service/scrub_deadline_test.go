@@ -14,10 +14,8 @@ func (g *guarded) advice(node string, to *metapb.Disk, rebuild bool) *metapb.Res
 
 // afterReport is like after, for a cluster whose only node sends this heartbeat.
 func (g *guarded) afterReport(d time.Duration, in *metapb.ReportDisksRequest) {
-	g.service.integrityMu.Lock()
 	g.clock.pass(d)
 	testkit.Must(g.ReportDisks(g.t.Context(), in))
-	g.service.integrityMu.Unlock()
 	state, _ := g.node.Leadership()
 	g.service.integrityRound(g.t.Context(), state.Term)
 }

@@ -33,13 +33,11 @@ func newGuarded(t *testing.T, nodes int, config ...func(*Config)) *guarded {
 	return g
 }
 
-// after lets time pass, hears from all nodes, and runs a round. The service's own rounds wait.
+// after lets time pass, hears from all nodes, and runs a round.
 func (g *guarded) after(d time.Duration) {
 	g.t.Helper()
-	g.service.integrityMu.Lock()
 	g.clock.pass(d)
 	g.beat(g.disks...)
-	g.service.integrityMu.Unlock()
 	state, _ := g.node.Leadership()
 	g.service.integrityRound(g.t.Context(), state.Term)
 }

@@ -130,8 +130,8 @@ type Service struct {
 	corruption *leader.CorruptionMonitor
 	recovery   *leader.Recovery
 
-	planMu, integrityMu sync.Mutex // held during planRound and integrityRound
-	swapMu              sync.Mutex // keeps two swaps from relying on each other's disks
+	planMu sync.Mutex // held during planRound
+	swapMu sync.Mutex // keeps two swaps from relying on each other's disks
 
 	lifetime context.Context // for work that outlives its caller; ends with Stop
 	stop     func()
@@ -140,6 +140,13 @@ type Service struct {
 
 // New returns a Service and starts its background tasks, which Stop ends.
 func New(c Config) *Service {
+	s := newService(c)
+	s.startRounds()
+	return s
+}
+
+// newService returns a Service that does no periodic work yet.
+func newService(c Config) *Service {
 	c.ExtentSize = cmp.Or(c.ExtentSize, block.DefaultExtentSize)
 	c.DefaultReplicas = cmp.Or(c.DefaultReplicas, 3)
 	c.DownAfter = cmp.Or(c.DownAfter, 10*time.Second)
