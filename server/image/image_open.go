@@ -177,21 +177,11 @@ func (i *Image) openIndex(dir vfs.Dir) error {
 	x.syncs, x.admit = &i.disk.recordSyncs, i.disk.queue
 	x.turn, x.commits.turn, x.idle.L = newTurn(), newTurn(), &x.mu
 	x.completed.Store(1)
-	pages := make([]byte, headerSize)
-	if err := x.read(pages, 0); err != nil {
+	if err := x.readHeader(i.id); err != nil {
 		return err
 	}
-	h, err := newestHeader(pages)
-	if err != nil {
-		return fmt.Errorf("%s: %w", indexFile, err)
-	}
-	if h.volume != i.id || h.extentSize != x.geometry.ExtentSize {
-		return fmt.Errorf("%s: %w: it belongs to volume %s with extents of %d bytes", indexFile, block.ErrCorrupt, h.volume, h.extentSize)
-	}
-	x.header, x.oldSlots, x.format2 = h, oldSlots(pages, h), h.format2
-	if older, err := decodeHeader(pages[pageSize-h.offset():]); err == nil {
-		x.olderLink = older.link
-	}
+	h := x.header
+	x.format2 = h.format2
 	x.resize(h.size)
 	dataSize, err := i.openData(dir)
 	if err != nil {

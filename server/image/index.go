@@ -285,6 +285,26 @@ func (x *index) loadInTurn(e block.ExtentIndex) error {
 	return nil
 }
 
+// readHeader loads both header slots, and checks that the index belongs to the volume.
+func (x *index) readHeader(volume block.VolumeID) error {
+	pages := make([]byte, headerSize)
+	if err := x.read(pages, 0); err != nil {
+		return err
+	}
+	h, err := newestHeader(pages)
+	if err != nil {
+		return fmt.Errorf("%s: %w", indexFile, err)
+	}
+	if h.volume != volume || h.extentSize != x.geometry.ExtentSize {
+		return fmt.Errorf("%s: %w: it belongs to volume %s with extents of %d bytes", indexFile, block.ErrCorrupt, h.volume, h.extentSize)
+	}
+	x.header, x.oldSlots = h, oldSlots(pages, h)
+	if older, err := decodeHeader(pages[pageSize-h.offset():]); err == nil {
+		x.olderLink = older.link
+	}
+	return nil
+}
+
 // read fills p with whole page pairs. An unreadable page, which a torn write can leave on a hard
 // disk, counts as damaged. ErrIO: both pages of a pair are unreadable.
 func (x *index) read(p []byte, off int64) error {

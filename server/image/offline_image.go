@@ -2,7 +2,6 @@ package image
 
 import (
 	"errors"
-	"fmt"
 	"io"
 
 	"github.com/gabion-storage/gabion/server/block"
@@ -75,21 +74,10 @@ func (i *OfflineImage) openIndex(dir vfs.Dir, id block.VolumeID) (err error) {
 	if x.file, _, err = i.openFile(dir, indexFile); err != nil {
 		return missingIsCorrupt(err)
 	}
-	pages := make([]byte, headerSize)
-	if err := x.read(pages, 0); err != nil {
+	if err := x.readHeader(id); err != nil {
 		return err
 	}
-	if x.header, err = newestHeader(pages); err != nil {
-		return fmt.Errorf("%s: %w", indexFile, err)
-	}
-	h := x.header
-	if h.volume != id || h.extentSize != x.geometry.ExtentSize {
-		return fmt.Errorf("%s: %w: it belongs to volume %s with extents of %d bytes", indexFile, block.ErrCorrupt, h.volume, h.extentSize)
-	}
-	if older, err := decodeHeader(pages[pageSize-h.offset():]); err == nil {
-		x.olderLink = older.link
-	}
-	i.Size = h.size
+	i.Size = x.header.size
 	return nil
 }
 
