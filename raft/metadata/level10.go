@@ -29,12 +29,16 @@ func (v *View) AtLevel10() *View {
 		w.disks = w.disks.Set(id, d)
 	}
 	for id, vol := range entries(v.volumes) {
-		plain := vol.annotated()
-		for _, s := range []*metapb.Scrub{plain.Integrity.GetRunning(), plain.Integrity.GetLast()} {
-			if s.GetProven() != 0 {
-				s.Proven, w.volumes = 0, w.volumes.Set(id, plain)
+		if vol.Integrity.GetRunning().GetProven() == 0 && vol.Integrity.GetLast().GetProven() == 0 {
+			continue
+		}
+		vol = vol.annotated()
+		for _, s := range []*metapb.Scrub{vol.Integrity.GetRunning(), vol.Integrity.GetLast()} {
+			if s != nil {
+				s.Proven = 0
 			}
 		}
+		w.volumes = w.volumes.Set(id, vol)
 	}
 	return &w
 }
