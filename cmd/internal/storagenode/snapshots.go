@@ -54,11 +54,22 @@ func (f *follower) examineLine(snapshot block.VolumeID, disk string) {
 	view := f.view()
 	l, newer := view.Lineage(snapshot)
 	slices.Reverse(newer)
-	line, granted := slices.Concat([]block.VolumeID{l.Source}, newer, []block.VolumeID{snapshot}, l.Older), f.granted(disk)
+	line := slices.Concat([]block.VolumeID{l.Source}, newer, []block.VolumeID{snapshot}, l.Older)
 	for _, id := range view.Relatives(snapshot) {
-		if !slices.Contains(line, id) && view.Volume(id).GetSnapshot() && (view.Volume(l.Source) == nil || mayBeInChainOf(view, id, l.Source)) {
+		if view.Volume(id).GetSnapshot() && (view.Volume(l.Source) == nil || mayBeInChainOf(view, id, l.Source)) {
 			line = append(line, id)
 		}
 	}
-	f.examine(slices.DeleteFunc(line, func(id block.VolumeID) bool { return !slices.Contains(granted, id) }))
+	wanted := map[block.VolumeID]bool{}
+	for _, id := range f.granted(disk) {
+		wanted[id] = true
+	}
+	var ordered []block.VolumeID
+	for _, id := range line {
+		if wanted[id] {
+			ordered = append(ordered, id)
+			delete(wanted, id) // only its first position counts
+		}
+	}
+	f.examine(ordered)
 }
