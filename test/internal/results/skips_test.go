@@ -36,6 +36,7 @@ func TestCheck(t *testing.T) {
 		"skipped subtest":    {"pass:TestA skip:TestA/x", "# why\na TestA", "a TestA/x: every tier skips it"},
 		"excused":            {"skip:TestA", "# why\na Test*", ""},
 		"excused subtest":    {"pass:TestA skip:TestA/x", "# why\r\na TestA/*\r\n", ""},
+		"another turn's":     {"skip:TestA omit:TestA", "", ""},
 		"no reason":          {"skip:TestA", "# title\n\na TestA", "skips.txt:3: want a directory"},
 		"outdated exception": {"pass:TestA", "# why\nb TestA", "b has no test TestA"},
 	} {

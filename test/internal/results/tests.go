@@ -73,10 +73,11 @@ func readExceptions(source fs.FS, declared []test) (exceptions []test, err error
 }
 
 // readResults reads outputs of `go test -json`. A test that was only ever skipped maps to false.
+// .ci/run adds the action "omit" for the tests of another turn of its rotation, which count as run.
 func readResults(results fs.FS) (map[test]bool, error) {
 	ran := map[test]bool{}
 	return ran, readEvents(results, func(t test, e event) {
-		if slices.Contains([]string{"pass", "fail", "skip"}, e.Action) {
+		if slices.Contains([]string{"pass", "fail", "skip", "omit"}, e.Action) {
 			ran[t] = ran[t] || e.Action != "skip"
 		}
 	})
