@@ -2,6 +2,8 @@ package image
 
 import (
 	"errors"
+	"math/bits"
+	"slices"
 
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image/internal/chain"
@@ -21,6 +23,29 @@ func (x *index) holds(e block.ExtentIndex) bool {
 func (x *index) kept(e block.ExtentIndex) bool {
 	g := x.group(e)
 	return g != nil && g.kept.Load()>>(e%slotsPerPage)&1 != 0
+}
+
+// keptRuns lists the extent groups that have a kept extent, in order.
+func (x *index) keptRuns() (runs []block.RunIndex) {
+	tree := *x.tree.Load()
+	for n := range tree {
+		groups := tree[n].Load()
+		for k := 0; groups != nil && k < groupsPerNode; k++ {
+			for set := groups[k].kept.Load(); set != 0; set &= set - 1 {
+				runs = append(runs, block.ExtentIndex((n*groupsPerNode+k)*slotsPerPage+bits.TrailingZeros64(set)).RunOf())
+			}
+		}
+	}
+	return slices.Compact(runs)
+}
+
+// strayRuns lists the extent groups that the image keeps although the disk has no chain of its
+// volume. A snapshot attempt leaves them if it ends before its chain's first commit.
+func (i *Image) strayRuns() []block.RunIndex {
+	if len(i.disk.histories.of(i.id)) > 0 {
+		return nil
+	}
+	return i.index.keptRuns()
 }
 
 func (x *index) rangeOf(e block.ExtentIndex) chain.Range {

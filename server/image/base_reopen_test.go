@@ -1,6 +1,7 @@
 package image
 
 import (
+	"bytes"
 	"strings"
 	"testing"
 
@@ -39,4 +40,44 @@ func TestAllocationBeyondTheFileSizeLimitSparesKeptExtents(t *testing.T) {
 	testkit.Check(t, k.image(volA).Seal(2, 0))
 	testkit.Check(t, k.image(volA).Birth(2, []block.RunIndex{1}))
 	k.check(volB)
+}
+
+// An extent group leaves the disk during the first snapshot, whose chain a crash then takes away.
+func TestExtentsKeptForALostAttemptAreFreed(t *testing.T) {
+	for name, next := range map[string]func(*kin){
+		"the image stays closed": func(k *kin) {
+			_, _, err := k.disk.Arriving(volA)
+			testkit.Check(k.t, err)
+		},
+		"the image was idle": func(k *kin) {
+			i := k.image(volA)
+			k.disk.IdleImages()
+			testkit.Check(k.t, i.CloseIfIdle())
+			_, _, err := k.disk.Arriving(volA)
+			testkit.Check(k.t, err)
+		},
+		"another snapshot follows": func(k *kin) { k.snapshot(volC) },
+	} {
+		t.Run(name, func(t *testing.T) {
+			k := newKin(t, false, 2*kinRun)
+			k.write(volA, 0, grain)
+			for off := int64(kinRun); off < 2*kinRun; off += extent { // a blank extent would commit the chain
+				k.write(volA, off, grain)
+			}
+			age(t, k.image(volA))
+			k.start(volA, volB, cutsSnapshot)
+			testkit.Check(t, k.image(volA).Settle(1, nil, []block.RunIndex{1}))
+			k.mem = k.mem.Crash(0)
+			k.open()
+			next(k)
+			testkit.Check(t, k.disk.Tidy(t.Context()))
+			i := k.image(volA)
+			if hole, err := isHole(i.img, kinRun, extent); !hole || len(i.index.keptRuns()) > 0 {
+				t.Errorf("the image still has the group that has left: %v", err)
+			}
+			if !bytes.Equal(get(t, i, 0, grain), k.content[volA][:grain]) {
+				t.Error("the remaining group has changed")
+			}
+		})
+	}
 }

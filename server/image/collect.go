@@ -127,11 +127,14 @@ func (d *Disk) Arriving(id block.VolumeID) (runs []block.RunIndex, g block.Gener
 		return nil, 0, err
 	}
 	runs, g = img.index.arriving(), img.Generation()
-	if first && len(runs) == 0 { // it need not stay open
+	if first && !img.hasLeftovers() { // it need not stay open
 		err = h.close(false)
 	}
 	return runs, g, err
 }
+
+// hasLeftovers reports whether the collector or Tidy may have extent groups to free.
+func (i *Image) hasLeftovers() bool { return len(i.index.arriving())+len(i.strayRuns()) > 0 }
 
 // CreateImage durably creates and opens an empty image, with no extents and generation 0. An
 // existing image is returned unchanged.

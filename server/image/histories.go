@@ -128,7 +128,9 @@ func (i *Image) join(create bool) *history {
 		if h == nil {
 			break
 		}
-		h.attach(i)
+		if h.attach(i) && len(i.index.keptRuns()) > 0 { // for an earlier chain
+			h.mayReclaim.Store(true)
+		}
 	}
 	return i.history()
 }

@@ -49,6 +49,6 @@ func (i *Image) CloseIfIdle() error {
 	if h.img != i || !i.idle {
 		return nil
 	}
-	h.img, h.looked = nil, len(i.index.arriving()) == 0
+	h.img, h.looked = nil, !i.hasLeftovers()
 	return i.close(true)
 }

@@ -28,7 +28,7 @@ func (d *Disk) Tidy(ctx context.Context) error {
 		defer d.leave()
 		return d.freeing(do)
 	}
-	errs := []error{step(d.releaseSuperseded), step(d.adjustBallast)}
+	errs := []error{step(d.releaseSuperseded), step(d.adjustBallast), d.reclaimStrays(step)}
 	for pending := slices.Clone(d.histories.all()); len(pending) > 0 && ctx.Err() == nil; pending = pending[1:] {
 		h := pending[0]
 		more, err := h.tidy(ctx, step)
@@ -44,6 +44,21 @@ func (d *Disk) Tidy(ctx context.Context) error {
 
 // stepper runs a short step of background work, unless that work must stop.
 type stepper func(do func() error) error
+
+// reclaimStrays frees the stray extent groups of the open images.
+func (d *Disk) reclaimStrays(step stepper) error {
+	for _, i := range d.OpenImages() {
+		for _, run := range i.strayRuns() {
+			err := step(func() error {
+				return i.operation("free extents of volume "+i.name, func() error { return i.reclaimRuns([]block.RunIndex{run}) })
+			})
+			if err != nil && !errors.Is(err, block.ErrShutdown) {
+				return err
+			}
+		}
+	}
+	return nil
+}
 
 func (h *history) tidy(ctx context.Context, step stepper) (more bool, err error) {
 	err = step(h.open)
