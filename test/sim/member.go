@@ -29,6 +29,7 @@ func (v *volume) reach(id block.DiskID) *member {
 	m := &member{disk: d, near: v.server, life: v.life, older: d.older}
 	if d.host != v.host {
 		m.link = v.net.connect(v.server, d)
+		m.link.member = m
 	}
 	return m
 }

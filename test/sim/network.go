@@ -166,6 +166,7 @@ type link struct {
 	from, to *server
 	lives    [2]int // of the processes at its ends
 	disk     *disk
+	member   *member // that uses it
 
 	broken  bool
 	mute    bool     // requests pass, answers do not
@@ -223,6 +224,19 @@ func (l *link) fail(why string) {
 	for _, r := range list {
 		l.unanswered(r.answer)
 	}
+	l.expire()
+}
+
+// linkExpiry is how long the replica's server may take to notice that a link has ended.
+const linkExpiry = 10 * time.Second
+
+// expire makes the replica's server release the replica of a link that has ended.
+func (l *link) expire() {
+	l.after(linkExpiry, func() {
+		if l.member != nil && l.member.Copy != nil {
+			l.member.abandon()
+		}
+	})
 }
 
 func (l *link) lost() error {

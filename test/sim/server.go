@@ -240,6 +240,9 @@ func (s *server) end(how string) {
 	if s.up {
 		s.tracef("server %s: %s, life %d", s.node, how, s.life)
 	}
+	for _, l := range s.links {
+		l.expire()
+	}
 	s.up, s.frozen, s.thaw, s.volumes, s.links = false, false, nil, nil, nil
 	s.life++
 	s.ended = s.now
