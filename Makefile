@@ -140,7 +140,7 @@ faults: setup-test build ## test hung, slow and reverted disks, flapping servers
 	@$(TEST) -count=1 -parallel 4 -timeout 20m -v ./test/cluster -run '$(call tests_in,faults)'
 
 scale: setup-test build ## count the device I/O of large volumes that are never idle, at two sizes
-	@$(TEST) -count=1 -parallel 4 -timeout 20m -v ./test/cluster -run '$(call tests_in,scale)'
+	@$(TEST) -count=1 -parallel 4 -timeout $(if $(GABION_AGED_MIB),0,20m) -v ./test/cluster -run '$(call tests_in,scale)'
 
 chaos: setup-test build ## run all operations at once under faults, on real servers; SEED=n LENGTH=2m FAULTS=name
 	@$(TEST) -count=1 -timeout 0 -v ./test/chaos -seed $(SEED) -length $(LENGTH) -faults '$(FAULTS)'
