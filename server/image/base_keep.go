@@ -39,13 +39,19 @@ func (x *index) keptRuns() (runs []block.RunIndex) {
 	return slices.Compact(runs)
 }
 
-// strayRuns lists the extent groups that the image keeps although the disk has no chain of its
-// volume. A snapshot attempt leaves them if it ends before its chain's first commit.
+// strayRuns lists the extent groups that the image keeps although no chain can read it. A snapshot
+// attempt leaves them if it ends before its chain's first commit. A chain that has lost its link to
+// the image counts, because a rescue still reads it.
 func (i *Image) strayRuns() []block.RunIndex {
-	if len(i.disk.histories.of(i.id)) > 0 {
+	runs := i.index.keptRuns()
+	if len(runs) == 0 || slices.ContainsFunc(i.disk.histories.of(i.id), (*history).mayReadLiveImage) {
 		return nil
 	}
-	return i.index.keptRuns()
+	return runs
+}
+
+func (h *history) mayReadLiveImage() bool {
+	return !h.retired.exists.Load() && (h.open() != nil || h.chain.UsesBase() && len(h.chain.Layers()) > 0)
 }
 
 func (x *index) rangeOf(e block.ExtentIndex) chain.Range {

@@ -128,7 +128,7 @@ func (i *Image) join(create bool) *history {
 		if h == nil {
 			break
 		}
-		if h.attach(i) && len(i.index.keptRuns()) > 0 { // for an earlier chain
+		if h.attach(i) && len(i.strayRuns()) > 0 { // once a snapshot is taken, only a sweep finds them
 			h.mayReclaim.Store(true)
 		}
 	}

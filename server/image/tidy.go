@@ -45,19 +45,24 @@ func (d *Disk) Tidy(ctx context.Context) error {
 // stepper runs a short step of background work, unless that work must stop.
 type stepper func(do func() error) error
 
-// reclaimStrays frees the stray extent groups of the open images.
-func (d *Disk) reclaimStrays(step stepper) error {
+// reclaimStrays frees some of the stray extent groups of each open image.
+func (d *Disk) reclaimStrays(step stepper) (err error) {
 	for _, i := range d.OpenImages() {
-		for _, run := range i.strayRuns() {
-			err := step(func() error {
+		runs := i.strayRuns()
+		if len(runs) > 0 {
+			d.log.Info("freeing extent groups that no snapshot uses", "disk_id", d.name, "volume_id", i.name, "runs", len(runs))
+		}
+		for _, run := range runs[:min(len(runs), tidySteps/block.ExtentsPerRun)] {
+			failure := step(func() error {
 				return i.operation("free extents of volume "+i.name, func() error { return i.reclaimRuns([]block.RunIndex{run}) })
 			})
-			if err != nil && !errors.Is(err, block.ErrShutdown) {
-				return err
+			if failure != nil && !errors.Is(failure, block.ErrShutdown) {
+				err = errors.Join(err, failure)
+				break
 			}
 		}
 	}
-	return nil
+	return err
 }
 
 func (h *history) tidy(ctx context.Context, step stepper) (more bool, err error) {
