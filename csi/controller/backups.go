@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/base/succession"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -46,6 +47,11 @@ type BackupRecord struct {
 	Size         int64 // as Volume.Size
 	BlockSize    uint32
 	Encrypted    bool
+
+	// Volume is the id of the backup's volume, and Origin says how that began. Backups without an id
+	// count as those of one volume.
+	Volume string
+	Origin succession.Origin
 }
 
 // needBackups refuses a feature if the controller has no BackupService.

@@ -151,3 +151,13 @@ func FuzzParameters(f *testing.F) {
 		}
 	})
 }
+
+func TestCaseOfValuesDoesNotMatter(t *testing.T) {
+	got, err := storageClass.read(map[string]string{"locality": "Consumer", "scheduleGroup": "Orders"})
+	if err != nil || got["locality"] != "consumer" || got["scheduleGroup"] != "orders" {
+		t.Errorf("got %v, %v", got, err)
+	}
+	if _, err := storageClass.read(map[string]string{"backupSchedule": "1M"}); err == nil {
+		t.Error("a schedule that may mean months was accepted")
+	}
+}

@@ -5,8 +5,8 @@ import (
 	"maps"
 	"slices"
 	"strings"
-	"time"
 
+	"github.com/gabion-storage/gabion/internal/base/units"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -19,6 +19,7 @@ const (
 	// These need the backup "latest".
 	restoreBeforeKey     = "restoreBefore"
 	restoreClusterKey    = "restoreCluster"
+	restoreIgnoreKey     = "restoreIgnore"
 	restoreMissingKey    = "restoreMissing"
 	restoreRepositoryKey = "restoreRepository"
 )
@@ -27,7 +28,7 @@ const (
 const latest = "latest"
 
 func selectionKeys() []string {
-	return []string{restoreBeforeKey, restoreClusterKey, restoreMissingKey, restoreRepositoryKey}
+	return []string{restoreBeforeKey, restoreClusterKey, restoreIgnoreKey, restoreMissingKey, restoreRepositoryKey}
 }
 
 func restoreKeys() []string {
@@ -109,17 +110,19 @@ func selectionOf(values map[string]string, claim Claim) (s selection, err error)
 		return fmt.Errorf("%w: parameter %q is %.80q; it must be %s", block.ErrInvalid, key, values[key], want)
 	}
 	if value, set := values[restoreBeforeKey]; set {
-		if s.before, err = time.Parse(time.RFC3339, value); err != nil || s.before.IsZero() {
-			return s, wrong(restoreBeforeKey, "a time with a zone, such as 2026-01-02T15:04:05Z")
+		var valid bool
+		if s.before, valid = units.ParseTime(value, nil); !valid || s.before.IsZero() {
+			return s, wrong(restoreBeforeKey, `a time with a zone, such as 2026-01-02T15:04:05Z or "2026-01-02 16:04:05 +0100"`)
 		}
 	}
 	if value, set := values[restoreClusterKey]; set {
-		for item := range strings.SplitSeq(value, ",") {
-			id, err := block.ParseUUID(strings.ToLower(strings.TrimSpace(item)))
-			if err != nil {
-				return s, wrong(restoreClusterKey, "cluster ids from `gabion backup list --target TARGET -o json`, separated by commas")
-			}
-			s.clusters = append(s.clusters, id.String())
+		if s.clusters, err = parseIDs(value); err != nil {
+			return s, wrong(restoreClusterKey, "cluster ids from `gabion backup list --target TARGET`, separated by commas")
+		}
+	}
+	if value, set := values[restoreIgnoreKey]; set {
+		if s.ignored, err = parseIDs(value); err != nil {
+			return s, wrong(restoreIgnoreKey, "volume ids from the claim's events, separated by commas")
 		}
 	}
 	if value, set := values[restoreMissingKey]; set {
@@ -131,4 +134,15 @@ func selectionOf(values map[string]string, claim Claim) (s selection, err error)
 		return s, checkNamespace(namespace, claim)
 	}
 	return s, nil
+}
+
+func parseIDs(list string) (ids []string, err error) {
+	for item := range strings.SplitSeq(list, ",") {
+		id, err := block.ParseUUID(strings.ToLower(strings.TrimSpace(item)))
+		if err != nil {
+			return nil, err
+		}
+		ids = append(ids, id.String())
+	}
+	return ids, nil
 }

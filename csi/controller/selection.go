@@ -7,6 +7,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/base/succession"
 	"github.com/gabion-storage/gabion/internal/base/text"
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -18,6 +19,7 @@ type selection struct {
 	claim      Claim
 	before     time.Time // zero: no limit
 	clusters   []string  // empty: the only one that has backups of the claim
+	ignored    []string  // volumes whose backups do not count
 	repository string    // empty: any
 	orEmpty    bool      // a claim without backups starts empty
 }
@@ -49,10 +51,57 @@ func (s selection) choose(records []BackupRecord) (BackupRecord, error) {
 		return BackupRecord{}, s.refuse("has only backups that are unfinished or not older than %q: see `gabion backup list --volume %s/%s --target %s`",
 			restoreBeforeKey, s.claim.Namespace, text.ShellWord(s.claim.Name), s.target)
 	}
-	newest, err := s.newest(ended)
+	volume, err := s.currentVolume(ended)
+	if err != nil {
+		return BackupRecord{}, err
+	}
+	ended = slices.DeleteFunc(ended, func(r BackupRecord) bool {
+		return r.Volume != volume && (s.isSource(r.Cluster) || slices.Contains(s.ignored, r.Volume))
+	})
+	return s.newestUsable(ended)
+}
+
+func (s selection) isSource(cluster string) bool {
+	return len(s.clusters) == 0 || slices.Contains(s.clusters, cluster)
+}
+
+// currentVolume returns the id of the one volume that has the claim's current data.
+func (s selection) currentVolume(oldestFirst []BackupRecord) (string, error) {
+	var backups []succession.Backup
+	last := map[string]time.Time{} // by cluster
+	for _, r := range oldestFirst {
+		backups = append(backups, succession.Backup{ID: r.ID, Volume: r.Volume, Cluster: r.Cluster, TakenAt: r.TakenAt, Origin: r.Origin})
+		if !slices.Contains(s.ignored, r.Volume) {
+			last[r.Cluster] = r.TakenAt
+		}
+	}
+	clusters := slices.Sorted(maps.Keys(last))
+	if len(clusters) == 0 {
+		return "", s.refuse("has only backups of the volumes in %q", restoreIgnoreKey)
+	}
+	if !slices.ContainsFunc(clusters, s.isSource) || len(s.clusters) == 0 && len(clusters) > 1 {
+		for i, id := range clusters {
+			clusters[i] = fmt.Sprintf("%s (newest %s)", id, stamp(last[id]))
+		}
+		return "", s.refuse("has backups of the clusters %s: set %q to the ids of those to restore from", strings.Join(clusters, ", "), restoreClusterKey)
+	}
+	candidates := succession.Of(backups).Candidates(func(v succession.Volume) bool {
+		return v.ID != "" && (slices.Contains(s.ignored, v.ID) || !s.isSource(v.Last.Cluster))
+	})
+	if len(candidates) != 1 {
+		return "", s.refuse("has backups of %d volumes that may have its current data: add the ids of the wrong ones to %q: %s",
+			len(candidates), restoreIgnoreKey, candidates)
+	}
+	return candidates[0].ID, nil
+}
+
+// newestUsable chooses among the backups of the current volume, and those of other clusters.
+func (s selection) newestUsable(oldestFirst []BackupRecord) (BackupRecord, error) {
+	newest, err := s.newest(oldestFirst)
 	if err == nil && newest.PartialGroup { // all claims of a group must go back to the same moment
-		rest := slices.DeleteFunc(ended, func(r BackupRecord) bool { return r.PartialGroup })
-		if len(rest) == 0 || !rest[len(rest)-1].Grouped {
+		rest := slices.DeleteFunc(oldestFirst, func(r BackupRecord) bool { return r.PartialGroup })
+		own := slices.DeleteFunc(slices.Clone(rest), func(r BackupRecord) bool { return !s.isSource(r.Cluster) })
+		if len(own) == 0 || !own[len(own)-1].Grouped {
 			return BackupRecord{}, s.refuse("has the newest backup %s, but other volumes of its group have none of that moment, and no whole group directly precedes it: choose a moment with %q",
 				newest.ID, restoreBeforeKey)
 		}
@@ -67,29 +116,20 @@ func (s selection) choose(records []BackupRecord) (BackupRecord, error) {
 
 // newest returns the newest backup of the source clusters.
 func (s selection) newest(oldestFirst []BackupRecord) (chosen BackupRecord, err error) {
-	first, last := map[string]BackupRecord{}, map[string]BackupRecord{}
 	for _, r := range oldestFirst {
-		if _, seen := first[r.Cluster]; !seen {
-			first[r.Cluster] = r
-		}
-		if last[r.Cluster] = r; len(s.clusters) == 0 || slices.Contains(s.clusters, r.Cluster) {
+		if s.isSource(r.Cluster) {
 			chosen = r
 		}
 	}
-	var all []string
-	clusters := slices.Sorted(maps.Keys(last))
-	for _, id := range clusters {
-		all = append(all, fmt.Sprintf("%s (newest %s)", id, stamp(last[id].TakenAt)))
-	}
-	if chosen.ID == "" || len(s.clusters) == 0 && len(clusters) > 1 {
-		return BackupRecord{}, s.refuse("has backups of the clusters %s: set %q to the ids of those to restore from", strings.Join(all, ", "), restoreClusterKey)
-	}
-	// A cluster that began after the sources' last backup may have been restored from it, in which
-	// case the class is left over from an earlier disaster.
-	for _, id := range clusters {
-		if r := first[id]; r.TakenAt.After(chosen.TakenAt) {
-			return BackupRecord{}, s.refuse("has later backups of cluster %s, which may have replaced %s: add it to %q, or ignore them with %s: %q",
-				id, chosen.Cluster, restoreClusterKey, restoreBeforeKey, stamp(r.TakenAt))
+	// A volume of another cluster may have replaced the chosen one, in which case the class is left
+	// over from an earlier disaster.
+	seen := map[[2]string]bool{}
+	for _, r := range oldestFirst {
+		volume := [2]string{r.Cluster, r.Volume}
+		follows := r.TakenAt.After(chosen.TakenAt) && (!seen[volume] || r.Origin.RestoredFromVolumeOf(chosen.ID))
+		if seen[volume] = true; !s.isSource(r.Cluster) && (follows || r.Origin.RestoredFrom == chosen.ID) {
+			return BackupRecord{}, s.refuse("has later backups of cluster %s, which may have replaced %s: add it to %q, or add its volume %s to %q",
+				r.Cluster, chosen.Cluster, restoreClusterKey, r.Volume, restoreIgnoreKey)
 		}
 	}
 	return chosen, nil

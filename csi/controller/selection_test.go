@@ -7,6 +7,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/base/units"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -89,5 +90,17 @@ func TestRefusedSelections(t *testing.T) {
 		if calls := service.made(); !strings.Contains(fmt.Sprint(err), says) || calls != "" {
 			t.Errorf("%v: got %v after the calls %q; want %q", changes, err, calls, says)
 		}
+	}
+}
+
+func TestRestoreBeforeTakesThePrintedTime(t *testing.T) {
+	for _, zone := range []*time.Location{time.UTC, time.FixedZone("CST", -6*3600), time.FixedZone("IST", 19800)} {
+		printed := units.FormatTime(day(2).In(zone))
+		if s, err := selectionOf(map[string]string{restoreBeforeKey: printed}, Claim{Namespace: "a", Name: "b"}); err != nil || !s.before.Equal(day(2)) {
+			t.Errorf("%q gives %v, %v", printed, s.before, err)
+		}
+	}
+	if _, err := selectionOf(map[string]string{restoreBeforeKey: "2026-01-02 00:00:00 CST"}, Claim{Namespace: "a", Name: "b"}); err == nil {
+		t.Error("the ambiguous name of a zone was accepted")
 	}
 }

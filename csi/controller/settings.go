@@ -121,7 +121,7 @@ func canonical(p metapb.PolicyParameter, value string) (string, bool) {
 	if p.Key == "type" && value == metapb.AnyDiskType || p.Unset != "" && value == p.Unset {
 		return value, true
 	}
-	if p.Unset == metapb.NoSchedule { // only the case shows that 1M is ambiguous
+	if strings.HasSuffix(p.Key, "Schedule") { // only the case shows that 1M is ambiguous
 		value = typed
 	}
 	if !p.Accepts(value) {

@@ -7,6 +7,8 @@ import (
 	"context"
 	"iter"
 	"time"
+
+	"github.com/gabion-storage/gabion/internal/base/succession"
 )
 
 // formatVersion is the version of the repository format that this package reads and writes.
@@ -33,10 +35,19 @@ type Snapshot struct {
 	ClaimName      string    `json:"claim_name,omitempty"`
 	// Flushed means that the volume's consumers wrote out their caches before the snapshot.
 	Flushed bool `json:"flushed,omitempty"`
-	// The remaining fields describe the group snapshot that the snapshot is a member of.
+	// These three describe the group snapshot that the snapshot is a member of.
 	GroupID   string `json:"group_id,omitempty"`
 	GroupName string `json:"group_name,omitempty"`
 	GroupSize int    `json:"group_size,omitempty"`
+	succession.Origin
+}
+
+// Claim returns NAMESPACE/NAME, or "" for a volume without a claim.
+func (s Snapshot) Claim() string {
+	if s.ClaimName == "" {
+		return ""
+	}
+	return s.ClaimNamespace + "/" + s.ClaimName
 }
 
 // State says whether a backup can be restored.
@@ -140,3 +151,14 @@ func GroupsIn(list []Backup) Groups {
 
 // Partial reports whether a backup is of a group snapshot, and a member has no finished backup.
 func (g Groups) Partial(b Backup) bool { return len(g[b.GroupID]) < b.GroupSize }
+
+// VolumesOf groups the finished and incomplete backups of one claim by volume.
+func VolumesOf(list []Backup) succession.Volumes {
+	var ended []succession.Backup
+	for _, b := range list {
+		if b.State == Finished || b.State == Incomplete {
+			ended = append(ended, succession.Backup{ID: b.ID, Volume: b.VolumeID, Cluster: b.ClusterID, TakenAt: b.TakenAt, Origin: b.Origin})
+		}
+	}
+	return succession.Of(ended)
+}

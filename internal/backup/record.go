@@ -50,7 +50,7 @@ func (r *ref) UnmarshalText(text []byte) error {
 
 func (s Snapshot) validate() error {
 	text := s.ClusterID + s.VolumeID + s.VolumeName + s.SnapshotID + s.SnapshotName + s.FSType +
-		s.FormatState + s.Schedule + s.ClaimNamespace + s.ClaimName + s.GroupID + s.GroupName
+		s.FormatState + s.Schedule + s.ClaimNamespace + s.ClaimName + s.GroupID + s.GroupName + s.RestoredFrom + s.ClonedFrom
 	switch {
 	case s.VolumeID == "" || s.SnapshotID == "":
 		return fmt.Errorf("%w: a backup needs the ids of a volume and a snapshot", block.ErrInvalid)

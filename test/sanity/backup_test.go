@@ -243,7 +243,10 @@ func TestRestoreByClaimName(t *testing.T) {
 	first, second := list[0].ClusterID, list[3].ClusterID
 	refused(claim("ambiguous", "shop"), "restoreCluster", first, second)
 	refused(claim("stale", "shop", with("restoreCluster", first)), "later backups", second)
-	b.restores(claim("again", "shop", with("restoreCluster", first+", "+second)), '3')
+	both := with("restoreCluster", first+", "+second)
+	refused(claim("forked", "shop", both), "restoreIgnore", source, restored) // the source went on after the restore
+	b.restores(claim("again", "shop", both, with("restoreIgnore", source)), '3')
+	b.restores(claim("tested", "shop", with("restoreIgnore", restored)), '2')
 
 	a.check(os.WriteFile(filepath.Join(vault, "backups", strings.Replace(list[3].ID, "-", "/", 1)+".manifest"), []byte("damaged"), 0o600))
 	refused(claim("unreadable", "shop"), list[3].ID, "unreadable")

@@ -104,5 +104,6 @@ func recordOf(b backup.Backup) controller.BackupRecord {
 		Unreadable: b.State == backup.Unreadable, Problem: b.Problem,
 		Cluster: b.ClusterID, Snapshot: block.VolumeID{UUID: snapshot}, SnapshotName: b.SnapshotName, TakenAt: b.TakenAt,
 		Size: (&metapb.Policy{Encrypted: b.Encrypted}).UsableSize(b.Size), BlockSize: uint32(b.BlockSize), Encrypted: b.Encrypted,
+		Volume: b.VolumeID, Origin: b.Origin,
 	}
 }

@@ -51,8 +51,7 @@ func (t Target) Find(ctx context.Context, volume string) ([]backup.Backup, error
 // Matches reports whether a backup may be of a volume, given by name, id or NAMESPACE/CLAIM. An
 // empty text matches all backups, and an unreadable backup may be of any volume.
 func Matches(b backup.Backup, volume string) bool {
-	return volume == "" || b.State == backup.Unreadable || volume == b.VolumeName || volume == b.VolumeID ||
-		b.ClaimName != "" && volume == b.ClaimNamespace+"/"+b.ClaimName
+	return volume == "" || b.State == backup.Unreadable || volume == b.VolumeName || volume == b.VolumeID || volume == b.Claim()
 }
 
 // Get returns one backup, in any state.

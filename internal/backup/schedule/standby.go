@@ -10,6 +10,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/backup"
 	"github.com/gabion-storage/gabion/internal/backup/jobs"
+	"github.com/gabion-storage/gabion/internal/backup/transfer"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
@@ -21,6 +22,7 @@ type follower struct {
 	damaged  []string    // the backups that failed since the newest one was last tried
 	failures uint32      // in a row
 	endedAt  time.Time   // of the last job
+	rivals   rivalSearch
 }
 
 // maxClockLead is how far in the future a backup may be dated. Applying a later one would make the
@@ -66,14 +68,17 @@ func follows(vol *metapb.Volume) bool {
 // dueStandbys returns the standbys that must search for a new backup, and forgets those that no
 // longer follow.
 func (r *runner) dueStandbys(v *metadata.View, now time.Time) (due []dueJob) {
-	followers := map[string]*follower{}
+	followers, samples := map[string]*follower{}, map[string]*backup.Samples{}
 	for vol := range v.Loading() {
 		if !follows(vol) {
 			continue
 		}
-		f := r.followers[vol.GetId()]
+		f, target := r.followers[vol.GetId()], vol.GetLoad().GetTarget()
+		if samples[target] == nil {
+			samples[target] = cmp.Or(r.samples[target], new(backup.Samples))
+		}
 		if f == nil {
-			f = &follower{feed: backup.Feed{VolumeID: vol.Standby().GetSourceId()}}
+			f = &follower{feed: backup.Feed{VolumeID: vol.Standby().GetSourceId()}, rivals: rivalSearch{samples: samples[target]}}
 		}
 		followers[vol.GetId()] = f
 		wait := time.Duration(vol.Standby().GetInterval())
@@ -84,7 +89,7 @@ func (r *runner) dueStandbys(v *metadata.View, now time.Time) (due []dueJob) {
 			due = append(due, dueJob{vol, max(since.Unix(), 0)})
 		}
 	}
-	r.followers = followers
+	r.followers, r.samples = followers, samples
 	return due
 }
 
@@ -120,35 +125,19 @@ func (c *Config) follow(ctx context.Context, vol *metapb.Volume, f *follower) er
 			if err = c.Transfers.Apply(ctx, target, vol, id, progress); errors.Is(err, block.ErrCorrupt) {
 				f.damaged = append(f.damaged, id)
 			}
-			return err
-		}
-		if applied.IsZero() && future == nil {
+			if err != nil {
+				return err
+			}
+		} else if applied.IsZero() && future == nil {
 			return fmt.Errorf("target %q has no finished backup of the source any more: back it up again", target.Name)
 		}
-		return nil
+		progress()
+		return f.rivals.run(ctx, target.Repository, vol, c.Clock())
 	})
 	if now := volumeOf(c.View(), vol.GetId()); ctx.Err() == nil && follows(now) {
-		c.recordProblem(ctx, now, errors.Join(err, future, unusable(now.GetLoad().GetTarget(), newer)))
+		c.recordProblem(ctx, now, errors.Join(err, future, f.rivals.found, transfer.Unusable(now.GetLoad().GetTarget(), newer)))
 	}
 	return err
-}
-
-// unusable returns an error if an incomplete or unreadable backup may be newer than all finished
-// ones of a list. Unreadable ones come first, since their time is unknown.
-func unusable(target string, newer []backup.Backup) error {
-	for _, b := range slices.Backward(newer) {
-		switch b.State {
-		case backup.Finished:
-			return nil
-		case backup.Incomplete:
-			return fmt.Errorf("backup %s is incomplete, so it is not applied: repair the source, and back it up again", b.ID)
-		case backup.Unreadable:
-			return fmt.Errorf("backup %s is unreadable, and may be the newest: check it with `gabion backup verify %[1]s --target %s`, or delete it (%s)",
-				b.ID, target, b.Problem)
-		case backup.Unfinished:
-		}
-	}
-	return nil
 }
 
 // recordProblem stores a standby's problem, or that it has none, unless that is known already.

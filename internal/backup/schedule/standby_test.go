@@ -9,6 +9,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/backup"
 	"github.com/gabion-storage/gabion/internal/backup/jobs"
+	"github.com/gabion-storage/gabion/internal/base/succession"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -97,15 +98,49 @@ func TestStandbyFollowsTheNewestBackup(t *testing.T) {
 	want(time.Minute, whole, 6, block.ErrCorrupt.Error())
 }
 
-func TestStandbyReportsANewerBackupThatItCannotUse(t *testing.T) {
-	finished, unfinished := backup.Backup{State: backup.Finished}, backup.Backup{State: backup.Unfinished}
-	for _, state := range []backup.State{backup.Incomplete, backup.Unreadable} {
-		bad := backup.Backup{State: state}
-		if err := unusable("offsite", []backup.Backup{finished, bad, unfinished}); err == nil || !strings.Contains(err.Error(), string(state)) {
-			t.Errorf("a newer %s backup gave %v", state, err)
+func TestStandbyReportsTheVolumeThatHasTakenOverItsClaim(t *testing.T) {
+	w := newWorld(t)
+	w.intercept = func(context.Context, *metapb.Volume) error { return nil }
+	repository, err := backup.OpenOrCreate(t.Context(), w.targets["default"].Target)
+	w.check(err)
+	backUp := func(volume, claim string, createdAt, takenAt int64) string {
+		b, err := repository.Create(t.Context(), backup.Snapshot{
+			VolumeID: volume, SnapshotID: block.NewUUID().String(), TakenAt: time.Unix(takenAt, 0), Size: 1 << 20,
+			ClaimNamespace: "shop", ClaimName: claim, Origin: succession.Origin{CreatedAt: time.Unix(createdAt, 0)},
+		}, emptySource{}, backup.CreateOptions{})
+		w.check(err)
+		return b.ID
+	}
+	vol := w.add(&metapb.CreateVolume{Name: "copy", Claim: &metapb.Claim{Namespace: "shop", Name: "orders"}, Load: &metapb.Load{
+		Target: "default", Standby: &metapb.Standby{SourceId: "source", SourceName: "db", Interval: int64(time.Minute)},
+	}})
+	want := func(failure string) {
+		t.Helper()
+		for range 2 * rivalSearchEvery / time.Minute {
+			w.pass(time.Minute)
 		}
-		if err := unusable("offsite", []backup.Backup{bad, finished, unfinished}); err != nil {
-			t.Errorf("an older %s backup gave %v", state, err)
+		if got := volumeOf(w.state.View(), vol.GetId()).GetLoad().GetFailure(); !strings.Contains(got, failure) || failure == "" && got != "" {
+			t.Fatalf("the failure is %q, want %q", got, failure)
 		}
 	}
+	backUp("source", "orders", 2, 4)
+	backUp("retained", "orders", 1, 3)
+	backUp("neighbour", "logs", 5, 6)
+	want("")
+	rival := backUp("recreated", "orders", 7, 8)
+	want("volume recreated")
+	backUp("source", "orders", 2, 9)
+	want("volume recreated")
+	_, err = repository.Delete(t.Context(), rival, nil)
+	w.check(err)
+	want("")
+
+	const day = 24 * 3600
+	backUp("tested", "orders", 10, 11)
+	backUp("source", "orders", 2, day)
+	want("volume tested")
+	backUp("source", "orders", 2, 2*day)
+	want("")
+	backUp("retained", "orders", 1, 3*day) // it was bound to the claim again
+	want("volume retained")
 }

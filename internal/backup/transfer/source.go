@@ -1,6 +1,7 @@
 package transfer
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -11,6 +12,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/gabion-storage/gabion/internal/backup"
+	"github.com/gabion-storage/gabion/internal/base/succession"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
@@ -53,7 +55,7 @@ func (d *device) takenAt() time.Time {
 
 // describe returns what a backup records about the source.
 func (s source) describe(ctx context.Context) (backup.Snapshot, error) {
-	v, p, claim := s.volume, s.volume.GetPolicy(), s.volume.GetClaim()
+	v, p, owner := s.volume, s.volume.GetPolicy(), s.volume
 	about := backup.Snapshot{
 		ClusterID: s.clusterID, VolumeID: v.GetId(), VolumeName: v.GetName(), SnapshotID: s.contentID(), TakenAt: s.takenAt(),
 		Size: v.GetSize(), BlockSize: int(p.GetBlockSize()), Encrypted: p.GetEncrypted(), FSType: p.GetFsType(),
@@ -64,14 +66,26 @@ func (s source) describe(ctx context.Context) (backup.Snapshot, error) {
 		group := v.GetSource().GetGroup()
 		about.Flushed = v.GetSource().GetFlush().Succeeded()
 		about.GroupID, about.GroupName, about.GroupSize = group.GetId(), group.GetName(), int(group.GetSize())
-		origin, err := s.cluster.volume(ctx, about.VolumeID)
+		live, err := s.cluster.volume(ctx, about.VolumeID)
 		if err != nil && !errors.Is(err, block.ErrNotFound) {
 			return about, err
 		}
-		claim = origin.GetVolume().GetClaim()
+		owner = live.GetVolume()
 	}
-	about.ClaimNamespace, about.ClaimName = claim.GetNamespace(), claim.GetName()
+	about.ClaimNamespace, about.ClaimName, about.Origin = owner.GetClaim().GetNamespace(), owner.GetClaim().GetName(), originOf(owner)
 	return about, nil
+}
+
+// originOf returns zero for a deleted volume, which is nil.
+func originOf(v *metapb.Volume) succession.Origin {
+	if v == nil {
+		return succession.Origin{}
+	}
+	origin := succession.Origin{CreatedAt: time.Unix(0, v.GetCreatedAt()).UTC(), ClonedFrom: cmp.Or(v.GetFamily(), v.GetSource().GetVolumeId())}
+	if l := v.GetLoad(); l != nil { // it must not pass for a volume that began empty
+		origin.RestoredFrom = cmp.Or(l.GetBackup(), l.GetStandby().GetApplied().GetBackup(), "unknown")
+	}
+	return origin
 }
 
 // Comparable implements backup.Source.

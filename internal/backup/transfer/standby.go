@@ -5,10 +5,10 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-	"strings"
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/backup"
+	"github.com/gabion-storage/gabion/internal/base/succession"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -20,9 +20,8 @@ type Follow struct {
 	Interval time.Duration
 }
 
-// CreateStandby creates a standby of the volume that some backups belong to, which must be a single
-// one. The backups, oldest first, supply the size, block size, encryption, file system and
-// claim.
+// CreateStandby creates a standby of the current one among the volumes of some backups. The backups,
+// oldest first, supply the size, block size, encryption, file system and claim.
 func (c Cluster) CreateStandby(ctx context.Context, f Follow, backups []backup.Backup, in *metapb.CreateVolumeRequest) (*metapb.Volume, error) {
 	b, err := f.newest(backups)
 	if err != nil {
@@ -42,27 +41,24 @@ func (c Cluster) CreateStandby(ctx context.Context, f Follow, backups []backup.B
 	return v, err
 }
 
-// newest returns the newest finished backup, unless the backups are of several volumes.
-func (f Follow) newest(backups []backup.Backup) (newest backup.Backup, err error) {
-	var ids, choices []string
+// newest returns the newest finished backup of the one volume that has the source's current data.
+func (f Follow) newest(backups []backup.Backup) (backup.Backup, error) {
+	volumes := backup.VolumesOf(backups)
+	// A test of a restore in another cluster looks like a move, so only the user can tell.
+	if !slices.ContainsFunc(volumes, func(v succession.Volume) bool { return v.Last.Cluster != volumes[0].Last.Cluster }) {
+		volumes = volumes.Candidates(nil)
+	}
+	if len(volumes) > 1 {
+		return backup.Backup{}, fmt.Errorf("%w: target %q has backups of %d volumes that match %q: give the id of one: %s",
+			block.ErrInvalid, f.Target, len(volumes), f.Source, volumes)
+	}
 	for _, b := range slices.Backward(backups) {
-		if b.State == backup.Finished && newest.ID == "" {
-			newest = b
-		}
-		if b.State != backup.Unreadable && !slices.Contains(ids, b.VolumeID) {
-			ids = append(ids, b.VolumeID)
-			choices = append(choices, fmt.Sprintf("%s (last backup of %s)", b.VolumeID, b.TakenAt.UTC().Format(time.RFC3339)))
+		if b.State == backup.Finished && b.VolumeID == volumes[0].ID {
+			return b, nil
 		}
 	}
-	switch {
-	case len(ids) > 1:
-		err = fmt.Errorf("%w: target %q has backups of %d volumes that match %q: give the id of one: %s",
-			block.ErrInvalid, f.Target, len(ids), f.Source, strings.Join(choices, ", "))
-	case newest.ID == "":
-		err = fmt.Errorf("%w: target %q has no finished backup of %q: back the volume up first, or see `gabion backup list --target %[2]s`",
-			block.ErrNotFound, f.Target, f.Source)
-	}
-	return newest, err
+	return backup.Backup{}, fmt.Errorf("%w: target %q has no finished backup of %q: back the volume up first, or see `gabion backup list --target %[2]s`",
+		block.ErrNotFound, f.Target, f.Source)
 }
 
 // Apply runs one round of a standby; see raft/metadata/STANDBY.md. Its caller records a failure.

@@ -2,6 +2,7 @@ package transfer
 
 import (
 	"context"
+	"strings"
 	"testing"
 
 	"google.golang.org/grpc"
@@ -25,5 +26,18 @@ func TestStandbyRecordsTheClaimOfItsSource(t *testing.T) {
 	testkit.Check(t, err)
 	if c := v.GetClaim(); c.GetNamespace() != "shop" || c.GetName() != "orders" {
 		t.Errorf("the standby has the claim %v", c)
+	}
+}
+
+func TestStandbyReportsANewerBackupThatItCannotUse(t *testing.T) {
+	finished, unfinished := backup.Backup{State: backup.Finished}, backup.Backup{State: backup.Unfinished}
+	for _, state := range []backup.State{backup.Incomplete, backup.Unreadable} {
+		bad := backup.Backup{State: state}
+		if err := Unusable("offsite", []backup.Backup{finished, bad, unfinished}); err == nil || !strings.Contains(err.Error(), string(state)) {
+			t.Errorf("a newer %s backup gave %v", state, err)
+		}
+		if err := Unusable("offsite", []backup.Backup{bad, finished, unfinished}); err != nil {
+			t.Errorf("an older %s backup gave %v", state, err)
+		}
 	}
 }
