@@ -14,6 +14,7 @@ type Event struct {
 	Type       string    `json:"type"`
 	VolumeID   string    `json:"volume_id,omitempty"`
 	VolumeName string    `json:"volume_name,omitempty"`
+	Claim      string    `json:"claim,omitempty"` // of the volume, while that exists; set by the caller
 	Node       string    `json:"node,omitempty"`
 	DiskID     string    `json:"disk_id,omitempty"`
 	Message    string    `json:"message"`

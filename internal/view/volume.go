@@ -126,6 +126,14 @@ var (
 	formats      = map[metapb.Volume_Format]string{metapb.Volume_STARTED: "started", metapb.Volume_DONE: "done"}
 )
 
+// String returns NAMESPACE/NAME, or "" for no claim.
+func (c *Claim) String() string {
+	if c == nil {
+		return ""
+	}
+	return c.Namespace + "/" + c.Name
+}
+
 func policyOf(p *metapb.Policy) Policy {
 	return Policy{
 		Replicas: p.GetReplicas(), Spread: p.Text("spread"), Access: p.Text("access"),

@@ -162,7 +162,7 @@ func TestStandbyKilledAtEveryStep(t *testing.T) {
 				if _, err := promoter.Promote(promoter.ctx, r.GetVolume().GetId()); (err != nil) != (promoter.death() != "") {
 					t.Fatalf("the promotion died at %q, and returned %v", promoter.death(), err)
 				}
-				cli(t, s, "standby", "promote", name)
+				cli(t, s, "standby", "promote", name, "--allow-stale")
 				sameBytes(t, "the volume whose round died at "+follower.death(), bytesOf(t, s, name), want)
 				snapshots := snapshotNames(t, s, name)
 				if len(snapshots) != 1 {

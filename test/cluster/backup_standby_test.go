@@ -194,7 +194,7 @@ func TestStandbyPromotesWithoutItsPrimary(t *testing.T) {
 	i := slices.IndexFunc(r.Servers, func(s *cluster.Server) bool { return s.Node == v.Primary.Node })
 	victim, at := r.Servers[i], r.Servers[(i+1)%3]
 	victim.Kill()
-	mentions(t, cli(t, at, "standby", "promote", "copy"), first.ID)
+	mentions(t, cli(t, at, "standby", "promote", "copy", "--allow-stale"), first.ID)
 	sameBytes(t, "the promoted volume", bytesOf(t, at, "copy"), want)
 
 	ready(t, victim)

@@ -20,9 +20,9 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// FindVolume resolves a name or an id to one volume, so that the caller can act on its id. It
-// refuses text that is the name of one volume and the id of another. That includes deleted volumes,
-// because a script may repeat a delete.
+// FindVolume resolves a name, an id or NAMESPACE/CLAIM to one volume, so that the caller can act on
+// its id. A name wins over a claim. It refuses text that is the name of one volume and the id of
+// another. That includes deleted volumes, because a script may repeat a delete.
 func (a *App) FindVolume(ctx context.Context, c *client.Client, text string) (*metapb.GetVolumeResponse, error) {
 	withID := &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Id: text}}
 	_, notID := block.ParseUUID(text)
@@ -33,6 +33,9 @@ func (a *App) FindVolume(ctx context.Context, c *client.Client, text string) (*m
 		return c.GetVolume(ctx, withID)
 	}
 	called, err := c.GetVolume(ctx, &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Name: text}})
+	if errors.Is(err, block.ErrNotFound) && strings.Contains(text, "/") {
+		return findByClaim(ctx, c, text, err)
+	}
 	if notID != nil || err != nil && !errors.Is(err, block.ErrNotFound) {
 		return called, err
 	}
@@ -48,6 +51,21 @@ func (a *App) FindVolume(ctx context.Context, c *client.Client, text string) (*m
 			text, called.GetVolume().GetId())
 	}
 	return called, nil
+}
+
+// findByClaim returns the volume of a claim, or else the error of the search by name.
+func findByClaim(ctx context.Context, c *client.Client, claim string, notFound error) (*metapb.GetVolumeResponse, error) {
+	v, err := apiclient.VolumeOfClaim(ctx, c, claim)
+	if v == nil {
+		return nil, cmp.Or(err, notFound)
+	}
+	return c.GetVolume(ctx, &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Id: v.GetId()}})
+}
+
+// ClaimNamer returns a function that turns a volume's id into its claim, or "".
+func ClaimNamer(ctx context.Context, c metapb.MetadataClient) func(volumeID string) string {
+	claims := apiclient.Claims{API: c}
+	return func(id string) string { return claims.Of(ctx, id) }
 }
 
 // RefByID refers to a volume by its id, which unlike its name is never reused.

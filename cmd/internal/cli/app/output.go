@@ -14,6 +14,7 @@ import (
 	"unicode"
 
 	"github.com/gabion-storage/gabion/internal/base/text"
+	"github.com/gabion-storage/gabion/internal/base/units"
 	"github.com/gabion-storage/gabion/internal/process"
 	"github.com/gabion-storage/gabion/internal/view"
 	"github.com/gabion-storage/gabion/raft/metapb"
@@ -50,10 +51,26 @@ func (a *App) Notice(text string) {
 // with the warning.
 func (a *App) ConfirmName(in io.Reader, yes, kind, name, warning string) error {
 	answer, err := a.Confirmation(in, yes, "NAME", warning+"Type the "+kind+"'s name to continue:")
-	if err == nil && answer != name {
+	if err != nil {
+		return err
+	}
+	return checkName(kind, name, answer)
+}
+
+// ConfirmVolume is ConfirmName for a volume. It also accepts the volume's claim.
+func (a *App) ConfirmVolume(in io.Reader, yes string, v *metapb.Volume, warning string) error {
+	answer, err := a.Confirmation(in, yes, "NAME", warning+"Type the volume's name to continue:")
+	if err != nil || v.GetClaim() != nil && answer == v.GetClaim().Text() {
+		return err
+	}
+	return checkName("volume", v.GetName(), answer)
+}
+
+func checkName(kind, name, answer string) error {
+	if answer != name {
 		return fmt.Errorf("%w: the %s's name is %s, not %s: nothing was changed", block.ErrPrecondition, kind, text.Quote(name), text.Quote(answer))
 	}
-	return err
+	return nil
 }
 
 // Confirmation returns the value of --yes, or else asks for one. Without an answer, it recommends
@@ -97,11 +114,9 @@ func (t *Table) Row(cells ...string) {
 	t.Line(strings.Join(cells, "\t"))
 }
 
-// TimeLayout has the zone, because schedules and the names of scheduled snapshots are in UTC.
-const TimeLayout = time.DateTime + " MST"
-
-// LocalTime formats a time for a table. The zero time is empty.
-func LocalTime(t time.Time) string { return Choose(t.IsZero(), "", t.Local().Format(TimeLayout)) }
+// LocalTime formats a time for a table. It has the zone, because schedules and the names of scheduled
+// snapshots are in UTC. The zero time is empty.
+func LocalTime(t time.Time) string { return Choose(t.IsZero(), "", units.FormatTime(t.Local())) }
 
 // Age returns the time since t in a single unit, such as 5m or 3d.
 func Age(t time.Time) string {
@@ -138,8 +153,15 @@ func (a *App) PrintVolume(v *metapb.Volume, sentence string) error {
 
 // Label names a volume in a message, such as "volume db (10GiB)".
 func Label(v *metapb.Volume) string {
-	return fmt.Sprintf("%s %s (%s)", Choose(v.GetSnapshot(), "snapshot", "volume"), text.Quote(v.GetName()), block.FormatSize(RequestedSize(v)))
+	about := block.FormatSize(RequestedSize(v))
+	if v.GetClaim() != nil {
+		about = text.Quote(v.GetClaim().Text()) + ", " + about
+	}
+	return fmt.Sprintf("%s %s (%s)", Choose(v.GetSnapshot(), "snapshot", "volume"), text.Quote(v.GetName()), about)
 }
+
+// ClaimCell formats NAMESPACE/NAME for a table, which has "-" for no claim.
+func ClaimCell(claim string) string { return Choose(claim == "", "-", text.Quote(claim)) }
 
 // RequestedSize returns the size that users see once a resize in progress has finished.
 func RequestedSize(v *metapb.Volume) int64 {

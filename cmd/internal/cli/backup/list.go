@@ -39,21 +39,16 @@ compression.`,
 }
 
 func listBackups(t *app.Table, list []backup.Backup) {
-	t.Row("ID", "VOLUME", "STATE", "SIZE", "DATA", "UPLOADED", "SCHEDULED", "CLAIM", "TAKEN", "GROUP")
+	t.Row("ID", "VOLUME", "STATE", "SIZE", "DATA", "UPLOADED", "SCHEDULED", "CLAIM", "TAKEN", "GROUP", "CLUSTER")
 	for _, b := range list {
 		if b.State == backup.Unreadable {
-			t.Row(b.ID, "", string(b.State), "", "", "", "", "", "", "")
+			t.Row(b.ID, "", string(b.State), "", "", "", "", "", "", "", "")
 			continue
 		}
-		claim := claimOfBackup(b)
+		claim := b.Claim()
 		t.Row(b.ID, text.Quote(b.VolumeName), app.Choose(b.Suspect && b.State == backup.Finished, "suspect", string(b.State)),
 			block.FormatSize((&metapb.Policy{Encrypted: b.Encrypted}).UsableSize(b.Size)), block.FormatSize(b.Data), block.FormatSize(b.Uploaded),
 			app.Choose(b.Schedule == "", "no", "yes"), app.Choose(claim == "", "", text.Quote(claim)), app.LocalTime(b.TakenAt),
-			app.Choose(b.GroupName == "", "", text.Quote(b.GroupName)))
+			app.Choose(b.GroupName == "", "", text.Quote(b.GroupName)), app.Printable(b.ClusterID))
 	}
-}
-
-// claimOfBackup returns NAMESPACE/NAME, or "" for a volume without a claim.
-func claimOfBackup(b backup.Backup) string {
-	return app.Choose(b.ClaimName == "", "", b.ClaimNamespace+"/"+b.ClaimName)
 }

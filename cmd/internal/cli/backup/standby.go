@@ -90,10 +90,10 @@ would use, and LAG is the age of its data.`,
 			}
 			volumes = slices.DeleteFunc(volumes, func(v view.ListedVolume) bool { return v.Standby == nil || v.Load.State == view.LoadFinished })
 			return a.Print(volumes, func(t *app.Table) {
-				t.Row("NAME", "SOURCE", "TARGET", "STATE", "BACKUP", "LAG", "ERROR")
+				t.Row("NAME", "SOURCE", "TARGET", "STATE", "BACKUP", "LAG", "CLAIM", "ERROR")
 				for _, v := range volumes {
 					s := v.Standby
-					t.Row(text.Quote(v.Name), text.Quote(s.SourceName), s.Target, s.State, cmp.Or(s.Backup, "-"), s.Lag(), cmp.Or(app.Printable(s.Failure), "-"))
+					t.Row(text.Quote(v.Name), text.Quote(s.SourceName), s.Target, s.State, cmp.Or(s.Backup, "-"), s.Lag(), app.ClaimCell(v.Claim.String()), cmp.Or(app.Printable(s.Failure), "-"))
 				}
 			})
 		}),
@@ -101,14 +101,21 @@ would use, and LAG is the age of its data.`,
 }
 
 func promoteCommand(a *app.App) *cobra.Command {
-	return &cobra.Command{
+	var allowStale bool
+	cmd := &cobra.Command{
 		Use: "promote NAME", Short: "Stop following, and make a standby usable",
 		Long: `Make a standby an ordinary volume, with the content of the last backup that it has
-applied completely. This needs neither the target nor the source, and cannot be
-undone. It does not stop the source: make sure that nothing uses that any more.
+applied completely. If the target is reachable and has a newer backup, the command
+waits for that, or refuses. It works without the target and the source, and cannot
+be undone. It does not stop the source: make sure that nothing uses that any more.
 Repeating the command resumes it, and changes nothing once it has finished.`,
 		RunE: longAction(a, "promoting", func(ctx context.Context, args []string, m *meter) error {
 			return withCluster(ctx, a, m, args[0], func(ctx context.Context, c transfer.Cluster, found *metapb.Volume) error {
+				if !allowStale {
+					if err := c.CatchUp(ctx, found); err != nil {
+						return err
+					}
+				}
 				v, err := c.Promote(ctx, found.GetId())
 				if err != nil {
 					return err
@@ -121,4 +128,6 @@ Repeating the command resumes it, and changes nothing once it has finished.`,
 			})
 		}),
 	}
+	cmd.Flags().BoolVar(&allowStale, "allow-stale", false, "promote at once, even if the target has newer data")
+	return cmd
 }

@@ -97,6 +97,7 @@ func showEvents(ctx context.Context, a *app.App, c metapb.MetadataClient, o *eve
 	}
 	query.Raw = o.raw
 	r := &eventReader{app: a, client: c, query: query, position: o.after, printer: newEventPrinter(a, app.DiskNamer(ctx, c))}
+	r.printer.claimOf = app.ClaimNamer(ctx, c)
 	switch {
 	case o.follow && (o.resumes || o.gapless):
 		return r.follow(ctx)
@@ -234,8 +235,8 @@ func (r *eventReader) handle(e *metapb.Event) error {
 	return r.printer.print(r.bursts.add(e)...)
 }
 
-// diskLookupTimeout bounds the only call of `gabion events` that needs a quorum.
-const diskLookupTimeout = 5 * time.Second
+// lookupTimeout bounds the calls for filters that need a quorum.
+const lookupTimeout = 5 * time.Second
 
 // eventFilter holds the flags that select events.
 type eventFilter struct {
@@ -247,7 +248,7 @@ type eventFilter struct {
 
 func (e *eventFilter) addFlags(f *pflag.FlagSet) {
 	f.StringSliceVar(&e.types, "type", nil, "list only events of these `TYPES`, such as NodeDown,NodeUp")
-	f.Var(app.NameFlag(&e.volume), "volume", "list only events of the volume with this `NAME` or id, even if it was deleted")
+	f.Var(app.NameFlag(&e.volume), "volume", "list only events of the volume with this `NAME` or id, even if it was deleted; or of NAMESPACE/CLAIM")
 	f.Var(app.NameFlag(&e.node), "node", "list only events of this `NODE`")
 	f.Var(app.NameFlag(&e.disk), "disk", "list only events of this `DISK`, given as NODE:PATH or an id")
 	f.Var(momentFlag(&e.since), "since", `list only events since this time, such as 2h, 7d or "2026-01-31 08:00"`)
@@ -274,12 +275,14 @@ func (e *eventFilter) check() error {
 	return nil
 }
 
-// request does not look up the volume or the node, because events outlive both.
+// request needs neither the volume nor the node to exist, because events outlive both.
 func (e *eventFilter) request(ctx context.Context, c metapb.MetadataClient) (q *metapb.ListEventsRequest, err error) {
 	q = &metapb.ListEventsRequest{Types: e.types, Node: e.node, MaxEntries: e.limit}
 	if id, err := block.ParseUUID(e.volume); err == nil {
 		q.VolumeId = id.String()
-	} else {
+	} else if q.VolumeId, err = e.claimedVolume(ctx, c); err != nil {
+		return nil, err
+	} else if q.VolumeId == "" {
 		q.VolumeName = e.volume
 	}
 	if !e.since.IsZero() {
@@ -294,8 +297,24 @@ func (e *eventFilter) request(ctx context.Context, c metapb.MetadataClient) (q *
 	return q, err
 }
 
+// claimedVolume returns the id of the volume whose claim is the filter, or "" if the filter is a name.
+// Without a leader, it is one.
+func (e *eventFilter) claimedVolume(ctx context.Context, c metapb.MetadataClient) (string, error) {
+	if !strings.Contains(e.volume, "/") {
+		return "", nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, lookupTimeout)
+	defer cancel()
+	_, err := c.GetVolume(ctx, &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Name: e.volume}})
+	if !errors.Is(err, block.ErrNotFound) {
+		return "", nil
+	}
+	v, err := apiclient.VolumeOfClaim(ctx, c, e.volume)
+	return v.GetId(), err
+}
+
 func (e *eventFilter) diskID(ctx context.Context, c metapb.MetadataClient) (string, error) {
-	lookup, cancel := context.WithTimeout(ctx, diskLookupTimeout)
+	lookup, cancel := context.WithTimeout(ctx, lookupTimeout)
 	defer cancel()
 	id, err := app.ResolveDisk(lookup, c, e.disk)
 	if apiclient.Transient(err) {
@@ -314,28 +333,16 @@ func momentFlag(at *time.Time) pflag.Value {
 	return app.Flag(at, "TIME", app.LocalTime, func(s string) (time.Time, error) { return parseMoment(s, time.Now()) })
 }
 
-// momentLayouts have a zone as tables print it, as a number, or not at all.
-var momentLayouts = []string{
-	app.TimeLayout, "2006-01-02 15:04 MST", time.RFC3339, "2006-01-02T15:04Z07:00", "2006-01-02 15:04:05Z07:00", "2006-01-02 15:04:05 -0700",
-	time.DateTime, "2006-01-02T15:04:05", "2006-01-02 15:04", "2006-01-02T15:04", time.DateOnly,
-}
-
 // parseMoment reads an age, or a date and time. Their zone defaults to that of now.
 func parseMoment(s string, now time.Time) (time.Time, error) {
 	if d, ok := units.ParseDuration(s); ok {
 		return now.Add(-d), nil
 	}
-	for _, layout := range momentLayouts {
-		t, err := time.ParseInLocation(layout, s, now.Location())
-		switch {
-		case err != nil:
-		case strings.HasSuffix(layout, "MST") && t.Location() != now.Location() && t.Location() != time.UTC:
-			// Package time takes an unknown name for UTC.
-		case t.Unix() <= 0 || t.Year() > 2200: // the API counts nanoseconds since 1970
+	if t, ok := units.ParseTime(s, now.Location()); ok {
+		if t.Unix() <= 0 || t.Year() > 2200 { // the API counts nanoseconds since 1970
 			return time.Time{}, errors.New("the time must be between 1970 and 2200")
-		default:
-			return t, nil
 		}
+		return t, nil
 	}
 	return time.Time{}, errors.New(`give an age such as 30m or 7d, a local time such as "2026-01-31 08:00", or one such as 2026-01-31T08:00+01:00`)
 }

@@ -27,6 +27,7 @@ type eventPrinter struct {
 	out      io.Writer
 	json     bool
 	diskName func(id string) string
+	claimOf  func(volumeID string) string
 	widths   []int // of all columns but the last; nil until the heading is printed
 
 	archivedBefore uint64 // the index of the oldest event that is not archived; 0: unknown
@@ -38,7 +39,7 @@ func PrintEvents(a *app.App, groups []*metapb.EventGroup, diskName func(string) 
 }
 
 func newEventPrinter(a *app.App, diskName func(string) string) *eventPrinter {
-	return &eventPrinter{out: a.Out, json: a.WantsJSON(), diskName: diskName}
+	return &eventPrinter{out: a.Out, json: a.WantsJSON(), diskName: diskName, claimOf: func(string) string { return "" }}
 }
 
 func (p *eventPrinter) isArchived(g *metapb.EventGroup) bool {
@@ -47,6 +48,9 @@ func (p *eventPrinter) isArchived(g *metapb.EventGroup) bool {
 
 func (p *eventPrinter) print(groups ...*metapb.EventGroup) error {
 	views := view.All(view.EventGroupOf, groups)
+	for i := range views {
+		views[i].Claim = p.claimOf(views[i].VolumeID)
+	}
 	if !p.json {
 		return p.printRows(view.All(p.row, views))
 	}
@@ -64,6 +68,8 @@ func (p *eventPrinter) row(v view.EventGroup) []string {
 	switch {
 	case v.SeveralVolumes:
 		volume = "(several)"
+	case v.Claim != "":
+		volume = text.Quote(v.Claim)
 	case v.VolumeName != "":
 		volume = text.Quote(v.VolumeName)
 	}

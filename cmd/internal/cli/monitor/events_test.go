@@ -13,6 +13,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/gabion-storage/gabion/cmd/internal/cli/app"
+	"github.com/gabion-storage/gabion/internal/base/units"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
@@ -83,7 +84,7 @@ func TestMomentsWithAZone(t *testing.T) {
 	now := time.Date(2026, 2, 1, 0, 0, 0, 0, time.FixedZone("EST", -5*3600))
 	want := time.Date(2026, 1, 31, 13, 0, 0, 0, time.UTC)
 	for _, s := range []string{
-		want.In(now.Location()).Format(app.TimeLayout), "2026-01-31T08:00", "2026-01-31 13:00 UTC", "2026-01-31T14:00+01:00", "2026-01-31 14:00:00 +0100",
+		units.FormatTime(want.In(now.Location())), want.In(now.Location()).Format(time.DateTime + " MST"), "2026-01-31T08:00", "2026-01-31 13:00 UTC", "2026-01-31T14:00+01:00", "2026-01-31 14:00:00 +0100",
 	} {
 		if got, err := parseMoment(s, now); err != nil || !got.Equal(want) {
 			t.Errorf("%q: got %v, %v", s, got, err)

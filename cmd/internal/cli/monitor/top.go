@@ -113,14 +113,14 @@ func runTop(ctx context.Context, a *app.App, c metapb.MetadataClient, o topOptio
 // refreshTop shows one answer per interval. After its first answer, an endless top outlasts any
 // outage of the metadata service. Otherwise each answer must come within --timeout.
 func refreshTop(ctx context.Context, a *app.App, c metapb.MetadataClient, o topOptions, display topDisplay) error {
-	timeout, persist := a.Timeout, false
+	timeout, persist, claimOf := a.Timeout, false, app.ClaimNamer(ctx, c)
 	for shown := 1; ; shown++ {
 		call, cancel := apiclient.WithLimit(ctx, timeout)
 		r, err := c.GetTraffic(call, &metapb.GetTrafficRequest{MaxVolumes: int32(cmp.Or(o.limit, display.maxRows())), Order: topOrders[o.sort]})
 		cancel()
 		switch {
 		case err == nil:
-			err = display.show(viewTraffic(r, time.Now()))
+			err = display.show(viewTraffic(r, time.Now(), claimOf))
 		case ctx.Err() == nil && persist && apiclient.Transient(err):
 			err = display.outage("the metadata service does not answer; retrying: " + strings.Join(strings.Fields(err.Error()), " "))
 		}

@@ -24,13 +24,13 @@ func TestTopTable(t *testing.T) {
 	}
 	v := viewTraffic(&metapb.GetTrafficResponse{
 		Total:       &metapb.Traffic{Reads: &metapb.Rates{Requests: 1_200_000, Bytes: 5 << 30, Latency: 0.001}},
-		Volumes:     []*metapb.VolumeTraffic{{VolumeName: "db", Node: "storage-17", Traffic: db}, {VolumeName: "\x1b[2J\n"}, {VolumeName: "(all volumes)"}},
+		Volumes:     []*metapb.VolumeTraffic{{VolumeId: "1", VolumeName: "db", Node: "storage-17", Traffic: db}, {VolumeName: "\x1b[2J\n"}, {VolumeName: "(all volumes)"}},
 		SilentNodes: []string{"a", "b", "c", "d", "e", "f", "g"},
-	}, time.Now())
+	}, time.Now(), func(id string) string { return map[string]string{"1": "shop/orders"}[id] })
 	want := "Incomplete: no figures from a, b, c, d, e and 2 more; see `gabion node list`." + `
 R-IOPS  W-IOPS    READ/s   WRITE/s   R-LAT   W-LAT   F-LAT  PRIMARY     VOLUME
   1.2M       0      5GiB        0B  1.00ms       -       -  -           (all volumes)
- 12400     0.5   48.4MiB      2KiB  0.21ms    31ms    2.5s  storage-17  db
+ 12400     0.5   48.4MiB      2KiB  0.21ms    31ms    2.5s  storage-17  shop/orders (db)
      0       0        0B        0B       -       -       -  -           "\x1b[2J\n"
      0       0        0B        0B       -       -       -  -           "(all volumes)"`
 	if got := strings.Join(v.lines(), "\n"); got != want {

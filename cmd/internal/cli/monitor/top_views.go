@@ -21,6 +21,7 @@ type trafficView struct {
 type volumeTrafficView struct {
 	ID      string `json:"id"`
 	Name    string `json:"name"`
+	Claim   string `json:"claim,omitempty"`
 	Primary string `json:"primary,omitempty"`
 	operationsView
 }
@@ -37,10 +38,12 @@ type ratesView struct {
 	Latency    float64 `json:"latency_seconds,omitempty"`
 }
 
-func viewTraffic(r *metapb.GetTrafficResponse, at time.Time) trafficView {
+func viewTraffic(r *metapb.GetTrafficResponse, at time.Time, claimOf func(volumeID string) string) trafficView {
 	v := trafficView{Time: at.UTC(), Total: viewOperations(r.GetTotal()), Volumes: []volumeTrafficView{}, SilentNodes: r.GetSilentNodes()}
 	for _, busy := range r.GetVolumes() {
-		v.Volumes = append(v.Volumes, volumeTrafficView{busy.GetVolumeId(), busy.GetVolumeName(), busy.GetNode(), viewOperations(busy.GetTraffic())})
+		v.Volumes = append(v.Volumes, volumeTrafficView{
+			busy.GetVolumeId(), busy.GetVolumeName(), claimOf(busy.GetVolumeId()), busy.GetNode(), viewOperations(busy.GetTraffic()),
+		})
 	}
 	return v
 }
@@ -74,7 +77,11 @@ func (v trafficView) lines() (lines []string) {
 		fmt.Sprintf(trafficColumns, "R-IOPS", "W-IOPS", "READ/s", "WRITE/s", "R-LAT", "W-LAT", "F-LAT", width, "PRIMARY", "VOLUME"),
 		row(v.Total, "", "(all volumes)")) // a volume of this name would be quoted
 	for _, busy := range v.Volumes {
-		lines = append(lines, row(busy.operationsView, busy.Primary, text.Quote(busy.Name)))
+		name := text.Quote(busy.Name)
+		if busy.Claim != "" {
+			name = text.Quote(busy.Claim) + " (" + name + ")"
+		}
+		lines = append(lines, row(busy.operationsView, busy.Primary, name))
 	}
 	return lines
 }

@@ -26,7 +26,8 @@ By default it listens on loopback and has no login, so every user of this machin
 can read it. Reach it from another machine with ssh -L or kubectl port-forward.
 Any other address needs --password-file, and either --tls-dir or --plain-http.
 
-With --target, the page also lists each volume's backups in that target.`
+The page lists a volume's backups in the target of its schedule. With --target, it
+lists those in that directory or bucket instead.`
 
 // UICommand returns `gabion ui`.
 func UICommand(a *app.App) *cobra.Command {

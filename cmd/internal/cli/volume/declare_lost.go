@@ -78,7 +78,7 @@ func declareLost(ctx context.Context, a *app.App, in io.Reader, volume string, d
 		return err
 	}
 	warning := fmt.Sprintf("All writes to %s that are not on %s will be lost permanently. ", app.Label(found.GetVolume()), strings.Join(names, ", "))
-	if err := a.ConfirmName(in, yes, "volume", found.GetVolume().GetName(), warning); err != nil {
+	if err := a.ConfirmVolume(in, yes, found.GetVolume(), warning); err != nil {
 		return err
 	}
 	v, err := app.Call(ctx, a, metapb.MetadataClient.DeclareLost, &metapb.DeclareLostRequest{Volume: app.RefByID(found), Version: found.GetVolume().GetVersion(), Disks: ids})

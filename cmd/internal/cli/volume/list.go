@@ -65,7 +65,7 @@ func showVolumeList(t *app.Table, volumes []view.ListedVolume) {
 	for _, v := range volumes {
 		wanted := cmp.Or(v.WantedPolicy, &v.Policy)
 		t.Row(text.Quote(v.Name), sizeCell(&v.Volume), block.FormatSize(v.Used), describeTransition(v.Replicas, wanted.Replicas),
-			v.Health, v.PrimaryNode(), consumerCell(v.Consumers()), describeClaim(v.Claim), v.Spread, v.Access,
+			v.Health, v.PrimaryNode(), consumerCell(v.Consumers()), app.ClaimCell(v.Claim.String()), v.Spread, v.Access,
 			describeTransition(v.Durability, wanted.Durability), cmp.Or(v.Type, metapb.AnyDiskType), measuredSize(v.Exclusive), app.Age(v.CreatedAt), v.ID)
 	}
 }
@@ -91,14 +91,6 @@ func sizeCell(v *view.Volume) string {
 		return block.FormatSize(size) + "(standby)"
 	}
 	return fmt.Sprintf("%s(%s)", block.FormatSize(size), app.Choose(l.State == view.LoadRunning, l.State, "load-"+l.State))
-}
-
-// describeClaim returns NAMESPACE/NAME, or "-" for no claim.
-func describeClaim(c *view.Claim) string {
-	if c == nil {
-		return "-"
-	}
-	return text.Quote(c.Namespace + "/" + c.Name)
 }
 
 // volumeFilter holds the filters of `gabion volume list`. An empty field passes every volume.
@@ -185,7 +177,7 @@ func (f *volumeFilter) passes(v *view.ListedVolume) bool {
 		(f.consumer == "" || slices.Contains(v.Consumers(), f.consumer)) &&
 		(f.disk == "" || v.HasReplicaOn(f.namedDisk)) &&
 		(f.namespace == "" || claim != nil && claim.Namespace == f.namespace) &&
-		(f.claim == "" || claim != nil && (claim.Name == f.claim || claim.Namespace+"/"+claim.Name == f.claim))
+		(f.claim == "" || claim != nil && (claim.Name == f.claim || claim.String() == f.claim))
 }
 
 // healthFlag is a list of healthChoices.

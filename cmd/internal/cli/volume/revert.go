@@ -66,7 +66,7 @@ func confirmRevert(a *app.App, in io.Reader, volume, snapshot *metapb.Volume, ye
 	}
 	warning := fmt.Sprintf("All writes to %s since snapshot %s of %s will be lost permanently. ",
 		app.Label(volume), text.Quote(snapshot.GetName()), app.LocalTime(view.Time(snapshot.GetSource().GetTakenAt())))
-	return a.ConfirmName(in, yes, "volume", volume.GetName(), warning)
+	return a.ConfirmVolume(in, yes, volume, warning)
 }
 
 const (

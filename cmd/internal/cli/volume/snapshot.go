@@ -92,16 +92,17 @@ func snapshotListCommand(a *app.App) *cobra.Command {
 			snapshots = slices.DeleteFunc(snapshots, func(v *metapb.Volume) bool { return !v.GetSnapshot() })
 			views := view.All(view.VolumeOf, snapshots)
 			return a.Print(views, func(t *app.Table) {
-				t.Row("NAME", "VOLUME", "SIZE", "USED", "AGE", "ID", "EXCLUSIVE", "FLUSHED")
+				claimOf := app.ClaimNamer(ctx, c)
+				t.Row("NAME", "VOLUME", "SIZE", "USED", "AGE", "ID", "EXCLUSIVE", "FLUSHED", "CLAIM")
 				for _, v := range views {
 					taken := app.Choose(v.Source.Pending, "pending", app.Age(v.Source.TakenAt))
 					t.Row(text.Quote(v.Name), text.Quote(v.Source.VolumeName), block.FormatSize(v.Size), block.FormatSize(v.Used), taken, v.ID, measuredSize(v.Exclusive),
-						app.Choose(v.Source.Flushed, "yes", "no"))
+						app.Choose(v.Source.Flushed, "yes", "no"), app.ClaimCell(claimOf(v.Source.VolumeID)))
 				}
 			})
 		}),
 	}
-	cmd.Flags().StringVar(&volume, "volume", "", "list only the snapshots of this `VOLUME` (name or id)")
+	cmd.Flags().StringVar(&volume, "volume", "", "list only the snapshots of this `VOLUME` (name, id, or NAMESPACE/CLAIM)")
 	return cmd
 }
 

@@ -1,0 +1,66 @@
+package apiclient
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/gabion-storage/gabion/internal/base/text"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// VolumeOfClaim returns the volume that records the claim NAMESPACE/NAME, or nil if there is none. It
+// refuses to choose among several: the record stays when a volume is retained.
+func VolumeOfClaim(ctx context.Context, c metapb.MetadataClient, claim string) (*metapb.Volume, error) {
+	volumes, err := ListVolumes(ctx, c, &metapb.ListVolumesRequest{})
+	volumes = slices.DeleteFunc(volumes, func(v *metapb.Volume) bool { return v.GetClaim().Text() != claim })
+	switch {
+	case err != nil || len(volumes) == 0:
+		return nil, err
+	case len(volumes) == 1:
+		return volumes[0], nil
+	}
+	var choices []string
+	for _, v := range volumes {
+		choices = append(choices, fmt.Sprintf("%s (created %s)", text.Quote(v.GetName()), time.Unix(0, v.GetCreatedAt()).UTC().Format(time.RFC3339)))
+	}
+	return nil, fmt.Errorf("%w: %d volumes record the claim %s: give the name of one, such as the claim's VOLUME in kubectl: %s",
+		block.ErrInvalid, len(volumes), text.Quote(claim), text.FirstFew(choices, 10))
+}
+
+const (
+	// claimListTimeout is short, because events must also be shown without a Raft leader.
+	claimListTimeout = time.Second
+	claimListPause   = 5 * time.Second
+)
+
+// Claims finds the claims of volumes for an output that has only their ids. It lists the volumes when
+// it meets an unknown id, at most every few seconds. It is not safe for concurrent use.
+type Claims struct {
+	API metapb.MetadataClient // nil: no volume has a claim
+
+	byVolume map[string]string
+	listedAt time.Time
+}
+
+// Of returns NAMESPACE/NAME, or "" if the volume has no claim, is deleted, or cannot be listed now.
+func (c *Claims) Of(ctx context.Context, volumeID string) string {
+	if claim, known := c.byVolume[volumeID]; known || volumeID == "" || c.API == nil || time.Since(c.listedAt) < claimListPause {
+		return claim
+	}
+	ctx, cancel := context.WithTimeout(ctx, claimListTimeout)
+	defer cancel()
+	volumes, err := ListVolumes(ctx, c.API, &metapb.ListVolumesRequest{})
+	if c.listedAt = time.Now(); c.byVolume == nil {
+		c.byVolume = map[string]string{}
+	}
+	if err == nil {
+		c.byVolume[volumeID] = ""
+	}
+	for _, v := range volumes {
+		c.byVolume[v.GetId()] = v.GetClaim().Text()
+	}
+	return c.byVolume[volumeID]
+}
