@@ -1,19 +1,22 @@
 package web
 
 import (
+	"cmp"
 	"context"
 	"slices"
 	"sync"
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/backup"
+	"github.com/gabion-storage/gabion/internal/backup/remote"
 	"github.com/gabion-storage/gabion/internal/view"
+	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
 const maxBackups = 100
 
 type backupsView struct {
-	Listed  bool         `json:"listed"`  // false: the command has no target
+	Listed  bool         `json:"listed"`  // false: neither the command nor the volume has a target
 	Backups []backupView `json:"backups"` // the newest, newest first
 	Count   int          `json:"count"`
 }
@@ -27,7 +30,8 @@ type backupView struct {
 
 // repository opens a backup target at its first use, so that the page starts without it.
 type repository struct {
-	target backup.Target
+	cluster metapb.MetadataClient
+	target  backup.Target
 
 	mu     sync.Mutex
 	opened *backup.Repository
@@ -44,17 +48,29 @@ func (r *repository) open(ctx context.Context) (_ *backup.Repository, err error)
 
 func (r *repository) reader(volumeID string) reader[backupsView] {
 	return func(ctx context.Context) (backupsView, error) {
-		if r.target.URL == "" {
-			return backupsView{Backups: []backupView{}}, nil
-		}
-		opened, err := r.open(ctx)
-		if err != nil {
-			return backupsView{}, err
-		}
-		all, err := opened.List(ctx, volumeID)
+		all, listed, err := r.list(ctx, volumeID)
 		slices.Reverse(all)
-		return backupsView{true, view.All(viewBackup, head(all, maxBackups)), len(all)}, err
+		return backupsView{listed, view.All(viewBackup, head(all, maxBackups)), len(all)}, err
 	}
+}
+
+// list uses the command's target, or else that of the volume's schedule.
+func (r *repository) list(ctx context.Context, volumeID string) (all []backup.Backup, listed bool, err error) {
+	if r.target.URL != "" {
+		opened, err := r.open(ctx)
+		if err == nil {
+			all, err = opened.List(ctx, volumeID)
+		}
+		return all, true, err
+	}
+	v, err := r.cluster.GetVolume(ctx, &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Id: volumeID}})
+	policy := v.GetVolume().GetPolicy()
+	if policy.GetBackupSchedule() == "" {
+		return nil, false, err
+	}
+	target := remote.Target{API: r.cluster, Name: cmp.Or(policy.GetBackupTarget(), metapb.DefaultBackupTarget)}
+	all, err = target.Find(ctx, remote.VolumeIDPrefix+volumeID)
+	return all, true, err
 }
 
 func viewBackup(b backup.Backup) backupView {

@@ -1,6 +1,7 @@
 package web
 
 import (
+	"cmp"
 	"crypto/tls"
 	"fmt"
 	"net"
@@ -79,8 +80,10 @@ func (a Access) check() (string, error) {
 // certificate reads the files for every handshake, so that a renewal needs no restart.
 func (a Access) certificate(*tls.ClientHelloInfo) (*tls.Certificate, error) {
 	names := pki.CertManagerLayout
-	c, err := tls.LoadX509KeyPair(filepath.Join(a.TLSDir, names.Chain), filepath.Join(a.TLSDir, names.Key))
-	if err != nil {
+	chain, errChain := pki.ReadFile(filepath.Join(a.TLSDir, names.Chain))
+	key, errKey := pki.ReadFile(filepath.Join(a.TLSDir, names.Key))
+	c, err := tls.X509KeyPair(chain, key)
+	if err = cmp.Or(errChain, errKey, err); err != nil {
 		return nil, fmt.Errorf("%w: --tls-dir %s needs a certificate in %s and its key in %s: %v", block.ErrInvalid, a.TLSDir, names.Chain, names.Key, err)
 	}
 	return &c, nil

@@ -71,7 +71,7 @@ func newHandler(ctx context.Context, config Config) http.Handler {
 	s.volumes = newCache(ctx, paceListing, s.readVolumes)
 	s.details = newVolumeCaches(ctx, paceLive, s.detailsReader)
 	s.volumeTraffic = newVolumeCaches(ctx, paceLive, s.trafficReader)
-	s.backups = newVolumeCaches(ctx, paceBackups, (&repository{target: config.Backups}).reader)
+	s.backups = newVolumeCaches(ctx, paceBackups, (&repository{cluster: s.cluster, target: config.Backups}).reader)
 
 	mux := http.NewServeMux()
 	mux.Handle("/api/status", whole(s.status.get))

@@ -6,6 +6,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/apiclient"
 	"github.com/gabion-storage/gabion/internal/view"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
@@ -36,6 +37,7 @@ type ratesView struct {
 type busyView struct {
 	ID     string    `json:"id"`
 	Name   string    `json:"name"`
+	Claim  string    `json:"claim,omitempty"`
 	Reads  ratesView `json:"reads"`
 	Writes ratesView `json:"writes"`
 }
@@ -50,6 +52,7 @@ func (s *site) serveTraffic(r *http.Request) (reading[trafficView], error) {
 // trafficReader samples one volume, or the cluster if volumeID is empty.
 func (s *site) trafficReader(volumeID string) reader[trafficView] {
 	var samples []sampleView
+	claims := apiclient.Claims{API: s.cluster}
 	return func(ctx context.Context) (trafficView, error) {
 		r, err := s.cluster.GetTraffic(ctx, &metapb.GetTrafficRequest{MaxVolumes: maxBusiest, VolumeId: volumeID})
 		if err != nil {
@@ -65,7 +68,11 @@ func (s *site) trafficReader(volumeID string) reader[trafficView] {
 		now := time.Now().UnixMilli()
 		samples = slices.DeleteFunc(samples, func(s sampleView) bool { return s.Time < now-plotWindow.Milliseconds() || s.Time > now })
 		samples = append(samples, sampleView{now, viewRates(traffic.GetReads()), viewRates(traffic.GetWrites())})
-		return trafficView{slices.Clone(samples), view.All(viewBusy, r.GetVolumes()), append([]string{}, r.GetSilentNodes()...)}, nil
+		busiest := view.All(viewBusy, r.GetVolumes())
+		for i := 0; i < len(busiest) && volumeID == ""; i++ {
+			busiest[i].Claim = claims.Of(ctx, busiest[i].ID)
+		}
+		return trafficView{slices.Clone(samples), busiest, append([]string{}, r.GetSilentNodes()...)}, nil
 	}
 }
 
@@ -74,5 +81,5 @@ func viewRates(r *metapb.Rates) ratesView {
 }
 
 func viewBusy(v *metapb.VolumeTraffic) busyView {
-	return busyView{v.GetVolumeId(), v.GetVolumeName(), viewRates(v.GetTraffic().GetReads()), viewRates(v.GetTraffic().GetWrites())}
+	return busyView{ID: v.GetVolumeId(), Name: v.GetVolumeName(), Reads: viewRates(v.GetTraffic().GetReads()), Writes: viewRates(v.GetTraffic().GetWrites())}
 }

@@ -33,6 +33,8 @@ type volumeRow struct {
 	Consumers []string `json:"consumers"`
 	Claim     string   `json:"claim"`
 
+	Standby *view.Standby `json:"standby,omitempty"` // until its promotion
+
 	text string // see searchable
 }
 
@@ -65,8 +67,8 @@ func viewRow(v *metapb.Volume, health *metapb.VolumeHealth, attached []*metapb.A
 		Size: v.GetPolicy().UsableSize(v.GetSize()), Used: v.GetUsed(), Primary: health.GetPrimary(),
 		Consumers: view.All((*metapb.Attachment).GetNode, metapb.OnePerNode(attached)),
 	}
-	if c := v.GetClaim(); c != nil {
-		row.Claim = c.GetNamespace() + "/" + c.GetName()
+	if row.Claim = v.GetClaim().Text(); v.Standby() != nil {
+		row.Standby = view.VolumeOf(v).Standby
 	}
 	row.text = searchable(row.Name, row.Claim, row.Primary, strings.Join(row.Consumers, " "))
 	return row

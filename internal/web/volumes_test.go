@@ -134,6 +134,7 @@ func TestDetailsOfAVolume(t *testing.T) {
 
 func TestBackupsNeedAWorkingTarget(t *testing.T) {
 	c, path := newFakeCluster(), "/api/volumes/"+volumeID(0)+"/backups"
+	c.addVolume("db")
 	if data[backupsView](t, c.handler(t), path).Listed {
 		t.Error("backups are listed without a target")
 	}

@@ -154,14 +154,14 @@ func (s *site) createCredentials(t *testing.T, identity string) string {
 // startUI runs `gabion ui` with new credentials for an identity, until the test ends.
 func (s *site) startUI(t *testing.T, identity string) *ui {
 	t.Helper()
-	return s.runUI(t, s.createCredentials(t, identity), "127.0.0.1:0")
+	return s.runUI(t, s.createCredentials(t, identity), "127.0.0.1:0", s.targetFlags()...)
 }
 
-func (s *site) runUI(t *testing.T, credentials, address string) *ui {
+func (s *site) runUI(t *testing.T, credentials, address string, flags ...string) *ui {
 	t.Helper()
 	cmd := exec.Command(s.Servers[0].Binary, slices.Concat(
 		[]string{"ui", "--listen", address, "--server", strings.Join(s.Addresses(), ","), "--credentials", credentials},
-		s.targetFlags())...)
+		flags)...)
 	cmd.Stderr = t.Output()
 	cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
 	out, err := cmd.StdoutPipe()

@@ -78,6 +78,15 @@ func testSnapshotsAndBackups(t *testing.T, s *site, b *browser) {
 	p.await(fmt.Sprintf("#backups [data-backup=%q]", manual))
 	p.await(fmt.Sprintf("#backups [data-backup=%q]", scheduled))
 	p.inspect("details")
+
+	s.cli(t, "standby", "create", "ledger-copy", "--source", "billing/ledger", "--target", "default")
+	p = b.open(t, s, s.runUI(t, s.ui.credentials, "127.0.0.1:0"), "#/volumes?volume="+s.id(t, "ledger")) // without --target
+	p.await(fmt.Sprintf("#backups [data-backup=%q]", scheduled))
+	p = b.open(t, s, s.ui, "#/volumes?volume="+s.id(t, "ledger-copy"))
+	p.await("#volume-facts", "Following", "of ledger")
+	p.await(fmt.Sprintf("#volumes [data-volume=%q]", s.id(t, "ledger-copy")), "standby: following")
+	p.inspect("standby")
+	s.cli(t, "volume", "delete", "ledger-copy")
 }
 
 // backUp backs a snapshot up, and returns the backup's id.

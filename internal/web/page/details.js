@@ -70,6 +70,7 @@ function summary({ policy, ...v }) {
     Primary: orDash(v.primary),
     Consumer: orDash(v.consumers.join(", ")),
     Claim: orDash(v.claim),
+    ...(v.standby && standby(v.standby)),
     Policy: list(format.count(v.replicas, "replica"), `spread by ${policy.spread}`,
       policy.disk_type && `on ${policy.disk_type}`, policy.encrypted && "encrypted",
       policy.locality === "consumer" && "one replica on the consumer's node"),
@@ -79,6 +80,13 @@ function summary({ policy, ...v }) {
       policy.throughput && format.throughput(policy.throughput)),
     [v.is_snapshot ? "Snapshot of" : "Clone of"]: v.source_id && volumeLink(v.source_id, v.source_name),
   });
+}
+
+function standby(s) {
+  return {
+    Standby: [badge(s.state), ` of ${s.source_name}, from target ${s.target}`],
+    "Applied backup": s.backup ? [h("code", {}, s.backup), note(`${format.duration(s.lag_seconds)} old`)] : muted("None yet"),
+  };
 }
 
 function replicas({ members, primary }) {

@@ -76,11 +76,11 @@ function curves(name, runs) {
 }
 
 export function drawBusiest({ busiest }) {
-  const rows = busiest.map(({ id, name, reads, writes }) => {
+  const rows = busiest.map(({ id, name, claim, reads, writes }) => {
     const requests = reads.iops + writes.iops;
     const waited = reads.iops * reads.latency + writes.iops * writes.latency;
     const cells = [
-      volumeLink(id, name),
+      volumeLink(id, claim ?? name),
       format.iops(requests),
       format.throughput(reads.throughput + writes.throughput),
       format.latency(requests > 0 ? waited / requests : 0),

@@ -8,7 +8,7 @@ import { badge, icon, note, orDash, pager, toneOf, volumeLink } from "./widgets.
 const healths = ["healthy", "resyncing", "degraded", "damaged", "blocked"];
 
 const columns = {
-  name: (v) => volumeLink(v.id, v.name),
+  name: (v) => [volumeLink(v.id, v.name), v.standby && h("span", { class: "tag" }, `standby: ${v.standby.state}`)],
   health: (v) => badge(v.health),
   replicas: (v) => (v.health === "unknown" ? v.replicas : `${v.in_sync}/${v.replicas}`),
   size: (v) => format.size(v.size),

@@ -16,9 +16,10 @@ const shapes = {
 };
 
 const states = {
-  good: ["healthy", "up", "online", "in sync", "finished"],
-  busy: ["resyncing", "draining", "moving", "running"],
-  warning: ["warning", "degraded", "full", "out of sync", "overdue", "suspect", "incomplete", "unreachable", "slow", "flapping"],
+  good: ["healthy", "up", "online", "in sync", "finished", "following"],
+  busy: ["resyncing", "draining", "moving", "running", "starting", "promoting"],
+  warning: ["warning", "degraded", "full", "out of sync", "overdue", "suspect", "incomplete", "unreachable", "slow", "flapping",
+    "failing", "suspended"],
   error: ["error", "down", "failed", "hung", "lost", "damaged", "blocked", "unreadable"],
 };
 
