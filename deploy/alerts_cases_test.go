@@ -124,6 +124,7 @@ var alertCases = []alertCase{
 		series{of("a", "backup_overdue"): always, of("b", "backup_overdue"): always, of("a", "backup_failing"): always},
 		series{of("a", "backup_overdue"): "1x60 0x9"}},
 	{"GabionBackupFailing", "", series{of("a", "backup_failing"): always}, series{of("a", "backup_failing"): "0x40 1x29"}},
+	{"GabionStandbyFailing", "", series{of("a", "standby_failing"): always}, series{of("a", "standby_failing"): "0x50 1x19"}},
 	{"GabionSnapshotOverdue", "", series{of("a", "snapshot_overdue"): always}, series{of("a", "snapshot_overdue"): justNow}},
 	{"GabionScrubOverdue", "", series{"gabion_scrubs_overdue": "40x70"}, series{"gabion_scrubs_overdue": "40x60 0x9"}},
 }

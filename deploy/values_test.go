@@ -1,6 +1,7 @@
 package deploy_test
 
 import (
+	"fmt"
 	"reflect"
 	"slices"
 	"testing"
@@ -77,6 +78,25 @@ func TestPodValues(t *testing.T) {
 			if !present {
 				t.Errorf("%s lacks its %s", component, what)
 			}
+		}
+	}
+}
+
+// The chart accepts the spellings of the flags and of the classes.
+func TestSpellingsOfValues(t *testing.T) {
+	const values = `{servers: [%s], server: {directory: %s}, node: {kubeletDir: %s}, storageClasses: {own: {parameters: {%s}}}}`
+	strict := render(t, fmt.Sprintf(values, `'a:7400', '10.0.0.1:7400', '[fd00::1]:7400', 'b:1'`, "/srv/g", "/k", `replicas: "2", encrypted: "true", iops: "2000000"`))
+	loose := render(t, fmt.Sprintf(values, `a, 10.0.0.1, '[fd00::1]', 'b:1'`, "/srv/g/", "/k/", `replicas: 2, encrypted: true, iops: 2000000`))
+	for name, want := range strict {
+		if !reflect.DeepEqual(loose[name], want) {
+			t.Errorf("%s is %v, want %v", name, loose[name], want)
+		}
+	}
+	all := pods(t, render(t, "{tls: {certificateLifetime: 90d}, server: {rebuildAfter: 1.5h, scrubInterval: 2w}, node: {outageLimit: 1d12h}}"))
+	args := slices.Concat(all["StatefulSet/gabion-server"].Containers[0].Args, all["DaemonSet/gabion-node"].Containers[0].Args)
+	for _, want := range []string{"--certificate-lifetime=90d", "--rebuild-after=1.5h", "--scrub-interval=2w", "--outage-limit=1d12h"} {
+		if !slices.Contains(args, want) {
+			t.Errorf("%q lacks %s", args, want)
 		}
 	}
 }

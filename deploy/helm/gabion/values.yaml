@@ -94,7 +94,7 @@ monitoring:
 rackLabel: topology.kubernetes.io/zone
 requireRackLabel: false # true: they wait until the label is set; false: they start without a rack
 
-# Addresses (HOST:PORT) of the metadata service. [] uses the DNS names of this chart's server pods.
+# Addresses (HOST[:PORT]) of the metadata service. [] uses the DNS names of this chart's server pods.
 # Set them if the servers run elsewhere (see tls.externalServers), or, with server.hostNetwork, to
 # make failover independent of DNS.
 servers: []
@@ -151,7 +151,7 @@ server:
   # nodes, because write-back can deadlock under memory pressure. A server in the pod network cannot
   # detect such clients, and does not reject them.
   ioMode: direct
-  # Each server's memory for block checksums, in Mi or Gi. It counts towards `resources`.
+  # Each server's memory for block checksums, such as 512Mi or 1.5G. It counts towards `resources`.
   checksumCache: 64Mi
   # How long a disk may be unavailable before its replicas are rebuilt elsewhere, such as 1h; 0:
   # never. The default is 10m.

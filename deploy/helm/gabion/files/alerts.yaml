@@ -279,6 +279,15 @@ groups:
           description: "Volumes whose last attempt failed: {{ $value }}."
           runbook_url: https://github.com/gabion-storage/gabion/blob/main/docs/troubleshooting.md#backup-failing
 
+      - alert: GabionStandbyFailing
+        expr: count by (gabion_cluster) (gabion_volume_standby_failing == 1)
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: Standbys do not get the newest data.
+          description: "Standbys that fail, or whose source may be replaced: {{ $value }}."
+          runbook_url: https://github.com/gabion-storage/gabion/blob/main/docs/troubleshooting.md#standby-failing
+
       - alert: GabionSnapshotOverdue
         expr: count by (gabion_cluster) (gabion_volume_snapshot_overdue == 1)
         for: 5m

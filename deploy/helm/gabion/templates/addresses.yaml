@@ -17,8 +17,10 @@ data:
   members: {{ join " " $members }}
   {{- end }}
   {{- if .Values.servers }}
-  servers: {{ join "," .Values.servers | quote }}
-  endpoints: {{ join "," .Values.servers | quote }}
+  {{- $servers := list }}
+  {{- range .Values.servers }}{{ $servers = append $servers (regexMatch ":[0-9]+$" . | ternary . (print . ":7400")) }}{{ end }}
+  servers: {{ join "," $servers | quote }}
+  endpoints: {{ join "," $servers | quote }}
   {{- else }}
   servers: {{ join ":7400," $members }}:7400
   # Clients also try the Service. After nodes were replaced, only pods with higher ordinals may run.

@@ -21,7 +21,10 @@ reclaimPolicy: {{ $class.reclaimPolicy | default "Delete" }}
 allowVolumeExpansion: true
 {{- with $class.parameters }}
 parameters:
-  {{- toYaml . | nindent 2 }}
+  {{- $strings := dict }}
+  {{- /* toString would write a large number with an exponent. */}}
+  {{- range $key, $value := . }}{{ $_ := set $strings $key (kindIs "string" $value | ternary $value (toJson $value)) }}{{ end }}
+  {{- toYaml $strings | nindent 2 }}
 {{- end }}
 {{- with $class.mountOptions }}
 mountOptions:

@@ -55,8 +55,8 @@ spec:
           {{- include "gabion.image" . | nindent 10 }}
           command: [gabion, csi, --mode=node]
           args:
-            - --endpoint=unix://{{ $n.kubeletDir }}/plugins/csi.gabion.dev/csi.sock
-            - --kubelet-registration-socket={{ $n.kubeletDir }}/plugins_registry/csi.gabion.dev-reg.sock
+            - --endpoint=unix://{{ $n.kubeletDir | trimSuffix "/" }}/plugins/csi.gabion.dev/csi.sock
+            - --kubelet-registration-socket={{ $n.kubeletDir | trimSuffix "/" }}/plugins_registry/csi.gabion.dev-reg.sock
             - --server=$(SERVERS)
             - --node=$(NODE_NAME)
             {{- if $trust }}
@@ -113,7 +113,7 @@ spec:
             {{- toYaml $n.resources | nindent 12 }}
           volumeMounts:
             # Mounts must propagate to pods, and socket paths must match the kubelet's.
-            - {name: kubelet, mountPath: {{ $n.kubeletDir | quote }}, mountPropagation: Bidirectional}
+            - {name: kubelet, mountPath: {{ $n.kubeletDir | trimSuffix "/" | quote }}, mountPropagation: Bidirectional}
             - {name: dev, mountPath: /dev}
             - {name: sys, mountPath: /sys}
             - {name: state, mountPath: /run/gabion}
@@ -128,7 +128,7 @@ spec:
             {{- include "gabion.more" (list $n.extraVolumeMounts 12) }}
       volumes:
         - name: kubelet
-          hostPath: {path: {{ $n.kubeletDir | quote }}, type: Directory}
+          hostPath: {path: {{ $n.kubeletDir | trimSuffix "/" | quote }}, type: Directory}
         - name: dev
           hostPath: {path: /dev}
         - name: sys

@@ -66,13 +66,13 @@ spec:
             - name: NODE_NAME
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
             - name: DIRECTORY
-              value: {{ $s.directory | quote }}
+              value: {{ $s.directory | trimSuffix "/" | quote }}
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext: {privileged: true, runAsUser: 0}
           resources:
             {{- include "gabion.resources" $s.resources | nindent 12 }}
           volumeMounts:
-            - {name: gabion, mountPath: {{ $s.directory | quote }}, mountPropagation: Bidirectional}
+            - {name: gabion, mountPath: {{ $s.directory | trimSuffix "/" | quote }}, mountPropagation: Bidirectional}
             - {name: dev, mountPath: /dev}
             - {name: allowed-devices, mountPath: /etc/gabion/devices, readOnly: true}
       {{- end }}
@@ -143,7 +143,7 @@ spec:
             - name: POD_IP
               valueFrom: {fieldRef: {fieldPath: status.podIP}}
             - name: DIRECTORY
-              value: {{ $s.directory | quote }}
+              value: {{ $s.directory | trimSuffix "/" | quote }}
             # Used to join, and to find the cluster again if all its addresses changed at once.
             {{- include "gabion.address" (dict "root" $ "name" "SERVERS" "key" "servers") | nindent 12 }}
             {{- include "gabion.address" (dict "root" $ "name" "MEMBERS" "key" "members") | nindent 12 }}
@@ -193,7 +193,7 @@ spec:
             {{- include "gabion.resources" $s.resources | nindent 12 }}
           volumeMounts:
             # Makes disks visible that the node mounts or remounts later.
-            - {name: gabion, mountPath: {{ $s.directory | quote }}, mountPropagation: HostToContainer}
+            - {name: gabion, mountPath: {{ $s.directory | trimSuffix "/" | quote }}, mountPropagation: HostToContainer}
             {{- if (.Values.backups).secret }}
             - {name: backups, mountPath: /etc/gabion/backups, readOnly: true}
             {{- end }}
@@ -226,7 +226,7 @@ spec:
             - name: NODE_NAME
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
             - name: DIRECTORY
-              value: {{ $s.directory | quote }}
+              value: {{ $s.directory | trimSuffix "/" | quote }}
           securityContext: {privileged: true, runAsUser: 0}
           resources:
             {{- if ($s.resources).limits }}
@@ -235,13 +235,13 @@ spec:
             requests: {cpu: 10m, memory: 32Mi}
             {{- end }}
           volumeMounts:
-            - {name: gabion, mountPath: {{ $s.directory | quote }}, mountPropagation: Bidirectional}
+            - {name: gabion, mountPath: {{ $s.directory | trimSuffix "/" | quote }}, mountPropagation: Bidirectional}
             - {name: dev, mountPath: /dev}
             - {name: allowed-devices, mountPath: /etc/gabion/devices, readOnly: true}
         {{- end }}
       volumes:
         - name: gabion
-          hostPath: {path: {{ $s.directory | quote }}, type: DirectoryOrCreate}
+          hostPath: {path: {{ $s.directory | trimSuffix "/" | quote }}, type: DirectoryOrCreate}
         {{- if $devices }}
         - name: dev
           hostPath: {path: /dev}
