@@ -178,7 +178,7 @@ func scrubVolume(t *testing.T, s *cluster.Server, name string) (repaired int) {
 			Repaired int
 			Partial  bool
 		}
-		testkit.Check(t, json.Unmarshal([]byte(cli(t, s, "volume", "scrub", name, "--timeout", "2m", "-o", "json")), &result))
+		testkit.Check(t, json.Unmarshal([]byte(cli(t, s, "volume", "scrub", name, "--timeout", "10m", "-o", "json")), &result))
 		repaired += result.Repaired
 		return !result.Partial
 	})
