@@ -29,7 +29,8 @@ func TestTabsShareReadsAndNobodyPollsWithoutThem(t *testing.T) {
 		tabs.Wait()
 		time.Sleep(time.Hour)
 		want := map[string]int{
-			"GetStatus": 1, "ListNodes": 1, "ListDisks": 1, "GetRebalance": 1, "ListEvents": 1, "GetVolume": 1,
+			"GetStatus": 1, "ListNodes": 1, "ListDisks": 1, "GetRebalance": 1, "ListEvents": 1,
+			"GetVolume":               2, // the details, and the target of the backups
 			"GetTraffic":              2, // the cluster's and the volume's
 			"ListVolumes":             2, // the scrubs, and the volume's snapshots
 			"ListVolumes with health": 1,

@@ -36,7 +36,7 @@ func testMarkupStaysText(t *testing.T, s *site, b *browser) {
 	}
 
 	id := s.id(t, scriptName)
-	awaitText("#busiest tr", scriptName)
+	awaitText("#busiest tr", claimName)
 	p.show("events")
 	awaitText("#events li", scriptName)
 	p.search("#event-search", "<img")

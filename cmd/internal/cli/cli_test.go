@@ -57,6 +57,9 @@ func (c *fakeService) GetVolume(_ context.Context, r *metapb.GetVolumeRequest) (
 }
 
 func (c *fakeService) ListVolumes(_ context.Context, r *metapb.ListVolumesRequest) (*metapb.ListVolumesResponse, error) {
+	if c.list == nil {
+		return &metapb.ListVolumesResponse{}, nil
+	}
 	v, err := c.list(r)
 	return v, metapb.ToStatus(err)
 }
