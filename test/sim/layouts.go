@@ -137,6 +137,11 @@ func (v *volume) noteAnswer(r *block.Request) {
 
 // noteCommand updates the ledgers for replicas that have caught up, and for clones that are ready.
 func (n *network) noteCommand(before, after *metadata.View) {
+	for id := range volumesOf(before) {
+		if after.Volume(id) == nil { // disks may remove their records before the primary stops
+			n.ledger(id).excused = true
+		}
+	}
 	for id, vol := range volumesOf(after) {
 		l := n.ledger(id)
 		maps.DeleteFunc(l.lacking, func(h holding, _ bool) bool { return holdsInSync(after, id, h.run, h.disk) })
