@@ -39,7 +39,7 @@ const (
 // Claims finds the claims of volumes for an output that has only their ids. It lists the volumes when
 // it meets an unknown id, at most every few seconds. It is not safe for concurrent use.
 type Claims struct {
-	API metapb.MetadataClient // nil: no volume has a claim
+	API metapb.MetadataClient
 
 	byVolume map[string]string
 	listedAt time.Time
@@ -47,7 +47,7 @@ type Claims struct {
 
 // Of returns NAMESPACE/NAME, or "" if the volume has no claim, is deleted, or cannot be listed now.
 func (c *Claims) Of(ctx context.Context, volumeID string) string {
-	if claim, known := c.byVolume[volumeID]; known || volumeID == "" || c.API == nil || time.Since(c.listedAt) < claimListPause {
+	if claim, known := c.byVolume[volumeID]; known || volumeID == "" || time.Since(c.listedAt) < claimListPause {
 		return claim
 	}
 	ctx, cancel := context.WithTimeout(ctx, claimListTimeout)

@@ -47,30 +47,19 @@ func (a *App) Notice(text string) {
 	}
 }
 
-// ConfirmName requires the name of a "volume" or "node", from --yes or from a prompt that starts
-// with the warning.
-func (a *App) ConfirmName(in io.Reader, yes, kind, name, warning string) error {
+// ConfirmName requires the name of a "volume" or "node", or one of its aliases, from --yes or from a
+// prompt that starts with the warning.
+func (a *App) ConfirmName(in io.Reader, yes, kind, name, warning string, aliases ...string) error {
 	answer, err := a.Confirmation(in, yes, "NAME", warning+"Type the "+kind+"'s name to continue:")
-	if err != nil {
-		return err
+	if err == nil && answer != name && !slices.Contains(aliases, answer) {
+		return fmt.Errorf("%w: the %s's name is %s, not %s: nothing was changed", block.ErrPrecondition, kind, text.Quote(name), text.Quote(answer))
 	}
-	return checkName(kind, name, answer)
+	return err
 }
 
 // ConfirmVolume is ConfirmName for a volume. It also accepts the volume's claim.
 func (a *App) ConfirmVolume(in io.Reader, yes string, v *metapb.Volume, warning string) error {
-	answer, err := a.Confirmation(in, yes, "NAME", warning+"Type the volume's name to continue:")
-	if err != nil || v.GetClaim() != nil && answer == v.GetClaim().Text() {
-		return err
-	}
-	return checkName("volume", v.GetName(), answer)
-}
-
-func checkName(kind, name, answer string) error {
-	if answer != name {
-		return fmt.Errorf("%w: the %s's name is %s, not %s: nothing was changed", block.ErrPrecondition, kind, text.Quote(name), text.Quote(answer))
-	}
-	return nil
+	return a.ConfirmName(in, yes, "volume", v.GetName(), warning, cmp.Or(v.GetClaim().Text(), v.GetName()))
 }
 
 // Confirmation returns the value of --yes, or else asks for one. Without an answer, it recommends
