@@ -318,6 +318,9 @@ func (e *eventFilter) diskID(ctx context.Context, c metapb.MetadataClient) (stri
 	defer cancel()
 	id, err := app.ResolveDisk(lookup, c, e.disk)
 	if apiclient.Transient(err) {
+		if deadline, limited := ctx.Deadline(); limited && !time.Now().Before(deadline) {
+			<-ctx.Done() // the server may end the call at the deadline, before this process's timer fires
+		}
 		cause := block.ErrUnavailable
 		if ctx.Err() != nil {
 			cause = progress.Stopped(ctx)
