@@ -58,7 +58,7 @@ func TestStartWithAHungDisk(t *testing.T) {
 		if took := time.Since(begin); took > openLimit {
 			t.Errorf("the start took %v", took)
 		}
-		if r := s.Reports(); r[0].Online || r[0].Problem == "" || !r[1].Online {
+		if r := s.Reports(); r[0].Online || !r[0].Opening || r[0].Problem == "" || !r[1].Online || r[1].Opening {
 			t.Errorf("%+v", r)
 		}
 		stop := n.run(s)

@@ -81,6 +81,7 @@ type Report struct {
 	Capacity, Available int64
 	Online, Full        bool
 	Hung, Slow          bool   // it is online, but completes no writes, or takes seconds for one
+	Opening             bool   // it is not online, because the first attempt to open it has not ended
 	Problem             string // why the disk is not online
 	Mode                string
 	Type                string // empty: unknown
@@ -258,7 +259,7 @@ func (s *Store) Reports() []Report {
 		r.Integrity = sl.integrity.Add(open)
 		switch {
 		case sl.disk == nil:
-			r.Problem = fmt.Sprint(sl.problem)
+			r.Problem, r.Opening = fmt.Sprint(sl.problem), errors.Is(sl.problem, errHangs)
 		case sl.disk.Err() != nil:
 			r.Problem = fmt.Sprint(sl.disk.Err())
 		default:

@@ -6,14 +6,21 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
+	"time"
 
 	"github.com/gabion-storage/gabion/internal/base/text"
+	"github.com/gabion-storage/gabion/internal/base/wait"
 	"github.com/gabion-storage/gabion/raft/consensus"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image"
+	"github.com/gabion-storage/gabion/server/replica"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
+
+// diskPollInterval is how often a starting server checks a disk that it waits for.
+const diskPollInterval = 100 * time.Millisecond
 
 func (s *Server) readOrigin(context.Context) (err error) {
 	if s.origin, s.cluster, err = consensus.OriginOf(s.raftDir()); err == nil {
@@ -120,21 +127,32 @@ func (dryRunDir) Open(string, vfs.Flag) (vfs.File, error) { return nil, errDryRu
 
 func (c *Config) raftDir() string { return filepath.Join(c.Data, "raft") }
 
-// requireUsableDisk fails if every disk of a cluster's only server has failed. In a larger cluster
-// the server still votes, and has to run so that its disks can be replaced.
-func (s *Server) requireUsableDisk() error {
-	view := s.machine.View()
-	var problems []string
-	for _, r := range s.store.Reports() {
-		if r.Online {
+// awaitUsableDisk waits until a cluster's only server has an open disk, and fails if all its disks
+// have failed. In a larger cluster the server still votes, and has to run so that its disks can be
+// replaced.
+func (s *Server) awaitUsableDisk(ctx context.Context) error {
+	for {
+		view := s.machine.View()
+		disks := slices.DeleteFunc(s.store.Reports(), func(r replica.Report) bool { return !r.Online && view.Disk(r.ID).GetRemoved() })
+		online := slices.ContainsFunc(disks, func(r replica.Report) bool { return r.Online })
+		if online || len(disks) == 0 || s.Join != "" || len(view.Nodes()) > 1 {
 			return nil
 		}
-		if !view.Disk(r.ID).GetRemoved() {
-			problems = append(problems, r.Problem)
+		opening := slices.IndexFunc(disks, func(r replica.Report) bool { return r.Opening })
+		if opening < 0 {
+			return noUsableDisk(disks)
+		}
+		s.WaitFor("disk " + disks[opening].Path + " is not responding")
+		if !wait.Sleep(ctx, diskPollInterval) {
+			return ctx.Err()
 		}
 	}
-	if problems == nil || s.Join != "" || len(view.Nodes()) > 1 {
-		return nil
+}
+
+func noUsableDisk(failed []replica.Report) error {
+	var problems []string
+	for _, r := range failed {
+		problems = append(problems, r.Problem)
 	}
 	return fmt.Errorf("%w: no disk can be used: %s", block.ErrUnavailable, strings.Join(problems, "; "))
 }

@@ -224,7 +224,7 @@ func (s *Server) stopService(ctx context.Context) error {
 	return err
 }
 
-func (s *Server) openDisks(context.Context) (err error) {
+func (s *Server) openDisks(ctx context.Context) (err error) {
 	s.WaitFor("opening disks")
 	registry := adapt.LocalRegistry{Registry: s.metadata(), View: s.machine.View}
 	s.store, err = replica.Open(replica.Config{
@@ -249,7 +249,7 @@ func (s *Server) openDisks(context.Context) (err error) {
 	if err != nil {
 		return err
 	}
-	if err := s.requireUsableDisk(); err != nil {
+	if err := s.awaitUsableDisk(ctx); err != nil {
 		return errors.Join(err, s.store.Close())
 	}
 	s.registry.MustRegister(process.Collector(s.diskMetrics), integrityMetrics(s.store.Reports))
