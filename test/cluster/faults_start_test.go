@@ -2,7 +2,11 @@ package cluster_test
 
 import (
 	"bytes"
+	"errors"
 	"net/http"
+	"os"
+	"path/filepath"
+	"regexp"
 	"strings"
 	"syscall"
 	"testing"
@@ -53,6 +57,23 @@ func TestOnlyServerWaitsForItsDisk(t *testing.T) {
 			}
 		}},
 	})
+}
+
+// A disk that never opens must not keep the server from using one that is mounted late.
+func TestOnlyServerRetriesADiskBesideAHungOne(t *testing.T) {
+	t.Parallel()
+	hung, late := hangingDisk(t), filepath.Join(tempDir(t), "late")
+	s := startOn(t, hung.Point, late)
+	t.Cleanup(func() { testkit.Check(t, hung.Resume()) })
+	testkit.Check(t, errors.Join(s.Stop(), hung.Freeze(), os.Rename(late, late+".away"), os.Mkdir(late, 0o700)))
+	ready(t, s)
+
+	testkit.Check(t, syscall.Rename(late+".away", late)) // os.Rename does not replace a directory
+	online := regexp.MustCompile(regexp.QuoteMeta(late) + " +online")
+	testkit.Eventually(t, time.Minute, "the late disk is online", func() bool {
+		return online.MatchString(cli(t, s, "disk", "list"))
+	})
+	testkit.Check(t, connect(t, s, volume(t, s, "v", "16MiB")).writeFUA(0, noise(1, 0, 4096)))
 }
 
 // launchOnFrozenDisk returns when the server reports that it is not ready because of the disk.

@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
-	"slices"
 	"strings"
 	"time"
 
@@ -15,7 +14,6 @@ import (
 	"github.com/gabion-storage/gabion/raft/consensus"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image"
-	"github.com/gabion-storage/gabion/server/replica"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
@@ -127,32 +125,36 @@ func (dryRunDir) Open(string, vfs.Flag) (vfs.File, error) { return nil, errDryRu
 
 func (c *Config) raftDir() string { return filepath.Join(c.Data, "raft") }
 
-// awaitUsableDisk waits until a cluster's only server has an open disk, and fails if all its disks
-// have failed. In a larger cluster the server still votes, and has to run so that its disks can be
-// replaced.
+// awaitUsableDisk makes a cluster's only server wait while all its disks are still opening, and
+// fail if all have failed. In a larger cluster the server still votes, and has to run so that its
+// disks can be replaced.
 func (s *Server) awaitUsableDisk(ctx context.Context) error {
 	for {
 		view := s.machine.View()
-		disks := slices.DeleteFunc(s.store.Reports(), func(r replica.Report) bool { return !r.Online && view.Disk(r.ID).GetRemoved() })
-		online := slices.ContainsFunc(disks, func(r replica.Report) bool { return r.Online })
-		if online || len(disks) == 0 || s.Join != "" || len(view.Nodes()) > 1 {
+		if s.Join != "" || len(view.Nodes()) > 1 {
 			return nil
 		}
-		opening := slices.IndexFunc(disks, func(r replica.Report) bool { return r.Opening })
-		if opening < 0 {
-			return noUsableDisk(disks)
+		var opening, problems []string
+		for _, r := range s.store.Reports() {
+			switch {
+			case r.Online:
+				return nil
+			case view.Disk(r.ID).GetRemoved():
+			case r.Opening:
+				opening = append(opening, r.Path)
+			default:
+				problems = append(problems, r.Problem)
+			}
 		}
-		s.WaitFor("disk " + disks[opening].Path + " is not responding")
+		if opening == nil && problems != nil {
+			return fmt.Errorf("%w: no disk can be used: %s", block.ErrUnavailable, strings.Join(problems, "; "))
+		}
+		if opening == nil || problems != nil { // only a running server retries its failed disks
+			return nil
+		}
+		s.WaitFor("disk " + opening[0] + " is not responding")
 		if !wait.Sleep(ctx, diskPollInterval) {
 			return ctx.Err()
 		}
 	}
-}
-
-func noUsableDisk(failed []replica.Report) error {
-	var problems []string
-	for _, r := range failed {
-		problems = append(problems, r.Problem)
-	}
-	return fmt.Errorf("%w: no disk can be used: %s", block.ErrUnavailable, strings.Join(problems, "; "))
 }
