@@ -16,8 +16,8 @@ import (
 
 	"golang.org/x/tools/go/packages"
 
-	"github.com/gabion-storage/gabion/csi/mount/mounttest"
 	"github.com/gabion-storage/gabion/internal/testkit"
+	"github.com/gabion-storage/gabion/internal/testkit/loopdisk"
 	"github.com/gabion-storage/gabion/internal/testkit/release"
 	"github.com/gabion-storage/gabion/test/compat/internal/surface"
 )
@@ -63,7 +63,9 @@ func (l lazy[T]) get(t *testing.T) T {
 }
 
 func TestMain(m *testing.M) {
-	mounttest.MainOnXFS(func() int { // the releases' snapshots need reflinks
+	// The releases' snapshots need reflinks. Concurrent clusters can saturate the host's disk, and a
+	// released server then treats its own disk as hung.
+	loopdisk.MainOnXFS(loopdisk.InMemory, func() int {
 		dir, err := os.MkdirTemp("", "gabion-compat-")
 		if err == nil {
 			defer os.RemoveAll(dir)

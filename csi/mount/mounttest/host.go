@@ -4,20 +4,16 @@ package mounttest
 
 import (
 	"errors"
-	"fmt"
 	"os"
 	"os/exec"
 	"path/filepath"
 	"strings"
-	"syscall"
 	"testing"
 
 	"github.com/gabion-storage/gabion/internal/testkit"
+	"github.com/gabion-storage/gabion/internal/testkit/loopdisk"
 	"github.com/gabion-storage/gabion/internal/testkit/mountns"
 )
-
-// onXFS is set once the temporary directory is on a private XFS, so child processes reuse it.
-const onXFS = "GABION_TEST_ON_XFS"
 
 // Main runs a package's tests in a private mount namespace, if permitted. It must be TestMain's
 // only statement, and does not return.
@@ -26,45 +22,7 @@ func Main(run func() int) { mountns.Main(run) }
 // MainOnXFS is Main with the tests' temporary directories on a private XFS, whose reflinks let
 // servers take snapshots. The file system disappears however the tests end. Without permission to
 // mount, the tests run without it.
-func MainOnXFS(run func() int) {
-	Main(func() int {
-		if !mountns.Private() || os.Getenv(onXFS) != "" {
-			return run() // no permission to mount, or a child process of such a test
-		}
-		dir, err := mountXFS()
-		if err != nil {
-			fmt.Fprintln(os.Stderr, err)
-			return 1
-		}
-		defer func() { _ = errors.Join(syscall.Unmount(dir, syscall.MNT_DETACH), os.Remove(dir)) }()
-		if err := errors.Join(os.Setenv("TMPDIR", dir), os.Setenv(onXFS, "1")); err != nil {
-			panic(err)
-		}
-		return run()
-	})
-}
-
-func mountXFS() (dir string, err error) {
-	if dir, err = os.MkdirTemp("", "gabion-xfs-"); err != nil {
-		return "", err
-	}
-	image := dir + ".image"
-	defer func() { _ = os.Remove(image) }() // the mount keeps the unlinked image alive
-	const size = 64 << 30                   // the image is sparse
-	err = errors.Join(os.WriteFile(image, nil, 0o600), os.Truncate(image, size))
-	for _, line := range [][]string{{"mkfs.xfs", "-q", "-m", "reflink=1", image}, {"mount", "-o", "loop", image, dir}} {
-		if err == nil {
-			var out []byte
-			if out, err = exec.Command(line[0], line[1:]...).CombinedOutput(); err != nil {
-				err = fmt.Errorf("%s: %w: %s", strings.Join(line, " "), err, out)
-			}
-		}
-	}
-	if err != nil {
-		return "", errors.Join(err, os.Remove(dir))
-	}
-	return dir, nil
-}
+func MainOnXFS(run func() int) { loopdisk.MainOnXFS(loopdisk.OnDisk, run) }
 
 // Need skips a test that cannot mount or lacks a tool. In CI it fails the test instead.
 func Need(t testing.TB, tools ...string) {

@@ -15,17 +15,22 @@ import (
 
 // Mount makes a file system in a new sparse image, and mounts it on a new directory.
 func Mount(image, point, fstype string, size int64, mkfsOptions ...string) error {
+	if err := errors.Join(format(image, fstype, size, mkfsOptions...), os.Mkdir(point, 0o700)); err != nil {
+		return err
+	}
+	return run("mount", "-o", "loop", image, point)
+}
+
+// format makes a file system in a new sparse image.
+func format(image, fstype string, size int64, mkfsOptions ...string) error {
 	f, err := os.Create(image)
 	if err != nil {
 		return err
 	}
-	if err := errors.Join(f.Truncate(size), f.Close(), os.Mkdir(point, 0o700)); err != nil {
+	if err := errors.Join(f.Truncate(size), f.Close()); err != nil {
 		return err
 	}
-	if err := run(slices.Concat([]string{"mkfs." + fstype, "-q"}, mkfsOptions, []string{image})...); err != nil {
-		return err
-	}
-	return run("mount", "-o", "loop", image, point)
+	return run(slices.Concat([]string{"mkfs." + fstype, "-q"}, mkfsOptions, []string{image})...)
 }
 
 // MountTemp mounts a small file system until the test ends. It calls Unavailable if it cannot.
