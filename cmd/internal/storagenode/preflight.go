@@ -126,35 +126,44 @@ func (dryRunDir) Open(string, vfs.Flag) (vfs.File, error) { return nil, errDryRu
 func (c *Config) raftDir() string { return filepath.Join(c.Data, "raft") }
 
 // awaitUsableDisk makes a cluster's only server wait while all its disks are still opening, and
-// fail if all have failed. In a larger cluster the server still votes, and has to run so that its
-// disks can be replaced.
+// fail if all have failed.
 func (s *Server) awaitUsableDisk(ctx context.Context) error {
-	for {
-		view := s.machine.View()
-		if s.Join != "" || len(view.Nodes()) > 1 {
-			return nil
-		}
-		var opening, problems []string
-		for _, r := range s.store.Reports() {
-			switch {
-			case r.Online:
-				return nil
-			case view.Disk(r.ID).GetRemoved():
-			case r.Opening:
-				opening = append(opening, r.Path)
-			default:
-				problems = append(problems, r.Problem)
-			}
-		}
-		if opening == nil && problems != nil {
-			return fmt.Errorf("%w: no disk can be used: %s", block.ErrUnavailable, strings.Join(problems, "; "))
-		}
+	var opening, problems []string
+	decided := wait.Until(ctx, diskPollInterval, func() bool {
+		opening, problems = s.blockingDisks()
 		if opening == nil || problems != nil { // only a running server retries its failed disks
-			return nil
+			return true
 		}
 		s.WaitFor("disk " + opening[0] + " is not responding")
-		if !wait.Sleep(ctx, diskPollInterval) {
-			return ctx.Err()
+		return false
+	})
+	if !decided {
+		return ctx.Err()
+	}
+	if opening == nil && problems != nil {
+		return fmt.Errorf("%w: no disk can be used: %s", block.ErrUnavailable, strings.Join(problems, "; "))
+	}
+	return nil
+}
+
+// blockingDisks returns the paths of the opening disks and the problems of the failed ones, if a
+// cluster's only server has no disk online. In a larger cluster the server still votes, and has to
+// run so that its disks can be replaced.
+func (s *Server) blockingDisks() (opening, problems []string) {
+	view := s.machine.View()
+	if s.Join != "" || len(view.Nodes()) > 1 {
+		return nil, nil
+	}
+	for _, r := range s.store.Reports() {
+		switch {
+		case r.Online:
+			return nil, nil
+		case view.Disk(r.ID).GetRemoved():
+		case r.Opening:
+			opening = append(opening, r.Path)
+		default:
+			problems = append(problems, r.Problem)
 		}
 	}
+	return opening, problems
 }
