@@ -75,7 +75,7 @@ func (n *Node) pilotTerm(ctx context.Context, app Application, term Leadership) 
 	p := &pilot{node: n, app: app}
 	votes := promoter{stable: t.Stable, members: func() []hraft.Server { return n.raft.GetConfiguration().Configuration().Servers }}
 	votes.registered = func() int { return len(app.Servers()) }
-	auto := autopilot.New(promoting{n.raft, n}, p, autopilot.WithPromoter(votes), autopilot.WithLogger(newLogger(n.config.Log, "autopilot")),
+	auto := autopilot.New(piloted{n.raft, n}, p, autopilot.WithPromoter(votes), autopilot.WithLogger(newLogger(n.config.Log, "autopilot")),
 		autopilot.WithUpdateInterval(t.Survey), autopilot.WithReconcileInterval(t.Survey))
 	auto.Start(ctx)
 	defer n.surveys.set(nil)

@@ -115,7 +115,7 @@ func (f *fleet) stop(name string) {
 
 // members are "voters / learners" as the leader has them.
 func (f *fleet) members() string {
-	voters, learners := f.leader().Members()
+	voters, learners := f.leader().AcknowledgedMembers()
 	slices.Sort(voters)
 	slices.Sort(learners)
 	return strings.Join(voters, " ") + " / " + strings.Join(learners, " ")

@@ -46,6 +46,8 @@ type follower struct {
 	settled uint64 // it has the log up to this index, and knows that to be committed; 0: unknown
 	patient bool   // it accepts slow heartbeats
 	woken   signal // sends its held calls
+
+	change roleChange // its last promotion or demotion in this term
 }
 
 // begin starts a term. It returns false for an earlier one. mu is held.

@@ -2,7 +2,6 @@ package consensus
 
 import (
 	"slices"
-	"sync"
 	"time"
 
 	hraft "github.com/hashicorp/raft"
@@ -135,49 +134,6 @@ func (n *Node) Attend(node string) (done func()) {
 	add(1)
 	f.doubt(node)
 	return func() { add(-1) }
-}
-
-// promote gives a member a vote. Raft counts a new voter's last answer towards the leader's lease
-// at once, so promote first waits for a recent one. The caller must wait for the future.
-func (n *Node) promote(id hraft.ServerID, address hraft.ServerAddress, previous uint64, timeout time.Duration) hraft.IndexFuture {
-	since, term := n.followers.sent.Load(), n.raft.CurrentTerm()
-	done := sync.OnceFunc(n.Attend(string(id)))
-	late := time.After(n.config.Timing.Election)
-	for waits := n.hasSuffrage(id, hraft.Nonvoter); waits; {
-		confirmed, answered := n.followers.confirmed(n.config.Node, []string{string(id)}, term, since)
-		if confirmed {
-			break
-		}
-		select {
-		case <-answered:
-		case <-late:
-			waits = false
-		}
-	}
-	return promotion{n.raft.AddVoter(id, address, previous, timeout), done}
-}
-
-// promotion keeps a member attended until the outcome is known.
-type promotion struct {
-	hraft.IndexFuture
-	done func()
-}
-
-// Error implements hraft.Future.
-func (p promotion) Error() error {
-	defer p.done()
-	return p.IndexFuture.Error()
-}
-
-// promoting is Raft as autopilot drives it.
-type promoting struct {
-	*hraft.Raft
-	node *Node
-}
-
-// AddVoter implements autopilot.Raft.
-func (p promoting) AddVoter(id hraft.ServerID, address hraft.ServerAddress, previous uint64, timeout time.Duration) hraft.IndexFuture {
-	return p.node.promote(id, address, previous, timeout)
 }
 
 // patient reports whether this node accepts slow heartbeats.

@@ -114,7 +114,7 @@ func (s *Service) mayLocate(ctx context.Context, in *metapb.LocateRequest) error
 
 // roles returns each member's Raft role, by name.
 func (s *Service) roles() map[string]metapb.Node_Role {
-	voters, learners := s.consensus.Members()
+	voters, learners := s.consensus.AcknowledgedMembers()
 	roles := map[string]metapb.Node_Role{}
 	for _, name := range learners {
 		roles[name] = metapb.Node_LEARNER

@@ -38,7 +38,7 @@ func (s *Service) GetStatus(ctx context.Context, _ *metapb.GetStatusRequest) (*m
 		return nil, err
 	}
 	var out *metapb.GetStatusResponse
-	voters, _ := s.consensus.Members()
+	voters, _ := s.consensus.AcknowledgedMembers()
 	if own := s.consensus.Name(); err != nil {
 		out = s.observe(v).Status(diagnosis.Quorum{
 			Electors:  []consensus.Elector{{Name: own, Voter: slices.Contains(voters, own), Healthy: true}},
