@@ -207,10 +207,12 @@ func newThree(t *testing.T) *three {
 		for i > 0 && c.leader().AddVoter(t.Context(), node.Name, node.RaftAddress) != nil {
 			time.Sleep(time.Millisecond)
 		}
-		testkit.Eventually(t, time.Minute, node.Name+" has the log, without which it does not vote", func() bool {
-			voters, _ := c.nodes[i].Members()
-			return len(voters) > i
-		})
+		for j := range i + 1 {
+			testkit.Eventually(t, time.Minute, c.configs[j].Node+" knows all voters", func() bool {
+				voters, _ := c.nodes[j].Members()
+				return len(voters) > i
+			})
+		}
 	}
 	return c
 }

@@ -100,7 +100,7 @@ func (v *volumeUser) verify(off int64) error {
 func TestBurstIsOnlySlow(t *testing.T) {
 	r := startWithVolume(t, "24MiB", rig.Spec{})
 	all := r.volumeUsers(t, scaled(300, 1000))
-	testkit.Eventually(t, time.Minute, "all servers vote", func() bool { return len(statusOf(t, r.Servers[0]).Voters) == 3 })
+	r.AwaitVoters(t)
 	term := metric(t, r.Servers[0], "gabion_raft_term")
 	defer func() {
 		r.noFailover(t)

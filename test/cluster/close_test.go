@@ -38,7 +38,7 @@ func (f footprint) near(start footprint) bool {
 func TestDetachedVolumesClose(t *testing.T) {
 	t.Parallel() // it mostly waits
 	r := startWithVolume(t, "24MiB", rig.Spec{Flags: []string{"--rebuild-after", "10s"}})
-	testkit.Eventually(t, time.Minute, "all servers vote", func() bool { return len(statusOf(t, r.Servers[0]).Voters) == 3 })
+	r.AwaitVoters(t)
 	var start []footprint
 	for _, s := range r.Servers {
 		start = append(start, footprintOf(t, s))

@@ -65,7 +65,7 @@ func TestMonitoringOutageOfAThousandVolumes(t *testing.T) {
 	const volumes, busy = 1000, 300
 	r := startWithVolume(t, "24MiB", rig.Spec{})
 	n1, n3 := r.Servers[0], r.Servers[2]
-	testkit.Eventually(t, time.Minute, "all servers vote", func() bool { return len(statusOf(t, n1).Voters) == 3 })
+	r.AwaitVoters(t)
 	all, service := r.volumeUsers(t, volumes), api(t, n1)
 	write := func(v *volumeUser) error {
 		if err := v.connect(); err != nil {

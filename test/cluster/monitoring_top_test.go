@@ -231,8 +231,8 @@ func (c *topCluster) idle(t *testing.T) {
 
 // leader returns the Raft leader and another server, once the cluster survives the loss of either.
 func (c *topCluster) leader(t *testing.T) (leader, follower *cluster.Server) {
-	var status cellStatus
-	testkit.Eventually(t, topWait, "there are three voters", func() bool { status = statusOf(t, c.Servers[0]); return len(status.Voters) == 3 })
+	c.AwaitVoters(t)
+	status := statusOf(t, c.Servers[0])
 	i := slices.IndexFunc(c.Servers, func(s *cluster.Server) bool { return s.Node == status.Leader })
 	return c.Servers[i], c.Servers[(i+1)%3]
 }

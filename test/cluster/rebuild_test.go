@@ -33,7 +33,7 @@ func TestRebuildElsewhere(t *testing.T) {
 	t.Logf("%s had nothing any more after %v", drained.Node, took)
 	cli(t, r.Servers[0], "node", "drain", drained.Node, "--undo")
 
-	testkit.Eventually(t, time.Minute, "any of them can be missed", func() bool { return len(statusOf(t, r.Servers[0]).Voters) >= 3 })
+	r.AwaitVoters(t)
 	primary, witness := r.primary(t)
 	primary.Kill()
 	took = r.only(t, primary)

@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -49,8 +50,8 @@ func (c *Cluster) AwaitVoters(t testing.TB) {
 	t.Helper()
 	c.await(t, func(ctx context.Context, api *client.Client) error {
 		status, err := api.GetStatus(ctx, &metapb.GetStatusRequest{})
-		if err == nil && len(status.GetVoters()) < 3 {
-			return fmt.Errorf("the voters are %v, want three", status.GetVoters())
+		if err == nil && (len(status.GetVoters()) < 3 || !strings.Contains(status.GetEndurance(), "; survives")) {
+			return fmt.Errorf("the voters are %v, want three that work: %s", status.GetVoters(), status.GetEndurance())
 		}
 		return err
 	})
