@@ -30,13 +30,13 @@ func (n *Node) AcknowledgedMembers() (voters, learners []string) {
 	if state, _ := n.Leadership(); state.Leads {
 		awaited, _ := rolesIn(c)
 		awaited = slices.DeleteFunc(awaited, func(name string) bool { return name == n.config.Node || n.lag(name, state.Term) != "" })
-		n.followers.revertUnstored(c.Servers, awaited)
+		n.followers.hideUnstored(c.Servers, awaited)
 	}
 	return rolesIn(c)
 }
 
-// revertUnstored gives each server its former role if one of the voters lacks the change.
-func (f *followers) revertUnstored(servers []hraft.Server, voters []string) {
+// hideUnstored gives each server its former role if one of the voters lacks the change.
+func (f *followers) hideUnstored(servers []hraft.Server, voters []string) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	for i, s := range servers {
@@ -57,8 +57,8 @@ func (f *followers) setChange(id hraft.ServerID, term uint64, change roleChange)
 	}
 }
 
-// changeRole makes a request that ends a member's role, and tracks its log entry. The caller must
-// wait for the future.
+// changeRole requests the promotion or demotion of a member whose role is from, and tracks the log
+// entry. The caller must wait for the future.
 func (n *Node) changeRole(id hraft.ServerID, from hraft.ServerSuffrage, request func() hraft.IndexFuture) hraft.IndexFuture {
 	if !n.hasSuffrage(id, from) {
 		return request()

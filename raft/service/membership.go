@@ -112,7 +112,7 @@ func (s *Service) mayLocate(ctx context.Context, in *metapb.LocateRequest) error
 	return nil
 }
 
-// roles returns each member's Raft role, by name.
+// roles returns each member's acknowledged Raft role, by name.
 func (s *Service) roles() map[string]metapb.Node_Role {
 	voters, learners := s.consensus.AcknowledgedMembers()
 	roles := map[string]metapb.Node_Role{}
@@ -133,6 +133,7 @@ func (s *Service) roles() map[string]metapb.Node_Role {
 func (s *Service) quorum(v *metadata.View) diagnosis.Quorum {
 	q := diagnosis.Quorum{Standings: map[string]consensus.Standing{}}
 	roles, leaving := s.roles(), leavingNodes(v)
+	q.Voting, _ = s.consensus.Members()
 	for _, n := range s.nodes.ShownNodes(v) {
 		role, standing := roles[n.GetName()], s.consensus.Standing(n.GetName())
 		q.Standings[n.GetName()] = standing

@@ -119,10 +119,16 @@ func (in *Input) tlsConditions() (list []*metapb.Condition) {
 type Quorum struct {
 	Electors  []consensus.Elector           // Healthy: it is up; Alive: it can also append to its log
 	Standings map[string]consensus.Standing // by name
+	// Voting names the voters of Raft's latest configuration. The quorum can depend on a promoted
+	// server before Electors, which has the acknowledged roles, shows it as a voter.
+	Voting []string
 	// Unconfirmed is why no leader confirms the state, or nil. If it is set, the only elector is the
 	// server that answers.
 	Unconfirmed error
 }
+
+// votes reports whether a server is a voter, or is being promoted.
+func (q Quorum) votes(e consensus.Elector) bool { return e.Voter || slices.Contains(q.Voting, e.Name) }
 
 // quorumConditions describes the fault tolerance, and returns the conditions of the quorum.
 func (d *diagnoser) quorumConditions(q Quorum) (endurance string, list []*metapb.Condition) {
@@ -221,7 +227,7 @@ func (in *Input) Standings(q Quorum) map[string]*metapb.Standing {
 			out.Problem = "it was readmitted, and has no vote yet"
 		}
 		switch {
-		case !e.Voter || !e.Leader && !e.Alive || spare > 0:
+		case !q.votes(e) || !e.Leader && !e.Alive || spare > 0:
 		case e.Leaving && hasSuccessor && spare == 0:
 			out.Vote = metapb.Standing_MOVING
 		default:

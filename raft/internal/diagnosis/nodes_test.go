@@ -53,6 +53,25 @@ func TestVoteOfDrainedServer(t *testing.T) {
 	}
 }
 
+// In each row, Raft already counts all servers as voters.
+func TestNeededDuringAPromotion(t *testing.T) {
+	for servers, want := range map[string]string{"A1 b2 c3": "abc", "A1 B2 c3": "ab", "A1 B2 C3": "", "A1 B2 C3- d4": "abcd"} {
+		q, needed := Quorum{Electors: parseElectors(servers), Voting: []string{"a", "b", "c", "d"}}, ""
+		for _, e := range q.Electors {
+			if q.survives(e.Name, func(name string) bool { return name != e.Name }) {
+				continue
+			}
+			needed += e.Name
+			if vote := inputOf(t).Standings(q)[e.Name].GetVote(); e.Alive && vote != metapb.Standing_NEEDED {
+				t.Errorf("%s: the vote of %s is %v", servers, e.Name, vote)
+			}
+		}
+		if needed != want {
+			t.Errorf("%s: %q must not stop, want %q", servers, needed, want)
+		}
+	}
+}
+
 // H82: the status reports which failures the cluster tolerates, and the remedy for the others.
 func TestH82Endurance(t *testing.T) {
 	for _, c := range []struct{ servers, sentence, wrong string }{

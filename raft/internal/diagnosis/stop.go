@@ -55,16 +55,17 @@ func (in *Input) movesFrom(node string) (moving bool, progress string) {
 	return false, ""
 }
 
-// survives reports whether a majority of the voters works without a node.
+// survives reports whether a majority of the voters works without a node. A server that is being
+// promoted enlarges the quorum, but does not count as working yet.
 func (q Quorum) survives(node string, remains func(string) bool) bool {
 	voters, working, votes := 0, 0, false
 	for _, e := range q.Electors {
-		if !e.Voter {
+		if !q.votes(e) {
 			continue
 		}
 		voters++
 		votes = votes || e.Name == node
-		if e.Alive && remains(e.Name) {
+		if e.Voter && e.Alive && remains(e.Name) {
 			working++
 		}
 	}
