@@ -103,7 +103,8 @@ func (n *Node) awaitUnlessHung(ctx context.Context, done <-chan error) error {
 // outcome classifies a Raft error by whether the entry may have reached the log.
 func outcome(err error) error {
 	switch {
-	case errors.Is(err, hraft.ErrNotLeader), errors.Is(err, hraft.ErrLeadershipTransferInProgress), errors.Is(err, hraft.ErrEnqueueTimeout):
+	case errors.Is(err, hraft.ErrNotLeader), errors.Is(err, hraft.ErrLeadershipTransferInProgress), errors.Is(err, hraft.ErrEnqueueTimeout),
+		errors.Is(err, errSilent):
 		return fmt.Errorf("%w: %w", block.ErrUnavailable, err)
 	default:
 		return fmt.Errorf("%w: %w", block.ErrUnknown, err)

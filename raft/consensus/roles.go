@@ -1,6 +1,7 @@
 package consensus
 
 import (
+	"errors"
 	"math"
 	"slices"
 	"sync"
@@ -75,26 +76,48 @@ func (n *Node) changeRole(id hraft.ServerID, from hraft.ServerSuffrage, request 
 	})
 }
 
+var errSilent = errors.New("not promoted: the server does not answer")
+
 // promote gives a member a vote. Raft counts a new voter's last answer towards the leader's lease
-// at once, so promote first waits for a recent one. The caller must wait for the future.
+// at once, so promote first waits for a recent one. Without it, promote does not enlarge the
+// quorum. The caller must wait for the future.
 func (n *Node) promote(id hraft.ServerID, address hraft.ServerAddress, previous uint64, timeout time.Duration) hraft.IndexFuture {
-	since, term := n.followers.sent.Load(), n.raft.CurrentTerm()
+	since := n.followers.sent.Load()
 	done := n.Attend(string(id))
-	late := time.After(n.config.Timing.Election)
-	for waits := n.hasSuffrage(id, hraft.Nonvoter); waits; {
-		confirmed, answered := n.followers.confirmed(n.config.Node, []string{string(id)}, term, since)
-		if confirmed {
-			break
-		}
-		select {
-		case <-answered:
-		case <-late:
-			waits = false
-		}
+	silent := n.hasSuffrage(id, hraft.Nonvoter) && !n.awaitAnswer(id, since)
+	if voters, _ := n.Members(); silent && quorum(len(voters)+1) > quorum(len(voters)) {
+		done()
+		return failedFuture{errSilent}
 	}
 	request := func() hraft.IndexFuture { return n.raft.AddVoter(id, address, previous, timeout) }
 	return withCallback(n.changeRole(id, hraft.Nonvoter, request), done)
 }
+
+// awaitAnswer reports whether a member accepts a call that is numbered above since, within an
+// election timeout.
+func (n *Node) awaitAnswer(id hraft.ServerID, since uint64) bool {
+	term, late := n.raft.CurrentTerm(), time.After(n.config.Timing.Election)
+	for {
+		confirmed, answered := n.followers.confirmed(n.config.Node, []string{string(id)}, term, since)
+		if confirmed {
+			return true
+		}
+		select {
+		case <-answered:
+		case <-late:
+			return false
+		}
+	}
+}
+
+// failedFuture is a request that never reached Raft.
+type failedFuture struct{ err error }
+
+// Error implements hraft.Future.
+func (f failedFuture) Error() error { return f.err }
+
+// Index implements hraft.IndexFuture.
+func (failedFuture) Index() uint64 { return 0 }
 
 // withCallback returns a future that calls done once, when its Error has the outcome.
 func withCallback(future hraft.IndexFuture, done func()) hraft.IndexFuture {

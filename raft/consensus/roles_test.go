@@ -1,12 +1,14 @@
 package consensus
 
 import (
+	"errors"
 	"strings"
 	"sync"
 	"testing"
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/testkit"
+	"github.com/gabion-storage/gabion/server/block"
 )
 
 func acknowledgedVoters(n *Node) string {
@@ -76,4 +78,16 @@ func (f *followers) backdate(name string) {
 	p := f.by[name]
 	f.began, p.current = time.Time{}, time.Time{}
 	f.by[name] = p
+}
+
+// The server fails after the survey that found it healthy.
+func TestSilentServerDoesNotEnlargeTheQuorum(t *testing.T) {
+	t.Parallel()
+	timing := Timing{Election: 100 * time.Millisecond}
+	c, leader := quietCluster(t, 1, timing, timing)
+	c.stop("n2")
+	if err := leader.AddVoter(t.Context(), "n2", c.configs["n2"].Listen); !errors.Is(err, block.ErrUnavailable) {
+		t.Fatalf("the promotion returned %v", err)
+	}
+	put(t, leader, "a", "1")
 }
