@@ -42,6 +42,18 @@ func (d *Driver) Stop() {
 	}
 }
 
+// RestartWith restarts all containers, with more flags for the controller until undo is called.
+func (d *Driver) RestartWith(flags ...string) (undo func()) {
+	restart := func(line []string) {
+		d.Stop()
+		d.Controller.line = line
+		d.Start()
+	}
+	usual := d.Controller.line
+	restart(slices.Concat(usual, flags))
+	return func() { restart(usual) }
+}
+
 // valuesFor returns the chart values for running the servers and the controller outside Kubernetes.
 func valuesFor(servers string, o Options) string {
 	fence := fmt.Sprintf("{enabled: %t, grace: %s}", o.Fence > 0, max(o.Fence, time.Second))

@@ -81,11 +81,12 @@ func TestNodeLost(t *testing.T) {
 }
 
 // writesOnB has the pod db-0 of a StatefulSet write on the second node. The pod continues from its
-// predecessor's last number.
+// predecessor's last number. Until the test ends, a node is fenced as soon as it is NotReady.
 func (s *space) writesOnB() {
 	s.Helper()
 	s.check(there.WaitReady(s.Context(), "vm-b"))
 	s.done("the second node ready")
+	s.Cleanup(there.Driver.RestartWith("--fence-grace=1s"))
 	s.set("db", 1, &corev1.Affinity{NodeAffinity: &corev1.NodeAffinity{PreferredDuringSchedulingIgnoredDuringExecution: []corev1.PreferredSchedulingTerm{{
 		Weight: 100, Preference: corev1.NodeSelectorTerm{MatchExpressions: []corev1.NodeSelectorRequirement{{
 			Key: corev1.LabelHostname, Operator: corev1.NodeSelectorOpIn, Values: []string{"vm-b"},

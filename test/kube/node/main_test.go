@@ -36,7 +36,8 @@ func TestMain(m *testing.M) {
 
 func test(ctx context.Context, m *testing.M) (code int, err error) {
 	began := time.Now()
-	options, racks := lab.Options{Grace: 12 * time.Second, Fence: time.Second, Values: encryptedClasses}, []string{"r1", "r2"}
+	// An emulated kubelet can miss its heartbeats, so only the tests of a lost node fence quickly.
+	options, racks := lab.Options{Grace: 12 * time.Second, Fence: time.Hour, Values: encryptedClasses}, []string{"r1", "r2"}
 	if *userMode { // Kubernetes takes minutes to notice a dead node here, so failover cannot rely on it
 		options, racks = lab.Options{Grace: 5 * time.Minute, Values: encryptedClasses + "nfs: {enabled: true}\n"}, append(racks, "r3")
 	}
