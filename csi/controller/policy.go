@@ -33,6 +33,11 @@ type Policy struct {
 	BackupKeep       uint32
 	BackupTarget     string
 	ScheduleGroup    string
+
+	BackupKeepDaily   uint32
+	BackupKeepWeekly  uint32
+	BackupKeepMonthly uint32
+	BackupPolicy      string // empty: inherit
 }
 
 // Types of the enumerated parameters; "" selects the default.
@@ -65,6 +70,7 @@ func (p Policy) Proto() *metapb.Policy {
 	out.SnapshotSchedule, out.SnapshotKeep = p.SnapshotSchedule, p.SnapshotKeep
 	out.BackupSchedule, out.BackupKeep, out.BackupTarget = p.BackupSchedule, p.BackupKeep, p.BackupTarget
 	out.ScheduleGroup = p.ScheduleGroup
+	out.BackupKeepDaily, out.BackupKeepWeekly, out.BackupKeepMonthly = &p.BackupKeepDaily, &p.BackupKeepWeekly, &p.BackupKeepMonthly
 	out.DropRemovedLimits()
 	out.SetText("spread", string(p.Spread))
 	out.SetText("access", string(p.Access))
@@ -72,6 +78,7 @@ func (p Policy) Proto() *metapb.Policy {
 	out.SetText("on-full", string(p.OnFull))
 	out.SetText("checksums", string(p.Checksums))
 	out.SetText("locality", p.Locality)
+	out.SetText("backup-policy", p.BackupPolicy)
 	return out
 }
 
@@ -98,6 +105,11 @@ func PolicyFromProto(p *metapb.Policy) Policy {
 		BackupKeep:       p.GetBackupKeep(),
 		BackupTarget:     p.GetBackupTarget(),
 		ScheduleGroup:    p.GetScheduleGroup(),
+
+		BackupKeepDaily:   p.GetBackupKeepDaily(),
+		BackupKeepWeekly:  p.GetBackupKeepWeekly(),
+		BackupKeepMonthly: p.GetBackupKeepMonthly(),
+		BackupPolicy:      p.Text("backup-policy"),
 	}
 }
 

@@ -1,6 +1,8 @@
 package view
 
 import (
+	"fmt"
+	"strings"
 	"time"
 
 	"github.com/gabion-storage/gabion/raft/metadata"
@@ -15,6 +17,9 @@ type (
 		ExpiresAt time.Time `json:"expires_at,omitzero"` // of a scheduled snapshot whose volume was deleted
 	}
 	Schedule struct {
+		Schedule           string    `json:"schedule,omitempty"`
+		Target             string    `json:"target,omitempty"`
+		Origin             string    `json:"origin"` // own, or the backup policy that it comes from: namespace or cluster
 		DueAt              time.Time `json:"due_at,omitzero"`
 		DeadlineAt         time.Time `json:"deadline_at,omitzero"`
 		Running            *Job      `json:"running,omitempty"`
@@ -50,10 +55,20 @@ func scheduleOf(s *metapb.ScheduleState) *Schedule {
 		return nil
 	}
 	return &Schedule{
+		Schedule: s.GetTiming().GetSchedule(), Target: s.GetTarget(), Origin: strings.ToLower(s.GetOrigin().String()),
 		DueAt: Time(s.GetTiming().GetDueAt()), DeadlineAt: Time(s.GetTiming().GetDeadlineAt()),
 		Running: jobOf(s.GetRunning()), Last: jobOf(s.GetLast()), Error: s.GetFailure().GetMessage(),
 		RetentionError: s.GetRetentionProblem(), RetentionSuspended: s.GetRetentionSuspended(),
 	}
+}
+
+// Describe returns the times and the target of a backup schedule, and where they come from.
+func (s *Schedule) Describe() string {
+	origin := "the " + s.Origin + "'s backup policy"
+	if s.Origin == "own" {
+		origin = "the volume's own policy"
+	}
+	return fmt.Sprintf("%s to target %s, from %s", s.Schedule, s.Target, origin)
 }
 
 func jobOf(j *metapb.ScheduledJob) *Job {

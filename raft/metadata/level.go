@@ -59,7 +59,7 @@ const (
 	// locality, flushed and group snapshots, and shared file systems.
 	LevelHealth = 10
 	// LevelReplacement adds the replacement of nodes and disks without a spare, maintenance,
-	// changes of the default number of replicas, and logged snapshots.
+	// changes of the default number of replicas, backup policies, and logged snapshots.
 	LevelReplacement = 11
 )
 
@@ -189,6 +189,7 @@ var features = []feature{
 	}},
 	{LevelReplacement, "readmission", usesReadmission},
 	{LevelReplacement, "maintenance", usesMaintenance},
+	{LevelReplacement, "backup policies and tiers of retention", usesBackupPolicies},
 	{LevelReplacement, "counting proven repairs", func(c *metapb.Command) bool { return c.GetReportScrub().GetScrub().GetProven() != 0 }},
 	{LevelReplacement, "changing the default number of replicas", func(c *metapb.Command) bool { return c.GetSetDefaultReplicas() != nil }},
 }

@@ -40,5 +40,6 @@ func (v *View) AtLevel10() *View {
 		}
 		w.volumes = w.volumes.Set(id, vol)
 	}
+	w.dropBackupPolicies()
 	return &w
 }

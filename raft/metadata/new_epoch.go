@@ -57,6 +57,7 @@ func NewEpoch(stale *View, e Epoch) (*View, error) {
 	}
 	d.forgetNodes(e.Keep)
 	d.forgetKeys()
+	d.suspendBackupPolicies()
 	if e.Security != nil {
 		d.security = proto.CloneOf(e.Security)
 	}

@@ -73,7 +73,7 @@ func (v *View) expired(made []*volume, now int64) (list []*volume) {
 	slices.SortFunc(made, func(a, b *volume) int { // newest first
 		return cmp.Or(cmp.Compare(b.CreatedAt, a.CreatedAt), b.id.Compare(a.id.UUID))
 	})
-	policy, kept := source.GetPolicy().Schedule(snapshotSchedule), 0
+	policy, kept := v.Schedule(source, snapshotSchedule), 0
 	for _, s := range made {
 		state, over := source.GetSchedules().Of(s.Schedules.MadeBy), false
 		switch {

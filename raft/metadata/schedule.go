@@ -34,7 +34,8 @@ func usesSchedules(c *metapb.Command) bool {
 // Scheduled yields the volumes that have a schedule, or still have the state of one, by id.
 func (v *View) Scheduled() iter.Seq[*metapb.Volume] {
 	return matching(v.volumes, func(vol *volume) bool {
-		return !vol.Snapshot && (vol.Policy.SnapshotSchedule != "" || vol.Policy.BackupSchedule != "" || vol.Schedules != nil)
+		return !vol.Snapshot && (vol.Schedules != nil ||
+			v.Schedule(vol.Volume, snapshotSchedule).Schedule != "" || v.Schedule(vol.Volume, backupSchedule).Schedule != "")
 	})
 }
 
@@ -64,7 +65,7 @@ func (d *draft) applySchedule(c *metapb.ScheduleCommand) (*metapb.Volume, error)
 	state := proto.CloneOf(cmp.Or(v.Schedules.Of(c.Kind), &metapb.ScheduleState{}))
 	switch step := c.Step.(type) {
 	case *metapb.ScheduleCommand_Plan_:
-		state, err = planSchedule(v, c.Kind, state, step.Plan.GetTiming())
+		state, err = d.planSchedule(v, c.Kind, state, step.Plan.GetTiming())
 	case *metapb.ScheduleCommand_Begin_:
 		err = d.beginJob(v, c.Kind, state, step.Begin)
 	case *metapb.ScheduleCommand_Finish_:
@@ -94,19 +95,36 @@ func (v *volume) setSchedule(kind metapb.ScheduleKind, state *metapb.ScheduleSta
 	}
 }
 
-func planSchedule(v *volume, kind metapb.ScheduleKind, state *metapb.ScheduleState, timing *metapb.ScheduleTiming) (*metapb.ScheduleState, error) {
-	p := v.Policy.Schedule(kind)
+func (d *draft) planSchedule(v *volume, kind metapb.ScheduleKind, state *metapb.ScheduleState, timing *metapb.ScheduleTiming) (*metapb.ScheduleState, error) {
+	p := d.Schedule(v.Volume, kind)
 	if timing.GetSchedule() != p.Schedule {
 		return nil, fmt.Errorf("%w: the %s schedule of volume %q has changed", block.ErrPrecondition, kind.Text(), v.Name)
 	}
 	if p.Schedule == "" {
 		return nil, nil
 	}
-	if state.Target != p.Target { // the new target has no base for an incremental backup
-		state = &metapb.ScheduleState{Target: p.Target, Failures: state.Failures, RetentionSuspended: state.RetentionSuspended}
+	// A change of origin must not postpone a job that is due.
+	keepsTiming := !p.Planned(state) && state.Timing.GetSchedule() == p.Schedule && state.Target == p.Target
+	state = withTarget(state, p.Target)
+	if state.AdoptedBy != p.From.GetCreatedAt() {
+		state.AdoptedBy = 0
 	}
-	state.Timing, state.Missed = proto.CloneOf(timing), false
+	if !keepsTiming {
+		state.Timing, state.Missed = proto.CloneOf(timing), false
+	}
+	if state.Origin = p.From.Origin(); p.From != nil {
+		state.RetentionSuspended = p.From.RetentionSuspended
+	}
 	return state, nil
+}
+
+// withTarget forgets the jobs of another target, since the new one has no base for an incremental
+// backup. state may be nil.
+func withTarget(state *metapb.ScheduleState, target string) *metapb.ScheduleState {
+	if state != nil && state.Target == target {
+		return state
+	}
+	return &metapb.ScheduleState{Target: target, Failures: state.GetFailures(), RetentionSuspended: state.GetRetentionSuspended()}
 }
 
 func (d *draft) beginJob(v *volume, kind metapb.ScheduleKind, state *metapb.ScheduleState, c *metapb.ScheduleCommand_Begin) error {

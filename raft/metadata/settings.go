@@ -19,7 +19,7 @@ const (
 	defaultReplicasChanged = "DefaultReplicasChanged"
 )
 
-// Settings returns the cluster's maintenance and its former defaults. It may be nil.
+// Settings returns the cluster's maintenance, former defaults and backup policies. It may be nil.
 func (v *View) Settings() *metapb.ClusterSettings { return v.settings }
 
 // editSettings returns the settings for modification.

@@ -38,7 +38,8 @@ type Result struct {
 	// SetPolicy, SetFormat, DeclareLost, StartScrub and all fenced commands), *metapb.Attachment
 	// (AttachVolume, with its token; DetachVolume, while revoking), *metapb.Grant,
 	// *metapb.RebalanceSettings, *metapb.Node (CordonNode), *metapb.Disk (SetDiskType),
-	// *metapb.CutGroupResponse (CreateGroup), *metapb.ShareClient (a share's add), or nil.
+	// *metapb.CutGroupResponse (CreateGroup), *metapb.ShareClient (a share's add),
+	// *metapb.BackupPolicy (SetBackupPolicy), or nil.
 	Value proto.Message
 	// Events are the events that the command emitted, in order. The View has them too.
 	Events []*metapb.Event
@@ -205,6 +206,10 @@ func (d *draft) apply(c *metapb.Command) (proto.Message, error) {
 		return result(d.updateLoad(k.UpdateLoad))
 	case *metapb.Command_Recovery:
 		return nil, d.applyRecovery(k.Recovery)
+	case *metapb.Command_SetBackupPolicy:
+		return result(d.setBackupPolicy(k.SetBackupPolicy))
+	case *metapb.Command_DeleteBackupPolicy:
+		return nil, d.deleteBackupPolicy(k.DeleteBackupPolicy.GetNamespace())
 	case *metapb.Command_Schedule:
 		return result(d.applySchedule(k.Schedule))
 	}

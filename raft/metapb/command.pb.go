@@ -127,6 +127,8 @@ type Command struct {
 	//	*Command_ReadmitNode
 	//	*Command_SetMaintenance
 	//	*Command_SetDefaultReplicas
+	//	*Command_SetBackupPolicy
+	//	*Command_DeleteBackupPolicy
 	Kind          isCommand_Kind `protobuf_oneof:"kind"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -577,6 +579,24 @@ func (x *Command) GetSetDefaultReplicas() *SetDefaultReplicas {
 	return nil
 }
 
+func (x *Command) GetSetBackupPolicy() *SetBackupPolicyRequest {
+	if x != nil {
+		if x, ok := x.Kind.(*Command_SetBackupPolicy); ok {
+			return x.SetBackupPolicy
+		}
+	}
+	return nil
+}
+
+func (x *Command) GetDeleteBackupPolicy() *DeleteBackupPolicyRequest {
+	if x != nil {
+		if x, ok := x.Kind.(*Command_DeleteBackupPolicy); ok {
+			return x.DeleteBackupPolicy
+		}
+	}
+	return nil
+}
+
 type isCommand_Kind interface {
 	isCommand_Kind()
 }
@@ -753,6 +773,14 @@ type Command_SetDefaultReplicas struct {
 	SetDefaultReplicas *SetDefaultReplicas `protobuf:"bytes,57,opt,name=set_default_replicas,json=setDefaultReplicas,proto3,oneof"`
 }
 
+type Command_SetBackupPolicy struct {
+	SetBackupPolicy *SetBackupPolicyRequest `protobuf:"bytes,58,opt,name=set_backup_policy,json=setBackupPolicy,proto3,oneof"`
+}
+
+type Command_DeleteBackupPolicy struct {
+	DeleteBackupPolicy *DeleteBackupPolicyRequest `protobuf:"bytes,59,opt,name=delete_backup_policy,json=deleteBackupPolicy,proto3,oneof"`
+}
+
 func (*Command_InitCluster) isCommand_Kind() {}
 
 func (*Command_PutNode) isCommand_Kind() {}
@@ -838,6 +866,10 @@ func (*Command_ReadmitNode) isCommand_Kind() {}
 func (*Command_SetMaintenance) isCommand_Kind() {}
 
 func (*Command_SetDefaultReplicas) isCommand_Kind() {}
+
+func (*Command_SetBackupPolicy) isCommand_Kind() {}
+
+func (*Command_DeleteBackupPolicy) isCommand_Kind() {}
 
 type InitCluster struct {
 	state           protoimpl.MessageState `protogen:"open.v1"`
@@ -2689,8 +2721,8 @@ var File_command_proto protoreflect.FileDescriptor
 
 const file_command_proto_rawDesc = "" +
 	"\n" +
-	"\rcommand.proto\x12\tgabion.v1\x1a\x0fdeparture.proto\x1a\fgroups.proto\x1a\rhistory.proto\x1a\x0fintegrity.proto\x1a\n" +
-	"load.proto\x1a\vnodes.proto\x1a\robjects.proto\x1a\x0erecovery.proto\x1a\frevert.proto\x1a\x0eschedule.proto\x1a\x0esecurity.proto\x1a\x16security_command.proto\x1a\vshare.proto\x1a\fstamps.proto\"\xa5\x15\n" +
+	"\rcommand.proto\x12\tgabion.v1\x1a\x13backup_policy.proto\x1a\x0fdeparture.proto\x1a\fgroups.proto\x1a\rhistory.proto\x1a\x0fintegrity.proto\x1a\n" +
+	"load.proto\x1a\vnodes.proto\x1a\robjects.proto\x1a\x0erecovery.proto\x1a\frevert.proto\x1a\x0eschedule.proto\x1a\x0esecurity.proto\x1a\x16security_command.proto\x1a\vshare.proto\x1a\fstamps.proto\"\xd0\x16\n" +
 	"\aCommand\x12\x14\n" +
 	"\x05level\x18\x01 \x01(\rR\x05level\x12\x12\n" +
 	"\x04time\x18\x02 \x01(\x03R\x04time\x12\x14\n" +
@@ -2748,7 +2780,9 @@ const file_command_proto_rawDesc = "" +
 	"\rset_departure\x186 \x01(\v2\x1e.gabion.v1.SetDepartureRequestH\x00R\fsetDeparture\x12;\n" +
 	"\freadmit_node\x187 \x01(\v2\x16.gabion.v1.ReadmitNodeH\x00R\vreadmitNode\x12D\n" +
 	"\x0fset_maintenance\x188 \x01(\v2\x19.gabion.v1.SetMaintenanceH\x00R\x0esetMaintenance\x12Q\n" +
-	"\x14set_default_replicas\x189 \x01(\v2\x1d.gabion.v1.SetDefaultReplicasH\x00R\x12setDefaultReplicasB\x06\n" +
+	"\x14set_default_replicas\x189 \x01(\v2\x1d.gabion.v1.SetDefaultReplicasH\x00R\x12setDefaultReplicas\x12O\n" +
+	"\x11set_backup_policy\x18: \x01(\v2!.gabion.v1.SetBackupPolicyRequestH\x00R\x0fsetBackupPolicy\x12X\n" +
+	"\x14delete_backup_policy\x18; \x01(\v2$.gabion.v1.DeleteBackupPolicyRequestH\x00R\x12deleteBackupPolicyB\x06\n" +
 	"\x04kind\"\xc9\x01\n" +
 	"\vInitCluster\x12\x1d\n" +
 	"\n" +
@@ -2906,78 +2940,80 @@ func file_command_proto_rawDescGZIP() []byte {
 var file_command_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
 var file_command_proto_msgTypes = make([]protoimpl.MessageInfo, 28)
 var file_command_proto_goTypes = []any{
-	(MarkDisks_Mark)(0),         // 0: gabion.v1.MarkDisks.Mark
-	(*Command)(nil),             // 1: gabion.v1.Command
-	(*InitCluster)(nil),         // 2: gabion.v1.InitCluster
-	(*SetOvercommit)(nil),       // 3: gabion.v1.SetOvercommit
-	(*PutNode)(nil),             // 4: gabion.v1.PutNode
-	(*PutDisks)(nil),            // 5: gabion.v1.PutDisks
-	(*CreateVolume)(nil),        // 6: gabion.v1.CreateVolume
-	(*ResizeVolume)(nil),        // 7: gabion.v1.ResizeVolume
-	(*DeleteVolume)(nil),        // 8: gabion.v1.DeleteVolume
-	(*AttachVolume)(nil),        // 9: gabion.v1.AttachVolume
-	(*DetachVolume)(nil),        // 10: gabion.v1.DetachVolume
-	(*ShareCommand)(nil),        // 11: gabion.v1.ShareCommand
-	(*GrantPrimary)(nil),        // 12: gabion.v1.GrantPrimary
-	(*FencedCommand)(nil),       // 13: gabion.v1.FencedCommand
-	(*SetFormat)(nil),           // 14: gabion.v1.SetFormat
-	(*PutConsumer)(nil),         // 15: gabion.v1.PutConsumer
-	(*RemoveNode)(nil),          // 16: gabion.v1.RemoveNode
-	(*DeclareLost)(nil),         // 17: gabion.v1.DeclareLost
-	(*MarkDisks)(nil),           // 18: gabion.v1.MarkDisks
-	(*PlanMoves)(nil),           // 19: gabion.v1.PlanMoves
-	(*VolumeMove)(nil),          // 20: gabion.v1.VolumeMove
-	(*SetPolicy)(nil),           // 21: gabion.v1.SetPolicy
-	(*SetRebalance)(nil),        // 22: gabion.v1.SetRebalance
-	(*CordonNode)(nil),          // 23: gabion.v1.CordonNode
-	(*SetDiskType)(nil),         // 24: gabion.v1.SetDiskType
-	(*AddDisk)(nil),             // 25: gabion.v1.AddDisk
-	(*RemoveDisk)(nil),          // 26: gabion.v1.RemoveDisk
-	(*PinPrimary)(nil),          // 27: gabion.v1.PinPrimary
-	(*RecordEvent)(nil),         // 28: gabion.v1.RecordEvent
-	(*SecurityCommand)(nil),     // 29: gabion.v1.SecurityCommand
-	(*StartScrub)(nil),          // 30: gabion.v1.StartScrub
-	(*CancelScrub)(nil),         // 31: gabion.v1.CancelScrub
-	(*ReportScrubRequest)(nil),  // 32: gabion.v1.ReportScrubRequest
-	(*RecordCorruption)(nil),    // 33: gabion.v1.RecordCorruption
-	(*DrainCorrupting)(nil),     // 34: gabion.v1.DrainCorrupting
-	(*RevertVolume)(nil),        // 35: gabion.v1.RevertVolume
-	(*UpdateLoadRequest)(nil),   // 36: gabion.v1.UpdateLoadRequest
-	(*RecoveryCommand)(nil),     // 37: gabion.v1.RecoveryCommand
-	(*ScheduleCommand)(nil),     // 38: gabion.v1.ScheduleCommand
-	(*RecordOutage)(nil),        // 39: gabion.v1.RecordOutage
-	(*ReportStampsRequest)(nil), // 40: gabion.v1.ReportStampsRequest
-	(*CreateGroup)(nil),         // 41: gabion.v1.CreateGroup
-	(*SetDepartureRequest)(nil), // 42: gabion.v1.SetDepartureRequest
-	(*ReadmitNode)(nil),         // 43: gabion.v1.ReadmitNode
-	(*SetMaintenance)(nil),      // 44: gabion.v1.SetMaintenance
-	(*SetDefaultReplicas)(nil),  // 45: gabion.v1.SetDefaultReplicas
-	(*Security)(nil),            // 46: gabion.v1.Security
-	(*Node)(nil),                // 47: gabion.v1.Node
-	(*Disk)(nil),                // 48: gabion.v1.Disk
-	(*Policy)(nil),              // 49: gabion.v1.Policy
-	(*Claim)(nil),               // 50: gabion.v1.Claim
-	(*Load)(nil),                // 51: gabion.v1.Load
-	(*Flush)(nil),               // 52: gabion.v1.Flush
-	(*Attachment)(nil),          // 53: gabion.v1.Attachment
-	(*ShareClient)(nil),         // 54: gabion.v1.ShareClient
-	(*RecordOwnersRequest)(nil), // 55: gabion.v1.RecordOwnersRequest
-	(*Fence)(nil),               // 56: gabion.v1.Fence
-	(*Takeover)(nil),            // 57: gabion.v1.Takeover
-	(*CommitRuns)(nil),          // 58: gabion.v1.CommitRuns
-	(*ConfirmSize)(nil),         // 59: gabion.v1.ConfirmSize
-	(*ConfirmDetach)(nil),       // 60: gabion.v1.ConfirmDetach
-	(*Leave)(nil),               // 61: gabion.v1.Leave
-	(*Join)(nil),                // 62: gabion.v1.Join
-	(*MoveRun)(nil),             // 63: gabion.v1.MoveRun
-	(*TakeCut)(nil),             // 64: gabion.v1.TakeCut
-	(*FinishCut)(nil),           // 65: gabion.v1.FinishCut
-	(*DropReplica)(nil),         // 66: gabion.v1.DropReplica
-	(*ConfirmWriteThrough)(nil), // 67: gabion.v1.ConfirmWriteThrough
-	(Volume_Format)(0),          // 68: gabion.v1.Volume.Format
-	(*Consumer)(nil),            // 69: gabion.v1.Consumer
-	(*Move)(nil),                // 70: gabion.v1.Move
-	(*Event)(nil),               // 71: gabion.v1.Event
+	(MarkDisks_Mark)(0),               // 0: gabion.v1.MarkDisks.Mark
+	(*Command)(nil),                   // 1: gabion.v1.Command
+	(*InitCluster)(nil),               // 2: gabion.v1.InitCluster
+	(*SetOvercommit)(nil),             // 3: gabion.v1.SetOvercommit
+	(*PutNode)(nil),                   // 4: gabion.v1.PutNode
+	(*PutDisks)(nil),                  // 5: gabion.v1.PutDisks
+	(*CreateVolume)(nil),              // 6: gabion.v1.CreateVolume
+	(*ResizeVolume)(nil),              // 7: gabion.v1.ResizeVolume
+	(*DeleteVolume)(nil),              // 8: gabion.v1.DeleteVolume
+	(*AttachVolume)(nil),              // 9: gabion.v1.AttachVolume
+	(*DetachVolume)(nil),              // 10: gabion.v1.DetachVolume
+	(*ShareCommand)(nil),              // 11: gabion.v1.ShareCommand
+	(*GrantPrimary)(nil),              // 12: gabion.v1.GrantPrimary
+	(*FencedCommand)(nil),             // 13: gabion.v1.FencedCommand
+	(*SetFormat)(nil),                 // 14: gabion.v1.SetFormat
+	(*PutConsumer)(nil),               // 15: gabion.v1.PutConsumer
+	(*RemoveNode)(nil),                // 16: gabion.v1.RemoveNode
+	(*DeclareLost)(nil),               // 17: gabion.v1.DeclareLost
+	(*MarkDisks)(nil),                 // 18: gabion.v1.MarkDisks
+	(*PlanMoves)(nil),                 // 19: gabion.v1.PlanMoves
+	(*VolumeMove)(nil),                // 20: gabion.v1.VolumeMove
+	(*SetPolicy)(nil),                 // 21: gabion.v1.SetPolicy
+	(*SetRebalance)(nil),              // 22: gabion.v1.SetRebalance
+	(*CordonNode)(nil),                // 23: gabion.v1.CordonNode
+	(*SetDiskType)(nil),               // 24: gabion.v1.SetDiskType
+	(*AddDisk)(nil),                   // 25: gabion.v1.AddDisk
+	(*RemoveDisk)(nil),                // 26: gabion.v1.RemoveDisk
+	(*PinPrimary)(nil),                // 27: gabion.v1.PinPrimary
+	(*RecordEvent)(nil),               // 28: gabion.v1.RecordEvent
+	(*SecurityCommand)(nil),           // 29: gabion.v1.SecurityCommand
+	(*StartScrub)(nil),                // 30: gabion.v1.StartScrub
+	(*CancelScrub)(nil),               // 31: gabion.v1.CancelScrub
+	(*ReportScrubRequest)(nil),        // 32: gabion.v1.ReportScrubRequest
+	(*RecordCorruption)(nil),          // 33: gabion.v1.RecordCorruption
+	(*DrainCorrupting)(nil),           // 34: gabion.v1.DrainCorrupting
+	(*RevertVolume)(nil),              // 35: gabion.v1.RevertVolume
+	(*UpdateLoadRequest)(nil),         // 36: gabion.v1.UpdateLoadRequest
+	(*RecoveryCommand)(nil),           // 37: gabion.v1.RecoveryCommand
+	(*ScheduleCommand)(nil),           // 38: gabion.v1.ScheduleCommand
+	(*RecordOutage)(nil),              // 39: gabion.v1.RecordOutage
+	(*ReportStampsRequest)(nil),       // 40: gabion.v1.ReportStampsRequest
+	(*CreateGroup)(nil),               // 41: gabion.v1.CreateGroup
+	(*SetDepartureRequest)(nil),       // 42: gabion.v1.SetDepartureRequest
+	(*ReadmitNode)(nil),               // 43: gabion.v1.ReadmitNode
+	(*SetMaintenance)(nil),            // 44: gabion.v1.SetMaintenance
+	(*SetDefaultReplicas)(nil),        // 45: gabion.v1.SetDefaultReplicas
+	(*SetBackupPolicyRequest)(nil),    // 46: gabion.v1.SetBackupPolicyRequest
+	(*DeleteBackupPolicyRequest)(nil), // 47: gabion.v1.DeleteBackupPolicyRequest
+	(*Security)(nil),                  // 48: gabion.v1.Security
+	(*Node)(nil),                      // 49: gabion.v1.Node
+	(*Disk)(nil),                      // 50: gabion.v1.Disk
+	(*Policy)(nil),                    // 51: gabion.v1.Policy
+	(*Claim)(nil),                     // 52: gabion.v1.Claim
+	(*Load)(nil),                      // 53: gabion.v1.Load
+	(*Flush)(nil),                     // 54: gabion.v1.Flush
+	(*Attachment)(nil),                // 55: gabion.v1.Attachment
+	(*ShareClient)(nil),               // 56: gabion.v1.ShareClient
+	(*RecordOwnersRequest)(nil),       // 57: gabion.v1.RecordOwnersRequest
+	(*Fence)(nil),                     // 58: gabion.v1.Fence
+	(*Takeover)(nil),                  // 59: gabion.v1.Takeover
+	(*CommitRuns)(nil),                // 60: gabion.v1.CommitRuns
+	(*ConfirmSize)(nil),               // 61: gabion.v1.ConfirmSize
+	(*ConfirmDetach)(nil),             // 62: gabion.v1.ConfirmDetach
+	(*Leave)(nil),                     // 63: gabion.v1.Leave
+	(*Join)(nil),                      // 64: gabion.v1.Join
+	(*MoveRun)(nil),                   // 65: gabion.v1.MoveRun
+	(*TakeCut)(nil),                   // 66: gabion.v1.TakeCut
+	(*FinishCut)(nil),                 // 67: gabion.v1.FinishCut
+	(*DropReplica)(nil),               // 68: gabion.v1.DropReplica
+	(*ConfirmWriteThrough)(nil),       // 69: gabion.v1.ConfirmWriteThrough
+	(Volume_Format)(0),                // 70: gabion.v1.Volume.Format
+	(*Consumer)(nil),                  // 71: gabion.v1.Consumer
+	(*Move)(nil),                      // 72: gabion.v1.Move
+	(*Event)(nil),                     // 73: gabion.v1.Event
 }
 var file_command_proto_depIdxs = []int32{
 	2,  // 0: gabion.v1.Command.init_cluster:type_name -> gabion.v1.InitCluster
@@ -3023,43 +3059,45 @@ var file_command_proto_depIdxs = []int32{
 	43, // 40: gabion.v1.Command.readmit_node:type_name -> gabion.v1.ReadmitNode
 	44, // 41: gabion.v1.Command.set_maintenance:type_name -> gabion.v1.SetMaintenance
 	45, // 42: gabion.v1.Command.set_default_replicas:type_name -> gabion.v1.SetDefaultReplicas
-	46, // 43: gabion.v1.InitCluster.security:type_name -> gabion.v1.Security
-	47, // 44: gabion.v1.PutNode.node:type_name -> gabion.v1.Node
-	48, // 45: gabion.v1.PutNode.disks:type_name -> gabion.v1.Disk
-	48, // 46: gabion.v1.PutDisks.disks:type_name -> gabion.v1.Disk
-	49, // 47: gabion.v1.CreateVolume.policy:type_name -> gabion.v1.Policy
-	50, // 48: gabion.v1.CreateVolume.claim:type_name -> gabion.v1.Claim
-	51, // 49: gabion.v1.CreateVolume.load:type_name -> gabion.v1.Load
-	52, // 50: gabion.v1.CreateVolume.flush:type_name -> gabion.v1.Flush
-	53, // 51: gabion.v1.AttachVolume.attachment:type_name -> gabion.v1.Attachment
-	54, // 52: gabion.v1.ShareCommand.add:type_name -> gabion.v1.ShareClient
-	54, // 53: gabion.v1.ShareCommand.locate:type_name -> gabion.v1.ShareClient
-	53, // 54: gabion.v1.ShareCommand.export:type_name -> gabion.v1.Attachment
-	55, // 55: gabion.v1.ShareCommand.owners:type_name -> gabion.v1.RecordOwnersRequest
-	56, // 56: gabion.v1.FencedCommand.fence:type_name -> gabion.v1.Fence
-	57, // 57: gabion.v1.FencedCommand.takeover:type_name -> gabion.v1.Takeover
-	58, // 58: gabion.v1.FencedCommand.commit_runs:type_name -> gabion.v1.CommitRuns
-	59, // 59: gabion.v1.FencedCommand.confirm_size:type_name -> gabion.v1.ConfirmSize
-	60, // 60: gabion.v1.FencedCommand.confirm_detach:type_name -> gabion.v1.ConfirmDetach
-	61, // 61: gabion.v1.FencedCommand.leave:type_name -> gabion.v1.Leave
-	62, // 62: gabion.v1.FencedCommand.join:type_name -> gabion.v1.Join
-	63, // 63: gabion.v1.FencedCommand.move_run:type_name -> gabion.v1.MoveRun
-	64, // 64: gabion.v1.FencedCommand.take_cut:type_name -> gabion.v1.TakeCut
-	65, // 65: gabion.v1.FencedCommand.finish_cut:type_name -> gabion.v1.FinishCut
-	66, // 66: gabion.v1.FencedCommand.drop_replica:type_name -> gabion.v1.DropReplica
-	67, // 67: gabion.v1.FencedCommand.confirm_write_through:type_name -> gabion.v1.ConfirmWriteThrough
-	68, // 68: gabion.v1.SetFormat.format:type_name -> gabion.v1.Volume.Format
-	69, // 69: gabion.v1.PutConsumer.consumer:type_name -> gabion.v1.Consumer
-	0,  // 70: gabion.v1.MarkDisks.mark:type_name -> gabion.v1.MarkDisks.Mark
-	20, // 71: gabion.v1.PlanMoves.moves:type_name -> gabion.v1.VolumeMove
-	70, // 72: gabion.v1.VolumeMove.move:type_name -> gabion.v1.Move
-	49, // 73: gabion.v1.SetPolicy.changes:type_name -> gabion.v1.Policy
-	71, // 74: gabion.v1.RecordEvent.event:type_name -> gabion.v1.Event
-	75, // [75:75] is the sub-list for method output_type
-	75, // [75:75] is the sub-list for method input_type
-	75, // [75:75] is the sub-list for extension type_name
-	75, // [75:75] is the sub-list for extension extendee
-	0,  // [0:75] is the sub-list for field type_name
+	46, // 43: gabion.v1.Command.set_backup_policy:type_name -> gabion.v1.SetBackupPolicyRequest
+	47, // 44: gabion.v1.Command.delete_backup_policy:type_name -> gabion.v1.DeleteBackupPolicyRequest
+	48, // 45: gabion.v1.InitCluster.security:type_name -> gabion.v1.Security
+	49, // 46: gabion.v1.PutNode.node:type_name -> gabion.v1.Node
+	50, // 47: gabion.v1.PutNode.disks:type_name -> gabion.v1.Disk
+	50, // 48: gabion.v1.PutDisks.disks:type_name -> gabion.v1.Disk
+	51, // 49: gabion.v1.CreateVolume.policy:type_name -> gabion.v1.Policy
+	52, // 50: gabion.v1.CreateVolume.claim:type_name -> gabion.v1.Claim
+	53, // 51: gabion.v1.CreateVolume.load:type_name -> gabion.v1.Load
+	54, // 52: gabion.v1.CreateVolume.flush:type_name -> gabion.v1.Flush
+	55, // 53: gabion.v1.AttachVolume.attachment:type_name -> gabion.v1.Attachment
+	56, // 54: gabion.v1.ShareCommand.add:type_name -> gabion.v1.ShareClient
+	56, // 55: gabion.v1.ShareCommand.locate:type_name -> gabion.v1.ShareClient
+	55, // 56: gabion.v1.ShareCommand.export:type_name -> gabion.v1.Attachment
+	57, // 57: gabion.v1.ShareCommand.owners:type_name -> gabion.v1.RecordOwnersRequest
+	58, // 58: gabion.v1.FencedCommand.fence:type_name -> gabion.v1.Fence
+	59, // 59: gabion.v1.FencedCommand.takeover:type_name -> gabion.v1.Takeover
+	60, // 60: gabion.v1.FencedCommand.commit_runs:type_name -> gabion.v1.CommitRuns
+	61, // 61: gabion.v1.FencedCommand.confirm_size:type_name -> gabion.v1.ConfirmSize
+	62, // 62: gabion.v1.FencedCommand.confirm_detach:type_name -> gabion.v1.ConfirmDetach
+	63, // 63: gabion.v1.FencedCommand.leave:type_name -> gabion.v1.Leave
+	64, // 64: gabion.v1.FencedCommand.join:type_name -> gabion.v1.Join
+	65, // 65: gabion.v1.FencedCommand.move_run:type_name -> gabion.v1.MoveRun
+	66, // 66: gabion.v1.FencedCommand.take_cut:type_name -> gabion.v1.TakeCut
+	67, // 67: gabion.v1.FencedCommand.finish_cut:type_name -> gabion.v1.FinishCut
+	68, // 68: gabion.v1.FencedCommand.drop_replica:type_name -> gabion.v1.DropReplica
+	69, // 69: gabion.v1.FencedCommand.confirm_write_through:type_name -> gabion.v1.ConfirmWriteThrough
+	70, // 70: gabion.v1.SetFormat.format:type_name -> gabion.v1.Volume.Format
+	71, // 71: gabion.v1.PutConsumer.consumer:type_name -> gabion.v1.Consumer
+	0,  // 72: gabion.v1.MarkDisks.mark:type_name -> gabion.v1.MarkDisks.Mark
+	20, // 73: gabion.v1.PlanMoves.moves:type_name -> gabion.v1.VolumeMove
+	72, // 74: gabion.v1.VolumeMove.move:type_name -> gabion.v1.Move
+	51, // 75: gabion.v1.SetPolicy.changes:type_name -> gabion.v1.Policy
+	73, // 76: gabion.v1.RecordEvent.event:type_name -> gabion.v1.Event
+	77, // [77:77] is the sub-list for method output_type
+	77, // [77:77] is the sub-list for method input_type
+	77, // [77:77] is the sub-list for extension type_name
+	77, // [77:77] is the sub-list for extension extendee
+	0,  // [0:77] is the sub-list for field type_name
 }
 
 func init() { file_command_proto_init() }
@@ -3067,6 +3105,7 @@ func file_command_proto_init() {
 	if File_command_proto != nil {
 		return
 	}
+	file_backup_policy_proto_init()
 	file_departure_proto_init()
 	file_groups_proto_init()
 	file_history_proto_init()
@@ -3125,6 +3164,8 @@ func file_command_proto_init() {
 		(*Command_ReadmitNode)(nil),
 		(*Command_SetMaintenance)(nil),
 		(*Command_SetDefaultReplicas)(nil),
+		(*Command_SetBackupPolicy)(nil),
+		(*Command_DeleteBackupPolicy)(nil),
 	}
 	file_command_proto_msgTypes[10].OneofWrappers = []any{
 		(*ShareCommand_Add)(nil),

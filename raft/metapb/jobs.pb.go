@@ -708,6 +708,7 @@ func (x *BackupJob_Restore) GetAllowIncomplete() bool {
 type BackupJob_Scheduled struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	SnapshotId    string                 `protobuf:"bytes,1,opt,name=snapshot_id,json=snapshotId,proto3" json:"snapshot_id,omitempty"`
+	Label         string                 `protobuf:"bytes,2,opt,name=label,proto3" json:"label,omitempty"` // the manifest's schedule; empty means "policy". Since level 11
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -745,6 +746,13 @@ func (*BackupJob_Scheduled) Descriptor() ([]byte, []int) {
 func (x *BackupJob_Scheduled) GetSnapshotId() string {
 	if x != nil {
 		return x.SnapshotId
+	}
+	return ""
+}
+
+func (x *BackupJob_Scheduled) GetLabel() string {
+	if x != nil {
+		return x.Label
 	}
 	return ""
 }
@@ -988,7 +996,7 @@ var File_jobs_proto protoreflect.FileDescriptor
 const file_jobs_proto_rawDesc = "" +
 	"\n" +
 	"\n" +
-	"jobs.proto\x12\tgabion.v1\x1a\robjects.proto\"\xff\b\n" +
+	"jobs.proto\x12\tgabion.v1\x1a\robjects.proto\"\x95\t\n" +
 	"\tBackupJob\x12\x16\n" +
 	"\x06target\x18\x01 \x01(\tR\x06target\x12\x18\n" +
 	"\arelayed\x18\x02 \x01(\bR\arelayed\x12#\n" +
@@ -1022,10 +1030,11 @@ const file_jobs_proto_rawDesc = "" +
 	"\x04size\x18\x03 \x01(\x03R\x04size\x12)\n" +
 	"\x06policy\x18\x04 \x01(\v2\x11.gabion.v1.PolicyR\x06policy\x12\x14\n" +
 	"\x05racks\x18\x05 \x03(\tR\x05racks\x12)\n" +
-	"\x10allow_incomplete\x18\x06 \x01(\bR\x0fallowIncomplete\x1a,\n" +
+	"\x10allow_incomplete\x18\x06 \x01(\bR\x0fallowIncomplete\x1aB\n" +
 	"\tScheduled\x12\x1f\n" +
 	"\vsnapshot_id\x18\x01 \x01(\tR\n" +
-	"snapshotId\x1a@\n" +
+	"snapshotId\x12\x14\n" +
+	"\x05label\x18\x02 \x01(\tR\x05label\x1a@\n" +
 	"\x04Fill\x12\x1b\n" +
 	"\tvolume_id\x18\x01 \x01(\tR\bvolumeId\x12\x1b\n" +
 	"\tbackup_id\x18\x02 \x01(\tR\bbackupIdB\x06\n" +

@@ -4674,7 +4674,7 @@ var File_metadata_proto protoreflect.FileDescriptor
 
 const file_metadata_proto_rawDesc = "" +
 	"\n" +
-	"\x0emetadata.proto\x12\tgabion.v1\x1a\rchanges.proto\x1a\x0fdeparture.proto\x1a\vdisks.proto\x1a\vepoch.proto\x1a\fgroups.proto\x1a\fhealth.proto\x1a\rhistory.proto\x1a\x0fintegrity.proto\x1a\n" +
+	"\x0emetadata.proto\x12\tgabion.v1\x1a\x13backup_policy.proto\x1a\rchanges.proto\x1a\x0fdeparture.proto\x1a\vdisks.proto\x1a\vepoch.proto\x1a\fgroups.proto\x1a\fhealth.proto\x1a\rhistory.proto\x1a\x0fintegrity.proto\x1a\n" +
 	"jobs.proto\x1a\n" +
 	"load.proto\x1a\vnodes.proto\x1a\robjects.proto\x1a\x0frebalance.proto\x1a\x0erecovery.proto\x1a\frevert.proto\x1a\x0esecurity.proto\x1a\vshare.proto\x1a\fstamps.proto\x1a\rtraffic.proto\x1a\vusage.proto\x1a\fvoters.proto\"\xcb\x01\n" +
 	"\x13CreateVolumeRequest\x12\x12\n" +
@@ -5085,7 +5085,7 @@ const file_metadata_proto_rawDesc = "" +
 	"\x0eraft_addresses\x18\x01 \x03(\v2,.gabion.v1.LocateResponse.RaftAddressesEntryR\rraftAddresses\x1a@\n" +
 	"\x12RaftAddressesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x012\xf1-\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x012\x860\n" +
 	"\bMetadata\x12A\n" +
 	"\fCreateVolume\x12\x1e.gabion.v1.CreateVolumeRequest\x1a\x11.gabion.v1.Volume\x12;\n" +
 	"\tCutVolume\x12\x1b.gabion.v1.CutVolumeRequest\x1a\x11.gabion.v1.Volume\x12C\n" +
@@ -5128,7 +5128,10 @@ const file_metadata_proto_rawDesc = "" +
 	"\aSetDisk\x12\x19.gabion.v1.SetDiskRequest\x1a\x0f.gabion.v1.Disk\x123\n" +
 	"\x06Cordon\x12\x18.gabion.v1.CordonRequest\x1a\x0f.gabion.v1.Node\x12=\n" +
 	"\vReadmitNode\x12\x1d.gabion.v1.ReadmitNodeRequest\x1a\x0f.gabion.v1.Node\x12U\n" +
-	"\x0eSetMaintenance\x12 .gabion.v1.SetMaintenanceRequest\x1a!.gabion.v1.SetMaintenanceResponse\x12O\n" +
+	"\x0eSetMaintenance\x12 .gabion.v1.SetMaintenanceRequest\x1a!.gabion.v1.SetMaintenanceResponse\x12M\n" +
+	"\x0fSetBackupPolicy\x12!.gabion.v1.SetBackupPolicyRequest\x1a\x17.gabion.v1.BackupPolicy\x12a\n" +
+	"\x12DeleteBackupPolicy\x12$.gabion.v1.DeleteBackupPolicyRequest\x1a%.gabion.v1.DeleteBackupPolicyResponse\x12a\n" +
+	"\x12ListBackupPolicies\x12$.gabion.v1.ListBackupPoliciesRequest\x1a%.gabion.v1.ListBackupPoliciesResponse\x12O\n" +
 	"\fGetRebalance\x12\x1e.gabion.v1.GetRebalanceRequest\x1a\x1f.gabion.v1.GetRebalanceResponse\x12X\n" +
 	"\x12ConfigureRebalance\x12$.gabion.v1.ConfigureRebalanceRequest\x1a\x1c.gabion.v1.RebalanceSettings\x12F\n" +
 	"\tGetStatus\x12\x1b.gabion.v1.GetStatusRequest\x1a\x1c.gabion.v1.GetStatusResponse\x12L\n" +
@@ -5196,207 +5199,213 @@ func file_metadata_proto_rawDescGZIP() []byte {
 var file_metadata_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
 var file_metadata_proto_msgTypes = make([]protoimpl.MessageInfo, 82)
 var file_metadata_proto_goTypes = []any{
-	(Condition_Severity)(0),           // 0: gabion.v1.Condition.Severity
-	(LookupVolumeResponse_State)(0),   // 1: gabion.v1.LookupVolumeResponse.State
-	(*CreateVolumeRequest)(nil),       // 2: gabion.v1.CreateVolumeRequest
-	(*CutVolumeRequest)(nil),          // 3: gabion.v1.CutVolumeRequest
-	(*CutGroupRequest)(nil),           // 4: gabion.v1.CutGroupRequest
-	(*CutGroupResponse)(nil),          // 5: gabion.v1.CutGroupResponse
-	(*VolumeRef)(nil),                 // 6: gabion.v1.VolumeRef
-	(*GetVolumeRequest)(nil),          // 7: gabion.v1.GetVolumeRequest
-	(*GetVolumeResponse)(nil),         // 8: gabion.v1.GetVolumeResponse
-	(*Place)(nil),                     // 9: gabion.v1.Place
-	(*ListVolumesRequest)(nil),        // 10: gabion.v1.ListVolumesRequest
-	(*ListVolumesResponse)(nil),       // 11: gabion.v1.ListVolumesResponse
-	(*ResizeVolumeRequest)(nil),       // 12: gabion.v1.ResizeVolumeRequest
-	(*SetVolumePolicyRequest)(nil),    // 13: gabion.v1.SetVolumePolicyRequest
-	(*DeleteVolumeRequest)(nil),       // 14: gabion.v1.DeleteVolumeRequest
-	(*DeleteVolumeResponse)(nil),      // 15: gabion.v1.DeleteVolumeResponse
-	(*MoveVolumeRequest)(nil),         // 16: gabion.v1.MoveVolumeRequest
-	(*MoveVolumeResponse)(nil),        // 17: gabion.v1.MoveVolumeResponse
-	(*DeclareLostRequest)(nil),        // 18: gabion.v1.DeclareLostRequest
-	(*ScrubVolumeRequest)(nil),        // 19: gabion.v1.ScrubVolumeRequest
-	(*AttachRequest)(nil),             // 20: gabion.v1.AttachRequest
-	(*AttachResponse)(nil),            // 21: gabion.v1.AttachResponse
-	(*Endpoint)(nil),                  // 22: gabion.v1.Endpoint
-	(*DetachRequest)(nil),             // 23: gabion.v1.DetachRequest
-	(*DetachResponse)(nil),            // 24: gabion.v1.DetachResponse
-	(*GetAttachmentRequest)(nil),      // 25: gabion.v1.GetAttachmentRequest
-	(*SetFormatRequest)(nil),          // 26: gabion.v1.SetFormatRequest
-	(*RegisterConsumerResponse)(nil),  // 27: gabion.v1.RegisterConsumerResponse
-	(*GetConsumerRequest)(nil),        // 28: gabion.v1.GetConsumerRequest
-	(*ListNodesRequest)(nil),          // 29: gabion.v1.ListNodesRequest
-	(*ListNodesResponse)(nil),         // 30: gabion.v1.ListNodesResponse
-	(*RemoveNodeRequest)(nil),         // 31: gabion.v1.RemoveNodeRequest
-	(*RemoveNodeResponse)(nil),        // 32: gabion.v1.RemoveNodeResponse
-	(*DrainRequest)(nil),              // 33: gabion.v1.DrainRequest
-	(*DrainResponse)(nil),             // 34: gabion.v1.DrainResponse
-	(*ListDisksRequest)(nil),          // 35: gabion.v1.ListDisksRequest
-	(*ListDisksResponse)(nil),         // 36: gabion.v1.ListDisksResponse
-	(*GetStatusRequest)(nil),          // 37: gabion.v1.GetStatusRequest
-	(*GetStatusResponse)(nil),         // 38: gabion.v1.GetStatusResponse
-	(*Condition)(nil),                 // 39: gabion.v1.Condition
-	(*GetCapacityRequest)(nil),        // 40: gabion.v1.GetCapacityRequest
-	(*GetCapacityResponse)(nil),       // 41: gabion.v1.GetCapacityResponse
-	(*WatchRequest)(nil),              // 42: gabion.v1.WatchRequest
-	(*RegisterNodeRequest)(nil),       // 43: gabion.v1.RegisterNodeRequest
-	(*RegisterNodeResponse)(nil),      // 44: gabion.v1.RegisterNodeResponse
-	(*ReportDisksRequest)(nil),        // 45: gabion.v1.ReportDisksRequest
-	(*DiskContent)(nil),               // 46: gabion.v1.DiskContent
-	(*ReportDisksResponse)(nil),       // 47: gabion.v1.ReportDisksResponse
-	(*ReportEventRequest)(nil),        // 48: gabion.v1.ReportEventRequest
-	(*ReportEventResponse)(nil),       // 49: gabion.v1.ReportEventResponse
-	(*GetPrimaryRequest)(nil),         // 50: gabion.v1.GetPrimaryRequest
-	(*GetPrimaryResponse)(nil),        // 51: gabion.v1.GetPrimaryResponse
-	(*GrantRequest)(nil),              // 52: gabion.v1.GrantRequest
-	(*ResignRequest)(nil),             // 53: gabion.v1.ResignRequest
-	(*ResignResponse)(nil),            // 54: gabion.v1.ResignResponse
-	(*HandOverRequest)(nil),           // 55: gabion.v1.HandOverRequest
-	(*HandOverResponse)(nil),          // 56: gabion.v1.HandOverResponse
-	(*ReadMapRequest)(nil),            // 57: gabion.v1.ReadMapRequest
-	(*LookupVolumeRequest)(nil),       // 58: gabion.v1.LookupVolumeRequest
-	(*LookupVolumeResponse)(nil),      // 59: gabion.v1.LookupVolumeResponse
-	(*VolumeMap)(nil),                 // 60: gabion.v1.VolumeMap
-	(*Cut)(nil),                       // 61: gabion.v1.Cut
-	(*PlaceRunsRequest)(nil),          // 62: gabion.v1.PlaceRunsRequest
-	(*PlaceRunsResponse)(nil),         // 63: gabion.v1.PlaceRunsResponse
-	(*ReplaceDiskRequest)(nil),        // 64: gabion.v1.ReplaceDiskRequest
-	(*ProposeRequest)(nil),            // 65: gabion.v1.ProposeRequest
-	(*ProposeResponse)(nil),           // 66: gabion.v1.ProposeResponse
-	(*GetProgressRequest)(nil),        // 67: gabion.v1.GetProgressRequest
-	(*GetProgressResponse)(nil),       // 68: gabion.v1.GetProgressResponse
-	(*LocateRequest)(nil),             // 69: gabion.v1.LocateRequest
-	(*LocateResponse)(nil),            // 70: gabion.v1.LocateResponse
-	nil,                               // 71: gabion.v1.ListNodesResponse.StandingsEntry
-	nil,                               // 72: gabion.v1.RegisterNodeRequest.MaxFileSizesEntry
-	nil,                               // 73: gabion.v1.RegisterNodeRequest.TraitsEntry
-	nil,                               // 74: gabion.v1.RegisterNodeRequest.LocationsEntry
-	nil,                               // 75: gabion.v1.ReportDisksRequest.MaxFileSizesEntry
-	nil,                               // 76: gabion.v1.ReportDisksRequest.TraitsEntry
-	nil,                               // 77: gabion.v1.ReportDisksRequest.ErrorsEntry
-	nil,                               // 78: gabion.v1.ReportDisksRequest.ImpairmentsEntry
-	nil,                               // 79: gabion.v1.ReportDisksRequest.ReplicaPortsEntry
-	nil,                               // 80: gabion.v1.ReportDisksRequest.LocationsEntry
-	nil,                               // 81: gabion.v1.DiskContent.UsedEntry
-	nil,                               // 82: gabion.v1.DiskContent.DetailsEntry
-	nil,                               // 83: gabion.v1.LocateResponse.RaftAddressesEntry
-	(*Policy)(nil),                    // 84: gabion.v1.Policy
-	(*Claim)(nil),                     // 85: gabion.v1.Claim
-	(*Load)(nil),                      // 86: gabion.v1.Load
-	(*Volume)(nil),                    // 87: gabion.v1.Volume
-	(*Attachment)(nil),                // 88: gabion.v1.Attachment
-	(*Grant)(nil),                     // 89: gabion.v1.Grant
-	(*Member)(nil),                    // 90: gabion.v1.Member
-	(*Move)(nil),                      // 91: gabion.v1.Move
-	(*VolumeHealth)(nil),              // 92: gabion.v1.VolumeHealth
-	(Volume_Format)(0),                // 93: gabion.v1.Volume.Format
-	(*Node)(nil),                      // 94: gabion.v1.Node
-	(*Disk)(nil),                      // 95: gabion.v1.Disk
-	(*TypeCapacity)(nil),              // 96: gabion.v1.TypeCapacity
-	(TLSMode)(0),                      // 97: gabion.v1.TLSMode
-	(*Cause)(nil),                     // 98: gabion.v1.Cause
-	(*NodeTraffic)(nil),               // 99: gabion.v1.NodeTraffic
-	(*ServerSettings)(nil),            // 100: gabion.v1.ServerSettings
-	(*Event)(nil),                     // 101: gabion.v1.Event
-	(*Run)(nil),                       // 102: gabion.v1.Run
-	(*Fence)(nil),                     // 103: gabion.v1.Fence
-	(*Takeover)(nil),                  // 104: gabion.v1.Takeover
-	(*CommitRuns)(nil),                // 105: gabion.v1.CommitRuns
-	(*ConfirmSize)(nil),               // 106: gabion.v1.ConfirmSize
-	(*ConfirmDetach)(nil),             // 107: gabion.v1.ConfirmDetach
-	(*Leave)(nil),                     // 108: gabion.v1.Leave
-	(*Join)(nil),                      // 109: gabion.v1.Join
-	(*MoveRun)(nil),                   // 110: gabion.v1.MoveRun
-	(*TakeCut)(nil),                   // 111: gabion.v1.TakeCut
-	(*FinishCut)(nil),                 // 112: gabion.v1.FinishCut
-	(*DropReplica)(nil),               // 113: gabion.v1.DropReplica
-	(*ConfirmWriteThrough)(nil),       // 114: gabion.v1.ConfirmWriteThrough
-	(*Standing)(nil),                  // 115: gabion.v1.Standing
-	(*DiskTraits)(nil),                // 116: gabion.v1.DiskTraits
-	(*DiskLocation)(nil),              // 117: gabion.v1.DiskLocation
-	(*DiskErrors)(nil),                // 118: gabion.v1.DiskErrors
-	(Disk_Impairment)(0),              // 119: gabion.v1.Disk.Impairment
-	(*ImageUsage)(nil),                // 120: gabion.v1.ImageUsage
-	(*DiffSnapshotsRequest)(nil),      // 121: gabion.v1.DiffSnapshotsRequest
-	(*RevertVolumeRequest)(nil),       // 122: gabion.v1.RevertVolumeRequest
-	(*UpdateLoadRequest)(nil),         // 123: gabion.v1.UpdateLoadRequest
-	(*BackupJob)(nil),                 // 124: gabion.v1.BackupJob
-	(*ReportFlushRequest)(nil),        // 125: gabion.v1.ReportFlushRequest
-	(*ShareVolumeRequest)(nil),        // 126: gabion.v1.ShareVolumeRequest
-	(*ReportSharesRequest)(nil),       // 127: gabion.v1.ReportSharesRequest
-	(*RecordOwnersRequest)(nil),       // 128: gabion.v1.RecordOwnersRequest
-	(*Consumer)(nil),                  // 129: gabion.v1.Consumer
-	(*SetDepartureRequest)(nil),       // 130: gabion.v1.SetDepartureRequest
-	(*CheckStopRequest)(nil),          // 131: gabion.v1.CheckStopRequest
-	(*AddDiskRequest)(nil),            // 132: gabion.v1.AddDiskRequest
-	(*RemoveDiskRequest)(nil),         // 133: gabion.v1.RemoveDiskRequest
-	(*SwapDiskRequest)(nil),           // 134: gabion.v1.SwapDiskRequest
-	(*SetDiskRequest)(nil),            // 135: gabion.v1.SetDiskRequest
-	(*CordonRequest)(nil),             // 136: gabion.v1.CordonRequest
-	(*ReadmitNodeRequest)(nil),        // 137: gabion.v1.ReadmitNodeRequest
-	(*SetMaintenanceRequest)(nil),     // 138: gabion.v1.SetMaintenanceRequest
-	(*GetRebalanceRequest)(nil),       // 139: gabion.v1.GetRebalanceRequest
-	(*ConfigureRebalanceRequest)(nil), // 140: gabion.v1.ConfigureRebalanceRequest
-	(*ListEventsRequest)(nil),         // 141: gabion.v1.ListEventsRequest
-	(*GetTrafficRequest)(nil),         // 142: gabion.v1.GetTrafficRequest
-	(*ExportMetadataRequest)(nil),     // 143: gabion.v1.ExportMetadataRequest
-	(*GetRecoveryRequest)(nil),        // 144: gabion.v1.GetRecoveryRequest
-	(*AcceptLossRequest)(nil),         // 145: gabion.v1.AcceptLossRequest
-	(*GetTLSRequest)(nil),             // 146: gabion.v1.GetTLSRequest
-	(*ConfigureTLSRequest)(nil),       // 147: gabion.v1.ConfigureTLSRequest
-	(*RotateCARequest)(nil),           // 148: gabion.v1.RotateCARequest
-	(*CreateJoinTokenRequest)(nil),    // 149: gabion.v1.CreateJoinTokenRequest
-	(*RevokeJoinTokensRequest)(nil),   // 150: gabion.v1.RevokeJoinTokensRequest
-	(*EnrollRequest)(nil),             // 151: gabion.v1.EnrollRequest
-	(*IssueCredentialRequest)(nil),    // 152: gabion.v1.IssueCredentialRequest
-	(*RenewCredentialRequest)(nil),    // 153: gabion.v1.RenewCredentialRequest
-	(*RevokeCredentialRequest)(nil),   // 154: gabion.v1.RevokeCredentialRequest
-	(*GetServerTLSRequest)(nil),       // 155: gabion.v1.GetServerTLSRequest
-	(*ReportFullRequest)(nil),         // 156: gabion.v1.ReportFullRequest
-	(*ReportScrubRequest)(nil),        // 157: gabion.v1.ReportScrubRequest
-	(*ReportStampsRequest)(nil),       // 158: gabion.v1.ReportStampsRequest
-	(*MeetGroupRequest)(nil),          // 159: gabion.v1.MeetGroupRequest
-	(*ReserveCopyRequest)(nil),        // 160: gabion.v1.ReserveCopyRequest
-	(*ChangeDiskRequest)(nil),         // 161: gabion.v1.ChangeDiskRequest
-	(*DiffImagesRequest)(nil),         // 162: gabion.v1.DiffImagesRequest
-	(*ListImagesRequest)(nil),         // 163: gabion.v1.ListImagesRequest
-	(*GetEpochRequest)(nil),           // 164: gabion.v1.GetEpochRequest
-	(*ScrubVolumeResponse)(nil),       // 165: gabion.v1.ScrubVolumeResponse
-	(*DiffSnapshotsResponse)(nil),     // 166: gabion.v1.DiffSnapshotsResponse
-	(*BackupJobUpdate)(nil),           // 167: gabion.v1.BackupJobUpdate
-	(*ReportFlushResponse)(nil),       // 168: gabion.v1.ReportFlushResponse
-	(*ShareClient)(nil),               // 169: gabion.v1.ShareClient
-	(*ReportSharesResponse)(nil),      // 170: gabion.v1.ReportSharesResponse
-	(*RecordOwnersResponse)(nil),      // 171: gabion.v1.RecordOwnersResponse
-	(*SetDepartureResponse)(nil),      // 172: gabion.v1.SetDepartureResponse
-	(*CheckStopResponse)(nil),         // 173: gabion.v1.CheckStopResponse
-	(*RemoveDiskResponse)(nil),        // 174: gabion.v1.RemoveDiskResponse
-	(*SwapProgress)(nil),              // 175: gabion.v1.SwapProgress
-	(*SetMaintenanceResponse)(nil),    // 176: gabion.v1.SetMaintenanceResponse
-	(*GetRebalanceResponse)(nil),      // 177: gabion.v1.GetRebalanceResponse
-	(*RebalanceSettings)(nil),         // 178: gabion.v1.RebalanceSettings
-	(*ListEventsResponse)(nil),        // 179: gabion.v1.ListEventsResponse
-	(*GetTrafficResponse)(nil),        // 180: gabion.v1.GetTrafficResponse
-	(*ExportMetadataResponse)(nil),    // 181: gabion.v1.ExportMetadataResponse
-	(*GetRecoveryResponse)(nil),       // 182: gabion.v1.GetRecoveryResponse
-	(*AcceptLossResponse)(nil),        // 183: gabion.v1.AcceptLossResponse
-	(*GetTLSResponse)(nil),            // 184: gabion.v1.GetTLSResponse
-	(*Trust)(nil),                     // 185: gabion.v1.Trust
-	(*CreateJoinTokenResponse)(nil),   // 186: gabion.v1.CreateJoinTokenResponse
-	(*RevokeJoinTokensResponse)(nil),  // 187: gabion.v1.RevokeJoinTokensResponse
-	(*EnrollResponse)(nil),            // 188: gabion.v1.EnrollResponse
-	(*IssuedCertificate)(nil),         // 189: gabion.v1.IssuedCertificate
-	(*RevokeCredentialResponse)(nil),  // 190: gabion.v1.RevokeCredentialResponse
-	(*ServerTLS)(nil),                 // 191: gabion.v1.ServerTLS
-	(*ReportFullResponse)(nil),        // 192: gabion.v1.ReportFullResponse
-	(*ReportScrubResponse)(nil),       // 193: gabion.v1.ReportScrubResponse
-	(*ReportStampsResponse)(nil),      // 194: gabion.v1.ReportStampsResponse
-	(*MeetGroupResponse)(nil),         // 195: gabion.v1.MeetGroupResponse
-	(*ReserveCopyResponse)(nil),       // 196: gabion.v1.ReserveCopyResponse
-	(*ChangeDiskResponse)(nil),        // 197: gabion.v1.ChangeDiskResponse
-	(*DiffImagesResponse)(nil),        // 198: gabion.v1.DiffImagesResponse
-	(*ListImagesResponse)(nil),        // 199: gabion.v1.ListImagesResponse
-	(*GetEpochResponse)(nil),          // 200: gabion.v1.GetEpochResponse
+	(Condition_Severity)(0),            // 0: gabion.v1.Condition.Severity
+	(LookupVolumeResponse_State)(0),    // 1: gabion.v1.LookupVolumeResponse.State
+	(*CreateVolumeRequest)(nil),        // 2: gabion.v1.CreateVolumeRequest
+	(*CutVolumeRequest)(nil),           // 3: gabion.v1.CutVolumeRequest
+	(*CutGroupRequest)(nil),            // 4: gabion.v1.CutGroupRequest
+	(*CutGroupResponse)(nil),           // 5: gabion.v1.CutGroupResponse
+	(*VolumeRef)(nil),                  // 6: gabion.v1.VolumeRef
+	(*GetVolumeRequest)(nil),           // 7: gabion.v1.GetVolumeRequest
+	(*GetVolumeResponse)(nil),          // 8: gabion.v1.GetVolumeResponse
+	(*Place)(nil),                      // 9: gabion.v1.Place
+	(*ListVolumesRequest)(nil),         // 10: gabion.v1.ListVolumesRequest
+	(*ListVolumesResponse)(nil),        // 11: gabion.v1.ListVolumesResponse
+	(*ResizeVolumeRequest)(nil),        // 12: gabion.v1.ResizeVolumeRequest
+	(*SetVolumePolicyRequest)(nil),     // 13: gabion.v1.SetVolumePolicyRequest
+	(*DeleteVolumeRequest)(nil),        // 14: gabion.v1.DeleteVolumeRequest
+	(*DeleteVolumeResponse)(nil),       // 15: gabion.v1.DeleteVolumeResponse
+	(*MoveVolumeRequest)(nil),          // 16: gabion.v1.MoveVolumeRequest
+	(*MoveVolumeResponse)(nil),         // 17: gabion.v1.MoveVolumeResponse
+	(*DeclareLostRequest)(nil),         // 18: gabion.v1.DeclareLostRequest
+	(*ScrubVolumeRequest)(nil),         // 19: gabion.v1.ScrubVolumeRequest
+	(*AttachRequest)(nil),              // 20: gabion.v1.AttachRequest
+	(*AttachResponse)(nil),             // 21: gabion.v1.AttachResponse
+	(*Endpoint)(nil),                   // 22: gabion.v1.Endpoint
+	(*DetachRequest)(nil),              // 23: gabion.v1.DetachRequest
+	(*DetachResponse)(nil),             // 24: gabion.v1.DetachResponse
+	(*GetAttachmentRequest)(nil),       // 25: gabion.v1.GetAttachmentRequest
+	(*SetFormatRequest)(nil),           // 26: gabion.v1.SetFormatRequest
+	(*RegisterConsumerResponse)(nil),   // 27: gabion.v1.RegisterConsumerResponse
+	(*GetConsumerRequest)(nil),         // 28: gabion.v1.GetConsumerRequest
+	(*ListNodesRequest)(nil),           // 29: gabion.v1.ListNodesRequest
+	(*ListNodesResponse)(nil),          // 30: gabion.v1.ListNodesResponse
+	(*RemoveNodeRequest)(nil),          // 31: gabion.v1.RemoveNodeRequest
+	(*RemoveNodeResponse)(nil),         // 32: gabion.v1.RemoveNodeResponse
+	(*DrainRequest)(nil),               // 33: gabion.v1.DrainRequest
+	(*DrainResponse)(nil),              // 34: gabion.v1.DrainResponse
+	(*ListDisksRequest)(nil),           // 35: gabion.v1.ListDisksRequest
+	(*ListDisksResponse)(nil),          // 36: gabion.v1.ListDisksResponse
+	(*GetStatusRequest)(nil),           // 37: gabion.v1.GetStatusRequest
+	(*GetStatusResponse)(nil),          // 38: gabion.v1.GetStatusResponse
+	(*Condition)(nil),                  // 39: gabion.v1.Condition
+	(*GetCapacityRequest)(nil),         // 40: gabion.v1.GetCapacityRequest
+	(*GetCapacityResponse)(nil),        // 41: gabion.v1.GetCapacityResponse
+	(*WatchRequest)(nil),               // 42: gabion.v1.WatchRequest
+	(*RegisterNodeRequest)(nil),        // 43: gabion.v1.RegisterNodeRequest
+	(*RegisterNodeResponse)(nil),       // 44: gabion.v1.RegisterNodeResponse
+	(*ReportDisksRequest)(nil),         // 45: gabion.v1.ReportDisksRequest
+	(*DiskContent)(nil),                // 46: gabion.v1.DiskContent
+	(*ReportDisksResponse)(nil),        // 47: gabion.v1.ReportDisksResponse
+	(*ReportEventRequest)(nil),         // 48: gabion.v1.ReportEventRequest
+	(*ReportEventResponse)(nil),        // 49: gabion.v1.ReportEventResponse
+	(*GetPrimaryRequest)(nil),          // 50: gabion.v1.GetPrimaryRequest
+	(*GetPrimaryResponse)(nil),         // 51: gabion.v1.GetPrimaryResponse
+	(*GrantRequest)(nil),               // 52: gabion.v1.GrantRequest
+	(*ResignRequest)(nil),              // 53: gabion.v1.ResignRequest
+	(*ResignResponse)(nil),             // 54: gabion.v1.ResignResponse
+	(*HandOverRequest)(nil),            // 55: gabion.v1.HandOverRequest
+	(*HandOverResponse)(nil),           // 56: gabion.v1.HandOverResponse
+	(*ReadMapRequest)(nil),             // 57: gabion.v1.ReadMapRequest
+	(*LookupVolumeRequest)(nil),        // 58: gabion.v1.LookupVolumeRequest
+	(*LookupVolumeResponse)(nil),       // 59: gabion.v1.LookupVolumeResponse
+	(*VolumeMap)(nil),                  // 60: gabion.v1.VolumeMap
+	(*Cut)(nil),                        // 61: gabion.v1.Cut
+	(*PlaceRunsRequest)(nil),           // 62: gabion.v1.PlaceRunsRequest
+	(*PlaceRunsResponse)(nil),          // 63: gabion.v1.PlaceRunsResponse
+	(*ReplaceDiskRequest)(nil),         // 64: gabion.v1.ReplaceDiskRequest
+	(*ProposeRequest)(nil),             // 65: gabion.v1.ProposeRequest
+	(*ProposeResponse)(nil),            // 66: gabion.v1.ProposeResponse
+	(*GetProgressRequest)(nil),         // 67: gabion.v1.GetProgressRequest
+	(*GetProgressResponse)(nil),        // 68: gabion.v1.GetProgressResponse
+	(*LocateRequest)(nil),              // 69: gabion.v1.LocateRequest
+	(*LocateResponse)(nil),             // 70: gabion.v1.LocateResponse
+	nil,                                // 71: gabion.v1.ListNodesResponse.StandingsEntry
+	nil,                                // 72: gabion.v1.RegisterNodeRequest.MaxFileSizesEntry
+	nil,                                // 73: gabion.v1.RegisterNodeRequest.TraitsEntry
+	nil,                                // 74: gabion.v1.RegisterNodeRequest.LocationsEntry
+	nil,                                // 75: gabion.v1.ReportDisksRequest.MaxFileSizesEntry
+	nil,                                // 76: gabion.v1.ReportDisksRequest.TraitsEntry
+	nil,                                // 77: gabion.v1.ReportDisksRequest.ErrorsEntry
+	nil,                                // 78: gabion.v1.ReportDisksRequest.ImpairmentsEntry
+	nil,                                // 79: gabion.v1.ReportDisksRequest.ReplicaPortsEntry
+	nil,                                // 80: gabion.v1.ReportDisksRequest.LocationsEntry
+	nil,                                // 81: gabion.v1.DiskContent.UsedEntry
+	nil,                                // 82: gabion.v1.DiskContent.DetailsEntry
+	nil,                                // 83: gabion.v1.LocateResponse.RaftAddressesEntry
+	(*Policy)(nil),                     // 84: gabion.v1.Policy
+	(*Claim)(nil),                      // 85: gabion.v1.Claim
+	(*Load)(nil),                       // 86: gabion.v1.Load
+	(*Volume)(nil),                     // 87: gabion.v1.Volume
+	(*Attachment)(nil),                 // 88: gabion.v1.Attachment
+	(*Grant)(nil),                      // 89: gabion.v1.Grant
+	(*Member)(nil),                     // 90: gabion.v1.Member
+	(*Move)(nil),                       // 91: gabion.v1.Move
+	(*VolumeHealth)(nil),               // 92: gabion.v1.VolumeHealth
+	(Volume_Format)(0),                 // 93: gabion.v1.Volume.Format
+	(*Node)(nil),                       // 94: gabion.v1.Node
+	(*Disk)(nil),                       // 95: gabion.v1.Disk
+	(*TypeCapacity)(nil),               // 96: gabion.v1.TypeCapacity
+	(TLSMode)(0),                       // 97: gabion.v1.TLSMode
+	(*Cause)(nil),                      // 98: gabion.v1.Cause
+	(*NodeTraffic)(nil),                // 99: gabion.v1.NodeTraffic
+	(*ServerSettings)(nil),             // 100: gabion.v1.ServerSettings
+	(*Event)(nil),                      // 101: gabion.v1.Event
+	(*Run)(nil),                        // 102: gabion.v1.Run
+	(*Fence)(nil),                      // 103: gabion.v1.Fence
+	(*Takeover)(nil),                   // 104: gabion.v1.Takeover
+	(*CommitRuns)(nil),                 // 105: gabion.v1.CommitRuns
+	(*ConfirmSize)(nil),                // 106: gabion.v1.ConfirmSize
+	(*ConfirmDetach)(nil),              // 107: gabion.v1.ConfirmDetach
+	(*Leave)(nil),                      // 108: gabion.v1.Leave
+	(*Join)(nil),                       // 109: gabion.v1.Join
+	(*MoveRun)(nil),                    // 110: gabion.v1.MoveRun
+	(*TakeCut)(nil),                    // 111: gabion.v1.TakeCut
+	(*FinishCut)(nil),                  // 112: gabion.v1.FinishCut
+	(*DropReplica)(nil),                // 113: gabion.v1.DropReplica
+	(*ConfirmWriteThrough)(nil),        // 114: gabion.v1.ConfirmWriteThrough
+	(*Standing)(nil),                   // 115: gabion.v1.Standing
+	(*DiskTraits)(nil),                 // 116: gabion.v1.DiskTraits
+	(*DiskLocation)(nil),               // 117: gabion.v1.DiskLocation
+	(*DiskErrors)(nil),                 // 118: gabion.v1.DiskErrors
+	(Disk_Impairment)(0),               // 119: gabion.v1.Disk.Impairment
+	(*ImageUsage)(nil),                 // 120: gabion.v1.ImageUsage
+	(*DiffSnapshotsRequest)(nil),       // 121: gabion.v1.DiffSnapshotsRequest
+	(*RevertVolumeRequest)(nil),        // 122: gabion.v1.RevertVolumeRequest
+	(*UpdateLoadRequest)(nil),          // 123: gabion.v1.UpdateLoadRequest
+	(*BackupJob)(nil),                  // 124: gabion.v1.BackupJob
+	(*ReportFlushRequest)(nil),         // 125: gabion.v1.ReportFlushRequest
+	(*ShareVolumeRequest)(nil),         // 126: gabion.v1.ShareVolumeRequest
+	(*ReportSharesRequest)(nil),        // 127: gabion.v1.ReportSharesRequest
+	(*RecordOwnersRequest)(nil),        // 128: gabion.v1.RecordOwnersRequest
+	(*Consumer)(nil),                   // 129: gabion.v1.Consumer
+	(*SetDepartureRequest)(nil),        // 130: gabion.v1.SetDepartureRequest
+	(*CheckStopRequest)(nil),           // 131: gabion.v1.CheckStopRequest
+	(*AddDiskRequest)(nil),             // 132: gabion.v1.AddDiskRequest
+	(*RemoveDiskRequest)(nil),          // 133: gabion.v1.RemoveDiskRequest
+	(*SwapDiskRequest)(nil),            // 134: gabion.v1.SwapDiskRequest
+	(*SetDiskRequest)(nil),             // 135: gabion.v1.SetDiskRequest
+	(*CordonRequest)(nil),              // 136: gabion.v1.CordonRequest
+	(*ReadmitNodeRequest)(nil),         // 137: gabion.v1.ReadmitNodeRequest
+	(*SetMaintenanceRequest)(nil),      // 138: gabion.v1.SetMaintenanceRequest
+	(*SetBackupPolicyRequest)(nil),     // 139: gabion.v1.SetBackupPolicyRequest
+	(*DeleteBackupPolicyRequest)(nil),  // 140: gabion.v1.DeleteBackupPolicyRequest
+	(*ListBackupPoliciesRequest)(nil),  // 141: gabion.v1.ListBackupPoliciesRequest
+	(*GetRebalanceRequest)(nil),        // 142: gabion.v1.GetRebalanceRequest
+	(*ConfigureRebalanceRequest)(nil),  // 143: gabion.v1.ConfigureRebalanceRequest
+	(*ListEventsRequest)(nil),          // 144: gabion.v1.ListEventsRequest
+	(*GetTrafficRequest)(nil),          // 145: gabion.v1.GetTrafficRequest
+	(*ExportMetadataRequest)(nil),      // 146: gabion.v1.ExportMetadataRequest
+	(*GetRecoveryRequest)(nil),         // 147: gabion.v1.GetRecoveryRequest
+	(*AcceptLossRequest)(nil),          // 148: gabion.v1.AcceptLossRequest
+	(*GetTLSRequest)(nil),              // 149: gabion.v1.GetTLSRequest
+	(*ConfigureTLSRequest)(nil),        // 150: gabion.v1.ConfigureTLSRequest
+	(*RotateCARequest)(nil),            // 151: gabion.v1.RotateCARequest
+	(*CreateJoinTokenRequest)(nil),     // 152: gabion.v1.CreateJoinTokenRequest
+	(*RevokeJoinTokensRequest)(nil),    // 153: gabion.v1.RevokeJoinTokensRequest
+	(*EnrollRequest)(nil),              // 154: gabion.v1.EnrollRequest
+	(*IssueCredentialRequest)(nil),     // 155: gabion.v1.IssueCredentialRequest
+	(*RenewCredentialRequest)(nil),     // 156: gabion.v1.RenewCredentialRequest
+	(*RevokeCredentialRequest)(nil),    // 157: gabion.v1.RevokeCredentialRequest
+	(*GetServerTLSRequest)(nil),        // 158: gabion.v1.GetServerTLSRequest
+	(*ReportFullRequest)(nil),          // 159: gabion.v1.ReportFullRequest
+	(*ReportScrubRequest)(nil),         // 160: gabion.v1.ReportScrubRequest
+	(*ReportStampsRequest)(nil),        // 161: gabion.v1.ReportStampsRequest
+	(*MeetGroupRequest)(nil),           // 162: gabion.v1.MeetGroupRequest
+	(*ReserveCopyRequest)(nil),         // 163: gabion.v1.ReserveCopyRequest
+	(*ChangeDiskRequest)(nil),          // 164: gabion.v1.ChangeDiskRequest
+	(*DiffImagesRequest)(nil),          // 165: gabion.v1.DiffImagesRequest
+	(*ListImagesRequest)(nil),          // 166: gabion.v1.ListImagesRequest
+	(*GetEpochRequest)(nil),            // 167: gabion.v1.GetEpochRequest
+	(*ScrubVolumeResponse)(nil),        // 168: gabion.v1.ScrubVolumeResponse
+	(*DiffSnapshotsResponse)(nil),      // 169: gabion.v1.DiffSnapshotsResponse
+	(*BackupJobUpdate)(nil),            // 170: gabion.v1.BackupJobUpdate
+	(*ReportFlushResponse)(nil),        // 171: gabion.v1.ReportFlushResponse
+	(*ShareClient)(nil),                // 172: gabion.v1.ShareClient
+	(*ReportSharesResponse)(nil),       // 173: gabion.v1.ReportSharesResponse
+	(*RecordOwnersResponse)(nil),       // 174: gabion.v1.RecordOwnersResponse
+	(*SetDepartureResponse)(nil),       // 175: gabion.v1.SetDepartureResponse
+	(*CheckStopResponse)(nil),          // 176: gabion.v1.CheckStopResponse
+	(*RemoveDiskResponse)(nil),         // 177: gabion.v1.RemoveDiskResponse
+	(*SwapProgress)(nil),               // 178: gabion.v1.SwapProgress
+	(*SetMaintenanceResponse)(nil),     // 179: gabion.v1.SetMaintenanceResponse
+	(*BackupPolicy)(nil),               // 180: gabion.v1.BackupPolicy
+	(*DeleteBackupPolicyResponse)(nil), // 181: gabion.v1.DeleteBackupPolicyResponse
+	(*ListBackupPoliciesResponse)(nil), // 182: gabion.v1.ListBackupPoliciesResponse
+	(*GetRebalanceResponse)(nil),       // 183: gabion.v1.GetRebalanceResponse
+	(*RebalanceSettings)(nil),          // 184: gabion.v1.RebalanceSettings
+	(*ListEventsResponse)(nil),         // 185: gabion.v1.ListEventsResponse
+	(*GetTrafficResponse)(nil),         // 186: gabion.v1.GetTrafficResponse
+	(*ExportMetadataResponse)(nil),     // 187: gabion.v1.ExportMetadataResponse
+	(*GetRecoveryResponse)(nil),        // 188: gabion.v1.GetRecoveryResponse
+	(*AcceptLossResponse)(nil),         // 189: gabion.v1.AcceptLossResponse
+	(*GetTLSResponse)(nil),             // 190: gabion.v1.GetTLSResponse
+	(*Trust)(nil),                      // 191: gabion.v1.Trust
+	(*CreateJoinTokenResponse)(nil),    // 192: gabion.v1.CreateJoinTokenResponse
+	(*RevokeJoinTokensResponse)(nil),   // 193: gabion.v1.RevokeJoinTokensResponse
+	(*EnrollResponse)(nil),             // 194: gabion.v1.EnrollResponse
+	(*IssuedCertificate)(nil),          // 195: gabion.v1.IssuedCertificate
+	(*RevokeCredentialResponse)(nil),   // 196: gabion.v1.RevokeCredentialResponse
+	(*ServerTLS)(nil),                  // 197: gabion.v1.ServerTLS
+	(*ReportFullResponse)(nil),         // 198: gabion.v1.ReportFullResponse
+	(*ReportScrubResponse)(nil),        // 199: gabion.v1.ReportScrubResponse
+	(*ReportStampsResponse)(nil),       // 200: gabion.v1.ReportStampsResponse
+	(*MeetGroupResponse)(nil),          // 201: gabion.v1.MeetGroupResponse
+	(*ReserveCopyResponse)(nil),        // 202: gabion.v1.ReserveCopyResponse
+	(*ChangeDiskResponse)(nil),         // 203: gabion.v1.ChangeDiskResponse
+	(*DiffImagesResponse)(nil),         // 204: gabion.v1.DiffImagesResponse
+	(*ListImagesResponse)(nil),         // 205: gabion.v1.ListImagesResponse
+	(*GetEpochResponse)(nil),           // 206: gabion.v1.GetEpochResponse
 }
 var file_metadata_proto_depIdxs = []int32{
 	84,  // 0: gabion.v1.CreateVolumeRequest.policy:type_name -> gabion.v1.Policy
@@ -5530,132 +5539,138 @@ var file_metadata_proto_depIdxs = []int32{
 	136, // 128: gabion.v1.Metadata.Cordon:input_type -> gabion.v1.CordonRequest
 	137, // 129: gabion.v1.Metadata.ReadmitNode:input_type -> gabion.v1.ReadmitNodeRequest
 	138, // 130: gabion.v1.Metadata.SetMaintenance:input_type -> gabion.v1.SetMaintenanceRequest
-	139, // 131: gabion.v1.Metadata.GetRebalance:input_type -> gabion.v1.GetRebalanceRequest
-	140, // 132: gabion.v1.Metadata.ConfigureRebalance:input_type -> gabion.v1.ConfigureRebalanceRequest
-	37,  // 133: gabion.v1.Metadata.GetStatus:input_type -> gabion.v1.GetStatusRequest
-	40,  // 134: gabion.v1.Metadata.GetCapacity:input_type -> gabion.v1.GetCapacityRequest
-	42,  // 135: gabion.v1.Metadata.Watch:input_type -> gabion.v1.WatchRequest
-	141, // 136: gabion.v1.Metadata.ListEvents:input_type -> gabion.v1.ListEventsRequest
-	142, // 137: gabion.v1.Metadata.GetTraffic:input_type -> gabion.v1.GetTrafficRequest
-	143, // 138: gabion.v1.Metadata.ExportMetadata:input_type -> gabion.v1.ExportMetadataRequest
-	144, // 139: gabion.v1.Metadata.GetRecovery:input_type -> gabion.v1.GetRecoveryRequest
-	145, // 140: gabion.v1.Metadata.AcceptLoss:input_type -> gabion.v1.AcceptLossRequest
-	146, // 141: gabion.v1.Metadata.GetTLS:input_type -> gabion.v1.GetTLSRequest
-	147, // 142: gabion.v1.Metadata.ConfigureTLS:input_type -> gabion.v1.ConfigureTLSRequest
-	148, // 143: gabion.v1.Metadata.RotateCA:input_type -> gabion.v1.RotateCARequest
-	149, // 144: gabion.v1.Metadata.CreateJoinToken:input_type -> gabion.v1.CreateJoinTokenRequest
-	150, // 145: gabion.v1.Metadata.RevokeJoinTokens:input_type -> gabion.v1.RevokeJoinTokensRequest
-	151, // 146: gabion.v1.Metadata.Enroll:input_type -> gabion.v1.EnrollRequest
-	152, // 147: gabion.v1.Metadata.IssueCredential:input_type -> gabion.v1.IssueCredentialRequest
-	153, // 148: gabion.v1.Metadata.RenewCredential:input_type -> gabion.v1.RenewCredentialRequest
-	154, // 149: gabion.v1.Metadata.RevokeCredential:input_type -> gabion.v1.RevokeCredentialRequest
-	155, // 150: gabion.v1.Metadata.GetServerTLS:input_type -> gabion.v1.GetServerTLSRequest
-	43,  // 151: gabion.v1.Metadata.RegisterNode:input_type -> gabion.v1.RegisterNodeRequest
-	45,  // 152: gabion.v1.Metadata.ReportDisks:input_type -> gabion.v1.ReportDisksRequest
-	48,  // 153: gabion.v1.Metadata.ReportEvent:input_type -> gabion.v1.ReportEventRequest
-	50,  // 154: gabion.v1.Metadata.GetPrimary:input_type -> gabion.v1.GetPrimaryRequest
-	52,  // 155: gabion.v1.Metadata.Grant:input_type -> gabion.v1.GrantRequest
-	53,  // 156: gabion.v1.Metadata.Resign:input_type -> gabion.v1.ResignRequest
-	55,  // 157: gabion.v1.Metadata.HandOver:input_type -> gabion.v1.HandOverRequest
-	57,  // 158: gabion.v1.Metadata.ReadMap:input_type -> gabion.v1.ReadMapRequest
-	58,  // 159: gabion.v1.Metadata.LookupVolume:input_type -> gabion.v1.LookupVolumeRequest
-	62,  // 160: gabion.v1.Metadata.PlaceRuns:input_type -> gabion.v1.PlaceRunsRequest
-	64,  // 161: gabion.v1.Metadata.ReplaceDisk:input_type -> gabion.v1.ReplaceDiskRequest
-	156, // 162: gabion.v1.Metadata.ReportFull:input_type -> gabion.v1.ReportFullRequest
-	157, // 163: gabion.v1.Metadata.ReportScrub:input_type -> gabion.v1.ReportScrubRequest
-	158, // 164: gabion.v1.Metadata.ReportStamps:input_type -> gabion.v1.ReportStampsRequest
-	159, // 165: gabion.v1.Metadata.MeetGroup:input_type -> gabion.v1.MeetGroupRequest
-	160, // 166: gabion.v1.Metadata.ReserveCopy:input_type -> gabion.v1.ReserveCopyRequest
-	161, // 167: gabion.v1.Metadata.ChangeDisk:input_type -> gabion.v1.ChangeDiskRequest
-	65,  // 168: gabion.v1.Metadata.Propose:input_type -> gabion.v1.ProposeRequest
-	67,  // 169: gabion.v1.Metadata.GetProgress:input_type -> gabion.v1.GetProgressRequest
-	69,  // 170: gabion.v1.Metadata.Locate:input_type -> gabion.v1.LocateRequest
-	162, // 171: gabion.v1.Metadata.DiffImages:input_type -> gabion.v1.DiffImagesRequest
-	163, // 172: gabion.v1.Metadata.ListImages:input_type -> gabion.v1.ListImagesRequest
-	164, // 173: gabion.v1.Metadata.GetEpoch:input_type -> gabion.v1.GetEpochRequest
-	87,  // 174: gabion.v1.Metadata.CreateVolume:output_type -> gabion.v1.Volume
-	87,  // 175: gabion.v1.Metadata.CutVolume:output_type -> gabion.v1.Volume
-	5,   // 176: gabion.v1.Metadata.CutGroup:output_type -> gabion.v1.CutGroupResponse
-	8,   // 177: gabion.v1.Metadata.GetVolume:output_type -> gabion.v1.GetVolumeResponse
-	11,  // 178: gabion.v1.Metadata.ListVolumes:output_type -> gabion.v1.ListVolumesResponse
-	87,  // 179: gabion.v1.Metadata.ResizeVolume:output_type -> gabion.v1.Volume
-	87,  // 180: gabion.v1.Metadata.SetVolumePolicy:output_type -> gabion.v1.Volume
-	15,  // 181: gabion.v1.Metadata.DeleteVolume:output_type -> gabion.v1.DeleteVolumeResponse
-	17,  // 182: gabion.v1.Metadata.MoveVolume:output_type -> gabion.v1.MoveVolumeResponse
-	87,  // 183: gabion.v1.Metadata.DeclareLost:output_type -> gabion.v1.Volume
-	165, // 184: gabion.v1.Metadata.ScrubVolume:output_type -> gabion.v1.ScrubVolumeResponse
-	166, // 185: gabion.v1.Metadata.DiffSnapshots:output_type -> gabion.v1.DiffSnapshotsResponse
-	87,  // 186: gabion.v1.Metadata.RevertVolume:output_type -> gabion.v1.Volume
-	87,  // 187: gabion.v1.Metadata.UpdateLoad:output_type -> gabion.v1.Volume
-	167, // 188: gabion.v1.Metadata.RunBackupJob:output_type -> gabion.v1.BackupJobUpdate
-	21,  // 189: gabion.v1.Metadata.Attach:output_type -> gabion.v1.AttachResponse
-	24,  // 190: gabion.v1.Metadata.Detach:output_type -> gabion.v1.DetachResponse
-	21,  // 191: gabion.v1.Metadata.GetAttachment:output_type -> gabion.v1.AttachResponse
-	87,  // 192: gabion.v1.Metadata.SetFormat:output_type -> gabion.v1.Volume
-	168, // 193: gabion.v1.Metadata.ReportFlush:output_type -> gabion.v1.ReportFlushResponse
-	169, // 194: gabion.v1.Metadata.ShareVolume:output_type -> gabion.v1.ShareClient
-	170, // 195: gabion.v1.Metadata.ReportShares:output_type -> gabion.v1.ReportSharesResponse
-	171, // 196: gabion.v1.Metadata.RecordOwners:output_type -> gabion.v1.RecordOwnersResponse
-	27,  // 197: gabion.v1.Metadata.RegisterConsumer:output_type -> gabion.v1.RegisterConsumerResponse
-	129, // 198: gabion.v1.Metadata.GetConsumer:output_type -> gabion.v1.Consumer
-	30,  // 199: gabion.v1.Metadata.ListNodes:output_type -> gabion.v1.ListNodesResponse
-	36,  // 200: gabion.v1.Metadata.ListDisks:output_type -> gabion.v1.ListDisksResponse
-	32,  // 201: gabion.v1.Metadata.RemoveNode:output_type -> gabion.v1.RemoveNodeResponse
-	34,  // 202: gabion.v1.Metadata.Drain:output_type -> gabion.v1.DrainResponse
-	172, // 203: gabion.v1.Metadata.SetDeparture:output_type -> gabion.v1.SetDepartureResponse
-	173, // 204: gabion.v1.Metadata.CheckStop:output_type -> gabion.v1.CheckStopResponse
-	95,  // 205: gabion.v1.Metadata.AddDisk:output_type -> gabion.v1.Disk
-	174, // 206: gabion.v1.Metadata.RemoveDisk:output_type -> gabion.v1.RemoveDiskResponse
-	175, // 207: gabion.v1.Metadata.SwapDisk:output_type -> gabion.v1.SwapProgress
-	95,  // 208: gabion.v1.Metadata.SetDisk:output_type -> gabion.v1.Disk
-	94,  // 209: gabion.v1.Metadata.Cordon:output_type -> gabion.v1.Node
-	94,  // 210: gabion.v1.Metadata.ReadmitNode:output_type -> gabion.v1.Node
-	176, // 211: gabion.v1.Metadata.SetMaintenance:output_type -> gabion.v1.SetMaintenanceResponse
-	177, // 212: gabion.v1.Metadata.GetRebalance:output_type -> gabion.v1.GetRebalanceResponse
-	178, // 213: gabion.v1.Metadata.ConfigureRebalance:output_type -> gabion.v1.RebalanceSettings
-	38,  // 214: gabion.v1.Metadata.GetStatus:output_type -> gabion.v1.GetStatusResponse
-	41,  // 215: gabion.v1.Metadata.GetCapacity:output_type -> gabion.v1.GetCapacityResponse
-	101, // 216: gabion.v1.Metadata.Watch:output_type -> gabion.v1.Event
-	179, // 217: gabion.v1.Metadata.ListEvents:output_type -> gabion.v1.ListEventsResponse
-	180, // 218: gabion.v1.Metadata.GetTraffic:output_type -> gabion.v1.GetTrafficResponse
-	181, // 219: gabion.v1.Metadata.ExportMetadata:output_type -> gabion.v1.ExportMetadataResponse
-	182, // 220: gabion.v1.Metadata.GetRecovery:output_type -> gabion.v1.GetRecoveryResponse
-	183, // 221: gabion.v1.Metadata.AcceptLoss:output_type -> gabion.v1.AcceptLossResponse
-	184, // 222: gabion.v1.Metadata.GetTLS:output_type -> gabion.v1.GetTLSResponse
-	185, // 223: gabion.v1.Metadata.ConfigureTLS:output_type -> gabion.v1.Trust
-	185, // 224: gabion.v1.Metadata.RotateCA:output_type -> gabion.v1.Trust
-	186, // 225: gabion.v1.Metadata.CreateJoinToken:output_type -> gabion.v1.CreateJoinTokenResponse
-	187, // 226: gabion.v1.Metadata.RevokeJoinTokens:output_type -> gabion.v1.RevokeJoinTokensResponse
-	188, // 227: gabion.v1.Metadata.Enroll:output_type -> gabion.v1.EnrollResponse
-	189, // 228: gabion.v1.Metadata.IssueCredential:output_type -> gabion.v1.IssuedCertificate
-	189, // 229: gabion.v1.Metadata.RenewCredential:output_type -> gabion.v1.IssuedCertificate
-	190, // 230: gabion.v1.Metadata.RevokeCredential:output_type -> gabion.v1.RevokeCredentialResponse
-	191, // 231: gabion.v1.Metadata.GetServerTLS:output_type -> gabion.v1.ServerTLS
-	44,  // 232: gabion.v1.Metadata.RegisterNode:output_type -> gabion.v1.RegisterNodeResponse
-	47,  // 233: gabion.v1.Metadata.ReportDisks:output_type -> gabion.v1.ReportDisksResponse
-	49,  // 234: gabion.v1.Metadata.ReportEvent:output_type -> gabion.v1.ReportEventResponse
-	51,  // 235: gabion.v1.Metadata.GetPrimary:output_type -> gabion.v1.GetPrimaryResponse
-	60,  // 236: gabion.v1.Metadata.Grant:output_type -> gabion.v1.VolumeMap
-	54,  // 237: gabion.v1.Metadata.Resign:output_type -> gabion.v1.ResignResponse
-	56,  // 238: gabion.v1.Metadata.HandOver:output_type -> gabion.v1.HandOverResponse
-	60,  // 239: gabion.v1.Metadata.ReadMap:output_type -> gabion.v1.VolumeMap
-	59,  // 240: gabion.v1.Metadata.LookupVolume:output_type -> gabion.v1.LookupVolumeResponse
-	63,  // 241: gabion.v1.Metadata.PlaceRuns:output_type -> gabion.v1.PlaceRunsResponse
-	102, // 242: gabion.v1.Metadata.ReplaceDisk:output_type -> gabion.v1.Run
-	192, // 243: gabion.v1.Metadata.ReportFull:output_type -> gabion.v1.ReportFullResponse
-	193, // 244: gabion.v1.Metadata.ReportScrub:output_type -> gabion.v1.ReportScrubResponse
-	194, // 245: gabion.v1.Metadata.ReportStamps:output_type -> gabion.v1.ReportStampsResponse
-	195, // 246: gabion.v1.Metadata.MeetGroup:output_type -> gabion.v1.MeetGroupResponse
-	196, // 247: gabion.v1.Metadata.ReserveCopy:output_type -> gabion.v1.ReserveCopyResponse
-	197, // 248: gabion.v1.Metadata.ChangeDisk:output_type -> gabion.v1.ChangeDiskResponse
-	66,  // 249: gabion.v1.Metadata.Propose:output_type -> gabion.v1.ProposeResponse
-	68,  // 250: gabion.v1.Metadata.GetProgress:output_type -> gabion.v1.GetProgressResponse
-	70,  // 251: gabion.v1.Metadata.Locate:output_type -> gabion.v1.LocateResponse
-	198, // 252: gabion.v1.Metadata.DiffImages:output_type -> gabion.v1.DiffImagesResponse
-	199, // 253: gabion.v1.Metadata.ListImages:output_type -> gabion.v1.ListImagesResponse
-	200, // 254: gabion.v1.Metadata.GetEpoch:output_type -> gabion.v1.GetEpochResponse
-	174, // [174:255] is the sub-list for method output_type
-	93,  // [93:174] is the sub-list for method input_type
+	139, // 131: gabion.v1.Metadata.SetBackupPolicy:input_type -> gabion.v1.SetBackupPolicyRequest
+	140, // 132: gabion.v1.Metadata.DeleteBackupPolicy:input_type -> gabion.v1.DeleteBackupPolicyRequest
+	141, // 133: gabion.v1.Metadata.ListBackupPolicies:input_type -> gabion.v1.ListBackupPoliciesRequest
+	142, // 134: gabion.v1.Metadata.GetRebalance:input_type -> gabion.v1.GetRebalanceRequest
+	143, // 135: gabion.v1.Metadata.ConfigureRebalance:input_type -> gabion.v1.ConfigureRebalanceRequest
+	37,  // 136: gabion.v1.Metadata.GetStatus:input_type -> gabion.v1.GetStatusRequest
+	40,  // 137: gabion.v1.Metadata.GetCapacity:input_type -> gabion.v1.GetCapacityRequest
+	42,  // 138: gabion.v1.Metadata.Watch:input_type -> gabion.v1.WatchRequest
+	144, // 139: gabion.v1.Metadata.ListEvents:input_type -> gabion.v1.ListEventsRequest
+	145, // 140: gabion.v1.Metadata.GetTraffic:input_type -> gabion.v1.GetTrafficRequest
+	146, // 141: gabion.v1.Metadata.ExportMetadata:input_type -> gabion.v1.ExportMetadataRequest
+	147, // 142: gabion.v1.Metadata.GetRecovery:input_type -> gabion.v1.GetRecoveryRequest
+	148, // 143: gabion.v1.Metadata.AcceptLoss:input_type -> gabion.v1.AcceptLossRequest
+	149, // 144: gabion.v1.Metadata.GetTLS:input_type -> gabion.v1.GetTLSRequest
+	150, // 145: gabion.v1.Metadata.ConfigureTLS:input_type -> gabion.v1.ConfigureTLSRequest
+	151, // 146: gabion.v1.Metadata.RotateCA:input_type -> gabion.v1.RotateCARequest
+	152, // 147: gabion.v1.Metadata.CreateJoinToken:input_type -> gabion.v1.CreateJoinTokenRequest
+	153, // 148: gabion.v1.Metadata.RevokeJoinTokens:input_type -> gabion.v1.RevokeJoinTokensRequest
+	154, // 149: gabion.v1.Metadata.Enroll:input_type -> gabion.v1.EnrollRequest
+	155, // 150: gabion.v1.Metadata.IssueCredential:input_type -> gabion.v1.IssueCredentialRequest
+	156, // 151: gabion.v1.Metadata.RenewCredential:input_type -> gabion.v1.RenewCredentialRequest
+	157, // 152: gabion.v1.Metadata.RevokeCredential:input_type -> gabion.v1.RevokeCredentialRequest
+	158, // 153: gabion.v1.Metadata.GetServerTLS:input_type -> gabion.v1.GetServerTLSRequest
+	43,  // 154: gabion.v1.Metadata.RegisterNode:input_type -> gabion.v1.RegisterNodeRequest
+	45,  // 155: gabion.v1.Metadata.ReportDisks:input_type -> gabion.v1.ReportDisksRequest
+	48,  // 156: gabion.v1.Metadata.ReportEvent:input_type -> gabion.v1.ReportEventRequest
+	50,  // 157: gabion.v1.Metadata.GetPrimary:input_type -> gabion.v1.GetPrimaryRequest
+	52,  // 158: gabion.v1.Metadata.Grant:input_type -> gabion.v1.GrantRequest
+	53,  // 159: gabion.v1.Metadata.Resign:input_type -> gabion.v1.ResignRequest
+	55,  // 160: gabion.v1.Metadata.HandOver:input_type -> gabion.v1.HandOverRequest
+	57,  // 161: gabion.v1.Metadata.ReadMap:input_type -> gabion.v1.ReadMapRequest
+	58,  // 162: gabion.v1.Metadata.LookupVolume:input_type -> gabion.v1.LookupVolumeRequest
+	62,  // 163: gabion.v1.Metadata.PlaceRuns:input_type -> gabion.v1.PlaceRunsRequest
+	64,  // 164: gabion.v1.Metadata.ReplaceDisk:input_type -> gabion.v1.ReplaceDiskRequest
+	159, // 165: gabion.v1.Metadata.ReportFull:input_type -> gabion.v1.ReportFullRequest
+	160, // 166: gabion.v1.Metadata.ReportScrub:input_type -> gabion.v1.ReportScrubRequest
+	161, // 167: gabion.v1.Metadata.ReportStamps:input_type -> gabion.v1.ReportStampsRequest
+	162, // 168: gabion.v1.Metadata.MeetGroup:input_type -> gabion.v1.MeetGroupRequest
+	163, // 169: gabion.v1.Metadata.ReserveCopy:input_type -> gabion.v1.ReserveCopyRequest
+	164, // 170: gabion.v1.Metadata.ChangeDisk:input_type -> gabion.v1.ChangeDiskRequest
+	65,  // 171: gabion.v1.Metadata.Propose:input_type -> gabion.v1.ProposeRequest
+	67,  // 172: gabion.v1.Metadata.GetProgress:input_type -> gabion.v1.GetProgressRequest
+	69,  // 173: gabion.v1.Metadata.Locate:input_type -> gabion.v1.LocateRequest
+	165, // 174: gabion.v1.Metadata.DiffImages:input_type -> gabion.v1.DiffImagesRequest
+	166, // 175: gabion.v1.Metadata.ListImages:input_type -> gabion.v1.ListImagesRequest
+	167, // 176: gabion.v1.Metadata.GetEpoch:input_type -> gabion.v1.GetEpochRequest
+	87,  // 177: gabion.v1.Metadata.CreateVolume:output_type -> gabion.v1.Volume
+	87,  // 178: gabion.v1.Metadata.CutVolume:output_type -> gabion.v1.Volume
+	5,   // 179: gabion.v1.Metadata.CutGroup:output_type -> gabion.v1.CutGroupResponse
+	8,   // 180: gabion.v1.Metadata.GetVolume:output_type -> gabion.v1.GetVolumeResponse
+	11,  // 181: gabion.v1.Metadata.ListVolumes:output_type -> gabion.v1.ListVolumesResponse
+	87,  // 182: gabion.v1.Metadata.ResizeVolume:output_type -> gabion.v1.Volume
+	87,  // 183: gabion.v1.Metadata.SetVolumePolicy:output_type -> gabion.v1.Volume
+	15,  // 184: gabion.v1.Metadata.DeleteVolume:output_type -> gabion.v1.DeleteVolumeResponse
+	17,  // 185: gabion.v1.Metadata.MoveVolume:output_type -> gabion.v1.MoveVolumeResponse
+	87,  // 186: gabion.v1.Metadata.DeclareLost:output_type -> gabion.v1.Volume
+	168, // 187: gabion.v1.Metadata.ScrubVolume:output_type -> gabion.v1.ScrubVolumeResponse
+	169, // 188: gabion.v1.Metadata.DiffSnapshots:output_type -> gabion.v1.DiffSnapshotsResponse
+	87,  // 189: gabion.v1.Metadata.RevertVolume:output_type -> gabion.v1.Volume
+	87,  // 190: gabion.v1.Metadata.UpdateLoad:output_type -> gabion.v1.Volume
+	170, // 191: gabion.v1.Metadata.RunBackupJob:output_type -> gabion.v1.BackupJobUpdate
+	21,  // 192: gabion.v1.Metadata.Attach:output_type -> gabion.v1.AttachResponse
+	24,  // 193: gabion.v1.Metadata.Detach:output_type -> gabion.v1.DetachResponse
+	21,  // 194: gabion.v1.Metadata.GetAttachment:output_type -> gabion.v1.AttachResponse
+	87,  // 195: gabion.v1.Metadata.SetFormat:output_type -> gabion.v1.Volume
+	171, // 196: gabion.v1.Metadata.ReportFlush:output_type -> gabion.v1.ReportFlushResponse
+	172, // 197: gabion.v1.Metadata.ShareVolume:output_type -> gabion.v1.ShareClient
+	173, // 198: gabion.v1.Metadata.ReportShares:output_type -> gabion.v1.ReportSharesResponse
+	174, // 199: gabion.v1.Metadata.RecordOwners:output_type -> gabion.v1.RecordOwnersResponse
+	27,  // 200: gabion.v1.Metadata.RegisterConsumer:output_type -> gabion.v1.RegisterConsumerResponse
+	129, // 201: gabion.v1.Metadata.GetConsumer:output_type -> gabion.v1.Consumer
+	30,  // 202: gabion.v1.Metadata.ListNodes:output_type -> gabion.v1.ListNodesResponse
+	36,  // 203: gabion.v1.Metadata.ListDisks:output_type -> gabion.v1.ListDisksResponse
+	32,  // 204: gabion.v1.Metadata.RemoveNode:output_type -> gabion.v1.RemoveNodeResponse
+	34,  // 205: gabion.v1.Metadata.Drain:output_type -> gabion.v1.DrainResponse
+	175, // 206: gabion.v1.Metadata.SetDeparture:output_type -> gabion.v1.SetDepartureResponse
+	176, // 207: gabion.v1.Metadata.CheckStop:output_type -> gabion.v1.CheckStopResponse
+	95,  // 208: gabion.v1.Metadata.AddDisk:output_type -> gabion.v1.Disk
+	177, // 209: gabion.v1.Metadata.RemoveDisk:output_type -> gabion.v1.RemoveDiskResponse
+	178, // 210: gabion.v1.Metadata.SwapDisk:output_type -> gabion.v1.SwapProgress
+	95,  // 211: gabion.v1.Metadata.SetDisk:output_type -> gabion.v1.Disk
+	94,  // 212: gabion.v1.Metadata.Cordon:output_type -> gabion.v1.Node
+	94,  // 213: gabion.v1.Metadata.ReadmitNode:output_type -> gabion.v1.Node
+	179, // 214: gabion.v1.Metadata.SetMaintenance:output_type -> gabion.v1.SetMaintenanceResponse
+	180, // 215: gabion.v1.Metadata.SetBackupPolicy:output_type -> gabion.v1.BackupPolicy
+	181, // 216: gabion.v1.Metadata.DeleteBackupPolicy:output_type -> gabion.v1.DeleteBackupPolicyResponse
+	182, // 217: gabion.v1.Metadata.ListBackupPolicies:output_type -> gabion.v1.ListBackupPoliciesResponse
+	183, // 218: gabion.v1.Metadata.GetRebalance:output_type -> gabion.v1.GetRebalanceResponse
+	184, // 219: gabion.v1.Metadata.ConfigureRebalance:output_type -> gabion.v1.RebalanceSettings
+	38,  // 220: gabion.v1.Metadata.GetStatus:output_type -> gabion.v1.GetStatusResponse
+	41,  // 221: gabion.v1.Metadata.GetCapacity:output_type -> gabion.v1.GetCapacityResponse
+	101, // 222: gabion.v1.Metadata.Watch:output_type -> gabion.v1.Event
+	185, // 223: gabion.v1.Metadata.ListEvents:output_type -> gabion.v1.ListEventsResponse
+	186, // 224: gabion.v1.Metadata.GetTraffic:output_type -> gabion.v1.GetTrafficResponse
+	187, // 225: gabion.v1.Metadata.ExportMetadata:output_type -> gabion.v1.ExportMetadataResponse
+	188, // 226: gabion.v1.Metadata.GetRecovery:output_type -> gabion.v1.GetRecoveryResponse
+	189, // 227: gabion.v1.Metadata.AcceptLoss:output_type -> gabion.v1.AcceptLossResponse
+	190, // 228: gabion.v1.Metadata.GetTLS:output_type -> gabion.v1.GetTLSResponse
+	191, // 229: gabion.v1.Metadata.ConfigureTLS:output_type -> gabion.v1.Trust
+	191, // 230: gabion.v1.Metadata.RotateCA:output_type -> gabion.v1.Trust
+	192, // 231: gabion.v1.Metadata.CreateJoinToken:output_type -> gabion.v1.CreateJoinTokenResponse
+	193, // 232: gabion.v1.Metadata.RevokeJoinTokens:output_type -> gabion.v1.RevokeJoinTokensResponse
+	194, // 233: gabion.v1.Metadata.Enroll:output_type -> gabion.v1.EnrollResponse
+	195, // 234: gabion.v1.Metadata.IssueCredential:output_type -> gabion.v1.IssuedCertificate
+	195, // 235: gabion.v1.Metadata.RenewCredential:output_type -> gabion.v1.IssuedCertificate
+	196, // 236: gabion.v1.Metadata.RevokeCredential:output_type -> gabion.v1.RevokeCredentialResponse
+	197, // 237: gabion.v1.Metadata.GetServerTLS:output_type -> gabion.v1.ServerTLS
+	44,  // 238: gabion.v1.Metadata.RegisterNode:output_type -> gabion.v1.RegisterNodeResponse
+	47,  // 239: gabion.v1.Metadata.ReportDisks:output_type -> gabion.v1.ReportDisksResponse
+	49,  // 240: gabion.v1.Metadata.ReportEvent:output_type -> gabion.v1.ReportEventResponse
+	51,  // 241: gabion.v1.Metadata.GetPrimary:output_type -> gabion.v1.GetPrimaryResponse
+	60,  // 242: gabion.v1.Metadata.Grant:output_type -> gabion.v1.VolumeMap
+	54,  // 243: gabion.v1.Metadata.Resign:output_type -> gabion.v1.ResignResponse
+	56,  // 244: gabion.v1.Metadata.HandOver:output_type -> gabion.v1.HandOverResponse
+	60,  // 245: gabion.v1.Metadata.ReadMap:output_type -> gabion.v1.VolumeMap
+	59,  // 246: gabion.v1.Metadata.LookupVolume:output_type -> gabion.v1.LookupVolumeResponse
+	63,  // 247: gabion.v1.Metadata.PlaceRuns:output_type -> gabion.v1.PlaceRunsResponse
+	102, // 248: gabion.v1.Metadata.ReplaceDisk:output_type -> gabion.v1.Run
+	198, // 249: gabion.v1.Metadata.ReportFull:output_type -> gabion.v1.ReportFullResponse
+	199, // 250: gabion.v1.Metadata.ReportScrub:output_type -> gabion.v1.ReportScrubResponse
+	200, // 251: gabion.v1.Metadata.ReportStamps:output_type -> gabion.v1.ReportStampsResponse
+	201, // 252: gabion.v1.Metadata.MeetGroup:output_type -> gabion.v1.MeetGroupResponse
+	202, // 253: gabion.v1.Metadata.ReserveCopy:output_type -> gabion.v1.ReserveCopyResponse
+	203, // 254: gabion.v1.Metadata.ChangeDisk:output_type -> gabion.v1.ChangeDiskResponse
+	66,  // 255: gabion.v1.Metadata.Propose:output_type -> gabion.v1.ProposeResponse
+	68,  // 256: gabion.v1.Metadata.GetProgress:output_type -> gabion.v1.GetProgressResponse
+	70,  // 257: gabion.v1.Metadata.Locate:output_type -> gabion.v1.LocateResponse
+	204, // 258: gabion.v1.Metadata.DiffImages:output_type -> gabion.v1.DiffImagesResponse
+	205, // 259: gabion.v1.Metadata.ListImages:output_type -> gabion.v1.ListImagesResponse
+	206, // 260: gabion.v1.Metadata.GetEpoch:output_type -> gabion.v1.GetEpochResponse
+	177, // [177:261] is the sub-list for method output_type
+	93,  // [93:177] is the sub-list for method input_type
 	93,  // [93:93] is the sub-list for extension type_name
 	93,  // [93:93] is the sub-list for extension extendee
 	0,   // [0:93] is the sub-list for field type_name
@@ -5666,6 +5681,7 @@ func file_metadata_proto_init() {
 	if File_metadata_proto != nil {
 		return
 	}
+	file_backup_policy_proto_init()
 	file_changes_proto_init()
 	file_departure_proto_init()
 	file_disks_proto_init()

@@ -63,6 +63,9 @@ const (
 	Metadata_Cordon_FullMethodName             = "/gabion.v1.Metadata/Cordon"
 	Metadata_ReadmitNode_FullMethodName        = "/gabion.v1.Metadata/ReadmitNode"
 	Metadata_SetMaintenance_FullMethodName     = "/gabion.v1.Metadata/SetMaintenance"
+	Metadata_SetBackupPolicy_FullMethodName    = "/gabion.v1.Metadata/SetBackupPolicy"
+	Metadata_DeleteBackupPolicy_FullMethodName = "/gabion.v1.Metadata/DeleteBackupPolicy"
+	Metadata_ListBackupPolicies_FullMethodName = "/gabion.v1.Metadata/ListBackupPolicies"
 	Metadata_GetRebalance_FullMethodName       = "/gabion.v1.Metadata/GetRebalance"
 	Metadata_ConfigureRebalance_FullMethodName = "/gabion.v1.Metadata/ConfigureRebalance"
 	Metadata_GetStatus_FullMethodName          = "/gabion.v1.Metadata/GetStatus"
@@ -207,6 +210,10 @@ type MetadataClient interface {
 	ReadmitNode(ctx context.Context, in *ReadmitNodeRequest, opts ...grpc.CallOption) (*Node, error)
 	// SetMaintenance postpones the rebuilds of a node's disks, or of all disks.
 	SetMaintenance(ctx context.Context, in *SetMaintenanceRequest, opts ...grpc.CallOption) (*SetMaintenanceResponse, error)
+	// SetBackupPolicy creates or changes the backup policy of a namespace, or of the cluster.
+	SetBackupPolicy(ctx context.Context, in *SetBackupPolicyRequest, opts ...grpc.CallOption) (*BackupPolicy, error)
+	DeleteBackupPolicy(ctx context.Context, in *DeleteBackupPolicyRequest, opts ...grpc.CallOption) (*DeleteBackupPolicyResponse, error)
+	ListBackupPolicies(ctx context.Context, in *ListBackupPoliciesRequest, opts ...grpc.CallOption) (*ListBackupPoliciesResponse, error)
 	// GetRebalance returns the planned data movement and its progress.
 	GetRebalance(ctx context.Context, in *GetRebalanceRequest, opts ...grpc.CallOption) (*GetRebalanceResponse, error)
 	// ConfigureRebalance pauses, resumes or limits data movement.
@@ -702,6 +709,36 @@ func (c *metadataClient) SetMaintenance(ctx context.Context, in *SetMaintenanceR
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(SetMaintenanceResponse)
 	err := c.cc.Invoke(ctx, Metadata_SetMaintenance_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *metadataClient) SetBackupPolicy(ctx context.Context, in *SetBackupPolicyRequest, opts ...grpc.CallOption) (*BackupPolicy, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(BackupPolicy)
+	err := c.cc.Invoke(ctx, Metadata_SetBackupPolicy_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *metadataClient) DeleteBackupPolicy(ctx context.Context, in *DeleteBackupPolicyRequest, opts ...grpc.CallOption) (*DeleteBackupPolicyResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(DeleteBackupPolicyResponse)
+	err := c.cc.Invoke(ctx, Metadata_DeleteBackupPolicy_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *metadataClient) ListBackupPolicies(ctx context.Context, in *ListBackupPoliciesRequest, opts ...grpc.CallOption) (*ListBackupPoliciesResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ListBackupPoliciesResponse)
+	err := c.cc.Invoke(ctx, Metadata_ListBackupPolicies_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -1255,6 +1292,10 @@ type MetadataServer interface {
 	ReadmitNode(context.Context, *ReadmitNodeRequest) (*Node, error)
 	// SetMaintenance postpones the rebuilds of a node's disks, or of all disks.
 	SetMaintenance(context.Context, *SetMaintenanceRequest) (*SetMaintenanceResponse, error)
+	// SetBackupPolicy creates or changes the backup policy of a namespace, or of the cluster.
+	SetBackupPolicy(context.Context, *SetBackupPolicyRequest) (*BackupPolicy, error)
+	DeleteBackupPolicy(context.Context, *DeleteBackupPolicyRequest) (*DeleteBackupPolicyResponse, error)
+	ListBackupPolicies(context.Context, *ListBackupPoliciesRequest) (*ListBackupPoliciesResponse, error)
 	// GetRebalance returns the planned data movement and its progress.
 	GetRebalance(context.Context, *GetRebalanceRequest) (*GetRebalanceResponse, error)
 	// ConfigureRebalance pauses, resumes or limits data movement.
@@ -1480,6 +1521,15 @@ func (UnimplementedMetadataServer) ReadmitNode(context.Context, *ReadmitNodeRequ
 }
 func (UnimplementedMetadataServer) SetMaintenance(context.Context, *SetMaintenanceRequest) (*SetMaintenanceResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method SetMaintenance not implemented")
+}
+func (UnimplementedMetadataServer) SetBackupPolicy(context.Context, *SetBackupPolicyRequest) (*BackupPolicy, error) {
+	return nil, status.Error(codes.Unimplemented, "method SetBackupPolicy not implemented")
+}
+func (UnimplementedMetadataServer) DeleteBackupPolicy(context.Context, *DeleteBackupPolicyRequest) (*DeleteBackupPolicyResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method DeleteBackupPolicy not implemented")
+}
+func (UnimplementedMetadataServer) ListBackupPolicies(context.Context, *ListBackupPoliciesRequest) (*ListBackupPoliciesResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ListBackupPolicies not implemented")
 }
 func (UnimplementedMetadataServer) GetRebalance(context.Context, *GetRebalanceRequest) (*GetRebalanceResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method GetRebalance not implemented")
@@ -2304,6 +2354,60 @@ func _Metadata_SetMaintenance_Handler(srv interface{}, ctx context.Context, dec 
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(MetadataServer).SetMaintenance(ctx, req.(*SetMaintenanceRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Metadata_SetBackupPolicy_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(SetBackupPolicyRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(MetadataServer).SetBackupPolicy(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Metadata_SetBackupPolicy_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(MetadataServer).SetBackupPolicy(ctx, req.(*SetBackupPolicyRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Metadata_DeleteBackupPolicy_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(DeleteBackupPolicyRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(MetadataServer).DeleteBackupPolicy(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Metadata_DeleteBackupPolicy_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(MetadataServer).DeleteBackupPolicy(ctx, req.(*DeleteBackupPolicyRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Metadata_ListBackupPolicies_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ListBackupPoliciesRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(MetadataServer).ListBackupPolicies(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Metadata_ListBackupPolicies_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(MetadataServer).ListBackupPolicies(ctx, req.(*ListBackupPoliciesRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -3222,6 +3326,18 @@ var Metadata_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "SetMaintenance",
 			Handler:    _Metadata_SetMaintenance_Handler,
+		},
+		{
+			MethodName: "SetBackupPolicy",
+			Handler:    _Metadata_SetBackupPolicy_Handler,
+		},
+		{
+			MethodName: "DeleteBackupPolicy",
+			Handler:    _Metadata_DeleteBackupPolicy_Handler,
+		},
+		{
+			MethodName: "ListBackupPolicies",
+			Handler:    _Metadata_ListBackupPolicies_Handler,
 		},
 		{
 			MethodName: "GetRebalance",

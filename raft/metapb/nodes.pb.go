@@ -423,59 +423,6 @@ func (x *SetDefaultReplicas) GetReplicas() uint32 {
 	return 0
 }
 
-type ClusterSettings struct {
-	state            protoimpl.MessageState `protogen:"open.v1"`
-	MaintenanceUntil int64                  `protobuf:"varint,1,opt,name=maintenance_until,json=maintenanceUntil,proto3" json:"maintenance_until,omitempty"` // 0: no maintenance of the whole cluster
-	// A repeated CreateVolume without a replica count also matches these. In ascending order.
-	FormerDefaultReplicas []uint32 `protobuf:"varint,2,rep,packed,name=former_default_replicas,json=formerDefaultReplicas,proto3" json:"former_default_replicas,omitempty"`
-	unknownFields         protoimpl.UnknownFields
-	sizeCache             protoimpl.SizeCache
-}
-
-func (x *ClusterSettings) Reset() {
-	*x = ClusterSettings{}
-	mi := &file_nodes_proto_msgTypes[7]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *ClusterSettings) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*ClusterSettings) ProtoMessage() {}
-
-func (x *ClusterSettings) ProtoReflect() protoreflect.Message {
-	mi := &file_nodes_proto_msgTypes[7]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use ClusterSettings.ProtoReflect.Descriptor instead.
-func (*ClusterSettings) Descriptor() ([]byte, []int) {
-	return file_nodes_proto_rawDescGZIP(), []int{7}
-}
-
-func (x *ClusterSettings) GetMaintenanceUntil() int64 {
-	if x != nil {
-		return x.MaintenanceUntil
-	}
-	return 0
-}
-
-func (x *ClusterSettings) GetFormerDefaultReplicas() []uint32 {
-	if x != nil {
-		return x.FormerDefaultReplicas
-	}
-	return nil
-}
-
 // The flags of a server that concern the whole cluster. Durations are nanoseconds.
 type ServerSettings struct {
 	state           protoimpl.MessageState `protogen:"open.v1"`
@@ -491,7 +438,7 @@ type ServerSettings struct {
 
 func (x *ServerSettings) Reset() {
 	*x = ServerSettings{}
-	mi := &file_nodes_proto_msgTypes[8]
+	mi := &file_nodes_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -503,7 +450,7 @@ func (x *ServerSettings) String() string {
 func (*ServerSettings) ProtoMessage() {}
 
 func (x *ServerSettings) ProtoReflect() protoreflect.Message {
-	mi := &file_nodes_proto_msgTypes[8]
+	mi := &file_nodes_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -516,7 +463,7 @@ func (x *ServerSettings) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ServerSettings.ProtoReflect.Descriptor instead.
 func (*ServerSettings) Descriptor() ([]byte, []int) {
-	return file_nodes_proto_rawDescGZIP(), []int{8}
+	return file_nodes_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *ServerSettings) GetDefaultReplicas() uint32 {
@@ -588,10 +535,7 @@ const file_nodes_proto_rawDesc = "" +
 	"\x16SetMaintenanceResponse\x12\x14\n" +
 	"\x05until\x18\x01 \x01(\x03R\x05until\"0\n" +
 	"\x12SetDefaultReplicas\x12\x1a\n" +
-	"\breplicas\x18\x01 \x01(\rR\breplicas\"v\n" +
-	"\x0fClusterSettings\x12+\n" +
-	"\x11maintenance_until\x18\x01 \x01(\x03R\x10maintenanceUntil\x126\n" +
-	"\x17former_default_replicas\x18\x02 \x03(\rR\x15formerDefaultReplicas\"\xf9\x01\n" +
+	"\breplicas\x18\x01 \x01(\rR\breplicas\"\xf9\x01\n" +
 	"\x0eServerSettings\x12)\n" +
 	"\x10default_replicas\x18\x01 \x01(\rR\x0fdefaultReplicas\x12\x1e\n" +
 	"\n" +
@@ -615,7 +559,7 @@ func file_nodes_proto_rawDescGZIP() []byte {
 }
 
 var file_nodes_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_nodes_proto_msgTypes = make([]protoimpl.MessageInfo, 9)
+var file_nodes_proto_msgTypes = make([]protoimpl.MessageInfo, 8)
 var file_nodes_proto_goTypes = []any{
 	(Readmission_Stage)(0),         // 0: gabion.v1.Readmission.Stage
 	(*Readmission)(nil),            // 1: gabion.v1.Readmission
@@ -625,8 +569,7 @@ var file_nodes_proto_goTypes = []any{
 	(*SetMaintenanceRequest)(nil),  // 5: gabion.v1.SetMaintenanceRequest
 	(*SetMaintenanceResponse)(nil), // 6: gabion.v1.SetMaintenanceResponse
 	(*SetDefaultReplicas)(nil),     // 7: gabion.v1.SetDefaultReplicas
-	(*ClusterSettings)(nil),        // 8: gabion.v1.ClusterSettings
-	(*ServerSettings)(nil),         // 9: gabion.v1.ServerSettings
+	(*ServerSettings)(nil),         // 8: gabion.v1.ServerSettings
 }
 var file_nodes_proto_depIdxs = []int32{
 	0, // 0: gabion.v1.Readmission.stage:type_name -> gabion.v1.Readmission.Stage
@@ -648,7 +591,7 @@ func file_nodes_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_nodes_proto_rawDesc), len(file_nodes_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   9,
+			NumMessages:   8,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

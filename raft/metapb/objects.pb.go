@@ -268,6 +268,55 @@ func (Policy_Locality) EnumDescriptor() ([]byte, []int) {
 	return file_objects_proto_rawDescGZIP(), []int{0, 4}
 }
 
+type Policy_Inheritance int32
+
+const (
+	Policy_INHERITANCE_UNSPECIFIED Policy_Inheritance = 0
+	Policy_INHERIT                 Policy_Inheritance = 1
+	Policy_NO_BACKUP_POLICY        Policy_Inheritance = 2
+)
+
+// Enum value maps for Policy_Inheritance.
+var (
+	Policy_Inheritance_name = map[int32]string{
+		0: "INHERITANCE_UNSPECIFIED",
+		1: "INHERIT",
+		2: "NO_BACKUP_POLICY",
+	}
+	Policy_Inheritance_value = map[string]int32{
+		"INHERITANCE_UNSPECIFIED": 0,
+		"INHERIT":                 1,
+		"NO_BACKUP_POLICY":        2,
+	}
+)
+
+func (x Policy_Inheritance) Enum() *Policy_Inheritance {
+	p := new(Policy_Inheritance)
+	*p = x
+	return p
+}
+
+func (x Policy_Inheritance) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (Policy_Inheritance) Descriptor() protoreflect.EnumDescriptor {
+	return file_objects_proto_enumTypes[5].Descriptor()
+}
+
+func (Policy_Inheritance) Type() protoreflect.EnumType {
+	return &file_objects_proto_enumTypes[5]
+}
+
+func (x Policy_Inheritance) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use Policy_Inheritance.Descriptor instead.
+func (Policy_Inheritance) EnumDescriptor() ([]byte, []int) {
+	return file_objects_proto_rawDescGZIP(), []int{0, 5}
+}
+
 // Formatting progress, as reported by consumers. Formatting is allowed only in STARTED, or in
 // NONE while no extent has been allocated.
 type Volume_Format int32
@@ -306,11 +355,11 @@ func (x Volume_Format) String() string {
 }
 
 func (Volume_Format) Descriptor() protoreflect.EnumDescriptor {
-	return file_objects_proto_enumTypes[5].Descriptor()
+	return file_objects_proto_enumTypes[6].Descriptor()
 }
 
 func (Volume_Format) Type() protoreflect.EnumType {
-	return &file_objects_proto_enumTypes[5]
+	return &file_objects_proto_enumTypes[6]
 }
 
 func (x Volume_Format) Number() protoreflect.EnumNumber {
@@ -368,11 +417,11 @@ func (x Move_Reason) String() string {
 }
 
 func (Move_Reason) Descriptor() protoreflect.EnumDescriptor {
-	return file_objects_proto_enumTypes[6].Descriptor()
+	return file_objects_proto_enumTypes[7].Descriptor()
 }
 
 func (Move_Reason) Type() protoreflect.EnumType {
-	return &file_objects_proto_enumTypes[6]
+	return &file_objects_proto_enumTypes[7]
 }
 
 func (x Move_Reason) Number() protoreflect.EnumNumber {
@@ -417,11 +466,11 @@ func (x Member_State) String() string {
 }
 
 func (Member_State) Descriptor() protoreflect.EnumDescriptor {
-	return file_objects_proto_enumTypes[7].Descriptor()
+	return file_objects_proto_enumTypes[8].Descriptor()
 }
 
 func (Member_State) Type() protoreflect.EnumType {
-	return &file_objects_proto_enumTypes[7]
+	return &file_objects_proto_enumTypes[8]
 }
 
 func (x Member_State) Number() protoreflect.EnumNumber {
@@ -469,11 +518,11 @@ func (x Node_Role) String() string {
 }
 
 func (Node_Role) Descriptor() protoreflect.EnumDescriptor {
-	return file_objects_proto_enumTypes[8].Descriptor()
+	return file_objects_proto_enumTypes[9].Descriptor()
 }
 
 func (Node_Role) Type() protoreflect.EnumType {
-	return &file_objects_proto_enumTypes[8]
+	return &file_objects_proto_enumTypes[9]
 }
 
 func (x Node_Role) Number() protoreflect.EnumNumber {
@@ -521,11 +570,11 @@ func (x Disk_State) String() string {
 }
 
 func (Disk_State) Descriptor() protoreflect.EnumDescriptor {
-	return file_objects_proto_enumTypes[9].Descriptor()
+	return file_objects_proto_enumTypes[10].Descriptor()
 }
 
 func (Disk_State) Type() protoreflect.EnumType {
-	return &file_objects_proto_enumTypes[9]
+	return &file_objects_proto_enumTypes[10]
 }
 
 func (x Disk_State) Number() protoreflect.EnumNumber {
@@ -577,11 +626,11 @@ func (x Disk_Impairment) String() string {
 }
 
 func (Disk_Impairment) Descriptor() protoreflect.EnumDescriptor {
-	return file_objects_proto_enumTypes[10].Descriptor()
+	return file_objects_proto_enumTypes[11].Descriptor()
 }
 
 func (Disk_Impairment) Type() protoreflect.EnumType {
-	return &file_objects_proto_enumTypes[10]
+	return &file_objects_proto_enumTypes[11]
 }
 
 func (x Disk_Impairment) Number() protoreflect.EnumNumber {
@@ -623,8 +672,14 @@ type Policy struct {
 	// Volumes with the same value and claim namespace take their scheduled snapshots and backups as a
 	// group. In a request, "none" removes it. Since level 10.
 	ScheduleGroup string `protobuf:"bytes,19,opt,name=schedule_group,json=scheduleGroup,proto3" json:"schedule_group,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	// Retention also keeps the last backup of so many days, weeks and months. In a request, 0 removes
+	// the tier; a stored policy without one lacks the field. Since level 11, like backup_policy.
+	BackupKeepDaily   *uint32            `protobuf:"varint,20,opt,name=backup_keep_daily,json=backupKeepDaily,proto3,oneof" json:"backup_keep_daily,omitempty"`
+	BackupKeepWeekly  *uint32            `protobuf:"varint,21,opt,name=backup_keep_weekly,json=backupKeepWeekly,proto3,oneof" json:"backup_keep_weekly,omitempty"`
+	BackupKeepMonthly *uint32            `protobuf:"varint,22,opt,name=backup_keep_monthly,json=backupKeepMonthly,proto3,oneof" json:"backup_keep_monthly,omitempty"`
+	BackupPolicy      Policy_Inheritance `protobuf:"varint,23,opt,name=backup_policy,json=backupPolicy,proto3,enum=gabion.v1.Policy_Inheritance" json:"backup_policy,omitempty"` // whether a BackupPolicy applies while backup_schedule is empty
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
 }
 
 func (x *Policy) Reset() {
@@ -788,6 +843,34 @@ func (x *Policy) GetScheduleGroup() string {
 		return x.ScheduleGroup
 	}
 	return ""
+}
+
+func (x *Policy) GetBackupKeepDaily() uint32 {
+	if x != nil && x.BackupKeepDaily != nil {
+		return *x.BackupKeepDaily
+	}
+	return 0
+}
+
+func (x *Policy) GetBackupKeepWeekly() uint32 {
+	if x != nil && x.BackupKeepWeekly != nil {
+		return *x.BackupKeepWeekly
+	}
+	return 0
+}
+
+func (x *Policy) GetBackupKeepMonthly() uint32 {
+	if x != nil && x.BackupKeepMonthly != nil {
+		return *x.BackupKeepMonthly
+	}
+	return 0
+}
+
+func (x *Policy) GetBackupPolicy() Policy_Inheritance {
+	if x != nil {
+		return x.BackupPolicy
+	}
+	return Policy_INHERITANCE_UNSPECIFIED
 }
 
 // The Kubernetes PersistentVolumeClaim that a volume was created for. Since level 9.
@@ -3067,7 +3150,7 @@ var File_objects_proto protoreflect.FileDescriptor
 const file_objects_proto_rawDesc = "" +
 	"\n" +
 	"\robjects.proto\x12\tgabion.v1\x1a\x0fdeparture.proto\x1a\vdisks.proto\x1a\fgroups.proto\x1a\x0fintegrity.proto\x1a\n" +
-	"load.proto\x1a\vnodes.proto\x1a\x0erecovery.proto\x1a\frevert.proto\x1a\x0eschedule.proto\x1a\vshare.proto\"\xcc\b\n" +
+	"load.proto\x1a\vnodes.proto\x1a\x0erecovery.proto\x1a\frevert.proto\x1a\x0eschedule.proto\x1a\vshare.proto\"\xbd\v\n" +
 	"\x06Policy\x12\x1a\n" +
 	"\breplicas\x18\x01 \x01(\rR\breplicas\x120\n" +
 	"\x06spread\x18\x02 \x01(\x0e2\x18.gabion.v1.Policy.SpreadR\x06spread\x120\n" +
@@ -3094,7 +3177,11 @@ const file_objects_proto_rawDesc = "" +
 	"backupKeep\x12#\n" +
 	"\rbackup_target\x18\x11 \x01(\tR\fbackupTarget\x126\n" +
 	"\blocality\x18\x12 \x01(\x0e2\x1a.gabion.v1.Policy.LocalityR\blocality\x12%\n" +
-	"\x0eschedule_group\x18\x13 \x01(\tR\rscheduleGroup\"4\n" +
+	"\x0eschedule_group\x18\x13 \x01(\tR\rscheduleGroup\x12/\n" +
+	"\x11backup_keep_daily\x18\x14 \x01(\rH\x03R\x0fbackupKeepDaily\x88\x01\x01\x121\n" +
+	"\x12backup_keep_weekly\x18\x15 \x01(\rH\x04R\x10backupKeepWeekly\x88\x01\x01\x123\n" +
+	"\x13backup_keep_monthly\x18\x16 \x01(\rH\x05R\x11backupKeepMonthly\x88\x01\x01\x12B\n" +
+	"\rbackup_policy\x18\x17 \x01(\x0e2\x1d.gabion.v1.Policy.InheritanceR\fbackupPolicy\"4\n" +
 	"\x06Spread\x12\x16\n" +
 	"\x12SPREAD_UNSPECIFIED\x10\x00\x12\b\n" +
 	"\x04RACK\x10\x01\x12\b\n" +
@@ -3115,11 +3202,18 @@ const file_objects_proto_rawDesc = "" +
 	"\bLocality\x12\x18\n" +
 	"\x14LOCALITY_UNSPECIFIED\x10\x00\x12\x0f\n" +
 	"\vNO_LOCALITY\x10\x01\x12\f\n" +
-	"\bCONSUMER\x10\x02B\a\n" +
+	"\bCONSUMER\x10\x02\"M\n" +
+	"\vInheritance\x12\x1b\n" +
+	"\x17INHERITANCE_UNSPECIFIED\x10\x00\x12\v\n" +
+	"\aINHERIT\x10\x01\x12\x14\n" +
+	"\x10NO_BACKUP_POLICY\x10\x02B\a\n" +
 	"\x05_iopsB\r\n" +
 	"\v_throughputB\f\n" +
 	"\n" +
-	"_checksums\"9\n" +
+	"_checksumsB\x14\n" +
+	"\x12_backup_keep_dailyB\x15\n" +
+	"\x13_backup_keep_weeklyB\x16\n" +
+	"\x14_backup_keep_monthly\"9\n" +
 	"\x05Claim\x12\x1c\n" +
 	"\tnamespace\x18\x01 \x01(\tR\tnamespace\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\"\xa4\a\n" +
@@ -3390,7 +3484,7 @@ func file_objects_proto_rawDescGZIP() []byte {
 	return file_objects_proto_rawDescData
 }
 
-var file_objects_proto_enumTypes = make([]protoimpl.EnumInfo, 11)
+var file_objects_proto_enumTypes = make([]protoimpl.EnumInfo, 12)
 var file_objects_proto_msgTypes = make([]protoimpl.MessageInfo, 27)
 var file_objects_proto_goTypes = []any{
 	(Policy_Spread)(0),          // 0: gabion.v1.Policy.Spread
@@ -3398,52 +3492,53 @@ var file_objects_proto_goTypes = []any{
 	(Policy_Durability)(0),      // 2: gabion.v1.Policy.Durability
 	(Policy_OnFull)(0),          // 3: gabion.v1.Policy.OnFull
 	(Policy_Locality)(0),        // 4: gabion.v1.Policy.Locality
-	(Volume_Format)(0),          // 5: gabion.v1.Volume.Format
-	(Move_Reason)(0),            // 6: gabion.v1.Move.Reason
-	(Member_State)(0),           // 7: gabion.v1.Member.State
-	(Node_Role)(0),              // 8: gabion.v1.Node.Role
-	(Disk_State)(0),             // 9: gabion.v1.Disk.State
-	(Disk_Impairment)(0),        // 10: gabion.v1.Disk.Impairment
-	(*Policy)(nil),              // 11: gabion.v1.Policy
-	(*Claim)(nil),               // 12: gabion.v1.Claim
-	(*Volume)(nil),              // 13: gabion.v1.Volume
-	(*Move)(nil),                // 14: gabion.v1.Move
-	(*RebalanceSettings)(nil),   // 15: gabion.v1.RebalanceSettings
-	(*Source)(nil),              // 16: gabion.v1.Source
-	(*Attachment)(nil),          // 17: gabion.v1.Attachment
-	(*Consumer)(nil),            // 18: gabion.v1.Consumer
-	(*Grant)(nil),               // 19: gabion.v1.Grant
-	(*Run)(nil),                 // 20: gabion.v1.Run
-	(*Incarnation)(nil),         // 21: gabion.v1.Incarnation
-	(*Member)(nil),              // 22: gabion.v1.Member
-	(*Node)(nil),                // 23: gabion.v1.Node
-	(*Disk)(nil),                // 24: gabion.v1.Disk
-	(*Event)(nil),               // 25: gabion.v1.Event
-	(*Fence)(nil),               // 26: gabion.v1.Fence
-	(*Takeover)(nil),            // 27: gabion.v1.Takeover
-	(*CommitRuns)(nil),          // 28: gabion.v1.CommitRuns
-	(*Leave)(nil),               // 29: gabion.v1.Leave
-	(*Join)(nil),                // 30: gabion.v1.Join
-	(*MoveRun)(nil),             // 31: gabion.v1.MoveRun
-	(*DropReplica)(nil),         // 32: gabion.v1.DropReplica
-	(*ConfirmWriteThrough)(nil), // 33: gabion.v1.ConfirmWriteThrough
-	(*TakeCut)(nil),             // 34: gabion.v1.TakeCut
-	(*FinishCut)(nil),           // 35: gabion.v1.FinishCut
-	(*ConfirmSize)(nil),         // 36: gabion.v1.ConfirmSize
-	(*ConfirmDetach)(nil),       // 37: gabion.v1.ConfirmDetach
-	(*VolumeIntegrity)(nil),     // 38: gabion.v1.VolumeIntegrity
-	(*Load)(nil),                // 39: gabion.v1.Load
-	(*VolumeRecovery)(nil),      // 40: gabion.v1.VolumeRecovery
-	(*Schedules)(nil),           // 41: gabion.v1.Schedules
-	(*Revert)(nil),              // 42: gabion.v1.Revert
-	(*Share)(nil),               // 43: gabion.v1.Share
-	(*Flush)(nil),               // 44: gabion.v1.Flush
-	(*SnapshotGroup)(nil),       // 45: gabion.v1.SnapshotGroup
-	(*Departure)(nil),           // 46: gabion.v1.Departure
-	(*Readmission)(nil),         // 47: gabion.v1.Readmission
-	(*DiskErrors)(nil),          // 48: gabion.v1.DiskErrors
-	(*Corruption)(nil),          // 49: gabion.v1.Corruption
-	(*DiskLocation)(nil),        // 50: gabion.v1.DiskLocation
+	(Policy_Inheritance)(0),     // 5: gabion.v1.Policy.Inheritance
+	(Volume_Format)(0),          // 6: gabion.v1.Volume.Format
+	(Move_Reason)(0),            // 7: gabion.v1.Move.Reason
+	(Member_State)(0),           // 8: gabion.v1.Member.State
+	(Node_Role)(0),              // 9: gabion.v1.Node.Role
+	(Disk_State)(0),             // 10: gabion.v1.Disk.State
+	(Disk_Impairment)(0),        // 11: gabion.v1.Disk.Impairment
+	(*Policy)(nil),              // 12: gabion.v1.Policy
+	(*Claim)(nil),               // 13: gabion.v1.Claim
+	(*Volume)(nil),              // 14: gabion.v1.Volume
+	(*Move)(nil),                // 15: gabion.v1.Move
+	(*RebalanceSettings)(nil),   // 16: gabion.v1.RebalanceSettings
+	(*Source)(nil),              // 17: gabion.v1.Source
+	(*Attachment)(nil),          // 18: gabion.v1.Attachment
+	(*Consumer)(nil),            // 19: gabion.v1.Consumer
+	(*Grant)(nil),               // 20: gabion.v1.Grant
+	(*Run)(nil),                 // 21: gabion.v1.Run
+	(*Incarnation)(nil),         // 22: gabion.v1.Incarnation
+	(*Member)(nil),              // 23: gabion.v1.Member
+	(*Node)(nil),                // 24: gabion.v1.Node
+	(*Disk)(nil),                // 25: gabion.v1.Disk
+	(*Event)(nil),               // 26: gabion.v1.Event
+	(*Fence)(nil),               // 27: gabion.v1.Fence
+	(*Takeover)(nil),            // 28: gabion.v1.Takeover
+	(*CommitRuns)(nil),          // 29: gabion.v1.CommitRuns
+	(*Leave)(nil),               // 30: gabion.v1.Leave
+	(*Join)(nil),                // 31: gabion.v1.Join
+	(*MoveRun)(nil),             // 32: gabion.v1.MoveRun
+	(*DropReplica)(nil),         // 33: gabion.v1.DropReplica
+	(*ConfirmWriteThrough)(nil), // 34: gabion.v1.ConfirmWriteThrough
+	(*TakeCut)(nil),             // 35: gabion.v1.TakeCut
+	(*FinishCut)(nil),           // 36: gabion.v1.FinishCut
+	(*ConfirmSize)(nil),         // 37: gabion.v1.ConfirmSize
+	(*ConfirmDetach)(nil),       // 38: gabion.v1.ConfirmDetach
+	(*VolumeIntegrity)(nil),     // 39: gabion.v1.VolumeIntegrity
+	(*Load)(nil),                // 40: gabion.v1.Load
+	(*VolumeRecovery)(nil),      // 41: gabion.v1.VolumeRecovery
+	(*Schedules)(nil),           // 42: gabion.v1.Schedules
+	(*Revert)(nil),              // 43: gabion.v1.Revert
+	(*Share)(nil),               // 44: gabion.v1.Share
+	(*Flush)(nil),               // 45: gabion.v1.Flush
+	(*SnapshotGroup)(nil),       // 46: gabion.v1.SnapshotGroup
+	(*Departure)(nil),           // 47: gabion.v1.Departure
+	(*Readmission)(nil),         // 48: gabion.v1.Readmission
+	(*DiskErrors)(nil),          // 49: gabion.v1.DiskErrors
+	(*Corruption)(nil),          // 50: gabion.v1.Corruption
+	(*DiskLocation)(nil),        // 51: gabion.v1.DiskLocation
 }
 var file_objects_proto_depIdxs = []int32{
 	0,  // 0: gabion.v1.Policy.spread:type_name -> gabion.v1.Policy.Spread
@@ -3451,42 +3546,43 @@ var file_objects_proto_depIdxs = []int32{
 	2,  // 2: gabion.v1.Policy.durability:type_name -> gabion.v1.Policy.Durability
 	3,  // 3: gabion.v1.Policy.on_full:type_name -> gabion.v1.Policy.OnFull
 	4,  // 4: gabion.v1.Policy.locality:type_name -> gabion.v1.Policy.Locality
-	11, // 5: gabion.v1.Volume.policy:type_name -> gabion.v1.Policy
-	5,  // 6: gabion.v1.Volume.format:type_name -> gabion.v1.Volume.Format
-	16, // 7: gabion.v1.Volume.source:type_name -> gabion.v1.Source
-	11, // 8: gabion.v1.Volume.wanted_policy:type_name -> gabion.v1.Policy
-	12, // 9: gabion.v1.Volume.claim:type_name -> gabion.v1.Claim
-	38, // 10: gabion.v1.Volume.integrity:type_name -> gabion.v1.VolumeIntegrity
-	39, // 11: gabion.v1.Volume.load:type_name -> gabion.v1.Load
-	40, // 12: gabion.v1.Volume.recovery:type_name -> gabion.v1.VolumeRecovery
-	41, // 13: gabion.v1.Volume.schedules:type_name -> gabion.v1.Schedules
-	42, // 14: gabion.v1.Volume.revert:type_name -> gabion.v1.Revert
-	43, // 15: gabion.v1.Volume.share:type_name -> gabion.v1.Share
-	6,  // 16: gabion.v1.Move.reason:type_name -> gabion.v1.Move.Reason
-	44, // 17: gabion.v1.Source.flush:type_name -> gabion.v1.Flush
-	45, // 18: gabion.v1.Source.group:type_name -> gabion.v1.SnapshotGroup
-	7,  // 19: gabion.v1.Member.state:type_name -> gabion.v1.Member.State
-	21, // 20: gabion.v1.Member.incarnation:type_name -> gabion.v1.Incarnation
-	8,  // 21: gabion.v1.Node.role:type_name -> gabion.v1.Node.Role
-	46, // 22: gabion.v1.Node.departure:type_name -> gabion.v1.Departure
-	47, // 23: gabion.v1.Node.readmission:type_name -> gabion.v1.Readmission
-	9,  // 24: gabion.v1.Disk.state:type_name -> gabion.v1.Disk.State
-	21, // 25: gabion.v1.Disk.incarnation:type_name -> gabion.v1.Incarnation
-	48, // 26: gabion.v1.Disk.errors:type_name -> gabion.v1.DiskErrors
-	49, // 27: gabion.v1.Disk.corruption:type_name -> gabion.v1.Corruption
-	10, // 28: gabion.v1.Disk.impairment:type_name -> gabion.v1.Disk.Impairment
-	50, // 29: gabion.v1.Disk.location:type_name -> gabion.v1.DiskLocation
-	22, // 30: gabion.v1.Takeover.members:type_name -> gabion.v1.Member
-	20, // 31: gabion.v1.CommitRuns.runs:type_name -> gabion.v1.Run
-	22, // 32: gabion.v1.CommitRuns.members:type_name -> gabion.v1.Member
-	22, // 33: gabion.v1.Join.member:type_name -> gabion.v1.Member
-	20, // 34: gabion.v1.MoveRun.run:type_name -> gabion.v1.Run
-	22, // 35: gabion.v1.MoveRun.members:type_name -> gabion.v1.Member
-	36, // [36:36] is the sub-list for method output_type
-	36, // [36:36] is the sub-list for method input_type
-	36, // [36:36] is the sub-list for extension type_name
-	36, // [36:36] is the sub-list for extension extendee
-	0,  // [0:36] is the sub-list for field type_name
+	5,  // 5: gabion.v1.Policy.backup_policy:type_name -> gabion.v1.Policy.Inheritance
+	12, // 6: gabion.v1.Volume.policy:type_name -> gabion.v1.Policy
+	6,  // 7: gabion.v1.Volume.format:type_name -> gabion.v1.Volume.Format
+	17, // 8: gabion.v1.Volume.source:type_name -> gabion.v1.Source
+	12, // 9: gabion.v1.Volume.wanted_policy:type_name -> gabion.v1.Policy
+	13, // 10: gabion.v1.Volume.claim:type_name -> gabion.v1.Claim
+	39, // 11: gabion.v1.Volume.integrity:type_name -> gabion.v1.VolumeIntegrity
+	40, // 12: gabion.v1.Volume.load:type_name -> gabion.v1.Load
+	41, // 13: gabion.v1.Volume.recovery:type_name -> gabion.v1.VolumeRecovery
+	42, // 14: gabion.v1.Volume.schedules:type_name -> gabion.v1.Schedules
+	43, // 15: gabion.v1.Volume.revert:type_name -> gabion.v1.Revert
+	44, // 16: gabion.v1.Volume.share:type_name -> gabion.v1.Share
+	7,  // 17: gabion.v1.Move.reason:type_name -> gabion.v1.Move.Reason
+	45, // 18: gabion.v1.Source.flush:type_name -> gabion.v1.Flush
+	46, // 19: gabion.v1.Source.group:type_name -> gabion.v1.SnapshotGroup
+	8,  // 20: gabion.v1.Member.state:type_name -> gabion.v1.Member.State
+	22, // 21: gabion.v1.Member.incarnation:type_name -> gabion.v1.Incarnation
+	9,  // 22: gabion.v1.Node.role:type_name -> gabion.v1.Node.Role
+	47, // 23: gabion.v1.Node.departure:type_name -> gabion.v1.Departure
+	48, // 24: gabion.v1.Node.readmission:type_name -> gabion.v1.Readmission
+	10, // 25: gabion.v1.Disk.state:type_name -> gabion.v1.Disk.State
+	22, // 26: gabion.v1.Disk.incarnation:type_name -> gabion.v1.Incarnation
+	49, // 27: gabion.v1.Disk.errors:type_name -> gabion.v1.DiskErrors
+	50, // 28: gabion.v1.Disk.corruption:type_name -> gabion.v1.Corruption
+	11, // 29: gabion.v1.Disk.impairment:type_name -> gabion.v1.Disk.Impairment
+	51, // 30: gabion.v1.Disk.location:type_name -> gabion.v1.DiskLocation
+	23, // 31: gabion.v1.Takeover.members:type_name -> gabion.v1.Member
+	21, // 32: gabion.v1.CommitRuns.runs:type_name -> gabion.v1.Run
+	23, // 33: gabion.v1.CommitRuns.members:type_name -> gabion.v1.Member
+	23, // 34: gabion.v1.Join.member:type_name -> gabion.v1.Member
+	21, // 35: gabion.v1.MoveRun.run:type_name -> gabion.v1.Run
+	23, // 36: gabion.v1.MoveRun.members:type_name -> gabion.v1.Member
+	37, // [37:37] is the sub-list for method output_type
+	37, // [37:37] is the sub-list for method input_type
+	37, // [37:37] is the sub-list for extension type_name
+	37, // [37:37] is the sub-list for extension extendee
+	0,  // [0:37] is the sub-list for field type_name
 }
 
 func init() { file_objects_proto_init() }
@@ -3511,7 +3607,7 @@ func file_objects_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_objects_proto_rawDesc), len(file_objects_proto_rawDesc)),
-			NumEnums:      11,
+			NumEnums:      12,
 			NumMessages:   27,
 			NumExtensions: 0,
 			NumServices:   0,

@@ -143,6 +143,9 @@ var policyTable = []PolicyParameter{
 	keepRow("snapshot", func(p *Policy) *uint32 { return &p.SnapshotKeep }),
 	scheduleRow("backup", "back the volume up", func(p *Policy) *string { return &p.BackupSchedule }),
 	keepRow("backup", func(p *Policy) *uint32 { return &p.BackupKeep }),
+	tierRow("daily", "backupKeepDaily", "days", func(p *Policy) **uint32 { return &p.BackupKeepDaily }),
+	tierRow("weekly", "backupKeepWeekly", "weeks", func(p *Policy) **uint32 { return &p.BackupKeepWeekly }),
+	tierRow("monthly", "backupKeepMonthly", "months", func(p *Policy) **uint32 { return &p.BackupKeepMonthly }),
 	{
 		Name: "backup target", Flag: "backup-target", Key: "backupTarget",
 		Unset:       DefaultBackupTarget,
@@ -153,6 +156,16 @@ var policyTable = []PolicyParameter{
 		optional:    true,
 		syntax:      &valueSyntax{accepts: isLabel, choices: labelSyntax},
 		field:       stringField(func(p *Policy) *string { return &p.BackupTarget }),
+	},
+	{
+		Name: "backup policy", Flag: "backup-policy", Key: "backupPolicy",
+		Values:   []string{"inherit", "none"},
+		Unset:    "inherit",
+		Change:   ChangeInClone,
+		Online:   true,
+		help:     "whether a volume without a backup schedule follows the backup policy of its namespace or the cluster",
+		optional: true,
+		field:    enumField(func(p *Policy) *Policy_Inheritance { return &p.BackupPolicy }),
 	},
 	{
 		Name: "schedule group", Flag: "schedule-group", Key: "scheduleGroup",

@@ -40,7 +40,7 @@ func TestEveryPolicyFieldHasARow(t *testing.T) {
 			row.Values = map[string][]string{
 				"type": {"nvme"}, "iops": {"unlimited", "3000"}, "throughput": {"unlimited", "125MiB/s"},
 				"snapshotSchedule": {"none", "6h"}, "snapshotKeep": {"3"}, "backupSchedule": {"none", "30 2 * * *"}, "backupKeep": {"30"}, "backupTarget": {"offsite"},
-				"scheduleGroup": {"none", "shop"},
+				"scheduleGroup": {"none", "shop"}, "backupKeepDaily": {"0", "7"}, "backupKeepWeekly": {"0", "4"}, "backupKeepMonthly": {"0", "12"},
 			}[row.Key]
 		}
 		for _, value := range row.Values {

@@ -50,25 +50,44 @@ type SchedulePolicy struct {
 	Schedule string // empty: none
 	Keep     int
 	Target   string // empty for snapshots
+	// Retention also keeps the last backup of so many days, weeks and months.
+	Daily, Weekly, Monthly int
+	From                   *BackupPolicy // nil for a volume's own schedule
+	Adopted                bool          // retention also covers the backups of the volume's earlier schedules
 }
 
-// Schedule returns the settings of one kind of schedule.
+// Planned reports whether a state has adopted the schedule.
+func (p SchedulePolicy) Planned(state *ScheduleState) bool {
+	if p.Schedule == "" {
+		return state == nil
+	}
+	return p.Schedule == state.GetTiming().GetSchedule() && p.Target == state.GetTarget() && p.From.Origin() == state.GetOrigin() &&
+		(p.From == nil || p.From.RetentionSuspended == state.GetRetentionSuspended())
+}
+
+// Schedule returns the settings of one kind of schedule. metadata.View.Schedule also considers
+// backup policies.
 func (x *Policy) Schedule(kind ScheduleKind) SchedulePolicy {
 	if kind == ScheduleKind_SCHEDULE_SNAPSHOT {
 		return SchedulePolicy{Schedule: x.GetSnapshotSchedule(), Keep: int(cmp.Or(x.GetSnapshotKeep(), DefaultKeep))}
 	}
-	return SchedulePolicy{x.GetBackupSchedule(), int(cmp.Or(x.GetBackupKeep(), DefaultKeep)), cmp.Or(x.GetBackupTarget(), DefaultBackupTarget)}
+	return SchedulePolicy{
+		Schedule: x.GetBackupSchedule(), Keep: int(cmp.Or(x.GetBackupKeep(), DefaultKeep)), Target: cmp.Or(x.GetBackupTarget(), DefaultBackupTarget),
+		Daily: int(x.GetBackupKeepDaily()), Weekly: int(x.GetBackupKeepWeekly()), Monthly: int(x.GetBackupKeepMonthly()),
+	}
 }
 
 // SetsSchedules reports whether any parameter of a schedule is set.
 func (x *Policy) SetsSchedules() bool {
 	return x.GetSnapshotSchedule() != "" || x.GetSnapshotKeep() != 0 || x.GetBackupSchedule() != "" || x.GetBackupKeep() != 0 ||
-		x.GetBackupTarget() != "" || x.GetScheduleGroup() != ""
+		x.GetBackupTarget() != "" || x.GetScheduleGroup() != "" || x.GetBackupPolicy() != 0 ||
+		x.GetBackupKeepDaily() != 0 || x.GetBackupKeepWeekly() != 0 || x.GetBackupKeepMonthly() != 0
 }
 
 // ClearSchedules unsets all parameters of schedules.
 func (x *Policy) ClearSchedules() {
 	x.SnapshotSchedule, x.SnapshotKeep, x.BackupSchedule, x.BackupKeep, x.BackupTarget, x.ScheduleGroup = "", 0, "", 0, "", ""
+	x.BackupKeepDaily, x.BackupKeepWeekly, x.BackupKeepMonthly, x.BackupPolicy = nil, nil, nil, 0
 }
 
 func (x *Policy) dropRemovedSchedules() {
@@ -76,6 +95,14 @@ func (x *Policy) dropRemovedSchedules() {
 		if *schedule == NoSchedule {
 			*schedule = ""
 		}
+	}
+	for _, tier := range []**uint32{&x.BackupKeepDaily, &x.BackupKeepWeekly, &x.BackupKeepMonthly} {
+		if *tier != nil && **tier == 0 {
+			*tier = nil
+		}
+	}
+	if x.BackupPolicy == Policy_INHERIT {
+		x.BackupPolicy = 0
 	}
 }
 

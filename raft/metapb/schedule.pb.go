@@ -72,6 +72,55 @@ func (ScheduleKind) EnumDescriptor() ([]byte, []int) {
 	return file_schedule_proto_rawDescGZIP(), []int{0}
 }
 
+type ScheduleState_Origin int32
+
+const (
+	ScheduleState_OWN       ScheduleState_Origin = 0
+	ScheduleState_NAMESPACE ScheduleState_Origin = 1
+	ScheduleState_CLUSTER   ScheduleState_Origin = 2
+)
+
+// Enum value maps for ScheduleState_Origin.
+var (
+	ScheduleState_Origin_name = map[int32]string{
+		0: "OWN",
+		1: "NAMESPACE",
+		2: "CLUSTER",
+	}
+	ScheduleState_Origin_value = map[string]int32{
+		"OWN":       0,
+		"NAMESPACE": 1,
+		"CLUSTER":   2,
+	}
+)
+
+func (x ScheduleState_Origin) Enum() *ScheduleState_Origin {
+	p := new(ScheduleState_Origin)
+	*p = x
+	return p
+}
+
+func (x ScheduleState_Origin) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (ScheduleState_Origin) Descriptor() protoreflect.EnumDescriptor {
+	return file_schedule_proto_enumTypes[1].Descriptor()
+}
+
+func (ScheduleState_Origin) Type() protoreflect.EnumType {
+	return &file_schedule_proto_enumTypes[1]
+}
+
+func (x ScheduleState_Origin) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use ScheduleState_Origin.Descriptor instead.
+func (ScheduleState_Origin) EnumDescriptor() ([]byte, []int) {
+	return file_schedule_proto_rawDescGZIP(), []int{1, 0}
+}
+
 // The part of a volume that schedules maintain. It changes without the volume's version.
 type Schedules struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
@@ -154,9 +203,13 @@ type ScheduleState struct {
 	RetentionProblem string                 `protobuf:"bytes,8,opt,name=retention_problem,json=retentionProblem,proto3" json:"retention_problem,omitempty"` // why the last job could not delete expired backups
 	// A quorum recovery may have restored an outdated policy, so nothing expires until the number to
 	// keep is set again.
-	RetentionSuspended bool `protobuf:"varint,9,opt,name=retention_suspended,json=retentionSuspended,proto3" json:"retention_suspended,omitempty"`
-	unknownFields      protoimpl.UnknownFields
-	sizeCache          protoimpl.SizeCache
+	RetentionSuspended bool                 `protobuf:"varint,9,opt,name=retention_suspended,json=retentionSuspended,proto3" json:"retention_suspended,omitempty"`
+	Origin             ScheduleState_Origin `protobuf:"varint,10,opt,name=origin,proto3,enum=gabion.v1.ScheduleState_Origin" json:"origin,omitempty"` // of the schedule: the volume's own policy, or a BackupPolicy. Since level 11
+	// The created_at of the BackupPolicy whose retention also covers the backups of the volume's
+	// earlier schedules. It ends when the volume leaves that policy or its target. Since level 11.
+	AdoptedBy     int64 `protobuf:"varint,11,opt,name=adopted_by,json=adoptedBy,proto3" json:"adopted_by,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ScheduleState) Reset() {
@@ -250,6 +303,20 @@ func (x *ScheduleState) GetRetentionSuspended() bool {
 		return x.RetentionSuspended
 	}
 	return false
+}
+
+func (x *ScheduleState) GetOrigin() ScheduleState_Origin {
+	if x != nil {
+		return x.Origin
+	}
+	return ScheduleState_OWN
+}
+
+func (x *ScheduleState) GetAdoptedBy() int64 {
+	if x != nil {
+		return x.AdoptedBy
+	}
+	return 0
 }
 
 type ScheduleTiming struct {
@@ -980,7 +1047,7 @@ const file_schedule_proto_rawDesc = "" +
 	"\x06backup\x18\x02 \x01(\v2\x18.gabion.v1.ScheduleStateR\x06backup\x120\n" +
 	"\amade_by\x18\x03 \x01(\x0e2\x17.gabion.v1.ScheduleKindR\x06madeBy\x12\x1f\n" +
 	"\vorphaned_at\x18\x04 \x01(\x03R\n" +
-	"orphanedAt\"\x82\x03\n" +
+	"orphanedAt\"\x89\x04\n" +
 	"\rScheduleState\x121\n" +
 	"\x06timing\x18\x01 \x01(\v2\x19.gabion.v1.ScheduleTimingR\x06timing\x12\x16\n" +
 	"\x06target\x18\x02 \x01(\tR\x06target\x121\n" +
@@ -990,7 +1057,15 @@ const file_schedule_proto_rawDesc = "" +
 	"\x06missed\x18\x06 \x01(\bR\x06missed\x12\x1a\n" +
 	"\bfailures\x18\a \x01(\x04R\bfailures\x12+\n" +
 	"\x11retention_problem\x18\b \x01(\tR\x10retentionProblem\x12/\n" +
-	"\x13retention_suspended\x18\t \x01(\bR\x12retentionSuspended\"d\n" +
+	"\x13retention_suspended\x18\t \x01(\bR\x12retentionSuspended\x127\n" +
+	"\x06origin\x18\n" +
+	" \x01(\x0e2\x1f.gabion.v1.ScheduleState.OriginR\x06origin\x12\x1d\n" +
+	"\n" +
+	"adopted_by\x18\v \x01(\x03R\tadoptedBy\"-\n" +
+	"\x06Origin\x12\a\n" +
+	"\x03OWN\x10\x00\x12\r\n" +
+	"\tNAMESPACE\x10\x01\x12\v\n" +
+	"\aCLUSTER\x10\x02\"d\n" +
 	"\x0eScheduleTiming\x12\x1a\n" +
 	"\bschedule\x18\x01 \x01(\tR\bschedule\x12\x15\n" +
 	"\x06due_at\x18\x02 \x01(\x03R\x05dueAt\x12\x1f\n" +
@@ -1057,51 +1132,53 @@ func file_schedule_proto_rawDescGZIP() []byte {
 	return file_schedule_proto_rawDescData
 }
 
-var file_schedule_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
+var file_schedule_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
 var file_schedule_proto_msgTypes = make([]protoimpl.MessageInfo, 13)
 var file_schedule_proto_goTypes = []any{
 	(ScheduleKind)(0),              // 0: gabion.v1.ScheduleKind
-	(*Schedules)(nil),              // 1: gabion.v1.Schedules
-	(*ScheduleState)(nil),          // 2: gabion.v1.ScheduleState
-	(*ScheduleTiming)(nil),         // 3: gabion.v1.ScheduleTiming
-	(*ScheduledJob)(nil),           // 4: gabion.v1.ScheduledJob
-	(*ScheduleFailure)(nil),        // 5: gabion.v1.ScheduleFailure
-	(*ScheduleCommand)(nil),        // 6: gabion.v1.ScheduleCommand
-	(*ScheduleCommand_Plan)(nil),   // 7: gabion.v1.ScheduleCommand.Plan
-	(*ScheduleCommand_Begin)(nil),  // 8: gabion.v1.ScheduleCommand.Begin
-	(*ScheduleCommand_Finish)(nil), // 9: gabion.v1.ScheduleCommand.Finish
-	(*ScheduleCommand_Fail)(nil),   // 10: gabion.v1.ScheduleCommand.Fail
-	(*ScheduleCommand_Miss)(nil),   // 11: gabion.v1.ScheduleCommand.Miss
-	(*ScheduleCommand_Orphan)(nil), // 12: gabion.v1.ScheduleCommand.Orphan
-	(*ScheduleCommand_Expire)(nil), // 13: gabion.v1.ScheduleCommand.Expire
-	(*Flush)(nil),                  // 14: gabion.v1.Flush
-	(*CreateGroup)(nil),            // 15: gabion.v1.CreateGroup
+	(ScheduleState_Origin)(0),      // 1: gabion.v1.ScheduleState.Origin
+	(*Schedules)(nil),              // 2: gabion.v1.Schedules
+	(*ScheduleState)(nil),          // 3: gabion.v1.ScheduleState
+	(*ScheduleTiming)(nil),         // 4: gabion.v1.ScheduleTiming
+	(*ScheduledJob)(nil),           // 5: gabion.v1.ScheduledJob
+	(*ScheduleFailure)(nil),        // 6: gabion.v1.ScheduleFailure
+	(*ScheduleCommand)(nil),        // 7: gabion.v1.ScheduleCommand
+	(*ScheduleCommand_Plan)(nil),   // 8: gabion.v1.ScheduleCommand.Plan
+	(*ScheduleCommand_Begin)(nil),  // 9: gabion.v1.ScheduleCommand.Begin
+	(*ScheduleCommand_Finish)(nil), // 10: gabion.v1.ScheduleCommand.Finish
+	(*ScheduleCommand_Fail)(nil),   // 11: gabion.v1.ScheduleCommand.Fail
+	(*ScheduleCommand_Miss)(nil),   // 12: gabion.v1.ScheduleCommand.Miss
+	(*ScheduleCommand_Orphan)(nil), // 13: gabion.v1.ScheduleCommand.Orphan
+	(*ScheduleCommand_Expire)(nil), // 14: gabion.v1.ScheduleCommand.Expire
+	(*Flush)(nil),                  // 15: gabion.v1.Flush
+	(*CreateGroup)(nil),            // 16: gabion.v1.CreateGroup
 }
 var file_schedule_proto_depIdxs = []int32{
-	2,  // 0: gabion.v1.Schedules.snapshot:type_name -> gabion.v1.ScheduleState
-	2,  // 1: gabion.v1.Schedules.backup:type_name -> gabion.v1.ScheduleState
+	3,  // 0: gabion.v1.Schedules.snapshot:type_name -> gabion.v1.ScheduleState
+	3,  // 1: gabion.v1.Schedules.backup:type_name -> gabion.v1.ScheduleState
 	0,  // 2: gabion.v1.Schedules.made_by:type_name -> gabion.v1.ScheduleKind
-	3,  // 3: gabion.v1.ScheduleState.timing:type_name -> gabion.v1.ScheduleTiming
-	4,  // 4: gabion.v1.ScheduleState.running:type_name -> gabion.v1.ScheduledJob
-	4,  // 5: gabion.v1.ScheduleState.last:type_name -> gabion.v1.ScheduledJob
-	5,  // 6: gabion.v1.ScheduleState.failure:type_name -> gabion.v1.ScheduleFailure
-	0,  // 7: gabion.v1.ScheduleCommand.kind:type_name -> gabion.v1.ScheduleKind
-	7,  // 8: gabion.v1.ScheduleCommand.plan:type_name -> gabion.v1.ScheduleCommand.Plan
-	8,  // 9: gabion.v1.ScheduleCommand.begin:type_name -> gabion.v1.ScheduleCommand.Begin
-	9,  // 10: gabion.v1.ScheduleCommand.finish:type_name -> gabion.v1.ScheduleCommand.Finish
-	10, // 11: gabion.v1.ScheduleCommand.fail:type_name -> gabion.v1.ScheduleCommand.Fail
-	11, // 12: gabion.v1.ScheduleCommand.miss:type_name -> gabion.v1.ScheduleCommand.Miss
-	12, // 13: gabion.v1.ScheduleCommand.orphan:type_name -> gabion.v1.ScheduleCommand.Orphan
-	13, // 14: gabion.v1.ScheduleCommand.expire:type_name -> gabion.v1.ScheduleCommand.Expire
-	3,  // 15: gabion.v1.ScheduleCommand.Plan.timing:type_name -> gabion.v1.ScheduleTiming
-	14, // 16: gabion.v1.ScheduleCommand.Begin.flush:type_name -> gabion.v1.Flush
-	15, // 17: gabion.v1.ScheduleCommand.Begin.group:type_name -> gabion.v1.CreateGroup
-	3,  // 18: gabion.v1.ScheduleCommand.Finish.next:type_name -> gabion.v1.ScheduleTiming
-	19, // [19:19] is the sub-list for method output_type
-	19, // [19:19] is the sub-list for method input_type
-	19, // [19:19] is the sub-list for extension type_name
-	19, // [19:19] is the sub-list for extension extendee
-	0,  // [0:19] is the sub-list for field type_name
+	4,  // 3: gabion.v1.ScheduleState.timing:type_name -> gabion.v1.ScheduleTiming
+	5,  // 4: gabion.v1.ScheduleState.running:type_name -> gabion.v1.ScheduledJob
+	5,  // 5: gabion.v1.ScheduleState.last:type_name -> gabion.v1.ScheduledJob
+	6,  // 6: gabion.v1.ScheduleState.failure:type_name -> gabion.v1.ScheduleFailure
+	1,  // 7: gabion.v1.ScheduleState.origin:type_name -> gabion.v1.ScheduleState.Origin
+	0,  // 8: gabion.v1.ScheduleCommand.kind:type_name -> gabion.v1.ScheduleKind
+	8,  // 9: gabion.v1.ScheduleCommand.plan:type_name -> gabion.v1.ScheduleCommand.Plan
+	9,  // 10: gabion.v1.ScheduleCommand.begin:type_name -> gabion.v1.ScheduleCommand.Begin
+	10, // 11: gabion.v1.ScheduleCommand.finish:type_name -> gabion.v1.ScheduleCommand.Finish
+	11, // 12: gabion.v1.ScheduleCommand.fail:type_name -> gabion.v1.ScheduleCommand.Fail
+	12, // 13: gabion.v1.ScheduleCommand.miss:type_name -> gabion.v1.ScheduleCommand.Miss
+	13, // 14: gabion.v1.ScheduleCommand.orphan:type_name -> gabion.v1.ScheduleCommand.Orphan
+	14, // 15: gabion.v1.ScheduleCommand.expire:type_name -> gabion.v1.ScheduleCommand.Expire
+	4,  // 16: gabion.v1.ScheduleCommand.Plan.timing:type_name -> gabion.v1.ScheduleTiming
+	15, // 17: gabion.v1.ScheduleCommand.Begin.flush:type_name -> gabion.v1.Flush
+	16, // 18: gabion.v1.ScheduleCommand.Begin.group:type_name -> gabion.v1.CreateGroup
+	4,  // 19: gabion.v1.ScheduleCommand.Finish.next:type_name -> gabion.v1.ScheduleTiming
+	20, // [20:20] is the sub-list for method output_type
+	20, // [20:20] is the sub-list for method input_type
+	20, // [20:20] is the sub-list for extension type_name
+	20, // [20:20] is the sub-list for extension extendee
+	0,  // [0:20] is the sub-list for field type_name
 }
 
 func init() { file_schedule_proto_init() }
@@ -1124,7 +1201,7 @@ func file_schedule_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_schedule_proto_rawDesc), len(file_schedule_proto_rawDesc)),
-			NumEnums:      1,
+			NumEnums:      2,
 			NumMessages:   13,
 			NumExtensions: 0,
 			NumServices:   0,

@@ -579,7 +579,7 @@ var File_snapshot_proto protoreflect.FileDescriptor
 
 const file_snapshot_proto_rawDesc = "" +
 	"\n" +
-	"\x0esnapshot.proto\x12\tgabion.v1\x1a\rcommand.proto\x1a\rhistory.proto\x1a\vnodes.proto\x1a\robjects.proto\x1a\x0esecurity.proto\"\xa5\x04\n" +
+	"\x0esnapshot.proto\x12\tgabion.v1\x1a\rcommand.proto\x1a\rhistory.proto\x1a\robjects.proto\x1a\x0esecurity.proto\x1a\x0esettings.proto\"\xa5\x04\n" +
 	"\x0eSnapshotRecord\x12-\n" +
 	"\x04head\x18\x01 \x01(\v2\x17.gabion.v1.SnapshotHeadH\x00R\x04head\x12%\n" +
 	"\x04node\x18\x02 \x01(\v2\x0f.gabion.v1.NodeH\x00R\x04node\x12%\n" +
@@ -689,9 +689,9 @@ func file_snapshot_proto_init() {
 	}
 	file_command_proto_init()
 	file_history_proto_init()
-	file_nodes_proto_init()
 	file_objects_proto_init()
 	file_security_proto_init()
+	file_settings_proto_init()
 	file_snapshot_proto_msgTypes[0].OneofWrappers = []any{
 		(*SnapshotRecord_Head)(nil),
 		(*SnapshotRecord_Node)(nil),

@@ -41,13 +41,13 @@ type visitor struct {
 // These lists repeat the service's table on purpose: granting a right takes two changes.
 const (
 	readerRights = "GetVolume ListVolumes GetStatus GetCapacity GetConsumer Watch ListNodes ListDisks GetRebalance ListEvents GetTraffic ReadMap LookupVolume " +
-		"CheckStop GetTLS GetRecovery GetEpoch DiffSnapshots RunBackupJob RenewCredential "
+		"ListBackupPolicies CheckStop GetTLS GetRecovery GetEpoch DiffSnapshots RunBackupJob RenewCredential "
 	controllerRights = "GetVolume ListVolumes GetStatus GetCapacity GetConsumer CreateVolume CutVolume ResizeVolume DeleteVolume Attach " +
 		"ListNodes CheckStop SetDeparture CutGroup ShareVolume Detach SetVolumePolicy DiffSnapshots RunBackupJob RenewCredential "
 	nodeRights  = "nbd GetVolume Watch ListEvents RegisterConsumer GetAttachment SetFormat ReportFlush ReportShares RecordOwners RenewCredential "
 	adminRights = readerRights + controllerRights + nodeRights + "ScrubVolume MoveVolume DeclareLost RemoveNode Cordon Drain AddDisk " +
 		"RemoveDisk SwapDisk SetDisk ConfigureRebalance ConfigureTLS RotateCA CreateJoinToken RevokeJoinTokens IssueCredential RevokeCredential " +
-		"RevertVolume UpdateLoad ExportMetadata AcceptLoss ReadmitNode SetMaintenance"
+		"RevertVolume UpdateLoad ExportMetadata AcceptLoss ReadmitNode SetMaintenance SetBackupPolicy DeleteBackupPolicy"
 	serverRights = readerRights + "nbd relay raft replica ConfigureTLS Enroll RegisterNode ReportDisks ReportEvent ReportFull ReportScrub GetPrimary " +
 		"Grant Resign PlaceRuns ReplaceDisk ReserveCopy Propose HandOver ChangeDisk GetProgress Locate GetServerTLS " +
 		"DiffImages ListImages ReportStamps MeetGroup"

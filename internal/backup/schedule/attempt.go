@@ -136,7 +136,7 @@ func (a *attempt) backUp(ctx context.Context) error {
 	}
 	a.read = true
 	log := a.Log.With("volume_id", a.vol.GetId(), "target", target.Name)
-	made, err := a.Transfers.BackUp(ctx, target, snapshot, a.progress)
+	made, err := a.Transfers.BackUp(ctx, target, snapshot, labelOf(a.View().Schedule(a.vol, backups)), a.progress)
 	if errors.Is(err, block.ErrNoSpace) { // no backup may ever succeed unless retention runs first
 		if err := a.expireBackups(ctx, target, a.unstored(snapshot)); err != nil {
 			log.Warn("cannot delete expired backups", "err", err)

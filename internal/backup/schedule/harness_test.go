@@ -201,7 +201,7 @@ func (w *world) AwaitSnapshot(_ context.Context, id string) (*metapb.Volume, err
 	return nil, block.ErrNotFound
 }
 
-func (w *world) BackUp(ctx context.Context, to jobs.Target, s *metapb.Volume, progress func()) (backup.Backup, error) {
+func (w *world) BackUp(ctx context.Context, to jobs.Target, s *metapb.Volume, label string, progress func()) (backup.Backup, error) {
 	if w.intercept != nil {
 		if err := w.intercept(ctx, s); err != nil {
 			return backup.Backup{}, err
@@ -209,7 +209,7 @@ func (w *world) BackUp(ctx context.Context, to jobs.Target, s *metapb.Volume, pr
 	}
 	return to.Create(ctx, backup.Snapshot{
 		ClusterID: w.state.View().Cluster().GetClusterId(), VolumeID: s.GetSource().GetVolumeId(), VolumeName: s.GetSource().GetVolumeName(),
-		SnapshotID: s.GetId(), TakenAt: time.Unix(0, s.GetCreatedAt()), Size: s.GetSize(), BlockSize: 4096, Schedule: jobs.ScheduleLabel,
+		SnapshotID: s.GetId(), TakenAt: time.Unix(0, s.GetCreatedAt()), Size: s.GetSize(), BlockSize: 4096, Schedule: label,
 		GroupID: s.GetSource().GetGroup().GetId(), GroupName: s.GetSource().GetGroup().GetName(), GroupSize: int(s.GetSource().GetGroup().GetSize()),
 	}, emptySource{}, backup.CreateOptions{Progress: func(backup.Progress) error { progress(); return nil }})
 }

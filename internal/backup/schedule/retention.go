@@ -79,11 +79,12 @@ func (a *attempt) expireBackups(ctx context.Context, target jobs.Target, newest 
 	for err == nil {
 		v := a.View()
 		vol := volumeOf(v, a.vol.GetId())
-		p := vol.GetPolicy().Schedule(backups)
-		if !metadata.Schedulable(vol) || p.Schedule == "" || p.Target != a.state().GetTarget() || vol.GetSchedules().GetBackup().GetRetentionSuspended() {
+		p := v.Schedule(vol, backups)
+		suspended := p.From.GetRetentionSuspended() || vol.GetSchedules().GetBackup().GetRetentionSuspended()
+		if !metadata.Schedulable(vol) || p.Schedule == "" || p.Target != a.state().GetTarget() || suspended {
 			return nil
 		}
-		expired := expiredBackups(list, newest, p.Keep, a.Clock().Add(-target.MinAge))
+		expired := expiredBackups(list, newest, p, a.Clock().Add(-target.MinAge))
 		for loading := range v.Loading() {
 			expired = slices.DeleteFunc(expired, func(id string) bool { return jobs.ReadsBackup(loading.GetLoad(), id) })
 		}
@@ -103,25 +104,4 @@ func (a *attempt) expireBackups(ctx context.Context, target jobs.Target, newest 
 		list = slices.DeleteFunc(list, func(b backup.Backup) bool { return b.ID == oldest })
 	}
 	return err
-}
-
-// expiredBackups returns the ids of the backups that retention deletes, newest first. It considers
-// only earlier backups of the schedule that made newest, and spares those written after cutoff.
-// Suspect and unfinished backups do not count towards keep.
-func expiredBackups(list []backup.Backup, newest backup.Backup, keep int, cutoff time.Time) (ids []string) {
-	own := slices.DeleteFunc(slices.Clone(list), func(b backup.Backup) bool {
-		return b.State == backup.Unreadable || b.Schedule != jobs.ScheduleLabel || b.ClusterID != newest.ClusterID || b.VolumeID != newest.VolumeID || b.TakenAt.After(newest.TakenAt)
-	})
-	slices.SortStableFunc(own, func(a, b backup.Backup) int { return b.TakenAt.Compare(a.TakenAt) })
-	good := 0
-	for _, b := range own {
-		surplus := good >= keep || b.State == backup.Unfinished
-		if surplus && b.ID != newest.ID && !b.StartedAt.After(cutoff) && !b.FinishedAt.After(cutoff) {
-			ids = append(ids, b.ID)
-		}
-		if b.State == backup.Finished && !b.Suspect {
-			good++
-		}
-	}
-	return ids
 }

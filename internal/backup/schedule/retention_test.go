@@ -109,11 +109,11 @@ func TestExpiredBackups(t *testing.T) {
 		change(&b)
 		list = append(list, b)
 	}
-	if got, want := expiredBackups(list, list[10], 2, at(50)), []string{"abandoned", "old and suspect", "old"}; !slices.Equal(got, want) {
+	if got, want := expiredBackups(list, list[10], metapb.SchedulePolicy{Keep: 2}, at(50)), []string{"abandoned", "old and suspect", "old"}; !slices.Equal(got, want) {
 		t.Errorf("got %q, want %q", got, want)
 	}
 	list[10].Suspect = true
-	if got := expiredBackups(list, list[10], 1, at(50)); slices.Contains(got, "second") || slices.Contains(got, "newest") {
+	if got := expiredBackups(list, list[10], metapb.SchedulePolicy{Keep: 1}, at(50)); slices.Contains(got, "second") || slices.Contains(got, "newest") {
 		t.Errorf("the last good backup or the newest is among %q", got)
 	}
 }

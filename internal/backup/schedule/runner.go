@@ -27,7 +27,7 @@ type Metadata interface {
 // also of another server, and call progress whenever they advance. Restore records its own
 // failures.
 type Transfers interface {
-	BackUp(ctx context.Context, to jobs.Target, snapshot *metapb.Volume, progress func()) (backup.Backup, error)
+	BackUp(ctx context.Context, to jobs.Target, snapshot *metapb.Volume, label string, progress func()) (backup.Backup, error)
 	Restore(ctx context.Context, from jobs.Target, volume *metapb.Volume, progress func()) error
 	// Apply runs one round of a standby.
 	Apply(ctx context.Context, from jobs.Target, standby *metapb.Volume, backupID string, progress func()) error
@@ -162,7 +162,7 @@ func (r *runner) cancelUnwanted(v *metadata.View) {
 		if key.kind == standbys {
 			unwanted = !follows(vol)
 		} else if key.kind != restores {
-			p := vol.GetPolicy().Schedule(key.kind)
+			p := v.Schedule(vol, key.kind)
 			unwanted = vol != nil && (p.Schedule == "" || p.Target != j.target)
 		}
 		if unwanted {
@@ -171,12 +171,12 @@ func (r *runner) cancelUnwanted(v *metadata.View) {
 	}
 }
 
-// targetOf returns the target of a volume's next job, which is empty for a snapshot.
+// targetOf returns the target of a volume's planned job, which is empty for a snapshot.
 func targetOf(kind metapb.ScheduleKind, vol *metapb.Volume) string {
 	if kind == restores || kind == standbys {
 		return vol.GetLoad().GetTarget()
 	}
-	return vol.GetPolicy().Schedule(kind).Target
+	return vol.GetSchedules().Of(kind).GetTarget()
 }
 
 // start starts the jobs that have waited longest, up to a limit of running ones for each target.

@@ -53,13 +53,13 @@ func (r *runner) scan(ctx context.Context, v *metadata.View, now time.Time) map[
 			continue
 		}
 		for _, kind := range metapb.ScheduleKinds() {
-			p, state := vol.GetPolicy().Schedule(kind), vol.GetSchedules().Of(kind)
+			p, state := v.Schedule(vol, kind), vol.GetSchedules().Of(kind)
 			switch {
 			case p.Schedule == "" && state == nil:
 				continue
-			case p.Schedule == "" || p.Schedule != state.GetTiming().GetSchedule() || p.Target != state.GetTarget():
+			case !p.Planned(state):
 				if len(steps) < stepsPerRound {
-					steps, r.sweepAt = append(steps, plan(vol, kind, now)), time.Time{}
+					steps, r.sweepAt = append(steps, plan(vol, kind, p.Schedule, now)), time.Time{}
 				}
 				continue
 			case state.Overdue(now) && !state.GetMissed() && len(steps) < stepsPerRound:
@@ -111,8 +111,8 @@ func dueSince(state *metapb.ScheduleState) int64 {
 // pause returns the time to wait after some failed attempts, at least one.
 func pause(attempts uint32) time.Duration { return min(minPause<<min(attempts-1, 16), maxPause) }
 
-func plan(vol *metapb.Volume, kind metapb.ScheduleKind, now time.Time) *metapb.ScheduleCommand {
-	step := &metapb.ScheduleCommand_Plan{Timing: timingAfter(vol.GetPolicy().Schedule(kind).Schedule, now, now)}
+func plan(vol *metapb.Volume, kind metapb.ScheduleKind, schedule string, now time.Time) *metapb.ScheduleCommand {
+	step := &metapb.ScheduleCommand_Plan{Timing: timingAfter(schedule, now, now)}
 	return &metapb.ScheduleCommand{VolumeId: vol.GetId(), Kind: kind, Step: &metapb.ScheduleCommand_Plan_{Plan: step}}
 }
 

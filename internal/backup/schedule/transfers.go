@@ -22,8 +22,8 @@ func DialTransfers(term context.Context, s *jobs.Server) (*ClusterTransfers, err
 }
 
 // BackUp implements Transfers.
-func (t *ClusterTransfers) BackUp(ctx context.Context, to jobs.Target, snapshot *metapb.Volume, progress func()) (backup.Backup, error) {
-	job := &metapb.BackupJob{Kind: &metapb.BackupJob_Scheduled_{Scheduled: &metapb.BackupJob_Scheduled{SnapshotId: snapshot.GetId()}}}
+func (t *ClusterTransfers) BackUp(ctx context.Context, to jobs.Target, snapshot *metapb.Volume, label string, progress func()) (backup.Backup, error) {
+	job := &metapb.BackupJob{Kind: &metapb.BackupJob_Scheduled_{Scheduled: &metapb.BackupJob_Scheduled{SnapshotId: snapshot.GetId(), Label: label}}}
 	var result remote.Result
 	err := t.server.Dispatch(ctx, to, job, func(u *metapb.BackupJobUpdate) error {
 		progress()

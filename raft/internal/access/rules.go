@@ -83,6 +83,11 @@ var rules = map[string]Rule{
 	// Backup jobs. Each kind has its own rule; see AuthorizeJob.
 	"RunBackupJob": {allow: byObservers | byController, Local: true},
 
+	// Backup policies.
+	"ListBackupPolicies": {allow: byObservers},
+	"SetBackupPolicy":    {allow: byOperators, Recorded: true},
+	"DeleteBackupPolicy": {allow: byOperators, Recorded: true},
+
 	// Recovering the cluster. A metadata backup contains the sealed CA key.
 	"ExportMetadata": {allow: byOperators, Local: true, Recorded: true},
 	"AcceptLoss":     {allow: byOperators, Recorded: true},

@@ -100,9 +100,16 @@ func (in *Input) lateCondition(vol *metapb.Volume, kind metapb.ScheduleKind) *me
 func (in *Input) retentionCondition(vol *metapb.Volume, kind metapb.ScheduleKind) *metapb.Condition {
 	state := vol.GetSchedules().Of(kind)
 	if state.GetRetentionSuspended() {
+		p := in.View.Schedule(vol, kind)
+		remedy := fmt.Sprintf("Confirm or correct the number to keep: `gabion volume set %s --%s-keep %d`.", vol.GetId(), kind.Text(), p.Keep)
+		switch keep := p.From.GetSettings().Schedule(kind).Keep; p.From.Origin() {
+		case metapb.ScheduleState_CLUSTER:
+			remedy = fmt.Sprintf("Check the cluster's backup policy, and confirm it: `gabion backup policy set --keep %d`.", keep)
+		case metapb.ScheduleState_NAMESPACE:
+			remedy = fmt.Sprintf("Check its namespace's backup policy, and confirm it: `gabion backup policy set --namespace %s --keep %d`.", p.From.GetNamespace(), keep)
+		}
 		return volumeCondition(metapb.Condition_WARNING, vol,
-			fmt.Sprintf("Its scheduled %ss do not expire, because a quorum recovery may have restored an outdated policy.", kind.Text()),
-			fmt.Sprintf("Confirm or correct the number to keep: `gabion volume set %s --%s-keep %d`.", vol.GetId(), kind.Text(), vol.GetPolicy().Schedule(kind).Keep))
+			fmt.Sprintf("Its scheduled %ss do not expire, because a quorum recovery may have restored an outdated policy.", kind.Text()), remedy)
 	}
 	return volumeCondition(metapb.Condition_WARNING, vol,
 		fmt.Sprintf("Its last backup succeeded, but expired backups remain in target %q: %s.", state.GetTarget(), in.quote(state.GetRetentionProblem())),

@@ -7,6 +7,7 @@ import (
 	"path"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/spf13/cobra"
 
@@ -25,7 +26,10 @@ A volume is listed if it passes all filters. HEALTH is one of:
   resyncing  a replica is catching up or being rebuilt
   degraded   a replica is missing, and nothing is replacing it yet
   damaged    some blocks are lost or conflict; the others are served
-  blocked    I/O cannot proceed`
+  blocked    I/O cannot proceed
+
+BACKUP is the age of the last good scheduled backup, "never" before the first,
+or "-" without a backup schedule.`
 
 const usageHelp = `USED is the disk space of all replicas, including blocks that snapshots or clones
 share. EXCLUSIVE is the part that nothing else shares, which deletion would free;
@@ -61,13 +65,32 @@ func listCommand(a *app.App) *cobra.Command {
 }
 
 func showVolumeList(t *app.Table, volumes []view.ListedVolume) {
-	t.Row("NAME", "SIZE", "USED", "REPLICAS", "HEALTH", "PRIMARY", "CONSUMER", "CLAIM", "SPREAD", "ACCESS", "DURABILITY", "TYPE", "EXCLUSIVE", "AGE", "ID")
+	t.Row("NAME", "SIZE", "USED", "REPLICAS", "HEALTH", "PRIMARY", "CONSUMER", "CLAIM", "SPREAD", "ACCESS", "DURABILITY", "TYPE", "EXCLUSIVE", "AGE", "ID", "BACKUP")
 	for _, v := range volumes {
 		wanted := cmp.Or(v.WantedPolicy, &v.Policy)
 		t.Row(text.Quote(v.Name), sizeCell(&v.Volume), block.FormatSize(v.Used), describeTransition(v.Replicas, wanted.Replicas),
 			v.Health, v.PrimaryNode(), consumerCell(v.Consumers()), app.ClaimCell(v.Claim.String()), v.Spread, v.Access,
-			describeTransition(v.Durability, wanted.Durability), cmp.Or(v.Type, metapb.AnyDiskType), measuredSize(v.Exclusive), app.Age(v.CreatedAt), v.ID)
+			describeTransition(v.Durability, wanted.Durability), cmp.Or(v.Type, metapb.AnyDiskType), measuredSize(v.Exclusive), app.Age(v.CreatedAt), v.ID,
+			backupCell(v.Schedules, time.Now()))
 	}
+}
+
+// backupCell returns the age of the last good scheduled backup, and any problem, in one word.
+func backupCell(all *view.Schedules, now time.Time) string {
+	if all == nil || all.Backup == nil {
+		return ""
+	}
+	s, cell := all.Backup, "never"
+	if s.Last != nil {
+		cell = app.Age(s.Last.StartedAt)
+	}
+	switch {
+	case s.Error != "":
+		cell += "(failing)"
+	case !s.DeadlineAt.IsZero() && now.After(s.DeadlineAt):
+		cell += "(overdue)"
+	}
+	return cell
 }
 
 // consumerCell names at most two consumers, so that one shared volume does not widen the table.

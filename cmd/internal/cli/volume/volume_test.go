@@ -55,6 +55,7 @@ func TestPolicyFlagsAndViewsFollowTheTable(t *testing.T) {
 			p.Values = []string{map[string]string{
 				"type": "nvme", "iops": "3000", "throughput": "7654321B/s",
 				"snapshot-schedule": "6h", "snapshot-keep": "3", "backup-schedule": "30 2 * * *", "backup-keep": "30", "backup-target": "offsite", "schedule-group": "shop",
+				"backup-keep-daily": "7", "backup-keep-weekly": "4", "backup-keep-monthly": "12",
 			}[p.Flag]}
 		}
 		for _, value := range p.Values {
