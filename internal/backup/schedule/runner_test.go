@@ -225,7 +225,7 @@ func BenchmarkIdleRound(b *testing.B) {
 	w.unchecked = true
 	for i := range 100_000 {
 		vol := w.add(&metapb.CreateVolume{Name: fmt.Sprint("v", i), Policy: &metapb.Policy{BackupSchedule: "30 2 * * *"}})
-		w.runner.commitAll(b.Context(), []*metapb.ScheduleCommand{plan(vol, backups, w.now)})
+		w.runner.commitAll(b.Context(), []*metapb.ScheduleCommand{plan(vol, backups, vol.GetPolicy().Schedule(backups).Schedule, w.now)})
 	}
 	w.runner.round(b.Context())
 	runtime.GC()
