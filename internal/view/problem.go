@@ -42,6 +42,9 @@ type Cause struct {
 	Activity       string   `json:"activity,omitempty"`
 	SecondsLeft    *int64   `json:"seconds_left,omitempty"`
 	NextStep       string   `json:"next_step"`
+
+	Snapshots int64             `json:"snapshots,omitempty"` // among Volumes
+	Claims    map[string]string `json:"claims,omitempty"`    // of Object and Examples, by volume name
 }
 
 // CauseOf converts a cause.
