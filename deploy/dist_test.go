@@ -107,6 +107,7 @@ func TestPackagedBinaries(t *testing.T) {
 		}
 		run(t, "dpkg-deb", "--extract", deb, root)
 		run(t, "cmp", path, filepath.Join(root, "usr/bin/gabion"))
+		run(t, "cmp", path, filepath.Join(root, "usr/bin/kubectl-gabion"))
 		if got := run(t, "dpkg-deb", "--field", deb, "Architecture"); got != arch {
 			t.Errorf("%s is for %s", deb, got)
 		}

@@ -1,5 +1,5 @@
 // Command gabion is Gabion's only binary: the storage server, the CSI driver, the command line and
-// the demo. They are implemented under cmd/internal.
+// the demo. They are implemented under cmd/internal. Named kubectl-gabion, it is a kubectl plugin.
 //
 // Exit codes: 0 success, 1 refused or failed, 2 usage error.
 package main
@@ -39,7 +39,7 @@ func main() {
 	ctx, stop := signal.NotifyContext(context.Background(), syscall.SIGINT, syscall.SIGTERM)
 	context.AfterFunc(ctx, stop) // a second signal ends the process at once
 	os.Exit(cli.Run(ctx, cli.Config{
-		Version: cmp.Or(version, moduleVersion()), Stdout: os.Stdout, Stderr: os.Stderr,
+		Program: os.Args[0], Version: cmp.Or(version, moduleVersion()), Stdout: os.Stdout, Stderr: os.Stderr,
 		Tuning: process.Tuning{
 			StayAwake: daemon.StayAwake, Harden: daemon.Harden, HardenRunner: daemon.HardenRunner,
 			IsolateChildren: child.Isolate,

@@ -21,7 +21,7 @@ import (
 )
 
 func TestMain(m *testing.M) {
-	testscript.Main(m, map[string]func(){"gabion": main})
+	testscript.Main(m, map[string]func(){"gabion": main, "kubectl-gabion": main})
 }
 
 // TestScript runs testdata/script/*.txt against real server processes. Beside

@@ -7,6 +7,8 @@ import (
 	"slices"
 	"strings"
 	"testing"
+
+	"github.com/gabion-storage/gabion/internal/testkit"
 )
 
 var (
@@ -127,12 +129,32 @@ func allFlags(t *testing.T, command ...string) []string {
 	return flags
 }
 
+// pluginHelp is help for `kubectl gabion`.
+func pluginHelp(args ...string) ([]byte, error) {
+	cmd := exec.Command("gabion", append([]string{"--help=true"}, args...)...)
+	cmd.Args[0], cmd.Env = "kubectl-gabion", []string{"PATH="} // an unknown command must reach no cluster
+	return cmd.CombinedOutput()
+}
+
+func TestPluginCommands(t *testing.T) {
+	installGabion(t)
+	for _, page := range files(t, manualPage) {
+		for _, args := range invocations(read(t, page), "kubectl gabion") {
+			if out, err := pluginHelp(args...); err != nil && !slices.ContainsFunc(captures(refusedValue, string(out)), placeholder.MatchString) {
+				t.Errorf("%s: kubectl gabion %s: %s", page, strings.Join(args, " "), out)
+			}
+		}
+	}
+}
+
 // TestFlags checks the flags that the manual names without their command.
 func TestFlags(t *testing.T) {
 	installGabion(t)
 	ofHelmAndQemu := []string{"--set", "--reuse-values", "--reset-then-reuse-values", "--force-conflicts", "--object"}
 	hidden := []string{"--copy"}
-	known := slices.Concat(allFlags(t), ofHelmAndQemu, hidden)
+	plugin, err := pluginHelp()
+	testkit.Check(t, err)
+	known := slices.Concat(allFlags(t), ofHelmAndQemu, hidden, captures(listedFlag, string(plugin)))
 	for _, page := range files(t, manualPage) {
 		for _, span := range spans(read(t, page)) {
 			if flag := leadingFlag.FindString(span); flag != "" && !slices.Contains(known, flag) {

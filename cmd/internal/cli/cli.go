@@ -1,11 +1,13 @@
-// Package cli is gabion's root command. Each subpackage but app defines one group of commands. Only
-// these packages use cobra: the server, the plugin and the demo each receive a config struct.
+// Package cli is gabion's root command. Each subpackage but app and kubectl defines one group of
+// commands. Only these packages use cobra: the server, the plugin and the demo each receive a config
+// struct.
 package cli
 
 import (
 	"context"
 	"fmt"
 	"io"
+	"path/filepath"
 
 	"github.com/spf13/cobra"
 
@@ -14,6 +16,7 @@ import (
 	"github.com/gabion-storage/gabion/cmd/internal/cli/backup"
 	"github.com/gabion-storage/gabion/cmd/internal/cli/cluster"
 	"github.com/gabion-storage/gabion/cmd/internal/cli/daemons"
+	"github.com/gabion-storage/gabion/cmd/internal/cli/kubectl"
 	"github.com/gabion-storage/gabion/cmd/internal/cli/monitor"
 	"github.com/gabion-storage/gabion/cmd/internal/cli/recovery"
 	"github.com/gabion-storage/gabion/cmd/internal/cli/security"
@@ -24,6 +27,7 @@ import (
 
 // Config is what the command line needs from the main package.
 type Config struct {
+	Program        string // the name by which the binary was called
 	Version        string // empty: taken from the build information
 	Stdout, Stderr io.Writer
 	Tuning         process.Tuning
@@ -31,11 +35,35 @@ type Config struct {
 
 // Run executes one command line and returns its exit code.
 func Run(ctx context.Context, c Config, args []string) int {
-	return run(ctx, &app.App{Out: c.Stdout, Err: c.Stderr, Version: c.Version, Tuning: c.Tuning}, args)
+	a := &app.App{Out: c.Stdout, Err: c.Stderr, Version: c.Version, Tuning: c.Tuning}
+	if filepath.Base(c.Program) == "kubectl-gabion" {
+		return runAsPlugin(ctx, a, args)
+	}
+	return run(ctx, a, args)
+}
+
+// runAsPlugin executes a command line of `kubectl gabion`.
+func runAsPlugin(ctx context.Context, a *app.App, args []string) (code int) {
+	root := rootCommand(a)
+	line, err := kubectl.Parse(root, args)
+	if err == nil && line.IsHelp() {
+		return execute(ctx, a, root, args)
+	}
+	if err == nil {
+		a.Accept()
+		code, err = line.Run(ctx, a)
+	}
+	if err != nil {
+		return a.Report(line.Command, args, err)
+	}
+	return code
 }
 
 func run(ctx context.Context, a *app.App, args []string) int {
-	root := rootCommand(a)
+	return execute(ctx, a, rootCommand(a), args)
+}
+
+func execute(ctx context.Context, a *app.App, root *cobra.Command, args []string) int {
 	root.SetArgs(args)
 	if cmd, err := root.ExecuteContextC(ctx); err != nil {
 		return a.Report(cmd, args, err)

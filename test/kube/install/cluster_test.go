@@ -147,9 +147,9 @@ func (c *cluster) run(ctx context.Context, words ...string) (string, error) {
 	return c.lab.Operate(ctx, c.tools[words[0]], words[1:]...)
 }
 
-// gabion runs the CLI in a server pod, as the manual's alias does.
+// gabion runs the CLI through the kubectl plugin, as the manual does.
 func (c *cluster) gabion(ctx context.Context, args string) (string, error) {
-	return c.run(ctx, strings.Fields("kubectl -n gabion exec statefulset/gabion-server -c server -- gabion "+args)...)
+	return c.lab.Shell(ctx, "kubectl gabion "+args)
 }
 
 // servers lists the server pods.

@@ -3,11 +3,14 @@ package lab
 import (
 	"bytes"
 	"context"
+	"errors"
 	"fmt"
 	"os"
 	"os/exec"
 	"path/filepath"
 	"strings"
+
+	"github.com/gabion-storage/gabion/test/cluster"
 )
 
 // Tool is the path of a program with which an operator manages Kubernetes.
@@ -42,10 +45,42 @@ func (c *ControlPlane) Operate(ctx context.Context, tool Tool, args ...string) (
 	if err != nil {
 		return "", err
 	}
+	return c.operate(ctx, kubeconfig, tool, append([]string{"--kubeconfig=" + kubeconfig}, args...)...)
+}
+
+// Shell is Operate for a bash script, which can use kubectl and its plugin gabion.
+func (c *ControlPlane) Shell(ctx context.Context, script string) (string, error) {
+	kubeconfig, err := c.AdminKubeconfig()
+	if _, missing := os.Stat(c.path("bin")); err == nil && missing != nil {
+		err = c.installPlugin()
+	}
+	if err != nil {
+		return "", err
+	}
+	return c.operate(ctx, kubeconfig, "bash", "-c", script)
+}
+
+func (c *ControlPlane) installPlugin() error {
+	kubectl, err := Kubectl()
+	if err != nil {
+		return err
+	}
+	binary, err := cluster.Binary(c.dir)
+	if err == nil {
+		binary, err = filepath.Abs(binary)
+	}
+	if err != nil {
+		return err
+	}
+	return errors.Join(os.Mkdir(c.path("bin"), 0o700),
+		os.Symlink(string(kubectl), c.path("bin/kubectl")), os.Symlink(binary, c.path("bin/kubectl-gabion")))
+}
+
+func (c *ControlPlane) operate(ctx context.Context, kubeconfig string, tool Tool, args ...string) (string, error) {
 	var diagnostics bytes.Buffer
-	cmd := exec.CommandContext(ctx, string(tool), append([]string{"--kubeconfig=" + kubeconfig}, args...)...)
+	cmd := exec.CommandContext(ctx, string(tool), args...)
 	cmd.Dir, cmd.Stderr = Repository(), &diagnostics
-	cmd.Env = []string{"PATH=" + os.Getenv("PATH"), "HOME=" + c.path("home"), "KUBECONFIG=" + kubeconfig}
+	cmd.Env = []string{"PATH=" + c.path("bin") + ":" + os.Getenv("PATH"), "HOME=" + c.path("home"), "KUBECONFIG=" + kubeconfig}
 	out, err := cmd.Output()
 	if err != nil {
 		err = fmt.Errorf("%s %s: %w: %s", filepath.Base(string(tool)), strings.Join(args, " "), err, &diagnostics)

@@ -66,10 +66,13 @@ func (a *App) Fork(out io.Writer, c *client.Client) *App {
 // RunFunc is the RunE of a command.
 type RunFunc = func(*cobra.Command, []string) error
 
-// Action wraps f as a command's RunE, and records that the command line was parsed.
+// Accept records that the command line was parsed, so that later errors are not usage errors.
+func (a *App) Accept() { a.parsed = true }
+
+// Action wraps f as a command's RunE, and calls Accept.
 func (a *App) Action(f func(ctx context.Context, args []string) error) RunFunc {
 	return func(cmd *cobra.Command, args []string) error {
-		a.parsed = true
+		a.Accept()
 		if a.Timeout < 0 {
 			return process.Usagef("--timeout %v: must be positive, or 0 for no limit", a.Timeout)
 		}

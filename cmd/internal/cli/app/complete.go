@@ -106,8 +106,13 @@ func (a *App) flagCompletion(f *pflag.Flag) cobra.CompletionFunc {
 		return a.CompleteNode
 	case argument == "DISK":
 		return a.CompleteDisk
-	case strings.Contains(argument, "FILE"), strings.Contains(argument, "DIR"), strings.Contains(argument, "PATH"), argument == "string":
+	case NamesPath(argument), argument == "string":
 		return cobra.FixedCompletions(nil, cobra.ShellCompDirectiveDefault)
 	}
 	return cobra.NoFileCompletions
+}
+
+// NamesPath reports whether the help's name for an argument stands for a file or a directory.
+func NamesPath(argument string) bool {
+	return strings.Contains(argument, "FILE") || strings.Contains(argument, "DIR") || strings.Contains(argument, "PATH")
 }
