@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"hash/fnv"
 	"net/http"
+	"net/url"
 	"time"
 
 	"github.com/gabion-storage/gabion/server/block"
@@ -78,4 +79,10 @@ func (c *Client) TellAbout(ctx context.Context, object Reference, component, kin
 		return nil
 	}
 	return err
+}
+
+// Events returns the events of a component that Kubernetes still has, in all namespaces.
+func (c *Client) Events(ctx context.Context, component string) ([]Event, error) {
+	query := url.Values{"fieldSelector": {"source=" + component}}
+	return list[Event](ctx, c, "Event", request{method: http.MethodGet, path: []string{"api", "v1", "events"}, query: query})
 }

@@ -12,8 +12,7 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// listAll returns all current objects of a kind that have the labels. Callers act on what a list
-// lacks, so any other answer than one complete list is an error.
+// listAll returns all current objects of a kind that have the labels.
 func listAll[T any](ctx context.Context, c *Client, kind string, labels map[string]string, path ...string) ([]T, error) {
 	var terms []string
 	for _, key := range slices.Sorted(maps.Keys(labels)) {
@@ -23,6 +22,12 @@ func listAll[T any](ctx context.Context, c *Client, kind string, labels map[stri
 	if len(terms) > 0 {
 		r.query = url.Values{"labelSelector": {strings.Join(terms, ",")}}
 	}
+	return list[T](ctx, c, kind, r)
+}
+
+// list makes a request for a list. Callers act on what it lacks, so any other answer than one
+// complete list is an error.
+func list[T any](ctx context.Context, c *Client, kind string, r request) ([]T, error) {
 	var list struct {
 		Kind     string
 		Metadata struct{ Continue string }

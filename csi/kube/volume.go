@@ -11,7 +11,8 @@ import (
 
 // volume is a PersistentVolume.
 type volume struct {
-	Spec struct {
+	Metadata Metadata `json:"metadata"`
+	Spec     struct {
 		CSI struct {
 			Driver       string `json:"driver"`
 			VolumeHandle string `json:"volumeHandle"`
@@ -23,16 +24,23 @@ type volume struct {
 	} `json:"status"`
 }
 
+// bound also holds while the volume is being bound.
+func (v volume) bound() bool {
+	return v.Spec.ClaimRef.UID != "" && v.Status.Phase != "Released" && v.Status.Phase != "Failed"
+}
+
+func (c *Client) boundVolumes(ctx context.Context, driver string) ([]volume, error) {
+	volumes, err := listAll[volume](ctx, c, "PersistentVolume", nil, "api", "v1", "persistentvolumes")
+	return slices.DeleteFunc(volumes, func(v volume) bool { return v.Spec.CSI.Driver != driver || !v.bound() }), err
+}
+
 // BoundClaims returns, as sorted NAMESPACE/NAME, the claims that a CSI driver's PersistentVolumes
 // are bound to or are being bound to.
 func (c *Client) BoundClaims(ctx context.Context, driver string) ([]string, error) {
-	volumes, err := listAll[volume](ctx, c, "PersistentVolume", nil, "api", "v1", "persistentvolumes")
+	volumes, err := c.boundVolumes(ctx, driver)
 	var claims []string
 	for _, v := range volumes {
-		claim, phase := v.Spec.ClaimRef, v.Status.Phase
-		if v.Spec.CSI.Driver == driver && claim.UID != "" && phase != "Released" && phase != "Failed" {
-			claims = append(claims, claim.Namespace+"/"+claim.Name)
-		}
+		claims = append(claims, v.Spec.ClaimRef.Namespace+"/"+v.Spec.ClaimRef.Name)
 	}
 	slices.Sort(claims)
 	return claims, err
@@ -46,9 +54,19 @@ func (c *Client) Claim(ctx context.Context, persistentVolume, volumeID string) (
 		return Reference{}, err
 	}
 	claim := v.Spec.ClaimRef
-	if v.Spec.CSI.VolumeHandle != volumeID || claim.UID == "" {
+	if v.Spec.CSI.VolumeHandle != volumeID || !v.bound() {
 		return Reference{}, fmt.Errorf("%w: PersistentVolume %s does not bind volume %s to a claim", block.ErrNotFound, persistentVolume, volumeID)
 	}
 	claim.Kind, claim.APIVersion = "PersistentVolumeClaim", "v1" // optional in a claimRef
 	return claim, nil
+}
+
+// PersistentVolumes returns the names of a CSI driver's bound PersistentVolumes, by volume id.
+func (c *Client) PersistentVolumes(ctx context.Context, driver string) (map[string]string, error) {
+	volumes, err := c.boundVolumes(ctx, driver)
+	names := map[string]string{}
+	for _, v := range volumes {
+		names[v.Spec.CSI.VolumeHandle] = v.Metadata.Name
+	}
+	return names, err
 }

@@ -81,6 +81,7 @@ spec:
             - --http=0.0.0.0:7481
             - --insecure # applies only to --http
             - --lenient-capacity
+            - --claim-events=gabion/gabion
             - --kube-trust=$(NAMESPACE)/gabion
             - --node=$(POD_NAME)
             - --scale-servers=gabion/gabion-server
@@ -249,7 +250,7 @@ rules:
   - {apiGroups: [""], resources: [persistentvolumes], verbs: [get, list, watch, create, patch, delete]}
   - {apiGroups: [""], resources: [persistentvolumeclaims], verbs: [get, list, watch, update]}
   - {apiGroups: [""], resources: [persistentvolumeclaims/status], verbs: [patch]}
-  - {apiGroups: [""], resources: [events], verbs: [create, patch]}
+  - {apiGroups: [""], resources: [events], verbs: [create, patch, list]} # list: what an earlier controller has reported
   - {apiGroups: [""], resources: [nodes], verbs: [get, list, watch]}
   - {apiGroups: [storage.k8s.io], resources: [storageclasses, volumeattributesclasses, csinodes], verbs: [get, list, watch]}
   - {apiGroups: [storage.k8s.io], resources: [volumeattachments], verbs: [get, list, watch, patch]}

@@ -9,6 +9,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/gabion-storage/gabion/cmd/internal/claimevents"
 	"github.com/gabion-storage/gabion/cmd/internal/scaler"
 	"github.com/gabion-storage/gabion/csi/driver"
 	"github.com/gabion-storage/gabion/csi/node"
@@ -60,6 +61,8 @@ type Config struct {
 	FenceGrace         time.Duration
 	ScaleServers       scaler.Target
 	GuardServers       scaler.Target
+	ClaimEvents        kubetrust.Release
+	ClaimEventInterval time.Duration
 	LenientCapacity    bool // see controller.Controller
 
 	NFS        bool   // enables shared file systems
@@ -115,11 +118,17 @@ func (c *Config) completeKube() error {
 		return process.Usagef("--guard-servers requires --mode controller or --mode all")
 	case c.ScaleServers.Enabled() && !Mode(c.Mode).controller():
 		return process.Usagef("--scale-servers requires --mode controller or --mode all")
+	case c.reportsClaims() && !Mode(c.Mode).controller():
+		return process.Usagef("--claim-events requires --mode controller or --mode all")
+	case c.reportsClaims() && (c.ClaimEventInterval < claimevents.MinInterval || c.ClaimEventInterval > claimevents.MaxInterval):
+		return process.Usagef("--claim-event-interval %v: must be from %v to %v", c.ClaimEventInterval, claimevents.MinInterval, claimevents.MaxInterval)
 	case c.Fence && c.FenceGrace <= 0:
 		return process.Usagef("--fence-grace %v: must be positive; a node needs about 10s to recover from a brief network outage", c.FenceGrace)
 	}
 	return nil
 }
+
+func (c *Config) reportsClaims() bool { return c.ClaimEvents != kubetrust.Release{} }
 
 func (c *Config) completeHTTP() error {
 	if c.HTTPAddress == "" {

@@ -7,9 +7,11 @@ import (
 	"log/slog"
 	"regexp"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/gabion-storage/gabion/cmd/adapt"
+	"github.com/gabion-storage/gabion/cmd/internal/claimevents"
 	"github.com/gabion-storage/gabion/csi/driver"
 	"github.com/gabion-storage/gabion/csi/kube"
 	"github.com/gabion-storage/gabion/csi/node"
@@ -29,6 +31,20 @@ const (
 	// eventsPerSurvey bounds the load on the API server when all volumes fail together.
 	eventsPerSurvey = 10
 )
+
+// reportClaims reports the problems that only the cluster knows of, until ctx ends.
+func (p *Plugin) reportClaims(ctx context.Context) {
+	api, err := kube.Connect(p.Kube.ConfigFile)
+	if err != nil {
+		p.log.Warn("lost redundancy and failing backups will not be reported as Kubernetes events", "err", err)
+		return
+	}
+	defer api.Close()
+	namespace, name, _ := strings.Cut(p.ClaimEvents.String(), "/")
+	claimevents.Run(ctx, claimevents.Config{
+		API: api, Cluster: p.client, Namespace: namespace, Lease: name + "-claim-events", Identity: p.Node, Interval: p.ClaimEventInterval, Log: p.log,
+	})
+}
 
 // reportVolumes reports the problems of mounted volumes as Kubernetes events, until ctx ends.
 func (p *Plugin) reportVolumes(ctx context.Context) {

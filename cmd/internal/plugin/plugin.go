@@ -116,6 +116,9 @@ func (p *Plugin) steps() []daemon.Step {
 	if p.GuardServers.Enabled() {
 		steps = append(steps, daemon.Loop("eviction guard", p.guardServers))
 	}
+	if p.reportsClaims() {
+		steps = append(steps, daemon.Loop("claim events", p.reportClaims))
+	}
 	if p.RegistrationSocket != "" {
 		// As soon as the kubelet sees the socket it calls the driver.
 		steps = append(steps,

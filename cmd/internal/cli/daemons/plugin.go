@@ -7,6 +7,7 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
+	"github.com/gabion-storage/gabion/cmd/internal/claimevents"
 	"github.com/gabion-storage/gabion/cmd/internal/cli/app"
 	"github.com/gabion-storage/gabion/cmd/internal/plugin"
 )
@@ -78,6 +79,9 @@ func AddCSIKubeFlags(f *pflag.FlagSet, c *plugin.Config) {
 		"number of nodes that can run its pods")
 	f.Var(&c.GuardServers, "guard-servers", "controller only: `NAMESPACE/STATEFULSET` of the servers; label a pod when its eviction is\n"+
 		"safe, and remove the servers of deleted nodes")
+	f.Var(&c.ClaimEvents, "claim-events", "controller only: `NAMESPACE/NAME` of the installation; report lost redundancy and failing\n"+
+		"backups as events on claims, while holding the Lease NAME-claim-events")
+	f.DurationVar(&c.ClaimEventInterval, "claim-event-interval", claimevents.DefaultInterval, "with --claim-events: how often to check; a change is reported after four intervals")
 	f.BoolVar(&c.LenientCapacity, "lenient-capacity", false, "controller only: report capacity even for a StorageClass with invalid parameters, so\n"+
 		"that its claims get an event that names them")
 	f.Uint32Var(&c.MaxVolumes, "max-volumes", 0, "node only: attach at most `N` volumes to this node (default 250, the maximum)")

@@ -36,6 +36,7 @@ spec:
             - --http={{ include "gabion.listenHost" . }}:7481
             - --insecure # applies only to --http
             - --lenient-capacity
+            - --claim-events={{ .Release.Namespace }}/{{ include "gabion.name" . }}
             {{- if (.Values.nfs).enabled }}
             - --nfs
             {{- end }}
