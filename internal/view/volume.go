@@ -56,6 +56,11 @@ type (
 		BackupKeep       uint32 `json:"backup_keep,omitempty"`   // absent: 7
 		BackupTarget     string `json:"backup_target,omitempty"` // absent: default
 		ScheduleGroup    string `json:"schedule_group,omitempty"`
+
+		BackupKeepDaily   uint32 `json:"backup_keep_daily,omitempty"`
+		BackupKeepWeekly  uint32 `json:"backup_keep_weekly,omitempty"`
+		BackupKeepMonthly uint32 `json:"backup_keep_monthly,omitempty"`
+		BackupPolicy      string `json:"backup_policy,omitempty"` // absent: inherit
 	}
 	// Source is the volume that a snapshot or clone was created from.
 	Source struct {
@@ -142,7 +147,8 @@ func policyOf(p *metapb.Policy) Policy {
 		Locality:         p.Text("locality"),
 		SnapshotSchedule: p.GetSnapshotSchedule(), SnapshotKeep: p.GetSnapshotKeep(),
 		BackupSchedule: p.GetBackupSchedule(), BackupKeep: p.GetBackupKeep(), BackupTarget: p.GetBackupTarget(),
-		ScheduleGroup: p.GetScheduleGroup(),
+		ScheduleGroup: p.GetScheduleGroup(), BackupPolicy: p.Text("backup-policy"),
+		BackupKeepDaily: p.GetBackupKeepDaily(), BackupKeepWeekly: p.GetBackupKeepWeekly(), BackupKeepMonthly: p.GetBackupKeepMonthly(),
 	}
 }
 

@@ -13,7 +13,8 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// ScheduleLabel is the backup.Snapshot.Schedule of scheduled backups. Retention deletes no others.
+// ScheduleLabel is the backup.Snapshot.Schedule of the backups that a volume's own schedule makes,
+// and the prefix for those of a backup policy. Retention deletes no others.
 const ScheduleLabel = "policy"
 
 // execute runs a job on this server.
@@ -83,7 +84,8 @@ func (s *Server) move(ctx context.Context, t Target, job *metapb.BackupJob, r *r
 	s.Log.Info("running a backup job", "job", fmt.Sprintf("%.300v", job))
 	switch kind := job.GetKind().(type) {
 	case *metapb.BackupJob_Scheduled_:
-		options := transfer.BackupOptions{Schedule: ScheduleLabel, Consumer: metadata.BackupConsumer, Progress: r.progress(ctx)}
+		label := cmp.Or(kind.Scheduled.GetLabel(), ScheduleLabel)
+		options := transfer.BackupOptions{Schedule: label, Consumer: metadata.BackupConsumer, Progress: r.progress(ctx)}
 		return r.backup(c.BackUpSnapshot(ctx, t.Repository, kind.Scheduled.GetSnapshotId(), options))
 	case *metapb.BackupJob_Create_:
 		v, err := c.volume(ctx, kind.Create.GetVolumeId())

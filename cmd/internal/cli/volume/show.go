@@ -182,6 +182,9 @@ func showSchedules(t *app.Table, v *view.Schedules) {
 	}
 	if v.Backup != nil {
 		t.Row("backups", describeSchedule(v.Backup))
+		if v.Backup.Schedule != "" {
+			t.Row("backed up", v.Backup.Describe())
+		}
 	}
 	if v.MadeBy != "" {
 		t.Row("made by", "the "+v.MadeBy+" schedule of its source, which also deletes it")
