@@ -56,7 +56,7 @@ func (in *Input) movesFrom(node string) (moving bool, progress string) {
 }
 
 // survives reports whether a majority of the voters works without a node. A server that is being
-// promoted enlarges the quorum, but does not count as working yet.
+// promoted or demoted enlarges the quorum, but does not count as working.
 func (q Quorum) survives(node string, remains func(string) bool) bool {
 	voters, working, votes := 0, 0, false
 	for _, e := range q.Electors {
@@ -65,7 +65,7 @@ func (q Quorum) survives(node string, remains func(string) bool) bool {
 		}
 		voters++
 		votes = votes || e.Name == node
-		if e.Voter && e.Alive && remains(e.Name) {
+		if e.Voter && slices.Contains(q.Voting, e.Name) && e.Alive && remains(e.Name) {
 			working++
 		}
 	}

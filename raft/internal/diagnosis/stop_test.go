@@ -19,3 +19,12 @@ func TestUnfinishedUpgradeExplainsWhyNothingMoves(t *testing.T) {
 		}
 	}
 }
+
+func TestNeededDuringADemotion(t *testing.T) {
+	q := Quorum{Electors: parseElectors("A1 B2 C3"), Voting: []string{"a", "b"}}
+	for node, want := range map[string]bool{"a": false, "b": false, "c": true} {
+		if got := q.survives(node, func(name string) bool { return name != node }); got != want {
+			t.Errorf("the quorum survives without %s: %t", node, got)
+		}
+	}
+}
