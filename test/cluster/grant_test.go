@@ -104,6 +104,7 @@ func metadataOf(t *testing.T, servers ...*cluster.Server) *client.Client {
 // its leader.
 func (r *racks) settled(t *testing.T) (leader *cluster.Server) {
 	t.Helper()
+	r.AwaitVoters(t)
 	api := metadataOf(t, r.Servers...)
 	testkit.Eventually(t, time.Minute, "the cell is whole", func() bool {
 		ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)
@@ -118,7 +119,7 @@ func (r *racks) settled(t *testing.T) (leader *cluster.Server) {
 				leader = s
 			}
 		}
-		return leader != nil && len(status.GetVoters()) == 3 && !slices.ContainsFunc(status.GetConditions(), func(c *metapb.Condition) bool { return c.GetSeverity() == metapb.Condition_ERROR })
+		return leader != nil && !slices.ContainsFunc(status.GetConditions(), func(c *metapb.Condition) bool { return c.GetSeverity() == metapb.Condition_ERROR })
 	})
 	return leader
 }

@@ -130,7 +130,7 @@ func TestManyServersCreateWithoutElection(t *testing.T) {
 	}
 	volumes := 100 * servers
 	f := newFleet(t, servers)
-	testkit.Eventually(t, 2*time.Minute, "there are three voters", func() bool { return len(statusOf(t, f.Servers[0]).Voters) >= 3 })
+	f.AwaitVoters(t)
 	before, err := f.api.GetStatus(t.Context(), &metapb.GetStatusRequest{})
 	testkit.Check(t, err)
 	leader := f.Servers[slices.IndexFunc(f.Servers, func(s *cluster.Server) bool { return s.Node == before.GetLeader() })]

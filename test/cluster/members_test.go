@@ -313,13 +313,14 @@ func TestLeaderAndMemberKilled(t *testing.T) {
 	}
 }
 
-// leader waits until all servers are voters, and returns the Raft leader.
+// leader waits until the cluster survives the loss of a server, and returns the Raft leader.
 func (r *racks) leader(t *testing.T) (leader *cluster.Server) {
 	t.Helper()
-	testkit.Eventually(t, time.Minute, "all vote", func() bool {
+	r.AwaitVoters(t)
+	testkit.Eventually(t, time.Minute, "a server leads", func() bool {
 		s := statusOf(t, r.Servers[0])
 		i := slices.IndexFunc(r.Servers, func(one *cluster.Server) bool { return one.Node == s.Leader })
-		if i < 0 || len(s.Voters) < len(r.Servers) {
+		if i < 0 {
 			return false
 		}
 		leader = r.Servers[i]

@@ -14,7 +14,6 @@ import (
 	"testing"
 
 	"github.com/gabion-storage/gabion/internal/testkit"
-	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/test/internal/rig"
 )
 
@@ -96,7 +95,6 @@ func startOperated(t *testing.T) *operated {
 		Flags: []string{"--backup-targets", filepath.Join(dir, "targets"), "--fault-injection"},
 	})
 	n1 := r.Servers[0]
-	service := api(t, n1)
 	testkit.Check(t, sessionAt(t, n1, r.uris).WriteDurable([]byte(strings.Repeat(markerData, 256)), 0))
 	r.whole(t)
 	cli(t, n1, "volume", "move", "v", "--to", "n1")
@@ -107,10 +105,7 @@ func startOperated(t *testing.T) *operated {
 	c.secrets["the backup key"], c.secrets["the volume's data"] = []byte(scheduledKey), []byte(markerData)
 	c.secrets["the S3 key"], c.secrets["the S3 session token"] = []byte(accessKey), []byte(sessionToken)
 	testkit.Eventually(t, 3*patience, "a backup fails", func() bool { return strings.Contains(c.ask(t, "volume", "show", "v"), "AccessDenied") })
-	testkit.Eventually(t, 3*patience, "all servers vote", func() bool {
-		status, _ := service.GetStatus(t.Context(), &metapb.GetStatusRequest{}) // none during an election
-		return len(status.GetVoters()) == 3
-	})
+	r.AwaitVoters(t)
 	return c
 }
 
