@@ -20,6 +20,8 @@ const (
 	restore = ": write it to a raw file with the program that made it"
 )
 
+const encrypted = "an encrypted file: decrypt it first"
+
 // signature is a text at a fixed offset, which counts from the end if it is negative.
 type signature struct {
 	offset      int
@@ -46,7 +48,7 @@ func match(p []byte, list []signature) string {
 // checkRaw returns ErrFormat if the start or the end of an image shows that it is not a raw disk.
 // Either may be nil.
 func (s *stream) checkRaw(head, tail []byte) error {
-	remedy := cmp.Or(foreignFormat(head), foreignText(head), foreignFooter(tail))
+	remedy := cmp.Or(foreignFormat(head), foreignHeader(head), foreignText(head), foreignFooter(tail))
 	if remedy == "" {
 		return nil
 	}
@@ -82,21 +84,28 @@ func foreignFormat(head []byte) string {
 		{0, "partclone-image", "a Partclone image" + restore},
 		{0, "\x00ntfsclone-image", "an ntfsclone image" + restore},
 		{0, "EVF\x09\x0d\x0a\xff\x00", "an EWF image" + restore},
+		{0, "EVF2\x0d\x0a\x81\x00", "an EWF image" + restore},
 		{0, "rbd diff v", "a Ceph RBD diff" + restore},
 		{0, "rbd image v", "a Ceph RBD export" + restore},
-		{0, "age-encryption.org/", "an encrypted file: decrypt it first"},
-		{0, "Salted__", "an encrypted file: decrypt it first"},
+		{0, "age-encryption.org/", encrypted},
+		{0, "-----BEGIN AGE ENCRYPTED FILE-----", encrypted},
+		{0, "-----BEGIN PGP MESSAGE-----", encrypted},
+		{0, "Salted__", encrypted},
+		{0, "U2FsdGVkX1", encrypted}, // the same in base64
 		{257, "ustar\x00", "a tar or OVA" + unpack},
 		{257, "ustar  \x00", "a tar or OVA" + unpack},
 		{0, "PK\x03\x04", "a zip" + unpack},
 		{0, "PK\x07\x08", "a zip" + unpack},
+		{0, "PK00PK\x03\x04", "a zip" + unpack},
 		{0, "7z\xbc\xaf\x27\x1c", "a 7z" + unpack},
 		{0, "Rar!\x1a\x07", "a RAR" + unpack},
 		{0, "07070", "a cpio" + unpack},
 		{0, "MSWIM\x00\x00\x00", "a WIM" + unpack},
+		{0, "WLPWM\x00\x00\x00", "a WIM" + unpack},
 		{0, "\x04\x22\x4d\x18", "an LZ4" + unpack},
 		{0, "\x02\x21\x4c\x18", "an LZ4" + unpack},
 		{0, "\x89LZO\x00", "an lzop" + unpack},
+		{0, "LZIP\x00", "an lzip" + unpack},
 		{0, "LZIP\x01", "an lzip" + unpack},
 		{0, "\x5d\x00\x00\x80\x00", "an LZMA" + unpack},
 	})
@@ -105,11 +114,14 @@ func foreignFormat(head []byte) string {
 // foreignFooter is foreignFormat for the formats that only their end reveals.
 func foreignFooter(tail []byte) string {
 	const fixedVHD = "a fixed VHD image: convert it with `qemu-img convert -f vpc -O raw`"
+	if endsZip(tail) {
+		return "a zip" + unpack
+	}
 	return match(tail, []signature{
 		{-512, "conectix", fixedVHD},
 		{-511, "conectix", fixedVHD}, // before Virtual PC 2004
 		{-512, "koly\x00\x00\x00\x04", "a DMG image: convert it with `qemu-img convert -f dmg -O raw`"},
-		{-22, "PK\x05\x06", "a zip" + unpack},
+		{-8, "cdsaencr", "an encrypted DMG" + restore},
 	})
 }
 

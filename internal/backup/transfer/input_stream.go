@@ -95,6 +95,9 @@ func (s *stream) explain(err error) error {
 	if _, ofFile := errors.AsType[*os.PathError](err); ofFile || s.ctx.Err() != nil {
 		return cmp.Or(s.ctx.Err(), fileError(err))
 	}
+	if feature := unsupportedFeature(err); feature != "" {
+		return fmt.Errorf("%w: %s uses %s, which is unsupported: decompress it first with `%s -d`", block.ErrFormat, s.name, feature, s.compression)
+	}
 	return fmt.Errorf("%w: %s is truncated or damaged (%v): get it again, or, if `%s -t` accepts it, decompress it first",
 		block.ErrCorrupt, s.name, err, s.compression)
 }
