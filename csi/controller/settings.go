@@ -73,6 +73,8 @@ func (c class) read(given map[string]string) (settings, error) {
 		p, ok := known[fold(key)]
 		value, valid := canonical(p, given[key])
 		switch other, twice := spelled[p.Key]; {
+		case !ok && len(problems) >= maxProblems: // only counted, so it needs no suggestion
+			problems, wrongKey = append(problems, ""), true
 		case !ok && !restores:
 			problems, wrongKey = append(problems, describeUnknown(key)), true
 		case !c.takes(p):

@@ -12,9 +12,11 @@ import (
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
+var separators = strings.NewReplacer("-", "", "_", "")
+
 // fold reduces the spellings of a key to one: "on-full", "onFull" and " ON_FULL " are equal.
 func fold(key string) string {
-	return strings.NewReplacer("-", "", "_", "").Replace(strings.ToLower(strings.TrimSpace(key)))
+	return separators.Replace(strings.ToLower(strings.TrimSpace(key)))
 }
 
 // shortFSTypeKey is the spelling of driver.FSTypeKey that most StorageClasses use.
