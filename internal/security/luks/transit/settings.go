@@ -51,7 +51,13 @@ func New(secret map[string]string, logins *Logins) (*Client, error) {
 			return nil, invalid(key, "is unknown: the keys for the key service are "+strings.Join(settingKeys(), ", "))
 		}
 	}
-	get := func(key string) string { return strings.TrimSpace(secret[key]) }
+	// Editors start a file with a byte order mark, so a bundle of certificates may have several.
+	get := func(key string) string { return strings.TrimSpace(strings.ReplaceAll(secret[key], "\ufeff", "")) }
+	for _, key := range settingKeys() {
+		if strings.Contains(strings.TrimRight(get(key), "\x00"), "\x00") {
+			return nil, invalid(key, "has NUL bytes, as UTF-16 does: save it as UTF-8")
+		}
+	}
 	c := &Client{token: get(tokenKey), roleID: get(roleIDKey), secretID: get(secretIDKey), logins: logins, timeout: timeout}
 	var err error
 	if c.address, err = parseAddress(get(addressKey)); err != nil {

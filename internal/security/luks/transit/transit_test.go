@@ -2,6 +2,7 @@ package transit
 
 import (
 	"encoding/base64"
+	"encoding/pem"
 	"errors"
 	"fmt"
 	"io"
@@ -115,6 +116,7 @@ func TestWrongSettings(t *testing.T) {
 		{addressKey, "https://user:MARKER@vault.invalid", "https://HOST:PORT"},
 		{addressKey, "https://vault.invalid/MARKER", "https://HOST:PORT"},
 		{"VAULT_ADDR", "MARKER", "is unknown"},
+		{roleIDKey, "\xff\xfea\x00b\x00", "UTF-16"},
 		{caKey, "MARKER", "no certificate"},
 		{mountKey, "MARKER/../sys", "must be a path"},
 		{tokenKey, "", "must have either"},
@@ -126,6 +128,18 @@ func TestWrongSettings(t *testing.T) {
 		if _, err := New(s, new(Logins)); err == nil || !strings.Contains(err.Error(), c.says) || strings.Contains(err.Error(), "MARKER") {
 			t.Errorf("%s=%q: got %v, want %q", c.key, c.value, err, c.says)
 		}
+	}
+}
+
+func TestByteOrderMarksAreIgnored(t *testing.T) {
+	server := httptest.NewTLSServer(nil)
+	defer server.Close()
+	const mark = "\ufeff"
+	ca := string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: server.Certificate().Raw}))
+	c, err := New(secret{addressKey: mark + server.URL, caKey: mark + ca, roleIDKey: mark + "role\r\n", secretIDKey: mark + "id"}, new(Logins))
+	testkit.Check(t, err)
+	if c.roleID != "role" || c.secretID != "id" {
+		t.Errorf("got %q and %q", c.roleID, c.secretID)
 	}
 }
 
