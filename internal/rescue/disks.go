@@ -110,7 +110,8 @@ func (d *Disks) List() []Volume {
 	return list
 }
 
-// Find returns the volume with an id or, failing that, with a name. ErrInvalid: several have the name.
+// Find returns the volume with an id, or else a name, or else the claim NAMESPACE/NAME. ErrInvalid:
+// several match.
 func (d *Disks) Find(text string) (block.VolumeID, error) {
 	if id, err := block.ParseUUID(text); err == nil {
 		if id := (block.VolumeID{UUID: id}); slices.ContainsFunc(d.all, func(one *disk) bool { return slices.Contains(one.images, id) }) {
@@ -119,8 +120,13 @@ func (d *Disks) Find(text string) (block.VolumeID, error) {
 	}
 	var found block.VolumeID
 	var candidates []string
-	for _, v := range d.List() {
-		if v.Name == text && text != "" || v.ID.String() == text {
+	all, relation := d.List(), "are named"
+	matches := func(v Volume) bool { return v.Name == text || v.ID.String() == text }
+	if !slices.ContainsFunc(all, matches) {
+		relation, matches = "record the claim", func(v Volume) bool { return v.Claim == text && v.Kind != "snapshot" }
+	}
+	for _, v := range all {
+		if text != "" && matches(v) {
 			found, candidates = v.ID, append(candidates, fmt.Sprintf("%s (%s)", v.ID, block.FormatSize(v.Size)))
 		}
 	}
@@ -130,7 +136,7 @@ func (d *Disks) Find(text string) (block.VolumeID, error) {
 	case 1:
 		return found, nil
 	}
-	return block.VolumeID{}, fmt.Errorf("%w: %d volumes are named %.80q: give one of the ids %s", block.ErrInvalid, len(candidates), text, strings.Join(candidates, ", "))
+	return block.VolumeID{}, fmt.Errorf("%w: %d volumes %s %.80q: give one of the ids %s", block.ErrInvalid, len(candidates), relation, text, strings.Join(candidates, ", "))
 }
 
 // checkOutside refuses to create a file in one of the disks.

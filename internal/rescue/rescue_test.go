@@ -251,6 +251,34 @@ func TestTwoVolumesOfOneName(t *testing.T) {
 	}
 }
 
+func TestFindByClaim(t *testing.T) {
+	l := newLab(t, true)
+	describe := func(id block.VolumeID) string {
+		return (&metapb.Volume{Id: id.String(), Policy: &metapb.Policy{}, Claim: &metapb.Claim{Namespace: "shop", Name: "orders"}}).Description()
+	}
+	wantFound := func(want block.VolumeID) {
+		t.Helper()
+		if id, err := l.mustOpen("abc").Find("shop/orders"); id != want || err != nil {
+			t.Errorf("got %v, %v; want %v", id, err, want)
+		}
+	}
+	l.layout.Description = describe(labVolume)
+	l.record("abc")
+	wantFound(labVolume)
+
+	retained := l.layout
+	retained.Volume = block.VolumeID{UUID: block.UUID{0xb}}
+	retained.Description = describe(retained.Volume)
+	img := testkit.Must(l.disks['c'].CreateImage(image.Description{ID: retained.Volume, Name: "old", Size: labSize}))
+	testkit.Check(t, errors.Join(img.Seal(1, 0), img.SetChecksums(true), img.StoreLayout(&retained)))
+	_, err := l.mustOpen("abc").Find("shop/orders")
+	mentions(t, err, "2 volumes record the claim")
+
+	named := block.VolumeID{UUID: block.UUID{0xd}}
+	testkit.Must(l.disks['c'].CreateImage(image.Description{ID: named, Name: "shop/orders", Size: group}))
+	wantFound(named)
+}
+
 func TestRefusedDisks(t *testing.T) {
 	l := newLab(t, true)
 	l.addDisk('f', block.ClusterID{UUID: block.UUID{0xf}})

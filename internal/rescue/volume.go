@@ -13,8 +13,9 @@ import (
 
 // Volume describes a volume or snapshot, as far as a set of disks knows it.
 type Volume struct {
-	ID   block.VolumeID `json:"id"`
-	Name string         `json:"name,omitempty"`
+	ID    block.VolumeID `json:"id"`
+	Name  string         `json:"name,omitempty"`
+	Claim string         `json:"claim,omitempty"` // NAMESPACE/NAME
 	// Kind is "volume" or "snapshot". It is empty if no disk has a layout record.
 	Kind      string   `json:"kind,omitempty"`
 	Size      int64    `json:"size"`                 // 0 if no image is usable
@@ -87,7 +88,7 @@ func (d *Disks) openVolume(id block.VolumeID) *volume {
 			v.Kind = "snapshot"
 		}
 		v.record, _ = metapb.ParseDescription(id, l.Description) // it may be empty, and then says nothing
-		v.BlockSize = int(v.record.GetPolicy().GetBlockSize())
+		v.BlockSize, v.Claim = int(v.record.GetPolicy().GetBlockSize()), v.record.GetClaim().Text()
 	}
 	v.explainProof()
 	return v

@@ -23,10 +23,10 @@ const rescueListHelp = `List the volumes and snapshots on the disks of stopped s
 the disks hold all of each. Give every disk of the cluster that you have. The
 command contacts no server, writes to no disk, and does not verify checksums.`
 
-const rescueAssembleHelp = `Assemble a volume or snapshot, given by name or id, into the new sparse raw image
-FILE. The command takes each range from its newest replicas and verifies their
-checksums. It contacts no server and writes to no disk. Give every disk of the
-cluster that you have.
+const rescueAssembleHelp = `Assemble a volume or snapshot, given by name, id or NAMESPACE/CLAIM, into the
+new sparse raw image FILE. The command takes each range from its newest replicas
+and verifies their checksums. It contacts no server and writes to no disk. Give
+every disk of the cluster that you have.
 
 If a range is missing, corrupt or of unproven age, the command names it, calls
 the image FILE.incomplete and exits with 1. If it is interrupted, repeat it to
@@ -132,9 +132,9 @@ func fillRescueList(t *app.Table, volumes []rescue.Volume) {
 		t.Line("These disks have no volumes. A volume that was never written is on no disk.")
 		return
 	}
-	t.Row("NAME", "KIND", "SIZE", "DISKS", "ID", "STATE")
+	t.Row("NAME", "KIND", "SIZE", "DISKS", "ID", "STATE", "CLAIM")
 	for _, v := range volumes {
-		t.Row(app.Choose(v.Name == "", "", text.Quote(v.Name)), v.Kind, block.FormatSize(v.Size), fmt.Sprint(len(v.Disks)), v.ID.String(), rescueState(v))
+		t.Row(app.Choose(v.Name == "", "", text.Quote(v.Name)), v.Kind, block.FormatSize(v.Size), fmt.Sprint(len(v.Disks)), v.ID.String(), rescueState(v), app.ClaimCell(v.Claim))
 	}
 	for _, v := range volumes {
 		for _, note := range rescueNotes(v) {
