@@ -123,7 +123,7 @@ func DetachCommand(a *app.App) *cobra.Command {
 connections are closed, its requests have completed, and its URI is invalid. If
 the volume has a device on this machine, the device is disconnected first; the
 command fails if the device is mounted or held open. With node credentials, the
-command only disconnects the device.
+command only disconnects the device, and fails for another consumer.
 
 With --give-up, NAME is a device path or a volume id, and the device is
 disconnected even if it is mounted: all its requests fail and unflushed writes
@@ -154,6 +154,9 @@ are lost. This contacts no server. Use it when the cluster is permanently gone.`
 // detach disconnects the volume's local device and ends the attachment. Node credentials may do
 // only the first.
 func detach(ctx context.Context, a *app.App, c *client.Client, found *metapb.GetVolumeResponse, d *plugin.Devices) error {
+	if err := checkOwnConsumer(a, d); err != nil {
+		return err
+	}
 	held, err := attachmentOf(a, found, d.Node)
 	if err != nil {
 		return err

@@ -34,6 +34,16 @@ func consumerName(a *app.App, state, typed string) (string, error) {
 	return plugin.ConsumerName(state, typed)
 }
 
+// checkOwnConsumer refuses to detach another machine with node credentials. They cannot do it, and a
+// script that fences that machine must not continue.
+func checkOwnConsumer(a *app.App, d *plugin.Devices) error {
+	own := caller(a).GetName()
+	if recorded, _ := plugin.RecordedNode(d.State); !hasRole(a, metapb.Identity_NODE) || d.Node == own || d.Node == recorded {
+		return nil
+	}
+	return fmt.Errorf("%w: the credentials of node %q may not act for node %q: detach it with admin credentials", block.ErrPermission, own, d.Node)
+}
+
 // obtainAttachment attaches a volume. Node credentials may not do that, so with them it looks up
 // the attachment that an administrator made for this consumer.
 func obtainAttachment(ctx context.Context, a *app.App, c metapb.MetadataClient, v *metapb.Volume, in *metapb.AttachRequest) (*metapb.AttachResponse, error) {
