@@ -1,15 +1,36 @@
 package apiclient
 
 import (
+	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/base/text"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 )
+
+// VolumeByNameOrClaim looks for a name, and then for the claim NAMESPACE/NAME. asClaim reports that
+// the result or the error is that of a claim. If both are absent, the error is that of the name.
+func VolumeByNameOrClaim(ctx context.Context, c metapb.MetadataClient, typed string) (r *metapb.GetVolumeResponse, asClaim bool, err error) {
+	r, ofName := c.GetVolume(ctx, &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Name: typed}})
+	if !errors.Is(ofName, block.ErrNotFound) || !MayBeClaim(typed) {
+		return r, false, ofName
+	}
+	v, err := VolumeOfClaim(ctx, c, typed)
+	if v == nil {
+		return nil, err != nil, cmp.Or(err, ofName)
+	}
+	r, err = c.GetVolume(ctx, &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Id: v.GetId()}})
+	return r, true, err
+}
+
+// MayBeClaim reports whether a text can be NAMESPACE/NAME.
+func MayBeClaim(typed string) bool { return strings.Contains(typed, "/") }
 
 // VolumeOfClaim returns the volume that records the claim NAMESPACE/NAME, or nil if there is none. It
 // refuses to choose among several: the record stays when a volume is retained.

@@ -300,17 +300,15 @@ func (e *eventFilter) request(ctx context.Context, c metapb.MetadataClient) (q *
 // claimedVolume returns the id of the volume whose claim is the filter, or "" if the filter is a name.
 // Without a leader, it is one.
 func (e *eventFilter) claimedVolume(ctx context.Context, c metapb.MetadataClient) (string, error) {
-	if !strings.Contains(e.volume, "/") {
+	if !apiclient.MayBeClaim(e.volume) {
 		return "", nil
 	}
 	ctx, cancel := context.WithTimeout(ctx, lookupTimeout)
 	defer cancel()
-	_, err := c.GetVolume(ctx, &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Name: e.volume}})
-	if !errors.Is(err, block.ErrNotFound) {
-		return "", nil
+	if r, asClaim, err := apiclient.VolumeByNameOrClaim(ctx, c, e.volume); asClaim {
+		return r.GetVolume().GetId(), err
 	}
-	v, err := apiclient.VolumeOfClaim(ctx, c, e.volume)
-	return v.GetId(), err
+	return "", nil
 }
 
 func (e *eventFilter) diskID(ctx context.Context, c metapb.MetadataClient) (string, error) {
