@@ -19,7 +19,7 @@ func createCommand(a *app.App) *cobra.Command {
 	var options transfer.BackupOptions
 	var group bool
 	cmd := &cobra.Command{
-		Use: "create NAME --target TARGET", Short: "Back up a volume or a snapshot, even while it is in use",
+		Use: "create NAME [--target TARGET]", Short: "Back up a volume or a snapshot, even while it is in use",
 		Long: `Back up a volume or a snapshot, even while it is in use. For a volume, the command
 takes a snapshot and keeps it, so that the next backup reads only what has
 changed.

@@ -1,30 +1,48 @@
 package backup
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
+	"os"
 
 	"github.com/spf13/cobra"
 
 	"github.com/gabion-storage/gabion/cmd/internal/cli/app"
+	"github.com/gabion-storage/gabion/internal/apiclient"
 	"github.com/gabion-storage/gabion/internal/backup"
 	"github.com/gabion-storage/gabion/internal/base/text"
+	"github.com/gabion-storage/gabion/internal/process"
+	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
 func deleteCommand(a *app.App) *cobra.Command {
 	var ifExists bool
+	var yes string
 	cmd := &cobra.Command{
-		Use: "delete ID --target TARGET", Aliases: []string{"rm"}, Short: "Delete a backup, and the data that no other backup uses", Args: namedArgs("backup id"),
+		Use: "delete ID [--target TARGET]", Aliases: []string{"rm"}, Short: "Delete a backup, and the data that no other backup uses", Args: namedArgs("backup id"),
 		Long: `Delete a backup, and the data that no other backup uses. Backups can be deleted in
 any order. It cannot be undone. After an interruption, repeat the command to free
-the remaining space. Only a target of the servers needs the cluster.`,
+the remaining space. Only a target of the servers needs the cluster.
+
+On a terminal, the command asks before it deletes another cluster's backup from a
+target of the servers.`,
 	}
 	target := app.AddTargetFlags(cmd)
 	cmd.Flags().BoolVar(&ifExists, "if-exists", false, "succeed if the backup does not exist")
+	cmd.Flags().StringVar(&yes, "yes", "", "confirm the deletion of another cluster's backup with its `ID` instead of prompting")
 	cmd.RunE = repositoryAction("deleting", &place{TargetFlags: target, app: a, changes: true}, func(ctx context.Context, repo repository, args []string, m *meter) error {
-		_, absent := repo.Get(ctx, args[0])
+		b, absent := repo.Get(ctx, args[0])
+		if servers, ok := repo.(named); ok {
+			if m.Clear(); apiclient.Transient(absent) { // the backup may be another cluster's
+				return absent
+			}
+			if err := confirmForeign(ctx, a, servers.API, b, yes); err != nil {
+				return err
+			}
+		}
 		freed, err := repo.Delete(ctx, args[0], func(f backup.Freed) {
 			line := fmt.Sprintf("deleting: %s, %s", text.Count(f.Objects, "object"), block.FormatSize(f.Bytes))
 			m.Update(line, line)
@@ -42,4 +60,28 @@ the remaining space. Only a target of the servers needs the cluster.`,
 		return a.PrintLine(result, fmt.Sprintf("backup %s is deleted: freed %s", result.ID, block.FormatSize(freed.Bytes)))
 	})
 	return cmd
+}
+
+// confirmForeign asks before another cluster's backup is deleted. A script gets only a notice,
+// because earlier releases asked nothing.
+func confirmForeign(ctx context.Context, a *app.App, c metapb.MetadataClient, b backup.Backup, yes string) error {
+	if b.ClusterID == "" { // it is absent or unreadable
+		return nil
+	}
+	status, err := c.GetStatus(ctx, &metapb.GetStatusRequest{})
+	if err != nil || status.GetClusterId() == b.ClusterID {
+		return err
+	}
+	warning := fmt.Sprintf("backup %s of %s was made by another cluster, %s", b.ID, text.Quote(cmp.Or(b.Claim(), b.VolumeName)), app.Printable(b.ClusterID))
+	if interactive := process.IsTerminal(os.Stdin) && process.IsTerminal(a.Err); yes == "" && !interactive {
+		if !a.WantsJSON() {
+			a.Notice(warning)
+		}
+		return nil
+	}
+	answer, err := a.Confirmation(os.Stdin, yes, "ID", "The "+warning+". Type the backup's id to delete it:")
+	if err == nil && answer != b.ID {
+		return fmt.Errorf("%w: the backup's id is %s, not %s: nothing was deleted", block.ErrPrecondition, b.ID, text.Quote(answer))
+	}
+	return err
 }

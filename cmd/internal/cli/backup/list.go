@@ -16,7 +16,7 @@ import (
 func listCommand(a *app.App) *cobra.Command {
 	var volume string
 	cmd := &cobra.Command{
-		Use: "list --target TARGET", Aliases: []string{"ls"}, Short: "List backups, oldest first", Args: cobra.NoArgs,
+		Use: "list [--target TARGET]", Aliases: []string{"ls"}, Short: "List backups, oldest first", Args: cobra.NoArgs,
 		Long: `List backups, oldest first. Only a target of the servers needs the cluster. DATA
 is what a restore writes. UPLOADED is what the backup added to the target, after
 compression.`,

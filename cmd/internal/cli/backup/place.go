@@ -35,7 +35,8 @@ type place struct {
 
 // resolve decides what --target means, and validates the flags and any backup ids.
 func (p *place) resolve(ctx context.Context, ids ...string) error {
-	name, explicit := strings.CutPrefix(p.URL, clusterScheme)
+	unset := p.Target == backup.Target{}
+	name, explicit := strings.CutPrefix(app.Choose(unset, metapb.DefaultBackupTarget, p.URL), clusterScheme)
 	invalid := metapb.ValidateBackupTarget(name)
 	if explicit && invalid != nil {
 		return process.Usagef("--target: %s takes the name of a target in the servers' --backup-targets file", clusterScheme)
@@ -48,10 +49,12 @@ func (p *place) resolve(ctx context.Context, ids ...string) error {
 			return process.Usagef("%v", err)
 		}
 	}
+	if unset {
+		return p.useDefault(ctx)
+	}
 	stored := !explicit && backup.IsRepository(name)
 	location, reached, err := p.locate(ctx, name, stored)
-	// Servers of an older release offer no target by name.
-	switch absent := errors.Is(err, block.ErrNotFound) || errors.Is(err, block.ErrUnsupported); {
+	switch absent := lacksTarget(err); {
 	case err == nil && stored:
 		return process.Usagef("--target %s is both a target of the servers, at %s, and a directory with backups: write --target %s%[1]s for the former, or --target ./%[1]s for the latter",
 			name, location, clusterScheme)
@@ -68,6 +71,26 @@ func (p *place) resolve(ctx context.Context, ids ...string) error {
 		return p.useFlags(ids)
 	}
 	return app.WithAdvice(fmt.Errorf("cannot ask the cluster for target %q: %w", name, err), fmt.Sprintf("For a directory, write --target ./%s", name))
+}
+
+// lacksTarget interprets an error of locate. Servers of an older release offer no target by name.
+func lacksTarget(err error) bool {
+	return errors.Is(err, block.ErrNotFound) || errors.Is(err, block.ErrUnsupported)
+}
+
+// useDefault chooses the servers' default target, and never a directory of that name. Without such
+// a target, or without a cluster, the flag is missing.
+func (p *place) useDefault(ctx context.Context) error {
+	location, reached, err := p.locate(ctx, metapb.DefaultBackupTarget, false)
+	switch {
+	case err == nil:
+		return p.useName(metapb.DefaultBackupTarget, location)
+	case lacksTarget(err):
+		return p.Check()
+	case !reached && ctx.Err() == nil:
+		return process.Usagef("%v; the cluster could not be asked for its target %q: %v", p.Check(), metapb.DefaultBackupTarget, err)
+	}
+	return err
 }
 
 // mayGuess reports whether a directory with backups may serve after locate has failed with err. A

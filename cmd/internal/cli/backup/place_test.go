@@ -46,7 +46,7 @@ func TestWhatATargetMeans(t *testing.T) {
 	dir := t.TempDir()
 	t.Chdir(dir)
 	t.Setenv("XDG_CONFIG_HOME", dir)
-	for _, name := range []string{"both", "old", "old-down", "old:share"} {
+	for _, name := range []string{"both", "default", "old", "old-down", "old:share"} {
 		testkit.Must(backup.OpenOrCreate(t.Context(), backup.Target{URL: name, Init: true}))
 	}
 	testkit.Check(t, os.Mkdir("empty", 0o700))
@@ -55,6 +55,7 @@ func TestWhatATargetMeans(t *testing.T) {
 		needsCluster bool
 		want         string // in the location, the notices or the error
 	}{
+		{backup.Target{}, false, "say where the backups are"},
 		{backup.Target{URL: "offsite"}, false, "uses s3://bucket/offsite"},
 		{backup.Target{URL: "offsite", KeyFile: "key"}, false, "has its settings on the servers"},
 		{backup.Target{URL: "offsite", Init: true}, true, "has its settings on the servers"},
