@@ -24,7 +24,7 @@ const topHelp = `Show the busiest volumes and the cluster's totals: reads and wr
 their throughput, and the mean latency of reads, writes and flushes. The servers
 measure them every 2 s. Idle volumes are not listed.
 
-On a terminal the table refreshes in place until Ctrl-C. Otherwise, or with
+On a terminal the table refreshes in place until q or Ctrl-C. Otherwise, or with
 --count or --once, one table follows another. With -o json, each is one line.`
 
 const (
@@ -101,6 +101,9 @@ func runTop(ctx context.Context, a *app.App, c metapb.MetadataClient, o topOptio
 	if o.count == 0 && !a.WantsJSON() && canRedraw(a.Out) {
 		screen := &topScreen{out: a.Out, sort: o.sort}
 		defer screen.close()
+		var restore func()
+		ctx, restore = untilQuitKey(ctx, os.Stdin)
+		defer restore()
 		display = screen
 	}
 	err := refreshTop(ctx, a, c, o, display)
@@ -207,7 +210,7 @@ func (s *topScreen) outage(problem string) error { return s.draw(time.Now(), []s
 // turns wrapping off for those that are two columns wide.
 func (s *topScreen) draw(at time.Time, lines []string) error {
 	columns, rows := s.size()
-	lines = append([]string{fmt.Sprintf("gabion top, %s, by %s. Ctrl-C quits.", app.LocalTime(at), s.sort), ""}, lines...)
+	lines = append([]string{fmt.Sprintf("gabion top, %s, by %s. q or Ctrl-C quits.", app.LocalTime(at), s.sort), ""}, lines...)
 	var frame strings.Builder
 	frame.WriteString(app.Choose(s.entered, "", enterAlternateScreen) + wrapOff + cursorHome)
 	for _, line := range lines[:min(len(lines), rows-1)] { // the cursor rests on the last row
