@@ -57,6 +57,7 @@ func CauseOf(c *metapb.Cause) Cause {
 		Severity: severity, Kind: c.GetKind(), Object: Object(c.GetObject()), Problem: c.GetProblem(),
 		Volumes: c.GetVolumes(), BlockedVolumes: c.GetBlockedVolumes(), Examples: c.GetExamples(),
 		Activity: c.GetActivity(), SecondsLeft: c.SecondsLeft, NextStep: c.GetNextStep(),
+		Snapshots: c.GetSnapshots(), Claims: c.GetClaims(),
 	}
 }
 
@@ -66,9 +67,10 @@ type Condition struct {
 	Object   Object `json:"object"`
 	Problem  string `json:"problem"`
 	Remedy   string `json:"remedy"`
+	Claim    string `json:"claim,omitempty"` // of Object; only in `gabion status --all`
 }
 
 // ConditionOf converts a condition.
 func ConditionOf(c *metapb.Condition) Condition {
-	return Condition{severities[c.GetSeverity()], Object(c.GetObject()), c.GetProblem(), c.GetRemedy()}
+	return Condition{Severity: severities[c.GetSeverity()], Object: Object(c.GetObject()), Problem: c.GetProblem(), Remedy: c.GetRemedy()}
 }

@@ -93,8 +93,11 @@ type Cause struct {
 	Examples       []string               `protobuf:"bytes,7,rep,name=examples,proto3" json:"examples,omitempty"`                                    // the names of at most three of them
 	Activity       string                 `protobuf:"bytes,8,opt,name=activity,proto3" json:"activity,omitempty"`                                    // what the cluster is doing about it; empty: nothing
 	// Until the activity ends, or until the step that it waits for starts. Absent: unknown.
-	SecondsLeft   *int64 `protobuf:"varint,9,opt,name=seconds_left,json=secondsLeft,proto3,oneof" json:"seconds_left,omitempty"`
-	NextStep      string `protobuf:"bytes,10,opt,name=next_step,json=nextStep,proto3" json:"next_step,omitempty"` // the next safe step for an operator
+	SecondsLeft *int64 `protobuf:"varint,9,opt,name=seconds_left,json=secondsLeft,proto3,oneof" json:"seconds_left,omitempty"`
+	NextStep    string `protobuf:"bytes,10,opt,name=next_step,json=nextStep,proto3" json:"next_step,omitempty"` // the next safe step for an operator
+	Snapshots   int64  `protobuf:"varint,11,opt,name=snapshots,proto3" json:"snapshots,omitempty"`              // how many of volumes are snapshots
+	// NAMESPACE/NAME by volume name, for the volumes in object and examples that have a claim.
+	Claims        map[string]string `protobuf:"bytes,12,rep,name=claims,proto3" json:"claims,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -199,6 +202,20 @@ func (x *Cause) GetNextStep() string {
 	return ""
 }
 
+func (x *Cause) GetSnapshots() int64 {
+	if x != nil {
+		return x.Snapshots
+	}
+	return 0
+}
+
+func (x *Cause) GetClaims() map[string]string {
+	if x != nil {
+		return x.Claims
+	}
+	return nil
+}
+
 // A volume's state, as a listing shows it.
 type VolumeHealth struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
@@ -206,7 +223,7 @@ type VolumeHealth struct {
 	State    VolumeHealth_State     `protobuf:"varint,2,opt,name=state,proto3,enum=gabion.v1.VolumeHealth_State" json:"state,omitempty"`
 	Primary  string                 `protobuf:"bytes,3,opt,name=primary,proto3" json:"primary,omitempty"` // node; empty: none
 	// The reachable in-sync replicas of its least protected extent group. If it has no data yet, the
-	// number that its policy asks for.
+	// number that the reachable disks could give it.
 	Replicas      uint32   `protobuf:"varint,4,opt,name=replicas,proto3" json:"replicas,omitempty"`
 	DiskIds       []string `protobuf:"bytes,5,rep,name=disk_ids,json=diskIds,proto3" json:"disk_ids,omitempty"` // the disks that hold its replicas
 	unknownFields protoimpl.UnknownFields
@@ -282,7 +299,7 @@ var File_health_proto protoreflect.FileDescriptor
 
 const file_health_proto_rawDesc = "" +
 	"\n" +
-	"\fhealth.proto\x12\tgabion.v1\"\xb4\x02\n" +
+	"\fhealth.proto\x12\tgabion.v1\"\xc3\x03\n" +
 	"\x05Cause\x12\x14\n" +
 	"\x05error\x18\x01 \x01(\bR\x05error\x12\x12\n" +
 	"\x04kind\x18\x02 \x01(\tR\x04kind\x12\x16\n" +
@@ -294,7 +311,12 @@ const file_health_proto_rawDesc = "" +
 	"\bactivity\x18\b \x01(\tR\bactivity\x12&\n" +
 	"\fseconds_left\x18\t \x01(\x03H\x00R\vsecondsLeft\x88\x01\x01\x12\x1b\n" +
 	"\tnext_step\x18\n" +
-	" \x01(\tR\bnextStepB\x0f\n" +
+	" \x01(\tR\bnextStep\x12\x1c\n" +
+	"\tsnapshots\x18\v \x01(\x03R\tsnapshots\x124\n" +
+	"\x06claims\x18\f \x03(\v2\x1c.gabion.v1.Cause.ClaimsEntryR\x06claims\x1a9\n" +
+	"\vClaimsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\x0f\n" +
 	"\r_seconds_left\"\x95\x02\n" +
 	"\fVolumeHealth\x12\x1b\n" +
 	"\tvolume_id\x18\x01 \x01(\tR\bvolumeId\x123\n" +
@@ -323,19 +345,21 @@ func file_health_proto_rawDescGZIP() []byte {
 }
 
 var file_health_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_health_proto_msgTypes = make([]protoimpl.MessageInfo, 2)
+var file_health_proto_msgTypes = make([]protoimpl.MessageInfo, 3)
 var file_health_proto_goTypes = []any{
 	(VolumeHealth_State)(0), // 0: gabion.v1.VolumeHealth.State
 	(*Cause)(nil),           // 1: gabion.v1.Cause
 	(*VolumeHealth)(nil),    // 2: gabion.v1.VolumeHealth
+	nil,                     // 3: gabion.v1.Cause.ClaimsEntry
 }
 var file_health_proto_depIdxs = []int32{
-	0, // 0: gabion.v1.VolumeHealth.state:type_name -> gabion.v1.VolumeHealth.State
-	1, // [1:1] is the sub-list for method output_type
-	1, // [1:1] is the sub-list for method input_type
-	1, // [1:1] is the sub-list for extension type_name
-	1, // [1:1] is the sub-list for extension extendee
-	0, // [0:1] is the sub-list for field type_name
+	3, // 0: gabion.v1.Cause.claims:type_name -> gabion.v1.Cause.ClaimsEntry
+	0, // 1: gabion.v1.VolumeHealth.state:type_name -> gabion.v1.VolumeHealth.State
+	2, // [2:2] is the sub-list for method output_type
+	2, // [2:2] is the sub-list for method input_type
+	2, // [2:2] is the sub-list for extension type_name
+	2, // [2:2] is the sub-list for extension extendee
+	0, // [0:2] is the sub-list for field type_name
 }
 
 func init() { file_health_proto_init() }
@@ -350,7 +374,7 @@ func file_health_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_health_proto_rawDesc), len(file_health_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   2,
+			NumMessages:   3,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

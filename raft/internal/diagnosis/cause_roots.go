@@ -242,7 +242,7 @@ func (d *diagnoser) traceVolumeReport(vol *metapb.Volume, l metadata.Layout, x *
 			c := d.root(r)
 			hindered := c.kind == diskNearlyFull || c.kind == resyncing && d.Nodes.UpFor(disk.GetNode(), d.DownAfter)
 			if hindered && x.ResyncLeft == nil {
-				c.nextStep, c.left = fmt.Sprintf("The primary of volume %s reports: %s %s", vol.GetName(), x.GetProblem(), x.GetRemedy()), 0
+				c.nextStep, c.left = fmt.Sprintf("The primary of volume %s reports: %s %s", volumeName(vol), x.GetProblem(), x.GetRemedy()), 0
 			}
 			return c
 		}

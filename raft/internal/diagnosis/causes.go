@@ -140,7 +140,7 @@ func (d *diagnoser) result() (out []*metapb.Cause) {
 	for _, c := range list {
 		c.error = c.error || len(c.disks) > 0 && len(c.blocked()) > 0
 		if _, several := c.kind.about(); c.summary != "" && len(c.volumes) > 1 {
-			c.object, c.problem = c.summary, fmt.Sprintf("%d %s. For example, %s: %s", len(c.volumes), several, c.object, c.problem)
+			c.object, c.problem = c.summary, fmt.Sprintf("%d %s. For example, %s: %s", len(c.volumes), several, c.describeObject(), c.problem)
 		}
 	}
 	slices.SortStableFunc(list, func(a, b *cause) int {
@@ -206,22 +206,13 @@ func union(list []*cause) *cause {
 func (c *cause) export() *metapb.Cause {
 	name, _ := c.kind.about()
 	out := &metapb.Cause{
-		Error: c.error, Kind: name, Object: Clip(c.object), Volumes: int64(len(c.volumes)),
+		Error: c.error, Kind: name, Object: Clip(c.object),
 		Problem: Clip(c.problem), Activity: Clip(c.activity), NextStep: Clip(c.nextStep),
 	}
 	if c.left > 0 {
 		seconds := int64((c.left + time.Second - 1) / time.Second)
 		out.SecondsLeft = &seconds
 	}
-	volumes := c.byName()
-	slices.SortStableFunc(volumes, func(a, b *metapb.Volume) int { return query.TrueFirst(c.volumes[a], c.volumes[b]) })
-	for i, vol := range volumes {
-		if i < causeExamples {
-			out.Examples = append(out.Examples, vol.GetName())
-		}
-		if c.volumes[vol] {
-			out.BlockedVolumes++
-		}
-	}
+	c.exportVolumes(out)
 	return out
 }

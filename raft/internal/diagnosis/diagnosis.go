@@ -105,7 +105,7 @@ func (d *diagnoser) conditions(disks []*metapb.Disk) []*metapb.Condition {
 		d.each(sharedFileSystem, sharedFileSystems(disks)...),
 		d.each(settingIgnored, d.settingConditions()...),
 		d.each(maintenance, d.maintenanceConditions()...),
-		d.each(nodeCordoned, cordonConditions(v)...),
+		d.cordons(),
 		d.each(tlsIncomplete, d.tlsConditions()...),
 	)
 }
@@ -128,27 +128,19 @@ func (in *Input) volumeConditions(id block.VolumeID, successor func() *metapb.No
 	if vol.GetRevert().GetPending() {
 		return append(list, in.slowRevert(vol))
 	}
-	grant, waits := v.Grant(id), false
-	if node := grant.GetNode(); node != "" && !in.Nodes.ShownUp(v, node) {
-		problem := fmt.Sprintf("Its primary, node %s, is down: it has sent no heartbeat for %s", node, in.silence(node))
-		next := successor()
-		if waits = next == nil; waits {
-			list = append(list, volumeCondition(metapb.Condition_ERROR, vol, problem+". I/O is blocked.",
-				"Start `gabion server` on that node, or check its log and network. I/O resumes automatically when it returns."))
-		} else {
-			list = append(list, volumeCondition(metapb.Condition_WARNING, vol, problem+".",
-				fmt.Sprintf("Node %s or another node takes over as soon as a client uses the volume.", next.GetName())))
-		}
-	}
-	list = append(list, in.memberConditions(id, grant.GetNode())...)
+	grant := v.Grant(id)
+	ofPrimary := in.primaryOutage(vol, grant.GetNode(), successor)
+	waits := ofPrimary.GetSeverity() == metapb.Condition_ERROR
+	list = in.replicaConditions(vol, ofPrimary)
 	list = append(list, in.policyConditions(id)...)
 	list = append(list, in.moving(vol, id)...)
-	list = append(list, in.degradation(vol))
 	list = append(list, in.volumeIntegrity(vol)...)
 	list = append(list, in.volumeSchedules(vol)...)
-	list = append(list, in.loadCondition(vol), in.shareCondition(vol))
+	list = append(list, in.loadCondition(vol), in.shareCondition(vol), in.localityCondition(vol))
 	for _, c := range in.reportsOn(vol) {
-		list = append(list, in.named(c))
+		if !in.repeatsOutage(id, c) {
+			list = append(list, in.named(c))
+		}
 	}
 	for _, a := range v.Attachments(id) {
 		if a.GetRevoking() {
@@ -172,24 +164,6 @@ func confirmation(down bool) string {
 		return "The operation completes when the primary is back."
 	}
 	return "This normally takes a moment. If it persists, check the primary's log."
-}
-
-// memberConditions lists the problems of a volume's disks and of their nodes, except the primary's
-// node.
-func (in *Input) memberConditions(id block.VolumeID, primary string) (list []*metapb.Condition) {
-	for _, m := range in.View.Copies(id) {
-		d := in.Nodes.Latest(query.Disk(in.View, m.GetDiskId()))
-		if d == nil {
-			continue
-		}
-		list = append(list, in.stateCondition(d), in.progressCondition(d))
-		if node := d.GetNode(); node != "" && node != primary && !in.Nodes.ShownUp(in.View, node) {
-			list = append(list, condition(metapb.Condition_ERROR, "node "+node,
-				fmt.Sprintf("The node is down, so the volume's replica on disk %s is unreachable.", in.diskName(m.GetDiskId())),
-				"Start `gabion server` on it, or check its log and network."))
-		}
-	}
-	return list
 }
 
 // reportsOn returns the conditions that servers report of a volume.

@@ -1,7 +1,9 @@
 package diagnosis
 
 import (
+	"maps"
 	"slices"
+	"sync"
 	"time"
 
 	"github.com/gabion-storage/gabion/raft/metadata"
@@ -13,8 +15,9 @@ import (
 // Health rates any number of volumes, without taking a lock for each.
 type Health struct {
 	*Input
-	up    map[string]bool         // by node
-	disks map[string]*metapb.Disk // by id, as last reported
+	up     map[string]bool         // by node
+	disks  map[string]*metapb.Disk // by id, as last reported
+	usable func() hardware         // the reachable disks
 
 	// What primaries report:
 	stalled     map[string]bool // the ids of volumes with an error
@@ -41,6 +44,10 @@ func (in *Input) Health() *Health {
 	for _, d := range in.Nodes.Disks(v) {
 		h.disks[d.GetId()] = d
 	}
+	h.usable = sync.OnceValue(func() hardware {
+		unreachable := func(d *metapb.Disk) bool { return !h.reachable(d.GetId()) }
+		return hardwareAmong(v, slices.DeleteFunc(slices.Collect(maps.Values(h.disks)), unreachable))
+	})
 	return h
 }
 
@@ -114,6 +121,9 @@ func (h *Health) Of(id block.VolumeID) *metapb.VolumeHealth {
 	vol := h.View.Volume(id)
 	out := &metapb.VolumeHealth{VolumeId: vol.GetId(), Primary: h.View.Grant(id).GetNode()}
 	h.rateReplicas(id, out)
+	if len(out.DiskIds) == 0 { // it has no data yet
+		out.Replicas = min(out.Replicas, uint32(len(h.usable().nodes[classOf(vol)])))
+	}
 	switch load := vol.GetLoad(); {
 	case out.State == metapb.VolumeHealth_BLOCKED, vol.GetRecovery() != nil, h.stalled[vol.GetId()], h.stuck(vol), h.Shares[vol.GetId()].Blocked:
 		out.State = metapb.VolumeHealth_BLOCKED

@@ -80,8 +80,8 @@ func nodesHave(n int) string {
 }
 
 // cordonConditions keeps a cordon from being forgotten.
-func cordonConditions(v *metadata.View) (list []*metapb.Condition) {
-	for _, n := range v.Nodes() {
+func cordonConditions(nodes ...*metapb.Node) (list []*metapb.Condition) {
+	for _, n := range nodes {
 		if n.GetCordoned() {
 			list = append(list, condition(metapb.Condition_WARNING, "node "+n.GetName(),
 				"The node is cordoned: new data and primaries go to other nodes.",

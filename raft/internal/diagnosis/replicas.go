@@ -199,7 +199,7 @@ func (in *Input) plannedObstacle(id block.VolumeID, disk string) string {
 		}
 	}
 	if m := v.Move(id); !query.Disk(v, disk).GetLost() && query.IsPaused(v, m.GetReason(), m.GetUrgent()) {
-		return fmt.Sprintf("Volume %s cannot move while rebalancing is paused: run `gabion rebalance resume`.", v.Volume(id).GetName())
+		return fmt.Sprintf("Volume %s cannot move while rebalancing is paused: run `gabion rebalance resume`.", volumeName(v.Volume(id)))
 	}
 	return ""
 }
@@ -283,7 +283,7 @@ func removal(d *metapb.Disk) string {
 // it tries the first run, which needs the most space, and the last, which needs the largest file.
 func (in *Input) moveObstacle(id block.VolumeID, disk string) string {
 	v := in.View
-	name := v.Volume(id).GetName()
+	name := volumeName(v.Volume(id))
 	if in.Nodes.Blocked(v, id) {
 		return fmt.Sprintf("Volume %s cannot move: part of it has no reachable in-sync replica to copy from: %s.",
 			name, remedy.NoReplica(id.String()))
@@ -305,10 +305,11 @@ func (in *Input) moveObstacle(id block.VolumeID, disk string) string {
 	return ""
 }
 
-// moving reports a volume's draining and lost disks, and any obstacles.
+// moving reports a volume's draining and lost disks, and any obstacles. It leaves a replica that is
+// out on a dead node to degradation.
 func (in *Input) moving(vol *metapb.Volume, id block.VolumeID) (list []*metapb.Condition) {
 	for _, m := range in.View.Copies(id) {
-		if !m.GetLeaving() {
+		if !m.GetLeaving() || m.GetState() == metapb.Member_OUT && in.downNode(m) != "" {
 			continue
 		}
 		d := query.Disk(in.View, m.GetDiskId())

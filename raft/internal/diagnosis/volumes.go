@@ -145,9 +145,17 @@ type hardware struct {
 // diskClass selects disks by rack and type; an empty field matches any.
 type diskClass struct{ rack, diskType string }
 
-func hardwareOf(v *metadata.View) hardware {
+// classOf returns the disks that a volume's policy allows.
+func classOf(vol *metapb.Volume) diskClass {
+	return diskClass{query.RequiredRack(vol), vol.Wanted().GetDiskType()}
+}
+
+func hardwareOf(v *metadata.View) hardware { return hardwareAmong(v, v.Disks()) }
+
+// hardwareAmong considers only some of the disks.
+func hardwareAmong(v *metadata.View, disks []*metapb.Disk) hardware {
 	h := hardware{v, map[diskClass]map[string]bool{}, block.MaxVolumeSize}
-	for _, d := range v.Disks() {
+	for _, d := range disks {
 		if d.GetNode() == "" && !query.AwaitsSuccessor(v, d) {
 			continue
 		}
@@ -166,7 +174,7 @@ func hardwareOf(v *metadata.View) hardware {
 // unplaceable returns the reason why a write to an unallocated range of a volume will not succeed,
 // or nil. The planner cannot tell, because it sees only allocated data.
 func (h hardware) unplaceable(vol *metapb.Volume) *metapb.Condition {
-	class, replicas := diskClass{query.RequiredRack(vol), vol.Wanted().GetDiskType()}, int(vol.Wanted().GetReplicas())
+	class, replicas := classOf(vol), int(vol.Wanted().GetReplicas())
 	nodes := len(h.nodes[class])
 	if vol.GetSnapshot() || nodes >= replicas && vol.GetWantedSize() <= h.smallestFile {
 		return nil

@@ -82,6 +82,12 @@ func StatusCommand(a *app.App) *cobra.Command {
 				return err
 			}
 			s := viewStatus(r)
+			if all && !s.leaderless {
+				claimOf := app.ClaimNamer(ctx, c)
+				for i, x := range r.GetConditions() {
+					s.Conditions[i].Claim = claimOf(x.GetVolumeId())
+				}
+			}
 			err = a.Print(s, func(t *app.Table) {
 				showProblems(t, s, all, app.DiskNamer(ctx, c))
 				showStatus(t, s)
@@ -149,7 +155,7 @@ func showHardware(t *app.Table, s statusView) {
 }
 
 // describeObject formats the subject of a condition, such as "volume NAME" or "disk ID".
-func describeObject(o view.Object, diskName func(string) string) string {
+func describeObject(o view.Object, claim string, diskName func(string) string) string {
 	kind, name, named := o.Split()
 	if !named {
 		return kind
@@ -157,7 +163,15 @@ func describeObject(o view.Object, diskName func(string) string) string {
 	if _, err := block.ParseUUID(name); kind == "disk" && err == nil {
 		return "disk " + diskName(name)
 	}
-	return kind + " " + text.Quote(name)
+	return kind + " " + withClaim(name, app.Choose(kind == "volume", claim, ""))
+}
+
+// withClaim formats a volume's name, as "shop/orders (pvc-1)" if it has a claim.
+func withClaim(name, claim string) string {
+	if claim == "" {
+		return text.Quote(name)
+	}
+	return text.Quote(claim) + " (" + text.Quote(name) + ")"
 }
 
 const (
@@ -199,13 +213,14 @@ func showProblems(t *app.Table, s statusView, all bool, diskName func(string) st
 // ShowConditionLines does not wrap, so that grep finds whole conditions.
 func ShowConditionLines(t *app.Table, list []view.Condition, diskName func(string) string) {
 	for _, c := range list {
-		t.Line(app.Printable(fmt.Sprintf("  %s: %s: %s %s", strings.ToUpper(c.Severity), describeObject(c.Object, diskName), app.WithPeriod(c.Problem), app.WithPeriod(c.Remedy))))
+		t.Line(app.Printable(fmt.Sprintf("  %s: %s: %s %s", strings.ToUpper(c.Severity), describeObject(c.Object, c.Claim, diskName), app.WithPeriod(c.Problem), app.WithPeriod(c.Remedy))))
 	}
 }
 
 // ShowCause writes a cause, in full or as its problem alone.
 func ShowCause(t *app.Table, c view.Cause, full bool, diskName func(string) string) {
-	heading, subject := app.WithPeriod(c.Problem), describeObject(c.Object, diskName)
+	_, name, _ := c.Object.Split()
+	heading, subject := app.WithPeriod(c.Problem), describeObject(c.Object, c.Claims[name], diskName)
 	if !strings.HasPrefix(strings.ToLower(heading), strings.ToLower(subject)+" ") { // a disk's name is long
 		heading = subject + ": " + heading
 	}
@@ -234,12 +249,19 @@ func describeAffected(c view.Cause) string {
 	if kind, _, _ := c.Object.Split(); c.Volumes == 0 || kind == "volume" && c.BlockedVolumes == 0 {
 		return ""
 	}
-	names := view.All(text.Quote, c.Examples)
+	names := view.All(func(name string) string { return withClaim(name, c.Claims[name]) }, c.Examples)
 	if c.Volumes > int64(len(names)) {
 		names = append(names, "...")
 	}
+	var counts []string
+	if c.Volumes > c.Snapshots {
+		counts = append(counts, text.Count(c.Volumes-c.Snapshots, "volume"))
+	}
+	if c.Snapshots > 0 {
+		counts = append(counts, text.Count(c.Snapshots, "snapshot"))
+	}
 	blocked := app.Choose(c.BlockedVolumes == 0, "none", fmt.Sprint(c.BlockedVolumes))
-	return fmt.Sprintf("%s, %s blocked: %s", text.Count(c.Volumes, "volume"), blocked, strings.Join(names, ", "))
+	return fmt.Sprintf("%s, %s blocked: %s", strings.Join(counts, " and "), blocked, strings.Join(names, ", "))
 }
 
 // formatEstimate formats an estimate in a single unit.

@@ -9,6 +9,7 @@ import (
 	"github.com/gabion-storage/gabion/cmd/internal/cli/app"
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/internal/view"
+	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
 func problemsText(t *testing.T, s statusView, all bool) string {
@@ -76,5 +77,23 @@ func TestStatusSeparatesVolumeCountFromProvisionedSize(t *testing.T) {
 	err := (&app.App{Out: &out, Err: &out}).Print(s, func(t *app.Table) { showStatus(t, s) })
 	if want := "1 (0 attached), 192GiB provisioned counting all replicas\n"; err != nil || !strings.Contains(out.String(), want) {
 		t.Errorf("%v\n%s", err, &out)
+	}
+}
+
+func TestStatusShowsClaims(t *testing.T) {
+	claims := map[string]string{"pvc-1": "shop/orders"}
+	s := viewStatus(&metapb.GetStatusResponse{Causes: []*metapb.Cause{
+		{Object: "node n3", Problem: "Down", Volumes: 3, Snapshots: 2, Examples: []string{"pvc-1", "s"}, Claims: claims},
+		{Object: "volume pvc-1", Problem: "Damaged", Volumes: 1, Claims: claims},
+	}})
+	s.Conditions = []view.Condition{{Object: "volume pvc-2", Claim: "shop/cart", Problem: "Degraded"}}
+	got := problemsText(t, s, true)
+	for _, want := range []string{
+		"1 volume and 2 snapshots, none blocked: shop/orders (pvc-1), s, ...",
+		"volume shop/orders (pvc-1): Damaged", "volume shop/cart (pvc-2): Degraded",
+	} {
+		if !strings.Contains(got, want) {
+			t.Errorf("no %q in:\n%s", want, got)
+		}
 	}
 }

@@ -77,11 +77,7 @@ func (v trafficView) lines() (lines []string) {
 		fmt.Sprintf(trafficColumns, "R-IOPS", "W-IOPS", "READ/s", "WRITE/s", "R-LAT", "W-LAT", "F-LAT", width, "PRIMARY", "VOLUME"),
 		row(v.Total, "", "(all volumes)")) // a volume of this name would be quoted
 	for _, busy := range v.Volumes {
-		name := text.Quote(busy.Name)
-		if busy.Claim != "" {
-			name = text.Quote(busy.Claim) + " (" + name + ")"
-		}
-		lines = append(lines, row(busy.operationsView, busy.Primary, name))
+		lines = append(lines, row(busy.operationsView, busy.Primary, withClaim(busy.Name, busy.Claim)))
 	}
 	return lines
 }
