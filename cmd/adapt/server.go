@@ -166,7 +166,7 @@ var _ replica.RevertRegistry = LocalRegistry{}
 
 // RevertedIn implements replica.RevertRegistry.
 func (m Metadata) RevertedIn(ctx context.Context, id block.VolumeID) (block.Generation, error) {
-	r, err := m.API.GetVolume(ctx, &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Id: id.String()}})
+	r, err := m.API.GetVolume(ctx, &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Id: id.String()}, OrDeleted: true})
 	return block.Generation(r.GetVolume().GetRevert().GetGeneration()), err
 }
 

@@ -61,6 +61,21 @@ func (v Volumes) CreateVolume(ctx context.Context, w controller.Wish) (controlle
 	return volumeFrom(r)
 }
 
+// Rebind gives a claim the undeleted volume that waits for it, or returns ErrNotFound.
+func (v Volumes) Rebind(ctx context.Context, w controller.Wish) (controller.Volume, error) {
+	r, err := v.API.RebindVolume(ctx, &metapb.RebindVolumeRequest{
+		Claim: &metapb.Claim{Namespace: w.Claim.Namespace, Name: w.Claim.Name},
+		Name:  w.Name, Encrypted: w.Policy.Encrypted, FsType: w.Policy.FSType, Racks: w.Racks,
+	})
+	if errors.Is(err, block.ErrUnsupported) { // a cluster with an older server has undeleted nothing
+		err = block.ErrNotFound
+	}
+	if err != nil {
+		return controller.Volume{}, err
+	}
+	return volumeFrom(r)
+}
+
 // VolumeByName implements controller.VolumeService.
 func (v Volumes) VolumeByName(ctx context.Context, name string) (controller.Volume, error) {
 	return v.get(ctx, &metapb.VolumeRef{Name: name})

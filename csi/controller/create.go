@@ -16,13 +16,27 @@ func (c *Controller) CreateVolume(ctx context.Context, in *csispec.CreateVolumeR
 	if err != nil {
 		return nil, err
 	}
+	v, err := c.undeleted(ctx, wish, sizes)
+	if errors.Is(err, block.ErrNotFound) {
+		v, err = c.provision(ctx, in, wish, sizes)
+	}
+	if err != nil {
+		return nil, err
+	}
+	out := describe(v)
+	out.VolumeContext, out.ContentSource = p.context(), in.GetVolumeContentSource()
+	return &csispec.CreateVolumeResponse{Volume: out}, nil
+}
+
+// provision returns a new volume with the requested content.
+func (c *Controller) provision(ctx context.Context, in *csispec.CreateVolumeRequest, wish Wish, sizes span) (v Volume, err error) {
 	var byName selection
 	if wish.Restore, byName, err = backupOf(in.GetParameters(), wish.Claim); err != nil {
-		return nil, err
+		return v, err
 	}
 	if wish.Restore != (Backup{}) {
 		if err := c.mayRestore(wish, in.GetVolumeContentSource() != nil); err != nil {
-			return nil, err
+			return v, err
 		}
 	}
 	switch source := in.GetVolumeContentSource(); {
@@ -34,21 +48,15 @@ func (c *Controller) CreateVolume(ctx context.Context, in *csispec.CreateVolumeR
 		wish, err = c.copied(ctx, wish, sizes, source)
 	}
 	if err != nil {
-		return nil, err
+		return v, err
 	}
-	v, err := c.create(ctx, wish, sizes)
-	if err != nil {
-		return nil, err
+	if v, err = c.create(ctx, wish, sizes); err != nil {
+		return v, err
 	}
 	if v.Policy.Encrypted != wish.Policy.Encrypted { // the service reads false as "inherit" in a repeated clone
-		return nil, fmt.Errorf("%w: volume %q exists with encrypted %t", block.ErrExists, v.Name, v.Policy.Encrypted)
+		return v, fmt.Errorf("%w: volume %q exists with encrypted %t", block.ErrExists, v.Name, v.Policy.Encrypted)
 	}
-	if err := c.restored(ctx, v, wish.Restore); err != nil {
-		return nil, err
-	}
-	out := describe(v)
-	out.VolumeContext, out.ContentSource = p.context(), in.GetVolumeContentSource()
-	return &csispec.CreateVolumeResponse{Volume: out}, nil
+	return v, c.restored(ctx, v, wish.Restore)
 }
 
 // wishOf parses and validates a request without calling the metadata service.

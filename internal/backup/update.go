@@ -27,6 +27,15 @@ type Mirror interface {
 // backups are equal. If base is empty, and wherever its index is gone, Update hashes the mirror's
 // chunks instead. After an error, the mirror is a mix of both states.
 func (r *Repository) Update(ctx context.Context, id, base string, m Mirror, progress ProgressFunc) error {
+	return r.update(ctx, id, base, m, 0, progress)
+}
+
+// UpdateFrom is Update without a base, for a mirror that already equals the backup below an offset.
+func (r *Repository) UpdateFrom(ctx context.Context, id string, m Mirror, from int64, progress ProgressFunc) error {
+	return r.update(ctx, id, "", m, from, progress)
+}
+
+func (r *Repository) update(ctx context.Context, id, base string, m Mirror, from int64, progress ProgressFunc) error {
 	k, err := r.loadFinished(ctx, id)
 	if err != nil {
 		return err
@@ -49,7 +58,7 @@ func (r *Repository) Update(ctx context.Context, id, base string, m Mirror, prog
 	if err := u.loadBase(ctx, base); err != nil {
 		return err
 	}
-	return u.apply(ctx)
+	return u.apply(ctx, from)
 }
 
 // update is the state of one Update.
@@ -75,7 +84,7 @@ func (u *update) loadBase(ctx context.Context, id string) (err error) {
 	return err
 }
 
-func (u *update) apply(ctx context.Context) error {
+func (u *update) apply(ctx context.Context, from int64) error {
 	var root table
 	err := u.read(ctx, u.id.group.key(rootPlace, *u.Root), func() (err error) {
 		root, err = u.r.readRoot(ctx, u.id.group, *u.Root, u.Size)
@@ -84,7 +93,7 @@ func (u *update) apply(ctx context.Context) error {
 	if err := u.check(err, 0, u.Size); err != nil {
 		return err
 	}
-	for shard := uint32(0); int64(shard)*shardSize < u.mirror.Size(); shard++ {
+	for shard := uint32(from / shardSize); int64(shard)*shardSize < u.mirror.Size(); shard++ {
 		if u.baseRoot != nil && u.baseRoot[shard].hash == root[shard].hash {
 			continue
 		}

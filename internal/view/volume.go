@@ -10,26 +10,34 @@ import (
 // Volumes as -o json shows them.
 type (
 	Volume struct {
-		ID           string     `json:"id"`
-		Name         string     `json:"name"`
-		Size         int64      `json:"size"`
-		WantedSize   int64      `json:"wanted_size,omitempty"` // while it grows
-		Used         int64      `json:"used,omitempty"`        // bytes on disk, all replicas; list and show only
-		Exclusive    *int64     `json:"exclusive,omitempty"`   // the part of Used that is not shared, if measured
-		Policy                  // in effect
-		WantedPolicy *Policy    `json:"wanted_policy,omitempty"` // while it differs
-		Rack         string     `json:"rack,omitempty"`          // required (access rack) or preferred rack
-		Format       string     `json:"format,omitempty"`        // state of mkfs: started or done
-		Version      uint64     `json:"version"`
-		CacheEpoch   uint64     `json:"cache_epoch"`
-		CreatedAt    time.Time  `json:"created_at,omitzero"`
-		Snapshot     bool       `json:"snapshot,omitempty"`
-		Source       *Source    `json:"source,omitempty"`
-		Claim        *Claim     `json:"claim,omitempty"`
-		Load         *Load      `json:"load,omitempty"`
-		Standby      *Standby   `json:"standby,omitempty"`
-		RevertingTo  string     `json:"reverting_to,omitempty"` // the snapshot's name, until the revert has finished
-		Schedules    *Schedules `json:"schedules,omitempty"`
+		ID            string     `json:"id"`
+		Name          string     `json:"name"`
+		Size          int64      `json:"size"`
+		WantedSize    int64      `json:"wanted_size,omitempty"` // while it grows
+		Used          int64      `json:"used,omitempty"`        // bytes on disk, all replicas; list and show only
+		Exclusive     *int64     `json:"exclusive,omitempty"`   // the part of Used that is not shared, if measured
+		Policy                   // in effect
+		WantedPolicy  *Policy    `json:"wanted_policy,omitempty"` // while it differs
+		Rack          string     `json:"rack,omitempty"`          // required (access rack) or preferred rack
+		Format        string     `json:"format,omitempty"`        // state of mkfs: started or done
+		Version       uint64     `json:"version"`
+		CacheEpoch    uint64     `json:"cache_epoch"`
+		CreatedAt     time.Time  `json:"created_at,omitzero"`
+		Snapshot      bool       `json:"snapshot,omitempty"`
+		Source        *Source    `json:"source,omitempty"`
+		Claim         *Claim     `json:"claim,omitempty"`
+		Load          *Load      `json:"load,omitempty"`
+		Standby       *Standby   `json:"standby,omitempty"`
+		RevertingTo   string     `json:"reverting_to,omitempty"` // the snapshot's name, until the revert has finished
+		Deletion      *Deletion  `json:"deletion,omitempty"`
+		AwaitsClaim   bool       `json:"awaits_claim,omitempty"`   // it is undeleted, and its claim is yet to be created again
+		BeforeRestore string     `json:"before_restore,omitempty"` // the snapshot that its latest restore in place took
+		Schedules     *Schedules `json:"schedules,omitempty"`
+	}
+	// Deletion describes a volume that can be undeleted.
+	Deletion struct {
+		DeletedAt time.Time `json:"deleted_at"`
+		PurgeAt   time.Time `json:"purge_at,omitzero"` // absent after a quorum recovery
 	}
 	// Claim is the Kubernetes claim that a volume was created for.
 	Claim struct {
@@ -171,6 +179,10 @@ func VolumeOf(v *metapb.Volume) Volume {
 	}
 	view.Snapshot, view.Schedules = v.GetSnapshot(), schedulesOf(v.GetSchedules())
 	view.Load, view.Standby = loadOf(v), standbyOf(v, time.Now())
+	view.AwaitsClaim, view.BeforeRestore = v.GetBinding() == metapb.Volume_AWAITS_CLAIM, v.GetOverwrite().GetSnapshotName()
+	if d := v.GetDeletion(); d != nil {
+		view.Name, view.Deletion = d.GetName(), &Deletion{Time(d.GetDeletedAt()), Time(d.GetPurgeAt())}
+	}
 	if r := v.GetRevert(); r.GetPending() {
 		view.RevertingTo = r.GetSnapshotName()
 	}

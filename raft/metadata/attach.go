@@ -58,6 +58,7 @@ func (d *draft) attach(v *volume, a *metapb.Attachment, version uint64) (*metapb
 	d.countAttachment(a.Node, 1)
 	d.emitVolume(Attached, next, a.Node, "volume %q was attached to node %q%s", v.Name, a.Node, sharingOf(a))
 	d.endFormatting(next, a)
+	d.endAwaiting(next, a)
 	d.store(next)
 	return a, nil
 }

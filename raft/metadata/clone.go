@@ -41,7 +41,7 @@ func (d *draft) sourceOf(c *metapb.CreateVolume) (*volume, error) {
 		return nil, err
 	}
 	if round := source.Standby().GetApplying(); round.GetSnapshotId() != c.Id {
-		err = source.loaded()
+		err = source.usable()
 	}
 	return source, cmp.Or(err, sameAsSource(source, c), d.checkClonable(source, d.at))
 }
@@ -273,6 +273,9 @@ func (d *draft) cancelClone(v *volume) {
 	source, _ := d.volumes.Get(id) // a source cannot be deleted while a clone is pending
 	next := source.changed()
 	next.Cuts = without(next.Cuts, v.Id)
+	if next.Overwrite.GetSnapshotId() == v.Id {
+		next.cancelOverwrite()
+	}
 	d.store(next)
 	d.emitVolume(CutDropped, next, next.grant.GetNode(), "snapshot or clone %q of volume %q was cancelled", v.Name, next.Name)
 }

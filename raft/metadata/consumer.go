@@ -64,7 +64,7 @@ func (d *draft) setFormat(c *metapb.SetFormat) (*metapb.Volume, error) {
 	if err != nil {
 		return nil, err
 	}
-	if err := cmp.Or(v.loaded(), v.mayFormat(c.AttachmentId)); err != nil {
+	if err := cmp.Or(v.usable(), v.mayFormat(c.AttachmentId)); err != nil {
 		return nil, err
 	}
 	switch c.Format {

@@ -132,7 +132,7 @@ func checkVolumes(v *View) error {
 func checkWholeVolume(v *View, vol *volume) error {
 	for _, check := range []func(*View, *volume) error{
 		checkVolume, checkNoPendingClones, checkRevert, checkAttachments, checkSharing, checkShare, checkMembers, checkRuns, checkPolicies,
-		checkFamily, checkGroup, checkMove, checkIntegrity, checkLoad, checkRecovery,
+		checkFamily, checkGroup, checkMove, checkIntegrity, checkLoad, checkRecovery, checkDeletion, checkOverwrite,
 	} {
 		if err := check(v, vol); err != nil {
 			return err

@@ -6,13 +6,13 @@ func checkLoad(v *View, vol *volume) error {
 	l := vol.Load
 	switch {
 	case l == nil:
-	case v.level < LevelBackups || vol.Source != nil || l.Content() == "":
+	case v.level < LevelBackups || vol.Source != nil && v.level < LevelReplacement || l.Content() == "":
 		return broken("volume %q has the load %v and the source %v at level %d", vol.Name, l, vol.Source, v.level)
 	case l.Offset < 0 || l.Offset > vol.Size || l.CacheEpoch > vol.CacheEpoch || l.Suspended && (l.Finished || l.Loader != ""):
 		return broken("volume %q of %d bytes has the malformed load %v", vol.Name, vol.Size, l)
 	case l.Standby != nil:
 		return checkStandby(v, vol)
-	case vol.Loading() && (len(vol.Cuts) > 0 || vol.Size != vol.WantedSize):
+	case vol.Loading() && (len(vol.Cuts) > 0 && !vol.overwriting() || vol.Size != vol.WantedSize):
 		return broken("volume %q is being cloned or resized before it is loaded", vol.Name)
 	}
 	return nil
@@ -37,11 +37,13 @@ func checkStandby(v *View, vol *volume) error {
 
 func checkLoadTransition(old, now *volume) error {
 	switch {
+	case old.overwriting() != now.overwriting():
+		return nil
 	case old.Load.Content() != now.Load.Content(), !old.Loading() && !proto.Equal(old.Load, now.Load):
 		return broken("the load of volume %q changed from %v to %v", old.Name, old.Load, now.Load)
 	case !now.Loading():
 		return nil
-	case now.Size != old.Size && now.Standby() == nil || now.Format != old.Format:
+	case now.Size != old.Size && now.Standby() == nil || now.Format != old.Format && !now.overwriting():
 		return broken("volume %q was resized or formatted before it was loaded", old.Name)
 	case now.CacheEpoch == old.CacheEpoch && now.Loaded() < old.Loaded():
 		return broken("the load of volume %q went back from offset %d to %d", old.Name, old.Loaded(), now.Loaded())

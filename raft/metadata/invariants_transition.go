@@ -72,7 +72,8 @@ func checkChange(to *View, old, now *volume) error {
 
 func checkVolumeTransition(to *View, old, now *volume) error {
 	fixed := func(p metapb.PolicyDifference) bool { return !p.Online || to.level < LevelPlanner }
-	renamed := now.Name != old.Name && (to.epoch == 0 || now.Name != displacedName(old.Volume))
+	renamed := now.Name != old.Name && (to.epoch == 0 || now.Name != displacedName(old.Volume)) &&
+		now.deleted() == old.deleted() && now.Binding == old.Binding
 	switch {
 	case renamed || slices.ContainsFunc(old.Policy.Differences(now.Policy), fixed) || now.CreatedAt != old.CreatedAt || now.Rack != old.Rack:
 		return broken("volume %q became %q or got another policy or rack", old.Name, now.Name)

@@ -187,6 +187,7 @@ var features = []feature{
 		return c.GetRemoveDisk().GetSwap() ||
 			slices.ContainsFunc(disksIn(c), func(d *metapb.Disk) bool { return d.GetLocation() != nil || d.GetSwapping() })
 	}},
+	{LevelReplacement, "undeletes and restores in place", usesUndo},
 	{LevelReplacement, "readmission", usesReadmission},
 	{LevelReplacement, "maintenance", usesMaintenance},
 	{LevelReplacement, "backup policies and tiers of retention", usesBackupPolicies},

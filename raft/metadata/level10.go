@@ -14,6 +14,8 @@ func (v *View) AtLevel10() *View {
 	}
 	w := *v
 	w.level, w.settings = LevelHealth, nil
+	w.cluster = proto.CloneOf(v.cluster)
+	w.cluster.DeleteRetention = 0
 	if v.security != nil {
 		w.security = proto.CloneOf(v.security)
 		w.security.Removed = nil
@@ -29,10 +31,8 @@ func (v *View) AtLevel10() *View {
 		w.disks = w.disks.Set(id, d)
 	}
 	for id, vol := range entries(v.volumes) {
-		if vol.Integrity.GetRunning().GetProven() == 0 && vol.Integrity.GetLast().GetProven() == 0 {
-			continue
-		}
 		vol = vol.annotated()
+		vol.dropUndo()
 		for _, s := range []*metapb.Scrub{vol.Integrity.GetRunning(), vol.Integrity.GetLast()} {
 			if s != nil {
 				s.Proven = 0

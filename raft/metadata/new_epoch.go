@@ -84,6 +84,7 @@ func (d *draft) close(v *volume, recorded bool) *volume {
 	next.attachments, next.Share, next.move, next.Cuts = nil, nil, nil, nil
 	next.suspendLoad()
 	next.suspendRetention()
+	next.suspendDeletion()
 	if v.pending() { // the disks may hold members of different attempts
 		d.ungroup(next)
 	}

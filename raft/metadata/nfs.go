@@ -65,7 +65,7 @@ func (d *draft) applyShare(c *metapb.ShareCommand) (*metapb.ShareClient, error) 
 
 func (d *draft) addClient(v *volume, want *metapb.ShareClient, version uint64) (*metapb.ShareClient, error) {
 	c := &metapb.ShareClient{Id: want.GetId(), Node: want.GetNode(), ReadOnly: want.GetReadOnly(), CreatedAt: d.time}
-	if err := cmp.Or(checkClient(c), v.finished(), v.loaded()); err != nil {
+	if err := cmp.Or(checkClient(c), v.finished(), v.usable()); err != nil {
 		return nil, err
 	}
 	clients := v.Share.GetClients()

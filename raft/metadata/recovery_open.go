@@ -23,7 +23,7 @@ func (d *draft) open(id block.VolumeID, c *metapb.RecoveryCommand_Open) error {
 	next.Recovery, next.Version = nil, max(next.Version, next.grant.Generation+1)
 	next.Size = max(v.Size, c.Size)
 	next.WantedSize = next.Size
-	if err := cmp.Or(next.redescribe(c.Description), d.placeReplicas(next, c)); err != nil {
+	if err := cmp.Or(next.redescribe(c.Description, d.at), d.placeReplicas(next, c)); err != nil {
 		return err
 	}
 	next.setEffective(next.fewestReplicas(), next.Wanted().Durability) // the takeover syncs every replica
@@ -48,7 +48,7 @@ func (d *draft) open(id block.VolumeID, c *metapb.RecoveryCommand_Open) error {
 }
 
 // redescribe applies the changes that a newer description shows to a volume that is not stored yet.
-func (v *volume) redescribe(description []byte) error {
+func (v *volume) redescribe(description []byte, level uint32) error {
 	if len(description) == 0 {
 		return nil
 	}
@@ -57,8 +57,14 @@ func (v *volume) redescribe(description []byte) error {
 		return err
 	}
 	v.Policy, v.WantedPolicy = newer.Policy, nil
-	if v.Loading() && newer.Load.GetFinished() {
+	switch {
+	case v.overwriting() && !newer.Loading():
+		v.endOverwrite("")
+	case v.Loading() && newer.Load.GetFinished():
 		v.Load = newer.Load
+	case !v.Loading() && newer.Loading() && level >= LevelReplacement: // an overwrite has begun since
+		v.Load = newer.Load
+		v.suspendLoad()
 	}
 	if newer.Revert.GetGeneration() > v.Revert.GetGeneration() {
 		v.Revert = newer.Revert

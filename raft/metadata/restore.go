@@ -41,8 +41,12 @@ func checkNewLoad(c *metapb.CreateVolume) error {
 	return fmt.Errorf("%w: a new load has either an origin, or a target and a backup, and no other field", block.ErrInvalid)
 }
 
-// loaded returns ErrPrecondition until a restore or an import has filled the volume.
-func (v *volume) loaded() error {
+// usable returns ErrNotFound for a deleted volume, and ErrPrecondition until a restore or an import
+// has filled the volume.
+func (v *volume) usable() error {
+	if v.deleted() {
+		return fmt.Errorf("%w: volume %q was deleted", block.ErrNotFound, v.Deletion.Name)
+	}
 	if v.Standby() != nil {
 		return fmt.Errorf("%w: volume %q is a standby that follows %s: promote it first with `gabion standby promote %s`",
 			block.ErrPrecondition, v.Name, v.Load.Content(), v.Id)
@@ -56,10 +60,11 @@ func (v *volume) loaded() error {
 
 // admits refuses every consumer but the loader until the volume is loaded.
 func (v *volume) admits(node string) error {
-	if s := v.Standby(); node == v.Load.GetLoader() && (s == nil || roundWrites(s)) {
+	fenced := v.overwriting() && (len(v.Cuts) > 0 || v.Load.Permanent)
+	if s := v.Standby(); v.Loading() && node == v.Load.Loader && !fenced && (s == nil || roundWrites(s)) {
 		return nil
 	}
-	return v.loaded()
+	return v.usable()
 }
 
 // suspendLoad keeps loaders away from a changed volume whose record may be stale. Quorum recovery
@@ -75,6 +80,13 @@ func (d *draft) updateLoad(c *metapb.UpdateLoadRequest) (*metapb.Volume, error) 
 	v, err := d.find(c.VolumeId)
 	if err != nil {
 		return nil, err
+	}
+	switch o := v.Overwrite; {
+	case o == nil:
+	case c.Step == metapb.UpdateLoadRequest_STOP && c.SnapshotId == o.SnapshotId:
+		return d.stopOverwrite(v, c)
+	case !o.Running && o.Failure == "" && (c.Loader == o.Loader || c.Step == metapb.UpdateLoadRequest_RELEASE) && !v.Loading():
+		return v.Volume, nil // a repetition of its last step
 	}
 	if err := cmp.Or(v.mayUpdateLoad(c), v.recovered()); err != nil {
 		return nil, err
@@ -99,6 +111,10 @@ func (d *draft) updateLoad(c *metapb.UpdateLoadRequest) (*metapb.Volume, error) 
 	case c.Step == metapb.UpdateLoadRequest_FAIL:
 		d.emitVolume(LoadFailed, next, "", "loading volume %q failed: %s", v.Name, l.Failure)
 	}
+	if next.overwriting() && !next.Loading() {
+		next = next.changed() // so that the replicas stop describing it as incomplete
+		next.endOverwrite("")
+	}
 	return d.store(next), nil
 }
 
@@ -121,6 +137,8 @@ func (v *volume) mayUpdateLoad(c *metapb.UpdateLoadRequest) error {
 			block.ErrPrecondition, v.Name, v.Id)
 	case c.Step == metapb.UpdateLoadRequest_STOP, c.Step == metapb.UpdateLoadRequest_PROMOTE:
 		return nil
+	case v.overwriting() && l.Permanent && (c.Step != metapb.UpdateLoadRequest_FAIL || !c.Permanent):
+		return fmt.Errorf("%w: the restore of volume %q is being rolled back: %s", block.ErrStale, v.Name, l.Failure)
 	case l.Standby.GetStopped():
 		return fmt.Errorf("%w: volume %q no longer follows its source, because of a promotion", block.ErrStale, v.Name)
 	case c.Loader != l.Loader && !(begins && (l.Finished || c.Replaces == l.Loader)):

@@ -57,6 +57,7 @@ func (d *draft) revertVolume(c *metapb.RevertVolume) (*metapb.Volume, error) {
 		snapshot, _ = d.volumes.Get(snapshot.id)
 	}
 	next := d.discardContent(v, snapshot)
+	next.cancelOverwrite()
 	next.Revert = &metapb.Revert{
 		SnapshotId: snapshot.Id, SnapshotName: snapshot.Name, FromVersion: c.Version,
 		Generation: next.grant.Generation, RequestedAt: d.time, Pending: true,
@@ -83,7 +84,11 @@ func (d *draft) mayRevert(v, snapshot *volume) error {
 	case len(v.users()) > 0:
 		return fmt.Errorf("%w: volume %q is attached to %s: detach it first", block.ErrInUse, v.Name, nodesOf(v.users()))
 	}
-	return cmp.Or(v.recovered(), v.loaded(), snapshot.finished(), d.checkNoPendingClones(v, block.ErrUnavailable), d.checkClonable(snapshot, d.at))
+	unusable := v.usable()
+	if v.overwriting() { // the revert rolls it back
+		unusable = nil
+	}
+	return cmp.Or(v.recovered(), unusable, snapshot.finished(), d.checkNoPendingClones(v, block.ErrUnavailable), d.checkClonable(snapshot, d.at))
 }
 
 // discardContent returns a volume without its data and without what was known about that data. The

@@ -34,14 +34,14 @@ func usesSchedules(c *metapb.Command) bool {
 // Scheduled yields the volumes that have a schedule, or still have the state of one, by id.
 func (v *View) Scheduled() iter.Seq[*metapb.Volume] {
 	return matching(v.volumes, func(vol *volume) bool {
-		return !vol.Snapshot && (vol.Schedules != nil ||
+		return !vol.Snapshot && !vol.deleted() && (vol.Schedules != nil ||
 			v.Schedule(vol.Volume, snapshotSchedule).Schedule != "" || v.Schedule(vol.Volume, backupSchedule).Schedule != "")
 	})
 }
 
 // Schedulable reports whether schedules may copy a volume, and delete its older copies.
 func Schedulable(v *metapb.Volume) bool {
-	return v != nil && v.Recovery == nil && !v.Loading() && !v.GetRevert().GetPending() && !v.GetSource().GetPending()
+	return v != nil && v.Recovery == nil && v.Deletion == nil && !v.Loading() && !v.GetRevert().GetPending() && !v.GetSource().GetPending()
 }
 
 // applySchedule keeps the volume's version, so that outcomes never make a primary's fenced commands

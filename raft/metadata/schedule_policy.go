@@ -28,7 +28,7 @@ var namespaceName = regexp.MustCompile(`^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?$`)
 func (v *View) Schedule(vol *metapb.Volume, kind metapb.ScheduleKind) metapb.SchedulePolicy {
 	p := vol.GetPolicy()
 	own := p.Schedule(kind)
-	if vol == nil || vol.Snapshot || kind != backupSchedule || own.Schedule != "" || p.GetBackupPolicy() == metapb.Policy_NO_BACKUP_POLICY {
+	if vol == nil || vol.Snapshot || vol.Deletion != nil || kind != backupSchedule || own.Schedule != "" || p.GetBackupPolicy() == metapb.Policy_NO_BACKUP_POLICY {
 		return own
 	}
 	for _, namespace := range [...]string{vol.Claim.GetNamespace(), ""} {

@@ -138,6 +138,8 @@ func (d *draft) apply(c *metapb.Command) (proto.Message, error) {
 		return result(d.resizeVolume(k.ResizeVolume))
 	case *metapb.Command_DeleteVolume:
 		return nil, d.deleteVolume(k.DeleteVolume)
+	case *metapb.Command_Undo:
+		return result(d.applyUndo(k.Undo))
 	case *metapb.Command_AttachVolume:
 		return result(d.attachVolume(k.AttachVolume))
 	case *metapb.Command_DetachVolume:

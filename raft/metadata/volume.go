@@ -99,9 +99,9 @@ func (d *draft) account(v *volume) {
 }
 
 // addProvisioned adds bytes, which may be negative, to the provisioned space. Snapshots are
-// read-only and do not count.
+// read-only and do not count, nor do deleted volumes.
 func (d *draft) addProvisioned(v *metapb.Volume, bytes int64) {
-	if v.Snapshot {
+	if v.Snapshot || v.Deletion != nil {
 		return
 	}
 	p := v.Wanted()
@@ -152,7 +152,7 @@ func (d *draft) resizeVolume(c *metapb.ResizeVolume) (*metapb.Volume, error) {
 	if err != nil {
 		return nil, err
 	}
-	if err := cmp.Or(v.finished(), v.loaded()); err != nil {
+	if err := cmp.Or(v.finished(), v.usable()); err != nil {
 		return nil, err
 	}
 	if err := block.ValidateSize(c.Size); err != nil {
@@ -199,17 +199,19 @@ func (d *draft) deleteVolume(c *metapb.DeleteVolume) error {
 		return err
 	}
 	switch v, ok := d.volumes.Get(id); {
-	case !ok:
+	case !ok, v.deleted():
 		return nil
 	case v.group() != nil:
 		return d.deleteMember(v, c)
+	case c.PurgeAt != 0 && v.retainable():
+		return cmp.Or(d.checkDetached(v), d.checkNoPendingClones(v, block.ErrInUse), v.seenAt(c.Version), d.softDelete(v, c.PurgeAt))
 	default:
 		return d.deleteOne(v, c.Version)
 	}
 }
 
-// deleteOne deletes a volume that is not in use. Unless version is 0, the volume must have it.
-func (d *draft) deleteOne(v *volume, version uint64) error {
+// checkDetached refuses to delete a volume that a consumer uses.
+func (d *draft) checkDetached(v *volume) error {
 	held := v.users()
 	// Attachments being revoked do not block deletion: the replica needed to confirm the detach may
 	// be lost.
@@ -219,12 +221,20 @@ func (d *draft) deleteOne(v *volume, version uint64) error {
 	if len(held) > 0 && !v.Loading() { // nor does a loader, which may have been killed
 		return fmt.Errorf("%w: volume %q is attached to %s: detach it first", block.ErrInUse, v.Name, nodesOf(held))
 	}
+	return nil
+}
+
+// deleteOne removes a volume that is not in use. Unless version is 0, the volume must have it.
+func (d *draft) deleteOne(v *volume, version uint64) error {
+	if err := d.checkDetached(v); err != nil {
+		return err
+	}
 	stale := v.seenAt(version)
 	if v.Standby() != nil && !v.Load.Suspended {
 		d.deleteRounds(v, "")
 		v = d.lookup(v.id)
 	}
-	if err := cmp.Or(d.checkNoPendingClones(v, block.ErrInUse), d.checkNotApplied(v), stale); err != nil {
+	if err := cmp.Or(d.checkNoPendingClones(v, block.ErrInUse), d.checkNotApplied(v), d.checkNotKept(v), stale); err != nil {
 		return err
 	}
 	d.remove(v)

@@ -123,6 +123,7 @@ type Command struct {
 	//	*Command_SetOvercommit
 	//	*Command_CreateGroup
 	//	*Command_Share
+	//	*Command_Undo
 	//	*Command_SetDeparture
 	//	*Command_ReadmitNode
 	//	*Command_SetMaintenance
@@ -543,6 +544,15 @@ func (x *Command) GetShare() *ShareCommand {
 	return nil
 }
 
+func (x *Command) GetUndo() *UndoCommand {
+	if x != nil {
+		if x, ok := x.Kind.(*Command_Undo); ok {
+			return x.Undo
+		}
+	}
+	return nil
+}
+
 func (x *Command) GetSetDeparture() *SetDepartureRequest {
 	if x != nil {
 		if x, ok := x.Kind.(*Command_SetDeparture); ok {
@@ -757,6 +767,10 @@ type Command_Share struct {
 	Share *ShareCommand `protobuf:"bytes,53,opt,name=share,proto3,oneof"`
 }
 
+type Command_Undo struct {
+	Undo *UndoCommand `protobuf:"bytes,60,opt,name=undo,proto3,oneof"`
+}
+
 type Command_SetDeparture struct {
 	SetDeparture *SetDepartureRequest `protobuf:"bytes,54,opt,name=set_departure,json=setDeparture,proto3,oneof"`
 }
@@ -859,6 +873,8 @@ func (*Command_CreateGroup) isCommand_Kind() {}
 
 func (*Command_Share) isCommand_Kind() {}
 
+func (*Command_Undo) isCommand_Kind() {}
+
 func (*Command_SetDeparture) isCommand_Kind() {}
 
 func (*Command_ReadmitNode) isCommand_Kind() {}
@@ -876,8 +892,9 @@ type InitCluster struct {
 	ClusterId       string                 `protobuf:"bytes,1,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
 	ExtentSize      int64                  `protobuf:"varint,2,opt,name=extent_size,json=extentSize,proto3" json:"extent_size,omitempty"`
 	DefaultReplicas uint32                 `protobuf:"varint,3,opt,name=default_replicas,json=defaultReplicas,proto3" json:"default_replicas,omitempty"`
-	Overcommit      uint32                 `protobuf:"varint,4,opt,name=overcommit,proto3" json:"overcommit,omitempty"` // provisioned bytes per byte of capacity; 0: the default of raft/placement
-	Security        *Security              `protobuf:"bytes,5,opt,name=security,proto3" json:"security,omitempty"`      // of a cluster that starts with TLS; only in the command. Since level 9
+	Overcommit      uint32                 `protobuf:"varint,4,opt,name=overcommit,proto3" json:"overcommit,omitempty"`                                  // provisioned bytes per byte of capacity; 0: the default of raft/placement
+	Security        *Security              `protobuf:"bytes,5,opt,name=security,proto3" json:"security,omitempty"`                                       // of a cluster that starts with TLS; only in the command. Since level 9
+	DeleteRetention int64                  `protobuf:"varint,6,opt,name=delete_retention,json=deleteRetention,proto3" json:"delete_retention,omitempty"` // nanoseconds, unless the leader has its own value. Since level 11
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
@@ -945,6 +962,13 @@ func (x *InitCluster) GetSecurity() *Security {
 		return x.Security
 	}
 	return nil
+}
+
+func (x *InitCluster) GetDeleteRetention() int64 {
+	if x != nil {
+		return x.DeleteRetention
+	}
+	return 0
 }
 
 // Changes the overcommit ratio of an initialised cluster. Since level 10.
@@ -1292,6 +1316,7 @@ type DeleteVolume struct {
 	Id            string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
 	Version       uint64                 `protobuf:"varint,2,opt,name=version,proto3" json:"version,omitempty"`                      // expected version of the volume; 0: any. Since level 8
 	WithGroup     bool                   `protobuf:"varint,3,opt,name=with_group,json=withGroup,proto3" json:"with_group,omitempty"` // also delete the other members of its group. Since level 10
+	PurgeAt       int64                  `protobuf:"varint,4,opt,name=purge_at,json=purgeAt,proto3" json:"purge_at,omitempty"`       // until when the volume can be undeleted; 0: it is removed at once. Since level 11
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1345,6 +1370,13 @@ func (x *DeleteVolume) GetWithGroup() bool {
 		return x.WithGroup
 	}
 	return false
+}
+
+func (x *DeleteVolume) GetPurgeAt() int64 {
+	if x != nil {
+		return x.PurgeAt
+	}
+	return 0
 }
 
 type AttachVolume struct {
@@ -2722,7 +2754,8 @@ var File_command_proto protoreflect.FileDescriptor
 const file_command_proto_rawDesc = "" +
 	"\n" +
 	"\rcommand.proto\x12\tgabion.v1\x1a\x13backup_policy.proto\x1a\x0fdeparture.proto\x1a\fgroups.proto\x1a\rhistory.proto\x1a\x0fintegrity.proto\x1a\n" +
-	"load.proto\x1a\vnodes.proto\x1a\robjects.proto\x1a\x0erecovery.proto\x1a\frevert.proto\x1a\x0eschedule.proto\x1a\x0esecurity.proto\x1a\x16security_command.proto\x1a\vshare.proto\x1a\fstamps.proto\"\xd0\x16\n" +
+	"load.proto\x1a\vnodes.proto\x1a\robjects.proto\x1a\x0erecovery.proto\x1a\frevert.proto\x1a\x0eschedule.proto\x1a\x0esecurity.proto\x1a\x16security_command.proto\x1a\vshare.proto\x1a\fstamps.proto\x1a\n" +
+	"undo.proto\"\xfe\x16\n" +
 	"\aCommand\x12\x14\n" +
 	"\x05level\x18\x01 \x01(\rR\x05level\x12\x12\n" +
 	"\x04time\x18\x02 \x01(\x03R\x04time\x12\x14\n" +
@@ -2776,14 +2809,15 @@ const file_command_proto_rawDesc = "" +
 	"\rreport_stamps\x182 \x01(\v2\x1e.gabion.v1.ReportStampsRequestH\x00R\freportStamps\x12A\n" +
 	"\x0eset_overcommit\x183 \x01(\v2\x18.gabion.v1.SetOvercommitH\x00R\rsetOvercommit\x12;\n" +
 	"\fcreate_group\x184 \x01(\v2\x16.gabion.v1.CreateGroupH\x00R\vcreateGroup\x12/\n" +
-	"\x05share\x185 \x01(\v2\x17.gabion.v1.ShareCommandH\x00R\x05share\x12E\n" +
+	"\x05share\x185 \x01(\v2\x17.gabion.v1.ShareCommandH\x00R\x05share\x12,\n" +
+	"\x04undo\x18< \x01(\v2\x16.gabion.v1.UndoCommandH\x00R\x04undo\x12E\n" +
 	"\rset_departure\x186 \x01(\v2\x1e.gabion.v1.SetDepartureRequestH\x00R\fsetDeparture\x12;\n" +
 	"\freadmit_node\x187 \x01(\v2\x16.gabion.v1.ReadmitNodeH\x00R\vreadmitNode\x12D\n" +
 	"\x0fset_maintenance\x188 \x01(\v2\x19.gabion.v1.SetMaintenanceH\x00R\x0esetMaintenance\x12Q\n" +
 	"\x14set_default_replicas\x189 \x01(\v2\x1d.gabion.v1.SetDefaultReplicasH\x00R\x12setDefaultReplicas\x12O\n" +
 	"\x11set_backup_policy\x18: \x01(\v2!.gabion.v1.SetBackupPolicyRequestH\x00R\x0fsetBackupPolicy\x12X\n" +
 	"\x14delete_backup_policy\x18; \x01(\v2$.gabion.v1.DeleteBackupPolicyRequestH\x00R\x12deleteBackupPolicyB\x06\n" +
-	"\x04kind\"\xc9\x01\n" +
+	"\x04kind\"\xf4\x01\n" +
 	"\vInitCluster\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x1f\n" +
@@ -2793,7 +2827,8 @@ const file_command_proto_rawDesc = "" +
 	"\n" +
 	"overcommit\x18\x04 \x01(\rR\n" +
 	"overcommit\x12/\n" +
-	"\bsecurity\x18\x05 \x01(\v2\x13.gabion.v1.SecurityR\bsecurity\"%\n" +
+	"\bsecurity\x18\x05 \x01(\v2\x13.gabion.v1.SecurityR\bsecurity\x12)\n" +
+	"\x10delete_retention\x18\x06 \x01(\x03R\x0fdeleteRetention\"%\n" +
 	"\rSetOvercommit\x12\x14\n" +
 	"\x05ratio\x18\x01 \x01(\rR\x05ratio\"v\n" +
 	"\aPutNode\x12#\n" +
@@ -2819,12 +2854,13 @@ const file_command_proto_rawDesc = "" +
 	"\x05flush\x18\v \x01(\v2\x10.gabion.v1.FlushR\x05flush\"2\n" +
 	"\fResizeVolume\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
-	"\x04size\x18\x02 \x01(\x03R\x04size\"W\n" +
+	"\x04size\x18\x02 \x01(\x03R\x04size\"r\n" +
 	"\fDeleteVolume\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\x04R\aversion\x12\x1d\n" +
 	"\n" +
-	"with_group\x18\x03 \x01(\bR\twithGroup\"_\n" +
+	"with_group\x18\x03 \x01(\bR\twithGroup\x12\x19\n" +
+	"\bpurge_at\x18\x04 \x01(\x03R\apurgeAt\"_\n" +
 	"\fAttachVolume\x125\n" +
 	"\n" +
 	"attachment\x18\x01 \x01(\v2\x15.gabion.v1.AttachmentR\n" +
@@ -2982,38 +3018,39 @@ var file_command_proto_goTypes = []any{
 	(*RecordOutage)(nil),              // 39: gabion.v1.RecordOutage
 	(*ReportStampsRequest)(nil),       // 40: gabion.v1.ReportStampsRequest
 	(*CreateGroup)(nil),               // 41: gabion.v1.CreateGroup
-	(*SetDepartureRequest)(nil),       // 42: gabion.v1.SetDepartureRequest
-	(*ReadmitNode)(nil),               // 43: gabion.v1.ReadmitNode
-	(*SetMaintenance)(nil),            // 44: gabion.v1.SetMaintenance
-	(*SetDefaultReplicas)(nil),        // 45: gabion.v1.SetDefaultReplicas
-	(*SetBackupPolicyRequest)(nil),    // 46: gabion.v1.SetBackupPolicyRequest
-	(*DeleteBackupPolicyRequest)(nil), // 47: gabion.v1.DeleteBackupPolicyRequest
-	(*Security)(nil),                  // 48: gabion.v1.Security
-	(*Node)(nil),                      // 49: gabion.v1.Node
-	(*Disk)(nil),                      // 50: gabion.v1.Disk
-	(*Policy)(nil),                    // 51: gabion.v1.Policy
-	(*Claim)(nil),                     // 52: gabion.v1.Claim
-	(*Load)(nil),                      // 53: gabion.v1.Load
-	(*Flush)(nil),                     // 54: gabion.v1.Flush
-	(*Attachment)(nil),                // 55: gabion.v1.Attachment
-	(*ShareClient)(nil),               // 56: gabion.v1.ShareClient
-	(*RecordOwnersRequest)(nil),       // 57: gabion.v1.RecordOwnersRequest
-	(*Fence)(nil),                     // 58: gabion.v1.Fence
-	(*Takeover)(nil),                  // 59: gabion.v1.Takeover
-	(*CommitRuns)(nil),                // 60: gabion.v1.CommitRuns
-	(*ConfirmSize)(nil),               // 61: gabion.v1.ConfirmSize
-	(*ConfirmDetach)(nil),             // 62: gabion.v1.ConfirmDetach
-	(*Leave)(nil),                     // 63: gabion.v1.Leave
-	(*Join)(nil),                      // 64: gabion.v1.Join
-	(*MoveRun)(nil),                   // 65: gabion.v1.MoveRun
-	(*TakeCut)(nil),                   // 66: gabion.v1.TakeCut
-	(*FinishCut)(nil),                 // 67: gabion.v1.FinishCut
-	(*DropReplica)(nil),               // 68: gabion.v1.DropReplica
-	(*ConfirmWriteThrough)(nil),       // 69: gabion.v1.ConfirmWriteThrough
-	(Volume_Format)(0),                // 70: gabion.v1.Volume.Format
-	(*Consumer)(nil),                  // 71: gabion.v1.Consumer
-	(*Move)(nil),                      // 72: gabion.v1.Move
-	(*Event)(nil),                     // 73: gabion.v1.Event
+	(*UndoCommand)(nil),               // 42: gabion.v1.UndoCommand
+	(*SetDepartureRequest)(nil),       // 43: gabion.v1.SetDepartureRequest
+	(*ReadmitNode)(nil),               // 44: gabion.v1.ReadmitNode
+	(*SetMaintenance)(nil),            // 45: gabion.v1.SetMaintenance
+	(*SetDefaultReplicas)(nil),        // 46: gabion.v1.SetDefaultReplicas
+	(*SetBackupPolicyRequest)(nil),    // 47: gabion.v1.SetBackupPolicyRequest
+	(*DeleteBackupPolicyRequest)(nil), // 48: gabion.v1.DeleteBackupPolicyRequest
+	(*Security)(nil),                  // 49: gabion.v1.Security
+	(*Node)(nil),                      // 50: gabion.v1.Node
+	(*Disk)(nil),                      // 51: gabion.v1.Disk
+	(*Policy)(nil),                    // 52: gabion.v1.Policy
+	(*Claim)(nil),                     // 53: gabion.v1.Claim
+	(*Load)(nil),                      // 54: gabion.v1.Load
+	(*Flush)(nil),                     // 55: gabion.v1.Flush
+	(*Attachment)(nil),                // 56: gabion.v1.Attachment
+	(*ShareClient)(nil),               // 57: gabion.v1.ShareClient
+	(*RecordOwnersRequest)(nil),       // 58: gabion.v1.RecordOwnersRequest
+	(*Fence)(nil),                     // 59: gabion.v1.Fence
+	(*Takeover)(nil),                  // 60: gabion.v1.Takeover
+	(*CommitRuns)(nil),                // 61: gabion.v1.CommitRuns
+	(*ConfirmSize)(nil),               // 62: gabion.v1.ConfirmSize
+	(*ConfirmDetach)(nil),             // 63: gabion.v1.ConfirmDetach
+	(*Leave)(nil),                     // 64: gabion.v1.Leave
+	(*Join)(nil),                      // 65: gabion.v1.Join
+	(*MoveRun)(nil),                   // 66: gabion.v1.MoveRun
+	(*TakeCut)(nil),                   // 67: gabion.v1.TakeCut
+	(*FinishCut)(nil),                 // 68: gabion.v1.FinishCut
+	(*DropReplica)(nil),               // 69: gabion.v1.DropReplica
+	(*ConfirmWriteThrough)(nil),       // 70: gabion.v1.ConfirmWriteThrough
+	(Volume_Format)(0),                // 71: gabion.v1.Volume.Format
+	(*Consumer)(nil),                  // 72: gabion.v1.Consumer
+	(*Move)(nil),                      // 73: gabion.v1.Move
+	(*Event)(nil),                     // 74: gabion.v1.Event
 }
 var file_command_proto_depIdxs = []int32{
 	2,  // 0: gabion.v1.Command.init_cluster:type_name -> gabion.v1.InitCluster
@@ -3055,49 +3092,50 @@ var file_command_proto_depIdxs = []int32{
 	3,  // 36: gabion.v1.Command.set_overcommit:type_name -> gabion.v1.SetOvercommit
 	41, // 37: gabion.v1.Command.create_group:type_name -> gabion.v1.CreateGroup
 	11, // 38: gabion.v1.Command.share:type_name -> gabion.v1.ShareCommand
-	42, // 39: gabion.v1.Command.set_departure:type_name -> gabion.v1.SetDepartureRequest
-	43, // 40: gabion.v1.Command.readmit_node:type_name -> gabion.v1.ReadmitNode
-	44, // 41: gabion.v1.Command.set_maintenance:type_name -> gabion.v1.SetMaintenance
-	45, // 42: gabion.v1.Command.set_default_replicas:type_name -> gabion.v1.SetDefaultReplicas
-	46, // 43: gabion.v1.Command.set_backup_policy:type_name -> gabion.v1.SetBackupPolicyRequest
-	47, // 44: gabion.v1.Command.delete_backup_policy:type_name -> gabion.v1.DeleteBackupPolicyRequest
-	48, // 45: gabion.v1.InitCluster.security:type_name -> gabion.v1.Security
-	49, // 46: gabion.v1.PutNode.node:type_name -> gabion.v1.Node
-	50, // 47: gabion.v1.PutNode.disks:type_name -> gabion.v1.Disk
-	50, // 48: gabion.v1.PutDisks.disks:type_name -> gabion.v1.Disk
-	51, // 49: gabion.v1.CreateVolume.policy:type_name -> gabion.v1.Policy
-	52, // 50: gabion.v1.CreateVolume.claim:type_name -> gabion.v1.Claim
-	53, // 51: gabion.v1.CreateVolume.load:type_name -> gabion.v1.Load
-	54, // 52: gabion.v1.CreateVolume.flush:type_name -> gabion.v1.Flush
-	55, // 53: gabion.v1.AttachVolume.attachment:type_name -> gabion.v1.Attachment
-	56, // 54: gabion.v1.ShareCommand.add:type_name -> gabion.v1.ShareClient
-	56, // 55: gabion.v1.ShareCommand.locate:type_name -> gabion.v1.ShareClient
-	55, // 56: gabion.v1.ShareCommand.export:type_name -> gabion.v1.Attachment
-	57, // 57: gabion.v1.ShareCommand.owners:type_name -> gabion.v1.RecordOwnersRequest
-	58, // 58: gabion.v1.FencedCommand.fence:type_name -> gabion.v1.Fence
-	59, // 59: gabion.v1.FencedCommand.takeover:type_name -> gabion.v1.Takeover
-	60, // 60: gabion.v1.FencedCommand.commit_runs:type_name -> gabion.v1.CommitRuns
-	61, // 61: gabion.v1.FencedCommand.confirm_size:type_name -> gabion.v1.ConfirmSize
-	62, // 62: gabion.v1.FencedCommand.confirm_detach:type_name -> gabion.v1.ConfirmDetach
-	63, // 63: gabion.v1.FencedCommand.leave:type_name -> gabion.v1.Leave
-	64, // 64: gabion.v1.FencedCommand.join:type_name -> gabion.v1.Join
-	65, // 65: gabion.v1.FencedCommand.move_run:type_name -> gabion.v1.MoveRun
-	66, // 66: gabion.v1.FencedCommand.take_cut:type_name -> gabion.v1.TakeCut
-	67, // 67: gabion.v1.FencedCommand.finish_cut:type_name -> gabion.v1.FinishCut
-	68, // 68: gabion.v1.FencedCommand.drop_replica:type_name -> gabion.v1.DropReplica
-	69, // 69: gabion.v1.FencedCommand.confirm_write_through:type_name -> gabion.v1.ConfirmWriteThrough
-	70, // 70: gabion.v1.SetFormat.format:type_name -> gabion.v1.Volume.Format
-	71, // 71: gabion.v1.PutConsumer.consumer:type_name -> gabion.v1.Consumer
-	0,  // 72: gabion.v1.MarkDisks.mark:type_name -> gabion.v1.MarkDisks.Mark
-	20, // 73: gabion.v1.PlanMoves.moves:type_name -> gabion.v1.VolumeMove
-	72, // 74: gabion.v1.VolumeMove.move:type_name -> gabion.v1.Move
-	51, // 75: gabion.v1.SetPolicy.changes:type_name -> gabion.v1.Policy
-	73, // 76: gabion.v1.RecordEvent.event:type_name -> gabion.v1.Event
-	77, // [77:77] is the sub-list for method output_type
-	77, // [77:77] is the sub-list for method input_type
-	77, // [77:77] is the sub-list for extension type_name
-	77, // [77:77] is the sub-list for extension extendee
-	0,  // [0:77] is the sub-list for field type_name
+	42, // 39: gabion.v1.Command.undo:type_name -> gabion.v1.UndoCommand
+	43, // 40: gabion.v1.Command.set_departure:type_name -> gabion.v1.SetDepartureRequest
+	44, // 41: gabion.v1.Command.readmit_node:type_name -> gabion.v1.ReadmitNode
+	45, // 42: gabion.v1.Command.set_maintenance:type_name -> gabion.v1.SetMaintenance
+	46, // 43: gabion.v1.Command.set_default_replicas:type_name -> gabion.v1.SetDefaultReplicas
+	47, // 44: gabion.v1.Command.set_backup_policy:type_name -> gabion.v1.SetBackupPolicyRequest
+	48, // 45: gabion.v1.Command.delete_backup_policy:type_name -> gabion.v1.DeleteBackupPolicyRequest
+	49, // 46: gabion.v1.InitCluster.security:type_name -> gabion.v1.Security
+	50, // 47: gabion.v1.PutNode.node:type_name -> gabion.v1.Node
+	51, // 48: gabion.v1.PutNode.disks:type_name -> gabion.v1.Disk
+	51, // 49: gabion.v1.PutDisks.disks:type_name -> gabion.v1.Disk
+	52, // 50: gabion.v1.CreateVolume.policy:type_name -> gabion.v1.Policy
+	53, // 51: gabion.v1.CreateVolume.claim:type_name -> gabion.v1.Claim
+	54, // 52: gabion.v1.CreateVolume.load:type_name -> gabion.v1.Load
+	55, // 53: gabion.v1.CreateVolume.flush:type_name -> gabion.v1.Flush
+	56, // 54: gabion.v1.AttachVolume.attachment:type_name -> gabion.v1.Attachment
+	57, // 55: gabion.v1.ShareCommand.add:type_name -> gabion.v1.ShareClient
+	57, // 56: gabion.v1.ShareCommand.locate:type_name -> gabion.v1.ShareClient
+	56, // 57: gabion.v1.ShareCommand.export:type_name -> gabion.v1.Attachment
+	58, // 58: gabion.v1.ShareCommand.owners:type_name -> gabion.v1.RecordOwnersRequest
+	59, // 59: gabion.v1.FencedCommand.fence:type_name -> gabion.v1.Fence
+	60, // 60: gabion.v1.FencedCommand.takeover:type_name -> gabion.v1.Takeover
+	61, // 61: gabion.v1.FencedCommand.commit_runs:type_name -> gabion.v1.CommitRuns
+	62, // 62: gabion.v1.FencedCommand.confirm_size:type_name -> gabion.v1.ConfirmSize
+	63, // 63: gabion.v1.FencedCommand.confirm_detach:type_name -> gabion.v1.ConfirmDetach
+	64, // 64: gabion.v1.FencedCommand.leave:type_name -> gabion.v1.Leave
+	65, // 65: gabion.v1.FencedCommand.join:type_name -> gabion.v1.Join
+	66, // 66: gabion.v1.FencedCommand.move_run:type_name -> gabion.v1.MoveRun
+	67, // 67: gabion.v1.FencedCommand.take_cut:type_name -> gabion.v1.TakeCut
+	68, // 68: gabion.v1.FencedCommand.finish_cut:type_name -> gabion.v1.FinishCut
+	69, // 69: gabion.v1.FencedCommand.drop_replica:type_name -> gabion.v1.DropReplica
+	70, // 70: gabion.v1.FencedCommand.confirm_write_through:type_name -> gabion.v1.ConfirmWriteThrough
+	71, // 71: gabion.v1.SetFormat.format:type_name -> gabion.v1.Volume.Format
+	72, // 72: gabion.v1.PutConsumer.consumer:type_name -> gabion.v1.Consumer
+	0,  // 73: gabion.v1.MarkDisks.mark:type_name -> gabion.v1.MarkDisks.Mark
+	20, // 74: gabion.v1.PlanMoves.moves:type_name -> gabion.v1.VolumeMove
+	73, // 75: gabion.v1.VolumeMove.move:type_name -> gabion.v1.Move
+	52, // 76: gabion.v1.SetPolicy.changes:type_name -> gabion.v1.Policy
+	74, // 77: gabion.v1.RecordEvent.event:type_name -> gabion.v1.Event
+	78, // [78:78] is the sub-list for method output_type
+	78, // [78:78] is the sub-list for method input_type
+	78, // [78:78] is the sub-list for extension type_name
+	78, // [78:78] is the sub-list for extension extendee
+	0,  // [0:78] is the sub-list for field type_name
 }
 
 func init() { file_command_proto_init() }
@@ -3120,6 +3158,7 @@ func file_command_proto_init() {
 	file_security_command_proto_init()
 	file_share_proto_init()
 	file_stamps_proto_init()
+	file_undo_proto_init()
 	file_command_proto_msgTypes[0].OneofWrappers = []any{
 		(*Command_InitCluster)(nil),
 		(*Command_PutNode)(nil),
@@ -3160,6 +3199,7 @@ func file_command_proto_init() {
 		(*Command_SetOvercommit)(nil),
 		(*Command_CreateGroup)(nil),
 		(*Command_Share)(nil),
+		(*Command_Undo)(nil),
 		(*Command_SetDeparture)(nil),
 		(*Command_ReadmitNode)(nil),
 		(*Command_SetMaintenance)(nil),

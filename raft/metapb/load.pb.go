@@ -36,7 +36,7 @@ const (
 	UpdateLoadRequest_ROUND    UpdateLoadRequest_Step = 6  // begin round; returns when the volume is large enough
 	UpdateLoadRequest_SNAPSHOT UpdateLoadRequest_Step = 7  // round was flushed in cache_epoch; returns when snapshot_id is ready
 	UpdateLoadRequest_COMMIT   UpdateLoadRequest_Step = 8  // the round of snapshot_id becomes the applied one
-	UpdateLoadRequest_STOP     UpdateLoadRequest_Step = 9  // an operator fences all loaders
+	UpdateLoadRequest_STOP     UpdateLoadRequest_Step = 9  // an operator fences all loaders, also of the overwrite with snapshot_id
 	UpdateLoadRequest_PROMOTE  UpdateLoadRequest_Step = 10 // an operator finishes the stopped, detached load; returns when it is usable
 )
 
@@ -94,7 +94,7 @@ func (x UpdateLoadRequest_Step) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use UpdateLoadRequest_Step.Descriptor instead.
 func (UpdateLoadRequest_Step) EnumDescriptor() ([]byte, []int) {
-	return file_load_proto_rawDescGZIP(), []int{3, 0}
+	return file_load_proto_rawDescGZIP(), []int{4, 0}
 }
 
 // A request sets either origin, or target and backup, or target and standby, and nothing else. The
@@ -229,6 +229,91 @@ func (x *Load) GetStandby() *Standby {
 	return nil
 }
 
+// A restore in place. Since level 11.
+type Overwrite struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	SnapshotId    string                 `protobuf:"bytes,1,opt,name=snapshot_id,json=snapshotId,proto3" json:"snapshot_id,omitempty"` // holds the old content
+	SnapshotName  string                 `protobuf:"bytes,2,opt,name=snapshot_name,json=snapshotName,proto3" json:"snapshot_name,omitempty"`
+	Running       bool                   `protobuf:"varint,3,opt,name=running,proto3" json:"running,omitempty"`                           // the volume's load belongs to it
+	EarlierLoad   *Load                  `protobuf:"bytes,4,opt,name=earlier_load,json=earlierLoad,proto3" json:"earlier_load,omitempty"` // while it runs
+	Loader        string                 `protobuf:"bytes,5,opt,name=loader,proto3" json:"loader,omitempty"`                              // afterwards: the last one, which may repeat its FINISH
+	Failure       string                 `protobuf:"bytes,6,opt,name=failure,proto3" json:"failure,omitempty"`                            // afterwards: why the volume did not get the backup's content
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Overwrite) Reset() {
+	*x = Overwrite{}
+	mi := &file_load_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Overwrite) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Overwrite) ProtoMessage() {}
+
+func (x *Overwrite) ProtoReflect() protoreflect.Message {
+	mi := &file_load_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Overwrite.ProtoReflect.Descriptor instead.
+func (*Overwrite) Descriptor() ([]byte, []int) {
+	return file_load_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *Overwrite) GetSnapshotId() string {
+	if x != nil {
+		return x.SnapshotId
+	}
+	return ""
+}
+
+func (x *Overwrite) GetSnapshotName() string {
+	if x != nil {
+		return x.SnapshotName
+	}
+	return ""
+}
+
+func (x *Overwrite) GetRunning() bool {
+	if x != nil {
+		return x.Running
+	}
+	return false
+}
+
+func (x *Overwrite) GetEarlierLoad() *Load {
+	if x != nil {
+		return x.EarlierLoad
+	}
+	return nil
+}
+
+func (x *Overwrite) GetLoader() string {
+	if x != nil {
+		return x.Loader
+	}
+	return ""
+}
+
+func (x *Overwrite) GetFailure() string {
+	if x != nil {
+		return x.Failure
+	}
+	return ""
+}
+
 // See raft/metadata/STANDBY.md. A request sets only the first three fields.
 type Standby struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -244,7 +329,7 @@ type Standby struct {
 
 func (x *Standby) Reset() {
 	*x = Standby{}
-	mi := &file_load_proto_msgTypes[1]
+	mi := &file_load_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -256,7 +341,7 @@ func (x *Standby) String() string {
 func (*Standby) ProtoMessage() {}
 
 func (x *Standby) ProtoReflect() protoreflect.Message {
-	mi := &file_load_proto_msgTypes[1]
+	mi := &file_load_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -269,7 +354,7 @@ func (x *Standby) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Standby.ProtoReflect.Descriptor instead.
 func (*Standby) Descriptor() ([]byte, []int) {
-	return file_load_proto_rawDescGZIP(), []int{1}
+	return file_load_proto_rawDescGZIP(), []int{2}
 }
 
 func (x *Standby) GetSourceId() string {
@@ -330,7 +415,7 @@ type StandbyRound struct {
 
 func (x *StandbyRound) Reset() {
 	*x = StandbyRound{}
-	mi := &file_load_proto_msgTypes[2]
+	mi := &file_load_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -342,7 +427,7 @@ func (x *StandbyRound) String() string {
 func (*StandbyRound) ProtoMessage() {}
 
 func (x *StandbyRound) ProtoReflect() protoreflect.Message {
-	mi := &file_load_proto_msgTypes[2]
+	mi := &file_load_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -355,7 +440,7 @@ func (x *StandbyRound) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StandbyRound.ProtoReflect.Descriptor instead.
 func (*StandbyRound) Descriptor() ([]byte, []int) {
-	return file_load_proto_rawDescGZIP(), []int{2}
+	return file_load_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *StandbyRound) GetBackup() string {
@@ -425,7 +510,7 @@ type UpdateLoadRequest struct {
 
 func (x *UpdateLoadRequest) Reset() {
 	*x = UpdateLoadRequest{}
-	mi := &file_load_proto_msgTypes[3]
+	mi := &file_load_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -437,7 +522,7 @@ func (x *UpdateLoadRequest) String() string {
 func (*UpdateLoadRequest) ProtoMessage() {}
 
 func (x *UpdateLoadRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_load_proto_msgTypes[3]
+	mi := &file_load_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -450,7 +535,7 @@ func (x *UpdateLoadRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateLoadRequest.ProtoReflect.Descriptor instead.
 func (*UpdateLoadRequest) Descriptor() ([]byte, []int) {
-	return file_load_proto_rawDescGZIP(), []int{3}
+	return file_load_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *UpdateLoadRequest) GetVolumeId() string {
@@ -542,7 +627,15 @@ const file_load_proto_rawDesc = "" +
 	"\bfinished\x18\t \x01(\bR\bfinished\x12\x1c\n" +
 	"\tpermanent\x18\n" +
 	" \x01(\bR\tpermanent\x12,\n" +
-	"\astandby\x18\v \x01(\v2\x12.gabion.v1.StandbyR\astandby\"\xe5\x01\n" +
+	"\astandby\x18\v \x01(\v2\x12.gabion.v1.StandbyR\astandby\"\xd1\x01\n" +
+	"\tOverwrite\x12\x1f\n" +
+	"\vsnapshot_id\x18\x01 \x01(\tR\n" +
+	"snapshotId\x12#\n" +
+	"\rsnapshot_name\x18\x02 \x01(\tR\fsnapshotName\x12\x18\n" +
+	"\arunning\x18\x03 \x01(\bR\arunning\x122\n" +
+	"\fearlier_load\x18\x04 \x01(\v2\x0f.gabion.v1.LoadR\vearlierLoad\x12\x16\n" +
+	"\x06loader\x18\x05 \x01(\tR\x06loader\x12\x18\n" +
+	"\afailure\x18\x06 \x01(\tR\afailure\"\xe5\x01\n" +
 	"\aStandby\x12\x1b\n" +
 	"\tsource_id\x18\x01 \x01(\tR\bsourceId\x12\x1f\n" +
 	"\vsource_name\x18\x02 \x01(\tR\n" +
@@ -604,25 +697,27 @@ func file_load_proto_rawDescGZIP() []byte {
 }
 
 var file_load_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_load_proto_msgTypes = make([]protoimpl.MessageInfo, 4)
+var file_load_proto_msgTypes = make([]protoimpl.MessageInfo, 5)
 var file_load_proto_goTypes = []any{
 	(UpdateLoadRequest_Step)(0), // 0: gabion.v1.UpdateLoadRequest.Step
 	(*Load)(nil),                // 1: gabion.v1.Load
-	(*Standby)(nil),             // 2: gabion.v1.Standby
-	(*StandbyRound)(nil),        // 3: gabion.v1.StandbyRound
-	(*UpdateLoadRequest)(nil),   // 4: gabion.v1.UpdateLoadRequest
+	(*Overwrite)(nil),           // 2: gabion.v1.Overwrite
+	(*Standby)(nil),             // 3: gabion.v1.Standby
+	(*StandbyRound)(nil),        // 4: gabion.v1.StandbyRound
+	(*UpdateLoadRequest)(nil),   // 5: gabion.v1.UpdateLoadRequest
 }
 var file_load_proto_depIdxs = []int32{
-	2, // 0: gabion.v1.Load.standby:type_name -> gabion.v1.Standby
-	3, // 1: gabion.v1.Standby.applied:type_name -> gabion.v1.StandbyRound
-	3, // 2: gabion.v1.Standby.applying:type_name -> gabion.v1.StandbyRound
-	0, // 3: gabion.v1.UpdateLoadRequest.step:type_name -> gabion.v1.UpdateLoadRequest.Step
-	3, // 4: gabion.v1.UpdateLoadRequest.round:type_name -> gabion.v1.StandbyRound
-	5, // [5:5] is the sub-list for method output_type
-	5, // [5:5] is the sub-list for method input_type
-	5, // [5:5] is the sub-list for extension type_name
-	5, // [5:5] is the sub-list for extension extendee
-	0, // [0:5] is the sub-list for field type_name
+	3, // 0: gabion.v1.Load.standby:type_name -> gabion.v1.Standby
+	1, // 1: gabion.v1.Overwrite.earlier_load:type_name -> gabion.v1.Load
+	4, // 2: gabion.v1.Standby.applied:type_name -> gabion.v1.StandbyRound
+	4, // 3: gabion.v1.Standby.applying:type_name -> gabion.v1.StandbyRound
+	0, // 4: gabion.v1.UpdateLoadRequest.step:type_name -> gabion.v1.UpdateLoadRequest.Step
+	4, // 5: gabion.v1.UpdateLoadRequest.round:type_name -> gabion.v1.StandbyRound
+	6, // [6:6] is the sub-list for method output_type
+	6, // [6:6] is the sub-list for method input_type
+	6, // [6:6] is the sub-list for extension type_name
+	6, // [6:6] is the sub-list for extension extendee
+	0, // [0:6] is the sub-list for field type_name
 }
 
 func init() { file_load_proto_init() }
@@ -636,7 +731,7 @@ func file_load_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_load_proto_rawDesc), len(file_load_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   4,
+			NumMessages:   5,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

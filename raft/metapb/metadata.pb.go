@@ -464,6 +464,7 @@ func (x *VolumeRef) GetName() string {
 type GetVolumeRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Volume        *VolumeRef             `protobuf:"bytes,1,opt,name=volume,proto3" json:"volume,omitempty"`
+	OrDeleted     bool                   `protobuf:"varint,2,opt,name=or_deleted,json=orDeleted,proto3" json:"or_deleted,omitempty"` // also find a deleted volume that is not purged yet
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -503,6 +504,13 @@ func (x *GetVolumeRequest) GetVolume() *VolumeRef {
 		return x.Volume
 	}
 	return nil
+}
+
+func (x *GetVolumeRequest) GetOrDeleted() bool {
+	if x != nil {
+		return x.OrDeleted
+	}
+	return false
 }
 
 type GetVolumeResponse struct {
@@ -723,6 +731,7 @@ type ListVolumesRequest struct {
 	SourceId      string                 `protobuf:"bytes,4,opt,name=source_id,json=sourceId,proto3" json:"source_id,omitempty"` // if set, list only the snapshots or clones of this volume
 	Health        bool                   `protobuf:"varint,5,opt,name=health,proto3" json:"health,omitempty"`                    // also report the health of the listed volumes
 	Group         string                 `protobuf:"bytes,6,opt,name=group,proto3" json:"group,omitempty"`                       // if set, list only the members of the group snapshot with this name or id
+	Deleted       bool                   `protobuf:"varint,7,opt,name=deleted,proto3" json:"deleted,omitempty"`                  // list the deleted volumes that are not purged yet, instead of the others
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -797,6 +806,13 @@ func (x *ListVolumesRequest) GetGroup() string {
 		return x.Group
 	}
 	return ""
+}
+
+func (x *ListVolumesRequest) GetDeleted() bool {
+	if x != nil {
+		return x.Deleted
+	}
+	return false
 }
 
 type ListVolumesResponse struct {
@@ -1034,6 +1050,7 @@ func (x *DeleteVolumeRequest) GetWithGroup() bool {
 
 type DeleteVolumeResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
+	Deletion      *Deletion              `protobuf:"bytes,1,opt,name=deletion,proto3" json:"deletion,omitempty"` // present if the volume can be undeleted
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1066,6 +1083,13 @@ func (x *DeleteVolumeResponse) ProtoReflect() protoreflect.Message {
 // Deprecated: Use DeleteVolumeResponse.ProtoReflect.Descriptor instead.
 func (*DeleteVolumeResponse) Descriptor() ([]byte, []int) {
 	return file_metadata_proto_rawDescGZIP(), []int{13}
+}
+
+func (x *DeleteVolumeResponse) GetDeletion() *Deletion {
+	if x != nil {
+		return x.Deletion
+	}
+	return nil
 }
 
 type MoveVolumeRequest struct {
@@ -2241,6 +2265,9 @@ type GetStatusResponse struct {
 	// The conditions by root cause, the most urgent first. A leader of an older release sends none.
 	Causes          []*Cause `protobuf:"bytes,24,rep,name=causes,proto3" json:"causes,omitempty"`
 	DefaultReplicas uint32   `protobuf:"varint,25,opt,name=default_replicas,json=defaultReplicas,proto3" json:"default_replicas,omitempty"` // 0 from an older server
+	DeleteRetention int64    `protobuf:"varint,26,opt,name=delete_retention,json=deleteRetention,proto3" json:"delete_retention,omitempty"` // nanoseconds for which a deleted volume can be undeleted
+	DeletedVolumes  int64    `protobuf:"varint,27,opt,name=deleted_volumes,json=deletedVolumes,proto3" json:"deleted_volumes,omitempty"`    // not purged yet, and not counted in volumes
+	DeletedUsed     int64    `protobuf:"varint,28,opt,name=deleted_used,json=deletedUsed,proto3" json:"deleted_used,omitempty"`             // their part of used
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
@@ -2446,6 +2473,27 @@ func (x *GetStatusResponse) GetCauses() []*Cause {
 func (x *GetStatusResponse) GetDefaultReplicas() uint32 {
 	if x != nil {
 		return x.DefaultReplicas
+	}
+	return 0
+}
+
+func (x *GetStatusResponse) GetDeleteRetention() int64 {
+	if x != nil {
+		return x.DeleteRetention
+	}
+	return 0
+}
+
+func (x *GetStatusResponse) GetDeletedVolumes() int64 {
+	if x != nil {
+		return x.DeletedVolumes
+	}
+	return 0
+}
+
+func (x *GetStatusResponse) GetDeletedUsed() int64 {
+	if x != nil {
+		return x.DeletedUsed
 	}
 	return 0
 }
@@ -4676,7 +4724,8 @@ const file_metadata_proto_rawDesc = "" +
 	"\n" +
 	"\x0emetadata.proto\x12\tgabion.v1\x1a\x13backup_policy.proto\x1a\rchanges.proto\x1a\x0fdeparture.proto\x1a\vdisks.proto\x1a\vepoch.proto\x1a\fgroups.proto\x1a\fhealth.proto\x1a\rhistory.proto\x1a\x0fintegrity.proto\x1a\n" +
 	"jobs.proto\x1a\n" +
-	"load.proto\x1a\vnodes.proto\x1a\robjects.proto\x1a\x0frebalance.proto\x1a\x0erecovery.proto\x1a\frevert.proto\x1a\x0esecurity.proto\x1a\vshare.proto\x1a\fstamps.proto\x1a\rtraffic.proto\x1a\vusage.proto\x1a\fvoters.proto\"\xcb\x01\n" +
+	"load.proto\x1a\vnodes.proto\x1a\robjects.proto\x1a\x0frebalance.proto\x1a\x0erecovery.proto\x1a\frevert.proto\x1a\x0esecurity.proto\x1a\vshare.proto\x1a\fstamps.proto\x1a\rtraffic.proto\x1a\n" +
+	"undo.proto\x1a\vusage.proto\x1a\fvoters.proto\"\xcb\x01\n" +
 	"\x13CreateVolumeRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04size\x18\x02 \x01(\x03R\x04size\x12)\n" +
@@ -4702,9 +4751,11 @@ const file_metadata_proto_rawDesc = "" +
 	"\tsnapshots\x18\x01 \x03(\v2\x11.gabion.v1.VolumeR\tsnapshots\"/\n" +
 	"\tVolumeRef\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
-	"\x04name\x18\x02 \x01(\tR\x04name\"@\n" +
+	"\x04name\x18\x02 \x01(\tR\x04name\"_\n" +
 	"\x10GetVolumeRequest\x12,\n" +
-	"\x06volume\x18\x01 \x01(\v2\x14.gabion.v1.VolumeRefR\x06volume\"\x92\x03\n" +
+	"\x06volume\x18\x01 \x01(\v2\x14.gabion.v1.VolumeRefR\x06volume\x12\x1d\n" +
+	"\n" +
+	"or_deleted\x18\x02 \x01(\bR\torDeleted\"\x92\x03\n" +
 	"\x11GetVolumeResponse\x12)\n" +
 	"\x06volume\x18\x01 \x01(\v2\x11.gabion.v1.VolumeR\x06volume\x127\n" +
 	"\vattachments\x18\x02 \x03(\v2\x15.gabion.v1.AttachmentR\vattachments\x12&\n" +
@@ -4727,7 +4778,7 @@ const file_metadata_proto_rawDesc = "" +
 	"\x04runs\x18\a \x01(\x03R\x04runs\x12!\n" +
 	"\texclusive\x18\b \x01(\x03H\x00R\texclusive\x88\x01\x01B\f\n" +
 	"\n" +
-	"_exclusive\"\xc5\x01\n" +
+	"_exclusive\"\xdf\x01\n" +
 	"\x12ListVolumesRequest\x12\x1f\n" +
 	"\vmax_entries\x18\x01 \x01(\x05R\n" +
 	"maxEntries\x12%\n" +
@@ -4735,7 +4786,8 @@ const file_metadata_proto_rawDesc = "" +
 	"\tsnapshots\x18\x03 \x01(\bR\tsnapshots\x12\x1b\n" +
 	"\tsource_id\x18\x04 \x01(\tR\bsourceId\x12\x16\n" +
 	"\x06health\x18\x05 \x01(\bR\x06health\x12\x14\n" +
-	"\x05group\x18\x06 \x01(\tR\x05group\"\xcb\x01\n" +
+	"\x05group\x18\x06 \x01(\tR\x05group\x12\x18\n" +
+	"\adeleted\x18\a \x01(\bR\adeleted\"\xcb\x01\n" +
 	"\x13ListVolumesResponse\x12+\n" +
 	"\avolumes\x18\x01 \x03(\v2\x11.gabion.v1.VolumeR\avolumes\x12\x1d\n" +
 	"\n" +
@@ -4752,8 +4804,9 @@ const file_metadata_proto_rawDesc = "" +
 	"\x13DeleteVolumeRequest\x12,\n" +
 	"\x06volume\x18\x01 \x01(\v2\x14.gabion.v1.VolumeRefR\x06volume\x12\x1d\n" +
 	"\n" +
-	"with_group\x18\x02 \x01(\bR\twithGroup\"\x16\n" +
-	"\x14DeleteVolumeResponse\"U\n" +
+	"with_group\x18\x02 \x01(\bR\twithGroup\"G\n" +
+	"\x14DeleteVolumeResponse\x12/\n" +
+	"\bdeletion\x18\x01 \x01(\v2\x13.gabion.v1.DeletionR\bdeletion\"U\n" +
 	"\x11MoveVolumeRequest\x12,\n" +
 	"\x06volume\x18\x01 \x01(\v2\x14.gabion.v1.VolumeRefR\x06volume\x12\x12\n" +
 	"\x04node\x18\x02 \x01(\tR\x04node\"(\n" +
@@ -4827,7 +4880,7 @@ const file_metadata_proto_rawDesc = "" +
 	"\x10ListDisksRequest\":\n" +
 	"\x11ListDisksResponse\x12%\n" +
 	"\x05disks\x18\x01 \x03(\v2\x0f.gabion.v1.DiskR\x05disks\"\x12\n" +
-	"\x10GetStatusRequest\"\xd4\x06\n" +
+	"\x10GetStatusRequest\"\xcb\a\n" +
 	"\x11GetStatusResponse\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x1f\n" +
@@ -4859,7 +4912,10 @@ const file_metadata_proto_rawDesc = "" +
 	"\btls_mode\x18\x16 \x01(\x0e2\x12.gabion.v1.TLSModeR\atlsMode\x12\x1b\n" +
 	"\tplain_nbd\x18\x17 \x01(\bR\bplainNbd\x12(\n" +
 	"\x06causes\x18\x18 \x03(\v2\x10.gabion.v1.CauseR\x06causes\x12)\n" +
-	"\x10default_replicas\x18\x19 \x01(\rR\x0fdefaultReplicas\"\xb9\x02\n" +
+	"\x10default_replicas\x18\x19 \x01(\rR\x0fdefaultReplicas\x12)\n" +
+	"\x10delete_retention\x18\x1a \x01(\x03R\x0fdeleteRetention\x12'\n" +
+	"\x0fdeleted_volumes\x18\x1b \x01(\x03R\x0edeletedVolumes\x12!\n" +
+	"\fdeleted_used\x18\x1c \x01(\x03R\vdeletedUsed\"\xb9\x02\n" +
 	"\tCondition\x129\n" +
 	"\bseverity\x18\x01 \x01(\x0e2\x1d.gabion.v1.Condition.SeverityR\bseverity\x12\x16\n" +
 	"\x06object\x18\x02 \x01(\tR\x06object\x12\x18\n" +
@@ -5085,7 +5141,7 @@ const file_metadata_proto_rawDesc = "" +
 	"\x0eraft_addresses\x18\x01 \x03(\v2,.gabion.v1.LocateResponse.RaftAddressesEntryR\rraftAddresses\x1a@\n" +
 	"\x12RaftAddressesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x012\x860\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x012\xa82\n" +
 	"\bMetadata\x12A\n" +
 	"\fCreateVolume\x12\x1e.gabion.v1.CreateVolumeRequest\x1a\x11.gabion.v1.Volume\x12;\n" +
 	"\tCutVolume\x12\x1b.gabion.v1.CutVolumeRequest\x1a\x11.gabion.v1.Volume\x12C\n" +
@@ -5094,7 +5150,11 @@ const file_metadata_proto_rawDesc = "" +
 	"\vListVolumes\x12\x1d.gabion.v1.ListVolumesRequest\x1a\x1e.gabion.v1.ListVolumesResponse\x12A\n" +
 	"\fResizeVolume\x12\x1e.gabion.v1.ResizeVolumeRequest\x1a\x11.gabion.v1.Volume\x12G\n" +
 	"\x0fSetVolumePolicy\x12!.gabion.v1.SetVolumePolicyRequest\x1a\x11.gabion.v1.Volume\x12O\n" +
-	"\fDeleteVolume\x12\x1e.gabion.v1.DeleteVolumeRequest\x1a\x1f.gabion.v1.DeleteVolumeResponse\x12I\n" +
+	"\fDeleteVolume\x12\x1e.gabion.v1.DeleteVolumeRequest\x1a\x1f.gabion.v1.DeleteVolumeResponse\x12E\n" +
+	"\x0eUndeleteVolume\x12 .gabion.v1.UndeleteVolumeRequest\x1a\x11.gabion.v1.Volume\x12M\n" +
+	"\vPurgeVolume\x12\x1d.gabion.v1.PurgeVolumeRequest\x1a\x1f.gabion.v1.DeleteVolumeResponse\x12A\n" +
+	"\fRebindVolume\x12\x1e.gabion.v1.RebindVolumeRequest\x1a\x11.gabion.v1.Volume\x12G\n" +
+	"\x0fOverwriteVolume\x12!.gabion.v1.OverwriteVolumeRequest\x1a\x11.gabion.v1.Volume\x12I\n" +
 	"\n" +
 	"MoveVolume\x12\x1c.gabion.v1.MoveVolumeRequest\x1a\x1d.gabion.v1.MoveVolumeResponse\x12?\n" +
 	"\vDeclareLost\x12\x1d.gabion.v1.DeclareLostRequest\x1a\x11.gabion.v1.Volume\x12L\n" +
@@ -5292,120 +5352,125 @@ var file_metadata_proto_goTypes = []any{
 	(*Member)(nil),                     // 90: gabion.v1.Member
 	(*Move)(nil),                       // 91: gabion.v1.Move
 	(*VolumeHealth)(nil),               // 92: gabion.v1.VolumeHealth
-	(Volume_Format)(0),                 // 93: gabion.v1.Volume.Format
-	(*Node)(nil),                       // 94: gabion.v1.Node
-	(*Disk)(nil),                       // 95: gabion.v1.Disk
-	(*TypeCapacity)(nil),               // 96: gabion.v1.TypeCapacity
-	(TLSMode)(0),                       // 97: gabion.v1.TLSMode
-	(*Cause)(nil),                      // 98: gabion.v1.Cause
-	(*NodeTraffic)(nil),                // 99: gabion.v1.NodeTraffic
-	(*ServerSettings)(nil),             // 100: gabion.v1.ServerSettings
-	(*Event)(nil),                      // 101: gabion.v1.Event
-	(*Run)(nil),                        // 102: gabion.v1.Run
-	(*Fence)(nil),                      // 103: gabion.v1.Fence
-	(*Takeover)(nil),                   // 104: gabion.v1.Takeover
-	(*CommitRuns)(nil),                 // 105: gabion.v1.CommitRuns
-	(*ConfirmSize)(nil),                // 106: gabion.v1.ConfirmSize
-	(*ConfirmDetach)(nil),              // 107: gabion.v1.ConfirmDetach
-	(*Leave)(nil),                      // 108: gabion.v1.Leave
-	(*Join)(nil),                       // 109: gabion.v1.Join
-	(*MoveRun)(nil),                    // 110: gabion.v1.MoveRun
-	(*TakeCut)(nil),                    // 111: gabion.v1.TakeCut
-	(*FinishCut)(nil),                  // 112: gabion.v1.FinishCut
-	(*DropReplica)(nil),                // 113: gabion.v1.DropReplica
-	(*ConfirmWriteThrough)(nil),        // 114: gabion.v1.ConfirmWriteThrough
-	(*Standing)(nil),                   // 115: gabion.v1.Standing
-	(*DiskTraits)(nil),                 // 116: gabion.v1.DiskTraits
-	(*DiskLocation)(nil),               // 117: gabion.v1.DiskLocation
-	(*DiskErrors)(nil),                 // 118: gabion.v1.DiskErrors
-	(Disk_Impairment)(0),               // 119: gabion.v1.Disk.Impairment
-	(*ImageUsage)(nil),                 // 120: gabion.v1.ImageUsage
-	(*DiffSnapshotsRequest)(nil),       // 121: gabion.v1.DiffSnapshotsRequest
-	(*RevertVolumeRequest)(nil),        // 122: gabion.v1.RevertVolumeRequest
-	(*UpdateLoadRequest)(nil),          // 123: gabion.v1.UpdateLoadRequest
-	(*BackupJob)(nil),                  // 124: gabion.v1.BackupJob
-	(*ReportFlushRequest)(nil),         // 125: gabion.v1.ReportFlushRequest
-	(*ShareVolumeRequest)(nil),         // 126: gabion.v1.ShareVolumeRequest
-	(*ReportSharesRequest)(nil),        // 127: gabion.v1.ReportSharesRequest
-	(*RecordOwnersRequest)(nil),        // 128: gabion.v1.RecordOwnersRequest
-	(*Consumer)(nil),                   // 129: gabion.v1.Consumer
-	(*SetDepartureRequest)(nil),        // 130: gabion.v1.SetDepartureRequest
-	(*CheckStopRequest)(nil),           // 131: gabion.v1.CheckStopRequest
-	(*AddDiskRequest)(nil),             // 132: gabion.v1.AddDiskRequest
-	(*RemoveDiskRequest)(nil),          // 133: gabion.v1.RemoveDiskRequest
-	(*SwapDiskRequest)(nil),            // 134: gabion.v1.SwapDiskRequest
-	(*SetDiskRequest)(nil),             // 135: gabion.v1.SetDiskRequest
-	(*CordonRequest)(nil),              // 136: gabion.v1.CordonRequest
-	(*ReadmitNodeRequest)(nil),         // 137: gabion.v1.ReadmitNodeRequest
-	(*SetMaintenanceRequest)(nil),      // 138: gabion.v1.SetMaintenanceRequest
-	(*SetBackupPolicyRequest)(nil),     // 139: gabion.v1.SetBackupPolicyRequest
-	(*DeleteBackupPolicyRequest)(nil),  // 140: gabion.v1.DeleteBackupPolicyRequest
-	(*ListBackupPoliciesRequest)(nil),  // 141: gabion.v1.ListBackupPoliciesRequest
-	(*GetRebalanceRequest)(nil),        // 142: gabion.v1.GetRebalanceRequest
-	(*ConfigureRebalanceRequest)(nil),  // 143: gabion.v1.ConfigureRebalanceRequest
-	(*ListEventsRequest)(nil),          // 144: gabion.v1.ListEventsRequest
-	(*GetTrafficRequest)(nil),          // 145: gabion.v1.GetTrafficRequest
-	(*ExportMetadataRequest)(nil),      // 146: gabion.v1.ExportMetadataRequest
-	(*GetRecoveryRequest)(nil),         // 147: gabion.v1.GetRecoveryRequest
-	(*AcceptLossRequest)(nil),          // 148: gabion.v1.AcceptLossRequest
-	(*GetTLSRequest)(nil),              // 149: gabion.v1.GetTLSRequest
-	(*ConfigureTLSRequest)(nil),        // 150: gabion.v1.ConfigureTLSRequest
-	(*RotateCARequest)(nil),            // 151: gabion.v1.RotateCARequest
-	(*CreateJoinTokenRequest)(nil),     // 152: gabion.v1.CreateJoinTokenRequest
-	(*RevokeJoinTokensRequest)(nil),    // 153: gabion.v1.RevokeJoinTokensRequest
-	(*EnrollRequest)(nil),              // 154: gabion.v1.EnrollRequest
-	(*IssueCredentialRequest)(nil),     // 155: gabion.v1.IssueCredentialRequest
-	(*RenewCredentialRequest)(nil),     // 156: gabion.v1.RenewCredentialRequest
-	(*RevokeCredentialRequest)(nil),    // 157: gabion.v1.RevokeCredentialRequest
-	(*GetServerTLSRequest)(nil),        // 158: gabion.v1.GetServerTLSRequest
-	(*ReportFullRequest)(nil),          // 159: gabion.v1.ReportFullRequest
-	(*ReportScrubRequest)(nil),         // 160: gabion.v1.ReportScrubRequest
-	(*ReportStampsRequest)(nil),        // 161: gabion.v1.ReportStampsRequest
-	(*MeetGroupRequest)(nil),           // 162: gabion.v1.MeetGroupRequest
-	(*ReserveCopyRequest)(nil),         // 163: gabion.v1.ReserveCopyRequest
-	(*ChangeDiskRequest)(nil),          // 164: gabion.v1.ChangeDiskRequest
-	(*DiffImagesRequest)(nil),          // 165: gabion.v1.DiffImagesRequest
-	(*ListImagesRequest)(nil),          // 166: gabion.v1.ListImagesRequest
-	(*GetEpochRequest)(nil),            // 167: gabion.v1.GetEpochRequest
-	(*ScrubVolumeResponse)(nil),        // 168: gabion.v1.ScrubVolumeResponse
-	(*DiffSnapshotsResponse)(nil),      // 169: gabion.v1.DiffSnapshotsResponse
-	(*BackupJobUpdate)(nil),            // 170: gabion.v1.BackupJobUpdate
-	(*ReportFlushResponse)(nil),        // 171: gabion.v1.ReportFlushResponse
-	(*ShareClient)(nil),                // 172: gabion.v1.ShareClient
-	(*ReportSharesResponse)(nil),       // 173: gabion.v1.ReportSharesResponse
-	(*RecordOwnersResponse)(nil),       // 174: gabion.v1.RecordOwnersResponse
-	(*SetDepartureResponse)(nil),       // 175: gabion.v1.SetDepartureResponse
-	(*CheckStopResponse)(nil),          // 176: gabion.v1.CheckStopResponse
-	(*RemoveDiskResponse)(nil),         // 177: gabion.v1.RemoveDiskResponse
-	(*SwapProgress)(nil),               // 178: gabion.v1.SwapProgress
-	(*SetMaintenanceResponse)(nil),     // 179: gabion.v1.SetMaintenanceResponse
-	(*BackupPolicy)(nil),               // 180: gabion.v1.BackupPolicy
-	(*DeleteBackupPolicyResponse)(nil), // 181: gabion.v1.DeleteBackupPolicyResponse
-	(*ListBackupPoliciesResponse)(nil), // 182: gabion.v1.ListBackupPoliciesResponse
-	(*GetRebalanceResponse)(nil),       // 183: gabion.v1.GetRebalanceResponse
-	(*RebalanceSettings)(nil),          // 184: gabion.v1.RebalanceSettings
-	(*ListEventsResponse)(nil),         // 185: gabion.v1.ListEventsResponse
-	(*GetTrafficResponse)(nil),         // 186: gabion.v1.GetTrafficResponse
-	(*ExportMetadataResponse)(nil),     // 187: gabion.v1.ExportMetadataResponse
-	(*GetRecoveryResponse)(nil),        // 188: gabion.v1.GetRecoveryResponse
-	(*AcceptLossResponse)(nil),         // 189: gabion.v1.AcceptLossResponse
-	(*GetTLSResponse)(nil),             // 190: gabion.v1.GetTLSResponse
-	(*Trust)(nil),                      // 191: gabion.v1.Trust
-	(*CreateJoinTokenResponse)(nil),    // 192: gabion.v1.CreateJoinTokenResponse
-	(*RevokeJoinTokensResponse)(nil),   // 193: gabion.v1.RevokeJoinTokensResponse
-	(*EnrollResponse)(nil),             // 194: gabion.v1.EnrollResponse
-	(*IssuedCertificate)(nil),          // 195: gabion.v1.IssuedCertificate
-	(*RevokeCredentialResponse)(nil),   // 196: gabion.v1.RevokeCredentialResponse
-	(*ServerTLS)(nil),                  // 197: gabion.v1.ServerTLS
-	(*ReportFullResponse)(nil),         // 198: gabion.v1.ReportFullResponse
-	(*ReportScrubResponse)(nil),        // 199: gabion.v1.ReportScrubResponse
-	(*ReportStampsResponse)(nil),       // 200: gabion.v1.ReportStampsResponse
-	(*MeetGroupResponse)(nil),          // 201: gabion.v1.MeetGroupResponse
-	(*ReserveCopyResponse)(nil),        // 202: gabion.v1.ReserveCopyResponse
-	(*ChangeDiskResponse)(nil),         // 203: gabion.v1.ChangeDiskResponse
-	(*DiffImagesResponse)(nil),         // 204: gabion.v1.DiffImagesResponse
-	(*ListImagesResponse)(nil),         // 205: gabion.v1.ListImagesResponse
-	(*GetEpochResponse)(nil),           // 206: gabion.v1.GetEpochResponse
+	(*Deletion)(nil),                   // 93: gabion.v1.Deletion
+	(Volume_Format)(0),                 // 94: gabion.v1.Volume.Format
+	(*Node)(nil),                       // 95: gabion.v1.Node
+	(*Disk)(nil),                       // 96: gabion.v1.Disk
+	(*TypeCapacity)(nil),               // 97: gabion.v1.TypeCapacity
+	(TLSMode)(0),                       // 98: gabion.v1.TLSMode
+	(*Cause)(nil),                      // 99: gabion.v1.Cause
+	(*NodeTraffic)(nil),                // 100: gabion.v1.NodeTraffic
+	(*ServerSettings)(nil),             // 101: gabion.v1.ServerSettings
+	(*Event)(nil),                      // 102: gabion.v1.Event
+	(*Run)(nil),                        // 103: gabion.v1.Run
+	(*Fence)(nil),                      // 104: gabion.v1.Fence
+	(*Takeover)(nil),                   // 105: gabion.v1.Takeover
+	(*CommitRuns)(nil),                 // 106: gabion.v1.CommitRuns
+	(*ConfirmSize)(nil),                // 107: gabion.v1.ConfirmSize
+	(*ConfirmDetach)(nil),              // 108: gabion.v1.ConfirmDetach
+	(*Leave)(nil),                      // 109: gabion.v1.Leave
+	(*Join)(nil),                       // 110: gabion.v1.Join
+	(*MoveRun)(nil),                    // 111: gabion.v1.MoveRun
+	(*TakeCut)(nil),                    // 112: gabion.v1.TakeCut
+	(*FinishCut)(nil),                  // 113: gabion.v1.FinishCut
+	(*DropReplica)(nil),                // 114: gabion.v1.DropReplica
+	(*ConfirmWriteThrough)(nil),        // 115: gabion.v1.ConfirmWriteThrough
+	(*Standing)(nil),                   // 116: gabion.v1.Standing
+	(*DiskTraits)(nil),                 // 117: gabion.v1.DiskTraits
+	(*DiskLocation)(nil),               // 118: gabion.v1.DiskLocation
+	(*DiskErrors)(nil),                 // 119: gabion.v1.DiskErrors
+	(Disk_Impairment)(0),               // 120: gabion.v1.Disk.Impairment
+	(*ImageUsage)(nil),                 // 121: gabion.v1.ImageUsage
+	(*UndeleteVolumeRequest)(nil),      // 122: gabion.v1.UndeleteVolumeRequest
+	(*PurgeVolumeRequest)(nil),         // 123: gabion.v1.PurgeVolumeRequest
+	(*RebindVolumeRequest)(nil),        // 124: gabion.v1.RebindVolumeRequest
+	(*OverwriteVolumeRequest)(nil),     // 125: gabion.v1.OverwriteVolumeRequest
+	(*DiffSnapshotsRequest)(nil),       // 126: gabion.v1.DiffSnapshotsRequest
+	(*RevertVolumeRequest)(nil),        // 127: gabion.v1.RevertVolumeRequest
+	(*UpdateLoadRequest)(nil),          // 128: gabion.v1.UpdateLoadRequest
+	(*BackupJob)(nil),                  // 129: gabion.v1.BackupJob
+	(*ReportFlushRequest)(nil),         // 130: gabion.v1.ReportFlushRequest
+	(*ShareVolumeRequest)(nil),         // 131: gabion.v1.ShareVolumeRequest
+	(*ReportSharesRequest)(nil),        // 132: gabion.v1.ReportSharesRequest
+	(*RecordOwnersRequest)(nil),        // 133: gabion.v1.RecordOwnersRequest
+	(*Consumer)(nil),                   // 134: gabion.v1.Consumer
+	(*SetDepartureRequest)(nil),        // 135: gabion.v1.SetDepartureRequest
+	(*CheckStopRequest)(nil),           // 136: gabion.v1.CheckStopRequest
+	(*AddDiskRequest)(nil),             // 137: gabion.v1.AddDiskRequest
+	(*RemoveDiskRequest)(nil),          // 138: gabion.v1.RemoveDiskRequest
+	(*SwapDiskRequest)(nil),            // 139: gabion.v1.SwapDiskRequest
+	(*SetDiskRequest)(nil),             // 140: gabion.v1.SetDiskRequest
+	(*CordonRequest)(nil),              // 141: gabion.v1.CordonRequest
+	(*ReadmitNodeRequest)(nil),         // 142: gabion.v1.ReadmitNodeRequest
+	(*SetMaintenanceRequest)(nil),      // 143: gabion.v1.SetMaintenanceRequest
+	(*SetBackupPolicyRequest)(nil),     // 144: gabion.v1.SetBackupPolicyRequest
+	(*DeleteBackupPolicyRequest)(nil),  // 145: gabion.v1.DeleteBackupPolicyRequest
+	(*ListBackupPoliciesRequest)(nil),  // 146: gabion.v1.ListBackupPoliciesRequest
+	(*GetRebalanceRequest)(nil),        // 147: gabion.v1.GetRebalanceRequest
+	(*ConfigureRebalanceRequest)(nil),  // 148: gabion.v1.ConfigureRebalanceRequest
+	(*ListEventsRequest)(nil),          // 149: gabion.v1.ListEventsRequest
+	(*GetTrafficRequest)(nil),          // 150: gabion.v1.GetTrafficRequest
+	(*ExportMetadataRequest)(nil),      // 151: gabion.v1.ExportMetadataRequest
+	(*GetRecoveryRequest)(nil),         // 152: gabion.v1.GetRecoveryRequest
+	(*AcceptLossRequest)(nil),          // 153: gabion.v1.AcceptLossRequest
+	(*GetTLSRequest)(nil),              // 154: gabion.v1.GetTLSRequest
+	(*ConfigureTLSRequest)(nil),        // 155: gabion.v1.ConfigureTLSRequest
+	(*RotateCARequest)(nil),            // 156: gabion.v1.RotateCARequest
+	(*CreateJoinTokenRequest)(nil),     // 157: gabion.v1.CreateJoinTokenRequest
+	(*RevokeJoinTokensRequest)(nil),    // 158: gabion.v1.RevokeJoinTokensRequest
+	(*EnrollRequest)(nil),              // 159: gabion.v1.EnrollRequest
+	(*IssueCredentialRequest)(nil),     // 160: gabion.v1.IssueCredentialRequest
+	(*RenewCredentialRequest)(nil),     // 161: gabion.v1.RenewCredentialRequest
+	(*RevokeCredentialRequest)(nil),    // 162: gabion.v1.RevokeCredentialRequest
+	(*GetServerTLSRequest)(nil),        // 163: gabion.v1.GetServerTLSRequest
+	(*ReportFullRequest)(nil),          // 164: gabion.v1.ReportFullRequest
+	(*ReportScrubRequest)(nil),         // 165: gabion.v1.ReportScrubRequest
+	(*ReportStampsRequest)(nil),        // 166: gabion.v1.ReportStampsRequest
+	(*MeetGroupRequest)(nil),           // 167: gabion.v1.MeetGroupRequest
+	(*ReserveCopyRequest)(nil),         // 168: gabion.v1.ReserveCopyRequest
+	(*ChangeDiskRequest)(nil),          // 169: gabion.v1.ChangeDiskRequest
+	(*DiffImagesRequest)(nil),          // 170: gabion.v1.DiffImagesRequest
+	(*ListImagesRequest)(nil),          // 171: gabion.v1.ListImagesRequest
+	(*GetEpochRequest)(nil),            // 172: gabion.v1.GetEpochRequest
+	(*ScrubVolumeResponse)(nil),        // 173: gabion.v1.ScrubVolumeResponse
+	(*DiffSnapshotsResponse)(nil),      // 174: gabion.v1.DiffSnapshotsResponse
+	(*BackupJobUpdate)(nil),            // 175: gabion.v1.BackupJobUpdate
+	(*ReportFlushResponse)(nil),        // 176: gabion.v1.ReportFlushResponse
+	(*ShareClient)(nil),                // 177: gabion.v1.ShareClient
+	(*ReportSharesResponse)(nil),       // 178: gabion.v1.ReportSharesResponse
+	(*RecordOwnersResponse)(nil),       // 179: gabion.v1.RecordOwnersResponse
+	(*SetDepartureResponse)(nil),       // 180: gabion.v1.SetDepartureResponse
+	(*CheckStopResponse)(nil),          // 181: gabion.v1.CheckStopResponse
+	(*RemoveDiskResponse)(nil),         // 182: gabion.v1.RemoveDiskResponse
+	(*SwapProgress)(nil),               // 183: gabion.v1.SwapProgress
+	(*SetMaintenanceResponse)(nil),     // 184: gabion.v1.SetMaintenanceResponse
+	(*BackupPolicy)(nil),               // 185: gabion.v1.BackupPolicy
+	(*DeleteBackupPolicyResponse)(nil), // 186: gabion.v1.DeleteBackupPolicyResponse
+	(*ListBackupPoliciesResponse)(nil), // 187: gabion.v1.ListBackupPoliciesResponse
+	(*GetRebalanceResponse)(nil),       // 188: gabion.v1.GetRebalanceResponse
+	(*RebalanceSettings)(nil),          // 189: gabion.v1.RebalanceSettings
+	(*ListEventsResponse)(nil),         // 190: gabion.v1.ListEventsResponse
+	(*GetTrafficResponse)(nil),         // 191: gabion.v1.GetTrafficResponse
+	(*ExportMetadataResponse)(nil),     // 192: gabion.v1.ExportMetadataResponse
+	(*GetRecoveryResponse)(nil),        // 193: gabion.v1.GetRecoveryResponse
+	(*AcceptLossResponse)(nil),         // 194: gabion.v1.AcceptLossResponse
+	(*GetTLSResponse)(nil),             // 195: gabion.v1.GetTLSResponse
+	(*Trust)(nil),                      // 196: gabion.v1.Trust
+	(*CreateJoinTokenResponse)(nil),    // 197: gabion.v1.CreateJoinTokenResponse
+	(*RevokeJoinTokensResponse)(nil),   // 198: gabion.v1.RevokeJoinTokensResponse
+	(*EnrollResponse)(nil),             // 199: gabion.v1.EnrollResponse
+	(*IssuedCertificate)(nil),          // 200: gabion.v1.IssuedCertificate
+	(*RevokeCredentialResponse)(nil),   // 201: gabion.v1.RevokeCredentialResponse
+	(*ServerTLS)(nil),                  // 202: gabion.v1.ServerTLS
+	(*ReportFullResponse)(nil),         // 203: gabion.v1.ReportFullResponse
+	(*ReportScrubResponse)(nil),        // 204: gabion.v1.ReportScrubResponse
+	(*ReportStampsResponse)(nil),       // 205: gabion.v1.ReportStampsResponse
+	(*MeetGroupResponse)(nil),          // 206: gabion.v1.MeetGroupResponse
+	(*ReserveCopyResponse)(nil),        // 207: gabion.v1.ReserveCopyResponse
+	(*ChangeDiskResponse)(nil),         // 208: gabion.v1.ChangeDiskResponse
+	(*DiffImagesResponse)(nil),         // 209: gabion.v1.DiffImagesResponse
+	(*ListImagesResponse)(nil),         // 210: gabion.v1.ListImagesResponse
+	(*GetEpochResponse)(nil),           // 211: gabion.v1.GetEpochResponse
 }
 var file_metadata_proto_depIdxs = []int32{
 	84,  // 0: gabion.v1.CreateVolumeRequest.policy:type_name -> gabion.v1.Policy
@@ -5429,251 +5494,260 @@ var file_metadata_proto_depIdxs = []int32{
 	6,   // 18: gabion.v1.SetVolumePolicyRequest.volume:type_name -> gabion.v1.VolumeRef
 	84,  // 19: gabion.v1.SetVolumePolicyRequest.changes:type_name -> gabion.v1.Policy
 	6,   // 20: gabion.v1.DeleteVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
-	6,   // 21: gabion.v1.MoveVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
-	6,   // 22: gabion.v1.DeclareLostRequest.volume:type_name -> gabion.v1.VolumeRef
-	6,   // 23: gabion.v1.ScrubVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
-	6,   // 24: gabion.v1.AttachRequest.volume:type_name -> gabion.v1.VolumeRef
-	87,  // 25: gabion.v1.AttachResponse.volume:type_name -> gabion.v1.Volume
-	88,  // 26: gabion.v1.AttachResponse.attachment:type_name -> gabion.v1.Attachment
-	22,  // 27: gabion.v1.AttachResponse.endpoints:type_name -> gabion.v1.Endpoint
-	6,   // 28: gabion.v1.DetachRequest.volume:type_name -> gabion.v1.VolumeRef
-	6,   // 29: gabion.v1.GetAttachmentRequest.volume:type_name -> gabion.v1.VolumeRef
-	6,   // 30: gabion.v1.SetFormatRequest.volume:type_name -> gabion.v1.VolumeRef
-	93,  // 31: gabion.v1.SetFormatRequest.format:type_name -> gabion.v1.Volume.Format
-	94,  // 32: gabion.v1.ListNodesResponse.nodes:type_name -> gabion.v1.Node
-	71,  // 33: gabion.v1.ListNodesResponse.standings:type_name -> gabion.v1.ListNodesResponse.StandingsEntry
-	95,  // 34: gabion.v1.DrainResponse.disks:type_name -> gabion.v1.Disk
-	95,  // 35: gabion.v1.ListDisksResponse.disks:type_name -> gabion.v1.Disk
-	39,  // 36: gabion.v1.GetStatusResponse.conditions:type_name -> gabion.v1.Condition
-	96,  // 37: gabion.v1.GetStatusResponse.disk_types:type_name -> gabion.v1.TypeCapacity
-	97,  // 38: gabion.v1.GetStatusResponse.tls_mode:type_name -> gabion.v1.TLSMode
-	98,  // 39: gabion.v1.GetStatusResponse.causes:type_name -> gabion.v1.Cause
-	0,   // 40: gabion.v1.Condition.severity:type_name -> gabion.v1.Condition.Severity
-	84,  // 41: gabion.v1.GetCapacityRequest.policy:type_name -> gabion.v1.Policy
-	94,  // 42: gabion.v1.RegisterNodeRequest.node:type_name -> gabion.v1.Node
-	95,  // 43: gabion.v1.RegisterNodeRequest.disks:type_name -> gabion.v1.Disk
-	72,  // 44: gabion.v1.RegisterNodeRequest.max_file_sizes:type_name -> gabion.v1.RegisterNodeRequest.MaxFileSizesEntry
-	73,  // 45: gabion.v1.RegisterNodeRequest.traits:type_name -> gabion.v1.RegisterNodeRequest.TraitsEntry
-	74,  // 46: gabion.v1.RegisterNodeRequest.locations:type_name -> gabion.v1.RegisterNodeRequest.LocationsEntry
-	95,  // 47: gabion.v1.ReportDisksRequest.disks:type_name -> gabion.v1.Disk
-	39,  // 48: gabion.v1.ReportDisksRequest.conditions:type_name -> gabion.v1.Condition
-	46,  // 49: gabion.v1.ReportDisksRequest.contents:type_name -> gabion.v1.DiskContent
-	75,  // 50: gabion.v1.ReportDisksRequest.max_file_sizes:type_name -> gabion.v1.ReportDisksRequest.MaxFileSizesEntry
-	76,  // 51: gabion.v1.ReportDisksRequest.traits:type_name -> gabion.v1.ReportDisksRequest.TraitsEntry
-	77,  // 52: gabion.v1.ReportDisksRequest.errors:type_name -> gabion.v1.ReportDisksRequest.ErrorsEntry
-	99,  // 53: gabion.v1.ReportDisksRequest.traffic:type_name -> gabion.v1.NodeTraffic
-	78,  // 54: gabion.v1.ReportDisksRequest.impairments:type_name -> gabion.v1.ReportDisksRequest.ImpairmentsEntry
-	79,  // 55: gabion.v1.ReportDisksRequest.replica_ports:type_name -> gabion.v1.ReportDisksRequest.ReplicaPortsEntry
-	80,  // 56: gabion.v1.ReportDisksRequest.locations:type_name -> gabion.v1.ReportDisksRequest.LocationsEntry
-	100, // 57: gabion.v1.ReportDisksRequest.settings:type_name -> gabion.v1.ServerSettings
-	81,  // 58: gabion.v1.DiskContent.used:type_name -> gabion.v1.DiskContent.UsedEntry
-	82,  // 59: gabion.v1.DiskContent.details:type_name -> gabion.v1.DiskContent.DetailsEntry
-	101, // 60: gabion.v1.ReportEventRequest.event:type_name -> gabion.v1.Event
-	22,  // 61: gabion.v1.GetPrimaryResponse.primary:type_name -> gabion.v1.Endpoint
-	1,   // 62: gabion.v1.LookupVolumeResponse.state:type_name -> gabion.v1.LookupVolumeResponse.State
-	87,  // 63: gabion.v1.VolumeMap.volume:type_name -> gabion.v1.Volume
-	89,  // 64: gabion.v1.VolumeMap.grant:type_name -> gabion.v1.Grant
-	102, // 65: gabion.v1.VolumeMap.runs:type_name -> gabion.v1.Run
-	90,  // 66: gabion.v1.VolumeMap.members:type_name -> gabion.v1.Member
-	88,  // 67: gabion.v1.VolumeMap.attachments:type_name -> gabion.v1.Attachment
-	61,  // 68: gabion.v1.VolumeMap.cuts:type_name -> gabion.v1.Cut
-	91,  // 69: gabion.v1.VolumeMap.move:type_name -> gabion.v1.Move
-	87,  // 70: gabion.v1.Cut.volume:type_name -> gabion.v1.Volume
-	102, // 71: gabion.v1.PlaceRunsResponse.runs:type_name -> gabion.v1.Run
-	103, // 72: gabion.v1.ProposeRequest.fence:type_name -> gabion.v1.Fence
-	104, // 73: gabion.v1.ProposeRequest.takeover:type_name -> gabion.v1.Takeover
-	105, // 74: gabion.v1.ProposeRequest.commit_runs:type_name -> gabion.v1.CommitRuns
-	106, // 75: gabion.v1.ProposeRequest.confirm_size:type_name -> gabion.v1.ConfirmSize
-	107, // 76: gabion.v1.ProposeRequest.confirm_detach:type_name -> gabion.v1.ConfirmDetach
-	108, // 77: gabion.v1.ProposeRequest.leave:type_name -> gabion.v1.Leave
-	109, // 78: gabion.v1.ProposeRequest.join:type_name -> gabion.v1.Join
-	110, // 79: gabion.v1.ProposeRequest.move_run:type_name -> gabion.v1.MoveRun
-	111, // 80: gabion.v1.ProposeRequest.take_cut:type_name -> gabion.v1.TakeCut
-	112, // 81: gabion.v1.ProposeRequest.finish_cut:type_name -> gabion.v1.FinishCut
-	113, // 82: gabion.v1.ProposeRequest.drop_replica:type_name -> gabion.v1.DropReplica
-	114, // 83: gabion.v1.ProposeRequest.confirm_write_through:type_name -> gabion.v1.ConfirmWriteThrough
-	83,  // 84: gabion.v1.LocateResponse.raft_addresses:type_name -> gabion.v1.LocateResponse.RaftAddressesEntry
-	115, // 85: gabion.v1.ListNodesResponse.StandingsEntry.value:type_name -> gabion.v1.Standing
-	116, // 86: gabion.v1.RegisterNodeRequest.TraitsEntry.value:type_name -> gabion.v1.DiskTraits
-	117, // 87: gabion.v1.RegisterNodeRequest.LocationsEntry.value:type_name -> gabion.v1.DiskLocation
-	116, // 88: gabion.v1.ReportDisksRequest.TraitsEntry.value:type_name -> gabion.v1.DiskTraits
-	118, // 89: gabion.v1.ReportDisksRequest.ErrorsEntry.value:type_name -> gabion.v1.DiskErrors
-	119, // 90: gabion.v1.ReportDisksRequest.ImpairmentsEntry.value:type_name -> gabion.v1.Disk.Impairment
-	117, // 91: gabion.v1.ReportDisksRequest.LocationsEntry.value:type_name -> gabion.v1.DiskLocation
-	120, // 92: gabion.v1.DiskContent.DetailsEntry.value:type_name -> gabion.v1.ImageUsage
-	2,   // 93: gabion.v1.Metadata.CreateVolume:input_type -> gabion.v1.CreateVolumeRequest
-	3,   // 94: gabion.v1.Metadata.CutVolume:input_type -> gabion.v1.CutVolumeRequest
-	4,   // 95: gabion.v1.Metadata.CutGroup:input_type -> gabion.v1.CutGroupRequest
-	7,   // 96: gabion.v1.Metadata.GetVolume:input_type -> gabion.v1.GetVolumeRequest
-	10,  // 97: gabion.v1.Metadata.ListVolumes:input_type -> gabion.v1.ListVolumesRequest
-	12,  // 98: gabion.v1.Metadata.ResizeVolume:input_type -> gabion.v1.ResizeVolumeRequest
-	13,  // 99: gabion.v1.Metadata.SetVolumePolicy:input_type -> gabion.v1.SetVolumePolicyRequest
-	14,  // 100: gabion.v1.Metadata.DeleteVolume:input_type -> gabion.v1.DeleteVolumeRequest
-	16,  // 101: gabion.v1.Metadata.MoveVolume:input_type -> gabion.v1.MoveVolumeRequest
-	18,  // 102: gabion.v1.Metadata.DeclareLost:input_type -> gabion.v1.DeclareLostRequest
-	19,  // 103: gabion.v1.Metadata.ScrubVolume:input_type -> gabion.v1.ScrubVolumeRequest
-	121, // 104: gabion.v1.Metadata.DiffSnapshots:input_type -> gabion.v1.DiffSnapshotsRequest
-	122, // 105: gabion.v1.Metadata.RevertVolume:input_type -> gabion.v1.RevertVolumeRequest
-	123, // 106: gabion.v1.Metadata.UpdateLoad:input_type -> gabion.v1.UpdateLoadRequest
-	124, // 107: gabion.v1.Metadata.RunBackupJob:input_type -> gabion.v1.BackupJob
-	20,  // 108: gabion.v1.Metadata.Attach:input_type -> gabion.v1.AttachRequest
-	23,  // 109: gabion.v1.Metadata.Detach:input_type -> gabion.v1.DetachRequest
-	25,  // 110: gabion.v1.Metadata.GetAttachment:input_type -> gabion.v1.GetAttachmentRequest
-	26,  // 111: gabion.v1.Metadata.SetFormat:input_type -> gabion.v1.SetFormatRequest
-	125, // 112: gabion.v1.Metadata.ReportFlush:input_type -> gabion.v1.ReportFlushRequest
-	126, // 113: gabion.v1.Metadata.ShareVolume:input_type -> gabion.v1.ShareVolumeRequest
-	127, // 114: gabion.v1.Metadata.ReportShares:input_type -> gabion.v1.ReportSharesRequest
-	128, // 115: gabion.v1.Metadata.RecordOwners:input_type -> gabion.v1.RecordOwnersRequest
-	129, // 116: gabion.v1.Metadata.RegisterConsumer:input_type -> gabion.v1.Consumer
-	28,  // 117: gabion.v1.Metadata.GetConsumer:input_type -> gabion.v1.GetConsumerRequest
-	29,  // 118: gabion.v1.Metadata.ListNodes:input_type -> gabion.v1.ListNodesRequest
-	35,  // 119: gabion.v1.Metadata.ListDisks:input_type -> gabion.v1.ListDisksRequest
-	31,  // 120: gabion.v1.Metadata.RemoveNode:input_type -> gabion.v1.RemoveNodeRequest
-	33,  // 121: gabion.v1.Metadata.Drain:input_type -> gabion.v1.DrainRequest
-	130, // 122: gabion.v1.Metadata.SetDeparture:input_type -> gabion.v1.SetDepartureRequest
-	131, // 123: gabion.v1.Metadata.CheckStop:input_type -> gabion.v1.CheckStopRequest
-	132, // 124: gabion.v1.Metadata.AddDisk:input_type -> gabion.v1.AddDiskRequest
-	133, // 125: gabion.v1.Metadata.RemoveDisk:input_type -> gabion.v1.RemoveDiskRequest
-	134, // 126: gabion.v1.Metadata.SwapDisk:input_type -> gabion.v1.SwapDiskRequest
-	135, // 127: gabion.v1.Metadata.SetDisk:input_type -> gabion.v1.SetDiskRequest
-	136, // 128: gabion.v1.Metadata.Cordon:input_type -> gabion.v1.CordonRequest
-	137, // 129: gabion.v1.Metadata.ReadmitNode:input_type -> gabion.v1.ReadmitNodeRequest
-	138, // 130: gabion.v1.Metadata.SetMaintenance:input_type -> gabion.v1.SetMaintenanceRequest
-	139, // 131: gabion.v1.Metadata.SetBackupPolicy:input_type -> gabion.v1.SetBackupPolicyRequest
-	140, // 132: gabion.v1.Metadata.DeleteBackupPolicy:input_type -> gabion.v1.DeleteBackupPolicyRequest
-	141, // 133: gabion.v1.Metadata.ListBackupPolicies:input_type -> gabion.v1.ListBackupPoliciesRequest
-	142, // 134: gabion.v1.Metadata.GetRebalance:input_type -> gabion.v1.GetRebalanceRequest
-	143, // 135: gabion.v1.Metadata.ConfigureRebalance:input_type -> gabion.v1.ConfigureRebalanceRequest
-	37,  // 136: gabion.v1.Metadata.GetStatus:input_type -> gabion.v1.GetStatusRequest
-	40,  // 137: gabion.v1.Metadata.GetCapacity:input_type -> gabion.v1.GetCapacityRequest
-	42,  // 138: gabion.v1.Metadata.Watch:input_type -> gabion.v1.WatchRequest
-	144, // 139: gabion.v1.Metadata.ListEvents:input_type -> gabion.v1.ListEventsRequest
-	145, // 140: gabion.v1.Metadata.GetTraffic:input_type -> gabion.v1.GetTrafficRequest
-	146, // 141: gabion.v1.Metadata.ExportMetadata:input_type -> gabion.v1.ExportMetadataRequest
-	147, // 142: gabion.v1.Metadata.GetRecovery:input_type -> gabion.v1.GetRecoveryRequest
-	148, // 143: gabion.v1.Metadata.AcceptLoss:input_type -> gabion.v1.AcceptLossRequest
-	149, // 144: gabion.v1.Metadata.GetTLS:input_type -> gabion.v1.GetTLSRequest
-	150, // 145: gabion.v1.Metadata.ConfigureTLS:input_type -> gabion.v1.ConfigureTLSRequest
-	151, // 146: gabion.v1.Metadata.RotateCA:input_type -> gabion.v1.RotateCARequest
-	152, // 147: gabion.v1.Metadata.CreateJoinToken:input_type -> gabion.v1.CreateJoinTokenRequest
-	153, // 148: gabion.v1.Metadata.RevokeJoinTokens:input_type -> gabion.v1.RevokeJoinTokensRequest
-	154, // 149: gabion.v1.Metadata.Enroll:input_type -> gabion.v1.EnrollRequest
-	155, // 150: gabion.v1.Metadata.IssueCredential:input_type -> gabion.v1.IssueCredentialRequest
-	156, // 151: gabion.v1.Metadata.RenewCredential:input_type -> gabion.v1.RenewCredentialRequest
-	157, // 152: gabion.v1.Metadata.RevokeCredential:input_type -> gabion.v1.RevokeCredentialRequest
-	158, // 153: gabion.v1.Metadata.GetServerTLS:input_type -> gabion.v1.GetServerTLSRequest
-	43,  // 154: gabion.v1.Metadata.RegisterNode:input_type -> gabion.v1.RegisterNodeRequest
-	45,  // 155: gabion.v1.Metadata.ReportDisks:input_type -> gabion.v1.ReportDisksRequest
-	48,  // 156: gabion.v1.Metadata.ReportEvent:input_type -> gabion.v1.ReportEventRequest
-	50,  // 157: gabion.v1.Metadata.GetPrimary:input_type -> gabion.v1.GetPrimaryRequest
-	52,  // 158: gabion.v1.Metadata.Grant:input_type -> gabion.v1.GrantRequest
-	53,  // 159: gabion.v1.Metadata.Resign:input_type -> gabion.v1.ResignRequest
-	55,  // 160: gabion.v1.Metadata.HandOver:input_type -> gabion.v1.HandOverRequest
-	57,  // 161: gabion.v1.Metadata.ReadMap:input_type -> gabion.v1.ReadMapRequest
-	58,  // 162: gabion.v1.Metadata.LookupVolume:input_type -> gabion.v1.LookupVolumeRequest
-	62,  // 163: gabion.v1.Metadata.PlaceRuns:input_type -> gabion.v1.PlaceRunsRequest
-	64,  // 164: gabion.v1.Metadata.ReplaceDisk:input_type -> gabion.v1.ReplaceDiskRequest
-	159, // 165: gabion.v1.Metadata.ReportFull:input_type -> gabion.v1.ReportFullRequest
-	160, // 166: gabion.v1.Metadata.ReportScrub:input_type -> gabion.v1.ReportScrubRequest
-	161, // 167: gabion.v1.Metadata.ReportStamps:input_type -> gabion.v1.ReportStampsRequest
-	162, // 168: gabion.v1.Metadata.MeetGroup:input_type -> gabion.v1.MeetGroupRequest
-	163, // 169: gabion.v1.Metadata.ReserveCopy:input_type -> gabion.v1.ReserveCopyRequest
-	164, // 170: gabion.v1.Metadata.ChangeDisk:input_type -> gabion.v1.ChangeDiskRequest
-	65,  // 171: gabion.v1.Metadata.Propose:input_type -> gabion.v1.ProposeRequest
-	67,  // 172: gabion.v1.Metadata.GetProgress:input_type -> gabion.v1.GetProgressRequest
-	69,  // 173: gabion.v1.Metadata.Locate:input_type -> gabion.v1.LocateRequest
-	165, // 174: gabion.v1.Metadata.DiffImages:input_type -> gabion.v1.DiffImagesRequest
-	166, // 175: gabion.v1.Metadata.ListImages:input_type -> gabion.v1.ListImagesRequest
-	167, // 176: gabion.v1.Metadata.GetEpoch:input_type -> gabion.v1.GetEpochRequest
-	87,  // 177: gabion.v1.Metadata.CreateVolume:output_type -> gabion.v1.Volume
-	87,  // 178: gabion.v1.Metadata.CutVolume:output_type -> gabion.v1.Volume
-	5,   // 179: gabion.v1.Metadata.CutGroup:output_type -> gabion.v1.CutGroupResponse
-	8,   // 180: gabion.v1.Metadata.GetVolume:output_type -> gabion.v1.GetVolumeResponse
-	11,  // 181: gabion.v1.Metadata.ListVolumes:output_type -> gabion.v1.ListVolumesResponse
-	87,  // 182: gabion.v1.Metadata.ResizeVolume:output_type -> gabion.v1.Volume
-	87,  // 183: gabion.v1.Metadata.SetVolumePolicy:output_type -> gabion.v1.Volume
-	15,  // 184: gabion.v1.Metadata.DeleteVolume:output_type -> gabion.v1.DeleteVolumeResponse
-	17,  // 185: gabion.v1.Metadata.MoveVolume:output_type -> gabion.v1.MoveVolumeResponse
-	87,  // 186: gabion.v1.Metadata.DeclareLost:output_type -> gabion.v1.Volume
-	168, // 187: gabion.v1.Metadata.ScrubVolume:output_type -> gabion.v1.ScrubVolumeResponse
-	169, // 188: gabion.v1.Metadata.DiffSnapshots:output_type -> gabion.v1.DiffSnapshotsResponse
-	87,  // 189: gabion.v1.Metadata.RevertVolume:output_type -> gabion.v1.Volume
-	87,  // 190: gabion.v1.Metadata.UpdateLoad:output_type -> gabion.v1.Volume
-	170, // 191: gabion.v1.Metadata.RunBackupJob:output_type -> gabion.v1.BackupJobUpdate
-	21,  // 192: gabion.v1.Metadata.Attach:output_type -> gabion.v1.AttachResponse
-	24,  // 193: gabion.v1.Metadata.Detach:output_type -> gabion.v1.DetachResponse
-	21,  // 194: gabion.v1.Metadata.GetAttachment:output_type -> gabion.v1.AttachResponse
-	87,  // 195: gabion.v1.Metadata.SetFormat:output_type -> gabion.v1.Volume
-	171, // 196: gabion.v1.Metadata.ReportFlush:output_type -> gabion.v1.ReportFlushResponse
-	172, // 197: gabion.v1.Metadata.ShareVolume:output_type -> gabion.v1.ShareClient
-	173, // 198: gabion.v1.Metadata.ReportShares:output_type -> gabion.v1.ReportSharesResponse
-	174, // 199: gabion.v1.Metadata.RecordOwners:output_type -> gabion.v1.RecordOwnersResponse
-	27,  // 200: gabion.v1.Metadata.RegisterConsumer:output_type -> gabion.v1.RegisterConsumerResponse
-	129, // 201: gabion.v1.Metadata.GetConsumer:output_type -> gabion.v1.Consumer
-	30,  // 202: gabion.v1.Metadata.ListNodes:output_type -> gabion.v1.ListNodesResponse
-	36,  // 203: gabion.v1.Metadata.ListDisks:output_type -> gabion.v1.ListDisksResponse
-	32,  // 204: gabion.v1.Metadata.RemoveNode:output_type -> gabion.v1.RemoveNodeResponse
-	34,  // 205: gabion.v1.Metadata.Drain:output_type -> gabion.v1.DrainResponse
-	175, // 206: gabion.v1.Metadata.SetDeparture:output_type -> gabion.v1.SetDepartureResponse
-	176, // 207: gabion.v1.Metadata.CheckStop:output_type -> gabion.v1.CheckStopResponse
-	95,  // 208: gabion.v1.Metadata.AddDisk:output_type -> gabion.v1.Disk
-	177, // 209: gabion.v1.Metadata.RemoveDisk:output_type -> gabion.v1.RemoveDiskResponse
-	178, // 210: gabion.v1.Metadata.SwapDisk:output_type -> gabion.v1.SwapProgress
-	95,  // 211: gabion.v1.Metadata.SetDisk:output_type -> gabion.v1.Disk
-	94,  // 212: gabion.v1.Metadata.Cordon:output_type -> gabion.v1.Node
-	94,  // 213: gabion.v1.Metadata.ReadmitNode:output_type -> gabion.v1.Node
-	179, // 214: gabion.v1.Metadata.SetMaintenance:output_type -> gabion.v1.SetMaintenanceResponse
-	180, // 215: gabion.v1.Metadata.SetBackupPolicy:output_type -> gabion.v1.BackupPolicy
-	181, // 216: gabion.v1.Metadata.DeleteBackupPolicy:output_type -> gabion.v1.DeleteBackupPolicyResponse
-	182, // 217: gabion.v1.Metadata.ListBackupPolicies:output_type -> gabion.v1.ListBackupPoliciesResponse
-	183, // 218: gabion.v1.Metadata.GetRebalance:output_type -> gabion.v1.GetRebalanceResponse
-	184, // 219: gabion.v1.Metadata.ConfigureRebalance:output_type -> gabion.v1.RebalanceSettings
-	38,  // 220: gabion.v1.Metadata.GetStatus:output_type -> gabion.v1.GetStatusResponse
-	41,  // 221: gabion.v1.Metadata.GetCapacity:output_type -> gabion.v1.GetCapacityResponse
-	101, // 222: gabion.v1.Metadata.Watch:output_type -> gabion.v1.Event
-	185, // 223: gabion.v1.Metadata.ListEvents:output_type -> gabion.v1.ListEventsResponse
-	186, // 224: gabion.v1.Metadata.GetTraffic:output_type -> gabion.v1.GetTrafficResponse
-	187, // 225: gabion.v1.Metadata.ExportMetadata:output_type -> gabion.v1.ExportMetadataResponse
-	188, // 226: gabion.v1.Metadata.GetRecovery:output_type -> gabion.v1.GetRecoveryResponse
-	189, // 227: gabion.v1.Metadata.AcceptLoss:output_type -> gabion.v1.AcceptLossResponse
-	190, // 228: gabion.v1.Metadata.GetTLS:output_type -> gabion.v1.GetTLSResponse
-	191, // 229: gabion.v1.Metadata.ConfigureTLS:output_type -> gabion.v1.Trust
-	191, // 230: gabion.v1.Metadata.RotateCA:output_type -> gabion.v1.Trust
-	192, // 231: gabion.v1.Metadata.CreateJoinToken:output_type -> gabion.v1.CreateJoinTokenResponse
-	193, // 232: gabion.v1.Metadata.RevokeJoinTokens:output_type -> gabion.v1.RevokeJoinTokensResponse
-	194, // 233: gabion.v1.Metadata.Enroll:output_type -> gabion.v1.EnrollResponse
-	195, // 234: gabion.v1.Metadata.IssueCredential:output_type -> gabion.v1.IssuedCertificate
-	195, // 235: gabion.v1.Metadata.RenewCredential:output_type -> gabion.v1.IssuedCertificate
-	196, // 236: gabion.v1.Metadata.RevokeCredential:output_type -> gabion.v1.RevokeCredentialResponse
-	197, // 237: gabion.v1.Metadata.GetServerTLS:output_type -> gabion.v1.ServerTLS
-	44,  // 238: gabion.v1.Metadata.RegisterNode:output_type -> gabion.v1.RegisterNodeResponse
-	47,  // 239: gabion.v1.Metadata.ReportDisks:output_type -> gabion.v1.ReportDisksResponse
-	49,  // 240: gabion.v1.Metadata.ReportEvent:output_type -> gabion.v1.ReportEventResponse
-	51,  // 241: gabion.v1.Metadata.GetPrimary:output_type -> gabion.v1.GetPrimaryResponse
-	60,  // 242: gabion.v1.Metadata.Grant:output_type -> gabion.v1.VolumeMap
-	54,  // 243: gabion.v1.Metadata.Resign:output_type -> gabion.v1.ResignResponse
-	56,  // 244: gabion.v1.Metadata.HandOver:output_type -> gabion.v1.HandOverResponse
-	60,  // 245: gabion.v1.Metadata.ReadMap:output_type -> gabion.v1.VolumeMap
-	59,  // 246: gabion.v1.Metadata.LookupVolume:output_type -> gabion.v1.LookupVolumeResponse
-	63,  // 247: gabion.v1.Metadata.PlaceRuns:output_type -> gabion.v1.PlaceRunsResponse
-	102, // 248: gabion.v1.Metadata.ReplaceDisk:output_type -> gabion.v1.Run
-	198, // 249: gabion.v1.Metadata.ReportFull:output_type -> gabion.v1.ReportFullResponse
-	199, // 250: gabion.v1.Metadata.ReportScrub:output_type -> gabion.v1.ReportScrubResponse
-	200, // 251: gabion.v1.Metadata.ReportStamps:output_type -> gabion.v1.ReportStampsResponse
-	201, // 252: gabion.v1.Metadata.MeetGroup:output_type -> gabion.v1.MeetGroupResponse
-	202, // 253: gabion.v1.Metadata.ReserveCopy:output_type -> gabion.v1.ReserveCopyResponse
-	203, // 254: gabion.v1.Metadata.ChangeDisk:output_type -> gabion.v1.ChangeDiskResponse
-	66,  // 255: gabion.v1.Metadata.Propose:output_type -> gabion.v1.ProposeResponse
-	68,  // 256: gabion.v1.Metadata.GetProgress:output_type -> gabion.v1.GetProgressResponse
-	70,  // 257: gabion.v1.Metadata.Locate:output_type -> gabion.v1.LocateResponse
-	204, // 258: gabion.v1.Metadata.DiffImages:output_type -> gabion.v1.DiffImagesResponse
-	205, // 259: gabion.v1.Metadata.ListImages:output_type -> gabion.v1.ListImagesResponse
-	206, // 260: gabion.v1.Metadata.GetEpoch:output_type -> gabion.v1.GetEpochResponse
-	177, // [177:261] is the sub-list for method output_type
-	93,  // [93:177] is the sub-list for method input_type
-	93,  // [93:93] is the sub-list for extension type_name
-	93,  // [93:93] is the sub-list for extension extendee
-	0,   // [0:93] is the sub-list for field type_name
+	93,  // 21: gabion.v1.DeleteVolumeResponse.deletion:type_name -> gabion.v1.Deletion
+	6,   // 22: gabion.v1.MoveVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
+	6,   // 23: gabion.v1.DeclareLostRequest.volume:type_name -> gabion.v1.VolumeRef
+	6,   // 24: gabion.v1.ScrubVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
+	6,   // 25: gabion.v1.AttachRequest.volume:type_name -> gabion.v1.VolumeRef
+	87,  // 26: gabion.v1.AttachResponse.volume:type_name -> gabion.v1.Volume
+	88,  // 27: gabion.v1.AttachResponse.attachment:type_name -> gabion.v1.Attachment
+	22,  // 28: gabion.v1.AttachResponse.endpoints:type_name -> gabion.v1.Endpoint
+	6,   // 29: gabion.v1.DetachRequest.volume:type_name -> gabion.v1.VolumeRef
+	6,   // 30: gabion.v1.GetAttachmentRequest.volume:type_name -> gabion.v1.VolumeRef
+	6,   // 31: gabion.v1.SetFormatRequest.volume:type_name -> gabion.v1.VolumeRef
+	94,  // 32: gabion.v1.SetFormatRequest.format:type_name -> gabion.v1.Volume.Format
+	95,  // 33: gabion.v1.ListNodesResponse.nodes:type_name -> gabion.v1.Node
+	71,  // 34: gabion.v1.ListNodesResponse.standings:type_name -> gabion.v1.ListNodesResponse.StandingsEntry
+	96,  // 35: gabion.v1.DrainResponse.disks:type_name -> gabion.v1.Disk
+	96,  // 36: gabion.v1.ListDisksResponse.disks:type_name -> gabion.v1.Disk
+	39,  // 37: gabion.v1.GetStatusResponse.conditions:type_name -> gabion.v1.Condition
+	97,  // 38: gabion.v1.GetStatusResponse.disk_types:type_name -> gabion.v1.TypeCapacity
+	98,  // 39: gabion.v1.GetStatusResponse.tls_mode:type_name -> gabion.v1.TLSMode
+	99,  // 40: gabion.v1.GetStatusResponse.causes:type_name -> gabion.v1.Cause
+	0,   // 41: gabion.v1.Condition.severity:type_name -> gabion.v1.Condition.Severity
+	84,  // 42: gabion.v1.GetCapacityRequest.policy:type_name -> gabion.v1.Policy
+	95,  // 43: gabion.v1.RegisterNodeRequest.node:type_name -> gabion.v1.Node
+	96,  // 44: gabion.v1.RegisterNodeRequest.disks:type_name -> gabion.v1.Disk
+	72,  // 45: gabion.v1.RegisterNodeRequest.max_file_sizes:type_name -> gabion.v1.RegisterNodeRequest.MaxFileSizesEntry
+	73,  // 46: gabion.v1.RegisterNodeRequest.traits:type_name -> gabion.v1.RegisterNodeRequest.TraitsEntry
+	74,  // 47: gabion.v1.RegisterNodeRequest.locations:type_name -> gabion.v1.RegisterNodeRequest.LocationsEntry
+	96,  // 48: gabion.v1.ReportDisksRequest.disks:type_name -> gabion.v1.Disk
+	39,  // 49: gabion.v1.ReportDisksRequest.conditions:type_name -> gabion.v1.Condition
+	46,  // 50: gabion.v1.ReportDisksRequest.contents:type_name -> gabion.v1.DiskContent
+	75,  // 51: gabion.v1.ReportDisksRequest.max_file_sizes:type_name -> gabion.v1.ReportDisksRequest.MaxFileSizesEntry
+	76,  // 52: gabion.v1.ReportDisksRequest.traits:type_name -> gabion.v1.ReportDisksRequest.TraitsEntry
+	77,  // 53: gabion.v1.ReportDisksRequest.errors:type_name -> gabion.v1.ReportDisksRequest.ErrorsEntry
+	100, // 54: gabion.v1.ReportDisksRequest.traffic:type_name -> gabion.v1.NodeTraffic
+	78,  // 55: gabion.v1.ReportDisksRequest.impairments:type_name -> gabion.v1.ReportDisksRequest.ImpairmentsEntry
+	79,  // 56: gabion.v1.ReportDisksRequest.replica_ports:type_name -> gabion.v1.ReportDisksRequest.ReplicaPortsEntry
+	80,  // 57: gabion.v1.ReportDisksRequest.locations:type_name -> gabion.v1.ReportDisksRequest.LocationsEntry
+	101, // 58: gabion.v1.ReportDisksRequest.settings:type_name -> gabion.v1.ServerSettings
+	81,  // 59: gabion.v1.DiskContent.used:type_name -> gabion.v1.DiskContent.UsedEntry
+	82,  // 60: gabion.v1.DiskContent.details:type_name -> gabion.v1.DiskContent.DetailsEntry
+	102, // 61: gabion.v1.ReportEventRequest.event:type_name -> gabion.v1.Event
+	22,  // 62: gabion.v1.GetPrimaryResponse.primary:type_name -> gabion.v1.Endpoint
+	1,   // 63: gabion.v1.LookupVolumeResponse.state:type_name -> gabion.v1.LookupVolumeResponse.State
+	87,  // 64: gabion.v1.VolumeMap.volume:type_name -> gabion.v1.Volume
+	89,  // 65: gabion.v1.VolumeMap.grant:type_name -> gabion.v1.Grant
+	103, // 66: gabion.v1.VolumeMap.runs:type_name -> gabion.v1.Run
+	90,  // 67: gabion.v1.VolumeMap.members:type_name -> gabion.v1.Member
+	88,  // 68: gabion.v1.VolumeMap.attachments:type_name -> gabion.v1.Attachment
+	61,  // 69: gabion.v1.VolumeMap.cuts:type_name -> gabion.v1.Cut
+	91,  // 70: gabion.v1.VolumeMap.move:type_name -> gabion.v1.Move
+	87,  // 71: gabion.v1.Cut.volume:type_name -> gabion.v1.Volume
+	103, // 72: gabion.v1.PlaceRunsResponse.runs:type_name -> gabion.v1.Run
+	104, // 73: gabion.v1.ProposeRequest.fence:type_name -> gabion.v1.Fence
+	105, // 74: gabion.v1.ProposeRequest.takeover:type_name -> gabion.v1.Takeover
+	106, // 75: gabion.v1.ProposeRequest.commit_runs:type_name -> gabion.v1.CommitRuns
+	107, // 76: gabion.v1.ProposeRequest.confirm_size:type_name -> gabion.v1.ConfirmSize
+	108, // 77: gabion.v1.ProposeRequest.confirm_detach:type_name -> gabion.v1.ConfirmDetach
+	109, // 78: gabion.v1.ProposeRequest.leave:type_name -> gabion.v1.Leave
+	110, // 79: gabion.v1.ProposeRequest.join:type_name -> gabion.v1.Join
+	111, // 80: gabion.v1.ProposeRequest.move_run:type_name -> gabion.v1.MoveRun
+	112, // 81: gabion.v1.ProposeRequest.take_cut:type_name -> gabion.v1.TakeCut
+	113, // 82: gabion.v1.ProposeRequest.finish_cut:type_name -> gabion.v1.FinishCut
+	114, // 83: gabion.v1.ProposeRequest.drop_replica:type_name -> gabion.v1.DropReplica
+	115, // 84: gabion.v1.ProposeRequest.confirm_write_through:type_name -> gabion.v1.ConfirmWriteThrough
+	83,  // 85: gabion.v1.LocateResponse.raft_addresses:type_name -> gabion.v1.LocateResponse.RaftAddressesEntry
+	116, // 86: gabion.v1.ListNodesResponse.StandingsEntry.value:type_name -> gabion.v1.Standing
+	117, // 87: gabion.v1.RegisterNodeRequest.TraitsEntry.value:type_name -> gabion.v1.DiskTraits
+	118, // 88: gabion.v1.RegisterNodeRequest.LocationsEntry.value:type_name -> gabion.v1.DiskLocation
+	117, // 89: gabion.v1.ReportDisksRequest.TraitsEntry.value:type_name -> gabion.v1.DiskTraits
+	119, // 90: gabion.v1.ReportDisksRequest.ErrorsEntry.value:type_name -> gabion.v1.DiskErrors
+	120, // 91: gabion.v1.ReportDisksRequest.ImpairmentsEntry.value:type_name -> gabion.v1.Disk.Impairment
+	118, // 92: gabion.v1.ReportDisksRequest.LocationsEntry.value:type_name -> gabion.v1.DiskLocation
+	121, // 93: gabion.v1.DiskContent.DetailsEntry.value:type_name -> gabion.v1.ImageUsage
+	2,   // 94: gabion.v1.Metadata.CreateVolume:input_type -> gabion.v1.CreateVolumeRequest
+	3,   // 95: gabion.v1.Metadata.CutVolume:input_type -> gabion.v1.CutVolumeRequest
+	4,   // 96: gabion.v1.Metadata.CutGroup:input_type -> gabion.v1.CutGroupRequest
+	7,   // 97: gabion.v1.Metadata.GetVolume:input_type -> gabion.v1.GetVolumeRequest
+	10,  // 98: gabion.v1.Metadata.ListVolumes:input_type -> gabion.v1.ListVolumesRequest
+	12,  // 99: gabion.v1.Metadata.ResizeVolume:input_type -> gabion.v1.ResizeVolumeRequest
+	13,  // 100: gabion.v1.Metadata.SetVolumePolicy:input_type -> gabion.v1.SetVolumePolicyRequest
+	14,  // 101: gabion.v1.Metadata.DeleteVolume:input_type -> gabion.v1.DeleteVolumeRequest
+	122, // 102: gabion.v1.Metadata.UndeleteVolume:input_type -> gabion.v1.UndeleteVolumeRequest
+	123, // 103: gabion.v1.Metadata.PurgeVolume:input_type -> gabion.v1.PurgeVolumeRequest
+	124, // 104: gabion.v1.Metadata.RebindVolume:input_type -> gabion.v1.RebindVolumeRequest
+	125, // 105: gabion.v1.Metadata.OverwriteVolume:input_type -> gabion.v1.OverwriteVolumeRequest
+	16,  // 106: gabion.v1.Metadata.MoveVolume:input_type -> gabion.v1.MoveVolumeRequest
+	18,  // 107: gabion.v1.Metadata.DeclareLost:input_type -> gabion.v1.DeclareLostRequest
+	19,  // 108: gabion.v1.Metadata.ScrubVolume:input_type -> gabion.v1.ScrubVolumeRequest
+	126, // 109: gabion.v1.Metadata.DiffSnapshots:input_type -> gabion.v1.DiffSnapshotsRequest
+	127, // 110: gabion.v1.Metadata.RevertVolume:input_type -> gabion.v1.RevertVolumeRequest
+	128, // 111: gabion.v1.Metadata.UpdateLoad:input_type -> gabion.v1.UpdateLoadRequest
+	129, // 112: gabion.v1.Metadata.RunBackupJob:input_type -> gabion.v1.BackupJob
+	20,  // 113: gabion.v1.Metadata.Attach:input_type -> gabion.v1.AttachRequest
+	23,  // 114: gabion.v1.Metadata.Detach:input_type -> gabion.v1.DetachRequest
+	25,  // 115: gabion.v1.Metadata.GetAttachment:input_type -> gabion.v1.GetAttachmentRequest
+	26,  // 116: gabion.v1.Metadata.SetFormat:input_type -> gabion.v1.SetFormatRequest
+	130, // 117: gabion.v1.Metadata.ReportFlush:input_type -> gabion.v1.ReportFlushRequest
+	131, // 118: gabion.v1.Metadata.ShareVolume:input_type -> gabion.v1.ShareVolumeRequest
+	132, // 119: gabion.v1.Metadata.ReportShares:input_type -> gabion.v1.ReportSharesRequest
+	133, // 120: gabion.v1.Metadata.RecordOwners:input_type -> gabion.v1.RecordOwnersRequest
+	134, // 121: gabion.v1.Metadata.RegisterConsumer:input_type -> gabion.v1.Consumer
+	28,  // 122: gabion.v1.Metadata.GetConsumer:input_type -> gabion.v1.GetConsumerRequest
+	29,  // 123: gabion.v1.Metadata.ListNodes:input_type -> gabion.v1.ListNodesRequest
+	35,  // 124: gabion.v1.Metadata.ListDisks:input_type -> gabion.v1.ListDisksRequest
+	31,  // 125: gabion.v1.Metadata.RemoveNode:input_type -> gabion.v1.RemoveNodeRequest
+	33,  // 126: gabion.v1.Metadata.Drain:input_type -> gabion.v1.DrainRequest
+	135, // 127: gabion.v1.Metadata.SetDeparture:input_type -> gabion.v1.SetDepartureRequest
+	136, // 128: gabion.v1.Metadata.CheckStop:input_type -> gabion.v1.CheckStopRequest
+	137, // 129: gabion.v1.Metadata.AddDisk:input_type -> gabion.v1.AddDiskRequest
+	138, // 130: gabion.v1.Metadata.RemoveDisk:input_type -> gabion.v1.RemoveDiskRequest
+	139, // 131: gabion.v1.Metadata.SwapDisk:input_type -> gabion.v1.SwapDiskRequest
+	140, // 132: gabion.v1.Metadata.SetDisk:input_type -> gabion.v1.SetDiskRequest
+	141, // 133: gabion.v1.Metadata.Cordon:input_type -> gabion.v1.CordonRequest
+	142, // 134: gabion.v1.Metadata.ReadmitNode:input_type -> gabion.v1.ReadmitNodeRequest
+	143, // 135: gabion.v1.Metadata.SetMaintenance:input_type -> gabion.v1.SetMaintenanceRequest
+	144, // 136: gabion.v1.Metadata.SetBackupPolicy:input_type -> gabion.v1.SetBackupPolicyRequest
+	145, // 137: gabion.v1.Metadata.DeleteBackupPolicy:input_type -> gabion.v1.DeleteBackupPolicyRequest
+	146, // 138: gabion.v1.Metadata.ListBackupPolicies:input_type -> gabion.v1.ListBackupPoliciesRequest
+	147, // 139: gabion.v1.Metadata.GetRebalance:input_type -> gabion.v1.GetRebalanceRequest
+	148, // 140: gabion.v1.Metadata.ConfigureRebalance:input_type -> gabion.v1.ConfigureRebalanceRequest
+	37,  // 141: gabion.v1.Metadata.GetStatus:input_type -> gabion.v1.GetStatusRequest
+	40,  // 142: gabion.v1.Metadata.GetCapacity:input_type -> gabion.v1.GetCapacityRequest
+	42,  // 143: gabion.v1.Metadata.Watch:input_type -> gabion.v1.WatchRequest
+	149, // 144: gabion.v1.Metadata.ListEvents:input_type -> gabion.v1.ListEventsRequest
+	150, // 145: gabion.v1.Metadata.GetTraffic:input_type -> gabion.v1.GetTrafficRequest
+	151, // 146: gabion.v1.Metadata.ExportMetadata:input_type -> gabion.v1.ExportMetadataRequest
+	152, // 147: gabion.v1.Metadata.GetRecovery:input_type -> gabion.v1.GetRecoveryRequest
+	153, // 148: gabion.v1.Metadata.AcceptLoss:input_type -> gabion.v1.AcceptLossRequest
+	154, // 149: gabion.v1.Metadata.GetTLS:input_type -> gabion.v1.GetTLSRequest
+	155, // 150: gabion.v1.Metadata.ConfigureTLS:input_type -> gabion.v1.ConfigureTLSRequest
+	156, // 151: gabion.v1.Metadata.RotateCA:input_type -> gabion.v1.RotateCARequest
+	157, // 152: gabion.v1.Metadata.CreateJoinToken:input_type -> gabion.v1.CreateJoinTokenRequest
+	158, // 153: gabion.v1.Metadata.RevokeJoinTokens:input_type -> gabion.v1.RevokeJoinTokensRequest
+	159, // 154: gabion.v1.Metadata.Enroll:input_type -> gabion.v1.EnrollRequest
+	160, // 155: gabion.v1.Metadata.IssueCredential:input_type -> gabion.v1.IssueCredentialRequest
+	161, // 156: gabion.v1.Metadata.RenewCredential:input_type -> gabion.v1.RenewCredentialRequest
+	162, // 157: gabion.v1.Metadata.RevokeCredential:input_type -> gabion.v1.RevokeCredentialRequest
+	163, // 158: gabion.v1.Metadata.GetServerTLS:input_type -> gabion.v1.GetServerTLSRequest
+	43,  // 159: gabion.v1.Metadata.RegisterNode:input_type -> gabion.v1.RegisterNodeRequest
+	45,  // 160: gabion.v1.Metadata.ReportDisks:input_type -> gabion.v1.ReportDisksRequest
+	48,  // 161: gabion.v1.Metadata.ReportEvent:input_type -> gabion.v1.ReportEventRequest
+	50,  // 162: gabion.v1.Metadata.GetPrimary:input_type -> gabion.v1.GetPrimaryRequest
+	52,  // 163: gabion.v1.Metadata.Grant:input_type -> gabion.v1.GrantRequest
+	53,  // 164: gabion.v1.Metadata.Resign:input_type -> gabion.v1.ResignRequest
+	55,  // 165: gabion.v1.Metadata.HandOver:input_type -> gabion.v1.HandOverRequest
+	57,  // 166: gabion.v1.Metadata.ReadMap:input_type -> gabion.v1.ReadMapRequest
+	58,  // 167: gabion.v1.Metadata.LookupVolume:input_type -> gabion.v1.LookupVolumeRequest
+	62,  // 168: gabion.v1.Metadata.PlaceRuns:input_type -> gabion.v1.PlaceRunsRequest
+	64,  // 169: gabion.v1.Metadata.ReplaceDisk:input_type -> gabion.v1.ReplaceDiskRequest
+	164, // 170: gabion.v1.Metadata.ReportFull:input_type -> gabion.v1.ReportFullRequest
+	165, // 171: gabion.v1.Metadata.ReportScrub:input_type -> gabion.v1.ReportScrubRequest
+	166, // 172: gabion.v1.Metadata.ReportStamps:input_type -> gabion.v1.ReportStampsRequest
+	167, // 173: gabion.v1.Metadata.MeetGroup:input_type -> gabion.v1.MeetGroupRequest
+	168, // 174: gabion.v1.Metadata.ReserveCopy:input_type -> gabion.v1.ReserveCopyRequest
+	169, // 175: gabion.v1.Metadata.ChangeDisk:input_type -> gabion.v1.ChangeDiskRequest
+	65,  // 176: gabion.v1.Metadata.Propose:input_type -> gabion.v1.ProposeRequest
+	67,  // 177: gabion.v1.Metadata.GetProgress:input_type -> gabion.v1.GetProgressRequest
+	69,  // 178: gabion.v1.Metadata.Locate:input_type -> gabion.v1.LocateRequest
+	170, // 179: gabion.v1.Metadata.DiffImages:input_type -> gabion.v1.DiffImagesRequest
+	171, // 180: gabion.v1.Metadata.ListImages:input_type -> gabion.v1.ListImagesRequest
+	172, // 181: gabion.v1.Metadata.GetEpoch:input_type -> gabion.v1.GetEpochRequest
+	87,  // 182: gabion.v1.Metadata.CreateVolume:output_type -> gabion.v1.Volume
+	87,  // 183: gabion.v1.Metadata.CutVolume:output_type -> gabion.v1.Volume
+	5,   // 184: gabion.v1.Metadata.CutGroup:output_type -> gabion.v1.CutGroupResponse
+	8,   // 185: gabion.v1.Metadata.GetVolume:output_type -> gabion.v1.GetVolumeResponse
+	11,  // 186: gabion.v1.Metadata.ListVolumes:output_type -> gabion.v1.ListVolumesResponse
+	87,  // 187: gabion.v1.Metadata.ResizeVolume:output_type -> gabion.v1.Volume
+	87,  // 188: gabion.v1.Metadata.SetVolumePolicy:output_type -> gabion.v1.Volume
+	15,  // 189: gabion.v1.Metadata.DeleteVolume:output_type -> gabion.v1.DeleteVolumeResponse
+	87,  // 190: gabion.v1.Metadata.UndeleteVolume:output_type -> gabion.v1.Volume
+	15,  // 191: gabion.v1.Metadata.PurgeVolume:output_type -> gabion.v1.DeleteVolumeResponse
+	87,  // 192: gabion.v1.Metadata.RebindVolume:output_type -> gabion.v1.Volume
+	87,  // 193: gabion.v1.Metadata.OverwriteVolume:output_type -> gabion.v1.Volume
+	17,  // 194: gabion.v1.Metadata.MoveVolume:output_type -> gabion.v1.MoveVolumeResponse
+	87,  // 195: gabion.v1.Metadata.DeclareLost:output_type -> gabion.v1.Volume
+	173, // 196: gabion.v1.Metadata.ScrubVolume:output_type -> gabion.v1.ScrubVolumeResponse
+	174, // 197: gabion.v1.Metadata.DiffSnapshots:output_type -> gabion.v1.DiffSnapshotsResponse
+	87,  // 198: gabion.v1.Metadata.RevertVolume:output_type -> gabion.v1.Volume
+	87,  // 199: gabion.v1.Metadata.UpdateLoad:output_type -> gabion.v1.Volume
+	175, // 200: gabion.v1.Metadata.RunBackupJob:output_type -> gabion.v1.BackupJobUpdate
+	21,  // 201: gabion.v1.Metadata.Attach:output_type -> gabion.v1.AttachResponse
+	24,  // 202: gabion.v1.Metadata.Detach:output_type -> gabion.v1.DetachResponse
+	21,  // 203: gabion.v1.Metadata.GetAttachment:output_type -> gabion.v1.AttachResponse
+	87,  // 204: gabion.v1.Metadata.SetFormat:output_type -> gabion.v1.Volume
+	176, // 205: gabion.v1.Metadata.ReportFlush:output_type -> gabion.v1.ReportFlushResponse
+	177, // 206: gabion.v1.Metadata.ShareVolume:output_type -> gabion.v1.ShareClient
+	178, // 207: gabion.v1.Metadata.ReportShares:output_type -> gabion.v1.ReportSharesResponse
+	179, // 208: gabion.v1.Metadata.RecordOwners:output_type -> gabion.v1.RecordOwnersResponse
+	27,  // 209: gabion.v1.Metadata.RegisterConsumer:output_type -> gabion.v1.RegisterConsumerResponse
+	134, // 210: gabion.v1.Metadata.GetConsumer:output_type -> gabion.v1.Consumer
+	30,  // 211: gabion.v1.Metadata.ListNodes:output_type -> gabion.v1.ListNodesResponse
+	36,  // 212: gabion.v1.Metadata.ListDisks:output_type -> gabion.v1.ListDisksResponse
+	32,  // 213: gabion.v1.Metadata.RemoveNode:output_type -> gabion.v1.RemoveNodeResponse
+	34,  // 214: gabion.v1.Metadata.Drain:output_type -> gabion.v1.DrainResponse
+	180, // 215: gabion.v1.Metadata.SetDeparture:output_type -> gabion.v1.SetDepartureResponse
+	181, // 216: gabion.v1.Metadata.CheckStop:output_type -> gabion.v1.CheckStopResponse
+	96,  // 217: gabion.v1.Metadata.AddDisk:output_type -> gabion.v1.Disk
+	182, // 218: gabion.v1.Metadata.RemoveDisk:output_type -> gabion.v1.RemoveDiskResponse
+	183, // 219: gabion.v1.Metadata.SwapDisk:output_type -> gabion.v1.SwapProgress
+	96,  // 220: gabion.v1.Metadata.SetDisk:output_type -> gabion.v1.Disk
+	95,  // 221: gabion.v1.Metadata.Cordon:output_type -> gabion.v1.Node
+	95,  // 222: gabion.v1.Metadata.ReadmitNode:output_type -> gabion.v1.Node
+	184, // 223: gabion.v1.Metadata.SetMaintenance:output_type -> gabion.v1.SetMaintenanceResponse
+	185, // 224: gabion.v1.Metadata.SetBackupPolicy:output_type -> gabion.v1.BackupPolicy
+	186, // 225: gabion.v1.Metadata.DeleteBackupPolicy:output_type -> gabion.v1.DeleteBackupPolicyResponse
+	187, // 226: gabion.v1.Metadata.ListBackupPolicies:output_type -> gabion.v1.ListBackupPoliciesResponse
+	188, // 227: gabion.v1.Metadata.GetRebalance:output_type -> gabion.v1.GetRebalanceResponse
+	189, // 228: gabion.v1.Metadata.ConfigureRebalance:output_type -> gabion.v1.RebalanceSettings
+	38,  // 229: gabion.v1.Metadata.GetStatus:output_type -> gabion.v1.GetStatusResponse
+	41,  // 230: gabion.v1.Metadata.GetCapacity:output_type -> gabion.v1.GetCapacityResponse
+	102, // 231: gabion.v1.Metadata.Watch:output_type -> gabion.v1.Event
+	190, // 232: gabion.v1.Metadata.ListEvents:output_type -> gabion.v1.ListEventsResponse
+	191, // 233: gabion.v1.Metadata.GetTraffic:output_type -> gabion.v1.GetTrafficResponse
+	192, // 234: gabion.v1.Metadata.ExportMetadata:output_type -> gabion.v1.ExportMetadataResponse
+	193, // 235: gabion.v1.Metadata.GetRecovery:output_type -> gabion.v1.GetRecoveryResponse
+	194, // 236: gabion.v1.Metadata.AcceptLoss:output_type -> gabion.v1.AcceptLossResponse
+	195, // 237: gabion.v1.Metadata.GetTLS:output_type -> gabion.v1.GetTLSResponse
+	196, // 238: gabion.v1.Metadata.ConfigureTLS:output_type -> gabion.v1.Trust
+	196, // 239: gabion.v1.Metadata.RotateCA:output_type -> gabion.v1.Trust
+	197, // 240: gabion.v1.Metadata.CreateJoinToken:output_type -> gabion.v1.CreateJoinTokenResponse
+	198, // 241: gabion.v1.Metadata.RevokeJoinTokens:output_type -> gabion.v1.RevokeJoinTokensResponse
+	199, // 242: gabion.v1.Metadata.Enroll:output_type -> gabion.v1.EnrollResponse
+	200, // 243: gabion.v1.Metadata.IssueCredential:output_type -> gabion.v1.IssuedCertificate
+	200, // 244: gabion.v1.Metadata.RenewCredential:output_type -> gabion.v1.IssuedCertificate
+	201, // 245: gabion.v1.Metadata.RevokeCredential:output_type -> gabion.v1.RevokeCredentialResponse
+	202, // 246: gabion.v1.Metadata.GetServerTLS:output_type -> gabion.v1.ServerTLS
+	44,  // 247: gabion.v1.Metadata.RegisterNode:output_type -> gabion.v1.RegisterNodeResponse
+	47,  // 248: gabion.v1.Metadata.ReportDisks:output_type -> gabion.v1.ReportDisksResponse
+	49,  // 249: gabion.v1.Metadata.ReportEvent:output_type -> gabion.v1.ReportEventResponse
+	51,  // 250: gabion.v1.Metadata.GetPrimary:output_type -> gabion.v1.GetPrimaryResponse
+	60,  // 251: gabion.v1.Metadata.Grant:output_type -> gabion.v1.VolumeMap
+	54,  // 252: gabion.v1.Metadata.Resign:output_type -> gabion.v1.ResignResponse
+	56,  // 253: gabion.v1.Metadata.HandOver:output_type -> gabion.v1.HandOverResponse
+	60,  // 254: gabion.v1.Metadata.ReadMap:output_type -> gabion.v1.VolumeMap
+	59,  // 255: gabion.v1.Metadata.LookupVolume:output_type -> gabion.v1.LookupVolumeResponse
+	63,  // 256: gabion.v1.Metadata.PlaceRuns:output_type -> gabion.v1.PlaceRunsResponse
+	103, // 257: gabion.v1.Metadata.ReplaceDisk:output_type -> gabion.v1.Run
+	203, // 258: gabion.v1.Metadata.ReportFull:output_type -> gabion.v1.ReportFullResponse
+	204, // 259: gabion.v1.Metadata.ReportScrub:output_type -> gabion.v1.ReportScrubResponse
+	205, // 260: gabion.v1.Metadata.ReportStamps:output_type -> gabion.v1.ReportStampsResponse
+	206, // 261: gabion.v1.Metadata.MeetGroup:output_type -> gabion.v1.MeetGroupResponse
+	207, // 262: gabion.v1.Metadata.ReserveCopy:output_type -> gabion.v1.ReserveCopyResponse
+	208, // 263: gabion.v1.Metadata.ChangeDisk:output_type -> gabion.v1.ChangeDiskResponse
+	66,  // 264: gabion.v1.Metadata.Propose:output_type -> gabion.v1.ProposeResponse
+	68,  // 265: gabion.v1.Metadata.GetProgress:output_type -> gabion.v1.GetProgressResponse
+	70,  // 266: gabion.v1.Metadata.Locate:output_type -> gabion.v1.LocateResponse
+	209, // 267: gabion.v1.Metadata.DiffImages:output_type -> gabion.v1.DiffImagesResponse
+	210, // 268: gabion.v1.Metadata.ListImages:output_type -> gabion.v1.ListImagesResponse
+	211, // 269: gabion.v1.Metadata.GetEpoch:output_type -> gabion.v1.GetEpochResponse
+	182, // [182:270] is the sub-list for method output_type
+	94,  // [94:182] is the sub-list for method input_type
+	94,  // [94:94] is the sub-list for extension type_name
+	94,  // [94:94] is the sub-list for extension extendee
+	0,   // [0:94] is the sub-list for field type_name
 }
 
 func init() { file_metadata_proto_init() }
@@ -5701,6 +5775,7 @@ func file_metadata_proto_init() {
 	file_share_proto_init()
 	file_stamps_proto_init()
 	file_traffic_proto_init()
+	file_undo_proto_init()
 	file_usage_proto_init()
 	file_voters_proto_init()
 	file_metadata_proto_msgTypes[7].OneofWrappers = []any{}

@@ -33,6 +33,10 @@ const (
 	Metadata_ResizeVolume_FullMethodName       = "/gabion.v1.Metadata/ResizeVolume"
 	Metadata_SetVolumePolicy_FullMethodName    = "/gabion.v1.Metadata/SetVolumePolicy"
 	Metadata_DeleteVolume_FullMethodName       = "/gabion.v1.Metadata/DeleteVolume"
+	Metadata_UndeleteVolume_FullMethodName     = "/gabion.v1.Metadata/UndeleteVolume"
+	Metadata_PurgeVolume_FullMethodName        = "/gabion.v1.Metadata/PurgeVolume"
+	Metadata_RebindVolume_FullMethodName       = "/gabion.v1.Metadata/RebindVolume"
+	Metadata_OverwriteVolume_FullMethodName    = "/gabion.v1.Metadata/OverwriteVolume"
 	Metadata_MoveVolume_FullMethodName         = "/gabion.v1.Metadata/MoveVolume"
 	Metadata_DeclareLost_FullMethodName        = "/gabion.v1.Metadata/DeclareLost"
 	Metadata_ScrubVolume_FullMethodName        = "/gabion.v1.Metadata/ScrubVolume"
@@ -134,6 +138,14 @@ type MetadataClient interface {
 	// DeleteVolume succeeds if the volume does not exist, and is refused while it is attached, unless
 	// it is still being loaded.
 	DeleteVolume(ctx context.Context, in *DeleteVolumeRequest, opts ...grpc.CallOption) (*DeleteVolumeResponse, error)
+	// UndeleteVolume brings back a deleted volume that is not purged yet.
+	UndeleteVolume(ctx context.Context, in *UndeleteVolumeRequest, opts ...grpc.CallOption) (*Volume, error)
+	// PurgeVolume removes a deleted volume for good. It succeeds if the volume does not exist.
+	PurgeVolume(ctx context.Context, in *PurgeVolumeRequest, opts ...grpc.CallOption) (*DeleteVolumeResponse, error)
+	// RebindVolume gives a claim the undeleted volume that waits for it. NOT_FOUND: there is none.
+	RebindVolume(ctx context.Context, in *RebindVolumeRequest, opts ...grpc.CallOption) (*Volume, error)
+	// OverwriteVolume starts a restore into an existing, detached volume, and returns at once.
+	OverwriteVolume(ctx context.Context, in *OverwriteVolumeRequest, opts ...grpc.CallOption) (*Volume, error)
 	// MoveVolume makes another node the primary. It returns when that node has the grant.
 	MoveVolume(ctx context.Context, in *MoveVolumeRequest, opts ...grpc.CallOption) (*MoveVolumeResponse, error)
 	// DeclareLost makes the replicas on the given disks authoritative, giving up data that only other
@@ -400,6 +412,46 @@ func (c *metadataClient) DeleteVolume(ctx context.Context, in *DeleteVolumeReque
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(DeleteVolumeResponse)
 	err := c.cc.Invoke(ctx, Metadata_DeleteVolume_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *metadataClient) UndeleteVolume(ctx context.Context, in *UndeleteVolumeRequest, opts ...grpc.CallOption) (*Volume, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(Volume)
+	err := c.cc.Invoke(ctx, Metadata_UndeleteVolume_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *metadataClient) PurgeVolume(ctx context.Context, in *PurgeVolumeRequest, opts ...grpc.CallOption) (*DeleteVolumeResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(DeleteVolumeResponse)
+	err := c.cc.Invoke(ctx, Metadata_PurgeVolume_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *metadataClient) RebindVolume(ctx context.Context, in *RebindVolumeRequest, opts ...grpc.CallOption) (*Volume, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(Volume)
+	err := c.cc.Invoke(ctx, Metadata_RebindVolume_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *metadataClient) OverwriteVolume(ctx context.Context, in *OverwriteVolumeRequest, opts ...grpc.CallOption) (*Volume, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(Volume)
+	err := c.cc.Invoke(ctx, Metadata_OverwriteVolume_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -1216,6 +1268,14 @@ type MetadataServer interface {
 	// DeleteVolume succeeds if the volume does not exist, and is refused while it is attached, unless
 	// it is still being loaded.
 	DeleteVolume(context.Context, *DeleteVolumeRequest) (*DeleteVolumeResponse, error)
+	// UndeleteVolume brings back a deleted volume that is not purged yet.
+	UndeleteVolume(context.Context, *UndeleteVolumeRequest) (*Volume, error)
+	// PurgeVolume removes a deleted volume for good. It succeeds if the volume does not exist.
+	PurgeVolume(context.Context, *PurgeVolumeRequest) (*DeleteVolumeResponse, error)
+	// RebindVolume gives a claim the undeleted volume that waits for it. NOT_FOUND: there is none.
+	RebindVolume(context.Context, *RebindVolumeRequest) (*Volume, error)
+	// OverwriteVolume starts a restore into an existing, detached volume, and returns at once.
+	OverwriteVolume(context.Context, *OverwriteVolumeRequest) (*Volume, error)
 	// MoveVolume makes another node the primary. It returns when that node has the grant.
 	MoveVolume(context.Context, *MoveVolumeRequest) (*MoveVolumeResponse, error)
 	// DeclareLost makes the replicas on the given disks authoritative, giving up data that only other
@@ -1431,6 +1491,18 @@ func (UnimplementedMetadataServer) SetVolumePolicy(context.Context, *SetVolumePo
 }
 func (UnimplementedMetadataServer) DeleteVolume(context.Context, *DeleteVolumeRequest) (*DeleteVolumeResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method DeleteVolume not implemented")
+}
+func (UnimplementedMetadataServer) UndeleteVolume(context.Context, *UndeleteVolumeRequest) (*Volume, error) {
+	return nil, status.Error(codes.Unimplemented, "method UndeleteVolume not implemented")
+}
+func (UnimplementedMetadataServer) PurgeVolume(context.Context, *PurgeVolumeRequest) (*DeleteVolumeResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method PurgeVolume not implemented")
+}
+func (UnimplementedMetadataServer) RebindVolume(context.Context, *RebindVolumeRequest) (*Volume, error) {
+	return nil, status.Error(codes.Unimplemented, "method RebindVolume not implemented")
+}
+func (UnimplementedMetadataServer) OverwriteVolume(context.Context, *OverwriteVolumeRequest) (*Volume, error) {
+	return nil, status.Error(codes.Unimplemented, "method OverwriteVolume not implemented")
 }
 func (UnimplementedMetadataServer) MoveVolume(context.Context, *MoveVolumeRequest) (*MoveVolumeResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method MoveVolume not implemented")
@@ -1821,6 +1893,78 @@ func _Metadata_DeleteVolume_Handler(srv interface{}, ctx context.Context, dec fu
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(MetadataServer).DeleteVolume(ctx, req.(*DeleteVolumeRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Metadata_UndeleteVolume_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(UndeleteVolumeRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(MetadataServer).UndeleteVolume(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Metadata_UndeleteVolume_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(MetadataServer).UndeleteVolume(ctx, req.(*UndeleteVolumeRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Metadata_PurgeVolume_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(PurgeVolumeRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(MetadataServer).PurgeVolume(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Metadata_PurgeVolume_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(MetadataServer).PurgeVolume(ctx, req.(*PurgeVolumeRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Metadata_RebindVolume_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(RebindVolumeRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(MetadataServer).RebindVolume(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Metadata_RebindVolume_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(MetadataServer).RebindVolume(ctx, req.(*RebindVolumeRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Metadata_OverwriteVolume_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(OverwriteVolumeRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(MetadataServer).OverwriteVolume(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Metadata_OverwriteVolume_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(MetadataServer).OverwriteVolume(ctx, req.(*OverwriteVolumeRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -3210,6 +3354,22 @@ var Metadata_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "DeleteVolume",
 			Handler:    _Metadata_DeleteVolume_Handler,
+		},
+		{
+			MethodName: "UndeleteVolume",
+			Handler:    _Metadata_UndeleteVolume_Handler,
+		},
+		{
+			MethodName: "PurgeVolume",
+			Handler:    _Metadata_PurgeVolume_Handler,
+		},
+		{
+			MethodName: "RebindVolume",
+			Handler:    _Metadata_RebindVolume_Handler,
+		},
+		{
+			MethodName: "OverwriteVolume",
+			Handler:    _Metadata_OverwriteVolume_Handler,
 		},
 		{
 			MethodName: "MoveVolume",

@@ -432,6 +432,7 @@ type ServerSettings struct {
 	LocalityAfter   int64                  `protobuf:"varint,4,opt,name=locality_after,json=localityAfter,proto3" json:"locality_after,omitempty"`
 	ScrubInterval   int64                  `protobuf:"varint,5,opt,name=scrub_interval,json=scrubInterval,proto3" json:"scrub_interval,omitempty"`
 	CorruptionLimit uint32                 `protobuf:"varint,6,opt,name=corruption_limit,json=corruptionLimit,proto3" json:"corruption_limit,omitempty"`
+	DeleteRetention *int64                 `protobuf:"varint,7,opt,name=delete_retention,json=deleteRetention,proto3,oneof" json:"delete_retention,omitempty"`
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
@@ -508,6 +509,13 @@ func (x *ServerSettings) GetCorruptionLimit() uint32 {
 	return 0
 }
 
+func (x *ServerSettings) GetDeleteRetention() int64 {
+	if x != nil && x.DeleteRetention != nil {
+		return *x.DeleteRetention
+	}
+	return 0
+}
+
 var File_nodes_proto protoreflect.FileDescriptor
 
 const file_nodes_proto_rawDesc = "" +
@@ -535,7 +543,7 @@ const file_nodes_proto_rawDesc = "" +
 	"\x16SetMaintenanceResponse\x12\x14\n" +
 	"\x05until\x18\x01 \x01(\x03R\x05until\"0\n" +
 	"\x12SetDefaultReplicas\x12\x1a\n" +
-	"\breplicas\x18\x01 \x01(\rR\breplicas\"\xf9\x01\n" +
+	"\breplicas\x18\x01 \x01(\rR\breplicas\"\xbe\x02\n" +
 	"\x0eServerSettings\x12)\n" +
 	"\x10default_replicas\x18\x01 \x01(\rR\x0fdefaultReplicas\x12\x1e\n" +
 	"\n" +
@@ -544,7 +552,9 @@ const file_nodes_proto_rawDesc = "" +
 	"\rrebuild_after\x18\x03 \x01(\x03R\frebuildAfter\x12%\n" +
 	"\x0elocality_after\x18\x04 \x01(\x03R\rlocalityAfter\x12%\n" +
 	"\x0escrub_interval\x18\x05 \x01(\x03R\rscrubInterval\x12)\n" +
-	"\x10corruption_limit\x18\x06 \x01(\rR\x0fcorruptionLimitB.Z,github.com/gabion-storage/gabion/raft/metapbb\x06proto3"
+	"\x10corruption_limit\x18\x06 \x01(\rR\x0fcorruptionLimit\x12.\n" +
+	"\x10delete_retention\x18\a \x01(\x03H\x00R\x0fdeleteRetention\x88\x01\x01B\x13\n" +
+	"\x11_delete_retentionB.Z,github.com/gabion-storage/gabion/raft/metapbb\x06proto3"
 
 var (
 	file_nodes_proto_rawDescOnce sync.Once
@@ -585,6 +595,7 @@ func file_nodes_proto_init() {
 	if File_nodes_proto != nil {
 		return
 	}
+	file_nodes_proto_msgTypes[7].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{

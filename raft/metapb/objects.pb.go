@@ -371,6 +371,56 @@ func (Volume_Format) EnumDescriptor() ([]byte, []int) {
 	return file_objects_proto_rawDescGZIP(), []int{2, 0}
 }
 
+// Whether an undeleted volume waits for its claim to be created again, or has been given to it.
+type Volume_Binding int32
+
+const (
+	Volume_BINDING_UNSPECIFIED Volume_Binding = 0
+	Volume_AWAITS_CLAIM        Volume_Binding = 1
+	Volume_REBOUND             Volume_Binding = 2
+)
+
+// Enum value maps for Volume_Binding.
+var (
+	Volume_Binding_name = map[int32]string{
+		0: "BINDING_UNSPECIFIED",
+		1: "AWAITS_CLAIM",
+		2: "REBOUND",
+	}
+	Volume_Binding_value = map[string]int32{
+		"BINDING_UNSPECIFIED": 0,
+		"AWAITS_CLAIM":        1,
+		"REBOUND":             2,
+	}
+)
+
+func (x Volume_Binding) Enum() *Volume_Binding {
+	p := new(Volume_Binding)
+	*p = x
+	return p
+}
+
+func (x Volume_Binding) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (Volume_Binding) Descriptor() protoreflect.EnumDescriptor {
+	return file_objects_proto_enumTypes[7].Descriptor()
+}
+
+func (Volume_Binding) Type() protoreflect.EnumType {
+	return &file_objects_proto_enumTypes[7]
+}
+
+func (x Volume_Binding) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use Volume_Binding.Descriptor instead.
+func (Volume_Binding) EnumDescriptor() ([]byte, []int) {
+	return file_objects_proto_rawDescGZIP(), []int{2, 1}
+}
+
 // In order of priority, except that LOCALITY (since level 10) precedes BALANCE.
 type Move_Reason int32
 
@@ -417,11 +467,11 @@ func (x Move_Reason) String() string {
 }
 
 func (Move_Reason) Descriptor() protoreflect.EnumDescriptor {
-	return file_objects_proto_enumTypes[7].Descriptor()
+	return file_objects_proto_enumTypes[8].Descriptor()
 }
 
 func (Move_Reason) Type() protoreflect.EnumType {
-	return &file_objects_proto_enumTypes[7]
+	return &file_objects_proto_enumTypes[8]
 }
 
 func (x Move_Reason) Number() protoreflect.EnumNumber {
@@ -430,7 +480,7 @@ func (x Move_Reason) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Move_Reason.Descriptor instead.
 func (Move_Reason) EnumDescriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{3, 0}
+	return file_objects_proto_rawDescGZIP(), []int{4, 0}
 }
 
 type Member_State int32
@@ -466,11 +516,11 @@ func (x Member_State) String() string {
 }
 
 func (Member_State) Descriptor() protoreflect.EnumDescriptor {
-	return file_objects_proto_enumTypes[8].Descriptor()
+	return file_objects_proto_enumTypes[9].Descriptor()
 }
 
 func (Member_State) Type() protoreflect.EnumType {
-	return &file_objects_proto_enumTypes[8]
+	return &file_objects_proto_enumTypes[9]
 }
 
 func (x Member_State) Number() protoreflect.EnumNumber {
@@ -479,7 +529,7 @@ func (x Member_State) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Member_State.Descriptor instead.
 func (Member_State) EnumDescriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{11, 0}
+	return file_objects_proto_rawDescGZIP(), []int{12, 0}
 }
 
 type Node_Role int32
@@ -518,11 +568,11 @@ func (x Node_Role) String() string {
 }
 
 func (Node_Role) Descriptor() protoreflect.EnumDescriptor {
-	return file_objects_proto_enumTypes[9].Descriptor()
+	return file_objects_proto_enumTypes[10].Descriptor()
 }
 
 func (Node_Role) Type() protoreflect.EnumType {
-	return &file_objects_proto_enumTypes[9]
+	return &file_objects_proto_enumTypes[10]
 }
 
 func (x Node_Role) Number() protoreflect.EnumNumber {
@@ -531,7 +581,7 @@ func (x Node_Role) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Node_Role.Descriptor instead.
 func (Node_Role) EnumDescriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{12, 0}
+	return file_objects_proto_rawDescGZIP(), []int{13, 0}
 }
 
 type Disk_State int32
@@ -570,11 +620,11 @@ func (x Disk_State) String() string {
 }
 
 func (Disk_State) Descriptor() protoreflect.EnumDescriptor {
-	return file_objects_proto_enumTypes[10].Descriptor()
+	return file_objects_proto_enumTypes[11].Descriptor()
 }
 
 func (Disk_State) Type() protoreflect.EnumType {
-	return &file_objects_proto_enumTypes[10]
+	return &file_objects_proto_enumTypes[11]
 }
 
 func (x Disk_State) Number() protoreflect.EnumNumber {
@@ -583,7 +633,7 @@ func (x Disk_State) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Disk_State.Descriptor instead.
 func (Disk_State) EnumDescriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{13, 0}
+	return file_objects_proto_rawDescGZIP(), []int{14, 0}
 }
 
 // Why a disk that has not failed makes too little progress.
@@ -626,11 +676,11 @@ func (x Disk_Impairment) String() string {
 }
 
 func (Disk_Impairment) Descriptor() protoreflect.EnumDescriptor {
-	return file_objects_proto_enumTypes[11].Descriptor()
+	return file_objects_proto_enumTypes[12].Descriptor()
 }
 
 func (Disk_Impairment) Type() protoreflect.EnumType {
-	return &file_objects_proto_enumTypes[11]
+	return &file_objects_proto_enumTypes[12]
 }
 
 func (x Disk_Impairment) Number() protoreflect.EnumNumber {
@@ -639,7 +689,7 @@ func (x Disk_Impairment) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Disk_Impairment.Descriptor instead.
 func (Disk_Impairment) EnumDescriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{13, 1}
+	return file_objects_proto_rawDescGZIP(), []int{14, 1}
 }
 
 // Every field has a row in the table in policy.go.
@@ -960,6 +1010,9 @@ type Volume struct {
 	Schedules     *Schedules       `protobuf:"bytes,22,opt,name=schedules,proto3" json:"schedules,omitempty"` // the state of its scheduled snapshots and backups; may be absent
 	Revert        *Revert          `protobuf:"bytes,23,opt,name=revert,proto3" json:"revert,omitempty"`       // its latest revert to a snapshot; absent: none. Since level 9
 	Share         *Share           `protobuf:"bytes,24,opt,name=share,proto3" json:"share,omitempty"`         // present while nodes may mount it with NFS. Since level 10
+	Deletion      *Deletion        `protobuf:"bytes,30,opt,name=deletion,proto3" json:"deletion,omitempty"`   // present while it can be undeleted. Since level 11, like the next two fields
+	Binding       Volume_Binding   `protobuf:"varint,31,opt,name=binding,proto3,enum=gabion.v1.Volume_Binding" json:"binding,omitempty"`
+	Overwrite     *Overwrite       `protobuf:"bytes,32,opt,name=overwrite,proto3" json:"overwrite,omitempty"` // its latest restore in place; absent: none
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1162,6 +1215,88 @@ func (x *Volume) GetShare() *Share {
 	return nil
 }
 
+func (x *Volume) GetDeletion() *Deletion {
+	if x != nil {
+		return x.Deletion
+	}
+	return nil
+}
+
+func (x *Volume) GetBinding() Volume_Binding {
+	if x != nil {
+		return x.Binding
+	}
+	return Volume_BINDING_UNSPECIFIED
+}
+
+func (x *Volume) GetOverwrite() *Overwrite {
+	if x != nil {
+		return x.Overwrite
+	}
+	return nil
+}
+
+// See raft/metadata/UNDELETE.md.
+type Deletion struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"` // before the deletion
+	DeletedAt     int64                  `protobuf:"varint,2,opt,name=deleted_at,json=deletedAt,proto3" json:"deleted_at,omitempty"`
+	PurgeAt       int64                  `protobuf:"varint,3,opt,name=purge_at,json=purgeAt,proto3" json:"purge_at,omitempty"` // 0: only an operator may purge it, because of a quorum recovery
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Deletion) Reset() {
+	*x = Deletion{}
+	mi := &file_objects_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Deletion) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Deletion) ProtoMessage() {}
+
+func (x *Deletion) ProtoReflect() protoreflect.Message {
+	mi := &file_objects_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Deletion.ProtoReflect.Descriptor instead.
+func (*Deletion) Descriptor() ([]byte, []int) {
+	return file_objects_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *Deletion) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *Deletion) GetDeletedAt() int64 {
+	if x != nil {
+		return x.DeletedAt
+	}
+	return 0
+}
+
+func (x *Deletion) GetPurgeAt() int64 {
+	if x != nil {
+		return x.PurgeAt
+	}
+	return 0
+}
+
 // The planner's order to a volume's primary: replace, add or drop one replica of some extent
 // groups. A volume has at most one. Since level 9.
 type Move struct {
@@ -1178,7 +1313,7 @@ type Move struct {
 
 func (x *Move) Reset() {
 	*x = Move{}
-	mi := &file_objects_proto_msgTypes[3]
+	mi := &file_objects_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1190,7 +1325,7 @@ func (x *Move) String() string {
 func (*Move) ProtoMessage() {}
 
 func (x *Move) ProtoReflect() protoreflect.Message {
-	mi := &file_objects_proto_msgTypes[3]
+	mi := &file_objects_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1203,7 +1338,7 @@ func (x *Move) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Move.ProtoReflect.Descriptor instead.
 func (*Move) Descriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{3}
+	return file_objects_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *Move) GetFromDisk() string {
@@ -1259,7 +1394,7 @@ type RebalanceSettings struct {
 
 func (x *RebalanceSettings) Reset() {
 	*x = RebalanceSettings{}
-	mi := &file_objects_proto_msgTypes[4]
+	mi := &file_objects_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1271,7 +1406,7 @@ func (x *RebalanceSettings) String() string {
 func (*RebalanceSettings) ProtoMessage() {}
 
 func (x *RebalanceSettings) ProtoReflect() protoreflect.Message {
-	mi := &file_objects_proto_msgTypes[4]
+	mi := &file_objects_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1284,7 +1419,7 @@ func (x *RebalanceSettings) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RebalanceSettings.ProtoReflect.Descriptor instead.
 func (*RebalanceSettings) Descriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{4}
+	return file_objects_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *RebalanceSettings) GetPaused() bool {
@@ -1318,7 +1453,7 @@ type Source struct {
 
 func (x *Source) Reset() {
 	*x = Source{}
-	mi := &file_objects_proto_msgTypes[5]
+	mi := &file_objects_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1330,7 +1465,7 @@ func (x *Source) String() string {
 func (*Source) ProtoMessage() {}
 
 func (x *Source) ProtoReflect() protoreflect.Message {
-	mi := &file_objects_proto_msgTypes[5]
+	mi := &file_objects_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1343,7 +1478,7 @@ func (x *Source) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Source.ProtoReflect.Descriptor instead.
 func (*Source) Descriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{5}
+	return file_objects_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *Source) GetVolumeId() string {
@@ -1421,7 +1556,7 @@ type Attachment struct {
 
 func (x *Attachment) Reset() {
 	*x = Attachment{}
-	mi := &file_objects_proto_msgTypes[6]
+	mi := &file_objects_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1433,7 +1568,7 @@ func (x *Attachment) String() string {
 func (*Attachment) ProtoMessage() {}
 
 func (x *Attachment) ProtoReflect() protoreflect.Message {
-	mi := &file_objects_proto_msgTypes[6]
+	mi := &file_objects_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1446,7 +1581,7 @@ func (x *Attachment) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Attachment.ProtoReflect.Descriptor instead.
 func (*Attachment) Descriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{6}
+	return file_objects_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *Attachment) GetId() string {
@@ -1560,7 +1695,7 @@ type Consumer struct {
 
 func (x *Consumer) Reset() {
 	*x = Consumer{}
-	mi := &file_objects_proto_msgTypes[7]
+	mi := &file_objects_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1572,7 +1707,7 @@ func (x *Consumer) String() string {
 func (*Consumer) ProtoMessage() {}
 
 func (x *Consumer) ProtoReflect() protoreflect.Message {
-	mi := &file_objects_proto_msgTypes[7]
+	mi := &file_objects_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1585,7 +1720,7 @@ func (x *Consumer) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Consumer.ProtoReflect.Descriptor instead.
 func (*Consumer) Descriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{7}
+	return file_objects_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *Consumer) GetName() string {
@@ -1633,7 +1768,7 @@ type Grant struct {
 
 func (x *Grant) Reset() {
 	*x = Grant{}
-	mi := &file_objects_proto_msgTypes[8]
+	mi := &file_objects_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1645,7 +1780,7 @@ func (x *Grant) String() string {
 func (*Grant) ProtoMessage() {}
 
 func (x *Grant) ProtoReflect() protoreflect.Message {
-	mi := &file_objects_proto_msgTypes[8]
+	mi := &file_objects_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1658,7 +1793,7 @@ func (x *Grant) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Grant.ProtoReflect.Descriptor instead.
 func (*Grant) Descriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{8}
+	return file_objects_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *Grant) GetGeneration() uint64 {
@@ -1714,7 +1849,7 @@ type Run struct {
 
 func (x *Run) Reset() {
 	*x = Run{}
-	mi := &file_objects_proto_msgTypes[9]
+	mi := &file_objects_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1726,7 +1861,7 @@ func (x *Run) String() string {
 func (*Run) ProtoMessage() {}
 
 func (x *Run) ProtoReflect() protoreflect.Message {
-	mi := &file_objects_proto_msgTypes[9]
+	mi := &file_objects_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1739,7 +1874,7 @@ func (x *Run) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Run.ProtoReflect.Descriptor instead.
 func (*Run) Descriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{9}
+	return file_objects_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *Run) GetIndex() uint32 {
@@ -1767,7 +1902,7 @@ type Incarnation struct {
 
 func (x *Incarnation) Reset() {
 	*x = Incarnation{}
-	mi := &file_objects_proto_msgTypes[10]
+	mi := &file_objects_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1779,7 +1914,7 @@ func (x *Incarnation) String() string {
 func (*Incarnation) ProtoMessage() {}
 
 func (x *Incarnation) ProtoReflect() protoreflect.Message {
-	mi := &file_objects_proto_msgTypes[10]
+	mi := &file_objects_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1792,7 +1927,7 @@ func (x *Incarnation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Incarnation.ProtoReflect.Descriptor instead.
 func (*Incarnation) Descriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{10}
+	return file_objects_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *Incarnation) GetBoot() string {
@@ -1843,7 +1978,7 @@ type Member struct {
 
 func (x *Member) Reset() {
 	*x = Member{}
-	mi := &file_objects_proto_msgTypes[11]
+	mi := &file_objects_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1855,7 +1990,7 @@ func (x *Member) String() string {
 func (*Member) ProtoMessage() {}
 
 func (x *Member) ProtoReflect() protoreflect.Message {
-	mi := &file_objects_proto_msgTypes[11]
+	mi := &file_objects_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1868,7 +2003,7 @@ func (x *Member) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Member.ProtoReflect.Descriptor instead.
 func (*Member) Descriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{11}
+	return file_objects_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *Member) GetDiskId() string {
@@ -1979,7 +2114,7 @@ type Node struct {
 
 func (x *Node) Reset() {
 	*x = Node{}
-	mi := &file_objects_proto_msgTypes[12]
+	mi := &file_objects_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1991,7 +2126,7 @@ func (x *Node) String() string {
 func (*Node) ProtoMessage() {}
 
 func (x *Node) ProtoReflect() protoreflect.Message {
-	mi := &file_objects_proto_msgTypes[12]
+	mi := &file_objects_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2004,7 +2139,7 @@ func (x *Node) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Node.ProtoReflect.Descriptor instead.
 func (*Node) Descriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{12}
+	return file_objects_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *Node) GetName() string {
@@ -2178,7 +2313,7 @@ type Disk struct {
 
 func (x *Disk) Reset() {
 	*x = Disk{}
-	mi := &file_objects_proto_msgTypes[13]
+	mi := &file_objects_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2190,7 +2325,7 @@ func (x *Disk) String() string {
 func (*Disk) ProtoMessage() {}
 
 func (x *Disk) ProtoReflect() protoreflect.Message {
-	mi := &file_objects_proto_msgTypes[13]
+	mi := &file_objects_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2203,7 +2338,7 @@ func (x *Disk) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Disk.ProtoReflect.Descriptor instead.
 func (*Disk) Descriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{13}
+	return file_objects_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *Disk) GetId() string {
@@ -2387,7 +2522,7 @@ type Event struct {
 
 func (x *Event) Reset() {
 	*x = Event{}
-	mi := &file_objects_proto_msgTypes[14]
+	mi := &file_objects_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2399,7 +2534,7 @@ func (x *Event) String() string {
 func (*Event) ProtoMessage() {}
 
 func (x *Event) ProtoReflect() protoreflect.Message {
-	mi := &file_objects_proto_msgTypes[14]
+	mi := &file_objects_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2412,7 +2547,7 @@ func (x *Event) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Event.ProtoReflect.Descriptor instead.
 func (*Event) Descriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{14}
+	return file_objects_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *Event) GetIndex() uint64 {
@@ -2504,7 +2639,7 @@ type Fence struct {
 
 func (x *Fence) Reset() {
 	*x = Fence{}
-	mi := &file_objects_proto_msgTypes[15]
+	mi := &file_objects_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2516,7 +2651,7 @@ func (x *Fence) String() string {
 func (*Fence) ProtoMessage() {}
 
 func (x *Fence) ProtoReflect() protoreflect.Message {
-	mi := &file_objects_proto_msgTypes[15]
+	mi := &file_objects_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2529,7 +2664,7 @@ func (x *Fence) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Fence.ProtoReflect.Descriptor instead.
 func (*Fence) Descriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{15}
+	return file_objects_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *Fence) GetVolumeId() string {
@@ -2564,7 +2699,7 @@ type Takeover struct {
 
 func (x *Takeover) Reset() {
 	*x = Takeover{}
-	mi := &file_objects_proto_msgTypes[16]
+	mi := &file_objects_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2576,7 +2711,7 @@ func (x *Takeover) String() string {
 func (*Takeover) ProtoMessage() {}
 
 func (x *Takeover) ProtoReflect() protoreflect.Message {
-	mi := &file_objects_proto_msgTypes[16]
+	mi := &file_objects_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2589,7 +2724,7 @@ func (x *Takeover) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Takeover.ProtoReflect.Descriptor instead.
 func (*Takeover) Descriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{16}
+	return file_objects_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *Takeover) GetMembers() []*Member {
@@ -2621,7 +2756,7 @@ type CommitRuns struct {
 
 func (x *CommitRuns) Reset() {
 	*x = CommitRuns{}
-	mi := &file_objects_proto_msgTypes[17]
+	mi := &file_objects_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2633,7 +2768,7 @@ func (x *CommitRuns) String() string {
 func (*CommitRuns) ProtoMessage() {}
 
 func (x *CommitRuns) ProtoReflect() protoreflect.Message {
-	mi := &file_objects_proto_msgTypes[17]
+	mi := &file_objects_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2646,7 +2781,7 @@ func (x *CommitRuns) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitRuns.ProtoReflect.Descriptor instead.
 func (*CommitRuns) Descriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{17}
+	return file_objects_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *CommitRuns) GetRuns() []*Run {
@@ -2678,7 +2813,7 @@ type Leave struct {
 
 func (x *Leave) Reset() {
 	*x = Leave{}
-	mi := &file_objects_proto_msgTypes[18]
+	mi := &file_objects_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2690,7 +2825,7 @@ func (x *Leave) String() string {
 func (*Leave) ProtoMessage() {}
 
 func (x *Leave) ProtoReflect() protoreflect.Message {
-	mi := &file_objects_proto_msgTypes[18]
+	mi := &file_objects_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2703,7 +2838,7 @@ func (x *Leave) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Leave.ProtoReflect.Descriptor instead.
 func (*Leave) Descriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{18}
+	return file_objects_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *Leave) GetDiskId() string {
@@ -2744,7 +2879,7 @@ type Join struct {
 
 func (x *Join) Reset() {
 	*x = Join{}
-	mi := &file_objects_proto_msgTypes[19]
+	mi := &file_objects_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2756,7 +2891,7 @@ func (x *Join) String() string {
 func (*Join) ProtoMessage() {}
 
 func (x *Join) ProtoReflect() protoreflect.Message {
-	mi := &file_objects_proto_msgTypes[19]
+	mi := &file_objects_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2769,7 +2904,7 @@ func (x *Join) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Join.ProtoReflect.Descriptor instead.
 func (*Join) Descriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{19}
+	return file_objects_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *Join) GetMember() *Member {
@@ -2792,7 +2927,7 @@ type MoveRun struct {
 
 func (x *MoveRun) Reset() {
 	*x = MoveRun{}
-	mi := &file_objects_proto_msgTypes[20]
+	mi := &file_objects_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2804,7 +2939,7 @@ func (x *MoveRun) String() string {
 func (*MoveRun) ProtoMessage() {}
 
 func (x *MoveRun) ProtoReflect() protoreflect.Message {
-	mi := &file_objects_proto_msgTypes[20]
+	mi := &file_objects_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2817,7 +2952,7 @@ func (x *MoveRun) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MoveRun.ProtoReflect.Descriptor instead.
 func (*MoveRun) Descriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{20}
+	return file_objects_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *MoveRun) GetRun() *Run {
@@ -2853,7 +2988,7 @@ type DropReplica struct {
 
 func (x *DropReplica) Reset() {
 	*x = DropReplica{}
-	mi := &file_objects_proto_msgTypes[21]
+	mi := &file_objects_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2865,7 +3000,7 @@ func (x *DropReplica) String() string {
 func (*DropReplica) ProtoMessage() {}
 
 func (x *DropReplica) ProtoReflect() protoreflect.Message {
-	mi := &file_objects_proto_msgTypes[21]
+	mi := &file_objects_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2878,7 +3013,7 @@ func (x *DropReplica) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropReplica.ProtoReflect.Descriptor instead.
 func (*DropReplica) Descriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{21}
+	return file_objects_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *DropReplica) GetDiskId() string {
@@ -2904,7 +3039,7 @@ type ConfirmWriteThrough struct {
 
 func (x *ConfirmWriteThrough) Reset() {
 	*x = ConfirmWriteThrough{}
-	mi := &file_objects_proto_msgTypes[22]
+	mi := &file_objects_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2916,7 +3051,7 @@ func (x *ConfirmWriteThrough) String() string {
 func (*ConfirmWriteThrough) ProtoMessage() {}
 
 func (x *ConfirmWriteThrough) ProtoReflect() protoreflect.Message {
-	mi := &file_objects_proto_msgTypes[22]
+	mi := &file_objects_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2929,7 +3064,7 @@ func (x *ConfirmWriteThrough) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfirmWriteThrough.ProtoReflect.Descriptor instead.
 func (*ConfirmWriteThrough) Descriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{22}
+	return file_objects_proto_rawDescGZIP(), []int{23}
 }
 
 // Starts a snapshot or clone: it gets the extent groups and disks that the fence's volume has at
@@ -2947,7 +3082,7 @@ type TakeCut struct {
 
 func (x *TakeCut) Reset() {
 	*x = TakeCut{}
-	mi := &file_objects_proto_msgTypes[23]
+	mi := &file_objects_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2959,7 +3094,7 @@ func (x *TakeCut) String() string {
 func (*TakeCut) ProtoMessage() {}
 
 func (x *TakeCut) ProtoReflect() protoreflect.Message {
-	mi := &file_objects_proto_msgTypes[23]
+	mi := &file_objects_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2972,7 +3107,7 @@ func (x *TakeCut) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TakeCut.ProtoReflect.Descriptor instead.
 func (*TakeCut) Descriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{23}
+	return file_objects_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *TakeCut) GetVolumeId() string {
@@ -3020,7 +3155,7 @@ type FinishCut struct {
 
 func (x *FinishCut) Reset() {
 	*x = FinishCut{}
-	mi := &file_objects_proto_msgTypes[24]
+	mi := &file_objects_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3032,7 +3167,7 @@ func (x *FinishCut) String() string {
 func (*FinishCut) ProtoMessage() {}
 
 func (x *FinishCut) ProtoReflect() protoreflect.Message {
-	mi := &file_objects_proto_msgTypes[24]
+	mi := &file_objects_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3045,7 +3180,7 @@ func (x *FinishCut) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FinishCut.ProtoReflect.Descriptor instead.
 func (*FinishCut) Descriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{24}
+	return file_objects_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *FinishCut) GetVolumeId() string {
@@ -3065,7 +3200,7 @@ type ConfirmSize struct {
 
 func (x *ConfirmSize) Reset() {
 	*x = ConfirmSize{}
-	mi := &file_objects_proto_msgTypes[25]
+	mi := &file_objects_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3077,7 +3212,7 @@ func (x *ConfirmSize) String() string {
 func (*ConfirmSize) ProtoMessage() {}
 
 func (x *ConfirmSize) ProtoReflect() protoreflect.Message {
-	mi := &file_objects_proto_msgTypes[25]
+	mi := &file_objects_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3090,7 +3225,7 @@ func (x *ConfirmSize) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfirmSize.ProtoReflect.Descriptor instead.
 func (*ConfirmSize) Descriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{25}
+	return file_objects_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *ConfirmSize) GetSize() int64 {
@@ -3110,7 +3245,7 @@ type ConfirmDetach struct {
 
 func (x *ConfirmDetach) Reset() {
 	*x = ConfirmDetach{}
-	mi := &file_objects_proto_msgTypes[26]
+	mi := &file_objects_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3122,7 +3257,7 @@ func (x *ConfirmDetach) String() string {
 func (*ConfirmDetach) ProtoMessage() {}
 
 func (x *ConfirmDetach) ProtoReflect() protoreflect.Message {
-	mi := &file_objects_proto_msgTypes[26]
+	mi := &file_objects_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3135,7 +3270,7 @@ func (x *ConfirmDetach) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfirmDetach.ProtoReflect.Descriptor instead.
 func (*ConfirmDetach) Descriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{26}
+	return file_objects_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *ConfirmDetach) GetAttachmentId() string {
@@ -3216,7 +3351,7 @@ const file_objects_proto_rawDesc = "" +
 	"\x14_backup_keep_monthly\"9\n" +
 	"\x05Claim\x12\x1c\n" +
 	"\tnamespace\x18\x01 \x01(\tR\tnamespace\x12\x12\n" +
-	"\x04name\x18\x02 \x01(\tR\x04name\"\xa4\a\n" +
+	"\x04name\x18\x02 \x01(\tR\x04name\"\x81\t\n" +
 	"\x06Volume\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x12\n" +
@@ -3245,14 +3380,26 @@ const file_objects_proto_rawDesc = "" +
 	"\brecovery\x18\x15 \x01(\v2\x19.gabion.v1.VolumeRecoveryR\brecovery\x122\n" +
 	"\tschedules\x18\x16 \x01(\v2\x14.gabion.v1.SchedulesR\tschedules\x12)\n" +
 	"\x06revert\x18\x17 \x01(\v2\x11.gabion.v1.RevertR\x06revert\x12&\n" +
-	"\x05share\x18\x18 \x01(\v2\x10.gabion.v1.ShareR\x05share\"A\n" +
+	"\x05share\x18\x18 \x01(\v2\x10.gabion.v1.ShareR\x05share\x12/\n" +
+	"\bdeletion\x18\x1e \x01(\v2\x13.gabion.v1.DeletionR\bdeletion\x123\n" +
+	"\abinding\x18\x1f \x01(\x0e2\x19.gabion.v1.Volume.BindingR\abinding\x122\n" +
+	"\toverwrite\x18  \x01(\v2\x14.gabion.v1.OverwriteR\toverwrite\"A\n" +
 	"\x06Format\x12\x16\n" +
 	"\x12FORMAT_UNSPECIFIED\x10\x00\x12\b\n" +
 	"\x04NONE\x10\x01\x12\v\n" +
 	"\aSTARTED\x10\x02\x12\b\n" +
-	"\x04DONE\x10\x03B\f\n" +
+	"\x04DONE\x10\x03\"A\n" +
+	"\aBinding\x12\x17\n" +
+	"\x13BINDING_UNSPECIFIED\x10\x00\x12\x10\n" +
+	"\fAWAITS_CLAIM\x10\x01\x12\v\n" +
+	"\aREBOUND\x10\x02B\f\n" +
 	"\n" +
-	"_exclusive\"\x9b\x02\n" +
+	"_exclusive\"X\n" +
+	"\bDeletion\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1d\n" +
+	"\n" +
+	"deleted_at\x18\x02 \x01(\x03R\tdeletedAt\x12\x19\n" +
+	"\bpurge_at\x18\x03 \x01(\x03R\apurgeAt\"\x9b\x02\n" +
 	"\x04Move\x12\x1b\n" +
 	"\tfrom_disk\x18\x01 \x01(\tR\bfromDisk\x12\x17\n" +
 	"\ato_disk\x18\x02 \x01(\tR\x06toDisk\x12\x12\n" +
@@ -3484,8 +3631,8 @@ func file_objects_proto_rawDescGZIP() []byte {
 	return file_objects_proto_rawDescData
 }
 
-var file_objects_proto_enumTypes = make([]protoimpl.EnumInfo, 12)
-var file_objects_proto_msgTypes = make([]protoimpl.MessageInfo, 27)
+var file_objects_proto_enumTypes = make([]protoimpl.EnumInfo, 13)
+var file_objects_proto_msgTypes = make([]protoimpl.MessageInfo, 28)
 var file_objects_proto_goTypes = []any{
 	(Policy_Spread)(0),          // 0: gabion.v1.Policy.Spread
 	(Policy_Access)(0),          // 1: gabion.v1.Policy.Access
@@ -3494,51 +3641,54 @@ var file_objects_proto_goTypes = []any{
 	(Policy_Locality)(0),        // 4: gabion.v1.Policy.Locality
 	(Policy_Inheritance)(0),     // 5: gabion.v1.Policy.Inheritance
 	(Volume_Format)(0),          // 6: gabion.v1.Volume.Format
-	(Move_Reason)(0),            // 7: gabion.v1.Move.Reason
-	(Member_State)(0),           // 8: gabion.v1.Member.State
-	(Node_Role)(0),              // 9: gabion.v1.Node.Role
-	(Disk_State)(0),             // 10: gabion.v1.Disk.State
-	(Disk_Impairment)(0),        // 11: gabion.v1.Disk.Impairment
-	(*Policy)(nil),              // 12: gabion.v1.Policy
-	(*Claim)(nil),               // 13: gabion.v1.Claim
-	(*Volume)(nil),              // 14: gabion.v1.Volume
-	(*Move)(nil),                // 15: gabion.v1.Move
-	(*RebalanceSettings)(nil),   // 16: gabion.v1.RebalanceSettings
-	(*Source)(nil),              // 17: gabion.v1.Source
-	(*Attachment)(nil),          // 18: gabion.v1.Attachment
-	(*Consumer)(nil),            // 19: gabion.v1.Consumer
-	(*Grant)(nil),               // 20: gabion.v1.Grant
-	(*Run)(nil),                 // 21: gabion.v1.Run
-	(*Incarnation)(nil),         // 22: gabion.v1.Incarnation
-	(*Member)(nil),              // 23: gabion.v1.Member
-	(*Node)(nil),                // 24: gabion.v1.Node
-	(*Disk)(nil),                // 25: gabion.v1.Disk
-	(*Event)(nil),               // 26: gabion.v1.Event
-	(*Fence)(nil),               // 27: gabion.v1.Fence
-	(*Takeover)(nil),            // 28: gabion.v1.Takeover
-	(*CommitRuns)(nil),          // 29: gabion.v1.CommitRuns
-	(*Leave)(nil),               // 30: gabion.v1.Leave
-	(*Join)(nil),                // 31: gabion.v1.Join
-	(*MoveRun)(nil),             // 32: gabion.v1.MoveRun
-	(*DropReplica)(nil),         // 33: gabion.v1.DropReplica
-	(*ConfirmWriteThrough)(nil), // 34: gabion.v1.ConfirmWriteThrough
-	(*TakeCut)(nil),             // 35: gabion.v1.TakeCut
-	(*FinishCut)(nil),           // 36: gabion.v1.FinishCut
-	(*ConfirmSize)(nil),         // 37: gabion.v1.ConfirmSize
-	(*ConfirmDetach)(nil),       // 38: gabion.v1.ConfirmDetach
-	(*VolumeIntegrity)(nil),     // 39: gabion.v1.VolumeIntegrity
-	(*Load)(nil),                // 40: gabion.v1.Load
-	(*VolumeRecovery)(nil),      // 41: gabion.v1.VolumeRecovery
-	(*Schedules)(nil),           // 42: gabion.v1.Schedules
-	(*Revert)(nil),              // 43: gabion.v1.Revert
-	(*Share)(nil),               // 44: gabion.v1.Share
-	(*Flush)(nil),               // 45: gabion.v1.Flush
-	(*SnapshotGroup)(nil),       // 46: gabion.v1.SnapshotGroup
-	(*Departure)(nil),           // 47: gabion.v1.Departure
-	(*Readmission)(nil),         // 48: gabion.v1.Readmission
-	(*DiskErrors)(nil),          // 49: gabion.v1.DiskErrors
-	(*Corruption)(nil),          // 50: gabion.v1.Corruption
-	(*DiskLocation)(nil),        // 51: gabion.v1.DiskLocation
+	(Volume_Binding)(0),         // 7: gabion.v1.Volume.Binding
+	(Move_Reason)(0),            // 8: gabion.v1.Move.Reason
+	(Member_State)(0),           // 9: gabion.v1.Member.State
+	(Node_Role)(0),              // 10: gabion.v1.Node.Role
+	(Disk_State)(0),             // 11: gabion.v1.Disk.State
+	(Disk_Impairment)(0),        // 12: gabion.v1.Disk.Impairment
+	(*Policy)(nil),              // 13: gabion.v1.Policy
+	(*Claim)(nil),               // 14: gabion.v1.Claim
+	(*Volume)(nil),              // 15: gabion.v1.Volume
+	(*Deletion)(nil),            // 16: gabion.v1.Deletion
+	(*Move)(nil),                // 17: gabion.v1.Move
+	(*RebalanceSettings)(nil),   // 18: gabion.v1.RebalanceSettings
+	(*Source)(nil),              // 19: gabion.v1.Source
+	(*Attachment)(nil),          // 20: gabion.v1.Attachment
+	(*Consumer)(nil),            // 21: gabion.v1.Consumer
+	(*Grant)(nil),               // 22: gabion.v1.Grant
+	(*Run)(nil),                 // 23: gabion.v1.Run
+	(*Incarnation)(nil),         // 24: gabion.v1.Incarnation
+	(*Member)(nil),              // 25: gabion.v1.Member
+	(*Node)(nil),                // 26: gabion.v1.Node
+	(*Disk)(nil),                // 27: gabion.v1.Disk
+	(*Event)(nil),               // 28: gabion.v1.Event
+	(*Fence)(nil),               // 29: gabion.v1.Fence
+	(*Takeover)(nil),            // 30: gabion.v1.Takeover
+	(*CommitRuns)(nil),          // 31: gabion.v1.CommitRuns
+	(*Leave)(nil),               // 32: gabion.v1.Leave
+	(*Join)(nil),                // 33: gabion.v1.Join
+	(*MoveRun)(nil),             // 34: gabion.v1.MoveRun
+	(*DropReplica)(nil),         // 35: gabion.v1.DropReplica
+	(*ConfirmWriteThrough)(nil), // 36: gabion.v1.ConfirmWriteThrough
+	(*TakeCut)(nil),             // 37: gabion.v1.TakeCut
+	(*FinishCut)(nil),           // 38: gabion.v1.FinishCut
+	(*ConfirmSize)(nil),         // 39: gabion.v1.ConfirmSize
+	(*ConfirmDetach)(nil),       // 40: gabion.v1.ConfirmDetach
+	(*VolumeIntegrity)(nil),     // 41: gabion.v1.VolumeIntegrity
+	(*Load)(nil),                // 42: gabion.v1.Load
+	(*VolumeRecovery)(nil),      // 43: gabion.v1.VolumeRecovery
+	(*Schedules)(nil),           // 44: gabion.v1.Schedules
+	(*Revert)(nil),              // 45: gabion.v1.Revert
+	(*Share)(nil),               // 46: gabion.v1.Share
+	(*Overwrite)(nil),           // 47: gabion.v1.Overwrite
+	(*Flush)(nil),               // 48: gabion.v1.Flush
+	(*SnapshotGroup)(nil),       // 49: gabion.v1.SnapshotGroup
+	(*Departure)(nil),           // 50: gabion.v1.Departure
+	(*Readmission)(nil),         // 51: gabion.v1.Readmission
+	(*DiskErrors)(nil),          // 52: gabion.v1.DiskErrors
+	(*Corruption)(nil),          // 53: gabion.v1.Corruption
+	(*DiskLocation)(nil),        // 54: gabion.v1.DiskLocation
 }
 var file_objects_proto_depIdxs = []int32{
 	0,  // 0: gabion.v1.Policy.spread:type_name -> gabion.v1.Policy.Spread
@@ -3547,42 +3697,45 @@ var file_objects_proto_depIdxs = []int32{
 	3,  // 3: gabion.v1.Policy.on_full:type_name -> gabion.v1.Policy.OnFull
 	4,  // 4: gabion.v1.Policy.locality:type_name -> gabion.v1.Policy.Locality
 	5,  // 5: gabion.v1.Policy.backup_policy:type_name -> gabion.v1.Policy.Inheritance
-	12, // 6: gabion.v1.Volume.policy:type_name -> gabion.v1.Policy
+	13, // 6: gabion.v1.Volume.policy:type_name -> gabion.v1.Policy
 	6,  // 7: gabion.v1.Volume.format:type_name -> gabion.v1.Volume.Format
-	17, // 8: gabion.v1.Volume.source:type_name -> gabion.v1.Source
-	12, // 9: gabion.v1.Volume.wanted_policy:type_name -> gabion.v1.Policy
-	13, // 10: gabion.v1.Volume.claim:type_name -> gabion.v1.Claim
-	39, // 11: gabion.v1.Volume.integrity:type_name -> gabion.v1.VolumeIntegrity
-	40, // 12: gabion.v1.Volume.load:type_name -> gabion.v1.Load
-	41, // 13: gabion.v1.Volume.recovery:type_name -> gabion.v1.VolumeRecovery
-	42, // 14: gabion.v1.Volume.schedules:type_name -> gabion.v1.Schedules
-	43, // 15: gabion.v1.Volume.revert:type_name -> gabion.v1.Revert
-	44, // 16: gabion.v1.Volume.share:type_name -> gabion.v1.Share
-	7,  // 17: gabion.v1.Move.reason:type_name -> gabion.v1.Move.Reason
-	45, // 18: gabion.v1.Source.flush:type_name -> gabion.v1.Flush
-	46, // 19: gabion.v1.Source.group:type_name -> gabion.v1.SnapshotGroup
-	8,  // 20: gabion.v1.Member.state:type_name -> gabion.v1.Member.State
-	22, // 21: gabion.v1.Member.incarnation:type_name -> gabion.v1.Incarnation
-	9,  // 22: gabion.v1.Node.role:type_name -> gabion.v1.Node.Role
-	47, // 23: gabion.v1.Node.departure:type_name -> gabion.v1.Departure
-	48, // 24: gabion.v1.Node.readmission:type_name -> gabion.v1.Readmission
-	10, // 25: gabion.v1.Disk.state:type_name -> gabion.v1.Disk.State
-	22, // 26: gabion.v1.Disk.incarnation:type_name -> gabion.v1.Incarnation
-	49, // 27: gabion.v1.Disk.errors:type_name -> gabion.v1.DiskErrors
-	50, // 28: gabion.v1.Disk.corruption:type_name -> gabion.v1.Corruption
-	11, // 29: gabion.v1.Disk.impairment:type_name -> gabion.v1.Disk.Impairment
-	51, // 30: gabion.v1.Disk.location:type_name -> gabion.v1.DiskLocation
-	23, // 31: gabion.v1.Takeover.members:type_name -> gabion.v1.Member
-	21, // 32: gabion.v1.CommitRuns.runs:type_name -> gabion.v1.Run
-	23, // 33: gabion.v1.CommitRuns.members:type_name -> gabion.v1.Member
-	23, // 34: gabion.v1.Join.member:type_name -> gabion.v1.Member
-	21, // 35: gabion.v1.MoveRun.run:type_name -> gabion.v1.Run
-	23, // 36: gabion.v1.MoveRun.members:type_name -> gabion.v1.Member
-	37, // [37:37] is the sub-list for method output_type
-	37, // [37:37] is the sub-list for method input_type
-	37, // [37:37] is the sub-list for extension type_name
-	37, // [37:37] is the sub-list for extension extendee
-	0,  // [0:37] is the sub-list for field type_name
+	19, // 8: gabion.v1.Volume.source:type_name -> gabion.v1.Source
+	13, // 9: gabion.v1.Volume.wanted_policy:type_name -> gabion.v1.Policy
+	14, // 10: gabion.v1.Volume.claim:type_name -> gabion.v1.Claim
+	41, // 11: gabion.v1.Volume.integrity:type_name -> gabion.v1.VolumeIntegrity
+	42, // 12: gabion.v1.Volume.load:type_name -> gabion.v1.Load
+	43, // 13: gabion.v1.Volume.recovery:type_name -> gabion.v1.VolumeRecovery
+	44, // 14: gabion.v1.Volume.schedules:type_name -> gabion.v1.Schedules
+	45, // 15: gabion.v1.Volume.revert:type_name -> gabion.v1.Revert
+	46, // 16: gabion.v1.Volume.share:type_name -> gabion.v1.Share
+	16, // 17: gabion.v1.Volume.deletion:type_name -> gabion.v1.Deletion
+	7,  // 18: gabion.v1.Volume.binding:type_name -> gabion.v1.Volume.Binding
+	47, // 19: gabion.v1.Volume.overwrite:type_name -> gabion.v1.Overwrite
+	8,  // 20: gabion.v1.Move.reason:type_name -> gabion.v1.Move.Reason
+	48, // 21: gabion.v1.Source.flush:type_name -> gabion.v1.Flush
+	49, // 22: gabion.v1.Source.group:type_name -> gabion.v1.SnapshotGroup
+	9,  // 23: gabion.v1.Member.state:type_name -> gabion.v1.Member.State
+	24, // 24: gabion.v1.Member.incarnation:type_name -> gabion.v1.Incarnation
+	10, // 25: gabion.v1.Node.role:type_name -> gabion.v1.Node.Role
+	50, // 26: gabion.v1.Node.departure:type_name -> gabion.v1.Departure
+	51, // 27: gabion.v1.Node.readmission:type_name -> gabion.v1.Readmission
+	11, // 28: gabion.v1.Disk.state:type_name -> gabion.v1.Disk.State
+	24, // 29: gabion.v1.Disk.incarnation:type_name -> gabion.v1.Incarnation
+	52, // 30: gabion.v1.Disk.errors:type_name -> gabion.v1.DiskErrors
+	53, // 31: gabion.v1.Disk.corruption:type_name -> gabion.v1.Corruption
+	12, // 32: gabion.v1.Disk.impairment:type_name -> gabion.v1.Disk.Impairment
+	54, // 33: gabion.v1.Disk.location:type_name -> gabion.v1.DiskLocation
+	25, // 34: gabion.v1.Takeover.members:type_name -> gabion.v1.Member
+	23, // 35: gabion.v1.CommitRuns.runs:type_name -> gabion.v1.Run
+	25, // 36: gabion.v1.CommitRuns.members:type_name -> gabion.v1.Member
+	25, // 37: gabion.v1.Join.member:type_name -> gabion.v1.Member
+	23, // 38: gabion.v1.MoveRun.run:type_name -> gabion.v1.Run
+	25, // 39: gabion.v1.MoveRun.members:type_name -> gabion.v1.Member
+	40, // [40:40] is the sub-list for method output_type
+	40, // [40:40] is the sub-list for method input_type
+	40, // [40:40] is the sub-list for extension type_name
+	40, // [40:40] is the sub-list for extension extendee
+	0,  // [0:40] is the sub-list for field type_name
 }
 
 func init() { file_objects_proto_init() }
@@ -3607,8 +3760,8 @@ func file_objects_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_objects_proto_rawDesc), len(file_objects_proto_rawDesc)),
-			NumEnums:      12,
-			NumMessages:   27,
+			NumEnums:      13,
+			NumMessages:   28,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -80,7 +80,7 @@ type ReportFullResponse_Remedy int32
 const (
 	ReportFullResponse_REMEDY_UNSPECIFIED ReportFullResponse_Remedy = 0
 	ReportFullResponse_NONE               ReportFullResponse_Remedy = 1 // the on-full policy decides
-	ReportFullResponse_MOVE               ReportFullResponse_Remedy = 2 // a move will make room, so writes wait under either policy
+	ReportFullResponse_MOVE               ReportFullResponse_Remedy = 2 // a move or a purge will make room, so writes wait under either policy
 	ReportFullResponse_MARK_OUT           ReportFullResponse_Remedy = 3 // propose a Leave with full set
 )
 

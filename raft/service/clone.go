@@ -154,6 +154,12 @@ func (s *Service) RevertVolume(ctx context.Context, in *metapb.RevertVolumeReque
 		if err := s.mayClone(ctx, v, snapshot, vol.GetWantedSize()); err != nil {
 			return nil, fmt.Errorf("volume %q was not reverted: %w", vol.GetName(), err)
 		}
+		if vol.GetOverwrite().GetRunning() && vol.GetOverwrite().GetSnapshotId() == snapshot.String() {
+			err := s.stopOverwrite(ctx, vol, "an operator reverted the volume")
+			if v = s.machine.View(); err != nil || v.Volume(snapshot) == nil { // then nothing was written
+				return v.Volume(id), err
+			}
+		}
 	}
 	c := &metapb.RevertVolume{VolumeId: id.String(), SnapshotId: snapshot.String(), Version: in.GetVersion()}
 	if _, err := s.propose(ctx, &metapb.Command{Kind: &metapb.Command_RevertVolume{RevertVolume: c}}); err != nil {

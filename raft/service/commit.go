@@ -97,6 +97,9 @@ func (s *Service) commit(ctx context.Context, c *metapb.Command) (r metadata.Res
 	if c.GetInitCluster().GetSecurity() != nil { // no node has announced a level yet
 		c.Level = metadata.LevelSecurity
 	}
+	if c.GetInitCluster().GetDeleteRetention() != 0 {
+		c.Level = metadata.LevelReplacement
+	}
 	if c.GetReadmitNode() != nil { // the retired server applies nothing more; see mayRetire
 		c.Level = max(c.Level, metadata.LevelReplacement)
 	}

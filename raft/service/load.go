@@ -8,13 +8,21 @@ import (
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
-// UpdateLoad implements the API. The steps of a standby that need a primary wait for it.
+// UpdateLoad implements the API. The steps that need a primary wait for it.
 func (s *Service) UpdateLoad(ctx context.Context, in *metapb.UpdateLoadRequest) (*metapb.Volume, error) {
 	v, vol, id, err := s.readVolumeByID(ctx, in.GetVolumeId())
 	if err != nil {
 		return nil, err
 	}
 	step := in.GetStep()
+	if o := vol.GetOverwrite(); o.GetRunning() {
+		s.overwrites.Loaders.Requested(vol.GetId())
+		if step == metapb.UpdateLoadRequest_BEGIN {
+			if _, err := s.AwaitSnapshot(ctx, o.GetSnapshotId()); err != nil {
+				return nil, err
+			}
+		}
+	}
 	if promotes := step == metapb.UpdateLoadRequest_STOP || step == metapb.UpdateLoadRequest_PROMOTE; promotes && vol.RevertsTo() != "" {
 		snapshot := query.ID(vol.RevertsTo())
 		if err := s.mayClone(ctx, v, snapshot, v.Volume(snapshot).GetSize()); err != nil {

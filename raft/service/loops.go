@@ -28,6 +28,7 @@ func (s *Service) initLeader() {
 	s.mover.LocalityAfter = c.LocalityAfter
 	s.growth = &leader.Growth{Env: env}
 	s.clones = &leader.CloneCollector{Env: env}
+	s.purger, s.overwrites = &leader.Purger{Env: env}, &leader.Overwrites{Env: env, RollBack: s.rollBack}
 	s.flusher, s.barrier = &leader.Flusher{Env: env}, barrier.New(rand.Uint64())
 	s.exporters = s.newExporters(env)
 	s.scrubs = &leader.ScrubScheduler{Env: env, Interval: c.ScrubInterval}
@@ -60,6 +61,12 @@ func (s *Service) startRounds() {
 	departures := s.newDepartures()
 	s.whileLeading(leader.MaintainEvery, func(ctx context.Context, term uint64) {
 		s.logRetry("cannot rebuild or remove a node that is gone; retrying", departures.Round(ctx, term))
+	})
+	s.whileLeading(leader.PurgeEvery, func(ctx context.Context, _ uint64) {
+		s.logRetry("cannot purge a deleted volume; retrying", s.purger.Round(ctx))
+	})
+	s.whileLeading(leader.MaintainEvery, func(ctx context.Context, term uint64) {
+		s.logRetry("cannot roll back a restore in place; retrying", s.overwrites.Round(ctx, term))
 	})
 	s.whileLeading(leader.ExportersEvery, s.exporters.Round)
 	s.whileLeading(leader.ScrubsEvery, s.integrityRound)
@@ -166,6 +173,7 @@ func (s *Service) initialise() error {
 	_, err = s.propose(ctx, &metapb.Command{Kind: &metapb.Command_InitCluster{InitCluster: &metapb.InitCluster{
 		ClusterId: s.consensus.Cluster().String(), ExtentSize: s.config.ExtentSize,
 		DefaultReplicas: s.config.DefaultReplicas, Overcommit: s.config.Overcommit, Security: s.security.Stored(),
+		DeleteRetention: int64(s.config.InitialDeleteRetention),
 	}}})
 	return err
 }

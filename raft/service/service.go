@@ -53,6 +53,10 @@ type Config struct {
 	Overcommit      uint32 // provisioned bytes per byte of capacity; 0: the default of raft/placement
 	// UpdateOvercommit makes this server, while it leads, apply Overcommit to an existing cluster.
 	UpdateOvercommit bool
+	// DeleteRetention is how long a deleted volume can be undeleted. If it is nil, the
+	// InitialDeleteRetention of the server that created the cluster applies.
+	DeleteRetention        *time.Duration
+	InitialDeleteRetention time.Duration
 
 	// HandOver hands a volume that this server serves over to the named node, or to any if to is
 	// empty. It is nil if the server serves no volumes.
@@ -123,6 +127,8 @@ type Service struct {
 	growth     *leader.Growth
 	pacer      leader.Pacer
 	clones     *leader.CloneCollector
+	purger     *leader.Purger
+	overwrites *leader.Overwrites
 	flusher    *leader.Flusher
 	exporters  *leader.Exporters
 	barrier    *barrier.Table

@@ -58,6 +58,7 @@ func (s *Service) GetStatus(ctx context.Context, _ *metapb.GetStatusRequest) (*m
 	out.Leader, _ = s.consensus.Leader()
 	out.Term, out.AppliedIndex, out.Voters = s.consensus.Term(), v.Index(), voters
 	out.Volumes, out.Snapshots = int64(v.VolumeCount())-snapshots, snapshots
+	s.addDeleted(v, out)
 	out.Attachments, out.Provisioned = int64(v.AttachmentCount()), v.Provisioned()
 	out.TlsMode, out.PlainNbd = trust.GetMode(), trust.GetPlainNbd()
 	return out, nil
@@ -135,6 +136,9 @@ func (s *Service) countVolumes(term uint64) *Census {
 func takeCensus(health *diagnosis.Health, lull *leader.Lull) Census {
 	c := Census{Volumes: map[metapb.VolumeHealth_State]int{}, Snapshots: map[metapb.VolumeHealth_State]int{}}
 	for _, vol := range health.View.Volumes(metadata.Position{}, 0) {
+		if vol.GetDeletion() != nil { // deleting a broken volume ends its alerts
+			continue
+		}
 		counts := c.Volumes
 		if vol.GetSnapshot() {
 			counts = c.Snapshots

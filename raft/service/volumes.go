@@ -166,15 +166,23 @@ func rackNames(racks []string, separator string) string {
 // attachment missing from the response can only appear through a new Attach call. Clients rely on
 // this when they detach the attachments they find.
 func (s *Service) GetVolume(ctx context.Context, in *metapb.GetVolumeRequest) (*metapb.GetVolumeResponse, error) {
-	_, _, id, err := s.readVolume(ctx, in.GetVolume())
+	v, err := s.cluster(ctx)
+	if err != nil {
+		return nil, err
+	}
+	find := query.Volume
+	if in.GetOrDeleted() {
+		find = query.VolumeOrDeleted
+	}
+	_, id, err := find(v, in.GetVolume())
 	if err != nil {
 		return nil, err
 	}
 	if err := s.awaitAttaches(ctx, id); err != nil {
 		return nil, err
 	}
-	v := s.machine.View()
-	vol, _, err := query.VolumeByID(v, id.String())
+	v = s.machine.View()
+	vol, _, err := find(v, &metapb.VolumeRef{Id: id.String()})
 	if err != nil {
 		return nil, err
 	}
@@ -207,6 +215,14 @@ func (s *Service) volumeConditions(v *metadata.View, id block.VolumeID) []*metap
 		next, _ := s.selector.Successor(v, id, "", func(node string) bool { return s.nodes.ShownUp(v, node) })
 		return next
 	})
+}
+
+// used returns the bytes of all replicas of a volume.
+func (s *Service) used(v *metadata.View, id block.VolumeID) (sum int64) {
+	for _, m := range v.Members(id) {
+		sum += s.nodes.Usage.Used(id.String(), m.GetDiskId())
+	}
+	return sum
 }
 
 // exclusive returns the bytes of some replicas of a volume that no other volume shares, or nil
@@ -252,7 +268,8 @@ func (s *Service) ListVolumes(ctx context.Context, in *metapb.ListVolumesRequest
 	limit := min(cmp.Or(int(in.GetMaxEntries()), defaultPage), maxPage)
 	page := v.Select(after, limit+1, func(vol *metapb.Volume) bool {
 		from, group := vol.GetSource(), in.GetGroup()
-		return vol.GetSnapshot() == in.GetSnapshots() && (in.GetSourceId() == "" || from.GetVolumeId() == in.GetSourceId()) &&
+		return vol.GetSnapshot() == in.GetSnapshots() && (vol.GetDeletion() != nil) == in.GetDeleted() &&
+			(in.GetSourceId() == "" || from.GetVolumeId() == in.GetSourceId()) &&
 			(group == "" || from.GetGroup().GetId() == group || from.GetGroup().GetName() == group)
 	})
 	var health *diagnosis.Health
@@ -272,10 +289,7 @@ func (s *Service) listPage(v *metadata.View, volumes []*metapb.Volume, limit int
 		}
 		id := query.ID(vol.GetId())
 		vol = proto.CloneOf(vol)
-		vol.Exclusive = s.exclusive(vol, v.Copies(id)...)
-		for _, m := range v.Members(id) {
-			vol.Used += s.nodes.Usage.Used(vol.GetId(), m.GetDiskId())
-		}
+		vol.Used, vol.Exclusive = s.used(v, id), s.exclusive(vol, v.Copies(id)...)
 		out.Volumes, size = append(out.Volumes, vol), size+proto.Size(vol)
 		if health != nil {
 			h := health.Of(id)
@@ -347,8 +361,12 @@ func (s *Service) DeleteVolume(ctx context.Context, in *metapb.DeleteVolumeReque
 	if err != nil || id.IsZero() {
 		return &metapb.DeleteVolumeResponse{}, err
 	}
-	_, err = s.propose(ctx, &metapb.Command{Kind: &metapb.Command_DeleteVolume{DeleteVolume: &metapb.DeleteVolume{Id: id.String(), WithGroup: in.GetWithGroup()}}})
-	return &metapb.DeleteVolumeResponse{}, err
+	c := &metapb.DeleteVolume{Id: id.String(), WithGroup: in.GetWithGroup()}
+	if period := s.deleteRetention(v); period > 0 {
+		c.PurgeAt = s.config.Clock().Add(period).UnixNano()
+	}
+	_, err = s.propose(ctx, &metapb.Command{Kind: &metapb.Command_DeleteVolume{DeleteVolume: c}})
+	return &metapb.DeleteVolumeResponse{Deletion: s.machine.View().Volume(id).GetDeletion()}, err
 }
 
 // resolve is like query.Volume, but returns a zero id and no error for a volume that does not

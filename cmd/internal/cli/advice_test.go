@@ -29,7 +29,7 @@ var (
 	notProduct = regexp.MustCompile(`_test\.go$|\.pb\.go$|/legacy_events\.go$`)
 	// needsNoTest matches the commands that change nothing, and the daemons, whose flags only the
 	// operator knows.
-	needsNoTest   = regexp.MustCompile(`^(.*(list|status|show|map|verify)|events|rebalance|server|attachd|csi|ui)$`)
+	needsNoTest   = regexp.MustCompile(`^(.*(list|deleted|status|show|map|verify)|events|rebalance|server|attachd|csi|ui)$`)
 	placeholder   = regexp.MustCompile(`[A-Z]{2,}(:[A-Z]+)?`)
 	optionalUsage = regexp.MustCompile(`\[.*?\]|\{.*?\}`)
 	causeName     = regexp.MustCompile(`(?m)^\t\t\w+: +\{"(\w+)"`)

@@ -29,7 +29,7 @@ func TestSlipsGetTheRightSuggestion(t *testing.T) {
 		"volume attach db --device":      "did you mean `gabion attach`?",
 		"volume clone a b":               "--from VOLUME",
 		"snapshot restore db monday":     "`gabion snapshot revert VOLUME SNAPSHOT`",
-		"volume undelete db":             "unknown command \"gabion volume undelete\"\n",
+		"snapshot undelete db":           "unknown command \"gabion snapshot undelete\"\n",
 		"node undrain n1":                "did you mean drain --undo?",
 		"credentials unrevoke node:a":    "did you mean revoke --undo?",
 		"rebalance unpause":              "did you mean resume?",

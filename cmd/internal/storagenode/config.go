@@ -11,6 +11,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/base/units"
 	"github.com/gabion-storage/gabion/internal/process"
 	"github.com/gabion-storage/gabion/internal/security/kubetrust"
 	"github.com/gabion-storage/gabion/raft/metadata"
@@ -50,16 +51,18 @@ type Config struct {
 	TLS       TLSConfig
 	KubeTrust kubetrust.Options
 
-	ExtentSize        int64
-	DefaultReplicas   uint32
-	OvercommitLimit   uint32        // 0: the default of raft/placement
-	RebuildAfter      time.Duration // 0: never
-	LocalityAfter     time.Duration
-	IOMode            string
-	Harden            bool
-	AllowLocalDevices bool // even if a disk uses buffered I/O
-	Insecure          bool
-	FaultInjection    bool
+	ExtentSize      int64
+	DefaultReplicas uint32
+	OvercommitLimit uint32        // 0: the default of raft/placement
+	RebuildAfter    time.Duration // 0: never
+	// DeleteRetention applies if its flag is given, and otherwise the initial one of the cluster.
+	DeleteRetention, InitialDeleteRetention time.Duration
+	LocalityAfter                           time.Duration
+	IOMode                                  string
+	Harden                                  bool
+	AllowLocalDevices                       bool // even if a disk uses buffered I/O
+	Insecure                                bool
+	FaultInjection                          bool
 
 	ChecksumCache   int64         // bytes; 0: image.DefaultChecksumCache
 	ScrubInterval   time.Duration // 0: never
@@ -103,6 +106,9 @@ func (c *Config) Complete() error {
 	}
 	if c.LocalityAfter < 0 {
 		return process.Usagef("--locality-after %v: must not be negative", c.LocalityAfter)
+	}
+	if max(c.DeleteRetention, c.InitialDeleteRetention) > 365*units.Day {
+		return process.Usagef("--delete-retention and --initial-delete-retention must be at most 365d")
 	}
 	if c.RebuildAfter < 0 {
 		return process.Usagef("--rebuild-after %v: must be positive, or 0 for never", c.RebuildAfter)

@@ -14,11 +14,19 @@ import (
 
 func (c *Config) given(flag string) bool { return slices.Contains(c.Given, flag) }
 
+// deleteRetention returns nil without --delete-retention.
+func (c *Config) deleteRetention() *time.Duration {
+	if !c.given("delete-retention") {
+		return nil
+	}
+	return &c.DeleteRetention
+}
+
 // settings returns the flags that the leader compares between servers.
 func (c *Config) settings() *metapb.ServerSettings {
 	s := &metapb.ServerSettings{
 		Overcommit: c.OvercommitLimit, RebuildAfter: int64(c.RebuildAfter), LocalityAfter: int64(c.LocalityAfter),
-		ScrubInterval: int64(c.ScrubInterval), CorruptionLimit: c.CorruptionLimit,
+		ScrubInterval: int64(c.ScrubInterval), CorruptionLimit: c.CorruptionLimit, DeleteRetention: (*int64)(c.deleteRetention()),
 	}
 	if c.given("default-replicas") {
 		s.DefaultReplicas = c.DefaultReplicas

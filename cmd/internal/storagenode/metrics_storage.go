@@ -75,5 +75,5 @@ func (s *Server) volumesIfLeader() []*metapb.Volume {
 	if !s.consensus.Stats().Leads {
 		return nil
 	}
-	return s.machine.View().Volumes(metadata.Position{}, 0)
+	return s.machine.View().Select(metadata.Position{}, 0, func(v *metapb.Volume) bool { return v.GetDeletion() == nil })
 }

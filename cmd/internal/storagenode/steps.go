@@ -151,6 +151,7 @@ func (s *Server) startService(ctx context.Context) (err error) {
 		HandOverIfSmooth: s.handOverIfQuick,
 		ScrubInterval:    s.ScrubInterval, CorruptionLimit: int(s.CorruptionLimit),
 		Overcommit: s.OvercommitLimit, UpdateOvercommit: true,
+		DeleteRetention: s.deleteRetention(), InitialDeleteRetention: s.InitialDeleteRetention,
 
 		Guard: s.guards[trust.Metadata], Authenticator: s.trust, Authority: authority{s.trust, s.Node, s.guards}, TokenReviewer: s.tokenReviewer(),
 	})

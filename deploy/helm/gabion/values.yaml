@@ -156,6 +156,9 @@ server:
   # How long a disk may be unavailable before its replicas are rebuilt elsewhere, such as 1h; 0:
   # never. The default is 10m.
   rebuildAfter: ""
+  # How long a deleted volume can be undeleted, such as 3d; 0: it is removed at once. The default is
+  # 1d, but 0 for a cluster that an earlier release created. See docs/use/undo.md.
+  deleteRetention: ""
   scrubInterval: 7d # how often every volume and snapshot is scrubbed, such as 12h or 30d; 0: never
   corruptionLimit: 3 # incidents of corruption in 7 days after which a disk is drained; 0: never
   # The most that the sizes of a node's replicas may add up to, as a whole multiple of its capacity.

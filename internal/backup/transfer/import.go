@@ -51,7 +51,7 @@ func (c Cluster) Import(ctx context.Context, from *Input, in *metapb.CreateVolum
 	if from.isStream() {
 		write = c.contentOfStream(from, v)
 	}
-	return c.load(ctx, v.GetId(), func(ctx context.Context, to backup.Sink, offset int64, report backup.ProgressFunc) error {
+	return c.load(ctx, v, func(ctx context.Context, to *device, offset int64, report backup.ProgressFunc) error {
 		if err := write(ctx, to, offset, report); err != nil {
 			return err
 		}

@@ -33,6 +33,14 @@ const (
 // it has written all but the ranges named there.
 type content func(ctx context.Context, to backup.Sink, from int64, report backup.ProgressFunc) error
 
+// filler is like content, for an attached volume, which it may also read and zero.
+type filler func(ctx context.Context, to *device, from int64, report backup.ProgressFunc) error
+
+// fill is the filler of a new volume.
+func (c content) fill(ctx context.Context, to *device, from int64, report backup.ProgressFunc) error {
+	return c(ctx, to, from, report)
+}
+
 // checkpointed returns a ProgressFunc that also calls save at intervals, with an offset below which
 // all writes have completed. That offset never passes a missing range, so that a later attempt
 // cannot overlook one.
@@ -100,10 +108,13 @@ func (l *loader) update(ctx context.Context, in *metapb.UpdateLoadRequest) (*met
 }
 
 // load fills a volume and makes it usable, or records why it could not.
-func (c Cluster) load(ctx context.Context, volumeID string, write content, report backup.ProgressFunc) (*metapb.Volume, error) {
-	l, v, err := c.begin(ctx, volumeID)
+func (c Cluster) load(ctx context.Context, into *metapb.Volume, write filler, report backup.ProgressFunc) (*metapb.Volume, error) {
+	l, v, err := c.begin(ctx, into.GetId())
 	if err != nil {
 		return nil, err
+	}
+	if v.Loading() && v.GetOverwrite().GetSnapshotId() != into.GetOverwrite().GetSnapshotId() {
+		return nil, takenOver(v)
 	}
 	if !v.Loading() {
 		return v, checkWhole(v)
@@ -124,16 +135,18 @@ func (c Cluster) load(ctx context.Context, volumeID string, write content, repor
 			return nil, refusal
 		}
 	}
-	c.noticef("volume %q is incomplete and cannot be used: repeat the command to try again, "+
-		"or give up with `gabion volume delete %s`", name, volumeID)
+	if into.GetOverwrite() == nil {
+		c.noticef("volume %q is incomplete and cannot be used: repeat the command to try again, "+
+			"or give up with `gabion volume delete %s`", name, into.GetId())
+	}
 	return nil, err
 }
 
-func (l *loader) fill(ctx context.Context, write content, report backup.ProgressFunc) (*metapb.Volume, error) {
+func (l *loader) fill(ctx context.Context, write filler, report backup.ProgressFunc) (*metapb.Volume, error) {
 	if err := l.evict(ctx); err != nil {
 		return nil, err
 	}
-	d, err := l.open(ctx, l.volumeID, l.name, false)
+	d, err := l.connect(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -149,6 +162,21 @@ func (l *loader) fill(ctx context.Context, write content, report backup.Progress
 	return v, cmp.Or(err, result)
 }
 
+func takenOver(v *metapb.Volume) error {
+	return fmt.Errorf("%w: another process has taken over loading volume %q", block.ErrStale, v.GetName())
+}
+
+// connect attaches the volume, provided that this loader still fills it. Once a load has ended, the
+// metadata service admits any consumer, and so also a loader that was delayed.
+func (l *loader) connect(ctx context.Context) (*device, error) {
+	d, err := l.open(ctx, l.volumeID, l.name, false)
+	if err == nil && (!d.volume.Loading() || d.volume.GetLoad().GetLoader() != l.name) {
+		d.abandon(ctx)
+		return nil, takenOver(d.volume)
+	}
+	return d, err
+}
+
 // evict ends the attachments of earlier loaders.
 func (l *loader) evict(ctx context.Context) error {
 	r, err := l.volume(ctx, l.volumeID)
@@ -156,7 +184,7 @@ func (l *loader) evict(ctx context.Context) error {
 		return err
 	}
 	if r.GetVolume().GetLoad().GetLoader() != l.name { // the attachments may be a later loader's, or a user's
-		return fmt.Errorf("%w: another process has taken over loading volume %q", block.ErrStale, r.GetVolume().GetName())
+		return takenOver(r.GetVolume())
 	}
 	for _, a := range r.GetAttachments() {
 		if err := l.end(ctx, a); err != nil {
@@ -167,7 +195,7 @@ func (l *loader) evict(ctx context.Context) error {
 }
 
 // write writes what the volume still lacks, and records that it is complete.
-func (l *loader) write(ctx context.Context, d *device, write content, report backup.ProgressFunc) error {
+func (l *loader) write(ctx context.Context, d *device, write filler, report backup.ProgressFunc) error {
 	v := d.volume
 	save := func(offset int64) error {
 		if err := d.conn.Flush(); err != nil {

@@ -9,7 +9,7 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// mirror is an attached standby. It implements backup.Mirror.
+// mirror is an attached volume that has older content. It implements backup.Mirror.
 type mirror struct{ *device }
 
 // apply writes and flushes the round that the standby has begun.

@@ -26,10 +26,22 @@ func (c Cluster) Restore(ctx context.Context, repo *backup.Repository, id string
 	}
 	in.Load = &metapb.Load{Origin: "backup " + b.ID}
 	v, err := c.create(ctx, in)
+	if errors.Is(err, block.ErrExists) {
+		return nil, c.explainTaken(ctx, in, err)
+	}
 	if err != nil || !v.Loading() {
 		return v, err
 	}
-	return c.load(ctx, v.GetId(), contentOf(repo, b, o), o.Progress)
+	return c.load(ctx, v, contentOf(repo, b, o).fill, o.Progress)
+}
+
+// explainTaken replaces the advice to request the same settings, if the volume has other content.
+func (c Cluster) explainTaken(ctx context.Context, in *metapb.CreateVolumeRequest, refusal error) error {
+	r, err := call(ctx, c.API.GetVolume, &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Name: in.GetName()}})
+	if err != nil || r.GetVolume().GetLoad().Content() == in.GetLoad().Content() {
+		return refusal
+	}
+	return fmt.Errorf("%w: the name %q is taken: use another name, or replace that volume's content with --in-place", block.ErrExists, in.GetName())
 }
 
 // CheckRequest returns why the requested volume could not hold a backup, or nil.
@@ -61,7 +73,7 @@ func (c Cluster) create(ctx context.Context, in *metapb.CreateVolumeRequest) (*m
 	return v, err
 }
 
-// Fill restores a backup into a volume that was created with a load, or resumes that. It records any
+// Fill restores a backup into a volume that has an unfinished load, or resumes that. It records any
 // failure in the load, unless ctx has ended.
 func (c Cluster) Fill(ctx context.Context, repo *backup.Repository, id string, v *metapb.Volume, report backup.ProgressFunc) (*metapb.Volume, error) {
 	b, err := restorable(ctx, repo, id, Options{})
@@ -69,7 +81,11 @@ func (c Cluster) Fill(ctx context.Context, repo *backup.Repository, id string, v
 		err = fits(b, v.GetSize(), v.GetPolicy())
 	}
 	if err == nil {
-		return c.load(ctx, v.GetId(), contentOf(repo, b, Options{}), report)
+		write := contentOf(repo, b, Options{}).fill
+		if v.GetOverwrite().GetRunning() {
+			write = differencesOf(repo, b)
+		}
+		return c.load(ctx, v, write, report)
 	}
 	if ctx.Err() == nil && failureText(err) != v.GetLoad().GetFailure() {
 		if failure := c.Fail(ctx, v.GetId(), err); failure != nil {
@@ -95,8 +111,13 @@ func RestoreFile(ctx context.Context, repo *backup.Repository, id string, to Des
 	return b, w, err
 }
 
+// catalogue is a repository that this process or a server has open.
+type catalogue interface {
+	Get(ctx context.Context, id string) (backup.Backup, error)
+}
+
 // restorable returns a finished backup, or an incomplete one if that is allowed.
-func restorable(ctx context.Context, repo *backup.Repository, id string, o Options) (backup.Backup, error) {
+func restorable(ctx context.Context, repo catalogue, id string, o Options) (backup.Backup, error) {
 	b, err := repo.Get(ctx, id)
 	switch {
 	case errors.Is(err, block.ErrNotFound):

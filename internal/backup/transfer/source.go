@@ -82,7 +82,11 @@ func originOf(v *metapb.Volume) succession.Origin {
 		return succession.Origin{}
 	}
 	origin := succession.Origin{CreatedAt: time.Unix(0, v.GetCreatedAt()).UTC(), ClonedFrom: cmp.Or(v.GetFamily(), v.GetSource().GetVolumeId())}
-	if l := v.GetLoad(); l != nil { // it must not pass for a volume that began empty
+	l := v.GetLoad()
+	if v.GetOverwrite().GetRunning() {
+		l = v.GetOverwrite().GetEarlierLoad()
+	}
+	if l != nil { // it must not pass for a volume that began empty
 		origin.RestoredFrom = cmp.Or(l.GetBackup(), l.GetStandby().GetApplied().GetBackup(), "unknown")
 	}
 	return origin

@@ -94,7 +94,7 @@ func (l *loader) round(ctx context.Context, repo *backup.Repository, b backup.Ba
 	if err != nil {
 		return nil, err
 	}
-	d, err := l.open(ctx, l.volumeID, l.name, false)
+	d, err := l.connect(ctx)
 	if err != nil {
 		return nil, err
 	}

@@ -56,7 +56,12 @@ func (d *diagnoser) settingConditions() (list []*metapb.Condition) {
 
 // leaderFlags spells out the flags that take effect only on the Raft leader.
 func leaderFlags(s *metapb.ServerSettings) []string {
+	retention := "no --delete-retention"
+	if s != nil && s.DeleteRetention != nil {
+		retention = "--delete-retention " + units.FormatDuration(time.Duration(s.GetDeleteRetention()))
+	}
 	return []string{
+		retention,
 		fmt.Sprintf("--overcommit-limit %d", s.GetOvercommit()),
 		fmt.Sprintf("--rebuild-after %v", time.Duration(s.GetRebuildAfter())),
 		fmt.Sprintf("--locality-after %v", time.Duration(s.GetLocalityAfter())),

@@ -131,7 +131,24 @@ func (in *Input) loadCondition(vol *metapb.Volume) *metapb.Condition {
 	case l.GetFailure() != "":
 		problem = fmt.Sprintf("The volume is not ready: loading it from %s failed: %s.", l.Content(), NameDisks(in.View, l.GetFailure()))
 	}
+	if vol.GetOverwrite().GetRunning() {
+		remedy = overwriteRemedy(vol)
+	}
 	return volumeCondition(metapb.Condition_WARNING, vol, problem, remedy)
+}
+
+// overwriteRemedy is the advice for an unfinished restore in place.
+func overwriteRemedy(vol *metapb.Volume) string {
+	revert := fmt.Sprintf("For the old content, run `gabion snapshot revert %s %s`.", vol.GetId(), vol.GetOverwrite().GetSnapshotId())
+	switch l := vol.GetLoad(); {
+	case l.GetSuspended():
+		return fmt.Sprintf("If it had, run `gabion volume release %s`. %s", vol.GetId(), revert)
+	case l.GetPermanent():
+		return "The cluster is giving the volume its old content back."
+	case l.GetTarget() != "":
+		return "The cluster keeps trying to restore it. " + revert
+	}
+	return "Wait for the command that restores it, or repeat that to resume. " + revert
 }
 
 // hardware is what the cluster has to place new data on. Nodes that are down and disks that have

@@ -2,7 +2,6 @@ package leader
 
 import (
 	"context"
-	"sync"
 	"time"
 
 	"github.com/gabion-storage/gabion/raft/metapb"
@@ -15,32 +14,16 @@ const abandonedAfter = time.Hour
 // callers never received an id, so they would leak.
 type CloneCollector struct {
 	Env
+	Requests // of the pending clones that clients wait for
 
 	timer roundTimer
 	idle  map[string]time.Duration // since the last request, by id
-
-	mu        sync.Mutex
-	requested map[string]bool // since the last round, by id
-}
-
-// Requested records that a client waits for a pending clone. It may be called during a round.
-func (c *CloneCollector) Requested(id string) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	if c.requested == nil {
-		c.requested = map[string]bool{}
-	}
-	c.requested[id] = true
 }
 
 // Round is to be called every MaintainEvery. A clone that is already old when first seen is left to
 // the operator: the metadata may come from a backup taken before the clone was completed and used.
 func (c *CloneCollector) Round(ctx context.Context, term uint64) {
-	c.mu.Lock()
-	requested := c.requested
-	c.requested = nil
-	c.mu.Unlock()
-
+	requested := c.take()
 	v, idle := c.View(), map[string]time.Duration{}
 	passed, newTerm := c.timer.lap(term, c.Clock())
 	if newTerm {

@@ -8,7 +8,6 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/internal/statetest"
-	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
@@ -19,10 +18,7 @@ func TestGoneNodeIsRebuiltBeforeItIsRemoved(t *testing.T) {
 		removed = slices.Compact(append(removed, node))
 		return nil
 	}}
-	d.Propose = func(_ context.Context, c *metapb.Command) (metadata.Result, error) {
-		l.Commit(c)
-		return metadata.Result{}, nil
-	}
+	d.Propose = l.commit
 	expect := func(after time.Duration, wantLost bool, wantRemoved ...string) {
 		t.Helper()
 		for range after / time.Second {

@@ -6,6 +6,7 @@ package leader
 import (
 	"context"
 	"log/slog"
+	"sync"
 	"time"
 
 	"github.com/gabion-storage/gabion/raft/internal/liveness"
@@ -44,4 +45,27 @@ func (t *roundTimer) lap(term uint64, now time.Time) (passed time.Duration, newT
 	}
 	t.term, t.last = term, now
 	return passed, newTerm
+}
+
+// Requests tells a loop which ids clients have asked for since its last round.
+type Requests struct {
+	mu  sync.Mutex
+	ids map[string]bool
+}
+
+// Requested records an id. It may be called during a round.
+func (r *Requests) Requested(id string) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.ids == nil {
+		r.ids = map[string]bool{}
+	}
+	r.ids[id] = true
+}
+
+func (r *Requests) take() (ids map[string]bool) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	ids, r.ids = r.ids, nil
+	return ids
 }

@@ -26,8 +26,18 @@ func ID(text string) block.VolumeID {
 // DiskID is like ID, for a disk. An invalid text yields the zero id, which no disk has.
 func DiskID(text string) block.DiskID { return block.DiskID(ID(text)) }
 
-// Volume resolves a reference in a state.
+// Volume resolves a user's reference, which does not reach a deleted volume.
 func Volume(v *metadata.View, ref *metapb.VolumeRef) (*metapb.Volume, block.VolumeID, error) {
+	vol, id, err := VolumeOrDeleted(v, ref)
+	if d := vol.GetDeletion(); d != nil {
+		return nil, id, fmt.Errorf("%w: volume %q was deleted: bring it back with `gabion volume undelete %s`, or remove its data with `gabion volume purge %[3]s`",
+			block.ErrNotFound, d.GetName(), id)
+	}
+	return vol, id, err
+}
+
+// VolumeOrDeleted resolves a reference to any volume that is not purged.
+func VolumeOrDeleted(v *metadata.View, ref *metapb.VolumeRef) (*metapb.Volume, block.VolumeID, error) {
 	switch {
 	case (ref.GetId() == "") == (ref.GetName() == ""):
 		return nil, block.VolumeID{}, fmt.Errorf("%w: specify either the volume's id or its name", block.ErrInvalid)

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"strings"
 	"testing"
 
 	corev1 "k8s.io/api/core/v1"
@@ -25,21 +26,7 @@ func TestNamespaceReturnsAfterADisaster(t *testing.T) {
 	s.check(there.WaitReady(t.Context(), "vm-b"))
 	class := s.restoringClass()
 	names := []string{"orders", "users", "stock", "mail", "search"}
-	// apply returns the token in each claim, which a pod invents if the claim has none.
-	apply := func() map[string]string {
-		for i, name := range names {
-			s.claim(name, "64Mi", func(c *corev1.PersistentVolumeClaimSpec) { c.StorageClassName = &class })
-			text := fmt.Sprintf("cd /%s; test -e token || cat /proc/sys/kernel/random/uuid >token; sync token .; cat token", name)
-			s.pod(name, script(lab.Kubelets[i%2], text, name))
-		}
-		tokens := map[string]string{}
-		for _, name := range names {
-			s.comes(name, corev1.PodSucceeded)
-			tokens[name] = s.log(name)
-		}
-		return tokens
-	}
-	written := apply()
+	written := s.applyWithTokens(class, names)
 	for _, name := range names {
 		s.cli("backup", "create", s.volume(name).Name, "--target", "cluster://default")
 		s.end(name)
@@ -68,9 +55,53 @@ func TestNamespaceReturnsAfterADisaster(t *testing.T) {
 		return err
 	})
 
-	for name, token := range apply() {
+	s.sameTokens(s.applyWithTokens(class, names), written)
+}
+
+// A namespace is deleted by mistake. After one command, the same manifests bring its data back.
+func TestDeletedNamespaceReturns(t *testing.T) {
+	t.Parallel()
+	s, names := newSpace(t), []string{"orders", "users", "stock"}
+	s.check(there.WaitReady(t.Context(), "vm-b"))
+	written := s.applyWithTokens("gabion", names)
+	namespaces := there.Client.CoreV1().Namespaces()
+	s.check(namespaces.Delete(t.Context(), s.name, metav1.DeleteOptions{}))
+	s.until("its volumes deleted", func(ctx context.Context) error {
+		out, err := there.Servers[0].CLI(ctx, "volume", "deleted")
+		if err == nil && strings.Count(out, s.name+"/") != len(names) {
+			err = errors.New(out)
+		}
+		return err
+	})
+
+	s.cli("volume", "undelete", "--namespace", s.name)
+	s.until("the namespace created again", func(ctx context.Context) error {
+		_, err := namespaces.Create(ctx, &corev1.Namespace{ObjectMeta: metav1.ObjectMeta{Name: s.name}}, metav1.CreateOptions{})
+		return err
+	})
+	s.sameTokens(s.applyWithTokens("gabion", names), written)
+}
+
+// applyWithTokens makes a claim and a pod for each name. It returns the token in each claim, which
+// the pod invents if the claim has none.
+func (s *space) applyWithTokens(class string, names []string) map[string]string {
+	for i, name := range names {
+		s.claim(name, "64Mi", func(c *corev1.PersistentVolumeClaimSpec) { c.StorageClassName = &class })
+		text := fmt.Sprintf("cd /%s; test -e token || cat /proc/sys/kernel/random/uuid >token; sync token .; cat token", name)
+		s.pod(name, script(lab.Kubelets[i%2], text, name))
+	}
+	tokens := map[string]string{}
+	for _, name := range names {
+		s.comes(name, corev1.PodSucceeded)
+		tokens[name] = s.log(name)
+	}
+	return tokens
+}
+
+func (s *space) sameTokens(read, written map[string]string) {
+	for name, token := range read {
 		if token == "" || token != written[name] {
-			t.Errorf("pod %s read %q, and had written %q", name, token, written[name])
+			s.Errorf("pod %s read %q, and had written %q", name, token, written[name])
 		}
 	}
 }

@@ -20,6 +20,8 @@ type repository interface {
 	Delete(ctx context.Context, id string, progress func(backup.Freed)) (backup.Freed, error)
 	// RestoreTo is transfer.Cluster.Restore.
 	RestoreTo(ctx context.Context, c transfer.Cluster, id string, in *metapb.CreateVolumeRequest, o transfer.Options) (*metapb.Volume, error)
+	// Overwrite is transfer.Cluster.Overwrite.
+	Overwrite(ctx context.Context, c transfer.Cluster, id string, v *metapb.Volume, report backup.ProgressFunc) (*metapb.Volume, error)
 }
 
 // repositoryAction is longAction for a command that needs only a repository. Its arguments are the
@@ -78,10 +80,18 @@ func (d direct) RestoreTo(ctx context.Context, c transfer.Cluster, id string, in
 	return c.Restore(ctx, d.Repository, id, in, o)
 }
 
+func (d direct) Overwrite(ctx context.Context, c transfer.Cluster, id string, v *metapb.Volume, report backup.ProgressFunc) (*metapb.Volume, error) {
+	return c.Overwrite(ctx, d.Repository, id, v, report)
+}
+
 // named is the repository in a target of the servers.
 type named struct{ remote.Target }
 
 func (n named) RestoreTo(ctx context.Context, _ transfer.Cluster, id string, in *metapb.CreateVolumeRequest, o transfer.Options) (*metapb.Volume, error) {
 	job := &metapb.BackupJob_Restore{BackupId: id, Name: in.GetName(), Size: in.GetSize(), Policy: in.GetPolicy(), Racks: in.GetRacks(), AllowIncomplete: o.AllowIncomplete}
 	return n.Restore(ctx, job, o.Progress)
+}
+
+func (n named) Overwrite(ctx context.Context, c transfer.Cluster, id string, v *metapb.Volume, report backup.ProgressFunc) (*metapb.Volume, error) {
+	return c.OverwriteFrom(ctx, n.Target, id, v, report)
 }

@@ -16,34 +16,41 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-func restoreCommand(a *app.App) *cobra.Command {
-	var file transfer.Destination
-	var options transfer.Options
-	var group bool
-	var prefix string
-	cmd := &cobra.Command{
-		Use: "restore ID {NAME | --file FILE | --group} --target TARGET", Short: "Restore a backup into a new volume or a raw image",
-		Long: `Restore a backup into a new volume of any cluster, or into a raw image, which needs
+const restoreHelp = `Restore a backup into a new volume of any cluster, or into a raw image, which needs
 no cluster. The volume cannot be used, and the file does not get its name, until
 it is complete. Repeating the command resumes.
 
 The volume's size, block size and encryption are the backup's. The rest of its
 policy is that of a new volume.
 
+With --in-place, NAME is an existing, detached volume or its NAMESPACE/CLAIM. It
+keeps its id, size and policy, and a new snapshot keeps its old content.
+
 With --group, ID is any backup of a group snapshot. All of the group's volumes are
-restored, each under its original name after --prefix.`,
+restored, each under its original name after --prefix.`
+
+func restoreCommand(a *app.App) *cobra.Command {
+	var file transfer.Destination
+	var options transfer.Options
+	var group, inPlace bool
+	var prefix string
+	cmd := &cobra.Command{
+		Use: "restore ID {NAME | --file FILE | --group} --target TARGET", Short: "Restore a backup into a new volume, an existing one, or a raw image",
+		Long: restoreHelp,
 		Example: "  gabion backup restore 1a2b3c4d-0123456789abcdef db --target /mnt/backups\n" +
+			"  gabion backup restore 1a2b3c4d-0123456789abcdef shop/orders --in-place --target offsite\n" +
 			"  gabion backup restore 1a2b3c4d-0123456789abcdef --file db.img --target /mnt/backups",
 		Args: func(cmd *cobra.Command, args []string) error {
 			if file.Path != "" || group {
 				return namedArgs("backup id")(cmd, args)
 			}
-			return namedArgs("backup id", "name of the new volume")(cmd, args)
+			return namedArgs("backup id", app.Choose(inPlace, "volume", "name of the new volume"))(cmd, args)
 		},
 	}
 	target, flags := app.AddTargetFlags(cmd), addNewVolumeFlags(cmd, "backup")
 	cmd.Flags().StringVar(&file.Path, "file", "", "write a raw image to this `FILE` or block device instead of creating a volume")
 	cmd.Flags().BoolVar(&file.Overwrite, "force", false, forceHelp)
+	cmd.Flags().BoolVar(&inPlace, "in-place", false, "replace the content of the existing volume NAME, and keep a snapshot of it")
 	cmd.Flags().BoolVar(&group, "group", false, "restore all volumes of the backup's group snapshot")
 	cmd.Flags().StringVar(&prefix, "prefix", "", "with --group: "+app.PrefixHelp)
 	addIncompleteFlag(cmd, &options.AllowIncomplete)
@@ -52,7 +59,11 @@ restored, each under its original name after --prefix.`,
 		from := &place{TargetFlags: target, app: a, meter: m, needsCluster: file.Path == ""}
 		switch {
 		case file.Path == "" && file.Overwrite:
-			return process.Usagef("--force needs --file: a restore never overwrites a volume")
+			return process.Usagef("--force needs --file: to replace the content of a volume, use --in-place")
+		case inPlace && (group || prefix != "" || file.Path != "" || flags.given() || options.AllowIncomplete):
+			return process.Usagef("--in-place gives one volume a whole backup: omit --file, --group, --prefix, --allow-incomplete and the flags of a new volume")
+		case inPlace:
+			return restoreInPlace(ctx, from, args[0], args[1])
 		case group && (file.Path != "" || flags.size != 0 || options.AllowIncomplete):
 			return process.Usagef("--file, --size and --allow-incomplete are for one backup: omit them or --group")
 		case group:
@@ -102,6 +113,21 @@ func restoreVolume(ctx context.Context, from *place, id, name string, flags *new
 			}
 		}
 		return restoreFrom(ctx, from.app, from.meter, repo, id, in, options)
+	})
+}
+
+func restoreInPlace(ctx context.Context, from *place, id, name string) error {
+	if err := from.resolve(ctx, id); err != nil {
+		return err
+	}
+	return from.withRepository(ctx, func(ctx context.Context, repo repository) error {
+		return withCluster(ctx, from.app, from.meter, name, func(ctx context.Context, c transfer.Cluster, v *metapb.Volume) error {
+			v, err := repo.Overwrite(ctx, c, id, v, from.meter.report)
+			if from.meter.Clear(); err != nil {
+				return err
+			}
+			return from.app.PrintVolume(v, fmt.Sprintf("%s is restored; snapshot %s has its old content", app.Label(v), text.Quote(v.GetOverwrite().GetSnapshotName())))
+		})
 	})
 }
 

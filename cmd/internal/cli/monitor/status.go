@@ -16,6 +16,7 @@ import (
 	"github.com/gabion-storage/gabion/cmd/internal/cli/app"
 	"github.com/gabion-storage/gabion/internal/apiclient"
 	"github.com/gabion-storage/gabion/internal/base/text"
+	"github.com/gabion-storage/gabion/internal/base/units"
 	"github.com/gabion-storage/gabion/internal/view"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
@@ -41,6 +42,7 @@ type statusView struct {
 	DisksOnline     int64            `json:"disks_online"`
 	Volumes         int64            `json:"volumes"`
 	Snapshots       int64            `json:"snapshots"` // not counted in Volumes
+	Deleted         deletedView      `json:"deleted,omitzero"`
 	Attachments     int64            `json:"attachments"`
 	Capacity        int64            `json:"capacity"`
 	Used            int64            `json:"used"`
@@ -112,6 +114,7 @@ func viewStatus(r *metapb.GetStatusResponse) statusView {
 		FeatureLevel: r.GetFeatureLevel(), ExtentSize: r.GetExtentSize(),
 		Nodes: r.GetNodes(), NodesUp: r.GetNodesUp(), Disks: r.GetDisks(), DisksOnline: r.GetDisksOnline(),
 		Volumes: r.GetVolumes(), Snapshots: r.GetSnapshots(), Attachments: r.GetAttachments(),
+		Deleted:  deletedView{r.GetDeletedVolumes(), r.GetDeletedUsed(), r.GetDeleteRetention() / int64(time.Second)},
 		Capacity: r.GetCapacity(), Used: r.GetUsed(), ProvisionedSize: r.GetProvisioned(),
 		DiskTypes: view.All(viewDiskType, r.GetDiskTypes()), TLS: r.GetTlsMode().Text(), PlainNBD: r.GetPlainNbd(),
 		DefaultReplicas: r.GetDefaultReplicas(), leaderless: apiclient.Leaderless(r),
@@ -135,6 +138,17 @@ func showStatus(t *app.Table, s statusView) {
 	if s.Snapshots > 0 {
 		t.Row("snapshots", strconv.FormatInt(s.Snapshots, 10))
 	}
+	if d := s.Deleted; d != (deletedView{}) {
+		t.Row("deleted", fmt.Sprintf("%s using %s; the retention period is %s",
+			text.Count(d.Volumes, "volume"), block.FormatSize(d.Used), units.FormatDuration(time.Duration(d.RetentionSeconds)*time.Second)))
+	}
+}
+
+// deletedView describes the volumes that can be undeleted.
+type deletedView struct {
+	Volumes          int64 `json:"volumes"`
+	Used             int64 `json:"used"`
+	RetentionSeconds int64 `json:"retention_seconds"`
 }
 
 func showHardware(t *app.Table, s statusView) {

@@ -47,7 +47,7 @@ command waits for it.`,
 			return err
 		}
 		return a.WithClientFor(ctx, a.WaitLimit(cmd), func(ctx context.Context, c *client.Client) error {
-			v, err := revertWithRetries(ctx, a, c, in, volume.GetRevert())
+			v, err := revertWithRetries(ctx, a, c, in, volume)
 			if err != nil {
 				return err
 			}
@@ -75,18 +75,23 @@ const (
 )
 
 // revertWithRetries follows changes of the volume's version, such as those of a move, for as long
-// as its latest revert is still the given one. That proves that no earlier attempt took effect.
-func revertWithRetries(ctx context.Context, a *app.App, c *client.Client, in *metapb.RevertVolumeRequest, latest *metapb.Revert) (*metapb.Volume, error) {
+// as its latest revert is the one that was seen. That proves that no earlier attempt took effect.
+func revertWithRetries(ctx context.Context, a *app.App, c *client.Client, in *metapb.RevertVolumeRequest, seen *metapb.Volume) (*metapb.Volume, error) {
 	for attempt := 1; ; attempt++ {
 		v, err := awaitRevert(ctx, a, c, in)
 		if !errors.Is(err, block.ErrStale) {
 			return v, err
 		}
 		now := volumeState(ctx, c, in.GetVolumeId()).GetVolume()
-		if now == nil || now.GetRevert().GetFromVersion() != latest.GetFromVersion() || attempt == revertAttempts {
+		reverted := now.GetRevert().GetFromVersion() != seen.GetRevert().GetFromVersion()
+		// The request stops a restore in place, which the leader may then be the first to revert.
+		rolledBack := reverted && seen.GetOverwrite().GetRunning() && now.GetRevert().GetSnapshotId() == in.GetSnapshotId()
+		if now == nil || reverted && !rolledBack || attempt == revertAttempts {
 			return nil, fmt.Errorf("%w; check the volume before you repeat the command", err)
 		}
-		in.Version = now.GetVersion()
+		if in.Version = now.GetVersion(); rolledBack {
+			in.Version = now.GetRevert().GetFromVersion()
+		}
 	}
 }
 

@@ -19,11 +19,11 @@ import (
 
 // Command returns `gabion volume`, with any further subcommands.
 func Command(a *app.App, more ...*cobra.Command) *cobra.Command {
-	cmd := app.Group("volume", "Create, list, show, resize, change, move, scrub, import, export and delete volumes",
+	cmd := app.Group("volume", "Create, list, show, resize, change, move, scrub, import, export, delete and undelete volumes",
 		createCommand(a), listCommand(a), a.WithVolumeArg(showCommand(a)), a.WithVolumeArg(resizeCommand(a)),
 		a.WithVolumeArg(setCommand(a)), a.WithVolumeArg(mapCommand(a)), a.WithVolumeArg(moveCommand(a)),
 		a.WithVolumeArg(scrubCommand(a)), a.WithVolumeArg(declareLostCommand(a)), a.WithVolumeArg(deleteCommand(a, false)),
-		a.WithVolumeArg(releaseCommand(a)))
+		a.WithVolumeArg(releaseCommand(a)), deletedCommand(a), undeleteCommand(a), purgeCommand(a))
 	cmd.AddCommand(more...)
 	return cmd
 }
@@ -114,14 +114,14 @@ No data is moved. If the volume is in use, its I/O pauses briefly.`,
 // deleteCommand returns the delete command for volumes or for snapshots. Each refuses the other
 // kind.
 func deleteCommand(a *app.App, snapshots bool) *cobra.Command {
-	kind, other := "volume", "snapshot"
+	kind, other, undo := "volume", "snapshot", "It can be undeleted only if the cluster has a retention period (--delete-retention)."
 	if snapshots {
-		kind, other = other, kind
+		kind, other, undo = other, kind, "This cannot be undone."
 	}
 	var ifExists bool
 	cmd := &cobra.Command{
 		Use: "delete NAME", Aliases: []string{"rm"}, Short: fmt.Sprintf("Delete a %s and its data, by name or id", kind),
-		Long: fmt.Sprintf("Delete a %s and its data, by name or id. It must be detached first.\nThis cannot be undone.", kind),
+		Long: fmt.Sprintf("Delete a %s and its data, by name or id. It must be detached first.\n%s", kind, undo),
 		RunE: a.ClientAction(func(ctx context.Context, c *client.Client, args []string) error {
 			found, err := a.FindVolume(ctx, c, args[0])
 			if ifExists && errors.Is(err, block.ErrNotFound) {
@@ -134,8 +134,13 @@ func deleteCommand(a *app.App, snapshots bool) *cobra.Command {
 				return fmt.Errorf("%w: %s is a %s: delete it with `gabion %s delete %s`",
 					block.ErrPrecondition, text.Quote(found.GetVolume().GetName()), other, other, app.Argument(found.GetVolume()))
 			}
-			if _, err = c.DeleteVolume(ctx, &metapb.DeleteVolumeRequest{Volume: app.RefByID(found)}); err != nil {
+			r, err := c.DeleteVolume(ctx, &metapb.DeleteVolumeRequest{Volume: app.RefByID(found)})
+			if err != nil {
 				return err
+			}
+			if found.Volume.Deletion = r.GetDeletion(); r.GetDeletion() != nil {
+				return a.PrintVolume(found.GetVolume(), fmt.Sprintf("%s is deleted; until %s, `gabion volume undelete %s` brings it back",
+					app.Label(found.GetVolume()), app.LocalTime(view.Time(r.GetDeletion().GetPurgeAt())), found.GetVolume().GetId()))
 			}
 			return a.PrintVolume(found.GetVolume(), app.Label(found.GetVolume())+" is deleted")
 		}),

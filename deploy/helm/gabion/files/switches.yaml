@@ -28,6 +28,7 @@ server.enabled:
   networkPolicy.nodeCIDRs:
   server.corruptionLimit: 3
   server.defaultReplicas: 3
+  server.deleteRetention:
   server.overcommitLimit:
   server.rebuildAfter:
   server.scrubInterval: 7d

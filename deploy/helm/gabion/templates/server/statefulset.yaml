@@ -106,6 +106,10 @@ spec:
             {{- if hasKey $s "corruptionLimit" }}
             - --corruption-limit={{ int64 $s.corruptionLimit }}
             {{- end }}
+            - --initial-delete-retention=1d
+            {{- with dig "deleteRetention" "" $s | toString }}
+            - --delete-retention={{ . }}
+            {{- end }}
             {{- with dig "rebuildAfter" "" $s | toString }}
             - --rebuild-after={{ . }}
             {{- end }}

@@ -1,0 +1,205 @@
+package volume
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+
+	"github.com/spf13/cobra"
+
+	"github.com/gabion-storage/gabion/cmd/internal/cli/app"
+	"github.com/gabion-storage/gabion/internal/apiclient"
+	"github.com/gabion-storage/gabion/internal/base/text"
+	"github.com/gabion-storage/gabion/internal/view"
+	"github.com/gabion-storage/gabion/raft/client"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+func deletedCommand(a *app.App) *cobra.Command {
+	return &cobra.Command{
+		Use: "deleted", Short: "List the deleted volumes that can be undeleted", Args: cobra.NoArgs,
+		Long: "List the deleted volumes that can be undeleted, the oldest first. The cluster purges\nthem earlier than shown if it needs their space.",
+		RunE: a.ClientAction(func(ctx context.Context, c *client.Client, _ []string) error {
+			list, err := listDeleted(ctx, c, func(*metapb.Volume) bool { return true })
+			if err != nil {
+				return err
+			}
+			volumes := view.All(view.VolumeOf, list)
+			return a.Print(volumes, func(t *app.Table) {
+				t.Row("NAME", "CLAIM", "SIZE", "USED", "DELETED", "KEPT UNTIL", "ID")
+				for _, v := range volumes {
+					t.Row(text.Quote(v.Name), app.ClaimCell(v.Claim.String()), block.FormatSize(v.Size), block.FormatSize(v.Used),
+						app.LocalTime(v.Deletion.DeletedAt), cmp.Or(app.LocalTime(v.Deletion.PurgeAt), "it is purged by hand"), v.ID)
+				}
+			})
+		}),
+	}
+}
+
+// listDeleted returns the deleted volumes that match, the oldest first.
+func listDeleted(ctx context.Context, c *client.Client, match func(*metapb.Volume) bool) ([]*metapb.Volume, error) {
+	list, err := apiclient.ListVolumes(ctx, c, &metapb.ListVolumesRequest{Deleted: true})
+	// An older leader lists the other volumes instead.
+	list = slices.DeleteFunc(list, func(v *metapb.Volume) bool { return v.GetDeletion() == nil || !match(v) })
+	slices.SortStableFunc(list, func(a, b *metapb.Volume) int {
+		return cmp.Compare(a.GetDeletion().GetDeletedAt(), b.GetDeletion().GetDeletedAt())
+	})
+	return list, err
+}
+
+// findDeleted returns the deleted volume with a name, an id or a claim.
+func findDeleted(ctx context.Context, c *client.Client, given string) (*metapb.Volume, error) {
+	list, err := listDeleted(ctx, c, func(v *metapb.Volume) bool {
+		return slices.Contains([]string{v.GetId(), v.GetName(), v.GetDeletion().GetName(), v.GetClaim().Text()}, given)
+	})
+	if err != nil {
+		return nil, err
+	}
+	return onlyOne(list, given)
+}
+
+// onlyOne refuses to choose among deleted volumes: the latest may be an empty replacement.
+func onlyOne(list []*metapb.Volume, given string) (*metapb.Volume, error) {
+	switch len(list) {
+	case 0:
+		return nil, noneDeleted(text.Quote(given))
+	case 1:
+		return list[0], nil
+	}
+	choices := view.All(func(v *metapb.Volume) string {
+		return fmt.Sprintf("%s (deleted %s, using %s)", v.GetId(), app.LocalTime(view.Time(v.GetDeletion().GetDeletedAt())), block.FormatSize(v.GetUsed()))
+	}, list)
+	return nil, fmt.Errorf("%w: %d deleted volumes match %s: give the id of one: %s", block.ErrInvalid, len(list), text.Quote(given), text.FirstFew(choices, 10))
+}
+
+func noneDeleted(what string) error {
+	return fmt.Errorf("%w: no deleted volume matches %s: `gabion volume deleted` lists those that the servers' --delete-retention has kept", block.ErrNotFound, what)
+}
+
+func undeleteCommand(a *app.App) *cobra.Command {
+	var namespace, name string
+	cmd := &cobra.Command{
+		Use: "undelete {NAME | --namespace NAMESPACE}", Short: "Bring back a deleted volume, or all those of a namespace",
+		Long: `Bring back a deleted volume with its data, policy and claim. NAME is its former
+name, its id, or NAMESPACE/CLAIM. When Kubernetes next creates that claim, the
+claim gets this volume instead of a new one.`,
+		Example: "  gabion volume undelete db\n  gabion volume undelete --namespace shop",
+		Args: func(cmd *cobra.Command, args []string) error {
+			if namespace == "" {
+				return app.OneVolume(cmd, args)
+			}
+			if len(args) > 0 || name != "" {
+				return errors.New("--namespace selects the volumes: omit NAME and --name")
+			}
+			return nil
+		},
+		RunE: a.ClientAction(func(ctx context.Context, c *client.Client, args []string) error {
+			live, err := apiclient.ListVolumes(ctx, c, &metapb.ListVolumesRequest{})
+			if err != nil {
+				return err
+			}
+			u := undeleter{a, c, byClaim(live)}
+			if namespace != "" {
+				return u.namespace(ctx, namespace)
+			}
+			return u.volume(ctx, args[0], name)
+		}),
+	}
+	cmd.Flags().Var(app.NameFlag(&namespace), "namespace", "undelete the volumes of all claims of this Kubernetes `NAMESPACE`")
+	cmd.Flags().Var(app.NameFlag(&name), "name", "new `NAME` of the volume (default its former name)")
+	return cmd
+}
+
+// byClaim groups the volumes that have a claim by NAMESPACE/NAME.
+func byClaim(volumes []*metapb.Volume) map[string][]*metapb.Volume {
+	groups := map[string][]*metapb.Volume{}
+	for _, v := range volumes {
+		if claim := v.GetClaim().Text(); claim != "" {
+			groups[claim] = append(groups[claim], v)
+		}
+	}
+	return groups
+}
+
+// undeleter runs `gabion volume undelete`.
+type undeleter struct {
+	*app.App
+	api  *client.Client
+	live map[string][]*metapb.Volume // by claim, before the command
+}
+
+func (u undeleter) volume(ctx context.Context, given, name string) error {
+	v, err := findDeleted(ctx, u.api, given)
+	if err == nil {
+		v, err = u.api.UndeleteVolume(ctx, &metapb.UndeleteVolumeRequest{VolumeId: v.GetId(), Name: name})
+	}
+	if errors.Is(err, block.ErrExists) {
+		return app.WithAdvice(err, "Choose a free name with --name")
+	}
+	if err != nil {
+		return err
+	}
+	return u.PrintVolume(v, u.outcome(v))
+}
+
+// namespace changes nothing unless the choice is clear for every claim. It skips the claims that
+// have an undeleted volume, so that repeating it finishes an interrupted run.
+func (u undeleter) namespace(ctx context.Context, namespace string) error {
+	list, err := listDeleted(ctx, u.api, func(v *metapb.Volume) bool {
+		return v.GetClaim().GetNamespace() == namespace && !slices.ContainsFunc(u.live[v.GetClaim().Text()], func(o *metapb.Volume) bool {
+			return o.GetBinding() != metapb.Volume_BINDING_UNSPECIFIED
+		})
+	})
+	if err != nil || len(list) == 0 {
+		return cmp.Or(err, noneDeleted("a claim of namespace "+text.Quote(namespace)+" that is not undeleted yet"))
+	}
+	groups := byClaim(list)
+	for _, v := range list {
+		if _, err := onlyOne(groups[v.GetClaim().Text()], v.GetClaim().Text()); err != nil {
+			return app.WithAdvice(err, "Nothing was undeleted. Undelete that one alone, and then repeat this command")
+		}
+	}
+	for i, v := range list {
+		if list[i], err = u.api.UndeleteVolume(ctx, &metapb.UndeleteVolumeRequest{VolumeId: v.GetId()}); err != nil {
+			return fmt.Errorf("claim %s, after %d of %d: %w", text.Quote(v.GetClaim().Text()), i, len(list), err)
+		}
+	}
+	return u.Print(view.All(view.VolumeOf, list), func(t *app.Table) {
+		for _, v := range list {
+			t.Line(u.outcome(v))
+		}
+	})
+}
+
+func (u undeleter) outcome(v *metapb.Volume) string {
+	line := app.Label(v) + " is undeleted"
+	switch others := u.live[v.GetClaim().Text()]; {
+	case len(others) > 0:
+		return fmt.Sprintf("%s, but %s has its claim too: delete the claim and create it again to use this one", line, text.Quote(others[0].GetName()))
+	case v.GetClaim() != nil:
+		return line + ", and waits for its claim"
+	}
+	return line
+}
+
+func purgeCommand(a *app.App) *cobra.Command {
+	return &cobra.Command{
+		Use: "purge NAME", Short: "Remove a deleted volume's data before its retention period ends", Args: app.OneVolume,
+		Long: "Remove a deleted volume's data and its scheduled snapshots now. NAME is its former\nname, its id, or NAMESPACE/CLAIM. This cannot be undone.",
+		RunE: a.ClientAction(func(ctx context.Context, c *client.Client, args []string) error {
+			v, err := findDeleted(ctx, c, args[0])
+			if err != nil {
+				return err
+			}
+			in := &metapb.PurgeVolumeRequest{VolumeId: v.GetId(), DeletedAt: v.GetDeletion().GetDeletedAt(), WithSnapshots: true}
+			if _, err := c.PurgeVolume(ctx, in); err != nil {
+				return err
+			}
+			v.Name = v.GetDeletion().GetName()
+			return a.PrintVolume(v, app.Label(v)+" is purged")
+		}),
+	}
+}

@@ -1,0 +1,116 @@
+package metadata
+
+import (
+	"cmp"
+	"fmt"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// overwriteStarted is the type of the event that begins a restore in place; see LOADS.md.
+const overwriteStarted = "RestoreStarted"
+
+func (v *volume) overwriting() bool { return v.GetOverwrite().GetRunning() }
+
+// beginOverwrite requests a snapshot of a detached volume, and starts a load into the volume. It
+// joins a running overwrite with the same content.
+func (d *draft) beginOverwrite(c *metapb.OverwriteVolumeRequest) (*metapb.Volume, error) {
+	v, err := d.find(c.VolumeId)
+	_, badID := parseVolume(c.SnapshotId)
+	switch err = cmp.Or(err, badID, checkNewLoad(&metapb.CreateVolume{Load: c.Load})); {
+	case err != nil:
+		return nil, err
+	case c.Load == nil || c.Load.Standby != nil:
+		return nil, fmt.Errorf("%w: a restore in place must name one backup", block.ErrInvalid)
+	case v.Overwrite.GetSnapshotId() == c.SnapshotId, v.overwriting() && v.Load.Content() == c.Load.Content():
+		return v.Volume, nil
+	}
+	if err := d.mayOverwrite(v); err != nil {
+		return nil, err
+	}
+	name := d.freeName(v.Name, "-before-restore-", c.SnapshotId)
+	if err := d.createSnapshot(v, c.SnapshotId, name, &metapb.Flush{}, nil); err != nil {
+		return nil, err
+	}
+	next := d.lookup(v.id).changed()
+	next.Overwrite = &metapb.Overwrite{SnapshotId: c.SnapshotId, SnapshotName: name, Running: true, EarlierLoad: next.Load}
+	next.Load = proto.CloneOf(c.Load)
+	d.emitVolume(overwriteStarted, next, v.grant.GetNode(), "volume %q is being restored from %s, and snapshot %q keeps its content", v.Name, c.Load.Content(), name)
+	return d.store(next), nil
+}
+
+func (d *draft) mayOverwrite(v *volume) error {
+	switch err := cmp.Or(v.finished(), v.usable()); {
+	case err != nil:
+		return err
+	case v.Snapshot:
+		return fmt.Errorf("%w: %q is a snapshot and cannot be written: name a volume", block.ErrReadOnly, v.Name)
+	case len(v.users()) > 0:
+		return fmt.Errorf("%w: volume %q is attached to %s: stop its pods or detach it first", block.ErrInUse, v.Name, nodesOf(v.users()))
+	case v.Size != v.WantedSize:
+		return fmt.Errorf("%w: volume %q is still growing: try again when that has finished", block.ErrUnavailable, v.Name)
+	}
+	return d.checkNoPendingClones(v, block.ErrUnavailable)
+}
+
+// stopOverwrite fences the loaders of the overwrite that a command names, if it still runs.
+func (d *draft) stopOverwrite(v *volume, c *metapb.UpdateLoadRequest) (*metapb.Volume, error) {
+	if !v.overwriting() || v.Load.Permanent {
+		return v.Volume, nil
+	}
+	next := v.annotated()
+	next.Load.Permanent, next.Load.Failure = true, c.Failure
+	d.emitVolume(LoadFailed, next, "", "the restore of volume %q was stopped: %s", v.Name, c.Failure)
+	return d.store(next), checkName("reason for the failure", c.Failure, MaxLoadFailure, control)
+}
+
+// endOverwrite ends any overwrite of a changed volume. Without a failure, it has the backup's content.
+func (v *volume) endOverwrite(failure string) {
+	if o := v.Overwrite; o.GetRunning() {
+		o.Running, o.Loader, o.Failure = false, v.Load.Loader, failure
+		v.Load, o.EarlierLoad = o.EarlierLoad, nil
+	}
+}
+
+// cancelOverwrite ends any overwrite of a changed volume that does not get the backup's content.
+func (v *volume) cancelOverwrite() { v.endOverwrite(cmp.Or(v.Load.GetFailure(), "it was cancelled")) }
+
+// checkNotKept refuses to delete the snapshot that an overwrite needs for a rollback.
+func (d *draft) checkNotKept(v *volume) error {
+	source := d.lookupText(v.Source.GetVolumeId())
+	if source.overwriting() && source.Overwrite.SnapshotId == v.Id && !v.pending() && !source.Load.Suspended {
+		return fmt.Errorf("%w: snapshot %q holds the old content of volume %q, which is being restored: wait until that has finished", block.ErrInUse, v.Name, source.Name)
+	}
+	return nil
+}
+
+func checkOverwrite(v *View, vol *volume) error {
+	switch o := vol.Overwrite; {
+	case o == nil:
+	case v.level < LevelReplacement || o.Running && !vol.Loading():
+		return broken("volume %q has the overwrite %v and the load %v at level %d", vol.Name, o, vol.Load, v.level)
+	case o.Running && !vol.Load.Suspended && v.lookupText(o.SnapshotId).Volume == nil:
+		return broken("volume %q is being overwritten without a snapshot", vol.Name)
+	case o.Running && len(vol.Cuts) > 0 && len(vol.attachments) > 0:
+		return broken("volume %q is being overwritten before its snapshot is ready", vol.Name)
+	}
+	return nil
+}
+
+// dropUndo removes from an annotated volume what level 10 cannot describe. An overwrite that may
+// have written stays as a load that no server resumes.
+func (v *volume) dropUndo() {
+	if len(v.Cuts) > 0 {
+		v.cancelOverwrite()
+	}
+	if v.overwriting() {
+		v.Load = &metapb.Load{Origin: v.Load.Content(), Suspended: true}
+	}
+	if v.Load != nil {
+		v.Source, v.Family = nil, ""
+	}
+	v.Overwrite, v.Deletion, v.Binding = nil, nil, metapb.Volume_BINDING_UNSPECIFIED
+}

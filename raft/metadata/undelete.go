@@ -1,0 +1,197 @@
+package metadata
+
+import (
+	"cmp"
+	"fmt"
+	"iter"
+	"slices"
+	"time"
+
+	"github.com/gabion-storage/gabion/internal/base/text"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// The types of events about deleted volumes; see UNDELETE.md.
+const (
+	volumeSoftDeleted = "VolumeSoftDeleted"
+	volumeUndeleted   = "VolumeUndeleted"
+	volumePurged      = "VolumePurged"
+)
+
+func usesUndo(c *metapb.Command) bool {
+	return c.GetUndo() != nil || c.GetDeleteVolume().GetPurgeAt() != 0 || c.GetInitCluster().GetDeleteRetention() != 0
+}
+
+func (d *draft) applyUndo(c *metapb.UndoCommand) (*metapb.Volume, error) {
+	switch k := c.Kind.(type) {
+	case *metapb.UndoCommand_Undelete:
+		return d.undelete(k.Undelete)
+	case *metapb.UndoCommand_Purge:
+		return nil, d.purge(k.Purge)
+	case *metapb.UndoCommand_Rebind:
+		return d.rebind(k.Rebind)
+	case *metapb.UndoCommand_Overwrite:
+		return d.beginOverwrite(k.Overwrite)
+	}
+	return nil, fmt.Errorf("%w: the undo command is empty", block.ErrInvalid)
+}
+
+func (v *volume) deleted() bool { return v.GetDeletion() != nil }
+
+func (v *volume) awaitsClaim() bool { return v.GetBinding() == metapb.Volume_AWAITS_CLAIM }
+
+// Deleted yields the volumes that are deleted but not purged, in id order.
+func (v *View) Deleted() iter.Seq[*metapb.Volume] { return matching(v.busy, (*volume).deleted) }
+
+// retainable reports whether a volume has content that an undelete could bring back.
+func (v *volume) retainable() bool {
+	return !v.Snapshot && !v.Source.GetPending() && !v.Loading() && !v.closed()
+}
+
+// softDelete hides a volume that is not in use, and frees its name.
+func (d *draft) softDelete(v *volume, purgeAt int64) error {
+	next := v.changed()
+	next.Deletion = &metapb.Deletion{Name: v.Name, DeletedAt: d.time, PurgeAt: purgeAt}
+	next.Binding = metapb.Volume_BINDING_UNSPECIFIED
+	d.addProvisioned(v.Volume, -v.WantedSize)
+	d.emitVolume(volumeSoftDeleted, v, v.grant.GetNode(), "volume %q was deleted, and can be undeleted until %s",
+		v.Name, time.Unix(0, purgeAt).UTC().Format(time.RFC3339))
+	return d.rename(next, d.freeName(v.Name, ".deleted-", v.Id))
+}
+
+// freeName returns a name with a label and an id appended. It shortens the id if that name is free.
+func (v *View) freeName(name, label, id string) string {
+	join := func(suffix string) string { return text.Truncate(name, maxName-len(suffix)) + suffix }
+	if short := join(label + id[:8]); v.VolumeByName(short) == nil {
+		return short
+	}
+	return join(label + id)
+}
+
+// rename stores a changed volume under a name.
+func (d *draft) rename(v *volume, name string) error {
+	if holder := d.VolumeByName(name); holder != nil && holder.Id != v.Id {
+		return fmt.Errorf("%w: another %s is called %q", block.ErrExists, kindOf(holder), name)
+	}
+	d.names = d.names.Delete(v.Name).Set(name, v.id)
+	v.Name = name
+	d.store(v)
+	return ValidateName(name)
+}
+
+func (d *draft) undelete(c *metapb.UndeleteVolumeRequest) (*metapb.Volume, error) {
+	v, err := d.find(c.VolumeId)
+	if err != nil {
+		return nil, err
+	}
+	if !v.deleted() {
+		return v.Volume, nil
+	}
+	next := v.changed()
+	if next.Deletion = nil; v.Claim != nil {
+		if other := d.awaiting(v.Claim); other != nil {
+			return nil, fmt.Errorf("%w: the undeleted volume %q already waits for the claim %s: delete that volume first", block.ErrInUse, other.Name, v.Claim.Text())
+		}
+		next.Binding = metapb.Volume_AWAITS_CLAIM
+	}
+	if err := d.rename(next, cmp.Or(c.Name, v.Deletion.Name)); err != nil {
+		return nil, err
+	}
+	d.addProvisioned(next.Volume, next.WantedSize)
+	d.emitVolume(volumeUndeleted, next, v.grant.GetNode(), "volume %q was undeleted", next.Name)
+	return next.Volume, nil
+}
+
+// awaiting returns the undeleted volume that waits for a claim, or nil.
+func (v *View) awaiting(claim *metapb.Claim) *volume {
+	for vol := range values(v.busy) {
+		if vol.awaitsClaim() && vol.Claim.Text() == claim.Text() {
+			return vol
+		}
+	}
+	return nil
+}
+
+func (d *draft) rebind(c *metapb.RebindVolumeRequest) (*metapb.Volume, error) {
+	named, v := d.VolumeByName(c.Name), d.awaiting(c.Claim)
+	if named.GetBinding() == metapb.Volume_REBOUND && named.Claim.Text() == c.Claim.Text() {
+		return named, nil
+	}
+	if v == nil || named != nil && named.Id != v.Id { // the claim has a volume already
+		return nil, fmt.Errorf("%w: no undeleted volume waits for the claim", block.ErrNotFound)
+	}
+	var differs differences
+	differs.add("encrypted", fmt.Sprint(v.Policy.Encrypted), fmt.Sprint(c.Encrypted))
+	if v.Policy.FsType != "" && c.FsType != "" {
+		differs.add("file system", v.Policy.FsType, c.FsType)
+	}
+	if differs != nil {
+		return nil, fmt.Errorf("%w: the undeleted volume %q of the claim %s has %s: use its former StorageClass, or delete the volume",
+			block.ErrPrecondition, v.Name, c.Claim.Text(), differs)
+	}
+	if rack := pinnedTo(v.Policy, v.Rack); rack != "" && len(c.Racks) > 0 && !slices.Contains(c.Racks, rack) {
+		return nil, fmt.Errorf("%w: the undeleted volume %q is confined to rack %q: schedule the pod there", block.ErrNoSpace, v.Name, rack)
+	}
+	next := v.changed()
+	next.Binding = metapb.Volume_REBOUND
+	if err := d.rename(next, c.Name); err != nil {
+		return nil, err
+	}
+	d.emitVolume(VolumeRenamed, next, v.grant.GetNode(), "the undeleted volume %q is bound to the claim %s again, as %q", v.Name, c.Claim.Text(), next.Name)
+	return next.Volume, nil
+}
+
+// endAwaiting notes in a changed volume that a CSI node uses it, and so its claim still exists.
+func (d *draft) endAwaiting(v *volume, a *metapb.Attachment) {
+	if v.awaitsClaim() && !a.Foreign && !a.ReadOnly && d.Consumer(a.Node) != nil {
+		v.Binding = metapb.Volume_BINDING_UNSPECIFIED
+	}
+}
+
+func (d *draft) purge(c *metapb.PurgeVolumeRequest) error {
+	id, err := parseVolume(c.VolumeId)
+	v, exists := d.volumes.Get(id)
+	if !exists {
+		return err
+	}
+	if !v.deleted() || v.Deletion.DeletedAt != c.DeletedAt {
+		return fmt.Errorf("%w: volume %q is not deleted, or was deleted again since it was looked up", block.ErrStale, v.Name)
+	}
+	if d.time < v.Deletion.PurgeAt {
+		d.emitVolume(volumePurged, v, "", "the deleted volume %q was purged before the end of its retention period", v.Deletion.Name)
+	}
+	snapshots := d.snapshotsOf(v)
+	d.remove(v)
+	for _, s := range snapshots {
+		switch s = d.lookup(s.id); { // an earlier removal may have changed it
+		case !s.madeBySchedule():
+		case c.WithSnapshots && len(s.attachments)+len(s.Cuts) == 0 && s.group() == nil && !s.closed():
+			d.remove(s)
+		case s.Schedules.MadeBy == snapshotSchedule:
+			orphan := s.annotated()
+			orphan.Schedules.OrphanedAt = v.Deletion.DeletedAt
+			d.store(orphan)
+		}
+	}
+	return nil
+}
+
+// suspendDeletion keeps the cluster from purging or rebinding a changed volume whose record may be
+// stale. Quorum recovery calls it.
+func (v *volume) suspendDeletion() {
+	if v.Binding = metapb.Volume_BINDING_UNSPECIFIED; v.deleted() {
+		v.Deletion.PurgeAt = 0
+	}
+}
+
+func checkDeletion(v *View, vol *volume) error {
+	switch {
+	case !vol.deleted() && vol.Binding == metapb.Volume_BINDING_UNSPECIFIED:
+	case v.level < LevelReplacement || vol.Snapshot:
+		return broken("%s %q is deleted or undeleted at level %d", kindOf(vol.Volume), vol.Name, v.level)
+	case vol.deleted() && (len(vol.Cuts) > 0 || vol.awaitsClaim()):
+		return broken("the deleted volume %q is being cloned, or awaits its claim", vol.Name)
+	}
+	return nil
+}

@@ -1,0 +1,66 @@
+package service
+
+import (
+	"context"
+	"fmt"
+	"time"
+
+	"github.com/gabion-storage/gabion/raft/internal/query"
+	"github.com/gabion-storage/gabion/raft/metadata"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// deleteRetention returns how long a volume that is deleted now can be undeleted.
+func (s *Service) deleteRetention(v *metadata.View) time.Duration {
+	switch flag := s.config.DeleteRetention; {
+	case v.Level() < metadata.LevelReplacement:
+		return 0
+	case flag != nil:
+		return *flag
+	}
+	return time.Duration(v.Cluster().GetDeleteRetention())
+}
+
+// addDeleted reports the deleted volumes in a status, apart from the others.
+func (s *Service) addDeleted(v *metadata.View, out *metapb.GetStatusResponse) {
+	out.DeleteRetention = int64(s.deleteRetention(v))
+	for vol := range v.Deleted() {
+		out.Volumes--
+		out.DeletedVolumes++
+		out.DeletedUsed += s.used(v, query.ID(vol.GetId()))
+	}
+}
+
+// proposeUndo serves a call that consists of an UndoCommand. The volume is nil after a purge.
+func (s *Service) proposeUndo(ctx context.Context, operation string, c *metapb.UndoCommand) (*metapb.Volume, error) {
+	if _, err := s.upgradedCluster(ctx, metadata.LevelReplacement, operation); err != nil {
+		return nil, err
+	}
+	r, err := s.propose(ctx, &metapb.Command{Kind: &metapb.Command_Undo{Undo: c}})
+	vol, _ := r.Value.(*metapb.Volume)
+	return vol, err
+}
+
+// UndeleteVolume implements the API.
+func (s *Service) UndeleteVolume(ctx context.Context, in *metapb.UndeleteVolumeRequest) (*metapb.Volume, error) {
+	return s.proposeUndo(ctx, "an undelete", &metapb.UndoCommand{Kind: &metapb.UndoCommand_Undelete{Undelete: in}})
+}
+
+// PurgeVolume implements the API.
+func (s *Service) PurgeVolume(ctx context.Context, in *metapb.PurgeVolumeRequest) (*metapb.DeleteVolumeResponse, error) {
+	_, err := s.proposeUndo(ctx, "a purge", &metapb.UndoCommand{Kind: &metapb.UndoCommand_Purge{Purge: in}})
+	return &metapb.DeleteVolumeResponse{}, err
+}
+
+// RebindVolume implements the API.
+func (s *Service) RebindVolume(ctx context.Context, in *metapb.RebindVolumeRequest) (*metapb.Volume, error) {
+	v, err := s.cluster(ctx)
+	if err != nil {
+		return nil, err
+	}
+	if v.Level() < metadata.LevelReplacement {
+		return nil, fmt.Errorf("%w: a cluster at feature level %d has no undeleted volumes", block.ErrNotFound, v.Level())
+	}
+	return s.proposeVolume(ctx, &metapb.Command{Kind: &metapb.Command_Undo{Undo: &metapb.UndoCommand{Kind: &metapb.UndoCommand_Rebind{Rebind: in}}}})
+}

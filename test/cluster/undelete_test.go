@@ -1,0 +1,56 @@
+package cluster_test
+
+import (
+	"testing"
+
+	csispec "github.com/container-storage-interface/spec/lib/go/csi"
+
+	"github.com/gabion-storage/gabion/cmd/adapt"
+	"github.com/gabion-storage/gabion/csi/controller"
+	"github.com/gabion-storage/gabion/internal/testkit"
+)
+
+// GitOps creates a deleted claim again, empty, before the operator undeletes its volume.
+func TestClaimsGetTheirUndeletedVolumes(t *testing.T) {
+	s := retainingServer(t, "--delete-retention", "1d")
+	csi := controller.New(adapt.Volumes{API: api(t, s)})
+	provision := func(name, namespace, claim string, size int64) *csispec.Volume {
+		t.Helper()
+		out, err := csi.CreateVolume(t.Context(), &csispec.CreateVolumeRequest{
+			Name: name, CapacityRange: &csispec.CapacityRange{RequiredBytes: size},
+			Parameters: map[string]string{"csi.storage.k8s.io/pvc/namespace": namespace, "csi.storage.k8s.io/pvc/name": claim},
+			VolumeCapabilities: []*csispec.VolumeCapability{{
+				AccessType: &csispec.VolumeCapability_Block{Block: &csispec.VolumeCapability_BlockVolume{}},
+				AccessMode: &csispec.VolumeCapability_AccessMode{Mode: csispec.VolumeCapability_AccessMode_SINGLE_NODE_WRITER}}},
+		})
+		testkit.Check(t, err)
+		return out.Volume
+	}
+	remove := func(volumes ...*csispec.Volume) {
+		for _, v := range volumes {
+			_, err := csi.DeleteVolume(t.Context(), &csispec.DeleteVolumeRequest{VolumeId: v.VolumeId})
+			testkit.Check(t, err)
+		}
+	}
+	orders, users := provision("pvc-1", "shop", "orders", 64*mib), provision("pvc-2", "shop", "users", 32*mib)
+	cli(t, s, "volume", "set", "shop/orders", "--iops", "700")
+	remove(orders, orders, users, provision("pvc-3", "blog", "orders", 32*mib))
+	remove(provision("pvc-4", "shop", "orders", 32*mib))
+	empty := provision("pvc-5", "shop", "orders", 32*mib)
+
+	mentions(t, cliRefuses(t, s, 1, "volume", "undelete", "--namespace", "shop"), orders.VolumeId, "Nothing was undeleted")
+	mentions(t, cli(t, s, "volume", "undelete", orders.VolumeId), "pvc-5 has its claim too")
+	mentions(t, cli(t, s, "volume", "undelete", "--namespace", "shop"), "shop/users", "waits for its claim")
+	mentions(t, cli(t, s, "volume", "deleted"), "pvc-3", "pvc-4")
+	remove(empty)
+	if other := provision("pvc-6", "blog", "orders", 32*mib); other.VolumeId == orders.VolumeId {
+		t.Error("a claim of another namespace got the volume")
+	}
+	for range 2 { // one manifest asks for less than the volume has, and the other for more
+		a, b := provision("pvc-7", "shop", "orders", 32*mib), provision("pvc-8", "shop", "users", 48*mib)
+		if a.VolumeId != orders.VolumeId || a.CapacityBytes != 64*mib || b.VolumeId != users.VolumeId || b.CapacityBytes != 48*mib {
+			t.Errorf("the claims got %v and %v, and had %v and %v", a, b, orders, users)
+		}
+	}
+	mentions(t, cli(t, s, "volume", "show", "shop/orders"), "pvc-7", "700")
+}
