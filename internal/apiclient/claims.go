@@ -21,7 +21,7 @@ func VolumeByNameOrClaim(ctx context.Context, c metapb.MetadataClient, typed str
 	if !errors.Is(ofName, block.ErrNotFound) || !MayBeClaim(typed) {
 		return r, false, ofName
 	}
-	v, err := VolumeOfClaim(ctx, c, typed)
+	v, err := volumeOfClaim(ctx, c, typed)
 	if v == nil {
 		return nil, err != nil, cmp.Or(err, ofName)
 	}
@@ -32,9 +32,9 @@ func VolumeByNameOrClaim(ctx context.Context, c metapb.MetadataClient, typed str
 // MayBeClaim reports whether a text can be NAMESPACE/NAME.
 func MayBeClaim(typed string) bool { return strings.Contains(typed, "/") }
 
-// VolumeOfClaim returns the volume that records the claim NAMESPACE/NAME, or nil if there is none. It
+// volumeOfClaim returns the volume that records the claim NAMESPACE/NAME, or nil if there is none. It
 // refuses to choose among several: the record stays when a volume is retained.
-func VolumeOfClaim(ctx context.Context, c metapb.MetadataClient, claim string) (*metapb.Volume, error) {
+func volumeOfClaim(ctx context.Context, c metapb.MetadataClient, claim string) (*metapb.Volume, error) {
 	volumes, err := ListVolumes(ctx, c, &metapb.ListVolumesRequest{})
 	volumes = slices.DeleteFunc(volumes, func(v *metapb.Volume) bool { return v.GetClaim().Text() != claim })
 	switch {

@@ -32,10 +32,7 @@ func (a *App) FindVolume(ctx context.Context, c *client.Client, text string) (*m
 		}
 		return c.GetVolume(ctx, withID)
 	}
-	called, err := c.GetVolume(ctx, &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Name: text}})
-	if errors.Is(err, block.ErrNotFound) && strings.Contains(text, "/") {
-		return findByClaim(ctx, c, text, err)
-	}
+	called, _, err := apiclient.VolumeByNameOrClaim(ctx, c, text)
 	if notID != nil || err != nil && !errors.Is(err, block.ErrNotFound) {
 		return called, err
 	}
@@ -51,15 +48,6 @@ func (a *App) FindVolume(ctx context.Context, c *client.Client, text string) (*m
 			text, called.GetVolume().GetId())
 	}
 	return called, nil
-}
-
-// findByClaim returns the volume of a claim, or else the error of the search by name.
-func findByClaim(ctx context.Context, c *client.Client, claim string, notFound error) (*metapb.GetVolumeResponse, error) {
-	v, err := apiclient.VolumeOfClaim(ctx, c, claim)
-	if v == nil {
-		return nil, cmp.Or(err, notFound)
-	}
-	return c.GetVolume(ctx, &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Id: v.GetId()}})
 }
 
 // ClaimNamer returns a function that turns a volume's id into its claim, or "".
