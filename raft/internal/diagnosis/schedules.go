@@ -19,7 +19,11 @@ func (d *diagnoser) scheduleConditions() []*metapb.Condition {
 				late.addVolume(d.lateSchedule(kind, state), vol, false, func() *metapb.Condition { return d.lateCondition(vol, kind) })
 			}
 			if retentionStopped(state) {
-				unexpired.addVolume(d.ofVolumes(retentionProblem, strconv.FormatBool(state.GetRetentionSuspended())), vol, false,
+				key := strconv.FormatBool(state.GetRetentionSuspended())
+				if p := d.View.Schedule(vol, kind).From; p.GetRetentionSuspended() { // each has its own remedy
+					key += "/" + p.GetNamespace()
+				}
+				unexpired.addVolume(d.ofVolumes(retentionProblem, key), vol, false,
 					func() *metapb.Condition { return d.retentionCondition(vol, kind) })
 			}
 		}
