@@ -39,6 +39,7 @@ type BackupRecord struct {
 	// Grouped means that it is of a group snapshot, and PartialGroup that a member of that group has no
 	// finished backup. Only OfClaim sets them.
 	Grouped, PartialGroup bool
+	GroupOmits            bool // the group is partial because it left out an unavailable volume
 
 	Cluster      string
 	Snapshot     block.VolumeID

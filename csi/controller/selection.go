@@ -99,11 +99,14 @@ func (s selection) currentVolume(oldestFirst []BackupRecord) (string, error) {
 func (s selection) newestUsable(oldestFirst []BackupRecord) (BackupRecord, error) {
 	newest, err := s.newest(oldestFirst)
 	if err == nil && newest.PartialGroup { // all claims of a group must go back to the same moment
-		rest := slices.DeleteFunc(oldestFirst, func(r BackupRecord) bool { return r.PartialGroup })
+		rest := slices.DeleteFunc(slices.Clone(oldestFirst), func(r BackupRecord) bool { return r.PartialGroup })
 		own := slices.DeleteFunc(slices.Clone(rest), func(r BackupRecord) bool { return !s.isSource(r.Cluster) })
 		if len(own) == 0 || !own[len(own)-1].Grouped {
 			return BackupRecord{}, s.refuse("has the newest backup %s, but other volumes of its group have none of that moment, and no whole group directly precedes it: choose a moment with %q",
 				newest.ID, restoreBeforeKey)
+		}
+		if err := s.checkNoOutageSince(own[len(own)-1], oldestFirst); err != nil {
+			return BackupRecord{}, err
 		}
 		newest, err = s.newest(rest)
 	}
@@ -140,3 +143,14 @@ func (s selection) refuse(format string, args ...any) error {
 }
 
 func stamp(t time.Time) string { return t.UTC().Format(time.RFC3339Nano) }
+
+// checkNoOutageSince refuses to go back to a whole group if the claim's backups have continued
+// without another volume. That may have lasted for weeks, so the user must choose what to give up.
+func (s selection) checkNoOutageSince(whole BackupRecord, oldestFirst []BackupRecord) error {
+	later := slices.DeleteFunc(slices.Clone(oldestFirst), func(r BackupRecord) bool { return !s.isSource(r.Cluster) || !r.TakenAt.After(whole.TakenAt) })
+	if !slices.ContainsFunc(later, func(r BackupRecord) bool { return r.GroupOmits }) {
+		return nil
+	}
+	return s.refuse("has newer backups than an unavailable volume of its group: set %s: %q for the last whole group, or %s: %s for this claim's newest data",
+		restoreBeforeKey, stamp(whole.TakenAt.Add(time.Nanosecond)), restoreBackupKey, later[len(later)-1].ID)
+}

@@ -15,14 +15,14 @@ func day(n int) time.Time { return time.Date(2026, 1, n, 0, 0, 0, 0, time.UTC) }
 
 // recordsOf parses words such as "a3", a finished backup of cluster a on day 3. The suffix "~" makes
 // it unfinished, "!" incomplete, "?" unreadable, and "/" unreadable and unrelated. With "+" it is of a
-// whole group, and with "-" of a partial one.
+// whole group, with "-" of a partial one, and with "*" of one that omits a volume.
 func recordsOf(words string) (records []BackupRecord) {
 	for _, w := range strings.Fields(words) {
 		state := w[2:]
 		records = append(records, BackupRecord{
 			ID: w[:2], Cluster: w[:1], TakenAt: day(int(w[1] - '0')),
-			Grouped: state == "+" || state == "-", PartialGroup: state == "-",
-			Finished: strings.Trim(state, "+-") == "", Incomplete: state == "!", Unreadable: state == "?" || state == "/", Unrelated: state == "/",
+			Grouped: strings.ContainsAny(state, "+-*"), PartialGroup: strings.ContainsAny(state, "-*"), GroupOmits: state == "*",
+			Finished: strings.Trim(state, "+-*") == "", Incomplete: state == "!", Unreadable: state == "?" || state == "/", Unrelated: state == "/",
 		})
 	}
 	return records
@@ -43,6 +43,9 @@ func TestSelection(t *testing.T) {
 		{records: "a1 x0?", refuse: "backup x0 is unreadable"},
 
 		{records: "a1+ a2+ a3- a4-", want: "a2"},
+		{records: "a1+ a2* a3-", refuse: `restoreBefore: "2026-01-01T00:00:00.000000001Z" for the last whole group, or restoreBackup: a3`},
+		{records: "a1+ a2* a3-", s: selection{before: day(1).Add(1)}, want: "a1"},
+		{records: "a1* a2+ a3-", want: "a2"},
 		{records: "a1- a2+", want: "a2"},
 		{records: "a1+ a2 a3-", refuse: "no whole group"},
 		{records: "a1 a2-", refuse: "no whole group"},

@@ -34,7 +34,7 @@ func Groups(snapshots []*metapb.Volume) (groups [][]*metapb.Volume) {
 	byID := map[string][]*metapb.Volume{}
 	for _, s := range snapshots {
 		if g := s.GetSource().GetGroup(); g != nil {
-			if byID[g.Id] = append(byID[g.Id], s); len(byID[g.Id]) == int(g.Size) {
+			if byID[g.Id] = append(byID[g.Id], s); len(byID[g.Id]) == g.Members() {
 				groups = append(groups, byID[g.Id])
 			}
 		}

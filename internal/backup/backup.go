@@ -39,6 +39,8 @@ type Snapshot struct {
 	GroupID   string `json:"group_id,omitempty"`
 	GroupName string `json:"group_name,omitempty"`
 	GroupSize int    `json:"group_size,omitempty"`
+	// GroupOmitted counts the volumes, among GroupSize, that the group left out as unavailable.
+	GroupOmitted int `json:"group_omitted,omitempty"`
 	succession.Origin
 }
 

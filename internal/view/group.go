@@ -13,7 +13,8 @@ type Group struct {
 	Name      string    `json:"name"`
 	TakenAt   time.Time `json:"taken_at,omitzero"`
 	Pending   bool      `json:"pending,omitempty"`
-	Flushed   bool      `json:"flushed"` // all of its snapshots are
+	Flushed   bool      `json:"flushed"`           // all of its snapshots are
+	Omitted   []string  `json:"omitted,omitempty"` // the volumes that a partial group lacks
 	Snapshots []Volume  `json:"snapshots"`
 }
 
@@ -21,6 +22,7 @@ type Group struct {
 func GroupOf(members []*metapb.Volume) Group {
 	from := members[0].GetSource()
 	g := Group{ID: from.GetGroup().GetId(), Name: from.GetGroup().GetName(), Pending: from.GetPending(), Snapshots: All(VolumeOf, members)}
+	g.Omitted = from.GetGroup().GetOmitted()
 	if !g.Pending {
 		g.TakenAt = Time(from.GetTakenAt())
 	}

@@ -36,6 +36,9 @@ func (x *GetEpochResponse) Epoch() block.MetadataEpoch {
 // Succeeded reports whether every consumer is known to have written out its cache.
 func (x *Flush) Succeeded() bool { return x != nil && x.Problem == "" }
 
+// Members returns the number of snapshots in a group, which is below its size if it is partial.
+func (x *SnapshotGroup) Members() int { return int(x.GetSize()) - len(x.GetOmitted()) }
+
 // Impaired reports whether the disk makes too little progress to be preferred for anything.
 func (d *Disk) Impaired() bool { return d.GetImpairment() != Disk_IMPAIRMENT_UNSPECIFIED }
 

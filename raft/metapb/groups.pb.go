@@ -175,10 +175,11 @@ func (*ReportFlushResponse) Descriptor() ([]byte, []int) {
 
 // The group that a snapshot is a member of.
 type SnapshotGroup struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	Id    string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
-	Name  string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
-	Size  uint32                 `protobuf:"varint,3,opt,name=size,proto3" json:"size,omitempty"` // the number of members
+	state   protoimpl.MessageState `protogen:"open.v1"`
+	Id      string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
+	Name    string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
+	Size    uint32                 `protobuf:"varint,3,opt,name=size,proto3" json:"size,omitempty"`      // the number of members and omitted volumes
+	Omitted []string               `protobuf:"bytes,6,rep,name=omitted,proto3" json:"omitted,omitempty"` // as in CreateGroup
 	// The remaining fields describe this member while the group is pending.
 	Attempt       uint64 `protobuf:"varint,4,opt,name=attempt,proto3" json:"attempt,omitempty"`   // of its last TakeCut
 	Finished      bool   `protobuf:"varint,5,opt,name=finished,proto3" json:"finished,omitempty"` // FinishCut has followed that TakeCut
@@ -237,6 +238,13 @@ func (x *SnapshotGroup) GetSize() uint32 {
 	return 0
 }
 
+func (x *SnapshotGroup) GetOmitted() []string {
+	if x != nil {
+		return x.Omitted
+	}
+	return nil
+}
+
 func (x *SnapshotGroup) GetAttempt() uint64 {
 	if x != nil {
 		return x.Attempt
@@ -253,10 +261,13 @@ func (x *SnapshotGroup) GetFinished() bool {
 
 // Creates a pending snapshot of each source, or returns the group of that name.
 type CreateGroup struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Id            string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
-	Name          string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
-	Members       []*CreateGroup_Member  `protobuf:"bytes,3,rep,name=members,proto3" json:"members,omitempty"`
+	state   protoimpl.MessageState `protogen:"open.v1"`
+	Id      string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
+	Name    string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
+	Members []*CreateGroup_Member  `protobuf:"bytes,3,rep,name=members,proto3" json:"members,omitempty"`
+	// The names of the unavailable volumes that a schedule leaves out, which make the group partial.
+	// Since level 11.
+	Omitted       []string `protobuf:"bytes,4,rep,name=omitted,proto3" json:"omitted,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -308,6 +319,13 @@ func (x *CreateGroup) GetName() string {
 func (x *CreateGroup) GetMembers() []*CreateGroup_Member {
 	if x != nil {
 		return x.Members
+	}
+	return nil
+}
+
+func (x *CreateGroup) GetOmitted() []string {
+	if x != nil {
+		return x.Omitted
 	}
 	return nil
 }
@@ -505,17 +523,19 @@ const file_groups_proto_rawDesc = "" +
 	"\x04node\x18\x02 \x01(\tR\x04node\x12\x14\n" +
 	"\x05index\x18\x03 \x01(\x04R\x05index\x12*\n" +
 	"\aoutcome\x18\x04 \x01(\v2\x10.gabion.v1.FlushR\aoutcome\"\x15\n" +
-	"\x13ReportFlushResponse\"}\n" +
+	"\x13ReportFlushResponse\"\x97\x01\n" +
 	"\rSnapshotGroup\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x12\n" +
 	"\x04size\x18\x03 \x01(\rR\x04size\x12\x18\n" +
+	"\aomitted\x18\x06 \x03(\tR\aomitted\x12\x18\n" +
 	"\aattempt\x18\x04 \x01(\x04R\aattempt\x12\x1a\n" +
-	"\bfinished\x18\x05 \x01(\bR\bfinished\"\xda\x01\n" +
+	"\bfinished\x18\x05 \x01(\bR\bfinished\"\xf4\x01\n" +
 	"\vCreateGroup\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x127\n" +
-	"\amembers\x18\x03 \x03(\v2\x1d.gabion.v1.CreateGroup.MemberR\amembers\x1an\n" +
+	"\amembers\x18\x03 \x03(\v2\x1d.gabion.v1.CreateGroup.MemberR\amembers\x12\x18\n" +
+	"\aomitted\x18\x04 \x03(\tR\aomitted\x1an\n" +
 	"\x06Member\x12\x1b\n" +
 	"\tsource_id\x18\x01 \x01(\tR\bsourceId\x12\x1f\n" +
 	"\vsnapshot_id\x18\x02 \x01(\tR\n" +

@@ -65,7 +65,7 @@ func ofClaim(list []backup.Backup, claim controller.Claim) (records []controller
 		if matches(b) || b.State == backup.Unreadable {
 			r := recordOf(b)
 			r.Unrelated = others[groupOf(b)] && !ours[groupOf(b)]
-			r.Grouped, r.PartialGroup = b.GroupID != "", groups.Partial(b)
+			r.Grouped, r.PartialGroup, r.GroupOmits = b.GroupID != "", groups.Partial(b), b.GroupOmitted > 0
 			records = append(records, r)
 		}
 	}

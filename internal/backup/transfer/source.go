@@ -66,6 +66,7 @@ func (s source) describe(ctx context.Context) (backup.Snapshot, error) {
 		group := v.GetSource().GetGroup()
 		about.Flushed = v.GetSource().GetFlush().Succeeded()
 		about.GroupID, about.GroupName, about.GroupSize = group.GetId(), group.GetName(), int(group.GetSize())
+		about.GroupOmitted = len(group.GetOmitted())
 		live, err := s.cluster.volume(ctx, about.VolumeID)
 		if err != nil && !errors.Is(err, block.ErrNotFound) {
 			return about, err

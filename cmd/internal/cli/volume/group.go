@@ -106,6 +106,10 @@ source, after --prefix. After an interruption, repeat the command.`,
 			if err != nil {
 				return err
 			}
+			if g := view.GroupOf(members); len(g.Omitted) > 0 {
+				return fmt.Errorf("%w: group snapshot %s is partial, because it lacks %s: choose another in `gabion snapshot group list`, or restore its snapshots one by one",
+					block.ErrPrecondition, text.Quote(g.Name), strings.Join(view.All(text.Quote, g.Omitted), ", "))
+			}
 			for _, m := range members {
 				existing, err := app.CheckRestoredName(ctx, c, prefix+m.GetSource().GetVolumeName(), func(v *metapb.Volume) bool { return v.GetSource().GetVolumeId() == m.GetId() })
 				if err != nil {
