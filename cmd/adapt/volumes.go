@@ -175,7 +175,7 @@ func (v Volumes) ChangePolicy(ctx context.Context, id block.VolumeID, changes *m
 
 // DeleteVolume implements controller.VolumeService.
 func (v Volumes) DeleteVolume(ctx context.Context, id block.VolumeID) error {
-	_, err := v.API.DeleteVolume(ctx, &metapb.DeleteVolumeRequest{Volume: byID(id)})
+	_, err := v.API.DeleteVolume(ctx, &metapb.DeleteVolumeRequest{Volume: byID(id), DissolveGroup: true})
 	return err
 }
 

@@ -104,7 +104,7 @@ func (g groups) DeleteVolumeGroupSnapshot(ctx context.Context, in *csispec.Delet
 	if err == nil {
 		err = g.volumes.DeleteGroup(ctx, members[0].ID)
 	}
-	if errors.Is(err, block.ErrNotFound) {
+	if err == nil || errors.Is(err, block.ErrNotFound) { // it may have been dissolved since it was found
 		err = g.deleteFormerMembers(ctx, in.GetSnapshotIds())
 	}
 	if err != nil {
@@ -113,8 +113,8 @@ func (g groups) DeleteVolumeGroupSnapshot(ctx context.Context, in *csispec.Delet
 	return &csispec.DeleteVolumeGroupSnapshotResponse{}, nil
 }
 
-// deleteFormerMembers deletes the listed snapshots that are in no group. A quorum recovery can
-// dissolve a group, and Kubernetes never calls DeleteSnapshot for its members.
+// deleteFormerMembers deletes the listed snapshots that are in no group. A quorum recovery or the
+// deletion of a member dissolves a group, and Kubernetes may not call DeleteSnapshot for the rest.
 func (g groups) deleteFormerMembers(ctx context.Context, listed []string) error {
 	for _, id := range listed {
 		v, err := findIn(ctx, g.volumes, snapshot, id)
@@ -147,9 +147,11 @@ func (g groups) find(ctx context.Context, id string, listed []string) ([]Volume,
 
 func describeGroup(members []Volume) *csispec.VolumeGroupSnapshot {
 	first := describeSnapshot(members[0])
-	group := &csispec.VolumeGroupSnapshot{GroupSnapshotId: first.GroupSnapshotId, CreationTime: first.CreationTime, ReadyToUse: first.ReadyToUse}
+	group := &csispec.VolumeGroupSnapshot{GroupSnapshotId: members[0].Source.Group, CreationTime: first.CreationTime, ReadyToUse: first.ReadyToUse}
 	for _, m := range members {
-		group.Snapshots = append(group.Snapshots, describeSnapshot(m))
+		s := describeSnapshot(m)
+		s.GroupSnapshotId = m.Source.Group
+		group.Snapshots = append(group.Snapshots, s)
 	}
 	return group
 }

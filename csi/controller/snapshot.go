@@ -138,9 +138,11 @@ func (c *Controller) snapshots(ctx context.Context, in *csispec.ListSnapshotsReq
 	return Page{Volumes: []Volume{v}}, nil
 }
 
+// describeSnapshot omits a member's group. Given one, Kubernetes would neither import the snapshot
+// without a VolumeGroupSnapshotContent nor ever call DeleteSnapshot for it.
 func describeSnapshot(v Volume) *csispec.Snapshot {
 	return &csispec.Snapshot{
 		SnapshotId: v.ID.String(), SourceVolumeId: v.Source.Volume.String(), SizeBytes: v.Size,
-		CreationTime: timestamppb.New(v.Source.TakenAt), ReadyToUse: !v.Source.Pending, GroupSnapshotId: v.Source.Group,
+		CreationTime: timestamppb.New(v.Source.TakenAt), ReadyToUse: !v.Source.Pending,
 	}
 }

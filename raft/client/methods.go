@@ -136,7 +136,7 @@ func (c *Client) DeleteVolume(ctx context.Context, in *metapb.DeleteVolumeReques
 		if err != nil {
 			return nil, err
 		}
-		in = &metapb.DeleteVolumeRequest{Volume: &metapb.VolumeRef{Id: v.GetVolume().GetId()}, WithGroup: in.GetWithGroup()}
+		in = &metapb.DeleteVolumeRequest{Volume: &metapb.VolumeRef{Id: v.GetVolume().GetId()}, WithGroup: in.GetWithGroup(), DissolveGroup: in.GetDissolveGroup()}
 	}
 	return c.MetadataClient.DeleteVolume(ctx, in, opts...)
 }

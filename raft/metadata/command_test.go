@@ -114,7 +114,7 @@ func (s *script) command(verb string, a args) *metapb.Command {
 	case "resize":
 		c.Kind = &metapb.Command_ResizeVolume{ResizeVolume: &metapb.ResizeVolume{Id: a.id(0), Size: a.size("size", "0")}}
 	case "delete":
-		c.Kind = &metapb.Command_DeleteVolume{DeleteVolume: &metapb.DeleteVolume{Id: a.id(0), Version: uint64(a.num("version", 0)), WithGroup: a.flag("with-group")}}
+		c.Kind = &metapb.Command_DeleteVolume{DeleteVolume: &metapb.DeleteVolume{Id: a.id(0), Version: uint64(a.num("version", 0)), WithGroup: a.flag("with-group"), DissolveGroup: a.flag("dissolve")}}
 	case "attach":
 		c.Kind = &metapb.Command_AttachVolume{AttachVolume: &metapb.AttachVolume{Version: uint64(a.num("version", 0)),
 			Attachment: &metapb.Attachment{Id: a.id(0), VolumeId: a.id(1), Node: a.str("node", "k1"), ReadOnly: a.flag("read-only"), Foreign: a.flag("foreign"), Alone: a.flag("alone"),

@@ -21,8 +21,15 @@ func usesGroups(c *metapb.Command) bool {
 		c.GetCreateVolume().GetPolicy().GetScheduleGroup() != "" || c.GetSetPolicy().GetChanges().GetScheduleGroup() != ""
 }
 
+func splitsGroups(c *metapb.Command) bool {
+	return c.GetDeleteVolume().GetDissolveGroup() || len(cmp.Or(c.GetCreateGroup(), c.GetSchedule().GetBegin().GetGroup()).GetOmitted()) > 0
+}
+
 // group returns the group snapshot that a volume is a member of, or nil.
 func (v *volume) group() *metapb.SnapshotGroup { return v.GetSource().GetGroup() }
+
+// inPartialGroup reports whether a volume is a member of a group that omits some of its volumes.
+func (v *volume) inPartialGroup() bool { return len(v.group().GetOmitted()) > 0 }
 
 // groupPrefix begins the index keys of a group's members. A name cannot contain the separator.
 func groupPrefix(name string) string { return name + "\x00" }
@@ -79,7 +86,7 @@ func (d *draft) createGroup(c *metapb.CreateGroup) (*metapb.CutGroupResponse, er
 	if old := d.Group(c.Name); old != nil {
 		return &metapb.CutGroupResponse{Snapshots: old}, sameGroup(old, c)
 	}
-	g := &metapb.SnapshotGroup{Id: c.Id, Name: c.Name, Size: uint32(len(c.Members))}
+	g := &metapb.SnapshotGroup{Id: c.Id, Name: c.Name, Size: uint32(len(c.Members) + len(c.Omitted)), Omitted: c.Omitted}
 	for _, m := range c.Members {
 		source, err := d.find(m.GetSourceId())
 		if err == nil {
@@ -97,7 +104,7 @@ func checkNewGroup(c *metapb.CreateGroup) error {
 	if err := checkGroupName(c.GetId(), c.GetName()); err != nil {
 		return err
 	}
-	if n := len(c.Members); n == 0 || n > maxGroupSize {
+	if n := len(c.Members) + len(c.Omitted); len(c.Members) == 0 || n > maxGroupSize {
 		return fmt.Errorf("%w: a group snapshot has 1 to %d volumes, not %d", block.ErrInvalid, maxGroupSize, n)
 	}
 	for i, m := range c.Members {
@@ -182,7 +189,7 @@ func (d *draft) completeGroup(name string, held *volume) error {
 	return nil
 }
 
-// deleteMember deletes a member with its group, or refuses.
+// deleteMember deletes a member with its group or alone, or refuses.
 func (d *draft) deleteMember(v *volume, c *metapb.DeleteVolume) error {
 	name := v.group().Name
 	switch {
@@ -196,7 +203,8 @@ func (d *draft) deleteMember(v *volume, c *metapb.DeleteVolume) error {
 			}
 		}
 		return nil
-	case v.closed(): // it may be lost, which must not cost the others
+	case v.closed(), // it may be lost, which must not cost the others
+		c.DissolveGroup && !v.madeBySchedule(): // a schedule's jobs and retention rely on its groups
 		err := d.deleteOne(v, c.Version)
 		d.dissolveGroup(name)
 		return err
@@ -231,9 +239,9 @@ func (v *volume) dropGroupFields() {
 	}
 }
 
-// checkGroup checks that a member's group is whole, and pending or ready as a whole.
+// checkGroup checks that a member's group has all its members, and is pending or ready as a whole.
 func checkGroup(v *View, vol *volume) error {
-	if v.level < LevelHealth && vol.hasGroupFields() {
+	if v.level < LevelHealth && vol.hasGroupFields() || v.level < LevelReplacement && vol.inPartialGroup() {
 		return broken("volume %q has a flush record or a group at level %d", vol.Name, v.level)
 	}
 	g := vol.group()
@@ -247,8 +255,8 @@ func checkGroup(v *View, vol *volume) error {
 	differs := func(m *volume) bool {
 		return m.group().GetId() != g.Id || m.pending() != vol.pending() || !vol.pending() && m.Source.TakenAt != vol.Source.TakenAt
 	}
-	if len(members) != int(g.Size) || slices.ContainsFunc(members, differs) {
-		return broken("group snapshot %q has %d of %d members, or they differ from %q", g.Name, len(members), g.Size, vol.Name)
+	if len(members) != g.Members() || slices.ContainsFunc(members, differs) {
+		return broken("group snapshot %q has %d of %d members, or they differ from %q", g.Name, len(members), g.Members(), vol.Name)
 	}
 	return nil
 }

@@ -145,3 +145,36 @@ func TestLevel9BackupHasNoGroups(t *testing.T) {
 	}
 	l.want(3, true)
 }
+
+func TestDeletingAMemberAloneDissolvesItsGroup(t *testing.T) {
+	l := newGroupLab(t)
+	l.take("v1", "v4", 1)
+	l.take("v2", "v5", 1)
+	l.do("attach a1 v5 read-only")
+	l.refuses("delete v5 dissolve", block.ErrInUse, "attached")
+	l.want(3, false)
+	l.do("delete v4 dissolve")
+	l.want(0, false)
+	if v := l.View(); v.VolumeByName("g-db") != nil || v.VolumeByName("g-log") == nil {
+		t.Error("another snapshot than the named one was deleted")
+	}
+}
+
+func TestLevel10HasNoPartialGroups(t *testing.T) {
+	l := newGroupLab(t)
+	c := groupOf("h", "v3")
+	c.GetCreateGroup().Members[0].SnapshotId, c.GetCreateGroup().Omitted = id("v7"), []string{"db"}
+	if c.Level = LevelHealth; !errors.Is(l.apply(c).Err, block.ErrUnavailable) {
+		t.Error("level 10 accepts a partial group")
+	}
+	c.Level = Level
+	l.must(c)
+	var old bytes.Buffer
+	testkit.Check(t, Encode(&old, l.View().AtLevel10()))
+	if v := testkit.Must(Decode(&old)); v.Group("h") != nil || v.VolumeByName("h-blank") == nil || v.Group("g") == nil {
+		t.Errorf("the backup has the groups %v and %v", v.Group("g"), v.Group("h"))
+	}
+	if g := l.View().Group("h")[0].Source.Group; g.GetSize() != 2 {
+		t.Errorf("a released client would take {%v} for whole", g)
+	}
+}

@@ -183,6 +183,7 @@ var features = []feature{
 		return c.GetCreateVolume().GetFlush() != nil || c.GetSchedule().GetBegin().GetFlush() != nil
 	}},
 	{LevelReplacement, "departures", usesDepartures},
+	{LevelReplacement, "partial and dissolved groups", splitsGroups},
 	{LevelReplacement, "swapping disks", func(c *metapb.Command) bool {
 		return c.GetRemoveDisk().GetSwap() ||
 			slices.ContainsFunc(disksIn(c), func(d *metapb.Disk) bool { return d.GetLocation() != nil || d.GetSwapping() })

@@ -33,6 +33,9 @@ func (v *View) AtLevel10() *View {
 	for id, vol := range entries(v.volumes) {
 		vol = vol.annotated()
 		vol.dropUndo()
+		if vol.inPartialGroup() {
+			vol.Source.Group = nil
+		}
 		for _, s := range []*metapb.Scrub{vol.Integrity.GetRunning(), vol.Integrity.GetLast()} {
 			if s != nil {
 				s.Proven = 0

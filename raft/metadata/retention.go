@@ -43,16 +43,16 @@ func (v *View) Retention(now time.Time) (expired, orphans []*metapb.Volume) {
 			}
 		}
 	}
-	return withoutPartialGroups(expired), orphans
+	return withoutKeptGroups(expired), orphans
 }
 
-// withoutPartialGroups removes the members of group snapshots that are not listed in full.
-func withoutPartialGroups(snapshots []*metapb.Volume) []*metapb.Volume {
-	listed := map[string]uint32{}
+// withoutKeptGroups removes the members of group snapshots that are not listed in full.
+func withoutKeptGroups(snapshots []*metapb.Volume) []*metapb.Volume {
+	listed := map[string]int{}
 	for _, s := range snapshots {
 		listed[s.Source.Group.GetId()]++
 	}
-	return slices.DeleteFunc(snapshots, func(s *metapb.Volume) bool { return listed[s.Source.Group.GetId()] < s.Source.Group.GetSize() })
+	return slices.DeleteFunc(snapshots, func(s *metapb.Volume) bool { return listed[s.Source.Group.GetId()] < s.Source.Group.Members() })
 }
 
 func (v *volume) madeBySchedule() bool {
@@ -70,6 +70,7 @@ func (v *View) expired(made []*volume, now int64) (list []*volume) {
 	if source != nil && !Schedulable(source) {
 		return nil
 	}
+	partial := 0                                   // of the newer snapshots; they displace only each other
 	slices.SortFunc(made, func(a, b *volume) int { // newest first
 		return cmp.Or(cmp.Compare(b.CreatedAt, a.CreatedAt), b.id.Compare(a.id.UUID))
 	})
@@ -86,8 +87,12 @@ func (v *View) expired(made []*volume, now int64) (list []*volume) {
 			over = true
 		default:
 			kept++
+			rank := kept - partial
+			if s.inPartialGroup() {
+				rank, partial = kept, partial+1
+			}
 			// The last snapshot is not the newest by its time if the leader's clock went back.
-			over = kept > policy.Keep && policy.Schedule != "" && !state.GetRetentionSuspended() && s.Id != state.GetLast().GetSnapshotId()
+			over = rank > policy.Keep && policy.Schedule != "" && !state.GetRetentionSuspended() && s.Id != state.GetLast().GetSnapshotId()
 		}
 		if over {
 			list = append(list, s)

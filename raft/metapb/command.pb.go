@@ -1314,9 +1314,10 @@ func (x *ResizeVolume) GetSize() int64 {
 type DeleteVolume struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Id            string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
-	Version       uint64                 `protobuf:"varint,2,opt,name=version,proto3" json:"version,omitempty"`                      // expected version of the volume; 0: any. Since level 8
-	WithGroup     bool                   `protobuf:"varint,3,opt,name=with_group,json=withGroup,proto3" json:"with_group,omitempty"` // also delete the other members of its group. Since level 10
-	PurgeAt       int64                  `protobuf:"varint,4,opt,name=purge_at,json=purgeAt,proto3" json:"purge_at,omitempty"`       // until when the volume can be undeleted; 0: it is removed at once. Since level 11
+	Version       uint64                 `protobuf:"varint,2,opt,name=version,proto3" json:"version,omitempty"`                                  // expected version of the volume; 0: any. Since level 8
+	WithGroup     bool                   `protobuf:"varint,3,opt,name=with_group,json=withGroup,proto3" json:"with_group,omitempty"`             // also delete the other members of its group. Since level 10
+	PurgeAt       int64                  `protobuf:"varint,4,opt,name=purge_at,json=purgeAt,proto3" json:"purge_at,omitempty"`                   // until when the volume can be undeleted; 0: it is removed at once. Since level 11
+	DissolveGroup bool                   `protobuf:"varint,5,opt,name=dissolve_group,json=dissolveGroup,proto3" json:"dissolve_group,omitempty"` // keep the other members, as single snapshots. Since level 11
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1377,6 +1378,13 @@ func (x *DeleteVolume) GetPurgeAt() int64 {
 		return x.PurgeAt
 	}
 	return 0
+}
+
+func (x *DeleteVolume) GetDissolveGroup() bool {
+	if x != nil {
+		return x.DissolveGroup
+	}
+	return false
 }
 
 type AttachVolume struct {
@@ -2854,13 +2862,14 @@ const file_command_proto_rawDesc = "" +
 	"\x05flush\x18\v \x01(\v2\x10.gabion.v1.FlushR\x05flush\"2\n" +
 	"\fResizeVolume\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
-	"\x04size\x18\x02 \x01(\x03R\x04size\"r\n" +
+	"\x04size\x18\x02 \x01(\x03R\x04size\"\x99\x01\n" +
 	"\fDeleteVolume\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\x04R\aversion\x12\x1d\n" +
 	"\n" +
 	"with_group\x18\x03 \x01(\bR\twithGroup\x12\x19\n" +
-	"\bpurge_at\x18\x04 \x01(\x03R\apurgeAt\"_\n" +
+	"\bpurge_at\x18\x04 \x01(\x03R\apurgeAt\x12%\n" +
+	"\x0edissolve_group\x18\x05 \x01(\bR\rdissolveGroup\"_\n" +
 	"\fAttachVolume\x125\n" +
 	"\n" +
 	"attachment\x18\x01 \x01(\v2\x15.gabion.v1.AttachmentR\n" +

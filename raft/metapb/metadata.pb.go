@@ -997,9 +997,11 @@ func (x *SetVolumePolicyRequest) GetAnyDiskType() bool {
 }
 
 type DeleteVolumeRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Volume        *VolumeRef             `protobuf:"bytes,1,opt,name=volume,proto3" json:"volume,omitempty"`
-	WithGroup     bool                   `protobuf:"varint,2,opt,name=with_group,json=withGroup,proto3" json:"with_group,omitempty"` // required for a member of a group snapshot; deletes all members
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Volume *VolumeRef             `protobuf:"bytes,1,opt,name=volume,proto3" json:"volume,omitempty"`
+	// A member of a group snapshot needs one of these two.
+	WithGroup     bool `protobuf:"varint,2,opt,name=with_group,json=withGroup,proto3" json:"with_group,omitempty"`             // deletes all members
+	DissolveGroup bool `protobuf:"varint,3,opt,name=dissolve_group,json=dissolveGroup,proto3" json:"dissolve_group,omitempty"` // keeps the others, as single snapshots; ignored below level 11
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1044,6 +1046,13 @@ func (x *DeleteVolumeRequest) GetVolume() *VolumeRef {
 func (x *DeleteVolumeRequest) GetWithGroup() bool {
 	if x != nil {
 		return x.WithGroup
+	}
+	return false
+}
+
+func (x *DeleteVolumeRequest) GetDissolveGroup() bool {
+	if x != nil {
+		return x.DissolveGroup
 	}
 	return false
 }
@@ -4800,11 +4809,12 @@ const file_metadata_proto_rawDesc = "" +
 	"\x16SetVolumePolicyRequest\x12,\n" +
 	"\x06volume\x18\x01 \x01(\v2\x14.gabion.v1.VolumeRefR\x06volume\x12+\n" +
 	"\achanges\x18\x02 \x01(\v2\x11.gabion.v1.PolicyR\achanges\x12\"\n" +
-	"\rany_disk_type\x18\x03 \x01(\bR\vanyDiskType\"b\n" +
+	"\rany_disk_type\x18\x03 \x01(\bR\vanyDiskType\"\x89\x01\n" +
 	"\x13DeleteVolumeRequest\x12,\n" +
 	"\x06volume\x18\x01 \x01(\v2\x14.gabion.v1.VolumeRefR\x06volume\x12\x1d\n" +
 	"\n" +
-	"with_group\x18\x02 \x01(\bR\twithGroup\"G\n" +
+	"with_group\x18\x02 \x01(\bR\twithGroup\x12%\n" +
+	"\x0edissolve_group\x18\x03 \x01(\bR\rdissolveGroup\"G\n" +
 	"\x14DeleteVolumeResponse\x12/\n" +
 	"\bdeletion\x18\x01 \x01(\v2\x13.gabion.v1.DeletionR\bdeletion\"U\n" +
 	"\x11MoveVolumeRequest\x12,\n" +

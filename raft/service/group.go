@@ -94,3 +94,9 @@ func (s *Service) MeetGroup(ctx context.Context, in *metapb.MeetGroupRequest) (r
 	leave(v) // it takes the table's lock, after which r and err are final
 	return r, err
 }
+
+// SnapshotObstacles returns a function that says why no snapshot of a volume can be taken now, or
+// returns "". It is no RPC, and only the leader knows the answer.
+func (s *Service) SnapshotObstacles(v *metadata.View) func(*metapb.Volume) string {
+	return s.observe(v).Health().SnapshotObstacle
+}

@@ -362,6 +362,7 @@ func (s *Service) DeleteVolume(ctx context.Context, in *metapb.DeleteVolumeReque
 		return &metapb.DeleteVolumeResponse{}, err
 	}
 	c := &metapb.DeleteVolume{Id: id.String(), WithGroup: in.GetWithGroup()}
+	c.DissolveGroup = in.GetDissolveGroup() && v.Level() >= metadata.LevelReplacement
 	if period := s.deleteRetention(v); period > 0 {
 		c.PurgeAt = s.config.Clock().Add(period).UnixNano()
 	}

@@ -56,7 +56,6 @@ func TestGroupSnapshot(t *testing.T) {
 	get := &csispec.GetVolumeGroupSnapshotRequest{GroupSnapshotId: group.GetGroupSnapshotId(), SnapshotIds: members}
 	_, err = r.groups.GetVolumeGroupSnapshot(ctx, get)
 	want(codes.OK, "get", err)
-	want(codes.InvalidArgument, "deleting one member", r.deleteSnapshot(members[0]))
 	_, err = r.groups.DeleteVolumeGroupSnapshot(ctx, &csispec.DeleteVolumeGroupSnapshotRequest{GroupSnapshotId: get.GroupSnapshotId, SnapshotIds: members[1:]})
 	want(codes.InvalidArgument, "deleting with other members", err)
 	single, err := r.controller.CreateSnapshot(ctx, &csispec.CreateSnapshotRequest{Name: "former-member", SourceVolumeId: in.SourceVolumeIds[2]})
@@ -75,5 +74,33 @@ func TestGroupSnapshot(t *testing.T) {
 	want(codes.NotFound, "get after delete", err)
 	if left := r.snapshots(); len(left) > 0 {
 		t.Errorf("the deletion left %v", left)
+	}
+}
+
+func TestGroupMemberStandsAlone(t *testing.T) {
+	r, ctx := newSnapshotFixture(t), t.Context()
+	in := &csispec.CreateVolumeGroupSnapshotRequest{Name: "group"}
+	for _, name := range []string{"db", "log"} {
+		in.SourceVolumeIds = append(in.SourceVolumeIds, r.create(wish(name, 16<<20)).GetVolumeId())
+	}
+	made, err := r.groups.CreateVolumeGroupSnapshot(ctx, in)
+	r.check(err)
+	listed, err := r.controller.ListSnapshots(ctx, &csispec.ListSnapshotsRequest{})
+	r.check(err)
+	get := &csispec.GetVolumeGroupSnapshotRequest{GroupSnapshotId: made.GetGroupSnapshot().GetGroupSnapshotId()}
+	for _, e := range listed.GetEntries() {
+		if get.SnapshotIds = append(get.SnapshotIds, e.GetSnapshot().GetSnapshotId()); e.GetSnapshot().GetGroupSnapshotId() != "" {
+			t.Errorf("the listing names a group: %v", e)
+		}
+	}
+	for range 2 {
+		r.check(r.deleteSnapshot(get.SnapshotIds[0]))
+	}
+	if _, err := r.groups.GetVolumeGroupSnapshot(ctx, get); status.Code(err) != codes.NotFound || len(r.snapshots()) != 1 {
+		t.Errorf("after the deletion of a member, %v remain, and the group answers %v", r.snapshots(), err)
+	}
+	_, err = r.groups.DeleteVolumeGroupSnapshot(ctx, &csispec.DeleteVolumeGroupSnapshotRequest{GroupSnapshotId: get.GroupSnapshotId, SnapshotIds: get.SnapshotIds})
+	if left := r.snapshots(); err != nil || len(left) > 0 {
+		t.Errorf("the deletion of the dissolved group left %v: %v", left, err)
 	}
 }

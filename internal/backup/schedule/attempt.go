@@ -81,7 +81,7 @@ func (a *attempt) snapshot(ctx context.Context) (*metapb.Volume, error) {
 	}
 	id := a.state().GetRunning().GetSnapshotId()
 	began := a.Clock()
-	if groupOf(a.kind, a.vol) != (groupKey{}) { // its members wait in turn, but for the same snapshot
+	if groupOf(a.View(), a.kind, a.vol) != (groupKey{}) { // its members wait in turn, but for the same snapshot
 		began = time.Unix(0, a.state().GetRunning().GetStartedAt())
 	}
 	snapshot, err := a.await(ctx, id, began.Add(jobs.StallTimeout-time.Second), func() bool { return false })
@@ -106,7 +106,11 @@ func (a *attempt) await(ctx context.Context, id string, until time.Time, hopeles
 }
 
 func (a *attempt) begin(ctx context.Context) error {
-	step := &metapb.ScheduleCommand_Begin{Group: a.newGroup()}
+	group, err := a.newGroup()
+	if err != nil {
+		return err
+	}
+	step := &metapb.ScheduleCommand_Begin{Group: group}
 	if step.Group == nil {
 		step.SnapshotId = block.NewUUID().String()
 		step.Name = a.timedName(a.vol.GetName(), func(name string) bool { return a.View().VolumeByName(name) != nil })

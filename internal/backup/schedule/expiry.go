@@ -55,7 +55,7 @@ func (t tier) keeps(b *backup.Backup) bool {
 
 func isGood(b *backup.Backup) bool { return b.State == backup.Finished && !b.Suspect }
 
-func ofWholeGroup(b *backup.Backup) bool { return b.GroupID != "" }
+func ofWholeGroup(b *backup.Backup) bool { return b.GroupID != "" && b.GroupOmitted == 0 }
 
 // expiredBackups returns the ids of the backups that retention deletes, newest first. It considers
 // only the schedule's backups up to newest, and spares those written after cutoff. Suspect and

@@ -1,6 +1,7 @@
 package schedule
 
 import (
+	"fmt"
 	"slices"
 	"strings"
 
@@ -8,6 +9,9 @@ import (
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 )
+
+// partialSuffix ends the name of a group that omits volumes, so that every release's lists show it.
+const partialSuffix = "-partial"
 
 // groupKey identifies the volumes that share the jobs of one kind of schedule. See "Schedules" in
 // raft/metadata/GROUPS.md.
@@ -18,60 +22,131 @@ type groupKey struct {
 }
 
 // groupOf returns the zero key if a volume shares no jobs of that kind.
-func groupOf(kind metapb.ScheduleKind, vol *metapb.Volume) groupKey {
-	name, p := vol.GetPolicy().GetScheduleGroup(), vol.GetPolicy().Schedule(kind)
+func groupOf(v *metadata.View, kind metapb.ScheduleKind, vol *metapb.Volume) groupKey {
+	name, p := vol.GetPolicy().GetScheduleGroup(), v.Schedule(vol, kind)
 	if name == "" || p.Schedule == "" || vol.Loading() || vol.GetSource().GetPending() {
 		return groupKey{}
 	}
 	return groupKey{kind, vol.GetClaim().GetNamespace(), name, p.Schedule, p.Target}
 }
 
-// newGroup returns the group snapshot with which a job begins, or nil if the volume is in no group.
-func (a *attempt) newGroup() *metapb.CreateGroup {
-	key, v := groupOf(a.kind, a.vol), a.View()
-	if key == (groupKey{}) {
-		return nil
-	}
-	g := &metapb.CreateGroup{Id: block.NewUUID().String()}
-	g.Name = a.timedName(strings.TrimPrefix(key.namespace+"-"+key.name, "-"), func(name string) bool { return v.Group(name) != nil })
+// groupsIn returns the volumes of each group. It scans every volume.
+func groupsIn(v *metadata.View, kind metapb.ScheduleKind) map[groupKey][]*metapb.Volume {
+	groups := map[groupKey][]*metapb.Volume{}
 	for vol := range v.Scheduled() {
-		if groupOf(a.kind, vol) == key {
-			g.Members = append(g.Members, &metapb.CreateGroup_Member{SourceId: vol.GetId(), SnapshotId: block.NewUUID().String()})
+		if key := groupOf(v, kind, vol); key != (groupKey{}) {
+			groups[key] = append(groups[key], vol)
 		}
 	}
-	return g
+	return groups
 }
 
-// withoutBusyGroups removes the due jobs that would begin a group snapshot too early: while another
-// member's job runs or its schedule is not planned yet, or beside a member that has waited longer.
-// A member that has failed leaves the beginning to one whose last job succeeded.
-func (r *runner) withoutBusyGroups(v *metadata.View, kind metapb.ScheduleKind, due []dueJob) []dueJob {
+// obstacles says why a group must continue without a volume, or returns "".
+type obstacles func(*metapb.Volume) string
+
+func (c *Config) obstaclesIn(v *metadata.View) obstacles {
+	if v.Level() < metadata.LevelReplacement { // it cannot record that a group is partial
+		return func(*metapb.Volume) string { return "" }
+	}
+	return c.Metadata.SnapshotObstacles(v)
+}
+
+// split returns the volumes that take part in a group's next job, and the names of the others. A
+// volume that has returned stays out until it has ended the job that its outage interrupted.
+func (obstacle obstacles) split(v *metadata.View, kind metapb.ScheduleKind, group []*metapb.Volume) (present []*metapb.Volume, omitted []string) {
+	for _, vol := range group {
+		running := vol.GetSchedules().Of(kind).GetRunning()
+		overtook := func(other *metapb.Volume) bool {
+			return other.GetSchedules().Of(kind).GetLast().GetStartedAt() > running.GetStartedAt() && slices.Contains(lastOmitted(v, kind, other), vol.GetName())
+		}
+		if obstacle(vol) != "" || running != nil && slices.ContainsFunc(group, overtook) {
+			omitted = append(omitted, vol.GetName())
+		} else {
+			present = append(present, vol)
+		}
+	}
+	return present, omitted
+}
+
+// lastOmitted returns the names of the volumes that the group of a volume's last job left out.
+func lastOmitted(v *metadata.View, kind metapb.ScheduleKind, vol *metapb.Volume) []string {
+	return volumeOf(v, vol.GetSchedules().Of(kind).GetLast().GetSnapshotId()).GetSource().GetGroup().GetOmitted()
+}
+
+// newGroup returns the group snapshot with which a job begins, or nil if the volume is in no group.
+// It fails for a volume that the group leaves out.
+func (a *attempt) newGroup() (*metapb.CreateGroup, error) {
+	v := a.View()
+	key := groupOf(v, a.kind, a.vol)
+	if key == (groupKey{}) {
+		return nil, nil
+	}
+	obstacle := a.obstaclesIn(v)
+	if why := obstacle(a.vol); why != "" && a.state().GetRunning() == nil {
+		return nil, fmt.Errorf("schedule group %q continues without this volume, because %s", key.name, why)
+	}
+	present, omitted := obstacle.split(v, a.kind, groupsIn(v, a.kind)[key])
+	g, suffix := &metapb.CreateGroup{Id: block.NewUUID().String(), Omitted: omitted}, ""
+	for _, vol := range present {
+		g.Members = append(g.Members, &metapb.CreateGroup_Member{SourceId: vol.GetId(), SnapshotId: block.NewUUID().String()})
+	}
+	if len(omitted) > 0 {
+		suffix = partialSuffix
+	}
+	prefix := strings.TrimPrefix(key.namespace+"-"+key.name, "-")
+	g.Name = a.timedName(prefix, func(name string) bool { return len(prefix+suffix) > maxNamePrefix || v.Group(name+suffix) != nil }) + suffix
+	return g, nil
+}
+
+// oneBeginnerPerGroup reduces the due jobs that would begin a group snapshot to at most one for
+// each group. Those of unavailable volumes remain, so that their failure is recorded.
+func (r *runner) oneBeginnerPerGroup(v *metadata.View, kind metapb.ScheduleKind, due []dueJob) (kept []dueJob) {
 	begins := func(d dueJob) bool {
-		return groupOf(kind, d.vol) != groupKey{} && d.vol.GetSchedules().Of(kind).GetRunning() == nil
+		return groupOf(v, kind, d.vol) != groupKey{} && d.vol.GetSchedules().Of(kind).GetRunning() == nil
 	}
 	if !slices.ContainsFunc(due, begins) {
 		return due
 	}
-	busy, healthy := map[groupKey]bool{}, map[groupKey]bool{}
-	for vol := range v.Scheduled() {
-		if !metadata.Schedulable(vol) {
-			continue
-		}
-		key, state := groupOf(kind, vol), vol.GetSchedules().Of(kind)
-		unplanned := state.GetTiming().GetSchedule() != vol.GetPolicy().Schedule(kind).Schedule
-		busy[key] = busy[key] || unplanned || state.GetRunning() != nil || r.jobs[jobKey{kind, vol.GetId()}] != nil
-		healthy[key] = healthy[key] || state.GetFailure() == nil && state.GetLast() != nil
-	}
 	slices.SortFunc(due, longestWaitingFirst)
-	return slices.DeleteFunc(due, func(d dueJob) bool {
-		if !begins(d) {
-			return false
+	obstacle, waiting := r.obstaclesIn(v), map[groupKey][]dueJob{}
+	for _, d := range due {
+		if key := groupOf(v, kind, d.vol); begins(d) && obstacle(d.vol) == "" {
+			waiting[key] = append(waiting[key], d)
+		} else {
+			kept = append(kept, d)
 		}
-		key := groupOf(kind, d.vol)
-		if busy[key] || healthy[key] && d.vol.GetSchedules().Of(kind).GetFailure() != nil {
-			return true
+	}
+	busy := func(vol *metapb.Volume) bool {
+		state := vol.GetSchedules().Of(kind)
+		return metadata.Schedulable(vol) && (!v.Schedule(vol, kind).Planned(state) || state.GetRunning() != nil || r.jobs[jobKey{kind, vol.GetId()}] != nil)
+	}
+	groups := groupsIn(v, kind)
+	for key, due := range waiting {
+		present, _ := obstacle.split(v, kind, groups[key])
+		if d, ok := beginner(v, kind, present, due); ok && !slices.ContainsFunc(present, busy) {
+			kept = append(kept, d)
 		}
-		busy[key] = true
-		return false
+	}
+	return kept
+}
+
+// beginner chooses the job that begins a group's snapshot, and so gives the others its timing. A
+// volume that has failed waits for one whose last job succeeded. If that job left it out, the other
+// volume runs early, so that the group is whole again without becoming overdue.
+func beginner(v *metadata.View, kind metapb.ScheduleKind, present []*metapb.Volume, due []dueJob) (dueJob, bool) {
+	healthy := slices.DeleteFunc(slices.Clone(present), func(vol *metapb.Volume) bool {
+		state := vol.GetSchedules().Of(kind)
+		return !metadata.Schedulable(vol) || state.GetFailure() != nil || state.GetLast() == nil
 	})
+	for _, d := range due {
+		for _, other := range healthy {
+			if slices.Contains(lastOmitted(v, kind, other), d.vol.GetName()) {
+				return dueJob{other, d.since}, true
+			}
+		}
+		if len(healthy) == 0 || d.vol.GetSchedules().Of(kind).GetFailure() == nil {
+			return d, true
+		}
+	}
+	return dueJob{}, false
 }

@@ -113,12 +113,7 @@ func TestLastWholeGroupOfBackupsStays(t *testing.T) {
 	w.create("log", policy)
 	w.passInGroup(time.Hour)
 	w.wantBackups("default", "01:00", "01:00")
-	w.intercept = func(_ context.Context, s *metapb.Volume) error {
-		if s.GetSource().GetVolumeId() == db.GetId() {
-			return block.ErrIO
-		}
-		return nil
-	}
+	w.failBackupsOf(db)
 	w.passInGroup(time.Hour)
 	w.passInGroup(time.Hour) // no group begins while a member's job is unfinished
 	w.wantBackups("default", "01:00", "01:00", "02:00")

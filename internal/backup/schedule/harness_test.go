@@ -28,6 +28,7 @@ type world struct {
 	intercept func(context.Context, *metapb.Volume) error
 	unchecked bool   // skip the invariants
 	level     uint32 // of commands
+	down      string // the id of an unavailable volume
 
 	mu    sync.Mutex
 	state *metadata.State
@@ -211,6 +212,7 @@ func (w *world) BackUp(ctx context.Context, to jobs.Target, s *metapb.Volume, la
 		ClusterID: w.state.View().Cluster().GetClusterId(), VolumeID: s.GetSource().GetVolumeId(), VolumeName: s.GetSource().GetVolumeName(),
 		SnapshotID: s.GetId(), TakenAt: time.Unix(0, s.GetCreatedAt()), Size: s.GetSize(), BlockSize: 4096, Schedule: label,
 		GroupID: s.GetSource().GetGroup().GetId(), GroupName: s.GetSource().GetGroup().GetName(), GroupSize: int(s.GetSource().GetGroup().GetSize()),
+		GroupOmitted: len(s.GetSource().GetGroup().GetOmitted()),
 	}, emptySource{}, backup.CreateOptions{Progress: func(backup.Progress) error { progress(); return nil }})
 }
 

@@ -84,14 +84,9 @@ func (a *attempt) expireBackups(ctx context.Context, target jobs.Target, newest 
 		if !metadata.Schedulable(vol) || p.Schedule == "" || p.Target != a.state().GetTarget() || suspended {
 			return nil
 		}
-		expired := expiredBackups(list, newest, p, a.Clock().Add(-target.MinAge))
+		expired := expiredSparingGroups(v, vol, list, newest, a.Clock().Add(-target.MinAge))
 		for loading := range v.Loading() {
 			expired = slices.DeleteFunc(expired, func(id string) bool { return jobs.ReadsBackup(loading.GetLoad(), id) })
-		}
-		for _, b := range list { // its group may be the last good one of another volume
-			if b.GroupID != "" && v.Group(b.GroupName) != nil {
-				expired = slices.DeleteFunc(expired, func(id string) bool { return id == b.ID })
-			}
 		}
 		if len(expired) == 0 {
 			return nil

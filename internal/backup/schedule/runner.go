@@ -21,6 +21,7 @@ import (
 type Metadata interface {
 	CommitSchedule(context.Context, *metapb.ScheduleCommand) (*metapb.Volume, error)
 	AwaitSnapshot(ctx context.Context, id string) (*metapb.Volume, error)
+	SnapshotObstacles(*metadata.View) func(*metapb.Volume) string
 }
 
 // Transfers moves data between volumes and backups. BackUp and Restore resume an earlier attempt,
@@ -119,15 +120,16 @@ func (r *runner) wait() {
 }
 
 func (r *runner) round(ctx context.Context) {
-	r.reap() // first, so that the view has the outcome of every job that is no longer listed
+	r.abandonStuckGroups(ctx, r.View(), r.Clock())
+	r.reap() // so that the view has the outcome of every job that is no longer listed
 	v, now := r.View(), r.Clock()
 	r.cancelUnwanted(v)
 	if !now.Before(r.sweepAt) {
 		r.sweep(ctx, v, now)
 	}
 	due := r.scan(ctx, v, now)
-	r.start(ctx, snapshots, r.withoutBusyGroups(v, snapshots, due[snapshots]), snapshotsAtOnce)
-	r.start(ctx, backups, r.withoutBusyGroups(v, backups, due[backups]), backupsAtOnce)
+	r.start(ctx, snapshots, r.oneBeginnerPerGroup(v, snapshots, due[snapshots]), snapshotsAtOnce)
+	r.start(ctx, backups, r.oneBeginnerPerGroup(v, backups, due[backups]), backupsAtOnce)
 	r.start(ctx, restores, r.dueRestores(v, now), restoresAtOnce)
 	r.start(ctx, standbys, r.dueStandbys(v, now), standbysAtOnce)
 }

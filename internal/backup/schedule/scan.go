@@ -99,7 +99,7 @@ func (r *runner) definedTargets() func(name string) bool {
 // dueSince returns the time of the next attempt. Retries queue behind the jobs that were due before
 // their pause ended, so failing volumes cannot take every turn.
 func dueSince(state *metapb.ScheduleState) int64 {
-	if f := state.GetFailure(); f != nil {
+	if f := state.GetFailure(); f != nil && f.GetAt() >= state.GetRunning().GetStartedAt() { // its group may have begun a job since
 		return f.GetAt() + int64(pause(f.GetAttempts()))
 	}
 	if running := state.GetRunning(); running != nil {

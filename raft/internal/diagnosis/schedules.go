@@ -1,6 +1,7 @@
 package diagnosis
 
 import (
+	"cmp"
 	"fmt"
 	"strconv"
 	"strings"
@@ -93,6 +94,7 @@ func (in *Input) lateCondition(vol *metapb.Volume, kind metapb.ScheduleKind) *me
 		remedy = fmt.Sprintf("It waits for target %q, or for other backups to it. Check that the target responds. "+
 			"If this persists, choose a longer interval, or spread the volumes' schedules.", state.GetTarget())
 	}
+	remedy = cmp.Or(in.groupRemedy(vol), remedy)
 	if last := state.GetLast(); last != nil {
 		problems = append(problems, fmt.Sprintf("The last good one began %s ago.", ago(last.GetStartedAt())))
 	} else {

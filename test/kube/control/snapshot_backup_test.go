@@ -9,7 +9,6 @@ import (
 	"testing"
 
 	snapshotv1 "github.com/kubernetes-csi/external-snapshotter/client/v8/apis/volumesnapshot/v1"
-	corev1 "k8s.io/api/core/v1"
 	apierrors "k8s.io/apimachinery/pkg/api/errors"
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 
@@ -55,17 +54,9 @@ func TestVolumeSnapshotIsABackup(t *testing.T) {
 
 	content, err := api.VolumeSnapshotContents().Get(t.Context(), *taken.Status.BoundVolumeSnapshotContentName, metav1.GetOptions{})
 	testkit.Check(t, err)
-	_, err = api.VolumeSnapshotContents().Create(t.Context(), &snapshotv1.VolumeSnapshotContent{
-		ObjectMeta: metav1.ObjectMeta{Name: s.name},
-		Spec: snapshotv1.VolumeSnapshotContentSpec{
-			Driver: driver.Name, DeletionPolicy: snapshotv1.VolumeSnapshotContentDelete,
-			Source:            snapshotv1.VolumeSnapshotContentSource{SnapshotHandle: content.Status.SnapshotHandle},
-			VolumeSnapshotRef: corev1.ObjectReference{Namespace: s.name, Name: "imported"},
-		},
-	}, metav1.CreateOptions{})
-	testkit.Check(t, err)
+	copied := s.importContent("imported", *content.Status.SnapshotHandle, snapshotv1.VolumeSnapshotContentDelete)
 	imported, err := there.SnapshotOf(t.Context(), s.name, "imported", snapshotv1.VolumeSnapshotSpec{
-		Source: snapshotv1.VolumeSnapshotSource{VolumeSnapshotContentName: &s.name},
+		Source: snapshotv1.VolumeSnapshotSource{VolumeSnapshotContentName: &copied},
 	})
 	testkit.Check(t, err)
 	if size := imported.Status.RestoreSize; size == nil || size.Value() != 1<<30 {
