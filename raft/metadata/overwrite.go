@@ -78,6 +78,12 @@ func (v *volume) endOverwrite(failure string) {
 // cancelOverwrite ends any overwrite of a changed volume that does not get the backup's content.
 func (v *volume) cancelOverwrite() { v.endOverwrite(cmp.Or(v.Load.GetFailure(), "it was cancelled")) }
 
+// mayBeOverwritten reports whether a volume's load may be an overwrite of which a quorum recovery
+// has learned only from the disks.
+func (d *draft) mayBeOverwritten(v *volume) bool {
+	return d.at >= LevelReplacement && v.Load.GetSuspended() && v.Standby() == nil
+}
+
 // checkNotKept refuses to delete the snapshot that an overwrite needs for a rollback.
 func (d *draft) checkNotKept(v *volume) error {
 	source := d.lookupText(v.Source.GetVolumeId())

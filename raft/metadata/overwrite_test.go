@@ -80,3 +80,22 @@ func TestRecoveryLearnsOfAnOverwriteFromTheDisks(t *testing.T) {
 		t.Errorf("a volume whose restore has ended is %v", stale.Volume)
 	}
 }
+
+func TestRevertEndsAnOverwriteThatOnlyTheDisksKnew(t *testing.T) {
+	d := &draft{View: *newRevertLab(t).View(), at: Level}
+	v := d.lookup(volumeID("v1")).changed()
+	testkit.Check(t, v.redescribe([]byte(newOverwriteLab(t).db().Description()), Level))
+	d.store(v)
+	reverting, err := d.revertVolume(&metapb.RevertVolume{VolumeId: v.Id, SnapshotId: id("v4"), Version: v.Version})
+	if err != nil || reverting.Loading() {
+		t.Errorf("the revert returned %v, %v", reverting, err)
+	}
+}
+
+func TestVolumeDeletedDuringAnOverwriteReturnsWithItsOldContent(t *testing.T) {
+	l := newOverwriteLab(t)
+	l.once(softDeleteOf("v1"))
+	l.rejects(l.loadStep(metapb.UpdateLoadRequest_PROGRESS), block.ErrStale)
+	l.do("detach v1 a2", "confirm-detach v1 a2", "revert v1 v5")
+	l.once(undeleteOf("v1"))
+}

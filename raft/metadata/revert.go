@@ -58,6 +58,9 @@ func (d *draft) revertVolume(c *metapb.RevertVolume) (*metapb.Volume, error) {
 	}
 	next := d.discardContent(v, snapshot)
 	next.cancelOverwrite()
+	if d.mayBeOverwritten(next) {
+		next.Load.Finished, next.Load.Suspended = true, false
+	}
 	next.Revert = &metapb.Revert{
 		SnapshotId: snapshot.Id, SnapshotName: snapshot.Name, FromVersion: c.Version,
 		Generation: next.grant.Generation, RequestedAt: d.time, Pending: true,
@@ -85,7 +88,8 @@ func (d *draft) mayRevert(v, snapshot *volume) error {
 		return fmt.Errorf("%w: volume %q is attached to %s: detach it first", block.ErrInUse, v.Name, nodesOf(v.users()))
 	}
 	unusable := v.usable()
-	if v.overwriting() { // the revert rolls it back
+	// A revert rolls back an overwrite, and a quorum recovery repeats that of a deleted volume.
+	if v.overwriting() || v.deleted() && !v.Loading() || d.mayBeOverwritten(v) {
 		unusable = nil
 	}
 	return cmp.Or(v.recovered(), unusable, snapshot.finished(), d.checkNoPendingClones(v, block.ErrUnavailable), d.checkClonable(snapshot, d.at))

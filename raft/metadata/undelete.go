@@ -44,9 +44,12 @@ func (v *volume) awaitsClaim() bool { return v.GetBinding() == metapb.Volume_AWA
 // Deleted yields the volumes that are deleted but not purged, in id order.
 func (v *View) Deleted() iter.Seq[*metapb.Volume] { return matching(v.busy, (*volume).deleted) }
 
+// Unclaimed yields the undeleted volumes that wait for their claims, in id order.
+func (v *View) Unclaimed() iter.Seq[*metapb.Volume] { return matching(v.busy, (*volume).awaitsClaim) }
+
 // retainable reports whether a volume has content that an undelete could bring back.
 func (v *volume) retainable() bool {
-	return !v.Snapshot && !v.Source.GetPending() && !v.Loading() && !v.closed()
+	return !v.Snapshot && !v.Source.GetPending() && (!v.Loading() || v.overwriting()) && !v.closed()
 }
 
 // softDelete hides a volume that is not in use, and frees its name.
@@ -54,6 +57,9 @@ func (d *draft) softDelete(v *volume, purgeAt int64) error {
 	next := v.changed()
 	next.Deletion = &metapb.Deletion{Name: v.Name, DeletedAt: d.time, PurgeAt: purgeAt}
 	next.Binding = metapb.Volume_BINDING_UNSPECIFIED
+	if next.overwriting() { // the leader rolls it back
+		next.Load.Permanent, next.Load.Failure = true, "the volume was deleted"
+	}
 	d.addProvisioned(v.Volume, -v.WantedSize)
 	d.emitVolume(volumeSoftDeleted, v, v.grant.GetNode(), "volume %q was deleted, and can be undeleted until %s",
 		v.Name, time.Unix(0, purgeAt).UTC().Format(time.RFC3339))
@@ -89,7 +95,7 @@ func (d *draft) undelete(c *metapb.UndeleteVolumeRequest) (*metapb.Volume, error
 		return v.Volume, nil
 	}
 	next := v.changed()
-	if next.Deletion = nil; v.Claim != nil {
+	if next.Deletion = nil; v.Claim != nil && c.Name == "" {
 		if other := d.awaiting(v.Claim); other != nil {
 			return nil, fmt.Errorf("%w: the undeleted volume %q already waits for the claim %s: delete that volume first", block.ErrInUse, other.Name, v.Claim.Text())
 		}
@@ -166,8 +172,10 @@ func (d *draft) purge(c *metapb.PurgeVolumeRequest) error {
 	for _, s := range snapshots {
 		switch s = d.lookup(s.id); { // an earlier removal may have changed it
 		case !s.madeBySchedule():
-		case c.WithSnapshots && len(s.attachments)+len(s.Cuts) == 0 && s.group() == nil && !s.closed():
-			d.remove(s)
+		case c.WithSnapshots && len(s.attachments)+len(s.Cuts) == 0 && !s.closed():
+			if d.remove(s); s.group() != nil {
+				d.dissolveGroup(s.group().Name)
+			}
 		case s.Schedules.MadeBy == snapshotSchedule:
 			orphan := s.annotated()
 			orphan.Schedules.OrphanedAt = v.Deletion.DeletedAt

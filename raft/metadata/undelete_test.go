@@ -72,7 +72,7 @@ func TestDeletedVolumeIsUnusableUntilItIsUndeleted(t *testing.T) {
 	if v := l.View(); v.VolumeByName("db") != nil || v.Provisioned() != 0 || Schedulable(l.db().Volume) || len(slices.Collect(v.Deleted())) != 1 {
 		t.Fatalf("after the deletion, %d bytes are provisioned, and the volume is %v", v.Provisioned(), l.db().Volume)
 	}
-	for _, use := range []string{"attach a3 v1", "resize v1 size=4GiB", "cut v5 of=v1 name=copy", "revert v1 v3"} {
+	for _, use := range []string{"attach a3 v1", "resize v1 size=4GiB", "cut v5 of=v1 name=copy"} {
 		l.refuses(use, block.ErrNotFound, "was deleted")
 	}
 	l.do("delete v1", "grant v1") // a repeated delete purges nothing, and a primary can repair it
@@ -109,7 +109,12 @@ func TestOnlyAnUndeletedVolumeIsRebound(t *testing.T) {
 		t.Errorf("the claim got volume %s", got)
 	}
 
-	l.once(undeleteOf("v6"))
+	renamed := undeleteOf("v6")
+	renamed.GetUndo().GetUndelete().Name = "inspect"
+	l.once(renamed)
+	l.rejects(rebindAs("newer", false), block.ErrNotFound)
+
+	l.once(softDeleteOf("v6"), undeleteOf("v6"))
 	l.do("consumer worker rack=r1", "attach a3 v6 node=worker") // its PersistentVolume still exists
 	l.rejects(rebindAs("newer", false), block.ErrNotFound)
 }

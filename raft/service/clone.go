@@ -146,6 +146,9 @@ func (s *Service) RevertVolume(ctx context.Context, in *metapb.RevertVolumeReque
 	if err != nil {
 		return nil, err
 	}
+	if _, _, err := query.Volume(v, &metapb.VolumeRef{Id: vol.GetId()}); err != nil && !vol.GetOverwrite().GetRunning() {
+		return nil, err // it is deleted
+	}
 	snapshot, err := metapb.ParseVolumeID("snapshot id", in.GetSnapshotId())
 	if err != nil {
 		return nil, err

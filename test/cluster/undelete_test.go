@@ -8,12 +8,15 @@ import (
 	"github.com/gabion-storage/gabion/cmd/adapt"
 	"github.com/gabion-storage/gabion/csi/controller"
 	"github.com/gabion-storage/gabion/internal/testkit"
+	"github.com/gabion-storage/gabion/raft/client"
 )
 
 // GitOps creates a deleted claim again, empty, before the operator undeletes its volume.
 func TestClaimsGetTheirUndeletedVolumes(t *testing.T) {
 	s := retainingServer(t, "--delete-retention", "1d")
-	csi := controller.New(adapt.Volumes{API: api(t, s)})
+	metadata := testkit.Must(client.Dial([]string{s.MetadataAddress()}))
+	defer metadata.Close()
+	csi := controller.New(adapt.Volumes{API: metadata})
 	provision := func(name, namespace, claim string, size int64) *csispec.Volume {
 		t.Helper()
 		out, err := csi.CreateVolume(t.Context(), &csispec.CreateVolumeRequest{
@@ -42,6 +45,7 @@ func TestClaimsGetTheirUndeletedVolumes(t *testing.T) {
 	mentions(t, cli(t, s, "volume", "undelete", orders.VolumeId), "pvc-5 has its claim too")
 	mentions(t, cli(t, s, "volume", "undelete", "--namespace", "shop"), "shop/users", "waits for its claim")
 	mentions(t, cli(t, s, "volume", "deleted"), "pvc-3", "pvc-4")
+	mentions(t, cli(t, s, "status", "-o", "json"), "AwaitsClaim")
 	remove(empty)
 	if other := provision("pvc-6", "blog", "orders", 32*mib); other.VolumeId == orders.VolumeId {
 		t.Error("a claim of another namespace got the volume")

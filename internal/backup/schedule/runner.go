@@ -165,7 +165,7 @@ func (r *runner) cancelUnwanted(v *metadata.View) {
 			unwanted = !follows(vol)
 		} else if key.kind != restores {
 			p := v.Schedule(vol, key.kind)
-			unwanted = vol != nil && (p.Schedule == "" || p.Target != j.target)
+			unwanted = vol != nil && vol.GetDeletion() == nil && (p.Schedule == "" || p.Target != j.target)
 		}
 		if unwanted {
 			j.cancel()

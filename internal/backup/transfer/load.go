@@ -65,6 +65,8 @@ type loader struct {
 	Cluster
 	volumeID string
 	name     string
+	// snapshotSize is the size of the volume if BEGIN waits for the snapshot of a restore in place.
+	snapshotSize int64
 }
 
 // begin fences the volume's previous loader. It returns the volume, which may have finished loading.
@@ -75,6 +77,9 @@ func (c Cluster) begin(ctx context.Context, volumeID string) (*loader, *metapb.V
 		return l, nil, err
 	}
 	l.name = r.GetVolume().GetLoad().GetLoader()
+	if r.GetVolume().GetOverwrite().GetRunning() {
+		l.snapshotSize = r.GetVolume().GetSize()
+	}
 	v, err := l.rename(ctx, skippedDamage(l.name))
 	return l, v, err
 }
@@ -104,6 +109,9 @@ func checkWhole(v *metapb.Volume) error {
 
 func (l *loader) update(ctx context.Context, in *metapb.UpdateLoadRequest) (*metapb.Volume, error) {
 	in.VolumeId, in.Loader = l.volumeID, l.name
+	if in.GetStep() == metapb.UpdateLoadRequest_BEGIN && l.snapshotSize > 0 {
+		return callClone(ctx, l.snapshotSize, l.API.UpdateLoad, in)
+	}
 	return call(ctx, l.API.UpdateLoad, in)
 }
 

@@ -67,7 +67,7 @@ func (s source) describe(ctx context.Context) (backup.Snapshot, error) {
 		about.Flushed = v.GetSource().GetFlush().Succeeded()
 		about.GroupID, about.GroupName, about.GroupSize = group.GetId(), group.GetName(), int(group.GetSize())
 		about.GroupOmitted = len(group.GetOmitted())
-		live, err := s.cluster.volume(ctx, about.VolumeID)
+		live, err := call(ctx, s.cluster.API.GetVolume, &metapb.GetVolumeRequest{Volume: byID(about.VolumeID), OrDeleted: true})
 		if err != nil && !errors.Is(err, block.ErrNotFound) {
 			return about, err
 		}

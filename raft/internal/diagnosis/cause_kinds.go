@@ -35,6 +35,7 @@ const (
 	cloneSlow
 	revertSlow
 	loading
+	awaitsClaim
 	backupFailed
 	snapshotFailed
 	scheduleOverdue
@@ -86,6 +87,7 @@ func (k causeKind) about() (name, several string) {
 		cloneSlow:        {"CloneSlow", "snapshots or clones are taking a long time to create"},
 		revertSlow:       {"RevertSlow", "volumes are taking a long time to revert"},
 		loading:          {"Loading", "volumes have an unfinished restore or import"},
+		awaitsClaim:      {"AwaitsClaim", "undeleted volumes wait for their claims"},
 		backupFailed:     {"BackupFailed", "volumes have a failed backup"},
 		snapshotFailed:   {"SnapshotFailed", "volumes have a failed scheduled snapshot"},
 		scheduleOverdue:  {"ScheduleOverdue", "volumes have an overdue schedule"},

@@ -100,6 +100,7 @@ func (d *diagnoser) conditions(disks []*metapb.Disk) []*metapb.Condition {
 		d.recoveryConditions(),
 		d.scheduleConditions(),
 		d.loadConditions(),
+		d.unclaimedConditions(),
 		d.slowReverts(),
 		d.slowClones(),
 		d.each(sharedFileSystem, sharedFileSystems(disks)...),

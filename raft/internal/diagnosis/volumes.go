@@ -127,7 +127,7 @@ func (in *Input) loadCondition(vol *metapb.Volume) *metapb.Condition {
 	switch {
 	case l.GetSuspended():
 		problem = fmt.Sprintf("The volume is not ready: the recovered metadata does not say whether loading it from %s had finished.", l.Content())
-		remedy = fmt.Sprintf("If it had, run `gabion volume release %s`. Otherwise delete the volume and load it again.", vol.GetId())
+		remedy = fmt.Sprintf("If it had, run `gabion volume release %s`. Otherwise delete the volume and load it again, or revert it if the restore was in place.", vol.GetId())
 	case l.GetFailure() != "":
 		problem = fmt.Sprintf("The volume is not ready: loading it from %s failed: %s.", l.Content(), NameDisks(in.View, l.GetFailure()))
 	}
@@ -135,6 +135,17 @@ func (in *Input) loadCondition(vol *metapb.Volume) *metapb.Condition {
 		remedy = overwriteRemedy(vol)
 	}
 	return volumeCondition(metapb.Condition_WARNING, vol, problem, remedy)
+}
+
+// unclaimedConditions lists the undeleted volumes that a new claim would get, so that none is forgotten.
+func (d *diagnoser) unclaimedConditions() []*metapb.Condition {
+	list := d.listVolumes(causeKey{kind: awaitsClaim}, false, d.View.Unclaimed(), unclaimedCondition)
+	return list.volumeConditions(metapb.Condition_WARNING, "also waiting for a claim", "Create the claims.")
+}
+
+func unclaimedCondition(vol *metapb.Volume) *metapb.Condition {
+	return volumeCondition(metapb.Condition_WARNING, vol, "It was undeleted, and the next claim called "+vol.GetClaim().Text()+" gets it.",
+		"Create the claim and start its pod, or delete the volume again.")
 }
 
 // overwriteRemedy is the advice for an unfinished restore in place.

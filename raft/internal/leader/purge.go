@@ -11,6 +11,7 @@ import (
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/raft/placement"
+	"github.com/gabion-storage/gabion/server/block"
 )
 
 const (
@@ -18,6 +19,8 @@ const (
 	PurgeEvery = time.Second
 	// maxDeleted limits the deleted volumes that a cluster retains.
 	maxDeleted = 10_000
+	// nearlyFull is the used fraction of a disk above which scheduled snapshots are purged too.
+	nearlyFull = 0.96
 	// freeingPause is how long a disk gets to free purged volumes before it loses more.
 	freeingPause = 10 * time.Second
 	// freeingLimit is how long a write waits for a disk to free them.
@@ -30,24 +33,14 @@ type Purger struct {
 	Env
 
 	mu       sync.Mutex
-	purgedAt map[string]time.Time // of the last purge for space, by disk; "" stands for any disk
+	purgedAt map[string]time.Time // of the last purge for space, by disk
 }
 
 // Round is to be called every PurgeEvery.
 func (p *Purger) Round(ctx context.Context) error {
 	for _, d := range p.View().Disks() {
-		if !placement.AboveHighWater(d) || !p.Nodes.Usable(p.View(), d) || p.purgedWithin(d.GetId(), freeingPause) {
-			continue
-		}
-		excess := d.GetCapacity() - d.GetAvailable() - int64(placement.HighWater*float64(d.GetCapacity()))
-		for _, vol := range purgeableOn(p.View(), d.GetId()) {
-			excess -= p.Nodes.Usage.Used(vol.GetId(), d.GetId())
-			if err := p.purgeForSpace(ctx, vol); err != nil {
-				return err
-			}
-			if excess < 0 {
-				break
-			}
+		if err := p.relieve(ctx, d); err != nil {
+			return err
 		}
 	}
 	list := purgeable(p.View())
@@ -61,15 +54,59 @@ func (p *Purger) Round(ctx context.Context) error {
 	return nil
 }
 
-// MakeRoom purges the deleted volumes on a disk where a write has no room, or on all disks if the id
-// is empty. It reports whether space is about to be freed there.
-func (p *Purger) MakeRoom(ctx context.Context, disk string) (bool, error) {
-	for _, vol := range purgeableOn(p.View(), disk) {
+// relieve purges the oldest deleted volumes on a disk that is above the high-water mark. One with
+// snapshots frees little space without them, so it stays until the disk is nearly full.
+func (p *Purger) relieve(ctx context.Context, d *metapb.Disk) error {
+	v, id := p.View(), d.GetId()
+	if !placement.AboveHighWater(d) || !p.Nodes.Usable(v, d) || !p.Nodes.Usage.Known(id) || p.purgedWithin(id, freeingPause) {
+		return nil
+	}
+	used := d.GetCapacity() - d.GetAvailable()
+	for _, vol := range purgeableOn(v, id) {
+		limit := placement.HighWater
+		if hasSnapshots(v, vol) {
+			limit = nearlyFull
+		}
+		if float64(used) <= limit*float64(d.GetCapacity()) {
+			continue
+		}
+		used -= p.Nodes.Usage.Used(vol.GetId(), id)
 		if err := p.purgeForSpace(ctx, vol); err != nil {
-			return false, err
+			return err
 		}
 	}
-	return p.purgedWithin(disk, freeingLimit), nil
+	return nil
+}
+
+func hasSnapshots(v *metadata.View, vol *metapb.Volume) bool {
+	return slices.ContainsFunc(v.Relatives(query.ID(vol.GetId())), func(id block.VolumeID) bool {
+		return v.Volume(id).GetSnapshot() && v.Volume(id).GetSource().GetVolumeId() == vol.GetId()
+	})
+}
+
+// MakeRoom purges all deleted volumes on the disk where a volume's write has no room. An empty id
+// means the full disks that the volume could use. It reports whether space is about to be freed.
+func (p *Purger) MakeRoom(ctx context.Context, writer *metapb.Volume, disk string) (freeing bool, _ error) {
+	v := p.View()
+	for _, d := range v.Disks() {
+		if d.GetId() != disk && (disk != "" || !p.lacksOnlyRoom(v, d, writer)) {
+			continue
+		}
+		for _, vol := range purgeableOn(p.View(), d.GetId()) {
+			if err := p.purgeForSpace(ctx, vol); err != nil {
+				return false, err
+			}
+		}
+		freeing = freeing || p.purgedWithin(d.GetId(), freeingLimit)
+	}
+	return freeing, nil
+}
+
+// lacksOnlyRoom reports whether a full disk could otherwise hold new data of a volume.
+func (p *Purger) lacksOnlyRoom(v *metadata.View, d *metapb.Disk, vol *metapb.Volume) bool {
+	rack := query.RequiredRack(vol)
+	return (placement.AboveHighWater(d) || d.GetAvailable() < v.Cluster().GetExtentSize()) && p.Nodes.Usable(v, d) &&
+		!placement.Leaves(d) && placement.OfType(d, vol.Wanted()) && (rack == "" || v.Node(d.GetNode()).GetRack() == rack)
 }
 
 // purgeable returns the deleted volumes that no quorum recovery has put in doubt, the oldest first.
@@ -80,10 +117,10 @@ func purgeable(v *metadata.View) []*metapb.Volume {
 	return slices.DeleteFunc(list, func(vol *metapb.Volume) bool { return vol.GetDeletion().GetPurgeAt() == 0 })
 }
 
-// purgeableOn is like purgeable, for the volumes with data on a disk, or on any if the id is empty.
+// purgeableOn is like purgeable, for the volumes with data on a disk.
 func purgeableOn(v *metadata.View, disk string) []*metapb.Volume {
 	return slices.DeleteFunc(purgeable(v), func(vol *metapb.Volume) bool {
-		return !slices.ContainsFunc(v.Copies(query.ID(vol.GetId())), func(m *metapb.Member) bool { return disk == "" || m.GetDiskId() == disk })
+		return !slices.ContainsFunc(v.Copies(query.ID(vol.GetId())), func(m *metapb.Member) bool { return m.GetDiskId() == disk })
 	})
 }
 
@@ -105,7 +142,6 @@ func (p *Purger) expectSpace(replicas []*metapb.Member) {
 	if p.purgedAt == nil {
 		p.purgedAt = map[string]time.Time{}
 	}
-	p.purgedAt[""] = p.Clock()
 	for _, m := range replicas {
 		p.purgedAt[m.GetDiskId()] = p.Clock()
 	}

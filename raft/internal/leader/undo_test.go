@@ -13,6 +13,7 @@ import (
 	"github.com/gabion-storage/gabion/raft/internal/statetest"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/raft/placement"
 )
 
 func (l *idleLeader) commit(_ context.Context, c *metapb.Command) (metadata.Result, error) {
@@ -29,6 +30,28 @@ func (l *idleLeader) deleteInOrder(volumes ...int) *Purger {
 	p := &Purger{Env: l.Env}
 	p.Propose = l.commit
 	return p
+}
+
+// fillFirstDisk fills a node's first disk slightly beyond a fraction.
+func (l *idleLeader) fillFirstDisk(node int, fraction float64) {
+	report := proto.CloneOf(l.Reports[node])
+	disk := report.Disks[0]
+	disk.Available = int64((1-fraction)*float64(disk.Capacity)) - 4096
+	l.Commit(&metapb.Command{Kind: &metapb.Command_PutDisks{PutDisks: &metapb.PutDisks{Node: report.Node, Disks: report.Disks}}})
+}
+
+func TestPurgerKeepsAVolumeWithSnapshotsUntilItsDiskIsNearlyFull(t *testing.T) {
+	l := newIdleLeader(t)
+	a := l.Fleet.View().Attachments(statetest.VolumeID(0))[0]
+	l.Commit(&metapb.Command{Kind: &metapb.Command_DetachVolume{DetachVolume: &metapb.DetachVolume{VolumeId: a.VolumeId, AttachmentId: a.Id}}})
+	p := l.deleteInOrder(0)
+	for _, fraction := range []float64{placement.HighWater, nearlyFull} {
+		l.fillFirstDisk(0, fraction)
+		testkit.Check(t, p.Round(t.Context()))
+		if purged := len(purgeable(l.Fleet.View())) == 0; purged != (fraction == nearlyFull) {
+			t.Errorf("at %v, purged is %t", fraction, purged)
+		}
+	}
 }
 
 func TestPurgerTakesTheOldestVolumesOfAFullDisk(t *testing.T) {
@@ -48,15 +71,12 @@ func TestPurgerTakesTheOldestVolumesOfAFullDisk(t *testing.T) {
 		}
 	}
 	expect(time.Hour, "v44", "v6", "v4", "v5")
-	report := proto.CloneOf(l.Reports[6])
-	disk := report.Disks[0]
-	disk.Available = disk.Capacity/10 - 4096
-	l.Commit(&metapb.Command{Kind: &metapb.Command_PutDisks{PutDisks: &metapb.PutDisks{Node: report.Node, Disks: report.Disks}}})
+	l.fillFirstDisk(6, placement.HighWater)
 	expect(time.Second, "v44", "v4", "v5")
 	expect(time.Second, "v44", "v4", "v5")
 	expect(freeingPause, "v44", "v5")
 	for _, wantFreeing := range []bool{true, true, false} {
-		if freeing := testkit.Must(p.MakeRoom(t.Context(), disk.Id)); freeing != wantFreeing {
+		if freeing := testkit.Must(p.MakeRoom(t.Context(), l.Fleet.View().VolumeByName("v1"), "")); freeing != wantFreeing {
 			t.Fatalf("a write is told that space is being freed: %t", freeing)
 		}
 		expect(freeingLimit/2, "v44")

@@ -3,6 +3,7 @@ package recovery
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"slices"
@@ -237,6 +238,9 @@ func selectLosses(ctx context.Context, a *app.App, c *client.Client, o lossOptio
 		return volumes, disks, err
 	}
 	found, err := a.FindVolume(ctx, c, o.volume)
+	if slices.ContainsFunc(r.GetVolumes(), func(v *metapb.ClosedVolume) bool { return v.GetId() == o.volume }) && errors.Is(err, block.ErrNotFound) {
+		found, err = c.GetVolume(ctx, &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Id: o.volume}, OrDeleted: true})
+	}
 	if err != nil {
 		return nil, nil, err
 	}

@@ -109,7 +109,7 @@ claim gets this volume instead of a new one.`,
 		}),
 	}
 	cmd.Flags().Var(app.NameFlag(&namespace), "namespace", "undelete the volumes of all claims of this Kubernetes `NAMESPACE`")
-	cmd.Flags().Var(app.NameFlag(&name), "name", "new `NAME` of the volume (default its former name)")
+	cmd.Flags().Var(app.NameFlag(&name), "name", "give the volume this `NAME`, and do not give it to its claim")
 	return cmd
 }
 
@@ -177,12 +177,12 @@ func (u undeleter) namespace(ctx context.Context, namespace string) error {
 func (u undeleter) outcome(v *metapb.Volume) string {
 	line := app.Label(v) + " is undeleted"
 	switch others := u.live[v.GetClaim().Text()]; {
+	case v.GetBinding() != metapb.Volume_AWAITS_CLAIM:
+		return line
 	case len(others) > 0:
 		return fmt.Sprintf("%s, but %s has its claim too: delete the claim and create it again to use this one", line, text.Quote(others[0].GetName()))
-	case v.GetClaim() != nil:
-		return line + ", and waits for its claim"
 	}
-	return line
+	return line + ", and waits for its claim"
 }
 
 func purgeCommand(a *app.App) *cobra.Command {
