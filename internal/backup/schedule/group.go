@@ -24,7 +24,8 @@ type groupKey struct {
 // groupOf returns the zero key if a volume shares no jobs of that kind.
 func groupOf(v *metadata.View, kind metapb.ScheduleKind, vol *metapb.Volume) groupKey {
 	name, p := vol.GetPolicy().GetScheduleGroup(), v.Schedule(vol, kind)
-	if name == "" || p.Schedule == "" || vol.Loading() || vol.GetSource().GetPending() {
+	beingCreated := vol.Loading() && !vol.GetOverwrite().GetRunning() || vol.GetSource().GetPending()
+	if name == "" || p.Schedule == "" || beingCreated {
 		return groupKey{}
 	}
 	return groupKey{kind, vol.GetClaim().GetNamespace(), name, p.Schedule, p.Target}

@@ -15,7 +15,7 @@ import (
 
 func (w *world) SnapshotObstacles(*metadata.View) func(*metapb.Volume) string {
 	return func(vol *metapb.Volume) string {
-		if vol.GetId() == w.down {
+		if vol.GetId() == w.down || !metadata.Schedulable(vol) {
 			return "its server is down"
 		}
 		return ""
@@ -92,6 +92,16 @@ func TestOutageDuringABackupKeepsTheWholeGroup(t *testing.T) {
 	w.without(db, 3)
 	w.without(cache, 2)
 	w.wantBackups("default", "01:00", "01:00", "02:00", "17:00", "18:00", "19:00", "20:00")
+}
+
+func TestGroupIsPartialDuringARestoreInPlace(t *testing.T) {
+	w, db, cache := newShop(t, &metapb.Policy{BackupSchedule: "1h"})
+	c := &metapb.OverwriteVolumeRequest{VolumeId: cache.GetId(), SnapshotId: block.NewUUID().String(), Load: &metapb.Load{Origin: "a backup"}}
+	w.must(&metapb.Command{Kind: &metapb.Command_Undo{Undo: &metapb.UndoCommand{Kind: &metapb.UndoCommand_Overwrite{Overwrite: c}}}})
+	w.passInGroup(time.Hour)
+	if name := w.stateOf(db, backups).GetLast().GetName(); !strings.Contains(name, partialSuffix) {
+		t.Errorf("the last snapshot is %s", name)
+	}
 }
 
 // Its own retry would be due only after maxPause.
