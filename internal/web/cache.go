@@ -45,7 +45,12 @@ var (
 	paceLive    = pace{time.Second, 5 * time.Second}
 	paceListing = pace{3 * time.Second, 20 * time.Second}
 	paceBackups = pace{30 * time.Second, 20 * time.Second}
+	paceGroups  = pace{15 * time.Second, 20 * time.Second}
+	paceCatalog = pace{5 * time.Minute, 5 * time.Minute} // it reads every backup's record
 )
+
+// listingPatience is how long an endpoint waits for a listing that it can do without.
+const listingPatience = 2 * time.Second
 
 // reader reads one source. A cache never calls it concurrently, so it may keep state.
 type reader[T any] = func(context.Context) (T, error)
@@ -89,6 +94,9 @@ func (c *cache[T]) get() reading[T] {
 	default:
 		c.last.Error = err.Error()
 	}
+	if err != nil && ctx.Err() == nil { // a repair should show soon
+		rest = min(rest, paceBackups.lifetime)
+	}
 	c.expires = time.Now().Add(rest)
 	c.published.Store(new(c.last))
 	return c.last
@@ -114,28 +122,28 @@ func (c *cache[T]) within(timeout time.Duration) reading[T] {
 	}
 }
 
-// maxOpenVolumes bounds the volumes for which a volumeCaches keeps data.
+// maxOpenVolumes bounds the volumes or targets for which a cacheSet keeps data.
 const maxOpenVolumes = 64
 
-// volumeCaches has one cache for each recently requested volume.
-type volumeCaches[T any] struct {
+// cacheSet has one cache for each recently requested volume or target.
+type cacheSet[T any] struct {
 	create func(id string) *cache[T]
 
 	mu     sync.Mutex
-	recent []volumeCache[T] // the most recently requested comes last
+	recent []keyedCache[T] // the most recently requested comes last
 }
 
-type volumeCache[T any] struct {
+type keyedCache[T any] struct {
 	id string
 	*cache[T]
 }
 
-func newVolumeCaches[T any](ctx context.Context, p pace, readerOf func(id string) reader[T]) *volumeCaches[T] {
-	return &volumeCaches[T]{create: func(id string) *cache[T] { return newCache(ctx, p, readerOf(id)) }}
+func newCacheSet[T any](ctx context.Context, p pace, readerOf func(id string) reader[T]) *cacheSet[T] {
+	return &cacheSet[T]{create: func(id string) *cache[T] { return newCache(ctx, p, readerOf(id)) }}
 }
 
-// get fails only if id is malformed.
-func (v *volumeCaches[T]) get(id string) (reading[T], error) {
+// get takes a volume's id, and fails only if that is malformed.
+func (v *cacheSet[T]) get(id string) (reading[T], error) {
 	parsed, err := metapb.ParseVolumeID("volume id", id)
 	if err != nil {
 		return reading[T]{}, err
@@ -143,15 +151,15 @@ func (v *volumeCaches[T]) get(id string) (reading[T], error) {
 	return v.cacheOf(parsed.String()).get(), nil
 }
 
-func (v *volumeCaches[T]) cacheOf(id string) *cache[T] {
+func (v *cacheSet[T]) cacheOf(id string) *cache[T] {
 	v.mu.Lock()
 	defer v.mu.Unlock()
-	var entry volumeCache[T]
-	if i := slices.IndexFunc(v.recent, func(c volumeCache[T]) bool { return c.id == id }); i >= 0 {
+	var entry keyedCache[T]
+	if i := slices.IndexFunc(v.recent, func(c keyedCache[T]) bool { return c.id == id }); i >= 0 {
 		entry = v.recent[i]
 		v.recent = slices.Delete(v.recent, i, i+1)
 	} else {
-		entry = volumeCache[T]{id, v.create(id)}
+		entry = keyedCache[T]{id, v.create(id)}
 	}
 	if len(v.recent) == maxOpenVolumes {
 		v.recent = slices.Delete(v.recent, 0, 1)

@@ -32,7 +32,7 @@ func TestTabsShareReadsAndNobodyPollsWithoutThem(t *testing.T) {
 			"GetStatus": 1, "ListNodes": 1, "ListDisks": 1, "GetRebalance": 1, "ListEvents": 1,
 			"GetVolume":               2, // the details, and the target of the backups
 			"GetTraffic":              2, // the cluster's and the volume's
-			"ListVolumes":             2, // the scrubs, and the volume's snapshots
+			"ListVolumes":             3, // the scrubs, the groups, and the volume's snapshots
 			"ListVolumes with health": 1,
 		}
 		if !maps.Equal(c.calls, want) {
@@ -117,7 +117,7 @@ func TestADeletedVolumeIsNotShown(t *testing.T) {
 }
 
 func TestOnlyRecentVolumesAreCached(t *testing.T) {
-	caches := newVolumeCaches(t.Context(), paceLive, func(string) reader[int] { return nil })
+	caches := newCacheSet(t.Context(), paceLive, func(string) reader[int] { return nil })
 	watched, abandoned := caches.cacheOf("watched"), caches.cacheOf("abandoned")
 	for i := range 2 * maxOpenVolumes {
 		caches.cacheOf(volumeID(i))

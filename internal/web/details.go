@@ -21,6 +21,7 @@ const (
 
 type detailsView struct {
 	volumeRow
+	membership
 	CreatedAt  time.Time     `json:"created_at,omitzero"`
 	IsSnapshot bool          `json:"is_snapshot"`
 	SourceID   string        `json:"source_id,omitempty"`
@@ -58,7 +59,19 @@ type replicaView struct {
 	Used   int64  `json:"used"`
 }
 
+// membership names the group of a snapshot.
+type membership struct {
+	Group   string `json:"group,omitempty"`
+	Partial bool   `json:"partial,omitempty"` // the group has left volumes out
+}
+
+func membershipOf(v *metapb.Volume) membership {
+	g := v.GetSource().GetGroup()
+	return membership{g.GetName(), len(g.GetOmitted()) > 0}
+}
+
 type snapshotView struct {
+	membership
 	ID        string    `json:"id"`
 	Name      string    `json:"name"`
 	TakenAt   time.Time `json:"taken_at,omitzero"`
@@ -123,7 +136,7 @@ func viewDetails(r *metapb.GetVolumeResponse) detailsView {
 	p := v.GetPolicy()
 	out := detailsView{
 		volumeRow: *viewRow(v, &metapb.VolumeHealth{Primary: r.GetGrant().GetNode()}, r.GetAttachments()),
-		CreatedAt: view.Time(v.GetCreatedAt()), IsSnapshot: v.GetSnapshot(),
+		CreatedAt: view.Time(v.GetCreatedAt()), IsSnapshot: v.GetSnapshot(), membership: membershipOf(v),
 		SourceID: v.GetSource().GetVolumeId(), SourceName: v.GetSource().GetVolumeName(),
 		Policy: policyView{
 			Spread: p.Text("spread"), Durability: p.Text("durability"), DiskType: p.GetDiskType(), Encrypted: p.GetEncrypted(),
@@ -159,10 +172,11 @@ func replicaState(m *metapb.Member, at *metapb.Place) string {
 }
 
 func viewSnapshot(v *metapb.Volume) snapshotView {
-	return snapshotView{v.GetId(), v.GetName(), view.Time(v.GetSource().GetTakenAt()), v.GetSource().GetPending(), v.Exclusive}
+	return snapshotView{membershipOf(v), v.GetId(), v.GetName(), view.Time(v.GetSource().GetTakenAt()), v.GetSource().GetPending(), v.Exclusive}
 }
 
 func viewSchedule(schedule string, s *metapb.ScheduleState) *scheduleView {
+	schedule = cmp.Or(schedule, s.GetTiming().GetSchedule()) // that of a backup policy
 	if schedule == "" {
 		return nil
 	}

@@ -22,6 +22,7 @@ type eventView struct {
 	Message  string    `json:"message"`
 	VolumeID string    `json:"volume_id,omitempty"`
 	Volume   string    `json:"volume,omitempty"`
+	Claim    string    `json:"claim,omitempty"`
 	Several  bool      `json:"several_volumes,omitempty"` // the others do not all concern Volume
 	Server   string    `json:"server,omitempty"`
 	Actor    string    `json:"actor,omitempty"`
@@ -29,30 +30,27 @@ type eventView struct {
 	text string // see searchable
 }
 
-// readEvents returns the whole history, newest first.
-func (s *site) readEvents(ctx context.Context) ([]eventView, error) {
-	r, err := apiclient.ListEvents(ctx, s.cluster, &metapb.ListEventsRequest{})
-	events := view.All(viewEvent, r.GetGroups())
-	slices.Reverse(events)
-	return events, err
+// eventsReader reads the whole history, newest first.
+func (s *site) eventsReader() reader[[]eventView] {
+	claims := claimIndex{cluster: s.cluster}
+	return func(ctx context.Context) ([]eventView, error) {
+		r, err := apiclient.ListEvents(ctx, s.cluster, &metapb.ListEventsRequest{})
+		claims.learn(ctx, view.All(func(g *metapb.EventGroup) string { return g.GetFirst().GetVolumeId() }, r.GetGroups()))
+		events := view.All(func(g *metapb.EventGroup) eventView { return viewEvent(g, claims.byVolume[g.GetFirst().GetVolumeId()]) }, r.GetGroups())
+		slices.Reverse(events)
+		return events, err
+	}
 }
 
-func viewEvent(g *metapb.EventGroup) eventView {
+func viewEvent(g *metapb.EventGroup, claim string) eventView {
 	e := view.EventOf(g.GetFirst())
 	return eventView{
 		Key: fmt.Sprintf("%d.%d", e.Index, e.Ordinal), Time: e.Time, LastTime: view.Time(g.GetLastTime()), Count: g.GetCount(),
 		Type: e.Type, Message: e.Message, VolumeID: e.VolumeID, Volume: e.VolumeName, Server: e.Node, Actor: e.Actor,
-		Several: g.GetSeveralVolumes(), text: searchable(e.Type, e.Message, e.VolumeName, e.Node, e.Actor),
+		Claim: claim, Several: g.GetSeveralVolumes(), text: searchable(e.Type, e.Message, e.VolumeName, claim, e.Node, e.Actor),
 	}
 }
 
 func (s *site) serveEvents(r *http.Request) (reading[pageView[eventView]], error) {
-	q, err := parseSearch(r.URL.Query())
-	if err != nil {
-		return reading[pageView[eventView]]{}, err
-	}
-	return derive(s.events.get(), func(all []eventView) pageView[eventView] {
-		matching := slices.DeleteFunc(slices.Clone(all), func(e eventView) bool { return !q.matches(e.text, e.VolumeID) })
-		return paginate(matching, q.page)
-	}), nil
+	return serveSearch(r, s.events, func(q search, e eventView) bool { return q.matches(e.text, e.VolumeID) })
 }

@@ -14,6 +14,7 @@ import (
 
 	"google.golang.org/grpc"
 
+	"github.com/gabion-storage/gabion/internal/backup"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -34,6 +35,7 @@ type fakeCluster struct {
 	rebalance   *metapb.GetRebalanceResponse
 	traffic     *metapb.GetTrafficResponse
 	events      []*metapb.EventGroup
+	backups     map[string][]backup.Backup // by target
 
 	failures map[string]error         // by method
 	delay    time.Duration            // of every call
@@ -107,7 +109,7 @@ func (c *fakeCluster) ListVolumes(ctx context.Context, in *metapb.ListVolumesReq
 	if in.Snapshots {
 		all = nil
 		for _, s := range c.snapshots {
-			if s.Source.VolumeId == in.SourceId {
+			if s.Source.VolumeId == in.SourceId || in.SourceId == "" {
 				all = append(all, s)
 			}
 		}
@@ -177,7 +179,7 @@ func data[T any](t *testing.T, h http.Handler, path string) T {
 // endpoints returns the path of every endpoint.
 func endpoints(id string) []string {
 	return []string{
-		"/api/status", "/api/servers", "/api/activity", "/api/traffic", "/api/events", "/api/volumes",
+		"/api/status", "/api/servers", "/api/activity", "/api/traffic", "/api/events", "/api/volumes", "/api/groups", "/api/backups",
 		"/api/volumes/" + id, "/api/volumes/" + id + "/backups", "/api/traffic?volume=" + id,
 	}
 }

@@ -3,6 +3,7 @@ package web
 import (
 	"cmp"
 	"fmt"
+	"net/http"
 	"net/url"
 	"strconv"
 	"strings"
@@ -61,4 +62,26 @@ func paginate[T any](rows []T, page int) pageView[T] {
 	page = max(1, min(page, (len(rows)+pageSize-1)/pageSize))
 	offset := (page - 1) * pageSize
 	return pageView[T]{append([]T{}, head(rows[offset:], pageSize)...), page, offset, len(rows)}
+}
+
+// find returns a page of the rows that match.
+func find[T any](all []T, page int, match func(T) bool) pageView[T] {
+	var rows []T
+	for _, row := range all {
+		if match(row) {
+			rows = append(rows, row)
+		}
+	}
+	return paginate(rows, page)
+}
+
+// serveSearch answers a request for a page of a cached list.
+func serveSearch[T any](r *http.Request, list *cache[[]T], match func(search, T) bool) (reading[pageView[T]], error) {
+	q, err := parseSearch(r.URL.Query())
+	if err != nil {
+		return reading[pageView[T]]{}, err
+	}
+	return derive(list.get(), func(all []T) pageView[T] {
+		return find(all, q.page, func(row T) bool { return match(q, row) })
+	}), nil
 }

@@ -23,7 +23,9 @@ var assets embed.FS
 // Config says what the page shows.
 type Config struct {
 	Cluster metapb.MetadataClient
-	Backups backup.Target // without a URL, the page lists no backups
+	// If one of these is set, the page lists only the backups there.
+	Backups backup.Target
+	Target  string // the name of a target of the servers
 }
 
 // Serve serves the page on l until ctx ends.
@@ -44,6 +46,7 @@ func Serve(ctx context.Context, l *Listener, config Config) error {
 // site holds the caches that all tabs share.
 type site struct {
 	cluster metapb.MetadataClient
+	targets *targets
 
 	status    *cache[statusView]
 	servers   *cache[serversView]
@@ -52,26 +55,30 @@ type site struct {
 	scrubs    *cache[[]taskView]
 	events    *cache[[]eventView]
 	volumes   *cache[[]*volumeRow]
+	groups    *cache[[]groupRow]
 
-	details       *volumeCaches[detailsView]
-	volumeTraffic *volumeCaches[trafficView]
-	backups       *volumeCaches[backupsView]
+	details       *cacheSet[detailsView]
+	volumeTraffic *cacheSet[trafficView]
+	backups       *cacheSet[backupsView]
+	catalogs      *cacheSet[[]catalogRow] // by target
 }
 
 // newHandler returns the page and its endpoints. Reads end with ctx and not with their request,
 // because other requests may be waiting for them.
 func newHandler(ctx context.Context, config Config) http.Handler {
-	s := &site{cluster: config.Cluster}
+	s := &site{cluster: config.Cluster, targets: &targets{Config: config}}
 	s.status = newCache(ctx, paceLive, s.readStatus)
 	s.servers = newCache(ctx, paceLive, (&serverReader{cluster: s.cluster}).read)
 	s.traffic = newCache(ctx, paceLive, s.trafficReader(""))
 	s.rebalance = newCache(ctx, paceLive, s.readMoves)
 	s.scrubs = newCache(ctx, paceListing, (&scrubReader{cluster: s.cluster}).read)
-	s.events = newCache(ctx, paceListing, s.readEvents)
+	s.events = newCache(ctx, paceListing, s.eventsReader())
+	s.groups = newCache(ctx, paceGroups, s.readGroups)
 	s.volumes = newCache(ctx, paceListing, s.readVolumes)
-	s.details = newVolumeCaches(ctx, paceLive, s.detailsReader)
-	s.volumeTraffic = newVolumeCaches(ctx, paceLive, s.trafficReader)
-	s.backups = newVolumeCaches(ctx, paceBackups, (&repository{cluster: s.cluster, target: config.Backups}).reader)
+	s.details = newCacheSet(ctx, paceLive, s.detailsReader)
+	s.volumeTraffic = newCacheSet(ctx, paceLive, s.trafficReader)
+	s.backups = newCacheSet(ctx, paceBackups, s.backupsReader)
+	s.catalogs = newCacheSet(ctx, paceCatalog, s.catalogReader)
 
 	mux := http.NewServeMux()
 	mux.Handle("/api/status", whole(s.status.get))
@@ -79,6 +86,8 @@ func newHandler(ctx context.Context, config Config) http.Handler {
 	mux.Handle("/api/activity", whole(s.activity))
 	mux.Handle("/api/traffic", endpoint(s.serveTraffic))
 	mux.Handle("/api/events", endpoint(s.serveEvents))
+	mux.Handle("/api/groups", endpoint(s.serveGroups))
+	mux.Handle("/api/backups", endpoint(s.serveCatalog))
 	mux.Handle("/api/volumes", endpoint(s.serveVolumes))
 	mux.Handle("/api/volumes/{id}", endpoint(s.serveDetails))
 	mux.Handle("/api/volumes/{id}/backups", endpoint(func(r *http.Request) (reading[backupsView], error) {

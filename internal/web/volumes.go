@@ -33,9 +33,12 @@ type volumeRow struct {
 	Consumers []string `json:"consumers"`
 	Claim     string   `json:"claim"`
 
-	Standby *view.Standby `json:"standby,omitempty"` // until its promotion
+	Standby       *view.Standby `json:"standby,omitempty"` // until its promotion
+	Share         *shareView    `json:"share,omitempty"`
+	ScheduleGroup string        `json:"schedule_group,omitempty"`
 
-	text string // see searchable
+	target string // see targetOf
+	text   string // see searchable
 }
 
 type volumesView struct {
@@ -66,11 +69,12 @@ func viewRow(v *metapb.Volume, health *metapb.VolumeHealth, attached []*metapb.A
 		ID: v.GetId(), Name: v.GetName(), Health: word(health.GetState()), InSync: health.GetReplicas(), Replicas: v.Wanted().GetReplicas(),
 		Size: v.GetPolicy().UsableSize(v.GetSize()), Used: v.GetUsed(), Primary: health.GetPrimary(),
 		Consumers: view.All((*metapb.Attachment).GetNode, metapb.OnePerNode(attached)),
+		Share:     viewShare(v, attached), ScheduleGroup: v.GetPolicy().GetScheduleGroup(), target: targetOf(v),
 	}
 	if row.Claim = v.GetClaim().Text(); v.Standby() != nil {
 		row.Standby = view.VolumeOf(v).Standby
 	}
-	row.text = searchable(row.Name, row.Claim, row.Primary, strings.Join(row.Consumers, " "))
+	row.text = searchable(row.Name, row.Claim, row.Primary, strings.Join(row.Consumers, " "), row.ScheduleGroup)
 	return row
 }
 

@@ -135,17 +135,17 @@ func TestDetailsOfAVolume(t *testing.T) {
 func TestBackupsNeedAWorkingTarget(t *testing.T) {
 	c, path := newFakeCluster(), "/api/volumes/"+volumeID(0)+"/backups"
 	c.addVolume("db")
-	if data[backupsView](t, c.handler(t), path).Listed {
+	if len(data[backupsView](t, c.handler(t), path).Targets) > 0 {
 		t.Error("backups are listed without a target")
 	}
-	config := Config{c, backup.Target{URL: t.TempDir(), Init: true}}
+	config := Config{Cluster: c, Backups: backup.Target{URL: t.TempDir(), Init: true}}
 	if answer := read[backupsView](t, newHandler(t.Context(), config), path); answer.Error == "" {
 		t.Errorf("a target without a repository: %+v", answer)
 	}
 	if _, err := backup.OpenOrCreate(t.Context(), config.Backups); err != nil {
 		t.Fatal(err)
 	}
-	if !data[backupsView](t, newHandler(t.Context(), config), path).Listed {
+	if len(data[backupsView](t, newHandler(t.Context(), config), path).Targets) == 0 {
 		t.Error("the repository is not listed")
 	}
 }

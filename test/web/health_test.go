@@ -75,7 +75,7 @@ func testOutage(t *testing.T, s *site, b *browser) {
 		}
 	})
 	p.await(serverIn("down", victim.Node))
-	p.await("#causes li:first-child[data-kind=NodeDown]", victim.Node)
+	p.await("#causes li:first-child[data-kind=NodeDown]", victim.Node, "shop/data-postgres-0")
 	p.awaitCount(serverIn("down", victim.Node)+" [data-disk][data-state=unreachable]", 2)
 	p.awaitCount("#racks [data-server][data-state=up]", 2)
 	p.awaitCount(healthy, 0)

@@ -37,6 +37,7 @@ func TestPage(t *testing.T) {
 		{"Topology", testTopology},
 		{"Plots", testPlots},
 		{"SnapshotsAndBackups", testSnapshotsAndBackups},
+		{"GroupsAndShares", testGroupsAndShares},
 		{"MarkupStaysText", testMarkupStaysText},
 		{"NoSecretsWithAdminCredentials", testNoSecretsWithAdminCredentials},
 		{"ForeignHost", testForeignHost},

@@ -71,6 +71,11 @@ func (p *tab) tour(db string, visit func(view string)) {
 	p.show("events")
 	p.await("#events li[data-type]")
 	visit("events")
+	for _, view := range []string{"groups", "backups"} {
+		p.show(view)
+		p.await("#view-" + view + " .range")
+		visit(view)
+	}
 	p.show("volumes")
 	p.await(volumeRow(db), "worker-1")
 	visit("volumes")

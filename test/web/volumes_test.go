@@ -82,11 +82,53 @@ func testSnapshotsAndBackups(t *testing.T, s *site, b *browser) {
 	s.cli(t, "standby", "create", "ledger-copy", "--source", "billing/ledger", "--target", "default")
 	p = b.open(t, s, s.runUI(t, s.ui.credentials, "127.0.0.1:0"), "#/volumes?volume="+s.id(t, "ledger")) // without --target
 	p.await(fmt.Sprintf("#backups [data-backup=%q]", scheduled))
+	for _, flags := range [][]string{nil, {"--target", "default"}, {"--target", "cluster://default"}} {
+		p = b.open(t, s, s.runUI(t, s.ui.credentials, "127.0.0.1:0", flags...), "#/backups?q=billing/ledger")
+		p.await(fmt.Sprintf("#catalog [data-backup=%q]", manual), "billing/ledger", "Finished")
+		p.await("#targets [aria-pressed=true]", "default")
+	}
+	p.inspect("backups")
+	if _, err := s.Servers[0].CLI(t.Context(), "ui", "--listen", "127.0.0.1:0", "--target", "ofsite"); !containsAll(fmt.Sprint(err), []string{"ofsite", "default"}) {
+		t.Errorf("an unknown target: %v", err)
+	}
 	p = b.open(t, s, s.ui, "#/volumes?volume="+s.id(t, "ledger-copy"))
 	p.await("#volume-facts", "Following", "of ledger")
 	p.await(fmt.Sprintf("#volumes [data-volume=%q]", s.id(t, "ledger-copy")), "standby: following")
 	p.inspect("standby")
 	s.cli(t, "volume", "delete", "ledger-copy")
+}
+
+func testGroupsAndShares(t *testing.T, s *site, b *browser) {
+	data, log := s.createVolume(t, "v1", "wiki", "pages"), s.createVolume(t, "v2", "wiki", "journal")
+	s.cli(t, "volume", "set", data, "--schedule-group", "together")
+	s.cli(t, "snapshot", "group", "create", "before-upgrade", data, log)
+	p := b.open(t, s, s.ui, "#/groups?q=wiki/pages")
+	p.await("#groups [data-group]", "before-upgrade", "Whole", "wiki/pages, wiki/journal")
+	p.inspect("groups")
+	p.click("#groups a.name")
+	p.await("#volume-facts", "Group snapshot", "before-upgrade")
+	p.closeVolume()
+
+	p.show("events")
+	p.search("#event-search", "wiki/journal")
+	p.await("#events li", "wiki/journal", log)
+	p.inspect("events")
+
+	s.cli(t, "attach", log, "--node", "worker-3", "--shared", "--nbd-credentials", "none")
+	_, err := s.api.RegisterConsumer(t.Context(), &metapb.Consumer{Name: "worker-4", Rack: "rack-a"})
+	testkit.Check(t, err)
+	_, err = s.api.ShareVolume(t.Context(), &metapb.ShareVolumeRequest{VolumeId: s.id(t, data), Node: "worker-4", ReadOnly: true})
+	testkit.Check(t, err)
+	defer s.cli(t, "detach", data, "--node", "worker-4")
+	p.show("volumes")
+	p.await(volumeRow(s.id(t, log)), "shared")
+	p.search("#search", "together")
+	p.awaitCount(volumeNames, 1)
+	p.await(volumeRow(s.id(t, data)), "shared: NFS")
+	p.showVolume(s.id(t, data))
+	p.await("#volume-facts", "With NFS", "Read-only on worker-4", "together")
+	p.await("#snapshots", "Group before-upgrade")
+	p.inspect("share")
 }
 
 // backUp backs a snapshot up, and returns the backup's id.

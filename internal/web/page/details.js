@@ -1,9 +1,10 @@
 // The panel of one volume.
 
+import { groupOf } from "./backups.js";
 import { byId, h, render } from "./dom.js";
 import { Feed } from "./feed.js";
 import * as format from "./format.js";
-import { go, hashWith, route } from "./route.js";
+import { go, hashOf, hashWith, route } from "./route.js";
 import { cause } from "./status.js";
 import { drawPlots } from "./traffic.js";
 import {
@@ -71,6 +72,9 @@ function summary({ policy, ...v }) {
     Consumer: orDash(v.consumers.join(", ")),
     Claim: orDash(v.claim),
     ...(v.standby && standby(v.standby)),
+    Shared: v.share && share(v.share),
+    "Schedule group": v.schedule_group && searchLink("volumes", v.schedule_group),
+    "Group snapshot": v.group && searchLink("groups", v.group, groupOf(v)),
     Policy: list(format.count(v.replicas, "replica"), `spread by ${policy.spread}`,
       policy.disk_type && `on ${policy.disk_type}`, policy.encrypted && "encrypted",
       policy.locality === "consumer" && "one replica on the consumer's node"),
@@ -81,6 +85,15 @@ function summary({ policy, ...v }) {
     [v.is_snapshot ? "Snapshot of" : "Clone of"]: v.source_id && volumeLink(v.source_id, v.source_name),
   });
 }
+
+const searchLink = (view, q, label = q) => h("a", { href: hashOf({ view, q }) }, label);
+
+const share = ({ nfs, exporter, readers }) => [
+  nfs ? `With NFS, ${exporter ? `exported by ${exporter}` : "not exported at the moment"}` : "As a block device",
+  readers && note(`Read-only on ${readers.join(", ")}`),
+];
+
+const inGroup = (member) => member.group && note(`Group ${groupOf(member)}`);
 
 function standby(s) {
   return {
@@ -126,7 +139,7 @@ function snapshots({ snapshots, snapshot_count }) {
     kind: "snapshot",
     id: s.id,
     cells: [
-      volumeLink(s.id, s.name),
+      [volumeLink(s.id, s.name), inGroup(s)],
       s.pending ? badge("running", "Being taken") : timeOf(s.taken_at),
       orDash(s.exclusive != null && format.size(s.exclusive)),
     ],
@@ -134,17 +147,18 @@ function snapshots({ snapshots, snapshot_count }) {
   return [table(["Name", "Taken", ">Exclusive"], rows), newest(rows.length, snapshot_count)];
 }
 
-function drawBackups({ listed, backups, count }) {
+function drawBackups({ targets, problems, backups, count }) {
   const rows = backups.map((b) => ({
     kind: "backup",
     id: b.id,
-    cells: [h("code", {}, b.id), timeOf(b.taken_at), badge(b.state), format.size(b.data)],
+    key: `${b.target}/${b.id}`, // a target may be a copy of another
+    cells: [[h("code", {}, b.id), inGroup(b)], b.target, timeOf(b.taken_at), badge(b.state), format.size(b.data)],
   }));
-  const none = listed
-    ? "The target has no backups of this volume"
+  const none = targets.length > 0
+    ? `This volume has no backups in ${targets.join(" or ")}`
     : "To list the backups in a target, run `gabion ui --target TARGET`";
-  render(byId("backup-list"), rows.length > 0
-    ? [table(["Backup", "Taken", "State", ">Data"], rows), newest(rows.length, count)]
+  render(byId("backup-list"), problems.map((text) => note(prose(text))), rows.length > 0
+    ? [table(["Backup", "Target", "Taken", "State", ">Data"], rows), newest(rows.length, count)]
     : note(prose(none)));
 }
 

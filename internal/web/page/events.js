@@ -21,7 +21,7 @@ function event(e) {
     icon(tone),
     h("p", { class: "type" }, h("strong", {}, e.type),
       e.count > 1 && h("span", { class: "tag" }, `×${format.number(e.count)}`)),
-    h("p", { class: "message" }, message(e), e.actor && muted(` by ${e.actor}`), more),
+    h("p", { class: "message" }, e.claim && [h("strong", {}, e.claim), ": "], message(e), e.actor && muted(` by ${e.actor}`), more),
     timeOf(e.time));
 }
 

@@ -1,10 +1,12 @@
 // Connects the route to the endpoints, and the endpoints to the sections of the page.
 
 import { drawActivity } from "./activity.js";
+import { drawCatalog } from "./backups.js";
 import { openVolume } from "./details.js";
 import { byId } from "./dom.js";
 import { drawEvents, drawRecent } from "./events.js";
 import { Feed } from "./feed.js";
+import { drawGroups } from "./groups.js";
 import "./keys.js";
 import { drawRacks } from "./racks.js";
 import { go, hashWith, queryOf, route } from "./route.js";
@@ -28,6 +30,12 @@ const feeds = {
   ],
   events: [
     [feed("view-events", "the events", drawEvents), ({ q, page }) => `api/events${queryOf({ q, page })}`],
+  ],
+  groups: [
+    [feed("view-groups", "the group snapshots", drawGroups), ({ q, page }) => `api/groups${queryOf({ q, page })}`],
+  ],
+  backups: [
+    [feed("view-backups", "the backups", drawCatalog), ({ target, q, page }) => `api/backups${queryOf({ target, q, page })}`],
   ],
 };
 

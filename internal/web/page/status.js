@@ -51,19 +51,24 @@ export function cause(c) {
       }))));
 }
 
+const claimOf = (name, claims = {}) => new Map(Object.entries(claims)).get(name);
+
 /** Returns the problem with its object in front, unless it already begins with it. */
-function problem({ object, problem }) {
+function problem({ object, problem, claims }) {
   if (!object) return problem;
   const subject = format.capital(object);
   const rest = problem.startsWith(`${subject} `) ? problem.slice(subject.length) : `: ${problem}`;
-  return [h("strong", {}, subject), rest];
+  const claim = claimOf(object.match(/^volume (.*)$/)?.[1], claims);
+  return [h("strong", {}, subject), claim && ` (${claim})`, rest];
 }
 
-function affected({ volumes, blocked, examples = [] }) {
+function affected({ volumes, snapshots = 0, blocked, examples = [], claims }) {
+  const counts = [volumes > snapshots && format.count(volumes - snapshots, "volume"), snapshots && format.count(snapshots, "snapshot")];
+  const names = examples.map((name) => claimOf(name, claims) ?? name);
   return [
-    format.count(volumes, "volume"),
+    counts.filter(Boolean).join(" and "),
     blocked && h("strong", {}, `, ${format.number(blocked)} of them blocked`),
-    examples.length > 0 && muted(` (${examples.join(", ")}${volumes > examples.length ? ", …" : ""})`),
+    examples.length > 0 && muted(` (${names.join(", ")}${volumes > examples.length ? ", …" : ""})`),
   ];
 }
 

@@ -7,8 +7,10 @@ import { badge, icon, note, orDash, pager, toneOf, volumeLink } from "./widgets.
 
 const healths = ["healthy", "resyncing", "degraded", "damaged", "blocked"];
 
+const tags = (v) => [v.standby && `standby: ${v.standby.state}`, v.share && (v.share.nfs ? "shared: NFS" : "shared")];
+
 const columns = {
-  name: (v) => [volumeLink(v.id, v.name), v.standby && h("span", { class: "tag" }, `standby: ${v.standby.state}`)],
+  name: (v) => [volumeLink(v.id, v.name), tags(v).map((text) => text && h("span", { class: "tag" }, text))],
   health: (v) => badge(v.health),
   replicas: (v) => (v.health === "unknown" ? v.replicas : `${v.in_sync}/${v.replicas}`),
   size: (v) => format.size(v.size),

@@ -69,8 +69,8 @@ export function table(headings, rows) {
   const align = (i) => ({ class: headings[i].startsWith(">") ? "figure" : null });
   return h("table", {},
     h("thead", {}, h("tr", {}, headings.map((text, i) => h("th", align(i), text.replace(">", ""))))),
-    h("tbody", {}, rows.map(({ kind, id, cells }) =>
-      h("tr", { "data-key": id, [`data-${kind}`]: id },
+    h("tbody", {}, rows.map(({ kind, id, key = id, cells }) =>
+      h("tr", { "data-key": key, [`data-${kind}`]: id },
         cells.map((cell, i) => h("td", align(i), cell))))));
 }
 

@@ -185,7 +185,7 @@ type TargetFlags struct{ backup.Target }
 func AddTargetFlags(cmd *cobra.Command) *TargetFlags {
 	t, f := new(TargetFlags), cmd.Flags()
 	f.StringVar(&t.URL, "target", os.Getenv("GABION_BACKUP_TARGET"),
-		"`DIRECTORY` or s3://BUCKET/PREFIX that holds the backups or, for gabion backup, the name of a target of the servers;\n"+
+		"`DIRECTORY` or s3://BUCKET/PREFIX that holds the backups, or the name of a target of the servers;\n"+
 			"the environment variable GABION_BACKUP_TARGET sets the default")
 	f.Lookup("target").DefValue = "" // the variable may hold a secret by mistake
 	f.StringVar(&t.Endpoint, "endpoint", "", "`URL` of the S3 service (default Amazon S3)")

@@ -11,6 +11,7 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/gabion-storage/gabion/cmd/internal/cli/app"
+	"github.com/gabion-storage/gabion/cmd/internal/cli/backup"
 	"github.com/gabion-storage/gabion/internal/process"
 	"github.com/gabion-storage/gabion/internal/security/kubetrust"
 	"github.com/gabion-storage/gabion/internal/web"
@@ -26,8 +27,9 @@ By default it listens on loopback and has no login, so every user of this machin
 can read it. Reach it from another machine with ssh -L or kubectl port-forward.
 Any other address needs --password-file, and either --tls-dir or --plain-http.
 
-The page lists a volume's backups in the target of its schedule. With --target, it
-lists those in that directory or bucket instead.`
+The page lists the backups in the servers' target "default", and in those that a
+schedule or a standby uses. With --target, it lists only those in that target of
+the servers, directory or bucket.`
 
 // UICommand returns `gabion ui`.
 func UICommand(a *app.App) *cobra.Command {
@@ -41,21 +43,26 @@ func UICommand(a *app.App) *cobra.Command {
 	pod := addPodFlags(f)
 	target := app.AddTargetFlags(cmd)
 	cmd.RunE = a.Action(func(ctx context.Context, _ []string) error {
-		if target.URL != "" {
-			if err := target.Check(); err != nil {
-				return err
-			}
-		}
 		l, err := web.Listen(access)
 		if err != nil {
 			return err
 		}
 		defer l.Close()
+		var config web.Config
+		if target.URL != "" { // a pod has no credentials yet, and must start without the servers
+			if config.Target, err = backup.TargetName(ctx, a, target, !pod.Enabled()); err != nil {
+				return err
+			}
+		}
+		if config.Target == "" {
+			config.Backups = target.Target
+		}
 		serve := func(ctx context.Context, c *client.Client) error {
 			if err := printURL(a, l.URL); err != nil {
 				return err
 			}
-			return web.Serve(ctx, l, web.Config{Cluster: c, Backups: target.Target})
+			config.Cluster = c
+			return web.Serve(ctx, l, config)
 		}
 		if pod.Enabled() {
 			return withEnrolledClient(ctx, a, *pod, serve)
