@@ -17,6 +17,7 @@ var machineCommands = []string{"attach", "attachd", "credentials renew", "csi", 
 // streams has the commands that take - for their file, and how to use that.
 var streams = map[string]string{
 	"volume import":      "write `- --size SIZE < FILE` in its place",
+	"metadata backup":    "write `- > FILE` in its place",
 	"support-bundle":     "write `- > FILE` in its place",
 	"credentials create": "write `--file - > FILE` in its place",
 }

@@ -47,13 +47,17 @@ func metadataBackupCommand(a *app.App) *cobra.Command {
 		Short: "Save the cluster's metadata in a file",
 		Long: `Save the cluster's metadata in a file, for "gabion metadata recover". The file
 describes volumes, disks and servers. It holds no volume data and no tokens. An
-existing file is replaced once the new one is complete and verified.
+existing file is replaced once the new one is complete and verified. With - as
+FILE, the backup goes to standard output.
 
 Without a quorum, the command saves what the answering server knows.`,
 		Example: "  gabion metadata backup /backup/gabion.metadata",
 		Args:    cobra.ExactArgs(1),
 		RunE: a.Action(func(ctx context.Context, args []string) error {
-			if info, err := os.Lstat(args[0]); err == nil && !info.Mode().IsRegular() {
+			if args[0] == "-" && process.IsTerminal(a.Out) {
+				return process.Usagef("standard output is a terminal: redirect it, or name a file")
+			}
+			if info, err := os.Lstat(args[0]); args[0] != "-" && err == nil && !info.Mode().IsRegular() {
 				return fmt.Errorf("%w: %s exists and is not a regular file: choose another name", block.ErrInvalid, args[0])
 			}
 			return a.WithClient(ctx, func(ctx context.Context, c *client.Client) error { return backUpMetadata(ctx, a, c, args[0]) })
@@ -70,11 +74,15 @@ func backUpMetadata(ctx context.Context, a *app.App, c *client.Client, path stri
 	if err != nil {
 		return err
 	}
-	if err := atomicfile.Write(path, file); err != nil {
-		return fmt.Errorf("%w: cannot write %s: %w", block.ErrIO, path, err)
-	}
 	if !header.Confirmed {
 		a.Notice(fmt.Sprintf("no leader confirmed this backup: it has what node %q knows, which may be out of date", header.Node))
+	}
+	if path == "-" {
+		_, err := a.Out.Write(file)
+		return err
+	}
+	if err := atomicfile.Write(path, file); err != nil {
+		return fmt.Errorf("%w: cannot write %s: %w", block.ErrIO, path, err)
 	}
 	v := metadataBackupView{
 		File: path, Size: len(file), ClusterID: state.Cluster().GetClusterId(), Epoch: header.Epoch.Number, Index: state.Index(),
