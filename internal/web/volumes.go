@@ -36,6 +36,7 @@ type volumeRow struct {
 	Standby       *view.Standby `json:"standby,omitempty"` // until its promotion
 	Share         *shareView    `json:"share,omitempty"`
 	ScheduleGroup string        `json:"schedule_group,omitempty"`
+	BackupsFail   bool          `json:"backups_fail,omitempty"` // Health is only about the replicas
 
 	target string // see targetOf
 	text   string // see searchable
@@ -74,6 +75,7 @@ func viewRow(v *metapb.Volume, health *metapb.VolumeHealth, attached []*metapb.A
 	if row.Claim = v.GetClaim().Text(); v.Standby() != nil {
 		row.Standby = view.VolumeOf(v).Standby
 	}
+	row.BackupsFail = v.GetSchedules().GetBackup().GetFailure() != nil
 	row.text = searchable(row.Name, row.Claim, row.Primary, strings.Join(row.Consumers, " "), row.ScheduleGroup)
 	return row
 }

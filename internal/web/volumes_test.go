@@ -149,3 +149,12 @@ func TestBackupsNeedAWorkingTarget(t *testing.T) {
 		t.Error("the repository is not listed")
 	}
 }
+
+func TestRowShowsFailingBackups(t *testing.T) {
+	for _, failure := range []*metapb.ScheduleFailure{nil, {}} {
+		v := &metapb.Volume{Schedules: &metapb.Schedules{Backup: &metapb.ScheduleState{Failure: failure}}}
+		if row := viewRow(v, nil, nil); row.BackupsFail != (failure != nil) {
+			t.Errorf("got %+v", row)
+		}
+	}
+}

@@ -11,7 +11,7 @@ const tags = (v) => [v.standby && `standby: ${v.standby.state}`, v.share && (v.s
 
 const columns = {
   name: (v) => [volumeLink(v.id, v.name), tags(v).map((text) => text && h("span", { class: "tag" }, text))],
-  health: (v) => badge(v.health),
+  health: (v) => [badge(v.health), v.backups_fail && h("span", { class: "tag" }, "backups fail")],
   replicas: (v) => (v.health === "unknown" ? v.replicas : `${v.in_sync}/${v.replicas}`),
   size: (v) => format.size(v.size),
   used: (v) => format.size(v.used),
