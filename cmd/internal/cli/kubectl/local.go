@@ -31,6 +31,9 @@ func (l *Line) refuseLocal() error {
 	if slices.ContainsFunc(machineCommands, func(c string) bool { return strings.HasPrefix(command+" ", c+" ") }) {
 		what, advice = "the command would act on", runDirectly
 	}
+	if command == "detach" && (l.given["node"] == "" || l.has("give-up")) {
+		what, advice = "the command would detach the volume from", "name the consumer with --node, and omit --give-up"
+	}
 	if command == "ui" {
 		what, advice = "the page would listen in", "enable the chart's value ui.enabled"
 	}
