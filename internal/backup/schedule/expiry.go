@@ -25,7 +25,7 @@ func labelOf(p metapb.SchedulePolicy) string {
 type tier struct {
 	periods int
 	start   func(time.Time) time.Time // of the period that has a time in UTC
-	served  map[time.Time]bool        // by start; true if the backup is part of a whole group
+	served  map[time.Time]int         // by start: the most members of a kept backup's group
 }
 
 func tiersOf(p metapb.SchedulePolicy) []tier {
@@ -33,29 +33,38 @@ func tiersOf(p metapb.SchedulePolicy) []tier {
 		return time.Date(t.Year(), t.Month(), t.Day()-days, 0, 0, 0, 0, time.UTC)
 	}
 	return []tier{
-		{p.Daily, func(t time.Time) time.Time { return daysBefore(t, 0) }, map[time.Time]bool{}},
-		{p.Weekly, func(t time.Time) time.Time { return daysBefore(t, int(t.Weekday())) }, map[time.Time]bool{}},
-		{p.Monthly, func(t time.Time) time.Time { return daysBefore(t, t.Day()-1) }, map[time.Time]bool{}},
+		{p.Daily, func(t time.Time) time.Time { return daysBefore(t, 0) }, map[time.Time]int{}},
+		{p.Weekly, func(t time.Time) time.Time { return daysBefore(t, int(t.Weekday())) }, map[time.Time]int{}},
+		{p.Monthly, func(t time.Time) time.Time { return daysBefore(t, t.Day()-1) }, map[time.Time]int{}},
 	}
 }
 
-// keeps must see the backups newest first. It also keeps a period's newest backup of a whole group,
-// as do the other members, and damaged backups that are newer than the good one.
-func (t tier) keeps(b *backup.Backup) bool {
+// keeps must see the backups newest first. It also keeps an older backup of a period if more members
+// of its group have a good one, as they do, and damaged backups that are newer than the good one.
+func (t tier) keeps(b *backup.Backup, members int) bool {
 	start := t.start(b.TakenAt.UTC())
-	whole, served := t.served[start]
-	if served && (whole || !ofWholeGroup(b)) || !served && len(t.served) >= t.periods {
+	most, served := t.served[start]
+	if served && members <= most || !served && len(t.served) >= t.periods {
 		return false
 	}
 	if isGood(b) {
-		t.served[start] = ofWholeGroup(b)
+		t.served[start] = members
 	}
 	return true
 }
 
 func isGood(b *backup.Backup) bool { return b.State == backup.Finished && !b.Suspect }
 
-func ofWholeGroup(b *backup.Backup) bool { return b.GroupID != "" && b.GroupOmitted == 0 }
+// goodMembers counts the good backups of each group that omitted no volume, by the group's id.
+func goodMembers(list []backup.Backup) map[string]int {
+	members := map[string]int{}
+	for _, b := range list {
+		if b.GroupID != "" && b.GroupOmitted == 0 && isGood(&b) {
+			members[b.GroupID]++
+		}
+	}
+	return members
+}
 
 // expiredBackups returns the ids of the backups that retention deletes, newest first. It considers
 // only the schedule's backups up to newest, and spares those written after cutoff. Suspect and
@@ -68,11 +77,11 @@ func expiredBackups(list []backup.Backup, newest backup.Backup, p metapb.Schedul
 		return !covered || b.State == backup.Unreadable || b.ClusterID != newest.ClusterID || b.VolumeID != newest.VolumeID || b.TakenAt.After(newest.TakenAt)
 	})
 	slices.SortStableFunc(own, func(a, b backup.Backup) int { return b.TakenAt.Compare(a.TakenAt) })
-	good, tiers := 0, tiersOf(p)
+	good, tiers, members := 0, tiersOf(p), goodMembers(list)
 	for _, b := range own {
 		kept := good < p.Keep
 		for _, t := range tiers {
-			kept = t.keeps(&b) || kept
+			kept = t.keeps(&b, members[b.GroupID]) || kept
 		}
 		surplus := !kept || b.State == backup.Unfinished
 		if surplus && b.ID != newest.ID && !b.StartedAt.After(cutoff) && !b.FinishedAt.After(cutoff) {

@@ -75,16 +75,18 @@ func lastOmitted(v *metadata.View, kind metapb.ScheduleKind, vol *metapb.Volume)
 }
 
 // newGroup returns the group snapshot with which a job begins, or nil if the volume is in no group.
-// It fails for a volume that the group leaves out.
+// It fails for an unavailable volume, which would hold up its group or one of its target's turns.
 func (a *attempt) newGroup() (*metapb.CreateGroup, error) {
 	v := a.View()
-	key := groupOf(v, a.kind, a.vol)
+	key, obstacle := groupOf(v, a.kind, a.vol), a.obstaclesIn(v)
+	if why := obstacle(a.vol); why != "" && a.state().GetRunning() == nil {
+		if key == (groupKey{}) {
+			return nil, fmt.Errorf("no snapshot can be taken, because %s", why)
+		}
+		return nil, fmt.Errorf("schedule group %q continues without this volume, because %s", key.name, why)
+	}
 	if key == (groupKey{}) {
 		return nil, nil
-	}
-	obstacle := a.obstaclesIn(v)
-	if why := obstacle(a.vol); why != "" && a.state().GetRunning() == nil {
-		return nil, fmt.Errorf("schedule group %q continues without this volume, because %s", key.name, why)
 	}
 	present, omitted := obstacle.split(v, a.kind, groupsIn(v, a.kind)[key])
 	g, suffix := &metapb.CreateGroup{Id: block.NewUUID().String(), Omitted: omitted}, ""

@@ -8,6 +8,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/backup"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
@@ -145,4 +146,32 @@ func TestPendingGroupIsAbandoned(t *testing.T) {
 			}
 		})
 	}
+}
+
+// The group of 23:00, the day's last, never gets the backup of one member.
+func TestTiersKeepAGroupThatAllMembersHave(t *testing.T) {
+	var list []backup.Backup
+	add := func(volume string, hours ...int) {
+		for _, hour := range hours {
+			b := backupAt(time.Date(2026, 1, 1, hour, 0, 0, 0, time.UTC))
+			b.VolumeID, b.GroupID = volume, b.ID
+			list = append(list, b)
+		}
+	}
+	add("cache", 21, 22, 24)
+	add("db", 21, 22, 23, 24)
+	newest := list[len(list)-1]
+	if got := expiredBackups(list, newest, metapb.SchedulePolicy{Keep: 1, Daily: 2}, newest.TakenAt); len(got) != 1 || got[0] != "2026-01-01 21:00" {
+		t.Errorf("db expires %q", got)
+	}
+}
+
+func TestUnavailableVolumeWithoutAGroupFailsAtOnce(t *testing.T) {
+	w, _, cache := newShop(t, &metapb.Policy{BackupSchedule: "1h"})
+	leave := &metapb.SetPolicy{VolumeId: cache.GetId(), Changes: &metapb.Policy{ScheduleGroup: "none"}}
+	if _, err := w.apply(&metapb.Command{Kind: &metapb.Command_SetPolicy{SetPolicy: leave}}); err != nil {
+		t.Fatal(err)
+	}
+	w.without(cache, 1)
+	w.wantEvents(metadata.BackupFailed, 1, `"cache"`, "no snapshot can be taken")
 }

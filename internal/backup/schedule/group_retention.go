@@ -1,19 +1,47 @@
 package schedule
 
 import (
+	"context"
 	"slices"
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/backup"
+	"github.com/gabion-storage/gabion/internal/backup/jobs"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
+
+// listForRetention returns the volume's backups. If it has tiers, it adds those of the rest of its
+// group, so that all members choose the same backup of a period.
+func (a *attempt) listForRetention(ctx context.Context, target jobs.Target) ([]backup.Backup, error) {
+	list, err := target.List(ctx, a.vol.GetId())
+	v := a.View()
+	p, key := v.Schedule(a.vol, backups), groupOf(v, backups, a.vol)
+	if err != nil || key == (groupKey{}) || p.Daily+p.Weekly+p.Monthly == 0 {
+		return list, err
+	}
+	for _, other := range groupsIn(v, backups)[key] {
+		if other.GetId() == a.vol.GetId() {
+			continue
+		}
+		more, err := target.List(ctx, other.GetId())
+		if err != nil {
+			return nil, err
+		}
+		list = append(list, more...)
+		a.progress()
+	}
+	return list, nil
+}
 
 // expiredSparingGroups is expiredBackups, without the backups that other volumes may need to form a
 // whole group. Backups of partial groups displace only each other.
 func expiredSparingGroups(v *metadata.View, vol *metapb.Volume, list []backup.Backup, newest backup.Backup, cutoff time.Time) []string {
 	p, partial := v.Schedule(vol, backups), func(b backup.Backup) bool { return b.GroupOmitted > 0 }
 	expired, spared := expiredBackups(list, newest, p, cutoff), map[string]bool{}
+	if len(expired) == 0 {
+		return nil
+	}
 	surplus := expired
 	if slices.ContainsFunc(list, partial) {
 		surplus = expiredBackups(slices.DeleteFunc(slices.Clone(list), partial), newest, p, cutoff)

@@ -75,7 +75,7 @@ func (a *attempt) unstored(snapshot *metapb.Volume) backup.Backup {
 // expireBackups deletes the surplus backups among those up to the newest. It decides again before
 // each deletion, because deletions take long and the policy may change meanwhile.
 func (a *attempt) expireBackups(ctx context.Context, target jobs.Target, newest backup.Backup) error {
-	list, err := target.List(ctx, a.vol.GetId())
+	list, err := a.listForRetention(ctx, target)
 	for err == nil {
 		v := a.View()
 		vol := volumeOf(v, a.vol.GetId())
