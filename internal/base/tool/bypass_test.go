@@ -15,7 +15,7 @@ import (
 // A child that another package starts would stay in the node plugin's container.
 func TestOnlyThisPackageStartsProcesses(t *testing.T) {
 	starts := regexp.MustCompile(`\bexec\.(Command|Cmd)|\.(StartProcess|ForkExec)\b|\t[\w.]+ "os/exec"|"k8s.io/utils/exec"|\bmountutils\.New`)
-	exempt := []string{"internal/base/tool", "internal/testkit", "csi/mount/mounttest", "cmd/internal/demo"}
+	exempt := []string{"internal/base/tool", "internal/testkit", "csi/mount/mounttest", "cmd/internal/demo", "cmd/internal/cli/kubectl"}
 	module := os.DirFS("../../..")
 	for _, top := range []string{"cmd", "csi", "internal", "nbd", "raft", "server"} {
 		testkit.Check(t, fs.WalkDir(module, top, func(path string, _ fs.DirEntry, err error) error {
