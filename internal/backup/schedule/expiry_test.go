@@ -58,7 +58,7 @@ func TestRetentionOverTwoYears(t *testing.T) {
 		t.Run(fmt.Sprint("seed=", seed), func(t *testing.T) {
 			r := rand.New(rand.NewPCG(seed, 0))
 			p := metapb.SchedulePolicy{Keep: 1 + r.IntN(8), Daily: r.IntN(15), Weekly: r.IntN(9), Monthly: r.IntN(25)}
-			step := []time.Duration{5, 12, 24, 24, 7 * 24}[r.IntN(5)] * time.Hour
+			step := time.Duration([]int{5, 12, 24, 24, 7 * 24}[r.IntN(5)]) * time.Hour
 			start := time.Date(2027, 1, 1+r.IntN(365), 0, 0, 0, 0, time.UTC)
 			var stored, history []backup.Backup
 			for at := start; at.Before(start.AddDate(2, 0, 0)); at = at.Add(step) {

@@ -71,7 +71,7 @@ type paddedGzip struct {
 
 func (r *paddedGzip) Read(p []byte) (n int, err error) {
 	for n == 0 && err == nil && len(p) > 0 {
-		if n, err = r.member.Read(p); err == io.EOF {
+		if n, err = r.member.Read(p); errors.Is(err, io.EOF) {
 			err = r.nextMember()
 		}
 	}
@@ -92,7 +92,7 @@ func (r *paddedGzip) nextMember() error {
 
 func (r *paddedGzip) openMember() error {
 	err := r.member.Reset(r.from)
-	if r.member.Multistream(false); err == io.EOF {
+	if r.member.Multistream(false); errors.Is(err, io.EOF) {
 		return io.ErrUnexpectedEOF
 	}
 	return err
@@ -110,6 +110,6 @@ func (r *endsOnce) Read(p []byte) (int, error) {
 		return 0, io.ErrUnexpectedEOF
 	}
 	n, err := r.from.Read(p)
-	r.ended = n == 0 && err == io.EOF
+	r.ended = n == 0 && errors.Is(err, io.EOF)
 	return n, err
 }
