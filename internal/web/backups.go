@@ -15,6 +15,7 @@ const maxBackups = 100
 
 // backupsView has the backups of one volume.
 type backupsView struct {
+	Listed   bool         `json:"listed"`   // there are Targets
 	Targets  []string     `json:"targets"`  // that were listed
 	Problems []string     `json:"problems"` // of the others
 	Backups  []backupView `json:"backups"`  // the newest, newest first
@@ -54,7 +55,7 @@ func (s *site) backupsReader(id string) reader[backupsView] {
 				out.Backups = append(out.Backups, viewBackup(name, b))
 			}
 		}
-		if len(out.Targets) == 0 {
+		if out.Listed = len(out.Targets) > 0; !out.Listed {
 			return out, err
 		}
 		slices.SortStableFunc(out.Backups, func(a, b backupView) int { return b.TakenAt.Compare(a.TakenAt) })

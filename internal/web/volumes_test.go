@@ -135,7 +135,7 @@ func TestDetailsOfAVolume(t *testing.T) {
 func TestBackupsNeedAWorkingTarget(t *testing.T) {
 	c, path := newFakeCluster(), "/api/volumes/"+volumeID(0)+"/backups"
 	c.addVolume("db")
-	if len(data[backupsView](t, c.handler(t), path).Targets) > 0 {
+	if data[backupsView](t, c.handler(t), path).Listed {
 		t.Error("backups are listed without a target")
 	}
 	config := Config{Cluster: c, Backups: backup.Target{URL: t.TempDir(), Init: true}}
@@ -145,7 +145,7 @@ func TestBackupsNeedAWorkingTarget(t *testing.T) {
 	if _, err := backup.OpenOrCreate(t.Context(), config.Backups); err != nil {
 		t.Fatal(err)
 	}
-	if len(data[backupsView](t, newHandler(t.Context(), config), path).Targets) == 0 {
+	if !data[backupsView](t, newHandler(t.Context(), config), path).Listed {
 		t.Error("the repository is not listed")
 	}
 }
