@@ -65,7 +65,7 @@ func TestStandby(t *testing.T) {
 func (s *space) leads(pod string) {
 	s.Helper()
 	s.until(pod+" does not lead", func(ctx context.Context) error {
-		leases, err := there.Client.CoordinationV1().Leases(lab.Namespace).List(ctx, metav1.ListOptions{})
+		leases, err := there.Client.CoordinationV1().Leases(lab.Namespace).List(ctx, metav1.ListOptions{FieldSelector: "metadata.name!=gabion-claim-events"})
 		if err != nil {
 			return err
 		}
