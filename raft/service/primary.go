@@ -231,7 +231,7 @@ func (s *Service) ReportFull(ctx context.Context, in *metapb.ReportFullRequest) 
 	if !query.PlansMoves(v) {
 		return &metapb.ReportFullResponse{Remedy: metapb.ReportFullResponse_NONE}, nil
 	}
-	if freeing, err := s.purger.MakeRoom(ctx, v.Volume(id), disk.GetId()); freeing || err != nil {
+	if retry, err := s.purger.MakeRoom(ctx, v.Volume(id), disk.GetId()); retry || err != nil {
 		return &metapb.ReportFullResponse{Remedy: metapb.ReportFullResponse_MOVE}, err
 	}
 	w := planner.Waiting{Volume: id, Disk: disk.GetId(), Runs: in.GetRuns()}

@@ -84,29 +84,32 @@ func hasSnapshots(v *metadata.View, vol *metapb.Volume) bool {
 	})
 }
 
-// MakeRoom purges all deleted volumes on the disk where a volume's write has no room. An empty id
-// means the full disks that the volume could use. It reports whether space is about to be freed.
-func (p *Purger) MakeRoom(ctx context.Context, writer *metapb.Volume, disk string) (freeing bool, _ error) {
+// MakeRoom purges all deleted volumes on the disk where a volume's write had no room. An empty id
+// means the full disks that the volume could use. It reports whether a recent purge makes a retry
+// worthwhile. That includes a disk which has room by now, because the refusal may be older.
+func (p *Purger) MakeRoom(ctx context.Context, writer *metapb.Volume, disk string) (retry bool, _ error) {
 	v := p.View()
 	for _, d := range v.Disks() {
-		if d.GetId() != disk && (disk != "" || !p.lacksOnlyRoom(v, d, writer)) {
+		if d.GetId() != disk && (disk != "" || !p.suits(v, d, writer)) {
 			continue
 		}
-		for _, vol := range purgeableOn(p.View(), d.GetId()) {
-			if err := p.purgeForSpace(ctx, vol); err != nil {
-				return false, err
+		if disk != "" || placement.AboveHighWater(d) || d.GetAvailable() < v.Cluster().GetExtentSize() {
+			for _, vol := range purgeableOn(p.View(), d.GetId()) {
+				if err := p.purgeForSpace(ctx, vol); err != nil {
+					return false, err
+				}
 			}
 		}
-		freeing = freeing || p.purgedWithin(d.GetId(), freeingLimit)
+		retry = retry || p.purgedWithin(d.GetId(), freeingLimit)
 	}
-	return freeing, nil
+	return retry, nil
 }
 
-// lacksOnlyRoom reports whether a full disk could otherwise hold new data of a volume.
-func (p *Purger) lacksOnlyRoom(v *metadata.View, d *metapb.Disk, vol *metapb.Volume) bool {
+// suits reports whether a disk could hold new data of a volume, if it had room.
+func (p *Purger) suits(v *metadata.View, d *metapb.Disk, vol *metapb.Volume) bool {
 	rack := query.RequiredRack(vol)
-	return (placement.AboveHighWater(d) || d.GetAvailable() < v.Cluster().GetExtentSize()) && p.Nodes.Usable(v, d) &&
-		!placement.Leaves(d) && placement.OfType(d, vol.Wanted()) && (rack == "" || v.Node(d.GetNode()).GetRack() == rack)
+	return p.Nodes.Usable(v, d) && !placement.Leaves(d) && placement.OfType(d, vol.Wanted()) &&
+		(rack == "" || v.Node(d.GetNode()).GetRack() == rack)
 }
 
 // purgeable returns the deleted volumes that no quorum recovery has put in doubt, the oldest first.

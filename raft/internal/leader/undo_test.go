@@ -84,6 +84,18 @@ func TestPurgerTakesTheOldestVolumesOfAFullDisk(t *testing.T) {
 	expect(23 * time.Hour)
 }
 
+// A primary's report may arrive after the heartbeat that shows the freed space.
+func TestWriteRefusedBeforeAPurgeTookEffectIsRetried(t *testing.T) {
+	l := newIdleLeader(t)
+	p := l.deleteInOrder(6)
+	l.fillFirstDisk(6, placement.HighWater)
+	testkit.Check(t, p.Round(t.Context()))
+	l.fillFirstDisk(6, 0.5)
+	if !testkit.Must(p.MakeRoom(t.Context(), l.Fleet.View().VolumeByName("v1"), "")) {
+		t.Error("the write fails, although the purge has made room")
+	}
+}
+
 func TestPurgerLimitsTheDeletedVolumes(t *testing.T) {
 	l := newIdleLeader(t)
 	l.Fleet = statetest.NewFleet(t, 3, 1, l.now)
