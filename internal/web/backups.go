@@ -29,6 +29,7 @@ type backupView struct {
 	TakenAt time.Time `json:"taken_at,omitzero"`
 	Data    int64     `json:"data"`
 	membership
+	Unchecked bool `json:"unchecked,omitempty"` // the group may be partial
 }
 
 // backupsReader asks all targets at once, so that a broken one hides no other's backups.
@@ -52,7 +53,7 @@ func (s *site) backupsReader(id string) reader[backupsView] {
 				out.Problems, err = append(out.Problems, fmt.Sprintf("Cannot read target %s: %v", name, errs[i])), errs[i]
 			}
 			for _, b := range slices.Backward(lists[i]) {
-				out.Backups = append(out.Backups, viewBackup(name, b))
+				out.Backups = append(out.Backups, viewBackup(name, b, nil))
 			}
 		}
 		if out.Listed = len(out.Targets) > 0; !out.Listed {
@@ -74,12 +75,18 @@ func (s *site) targetsFor(ctx context.Context, id string) (own string, names []s
 	if err != nil {
 		return "", nil, err
 	}
-	own = targetOf(r.GetVolume())
-	return own, s.targets.names(append([]*volumeRow{{target: own}}, s.volumes.within(listingPatience).value()...)), nil
+	own, names = targetOf(r.GetVolume()), s.targets.names(s.inventory.within(listingPatience).value())
+	if own != "" && !slices.Contains(names, own) {
+		names = append(names, own)
+	}
+	return own, names, nil
 }
 
-func viewBackup(target string, b backup.Backup) backupView {
-	out := backupView{b.ID, target, string(b.State), b.TakenAt, b.Data, membership{b.GroupName, b.GroupOmitted > 0}}
+// viewBackup takes the groups of the whole target, or nil if only one volume was listed.
+func viewBackup(target string, b backup.Backup, groups backup.Groups) backupView {
+	out := backupView{ID: b.ID, Target: target, State: string(b.State), TakenAt: b.TakenAt, Data: b.Data}
+	out.membership = membership{b.GroupName, b.GroupOmitted > 0 || groups != nil && groups.Partial(b)}
+	out.Unchecked = groups == nil && b.GroupID != "" && !out.Partial
 	if b.Suspect && b.State == backup.Finished {
 		out.State = "suspect"
 	}

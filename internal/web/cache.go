@@ -42,11 +42,18 @@ func (r reading[T]) value() (data T) {
 type pace struct{ lifetime, timeout time.Duration }
 
 var (
-	paceLive    = pace{time.Second, 5 * time.Second}
-	paceListing = pace{3 * time.Second, 20 * time.Second}
-	paceBackups = pace{30 * time.Second, 20 * time.Second}
-	paceGroups  = pace{15 * time.Second, 20 * time.Second}
-	paceCatalog = pace{5 * time.Minute, 5 * time.Minute} // it reads every backup's record
+	paceLive      = pace{time.Second, 5 * time.Second}
+	paceListing   = pace{3 * time.Second, 20 * time.Second}
+	paceBackups   = pace{30 * time.Second, 20 * time.Second}
+	paceGroups    = pace{15 * time.Second, 20 * time.Second}
+	paceInventory = pace{10 * time.Second, 20 * time.Second}
+	paceCatalog   = pace{5 * time.Minute, 5 * time.Minute} // it reads every backup's record
+)
+
+// Each read that fails after more than costlyRead doubles the pause, up to maxBackoff.
+const (
+	costlyRead = 30 * time.Second
+	maxBackoff = time.Hour
 )
 
 // listingPatience is how long an endpoint waits for a listing that it can do without.
@@ -64,6 +71,7 @@ type cache[T any] struct {
 	mu      sync.Mutex // held during a read, so that other requests wait for its result
 	last    reading[T]
 	expires time.Time
+	backoff time.Duration // the last pause after a costly failure; 0 after a success
 
 	published atomic.Pointer[reading[T]] // a copy of last, for those who cannot wait
 }
@@ -94,7 +102,13 @@ func (c *cache[T]) get() reading[T] {
 	default:
 		c.last.Error = err.Error()
 	}
-	if err != nil && ctx.Err() == nil { // a repair should show soon
+	switch took := min(time.Since(began), c.pace.timeout); {
+	case err == nil:
+		c.backoff = 0
+	case took > costlyRead:
+		c.backoff = min(2*max(c.backoff, took), maxBackoff)
+		rest = c.backoff
+	default: // a repair should show soon
 		rest = min(rest, paceBackups.lifetime)
 	}
 	c.expires = time.Now().Add(rest)

@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"maps"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -32,7 +33,8 @@ func TestTabsShareReadsAndNobodyPollsWithoutThem(t *testing.T) {
 			"GetStatus": 1, "ListNodes": 1, "ListDisks": 1, "GetRebalance": 1, "ListEvents": 1,
 			"GetVolume":               2, // the details, and the target of the backups
 			"GetTraffic":              2, // the cluster's and the volume's
-			"ListVolumes":             3, // the scrubs, the groups, and the volume's snapshots
+			"ListVolumes":             5, // the scrubs, the groups, the volume's snapshots, the inventory's two
+			"ListBackupPolicies":      1,
 			"ListVolumes with health": 1,
 		}
 		if !maps.Equal(c.calls, want) {
@@ -51,6 +53,27 @@ func TestASlowLeaderIsAskedLessOften(t *testing.T) {
 		}
 		if n := c.calls["ListVolumes with health"]; n != 2 {
 			t.Errorf("%d listings of 10 s in a minute", n)
+		}
+	})
+}
+
+func TestAListingThatTimesOutBacksOff(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var pauses []int
+		ended := time.Now()
+		c := newCache(t.Context(), paceCatalog, func(ctx context.Context) (int, error) {
+			if pauses = append(pauses, int(time.Since(ended).Minutes())); len(pauses) != 6 {
+				<-ctx.Done()
+			}
+			ended = time.Now()
+			return 0, ctx.Err()
+		})
+		want := []int{0, 10, 20, 40, 60, 60, 5, 10} // the sixth read succeeds
+		for ; len(pauses) < len(want); time.Sleep(time.Minute) {
+			c.get()
+		}
+		if !slices.Equal(pauses, want) {
+			t.Errorf("pauses of %v minutes, want %v", pauses, want)
 		}
 	})
 }

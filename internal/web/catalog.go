@@ -8,6 +8,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/backup"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -33,8 +34,9 @@ type catalogRow struct {
 func (s *site) catalogReader(target string) reader[[]catalogRow] {
 	return func(ctx context.Context) (rows []catalogRow, err error) {
 		all, err := s.targets.list(ctx, target, "")
+		groups := backup.GroupsIn(all)
 		for _, b := range slices.Backward(all) {
-			row := catalogRow{backupView: viewBackup(target, b), VolumeID: b.VolumeID, Volume: b.VolumeName, Claim: b.Claim()}
+			row := catalogRow{backupView: viewBackup(target, b, groups), VolumeID: b.VolumeID, Volume: b.VolumeName, Claim: b.Claim()}
 			row.text = searchable(row.Volume, row.Claim, row.Group, row.State)
 			rows = append(rows, row)
 		}
@@ -48,8 +50,8 @@ func (s *site) serveCatalog(r *http.Request) (reading[catalogView], error) {
 	if err != nil {
 		return reading[catalogView]{}, err
 	}
-	volumes := s.volumes.within(listingPatience).value()
-	out := catalogView{Targets: s.targets.names(volumes)}
+	known := s.inventory.within(listingPatience).value()
+	out := catalogView{Targets: s.targets.names(known)}
 	out.Target = cmp.Or(r.URL.Query().Get("target"), out.Targets[0])
 	var listing reading[[]catalogRow]
 	if slices.Contains(out.Targets, out.Target) {
@@ -60,7 +62,7 @@ func (s *site) serveCatalog(r *http.Request) (reading[catalogView], error) {
 	out.ListedAt = listing.ReadAt
 	out.pageView = find(listing.value(), q.page, func(b catalogRow) bool { return q.matches(b.text, b.ID) })
 	for i, row := range out.Rows {
-		out.Rows[i].Exists = slices.ContainsFunc(volumes, func(v *volumeRow) bool { return v.ID == row.VolumeID })
+		out.Rows[i].Exists = known.live[row.VolumeID]
 	}
 	return reading[catalogView]{Data: &out, ReadAt: listing.ReadAt, Error: listing.Error}, nil
 }

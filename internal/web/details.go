@@ -62,7 +62,7 @@ type replicaView struct {
 // membership names the group of a snapshot.
 type membership struct {
 	Group   string `json:"group,omitempty"`
-	Partial bool   `json:"partial,omitempty"` // the group has left volumes out
+	Partial bool   `json:"partial,omitempty"` // the group lacks a volume's snapshot or backup
 }
 
 func membershipOf(v *metapb.Volume) membership {

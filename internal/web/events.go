@@ -1,6 +1,7 @@
 package web
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"net/http"
@@ -30,15 +31,35 @@ type eventView struct {
 	text string // see searchable
 }
 
-// eventsReader reads the whole history, newest first.
+// eventsReader reads the whole history, newest first. The overview polls it, so it asks for the
+// inventory only until that is newer than every volume in the history.
 func (s *site) eventsReader() reader[[]eventView] {
-	claims := claimIndex{cluster: s.cluster}
+	var claims map[string]string // by volume id; it keeps those of purged volumes
+	var newIDAt time.Time
 	return func(ctx context.Context) ([]eventView, error) {
 		r, err := apiclient.ListEvents(ctx, s.cluster, &metapb.ListEventsRequest{})
-		claims.learn(ctx, view.All(func(g *metapb.EventGroup) string { return g.GetFirst().GetVolumeId() }, r.GetGroups()))
-		events := view.All(func(g *metapb.EventGroup) eventView { return viewEvent(g, claims.byVolume[g.GetFirst().GetVolumeId()]) }, r.GetGroups())
+		if err != nil {
+			return nil, err
+		}
+		mentioned := map[string]string{}
+		for _, g := range r.GetGroups() {
+			id := g.GetFirst().GetVolumeId()
+			if _, seen := claims[id]; !seen && id != "" {
+				newIDAt = time.Now()
+			}
+			mentioned[id] = claims[id]
+		}
+		known := s.inventory.peek().value()
+		if known.began.Before(newIDAt) {
+			known = s.inventory.within(listingPatience).value() // events must also show without a leader
+		}
+		claims = mentioned
+		for id, claim := range claims {
+			claims[id] = cmp.Or(known.claims[id], claim)
+		}
+		events := view.All(func(g *metapb.EventGroup) eventView { return viewEvent(g, claims[g.GetFirst().GetVolumeId()]) }, r.GetGroups())
 		slices.Reverse(events)
-		return events, err
+		return events, nil
 	}
 }
 

@@ -42,11 +42,13 @@ func (s *site) readGroups(ctx context.Context) ([]groupRow, error) {
 			}
 		}
 	})
+	if err != nil || len(members) == 0 {
+		return []groupRow{}, err
+	}
 	groups := apiclient.Groups(members)
 	slices.SortStableFunc(groups, func(a, b []*metapb.Volume) int { return cmp.Compare(b[0].GetCreatedAt(), a[0].GetCreatedAt()) })
-	claims := claimIndex{cluster: s.cluster}
-	claims.learn(ctx, view.All(func(m *metapb.Volume) string { return m.GetSource().GetVolumeId() }, members))
-	return view.All(func(members []*metapb.Volume) groupRow { return viewGroup(members, claims.byVolume) }, groups), err
+	claims := s.inventory.within(listingPatience).value().claims
+	return view.All(func(members []*metapb.Volume) groupRow { return viewGroup(members, claims) }, groups), nil
 }
 
 func viewGroup(members []*metapb.Volume, claims map[string]string) groupRow {

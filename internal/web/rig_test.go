@@ -27,6 +27,8 @@ type fakeCluster struct {
 	nodes       []*metapb.Node
 	disks       []*metapb.Disk
 	volumes     []*metapb.Volume
+	deleted     []*metapb.Volume
+	policies    []*metapb.BackupPolicyUse
 	snapshots   []*metapb.Volume
 	health      map[string]*metapb.VolumeHealth // by volume id
 	attachments map[string][]*metapb.Attachment // likewise
@@ -94,6 +96,10 @@ func (c *fakeCluster) ListEvents(ctx context.Context, _ *metapb.ListEventsReques
 	return &metapb.ListEventsResponse{Groups: c.events}, c.call(ctx, "ListEvents")
 }
 
+func (c *fakeCluster) ListBackupPolicies(ctx context.Context, _ *metapb.ListBackupPoliciesRequest, _ ...grpc.CallOption) (*metapb.ListBackupPoliciesResponse, error) {
+	return &metapb.ListBackupPoliciesResponse{Policies: c.policies}, c.call(ctx, "ListBackupPolicies")
+}
+
 func (c *fakeCluster) GetTraffic(ctx context.Context, in *metapb.GetTrafficRequest, _ ...grpc.CallOption) (*metapb.GetTrafficResponse, error) {
 	out := &metapb.GetTrafficResponse{Total: c.traffic.GetTotal(), SilentNodes: c.traffic.GetSilentNodes()}
 	for _, v := range c.traffic.GetVolumes() {
@@ -106,6 +112,9 @@ func (c *fakeCluster) GetTraffic(ctx context.Context, in *metapb.GetTrafficReque
 
 func (c *fakeCluster) ListVolumes(ctx context.Context, in *metapb.ListVolumesRequest, _ ...grpc.CallOption) (*metapb.ListVolumesResponse, error) {
 	all := c.volumes
+	if in.Deleted {
+		all = c.deleted
+	}
 	if in.Snapshots {
 		all = nil
 		for _, s := range c.snapshots {

@@ -64,15 +64,21 @@ func paginate[T any](rows []T, page int) pageView[T] {
 	return pageView[T]{append([]T{}, head(rows[offset:], pageSize)...), page, offset, len(rows)}
 }
 
-// find returns a page of the rows that match.
+// find is paginate for the rows that match. It holds only one page of them at a time.
 func find[T any](all []T, page int, match func(T) bool) pageView[T] {
-	var rows []T
+	out := pageView[T]{Rows: make([]T, 0, pageSize), Page: 1}
 	for _, row := range all {
-		if match(row) {
-			rows = append(rows, row)
+		if !match(row) {
+			continue
+		}
+		if len(out.Rows) == pageSize && out.Page < page {
+			out.Rows, out.Page, out.Offset = out.Rows[:0], out.Page+1, out.Matches
+		}
+		if out.Matches++; len(out.Rows) < pageSize {
+			out.Rows = append(out.Rows, row)
 		}
 	}
-	return paginate(rows, page)
+	return out
 }
 
 // serveSearch answers a request for a page of a cached list.

@@ -55,6 +55,7 @@ type site struct {
 	scrubs    *cache[[]taskView]
 	events    *cache[[]eventView]
 	volumes   *cache[[]*volumeRow]
+	inventory *cache[inventory]
 	groups    *cache[[]groupRow]
 
 	details       *cacheSet[detailsView]
@@ -75,6 +76,7 @@ func newHandler(ctx context.Context, config Config) http.Handler {
 	s.events = newCache(ctx, paceListing, s.eventsReader())
 	s.groups = newCache(ctx, paceGroups, s.readGroups)
 	s.volumes = newCache(ctx, paceListing, s.readVolumes)
+	s.inventory = newCache(ctx, paceInventory, s.readInventory)
 	s.details = newCacheSet(ctx, paceLive, s.detailsReader)
 	s.volumeTraffic = newCacheSet(ctx, paceLive, s.trafficReader)
 	s.backups = newCacheSet(ctx, paceBackups, s.backupsReader)

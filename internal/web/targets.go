@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"maps"
 	"slices"
 	"sync"
 
@@ -33,19 +34,14 @@ func (t *targets) fixed() string {
 	return t.Target
 }
 
-// names returns the targets that the page shows. The API does not list those of the servers, so these
-// are the ones that volumes use, and then the default.
-func (t *targets) names(volumes []*volumeRow) []string {
+// names returns the targets that the page shows. The API does not list those of the servers, so
+// these are the ones in use, and then the default.
+func (t *targets) names(known inventory) []string {
 	if name := t.fixed(); name != "" {
 		return []string{name}
 	}
-	var names []string
-	for _, v := range volumes {
-		if v.target != "" && !slices.Contains(names, v.target) {
-			names = append(names, v.target)
-		}
-	}
-	if slices.Sort(names); !slices.Contains(names, metapb.DefaultBackupTarget) {
+	names := slices.Sorted(maps.Keys(known.targets))
+	if !slices.Contains(names, metapb.DefaultBackupTarget) {
 		names = append(names, metapb.DefaultBackupTarget)
 	}
 	return names
@@ -56,10 +52,16 @@ func targetOf(v *metapb.Volume) string {
 	if v.Standby() != nil {
 		return view.VolumeOf(v).Standby.Target
 	}
-	if policy := v.GetPolicy(); policy.GetBackupSchedule() != "" {
-		return cmp.Or(policy.GetBackupTarget(), metapb.DefaultBackupTarget)
+	ofBackupPolicy := v.GetSchedules().GetBackup().GetTarget()
+	return cmp.Or(scheduledTarget(v.GetPolicy()), ofBackupPolicy)
+}
+
+// scheduledTarget returns the target of a policy's backup schedule, if it has one.
+func scheduledTarget(policy *metapb.Policy) string {
+	if policy.GetBackupSchedule() == "" {
+		return ""
 	}
-	return v.GetSchedules().GetBackup().GetTarget() // of a backup policy
+	return cmp.Or(policy.GetBackupTarget(), metapb.DefaultBackupTarget)
 }
 
 // list returns the backups of one volume or, without an id, of all.

@@ -38,8 +38,7 @@ type volumeRow struct {
 	ScheduleGroup string        `json:"schedule_group,omitempty"`
 	BackupsFail   bool          `json:"backups_fail,omitempty"` // Health is only about the replicas
 
-	target string // see targetOf
-	text   string // see searchable
+	text string // see searchable
 }
 
 type volumesView struct {
@@ -70,7 +69,7 @@ func viewRow(v *metapb.Volume, health *metapb.VolumeHealth, attached []*metapb.A
 		ID: v.GetId(), Name: v.GetName(), Health: word(health.GetState()), InSync: health.GetReplicas(), Replicas: v.Wanted().GetReplicas(),
 		Size: v.GetPolicy().UsableSize(v.GetSize()), Used: v.GetUsed(), Primary: health.GetPrimary(),
 		Consumers: view.All((*metapb.Attachment).GetNode, metapb.OnePerNode(attached)),
-		Share:     viewShare(v, attached), ScheduleGroup: v.GetPolicy().GetScheduleGroup(), target: targetOf(v),
+		Share:     viewShare(v, attached), ScheduleGroup: v.GetPolicy().GetScheduleGroup(),
 	}
 	if row.Claim = v.GetClaim().Text(); v.Standby() != nil {
 		row.Standby = view.VolumeOf(v).Standby

@@ -93,7 +93,11 @@ const share = ({ nfs, exporter, readers }) => [
   readers && note(`Read-only on ${readers.join(", ")}`),
 ];
 
-const inGroup = (member) => member.group && note(`Group ${groupOf(member)}`);
+const inGroup = (member) => member.group && note(`Group ${groupOf(member)}`, member.unchecked && [
+  " (may be partial: ",
+  h("a", { href: hashOf({ view: "backups", target: member.target, q: member.group }) }, "check"),
+  ")",
+]);
 
 function standby(s) {
   return {
