@@ -159,7 +159,8 @@ func (s *Service) RevertVolume(ctx context.Context, in *metapb.RevertVolumeReque
 		}
 		if vol.GetOverwrite().GetRunning() && vol.GetOverwrite().GetSnapshotId() == snapshot.String() {
 			err := s.stopOverwrite(ctx, vol, "an operator reverted the volume")
-			if v = s.machine.View(); err != nil || v.Volume(snapshot) == nil { // then nothing was written
+			// Deleting a pending snapshot ends the restore before it has written anything.
+			if v = s.machine.View(); err != nil || v.Volume(snapshot) == nil && !sameOverwrite(vol, v.Volume(id)) {
 				return v.Volume(id), err
 			}
 		}

@@ -78,3 +78,25 @@ func TestRevertNeedsAReachableSnapshot(t *testing.T) {
 		t.Errorf("the volume lost its data: %v", got)
 	}
 }
+
+// After a quorum recovery, the snapshot of an unfinished restore in place can be deleted.
+func TestRevertOfASuspendedOverwriteNeedsItsSnapshot(t *testing.T) {
+	t.Parallel()
+	w, d, _, v := mates(t, 3)
+	p := w.serve(v, "n2", d...)
+	overwrite := &metapb.OverwriteVolumeRequest{VolumeId: v, SnapshotId: proc, Load: &metapb.Load{Origin: "backup"}}
+	_, err := w.service.proposeUndo(t.Context(), "a restore", &metapb.UndoCommand{Kind: &metapb.UndoCommand_Overwrite{Overwrite: overwrite}})
+	wantError(t, err, nil)
+	cut := p.asked()
+	p.take(cut)
+	p.finish(cut)
+	recovered, err := metadata.NewEpoch(w.service.machine.View(), metadata.Epoch{Number: 1, Keep: []string{"n1"}})
+	wantError(t, err, nil)
+	w.create("lost", gib) // takes the log index that the new epoch has used
+	w.service.machine.state.Restore(recovered)
+	_, err = w.DeleteVolume(t.Context(), &metapb.DeleteVolumeRequest{Volume: &metapb.VolumeRef{Id: proc}})
+	wantError(t, err, nil)
+
+	_, err = w.RevertVolume(t.Context(), &metapb.RevertVolumeRequest{VolumeId: v, SnapshotId: proc, Version: w.volume("v").Volume.Version})
+	wantError(t, err, block.ErrNotFound)
+}
