@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"fmt"
 
-	"github.com/gabion-storage/gabion/internal/base/text"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -133,10 +132,7 @@ func (d *draft) claimName(v *volume) error {
 }
 
 // displacedName is the name of a volume that lost its own to another.
-func displacedName(v *metapb.Volume) string {
-	suffix := "." + v.Id[:8]
-	return text.Truncate(v.Name, maxName-len(suffix)) + suffix
-}
+func displacedName(v *metapb.Volume) string { return withSuffix(v.Name, "."+v.Id[:8]) }
 
 func checkRecovery(v *View, vol *volume) error {
 	if vol.closed() && (v.epoch == 0 || !vol.unserved() || vol.pending() || len(vol.attachments)+len(vol.Cuts) > 0 ||

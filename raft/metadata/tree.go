@@ -18,6 +18,7 @@ type (
 	byDisk      struct{}
 	byVolume    struct{}
 	byDescent   struct{}
+	byDeletion  struct{}
 	byTypedRack struct{}
 )
 
@@ -28,6 +29,10 @@ func (byVolume) Compare(a, b block.VolumeID) int { return a.Compare(b.UUID) }
 
 func (byDescent) Compare(a, b descent) int {
 	return cmp.Or(a.ancestor.Compare(b.ancestor.UUID), a.volume.Compare(b.volume.UUID))
+}
+
+func (byDeletion) Compare(a, b deletion) int {
+	return cmp.Or(cmp.Compare(a.at, b.at), a.volume.Compare(b.volume.UUID))
 }
 
 func (byTypedRack) Compare(a, b typedRack) int {
@@ -41,6 +46,7 @@ func emptyView() *View {
 		volumes:    immutable.NewSortedMap[block.VolumeID, *volume](byVolume{}),
 		names:      immutable.NewSortedMap[string, block.VolumeID](byString{}),
 		busy:       immutable.NewSortedMap[block.VolumeID, *volume](byVolume{}),
+		deleted:    immutable.NewSortedMap[deletion, *metapb.Volume](byDeletion{}),
 		descents:   immutable.NewSortedMap[descent, struct{}](byDescent{}),
 		groups:     immutable.NewSortedMap[string, block.VolumeID](byString{}),
 		tombstones: immutable.NewSortedMap[block.VolumeID, uint64](byVolume{}),

@@ -41,8 +41,23 @@ func (v *volume) deleted() bool { return v.GetDeletion() != nil }
 
 func (v *volume) awaitsClaim() bool { return v.GetBinding() == metapb.Volume_AWAITS_CLAIM }
 
-// Deleted yields the volumes that are deleted but not purged, in id order.
-func (v *View) Deleted() iter.Seq[*metapb.Volume] { return matching(v.busy, (*volume).deleted) }
+// deletion is a key in the index of deleted volumes.
+type deletion struct {
+	at     int64
+	volume block.VolumeID
+}
+
+func (v *volume) deletion() deletion { return deletion{v.Deletion.GetDeletedAt(), v.id} }
+
+// indexDeleted adds or updates the entry of a deleted volume. undelete and remove drop it.
+func (d *draft) indexDeleted(v *volume) {
+	if v.deleted() {
+		d.deleted = d.deleted.Set(v.deletion(), v.Volume)
+	}
+}
+
+// Deleted yields the volumes that are deleted but not purged, the earliest deletion first.
+func (v *View) Deleted() iter.Seq[*metapb.Volume] { return values(v.deleted) }
 
 // Unclaimed yields the undeleted volumes that wait for their claims, in id order.
 func (v *View) Unclaimed() iter.Seq[*metapb.Volume] { return matching(v.busy, (*volume).awaitsClaim) }
@@ -68,12 +83,14 @@ func (d *draft) softDelete(v *volume, purgeAt int64) error {
 
 // freeName returns a name with a label and an id appended. It shortens the id if that name is free.
 func (v *View) freeName(name, label, id string) string {
-	join := func(suffix string) string { return text.Truncate(name, maxName-len(suffix)) + suffix }
-	if short := join(label + id[:8]); v.VolumeByName(short) == nil {
+	if short := withSuffix(name, label+id[:8]); v.VolumeByName(short) == nil {
 		return short
 	}
-	return join(label + id)
+	return withSuffix(name, label+id)
 }
+
+// withSuffix appends to a name, which it shortens as needed.
+func withSuffix(name, suffix string) string { return text.Truncate(name, maxName-len(suffix)) + suffix }
 
 // rename stores a changed volume under a name.
 func (d *draft) rename(v *volume, name string) error {
@@ -104,6 +121,7 @@ func (d *draft) undelete(c *metapb.UndeleteVolumeRequest) (*metapb.Volume, error
 	if err := d.rename(next, cmp.Or(c.Name, v.Deletion.Name)); err != nil {
 		return nil, err
 	}
+	d.deleted = d.deleted.Delete(v.deletion())
 	d.addProvisioned(next.Volume, next.WantedSize)
 	d.emitVolume(volumeUndeleted, next, v.grant.GetNode(), "volume %q was undeleted", next.Name)
 	return next.Volume, nil
@@ -111,9 +129,9 @@ func (d *draft) undelete(c *metapb.UndeleteVolumeRequest) (*metapb.Volume, error
 
 // awaiting returns the undeleted volume that waits for a claim, or nil.
 func (v *View) awaiting(claim *metapb.Claim) *volume {
-	for vol := range values(v.busy) {
-		if vol.awaitsClaim() && vol.Claim.Text() == claim.Text() {
-			return vol
+	for vol := range v.Unclaimed() {
+		if vol.Claim.Text() == claim.Text() {
+			return v.lookupText(vol.Id)
 		}
 	}
 	return nil

@@ -28,10 +28,11 @@ type View struct {
 	disks      *immutable.SortedMap[block.DiskID, disk]
 	numbered   []block.DiskID // the disk with number n at n-1; only grows
 	volumes    *immutable.SortedMap[block.VolumeID, *volume]
-	names      *immutable.SortedMap[string, block.VolumeID]  // of exactly the volumes
-	busy       *immutable.SortedMap[block.VolumeID, *volume] // exactly the volumes that are busy
-	descents   *immutable.SortedMap[descent, struct{}]       // of exactly the volumes with a source
-	groups     *immutable.SortedMap[string, block.VolumeID]  // of exactly the members of group snapshots
+	names      *immutable.SortedMap[string, block.VolumeID]   // of exactly the volumes
+	busy       *immutable.SortedMap[block.VolumeID, *volume]  // exactly the volumes that are busy
+	deleted    *immutable.SortedMap[deletion, *metapb.Volume] // exactly the deleted volumes
+	descents   *immutable.SortedMap[descent, struct{}]        // of exactly the volumes with a source
+	groups     *immutable.SortedMap[string, block.VolumeID]   // of exactly the members of group snapshots
 	tombstones *immutable.SortedMap[block.VolumeID, uint64]
 	consumers  *immutable.SortedMap[string, *metapb.Consumer]
 	outages    *immutable.SortedMap[string, *metapb.Outage] // of the nodes that are recorded as down

@@ -90,6 +90,7 @@ func pinnedTo(p *metapb.Policy, rack string) string {
 // account adds a volume to the indexes and to the totals.
 func (d *draft) account(v *volume) {
 	d.indexBusy(v)
+	d.indexDeleted(v)
 	d.joinFamily(v)
 	d.joinGroup(v)
 	d.addProvisioned(v.Volume, v.WantedSize)
@@ -250,6 +251,7 @@ func (d *draft) remove(v *volume) {
 	d.leaveFamily(v)
 	d.leaveGroup(v)
 	d.volumes, d.names, d.busy = d.volumes.Delete(v.id), d.names.Delete(v.Name), d.busy.Delete(v.id)
+	d.deleted = d.deleted.Delete(v.deletion())
 	d.tombstones = d.tombstones.Set(v.id, d.index)
 	d.addProvisioned(v.Volume, -v.WantedSize)
 	d.emitVolume(VolumeDeleted, v, v.grant.GetNode(), "volume %q was deleted", v.Name)
@@ -293,5 +295,6 @@ func (v *volume) changed() *volume {
 func (d *draft) store(v *volume) *metapb.Volume {
 	d.volumes = d.volumes.Set(v.id, v)
 	d.indexBusy(v)
+	d.indexDeleted(v)
 	return v.Volume
 }

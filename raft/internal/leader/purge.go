@@ -1,7 +1,6 @@
 package leader
 
 import (
-	"cmp"
 	"context"
 	"slices"
 	"sync"
@@ -38,8 +37,9 @@ type Purger struct {
 
 // Round is to be called every PurgeEvery.
 func (p *Purger) Round(ctx context.Context) error {
+	var deleted purgeableByDisk
 	for _, d := range p.View().Disks() {
-		if err := p.relieve(ctx, d); err != nil {
+		if err := p.relieve(ctx, d, &deleted); err != nil {
 			return err
 		}
 	}
@@ -56,13 +56,13 @@ func (p *Purger) Round(ctx context.Context) error {
 
 // relieve purges the oldest deleted volumes on a disk that is above the high-water mark. One with
 // snapshots frees little space without them, so it stays until the disk is nearly full.
-func (p *Purger) relieve(ctx context.Context, d *metapb.Disk) error {
+func (p *Purger) relieve(ctx context.Context, d *metapb.Disk, deleted *purgeableByDisk) error {
 	v, id := p.View(), d.GetId()
 	if !placement.AboveHighWater(d) || !p.Nodes.Usable(v, d) || !p.Nodes.Usage.Known(id) || p.purgedWithin(id, freeingPause) {
 		return nil
 	}
 	used := d.GetCapacity() - d.GetAvailable()
-	for _, vol := range purgeableOn(v, id) {
+	for _, vol := range deleted.on(v, id) {
 		limit := placement.HighWater
 		if hasSnapshots(v, vol) {
 			limit = nearlyFull
@@ -88,13 +88,14 @@ func hasSnapshots(v *metadata.View, vol *metapb.Volume) bool {
 // means the full disks that the volume could use. It reports whether a recent purge makes a retry
 // worthwhile. That includes a disk which has room by now, because the refusal may be older.
 func (p *Purger) MakeRoom(ctx context.Context, writer *metapb.Volume, disk string) (retry bool, _ error) {
+	var deleted purgeableByDisk
 	v := p.View()
 	for _, d := range v.Disks() {
 		if d.GetId() != disk && (disk != "" || !p.suits(v, d, writer)) {
 			continue
 		}
 		if disk != "" || placement.AboveHighWater(d) || d.GetAvailable() < v.Cluster().GetExtentSize() {
-			for _, vol := range purgeableOn(p.View(), d.GetId()) {
+			for _, vol := range deleted.on(p.View(), d.GetId()) {
 				if err := p.purgeForSpace(ctx, vol); err != nil {
 					return false, err
 				}
@@ -114,17 +115,26 @@ func (p *Purger) suits(v *metadata.View, d *metapb.Disk, vol *metapb.Volume) boo
 
 // purgeable returns the deleted volumes that no quorum recovery has put in doubt, the oldest first.
 func purgeable(v *metadata.View) []*metapb.Volume {
-	list := slices.SortedFunc(v.Deleted(), func(a, b *metapb.Volume) int {
-		return cmp.Compare(a.GetDeletion().GetDeletedAt(), b.GetDeletion().GetDeletedAt())
-	})
-	return slices.DeleteFunc(list, func(vol *metapb.Volume) bool { return vol.GetDeletion().GetPurgeAt() == 0 })
+	return slices.DeleteFunc(slices.Collect(v.Deleted()), func(vol *metapb.Volume) bool { return vol.GetDeletion().GetPurgeAt() == 0 })
 }
 
-// purgeableOn is like purgeable, for the volumes with data on a disk.
-func purgeableOn(v *metadata.View, disk string) []*metapb.Volume {
-	return slices.DeleteFunc(purgeable(v), func(vol *metapb.Volume) bool {
-		return !slices.ContainsFunc(v.Copies(query.ID(vol.GetId())), func(m *metapb.Member) bool { return m.GetDiskId() == disk })
-	})
+// purgeableByDisk divides the result of purgeable among the disks that hold the volumes' data.
+type purgeableByDisk struct {
+	view  *metadata.View
+	lists map[string][]*metapb.Volume
+}
+
+// on visits the deleted volumes once for each View, however many disks are full.
+func (b *purgeableByDisk) on(v *metadata.View, disk string) []*metapb.Volume {
+	if b.view != v {
+		b.view, b.lists = v, map[string][]*metapb.Volume{}
+		for _, vol := range purgeable(v) {
+			for _, m := range v.Copies(query.ID(vol.GetId())) {
+				b.lists[m.GetDiskId()] = append(b.lists[m.GetDiskId()], vol)
+			}
+		}
+	}
+	return b.lists[disk]
 }
 
 func (p *Purger) purgeForSpace(ctx context.Context, vol *metapb.Volume) error {
