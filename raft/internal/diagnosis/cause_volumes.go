@@ -19,7 +19,7 @@ func (c *cause) exportVolumes(out *metapb.Cause) {
 	for i, vol := range volumes {
 		if i < causeExamples { // a volume that is the object is the only one
 			out.Examples = append(out.Examples, vol.GetName())
-			if vol.GetClaim() != nil {
+			if servesClaim(vol) {
 				out.Claims[vol.GetName()] = vol.GetClaim().Text()
 			}
 		}
@@ -62,8 +62,11 @@ func (c *cause) describeObject() string {
 
 // volumeName refers to a volume in a sentence, as "shop/orders (pvc-1)" if it has a claim.
 func volumeName(vol *metapb.Volume) string {
-	if vol.GetClaim() == nil {
+	if !servesClaim(vol) {
 		return vol.GetName()
 	}
 	return vol.GetClaim().Text() + " (" + vol.GetName() + ")"
 }
+
+// servesClaim is false for a deleted volume, whose claim may have another volume by now.
+func servesClaim(vol *metapb.Volume) bool { return vol.GetClaim() != nil && vol.GetDeletion() == nil }

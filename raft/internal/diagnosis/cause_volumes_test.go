@@ -14,11 +14,13 @@ func TestAffectedVolumes(t *testing.T) {
 		return &metapb.Volume{Id: name, Name: name, Snapshot: true, Source: &metapb.Source{VolumeId: db.Id}, Schedules: &metapb.Schedules{MadeBy: by}}
 	}
 	base, hourly := snapshot("base", metapb.ScheduleKind_SCHEDULE_BACKUP), snapshot("hourly", metapb.ScheduleKind_SCHEDULE_SNAPSHOT)
+	deleted := &metapb.Volume{Id: "2", Name: "pvc-0.deleted-2", Claim: db.Claim, Deletion: &metapb.Deletion{}}
 	for want, volumes := range map[string]map[*metapb.Volume]bool{
 		"2 1 0 [pvc-1 hourly] map[pvc-1:shop/orders]": {db: false, base: false, hourly: false},
 		"1 0 1 [pvc-1] map[pvc-1:shop/orders]":        {db: true, base: true},
 		"2 1 1 [base pvc-1] map[pvc-1:shop/orders]":   {db: false, base: true},
 		"1 1 0 [base] map[]":                          {base: false},
+		"1 0 1 [pvc-0.deleted-2] map[]":               {deleted: true},
 	} {
 		c := (&cause{kind: nodeDown, volumes: volumes}).export()
 		if got := fmt.Sprint(c.Volumes, c.Snapshots, c.BlockedVolumes, c.Examples, c.Claims); got != want {
