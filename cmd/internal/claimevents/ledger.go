@@ -23,6 +23,7 @@ type entry struct {
 	toldAt    time.Time // or when the problem was found
 	differsAt time.Time // since when found has differed from told; zero: it does not
 	retryAt   time.Time // zero: the last attempt did not fail
+	unbound   bool      // the last attempt found no claim
 }
 
 // ledgerOf returns what existing events have told the claims.
@@ -82,18 +83,26 @@ func (l ledger) due(now time.Time, interval time.Duration) []*entry {
 		return now.Before(e.retryAt) || !settled && !expiring
 	})
 	slices.SortFunc(due, func(a, b *entry) int {
-		return cmp.Or(a.retryAt.Compare(b.retryAt), cmp.Compare(a.rank(), b.rank()), a.toldAt.Compare(b.toldAt))
+		return cmp.Or(cmp.Compare(a.class(), b.class()), a.retryAt.Compare(b.retryAt), cmp.Compare(a.rank(), b.rank()), a.toldAt.Compare(b.toldAt))
 	})
 	return due
 }
 
-// rank puts new warnings first, by the replicas that are left, then recoveries, then repetitions.
-func (e *entry) rank() uint32 {
+// class puts changes first, then repetitions, then the volumes that had no claim.
+func (e *entry) class() int {
 	switch {
+	case e.unbound:
+		return 2
 	case e.found == e.told:
+		return 1
+	}
+	return 0
+}
+
+// rank puts new warnings first, by the replicas that are left.
+func (e *entry) rank() uint32 {
+	if e.found == e.told || !e.found.warning {
 		return math.MaxUint32
-	case !e.found.warning:
-		return math.MaxUint32 - 1
 	}
 	return e.replicas
 }

@@ -65,6 +65,7 @@ type reporter struct {
 
 	names    map[string]string // of PersistentVolumes, by volume id
 	listedAt time.Time
+	listErr  error // of the last listing
 }
 
 // Run reports until ctx ends. Several controllers may run it concurrently.
@@ -124,10 +125,11 @@ func (r *reporter) listVolumes(ctx context.Context) (pages []*metapb.ListVolumes
 func (r *reporter) report(ctx context.Context, now time.Time) (failure error) {
 	due := r.ledger.due(now, r.Interval)
 	for _, e := range due[:min(len(due), eventsPerRound)] {
-		switch err := r.tell(ctx, e, now); {
+		err := r.tell(ctx, e, now)
+		switch e.unbound = errors.Is(err, block.ErrNotFound); {
 		case err == nil:
 			e.told, e.toldAt, e.differsAt, e.retryAt = e.found, now, time.Time{}, time.Time{}
-		case errors.Is(err, block.ErrNotFound):
+		case e.unbound:
 			e.told, e.retryAt = finding{}, now.Add(unboundRounds*r.Interval)
 		case errors.Is(err, block.ErrUnavailable): // spare a busy API server
 			e.retryAt = now.Add(settleRounds * r.Interval)
@@ -159,13 +161,16 @@ func (r *reporter) claimOf(ctx context.Context, e *entry, now time.Time) (kube.R
 	}
 	if now.Sub(r.listedAt) >= unboundRounds*r.Interval {
 		names, err := r.API.PersistentVolumes(ctx, driver.Name)
-		if r.listedAt = now; err != nil {
+		if r.listedAt, r.listErr = now, err; err != nil {
 			return claim, err
 		}
 		r.names = names
 	}
 	if name := r.names[e.volumeID]; name != "" {
 		return r.API.Claim(ctx, name, e.volumeID)
+	}
+	if r.listErr != nil { // not wrapped, because the error of an earlier round must not end this one
+		return claim, fmt.Errorf("the last listing of PersistentVolumes failed: %v", r.listErr)
 	}
 	return claim, block.ErrNotFound
 }

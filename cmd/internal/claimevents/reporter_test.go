@@ -30,6 +30,7 @@ type world struct {
 	events      []kube.Event
 	calls, seen int
 	loseAnswer  bool
+	failListing error
 	stop        map[string]func()
 }
 
@@ -114,6 +115,9 @@ func (w *world) Claim(_ context.Context, name, id string) (kube.Reference, error
 
 func (w *world) PersistentVolumes(context.Context, string) (map[string]string, error) {
 	defer w.call()()
+	if w.failListing != nil {
+		return nil, w.failListing
+	}
 	return w.bound, nil
 }
 
@@ -193,6 +197,28 @@ func TestOnlyBoundClaimsAreTold(t *testing.T) {
 		w.bound = map[string]string{"0": "rebound"}
 		w.expect(10*time.Minute, "claim-0")
 	})
+}
+
+func TestFailedListingDoesNotLoseARecovery(t *testing.T) {
+	inWorld(t, 1, func(w *world) {
+		w.listing.Health[0].Replicas, w.bound["0"] = 2, "static"
+		w.expect(soon, "RedundancyLost")
+		w.stop[w.lease.Spec.Holder]()
+		w.listing.Health[0].Replicas, w.failListing = 3, block.ErrUnavailable
+		w.expect(5 * time.Minute)
+		w.failListing = nil
+		w.expect(15*time.Minute, "RedundancyRestored")
+	})
+}
+
+func TestRetriedWarningComesBeforeRepetitions(t *testing.T) {
+	now, warning := time.Now(), finding{warning: true}
+	retried, repeated := &entry{found: warning, retryAt: now}, &entry{found: warning, told: warning}
+	unbound := &entry{found: warning, retryAt: now.Add(-time.Minute), unbound: true}
+	l := ledger{{volumeID: "1"}: retried, {volumeID: "2"}: repeated, {volumeID: "3"}: unbound}
+	if due := l.due(now, DefaultInterval); !slices.Equal(due, []*entry{retried, repeated, unbound}) {
+		t.Errorf("the first of %d is %+v", len(due), due[0])
+	}
 }
 
 func TestTenThousandVolumes(t *testing.T) {
