@@ -39,6 +39,8 @@ func TestClaimsGetTheirUndeletedVolumes(t *testing.T) {
 	cli(t, s, "volume", "set", "shop/orders", "--iops", "700")
 	remove(orders, orders, users, provision("pvc-3", "blog", "orders", 32*mib))
 	remove(provision("pvc-4", "shop", "orders", 32*mib))
+	mentions(t, cli(t, s, "events", "--volume", "shop/users"), "VolumeSoftDeleted", "pvc-2")
+	mentions(t, cliRefuses(t, s, 1, "events", "--volume", "shop/orders"), "2 deleted volumes")
 	empty := provision("pvc-5", "shop", "orders", 32*mib)
 
 	mentions(t, cliRefuses(t, s, 1, "volume", "undelete", "--namespace", "shop"), orders.VolumeId, "Nothing was undeleted")

@@ -15,6 +15,7 @@ import (
 	"github.com/gabion-storage/gabion/cmd/internal/cli/app"
 	"github.com/gabion-storage/gabion/cmd/internal/progress"
 	"github.com/gabion-storage/gabion/internal/apiclient"
+	"github.com/gabion-storage/gabion/internal/base/text"
 	"github.com/gabion-storage/gabion/internal/base/units"
 	"github.com/gabion-storage/gabion/internal/eventlog"
 	"github.com/gabion-storage/gabion/internal/process"
@@ -298,17 +299,29 @@ func (e *eventFilter) request(ctx context.Context, c metapb.MetadataClient) (q *
 }
 
 // claimedVolume returns the id of the volume whose claim is the filter, or "" if the filter is a name.
-// Without a leader, it is one.
+// Without a leader, it is one. A deleted volume counts only if the claim has no other.
 func (e *eventFilter) claimedVolume(ctx context.Context, c metapb.MetadataClient) (string, error) {
 	if !apiclient.MayBeClaim(e.volume) {
 		return "", nil
 	}
 	ctx, cancel := context.WithTimeout(ctx, lookupTimeout)
 	defer cancel()
-	if r, asClaim, err := apiclient.VolumeByNameOrClaim(ctx, c, e.volume); asClaim {
+	r, asClaim, err := apiclient.VolumeByNameOrClaim(ctx, c, e.volume)
+	if asClaim {
 		return r.GetVolume().GetId(), err
 	}
-	return "", nil
+	if !errors.Is(err, block.ErrNotFound) {
+		return "", nil
+	}
+	deleted, err := apiclient.ListDeleted(ctx, c, func(v *metapb.Volume) bool { return v.GetClaim().Text() == e.volume })
+	switch len(deleted) {
+	case 0:
+		return "", err
+	case 1:
+		return deleted[0].GetId(), err
+	}
+	return "", fmt.Errorf("%w: %d deleted volumes record the claim %s: give the id of one from `gabion volume deleted`",
+		block.ErrInvalid, len(deleted), text.Quote(e.volume))
 }
 
 func (e *eventFilter) diskID(ctx context.Context, c metapb.MetadataClient) (string, error) {

@@ -23,7 +23,7 @@ func deletedCommand(a *app.App) *cobra.Command {
 		Use: "deleted", Short: "List the deleted volumes that can be undeleted", Args: cobra.NoArgs,
 		Long: "List the deleted volumes that can be undeleted, the oldest first. The cluster purges\nthem earlier than shown if it needs their space.",
 		RunE: a.ClientAction(func(ctx context.Context, c *client.Client, _ []string) error {
-			list, err := listDeleted(ctx, c, func(*metapb.Volume) bool { return true })
+			list, err := apiclient.ListDeleted(ctx, c, func(*metapb.Volume) bool { return true })
 			if err != nil {
 				return err
 			}
@@ -39,20 +39,9 @@ func deletedCommand(a *app.App) *cobra.Command {
 	}
 }
 
-// listDeleted returns the deleted volumes that match, the oldest first.
-func listDeleted(ctx context.Context, c *client.Client, match func(*metapb.Volume) bool) ([]*metapb.Volume, error) {
-	list, err := apiclient.ListVolumes(ctx, c, &metapb.ListVolumesRequest{Deleted: true})
-	// An older leader lists the other volumes instead.
-	list = slices.DeleteFunc(list, func(v *metapb.Volume) bool { return v.GetDeletion() == nil || !match(v) })
-	slices.SortStableFunc(list, func(a, b *metapb.Volume) int {
-		return cmp.Compare(a.GetDeletion().GetDeletedAt(), b.GetDeletion().GetDeletedAt())
-	})
-	return list, err
-}
-
 // findDeleted returns the deleted volume with a name, an id or a claim.
 func findDeleted(ctx context.Context, c *client.Client, given string) (*metapb.Volume, error) {
-	list, err := listDeleted(ctx, c, func(v *metapb.Volume) bool {
+	list, err := apiclient.ListDeleted(ctx, c, func(v *metapb.Volume) bool {
 		return slices.Contains([]string{v.GetId(), v.GetName(), v.GetDeletion().GetName(), v.GetClaim().Text()}, given)
 	})
 	if err != nil {
@@ -148,7 +137,7 @@ func (u undeleter) volume(ctx context.Context, given, name string) error {
 // namespace changes nothing unless the choice is clear for every claim. It skips the claims that
 // have an undeleted volume, so that repeating it finishes an interrupted run.
 func (u undeleter) namespace(ctx context.Context, namespace string) error {
-	list, err := listDeleted(ctx, u.api, func(v *metapb.Volume) bool {
+	list, err := apiclient.ListDeleted(ctx, u.api, func(v *metapb.Volume) bool {
 		return v.GetClaim().GetNamespace() == namespace && !slices.ContainsFunc(u.live[v.GetClaim().Text()], func(o *metapb.Volume) bool {
 			return o.GetBinding() != metapb.Volume_BINDING_UNSPECIFIED
 		})
