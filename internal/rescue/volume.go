@@ -5,6 +5,7 @@ import (
 	"crypto/sha256"
 	"fmt"
 	"slices"
+	"time"
 
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
@@ -17,11 +18,12 @@ type Volume struct {
 	Name  string         `json:"name,omitempty"`
 	Claim string         `json:"claim,omitempty"` // NAMESPACE/NAME
 	// Kind is "volume" or "snapshot". It is empty if no disk has a layout record.
-	Kind      string   `json:"kind,omitempty"`
-	Size      int64    `json:"size"`                 // 0 if no image is usable
-	BlockSize int      `json:"block_size,omitempty"` // 0 if no layout record has it
-	Encrypted bool     `json:"encrypted,omitempty"`
-	Disks     []string `json:"disks,omitempty"` // the paths of those with a usable image
+	Kind      string    `json:"kind,omitempty"`
+	Size      int64     `json:"size"`                 // 0 if no image is usable
+	BlockSize int       `json:"block_size,omitempty"` // 0 if no layout record has it
+	CreatedAt time.Time `json:"-"`                    // zero without a layout record
+	Encrypted bool      `json:"encrypted,omitempty"`
+	Disks     []string  `json:"disks,omitempty"` // the paths of those with a usable image
 	// Needs lists the disks whose absence, age or damage prevents a proof.
 	Needs  []block.DiskID `json:"needs_disks,omitempty"`
 	Notes  []string       `json:"notes,omitempty"`
@@ -89,6 +91,7 @@ func (d *Disks) openVolume(id block.VolumeID) *volume {
 		}
 		v.record, _ = metapb.ParseDescription(id, l.Description) // it may be empty, and then says nothing
 		v.BlockSize, v.Claim = int(v.record.GetPolicy().GetBlockSize()), v.record.GetClaim().Text()
+		v.CreatedAt = time.Unix(0, v.record.GetCreatedAt())
 	}
 	v.explainProof()
 	return v

@@ -1,6 +1,7 @@
 package cluster_test
 
 import (
+	"fmt"
 	"os"
 	"path/filepath"
 	"strings"
@@ -28,9 +29,12 @@ func TestOutageIsToldByClaim(t *testing.T) {
 
 	mentions(t, cli(t, n1, "status", "--all"), "none blocked: shop/orders (pvc-1)", "volume shop/orders (pvc-1): It is degraded")
 	mentions(t, cli(t, n1, "events", "--volume", "shop/orders"), "VolumeCreated")
-	if shown := cli(t, n1, "volume", "show", "shop/orders"); strings.Count(shown, "\nwarning")+strings.Count(shown, "\nerror") != 1 {
-		t.Errorf("want one problem:\n%s", shown)
-	}
+	testkit.Succeeds(t, patience, func() error {
+		if shown := cli(t, n1, "volume", "show", "shop/orders"); strings.Count(shown, "\nwarning")+strings.Count(shown, "\nerror") != 1 {
+			return fmt.Errorf("want one problem:\n%s", shown)
+		}
+		return nil
+	})
 
 	var disks []string
 	for _, s := range c.Servers {
@@ -39,7 +43,7 @@ func TestOutageIsToldByClaim(t *testing.T) {
 	}
 	image := filepath.Join(tempDir(t), "image")
 	mentions(t, cli(t, n1, append([]string{"rescue", "list"}, disks...)...), "shop/orders")
-	cli(t, n1, append([]string{"rescue", "assemble", "shop/orders", image}, disks...)...)
+	mentions(t, system(t, gabionPath, append([]string{"rescue", "assemble", "shop/orders", image}, disks...)...), "only volume on these disks is pvc-1, created 2")
 	if !strings.HasPrefix(string(testkit.Must(os.ReadFile(image))), data) {
 		t.Error("the rescued image lacks the data")
 	}

@@ -121,6 +121,10 @@ func rescueAssemble(ctx context.Context, a *app.App, volume, file string, paths 
 	if err != nil {
 		return err
 	}
+	if r.Claim == volume && r.Name != volume {
+		a.Notice(fmt.Sprintf("the claim's only volume on these disks is %s, created %s; if the claim was recreated later, its data is on other disks",
+			text.Quote(r.Name), app.LocalTime(r.CreatedAt)))
+	}
 	if err := a.Print(r, func(t *app.Table) { fillRescueResult(t, r) }); err != nil || r.Whole {
 		return err
 	}
