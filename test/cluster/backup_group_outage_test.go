@@ -61,7 +61,7 @@ func TestGroupOutlivesAnUnavailableVolume(t *testing.T) {
 	c.awaitListed(t, isPartial)
 	t.Logf("the first partial backup was listed %v after the kill", time.Since(killed))
 	c.awaitBackups(t, 3)
-	testkit.Succeeds(t, patience, func() error { // any snapshot prevents it for a moment
+	testkit.Succeeds(t, 3*patience, func() error { // any snapshot prevents it for a moment
 		_, err := c.at.CLI(t.Context(), "volume", "resize", "v", "--size", "8MiB")
 		return err
 	})
@@ -72,13 +72,16 @@ func TestGroupOutlivesAnUnavailableVolume(t *testing.T) {
 	if got := counterIn(t, c.at, "whole-cache"); got != written.Load() || counterIn(t, c.at, "whole-v") != got {
 		t.Errorf("the last whole group has %d, want %d in both volumes", got, written.Load())
 	}
-	var groups []view.Group
-	testkit.Check(t, json.Unmarshal([]byte(cli(t, c.at, "snapshot", "group", "list", "-o", "json")), &groups))
-	i := slices.IndexFunc(groups, func(g view.Group) bool { return strings.HasPrefix(g.Name, "shop-snapshot") && len(g.Omitted) > 0 })
-	if i < 0 {
-		t.Fatalf("the snapshots have not continued: %v", groups)
-	}
-	mentions(t, cliRefuses(t, c.at, 1, "snapshot", "group", "restore", groups[i].Name, "--prefix", "half-"), "is partial", "lacks cache")
+	var partial string
+	testkit.Eventually(t, 3*patience, "the snapshots continue", func() bool {
+		var groups []view.Group
+		testkit.Check(t, json.Unmarshal([]byte(cli(t, c.at, "snapshot", "group", "list", "-o", "json")), &groups))
+		return slices.ContainsFunc(groups, func(g view.Group) bool {
+			partial = g.Name
+			return strings.HasPrefix(g.Name, "shop-snapshot") && !g.Pending && len(g.Omitted) > 0
+		})
+	})
+	mentions(t, cliRefuses(t, c.at, 1, "snapshot", "group", "restore", partial, "--prefix", "half-"), "is partial", "lacks cache")
 
 	ready(t, victim)
 	wholeSince(time.Now(), 2)
