@@ -68,3 +68,18 @@ func TestPaddingAndFrames(t *testing.T) {
 		}
 	}
 }
+
+func TestFormatsThatQEMUWrites(t *testing.T) {
+	testkit.Need(t, "qemu-img")
+	raw := file(t, disk(1<<20, map[int]string{5: "data"}))
+	for format, name := range map[string]string{
+		"qcow": "qcow2", "qcow2": "qcow2", "qed": "QED", "vdi": "VDI", "vhdx": "VHDX", "vpc": "VHD", "parallels": "Parallels",
+		"vmdk": "VMDK", "vmdk -o subformat=streamOptimized": "VMDK", "vmdk -o subformat=twoGbMaxExtentSparse": "VMDK",
+	} {
+		path := filepath.Join(t.TempDir(), "image")
+		testkit.Check(t, exec.Command("qemu-img", append(strings.Fields("convert -O "+format), raw, path)...).Run())
+		if _, err := OpenInput(t.Context(), path, false); !errors.Is(err, block.ErrFormat) || !strings.Contains(err.Error(), name+" image") {
+			t.Errorf("%s: %v", format, err)
+		}
+	}
+}
