@@ -3,8 +3,6 @@ package cluster_test
 import (
 	"encoding/json"
 	"fmt"
-	"os"
-	"path/filepath"
 	"slices"
 	"strings"
 	"testing"
@@ -37,10 +35,7 @@ func (c *scheduled) awaitListed(t *testing.T, matches func(b backup.Backup, whol
 // The volume v has three replicas, and the other volume of its group only one, whose server dies.
 func TestGroupOutlivesAnUnavailableVolume(t *testing.T) {
 	t.Parallel() // it mostly waits
-	c := &scheduled{dir: tempDir(t)}
-	testkit.Check(t, os.WriteFile(filepath.Join(c.dir, "key"), []byte(scheduledKey), 0o600))
-	c.writeTargets(t, "key")
-	c.racks = startWithVolume(t, "4MiB", rig.Spec{Disks: rig.XFS(320 * mib), Flags: []string{"--backup-targets", filepath.Join(c.dir, "targets.yaml"), "--fault-injection"}})
+	c := startScheduled(t, "4MiB", rig.Spec{Disks: rig.XFS(320 * mib)})
 	c.at, c.service = c.Servers[0], api(t, c.Servers[0])
 	victim, cache := c.Servers[2], volume(t, c.at, "cache", "4MiB", "--access", "rack", "--rack", "r3")
 	written, stop := countInOrder(t, c.Follow(t, c.uris), c.Follow(t, cache))

@@ -77,17 +77,20 @@ func (c *scheduled) leaderMetric(t *testing.T, name string) (sum float64) {
 	return sum
 }
 
-func TestScheduledBackups(t *testing.T) {
-	t.Parallel() // it mostly waits
+// startScheduled starts a cluster with the volume v and a backup target.
+func startScheduled(t *testing.T, size string, spec rig.Spec) *scheduled {
 	c := &scheduled{dir: tempDir(t)}
 	testkit.Check(t, os.WriteFile(filepath.Join(c.dir, "key"), []byte(scheduledKey), 0o600))
 	c.writeTargets(t, "key")
 	// Fault injection permits intervals of seconds.
-	c.racks = startWithVolume(t, "16MiB", rig.Spec{
-		TLS:   true,
-		Disks: rig.XFS(320 * mib),
-		Flags: []string{"--backup-targets", filepath.Join(c.dir, "targets.yaml"), "--fault-injection"},
-	})
+	spec.Flags = append(spec.Flags, "--backup-targets", filepath.Join(c.dir, "targets.yaml"), "--fault-injection")
+	c.racks = startWithVolume(t, size, spec)
+	return c
+}
+
+func TestScheduledBackups(t *testing.T) {
+	t.Parallel() // it mostly waits
+	c := startScheduled(t, "16MiB", rig.Spec{TLS: true, Disks: rig.XFS(320 * mib)})
 	leader := c.leader(t)
 	c.at = c.Servers[(slices.Index(c.Servers, leader)+1)%3]
 	c.service = api(t, c.at)

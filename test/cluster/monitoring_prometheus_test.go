@@ -4,7 +4,6 @@ import (
 	"encoding/json"
 	"fmt"
 	"net/url"
-	"os"
 	"os/exec"
 	"path/filepath"
 	"regexp"
@@ -47,15 +46,8 @@ func TestPrometheus(t *testing.T) {
 }
 
 func startScraped(t *testing.T) *scraped {
-	c := &scraped{scheduled: &scheduled{dir: tempDir(t)}}
-	testkit.Check(t, os.WriteFile(filepath.Join(c.dir, "key"), []byte(scheduledKey), 0o600))
-	c.writeTargets(t, "key")
-	// Fault injection permits schedules of seconds.
-	c.racks = startWithVolume(t, "16MiB", rig.Spec{
-		TLS:   true,
-		Disks: rig.XFS(512 * mib),
-		Flags: []string{"--backup-targets", filepath.Join(c.dir, "targets.yaml"), "--fault-injection", "--corruption-limit", "1"},
-	})
+	spec := rig.Spec{TLS: true, Disks: rig.XFS(512 * mib), Flags: []string{"--corruption-limit", "1"}}
+	c := &scraped{scheduled: startScheduled(t, "16MiB", spec)}
 	c.at, c.victim = c.Servers[0], c.Servers[2]
 	c.leader(t)
 	c.service = api(t, c.at)
