@@ -61,7 +61,7 @@ func scheduledTarget(policy *metapb.Policy) string {
 	if policy.GetBackupSchedule() == "" {
 		return ""
 	}
-	return cmp.Or(policy.GetBackupTarget(), metapb.DefaultBackupTarget)
+	return policy.Schedule(metapb.ScheduleKind_SCHEDULE_BACKUP).Target
 }
 
 // list returns the backups of one volume or, without an id, of all.
