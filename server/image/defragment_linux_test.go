@@ -17,6 +17,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/gabion-storage/gabion/internal/testkit"
+	"github.com/gabion-storage/gabion/internal/testkit/loopdisk"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/vfs"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
@@ -366,8 +367,7 @@ func TestPowerCutWhileDefragmenting(t *testing.T) {
 			})
 			reached = left <= 0
 			_ = l.disk.Close()
-			l.unmount()
-			testkit.Check(t, l.mount())
+			testkit.Check(t, loopdisk.Remount(l.mounted.file, l.point))
 			l.start()
 			l.image = getImage(t, l.disk, volA)
 			l.round(nil)

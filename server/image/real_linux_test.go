@@ -37,22 +37,6 @@ func mount(t *testing.T, kind string) *mounted {
 
 func (m *mounted) mount() error { return command("mount", "-o", "loop", m.file, m.point) }
 
-// unmount returns when no mount of the file system is left: a process that began its own mount
-// namespace meanwhile keeps a copy.
-func (m *mounted) unmount() {
-	m.t.Helper()
-	testkit.Check(m.t, command("umount", m.point))
-	for range 600 {
-		out, err := exec.Command("losetup", "-j", m.file).Output()
-		testkit.Check(m.t, err)
-		if len(out) == 0 {
-			return
-		}
-		time.Sleep(100 * time.Millisecond)
-	}
-	m.t.Fatal("another mount namespace has the file system still")
-}
-
 func (m *mounted) config(mode Mode) Config {
 	c := labConfig()
 	c.Path, c.Mode, c.InstanceFile = m.point, mode, m.state
@@ -349,8 +333,7 @@ func realRemount(t *testing.T, m *mounted) {
 		t.Fatalf("continuity %v after a restart", got)
 	}
 	testkit.Check(t, d.Close())
-	m.unmount()
-	testkit.Check(t, m.mount())
+	testkit.Check(t, loopdisk.Remount(m.file, m.point))
 	d = m.open(c)
 	if got := d.Incarnation().Since(first); got != block.Rebooted {
 		t.Fatalf("continuity %v after a remount", got)

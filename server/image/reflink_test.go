@@ -7,6 +7,7 @@ import (
 	"testing"
 
 	"github.com/gabion-storage/gabion/internal/testkit"
+	"github.com/gabion-storage/gabion/internal/testkit/loopdisk"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/vfs"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
@@ -43,7 +44,7 @@ func TestReflinksOnXFSWithLargeBlocks(t *testing.T) {
 	for _, mode := range []Mode{Buffered, Direct} {
 		t.Run(mode.String(), func(t *testing.T) {
 			m := mount(t, "xfs")
-			m.unmount()
+			testkit.Check(t, loopdisk.Release(m.file, m.point))
 			testkit.Check(t, command("mkfs.xfs", "-q", "-f", "-b", "size=16384", m.file))
 			if err := m.mount(); err != nil {
 				t.Skipf("this kernel mounts no XFS with blocks larger than a page: %v", err)

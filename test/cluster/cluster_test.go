@@ -20,6 +20,7 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 
 	"github.com/gabion-storage/gabion/internal/testkit"
+	"github.com/gabion-storage/gabion/internal/testkit/loopdisk"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/test/cluster"
@@ -249,10 +250,9 @@ func used(t *testing.T, dir string) (n int64) {
 }
 
 // remount mounts a disk again, as an operator would after a transient controller fault.
-func remount(t *testing.T, point string) {
+func remount(t *testing.T, point string, options ...string) {
 	t.Helper()
-	system(t, "umount", point)
-	system(t, "mount", "-o", "loop", point+".img", point)
+	testkit.Check(t, loopdisk.Remount(point+".img", point, options...))
 }
 
 func needRoot(t *testing.T) {

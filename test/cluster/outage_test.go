@@ -59,18 +59,8 @@ func loseUnsynced(t *testing.T, points ...string) {
 	t.Helper()
 	for _, point := range points {
 		system(t, "xfs_io", "-x", "-c", "shutdown", point)
-		remountCopy(t, point)
+		remount(t, point)
 	}
-}
-
-// remountCopy mounts a copy of a disk's image in its place. Mounting the image itself would reuse the
-// old file system if a process has copied the mount table meanwhile, and so keeps it alive.
-func remountCopy(t *testing.T, point string) {
-	t.Helper()
-	image := point + ".img"
-	system(t, "cp", "--sparse=always", image, image+".kept")
-	testkit.Check(t, os.Rename(image+".kept", image))
-	remount(t, point)
 }
 
 // pass restarts the servers in arbitrary order.

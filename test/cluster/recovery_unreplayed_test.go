@@ -15,16 +15,12 @@ func TestRescueDoubtsAnUnreplayedLog(t *testing.T) {
 	bytesOf(t, s, "db") // so that the disks show that the import finished
 	testkit.Check(t, s.Stop())
 	disk := s.Disks[0]
-	mountWith := func(options string) {
-		system(t, "umount", disk)
-		system(t, "mount", "-o", options, disk+".img", disk)
-	}
-	mountWith("loop,ro,norecovery")
+	remount(t, disk, "ro", "norecovery")
 	failsSaying(t, s, "is mounted with norecovery", "rescue", "assemble", "db", file, disk)
 	if out := cli(t, s, "rescue", "list", disk); !strings.Contains(out, "1MiB unproven") {
 		t.Errorf("the list is %s", out)
 	}
-	mountWith("loop,ro")
+	remount(t, disk, "ro")
 	if out := cli(t, s, "rescue", "assemble", "db", file+"2", disk); !strings.Contains(out, "--block-size 512") {
 		t.Errorf("the rescue printed %s", out)
 	}

@@ -15,6 +15,7 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/testkit"
+	"github.com/gabion-storage/gabion/internal/testkit/loopdisk"
 	"github.com/gabion-storage/gabion/test/cluster"
 	"github.com/gabion-storage/gabion/test/internal/rig"
 )
@@ -183,7 +184,7 @@ func TestH69StrangerOnTheDisk(t *testing.T) {
 		s := startOn(t, point)
 		cli(t, s, "volume", "create", "v", "--size", "16MiB", "--replicas", "1")
 		testkit.Check(t, s.Stop())
-		system(t, "umount", point)
+		testkit.Check(t, loopdisk.Release(point+".img", point))
 		mentions(t, refused(t, s), point, "mount")
 		if entries, err := os.ReadDir(point); err != nil || len(entries) != 0 {
 			t.Errorf("something was written below the mount point: %v %v", entries, err)
@@ -372,7 +373,7 @@ func remountIsNotContinuity(t *testing.T, spec rig.Spec) {
 	}
 	s.Kill()
 	system(t, "sync", "--file-system", point)
-	remountCopy(t, point)
+	remount(t, point)
 	ready(t, s)
 	got := epochs()
 	if got[0] <= first[0] {

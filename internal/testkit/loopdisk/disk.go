@@ -81,14 +81,13 @@ func (d *Disk) Snapshot(name string) error {
 
 // Revert mounts the content that Snapshot saved. No process may be using the disk.
 func (d *Disk) Revert(name string) error {
-	if err := run("umount", d.Point); err != nil {
+	if err := Release(d.image(), d.Point); err != nil {
 		return err
 	}
 	if err := run("cp", "--reflink=always", "--remove-destination", d.saved(name), d.image()); err != nil {
 		return err
 	}
-	// The kernel may still know the file system's UUID from the previous mount.
-	return run("mount", "-o", "loop,nouuid", d.image(), d.Point)
+	return mountImage(d.image(), d.Point)
 }
 
 func (d *Disk) saved(name string) string { return filepath.Join(d.backing, name+".snapshot") }

@@ -8,6 +8,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"slices"
+	"strings"
 	"testing"
 
 	"github.com/gabion-storage/gabion/internal/testkit"
@@ -18,7 +19,11 @@ func Mount(image, point, fstype string, size int64, mkfsOptions ...string) error
 	if err := errors.Join(format(image, fstype, size, mkfsOptions...), os.Mkdir(point, 0o700)); err != nil {
 		return err
 	}
-	return run("mount", "-o", "loop", image, point)
+	return mountImage(image, point)
+}
+
+func mountImage(image, point string, options ...string) error {
+	return run("mount", "-o", strings.Join(append([]string{"loop"}, options...), ","), image, point)
 }
 
 // format makes a file system in a new sparse image.

@@ -24,8 +24,7 @@ func MountRotating(tb testing.TB, size int64, seek time.Duration) string {
 	}
 	dir, export := tb.TempDir(), tb.TempDir()
 	image, point, file := filepath.Join(dir, "fs.img"), filepath.Join(dir, "mnt"), filepath.Join(export, "nbd")
-	testkit.Check(tb, Mount(image, point, "xfs", size))
-	Unmount(point)
+	testkit.Check(tb, errors.Join(format(image, "xfs", size), os.Mkdir(point, 0o700)))
 
 	// Flushes are dropped, so that the speed does not depend on the machine's own disk.
 	delay := fmt.Sprintf("%dms", seek.Milliseconds())
@@ -43,7 +42,7 @@ func MountRotating(tb testing.TB, size int64, seek time.Duration) string {
 	testkit.Check(tb, err)
 	device := strings.TrimSpace(string(out))
 	tb.Cleanup(func() { Unmount(point) })
-	// The kernel defers the detach until the unmount. It may still know the UUID from the first mount.
-	testkit.Check(tb, errors.Join(run("mount", "-o", "nouuid", device, point), run("losetup", "--detach", device)))
+	// The kernel defers the detach until the unmount.
+	testkit.Check(tb, errors.Join(run("mount", device, point), run("losetup", "--detach", device)))
 	return point
 }

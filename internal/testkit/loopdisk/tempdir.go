@@ -46,12 +46,12 @@ func MainOnXFS(medium Medium, tests func() int) {
 // coverWithXFS mounts a large, sparse XFS on an empty directory.
 func coverWithXFS(dir string, medium Medium) error {
 	const size = 64 << 30
-	options := "loop"
+	var options []string
 	if medium == InMemory {
 		if err := syscall.Mount("tmpfs", dir, "tmpfs", 0, "mode=700"); err != nil {
 			return fmt.Errorf("mounting a tmpfs on %s: %w", dir, err)
 		}
-		options += ",discard" // deleted files release their memory
+		options = []string{"discard"} // deleted files release their memory
 	}
 	covered, err := os.OpenRoot(dir)
 	if err != nil {
@@ -60,7 +60,7 @@ func coverWithXFS(dir string, medium Medium) error {
 	const name = "xfs.img"
 	image := filepath.Join(dir, name)
 	if err = format(image, "xfs", size, "-m", "reflink=1"); err == nil {
-		err = run("mount", "-o", options, image, dir)
+		err = mountImage(image, dir, options...)
 	}
 	return errors.Join(err, covered.Remove(name), covered.Close()) // the mount keeps the unlinked image alive
 }
