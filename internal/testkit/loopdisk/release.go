@@ -1,7 +1,6 @@
 package loopdisk
 
 import (
-	"errors"
 	"fmt"
 	"os"
 	"os/exec"
@@ -9,16 +8,20 @@ import (
 )
 
 // Release unmounts an image in every mount namespace, and waits until the kernel has closed it.
+// The image must be the only mount on point, and have no bind mount on another directory.
 //
 // An unmount alone is not enough before the image is changed or mounted again. Any process on the
-// machine that created a mount namespace meanwhile has a copy of the mount. The next mount would then
-// reuse the old file system with its cache and its errors, or fail if the options differ.
+// machine that created a mount namespace meanwhile has a copy of the mount. The next mount would
+// then reuse the old file system with its cache and its errors, or fail if the options differ.
 func Release(image, point string) error {
 	if err := run("umount", point); err != nil {
 		return err
 	}
 	// Removing a directory detaches the mounts that other namespaces have on it.
-	if err := errors.Join(os.Remove(point), os.Mkdir(point, 0o700)); err != nil {
+	if err := os.Remove(point); err != nil {
+		return err
+	}
+	if err := os.Mkdir(point, 0o700); err != nil {
 		return err
 	}
 	for deadline := time.Now().Add(time.Minute); ; time.Sleep(20 * time.Millisecond) {
