@@ -18,7 +18,7 @@ import (
 // run runs one round. fio is the only client, so the cost of a request is the server's CPU time
 // during the run divided by the number of requests.
 func (l load) run(ctx context.Context, j job) (Sample, error) {
-	system, server, err := readClocks(l.pids())
+	before, err := readCounters(l.pids())
 	if err != nil {
 		return Sample{}, err
 	}
@@ -26,7 +26,7 @@ func (l load) run(ctx context.Context, j job) (Sample, error) {
 	if err != nil {
 		return Sample{}, err
 	}
-	systemAfter, serverAfter, err := readClocks(l.pids())
+	after, err := readCounters(l.pids())
 	if err != nil {
 		return Sample{}, err
 	}
@@ -34,12 +34,7 @@ func (l load) run(ctx context.Context, j job) (Sample, error) {
 	if err != nil {
 		return Sample{}, err
 	}
-	used := serverAfter - server
-	s.CPUMicros = float64(used.Microseconds()) / float64(s.Requests)
-	if all := systemAfter.total - system.total; all > 0 {
-		s.Foreign = max(0, float64(systemAfter.busy-system.busy-used-fioCPU)/float64(all))
-		s.Stolen = float64(systemAfter.stolen-system.stolen) / float64(all)
-	}
+	s.charge(before, after, fioCPU)
 	return s, nil
 }
 

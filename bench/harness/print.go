@@ -10,7 +10,10 @@ import (
 )
 
 // columns are the figures of a case's table. A column without any value is left out.
-var columns = []metric{iops, p50, p99, serverCPU, clientCPU, hotIOPS, retained, hotP50, slowdown, fragments, space, firstSnapshot, nextSnapshot}
+var columns = []metric{
+	iops, p50, p99, serverCPU, userCPU, systemCPU, contextSwitches, tcpSegments, clientCPU,
+	hotIOPS, retained, hotP50, slowdown, fragments, space, firstSnapshot, nextSnapshot,
+}
 
 func printTable(w io.Writer, lines [][]string) {
 	t := tabwriter.NewWriter(w, 0, 0, 2, ' ', 0)

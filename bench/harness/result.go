@@ -59,6 +59,10 @@ type Sample struct {
 	P99Micros    float64 `json:"latency_p99_us"`
 	CPUMicros    float64 `json:"server_cpu_us_per_request"`
 	ClientMicros float64 `json:"client_cpu_us_per_request"`
+	UserMicros   float64 `json:"server_user_us_per_request,omitempty"`
+	SystemMicros float64 `json:"server_system_us_per_request,omitempty"`
+	Switches     float64 `json:"server_context_switches_per_request,omitempty"`
+	Segments     float64 `json:"tcp_segments_per_request,omitempty"` // including the client's
 	// Foreign is the fraction of all CPU time used by processes other than the server and fio.
 	Foreign float64 `json:"foreign_cpu"`
 	// Stolen is the part that the hypervisor took.
@@ -98,6 +102,11 @@ var (
 	p99       = metric{"p99 µs", true, func(s Sample) float64 { return s.P99Micros }}
 	serverCPU = metric{"CPU µs/req", true, func(s Sample) float64 { return s.CPUMicros }}
 	clientCPU = metric{"fio µs/req", true, func(s Sample) float64 { return s.ClientMicros }}
+
+	userCPU         = metric{"user µs/req", true, func(s Sample) float64 { return s.UserMicros }}
+	systemCPU       = metric{"system µs/req", true, func(s Sample) float64 { return s.SystemMicros }}
+	contextSwitches = metric{"switches/req", true, func(s Sample) float64 { return s.Switches }}
+	tcpSegments     = metric{"segments/req", true, func(s Sample) float64 { return s.Segments }}
 
 	hotIOPS  = hotMetric("hot IOPS", iops)
 	hotP50   = hotMetric("hot p50 µs", p50)

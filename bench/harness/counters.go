@@ -1,0 +1,118 @@
+package main
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"golang.org/x/sys/unix"
+)
+
+// counters is one reading of the kernel's counters for the machine and for a peer's servers.
+type counters struct {
+	machine systemClock
+	cpu     time.Duration
+	// The kernel tells user from system time only by sampling, so these two serve to divide cpu.
+	sampledCPU, sampledUser time.Duration
+	switches                map[string]int64 // by thread id
+	segments                int64            // sent in this network namespace
+}
+
+func readCounters(pids []int) (c counters, err error) {
+	if c.machine, c.cpu, err = readClocks(pids); err != nil {
+		return c, err
+	}
+	c.switches = map[string]int64{}
+	for _, pid := range pids {
+		if err := errors.Join(c.addSampledTimes(pid), c.addSwitches(pid)); err != nil {
+			return c, fmt.Errorf("the counters of process %d: %w", pid, err)
+		}
+	}
+	snmp, err := os.ReadFile("/proc/net/snmp")
+	if err == nil {
+		c.segments, err = parseSegments(string(snmp))
+	}
+	return c, err
+}
+
+// addSampledTimes reads the process's clocks. /proc/PID/stat would scale the samples over the whole
+// life of the process, so that earlier rounds would affect this one.
+func (c *counters) addSampledTimes(pid int) error {
+	const profilingClock, virtualClock = 0, 1 // the ids below are those of clock_getcpuclockid(3)
+	var user, both unix.Timespec
+	err := errors.Join(unix.ClockGettime(int32(^pid<<3|virtualClock), &user), unix.ClockGettime(int32(^pid<<3|profilingClock), &both))
+	c.sampledUser += time.Duration(user.Nano())
+	c.sampledCPU += time.Duration(both.Nano())
+	return err
+}
+
+func (c *counters) addSwitches(pid int) error {
+	dir := fmt.Sprintf("/proc/%d/task", pid)
+	threads, err := os.ReadDir(dir)
+	if err != nil {
+		return err
+	}
+	for _, thread := range threads {
+		status, err := os.ReadFile(filepath.Join(dir, thread.Name(), "status"))
+		if errors.Is(err, os.ErrNotExist) || errors.Is(err, unix.ESRCH) {
+			continue // it has just exited
+		}
+		if err == nil {
+			c.switches[thread.Name()], err = parseSwitches(string(status))
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// parseSwitches returns the context switches of both kinds from a thread's status file.
+func parseSwitches(status string) (int64, error) {
+	var voluntary, involuntary int64
+	_, rest, _ := strings.Cut(status, "\nvoluntary_ctxt_switches:")
+	if _, err := fmt.Sscanf(rest, "%d\nnonvoluntary_ctxt_switches: %d", &voluntary, &involuntary); err != nil {
+		return 0, fmt.Errorf("reading a thread's context switches: %w", err)
+	}
+	return voluntary + involuntary, nil
+}
+
+// parseSegments reads /proc/net/snmp, which has a line of names and one of values per protocol.
+func parseSegments(snmp string) (int64, error) {
+	column := -1
+	for line := range strings.Lines(snmp) {
+		switch fields := strings.Fields(line); {
+		case !strings.HasPrefix(line, "Tcp:"):
+		case column < 0:
+			column = slices.Index(fields, "OutSegs")
+		case column < len(fields):
+			return strconv.ParseInt(fields[column], 10, 64)
+		}
+	}
+	return 0, errors.New("/proc/net/snmp has no OutSegs")
+}
+
+// charge sets the costs of a round from the readings around it, and the CPU time that fio used.
+func (s *Sample) charge(before, after counters, fioCPU time.Duration) {
+	requests, used := float64(s.Requests), after.cpu-before.cpu
+	s.CPUMicros = float64(used.Microseconds()) / requests
+	if sampled := after.sampledCPU - before.sampledCPU; sampled > 0 {
+		s.UserMicros = s.CPUMicros * min(1, float64(after.sampledUser-before.sampledUser)/float64(sampled))
+		s.SystemMicros = s.CPUMicros - s.UserMicros
+	}
+	var switches int64
+	for thread, n := range after.switches { // a thread that has exited leaves no count
+		switches += max(0, n-before.switches[thread])
+	}
+	s.Switches = float64(switches) / requests
+	s.Segments = float64(after.segments-before.segments) / requests
+	if all := after.machine.total - before.machine.total; all > 0 {
+		s.Foreign = max(0, float64(after.machine.busy-before.machine.busy-used-fioCPU)/float64(all))
+		s.Stolen = float64(after.machine.stolen-before.machine.stolen) / float64(all)
+	}
+}
