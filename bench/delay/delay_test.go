@@ -69,7 +69,7 @@ func TestLoopbackIsDelayedAndIntact(t *testing.T) {
 func TestCommandRunsInTheNamespace(t *testing.T) {
 	needDevice(t)
 	const delayed = "ip route get 127.0.0.1 | grep -q " + device
-	code, err := run([]string{"200us", "sh", "-c", delayed + " && exit 7"})
+	code, err := run([]string{"200us", "sh", "-c", delayed + ` && [ "$BENCH_DELAY" = 200µs ] && exit 7`})
 	if err != nil || code != 7 {
 		t.Errorf("got %d, %v; want the command's exit code 7", code, err)
 	}

@@ -11,6 +11,8 @@ import (
 	"time"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/gabion-storage/gabion/bench/internal/delayenv"
 )
 
 func main() {
@@ -32,7 +34,7 @@ func run(args []string) (code int, err error) {
 		return 0, fmt.Errorf("the round trip must be a duration of at most 1s, such as 200us, not %q", args[0])
 	}
 	err = inNamespace(roundTrip, func() (err error) {
-		code, err = runGroup(args[1:])
+		code, err = runGroup(args[1:], append(os.Environ(), delayenv.RoundTrip+"="+roundTrip.String()))
 		return err
 	})
 	return code, err
@@ -40,7 +42,7 @@ func run(args []string) (code int, err error) {
 
 // runGroup runs a command in its own process group, and forwards signals to that group. It waits
 // for the whole group, because the command's children need the network to clean up.
-func runGroup(command []string) (code int, err error) {
+func runGroup(command, env []string) (code int, err error) {
 	if err := unix.Prctl(unix.PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0); err != nil {
 		return 0, fmt.Errorf("adopting the command's children: %w", err)
 	}
@@ -50,6 +52,7 @@ func runGroup(command []string) (code int, err error) {
 	defer close(signals)
 	defer signal.Stop(signals)
 	cmd := exec.Command(command[0], command[1:]...)
+	cmd.Env = env
 	cmd.Stdout, cmd.Stderr, cmd.SysProcAttr = os.Stdout, os.Stderr, &unix.SysProcAttr{Setpgid: true}
 	if err := cmd.Start(); err != nil {
 		return 0, err

@@ -26,11 +26,11 @@ const (
 	writeConns32 = "randwrite-4k-conns32"
 	writeBulk    = "write-128k"
 	writeFlush   = "randwrite-8k-flush"
-	mixed        = "randrw-4k-depth32"
+	readWrite    = "randrw-4k-depth32"
 	fill         = "fill-1m"
 )
 
-var hotJobs = []string{readBulk, readDepth1, readDepth32, readConns4, mixed, writeDepth1, writeDepth32, writeBulk}
+var hotJobs = []string{readBulk, readDepth1, readDepth32, readConns4, readWrite, writeDepth1, writeDepth32, writeBulk}
 
 // benchCase is a volume state, the jobs that run in it, and the transport that they use.
 type benchCase struct {
@@ -40,6 +40,7 @@ type benchCase struct {
 	transport   peer.Transport
 	size        int64         // of each volume
 	volumes     int           // that are driven at once; default: 1
+	depths      []int         // the volumes take them in turn; default: the job's depth
 	length      time.Duration // of a round
 	slow        bool          // it has -slow-rounds rounds
 }
@@ -53,6 +54,10 @@ var cases = []benchCase{
 	{name: "new", title: "New large volume", state: blank, jobs: []string{writeDepth32}, size: 500 * gib, length: 5 * time.Second},
 	{name: "fill", title: "First sequential fill", state: blank, jobs: []string{fill}, size: gib},
 	{name: "many", title: "32 volumes at once", state: filled, jobs: []string{readDepth32, writeDepth1, writeDepth32}, size: 16 * mib, volumes: 32},
+	{
+		name: mixedCase, title: "64 volumes, reads and flushed writes", state: filled, jobs: []string{readsAndCommits},
+		size: mixedSize, volumes: mixedVolumes, depths: []int{1, 2, 3, 4}, length: 5 * time.Second,
+	},
 	{name: "clients", title: "32 clients of one volume", state: filled, jobs: []string{writeConns32}},
 	{name: "tcp", title: "Over TCP", state: filled, jobs: []string{readDepth32, writeDepth1, writeDepth32}, transport: peer.TCP},
 	{name: "relay", title: "Through a relay", state: filled, jobs: []string{readDepth32, writeDepth1, writeDepth32}, transport: peer.Relay},
@@ -81,7 +86,8 @@ func defaultCases(c config, s Setup) []string {
 	case s.Replicas == 1:
 		return []string{"hot", "flush", "write-through", "new", "fill", "many", "tcp"}
 	default:
-		return slices.DeleteFunc(caseNames(), func(name string) bool { return name == "tcp" }) // all use TCP
+		// All cases use TCP here, and mixed needs its own setup.
+		return slices.DeleteFunc(caseNames(), func(name string) bool { return name == "tcp" || name == mixedCase })
 	}
 }
 

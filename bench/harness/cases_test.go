@@ -33,7 +33,7 @@ func TestCasesJobFilesAndManualAgree(t *testing.T) {
 }
 
 func TestTargetsNameCasesAndJobs(t *testing.T) {
-	for _, target := range slices.Concat(replicatedTargets, cachedTargets, tlsTargets) {
+	for _, target := range slices.Concat(replicatedTargets, mixedTargets, cachedTargets, tlsTargets) {
 		if !slices.ContainsFunc(cases, func(b benchCase) bool {
 			return (target.benchCase == "" || target.benchCase == b.name) && (target.job == "" || slices.Contains(b.jobs, target.job))
 		}) {
@@ -84,6 +84,8 @@ func TestBadFlagsAreRefused(t *testing.T) {
 		"-cases aged,hot":              "aged alone",
 		"-cases aged -writes dense":    "uniform or clustered",
 		"-cases aged -peers floor":     "gabion, before and release",
+		"-cases mixed,hot":             "without other cases",
+		"-cases mixed -size 67108864":  "exceed the checksum cache",
 		"-quick":                       "need -cases aged",
 		"-rounds 0":                    "at least 1",
 		"-io-mode fast":                "-io-mode must be",

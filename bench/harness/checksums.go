@@ -12,11 +12,17 @@ const (
 	uncachedChecksums = "uncached"
 )
 
+// A checksum takes a thousandth of its block, and a little more with its state.
+const dataPerCacheByte, workingSets = 824, 10
+
+// scarceCache returns the size of a cache that covers a tenth of size bytes of data.
+func scarceCache(size int64) int64 { return size / dataPerCacheByte / workingSets }
+
+func cacheFlags(cache int64) []string { return []string{"--checksum-cache", fmt.Sprint(cache)} }
+
 // checksumFlags returns the server flags for a value of -checksums and a volume of size bytes.
 func checksumFlags(mode string, size int64) ([]string, error) {
-	// A checksum takes a thousandth of its block, and a little more with its state.
-	const dataPerCacheByte, workingSets = 824, 10
-	switch cache := size / dataPerCacheByte / workingSets; {
+	switch cache := scarceCache(size); {
 	case mode == "", mode == cachedChecksums:
 		return nil, nil
 	case mode != uncachedChecksums:
@@ -24,6 +30,6 @@ func checksumFlags(mode string, size int64) ([]string, error) {
 	case cache < image.MinChecksumCache:
 		return nil, fmt.Errorf("-checksums %s needs a -size of at least %d", mode, image.MinChecksumCache*dataPerCacheByte*workingSets)
 	default:
-		return []string{"--checksum-cache", fmt.Sprint(cache)}, nil
+		return cacheFlags(cache), nil
 	}
 }

@@ -12,6 +12,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/gabion-storage/gabion/bench/internal/delayenv"
 	"github.com/gabion-storage/gabion/bench/internal/peer"
 )
 
@@ -54,7 +55,7 @@ func parseFlags(args []string, diagnostics io.Writer) (config, error) {
 	f.StringVar(&c.binary, "binary", "bin/gabion", "the gabion `file` to measure")
 	f.StringVar(&c.before, "before", "", "another gabion `file` to compare with, as the peer named before")
 	f.StringVar(&c.release, "release", "", "the gabion `file` of the peer named release; default: built from git history")
-	f.StringVar(&c.cases, "cases", "", "comma-separated `names` among "+strings.Join(caseNames(), ", ")+"; or "+agedCase+" alone")
+	f.StringVar(&c.cases, "cases", "", "comma-separated `names` among "+strings.Join(caseNames(), ", ")+", "+agedCase+"; "+mixedCase+" and "+agedCase+" run alone")
 	f.StringVar(&c.jobs, "jobs", "", "comma-separated `names` of jobs; default: all jobs of each case")
 	f.StringVar(&c.peers, "peers", "", "comma-separated `names`; ratios compare the first with each of the others; default: all that can run")
 	f.Func("describe", "add the running system that this JSON `file` describes, and OVERWRITE its volume; see bench/peers.md", func(file string) error {
@@ -64,7 +65,7 @@ func parseFlags(args []string, diagnostics io.Writer) (config, error) {
 	})
 	f.IntVar(&c.rounds, "rounds", 3, "rounds per job")
 	f.IntVar(&c.slowRounds, "slow-rounds", 1, "rounds of the cases idle and snapshot")
-	f.DurationVar(&c.length, "length", 0, "length of one round of one peer; default: 2s, but 5s in the case new, 4s in snapshot-start and 1m in snapshot")
+	f.DurationVar(&c.length, "length", 0, "length of one round of one peer; default: 2s, but 5s in the cases new and mixed, 4s in snapshot-start and 1m in snapshot")
 	f.DurationVar(&c.idle, "idle", 75*time.Second, "length of the pause in the case idle")
 	f.Int64Var(&c.size, "size", 0, "`bytes` of volume in every case but new; default: each case's own")
 	f.IntVar(&c.age, "age", 0, "`rounds` of a snapshot and writes that age the volume in the case aged; default: 48, but none with -quick")
@@ -110,14 +111,17 @@ func (c config) validate() error {
 		return errors.New("-io-mode must be direct, buffered or auto")
 	case c.diskSize != 0 && (c.diskSize < stateDiskSize || !canMount()):
 		return errors.New("-disk-size must be at least 512 MiB, and needs root and mkfs.xfs")
-	case c.tls && special > 0:
-		return errors.New("-rebuild, -drain, -scrub, -trim, -group, -backup, -limits and -neighbour do not support -tls")
+	case (c.tls || c.selectsMixed()) && special > 0:
+		return errors.New("-rebuild, -drain, -scrub, -trim, -group, -backup, -limits and -neighbour do not support -tls or the case mixed")
 	case special > 1:
 		return errors.New("-rebuild, -drain, -scrub, -trim, -group and -backup cannot be combined with each other, or with -limits or -neighbour")
 	case c.cases == agedCase && special == 0:
 		return c.validateAged()
 	case c.age != 0, c.writes != "", c.quick:
 		return errors.New("-age, -writes and -quick need -cases aged")
+	}
+	if err := c.validateMixed(); err != nil {
+		return err
 	}
 	for _, p := range c.described {
 		if c.peers == "" && !slices.ContainsFunc(c.setups(), func(s Setup) bool { return s.Replicas == p.Replicas() }) {
@@ -145,12 +149,13 @@ type Setup struct {
 	Checksums bool   `json:"checksums"`
 	Cache     string `json:"checksum_cache,omitempty"` // the value of -checksums
 	TLS       bool   `json:"tls,omitempty"`
+	Delay     string `json:"delay,omitempty"` // what bench/delay adds to a round trip
 }
 
 // setups returns the setups that c asks for.
 func (c config) setups() (setups []Setup) {
 	counts := []int{cmp.Or(c.copies, 3)}
-	if c.copies == 0 && !c.tls && c.checksums == "" {
+	if c.copies == 0 && !c.tls && c.checksums == "" && !c.selectsMixed() {
 		counts = append(counts, 1)
 	}
 	for _, replicas := range counts {
@@ -158,6 +163,10 @@ func (c config) setups() (setups []Setup) {
 		if replicas == 1 {
 			s.IOMode, s.Checksums = "buffered", c.checksums != ""
 		}
+		if c.selectsMixed() {
+			s.TLS, s.Checksums, s.Cache = true, true, uncachedChecksums
+		}
+		s.Delay = os.Getenv(delayenv.RoundTrip)
 		s.IOMode = cmp.Or(c.mode, s.IOMode)
 		setups = append(setups, s)
 	}
@@ -194,12 +203,15 @@ func (s Setup) String() string {
 	if s.TLS {
 		text += ", TLS"
 	}
+	if s.Delay != "" {
+		text += ", " + s.Delay + " delay"
+	}
 	return text
 }
 
 // name identifies the setup in file names.
 func (s Setup) name() string {
-	return strings.ToLower(strings.NewReplacer(" I/O", "", ",", "", " ", "-", "/", "-").Replace(s.String()))
+	return strings.ToLower(strings.NewReplacer(" I/O", "", ",", "", " ", "-", "/", "-", "µ", "u").Replace(s.String()))
 }
 
 func plural(n int, noun string) string {

@@ -18,6 +18,11 @@ import (
 // run runs one round. fio is the only client, so the cost of a request is the server's CPU time
 // during the run divided by the number of requests.
 func (l load) run(ctx context.Context, j job) (Sample, error) {
+	j, removeLog, err := j.withLog(l.size)
+	defer removeLog()
+	if err != nil {
+		return Sample{}, err
+	}
 	before, err := readCounters(l.pids())
 	if err != nil {
 		return Sample{}, err

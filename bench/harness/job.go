@@ -62,9 +62,13 @@ func (j job) value(name string) string {
 
 // lasting sets the length of a job that takes it from BENCH_SECONDS.
 func (j job) lasting(length time.Duration) job {
+	return j.replacing("${BENCH_SECONDS}", fmt.Sprintf("%dms", length.Milliseconds()))
+}
+
+func (j job) replacing(variable, value string) job {
 	j = slices.Clone(j)
 	for i := range j {
-		j[i] = strings.ReplaceAll(j[i], "${BENCH_SECONDS}", fmt.Sprintf("%dms", length.Milliseconds()))
+		j[i] = strings.ReplaceAll(j[i], variable, value)
 	}
 	return j
 }
@@ -95,7 +99,7 @@ type load struct {
 func (l load) script(j job) string {
 	var text strings.Builder
 	for _, t := range l.targets {
-		for _, section := range j.with(fmt.Sprint("size=", l.size)).with(t.Options...).perFile(t.Files) {
+		for _, section := range j.with(fmt.Sprint("size=", l.size)).with(t.Options...).redirected().perFile(t.Files) {
 			fmt.Fprintf(&text, "[job]\n%s\n", strings.Join(section, "\n"))
 		}
 	}

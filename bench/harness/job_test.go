@@ -47,7 +47,7 @@ func TestFloorWritesAllFilesAndReadsOne(t *testing.T) {
 		{writeDepth32, 3, "iodepth", "32"},
 		{writeFlush, 3, "fdatasync", "1"},
 		{writeFlush, 3, "fsync", "0"},
-		{mixed, 3, "rwmixread", "44"}, // 70 reads beside 3 × 30 writes
+		{readWrite, 3, "rwmixread", "44"}, // 70 reads beside 3 × 30 writes
 	} {
 		j, err := loadJob(jobsDir, c.job)
 		testkit.Check(t, err)

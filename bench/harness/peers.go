@@ -14,15 +14,19 @@ import (
 
 // knownPeers returns the peers that -peers can name.
 func knownPeers(c config, s Setup) (map[string]peer.Peer, error) {
-	cacheFlags, err := checksumFlags(c.checksums, cmp.Or(c.size, usualSize))
+	flags, err := checksumFlags(c.checksums, cmp.Or(c.size, usualSize))
 	if err != nil {
 		return nil, err
 	}
 	gabion := func(binary string) *peer.Gabion {
-		return &peer.Gabion{Binary: binary, IOMode: s.IOMode, Checksums: s.Checksums, TCP: s.TLS || s.Replicas > 1, TLS: s.TLS}
+		g := &peer.Gabion{Binary: binary, IOMode: s.IOMode, Checksums: s.Checksums, TCP: s.TLS || s.Replicas > 1, TLS: s.TLS}
+		if c.selectsMixed() {
+			g.Spread, g.ServerFlags = true, c.mixedServerFlags()
+		}
+		return g
 	}
 	current, plain, unchecked := gabion(c.binary), gabion(c.binary), gabion(c.binary)
-	current.ServerFlags, plain.TLS, unchecked.Checksums = cacheFlags, false, false
+	current.ServerFlags, plain.TLS, unchecked.Checksums = append(current.ServerFlags, flags...), false, false
 	peers := map[string]peer.Peer{
 		"gabion":    current,
 		"plain":     plain,
@@ -56,10 +60,13 @@ func defaultPeers(c config, s Setup) []string {
 		return append(names, "plain")
 	case c.checksums != "":
 		return append(names, "unchecked")
-	}
-	names = append(names, "release", "floor", "nbdkit", "qemu-nbd")
-	if s.Replicas > 1 {
-		names = append(names, "ceph")
+	case c.selectsMixed():
+		names = append(names, "release")
+	default:
+		names = append(names, "release", "floor", "nbdkit", "qemu-nbd")
+		if s.Replicas > 1 {
+			names = append(names, "ceph")
+		}
 	}
 	for _, p := range c.described {
 		if p.Replicas() == s.Replicas {

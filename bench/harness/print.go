@@ -1,12 +1,15 @@
 package main
 
 import (
+	"cmp"
 	"fmt"
 	"io"
 	"slices"
 	"strconv"
 	"strings"
 	"text/tabwriter"
+
+	"github.com/gabion-storage/gabion/bench/internal/peer"
 )
 
 // columns are the figures of a case's table. A column without any value is left out.
@@ -43,10 +46,10 @@ func figure(v float64) string {
 func (r *Result) printConditions(w io.Writer) {
 	h := r.Host
 	fmt.Fprintf(w, "\n== %v\n%s, %d cores, kernel %s, %s, %s, commit %s, %s\n\n", r.Setup, h.CPU, h.Cores, h.Kernel, h.Go, h.Fio, h.Commit, h.Date)
-	lines := [][]string{{"peer", "replicas", "durability", "version"}}
+	lines := [][]string{{"peer", "replicas", "TLS", "checksums", "durability", "version"}}
 	for _, p := range r.Peers {
 		if p.Skipped == "" {
-			lines = append(lines, []string{p.Name, fmt.Sprint(p.Replicas), p.Durability, p.Version})
+			lines = append(lines, []string{p.Name, fmt.Sprint(p.Replicas), p.TLS.String(), p.Checksums.String(), p.Durability, p.Version})
 		}
 	}
 	printTable(w, lines)
@@ -107,6 +110,7 @@ func (r *Result) printSummary(w io.Writer) {
 	if len(started) > 0 {
 		r.printRatios(w, started[0].Name, started[1:])
 	}
+	r.printCaveats(w)
 	for _, p := range r.Peers {
 		if p.Skipped != "" {
 			fmt.Fprintf(w, "skipped %s: %s\n", p.Name, p.Skipped)
@@ -118,6 +122,25 @@ func (r *Result) printSummary(w io.Writer) {
 				previous = row.Case
 			}
 		}
+	}
+}
+
+// printCaveats says where the run differs from its setup, or from the definition of its case.
+func (r *Result) printCaveats(w io.Writer) {
+	for _, p := range r.Peers {
+		var missing []string
+		if r.Setup.TLS && p.TLS == peer.Off {
+			missing = append(missing, "TLS")
+		}
+		if r.Setup.Checksums && p.Checksums == peer.Off {
+			missing = append(missing, "checksums")
+		}
+		if len(missing) > 0 {
+			fmt.Fprintf(w, "%s runs without %s\n", p.Name, strings.Join(missing, " and "))
+		}
+	}
+	if r.Setup.Delay != mixedDelay && slices.ContainsFunc(r.Rows, func(row *Row) bool { return row.Case == mixedCase }) {
+		fmt.Fprintf(w, "the case mixed ran with %s network delay; its target needs bench/delay %s\n", cmp.Or(r.Setup.Delay, "no"), mixedDelay)
 	}
 }
 

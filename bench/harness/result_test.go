@@ -74,7 +74,7 @@ func TestSummaryJudgesTargetsAndNamesWhatWasSkipped(t *testing.T) {
 	var out strings.Builder
 	r.printSummary(&out)
 	for _, want := range []string{
-		"IOPS ÷ release 1.50 ≥ 1.4 met; IOPS ÷ a<b 0.75 ≥ 1 MISSED\n", // nbdkit has fewer replicas
+		"IOPS ÷ release 1.50 ≥ 1.4 met; IOPS ÷ release 1.50 ≥ 1 met; IOPS ÷ a<b 0.75 ≥ 1 MISSED\n", // nbdkit has fewer replicas
 		"p50 ÷ hot 1.30 ≤ 1.2 MISSED", "fragments ÷ release 0.10 ≤ 0.25 met",
 		"skipped nbdkit in the case snapshot: it has no snapshots", "skipped absent: it is not installed",
 	} {

@@ -68,6 +68,9 @@ func loadJobs(dir string) (map[string]job, error) {
 	jobs := map[string]job{}
 	for _, b := range cases {
 		for _, name := range b.jobs {
+			if name == readsAndCommits {
+				continue
+			}
 			j, err := loadJob(dir, name)
 			if err != nil {
 				return nil, err
@@ -75,6 +78,7 @@ func loadJobs(dir string) (map[string]job, error) {
 			jobs[name] = j
 		}
 	}
+	jobs[readsAndCommits] = jobs[writeFlush].replayingCommits()
 	return jobs, nil
 }
 

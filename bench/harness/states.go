@@ -61,7 +61,19 @@ func (r *runner) prepare(ctx context.Context, b benchCase, c *contender) (*subje
 			return s, fmt.Errorf("filling the volume: %w", err)
 		}
 	}
-	return s, s.route(ctx, b.transport)
+	err := s.route(ctx, b.transport)
+	s.spreadDepths(b.depths)
+	return s, err
+}
+
+// spreadDepths gives the volumes the depths in turn.
+func (s *subject) spreadDepths(depths []int) {
+	if len(depths) == 0 {
+		return
+	}
+	for i, t := range s.targets {
+		s.targets[i].Options = job(t.Options).with(fmt.Sprint("iodepth=", depths[i%len(depths)]))
+	}
 }
 
 // adapt checks that a blank volume has the abilities that a case needs, and sets its durability.
@@ -71,6 +83,9 @@ func adapt(ctx context.Context, b benchCase, v peer.Volume) error {
 	}
 	if _, ok := v.(peer.Snapshotter); !ok && b.state == snapshotted {
 		return errNoSnapshots
+	}
+	if b.name == mixedCase && len(v.Target().Files) > 0 {
+		return peer.Unsupported("it cannot divide a log of requests among its files")
 	}
 	if b.state != writeThrough {
 		return nil

@@ -13,20 +13,24 @@ const rivals = "*"
 type target struct {
 	benchCase, job string // empty: all
 	metric         metric
-	peer           string // empty: the metric is a ratio itself
+	peer           string // empty: the bound is on the metric itself
 	bound          float64
 }
 
 var (
 	replicatedTargets = []target{
-		{"new", writeDepth32, iops, "floor", 0.7},
+		{"new", writeDepth32, iops, "floor", 0.85},
 		{"new", writeDepth1, iops, "release", 1.5},
 		{"idle", "", slowdown, "", 1.2},
 		{"snapshot-start", "", retained, "", 0.5},
 		{"snapshot", "", iops, "release", 2},
 		{"snapshot", "", fragments, "release", 0.25},
 		{"flush", "", iops, "release", 1.4},
-		{"hot", "", iops, "release", 1},
+		{"many", writeDepth1, iops, "vitastor", 1.3},
+		{"many", writeDepth1, tcpSegments, "", 3.5},
+		{"many", writeDepth1, contextSwitches, "", 1.5},
+		{"", readDepth32, serverCPU, "vitastor", 1},
+		{"", "", iops, "release", 1},
 		{"", "", iops, rivals, 1},
 	}
 	agedTargets = []target{
@@ -34,6 +38,7 @@ var (
 		{metric: metric{name: queuedWrites.name + agedRatio}, bound: 0.5},
 		{metric: metric{name: flushedWrites.name + agedRate}, peer: "release", bound: 1},
 	}
+	mixedTargets  = []target{{mixedCase, "", iops, "release", 1.5}}
 	cachedTargets = []target{{"", "", iops, "nbdkit", 1.1}}
 	tlsTargets    = []target{
 		{"hot", readDepth32, iops, "plain", 0.8},
@@ -49,6 +54,8 @@ var (
 
 func (s Setup) targets() []target {
 	switch {
+	case s.TLS && s.Delay == mixedDelay:
+		return slices.Concat(tlsTargets, mixedTargets)
 	case s.TLS:
 		return tlsTargets
 	case s.Cache != "":

@@ -101,7 +101,7 @@ func (c *Ceph) Start(ctx context.Context, s Setup) (Info, error) {
 		return Info{}, err
 	}
 	version := FirstLine("ceph-osd", "--version")
-	return Info{Version: version, Replicas: s.Replicas, Durability: "durable when acknowledged", SyncsAll: true}, nil
+	return Info{Version: version, Replicas: s.Replicas, Durability: "durable when acknowledged", SyncsAll: true, TLS: Off, Checksums: On}, nil
 }
 
 func (c *Ceph) startMonitor(ctx context.Context, replicas int) error {

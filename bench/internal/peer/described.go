@@ -56,7 +56,10 @@ func (p *Described) Start(context.Context, Setup) (Info, error) {
 			return Info{}, fmt.Errorf("%w; a command is an array of the program and each of its arguments", err)
 		}
 	}
-	return Info{Version: d.Version, Replicas: d.Replicas, Durability: d.Durability, Reused: len(d.Create) == 0}, nil
+	return Info{
+		Version: d.Version, Replicas: d.Replicas, Durability: d.Durability, Reused: len(d.Create) == 0,
+		TLS: featureOf(d.TLS), Checksums: featureOf(d.Checksums),
+	}, nil
 }
 
 // Create implements Peer. Without a command for that, it lends the one existing volume.

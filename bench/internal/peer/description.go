@@ -19,6 +19,8 @@ type description struct {
 	Version    string   `json:"version"`
 	Replicas   int      `json:"replicas"`
 	Durability string   `json:"durability"`
+	TLS        *bool    `json:"tls"`
+	Checksums  *bool    `json:"checksums"`
 	Fio        template `json:"fio"`
 	Env        []string `json:"env"`
 	PIDs       []int    `json:"pids"`
@@ -105,6 +107,8 @@ func fieldType(field string) string {
 		return "a string"
 	case "replicas", "size":
 		return "an integer"
+	case "tls", "checksums":
+		return "true or false"
 	case "pids":
 		return "an array of integers"
 	default:

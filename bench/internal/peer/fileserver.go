@@ -34,7 +34,7 @@ func (f *fileServer) start(ctx context.Context, s Setup, program string, command
 	}
 	f.dir, f.command = s.Dir, command
 	f.disk, err = s.Disks.New(ctx)
-	return Info{Version: FirstLine(program, "--version"), Replicas: 1, Durability: "durable after a flush"}, err
+	return Info{Version: FirstLine(program, "--version"), Replicas: 1, Durability: "durable after a flush", TLS: Off, Checksums: Off}, err
 }
 
 // Create implements Peer.

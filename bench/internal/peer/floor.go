@@ -28,7 +28,7 @@ func (f *Floor) Start(ctx context.Context, s Setup) (Info, error) {
 		}
 		f.disks = append(f.disks, disk)
 	}
-	info := Info{Version: "fio on local files", Replicas: s.Replicas, Durability: "durable after a flush; buffered I/O"}
+	info := Info{Version: "fio on local files", Replicas: s.Replicas, Durability: "durable after a flush; buffered I/O", TLS: Off, Checksums: Off}
 	if s.Direct {
 		info.Durability = "durable after a flush; direct I/O"
 	}

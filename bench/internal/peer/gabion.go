@@ -7,6 +7,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 	"sync/atomic"
@@ -23,9 +24,10 @@ type Gabion struct {
 	TCP         bool   // the usual transport is TCP, not the UNIX socket
 	TLS         bool   // every connection uses TLS; implies TCP
 	Moves       bool   // the cluster may move data, and spread the primaries
+	Spread      bool   // the servers take turns as the primary of a new volume; needs TCP
 	ServerFlags []string
 
-	// Servers are the running servers. The first is the primary of every volume.
+	// Servers are the running servers. Without Spread, the first is the primary of every volume.
 	Servers []*cluster.Server
 
 	setup       Setup
@@ -43,12 +45,12 @@ func (g *Gabion) Start(ctx context.Context, s Setup) (Info, error) {
 		g.Durability = "flush"
 	}
 	g.setup = s
-	g.volumeFlags = []string{"--replicas", fmt.Sprint(s.Replicas), "--rack", "r1"}
-	checksums := "off"
+	g.volumeFlags = []string{"--replicas", fmt.Sprint(s.Replicas)}
+	checksums := Off
 	if strings.Contains(string(help), "--checksums") {
 		g.volumeFlags = append(g.volumeFlags, fmt.Sprint("--checksums=", g.Checksums))
 		if g.Checksums {
-			checksums = "on"
+			checksums = On
 		}
 	}
 	for i := range s.Replicas {
@@ -65,6 +67,8 @@ func (g *Gabion) Start(ctx context.Context, s Setup) (Info, error) {
 		Version:    FirstLine(g.Binary, "version"),
 		Replicas:   s.Replicas,
 		Durability: fmt.Sprintf("durable after a flush; %s I/O; checksums %s", g.IOMode, checksums),
+		TLS:        featureOf(&g.TLS),
+		Checksums:  checksums,
 	}, nil
 }
 
@@ -106,19 +110,23 @@ func (g *Gabion) Stop() (err error) {
 
 // Create implements Peer.
 func (g *Gabion) Create(ctx context.Context, name string, size int64) (Volume, error) {
-	uris, err := g.create(ctx, name, size, g.Durability)
+	var primary int
+	if g.Spread {
+		primary = int(g.volumes.Load()) % len(g.Servers)
+	}
+	uris, err := g.create(ctx, name, size, g.Durability, primary)
 	if err != nil {
 		return nil, err
 	}
 	g.volumes.Add(1)
-	return &gabionVolume{cluster: g, name: name, size: size, uris: uris}, nil
+	return &gabionVolume{cluster: g, name: name, size: size, uris: uris, primary: primary}, nil
 }
 
-// create creates a volume and attaches it.
-func (g *Gabion) create(ctx context.Context, name string, size int64, durability string) (cluster.URIs, error) {
-	primary := g.Servers[0]
-	policy := append([]string{"--durability", durability}, g.volumeFlags...)
-	if err := primary.CreateVolume(ctx, name, fmt.Sprint(size), policy...); err != nil {
+// create creates a volume and attaches it. Its first replica is on the server with that index.
+func (g *Gabion) create(ctx context.Context, name string, size int64, durability string, primary int) (cluster.URIs, error) {
+	first := g.Servers[0]
+	policy := append([]string{"--durability", durability, "--rack", fmt.Sprint("r", primary+1)}, g.volumeFlags...)
+	if err := first.CreateVolume(ctx, name, fmt.Sprint(size), policy...); err != nil {
 		return cluster.URIs{}, err
 	}
 	var flags []string
@@ -127,11 +135,21 @@ func (g *Gabion) create(ctx context.Context, name string, size int64, durability
 		// looks by default.
 		flags = []string{"--nbd-credentials", filepath.Join(g.clientHome(), ".pki", "libnbd")}
 	}
-	uris, err := primary.Attach(ctx, name, flags...)
+	uris, err := first.Attach(ctx, name, flags...)
 	if err == nil && g.TLS && !strings.HasPrefix(uris.TCP, "nbds://") {
 		err = Unsupported("it does not offer NBD over TLS")
 	}
+	if g.Spread { // the server that the first client connects to becomes the primary
+		uris.TCP = through(g.Servers[primary], uris.TCP)
+	}
 	return uris, err
+}
+
+var uriPort = regexp.MustCompile(`:\d+/`)
+
+// through returns a volume's TCP URI for a given server.
+func through(s *cluster.Server, uri string) string {
+	return uriPort.ReplaceAllString(uri, fmt.Sprintf(":%d/", s.Ports.NBD))
 }
 
 func (g *Gabion) clientHome() string { return filepath.Join(g.setup.Dir, "client") }

@@ -17,6 +17,7 @@ type gabionVolume struct {
 	name      string
 	size      int64
 	uris      cluster.URIs
+	primary   int // an index of the cluster's Servers
 	snapshots []string
 }
 
@@ -42,10 +43,9 @@ func (v *gabionVolume) Route(_ context.Context, t Transport) (Target, error) {
 	case len(servers) == 1:
 		return Target{}, Unsupported("one server cannot relay")
 	}
-	primary, relay := servers[0], servers[1]
+	relay := servers[(v.primary+1)%len(servers)]
 	if v.cluster.TCP || v.cluster.TLS {
-		port := func(s *cluster.Server) string { return fmt.Sprintf(":%d/", s.Ports.NBD) }
-		return v.cluster.target(strings.Replace(v.uris.TCP, port(primary), port(relay), 1)), nil
+		return v.cluster.target(through(relay, v.uris.TCP)), nil
 	}
 	return v.cluster.target(fmt.Sprintf("nbd+unix:///%s?socket=%s", v.uris.Export(), relay.Socket)), nil
 }
@@ -54,7 +54,7 @@ func (v *gabionVolume) Route(_ context.Context, t Transport) (Target, error) {
 func (v *gabionVolume) WriteThrough(ctx context.Context) error {
 	err := errors.Join(v.cli(ctx, "detach", v.name), v.cli(ctx, "volume", "delete", v.name))
 	if err == nil {
-		v.uris, err = v.cluster.create(ctx, v.name, v.size, "write-through")
+		v.uris, err = v.cluster.create(ctx, v.name, v.size, "write-through", v.primary)
 	}
 	return err
 }
@@ -79,9 +79,9 @@ func (v *gabionVolume) Images() ([]string, error) {
 	return []string{filepath.Join(v.cluster.Servers[0].Disks[0], "volumes", v.uris.VolumeID(), "head.img")}, nil
 }
 
-// Check fails unless the first server is still the primary, and all replicas are in sync.
+// Check fails unless the primary is still the same, and all replicas are in sync.
 func (v *gabionVolume) Check(ctx context.Context) error {
-	_, metrics, err := v.cluster.Servers[0].Get(ctx, "/metrics")
+	_, metrics, err := v.cluster.Servers[v.primary].Get(ctx, "/metrics")
 	if err != nil {
 		return err
 	}
@@ -97,7 +97,7 @@ func (v *gabionVolume) Check(ctx context.Context) error {
 		}
 		return nil
 	}
-	return fmt.Errorf("volume %s is no longer open on the first server", v.name)
+	return fmt.Errorf("volume %s is no longer open on server n%d", v.name, v.primary+1)
 }
 
 // Delete waits for the disks only if the volume is the cluster's last.

@@ -38,11 +38,13 @@ type Disks interface {
 
 // Info describes a running peer in the report.
 type Info struct {
-	Version    string `json:"version"`
-	Replicas   int    `json:"replicas"`
-	Durability string `json:"durability"`          // when an acknowledged write is on stable storage
-	SyncsAll   bool   `json:"syncs_all,omitempty"` // it syncs every write, asked or not
-	Reused     bool   `json:"-"`                   // Create returns one existing volume, which is not blank
+	Version    string  `json:"version"`
+	Replicas   int     `json:"replicas"`
+	Durability string  `json:"durability"`          // when an acknowledged write is on stable storage
+	SyncsAll   bool    `json:"syncs_all,omitempty"` // it syncs every write, asked or not
+	TLS        Feature `json:"tls,omitempty"`
+	Checksums  Feature `json:"checksums,omitempty"`
+	Reused     bool    `json:"-"` // Create returns one existing volume, which is not blank
 }
 
 // Volume is a volume of a peer.
