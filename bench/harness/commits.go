@@ -13,8 +13,8 @@ import (
 )
 
 // readsAndCommits is a job that replays a generated log. A job file cannot express it: in a mix,
-// fio's fsync=1 also flushes after reads, and in a queue it sends several flushes per write, without
-// waiting for the write.
+// fio's fsync=1 also flushes after reads, and in a queue it sends several flushes per write,
+// without waiting for the write.
 const readsAndCommits = "randrw-8k-flush"
 
 // commitLog stands for the path of the log until a round has written it.
