@@ -133,11 +133,11 @@ func (f *osFile) ZeroRange(off, length int64) error {
 }
 
 func (f *osFile) fallocate(mode uint32, off, length int64) error {
-	return retry(func() error { return unix.Fallocate(f.fd, mode, off, length) })
+	return f.exclusively(func() error { return unix.Fallocate(f.fd, mode, off, length) })
 }
 
 func (f *osFile) Truncate(size int64) error {
-	return wrap("truncate", f.name, retry(func() error { return unix.Ftruncate(f.fd, size) }))
+	return wrap("truncate", f.name, f.exclusively(func() error { return unix.Ftruncate(f.fd, size) }))
 }
 
 func (f *osFile) Evict() error {
@@ -173,7 +173,7 @@ func (f *osFile) CloneFrom(src File, srcOff, off, length int64) error {
 		return wrap("clone", f.name, err)
 	}
 	r := unix.FileCloneRange{Src_fd: int64(s.fd), Src_offset: uint64(srcOff), Src_length: uint64(length), Dest_offset: uint64(off)}
-	return wrap("clone", f.name, retry(func() error { return unix.IoctlFileCloneRange(f.fd, &r) }))
+	return wrap("clone", f.name, f.exclusivelyWith(s, func() error { return unix.IoctlFileCloneRange(f.fd, &r) }))
 }
 
 // writeBack writes back a range and waits for it. The kernel reports a write-back error once per

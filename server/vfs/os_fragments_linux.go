@@ -43,7 +43,7 @@ func (f *osFile) Deduplicate(src File, off, length int64) error {
 		Src_offset: uint64(off), Src_length: uint64(length),
 		Info: []unix.FileDedupeRangeInfo{{Dest_fd: int64(f.fd), Dest_offset: uint64(off)}},
 	}
-	err := retry(func() error { return unix.IoctlFileDedupeRange(s.fd, &r) })
+	err := f.exclusivelyWith(s, func() error { return unix.IoctlFileDedupeRange(s.fd, &r) })
 	if status := r.Info[0].Status; err == nil && status < 0 {
 		err = unix.Errno(-status)
 	}

@@ -74,7 +74,7 @@ func (d *osDir) Open(name string, flag Flag) (File, error) {
 	}
 	f := &osFile{fd: fd, name: name, direct: flag&Direct != 0}
 	if f.direct {
-		f.reads, f.writes = newQueue(d.ring), newQueue(d.ring)
+		f.reads, f.writes = newQueue(d.ring, &d.ring.reads), newQueue(d.ring, &d.ring.writes)
 	}
 	var st unix.Stat_t
 	if err := unix.Fstat(fd, &st); err != nil || st.Mode&unix.S_IFMT != unix.S_IFREG {

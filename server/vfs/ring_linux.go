@@ -26,28 +26,33 @@ type ring struct {
 	mu   sync.Mutex
 	free *slot
 	busy int // slots that are not free
+
+	reads, writes pool
 }
 
 // queue holds one file's operations until they are submitted to the kernel. Submission can block,
 // so it runs on a separate goroutine unless the caller may wait.
 type queue struct {
 	ring  *ring
-	run   func()  // submit, stored so that starting a goroutine does not allocate
-	taken []*iocb // owned by the submitting goroutine
+	pool  *pool
+	locks sync.RWMutex // see osFile.exclusively
+	run   func()       // submit, stored so that starting a goroutine does not allocate
+	taken []*iocb      // owned by the submitting goroutine
 
 	// Guarded by the ring's mu.
 	posted     []*iocb
+	bytes      int  // of posted
 	submitting bool // a goroutine is submitting, or is about to
 }
 
-func newQueue(r *ring) *queue {
-	q := &queue{ring: r}
+func newQueue(r *ring, p *pool) *queue {
+	q := &queue{ring: r, pool: p}
 	q.run = q.submit
 	return q
 }
 
 // ringSize limits the asynchronous operations in flight. Further ones use blocking calls.
-const ringSize = 512
+const ringSize = 1024
 
 // slot is one operation.
 type slot struct {
@@ -102,6 +107,8 @@ func (r *ring) open() {
 		s.cb = iocb{data: uint64(i), flags: iocbResfd, resfd: uint32(fd)}
 		s.next, r.free = r.free, s
 	}
+	r.reads.init(r)
+	r.writes.init(r)
 	go r.reap()
 }
 
@@ -132,6 +139,7 @@ func (q *queue) post(opcode uint16, fd int, p []byte, off int64, c block.Complet
 	s.cb.opcode, s.cb.fd, s.cb.offset = opcode, uint32(fd), off
 	s.cb.buf, s.cb.length = uint64(uintptr(unsafe.Pointer(&p[0]))), uint64(len(p))
 	q.posted = append(q.posted, &s.cb)
+	q.bytes += len(p)
 	return true
 }
 
@@ -141,9 +149,10 @@ func (q *queue) begin(wait bool) {
 	r.mu.Lock()
 	idle := len(q.posted) > 0 && !q.submitting // an active submitter picks up new operations
 	q.submitting = q.submitting || idle
+	pooled := idle && !wait && q.pool.join(q)
 	r.mu.Unlock()
 	switch {
-	case !idle:
+	case !idle, pooled:
 	case wait:
 		q.submit()
 	default:
@@ -158,7 +167,7 @@ func (q *queue) submit() {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	for len(q.posted) > 0 {
-		q.posted, q.taken = q.taken[:0], q.posted
+		q.posted, q.taken, q.bytes = q.taken[:0], q.posted, 0
 		if r.busy == 1 {
 			s := &r.slots[q.taken[0].data]
 			q.submitting = false // new operations need not wait for this one
@@ -168,17 +177,22 @@ func (q *queue) submit() {
 			return
 		}
 		r.mu.Unlock()
-		for list := q.taken; len(list) > 0; {
-			n, _, errno := unix.Syscall(unix.SYS_IO_SUBMIT, r.ctx, uintptr(len(list)), uintptr(unsafe.Pointer(&list[0])))
-			if errno != 0 { // the error applies to the first operation
-				r.finish(&r.slots[list[0].data], -1).Settle()
-				n = 1
-			}
-			list = list[n:]
-		}
+		r.submit(q.taken)
 		r.mu.Lock()
 	}
 	q.submitting = false
+}
+
+// submit passes operations to the kernel, and may block.
+func (r *ring) submit(list []*iocb) {
+	for len(list) > 0 {
+		n, _, errno := unix.Syscall(unix.SYS_IO_SUBMIT, r.ctx, uintptr(len(list)), uintptr(unsafe.Pointer(&list[0])))
+		if errno != 0 { // the error applies to the first operation
+			r.finish(&r.slots[list[0].data], -1).Settle()
+			n = 1
+		}
+		list = list[n:]
+	}
 }
 
 // do executes an operation synchronously.

@@ -1,0 +1,75 @@
+package vfs
+
+import "sync"
+
+// maxPooled is the most data of one file that shares an io_submit with other files, in bytes.
+const maxPooled = 256 << 10
+
+// pool submits the reads, or the writes, of several files with one system call. A call that blocks
+// delays only the files in it: later ones get another goroutine. The ring's mu guards the pool.
+type pool struct {
+	ring    *ring
+	run     func()   // submit, stored so that starting a goroutine does not allocate
+	waiting []*queue // a goroutine is about to take them
+}
+
+// pooled is the content of one system call.
+type pooled struct {
+	queues []*queue
+	list   []*iocb
+}
+
+var pooledCalls = sync.Pool{New: func() any { return new(pooled) }}
+
+func (p *pool) init(r *ring) { p.ring, p.run = r, p.submit }
+
+// join takes over the submission of a queue, unless its operations could delay those of other files.
+func (p *pool) join(q *queue) bool {
+	if q.bytes > maxPooled || !q.locks.TryLock() {
+		return false
+	}
+	if p.waiting = append(p.waiting, q); len(p.waiting) == 1 {
+		go p.run()
+	}
+	return true
+}
+
+func (p *pool) submit() {
+	r, call := p.ring, pooledCalls.Get().(*pooled)
+	r.mu.Lock()
+	call.queues, p.waiting = p.waiting, call.queues
+	for _, q := range call.queues {
+		call.list = append(call.list, q.posted...)
+		q.posted, q.bytes = q.posted[:0], 0
+	}
+	r.mu.Unlock()
+	r.submit(call.list)
+	r.mu.Lock()
+	for _, q := range call.queues {
+		q.locks.Unlock()
+		if q.submitting = len(q.posted) > 0; q.submitting && !p.join(q) {
+			go q.run()
+		}
+	}
+	r.mu.Unlock()
+	clear(call.queues)
+	call.queues, call.list = call.queues[:0], call.list[:0]
+	pooledCalls.Put(call)
+}
+
+// exclusively makes a system call that locks the file's inode, and so blocks io_submit. It keeps the
+// file out of the pools meanwhile. Such calls do not wait for each other here.
+func (f *osFile) exclusively(call func() error) error {
+	if f.direct {
+		f.reads.locks.RLock()
+		defer f.reads.locks.RUnlock()
+		f.writes.locks.RLock()
+		defer f.writes.locks.RUnlock()
+	}
+	return retry(call)
+}
+
+// exclusivelyWith is exclusively for a call that locks two files.
+func (f *osFile) exclusivelyWith(other *osFile, call func() error) error {
+	return f.exclusively(func() error { return other.exclusively(call) })
+}
