@@ -256,9 +256,6 @@ func (c *Client) TryWrite(*block.IO) (done bool, err error) { return false, nil 
 // TryPost always returns false; use Post.
 func (c *Client) TryPost(*block.IO, block.Completion) bool { return false }
 
-// Submit does nothing, because TryPost queues nothing.
-func (c *Client) Submit(bool) {}
-
 // WriteCached does nothing, like TryWrite.
 func (c *Client) WriteCached(*block.IO) (done bool, err error) { return false, nil }
 

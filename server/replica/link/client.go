@@ -1,6 +1,7 @@
 package link
 
 import (
+	"context"
 	"fmt"
 	"net"
 	"sync"
@@ -21,20 +22,25 @@ type Client struct {
 	peer    *peer
 	conn    net.Conn // the socket
 	hello   Hello
-	version uint16 // of the protocol
+	version uint16          // of the protocol
+	ctx     context.Context // ends with the connection
+	cancel  context.CancelFunc
+	channel atomic.Pointer[channel] // on a trunk, or nil
 
 	// Owned by the reader goroutine.
 	in       input
-	answered []*op            // completed, not released
-	last     block.Completion // the batch's last completion, to be settled; nil if none
+	answered []*op              // completed, not released
+	last     block.Completion   // the batch's last completion, to be settled; nil if none
+	foreign  []block.Completion // the batch's completions of other links, which are all settled
 
 	congested atomic.Bool // the last reply had flagCongested
 	shared    atomic.Bool // the last reply had flagShared
 	neededAll atomic.Bool // the replica wrote every block of the last fill with data
 
-	stream net.Conn // conn, or TLS over it; changes only while paused
-	out    output   // owned by the sender
-	send   func()   // sendAll, stored so that starting a goroutine does not allocate
+	stream net.Conn   // conn, or TLS over it; changes only while paused
+	out    output     // owned by the sender
+	layout sync.Mutex // held while the sender copies payloads; taken before mu
+	send   func()     // sendAll, stored so that starting a goroutine does not allocate
 
 	mu       sync.Mutex
 	end      sync.Cond // broadcast when a goroutine ends
@@ -42,6 +48,7 @@ type Client struct {
 	sending  bool      // a goroutine has the sender role
 	paused   bool      // opStartTLS was sent, and the handshake is not over
 	renewing bool      // an opStartTLS for new keys is pending
+	seeking  bool      // a goroutine gets or holds a channel
 	broken   error     // why the connection was closed
 
 	ops      []*op  // by the low half of their cookies
@@ -60,7 +67,8 @@ type op struct {
 	request
 	data []byte // payload or read buffer; not accessed after completion
 	done block.Completion
-	next *op // links the queue, a batch or the free list
+	via  *channel // set if the request is of another link; guarded by mu
+	next *op      // links the queue, a batch or the free list
 
 	sent    bool // a reply is expected
 	replied bool // the reply has arrived
@@ -97,6 +105,7 @@ func newClient(d *Dialer, conn, stream net.Conn, h Hello, version uint16, p *pee
 	c := &Client{dialer: d, peer: p, conn: conn, stream: stream, hello: h, version: version, running: 1}
 	c.in = input{pools: &d.pools, count: &d.received, wait: c.endBatch, peer: &p.reads}
 	c.in.use(stream)
+	c.ctx, c.cancel = context.WithCancel(context.Background())
 	c.out = output{pools: &d.pools, count: &d.sent}
 	c.send = c.sendAll
 	c.end.L = &c.mu
@@ -136,6 +145,7 @@ func (c *Client) fail(reason error) {
 	// The reason is not wrapped, so that a corrupt frame is not mistaken for a corrupt disk.
 	c.broken = fmt.Errorf("%w: volume %s on disk %s at %s: %v", block.ErrUnavailable, c.hello.Volume, c.hello.Disk, c.conn.RemoteAddr(), reason)
 	c.timer.Stop()
+	c.cancel()
 	_ = c.conn.Close()
 }
 
@@ -152,8 +162,7 @@ func (c *Client) leave() {
 // happens on another goroutine, possibly before Post returns. Two goroutines may complete and
 // settle batches concurrently.
 func (c *Client) Post(io *block.IO, done block.Completion) {
-	r, data := requestFor(io)
-	c.post(r, data, done)
+	c.PostIn(nil, io, done, nil)
 }
 
 // requestFor returns the request for io, and its payload or read buffer.
@@ -185,11 +194,7 @@ type submission struct {
 
 // post queues a request. Another goroutine completes done with its result.
 func (c *Client) post(r request, data []byte, done block.Completion) {
-	err := r.check()
-	if err == nil && r.op == opRead && int64(len(data)) != r.length {
-		err = fmt.Errorf("%w: a read of %d bytes into %d", block.ErrInvalid, r.length, len(data))
-	}
-	c.enqueue(err, submission{r, data, done})
+	c.enqueue(r.checkWith(data), submission{r, data, done})
 }
 
 // enqueue queues requests with nothing between them, or fails them if err is set.
@@ -208,10 +213,7 @@ func (c *Client) enqueue(err error, list ...submission) {
 	}
 	idle := !c.sending && c.pending == 0
 	for _, s := range list {
-		o := c.newOp()
-		s.cookie = o.cookie
-		o.request, o.data, o.done = s.request, s.data, s.done
-		c.queue.push(o)
+		c.push(s)
 	}
 	c.expect()
 	if !idle || c.queue.head.long() {
@@ -219,14 +221,16 @@ func (c *Client) enqueue(err error, list ...submission) {
 		c.mu.Unlock()
 		return
 	}
-	// On an idle link, send inline. All earlier requests have been answered, so the socket has
-	// room, and starting a goroutine would cost more than the system call.
-	c.sending = true
-	c.running++
-	ping, batch := c.take()
-	c.mu.Unlock()
-	c.sendBatch(ping, batch)
-	c.leaveRole()
+	c.sendInline() // starting a goroutine would cost more than the system call
+}
+
+// push queues a request. Called with mu held.
+func (c *Client) push(s submission) *op {
+	o := c.newOp()
+	s.cookie = o.cookie
+	o.request, o.data, o.done = s.request, s.data, s.done
+	c.queue.push(o)
+	return o
 }
 
 func (c *Client) refuse(done block.Completion, err error) {
@@ -252,6 +256,9 @@ func (c *Client) newOp() *op {
 
 // release returns a completed op to the free list. Called with mu held.
 func (c *Client) release(o *op) {
+	if o.via != nil {
+		o.via.release(o)
+	}
 	c.requests--
 	c.bytes -= o.weight()
 	c.pending--

@@ -10,6 +10,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/base/round"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/socket"
 )
@@ -29,7 +30,8 @@ type conn struct {
 	volume  string // for faults and the log
 	disk    string
 	copy    Copy
-	version uint16 // of the protocol
+	version uint16   // of the protocol
+	name    linkName // guarded by the Server's mu
 
 	// Owned by the reader goroutine.
 	in        input
@@ -37,10 +39,12 @@ type conn struct {
 	spare     *job
 	chained   *job // a write whose chained sync has not arrived
 	sealed    bool
-	begun     bool        // posted requests await Submit
-	slowUntil time.Time   // until then, no inline write may wait for the page cache
-	waits     atomic.Bool // the reader is waiting for the page cache
-	watched   atomic.Bool // the timer that checks waits is set
+	begun     bool             // posted requests await Submit
+	channels  map[uint16]*conn // the links that use this connection as their trunk
+	round     round.Round      // their replicas whose posted requests await Submit
+	slowUntil time.Time        // until then, no inline write may wait for the page cache
+	waits     atomic.Bool      // the reader is waiting for the page cache
+	watched   atomic.Bool      // the timer that checks waits is set
 
 	sending sync.Mutex // held for each write of the socket
 	stream  net.Conn   // nc, or TLS over it; guarded by sending
@@ -188,7 +192,18 @@ func (c *conn) request() error {
 	if p = p[requestSize:]; c.in.damaged(c.in.extend(0, p), sum) {
 		return errChecksum
 	}
-	return c.small(r, p)
+	switch {
+	case r.channel != 0:
+		return c.forward(r, p)
+	case r.op == opName:
+		c.srv.setName(c, linkName(p))
+		c.reply(r.cookie, nil)
+	case r.op == opBind:
+		c.reply(r.cookie, c.bind(uint16(r.number), linkName(p)))
+	default:
+		return c.small(r, p)
+	}
+	return nil
 }
 
 // small handles a request whose payload is in the read buffer, inline if that does not block.
@@ -197,18 +212,23 @@ func (c *conn) small(r request, payload []byte) error {
 		c.spare = c.srv.jobs.Get().(*job)
 	}
 	j := c.spare
-	j.set(r, payload)
+	j.set(c, r, payload)
 	if r.syncFollows() {
 		j.err = c.prepare(j)
 	} else if c.try(j) {
 		return nil
 	}
 	c.spare = nil
-	if err := c.admit(&r); err != nil {
+	return c.start(j)
+}
+
+// start admits and dispatches a prepared job whose payload is in the read buffer.
+func (c *conn) start(j *job) error {
+	if err := c.admit(&j.request); err != nil {
 		c.drop(j)
 		return err
 	}
-	if len(payload) > 0 {
+	if payload := j.io.Data; len(payload) > 0 {
 		j.buf = c.srv.pools.Get(len(payload))
 		j.io.Data = j.buf.Data[:copy(j.buf.Data, payload)]
 	}
@@ -232,7 +252,7 @@ func (c *conn) large(r request, sum uint32) error {
 		c.drop(j)
 		return err
 	}
-	j.set(r, p)
+	j.set(c, r, p)
 	j.err = c.prepare(j)
 	return c.dispatch(j)
 }
@@ -254,7 +274,7 @@ func (c *conn) receive(p []byte) (sum uint32, err error) {
 func (c *conn) prepare(j *job) error {
 	switch j.op {
 	case opWrite, opTrim, opZero:
-		err := c.copy.Reserve(&j.io)
+		err := j.link.copy.Reserve(&j.io)
 		j.reserved = err == nil
 		return err
 	case opSeal:
@@ -416,6 +436,7 @@ func (c *conn) flush() {
 }
 
 func (c *conn) submit() {
+	c.round.End()
 	if c.begun {
 		c.begun = false
 		c.inline(c.copy.Submit)

@@ -31,16 +31,20 @@ type Dialer struct {
 
 // peer is the state that a Dialer's connections to one server share.
 type peer struct {
+	addr            string // empty if the caller made the connection
+	trunks          trunks
 	reads           atomic.Uint64 // incremented on receiving from the server
 	dials, upgrades turns         // separate, because an upgrade may wait behind a hung disk
 }
 
 func newPeer() *peer {
-	return &peer{dials: make(turns, maxHandshakes), upgrades: make(turns, maxHandshakes)}
+	return &peer{trunks: trunks{byKey: map[trunkKey]*trunk{}}, dials: make(turns, maxHandshakes), upgrades: make(turns, maxHandshakes)}
 }
 
 func (d *Dialer) peer(addr string) *peer {
-	p, _ := d.peers.LoadOrStore(addr, newPeer())
+	first := newPeer()
+	first.addr = addr
+	p, _ := d.peers.LoadOrStore(addr, first)
 	return p.(*peer)
 }
 

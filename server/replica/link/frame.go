@@ -45,6 +45,8 @@ const (
 	opStoreStamp
 	opFetch
 	opCompare
+	opName
+	opBind
 	opEnd // no opcode; one more than the last
 )
 
@@ -96,12 +98,13 @@ var le = binary.LittleEndian
 type request struct {
 	op         opcode
 	flags      uint8
+	channel    uint16 // on a trunk, the link whose replica is meant; otherwise 0
 	payload    int    // bytes that follow
 	cookie     uint64 // echoed in the reply; 0 for pings only
 	generation block.Generation
 	// number is the sequence for mutations and ClearMarks, the limit for status, the seed
 	// for digest, Seal.Admitted for seal, the count of extent groups to keep for settle, the
-	// new volume's generation for Cut, and the stamp to store.
+	// new volume's generation for Cut, the stamp to store, and the channel to bind.
 	number uint64
 	offset int64 // of the range; seal: Seal.Moved; Cut: length of the name
 	length int64 // of the range; seal and grow: the volume's size; Cut: the clone's size
@@ -133,7 +136,8 @@ func payloadSum(flags uint16, payload []byte) uint32 {
 // put writes the header of a request with this payload.
 func (r *request) put(p []byte, payload []byte) {
 	_ = p[requestSize-1]
-	p[0], p[1], p[2], p[3] = byte(r.op), r.flags, 0, 0
+	p[0], p[1] = byte(r.op), r.flags
+	le.PutUint16(p[2:], r.channel)
 	le.PutUint32(p[4:], uint32(len(payload)))
 	le.PutUint64(p[8:], r.cookie)
 	le.PutUint64(p[16:], uint64(r.generation))
@@ -152,7 +156,7 @@ func decodeRequest(p []byte) (r request, sum uint32, err error) {
 		return r, 0, errChecksum
 	}
 	r = request{
-		op: opcode(p[0]), flags: p[1], payload: int(le.Uint32(p[4:])), cookie: le.Uint64(p[8:]),
+		op: opcode(p[0]), flags: p[1], channel: le.Uint16(p[2:]), payload: int(le.Uint32(p[4:])), cookie: le.Uint64(p[8:]),
 		generation: block.Generation(le.Uint64(p[16:])), number: le.Uint64(p[24:]),
 		offset: int64(le.Uint64(p[32:])), length: int64(le.Uint64(p[40:])),
 	}
@@ -199,6 +203,8 @@ func (r *request) check() error {
 		ok = r.payload <= block.MaxPayload && r.offset <= maxName && runs >= 0 && runs%4 == 0
 	case opFinishCut, opEndCut:
 		ok = r.payload == volumeSize
+	case opName, opBind:
+		ok = r.payload == len(linkName{}) && r.number <= maxChannels
 	case opStatus:
 		ok = r.payload == 0 && r.length > 0 && r.number > 0 && r.number <= maxStatus
 	case opDigest:
@@ -206,10 +212,19 @@ func (r *request) check() error {
 	case opPing, opGrow, opSync, opChainedSync, opClearMarks, opMarks, opPromise, opEndPromise, opStartTLS, opStale, opStoreStamp:
 		ok = r.payload == 0
 	}
-	if !ok {
+	if !ok || r.channel != 0 && !r.suitsTrunk() {
 		return fmt.Errorf("%w: request %d of %d bytes at %d with a payload of %d", block.ErrInvalid, r.op, r.length, r.offset, r.payload)
 	}
 	return nil
+}
+
+// checkWith is check for a request that is about to be sent with this payload or read buffer.
+func (r *request) checkWith(data []byte) error {
+	err := r.check()
+	if err == nil && r.op == opRead && int64(len(data)) != r.length {
+		err = fmt.Errorf("%w: a read of %d bytes into %d", block.ErrInvalid, r.length, len(data))
+	}
+	return err
 }
 
 // weight returns the bytes that a request counts against the window.

@@ -36,7 +36,7 @@ const (
 	helloSize = 24       // bytes of the header
 	maxHello  = 64 << 10 // maximum payload, in bytes
 
-	newestVersion = 7
+	newestVersion = 8
 	oldestVersion = 1
 
 	promiseVersion  = 2 // adds read leases, which seals wait for
@@ -48,6 +48,7 @@ const (
 	layoutVersion   = 5 // adds layout records
 	chainVersion    = 5 // adds syncs that are chained to a write
 	stampVersion    = 6 // adds stamps
+	trunkVersion    = 8 // adds trunks
 )
 
 type greeting struct {

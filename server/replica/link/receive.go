@@ -49,6 +49,11 @@ func (c *Client) reply() error {
 	if r.cookie == 0 {
 		return nil // a ping reply
 	}
+	if r.payload <= smallSize { // so that no request of another link is half received; see withdraw
+		if _, err := c.in.peek(r.payload); err != nil {
+			return err
+		}
+	}
 	o, err := c.find(r.cookie)
 	if err != nil {
 		return err
@@ -64,7 +69,10 @@ func (c *Client) reply() error {
 		done := o.done
 		o.done = nil
 		c.answered = append(c.answered, o)
-		if _, call := done.(*waiter); !call { // a waiter's Settle would not process the batch
+		if o.via != nil {
+			o.via.link.shared.Store(c.shared.Load())
+			c.foreign = append(c.foreign, done)
+		} else if _, call := done.(*waiter); !call { // a waiter's Settle would not process the batch
 			c.last = done
 		}
 		done.Complete(outcome)
@@ -109,11 +117,6 @@ func (c *Client) outcome(o *op, r reply, want uint32) (outcome, err error) {
 			w.data = p
 		}
 	}
-	if len(p) <= smallSize && c.in.secured == nil { // buffer it, so that one socket read fetches several replies
-		if _, err := c.in.peek(len(p)); err != nil {
-			return nil, err
-		}
-	}
 	sum, err := c.in.full(0, p)
 	if err == nil && c.in.damaged(sum, want) {
 		err = errChecksum
@@ -138,6 +141,11 @@ func (c *Client) endBatch() {
 		c.last = nil
 		last.Settle()
 	}
+	for _, done := range c.foreign {
+		done.Settle()
+	}
+	clear(c.foreign)
+	c.foreign = c.foreign[:0]
 }
 
 // failPending fails the pending operations of a closed connection, once the sender has stopped.
@@ -152,6 +160,13 @@ func (c *Client) failPending() {
 	var last block.Completion
 	for _, o := range ops {
 		if o.done == nil {
+			continue
+		}
+		if o.via != nil {
+			o.via.lose(o.done, reason)
+			c.mu.Lock()
+			o.via.release(o)
+			c.mu.Unlock()
 			continue
 		}
 		if _, call := o.done.(*waiter); !call {

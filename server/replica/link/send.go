@@ -27,11 +27,45 @@ func (c *Client) fits(o *op) bool {
 // wakeSender starts a sender goroutine if frames are queued and none is running. Called with mu
 // held.
 func (c *Client) wakeSender() {
-	if !c.sending && c.broken == nil && c.sendable() {
-		c.sending = true
-		c.running++
+	if c.takeRole() {
 		go c.send()
 	}
+}
+
+// takeRole takes the sender role if it is free and has work. Called with mu held.
+func (c *Client) takeRole() bool {
+	if c.sending || c.broken != nil || !c.sendable() {
+		return false
+	}
+	c.sending = true
+	c.running++
+	return true
+}
+
+// Submit sends the queued requests without blocking. Post does not need it.
+func (c *Client) Submit(bool) {
+	c.mu.Lock()
+	c.sendInline()
+}
+
+// sendInline sends as much as the socket takes at once, and leaves the rest to a goroutine. It is
+// called with mu held, and releases it.
+func (c *Client) sendInline() {
+	if !c.takeRole() {
+		c.mu.Unlock()
+		return
+	}
+	ping, batch := c.take()
+	c.mu.Unlock()
+	long := c.layOutBatch(ping, batch)
+	if c.out.trySend(c.stream) {
+		c.leaveRole()
+		return
+	}
+	go func() {
+		c.sendOutput(long)
+		c.sendAll()
+	}()
 }
 
 // sendAll acts as the sender until nothing more can be sent.
@@ -40,7 +74,7 @@ func (c *Client) sendAll() {
 	for c.broken == nil && c.sendable() {
 		ping, batch := c.take()
 		c.mu.Unlock()
-		c.sendBatch(ping, batch)
+		c.sendOutput(c.layOutBatch(ping, batch))
 		c.mu.Lock()
 	}
 	c.mu.Unlock()
@@ -78,8 +112,11 @@ func (c *Client) take() (ping bool, batch *op) {
 	return ping, l.head
 }
 
-// sendBatch sends a batch that take returned.
-func (c *Client) sendBatch(ping bool, batch *op) {
+// layOutBatch puts a batch that take returned into the output. It returns the op whose data the
+// output references, if any.
+func (c *Client) layOutBatch(ping bool, batch *op) (long *op) {
+	c.layout.Lock()
+	defer c.layout.Unlock()
 	if ping {
 		r := request{op: opPing}
 		r.put(c.out.grow(requestSize), nil)
@@ -87,7 +124,11 @@ func (c *Client) sendBatch(ping bool, batch *op) {
 	for o := batch; o != nil; o = o.next {
 		c.layOut(o)
 	}
-	long := c.sent(batch)
+	return c.sent(batch)
+}
+
+// sendOutput sends what layOutBatch has prepared.
+func (c *Client) sendOutput(long *op) {
 	if err := c.out.send(c.stream); err != nil {
 		c.fail(err)
 	}

@@ -86,6 +86,7 @@ type Server struct {
 	closing   bool
 	listeners map[net.Listener]struct{}
 	conns     map[*conn]block.DiskID // the id is zero until the client's greeting arrives
+	named     map[linkName]*conn
 }
 
 // New returns a Server. Call Serve to accept connections.
@@ -93,7 +94,7 @@ func New(cfg Config) *Server {
 	cfg.MaxConnections = cmp.Or(cfg.MaxConnections, defaultConnections)
 	return &Server{
 		cfg: cfg, jobs: sync.Pool{New: func() any { return new(job) }},
-		listeners: map[net.Listener]struct{}{}, conns: map[*conn]block.DiskID{},
+		listeners: map[net.Listener]struct{}{}, conns: map[*conn]block.DiskID{}, named: map[linkName]*conn{},
 	}
 }
 
@@ -168,6 +169,7 @@ func (s *Server) gone(c *conn) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	delete(s.conns, c)
+	delete(s.named, c.name)
 	s.connections.Add(-1)
 }
 

@@ -23,13 +23,15 @@ func (c *Client) ChainsSyncs() bool { return c.version >= chainVersion }
 // PostThenSync posts a write, and a sync that the replica begins when the write has succeeded or
 // failed. See Post.
 func (c *Client) PostThenSync(io *block.IO, written, synced block.Completion) {
-	write, data := requestFor(io)
-	write.flags |= flagSyncFollows
-	err := write.check()
-	if write.op != opWrite || !c.ChainsSyncs() {
-		err = fmt.Errorf("%w: the server of disk %s cannot chain a sync to this request", block.ErrUnsupported, c.hello.Disk)
+	c.PostIn(nil, io, written, synced)
+}
+
+// checkChain is check for a request that a chained sync follows.
+func (c *Client) checkChain(r *request) error {
+	if r.op != opWrite || !c.ChainsSyncs() {
+		return fmt.Errorf("%w: the server of disk %s cannot chain a sync to this request", block.ErrUnsupported, c.hello.Disk)
 	}
-	c.enqueue(err, submission{write, data, written}, submission{request{op: opChainedSync, generation: io.Generation}, nil, synced})
+	return r.check()
 }
 
 // syncFollows reports whether the next request is this write's chained sync.
@@ -46,7 +48,12 @@ func (c *conn) dispatch(j *job) error {
 	case j.op == opChainedSync:
 		write := c.chained
 		write.then, c.chained = j, nil
-		return c.runChain(write)
+		if write.link == c {
+			return c.runChain(write)
+		}
+		if !c.post(write) {
+			c.handOver(write)
+		}
 	case !c.post(j):
 		c.handOver(j)
 	}

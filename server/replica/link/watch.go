@@ -97,8 +97,16 @@ func losesPackets(conn net.Conn) (loses bool) {
 // Congested reports whether late answers are explained by overload: the disk is working off a
 // backlog, or the server answers on other connections and has not got round to this one.
 func (c *Client) Congested() bool {
+	if ch := c.channel.Load(); ch != nil && ch.congested() {
+		return true
+	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
+	return c.overloaded()
+}
+
+// overloaded is Congested for this connection alone. Called with mu held.
+func (c *Client) overloaded() bool {
 	return c.watching && (c.congested.Load() || c.silence >= starvedAfter && c.peerSilence < c.silence)
 }
 

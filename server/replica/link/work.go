@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/base/faultpoint"
+	"github.com/gabion-storage/gabion/internal/base/stack"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/buffer"
 )
@@ -17,6 +18,7 @@ const maxWorkers = 32
 // job is a request that a Server is processing.
 type job struct {
 	request
+	link     *conn          // whose replica executes it; on a trunk, another than the one that answers
 	io       block.IO       // write, trim, zero; Data is the payload of any request
 	reserved bool           // the replica holds space credit for io
 	buf      *buffer.Buffer // the payload, then a read's data
@@ -26,8 +28,8 @@ type job struct {
 	next     *job
 }
 
-func (j *job) set(r request, payload []byte) {
-	j.request = r
+func (j *job) set(link *conn, r request, payload []byte) {
+	j.link, j.request = link, r
 	j.io = block.IO{
 		Generation: r.generation, Sequence: block.Sequence(r.number), NoHole: r.flags&flagNoHole != 0,
 		Offset: r.offset, Length: r.length, Data: payload,
@@ -79,7 +81,7 @@ func (c *conn) admit(r *request) error {
 func (c *conn) handOver(j *job) {
 	c.mu.Lock()
 	c.queue.push(j)
-	more := c.workers < maxWorkers
+	more := c.workers < maxWorkers || j.link != c // on a trunk, one volume must not occupy all workers
 	if more {
 		c.workers++
 	}
@@ -91,6 +93,7 @@ func (c *conn) handOver(j *job) {
 
 // runWorker is a worker goroutine.
 func (c *conn) runWorker() {
+	stack.Grow()
 	for j := c.take(); j != nil; j = c.take() {
 		c.run(j)
 	}
@@ -112,10 +115,10 @@ func (c *conn) run(j *job) {
 
 func (c *conn) execute(j *job) {
 	if j.err == nil {
-		j.err = c.srv.cfg.Fault.Hit(faultpoint.LinkRequest, c.volume)
+		j.err = c.srv.cfg.Fault.Hit(faultpoint.LinkRequest, j.link.volume)
 	}
 	if j.err == nil {
-		j.answer, j.err = c.do(j)
+		j.answer, j.err = j.link.do(j)
 	}
 	c.finish(j)
 }
@@ -126,7 +129,8 @@ func (c *conn) faultArmed() bool { return c.srv.cfg.Fault.Armed(faultpoint.LinkR
 // post queues a request for asynchronous execution at the reader's next submit, if the disk
 // supports that. If it returns false, the request was not queued.
 func (c *conn) post(j *job) bool {
-	if c.faultArmed() || j.err != nil || j.op != opWrite && j.op != opRead {
+	link := j.link
+	if link.faultArmed() || j.err != nil || j.op != opWrite && j.op != opRead {
 		return false
 	}
 	if j.op == opRead {
@@ -139,8 +143,12 @@ func (c *conn) post(j *job) bool {
 	j.reserved = false // the replica releases it
 	l := landings.Get().(*landing)
 	l.c, l.j = c, j
-	if c.copy.TryPost(&j.io, l) {
-		c.begun = true
+	if link.copy.TryPost(&j.io, l) {
+		if link == c {
+			c.begun = true
+		} else {
+			c.round.Defer(link.copy)
+		}
 		return true
 	}
 	j.reserved = reserved
@@ -170,6 +178,10 @@ var landings = sync.Pool{New: func() any { return new(landing) }}
 // Complete implements block.Completion.
 func (l *landing) Complete(err error) {
 	l.j.err = err
+	if sync := l.j.then; sync != nil {
+		l.j.then = nil
+		l.c.handOver(sync)
+	}
 	l.c.mu.Lock()
 	defer l.c.mu.Unlock()
 	l.c.done.push(l.j)
@@ -427,7 +439,7 @@ func (c *conn) layOut(j *job) {
 // drop releases a job's credit and buffer, and returns the job to the pool.
 func (c *conn) drop(j *job) {
 	if j.reserved {
-		c.copy.Release(&j.io)
+		j.link.copy.Release(&j.io)
 	}
 	if j.then != nil {
 		c.drop(j.then)

@@ -1,0 +1,185 @@
+package link
+
+import (
+	"bytes"
+	"context"
+	"slices"
+	"sync"
+
+	"github.com/gabion-storage/gabion/internal/base/round"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// This file is the client's side of a trunk: a connection that carries the small requests of many
+// links to one disk. See TRUNKS.md.
+
+const (
+	// A link has at most channelRequests and channelBytes outstanding on its trunk, and sends the
+	// rest on its own connection.
+	channelRequests = maxWorkers
+	channelBytes    = 256 << 10
+	maxChannels     = 1<<16 - 1
+)
+
+// trunkKey selects a trunk of a peer.
+type trunkKey struct {
+	disk block.DiskID
+	loop int
+}
+
+// trunk is a Client that is never sealed, and the channels that use it. Its peer's mu guards
+// channels and users.
+type trunk struct {
+	key    trunkKey
+	dialed chan struct{} // closed when client or err is set
+	cancel context.CancelFunc
+	client *Client
+	err    error
+
+	channels []*channel // by number - 1; nil if free
+	users    int
+}
+
+// channel is a link's share of a trunk. The mu of the trunk's client guards the counts and closed.
+type channel struct {
+	link   *Client
+	trunk  *trunk
+	number uint16
+
+	requests int // queued or sent
+	bytes    int64
+	closed   bool
+}
+
+// trunks is a peer's set of trunks.
+type trunks struct {
+	mu    sync.Mutex
+	byKey map[trunkKey]*trunk
+}
+
+// failed reports whether the trunk is known to be unusable.
+func (t *trunk) failed() bool {
+	select {
+	case <-t.dialed:
+		return t.err != nil || t.client.Err() != nil
+	default:
+		return false
+	}
+}
+
+// open gives a link a channel, and starts to dial the trunk if there is none. close must follow.
+func (s *trunks) open(link *Client, key trunkKey) *channel {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	t := s.byKey[key]
+	if t == nil || t.users == maxChannels || t.failed() {
+		ctx, cancel := context.WithTimeout(context.Background(), handshakeTime)
+		t = &trunk{key: key, dialed: make(chan struct{}), cancel: cancel}
+		s.byKey[key] = t
+		go func() {
+			defer close(t.dialed)
+			t.client, t.err = link.dialer.Dial(ctx, link.peer.addr, link.hello)
+		}()
+	}
+	free := slices.Index(t.channels, nil)
+	if free < 0 {
+		free, t.channels = len(t.channels), append(t.channels, nil)
+	}
+	t.users++
+	t.channels[free] = &channel{link: link, trunk: t, number: uint16(free + 1)}
+	return t.channels[free]
+}
+
+// close frees a channel's number. The last channel closes the trunk.
+func (s *trunks) close(ch *channel) {
+	t := ch.trunk
+	s.mu.Lock()
+	t.channels[ch.number-1] = nil
+	t.users--
+	last := t.users == 0
+	if last && s.byKey[t.key] == t {
+		delete(s.byKey, t.key)
+	}
+	s.mu.Unlock()
+	if !last {
+		return
+	}
+	t.cancel()
+	if <-t.dialed; t.err == nil {
+		t.client.Close()
+	}
+}
+
+// offer queues small requests on the trunk, to be sent at the end of the round. If it returns false,
+// it had no effect.
+func (ch *channel) offer(in *round.Round, list []submission) bool {
+	t, weight := ch.trunk.client, list[0].weight() // a chained sync has none
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if ch.closed || t.broken != nil || t.paused || t.pending+len(list) > maxRequests ||
+		ch.requests+len(list) > channelRequests || ch.bytes+weight > channelBytes {
+		return false
+	}
+	ch.requests += len(list)
+	ch.bytes += weight
+	if t.queue.head == nil { // otherwise a round or a sender is already responsible for the queue
+		in.Defer(t)
+	}
+	for _, s := range list {
+		s.channel = ch.number
+		t.push(s).via = ch
+	}
+	t.expect()
+	return true
+}
+
+// release removes a completed or withdrawn request from the channel. Called with the trunk's mu held.
+func (ch *channel) release(o *op) {
+	o.via = nil
+	ch.bytes -= o.weight()
+	if ch.requests--; ch.closed {
+		ch.trunk.client.end.Broadcast()
+	}
+}
+
+// withdraw closes the channel of a failed link or trunk, and returns when all its requests are
+// completed. The server may still execute them, so they stay in the trunk's window, with copies of
+// their data.
+func (ch *channel) withdraw() {
+	t := ch.trunk.client
+	var lost []block.Completion
+	t.layout.Lock()
+	t.mu.Lock()
+	ch.closed = true
+	for _, o := range t.ops {
+		if o.via == ch && !o.replied {
+			lost = append(lost, o.done)
+			o.done, o.data = t.dialer.waiter(), bytes.Clone(o.data)
+			ch.release(o)
+		}
+	}
+	t.layout.Unlock()
+	for ch.requests > 0 { // the trunk's reader is completing them, and does not block meanwhile
+		t.end.Wait()
+	}
+	reason := t.broken
+	t.mu.Unlock()
+	for _, done := range lost {
+		ch.lose(done, reason)
+	}
+}
+
+// lose fails a request whose outcome is unknown. Its link fails too, so that a seal drains it.
+func (ch *channel) lose(done block.Completion, reason error) {
+	ch.link.fail(reason)
+	done.Complete(ch.link.Err())
+	done.Settle()
+}
+
+// congested is Client.Congested for the channel's requests.
+func (ch *channel) congested() bool {
+	t := ch.trunk.client
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return ch.requests > 0 && t.overloaded()
+}

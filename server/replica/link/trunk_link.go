@@ -1,0 +1,103 @@
+package link
+
+import (
+	"context"
+	"crypto/rand"
+	"time"
+
+	"github.com/gabion-storage/gabion/internal/base/round"
+	"github.com/gabion-storage/gabion/internal/base/wait"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// This file is a link's use of a trunk. See TRUNKS.md.
+
+// rebindTime is how long a link stays without a trunk after a failure.
+const rebindTime = time.Second
+
+// PostIn is Post, PostSync or PostThenSync in a round of an event loop, or outside of one if in is
+// nil. Without written, it uses only the generation of io. In a round, small requests share a
+// connection with those of other volumes.
+func (c *Client) PostIn(in *round.Round, io *block.IO, written, synced block.Completion) {
+	r, data := requestFor(io)
+	switch {
+	case written == nil:
+		c.enqueueIn(in, nil, submission{request{op: opSync, generation: io.Generation}, nil, synced})
+	case synced == nil:
+		c.enqueueIn(in, r.checkWith(data), submission{r, data, written})
+	default:
+		r.flags |= flagSyncFollows
+		c.enqueueIn(in, c.checkChain(&r), submission{r, data, written}, submission{request{op: opChainedSync, generation: io.Generation}, nil, synced})
+	}
+}
+
+// enqueueIn is enqueue that prefers the trunk in a round.
+func (c *Client) enqueueIn(in *round.Round, err error, list ...submission) {
+	if in != nil && err == nil && list[0].suitsTrunk() {
+		if ch := c.channel.Load(); ch == nil {
+			c.seekTrunk(in.Loop)
+		} else if ch.offer(in, list) {
+			return
+		}
+	}
+	c.enqueue(err, list...)
+}
+
+// suitsTrunk reports whether a channel may carry the request.
+func (r *request) suitsTrunk() bool {
+	return (r.op == opRead || r.op == opWrite) && r.length <= smallSize || r.op == opSync || r.op == opChainedSync
+}
+
+// seekTrunk starts to get a channel in the background, unless that is under way or impossible.
+func (c *Client) seekTrunk(loop int) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.seeking || c.broken != nil || c.version < trunkVersion || c.peer.addr == "" {
+		return
+	}
+	c.seeking = true
+	c.running++
+	go func() {
+		defer c.leave()
+		c.useTrunk(loop)
+		wait.Sleep(c.ctx, rebindTime)
+		c.mu.Lock()
+		defer c.mu.Unlock()
+		c.seeking = false
+	}()
+}
+
+// useTrunk holds a channel until the link or the trunk ends.
+func (c *Client) useTrunk(loop int) {
+	ch := c.peer.trunks.open(c, trunkKey{c.hello.Disk, loop})
+	defer c.peer.trunks.close(ch)
+	if ch.bind(c.ctx) != nil {
+		return // the link's own connection serves as well
+	}
+	c.channel.Store(ch)
+	select {
+	case <-c.ctx.Done():
+	case <-ch.trunk.client.ctx.Done():
+	}
+	c.channel.Store(nil)
+	ch.withdraw()
+}
+
+// bind tells the server which link the channel stands for.
+func (ch *channel) bind(ctx context.Context) error {
+	t := ch.trunk
+	select {
+	case <-t.dialed:
+	case <-ctx.Done():
+		return ctx.Err()
+	}
+	if t.err != nil {
+		return t.err
+	}
+	var name linkName
+	_, _ = rand.Read(name[:]) // never fails
+	if err := ch.link.run(ctx, request{op: opName, payload: len(name)}, name[:]); err != nil {
+		return err
+	}
+	return t.client.run(ctx, request{op: opBind, number: uint64(ch.number), payload: len(name)}, name[:])
+}
