@@ -31,6 +31,8 @@ func (c *conn) lend(batch []*block.Request) (device int) {
 		r := c.own(br)
 		if r.older = c.lent.newest; r.older != nil {
 			r.older.newer = r
+		} else {
+			c.loop.enterBusy(time.Duration(r.Start))
 		}
 		c.lent.newest = r
 	}
@@ -47,6 +49,9 @@ func (c *conn) takeBack(r *request) {
 		r.newer.older = r.older
 	} else {
 		c.lent.newest = r.older
+	}
+	if c.lent.newest == nil {
+		c.loop.leaveBusy()
 	}
 	r.older, r.newer = nil, nil
 	c.release(1)
@@ -99,6 +104,9 @@ func (c *conn) abandon() {
 		}
 		r.taken, r.abandoned = 0, true
 		c.moving.waiting = append(c.moving.waiting, again)
+	}
+	if c.lent.newest != nil {
+		c.loop.leaveBusy()
 	}
 	c.lent, c.busy = lent{abandoned: c.lent.abandoned + 1}, 0
 	c.room.Broadcast()

@@ -2,7 +2,6 @@ package nbd
 
 import (
 	"errors"
-	"os"
 	"syscall"
 	"time"
 
@@ -49,15 +48,12 @@ func (l *link) Close() error {
 	return err
 }
 
-// gate is an epoll instance that is itself watched by the runtime's poller. While it is open, a
-// socket is in it.
+// gate is an epoll instance for one socket, which is in it while the gate is open.
 type gate struct {
-	file   *os.File // the epoll instance
-	raw    syscall.RawConn
-	ep     int // its descriptor
+	epoll
 	socket int
-	event  unix.EpollEvent
-	open   bool
+	events uint32
+	isOpen bool
 
 	// State of the current pass.
 	try     func(fd uintptr) bool
@@ -66,28 +62,9 @@ type gate struct {
 }
 
 // build makes a gate that waits for events of a socket.
-func (g *gate) build(socket int, events uint32) (err error) {
-	g.socket, g.event.Events = socket, events
-	if g.ep, err = unix.EpollCreate1(unix.EPOLL_CLOEXEC); err != nil {
-		return os.NewSyscallError("epoll_create1", err)
-	}
-	if err = unix.SetNonblock(g.ep, true); err != nil {
-		return errors.Join(os.NewSyscallError("fcntl", err), unix.Close(g.ep))
-	}
-	g.file = os.NewFile(uintptr(g.ep), "epoll")
-	g.attempt = g.attempts
-	if g.raw, err = g.file.SyscallConn(); err != nil {
-		return err
-	}
-	// Fails if the runtime's poller did not register the file.
-	return g.file.SetReadDeadline(time.Time{})
-}
-
-func (g *gate) close() error {
-	if g.file == nil {
-		return nil
-	}
-	return g.file.Close()
+func (g *gate) build(socket int, events uint32) error {
+	g.socket, g.events, g.attempt = socket, events, g.attempts
+	return g.open()
 }
 
 // pass calls try until it returns true or the deadline expires. Between calls it waits for the
@@ -101,7 +78,7 @@ func (g *gate) pass(try func(fd uintptr) bool) error {
 }
 
 func (g *gate) attempts(uintptr) bool {
-	if g.open {
+	if g.isOpen {
 		g.set(unix.EPOLL_CTL_DEL)
 	}
 	if g.err == nil && !g.try(uintptr(g.socket)) {
@@ -114,8 +91,6 @@ func (g *gate) attempts(uintptr) bool {
 // set opens or closes the gate. It adds and removes the socket because EPOLL_CTL_MOD could leave a
 // stale event in the instance, which would suppress the next notification.
 func (g *gate) set(op int) {
-	if err := unix.EpollCtl(g.ep, op, g.socket, &g.event); err != nil {
-		g.err = os.NewSyscallError("epoll_ctl", err)
-	}
-	g.open = op == unix.EPOLL_CTL_ADD
+	g.err = g.control(op, g.socket, g.events)
+	g.isOpen = op == unix.EPOLL_CTL_ADD
 }

@@ -104,10 +104,10 @@ func (c *conn) resting() bool {
 // before parsing. A plain client keeps its connection, unless it has hung up or its bytes have
 // waited through a long stall.
 func (c *conn) lostToStall() bool {
-	if !c.srv.stalled(c.stall) {
+	number, stalled := c.srv.lastStall()
+	if !stalled && number == c.stall {
 		return false
 	}
-	number := c.srv.stall.Load()
 	beat, now := time.Duration(c.srv.beat.Load()), c.srv.cfg.BootTime()
 	waitedLong := now-beat > longStall || now < time.Duration(c.srv.suspectUntil.Load())
 	if !c.plain.Load() || waitedLong || hungUp(uintptr(c.link.fd)) {
@@ -117,9 +117,9 @@ func (c *conn) lostToStall() bool {
 	return false
 }
 
-// stalled reports whether the process was suspended since it had the given stall number.
-func (s *Server) stalled(stall uint64) bool {
+// lastStall returns the stall number, and whether the process was suspended after it was raised.
+func (s *Server) lastStall() (number uint64, stalled bool) {
 	// Load this first, because beatOnce stores it after the stall number.
 	beat := time.Duration(s.beat.Load())
-	return s.stall.Load() != stall || s.cfg.BootTime()-beat > holdUpLimit
+	return s.stall.Load(), s.cfg.BootTime()-beat > holdUpLimit
 }

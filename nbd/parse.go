@@ -39,8 +39,7 @@ func (c *conn) parse() error {
 		return errDisconnect
 	}
 	refusal := c.check(h)
-	r := c.request()
-	r.command, r.Cookie, r.Stream, r.Start = h.Command, h.Cookie, c, int64(rd.readAt)
+	r := c.requestFor(h)
 	switch {
 	case h.Command == protocol.TRANSMISSION_TYPE_REQUEST_WRITE:
 		if refusal != nil {
@@ -66,6 +65,19 @@ func (c *conn) parse() error {
 	}
 	c.complete(r)
 	return nil
+}
+
+// requestFor takes a free request for a header.
+func (c *conn) requestFor(h wire.Request) *request {
+	r := c.request()
+	r.command, r.Cookie, r.Stream, r.Start = h.Command, h.Cookie, c, int64(c.reader.readAt)
+	return r
+}
+
+// placePayload assigns memory to a write that has acquired its budget.
+func (c *conn) placePayload(r *request, n int) {
+	r.Op, r.taken, r.buf = block.OpWrite, buffer.SizeOf(int64(n)), c.srv.pools.Get(n)
+	r.Data = r.buf.Data[:n:n]
 }
 
 // accept puts a checked request into the batch.
@@ -100,8 +112,7 @@ func (c *conn) parseWrite(r *request, h wire.Request) error {
 			return err
 		}
 	}
-	r.Op, r.taken, r.buf = block.OpWrite, weight, c.srv.pools.Get(n)
-	r.Data = r.buf.Data[:n:n]
+	c.placePayload(r, n)
 	if err := c.readFull(r.Data); err != nil {
 		c.unused(r)
 		return err

@@ -34,14 +34,15 @@ var (
 
 // reader is the state owned by the goroutine with the reader role.
 type reader struct {
-	in     *buffer.Buffer // nil while the connection is idle
-	r, w   int            // in.Data[r:w] is received and not parsed
-	readAt time.Duration
-	age    age
-	spare  []*request
-	batch  []*block.Request
-	bytes  int64  // bytes in the batch
-	turn   uint64 // sequence number of the last batched request
+	in      *buffer.Buffer // nil while the connection is idle
+	r, w    int            // in.Data[r:w] is received and not parsed
+	readAt  time.Duration
+	age     age
+	spare   []*request
+	batch   []*block.Request
+	bytes   int64  // bytes in the batch
+	turn    uint64 // sequence number of the last batched request
+	shallow int    // consecutive requests that a loop could have read
 
 	// State of the current read. The readable closure is created once, so that reads do not
 	// allocate.
@@ -49,6 +50,7 @@ type reader struct {
 	dst      []byte // the unfilled rest of a payload; later bytes go to the read buffer
 	pieces   [2]unix.Iovec
 	err      error
+	joins    bool // the connection is to wait in its loop
 	limited  bool // the read deadline is set
 	spin     spin
 
@@ -81,14 +83,17 @@ func (c *conn) transmit() error {
 	}
 }
 
-// fill waits until more bytes are in the read buffer.
+// fill waits for more input. If a loop has read it, the input may have been parsed or submitted.
 func (c *conn) fill() error {
-	rd := &c.reader
-	if rd.r > 0 {
-		rd.w = copy(rd.in.Data, rd.in.Data[rd.r:rd.w]) // less than a header
-		rd.r = 0
-	}
+	c.reader.compact()
 	return c.read(nil)
+}
+
+// compact moves the unparsed bytes to the start of the read buffer.
+func (rd *reader) compact() {
+	if rd.r > 0 {
+		rd.r, rd.w = 0, copy(rd.in.Data, rd.in.Data[rd.r:rd.w])
+	}
 }
 
 // read fills p, and reads any further available bytes into the read buffer. A client that streams
@@ -96,10 +101,13 @@ func (c *conn) fill() error {
 // If p is nil, it waits until the read buffer has data.
 func (c *conn) read(p []byte) error {
 	rd := &c.reader
-	rd.dst, rd.err = p, nil
+	rd.dst, rd.err, rd.joins = p, nil, false
 	rd.age.parsed()
 	err := c.link.in.pass(rd.readable)
 	rd.dst, rd.pieces = nil, [2]unix.Iovec{}
+	if rd.joins {
+		c.sleepInLoop()
+	}
 	if c.idle {
 		c.mu.Lock()
 		c.idle = false
@@ -123,8 +131,10 @@ func (c *conn) read(p []byte) error {
 	if c.lostToStall() {
 		return errStalled
 	}
-	rd.readAt = c.srv.now()
-	rd.age.read(rd.readAt, c.backlog)
+	if !rd.joins { // otherwise the loop has recorded its reads
+		rd.readAt = c.srv.now()
+		rd.age.read(rd.readAt, c.backlog)
+	}
 	return nil
 }
 
@@ -154,15 +164,16 @@ func (c *conn) readable(fd uintptr) bool {
 				c.flush()
 				continue
 			}
-			if rd.spin.more(c.srv.spinners, payload) {
+			idle := !payload && rd.w == 0 && c.heldByTLS() == 0
+			if rd.joins = idle && !rd.spin.active() && c.suitsLoop(); !rd.joins && rd.spin.more(c.srv.spinners, payload) {
 				continue
 			}
-			if !payload && rd.w == 0 && c.heldByTLS() == 0 {
+			if idle {
 				c.rest()
 			} else if !rd.limited {
 				c.readDeadline(time.Now().Add(c.srv.cfg.StallTimeout))
 			}
-			return false
+			return rd.joins
 		default:
 			rd.err = err
 		}
@@ -319,6 +330,7 @@ func (c *conn) enter(n int, gather bool) error {
 		return err
 	}
 	c.inflight += n
+	c.reader.countShallow(c.inflight)
 	c.gathering = gather
 	return nil
 }

@@ -102,6 +102,7 @@ type Server struct {
 	quiet    atomic.Int64 // log lines suppressed by noise
 
 	spinners *spinners
+	loops    []loop
 
 	beat  atomic.Int64  // boot time of the last heartbeat, nanoseconds
 	stall atomic.Uint64 // stalls so far; see heartbeat.go
@@ -138,6 +139,7 @@ func New(c Config) (*Server, error) {
 		conns:     map[*conn]struct{}{},
 		stop:      make(chan struct{}),
 		spinners:  newSpinners(),
+		loops:     newLoops(),
 	}
 	return s, nil
 }

@@ -42,9 +42,11 @@ type spin struct {
 	until       time.Time // end of the current spin; zero if not spinning
 }
 
+func (p *spin) active() bool { return !p.until.IsZero() }
+
 // more reports whether a reader that found no data should poll again, and waits until that is due.
 func (p *spin) more(s *spinners, payload bool) bool {
-	if p.until.IsZero() {
+	if !p.active() {
 		if p.skips > 0 {
 			p.skips--
 			return false
@@ -70,7 +72,7 @@ func (p *spin) more(s *spinners, payload bool) bool {
 
 // found ends a successful spin.
 func (p *spin) found(s *spinners) {
-	if !p.until.IsZero() {
+	if p.active() {
 		p.skip = 0
 		p.end(s)
 	}

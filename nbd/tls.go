@@ -74,6 +74,16 @@ func (c *conn) heldByTLS() int {
 	return c.secured.Buffered()
 }
 
+// tlsEnded reports whether an alert or a bad record followed the data of the last read. The socket
+// will not become readable for it again.
+func (c *conn) tlsEnded() bool {
+	if c.secured == nil {
+		return false
+	}
+	_, err := c.secured.TryRead(nil)
+	return err != nil
+}
+
 // endTLS closes the TLS session after DISC. It awaits the client's own closing alert, which a closed
 // socket would answer with a reset that discards unsent replies.
 func (c *conn) endTLS() {

@@ -5,6 +5,7 @@ import (
 	"sync"
 	"sync/atomic"
 
+	"github.com/gabion-storage/gabion/internal/base/round"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/clock"
 	"github.com/gabion-storage/gabion/server/primary/internal/core"
@@ -49,11 +50,17 @@ func (d *device) Info() block.Info {
 }
 
 // Submit implements block.Device.
-func (d *device) Submit(batch []*block.Request) {
+func (d *device) Submit(batch []*block.Request) { d.SubmitIn(nil, batch) }
+
+// SubmitIn is Submit in a round of an event loop, unless in is nil. It then never waits for a disk,
+// and the round starts the IOs together with those of other volumes.
+func (d *device) SubmitIn(in *round.Round, batch []*block.Request) {
 	d.pending.Add(int64(len(batch)))
 	v := d.v
 	s := v.scratchPool.Get().(*scratch)
-	s.inline.begin(d.stream)
+	if s.round = in; in == nil {
+		s.inline.begin(d.stream)
+	}
 	v.mu.Lock()
 	if v.core.Throttles() {
 		v.core.Now(clock.Boot())
@@ -66,6 +73,7 @@ func (d *device) Submit(batch []*block.Request) {
 		v.core.Submit(&d.conn, r)
 	}
 	v.pump(s)
+	s.round = nil
 	s.inline.begin(nil)
 	v.scratchPool.Put(s)
 }

@@ -3,6 +3,7 @@ package primary
 import (
 	"sync"
 
+	"github.com/gabion-storage/gabion/internal/base/round"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -23,10 +24,33 @@ type posting struct {
 	next *posting
 }
 
-// post sends an IO to a remote replica.
-func (l *lane) post(io *IO) {
-	if !io.EarlySync || !l.sync.postAfter(io) {
-		io.Member.(Poster).Post(&io.IO, l.posting(io))
+// roundPoster is a SyncPoster that can send requests together with those of other volumes.
+type roundPoster interface {
+	// PostIn is Post if synced is nil, PostSync if written is nil, and otherwise PostThenSync. It may
+	// leave the sending to the end of the round, unless in is nil.
+	PostIn(in *round.Round, io *block.IO, written, synced block.Completion)
+}
+
+// post sends an IO to a remote replica, with its early sync if possible.
+func (l *lane) post(io *IO, in *round.Round) {
+	var synced block.Completion
+	if io.EarlySync && l.sync.chainTo(io) {
+		synced = &l.sync
+	}
+	send(io.Member, in, &io.IO, l.posting(io), synced)
+}
+
+// send is PostIn for any remote Member.
+func send(m Member, in *round.Round, io *block.IO, written, synced block.Completion) {
+	switch remote, ok := m.(roundPoster); {
+	case ok && in != nil:
+		remote.PostIn(in, io, written, synced)
+	case synced == nil:
+		m.(Poster).Post(io, written)
+	case written == nil:
+		m.(SyncPoster).PostSync(io.Generation, synced)
+	default:
+		m.(SyncPoster).PostThenSync(io, written, synced)
 	}
 }
 

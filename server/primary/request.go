@@ -2,6 +2,7 @@ package primary
 
 import (
 	"github.com/gabion-storage/gabion/internal/base/faultpoint"
+	"github.com/gabion-storage/gabion/internal/base/round"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -36,7 +37,7 @@ func (v *volume) read(op *Op, s *scratch) {
 		io.Data = r.Data[io.Offset-r.Offset:][:io.Length]
 	}
 	// op may be reused as soon as its last IO is handed off.
-	for i, left := 0, postRemote(op); left > 0; i++ {
+	for i, left := 0, postRemote(op, s.round); left > 0; i++ {
 		io := &op.IOs[i]
 		if io.Remote() {
 			continue
@@ -66,7 +67,7 @@ func (v *volume) write(op *Op, s *scratch) {
 			return
 		}
 	}
-	for i, left := 0, postRemote(op); left > 0; i++ {
+	for i, left := 0, postRemote(op, s.round); left > 0; i++ {
 		io := &op.IOs[i]
 		if io.Remote() {
 			continue
@@ -85,7 +86,7 @@ func (v *volume) write(op *Op, s *scratch) {
 
 // postRemote sends an op's remote IOs and returns the number of other IOs. If that is 0, the caller
 // must not access the op again.
-func postRemote(op *Op) (left int) {
+func postRemote(op *Op, in *round.Round) (left int) {
 	for i := range op.IOs {
 		if !op.IOs[i].Remote() {
 			left++
@@ -95,7 +96,7 @@ func postRemote(op *Op) (left int) {
 	for i := 0; remote > 0; i++ {
 		if io := &op.IOs[i]; io.Remote() {
 			remote--
-			io.Copy.Tag.(*lane).post(io)
+			io.Copy.Tag.(*lane).post(io, in)
 		}
 	}
 	return left

@@ -5,6 +5,8 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/base/faultpoint"
+	"github.com/gabion-storage/gabion/internal/base/round"
+	"github.com/gabion-storage/gabion/internal/base/stack"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -28,32 +30,33 @@ const quickSync = time.Millisecond
 type laneSync struct {
 	lane  *lane
 	run   func()      // call, bound once so that starting it does not allocate
+	io    block.IO    // carries the generation to a link
 	err   error       // the result, until it is reported
 	early atomic.Bool // the next call follows a local write, and so has work to do
 	quick atomic.Bool // the last such call took less than quickSync, and no slow one followed
 }
 
 // start executes SyncCopy. Only a link can do that without a goroutine.
-func (y *laneSync) start() {
+func (y *laneSync) start(in *round.Round) {
 	v := y.lane.v
 	v.wg.Add(1)
 	if remote, ok := y.lane.cp.Member.(SyncPoster); ok && !v.armed(faultpoint.PrimaryFlush) {
-		remote.PostSync(v.core.Generation(), y)
+		y.io.Generation = v.core.Generation()
+		send(remote, in, &y.io, nil, y)
 	} else {
 		go y.run()
 	}
 }
 
-// postAfter sends a write and its early sync to a remote replica. If it returns false, it has done
-// nothing.
-func (y *laneSync) postAfter(io *IO) bool {
+// chainTo makes this the sync that is sent with a write to a remote replica. If it returns false, it
+// has done nothing.
+func (y *laneSync) chainTo(io *IO) bool {
 	remote, ok := io.Member.(SyncPoster)
 	if !ok || !remote.ChainsSyncs() || y.lane.v.armed(faultpoint.PrimaryFlush) { // only call has the fault point
 		return false
 	}
 	io.Chained = true
 	y.lane.v.wg.Add(1)
-	remote.PostThenSync(&io.IO, y.lane.posting(io), y)
 	return true
 }
 
@@ -71,6 +74,7 @@ func (y *laneSync) callAfter(io *IO) {
 }
 
 func (y *laneSync) call() {
+	stack.Grow()
 	v, began := y.lane.v, time.Now()
 	err := v.hit(faultpoint.PrimaryFlush)
 	if err == nil {

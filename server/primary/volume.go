@@ -6,6 +6,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/base/round"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/clock"
 )
@@ -47,7 +48,8 @@ type scratch struct {
 	synced     []*laneSync
 	unbuffered []*Op // started reads that got no buffer
 	inline     inline
-	posted     Member // the Member with IOs that await Submit, or nil
+	posted     Member       // the Member with IOs that await Submit, or nil
+	round      *round.Round // of the event loop that called SubmitIn, or nil
 }
 
 // reported says whether the core knows all results so far.
@@ -69,8 +71,13 @@ func (s *scratch) post(io *IO) bool {
 
 // submit starts the posted IOs. It may wait for the disk only if wait is set.
 func (s *scratch) submit(wait bool) {
-	if m := s.posted; m != nil {
-		s.posted = nil
+	m := s.posted
+	s.posted = nil
+	switch {
+	case m == nil:
+	case s.round != nil:
+		s.round.Defer(m)
+	default:
 		m.Submit(wait)
 	}
 }
@@ -150,7 +157,7 @@ func (v *volume) pump(s *scratch) {
 		v.checkIdle()
 		v.mu.Unlock()
 		for _, a := range s.out.Actions {
-			v.do(a)
+			v.do(a, s)
 		}
 		for _, r := range s.out.Done {
 			complete(r)
@@ -189,10 +196,10 @@ func (v *volume) finish(s *scratch) {
 }
 
 // do executes an action: directly if it cannot block, and otherwise on a new goroutine.
-func (v *volume) do(a Action) {
+func (v *volume) do(a Action, s *scratch) {
 	switch a := a.(type) {
 	case SyncCopy:
-		a.Copy.Tag.(*lane).sync.start()
+		a.Copy.Tag.(*lane).sync.start(s.round)
 	case EndPromise:
 		a.Member.EndPromise(v.core.Generation())
 	case EndCut:

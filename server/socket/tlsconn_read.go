@@ -27,7 +27,8 @@ type tlsInput struct {
 func (c *TLSConn) Read(p []byte) (int, error) { return c.read(p, true) }
 
 // TryRead is a Read that returns 0 and nil instead of blocking. Only after that result may the
-// caller wait for the socket to become readable.
+// caller wait for the socket to become readable. With an empty p, it only reports an error that
+// followed the data of the previous call.
 func (c *TLSConn) TryRead(p []byte) (int, error) { return c.read(p, false) }
 
 // ReadBuffered is a TryRead without a system call. It leaves an error to the next Read.
@@ -44,10 +45,10 @@ func (c *TLSConn) read(p []byte, wait bool) (int, error) {
 	in := &c.in
 	defer in.release()
 	for in.wait = wait; ; {
-		if n := c.decrypt(p); n > 0 || len(p) == 0 {
+		if n := c.decrypt(p); n > 0 {
 			return n, nil
 		}
-		if in.failure != nil {
+		if in.failure != nil || len(p) == 0 {
 			return 0, in.failure
 		}
 		if err := c.raw.Read(in.step); err != nil || in.dry {

@@ -81,6 +81,9 @@ type localDevice struct {
 	release func()
 }
 
+// SubmitsTo lets the NBD server's event loops reach the wrapped Device.
+func (d localDevice) SubmitsTo() block.Device { return d.Device }
+
 // Disconnect implements block.Device.
 func (d localDevice) Disconnect() {
 	d.Device.Disconnect()
@@ -145,6 +148,9 @@ type countedDevice struct {
 	*daemon.Traffic
 	release func()
 }
+
+// SubmitsTo lets the NBD server's event loops reach the wrapped Device.
+func (d countedDevice) SubmitsTo() block.Device { return d.Device }
 
 // Disconnect implements block.Device.
 func (d countedDevice) Disconnect() {
