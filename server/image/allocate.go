@@ -111,6 +111,7 @@ func (i *Image) allocate(s slot, extents []block.ExtentIndex, runs int) error {
 	if !enough {
 		return fmt.Errorf("disk %s: %w", i.disk.name, block.ErrNoSpace)
 	}
+	defer i.extentsChanged(extents)
 	if err := i.index.deallocate(extents); err != nil {
 		return err
 	}

@@ -164,7 +164,7 @@ func (i *Image) reclaimIf(e block.ExtentIndex, unused func(block.ExtentIndex) bo
 			return nil
 		}
 		all := len(unneeded) == 1 && unneeded[0] == whole
-		for _, r := range unneeded.Within(chain.Ranges{{End: i.Size()}}) {
+		for _, r := range unneeded.Union(i.blankIn(whole)).Within(chain.Ranges{{End: i.Size()}}) {
 			// The writers of a live base wait meanwhile, so short ranges stay until they have grown.
 			if !all && !i.retired() && r.Len() < block.MaxFill {
 				continue
@@ -187,7 +187,10 @@ func (i *Image) reclaimIf(e block.ExtentIndex, unused func(block.ExtentIndex) bo
 // freeRange counts as a write, so that a snapshot which comes to read the hole makes it durable.
 func (i *Image) freeRange(r chain.Range) error {
 	if hole, _ := isHole(i.img, r.Off, r.Len()); hole {
-		return nil
+		// A reserved block counts as a hole until it is written.
+		if reserved, _ := fragmentsUpTo(1, i.img, r.Off, r.End); len(reserved) == 0 {
+			return nil
+		}
 	}
 	defer i.index.completed.Add(1)
 	return i.trim(r.Off, r.Len())

@@ -74,17 +74,17 @@ func (i *Image) mustSave(off, length int64) bool {
 func (i *Image) eraseInSteps(w *block.IO) error {
 	var handed int64
 	for step, end := *w, w.Offset+w.Length; step.Offset < end; step.Offset += step.Length {
-		data, err := i.seekData(step.Offset, end)
+		data, err := i.seekData(i.skipBlank(step.Offset, end), end)
 		if err != nil {
 			return i.disk.failUnlessFull(err)
 		}
 		if step.Length = end - step.Offset; end-data > trimStep+minPunch {
 			step.Length = (data+trimStep)/maxFileSystemBlock*maxFileSystemBlock - step.Offset
 		}
-		if data < end && !i.disk.space.canLend(trimStep) && i.mustSave(step.Offset, step.Length) {
+		if data < end && !i.hasRoomToErase() && i.mustSave(step.Offset, step.Length) {
 			return fmt.Errorf("disk %s: %w", i.disk.name, block.ErrNoSpace)
 		}
-		if data < end && handed < step.Offset+step.Length {
+		if data < end && handed < step.Offset+step.Length && !i.preallocated.Load() {
 			from := max(handed, up(data))
 			handed = min(down(end), from+chain.MaxHandOver)
 			if err := i.handOver(chain.Range{Off: from, End: handed}); err != nil {
@@ -96,6 +96,14 @@ func (i *Image) eraseInSteps(w *block.IO) error {
 		}
 	}
 	return nil
+}
+
+// hasRoomToErase reports whether one step of eraseInSteps can be saved.
+func (i *Image) hasRoomToErase() bool {
+	if i.preallocated.Load() { // the step frees nothing
+		return device{i.disk}.Room(trimStep) == nil
+	}
+	return i.disk.space.canLend(trimStep)
 }
 
 // contradicted returns the blocks of a range that are known to have, or to need, other content than

@@ -131,7 +131,9 @@ func (i *Image) change(off, end int64, sparse bool, apply func() error, record f
 				return err
 			}
 		}
-		record(p)
+		if record(p); !sparse && i.sums.unchanged(p.number) {
+			p.locked(p.noteData)
+		}
 		for _, at := range before {
 			if len(p.condemnedIn(at, at+grain)) == 0 {
 				healed = append(healed, at)

@@ -416,7 +416,7 @@ func (i *Image) cloneRest(ctx context.Context, c *clone, extents iter.Seq[block.
 				return nil
 			}
 			region := bits.TrailingZeros64(pending)
-			at, err := dataFrom(start + int64(region)*g.RegionSize())
+			at, err := dataFrom(i.skipBlank(start+int64(region)*g.RegionSize(), start+g.ExtentSize))
 			if err != nil {
 				i.disk.noteReadError(err)
 				i.endClone(c, err)

@@ -151,6 +151,7 @@ func (d *Disk) replacing(c *clone, may func() error, install func(*holder) error
 		return may()
 	}
 	defer h.mu.Unlock()
+	defer h.backlog.examineAll()
 	if err := may(); err != nil {
 		return err
 	}

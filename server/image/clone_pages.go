@@ -91,6 +91,13 @@ func (p *clonePages) setAll(r chain.Range, e entry) {
 	}
 }
 
+// noteData stores the pages of a range, like cachedPage.noteData.
+func (p *clonePages) noteData(r chain.Range) {
+	for n := p.layout.page(r.Off); p.blank == trusted && n <= p.layout.page(r.End-1); n++ {
+		*p.stored |= p.layout.bit(n)
+	}
+}
+
 // store writes the pages that differ from the file's, so that the others stay shared.
 func (p *clonePages) store() error {
 	old, err := p.read()
@@ -145,6 +152,7 @@ func (p *clonePages) compose(from *Image, list []chain.Piece) error {
 			p.setAll(piece.Range, entry{state: p.blank})
 		case piece.Kind != chain.Inherited:
 			p.setAll(piece.Range, entryOf(piece.Found()))
+			p.noteData(piece.Range)
 		case from == nil:
 			p.setAll(piece.Range, entry{state: condemnedBlind})
 		case !from.index.mayHaveSums():
@@ -152,6 +160,9 @@ func (p *clonePages) compose(from *Image, list []chain.Piece) error {
 		default:
 			err := from.sums.each(piece.Off, piece.End, true, func(page *cachedPage) error {
 				page.entries(piece.Off, piece.End, p.set)
+				if !from.sums.unchanged(page.number) {
+					p.noteData(chain.Range{Off: page.start, End: page.end})
+				}
 				return nil
 			})
 			if err != nil {

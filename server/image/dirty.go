@@ -29,6 +29,7 @@ const (
 	covered                       // checksums are off, and the write would outdate some
 	unmarked                      // a region's dirty bits are not durably set
 	unsaved                       // a snapshot may need the old content
+	excluded                      // preallocation is writing zeros there
 	unsuited                      // only the blocking path can execute it
 )
 
@@ -87,6 +88,9 @@ func (x *index) begin(a *access) (readiness, block.ExtentIndex) {
 		case regions&^r.dirty()|x.missingStale(a, r) != 0:
 			return unmarked, e
 		}
+	}
+	if x.excludes(a) {
+		return excluded, first
 	}
 	if !x.saved(a) {
 		return unsaved, first

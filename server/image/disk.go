@@ -141,6 +141,7 @@ type holder struct {
 	reflinks atomic.Uint64
 	written  atomic.Int64 // see Disk.ImageWritten
 	scanned  scanResult   // belongs to Disk.Defragment
+	backlog  backlog      // of Disk.Preallocate
 
 	dir     string       // set if the directory is not named after the volume
 	joining turn         // held to choose the volume's chain

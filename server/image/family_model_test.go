@@ -71,6 +71,8 @@ func (v *modelVolume) verify(d *Disk) error {
 
 // familyModel applies random operations to a disk, as primaries and the collector would.
 type familyModel struct {
+	preallocates bool // each use of a volume takes some steps of preallocation
+
 	t          *testing.T
 	random     *rand.Rand
 	disk       *Disk
@@ -103,6 +105,11 @@ func (f *familyModel) use(v *modelVolume, do func(*Image) error) (err error) {
 	}
 	if err == nil {
 		err = errors.Join(i.Seal(f.generation, 0), i.SetChecksums(true))
+	}
+	if err == nil && f.preallocates && v.source == nil {
+		for n := f.random.IntN(40); n > 0 && err == nil; n-- {
+			_, err = f.disk.Preallocate(preallocatedDescription(v.id), v.runs)
+		}
 	}
 	if err != nil {
 		return err

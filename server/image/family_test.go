@@ -35,6 +35,11 @@ func eachFamilySeed(t *testing.T, seeds uint64, run func(*familyRun)) {
 				testkit.Check(t, r.delete(r.volumes[r.random.IntN(len(r.volumes))]))
 				r.verifyAll()
 			}
+			for _, h := range r.disk.histories.all() { // a crash may precede a chain's first manifest
+				if errors.Is(h.open(), block.ErrCorrupt) {
+					testkit.Check(t, r.disk.Purge(h.id.source)) // as the collector does
+				}
+			}
 			testkit.Check(t, r.disk.Tidy(t.Context()))
 			if left := r.used() - empty; left > 0 {
 				t.Fatalf("%d bytes are left without any volume", left)
@@ -127,6 +132,16 @@ func (r *familyRun) faultyStep() {
 
 func TestFamilyModel(t *testing.T) {
 	eachFamilySeed(t, 20, func(r *familyRun) {
+		for range 150 {
+			r.faultyStep()
+			r.verifyAll()
+		}
+	})
+}
+
+func TestPreallocatedFamilyModel(t *testing.T) {
+	eachFamilySeed(t, 6, func(r *familyRun) {
+		r.preallocates = true
 		for range 150 {
 			r.faultyStep()
 			r.verifyAll()

@@ -176,7 +176,7 @@ func (s *filling) apply(zeros block.BlockSet, relatives []block.VolumeID) error 
 	if err := s.punch(zeros); err != nil {
 		return err
 	}
-	if i.disk.reflink && len(relatives) > 0 && !s.missing.Empty() {
+	if i.disk.reflink && len(relatives) > 0 && !s.missing.Empty() && !i.preallocated.Load() {
 		defer i.disk.sharing.lock(i.id, relatives, s.Offset, s.Length)()
 		if err := s.share(relatives); err != nil {
 			return err
@@ -239,8 +239,12 @@ func (s *filling) request(start, end int64) *block.IO {
 }
 
 func (s *filling) punch(blocks block.BlockSet) error {
+	erase := s.image.trim
+	if s.image.preallocated.Load() {
+		erase = s.image.zeroInPlace
+	}
 	for start, end := range blocks.Ranges() {
-		if err := s.image.trim(s.Offset+start, end-start); err != nil {
+		if err := erase(s.Offset+start, end-start); err != nil {
 			return s.image.disk.failUnlessFull(err)
 		}
 	}

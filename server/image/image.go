@@ -59,6 +59,9 @@ type Image struct {
 	saves   saveQueue
 	preload preload
 	written *atomic.Int64 // its holder's
+	backlog *backlog      // its holder's
+
+	preallocated atomic.Bool // the policy in its description
 
 	clones []*clone // clones with a directory, and the last completed one; guarded by index.mu
 
@@ -193,6 +196,7 @@ func (i *Image) describe(d Description) error {
 	i.desc.mu.Lock()
 	defer i.desc.mu.Unlock()
 	d.Whole = i.desc.valid && i.desc.value.Whole
+	i.adoptPolicy(d) // even if the disk is too full for the file
 	return i.writeDescription(d)
 }
 
@@ -315,6 +319,7 @@ func (i *Image) grow(size int64) error {
 	x.resize(size)
 	x.mu.Unlock()
 	i.size.Store(size)
+	i.backlog.examineAll()
 	return nil
 }
 

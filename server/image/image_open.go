@@ -82,7 +82,7 @@ func writeNew(dir vfs.Dir, name string, write func(vfs.File) error) error {
 func openImage(d *Disk, id block.VolumeID, name string) (_ *Image, err error) {
 	i := &Image{disk: d, id: id, name: name, syncs: rounds{turn: newTurn()}, moves: newTurn(), punched: true}
 	i.layout.turn, i.steps, i.batch, i.mode.turn = newTurn(), newTurn(), newTurn(), newTurn()
-	i.written = &d.place(id).written
+	i.written, i.backlog = &d.place(id).written, &d.place(id).backlog
 	i.index.layout = newSumLayout(d.identity.Geometry)
 	i.sums = sums{disk: d, name: i.name, index: &i.index, layout: i.index.layout, pages: map[int64]*cachedPage{}, creating: newTurn(), syncs: newTurn()}
 	defer func() {
@@ -211,7 +211,9 @@ func (i *Image) readDescription(dir vfs.Dir) {
 		i.desc.value, err = decodeDescription(p)
 	}
 	i.desc.valid = err == nil && i.desc.value.ID == i.id
-	if !i.desc.valid {
+	if i.desc.valid {
+		i.adoptPolicy(i.desc.value)
+	} else {
 		i.disk.log.Warn("volume.json is missing or damaged; it will be rewritten", "disk_id", i.disk.name, "volume_id", i.name, "err", err)
 	}
 }

@@ -209,6 +209,8 @@ func (i *Image) prepare(a *access) error {
 			i.disk.queue.advanced(began)
 		case state == unsaved:
 			err = i.preserve(a.change())
+		case state == excluded:
+			x.awaitAdmission(a)
 		case state == covered:
 			err = i.uncover(e)
 		case state == unloaded:
@@ -232,7 +234,10 @@ func (i *Image) apply(w *block.IO) error {
 		return i.writeData(w.Data, w.Offset)
 	case w.Op == block.OpWrite:
 		return i.zeroAllocated(w.Offset, w.Length)
+	case i.preallocated.Load() && (credit(w) == 0 || i.overwritesInPlace(w)):
+		return i.zeroInPlace(w.Offset, w.Length)
 	case w.Op == block.OpZero && w.NoHole:
+		defer i.backlog.examine(wholeBlocks(w.Offset, w.Length))
 		err := i.inSteps(w.Offset, w.Length, i.img.ZeroRange)
 		if errors.Is(err, block.ErrUnsupported) {
 			return i.writeZeros(w.Offset, w.Length)

@@ -22,7 +22,7 @@ func (l *logged) diff(old *Image, m *block.ChangeMap, r chain.Range) error {
 		changed, errChanged = l.differences(old.logged, r)
 		old.markAbsent(m, r)
 	}
-	zeros, err := l.holes(changed...)
+	zeros, err := l.zeros(changed)
 	if mark(m, changed.Without(zeros), block.Changed); old != nil {
 		var before chain.Ranges
 		before, errOld = old.logged.holes(zeros...)

@@ -96,6 +96,7 @@ func (i *Image) keep(g block.Generation, here, gone []block.RunIndex) error {
 		return err
 	}
 	moving := slices.DeleteFunc(extents, func(e block.ExtentIndex) bool { return !x.moving(e) })
+	i.extentsChanged(moving)
 	return x.rewrite(moving, func(s *slot) { s.flags &^= arriving })
 }
 
@@ -125,6 +126,7 @@ func (i *Image) remove(g block.Generation, runs []block.RunIndex, force bool) er
 	if err != nil || len(left) == 0 {
 		return err
 	}
+	i.extentsChanged(left)
 	x.waitIdle(left)
 	if err := i.giveAll(left); err != nil {
 		return err

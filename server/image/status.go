@@ -57,6 +57,9 @@ func mayBeHole(c block.Condition) bool { return c == block.Good || c == block.Un
 
 // piece returns the end of the hole at off, or of a part of the data there.
 func (i *Image) piece(off, end int64) (next int64, hole bool, err error) {
+	if end, hole = i.blankEnd(off, end); hole {
+		return end, true, nil
+	}
 	data, err := i.img.SeekData(off)
 	if errors.Is(err, io.EOF) {
 		return end, true, nil

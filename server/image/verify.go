@@ -78,10 +78,16 @@ func (p *cachedPage) put(off int64, e entry) {
 // record stores the checksums of data that was written at off.
 func (p *cachedPage) record(data []byte, off int64) {
 	p.withSums(data, off, func(at int64, sum uint32) bool {
-		p.put(at, entry{sum: sum})
+		if p.put(at, entry{sum: sum}); sum == 0 && !allZeros(data[at-off:][:grain]) {
+			p.noteData()
+		}
 		return true
 	})
 }
+
+// noteData makes the page count as changed, because data can have the checksum of zeros; see
+// sums.unchanged. Called like put.
+func (p *cachedPage) noteData() { p.owner.disk.cache.setDirty(p, true) }
 
 // entries calls f, under the lock, with the page's entries in a range of whole blocks.
 func (p *cachedPage) entries(off, end int64, f func(at int64, e entry)) {

@@ -10,10 +10,9 @@ import (
 
 // hasData reports whether w is a write with a byte that is not zero. Any other write leaves holes as
 // they are.
-func hasData(w *block.IO) bool {
-	p := w.Data
-	return w.Op == block.OpWrite && len(p) > 0 && (p[0] != 0 || !bytes.Equal(p[1:], p[:len(p)-1]))
-}
+func hasData(w *block.IO) bool { return w.Op == block.OpWrite && !allZeros(w.Data) }
+
+func allZeros(p []byte) bool { return len(p) == 0 || p[0] == 0 && bytes.Equal(p[1:], p[:len(p)-1]) }
 
 // trim zeroes a range, by punching a hole where possible.
 func (i *Image) trim(off, length int64) error {

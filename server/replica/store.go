@@ -67,6 +67,8 @@ type Config struct {
 	// Describe returns a volume's current description, if it is known. It must not block. If it is
 	// nil, only seals update volume.json.
 	Describe func(block.VolumeID) (d image.Description, ok bool)
+	// Preallocation, if set, lets the disks preallocate volumes. It needs Describe.
+	Preallocation PreallocationRegistry
 	// Snapshots, if set, lets the disks store snapshots as logs.
 	Snapshots SnapshotRegistry
 	// Damaged, if set, is called when a source's snapshots on a disk cannot be opened, and every ten
@@ -95,6 +97,8 @@ type Report struct {
 	TrimsWritten        uint64                         // trims that wrote zeros, in this open instance
 	Defragmented        uint64                         // bytes made contiguous, in this open instance
 	Integrity           image.Integrity                // totals since this process started
+
+	Preallocations map[block.VolumeID]image.Preallocation // not to be changed
 }
 
 // Store manages the disks of a node. It is safe for concurrent use.
@@ -271,7 +275,7 @@ func (s *Store) Reports() []Report {
 			r.Mode, r.Reflink, r.Incarnation = sl.disk.Mode().String(), sl.disk.Reflink(), sl.disk.Incarnation()
 			counters := sl.disk.Counters()
 			r.TrimsWritten, r.Defragmented = counters.TrimsWritten, counters.Defragmented
-			r.Used, r.Spaces = sl.images.used, sl.images.spaces
+			r.Used, r.Spaces, r.Preallocations = sl.images.used, sl.images.spaces, sl.images.preallocations
 		}
 		out = append(out, r)
 	}

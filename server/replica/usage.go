@@ -6,6 +6,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/base/wait"
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image"
 	"github.com/gabion-storage/gabion/server/replica/internal/meter"
 )
 
@@ -21,8 +22,9 @@ type ImageSpace = meter.Space
 // measured is the space that the images of a disk took at the last measurement. The maps are
 // replaced as a whole.
 type measured struct {
-	used   map[block.VolumeID]int64
-	spaces map[block.VolumeID]*ImageSpace
+	used           map[block.VolumeID]int64
+	spaces         map[block.VolumeID]*ImageSpace
+	preallocations map[block.VolumeID]image.Preallocation
 }
 
 // measureLoop tracks the space that each volume uses on the disk. The interval grows with the
@@ -34,8 +36,9 @@ func (s *Store) measureLoop(ctx context.Context, sl *slot) {
 			began := time.Now()
 			used, spaces := m.Measure(d, scanPerPass)
 			pause = min(max(pausePerPass*time.Since(began), measureEvery), time.Minute)
+			now := measured{used, spaces, s.preallocations(d)}
 			s.mu.Lock()
-			sl.images = measured{used, spaces}
+			sl.images = now
 			s.mu.Unlock()
 		}
 	}

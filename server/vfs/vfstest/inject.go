@@ -19,7 +19,7 @@ type Op struct {
 var Kinds = []string{
 	"opendir", "open", "mkdir", "rename", "unlink", "rmdir", "readdir", "stat", "syncdir", "lock", "space", "identity",
 	"read", "write", "tryread", "trywrite", "datasync", "sync", "punch", "zero", "truncate", "seek", "map", "clone", "statfile", "evict",
-	"unshare", "hint", "deduplicate",
+	"unshare", "hint", "deduplicate", "allocate",
 }
 
 // Hook is called before each operation, on the same goroutine. If it returns an error, the

@@ -1,0 +1,65 @@
+package image
+
+import (
+	"errors"
+	"time"
+
+	"github.com/gabion-storage/gabion/server/image/internal/chain"
+)
+
+// drainLimit is how long withoutWrites holds an extent's new writes behind a slow one.
+const drainLimit = 100 * time.Millisecond
+
+var errBusy = errors.New("a write is still running")
+
+// withoutWrites calls do while no write runs in a range of one extent, or returns errBusy. The
+// index counts running writes by extent, so it first drains all of that. Called with moves held.
+func (x *index) withoutWrites(r chain.Range, do func() error) error {
+	defer x.exclude(chain.Range{})
+	if !x.drainExtent(r.Off) {
+		return errBusy
+	}
+	x.exclude(r)
+	return do()
+}
+
+// drainExtent excludes new writes from the extent at off, and reports whether the others ended.
+func (x *index) drainExtent(off int64) bool {
+	e, late := x.geometry.Extent(off), false
+	timer := time.AfterFunc(drainLimit, func() {
+		x.mu.Lock()
+		defer x.mu.Unlock()
+		late = true
+		x.idle.Broadcast()
+	})
+	defer timer.Stop()
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	x.excluded = x.rangeOf(e)
+	for r := x.record(e); r != nil && r.busy > 0; x.idle.Wait() {
+		if late {
+			return false
+		}
+	}
+	return true
+}
+
+func (x *index) exclude(r chain.Range) {
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	x.excluded = r
+	x.idle.Broadcast()
+}
+
+// excludes reports whether an access must wait for withoutWrites. Called with mu held.
+func (x *index) excludes(a *access) bool {
+	return a.off < x.excluded.End && x.excluded.Off < a.off+a.length && !a.amends
+}
+
+func (x *index) awaitAdmission(a *access) {
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	for x.excludes(a) {
+		x.idle.Wait()
+	}
+}

@@ -1,0 +1,210 @@
+package image
+
+import (
+	"errors"
+	"fmt"
+
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/chain"
+	"github.com/gabion-storage/gabion/server/vfs"
+)
+
+// This file has the steps that give an image all its blocks; see PREALLOCATION.md.
+
+// PreallocateKey has the value "true" in the Description.Policy of a preallocated volume.
+const PreallocateKey = "preallocate"
+
+// Preallocate takes one short step towards giving a volume's image all its blocks, and reports
+// whether it found work. The description replaces an older one that lacks the policy. placed lists
+// the volume's extent groups on this disk in order, and is called once for each desc.Version. Work
+// that lacks space waits until the disk has some. The disk's owner makes one call at a time.
+func (d *Disk) Preallocate(desc Description, placed func() []block.RunIndex) (worked bool, err error) {
+	h := d.place(desc.ID)
+	if desc.Version != h.backlog.version {
+		h.backlog.place(desc.Version, d.identity.Geometry, placed())
+	}
+	hasRoom := func() bool { return d.space.leaves(d.identity.Geometry.ExtentSize, relocationSpare) }
+	if !h.backlog.due(h.reflinks.Load(), hasRoom) {
+		return false, nil
+	}
+	i, err := d.Image(desc.ID)
+	if err != nil {
+		return false, err
+	}
+	err = i.operation("preallocate volume "+i.name, func() error {
+		if old, _ := i.Description(); !i.preallocated.Load() && desc.Version > old.Version {
+			if err := i.describe(desc); err != nil {
+				return err
+			}
+		}
+		if worked = i.preallocated.Load(); !worked {
+			return nil
+		}
+		return i.preallocateNext()
+	})
+	return worked && err == nil, err
+}
+
+// adoptPolicy switches preallocation on or off.
+func (i *Image) adoptPolicy(d Description) {
+	on := d.Policy[PreallocateKey] == "true" && i.img != nil
+	if i.preallocated.Swap(on) != on && !i.retired() {
+		i.backlog.examineAll()
+	}
+}
+
+func (i *Image) preallocateNext() (err error) {
+	i.moves.Lock()
+	defer i.moves.Unlock()
+	x, b := &i.index, i.backlog
+	off, unexamined := b.next(x.geometry, i.Size())
+	e := x.geometry.Extent(off)
+	extent := x.rangeOf(e).Clip(chain.Range{End: i.Size()})
+	switch {
+	case extent.Len() <= 0 || !x.present(e) || x.moving(e):
+		b.record(e, Preallocation{})
+		b.finish(x.rangeOf(e))
+	case len(b.placed.Within(chain.Ranges{extent})) == 0:
+		b.record(e, Preallocation{})
+		b.finish(extent)
+		err = i.releaseExtent(e, extent)
+	case unexamined:
+		err = i.reserveExtent(e, extent)
+	default:
+		err = i.writeNextPiece(e, extent, off)
+	}
+	if errors.Is(err, block.ErrNoSpace) && i.disk.Err() == nil {
+		b.postpone(extent)
+		return nil
+	}
+	if err != nil {
+		b.examine(extent)
+	}
+	return err
+}
+
+// reserveExtent allocates the holes of an extent, and schedules the writes that it needs.
+func (i *Image) reserveExtent(e block.ExtentIndex, extent chain.Range) error {
+	m, err := i.measureExtent(e, extent)
+	if err != nil || m.progress().Ready == extent.Len() {
+		return err
+	}
+	i.backlog.schedule(extent)
+	file, ok := i.img.(vfs.Preallocator)
+	if !ok || len(m.holes) == 0 {
+		return nil
+	}
+	err = i.usingSpace(sizeOf(m.holes), func() error { return i.inSteps(extent.Off, extent.Len(), file.Allocate) })
+	if err != nil && !errors.Is(err, block.ErrUnsupported) { // the zeros then take the space
+		return i.disk.failOnIOError(err)
+	}
+	_, err = i.measureExtent(e, extent)
+	return err
+}
+
+// releaseExtent frees an extent that was never written, and belongs to other disks. A seal finds
+// only the written ones.
+func (i *Image) releaseExtent(e block.ExtentIndex, extent chain.Range) error {
+	if m, err := i.mapSpace(extent); err != nil || sizeOf(m.holes) == extent.Len() {
+		return err
+	}
+	return i.index.withoutWrites(extent, func() error {
+		unused, err := i.index.extentsWhere([]block.ExtentIndex{e}, func(r *record) bool { return r.flags&^summed == present })
+		if err != nil || len(unused) == 0 {
+			return err
+		}
+		return i.disk.failOnIOError(i.trim(extent.Off, extent.Len()))
+	})
+}
+
+// measureExtent records an extent's progress.
+func (i *Image) measureExtent(e block.ExtentIndex, extent chain.Range) (spaceMap, error) {
+	m, err := i.mapSpace(extent)
+	if err == nil {
+		i.backlog.record(e, m.progress())
+	}
+	return m, err
+}
+
+// usingSpace calls use, which takes n bytes of the disk, unless that would leave too little.
+func (i *Image) usingSpace(n int64, use func() error) error {
+	if n > 0 && !i.disk.space.takeLeaving(n, relocationSpare) {
+		return fmt.Errorf("disk %s: %w", i.disk.name, block.ErrNoSpace)
+	}
+	defer i.disk.space.give(n, true)
+	i.written.Add(n)
+	return use()
+}
+
+// writeNextPiece prepares the blocks from off on: at most one piece, and stepFragments fragments.
+func (i *Image) writeNextPiece(e block.ExtentIndex, extent chain.Range, off int64) error {
+	end, err := i.stepEnd(off, min(pieceStart(off)+pieceSize, extent.End))
+	if err != nil {
+		return err
+	}
+	m, err := i.mapSpace(chain.Range{Off: off, End: up(end)})
+	if err == nil && m.progress().Ready < m.Len() {
+		err = i.usingSpace(m.Len()-m.progress().Reserved, func() error { return i.writePiece(m) })
+	}
+	if errors.Is(err, errBusy) {
+		return nil // the next step tries again
+	}
+	if err != nil {
+		return err
+	}
+	if i.backlog.finish(m.Range); m.End == extent.End {
+		_, err = i.measureExtent(e, extent)
+	}
+	return err
+}
+
+func (i *Image) writePiece(m spaceMap) error {
+	if file := i.pieces.file; file != nil {
+		for _, r := range m.shared {
+			err := file.Unshare(r.Off, r.Len())
+			if errors.Is(err, block.ErrIO) {
+				i.disk.noteReadError(err) // the blocks stay shared, and the rest goes on
+			} else if err != nil && !errors.Is(err, block.ErrUnsupported) {
+				return err
+			}
+		}
+	}
+	if empty := m.holes.Union(m.unwritten); len(empty) > 0 {
+		if err := i.index.withoutWrites(m.Range, func() error { return i.rewriteZeros(empty) }); err != nil {
+			return err
+		}
+	}
+	// A client's next flush must not pay for the piece, and the pacing must see the device's speed.
+	if file, ok := i.img.(vfs.Preallocator); ok && (i.disk.mode == Buffered || len(m.shared) > 0) {
+		return i.disk.failOnIOError(file.WriteOut(m.Off, m.Len()))
+	}
+	return nil
+}
+
+// rewriteZeros writes those blocks of a piece's ranges that read as zeros. No write to them may run.
+func (i *Image) rewriteZeros(set chain.Ranges) error {
+	buf := i.disk.buffers.get()
+	defer i.disk.buffers.put(buf)
+	for _, r := range set {
+		p := (*buf)[:r.Len()]
+		if err := i.readRaw(p, r.Off); err != nil {
+			return err
+		}
+		for _, zeros := range zerosIn(p, r.Off) {
+			if err := i.writeData(p[zeros.Off-r.Off:zeros.End-r.Off], zeros.Off); err != nil {
+				return i.disk.failUnlessFull(err)
+			}
+		}
+	}
+	return nil
+}
+
+// zerosIn returns the blocks of zeros in p, which was read at off.
+func zerosIn(p []byte, off int64) (zeros chain.Ranges) {
+	for at := 0; at < len(p); at += grain {
+		if allZeros(p[at : at+grain]) {
+			zeros.Add(wholeBlocks(off+int64(at), grain))
+		}
+	}
+	return zeros
+}

@@ -1,0 +1,141 @@
+package image
+
+import (
+	"sync"
+
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/chain"
+)
+
+// Preallocation is the progress of a preallocated image, in bytes.
+type Preallocation struct {
+	Reserved int64 // in blocks that only this image has
+	Ready    int64 // the part of Reserved that is written
+}
+
+// Preallocation returns an image's progress, as far as Preallocate has measured it.
+func (d *Disk) Preallocation(id block.VolumeID) Preallocation {
+	b := &d.place(id).backlog
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	return b.total
+}
+
+// backlog is the remaining work of an image's preallocation. It outlives the open image, so that a
+// finished one can stay closed. In the zero value, all extents are still to be examined.
+type backlog struct {
+	// The volume's extent groups on this disk, as of a version. Only Disk.Preallocate uses them.
+	placed  chain.Ranges
+	version block.Version
+
+	mu         sync.Mutex
+	current    bool   // otherwise, all extents must be examined
+	reflinks   uint64 // the holder's count at the last call of due
+	unexamined chain.Ranges
+	unwritten  chain.Ranges
+	postponed  chain.Ranges // for lack of space
+	extents    map[block.ExtentIndex]Preallocation
+	total      Preallocation // of extents
+}
+
+// place queues the extent groups that the metadata has given to the disk, or taken from it.
+func (b *backlog) place(version block.Version, g block.Geometry, runs []block.RunIndex) {
+	var now chain.Ranges
+	for _, run := range runs {
+		now.Add(wholeBlocks(int64(run)*g.RunSize(), g.RunSize()))
+	}
+	for _, r := range now.Without(b.placed).Union(b.placed.Without(now)) {
+		b.examine(r)
+	}
+	b.placed, b.version = now, version
+}
+
+// due reports whether there is work. It calls hasRoom only if some is postponed.
+func (b *backlog) due(reflinks uint64, hasRoom func() bool) bool {
+	b.mu.Lock()
+	b.current, b.reflinks = b.current && b.reflinks == reflinks, reflinks
+	due, postponed := !b.current || len(b.unexamined)+len(b.unwritten) > 0, len(b.postponed) > 0
+	b.mu.Unlock()
+	if !postponed || !hasRoom() {
+		return due
+	}
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	b.unexamined, b.postponed = b.unexamined.Union(b.postponed), nil
+	return true
+}
+
+// next returns where to work, after due has returned true. It takes an unexamined extent off the
+// list at once, so that a change during its examination puts it back.
+func (b *backlog) next(g block.Geometry, size int64) (off int64, unexamined bool) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if !b.current {
+		b.current, b.unexamined, b.unwritten, b.postponed = true, chain.Ranges{{End: size}}, nil, nil
+	}
+	if len(b.unexamined) == 0 {
+		return b.unwritten[0].Off, false
+	}
+	off = b.unexamined[0].Off / g.ExtentSize * g.ExtentSize
+	b.unexamined = b.unexamined.Without(chain.Ranges{{Off: off, End: off + g.ExtentSize}})
+	return off, true
+}
+
+func (b *backlog) examineAll() {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	b.current = false
+}
+
+// examine queues a range whose allocation has changed.
+func (b *backlog) examine(r chain.Range) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if b.current {
+		b.unexamined = b.unexamined.Union(chain.Ranges{r})
+	}
+}
+
+// schedule queues a range for writing.
+func (b *backlog) schedule(r chain.Range) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	b.unwritten = b.unwritten.Union(chain.Ranges{r})
+}
+
+// finish undoes schedule.
+func (b *backlog) finish(r chain.Range) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	b.unwritten = b.unwritten.Without(chain.Ranges{r})
+}
+
+// postpone sets a range aside until the disk has room.
+func (b *backlog) postpone(r chain.Range) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	b.unwritten, b.postponed = b.unwritten.Without(chain.Ranges{r}), b.postponed.Union(chain.Ranges{r})
+}
+
+// record replaces an extent's progress.
+func (b *backlog) record(e block.ExtentIndex, now Preallocation) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	old := b.extents[e]
+	if now == old {
+		return
+	}
+	if b.extents == nil {
+		b.extents = map[block.ExtentIndex]Preallocation{}
+	}
+	b.extents[e] = now
+	b.total.Reserved += now.Reserved - old.Reserved
+	b.total.Ready += now.Ready - old.Ready
+}
+
+// extentsChanged queues extents that the image has gained or lost.
+func (i *Image) extentsChanged(extents []block.ExtentIndex) {
+	for first, last := range ranges(extents) {
+		i.backlog.examine(chain.Range{Off: i.index.rangeOf(first).Off, End: i.index.rangeOf(last).End})
+	}
+}

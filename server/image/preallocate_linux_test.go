@@ -1,0 +1,300 @@
+package image
+
+import (
+	"encoding/binary"
+	"errors"
+	"hash/crc32"
+	"math/rand/v2"
+	"sync"
+	"sync/atomic"
+	"testing"
+
+	"github.com/gabion-storage/gabion/internal/testkit"
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/chain"
+	"github.com/gabion-storage/gabion/server/vfs"
+	"github.com/gabion-storage/gabion/server/vfs/vfstest"
+)
+
+// thickLab is a preallocated volume with checksums on a real file system.
+type thickLab struct {
+	*agedLab
+	calls, written, read atomic.Int64 // on head.img; the last two in bytes
+}
+
+func preallocatedDescription(id block.VolumeID) Description {
+	return Description{ID: id, Version: 1, Policy: map[string]string{PreallocateKey: "true"}}
+}
+
+func newThickLab(t *testing.T, kind string, mode Mode, size int) *thickLab {
+	t.Helper()
+	l := &thickLab{agedLab: &agedLab{mounted: mount(t, kind), mode: mode, content: vfs.AlignedBuffer(size)}}
+	testkit.Must(Init(vfs.OS{}, l.point, labCluster, agedGeometry))
+	l.start()
+	l.image = summedImage(t, l.disk, volA, int64(size))
+	l.onImage(func(op vfstest.Op) {
+		if l.calls.Add(1); op.Kind == "write" {
+			l.written.Add(op.Length)
+		} else if op.Kind == "read" {
+			l.read.Add(op.Length)
+		}
+	})
+	return l
+}
+
+func eachThickLab(t *testing.T, size int, run func(*testing.T, *thickLab)) {
+	for _, kind := range []string{"xfs", "ext4"} {
+		for _, mode := range []Mode{Direct, Buffered} {
+			t.Run(kind+"/"+mode.String(), func(t *testing.T) { run(t, newThickLab(t, kind, mode, size)) })
+		}
+	}
+}
+
+// onImage replaces the function that sees each operation on head.img before it runs.
+func (l *thickLab) onImage(see func(vfstest.Op)) {
+	l.hook.Store(new(vfstest.Hook(func(op vfstest.Op) error {
+		if op.Name == imageFile {
+			see(op)
+		}
+		return nil
+	})))
+}
+
+func (l *thickLab) step() bool {
+	return testkit.Must(l.disk.Preallocate(preallocatedDescription(volA), func() []block.RunIndex { return allRuns(l.image) }))
+}
+
+// finish runs all steps, checks the result, and returns the bytes that they wrote.
+func (l *thickLab) finish() int64 {
+	l.t.Helper()
+	before := l.written.Load()
+	for l.step() {
+	}
+	size := l.image.Size()
+	found := testkit.Must(l.image.mapSpace(chain.Range{End: size})).progress()
+	if reported := l.disk.Preallocation(volA); found != (Preallocation{size, size}) || reported != found {
+		l.t.Errorf("of %d bytes, the file has %+v and the disk reports %+v", size, found, reported)
+	}
+	hasContent(l.t, l.disk, volA, l.content)
+	return l.written.Load() - before
+}
+
+func (l *thickLab) erase(op block.Op, noHole bool, off, length int64) {
+	l.t.Helper()
+	clear(l.content[off:][:length])
+	testkit.Check(l.t, do(l.image, erase(op, noHole, off, length)))
+}
+
+// exhaust leaves the disk only its reserve, and returns the file that has the rest.
+func (l *thickLab) exhaust() vfs.File {
+	l.disk.space.reserve = 16 << 20
+	f := l.file("neighbour")
+	l.t.Cleanup(func() { _ = f.Close() })
+	testkit.Check(l.t, f.ZeroRange(0, testkit.Must(l.disk.Usage()).Available+pieceSize))
+	return f
+}
+
+func changedBlocks(t *testing.T, old, now *Image) (n int) {
+	for _, c := range changes(t, old, now) {
+		if c != block.Unchanged {
+			n++
+		}
+	}
+	return n
+}
+
+func TestPreallocationKeepsConcurrentWrites(t *testing.T) {
+	eachThickLab(t, 16<<20, func(t *testing.T, l *thickLab) {
+		l.step()
+		testkit.Check(t, l.change(5*grain)) // on a buffered disk, the extent map does not show it
+		var writers sync.WaitGroup
+		for w := range 4 {
+			writers.Go(func() {
+				for _, n := range rand.Perm(len(l.content) / grain / 16) {
+					if err := l.change(int64(16*n+w) * grain); err != nil {
+						t.Error(err)
+					}
+				}
+			})
+		}
+		for l.step() {
+		}
+		writers.Wait()
+		l.finish()
+	})
+}
+
+func TestZerosExcludeOnlyTheWritesToTheirPiece(t *testing.T) {
+	l := newThickLab(t, "xfs", Direct, 2*pieceSize)
+	testkit.Check(t, errors.Join(l.change(0), l.change(pieceSize)))
+	l.step()
+	x, running := &l.image.index, access{off: grain, length: grain}
+	testkit.Check(t, l.image.prepare(&running))
+	if l.written.Store(0); !l.step() || l.written.Load() > 0 {
+		t.Fatal("the step did not wait for a running write")
+	}
+	x.finish(&running)
+	var states [2]readiness
+	l.onImage(func(op vfstest.Op) {
+		for n := 0; op.Kind == "write" && n < len(states); n++ {
+			a := access{off: int64(n)*pieceSize + grain, length: grain}
+			if states[n], _ = x.begin(&a); states[n] == ready {
+				x.finish(&a)
+			}
+		}
+	})
+	if l.step(); states != [2]readiness{excluded, ready} {
+		t.Errorf("writes inside and outside the piece were %v", states)
+	}
+}
+
+func TestPreallocationWorkFollowsTheChanges(t *testing.T) {
+	for _, size := range []int64{20 << 20, 200 << 20} {
+		l := newThickLab(t, "xfs", Direct, int(size))
+		for l.written.Load() < size/2 {
+			if l.step(); l.written.Load() > 0 && l.disk.Preallocation(volA).Reserved < size {
+				t.Fatal("zeros were written before all space was reserved")
+			}
+		}
+		testkit.Check(t, l.disk.Close())
+		l.start()
+		l.image = openVerifying(t, l.disk, volA)
+		if rest := l.finish(); rest != size/2 || len(l.image.Behind()) > 0 {
+			t.Errorf("size %d: %d bytes after a restart half way, and the dirty bits %v", size, rest, l.image.Behind())
+		}
+		takeLogged(t, l.image, volB)
+		if l.calls.Store(0); l.step() || l.calls.Load() > 0 {
+			t.Errorf("size %d: a snapshot of a finished image causes work", size)
+		}
+		testkit.Check(t, l.change(0))
+		l.read.Store(0)
+		l.erase(block.OpTrim, false, 0, size) // as mkfs does
+		if read, written := l.read.Load(), l.finish(); read > pageSpan || written != pageSpan {
+			t.Errorf("size %d: a trim of everything read %d bytes, and %d were written again", size, read, written)
+		}
+	}
+}
+
+func TestPreallocatedImageWorksOnAFullDisk(t *testing.T) {
+	eachThickLab(t, 8<<20, func(t *testing.T, l *thickLab) {
+		l.step() // reserved, but not written
+		l.exhaust()
+		for _, length := range []int64{512, 64 << 10, 5<<20 + 512} {
+			for _, w := range []block.IO{{Op: block.OpTrim}, {Op: block.OpZero}, {Op: block.OpZero, NoHole: true}} {
+				testkit.Check(t, errors.Join(l.change(grain), l.change(4<<20), l.change(5<<20+2*grain)))
+				if l.erase(w.Op, w.NoHole, grain, length); !testkit.Must(l.image.img.Mapped(0, l.image.Size())) {
+					t.Fatalf("%v of %d bytes gave up space", w.Op, length)
+				}
+				l.finish()
+			}
+		}
+		testkit.Check(t, l.change(0))
+		takeLogged(t, l.image, volB)
+		want(t, do(l.image, put(3, 0, fill(9, grain))), block.ErrNoSpace)
+		want(t, do(l.image, erase(block.OpTrim, false, 0, pieceSize)), block.ErrNoSpace)
+	})
+}
+
+func TestPreallocationWaitsForSpace(t *testing.T) {
+	l := newThickLab(t, "xfs", Direct, 8<<20)
+	neighbour := l.exhaust()
+	l.erase(block.OpTrim, false, 0, 8<<20)
+	if l.step(); l.step() || l.disk.Preallocation(volA).Reserved > 0 {
+		t.Fatal("preallocation goes on without space")
+	}
+	testkit.Check(t, neighbour.Truncate(0))
+	l.finish()
+}
+
+func TestZerosDoNotBloatSnapshots(t *testing.T) {
+	eachThickLab(t, 32<<20, func(t *testing.T, l *thickLab) {
+		testkit.Check(t, l.change(0))
+		old := takeLogged(t, l.image, volB)
+		l.finish()
+		testkit.Check(t, errors.Join(l.change(pieceSize), l.change(20<<20)))
+		l.erase(block.OpTrim, false, 2<<20, 10<<20)
+		l.finish()
+		now := takeLogged(t, l.image, volC)
+		if since, all := changedBlocks(t, old, now), changedBlocks(t, nil, now); since != 2 || all != 3 {
+			t.Errorf("%d blocks changed and %d have data, want 2 and 3", since, all)
+		}
+		if log := testkit.Must(old.dataAllocated()); log >= pieceSize {
+			t.Errorf("the log takes %d bytes", log)
+		}
+		deleteImage(t, l.disk, volA)
+		testkit.Check(t, l.disk.Tidy(t.Context()))
+		hasContent(t, l.disk, volC, l.content)
+		base := testkit.Must(l.disk.openFile(now.logged.history.retired.dir, imageFile, vfs.ReadOnly))
+		defer base.Close()
+		if kept := testkit.Must(base.Stat()).Allocated; kept > 2*pageSpan+pieceSize {
+			t.Errorf("the snapshots keep %d bytes of the deleted volume", kept)
+		}
+	})
+}
+
+func TestPreallocationEndsSharingWithClones(t *testing.T) {
+	l := newThickLab(t, "xfs", Direct, 32<<20)
+	testkit.Check(t, l.change(0))
+	l.finish()
+	for _, source := range []*Image{l.image, takeLogged(t, l.image, volB)} {
+		clone := snapshotOf(t, source)
+		l.finish()
+		hasContent(t, l.disk, clone.id, l.content)
+		if took := testkit.Must(clone.dataAllocated()); took > pageSpan+pieceSize {
+			t.Errorf("the clone takes %d bytes", took)
+		}
+	}
+}
+
+func TestPreallocationFollowsMigrations(t *testing.T) {
+	l := newThickLab(t, "xfs", Direct, 8<<20)
+	l.finish()
+	runs := allRuns(l.image)
+	testkit.Check(t, errors.Join(l.image.Settle(1, nil, runs), l.image.Arrive(1, runs)))
+	for l.step() {
+	}
+	if took := testkit.Must(l.image.dataAllocated()); took > 0 || l.disk.Preallocation(volA).Reserved > 0 {
+		t.Errorf("a migrating group takes %d bytes, and reports %+v", took, l.disk.Preallocation(volA))
+	}
+	testkit.Check(t, l.image.Settle(1, runs, nil))
+	l.finish()
+}
+
+func TestPreallocationFreesGroupsThatArePlacedElsewhere(t *testing.T) {
+	l := newThickLab(t, "xfs", Direct, 72<<20)
+	testkit.Check(t, l.change(64<<20))
+	l.finish()
+	moved := preallocatedDescription(volA)
+	for moved.Version++; testkit.Must(l.disk.Preallocate(moved, func() []block.RunIndex { return nil })); {
+	}
+	hasContent(t, l.disk, volA, l.content)
+	if took := testkit.Must(l.image.dataAllocated()); took != 8<<20 {
+		t.Errorf("the image takes %d bytes, want only its written extent", took)
+	}
+}
+
+func TestDataWithTheChecksumOfZerosIsNotBlank(t *testing.T) {
+	l := newThickLab(t, "xfs", Direct, 16<<20)
+	l.finish()
+	p := l.content[:grain]
+	binary.LittleEndian.PutUint64(p, crc32.Castagnoli<<1|1) // the CRC's own polynomial
+	if blockSum(p) != 0 {
+		t.Fatal("the block's checksum is not 0")
+	}
+	for page := 1; page < 4; page++ {
+		copy(l.content[page*pageSpan:], p)
+	}
+	testkit.Check(t, errors.Join(do(l.image, put(1, 0, p)), writeFastest(l.image, put(1, pageSpan, p))))
+	testkit.Check(t, do(l.image, put(1, 2*pageSpan, p[:512])))
+	testkit.Must(l.image.Fill(&block.Fill{Offset: 3 * pageSpan, Length: grain, Data: p}, nil))
+	snapshot := takeLogged(t, l.image, volB)
+	if n := changedBlocks(t, nil, snapshot); n != 4 {
+		t.Errorf("%d blocks have data, want 4", n)
+	}
+	testkit.Check(t, l.change(0)) // the clone takes this block from the log
+	clone := snapshotOf(t, snapshot)
+	testkit.Check(t, clone.SetDescription(preallocatedDescription(clone.id)))
+	if blank := clone.blankIn(chain.Range{End: 4 * pageSpan}); len(blank) > 0 {
+		t.Errorf("the clone is blank in %v", blank)
+	}
+}

@@ -1,0 +1,84 @@
+package replica
+
+import (
+	"context"
+	"slices"
+	"time"
+
+	"github.com/gabion-storage/gabion/internal/base/wait"
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image"
+)
+
+const (
+	// preallocateEvery is how often a disk looks for volumes to preallocate.
+	preallocateEvery = time.Second
+	// preallocateBurst is the work between two rests. Most steps are shorter than a sleep can be.
+	preallocateBurst = 5 * time.Millisecond
+)
+
+// PreallocationRegistry tells the disks what to preallocate. Its methods must not block.
+type PreallocationRegistry interface {
+	// Preallocated reports whether a volume has the policy.
+	Preallocated(block.VolumeID) bool
+	// RunsOn lists a volume's extent groups on a disk, in order.
+	RunsOn(block.VolumeID, block.DiskID) []block.RunIndex
+}
+
+// preallocateLoop gives preallocated volumes their blocks; see image/PREALLOCATION.md.
+func (s *Store) preallocateLoop(ctx context.Context, sl *slot) {
+	if s.cfg.Preallocation == nil || s.cfg.Describe == nil {
+		return
+	}
+	for wait.Sleep(ctx, preallocateEvery) {
+		for more := true; more; {
+			d := s.current(sl)
+			more = d != nil && s.preallocateRound(d, yieldTo(ctx, &sl.neighbours))
+		}
+	}
+}
+
+// preallocateRound lets a disk's images take turns for a while, and reports whether to go on.
+func (s *Store) preallocateRound(d *image.Disk, rest func() bool) bool {
+	ids, running := s.preallocated(d), true
+	for began := time.Now(); len(ids) > 0 && time.Since(began) < preallocateEvery; {
+		ids = slices.DeleteFunc(ids, func(id block.VolumeID) bool {
+			if !running || !s.preallocateSome(d, id) {
+				return true
+			}
+			running = rest()
+			return false
+		})
+	}
+	return running && len(ids) > 0
+}
+
+// preallocateSome works on an image for one burst, and reports whether work may be left.
+func (s *Store) preallocateSome(d *image.Disk, id block.VolumeID) bool {
+	desc, more := s.cfg.Describe(id)
+	placed := func() []block.RunIndex { return s.cfg.Preallocation.RunsOn(id, d.ID()) }
+	for began := time.Now(); more && time.Since(began) < preallocateBurst; {
+		var err error
+		if more, err = d.Preallocate(desc, placed); err != nil {
+			s.cfg.Log.Debug("cannot preallocate; will retry", "volume_id", id.String(), "disk_id", d.ID().String(), "err", err)
+		}
+	}
+	return more
+}
+
+// preallocated lists the volumes on a disk that have the policy.
+func (s *Store) preallocated(d *image.Disk) []block.VolumeID {
+	if s.cfg.Preallocation == nil {
+		return nil
+	}
+	return slices.DeleteFunc(d.Images(), func(id block.VolumeID) bool { return !s.cfg.Preallocation.Preallocated(id) })
+}
+
+// preallocations returns the progress of those volumes.
+func (s *Store) preallocations(d *image.Disk) map[block.VolumeID]image.Preallocation {
+	progress := map[block.VolumeID]image.Preallocation{}
+	for _, id := range s.preallocated(d) {
+		progress[id] = d.Preallocation(id)
+	}
+	return progress
+}
