@@ -52,7 +52,7 @@ func (b *burst) allowance(now time.Duration) int {
 func (c *Core) runsAhead() (runs []block.RunIndex) {
 	b, batch := &c.allocation.burst, c.allocation.batch
 	limit := min(b.allowance(c.clock.tick), MaxRunsPerBirth-len(batch))
-	if limit == 0 || !c.mayAllocateAhead() {
+	if limit == 0 || c.info.Preallocate || !c.mayAllocateAhead() {
 		return nil
 	}
 	span, first := b.highest-b.lowest+1, max(batch[0], b.lowest)-b.lowest

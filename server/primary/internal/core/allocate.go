@@ -28,6 +28,8 @@ type allocation struct {
 
 	singly        int  // number of upcoming batches with one run each; see allocationTooLarge
 	limitReported bool // the FileSizeLimit event was sent
+
+	preallocation preallocation
 }
 
 var errMissedAllocation = errors.New("an extent group was allocated while the replica was reconnecting")
@@ -62,6 +64,7 @@ func (c *Core) advanceAllocation() {
 	b := &c.allocation
 	switch b.phase {
 	case allocIdle:
+		c.wantPreallocation()
 		if len(b.wanted) > 0 && !b.deferred && c.opened && c.mayAllocate() {
 			n := min(len(b.wanted), MaxRunsPerBirth)
 			if b.singly > 0 {
@@ -257,6 +260,7 @@ func (c *Core) allocationCommitted(cmd CommitRuns) {
 		c.commitRun(r)
 	}
 	c.allocation.phase, c.allocation.full, c.problem = allocIdle, false, ""
+	c.allocation.preallocation.notBefore = 0
 	c.wake(opAllocating)
 	c.extendBurst()
 }

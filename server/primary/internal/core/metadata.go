@@ -109,6 +109,8 @@ type VolumeInfo struct {
 	Description         string
 	// Stamps means that every server and the metadata service keep stamps. It is never unset again.
 	Stamps bool
+	// Preallocate means that the volume gets all its runs and blocks once it has been written.
+	Preallocate bool
 }
 
 // Map is all the metadata that a primary needs about its volume.
@@ -125,6 +127,7 @@ type Map struct {
 	Move        Move             // has no runs if there is none, or it is paused
 	Planned     bool             // the planner orders all moves, so Membership.Leaving starts none
 	Scrub       Scrub            // the scrub in progress, as last reported; its ID is 0 if there is none
+	LacksRuns   bool             // it is preallocated and written, and has runs left to allocate
 }
 
 // Move is the planner's order to replace, add or drop one replica of some runs.
@@ -138,10 +141,11 @@ type Move struct {
 }
 
 // Waits reports whether the volume has work that only a primary can finish: a growth, a clone, a
-// detach, a migration, a change to write-through, the cleanup of a disk, a scrub or a resync.
+// detach, a migration, a change to write-through, the cleanup of a disk, a scrub, a resync or a
+// preallocation.
 func (m *Map) Waits() bool {
 	return m.needsResync() || m.Volume.WantedSize > m.Volume.Size || len(m.Cuts) > 0 ||
-		len(m.Move.Runs) > 0 || m.Volume.WantsWriteThrough || m.Scrub.ID != 0 ||
+		len(m.Move.Runs) > 0 || m.Volume.WantsWriteThrough || m.Scrub.ID != 0 || m.LacksRuns ||
 		slices.ContainsFunc(m.Attachments, func(a Attachment) bool { return a.Revoking }) ||
 		slices.ContainsFunc(m.Members, func(mb Membership) bool { return mb.Leaving && !m.Planned || mb.Leftover })
 }
