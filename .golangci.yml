@@ -239,7 +239,7 @@ linters:
           deny: *module
         # Apply sees no clock, randomness or I/O: times and ids come in the command.
         metadata:
-          files: ["**/raft/metadata/**", "**/raft/placement/**", "**/raft/internal/planner/**", "**/raft/internal/inventory/**", "**/raft/internal/query/**", "**/internal/eventlog/**", "!$test"]
+          files: ["**/raft/metadata/**", "**/raft/placement/**", "**/raft/internal/planner/**", "**/raft/internal/inventory/**", "**/raft/internal/query/**", "**/raft/internal/reservation/**", "**/internal/eventlog/**", "!$test"]
           list-mode: lax
           allow:
             - github.com/gabion-storage/gabion/internal/base/detail

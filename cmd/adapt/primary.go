@@ -28,12 +28,14 @@ func Map(m *metapb.VolumeMap) (primary.Map, error) {
 			Limits:    limitsFrom(p),
 			Checksums: m.Checksums, Unchecked: m.Checksums && !v.GetIntegrity().GetComplete(),
 			Snapshot: v.Snapshot, Description: v.Description(), Encrypted: p.GetEncrypted(), Stamps: m.Stamps,
+			Preallocate: v.Preallocated(),
 		},
 		Generation: block.Generation(m.Grant.GetGeneration()),
 		Node:       m.Grant.GetNode(),
 		Opened:     m.Grant.GetOpened(),
 		Orderly:    m.Grant.GetOrderly(),
 		Planned:    m.Planned,
+		LacksRuns:  m.LacksRuns,
 		Scrub:      scrubFrom(v.GetIntegrity().GetRunning()),
 	}
 	out.Volume.WantsWriteThrough = !out.Volume.WriteThrough && v.Wanted().GetDurability() == metapb.Policy_WRITE_THROUGH

@@ -27,6 +27,8 @@ type Policy struct {
 	Checksums  Checksums
 	Locality   string
 
+	Preallocate string // "true" or "false"; empty: false
+
 	SnapshotSchedule string // empty: none
 	SnapshotKeep     uint32
 	BackupSchedule   string // empty: none
@@ -78,6 +80,7 @@ func (p Policy) Proto() *metapb.Policy {
 	out.SetText("on-full", string(p.OnFull))
 	out.SetText("checksums", string(p.Checksums))
 	out.SetText("locality", p.Locality)
+	out.SetText("preallocate", p.Preallocate)
 	out.SetText("backup-policy", p.BackupPolicy)
 	return out
 }
@@ -98,6 +101,8 @@ func PolicyFromProto(p *metapb.Policy) Policy {
 		Throughput: p.GetThroughput(),
 		Checksums:  Checksums(p.Text("checksums")),
 		Locality:   p.Text("locality"),
+
+		Preallocate: p.Text("preallocate"),
 
 		SnapshotSchedule: p.GetSnapshotSchedule(),
 		SnapshotKeep:     p.GetSnapshotKeep(),

@@ -58,6 +58,8 @@ type (
 		Checksums  bool   `json:"checksums"`
 		Locality   string `json:"locality,omitempty"` // absent: none
 
+		Preallocate bool `json:"preallocate,omitempty"`
+
 		SnapshotSchedule string `json:"snapshot_schedule,omitempty"`
 		SnapshotKeep     uint32 `json:"snapshot_keep,omitempty"` // absent: 7
 		BackupSchedule   string `json:"backup_schedule,omitempty"`
@@ -91,6 +93,8 @@ type (
 		Conditions  []Condition  `json:"conditions"`
 		Move        *Move        `json:"move,omitempty"`
 		Integrity   Integrity    `json:"integrity"`
+
+		Preallocation *Preallocation `json:"preallocation,omitempty"`
 	}
 	// Move is the planned change to one replica of a volume.
 	Move struct {
@@ -152,7 +156,7 @@ func policyOf(p *metapb.Policy) Policy {
 		Replicas: p.GetReplicas(), Spread: p.Text("spread"), Access: p.Text("access"),
 		Durability: p.Text("durability"), OnFull: p.Text("on-full"), BlockSize: p.GetBlockSize(), Type: p.GetDiskType(),
 		Encrypted: p.GetEncrypted(), IOPS: p.GetIops(), Throughput: p.GetThroughput(), Checksums: p.WantsChecksums(),
-		Locality:         p.Text("locality"),
+		Locality: p.Text("locality"), Preallocate: p.GetPreallocate(),
 		SnapshotSchedule: p.GetSnapshotSchedule(), SnapshotKeep: p.GetSnapshotKeep(),
 		BackupSchedule: p.GetBackupSchedule(), BackupKeep: p.GetBackupKeep(), BackupTarget: p.GetBackupTarget(),
 		ScheduleGroup: p.GetScheduleGroup(), BackupPolicy: p.Text("backup-policy"),
@@ -201,7 +205,7 @@ func VolumeOf(v *metapb.Volume) Volume {
 // DetailsOf converts a volume with its replicas, attachments and problems.
 func DetailsOf(r *metapb.GetVolumeResponse) Details {
 	d := Details{
-		Volume: VolumeOf(r.GetVolume()), BornExtents: r.GetBornExtents(), Integrity: integrityOf(r),
+		Volume: VolumeOf(r.GetVolume()), BornExtents: r.GetBornExtents(), Integrity: integrityOf(r), Preallocation: PreallocationOf(r),
 		Attachments: All(AttachmentOf, r.GetAttachments()), Members: []Member{}, Conditions: All(ConditionOf, r.GetConditions()),
 	}
 	if g := r.GetGrant(); g.GetNode() != "" {

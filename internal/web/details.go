@@ -30,6 +30,8 @@ type detailsView struct {
 	Conditions []causeView   `json:"conditions"`
 	Members    []replicaView `json:"members"`
 
+	Preallocation string `json:"preallocation,omitempty"` // its progress
+
 	Snapshots        []snapshotView `json:"snapshots"` // the newest, newest first
 	SnapshotCount    int            `json:"snapshot_count"`
 	SnapshotSchedule *scheduleView  `json:"snapshot_schedule"`
@@ -142,7 +144,8 @@ func viewDetails(r *metapb.GetVolumeResponse) detailsView {
 			Spread: p.Text("spread"), Durability: p.Text("durability"), DiskType: p.GetDiskType(), Encrypted: p.GetEncrypted(),
 			Checksums: r.GetChecksums(), Locality: p.Text("locality"), IOPS: p.GetIops(), Throughput: p.GetThroughput(),
 		},
-		Conditions: view.All(viewCondition, r.GetConditions()), Members: []replicaView{},
+		Preallocation: view.PreallocationOf(r).String(),
+		Conditions:    view.All(viewCondition, r.GetConditions()), Members: []replicaView{},
 		SnapshotSchedule: viewSchedule(p.GetSnapshotSchedule(), v.GetSchedules().GetSnapshot()),
 		BackupSchedule:   viewSchedule(p.GetBackupSchedule(), v.GetSchedules().GetBackup()),
 		Scrub:            viewScrub(v.GetIntegrity().GetRunning()), LastScrub: viewScrub(v.GetIntegrity().GetLast()),

@@ -317,6 +317,8 @@ func checkPolicies(v *View, vol *volume) error {
 	switch {
 	case v.level < LevelPlanner && (vol.WantedPolicy != nil || vol.Policy.DiskType != ""):
 		return broken("volume %q has a wanted policy or a disk type at level %d", vol.Name, v.level)
+	case v.level < LevelReplacement && namesPreallocation(vol.Policy):
+		return broken("volume %q has preallocation at level %d", vol.Name, v.level)
 	case v.level < LevelHealth && vol.hasLocality():
 		return broken("volume %q has locality at level %d", vol.Name, v.level)
 	case !proto.Equal(implied.Policy, vol.Policy), !proto.Equal(implied.WantedPolicy, vol.WantedPolicy),

@@ -59,7 +59,8 @@ const (
 	// locality, flushed and group snapshots, and shared file systems.
 	LevelHealth = 10
 	// LevelReplacement adds the replacement of nodes and disks without a spare, maintenance,
-	// changes of the default number of replicas, backup policies, and logged snapshots.
+	// changes of the default number of replicas, backup policies, logged snapshots, and
+	// preallocation.
 	LevelReplacement = 11
 )
 
@@ -191,6 +192,7 @@ var features = []feature{
 	{LevelReplacement, "undeletes and restores in place", usesUndo},
 	{LevelReplacement, "readmission", usesReadmission},
 	{LevelReplacement, "maintenance", usesMaintenance},
+	{LevelReplacement, "preallocation", usesPreallocation},
 	{LevelReplacement, "backup policies and tiers of retention", usesBackupPolicies},
 	{LevelReplacement, "counting proven repairs", func(c *metapb.Command) bool { return c.GetReportScrub().GetScrub().GetProven() != 0 }},
 	{LevelReplacement, "changing the default number of replicas", func(c *metapb.Command) bool { return c.GetSetDefaultReplicas() != nil }},

@@ -33,6 +33,7 @@ func (v *View) AtLevel10() *View {
 	for id, vol := range entries(v.volumes) {
 		vol = vol.annotated()
 		vol.dropUndo()
+		vol.Policy.Preallocate, vol.Wanted().Preallocate = nil, nil
 		if vol.inPartialGroup() {
 			vol.Source.Group = nil
 		}

@@ -362,6 +362,7 @@ func (v *View) mapWith(id block.VolumeID, listed []*metapb.Run) *metapb.VolumeMa
 	}
 	m := &metapb.VolumeMap{Index: v.index, Volume: vol.Volume, Grant: vol.grant, Members: v.flaggedMembers(vol), Move: v.activeMove(vol), Planned: v.planned()}
 	m.Checksums, m.Stamps, m.Runs = v.Checksums(vol.Volume), v.Stamps(), listed
+	m.LacksRuns = v.lacksRuns(vol)
 	for _, a := range vol.attachments {
 		m.Attachments = append(m.Attachments, WithoutToken(a))
 	}

@@ -520,10 +520,11 @@ type GetVolumeResponse struct {
 	Grant         *Grant                 `protobuf:"bytes,3,opt,name=grant,proto3" json:"grant,omitempty"`
 	BornExtents   int64                  `protobuf:"varint,4,opt,name=born_extents,json=bornExtents,proto3" json:"born_extents,omitempty"`
 	Members       []*Member              `protobuf:"bytes,5,rep,name=members,proto3" json:"members,omitempty"`
-	Conditions    []*Condition           `protobuf:"bytes,6,rep,name=conditions,proto3" json:"conditions,omitempty"` // the volume's current problems
-	Places        []*Place               `protobuf:"bytes,7,rep,name=places,proto3" json:"places,omitempty"`         // one for each entry of members, in the same order
-	Move          *Move                  `protobuf:"bytes,8,opt,name=move,proto3" json:"move,omitempty"`             // in progress, if any
-	Checksums     bool                   `protobuf:"varint,9,opt,name=checksums,proto3" json:"checksums,omitempty"`  // as in VolumeMap
+	Conditions    []*Condition           `protobuf:"bytes,6,rep,name=conditions,proto3" json:"conditions,omitempty"`        // the volume's current problems
+	Places        []*Place               `protobuf:"bytes,7,rep,name=places,proto3" json:"places,omitempty"`                // one for each entry of members, in the same order
+	Move          *Move                  `protobuf:"bytes,8,opt,name=move,proto3" json:"move,omitempty"`                    // in progress, if any
+	Checksums     bool                   `protobuf:"varint,9,opt,name=checksums,proto3" json:"checksums,omitempty"`         // as in VolumeMap
+	Preallocation *Preallocation         `protobuf:"bytes,10,opt,name=preallocation,proto3" json:"preallocation,omitempty"` // of all replicas together; absent for a thin volume
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -619,6 +620,13 @@ func (x *GetVolumeResponse) GetChecksums() bool {
 		return x.Checksums
 	}
 	return false
+}
+
+func (x *GetVolumeResponse) GetPreallocation() *Preallocation {
+	if x != nil {
+		return x.Preallocation
+	}
+	return nil
 }
 
 // The location of a replica's disk. All fields are empty if no node has the disk.
@@ -3124,12 +3132,13 @@ func (x *ReportDisksRequest) GetStopped() bool {
 
 // The space used by the replicas on a disk.
 type DiskContent struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	DiskId        string                 `protobuf:"bytes,1,opt,name=disk_id,json=diskId,proto3" json:"disk_id,omitempty"`
-	Used          map[string]int64       `protobuf:"bytes,2,rep,name=used,proto3" json:"used,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`      // bytes, by volume id
-	Details       map[string]*ImageUsage `protobuf:"bytes,3,rep,name=details,proto3" json:"details,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"` // of entries in used that have been measured
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state          protoimpl.MessageState    `protogen:"open.v1"`
+	DiskId         string                    `protobuf:"bytes,1,opt,name=disk_id,json=diskId,proto3" json:"disk_id,omitempty"`
+	Used           map[string]int64          `protobuf:"bytes,2,rep,name=used,proto3" json:"used,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`                    // bytes, by volume id
+	Details        map[string]*ImageUsage    `protobuf:"bytes,3,rep,name=details,proto3" json:"details,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`               // of entries in used that have been measured
+	Preallocations map[string]*Preallocation `protobuf:"bytes,4,rep,name=preallocations,proto3" json:"preallocations,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"` // of entries in used. Since level 11
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *DiskContent) Reset() {
@@ -3179,6 +3188,13 @@ func (x *DiskContent) GetUsed() map[string]int64 {
 func (x *DiskContent) GetDetails() map[string]*ImageUsage {
 	if x != nil {
 		return x.Details
+	}
+	return nil
+}
+
+func (x *DiskContent) GetPreallocations() map[string]*Preallocation {
+	if x != nil {
+		return x.Preallocations
 	}
 	return nil
 }
@@ -3858,12 +3874,13 @@ type VolumeMap struct {
 	Grant         *Grant                 `protobuf:"bytes,3,opt,name=grant,proto3" json:"grant,omitempty"`
 	Runs          []*Run                 `protobuf:"bytes,4,rep,name=runs,proto3" json:"runs,omitempty"`
 	Members       []*Member              `protobuf:"bytes,5,rep,name=members,proto3" json:"members,omitempty"`
-	Attachments   []*Attachment          `protobuf:"bytes,6,rep,name=attachments,proto3" json:"attachments,omitempty"` // with token digests
-	Cuts          []*Cut                 `protobuf:"bytes,7,rep,name=cuts,proto3" json:"cuts,omitempty"`               // pending snapshots and clones, in the order to create them
-	Move          *Move                  `protobuf:"bytes,8,opt,name=move,proto3" json:"move,omitempty"`               // absent while it is paused
-	Planned       bool                   `protobuf:"varint,9,opt,name=planned,proto3" json:"planned,omitempty"`        // the planner orders all moves, so Member.leaving starts none
-	Checksums     bool                   `protobuf:"varint,10,opt,name=checksums,proto3" json:"checksums,omitempty"`   // the policy wants them, and the cluster can no longer go below level 9
-	Stamps        bool                   `protobuf:"varint,11,opt,name=stamps,proto3" json:"stamps,omitempty"`         // the cluster can no longer go below level 10, so every server keeps stamps
+	Attachments   []*Attachment          `protobuf:"bytes,6,rep,name=attachments,proto3" json:"attachments,omitempty"`                // with token digests
+	Cuts          []*Cut                 `protobuf:"bytes,7,rep,name=cuts,proto3" json:"cuts,omitempty"`                              // pending snapshots and clones, in the order to create them
+	Move          *Move                  `protobuf:"bytes,8,opt,name=move,proto3" json:"move,omitempty"`                              // absent while it is paused
+	Planned       bool                   `protobuf:"varint,9,opt,name=planned,proto3" json:"planned,omitempty"`                       // the planner orders all moves, so Member.leaving starts none
+	Checksums     bool                   `protobuf:"varint,10,opt,name=checksums,proto3" json:"checksums,omitempty"`                  // the policy wants them, and the cluster can no longer go below level 9
+	Stamps        bool                   `protobuf:"varint,11,opt,name=stamps,proto3" json:"stamps,omitempty"`                        // the cluster can no longer go below level 10, so every server keeps stamps
+	LacksRuns     bool                   `protobuf:"varint,12,opt,name=lacks_runs,json=lacksRuns,proto3" json:"lacks_runs,omitempty"` // it is preallocated and written, and has extent groups left to allocate
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3971,6 +3988,13 @@ func (x *VolumeMap) GetChecksums() bool {
 func (x *VolumeMap) GetStamps() bool {
 	if x != nil {
 		return x.Stamps
+	}
+	return false
+}
+
+func (x *VolumeMap) GetLacksRuns() bool {
+	if x != nil {
+		return x.LacksRuns
 	}
 	return false
 }
@@ -4764,7 +4788,7 @@ const file_metadata_proto_rawDesc = "" +
 	"\x10GetVolumeRequest\x12,\n" +
 	"\x06volume\x18\x01 \x01(\v2\x14.gabion.v1.VolumeRefR\x06volume\x12\x1d\n" +
 	"\n" +
-	"or_deleted\x18\x02 \x01(\bR\torDeleted\"\x92\x03\n" +
+	"or_deleted\x18\x02 \x01(\bR\torDeleted\"\xd2\x03\n" +
 	"\x11GetVolumeResponse\x12)\n" +
 	"\x06volume\x18\x01 \x01(\v2\x11.gabion.v1.VolumeR\x06volume\x127\n" +
 	"\vattachments\x18\x02 \x03(\v2\x15.gabion.v1.AttachmentR\vattachments\x12&\n" +
@@ -4776,7 +4800,9 @@ const file_metadata_proto_rawDesc = "" +
 	"conditions\x12(\n" +
 	"\x06places\x18\a \x03(\v2\x10.gabion.v1.PlaceR\x06places\x12#\n" +
 	"\x04move\x18\b \x01(\v2\x0f.gabion.v1.MoveR\x04move\x12\x1c\n" +
-	"\tchecksums\x18\t \x01(\bR\tchecksums\"\xc9\x01\n" +
+	"\tchecksums\x18\t \x01(\bR\tchecksums\x12>\n" +
+	"\rpreallocation\x18\n" +
+	" \x01(\v2\x18.gabion.v1.PreallocationR\rpreallocation\"\xc9\x01\n" +
 	"\x05Place\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12\x12\n" +
 	"\x04rack\x18\x02 \x01(\tR\x04rack\x12\x12\n" +
@@ -5019,17 +5045,21 @@ const file_metadata_proto_rawDesc = "" +
 	"\x05value\x18\x02 \x01(\bR\x05value:\x028\x01\x1aU\n" +
 	"\x0eLocationsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12-\n" +
-	"\x05value\x18\x02 \x01(\v2\x17.gabion.v1.DiskLocationR\x05value:\x028\x01\"\xa7\x02\n" +
+	"\x05value\x18\x02 \x01(\v2\x17.gabion.v1.DiskLocationR\x05value:\x028\x01\"\xd8\x03\n" +
 	"\vDiskContent\x12\x17\n" +
 	"\adisk_id\x18\x01 \x01(\tR\x06diskId\x124\n" +
 	"\x04used\x18\x02 \x03(\v2 .gabion.v1.DiskContent.UsedEntryR\x04used\x12=\n" +
-	"\adetails\x18\x03 \x03(\v2#.gabion.v1.DiskContent.DetailsEntryR\adetails\x1a7\n" +
+	"\adetails\x18\x03 \x03(\v2#.gabion.v1.DiskContent.DetailsEntryR\adetails\x12R\n" +
+	"\x0epreallocations\x18\x04 \x03(\v2*.gabion.v1.DiskContent.PreallocationsEntryR\x0epreallocations\x1a7\n" +
 	"\tUsedEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01\x1aQ\n" +
 	"\fDetailsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12+\n" +
-	"\x05value\x18\x02 \x01(\v2\x15.gabion.v1.ImageUsageR\x05value:\x028\x01\"[\n" +
+	"\x05value\x18\x02 \x01(\v2\x15.gabion.v1.ImageUsageR\x05value:\x028\x01\x1a[\n" +
+	"\x13PreallocationsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12.\n" +
+	"\x05value\x18\x02 \x01(\v2\x18.gabion.v1.PreallocationR\x05value:\x028\x01\"[\n" +
 	"\x13ReportDisksResponse\x12#\n" +
 	"\rusage_version\x18\x01 \x01(\x04R\fusageVersion\x12\x1f\n" +
 	"\vprobe_nodes\x18\x02 \x03(\tR\n" +
@@ -5077,7 +5107,7 @@ const file_metadata_proto_rawDesc = "" +
 	"\x11STATE_UNSPECIFIED\x10\x00\x12\b\n" +
 	"\x04LIVE\x10\x01\x12\r\n" +
 	"\tTOMBSTONE\x10\x02\x12\v\n" +
-	"\aUNKNOWN\x10\x03\"\x97\x03\n" +
+	"\aUNKNOWN\x10\x03\"\xb6\x03\n" +
 	"\tVolumeMap\x12\x14\n" +
 	"\x05index\x18\x01 \x01(\x04R\x05index\x12)\n" +
 	"\x06volume\x18\x02 \x01(\v2\x11.gabion.v1.VolumeR\x06volume\x12&\n" +
@@ -5090,7 +5120,9 @@ const file_metadata_proto_rawDesc = "" +
 	"\aplanned\x18\t \x01(\bR\aplanned\x12\x1c\n" +
 	"\tchecksums\x18\n" +
 	" \x01(\bR\tchecksums\x12\x16\n" +
-	"\x06stamps\x18\v \x01(\bR\x06stamps\"P\n" +
+	"\x06stamps\x18\v \x01(\bR\x06stamps\x12\x1d\n" +
+	"\n" +
+	"lacks_runs\x18\f \x01(\bR\tlacksRuns\"P\n" +
 	"\x03Cut\x12)\n" +
 	"\x06volume\x18\x01 \x01(\v2\x11.gabion.v1.VolumeR\x06volume\x12\x1e\n" +
 	"\n" +
@@ -5267,7 +5299,7 @@ func file_metadata_proto_rawDescGZIP() []byte {
 }
 
 var file_metadata_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_metadata_proto_msgTypes = make([]protoimpl.MessageInfo, 82)
+var file_metadata_proto_msgTypes = make([]protoimpl.MessageInfo, 83)
 var file_metadata_proto_goTypes = []any{
 	(Condition_Severity)(0),            // 0: gabion.v1.Condition.Severity
 	(LookupVolumeResponse_State)(0),    // 1: gabion.v1.LookupVolumeResponse.State
@@ -5352,412 +5384,417 @@ var file_metadata_proto_goTypes = []any{
 	nil,                                // 80: gabion.v1.ReportDisksRequest.LocationsEntry
 	nil,                                // 81: gabion.v1.DiskContent.UsedEntry
 	nil,                                // 82: gabion.v1.DiskContent.DetailsEntry
-	nil,                                // 83: gabion.v1.LocateResponse.RaftAddressesEntry
-	(*Policy)(nil),                     // 84: gabion.v1.Policy
-	(*Claim)(nil),                      // 85: gabion.v1.Claim
-	(*Load)(nil),                       // 86: gabion.v1.Load
-	(*Volume)(nil),                     // 87: gabion.v1.Volume
-	(*Attachment)(nil),                 // 88: gabion.v1.Attachment
-	(*Grant)(nil),                      // 89: gabion.v1.Grant
-	(*Member)(nil),                     // 90: gabion.v1.Member
-	(*Move)(nil),                       // 91: gabion.v1.Move
-	(*VolumeHealth)(nil),               // 92: gabion.v1.VolumeHealth
-	(*Deletion)(nil),                   // 93: gabion.v1.Deletion
-	(Volume_Format)(0),                 // 94: gabion.v1.Volume.Format
-	(*Node)(nil),                       // 95: gabion.v1.Node
-	(*Disk)(nil),                       // 96: gabion.v1.Disk
-	(*TypeCapacity)(nil),               // 97: gabion.v1.TypeCapacity
-	(TLSMode)(0),                       // 98: gabion.v1.TLSMode
-	(*Cause)(nil),                      // 99: gabion.v1.Cause
-	(*NodeTraffic)(nil),                // 100: gabion.v1.NodeTraffic
-	(*ServerSettings)(nil),             // 101: gabion.v1.ServerSettings
-	(*Event)(nil),                      // 102: gabion.v1.Event
-	(*Run)(nil),                        // 103: gabion.v1.Run
-	(*Fence)(nil),                      // 104: gabion.v1.Fence
-	(*Takeover)(nil),                   // 105: gabion.v1.Takeover
-	(*CommitRuns)(nil),                 // 106: gabion.v1.CommitRuns
-	(*ConfirmSize)(nil),                // 107: gabion.v1.ConfirmSize
-	(*ConfirmDetach)(nil),              // 108: gabion.v1.ConfirmDetach
-	(*Leave)(nil),                      // 109: gabion.v1.Leave
-	(*Join)(nil),                       // 110: gabion.v1.Join
-	(*MoveRun)(nil),                    // 111: gabion.v1.MoveRun
-	(*TakeCut)(nil),                    // 112: gabion.v1.TakeCut
-	(*FinishCut)(nil),                  // 113: gabion.v1.FinishCut
-	(*DropReplica)(nil),                // 114: gabion.v1.DropReplica
-	(*ConfirmWriteThrough)(nil),        // 115: gabion.v1.ConfirmWriteThrough
-	(*Standing)(nil),                   // 116: gabion.v1.Standing
-	(*DiskTraits)(nil),                 // 117: gabion.v1.DiskTraits
-	(*DiskLocation)(nil),               // 118: gabion.v1.DiskLocation
-	(*DiskErrors)(nil),                 // 119: gabion.v1.DiskErrors
-	(Disk_Impairment)(0),               // 120: gabion.v1.Disk.Impairment
-	(*ImageUsage)(nil),                 // 121: gabion.v1.ImageUsage
-	(*UndeleteVolumeRequest)(nil),      // 122: gabion.v1.UndeleteVolumeRequest
-	(*PurgeVolumeRequest)(nil),         // 123: gabion.v1.PurgeVolumeRequest
-	(*RebindVolumeRequest)(nil),        // 124: gabion.v1.RebindVolumeRequest
-	(*OverwriteVolumeRequest)(nil),     // 125: gabion.v1.OverwriteVolumeRequest
-	(*DiffSnapshotsRequest)(nil),       // 126: gabion.v1.DiffSnapshotsRequest
-	(*RevertVolumeRequest)(nil),        // 127: gabion.v1.RevertVolumeRequest
-	(*UpdateLoadRequest)(nil),          // 128: gabion.v1.UpdateLoadRequest
-	(*BackupJob)(nil),                  // 129: gabion.v1.BackupJob
-	(*ReportFlushRequest)(nil),         // 130: gabion.v1.ReportFlushRequest
-	(*ShareVolumeRequest)(nil),         // 131: gabion.v1.ShareVolumeRequest
-	(*ReportSharesRequest)(nil),        // 132: gabion.v1.ReportSharesRequest
-	(*RecordOwnersRequest)(nil),        // 133: gabion.v1.RecordOwnersRequest
-	(*Consumer)(nil),                   // 134: gabion.v1.Consumer
-	(*SetDepartureRequest)(nil),        // 135: gabion.v1.SetDepartureRequest
-	(*CheckStopRequest)(nil),           // 136: gabion.v1.CheckStopRequest
-	(*AddDiskRequest)(nil),             // 137: gabion.v1.AddDiskRequest
-	(*RemoveDiskRequest)(nil),          // 138: gabion.v1.RemoveDiskRequest
-	(*SwapDiskRequest)(nil),            // 139: gabion.v1.SwapDiskRequest
-	(*SetDiskRequest)(nil),             // 140: gabion.v1.SetDiskRequest
-	(*CordonRequest)(nil),              // 141: gabion.v1.CordonRequest
-	(*ReadmitNodeRequest)(nil),         // 142: gabion.v1.ReadmitNodeRequest
-	(*SetMaintenanceRequest)(nil),      // 143: gabion.v1.SetMaintenanceRequest
-	(*SetBackupPolicyRequest)(nil),     // 144: gabion.v1.SetBackupPolicyRequest
-	(*DeleteBackupPolicyRequest)(nil),  // 145: gabion.v1.DeleteBackupPolicyRequest
-	(*ListBackupPoliciesRequest)(nil),  // 146: gabion.v1.ListBackupPoliciesRequest
-	(*GetRebalanceRequest)(nil),        // 147: gabion.v1.GetRebalanceRequest
-	(*ConfigureRebalanceRequest)(nil),  // 148: gabion.v1.ConfigureRebalanceRequest
-	(*ListEventsRequest)(nil),          // 149: gabion.v1.ListEventsRequest
-	(*GetTrafficRequest)(nil),          // 150: gabion.v1.GetTrafficRequest
-	(*ExportMetadataRequest)(nil),      // 151: gabion.v1.ExportMetadataRequest
-	(*GetRecoveryRequest)(nil),         // 152: gabion.v1.GetRecoveryRequest
-	(*AcceptLossRequest)(nil),          // 153: gabion.v1.AcceptLossRequest
-	(*GetTLSRequest)(nil),              // 154: gabion.v1.GetTLSRequest
-	(*ConfigureTLSRequest)(nil),        // 155: gabion.v1.ConfigureTLSRequest
-	(*RotateCARequest)(nil),            // 156: gabion.v1.RotateCARequest
-	(*CreateJoinTokenRequest)(nil),     // 157: gabion.v1.CreateJoinTokenRequest
-	(*RevokeJoinTokensRequest)(nil),    // 158: gabion.v1.RevokeJoinTokensRequest
-	(*EnrollRequest)(nil),              // 159: gabion.v1.EnrollRequest
-	(*IssueCredentialRequest)(nil),     // 160: gabion.v1.IssueCredentialRequest
-	(*RenewCredentialRequest)(nil),     // 161: gabion.v1.RenewCredentialRequest
-	(*RevokeCredentialRequest)(nil),    // 162: gabion.v1.RevokeCredentialRequest
-	(*GetServerTLSRequest)(nil),        // 163: gabion.v1.GetServerTLSRequest
-	(*ReportFullRequest)(nil),          // 164: gabion.v1.ReportFullRequest
-	(*ReportScrubRequest)(nil),         // 165: gabion.v1.ReportScrubRequest
-	(*ReportStampsRequest)(nil),        // 166: gabion.v1.ReportStampsRequest
-	(*MeetGroupRequest)(nil),           // 167: gabion.v1.MeetGroupRequest
-	(*ReserveCopyRequest)(nil),         // 168: gabion.v1.ReserveCopyRequest
-	(*ChangeDiskRequest)(nil),          // 169: gabion.v1.ChangeDiskRequest
-	(*DiffImagesRequest)(nil),          // 170: gabion.v1.DiffImagesRequest
-	(*ListImagesRequest)(nil),          // 171: gabion.v1.ListImagesRequest
-	(*GetEpochRequest)(nil),            // 172: gabion.v1.GetEpochRequest
-	(*ScrubVolumeResponse)(nil),        // 173: gabion.v1.ScrubVolumeResponse
-	(*DiffSnapshotsResponse)(nil),      // 174: gabion.v1.DiffSnapshotsResponse
-	(*BackupJobUpdate)(nil),            // 175: gabion.v1.BackupJobUpdate
-	(*ReportFlushResponse)(nil),        // 176: gabion.v1.ReportFlushResponse
-	(*ShareClient)(nil),                // 177: gabion.v1.ShareClient
-	(*ReportSharesResponse)(nil),       // 178: gabion.v1.ReportSharesResponse
-	(*RecordOwnersResponse)(nil),       // 179: gabion.v1.RecordOwnersResponse
-	(*SetDepartureResponse)(nil),       // 180: gabion.v1.SetDepartureResponse
-	(*CheckStopResponse)(nil),          // 181: gabion.v1.CheckStopResponse
-	(*RemoveDiskResponse)(nil),         // 182: gabion.v1.RemoveDiskResponse
-	(*SwapProgress)(nil),               // 183: gabion.v1.SwapProgress
-	(*SetMaintenanceResponse)(nil),     // 184: gabion.v1.SetMaintenanceResponse
-	(*BackupPolicy)(nil),               // 185: gabion.v1.BackupPolicy
-	(*DeleteBackupPolicyResponse)(nil), // 186: gabion.v1.DeleteBackupPolicyResponse
-	(*ListBackupPoliciesResponse)(nil), // 187: gabion.v1.ListBackupPoliciesResponse
-	(*GetRebalanceResponse)(nil),       // 188: gabion.v1.GetRebalanceResponse
-	(*RebalanceSettings)(nil),          // 189: gabion.v1.RebalanceSettings
-	(*ListEventsResponse)(nil),         // 190: gabion.v1.ListEventsResponse
-	(*GetTrafficResponse)(nil),         // 191: gabion.v1.GetTrafficResponse
-	(*ExportMetadataResponse)(nil),     // 192: gabion.v1.ExportMetadataResponse
-	(*GetRecoveryResponse)(nil),        // 193: gabion.v1.GetRecoveryResponse
-	(*AcceptLossResponse)(nil),         // 194: gabion.v1.AcceptLossResponse
-	(*GetTLSResponse)(nil),             // 195: gabion.v1.GetTLSResponse
-	(*Trust)(nil),                      // 196: gabion.v1.Trust
-	(*CreateJoinTokenResponse)(nil),    // 197: gabion.v1.CreateJoinTokenResponse
-	(*RevokeJoinTokensResponse)(nil),   // 198: gabion.v1.RevokeJoinTokensResponse
-	(*EnrollResponse)(nil),             // 199: gabion.v1.EnrollResponse
-	(*IssuedCertificate)(nil),          // 200: gabion.v1.IssuedCertificate
-	(*RevokeCredentialResponse)(nil),   // 201: gabion.v1.RevokeCredentialResponse
-	(*ServerTLS)(nil),                  // 202: gabion.v1.ServerTLS
-	(*ReportFullResponse)(nil),         // 203: gabion.v1.ReportFullResponse
-	(*ReportScrubResponse)(nil),        // 204: gabion.v1.ReportScrubResponse
-	(*ReportStampsResponse)(nil),       // 205: gabion.v1.ReportStampsResponse
-	(*MeetGroupResponse)(nil),          // 206: gabion.v1.MeetGroupResponse
-	(*ReserveCopyResponse)(nil),        // 207: gabion.v1.ReserveCopyResponse
-	(*ChangeDiskResponse)(nil),         // 208: gabion.v1.ChangeDiskResponse
-	(*DiffImagesResponse)(nil),         // 209: gabion.v1.DiffImagesResponse
-	(*ListImagesResponse)(nil),         // 210: gabion.v1.ListImagesResponse
-	(*GetEpochResponse)(nil),           // 211: gabion.v1.GetEpochResponse
+	nil,                                // 83: gabion.v1.DiskContent.PreallocationsEntry
+	nil,                                // 84: gabion.v1.LocateResponse.RaftAddressesEntry
+	(*Policy)(nil),                     // 85: gabion.v1.Policy
+	(*Claim)(nil),                      // 86: gabion.v1.Claim
+	(*Load)(nil),                       // 87: gabion.v1.Load
+	(*Volume)(nil),                     // 88: gabion.v1.Volume
+	(*Attachment)(nil),                 // 89: gabion.v1.Attachment
+	(*Grant)(nil),                      // 90: gabion.v1.Grant
+	(*Member)(nil),                     // 91: gabion.v1.Member
+	(*Move)(nil),                       // 92: gabion.v1.Move
+	(*Preallocation)(nil),              // 93: gabion.v1.Preallocation
+	(*VolumeHealth)(nil),               // 94: gabion.v1.VolumeHealth
+	(*Deletion)(nil),                   // 95: gabion.v1.Deletion
+	(Volume_Format)(0),                 // 96: gabion.v1.Volume.Format
+	(*Node)(nil),                       // 97: gabion.v1.Node
+	(*Disk)(nil),                       // 98: gabion.v1.Disk
+	(*TypeCapacity)(nil),               // 99: gabion.v1.TypeCapacity
+	(TLSMode)(0),                       // 100: gabion.v1.TLSMode
+	(*Cause)(nil),                      // 101: gabion.v1.Cause
+	(*NodeTraffic)(nil),                // 102: gabion.v1.NodeTraffic
+	(*ServerSettings)(nil),             // 103: gabion.v1.ServerSettings
+	(*Event)(nil),                      // 104: gabion.v1.Event
+	(*Run)(nil),                        // 105: gabion.v1.Run
+	(*Fence)(nil),                      // 106: gabion.v1.Fence
+	(*Takeover)(nil),                   // 107: gabion.v1.Takeover
+	(*CommitRuns)(nil),                 // 108: gabion.v1.CommitRuns
+	(*ConfirmSize)(nil),                // 109: gabion.v1.ConfirmSize
+	(*ConfirmDetach)(nil),              // 110: gabion.v1.ConfirmDetach
+	(*Leave)(nil),                      // 111: gabion.v1.Leave
+	(*Join)(nil),                       // 112: gabion.v1.Join
+	(*MoveRun)(nil),                    // 113: gabion.v1.MoveRun
+	(*TakeCut)(nil),                    // 114: gabion.v1.TakeCut
+	(*FinishCut)(nil),                  // 115: gabion.v1.FinishCut
+	(*DropReplica)(nil),                // 116: gabion.v1.DropReplica
+	(*ConfirmWriteThrough)(nil),        // 117: gabion.v1.ConfirmWriteThrough
+	(*Standing)(nil),                   // 118: gabion.v1.Standing
+	(*DiskTraits)(nil),                 // 119: gabion.v1.DiskTraits
+	(*DiskLocation)(nil),               // 120: gabion.v1.DiskLocation
+	(*DiskErrors)(nil),                 // 121: gabion.v1.DiskErrors
+	(Disk_Impairment)(0),               // 122: gabion.v1.Disk.Impairment
+	(*ImageUsage)(nil),                 // 123: gabion.v1.ImageUsage
+	(*UndeleteVolumeRequest)(nil),      // 124: gabion.v1.UndeleteVolumeRequest
+	(*PurgeVolumeRequest)(nil),         // 125: gabion.v1.PurgeVolumeRequest
+	(*RebindVolumeRequest)(nil),        // 126: gabion.v1.RebindVolumeRequest
+	(*OverwriteVolumeRequest)(nil),     // 127: gabion.v1.OverwriteVolumeRequest
+	(*DiffSnapshotsRequest)(nil),       // 128: gabion.v1.DiffSnapshotsRequest
+	(*RevertVolumeRequest)(nil),        // 129: gabion.v1.RevertVolumeRequest
+	(*UpdateLoadRequest)(nil),          // 130: gabion.v1.UpdateLoadRequest
+	(*BackupJob)(nil),                  // 131: gabion.v1.BackupJob
+	(*ReportFlushRequest)(nil),         // 132: gabion.v1.ReportFlushRequest
+	(*ShareVolumeRequest)(nil),         // 133: gabion.v1.ShareVolumeRequest
+	(*ReportSharesRequest)(nil),        // 134: gabion.v1.ReportSharesRequest
+	(*RecordOwnersRequest)(nil),        // 135: gabion.v1.RecordOwnersRequest
+	(*Consumer)(nil),                   // 136: gabion.v1.Consumer
+	(*SetDepartureRequest)(nil),        // 137: gabion.v1.SetDepartureRequest
+	(*CheckStopRequest)(nil),           // 138: gabion.v1.CheckStopRequest
+	(*AddDiskRequest)(nil),             // 139: gabion.v1.AddDiskRequest
+	(*RemoveDiskRequest)(nil),          // 140: gabion.v1.RemoveDiskRequest
+	(*SwapDiskRequest)(nil),            // 141: gabion.v1.SwapDiskRequest
+	(*SetDiskRequest)(nil),             // 142: gabion.v1.SetDiskRequest
+	(*CordonRequest)(nil),              // 143: gabion.v1.CordonRequest
+	(*ReadmitNodeRequest)(nil),         // 144: gabion.v1.ReadmitNodeRequest
+	(*SetMaintenanceRequest)(nil),      // 145: gabion.v1.SetMaintenanceRequest
+	(*SetBackupPolicyRequest)(nil),     // 146: gabion.v1.SetBackupPolicyRequest
+	(*DeleteBackupPolicyRequest)(nil),  // 147: gabion.v1.DeleteBackupPolicyRequest
+	(*ListBackupPoliciesRequest)(nil),  // 148: gabion.v1.ListBackupPoliciesRequest
+	(*GetRebalanceRequest)(nil),        // 149: gabion.v1.GetRebalanceRequest
+	(*ConfigureRebalanceRequest)(nil),  // 150: gabion.v1.ConfigureRebalanceRequest
+	(*ListEventsRequest)(nil),          // 151: gabion.v1.ListEventsRequest
+	(*GetTrafficRequest)(nil),          // 152: gabion.v1.GetTrafficRequest
+	(*ExportMetadataRequest)(nil),      // 153: gabion.v1.ExportMetadataRequest
+	(*GetRecoveryRequest)(nil),         // 154: gabion.v1.GetRecoveryRequest
+	(*AcceptLossRequest)(nil),          // 155: gabion.v1.AcceptLossRequest
+	(*GetTLSRequest)(nil),              // 156: gabion.v1.GetTLSRequest
+	(*ConfigureTLSRequest)(nil),        // 157: gabion.v1.ConfigureTLSRequest
+	(*RotateCARequest)(nil),            // 158: gabion.v1.RotateCARequest
+	(*CreateJoinTokenRequest)(nil),     // 159: gabion.v1.CreateJoinTokenRequest
+	(*RevokeJoinTokensRequest)(nil),    // 160: gabion.v1.RevokeJoinTokensRequest
+	(*EnrollRequest)(nil),              // 161: gabion.v1.EnrollRequest
+	(*IssueCredentialRequest)(nil),     // 162: gabion.v1.IssueCredentialRequest
+	(*RenewCredentialRequest)(nil),     // 163: gabion.v1.RenewCredentialRequest
+	(*RevokeCredentialRequest)(nil),    // 164: gabion.v1.RevokeCredentialRequest
+	(*GetServerTLSRequest)(nil),        // 165: gabion.v1.GetServerTLSRequest
+	(*ReportFullRequest)(nil),          // 166: gabion.v1.ReportFullRequest
+	(*ReportScrubRequest)(nil),         // 167: gabion.v1.ReportScrubRequest
+	(*ReportStampsRequest)(nil),        // 168: gabion.v1.ReportStampsRequest
+	(*MeetGroupRequest)(nil),           // 169: gabion.v1.MeetGroupRequest
+	(*ReserveCopyRequest)(nil),         // 170: gabion.v1.ReserveCopyRequest
+	(*ChangeDiskRequest)(nil),          // 171: gabion.v1.ChangeDiskRequest
+	(*DiffImagesRequest)(nil),          // 172: gabion.v1.DiffImagesRequest
+	(*ListImagesRequest)(nil),          // 173: gabion.v1.ListImagesRequest
+	(*GetEpochRequest)(nil),            // 174: gabion.v1.GetEpochRequest
+	(*ScrubVolumeResponse)(nil),        // 175: gabion.v1.ScrubVolumeResponse
+	(*DiffSnapshotsResponse)(nil),      // 176: gabion.v1.DiffSnapshotsResponse
+	(*BackupJobUpdate)(nil),            // 177: gabion.v1.BackupJobUpdate
+	(*ReportFlushResponse)(nil),        // 178: gabion.v1.ReportFlushResponse
+	(*ShareClient)(nil),                // 179: gabion.v1.ShareClient
+	(*ReportSharesResponse)(nil),       // 180: gabion.v1.ReportSharesResponse
+	(*RecordOwnersResponse)(nil),       // 181: gabion.v1.RecordOwnersResponse
+	(*SetDepartureResponse)(nil),       // 182: gabion.v1.SetDepartureResponse
+	(*CheckStopResponse)(nil),          // 183: gabion.v1.CheckStopResponse
+	(*RemoveDiskResponse)(nil),         // 184: gabion.v1.RemoveDiskResponse
+	(*SwapProgress)(nil),               // 185: gabion.v1.SwapProgress
+	(*SetMaintenanceResponse)(nil),     // 186: gabion.v1.SetMaintenanceResponse
+	(*BackupPolicy)(nil),               // 187: gabion.v1.BackupPolicy
+	(*DeleteBackupPolicyResponse)(nil), // 188: gabion.v1.DeleteBackupPolicyResponse
+	(*ListBackupPoliciesResponse)(nil), // 189: gabion.v1.ListBackupPoliciesResponse
+	(*GetRebalanceResponse)(nil),       // 190: gabion.v1.GetRebalanceResponse
+	(*RebalanceSettings)(nil),          // 191: gabion.v1.RebalanceSettings
+	(*ListEventsResponse)(nil),         // 192: gabion.v1.ListEventsResponse
+	(*GetTrafficResponse)(nil),         // 193: gabion.v1.GetTrafficResponse
+	(*ExportMetadataResponse)(nil),     // 194: gabion.v1.ExportMetadataResponse
+	(*GetRecoveryResponse)(nil),        // 195: gabion.v1.GetRecoveryResponse
+	(*AcceptLossResponse)(nil),         // 196: gabion.v1.AcceptLossResponse
+	(*GetTLSResponse)(nil),             // 197: gabion.v1.GetTLSResponse
+	(*Trust)(nil),                      // 198: gabion.v1.Trust
+	(*CreateJoinTokenResponse)(nil),    // 199: gabion.v1.CreateJoinTokenResponse
+	(*RevokeJoinTokensResponse)(nil),   // 200: gabion.v1.RevokeJoinTokensResponse
+	(*EnrollResponse)(nil),             // 201: gabion.v1.EnrollResponse
+	(*IssuedCertificate)(nil),          // 202: gabion.v1.IssuedCertificate
+	(*RevokeCredentialResponse)(nil),   // 203: gabion.v1.RevokeCredentialResponse
+	(*ServerTLS)(nil),                  // 204: gabion.v1.ServerTLS
+	(*ReportFullResponse)(nil),         // 205: gabion.v1.ReportFullResponse
+	(*ReportScrubResponse)(nil),        // 206: gabion.v1.ReportScrubResponse
+	(*ReportStampsResponse)(nil),       // 207: gabion.v1.ReportStampsResponse
+	(*MeetGroupResponse)(nil),          // 208: gabion.v1.MeetGroupResponse
+	(*ReserveCopyResponse)(nil),        // 209: gabion.v1.ReserveCopyResponse
+	(*ChangeDiskResponse)(nil),         // 210: gabion.v1.ChangeDiskResponse
+	(*DiffImagesResponse)(nil),         // 211: gabion.v1.DiffImagesResponse
+	(*ListImagesResponse)(nil),         // 212: gabion.v1.ListImagesResponse
+	(*GetEpochResponse)(nil),           // 213: gabion.v1.GetEpochResponse
 }
 var file_metadata_proto_depIdxs = []int32{
-	84,  // 0: gabion.v1.CreateVolumeRequest.policy:type_name -> gabion.v1.Policy
-	85,  // 1: gabion.v1.CreateVolumeRequest.claim:type_name -> gabion.v1.Claim
-	86,  // 2: gabion.v1.CreateVolumeRequest.load:type_name -> gabion.v1.Load
+	85,  // 0: gabion.v1.CreateVolumeRequest.policy:type_name -> gabion.v1.Policy
+	86,  // 1: gabion.v1.CreateVolumeRequest.claim:type_name -> gabion.v1.Claim
+	87,  // 2: gabion.v1.CreateVolumeRequest.load:type_name -> gabion.v1.Load
 	6,   // 3: gabion.v1.CutVolumeRequest.source:type_name -> gabion.v1.VolumeRef
 	2,   // 4: gabion.v1.CutVolumeRequest.volume:type_name -> gabion.v1.CreateVolumeRequest
-	87,  // 5: gabion.v1.CutGroupResponse.snapshots:type_name -> gabion.v1.Volume
+	88,  // 5: gabion.v1.CutGroupResponse.snapshots:type_name -> gabion.v1.Volume
 	6,   // 6: gabion.v1.GetVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
-	87,  // 7: gabion.v1.GetVolumeResponse.volume:type_name -> gabion.v1.Volume
-	88,  // 8: gabion.v1.GetVolumeResponse.attachments:type_name -> gabion.v1.Attachment
-	89,  // 9: gabion.v1.GetVolumeResponse.grant:type_name -> gabion.v1.Grant
-	90,  // 10: gabion.v1.GetVolumeResponse.members:type_name -> gabion.v1.Member
+	88,  // 7: gabion.v1.GetVolumeResponse.volume:type_name -> gabion.v1.Volume
+	89,  // 8: gabion.v1.GetVolumeResponse.attachments:type_name -> gabion.v1.Attachment
+	90,  // 9: gabion.v1.GetVolumeResponse.grant:type_name -> gabion.v1.Grant
+	91,  // 10: gabion.v1.GetVolumeResponse.members:type_name -> gabion.v1.Member
 	39,  // 11: gabion.v1.GetVolumeResponse.conditions:type_name -> gabion.v1.Condition
 	9,   // 12: gabion.v1.GetVolumeResponse.places:type_name -> gabion.v1.Place
-	91,  // 13: gabion.v1.GetVolumeResponse.move:type_name -> gabion.v1.Move
-	87,  // 14: gabion.v1.ListVolumesResponse.volumes:type_name -> gabion.v1.Volume
-	88,  // 15: gabion.v1.ListVolumesResponse.attachments:type_name -> gabion.v1.Attachment
-	92,  // 16: gabion.v1.ListVolumesResponse.health:type_name -> gabion.v1.VolumeHealth
-	6,   // 17: gabion.v1.ResizeVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
-	6,   // 18: gabion.v1.SetVolumePolicyRequest.volume:type_name -> gabion.v1.VolumeRef
-	84,  // 19: gabion.v1.SetVolumePolicyRequest.changes:type_name -> gabion.v1.Policy
-	6,   // 20: gabion.v1.DeleteVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
-	93,  // 21: gabion.v1.DeleteVolumeResponse.deletion:type_name -> gabion.v1.Deletion
-	6,   // 22: gabion.v1.MoveVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
-	6,   // 23: gabion.v1.DeclareLostRequest.volume:type_name -> gabion.v1.VolumeRef
-	6,   // 24: gabion.v1.ScrubVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
-	6,   // 25: gabion.v1.AttachRequest.volume:type_name -> gabion.v1.VolumeRef
-	87,  // 26: gabion.v1.AttachResponse.volume:type_name -> gabion.v1.Volume
-	88,  // 27: gabion.v1.AttachResponse.attachment:type_name -> gabion.v1.Attachment
-	22,  // 28: gabion.v1.AttachResponse.endpoints:type_name -> gabion.v1.Endpoint
-	6,   // 29: gabion.v1.DetachRequest.volume:type_name -> gabion.v1.VolumeRef
-	6,   // 30: gabion.v1.GetAttachmentRequest.volume:type_name -> gabion.v1.VolumeRef
-	6,   // 31: gabion.v1.SetFormatRequest.volume:type_name -> gabion.v1.VolumeRef
-	94,  // 32: gabion.v1.SetFormatRequest.format:type_name -> gabion.v1.Volume.Format
-	95,  // 33: gabion.v1.ListNodesResponse.nodes:type_name -> gabion.v1.Node
-	71,  // 34: gabion.v1.ListNodesResponse.standings:type_name -> gabion.v1.ListNodesResponse.StandingsEntry
-	96,  // 35: gabion.v1.DrainResponse.disks:type_name -> gabion.v1.Disk
-	96,  // 36: gabion.v1.ListDisksResponse.disks:type_name -> gabion.v1.Disk
-	39,  // 37: gabion.v1.GetStatusResponse.conditions:type_name -> gabion.v1.Condition
-	97,  // 38: gabion.v1.GetStatusResponse.disk_types:type_name -> gabion.v1.TypeCapacity
-	98,  // 39: gabion.v1.GetStatusResponse.tls_mode:type_name -> gabion.v1.TLSMode
-	99,  // 40: gabion.v1.GetStatusResponse.causes:type_name -> gabion.v1.Cause
-	0,   // 41: gabion.v1.Condition.severity:type_name -> gabion.v1.Condition.Severity
-	84,  // 42: gabion.v1.GetCapacityRequest.policy:type_name -> gabion.v1.Policy
-	95,  // 43: gabion.v1.RegisterNodeRequest.node:type_name -> gabion.v1.Node
-	96,  // 44: gabion.v1.RegisterNodeRequest.disks:type_name -> gabion.v1.Disk
-	72,  // 45: gabion.v1.RegisterNodeRequest.max_file_sizes:type_name -> gabion.v1.RegisterNodeRequest.MaxFileSizesEntry
-	73,  // 46: gabion.v1.RegisterNodeRequest.traits:type_name -> gabion.v1.RegisterNodeRequest.TraitsEntry
-	74,  // 47: gabion.v1.RegisterNodeRequest.locations:type_name -> gabion.v1.RegisterNodeRequest.LocationsEntry
-	96,  // 48: gabion.v1.ReportDisksRequest.disks:type_name -> gabion.v1.Disk
-	39,  // 49: gabion.v1.ReportDisksRequest.conditions:type_name -> gabion.v1.Condition
-	46,  // 50: gabion.v1.ReportDisksRequest.contents:type_name -> gabion.v1.DiskContent
-	75,  // 51: gabion.v1.ReportDisksRequest.max_file_sizes:type_name -> gabion.v1.ReportDisksRequest.MaxFileSizesEntry
-	76,  // 52: gabion.v1.ReportDisksRequest.traits:type_name -> gabion.v1.ReportDisksRequest.TraitsEntry
-	77,  // 53: gabion.v1.ReportDisksRequest.errors:type_name -> gabion.v1.ReportDisksRequest.ErrorsEntry
-	100, // 54: gabion.v1.ReportDisksRequest.traffic:type_name -> gabion.v1.NodeTraffic
-	78,  // 55: gabion.v1.ReportDisksRequest.impairments:type_name -> gabion.v1.ReportDisksRequest.ImpairmentsEntry
-	79,  // 56: gabion.v1.ReportDisksRequest.replica_ports:type_name -> gabion.v1.ReportDisksRequest.ReplicaPortsEntry
-	80,  // 57: gabion.v1.ReportDisksRequest.locations:type_name -> gabion.v1.ReportDisksRequest.LocationsEntry
-	101, // 58: gabion.v1.ReportDisksRequest.settings:type_name -> gabion.v1.ServerSettings
-	81,  // 59: gabion.v1.DiskContent.used:type_name -> gabion.v1.DiskContent.UsedEntry
-	82,  // 60: gabion.v1.DiskContent.details:type_name -> gabion.v1.DiskContent.DetailsEntry
-	102, // 61: gabion.v1.ReportEventRequest.event:type_name -> gabion.v1.Event
-	22,  // 62: gabion.v1.GetPrimaryResponse.primary:type_name -> gabion.v1.Endpoint
-	1,   // 63: gabion.v1.LookupVolumeResponse.state:type_name -> gabion.v1.LookupVolumeResponse.State
-	87,  // 64: gabion.v1.VolumeMap.volume:type_name -> gabion.v1.Volume
-	89,  // 65: gabion.v1.VolumeMap.grant:type_name -> gabion.v1.Grant
-	103, // 66: gabion.v1.VolumeMap.runs:type_name -> gabion.v1.Run
-	90,  // 67: gabion.v1.VolumeMap.members:type_name -> gabion.v1.Member
-	88,  // 68: gabion.v1.VolumeMap.attachments:type_name -> gabion.v1.Attachment
-	61,  // 69: gabion.v1.VolumeMap.cuts:type_name -> gabion.v1.Cut
-	91,  // 70: gabion.v1.VolumeMap.move:type_name -> gabion.v1.Move
-	87,  // 71: gabion.v1.Cut.volume:type_name -> gabion.v1.Volume
-	103, // 72: gabion.v1.PlaceRunsResponse.runs:type_name -> gabion.v1.Run
-	104, // 73: gabion.v1.ProposeRequest.fence:type_name -> gabion.v1.Fence
-	105, // 74: gabion.v1.ProposeRequest.takeover:type_name -> gabion.v1.Takeover
-	106, // 75: gabion.v1.ProposeRequest.commit_runs:type_name -> gabion.v1.CommitRuns
-	107, // 76: gabion.v1.ProposeRequest.confirm_size:type_name -> gabion.v1.ConfirmSize
-	108, // 77: gabion.v1.ProposeRequest.confirm_detach:type_name -> gabion.v1.ConfirmDetach
-	109, // 78: gabion.v1.ProposeRequest.leave:type_name -> gabion.v1.Leave
-	110, // 79: gabion.v1.ProposeRequest.join:type_name -> gabion.v1.Join
-	111, // 80: gabion.v1.ProposeRequest.move_run:type_name -> gabion.v1.MoveRun
-	112, // 81: gabion.v1.ProposeRequest.take_cut:type_name -> gabion.v1.TakeCut
-	113, // 82: gabion.v1.ProposeRequest.finish_cut:type_name -> gabion.v1.FinishCut
-	114, // 83: gabion.v1.ProposeRequest.drop_replica:type_name -> gabion.v1.DropReplica
-	115, // 84: gabion.v1.ProposeRequest.confirm_write_through:type_name -> gabion.v1.ConfirmWriteThrough
-	83,  // 85: gabion.v1.LocateResponse.raft_addresses:type_name -> gabion.v1.LocateResponse.RaftAddressesEntry
-	116, // 86: gabion.v1.ListNodesResponse.StandingsEntry.value:type_name -> gabion.v1.Standing
-	117, // 87: gabion.v1.RegisterNodeRequest.TraitsEntry.value:type_name -> gabion.v1.DiskTraits
-	118, // 88: gabion.v1.RegisterNodeRequest.LocationsEntry.value:type_name -> gabion.v1.DiskLocation
-	117, // 89: gabion.v1.ReportDisksRequest.TraitsEntry.value:type_name -> gabion.v1.DiskTraits
-	119, // 90: gabion.v1.ReportDisksRequest.ErrorsEntry.value:type_name -> gabion.v1.DiskErrors
-	120, // 91: gabion.v1.ReportDisksRequest.ImpairmentsEntry.value:type_name -> gabion.v1.Disk.Impairment
-	118, // 92: gabion.v1.ReportDisksRequest.LocationsEntry.value:type_name -> gabion.v1.DiskLocation
-	121, // 93: gabion.v1.DiskContent.DetailsEntry.value:type_name -> gabion.v1.ImageUsage
-	2,   // 94: gabion.v1.Metadata.CreateVolume:input_type -> gabion.v1.CreateVolumeRequest
-	3,   // 95: gabion.v1.Metadata.CutVolume:input_type -> gabion.v1.CutVolumeRequest
-	4,   // 96: gabion.v1.Metadata.CutGroup:input_type -> gabion.v1.CutGroupRequest
-	7,   // 97: gabion.v1.Metadata.GetVolume:input_type -> gabion.v1.GetVolumeRequest
-	10,  // 98: gabion.v1.Metadata.ListVolumes:input_type -> gabion.v1.ListVolumesRequest
-	12,  // 99: gabion.v1.Metadata.ResizeVolume:input_type -> gabion.v1.ResizeVolumeRequest
-	13,  // 100: gabion.v1.Metadata.SetVolumePolicy:input_type -> gabion.v1.SetVolumePolicyRequest
-	14,  // 101: gabion.v1.Metadata.DeleteVolume:input_type -> gabion.v1.DeleteVolumeRequest
-	122, // 102: gabion.v1.Metadata.UndeleteVolume:input_type -> gabion.v1.UndeleteVolumeRequest
-	123, // 103: gabion.v1.Metadata.PurgeVolume:input_type -> gabion.v1.PurgeVolumeRequest
-	124, // 104: gabion.v1.Metadata.RebindVolume:input_type -> gabion.v1.RebindVolumeRequest
-	125, // 105: gabion.v1.Metadata.OverwriteVolume:input_type -> gabion.v1.OverwriteVolumeRequest
-	16,  // 106: gabion.v1.Metadata.MoveVolume:input_type -> gabion.v1.MoveVolumeRequest
-	18,  // 107: gabion.v1.Metadata.DeclareLost:input_type -> gabion.v1.DeclareLostRequest
-	19,  // 108: gabion.v1.Metadata.ScrubVolume:input_type -> gabion.v1.ScrubVolumeRequest
-	126, // 109: gabion.v1.Metadata.DiffSnapshots:input_type -> gabion.v1.DiffSnapshotsRequest
-	127, // 110: gabion.v1.Metadata.RevertVolume:input_type -> gabion.v1.RevertVolumeRequest
-	128, // 111: gabion.v1.Metadata.UpdateLoad:input_type -> gabion.v1.UpdateLoadRequest
-	129, // 112: gabion.v1.Metadata.RunBackupJob:input_type -> gabion.v1.BackupJob
-	20,  // 113: gabion.v1.Metadata.Attach:input_type -> gabion.v1.AttachRequest
-	23,  // 114: gabion.v1.Metadata.Detach:input_type -> gabion.v1.DetachRequest
-	25,  // 115: gabion.v1.Metadata.GetAttachment:input_type -> gabion.v1.GetAttachmentRequest
-	26,  // 116: gabion.v1.Metadata.SetFormat:input_type -> gabion.v1.SetFormatRequest
-	130, // 117: gabion.v1.Metadata.ReportFlush:input_type -> gabion.v1.ReportFlushRequest
-	131, // 118: gabion.v1.Metadata.ShareVolume:input_type -> gabion.v1.ShareVolumeRequest
-	132, // 119: gabion.v1.Metadata.ReportShares:input_type -> gabion.v1.ReportSharesRequest
-	133, // 120: gabion.v1.Metadata.RecordOwners:input_type -> gabion.v1.RecordOwnersRequest
-	134, // 121: gabion.v1.Metadata.RegisterConsumer:input_type -> gabion.v1.Consumer
-	28,  // 122: gabion.v1.Metadata.GetConsumer:input_type -> gabion.v1.GetConsumerRequest
-	29,  // 123: gabion.v1.Metadata.ListNodes:input_type -> gabion.v1.ListNodesRequest
-	35,  // 124: gabion.v1.Metadata.ListDisks:input_type -> gabion.v1.ListDisksRequest
-	31,  // 125: gabion.v1.Metadata.RemoveNode:input_type -> gabion.v1.RemoveNodeRequest
-	33,  // 126: gabion.v1.Metadata.Drain:input_type -> gabion.v1.DrainRequest
-	135, // 127: gabion.v1.Metadata.SetDeparture:input_type -> gabion.v1.SetDepartureRequest
-	136, // 128: gabion.v1.Metadata.CheckStop:input_type -> gabion.v1.CheckStopRequest
-	137, // 129: gabion.v1.Metadata.AddDisk:input_type -> gabion.v1.AddDiskRequest
-	138, // 130: gabion.v1.Metadata.RemoveDisk:input_type -> gabion.v1.RemoveDiskRequest
-	139, // 131: gabion.v1.Metadata.SwapDisk:input_type -> gabion.v1.SwapDiskRequest
-	140, // 132: gabion.v1.Metadata.SetDisk:input_type -> gabion.v1.SetDiskRequest
-	141, // 133: gabion.v1.Metadata.Cordon:input_type -> gabion.v1.CordonRequest
-	142, // 134: gabion.v1.Metadata.ReadmitNode:input_type -> gabion.v1.ReadmitNodeRequest
-	143, // 135: gabion.v1.Metadata.SetMaintenance:input_type -> gabion.v1.SetMaintenanceRequest
-	144, // 136: gabion.v1.Metadata.SetBackupPolicy:input_type -> gabion.v1.SetBackupPolicyRequest
-	145, // 137: gabion.v1.Metadata.DeleteBackupPolicy:input_type -> gabion.v1.DeleteBackupPolicyRequest
-	146, // 138: gabion.v1.Metadata.ListBackupPolicies:input_type -> gabion.v1.ListBackupPoliciesRequest
-	147, // 139: gabion.v1.Metadata.GetRebalance:input_type -> gabion.v1.GetRebalanceRequest
-	148, // 140: gabion.v1.Metadata.ConfigureRebalance:input_type -> gabion.v1.ConfigureRebalanceRequest
-	37,  // 141: gabion.v1.Metadata.GetStatus:input_type -> gabion.v1.GetStatusRequest
-	40,  // 142: gabion.v1.Metadata.GetCapacity:input_type -> gabion.v1.GetCapacityRequest
-	42,  // 143: gabion.v1.Metadata.Watch:input_type -> gabion.v1.WatchRequest
-	149, // 144: gabion.v1.Metadata.ListEvents:input_type -> gabion.v1.ListEventsRequest
-	150, // 145: gabion.v1.Metadata.GetTraffic:input_type -> gabion.v1.GetTrafficRequest
-	151, // 146: gabion.v1.Metadata.ExportMetadata:input_type -> gabion.v1.ExportMetadataRequest
-	152, // 147: gabion.v1.Metadata.GetRecovery:input_type -> gabion.v1.GetRecoveryRequest
-	153, // 148: gabion.v1.Metadata.AcceptLoss:input_type -> gabion.v1.AcceptLossRequest
-	154, // 149: gabion.v1.Metadata.GetTLS:input_type -> gabion.v1.GetTLSRequest
-	155, // 150: gabion.v1.Metadata.ConfigureTLS:input_type -> gabion.v1.ConfigureTLSRequest
-	156, // 151: gabion.v1.Metadata.RotateCA:input_type -> gabion.v1.RotateCARequest
-	157, // 152: gabion.v1.Metadata.CreateJoinToken:input_type -> gabion.v1.CreateJoinTokenRequest
-	158, // 153: gabion.v1.Metadata.RevokeJoinTokens:input_type -> gabion.v1.RevokeJoinTokensRequest
-	159, // 154: gabion.v1.Metadata.Enroll:input_type -> gabion.v1.EnrollRequest
-	160, // 155: gabion.v1.Metadata.IssueCredential:input_type -> gabion.v1.IssueCredentialRequest
-	161, // 156: gabion.v1.Metadata.RenewCredential:input_type -> gabion.v1.RenewCredentialRequest
-	162, // 157: gabion.v1.Metadata.RevokeCredential:input_type -> gabion.v1.RevokeCredentialRequest
-	163, // 158: gabion.v1.Metadata.GetServerTLS:input_type -> gabion.v1.GetServerTLSRequest
-	43,  // 159: gabion.v1.Metadata.RegisterNode:input_type -> gabion.v1.RegisterNodeRequest
-	45,  // 160: gabion.v1.Metadata.ReportDisks:input_type -> gabion.v1.ReportDisksRequest
-	48,  // 161: gabion.v1.Metadata.ReportEvent:input_type -> gabion.v1.ReportEventRequest
-	50,  // 162: gabion.v1.Metadata.GetPrimary:input_type -> gabion.v1.GetPrimaryRequest
-	52,  // 163: gabion.v1.Metadata.Grant:input_type -> gabion.v1.GrantRequest
-	53,  // 164: gabion.v1.Metadata.Resign:input_type -> gabion.v1.ResignRequest
-	55,  // 165: gabion.v1.Metadata.HandOver:input_type -> gabion.v1.HandOverRequest
-	57,  // 166: gabion.v1.Metadata.ReadMap:input_type -> gabion.v1.ReadMapRequest
-	58,  // 167: gabion.v1.Metadata.LookupVolume:input_type -> gabion.v1.LookupVolumeRequest
-	62,  // 168: gabion.v1.Metadata.PlaceRuns:input_type -> gabion.v1.PlaceRunsRequest
-	64,  // 169: gabion.v1.Metadata.ReplaceDisk:input_type -> gabion.v1.ReplaceDiskRequest
-	164, // 170: gabion.v1.Metadata.ReportFull:input_type -> gabion.v1.ReportFullRequest
-	165, // 171: gabion.v1.Metadata.ReportScrub:input_type -> gabion.v1.ReportScrubRequest
-	166, // 172: gabion.v1.Metadata.ReportStamps:input_type -> gabion.v1.ReportStampsRequest
-	167, // 173: gabion.v1.Metadata.MeetGroup:input_type -> gabion.v1.MeetGroupRequest
-	168, // 174: gabion.v1.Metadata.ReserveCopy:input_type -> gabion.v1.ReserveCopyRequest
-	169, // 175: gabion.v1.Metadata.ChangeDisk:input_type -> gabion.v1.ChangeDiskRequest
-	65,  // 176: gabion.v1.Metadata.Propose:input_type -> gabion.v1.ProposeRequest
-	67,  // 177: gabion.v1.Metadata.GetProgress:input_type -> gabion.v1.GetProgressRequest
-	69,  // 178: gabion.v1.Metadata.Locate:input_type -> gabion.v1.LocateRequest
-	170, // 179: gabion.v1.Metadata.DiffImages:input_type -> gabion.v1.DiffImagesRequest
-	171, // 180: gabion.v1.Metadata.ListImages:input_type -> gabion.v1.ListImagesRequest
-	172, // 181: gabion.v1.Metadata.GetEpoch:input_type -> gabion.v1.GetEpochRequest
-	87,  // 182: gabion.v1.Metadata.CreateVolume:output_type -> gabion.v1.Volume
-	87,  // 183: gabion.v1.Metadata.CutVolume:output_type -> gabion.v1.Volume
-	5,   // 184: gabion.v1.Metadata.CutGroup:output_type -> gabion.v1.CutGroupResponse
-	8,   // 185: gabion.v1.Metadata.GetVolume:output_type -> gabion.v1.GetVolumeResponse
-	11,  // 186: gabion.v1.Metadata.ListVolumes:output_type -> gabion.v1.ListVolumesResponse
-	87,  // 187: gabion.v1.Metadata.ResizeVolume:output_type -> gabion.v1.Volume
-	87,  // 188: gabion.v1.Metadata.SetVolumePolicy:output_type -> gabion.v1.Volume
-	15,  // 189: gabion.v1.Metadata.DeleteVolume:output_type -> gabion.v1.DeleteVolumeResponse
-	87,  // 190: gabion.v1.Metadata.UndeleteVolume:output_type -> gabion.v1.Volume
-	15,  // 191: gabion.v1.Metadata.PurgeVolume:output_type -> gabion.v1.DeleteVolumeResponse
-	87,  // 192: gabion.v1.Metadata.RebindVolume:output_type -> gabion.v1.Volume
-	87,  // 193: gabion.v1.Metadata.OverwriteVolume:output_type -> gabion.v1.Volume
-	17,  // 194: gabion.v1.Metadata.MoveVolume:output_type -> gabion.v1.MoveVolumeResponse
-	87,  // 195: gabion.v1.Metadata.DeclareLost:output_type -> gabion.v1.Volume
-	173, // 196: gabion.v1.Metadata.ScrubVolume:output_type -> gabion.v1.ScrubVolumeResponse
-	174, // 197: gabion.v1.Metadata.DiffSnapshots:output_type -> gabion.v1.DiffSnapshotsResponse
-	87,  // 198: gabion.v1.Metadata.RevertVolume:output_type -> gabion.v1.Volume
-	87,  // 199: gabion.v1.Metadata.UpdateLoad:output_type -> gabion.v1.Volume
-	175, // 200: gabion.v1.Metadata.RunBackupJob:output_type -> gabion.v1.BackupJobUpdate
-	21,  // 201: gabion.v1.Metadata.Attach:output_type -> gabion.v1.AttachResponse
-	24,  // 202: gabion.v1.Metadata.Detach:output_type -> gabion.v1.DetachResponse
-	21,  // 203: gabion.v1.Metadata.GetAttachment:output_type -> gabion.v1.AttachResponse
-	87,  // 204: gabion.v1.Metadata.SetFormat:output_type -> gabion.v1.Volume
-	176, // 205: gabion.v1.Metadata.ReportFlush:output_type -> gabion.v1.ReportFlushResponse
-	177, // 206: gabion.v1.Metadata.ShareVolume:output_type -> gabion.v1.ShareClient
-	178, // 207: gabion.v1.Metadata.ReportShares:output_type -> gabion.v1.ReportSharesResponse
-	179, // 208: gabion.v1.Metadata.RecordOwners:output_type -> gabion.v1.RecordOwnersResponse
-	27,  // 209: gabion.v1.Metadata.RegisterConsumer:output_type -> gabion.v1.RegisterConsumerResponse
-	134, // 210: gabion.v1.Metadata.GetConsumer:output_type -> gabion.v1.Consumer
-	30,  // 211: gabion.v1.Metadata.ListNodes:output_type -> gabion.v1.ListNodesResponse
-	36,  // 212: gabion.v1.Metadata.ListDisks:output_type -> gabion.v1.ListDisksResponse
-	32,  // 213: gabion.v1.Metadata.RemoveNode:output_type -> gabion.v1.RemoveNodeResponse
-	34,  // 214: gabion.v1.Metadata.Drain:output_type -> gabion.v1.DrainResponse
-	180, // 215: gabion.v1.Metadata.SetDeparture:output_type -> gabion.v1.SetDepartureResponse
-	181, // 216: gabion.v1.Metadata.CheckStop:output_type -> gabion.v1.CheckStopResponse
-	96,  // 217: gabion.v1.Metadata.AddDisk:output_type -> gabion.v1.Disk
-	182, // 218: gabion.v1.Metadata.RemoveDisk:output_type -> gabion.v1.RemoveDiskResponse
-	183, // 219: gabion.v1.Metadata.SwapDisk:output_type -> gabion.v1.SwapProgress
-	96,  // 220: gabion.v1.Metadata.SetDisk:output_type -> gabion.v1.Disk
-	95,  // 221: gabion.v1.Metadata.Cordon:output_type -> gabion.v1.Node
-	95,  // 222: gabion.v1.Metadata.ReadmitNode:output_type -> gabion.v1.Node
-	184, // 223: gabion.v1.Metadata.SetMaintenance:output_type -> gabion.v1.SetMaintenanceResponse
-	185, // 224: gabion.v1.Metadata.SetBackupPolicy:output_type -> gabion.v1.BackupPolicy
-	186, // 225: gabion.v1.Metadata.DeleteBackupPolicy:output_type -> gabion.v1.DeleteBackupPolicyResponse
-	187, // 226: gabion.v1.Metadata.ListBackupPolicies:output_type -> gabion.v1.ListBackupPoliciesResponse
-	188, // 227: gabion.v1.Metadata.GetRebalance:output_type -> gabion.v1.GetRebalanceResponse
-	189, // 228: gabion.v1.Metadata.ConfigureRebalance:output_type -> gabion.v1.RebalanceSettings
-	38,  // 229: gabion.v1.Metadata.GetStatus:output_type -> gabion.v1.GetStatusResponse
-	41,  // 230: gabion.v1.Metadata.GetCapacity:output_type -> gabion.v1.GetCapacityResponse
-	102, // 231: gabion.v1.Metadata.Watch:output_type -> gabion.v1.Event
-	190, // 232: gabion.v1.Metadata.ListEvents:output_type -> gabion.v1.ListEventsResponse
-	191, // 233: gabion.v1.Metadata.GetTraffic:output_type -> gabion.v1.GetTrafficResponse
-	192, // 234: gabion.v1.Metadata.ExportMetadata:output_type -> gabion.v1.ExportMetadataResponse
-	193, // 235: gabion.v1.Metadata.GetRecovery:output_type -> gabion.v1.GetRecoveryResponse
-	194, // 236: gabion.v1.Metadata.AcceptLoss:output_type -> gabion.v1.AcceptLossResponse
-	195, // 237: gabion.v1.Metadata.GetTLS:output_type -> gabion.v1.GetTLSResponse
-	196, // 238: gabion.v1.Metadata.ConfigureTLS:output_type -> gabion.v1.Trust
-	196, // 239: gabion.v1.Metadata.RotateCA:output_type -> gabion.v1.Trust
-	197, // 240: gabion.v1.Metadata.CreateJoinToken:output_type -> gabion.v1.CreateJoinTokenResponse
-	198, // 241: gabion.v1.Metadata.RevokeJoinTokens:output_type -> gabion.v1.RevokeJoinTokensResponse
-	199, // 242: gabion.v1.Metadata.Enroll:output_type -> gabion.v1.EnrollResponse
-	200, // 243: gabion.v1.Metadata.IssueCredential:output_type -> gabion.v1.IssuedCertificate
-	200, // 244: gabion.v1.Metadata.RenewCredential:output_type -> gabion.v1.IssuedCertificate
-	201, // 245: gabion.v1.Metadata.RevokeCredential:output_type -> gabion.v1.RevokeCredentialResponse
-	202, // 246: gabion.v1.Metadata.GetServerTLS:output_type -> gabion.v1.ServerTLS
-	44,  // 247: gabion.v1.Metadata.RegisterNode:output_type -> gabion.v1.RegisterNodeResponse
-	47,  // 248: gabion.v1.Metadata.ReportDisks:output_type -> gabion.v1.ReportDisksResponse
-	49,  // 249: gabion.v1.Metadata.ReportEvent:output_type -> gabion.v1.ReportEventResponse
-	51,  // 250: gabion.v1.Metadata.GetPrimary:output_type -> gabion.v1.GetPrimaryResponse
-	60,  // 251: gabion.v1.Metadata.Grant:output_type -> gabion.v1.VolumeMap
-	54,  // 252: gabion.v1.Metadata.Resign:output_type -> gabion.v1.ResignResponse
-	56,  // 253: gabion.v1.Metadata.HandOver:output_type -> gabion.v1.HandOverResponse
-	60,  // 254: gabion.v1.Metadata.ReadMap:output_type -> gabion.v1.VolumeMap
-	59,  // 255: gabion.v1.Metadata.LookupVolume:output_type -> gabion.v1.LookupVolumeResponse
-	63,  // 256: gabion.v1.Metadata.PlaceRuns:output_type -> gabion.v1.PlaceRunsResponse
-	103, // 257: gabion.v1.Metadata.ReplaceDisk:output_type -> gabion.v1.Run
-	203, // 258: gabion.v1.Metadata.ReportFull:output_type -> gabion.v1.ReportFullResponse
-	204, // 259: gabion.v1.Metadata.ReportScrub:output_type -> gabion.v1.ReportScrubResponse
-	205, // 260: gabion.v1.Metadata.ReportStamps:output_type -> gabion.v1.ReportStampsResponse
-	206, // 261: gabion.v1.Metadata.MeetGroup:output_type -> gabion.v1.MeetGroupResponse
-	207, // 262: gabion.v1.Metadata.ReserveCopy:output_type -> gabion.v1.ReserveCopyResponse
-	208, // 263: gabion.v1.Metadata.ChangeDisk:output_type -> gabion.v1.ChangeDiskResponse
-	66,  // 264: gabion.v1.Metadata.Propose:output_type -> gabion.v1.ProposeResponse
-	68,  // 265: gabion.v1.Metadata.GetProgress:output_type -> gabion.v1.GetProgressResponse
-	70,  // 266: gabion.v1.Metadata.Locate:output_type -> gabion.v1.LocateResponse
-	209, // 267: gabion.v1.Metadata.DiffImages:output_type -> gabion.v1.DiffImagesResponse
-	210, // 268: gabion.v1.Metadata.ListImages:output_type -> gabion.v1.ListImagesResponse
-	211, // 269: gabion.v1.Metadata.GetEpoch:output_type -> gabion.v1.GetEpochResponse
-	182, // [182:270] is the sub-list for method output_type
-	94,  // [94:182] is the sub-list for method input_type
-	94,  // [94:94] is the sub-list for extension type_name
-	94,  // [94:94] is the sub-list for extension extendee
-	0,   // [0:94] is the sub-list for field type_name
+	92,  // 13: gabion.v1.GetVolumeResponse.move:type_name -> gabion.v1.Move
+	93,  // 14: gabion.v1.GetVolumeResponse.preallocation:type_name -> gabion.v1.Preallocation
+	88,  // 15: gabion.v1.ListVolumesResponse.volumes:type_name -> gabion.v1.Volume
+	89,  // 16: gabion.v1.ListVolumesResponse.attachments:type_name -> gabion.v1.Attachment
+	94,  // 17: gabion.v1.ListVolumesResponse.health:type_name -> gabion.v1.VolumeHealth
+	6,   // 18: gabion.v1.ResizeVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
+	6,   // 19: gabion.v1.SetVolumePolicyRequest.volume:type_name -> gabion.v1.VolumeRef
+	85,  // 20: gabion.v1.SetVolumePolicyRequest.changes:type_name -> gabion.v1.Policy
+	6,   // 21: gabion.v1.DeleteVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
+	95,  // 22: gabion.v1.DeleteVolumeResponse.deletion:type_name -> gabion.v1.Deletion
+	6,   // 23: gabion.v1.MoveVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
+	6,   // 24: gabion.v1.DeclareLostRequest.volume:type_name -> gabion.v1.VolumeRef
+	6,   // 25: gabion.v1.ScrubVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
+	6,   // 26: gabion.v1.AttachRequest.volume:type_name -> gabion.v1.VolumeRef
+	88,  // 27: gabion.v1.AttachResponse.volume:type_name -> gabion.v1.Volume
+	89,  // 28: gabion.v1.AttachResponse.attachment:type_name -> gabion.v1.Attachment
+	22,  // 29: gabion.v1.AttachResponse.endpoints:type_name -> gabion.v1.Endpoint
+	6,   // 30: gabion.v1.DetachRequest.volume:type_name -> gabion.v1.VolumeRef
+	6,   // 31: gabion.v1.GetAttachmentRequest.volume:type_name -> gabion.v1.VolumeRef
+	6,   // 32: gabion.v1.SetFormatRequest.volume:type_name -> gabion.v1.VolumeRef
+	96,  // 33: gabion.v1.SetFormatRequest.format:type_name -> gabion.v1.Volume.Format
+	97,  // 34: gabion.v1.ListNodesResponse.nodes:type_name -> gabion.v1.Node
+	71,  // 35: gabion.v1.ListNodesResponse.standings:type_name -> gabion.v1.ListNodesResponse.StandingsEntry
+	98,  // 36: gabion.v1.DrainResponse.disks:type_name -> gabion.v1.Disk
+	98,  // 37: gabion.v1.ListDisksResponse.disks:type_name -> gabion.v1.Disk
+	39,  // 38: gabion.v1.GetStatusResponse.conditions:type_name -> gabion.v1.Condition
+	99,  // 39: gabion.v1.GetStatusResponse.disk_types:type_name -> gabion.v1.TypeCapacity
+	100, // 40: gabion.v1.GetStatusResponse.tls_mode:type_name -> gabion.v1.TLSMode
+	101, // 41: gabion.v1.GetStatusResponse.causes:type_name -> gabion.v1.Cause
+	0,   // 42: gabion.v1.Condition.severity:type_name -> gabion.v1.Condition.Severity
+	85,  // 43: gabion.v1.GetCapacityRequest.policy:type_name -> gabion.v1.Policy
+	97,  // 44: gabion.v1.RegisterNodeRequest.node:type_name -> gabion.v1.Node
+	98,  // 45: gabion.v1.RegisterNodeRequest.disks:type_name -> gabion.v1.Disk
+	72,  // 46: gabion.v1.RegisterNodeRequest.max_file_sizes:type_name -> gabion.v1.RegisterNodeRequest.MaxFileSizesEntry
+	73,  // 47: gabion.v1.RegisterNodeRequest.traits:type_name -> gabion.v1.RegisterNodeRequest.TraitsEntry
+	74,  // 48: gabion.v1.RegisterNodeRequest.locations:type_name -> gabion.v1.RegisterNodeRequest.LocationsEntry
+	98,  // 49: gabion.v1.ReportDisksRequest.disks:type_name -> gabion.v1.Disk
+	39,  // 50: gabion.v1.ReportDisksRequest.conditions:type_name -> gabion.v1.Condition
+	46,  // 51: gabion.v1.ReportDisksRequest.contents:type_name -> gabion.v1.DiskContent
+	75,  // 52: gabion.v1.ReportDisksRequest.max_file_sizes:type_name -> gabion.v1.ReportDisksRequest.MaxFileSizesEntry
+	76,  // 53: gabion.v1.ReportDisksRequest.traits:type_name -> gabion.v1.ReportDisksRequest.TraitsEntry
+	77,  // 54: gabion.v1.ReportDisksRequest.errors:type_name -> gabion.v1.ReportDisksRequest.ErrorsEntry
+	102, // 55: gabion.v1.ReportDisksRequest.traffic:type_name -> gabion.v1.NodeTraffic
+	78,  // 56: gabion.v1.ReportDisksRequest.impairments:type_name -> gabion.v1.ReportDisksRequest.ImpairmentsEntry
+	79,  // 57: gabion.v1.ReportDisksRequest.replica_ports:type_name -> gabion.v1.ReportDisksRequest.ReplicaPortsEntry
+	80,  // 58: gabion.v1.ReportDisksRequest.locations:type_name -> gabion.v1.ReportDisksRequest.LocationsEntry
+	103, // 59: gabion.v1.ReportDisksRequest.settings:type_name -> gabion.v1.ServerSettings
+	81,  // 60: gabion.v1.DiskContent.used:type_name -> gabion.v1.DiskContent.UsedEntry
+	82,  // 61: gabion.v1.DiskContent.details:type_name -> gabion.v1.DiskContent.DetailsEntry
+	83,  // 62: gabion.v1.DiskContent.preallocations:type_name -> gabion.v1.DiskContent.PreallocationsEntry
+	104, // 63: gabion.v1.ReportEventRequest.event:type_name -> gabion.v1.Event
+	22,  // 64: gabion.v1.GetPrimaryResponse.primary:type_name -> gabion.v1.Endpoint
+	1,   // 65: gabion.v1.LookupVolumeResponse.state:type_name -> gabion.v1.LookupVolumeResponse.State
+	88,  // 66: gabion.v1.VolumeMap.volume:type_name -> gabion.v1.Volume
+	90,  // 67: gabion.v1.VolumeMap.grant:type_name -> gabion.v1.Grant
+	105, // 68: gabion.v1.VolumeMap.runs:type_name -> gabion.v1.Run
+	91,  // 69: gabion.v1.VolumeMap.members:type_name -> gabion.v1.Member
+	89,  // 70: gabion.v1.VolumeMap.attachments:type_name -> gabion.v1.Attachment
+	61,  // 71: gabion.v1.VolumeMap.cuts:type_name -> gabion.v1.Cut
+	92,  // 72: gabion.v1.VolumeMap.move:type_name -> gabion.v1.Move
+	88,  // 73: gabion.v1.Cut.volume:type_name -> gabion.v1.Volume
+	105, // 74: gabion.v1.PlaceRunsResponse.runs:type_name -> gabion.v1.Run
+	106, // 75: gabion.v1.ProposeRequest.fence:type_name -> gabion.v1.Fence
+	107, // 76: gabion.v1.ProposeRequest.takeover:type_name -> gabion.v1.Takeover
+	108, // 77: gabion.v1.ProposeRequest.commit_runs:type_name -> gabion.v1.CommitRuns
+	109, // 78: gabion.v1.ProposeRequest.confirm_size:type_name -> gabion.v1.ConfirmSize
+	110, // 79: gabion.v1.ProposeRequest.confirm_detach:type_name -> gabion.v1.ConfirmDetach
+	111, // 80: gabion.v1.ProposeRequest.leave:type_name -> gabion.v1.Leave
+	112, // 81: gabion.v1.ProposeRequest.join:type_name -> gabion.v1.Join
+	113, // 82: gabion.v1.ProposeRequest.move_run:type_name -> gabion.v1.MoveRun
+	114, // 83: gabion.v1.ProposeRequest.take_cut:type_name -> gabion.v1.TakeCut
+	115, // 84: gabion.v1.ProposeRequest.finish_cut:type_name -> gabion.v1.FinishCut
+	116, // 85: gabion.v1.ProposeRequest.drop_replica:type_name -> gabion.v1.DropReplica
+	117, // 86: gabion.v1.ProposeRequest.confirm_write_through:type_name -> gabion.v1.ConfirmWriteThrough
+	84,  // 87: gabion.v1.LocateResponse.raft_addresses:type_name -> gabion.v1.LocateResponse.RaftAddressesEntry
+	118, // 88: gabion.v1.ListNodesResponse.StandingsEntry.value:type_name -> gabion.v1.Standing
+	119, // 89: gabion.v1.RegisterNodeRequest.TraitsEntry.value:type_name -> gabion.v1.DiskTraits
+	120, // 90: gabion.v1.RegisterNodeRequest.LocationsEntry.value:type_name -> gabion.v1.DiskLocation
+	119, // 91: gabion.v1.ReportDisksRequest.TraitsEntry.value:type_name -> gabion.v1.DiskTraits
+	121, // 92: gabion.v1.ReportDisksRequest.ErrorsEntry.value:type_name -> gabion.v1.DiskErrors
+	122, // 93: gabion.v1.ReportDisksRequest.ImpairmentsEntry.value:type_name -> gabion.v1.Disk.Impairment
+	120, // 94: gabion.v1.ReportDisksRequest.LocationsEntry.value:type_name -> gabion.v1.DiskLocation
+	123, // 95: gabion.v1.DiskContent.DetailsEntry.value:type_name -> gabion.v1.ImageUsage
+	93,  // 96: gabion.v1.DiskContent.PreallocationsEntry.value:type_name -> gabion.v1.Preallocation
+	2,   // 97: gabion.v1.Metadata.CreateVolume:input_type -> gabion.v1.CreateVolumeRequest
+	3,   // 98: gabion.v1.Metadata.CutVolume:input_type -> gabion.v1.CutVolumeRequest
+	4,   // 99: gabion.v1.Metadata.CutGroup:input_type -> gabion.v1.CutGroupRequest
+	7,   // 100: gabion.v1.Metadata.GetVolume:input_type -> gabion.v1.GetVolumeRequest
+	10,  // 101: gabion.v1.Metadata.ListVolumes:input_type -> gabion.v1.ListVolumesRequest
+	12,  // 102: gabion.v1.Metadata.ResizeVolume:input_type -> gabion.v1.ResizeVolumeRequest
+	13,  // 103: gabion.v1.Metadata.SetVolumePolicy:input_type -> gabion.v1.SetVolumePolicyRequest
+	14,  // 104: gabion.v1.Metadata.DeleteVolume:input_type -> gabion.v1.DeleteVolumeRequest
+	124, // 105: gabion.v1.Metadata.UndeleteVolume:input_type -> gabion.v1.UndeleteVolumeRequest
+	125, // 106: gabion.v1.Metadata.PurgeVolume:input_type -> gabion.v1.PurgeVolumeRequest
+	126, // 107: gabion.v1.Metadata.RebindVolume:input_type -> gabion.v1.RebindVolumeRequest
+	127, // 108: gabion.v1.Metadata.OverwriteVolume:input_type -> gabion.v1.OverwriteVolumeRequest
+	16,  // 109: gabion.v1.Metadata.MoveVolume:input_type -> gabion.v1.MoveVolumeRequest
+	18,  // 110: gabion.v1.Metadata.DeclareLost:input_type -> gabion.v1.DeclareLostRequest
+	19,  // 111: gabion.v1.Metadata.ScrubVolume:input_type -> gabion.v1.ScrubVolumeRequest
+	128, // 112: gabion.v1.Metadata.DiffSnapshots:input_type -> gabion.v1.DiffSnapshotsRequest
+	129, // 113: gabion.v1.Metadata.RevertVolume:input_type -> gabion.v1.RevertVolumeRequest
+	130, // 114: gabion.v1.Metadata.UpdateLoad:input_type -> gabion.v1.UpdateLoadRequest
+	131, // 115: gabion.v1.Metadata.RunBackupJob:input_type -> gabion.v1.BackupJob
+	20,  // 116: gabion.v1.Metadata.Attach:input_type -> gabion.v1.AttachRequest
+	23,  // 117: gabion.v1.Metadata.Detach:input_type -> gabion.v1.DetachRequest
+	25,  // 118: gabion.v1.Metadata.GetAttachment:input_type -> gabion.v1.GetAttachmentRequest
+	26,  // 119: gabion.v1.Metadata.SetFormat:input_type -> gabion.v1.SetFormatRequest
+	132, // 120: gabion.v1.Metadata.ReportFlush:input_type -> gabion.v1.ReportFlushRequest
+	133, // 121: gabion.v1.Metadata.ShareVolume:input_type -> gabion.v1.ShareVolumeRequest
+	134, // 122: gabion.v1.Metadata.ReportShares:input_type -> gabion.v1.ReportSharesRequest
+	135, // 123: gabion.v1.Metadata.RecordOwners:input_type -> gabion.v1.RecordOwnersRequest
+	136, // 124: gabion.v1.Metadata.RegisterConsumer:input_type -> gabion.v1.Consumer
+	28,  // 125: gabion.v1.Metadata.GetConsumer:input_type -> gabion.v1.GetConsumerRequest
+	29,  // 126: gabion.v1.Metadata.ListNodes:input_type -> gabion.v1.ListNodesRequest
+	35,  // 127: gabion.v1.Metadata.ListDisks:input_type -> gabion.v1.ListDisksRequest
+	31,  // 128: gabion.v1.Metadata.RemoveNode:input_type -> gabion.v1.RemoveNodeRequest
+	33,  // 129: gabion.v1.Metadata.Drain:input_type -> gabion.v1.DrainRequest
+	137, // 130: gabion.v1.Metadata.SetDeparture:input_type -> gabion.v1.SetDepartureRequest
+	138, // 131: gabion.v1.Metadata.CheckStop:input_type -> gabion.v1.CheckStopRequest
+	139, // 132: gabion.v1.Metadata.AddDisk:input_type -> gabion.v1.AddDiskRequest
+	140, // 133: gabion.v1.Metadata.RemoveDisk:input_type -> gabion.v1.RemoveDiskRequest
+	141, // 134: gabion.v1.Metadata.SwapDisk:input_type -> gabion.v1.SwapDiskRequest
+	142, // 135: gabion.v1.Metadata.SetDisk:input_type -> gabion.v1.SetDiskRequest
+	143, // 136: gabion.v1.Metadata.Cordon:input_type -> gabion.v1.CordonRequest
+	144, // 137: gabion.v1.Metadata.ReadmitNode:input_type -> gabion.v1.ReadmitNodeRequest
+	145, // 138: gabion.v1.Metadata.SetMaintenance:input_type -> gabion.v1.SetMaintenanceRequest
+	146, // 139: gabion.v1.Metadata.SetBackupPolicy:input_type -> gabion.v1.SetBackupPolicyRequest
+	147, // 140: gabion.v1.Metadata.DeleteBackupPolicy:input_type -> gabion.v1.DeleteBackupPolicyRequest
+	148, // 141: gabion.v1.Metadata.ListBackupPolicies:input_type -> gabion.v1.ListBackupPoliciesRequest
+	149, // 142: gabion.v1.Metadata.GetRebalance:input_type -> gabion.v1.GetRebalanceRequest
+	150, // 143: gabion.v1.Metadata.ConfigureRebalance:input_type -> gabion.v1.ConfigureRebalanceRequest
+	37,  // 144: gabion.v1.Metadata.GetStatus:input_type -> gabion.v1.GetStatusRequest
+	40,  // 145: gabion.v1.Metadata.GetCapacity:input_type -> gabion.v1.GetCapacityRequest
+	42,  // 146: gabion.v1.Metadata.Watch:input_type -> gabion.v1.WatchRequest
+	151, // 147: gabion.v1.Metadata.ListEvents:input_type -> gabion.v1.ListEventsRequest
+	152, // 148: gabion.v1.Metadata.GetTraffic:input_type -> gabion.v1.GetTrafficRequest
+	153, // 149: gabion.v1.Metadata.ExportMetadata:input_type -> gabion.v1.ExportMetadataRequest
+	154, // 150: gabion.v1.Metadata.GetRecovery:input_type -> gabion.v1.GetRecoveryRequest
+	155, // 151: gabion.v1.Metadata.AcceptLoss:input_type -> gabion.v1.AcceptLossRequest
+	156, // 152: gabion.v1.Metadata.GetTLS:input_type -> gabion.v1.GetTLSRequest
+	157, // 153: gabion.v1.Metadata.ConfigureTLS:input_type -> gabion.v1.ConfigureTLSRequest
+	158, // 154: gabion.v1.Metadata.RotateCA:input_type -> gabion.v1.RotateCARequest
+	159, // 155: gabion.v1.Metadata.CreateJoinToken:input_type -> gabion.v1.CreateJoinTokenRequest
+	160, // 156: gabion.v1.Metadata.RevokeJoinTokens:input_type -> gabion.v1.RevokeJoinTokensRequest
+	161, // 157: gabion.v1.Metadata.Enroll:input_type -> gabion.v1.EnrollRequest
+	162, // 158: gabion.v1.Metadata.IssueCredential:input_type -> gabion.v1.IssueCredentialRequest
+	163, // 159: gabion.v1.Metadata.RenewCredential:input_type -> gabion.v1.RenewCredentialRequest
+	164, // 160: gabion.v1.Metadata.RevokeCredential:input_type -> gabion.v1.RevokeCredentialRequest
+	165, // 161: gabion.v1.Metadata.GetServerTLS:input_type -> gabion.v1.GetServerTLSRequest
+	43,  // 162: gabion.v1.Metadata.RegisterNode:input_type -> gabion.v1.RegisterNodeRequest
+	45,  // 163: gabion.v1.Metadata.ReportDisks:input_type -> gabion.v1.ReportDisksRequest
+	48,  // 164: gabion.v1.Metadata.ReportEvent:input_type -> gabion.v1.ReportEventRequest
+	50,  // 165: gabion.v1.Metadata.GetPrimary:input_type -> gabion.v1.GetPrimaryRequest
+	52,  // 166: gabion.v1.Metadata.Grant:input_type -> gabion.v1.GrantRequest
+	53,  // 167: gabion.v1.Metadata.Resign:input_type -> gabion.v1.ResignRequest
+	55,  // 168: gabion.v1.Metadata.HandOver:input_type -> gabion.v1.HandOverRequest
+	57,  // 169: gabion.v1.Metadata.ReadMap:input_type -> gabion.v1.ReadMapRequest
+	58,  // 170: gabion.v1.Metadata.LookupVolume:input_type -> gabion.v1.LookupVolumeRequest
+	62,  // 171: gabion.v1.Metadata.PlaceRuns:input_type -> gabion.v1.PlaceRunsRequest
+	64,  // 172: gabion.v1.Metadata.ReplaceDisk:input_type -> gabion.v1.ReplaceDiskRequest
+	166, // 173: gabion.v1.Metadata.ReportFull:input_type -> gabion.v1.ReportFullRequest
+	167, // 174: gabion.v1.Metadata.ReportScrub:input_type -> gabion.v1.ReportScrubRequest
+	168, // 175: gabion.v1.Metadata.ReportStamps:input_type -> gabion.v1.ReportStampsRequest
+	169, // 176: gabion.v1.Metadata.MeetGroup:input_type -> gabion.v1.MeetGroupRequest
+	170, // 177: gabion.v1.Metadata.ReserveCopy:input_type -> gabion.v1.ReserveCopyRequest
+	171, // 178: gabion.v1.Metadata.ChangeDisk:input_type -> gabion.v1.ChangeDiskRequest
+	65,  // 179: gabion.v1.Metadata.Propose:input_type -> gabion.v1.ProposeRequest
+	67,  // 180: gabion.v1.Metadata.GetProgress:input_type -> gabion.v1.GetProgressRequest
+	69,  // 181: gabion.v1.Metadata.Locate:input_type -> gabion.v1.LocateRequest
+	172, // 182: gabion.v1.Metadata.DiffImages:input_type -> gabion.v1.DiffImagesRequest
+	173, // 183: gabion.v1.Metadata.ListImages:input_type -> gabion.v1.ListImagesRequest
+	174, // 184: gabion.v1.Metadata.GetEpoch:input_type -> gabion.v1.GetEpochRequest
+	88,  // 185: gabion.v1.Metadata.CreateVolume:output_type -> gabion.v1.Volume
+	88,  // 186: gabion.v1.Metadata.CutVolume:output_type -> gabion.v1.Volume
+	5,   // 187: gabion.v1.Metadata.CutGroup:output_type -> gabion.v1.CutGroupResponse
+	8,   // 188: gabion.v1.Metadata.GetVolume:output_type -> gabion.v1.GetVolumeResponse
+	11,  // 189: gabion.v1.Metadata.ListVolumes:output_type -> gabion.v1.ListVolumesResponse
+	88,  // 190: gabion.v1.Metadata.ResizeVolume:output_type -> gabion.v1.Volume
+	88,  // 191: gabion.v1.Metadata.SetVolumePolicy:output_type -> gabion.v1.Volume
+	15,  // 192: gabion.v1.Metadata.DeleteVolume:output_type -> gabion.v1.DeleteVolumeResponse
+	88,  // 193: gabion.v1.Metadata.UndeleteVolume:output_type -> gabion.v1.Volume
+	15,  // 194: gabion.v1.Metadata.PurgeVolume:output_type -> gabion.v1.DeleteVolumeResponse
+	88,  // 195: gabion.v1.Metadata.RebindVolume:output_type -> gabion.v1.Volume
+	88,  // 196: gabion.v1.Metadata.OverwriteVolume:output_type -> gabion.v1.Volume
+	17,  // 197: gabion.v1.Metadata.MoveVolume:output_type -> gabion.v1.MoveVolumeResponse
+	88,  // 198: gabion.v1.Metadata.DeclareLost:output_type -> gabion.v1.Volume
+	175, // 199: gabion.v1.Metadata.ScrubVolume:output_type -> gabion.v1.ScrubVolumeResponse
+	176, // 200: gabion.v1.Metadata.DiffSnapshots:output_type -> gabion.v1.DiffSnapshotsResponse
+	88,  // 201: gabion.v1.Metadata.RevertVolume:output_type -> gabion.v1.Volume
+	88,  // 202: gabion.v1.Metadata.UpdateLoad:output_type -> gabion.v1.Volume
+	177, // 203: gabion.v1.Metadata.RunBackupJob:output_type -> gabion.v1.BackupJobUpdate
+	21,  // 204: gabion.v1.Metadata.Attach:output_type -> gabion.v1.AttachResponse
+	24,  // 205: gabion.v1.Metadata.Detach:output_type -> gabion.v1.DetachResponse
+	21,  // 206: gabion.v1.Metadata.GetAttachment:output_type -> gabion.v1.AttachResponse
+	88,  // 207: gabion.v1.Metadata.SetFormat:output_type -> gabion.v1.Volume
+	178, // 208: gabion.v1.Metadata.ReportFlush:output_type -> gabion.v1.ReportFlushResponse
+	179, // 209: gabion.v1.Metadata.ShareVolume:output_type -> gabion.v1.ShareClient
+	180, // 210: gabion.v1.Metadata.ReportShares:output_type -> gabion.v1.ReportSharesResponse
+	181, // 211: gabion.v1.Metadata.RecordOwners:output_type -> gabion.v1.RecordOwnersResponse
+	27,  // 212: gabion.v1.Metadata.RegisterConsumer:output_type -> gabion.v1.RegisterConsumerResponse
+	136, // 213: gabion.v1.Metadata.GetConsumer:output_type -> gabion.v1.Consumer
+	30,  // 214: gabion.v1.Metadata.ListNodes:output_type -> gabion.v1.ListNodesResponse
+	36,  // 215: gabion.v1.Metadata.ListDisks:output_type -> gabion.v1.ListDisksResponse
+	32,  // 216: gabion.v1.Metadata.RemoveNode:output_type -> gabion.v1.RemoveNodeResponse
+	34,  // 217: gabion.v1.Metadata.Drain:output_type -> gabion.v1.DrainResponse
+	182, // 218: gabion.v1.Metadata.SetDeparture:output_type -> gabion.v1.SetDepartureResponse
+	183, // 219: gabion.v1.Metadata.CheckStop:output_type -> gabion.v1.CheckStopResponse
+	98,  // 220: gabion.v1.Metadata.AddDisk:output_type -> gabion.v1.Disk
+	184, // 221: gabion.v1.Metadata.RemoveDisk:output_type -> gabion.v1.RemoveDiskResponse
+	185, // 222: gabion.v1.Metadata.SwapDisk:output_type -> gabion.v1.SwapProgress
+	98,  // 223: gabion.v1.Metadata.SetDisk:output_type -> gabion.v1.Disk
+	97,  // 224: gabion.v1.Metadata.Cordon:output_type -> gabion.v1.Node
+	97,  // 225: gabion.v1.Metadata.ReadmitNode:output_type -> gabion.v1.Node
+	186, // 226: gabion.v1.Metadata.SetMaintenance:output_type -> gabion.v1.SetMaintenanceResponse
+	187, // 227: gabion.v1.Metadata.SetBackupPolicy:output_type -> gabion.v1.BackupPolicy
+	188, // 228: gabion.v1.Metadata.DeleteBackupPolicy:output_type -> gabion.v1.DeleteBackupPolicyResponse
+	189, // 229: gabion.v1.Metadata.ListBackupPolicies:output_type -> gabion.v1.ListBackupPoliciesResponse
+	190, // 230: gabion.v1.Metadata.GetRebalance:output_type -> gabion.v1.GetRebalanceResponse
+	191, // 231: gabion.v1.Metadata.ConfigureRebalance:output_type -> gabion.v1.RebalanceSettings
+	38,  // 232: gabion.v1.Metadata.GetStatus:output_type -> gabion.v1.GetStatusResponse
+	41,  // 233: gabion.v1.Metadata.GetCapacity:output_type -> gabion.v1.GetCapacityResponse
+	104, // 234: gabion.v1.Metadata.Watch:output_type -> gabion.v1.Event
+	192, // 235: gabion.v1.Metadata.ListEvents:output_type -> gabion.v1.ListEventsResponse
+	193, // 236: gabion.v1.Metadata.GetTraffic:output_type -> gabion.v1.GetTrafficResponse
+	194, // 237: gabion.v1.Metadata.ExportMetadata:output_type -> gabion.v1.ExportMetadataResponse
+	195, // 238: gabion.v1.Metadata.GetRecovery:output_type -> gabion.v1.GetRecoveryResponse
+	196, // 239: gabion.v1.Metadata.AcceptLoss:output_type -> gabion.v1.AcceptLossResponse
+	197, // 240: gabion.v1.Metadata.GetTLS:output_type -> gabion.v1.GetTLSResponse
+	198, // 241: gabion.v1.Metadata.ConfigureTLS:output_type -> gabion.v1.Trust
+	198, // 242: gabion.v1.Metadata.RotateCA:output_type -> gabion.v1.Trust
+	199, // 243: gabion.v1.Metadata.CreateJoinToken:output_type -> gabion.v1.CreateJoinTokenResponse
+	200, // 244: gabion.v1.Metadata.RevokeJoinTokens:output_type -> gabion.v1.RevokeJoinTokensResponse
+	201, // 245: gabion.v1.Metadata.Enroll:output_type -> gabion.v1.EnrollResponse
+	202, // 246: gabion.v1.Metadata.IssueCredential:output_type -> gabion.v1.IssuedCertificate
+	202, // 247: gabion.v1.Metadata.RenewCredential:output_type -> gabion.v1.IssuedCertificate
+	203, // 248: gabion.v1.Metadata.RevokeCredential:output_type -> gabion.v1.RevokeCredentialResponse
+	204, // 249: gabion.v1.Metadata.GetServerTLS:output_type -> gabion.v1.ServerTLS
+	44,  // 250: gabion.v1.Metadata.RegisterNode:output_type -> gabion.v1.RegisterNodeResponse
+	47,  // 251: gabion.v1.Metadata.ReportDisks:output_type -> gabion.v1.ReportDisksResponse
+	49,  // 252: gabion.v1.Metadata.ReportEvent:output_type -> gabion.v1.ReportEventResponse
+	51,  // 253: gabion.v1.Metadata.GetPrimary:output_type -> gabion.v1.GetPrimaryResponse
+	60,  // 254: gabion.v1.Metadata.Grant:output_type -> gabion.v1.VolumeMap
+	54,  // 255: gabion.v1.Metadata.Resign:output_type -> gabion.v1.ResignResponse
+	56,  // 256: gabion.v1.Metadata.HandOver:output_type -> gabion.v1.HandOverResponse
+	60,  // 257: gabion.v1.Metadata.ReadMap:output_type -> gabion.v1.VolumeMap
+	59,  // 258: gabion.v1.Metadata.LookupVolume:output_type -> gabion.v1.LookupVolumeResponse
+	63,  // 259: gabion.v1.Metadata.PlaceRuns:output_type -> gabion.v1.PlaceRunsResponse
+	105, // 260: gabion.v1.Metadata.ReplaceDisk:output_type -> gabion.v1.Run
+	205, // 261: gabion.v1.Metadata.ReportFull:output_type -> gabion.v1.ReportFullResponse
+	206, // 262: gabion.v1.Metadata.ReportScrub:output_type -> gabion.v1.ReportScrubResponse
+	207, // 263: gabion.v1.Metadata.ReportStamps:output_type -> gabion.v1.ReportStampsResponse
+	208, // 264: gabion.v1.Metadata.MeetGroup:output_type -> gabion.v1.MeetGroupResponse
+	209, // 265: gabion.v1.Metadata.ReserveCopy:output_type -> gabion.v1.ReserveCopyResponse
+	210, // 266: gabion.v1.Metadata.ChangeDisk:output_type -> gabion.v1.ChangeDiskResponse
+	66,  // 267: gabion.v1.Metadata.Propose:output_type -> gabion.v1.ProposeResponse
+	68,  // 268: gabion.v1.Metadata.GetProgress:output_type -> gabion.v1.GetProgressResponse
+	70,  // 269: gabion.v1.Metadata.Locate:output_type -> gabion.v1.LocateResponse
+	211, // 270: gabion.v1.Metadata.DiffImages:output_type -> gabion.v1.DiffImagesResponse
+	212, // 271: gabion.v1.Metadata.ListImages:output_type -> gabion.v1.ListImagesResponse
+	213, // 272: gabion.v1.Metadata.GetEpoch:output_type -> gabion.v1.GetEpochResponse
+	185, // [185:273] is the sub-list for method output_type
+	97,  // [97:185] is the sub-list for method input_type
+	97,  // [97:97] is the sub-list for extension type_name
+	97,  // [97:97] is the sub-list for extension extendee
+	0,   // [0:97] is the sub-list for field type_name
 }
 
 func init() { file_metadata_proto_init() }
@@ -5810,7 +5847,7 @@ func file_metadata_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_metadata_proto_rawDesc), len(file_metadata_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   82,
+			NumMessages:   83,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

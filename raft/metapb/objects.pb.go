@@ -728,6 +728,7 @@ type Policy struct {
 	BackupKeepWeekly  *uint32            `protobuf:"varint,21,opt,name=backup_keep_weekly,json=backupKeepWeekly,proto3,oneof" json:"backup_keep_weekly,omitempty"`
 	BackupKeepMonthly *uint32            `protobuf:"varint,22,opt,name=backup_keep_monthly,json=backupKeepMonthly,proto3,oneof" json:"backup_keep_monthly,omitempty"`
 	BackupPolicy      Policy_Inheritance `protobuf:"varint,23,opt,name=backup_policy,json=backupPolicy,proto3,enum=gabion.v1.Policy_Inheritance" json:"backup_policy,omitempty"` // whether a BackupPolicy applies while backup_schedule is empty
+	Preallocate       *bool              `protobuf:"varint,24,opt,name=preallocate,proto3,oneof" json:"preallocate,omitempty"`                                                   // absent means false. Since level 11
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache
 }
@@ -921,6 +922,13 @@ func (x *Policy) GetBackupPolicy() Policy_Inheritance {
 		return x.BackupPolicy
 	}
 	return Policy_INHERITANCE_UNSPECIFIED
+}
+
+func (x *Policy) GetPreallocate() bool {
+	if x != nil && x.Preallocate != nil {
+		return *x.Preallocate
+	}
+	return false
 }
 
 // The Kubernetes PersistentVolumeClaim that a volume was created for. Since level 9.
@@ -3285,7 +3293,7 @@ var File_objects_proto protoreflect.FileDescriptor
 const file_objects_proto_rawDesc = "" +
 	"\n" +
 	"\robjects.proto\x12\tgabion.v1\x1a\x0fdeparture.proto\x1a\vdisks.proto\x1a\fgroups.proto\x1a\x0fintegrity.proto\x1a\n" +
-	"load.proto\x1a\vnodes.proto\x1a\x0erecovery.proto\x1a\frevert.proto\x1a\x0eschedule.proto\x1a\vshare.proto\"\xbd\v\n" +
+	"load.proto\x1a\vnodes.proto\x1a\x0erecovery.proto\x1a\frevert.proto\x1a\x0eschedule.proto\x1a\vshare.proto\"\xf4\v\n" +
 	"\x06Policy\x12\x1a\n" +
 	"\breplicas\x18\x01 \x01(\rR\breplicas\x120\n" +
 	"\x06spread\x18\x02 \x01(\x0e2\x18.gabion.v1.Policy.SpreadR\x06spread\x120\n" +
@@ -3316,7 +3324,8 @@ const file_objects_proto_rawDesc = "" +
 	"\x11backup_keep_daily\x18\x14 \x01(\rH\x03R\x0fbackupKeepDaily\x88\x01\x01\x121\n" +
 	"\x12backup_keep_weekly\x18\x15 \x01(\rH\x04R\x10backupKeepWeekly\x88\x01\x01\x123\n" +
 	"\x13backup_keep_monthly\x18\x16 \x01(\rH\x05R\x11backupKeepMonthly\x88\x01\x01\x12B\n" +
-	"\rbackup_policy\x18\x17 \x01(\x0e2\x1d.gabion.v1.Policy.InheritanceR\fbackupPolicy\"4\n" +
+	"\rbackup_policy\x18\x17 \x01(\x0e2\x1d.gabion.v1.Policy.InheritanceR\fbackupPolicy\x12%\n" +
+	"\vpreallocate\x18\x18 \x01(\bH\x06R\vpreallocate\x88\x01\x01\"4\n" +
 	"\x06Spread\x12\x16\n" +
 	"\x12SPREAD_UNSPECIFIED\x10\x00\x12\b\n" +
 	"\x04RACK\x10\x01\x12\b\n" +
@@ -3348,7 +3357,8 @@ const file_objects_proto_rawDesc = "" +
 	"_checksumsB\x14\n" +
 	"\x12_backup_keep_dailyB\x15\n" +
 	"\x13_backup_keep_weeklyB\x16\n" +
-	"\x14_backup_keep_monthly\"9\n" +
+	"\x14_backup_keep_monthlyB\x0e\n" +
+	"\f_preallocate\"9\n" +
 	"\x05Claim\x12\x1c\n" +
 	"\tnamespace\x18\x01 \x01(\tR\tnamespace\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\"\x81\t\n" +

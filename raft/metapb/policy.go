@@ -139,6 +139,16 @@ var policyTable = []PolicyParameter{
 		optional: true,
 		field:    enumField(func(p *Policy) *Policy_Locality { return &p.Locality }),
 	},
+	{
+		Name: "preallocate", Flag: "preallocate", Key: "preallocate",
+		Values:   []string{"false", "true"},
+		Unset:    "false",
+		Change:   ChangeInClone,
+		Online:   true,
+		help:     "reserve and zero all of the volume's space in the background, from its first write on",
+		optional: true,
+		field:    optionalBoolField(func(p *Policy) **bool { return &p.Preallocate }),
+	},
 	scheduleRow("snapshot", "take snapshots", func(p *Policy) *string { return &p.SnapshotSchedule }),
 	keepRow("snapshot", func(p *Policy) *uint32 { return &p.SnapshotKeep }),
 	scheduleRow("backup", "back the volume up", func(p *Policy) *string { return &p.BackupSchedule }),
@@ -323,6 +333,10 @@ func parameterOf(flag string) PolicyParameter {
 
 // Wanted returns the policy that the volume converges to. It governs placement.
 func (x *Volume) Wanted() *Policy { return cmp.Or(x.GetWantedPolicy(), x.GetPolicy()) }
+
+// Preallocated reports whether the volume takes all its space in advance. A snapshot only passes
+// that policy on to its clones.
+func (x *Volume) Preallocated() bool { return x.GetPolicy().GetPreallocate() && !x.GetSnapshot() }
 
 // WithDefaults returns a copy of the policy, which may be nil, with defaults in its unset fields.
 func (x *Policy) WithDefaults(cluster *InitCluster) *Policy {

@@ -105,6 +105,67 @@ func (x *ImageUsage) GetLogged() bool {
 	return false
 }
 
+// The progress of a preallocated volume, in bytes.
+type Preallocation struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Reserved      int64                  `protobuf:"varint,1,opt,name=reserved,proto3" json:"reserved,omitempty"` // in blocks that no other volume shares
+	Ready         int64                  `protobuf:"varint,2,opt,name=ready,proto3" json:"ready,omitempty"`       // the part of reserved that is written
+	Total         int64                  `protobuf:"varint,3,opt,name=total,proto3" json:"total,omitempty"`       // what both will reach; not in heartbeats
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Preallocation) Reset() {
+	*x = Preallocation{}
+	mi := &file_usage_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Preallocation) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Preallocation) ProtoMessage() {}
+
+func (x *Preallocation) ProtoReflect() protoreflect.Message {
+	mi := &file_usage_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Preallocation.ProtoReflect.Descriptor instead.
+func (*Preallocation) Descriptor() ([]byte, []int) {
+	return file_usage_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *Preallocation) GetReserved() int64 {
+	if x != nil {
+		return x.Reserved
+	}
+	return 0
+}
+
+func (x *Preallocation) GetReady() int64 {
+	if x != nil {
+		return x.Ready
+	}
+	return 0
+}
+
+func (x *Preallocation) GetTotal() int64 {
+	if x != nil {
+		return x.Total
+	}
+	return 0
+}
+
 var File_usage_proto protoreflect.FileDescriptor
 
 const file_usage_proto_rawDesc = "" +
@@ -117,7 +178,11 @@ const file_usage_proto_rawDesc = "" +
 	"\x04runs\x18\x03 \x03(\rR\x04runs\x12\x1f\n" +
 	"\vrun_charged\x18\x04 \x03(\x03R\n" +
 	"runCharged\x12\x16\n" +
-	"\x06logged\x18\x05 \x01(\bR\x06loggedB.Z,github.com/gabion-storage/gabion/raft/metapbb\x06proto3"
+	"\x06logged\x18\x05 \x01(\bR\x06logged\"W\n" +
+	"\rPreallocation\x12\x1a\n" +
+	"\breserved\x18\x01 \x01(\x03R\breserved\x12\x14\n" +
+	"\x05ready\x18\x02 \x01(\x03R\x05ready\x12\x14\n" +
+	"\x05total\x18\x03 \x01(\x03R\x05totalB.Z,github.com/gabion-storage/gabion/raft/metapbb\x06proto3"
 
 var (
 	file_usage_proto_rawDescOnce sync.Once
@@ -131,9 +196,10 @@ func file_usage_proto_rawDescGZIP() []byte {
 	return file_usage_proto_rawDescData
 }
 
-var file_usage_proto_msgTypes = make([]protoimpl.MessageInfo, 1)
+var file_usage_proto_msgTypes = make([]protoimpl.MessageInfo, 2)
 var file_usage_proto_goTypes = []any{
-	(*ImageUsage)(nil), // 0: gabion.v1.ImageUsage
+	(*ImageUsage)(nil),    // 0: gabion.v1.ImageUsage
+	(*Preallocation)(nil), // 1: gabion.v1.Preallocation
 }
 var file_usage_proto_depIdxs = []int32{
 	0, // [0:0] is the sub-list for method output_type
@@ -154,7 +220,7 @@ func file_usage_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_usage_proto_rawDesc), len(file_usage_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   1,
+			NumMessages:   2,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

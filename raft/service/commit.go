@@ -113,6 +113,10 @@ func (s *Service) commit(ctx context.Context, c *metapb.Command) (r metadata.Res
 	if err != nil {
 		return r, 0, fmt.Errorf("%w: %w", block.ErrInvalid, err)
 	}
+	if mayReserve(s.machine.View(), c) { // one at a time, or several could pass on the same free space
+		s.reserving.Lock()
+		defer s.reserving.Unlock()
+	}
 	if r, final := s.dryRun(c); final {
 		return r, 0, r.Err
 	}
@@ -148,6 +152,9 @@ func (s *Service) dryRun(c *metapb.Command) (r metadata.Result, final bool) {
 	v := s.machine.View()
 	if r = v.Try(c); r.Changed {
 		r.Err = checkLimits(v, c, r)
+		if r.Err == nil && mayReserve(v, c) {
+			r.Err = checkVolume(v, r, s.checkReservation)
+		}
 	}
 	return r, r.Err != nil || !r.Changed
 }

@@ -184,6 +184,9 @@ func (s *Service) PlaceRuns(ctx context.Context, in *metapb.PlaceRunsRequest) (*
 func (s *Service) placeRuns(v *metadata.View, q placement.Request) ([]*metapb.Run, error) {
 	vol, topology := v.Volume(q.Volume), query.WithinMemberLimit(s.placesFor(v, q.Near), q.Members)
 	q.Sets, q.Size, q.AllowFull = v.ReplicaSets(q.Volume), vol.GetWantedSize(), query.PlansMoves(v)
+	if vol.Preallocated() {
+		topology = s.ledger(v, topology).After(vol, q.Runs)
+	}
 	place := func() ([]*metapb.Run, error) {
 		if len(q.Sets) == 0 {
 			return s.growth.PlaceFirst(v, topology, q)

@@ -136,6 +136,8 @@ type Service struct {
 	corruption *leader.CorruptionMonitor
 	recovery   *leader.Recovery
 
+	reserving sync.Mutex // held from the check of a preallocated volume's space to its commit
+
 	planMu sync.Mutex // held during planRound
 	swapMu sync.Mutex // keeps two swaps from relying on each other's disks
 

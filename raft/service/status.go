@@ -68,7 +68,7 @@ func (s *Service) GetStatus(ctx context.Context, _ *metapb.GetStatusRequest) (*m
 func (s *Service) observe(v *metadata.View) *diagnosis.Input {
 	c := &s.config
 	return &diagnosis.Input{
-		View: v, Nodes: &s.nodes.Observations, Now: c.Clock(), Shares: s.exporters.Problems(),
+		View: v, Nodes: &s.nodes.Observations, Usage: &s.nodes.Usage, Now: c.Clock(), Shares: s.exporters.Problems(),
 		DownAfter: c.DownAfter, RebuildAfter: c.RebuildAfter, ScrubInterval: c.ScrubInterval, CorruptionLimit: c.CorruptionLimit,
 	}
 }
@@ -172,7 +172,7 @@ func (s *Service) GetCapacity(ctx context.Context, in *metapb.GetCapacityRequest
 		if query.CheckReplicas(v, p) != nil {
 			return &metapb.GetCapacityResponse{}, nil
 		}
-		return capacity(v, capacityOf(v, p, in.GetRack())), nil
+		return capacity(v, s.limitToFreeSpace(v, capacityOf(v, p, in.GetRack()), p, in.GetRack())), nil
 	}
 	replicas := cmp.Or(in.GetReplicas(), v.Cluster().GetDefaultReplicas())
 	if replicas > placement.MaxReplicas {

@@ -188,7 +188,7 @@ func (s *Service) GetVolume(ctx context.Context, in *metapb.GetVolumeRequest) (*
 	}
 	out := &metapb.GetVolumeResponse{Volume: vol, Grant: v.Grant(id), BornExtents: v.BornExtents(id), Members: v.Copies(id), Move: v.Move(id)}
 	out.Attachments, out.Checksums = shown(v.Users(id)), v.Checksums(vol)
-	out.Conditions = s.volumeConditions(v, id)
+	out.Conditions, out.Preallocation = s.volumeConditions(v, id), s.preallocationOf(v, vol)
 	runs := map[string]int64{}
 	for run := range v.Runs(id) {
 		for _, disk := range run.GetDisks() {

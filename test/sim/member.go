@@ -40,7 +40,11 @@ func (m *member) open(v primary.VolumeInfo) (err error) {
 	if d.store == nil || d.ended || d.host.dead {
 		return fmt.Errorf("%w: disk %d", block.ErrUnavailable, d.n)
 	}
-	m.Copy, err = d.store.Copy(image.Description{ID: v.ID, Name: v.Name, Size: v.Size, Version: v.Version}, d.id)
+	desc := image.Description{ID: v.ID, Name: v.Name, Size: v.Size, Version: v.Version}
+	if v.Preallocate {
+		desc.Policy = map[string]string{image.PreallocateKey: "true"}
+	}
+	m.Copy, err = d.store.Copy(desc, d.id)
 	return err
 }
 

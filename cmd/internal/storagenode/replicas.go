@@ -73,7 +73,7 @@ func description(v primary.VolumeInfo) image.Description {
 	if v.WaitWhenFull {
 		onFull = "wait"
 	}
-	return image.Description{
+	d := image.Description{
 		ID: v.ID, Name: v.Name, Size: v.Size, Version: v.Version,
 		Policy: map[string]string{
 			"replicas":    strconv.Itoa(v.Replicas),
@@ -83,6 +83,10 @@ func description(v primary.VolumeInfo) image.Description {
 			"cache-epoch": strconv.FormatUint(uint64(v.CacheEpoch), 10),
 		},
 	}
+	if v.Preallocate {
+		d.Policy[image.PreallocateKey] = "true"
+	}
+	return d
 }
 
 func (c replicaConnector) CheckUnwritten(ctx context.Context, id block.VolumeID, members []primary.Membership) error {

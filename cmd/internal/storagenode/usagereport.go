@@ -6,6 +6,7 @@ import (
 	"github.com/gabion-storage/gabion/raft/consensus"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image"
 	"github.com/gabion-storage/gabion/server/replica"
 )
 
@@ -33,6 +34,8 @@ type usageReport struct {
 type usageEntry struct {
 	used  int64
 	space *replica.ImageSpace // nil: not measured
+
+	preallocation image.Preallocation
 }
 
 // addTo adds usage to a heartbeat that is otherwise complete.
@@ -77,6 +80,7 @@ func (u *usageReport) diff(d replica.Report) *metapb.DiskContent {
 	}
 	sent := u.sent[d.ID]
 	c := &metapb.DiskContent{DiskId: d.ID.String(), Used: map[string]int64{}, Details: map[string]*metapb.ImageUsage{}}
+	c.Preallocations = map[string]*metapb.Preallocation{}
 	for id := range sent {
 		if d.Used[id] == 0 && u.add(c, id, usageEntry{}) {
 			delete(sent, id)
@@ -85,9 +89,9 @@ func (u *usageReport) diff(d replica.Report) *metapb.DiskContent {
 	for id, bytes := range d.Used {
 		old, now := sent[id], usageEntry{used: bytes}
 		if bytes != 0 && !u.olderLeader {
-			now.space = d.Spaces[id]
+			now.space, now.preallocation = d.Spaces[id], d.Preallocations[id]
 		}
-		if (old.used != now.used || !old.space.Equal(now.space)) && u.add(c, id, now) {
+		if (old.used != now.used || old.preallocation != now.preallocation || !old.space.Equal(now.space)) && u.add(c, id, now) {
 			sent[id] = now
 		}
 	}
@@ -104,10 +108,17 @@ func (u *usageReport) add(c *metapb.DiskContent, id block.VolumeID, usage usageE
 	if detail != nil {
 		u.room -= entryBytes + proto.Size(detail)
 	}
+	progress := &metapb.Preallocation{Reserved: usage.preallocation.Reserved, Ready: usage.preallocation.Ready}
+	if progress.Reserved > 0 {
+		u.room -= entryBytes + proto.Size(progress)
+	}
 	if u.more = u.room < 0; u.more {
 		return false
 	}
 	c.Used[id.String()] = usage.used
+	if progress.Reserved > 0 {
+		c.Preallocations[id.String()] = progress
+	}
 	if detail != nil {
 		c.Details[id.String()] = detail
 	}

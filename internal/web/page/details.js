@@ -79,6 +79,7 @@ function summary({ policy, ...v }) {
       policy.disk_type && `on ${policy.disk_type}`, policy.encrypted && "encrypted",
       policy.locality === "consumer" && "one replica on the consumer's node"),
     Durability: policy.durability,
+    Preallocation: v.preallocation,
     Id: h("code", {}, v.id),
     Limits: list(policy.iops && `${format.number(policy.iops)} IOPS`,
       policy.throughput && format.throughput(policy.throughput)),

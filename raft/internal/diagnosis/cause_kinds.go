@@ -36,6 +36,7 @@ const (
 	revertSlow
 	loading
 	awaitsClaim
+	notReserved
 	backupFailed
 	snapshotFailed
 	scheduleOverdue
@@ -88,6 +89,7 @@ func (k causeKind) about() (name, several string) {
 		revertSlow:       {"RevertSlow", "volumes are taking a long time to revert"},
 		loading:          {"Loading", "volumes have an unfinished restore or import"},
 		awaitsClaim:      {"AwaitsClaim", "undeleted volumes wait for their claims"},
+		notReserved:      {"NotReserved", "preallocated volumes lack space"},
 		backupFailed:     {"BackupFailed", "volumes have a failed backup"},
 		snapshotFailed:   {"SnapshotFailed", "volumes have a failed scheduled snapshot"},
 		scheduleOverdue:  {"ScheduleOverdue", "volumes have an overdue schedule"},

@@ -21,6 +21,7 @@ import (
 type Input struct {
 	View  *metadata.View
 	Nodes *liveness.Observations // may change during a call
+	Usage *liveness.Usage        // likewise; needed only for preallocated volumes
 	Now   time.Time
 
 	Shares map[string]leader.ShareProblem // by volume id
@@ -95,6 +96,7 @@ func (d *diagnoser) conditions(disks []*metapb.Disk) []*metapb.Condition {
 		d.shareConditions(),
 		d.planConditions(),
 		d.unplaceableConditions(),
+		d.preallocationConditions(disks),
 		d.integrityConditions(),
 		d.lateScrubConditions(),
 		d.recoveryConditions(),
@@ -137,7 +139,7 @@ func (in *Input) volumeConditions(id block.VolumeID, successor func() *metapb.No
 	list = append(list, in.moving(vol, id)...)
 	list = append(list, in.volumeIntegrity(vol)...)
 	list = append(list, in.volumeSchedules(vol)...)
-	list = append(list, in.loadCondition(vol), in.shareCondition(vol), in.localityCondition(vol))
+	list = append(list, in.loadCondition(vol), in.shareCondition(vol), in.localityCondition(vol), in.preallocationCondition(vol))
 	for _, c := range in.reportsOn(vol) {
 		if !in.repeatsOutage(id, c) {
 			list = append(list, in.named(c))

@@ -24,6 +24,8 @@ type Usage struct {
 type imageSpace struct {
 	used   int64              // shared blocks included
 	detail *metapb.ImageUsage // nil: not measured
+
+	preallocation *metapb.Preallocation // nil: none
 }
 
 // Apply records the contents of a heartbeat and returns the version of the node's usage after it.
@@ -54,7 +56,7 @@ func (u *Usage) Apply(v *metadata.View, in *metapb.ReportDisksRequest) uint64 {
 			if bytes == 0 {
 				delete(used, volume)
 			} else {
-				used[volume] = imageSpace{used: bytes, detail: wellFormed(c.GetDetails()[volume])}
+				used[volume] = imageSpace{used: bytes, detail: wellFormed(c.GetDetails()[volume]), preallocation: c.GetPreallocations()[volume]}
 			}
 		}
 	}
@@ -97,6 +99,23 @@ func (u *Usage) Charged(volume, disk string) int64 {
 		return detail.GetCharged()
 	}
 	return u.Used(volume, disk)
+}
+
+// Preallocation returns the progress of a volume's image on a disk, or nil. The caller must not
+// change it.
+func (u *Usage) Preallocation(volume, disk string) *metapb.Preallocation {
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	return u.images[disk][volume].preallocation
+}
+
+// Owned returns the bytes that a volume's image takes on a disk for itself, and whether the disk is
+// Known. Until a preallocation reports them, they are estimated by its charge.
+func (u *Usage) Owned(volume, disk string) (bytes int64, known bool) {
+	if p := u.Preallocation(volume, disk); p != nil {
+		return p.GetReserved(), true
+	}
+	return u.Charged(volume, disk), u.Known(disk)
 }
 
 // wellFormed returns d, or nil if it breaks a rule that readers rely on.

@@ -116,6 +116,11 @@ func showPolicyChange(t *app.Table, before *metapb.GetVolumeResponse, v *metapb.
 	if !old.WantsChecksums() && wanted.WantsChecksums() && before.GetBornExtents() > 0 {
 		t.Line("A scrub adds checksums to the existing data.")
 	}
+	if was := before.GetVolume().Preallocated(); was && !v.Preallocated() {
+		t.Line("It keeps its space until that is trimmed, for example with fstrim.")
+	} else if !was && v.Preallocated() {
+		t.Line(fmt.Sprintf("Follow the preallocation with `gabion volume show %s`.", app.Argument(v)))
+	}
 	if v.GetWantedPolicy() != nil || before.GetBornExtents() > 0 && len(old.CloneConflicts(wanted)) > 0 {
 		t.Line(fmt.Sprintf("The change proceeds in the background: see `gabion volume show %s`.", app.Argument(v)))
 	}

@@ -78,6 +78,9 @@ func showVolume(t *app.Table, v *metapb.Volume, d view.Details, diskName func(st
 	if d.Used > 0 {
 		t.Row("space", describeUsage(d.Used, d.Exclusive))
 	}
+	if d.Preallocation != nil {
+		t.Row("preallocation", d.Preallocation.String())
+	}
 	t.Row("version", fmt.Sprintf("%d, cache epoch %d", d.Version, d.CacheEpoch))
 	for _, m := range d.Members {
 		t.Row("replica", diskName(m.DiskID)+": "+describeReplica(m))

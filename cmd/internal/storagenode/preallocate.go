@@ -1,0 +1,29 @@
+package storagenode
+
+import (
+	"slices"
+
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// preallocationRegistry implements replica.PreallocationRegistry with this server's copy of the
+// metadata.
+type preallocationRegistry struct{ server *Server }
+
+// Preallocated is false until the local state includes this process's registration. An earlier
+// state may lack extent groups, whose zeros the disks would then free.
+func (r preallocationRegistry) Preallocated(id block.VolumeID) bool {
+	s, view := r.server, r.server.machine.View()
+	return view.Volume(id).Preallocated() && view.Volume(id).GetRecovery() == nil &&
+		view.Node(s.Node).GetProcess() == s.process.String()
+}
+
+func (r preallocationRegistry) RunsOn(id block.VolumeID, disk block.DiskID) (runs []block.RunIndex) {
+	name := disk.String()
+	for run := range r.server.machine.View().Runs(id) {
+		if slices.Contains(run.GetDisks(), name) {
+			runs = append(runs, block.RunIndex(run.GetIndex()))
+		}
+	}
+	return runs
+}
