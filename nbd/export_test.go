@@ -49,3 +49,18 @@ func (s *Server) AwaitsPayload() bool {
 		return len(c.payloads.waiting) > 0
 	})
 }
+
+// Members returns the number of connections that a loop reads.
+func (s *Server) Members() (n int) {
+	for _, c := range s.snapshot() {
+		c.member.mu.Lock()
+		if c.member.poller != nil {
+			n++
+		}
+		c.member.mu.Unlock()
+	}
+	return n
+}
+
+// The thresholds of the loops.
+const CrowdSize, CrowdTime, JoinAfter = crowdSize, crowdTime, joinAfter

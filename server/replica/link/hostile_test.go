@@ -7,6 +7,7 @@ import (
 	"errors"
 	"io"
 	"net"
+	"slices"
 	"testing"
 
 	"github.com/gabion-storage/gabion/internal/testkit"
@@ -54,6 +55,9 @@ func TestHostileClients(t *testing.T) {
 		"a name and no id":  frame(request{op: opCut, cookie: 1, offset: 4}, make([]byte, 16)),
 		"a long name":       frame(request{op: opCut, cookie: 1, offset: maxName + 4}, make([]byte, 16+maxName+4)),
 		"a short id":        frame(request{op: opEndCut, cookie: 1}, make([]byte, 15)),
+		"unbound channel":   frame(request{op: opSync, cookie: 1, channel: 1}, nil),
+		"long on a channel": frame(request{op: opWrite, cookie: 1, channel: 1, length: 2 * smallSize}, make([]byte, 2*smallSize)),
+		"a short link name": frame(request{op: opName, cookie: 1}, make([]byte, 15)),
 		"sync of no write":  frame(request{op: opChainedSync, cookie: 1}, nil),
 		"write of no sync":  bytes.Repeat(frame(request{op: opWrite, flags: flagSyncFollows, cookie: 1, length: 1}, []byte{1}), 2),
 		"beyond the window": bytes.Repeat(frame(request{op: opSync, cookie: 1}, nil), maxRequests+1),
@@ -193,6 +197,9 @@ func FuzzServer(f *testing.F) {
 	}
 	f.Add(append(frame(request{op: opWrite, flags: flagSyncFollows, cookie: 1, generation: 1, length: 1}, []byte{1}),
 		frame(request{op: opChainedSync, cookie: 2, generation: 1}, nil)...))
+	name := make([]byte, len(linkName{}))
+	f.Add(slices.Concat(frame(request{op: opName, cookie: 1}, name), frame(request{op: opBind, cookie: 2, number: 1}, name),
+		frame(request{op: opRead, cookie: 3, channel: 1, generation: 1, length: 512}, nil)))
 	cut := block.Cut{Name: "copy", Runs: []block.RunIndex{0, 7}}
 	f.Add(frame(request{op: opCut, cookie: 1, generation: 1, offset: 4, length: 4096}, putClone(cut)))
 	f.Add(frame(request{op: opFinishCut, cookie: 1, generation: 1}, make([]byte, volumeSize)))

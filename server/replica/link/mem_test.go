@@ -224,6 +224,8 @@ func (m *memCopy) TryPost(io *block.IO, c block.Completion) bool {
 	if !m.posts {
 		return false
 	}
+	m.mu.Lock()
+	defer m.mu.Unlock()
 	m.begun = append(m.begun, func() {
 		if io.Op == block.OpRead {
 			c.Complete(m.Read(io.Generation, io.Data, io.Offset))
@@ -237,6 +239,8 @@ func (m *memCopy) TryPost(io *block.IO, c block.Completion) bool {
 }
 
 func (m *memCopy) Submit(bool) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
 	for _, f := range m.begun {
 		go f()
 	}

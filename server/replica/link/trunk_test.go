@@ -1,0 +1,333 @@
+package link
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/gabion-storage/gabion/internal/base/round"
+	"github.com/gabion-storage/gabion/internal/testkit"
+	"github.com/gabion-storage/gabion/internal/testkit/tlstest"
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/socket"
+)
+
+// bundle is a server with many replicas, and a dialer.
+type bundle struct {
+	Dialer
+	t      *testing.T
+	policy *tlstest.Policy
+	addr   string
+
+	mu     sync.Mutex
+	copies map[block.VolumeID]*memCopy
+}
+
+func newBundle(t *testing.T) *bundle {
+	b := &bundle{t: t, policy: tlstest.New(t, tlstest.Preparing), copies: map[block.VolumeID]*memCopy{}}
+	s := server(t, nil)
+	s.cfg.Guard = socket.NewGuard(tlstest.New(t, tlstest.Preparing), s.cfg.Log)
+	t.Cleanup(s.cfg.Guard.Close)
+	s.cfg.Open = func(_ context.Context, h Hello) (Copy, error) {
+		b.mu.Lock()
+		defer b.mu.Unlock()
+		return b.copies[h.Volume], nil
+	}
+	b.addr, b.TLS = listen(t, s), b.policy
+	return b
+}
+
+func smallCopy(posts bool) *memCopy {
+	return &memCopy{data: make([]byte, 64<<10), sealed: 1, posts: posts}
+}
+
+// hungCopy returns a replica that executes nothing until release.
+func hungCopy(t *testing.T, posts bool) (m *memCopy, release func()) {
+	m = smallCopy(posts)
+	m.gate = make(chan struct{})
+	release = sync.OnceFunc(func() { close(m.gate) })
+	t.Cleanup(release)
+	return m, release
+}
+
+// dialDisk connects to a new volume's replica.
+func (b *bundle) dialDisk(m *memCopy, disk block.DiskID) *Client {
+	h := hello
+	b.mu.Lock()
+	h.Disk, h.Volume = disk, block.VolumeID{UUID: id(byte(1 + len(b.copies)))}
+	b.copies[h.Volume] = m
+	b.mu.Unlock()
+	c, err := b.Dial(b.t.Context(), b.addr, h)
+	testkit.Check(b.t, err)
+	b.t.Cleanup(c.Close)
+	return c
+}
+
+// link returns a link that has a channel.
+func (b *bundle) link(m *memCopy) *Client {
+	c := b.dialDisk(m, hello.Disk)
+	b.trunkOf(c, 0)
+	return c
+}
+
+// trunkOf waits until the link has a channel on a working trunk.
+func (b *bundle) trunkOf(c *Client, loop int) *Client {
+	var ch *channel
+	testkit.Eventually(b.t, 20*time.Second, "a channel", func() bool {
+		c.seekTrunk(loop)
+		ch = c.channel.Load()
+		return ch != nil && ch.trunk.client.Err() == nil
+	})
+	return ch.trunk.client
+}
+
+func filled(op block.Op, n int, value byte) *block.IO {
+	return &block.IO{Op: op, Generation: 1, Length: int64(n), Data: bytes.Repeat([]byte{value}, n)}
+}
+
+// inRound posts a request in a round of its own.
+func inRound(c *Client, io *block.IO) *posted {
+	var in round.Round
+	defer in.End()
+	p := newPosted()
+	c.PostIn(&in, io, p, nil)
+	return p
+}
+
+func exchange(t *testing.T, c *Client, value byte) {
+	t.Helper()
+	write, read := filled(block.OpWrite, 8192, value), filled(block.OpRead, 8192, ^value)
+	if err := errors.Join(<-inRound(c, write).wake, <-inRound(c, read).wake); err != nil || !bytes.Equal(read.Data, write.Data) {
+		t.Errorf("wrote %d and read %d: %v", value, read.Data[0], err)
+	}
+}
+
+func outstanding(c *Client) int {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.pending
+}
+
+func TestRoundSendsOnOneConnection(t *testing.T) {
+	for _, n := range []int{4, 40} {
+		b := newBundle(t)
+		copies, links := make([]*memCopy, n), make([]*Client, n)
+		for i := range n {
+			copies[i] = smallCopy(i%2 == 0)
+			links[i] = b.link(copies[i])
+		}
+		trunk := b.trunkOf(links[0], 0)
+		testkit.Eventually(t, 20*time.Second, "an idle trunk", func() bool { return outstanding(trunk) == 0 })
+		var in round.Round
+		var results []*posted
+		for i, c := range links {
+			results = append(results, newPosted(), newPosted())
+			c.PostIn(&in, filled(block.OpWrite, 4096, byte(i+1)), results[2*i], results[2*i+1])
+		}
+		if got := outstanding(trunk); got != 2*n || b.Stats().Connections != n+1 {
+			t.Errorf("%d requests on the trunk, and %d connections for %d links", got, b.Stats().Connections, n)
+		}
+		in.End()
+		for i, m := range copies {
+			testkit.Check(t, errors.Join(<-results[2*i].wake, <-results[2*i+1].wake))
+			if m.data[0] != byte(i+1) || !slices.Equal(m.calls, []string{"sync 1"}) || m.credits != 0 {
+				t.Errorf("replica %d: content %d, calls %q, %d credits", i, m.data[0], m.calls, m.credits)
+			}
+			links[i].Close()
+		}
+		if left := b.Stats().Connections; left != 0 {
+			t.Errorf("%d connections outlive the links", left)
+		}
+	}
+}
+
+func TestEachDiskAndLoopHasItsTrunk(t *testing.T) {
+	b := newBundle(t)
+	first := b.trunkOf(b.link(smallCopy(false)), 0)
+	if first == b.trunkOf(b.dialDisk(smallCopy(false), hello.Disk), 1) || first == b.trunkOf(b.dialDisk(smallCopy(false), block.DiskID{UUID: id(9)}), 0) {
+		t.Error("they share a trunk")
+	}
+}
+
+func TestChainedSyncOnATrunkWaitsForItsWrite(t *testing.T) {
+	b := newBundle(t)
+	m, release := hungCopy(t, true)
+	c, other, synced := b.link(m), b.link(smallCopy(true)), newPosted()
+	var in round.Round
+	c.PostIn(&in, filled(block.OpWrite, 4096, 1), newPosted(), synced)
+	in.End()
+	exchange(t, other, 1)
+	m.mu.Lock()
+	if m.running > 1 {
+		t.Error("the sync runs beside the write")
+	}
+	m.mu.Unlock()
+	release()
+	testkit.Check(t, <-synced.wake)
+}
+
+// Hung replicas take neither the workers nor the window that others need, even if they fill the trunk.
+func TestHungReplicasStallNoOther(t *testing.T) {
+	for _, n := range []int{4, 40} {
+		b := newBundle(t)
+		healthy := b.link(smallCopy(false))
+		var hung []*Client
+		for range n {
+			m, _ := hungCopy(t, false)
+			hung = append(hung, b.link(m))
+		}
+		for _, c := range hung {
+			for range 2 * channelRequests {
+				inRound(c, filled(block.OpWrite, 512, 1))
+			}
+		}
+		exchange(t, healthy, 7)
+		testkit.Eventually(t, 20*time.Second, "only the hung requests", func() bool {
+			return outstanding(b.trunkOf(healthy, 0)) == min(n*channelRequests, maxRequests)
+		})
+	}
+}
+
+func TestLargeRequestsKeepToTheirLink(t *testing.T) {
+	b := newBundle(t)
+	m, _ := hungCopy(t, false)
+	c := b.link(m)
+	inRound(c, filled(block.OpWrite, 2*smallSize, 1))
+	inRound(c, filled(block.OpRead, 2*smallSize, 1))
+	for range channelBytes/smallSize + 1 {
+		inRound(c, filled(block.OpWrite, smallSize, 1))
+	}
+	testkit.Eventually(t, 20*time.Second, "three requests on the link", func() bool { return outstanding(c) == 3 })
+}
+
+func TestRefusalsOnATrunkConcernOneVolume(t *testing.T) {
+	b := newBundle(t)
+	fenced, full, healthy := smallCopy(true), smallCopy(true), b.link(smallCopy(true))
+	fenced.sealed, full.full = 2, true
+	for m, want := range map[*memCopy]error{fenced: block.ErrStale, full: block.ErrNoSpace} {
+		if err := <-inRound(b.link(m), filled(block.OpWrite, 4096, 1)).wake; !errors.Is(err, want) || m.data[0] != 0 {
+			t.Errorf("got %v and content %d, want %v", err, m.data[0], want)
+		}
+		exchange(t, healthy, 3)
+	}
+}
+
+// A closed link gets its buffers back at once. Its late requests and replies reach neither them nor
+// the next user of its channel.
+func TestClosedLinkLeavesItsTrunk(t *testing.T) {
+	b := newBundle(t)
+	m, release := hungCopy(t, false)
+	other, c := b.link(smallCopy(false)), b.link(m)
+	trunk, number := b.trunkOf(c, 0), c.channel.Load().number
+	read, write, written := filled(block.OpRead, 4096, 9), filled(block.OpWrite, 4096, 1), newPosted()
+	sent := inRound(c, read)
+	exchange(t, other, 1)
+	var in round.Round
+	c.PostIn(&in, write, written, nil)
+	c.Close()
+	write.Data[0] = 2
+	successor := smallCopy(false)
+	if got := b.link(successor).channel.Load().number; got != number {
+		t.Fatalf("channel %d was not reused: %d", number, got)
+	}
+	in.End()
+	release()
+	testkit.Eventually(t, 20*time.Second, "the late replies", func() bool { return outstanding(trunk) == 0 })
+	for _, p := range []*posted{sent, written} {
+		if p.told != 1 || !errors.Is(p.err, block.ErrUnavailable) {
+			t.Errorf("completed %d times, with %v", p.told, p.err)
+		}
+	}
+	if read.Data[0] != 9 || m.data[0] == 2 || successor.data[0] != 0 || trunk.Err() != nil {
+		t.Errorf("read buffer %d, replicas %d and %d, trunk %v", read.Data[0], m.data[0], successor.data[0], trunk.Err())
+	}
+}
+
+func TestBrokenTrunkEndsOnlyLinksWithRequests(t *testing.T) {
+	b := newBundle(t)
+	m, _ := hungCopy(t, false)
+	idle, busy := b.link(smallCopy(false)), b.link(m)
+	p := inRound(busy, filled(block.OpWrite, 4096, 1))
+	_ = b.trunkOf(busy, 0).conn.Close()
+	if err := <-p.wake; !errors.Is(err, block.ErrUnavailable) || busy.Err() == nil {
+		t.Errorf("request: %v; link: %v", err, busy.Err())
+	}
+	exchange(t, idle, 1)
+	b.trunkOf(idle, 0)
+	exchange(t, idle, 2)
+}
+
+func TestOlderServerGetsNoTrunk(t *testing.T) {
+	b := newBundle(t)
+	c := b.dialDisk(smallCopy(false), hello.Disk)
+	c.version = trunkVersion - 1
+	if exchange(t, c, 1); c.seeking {
+		t.Error("the link asks for a channel")
+	}
+}
+
+func TestTrunkBindsOnlyLinksOfItsDisk(t *testing.T) {
+	b := newBundle(t)
+	trunk, foreign := b.dialDisk(smallCopy(false), hello.Disk), b.dialDisk(smallCopy(false), block.DiskID{UUID: id(9)})
+	names := []linkName{{1}, {2}}
+	testkit.Check(t, foreign.run(t.Context(), request{op: opName, payload: len(names[0])}, names[0][:]))
+	for _, name := range names {
+		if err := trunk.run(t.Context(), request{op: opBind, number: 1, payload: len(name)}, name[:]); !errors.Is(err, block.ErrUnavailable) {
+			t.Errorf("name %d: %v", name[0], err)
+		}
+	}
+}
+
+// Links come and go under load, while the trunk turns to TLS and replaces its keys.
+func TestTrunkUnderChange(t *testing.T) {
+	b := newBundle(t)
+	b.keyLimit = 1 << 20
+	var trunk *Client
+	var load sync.WaitGroup
+	ctx, stop := context.WithCancel(t.Context())
+	defer load.Wait()
+	defer stop()
+	for i := range 4 {
+		c := b.link(smallCopy(i%2 == 0))
+		trunk = b.trunkOf(c, 0)
+		load.Go(func() {
+			for n := byte(0); ctx.Err() == nil && !t.Failed(); n++ {
+				exchange(t, c, n)
+			}
+		})
+	}
+	b.policy.Set(tlstest.Optional)
+	var last *socket.TLSConn
+	for n := range 3 {
+		for range 10 {
+			c, io := b.link(smallCopy(true)), filled(block.OpRead, 8192, 1)
+			p := inRound(c, io)
+			c.Close()
+			clear(io.Data) // for the race detector
+			<-p.wake
+		}
+		testkit.Eventually(t, 30*time.Second, fmt.Sprint("session ", n), func() bool { return session(trunk) != last })
+		last = session(trunk)
+	}
+	testkit.Check(t, trunk.Err())
+}
+
+func TestTrunkAllocatesNothing(t *testing.T) {
+	if testkit.Race {
+		t.Skip("the race detector empties pools")
+	}
+	c, io, p := newBundle(t).link(smallCopy(false)), filled(block.OpWrite, 4096, 1), newPosted()
+	var in round.Round
+	if n := testkit.SteadyAllocs(100, func() {
+		c.PostIn(&in, io, p, nil)
+		in.End()
+		<-p.wake
+	}); n != 0 {
+		t.Errorf("%v allocations per request", n)
+	}
+}
