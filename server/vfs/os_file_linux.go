@@ -18,6 +18,7 @@ import (
 type osFile struct {
 	fd     int
 	name   string
+	inode  *inodeLocks
 	direct bool // RWF_NOWAIT does not keep direct I/O from waiting for the device
 	// A direct file has separate queues, so that reads do not wait for writes.
 	reads, writes *queue
@@ -195,4 +196,7 @@ func (f *osFile) Stat() (Info, error) {
 	return info(&st), nil
 }
 
-func (f *osFile) Close() error { return wrap("close", f.name, unix.Close(f.fd)) }
+func (f *osFile) Close() error {
+	f.inode.release()
+	return wrap("close", f.name, unix.Close(f.fd))
+}

@@ -72,10 +72,6 @@ func (d *osDir) Open(name string, flag Flag) (File, error) {
 		}
 		return nil, wrap("open", name, err)
 	}
-	f := &osFile{fd: fd, name: name, direct: flag&Direct != 0}
-	if f.direct {
-		f.reads, f.writes = newQueue(d.ring, &d.ring.reads), newQueue(d.ring, &d.ring.writes)
-	}
 	var st unix.Stat_t
 	if err := unix.Fstat(fd, &st); err != nil || st.Mode&unix.S_IFMT != unix.S_IFREG {
 		_ = unix.Close(fd)
@@ -83,6 +79,10 @@ func (d *osDir) Open(name string, flag Flag) (File, error) {
 			return nil, wrap("open", name, err)
 		}
 		return nil, &OpError{Op: "open", Name: name, Kind: block.ErrInvalid, Cause: errors.New("not a regular file")}
+	}
+	f := &osFile{fd: fd, name: name, direct: flag&Direct != 0, inode: d.ring.inodes.acquire(st.Ino)}
+	if r := d.ring; f.direct {
+		f.reads, f.writes = newQueue(r, &r.reads, &f.inode.reads), newQueue(r, &r.writes, &f.inode.writes)
 	}
 	return f, nil
 }

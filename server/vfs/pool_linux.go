@@ -56,20 +56,3 @@ func (p *pool) submit() {
 	call.queues, call.list = call.queues[:0], call.list[:0]
 	pooledCalls.Put(call)
 }
-
-// exclusively makes a system call that locks the file's inode, and so blocks io_submit. It keeps the
-// file out of the pools meanwhile. Such calls do not wait for each other here.
-func (f *osFile) exclusively(call func() error) error {
-	if f.direct {
-		f.reads.locks.RLock()
-		defer f.reads.locks.RUnlock()
-		f.writes.locks.RLock()
-		defer f.writes.locks.RUnlock()
-	}
-	return retry(call)
-}
-
-// exclusivelyWith is exclusively for a call that locks two files.
-func (f *osFile) exclusivelyWith(other *osFile, call func() error) error {
-	return f.exclusively(func() error { return other.exclusively(call) })
-}

@@ -15,8 +15,7 @@ func (outcome) Settle()              {}
 
 // heldPool returns files whose shared writes start only when the test calls submit. calls gets an
 // element for each goroutine that would have done so.
-func heldPool(t *testing.T, n int) (files []*osFile, p *pool, calls chan struct{}) {
-	dir := testkit.Must(OS{}.OpenDir(t.TempDir()))
+func heldPool(t *testing.T, dir Dir, n int) (files []*osFile, p *pool, calls chan struct{}) {
 	t.Cleanup(func() { _ = dir.Close() })
 	for i := range n {
 		f, err := dir.Open(fmt.Sprint(i), Create|Direct)
@@ -44,7 +43,7 @@ func startWrite(t *testing.T, f *osFile, size int) outcome {
 
 func TestFilesShareOneSubmission(t *testing.T) {
 	for _, n := range []int{5, 50} {
-		files, p, calls := heldPool(t, n)
+		files, p, calls := heldPool(t, testkit.Must(OS{}.OpenDir(t.TempDir())), n)
 		var results []outcome
 		for _, f := range files {
 			results = append(results, startWrite(t, f, DirectAlign))
@@ -64,7 +63,10 @@ func TestFilesShareOneSubmission(t *testing.T) {
 }
 
 func TestLockedOrBusyFileSubmitsAlone(t *testing.T) {
-	files, p, calls := heldPool(t, 3)
+	dir := testkit.Must(OS{}.OpenDir(t.TempDir()))
+	files, p, calls := heldPool(t, dir, 3)
+	secondHandle := testkit.Must(dir.Open(files[1].name, ReadOnly)).(*osFile)
+	defer func() { _ = secondHandle.Close() }()
 	alone := func(f *osFile, size int) {
 		select {
 		case err := <-startWrite(t, f, size):
@@ -75,7 +77,7 @@ func TestLockedOrBusyFileSubmitsAlone(t *testing.T) {
 		}
 	}
 	alone(files[2], 2*maxPooled)
-	testkit.Check(t, files[0].exclusivelyWith(files[1], func() error {
+	testkit.Check(t, files[0].exclusivelyWith(secondHandle, func() error {
 		alone(files[0], DirectAlign)
 		alone(files[1], DirectAlign)
 		return nil

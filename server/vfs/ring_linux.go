@@ -28,6 +28,7 @@ type ring struct {
 	busy int // slots that are not free
 
 	reads, writes pool
+	inodes        inodeTable
 }
 
 // queue holds one file's operations until they are submitted to the kernel. Submission can block,
@@ -35,9 +36,9 @@ type ring struct {
 type queue struct {
 	ring  *ring
 	pool  *pool
-	locks sync.RWMutex // see osFile.exclusively
-	run   func()       // submit, stored so that starting a goroutine does not allocate
-	taken []*iocb      // owned by the submitting goroutine
+	locks *sync.RWMutex // see inodeLocks
+	run   func()        // submit, stored so that starting a goroutine does not allocate
+	taken []*iocb       // owned by the submitting goroutine
 
 	// Guarded by the ring's mu.
 	posted     []*iocb
@@ -45,8 +46,8 @@ type queue struct {
 	submitting bool // a goroutine is submitting, or is about to
 }
 
-func newQueue(r *ring, p *pool) *queue {
-	q := &queue{ring: r, pool: p}
+func newQueue(r *ring, p *pool, locks *sync.RWMutex) *queue {
+	q := &queue{ring: r, pool: p, locks: locks}
 	q.run = q.submit
 	return q
 }
