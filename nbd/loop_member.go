@@ -22,8 +22,8 @@ const (
 	// maxShallow is the most requests in flight of a connection that a loop reads. A deeper queue
 	// makes batches of its own.
 	maxShallow = 8
-	// maxTurn is more bytes than a loop takes from a connection at once. It is below the size of a
-	// socket read, also with TLS, so a shorter read has emptied the socket.
+	// maxTurn is the amount of input, in bytes, that ends a membership. One read can return more,
+	// also with TLS, so a read that returns less has emptied the socket.
 	maxTurn = 96 << 10
 	// partTime is how long a loop waits for the rest of a request. The reader then enforces
 	// StallTimeout.
@@ -185,8 +185,12 @@ func (c *conn) endTurn(in *round.Round, stalled bool) {
 	if stalled && c.lostToStall() {
 		c.abort(errStalled)
 	}
+	late := c.srv.now()-rd.age.since > holdUpLimit
+	if late && c.info.Resends {
+		c.abort(errHeldUp)
+	}
 	inPart, progress := rd.w > 0 || c.heldByTLS() > 0, len(rd.batch) > 0
-	if m.leaves || !c.loop.crowded(rd.readAt) || !c.submitIn(in, inPart) {
+	if late || m.leaves || !c.loop.crowded(rd.readAt) || !c.submitIn(in, inPart) {
 		c.endMembership()
 		return
 	}
@@ -202,13 +206,9 @@ func (c *conn) endTurn(in *round.Round, stalled bool) {
 // submitIn passes the batch to the Device. If it returns false, it has done nothing.
 func (c *conn) submitIn(in *round.Round, inPart bool) bool {
 	rd := &c.reader
-	late := c.srv.now()-rd.age.since > holdUpLimit
 	c.mu.Lock()
-	if late && c.info.Resends {
-		c.halt(errHeldUp, true)
-	}
 	dev, ok := roundDeviceOf(c.dev)
-	if !ok || late || c.reason != nil || c.moving.active || c.srv.cfg.Fault.Armed(faultpoint.NBDParse, c.volume) ||
+	if !ok || c.reason != nil || c.moving.active || c.srv.cfg.Fault.Armed(faultpoint.NBDParse, c.volume) ||
 		c.inflight+len(rd.batch) > min(maxShallow, c.srv.cfg.MaxRequests) {
 		c.mu.Unlock()
 		return false

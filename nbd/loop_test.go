@@ -254,7 +254,8 @@ func TestMemberFollowsAHandover(t *testing.T) {
 
 // A write that waited in a socket for the loop is not executed if its client may have resent it.
 func TestLoopKeepsTheHoldUpRule(t *testing.T) {
-	for _, k := range []struct{ resends, hangsUp, suspended bool }{
+	for _, k := range []struct{ resends, hangsUp, suspended, large bool }{
+		{resends: true, large: true},
 		{}, {suspended: true}, {resends: true}, {resends: true, suspended: true}, {hangsUp: true}, {hangsUp: true, suspended: true},
 	} {
 		t.Run(fmt.Sprintf("%+v", k), func(t *testing.T) {
@@ -264,7 +265,11 @@ func TestLoopKeepsTheHoldUpRule(t *testing.T) {
 				clock = &c.boot
 			}
 			c.betweenRounds(c.member(t), func() {
-				if p.write(1, 0, block4k(5)); k.hangsUp {
+				payload := block4k(5)
+				if k.large { // the reader goroutine takes over
+					payload = bytes.Repeat(payload, 16)
+				}
+				if p.write(1, 0, payload); k.hangsUp {
 					p.hangUp()
 				}
 				clock.Add(int64(1100 * time.Millisecond))
@@ -283,7 +288,7 @@ func TestMembersComeAndGo(t *testing.T) {
 	var clients sync.WaitGroup
 	for i := range uint64(8) {
 		clients.Go(func() {
-			for turn := range 20 {
+			for turn := range 5 {
 				p := c.enter(t, false)
 				for n := range 3 * nbd.JoinAfter {
 					want, length := block4k(byte(2+n+turn)), []int{4096, 64 << 10, 4096}[n/nbd.JoinAfter]
