@@ -33,16 +33,31 @@ type space struct {
 	spent     atomic.Int64 // bytes written since the last refresh
 }
 
+// hold adds a credit of n bytes. It returns the estimate of the space that is then left, and the
+// bytes that were written since the last refresh.
+func (s *space) hold(n int64) (left, spent int64) {
+	held := s.held.Add(n)
+	spent = s.spent.Load()
+	return s.available.Load() - spent - held, spent
+}
+
 // take acquires a credit of n bytes and reports whether it fits. The credit is held either way.
 func (s *space) take(n int64) bool {
-	held := s.held.Add(n)
-	spent := s.spent.Load()
-	left := s.available.Load() - spent - held
-	if left >= nearlyFull && spent < trustSpent {
+	if left, spent := s.hold(n); left >= nearlyFull && spent < trustSpent {
 		return true
 	}
 	_, _ = s.refresh() // on failure, keep the old estimate
 	return s.available.Load()-s.spent.Load()-s.held.Load() >= 0
+}
+
+// tryTake is a take that never queries the file system. The less space is left, the fewer writes it
+// allows on one estimate. If it returns false, no credit is held.
+func (s *space) tryTake(n int64) bool {
+	if left, spent := s.hold(n); spent < min(trustSpent, left/(nearlyFull/trustSpent)) {
+		return true
+	}
+	s.give(n, false)
+	return false
 }
 
 // takeSpare acquires a credit of n bytes for an optional copy, if the disk has ample room. If it
@@ -126,8 +141,7 @@ func (i *Image) Reserve(w *block.IO) error {
 	if n == 0 {
 		return nil
 	}
-	i.pieces.count(w)
-	i.written.Add(n)
+	i.countWrite(w)
 	d := i.disk
 	err := d.fault.Hit(faultpoint.DiskSpace, i.name)
 	if d.space.take(n) && err == nil {
@@ -141,6 +155,30 @@ func (i *Image) Reserve(w *block.IO) error {
 	}
 	d.space.give(n, false)
 	return fmt.Errorf("volume %s: %d bytes at %d: disk %s: %w", i.name, w.Length, w.Offset, d.name, err)
+}
+
+// TryReserve is a Reserve that never waits for the disk. If it returns false, it had no effect, and
+// Reserve must decide.
+func (i *Image) TryReserve(w *block.IO) bool {
+	if i.enter() != nil {
+		return false
+	}
+	defer i.leave()
+	if i.checkRange(w.Op.String(), w.Offset, w.Length) != nil || i.disk.fault.Armed(faultpoint.DiskSpace, i.name) {
+		return false
+	}
+	if n := credit(w); n > 0 {
+		if !i.disk.space.tryTake(n) {
+			return false
+		}
+		i.countWrite(w)
+	}
+	return true
+}
+
+func (i *Image) countWrite(w *block.IO) {
+	i.pieces.count(w)
+	i.written.Add(credit(w))
 }
 
 // overwritesInPlace reports whether a write needs no space.

@@ -43,7 +43,7 @@ type memMember struct {
 	submitted bool          // since then
 	slow      bool          // no I/O completes inline
 	gate      chan struct{} // not nil: Write, Read, Sync and Digest wait for it
-	gated     string        // if set, the only call that waits; may also be Seal
+	gated     string        // if set, the only call that waits; may also be Seal or Reserve
 	waiting   int           // number of calls that waited
 	frozen    chan struct{} // not nil: inline I/O waits for it, too
 	writeErr  error
@@ -225,7 +225,17 @@ func (m *memMember) Grow(_ context.Context, g block.Generation, size int64) erro
 	return m.stale(g)
 }
 
+func (m *memMember) reserveWaits() (waits bool) {
+	m.set(func() { waits = m.gated == "Reserve" })
+	return waits
+}
+
+func (m *memMember) TryReserve(io *block.IO) bool { return !m.reserveWaits() && m.Reserve(io) == nil }
+
 func (m *memMember) Reserve(io *block.IO) error {
+	if m.reserveWaits() {
+		m.wait("Reserve")
+	}
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if m.full && io.Op == block.OpWrite {

@@ -1,6 +1,8 @@
 package primary
 
 import (
+	"errors"
+
 	"github.com/gabion-storage/gabion/internal/base/faultpoint"
 	"github.com/gabion-storage/gabion/internal/base/round"
 	"github.com/gabion-storage/gabion/server/block"
@@ -16,17 +18,22 @@ func (v *volume) run(op *Op, s *scratch) {
 		}
 		return
 	}
-	if v.armed(faultpoint.PrimaryWrite) {
-		v.spawn(func(s *scratch) {
-			if err := v.hit(faultpoint.PrimaryWrite); err != nil {
-				fail(op, err, s)
-				return
-			}
-			v.write(op, s)
-		})
-		return
+	if !v.armed(faultpoint.PrimaryWrite) {
+		// Only a stream's own goroutine may wait. Any other serves more volumes.
+		if failed, err := reserve(op, s.inline.stream != nil); !errors.Is(err, errMustWait) {
+			v.write(op, failed, err, s)
+			return
+		}
 	}
-	v.write(op, s)
+	v.spawn(func(s *scratch) {
+		failed, err := 0, v.hit(faultpoint.PrimaryWrite)
+		if err == nil {
+			v.reserving.Lock()
+			failed, err = reserve(op, true)
+			v.reserving.Unlock()
+		}
+		v.write(op, failed, err, s)
+	})
 }
 
 // read fills the buffer of a read.
@@ -54,18 +61,39 @@ func (v *volume) read(op *Op, s *scratch) {
 	}
 }
 
-// write reserves space for all IOs of a mutation and then starts them.
-func (v *volume) write(op *Op, s *scratch) {
-	n := len(op.IOs)
-	for i := range n {
+// quickReserver is a Member whose Reserve may wait for its disk.
+type quickReserver interface {
+	// TryReserve is a Reserve that does not wait. If it returns false, it had no effect.
+	TryReserve(io *block.IO) bool
+}
+
+var errMustWait = errors.New("reserving space would wait for a disk")
+
+// reserve reserves space for all IOs of a mutation, or for none. With an error it returns the index
+// of the IO that caused it.
+func reserve(op *Op, wait bool) (failed int, err error) {
+	for i := range op.IOs {
 		io := &op.IOs[i]
-		if err := io.Member.Reserve(&io.IO); err != nil {
+		if quick, ok := io.Member.(quickReserver); wait || !ok {
+			err = io.Member.Reserve(&io.IO)
+		} else if !quick.TryReserve(&io.IO) {
+			err = errMustWait
+		}
+		if err != nil {
 			for j := range i {
 				op.IOs[j].Member.Release(&op.IOs[j].IO)
 			}
-			failOne(op, i, err, s)
-			return
+			return i, err
 		}
+	}
+	return 0, nil
+}
+
+// write starts the IOs of a mutation, unless reserve has returned an error.
+func (v *volume) write(op *Op, failed int, err error, s *scratch) {
+	if err != nil {
+		failOne(op, failed, err, s)
+		return
 	}
 	for i, left := 0, postRemote(op, s.round); left > 0; i++ {
 		io := &op.IOs[i]
@@ -109,5 +137,3 @@ func failOne(op *Op, i int, err error, s *scratch) {
 		s.finished = append(s.finished, &op.IOs[k])
 	}
 }
-
-func fail(op *Op, err error, s *scratch) { failOne(op, 0, err, s) }

@@ -284,6 +284,17 @@ func (c *Copy) Reserve(io *block.IO) error {
 	return c.noteSpace(img.Reserve(io))
 }
 
+// TryReserve is a Reserve that never waits for the disk. If it returns false, it had no effect.
+func (c *Copy) TryReserve(io *block.IO) bool {
+	img, err := c.enter(io.Generation)
+	if err != nil {
+		return false // Reserve will report the error
+	}
+	defer c.seat.exit()
+	c.slot.neighbours.use(c.seat)
+	return img.TryReserve(io)
+}
+
 // Release releases the credit of an io that will not be written. It must follow a successful
 // Reserve, which guarantees that the image exists.
 func (c *Copy) Release(io *block.IO) { c.ticket.Load().img.Release(io) }

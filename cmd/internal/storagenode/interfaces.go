@@ -2,6 +2,7 @@ package storagenode
 
 import (
 	"github.com/gabion-storage/gabion/nbd"
+	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/primary"
 	"github.com/gabion-storage/gabion/server/replica"
 	"github.com/gabion-storage/gabion/server/replica/link"
@@ -38,6 +39,11 @@ var (
 	_ interface{ Abandon() }        = (*replica.Copy)(nil)
 	_ interface{ Congested() bool } = (*replica.Copy)(nil)
 	_ interface{ Shared() bool }    = (*replica.Copy)(nil)
+
+	// Event loops and trunks.
+	_ interface{ TryReserve(*block.IO) bool } = (*replica.Copy)(nil)
+	_ interface{ SubmitsTo() block.Device }   = countedDevice{}
+	_ interface{ SubmitsTo() block.Device }   = localDevice{}
 
 	// The traffic metrics of volumes.
 	_ nbd.Observer = countedDevice{}

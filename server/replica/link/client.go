@@ -33,6 +33,7 @@ type Client struct {
 	last     block.Completion   // the batch's last completion, to be settled; nil if none
 	foreign  []block.Completion // the batch's completions of other links, which are all settled
 
+	isTrunk   atomic.Bool
 	congested atomic.Bool // the last reply had flagCongested
 	shared    atomic.Bool // the last reply had flagShared
 	neededAll atomic.Bool // the replica wrote every block of the last fill with data

@@ -270,11 +270,11 @@ func (c *conn) receive(p []byte) (sum uint32, err error) {
 	}
 }
 
-// prepare runs a request's non-blocking preliminary steps. An error becomes the request's reply.
+// prepare runs a request's preliminary steps. An error becomes the request's reply.
 func (c *conn) prepare(j *job) error {
 	switch j.op {
 	case opWrite, opTrim, opZero:
-		err := j.link.copy.Reserve(&j.io)
+		err := c.copy.Reserve(&j.io)
 		j.reserved = err == nil
 		return err
 	case opSeal:

@@ -36,6 +36,8 @@ type memCopy struct {
 	begun  []func() // posted and not submitted
 	told   atomic.Int32
 
+	reserveWaits bool // for the gate
+
 	mu      sync.Mutex
 	data    []byte
 	sealed  block.Generation
@@ -188,7 +190,12 @@ func (m *memCopy) Digest(_ context.Context, _ block.Generation, seed uint64, off
 	return nil
 }
 
+func (m *memCopy) TryReserve(io *block.IO) bool { return !m.reserveWaits && m.Reserve(io) == nil }
+
 func (m *memCopy) Reserve(*block.IO) error {
+	if m.reserveWaits {
+		<-m.gate
+	}
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if m.full {

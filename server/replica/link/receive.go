@@ -49,7 +49,9 @@ func (c *Client) reply() error {
 	if r.cookie == 0 {
 		return nil // a ping reply
 	}
-	if r.payload <= smallSize { // so that no request of another link is half received; see withdraw
+	// Buffering a payload lets one plain read fetch several replies. On a trunk it also ensures that
+	// withdraw never waits for the socket.
+	if r.payload <= smallSize && (c.in.secured == nil || c.isTrunk.Load()) {
 		if _, err := c.in.peek(r.payload); err != nil {
 			return err
 		}

@@ -32,7 +32,8 @@ type Copy interface {
 	// EndCut does not block.
 	EndCut(g block.Generation, volume block.VolumeID)
 	Grow(ctx context.Context, g block.Generation, size int64) error
-	// Reserve does not block. Write releases the credit, as does a TryWrite that is done or fails.
+	// Reserve may query the file system. Write releases the credit, as does a TryWrite that is done
+	// or fails.
 	Reserve(io *block.IO) error
 	Release(io *block.IO)
 	// TryWrite and TryRead do not block. If done is false and err is nil, they had no effect.

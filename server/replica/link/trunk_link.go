@@ -94,6 +94,7 @@ func (ch *channel) bind(ctx context.Context) error {
 	if t.err != nil {
 		return t.err
 	}
+	t.client.isTrunk.Store(true)
 	var name linkName
 	_, _ = rand.Read(name[:]) // never fails
 	if err := ch.link.run(ctx, request{op: opName, payload: len(name)}, name[:]); err != nil {

@@ -45,8 +45,11 @@ func (c *conn) forward(r request, payload []byte) error {
 	}
 	j := c.srv.jobs.Get().(*job)
 	j.set(link, r, payload)
-	if j.err = errLinkGone; link.ctx.Err() == nil {
-		j.err = c.prepare(j)
+	if link.ctx.Err() != nil {
+		j.err = errLinkGone
+	} else if r.op == opWrite {
+		quick, ok := link.copy.(interface{ TryReserve(*block.IO) bool })
+		j.reserved = ok && quick.TryReserve(&j.io) // otherwise a worker reserves
 	}
 	return c.start(j)
 }

@@ -193,6 +193,19 @@ func TestHungReplicasStallNoOther(t *testing.T) {
 	}
 }
 
+func TestSlowReservationStallsNoOtherOnATrunk(t *testing.T) {
+	b := newBundle(t)
+	m, release := hungCopy(t, true)
+	m.reserveWaits = true
+	other := b.link(smallCopy(true))
+	p := inRound(b.link(m), filled(block.OpWrite, 4096, 5))
+	exchange(t, other, 1)
+	release()
+	if err := <-p.wake; err != nil || m.data[0] != 5 || m.credits != 0 {
+		t.Errorf("%v, content %d, %d credits", err, m.data[0], m.credits)
+	}
+}
+
 func TestLargeRequestsKeepToTheirLink(t *testing.T) {
 	b := newBundle(t)
 	m, _ := hungCopy(t, false)

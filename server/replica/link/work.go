@@ -130,7 +130,7 @@ func (c *conn) faultArmed() bool { return c.srv.cfg.Fault.Armed(faultpoint.LinkR
 // supports that. If it returns false, the request was not queued.
 func (c *conn) post(j *job) bool {
 	link := j.link
-	if link.faultArmed() || j.err != nil || j.op != opWrite && j.op != opRead {
+	if link.faultArmed() || j.err != nil || j.op != opRead && (j.op != opWrite || !j.reserved) {
 		return false
 	}
 	if j.op == opRead {
@@ -177,14 +177,14 @@ var landings = sync.Pool{New: func() any { return new(landing) }}
 
 // Complete implements block.Completion.
 func (l *landing) Complete(err error) {
-	l.j.err = err
-	if sync := l.j.then; sync != nil {
-		l.j.then = nil
-		l.c.handOver(sync)
+	c, sync := l.c, l.j.then
+	l.j.err, l.j.then = err, nil
+	c.mu.Lock()
+	c.done.push(l.j)
+	c.mu.Unlock()
+	if sync != nil { // only now, so that the write is answered first
+		c.handOver(sync)
 	}
-	l.c.mu.Lock()
-	defer l.c.mu.Unlock()
-	l.c.done.push(l.j)
 }
 
 // Settle implements block.Completion.
@@ -254,6 +254,11 @@ func (c *conn) do(j *job) (answer []byte, err error) {
 		j.makeRoom(&c.srv.pools)
 		return j.answer, c.copy.Read(j.generation, j.answer, j.offset)
 	case opWrite, opTrim, opZero:
+		if !j.reserved {
+			if err := c.copy.Reserve(&j.io); err != nil {
+				return nil, err
+			}
+		}
 		j.reserved = false
 		return nil, c.copy.Write(&j.io)
 	}
