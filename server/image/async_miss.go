@@ -4,7 +4,6 @@ import (
 	"sync"
 	"sync/atomic"
 
-	"github.com/gabion-storage/gabion/internal/base/stack"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -106,7 +105,6 @@ func (q *stepQueue) start(limit int, wait bool) {
 }
 
 func (q *stepQueue) work() {
-	stack.Grow()
 	for p := q.take(); p != nil; p = q.take() {
 		p.step(p)
 	}

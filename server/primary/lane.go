@@ -3,7 +3,6 @@ package primary
 import (
 	"sync"
 
-	"github.com/gabion-storage/gabion/internal/base/stack"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -72,7 +71,6 @@ func (l *lane) take() *IO {
 }
 
 func (l *lane) runWorker() {
-	stack.Grow()
 	defer l.v.wg.Done()
 	s := l.v.scratchPool.Get().(*scratch)
 	for io := l.take(); io != nil; io = l.take() {

@@ -6,7 +6,6 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/base/faultpoint"
 	"github.com/gabion-storage/gabion/internal/base/round"
-	"github.com/gabion-storage/gabion/internal/base/stack"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -74,7 +73,6 @@ func (y *laneSync) callAfter(io *IO) {
 }
 
 func (y *laneSync) call() {
-	stack.Grow()
 	v, began := y.lane.v, time.Now()
 	err := v.hit(faultpoint.PrimaryFlush)
 	if err == nil {

@@ -7,7 +7,6 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/base/faultpoint"
-	"github.com/gabion-storage/gabion/internal/base/stack"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/buffer"
 )
@@ -93,7 +92,6 @@ func (c *conn) handOver(j *job) {
 
 // runWorker is a worker goroutine.
 func (c *conn) runWorker() {
-	stack.Grow()
 	for j := c.take(); j != nil; j = c.take() {
 		c.run(j)
 	}
