@@ -232,6 +232,18 @@ func TestZerosDoNotBloatSnapshots(t *testing.T) {
 	})
 }
 
+func TestPreallocationWithoutChecksums(t *testing.T) {
+	l := newThickLab(t, "xfs", Direct, 16<<20)
+	testkit.Check(t, l.image.SetChecksums(false))
+	l.finish()
+	testkit.Check(t, errors.Join(l.change(0), l.change(12<<20)))
+	l.erase(block.OpTrim, false, 0, 8<<20)
+	written := l.finish()
+	if data := changedBlocks(t, nil, takeLogged(t, l.image, volB)); data != 1 || written != 8<<20 {
+		t.Errorf("%d blocks have data, and %d bytes were zeroed again", data, written)
+	}
+}
+
 func TestPreallocationEndsSharingWithClones(t *testing.T) {
 	l := newThickLab(t, "xfs", Direct, 32<<20)
 	testkit.Check(t, l.change(0))

@@ -79,6 +79,26 @@ func TestPreallocationUnderAWriter(t *testing.T) {
 	w.Stop(t)
 }
 
+func TestPreallocationAfterARebuild(t *testing.T) {
+	t.Parallel()
+	c := &site{rig.Start(t, siteSpec(3, 512*mib))}
+	c.AwaitVoters(t)
+	s, lost := c.Servers[0], c.Servers[2]
+	u := volume(t, s, "db", "150MiB", "--replicas", "3", "--preallocate")
+	writeNoise(t, connect(t, s, u), 1, 0, mib)
+	awaitPreallocated(t, "db", c.Servers...)
+	successor := c.AddWith(t, cluster.Options{Rack: "r3"})
+	lost.Kill()
+	before := rig.DiskIO(t, s.Disks[0], c.Servers[1].Disks[0])
+	cli(t, s, "node", "drain", "n3")
+	awaitPreallocated(t, "db", s, c.Servers[1], successor)
+	if read := rig.DiskIO(t, s.Disks[0], c.Servers[1].Disks[0]).Sub(before).ReadBytes; read > 16*mib {
+		t.Errorf("the rebuild of 1 MiB read %d bytes", read)
+	}
+	testkit.Check(t, lost.Start(t.Context()))
+	testkit.Eventually(t, time.Minute, "the old disk is empty", func() bool { return imageSpace(u.VolumeID(), lost) < mib })
+}
+
 func TestPreallocationOfCopies(t *testing.T) {
 	t.Parallel()
 	s := rig.Start(t, siteSpec(1, 1024*mib)).Servers[0]
