@@ -66,6 +66,7 @@ func (i *Image) uncover(e block.ExtentIndex) error {
 			return err
 		}
 	}
+	defer i.backlog.examine(x.rangeOf(e)) // to reserve its pages again
 	return i.sums.forget(e, true)
 }
 

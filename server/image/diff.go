@@ -126,6 +126,11 @@ func (i *Image) survey(off, length int64) ([]storedBlock, error) {
 	if err := file.Addresses(addresses, off); err != nil {
 		return nil, err
 	}
+	for _, r := range i.blankIn(wholeBlocks(off, length)) {
+		for at := r.Off; at < r.End; at += grain {
+			addresses[(at-off)/grain] = vfs.AddressZeros
+		}
+	}
 	for n, a := range addresses {
 		if blocks[n].address = a; !i.index.present(i.index.geometry.Extent(off + int64(n)*grain)) {
 			blocks[n].address = vfs.AddressUnknown

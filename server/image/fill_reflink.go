@@ -120,9 +120,10 @@ func (s *filling) search(list []relative, limit int, found func(relative)) (rest
 		}
 		if s.missing != before {
 			s.image.pieces.reflinks.Add(1)
-			list[0].holder.reflinks.Add(1)
+			span := wholeBlocks(s.Offset, s.Length)
+			list[0].holder.noteReflinkIn(span)
 			if h := list[0].chains.layers[list[0].id].history; h != nil {
-				h.noteReflink()
+				h.disk.place(h.id.source).noteReflinkIn(span)
 			}
 			found(list[0])
 		}

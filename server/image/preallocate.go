@@ -14,6 +14,10 @@ import (
 // PreallocateKey has the value "true" in the Description.Policy of a preallocated volume.
 const PreallocateKey = "preallocate"
 
+// unsharingSpare is the part of a disk that unsharing leaves free. A clone must not push the disk
+// over the high-water mark, beyond which the space belongs to writes and their saves.
+const unsharingSpare = 0.12
+
 // Preallocate takes one short step towards giving a volume's image all its blocks, and reports
 // whether it found work. The description replaces an older one that lacks the policy. placed lists
 // the volume's extent groups on this disk in order, and is called once for each desc.Version. Work
@@ -23,8 +27,8 @@ func (d *Disk) Preallocate(desc Description, placed func() []block.RunIndex) (wo
 	if desc.Version != h.backlog.version {
 		h.backlog.place(desc.Version, d.identity.Geometry, placed())
 	}
-	hasRoom := func() bool { return d.space.leaves(d.identity.Geometry.ExtentSize, relocationSpare) }
-	if !h.backlog.due(h.reflinks.Load(), hasRoom) {
+	hasRoom := func(spare float64) bool { return d.space.leaves(max(d.identity.Geometry.ExtentSize, pieceSize), spare) }
+	if !h.backlog.due(&h.reflinks, hasRoom) {
 		return false, nil
 	}
 	i, err := d.Image(desc.ID)
@@ -86,6 +90,9 @@ func (i *Image) preallocateNext() (err error) {
 // reserveExtent allocates the holes of an extent, and schedules the writes that it needs.
 func (i *Image) reserveExtent(e block.ExtentIndex, extent chain.Range) error {
 	m, err := i.measureExtent(e, extent)
+	if err == nil {
+		err = i.reserveSums(extent)
+	}
 	if err != nil || m.progress().Ready == extent.Len() {
 		return err
 	}
@@ -100,6 +107,28 @@ func (i *Image) reserveExtent(e block.ExtentIndex, extent chain.Range) error {
 	}
 	_, err = i.measureExtent(e, extent)
 	return err
+}
+
+// reserveSums allocates an extent's pages of head.sum, even while checksums are off.
+func (i *Image) reserveSums(extent chain.Range) error {
+	s := &i.sums
+	s.creating.Lock()
+	f, err := s.create()
+	s.creating.Unlock()
+	file, ok := f.(vfs.Preallocator)
+	if err != nil || !ok {
+		return i.disk.failOnIOError(err)
+	}
+	s.reserved.Store(true)
+	pages := chain.Range{Off: s.layout.page(extent.Off) * pageSize, End: (s.layout.page(extent.End-1) + 1) * pageSize}
+	if mapped, err := f.Mapped(pages.Off, pages.Len()); err != nil || mapped {
+		return err
+	}
+	err = i.usingSpace(pages.Len(), func() error { return file.Allocate(pages.Off, pages.Len()) })
+	if errors.Is(err, block.ErrUnsupported) {
+		return nil
+	}
+	return i.disk.failOnIOError(err)
 }
 
 // releaseExtent frees an extent that was never written, and belongs to other disks. A seal finds
@@ -143,6 +172,10 @@ func (i *Image) writeNextPiece(e block.ExtentIndex, extent chain.Range, off int6
 		return err
 	}
 	m, err := i.mapSpace(chain.Range{Off: off, End: up(end)})
+	if err == nil && len(m.shared) > 0 && !i.disk.space.leaves(sizeOf(m.shared), unsharingSpare) {
+		i.backlog.postponeUnsharing(extent)
+		return nil
+	}
 	if err == nil && m.progress().Ready < m.Len() {
 		err = i.usingSpace(m.Len()-m.progress().Reserved, func() error { return i.writePiece(m) })
 	}

@@ -2,6 +2,7 @@ package image
 
 import (
 	"sync"
+	"sync/atomic"
 
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image/internal/chain"
@@ -30,10 +31,11 @@ type backlog struct {
 
 	mu         sync.Mutex
 	current    bool   // otherwise, all extents must be examined
-	reflinks   uint64 // the holder's count at the last call of due
+	reflinks   uint64 // the part of the holder's count that the lists reflect
 	unexamined chain.Ranges
 	unwritten  chain.Ranges
 	postponed  chain.Ranges // for lack of space
+	shared     chain.Ranges // postponed for lack of space to unshare
 	extents    map[block.ExtentIndex]Preallocation
 	total      Preallocation // of extents
 }
@@ -51,18 +53,36 @@ func (b *backlog) place(version block.Version, g block.Geometry, runs []block.Ru
 }
 
 // due reports whether there is work. It calls hasRoom only if some is postponed.
-func (b *backlog) due(reflinks uint64, hasRoom func() bool) bool {
-	b.mu.Lock()
-	b.current, b.reflinks = b.current && b.reflinks == reflinks, reflinks
-	due, postponed := !b.current || len(b.unexamined)+len(b.unwritten) > 0, len(b.postponed) > 0
-	b.mu.Unlock()
-	if !postponed || !hasRoom() {
-		return due
-	}
+func (b *backlog) due(reflinks *atomic.Uint64, hasRoom func(spare float64) bool) bool {
+	b.resume(&b.postponed, func() bool { return hasRoom(relocationSpare) })
+	b.resume(&b.shared, func() bool { return hasRoom(unsharingSpare) })
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	b.unexamined, b.postponed = b.unexamined.Union(b.postponed), nil
-	return true
+	now := reflinks.Load()
+	b.current, b.reflinks = b.current && b.reflinks == now, now
+	return !b.current || len(b.unexamined)+len(b.unwritten) > 0
+}
+
+// resume queues a list of postponed work again, if there is room for it.
+func (b *backlog) resume(list *chain.Ranges, hasRoom func() bool) {
+	b.mu.Lock()
+	waiting := len(*list) > 0
+	b.mu.Unlock()
+	if waiting && hasRoom() {
+		b.mu.Lock()
+		defer b.mu.Unlock()
+		b.unexamined, *list = b.unexamined.Union(*list), nil
+	}
+}
+
+// noteReflinkIn counts a reflink within a range, so that preallocation examines only that range.
+func (h *holder) noteReflinkIn(r chain.Range) {
+	b := &h.backlog
+	b.mu.Lock()
+	h.reflinks.Add(1)
+	b.reflinks++
+	b.mu.Unlock()
+	b.examine(r)
 }
 
 // next returns where to work, after due has returned true. It takes an unexamined extent off the
@@ -71,7 +91,7 @@ func (b *backlog) next(g block.Geometry, size int64) (off int64, unexamined bool
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	if !b.current {
-		b.current, b.unexamined, b.unwritten, b.postponed = true, chain.Ranges{{End: size}}, nil, nil
+		b.current, b.unexamined, b.unwritten, b.postponed, b.shared = true, chain.Ranges{{End: size}}, nil, nil, nil
 	}
 	if len(b.unexamined) == 0 {
 		return b.unwritten[0].Off, false
@@ -115,6 +135,13 @@ func (b *backlog) postpone(r chain.Range) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	b.unwritten, b.postponed = b.unwritten.Without(chain.Ranges{r}), b.postponed.Union(chain.Ranges{r})
+}
+
+// postponeUnsharing is postpone for work that needs unsharingSpare.
+func (b *backlog) postponeUnsharing(r chain.Range) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	b.unwritten, b.shared = b.unwritten.Without(chain.Ranges{r}), b.shared.Union(chain.Ranges{r})
 }
 
 // record replaces an extent's progress.

@@ -310,3 +310,63 @@ func TestDataWithTheChecksumOfZerosIsNotBlank(t *testing.T) {
 		t.Errorf("the clone is blank in %v", blank)
 	}
 }
+
+func TestUnsharingStopsBelowTheHighWaterMark(t *testing.T) {
+	l := newThickLab(t, "xfs", Direct, 64<<20)
+	for off := int64(0); off < 64<<20; off += pieceSize {
+		testkit.Check(t, l.change(off))
+	}
+	l.finish()
+	snapshotOf(t, takeLogged(t, l.image, volB))
+	neighbour, before := l.file("neighbour"), testkit.Must(l.disk.Usage())
+	defer neighbour.Close()
+	testkit.Check(t, neighbour.ZeroRange(0, before.Available-before.Capacity*15/100))
+	for l.step() {
+	}
+	if now := testkit.Must(l.disk.Usage()); now.Available <= now.Capacity/10 {
+		t.Errorf("unsharing leaves %+v", now)
+	}
+	testkit.Check(t, neighbour.Truncate(0))
+	l.finish()
+}
+
+func TestBlankRangesAreUnchangedOutsideAChain(t *testing.T) {
+	l := newThickLab(t, "xfs", Direct, 32<<20)
+	testkit.Check(t, l.disk.Close())
+	config := l.mounted.config(Direct) // the lab's hooks hide the addresses
+	config.Geometry = agedGeometry
+	l.disk = l.mounted.open(config)
+	defer l.disk.Close()
+	l.image = openVerifying(t, l.disk, volA)
+	plain := snapshotOf(t, l.image)
+	l.finish()
+	testkit.Check(t, l.change(0))
+	now := takeLogged(t, l.image, volB)
+	if n, first := changedBlocks(t, plain, now), changes(t, plain, now)[0]; n > sumsPerPage || first != block.Changed {
+		t.Errorf("%d blocks changed, and the written one is %v", n, first)
+	}
+}
+
+func TestPreallocationReservesChecksumPages(t *testing.T) {
+	eachThickLab(t, 32<<20, func(t *testing.T, l *thickLab) {
+		l.finish()
+		s := &l.image.sums
+		if got, need := testkit.Must(s.allocated()), (s.layout.page(32<<20-1)+1)*pageSize; got < need {
+			t.Errorf("%s takes %d bytes, want %d", sumFile, got, need)
+		}
+	})
+}
+
+func TestFillOfARelativeQueuesOnlyItsRange(t *testing.T) {
+	l := newThickLab(t, "xfs", Direct, 136<<20)
+	testkit.Check(t, l.change(0))
+	l.finish()
+	takeLogged(t, l.image, volB)
+	for donor, id := range map[block.VolumeID]block.VolumeID{volA: volC, volB: volD} {
+		testkit.Must(summedImage(t, l.disk, id, pieceSize).Fill(fillOf(0, l.content[:grain]), []block.VolumeID{donor}))
+		if !l.step() || len(l.image.backlog.unexamined) > 0 {
+			t.Errorf("after the shared extent, %v are to be examined", l.image.backlog.unexamined)
+		}
+		l.finish()
+	}
+}

@@ -24,6 +24,7 @@ type sums struct {
 	// first pages of a bit of slot.paged.
 	file     atomic.Pointer[vfs.File]
 	creating turn
+	reserved atomic.Bool // preallocation may have given space to pages that are not stored
 	unsynced atomic.Bool
 	syncs    turn
 	named    bool // the file's name is known to be durable; guarded by syncs
@@ -313,7 +314,7 @@ func (s *sums) forget(e block.ExtentIndex, legacy bool) error {
 	s.discard(s.pagesOf(e))
 	defer s.discard(s.pagesOf(e)) // a snapshot may load pages meanwhile
 	f := s.file.Load()
-	if !s.index.uncovered(e, legacy) || f == nil {
+	if stored := s.index.uncovered(e, legacy); f == nil || !stored && !s.reserved.Load() {
 		return nil
 	}
 	return s.disk.failOnIOError(onlyIO((*f).PunchHole(s.layout.first(e)*pageSize, s.layout.perExtent*pageSize)))
