@@ -106,6 +106,7 @@ func (s *Service) commit(ctx context.Context, c *metapb.Command) (r metadata.Res
 	if c.Level >= metadata.LevelSecurity {
 		c.Actor = access.CallOf(ctx).Actor()
 	}
+	dropDeclinedPreallocation(c)
 	if err := metadata.Validate(c); err != nil {
 		return r, 0, fmt.Errorf("%w: %v", block.ErrUnsupported, err) // the client is newer; ErrFormat would blame stored data
 	}

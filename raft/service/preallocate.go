@@ -20,7 +20,8 @@ func mayReserve(v *metadata.View, c *metapb.Command) bool {
 	}
 	switch k := c.GetKind().(type) {
 	case *metapb.Command_CreateVolume:
-		return k.CreateVolume.GetPolicy().GetPreallocate() && !k.CreateVolume.GetSnapshot()
+		create := k.CreateVolume
+		return !create.GetSnapshot() && (create.GetPolicy().GetPreallocate() || preallocatedSource(v, create.GetSource()) != nil)
 	case *metapb.Command_ResizeVolume:
 		return preallocated(k.ResizeVolume.GetId())
 	case *metapb.Command_SetPolicy:
@@ -29,9 +30,38 @@ func mayReserve(v *metadata.View, c *metapb.Command) bool {
 	return false
 }
 
-// checkReservation refuses a preallocated volume that needs more space than before, and lacks it.
+// preallocatedSource returns the preallocated volume whose blocks a clone of a volume or snapshot
+// would share, or nil.
+func preallocatedSource(v *metadata.View, id string) *metapb.Volume {
+	vol, _, _ := query.VolumeByID(v, id)
+	for vol.GetSnapshot() {
+		vol, _, _ = query.VolumeByID(v, vol.GetSource().GetVolumeId())
+	}
+	if !vol.Preallocated() || vol.GetDeletion() != nil {
+		return nil
+	}
+	return vol
+}
+
+// dropDeclinedPreallocation removes an explicit "false" from a command whose level lacks the policy.
+// All volumes are thin at that level.
+func dropDeclinedPreallocation(c *metapb.Command) {
+	for _, p := range []*metapb.Policy{c.GetCreateVolume().GetPolicy(), c.GetSetPolicy().GetChanges()} {
+		if c.Level < metadata.LevelReplacement && p != nil && p.Preallocate != nil && !*p.Preallocate {
+			p.Preallocate = nil
+		}
+	}
+}
+
+// checkReservation refuses a new or changed volume if it, or its source, then lacks the space to
+// preallocate.
 func (s *Service) checkReservation(v *metadata.View, vol *metapb.Volume) error {
 	old := v.Volume(query.ID(vol.GetId()))
+	if source := preallocatedSource(v, vol.GetSource().GetVolumeId()); old == nil && source != nil {
+		if err := s.ledger(v, s.nodes.Topology(v)).CheckClone(source); err != nil {
+			return err
+		}
+	}
 	more := !old.Preallocated() || vol.GetWantedSize() > old.GetWantedSize() || vol.Wanted().NeedsMoreThan(old.Wanted())
 	if !vol.Preallocated() || !more {
 		return nil

@@ -3,6 +3,7 @@ package storagenode
 import (
 	"slices"
 
+	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -14,8 +15,7 @@ type preallocationRegistry struct{ server *Server }
 // state may lack extent groups, whose zeros the disks would then free.
 func (r preallocationRegistry) Preallocated(id block.VolumeID) bool {
 	s, view := r.server, r.server.machine.View()
-	return view.Volume(id).Preallocated() && view.Volume(id).GetRecovery() == nil &&
-		view.Node(s.Node).GetProcess() == s.process.String()
+	return takesSpace(view.Volume(id)) && view.Node(s.Node).GetProcess() == s.process.String()
 }
 
 func (r preallocationRegistry) RunsOn(id block.VolumeID, disk block.DiskID) (runs []block.RunIndex) {
@@ -26,4 +26,9 @@ func (r preallocationRegistry) RunsOn(id block.VolumeID, disk block.DiskID) (run
 		}
 	}
 	return runs
+}
+
+// takesSpace reports whether the disks should work on a volume's preallocation.
+func takesSpace(vol *metapb.Volume) bool {
+	return vol.Preallocated() && vol.GetRecovery() == nil && vol.GetDeletion() == nil
 }

@@ -10,6 +10,7 @@ import (
 	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
 )
 
 // Usage is the space that each image takes, as heartbeats reported it to this leader. See "Usage
@@ -110,10 +111,21 @@ func (u *Usage) Preallocation(volume, disk string) *metapb.Preallocation {
 }
 
 // Owned returns the bytes that a volume's image takes on a disk for itself, and whether the disk is
-// Known. Until a preallocation reports them, they are estimated by its charge.
-func (u *Usage) Owned(volume, disk string) (bytes int64, known bool) {
+// Known. Until a preallocation reports them, they are estimated: by its exclusive bytes if a
+// relative may have reflinks to it, and otherwise by its charge. Blocks that logged snapshots read
+// are not exclusive, but need no copy.
+func (u *Usage) Owned(v *metadata.View, volume, disk string) (bytes int64, known bool) {
 	if p := u.Preallocation(volume, disk); p != nil {
 		return p.GetReserved(), true
+	}
+	reflinked := func(id block.VolumeID) bool {
+		if detail := u.Detail(id.String(), disk); detail != nil {
+			return !detail.GetLogged()
+		}
+		return u.Used(id.String(), disk) > 0 && !v.Volume(id).GetSnapshot()
+	}
+	if u.Used(volume, disk) > 0 && slices.ContainsFunc(v.Relatives(query.ID(volume)), reflinked) {
+		return u.Detail(volume, disk).GetExclusive(), true
 	}
 	return u.Charged(volume, disk), u.Known(disk)
 }

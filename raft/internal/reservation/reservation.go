@@ -15,12 +15,26 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
+// limit is the part of a disk that preallocated volumes may fill. It leaves a margin to the points at
+// which their work stops: 88% for unsharing, and placement.HighWater for new extent groups.
+const limit = 0.85
+
+// An extent has a page of checksums for each sumSpan bytes; see server/image/CHECKSUMS.md.
+const sumPage, sumSpan = 4096, 3584 << 10
+
+// Tight reports whether a disk is so full that preallocation has stopped, or soon will.
+func Tight(d *metapb.Disk) bool { return placement.AboveHighWater(d) || belowLimit(d) < 0 }
+
+func belowLimit(d *metapb.Disk) int64 {
+	return int64(limit*float64(d.GetCapacity())) - (d.GetCapacity() - d.GetAvailable())
+}
+
 // Ledger is the leader's knowledge at one moment.
 type Ledger struct {
 	View     *metadata.View
 	Topology placement.Cell // with the disks' latest reports
 	// Owned returns the unshared bytes of a volume on a disk, if the disk has reported its images.
-	Owned func(volume, disk string) (bytes int64, known bool)
+	Owned func(v *metadata.View, volume, disk string) (bytes int64, known bool)
 }
 
 // Volumes returns the preallocated volumes. It scans all volumes.
@@ -56,7 +70,32 @@ func (l Ledger) Check(vol *metapb.Volume) error {
 	}
 	return fmt.Errorf("%w: %s cannot be preallocated with replicas %d: only %s fit without filling the disks beyond %.0f%%: "+
 		"add disks, free space, request a smaller size or turn preallocation off",
-		block.ErrNoSpace, block.FormatSize(vol.GetWantedSize()), p.GetReplicas(), block.FormatSize(fits), 100*placement.HighWater)
+		block.ErrNoSpace, block.FormatSize(vol.GetWantedSize()), p.GetReplicas(), block.FormatSize(fits), 100*limit)
+}
+
+// CheckClone returns ErrNoSpace unless a preallocated volume's disks have room to copy the blocks
+// that it shares with a new clone. The leader cannot tell data from zeros, so all blocks count.
+func (l Ledger) CheckClone(source *metapb.Volume) error {
+	owed, _ := l.debts(source.Wanted(), "")
+	shares, _ := Shares(l.View, source)
+	for disk, share := range shares {
+		owed[fileSystemOf(query.Disk(l.View, disk))] += share
+	}
+	for _, d := range l.Topology.Disks {
+		if lacks := owed[fileSystemOf(d)] - l.room(d); shares[d.GetId()] > 0 && lacks > 0 && !placement.Leaves(d) {
+			return fmt.Errorf("%w: preallocated volume %q must copy the blocks that it shares with a clone, "+
+				"which may fill disk %s of node %s beyond %.0f%%: free %s there, or turn preallocation off for volume %q",
+				block.ErrNoSpace, source.GetName(), d.GetPath(), d.GetNode(), 100*limit, block.FormatSize(lacks), source.GetName())
+		}
+	}
+	return nil
+}
+
+// room returns the bytes of data that fit on a disk with their checksums. It may be negative.
+func (l Ledger) room(d *metapb.Disk) int64 {
+	extent := l.View.Geometry().ExtentSize
+	sums := (extent + sumSpan - 1) / sumSpan * sumPage
+	return int64(float64(belowLimit(d)) * float64(extent) / float64(extent+sums))
 }
 
 // Capacity returns the room for new preallocated volumes, in a rack unless that is empty.
@@ -65,7 +104,7 @@ func (l Ledger) Capacity(p *metapb.Policy, rack string) placement.Capacity {
 }
 
 // capacity is Capacity as if one volume did not exist. It applies the formula for thin volumes to
-// the free space below the high-water mark, without overcommit.
+// the free space below the limit, without overcommit.
 func (l Ledger) capacity(p *metapb.Policy, rack, without string) placement.Capacity {
 	owed, unplaced := l.debts(p, without)
 	free := placement.Cell{Nodes: l.Topology.Nodes, Overcommit: 1}
@@ -73,10 +112,9 @@ func (l Ledger) capacity(p *metapb.Policy, rack, without string) placement.Capac
 		if !placement.OfType(d, p) || placement.Leaves(d) {
 			continue
 		}
-		own, _ := l.Owned(without, d.GetId())
+		own, _ := l.Owned(l.View, without, d.GetId())
 		d = proto.CloneOf(d)
-		used := d.Capacity - d.Available + owed[fileSystemOf(d)] - own
-		d.Capacity = max(0, int64(placement.HighWater*float64(d.Capacity))-used)
+		d.Capacity = max(0, l.room(d)-owed[fileSystemOf(d)]+own)
 		free.Disks = append(free.Disks, d)
 	}
 	return free.Capacity(unplaced, rack, int(p.GetReplicas()))
@@ -87,18 +125,18 @@ func (l Ledger) capacity(p *metapb.Policy, rack, without string) placement.Capac
 func (l Ledger) debts(p *metapb.Policy, without string) (owed map[string]int64, unplaced placement.Promises) {
 	owed, unplaced.Racks = map[string]int64{}, map[string]placement.Demand{}
 	for _, vol := range Volumes(l.View) {
-		if vol.GetId() == without {
+		if vol.GetId() == without || vol.GetDeletion() != nil {
 			continue
 		}
 		shares, rest := Shares(l.View, vol)
 		for disk, share := range shares {
-			if own, known := l.Owned(vol.GetId(), disk); known {
+			if own, known := l.Owned(l.View, vol.GetId(), disk); known {
 				owed[fileSystemOf(query.Disk(l.View, disk))] += max(0, share-own)
 			}
 		}
 		theirs, ours := vol.Wanted().GetDiskType(), p.GetDiskType()
 		switch rack, replicas := rackOf(vol), vol.Wanted().GetReplicas(); {
-		case vol.GetDeletion() != nil, theirs != "" && ours != "" && theirs != ours:
+		case theirs != "" && ours != "" && theirs != ours:
 		case rack == "":
 			unplaced.Free[replicas] += rest
 		default:

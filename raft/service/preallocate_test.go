@@ -1,0 +1,81 @@
+package service
+
+import (
+	"testing"
+
+	"github.com/gabion-storage/gabion/internal/testkit"
+	"github.com/gabion-storage/gabion/raft/metadata"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+func preallocate(on bool) *metapb.Policy { return &metapb.Policy{Preallocate: &on} }
+
+func (w *world) setPreallocate(name string, on bool) error {
+	return second(w.SetVolumePolicy(w.t.Context(), &metapb.SetVolumePolicyRequest{Volume: byName(name), Changes: preallocate(on)}))
+}
+
+// reportImages reports that the disk of filled has images of 1 GiB each.
+func (w *world) reportImages(available int64, details map[string]*metapb.ImageUsage) {
+	used := map[string]int64{}
+	for id := range details {
+		used[id] = gib
+	}
+	d := disk(1, 100*gib)
+	d.Available = available
+	testkit.Must(w.ReportDisks(w.t.Context(), &metapb.ReportDisksRequest{
+		Node: "n1", Disks: []*metapb.Disk{d}, UsageVersion: 1,
+		Contents: []*metapb.DiskContent{{DiskId: d.Id, Used: used, Details: details}},
+	}))
+}
+
+func TestThinCloneNeedsRoomForItsPreallocatedSource(t *testing.T) {
+	t.Parallel()
+	w, p := filled(t)
+	db := w.volume("db").Volume
+	testkit.Check(t, w.setPreallocate("db", true))
+	for _, source := range []string{db.Id, p.snapshotNow("db", "hourly", true)} {
+		clone := func(available int64) error {
+			w.reportImages(available, map[string]*metapb.ImageUsage{db.Id: {Exclusive: gib, Charged: gib}})
+			_, do := offline(w)
+			return do(&metapb.Command{Kind: &metapb.Command_CreateVolume{CreateVolume: &metapb.CreateVolume{
+				Id: numberedID(1, 1), Name: "clone", Source: source, Policy: db.Policy, Converge: true,
+			}}})
+		}
+		testkit.Check(t, clone(17*gib))
+		wantError(t, clone(15*gib+gib/2), block.ErrNoSpace, `turn preallocation off for volume "db"`)
+	}
+}
+
+func TestPreallocationCountsReflinkedBlocksAsMissing(t *testing.T) {
+	t.Parallel()
+	w, p := filled(t)
+	db, snapshot := w.volume("db").Volume.Id, p.snapshotNow("db", "hourly", true)
+	w.reportImages(15*gib+gib/2, map[string]*metapb.ImageUsage{db: {Charged: gib}, snapshot: {}})
+	wantError(t, w.setPreallocate("db", true), block.ErrNoSpace)
+	w.reportImages(15*gib+gib/2, map[string]*metapb.ImageUsage{db: {Charged: gib}, snapshot: {Logged: true}})
+	testkit.Check(t, w.setPreallocate("db", true))
+}
+
+func TestPreallocationLeavesAMarginAndRoomForChecksums(t *testing.T) {
+	t.Parallel()
+	w, _ := filled(t)
+	wantError(t, w.tryCreate("large", 85*gib-gib/16, preallocate(true)), block.ErrNoSpace, "85%")
+	testkit.Check(t, w.tryCreate("large", 84*gib, preallocate(true)))
+}
+
+func TestPreallocationCanBeDeclinedAtLevel10(t *testing.T) {
+	t.Parallel()
+	w := cloneWorld(t, metadata.LevelHealth)
+	create := func(name string, on bool) error {
+		return second(w.service.CreateVolume(t.Context(), &metapb.CreateVolumeRequest{Name: name, Size: gib, Policy: preallocate(on)}))
+	}
+	testkit.Check(t, create("thin", false))
+	testkit.Check(t, w.setPreallocate("thin", false))
+	testkit.Must(w.CutVolume(t.Context(), cloneOfDB("clone", true, preallocate(false))))
+	wantError(t, create("thick", true), block.ErrUnavailable, "upgrade")
+	for i, n := range []string{"1", "2", "3"} {
+		w.registerIn("r"+n, "n"+n, disk(i+1, 100*gib))
+	}
+	testkit.Check(t, create("thin", false)) // a retry after the upgrade
+}
