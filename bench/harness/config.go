@@ -41,7 +41,7 @@ type config struct {
 	progress                  io.Writer
 
 	rebuild, drain, scrub, group bool
-	backup, trim                 bool
+	backup, trim, preallocate    bool
 	limits, neighbour            bool
 	durability                   string
 	plots                        string
@@ -87,6 +87,7 @@ func parseFlags(args []string, diagnostics io.Writer) (config, error) {
 	f.BoolVar(&c.scrub, "scrub", false, "measure instead a scrub of scattered blocks against one of adjacent blocks, and a due scrub beside a client against an idle one")
 	f.BoolVar(&c.backup, "backup", false, "measure instead a full backup and its restore against restic's")
 	f.BoolVar(&c.trim, "trim", false, "measure instead reads beside the trim of a fragmented range against reads alone")
+	f.BoolVar(&c.preallocate, "preallocate", false, "measure instead first writes to a preallocated volume against overwrites of a filled one")
 	f.BoolVar(&c.limits, "limits", false, "measure instead how closely volumes follow their rate limits over 30 s")
 	f.BoolVar(&c.neighbour, "neighbour", false, "measure instead a volume's write latency beside a noisy neighbour on the disks in -dir")
 	f.StringVar(&c.durability, "durability", "write-through", "`policy` of the volumes of -limits and -neighbour: write-through or flush")
@@ -99,7 +100,7 @@ func parseFlags(args []string, diagnostics io.Writer) (config, error) {
 }
 
 func (c config) validate() error {
-	special := len(slices.DeleteFunc([]bool{c.rebuild, c.drain, c.scrub, c.trim, c.group, c.backup, c.limits || c.neighbour}, func(set bool) bool { return !set }))
+	special := len(slices.DeleteFunc([]bool{c.rebuild, c.drain, c.scrub, c.trim, c.preallocate, c.group, c.backup, c.limits || c.neighbour}, func(set bool) bool { return !set }))
 	switch {
 	case (c.plots == "") != (len(c.reports) == 0):
 		return errors.New("-plot needs saved files as arguments, and nothing else takes arguments")
@@ -112,9 +113,9 @@ func (c config) validate() error {
 	case c.diskSize != 0 && (c.diskSize < stateDiskSize || !canMount()):
 		return errors.New("-disk-size must be at least 512 MiB, and needs root and mkfs.xfs")
 	case (c.tls || c.selectsMixed()) && special > 0:
-		return errors.New("-rebuild, -drain, -scrub, -trim, -group, -backup, -limits and -neighbour do not support -tls or the case mixed")
+		return errors.New("-rebuild, -drain, -scrub, -trim, -preallocate, -group, -backup, -limits and -neighbour do not support -tls or the case mixed")
 	case special > 1:
-		return errors.New("-rebuild, -drain, -scrub, -trim, -group and -backup cannot be combined with each other, or with -limits or -neighbour")
+		return errors.New("-rebuild, -drain, -scrub, -trim, -preallocate, -group and -backup cannot be combined with each other, or with -limits or -neighbour")
 	case c.cases == agedCase && special == 0:
 		return c.validateAged()
 	case c.age != 0, c.writes != "", c.quick:

@@ -65,6 +65,9 @@ func run(ctx context.Context, c config, out io.Writer) (err error) {
 	if c.cases == agedCase {
 		return errors.Join(runAged(ctx, c, s, out), context.Cause(ctx))
 	}
+	if c.preallocate {
+		return errors.Join(runPreallocate(ctx, c, s), context.Cause(ctx))
+	}
 	if c.trim {
 		return errors.Join(runTrim(ctx, c, s), context.Cause(ctx))
 	}
