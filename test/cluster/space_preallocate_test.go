@@ -89,6 +89,7 @@ func TestPreallocationAfterARebuild(t *testing.T) {
 	awaitPreallocated(t, "db", c.Servers...)
 	successor := c.AddWith(t, cluster.Options{Rack: "r3"})
 	lost.Kill()
+	c.AwaitInSync(t, "db", 2) // a move that starts earlier cannot ask n3 for its holes, and reads its group
 	before := rig.DiskIO(t, s.Disks[0], c.Servers[1].Disks[0])
 	cli(t, s, "node", "drain", "n3")
 	awaitPreallocated(t, "db", s, c.Servers[1], successor)
