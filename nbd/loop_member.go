@@ -143,8 +143,7 @@ func (c *conn) readTurn(since, now time.Duration) {
 	rd.age.fresh(since)
 	m.leaves = rd.err != nil || rd.w >= maxTurn || c.tlsEnded() || !c.parseShallow()
 	if rd.compact(); rd.w == 0 { // the next connection gets the same buffer, which is in the CPU's cache
-		c.srv.pools.Put(rd.in)
-		rd.in = nil
+		c.releaseReadBuffer()
 	}
 }
 

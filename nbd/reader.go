@@ -229,16 +229,21 @@ func (c *conn) readDeadline(t time.Time) {
 	}
 }
 
+// releaseReadBuffer returns the read buffer to its pool, if the connection holds one.
+func (c *conn) releaseReadBuffer() {
+	if rd := &c.reader; rd.in != nil {
+		c.srv.pools.Put(rd.in)
+		rd.in = nil
+	}
+}
+
 // rest releases the memory that an idle connection does not need.
 func (c *conn) rest() {
 	rd := &c.reader
 	if rd.limited { // a partial TLS record turned out to hold no data
 		c.readDeadline(time.Time{})
 	}
-	if rd.in != nil {
-		c.srv.pools.Put(rd.in)
-		rd.in = nil
-	}
+	c.releaseReadBuffer()
 	c.mu.Lock()
 	c.idle = true
 	if c.arena != nil && c.arena.Refs == 0 {
@@ -386,8 +391,5 @@ func (rd *reader) drop(c *conn) {
 		c.recycle(r)
 	}
 	rd.batch = nil
-	if rd.in != nil {
-		c.srv.pools.Put(rd.in)
-		rd.in = nil
-	}
+	c.releaseReadBuffer()
 }
