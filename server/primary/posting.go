@@ -24,33 +24,33 @@ type posting struct {
 	next *posting
 }
 
-// roundPoster is a SyncPoster that can send requests together with those of other volumes.
+// roundPoster is a SyncPoster that may leave the sending to the end of a round, so that the
+// requests of many volumes travel together.
 type roundPoster interface {
-	// PostIn is Post if synced is nil, PostSync if written is nil, and otherwise PostThenSync. It may
-	// leave the sending to the end of the round, unless in is nil.
-	PostIn(in *round.Round, io *block.IO, written, synced block.Completion)
+	PostIn(in *round.Round, io *block.IO, c block.Completion)
+	PostSyncIn(in *round.Round, g block.Generation, c block.Completion)
+	PostThenSyncIn(in *round.Round, io *block.IO, written, synced block.Completion)
+}
+
+// joinsRound reports whether there is a round, and a replica can send in it.
+func joinsRound(m Member, in *round.Round) (roundPoster, bool) {
+	remote, ok := m.(roundPoster)
+	return remote, ok && in != nil
 }
 
 // post sends an IO to a remote replica, with its early sync if possible.
 func (l *lane) post(io *IO, in *round.Round) {
-	var synced block.Completion
-	if io.EarlySync && l.sync.chainTo(io) {
-		synced = &l.sync
-	}
-	send(io.Member, in, &io.IO, l.posting(io), synced)
-}
-
-// send is PostIn for any remote Member.
-func send(m Member, in *round.Round, io *block.IO, written, synced block.Completion) {
-	switch remote, ok := m.(roundPoster); {
-	case ok && in != nil:
-		remote.PostIn(in, io, written, synced)
-	case synced == nil:
-		m.(Poster).Post(io, written)
-	case written == nil:
-		m.(SyncPoster).PostSync(io.Generation, synced)
+	chained := io.EarlySync && l.sync.chainTo(io)
+	written := l.posting(io)
+	switch remote, joins := joinsRound(io.Member, in); {
+	case joins && chained:
+		remote.PostThenSyncIn(in, &io.IO, written, &l.sync)
+	case joins:
+		remote.PostIn(in, &io.IO, written)
+	case chained:
+		io.Member.(SyncPoster).PostThenSync(&io.IO, written, &l.sync)
 	default:
-		m.(SyncPoster).PostThenSync(io, written, synced)
+		io.Member.(Poster).Post(&io.IO, written)
 	}
 }
 

@@ -29,7 +29,6 @@ const quickSync = time.Millisecond
 type laneSync struct {
 	lane  *lane
 	run   func()      // call, bound once so that starting it does not allocate
-	io    block.IO    // carries the generation to a link
 	err   error       // the result, until it is reported
 	early atomic.Bool // the next call follows a local write, and so has work to do
 	quick atomic.Bool // the last such call took less than quickSync, and no slow one followed
@@ -39,11 +38,14 @@ type laneSync struct {
 func (y *laneSync) start(in *round.Round) {
 	v := y.lane.v
 	v.wg.Add(1)
-	if remote, ok := y.lane.cp.Member.(SyncPoster); ok && !v.armed(faultpoint.PrimaryFlush) {
-		y.io.Generation = v.core.Generation()
-		send(remote, in, &y.io, nil, y)
-	} else {
+	remote, posts := y.lane.cp.Member.(SyncPoster)
+	switch shared, joins := joinsRound(y.lane.cp.Member, in); {
+	case !posts || v.armed(faultpoint.PrimaryFlush):
 		go y.run()
+	case joins:
+		shared.PostSyncIn(in, v.core.Generation(), y)
+	default:
+		remote.PostSync(v.core.Generation(), y)
 	}
 }
 

@@ -163,7 +163,7 @@ func (c *Client) leave() {
 // happens on another goroutine, possibly before Post returns. Two goroutines may complete and
 // settle batches concurrently.
 func (c *Client) Post(io *block.IO, done block.Completion) {
-	c.PostIn(nil, io, done, nil)
+	c.PostIn(nil, io, done)
 }
 
 // requestFor returns the request for io, and its payload or read buffer.

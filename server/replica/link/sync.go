@@ -14,7 +14,7 @@ import (
 
 // PostSync starts an asynchronous Sync; see Post.
 func (c *Client) PostSync(g block.Generation, done block.Completion) {
-	c.post(request{op: opSync, generation: g}, nil, done)
+	c.PostSyncIn(nil, g, done)
 }
 
 // ChainsSyncs reports whether the server's release supports PostThenSync.
@@ -23,7 +23,7 @@ func (c *Client) ChainsSyncs() bool { return c.version >= chainVersion }
 // PostThenSync posts a write, and a sync that the replica begins when the write has succeeded or
 // failed. See Post.
 func (c *Client) PostThenSync(io *block.IO, written, synced block.Completion) {
-	c.PostIn(nil, io, written, synced)
+	c.PostThenSyncIn(nil, io, written, synced)
 }
 
 // checkChain is check for a request that a chained sync follows.

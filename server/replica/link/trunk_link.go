@@ -15,20 +15,24 @@ import (
 // rebindTime is how long a link stays without a trunk after a failure.
 const rebindTime = time.Second
 
-// PostIn is Post, PostSync or PostThenSync in a round of an event loop, or outside of one if in is
-// nil. Without written, it uses only the generation of io. In a round, small requests share a
-// connection with those of other volumes.
-func (c *Client) PostIn(in *round.Round, io *block.IO, written, synced block.Completion) {
+// PostIn is Post in a round of an event loop, or outside of one if in is nil. In a round, small
+// requests share a connection with those of other volumes.
+func (c *Client) PostIn(in *round.Round, io *block.IO, done block.Completion) {
 	r, data := requestFor(io)
-	switch {
-	case written == nil:
-		c.enqueueIn(in, nil, submission{request{op: opSync, generation: io.Generation}, nil, synced})
-	case synced == nil:
-		c.enqueueIn(in, r.checkWith(data), submission{r, data, written})
-	default:
-		r.flags |= flagSyncFollows
-		c.enqueueIn(in, c.checkChain(&r), submission{r, data, written}, submission{request{op: opChainedSync, generation: io.Generation}, nil, synced})
-	}
+	c.enqueueIn(in, r.checkWith(data), submission{r, data, done})
+}
+
+// PostSyncIn is PostSync in a round; see PostIn.
+func (c *Client) PostSyncIn(in *round.Round, g block.Generation, done block.Completion) {
+	c.enqueueIn(in, nil, submission{request{op: opSync, generation: g}, nil, done})
+}
+
+// PostThenSyncIn is PostThenSync in a round; see PostIn.
+func (c *Client) PostThenSyncIn(in *round.Round, io *block.IO, written, synced block.Completion) {
+	write, data := requestFor(io)
+	write.flags |= flagSyncFollows
+	sync := request{op: opChainedSync, generation: io.Generation}
+	c.enqueueIn(in, c.checkChain(&write), submission{write, data, written}, submission{sync, nil, synced})
 }
 
 // enqueueIn is enqueue that prefers the trunk in a round.

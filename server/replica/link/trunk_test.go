@@ -95,7 +95,7 @@ func inRound(c *Client, io *block.IO) *posted {
 	var in round.Round
 	defer in.End()
 	p := newPosted()
-	c.PostIn(&in, io, p, nil)
+	c.PostIn(&in, io, p)
 	return p
 }
 
@@ -127,7 +127,7 @@ func TestRoundSendsOnOneConnection(t *testing.T) {
 		var results []*posted
 		for i, c := range links {
 			results = append(results, newPosted(), newPosted())
-			c.PostIn(&in, filled(block.OpWrite, 4096, byte(i+1)), results[2*i], results[2*i+1])
+			c.PostThenSyncIn(&in, filled(block.OpWrite, 4096, byte(i+1)), results[2*i], results[2*i+1])
 		}
 		if got := outstanding(trunk); got != 2*n || b.Stats().Connections != n+1 {
 			t.Errorf("%d requests on the trunk, and %d connections for %d links", got, b.Stats().Connections, n)
@@ -159,7 +159,7 @@ func TestChainedSyncOnATrunkWaitsForItsWrite(t *testing.T) {
 	m, release := hungCopy(t, true)
 	c, other, synced := b.link(m), b.link(smallCopy(true)), newPosted()
 	var in round.Round
-	c.PostIn(&in, filled(block.OpWrite, 4096, 1), newPosted(), synced)
+	c.PostThenSyncIn(&in, filled(block.OpWrite, 4096, 1), newPosted(), synced)
 	in.End()
 	exchange(t, other, 1)
 	m.mu.Lock()
@@ -241,7 +241,7 @@ func TestClosedLinkLeavesItsTrunk(t *testing.T) {
 	sent := inRound(c, read)
 	exchange(t, other, 1)
 	var in round.Round
-	c.PostIn(&in, write, written, nil)
+	c.PostIn(&in, write, written)
 	c.Close()
 	write.Data[0] = 2
 	successor := smallCopy(false)
@@ -337,7 +337,7 @@ func TestTrunkAllocatesNothing(t *testing.T) {
 	c, io, p := newBundle(t).link(smallCopy(false)), filled(block.OpWrite, 4096, 1), newPosted()
 	var in round.Round
 	if n := testkit.SteadyAllocs(100, func() {
-		c.PostIn(&in, io, p, nil)
+		c.PostIn(&in, io, p)
 		in.End()
 		<-p.wake
 	}); n != 0 {
