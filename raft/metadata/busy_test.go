@@ -25,7 +25,7 @@ func TestSearchesForWorkVisitOnlyBusyVolumes(t *testing.T) {
 	for range v.Out() {
 		found++
 	}
-	for _, search := range []iter.Seq[*metapb.Volume]{v.Pending(), v.Reverting(), v.Loading(), v.Degraded()} {
+	for _, search := range []iter.Seq[*metapb.Volume]{v.Pending(), v.Reverting(), v.Loading(), v.Degraded(), v.Preallocated()} {
 		found += len(slices.Collect(search))
 	}
 	if found != 0 {

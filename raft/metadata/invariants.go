@@ -121,6 +121,8 @@ func checkVolumes(v *View) error {
 		return broken("the index of group snapshots does not match the volumes")
 	case !sameTree(sums.deleted, v.deleted):
 		return broken("the index of deleted volumes does not match the volumes")
+	case !sameTree(sums.preallocated, v.preallocated):
+		return broken("the index of preallocated volumes does not match the volumes")
 	case !sameTree(sums.busy, v.busy):
 		return broken("the index of busy volumes does not match the volumes")
 	case sums.totals.demand != v.totals.demand || !sameTree(sums.totals.pinned, v.totals.pinned) || !sameTree(sums.totals.typed, v.totals.typed):

@@ -1,6 +1,23 @@
 package metadata
 
-import "github.com/gabion-storage/gabion/raft/metapb"
+import (
+	"iter"
+
+	"github.com/gabion-storage/gabion/raft/metapb"
+)
+
+// Preallocated yields the preallocated volumes that are not deleted, in id order. Its cost does not
+// depend on the number of snapshots and thin volumes.
+func (v *View) Preallocated() iter.Seq[*metapb.Volume] { return values(v.preallocated) }
+
+// indexPreallocated adds, updates or drops a volume's entry in that index.
+func (d *draft) indexPreallocated(v *volume) {
+	if v.Preallocated() && !v.deleted() {
+		d.preallocated = d.preallocated.Set(v.id, v.Volume)
+	} else {
+		d.preallocated = d.preallocated.Delete(v.id)
+	}
+}
 
 func usesPreallocation(c *metapb.Command) bool {
 	return namesPreallocation(c.GetCreateVolume().GetPolicy()) || namesPreallocation(c.GetSetPolicy().GetChanges())

@@ -24,22 +24,23 @@ type View struct {
 	security  *metapb.Security          // nil while TLS is off
 	settings  *metapb.ClusterSettings   // nil until they change
 
-	nodes      *immutable.SortedMap[string, *metapb.Node]
-	disks      *immutable.SortedMap[block.DiskID, disk]
-	numbered   []block.DiskID // the disk with number n at n-1; only grows
-	volumes    *immutable.SortedMap[block.VolumeID, *volume]
-	names      *immutable.SortedMap[string, block.VolumeID]   // of exactly the volumes
-	busy       *immutable.SortedMap[block.VolumeID, *volume]  // exactly the volumes that are busy
-	deleted    *immutable.SortedMap[deletion, *metapb.Volume] // exactly the deleted volumes
-	descents   *immutable.SortedMap[descent, struct{}]        // of exactly the volumes with a source
-	groups     *immutable.SortedMap[string, block.VolumeID]   // of exactly the members of group snapshots
-	tombstones *immutable.SortedMap[block.VolumeID, uint64]
-	consumers  *immutable.SortedMap[string, *metapb.Consumer]
-	outages    *immutable.SortedMap[string, *metapb.Outage] // of the nodes that are recorded as down
-	events     ring
-	archive    archive // of the events that have left the ring
-	level      uint32  // the highest of the commands that made this state
-	totals     totals
+	nodes        *immutable.SortedMap[string, *metapb.Node]
+	disks        *immutable.SortedMap[block.DiskID, disk]
+	numbered     []block.DiskID // the disk with number n at n-1; only grows
+	volumes      *immutable.SortedMap[block.VolumeID, *volume]
+	names        *immutable.SortedMap[string, block.VolumeID]         // of exactly the volumes
+	busy         *immutable.SortedMap[block.VolumeID, *volume]        // exactly the volumes that are busy
+	deleted      *immutable.SortedMap[deletion, *metapb.Volume]       // exactly the deleted volumes
+	preallocated *immutable.SortedMap[block.VolumeID, *metapb.Volume] // exactly those, unless deleted
+	descents     *immutable.SortedMap[descent, struct{}]              // of exactly the volumes with a source
+	groups       *immutable.SortedMap[string, block.VolumeID]         // of exactly the members of group snapshots
+	tombstones   *immutable.SortedMap[block.VolumeID, uint64]
+	consumers    *immutable.SortedMap[string, *metapb.Consumer]
+	outages      *immutable.SortedMap[string, *metapb.Outage] // of the nodes that are recorded as down
+	events       ring
+	archive      archive // of the events that have left the ring
+	level        uint32  // the highest of the commands that made this state
+	totals       totals
 }
 
 // totals are sums over the volumes.

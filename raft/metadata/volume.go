@@ -91,6 +91,7 @@ func pinnedTo(p *metapb.Policy, rack string) string {
 func (d *draft) account(v *volume) {
 	d.indexBusy(v)
 	d.indexDeleted(v)
+	d.indexPreallocated(v)
 	d.joinFamily(v)
 	d.joinGroup(v)
 	d.addProvisioned(v.Volume, v.WantedSize)
@@ -251,6 +252,7 @@ func (d *draft) remove(v *volume) {
 	d.leaveFamily(v)
 	d.leaveGroup(v)
 	d.volumes, d.names, d.busy = d.volumes.Delete(v.id), d.names.Delete(v.Name), d.busy.Delete(v.id)
+	d.preallocated = d.preallocated.Delete(v.id)
 	d.deleted = d.deleted.Delete(v.deletion())
 	d.tombstones = d.tombstones.Set(v.id, d.index)
 	d.addProvisioned(v.Volume, -v.WantedSize)
@@ -296,5 +298,6 @@ func (d *draft) store(v *volume) *metapb.Volume {
 	d.volumes = d.volumes.Set(v.id, v)
 	d.indexBusy(v)
 	d.indexDeleted(v)
+	d.indexPreallocated(v)
 	return v.Volume
 }

@@ -56,9 +56,9 @@ func dropDeclinedPreallocation(c *metapb.Command) {
 // checkReservation refuses a new or changed volume if it, or its source, then lacks the space to
 // preallocate.
 func (s *Service) checkReservation(v *metadata.View, vol *metapb.Volume) error {
-	old := v.Volume(query.ID(vol.GetId()))
+	old, ledger := v.Volume(query.ID(vol.GetId())), s.ledger(v, s.nodes.Topology(v))
 	if source := preallocatedSource(v, vol.GetSource().GetVolumeId()); old == nil && source != nil {
-		if err := s.ledger(v, s.nodes.Topology(v)).CheckClone(source); err != nil {
+		if err := ledger.CheckClone(source); err != nil {
 			return err
 		}
 	}
@@ -66,7 +66,7 @@ func (s *Service) checkReservation(v *metadata.View, vol *metapb.Volume) error {
 	if !vol.Preallocated() || !more {
 		return nil
 	}
-	return s.ledger(v, s.nodes.Topology(v)).Check(vol)
+	return ledger.Check(vol)
 }
 
 // limitToFreeSpace reduces the room for thin volumes to that for volumes of a policy.

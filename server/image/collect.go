@@ -70,6 +70,14 @@ func (d *Disk) Images() []block.VolumeID {
 	return ids
 }
 
+// HasImage reports whether Images lists a volume. It never waits for the device.
+func (d *Disk) HasImage(id block.VolumeID) bool {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	h := d.holders[id]
+	return h != nil && h.exists.Load()
+}
+
 // Image opens a volume's image. Later calls return the same Image until it is closed. ErrNotFound:
 // this disk has no such image. ErrCorrupt, ErrFormat: it cannot be opened.
 func (d *Disk) Image(id block.VolumeID) (*Image, error) {

@@ -1,6 +1,7 @@
 package image
 
 import (
+	"github.com/gabion-storage/gabion/internal/base/sumpage"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/internal/crc32c"
 )
@@ -10,12 +11,12 @@ const (
 	sumFile        = "head.sum"
 	sumSector      = 512 // bytes that a device writes atomically
 	sectorsPerPage = pageSize / sumSector
-	sumsPerSector  = 112
-	sumsPerPage    = sectorsPerPage * sumsPerSector
+	sumsPerPage    = pageSpan / grain
+	sumsPerSector  = sumsPerPage / sectorsPerPage
 	sumsAt         = 8 // in a sector
 	statesAt       = sumsAt + 4*sumsPerSector
-	pageSpan       = sumsPerPage * grain // bytes of data that a page covers
-	pagedBits      = 32                  // width of slot.paged
+	pageSpan       = sumpage.Span // bytes of data that a page covers
+	pagedBits      = 32           // width of slot.paged
 	// maxExtentPages is the number of pages of the largest extent.
 	maxExtentPages = (block.MaxExtentSize + pageSpan - 1) / pageSpan
 )
@@ -76,7 +77,7 @@ func (e entry) describe(b *block.Inspected) {
 
 // sumPage is a page of head.sum, in its stored form. Each sector is valid on its own, so that a torn
 // write loses nothing that was durable.
-type sumPage [pageSize]byte
+type sumPage [sumpage.Size]byte
 
 func (p *sumPage) sector(k int) *sumsSector { return (*sumsSector)(p[k*sumSector:]) }
 
@@ -155,7 +156,7 @@ type sumLayout struct {
 }
 
 func newSumLayout(g block.Geometry) sumLayout {
-	pages := (g.ExtentSize + pageSpan - 1) / pageSpan
+	pages := sumpage.PerExtent(g.ExtentSize)
 	return sumLayout{Geometry: g, perExtent: pages, perBit: (pages + pagedBits - 1) / pagedBits}
 }
 

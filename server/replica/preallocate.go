@@ -19,8 +19,8 @@ const (
 
 // PreallocationRegistry tells the disks what to preallocate. Its methods must not block.
 type PreallocationRegistry interface {
-	// Preallocated reports whether a volume has the policy.
-	Preallocated(block.VolumeID) bool
+	// Preallocated lists the volumes that have the policy, in a new slice.
+	Preallocated() []block.VolumeID
 	// RunsOn lists a volume's extent groups on a disk, in order.
 	RunsOn(block.VolumeID, block.DiskID) []block.RunIndex
 }
@@ -71,7 +71,7 @@ func (s *Store) preallocated(d *image.Disk) []block.VolumeID {
 	if s.cfg.Preallocation == nil {
 		return nil
 	}
-	return slices.DeleteFunc(d.Images(), func(id block.VolumeID) bool { return !s.cfg.Preallocation.Preallocated(id) })
+	return slices.DeleteFunc(s.cfg.Preallocation.Preallocated(), func(id block.VolumeID) bool { return !d.HasImage(id) })
 }
 
 // preallocations returns the progress of those volumes.

@@ -11,11 +11,19 @@ import (
 // metadata.
 type preallocationRegistry struct{ server *Server }
 
-// Preallocated is false until the local state includes this process's registration. An earlier
+// Preallocated is empty until the local state includes this process's registration. An earlier
 // state may lack extent groups, whose zeros the disks would then free.
-func (r preallocationRegistry) Preallocated(id block.VolumeID) bool {
+func (r preallocationRegistry) Preallocated() (ids []block.VolumeID) {
 	s, view := r.server, r.server.machine.View()
-	return takesSpace(view.Volume(id)) && view.Node(s.Node).GetProcess() == s.process.String()
+	if view.Node(s.Node).GetProcess() != s.process.String() {
+		return nil
+	}
+	for vol := range view.Preallocated() {
+		if id, err := block.ParseUUID(vol.GetId()); err == nil && takesSpace(vol) {
+			ids = append(ids, block.VolumeID{UUID: id})
+		}
+	}
+	return ids
 }
 
 func (r preallocationRegistry) RunsOn(id block.VolumeID, disk block.DiskID) (runs []block.RunIndex) {

@@ -15,7 +15,7 @@ func (d *diagnoser) preallocationConditions(disks []*metapb.Disk) []*metapb.Cond
 	if !slices.ContainsFunc(disks, reservation.Tight) {
 		return nil
 	}
-	list := d.listVolumes(causeKey{kind: notReserved}, false, slices.Values(reservation.Volumes(d.View)), d.preallocationCondition)
+	list := d.listVolumes(causeKey{kind: notReserved}, false, d.View.Preallocated(), d.preallocationCondition)
 	return list.volumeConditions(metapb.Condition_WARNING, "also short of space to preallocate", "Add disks, or free space.")
 }
 

@@ -8,6 +8,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/gabion-storage/gabion/internal/base/sumpage"
 	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
@@ -18,9 +19,6 @@ import (
 // limit is the part of a disk that preallocated volumes may fill. It leaves a margin to the points at
 // which their work stops: 88% for unsharing, and placement.HighWater for new extent groups.
 const limit = 0.85
-
-// An extent has a page of checksums for each sumSpan bytes; see server/image/CHECKSUMS.md.
-const sumPage, sumSpan = 4096, 3584 << 10
 
 // Tight reports whether a disk is so full that preallocation has stopped, or soon will.
 func Tight(d *metapb.Disk) bool { return placement.AboveHighWater(d) || belowLimit(d) < 0 }
@@ -35,11 +33,6 @@ type Ledger struct {
 	Topology placement.Cell // with the disks' latest reports
 	// Owned returns the unshared bytes of a volume on a disk, if the disk has reported its images.
 	Owned func(v *metadata.View, volume, disk string) (bytes int64, known bool)
-}
-
-// Volumes returns the preallocated volumes. It scans all volumes.
-func Volumes(v *metadata.View) []*metapb.Volume {
-	return v.Select(metadata.Position{}, 0, (*metapb.Volume).Preallocated)
 }
 
 // Shares returns the bytes of a volume's extent groups by disk id, and the bytes of those that are
@@ -94,7 +87,7 @@ func (l Ledger) CheckClone(source *metapb.Volume) error {
 // room returns the bytes of data that fit on a disk with their checksums. It may be negative.
 func (l Ledger) room(d *metapb.Disk) int64 {
 	extent := l.View.Geometry().ExtentSize
-	sums := (extent + sumSpan - 1) / sumSpan * sumPage
+	sums := sumpage.PerExtent(extent) * sumpage.Size
 	return int64(float64(belowLimit(d)) * float64(extent) / float64(extent+sums))
 }
 
@@ -124,8 +117,8 @@ func (l Ledger) capacity(p *metapb.Policy, rack, without string) placement.Capac
 // replicas that have a disk, and as promises for the others that may compete with a policy.
 func (l Ledger) debts(p *metapb.Policy, without string) (owed map[string]int64, unplaced placement.Promises) {
 	owed, unplaced.Racks = map[string]int64{}, map[string]placement.Demand{}
-	for _, vol := range Volumes(l.View) {
-		if vol.GetId() == without || vol.GetDeletion() != nil {
+	for vol := range l.View.Preallocated() {
+		if vol.GetId() == without {
 			continue
 		}
 		shares, rest := Shares(l.View, vol)
