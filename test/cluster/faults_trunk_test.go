@@ -105,3 +105,28 @@ func TestTrunksIsolateVolumes(t *testing.T) {
 	})
 	load.Stop(t)
 }
+
+// The network silently drops the packets of busy trunks. The volumes advance meanwhile, lose no
+// write, and use trunks again afterwards.
+func TestTrunksSurvivePartitions(t *testing.T) {
+	if !ownNetwork(t) {
+		return
+	}
+	c := rig.Start(t, rig.Spec{Namespaces: true, Overrides: crowd.WithLoops(1)})
+	n1, n2, n3 := c.Servers[0], c.Servers[1], c.Servers[2]
+	load := crowd.Start(t, c, c.Follow)
+	load.AwaitTrunks(t, n2, n3)
+	partition := func(s *cluster.Server) func(*testing.T) {
+		return func(t *testing.T) {
+			c.AwaitVoters(t)
+			testkit.Check(t, s.In.Cut())
+			load.Advance(t)
+			testkit.Check(t, s.In.Mend())
+			load.AwaitInSync(t, 3)
+			load.MoveTo(t, n1)
+			load.AwaitTrunks(t, n2, n3)
+		}
+	}
+	inOrder(t, []step{{"secondary", partition(n3)}, {"primary", partition(n1)}})
+	load.Stop(t)
+}

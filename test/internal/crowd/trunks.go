@@ -42,14 +42,18 @@ func (c *Crowd) AwaitTrunks(t testing.TB, to ...*cluster.Server) {
 	}
 }
 
-var socketLine = regexp.MustCompile(`^\d+\s+\d+\s+(\S+).* bytes_acked:(\d+)`)
+var socketLine = regexp.MustCompile(`^\d+\s+\d+\s+\S+\s+(\S+).* bytes_received:(\d+)`)
 
 // sentTo returns the bytes that each connection has sent to a replica port, by source address.
 func sentTo(t testing.TB, s *cluster.Server) map[string]int64 {
 	t.Helper()
 	testkit.Need(t, "ss")
-	out, err := exec.CommandContext(t.Context(), "ss", "--no-header", "--oneline", "--tcp", "--numeric", "--info",
-		"state", "established", "dst", fmt.Sprintf("%s:%d", s.Host(), s.Ports.Replica)).Output()
+	args := []string{"ss", "--no-header", "--oneline", "--tcp", "--numeric", "--info",
+		"state", "established", "src", fmt.Sprintf("%s:%d", s.Host(), s.Ports.Replica)}
+	if s.In != nil {
+		args = append([]string{"nsenter", "--net", "--target", strconv.Itoa(s.In.Namespace()), "--"}, args...)
+	}
+	out, err := exec.CommandContext(t.Context(), args[0], args[1:]...).Output()
 	testkit.Check(t, err)
 	sent := map[string]int64{}
 	for line := range strings.Lines(string(out)) {
