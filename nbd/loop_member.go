@@ -153,7 +153,10 @@ func (c *conn) parseShallow() bool {
 	for rd := &c.reader; rd.w-rd.r >= wire.RequestSize; {
 		input := rd.in.Data[rd.r:rd.w]
 		h, ok := wire.ParseRequest(input)
-		if !ok || len(rd.batch) == maxShallow || h.Length > maxSmall || h.Command == wire.CmdBlockStatus || c.check(h) != nil {
+		if !ok || len(rd.batch) == maxShallow || h.Length > maxSmall || h.Command == wire.CmdBlockStatus {
+			return false
+		}
+		if !inside(h, c.size) || c.check(h) != nil { // beyond that size, check may block
 			return false
 		}
 		if h.Command != protocol.TRANSMISSION_TYPE_REQUEST_WRITE {

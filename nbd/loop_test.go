@@ -252,6 +252,30 @@ func TestMemberFollowsAHandover(t *testing.T) {
 	}
 }
 
+// Only the Device knows whether the volume has grown, and during a handover there is none to ask.
+func TestHandoverOfAMemberStallsNoOther(t *testing.T) {
+	var newest atomic.Pointer[block.Stream]
+	var hold atomic.Bool
+	reopening, resume := make(chan struct{}), make(chan struct{})
+	c := serveCrowd(t, func(cfg *nbd.Config, _ *served) {
+		cfg.Exports = wrapped{cfg.Exports, func(d block.Device, s block.Stream) block.Device {
+			if newest.Store(&s); hold.Swap(false) {
+				close(reopening)
+				<-resume
+			}
+			return d
+		}}
+	})
+	defer close(resume)
+	other, moved := c.member(t), c.member(t)
+	hold.Store(true)
+	(*newest.Load()).(interface{ Reopen() }).Reopen()
+	<-reopening
+	moved.write(1, size, block4k(5))
+	c.awaitMembers(t, 1)
+	other.flush()
+}
+
 // A write that waited in a socket for the loop is not executed if its client may have resent it.
 func TestLoopKeepsTheHoldUpRule(t *testing.T) {
 	for _, k := range []struct{ resends, hangsUp, suspended, large bool }{

@@ -225,12 +225,10 @@ func (c *conn) check(h wire.Request) error {
 	return nil
 }
 
-// within checks the bounds, against the size that the Device has now.
+// within checks the bounds, against the size that the Device has now. Beyond the last known size,
+// it waits for a handover to end.
 func (c *conn) within(h wire.Request) bool {
-	inside := func(size int64) bool {
-		return h.Offset <= uint64(size) && uint64(h.Length) <= uint64(size)-h.Offset
-	}
-	if inside(c.size) {
+	if inside(h, c.size) {
 		return true
 	}
 	dev, device := c.use()
@@ -244,5 +242,9 @@ func (c *conn) within(h wire.Request) bool {
 		// the real size.
 		c.size = max(c.size, size)
 	}
-	return inside(size)
+	return inside(h, size)
+}
+
+func inside(h wire.Request, size int64) bool {
+	return h.Offset <= uint64(size) && uint64(h.Length) <= uint64(size)-h.Offset
 }
