@@ -47,7 +47,19 @@ func (f *osFile) ReadAt(p []byte, off int64) (int, error) {
 	return done, nil
 }
 
-func (f *osFile) WriteAt(p []byte, off int64) (int, error) {
+func (f *osFile) WriteAt(p []byte, off int64) (n int, err error) {
+	if !f.direct || len(p) <= maxPooled {
+		return f.writeAll(p, off)
+	}
+	// On ext4, a direct write to a hole keeps the inode locked until the device has finished.
+	err = f.exclusively(func() (err error) {
+		n, err = f.writeAll(p, off)
+		return err
+	})
+	return n, err
+}
+
+func (f *osFile) writeAll(p []byte, off int64) (int, error) {
 	done := 0
 	for done < len(p) {
 		n, err := unix.Pwrite(f.fd, p[done:], off+int64(done))

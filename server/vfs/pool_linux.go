@@ -1,6 +1,9 @@
 package vfs
 
-import "sync"
+import (
+	"slices"
+	"sync"
+)
 
 // maxPooled is the most data of one file that shares an io_submit with other files, in bytes.
 const maxPooled = 256 << 10
@@ -34,10 +37,21 @@ func (p *pool) join(q *queue) bool {
 	return true
 }
 
+// leaveIfBusy gives a queue its own goroutine if it has outgrown the pool since it joined.
+func (q *queue) leaveIfBusy() bool {
+	if q.bytes <= maxPooled {
+		return false
+	}
+	q.locks.Unlock()
+	go q.run()
+	return true
+}
+
 func (p *pool) submit() {
 	r, call := p.ring, pooledCalls.Get().(*pooled)
 	r.mu.Lock()
 	call.queues, p.waiting = p.waiting, call.queues
+	call.queues = slices.DeleteFunc(call.queues, (*queue).leaveIfBusy)
 	for _, q := range call.queues {
 		call.list = append(call.list, q.posted...)
 		q.posted, q.bytes = q.posted[:0], 0

@@ -83,3 +83,18 @@ func TestLockedOrBusyFileSubmitsAlone(t *testing.T) {
 		return nil
 	}))
 }
+
+func TestFileThatGrowsBusyLeavesThePool(t *testing.T) {
+	files, p, calls := heldPool(t, testkit.Must(OS{}.OpenDir(t.TempDir())), 2)
+	busy, alone := files[0], make(chan struct{}, 1)
+	busy.writes.run = func() { alone <- struct{}{}; busy.writes.submit() }
+	results := []outcome{startWrite(t, busy, DirectAlign), startWrite(t, busy, 2*maxPooled), startWrite(t, files[1], DirectAlign)}
+	<-calls
+	p.submit()
+	for _, done := range results {
+		testkit.Check(t, <-done)
+	}
+	if len(alone) == 0 {
+		t.Error("the large write has shared the call")
+	}
+}
