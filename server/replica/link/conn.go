@@ -431,6 +431,7 @@ func (c *conn) room(n int) {
 // flush sends the reader's buffered replies and submits the posted requests, which may block. It is
 // called before the reader waits for the client.
 func (c *conn) flush() {
+	c.round.End() // its requests hold the fences of many volumes, and the peer may block the send
 	c.send(&c.out)
 	c.submit()
 }
