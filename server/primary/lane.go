@@ -18,6 +18,8 @@ type lane struct {
 	work func() // runWorker, bound once so that starting it does not allocate
 	sync laneSync
 
+	reserving sync.Mutex // held while a reservation waits for the disk
+
 	mu      sync.Mutex
 	queue   []*IO // pending from index head
 	head    int

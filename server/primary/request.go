@@ -28,9 +28,7 @@ func (v *volume) run(op *Op, s *scratch) {
 	v.spawn(func(s *scratch) {
 		failed, err := 0, v.hit(faultpoint.PrimaryWrite)
 		if err == nil {
-			v.reserving.Lock()
 			failed, err = reserve(op, true)
-			v.reserving.Unlock()
 		}
 		v.write(op, failed, err, s)
 	})
@@ -74,12 +72,7 @@ var errMustWait = errors.New("reserving space would wait for a disk")
 func reserve(op *Op, wait bool) (failed int, err error) {
 	for i := range op.IOs {
 		io := &op.IOs[i]
-		if quick, ok := io.Member.(quickReserver); wait || !ok {
-			err = io.Member.Reserve(&io.IO)
-		} else if !quick.TryReserve(&io.IO) {
-			err = errMustWait
-		}
-		if err != nil {
+		if err = io.Copy.Tag.(*lane).reserve(io, wait); err != nil {
 			for j := range i {
 				op.IOs[j].Member.Release(&op.IOs[j].IO)
 			}
@@ -87,6 +80,21 @@ func reserve(op *Op, wait bool) (failed int, err error) {
 		}
 	}
 	return 0, nil
+}
+
+// reserve reserves space for one IO. Only one thread of a lane waits for its disk.
+func (l *lane) reserve(io *IO, wait bool) error {
+	switch quick, mayWait := io.Member.(quickReserver); {
+	case !mayWait:
+		return io.Member.Reserve(&io.IO)
+	case quick.TryReserve(&io.IO):
+		return nil
+	case !wait:
+		return errMustWait
+	}
+	l.reserving.Lock()
+	defer l.reserving.Unlock()
+	return io.Member.Reserve(&io.IO)
 }
 
 // write starts the IOs of a mutation, unless reserve has returned an error.

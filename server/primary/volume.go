@@ -21,7 +21,6 @@ type volume struct {
 	cancel      context.CancelFunc
 	scratchPool sync.Pool      // of *scratch
 	wg          sync.WaitGroup // every goroutine of this volume
-	reserving   sync.Mutex     // limits the threads that wait for a disk to reserve space
 
 	mu     sync.Mutex
 	core   *Core
