@@ -119,19 +119,32 @@ func (l *logged) zeros(set chain.Ranges) (chain.Ranges, error) {
 	if err != nil || len(likely) == 0 {
 		return holes, err
 	}
-	buf := l.image.disk.loggedDigests.get()
-	defer l.image.disk.loggedDigests.put(buf)
 	for _, r := range likely {
-		for part := range r.Split(bounceSize) {
-			if p := (*buf)[:part.Len()]; l.read(p, part.Off) == nil { // otherwise it counts as data
-				holes = holes.Union(zerosIn(p, part.Off))
-			}
+		for part := range r.Split(block.MaxFill) {
+			holes = holes.Union(l.intactZeros(part))
 		}
 	}
 	return holes, nil
 }
 
-// likelyZeros returns the blocks of a set for which a preallocated base has no checksum but 0.
+// intactZeros reads a range, and returns its undamaged blocks of zeros. It ignores the checksum
+// mode, which only a seal sets. A block that cannot be read counts as data.
+func (l *logged) intactZeros(r chain.Range) (zeros chain.Ranges) {
+	blocks, free := chain.NewBlocks(r)
+	defer free()
+	set := chain.Ranges{r}
+	if l.history.borrow(func(b chain.Base) error { return l.layer.Read(b, blocks, set) }) != nil {
+		return nil
+	}
+	for off := range set.Blocks {
+		if content, found := blocks.At(off); mayBeHole(found.Condition) && allZeros(content) {
+			zeros.Add(wholeBlocks(off, grain))
+		}
+	}
+	return zeros
+}
+
+// likelyZeros returns the blocks of a set for which a preallocated base has the trusted checksum 0.
 func (l *logged) likelyZeros(set chain.Ranges) (likely chain.Ranges, err error) {
 	if len(set) == 0 {
 		return nil, nil
@@ -141,7 +154,7 @@ func (l *logged) likelyZeros(set chain.Ranges) (likely chain.Ranges, err error) 
 		for n := 0; ok && from.image.preallocated.Load() && err == nil && n < len(set); n++ {
 			err = from.image.sums.each(set[n].Off, set[n].End, false, func(p *cachedPage) error {
 				p.entries(set[n].Off, set[n].End, func(at int64, e entry) {
-					if e.sum == 0 {
+					if e == (entry{}) {
 						likely.Add(wholeBlocks(at, grain))
 					}
 				})
