@@ -176,7 +176,7 @@ func (s *filling) apply(zeros block.BlockSet, relatives []block.VolumeID) error 
 	if err := s.punch(zeros); err != nil {
 		return err
 	}
-	if i.disk.reflink && len(relatives) > 0 && !s.missing.Empty() && !i.preallocated.Load() {
+	if i.disk.reflink && len(relatives) > 0 && !s.missing.Empty() && i.mayShare(s.Offset) {
 		defer i.disk.sharing.lock(i.id, relatives, s.Offset, s.Length)()
 		if err := s.share(relatives); err != nil {
 			return err

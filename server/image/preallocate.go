@@ -57,6 +57,12 @@ func (i *Image) adoptPolicy(d Description) {
 	}
 }
 
+// mayShare reports whether a fill may take blocks from relatives. A preallocated image keeps its own
+// blocks, but has none in a migrating extent.
+func (i *Image) mayShare(off int64) bool {
+	return !i.preallocated.Load() || i.index.moving(i.index.geometry.Extent(off))
+}
+
 func (i *Image) preallocateNext() (err error) {
 	i.moves.Lock()
 	defer i.moves.Unlock()

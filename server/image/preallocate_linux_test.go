@@ -239,8 +239,10 @@ func TestPreallocationWithoutChecksums(t *testing.T) {
 	testkit.Check(t, errors.Join(l.change(0), l.change(12<<20)))
 	l.erase(block.OpTrim, false, 0, 8<<20)
 	written := l.finish()
-	if data := changedBlocks(t, nil, takeLogged(t, l.image, volB)); data != 1 || written != 8<<20 {
-		t.Errorf("%d blocks have data, and %d bytes were zeroed again", data, written)
+	snapshot := takeLogged(t, l.image, volB)
+	l.read.Store(0)
+	if data := changes(t, nil, snapshot)[12<<20/grain]; data != block.Changed || l.read.Load() > 0 || written != 8<<20 {
+		t.Errorf("the data is %v, the comparison read %d bytes, and %d were zeroed again", data, l.read.Load(), written)
 	}
 }
 
@@ -369,4 +371,37 @@ func TestFillOfARelativeQueuesOnlyItsRange(t *testing.T) {
 		}
 		l.finish()
 	}
+}
+
+// A comparison opens a snapshot without a seal, and so without its checksum mode.
+func TestDamagedBlocksAreNotTakenForZeros(t *testing.T) {
+	l := newThickLab(t, "xfs", Direct, 8<<20)
+	l.finish()
+	testkit.Check(t, errors.Join(l.change(0), l.change(grain)))
+	tamper(t, l.image, 0, vfs.AlignedBuffer(2*grain))
+	testkit.Check(t, verdict(l.image, block.CondemnBlind, grain, 0))
+	snapshot := takeLogged(t, l.image, volB)
+	l.erase(block.OpZero, false, 0, grain) // the log gets the damaged block, and the base the checksum 0
+	snapshot.logged.verifies.Store(false)
+	if got := changes(t, nil, snapshot)[:2]; got[0] != block.Changed || got[1] != block.Changed {
+		t.Errorf("the damaged blocks are %v", got)
+	}
+}
+
+func TestPreallocatedImageSharesBlocksOnlyWhileTheyArrive(t *testing.T) {
+	l := newThickLab(t, "xfs", Direct, 8<<20)
+	l.finish()
+	copy(l.content, fill(7, 2*grain))
+	testkit.Check(t, do(summedImage(t, l.disk, volB, pieceSize), put(1, 0, l.content[:2*grain])))
+	sharedByAFill := func() int64 {
+		testkit.Must(l.image.Fill(fillOf(0, l.content[:2*grain]), []block.VolumeID{volB}))
+		return sizeOf(testkit.Must(l.image.mapSpace(chain.Range{End: pieceSize})).shared)
+	}
+	resync, runs := sharedByAFill(), allRuns(l.image)
+	testkit.Check(t, errors.Join(l.image.Settle(1, nil, runs), l.image.Arrive(1, runs)))
+	if rebuild := sharedByAFill(); resync != 0 || rebuild != 2*grain {
+		t.Errorf("a resync shares %d bytes, and a rebuild %d", resync, rebuild)
+	}
+	testkit.Check(t, l.image.Settle(1, runs, nil))
+	l.finish()
 }

@@ -15,6 +15,8 @@ const (
 	preallocateEvery = time.Second
 	// preallocateBurst is the work between two rests. Most steps are shorter than a sleep can be.
 	preallocateBurst = 5 * time.Millisecond
+	// rebuildGap bridges the time between two moves of one rebuild.
+	rebuildGap = 5 * time.Second
 )
 
 // PreallocationRegistry tells the disks what to preallocate. Its methods must not block.
@@ -23,6 +25,8 @@ type PreallocationRegistry interface {
 	Preallocated() []block.VolumeID
 	// RunsOn lists a volume's extent groups on a disk, in order.
 	RunsOn(block.VolumeID, block.DiskID) []block.RunIndex
+	// Rebuilding reports whether a disk is receiving a lost replica of any volume.
+	Rebuilding(block.DiskID) bool
 }
 
 // preallocateLoop gives preallocated volumes their blocks; see image/PREALLOCATION.md.
@@ -30,17 +34,20 @@ func (s *Store) preallocateLoop(ctx context.Context, sl *slot) {
 	if s.cfg.Preallocation == nil || s.cfg.Describe == nil {
 		return
 	}
-	for wait.Sleep(ctx, preallocateEvery) {
-		for more := true; more; {
-			d := s.current(sl)
-			more = d != nil && s.preallocateRound(d, yieldTo(ctx, &sl.neighbours))
+	var resumeAt time.Time
+	for more := false; more || wait.Sleep(ctx, preallocateEvery); {
+		d := s.current(sl)
+		ids := s.preallocated(d)
+		if len(ids) > 0 && s.cfg.Preallocation.Rebuilding(d.ID()) { // the lost data needs the space first
+			resumeAt = time.Now().Add(rebuildGap)
 		}
+		more = time.Now().After(resumeAt) && s.preallocateRound(d, ids, yieldTo(ctx, &sl.neighbours))
 	}
 }
 
-// preallocateRound lets a disk's images take turns for a while, and reports whether to go on.
-func (s *Store) preallocateRound(d *image.Disk, rest func() bool) bool {
-	ids, running := s.preallocated(d), true
+// preallocateRound lets some images of a disk take turns for a while, and reports whether to go on.
+func (s *Store) preallocateRound(d *image.Disk, ids []block.VolumeID, rest func() bool) bool {
+	running := true
 	for began := time.Now(); len(ids) > 0 && time.Since(began) < preallocateEvery; {
 		ids = slices.DeleteFunc(ids, func(id block.VolumeID) bool {
 			if !running || !s.preallocateSome(d, id) {
@@ -66,9 +73,9 @@ func (s *Store) preallocateSome(d *image.Disk, id block.VolumeID) bool {
 	return more
 }
 
-// preallocated lists the volumes on a disk that have the policy.
+// preallocated lists the volumes on a disk that have the policy. The disk may be nil.
 func (s *Store) preallocated(d *image.Disk) []block.VolumeID {
-	if s.cfg.Preallocation == nil {
+	if s.cfg.Preallocation == nil || d == nil {
 		return nil
 	}
 	return slices.DeleteFunc(s.cfg.Preallocation.Preallocated(), func(id block.VolumeID) bool { return !d.HasImage(id) })

@@ -100,6 +100,36 @@ func TestPreallocationAfterARebuild(t *testing.T) {
 	testkit.Eventually(t, time.Minute, "the old disk is empty", func() bool { return imageSpace(u.VolumeID(), lost) < mib })
 }
 
+// The volume takes over half of each disk, so a rebuild that counted its space twice would not fit.
+func TestPreallocationAfterAReplacementWithoutASpare(t *testing.T) {
+	t.Parallel()
+	c := &site{rig.Start(t, siteSpec(3, 512*mib))}
+	c.AwaitVoters(t)
+	s := c.Servers[0]
+	u := volume(t, s, "db", "240MiB", "--replicas", "3", "--preallocate")
+	conn := c.Follow(t, u)
+	testkit.Check(t, conn.WriteDurable(page(1), 0))
+	awaitPreallocated(t, "db", c.Servers...)
+	w := rig.StartWriter(t, conn, rig.Load{Offsets: rig.Scatter(0, 240*mib, 32), Rate: 50, ReadBack: true})
+	for _, name := range []string{"first", "second"} {
+		w.Await(t, 32)
+		cli(t, s, "snapshot", "create", "db", name)
+	}
+
+	replaced := c.Primary(t, "db")
+	replaced.Kill()
+	erase(t, replaced, "data")
+	for _, path := range testkit.Must(filepath.Glob(filepath.Join(replaced.Disks[0], "*"))) {
+		testkit.Check(t, os.RemoveAll(path))
+	}
+	replaced.Join, replaced.Flags = strings.Join(c.Addresses(), ","), append(replaced.Flags, "--readmit")
+	ready(t, replaced)
+	c.awaitHealthy(t)
+	w.Stop(t) // a disk with clients writes its zeros eight times slower
+	awaitPreallocated(t, "db", c.Servers...)
+	(&racks{c.Cluster, u}).identical(t)
+}
+
 func TestPreallocationOfCopies(t *testing.T) {
 	t.Parallel()
 	s := rig.Start(t, siteSpec(1, 1024*mib)).Servers[0]

@@ -36,6 +36,16 @@ func (r preallocationRegistry) RunsOn(id block.VolumeID, disk block.DiskID) (run
 	return runs
 }
 
+func (r preallocationRegistry) Rebuilding(disk block.DiskID) bool {
+	name := disk.String()
+	for _, move := range r.server.machine.View().Moves() {
+		if move.GetToDisk() == name && move.GetReason() == metapb.Move_REBUILD {
+			return true
+		}
+	}
+	return false
+}
+
 // takesSpace reports whether the disks should work on a volume's preallocation.
 func takesSpace(vol *metapb.Volume) bool {
 	return vol.Preallocated() && vol.GetRecovery() == nil && vol.GetDeletion() == nil
