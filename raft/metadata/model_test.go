@@ -191,7 +191,7 @@ func (m *model) apply(c *metapb.Command) error {
 	case *metapb.Command_CreateVolume:
 		return m.create(k.CreateVolume, c.Level)
 	case *metapb.Command_ResizeVolume:
-		return m.resize(k.ResizeVolume)
+		return m.resize(k.ResizeVolume, c.Level)
 	case *metapb.Command_DeleteVolume:
 		v := m.volumes[k.DeleteVolume.Id]
 		if v != nil {
@@ -379,7 +379,7 @@ func (m *model) provision(v *modelVolume) error {
 	switch {
 	case usable < int(v.replicas) && v.pin() == "":
 		return block.ErrPrecondition
-	case online < int(v.replicas) || !v.snapshot && !m.fits(v, v.wanted):
+	case online < int(v.replicas) || !v.snapshot && !m.fits(m.capacityByNode(), v, v.wanted):
 		return block.ErrNoSpace
 	}
 	return nil
@@ -498,14 +498,35 @@ func (m *model) count(rack string) (usable, online int) {
 	return usable, online
 }
 
-// fits checks every set of nodes: the data that must be placed on it may not exceed its capacity.
-func (m *model) fits(extra *modelVolume, bytes int64) bool {
+func (m *model) capacityByNode() map[string]int64 {
 	capacity := map[string]int64{}
 	for _, d := range m.disks {
 		if d.node != "" && d.state != metapb.Disk_FAILED && !d.drained {
 			capacity[d.node] += d.capacity
 		}
 	}
+	return capacity
+}
+
+// mayGrow is fits, but from level 11 on, one missing node counts as much as the largest other one.
+func (m *model) mayGrow(v *modelVolume, bytes int64, level uint32) bool {
+	capacity, largest, missing := m.capacityByNode(), "", int(v.replicas)
+	for _, n := range slices.Sorted(maps.Keys(capacity)) {
+		if v.pin() == "" || m.nodes[n].rack == v.pin() {
+			if missing--; capacity[n] >= capacity[largest] {
+				largest = n
+			}
+		}
+	}
+	if level >= LevelReplacement && missing == 1 && largest != "" {
+		m.nodes["stand-in"], capacity["stand-in"] = m.nodes[largest], capacity[largest]
+		defer delete(m.nodes, "stand-in")
+	}
+	return m.fits(capacity, v, bytes)
+}
+
+// fits checks every set of nodes: the data that must be placed on it may not exceed its capacity.
+func (m *model) fits(capacity map[string]int64, extra *modelVolume, bytes int64) bool {
 	names := slices.Sorted(maps.Keys(capacity))
 	all := m.left(capacity, map[string]bool{})
 	for set := range 1 << len(names) {
@@ -574,7 +595,7 @@ func (m *model) left(capacity map[string]int64, absent map[string]bool) map[stri
 	return left
 }
 
-func (m *model) resize(c *metapb.ResizeVolume) error {
+func (m *model) resize(c *metapb.ResizeVolume, level uint32) error {
 	v := m.volumes[c.Id]
 	switch {
 	case v == nil:
@@ -591,7 +612,7 @@ func (m *model) resize(c *metapb.ResizeVolume) error {
 		return block.ErrReadOnly
 	case len(m.cuts(c.Id)) > 0:
 		return block.ErrUnavailable
-	case !m.fits(v, c.Size-v.wanted):
+	case !m.mayGrow(v, c.Size-v.wanted, level):
 		return block.ErrNoSpace
 	}
 	v.wanted = c.Size

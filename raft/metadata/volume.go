@@ -179,8 +179,11 @@ func (d *draft) grow(v *volume, size int64) (*metapb.Volume, error) {
 	if err := d.checkNoPendingClones(v, block.ErrUnavailable); err != nil {
 		return nil, err
 	}
-	more := size - v.WantedSize
-	if err := d.placementView().CheckGrowth(d.Promises(), v.Wanted(), pinnedTo(v.Policy, v.Rack), more); err != nil {
+	more, topology, rack := size-v.WantedSize, d.placementView(), pinnedTo(v.Policy, v.Rack)
+	if d.at >= LevelReplacement { // the volume can allocate while a disk awaits its replacement
+		topology = topology.WithStandIn(v.Wanted(), rack)
+	}
+	if err := topology.CheckGrowth(d.Promises(), v.Wanted(), rack, more); err != nil {
 		return nil, fmt.Errorf("growing volume %q: %w", v.Name, err)
 	}
 	next := v.changed()

@@ -79,3 +79,35 @@ func TestPreallocationCanBeDeclinedAtLevel10(t *testing.T) {
 	}
 	testkit.Check(t, create("thin", false)) // a retry after the upgrade
 }
+
+func TestPreallocationNeedsRoomWhereTheVolumeIs(t *testing.T) {
+	t.Parallel()
+	w, _ := filled(t)
+	w.register("n2", disk(2, 100*gib))
+	w.reportImages(15*gib+gib/2, nil)
+	wantError(t, w.setPreallocate("db", true), block.ErrNoSpace, "of node n1")
+	w.reportImages(17*gib, nil)
+	testkit.Check(t, w.setPreallocate("db", true))
+}
+
+func TestPreallocatedVolumeGrowsWhileADiskIsReplaced(t *testing.T) {
+	t.Parallel()
+	for name, lose := range map[string]func(*world, *metapb.Disk){
+		"failed":  func(w *world, d *metapb.Disk) { d.State = metapb.Disk_FAILED; w.beat(d) },
+		"swapped": func(w *world, d *metapb.Disk) { testkit.Check(w.t, w.service.commitRemoval(w.t.Context(), d.Id, true)) },
+	} {
+		t.Run(name, func(t *testing.T) {
+			w, d := clusterOf(t, 3)
+			id := w.createCopies("db", 3).Id
+			w.serve(id, "n1", d...).commit(d...)
+			testkit.Check(t, w.setPreallocate("db", true))
+			lose(w, d[2])
+			_, do := offline(w)
+			grow := func(size int64) error {
+				return do(&metapb.Command{Kind: &metapb.Command_ResizeVolume{ResizeVolume: &metapb.ResizeVolume{Id: id, Size: size}}})
+			}
+			wantError(t, grow(d[0].Capacity*9/10), block.ErrNoSpace, "85%")
+			testkit.Check(t, grow(d[0].Capacity/2))
+		})
+	}
+}

@@ -103,12 +103,15 @@ func TestReplaceADeadDiskInPlace(t *testing.T) {
 			testkit.Eventually(t, time.Minute, "the disk has failed", func() bool { return strings.Contains(cli(t, n1, "disk", "list"), "failed") })
 			mentions(t, cliRefuses(t, n1, 1, "disk", "replace", "n3:"+path), "not a mount point", "repeat the command")
 			replace := advised(t, n1, "If it is broken, mount an empty file system in its place", "disk replace") // so it was not removed
+			cli(t, n1, "volume", "resize", "v", "--size", "192MiB")
+			writeNoise(t, r, 2, 191*mib, 192*mib)
 
 			system(t, "mount", "--bind", rig.Mount(t, "xfs", rig.SmallestXFS), path)
 			mentions(t, cli(t, n1, append(replace, "-o", "json")...), `"type": "gold"`)
 			t.Logf("rebuilt after %v", c.awaitHealthy(t))
 			holdsNoise(t, path)
 			verifyNoise(t, r, 1, 0, 8*mib)
+			verifyNoise(t, r, 2, 191*mib, 192*mib)
 		})
 	}
 }

@@ -56,32 +56,61 @@ func runBytes(v *metadata.View, vol *metapb.Volume, run block.RunIndex) int64 {
 
 // Check returns ErrNoSpace unless a new or changed volume fits beside all others.
 func (l Ledger) Check(vol *metapb.Volume) error {
-	p := vol.Wanted()
-	fits := l.capacity(p, rackOf(vol), vol.GetId()).Available
-	if vol.GetWantedSize() <= fits {
+	p, old := vol.Wanted(), l.View.Volume(query.ID(vol.GetId()))
+	free, unplaced := l.free(p, vol.GetId())
+	if old != nil && old.Wanted().GetReplicas() == p.GetReplicas() {
+		free = free.WithStandIn(p, rackOf(vol))
+	}
+	if fits := free.Capacity(unplaced, rackOf(vol), int(p.GetReplicas())).Available; vol.GetWantedSize() > fits {
+		return fmt.Errorf("%w: %s cannot be preallocated with replicas %d: only %s fit without filling the disks beyond %.0f%%: "+
+			"add disks, free space, request a smaller size or turn preallocation off",
+			block.ErrNoSpace, block.FormatSize(vol.GetWantedSize()), p.GetReplicas(), block.FormatSize(fits), 100*limit)
+	}
+	if old.Preallocated() {
 		return nil
 	}
-	return fmt.Errorf("%w: %s cannot be preallocated with replicas %d: only %s fit without filling the disks beyond %.0f%%: "+
-		"add disks, free space, request a smaller size or turn preallocation off",
-		block.ErrNoSpace, block.FormatSize(vol.GetWantedSize()), p.GetReplicas(), block.FormatSize(fits), 100*limit)
+	return l.checkPlaced(vol)
+}
+
+// checkPlaced returns ErrNoSpace unless a thin volume's extent groups can be filled where they are.
+func (l Ledger) checkPlaced(vol *metapb.Volume) error {
+	missing, _ := Shares(l.View, vol)
+	for disk, share := range missing {
+		own, _ := l.Owned(l.View, vol.GetId(), disk)
+		missing[disk] = max(0, share-own)
+	}
+	if d, lacks := l.overfilled(vol.Wanted(), missing); d != nil {
+		return fmt.Errorf("%w: volume %q cannot be preallocated without filling disk %s of node %s beyond %.0f%%: "+
+			"free %s there, or drain the disk", block.ErrNoSpace, vol.GetName(), d.GetPath(), d.GetNode(), 100*limit, block.FormatSize(lacks))
+	}
+	return nil
 }
 
 // CheckClone returns ErrNoSpace unless a preallocated volume's disks have room to copy the blocks
 // that it shares with a new clone. The leader cannot tell data from zeros, so all blocks count.
 func (l Ledger) CheckClone(source *metapb.Volume) error {
-	owed, _ := l.debts(source.Wanted(), "")
 	shares, _ := Shares(l.View, source)
-	for disk, share := range shares {
-		owed[fileSystemOf(query.Disk(l.View, disk))] += share
-	}
-	for _, d := range l.Topology.Disks {
-		if lacks := owed[fileSystemOf(d)] - l.room(d); shares[d.GetId()] > 0 && lacks > 0 && !placement.Leaves(d) {
-			return fmt.Errorf("%w: preallocated volume %q must copy the blocks that it shares with a clone, "+
-				"which may fill disk %s of node %s beyond %.0f%%: free %s there, or turn preallocation off for volume %q",
-				block.ErrNoSpace, source.GetName(), d.GetPath(), d.GetNode(), 100*limit, block.FormatSize(lacks), source.GetName())
-		}
+	if d, lacks := l.overfilled(source.Wanted(), shares); d != nil {
+		return fmt.Errorf("%w: preallocated volume %q must copy the blocks that it shares with a clone, "+
+			"which may fill disk %s of node %s beyond %.0f%%: free %s there, or turn preallocation off for volume %q",
+			block.ErrNoSpace, source.GetName(), d.GetPath(), d.GetNode(), 100*limit, block.FormatSize(lacks), source.GetName())
 	}
 	return nil
+}
+
+// overfilled returns a disk that lacks room for its debts plus more bytes, by disk id, or nil.
+func (l Ledger) overfilled(p *metapb.Policy, more map[string]int64) (disk *metapb.Disk, lacks int64) {
+	owed, _ := l.debts(p, "")
+	for id, bytes := range more {
+		owed[fileSystemOf(query.Disk(l.View, id))] += bytes
+	}
+	for _, d := range l.Topology.Disks {
+		stays := !placement.Leaves(d) && d.GetState() != metapb.Disk_FAILED
+		if lacks = owed[fileSystemOf(d)] - l.room(d); more[d.GetId()] > 0 && lacks > 0 && stays {
+			return d, lacks
+		}
+	}
+	return nil, 0
 }
 
 // room returns the bytes of data that fit on a disk with their checksums. It may be negative.
@@ -93,12 +122,13 @@ func (l Ledger) room(d *metapb.Disk) int64 {
 
 // Capacity returns the room for new preallocated volumes, in a rack unless that is empty.
 func (l Ledger) Capacity(p *metapb.Policy, rack string) placement.Capacity {
-	return l.capacity(p, rack, "")
+	free, unplaced := l.free(p, "")
+	return free.Capacity(unplaced, rack, int(p.GetReplicas()))
 }
 
-// capacity is Capacity as if one volume did not exist. It applies the formula for thin volumes to
-// the free space below the limit, without overcommit.
-func (l Ledger) capacity(p *metapb.Policy, rack, without string) placement.Capacity {
+// free returns the inputs of the capacity formula for thin volumes, as if one volume did not exist.
+// A disk's capacity is its free space below the limit, without overcommit.
+func (l Ledger) free(p *metapb.Policy, without string) (placement.Cell, placement.Promises) {
 	owed, unplaced := l.debts(p, without)
 	free := placement.Cell{Nodes: l.Topology.Nodes, Overcommit: 1}
 	for _, d := range l.Topology.Disks {
@@ -110,7 +140,7 @@ func (l Ledger) capacity(p *metapb.Policy, rack, without string) placement.Capac
 		d.Capacity = max(0, l.room(d)-owed[fileSystemOf(d)]+own)
 		free.Disks = append(free.Disks, d)
 	}
-	return free.Capacity(unplaced, rack, int(p.GetReplicas()))
+	return free, unplaced
 }
 
 // debts returns what all preallocated volumes but one will yet take: by file system for the
