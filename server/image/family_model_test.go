@@ -108,7 +108,7 @@ func (f *familyModel) use(v *modelVolume, do func(*Image) error) (err error) {
 	}
 	if err == nil && f.preallocates && v.source == nil {
 		for n := f.random.IntN(40); n > 0 && err == nil; n-- {
-			_, err = f.disk.Preallocate(preallocatedDescription(v.id), v.runs)
+			_, err = f.disk.Preallocate(preallocatedDescription(v.id), true, v.runs)
 		}
 	}
 	if err != nil {

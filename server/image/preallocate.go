@@ -21,13 +21,17 @@ const unsharingSpare = 0.12
 // Preallocate takes one short step towards giving a volume's image all its blocks, and reports
 // whether it found work. The description replaces an older one that lacks the policy. placed lists
 // the volume's extent groups on this disk in order, and is called once for each desc.Version. Work
-// that lacks space waits until the disk has some. The disk's owner makes one call at a time.
-func (d *Disk) Preallocate(desc Description, placed func() []block.RunIndex) (worked bool, err error) {
+// that needs space waits until the disk has some, and takeSpace is set. The disk's owner makes one
+// call at a time.
+func (d *Disk) Preallocate(desc Description, takeSpace bool, placed func() []block.RunIndex) (worked bool, err error) {
 	h := d.place(desc.ID)
 	if desc.Version != h.backlog.version {
 		h.backlog.place(desc.Version, d.identity.Geometry, placed())
 	}
-	hasRoom := func(spare float64) bool { return d.space.leaves(max(d.identity.Geometry.ExtentSize, pieceSize), spare) }
+	h.backlog.takeSpace = takeSpace
+	hasRoom := func(spare float64) bool {
+		return takeSpace && d.space.leaves(max(d.identity.Geometry.ExtentSize, pieceSize), spare)
+	}
 	if !h.backlog.due(&h.reflinks, hasRoom) {
 		return false, nil
 	}
@@ -161,9 +165,9 @@ func (i *Image) measureExtent(e block.ExtentIndex, extent chain.Range) (spaceMap
 	return m, err
 }
 
-// usingSpace calls use, which takes n bytes of the disk, unless that would leave too little.
+// usingSpace calls use, which takes n bytes of the disk, if the step may take that much.
 func (i *Image) usingSpace(n int64, use func() error) error {
-	if n > 0 && !i.disk.space.takeLeaving(n, relocationSpare) {
+	if n > 0 && (!i.backlog.takeSpace || !i.disk.space.takeLeaving(n, relocationSpare)) {
 		return fmt.Errorf("disk %s: %w", i.disk.name, block.ErrNoSpace)
 	}
 	defer i.disk.space.give(n, true)

@@ -25,9 +25,10 @@ func (d *Disk) Preallocation(id block.VolumeID) Preallocation {
 // backlog is the remaining work of an image's preallocation. It outlives the open image, so that a
 // finished one can stay closed. In the zero value, all extents are still to be examined.
 type backlog struct {
-	// The volume's extent groups on this disk, as of a version. Only Disk.Preallocate uses them.
-	placed  chain.Ranges
-	version block.Version
+	// Only Disk.Preallocate uses these.
+	placed    chain.Ranges // the volume's extent groups on this disk, as of version
+	version   block.Version
+	takeSpace bool // the current step may do so
 
 	mu         sync.Mutex
 	current    bool   // otherwise, all extents must be examined

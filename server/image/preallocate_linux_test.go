@@ -61,7 +61,7 @@ func (l *thickLab) onImage(see func(vfstest.Op)) {
 }
 
 func (l *thickLab) step() bool {
-	return testkit.Must(l.disk.Preallocate(preallocatedDescription(volA), func() []block.RunIndex { return allRuns(l.image) }))
+	return testkit.Must(l.disk.Preallocate(preallocatedDescription(volA), true, func() []block.RunIndex { return allRuns(l.image) }))
 }
 
 // finish runs all steps, checks the result, and returns the bytes that they wrote.
@@ -206,6 +206,17 @@ func TestPreallocationWaitsForSpace(t *testing.T) {
 	l.finish()
 }
 
+func TestPreallocationThatMayTakeNoSpaceStillMeasures(t *testing.T) {
+	l := newThickLab(t, "xfs", Direct, 8<<20)
+	testkit.Check(t, l.change(0))
+	for testkit.Must(l.disk.Preallocate(preallocatedDescription(volA), false, func() []block.RunIndex { return allRuns(l.image) })) {
+	}
+	if got := l.disk.Preallocation(volA).Reserved; got < grain || got > pieceSize {
+		t.Errorf("%d bytes are reserved, want only those of one write", got)
+	}
+	l.finish()
+}
+
 func TestZerosDoNotBloatSnapshots(t *testing.T) {
 	eachThickLab(t, 32<<20, func(t *testing.T, l *thickLab) {
 		testkit.Check(t, l.change(0))
@@ -279,7 +290,7 @@ func TestPreallocationFreesGroupsThatArePlacedElsewhere(t *testing.T) {
 	testkit.Check(t, l.change(64<<20))
 	l.finish()
 	moved := preallocatedDescription(volA)
-	for moved.Version++; testkit.Must(l.disk.Preallocate(moved, func() []block.RunIndex { return nil })); {
+	for moved.Version++; testkit.Must(l.disk.Preallocate(moved, true, func() []block.RunIndex { return nil })); {
 	}
 	hasContent(t, l.disk, volA, l.content)
 	if took := testkit.Must(l.image.dataAllocated()); took != 8<<20 {

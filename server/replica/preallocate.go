@@ -41,16 +41,16 @@ func (s *Store) preallocateLoop(ctx context.Context, sl *slot) {
 		if len(ids) > 0 && s.cfg.Preallocation.Rebuilding(d.ID()) { // the lost data needs the space first
 			resumeAt = time.Now().Add(rebuildGap)
 		}
-		more = time.Now().After(resumeAt) && s.preallocateRound(d, ids, yieldTo(ctx, &sl.neighbours))
+		more = s.preallocateRound(d, ids, time.Now().After(resumeAt), yieldTo(ctx, &sl.neighbours))
 	}
 }
 
 // preallocateRound lets some images of a disk take turns for a while, and reports whether to go on.
-func (s *Store) preallocateRound(d *image.Disk, ids []block.VolumeID, rest func() bool) bool {
+func (s *Store) preallocateRound(d *image.Disk, ids []block.VolumeID, takeSpace bool, rest func() bool) bool {
 	running := true
 	for began := time.Now(); len(ids) > 0 && time.Since(began) < preallocateEvery; {
 		ids = slices.DeleteFunc(ids, func(id block.VolumeID) bool {
-			if !running || !s.preallocateSome(d, id) {
+			if !running || !s.preallocateSome(d, id, takeSpace) {
 				return true
 			}
 			running = rest()
@@ -61,12 +61,12 @@ func (s *Store) preallocateRound(d *image.Disk, ids []block.VolumeID, rest func(
 }
 
 // preallocateSome works on an image for one burst, and reports whether work may be left.
-func (s *Store) preallocateSome(d *image.Disk, id block.VolumeID) bool {
+func (s *Store) preallocateSome(d *image.Disk, id block.VolumeID, takeSpace bool) bool {
 	desc, more := s.cfg.Describe(id)
 	placed := func() []block.RunIndex { return s.cfg.Preallocation.RunsOn(id, d.ID()) }
 	for began := time.Now(); more && time.Since(began) < preallocateBurst; {
 		var err error
-		if more, err = d.Preallocate(desc, placed); err != nil {
+		if more, err = d.Preallocate(desc, takeSpace, placed); err != nil {
 			s.cfg.Log.Debug("cannot preallocate; will retry", "volume_id", id.String(), "disk_id", d.ID().String(), "err", err)
 		}
 	}

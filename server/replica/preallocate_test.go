@@ -10,19 +10,17 @@ import (
 	"github.com/gabion-storage/gabion/server/image"
 )
 
-// thickVolumes is a PreallocationRegistry that counts the volumes on which a disk begins to work.
+// thickVolumes is a PreallocationRegistry with one volume on the disk, and one elsewhere.
 type thickVolumes struct {
 	local, remote block.VolumeID
 	rebuilding    atomic.Bool
-	begun         atomic.Int64
 }
 
 func (r *thickVolumes) Preallocated() []block.VolumeID { return []block.VolumeID{r.local, r.remote} }
 func (r *thickVolumes) Rebuilding(block.DiskID) bool   { return r.rebuilding.Load() }
 
 func (r *thickVolumes) RunsOn(block.VolumeID, block.DiskID) []block.RunIndex {
-	r.begun.Add(1)
-	return nil
+	return []block.RunIndex{0}
 }
 
 func TestPreallocationWaitsForARebuild(t *testing.T) {
@@ -31,7 +29,10 @@ func TestPreallocationWaitsForARebuild(t *testing.T) {
 		r := &thickVolumes{local: v.ID, remote: volume().ID}
 		n.cfg.Preallocation = r
 		n.cfg.Describe = func(id block.VolumeID) (image.Description, bool) {
-			return image.Description{ID: id, Size: v.Size, Version: 1}, true
+			if id != v.ID {
+				t.Error("the disk works on a volume that it does not hold")
+			}
+			return image.Description{ID: id, Size: v.Size, Version: 1, Policy: map[string]string{image.PreallocateKey: "true"}}, true
 		}
 		s := n.open()
 		defer n.run(s)()
@@ -39,12 +40,12 @@ func TestPreallocationWaitsForARebuild(t *testing.T) {
 		for i, phase := range []struct {
 			rebuilding bool
 			lasts      time.Duration
-			begun      int64
-		}{{true, time.Minute, 0}, {false, rebuildGap / 2, 0}, {true, time.Minute, 0}, {false, 2 * rebuildGap, 1}} {
+			reserves   bool
+		}{{true, time.Minute, false}, {false, rebuildGap / 2, false}, {true, time.Minute, false}, {false, time.Minute, true}} {
 			r.rebuilding.Store(phase.rebuilding)
 			time.Sleep(phase.lasts)
-			if got := r.begun.Load(); got != phase.begun {
-				t.Fatalf("after phase %d, the disk works on %d volumes, want %d", i, got, phase.begun)
+			if got := s.Reports()[0].Preallocations[v.ID].Reserved; (got > 0) != phase.reserves {
+				t.Fatalf("after phase %d, %d bytes are reserved", i, got)
 			}
 		}
 	})
