@@ -58,7 +58,7 @@ func runBytes(v *metadata.View, vol *metapb.Volume, run block.RunIndex) int64 {
 func (l Ledger) Check(vol *metapb.Volume) error {
 	p, old := vol.Wanted(), l.View.Volume(query.ID(vol.GetId()))
 	free, unplaced := l.free(p, vol.GetId())
-	if old != nil && old.Wanted().GetReplicas() == p.GetReplicas() {
+	if old != nil && vol.GetWantedSize() > old.GetWantedSize() {
 		free = free.WithStandIn(p, rackOf(vol))
 	}
 	if fits := free.Capacity(unplaced, rackOf(vol), int(p.GetReplicas())).Available; vol.GetWantedSize() > fits {
@@ -74,11 +74,7 @@ func (l Ledger) Check(vol *metapb.Volume) error {
 
 // checkPlaced returns ErrNoSpace unless a thin volume's extent groups can be filled where they are.
 func (l Ledger) checkPlaced(vol *metapb.Volume) error {
-	missing, _ := Shares(l.View, vol)
-	for disk, share := range missing {
-		own, _ := l.Owned(l.View, vol.GetId(), disk)
-		missing[disk] = max(0, share-own)
-	}
+	missing, _ := l.missing(vol)
 	if d, lacks := l.overfilled(vol.Wanted(), missing); d != nil {
 		return fmt.Errorf("%w: volume %q cannot be preallocated without filling disk %s of node %s beyond %.0f%%: "+
 			"free %s there, or drain the disk", block.ErrNoSpace, vol.GetName(), d.GetPath(), d.GetNode(), 100*limit, block.FormatSize(lacks))
@@ -151,11 +147,9 @@ func (l Ledger) debts(p *metapb.Policy, without string) (owed map[string]int64, 
 		if vol.GetId() == without {
 			continue
 		}
-		shares, rest := Shares(l.View, vol)
-		for disk, share := range shares {
-			if own, known := l.Owned(l.View, vol.GetId(), disk); known {
-				owed[fileSystemOf(query.Disk(l.View, disk))] += max(0, share-own)
-			}
+		missing, rest := l.missing(vol)
+		for disk, bytes := range missing {
+			owed[fileSystemOf(query.Disk(l.View, disk))] += bytes
 		}
 		theirs, ours := vol.Wanted().GetDiskType(), p.GetDiskType()
 		switch rack, replicas := rackOf(vol), vol.Wanted().GetReplicas(); {
@@ -169,6 +163,18 @@ func (l Ledger) debts(p *metapb.Policy, without string) (owed map[string]int64, 
 		}
 	}
 	return owed, unplaced
+}
+
+// missing is Shares without the bytes that the volume owns. It omits disks that have not reported.
+func (l Ledger) missing(vol *metapb.Volume) (byDisk map[string]int64, unplaced int64) {
+	shares, unplaced := Shares(l.View, vol)
+	byDisk = map[string]int64{}
+	for disk, share := range shares {
+		if own, known := l.Owned(l.View, vol.GetId(), disk); known {
+			byDisk[disk] = max(0, share-own)
+		}
+	}
+	return byDisk, unplaced
 }
 
 // After returns the topology in which each disk has paid its debts and taken some more extent groups
