@@ -244,6 +244,7 @@ linters:
           allow:
             - github.com/gabion-storage/gabion/internal/base/detail
             - github.com/gabion-storage/gabion/internal/base/remedy
+            - github.com/gabion-storage/gabion/internal/base/sumpage
             - github.com/gabion-storage/gabion/internal/base/text
             - github.com/gabion-storage/gabion/server/block
             - github.com/gabion-storage/gabion/raft/metapb
