@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"encoding/json"
 	"fmt"
+	"net"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -61,6 +62,13 @@ func (b *bay) pull() {
 // reboot also waits until the keeper, and with it the last mount, has ended.
 func (b *bay) reboot() {
 	testkit.Check(b.t, b.Stop())
+	testkit.Eventually(b.t, time.Minute, "the keeper has ended", func() bool {
+		conn, err := net.Dial("unix", filepath.Join(b.data(), "keeper.sock"))
+		if err == nil {
+			conn.Close()
+		}
+		return err != nil
+	})
 	awaitUnmounted(b.t, b.drive)
 	ready(b.t, b.Server)
 }
