@@ -16,10 +16,28 @@ import (
 
 // mixVolume is a volume, snapshot or clone, with the content that it should have.
 type mixVolume struct {
-	name  string
-	size  int64
-	conn  *raw             // nil for a snapshot
-	seeds map[int64]uint64 // of the noise in each written piece, by offset
+	name      string
+	size      int64
+	conn      *raw                   // nil for a snapshot
+	pieces    map[int64]*storedPiece // by offset
+	snapshots []*mixVolume
+}
+
+// storedPiece is one stored copy of a piece. Relatives that share its blocks share the pointer.
+type storedPiece struct{ seed uint64 }
+
+// save copies a piece to the log of the snapshots that have it, even if a clone keeps the original.
+func (v *mixVolume) save(off int64) {
+	old := v.pieces[off]
+	if old == nil {
+		return
+	}
+	saved := new(*old)
+	for _, s := range v.snapshots {
+		if s.pieces[off] == old {
+			s.pieces[off] = saved
+		}
+	}
 }
 
 // mixPiece is the unit in which a mix writes.
@@ -34,10 +52,10 @@ type mix struct {
 
 // stored is the bytes of one replica of everything, counting shared pieces once.
 func (m *mix) stored() int64 {
-	pieces := map[uint64]bool{}
+	pieces := map[*storedPiece]bool{}
 	for _, v := range m.all {
-		for _, seed := range v.seeds {
-			pieces[seed] = true
+		for _, p := range v.pieces {
+			pieces[p] = true
 		}
 	}
 	return int64(len(pieces)) * mixPiece
@@ -54,21 +72,22 @@ func (m *mix) attach(t *testing.T, v *mixVolume, flags ...string) {
 // add creates a volume, or a snapshot or a clone of an earlier one.
 func (m *mix) add(t *testing.T) {
 	t.Helper()
-	v := &mixVolume{name: fmt.Sprint("v", len(m.all)), size: (4 + m.random.Int64N(80)) * mixPiece, seeds: map[int64]uint64{}}
-	inherit := func(from []*mixVolume) string {
+	v := &mixVolume{name: fmt.Sprint("v", len(m.all)), size: (4 + m.random.Int64N(80)) * mixPiece, pieces: map[int64]*storedPiece{}}
+	inherit := func(from []*mixVolume) *mixVolume {
 		source := from[m.random.IntN(len(from))]
-		v.size, v.seeds = source.size, maps.Clone(source.seeds)
-		return source.name
+		v.size, v.pieces = source.size, maps.Clone(source.pieces)
+		return source
 	}
 	switch len(m.all) % 3 {
 	case 0:
 		cli(t, m.Servers[0], "volume", "create", v.name, "--size", fmt.Sprint(v.size))
 	case 1:
-		cli(t, m.Servers[0], "snapshot", "create", inherit(m.writable), v.name)
-		m.all = append(m.all, v)
+		source := inherit(m.writable)
+		cli(t, m.Servers[0], "snapshot", "create", source.name, v.name)
+		m.all, source.snapshots = append(m.all, v), append(source.snapshots, v)
 		return
 	case 2:
-		cli(t, m.Servers[0], "volume", "create", v.name, "--from", inherit(m.all))
+		cli(t, m.Servers[0], "volume", "create", v.name, "--from", inherit(m.all).name)
 	}
 	m.attach(t, v)
 	m.all, m.writable = append(m.all, v), append(m.writable, v)
@@ -78,8 +97,9 @@ func (m *mix) write(t *testing.T) {
 	t.Helper()
 	v := m.writable[m.random.IntN(len(m.writable))]
 	off := m.random.Int64N(v.size/mixPiece) * mixPiece
-	v.seeds[off] = m.random.Uint64()
-	writeNoise(t, v.conn, v.seeds[off], off, off+mixPiece)
+	v.save(off)
+	v.pieces[off] = &storedPiece{m.random.Uint64()}
+	writeNoise(t, v.conn, v.pieces[off].seed, off, off+mixPiece)
 }
 
 // usable is the free space of the smallest rack, since each rack holds one replica of everything.
@@ -134,8 +154,8 @@ func TestRandomMixReaches85PercentOfUsableCapacity(t *testing.T) {
 		if v.conn == nil {
 			m.attach(t, v, "--read-only")
 		}
-		for off, seed := range v.seeds {
-			verifyNoise(t, v.conn, seed, off, off+mixPiece)
+		for off, p := range v.pieces {
+			verifyNoise(t, v.conn, p.seed, off, off+mixPiece)
 		}
 	}
 }
