@@ -42,7 +42,8 @@ func (d *Disk) Tidy(ctx context.Context) error {
 	return errors.Join(errs...)
 }
 
-// stepper runs a short step of background work, unless that work must stop.
+// stepper runs a short step of background work, unless that work must stop. It may repeat a step
+// that fails, so a step must record its progress only after it has succeeded.
 type stepper func(do func() error) error
 
 // reclaimStrays frees some of the stray extent groups of each open image.
@@ -126,8 +127,11 @@ func (h *history) sweepStep(borrowed chain.Base) error {
 	}
 	b, ok := borrowed.(base)
 	if !ok || int64(s.run) >= b.image.index.geometry.Runs(b.image.Size()) {
-		h.sweep = nil
-		return h.chain.Commit(borrowed)
+		err := h.chain.Commit(borrowed)
+		if err == nil {
+			h.sweep = nil
+		}
+		return err
 	}
 	if err := b.image.reclaimRuns([]block.RunIndex{s.run}); err != nil {
 		return err
