@@ -8,14 +8,6 @@ import (
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
 )
 
-// leaveFree shrinks the file system, as another program that fills it would.
-func (k *kin) leaveFree(bytes int64) {
-	dir := testkit.Must(k.mem.OpenDir("/disk"))
-	defer dir.Close()
-	space := testkit.Must(dir.Space())
-	k.mem.SetCapacity(space.Capacity - space.Available + bytes)
-}
-
 func TestRestartOnAFullDiskWithoutBallast(t *testing.T) {
 	k := newKin(t, true, kinRun)
 	k.diverge()

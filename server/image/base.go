@@ -153,4 +153,9 @@ func (v device) Room(bytes int64) error {
 	return nil
 }
 
+func (v device) Available() int64 {
+	usage, _ := v.disk.space.usage()
+	return usage.Available
+}
+
 func (v device) Advanced(began time.Time) { v.disk.queue.advanced(began) }

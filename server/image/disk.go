@@ -98,6 +98,8 @@ type Disk struct {
 	sharing  sharing
 	cache    *sumCache
 
+	largeBlocks bool // the file system allocates more than 4 KiB at a time
+
 	histories histories
 	// A read of a logged snapshot may wait for a fill of its base, so it must not hold that fill's buffer.
 	loggedDigests *buffers
@@ -320,7 +322,7 @@ func (d *Disk) identify(c Config) (err error) {
 	if err != nil {
 		return fmt.Errorf("disk %s: %w", d.name, err)
 	}
-	d.inode = info.Inode
+	d.inode, d.largeBlocks = info.Inode, info.Allocated > grain // the file takes one block
 	return nil
 }
 

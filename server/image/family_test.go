@@ -5,6 +5,7 @@ import (
 	"math/rand/v2"
 	"slices"
 	"strconv"
+	"strings"
 	"testing"
 
 	"github.com/gabion-storage/gabion/internal/testkit"
@@ -18,6 +19,7 @@ type familyRun struct {
 	mem      *vfstest.Mem
 	mode     Mode
 	reflinks bool
+	refusing bool                   // the file system refuses to reflink into logs, so that deleted layers stay
 	before   func(vfstest.Op) error // called before each operation that changes a file, or nil
 }
 
@@ -58,6 +60,8 @@ func (r *familyRun) open() {
 		switch {
 		case op.Kind == "clone" && !r.reflinks:
 			return block.ErrUnsupported
+		case op.Kind == "clone" && r.refusing && strings.HasSuffix(op.Name, ".log"):
+			return block.ErrNoSpace
 		case r.before != nil && slices.Contains(changing, op.Kind):
 			return r.before(op)
 		}
@@ -133,6 +137,19 @@ func (r *familyRun) faultyStep() {
 func TestFamilyModel(t *testing.T) {
 	eachFamilySeed(t, 20, func(r *familyRun) {
 		for range 150 {
+			r.faultyStep()
+			r.verifyAll()
+		}
+	})
+}
+
+// Most of the time, the disk has too little room for merges, or refuses their reflinks.
+func TestFamilyModelWithPostponedMerges(t *testing.T) {
+	eachFamilySeed(t, 10, func(r *familyRun) {
+		for n := range 200 {
+			if r.refusing = n%100 < 80; n%50 < 35 {
+				r.mem.SetCapacity(r.used() + mergeAllowance/2)
+			}
 			r.faultyStep()
 			r.verifyAll()
 		}

@@ -80,6 +80,7 @@ func (h *history) config() chain.Config {
 	return chain.Config{
 		OpenDir: h.openDir, LogFlags: d.uncached, ExtentSize: d.identity.Geometry.ExtentSize,
 		Device: device{d}, Cache: &d.histories.cache, Log: d.log.With("disk_id", d.name),
+		LargeBlocks: d.largeBlocks,
 	}
 }
 

@@ -26,6 +26,8 @@ type Config struct {
 	Device     Device
 	Cache      *Cache
 	Log        *slog.Logger
+	// LargeBlocks means that the file system cannot free a single block of a log.
+	LargeBlocks bool
 }
 
 // Device is the disk's policy for errors, syncs and space.
@@ -38,6 +40,9 @@ type Device interface {
 	ReadFailed(err error) error
 	// Room returns ErrNoSpace unless some bytes fit without the disk's reserve.
 	Room(bytes int64) error
+	// Available returns the free bytes without the reserve, or 0 if they are unknown. Unlike Room, it
+	// takes no credit that a writer could miss.
+	Available() int64
 	// Advanced reports that an operation has completed another of many steps.
 	Advanced(began time.Time)
 }
@@ -80,6 +85,7 @@ type Chain struct {
 	version   uint64
 	committed uint64         // the value of changes that is durable
 	buffered  int            // entries since the last checkpoint
+	copied    int64          // bytes that merges have copied since then
 	edited    map[int64]bool // extents with edits since then
 	editedAll bool           // an edit was too long to list them
 	syncBase  bool           // an edit since then relies on the base

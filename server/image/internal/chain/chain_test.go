@@ -25,6 +25,7 @@ func (healthyDevice) Sync(sync func() error) error { return sync() }
 func (healthyDevice) WriteFailed(err error) error  { return err }
 func (healthyDevice) ReadFailed(error) error       { return nil }
 func (healthyDevice) Room(int64) error             { return nil }
+func (healthyDevice) Available() int64             { return math.MaxInt64 }
 func (healthyDevice) Advanced(time.Time)           {}
 
 func configIn(t *testing.T, hook vfstest.Hook) Config {

@@ -86,7 +86,7 @@ func (c *Chain) checkpoint(base Base, target *Layer, pages int) (err error) {
 	}
 	c.version, c.committed, c.buffered, c.syncBase = next.Version, changes, 0, false
 	c.advance(list, baseRevision)
-	c.editedAll = false
+	c.copied, c.editedAll = 0, false
 	clear(c.edited)
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -102,6 +102,10 @@ func (l *Layer) storeIndex() error {
 	}
 	first := l.pinned + similar(x.segments[l.pinned:], x.bufferedPages(), maxInlineMerge)
 	merged, err := x.merge(context.Background(), c.dir, first)
+	if errors.Is(err, block.ErrNoSpace) && first < len(x.segments) { // the new entries alone may fit
+		first = len(x.segments)
+		merged, err = x.merge(context.Background(), c.dir, first)
+	}
 	if err != nil {
 		return err
 	}
@@ -181,16 +185,9 @@ func (c *Chain) collect() error {
 }
 
 func (a logArea) punch() error {
-	f, err := a.log.dir.open(a.log.name, a.log.dir.LogFlags)
-	if errors.Is(err, block.ErrNotFound) {
+	err := a.log.use(func(f vfs.File) error { return f.PunchHole(a.Off, a.Len()) })
+	if errors.Is(err, block.ErrNotFound) || errors.Is(err, block.ErrUnsupported) {
 		return nil
 	}
-	if err != nil {
-		return err
-	}
-	defer f.release()
-	if err := f.PunchHole(a.Off, a.Len()); !errors.Is(err, block.ErrUnsupported) {
-		return err
-	}
-	return nil
+	return err
 }

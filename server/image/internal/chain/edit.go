@@ -157,6 +157,7 @@ func (l *Layer) giveUpUnknown(list ...entry) {
 		if e.Kind == unknown {
 			l.put(entries{{Range: e.Range, Kind: Lost}})
 			l.chain.noteEdit(e.Range)
+			l.merge.left = l.merge.left || e.Off < l.merge.off
 		}
 	}
 }

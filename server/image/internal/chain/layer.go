@@ -29,7 +29,7 @@ type Layer struct {
 	active  bool    // it has changed since the last Age
 	idle    bool    // it had not changed between the last two
 
-	merged int64 // once deleted, it has no records before this offset; guarded by exclusive access
+	merge mergePass // once it is deleted; guarded by the chain's turn
 
 	revision     atomic.Uint64
 	nextRevision uint64 // for the next checkpoint; guarded by the chain's turn

@@ -107,10 +107,25 @@ func (g *log) sync() error {
 // finish frees the space beyond the end of a synced log, and closes it.
 func (g *log) finish() {
 	if g.file != nil {
-		_ = g.file.Truncate(g.end) // a failure costs only space
-		g.written = g.end
+		g.trim()
 	}
 	g.close()
+}
+
+// trim frees the space beyond the end. A failure costs only that space.
+func (g *log) trim() {
+	_ = g.use(func(f vfs.File) error { return f.Truncate(g.end) })
+	g.written = g.end
+}
+
+// use calls do with the file of an existing log.
+func (g *log) use(do func(vfs.File) error) error {
+	f, err := g.dir.open(g.name, g.dir.LogFlags)
+	if err != nil {
+		return err
+	}
+	defer f.release()
+	return do(f.File)
 }
 
 func (g *log) close() {

@@ -1,8 +1,10 @@
 package chain
 
 import (
+	"errors"
 	"slices"
 
+	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
@@ -36,12 +38,54 @@ func (s Stretch) precedes(p Piece) bool {
 
 // Reflink shares the blocks with a file that has the volume's offsets, during their View.
 func (s Stretch) Reflink(dst vfs.File) error {
-	f, err := s.log.dir.open(s.log.name, s.log.dir.LogFlags)
-	if err != nil {
-		return err
+	return s.log.use(func(f vfs.File) error { return vfs.CloneFrom(dst, f, s.Slot, s.Off, s.Len()) })
+}
+
+// area returns the stretch's place in its log.
+func (s Stretch) area() Range { return Range{s.Slot, s.Slot + s.Len()} }
+
+// stretches joins the Stored ones among some records of the layer.
+func (l *Layer) stretches(list entries) []Stretch {
+	var all pieces
+	all.add(l, list)
+	return Stretches(all)
+}
+
+// sharedAmong returns the ranges of those records whose blocks another file has too.
+func (l *Layer) sharedAmong(list entries) (set Ranges, err error) {
+	err = l.log.use(func(f vfs.File) error {
+		for _, s := range l.stretches(list) {
+			shared, err := sharedIn(f, s.area())
+			if err != nil {
+				return err
+			}
+			for _, r := range shared {
+				set.Add(r.shift(s.Off - s.Slot))
+			}
+		}
+		return nil
+	})
+	if errors.Is(err, block.ErrNotFound) { // a log is created with its first block
+		err = nil
 	}
-	defer f.release()
-	return vfs.CloneFrom(dst, f.File, s.Slot, s.Off, s.Len())
+	return set, err
+}
+
+// sharedIn returns the parts of a file's range that are known to be shared with another file.
+func sharedIn(f vfs.File, r Range) (set Ranges, err error) {
+	states := make([]vfs.BlockState, r.Len()/BlockSize)
+	if file, ok := f.(vfs.Unsharer); ok {
+		_, err = file.BlockStates(states, r.Off)
+	}
+	if errors.Is(err, block.ErrUnsupported) {
+		return nil, nil
+	}
+	for n, state := range states {
+		if state == vfs.Shared {
+			set.Add(blockAt(r.Off + int64(n)*BlockSize))
+		}
+	}
+	return set, err
 }
 
 // Where returns the ranges of those pieces of a sorted list that have one of the kinds.

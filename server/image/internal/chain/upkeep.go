@@ -10,14 +10,15 @@ import (
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
-// Age notes which layers have not changed since the previous call, and frees garbage. It reports
-// whether the chain should Rest.
+// Age notes which layers have not changed since the previous call, shortens the pauses of merges,
+// and frees garbage. It reports whether the chain should Rest.
 func (c *Chain) Age() (rest bool, err error) {
 	err = c.collect()
 	defer c.takeTurn()()
 	list, busy := c.current(), false
 	for _, m := range list {
 		m.idle, m.active = !m.active, false
+		m.merge.pause = max(0, m.merge.pause-1)
 		busy = busy || !m.idle
 	}
 	return !busy && c.unsettled(list), err

@@ -1,0 +1,101 @@
+package chain
+
+import (
+	"errors"
+	"testing"
+
+	"github.com/gabion-storage/gabion/internal/testkit"
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/vfs/vfstest"
+)
+
+// fullDevice has no space beyond its reserve.
+type fullDevice struct{ healthyDevice }
+
+func (fullDevice) Available() int64 { return 0 }
+
+// alternating returns records of zeros for every other block.
+func alternating(count int64) (list entries) {
+	for n := range count {
+		list.add(entry{Range: blockAt(2 * n * BlockSize), Kind: Zeros})
+	}
+	return list
+}
+
+// chainOf returns a chain with a layer for each list of records.
+func chainOf(t *testing.T, cfg Config, records ...entries) (*Chain, []*Layer) {
+	c := New(cfg)
+	t.Cleanup(c.Close)
+	for _, list := range records {
+		c.Append(block.VolumeID{}, nil).put(list)
+	}
+	testkit.Check(t, c.Commit(NoBase{}))
+	return c, c.Layers()
+}
+
+func mergeAll(t *testing.T, c *Chain) (steps int) {
+	for ; c.Merging(); steps++ {
+		testkit.Check(t, c.Merge(NoBase{}))
+	}
+	return steps
+}
+
+func TestPostponedMergeCostsBoundedWorkPerRound(t *testing.T) {
+	const rounds = 6
+	for _, records := range []int64{15_000, 150_000} {
+		cfg := configIn(t, noFaults)
+		cfg.Device = fullDevice{}
+		c, l := chainOf(t, cfg, nil, alternating(records))
+		testkit.Check(t, l[1].Delete())
+		pass, steps := mergeAll(t, c), 0
+		version := c.version
+		for range rounds {
+			testkit.Must(c.Age())
+			steps += mergeAll(t, c)
+		}
+		if steps < pass || steps > rounds*stepsPerAge || c.version != version {
+			t.Errorf("%d records: %d steps and %d checkpoints in %d rounds", records, steps, c.version-version, rounds)
+		}
+	}
+}
+
+func TestDeletionEndsThePauseOfAMerge(t *testing.T) {
+	cfg := configIn(t, noFaults)
+	cfg.Device = fullDevice{}
+	c, l := chainOf(t, cfg, alternating(10), nil, alternating(10))
+	testkit.Check(t, l[2].Delete())
+	mergeAll(t, c)
+	testkit.Check(t, l[1].Delete()) // the only reader of the records that were left
+	if mergeAll(t, c); len(c.current()) != 1 {
+		t.Errorf("%d layers remain, want 1", len(c.current()))
+	}
+}
+
+// The base overwrites a lost range without a save, so the heir must never read it there.
+func TestMergeKeepsALossBehindItsPosition(t *testing.T) {
+	c, l := chainOf(t, configIn(t, noFaults), nil, alternating(3*mergeBlocks))
+	testkit.Check(t, errors.Join(l[1].Delete(), c.Merge(NoBase{})))
+	lost := blockAt(BlockSize)
+	l[1].giveUpUnknown(entry{Range: lost, Kind: unknown})
+	for range 2 {
+		mergeAll(t, c)
+		testkit.Must(c.Age())
+	}
+	if found := testkit.Must(l[0].records(Ranges{lost})); len(c.current()) != 1 || len(found.rangesOf(Lost)) != 1 {
+		t.Errorf("%d layers remain, and the heir has %v", len(c.current()), found)
+	}
+}
+
+func TestCheckpointOnAFullDiskRewritesNoSegment(t *testing.T) {
+	c, l := chainOf(t, configIn(t, func(op vfstest.Op) error {
+		if op.Kind == "write" && op.Offset+op.Length > pageSize {
+			return block.ErrNoSpace
+		}
+		return nil
+	}), alternating(entriesPerPage))
+	l[0].put(alternating(entriesPerPage + 1)[entriesPerPage:])
+	testkit.Check(t, l[0].storeIndex())
+	if found := testkit.Must(c.Layers()[0].records(Ranges{wholeVolume})); len(found) != entriesPerPage+1 {
+		t.Errorf("the layer has %d records", len(found))
+	}
+}
