@@ -7,53 +7,48 @@ import (
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
-// ballastSize suffices for a step of a merge and a checkpoint, in bytes.
-const ballastSize = 2 << 20
+const (
+	ballastFile = "reserved-space"
+	// ballastSize suffices for a chain's checkpoint, in bytes.
+	ballastSize = 2 << 20
+)
 
-// ballast is a part of the disk's reserve that other programs cannot take. A chain must write before
-// it can free anything, so without ballast no snapshot could leave a disk that has no free block.
-type ballast struct {
-	turn turn
-	file vfs.File // without a name; nil while the space is released
+// The ballast is a file with a part of the disk's reserve, which other programs cannot take, not
+// even while the server is down. A chain must write before it can free anything, so without ballast
+// no snapshot could leave a disk that has no free block.
+
+// measureBallast counts the file's blocks as a part of the reserve.
+func (d *Disk) measureBallast() {
+	if info, err := d.dir.Stat(ballastFile); err == nil || errors.Is(err, block.ErrNotFound) {
+		d.space.ballast.Store(min(info.Allocated, ballastSize))
+	}
 }
 
-// takeBallast allocates the ballast, if the disk has chains and room.
+// changeBallast changes the file as far as possible. The next Tidy tries again.
+func (d *Disk) changeBallast(flag vfs.Flag, change func(vfs.File) error) {
+	d.ballast.Lock()
+	defer d.ballast.Unlock()
+	if f, err := d.dir.Open(ballastFile, flag); err == nil {
+		_ = errors.Join(change(f), f.Close())
+	}
+	d.measureBallast()
+}
+
+// takeBallast allocates the ballast, if the disk has room.
 func (d *Disk) takeBallast() {
-	b := &d.ballast
-	b.turn.Lock()
-	defer b.turn.Unlock()
-	if b.file != nil || d.space.reserve < ballastSize || len(d.histories.all()) == 0 || (device{d}).Room(grain) != nil {
-		return
+	if d.space.ballast.Load() < ballastSize && d.space.reserve >= ballastSize && (device{d}).Available() > 0 {
+		d.changeBallast(vfs.Create, func(f vfs.File) error { return errors.Join(f.Truncate(ballastSize), f.ZeroRange(0, ballastSize)) })
 	}
-	f, err := d.openScratch()
-	if err != nil {
-		return
-	}
-	if errors.Join(f.Truncate(ballastSize), f.ZeroRange(0, ballastSize)) != nil {
-		_ = f.Close()
-		return
-	}
-	b.file = f
-	d.space.ballast.Store(ballastSize)
 }
 
-// dropBallast frees the ballast.
-func (d *Disk) dropBallast() {
-	b := &d.ballast
-	b.turn.Lock()
-	defer b.turn.Unlock()
-	if b.file == nil {
-		return
-	}
-	d.space.ballast.Store(0)
-	_ = b.file.Truncate(0) // a close frees the blocks only later
-	_ = b.file.Close()
-	b.file = nil
-}
+// dropBallast frees the ballast. An unlink would free the blocks only later.
+func (d *Disk) dropBallast() { d.changeBallast(0, func(f vfs.File) error { return f.Truncate(0) }) }
 
 // adjustBallast restores the ballast, or frees it after the last chain.
 func (d *Disk) adjustBallast() error {
-	if d.takeBallast(); len(d.histories.all()) == 0 {
+	if d.measureBallast(); len(d.histories.all()) > 0 {
+		d.takeBallast()
+	} else if d.space.ballast.Load() > 0 {
 		d.dropBallast()
 	}
 	return nil

@@ -20,3 +20,30 @@ func TestRestartOnAFullDiskWithoutBallast(t *testing.T) {
 	testkit.Check(t, k.disk.Tidy(t.Context()))
 	k.check(volA, volB, volC)
 }
+
+func TestBallastLastsAsLongAsTheChains(t *testing.T) {
+	mem := labFS(t)
+	withReserve := func(c *Config) { c.Reserve = 2 * ballastSize }
+	d := openDisk(t, mem, withReserve)
+	holds := func(expected int64) {
+		t.Helper()
+		if info := testkit.Must(d.dir.Stat(ballastFile)); info.Allocated != expected || d.space.ballast.Load() != expected {
+			t.Fatalf("the file has %d bytes and counts as %d, want %d", info.Allocated, d.space.ballast.Load(), expected)
+		}
+	}
+	takeLogged(t, summedImage(t, d, volA, extent), volB)
+	mem.Kill()
+	_, err := Init(mem, "/disk", labCluster, labConfig().Geometry)
+	want(t, err, block.ErrExists)
+	d = openDisk(t, mem, withReserve)
+	holds(ballastSize)
+
+	testkit.Check(t, d.dir.Unlink(ballastFile))
+	testkit.Check(t, d.Tidy(t.Context()))
+	holds(ballastSize)
+
+	deleteImage(t, d, volB)
+	deleteImage(t, d, volA)
+	testkit.Check(t, d.Tidy(t.Context()))
+	holds(0)
+}

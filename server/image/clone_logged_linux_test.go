@@ -1,13 +1,11 @@
 package image
 
 import (
-	"math/rand/v2"
 	"slices"
 	"testing"
 
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
-	"github.com/gabion-storage/gabion/server/vfs"
 )
 
 func TestClonesTrimsAndRevertsOnRealFileSystems(t *testing.T) {
@@ -19,11 +17,7 @@ func TestClonesTrimsAndRevertsOnRealFileSystems(t *testing.T) {
 				m := mount(t, kind)
 				config := m.config(mode)
 				config.Geometry.ExtentSize = 64 << 20
-				_, err := Init(vfs.OS{}, m.point, labCluster, config.Geometry)
-				testkit.Check(t, err)
-				k := &kin{t: t, disk: m.open(config), content: map[block.VolumeID][]byte{volA: make([]byte, size)}, last: 1, random: rand.NewChaCha8([32]byte{})}
-				defer k.disk.Close()
-				summedImage(t, k.disk, volA, size)
+				k := realKin(t, m, config, size)
 				k.write(volA, 0, size)
 				k.snapshot(volB)
 				k.write(volA, grain, grain)

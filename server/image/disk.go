@@ -103,7 +103,7 @@ type Disk struct {
 	histories histories
 	// A read of a logged snapshot may wait for a fill of its base, so it must not hold that fill's buffer.
 	loggedDigests *buffers
-	ballast       ballast
+	ballast       turn // held to change ballastFile
 
 	dir, volumes, quarantine vfs.Dir
 	where                    vfs.Identity // of dir
@@ -232,7 +232,7 @@ func Open(fs vfs.FS, c Config) (*Disk, error) {
 	d := &Disk{
 		fs: fs, path: c.Path, mode: c.Mode, boot: c.Boot, process: c.Process, log: c.Log, fault: c.Fault,
 		failed: make(chan struct{}), holders: map[block.VolumeID]*holder{}, buffers: newBuffers(), digests: newBuffers(),
-		loggedDigests: newBuffers(), queue: newSyncQueue(), ballast: ballast{turn: newTurn()}, cache: newSumCache(c.Cache),
+		loggedDigests: newBuffers(), queue: newSyncQueue(), ballast: newTurn(), cache: newSumCache(c.Cache),
 	}
 	if d.log == nil {
 		d.log = slog.New(slog.DiscardHandler)
@@ -284,6 +284,7 @@ func (d *Disk) open(c Config) (err error) {
 		return fmt.Errorf("disk %s: %w", d.name, err)
 	}
 	d.space.dir, d.space.reserve = d.dir, max(0, c.Reserve)
+	d.measureBallast()
 	if _, err := d.space.refresh(); err != nil {
 		return fmt.Errorf("disk %s: %w", d.name, err)
 	}
@@ -485,7 +486,6 @@ func (d *Disk) Close() error {
 			h.chain.Close()
 		}
 	}
-	d.dropBallast()
 	d.closeDirs()
 	d.cache.budget.disks.Add(-1)
 	return err

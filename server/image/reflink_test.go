@@ -55,6 +55,9 @@ func TestReflinksOnXFSWithLargeBlocks(t *testing.T) {
 			testkit.Check(t, err)
 			d := m.open(c)
 			defer d.Close()
+			if !d.largeBlocks {
+				t.Error("the disk has not noticed the size of the blocks")
+			}
 			cloneUnalignedRanges(t, d)
 			fillUnalignedRanges(t, d)
 		})

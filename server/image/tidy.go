@@ -222,7 +222,8 @@ func release(list []placedLayer) error {
 		h := l.history
 		err := l.Delete()
 		if h.mayReclaim.Store(true); err == nil {
-			err = errors.Join(h.removeIfUnused(), unlessGone(h.borrow(h.chain.Commit)))
+			commit := func() error { return unlessGone(h.borrow(h.chain.Commit)) }
+			err = errors.Join(h.removeIfUnused(), h.disk.freeing(commit))
 		}
 		if err != nil {
 			return h.disk.failOnIOError(err)
