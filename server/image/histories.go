@@ -60,6 +60,7 @@ func (s *histories) found(d *Disk, id chainID) *history {
 		h = newHistory(d, id)
 		h.stored.Store(true)
 		h.mayReclaim.Store(true)
+		h.resharing = new(resharing)
 		s.list, s.last = append(s.list, h), max(s.last, id.n)
 	}
 	return h

@@ -58,6 +58,7 @@ type history struct {
 	hasBase    atomic.Bool // the last search found a base, live or retired
 	mayReclaim atomic.Bool // it may have blocks that nothing needs
 	sweep      *sweep      // the running search for them, or nil; only Tidy uses it
+	resharing  *resharing  // nil once it has ended; only Tidy uses it
 	losses     losses
 
 	// lending is held shared by borrowers, and exclusively to change the fields below.

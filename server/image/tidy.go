@@ -46,6 +46,19 @@ func (d *Disk) Tidy(ctx context.Context) error {
 // that fails, so a step must record its progress only after it has succeeded.
 type stepper func(do func() error) error
 
+// while takes up to tidySteps steps of a task that is due, and reports whether it may need more.
+func (step stepper) while(due func() bool, do func() error) (more bool, err error) {
+	for range tidySteps {
+		if !due() {
+			return false, nil
+		}
+		if err := step(do); err != nil {
+			return false, err
+		}
+	}
+	return true, nil
+}
+
 // reclaimStrays frees some of the stray extent groups of each open image.
 func (d *Disk) reclaimStrays(step stepper) (err error) {
 	for _, i := range d.OpenImages() {
@@ -67,19 +80,15 @@ func (d *Disk) reclaimStrays(step stepper) (err error) {
 }
 
 func (h *history) tidy(ctx context.Context, step stepper) (more bool, err error) {
-	err = step(h.open)
-	for n := 0; err == nil && h.chain.Merging(); n++ {
-		if n == tidySteps {
-			return true, nil
-		}
-		err = step(func() error { return h.borrow(h.chain.Merge) })
-	}
-	if err != nil && !errors.Is(err, block.ErrNoSpace) {
+	if err := step(h.open); err != nil {
 		return false, err
 	}
-	err = errors.Join(err, step(h.removeIfUnused))
-	if more, failure := h.sweepSome(step); more || failure != nil {
-		return more, errors.Join(err, failure)
+	for _, task := range []func(stepper) (bool, error){h.reshareSome, h.mergeSome, h.sweepSome} {
+		more, failure := task(step)
+		// A later task may free the space that this one lacks.
+		if err = errors.Join(err, failure); more || failure != nil && !errors.Is(failure, block.ErrNoSpace) {
+			return more, err
+		}
 	}
 	return false, errors.Join(err, step(func() error {
 		rest, err := h.chain.Age()
@@ -88,6 +97,14 @@ func (h *history) tidy(ctx context.Context, step stepper) (more bool, err error)
 		}
 		return err
 	}))
+}
+
+// mergeSome continues the merges of deleted layers, and removes the chain after its last layer.
+func (h *history) mergeSome(step stepper) (more bool, err error) {
+	if more, err = step.while(h.chain.Merging, func() error { return h.borrow(h.chain.Merge) }); more || err != nil {
+		return more, err
+	}
+	return false, step(h.removeIfUnused)
 }
 
 // sweep is the progress of a search for blocks that nothing needs: in the layers, and then in the base.
@@ -99,18 +116,13 @@ type sweep struct {
 
 // sweepSome continues the sweep, or starts one that is due.
 func (h *history) sweepSome(step stepper) (more bool, err error) {
-	for range tidySteps {
+	due := func() bool {
 		if h.sweep == nil && h.mayReclaim.Swap(false) {
 			h.sweep = &sweep{layers: h.chain.Layers()}
 		}
-		if h.sweep == nil {
-			return false, nil
-		}
-		if err := step(func() error { return h.borrow(h.sweepStep) }); err != nil {
-			return false, err
-		}
+		return h.sweep != nil
 	}
-	return true, nil
+	return step.while(due, func() error { return h.borrow(h.sweepStep) })
 }
 
 func (h *history) sweepStep(borrowed chain.Base) error {

@@ -31,16 +31,22 @@ func (f *osFile) Fragments(dst []Fragment, off, end int64) (n int, err error) {
 	return n, nil
 }
 
-// Deduplicate implements Deduplicator. The kernel compares in the page cache, even for a direct
-// file. Without the read-ahead, it would wait for the device once per page.
+// Deduplicate implements Deduplicator.
 func (f *osFile) Deduplicate(src File, off, length int64) error {
+	return f.DeduplicateFrom(src, off, off, length)
+}
+
+// DeduplicateFrom is Deduplicate for a range that starts at srcOff in src. The kernel compares in
+// the page cache, even for a direct file. Without the read-ahead, it would wait for the device once
+// per page.
+func (f *osFile) DeduplicateFrom(src File, srcOff, off, length int64) error {
 	s, ok := src.(*osFile)
 	if !ok {
 		return &OpError{Op: "deduplicate", Name: f.name, Kind: block.ErrUnsupported}
 	}
 	StartRead(f, off, length)
 	r := unix.FileDedupeRange{
-		Src_offset: uint64(off), Src_length: uint64(length),
+		Src_offset: uint64(srcOff), Src_length: uint64(length),
 		Info: []unix.FileDedupeRangeInfo{{Dest_fd: int64(f.fd), Dest_offset: uint64(off)}},
 	}
 	err := f.exclusivelyWith(s, func() error { return unix.IoctlFileDedupeRange(s.fd, &r) })

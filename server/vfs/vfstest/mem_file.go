@@ -298,6 +298,11 @@ func (f *memFile) CloneRange(src vfs.File, off, length int64) error {
 // CloneFrom shares the current blocks. src can still lose its unsynced data, because write-back
 // does not make it durable.
 func (f *memFile) CloneFrom(src vfs.File, srcOff, off, length int64) error {
+	return f.share(src, srcOff, off, length, func(_, _ *[memBlock]byte) bool { return true })
+}
+
+// share replaces those blocks of a range by src's for which replaces returns true.
+func (f *memFile) share(src vfs.File, srcOff, off, length int64, replaces func(from, to *[memBlock]byte) bool) error {
 	s, ok := src.(*memFile)
 	if !ok || s.m != f.m {
 		return memErr("clone", f.name, block.ErrUnsupported)
@@ -312,7 +317,7 @@ func (f *memFile) CloneFrom(src vfs.File, srcOff, off, length int64) error {
 	}
 	for i := off / memBlock; i*memBlock < end; i++ {
 		b, old := s.n.blocks[i+(srcOff-off)/memBlock], f.n.blocks[i]
-		if b == old {
+		if b == old || !replaces(b, old) {
 			continue
 		}
 		f.remember(i)
