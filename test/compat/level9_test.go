@@ -114,7 +114,7 @@ func (l *level9) check(t *testing.T) {
 // checkBackups adds a backup to the release's series, deletes the first, and restores the rest.
 func (l *level9) checkBackups(t *testing.T) {
 	l.tuned.write(t, l.servers[0], l.random, groupSize)
-	l.tuned.requireSnapshot(t, plainImage) // the base
+	l.tuned.requireSnapshot(t, l.released.snapshotForm(t)) // the base
 	added := parseBackup(t, l.run(t, append([]string{"backup", "create", "tuned", "-o", "json"}, l.target()...)...))
 	if added.Base != l.backups[1] || added.Read > groupSize {
 		t.Errorf("the new backup %+v is not an increment of at most %d bytes on %s", added, groupSize, l.backups[1])

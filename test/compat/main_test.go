@@ -141,6 +141,20 @@ func (b *build) under(t *testing.T, dirs ...string) []*packages.Package {
 	})
 }
 
+// hasLevel11 is quicker than featureLevel, which type-checks the build.
+func (b *build) hasLevel11(t *testing.T) bool { return !b.lacks(t, "node readmit") }
+
+// level10Release returns the last release without feature level 11. It also has no trunks.
+func level10Release(t *testing.T) *build {
+	for _, released := range slices.Backward(releases) {
+		if !released.hasLevel11(t) {
+			return released
+		}
+	}
+	t.Fatal("releases.txt lacks the release of feature level 10")
+	return nil
+}
+
 func eachRelease(t *testing.T, test func(t *testing.T, released *build)) {
 	for _, released := range releases {
 		t.Run(released.name, func(t *testing.T) { test(t, released) })

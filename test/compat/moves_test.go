@@ -37,7 +37,7 @@ func TestMovesAcrossAnUpgrade(t *testing.T) {
 		c.finishDrain(t, n3, family)
 
 		family = append(family, v.snapshot(t, "logged"))
-		v.requireSnapshot(t, plainImage)
+		v.requireSnapshot(t, released.snapshotForm(t))
 		v.requireSnapshot(t, loggedImage)
 		v.write(t, n1, random, volumeSize)
 		testkit.Check(t, c.try(t, "node", "drain", n1.Node))

@@ -20,6 +20,14 @@ const (
 	loggedImage imageForm = "logged"
 )
 
+// snapshotForm returns the form of the snapshots that a cluster of this build takes.
+func (b *build) snapshotForm(t *testing.T) imageForm {
+	if b.hasLevel11(t) {
+		return loggedImage
+	}
+	return plainImage
+}
+
 func formOn(s *cluster.Server, volumeID string) imageForm {
 	dir := filepath.Join(s.Disks[0], "volumes", volumeID)
 	if _, err := os.Stat(filepath.Join(dir, "head.img")); err == nil {

@@ -11,10 +11,10 @@ import (
 	"github.com/gabion-storage/gabion/internal/testkit"
 )
 
-// A node that lost its data directory under the newest release returns after the upgrade of the
-// others. The release's CLI must then still be able to verify a metadata backup.
+// A node that lost its data directory under a release without readmission returns after the upgrade
+// of the others. The release's CLI must then still be able to verify a metadata backup.
 func TestReadmissionAcrossAnUpgrade(t *testing.T) {
-	released := releases[len(releases)-1]
+	released := level10Release(t)
 	released.binary.get(t)
 	current.binary.get(t)
 	t.Parallel()
