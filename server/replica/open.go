@@ -35,7 +35,7 @@ func (s *Store) openAll() error {
 		select {
 		case err := <-sl.late:
 			sl.late = nil
-			if err != nil && !transient(err) && slices.Contains(s.cfg.Paths, sl.path) {
+			if needsOperator(err) && slices.Contains(s.cfg.Paths, sl.path) {
 				errs = append(errs, err)
 			}
 		default:
@@ -50,6 +50,11 @@ func within(limit time.Duration, wg *sync.WaitGroup) bool {
 	ctx, cancel := context.WithTimeout(context.Background(), limit)
 	defer cancel()
 	return wait.For(ctx, wg.Wait)
+}
+
+// needsOperator reports whether an error of openSlot is a reason not to start.
+func needsOperator(err error) bool {
+	return err != nil && !transient(err) && !errors.Is(err, block.ErrNoSpace)
 }
 
 // transient reports whether a disk may become usable without a restart.
