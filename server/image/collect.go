@@ -114,7 +114,8 @@ func (h *holder) close(sync bool) error {
 }
 
 // Arriving returns the migrating extent groups of a volume's image, in order, and its sealed
-// generation. It opens a closed image only once for this check, and returns the errors of Image.
+// generation. It opens a closed image only once for this check, unless that fails for a reason that
+// may pass. It returns the errors of Image.
 func (d *Disk) Arriving(id block.VolumeID) (runs []block.RunIndex, g block.Generation, err error) {
 	if err := d.enter(); err != nil {
 		return nil, 0, err
@@ -129,8 +130,8 @@ func (d *Disk) Arriving(id block.VolumeID) (runs []block.RunIndex, g block.Gener
 	if first && h.looked {
 		return nil, 0, nil
 	}
-	h.looked = true
 	img, err := h.open(d, id)
+	h.looked = err == nil || errors.Is(err, block.ErrCorrupt) || errors.Is(err, block.ErrFormat)
 	if err != nil {
 		return nil, 0, err
 	}

@@ -256,6 +256,14 @@ func diskTasks() []backgroundTask {
 			return len(d.DamagedChains()) == 0 && d.histories.all()[0].hasBase.Load()
 		}),
 		{
+			name: "search for migrations", prepare: restarted, done: (*faultLab).hasObserved,
+			run: func(l *faultLab) error {
+				_, g, err := l.disk.Arriving(volA)
+				l.observed = l.observed || g == 1 || errors.Is(err, block.ErrCorrupt) // left to the next seal
+				return err
+			},
+		},
+		{
 			name: "reopening",
 			prepare: func(l *faultLab) {
 				l.snapshotted()
