@@ -377,7 +377,10 @@ func blockTasks() []backgroundTask {
 			if l.disk.Counters().ReadErrors > 0 { // unreadable blocks stay shared until the next open
 				l.restart()
 			}
-			for n, more := 0, true; more && n < 64; n++ { // it never gives up while statfs shows room
+			for n, more := 0, true; more; n++ {
+				if n == 100 {
+					l.t.Fatal("it keeps reporting work, so its owner never pauses")
+				}
 				more, err = l.disk.Preallocate(preallocatedDescription(volA), true, func() []block.RunIndex { return runs(0) })
 			}
 			return err

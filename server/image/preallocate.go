@@ -89,6 +89,9 @@ func (i *Image) preallocateNext() (err error) {
 	}
 	if errors.Is(err, block.ErrNoSpace) && i.disk.Err() == nil {
 		b.postpone(extent)
+		if _, refused := errors.AsType[*vfs.OpError](err); refused {
+			return err // statfs may still show room, as under a quota, so the next step would resume it
+		}
 		return nil
 	}
 	if err != nil {
