@@ -2,11 +2,13 @@ package replica
 
 import (
 	"fmt"
+	"strings"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/vfs"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
@@ -78,5 +80,23 @@ func TestStartSurvivesAFaultAtEveryOperation(t *testing.T) {
 				})
 			})
 		}
+	}
+}
+
+func TestDamagedDiskDoesNotPreventTheStart(t *testing.T) {
+	for name, damage := range map[string]func(vfs.Dir) error{
+		"gabion.json": func(dir vfs.Dir) error { return vfs.Replace(dir, "gabion.json", make([]byte, 200)) },
+		"volumes":     func(dir vfs.Dir) error { return dir.Rmdir("volumes") },
+	} {
+		t.Run(name, func(t *testing.T) {
+			n := newNode(t, "/a", "/b")
+			n.must(n.open().Close())
+			n.must(damage(testkit.Must(n.mem.OpenDir("/a"))))
+			s := n.open()
+			if r := s.Reports(); r[0].Online || !strings.Contains(r[0].Problem, name) || !r[1].Online {
+				t.Errorf("the disks are %+v", r)
+			}
+			n.must(s.Close())
+		})
 	}
 }

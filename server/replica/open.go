@@ -35,7 +35,7 @@ func (s *Store) openAll() error {
 		select {
 		case err := <-sl.late:
 			sl.late = nil
-			if needsOperator(err) && slices.Contains(s.cfg.Paths, sl.path) {
+			if preventsStart(err) && slices.Contains(s.cfg.Paths, sl.path) {
 				errs = append(errs, err)
 			}
 		default:
@@ -52,9 +52,10 @@ func within(limit time.Duration, wg *sync.WaitGroup) bool {
 	return wait.For(ctx, wg.Wait)
 }
 
-// needsOperator reports whether an error of openSlot is a reason not to start.
-func needsOperator(err error) bool {
-	return err != nil && !transient(err) && !errors.Is(err, block.ErrNoSpace)
+// preventsStart reports whether an error of openSlot suggests a wrong configuration. A full or
+// damaged disk must not take the other disks down with it.
+func preventsStart(err error) bool {
+	return err != nil && !transient(err) && !errors.Is(err, block.ErrNoSpace) && !errors.Is(err, block.ErrCorrupt)
 }
 
 // transient reports whether a disk may become usable without a restart.

@@ -164,8 +164,8 @@ func newSlot(path string, id block.DiskID) *slot {
 // Open opens all disks concurrently. It formats an empty directory as a disk of the cluster, unless
 // this server has recorded a disk at that path.
 //
-// A disk with a transient failure (I/O error, no space, missing mount) is reported, and Run retries
-// it. A disk that hangs is reported, and Run waits for it. A problem that needs the operator is an
+// A disk that fails (I/O error, no space, damage, missing mount) is reported, and Run retries it.
+// A disk that hangs is reported, and Run waits for it. A problem that needs the operator is an
 // error: another cluster's disk, a newer format, a disk in use or named twice, or a non-empty
 // directory. For a disk that only Add named it is merely reported, because Remove needs a running
 // store.
