@@ -169,7 +169,7 @@ type faultLab struct {
 	config    Config
 	pools     [3]*buffers
 	uncertain bool   // a crash or a fault of head.sum has cost checksums
-	doubted   string // the file that a compaction must replace
+	obsolete  string // the file that a merge or a compaction must remove
 	observed  bool   // a task that changes no file has had the expected result
 }
 

@@ -89,13 +89,20 @@ func withImage(id block.VolumeID, use func(*faultLab, *Image) error) func(*fault
 func tidyTasks() []backgroundTask {
 	deleteMiddle := func(l *faultLab) {
 		l.snapshot(volD)
+		l.obsolete = l.image(volC).logged.layer.Number.String() + ".log"
 		testkit.Check(l.t, l.collect(volC))
 	}
-	merged := func(l *faultLab) bool { return !l.chain().Merging() }
+	merge := func(l *faultLab) error {
+		if err := l.tidy(); err != nil || !l.chain().Merging() {
+			return err
+		}
+		return l.tidy() // a merge that has found no room pauses for one call
+	}
+	merged := func(l *faultLab) bool { return !l.hasFile("/" + l.obsolete) }
 	return []backgroundTask{{
 		name:    "merge",
 		prepare: func(l *faultLab) { l.twoSnapshots(); deleteMiddle(l) },
-		run:     (*faultLab).tidy, done: merged,
+		run:     merge, done: merged,
 	}, {
 		name: "merge of a reflinked log",
 		prepare: func(l *faultLab) {
@@ -106,7 +113,7 @@ func tidyTasks() []backgroundTask {
 			}
 			deleteMiddle(l)
 		},
-		run: (*faultLab).tidy, done: merged,
+		run: merge, done: merged,
 	}, {
 		name: "sweep after a kill", prepare: (*faultLab).killed, run: (*faultLab).tidy,
 		done: func(l *faultLab) bool { h := l.disk.histories.all()[0]; return !h.mayReclaim.Load() && h.sweep == nil },
@@ -128,7 +135,7 @@ func tidyTasks() []backgroundTask {
 		name: "compaction", prepare: (*faultLab).doubtIndex,
 		run: func(l *faultLab) error { return errors.Join(l.tidy(), l.tidy()) },
 		done: func(l *faultLab) bool { // a new instance has forgotten the read error
-			return !l.hasFile("/"+l.doubted) || l.disk.Counters().ReadErrors == 0
+			return !l.hasFile("/"+l.obsolete) || l.disk.Counters().ReadErrors == 0
 		},
 	}, {
 		name: "strays",
@@ -156,7 +163,7 @@ func (l *faultLab) doubtIndex() {
 		if op.Kind != "read" || !strings.HasSuffix(op.Name, ".b") {
 			return nil
 		}
-		l.hook, l.doubted = nil, op.Name
+		l.hook, l.obsolete = nil, op.Name
 		return block.ErrIO
 	}
 	testkit.Check(l.t, scrubIndex(i))
