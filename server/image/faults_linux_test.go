@@ -54,7 +54,7 @@ func TestBackgroundTasksSurviveAFaultAtEveryOperation(t *testing.T) {
 	t.Parallel()
 	for _, task := range backgroundTasks() {
 		t.Run(task.name, func(t *testing.T) {
-			s := faultSweep{backgroundTask: task, pools: [3]*buffers{newBuffers(), newBuffers(), newBuffers()}}
+			s := faultSweep{backgroundTask: task, blank: labFS(t), pools: [3]*buffers{newBuffers(), newBuffers(), newBuffers()}}
 			if task.xfs {
 				s.mounted = mount(t, "xfs")
 			}
@@ -66,7 +66,7 @@ func TestBackgroundTasksSurviveAFaultAtEveryOperation(t *testing.T) {
 					if !f.affects(ops[at]) {
 						continue
 					}
-					// If a lasting fault meets only one operation, a single one would repeat the trial.
+					// A lasting fault that meets only one operation is also the single one.
 					t.Run(fmt.Sprint(name, " from ", at), func(t *testing.T) { decided = len(s.try(t, f)) == 1 })
 					if f.lasting = false; !decided {
 						t.Run(fmt.Sprint(name, " at ", at), func(t *testing.T) { s.try(t, f) })
@@ -80,15 +80,22 @@ func TestBackgroundTasksSurviveAFaultAtEveryOperation(t *testing.T) {
 // faultSweep is the trials of one task.
 type faultSweep struct {
 	backgroundTask
-	mounted *mounted    // nil: in memory
-	pools   [3]*buffers // for all its disks, which saves most allocations
-	clean   footprint   // after a run without a fault
+	blank   *vfstest.Mem // the disk that each trial copies
+	mounted *mounted     // nil: in memory
+	pools   [3]*buffers  // for all its disks, which saves most allocations
+	clean   footprint    // after a run without a fault
 }
 
 // rehearse runs the task without a fault, and returns its file operations.
 func (s *faultSweep) rehearse(t *testing.T) []vfstest.Op {
-	if s.done(s.newLab(t)) { // on a disk of its own, because looking warms the caches
+	first := s.newLab(t)
+	if s.done(first) { // on a disk of its own, because looking warms the caches
 		t.Fatal("the task has nothing to do")
+	}
+	if first.disk.space.ballast.Load() > 0 { // the trials can share its blocks
+		d := openDisk(t, s.blank, func(c *Config) { c.Reserve = ballastSize })
+		d.takeBallast()
+		testkit.Check(t, d.Close())
 	}
 	l := s.newLab(t)
 	ops, _, err := l.runWith(diskFault{}, s.run)
@@ -179,7 +186,7 @@ func (s *faultSweep) newLab(t *testing.T) *faultLab {
 	l := &faultLab{config: labConfig(), pools: s.pools}
 	l.t, l.reflink, l.last, l.random = t, !s.noReflink, 1, rand.NewChaCha8([32]byte{})
 	if s.mounted == nil {
-		l.mem = labFS(t)
+		l.mem = s.blank.Backup()
 		l.fs = l.mem
 	} else {
 		path := testkit.Must(os.MkdirTemp(s.mounted.point, ""))
