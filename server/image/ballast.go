@@ -2,6 +2,7 @@ package image
 
 import (
 	"errors"
+	"slices"
 
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/vfs"
@@ -18,10 +19,12 @@ const (
 // no snapshot could leave a disk that has no free block.
 
 // measureBallast counts the file's blocks as a part of the reserve.
-func (d *Disk) measureBallast() {
-	if info, err := d.dir.Stat(ballastFile); err == nil || errors.Is(err, block.ErrNotFound) {
+func (d *Disk) measureBallast() (missing bool) {
+	info, err := d.dir.Stat(ballastFile)
+	if missing = errors.Is(err, block.ErrNotFound); err == nil || missing {
 		d.space.ballast.Store(min(info.Allocated, ballastSize))
 	}
+	return missing
 }
 
 // changeBallast changes the file as far as possible. The next Tidy tries again.
@@ -36,7 +39,7 @@ func (d *Disk) changeBallast(flag vfs.Flag, change func(vfs.File) error) {
 
 // takeBallast allocates the ballast, if the disk has room.
 func (d *Disk) takeBallast() {
-	if d.space.ballast.Load() < ballastSize && d.space.reserve >= ballastSize && (device{d}).Available() > 0 {
+	if !d.upgrading.Load() && d.space.ballast.Load() < ballastSize && d.space.reserve >= ballastSize && (device{d}).Available() > 0 {
 		d.changeBallast(vfs.Create, func(f vfs.File) error { return errors.Join(f.Truncate(ballastSize), f.ZeroRange(0, ballastSize)) })
 	}
 }
@@ -46,6 +49,9 @@ func (d *Disk) dropBallast() { d.changeBallast(0, func(f vfs.File) error { retur
 
 // adjustBallast restores the ballast, or frees it after the last chain.
 func (d *Disk) adjustBallast() error {
+	if d.upgrading.Load() {
+		d.upgrading.Store(slices.ContainsFunc(d.histories.all(), (*history).mayReshare))
+	}
 	if d.measureBallast(); len(d.histories.all()) > 0 {
 		d.takeBallast()
 	} else if d.space.ballast.Load() > 0 {

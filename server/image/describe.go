@@ -100,6 +100,17 @@ func decodeDescription(p []byte) (Description, error) {
 	return Description{ID: j.ID, Name: j.Name, Size: j.Size, Version: j.Version, Policy: j.Policy, Whole: j.Whole}, nil
 }
 
+// readDescription reads the volume.json in an image's directory.
+func readDescription(dir vfs.Dir) (Description, error) {
+	p, err := vfs.ReadFile(dir, volumeFile, jsonLimit)
+	if err != nil {
+		return Description{}, err
+	}
+	return decodeDescription(p)
+}
+
+func (d Description) preallocated() bool { return d.Policy[PreallocateKey] == "true" }
+
 func encodeJSON(v any) []byte {
 	p, err := json.MarshalIndent(v, "", "  ")
 	if err != nil {

@@ -103,7 +103,8 @@ type Disk struct {
 	histories histories
 	// A read of a logged snapshot may wait for a fill of its base, so it must not hold that fill's buffer.
 	loggedDigests *buffers
-	ballast       turn // held to change ballastFile
+	ballast       turn        // held to change ballastFile
+	upgrading     atomic.Bool // ballastFile is missing, and stays so until the resharing has ended
 
 	dir, volumes, quarantine vfs.Dir
 	where                    vfs.Identity // of dir
@@ -284,7 +285,7 @@ func (d *Disk) open(c Config) (err error) {
 		return fmt.Errorf("disk %s: %w", d.name, err)
 	}
 	d.space.dir, d.space.reserve = d.dir, max(0, c.Reserve)
-	d.measureBallast()
+	d.upgrading.Store(d.measureBallast() && len(d.histories.all()) > 0)
 	if _, err := d.space.refresh(); err != nil {
 		return fmt.Errorf("disk %s: %w", d.name, err)
 	}

@@ -137,7 +137,8 @@ func (s *faultSweep) try(t *testing.T, f diskFault) []vfstest.Op {
 		t.Fatalf("the repeated task is not done: %v", err)
 	}
 	after := l.settle()
-	if l.restart(); s.leaked(after, ended != nil) > 0 && slices.ContainsFunc(failed, mayRemove) {
+	halfWritten := strings.Contains(after.listing, unfinished) || s.leaked(after, ended != nil) == pageSize // an image, or a segment
+	if l.restart(); halfWritten && slices.ContainsFunc(failed, mayRemove) {
 		after = l.settle() // an open finds the files that could not be removed
 	}
 	if n := s.leaked(after, ended != nil); n > 0 {

@@ -115,6 +115,16 @@ func tidyTasks() []backgroundTask {
 		},
 		run: merge, done: merged,
 	}, {
+		name: "resharing", slack: 2 * grain, // it skips an image that it cannot read
+		prepare: func(l *faultLab) {
+			l.twoSnapshots()
+			testkit.Check(l.t, l.start(volB, volE)()) // copies the short log
+			deleteMiddle(l)
+			testkit.Check(l.t, l.disk.dir.Unlink(ballastFile))
+			l.restart()
+		},
+		run: merge, done: func(l *faultLab) bool { return !l.disk.upgrading.Load() && merged(l) },
+	}, {
 		name: "sweep after a kill", prepare: (*faultLab).killed, run: (*faultLab).tidy,
 		done: func(l *faultLab) bool { h := l.disk.histories.all()[0]; return !h.mayReclaim.Load() && h.sweep == nil },
 	}, {

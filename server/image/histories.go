@@ -17,6 +17,8 @@ type histories struct {
 	mu   sync.Mutex
 	list []*history // replaced on every change
 	last uint32     // the highest chainID.n so far
+
+	leftovers []*history // removed from the list, but not from the disk
 }
 
 func (s *histories) all() []*history {
@@ -60,7 +62,7 @@ func (s *histories) found(d *Disk, id chainID) *history {
 		h = newHistory(d, id)
 		h.stored.Store(true)
 		h.mayReclaim.Store(true)
-		h.resharing = new(resharing)
+		h.unrecovered = true
 		s.list, s.last = append(s.list, h), max(s.last, id.n)
 	}
 	return h
@@ -81,6 +83,19 @@ func (s *histories) remove(h *history) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.list = slices.DeleteFunc(slices.Clone(s.list), func(other *history) bool { return other == h })
+}
+
+func (s *histories) addLeftover(h *history) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.leftovers = append(s.leftovers, h)
+}
+
+func (s *histories) takeLeftovers() (list []*history) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	list, s.leftovers = s.leftovers, nil
+	return list
 }
 
 // listHistories finds the chains, without opening them.

@@ -49,6 +49,8 @@ type history struct {
 	id      chainID
 	retired *holder // of the retired base
 
+	baseRemains bool // removeFiles has a retired base to delete; guarded by retired.mu
+
 	opening turn
 	chain   *chain.Chain // set once, with opening held
 	damage  error        // why there will be no chain; guarded by opening
@@ -58,8 +60,11 @@ type history struct {
 	hasBase    atomic.Bool // the last search found a base, live or retired
 	mayReclaim atomic.Bool // it may have blocks that nothing needs
 	sweep      *sweep      // the running search for them, or nil; only Tidy uses it
-	resharing  *resharing  // nil once it has ended; only Tidy uses it
 	losses     losses
+
+	// Only Tidy uses these.
+	unrecovered bool // an earlier process may have left a merge unfinished
+	resharing   resharing
 
 	// lending is held shared by borrowers, and exclusively to change the fields below.
 	lending     *semaphore.Weighted

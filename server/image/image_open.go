@@ -206,10 +206,8 @@ func (i *Image) openIndex(dir vfs.Dir) error {
 
 // readDescription reads volume.json and tolerates damage, which affects only offline readers.
 func (i *Image) readDescription(dir vfs.Dir) {
-	p, err := vfs.ReadFile(dir, volumeFile, jsonLimit)
-	if err == nil {
-		i.desc.value, err = decodeDescription(p)
-	}
+	var err error
+	i.desc.value, err = readDescription(dir)
 	i.desc.valid = err == nil && i.desc.value.ID == i.id
 	if i.desc.valid {
 		i.adoptPolicy(i.desc.value)

@@ -1,7 +1,9 @@
 package image
 
 import (
+	"errors"
 	"fmt"
+	"strings"
 	"testing"
 
 	"github.com/gabion-storage/gabion/internal/testkit"
@@ -59,6 +61,19 @@ func (k *kin) deleteAndTidy(id block.VolumeID) {
 	testkit.Check(k.t, k.disk.Tidy(k.t.Context()))
 }
 
+// tidyFrees checks that Tidy frees at least some bytes, and keeps all data.
+func (k *kin) tidyFrees(bytes int64) {
+	k.t.Helper()
+	before := k.stored()
+	for range 3 { // until the layers are idle, compacted and at rest
+		testkit.Check(k.t, k.disk.Tidy(k.t.Context()))
+	}
+	if freed := before - k.stored(); freed < bytes {
+		k.t.Errorf("%d bytes were freed, want %d", freed, bytes)
+	}
+	k.check(k.disk.Images()...)
+}
+
 // hasDeletedLayers checks the number of layers that await their merge.
 func (k *kin) hasDeletedLayers(expected int) {
 	k.t.Helper()
@@ -71,11 +86,14 @@ func (k *kin) hasDeletedLayers(expected int) {
 	}
 }
 
-func refuseReflinks(op vfstest.Op) error {
-	if op.Kind == "clone" {
-		return block.ErrNoSpace
+// failOnLogs returns a hook that fails one kind of operation on all logs.
+func failOnLogs(kind string, err error) vfstest.Hook {
+	return func(op vfstest.Op) error {
+		if op.Kind == kind && strings.HasSuffix(op.Name, ".log") {
+			return err
+		}
+		return nil
 	}
-	return nil
 }
 
 func TestDeletionTakesBoundedSpace(t *testing.T) {
@@ -132,8 +150,9 @@ func TestPostponedMergeFreesWhatNoSnapshotNeeds(t *testing.T) {
 		"no room": func(k *kin) { k.leaveFree(indexSlack) },
 		"refused reflinks": func(k *kin) {
 			testkit.Check(k.t, k.start(volB, volD)())
-			k.hook = refuseReflinks
+			k.hook = failOnLogs("clone", block.ErrNoSpace)
 		},
+		"unreadable extent map": func(k *kin) { k.hook = failOnLogs("map", block.ErrIO) },
 	} {
 		t.Run(name, func(t *testing.T) {
 			k := newKin(t, true, size)
@@ -175,16 +194,54 @@ func TestPowerCutDuringAMerge(t *testing.T) {
 	})
 }
 
-func TestMergeWithLargeBlocksNeedsRoomForTheWholeLog(t *testing.T) {
+func TestMergeWithLargeBlocksNeedsRoomForAllCopies(t *testing.T) {
 	const size = 4 << 20
 	k := newKin(t, true, size)
 	k.disk.largeBlocks = true
 	k.middleLog(size, 0)
 	k.leaveFree(mergeAllowance + size/2)
 	k.deleteAndTidy(volC)
+	testkit.Check(t, k.disk.Tidy(t.Context()))
 	k.hasDeletedLayers(1)
 	k.leaveFree(mergeAllowance + size + indexSlack)
-	testkit.Check(t, k.disk.Tidy(t.Context()))
+	testkit.Check(t, errors.Join(k.disk.Tidy(t.Context()), k.disk.Tidy(t.Context())))
 	k.hasDeletedLayers(0)
 	k.check(volB)
+}
+
+func TestMergeOnAFullDiskWritesNoEntryThatFreesNothing(t *testing.T) {
+	const shared, private = 8 << 20, 1 << 20
+	k := newKin(t, true, shared+private)
+	k.write(volA, 0, shared+private)
+	k.snapshot(volB)
+	for off := int64(0); off < shared; off += 2 * grain {
+		k.write(volA, off, grain)
+	}
+	k.write(volA, shared, private)
+	k.snapshot(volC)
+	k.write(volA, 0, shared+private)
+	testkit.Check(t, k.start(volC, volD)())
+	k.write(volD, shared, private)
+	deleteImage(t, k.disk, volC)
+	k.leaveFree(4 * pageSize) // one segment and the manifests
+	k.tidyFrees(private - 2*pageSize)
+}
+
+func TestMergeCopiesNoMoreUntilTheOriginalsAreFree(t *testing.T) {
+	const size = mergeAllowance + 4<<20
+	k := newKin(t, true, size)
+	k.middleLog(size, 0)
+	deleteImage(t, k.disk, volC)
+	k.hook = failOnLogs("punch", block.ErrNoSpace)
+	peak := k.peakGrowth(func() {
+		for range 3 {
+			want(t, k.disk.Tidy(t.Context()), block.ErrNoSpace)
+		}
+	})
+	if peak > mergeAllowance+indexSlack {
+		t.Errorf("the deletion took %d bytes", peak)
+	}
+	k.hook = nil
+	k.tidyFrees(mergeAllowance - indexSlack)
+	k.hasDeletedLayers(0)
 }

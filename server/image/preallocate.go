@@ -55,7 +55,7 @@ func (d *Disk) Preallocate(desc Description, takeSpace bool, placed func() []blo
 
 // adoptPolicy switches preallocation on or off.
 func (i *Image) adoptPolicy(d Description) {
-	on := d.Policy[PreallocateKey] == "true" && i.img != nil
+	on := d.preallocated() && i.img != nil
 	if i.preallocated.Swap(on) != on && !i.retired() {
 		i.backlog.examineAll()
 	}

@@ -56,6 +56,10 @@ func TestResharingFreesTheCopiesOfAMerge(t *testing.T) {
 			testkit.Check(k.t, k.start(volD, volE, cutsSnapshot)())
 			deleteImage(k.t, k.disk, volD)
 		}, copiedPart},
+		"a clone that shares no remaining block": {func(k *kin) {
+			clone(k, volD)
+			k.write(volD, copiedPart, copiedLog-copiedPart)
+		}, copiedPart},
 		"a reverted volume": {func(k *kin) {
 			k.snapshot(volE)
 			k.leaveFree(k.stored() / 5)
@@ -68,28 +72,79 @@ func TestResharingFreesTheCopiesOfAMerge(t *testing.T) {
 			c.share(k)
 			k.interruptCopyingMerge()
 			k.leaveFree(0)
-			before := k.stored()
 			k.open()
-			testkit.Check(t, k.disk.Tidy(t.Context()))
-			if freed := before - k.stored(); freed < c.freed {
-				t.Errorf("%d bytes were freed, want %d", freed, c.freed)
-			}
-			k.check(k.disk.Images()...)
+			k.tidyFrees(c.freed)
 		})
 	}
 }
 
-// A preallocated clone relies on this: it has the same content, but must keep its own blocks.
-func TestResharingSparesAnImageThatSharesNothing(t *testing.T) {
+// newCopiedLog has the oldest snapshot volE, then volB with copies of blocks of the clone volD.
+func newCopiedLog(t *testing.T) *kin {
 	k := newKin(t, true, copiedLog)
-	k.middleLog(copiedLog, 0)
-	testkit.Check(t, do(summedImage(t, k.disk, volD, copiedLog), put(1, 0, k.content[volC])))
-	testkit.Check(t, k.start(volC, volE)())
+	k.write(volA, 0, copiedLog)
+	for _, id := range []block.VolumeID{volE, volB, volC} {
+		k.snapshot(id)
+	}
+	k.write(volA, 0, copiedLog)
+	testkit.Check(t, k.start(volC, volD)())
+	k.write(volD, copiedPart/2, grain) // the copies are two stretches
 	k.interruptCopyingMerge()
 	k.open()
+	return k
+}
+
+func TestResharingAfterTheHeirWasDeletedToo(t *testing.T) {
+	k := newCopiedLog(t)
+	deleteImage(t, k.disk, volB)
+	k.leaveFree(0)
+	k.tidyFrees(copiedPart - grain)
+}
+
+func TestResharingReturnsToRefusedBlocks(t *testing.T) {
+	k := newCopiedLog(t)
+	k.leaveFree(0)
+	attempts := 0
+	k.hook = func(op vfstest.Op) error {
+		if op.Kind == "deduplicate" {
+			if attempts++; attempts <= 3 {
+				return block.ErrNoSpace
+			}
+		}
+		return nil
+	}
+	k.tidyFrees(0)
+	if attempts != 2 {
+		t.Fatalf("%d attempts while the disk stayed full, want one for each stretch", attempts)
+	}
+	k.leaveFree(grain)
+	k.tidyFrees(copiedPart - grain)
+}
+
+func TestResharingSparesAPreallocatedImage(t *testing.T) {
+	k := newCopiedLog(t)
+	testkit.Check(t, k.image(volD).describe(preallocatedDescription(volD)))
 	testkit.Check(t, k.disk.Tidy(t.Context()))
-	if !testkit.Must(k.image(volD).img.Mapped(0, copiedLog)) {
-		t.Error("the image shares blocks")
+	if !testkit.Must(k.image(volD).img.Mapped(0, copiedPart)) {
+		t.Error("the image shares blocks again")
+	}
+}
+
+func TestResharingResumesAfterAPowerCutAndRunsOnce(t *testing.T) {
+	k := newCopiedLog(t)
+	k.disk.space.reserve = ballastSize
+	k.leaveFree(mergeAllowance / 2) // the merge stays unfinished
+	k.cutPower(func() { testkit.Check(t, k.disk.Tidy(t.Context())) }, func(after *kin, _ bool) {
+		testkit.Check(after.t, after.disk.Tidy(t.Context()))
+		after.check(volB, volD, volE)
+		if testkit.Must(after.image(volD).img.Mapped(copiedPart-grain, grain)) {
+			after.t.Error("the last copy remains")
+		}
+	})
+	k.mem.Kill()
+	k.open()
+	k.read.Store(0)
+	if testkit.Check(t, k.disk.Tidy(t.Context())); k.read.Load() > 0 {
+		t.Errorf("a further start read %d bytes", k.read.Load())
 	}
 }
 

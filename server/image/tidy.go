@@ -28,7 +28,7 @@ func (d *Disk) Tidy(ctx context.Context) error {
 		defer d.leave()
 		return d.freeing(do)
 	}
-	errs := []error{step(d.releaseSuperseded), step(d.adjustBallast), d.reclaimStrays(step)}
+	errs := []error{step(d.releaseSuperseded), step(d.removeLeftovers), d.reclaimStrays(step)}
 	for pending := slices.Clone(d.histories.all()); len(pending) > 0 && ctx.Err() == nil; pending = pending[1:] {
 		h := pending[0]
 		more, err := h.tidy(ctx, step)
@@ -39,7 +39,7 @@ func (d *Disk) Tidy(ctx context.Context) error {
 			errs = append(errs, fmt.Errorf("tidy the snapshots of volume %s on disk %s: %w", h.id.source, d.name, err))
 		}
 	}
-	return errors.Join(errs...)
+	return errors.Join(append(errs, step(d.adjustBallast))...)
 }
 
 // stepper runs a short step of background work, unless that work must stop. It may repeat a step
@@ -272,16 +272,29 @@ func (h *history) removeIfUnused() error {
 	return h.removeFiles()
 }
 
-// removeFiles deletes the retired base and the chain's directory.
-func (h *history) removeFiles() error {
+// removeLeftovers repeats the removals of chains that have failed.
+func (d *Disk) removeLeftovers() (err error) {
+	for _, h := range d.histories.takeLeftovers() {
+		err = errors.Join(err, h.removeFiles())
+	}
+	return err
+}
+
+// removeFiles deletes the retired base and the chain's directory. After a failure, Tidy repeats it.
+func (h *history) removeFiles() (err error) {
 	d := h.disk
+	defer func() {
+		if err != nil {
+			d.histories.addLeftover(h)
+		}
+	}()
 	h.retired.mu.Lock()
 	defer h.retired.mu.Unlock()
 	if _ = h.retired.close(false); h.chain != nil {
 		h.chain.Close()
 	}
-	if h.retired.exists.Swap(false) {
-		if err := removeDir(d.volumes, h.retired.dir); err != nil {
+	if h.baseRemains = h.retired.exists.Swap(false) || h.baseRemains; h.baseRemains {
+		if err := removeDir(d.volumes, h.retired.dir); err != nil && !errors.Is(err, block.ErrNotFound) {
 			return err
 		}
 	}

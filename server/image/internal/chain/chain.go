@@ -85,7 +85,7 @@ type Chain struct {
 	version   uint64
 	committed uint64         // the value of changes that is durable
 	buffered  int            // entries since the last checkpoint
-	copied    int64          // bytes that merges have copied since then
+	unfreed   int64          // bytes that merges have copied since then, or dropped on a full disk
 	edited    map[int64]bool // extents with edits since then
 	editedAll bool           // an edit was too long to list them
 	syncBase  bool           // an edit since then relies on the base

@@ -86,7 +86,7 @@ func (c *Chain) checkpoint(base Base, target *Layer, pages int) (err error) {
 	}
 	c.version, c.committed, c.buffered, c.syncBase = next.Version, changes, 0, false
 	c.advance(list, baseRevision)
-	c.copied, c.editedAll = 0, false
+	c.unfreed, c.editedAll = 0, false
 	clear(c.edited)
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -154,8 +154,16 @@ func (l *Layer) drop(area Range) {
 	l.chain.dropped.areas = append(l.chain.dropped.areas, logArea{&l.log, area})
 }
 
-// collect deletes the garbage. It can take long, so it holds no lock and no save waits for it.
+// collect is deleteGarbage for a caller that does not depend on the space.
 func (c *Chain) collect() error {
+	if err := c.deleteGarbage(); errors.Is(err, block.ErrIO) {
+		return err
+	}
+	return nil
+}
+
+// deleteGarbage can take long, so it holds no lock and no save waits for it.
+func (c *Chain) deleteGarbage() error {
 	c.mu.Lock()
 	g := c.garbage
 	c.garbage = garbage{}
@@ -181,7 +189,7 @@ func (c *Chain) collect() error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.garbage = c.garbage.with(g) // after any other failure, the next call continues
-	return nil
+	return err
 }
 
 func (a logArea) punch() error {

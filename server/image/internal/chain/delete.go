@@ -27,7 +27,11 @@ func (l *Layer) Delete() error {
 			names = append(names, m.files()...)
 		}
 	}
-	return c.dir.unlink(names)
+	err := c.dir.unlink(names)
+	if err != nil {
+		c.dropped.files = append(c.dropped.files, names...)
+	}
+	return err
 }
 
 // Prune takes one short step, from an offset on, to drop the masked records whose last reader was

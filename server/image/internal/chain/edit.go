@@ -1,6 +1,7 @@
 package chain
 
 import (
+	"cmp"
 	"errors"
 	"slices"
 
@@ -157,7 +158,9 @@ func (l *Layer) giveUpUnknown(list ...entry) {
 		if e.Kind == unknown {
 			l.put(entries{{Range: e.Range, Kind: Lost}})
 			l.chain.noteEdit(e.Range)
-			l.merge.left = l.merge.left || e.Off < l.merge.off
+		}
+		if e.Kind >= Lost && e.Off < l.merge.off { // another pass must give the loss to the heir
+			l.merge.obstacle = cmp.Or(l.merge.obstacle, errIndexDamaged)
 		}
 	}
 }

@@ -143,6 +143,11 @@ func (s layers) target() *Layer {
 	return nil
 }
 
+// contains reports whether the list has a layer, deleted or not.
+func (s layers) contains(l *Layer) bool {
+	return slices.ContainsFunc(s, func(m member) bool { return m.Layer == l })
+}
+
 func (s layers) position(l *Layer) (int, error) {
 	at := slices.Index(s, member{Layer: l})
 	if at < 0 {

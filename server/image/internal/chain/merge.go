@@ -1,7 +1,9 @@
 package chain
 
 import (
+	"cmp"
 	"errors"
+	"fmt"
 	"slices"
 
 	"github.com/gabion-storage/gabion/server/block"
@@ -21,17 +23,30 @@ const (
 
 // mergePass is the progress of one pass over the records of a deleted layer.
 type mergePass struct {
+	pause    int   // calls of Age before the pass starts
+	awaited  int64 // the free bytes that end the pause early, or 0
+	admitted bool  // the disk has had those bytes
+	repeated bool  // it is not the first pass
+
 	off      int64 // of the next step
 	steps    int
-	tooLarge bool // the disk cannot hold the copies until the log is deleted
-	left     bool // needed records may remain before off
-	pause    int  // calls of Age before the pass starts
+	obstacle error // why records remain before off, or nil
+	unmoved  int64 // bytes of needed blocks that were left for lack of room
 }
+
+var errIndexDamaged = fmt.Errorf("%w: the index was damaged during the merge", block.ErrCorrupt)
 
 // reconsider restarts a pass that has left records, which may no longer be needed.
 func (p *mergePass) reconsider() {
-	if p.left || p.pause > 0 {
-		*p = mergePass{}
+	if p.obstacle != nil || p.pause > 0 {
+		*p = mergePass{repeated: p.repeated}
+	}
+}
+
+// age shortens the pause.
+func (p *mergePass) age(d Device) {
+	if p.pause = max(0, p.pause-1); p.awaited > 0 && d.Available() >= p.awaited {
+		p.pause, p.awaited, p.admitted = 0, 0, true
 	}
 }
 
@@ -45,7 +60,27 @@ func (c *Chain) nextMerge(list layers) int {
 }
 
 // Merge takes one short step towards removing the deleted layers. A failed step can be repeated.
-func (c *Chain) Merge(base Base) error { return errors.Join(c.mergeNext(base), c.collect()) }
+func (c *Chain) Merge(base Base) error {
+	if err := c.freeMerged(base); err != nil { // a failure must not let copies or entries pile up
+		return err
+	}
+	if err := c.mergeNext(base); err != nil {
+		return err
+	}
+	return c.freeMerged(base)
+}
+
+// freeMerged frees the blocks that merges have dropped, if that is due.
+func (c *Chain) freeMerged(base Base) (err error) {
+	release := c.takeTurn()
+	if c.overdue() || c.unfreed+block.MaxFill > mergeSpace || c.unfreed > 0 && !c.hasRoomToMerge() {
+		err = c.commit(base)
+	}
+	release()
+	return errors.Join(err, c.deleteGarbage())
+}
+
+func (c *Chain) hasRoomToMerge() bool { return c.dir.Device.Available() >= mergeSpace }
 
 // merging is one step of a merge. It excludes reads and edits, but takes the turn only for its
 // changes, so that saves do not wait for its reads. All snapshots read the same before and after
@@ -56,7 +91,12 @@ type merging struct {
 
 	visited Range
 	records entries // the deleted layer's, in that range
-	left    Ranges  // the needed ones that have not moved
+	needed  Ranges
+
+	left     Ranges // the records that stay in the layer
+	obstacle error  // why they stay
+	unmoved  int64  // see mergePass
+	freed    int64  // see Chain.unfreed
 }
 
 func (c *Chain) mergeNext(base Base) error {
@@ -66,33 +106,25 @@ func (c *Chain) mergeNext(base Base) error {
 		return nil
 	}
 	m.deleted, m.heir = m.layers[m.at].Layer, m.layers[:m.at].target()
-	pass, err := m.resume()
-	if err != nil {
-		return err
-	}
+	release := c.takeTurn()
+	pass := m.deleted.merge
+	release()
 	if err := m.survey(pass.off); err != nil {
 		return err
 	}
-	if len(m.left) > 0 && !pass.tooLarge && c.hasRoomToMerge() {
-		if err := m.move(); err != nil {
-			return err
-		}
+	shared, err := m.deleted.sharedAmong(m.records)
+	switch {
+	case err != nil:
+		m.left, m.obstacle, err = m.needed, err, c.dir.unlessDamage(err)
+	case c.hasRoomToMerge() && (pass.admitted || !c.dir.LargeBlocks):
+		err = m.move(shared)
+	default:
+		m.onlyFree(shared)
+	}
+	if err != nil {
+		return err
 	}
 	return m.finish()
-}
-
-func (c *Chain) hasRoomToMerge() bool { return c.dir.Device.Available() >= mergeSpace }
-
-// resume continues the layer's pass, or starts one.
-func (m *merging) resume() (mergePass, error) {
-	c, l := m.chain, m.deleted
-	defer c.takeTurn()()
-	if l.merge.steps > 0 || !c.dir.LargeBlocks {
-		return l.merge, nil
-	}
-	size, err := l.Allocated()
-	l.merge.tooLarge = c.dir.Device.Available() < size+mergeSpace
-	return l.merge, err
 }
 
 // survey finds the next records, and the needed ones among them.
@@ -102,7 +134,7 @@ func (m *merging) survey(off int64) (err error) {
 		return err
 	}
 	defer m.chain.takeTurn()()
-	m.left, _, err = m.chain.firmNeeds(m.layers[:m.at], m.records.ranges())
+	m.needed, _, err = m.chain.firmNeeds(m.layers[:m.at], m.records.ranges())
 	return err
 }
 
@@ -122,21 +154,33 @@ func (l *Layer) nextRecords(off int64) (list entries, end int64, err error) {
 	return list, end, nil
 }
 
+// onlyFree is the step on a disk without room. It leaves the needed records, and those between them
+// whose removal would take an index entry but free no block.
+func (m *merging) onlyFree(shared Ranges) {
+	private := m.records.rangesOf(Stored).Without(shared)
+	m.freed, m.unmoved = private.Without(m.needed).total(), private.Within(m.needed).total()
+	if len(m.needed) > 0 {
+		m.left, m.obstacle = m.records.ranges().Without(m.gaps(m.needed, private)), block.ErrNoSpace
+	}
+}
+
+// gaps returns those visited ranges between the parts of a set that overlap another set.
+func (m *merging) gaps(between, overlapping Ranges) Ranges {
+	return slices.DeleteFunc(Ranges{m.visited}.Without(between), func(r Range) bool { return len(overlapping.overlapping(r)) == 0 })
+}
+
 // move gives the heir the needed records. A copy of a shared block would free nothing.
-func (m *merging) move() error {
-	shared, err := m.deleted.sharedAmong(m.records.within(m.left...))
-	if err != nil {
+func (m *merging) move(shared Ranges) error {
+	if err := m.copy(m.records.within(m.needed.Without(shared)...)); err != nil {
 		return err
 	}
-	if err := m.copy(m.records.within(m.left.Without(shared)...)); err != nil {
-		return err
-	}
-	m.left = nil
-	for _, s := range m.deleted.stretches(m.records.within(shared...)) {
+	m.freed = m.plannedBytes()
+	for _, s := range m.deleted.stretches(m.records.within(m.needed.Within(shared)...)) {
 		if err := m.reflink(s); errors.Is(err, block.ErrIO) {
 			return m.chain.dir.Device.WriteFailed(err)
 		} else if err != nil {
 			m.left.Add(s.Range)
+			m.obstacle = fmt.Errorf("the file system refuses to share its blocks: %v", err)
 		}
 	}
 	return nil
@@ -168,7 +212,6 @@ func (m *merging) copy(list entries) error {
 		}
 		m.put(m.heir, p.entries)
 	}
-	m.chain.copied += m.plannedBytes()
 	return nil
 }
 
@@ -198,22 +241,46 @@ func (m *merging) put(l *Layer, list entries) {
 func (m *merging) finish() error {
 	c, l, pass := m.chain, m.deleted, &m.deleted.merge
 	defer c.takeTurn()()
-	pass.off, pass.steps, pass.left = m.visited.End, pass.steps+1, pass.left || len(m.left) > 0
-	ended := pass.off == wholeVolume.End
-	emptied := slices.DeleteFunc(Ranges{m.visited}.Without(m.left), func(r Range) bool { return len(m.records.overlapping(r)) == 0 })
+	now, err := l.records(Ranges{m.visited})
+	if err != nil {
+		return err
+	}
+	if lost := now.ranges().Without(m.records.ranges()); len(lost) > 0 { // a save may have relied on them
+		m.left, m.obstacle = m.left.Union(lost), errIndexDamaged
+	}
+	emptied := m.gaps(m.left, m.records.ranges())
 	m.put(l, entriesOf(emptied, Inherited, 0))
-	if ended && !pass.left {
+	l.dropBlocks(m.records.within(emptied...))
+	c.unfreed += m.freed
+	pass.off, pass.steps = m.visited.End, pass.steps+1
+	if len(m.left) > 0 {
+		pass.obstacle, pass.unmoved = cmp.Or(pass.obstacle, m.obstacle), pass.unmoved+m.unmoved
+	}
+	switch {
+	case pass.off < wholeVolume.End:
+		return nil
+	case pass.obstacle != nil:
+		l.postponeMerge()
+	default:
 		c.rearrange(func(list layers) layers { return slices.Delete(list, m.at, m.at+1) })
 		l.log.close()
 		c.dropped.files = append(c.dropped.files, l.files()...)
-		return c.commit(m.base)
+		c.dropped.areas = slices.DeleteFunc(c.dropped.areas, func(a logArea) bool { return a.log == &l.log })
 	}
-	l.dropBlocks(m.records.within(emptied...))
-	if ended {
-		*pass = mergePass{pause: 1 + pass.steps/stepsPerAge}
+	return c.commit(m.base)
+}
+
+// postponeMerge prepares the next pass. Called with the turn held.
+func (l *Layer) postponeMerge() {
+	dir, last := l.chain.dir, l.merge
+	l.merge = mergePass{pause: 1 + last.steps/stepsPerAge, repeated: true}
+	if errors.Is(last.obstacle, block.ErrNoSpace) {
+		if l.merge.awaited = mergeSpace; dir.LargeBlocks {
+			l.merge.awaited += last.unmoved
+		}
 	}
-	if ended || c.overdue() || c.copied+block.MaxFill > mergeSpace || !c.hasRoomToMerge() {
-		return c.commit(m.base)
+	if !last.repeated && (l.merge.awaited == 0 || dir.Device.Available() < l.merge.awaited) {
+		dir.Log.Info("the log of a deleted snapshot stays for now, because older snapshots need some of its blocks",
+			"volume_id", l.Volume.String(), "err", last.obstacle)
 	}
-	return nil
 }

@@ -33,6 +33,12 @@ func chainOf(t *testing.T, cfg Config, records ...entries) (*Chain, []*Layer) {
 	return c, c.Layers()
 }
 
+func fullChainOf(t *testing.T, records ...entries) (*Chain, []*Layer) {
+	cfg := configIn(t, noFaults)
+	cfg.Device = fullDevice{}
+	return chainOf(t, cfg, records...)
+}
+
 func mergeAll(t *testing.T, c *Chain) (steps int) {
 	for ; c.Merging(); steps++ {
 		testkit.Check(t, c.Merge(NoBase{}))
@@ -43,9 +49,7 @@ func mergeAll(t *testing.T, c *Chain) (steps int) {
 func TestPostponedMergeCostsBoundedWorkPerRound(t *testing.T) {
 	const rounds = 6
 	for _, records := range []int64{15_000, 150_000} {
-		cfg := configIn(t, noFaults)
-		cfg.Device = fullDevice{}
-		c, l := chainOf(t, cfg, nil, alternating(records))
+		c, l := fullChainOf(t, nil, alternating(records))
 		testkit.Check(t, l[1].Delete())
 		pass, steps := mergeAll(t, c), 0
 		version := c.version
@@ -56,13 +60,15 @@ func TestPostponedMergeCostsBoundedWorkPerRound(t *testing.T) {
 		if steps < pass || steps > rounds*stepsPerAge || c.version != version {
 			t.Errorf("%d records: %d steps and %d checkpoints in %d rounds", records, steps, c.version-version, rounds)
 		}
+		c.dir.Device = healthyDevice{}
+		if testkit.Must(c.Age()); !c.Merging() {
+			t.Errorf("%d records: the pause continues although there is room", records)
+		}
 	}
 }
 
 func TestDeletionEndsThePauseOfAMerge(t *testing.T) {
-	cfg := configIn(t, noFaults)
-	cfg.Device = fullDevice{}
-	c, l := chainOf(t, cfg, alternating(10), nil, alternating(10))
+	c, l := fullChainOf(t, alternating(10), nil, alternating(10))
 	testkit.Check(t, l[2].Delete())
 	mergeAll(t, c)
 	testkit.Check(t, l[1].Delete()) // the only reader of the records that were left
@@ -71,18 +77,48 @@ func TestDeletionEndsThePauseOfAMerge(t *testing.T) {
 	}
 }
 
+// watchedDevice reports each query for free space, which a merge makes in the middle of a step.
+type watchedDevice struct {
+	healthyDevice
+	queried func()
+}
+
+func (d watchedDevice) Available() int64 {
+	d.queried()
+	return d.healthyDevice.Available()
+}
+
 // The base overwrites a lost range without a save, so the heir must never read it there.
-func TestMergeKeepsALossBehindItsPosition(t *testing.T) {
-	c, l := chainOf(t, configIn(t, noFaults), nil, alternating(3*mergeBlocks))
-	testkit.Check(t, errors.Join(l[1].Delete(), c.Merge(NoBase{})))
-	lost := blockAt(BlockSize)
-	l[1].giveUpUnknown(entry{Range: lost, Kind: unknown})
-	for range 2 {
-		mergeAll(t, c)
-		testkit.Must(c.Age())
+func TestMergeKeepsALossThatASaveFindsMeanwhile(t *testing.T) {
+	lost := blockAt(mergeBlocks * 3 * BlockSize).shift(BlockSize)
+	for step := range 3 { // before, during and after the step of that block
+		c, l := chainOf(t, configIn(t, noFaults), nil, alternating(3*mergeBlocks))
+		c.dir.Device = watchedDevice{queried: func() {
+			if pass := l[1].merge; pass.steps == step && !pass.repeated {
+				l[1].giveUpUnknown(entry{Range: lost, Kind: unknown})
+			}
+		}}
+		testkit.Check(t, l[1].Delete())
+		for range 2 {
+			mergeAll(t, c)
+			testkit.Must(c.Age())
+		}
+		if found := testkit.Must(l[0].records(Ranges{lost})); len(c.current()) != 1 || len(found.rangesOf(Lost)) != 1 {
+			t.Errorf("step %d: %d layers remain, and the heir has %v", step, len(c.current()), found)
+		}
 	}
-	if found := testkit.Must(l[0].records(Ranges{lost})); len(c.current()) != 1 || len(found.rangesOf(Lost)) != 1 {
-		t.Errorf("%d layers remain, and the heir has %v", len(c.current()), found)
+}
+
+func TestScrubOfTheHeirRepairsTheIndexOfADeletedLayer(t *testing.T) {
+	c, l := fullChainOf(t, nil, alternating(10))
+	testkit.Check(t, l[1].Delete())
+	mergeAll(t, c)
+	damaged := l[1].index.Load().segments[0]
+	testkit.Check(t, c.dir.unlink(damaged.files()[1:]))
+	_, _, err := l[0].Own(Range{0, block.MaxFill})
+	testkit.Check(t, errors.Join(err, c.Compact(t.Context())))
+	if l[1].index.Load().segments[0] == damaged {
+		t.Error("the segment was not rewritten")
 	}
 }
 

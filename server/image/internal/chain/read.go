@@ -131,7 +131,8 @@ func (l *Layer) Differences(other *Layer, r Range) (Ranges, error) {
 }
 
 // Own returns the parts of a range that no newer snapshot reads from the same place: those in logs or
-// lost, and those in the base. It also verifies that part of the layer's index.
+// lost, and those in the base. It also verifies that part of the layer's index, and of the deleted
+// layers that it is the heir of.
 func (l *Layer) Own(r Range) (inLogs, inBase Ranges, err error) {
 	defer l.chain.share()()
 	list := l.chain.current()
@@ -141,8 +142,10 @@ func (l *Layer) Own(r Range) (inLogs, inBase Ranges, err error) {
 	}
 	masked, inLogs, err := list[at].mask(Ranges{r})
 	open := Ranges{r}.Without(masked)
-	for _, s := range l.index.Load().segments {
-		err = errors.Join(err, s.verify(r), s.verify(r.shift(maskOffset)))
+	for n := at; n == at || n < len(list) && list[n].deleted; n++ {
+		for _, s := range list[n].index.Load().segments {
+			err = errors.Join(err, s.verify(r), s.verify(r.shift(maskOffset)))
+		}
 	}
 	for n := at; err == nil && n < len(list) && len(open) > 0; n++ {
 		if n > at {

@@ -2,7 +2,7 @@ package chain
 
 import (
 	"errors"
-	"slices"
+	"math/bits"
 
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/vfs"
@@ -10,60 +10,62 @@ import (
 
 // This file has the chain's part of "Resharing" in ../../SNAPSHOTS.md. Images have the volume's offsets.
 
-// UnfinishedMerge returns the oldest deleted layer and its heir, or nil twice. It frees what a
-// crashed merge has written beyond the end of the heir's log.
-func (c *Chain) UnfinishedMerge() (deleted, heir *Layer) {
+// TrimHeirs frees what a crashed merge may have written beyond the end of a log. It returns the
+// layers that a deleted one follows, which may have been deleted later.
+func (c *Chain) TrimHeirs() (heirs []*Layer) {
 	defer c.takeTurn()()
 	list := c.current()
-	at := slices.IndexFunc(list, func(m member) bool { return m.deleted })
-	if at <= 0 {
-		return nil, nil
+	for n := 1; n < len(list); n++ {
+		if list[n].deleted {
+			list[n-1].log.trim()
+			heirs = append(heirs, list[n-1].Layer)
+		}
 	}
-	list[at-1].log.trim()
-	return list[at].Layer, list[at-1].Layer
+	return heirs
 }
 
-// Sample is some blocks of a log that another file shares.
-type Sample struct {
-	layer   *Layer
-	records entries
+// Resharing exchanges the private blocks of a layer's log for equal ones of images. Its steps take
+// an offset and return the next, like Prune.
+type Resharing struct {
+	Layer   *Layer
+	Refused bool // the file system has lacked the space to share some blocks
+
+	logEnd int64
+	sample entries
 }
 
-// Sample takes one short step, from an offset on, to find shared blocks. It returns nil if the step
-// has none, and the offset of the next step, like Prune.
-func (l *Layer) Sample(off int64) (s *Sample, next int64, err error) {
-	defer l.chain.share()()
-	shared, _, next, err := l.nextBlocks(off)
-	if len(shared) > 0 {
-		s = &Sample{l, shared}
+// Resharing starts a pass.
+func (l *Layer) Resharing() *Resharing {
+	defer l.chain.takeTurn()()
+	return &Resharing{Layer: l, logEnd: l.log.end}
+}
+
+// Sample takes one step to choose the blocks that Matches compares. A merge appends its copies, so
+// it takes eight for each doubling of the distance from the log's end.
+func (r *Resharing) Sample(off int64) (next int64, err error) {
+	defer r.Layer.chain.share()()
+	list, next, err := r.nextBlocks(off)
+	for _, e := range list {
+		distance := uint64(r.logEnd-e.slot) / BlockSize
+		if bits.Len64(distance)-bits.TrailingZeros64(distance) <= 4 && len(r.sample) < mergeBlocks {
+			r.sample.add(e)
+		}
 	}
-	return s, next, err
+	return next, err
 }
 
 // nextBlocks is nextRecords for the Stored ones. A layer that has left its chain has none.
-func (l *Layer) nextBlocks(off int64) (shared, private entries, end int64, err error) {
-	if !slices.ContainsFunc(l.chain.current(), func(m member) bool { return m.Layer == l }) {
-		return nil, nil, wholeVolume.End, nil
+func (r *Resharing) nextBlocks(off int64) (list entries, end int64, err error) {
+	if !r.Layer.chain.current().contains(r.Layer) {
+		return nil, wholeVolume.End, nil
 	}
-	list, end, err := l.nextRecords(off)
-	if err != nil {
-		return nil, nil, 0, err
-	}
-	set, err := l.sharedAmong(list)
-	return list.within(set...), list.within(list.rangesOf(Stored).Without(set)...), end, err
+	list, end, err = r.Layer.nextRecords(off)
+	return list.within(list.rangesOf(Stored)...), end, err
 }
 
-// SharedWith reports whether an image has a shared block that equals one of the sample.
-func (s *Sample) SharedWith(image vfs.File) (bool, error) {
-	var set Ranges
-	for _, r := range s.records.ranges() {
-		shared, err := sharedIn(image, r)
-		if err != nil {
-			return false, err
-		}
-		set = append(set, shared...)
-	}
-	equal, err := s.layer.chain.foundIn(image, s.records.within(set...))
+// Matches reports whether an image has a block of the sample.
+func (r *Resharing) Matches(image vfs.File) (bool, error) {
+	equal, err := r.Layer.chain.foundIn(image, r.sample)
 	return len(equal) > 0, err
 }
 
@@ -87,14 +89,17 @@ func (c *Chain) foundIn(image vfs.File, list entries) (equal entries, err error)
 	return equal, nil
 }
 
-// Reshare takes one short step, from an offset on, to exchange the log's private blocks for equal
-// ones of an image. It returns the offset of the next step, like Prune.
-func (l *Layer) Reshare(image vfs.File, off int64) (next int64, err error) {
-	c := l.chain
+// Share takes one step with an image.
+func (r *Resharing) Share(image vfs.File, off int64) (next int64, err error) {
+	l, c := r.Layer, r.Layer.chain
 	defer c.share()()
-	_, list, next, err := l.nextBlocks(off)
+	list, next, err := r.nextBlocks(off)
+	if err != nil || len(list) == 0 {
+		return next, err
+	}
+	shared, err := l.sharedAmong(list)
 	if err == nil {
-		list, err = c.foundIn(image, list)
+		list, err = c.foundIn(image, list.within(list.ranges().Without(shared)...))
 	}
 	if err != nil || len(list) == 0 {
 		return next, err
@@ -105,17 +110,15 @@ func (l *Layer) Reshare(image vfs.File, off int64) (next int64, err error) {
 	}
 	defer func() { _ = image.Evict() }() // the pages only take memory
 	for _, s := range l.stretches(list) {
-		if err := s.deduplicate(image); err != nil && !c.isRefusal(err) {
+		switch err := s.deduplicate(image); {
+		case errors.Is(err, block.ErrNoSpace): // perhaps only in one allocation group
+			r.Refused = true
+		case errors.Is(err, block.ErrInvalid): // the file system has larger blocks
+		case err != nil:
 			return 0, err
 		}
 	}
-	return next, nil
-}
-
-// isRefusal reports whether the file system objects only to sharing certain blocks: they are not
-// aligned to its own, or lie in a full allocation group.
-func (c *Chain) isRefusal(err error) bool {
-	return errors.Is(err, block.ErrInvalid) || errors.Is(err, block.ErrNoSpace) && c.dir.Device.Available() > 0
+	return next, l.log.use(func(f vfs.File) error { return c.dir.Device.Sync(f.Datasync) })
 }
 
 // deduplicator is a vfs.Deduplicator for a range that starts at srcOff in src.

@@ -18,7 +18,7 @@ func (c *Chain) Age() (rest bool, err error) {
 	list, busy := c.current(), false
 	for _, m := range list {
 		m.idle, m.active = !m.active, false
-		m.merge.pause = max(0, m.merge.pause-1)
+		m.merge.age(c.dir.Device)
 		busy = busy || !m.idle
 	}
 	return !busy && c.unsettled(list), err
@@ -46,8 +46,8 @@ func (c *Chain) Rest(base Base) error {
 // Compact merges the segments that are too large for a checkpoint, and rewrites damaged ones. Saves
 // and reads continue meanwhile. Only one call may run at a time.
 func (c *Chain) Compact(ctx context.Context) error {
-	for _, l := range c.Layers() {
-		if err := l.compact(ctx); err != nil {
+	for _, m := range c.current() {
+		if err := m.compact(ctx); err != nil {
 			return err
 		}
 	}
@@ -63,7 +63,7 @@ func (l *Layer) compact(ctx context.Context) error {
 	merged, err := (&index{segments: segments}).merge(ctx, c.dir, first)
 	defer c.takeTurn()()
 	l.pinned = 0
-	if _, deleted := c.current().position(l); deleted != nil {
+	if !c.current().contains(l) {
 		return c.dir.unlink(filesOf(merged))
 	}
 	if err != nil {
