@@ -82,7 +82,7 @@ func agedRuns(c config) (runs []*agedRun) {
 // the figures so far.
 func runAged(ctx context.Context, c config, s *storage, out io.Writer) (err error) {
 	if c.release == "" && slices.Contains(c.agedPeers(), "release") {
-		if c.release, err = releasedBinary("."); err != nil {
+		if c.release, err = releasedBinary(".", reflinkRelease); err != nil {
 			return err
 		}
 	}

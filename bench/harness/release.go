@@ -14,7 +14,7 @@ type released struct{ *peer.Gabion }
 
 func (r released) Start(ctx context.Context, s peer.Setup) (peer.Info, error) {
 	if r.Binary == "" {
-		binary, err := releasedBinary(".")
+		binary, err := releasedBinary(".", release.Newest)
 		if err != nil {
 			return peer.Info{}, peer.Unsupported(err.Error())
 		}
@@ -23,14 +23,19 @@ func (r released) Start(ctx context.Context, s peer.Setup) (peer.Info, error) {
 	return r.Gabion.Start(ctx, s)
 }
 
-// releasedBinary builds the latest release from a repository's history, and keeps it in bin.
-func releasedBinary(repository string) (string, error) {
+// reflinkRelease returns the commit of the last release whose snapshots are reflinks.
+func reflinkRelease(repository release.Tree) (string, error) {
+	return release.Before(repository, "server/image/internal/chain")
+}
+
+// releasedBinary builds the chosen release from a repository's history, and keeps it in bin.
+func releasedBinary(repository string, choose func(release.Tree) (string, error)) (string, error) {
 	root, err := filepath.Abs(repository)
 	if err != nil {
 		return "", err
 	}
 	current := release.Tree(root)
-	commit, err := release.Newest(current)
+	commit, err := choose(current)
 	if err != nil {
 		return "", err
 	}

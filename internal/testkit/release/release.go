@@ -43,18 +43,46 @@ func ParseCommits(text string) ([]string, error) {
 // Tree is the absolute path of a Gabion source tree.
 type Tree string
 
-// Newest returns the commit of the newest release that a repository lists.
-func Newest(repository Tree) (string, error) {
+// listed returns the commits of the releases that a repository lists, oldest first.
+func listed(repository Tree) ([]string, error) {
 	const listFile = "test/compat/releases.txt"
 	list, err := os.ReadFile(repository.Path(listFile))
 	if err != nil {
-		return "", err
+		return nil, err
 	}
 	commits, err := ParseCommits(string(list))
 	if err != nil {
-		return "", fmt.Errorf("%s: %w", listFile, err)
+		return nil, fmt.Errorf("%s: %w", listFile, err)
+	}
+	return commits, nil
+}
+
+// Newest returns the commit of the newest release that a repository lists.
+func Newest(repository Tree) (string, error) {
+	commits, err := listed(repository)
+	if err != nil {
+		return "", err
 	}
 	return commits[len(commits)-1], nil
+}
+
+// Before returns the commit of the last release before the first one that has a file or directory.
+func Before(repository Tree, path string) (string, error) {
+	commits, err := listed(repository)
+	if err != nil {
+		return "", err
+	}
+	for i, commit := range commits {
+		switch found, err := repository.run("git", "ls-tree", commit, "--", path); {
+		case err != nil:
+			return "", fmt.Errorf("release %.7s must be in the git history: %w", commit, err)
+		case found != "" && i == 0:
+			return "", fmt.Errorf("the first release already has %s", path)
+		case found != "":
+			return commits[i-1], nil
+		}
+	}
+	return "", fmt.Errorf("no release has %s", path)
 }
 
 // Extract writes the files of a commit into dir. It does not change the repository.

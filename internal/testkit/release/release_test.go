@@ -37,15 +37,40 @@ func FuzzParseCommits(f *testing.F) {
 	})
 }
 
-func TestExtract(t *testing.T) {
+// newRepository returns an empty repository, and a function that runs git in it.
+func newRepository(t *testing.T) (Tree, func(args ...string) string) {
 	t.Setenv("GIT_CONFIG_GLOBAL", os.DevNull)
-	full, shallow := Tree(t.TempDir()), Tree(t.TempDir())
+	repository := Tree(t.TempDir())
 	git := func(args ...string) string {
-		out, err := full.run("git", append([]string{"-c", "user.name=test", "-c", "user.email=test@example.org"}, args...)...)
+		out, err := repository.run("git", append([]string{"-c", "user.name=test", "-c", "user.email=test@example.org"}, args...)...)
 		testkit.Check(t, err)
 		return strings.TrimSpace(out)
 	}
 	git("init")
+	return repository, git
+}
+
+func TestBefore(t *testing.T) {
+	repository, git := newRepository(t)
+	var commits []string
+	for _, file := range []string{"first", "second", "third"} {
+		testkit.Check(t, os.WriteFile(repository.Path(file), nil, 0o600))
+		git("add", file)
+		git("commit", "-m", file)
+		commits = append(commits, git("rev-parse", "HEAD"))
+	}
+	testkit.Check(t, os.MkdirAll(repository.Path("test/compat"), 0o700))
+	testkit.Check(t, os.WriteFile(repository.Path("test/compat/releases.txt"), []byte(strings.Join(commits, "\n")), 0o600))
+	for file, want := range map[string]string{"first": "", "second": commits[0], "third": commits[1], "absent": ""} {
+		if got, err := Before(repository, file); got != want || (err != nil) != (want == "") {
+			t.Errorf("before %s: got %q, %v, want %q", file, got, err, want)
+		}
+	}
+}
+
+func TestExtract(t *testing.T) {
+	full, git := newRepository(t)
+	shallow := Tree(t.TempDir())
 	for _, content := range []string{"released", "current"} {
 		testkit.Check(t, os.WriteFile(full.Path("file"), []byte(content), 0o600))
 		git("add", "file")

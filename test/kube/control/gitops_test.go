@@ -40,12 +40,17 @@ func TestGitOpsNewRelease(t *testing.T) {
 	})
 }
 
+// unguardedRelease returns the last release whose chart does not protect the number of servers.
+func unguardedRelease() string {
+	return testkit.Must(release.Before(release.Tree(lab.Repository()), "deploy/helm/gabion/templates/server/scalepolicy.yaml"))
+}
+
 func TestGitOpsFromRelease(t *testing.T) {
 	t.Parallel()
 	list := testkit.Must(os.ReadFile(lab.Repository() + "/test/compat/releases.txt"))
 	commits := testkit.Must(release.ParseCommits(string(list)))
 	if !soak() {
-		commits = commits[len(commits)-1:]
+		commits = []string{unguardedRelease(), commits[len(commits)-1]}
 	}
 	for _, commit := range commits {
 		t.Run(commit[:7], func(t *testing.T) {
@@ -70,7 +75,7 @@ func TestGitOpsFromRelease(t *testing.T) {
 func TestGitOpsRenderedManifests(t *testing.T) {
 	t.Parallel()
 	d := newDeployment(t)
-	released := d.template(d.chart(testkit.Must(release.Newest(release.Tree(lab.Repository())))))
+	released := d.template(d.chart(unguardedRelease()))
 	d.must(d.kubectl("apply", "-f", released))
 	d.scale()
 
