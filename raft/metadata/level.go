@@ -15,7 +15,8 @@ import (
 // because a level above 1 takes effect only when all nodes have announced it.
 const Level = LevelReplacement
 
-// The feature levels, each with what it added.
+// The feature levels, each with what it added. All of them are released, and so closed: a new
+// command, field or enum value needs level 12.
 const (
 	levelFirst = 1
 	// levelConsumers adds SetFormat, PutConsumer, the rack and file system of a volume, read-only

@@ -28,15 +28,23 @@ func TestReleasedLevelIsClosed(t *testing.T) {
 	report(t, ungated(t, newest.protobuf(t), level))
 }
 
-// Elements of level 10 stand in for additions: they are breaks under level 10, but not under level 9.
+// Released elements stand in for additions: they are breaks under their own level, but not under
+// the one before it.
 func TestUngatedAdditionsAreFound(t *testing.T) {
-	for _, name := range []string{"Command.share", "CreateVolume.flush", "DeleteVolume.with_group", "Move.Reason.LOCALITY"} {
+	for name, level := range map[string]uint32{
+		"Command.share":           metadata.LevelHealth,
+		"CreateVolume.flush":      metadata.LevelHealth,
+		"DeleteVolume.with_group": metadata.LevelHealth,
+		"Move.Reason.LOCALITY":    metadata.LevelHealth,
+		"Command.set_maintenance": metadata.LevelReplacement,
+		"DeleteVolume.purge_at":   metadata.LevelReplacement,
+	} {
 		known := current.protobuf(t)
 		delete(known, "proto gabion.v1."+name)
-		if len(ungated(t, known, metadata.LevelHealth)) == 0 {
+		if len(ungated(t, known, level)) == 0 {
 			t.Errorf("%s passes as an addition to its own level", name)
 		}
-		if breaks := ungated(t, known, metadata.LevelHealth-1); len(breaks) > 0 {
+		if breaks := ungated(t, known, level-1); len(breaks) > 0 {
 			t.Errorf("%s has a new level, but is reported: %v", name, breaks)
 		}
 	}
