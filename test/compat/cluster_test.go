@@ -25,8 +25,13 @@ type testCluster struct {
 }
 
 func newCluster(t *testing.T, released *build, bootstrapFlags ...string) *testCluster {
+	return newClusterOf(t, released, rig.Spec{BootstrapFlags: bootstrapFlags})
+}
+
+// newClusterOf is newCluster with other servers or disks.
+func newClusterOf(t *testing.T, released *build, spec rig.Spec) *testCluster {
 	mounttest.Need(t)
-	spec := rig.Spec{Binary: released.binary.get(t), Flags: targetFlags(t, released), BootstrapFlags: bootstrapFlags}
+	spec.Binary, spec.Flags = released.binary.get(t), append(targetFlags(t, released), spec.Flags...)
 	c := &testCluster{released: released, servers: rig.Start(t, spec).Servers}
 	var err error
 	c.api, err = client.Dial(c.addresses())

@@ -30,9 +30,10 @@ type populated struct {
 
 	level9  *level9
 	level10 *level10
+	level11 *level11
 }
 
-// raftStore is where the new binary finds the metadata of level 10.
+// raftStore is where the new binary finds the metadata of levels 10 and 11.
 type raftStore int
 
 const (
@@ -41,7 +42,11 @@ const (
 )
 
 func populate(t *testing.T, released *build, store raftStore) *populated {
-	p := &populated{random: seeded(t), testCluster: newCluster(t, released, "--extent-size", fmt.Sprint(extentSize))}
+	flags := []string{"--extent-size", fmt.Sprint(extentSize)}
+	if released.hasLevel11(t) {
+		flags = append(flags, "--initial-delete-retention", deleteRetention.String())
+	}
+	p := &populated{random: seeded(t), testCluster: newCluster(t, released, flags...)}
 	n1, n3 := p.servers[0], p.servers[2]
 	p.flush, p.through = p.create(t, "flush"), p.create(t, "through", "--durability", "write-through")
 	p.relayed, p.idle = p.create(t, "relayed"), p.create(t, "idle", "--block-size", "512")
@@ -55,12 +60,12 @@ func populate(t *testing.T, released *build, store raftStore) *populated {
 	p.clone = p.snapshot.clone(t, "clone")
 	p.all = append(p.all, p.snapshot, p.clone)
 	if store == inRaftSnapshot {
-		p.level10 = p.populateLevel10(t) // before level 9, so that the metadata backup has it too
+		p.populateFromLevel10(t) // before level 9, so that the metadata backup has it too
 	}
 	p.level9 = p.populateLevel9(t)
-	p.forceRaftSnapshot(t)
+	p.forceRaftSnapshot(t, p.servers...)
 	if store == inRaftLog {
-		p.level10 = p.populateLevel10(t)
+		p.populateFromLevel10(t)
 	}
 
 	// n3 misses overwrites and a new extent group. The last group stays unallocated.
@@ -73,6 +78,13 @@ func populate(t *testing.T, released *build, store raftStore) *populated {
 	return p
 }
 
+// populateFromLevel10 lets the backup schedules of both levels wait for the same minute.
+func (p *populated) populateFromLevel10(t *testing.T) {
+	p.level11 = p.populateLevel11(t)
+	p.level10 = p.populateLevel10(t)
+	p.level11.finish(t)
+}
+
 func (p *populated) requireOut(t *testing.T, v *volume) {
 	t.Helper()
 	if !slices.Contains(v.replicas(t, metapb.Member_OUT), p.servers[2]) {
@@ -82,18 +94,18 @@ func (p *populated) requireOut(t *testing.T, v *volume) {
 
 var hasRaftSnapshot = regexp.MustCompile(`(?m)^gabion_raft_snapshot_index [1-9]`)
 
-// forceRaftSnapshot fills the Raft log until every server has taken a snapshot of the metadata, so
+// forceRaftSnapshot fills the Raft log until each server has taken a snapshot of the metadata, so
 // that the new binary has to read both a snapshot and a log.
-func (p *populated) forceRaftSnapshot(t *testing.T) {
+func (c *testCluster) forceRaftSnapshot(t *testing.T, servers ...*cluster.Server) {
 	ctx := bounded(t)
-	for _, s := range p.servers {
+	for _, s := range servers {
 		for !hasRaftSnapshot.MatchString(scrape(t, s)) {
 			var calls errgroup.Group
 			calls.SetLimit(256)
 			for i := range 512 {
 				calls.Go(func() error {
 					// Only a command that changes something is logged.
-					_, err := p.api.RegisterConsumer(ctx, &metapb.Consumer{Name: "filler", Rack: fmt.Sprint("rack", i)})
+					_, err := c.api.RegisterConsumer(ctx, &metapb.Consumer{Name: "filler", Rack: fmt.Sprint("rack", i)})
 					return err
 				})
 			}
@@ -217,6 +229,7 @@ func (p *populated) checkUpgraded(t *testing.T) {
 	}
 	t.Logf("verified every replica of %d volumes and snapshots", len(p.all)+1)
 	p.deleteReleasedSnapshot(t, restored)
+	p.level11.check(t)
 	p.level10.check(t)
 	p.level9.check(t)
 }
@@ -228,6 +241,9 @@ func TestUpgradeAfterCrash(t *testing.T) {
 	eachReleaseInParallel(t, func(t *testing.T, released *build) {
 		p := populate(t, released, inRaftLog)
 		n1, n2, n3 := p.servers[0], p.servers[1], p.servers[2]
+		if p.level11 != nil {
+			p.level11.chains.fillJournal(t)
+		}
 		data := make([]byte, groupSize)
 		w := p.flush.log.Write(groupSize/2, groupSize, false)
 		w.Fill(data)

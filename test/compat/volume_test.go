@@ -37,6 +37,12 @@ type volume struct {
 func (c *testCluster) create(t *testing.T, name string, flags ...string) *volume {
 	t.Helper()
 	testkit.Check(t, c.try(t, append([]string{"volume", "create", name, "--size", fmt.Sprint(volumeSize)}, flags...)...))
+	return c.attachEmpty(t, name)
+}
+
+// attachEmpty attaches a volume that was never written.
+func (c *testCluster) attachEmpty(t *testing.T, name string) *volume {
+	t.Helper()
 	v := c.attach(t, name)
 	id, err := block.ParseUUID(v.uris.VolumeID())
 	testkit.Check(t, err)
@@ -168,6 +174,24 @@ func (v *volume) write(t *testing.T, s *cluster.Server, random *rand.Rand, size 
 		testkit.Check(t, v.request(conn, random, 0, size))
 	}
 	testkit.Check(t, errors.Join(conn.Flush(), conn.Close()))
+}
+
+// overwrite writes one range through s, and flushes.
+func (v *volume) overwrite(t *testing.T, s *cluster.Server, offset, length int64) {
+	t.Helper()
+	conn, data, w := v.dial(t, s), make([]byte, length), v.log.Write(offset, length, false)
+	w.Fill(data)
+	_, err := conn.WriteAt(data, offset)
+	testkit.Check(t, errors.Join(err, conn.Flush(), conn.Close()))
+	w.Acked()
+}
+
+// trim trims one range through s, and flushes.
+func (v *volume) trim(t *testing.T, s *cluster.Server, offset, length int64) {
+	t.Helper()
+	conn, w := v.dial(t, s), v.log.Zero(offset, length, false)
+	testkit.Check(t, errors.Join(conn.Trim(offset, length), conn.Flush(), conn.Close()))
+	w.Acked()
 }
 
 // verify checks every byte of every replica: in its image file if it has one, and over NBD with the
