@@ -179,10 +179,16 @@ func TestPostponedMergeFreesWhatNoSnapshotNeeds(t *testing.T) {
 }
 
 func TestPowerCutDuringAMerge(t *testing.T) {
+	t.Run("reflinks", func(t *testing.T) { cutPowerDuringAMerge(t, 35*grain) })
+	t.Run("reflinks and copies", func(t *testing.T) { cutPowerDuringAMerge(t, 10*grain) })
+}
+
+// cutPowerDuringAMerge merges a log that a clone shares, except for some blocks at an offset.
+func cutPowerDuringAMerge(t *testing.T, private int64) {
 	k := newKin(t, true, kinRun)
 	k.middleLog(40*grain, 8*grain)
 	testkit.Check(t, k.start(volC, volD)())
-	k.write(volD, 10*grain, 5*grain)
+	k.write(volD, private, 5*grain)
 	age(t, k.image(volA))
 	age(t, k.image(volD))
 	deleteImage(t, k.disk, volC)
