@@ -1,7 +1,6 @@
 package image
 
 import (
-	"errors"
 	"fmt"
 	"strings"
 	"testing"
@@ -205,14 +204,29 @@ func TestMergeWithLargeBlocksNeedsRoomForAllCopies(t *testing.T) {
 	k := newKin(t, true, size)
 	k.disk.largeBlocks = true
 	k.middleLog(size, 0)
-	k.leaveFree(mergeAllowance + size/2)
+	k.leaveFree(mergeAllowance + size + indexSlack)
 	k.deleteAndTidy(volC)
 	testkit.Check(t, k.disk.Tidy(t.Context()))
 	k.hasDeletedLayers(1)
-	k.leaveFree(mergeAllowance + size + indexSlack)
-	testkit.Check(t, errors.Join(k.disk.Tidy(t.Context()), k.disk.Tidy(t.Context())))
+	k.leaveFree(mergeAllowance + 2*size + indexSlack)
+	k.tidyFrees(0)
 	k.hasDeletedLayers(0)
-	k.check(volB)
+}
+
+func TestMergeWithLargeBlocksWaitsForAClone(t *testing.T) {
+	const size = 4 << 20
+	k := newKin(t, true, size)
+	k.disk.largeBlocks = true
+	k.middleLog(size, 0)
+	testkit.Check(t, k.start(volC, volD)())
+	k.write(volD, 0, size/2)
+	deleteImage(t, k.disk, volC)
+	if peak := k.peakGrowth(func() { k.tidyFrees(0) }); peak > indexSlack {
+		t.Errorf("a merge that cannot end took %d bytes", peak)
+	}
+	deleteImage(t, k.disk, volD)
+	k.tidyFrees(0)
+	k.hasDeletedLayers(0)
 }
 
 func TestMergeOnAFullDiskWritesNoEntryThatFreesNothing(t *testing.T) {

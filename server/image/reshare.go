@@ -39,7 +39,11 @@ func (h *history) recoverMerges() {
 
 // mayReshare reports whether the chain may have resharing left.
 func (h *history) mayReshare() bool {
-	return h.unrecovered && h.open() == nil || len(h.resharing.pending)+len(h.resharing.refused) > 0
+	if h.unrecovered {
+		err := h.open()
+		return !errors.Is(err, block.ErrCorrupt) && !errors.Is(err, block.ErrFormat)
+	}
+	return len(h.resharing.pending)+len(h.resharing.refused) > 0
 }
 
 // reshareSome continues the resharing. It repeats the layers with refusals as long as the free

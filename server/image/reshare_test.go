@@ -100,6 +100,14 @@ func TestResharingAfterTheHeirWasDeletedToo(t *testing.T) {
 	k.tidyFrees(copiedPart - grain)
 }
 
+func TestResharingWaitsUntilItsChainOpens(t *testing.T) {
+	k := newCopiedLog(t)
+	k.hook = func(vfstest.Op) error { return block.ErrUnavailable }
+	want(t, k.disk.Tidy(t.Context()), block.ErrUnavailable)
+	k.hook = nil
+	k.tidyFrees(copiedPart - grain)
+}
+
 func TestResharingReturnsToRefusedBlocks(t *testing.T) {
 	k := newCopiedLog(t)
 	k.leaveFree(0)

@@ -34,6 +34,7 @@ func (d *Disk) Tidy(ctx context.Context) error {
 		more, err := h.tidy(ctx, step)
 		if more {
 			pending = append(pending, h)
+			_ = step(d.adjustBallast) // the last call reports the same errors
 		}
 		if err != nil && !errors.Is(err, errChainGone) && !errors.Is(err, block.ErrCorrupt) {
 			errs = append(errs, fmt.Errorf("tidy the snapshots of volume %s on disk %s: %w", h.id.source, d.name, err))
@@ -101,7 +102,12 @@ func (h *history) tidy(ctx context.Context, step stepper) (more bool, err error)
 
 // mergeSome continues the merges of deleted layers, and removes the chain after its last layer.
 func (h *history) mergeSome(step stepper) (more bool, err error) {
-	if more, err = step.while(h.chain.Merging, func() error { return h.borrow(h.chain.Merge) }); more || err != nil {
+	merge := func() error { return h.borrow(h.chain.Merge) }
+	more, err = step.while(h.chain.Merging, merge)
+	for more && h.disk.largeBlocks { // it frees its space only at the end, so no other may start
+		more, err = step.while(h.chain.Merging, merge)
+	}
+	if more || err != nil {
 		return more, err
 	}
 	return false, step(h.removeIfUnused)

@@ -14,6 +14,7 @@ import (
 const (
 	maxBuffered    = 32 << 10 // entries in memory that cause a checkpoint
 	maxInlineMerge = 256      // pages that a checkpoint merges, while saves wait
+	maxMergeIfFull = 64       // the same on a full disk, whose ballast must hold the manifests too
 )
 
 // Commit makes all edits and new layers durable, and frees the space that they have given up.
@@ -101,6 +102,9 @@ func (l *Layer) storeIndex() error {
 		return nil
 	}
 	first := l.pinned + similar(x.segments[l.pinned:], x.bufferedPages(), maxInlineMerge)
+	if few := l.pinned + similar(x.segments[l.pinned:], x.bufferedPages(), maxMergeIfFull); first < few && c.dir.Device.Available() == 0 {
+		first = few
+	}
 	merged, err := x.merge(context.Background(), c.dir, first)
 	if errors.Is(err, block.ErrNoSpace) && first < len(x.segments) { // the new entries alone may fit
 		first = len(x.segments)

@@ -25,16 +25,26 @@ const (
 type mergePass struct {
 	pause    int   // calls of Age before the pass starts
 	awaited  int64 // the free bytes that end the pause early, or 0
-	admitted bool  // the disk has had those bytes
+	admitted bool  // the disk had those bytes when the pass started
 	repeated bool  // it is not the first pass
 
 	off      int64 // of the next step
 	steps    int
 	obstacle error // why records remain before off, or nil
-	unmoved  int64 // bytes of needed blocks that were left for lack of room
+	unmoved  unmoved
 }
 
-var errIndexDamaged = fmt.Errorf("%w: the index was damaged during the merge", block.ErrCorrupt)
+// unmoved is the bytes of the needed blocks that were left for lack of room.
+type unmoved struct{ private, shared int64 }
+
+func (u unmoved) plus(more unmoved) unmoved {
+	return unmoved{u.private + more.private, u.shared + more.shared}
+}
+
+var (
+	errIndexDamaged = fmt.Errorf("%w: the index was damaged during the merge", block.ErrCorrupt)
+	errUnaligned    = fmt.Errorf("%w: a clone shares the log, and the file system has blocks above 4 KiB", block.ErrUnsupported)
+)
 
 // reconsider restarts a pass that has left records, which may no longer be needed.
 func (p *mergePass) reconsider() {
@@ -46,7 +56,7 @@ func (p *mergePass) reconsider() {
 // age shortens the pause.
 func (p *mergePass) age(d Device) {
 	if p.pause = max(0, p.pause-1); p.awaited > 0 && d.Available() >= p.awaited {
-		p.pause, p.awaited, p.admitted = 0, 0, true
+		p.pause = 0
 	}
 }
 
@@ -95,8 +105,8 @@ type merging struct {
 
 	left     Ranges // the records that stay in the layer
 	obstacle error  // why they stay
-	unmoved  int64  // see mergePass
-	freed    int64  // see Chain.unfreed
+	unmoved  unmoved
+	freed    int64 // see Chain.unfreed
 }
 
 func (c *Chain) mergeNext(base Base) error {
@@ -106,9 +116,7 @@ func (c *Chain) mergeNext(base Base) error {
 		return nil
 	}
 	m.deleted, m.heir = m.layers[m.at].Layer, m.layers[:m.at].target()
-	release := c.takeTurn()
-	pass := m.deleted.merge
-	release()
+	pass := m.resume()
 	if err := m.survey(pass.off); err != nil {
 		return err
 	}
@@ -125,6 +133,16 @@ func (c *Chain) mergeNext(base Base) error {
 		return err
 	}
 	return m.finish()
+}
+
+// resume continues the layer's pass, or starts it.
+func (m *merging) resume() mergePass {
+	defer m.chain.takeTurn()()
+	pass := &m.deleted.merge
+	if pass.steps == 0 && pass.awaited > 0 {
+		pass.admitted = m.chain.dir.Device.Available() >= pass.awaited
+	}
+	return *pass
 }
 
 // survey finds the next records, and the needed ones among them.
@@ -158,7 +176,8 @@ func (l *Layer) nextRecords(off int64) (list entries, end int64, err error) {
 // whose removal would take an index entry but free no block.
 func (m *merging) onlyFree(shared Ranges) {
 	private := m.records.rangesOf(Stored).Without(shared)
-	m.freed, m.unmoved = private.Without(m.needed).total(), private.Within(m.needed).total()
+	m.freed = private.Without(m.needed).total()
+	m.unmoved = unmoved{private.Within(m.needed).total(), shared.Within(m.needed).total()}
 	if len(m.needed) > 0 {
 		m.left, m.obstacle = m.records.ranges().Without(m.gaps(m.needed, private)), block.ErrNoSpace
 	}
@@ -254,7 +273,7 @@ func (m *merging) finish() error {
 	c.unfreed += m.freed
 	pass.off, pass.steps = m.visited.End, pass.steps+1
 	if len(m.left) > 0 {
-		pass.obstacle, pass.unmoved = cmp.Or(pass.obstacle, m.obstacle), pass.unmoved+m.unmoved
+		pass.obstacle, pass.unmoved = cmp.Or(pass.obstacle, m.obstacle), pass.unmoved.plus(m.unmoved)
 	}
 	switch {
 	case pass.off < wholeVolume.End:
@@ -274,10 +293,14 @@ func (m *merging) finish() error {
 func (l *Layer) postponeMerge() {
 	dir, last := l.chain.dir, l.merge
 	l.merge = mergePass{pause: 1 + last.steps/stepsPerAge, repeated: true}
-	if errors.Is(last.obstacle, block.ErrNoSpace) {
-		if l.merge.awaited = mergeSpace; dir.LargeBlocks {
-			l.merge.awaited += last.unmoved
-		}
+	switch {
+	case !errors.Is(last.obstacle, block.ErrNoSpace):
+	case !dir.LargeBlocks:
+		l.merge.awaited = mergeSpace
+	case last.unmoved.shared > 0: // the log would stay, so the copies would free nothing
+		last.obstacle = errUnaligned
+	default: // half of the room remains for clients
+		l.merge.awaited = mergeSpace + 2*last.unmoved.private
 	}
 	if !last.repeated && (l.merge.awaited == 0 || dir.Device.Available() < l.merge.awaited) {
 		dir.Log.Info("the log of a deleted snapshot stays for now, because older snapshots need some of its blocks",

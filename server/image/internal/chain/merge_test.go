@@ -135,3 +135,13 @@ func TestCheckpointOnAFullDiskRewritesNoSegment(t *testing.T) {
 		t.Errorf("the layer has %d records", len(found))
 	}
 }
+
+func TestCheckpointOnAFullDiskMergesOnlySmallSegments(t *testing.T) {
+	for pages, segments := range map[int64]int{maxMergeIfFull / 2: 1, maxMergeIfFull: 2} {
+		_, l := fullChainOf(t, alternating(pages*entriesPerPage))
+		l[0].put(alternating(pages * entriesPerPage))
+		if testkit.Check(t, l[0].storeIndex()); len(l[0].index.Load().segments) != segments {
+			t.Errorf("twice %d pages are not in %d segments", pages, segments)
+		}
+	}
+}
