@@ -37,10 +37,9 @@ func eachFamilySeed(t *testing.T, seeds uint64, run func(*familyRun)) {
 				testkit.Check(t, r.delete(r.volumes[r.random.IntN(len(r.volumes))]))
 				r.verifyAll()
 			}
-			for _, h := range r.disk.histories.all() { // a crash may precede a chain's first manifest
-				if errors.Is(h.open(), block.ErrCorrupt) {
-					testkit.Check(t, r.disk.Purge(h.id.source)) // as the collector does
-				}
+			// A crash may precede a chain's first manifest, or restore the layer of an abandoned attempt.
+			for _, id := range r.disk.orphans() {
+				testkit.Check(t, r.disk.Purge(id)) // as the collector does
 			}
 			testkit.Check(t, r.disk.Tidy(t.Context()))
 			if left := r.used() - empty; left > 0 {
