@@ -6,6 +6,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"sync"
 	"testing"
 
 	"github.com/gabion-storage/gabion/internal/testkit"
@@ -54,6 +55,7 @@ func eachFamilySeed(t *testing.T, seeds uint64, run func(*familyRun)) {
 
 func (r *familyRun) open() {
 	mem := r.mem
+	var mu sync.Mutex // a revert writes in parallel
 	changing := []string{"mkdir", "rename", "unlink", "rmdir", "syncdir", "write", "datasync", "sync", "punch", "zero", "truncate", "clone"}
 	fs := vfstest.Inject(mem, func(op vfstest.Op) error {
 		switch {
@@ -62,6 +64,8 @@ func (r *familyRun) open() {
 		case op.Kind == "clone" && r.refusing && strings.HasSuffix(op.Name, ".log"):
 			return block.ErrNoSpace
 		case r.before != nil && slices.Contains(changing, op.Kind):
+			mu.Lock()
+			defer mu.Unlock()
 			return r.before(op)
 		}
 		return nil
