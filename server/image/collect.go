@@ -131,7 +131,7 @@ func (d *Disk) Arriving(id block.VolumeID) (runs []block.RunIndex, g block.Gener
 		return nil, 0, nil
 	}
 	img, err := h.open(d, id)
-	h.looked = err == nil || errors.Is(err, block.ErrCorrupt) || errors.Is(err, block.ErrFormat)
+	h.looked = err == nil || neverOpens(err)
 	if err != nil {
 		return nil, 0, err
 	}

@@ -20,6 +20,11 @@ func (d *Disk) Err() error {
 	return d.err
 }
 
+// neverOpens reports whether a failed open of an image or a chain is not worth repeating.
+func neverOpens(err error) bool {
+	return errors.Is(err, block.ErrCorrupt) || errors.Is(err, block.ErrFormat)
+}
+
 // errSync marks a failed sync, after which even ErrNoSpace means lost data.
 var errSync = errors.New("sync failed")
 

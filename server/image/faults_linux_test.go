@@ -313,8 +313,7 @@ func (l *faultLab) footprint() (f footprint) {
 		}
 	}
 	if walk(l.config.Path); l.mem != nil {
-		space := testkit.Must(testkit.Must(l.mem.OpenDir("/")).Space())
-		f.total = space.Capacity - space.Available - l.disk.space.ballast.Load()
+		f.total = l.stored() - l.disk.space.ballast.Load()
 	}
 	f.listing = listing.String()
 	return f

@@ -40,8 +40,7 @@ func (h *history) recoverMerges() {
 // mayReshare reports whether the chain may have resharing left.
 func (h *history) mayReshare() bool {
 	if h.unrecovered {
-		err := h.open()
-		return !errors.Is(err, block.ErrCorrupt) && !errors.Is(err, block.ErrFormat)
+		return !neverOpens(h.open())
 	}
 	return len(h.resharing.pending)+len(h.resharing.refused) > 0
 }

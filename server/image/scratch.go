@@ -12,10 +12,6 @@ func (d *Disk) OpenScratch() (vfs.File, error) {
 		return nil, err
 	}
 	defer d.leave()
-	return d.openScratch()
-}
-
-func (d *Disk) openScratch() (vfs.File, error) {
 	d.scratch.Lock()
 	defer d.scratch.Unlock()
 	f, err := d.dir.Open(probeFile, vfs.Create) // after a crash, Open removes it
