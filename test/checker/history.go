@@ -94,8 +94,9 @@ func (h *history) hide(before, now instant, settle bool, keep func(*entry) bool)
 	}
 }
 
-// returned records the result of a read that started at begin, and reports whether it is allowed.
-func (h *history) returned(c content, begin, now instant) bool {
+// returned reports whether the result of a read that started at begin is allowed. If binding is
+// set, the result also restricts later reads.
+func (h *history) returned(c content, begin, now instant, binding bool) bool {
 	seen := func(e *entry) bool {
 		if e.zero {
 			return c.zero
@@ -105,7 +106,7 @@ func (h *history) returned(c content, begin, now instant) bool {
 	possible := slices.ContainsFunc(h.entries, func(e entry) bool {
 		return seen(&e) && (e.hidden == 0 || e.hidden > begin)
 	})
-	if possible {
+	if possible && binding {
 		h.hide(begin, now, false, seen)
 		if e := h.find(c.count); !c.zero {
 			h.overtake(e, now, false)

@@ -206,7 +206,7 @@ type Read struct {
 }
 
 // Read begins a read at off: call it before the request is sent, and
-// then exactly one of Returned and Failed.
+// then exactly one of Returned, ReturnedTentative and Failed.
 func (l *Log) Read(off int64) *Read {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -228,7 +228,13 @@ func (r *Read) done() {
 
 // Returned checks the data read, which must be whole blocks. The error is a *Violation that names
 // the first block with disallowed content.
-func (r *Read) Returned(p []byte) error {
+func (r *Read) Returned(p []byte) error { return r.returned(p, true) }
+
+// ReturnedTentative is Returned for a read that was served while an in-sync replica was missing.
+// It checks the same, but later reads may disagree with it about unacknowledged writes.
+func (r *Read) ReturnedTentative(p []byte) error { return r.returned(p, false) }
+
+func (r *Read) returned(p []byte, binding bool) error {
 	l := r.l
 	l.check(r.off, int64(len(p)))
 	l.mu.Lock()
@@ -245,7 +251,7 @@ func (r *Read) Returned(p []byte) error {
 		}
 		h = l.history(off / l.grain)
 		mine := c.zero || c.whole && c.volume == l.volume && c.off == off
-		if !mine || !h.returned(c, r.begin, now) {
+		if !mine || !h.returned(c, r.begin, now, binding) {
 			return &Violation{Volume: l.volume, Offset: off, Found: c.tell(l.volume, off), Allowed: h.tell(r.begin)}
 		}
 		h.prune(l.flushed, oldest)

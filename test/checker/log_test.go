@@ -37,6 +37,9 @@ func flush(l *Log) { l.Flush().Acked() }
 // see checks a read of block 0 that begins and ends now.
 func see(l *Log, p []byte) error { return l.Read(0).Returned(p) }
 
+// glimpse is see for a tentative read.
+func glimpse(l *Log, p []byte) error { return l.Read(0).ReturnedTentative(p) }
+
 var zeros = make([]byte, grain)
 
 func TestScripts(t *testing.T) {
@@ -50,6 +53,16 @@ func TestScripts(t *testing.T) {
 			"found zeros; allowed: write 1; the newest sent is 1"},
 		{"what was read once stays", func(l *Log) error { return errors.Join(see(l, shown(write(l))), see(l, zeros)) },
 			"found zeros; allowed: write 1"},
+		{"a tentative read may be undone", func(l *Log) error {
+			return errors.Join(glimpse(l, shown(write(l))), see(l, zeros))
+		}, ""},
+		{"a tentative read must show what was acknowledged", func(l *Log) error {
+			acked(l)
+			return glimpse(l, zeros)
+		}, "found zeros; allowed: write 1"},
+		{"a tentative read must show what was read", func(l *Log) error {
+			return errors.Join(see(l, shown(write(l))), glimpse(l, zeros))
+		}, "found zeros; allowed: write 1"},
 		{"H01: a first copy that lands after its resend", func(l *Log) error {
 			first := write(l)
 			first.Resend().Acked()

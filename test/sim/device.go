@@ -46,6 +46,8 @@ type call struct {
 	write *checker.Write
 	flush *checker.Flush
 	read  *checker.Read
+	// tentative means that the last attempt of a read was served beside a stranded replica.
+	tentative bool
 
 	conn   *conn // last used; nil while waiting for a connection
 	cookie uint64
@@ -263,7 +265,11 @@ func (d *device) judge(k *call) {
 	case k.flush != nil:
 		k.flush.Acked()
 	case k.read != nil:
-		if err := k.read.Returned(k.data); err != nil {
+		check := k.read.Returned
+		if k.tentative {
+			check = k.read.ReturnedTentative
+		}
+		if err := check(k.data); err != nil {
 			d.failf("%s on %s: %v", k, d.node, err)
 		}
 	}

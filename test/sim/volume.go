@@ -258,6 +258,7 @@ func (v *volume) runIO(io *primary.IO) {
 
 // read uses a private buffer, because data may arrive after the link broke and the request ended.
 func (v *volume) read(io *primary.IO, done func(error)) {
+	v.noteStranded(io)
 	m, r := io.Member, io.IO
 	p := make([]byte, r.Length)
 	v.call(reads, m, func() error { return m.Read(r.Generation, p, r.Offset) }, func(err error) {

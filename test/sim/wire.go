@@ -267,7 +267,7 @@ func (c *conn) serverGone(told bool) {
 // send puts a request on the wire.
 func (c *conn) send(k *call) {
 	k.cookie = c.dev.cookie()
-	k.conn, k.sent = c, k.sent+1
+	k.conn, k.sent, k.tentative = c, k.sent+1, false
 	r := &block.Request{Op: k.op, FUA: k.fua, NoHole: k.noHole, Offset: k.off, Length: k.length, Cookie: k.cookie, Slot: c}
 	if k.op == block.OpWrite {
 		r.Data = make([]byte, k.length)

@@ -1,0 +1,44 @@
+package sim
+
+import (
+	"slices"
+
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/primary"
+)
+
+// noteStranded marks a read as tentative if its extent group has a stranded replica. The manual
+// allows an unacknowledged write to appear or disappear after such a read.
+func (v *volume) noteStranded(io *primary.IO) {
+	if !v.hasStranded(v.geometry.Run(io.Offset)) {
+		return
+	}
+	r := io.Request().Req
+	for _, k := range r.Slot.(*conn).dev.pending {
+		if k.cookie == r.Cookie {
+			k.tentative = true
+		}
+	}
+}
+
+// hasStranded reports whether an in-sync replica of a group is out of service, and cannot be marked
+// out because another of its groups has no replica in service.
+func (v *volume) hasStranded(run block.RunIndex) bool {
+	states := map[string]primary.MemberState{}
+	for _, m := range v.core.Status().Members {
+		states[m.Disk.String()] = m.State
+	}
+	serves := func(disk string) bool { return states[disk] == primary.MemberIn }
+	view := v.cell.state.View()
+	for _, disk := range view.Run(v.id, run).GetDisks() {
+		if states[disk] != primary.MemberAway {
+			continue
+		}
+		for other := range view.Runs(v.id) {
+			if slices.Contains(other.Disks, disk) && !slices.ContainsFunc(other.Disks, serves) {
+				return true
+			}
+		}
+	}
+	return false
+}
