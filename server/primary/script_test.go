@@ -188,7 +188,7 @@ func volumeName(v block.VolumeID) string { return string(v.UUID[:1]) }
 // verb executes one line of a script.
 func (s *script) verb(verb string, args []string) {
 	switch verb {
-	case "volume": // [planned] [write-through] [on-full=error] [replicas=N] [runs=0:A,2:A+B] [disks=A,B] [out=B]: the state of the metadata
+	case "volume": // [planned] [write-through] [on-full=error] [replicas=N] [runs=0:A,2:A+B] [disks=A,B] [out=B] [emptied=C]: the state of the metadata
 		s.volume(args)
 		return
 	case "disk": // A [boot=N] [process=N] [instance=N] [unflushed[=false]] [lost=N] [arriving=N] [away[=false]] [far]
@@ -351,6 +351,10 @@ func (s *script) volume(args []string) {
 					Membership{Disk: d, In: !strings.Contains(out, diskName(d)), Incarnation: s.member(diskName(d)).incarnation})
 			}
 		}
+	}
+	if d, ok := option(args, "emptied"); ok { // a member whose extent groups have all moved away
+		s.meta.m.Members = append(s.meta.m.Members,
+			Membership{Disk: diskID(d), In: true, Incarnation: s.member(d).incarnation})
 	}
 	s.meta.place = func(block.RunIndex) []block.DiskID { return []block.DiskID{diskID("A")} }
 }

@@ -111,7 +111,7 @@ func (c *Core) planCheck(a Check, set *replicaSet, from *Copy) (_ Check, ok bool
 	a.Preferred = from == m.from && (m.kind != kindReconcile || !from.suspect())
 	a.Sources, a.Uncached = []*Copy{from}, m.kind == kindScrub || m.leaving != nil
 	a.Equal = (m.kind.verifies() || m.kind == kindResync) && len(m.bad) == 0 && m.overtook != overtookPartial &&
-		!c.diverged && c.reconciliation.finished() && !c.reconciliation.due
+		!c.diverged && c.reconciliation.finished()
 	a.Cautious, a.Store = m.kind.verifies() && !a.Equal, m.kind == kindScrub && m.step.stores
 	a.Turn, a.Leaving = m.turn, m.leaving
 	if m.survey != nil {

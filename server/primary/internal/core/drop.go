@@ -31,7 +31,7 @@ func (c *Core) startDrop() {
 // mayDrop reports whether the volume as a whole is ready to lose a replica. A wanted write-through
 // comes first, because it may be meant to make up for that replica.
 func (c *Core) mayDrop() bool {
-	return c.reconciliation.finished() && !c.reconciliation.due && !c.info.WantsWriteThrough
+	return c.reconciliation.finished() && !c.info.WantsWriteThrough
 }
 
 // isCurrent reports whether a replica is in sync and can be read everywhere.

@@ -6,7 +6,7 @@ import "slices"
 // are in flight for the first time. Unlike ReplicasEqual, it tolerates all other requests, and the
 // steps of scrubs and resyncs.
 func (c *Core) identical() bool {
-	return c.reconciliation.finished() && !c.reconciliation.due && !c.diverged && !c.locks.some((*Op).differs)
+	return c.reconciliation.finished() && !c.diverged && !c.locks.some((*Op).differs)
 }
 
 // allInService reports whether every replica with data is in sync and live.

@@ -74,6 +74,7 @@ func (k *audit) check(c *Core) {
 		checkLock(&c.locks, k.ops), checkCounters(c, k.ops), checkLists(c, k.ops), checkConns(c),
 		checkEach(k.ops, checkOp), checkReplicas(c, k.ops), checkSyncWaiters(c, k.ops),
 		checkEach(k.repairs, checkRepair), checkRepairOwners(c, k.repairs), checkEach(c.out.Actions, checkAction),
+		checkReconciliation(c),
 	)
 	if err != nil {
 		k.fail(fmt.Errorf("broken invariant: %w", err))
@@ -361,6 +362,17 @@ func checkAction(action Action) error {
 	}
 	if !valid {
 		return fmt.Errorf("a check has contradictory flags: %+v", a)
+	}
+	return nil
+}
+
+// checkReconciliation checks that no live replica is left without a reconciliation. Its dirty bits
+// would be cleared, and reads of its runs would wait for ever.
+func checkReconciliation(c *Core) error {
+	for _, cp := range c.replicas {
+		if cp.inSync() && cp.state == replicaLive && cp.reconciled == 0 && c.reconciliation.finished() {
+			return fmt.Errorf("the reconciliation has finished without disk %s", cp.Disk)
+		}
 	}
 	return nil
 }

@@ -64,6 +64,7 @@ func TestBrokenInvariantsAreDetected(t *testing.T) {
 		"invalid spared":         func(c busyCore) { c.m.spared = true },
 		"invalid reversed":       func(c busyCore) { c.m.kind, c.m.resyncing, c.m.reversed = kindResync, c.cp, true },
 		"reconciliation.running": func(c busyCore) { c.m.kind = kindReconcile },
+		"finished without disk":  func(c busyCore) { c.cp.reconciled = 0 },
 		"scrub.steps":            func(c busyCore) { c.scrub.steps = []*scrubStep{{}} },
 		"verification.running":   func(c busyCore) { c.migration.checks.current = &verification{running: 1} },
 		"resync.running":         func(c busyCore) { c.cp.resync = &resync{running: 1} },

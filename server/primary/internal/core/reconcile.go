@@ -22,7 +22,11 @@ type reconciliation struct {
 
 const ReconcileAhead = 4 // limit on concurrent background repairs
 
-func (e *reconciliation) finished() bool { return !e.reading && len(e.regions) == 0 && e.running == 0 }
+// finished reports whether the live in-sync replicas have been reconciled. A reconciliation that is
+// due may not have started, because it waits for every replica that is being admitted.
+func (e *reconciliation) finished() bool {
+	return !e.due && !e.reading && len(e.regions) == 0 && e.running == 0
+}
 
 // advanceReconciliation reads the dirty bits once no replica is still being admitted. It then lets
 // the volume serve, and starts background repairs.

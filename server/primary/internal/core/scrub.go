@@ -134,7 +134,7 @@ func (c *Core) repeatReconciliation() {
 
 // mayCheck reports whether the replicas can be compared.
 func (c *Core) mayCheck() bool {
-	return c.serving && c.info.Checksums && c.handover == handoverNone && c.reconciliation.finished() && !c.reconciliation.due &&
+	return c.serving && c.info.Checksums && c.handover == handoverNone && c.reconciliation.finished() &&
 		!slices.ContainsFunc(c.replicas, func(cp *Copy) bool { return cp.seal.switching || cp.state == replicaLive && !cp.seal.checksums })
 }
 
