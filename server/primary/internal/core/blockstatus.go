@@ -20,7 +20,8 @@ func (c *Core) Look(off, end int64) Stretch {
 	case set < firstSet:
 		s.Unborn = !c.mayBeAllocated(set) && c.solePrimary()
 		s.Asked = !s.Unborn
-	case changing, !c.reconciliation.finished(): // the content may still be undone
+	case changing, !c.reconciliation.finished(), c.runs.set(set).awaitsReconciliation():
+		// The content may still be undone.
 	case slices.ContainsFunc(c.runs.set(set).replicas, (*Copy).stranded): // no lease will come
 	default:
 		if cp := c.readSource(c.runs.set(set), off, stop, nil); cp != nil {

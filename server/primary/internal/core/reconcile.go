@@ -28,6 +28,15 @@ func (e *reconciliation) finished() bool {
 	return !e.due && !e.reading && len(e.regions) == 0 && e.running == 0
 }
 
+// awaitsReconciliation reports whether an in-sync replica may differ from the others in regions
+// that are not known yet. The next primary may choose its content, so reads wait, whichever replica
+// would serve them. They do not wait for a stranded replica.
+func (set *replicaSet) awaitsReconciliation() bool {
+	return slices.ContainsFunc(set.replicas, func(cp *Copy) bool {
+		return cp.inSync() && cp.reconciled == 0 && !cp.stranded()
+	})
+}
+
 // advanceReconciliation reads the dirty bits once no replica is still being admitted. It then lets
 // the volume serve, and starts background repairs.
 func (c *Core) advanceReconciliation() {

@@ -364,6 +364,7 @@ func (c *Core) closeLink(m Member) {
 func (c *Core) live(cp *Copy) {
 	cp.state = replicaLive
 	c.reconciliation.due = c.reconciliation.due || cp.reconciled == 0
+	c.releaseStranded()
 	c.endOutage(cp)
 	c.wake(opBlocked)
 }

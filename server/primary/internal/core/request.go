@@ -125,7 +125,7 @@ func (c *Core) stretch(off, end int64) (setIndex, int64) {
 func (c *Core) plan(op *Op, set *replicaSet, off, end int64) bool {
 	if !op.Req.Op.Mutates() {
 		cp := c.readSource(set, off, end, op.bad)
-		if cp == nil || !c.mayRead(op, set) {
+		if cp == nil || !c.mayRead(op, set) || set.awaitsReconciliation() {
 			return false
 		}
 		op.add(cp, off, end)

@@ -11,13 +11,28 @@ const strandedTicks = 10
 
 func (cp *Copy) stranded() bool { return cp.strandedFor >= strandedTicks && !isComplete(cp) }
 
+// indispensable reports whether a replica can neither serve nor be marked out.
+func (c *Core) indispensable(cp *Copy) bool {
+	return cp.inSync() && !isComplete(cp) && !c.coveredElsewhere(cp, isComplete)
+}
+
 // countStranded advances each replica's count by one tick.
 func (c *Core) countStranded() {
 	for _, cp := range c.replicas {
-		if !cp.inSync() || isComplete(cp) || c.coveredElsewhere(cp, isComplete) {
+		if !c.indispensable(cp) {
 			cp.strandedFor = 0
 		} else if cp.strandedFor++; cp.strandedFor == strandedTicks {
 			c.wake(opBlocked)
+		}
+	}
+}
+
+// releaseStranded ends the stranding of the replicas that another one's return has made
+// dispensable. It cannot wait for the next tick, because reads would bypass them until then.
+func (c *Core) releaseStranded() {
+	for _, cp := range c.replicas {
+		if cp.strandedFor > 0 && !c.indispensable(cp) {
+			cp.strandedFor = 0
 		}
 	}
 }
