@@ -230,7 +230,7 @@ func (r *Read) done() {
 // the first block with disallowed content.
 func (r *Read) Returned(p []byte) error { return r.returned(p, true) }
 
-// ReturnedTentative is Returned for a read that was served while an in-sync replica was missing.
+// ReturnedTentative is Returned for a read of an extent group that has a stranded replica.
 // It checks the same, but later reads may disagree with it about unacknowledged writes.
 func (r *Read) ReturnedTentative(p []byte) error { return r.returned(p, false) }
 

@@ -46,7 +46,7 @@ type call struct {
 	write *checker.Write
 	flush *checker.Flush
 	read  *checker.Read
-	// tentative means that the last attempt of a read was served beside a stranded replica.
+	// tentative means that the last attempt of a read touched a group with a stranded replica.
 	tentative bool
 
 	conn   *conn // last used; nil while waiting for a connection

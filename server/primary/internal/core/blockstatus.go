@@ -22,7 +22,7 @@ func (c *Core) Look(off, end int64) Stretch {
 		s.Asked = !s.Unborn
 	case changing, !c.reconciliation.finished(), c.runs.set(set).awaitsReconciliation():
 		// The content may still be undone.
-	case slices.ContainsFunc(c.runs.set(set).replicas, (*Copy).stranded): // no lease will come
+	case c.runs.set(set).hasStranded(): // no lease will come
 	default:
 		if cp := c.readSource(c.runs.set(set), off, stop, nil); cp != nil {
 			if s.Asked = !c.leased(c.runs.set(set)); !s.Asked {

@@ -23,18 +23,17 @@ type reconciliation struct {
 const ReconcileAhead = 4 // limit on concurrent background repairs
 
 // finished reports whether the live in-sync replicas have been reconciled. A reconciliation that is
-// due may not have started, because it waits for every replica that is being admitted.
+// due may not have started, because it waits for replicas that are being admitted.
 func (e *reconciliation) finished() bool {
 	return !e.due && !e.reading && len(e.regions) == 0 && e.running == 0
 }
 
 // awaitsReconciliation reports whether an in-sync replica may differ from the others in regions
 // that are not known yet. The next primary may choose its content, so reads wait, whichever replica
-// would serve them. They do not wait for a stranded replica.
+// would serve them. They do not wait if the set has a stranded replica, which may differ anyway.
 func (set *replicaSet) awaitsReconciliation() bool {
-	return slices.ContainsFunc(set.replicas, func(cp *Copy) bool {
-		return cp.inSync() && cp.reconciled == 0 && !cp.stranded()
-	})
+	unreconciled := func(cp *Copy) bool { return cp.inSync() && cp.reconciled == 0 }
+	return slices.ContainsFunc(set.replicas, unreconciled) && !set.hasStranded()
 }
 
 // advanceReconciliation reads the dirty bits once no replica is still being admitted. It then lets

@@ -252,10 +252,12 @@ func (c *Core) advanceSealed(cp *Copy) {
 	}
 }
 
-// admitting reports whether an in-sync replica is sealed but not yet live.
+// admitting reports whether an in-sync replica is sealed but not yet live. Once the volume serves,
+// a replica counts only for strandedTicks, because reads of other replicas' runs may be waiting.
 func (c *Core) admitting() bool {
 	return slices.ContainsFunc(c.replicas, func(cp *Copy) bool {
-		return cp.inSync() && (cp.state == replicaSealed || cp.state == replicaAdmitted)
+		overdue := c.serving && c.ticks-cp.seal.tick >= strandedTicks
+		return cp.inSync() && (cp.state == replicaSealed || cp.state == replicaAdmitted) && !overdue
 	})
 }
 

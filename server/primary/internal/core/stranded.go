@@ -11,15 +11,19 @@ const strandedTicks = 10
 
 func (cp *Copy) stranded() bool { return cp.strandedFor >= strandedTicks && !isComplete(cp) }
 
-// indispensable reports whether a replica can neither serve nor be marked out.
-func (c *Core) indispensable(cp *Copy) bool {
+func (set *replicaSet) hasStranded() bool {
+	return slices.ContainsFunc(set.replicas, (*Copy).stranded)
+}
+
+// missingButNeeded reports whether a replica can neither serve nor be marked out.
+func (c *Core) missingButNeeded(cp *Copy) bool {
 	return cp.inSync() && !isComplete(cp) && !c.coveredElsewhere(cp, isComplete)
 }
 
 // countStranded advances each replica's count by one tick.
 func (c *Core) countStranded() {
 	for _, cp := range c.replicas {
-		if !c.indispensable(cp) {
+		if !c.missingButNeeded(cp) {
 			cp.strandedFor = 0
 		} else if cp.strandedFor++; cp.strandedFor == strandedTicks {
 			c.wake(opBlocked)
@@ -27,11 +31,11 @@ func (c *Core) countStranded() {
 	}
 }
 
-// releaseStranded ends the stranding of the replicas that another one's return has made
-// dispensable. It cannot wait for the next tick, because reads would bypass them until then.
+// releaseStranded ends the stranding of replicas that serve again or can now be marked out. It
+// cannot wait for the next tick, because reads would bypass them until then.
 func (c *Core) releaseStranded() {
 	for _, cp := range c.replicas {
-		if cp.strandedFor > 0 && !c.indispensable(cp) {
+		if cp.strandedFor > 0 && !c.missingButNeeded(cp) {
 			cp.strandedFor = 0
 		}
 	}
@@ -44,7 +48,7 @@ func (c *Core) mayRead(op *Op, set *replicaSet) bool {
 	if c.leased(set) {
 		return true
 	}
-	if !slices.ContainsFunc(set.replicas, (*Copy).stranded) {
+	if !set.hasStranded() {
 		return false
 	}
 	if c.reads.confirmed > op.arrival {
