@@ -110,3 +110,38 @@ func TestLateFinishCut(t *testing.T) {
 	}
 	n.must(s.Close())
 }
+
+// The files of an aborted clone stay until the task passed to Config.Go has run.
+func TestAbortedCutIsRemovedByATask(t *testing.T) {
+	for name, abort := range map[string]func(*node, *Copy, block.VolumeID){
+		"end":  func(_ *node, c *Copy, clone block.VolumeID) { c.EndCut(4, clone) },
+		"seal": func(n *node, c *Copy, _ block.VolumeID) { n.copyOf(c.store, c, 4, 0) },
+	} {
+		t.Run(name, func(t *testing.T) {
+			n := newNode(t, "/a")
+			var tasks []func()
+			n.cfg.Go = func(task func()) { tasks = append(tasks, task) }
+			s := n.open()
+			c := n.sealed(s, volume(), 4)
+			cut := snapshot(c, 1, 1)
+			n.must(c.Cut(t.Context(), 4, cut))
+			dir, err := n.mem.OpenDir("/a/volumes")
+			n.must(err)
+			defer dir.Close()
+
+			tasks = nil
+			abort(n, c, cut.Volume)
+			before, err := dir.ReadDir()
+			n.must(err)
+			for _, task := range tasks {
+				task()
+			}
+			after, err := dir.ReadDir()
+			n.must(err)
+			if len(tasks) != 1 || len(before) != 2 || len(after) != 1 {
+				t.Errorf("%d tasks changed the images from %v to %v", len(tasks), before, after)
+			}
+			n.must(s.Close())
+		})
+	}
+}

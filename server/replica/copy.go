@@ -102,7 +102,7 @@ func (c *Copy) Seal(ctx context.Context, by block.Seal) (block.Sealed, error) {
 	if err := img.Seal(g, by.Admitted); err != nil {
 		return block.Sealed{}, c.wrap("seal", err)
 	}
-	go img.RemoveCuts() // can be slow
+	c.store.cfg.Go(img.RemoveCuts) // can be slow
 	if err := img.SetChecksums(by.Checksums); err != nil {
 		return block.Sealed{}, c.wrap("seal", err)
 	}
@@ -257,10 +257,10 @@ func (c *Copy) EndCut(g block.Generation, volume block.VolumeID) {
 	}
 	defer c.seat.exit()
 	img.EndCut(volume)
-	go func() {
+	c.store.cfg.Go(func() {
 		img.RemoveCuts()
 		wake(c.slot.tidy)
-	}()
+	})
 }
 
 // Grow makes the image at least size bytes long, durably.

@@ -42,6 +42,8 @@ type Config struct {
 	Log      *slog.Logger
 	Fault    *fault.Set
 	Clock    Clock // nil: the system clock
+	// Go starts a cleanup that its caller does not wait for. If it is nil, a new goroutine runs it.
+	Go func(task func())
 	// ChecksumCache is the memory for checksums of all disks together, in bytes. 0 selects
 	// image.DefaultChecksumCache.
 	ChecksumCache int64
@@ -175,6 +177,9 @@ func Open(cfg Config) (*Store, error) {
 	}
 	if cfg.Clock == nil {
 		cfg.Clock = machine{}
+	}
+	if cfg.Go == nil {
+		cfg.Go = func(task func()) { go task() }
 	}
 	if cfg.Relatives == nil {
 		cfg.Relatives = func(block.VolumeID) []block.VolumeID { return nil }

@@ -169,6 +169,7 @@ func (d *disk) open(cluster block.ClusterID, g block.Geometry, process block.UUI
 		Changed: func(block.DiskID) {}, Space: func() {}, Clock: promises{d.host.world}, ChecksumCache: d.host.server.switches.checksumCache,
 		Relatives: func(id block.VolumeID) []block.VolumeID { return d.host.server.cell.state.View().Relatives(id) },
 		Snapshots: adapt.LocalRegistry{View: d.host.server.cell.state.View},
+		Go:        func(task func()) { d.inBackground(time.Millisecond, task) },
 	})
 	if err != nil {
 		return err
@@ -179,6 +180,20 @@ func (d *disk) open(cluster block.ClusterID, g block.Geometry, process block.UUI
 	d.store, d.id, d.ended, d.opened = s, s.Reports()[0].ID, false, d.host.now
 	d.host.tracef("disk %d: open, id %s", d.n, d.id)
 	return nil
+}
+
+// inBackground runs a task of the disk's store after a delay, if the disk is open then.
+func (d *disk) inBackground(delay time.Duration, task func()) {
+	owner := d.host.server
+	owner.later(delay, func() {
+		if d.store == nil || d.ended || d.host.dead {
+			return
+		}
+		task()
+		if !d.host.dead && d.check() {
+			owner.reopen(d)
+		}
+	})
 }
 
 // promises is a store's clock for read leases. The simulation cannot block, so a caller that must

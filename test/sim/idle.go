@@ -6,16 +6,8 @@ import "time"
 // in the middle of the next open.
 func (m *member) abandon() {
 	m.Abandon()
-	d, owner := m.disk, m.disk.host.server
+	d := m.disk
 	for range 2 { // the first call only marks the image
-		owner.later(owner.between(0, 2*time.Second), func() {
-			if d.store == nil || d.ended || d.host.dead {
-				return
-			}
-			d.store.CloseIdle()
-			if !d.host.dead && d.check() {
-				owner.reopen(d)
-			}
-		})
+		d.inBackground(d.host.between(0, 2*time.Second), func() { d.store.CloseIdle() })
 	}
 }
