@@ -79,7 +79,7 @@ func (s *server) keepCheckpointing() {
 
 func (s *server) checkpoint() {
 	for _, d := range s.host.disks {
-		if d.store == nil || d.ended || s.host.dead {
+		if !d.isOpen() {
 			continue
 		}
 		s.tracef("disk %d: checkpoint", d.n)

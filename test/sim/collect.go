@@ -13,7 +13,7 @@ import (
 // an abandoned move left on its target. It also tidies the logs of snapshots.
 func (s *server) collect() {
 	for _, d := range s.host.disks {
-		if d.store == nil || d.ended || s.host.dead || s.blind || s.cell.down {
+		if !d.isOpen() || s.blind || s.cell.down {
 			continue
 		}
 		d.store.CollectNow(context.Background())

@@ -76,7 +76,7 @@ func (s *sim) hasRuns(disk string) bool {
 // incarnation returns the current incarnation of a replica's disk, or false if it is not open.
 func (n *network) incarnation(m *metapb.Member) (block.Incarnation, bool) {
 	d := n.disk(diskID(m.DiskId))
-	if d == nil || d.store == nil || d.ended || d.host.dead {
+	if d == nil || !d.isOpen() {
 		return block.Incarnation{}, false
 	}
 	return d.store.Reports()[0].Incarnation, true

@@ -182,11 +182,14 @@ func (d *disk) open(cluster block.ClusterID, g block.Geometry, process block.UUI
 	return nil
 }
 
+// isOpen reports whether a running process has a working instance of the disk.
+func (d *disk) isOpen() bool { return d.store != nil && !d.ended && !d.host.dead }
+
 // inBackground runs a task of the disk's store after a delay, if the disk is open then.
 func (d *disk) inBackground(delay time.Duration, task func()) {
 	owner := d.host.server
 	owner.later(delay, func() {
-		if d.store == nil || d.ended || d.host.dead {
+		if !d.isOpen() {
 			return
 		}
 		task()
@@ -208,7 +211,7 @@ func (promises) Wait(context.Context, time.Duration, <-chan struct{}) error { re
 
 // check finds out whether the instance has ended; the server then opens the disk again.
 func (d *disk) check() (ended bool) {
-	if d.store == nil || d.ended || d.host.dead {
+	if !d.isOpen() {
 		return false
 	}
 	r := d.store.Reports()[0]

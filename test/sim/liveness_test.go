@@ -266,11 +266,18 @@ func scattered(t *testing.T, seed uint64) (*sim, *device) {
 // replace abandons a client's requests and opens the next session of its attachment.
 func (s *sim) replace(old *device) *device {
 	s.t.Helper()
+	d := s.startReplacing(old)
+	s.connected(d)
+	old.end()
+	return d
+}
+
+// startReplacing is replace without the wait. The old client's writes may still take effect.
+func (s *sim) startReplacing(old *device) *device {
 	old.fail(errGone)
 	d := s.stage(s.view().Attachment(s.id, old.node))
 	d.name.session = old.name.session
-	s.reconnect(d)
-	old.end()
+	d.connect()
 	return d
 }
 

@@ -37,7 +37,7 @@ func (v *volume) reach(id block.DiskID) *member {
 // open finds the replica in the process that has the disk.
 func (m *member) open(v primary.VolumeInfo) (err error) {
 	d := m.disk
-	if d.store == nil || d.ended || d.host.dead {
+	if !d.isOpen() {
 		return fmt.Errorf("%w: disk %d", block.ErrUnavailable, d.n)
 	}
 	desc := image.Description{ID: v.ID, Name: v.Name, Size: v.Size, Version: v.Version}

@@ -84,12 +84,8 @@ type restartingClient struct {
 
 // restart opens the next session without waiting for it, and reads.
 func (c *restartingClient) restart() {
-	old := c.dev
-	old.fail(errGone)
-	c.abandoned = append(c.abandoned, old)
-	c.dev = c.stage(c.view().Attachment(c.id, old.node))
-	c.dev.name.session = old.name.session
-	c.dev.connect()
+	c.abandoned = append(c.abandoned, c.dev)
+	c.dev = c.startReplacing(c.dev)
 	c.readEveryGroup()
 }
 
