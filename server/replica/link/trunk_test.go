@@ -5,9 +5,11 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net"
 	"slices"
 	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/base/round"
@@ -204,6 +206,34 @@ func TestSlowReservationStallsNoOtherOnATrunk(t *testing.T) {
 	if err := <-p.wake; err != nil || m.data[0] != 5 || m.credits != 0 {
 		t.Errorf("%v, content %d, %d credits", err, m.data[0], m.credits)
 	}
+}
+
+// A posted request holds its volume's fence, so a new primary's seal waits for it. The request must
+// therefore reach the disk even if a partition blocks the trunk's replies.
+func TestBlockedTrunkDelaysNoSeal(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		m, release := hungCopy(t, true) // so that only the reader sends
+		defer release()
+		s, name := server(t, m), linkName{1}
+		c := pipe(t, s)
+		defer c.Close()
+		testkit.Check(t, c.run(t.Context(), request{op: opName, payload: len(name)}, name[:]))
+		trunk, accepted := net.Pipe()
+		defer trunk.Close()
+		s.accept(accepted)
+		_, err := greet(trunk, hello)
+		testkit.Check(t, err)
+
+		// The server reads both requests at once. Nobody reads its reply to the first.
+		_, err = trunk.Write(slices.Concat(
+			frame(request{op: opBind, cookie: 1, number: 1}, name[:]),
+			frame(request{op: opWrite, cookie: 2, channel: 1, generation: 1, length: 1}, []byte{7})))
+		testkit.Check(t, err)
+		synctest.Wait()
+		if m.running != 1 {
+			t.Error("the posted write waits for the blocked reply")
+		}
+	})
 }
 
 func TestLargeRequestsKeepToTheirLink(t *testing.T) {
