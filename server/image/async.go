@@ -42,7 +42,7 @@ func (i *Image) Submit(wait bool) {
 	if i.history() != nil {
 		i.saves.start(i)
 	}
-	i.sums.lookups.start(1, wait) // first, because a lone transfer is synchronous
+	i.sums.lookups.start(i.disk, 1, wait) // first, because a lone transfer is synchronous
 	i.img.Submit(wait)
 }
 
@@ -162,14 +162,14 @@ func (p *posted) finish() {
 
 // repeat executes a posted operation on the blocking path.
 func (i *Image) repeat(w *block.IO, c block.Completion) {
-	go func() {
+	i.disk.spawn(func() {
 		if w.Op == block.OpRead {
 			c.Complete(i.ReadAt(w.Data, w.Offset))
 		} else {
 			c.Complete(i.Write(w))
 		}
 		c.Settle()
-	}()
+	})
 }
 
 // Settle implements block.Completion.

@@ -40,9 +40,9 @@ func (p *posted) join() {
 		p.finish()
 		p.settle()
 	default:
-		waiting := &p.img.disk.cache.waiting
-		waiting.put(p, (*posted).awaitPages)
-		waiting.start(pageWaiters, false)
+		d := p.img.disk
+		d.cache.waiting.put(p, (*posted).awaitPages)
+		d.cache.waiting.start(d, pageWaiters, false)
 	}
 }
 
@@ -86,7 +86,7 @@ func (q *stepQueue) put(p *posted, step func(*posted)) {
 
 // start adds a worker if there is work and fewer than limit run. If wait is set, the caller is that
 // worker.
-func (q *stepQueue) start(limit int, wait bool) {
+func (q *stepQueue) start(d *Disk, limit int, wait bool) {
 	q.mu.Lock()
 	if q.head == nil || q.workers == limit {
 		q.mu.Unlock()
@@ -100,7 +100,7 @@ func (q *stepQueue) start(limit int, wait bool) {
 	if wait {
 		q.work()
 	} else {
-		go q.run()
+		d.spawn(q.run)
 	}
 }
 

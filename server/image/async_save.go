@@ -26,11 +26,11 @@ func (q *saveQueue) start(i *Image) {
 	defer q.mu.Unlock()
 	if len(q.waiting) > 0 && !q.running {
 		q.running = true
-		go func() {
+		i.disk.spawn(func() {
 			for batch := q.take(); len(batch) > 0; batch = q.take() {
 				i.saveAndWrite(batch)
 			}
-		}()
+		})
 	}
 }
 

@@ -61,6 +61,9 @@ type Config struct {
 	Log     *slog.Logger
 	Fault   *fault.Set   // nil: none
 	Cache   *CacheBudget // memory for checksums; nil: DefaultChecksumCache for this disk alone
+	// Go starts the steps of posted operations that may block. It must not run the task itself.
+	// If it is nil, a new goroutine runs each.
+	Go func(task func())
 
 	Epoch block.MetadataEpoch // the server's; Open records it, and refuses a disk of a later one
 }
@@ -97,6 +100,7 @@ type Disk struct {
 	digests  *buffers // a separate pool, so that client I/O never waits for a digest or a fill
 	sharing  sharing
 	cache    *sumCache
+	spawn    func(task func()) // Config.Go
 
 	largeBlocks bool // the file system allocates more than 4 KiB at a time
 
@@ -233,7 +237,10 @@ func Open(fs vfs.FS, c Config) (*Disk, error) {
 	d := &Disk{
 		fs: fs, path: c.Path, mode: c.Mode, boot: c.Boot, process: c.Process, log: c.Log, fault: c.Fault,
 		failed: make(chan struct{}), holders: map[block.VolumeID]*holder{}, buffers: newBuffers(), digests: newBuffers(),
-		loggedDigests: newBuffers(), queue: newSyncQueue(), ballast: newTurn(), cache: newSumCache(c.Cache),
+		loggedDigests: newBuffers(), queue: newSyncQueue(), ballast: newTurn(), cache: newSumCache(c.Cache), spawn: c.Go,
+	}
+	if d.spawn == nil {
+		d.spawn = func(task func()) { go task() }
 	}
 	if d.log == nil {
 		d.log = slog.New(slog.DiscardHandler)
