@@ -1,0 +1,149 @@
+package main
+
+import (
+	"cmp"
+	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+)
+
+// A rule is some code, and the tests that must detect its mutants.
+type rule struct {
+	list, title string
+	code        []code
+	suites      []suite
+}
+
+type code struct {
+	file      string
+	functions []string // all, if empty
+	harmless  []string // names of mutants
+}
+
+type suite struct{ dir, pattern string }
+
+// parseRules reads a list in the format of test/MUTATION.md.
+func parseRules(list, text string) ([]rule, error) {
+	var rules []rule
+	var r *rule
+	needsReason := false
+	for i, line := range strings.Split(text+"\n", "\n") {
+		keyword, rest, _ := strings.Cut(strings.TrimSpace(line), " ")
+		words := strings.Fields(rest)
+		switch {
+		case keyword == "because" && rest != "":
+			needsReason = false
+		case keyword == "harmless" && r != nil && r.code != nil:
+			c := &r.code[len(r.code)-1]
+			c.harmless, needsReason = append(c.harmless, rest), true
+		case needsReason:
+			return nil, fmt.Errorf("%s:%d: a harmless mutant needs a reason after \"because\"", list, i+1)
+		case keyword == "" || keyword == "#":
+		case keyword == "rule":
+			rules = append(rules, rule{list: list, title: rest})
+			r = &rules[len(rules)-1]
+		case keyword == "code" && r != nil && len(words) > 0:
+			r.code = append(r.code, code{file: words[0], functions: words[1:]})
+		case keyword == "tests" && r != nil && len(words) == 2:
+			r.suites = append(r.suites, suite{words[0], words[1]})
+		default:
+			return nil, fmt.Errorf("%s:%d: unexpected line %q; see test/MUTATION.md", list, i+1, line)
+		}
+	}
+	return rules, nil
+}
+
+func recordedRules() ([]rule, error) {
+	lists, err := filepath.Glob("test/mutation/*.txt")
+	if err != nil {
+		return nil, err
+	}
+	var all []rule
+	for _, list := range lists {
+		text, err := os.ReadFile(list)
+		if err != nil {
+			return nil, err
+		}
+		rules, err := parseRules(list, string(text))
+		if err != nil {
+			return nil, err
+		}
+		all = append(all, rules...)
+	}
+	return all, nil
+}
+
+// rulesFor returns the recorded rules of a list, package or file. If there are none, it returns a
+// rule with all the code there, and all tests of the package.
+func rulesFor(path string, recorded []rule) (rules []rule) {
+	for _, r := range recorded {
+		r.code = slices.DeleteFunc(slices.Clone(r.code), func(c code) bool {
+			return path != r.list && path != c.file && path != filepath.Dir(c.file)
+		})
+		if len(r.code) > 0 {
+			rules = append(rules, r)
+		}
+	}
+	if rules != nil {
+		return rules
+	}
+	dir, files := filepath.Dir(path), []string{path}
+	if filepath.Ext(path) != ".go" {
+		dir = path
+		files, _ = filepath.Glob(filepath.Join(path, "*.go")) // a rule without code fails later
+	}
+	r := rule{title: path, suites: []suite{{dir, "."}}}
+	for _, file := range files {
+		if !strings.HasSuffix(file, "_test.go") {
+			r.code = append(r.code, code{file: file})
+		}
+	}
+	return []rule{r}
+}
+
+// withTests returns the rule with another package of tests or another pattern, if either is given.
+func (r rule) withTests(dir, pattern string) rule {
+	if dir+pattern != "" && len(r.suites) > 0 {
+		r.suites = []suite{{cmp.Or(dir, r.suites[0].dir), cmp.Or(pattern, ".")}}
+	}
+	return r
+}
+
+// plant returns the rule's mutants, and the rewritten source of each file. It fails if the rule
+// names a function or a harmless mutant that no longer exists.
+func (r rule) plant() ([]mutant, map[string]string, error) {
+	var p planter
+	sources := map[string]string{}
+	for _, c := range r.code {
+		source, err := os.ReadFile(c.file)
+		if err != nil {
+			return nil, nil, err
+		}
+		if sources[c.file] != "" {
+			return nil, nil, fmt.Errorf("%s is listed twice", c.file)
+		}
+		found, first := map[string]bool{}, len(p.mutants)
+		sources[c.file], err = p.plant(c.file, string(source), func(function string) bool {
+			found[function] = true
+			return len(c.functions) == 0 || slices.Contains(c.functions, function)
+		})
+		if err != nil {
+			return nil, nil, err
+		}
+		for _, m := range p.mutants[first:] {
+			found[m.name] = true
+		}
+		for _, name := range slices.Concat(c.functions, c.harmless) {
+			if !found[name] {
+				return nil, nil, fmt.Errorf("%s has no %q; update %s", c.file, name, r.list)
+			}
+		}
+	}
+	return p.mutants, sources, nil
+}
+
+func (r rule) harmless(m mutant) bool {
+	return slices.ContainsFunc(r.code, func(c code) bool { return c.file == m.file && slices.Contains(c.harmless, m.name) })
+}
