@@ -113,7 +113,7 @@ race: setup-test build ## run the unit tests of concurrent code with the race de
 	$(RACE) -run H82 ./raft/metadata
 
 skips: ## fail if a test ran in no tier; reads the results in GABION_TEST_RESULTS
-	@$(GO) run ./test/internal/results skips '$(GABION_TEST_RESULTS)'
+	@$(GO) run ./test/internal/ci skips '$(GABION_TEST_RESULTS)'
 
 manual: setup-test build ## test the manual's examples, links and messages, and the benchmark harness
 	$(TEST) -count=1 -timeout 20m ./test/manual ./bench/harness

@@ -1,8 +1,8 @@
-// Command results evaluates the test results that .ci/gotest recorded in a directory. It runs in
+// Command ci evaluates the test results that .ci/gotest recorded in a directory. It runs in
 // the repository's root.
 //
-//	results skips DIR     fails if a test ran in no tier, unless test/skips.txt gives a reason
-//	results failures DIR  prints the messages of the tests that failed
+//	ci skips DIR     fails if a test ran in no tier, unless test/skips.txt gives a reason
+//	ci failures DIR  prints the messages of the tests that failed
 package main
 
 import (
@@ -11,7 +11,7 @@ import (
 	"os"
 )
 
-var errUsage = errors.New("usage: results skips|failures DIR, where DIR was GABION_TEST_RESULTS while the tests ran")
+var errUsage = errors.New("usage: ci skips|failures DIR, where DIR was GABION_TEST_RESULTS while the tests ran")
 
 func main() {
 	report, err := run(os.Args[1:])
