@@ -209,6 +209,9 @@ soak: setup-test build ## run the tests that take hours or thousands of rounds
 fuzz: ## run every fuzz target for FUZZTIME
 	@.ci/fuzz $(FUZZTIME)
 
+mutate: ## plant bugs in the rules that delete data or permit a stop; PKG=package, file or list
+	@GO='$(GO)' .ci/mutate $(PKG)
+
 bench: setup-test build ## compare with the release, local files and other systems; needs an idle machine
 	.ci/ceph $(GO) run ./bench/harness -binary $(BINARY) -rounds $(ROUNDS) $(BENCH)
 
