@@ -400,7 +400,7 @@ func testPost(t *testing.T, d vfs.Dir) {
 			t.Fatalf("block %d begins with %d", i, p[0])
 		}
 	}
-	if strings.HasPrefix(t.Name(), "TestConformance/os/") && posted < blocks-1 {
+	if !strings.HasPrefix(t.Name(), "TestConformance/xfs/") && posted < blocks-1 {
 		t.Errorf("%d of %d writes were done by posting them", posted, blocks)
 	}
 	p, c := vfs.AlignedBuffer(vfs.DirectAlign), make(told, 1)

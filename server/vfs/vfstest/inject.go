@@ -13,6 +13,7 @@ type Op struct {
 	Name   string // the file or directory, one component (a path for FS.OpenDir)
 	Offset int64
 	Length int64
+	Posted bool // an asynchronous read or write, which is about to complete
 }
 
 // Kinds are the operations a Hook sees.
@@ -23,7 +24,8 @@ var Kinds = []string{
 }
 
 // Hook is called before each operation, on the same goroutine. If it returns an error, the
-// operation fails with it and has no effect, except that a *Short causes a partial write.
+// operation fails with it and has no effect, except that a *Short causes a partial write. A posted
+// operation fails with ErrWouldBlock instead, and the hook is called again for the retry.
 type Hook func(Op) error
 
 // Short makes a write stop after N bytes with Err.
@@ -35,12 +37,23 @@ type Short struct {
 func (s *Short) Error() string { return s.Err.Error() }
 func (s *Short) Unwrap() error { return s.Err }
 
-// Inject calls hook before every operation on fs except Close.
-func Inject(fs vfs.FS, hook Hook) vfs.FS { return &hookFS{fs, hook} }
+// shortOf returns the number of bytes that a write transfers before it fails with err.
+func shortOf(err error) int {
+	var short *Short
+	if errors.As(err, &short) {
+		return short.N
+	}
+	return 0
+}
+
+// Inject calls hook before every operation on fs except Close. Posted reads and writes complete
+// within Submit; use a Queue to keep them in flight.
+func Inject(fs vfs.FS, hook Hook) vfs.FS { return &hookFS{fs, hook, nil} }
 
 type hookFS struct {
-	fs   vfs.FS
-	hook Hook
+	fs    vfs.FS
+	hook  Hook
+	queue *Queue // may be nil
 }
 
 func (h *hookFS) OpenDir(path string) (vfs.Dir, error) {
@@ -51,13 +64,14 @@ func (h *hookFS) OpenDir(path string) (vfs.Dir, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &hookDir{d, path, h.hook}, nil
+	return &hookDir{d, path, h.hook, h.queue}, nil
 }
 
 type hookDir struct {
 	vfs.Dir
-	name string
-	hook Hook
+	name  string
+	hook  Hook
+	queue *Queue
 }
 
 func (d *hookDir) Open(name string, flag vfs.Flag) (vfs.File, error) {
@@ -68,7 +82,7 @@ func (d *hookDir) Open(name string, flag vfs.Flag) (vfs.File, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &hookFile{f, name, d.hook}, nil
+	return &hookFile{f, name, d.hook, newPoster(f, name, flag, d.hook, d.queue)}, nil
 }
 
 func (d *hookDir) OpenDir(name string) (vfs.Dir, error) {
@@ -79,7 +93,7 @@ func (d *hookDir) OpenDir(name string) (vfs.Dir, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &hookDir{sub, name, d.hook}, nil
+	return &hookDir{sub, name, d.hook, d.queue}, nil
 }
 
 func (d *hookDir) Rename(name string, to vfs.Dir, newName string) error {
@@ -139,8 +153,9 @@ func hooked[T any](hook Hook, op Op, do func() (T, error)) (T, error) {
 
 type hookFile struct {
 	vfs.File
-	name string
-	hook Hook
+	name  string
+	hook  Hook
+	posts *poster
 }
 
 func (f *hookFile) at(kind string, off, length int64) error {
@@ -165,12 +180,15 @@ func (f *hookFile) TryReadAt(p []byte, off int64) (int, error) {
 	return f.File.TryReadAt(p, off)
 }
 
-// PostRead and PostWrite decline, so that callers use ReadAt and WriteAt, which call the hook.
-func (f *hookFile) PostRead([]byte, int64, block.Completion) bool  { return false }
-func (f *hookFile) PostWrite([]byte, int64, block.Completion) bool { return false }
+func (f *hookFile) PostRead(p []byte, off int64, c block.Completion) bool {
+	return f.posts.read(p, off, c)
+}
 
-// Submit does nothing, because no operation is ever queued.
-func (f *hookFile) Submit(bool) {}
+func (f *hookFile) PostWrite(p []byte, off int64, c block.Completion) bool {
+	return f.posts.write(p, off, c)
+}
+
+func (f *hookFile) Submit(wait bool) { f.posts.submit(wait) }
 
 func (f *hookFile) TryWriteAt(p []byte, off int64) (int, error) {
 	return f.write("trywrite", p, off, f.File.TryWriteAt)
@@ -181,9 +199,8 @@ func (f *hookFile) write(kind string, p []byte, off int64, do func([]byte, int64
 	if err == nil {
 		return do(p, off)
 	}
-	var short *Short
-	if errors.As(err, &short) {
-		n, e := do(p[:min(short.N, len(p))], off)
+	if short := shortOf(err); short > 0 {
+		n, e := do(p[:min(short, len(p))], off)
 		if e != nil {
 			return n, e
 		}

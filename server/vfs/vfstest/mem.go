@@ -1,5 +1,5 @@
 // Package vfstest provides file systems for tests. Mem is an in-memory file system that simulates
-// power cuts, and Inject makes selected operations fail.
+// power cuts, Inject makes selected operations fail, and Queue schedules asynchronous ones.
 package vfstest
 
 import (
@@ -212,7 +212,9 @@ func (d *memDir) Open(name string, flag vfs.Flag) (vfs.File, error) {
 		return nil, memErr("open", name, block.ErrInvalid)
 	}
 	n.opens++
-	return &memFile{m: d.m, n: n, name: name, life: d.life, flag: flag}, nil
+	f := &memFile{m: d.m, n: n, name: name, life: d.life, flag: flag}
+	f.posts = newPoster(f, name, flag, nil, nil)
+	return f, nil
 }
 
 func (d *memDir) OpenDir(name string) (vfs.Dir, error) {

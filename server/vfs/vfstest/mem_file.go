@@ -14,11 +14,12 @@ import (
 const maxOlder = 8
 
 type memFile struct {
-	m    *Mem
-	n    *memNode
-	name string
-	life int
-	flag vfs.Flag
+	m     *Mem
+	n     *memNode
+	name  string
+	life  int
+	flag  vfs.Flag
+	posts *poster
 }
 
 func (f *memFile) enter(op string) error {
@@ -127,12 +128,15 @@ func (f *memFile) TryReadAt(p []byte, off int64) (int, error) {
 	return n, err
 }
 
-// PostRead and PostWrite implement File. They decline, so that callers use blocking I/O.
-func (f *memFile) PostRead([]byte, int64, block.Completion) bool  { return false }
-func (f *memFile) PostWrite([]byte, int64, block.Completion) bool { return false }
+func (f *memFile) PostRead(p []byte, off int64, c block.Completion) bool {
+	return f.posts.read(p, off, c)
+}
 
-// Submit implements File.
-func (f *memFile) Submit(bool) {}
+func (f *memFile) PostWrite(p []byte, off int64, c block.Completion) bool {
+	return f.posts.write(p, off, c)
+}
+
+func (f *memFile) Submit(wait bool) { f.posts.submit(wait) }
 
 func (f *memFile) TryWriteAt(p []byte, off int64) (int, error) {
 	if f.tryRefused() {
