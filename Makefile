@@ -3,7 +3,7 @@
 SHELL       := /bin/bash
 .SHELLFLAGS := -eu -o pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help setup build image dist sbom release workflows packages demo test test-all suites race skips manual interop cluster sanity chart space security backups monitoring faults scale chaos web s3 vault compat vm power kube shared podnet firstrun conformance sim soak fuzz bench check vuln lint generate clean
+.PHONY: help setup build image dist sbom release workflows packages demo test test-all suites race plan skips manual interop cluster sanity chart space security backups monitoring faults scale chaos web s3 vault compat vm power kube kube-build kube-control shared podnet firstrun conformance sim soak fuzz mutate bench check vuln lint generate clean
 
 GO      ?= go
 VERSION ?= $(shell git describe --tags --always --dirty 2>/dev/null || echo unknown)
@@ -47,6 +47,9 @@ KERNEL   ?= 6.1,latest
 PARALLEL ?=
 SCENARIO ?=
 LONG     ?=
+# SCENARIO also selects tests of make cluster, space, backups, faults and scale, as go test -run does.
+# PKG lists the packages of make race (default: all with concurrent code) or make mutate.
+PKG ?=
 # KUBE lists the packages of test/kube that make kube tests.
 KUBE ?= ./...
 # Benchmark rounds, and extra flags for the harness (see `go run ./bench/harness -h`).
@@ -108,9 +111,12 @@ suites:
 	@$(MAKE) --no-print-directory cluster
 	@$(MAKE) $(IN_PAIRS) sanity manual interop
 
-race: setup-test build ## run the unit tests of concurrent code with the race detector
-	@$(RACE) -parallel $(WIDTH) -timeout 20m -skip '$(SERIAL)' $(call except,$(SUITES) $(NO_RACE))
+race: setup-test build ## run the unit tests of concurrent code with the race detector; PKG=./dir
+	@$(RACE) -parallel $(WIDTH) -timeout 20m -skip '$(SERIAL)' $(or $(PKG),$(call except,$(SUITES) $(NO_RACE)))
 	$(RACE) -run H82 ./raft/metadata
+
+plan: ## print the tiers that .ci/run would choose, and why
+	@$(GO) run ./test/internal/ci plan
 
 skips: ## fail if a test ran in no tier; reads the results in GABION_TEST_RESULTS
 	@$(GO) run ./test/internal/ci skips '$(GABION_TEST_RESULTS)'
@@ -122,25 +128,25 @@ interop: setup-test build ## test third-party NBD clients against a real server
 	$(TEST) -count=1 -timeout 20m ./test/interop
 
 cluster: setup-test build ## test real servers: crashes, full disks, bad clients, memory and size limits
-	@$(TEST) -count=1 -parallel 4 -timeout 20m ./test/cluster -skip '$(call tests_in,space tls backup recovery monitoring faults scale)'
+	@$(TEST) -count=1 -parallel 4 -timeout 20m ./test/cluster -run '$(SCENARIO)' -skip '$(call tests_in,space tls backup recovery monitoring faults scale)'
 
 space: setup-test build ## test placement, rebalancing, policy changes and disk commands on small XFS disks
-	@$(TEST) -count=1 -parallel 2 -timeout 20m -v ./test/cluster -run '$(call tests_in,space)'
+	@$(TEST) -count=1 -parallel 2 -timeout 20m -v ./test/cluster -run '$(or $(SCENARIO),$(call tests_in,space))'
 
 security: setup-test build ## test TLS on real servers: every port and RPC, renewal, rotation, lockouts, captures
 	@$(TEST) -count=1 -parallel 4 -timeout 20m ./test/cluster -run '$(call tests_in,tls)'
 
 backups: setup-test build ## test backups, schedules, reverts, quorum recovery and rescue on real servers
-	@$(TEST) -count=1 -parallel 3 -timeout 20m ./test/cluster -run '$(call tests_in,backup recovery)' -skip '^TestS3'
+	@$(TEST) -count=1 -parallel 3 -timeout 20m ./test/cluster -run '$(or $(SCENARIO),$(call tests_in,backup recovery))' -skip '^TestS3'
 
 monitoring: setup-test build ## test status, events, top, the support bundle, alerts and the dashboard on real servers
 	@$(TEST) -count=1 -parallel 3 -timeout 20m ./test/cluster -run '$(call tests_in,monitoring)'
 
 faults: setup-test build ## test hung, slow and reverted disks, flapping servers, and a full or hung --data
-	@$(TEST) -count=1 -parallel 4 -timeout 20m -v ./test/cluster -run '$(call tests_in,faults)'
+	@$(TEST) -count=1 -parallel 4 -timeout 20m -v ./test/cluster -run '$(or $(SCENARIO),$(call tests_in,faults))'
 
 scale: setup-test build ## count the device I/O of large volumes that are never idle, at two sizes
-	@$(TEST) -count=1 -parallel 4 -timeout $(if $(GABION_AGED_MIB),0,20m) -v ./test/cluster -run '$(call tests_in,scale)'
+	@$(TEST) -count=1 -parallel 4 -timeout $(if $(GABION_AGED_MIB),0,20m) -v ./test/cluster -run '$(or $(SCENARIO),$(call tests_in,scale))'
 
 chaos: setup-test build ## run all operations at once under faults, on real servers; SEED=n LENGTH=2m FAULTS=name
 	@$(TEST) -count=1 -timeout 0 -v ./test/chaos -seed $(SEED) -length $(LENGTH) -faults '$(FAULTS)'
@@ -182,6 +188,12 @@ power: setup-test+vm build ## test power loss of server VMs, with the client on 
 
 kube: setup-test+vm+kube build ## test on Kubernetes (control plane on loopback, kubelets in VMs); SCENARIO=name
 	$(TEST) -C test/kube -p 1 -count=1 -timeout 1h -v -run '$(SCENARIO)' $(KUBE)
+
+kube-control: KUBE = ./conformance ./control ./install
+kube-control: kube ## run the tests of make kube that need no kubelet
+
+kube-build: setup-test+kube ## build Kubernetes into the cache, so that make kube starts at once
+	$(GO) run -C test/kube ./internal/prebuild
 
 shared: setup-test+vm+kube+conformance build ## test ReadWriteMany file systems on three Kubernetes nodes; SCENARIO=name
 	$(TEST) -C test/kube -count=1 -timeout 1h -v ./node -run '^TestShared$(SCENARIO)' -usermode -benchtime 1x $(BENCH)

@@ -12,7 +12,7 @@ const exceptionsFile = "test/skips.txt"
 
 // check returns an error for each test that did not run and has no exception.
 func check(source, results fs.FS) error {
-	declared, err := declaredTests(source)
+	declared, err := declarations(source)
 	if err != nil {
 		return err
 	}
@@ -24,7 +24,11 @@ func check(source, results fs.FS) error {
 	if err != nil {
 		return err
 	}
-	all := slices.SortedFunc(slices.Values(slices.AppendSeq(declared, maps.Keys(ran))), test.compare)
+	all := slices.Collect(maps.Keys(ran))
+	for _, d := range declared {
+		all = append(all, d.test)
+	}
+	slices.SortFunc(all, test.compare)
 	var problems []error
 	for _, t := range slices.Compact(all) {
 		if ran[t] || slices.ContainsFunc(exceptions, t.matches) {

@@ -36,7 +36,7 @@ func TestCheck(t *testing.T) {
 		"skipped subtest":    {"pass:TestA skip:TestA/x", "# why\na TestA", "a TestA/x: every tier skips it"},
 		"excused":            {"skip:TestA", "# why\na Test*", ""},
 		"excused subtest":    {"pass:TestA skip:TestA/x", "# why\r\na TestA/*\r\n", ""},
-		"another turn's":     {"skip:TestA omit:TestA", "", ""},
+		"not planned":        {"skip:TestA omit:TestA", "", ""},
 		"no reason":          {"skip:TestA", "# title\n\na TestA", "skips.txt:3: want a directory"},
 		"outdated exception": {"pass:TestA", "# why\nb TestA", "b has no test TestA"},
 	} {
@@ -50,14 +50,14 @@ func TestCheck(t *testing.T) {
 // This finds an outdated exception in `make test`, instead of at the end of CI.
 func TestExceptionsNameTests(t *testing.T) {
 	source := os.DirFS("../../..")
-	_, err := readExceptions(source, testkit.Must(declaredTests(source)))
+	_, err := readExceptions(source, testkit.Must(declarations(source)))
 	testkit.Check(t, err)
 }
 
 func FuzzExceptions(f *testing.F) {
 	f.Add("# why\na TestA/[\n")
 	f.Fuzz(func(t *testing.T, text string) {
-		exceptions, _ := readExceptions(sourceWith(text), []test{{"a", "TestA"}})
+		exceptions, _ := readExceptions(sourceWith(text), []declaration{{test: test{"a", "TestA"}}})
 		for _, e := range exceptions {
 			if e.dir != "a" {
 				t.Errorf("accepted %v, which names no test", e)

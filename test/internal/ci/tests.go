@@ -26,9 +26,14 @@ func (t test) matches(exception test) bool {
 
 var testFunction = regexp.MustCompile(`(?m)^func ((?:Test|Fuzz)\w*)\((?:\w+ )?\*testing\.[TF]\)`)
 
-// declaredTests lists the tests of all modules. It reads the source, because `go test -list` omits
+type declaration struct {
+	test
+	file string
+}
+
+// declarations lists the tests of all modules. It reads the source, because `go test -list` omits
 // tests that a build constraint excludes.
-func declaredTests(source fs.FS) (tests []test, err error) {
+func declarations(source fs.FS) (tests []declaration, err error) {
 	err = fs.WalkDir(source, ".", func(file string, entry fs.DirEntry, err error) error {
 		switch {
 		case err != nil:
@@ -40,7 +45,7 @@ func declaredTests(source fs.FS) (tests []test, err error) {
 		}
 		code, err := fs.ReadFile(source, file)
 		for _, match := range testFunction.FindAllSubmatch(code, -1) {
-			tests = append(tests, test{path.Dir(file), string(match[1])})
+			tests = append(tests, declaration{test{path.Dir(file), string(match[1])}, file})
 		}
 		return err
 	})
@@ -48,7 +53,7 @@ func declaredTests(source fs.FS) (tests []test, err error) {
 }
 
 // readExceptions reads exceptionsFile. Each entry must be below a comment, and name a declared test.
-func readExceptions(source fs.FS, declared []test) (exceptions []test, err error) {
+func readExceptions(source fs.FS, declared []declaration) (exceptions []test, err error) {
 	text, err := fs.ReadFile(source, exceptionsFile)
 	if err != nil {
 		return nil, err
@@ -64,7 +69,7 @@ func readExceptions(source fs.FS, declared []test) (exceptions []test, err error
 			return nil, fmt.Errorf("%s:%d: want a directory and a test, below a comment with the reason", exceptionsFile, i+1)
 		}
 		function, _, _ := strings.Cut(fields[1], "/")
-		if !slices.ContainsFunc(declared, func(t test) bool { return t.matches(test{fields[0], function}) }) {
+		if !slices.ContainsFunc(declared, func(d declaration) bool { return d.matches(test{fields[0], function}) }) {
 			return nil, fmt.Errorf("%s:%d: %s has no test %s", exceptionsFile, i+1, fields[0], function)
 		}
 		exceptions = append(exceptions, test{fields[0], fields[1]})
@@ -73,7 +78,7 @@ func readExceptions(source fs.FS, declared []test) (exceptions []test, err error
 }
 
 // readResults reads outputs of `go test -json`. A test that was only ever skipped maps to false.
-// .ci/run adds the action "omit" for the tests of another turn of its rotation, which count as run.
+// The tests of recordOmitted count as run.
 func readResults(results fs.FS) (map[test]bool, error) {
 	ran := map[test]bool{}
 	return ran, readEvents(results, func(t test, e event) {
