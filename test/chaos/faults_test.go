@@ -41,15 +41,25 @@ var faults = []fault{
 	{"corruption", 20, (*run).corrupt},
 }
 
+// pauseKinds lists the faults whose pause is a failover after a crash, and those whose pause includes
+// the timeout for a silent replica.
+var pauseKinds = [][]string{
+	{"restarts", "kill", "reverted-disk", "reverted-server"},
+	{"replica-port", "partition", "no-inbound", "hung-disk"},
+}
+
 // schedule returns the named faults, or all, in the seed's order. With a length, it returns as many
-// as fit, and at least one.
+// as fit, and at least one. Without names, it adds the first fault of each of pauseKinds that is
+// missing, so that even a short run measures both pauses.
 func schedule(seed uint64, names string, length time.Duration) (plan []fault, err error) {
 	var chosen []fault
 	var all []string
 	for _, f := range faults {
 		all = append(all, f.name)
 	}
+	var required [][]string
 	if names == "" {
+		required = pauseKinds
 		names = strings.Join(all, ",")
 	}
 	for name := range strings.SplitSeq(names, ",") {
@@ -68,15 +78,22 @@ func schedule(seed uint64, names string, length time.Duration) (plan []fault, er
 			}
 		}
 		if length == 0 || len(plan)-before < len(chosen) {
-			return plan, nil
+			break
 		}
 	}
+	for _, kind := range required {
+		if !slices.ContainsFunc(plan, func(f fault) bool { return slices.Contains(kind, f.name) }) {
+			plan = append(plan, faults[slices.Index(all, kind[0])])
+		}
+	}
+	return plan, nil
 }
 
-// inject runs a fault, and waits until the cluster has healed.
-func (r *run) inject(f fault, random *rand.Rand) {
+// inject runs a fault, and waits until the cluster has healed. It returns the fault's pause.
+func (r *run) inject(f fault, random *rand.Rand) time.Duration {
 	r.pass(time.Duration(2000+random.IntN(3000)) * time.Millisecond) // operations get under way
 	r.report("%s", f.name)
+	r.takePause()
 	f.do(r, random)
 	ended := time.Now()
 	r.pass(2 * time.Second) // operations also begin while the cluster heals
@@ -88,10 +105,17 @@ func (r *run) inject(f fault, random *rand.Rand) {
 	r.victim.Store(nil)
 	r.pinned.Store(false)
 	r.calm.Store(false)
+	pause := r.takePause()
+	r.report("  all is well after %.0fs; the slowest request took %v", healed.Seconds(), pause)
+	return pause
+}
+
+// takePause returns the time of the slowest request since its last call.
+func (r *run) takePause() (pause time.Duration) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.report("  all is well after %.0fs; the slowest request took %.1fs", healed.Seconds(), r.longestPause.Seconds())
-	r.longestPause = 0
+	pause, r.longestPause = r.longestPause, 0
+	return pause.Round(10 * time.Millisecond)
 }
 
 // chooseDisk returns a disk with a replica of v. Half of the time, it is the primary's.

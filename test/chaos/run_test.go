@@ -77,9 +77,9 @@ func runChaos(t *testing.T, dir string) {
 func (r *run) scenario() {
 	plan, err := schedule(*seedFlag, *faultsFlag, *lengthFlag)
 	r.must(err)
-	limits, err := pauseLimits()
+	promises, err := readPromises()
 	r.must(err)
-	r.pauseLimit.Store(int64(limits[plan[0].name]))
+	r.pauseLimit.Store(int64(promises[plan[0].name].limit))
 	r.startCluster()
 	r.steady = r.create("steady", 3)
 	r.quiet = r.create("quiet", 3)
@@ -90,10 +90,7 @@ func (r *run) scenario() {
 		load = append(load, r.start(u.work))
 	}
 	r.report("the cluster and its load are running")
-	for i, f := range plan {
-		r.pauseLimit.Store(int64(limits[f.name]))
-		r.inject(f, r.random(100+uint64(i)))
-	}
+	r.injectAll(plan, promises)
 	r.await("every kind of operation has run", r.allOperationsRan)
 	r.stopping.Store(true)
 	for _, done := range load {
@@ -102,6 +99,27 @@ func (r *run) scenario() {
 	r.awaitAllIsWell()
 	r.verifyEverything()
 	r.report("%d requests and these operations matched the model: %v", r.requests.Load(), r.completed)
+}
+
+// injectAll runs the faults, and checks their median pauses.
+func (r *run) injectAll(plan []fault, promises map[string]promise) {
+	pauses := map[string][]time.Duration{}
+	for i, f := range plan {
+		r.pauseLimit.Store(int64(promises[f.name].limit))
+		var err error
+		// A repetition makes the same choices, so it hits a server in the same role.
+		pauses[f.name], err = promises[f.name].measure(pauses[f.name], func() time.Duration {
+			return r.inject(f, r.random(100+uint64(i)))
+		})
+		if err != nil {
+			r.failf("%s: %w", f.name, err)
+		}
+	}
+	for _, f := range faults {
+		if seen, p := pauses[f.name], promises[f.name]; seen != nil {
+			r.report("%s: median pause %v of %v; typical %v, limit %v", f.name, median(seen), seen, p.typical, p.limit)
+		}
+	}
 }
 
 // random returns one of the seed's independent streams.
