@@ -3,6 +3,7 @@
 package eviction
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -63,7 +64,11 @@ func (g *Guard) round(ctx context.Context, now time.Time) error {
 	s, err := g.survey(ctx)
 	if err != nil {
 		g.turn = turn{}
-		return err
+		var verdicts []*verdict
+		for _, p := range s.pods {
+			verdicts = append(verdicts, &verdict{pod: p, obstacle: "the controller cannot read the Nodes; see its log"})
+		}
+		return g.publishAll(ctx, s, verdicts, err)
 	}
 	failed := g.announce(ctx, s)
 	var verdicts []*verdict
@@ -73,13 +78,16 @@ func (g *Guard) round(ctx context.Context, now time.Time) error {
 		}
 	}
 	g.turn.assign(verdicts, s.identity(), now)
-	for _, label := range []permit{refused, next, allowed} { // withdraw before granting
+	return cmp.Or(g.publishAll(ctx, s, verdicts, nil), failed)
+}
+
+// publishAll withdraws permits before it grants any. After a failure, which may be the caller's, it
+// only withdraws. It returns the first failure.
+func (g *Guard) publishAll(ctx context.Context, s *survey, verdicts []*verdict, failed error) error {
+	for _, label := range []permit{refused, next, allowed} {
 		for _, v := range verdicts {
-			if v.permit != label {
-				continue
-			}
-			if err := g.publish(ctx, v, s.nodes[v.pod.Spec.NodeName].Node); err != nil {
-				return err
+			if v.permit == label && (failed == nil || v.held() == allowed) {
+				failed = cmp.Or(failed, g.publish(ctx, v, s.nodes[v.pod.Spec.NodeName].Node))
 			}
 		}
 	}

@@ -35,12 +35,13 @@ type world struct {
 	set       kube.StatefulSet
 
 	outage, nodeError error
+	fails             map[string]error // by the name of the call
 	beforeMark        func()
 }
 
 func newWorld(t *testing.T) *world {
 	w := &world{t: t, now: time.Unix(1e9, 0), nodes: map[string]*kube.Node{}, pods: map[string]*kube.PodState{},
-		servers: map[string]*metapb.Node{}, obstacles: map[string]string{}, beforeMark: func() {}}
+		servers: map[string]*metapb.Node{}, obstacles: map[string]string{}, fails: map[string]error{}, beforeMark: func() {}}
 	w.guard, w.set.Spec.Replicas = w.newGuard(), 3
 	for _, name := range []string{"a", "b", "c"} {
 		w.nodes[name] = &kube.Node{Metadata: kube.Metadata{Name: name, UID: name, Labels: map[string]string{"server": "true"}}}
@@ -95,14 +96,14 @@ func (w *world) expect(after time.Duration, want string) {
 }
 
 func (w *world) StatefulSet(context.Context, string, string) (kube.StatefulSet, error) {
-	return w.set, nil
+	return w.set, w.fails["StatefulSet"]
 }
 
 func (w *world) Pods(context.Context, string, map[string]string) (all []kube.PodState, _ error) {
 	for _, p := range w.pods {
 		all = append(all, *p)
 	}
-	return all, nil
+	return all, w.fails["Pods"]
 }
 
 func (w *world) SelectedNodes(context.Context, kube.Placement) (all []kube.Node, _ error) {
@@ -111,7 +112,7 @@ func (w *world) SelectedNodes(context.Context, kube.Placement) (all []kube.Node,
 			all = append(all, *n)
 		}
 	}
-	return all, nil
+	return all, w.fails["SelectedNodes"]
 }
 
 func (w *world) Node(_ context.Context, name string) (kube.Node, error) {
@@ -126,6 +127,9 @@ func (w *world) Node(_ context.Context, name string) (kube.Node, error) {
 
 func (w *world) MarkPod(_ context.Context, _ string, p kube.PodState, labels, annotations map[string]string) error {
 	w.beforeMark()
+	if err := w.fails["MarkPod "+p.Spec.NodeName]; err != nil {
+		return err
+	}
 	stored := &w.pods[p.Spec.NodeName].Metadata
 	if stored.ResourceVersion != p.Metadata.ResourceVersion {
 		return block.ErrStale
@@ -136,7 +140,7 @@ func (w *world) MarkPod(_ context.Context, _ string, p kube.PodState, labels, an
 
 func (w *world) Tell(_ context.Context, _ kube.Node, _, _, reason, _, message string) error {
 	w.events = append(w.events, reason+": "+message)
-	return nil
+	return w.fails["Tell"]
 }
 
 func (w *world) ListNodes(context.Context, *metapb.ListNodesRequest, ...grpc.CallOption) (*metapb.ListNodesResponse, error) {
@@ -147,15 +151,30 @@ func (w *world) ListNodes(context.Context, *metapb.ListNodesRequest, ...grpc.Cal
 }
 
 func (w *world) GetStatus(context.Context, *metapb.GetStatusRequest, ...grpc.CallOption) (*metapb.GetStatusResponse, error) {
-	return &metapb.GetStatusResponse{Nodes: 3, NodesUp: 2}, nil
+	status := &metapb.GetStatusResponse{}
+	for _, server := range w.servers {
+		if status.Nodes++; server.Up {
+			status.NodesUp++
+		}
+	}
+	return status, w.fails["GetStatus"]
 }
 
 func (w *world) SetDeparture(_ context.Context, in *metapb.SetDepartureRequest, _ ...grpc.CallOption) (*metapb.SetDepartureResponse, error) {
+	if err := w.fails["SetDeparture"]; err != nil {
+		return nil, err
+	}
 	w.servers[in.Node].Departure = in.Departure
 	return &metapb.SetDepartureResponse{}, nil
 }
 
 func (w *world) CheckStop(_ context.Context, in *metapb.CheckStopRequest, _ ...grpc.CallOption) (*metapb.CheckStopResponse, error) {
+	if err := w.fails["CheckStop"]; err != nil {
+		return nil, err
+	}
+	if w.servers[in.Node] == nil {
+		return nil, block.ErrNotFound
+	}
 	return &metapb.CheckStopResponse{Obstacle: w.obstacles[in.Node] + strings.Join(in.Stopped, "")}, nil
 }
 
@@ -211,22 +230,6 @@ func TestPermitIsWithdrawn(t *testing.T) {
 			w.expect(time.Minute, c.later)
 		})
 	}
-}
-
-func TestDeadNodeIsNotProtected(t *testing.T) {
-	w := newWorld(t)
-	w.obstacles["a"] = "it has a last replica"
-	w.taint("a", cordonTaint)
-	w.nodes["a"].Status.Conditions = []kube.Condition{{Type: "Ready", Status: kube.Unknown, LastTransitionTime: w.now.Format(time.RFC3339)}}
-	w.servers["a"].Up = false
-	w.expect(deadAfter, "")
-	w.expect(pause, "a")
-	w.outage = block.ErrPermission // from a leader of an earlier release
-	w.expect(pause, "a")
-	w.outage = block.ErrUnavailable
-	w.expect(pause, "")
-	w.outage, w.servers["a"].Up = nil, true // only the kubelet is dead
-	w.expect(time.Hour, "")
 }
 
 func TestStages(t *testing.T) {

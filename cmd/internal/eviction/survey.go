@@ -39,25 +39,26 @@ type node struct {
 	deleted  bool
 }
 
+// survey reads the pods before the Nodes, and returns what it has read even after a failure.
 func (g *Guard) survey(ctx context.Context) (*survey, error) {
 	s := &survey{nodes: map[string]node{}}
 	s.servers, s.outage = g.servers(ctx) // first, because it may take long
 	set, err := g.API.StatefulSet(ctx, g.Namespace, g.StatefulSet)
 	if err != nil {
-		return nil, err
+		return s, err
+	}
+	if s.pods, err = g.API.Pods(ctx, g.Namespace, set.Spec.Selector.MatchLabels); err != nil {
+		return s, err
 	}
 	selected, err := g.API.SelectedNodes(ctx, set.Spec.Template.Spec)
 	if err != nil {
-		return nil, err
-	}
-	if s.pods, err = g.API.Pods(ctx, g.Namespace, set.Spec.Selector.MatchLabels); err != nil {
-		return nil, err
+		return s, err
 	}
 	slices.SortFunc(s.pods, func(a, b kube.PodState) int { return strings.Compare(a.Metadata.Name, b.Metadata.Name) })
 	s.generation, s.shutdown = set.Metadata.Generation, set.Spec.Replicas == 0
 	for name := range s.nodeNames() {
 		if s.nodes[name], err = g.node(ctx, name, selected); err != nil {
-			return nil, err
+			return s, err
 		}
 	}
 	return s, nil
