@@ -27,6 +27,9 @@ func TestCheckUninstall(t *testing.T) {
 	check(list+"]}", nil, "")
 	check(list+","+volume(driver.Name, "db", "Bound")+"]}", block.ErrInUse, "1 claim (ns/db)")
 	check("{}", block.ErrCorrupt, "cannot tell")
+	if CheckUninstall(t.Context(), t.TempDir()+"/missing") == nil {
+		t.Error("the check passes without its kubeconfig")
+	}
 	api.Down(true)
 	check(list+"]}", block.ErrUnavailable, "cannot tell")
 }

@@ -119,6 +119,13 @@ func TestScaling(t *testing.T) {
 		"cluster unreachable":    {4, "a b c", "a - b c", unreachable, 4, "cannot ask"},
 		"new rollout":            {4, "a b c", "a - b c", func(w *world) { w.setSpec(4, "3", 2) }, 4, "is changing"},
 		"bad minimum":            {4, "a b c", "a - b c", func(w *world) { w.setSpec(4, "", 1) }, 4, minimumAnnotation},
+		"minimum of 0":           {4, "a b c", "a - b c", func(w *world) { w.setSpec(4, "0", 1) }, 4, minimumAnnotation},
+		"minimum of 1":           {2, "a", "- a", func(w *world) { w.setSpec(2, "1", 1) }, 1, "ScaledDown"},
+		"huge minimum":           {4, "a b c", "a - b c", func(w *world) { w.setSpec(4, "99999", 1) }, 4, minimumAnnotation},
+		"down to the minimum":    {4, "a b", "a b - -", nil, 3, "ScaledDown"},
+		"terminating pod":        {3, "a b d", "a b c~", nil, 3, ""},
+		"previous step runs":     {4, "a b c", "a - b c d~", nil, 4, "is changing"},
+		"failed list of pods":    {4, "a b c", "a - b c", func(w *world) { w.Fail(podsPath) }, 4, "ScalingFails"},
 		"failed list":            {4, "a b c", "a - b c", func(w *world) { w.Fail("/api/v1/nodes") }, 4, "ScalingFails"},
 		"no list":                {4, "a b c", "a - b c", func(w *world) { w.Serve("/api/v1/nodes", `{}`) }, 4, "ScalingFails"},
 		"partial list": {4, "a b c", "a - b c", func(w *world) {

@@ -32,7 +32,7 @@ func TestTurnWithoutPermissions(t *testing.T) {
 	for path, waits := range map[string]bool{podsPath: true, setPath: false} {
 		w := newWorld(t, 3, "", "a b c~")
 		w.Fail(path)
-		if why, err := delay(t.Context(), w.scaler.API, w.scaler.Target, 2); (why != "") != waits {
+		if why, err := delay(t.Context(), w.scaler.API, w.scaler.Target, 2); (why != "") != waits || (err == nil) != waits {
 			t.Errorf("without %s: %q, %v", path, why, err)
 		}
 	}

@@ -1,12 +1,18 @@
 package diagnosis
 
 import (
+	"slices"
 	"strings"
 	"testing"
+	"time"
 
+	"github.com/gabion-storage/gabion/raft/consensus"
 	"github.com/gabion-storage/gabion/raft/internal/leader"
+	"github.com/gabion-storage/gabion/raft/internal/liveness"
+	"github.com/gabion-storage/gabion/raft/internal/planner"
 	"github.com/gabion-storage/gabion/raft/internal/statetest"
 	"github.com/gabion-storage/gabion/raft/metadata"
+	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
 func TestUnfinishedUpgradeExplainsWhyNothingMoves(t *testing.T) {
@@ -20,11 +26,130 @@ func TestUnfinishedUpgradeExplainsWhyNothingMoves(t *testing.T) {
 	}
 }
 
-func TestNeededDuringADemotion(t *testing.T) {
-	q := Quorum{Electors: parseElectors("A1 B2 C3"), Voting: []string{"a", "b"}}
-	for node, want := range map[string]bool{"a": false, "b": false, "c": true} {
-		if got := q.survives(node, func(name string) bool { return name != node }); got != want {
-			t.Errorf("the quorum survives without %s: %t", node, got)
+// stopCase is a check of node n0. Volume v0 has replicas on n0, n1 and n2, and the voters are n0, n3
+// and n4.
+type stopCase struct {
+	*statetest.Fleet
+	plan          leader.Plan
+	quorum        Quorum
+	node          *metapb.Node
+	stopped, mute []string
+	elected       time.Duration // how long ago
+}
+
+func (c *stopCase) disk(node int) *metapb.Disk { return c.Reports[node].Disks[0] }
+
+func (c *stopCase) markOut(node int) {
+	c.Fenced(0, &metapb.FencedCommand{Kind: &metapb.FencedCommand_Leave{Leave: &metapb.Leave{DiskId: c.disk(node).Id}}})
+}
+
+func (c *stopCase) departs(stage metapb.Departure_Stage, from int, reason metapb.Move_Reason) {
+	c.node.Departure = &metapb.Departure{Stage: stage}
+	c.plan.Queued = []planner.Work{{From: c.disk(from).Id, Reason: reason}}
+}
+
+func (c *stopCase) wantReplicas(n uint32) {
+	change := &metapb.SetPolicy{VolumeId: statetest.VolumeID(0).String(), Changes: &metapb.Policy{Replicas: n}}
+	c.Commit(&metapb.Command{Kind: &metapb.Command_SetPolicy{SetPolicy: change}})
+}
+
+func (c *stopCase) obstacle() string {
+	now := time.Unix(1e9, 0)
+	nodes := liveness.NewTracker("n4", time.Minute, func() time.Time { return now })
+	nodes.BeginTerm(c.View(), 1)
+	for _, r := range c.Reports {
+		if c.elected > 0 {
+			nodes.Heard(c.View(), r.Node, r.Disks)
 		}
 	}
+	now = now.Add(c.elected)
+	for _, r := range c.Reports {
+		if !slices.Contains(c.mute, r.Node) {
+			nodes.Heard(c.View(), r.Node, r.Disks)
+		}
+	}
+	in := &Input{View: c.View(), Nodes: nodes.Snapshot(), Plan: &c.plan}
+	return in.StopObstacle(c.node, c.stopped, c.quorum)
+}
+
+func TestStopObstacle(t *testing.T) {
+	const (
+		last    = "it has the last usable replica of volume v0"
+		second  = "another replica of volume v0 is missing or out of sync; see `gabion status`"
+		vote    = "the metadata quorum needs its vote; see `gabion status`"
+		leaving = "it is leaving the cluster and still has replicas"
+		moving  = "; the data is moving to other nodes: see `gabion rebalance`"
+
+		stops, leaves, drain = metapb.Departure_STOPPING, metapb.Departure_LEAVING, metapb.Move_DRAIN
+	)
+	for name, row := range map[string]struct {
+		change func(*stopCase)
+		want   string
+	}{
+		"all is well": {func(*stopCase) {}, ""},
+
+		"another replica is down":        {func(c *stopCase) { c.mute = []string{"n1"} }, second},
+		"another replica is unconfirmed": {func(c *stopCase) { c.mute, c.elected = []string{"n1"}, 0 }, second},
+		"another replica is stopped":     {func(c *stopCase) { c.stopped = []string{"n1"} }, second},
+		"another replica is out":         {func(c *stopCase) { c.markOut(1) }, second},
+		"another disk has failed":        {func(c *stopCase) { c.disk(1).State = metapb.Disk_FAILED }, second},
+		"another disk hangs":             {func(c *stopCase) { c.disk(1).Impairment = metapb.Disk_HUNG }, second},
+		"another disk is unreachable":    {func(c *stopCase) { c.disk(1).Impairment = metapb.Disk_UNREACHABLE }, second},
+		"another disk is lost": {func(c *stopCase) {
+			mark := &metapb.MarkDisks{Disks: []string{c.disk(1).Id}, Mark: metapb.MarkDisks_LOST}
+			c.Commit(&metapb.Command{Kind: &metapb.Command_MarkDisks{MarkDisks: mark}})
+		}, second},
+		"another replica is rolled back": {func(c *stopCase) { c.View().Members(statetest.VolumeID(0))[1].RolledBack = true }, second},
+		"a surplus replica is out":       {func(c *stopCase) { c.markOut(1); c.wantReplicas(2) }, ""},
+		"its own replica is out":         {func(c *stopCase) { c.markOut(0); c.markOut(1) }, ""},
+
+		"both others are stopped": {func(c *stopCase) { c.stopped = []string{"n1", "n2"} }, last},
+		"other data cannot move": {func(c *stopCase) {
+			c.stopped, c.plan.Blocked = []string{"n1", "n2"}, []planner.Problem{{Remedy: "Wait."}}
+		}, last},
+		"all three are down":      {func(c *stopCase) { c.mute = []string{"n0", "n1", "n2"} }, last},
+		"the only wanted replica": {func(c *stopCase) { c.markOut(1); c.markOut(2); c.wantReplicas(1) }, last},
+		"the last one is moving":  {func(c *stopCase) { c.markOut(1); c.markOut(2); c.departs(stops, 0, drain) }, last + moving},
+		"the last one cannot move": {func(c *stopCase) {
+			c.stopped = []string{"n1", "n2"}
+			c.plan.Blocked = []planner.Problem{{Disk: c.disk(0).Id, Reason: drain, Remedy: "Add a node."}}
+		}, last + ". Add a node"},
+
+		"another voter is down":        {func(c *stopCase) { c.mute = []string{"n3"} }, vote},
+		"another voter is unconfirmed": {func(c *stopCase) { c.mute, c.elected = []string{"n3"}, 0 }, vote},
+		"another voter is stopped":     {func(c *stopCase) { c.stopped = []string{"n3"} }, vote},
+		"another voter cannot append":  {func(c *stopCase) { c.quorum.Electors[3].Alive = false }, vote},
+		"another is being promoted":    {func(c *stopCase) { c.quorum.Electors[3].Voter = false }, vote},
+		"a fourth is being promoted":   {func(c *stopCase) { c.quorum.Voting = append(c.quorum.Voting, "n1") }, vote},
+		"another is being demoted":     {func(c *stopCase) { c.quorum.Voting = []string{"n0", "n4"} }, vote},
+		"it is being demoted":          {func(c *stopCase) { c.quorum.Voting = []string{"n3", "n4"} }, ""},
+		"it has no vote":               {func(c *stopCase) { c.node.Name, c.stopped = "n1", []string{"n3", "n4"} }, ""},
+
+		"it leaves":                   {func(c *stopCase) { c.departs(leaves, 0, drain) }, leaving + moving},
+		"it only stops":               {func(c *stopCase) { c.departs(stops, 0, drain) }, ""},
+		"it leaves, and is down":      {func(c *stopCase) { c.departs(leaves, 0, drain); c.mute = []string{"n0"} }, ""},
+		"it leaves, and others drain": {func(c *stopCase) { c.departs(leaves, 1, drain) }, ""},
+		"it leaves, without a drain":  {func(c *stopCase) { c.departs(leaves, 0, metapb.Move_RELIEF) }, ""},
+		"it leaves, without a place for its data": {func(c *stopCase) {
+			c.departs(leaves, 1, drain)
+			c.plan.Blocked = []planner.Problem{{Disk: c.disk(0).Id, Reason: drain}}
+		}, ""},
+		"it leaves, and moves are paused": {func(c *stopCase) { c.departs(leaves, 0, drain); c.pause() },
+			leaving + "; moves are paused: run `gabion rebalance resume`"},
+		"it has left, and moves are paused": {func(c *stopCase) { c.departs(leaves, 1, drain); c.pause() }, ""},
+	} {
+		c := &stopCase{Fleet: statetest.NewFleet(t, 5, 1, time.Unix(1e9, 0)), node: &metapb.Node{Name: "n0"}, elected: time.Hour}
+		c.quorum.Voting = []string{"n0", "n3", "n4"}
+		for _, r := range c.Reports {
+			c.quorum.Electors = append(c.quorum.Electors, consensus.Elector{Name: r.Node, Alive: true, Voter: slices.Contains(c.quorum.Voting, r.Node)})
+		}
+		row.change(c)
+		if got := c.obstacle(); got != row.want {
+			t.Errorf("%s: the obstacle is %q, want %q", name, got, row.want)
+		}
+	}
+}
+
+func (c *stopCase) pause() {
+	c.Commit(&metapb.Command{Kind: &metapb.Command_SetRebalance{SetRebalance: &metapb.SetRebalance{Paused: new(true)}}})
 }
