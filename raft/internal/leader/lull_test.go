@@ -38,8 +38,15 @@ type idleLeader struct {
 
 // newIdleLeader returns a leader whose loops have come to rest.
 func newIdleLeader(t *testing.T) *idleLeader {
+	l := newLeaderOf(t, 100)
+	l.passesIn(2 * stableAfter)
+	return l
+}
+
+// newLeaderOf returns the leader of a fleet of ten nodes, which have sent their first heartbeats.
+func newLeaderOf(t *testing.T, volumes int) *idleLeader {
 	l := &idleLeader{t: t, now: time.Unix(1e9, 0), term: 1}
-	l.Fleet = statetest.NewFleet(t, 10, 100, l.now)
+	l.Fleet = statetest.NewFleet(t, 10, volumes, l.now)
 	clock := func() time.Time { return l.now }
 	env := Env{
 		View: l.Fleet.View, Nodes: liveness.NewTracker("n0", downAfter, clock), Clock: clock, Log: slog.New(slog.DiscardHandler),
@@ -48,7 +55,7 @@ func newIdleLeader(t *testing.T) *idleLeader {
 	l.Selector = &Selector{Env: env, Serving: new(liveness.Serving)}
 	l.balancer, l.growth, l.mover = &Balancer{Selector: l.Selector}, &Growth{Env: env}, NewMover(env)
 	l.rebuilder, l.scrubs = &Rebuilder{Selector: l.Selector}, &ScrubScheduler{Env: env, Interval: time.Hour}
-	l.passesIn(2 * stableAfter)
+	l.beat()
 	return l
 }
 

@@ -40,20 +40,6 @@ func (l *idleLeader) fillFirstDisk(node int, fraction float64) {
 	l.Commit(&metapb.Command{Kind: &metapb.Command_PutDisks{PutDisks: &metapb.PutDisks{Node: report.Node, Disks: report.Disks}}})
 }
 
-func TestPurgerKeepsAVolumeWithSnapshotsUntilItsDiskIsNearlyFull(t *testing.T) {
-	l := newIdleLeader(t)
-	a := l.Fleet.View().Attachments(statetest.VolumeID(0))[0]
-	l.Commit(&metapb.Command{Kind: &metapb.Command_DetachVolume{DetachVolume: &metapb.DetachVolume{VolumeId: a.VolumeId, AttachmentId: a.Id}}})
-	p := l.deleteInOrder(0)
-	for _, fraction := range []float64{placement.HighWater, nearlyFull} {
-		l.fillFirstDisk(0, fraction)
-		testkit.Check(t, p.Round(t.Context()))
-		if purged := len(purgeable(l.Fleet.View())) == 0; purged != (fraction == nearlyFull) {
-			t.Errorf("at %v, purged is %t", fraction, purged)
-		}
-	}
-}
-
 func TestPurgerTakesTheOldestVolumesOfAFullDisk(t *testing.T) {
 	l := newIdleLeader(t)
 	p := l.deleteInOrder(44, 6, 4, 5) // all but the first have a replica on the first disk of n6

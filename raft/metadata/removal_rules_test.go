@@ -1,0 +1,144 @@
+package metadata
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// newReplicaLab has the volume v1, with run 0 on d1, d2 and d3. Disk d4 is a member without runs, and
+// d5 is unused.
+func newReplicaLab(t *testing.T) revertLab {
+	l := revertLab{&script{newChecked(t)}, t}
+	l.do("init")
+	for n := 1; n <= 5; n++ {
+		l.do(fmt.Sprintf("node n%d rack=r%[1]d disks=d%[1]d:100GiB", n))
+	}
+	l.do("create v1 name=db replicas=3", "grant v1",
+		"takeover v1 members=(d1:in:b1/p1/i1, d2:in:b1/p1/i2, d3:in:b1/p1/i3, d4:in:b1/p1/i4)", "commit v1 runs=(0:d1:d2:d3)")
+	return l
+}
+
+func failDisk(n int) string { return fmt.Sprintf("disks n%d disks=d%[1]d:100GiB:FAILED", n) }
+
+func removalOf(disk string, swap bool) *metapb.Command {
+	return &metapb.Command{Level: Level, Kind: &metapb.Command_RemoveDisk{RemoveDisk: &metapb.RemoveDisk{DiskId: id(disk), Swap: swap}}}
+}
+
+func TestDiskRemovalRules(t *testing.T) {
+	const drain, last, recovery = "gabion disk drain", "no working disk has in sync", "quorum recovery"
+	recovering := func(l revertLab) { l.View().epoch = 1; closing("v1")(l) }
+	for name, c := range map[string]struct {
+		change       func(revertLab)
+		disk         string
+		remove, swap string // the refusals
+	}{
+		"it is unused":                {given(), "d5", "", ""},
+		"it is a member without data": {given(), "d4", "", ""},
+		"it is drained":               {given("mark drained d5"), "d5", "", ""},
+		"its id is invalid":           {given(), "nonsense", "invalid", "invalid"},
+		"it has a replica":            {given(), "d1", drain, ""},
+		"it has failed":               {given(failDisk(1)), "d1", "", ""},
+		"it is lost":                  {given("mark lost d1"), "d1", "", ""},
+		"the others are out":          {given("leave v1 d2", "leave v1 d3"), "d1", drain, last},
+		"one other works":             {given(failDisk(1), failDisk(2)), "d1", "", ""},
+		"all have failed":             {given(failDisk(1), failDisk(2), failDisk(3)), "d1", last, last},
+		"all are lost":                {given("mark lost d1 d2 d3"), "d1", last, last},
+		"a recovery may need it":      {recovering, "d5", recovery, recovery},
+		"a recovery cannot read it":   {func(l revertLab) { l.do(failDisk(5)); recovering(l) }, "d5", "", ""},
+	} {
+		t.Run(name, func(t *testing.T) {
+			l := newReplicaLab(t)
+			c.change(l)
+			for swap, refusal := range map[bool]string{false: c.remove, true: c.swap} {
+				after, r := l.View().step(l.View().Index()+1, removalOf(c.disk, swap))
+				removed := slices.ContainsFunc(after.Disks(), func(d *metapb.Disk) bool {
+					return d.Removed && d.Node == "" && !d.Drained && d.Swapping == swap && (d.Location != nil) == swap
+				})
+				if removed != (refusal == "") || !strings.Contains(fmt.Sprint(r.Err), refusal) {
+					t.Errorf("with swap %t: removed %t, %v; want the refusal %q", swap, removed, r.Err, refusal)
+				}
+			}
+		})
+	}
+}
+
+func TestDiskRemovalCanBeRepeated(t *testing.T) {
+	l := newReplicaLab(t)
+	for i, c := range []struct {
+		disk          string
+		swap, changes bool
+	}{{"d9", true, false}, {"d5", true, true}, {"d5", true, false}, {"d5", false, true}, {"d5", false, false}} {
+		if r := l.apply(removalOf(c.disk, c.swap)); r.Err != nil || r.Changed != c.changes || (len(r.Events) > 0) != (i == 1) {
+			t.Errorf("%+v: %+v", c, r)
+		}
+	}
+}
+
+func TestNodeRemovalRules(t *testing.T) {
+	for name, c := range map[string]struct {
+		change func(revertLab)
+		node   string
+		err    error
+	}{
+		"it is unused":                {given(), "5", nil},
+		"it is a member without data": {given(), "4", nil},
+		"it has a replica":            {given(), "3", block.ErrInUse},
+		"its replica is out":          {given("leave v1 d3"), "3", block.ErrInUse},
+		"its disk is lost":            {given("mark lost d3"), "3", block.ErrInUse},
+		"its volume can be undeleted": {func(l revertLab) { l.once(softDeleteOf("v1")) }, "3", block.ErrInUse},
+		"its volume is gone":          {given("delete v1"), "3", nil},
+		"it has a snapshot":           {given("cut v2 of=v1 name=s snapshot", "take-cut v1 v2", "finish-cut v1 v2", "delete v1"), "3", block.ErrInUse},
+		"it has a pending snapshot":   {given("set v1 replicas=2", "cut v2 of=v1 name=s snapshot", "take-cut v1 v2", "drop v1 d3 runs=0"), "3", nil},
+	} {
+		t.Run(name, func(t *testing.T) {
+			l := newReplicaLab(t)
+			c.change(l)
+			holds := l.View().Holds(id("d" + c.node))
+			l.refuses("remove n"+c.node, c.err, "")
+			if stays := l.View().Node("n"+c.node) != nil; stays != (c.err != nil) || holds != stays {
+				t.Errorf("the node stays: %t; its disk holds data: %t", stays, holds)
+			}
+		})
+	}
+}
+
+func TestDropRules(t *testing.T) {
+	for name, c := range map[string]struct {
+		wanted int
+		change func(revertLab)
+		disk   string
+		err    error
+		left   int
+	}{
+		"it is surplus":              {2, given(), "d3", nil, 2},
+		"it is planned":              {2, given("plan v1 from=d3 runs=0"), "d3", nil, 2},
+		"it is wanted":               {3, given(), "d3", block.ErrPrecondition, 3},
+		"it is out, and wanted":      {3, given("leave v1 d3"), "d3", block.ErrPrecondition, 3},
+		"it is out, like another":    {1, given("leave v1 d2", "leave v1 d3"), "d3", nil, 2},
+		"another is out":             {1, given("leave v1 d2"), "d3", block.ErrPrecondition, 3},
+		"another has failed":         {2, given(failDisk(2)), "d3", block.ErrPrecondition, 3},
+		"another is lost":            {2, given("mark lost d2"), "d3", block.ErrPrecondition, 3},
+		"it does not have the group": {3, given("leave v1 d2"), "d4", nil, 3},
+		"it is no member":            {2, given(), "d5", block.ErrInvalid, 3},
+	} {
+		t.Run(name, func(t *testing.T) {
+			l := newReplicaLab(t)
+			l.do(fmt.Sprint("set v1 replicas=", c.wanted))
+			c.change(l)
+			l.refuses("drop v1 "+c.disk+" runs=0", c.err, "")
+			run, _ := l.db().runs.Get(0)
+			if m := l.db().member(id(c.disk)); run.count() != c.left || (m.GetMovedGeneration() > 0) != (c.left < 3) {
+				t.Errorf("%d replicas are left, want %d; the member is %v", run.count(), c.left, m)
+			}
+		})
+	}
+	l := newReplicaLab(t)
+	for runs, want := range map[int]error{MaxPlannedRuns: nil, MaxPlannedRuns + 1: block.ErrTooLarge} {
+		l.refuses("drop v1 d4 runs=(0"+strings.Repeat(", 0", runs-1)+")", want, "")
+	}
+}
