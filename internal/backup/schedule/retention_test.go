@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -99,6 +100,12 @@ func TestExpiredBackups(t *testing.T) {
 		func(b *backup.Backup) { b.ID, b.VolumeID = "of another volume", "v2" },
 		func(b *backup.Backup) { b.ID, b.State = "unreadable", backup.Unreadable },
 		func(b *backup.Backup) { b.ID, b.FinishedAt = "finished recently", at(100) },
+		func(b *backup.Backup) { b.ID, b.State, b.StartedAt = "started recently", backup.Unfinished, at(100) },
+		func(b *backup.Backup) { b.ID, b.State, b.Schedule = "manual and unfinished", backup.Unfinished, "" },
+		func(b *backup.Backup) { b.ID, b.Schedule = "of another policy", b.Schedule+"/cluster/1" },
+		func(b *backup.Backup) {
+			b.ID, b.State, b.Schedule = "left by it", backup.Unfinished, b.Schedule+"/cluster/1"
+		},
 		func(b *backup.Backup) { b.ID = "second" },
 		func(b *backup.Backup) { b.ID, b.Suspect = "suspect", true },
 		func(b *backup.Backup) { b.ID, b.State = "abandoned", backup.Unfinished },
@@ -109,11 +116,19 @@ func TestExpiredBackups(t *testing.T) {
 		change(&b)
 		list = append(list, b)
 	}
-	if got, want := expiredBackups(list, list[10], metapb.SchedulePolicy{Keep: 2}, at(50)), []string{"abandoned", "old and suspect", "old"}; !slices.Equal(got, want) {
-		t.Errorf("got %q, want %q", got, want)
+	newest := &list[len(list)-2]
+	for want, p := range map[string]metapb.SchedulePolicy{
+		"abandoned, left by it, old and suspect, old":                    {Keep: 2},
+		"abandoned, left by it":                                          {Keep: 2, From: &metapb.BackupPolicy{CreatedAt: 1}},
+		"abandoned, left by it, of another policy, old and suspect, old": {Keep: 2, From: &metapb.BackupPolicy{CreatedAt: 2}, Adopted: true},
+		"abandoned, suspect, second, left by it, old and suspect, old":   {},
+	} {
+		if got := strings.Join(expiredBackups(list, *newest, p, at(50)), ", "); got != want {
+			t.Errorf("with %+v: got %q, want %q", p, got, want)
+		}
 	}
-	list[10].Suspect = true
-	if got := expiredBackups(list, list[10], metapb.SchedulePolicy{Keep: 1}, at(50)); slices.Contains(got, "second") || slices.Contains(got, "newest") {
+	newest.Suspect = true
+	if got := expiredBackups(list, *newest, metapb.SchedulePolicy{Keep: 1}, at(50)); slices.Contains(got, "second") || slices.Contains(got, "newest") {
 		t.Errorf("the last good backup or the newest is among %q", got)
 	}
 }
