@@ -70,7 +70,7 @@ func Map(m *metapb.VolumeMap) (primary.Map, error) {
 		}
 		out.Cuts = append(out.Cuts, primary.PendingCut{
 			Volume: id, Name: c.Volume.Name, Size: c.Volume.Size, Generation: block.Generation(c.Generation), Snapshot: c.Volume.Snapshot, Description: c.Volume.Description(),
-			Grouped: c.Volume.GetSource().GetGroup() != nil,
+			Grouped: c.Volume.GetSource().GetGroup() != nil, Revert: c.Volume.GetRevert().GetPending(),
 		})
 	}
 	return out, nil

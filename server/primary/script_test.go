@@ -252,9 +252,9 @@ func (s *script) verb(verb string, args []string) {
 		s.attach(verb, byte(number(args, "id", 1)))
 	case "resize":
 		s.meta.edit(func(m *Map) { m.Volume.WantedSize = number(args, "to", 0) })
-	case "cut": // volume: requests a clone; "uncut" deletes it
+	case "cut": // volume [revert]: requests a clone; "uncut" deletes it
 		s.meta.edit(func(m *Map) {
-			m.Cuts = append(m.Cuts, PendingCut{Volume: block.VolumeID{UUID: id(args[0][0])}, Name: args[0], Size: m.Volume.Size})
+			m.Cuts = append(m.Cuts, PendingCut{Volume: block.VolumeID{UUID: id(args[0][0])}, Name: args[0], Size: m.Volume.Size, Revert: slices.Contains(args, "revert")})
 		})
 	case "uncut":
 		s.meta.edit(func(m *Map) {

@@ -313,7 +313,11 @@ func (c *Core) cloneFailed() {
 		k.attempts, k.lastFailure = 0, ""
 	default:
 		if k.lastFailure = k.err.Error(); k.attempts == 0 {
-			c.report("CutFailed", block.DiskID{}, "cannot create snapshot or clone %q: %s; retrying automatically", k.next.Name, k.lastFailure)
+			what := "create snapshot or clone"
+			if k.next.Revert {
+				what = "revert volume"
+			}
+			c.report("CutFailed", block.DiskID{}, "cannot %s %q: %s; retrying automatically", what, k.next.Name, k.lastFailure)
 		}
 		k.notBefore = c.clock.tick + cloneBackoff<<min(k.attempts, maxBackoffDoublings)
 		k.attempts++

@@ -209,6 +209,8 @@ type PendingCut struct {
 	Description string
 	// Grouped means that it is a member of a group snapshot, which needs a GroupBarrier.
 	Grouped bool
+	// Revert means that Volume is an existing volume, which is being reverted to this snapshot.
+	Revert bool
 }
 
 // Attachment is one consumer's right to connect.

@@ -174,6 +174,10 @@ func (c *Core) degraded() (problem, remedy string) {
 			"Fix the cause; the rebuild is retried automatically."
 	}
 	if k := &c.cloning; k.lastFailure != "" {
+		if k.next.Revert {
+			return fmt.Sprintf("Volume %q cannot be reverted to this snapshot: %s.", k.next.Name, k.lastFailure),
+				"It is retried automatically; fix the cause, or revert the volume to another snapshot."
+		}
 		return fmt.Sprintf("Snapshot or clone %q cannot be created: %s.", k.next.Name, k.lastFailure),
 			"It is retried automatically; fix the cause, or delete the snapshot or clone."
 	}
