@@ -278,13 +278,15 @@ func (x *ImageRef) GetStamp() uint64 {
 }
 
 type DiffImagesRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	DiskId        string                 `protobuf:"bytes,1,opt,name=disk_id,json=diskId,proto3" json:"disk_id,omitempty"`
-	Base          *ImageRef              `protobuf:"bytes,2,opt,name=base,proto3" json:"base,omitempty"` // absent: zeros
-	Image         *ImageRef              `protobuf:"bytes,3,opt,name=image,proto3" json:"image,omitempty"`
-	Offset        int64                  `protobuf:"varint,4,opt,name=offset,proto3" json:"offset,omitempty"`
-	Length        int64                  `protobuf:"varint,5,opt,name=length,proto3" json:"length,omitempty"` // at most 256 MiB, within the size of both images
-	Dirty         bool                   `protobuf:"varint,6,opt,name=dirty,proto3" json:"dirty,omitempty"`   // instead of comparing, list the regions in which image may differ from its other replicas
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	DiskId string                 `protobuf:"bytes,1,opt,name=disk_id,json=diskId,proto3" json:"disk_id,omitempty"`
+	Base   *ImageRef              `protobuf:"bytes,2,opt,name=base,proto3" json:"base,omitempty"` // absent: zeros
+	Image  *ImageRef              `protobuf:"bytes,3,opt,name=image,proto3" json:"image,omitempty"`
+	Offset int64                  `protobuf:"varint,4,opt,name=offset,proto3" json:"offset,omitempty"`
+	Length int64                  `protobuf:"varint,5,opt,name=length,proto3" json:"length,omitempty"` // at most 256 MiB, within the size of both images
+	Dirty  bool                   `protobuf:"varint,6,opt,name=dirty,proto3" json:"dirty,omitempty"`   // instead of comparing, list the regions in which image may differ from its other replicas
+	// Instead of either, look for lost blocks; see raft/metadata/REVERTS.md. Older servers ignore it.
+	FindLost      bool `protobuf:"varint,7,opt,name=find_lost,json=findLost,proto3" json:"find_lost,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -361,9 +363,17 @@ func (x *DiffImagesRequest) GetDirty() bool {
 	return false
 }
 
+func (x *DiffImagesRequest) GetFindLost() bool {
+	if x != nil {
+		return x.FindLost
+	}
+	return false
+}
+
 type DiffImagesResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Ranges        []*ChangedRange        `protobuf:"bytes,1,rep,name=ranges,proto3" json:"ranges,omitempty"`
+	Lost          bool                   `protobuf:"varint,2,opt,name=lost,proto3" json:"lost,omitempty"` // for find_lost: the image's indexes or stored checksums reveal a bad block
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -405,6 +415,13 @@ func (x *DiffImagesResponse) GetRanges() []*ChangedRange {
 	return nil
 }
 
+func (x *DiffImagesResponse) GetLost() bool {
+	if x != nil {
+		return x.Lost
+	}
+	return false
+}
+
 var File_changes_proto protoreflect.FileDescriptor
 
 const file_changes_proto_rawDesc = "" +
@@ -428,16 +445,18 @@ const file_changes_proto_rawDesc = "" +
 	"\bImageRef\x12\x1b\n" +
 	"\tvolume_id\x18\x01 \x01(\tR\bvolumeId\x12/\n" +
 	"\x13admitted_generation\x18\x02 \x01(\x04R\x12admittedGeneration\x12\x14\n" +
-	"\x05stamp\x18\x03 \x01(\x04R\x05stamp\"\xc6\x01\n" +
+	"\x05stamp\x18\x03 \x01(\x04R\x05stamp\"\xe3\x01\n" +
 	"\x11DiffImagesRequest\x12\x17\n" +
 	"\adisk_id\x18\x01 \x01(\tR\x06diskId\x12'\n" +
 	"\x04base\x18\x02 \x01(\v2\x13.gabion.v1.ImageRefR\x04base\x12)\n" +
 	"\x05image\x18\x03 \x01(\v2\x13.gabion.v1.ImageRefR\x05image\x12\x16\n" +
 	"\x06offset\x18\x04 \x01(\x03R\x06offset\x12\x16\n" +
 	"\x06length\x18\x05 \x01(\x03R\x06length\x12\x14\n" +
-	"\x05dirty\x18\x06 \x01(\bR\x05dirty\"E\n" +
+	"\x05dirty\x18\x06 \x01(\bR\x05dirty\x12\x1b\n" +
+	"\tfind_lost\x18\a \x01(\bR\bfindLost\"Y\n" +
 	"\x12DiffImagesResponse\x12/\n" +
-	"\x06ranges\x18\x01 \x03(\v2\x17.gabion.v1.ChangedRangeR\x06rangesB.Z,github.com/gabion-storage/gabion/raft/metapbb\x06proto3"
+	"\x06ranges\x18\x01 \x03(\v2\x17.gabion.v1.ChangedRangeR\x06ranges\x12\x12\n" +
+	"\x04lost\x18\x02 \x01(\bR\x04lostB.Z,github.com/gabion-storage/gabion/raft/metapbb\x06proto3"
 
 var (
 	file_changes_proto_rawDescOnce sync.Once

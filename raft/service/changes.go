@@ -244,6 +244,8 @@ func (d *diff) diffImage(ctx context.Context, m *block.ChangeMap, c compared, me
 	}
 	off, end := m.Bounds()
 	in.DiskId, in.Image, in.Offset, in.Length = disk.GetId(), c.imageOn(member), off, end-off
+	ctx, cancel := halfOf(ctx, diffTimeout) // leaves time to ask another disk
+	defer cancel()
 	r, err := d.askToDiff(ctx, d.view.Node(disk.GetNode()), in)
 	if err != nil {
 		d.silent[disk.GetId()] = !errors.Is(err, block.ErrNotFound) && !errors.Is(err, block.ErrStale) // those concern one image
@@ -252,10 +254,8 @@ func (d *diff) diffImage(ctx context.Context, m *block.ChangeMap, c compared, me
 	return r.GetRanges(), err == nil
 }
 
-// askToDiff calls DiffImages on a node. It leaves time to ask another one.
+// askToDiff calls DiffImages on a node.
 func (s *Service) askToDiff(ctx context.Context, n *metapb.Node, in *metapb.DiffImagesRequest) (*metapb.DiffImagesResponse, error) {
-	ctx, cancel := halfOf(ctx, diffTimeout)
-	defer cancel()
 	r, err := s.forward.peer(n).DiffImages(ctx, in)
 	return r, metapb.FromStatus(err)
 }

@@ -25,7 +25,7 @@ func (s *Service) UpdateLoad(ctx context.Context, in *metapb.UpdateLoadRequest) 
 	}
 	if promotes := step == metapb.UpdateLoadRequest_STOP || step == metapb.UpdateLoadRequest_PROMOTE; promotes && vol.RevertsTo() != "" {
 		snapshot := query.ID(vol.RevertsTo())
-		if err := s.mayClone(ctx, v, snapshot, v.Volume(snapshot).GetSize()); err != nil {
+		if _, err := s.admitRevert(ctx, v, snapshot, v.Volume(snapshot).GetSize(), false); err != nil {
 			return nil, fmt.Errorf("standby %q was not promoted: %w", vol.GetName(), err)
 		}
 	}
@@ -38,6 +38,7 @@ func (s *Service) UpdateLoad(ctx context.Context, in *metapb.UpdateLoadRequest) 
 	case step == metapb.UpdateLoadRequest_SNAPSHOT && vol.Loading():
 		_, err = s.AwaitSnapshot(ctx, in.GetSnapshotId())
 	case step == metapb.UpdateLoadRequest_PROMOTE && r.GetPending():
+		s.checks.Forget(query.ID(r.GetSnapshotId()))
 		return s.awaitRevert(ctx, id, query.ID(r.GetSnapshotId()), r.GetFromVersion())
 	}
 	return vol, err

@@ -28,6 +28,10 @@ func (s *Service) initLeader() {
 	s.mover.LocalityAfter = c.LocalityAfter
 	s.growth = &leader.Growth{Env: env}
 	s.clones = &leader.CloneCollector{Env: env}
+	s.checks = &leader.SnapshotChecks{
+		View: s.machine.View, Clock: c.Clock, Usable: s.nodes.Usable, DiffImages: s.askToDiff,
+		Go: func(check func(context.Context)) { s.wait.Go(func() { check(s.lifetime) }) },
+	}
 	s.purger, s.overwrites = &leader.Purger{Env: env}, &leader.Overwrites{Env: env, RollBack: s.rollBack}
 	s.flusher, s.barrier = &leader.Flusher{Env: env}, barrier.New(rand.Uint64())
 	s.exporters = s.newExporters(env)

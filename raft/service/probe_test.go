@@ -27,6 +27,7 @@ type mate struct {
 	asked    atomic.Int32
 	hold     chan struct{} // nil: it answers at once
 	resign   func(*metapb.HandOverRequest) error
+	check    atomic.Pointer[replicaCheck] // nil: its snapshots are intact
 }
 
 func (p *mate) GetProgress(ctx context.Context, _ *metapb.GetProgressRequest) (*metapb.GetProgressResponse, error) {

@@ -1,11 +1,14 @@
 package service
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"slices"
 	"strings"
 
+	"github.com/gabion-storage/gabion/internal/base/detail"
+	"github.com/gabion-storage/gabion/raft/internal/leader"
 	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
@@ -26,28 +29,95 @@ func (s *Service) RevertVolume(ctx context.Context, in *metapb.RevertVolumeReque
 	if err != nil {
 		return nil, err
 	}
-	if vol.GetVersion() == in.GetVersion() { // otherwise the request is repeated or stale
-		if err := s.mayClone(ctx, v, snapshot, vol.GetWantedSize()); err != nil {
-			return nil, fmt.Errorf("volume %q was not reverted: %w", vol.GetName(), err)
-		}
-		if vol.GetOverwrite().GetRunning() && vol.GetOverwrite().GetSnapshotId() == snapshot.String() {
-			err := s.stopOverwrite(ctx, vol, "an operator reverted the volume")
-			// Deleting a pending snapshot ends the restore before it has written anything.
-			if v = s.machine.View(); err != nil || v.Volume(snapshot) == nil && !sameOverwrite(vol, v.Volume(id)) {
-				return v.Volume(id), err
-			}
+	c := &metapb.Command{Kind: &metapb.Command_RevertVolume{RevertVolume: &metapb.RevertVolume{
+		VolumeId: id.String(), SnapshotId: snapshot.String(), Version: in.GetVersion(),
+	}}}
+	rollsBack := vol.GetVersion() == in.GetVersion() && vol.GetOverwrite().GetRunning() && vol.GetOverwrite().GetSnapshotId() == snapshot.String()
+	if !rollsBack { // the state machine accepts a rollback only once the loaders are stopped
+		c.Level, c.Time = v.Level(), s.config.Clock().UnixNano()
+		if r := v.Try(c); r.Err != nil {
+			return nil, r.Err
+		} else if !r.Changed { // the request is repeated
+			return s.awaitRevert(ctx, id, snapshot, in.GetVersion())
 		}
 	}
-	c := &metapb.RevertVolume{VolumeId: id.String(), SnapshotId: snapshot.String(), Version: in.GetVersion()}
-	if _, err := s.propose(ctx, &metapb.Command{Kind: &metapb.Command_RevertVolume{RevertVolume: c}}); err != nil {
+	// A half-restored volume is worth less than its old content, whose damage may be the reason for
+	// the restore. But a suspended restore may have finished.
+	damaged, err := s.admitRevert(ctx, v, snapshot, vol.GetWantedSize(), rollsBack && !vol.GetLoad().GetSuspended())
+	if err != nil {
+		return nil, fmt.Errorf("volume %q was not reverted: %w", vol.GetName(), err)
+	}
+	if rollsBack {
+		err := s.stopOverwrite(ctx, vol, "an operator reverted the volume")
+		// Deleting a pending snapshot ends the restore before it has written anything.
+		if v = s.machine.View(); err != nil || v.Volume(snapshot) == nil && !sameOverwrite(vol, v.Volume(id)) {
+			return v.Volume(id), err
+		}
+	}
+	if vol, err = s.proposeVolume(ctx, c); err != nil {
 		return nil, err
+	}
+	s.checks.Forget(snapshot)
+	if damaged {
+		s.reportInheritedDamage(ctx, vol)
 	}
 	return s.awaitRevert(ctx, id, snapshot, in.GetVersion())
 }
 
-// mayClone refuses a snapshot that cannot be cloned now. A revert cannot be undone, so it must not
-// trade a volume's data for a snapshot that may never return.
-func (s *Service) mayClone(ctx context.Context, v *metadata.View, snapshot block.VolumeID, size int64) error {
+// admitRevert decides whether a volume of the given size may give up its data for a snapshot. That
+// cannot be undone, so whatever the revert needs in order to finish is checked here.
+func (s *Service) admitRevert(ctx context.Context, v *metadata.View, id block.VolumeID, size int64, acceptDamage bool) (damaged bool, err error) {
+	snapshot := v.Volume(id)
+	if snapshot.GetSource().GetPending() { // the state machine refuses it, and a rollback deletes it
+		return false, nil
+	}
+	if err := cmp.Or(s.checkReachable(ctx, v, id), query.CheckSourceDisks(v, id, size)); err != nil {
+		return false, err
+	}
+	wait, cancel := s.beforeDeadline(ctx)
+	defer cancel()
+	state, err := s.checks.Await(wait, id)
+	recorded := s.machine.View().Volume(id).GetIntegrity().GetDamage() != nil // also during the check
+	switch name := snapshot.GetName(); {
+	case err != nil:
+		err = fmt.Errorf("%w: the disks are still checking snapshot %q: try again: %w", block.ErrUnavailable, name, err)
+		return false, metapb.WithDetail(err, detail.Checking, id.String())
+	case leader.Unanswered(state.Unopened):
+		return false, fmt.Errorf("%w: snapshot %q could not be checked (%v): try again", block.ErrUnavailable, name, state.Unopened)
+	case state.Unopened != nil:
+		return false, fmt.Errorf("%w: snapshot %q cannot be opened (%v): bring back a disk with another replica of it, or restore a backup",
+			block.ErrPrecondition, name, state.Unopened)
+	case (recorded || state.Lost) && !acceptDamage:
+		return true, damageRefusal(v, snapshot, recorded)
+	}
+	return recorded || state.Lost, nil
+}
+
+func damageRefusal(v *metadata.View, snapshot *metapb.Volume, recorded bool) error {
+	problem := "lost blocks on every reachable replica"
+	if recorded {
+		problem = "lost or conflicting blocks on record"
+	}
+	remedy := fmt.Sprintf("`gabion volume create NAME --from %s` restores what is left to a new volume", snapshot.GetId())
+	if v.Checksums(snapshot) {
+		remedy = fmt.Sprintf("`gabion volume scrub %s` repairs what it can and lists the rest, and %s", snapshot.GetId(), remedy)
+	}
+	return fmt.Errorf("%w: snapshot %q has %s: %s", block.ErrPrecondition, snapshot.GetName(), problem, remedy)
+}
+
+// reportInheritedDamage renews the damage record that a revert to a damaged snapshot has cleared.
+func (s *Service) reportInheritedDamage(ctx context.Context, vol *metapb.Volume) {
+	_, err := s.ReportEvent(ctx, &metapb.ReportEventRequest{Event: &metapb.Event{
+		Type: metadata.BlocksLost, VolumeId: vol.GetId(),
+		Message: fmt.Sprintf("the volume was rolled back to snapshot %q, which has damaged blocks", vol.GetRevert().GetSnapshotName()),
+	}})
+	if err != nil {
+		s.log.Warn("cannot record that a volume was rolled back to a damaged snapshot; scrub it", "volume_id", vol.GetId(), "err", err)
+	}
+}
+
+// checkReachable refuses a snapshot with an extent group whose in-sync replicas are all down.
+func (s *Service) checkReachable(ctx context.Context, v *metadata.View, snapshot block.VolumeID) error {
 	var usable []string
 	for _, m := range v.Copies(snapshot) {
 		d := query.Disk(v, m.GetDiskId())
@@ -61,7 +131,7 @@ func (s *Service) mayClone(ctx context.Context, v *metadata.View, snapshot block
 				block.ErrPrecondition, v.Volume(snapshot).GetName(), strings.Join(run.GetDisks(), ", "))
 		}
 	}
-	return query.CheckSourceDisks(v, snapshot, size)
+	return nil
 }
 
 // awaitRevert waits for the revert that was requested at a version, replacing the snapshot's

@@ -127,6 +127,7 @@ type Service struct {
 	growth     *leader.Growth
 	pacer      leader.Pacer
 	clones     *leader.CloneCollector
+	checks     *leader.SnapshotChecks
 	purger     *leader.Purger
 	overwrites *leader.Overwrites
 	flusher    *leader.Flusher

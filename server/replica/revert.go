@@ -16,6 +16,15 @@ type RevertRegistry interface {
 	RevertedIn(ctx context.Context, id block.VolumeID) (block.Generation, error)
 }
 
+// HasLostBlocks opens a snapshot's image, and calls its image.Image.HasLostBlocks.
+func (s *Store) HasLostBlocks(disk block.DiskID, snapshot InSyncImage, off, length int64) (bool, error) {
+	img, err := s.inSyncImage(disk, snapshot)
+	if err != nil {
+		return false, err
+	}
+	return img.HasLostBlocks(off, length)
+}
+
 // discardBeforeSeal deletes the replica's image if a revert has discarded it, so that a seal never
 // gives old data a new generation. Every member is admitted at or after the revert, so an image
 // that has reached its admission needs no lookup. Called with seat.sealing held.

@@ -33,6 +33,10 @@ func (s *Server) diffImages(ctx context.Context, in *metapb.DiffImagesRequest) (
 	if err != nil {
 		return nil, err
 	}
+	if in.GetFindLost() {
+		lost, err := s.store.HasLostBlocks(disk, img, in.GetOffset(), in.GetLength())
+		return &metapb.DiffImagesResponse{Lost: lost}, err
+	}
 	if in.GetDirty() {
 		err = s.store.MarkBehind(disk, img, m)
 	} else {

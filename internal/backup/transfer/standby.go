@@ -118,11 +118,15 @@ func (l *loader) round(ctx context.Context, repo *backup.Repository, b backup.Ba
 // Promote makes a standby an ordinary volume with the content of its applied backup. It needs no
 // target. Repeating the call resumes it, or returns the promoted volume.
 func (c Cluster) Promote(ctx context.Context, volumeID string) (*metapb.Volume, error) {
-	if _, err := call(ctx, c.API.UpdateLoad, &metapb.UpdateLoadRequest{VolumeId: volumeID, Step: metapb.UpdateLoadRequest_STOP}); err != nil {
-		return nil, err
-	}
 	r, err := c.volume(ctx, volumeID)
 	if err != nil {
+		return nil, err
+	}
+	stop := &metapb.UpdateLoadRequest{VolumeId: volumeID, Step: metapb.UpdateLoadRequest_STOP}
+	if _, err := callClone(ctx, r.GetVolume().GetSize(), c.API.UpdateLoad, stop); err != nil { // it may check a snapshot
+		return nil, err
+	}
+	if r, err = c.volume(ctx, volumeID); err != nil {
 		return nil, err
 	}
 	if r.GetVolume().Loading() { // otherwise the attachments are a user's

@@ -9,6 +9,8 @@ const (
 	Retired = "retired"
 	// Deadline is set if the server gave up at the call's deadline.
 	Deadline = "deadline"
+	// Checking is the key of the snapshot whose check a revert is waiting for.
+	Checking = "checking"
 	// RefusalDomain marks the ErrorInfo of a refused certificate. It has details, but is no answer
 	// of the service.
 	RefusalDomain = "gabion-refusal"

@@ -12,6 +12,7 @@ import (
 	"github.com/gabion-storage/gabion/cmd/internal/cli/app"
 	"github.com/gabion-storage/gabion/cmd/internal/progress"
 	"github.com/gabion-storage/gabion/internal/apiclient"
+	"github.com/gabion-storage/gabion/internal/base/detail"
 	"github.com/gabion-storage/gabion/internal/base/text"
 	"github.com/gabion-storage/gabion/internal/base/wait"
 	"github.com/gabion-storage/gabion/internal/view"
@@ -28,8 +29,9 @@ func snapshotRevertCommand(a *app.App) *cobra.Command {
 snapshot are discarded; take another snapshot first to keep them. The volume keeps
 its name, id, policy and size, and all of its snapshots remain.
 
-The revert continues if the command is interrupted. While it runs, repeating the
-command waits for it.`,
+The disks first check the snapshot. If it cannot be opened or is known to have lost
+blocks, the volume stays as it is. After that check, the revert continues if the
+command is interrupted. While it runs, repeating the command waits for it.`,
 		Example:           "  gabion detach db\n  gabion snapshot revert db before-upgrade",
 		ValidArgsFunction: a.CompleteVolume,
 		Args:              app.ExactArgs("name the volume and the snapshot", "VOLUME SNAPSHOT"),
@@ -78,7 +80,7 @@ const (
 // as its latest revert is the one that was seen. That proves that no earlier attempt took effect.
 func revertWithRetries(ctx context.Context, a *app.App, c *client.Client, in *metapb.RevertVolumeRequest, seen *metapb.Volume) (*metapb.Volume, error) {
 	for attempt := 1; ; attempt++ {
-		v, err := awaitRevert(ctx, a, c, in)
+		v, err := awaitRevert(ctx, a, c, in, func() { attempt = 0 }) // a check may outlast many versions
 		if !errors.Is(err, block.ErrStale) {
 			return v, err
 		}
@@ -104,8 +106,8 @@ func volumeState(ctx context.Context, c *client.Client, id string) *metapb.GetVo
 }
 
 // awaitRevert repeats the request until the volume is usable. It gives up after --timeout if the
-// cluster has not accepted it by then.
-func awaitRevert(ctx context.Context, a *app.App, c *client.Client, in *metapb.RevertVolumeRequest) (*metapb.Volume, error) {
+// cluster has not accepted it by then. Checking the snapshot does not count, and calls checking.
+func awaitRevert(ctx context.Context, a *app.App, c *client.Client, in *metapb.RevertVolumeRequest, checking func()) (*metapb.Volume, error) {
 	bar, began, accepted := progress.New(a.Err), time.Now(), false
 	defer bar.Clear()
 	for {
@@ -114,6 +116,12 @@ func awaitRevert(ctx context.Context, a *app.App, c *client.Client, in *metapb.R
 		cancel()
 		if err == nil || ctx.Err() == nil && !apiclient.Transient(err) {
 			return v, err
+		}
+		if e, ok := errors.AsType[*metapb.Error](err); ok && e.Detail(detail.Checking) != "" && ctx.Err() == nil {
+			began = time.Now()
+			checking()
+			bar.Update("checking the snapshot", "checking the snapshot")
+			continue
 		}
 		state := volumeState(ctx, c, in.GetVolumeId())
 		accepted = accepted || state.GetVolume().GetRevert().GetFromVersion() == in.GetVersion()

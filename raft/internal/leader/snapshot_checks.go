@@ -1,0 +1,197 @@
+package leader
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/gabion-storage/gabion/raft/internal/query"
+	"github.com/gabion-storage/gabion/raft/metadata"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+const (
+	checkStepTimeout = 30 * time.Second // for one call, which may have to open the snapshot's chain
+	checkLifetime    = time.Minute      // of a result, so that a repeated request finds it
+)
+
+// SnapshotChecks has disks open a snapshot and look for lost blocks before a revert; see
+// raft/metadata/REVERTS.md. A check outlives its request, because a large snapshot takes longer
+// than clients wait for one call.
+type SnapshotChecks struct {
+	View       func() *metadata.View
+	Clock      func() time.Time
+	Usable     func(*metadata.View, *metapb.Disk) bool
+	DiffImages func(context.Context, *metapb.Node, *metapb.DiffImagesRequest) (*metapb.DiffImagesResponse, error)
+	// Go runs a check in the background.
+	Go func(func(context.Context))
+
+	mu     sync.Mutex
+	checks map[block.VolumeID]*snapshotCheck
+}
+
+// SnapshotState is the result of a check.
+type SnapshotState struct {
+	// Unopened says why no disk could open some extent group, or is nil.
+	Unopened error
+	// Lost means that some extent group has lost blocks on every disk that could open it.
+	Lost bool
+}
+
+// snapshotCheck belongs to its goroutine until done is closed.
+type snapshotCheck struct {
+	SnapshotState
+	id        block.VolumeID
+	witnesses map[block.RunIndex]string // the disk on which each extent group is intact
+	failures  map[string]int            // by disk id
+	ended     time.Time                 // zero while it runs; guarded by SnapshotChecks.mu
+	done      chan struct{}
+}
+
+// Await starts or joins the check of a snapshot. It returns an error only if ctx ends first.
+func (s *SnapshotChecks) Await(ctx context.Context, id block.VolumeID) (SnapshotState, error) {
+	for ctx.Err() == nil {
+		c := s.join(id)
+		select {
+		case <-c.done:
+		case <-ctx.Done():
+			continue
+		}
+		if c.Unopened != nil || c.Lost { // the next request may follow a repair
+			s.Forget(id)
+			return c.SnapshotState, nil
+		}
+		if s.witnessed(c) {
+			return c.SnapshotState, nil
+		}
+		s.Forget(id)
+	}
+	return SnapshotState{}, ctx.Err()
+}
+
+// Forget drops the result of a snapshot's finished check.
+func (s *SnapshotChecks) Forget(id block.VolumeID) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if c := s.checks[id]; c != nil && !c.ended.IsZero() {
+		delete(s.checks, id)
+	}
+}
+
+func (s *SnapshotChecks) join(id block.VolumeID) *snapshotCheck {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	maps.DeleteFunc(s.checks, func(_ block.VolumeID, c *snapshotCheck) bool {
+		return !c.ended.IsZero() && s.Clock().Sub(c.ended) > checkLifetime
+	})
+	if c := s.checks[id]; c != nil {
+		return c
+	}
+	if s.checks == nil {
+		s.checks = map[block.VolumeID]*snapshotCheck{}
+	}
+	c := &snapshotCheck{id: id, witnesses: map[block.RunIndex]string{}, failures: map[string]int{}, done: make(chan struct{})}
+	s.checks[id] = c
+	s.Go(func(ctx context.Context) {
+		defer close(c.done)
+		s.run(ctx, c)
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		c.ended = s.Clock()
+	})
+	return c
+}
+
+// witnessed reports whether the revert can still use the replicas that were found intact. One that
+// has moved counts, because a move copies its good blocks.
+func (s *SnapshotChecks) witnessed(c *snapshotCheck) bool {
+	v := s.View()
+	for run, disk := range c.witnesses {
+		usable := slices.ContainsFunc(s.replicas(v, c.id, run), func(m *metapb.Member) bool { return m.GetDiskId() == disk })
+		if !usable && slices.Contains(v.Run(c.id, run).GetDisks(), disk) {
+			return false
+		}
+	}
+	return true
+}
+
+// replicas returns the in-sync members on usable disks that hold an extent group.
+func (s *SnapshotChecks) replicas(v *metadata.View, id block.VolumeID, run block.RunIndex) []*metapb.Member {
+	disks := v.Run(id, run).GetDisks()
+	return slices.DeleteFunc(slices.Clone(v.Members(id)), func(m *metapb.Member) bool {
+		return m.GetState() != metapb.Member_IN || !slices.Contains(disks, m.GetDiskId()) || !s.Usable(v, query.Disk(v, m.GetDiskId()))
+	})
+}
+
+func (s *SnapshotChecks) run(ctx context.Context, c *snapshotCheck) {
+	for r := range s.View().Runs(c.id) {
+		run, v := block.RunIndex(r.GetIndex()), s.View()
+		state := s.checkRun(ctx, v, c, run)
+		if now := s.View(); !slices.Equal(now.Run(c.id, run).GetDisks(), v.Run(c.id, run).GetDisks()) { // it has just moved
+			state = s.checkRun(ctx, now, c, run)
+		}
+		c.Unopened, c.Lost = state.Unopened, c.Lost || state.Lost
+		if c.Unopened != nil {
+			return
+		}
+	}
+}
+
+// checkRun looks for one intact replica of an extent group. It asks disks that have failed last, so
+// that a hung one costs only one timeout.
+func (s *SnapshotChecks) checkRun(ctx context.Context, v *metadata.View, c *snapshotCheck, run block.RunIndex) SnapshotState {
+	members := s.replicas(v, c.id, run)
+	if len(members) == 0 {
+		return SnapshotState{Unopened: fmt.Errorf("%w: extent group %d has no reachable in-sync replica", block.ErrUnavailable, run)}
+	}
+	slices.SortStableFunc(members, func(a, b *metapb.Member) int { return c.failures[a.GetDiskId()] - c.failures[b.GetDiskId()] })
+	var failures []error
+	for _, m := range members {
+		disk := query.Disk(v, m.GetDiskId())
+		switch lost, err := s.checkReplica(ctx, v, c.id, run, m); {
+		case err != nil:
+			c.failures[disk.GetId()]++
+			failures = append(failures, fmt.Errorf("node %q: %w", disk.GetNode(), err))
+		case !lost:
+			c.witnesses[run] = disk.GetId()
+			return SnapshotState{}
+		}
+	}
+	if len(failures) < len(members) {
+		return SnapshotState{Lost: true}
+	}
+	return SnapshotState{Unopened: failures[max(0, slices.IndexFunc(failures, Unanswered))]}
+}
+
+// Unanswered reports whether a disk's failure says nothing about its replica.
+func Unanswered(err error) bool {
+	return slices.ContainsFunc([]error{block.ErrUnavailable, block.ErrShutdown, context.DeadlineExceeded, context.Canceled},
+		func(e error) bool { return errors.Is(err, e) })
+}
+
+func (s *SnapshotChecks) checkReplica(ctx context.Context, v *metadata.View, id block.VolumeID, run block.RunIndex, m *metapb.Member) (lost bool, err error) {
+	image := &metapb.ImageRef{VolumeId: id.String()}
+	if !m.GetChosen() { // an operator has accepted that a chosen replica is outdated
+		image.AdmittedGeneration, image.Stamp = m.GetAdmittedGeneration(), m.GetStamp()
+	}
+	node, size := v.Node(query.Disk(v, m.GetDiskId()).GetNode()), v.Geometry().RunSize()
+	end := min((int64(run)+1)*size, v.Volume(id).GetSize())
+	for off := int64(run) * size; off < end; off += block.MaxDiff {
+		step, cancel := context.WithTimeout(ctx, checkStepTimeout)
+		// An older server ignores FindLost. With Dirty, it opens the image and does little else.
+		r, err := s.DiffImages(step, node, &metapb.DiffImagesRequest{
+			DiskId: m.GetDiskId(), Image: image, Offset: off, Length: min(block.MaxDiff, end-off), FindLost: true, Dirty: true,
+		})
+		cancel()
+		if err != nil {
+			return false, err
+		}
+		lost = lost || r.GetLost()
+	}
+	return lost, nil
+}
