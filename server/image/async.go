@@ -96,7 +96,7 @@ func (p *posted) write() bool {
 		}
 		return state == unsaved
 	}
-	p.missed = !i.sums.hold(&p.quick.pages, w.Offset, w.Length)
+	p.missed = !i.sums.holdFor(&p.quick)
 	begun := !p.quick.pages.anyCondemned(w.Offset, w.Offset+w.Length) && p.transfer(vfs.File.PostWrite, w.Data)
 	if !begun {
 		i.endQuick(&p.quick)

@@ -98,13 +98,13 @@ func (b base) drain(r chain.Range) bool {
 
 func (b base) Vouch(verdicts []block.Verdict) (bool, error) {
 	i := b.image
-	i.mode.turn.Lock()
-	defer i.mode.turn.Unlock()
-	if !i.mode.chosen && i.index.mayHaveSums() { // no primary uses the image
-		i.index.summing.Store(true)
-	}
-	if !i.sums.on() {
+	i.mode.Lock()
+	defer i.mode.Unlock()
+	if !i.Sealed() && !i.index.mayHaveSums() { // a header write would make it count as sealed
 		return false, nil
+	}
+	if err := i.keepSums(); err != nil {
+		return false, err
 	}
 	_, err := i.amend(verdicts)
 	if errors.Is(err, block.ErrPrecondition) { // the extent is only kept
@@ -114,10 +114,10 @@ func (b base) Vouch(verdicts []block.Verdict) (bool, error) {
 }
 
 func (b base) Sync() error {
-	if err := errors.Join(b.image.storeLink(), b.image.sync()); err != nil {
+	if err := b.image.storeLink(); err != nil {
 		return err
 	}
-	return b.image.checkpoint(noRegions)
+	return b.image.syncWithSums()
 }
 
 // device implements chain.Device.

@@ -109,7 +109,7 @@ func (i *Image) hasRoomToErase() bool {
 // contradicted returns the blocks of a range that are known to have, or to need, other content than
 // that with the checksum which sum returns.
 func (i *Image) contradicted(r chain.Range, sum func(off int64) uint32) (found chain.Ranges, err error) {
-	if !i.sums.on() {
+	if !i.index.mayHaveSums() {
 		return nil, nil
 	}
 	err = i.sums.each(r.Off, r.End, false, func(p *cachedPage) error {

@@ -7,7 +7,7 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// This file has the blocking reads and writes of an image whose checksums are on.
+// This file has the blocking reads that verify checksums, and the writes that update them.
 
 // readChecked reads and verifies a range. It reads a partial block whole.
 func (i *Image) readChecked(p []byte, off int64) error {
@@ -43,23 +43,23 @@ func (i *Image) readBlocks(p []byte, off int64) error {
 
 // writeChecked executes a prepared write and updates its checksums. It returns the condemned blocks
 // that it has overwritten.
-func (i *Image) writeChecked(w *block.IO) (healed []int64, err error) {
+func (i *Image) writeChecked(a *access, w *block.IO) (healed []int64, err error) {
 	off, end := w.Offset, w.Offset+w.Length
-	if w.Op == block.OpWrite {
+	if w.Op == block.OpWrite && a.summed {
 		i.sums.prefetch(off, w.Length)
 	}
 	var edges [2]entry
 	partial := [2]bool{off%grain != 0, end%grain != 0 && (down(end) > off || off%grain == 0)}
 	at := [2]int64{down(off), down(end)}
 	for n := range edges {
-		if partial[n] {
+		if partial[n] && i.sums.on() {
 			if edges[n], err = i.merged(w, at[n]); err != nil {
 				return nil, err
 			}
 		}
 	}
 	// Zeros in a page that describes only zeros change nothing.
-	return i.change(down(off), up(end), !hasData(w), func() error { return i.execute(w) }, func(p *cachedPage) {
+	return i.change(a, !hasData(w), func() error { return i.execute(w) }, func(p *cachedPage) {
 		if from, to := up(off), down(end); from < to && w.Op == block.OpWrite {
 			p.record(w.Data[from-off:to-off], from)
 		} else if from < to {
@@ -114,14 +114,19 @@ func (i *Image) merged(w *block.IO, off int64) (e entry, err error) {
 	return e, i.sums.blockError(off, found)
 }
 
-// change calls apply, which changes the data in a prepared range of whole blocks, and then record
-// for each of its pages. If apply fails, the checksums become uncertain instead. sparse is as for
-// sums.each. It returns the condemned blocks that are no longer so, for persistHealed.
-func (i *Image) change(off, end int64, sparse bool, apply func() error, record func(*cachedPage)) (healed []int64, err error) {
+// change calls apply, which changes the data of a prepared access, and then record for each of its
+// pages. The changed blocks lose their checksums instead if checksums are off, and become uncertain if
+// apply fails. sparse is as for sums.each. It returns the condemned blocks that are no longer so, for
+// persistHealed.
+func (i *Image) change(a *access, sparse bool, apply func() error, record func(*cachedPage)) (healed []int64, err error) {
 	failure := apply()
+	if !a.summed {
+		return nil, failure
+	}
+	off, end := down(a.off), up(a.off+a.length)
 	err = i.sums.each(off, end, sparse, func(p *cachedPage) error {
 		if failure != nil {
-			p.entries(off, end, p.markUncertain)
+			p.changedBy(a, p.markUncertain)
 			return nil
 		}
 		before := p.condemnedIn(off, end)
@@ -131,7 +136,9 @@ func (i *Image) change(off, end int64, sparse bool, apply func() error, record f
 				return err
 			}
 		}
-		if record(p); !sparse && i.sums.unchanged(p.number) {
+		if !i.sums.on() {
+			p.changedBy(a, p.markAbsent)
+		} else if record(p); !sparse && i.sums.unchanged(p.number) {
 			p.locked(p.noteData)
 		}
 		for _, at := range before {
@@ -145,6 +152,17 @@ func (i *Image) change(off, end int64, sparse bool, apply func() error, record f
 		return nil, i.disk.fail(errors.Join(failure, err))
 	}
 	return healed, failure
+}
+
+// changedBy is entries for the blocks whose data an access changes.
+func (p *cachedPage) changedBy(a *access, f func(at int64, e entry)) {
+	if a.only == nil {
+		p.entries(down(a.off), up(a.off+a.length), f)
+		return
+	}
+	for _, r := range *a.only {
+		p.entries(r.Off, r.End, f)
+	}
 }
 
 // condemnedIn lists the page's condemned blocks in a range.

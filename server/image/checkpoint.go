@@ -14,68 +14,15 @@ const CheckpointEvery = 30 * time.Second
 // maxUncertainPages bounds the pages that one checkpoint rewrites after a crash.
 const maxUncertainPages = 2048
 
-// SetChecksums turns verification and maintenance of checksums on or off. No other operation may be
-// running. Turning them on durably upgrades the index to version 2.
-func (i *Image) SetChecksums(on bool) error {
-	if err := i.enter(); err != nil {
-		return err
-	}
-	defer i.leave()
-	if i.logged != nil {
-		i.logged.verifies.Store(on)
-		return nil
-	}
-	i.mode.turn.Lock()
-	defer i.mode.turn.Unlock()
-	i.mode.chosen = true
-	x := &i.index
-	x.turn.Lock()
-	defer x.turn.Unlock()
-	// An older server would use a header slot of version 1, and then write without checksums.
-	for ; on && x.oldSlots > 0; x.oldSlots-- {
-		h := x.header
-		h.format2 = true
-		if err := x.writeHeader(h); err != nil {
-			return fmt.Errorf("enable checksums of volume %s: %w", i.name, err)
-		}
-	}
-	x.mu.Lock()
-	defer x.mu.Unlock()
-	x.format2 = x.header.format2
-	x.summing.Store(on)
-	return nil
-}
-
-// uncover discards an extent's checksums, so that it can be written without them.
-func (i *Image) uncover(e block.ExtentIndex) error {
-	i.moves.Lock()
-	defer i.moves.Unlock()
-	x := &i.index
-	x.turn.Lock()
-	defer x.turn.Unlock()
-	x.mu.Lock()
-	r := x.record(e)
-	recorded := r != nil && r.hasSums()
-	x.mu.Unlock()
-	if r == nil {
-		return nil // begin asks for it to be loaded
-	}
-	if recorded {
-		err := x.rewrite([]block.ExtentIndex{e}, func(s *slot) { s.flags, s.stale, s.paged = s.flags&^(summed|suspect), 0, 0 })
-		if err != nil {
-			return err
-		}
-	}
-	defer i.backlog.examine(x.rangeOf(e)) // to reserve its pages again
-	return i.sums.forget(e, true)
-}
-
 // Checkpoint makes the checksums durable. It clears the stale bits and the spare dirty bits that
 // the recovery budget does not keep. After ErrNoSpace, all bits stay set.
 func (i *Image) Checkpoint() error {
 	return i.operation("checkpoint of volume "+i.name, func() error {
 		i.index.endPeriod()
 		if err := i.checkpoint(agedRegions); err != nil {
+			return err
+		}
+		if err := i.storeTrust(); err != nil {
 			return err
 		}
 		defer i.index.evict()

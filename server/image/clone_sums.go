@@ -46,10 +46,7 @@ func (i *Image) giveSums(c *clone, e block.ExtentIndex) {
 // shareSums is giveSums for a plain image.
 func (i *Image) shareSums(c *clone, e block.ExtentIndex) error {
 	x := &i.index
-	x.mu.Lock()
-	pages := x.uncertainPages(e)
-	x.mu.Unlock()
-	err := i.sums.touch(pages)
+	err := i.touchUncertain(e)
 	if err == nil {
 		err = i.sums.flush(i.sums.pagesOf(e))
 	}

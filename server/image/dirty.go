@@ -39,6 +39,7 @@ type access struct {
 	seq         block.Sequence
 	amends      bool  // it changes only checksums, so it needs no dirty bits
 	period      uint8 // set by begin
+	summed      bool  // set by begin: the write must update head.sum
 
 	data []byte        // the new content, if it is known
 	only *chain.Ranges // the blocks that change; nil stands for all
@@ -107,7 +108,7 @@ func (x *index) begin(a *access) (readiness, block.ExtentIndex) {
 			r.newest.seq = max(r.newest.seq, a.seq)
 		}
 	}
-	a.period = x.period
+	a.period, a.summed = x.period, x.summing.Load()
 	x.running[a.period]++
 	return ready, 0
 }

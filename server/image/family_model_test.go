@@ -71,7 +71,8 @@ func (v *modelVolume) verify(d *Disk) error {
 
 // familyModel applies random operations to a disk, as primaries and the collector would.
 type familyModel struct {
-	preallocates bool // each use of a volume takes some steps of preallocation
+	preallocates      bool // each use of a volume takes some steps of preallocation
+	switchesChecksums bool // some uses of a volume turn its checksums off
 
 	t          *testing.T
 	random     *rand.Rand
@@ -104,7 +105,7 @@ func (f *familyModel) use(v *modelVolume, do func(*Image) error) (err error) {
 		i, err = f.disk.CreateSnapshotImage(desc, v.source.id, older)
 	}
 	if err == nil {
-		err = errors.Join(i.Seal(f.generation, 0), i.SetChecksums(true))
+		err = errors.Join(i.Seal(f.generation, 0), i.SetChecksums(!f.switchesChecksums || f.random.IntN(3) > 0))
 	}
 	if err == nil && f.preallocates && v.source == nil {
 		for n := f.random.IntN(40); n > 0 && err == nil; n-- {

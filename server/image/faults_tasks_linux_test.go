@@ -346,8 +346,16 @@ func repairTasks() []backgroundTask {
 	}
 	scrub := func(name string, id block.VolumeID) backgroundTask {
 		return backgroundTask{
-			name:    "scrub of " + name,
-			prepare: func(l *faultLab) { l.killed(); l.image(id) },
+			name: "scrub of " + name,
+			prepare: func(l *faultLab) { // the snapshot shares checksums that a crash has made uncertain
+				l.withData()
+				testkit.Check(l.t, l.image(volA).Checkpoint())
+				l.kill()
+				l.snapshot(volB)
+				l.write(volA, 0, 2*grain)
+				l.kill()
+				l.image(id)
+			},
 			run: withImage(id, func(_ *faultLab, i *Image) error {
 				if i.logged != nil {
 					if err := scrubIndex(i); err != nil {

@@ -133,11 +133,7 @@ func (s *filling) executePlain(relatives []block.VolumeID) error {
 		return err
 	}
 	apply := func() error { return s.apply(zeros, relatives) }
-	if !i.sums.on() {
-		defer i.index.finish(&a)
-		return apply()
-	}
-	healed, err := i.change(s.Offset, s.Offset+s.Length, s.onlyZeros(), apply, s.recordSums)
+	healed, err := i.change(&a, s.onlyZeros(), apply, s.recordSums)
 	i.index.finish(&a)
 	if err != nil {
 		return err

@@ -85,6 +85,7 @@ func (h *header) encode() []byte {
 	copy(p[headerLink+12:], h.link.chain.source.UUID[:])
 	le.PutUint64(p[headerPairing:], h.pairing.progress)
 	le.PutUint64(p[headerPairing+8:], h.pairing.revision)
+	le.PutUint32(p[headerPairing+16:], uint32(h.pairing.trusted))
 	if h.version() > 1 {
 		le.PutUint32(p[headerSector:], crc32c.Checksum(p[headerPayload+4:headerSector]))
 	}
@@ -127,7 +128,7 @@ func decodeHeader(p []byte) (header, error) {
 	if v == 3 {
 		source := block.VolumeID{UUID: block.UUID(p[headerLink+12:])}
 		h.link = link{chainID{source, le.Uint32(p[headerLink+4:])}, chain.Number(le.Uint32(p[headerLink+8:]))}
-		h.pairing = pairing{le.Uint64(p[headerPairing:]), le.Uint64(p[headerPairing+8:])}
+		h.pairing = pairing{le.Uint64(p[headerPairing:]), le.Uint64(p[headerPairing+8:]), chain.Number(le.Uint32(p[headerPairing+16:]))}
 	}
 	h.content = h.generation - block.Generation(le.Uint64(p[60:]))
 	h.layoutCurrent = h.counter != 0 && le.Uint64(p[headerLayout:]) == h.counter

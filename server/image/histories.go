@@ -204,6 +204,7 @@ func (i *Image) openAsBase() error {
 		return i.storeLink()
 	}
 	i.index.history.Store(h)
+	i.openTrust(h.chain)
 	if err := errors.Join(h.chain.Recover(i.asBase()), i.storeLink()); err != nil {
 		return err
 	}

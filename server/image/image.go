@@ -40,10 +40,7 @@ type Image struct {
 	idle     bool        // not looked up since the last IdleImages; guarded by its holder's lock
 	borrowed atomic.Bool // a snapshot has used it since then
 
-	mode struct { // of checksums
-		turn   turn
-		chosen bool // SetChecksums was called
-	}
+	mode turn // held to turn checksums on or off, and while a snapshot vouches for blocks
 
 	size       atomic.Int64 // mirrors index.header
 	generation atomic.Uint64

@@ -81,7 +81,7 @@ func writeNew(dir vfs.Dir, name string, write func(vfs.File) error) error {
 
 func openImage(d *Disk, id block.VolumeID, name string) (_ *Image, err error) {
 	i := &Image{disk: d, id: id, name: name, syncs: rounds{turn: newTurn()}, moves: newTurn(), punched: true}
-	i.layout.turn, i.steps, i.batch, i.mode.turn = newTurn(), newTurn(), newTurn(), newTurn()
+	i.layout.turn, i.steps, i.batch, i.mode = newTurn(), newTurn(), newTurn(), newTurn()
 	i.written, i.backlog = &d.place(id).written, &d.place(id).backlog
 	i.index.layout = newSumLayout(d.identity.Geometry)
 	i.sums = sums{disk: d, name: i.name, index: &i.index, layout: i.index.layout, pages: map[int64]*cachedPage{}, creating: newTurn(), syncs: newTurn()}

@@ -48,7 +48,7 @@ type index struct {
 	encoded []byte
 
 	commits rounds                  // group commit of dirty bits
-	summing atomic.Bool             // writes maintain checksums; changed under mu
+	summing atomic.Bool             // writes keep head.sum up to date; changed under mu
 	extents atomic.Int64            // within the volume's size
 	history atomic.Pointer[history] // the chain that the image is the base of, or nil
 	layer   *chain.Layer            // of a logged snapshot; set by its open
@@ -60,6 +60,8 @@ type index struct {
 	isolated  int       // isolated writes since then; see budget.go
 	format2   bool      // the image may have checksums
 	uncertain map[block.ExtentIndex]*uncertainty
+	witnesses *witnesses // for the pages that were uncertain at the open, or nil
+	dropped   uint64     // dirty pages that the cache could not store
 	// running counts the writes in flight by the period in which they began. A checkpoint that clears
 	// aged regions starts the other period.
 	running [2]int

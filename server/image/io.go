@@ -151,11 +151,7 @@ func (i *Image) writePlain(w *block.IO) error {
 		return err
 	}
 	i.unshareAround(w)
-	if !i.sums.on() {
-		defer i.index.finish(&a)
-		return i.execute(w)
-	}
-	healed, err := i.writeChecked(w)
+	healed, err := i.writeChecked(&a, w)
 	i.index.finish(&a)
 	if err != nil {
 		return err

@@ -118,18 +118,27 @@ func readEvidence(dir vfs.Dir, disk block.DiskID, h header) block.Evidence {
 //
 // Deprecated: only the simulator needs it.
 func ReadEvidence(dir vfs.Dir, disk block.DiskID) (block.Evidence, error) {
+	h, err := readNewestHeader(dir)
+	if err != nil {
+		return block.Evidence{}, err
+	}
+	return readEvidence(dir, disk, h), nil
+}
+
+// readNewestHeader reads the header in an image's directory, without any lock.
+func readNewestHeader(dir vfs.Dir) (header, error) {
 	f, err := dir.Open(indexFile, vfs.ReadOnly)
 	if err != nil {
-		return block.Evidence{}, missingIsCorrupt(err)
+		return header{}, missingIsCorrupt(err)
 	}
 	defer f.Close()
 	pages := make([]byte, headerSize)
 	if err := readUpTo(f, pages, 0); err != nil {
-		return block.Evidence{}, err
+		return header{}, err
 	}
 	h, err := newestHeader(pages)
 	if err != nil {
-		return block.Evidence{}, fmt.Errorf("%s: %w", indexFile, err)
+		return header{}, fmt.Errorf("%s: %w", indexFile, err)
 	}
-	return readEvidence(dir, disk, h), nil
+	return h, nil
 }

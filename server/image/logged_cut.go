@@ -54,7 +54,10 @@ func (i *Image) commitLayer(c *clone) error {
 	if err := i.asBase().Sync(); err != nil {
 		return err
 	}
-	return c.history.chain.Commit(i.asBase())
+	if err := c.history.chain.Commit(i.asBase()); err != nil {
+		return err
+	}
+	return i.storeTrust()
 }
 
 // link returns the place of the new image in a chain, if it has one.

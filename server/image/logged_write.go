@@ -140,6 +140,9 @@ func (l *logged) adopt(from *Image, m *block.ChangeMap) error {
 	}
 	for r := range whole.Split(l.image.index.geometry.ExtentSize) {
 		err := l.edit(func(b chain.Base) error {
+			if err := l.prepareAdoption(b, from.logged.layer, r); err != nil {
+				return err
+			}
 			missing, err := l.layer.Adopt(b, from.logged.layer, chain.Ranges{r}.Without(changed))
 			mark(m, missing, block.AssumeChanged)
 			return err

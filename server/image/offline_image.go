@@ -3,6 +3,7 @@ package image
 import (
 	"errors"
 	"io"
+	"sync"
 
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/vfs"
@@ -19,10 +20,11 @@ type OfflineImage struct {
 	// best that the disk has, and may be wrong whatever their condition.
 	Doubt string
 
-	index    index // only its file, geometry, layout and header are set
-	img, sum vfs.File
-	dataEnd  int64          // of the whole blocks in head.img
-	logged   *offlineLogged // replaces img and sum
+	index     index // only its file, geometry, layout and header are set
+	img, sum  vfs.File
+	dataEnd   int64             // of the whole blocks in head.img
+	logged    *offlineLogged    // replaces img and sum
+	witnesses func() *witnesses // searches at its first call
 
 	group      int64 // of pages; -1: none
 	pages      [groupSize]byte
@@ -47,7 +49,7 @@ func (d *OfflineDisk) Image(id block.VolumeID) (*OfflineImage, error) {
 		return nil, err
 	}
 	defer dir.Close()
-	i := newOfflineImage(d.Geometry)
+	i := d.newImage()
 	switch err = i.openIndex(dir, id); {
 	case err != nil:
 	case i.index.header.link.layer != 0:
@@ -63,8 +65,21 @@ func (d *OfflineDisk) Image(id block.VolumeID) (*OfflineImage, error) {
 	return i, nil
 }
 
+// newImage returns an image whose blocks can be read once its files are open.
+func (d *OfflineDisk) newImage() *OfflineImage {
+	i := newOfflineImage(d.Geometry)
+	i.witnesses = sync.OnceValue(func() *witnesses {
+		c, err := d.openChain(i.index.header.link.chain)
+		if err != nil || i.index.checkPairing(c.Chain) != nil {
+			return nil
+		}
+		return findWitnesses(c.Chain, i.index.header, d.imageDir)
+	})
+	return i
+}
+
 func newOfflineImage(g block.Geometry) *OfflineImage {
-	i := &OfflineImage{group: -1, pageNumber: -1}
+	i := &OfflineImage{group: -1, pageNumber: -1, witnesses: func() *witnesses { return nil }}
 	i.index.geometry, i.index.layout, i.index.noteReadError = g, newSumLayout(g), func(error) {}
 	return i
 }

@@ -89,7 +89,7 @@ type offlineLogged struct {
 func (d *OfflineDisk) openLogged(i *OfflineImage) error {
 	id, place := i.index.header.volume, i.index.header.link
 	c, errChain := d.openChain(place.chain)
-	l := &offlineLogged{base: offlineBase{image: newOfflineImage(d.Geometry)}}
+	l := &offlineLogged{base: offlineBase{image: d.newImage()}}
 	errBase := l.base.open(d, place.chain)
 	i.logged, i.dataEnd, i.Changed = l, i.Size, max(i.Changed, c.changed, l.base.image.Changed)
 	if errChain == nil && !c.UsesBase() {

@@ -89,11 +89,7 @@ func (i *OfflineImage) loadPage(number int64) {
 	default:
 		i.page.reset(trusted)
 	}
-	start, end := l.span(number)
-	for at := start; at < end; at += grain {
-		n := int((at - start) / grain)
-		if e := i.page.get(n); e.state == trusted && s.stale&s.behind&l.Regions(s.extent, at, grain) != 0 {
-			i.page.set(n, entry{e.sum, uncertain})
-		}
+	if regions := s.stale & s.behind; regions != 0 {
+		l.distrust(&i.page, number, regions, i.witnesses())
 	}
 }

@@ -8,8 +8,9 @@ import (
 
 // pairing is the part of a header that reveals a chain of another age; see "Rollbacks" in SNAPSHOTS.md.
 type pairing struct {
-	progress uint64 // of the chain; only in a base
-	revision uint64 // of the base, or of the snapshot's layer
+	progress uint64       // of the chain; only in a base
+	revision uint64       // of the base, or of the snapshot's layer
+	trusted  chain.Number // only in a base; see "Snapshots" in CHECKSUMS.md
 }
 
 var (
@@ -19,7 +20,7 @@ var (
 
 // with brings a base's pairing up to date.
 func (p pairing) with(c *chain.Chain) pairing {
-	return pairing{c.Progress(), max(p.revision, c.BaseRevision())}
+	return pairing{c.Progress(), max(p.revision, c.BaseRevision()), c.Trusted()}
 }
 
 // pairingFor returns the pairing of a header that is about to be written.

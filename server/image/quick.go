@@ -69,7 +69,7 @@ func (i *Image) beginQuick(q *quickWrite, w *block.IO) bool {
 	if i.registerQuick(q, w) != ready {
 		return false
 	}
-	if !i.sums.hold(&q.pages, w.Offset, w.Length) || q.pages.anyCondemned(w.Offset, w.Offset+w.Length) {
+	if !i.sums.holdFor(q) || q.pages.anyCondemned(w.Offset, w.Offset+w.Length) {
 		i.endQuick(q)
 		return false
 	}
@@ -84,6 +84,10 @@ func (i *Image) registerQuick(q *quickWrite, w *block.IO) readiness {
 	}
 	q.access = writeOf(w)
 	state, _ := i.index.begin(&q.access)
+	if state == ready && !i.sums.canHold(w.Offset, w.Length) { // only now, because keepSums changes the answer
+		i.index.finish(&q.access)
+		return unsuited
+	}
 	return state
 }
 

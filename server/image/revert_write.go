@@ -209,10 +209,7 @@ func (i *Image) writeDescribed(b chain.Blocks) error {
 		return err
 	}
 	defer i.index.finish(&a)
-	if !i.sums.on() {
-		return i.execute(w)
-	}
-	_, err := i.change(r.Off, r.End, false, func() error { return i.execute(w) }, func(p *cachedPage) {
+	_, err := i.change(&a, false, func() error { return i.execute(w) }, func(p *cachedPage) {
 		p.entries(r.Off, r.End, func(off int64, _ entry) {
 			_, found := b.At(off)
 			p.put(off, entryOf(*found))

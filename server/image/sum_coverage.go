@@ -95,6 +95,7 @@ func (x *index) addUncertain(r *record, page int64) {
 func (x *index) markPageUncertain(page int64) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
+	x.withdrawTrust()
 	if r := x.record(x.layout.extentOf(page)); r != nil {
 		x.addUncertain(r, page)
 	}
@@ -106,6 +107,7 @@ type origin struct {
 	blank     sumState // of all its blocks, if it is not stored
 	uncertain bool
 	regions   uint64 // whose checksums are uncertain
+	witnesses *witnesses
 }
 
 func (x *index) origin(page int64) (o origin) {
@@ -117,7 +119,7 @@ func (x *index) origin(page int64) (o origin) {
 		o.blank = absent
 	}
 	if d := x.uncertain[e]; d != nil && d.has(page%x.layout.perExtent) {
-		o.uncertain, o.regions = true, d.regions
+		o.uncertain, o.regions, o.witnesses = true, d.regions, x.witnesses
 	}
 	return o
 }

@@ -17,6 +17,8 @@ type sums struct {
 	index  *index
 	layout sumLayout
 
+	verifies atomic.Bool // checksums are on; this implies index.summing
+
 	pages   map[int64]*cachedPage // guarded by the cache's mu
 	lookups stepQueue             // asynchronous operations whose pages were not cached
 
@@ -31,7 +33,7 @@ type sums struct {
 }
 
 // on reports whether reads are verified and writes are summed.
-func (s *sums) on() bool { return s.index.summing.Load() }
+func (s *sums) on() bool { return s.verifies.Load() }
 
 // open opens an existing head.sum. A missing file only damages the pages that it should have.
 func (s *sums) open(dir vfs.Dir) error {
@@ -118,6 +120,9 @@ const (
 // read loads a page that is not in use yet.
 func (s *sums) read(p *cachedPage, source pageSource) (pageFound, error) {
 	o := s.index.origin(p.number)
+	if o.witnesses != nil && source != fromDevice {
+		return pageMissed, nil
+	}
 	found := pageIntact
 	if o.stored {
 		if source == fromDevice {
@@ -142,12 +147,7 @@ func (s *sums) read(p *cachedPage, source pageSource) (pageFound, error) {
 	if !o.uncertain {
 		return found, nil
 	}
-	for at := p.start; at < p.end; at += grain {
-		n := p.slot(at)
-		if e := p.data.get(n); e.state == trusted && o.regions>>(at%s.layout.ExtentSize/s.layout.RegionSize())&1 != 0 {
-			p.data.set(n, entry{e.sum, uncertain})
-		}
-	}
+	s.layout.distrust(p.data, p.number, o.regions, o.witnesses)
 	return pageUncertain, nil
 }
 

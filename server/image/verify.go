@@ -106,6 +106,9 @@ func (p *cachedPage) markUncertain(off int64, e entry) {
 	}
 }
 
+// markAbsent records that the block at off was written with checksums off. Called like put.
+func (p *cachedPage) markAbsent(off int64, _ entry) { p.put(off, entry{state: absent}) }
+
 // each visits the pages of a range in order, and may block. If sparse is set, it skips pages that
 // are known to describe only zeros.
 func (s *sums) each(off, end int64, sparse bool, visit func(*cachedPage) error) error {
@@ -200,7 +203,7 @@ func (s *sums) stepEnd(off, end int64) int64 {
 // maxHeld is the largest number of pages that a non-blocking operation uses.
 const maxHeld = 4
 
-// held is the pages that a non-blocking operation has pinned. It is empty if checksums are off.
+// held is the pages that a non-blocking operation has pinned. It may be empty if checksums are off.
 type held struct {
 	pages [maxHeld]*cachedPage
 	n     int
@@ -208,12 +211,17 @@ type held struct {
 
 // canHold reports whether a non-blocking operation can use the checksums of a range.
 func (s *sums) canHold(off, length int64) bool {
-	return !s.on() || off%grain == 0 && length%grain == 0 && s.layout.page(off+length-1)-s.layout.page(off) < maxHeld
+	return !s.index.summing.Load() || off%grain == 0 && length%grain == 0 && s.layout.page(off+length-1)-s.layout.page(off) < maxHeld
 }
 
 // hold pins the pages of a range without a system call. If it returns false, it has pinned none.
 func (s *sums) hold(h *held, off, length int64) bool {
 	return !s.on() || s.canHold(off, length) && s.holdFrom(fromMemory, h, off, length)
+}
+
+// holdFor is hold for a write that registerQuick has begun.
+func (s *sums) holdFor(q *quickWrite) bool {
+	return !q.access.summed || s.holdFrom(fromMemory, &q.pages, q.access.off, q.access.length)
 }
 
 // holdFrom pins all pages of a range that canHold has accepted, or none.
@@ -258,10 +266,13 @@ func (h *held) anyCondemned(off, end int64) (found bool) {
 // wrote updates the checksums after a write that succeeded or that may have changed any block.
 func (h *held) wrote(w *block.IO, succeeded bool) {
 	for _, p := range h.pages[:h.n] {
-		if succeeded {
-			p.record(w.Data, w.Offset)
-		} else {
+		switch {
+		case !succeeded:
 			p.entries(w.Offset, w.Offset+w.Length, p.markUncertain)
+		case p.owner.on():
+			p.record(w.Data, w.Offset)
+		default:
+			p.entries(w.Offset, w.Offset+w.Length, p.markAbsent)
 		}
 	}
 }

@@ -29,6 +29,7 @@ func TestChecksumCases(t *testing.T) {
 		{"head.sum of an only replica is deleted", r.checksumsDeleted},
 		{"checksums are switched on", r.checksumsSwitchedOn},
 		{"a scrub outlives its primary", r.scrubResumes},
+		{"snapshots keep their checksums", r.snapshotsKeepChecksums},
 	})
 }
 
@@ -146,6 +147,29 @@ func (r *racks) checksumsSwitchedOn(t *testing.T) {
 	v.verify(t, primary)
 	scrubVolume(t, n1, v.name)
 	v.verifyImages(t, r.Servers...)
+}
+
+func (r *racks) snapshotsKeepChecksums(t *testing.T) {
+	const rotten = 2 * checksumBlock
+	n1 := r.Servers[0]
+	var snapshots []*specimen
+	for _, checksums := range []string{"true", "false"} {
+		v := r.specimen(t, n1, "source-"+checksums, 2*mib, "--replicas", "1")
+		name := "snapshot-" + checksums
+		cli(t, n1, "snapshot", "create", v.name, name)
+		cli(t, n1, "volume", "set", v.name, "--checksums", checksums)
+		v.corrupt(t, n1, rotten)
+		conn := connect(t, n1, v.uris)
+		testkit.Check(t, errors.Join(conn.write(0, page('n')), conn.flush()))
+		snapshots = append(snapshots, &specimen{r, name, v.model})
+	}
+	n1.Kill()
+	ready(t, n1)
+	for _, s := range snapshots {
+		s.racks = &racks{r.Cluster, testkit.Must(n1.Attach(t.Context(), s.name))}
+		s.verifyAllBut(t, n1, rotten)
+		s.scrubFinds(t, n1, rotten)
+	}
 }
 
 // No client is connected, so the cluster itself has to find a new primary.

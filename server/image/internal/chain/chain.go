@@ -80,6 +80,8 @@ type Chain struct {
 
 	steps        atomic.Uint64 // Progress, without saves
 	baseRevision atomic.Uint64
+	trusted      atomic.Uint32
+	tornAtOpen   Ranges // the blocks that Recover decides about; fixed by Open
 
 	// Guarded by turn.
 	version   uint64

@@ -16,6 +16,7 @@ type edit struct {
 	at     int // the position of the edited layer, or len(layers) for the base
 
 	planned []plannedEntries
+	vouched []block.Verdict // for the base, before the planned entries rely on it
 }
 
 // plannedEntries is the new entries of a layer, in any order.
@@ -78,8 +79,11 @@ func (e *edit) plannedBytes() (bytes int64) {
 
 // apply stores the planned records, at most block.MaxFill bytes for each layer.
 func (e *edit) apply() error {
-	planned := e.planned
-	e.planned = nil
+	planned, vouched := e.planned, e.vouched
+	e.planned, e.vouched = nil, nil
+	if _, err := e.vouch(vouched); err != nil {
+		return err
+	}
 	buffer, free := NewBlocks(Range{0, block.MaxFill})
 	defer free()
 	for n := range planned {
@@ -180,6 +184,9 @@ func (e *edit) hold(set Ranges) (Ranges, error) {
 	held, _, err := e.layers.needs(set)
 	if err != nil {
 		return nil, err
+	}
+	if len(held) > 0 && e.chain.Trusted() < e.chain.Newest() { // their checksums may not be durable
+		e.chain.syncBase = true
 	}
 	rest := set.Without(held)
 	for part := range rest.bounds().Split(e.chain.dir.ExtentSize) {

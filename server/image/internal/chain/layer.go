@@ -21,6 +21,8 @@ type Layer struct {
 	masks atomic.Pointer[maskCache] // replaced after each change of the mask
 	saved atomic.Uint64             // the chain's saves after the layer's last batch
 
+	unchecked atomic.Bool // see SetChecked
+
 	// Guarded by the chain's turn.
 	log     log
 	journal journal

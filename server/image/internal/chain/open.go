@@ -140,7 +140,7 @@ func (l *Layer) withoutTorn(list entries) (entries, error) {
 			l.chain.hasTorn.Store(true)
 		}
 	}
-	l.torn = torn.over(l.torn)
+	l.torn, l.chain.tornAtOpen = torn.over(l.torn), l.chain.tornAtOpen.Union(torn.ranges())
 	return list.within(list.ranges().Without(torn.ranges())...), nil
 }
 

@@ -66,13 +66,8 @@ func (e *edit) confirm(places pieces, b Blocks, verdicts []block.Verdict) (confi
 			inBase.Add(blockAt(v.Offset))
 		}
 	}
-	if len(forBase) == 0 {
-		return confirmed, nil
-	}
-	if ok, err := e.base.Vouch(forBase); !ok || err != nil {
+	if ok, err := e.vouch(forBase); !ok {
 		return confirmed, err
 	}
-	e.chain.syncBase = true
-	e.chain.changes.Add(1)
 	return confirmed.Union(inBase), nil
 }

@@ -172,12 +172,18 @@ func (w *write) decide(off int64) {
 	_, old := current.At(off)
 	_, next := w.next.At(off)
 	repairs := old.Expects && old.Expected == next.Sum && next.Condition == block.Good
+	if l.unchecked.Load() && next.Condition == block.Good && !repairs && !w.own.confirms(w.next, off) && !w.older.confirms(w.next, off) {
+		next.Condition = block.Unchecked
+	}
 	unchanged := current.equal(w.next, off)
 	if !unchanged && !repairs && w.needed.has(off) {
 		w.planBlock(w.readers.at(off).layer, current.Blocks, off)
 	}
 	switch {
 	case w.inherited.equal(w.next, off):
+		if inBase(w.inherited.pieces.at(off)) {
+			w.planInheritance(w.next, w.inherited.Blocks, off)
+		}
 		if current == &w.own {
 			w.planRemoval(l, blockAt(off))
 		}
@@ -224,6 +230,7 @@ func (c *Chain) Share(base Base, r Range, sums []uint32) error {
 		for off := range held.Blocks {
 			if logged.equal(live, off) {
 				e.planRemoval(found.at(off).layer, blockAt(off))
+				e.planInheritance(logged, live, off)
 			}
 		}
 		return e.apply()

@@ -1,0 +1,85 @@
+package chain
+
+import (
+	"slices"
+
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// This file is the chain's part of "Snapshots" in ../../CHECKSUMS.md.
+
+// Newest returns the highest number of a layer, or 0.
+func (c *Chain) Newest() (newest Number) {
+	for _, m := range c.current() {
+		newest = max(newest, m.Number)
+	}
+	return newest
+}
+
+// Trusted returns the number up to which layers need only blocks whose checksums the base has stored.
+func (c *Chain) Trusted() Number { return Number(c.trusted.Load()) }
+
+// SetTrusted sets the result of Trusted. The base stores that number.
+func (c *Chain) SetTrusted(n Number) { c.trusted.Store(uint32(n)) }
+
+// Unchanged returns the parts of a range that one of some layers certainly reads from the base. It
+// waits for no lock, so the base may call it during a save or an edit.
+func (c *Chain) Unchanged(r Range, readers []*Layer) (Ranges, error) {
+	for {
+		list := c.current()
+		found, err := list.inheritedBy(Ranges{r}.Without(c.tornAtOpen), readers)
+		if slices.Equal(list, c.current()) { // a deleted layer loses its records
+			return found, err
+		}
+	}
+}
+
+// inheritedBy visits the layers in the direction in which records move, so that it misses none.
+func (s layers) inheritedBy(set Ranges, readers []*Layer) (found Ranges, err error) {
+	for n := len(s) - 1; n >= 0 && len(set) > 0 && !s[n].Broken; n-- {
+		own, err := s[n].records(set)
+		if err != nil {
+			return nil, err
+		}
+		if set = set.Without(own.ranges()); !slices.Contains(readers, s[n].Layer) {
+			continue
+		}
+		masked, doubtful, err := s[n].mask(set)
+		if err != nil {
+			return nil, err
+		}
+		rest := masked.Union(doubtful)
+		found, set = found.Union(set.Without(rest)), rest
+	}
+	return found, nil
+}
+
+// SetChecked says whether the snapshot has checksums. If not, its edits vouch for no block.
+func (l *Layer) SetChecked(on bool) { l.unchecked.Store(!on) }
+
+// confirms reports whether a version has stored a block as good, with the same content as in other.
+func (v *version) confirms(other Blocks, off int64) bool {
+	_, found := v.At(off)
+	return found.Condition == block.Good && v.pieces.at(off).Kind == Stored && v.equal(other, off)
+}
+
+// planInheritance keeps the checksum of a block that a snapshot will read from the base instead.
+func (e *edit) planInheritance(own, base Blocks, off int64) {
+	_, known := own.At(off)
+	if _, found := base.At(off); known.Condition == block.Good && found.Condition == block.Unchecked {
+		e.vouched = append(e.vouched, block.Verdict{Kind: block.Vouch, Offset: off, Sum: found.Sum})
+	}
+}
+
+// vouch gives the base the checksums of blocks in ascending order, and reports whether it took them.
+func (e *edit) vouch(verdicts []block.Verdict) (ok bool, err error) {
+	if len(verdicts) == 0 {
+		return true, nil
+	}
+	if ok, err = e.base.Vouch(verdicts); !ok || err != nil {
+		return false, err
+	}
+	e.chain.syncBase = true
+	e.chain.changes.Add(1)
+	return true, nil
+}

@@ -1,0 +1,238 @@
+package image
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+	"testing"
+
+	"github.com/gabion-storage/gabion/internal/testkit"
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/vfs/vfstest"
+)
+
+// inherited is a block that both snapshots of threeVersions read from the base.
+const inherited = 3 * grain
+
+// flushed overwrites one block and flushes it, which does not store its checksum.
+func (l *sumsLab) flushed(off int64, letter string) {
+	l.t.Helper()
+	testkit.Check(l.t, errors.Join(do(l.Image, put(1, off, blocksOf(letter))), l.Sync()))
+}
+
+// hasOffline checks the condition that a rescue would find after a power cut.
+func (l *sumsLab) hasOffline(id block.VolumeID, off int64, expected block.Condition) {
+	l.t.Helper()
+	d := testkit.Must(OpenOffline(l.mem.Crash(0), "/disk"))
+	defer d.Close()
+	i := testkit.Must(d.Image(id))
+	defer i.Close()
+	var found [1]block.Inspected
+	if i.ReadBlocks(make([]byte, grain), off, found[:]); found[0].Condition != expected {
+		l.t.Fatalf("offline, the block at %d of %s has condition %d, want %d", off, id, found[0].Condition, expected)
+	}
+}
+
+func (l *sumsLab) beginSnapshot(id block.VolumeID) {
+	l.t.Helper()
+	testkit.Check(l.t, l.Cut(block.Cut{Volume: id, Size: l.Size(), Generation: 1, Runs: allRuns(l.Image), Snapshot: true, Logged: true}))
+}
+
+func TestSnapshotDetectsRotWhateverHappensToItsVolume(t *testing.T) {
+	turnOff := func(l *sumsLab) { testkit.Check(l.t, l.SetChecksums(false)) }
+	write := func(l *sumsLab) { l.flushed(2*grain, "d") }
+	crash := func(l *sumsLab) { l.crash(0) }
+	begin := func(l *sumsLab) { l.beginSnapshot(snapshotID(0)) }
+	finish := func(l *sumsLab) { testkit.Check(l.t, l.FinishCut(l.t.Context(), snapshotID(0))) }
+	checkpoints := func(l *sumsLab) { age(l.t, l.Image) }
+	resync := func(l *sumsLab) { testkit.Must(l.Fill(fillOf(0, blocksOf("zcaa")), nil)) }
+	failedResync := func(l *sumsLab) {
+		testkit.Check(l.t, l.rules.Add("write head.img * enospc"))
+		defer l.rules.Clear()
+		_, err := l.Fill(fillOf(0, blocksOf("zcaa")), nil)
+		want(l.t, err, block.ErrNoSpace)
+	}
+	for name, steps := range map[string][]func(*sumsLab){
+		"a crash":                      {write, crash},
+		"two crashes":                  {write, crash, write, checkpoints, write, crash},
+		"a crash during a snapshot":    {begin, write, crash},
+		"a snapshot between crashes":   {write, crash, begin, finish, crash},
+		"a failed resync":              {failedResync},
+		"a write without checksums":    {turnOff, write, checkpoints},
+		"a resync without checksums":   {turnOff, resync, checkpoints},
+		"a crash without checksums":    {turnOff, write, crash, turnOff},
+		"a snapshot without checksums": {turnOff, begin, finish, write},
+	} {
+		t.Run(name, func(t *testing.T) {
+			l := threeVersions(t)
+			for _, step := range steps {
+				step(l)
+			}
+			tamper(t, l.Image, inherited, blocksOf("x"))
+			for _, id := range []block.VolumeID{volA, volB, volC} {
+				l.hasOffline(id, inherited, block.Corrupt)
+				hasCondition(t, openVerifying(t, l.disk, id), inherited, block.Corrupt)
+			}
+			hasBlocks(t, getImage(t, l.disk, volB), "aaa")
+		})
+	}
+}
+
+func TestSnapshotIsTrustedAsSoonAsItExists(t *testing.T) {
+	l := newSumsLab(t, extent)
+	l.flushed(inherited, "a")
+	l.beginSnapshot(volB)
+	l.flushed(0, "b") // commits the layer before the base is synced
+	testkit.Check(t, l.FinishCut(t.Context(), volB))
+	tamper(t, l.Image, inherited, blocksOf("x"))
+	l.crash(0)
+	hasCondition(t, openVerifying(t, l.disk, volB), inherited, block.Corrupt)
+}
+
+// In each case a layer needs the block after the last crash, although its stored checksum is outdated.
+func TestCrashMakesNoNeededBlockCorrupt(t *testing.T) {
+	for name, run := range map[string]func(*sumsLab){
+		"an unfinished snapshot": func(l *sumsLab) {
+			l.flushed(inherited, "n")
+			l.beginSnapshot(volB)
+			l.flushed(0, "b")
+		},
+		"a snapshot before the check of an earlier crash": func(l *sumsLab) {
+			l.flushed(inherited, "n")
+			l.crash(0)
+			takeLogged(l.t, l.Image, volB)
+		},
+		"a deletion that the chain has not committed": func(l *sumsLab) {
+			layer := takeLogged(l.t, l.Image, volB).logged.layer
+			testkit.Check(l.t, errors.Join(l.disk.Quarantine(volB, "test"), layer.Delete()))
+			l.flushed(inherited, "n")
+		},
+		"an older snapshot adopts it": func(l *sumsLab) {
+			older, newer := l.emptyAndUnchecked()
+			testkit.Check(l.t, errors.Join(older.Adopt(newer, testkit.Must(block.NewChangeMap(0, extent)), 1), older.Sync()))
+		},
+		"an older snapshot is filled with it": func(l *sumsLab) {
+			older, _ := l.emptyAndUnchecked()
+			testkit.Must(older.Fill(fillOf(inherited, blocksOf("n")), nil))
+			testkit.Check(l.t, older.Sync())
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			l := newSumsLab(t, extent)
+			l.flushed(inherited, "a")
+			age(t, l.Image)
+			run(l)
+			l.crash(0)
+			if found := inspected(t, l.Image, inherited); found.Condition.Bad() || found.Sum != blockSum(blocksOf("n")) {
+				t.Fatalf("the flushed block is %+v", found)
+			}
+		})
+	}
+}
+
+// emptyAndUnchecked returns a trusted snapshot that has just arrived, and one taken after a crash.
+func (l *sumsLab) emptyAndUnchecked() (older, newer *Image) {
+	testkit.Must(l.disk.CreateSnapshotImage(Description{ID: volB, Size: l.Size()}, volA, nil))
+	summedImage(l.t, l.disk, volB, l.Size())
+	age(l.t, l.Image)
+	l.flushed(inherited, "n")
+	l.crash(0)
+	newer = takeLogged(l.t, l.Image, volC)
+	return openVerifying(l.t, l.disk, volB), newer
+}
+
+func TestVolumeWithoutChecksumsIgnoresThoseOfItsSnapshots(t *testing.T) {
+	l := threeVersions(t)
+	testkit.Check(t, l.SetChecksums(false))
+	tamper(t, l.Image, inherited, blocksOf("x"))
+	hasBlocks(t, l.Image, "bcax")
+	testkit.Check(t, do(l.Image, put(1, inherited, fill('x', 512))))
+	testkit.Check(t, do(l.Image, erase(block.OpZero, false, 0, grain)))
+	quick := put(1, grain, blocksOf("q"))
+	testkit.Check(t, l.Reserve(quick))
+	if done, err := l.WriteCached(quick); !done || err != nil {
+		t.Fatalf("WriteCached: %v, %v", done, err)
+	}
+	age(t, l.Image)
+	l.crash(0)
+	for n, expected := range []block.Condition{block.Unchecked, block.Unchecked, block.Good, block.Unchecked} {
+		hasCondition(t, l.Image, int64(n)*grain, expected)
+	}
+	hasCondition(t, openVerifying(t, l.disk, volB), inherited, block.Corrupt)
+}
+
+func TestRebuiltSnapshotKeepsItsChecksumsBesideAVolumeWithoutAny(t *testing.T) {
+	for name, c := range map[string]struct {
+		order   []block.VolumeID
+		checked bool
+		after   block.Condition
+	}{
+		"volume first":                 {[]block.VolumeID{volA, volB}, true, block.Corrupt},
+		"snapshot first":               {[]block.VolumeID{volB, volA}, true, block.Corrupt},
+		"volume first, both without":   {[]block.VolumeID{volA, volB}, false, block.Unchecked},
+		"snapshot first, both without": {[]block.VolumeID{volB, volA}, false, block.Unchecked},
+	} {
+		t.Run(name, func(t *testing.T) {
+			mem := labFS(t)
+			d := openDisk(t, mem)
+			for _, id := range c.order {
+				if id == volB {
+					testkit.Must(d.CreateSnapshotImage(Description{ID: id, Size: extent}, volA, nil))
+				}
+				i := newImage(t, d, id, extent)
+				testkit.Check(t, i.SetChecksums(id == volB && c.checked))
+				testkit.Must(i.Fill(fillOf(0, blocksOf("aaaa")), nil))
+				testkit.Check(t, i.Sync())
+			}
+			source := getImage(t, d, volA)
+			testkit.Check(t, do(source, put(1, 0, blocksOf("b"))))
+			tamper(t, source, inherited, blocksOf("x"))
+			hasCondition(t, openVerifying(t, openDisk(t, mem.Crash(0)), volB), inherited, c.after)
+		})
+	}
+}
+
+// badAfterCrash returns an error if a writable volume has a block that counts as damaged.
+func (r *familyRun) badAfterCrash(d *Disk) error {
+	found := make([]block.Inspected, windowBlocks)
+	for _, v := range r.volumes {
+		i, err := d.Image(v.id)
+		if v.source != nil || errors.Is(err, block.ErrNotFound) {
+			continue
+		} else if err != nil {
+			return err
+		}
+		for _, run := range v.runs() {
+			if _, ok := i.index.absent(windowAt(run), windowSize); !ok {
+				continue // it is arriving
+			}
+			err := errors.Join(i.SetChecksums(true), i.Inspect(block.Inspection{Offset: windowAt(run), Length: windowSize}, found))
+			if n := slices.IndexFunc(found, func(b block.Inspected) bool { return b.Condition.Bad() }); n >= 0 || err != nil {
+				return fmt.Errorf("volume %s, group %d: block %d is bad, or: %v", v.id, run, n, err)
+			}
+		}
+	}
+	return nil
+}
+
+func TestPowerCutWithSnapshotsIsNoCorruption(t *testing.T) {
+	eachFamilySeed(t, 3, func(r *familyRun) {
+		r.switchesChecksums = true
+		cut := func(op vfstest.Op) error {
+			if r.random.IntN(8) > 0 {
+				return nil
+			}
+			d, err := Open(r.mem.Crash(r.random.Uint64N(6)), labConfig())
+			if err == nil {
+				err = errors.Join(r.badAfterCrash(d), r.verifySnapshots(d), d.Close())
+			}
+			if err != nil && !r.t.Failed() {
+				r.t.Errorf("after a power cut before %+v: %v", op, err)
+			}
+			return nil
+		}
+		for n := 0; n < 80 && !r.t.Failed(); n++ {
+			testkit.Check(r.t, r.stepWith(cut))
+		}
+	})
+}
