@@ -77,6 +77,7 @@ type familyModel struct {
 	t          *testing.T
 	random     *rand.Rand
 	disk       *Disk
+	driver     *driver
 	volumes    []*modelVolume // oldest first
 	busy       *modelVolume   // the volume whose content is undefined until the operation succeeds
 	generation block.Generation
@@ -160,17 +161,60 @@ func (f *familyModel) step() (string, error) {
 	return "tidy", f.disk.Tidy(f.t.Context())
 }
 
-// write changes a volume, or repairs a snapshot. Few contents exist, so that equal blocks are common.
+// write changes a volume, or repairs a snapshot, while it and its snapshots are read.
 func (f *familyModel) write(v *modelVolume, i *Image, run block.RunIndex) error {
-	unit := []int{grain, grain, 512}[f.random.IntN(3)]
-	at := f.random.IntN(windowSize/unit) * unit
-	p := v.content[run][at:min(windowSize, at+(1+f.random.IntN(20))*unit)]
-	w := put(1, windowAt(run)+int64(at), fill(byte(f.random.IntN(12)), len(p)))
-	if copy(p, w.Data); f.random.IntN(5) == 0 {
-		w = erase([]block.Op{block.OpTrim, block.OpZero}[f.random.IntN(2)], false, w.Offset, w.Length)
-		clear(p)
+	count := 1
+	if v.source == nil && f.random.IntN(3) > 0 {
+		scatter(i) // with spare dirty bits, more writes can be posted
+		if f.random.IntN(3) == 0 {
+			return f.overwrite(v, i, run)
+		}
+		count += f.random.IntN(10)
 	}
-	return do(i, w)
+	var requests []*request
+	for range count {
+		requests = append(requests, f.change(v, run, max(2, 20/count)))
+		switch other := f.volumes[f.random.IntN(len(f.volumes))]; {
+		case f.random.IntN(2) == 0:
+		case other.source == v && other != f.busy:
+			requests = append(requests, &request{call: func() error { return other.verify(f.disk) }})
+		default:
+			requests = append(requests, f.read(v, run))
+		}
+	}
+	return f.driver.run(i, requests...)
+}
+
+// overwrite writes half of a window's blocks concurrently.
+func (f *familyModel) overwrite(v *modelVolume, i *Image, run block.RunIndex) error {
+	var writes []*block.IO
+	for _, n := range f.random.Perm(windowBlocks)[:windowBlocks/2] {
+		p := fill(byte(1+f.random.IntN(11)), grain)
+		copy(v.content[run][n*grain:], p)
+		writes = append(writes, put(1, windowAt(run)+int64(n)*grain, p))
+	}
+	return f.driver.write(i, writes...)
+}
+
+// change covers at most limit blocks. Few contents exist, so that equal blocks are common.
+func (f *familyModel) change(v *modelVolume, run block.RunIndex, limit int) *request {
+	unit := []int{grain, grain, grain, 512}[f.random.IntN(4)]
+	at := f.random.IntN(windowSize/unit) * unit
+	p := v.content[run][at:min(windowSize, at+(1+f.random.IntN(limit))*unit)]
+	w := put(1, windowAt(run)+int64(at), fill(byte(f.random.IntN(12)), len(p)))
+	if f.random.IntN(5) == 0 {
+		w = erase([]block.Op{block.OpTrim, block.OpZero}[f.random.IntN(2)], false, w.Offset, w.Length)
+	}
+	return &request{io: w, begin: func() { clear(p); copy(p, w.Data) }}
+}
+
+func (f *familyModel) read(v *modelVolume, run block.RunIndex) *request {
+	at := f.random.Int64N(windowBlocks-1) * grain
+	return f.driver.read(windowAt(run)+at, 2*grain, func(p []byte) {
+		if !bytes.Equal(p, v.content[run][at:][:len(p)]) {
+			f.t.Fatalf("volume %s, group %d: wrong content in block %d or the next", v.id, run, at/grain)
+		}
+	})
 }
 
 // cut clones a volume, and may write to it before the clone is complete.

@@ -27,10 +27,16 @@ type familyRun struct {
 func eachFamilySeed(t *testing.T, seeds uint64, run func(*familyRun)) {
 	t.Parallel()
 	first := number(t, "SEED", 1)
+	var seen paths
+	defer seen.require(t, true)
 	for seed := first; seed < first+number(t, "SEEDS", seeds); seed++ {
 		passed := t.Run(strconv.FormatUint(seed, 10), func(t *testing.T) {
-			r := &familyRun{mem: labFS(t), mode: Direct + Mode(seed%2), reflinks: seed%3 > 0}
-			r.familyModel = familyModel{t: t, random: rand.New(rand.NewPCG(seed, 2)), generation: 1}
+			r := &familyRun{mem: labFS(t), mode: Direct, reflinks: seed%3 > 0}
+			if seed%4 == 1 {
+				r.mode = Buffered
+			}
+			r.familyModel = familyModel{t: t, random: rand.New(rand.NewPCG(seed, 2)), generation: 1, driver: newDriver(t)}
+			r.driver.reseed(seed, &seen)
 			r.open()
 			empty := r.used()
 			run(r)
@@ -54,10 +60,9 @@ func eachFamilySeed(t *testing.T, seeds uint64, run func(*familyRun)) {
 }
 
 func (r *familyRun) open() {
-	mem := r.mem
 	var mu sync.Mutex // a revert writes in parallel
-	changing := []string{"mkdir", "rename", "unlink", "rmdir", "syncdir", "write", "datasync", "sync", "punch", "zero", "truncate", "clone"}
-	fs := vfstest.Inject(mem, func(op vfstest.Op) error {
+	changing := []string{"mkdir", "rename", "unlink", "rmdir", "syncdir", "write", "trywrite", "datasync", "sync", "punch", "zero", "truncate", "clone"}
+	hook := func(op vfstest.Op) error {
 		switch {
 		case op.Kind == "clone" && !r.reflinks:
 			return block.ErrUnsupported
@@ -69,8 +74,12 @@ func (r *familyRun) open() {
 			return r.before(op)
 		}
 		return nil
-	})
-	r.disk = openDisk(r.t, fs, func(c *Config) { c.Mode, c.InstanceFile = r.mode, "" })
+	}
+	config := labConfig()
+	config.Mode, config.InstanceFile = r.mode, ""
+	var err error
+	r.disk, err = r.driver.open(r.mem, hook, config)
+	testkit.Check(r.t, err)
 }
 
 func (r *familyRun) used() int64 {
@@ -180,6 +189,16 @@ func TestSnapshotsSurviveAPowerCutAtEveryOperation(t *testing.T) {
 				r.t.Errorf("after a power cut before %+v: %v", op, err)
 			}
 			return nil
+		}
+		source := r.add(modelVolume{})
+		testkit.Check(r.t, r.arrive(source, 0))
+		for range 3 { // random steps seldom begin with saves
+			snapshot := r.add(modelVolume{source: source})
+			testkit.Check(r.t, r.cut(source, snapshot))
+			r.busy, r.before = source, cut
+			testkit.Check(r.t, r.use(source, func(i *Image) error { return r.overwrite(source, i, 0) }))
+			r.before = nil
+			testkit.Check(r.t, r.delete(snapshot))
 		}
 		for n := 0; n < 60 && !r.t.Failed(); n++ {
 			testkit.Check(r.t, r.stepWith(cut))

@@ -42,7 +42,7 @@ type diskFault struct {
 
 // affects reports whether an operation can have the fault's error. Reading takes no space.
 func (f diskFault) affects(op vfstest.Op) bool {
-	reading := []string{"opendir", "readdir", "stat", "statfile", "space", "identity", "lock", "read", "seek", "map", "evict"}
+	reading := []string{"opendir", "readdir", "stat", "statfile", "space", "identity", "lock", "read", "tryread", "seek", "map", "evict"}
 	reads := slices.Contains(reading, op.Kind) || op.Kind == "open" && op.Name == diskFile
 	return errors.Is(f.err, block.ErrIO) || f.err != nil && !reads
 }
@@ -53,27 +53,27 @@ const faultEvery = 3*strikeEvery - 2
 func TestBackgroundTasksSurviveAFaultAtEveryOperation(t *testing.T) {
 	t.Parallel()
 	for _, task := range backgroundTasks() {
-		t.Run(task.name, func(t *testing.T) {
-			s := faultSweep{backgroundTask: task, blank: labFS(t), pools: [3]*buffers{newBuffers(), newBuffers(), newBuffers()}}
-			if task.xfs {
-				s.mounted = mount(t, "xfs")
+		t.Run(task.name, func(t *testing.T) { sweepFaults(t, task) })
+	}
+}
+
+// sweepFaults fails each file operation of a task in turn.
+func sweepFaults(t *testing.T, task backgroundTask) {
+	s := newFaultSweep(t, task)
+	ops := s.rehearse(t)
+	t.Logf("%d file operations", len(ops))
+	for at := 0; at < len(ops); at += faultEvery {
+		for name, err := range map[string]error{"ENOSPC": block.ErrNoSpace, "EIO": block.ErrIO} {
+			f, decided := diskFault{err: err, at: at, lasting: true}, false
+			if !f.affects(ops[at]) {
+				continue
 			}
-			ops := s.rehearse(t)
-			t.Logf("%d file operations", len(ops))
-			for at := 0; at < len(ops); at += faultEvery {
-				for name, err := range map[string]error{"ENOSPC": block.ErrNoSpace, "EIO": block.ErrIO} {
-					f, decided := diskFault{err: err, at: at, lasting: true}, false
-					if !f.affects(ops[at]) {
-						continue
-					}
-					// A lasting fault that meets only one operation is also the single one.
-					t.Run(fmt.Sprint(name, " from ", at), func(t *testing.T) { decided = len(s.try(t, f)) == 1 })
-					if f.lasting = false; !decided {
-						t.Run(fmt.Sprint(name, " at ", at), func(t *testing.T) { s.try(t, f) })
-					}
-				}
+			// A lasting fault that meets only one operation is also the single one.
+			t.Run(fmt.Sprint(name, " from ", at), func(t *testing.T) { decided = len(s.try(t, f)) == 1 })
+			if f.lasting = false; !decided {
+				t.Run(fmt.Sprint(name, " at ", at), func(t *testing.T) { s.try(t, f) })
 			}
-		})
+		}
 	}
 }
 
@@ -84,6 +84,14 @@ type faultSweep struct {
 	mounted *mounted     // nil: in memory
 	pools   [3]*buffers  // for all its disks, which saves most allocations
 	clean   footprint    // after a run without a fault
+}
+
+func newFaultSweep(t *testing.T, task backgroundTask) *faultSweep {
+	s := &faultSweep{backgroundTask: task, blank: labFS(t), pools: [3]*buffers{newBuffers(), newBuffers(), newBuffers()}}
+	if task.xfs {
+		s.mounted = mount(t, "xfs")
+	}
+	return s
 }
 
 // rehearse runs the task without a fault, and returns its file operations.
@@ -179,12 +187,15 @@ type faultLab struct {
 	uncertain bool   // a crash or a fault of head.sum has cost checksums
 	obsolete  string // the file that a merge or a compaction must remove
 	observed  bool   // a task that changes no file has had the expected result
+
+	driver         *driver
+	unacknowledged []*block.IO // see planWrites
 }
 
 const faultSize = 24 * grain
 
 func (s *faultSweep) newLab(t *testing.T) *faultLab {
-	l := &faultLab{config: labConfig(), pools: s.pools}
+	l := &faultLab{config: labConfig(), pools: s.pools, driver: newDriver(t)}
 	l.t, l.reflink, l.last, l.random = t, !s.noReflink, 1, rand.NewChaCha8([32]byte{})
 	if s.mounted == nil {
 		l.mem = s.blank.Backup()
@@ -207,7 +218,7 @@ func (s *faultSweep) newLab(t *testing.T) *faultLab {
 }
 
 func (l *faultLab) open() error {
-	d, err := Open(vfstest.Inject(l.fs, func(op vfstest.Op) error {
+	d, err := l.driver.open(l.fs, func(op vfstest.Op) error {
 		switch {
 		case op.Kind == "clone" && !l.reflink:
 			return block.ErrUnsupported
@@ -215,7 +226,7 @@ func (l *faultLab) open() error {
 			return l.hook(op)
 		}
 		return nil
-	}), l.config)
+	}, l.config)
 	if err == nil {
 		l.disk, d.buffers, d.digests, d.loggedDigests = d, l.pools[0], l.pools[1], l.pools[2]
 	}

@@ -18,19 +18,24 @@ func TestKillAtEveryOperation(t *testing.T) {
 }
 
 func killAtEveryOperation(t *testing.T, sums bool, step int) {
+	var seen paths
+	if sums {
+		defer seen.require(t, false)
+	}
 	for at := 1; ; at += step {
 		m := labFS(t)
-		n := 0
-		dying := vfstest.Inject(m, func(vfstest.Op) error {
+		n, writer := 0, newDriver(t)
+		writer.reseed(1, &seen)
+		dying := func(vfstest.Op) error {
 			if n++; n == at {
 				panic(errCut)
 			}
 			return nil
-		})
-		finished := survives(func() { lifetime(t, dying, true, sums, func() {}) })
+		}
+		finished := survives(func() { lifetime(t, writer, m, dying, true, sums, func() {}) })
 		m.Kill()
 		// A step's confirmed result must also hold before the next sync.
-		d := lifetime(t, m, false, sums, func() {
+		d := lifetime(t, writer, m, new(vfstest.Rules).Hook, false, sums, func() {
 			d := openDisk(t, m.Crash(0))
 			i := getImage(t, d, volA)
 			if lost := i.Lost([]block.RunIndex{0, 1, 2}); len(lost) > 0 {
@@ -64,14 +69,18 @@ func survives(f func()) (finished bool) {
 
 // lifetime is a repeatable workload. The first process finds old bytes where it allocates extent
 // group 1 and restores group 2. look is called after steps that no data sync follows.
-func lifetime(t *testing.T, fs vfs.FS, first, sums bool, look func()) *Disk {
-	d, err := Open(fs, labConfig())
+func lifetime(t *testing.T, writer *driver, fs vfs.FS, hook vfstest.Hook, first, sums bool, look func()) *Disk {
+	config := labConfig()
+	if sums {
+		config.Mode = Direct
+	}
+	d, err := writer.open(fs, hook, config)
 	testkit.Check(t, err)
 	i, err := d.CreateImage(Description{ID: volA, Name: "a", Size: 33 * extent})
 	testkit.Check(t, err)
 	if first {
 		for _, off := range []int64{16 * extent, 32 * extent} {
-			_, err = i.img.WriteAt(fill(0xee, extent), off)
+			_, err = i.img.WriteAt(aligned(fill(0xee, extent)), off)
 			testkit.Check(t, err)
 		}
 		testkit.Check(t, i.img.Sync())
@@ -84,25 +93,30 @@ func lifetime(t *testing.T, fs vfs.FS, first, sums bool, look func()) *Disk {
 	if sums { // as a new primary does
 		vouchAfterCrash(t, i, 0)
 	}
-	testkit.Check(t, do(i, put(1, 0, fill(1, 4096))))
-	testkit.Check(t, do(i, put(2, 5*region, fill(2, 512))))
+	testkit.Check(t, writer.write(i, put(1, 0, fill(1, 4096))))
+	testkit.Check(t, writer.write(i, put(2, 5*region, fill(2, 512))))
 	testkit.Check(t, i.Checkpoint())
 	testkit.Check(t, i.Grow(36*extent))
 	look()
-	testkit.Check(t, do(i, put(3, 36*extent-4096, fill(3, 4096))))
+	testkit.Check(t, writer.write(i, put(3, 36*extent-4096, fill(3, 4096))))
 	testkit.Check(t, i.Sync())
 	testkit.Check(t, i.ClearMarks(3, Unflushed))
-	testkit.Check(t, do(i, put(4, 0, fill(4, 4096))))
+	testkit.Check(t, writer.write(i, put(4, 0, fill(4, 4096)), put(4, 8*region, fill(3, 12*grain))))
+	var writes []*block.IO
+	for n := range int64(12) {
+		writes = append(writes, put(4, 8*region+n*grain, fill(4, grain)))
+	}
+	testkit.Check(t, writer.write(i, writes...))
 	testkit.Check(t, i.Sync())
-	comeAndGo(t, d, sums)
+	comeAndGo(t, writer, d, sums)
 	g := block.Generation(2)
 	if first {
 		g = 1
 	}
 	testkit.Check(t, i.Cut(block.Cut{Volume: volC, Name: "c", Size: 36 * extent, Generation: g, Runs: []block.RunIndex{0, 1}}))
-	testkit.Check(t, do(i, put(5, 0, fill(5, 4096))))
+	testkit.Check(t, writer.write(i, put(5, 0, fill(5, 4096))))
 	testkit.Check(t, i.FinishCut(t.Context(), volC))
-	testkit.Check(t, do(i, put(6, 0, fill(4, 4096))))
+	testkit.Check(t, writer.write(i, put(6, 0, fill(4, 4096))))
 	testkit.Check(t, i.Sync())
 	return d
 }
@@ -115,24 +129,25 @@ func verifyClones(t *testing.T, at int, d *Disk) {
 		t.Fatalf("killed before operation %d: the new volume has generation %d, and lacks %v", at, i.Generation(), lost)
 	}
 	isAll(t, get(t, i, 0, 4096), 4)
+	isAll(t, get(t, i, 8*region, 12*grain), 4)
 	isAll(t, get(t, i, 5*region, 512), 2)
 	isAll(t, get(t, i, 16*extent, extent), 0)
 }
 
 // comeAndGo migrates extent group 0 off the disk and group 1 onto it, whatever state the previous
 // process left.
-func comeAndGo(t *testing.T, d *Disk, sums bool) {
+func comeAndGo(t *testing.T, writer *driver, d *Disk, sums bool) {
 	i, err := d.CreateImage(Description{ID: volB, Name: "b", Size: 32 * extent})
 	testkit.Check(t, err)
 	testkit.Check(t, i.Seal(2, 0))
 	testkit.Check(t, i.SetChecksums(sums))
 	testkit.Check(t, i.Settle(2, nil, []block.RunIndex{0, 1}))
 	testkit.Check(t, i.Birth(2, []block.RunIndex{0}))
-	testkit.Check(t, do(i, put(1, 0, fill(5, 4096))))
+	testkit.Check(t, writer.write(i, put(1, 0, fill(5, 4096))))
 	testkit.Check(t, i.Arrive(2, []block.RunIndex{1}))
-	testkit.Check(t, do(i, put(2, 16*extent+region, fill(6, 4096))))
+	testkit.Check(t, writer.write(i, put(2, 16*extent+region, fill(6, 4096))))
 	testkit.Check(t, i.Arrive(2, []block.RunIndex{1}))
-	testkit.Check(t, do(i, put(3, 16*extent, fill(7, 4096))))
+	testkit.Check(t, writer.write(i, put(3, 16*extent, fill(7, 4096))))
 	testkit.Check(t, i.Sync())
 	testkit.Check(t, i.Settle(2, []block.RunIndex{1}, []block.RunIndex{0}))
 }
@@ -166,6 +181,7 @@ func verifyAfterKill(t *testing.T, at int, fs vfs.FS, sums bool) {
 		t.Fatalf("killed before operation %d: lost %v, generation %d, size %d", at, lost, i.Generation(), i.Size())
 	}
 	isAll(t, get(t, i, 0, 4096), 4)
+	isAll(t, get(t, i, 8*region, 12*grain), 4)
 	isAll(t, get(t, i, 5*region, 512), 2)
 	isAll(t, get(t, i, 16*extent, extent), 0)
 	isAll(t, get(t, i, 32*extent, extent), 0)

@@ -41,6 +41,8 @@ func TestPowerCutWithSpareBits(t *testing.T) {
 			w := newWorld(t)
 			if checksums {
 				w.useChecksums(func() bool { return true })
+			} else {
+				w.config.Mode = Direct
 			}
 			w.init()
 			w.open()

@@ -353,6 +353,7 @@ func checkVouched(i *Image, off int64, found []block.Inspected) error {
 func TestPowerCutWithChecksums(t *testing.T) {
 	const K, E = 1 << 10, extent
 	w, on := newWorld(t), false
+	w.config.Mode = Direct
 	w.useChecksums(func() bool { return on })
 	w.init()
 	w.open()
@@ -368,6 +369,7 @@ func TestPowerCutWithChecksums(t *testing.T) {
 	for e := range int64(10) { // more pages than the cache has
 		w.write(volA, block.OpWrite, false, e*E+4*K, 4*K)
 	}
+	w.writeConcurrently(rand.New(rand.NewPCG(1, 1)), volA, 0, 32*K) // their page has been evicted
 	w.checkpoint(volA)
 	w.write(volA, block.OpWrite, false, E+512, 512)
 	w.checkpoint(volA) // leaves only extent 1 in the window
@@ -389,5 +391,6 @@ func TestPowerCutWithChecksums(t *testing.T) {
 	w.write(volA, block.OpTrim, false, 4*E, 32*K)
 	w.clear(volA, true)
 	w.cut()
+	w.driver.seen.require(t, false)
 	t.Logf("%d file operations", w.ops)
 }

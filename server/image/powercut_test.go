@@ -129,6 +129,7 @@ type world struct {
 	fs     *vfstest.Mem
 	config Config
 	disk   *Disk
+	driver *driver
 	vols   map[block.VolumeID]*model
 	made   bool   // the disk's Init has returned
 	making *model // the clone in progress
@@ -143,26 +144,25 @@ type world struct {
 
 func newWorld(t testing.TB) *world {
 	w := &world{t: t, fs: vfstest.NewMem(), config: labConfig(), vols: map[block.VolumeID]*model{}, cut: func() {}}
+	w.driver = newDriver(t)
 	testkit.Check(t, w.fs.MkdirAll("/disk"))
 	testkit.Check(t, w.fs.MkdirAll("/state"))
 	return w
 }
 
-// hooked is the file system as the workload sees it.
-func (w *world) hooked() vfs.FS {
-	return vfstest.Inject(w.fs, func(op vfstest.Op) error {
-		if !w.busy {
-			w.ops++
-			w.busy = true
-			w.cut()
-			w.busy = false
-		}
-		return nil
-	})
+// hook sees the file operations of the workload.
+func (w *world) hook(vfstest.Op) error {
+	if !w.busy {
+		w.ops++
+		w.busy = true
+		w.cut()
+		w.busy = false
+	}
+	return nil
 }
 
 func (w *world) init() {
-	if _, err := Init(w.hooked(), "/disk", labCluster, w.config.Geometry); err != nil && !errors.Is(err, block.ErrExists) {
+	if _, err := Init(vfstest.Inject(w.fs, w.hook), "/disk", labCluster, w.config.Geometry); err != nil && !errors.Is(err, block.ErrExists) {
 		w.t.Fatal(err)
 	}
 	w.made = true
@@ -170,7 +170,7 @@ func (w *world) init() {
 
 func (w *world) open() {
 	var err error
-	w.disk, err = Open(w.hooked(), w.config)
+	w.disk, err = w.driver.open(w.fs, w.hook, w.config)
 	testkit.Check(w.t, err)
 }
 
@@ -259,53 +259,6 @@ func (w *world) remove(id block.VolumeID, r block.RunIndex) {
 	testkit.Check(w.t, w.image(id).Settle(m.generation[0], nil, []block.RunIndex{r}))
 	m.forget(r)
 	m.moves[r] = gone
-}
-
-func (w *world) write(id block.VolumeID, op block.Op, noHole bool, off, length int64) {
-	m := w.vols[id]
-	off, length = m.sums.widen(off, length)
-	m.sums.begin(off, length)
-	m.next++
-	data := make([]byte, 0, length)
-	for s := off / sectorSize; s < (off+length)/sectorSize; s++ {
-		number := m.next
-		if op != block.OpWrite {
-			number = 0
-		}
-		data = append(data, m.content(s, number)...)
-		m.sector(s).since = append(m.sector(s).since, number)
-	}
-	io := &block.IO{Generation: m.generation[0], Sequence: block.Sequence(m.next), Op: op, NoHole: noHole, Offset: off, Length: length}
-	if op == block.OpWrite {
-		io.Data = data
-	}
-	testkit.Check(w.t, do(w.image(id), io))
-	m.acknowledge(off, length)
-}
-
-func (w *world) sync(id block.VolumeID) {
-	testkit.Check(w.t, w.image(id).Sync())
-	for _, s := range w.vols[id].sectors {
-		s.durable, s.since = s.current(), nil
-	}
-}
-
-// clear clears dirty bits as an idle primary does. equal means that all replicas are in sync.
-func (w *world) clear(id block.VolumeID, equal bool) {
-	w.sync(id)
-	m, kinds := w.vols[id], Unflushed
-	for _, s := range m.sectors {
-		s.flushed = s.durable
-		if equal {
-			s.equal = s.durable
-		}
-	}
-	if equal {
-		kinds |= Behind
-		clear(m.whole)
-	}
-	testkit.Check(w.t, w.image(id).ClearMarks(block.Sequence(m.next), kinds))
-	m.sums.checkpoint(true)
 }
 
 func (w *world) grow(id block.VolumeID, size int64) {
@@ -689,7 +642,9 @@ func TestPowerCutAtEveryOperation(t *testing.T) {
 				w.checkTorn()
 			}
 			everything(w)
-			w.cut()
+			if w.cut(); mode == Direct {
+				w.driver.seen.require(t, false)
+			}
 			t.Logf("%d file operations, %d power cuts", w.ops, cuts)
 		})
 	}
@@ -698,6 +653,7 @@ func TestPowerCutAtEveryOperation(t *testing.T) {
 // everything performs each mutating operation, in each order that matters.
 func everything(w *world) {
 	const K, E = 1 << 10, extent
+	rng := rand.New(rand.NewPCG(1, 1))
 	w.init()
 	w.open()
 	w.create(volA, 2*E)
@@ -727,6 +683,7 @@ func everything(w *world) {
 	w.seal(volA, 2)                                     // a new primary
 	w.write(volA, block.OpWrite, false, 0, 4*K)         //
 	w.sync(volA)                                        //
+	w.writeConcurrently(rng, volA, 0, 32*K)             // several writers
 	w.delete(volB)                                      //
 	w.write(volA, block.OpWrite, false, 8*K, 4*K)       //
 	w.grow(volA, 34*E)                                  // room for
@@ -772,6 +729,7 @@ func everything(w *world) {
 	w.write(volC, block.OpWrite, false, 16*E, 4*K)      //
 	w.finish()                                          //
 	w.write(volC, block.OpWrite, false, 16*E, 8*K)      // both are used
+	w.writeConcurrently(rng, volC, 16*E, 16*K)          //
 	w.seal(volD, 3)                                     //
 	w.write(volD, block.OpWrite, false, 16*E, 4*K)      //
 	w.begin(volD, volE, 1)                              // a clone of it,
@@ -793,8 +751,10 @@ func TestPowerCutRandom(t *testing.T) {
 		count = 1
 	}
 	count = number(t, "SEEDS", count) // for a soak
+	var seen paths
+	defer seen.require(t, false)
 	for seed := first; seed < first+count; seed++ {
-		if !t.Run(strconv.FormatUint(seed, 10), func(t *testing.T) { randomLives(t, seed) }) {
+		if !t.Run(strconv.FormatUint(seed, 10), func(t *testing.T) { randomLives(t, seed, &seen) }) {
 			t.Fatalf("reproduce with: SEED=%d go test ./server/image -run TestPowerCutRandom", seed)
 		}
 	}
@@ -813,10 +773,11 @@ func number(t *testing.T, name string, otherwise uint64) uint64 {
 // errCut unwinds a workload whose machine has lost power.
 var errCut = errors.New("cut")
 
-func randomLives(t *testing.T, seed uint64) {
+func randomLives(t *testing.T, seed uint64, seen *paths) {
 	rng := rand.New(rand.NewPCG(seed, 1))
 	w := newWorld(t)
-	if rng.IntN(3) == 0 {
+	w.driver.reseed(seed, seen)
+	if rng.IntN(3) > 0 {
 		w.config.Mode = Direct
 	}
 	if seed%4 != 0 {
@@ -966,11 +927,15 @@ func randomStep(w *world, rng *rand.Rand, id block.VolumeID, m *model) {
 	}
 }
 
-// writeSome applies a random mutation within an extent group.
+// writeSome applies a random mutation, or several at once, within an extent group.
 func (w *world) writeSome(rng *rand.Rand, id block.VolumeID, r block.RunIndex) {
 	op := []block.Op{block.OpWrite, block.OpWrite, block.OpWrite, block.OpTrim, block.OpZero}[rng.IntN(5)]
 	limit := min(w.vols[id].sure, int64(r+1)*16*extent) - int64(r)*16*extent
 	off := rng.Int64N(limit/sectorSize) * sectorSize
+	if rng.IntN(3) == 0 {
+		w.writeConcurrently(rng, id, int64(r)*16*extent+down(off), min(limit-down(off), 8*grain))
+		return
+	}
 	length := min(limit-off, (1+rng.Int64N(1+rng.Int64N(100)))*sectorSize)
 	w.write(id, op, rng.IntN(2) == 0, int64(r)*16*extent+off, length)
 }
