@@ -163,6 +163,8 @@ func (b labBase) Probe(r Range) (Kind, int64, error) {
 		return 0, 0, err
 	}
 	switch holes := b.holes.overlapping(r); {
+	case r.Len() <= 0:
+		return 0, 0, block.ErrInvalid
 	case len(holes) == 0:
 		return Inherited, r.End, nil
 	case holes[0].Off > r.Off:

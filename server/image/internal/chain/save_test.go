@@ -187,6 +187,23 @@ func TestSaveBatches(t *testing.T) {
 	}
 }
 
+func TestSaveOfALongChangeTakesTurns(t *testing.T) {
+	l, short := newSaveLab(t), blockAt(9*labExtent)
+	testkit.Check(t, l.save(Range{0, 2 * batchBytes}, short))
+	probes, _ := l.count("seek", baseName)
+	reads := slices.DeleteFunc(l.ops, func(op vfstest.Op) bool { return op.Kind != "read" || op.Name != baseName })
+	if reads[1].Offset != short.Off || l.advances != 3 || probes != 2 {
+		t.Fatalf("%d turns with %d probes have read %+v", l.advances, probes, reads)
+	}
+}
+
+func TestSavesInARowOverwriteZeros(t *testing.T) {
+	l, _ := mixedLab(t, smallInARow)
+	if log := &l.Layers()[0].log; log.written < log.end+minAhead {
+		t.Fatalf("the log ends at %d, and its zeros at %d", log.end, log.written)
+	}
+}
+
 // Callers that arrive during a batch share the next one. One whose blocks the first batch has saved
 // does not wait for the second.
 func TestSavesOfConcurrentCallers(t *testing.T) {
@@ -323,7 +340,10 @@ func TestSaveRepairsABlockOnlyWithItsExpectedContent(t *testing.T) {
 		testkit.Check(t, l.Save(l.base, Change{Ranges: Ranges{r}, Off: c.off, Data: c.data}))
 		b, free := NewBlocks(r)
 		testkit.Check(t, l.Layers()[0].Read(NoBase{}, b, Ranges{r}))
-		if b.Found[0].Condition != c.after || bytes.Equal(b.Data, right) != (c.after == block.Good) {
+		if c.after == block.Corrupt {
+			b.Data[100]-- // undoes the base's damage
+		}
+		if b.Found[0].Condition != c.after || !bytes.Equal(b.Data, right) {
 			t.Errorf("%s: the snapshot has %+v", name, b.Found[0])
 		}
 		free()
