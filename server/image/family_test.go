@@ -24,11 +24,10 @@ type familyRun struct {
 	before   func(vfstest.Op) error // called before each operation that changes a file, or nil
 }
 
-func eachFamilySeed(t *testing.T, seeds uint64, run func(*familyRun)) {
+func eachFamilySeed(t *testing.T, seeds uint64, run func(*familyRun)) *paths {
 	t.Parallel()
 	first := number(t, "SEED", 1)
 	var seen paths
-	defer seen.require(t, true)
 	for seed := first; seed < first+number(t, "SEEDS", seeds); seed++ {
 		passed := t.Run(strconv.FormatUint(seed, 10), func(t *testing.T) {
 			r := &familyRun{mem: labFS(t), mode: Direct, reflinks: seed%3 > 0}
@@ -57,6 +56,7 @@ func eachFamilySeed(t *testing.T, seeds uint64, run func(*familyRun)) {
 			t.Fatalf("reproduce with: SEED=%d SEEDS=1 go test ./server/image -run %s", seed, t.Name())
 		}
 	}
+	return &seen
 }
 
 func (r *familyRun) open() {
@@ -152,7 +152,7 @@ func TestFamilyModel(t *testing.T) {
 			r.faultyStep()
 			r.verifyAll()
 		}
-	})
+	}).require(t, true)
 }
 
 // Most of the time, the disk has too little room for merges, or refuses their reflinks.
@@ -165,7 +165,7 @@ func TestFamilyModelWithPostponedMerges(t *testing.T) {
 			r.faultyStep()
 			r.verifyAll()
 		}
-	})
+	}).require(t, true)
 }
 
 func TestPreallocatedFamilyModel(t *testing.T) {
@@ -175,7 +175,7 @@ func TestPreallocatedFamilyModel(t *testing.T) {
 			r.faultyStep()
 			r.verifyAll()
 		}
-	})
+	}).require(t, true)
 }
 
 func TestSnapshotsSurviveAPowerCutAtEveryOperation(t *testing.T) {
@@ -203,5 +203,5 @@ func TestSnapshotsSurviveAPowerCutAtEveryOperation(t *testing.T) {
 		for n := 0; n < 60 && !r.t.Failed(); n++ {
 			testkit.Check(r.t, r.stepWith(cut))
 		}
-	})
+	}).require(t, true)
 }
