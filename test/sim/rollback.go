@@ -164,11 +164,15 @@ func (f *faults) recoversFromRollback() bool {
 	return f.past.recent
 }
 
-// dispensable reports whether every extent group of every volume is in sync on another server.
+// dispensable reports whether every extent group of every volume is in sync on another server, and
+// is not about to be marked out there by a running takeover or because of a partition.
 func (f *faults) dispensable(s *server) bool {
+	if grantedTo(f.view().Grant(f.id)) == "granted" {
+		return false
+	}
 	elsewhere := func(id string) bool {
 		d := f.net.disk(diskID(id))
-		return d.host != s.host && !d.broken
+		return d.host != s.host && !d.broken && !f.net.route(f.primary(), d.host.server).cut
 	}
 	for id := range volumesOf(f.view()) {
 		for r := range f.view().Runs(id) {
