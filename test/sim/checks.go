@@ -84,8 +84,6 @@ func (s *server) checkpoint() {
 		}
 		s.tracef("disk %d: checkpoint", d.n)
 		d.store.Checkpoint()
-		if d.check() {
-			s.reopen(d)
-		}
+		d.reopenIfEnded()
 	}
 }

@@ -16,10 +16,9 @@ func (s *server) collect() {
 		if !d.isOpen() || s.blind || s.cell.down {
 			continue
 		}
+		d.posted.finish()
 		d.store.CollectNow(context.Background())
-		if d.check() {
-			s.reopen(d)
-		}
+		d.reopenIfEnded()
 	}
 }
 

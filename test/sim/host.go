@@ -42,17 +42,19 @@ type disk struct {
 	n       int // cluster-wide number; the second node has 10, 11, ...
 	mem     *vfstest.Mem
 	rules   vfstest.Rules
-	store   *replica.Store // nil: no process has it open
-	state   string         // the server's state directory for it
-	id      block.DiskID   // known once it was opened
-	opened  time.Duration  // time of the last open
-	ended   bool           // its instance ended: a new one is to be opened
-	missing bool           // it cannot be opened now
-	retired bool           // it is drained or broken for good, and has a successor
-	broken  bool           // it cannot be opened, even after the faults stop
-	older   bool           // its server is of a release without layout records and chained syncs
-	tears   bool           // an armed error may lose unsynced data
-	torn    bool           // that error occurred; the next open decides which data survived
+	doomed  map[vfstest.Op]error // retries that will fail
+	store   *replica.Store       // nil: no process has it open
+	posted  *postedIO            // of the last store
+	state   string               // the server's state directory for it
+	id      block.DiskID         // known once it was opened
+	opened  time.Duration        // time of the last open
+	ended   bool                 // its instance ended: a new one is to be opened
+	missing bool                 // it cannot be opened now
+	retired bool                 // it is drained or broken for good, and has a successor
+	broken  bool                 // it cannot be opened, even after the faults stop
+	older   bool                 // its server is of a release without layout records and chained syncs
+	tears   bool                 // an armed error may lose unsynced data
+	torn    bool                 // that error occurred; the next open decides which data survived
 
 	unsynced map[block.VolumeID][]*block.Request // the client writes since the last sync
 
@@ -95,7 +97,7 @@ func newHost(w *world, number int, stateDir func() string) *host {
 func (h *host) install(m model) *disk {
 	d := &disk{
 		model: m, host: h, n: 10*h.number + len(h.disks), mem: vfstest.NewMem(), state: h.stateDir(),
-		unsynced: map[block.VolumeID][]*block.Request{},
+		unsynced: map[block.VolumeID][]*block.Request{}, doomed: map[vfstest.Op]error{},
 	}
 	if err := errors.Join(d.mem.MkdirAll(diskPath), d.mem.MkdirAll(d.state)); err != nil {
 		h.failf("disk %d: %v", d.n, err)
@@ -130,10 +132,30 @@ func (d *disk) hook(op vfstest.Op) error {
 	}
 	err := d.meetBadBlocks(op)
 	if err == nil {
-		err = d.rules.Hook(op)
+		err = d.meetRules(op)
 	}
 	d.harm.misread = d.harm.misread || err != nil && op.Kind == "read"
 	return err
+}
+
+// meetRules applies the armed errors. One that fails a transfer also fails its blocking retry, which
+// would otherwise hide it.
+func (d *disk) meetRules(op vfstest.Op) error {
+	if err := d.doomed[op]; err != nil {
+		delete(d.doomed, op)
+		return err
+	}
+	err := d.rules.Hook(op)
+	if err != nil && op.Posted {
+		op.Posted = false
+		d.doomed[op] = err
+	}
+	return err
+}
+
+func (d *disk) disarm() {
+	d.rules.Clear()
+	clear(d.doomed)
 }
 
 // meetBadBlocks fails a read that touches a bad block. Overwriting the whole block repairs it.
@@ -163,13 +185,14 @@ func (d *disk) open(cluster block.ClusterID, g block.Geometry, process block.UUI
 	}
 	defer d.mem.SetCapacity(d.space().Capacity)
 	d.mem.SetCapacity(d.capacity) // the store derives its reserve from it
+	d.posted = newPostedIO(d)
 	s, err := replica.Open(replica.Config{
-		FS: vfstest.Inject(d.mem, d.hook), Paths: []string{diskPath}, StateDir: d.state, Cluster: cluster, Geometry: g,
+		FS: d.posted.queue.Inject(d.mem, d.hook), Paths: []string{diskPath}, StateDir: d.state, Cluster: cluster, Geometry: g,
 		Mode: d.host.mode, Boot: d.host.boot, Process: process, Registry: registry{d.host.server.cell}, Log: slog.New(slog.DiscardHandler),
 		Changed: func(block.DiskID) {}, Space: func() {}, Clock: promises{d.host.world}, ChecksumCache: d.host.server.switches.checksumCache,
 		Relatives: func(id block.VolumeID) []block.VolumeID { return d.host.server.cell.state.View().Relatives(id) },
 		Snapshots: adapt.LocalRegistry{View: d.host.server.cell.state.View},
-		Go:        func(task func()) { d.inBackground(time.Millisecond, task) },
+		Go:        d.posted.spawn,
 	})
 	if err != nil {
 		return err
@@ -187,14 +210,10 @@ func (d *disk) isOpen() bool { return d.store != nil && !d.ended && !d.host.dead
 
 // inBackground runs a task of the disk's store after a delay, if the disk is open then.
 func (d *disk) inBackground(delay time.Duration, task func()) {
-	owner := d.host.server
-	owner.later(delay, func() {
-		if !d.isOpen() {
-			return
-		}
-		task()
-		if !d.host.dead && d.check() {
-			owner.reopen(d)
+	d.host.server.later(delay, func() {
+		if d.isOpen() {
+			task()
+			d.reopenIfEnded()
 		}
 	})
 }
@@ -203,29 +222,30 @@ func (d *disk) inBackground(delay time.Duration, task func()) {
 // wait gets an error and retries.
 type promises struct{ *world }
 
-var errPromised = errors.New("sim: promised to another primary")
+var errWaits = errors.New("sim: the call would wait")
 
 func (p promises) Now() time.Duration { return p.now }
 
-func (promises) Wait(context.Context, time.Duration, <-chan struct{}) error { return errPromised }
+func (promises) Wait(context.Context, time.Duration, <-chan struct{}) error { return errWaits }
 
-// check finds out whether the instance has ended; the server then opens the disk again.
-func (d *disk) check() (ended bool) {
+// reopenIfEnded makes the server open the disk again if its instance has ended.
+func (d *disk) reopenIfEnded() {
 	if !d.isOpen() {
-		return false
+		return
 	}
 	r := d.store.Reports()[0]
 	if d.judgeIntegrity(r.Integrity.CorruptBlocks, r.Integrity.DamagedPages); r.Online {
-		return false
+		return
 	}
 	d.ended, d.torn = true, d.tears
 	d.host.tracef("disk %d: instance ended", d.n)
-	return true
+	d.host.server.reopen(d)
 }
 
 // close is the end of the process that had the disk open.
 func (d *disk) close() {
 	if d.store != nil {
+		d.posted.finish()
 		_ = d.store.Close() // of an ended instance: it reports why it ended
 		d.store = nil
 	}
@@ -264,7 +284,7 @@ func (d *disk) release(k kind) {
 func (h *host) calm() {
 	h.faultIn = 0
 	for _, d := range h.disks {
-		d.rules.Clear()
+		d.disarm()
 		d.tears, d.missing, d.lag = false, false, 0
 		d.roomAgain()
 		for k := range kinds {
@@ -301,6 +321,7 @@ func (h *host) powerOff() {
 	h.excuses += len(h.disks) // each may come back by itself
 	h.dead, h.off, h.faultIn, h.boot = false, true, 0, block.NewUUID()
 	for _, d := range h.disks {
+		d.interrupt("a power cut")
 		d.store, d.ended, d.torn = nil, false, false
 		d.mem = d.mem.Crash(h.rand.Uint64() | 2)
 		d.forget()
@@ -311,6 +332,7 @@ func (h *host) powerOff() {
 func (h *host) endProcess() {
 	h.dead, h.faultIn = false, 0
 	for _, d := range h.disks {
+		d.interrupt("a kill")
 		d.store, d.ended = nil, false
 		d.mem.Kill()
 		d.forget()
@@ -324,7 +346,7 @@ func (d *disk) forget() {
 			d.held[k] = []func(){}
 		}
 	}
-	d.rules.Clear()
+	d.disarm()
 	d.tears = false
 }
 

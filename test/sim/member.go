@@ -13,6 +13,7 @@ import (
 // member is the primary's handle on a replica, either local or over a link.
 type member struct {
 	*replica.Copy // of the open instance that was sealed
+	volume        block.VolumeID
 	disk          *disk
 	near          *server // where the primary runs
 	life          int     // of that process
@@ -26,7 +27,7 @@ func (v *volume) reach(id block.DiskID) *member {
 	if d == nil {
 		return nil
 	}
-	m := &member{disk: d, near: v.server, life: v.life, older: d.older}
+	m := &member{volume: v.id, disk: d, near: v.server, life: v.life, older: d.older}
 	if d.host != v.host {
 		m.link = v.net.connect(v.server, d)
 		m.link.member = m
@@ -56,12 +57,12 @@ func (m *member) asMember() primary.Member {
 	return m
 }
 
-// far is a remote replica. Like every simulated replica, it is driven by calls.
+// far is a remote replica. The simulator carries its requests over the link itself.
 type far struct{ *member }
 
 var _ primary.Poster = far{}
 
-func (far) Post(*block.IO, block.Completion) { panic("sim: nothing is posted") }
+func (far) Post(*block.IO, block.Completion) { panic("sim: nothing is posted to a link") }
 
 // KeepsLayouts reports what the link's greeting says of the server.
 func (f far) KeepsLayouts() bool { return !f.older }

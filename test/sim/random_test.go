@@ -105,7 +105,7 @@ func randomSetup(seed uint64, copies int) setup {
 	c := setup{
 		nodes: nodes, racks: oneOf(r, 0, 2, 3, 3), disks: 1 + r.IntN(3), unequal: r.IntN(4) > 0, scatter: r.IntN(3) == 0, legacy: r.IntN(6) == 0,
 		copies: copies, moves: *movesFlag, sockets: 1 + r.IntN(4), size: (1 + r.Int64N(5)) * runSize,
-		writeThrough: r.IntN(5) == 0, errorOnFull: r.IntN(5) == 0, direct: r.IntN(4) == 0,
+		writeThrough: r.IntN(5) == 0, errorOnFull: r.IntN(5) == 0, direct: r.IntN(4) < 3,
 		timeout: 1500*time.Millisecond + time.Duration(r.Int64N(int64(2*time.Second))),
 		relayed: r.IntN(4) == 0 || *relayedFlag, unchecked: r.IntN(5) == 0, tinyCache: r.IntN(3) == 0, restless: r.IntN(2) == 0,
 	}
@@ -128,6 +128,7 @@ func randomRunOn(t *testing.T, seed uint64, c setup, extra func(o *owner, end ti
 	}()
 	o := newOwner(s)
 	f := newFaults(o)
+	o.faults = f
 	end := s.now + s.between(5*time.Second, 40*time.Second)
 	o.work(end)
 	f.work(end)

@@ -116,6 +116,9 @@ func runBatches[Call any](v *volume, s stepper[Call], off int64, convert func(Ca
 	for _, original := range calls {
 		c := convert(original)
 		v.call(c.kind, c.on, func() error {
+			if c.kind == repairs {
+				memberOf(c.on).beforeChainEdit()
+			}
 			err := c.do(context.Background())
 			if err != nil || c.kind == repairs {
 				v.tracef("disk %d: call of kind %v in the repair at %d: %s", diskOf(c.on), c.kind, off, outcome(err))

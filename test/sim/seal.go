@@ -1,7 +1,6 @@
 package sim
 
 import (
-	"context"
 	"fmt"
 	"slices"
 	"time"
@@ -46,7 +45,7 @@ func (v *volume) seal(a primary.SealCopy) {
 		}
 		v.call(seals, m, func() (err error) {
 			a.Seal.Layouts = !m.older
-			sealed, err = m.Seal(context.Background(), a.Seal)
+			sealed, err = m.seal(a.Seal)
 			delete(v.net.ledger(v.id).records, m.disk)
 			v.tracef("disk %d: seal at %d: %s, unflushed %t, lost %v", m.disk.n, g, outcome(err), sealed.Unflushed, sealed.Lost)
 			return err

@@ -35,10 +35,16 @@ func TestEveryStateIsMet(t *testing.T) {
 	if *seedFlag != 0 {
 		t.Skip("it takes a minute: run make sim")
 	}
+	meetAll(t, rows, 2000, func(t *testing.T, seed uint64) *sim { return randomRun(t, seed, 3) })
+}
+
+// meetAll runs the seeds from 1 to at most limit, until they have met all rows.
+func meetAll(t *testing.T, rows []string, limit uint64, run func(*testing.T, uint64) *sim) {
+	t.Helper()
 	met := map[string]int{}
-	for seed := uint64(1); seed <= 2000 && !t.Failed() && len(missing(met)) > 0; seed++ {
+	for seed := uint64(1); seed <= limit && !t.Failed() && len(missing(rows, met)) > 0; seed++ {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
-			for row, n := range randomRun(t, seed, 3).transitions {
+			for row, n := range run(t, seed).transitions {
 				met[row] += n
 			}
 		})
@@ -46,11 +52,11 @@ func TestEveryStateIsMet(t *testing.T) {
 	for _, row := range slices.Sorted(maps.Keys(met)) {
 		t.Logf("%8d  %s", met[row], row)
 	}
-	if rest := missing(met); len(rest) > 0 {
+	if rest := missing(rows, met); len(rest) > 0 {
 		t.Errorf("never met: %q", rest)
 	}
 }
 
-func missing(met map[string]int) []string {
+func missing(rows []string, met map[string]int) []string {
 	return slices.DeleteFunc(slices.Clone(rows), func(row string) bool { return met[row] > 0 })
 }

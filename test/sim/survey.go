@@ -31,6 +31,7 @@ func (d relationDriver) Call(cp *primary.Copy, do func(context.Context) error, t
 		if memberOf(m).older {
 			return block.ErrUnsupported
 		}
+		memberOf(m).beforeChainEdit()
 		err := do(context.Background())
 		d.count("comparison")
 		d.tracef("disk %d: comparison for snapshot %.8s: %s", diskOf(m), d.id, outcome(err))

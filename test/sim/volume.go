@@ -142,161 +142,6 @@ func (v *volume) setAlarm() {
 	v.later(v.alarmAt-v.now, v.pump)
 }
 
-// call makes one call on a replica. It takes effect once after a delay, and is answered after
-// another. If the process ends in between, the effect stays but no answer comes. If the link
-// breaks, the answer is an error.
-func (v *volume) call(k kind, on primary.Member, effect func() error, answer func(error)) {
-	begin := v.prepare(k, on, effect, answer)
-	memberOf(on).there(v.delay(k), begin)
-}
-
-// prepare returns the part of a call that runs on the replica's node.
-func (v *volume) prepare(k kind, on primary.Member, effect func() error, answer func(error)) (begin func()) {
-	m := memberOf(on)
-	d, owner := m.disk, m.disk.host.server
-	life := owner.life
-	answer = m.expect(answer)
-	begin = func() {
-		d.do(k, func() {
-			if owner.life != life || d.host.dead {
-				return
-			}
-			err := effect()
-			if errors.Is(err, errPromised) { // a seal that waits
-				owner.later(10*time.Millisecond, begin)
-				return
-			}
-			if d.host.dead { // a fault struck mid-call, so the outcome is never reported
-				return
-			}
-			if d.check() {
-				owner.reopen(d)
-			}
-			m.here(v.delay(k), func() { answer(err) })
-		})
-	}
-	return begin
-}
-
-// ask is a call that waits for no disk.
-func (v *volume) ask(on primary.Member, effect func() error, answer func(error)) {
-	m := memberOf(on)
-	owner := m.disk.host.server
-	life := owner.life
-	answer = m.expect(answer)
-	m.there(v.between(0, 100*time.Microsecond), func() {
-		if owner.life == life && !m.disk.host.dead {
-			err := effect()
-			m.here(0, func() { answer(err) })
-		}
-	})
-}
-
-// delay returns half of an operation's duration. A sync may take effect at once, so it does not
-// cover writes made while it runs.
-func (v *volume) delay(k kind) time.Duration {
-	switch k {
-	case reads, writes:
-		if v.chance(2) {
-			return v.between(0, 100*time.Millisecond)
-		}
-		return v.between(0, 500*time.Microsecond)
-	case syncs:
-		if v.chance(50) {
-			return 0
-		}
-		return v.between(0, 8*time.Millisecond)
-	}
-	return v.between(100*time.Microsecond, 5*time.Millisecond)
-}
-
-// run executes an operation that the core started.
-func (v *volume) run(op *primary.Op) {
-	if op.Req.Op == block.OpRead && op.Req.Data == nil {
-		op.Req.Data = make([]byte, op.Req.Length)
-	}
-	for i := range op.IOs {
-		io := &op.IOs[i]
-		if op.Req.Op == block.OpRead {
-			io.Data = op.Req.Data[io.Offset-op.Req.Offset:][:io.Length]
-			continue
-		}
-		if err := io.Member.Reserve(&io.IO); err != nil {
-			for j := range i {
-				op.IOs[j].Member.Release(&op.IOs[j].IO)
-			}
-			io.Err, op.Undone = err, true
-			for j := range op.IOs {
-				v.failed = append(v.failed, &op.IOs[j])
-			}
-			return
-		}
-	}
-	for i := range op.IOs {
-		v.runIO(&op.IOs[i])
-	}
-}
-
-func (v *volume) runIO(io *primary.IO) {
-	done := func(err error) {
-		io.Err = err
-		v.event(func(c *primary.Core) { c.Finished(io) })
-	}
-	switch {
-	case io.Copy == nil: // unallocated: zeros
-		v.later(0, func() { done(nil) })
-	case io.Op == block.OpRead:
-		v.read(io, done)
-	default:
-		if drag := io.Request().Req.Slot.(*conn).drag; drag > 0 {
-			v.later(drag, func() { v.write(io, done) })
-			return
-		}
-		v.write(io, done)
-	}
-}
-
-// read uses a private buffer, because data may arrive after the link broke and the request ended.
-func (v *volume) read(io *primary.IO, done func(error)) {
-	v.noteStranded(io)
-	m, r := io.Member, io.IO
-	p := make([]byte, r.Length)
-	v.call(reads, m, func() error { return m.Read(r.Generation, p, r.Offset) }, func(err error) {
-		copy(io.Data, p)
-		done(err)
-	})
-}
-
-// write sends a copy of the operation, since it may take effect after its request was answered.
-func (v *volume) write(io *primary.IO, done func(error)) {
-	m, w, r := io.Member, io.IO, io.Request().Req
-	var chained func()
-	if io.Chained = io.EarlySync && memberOf(m).chains(w.Sequence); io.Chained {
-		chained = v.prepareSync(io.Copy)
-	}
-	v.call(writes, m, func() error {
-		err := m.Write(&w)
-		v.effects++
-		v.noteWrite(m, r, err)
-		v.tracef("disk %d: %s [%d, +%d) seq %d: %s", diskOf(m), w.Op, w.Offset, w.Length, w.Sequence, outcome(err))
-		if chained != nil {
-			v.count("sync: chained")
-			memberOf(m).disk.host.server.later(v.delay(syncs), chained)
-		}
-		return err
-	}, done)
-}
-
-func (v *volume) prepareSync(cp *primary.Copy) (begin func()) {
-	m := cp.Member
-	return v.prepare(syncs, m, func() error {
-		err := m.Sync(context.Background(), v.core.Generation())
-		v.noteSync(m, err)
-		v.tracef("disk %d: sync: %s", diskOf(m), outcome(err))
-		return err
-	}, func(err error) { v.event(func(c *primary.Core) { c.Synced(cp, err) }) })
-}
-
 // do carries out an action.
 func (v *volume) do(a primary.Action) {
 	ctx, g := context.Background(), v.core.Generation()
@@ -324,6 +169,7 @@ func (v *volume) do(a primary.Action) {
 	case primary.RestoreRuns:
 		m := a.Copy.Member
 		v.call(births, m, func() error {
+			memberOf(m).disk.posted.finish()
 			err := m.Restore(ctx, g, a.Runs)
 			v.noteErased(m, err, a.Runs...)
 			v.tracef("disk %d: restore %v: %s", diskOf(m), a.Runs, outcome(err))
@@ -332,6 +178,7 @@ func (v *volume) do(a primary.Action) {
 	case primary.ArriveRun:
 		m := a.Copy.Member
 		v.call(births, m, func() error {
+			memberOf(m).disk.posted.finish()
 			err := m.Arrive(ctx, g, []block.RunIndex{a.Run})
 			v.noteErased(m, err, a.Run)
 			v.tracef("disk %d: run %d arrives: %s", diskOf(m), a.Run, outcome(err))
@@ -340,6 +187,7 @@ func (v *volume) do(a primary.Action) {
 	case primary.SettleRuns:
 		m := a.Copy.Member
 		v.call(births, m, func() error {
+			memberOf(m).disk.posted.finish()
 			err := m.Settle(ctx, g, a.Here, a.Gone)
 			v.noteErased(m, err, a.Gone...)
 			v.tracef("disk %d: runs %v are here, %v are gone: %s", diskOf(m), a.Here, a.Gone, outcome(err))

@@ -9,6 +9,7 @@ import (
 
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/primary"
+	"github.com/gabion-storage/gabion/server/vfs"
 )
 
 // stallLimit is how long the server's reader may stall before it closes its connection unparsed.
@@ -270,7 +271,7 @@ func (c *conn) send(k *call) {
 	k.conn, k.sent, k.tentative = c, k.sent+1, false
 	r := &block.Request{Op: k.op, FUA: k.fua, NoHole: k.noHole, Offset: k.off, Length: k.length, Cookie: k.cookie, Slot: c}
 	if k.op == block.OpWrite {
-		r.Data = make([]byte, k.length)
+		r.Data = vfs.AlignedBuffer(int(k.length))
 		k.write.Fill(r.Data)
 	}
 	c.tracef("dev: conn %d sends %s", c.n, k)

@@ -19,7 +19,8 @@ type owner struct {
 	homes      int       // how often it moved
 	moving     bool
 
-	made []*sim // snapshots and clones, including deleted ones
+	faults *faults // of its run, if it is a random one
+	made   []*sim  // snapshots and clones, including deleted ones
 
 	ghost *device // an optional read-only connection of the session that never changes server
 

@@ -1,0 +1,202 @@
+package sim
+
+import (
+	"context"
+	"errors"
+	"time"
+
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/primary"
+	"github.com/gabion-storage/gabion/server/vfs"
+)
+
+// The driver's calls on replicas, and the reads, writes and syncs of clients.
+
+// call makes one call on a replica. It takes effect once after a delay, and is answered after
+// another. If the process ends in between, the effect stays but no answer comes. If the link
+// breaks, the answer is an error.
+func (v *volume) call(k kind, on primary.Member, effect func() error, answer func(error)) {
+	begin := v.prepare(k, on, effect, answer)
+	memberOf(on).there(v.delay(k), begin)
+}
+
+// prepare returns the part of a call that runs on the replica's node.
+func (v *volume) prepare(k kind, on primary.Member, effect func() error, answer func(error)) (begin func()) {
+	m := memberOf(on)
+	return v.blocking(k, m, effect, m.expect(answer))
+}
+
+// blocking returns a call that takes effect atomically, once the disk lets it.
+func (v *volume) blocking(k kind, m *member, effect func() error, answer func(error)) (begin func()) {
+	d, owner := m.disk, m.disk.host.server
+	life := owner.life
+	begin = func() {
+		d.do(k, func() {
+			if owner.life != life || d.host.dead {
+				return
+			}
+			err := effect()
+			if errors.Is(err, errWaits) { // a seal that waits
+				owner.later(10*time.Millisecond, begin)
+				return
+			}
+			d.reopenIfEnded()
+			v.reply(k, m, err, answer)
+		})
+	}
+	return begin
+}
+
+// reply sends a call's result to the primary, unless a fault struck in the middle of the call.
+func (v *volume) reply(k kind, m *member, err error, answer func(error)) {
+	if !m.disk.host.dead {
+		m.here(v.delay(k), func() { answer(err) })
+	}
+}
+
+// transfer is call for a client's read or write. The replica posts it if it can, and otherwise
+// executes it. In both cases, ended then runs on the replica's node.
+func (v *volume) transfer(k kind, m *member, io *block.IO, ended, answer func(error)) {
+	h := m.disk.host
+	life := h.server.life
+	answer = m.expect(answer)
+	execute := v.blocking(k, m, func() (err error) {
+		if k == reads {
+			err = m.Read(io.Generation, io.Data, io.Offset)
+		} else {
+			err = m.Write(io)
+		}
+		ended(err)
+		return err
+	}, answer)
+	completed := func(err error) {
+		ended(err)
+		v.reply(k, m, err, answer)
+	}
+	m.there(v.delay(k), func() {
+		if h.server.life != life || h.dead || !m.post(io, completed) {
+			execute()
+		}
+	})
+}
+
+// ask is a call that waits for no disk.
+func (v *volume) ask(on primary.Member, effect func() error, answer func(error)) {
+	m := memberOf(on)
+	owner := m.disk.host.server
+	life := owner.life
+	answer = m.expect(answer)
+	m.there(v.between(0, 100*time.Microsecond), func() {
+		if owner.life == life && !m.disk.host.dead {
+			err := effect()
+			m.here(0, func() { answer(err) })
+		}
+	})
+}
+
+// delay returns half of an operation's duration. A sync may take effect at once, so it does not
+// cover writes made while it runs.
+func (v *volume) delay(k kind) time.Duration {
+	switch k {
+	case reads, writes:
+		if v.chance(2) {
+			return v.between(0, 100*time.Millisecond)
+		}
+		return v.between(0, 500*time.Microsecond)
+	case syncs:
+		if v.chance(50) {
+			return 0
+		}
+		return v.between(0, 8*time.Millisecond)
+	}
+	return v.between(100*time.Microsecond, 5*time.Millisecond)
+}
+
+// run executes an operation that the core started.
+func (v *volume) run(op *primary.Op) {
+	if op.Req.Op == block.OpRead && op.Req.Data == nil {
+		op.Req.Data = make([]byte, op.Req.Length)
+	}
+	for i := range op.IOs {
+		io := &op.IOs[i]
+		if op.Req.Op == block.OpRead {
+			io.Data = op.Req.Data[io.Offset-op.Req.Offset:][:io.Length]
+			continue
+		}
+		if err := io.Member.Reserve(&io.IO); err != nil {
+			for j := range i {
+				op.IOs[j].Member.Release(&op.IOs[j].IO)
+			}
+			io.Err, op.Undone = err, true
+			for j := range op.IOs {
+				v.failed = append(v.failed, &op.IOs[j])
+			}
+			return
+		}
+	}
+	for i := range op.IOs {
+		v.runIO(&op.IOs[i])
+	}
+}
+
+func (v *volume) runIO(io *primary.IO) {
+	done := func(err error) {
+		io.Err = err
+		v.event(func(c *primary.Core) { c.Finished(io) })
+	}
+	switch {
+	case io.Copy == nil: // unallocated: zeros
+		v.later(0, func() { done(nil) })
+	case io.Op == block.OpRead:
+		v.read(io, done)
+	default:
+		if drag := io.Request().Req.Slot.(*conn).drag; drag > 0 {
+			v.later(drag, func() { v.write(io, done) })
+			return
+		}
+		v.write(io, done)
+	}
+}
+
+// read uses a private buffer, because data may arrive after the link broke and the request ended.
+func (v *volume) read(io *primary.IO, done func(error)) {
+	v.noteStranded(io)
+	m, r, header := memberOf(io.Member), io.IO, 0
+	if m.link == nil {
+		header = 16 // the data follows an NBD reply header, so it is not aligned
+	}
+	r.Data = vfs.AlignedBuffer(header + int(r.Length))[header:]
+	v.transfer(reads, m, &r, func(error) {}, func(err error) {
+		copy(io.Data, r.Data)
+		done(err)
+	})
+}
+
+// write sends a copy of the operation, since it may take effect after its request was answered.
+func (v *volume) write(io *primary.IO, done func(error)) {
+	m, w, r := io.Member, io.IO, io.Request().Req
+	var chained func()
+	if io.Chained = io.EarlySync && memberOf(m).chains(w.Sequence); io.Chained {
+		chained = v.prepareSync(io.Copy)
+	}
+	v.transfer(writes, memberOf(m), &w, func(err error) {
+		v.effects++
+		v.noteWrite(m, r, err)
+		v.tracef("disk %d: %s [%d, +%d) seq %d: %s", diskOf(m), w.Op, w.Offset, w.Length, w.Sequence, outcome(err))
+		if chained != nil {
+			v.count("sync: chained")
+			memberOf(m).disk.host.server.later(v.delay(syncs), chained)
+		}
+	}, done)
+}
+
+func (v *volume) prepareSync(cp *primary.Copy) (begin func()) {
+	m := cp.Member
+	return v.prepare(syncs, m, func() error {
+		memberOf(m).disk.posted.meet(v.id, "a sync")
+		err := m.Sync(context.Background(), v.core.Generation())
+		v.noteSync(m, err)
+		v.tracef("disk %d: sync: %s", diskOf(m), outcome(err))
+		return err
+	}, func(err error) { v.event(func(c *primary.Core) { c.Synced(cp, err) }) })
+}
