@@ -60,7 +60,7 @@ func (i *Image) checkpoint(which selection) error {
 			return err
 		}
 	}
-	if err := s.flush(s.cached(func(p *cachedPage) bool { return p.dirty || p.writing })); err != nil {
+	if err := s.flushAll(); err != nil {
 		return err
 	}
 	if x.noteStored(plan) {

@@ -140,8 +140,10 @@ func (l *logged) adopt(from *Image, m *block.ChangeMap) error {
 	}
 	for r := range whole.Split(l.image.index.geometry.ExtentSize) {
 		err := l.edit(func(b chain.Base) error {
-			if err := l.prepareAdoption(b, from.logged.layer, r); err != nil {
-				return err
+			if b, ok := b.(base); ok { // other edits load these pages by reading the blocks
+				if err := b.image.touchUncertain(b.image.index.geometry.Extent(r.Off)); err != nil {
+					return err
+				}
 			}
 			missing, err := l.layer.Adopt(b, from.logged.layer, chain.Ranges{r}.Without(changed))
 			mark(m, missing, block.AssumeChanged)

@@ -267,6 +267,10 @@ func (s *sums) flush(numbers []int64) error {
 	return nil
 }
 
+func (s *sums) flushAll() error {
+	return s.flush(s.cached(func(p *cachedPage) bool { return p.dirty || p.writing }))
+}
+
 // sync makes the written pages durable.
 func (s *sums) sync() error {
 	s.syncs.Lock()

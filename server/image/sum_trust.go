@@ -57,10 +57,20 @@ func (i *Image) openTrust(c *chain.Chain) {
 		c.SetTrusted(c.Newest())
 		return
 	}
-	c.SetTrusted(min(x.header.pairing.trusted, c.Newest())) // a crash frees the numbers of new layers
+	if c.AwaitsBaseSync() { // the last close has dropped pages that an edit relies on
+		c.SetTrusted(0)
+		return
+	}
 	x.witnesses = findWitnesses(c, x.header, func(id block.VolumeID) (vfs.Dir, error) {
 		return i.disk.volumes.OpenDir(id.String())
 	})
+	last := c.Newest()
+	for _, l := range c.Layers() {
+		if !slices.Contains(x.witnesses.layers, l) {
+			last = min(last, l.Number-1)
+		}
+	}
+	c.SetTrusted(last)
 }
 
 // withdrawTrust is called with mu held when the cache drops a page that a snapshot may rely on.
@@ -86,17 +96,14 @@ func (i *Image) syncWithSums() error {
 	if h != nil {
 		newest = h.chain.Newest()
 	}
-	if err := i.sync(); err != nil {
-		return err
-	}
-	if err := i.checkpoint(noRegions); err != nil {
+	if err := i.sums.flushAll(); err != nil { // first, because an uncertain page counts until it is written
 		return err
 	}
 	uncertain, dropped := x.lostPages()
-	if uncertain || h == nil || h.chain.Trusted() >= newest {
-		return nil
+	if err := i.sync(); err != nil {
+		return err
 	}
-	if err := i.sums.sync(); err != nil { // the cache may just have written the last uncertain page
+	if err := i.checkpoint(noRegions); err != nil || uncertain || h == nil {
 		return err
 	}
 	x.mu.Lock()
@@ -125,23 +132,6 @@ func (i *Image) storeTrust() error {
 		return nil
 	}
 	_, err := i.storePairing(0)
-	return err
-}
-
-// prepareAdoption stores the base's checksums of one extent, if the layer that is about to be adopted
-// there is not trusted. An adoption reads no blocks, so it would load no uncertain page.
-func (l *logged) prepareAdoption(b chain.Base, from *chain.Layer, r chain.Range) error {
-	image, ok := b.(base)
-	if !ok || from.Number <= l.history.chain.Trusted() {
-		return nil
-	}
-	if err := image.image.touchUncertain(l.image.index.geometry.Extent(r.Off)); err != nil {
-		return err
-	}
-	if err := image.Sync(); err != nil {
-		return err
-	}
-	_, err := image.image.storePairing(0) // in case a dropped page has withdrawn the trust
 	return err
 }
 

@@ -107,14 +107,48 @@ func TestCrashMakesNoNeededBlockCorrupt(t *testing.T) {
 			testkit.Check(l.t, errors.Join(l.disk.Quarantine(volB, "test"), layer.Delete()))
 			l.flushed(inherited, "n")
 		},
+		"its record is lost with the log": func(l *sumsLab) {
+			layer := takeLogged(l.t, l.Image, volB).logged.layer
+			l.flushed(inherited, "n")
+			testkit.Check(l.t, errors.Join(l.chainDir().Unlink(layer.Number.String()+".log"), l.chainDir().Sync()))
+		},
 		"an older snapshot adopts it": func(l *sumsLab) {
-			older, newer := l.emptyAndUnchecked()
+			l.arrived(".")
+			l.flushed(inherited, "n")
+			l.crash(0)
+			newer, older := takeLogged(l.t, l.Image, volC), openVerifying(l.t, l.disk, volB)
 			testkit.Check(l.t, errors.Join(older.Adopt(newer, testkit.Must(block.NewChangeMap(0, extent)), 1), older.Sync()))
 		},
 		"an older snapshot is filled with it": func(l *sumsLab) {
-			older, _ := l.emptyAndUnchecked()
-			testkit.Must(older.Fill(fillOf(inherited, blocksOf("n")), nil))
-			testkit.Check(l.t, older.Sync())
+			older := l.arrived(".")
+			l.flushed(inherited, "n")
+			l.beginSnapshot(volC)
+			fillInherited(l.t, older, "n")
+		},
+		"a resync of the volume shares it": func(l *sumsLab) {
+			older := l.arrived("n")
+			fillInherited(l.t, l.Image, "n")
+			testkit.Check(l.t, older.logged.commit())
+		},
+		"the cache drops its page": func(l *sumsLab) {
+			older := l.arrived("n")
+			testkit.Check(l.t, l.rules.Add("write head.sum * enospc"))
+			fillInherited(l.t, l.Image, "n")
+			for e := int64(1); e < 15; e++ { // more pages than the cache has
+				l.flushed(e*extent, "c")
+			}
+			l.rules.Clear()
+			testkit.Check(l.t, older.logged.commit())
+		},
+		"a close drops its page": func(l *sumsLab) {
+			l.arrived("n")
+			testkit.Check(l.t, l.rules.Add("write head.sum * enospc"))
+			fillInherited(l.t, l.Image, "n")
+			l.disk.IdleImages()
+			l.disk.IdleImages()
+			testkit.Check(l.t, l.CloseIfIdle())
+			l.rules.Clear()
+			testkit.Check(l.t, getImage(l.t, l.disk, volB).logged.commit())
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -130,15 +164,66 @@ func TestCrashMakesNoNeededBlockCorrupt(t *testing.T) {
 	}
 }
 
-// emptyAndUnchecked returns a trusted snapshot that has just arrived, and one taken after a crash.
-func (l *sumsLab) emptyAndUnchecked() (older, newer *Image) {
+// arrived returns the snapshot volB, rebuilt on this disk before the last checkpoints. It has a letter in
+// the inherited block, or nothing yet for ".".
+func (l *sumsLab) arrived(letter string) *Image {
 	testkit.Must(l.disk.CreateSnapshotImage(Description{ID: volB, Size: l.Size()}, volA, nil))
-	summedImage(l.t, l.disk, volB, l.Size())
+	i := summedImage(l.t, l.disk, volB, l.Size())
+	if letter != "." {
+		fillInherited(l.t, i, letter)
+	}
 	age(l.t, l.Image)
-	l.flushed(inherited, "n")
+	return i
+}
+
+func fillInherited(t *testing.T, i *Image, letter string) {
+	t.Helper()
+	testkit.Must(i.Fill(fillOf(inherited, blocksOf(letter)), nil))
+	testkit.Check(t, i.Sync())
+}
+
+func TestRebuiltSnapshotIsTrustedAfterACrash(t *testing.T) {
+	l := newSumsLab(t, extent)
+	l.flushed(inherited, "a")
+	l.arrived("a")
+	l.flushed(0, "b")
+	tamper(t, l.Image, inherited, blocksOf("x"))
 	l.crash(0)
-	newer = takeLogged(l.t, l.Image, volC)
-	return openVerifying(l.t, l.disk, volB), newer
+	hasCondition(t, openVerifying(t, l.disk, volB), inherited, block.Corrupt)
+}
+
+// The old content would otherwise tie with the replicas that have the write.
+func TestRebuiltSnapshotDoesNotVouchForALostWrite(t *testing.T) {
+	l := newSumsLab(t, extent)
+	l.flushed(inherited, "a")
+	age(t, l.Image)
+	testkit.Check(t, do(l.Image, put(1, inherited, blocksOf("n"))))
+	l.crash(0)
+	l.arrived("a")
+	hasCondition(t, l.Image, inherited, block.Plausible)
+}
+
+// A page that is first written during a checkpoint counts only after the next one has set its paged bit.
+func TestPageWrittenDuringASnapshotIsNotTrusted(t *testing.T) {
+	l := newSumsLab(t, extent)
+	l.flushed(inherited, "n")
+	l.mem = l.mem.Crash(0)
+	armed := false
+	l.Image = openVerifying(t, openDisk(t, vfstest.Inject(l.mem, func(op vfstest.Op) error {
+		if op.Kind != "datasync" || op.Name != sumFile || !armed {
+			return nil
+		}
+		armed = false
+		return errors.Join(l.sums.touch([]int64{0}), l.sums.flush([]int64{0}))
+	})), volA)
+	testkit.Check(t, l.sums.touch(l.index.someUncertainPages(maxUncertainPages)[1:]))
+	l.flushed(extent, "z")
+	armed = true
+	if takeLogged(t, l.Image, volB); armed {
+		t.Fatal("the snapshot did not sync the checksums")
+	}
+	l.crash(0)
+	hasCondition(t, l.Image, inherited, block.Suspect)
 }
 
 func TestVolumeWithoutChecksumsIgnoresThoseOfItsSnapshots(t *testing.T) {
@@ -169,6 +254,8 @@ func TestRebuiltSnapshotKeepsItsChecksumsBesideAVolumeWithoutAny(t *testing.T) {
 	}{
 		"volume first":                 {[]block.VolumeID{volA, volB}, true, block.Corrupt},
 		"snapshot first":               {[]block.VolumeID{volB, volA}, true, block.Corrupt},
+		"after a snapshot without":     {[]block.VolumeID{volC, volB, volA}, true, block.Corrupt},
+		"before a snapshot without":    {[]block.VolumeID{volB, volC, volA}, true, block.Corrupt},
 		"volume first, both without":   {[]block.VolumeID{volA, volB}, false, block.Unchecked},
 		"snapshot first, both without": {[]block.VolumeID{volB, volA}, false, block.Unchecked},
 	} {
@@ -176,8 +263,8 @@ func TestRebuiltSnapshotKeepsItsChecksumsBesideAVolumeWithoutAny(t *testing.T) {
 			mem := labFS(t)
 			d := openDisk(t, mem)
 			for _, id := range c.order {
-				if id == volB {
-					testkit.Must(d.CreateSnapshotImage(Description{ID: id, Size: extent}, volA, nil))
+				if id != volA {
+					testkit.Must(d.CreateSnapshotImage(Description{ID: id, Size: extent}, volA, []block.VolumeID{volB}))
 				}
 				i := newImage(t, d, id, extent)
 				testkit.Check(t, i.SetChecksums(id == volB && c.checked))

@@ -152,7 +152,7 @@ func (r *racks) checksumsSwitchedOn(t *testing.T) {
 func (r *racks) snapshotsKeepChecksums(t *testing.T) {
 	const rotten = 2 * checksumBlock
 	n1 := r.Servers[0]
-	var snapshots []*specimen
+	var sources, snapshots []*specimen
 	for _, checksums := range []string{"true", "false"} {
 		v := r.specimen(t, n1, "source-"+checksums, 2*mib, "--replicas", "1")
 		name := "snapshot-" + checksums
@@ -161,7 +161,8 @@ func (r *racks) snapshotsKeepChecksums(t *testing.T) {
 		v.corrupt(t, n1, rotten)
 		conn := connect(t, n1, v.uris)
 		testkit.Check(t, errors.Join(conn.write(0, page('n')), conn.flush()))
-		snapshots = append(snapshots, &specimen{r, name, v.model})
+		sources, snapshots = append(sources, v), append(snapshots, &specimen{r, name, slices.Clone(v.model)})
+		copy(v.model, page('n'))
 	}
 	n1.Kill()
 	ready(t, n1)
@@ -169,6 +170,11 @@ func (r *racks) snapshotsKeepChecksums(t *testing.T) {
 		s.racks = &racks{r.Cluster, testkit.Must(n1.Attach(t.Context(), s.name))}
 		s.verifyAllBut(t, n1, rotten)
 		s.scrubFinds(t, n1, rotten)
+	}
+	for _, v := range sources {
+		cli(t, n1, "volume", "set", v.name, "--checksums", "true")
+		v.scrubFinds(t, n1, rotten)
+		v.verifyAllBut(t, n1, rotten)
 	}
 }
 

@@ -185,9 +185,7 @@ func (e *edit) hold(set Ranges) (Ranges, error) {
 	if err != nil {
 		return nil, err
 	}
-	if len(held) > 0 && e.chain.Trusted() < e.chain.Newest() { // their checksums may not be durable
-		e.chain.syncBase = true
-	}
+	e.inherit(held)
 	rest := set.Without(held)
 	for part := range rest.bounds().Split(e.chain.dir.ExtentSize) {
 		if e.chain.forget(part); e.base.Drain(part) {

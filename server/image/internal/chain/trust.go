@@ -22,6 +22,20 @@ func (c *Chain) Trusted() Number { return Number(c.trusted.Load()) }
 // SetTrusted sets the result of Trusted. The base stores that number.
 func (c *Chain) SetTrusted(n Number) { c.trusted.Store(uint32(n)) }
 
+// AwaitsBaseSync reports whether an edit relies on data or checksums that may not be durable.
+func (c *Chain) AwaitsBaseSync() bool {
+	defer c.takeTurn()()
+	return c.syncBase
+}
+
+// inherit notes that a snapshot may come to read blocks that another layer already needs. If that
+// layer is not trusted, their checksums may not be durable.
+func (e *edit) inherit(set Ranges) {
+	if len(set) > 0 && e.chain.Trusted() < e.chain.Newest() {
+		e.chain.syncBase = true
+	}
+}
+
 // Unchanged returns the parts of a range that one of some layers certainly reads from the base. It
 // waits for no lock, so the base may call it during a save or an edit.
 func (c *Chain) Unchanged(r Range, readers []*Layer) (Ranges, error) {
@@ -63,12 +77,24 @@ func (v *version) confirms(other Blocks, off int64) bool {
 	return found.Condition == block.Good && v.pieces.at(off).Kind == Stored && v.equal(other, off)
 }
 
-// planInheritance keeps the checksum of a block that a snapshot will read from the base instead.
-func (e *edit) planInheritance(own, base Blocks, off int64) {
-	_, known := own.At(off)
-	if _, found := base.At(off); known.Condition == block.Good && found.Condition == block.Unchecked {
+// keepChecksum makes an unchecked block good if it takes the place of an equal good one. It leaves a
+// plausible block alone: that may be a lost write, which must not outvote other replicas.
+func (e *edit) keepChecksum(replaced, shared Blocks, place Piece, off int64) {
+	_, known := replaced.At(off)
+	switch _, found := shared.At(off); {
+	case known.Condition != block.Good || found.Condition != block.Unchecked:
+	case place.Kind == Stored:
+		e.markGood(place)
+	default:
 		e.vouched = append(e.vouched, block.Verdict{Kind: block.Vouch, Offset: off, Sum: found.Sum})
 	}
+}
+
+// markGood changes the condition of a Stored record.
+func (e *edit) markGood(p Piece) {
+	p.condition = block.Good
+	p.layer.put(entries{p.entry})
+	e.chain.noteEdit(p.Range)
 }
 
 // vouch gives the base the checksums of blocks in ascending order, and reports whether it took them.

@@ -57,9 +57,7 @@ func (e *edit) confirm(places pieces, b Blocks, verdicts []block.Verdict) (confi
 			confirmed.Add(blockAt(v.Offset))
 		case v.Kind != block.Vouch || v.Sum != found.Sum || found.Condition.Bad():
 		case p.Kind == Stored:
-			p.condition = block.Good
-			p.layer.put(entries{p.entry})
-			e.chain.noteEdit(p.Range)
+			e.markGood(p)
 			confirmed.Add(p.Range)
 		case p.Kind == Inherited:
 			forBase = append(forBase, v)

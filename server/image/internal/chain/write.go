@@ -181,9 +181,7 @@ func (w *write) decide(off int64) {
 	}
 	switch {
 	case w.inherited.equal(w.next, off):
-		if inBase(w.inherited.pieces.at(off)) {
-			w.planInheritance(w.next, w.inherited.Blocks, off)
-		}
+		w.keepChecksum(w.next, w.inherited.Blocks, w.inherited.pieces.at(off), off)
 		if current == &w.own {
 			w.planRemoval(l, blockAt(off))
 		}
@@ -195,6 +193,8 @@ func (w *write) decide(off int64) {
 		}
 		w.planBlock(l, w.next, off)
 		w.stored.Add(blockAt(off))
+	default:
+		w.keepChecksum(w.next, w.own.Blocks, w.own.pieces.at(off), off)
 	}
 	if w.older.equal(w.next, off) {
 		w.planRemoval(w.older.pieces.at(off).layer, blockAt(off))
@@ -230,7 +230,7 @@ func (c *Chain) Share(base Base, r Range, sums []uint32) error {
 		for off := range held.Blocks {
 			if logged.equal(live, off) {
 				e.planRemoval(found.at(off).layer, blockAt(off))
-				e.planInheritance(logged, live, off)
+				e.keepChecksum(logged, live, Piece{}, off)
 			}
 		}
 		return e.apply()
@@ -269,6 +269,7 @@ func (e *edit) adoptInPlace(from *Layer, set Ranges) (rest Ranges, err error) {
 		return nil, err
 	}
 	same := between.where(inBase)
+	e.inherit(same)
 	e.setMask(same, Inherited)
 	return set.Without(same).Without(masked), e.mask(masked)
 }
