@@ -14,6 +14,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/testkit/loopdisk"
 	"github.com/gabion-storage/gabion/nbd/client"
 	"github.com/gabion-storage/gabion/test/cluster"
+	"github.com/gabion-storage/gabion/test/internal/rig"
 	"github.com/gabion-storage/gabion/test/vm/host"
 )
 
@@ -164,6 +165,33 @@ func TestPowerOfPrimary(t *testing.T) {
 	testkit.Check(t, c.Flush())
 	m.open(t, emulated)
 	r.identical(t)
+}
+
+// All machines lose power while they save a snapshot's blocks, take a snapshot, or delete one. Every
+// acknowledged snapshot then has exactly the content that its volume had. One volume has its only
+// replica in the VM, so that no repair can hide a loss.
+func TestPowerWithSnapshots(t *testing.T) {
+	root, kernel := kernels(t)
+	if !ownNetwork(t) {
+		return
+	}
+	random, m := seeded(t), newMachines(t, root, kernel)
+	c := rig.Start(t, partitionable(ownLogDisk(t), ownLogDisk(t), m.in(t, "n3", cluster.Options{})))
+	c.AwaitVoters(t)
+	p := &snapshotCuts{Cluster: c, emulated: c.Servers[2], random: random}
+	p.addVolume(t, "replicated", c.Servers...)
+	p.addVolume(t, "single", p.emulated)
+	for range scaled(1, 5) {
+		p.cutWhileSaving(t)
+		p.cutAfterTaking(t)
+		p.cutWhileTaking(t)
+		p.cutWhileDeleting(t)
+	}
+	if found := eventsOf(t, c.Servers[0], "BlocksRepaired", "BlocksLost"); len(found) > 0 {
+		t.Errorf("power cuts damaged data: %v", found)
+	}
+	m.open(t, p.emulated)
+	p.verifyDisks(t)
 }
 
 // calmly sends a few requests at a time until the returned function is called, which returns the
