@@ -1,0 +1,211 @@
+package image
+
+import (
+	"errors"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/gabion-storage/gabion/internal/testkit"
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/chain"
+	"github.com/gabion-storage/gabion/server/vfs/vfstest"
+)
+
+// savingLab has "aaaa" in volA and in its snapshot volB. Nothing has been saved.
+func savingLab(t *testing.T) *sumsLab {
+	l := newSumsLab(t, extent)
+	testkit.Check(t, do(l.Image, put(1, 0, blocksOf("aaaa"))))
+	takeLogged(t, l.Image, volB)
+	age(t, l.Image)
+	return l
+}
+
+func TestBaseSavesBeforeAVerdict(t *testing.T) {
+	right, other := blockSum(blocksOf("a")), blockSum(blocksOf("x"))
+	for name, c := range map[string]struct {
+		stored sumState
+		kind   block.VerdictKind
+		sum    uint32
+		saves  bool
+	}{
+		"vouch for the trusted checksum":   {trusted, block.Vouch, right, false},
+		"vouch against a trusted one":      {trusted, block.Vouch, other, true},
+		"vouch for the uncertain checksum": {uncertain, block.Vouch, right, false},
+		"vouch against an uncertain one":   {uncertain, block.Vouch, other, true},
+		"vouch after an interrupted write": {interrupted, block.Vouch, other, false},
+		"condemn with the trusted one":     {trusted, block.Condemn, right, false},
+		"condemn with an uncertain one":    {uncertain, block.Condemn, right, true},
+		"condemn without a checksum":       {trusted, block.CondemnBlind, right, true},
+	} {
+		for _, full := range []bool{false, true} {
+			l := savingLab(t)
+			testkit.Check(t, l.sums.each(0, grain, false, func(p *cachedPage) error {
+				p.locked(func() { p.put(0, entry{right, c.stored}) })
+				return nil
+			}))
+			if full {
+				testkit.Check(t, l.rules.Add("write *.log * enospc"))
+			}
+			err := verdict(l.Image, c.kind, 0, c.sum)
+			if saved := !l.mustSave(0, grain); saved != (c.saves && !full) || (err != nil) != (c.saves && full) {
+				t.Errorf("%s, full %v: saved %v: %v", name, full, saved, err)
+			}
+		}
+	}
+}
+
+func TestBaseSavesOnlyWhatAFillChanges(t *testing.T) {
+	k := newKin(t, false, extent)
+	k.write(volA, 0, 8*grain)
+	k.snapshot(volB)
+	k.write(volA, 7*grain, grain) // creates the journal
+	k.content[volA][grain]++
+	k.content[volA][3*grain]++
+	k.written.Store(0)
+	testkit.Must(k.image(volA).Fill(fillOf(0, k.content[volA][:6*grain]), nil))
+	if blocks := k.written.Load() / grain; blocks != 6 {
+		t.Errorf("it wrote %d blocks, want two each for the image, the log and the journal", blocks)
+	}
+	k.check(volA, volB)
+}
+
+// Unlike EIO, the errors here do not mean that a file is damaged.
+func TestBaseSavesAreNotSkippedAfterAFailedRead(t *testing.T) {
+	l := savingLab(t)
+	testkit.Check(t, errors.Join(do(l.Image, put(1, grain, blocksOf("b"))), l.disk.Close()))
+	l.crash(1)
+	testkit.Check(t, l.rules.Add("read head.sum #1 enospc"))
+	want(t, verdict(l.Image, block.Vouch, 0, blockSum(blocksOf("x"))), block.ErrNoSpace)
+	if testkit.Check(t, l.rules.Add("read * * enospc")); !l.mustSave(0, grain) {
+		t.Fatal("an unreadable index counts as a saved block")
+	}
+}
+
+func TestBaseSavesTheLossOfAnExtent(t *testing.T) {
+	l := savingLab(t)
+	testkit.Check(t, errors.Join(l.disk.Close(), testkit.Must(l.dir().Open(imageFile, 0)).Truncate(grain)))
+	l.crash(1)
+	testkit.Check(t, l.Restore(1, runs(0)))
+	if bad := badBlocks(t, openVerifying(t, l.disk, volB), "aaaa"); len(bad) != 4 {
+		t.Fatalf("only the blocks %v are lost", bad)
+	}
+}
+
+func TestBaseSavesOnlyBlankExtentsBeforeTheyLeave(t *testing.T) {
+	l := newSumsLab(t, extent)
+	snapshot := takeLogged(t, l.Image, volB)
+	testkit.Check(t, l.rules.Add("write *.log * enospc"))
+	want(t, l.Settle(1, nil, runs(0)), block.ErrNoSpace)
+	l.rules.Clear()
+	testkit.Check(t, l.Settle(1, nil, runs(0)))
+	isAll(t, get(t, snapshot, 0, 2*extent), 0)
+
+	l = savingLab(t)
+	want(t, l.preserveBlank(runs(9)), block.ErrInvalid)
+	if testkit.Check(t, l.Settle(1, nil, runs(0))); !l.mustSave(0, grain) {
+		t.Fatal("a written extent was copied")
+	}
+}
+
+func TestBaseSavesForATrim(t *testing.T) {
+	const size = 2 * trimStep
+	for name, c := range map[string]struct {
+		prepare func(*kin)
+		full    bool
+		failing string // a kind of operation, which fails once
+		err     error
+	}{
+		"room":           {},
+		"full":           {full: true, err: block.ErrNoSpace},
+		"failed search":  {failing: "seek", err: block.ErrIO},
+		"failed reflink": {failing: "clone", err: block.ErrIO},
+		"failed punch":   {failing: "punch", err: block.ErrIO},
+		"full, but only holes": {full: true, prepare: func(k *kin) {
+			k.trim(volA, 0, size)
+			k.snapshot(volC)
+		}},
+		"full, but saved before a restart": {full: true, prepare: func(k *kin) {
+			k.write(volA, 0, extent)
+			k.trim(volA, extent, size-extent)
+			testkit.Check(k.t, k.disk.Close())
+			k.open()
+		}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			k := newKin(t, true, size)
+			k.write(volA, 0, extent)
+			if k.snapshot(volB); c.prepare != nil {
+				c.prepare(k)
+			}
+			if c.full {
+				k.disk.space.reserve = 4 * trimStep
+				k.mem.SetCapacity(k.stored() + trimStep/2)
+				testkit.Must(k.disk.Usage())
+			}
+			k.hook = func(op vfstest.Op) error {
+				if op.Kind != c.failing {
+					return nil
+				}
+				k.hook = nil
+				return block.ErrIO
+			}
+			if want(t, do(k.image(volA), erase(block.OpTrim, false, 0, size)), c.err); !errors.Is(c.err, block.ErrIO) {
+				k.check(volB)
+			}
+		})
+	}
+}
+
+func TestBaseSavesALongTrimInSteps(t *testing.T) {
+	for length, expected := range map[int64][]int64{
+		trimStep + minPunch:         {trimStep + minPunch},
+		trimStep + minPunch + grain: {trimStep, trimStep + minPunch + grain},
+	} {
+		k := newKin(t, false, 2*trimStep)
+		k.write(volA, 0, length)
+		k.snapshot(volB)
+		var saved []int64 // at each punch
+		k.read.Store(0)
+		k.hook = func(op vfstest.Op) error {
+			if op.Kind == "punch" && !strings.HasSuffix(op.Name, ".log") {
+				saved = append(saved, k.read.Load())
+			}
+			return nil
+		}
+		if k.trim(volA, 0, length); !slices.Equal(slices.Compact(saved), expected) {
+			t.Errorf("a trim of %d bytes freed space after saving %v", length, saved)
+		}
+		k.check(volA, volB)
+	}
+}
+
+// A trim of a preallocated image frees nothing, so it may neither borrow space nor give blocks away.
+func TestBaseSavesForATrimOfAPreallocatedImage(t *testing.T) {
+	mem := labFS(t)
+	fs, rules := inject(t, mem)
+	d := openDisk(t, fs, func(c *Config) { c.Reserve = 4 * trimStep })
+	i, trim := summedImage(t, d, volA, extent), erase(block.OpTrim, false, 0, extent)
+	testkit.Check(t, do(i, put(1, 0, fill('a', extent))))
+	snapshot := takeLogged(t, i, volB)
+	i.preallocated.Store(true)
+	testkit.Check(t, rules.Add("clone * * eio"))
+	for _, c := range []struct {
+		capacity int64
+		err      error
+	}{{4 * trimStep, block.ErrNoSpace}, {vfstest.MemCapacity, nil}} {
+		mem.SetCapacity(c.capacity)
+		testkit.Must(d.Usage())
+		want(t, do(i, trim), c.err)
+	}
+	isAll(t, get(t, snapshot, 0, extent), 'a')
+}
+
+func TestBaseSavesNothingWithoutSnapshots(t *testing.T) {
+	l := newSumsLab(t, extent)
+	testkit.Check(t, do(l.Image, put(1, 0, blocksOf("a"))))
+	testkit.Check(t, l.preserve(chain.Change{Ranges: chain.Ranges{wholeBlocks(0, grain)}}))
+	if l.mustSave(0, grain) {
+		t.Fatal("an overwrite needs space")
+	}
+}
