@@ -49,6 +49,20 @@ func (m *Manager) Examine(ids []block.VolumeID) {
 	m.queueRechecks(ids, func(id block.VolumeID) bool { return m.volumes[id] == nil && m.dormant[id] < recheckQueued })
 }
 
+// CheckReplicas is Examine for a disk that has reported bad blocks. In addition, the volumes that
+// are open ask that disk where the blocks are, and repair them. It does not block.
+func (m *Manager) CheckReplicas(disk block.DiskID, ids []block.VolumeID) {
+	m.Examine(ids)
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	for _, id := range ids {
+		if o := m.volumes[id]; o != nil && o.v != nil && !m.closed {
+			v := o.v
+			m.wg.Go(func() { v.event(func(c *Core) { c.CheckReplica(disk) }) })
+		}
+	}
+}
+
 // queueRechecks calls due with mu held.
 func (m *Manager) queueRechecks(ids []block.VolumeID, due func(block.VolumeID) bool) {
 	m.mu.Lock()

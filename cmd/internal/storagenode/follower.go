@@ -24,11 +24,12 @@ type follower struct {
 	view    func() *metadata.View
 	changed func(block.VolumeID)
 	deleted func(block.VolumeID)
-	collect func()                             // starts the disks' collectors
-	examine func([]block.VolumeID)             // opens closed volumes, to find their damaged replicas
-	tracks  func(block.VolumeID) bool          // the volume's changes matter, whatever its grant in view
-	tracked func() []block.VolumeID            // volumes with state in this process
-	granted func(disk string) []block.VolumeID // volumes on that disk whose primary is this node
+	collect func()                               // starts the disks' collectors
+	examine func([]block.VolumeID)               // opens closed volumes, to find their damaged replicas
+	check   func(block.DiskID, []block.VolumeID) // like examine; open volumes repair that disk's bad blocks
+	tracks  func(block.VolumeID) bool            // the volume's changes matter, whatever its grant in view
+	tracked func() []block.VolumeID              // volumes with state in this process
+	granted func(disk string) []block.VolumeID   // volumes on that disk whose primary is this node
 	log     *slog.Logger
 }
 
@@ -96,9 +97,7 @@ func (f *follower) event(e *metapb.Event) error {
 	if f.concerns(f.view(), id) {
 		f.changed(id)
 	}
-	if e.GetType() == snapshotsDamaged {
-		f.examineLine(id, e.GetDiskId())
-	}
+	f.followDamage(id, e)
 	// After an adoption, the collector runs only to stop reporting the volume as unknown.
 	if e.GetType() == metadata.VolumeDeleted || e.GetType() == metadata.VolumeAdopted {
 		f.deleted(id)

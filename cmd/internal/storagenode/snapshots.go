@@ -15,6 +15,9 @@ import (
 // open them. It names one of the snapshots, because their source may have been deleted.
 const snapshotsDamaged = "SnapshotsDamaged"
 
+// replicaDamaged is the same event for a volume that has its own data file.
+const replicaDamaged = "ReplicaDamaged"
+
 // reportDamagedSnapshots implements replica.Config.Damaged. It reports nothing once all the
 // snapshots are marked out on the disk.
 func (s *Server) reportDamagedSnapshots(ctx context.Context, disk block.DiskID, source block.VolumeID) error {
@@ -47,10 +50,24 @@ func mayBeInChainOf(view *metadata.View, snapshot, source block.VolumeID) bool {
 	return origin == source || view.Volume(origin) == nil && view.Family(snapshot) == view.Family(source)
 }
 
+// followDamage starts this node's repairs if an event is a disk's report of damage.
+func (f *follower) followDamage(id block.VolumeID, e *metapb.Event) {
+	if e.GetType() != snapshotsDamaged && e.GetType() != replicaDamaged {
+		return
+	}
+	switch disk, err := block.ParseUUID(e.GetDiskId()); {
+	case err != nil:
+	case e.GetType() == snapshotsDamaged:
+		f.examineLine(id, block.DiskID{UUID: disk})
+	case f.view().Grant(id).GetNode() == f.node:
+		f.check(block.DiskID{UUID: disk}, []block.VolumeID{id})
+	}
+}
+
 // examineLine examines a snapshot's source and then all its snapshots from the newest, as far as
 // they are on a disk and granted to this node. Snapshots of snapshots come last. A deleted source may
 // have been a snapshot of any relative.
-func (f *follower) examineLine(snapshot block.VolumeID, disk string) {
+func (f *follower) examineLine(snapshot block.VolumeID, disk block.DiskID) {
 	view := f.view()
 	l, newer := view.Lineage(snapshot)
 	slices.Reverse(newer)
@@ -61,7 +78,7 @@ func (f *follower) examineLine(snapshot block.VolumeID, disk string) {
 		}
 	}
 	wanted := map[block.VolumeID]bool{}
-	for _, id := range f.granted(disk) {
+	for _, id := range f.granted(disk.String()) {
 		wanted[id] = true
 	}
 	var ordered []block.VolumeID
@@ -72,4 +89,5 @@ func (f *follower) examineLine(snapshot block.VolumeID, disk string) {
 		}
 	}
 	f.examine(ordered)
+	f.check(disk, slices.DeleteFunc(slices.Clone(ordered), func(id block.VolumeID) bool { return !view.Volume(id).GetSnapshot() }))
 }

@@ -315,7 +315,7 @@ func (s *Server) startVolumes(context.Context) (err error) {
 	s.follower = &follower{
 		client: s.client, node: s.Node, view: s.machine.View, log: s.log,
 		changed: s.manager.Changed, deleted: s.traffic.Forget, collect: s.store.Collect,
-		examine: s.manager.Examine, tracks: s.manager.Tracks, tracked: s.trackedVolumes,
+		examine: s.manager.Examine, check: s.manager.CheckReplicas, tracks: s.manager.Tracks, tracked: s.trackedVolumes,
 		granted: func(disk string) []block.VolumeID { return s.machine.View().Granted(s.Node, disk) },
 	}
 	return nil

@@ -250,6 +250,7 @@ func (c *Core) Tick(now time.Duration) {
 	c.failRefused()
 	c.reportDamage()
 	c.startPatrol()
+	c.listBadBlocks()
 	c.tickStamps()
 	if c.ticks%roomPollTicks == 0 && slices.ContainsFunc(c.replicas, (*Copy).awaitsFullFlag) {
 		c.reads.want()

@@ -62,6 +62,7 @@ type Copy struct {
 	room      room
 	layout    keptLayout
 	stamp     keptStamp
+	badBlocks badBlocks
 
 	strandedFor int              // ticks for which it could neither serve nor be marked out
 	lastServed  block.Generation // in which it was last admitted, before this one
@@ -91,6 +92,7 @@ type sealState struct {
 	outdated     bool          // the replica's runs changed during the seal
 	fenced       bool          // sealed in this generation, which excludes older primaries
 	checksums    bool          // as the last seal requested
+	corrupt      bool          // the last seal failed because the replica's files are damaged
 	switching    bool          // it is being sealed again only to change that
 }
 
@@ -266,7 +268,7 @@ func (c *Core) admitting() bool {
 func (c *Core) Sealed(cp *Copy, member Member, s block.Sealed, err error) {
 	cp.busy--
 	c.audit.returned(cp)
-	cp.state, cp.seal.switching = replicaUnreachable, false
+	cp.state, cp.seal.switching, cp.seal.corrupt = replicaUnreachable, false, errors.Is(err, block.ErrCorrupt)
 	switch {
 	case errors.Is(err, block.ErrStale):
 		c.depose(err)

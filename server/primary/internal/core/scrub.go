@@ -317,6 +317,10 @@ func (c *Core) startPatrol() {
 func (c *Core) StaleListed(cp *Copy, regions []block.ExtentMarks, err error) {
 	cp.busy--
 	c.audit.returned(cp)
+	if cp.badBlocks.listing {
+		c.badBlocksListed(cp, regions, err)
+		return
+	}
 	if err != nil {
 		return
 	}

@@ -114,6 +114,9 @@ func (c *Core) diagnose() (problem, remedy string) {
 		if !cp.holdsData() || cp.problem == "" || cp.seal.switching {
 			continue
 		}
+		if cp.seal.corrupt {
+			return c.diagnoseCorrupt(cp)
+		}
 		problem = fmt.Sprintf("Disk %s is unreachable (%s): all flushes and the writes to its %s are blocked.",
 			cp.Disk, cp.problem, text.Count(cp.runs, "extent group"))
 		if c.partlyUnavailable() {
@@ -143,6 +146,17 @@ func (c *Core) diagnose() (problem, remedy string) {
 	return "", ""
 }
 
+// diagnoseCorrupt describes an in-sync replica that its disk cannot open.
+func (c *Core) diagnoseCorrupt(cp *Copy) (problem, remedy string) {
+	lastResort := "restore the volume from a backup"
+	if c.info.Snapshot {
+		lastResort = "the snapshot is lost: delete it"
+	}
+	return fmt.Sprintf("Disk %s is online, but the replica's files are damaged (%s): requests to its %s are blocked.",
+			cp.Disk, cp.problem, text.Count(cp.runs, "extent group")),
+		"If another in-sync replica is offline, bring it back; the damaged one is then rebuilt. Otherwise " + lastResort + "."
+}
+
 // degraded describes a problem that does not block clients: a replica that is out, or a failing
 // migration or clone.
 func (c *Core) degraded() (problem, remedy string) {
@@ -157,6 +171,10 @@ func (c *Core) degraded() (problem, remedy string) {
 		if cp.waitsForRoom() && cp.state == replicaSealed {
 			return fmt.Sprintf("The replica on disk %s is marked out because the disk is full.", cp.Disk),
 				"Free space on the disk, or add a disk; the replica resyncs or moves automatically."
+		}
+		if cp.seal.corrupt {
+			return fmt.Sprintf("The replica on disk %s is marked out, because its files are damaged: %s.", cp.Disk, cp.problem),
+				"It is rebuilt automatically while the in-sync replicas are online."
 		}
 		if cp.lastFailure != "" {
 			return fmt.Sprintf("The replica on disk %s is marked out, and its resync failed: %s.", cp.Disk, cp.lastFailure),
