@@ -155,7 +155,7 @@ func overwriteRemedy(vol *metapb.Volume) string {
 	case l.GetSuspended():
 		return fmt.Sprintf("If it had, run `gabion volume release %s`. %s", vol.GetId(), revert)
 	case l.GetPermanent():
-		return "The cluster is giving the volume its old content back."
+		return "The cluster is giving the volume its old content back. " + revert + " It says why if that is not possible."
 	case l.GetTarget() != "":
 		return "The cluster keeps trying to restore it. " + revert
 	}
