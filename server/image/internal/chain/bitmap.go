@@ -74,17 +74,13 @@ func (c *Chain) Needs(r Range) (bool, error) {
 	return len(needed) > 0, err
 }
 
-// durableNeeds is layers.needs for a part of one extent of the base, with an answer that holds after
-// a crash too. Called with the turn held.
-func (c *Chain) durableNeeds(base Base, list layers, r Range) (Ranges, error) {
-	needed, _, err := c.firmNeeds(list, Ranges{r})
-	if err != nil {
-		return nil, err
-	}
+// commitExtent makes the edits in the extent of a range durable, so that the blocks which are not
+// needed now are not needed after a crash either. Called with the turn held.
+func (c *Chain) commitExtent(base Base, r Range) error {
 	if c.editedAll || c.edited[c.extentAt(r.Off).Off] {
-		err = c.commit(base)
+		return c.commit(base)
 	}
-	return needed, err
+	return nil
 }
 
 // bitmapAt returns the bitmap of the extent that contains an offset, loading it if necessary.
@@ -94,7 +90,10 @@ func (b *batch) bitmapAt(off int64) (bitmap, error) {
 	if ok {
 		return loaded, nil
 	}
-	needed, err := c.durableNeeds(b.base, b.layers, extent)
+	needed, _, err := c.firmNeeds(b.layers, Ranges{extent})
+	if err == nil {
+		err = c.commitExtent(b.base, extent)
+	}
 	if err != nil {
 		return nil, err
 	}

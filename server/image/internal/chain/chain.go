@@ -28,6 +28,8 @@ type Config struct {
 	Log        *slog.Logger
 	// LargeBlocks means that the file system cannot free a single block of a log.
 	LargeBlocks bool
+	// Damaged, if set, hears of the bad blocks that a snapshot may read. It must not call the chain.
+	Damaged func(snapshot block.VolumeID, d Damage)
 }
 
 // Device is the disk's policy for errors, syncs and space.

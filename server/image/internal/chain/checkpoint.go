@@ -101,18 +101,20 @@ func (l *Layer) storeIndex() error {
 	if len(x.buffered) == 0 {
 		return nil
 	}
-	first := l.pinned + similar(x.segments[l.pinned:], x.bufferedPages(), maxInlineMerge)
-	if few := l.pinned + similar(x.segments[l.pinned:], x.bufferedPages(), maxMergeIfFull); first < few && c.dir.Device.Available() == 0 {
+	kept := max(l.pinned, afterFailing(x.segments))
+	first := kept + similar(x.segments[kept:], x.bufferedPages(), maxInlineMerge)
+	if few := kept + similar(x.segments[kept:], x.bufferedPages(), maxMergeIfFull); first < few && c.dir.Device.Available() == 0 {
 		first = few
 	}
-	merged, err := x.merge(context.Background(), c.dir, first)
-	if errors.Is(err, block.ErrNoSpace) && first < len(x.segments) { // the new entries alone may fit
+	merged, gaps, err := x.merge(context.Background(), c.dir, first)
+	if (errors.Is(err, block.ErrNoSpace) || errors.Is(err, errUnreadable)) && first < len(x.segments) { // store only the new entries
 		first = len(x.segments)
-		merged, err = x.merge(context.Background(), c.dir, first)
+		merged, gaps, err = x.merge(context.Background(), c.dir, first)
 	}
 	if err != nil {
 		return err
 	}
+	l.reportBad(gaps)
 	l.index.Store(&index{segments: slices.Concat(x.segments[:first], merged)})
 	c.dropped.files = append(c.dropped.files, filesOf(x.segments[first:])...)
 	return nil

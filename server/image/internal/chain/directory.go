@@ -79,15 +79,30 @@ func (d *directory) unlessDamage(err error) error {
 	return err
 }
 
-// readPage fills p from a file. A page that is missing or unreadable becomes zeros, which are not valid.
-func (d *directory) readPage(name string, flag vfs.Flag, p []byte, off int64) error {
-	f, err := d.open(name, flag)
-	if err == nil {
-		_, err = f.ReadAt(p, off)
-		f.release()
+// readTwice repeats a read that fails with ErrIO, so that a single error costs no metadata. It
+// returns the number of those errors, and otherwise is like unlessDamage.
+func (d *directory) readTwice(read func() error) (failures int, err error) {
+	for ; failures < 2 && err == nil; failures++ {
+		failure := read()
+		if err = d.unlessDamage(failure); !errors.Is(failure, block.ErrIO) {
+			break
+		}
 	}
-	if err != nil {
-		clear(p)
-	}
-	return d.unlessDamage(err)
+	return failures, err
+}
+
+// readPage is readTwice for a page. One that is missing or unreadable becomes zeros, which are not
+// valid.
+func (d *directory) readPage(name string, flag vfs.Flag, p []byte, off int64) (failures int, err error) {
+	return d.readTwice(func() error {
+		f, err := d.open(name, flag)
+		if err == nil {
+			_, err = f.ReadAt(p, off)
+			f.release()
+		}
+		if err != nil {
+			clear(p)
+		}
+		return err
+	})
 }

@@ -155,11 +155,25 @@ func (c *Chain) firmNeeds(list layers, set Ranges) (needed Ranges, instead piece
 	return needed, instead, err
 }
 
+// patientNeeds is firmNeeds for a caller that only frees space, and so can wait for a read error to
+// pass. It must leave the undecided ranges alone.
+func (c *Chain) patientNeeds(list layers, set Ranges) (needed, undecided Ranges, err error) {
+	needed, instead, err := list.needs(set)
+	for _, p := range instead {
+		if p.Kind == unreadable {
+			undecided.Add(p.Range)
+		} else {
+			p.layer.giveUpUnknown(p.entry)
+		}
+	}
+	return needed, undecided, err
+}
+
 // giveUpUnknown records the ranges of damaged pages as lost. Such a page could become readable again,
 // and then send its snapshot to blocks that have changed. Called with the chain's turn held.
 func (l *Layer) giveUpUnknown(list ...entry) {
 	for _, e := range list {
-		if e.Kind == unknown {
+		if e.Kind >= unknown {
 			l.put(entries{{Range: e.Range, Kind: Lost}})
 			l.chain.noteEdit(e.Range)
 		}
@@ -203,10 +217,11 @@ const pruneDepth = 4
 
 // prune drops the records in a set that are not needed, from the edited layer on.
 func (e *edit) prune(set Ranges) error {
-	needed, _, err := e.chain.firmNeeds(e.layers[:e.at], set)
+	needed, undecided, err := e.chain.patientNeeds(e.layers[:e.at], set)
 	if err != nil {
 		return err
 	}
+	needed = needed.Union(undecided)
 	end := len(e.layers)
 	if len(needed) > 0 {
 		end = min(end, e.at+pruneDepth)
@@ -218,6 +233,7 @@ func (e *edit) prune(set Ranges) error {
 		if err := errors.Join(errMask, errOwn); err != nil {
 			return err
 		}
+		own = slices.DeleteFunc(own, func(e entry) bool { return e.Kind == unreadable })
 		m.giveUpUnknown(own...)
 		needed = needed.Union(set.Without(masked))
 		for _, r := range own.ranges().Without(needed) {
@@ -249,9 +265,15 @@ func (e *edit) mask(set Ranges) error {
 // base. That stays so until free returns, unless Append is called.
 func (c *Chain) Unneeded(base Base, r Range, free func(Ranges) error) error {
 	return c.edit(base, nil, func(e *edit) error {
-		needed, err := c.durableNeeds(base, e.layers, r)
+		needed, undecided, err := c.patientNeeds(e.layers, Ranges{r})
+		if err == nil {
+			err = c.commitExtent(base, r)
+		}
 		if err != nil {
 			return err
+		}
+		if len(undecided) > 0 && !c.Saved(r) {
+			needed = needed.Union(undecided)
 		}
 		return free(Ranges{r}.Without(needed))
 	})

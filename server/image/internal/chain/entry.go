@@ -17,7 +17,8 @@ const (
 	Zeros
 	Stored // in a log
 	Lost
-	unknown // its page of the index is damaged; it is stored as Lost
+	unknown    // its page of the index is damaged; it is stored as Lost
+	unreadable // like unknown, but after a read error, which may pass
 )
 
 // maskOffset is the distance in an index from a block's record to its mask.

@@ -1,12 +1,16 @@
 package chain
 
 import (
+	"cmp"
 	"context"
+	"errors"
 	"slices"
 )
 
 // mergeStep is the number of entries that a merge takes from each segment at a time.
 const mergeStep = 16 * entriesPerPage
+
+var errUnreadable = errors.New("the device cannot read a page of the index")
 
 // index is an immutable version of a layer's entries. Later parts override earlier ones.
 type index struct {
@@ -64,29 +68,44 @@ func similar(segments []*segment, pages, limit int) int {
 }
 
 // merge stores the segments from a position on, and the buffered entries, as at most one segment.
-func (x *index) merge(ctx context.Context, dir *directory, first int) ([]*segment, error) {
+// gaps has the ranges of the pages without an intact copy. It stores them as lost, unless the cause
+// is a read error: it then returns errUnreadable.
+func (x *index) merge(ctx context.Context, dir *directory, first int) (merged []*segment, gaps entries, err error) {
 	part := index{buffered: x.buffered}
 	for _, s := range x.segments[first:] {
 		part.segments = append(part.segments, s.uncached())
 	}
 	w := segmentWriter{segment: &segment{dir: dir, number: dir.newNumber()}}
-	var err error
+	var refusal error
 	for rest := wholeIndex; err == nil && rest.Len() > 0; {
 		var list entries
 		if list, rest.Off, err = part.scan(rest, mergeStep); first == 0 {
 			list = list.effective()
 		}
-		if err == nil {
+		for _, e := range list {
+			if e.Kind >= unknown {
+				gaps.add(e)
+			}
+			if e.Kind == unreadable {
+				refusal = errUnreadable
+			}
+		}
+		if err == nil && refusal == nil {
 			err = w.add(list)
 		}
 		if err == nil {
 			err = ctx.Err()
 		}
 	}
-	if err = w.finish(err); err != nil || w.pages == 0 {
-		return nil, err
+	for n, s := range part.segments {
+		if s.failing.Load() {
+			x.segments[first+n].noteFailure()
+		}
 	}
-	return []*segment{w.segment}, nil
+	if err = w.finish(cmp.Or(err, refusal)); err != nil || w.pages == 0 {
+		return nil, gaps, err
+	}
+	return []*segment{w.segment}, gaps, nil
 }
 
 func filesOf(segments []*segment) (names []string) {

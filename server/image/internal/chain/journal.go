@@ -74,7 +74,7 @@ func (j *journal) read(g *log) (used []page, complete bool, err error) {
 	for position := range j.pages + 1 {
 		complete = false
 		for half := range 2 {
-			if err := g.dir.readPage(g.name, g.dir.LogFlags, p, j.offset(half, position)); err != nil {
+			if _, err := g.dir.readPage(g.name, g.dir.LogFlags, p, j.offset(half, position)); err != nil {
 				return nil, false, err
 			}
 			found, ok := decodePage(p, position)

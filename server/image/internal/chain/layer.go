@@ -31,7 +31,8 @@ type Layer struct {
 	active  bool    // it has changed since the last Age
 	idle    bool    // it had not changed between the last two
 
-	merge mergePass // once it is deleted; guarded by the chain's turn
+	reread backoff   // of compactions that a read error has stopped; only Compact uses it
+	merge  mergePass // once it is deleted; guarded by the chain's turn
 
 	revision     atomic.Uint64
 	nextRevision uint64 // for the next checkpoint; guarded by the chain's turn
@@ -61,6 +62,7 @@ func (l *Layer) put(list entries) {
 			l.masks.Store(new(maskCache))
 		}
 		l.activity.entries.Add(int64(len(list)))
+		l.reportBad(list)
 	}
 }
 

@@ -101,11 +101,25 @@ func decodeManifest(p []byte) (m manifest, err error) {
 	return m, nil
 }
 
+// HasManifestFile reports whether a chain's directory has a manifest, valid or not.
+func HasManifestFile(dir vfs.Dir) (bool, error) {
+	for _, name := range manifestFiles {
+		if _, err := dir.Stat(name); !errors.Is(err, block.ErrNotFound) {
+			return err == nil, err
+		}
+	}
+	return false, nil
+}
+
 // readManifest returns the newer valid copy, and whether the other one equals it.
 func (d *directory) readManifest(dir vfs.Dir) (newest manifest, equal bool, err error) {
 	for _, name := range manifestFiles {
-		p, err := vfs.ReadFile(dir, name, maxManifest)
-		if err = d.unlessDamage(err); err != nil && !errors.Is(err, block.ErrTooLarge) {
+		var p []byte
+		_, err := d.readTwice(func() (err error) {
+			p, err = vfs.ReadFile(dir, name, maxManifest)
+			return err
+		})
+		if err != nil && !errors.Is(err, block.ErrTooLarge) {
 			return manifest{}, false, err
 		}
 		switch m, err := decodeManifest(p); {

@@ -99,9 +99,10 @@ type merging struct {
 	edit
 	deleted, heir *Layer
 
-	visited Range
-	records entries // the deleted layer's, in that range
-	needed  Ranges
+	visited   Range
+	records   entries // the deleted layer's, in that range
+	needed    Ranges
+	undecided Ranges // because a page of an index is unreadable; not part of needed
 
 	left     Ranges // the records that stay in the layer
 	obstacle error  // why they stay
@@ -152,7 +153,9 @@ func (m *merging) survey(off int64) (err error) {
 		return err
 	}
 	defer m.chain.takeTurn()()
-	m.needed, _, err = m.chain.firmNeeds(m.layers[:m.at], m.records.ranges())
+	unread := m.records.rangesOf(unreadable)
+	m.needed, m.undecided, err = m.chain.patientNeeds(m.layers[:m.at], m.records.ranges().Without(unread))
+	m.undecided = m.undecided.Union(unread)
 	return err
 }
 
@@ -160,6 +163,9 @@ func (m *merging) survey(off int64) (err error) {
 func (l *Layer) nextRecords(off int64) (list entries, end int64, err error) {
 	if list, end, err = l.scan(Range{off, wholeVolume.End}, mergeBlocks); err != nil {
 		return nil, 0, err
+	}
+	if len(list) > 0 && list[0].Kind == unreadable { // it may be very long, and takes no work
+		return list[:1], list[0].End, nil
 	}
 	if len(list) > mergeBlocks {
 		list, end = list[:mergeBlocks], list[mergeBlocks].Off
@@ -266,6 +272,9 @@ func (m *merging) finish() error {
 	}
 	if lost := now.ranges().Without(m.records.ranges()); len(lost) > 0 { // a save may have relied on them
 		m.left, m.obstacle = m.left.Union(lost), errIndexDamaged
+	}
+	if len(m.undecided) > 0 {
+		m.left, m.obstacle = m.left.Union(m.undecided), cmp.Or(m.obstacle, errUnreadable)
 	}
 	emptied := m.gaps(m.left, m.records.ranges())
 	m.put(l, entriesOf(emptied, Inherited, 0))

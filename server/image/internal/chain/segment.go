@@ -16,6 +16,7 @@ type segment struct {
 	pages   int
 	hint    atomic.Int64 // the result of the last search
 	damaged atomic.Bool  // a copy of some page
+	failing atomic.Bool  // a read has failed with ErrIO
 }
 
 // uncached returns the same segment, for a reader that tries damaged pages again.
@@ -26,14 +27,40 @@ func (s *segment) files() []string { return copiesOf(s.number.String()) }
 // readCopy returns the entries in one copy of a page, or none if it is damaged.
 func (s *segment) readCopy(name string, position int) (entries, error) {
 	p := make([]byte, pageSize)
-	if err := s.dir.readPage(name, vfs.ReadOnly, p, int64(position)*pageSize); err != nil {
+	failures, err := s.dir.readPage(name, vfs.ReadOnly, p, int64(position)*pageSize)
+	if err != nil {
 		return nil, err
+	}
+	if failures > 0 {
+		s.noteFailure()
 	}
 	if g, ok := decodePage(p, position); ok && g.file == s.number && len(g.entries) > 0 {
 		return g.entries, nil
 	}
 	s.damaged.Store(true)
 	return nil, nil
+}
+
+func (s *segment) noteFailure() {
+	s.failing.Store(true)
+	s.damaged.Store(true)
+}
+
+// gap returns the entry for the range of pages that have no intact copy.
+func (s *segment) gap(r Range) entry {
+	if s.failing.Load() {
+		return entry{Range: r, Kind: unreadable}
+	}
+	return entry{Range: r, Kind: unknown}
+}
+
+// afterFailing returns the position after the last segment that has had a read error, or 0.
+func afterFailing(segments []*segment) int {
+	n := len(segments)
+	for n > 0 && !segments[n-1].failing.Load() {
+		n--
+	}
+	return n
 }
 
 // page returns the entries of a page, or none if both copies are damaged.
@@ -99,11 +126,11 @@ func (s *segment) scan(r Range, limit int) (list entries, end int64, err error) 
 			return nil, 0, err
 		}
 		if content == nil {
-			list.add(entry{Range: r, Kind: unknown})
+			list.add(s.gap(r))
 			break
 		}
 		if intact > position {
-			list.addPart(entry{Range: r, Kind: unknown}, Range{0, content[0].Off})
+			list.addPart(s.gap(r), Range{0, content[0].Off})
 		}
 		for _, e := range content.overlapping(r) {
 			list.addPart(e, r)

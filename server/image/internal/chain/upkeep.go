@@ -60,14 +60,25 @@ func (l *Layer) compact(ctx context.Context) error {
 	if len(segments) == 0 {
 		return nil
 	}
-	merged, err := (&index{segments: segments}).merge(ctx, c.dir, first)
+	merged, gaps, err := (&index{segments: segments}).merge(ctx, c.dir, first)
 	defer c.takeTurn()()
 	l.pinned = 0
 	if !c.current().contains(l) {
 		return c.dir.unlink(filesOf(merged))
 	}
+	if errors.Is(err, errUnreadable) {
+		if l.reread.length == 0 {
+			c.dir.Log.Error("cannot read a part of a snapshot's index; will retry", "volume_id", l.Volume.String())
+			l.reportBad(gaps)
+		}
+		l.reread.extend()
+		return nil
+	}
 	if err != nil {
 		return err
+	}
+	if l.reportBad(gaps); first == 0 {
+		l.reread = backoff{}
 	}
 	x := l.index.Load()
 	l.index.Store(&index{segments: slices.Concat(segments[:first], merged, x.segments[len(segments):]), buffered: x.buffered})
@@ -76,16 +87,31 @@ func (l *Layer) compact(ctx context.Context) error {
 	return nil
 }
 
+// maxBackoff is about an hour.
+const maxBackoff = 128
+
+// backoff is a pause that doubles with each failure, in calls of Compact.
+type backoff struct{ length, left int }
+
+func (b *backoff) extend() {
+	b.length = min(max(1, 2*b.length), maxBackoff)
+	b.left = b.length
+}
+
 // pin returns the layer's segments if those from a position on should be merged.
 func (l *Layer) pin() (segments []*segment, first int) {
 	c := l.chain
 	defer c.takeTurn()()
 	segments = l.index.Load().segments
-	damaged := slices.ContainsFunc(segments, func(s *segment) bool { return s.damaged.Load() })
+	if l.reread.left > 0 {
+		l.reread.left--
+		first = afterFailing(segments)
+	}
+	damaged := slices.ContainsFunc(segments[first:], func(s *segment) bool { return s.damaged.Load() })
 	if damaged {
 		c.dir.Log.Warn("rewriting the damaged index of a snapshot", "volume_id", l.Volume.String())
 	} else if !l.idle || l == c.current().target() {
-		first = similar(segments, maxInlineMerge, math.MaxInt)
+		first += similar(segments[first:], maxInlineMerge, math.MaxInt)
 	}
 	pages := 0
 	for _, s := range segments[first:] {

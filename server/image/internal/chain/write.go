@@ -288,6 +288,7 @@ func (l *Layer) copyFrom(base Base, from *Layer, set Ranges) (bad Ranges, err er
 			bad.Add(blockAt(off))
 		}
 	}
+	from.report(DamageIn(b, bad))
 	_, err = l.Write(base, b, set.Without(bad))
 	return bad, err
 }
