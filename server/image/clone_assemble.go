@@ -27,13 +27,36 @@ func (i *Image) assemble(c *clone, r chain.Range) (err error) {
 	a := assembly{source: i, clone: c, extent: i.index.geometry.Extent(r.Off), blocks: blocks}
 	if i.logged != nil {
 		err = i.logged.history.borrow(a.fromChain)
-	} else if err = chain.ReadFile(device{i.disk}, i.img, []chain.Blocks{blocks}); err == nil {
-		err = a.write(chain.Ranges{r})
+	} else {
+		err = a.fromImage()
 	}
 	if err != nil {
 		return err
 	}
+	a.noteLosses()
 	return a.recordDamage()
+}
+
+func (a *assembly) fromImage() error {
+	i := a.source
+	err := chain.ReadFile(device{i.disk}, i.img, []chain.Blocks{a.blocks})
+	if err == nil && i.sums.on() {
+		err = i.asBase().classify(a.blocks)
+	}
+	if err != nil {
+		return err
+	}
+	return a.write(chain.Ranges{a.blocks.Range()})
+}
+
+// noteLosses gets the bad blocks repaired, in the source and in the clone.
+func (a *assembly) noteLosses() {
+	i, all := a.source, chain.Ranges{a.blocks.Range()}
+	damage := chain.DamageIn(a.blocks, all)
+	i.disk.noteLosses(a.clone.Volume, damage)
+	if i.disk.noteLosses(i.id, damage); i.logged != nil {
+		i.logged.noteBadInBase(a.blocks, all)
+	}
 }
 
 func (a *assembly) fromChain(b chain.Base) error {

@@ -7,6 +7,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"sync/atomic"
 
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/vfs"
@@ -28,6 +29,33 @@ func (d *Disk) enter() error {
 }
 
 func (d *Disk) leave() { d.gate.RUnlock() }
+
+// holder tracks one volume on the disk. Its lock is held while the volume's directory is created,
+// opened, checked or quarantined.
+type holder struct {
+	mu     turn
+	exists atomic.Bool // the directory exists; changed with mu held
+	img    *Image      // nil: not open
+	looked bool        // Arriving need not open the image, even if img is nil
+	// proven is the last value of sharing.searches at which it supplied blocks as a distant relative.
+	proven atomic.Uint64
+	// reflinks counts the events that may have shared the image's blocks: its clones, its fills, those
+	// of relatives, and all that happened before the disk was opened.
+	reflinks atomic.Uint64
+	written  atomic.Int64 // see Disk.ImageWritten
+	scanned  scanResult   // belongs to Disk.Defragment
+	backlog  backlog      // of Disk.Preallocate
+
+	dir     string       // set if the directory is not named after the volume
+	joining turn         // held to choose the volume's chain
+	cutting atomic.Int32 // unfinished attempts to create the volume that have a layer
+
+	losses    losses
+	lostChain atomic.Pointer[chainID] // the chain whose damage keeps the snapshot from being opened
+	examined  atomic.Bool             // see Disk.examine
+}
+
+func newHolder() *holder { return &holder{mu: newTurn(), joining: newTurn()} }
 
 // holder returns the volume's holder, locked, if the volume has a directory.
 func (d *Disk) holder(id block.VolumeID) (*holder, error) {
@@ -179,7 +207,8 @@ type reasonJSON struct {
 }
 
 // Quarantine waits for an image's operations, closes it, and durably moves its files to
-// quarantine/, unless its snapshots still need them. ErrNotFound: this disk has no such image.
+// quarantine/, unless its snapshots still need them. ErrNotFound: this disk has no such image. The
+// volume must be deleted or reverted, or have a complete replica elsewhere.
 func (d *Disk) Quarantine(id block.VolumeID, reason string) error {
 	if err := d.enter(); err != nil {
 		return err
@@ -198,6 +227,8 @@ func (d *Disk) putAside(h *holder, id block.VolumeID, reason string) error {
 	if retired, err := d.retire(h, id); retired || err != nil {
 		return err
 	}
+	h.lostChain.Store(nil)
+	h.examined.Store(false)
 	_ = h.close(false) // no sync: quarantined data has no durability guarantee
 	if err := d.moveAway(id.String(), reason); err != nil {
 		if errors.Is(err, block.ErrNotFound) { // already removed
@@ -275,6 +306,9 @@ func (d *Disk) Purge(id block.VolumeID) error {
 		return err
 	}
 	defer d.leave()
+	if err := d.purgeDamagedChains(id); err != nil {
+		return err
+	}
 	if err := d.purge(id); err != nil {
 		return err
 	}

@@ -2,14 +2,16 @@ package image
 
 import (
 	"errors"
+	"fmt"
 	"slices"
 
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image/internal/chain"
+	"github.com/gabion-storage/gabion/server/vfs"
 )
 
-// DamagedChains returns the source of each chain with snapshots that cannot be opened, or that need a
-// new primary to repair them. It opens no snapshot, and no base that an earlier call has found.
+// DamagedChains returns the source of each chain with snapshots that cannot be opened, or that have
+// bad blocks. It opens no intact snapshot, and no base that an earlier call has found.
 func (d *Disk) DamagedChains() (sources []block.VolumeID) {
 	if d.enter() != nil {
 		return nil
@@ -20,16 +22,101 @@ func (d *Disk) DamagedChains() (sources []block.VolumeID) {
 			sources = append(sources, h.id.source)
 		}
 	}
-	return sources
+	layers := d.layers()
+	for _, id := range d.Images() {
+		if !slices.ContainsFunc(layers[id], func(l placedLayer) bool { return !l.Broken }) {
+			d.examine(id)
+		}
+		if lost := d.place(id).lostChain.Load(); lost != nil {
+			sources = append(sources, lost.source)
+		}
+	}
+	slices.SortFunc(sources, compareVolumes)
+	return slices.Compact(sources)
 }
 
+// DamagedImages lists the plain images that have bad blocks; see Image.Damaged.
+func (d *Disk) DamagedImages() []block.VolumeID {
+	if d.enter() != nil {
+		return nil
+	}
+	defer d.leave()
+	layers := d.layers()
+	return slices.DeleteFunc(d.Images(), func(id block.VolumeID) bool { return len(layers[id]) > 0 || !d.hasLosses(id) })
+}
+
+// damaged is false for a chain that cannot be opened, which a crash before its first commit also
+// leaves. Only the images of its snapshots show that something is lost.
 func (h *history) damaged() bool {
-	if err := h.open(); err != nil {
-		return errors.Is(err, block.ErrCorrupt)
+	if h.open() != nil {
+		return false
 	}
-	layers := h.chain.Layers()
-	if slices.ContainsFunc(layers, func(l *chain.Layer) bool { return l.Broken }) {
-		return true
+	layers := slices.DeleteFunc(h.chain.Layers(), func(l *chain.Layer) bool { return !h.disk.HasImage(l.Volume) })
+	return len(layers) > 0 && !h.hasBase.Load() && errors.Is(h.checkBase(), block.ErrCorrupt) ||
+		slices.ContainsFunc(layers, func(l *chain.Layer) bool { return h.disk.hasLosses(l.Volume) })
+}
+
+// hasLosses reports whether a volume has losses in the extents that it has on this disk.
+func (d *Disk) hasLosses(id block.VolumeID) bool {
+	h := d.place(id)
+	set := h.losses.get().Ranges
+	if len(set) == 0 {
+		return false
 	}
-	return len(layers) > 0 && !h.hasBase.Load() && errors.Is(h.checkBase(), block.ErrCorrupt) || h.losses.await(layers)
+	img, _ := h.openIfUsable(d, id) // after an error, the next call tries again
+	if img == nil {
+		return false
+	}
+	here := len(img.regionsOf(set)) > 0
+	if !here {
+		h.losses.remove(set)
+	}
+	return here
+}
+
+// examine opens an image once, unless it is plain, so that noteLostChain can see it.
+func (d *Disk) examine(id block.VolumeID) {
+	h := d.place(id)
+	if h.examined.Load() {
+		return
+	}
+	err := d.inDir(id.String(), func(dir vfs.Dir) error {
+		_, err := dir.Stat(imageFile)
+		return err
+	})
+	if errors.Is(err, block.ErrNotFound) {
+		_, err = h.openIfUsable(d, id)
+	}
+	h.examined.Store(err == nil)
+}
+
+// noteLostChain records the result of openLogged. An image without extents has nothing to lose: its
+// replica has moved away, and no primary would replace it.
+func (i *Image) noteLostChain(err error) {
+	lost := &i.disk.place(i.id).lostChain
+	if err == nil {
+		lost.Store(nil)
+	} else if errors.Is(err, block.ErrCorrupt) && i.hasExtents() && lost.Swap(new(i.index.header.link.chain)) == nil {
+		i.disk.foundDamage()
+	}
+}
+
+func (i *Image) hasExtents() bool { return i.lastPresent(i.Size()) > 0 }
+
+// compare checks that an open chain still has its directory. It skips one that is being opened.
+func (h *history) compare() error {
+	if !h.stored.Load() || !h.opening.TryLock() {
+		return nil
+	}
+	open := h.chain != nil
+	if h.opening.Unlock(); !open {
+		return nil
+	}
+	dir, err := h.openDir()
+	if err == nil {
+		_ = dir.Close()
+	} else if errors.Is(err, block.ErrNotFound) && h.disk.histories.find(h.id) == h {
+		return fmt.Errorf("%s/%s: %w", snapshotsDir, h.id, err)
+	}
+	return nil
 }

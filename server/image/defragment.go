@@ -125,7 +125,7 @@ func (m *stretchMove) copyParts(parts []stretch) error {
 	for _, r := range parts {
 		p := (*buf)[:r.length()]
 		if err := readIntoCache(m.cached, p, r.off); err != nil {
-			return fmt.Errorf("%w: %w", errImmovable, m.noteError(err))
+			return fmt.Errorf("%w: %w", errImmovable, m.noteError(r, err))
 		}
 		if _, err := m.scratch.WriteAt(p, r.off); err != nil {
 			return err
@@ -164,7 +164,7 @@ func (m *stretchMove) adopt(off, length int64) error {
 		return err // nil if the step was trimmed or reflinked meanwhile
 	}
 	if err := file.Deduplicate(m.scratch, off, length); err != nil {
-		return m.noteError(err)
+		return m.noteError(now[0], err)
 	}
 	if differs, err := m.scratch.Mapped(off, length); differs || err != nil {
 		m.pending = append(m.pending, now[0])
@@ -175,9 +175,9 @@ func (m *stretchMove) adopt(off, length int64) error {
 }
 
 // noteError records a failed read of the image. The next sync reports a failed write-back.
-func (m *stretchMove) noteError(err error) error {
+func (m *stretchMove) noteError(r stretch, err error) error {
 	if errors.Is(err, block.ErrIO) {
-		m.image.disk.noteReadError(err)
+		m.image.noteUnreadable(r.off, r.length(), err)
 	}
 	return err
 }

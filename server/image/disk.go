@@ -66,6 +66,9 @@ type Config struct {
 	Go func(task func())
 
 	Epoch block.MetadataEpoch // the server's; Open records it, and refuses a disk of a later one
+
+	// FoundDamage, if set, is called when DamagedChains or DamagedImages may have grown. It must not block.
+	FoundDamage func()
 }
 
 // Counters are totals since Open.
@@ -104,6 +107,8 @@ type Disk struct {
 
 	largeBlocks bool // the file system allocates more than 4 KiB at a time
 
+	foundDamage func() // never nil
+
 	histories histories
 	// A read of a logged snapshot may wait for a fill of its base, so it must not hold that fill's buffer.
 	loggedDigests *buffers
@@ -133,29 +138,6 @@ type Disk struct {
 	mu      sync.Mutex
 	holders map[block.VolumeID]*holder
 }
-
-// holder tracks one volume on the disk. Its lock is held while the volume's directory is created,
-// opened, checked or quarantined.
-type holder struct {
-	mu     turn
-	exists atomic.Bool // the directory exists; changed with mu held
-	img    *Image      // nil: not open
-	looked bool        // Arriving need not open the image, even if img is nil
-	// proven is the last value of sharing.searches at which it supplied blocks as a distant relative.
-	proven atomic.Uint64
-	// reflinks counts the events that may have shared the image's blocks: its clones, its fills, those
-	// of relatives, and all that happened before the disk was opened.
-	reflinks atomic.Uint64
-	written  atomic.Int64 // see Disk.ImageWritten
-	scanned  scanResult   // belongs to Disk.Defragment
-	backlog  backlog      // of Disk.Preallocate
-
-	dir     string       // set if the directory is not named after the volume
-	joining turn         // held to choose the volume's chain
-	cutting atomic.Int32 // unfinished attempts to create the volume that have a layer
-}
-
-func newHolder() *holder { return &holder{mu: newTurn(), joining: newTurn()} }
 
 // Probe reads gabion.json under path and nothing else. ErrNotFound: there is
 // none (a blank directory, or a mount that is missing). ErrFormat: newer or
@@ -244,6 +226,9 @@ func Open(fs vfs.FS, c Config) (*Disk, error) {
 	}
 	if d.log == nil {
 		d.log = slog.New(slog.DiscardHandler)
+	}
+	if d.foundDamage = c.FoundDamage; d.foundDamage == nil {
+		d.foundDamage = func() {}
 	}
 	if d.mode == Auto {
 		d.mode = Buffered

@@ -116,6 +116,11 @@ func (d *Disk) compare() error {
 	if info.Inode != d.inode || !slices.Equal(raw, d.raw) {
 		return fmt.Errorf("%s was replaced", diskFile)
 	}
+	for _, h := range d.histories.all() {
+		if err := h.compare(); err != nil {
+			return err
+		}
+	}
 	for _, h := range d.all() {
 		if err := h.compare(); err != nil {
 			return err

@@ -209,7 +209,7 @@ func (i *Image) openAsBase() error {
 		return err
 	}
 	if !h.hasBase.Load() {
-		i.noteLosses(slices.Concat(i.index.truncated, i.index.destroyed))
+		i.noteLostExtents(slices.Concat(i.index.truncated, i.index.destroyed))
 	}
 	if !h.attach(i) {
 		return errChainGone

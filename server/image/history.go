@@ -60,7 +60,6 @@ type history struct {
 	hasBase    atomic.Bool // the last search found a base, live or retired
 	mayReclaim atomic.Bool // it may have blocks that nothing needs
 	sweep      *sweep      // the running search for them, or nil; only Tidy uses it
-	losses     losses
 
 	// Only Tidy uses these.
 	unrecovered bool // an earlier process may have left a merge unfinished
@@ -86,7 +85,7 @@ func (h *history) config() chain.Config {
 	return chain.Config{
 		OpenDir: h.openDir, LogFlags: d.uncached, ExtentSize: d.identity.Geometry.ExtentSize,
 		Device: device{d}, Cache: &d.histories.cache, Log: d.log.With("disk_id", d.name),
-		LargeBlocks: d.largeBlocks,
+		LargeBlocks: d.largeBlocks, Damaged: d.noteLosses,
 	}
 }
 

@@ -261,9 +261,6 @@ func (i *Image) seal(g, admitted block.Generation) error {
 	if g == h.generation {
 		return nil
 	}
-	if err := i.markLosses(); err != nil {
-		return fmt.Errorf("seal volume %s: %w", i.name, err)
-	}
 	if h.generation = g; h.content >= admitted {
 		h.content = g
 	}

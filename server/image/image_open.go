@@ -122,6 +122,7 @@ func openImage(d *Disk, id block.VolumeID, name string) (_ *Image, err error) {
 	i.readDescription(dir)
 	if i.img == nil {
 		err = i.openLogged()
+		i.noteLostChain(err)
 	} else {
 		err = i.openAsBase()
 	}

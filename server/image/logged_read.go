@@ -42,6 +42,7 @@ func (l *logged) readBlocks(into chain.Blocks, set chain.Ranges, uncached bool) 
 			d.cache.mu.Unlock()
 		}
 	}
+	l.noteBadInBase(into, set)
 	return nil
 }
 

@@ -8,59 +8,147 @@ import (
 	"github.com/gabion-storage/gabion/server/image/internal/chain"
 )
 
-// losses is the extents that a base has lost while snapshots needed them; see "Lost extents" in
+// maxLosses is the number of ranges beyond which a volume's losses are rounded outwards.
+const maxLosses = 256
+
+// losses is the bad blocks of a volume that its primary has not seen; see "Bad blocks" in
 // SNAPSHOTS.md.
 type losses struct {
-	mu      sync.Mutex
-	extents []block.ExtentIndex // sorted
-	unaware []*chain.Layer      // the snapshots that have not marked them yet
+	mu     sync.Mutex
+	damage chain.Damage // its ranges are replaced on every change
 }
 
-// noteLosses records those of the extents that the image lacks and its snapshots need.
-func (i *Image) noteLosses(extents []block.ExtentIndex) {
-	lost := slices.DeleteFunc(slices.Clone(extents), func(e block.ExtentIndex) bool {
-		r := i.index.rangeOf(e)
-		return i.index.holds(e) || !i.mustSave(r.Off, r.Len())
-	})
-	if len(lost) == 0 {
+// add reports whether these are the only losses.
+func (s *losses) add(more chain.Damage) (first bool) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	first, all := len(s.damage.Ranges) == 0, s.damage.Union(more.Ranges)
+	for unit := int64(block.MaxFill); len(all) > maxLosses; unit *= 2 {
+		all = roundOut(all, unit)
+	}
+	s.damage = chain.Damage{Ranges: all, Mismatch: more.Mismatch || s.damage.Mismatch && !first}
+	return first
+}
+
+func roundOut(set chain.Ranges, unit int64) (rounded chain.Ranges) {
+	var last chain.Range
+	for _, r := range set {
+		last = chain.Range{Off: max(last.End, r.Off/unit*unit), End: (r.End + unit - 1) / unit * unit}
+		rounded.Add(last)
+	}
+	return rounded
+}
+
+func (s *losses) get() chain.Damage {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.damage
+}
+
+func (s *losses) remove(set chain.Ranges) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.damage.Ranges = s.damage.Without(set)
+}
+
+// noteLosses records bad blocks of a volume, whose image need not exist yet. It does not block.
+func (d *Disk) noteLosses(id block.VolumeID, damage chain.Damage) {
+	if len(damage.Ranges) > 0 && d.place(id).losses.add(damage) {
+		d.foundDamage()
+	}
+}
+
+// noteUnreadable records that a background task has failed to read a range of head.img.
+func (i *Image) noteUnreadable(off, length int64, err error) {
+	i.disk.noteReadError(err)
+	i.disk.noteLosses(i.id, chain.Damage{Ranges: chain.Ranges{wholeBlocks(off, length)}})
+}
+
+// noteBad records the bad ones among blocks that a task has read from the snapshot.
+func (l *logged) noteBad(b chain.Blocks, set chain.Ranges) {
+	l.image.disk.noteLosses(l.image.id, chain.DamageIn(b, set))
+	l.noteBadInBase(b, set)
+}
+
+// noteBadInBase is noteBad only for the source, whose blocks no repair of the snapshot rewrites.
+func (l *logged) noteBadInBase(b chain.Blocks, set chain.Ranges) {
+	if bad := chain.DamageIn(b, set); len(bad.Ranges) > 0 && !l.history.retired.exists.Load() {
+		inBase := bad.Within(chain.Where(l.layer.Guess(b.Range()), chain.Inherited))
+		l.image.disk.noteLosses(l.history.id.source, chain.DamageIn(b, inBase))
+	}
+}
+
+// noteLostExtents records those of the extents that the image lacks and its snapshots need.
+func (i *Image) noteLostExtents(extents []block.ExtentIndex) {
+	var lost chain.Damage
+	for _, e := range slices.Compact(slices.Sorted(slices.Values(extents))) {
+		if r := i.index.rangeOf(e); !i.index.holds(e) && i.mustSave(r.Off, r.Len()) {
+			lost.Add(r)
+		}
+	}
+	if len(lost.Ranges) == 0 {
 		return
 	}
-	h := i.history()
-	s, layers := &h.losses, h.chain.Layers()
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if len(s.unaware) > 0 {
-		lost = append(lost, s.extents...)
+	for _, l := range i.history().chain.Layers() {
+		i.disk.noteLosses(l.Volume, lost)
 	}
-	slices.Sort(lost)
-	s.extents, s.unaware = slices.Compact(lost), layers
 }
 
-// await reports whether any of the layers has yet to mark the extents.
-func (s *losses) await(layers []*chain.Layer) bool {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	s.unaware = slices.DeleteFunc(s.unaware, func(l *chain.Layer) bool { return !slices.Contains(layers, l) })
-	return len(s.unaware) > 0
+func (i *Image) losses() *losses { return &i.disk.place(i.id).losses }
+
+// Damaged lists, in order, the regions in which the disk has found bad blocks that no primary has
+// inspected since.
+func (i *Image) Damaged() []block.ExtentMarks { return i.regionsOf(i.losses().get().Ranges) }
+
+// regionsOf returns the regions of present extents that a set touches.
+func (i *Image) regionsOf(set chain.Ranges) (list []block.ExtentMarks) {
+	g := i.index.geometry
+	for _, whole := range set.Within(chain.Ranges{{End: i.Size()}}) {
+		for r := range whole.Split(g.ExtentSize) {
+			e := g.Extent(r.Off)
+			if !i.index.present(e) {
+				continue
+			}
+			if len(list) == 0 || list[len(list)-1].Extent != e {
+				list = append(list, block.ExtentMarks{Extent: e})
+			}
+			list[len(list)-1].Regions |= g.Regions(e, r.Off, r.Len())
+		}
+	}
+	return list
 }
 
-// take returns the extents that a layer must mark, once.
-func (s *losses) take(l *chain.Layer) []block.ExtentIndex {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	at := slices.Index(s.unaware, l)
-	if at < 0 {
+// MarkDamaged turns the Damaged regions into dirty bits, which a new primary reconciles. Call it
+// after the first Seal of a generation and SetChecksums.
+func (i *Image) MarkDamaged() error {
+	damage := i.losses().get()
+	if len(damage.Ranges) == 0 {
 		return nil
 	}
-	s.unaware = slices.Delete(s.unaware, at, at+1)
-	return slices.Clone(s.extents)
+	return i.operation("mark the bad blocks of volume "+i.name, func() (err error) {
+		// Without checksums, a reconciliation may copy a bad block that can be read to other replicas.
+		if i.logged == nil && i.sums.on() || i.logged != nil && (i.logged.verifies.Load() || !damage.Mismatch) {
+			err = i.markBehind(damage)
+		}
+		if err == nil {
+			i.losses().remove(damage.Ranges)
+		}
+		return err
+	})
 }
 
-// markLosses makes a snapshot's new primary compare the extents that its base has lost. Called with
-// index.turn held.
-func (i *Image) markLosses() error {
-	if i.logged == nil {
-		return nil
+func (i *Image) markBehind(damage chain.Damage) error {
+	i.index.turn.Lock()
+	defer i.index.turn.Unlock()
+	var extents []block.ExtentIndex
+	regions := map[block.ExtentIndex]uint64{}
+	for _, m := range i.regionsOf(damage.Ranges) {
+		extents, regions[m.Extent] = append(extents, m.Extent), m.Regions
 	}
-	return i.index.markAllBehind(i.logged.history.losses.take(i.logged.layer))
+	return i.index.rewrite(extents, func(s *slot) {
+		s.behind |= regions[s.extent]
+		if s.flags |= written; damage.Mismatch { // the primary then checks an only replica too
+			s.flags |= suspect
+		}
+	})
 }

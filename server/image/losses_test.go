@@ -43,7 +43,7 @@ func TestLostExtentsOfABaseAreMarkedInItsSnapshots(t *testing.T) {
 		for _, id := range []block.VolumeID{volB, volC} {
 			hasDamagedChains(t, d, 1)
 			i := getImage(t, d, id)
-			testkit.Check(t, i.Seal(2, 1))
+			testkit.Check(t, errors.Join(i.Seal(2, 1), i.MarkDamaged()))
 			if marks := i.Behind(); len(marks) == 0 || marks[0].Extent != 0 || marks[0].Regions != everywhere {
 				t.Fatalf("%s: the snapshot is behind in %v", file, marks)
 			}

@@ -209,7 +209,7 @@ func (i *Image) writePiece(m spaceMap) error {
 		for _, r := range m.shared {
 			err := file.Unshare(r.Off, r.Len())
 			if errors.Is(err, block.ErrIO) {
-				i.disk.noteReadError(err) // the blocks stay shared, and the rest goes on
+				i.noteUnreadable(r.Off, r.Len(), err) // the blocks stay shared, and the rest goes on
 			} else if err != nil && !errors.Is(err, block.ErrUnsupported) {
 				return err
 			}

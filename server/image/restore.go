@@ -21,7 +21,7 @@ func (i *Image) Restore(g block.Generation, runs []block.RunIndex) error {
 }
 
 func (i *Image) restore(g block.Generation, runs []block.RunIndex) error {
-	i.noteLosses(i.Lost(runs))
+	i.noteLostExtents(i.Lost(runs))
 	if err := i.vacate(runs); err != nil {
 		return err
 	}

@@ -177,10 +177,10 @@ func (d *Disk) layers() map[block.VolumeID][]placedLayer {
 	return found
 }
 
-// orphans lists the snapshots that have a layer but no image, and the sources of damaged chains.
+// orphans lists the snapshots that have more layers than images, and the sources of damaged chains.
 func (d *Disk) orphans() (ids []block.VolumeID) {
-	for id := range d.layers() {
-		if h := d.place(id); h.cutting.Load() == 0 && !h.exists.Load() {
+	for id, list := range d.layers() {
+		if h := d.place(id); h.cutting.Load() == 0 && (!h.exists.Load() || len(list) > 1) {
 			ids = append(ids, id)
 		}
 	}
@@ -197,42 +197,69 @@ func (d *Disk) releaseSuperseded() (err error) {
 	found := d.layers()
 	maps.DeleteFunc(found, func(id block.VolumeID, list []placedLayer) bool { return len(list) < 2 })
 	for _, id := range slices.SortedFunc(maps.Keys(found), compareVolumes) {
-		err = errors.Join(err, release(d.unusedLayers(id, found[id], false)))
+		err = errors.Join(err, release(d.unusedLayers(id, found[id], noProof)))
 	}
 	return err
 }
 
 // purgeLayers is the part of Purge that concerns chains.
 func (d *Disk) purgeLayers(id block.VolumeID) error {
-	err := release(d.unusedLayers(id, d.layers()[id], true))
+	err := release(d.unusedLayers(id, d.layers()[id], purgeProof))
 	for _, h := range d.histories.of(id) {
-		if failure := h.open(); failure == nil {
+		if h.open() == nil {
 			err = errors.Join(err, h.removeIfUnused())
-		} else if errors.Is(failure, block.ErrCorrupt) {
-			d.histories.remove(h)
-			err = errors.Join(err, h.removeFiles())
 		}
 	}
 	return err
 }
 
-// unusedLayers returns those of a snapshot's layers that its image does not name. If it has no image,
-// that is all of them for a purge, and otherwise none.
-func (d *Disk) unusedLayers(id block.VolumeID, list []placedLayer, purging bool) []placedLayer {
+// proof is what the disk's owner knows about a snapshot.
+type proof uint8
+
+const (
+	noProof    proof = iota
+	purgeProof       // it is deleted, or its replicas are in sync
+	notMember        // it has no replica on this disk
+)
+
+// unusedLayers returns those of a snapshot's layers that may be deleted; SNAPSHOTS.md has the table.
+func (d *Disk) unusedLayers(id block.VolumeID, list []placedLayer, p proof) []placedLayer {
 	if len(list) == 0 {
 		return nil
 	}
 	h := d.place(id)
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	if h.cutting.Load() > 0 || !h.exists.Load() && !purging {
+	if h.cutting.Load() > 0 || !h.exists.Load() && p == noProof {
 		return nil
 	}
 	if !h.exists.Load() {
 		return list
 	}
 	img, err := h.open(d, id)
-	return slices.DeleteFunc(list, func(l placedLayer) bool { return err != nil || img.logged != nil && img.logged.layer == l.Layer })
+	if err != nil {
+		return nil
+	}
+	if p != notMember && !img.hasExtents() { // a seal creates such an image if the directory has vanished
+		if replaced, _ := d.quarantined(id.String()); len(replaced) == 0 {
+			return nil
+		}
+	}
+	return slices.DeleteFunc(list, func(l placedLayer) bool { return img.logged != nil && img.logged.layer == l.Layer })
+}
+
+// PurgeAttempts deletes the layers that unfinished attempts to take a snapshot have left. The caller
+// must have proof that the disk is no member of that snapshot. It has no effect if the snapshot has a
+// quarantined image.
+func (d *Disk) PurgeAttempts(id block.VolumeID) error {
+	if err := d.enter(); err != nil {
+		return err
+	}
+	defer d.leave()
+	if replaced, err := d.quarantined(id.String()); err != nil || len(replaced) > 0 {
+		return err
+	}
+	return release(d.unusedLayers(id, d.layers()[id], notMember))
 }
 
 func release(list []placedLayer) error {

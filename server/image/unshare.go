@@ -40,7 +40,7 @@ func (i *Image) unshareAround(w *block.IO) {
 	}
 	defer i.pieces.release()
 	if err := i.unsharePiece(pieceStart(w.Offset)); errors.Is(err, block.ErrIO) {
-		i.disk.noteReadError(err) // a read failed, or a write-back, which the next sync reports
+		i.noteUnreadable(pieceStart(w.Offset), pieceSize, err) // a read failed, or a write-back, which the next sync reports
 	}
 }
 

@@ -34,6 +34,14 @@ func (i *Image) Fetch(q block.Inspection, found []block.Inspected, data []byte) 
 	if q.Offset%grain != 0 || q.Length > block.MaxFill || int64(len(found))*grain != q.Length || data != nil && int64(len(data)) != q.Length {
 		return i.errorAt("inspect", q.Offset, q.Length, fmt.Errorf("%w: the range is not %d whole blocks", block.ErrInvalid, len(found)))
 	}
+	err := i.fetch(q, found, data)
+	if noted := i.losses(); err == nil && len(noted.get().Ranges) > 0 {
+		noted.remove(rangesOf(q.Blocks(), q.Offset))
+	}
+	return err
+}
+
+func (i *Image) fetch(q block.Inspection, found []block.Inspected, data []byte) error {
 	if i.logged != nil {
 		return i.logged.inspect(q, found, data)
 	}

@@ -31,13 +31,17 @@ func (c *Copy) Resolve(_ context.Context, g block.Generation, verdicts []block.V
 	return c.use(g, func(img *image.Image) error { return c.noteSpace(img.Resolve(verdicts)) })
 }
 
-// Stale lists, in order, the recently written regions whose checksums a crash would make uncertain.
+// Stale lists, in order, the regions that the primary should check: those in which the disk has found
+// bad blocks, or else the recently written ones, whose checksums a crash would make uncertain.
 func (c *Copy) Stale(_ context.Context, g block.Generation) ([]block.ExtentMarks, error) {
 	img, err := c.enter(g)
 	if err != nil {
 		return nil, err
 	}
 	defer c.seat.exit()
+	if damaged := img.Damaged(); len(damaged) > 0 {
+		return damaged, nil
+	}
 	return img.RecentlyStale(), nil
 }
 

@@ -81,7 +81,7 @@ func (s *Store) collectAll(ctx context.Context, sl *slot) {
 			err = s.remove(ctx, d, id)
 			wake(sl.tidy)
 		case i >= len(images):
-			err = s.removeReplaced(d, id)
+			err = errors.Join(s.removeReplaced(d, id), s.removeAttempts(ctx, d, id))
 		default:
 			err = s.removeStranded(ctx, d, id)
 		}
@@ -126,6 +126,14 @@ func (s *Store) removeReplaced(d *image.Disk, id block.VolumeID) error {
 		return nil
 	}
 	return d.Purge(id)
+}
+
+// removeAttempts deletes what a crash has left of a snapshot on a disk that is not one of its members.
+func (s *Store) removeAttempts(ctx context.Context, d *image.Disk, id block.VolumeID) error {
+	if _, member, err := s.cfg.Registry.Standing(ctx, id, d.ID()); err != nil || member {
+		return err
+	}
+	return d.PurgeAttempts(id)
 }
 
 // removeStranded deletes extent groups that were migrating to a disk which never became a member,

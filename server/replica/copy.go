@@ -98,12 +98,15 @@ func (c *Copy) Seal(ctx context.Context, by block.Seal) (block.Sealed, error) {
 			return block.Sealed{}, c.wrap("seal", err)
 		}
 	}
-	before := img.Content()
+	before, first := img.Content(), g > img.Generation()
 	if err := img.Seal(g, by.Admitted); err != nil {
 		return block.Sealed{}, c.wrap("seal", err)
 	}
 	c.store.cfg.Go(img.RemoveCuts) // can be slow
-	if err := img.SetChecksums(by.Checksums); err != nil {
+	if err = img.SetChecksums(by.Checksums); err == nil && first {
+		err = img.MarkDamaged()
+	}
+	if err != nil {
 		return block.Sealed{}, c.wrap("seal", err)
 	}
 	if img.Size() < by.Size {
@@ -171,7 +174,8 @@ func (c *Copy) open(size int64, renew bool) (*image.Image, error) {
 		if err = c.disk.Quarantine(c.desc.ID, "it cannot be opened, and other replicas have its data: "+err.Error()); err == nil {
 			img, err = c.disk.Image(c.desc.ID)
 		}
-		defer wake(c.slot.tidy) // its snapshots are damaged too
+		defer wake(c.slot.damage) // its snapshots are damaged too
+		defer wake(c.slot.tidy)
 	}
 	if errors.Is(err, block.ErrNotFound) {
 		img, err = c.create(size)
@@ -258,6 +262,7 @@ func (c *Copy) EndCut(g block.Generation, volume block.VolumeID) {
 	defer c.seat.exit()
 	img.EndCut(volume)
 	c.store.cfg.Go(func() {
+		wake(c.slot.damage) // the new image may have inherited bad blocks
 		img.RemoveCuts()
 		wake(c.slot.tidy)
 	})

@@ -21,7 +21,10 @@ func (s *Store) Run(ctx context.Context) error {
 	s.monitor = func(sl *slot) {
 		ctx, stop := context.WithCancel(ctx)
 		sl.stop = stop
-		for _, task := range []func(context.Context, *slot){s.watch, s.collectLoop, s.tidyLoop, s.spaceLoop, s.measureLoop, s.closeIdleLoop, s.checkpointLoop, s.trimLoop, s.probeLoop, s.defragmentLoop, s.preallocateLoop} {
+		for _, task := range []func(context.Context, *slot){
+			s.watch, s.collectLoop, s.tidyLoop, s.damageLoop, s.spaceLoop, s.measureLoop,
+			s.closeIdleLoop, s.checkpointLoop, s.trimLoop, s.probeLoop, s.defragmentLoop, s.preallocateLoop,
+		} {
 			sl.tasks.Go(func() { task(ctx, sl) })
 		}
 		wg.Go(sl.tasks.Wait)

@@ -74,9 +74,12 @@ type Config struct {
 	Preallocation PreallocationRegistry
 	// Snapshots, if set, lets the disks store snapshots as logs.
 	Snapshots SnapshotRegistry
-	// Damaged, if set, is called when a source's snapshots on a disk cannot be opened, and every ten
-	// minutes until they are replaced. After an error it is called again sooner.
+	// Damaged, if set, is called when a source's snapshots on a disk cannot be opened or have bad
+	// blocks, and every ten minutes until their primaries know. After an error it is called again sooner.
 	Damaged func(ctx context.Context, disk block.DiskID, source block.VolumeID) error
+	// ImageDamaged is Damaged for the bad blocks of a volume that has its own data file. It returns
+	// ErrPrecondition if no primary could repair the replica yet.
+	ImageDamaged func(ctx context.Context, disk block.DiskID, volume block.VolumeID) error
 }
 
 // Report is the state of one disk, as sent to the metadata service.
@@ -133,6 +136,7 @@ type slot struct {
 	late    chan error    // result of the first open, for watch; nil if Open waited for it
 	collect chan struct{} // capacity 1: look for deleted volumes now
 	tidy    chan struct{} // capacity 1: free the space of deleted snapshots now
+	damage  chan struct{} // capacity 1: report damage now
 	starved atomic.Bool   // an operation failed for lack of space
 	tasks   sync.WaitGroup
 
@@ -161,7 +165,10 @@ type hardware struct {
 }
 
 func newSlot(path string, id block.DiskID) *slot {
-	return &slot{path: path, id: id, collect: make(chan struct{}, 1), tidy: make(chan struct{}, 1), problem: errHangs, stop: func() {}}
+	return &slot{
+		path: path, id: id, problem: errHangs, stop: func() {},
+		collect: make(chan struct{}, 1), tidy: make(chan struct{}, 1), damage: make(chan struct{}, 1),
+	}
 }
 
 // Open opens all disks concurrently. It formats an empty directory as a disk of the cluster, unless

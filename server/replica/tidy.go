@@ -2,6 +2,7 @@ package replica
 
 import (
 	"context"
+	"errors"
 	"maps"
 	"slices"
 	"time"
@@ -21,10 +22,8 @@ const (
 // tidyLoop maintains a disk's logged snapshots. It is apart from the collector, because a merge can
 // take long.
 func (s *Store) tidyLoop(ctx context.Context, sl *slot) {
-	reported := map[block.VolumeID]time.Time{}
 	for wait.Sleep(ctx, minTidyRest) {
 		if d := s.current(sl); d != nil {
-			s.reportDamage(ctx, d, reported)
 			s.tidy(ctx, d)
 		}
 		wait.SleepOr(ctx, image.CheckpointEvery, sl.tidy)
@@ -37,23 +36,45 @@ func (s *Store) tidy(ctx context.Context, d *image.Disk) {
 	}
 }
 
-// reportDamage calls Config.Damaged for the sources that were not reported recently.
-func (s *Store) reportDamage(ctx context.Context, d *image.Disk, reported map[block.VolumeID]time.Time) {
-	if s.cfg.Damaged == nil {
+// damageLoop reports a disk's damage. It is apart from tidyLoop, so that no merge delays a repair.
+func (s *Store) damageLoop(ctx context.Context, sl *slot) {
+	chains := damageReports{(*image.Disk).DamagedChains, s.cfg.Damaged, map[block.VolumeID]time.Time{}}
+	images := damageReports{(*image.Disk).DamagedImages, s.cfg.ImageDamaged, map[block.VolumeID]time.Time{}}
+	for wait.Sleep(ctx, minTidyRest) {
+		if d := s.current(sl); d != nil {
+			s.reportDamage(ctx, d, chains)
+			s.reportDamage(ctx, d, images)
+		}
+		wait.SleepOr(ctx, image.CheckpointEvery, sl.damage)
+	}
+}
+
+// damageReports is the state of one kind of report about a disk.
+type damageReports struct {
+	list func(*image.Disk) []block.VolumeID
+	send func(context.Context, block.DiskID, block.VolumeID) error // may be nil
+	sent map[block.VolumeID]time.Time
+}
+
+// reportDamage reports the damaged volumes that were not reported recently.
+func (s *Store) reportDamage(ctx context.Context, d *image.Disk, r damageReports) {
+	if r.send == nil {
 		return
 	}
-	sources := d.DamagedChains()
-	maps.DeleteFunc(reported, func(source block.VolumeID, at time.Time) bool {
-		return !slices.Contains(sources, source) || time.Since(at) >= reportDamageEvery
+	damaged := r.list(d)
+	maps.DeleteFunc(r.sent, func(id block.VolumeID, at time.Time) bool {
+		return !slices.Contains(damaged, id) || time.Since(at) >= reportDamageEvery
 	})
-	for _, source := range sources {
-		if _, recent := reported[source]; recent {
+	for _, id := range damaged {
+		if _, recent := r.sent[id]; recent {
 			continue
 		}
-		if err := s.cfg.Damaged(ctx, d.ID(), source); err != nil {
-			s.cfg.Log.Warn("cannot report damaged snapshots; will retry", "volume_id", source.String(), "disk_id", d.ID().String(), "err", err)
+		if err := r.send(ctx, d.ID(), id); errors.Is(err, block.ErrPrecondition) {
+			continue
+		} else if err != nil {
+			s.cfg.Log.Warn("cannot report damage; will retry", "volume_id", id.String(), "disk_id", d.ID().String(), "err", err)
 			return
 		}
-		reported[source] = time.Now()
+		r.sent[id] = time.Now()
 	}
 }

@@ -244,7 +244,8 @@ func TestScrubReadsEverythingOnlyAfterAnUnprovenRepair(t *testing.T) {
 			f.killed() // empties the checksum cache
 		}
 		f.scrubFinds(1, 0, 0)
-		if r := f.snapshots[0].scheduledScrub(); (r.Checked < runSize) != proven || (r.Repaired == 0) != proven {
+		// The save has reported the bad block, so even a full scrub finds both replicas repaired.
+		if r := f.snapshots[0].scheduledScrub(); (r.Checked < runSize) != proven || r.Partial || r.Repaired+r.Lost+r.Conflicts > 0 {
 			t.Errorf("proven is %t, and the scrub ended with {%v}", proven, r)
 		}
 		f.snapshots[0].exact()

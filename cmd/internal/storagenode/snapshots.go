@@ -22,10 +22,9 @@ const replicaDamaged = "ReplicaDamaged"
 // snapshots are marked out on the disk.
 func (s *Server) reportDamagedSnapshots(ctx context.Context, disk block.DiskID, source block.VolumeID) error {
 	view := s.machine.View()
-	inSync := func(m *metapb.Member) bool { return m.GetDiskId() == disk.String() && m.GetState() == metapb.Member_IN }
 	found := view.Select(metadata.Position{}, 1, func(v *metapb.Volume) bool {
 		id, _ := parseVolumeID(v.GetId())
-		return v.GetSnapshot() && mayBeInChainOf(view, id, source) && slices.ContainsFunc(view.Copies(id), inSync)
+		return v.GetSnapshot() && mayBeInChainOf(view, id, source) && inSyncOn(view, id, disk)
 	})
 	if len(found) == 0 {
 		return nil
@@ -37,6 +36,27 @@ func (s *Server) reportDamagedSnapshots(ctx context.Context, disk block.DiskID, 
 		Type: snapshotsDamaged, Volume: id, Disk: disk,
 		Message: fmt.Sprintf("snapshots of volume %q are damaged on disk %s; they are rebuilt if they have other replicas",
 			found[0].GetSource().GetVolumeName(), disk),
+	})
+}
+
+// reportDamagedReplica implements replica.Config.ImageDamaged. No primary can open a clone or a
+// reverted volume until it is complete.
+func (s *Server) reportDamagedReplica(ctx context.Context, disk block.DiskID, id block.VolumeID) error {
+	view := s.machine.View()
+	if v := view.Volume(id); v.GetSource().GetPending() || v.GetRevert().GetPending() || !inSyncOn(view, id, disk) {
+		return fmt.Errorf("%w: volume %s is not in sync on disk %s", block.ErrPrecondition, id, disk)
+	}
+	ctx, cancel := context.WithTimeout(ctx, 10*heartbeatInterval)
+	defer cancel()
+	return s.metadata().ReportEvent(ctx, primary.Event{
+		Type: replicaDamaged, Volume: id, Disk: disk,
+		Message: fmt.Sprintf("the replica on disk %s has bad blocks; they are repaired if another replica has them", disk),
+	})
+}
+
+func inSyncOn(view *metadata.View, id block.VolumeID, disk block.DiskID) bool {
+	return slices.ContainsFunc(view.Copies(id), func(m *metapb.Member) bool {
+		return m.GetDiskId() == disk.String() && m.GetState() == metapb.Member_IN
 	})
 }
 

@@ -245,7 +245,7 @@ func (s *Server) openDisks(ctx context.Context) (err error) {
 		Filled: func() { s.registrar.reportNow() }, HighWater: placement.HighWater,
 		MayFormat: s.checkMount, TypeOf: s.diskType,
 		Relatives: func(id block.VolumeID) []block.VolumeID { return s.machine.View().Relatives(id) },
-		Damaged:   s.reportDamagedSnapshots,
+		Damaged:   s.reportDamagedSnapshots, ImageDamaged: s.reportDamagedReplica,
 		Snapshots: registry,
 	})
 	if err != nil {

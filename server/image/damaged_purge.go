@@ -1,0 +1,107 @@
+package image
+
+import (
+	"errors"
+	"fmt"
+	"io"
+	"slices"
+
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/chain"
+	"github.com/gabion-storage/gabion/server/vfs"
+)
+
+// This file deletes chains that have no valid manifest; see "Deletions" in SNAPSHOTS.md.
+
+// purgeDamagedChains deletes those that a purge of a volume proves to be obsolete. The volume's
+// quarantined images are part of that proof, so they must stay until it has succeeded.
+func (d *Disk) purgeDamagedChains(id block.VolumeID) error {
+	for _, h := range d.histories.all() {
+		if !errors.Is(h.open(), block.ErrCorrupt) {
+			continue
+		}
+		obsolete, err := h.obsoleteWith(id)
+		if err == nil && obsolete {
+			if err = h.removeFiles(); err == nil {
+				d.histories.remove(h)
+			}
+		}
+		if err != nil {
+			return fmt.Errorf("purge %s/%s on disk %s: %w", snapshotsDir, h.id, d.name, err)
+		}
+	}
+	return nil
+}
+
+// obsoleteWith reports whether a damaged chain may be deleted by a purge of a volume.
+func (h *history) obsoleteWith(purged block.VolumeID) (bool, error) {
+	if proven, err := h.wasGivenUp(purged); err != nil || !proven {
+		return false, err
+	}
+	for _, id := range h.disk.Images() {
+		if uses, err := h.mayServe(h.disk.volumes, id.String()); err != nil || uses {
+			return false, err
+		}
+	}
+	return true, nil
+}
+
+// wasGivenUp reports whether the purged volume is a quarantined snapshot of the chain. For its source,
+// any such snapshot counts, and so does a chain that has no manifest file, as after a crash.
+func (h *history) wasGivenUp(purged block.VolumeID) (bool, error) {
+	prefix := purged.String()
+	if purged == h.id.source {
+		if committed, err := h.hasManifestFile(); err != nil || !committed {
+			return err == nil, err
+		}
+		prefix = ""
+	}
+	names, err := h.disk.quarantined(prefix)
+	if err != nil {
+		return false, err
+	}
+	return slices.ContainsFunc(names, func(name string) bool {
+		used, err := h.mayServe(h.disk.quarantine, name)
+		return used || err != nil // a read error may be why it was quarantined
+	}), nil
+}
+
+func (h *history) hasManifestFile() (bool, error) {
+	dir, err := h.openDir()
+	if err != nil {
+		return false, unlessMissing(err)
+	}
+	defer dir.Close()
+	return chain.HasManifestFile(dir)
+}
+
+// mayServe reports whether the image in a directory may be a snapshot of the chain. That includes
+// any logged snapshot whose header is damaged.
+func (h *history) mayServe(parent vfs.Dir, name string) (bool, error) {
+	dir, err := parent.OpenDir(name)
+	if err != nil {
+		return true, unlessMissing(err)
+	}
+	defer dir.Close()
+	if _, err := dir.Stat(imageFile); !errors.Is(err, block.ErrNotFound) {
+		return false, err
+	}
+	f, err := dir.Open(indexFile, vfs.ReadOnly)
+	if err != nil {
+		return true, unlessMissing(err)
+	}
+	defer f.Close()
+	pages := make([]byte, headerSize)
+	if _, err := f.ReadAt(pages, 0); err != nil && !errors.Is(err, io.EOF) {
+		return true, err
+	}
+	stored, damage := newestHeader(pages)
+	return damage != nil || stored.link.chain == h.id, nil
+}
+
+func unlessMissing(err error) error {
+	if errors.Is(err, block.ErrNotFound) {
+		return nil
+	}
+	return err
+}

@@ -1,0 +1,242 @@
+package image
+
+import (
+	"errors"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/gabion-storage/gabion/internal/testkit"
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/vfs"
+	"github.com/gabion-storage/gabion/server/vfs/vfstest"
+)
+
+// wreck is threeVersions, with means to damage its files and to fail its file operations.
+type wreck struct {
+	t     *testing.T
+	mem   *vfstest.Mem
+	disk  *Disk
+	chain string // the path of the chain's directory, from the disk's
+	fails func(vfstest.Op) bool
+}
+
+// newWreck returns a closed disk.
+func newWreck(t *testing.T) *wreck {
+	l := threeVersions(t)
+	w := &wreck{t: t, mem: l.mem, disk: l.disk, chain: snapshotsDir + "/" + l.history().id.String()}
+	testkit.Check(t, l.disk.Close())
+	return w
+}
+
+func (w *wreck) restart() {
+	_ = w.disk.Close() // it may have failed
+	w.disk = openDisk(w.t, vfstest.Inject(w.mem, func(op vfstest.Op) error {
+		if w.fails != nil && w.fails(op) {
+			return block.ErrIO
+		}
+		return nil
+	}))
+}
+
+func (w *wreck) dir(path string) vfs.Dir { return testkit.Must(w.mem.OpenDir("/disk/" + path)) }
+
+func imagePath(id block.VolumeID) string { return volumesDir + "/" + id.String() }
+
+// files lists the files of a directory whose names contain part. The directory may be missing.
+func (w *wreck) files(path, part string) (names []string) {
+	dir, err := w.mem.OpenDir("/disk/" + path)
+	if errors.Is(err, block.ErrNotFound) {
+		return nil
+	}
+	for _, f := range testkit.Must(dir.ReadDir()) {
+		if strings.Contains(f.Name, part) {
+			names = append(names, f.Name)
+		}
+	}
+	return names
+}
+
+func (w *wreck) garble(path, part string) {
+	for _, name := range w.files(path, part) {
+		f := testkit.Must(w.dir(path).Open(name, 0))
+		testkit.Must(f.WriteAt(fill(0xee, int(testkit.Must(f.Stat()).Size)), 0))
+	}
+}
+
+func (w *wreck) unlink(path, part string) {
+	for _, name := range w.files(path, part) {
+		testkit.Check(w.t, w.dir(path).Unlink(name))
+	}
+}
+
+func (w *wreck) remove(paths ...string) {
+	for _, path := range paths {
+		parent, name, _ := strings.Cut(path, "/")
+		testkit.Check(w.t, removeDir(w.dir(parent), name))
+	}
+}
+
+func (w *wreck) quarantine(ids ...block.VolumeID) {
+	for _, id := range ids {
+		testkit.Check(w.t, w.disk.Quarantine(id, "test"))
+	}
+}
+
+func (w *wreck) tidy(times int) {
+	for range times {
+		testkit.Check(w.t, w.disk.Tidy(w.t.Context()))
+	}
+}
+
+func failing(kind, name string) func(vfstest.Op) bool {
+	return func(op vfstest.Op) bool { return op.Kind == kind && strings.HasSuffix(op.Name, name) }
+}
+
+func TestWhenTheLogsOfADamagedChainAreDeleted(t *testing.T) {
+	type ids = []block.VolumeID
+	both := ids{volB, volC}
+	noManifests := func(w *wreck) { w.unlink(w.chain, "manifest") }
+	noSnapshots := func(w *wreck) { w.remove(imagePath(volB), imagePath(volC)) }
+	badHeader := func(w *wreck) { w.garble(imagePath(volC), indexFile) }
+	for _, c := range []struct {
+		name        string
+		damage      func(*wreck) // besides that to the manifests
+		quarantined ids
+		purged      block.VolumeID
+		fails       func(vfstest.Op) bool // during a first Purge, which must keep the logs
+		deleted     bool
+	}{
+		{name: "the source is in sync", purged: volA},
+		{name: "the source is deleted", quarantined: ids{volA}, purged: volA},
+		{name: "the manifests are missing", damage: noManifests, purged: volA},
+		{name: "one snapshot remains", quarantined: ids{volB}, purged: volB},
+		{name: "it has a damaged header", damage: badHeader, quarantined: ids{volB}, purged: volB},
+		{name: "it has no index", damage: func(w *wreck) { w.unlink(imagePath(volC), indexFile) }, quarantined: ids{volB}, purged: volB},
+		{name: "the snapshots have vanished", damage: noSnapshots, purged: volA},
+		{name: "another volume is purged", quarantined: both, purged: volD},
+		{name: "the last snapshot is purged", quarantined: both, purged: volC, deleted: true},
+		{name: "that has a damaged header", damage: badHeader, quarantined: both, purged: volC, deleted: true},
+		{name: "all snapshots are being replaced", quarantined: both, purged: volA, deleted: true},
+		{name: "the chain was never committed", damage: func(w *wreck) { noManifests(w); noSnapshots(w) }, purged: volA, deleted: true},
+		{name: "an index cannot be opened", quarantined: ids{volB}, purged: volB, fails: failing("open", indexFile)},
+		{name: "a header cannot be read", quarantined: ids{volB}, purged: volB, fails: failing("read", indexFile)},
+		{name: "a stat fails", quarantined: both, purged: volC, fails: failing("stat", imageFile), deleted: true},
+		{name: "a listing fails", quarantined: both, purged: volC, fails: failing("readdir", ""), deleted: true},
+		{name: "an unlink fails", quarantined: both, purged: volC, fails: failing("unlink", ".log"), deleted: true},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			w := newWreck(t)
+			logs := w.files(w.chain, ".log")
+			if w.garble(w.chain, "manifest"); c.damage != nil {
+				c.damage(w)
+			}
+			w.restart()
+			w.quarantine(c.quarantined...)
+			if w.fails = c.fails; c.fails != nil {
+				if err := w.disk.Purge(c.purged); err == nil || !slices.Equal(w.files(w.chain, ".log"), logs) {
+					t.Fatalf("the purge returned %v, and left %v", err, w.files(w.chain, ""))
+				}
+				w.fails = nil
+				w.restart()
+			}
+			testkit.Check(t, w.disk.Purge(c.purged))
+			if w.tidy(1); c.deleted {
+				logs = nil
+			}
+			if left := w.files(w.chain, ".log"); !slices.Equal(left, logs) || c.deleted != (len(w.disk.histories.all()) == 0) {
+				t.Fatalf("the logs %v are left, want %v", left, logs)
+			}
+		})
+	}
+}
+
+func TestLostChainIsReportedUntilItsSnapshotsAreReplaced(t *testing.T) {
+	for name, lose := range map[string]func(*wreck){
+		"directory": func(w *wreck) { w.remove(w.chain) },
+		"manifests": func(w *wreck) { w.garble(w.chain, "manifest") },
+		"directory of an open disk": func(w *wreck) {
+			w.restart()
+			hasDamagedChains(w.t, w.disk, 0)
+			testkit.Check(w.t, w.disk.Check())
+			w.remove(w.chain)
+			want(w.t, w.disk.Check(), block.ErrIO)
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			w := newWreck(t)
+			lose(w)
+			for _, id := range []block.VolumeID{volB, volC} {
+				w.restart()
+				getImage(t, w.disk, volA) // drops its link
+				hasDamagedChains(t, w.disk, 1)
+				w.quarantine(id)
+				testkit.Must(w.disk.CreateSnapshotImage(Description{ID: id, Size: extent}, volA, nil))
+			}
+			hasDamagedChains(t, w.disk, 0)
+			testkit.Check(t, w.disk.Check())
+		})
+	}
+}
+
+func TestPowerCutIsNoDamage(t *testing.T) {
+	k := newKin(t, false, extent)
+	k.write(volA, 0, grain)
+	k.cutPower(func() {
+		k.snapshot(volB)
+		k.write(volA, 0, grain)
+		deleteImage(t, k.disk, volB)
+	}, func(after *kin, _ bool) { hasDamagedChains(after.t, after.disk, 0) })
+}
+
+// One copy of each segment is missing, and the other fails for a while.
+func TestPassingReadErrorOfAnIndexLosesNothing(t *testing.T) {
+	for name, task := range map[string]func(*wreck){
+		"scrub": func(w *wreck) {
+			for _, id := range []block.VolumeID{volB, volC} {
+				testkit.Check(w.t, getImage(w.t, w.disk, id).MarkOwn(testkit.Must(block.NewChangeMap(0, extent))))
+			}
+		},
+		"merge":   func(w *wreck) { deleteImage(w.t, w.disk, volC) },
+		"reclaim": func(w *wreck) { deleteImage(w.t, w.disk, volA) },
+	} {
+		t.Run(name, func(t *testing.T) {
+			for n := 0; ; n++ {
+				w := newWreck(t)
+				w.unlink(w.chain, ".b")
+				segment := w.files(w.chain, ".a")[n]
+				if segment == "manifest.a" { // the last one
+					return
+				}
+				w.restart()
+				w.fails = failing("read", segment)
+				task(w)
+				w.tidy(3)
+				w.fails = nil
+				w.tidy(8)
+				hasBlocks(t, openVerifying(t, w.disk, volB), "aaaa")
+				if files := w.files(w.chain, ""); slices.Contains(files, segment) {
+					t.Fatalf("%s was not replaced: %v", segment, files)
+				}
+			}
+		})
+	}
+}
+
+func TestOneFailedReadOfTheLastCopyLosesNothing(t *testing.T) {
+	for n, reads := 1, 1; n <= reads; n++ {
+		w := newWreck(t)
+		w.unlink(w.chain, ".b")
+		reads, w.fails = 0, func(op vfstest.Op) bool {
+			if !failing("read", ".a")(op) {
+				return false
+			}
+			reads++
+			return reads == n
+		}
+		w.restart()
+		testkit.Check(t, do(openVerifying(t, w.disk, volA), put(1, 0, blocksOf("zzzz"))))
+		w.tidy(2)
+		hasBlocks(t, openVerifying(t, w.disk, volB), "aaaa")
+	}
+}
