@@ -4,7 +4,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"slices"
 
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image/internal/chain"
@@ -21,7 +20,7 @@ func (d *Disk) purgeDamagedChains(id block.VolumeID) error {
 			continue
 		}
 		obsolete, err := h.obsoleteWith(id)
-		if err == nil && obsolete {
+		if obsolete {
 			if err = h.removeFiles(); err == nil {
 				d.histories.remove(h)
 			}
@@ -35,7 +34,7 @@ func (d *Disk) purgeDamagedChains(id block.VolumeID) error {
 
 // obsoleteWith reports whether a damaged chain may be deleted by a purge of a volume.
 func (h *history) obsoleteWith(purged block.VolumeID) (bool, error) {
-	if proven, err := h.wasGivenUp(purged); err != nil || !proven {
+	if proven, err := h.wasGivenUp(purged); !proven {
 		return false, err
 	}
 	for _, id := range h.disk.Images() {
@@ -51,19 +50,20 @@ func (h *history) obsoleteWith(purged block.VolumeID) (bool, error) {
 func (h *history) wasGivenUp(purged block.VolumeID) (bool, error) {
 	prefix := purged.String()
 	if purged == h.id.source {
-		if committed, err := h.hasManifestFile(); err != nil || !committed {
+		if committed, err := h.hasManifestFile(); !committed {
 			return err == nil, err
 		}
 		prefix = ""
 	}
 	names, err := h.disk.quarantined(prefix)
-	if err != nil {
-		return false, err
+	for _, name := range names {
+		used, failure := h.mayServe(h.disk.quarantine, name)
+		if used { // even after a read error, which may be why it was quarantined
+			return true, nil
+		}
+		err = errors.Join(err, failure)
 	}
-	return slices.ContainsFunc(names, func(name string) bool {
-		used, err := h.mayServe(h.disk.quarantine, name)
-		return used || err != nil // a read error may be why it was quarantined
-	}), nil
+	return false, err
 }
 
 func (h *history) hasManifestFile() (bool, error) {
@@ -76,11 +76,11 @@ func (h *history) hasManifestFile() (bool, error) {
 }
 
 // mayServe reports whether the image in a directory may be a snapshot of the chain. That includes
-// any logged snapshot whose header is damaged.
+// any logged snapshot whose header is damaged or unreadable.
 func (h *history) mayServe(parent vfs.Dir, name string) (bool, error) {
 	dir, err := parent.OpenDir(name)
 	if err != nil {
-		return true, unlessMissing(err)
+		return errors.Is(err, block.ErrNotFound), unlessMissing(err)
 	}
 	defer dir.Close()
 	if _, err := dir.Stat(imageFile); !errors.Is(err, block.ErrNotFound) {

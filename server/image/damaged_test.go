@@ -4,6 +4,7 @@ import (
 	"errors"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"testing"
 
 	"github.com/gabion-storage/gabion/internal/testkit"
@@ -93,11 +94,23 @@ func failing(kind, name string) func(vfstest.Op) bool {
 	return func(op vfstest.Op) bool { return op.Kind == kind && strings.HasSuffix(op.Name, name) }
 }
 
+func onlyOnce(fails func(vfstest.Op) bool) func(vfstest.Op) bool {
+	var done atomic.Bool
+	return func(op vfstest.Op) bool { return fails(op) && !done.Swap(true) }
+}
+
 func TestWhenTheLogsOfADamagedChainAreDeleted(t *testing.T) {
 	type ids = []block.VolumeID
 	both := ids{volB, volC}
 	noManifests := func(w *wreck) { w.unlink(w.chain, "manifest") }
 	noSnapshots := func(w *wreck) { w.remove(imagePath(volB), imagePath(volC)) }
+	emptyIndex := func(w *wreck) {
+		testkit.Check(w.t, testkit.Must(w.dir(imagePath(volC)).Open(indexFile, 0)).Truncate(0))
+	}
+	otherChain := func(w *wreck) {
+		w.restart()
+		testkit.Must(w.disk.CreateSnapshotImage(Description{ID: volD, Size: extent}, volE, nil))
+	}
 	badHeader := func(w *wreck) { w.garble(imagePath(volC), indexFile) }
 	for _, c := range []struct {
 		name        string
@@ -114,6 +127,10 @@ func TestWhenTheLogsOfADamagedChainAreDeleted(t *testing.T) {
 		{name: "it has a damaged header", damage: badHeader, quarantined: ids{volB}, purged: volB},
 		{name: "it has no index", damage: func(w *wreck) { w.unlink(imagePath(volC), indexFile) }, quarantined: ids{volB}, purged: volB},
 		{name: "the snapshots have vanished", damage: noSnapshots, purged: volA},
+		{name: "the source is deleted then", damage: noSnapshots, quarantined: ids{volA}, purged: volA},
+		{name: "a snapshot has an empty index", damage: emptyIndex, quarantined: ids{volB}, purged: volB},
+		{name: "another chain has snapshots", damage: otherChain, quarantined: both, purged: volC, deleted: true},
+		{name: "one of those is purged", damage: otherChain, quarantined: ids{volB, volC, volD}, purged: volD},
 		{name: "another volume is purged", quarantined: both, purged: volD},
 		{name: "the last snapshot is purged", quarantined: both, purged: volC, deleted: true},
 		{name: "that has a damaged header", damage: badHeader, quarantined: both, purged: volC, deleted: true},
@@ -121,6 +138,10 @@ func TestWhenTheLogsOfADamagedChainAreDeleted(t *testing.T) {
 		{name: "the chain was never committed", damage: func(w *wreck) { noManifests(w); noSnapshots(w) }, purged: volA, deleted: true},
 		{name: "an index cannot be opened", quarantined: ids{volB}, purged: volB, fails: failing("open", indexFile)},
 		{name: "a header cannot be read", quarantined: ids{volB}, purged: volB, fails: failing("read", indexFile)},
+		{name: "an image cannot be opened", quarantined: ids{volB}, purged: volB, fails: failing("opendir", volC.String())},
+		{name: "the chain cannot be listed", damage: noSnapshots, purged: volA, fails: onlyOnce(failing("opendir", snapshotsDir))},
+		{name: "a manifest's stat fails", damage: noSnapshots, purged: volA, fails: failing("stat", "manifest.a")},
+		{name: "a quarantined image cannot be opened", quarantined: both, purged: volC, fails: failing("opendir", volC.String()+".1"), deleted: true},
 		{name: "a stat fails", quarantined: both, purged: volC, fails: failing("stat", imageFile), deleted: true},
 		{name: "a listing fails", quarantined: both, purged: volC, fails: failing("readdir", ""), deleted: true},
 		{name: "an unlink fails", quarantined: both, purged: volC, fails: failing("unlink", ".log"), deleted: true},
@@ -132,10 +153,14 @@ func TestWhenTheLogsOfADamagedChainAreDeleted(t *testing.T) {
 				c.damage(w)
 			}
 			w.restart()
+			w.tidy(1)
 			w.quarantine(c.quarantined...)
 			if w.fails = c.fails; c.fails != nil {
 				if err := w.disk.Purge(c.purged); err == nil || !slices.Equal(w.files(w.chain, ".log"), logs) {
 					t.Fatalf("the purge returned %v, and left %v", err, w.files(w.chain, ""))
+				}
+				if len(w.disk.histories.of(volA)) == 0 {
+					t.Fatal("the next purge would skip the chain")
 				}
 				w.fails = nil
 				w.restart()
@@ -144,8 +169,31 @@ func TestWhenTheLogsOfADamagedChainAreDeleted(t *testing.T) {
 			if w.tidy(1); c.deleted {
 				logs = nil
 			}
-			if left := w.files(w.chain, ".log"); !slices.Equal(left, logs) || c.deleted != (len(w.disk.histories.all()) == 0) {
+			if left := w.files(w.chain, ".log"); !slices.Equal(left, logs) || c.deleted != (len(w.disk.histories.of(volA)) == 0) {
 				t.Fatalf("the logs %v are left, want %v", left, logs)
+			}
+		})
+	}
+}
+
+func TestDamagedChainAndFilesThatFailLater(t *testing.T) {
+	for name, c := range map[string]struct {
+		change  func(*wreck)
+		deleted bool
+	}{
+		"a snapshot vanishes":                    {change: func(w *wreck) { w.remove(imagePath(volC)) }},
+		"the chain vanishes":                     {func(w *wreck) { w.quarantine(volC); w.remove(w.chain) }, true},
+		"the quarantined headers are unreadable": {func(w *wreck) { w.quarantine(volC); w.fails = failing("read", indexFile) }, true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			w := newWreck(t)
+			w.garble(w.chain, "manifest")
+			w.restart()
+			w.quarantine(volB)
+			c.change(w)
+			testkit.Check(t, w.disk.Purge(volA))
+			if deleted := len(w.disk.histories.all()) == 0; deleted != c.deleted {
+				t.Fatalf("deleted: %t", deleted)
 			}
 		})
 	}

@@ -72,6 +72,17 @@ func TestTasksReportBadBlocks(t *testing.T) {
 	}
 }
 
+func TestDefragmentationReportsAReadError(t *testing.T) {
+	w := newWreck(t)
+	w.restart()
+	i := getImage(t, w.disk, volA)
+	w.fails = failing("read", imageFile)
+	m := stretchMove{image: i, cached: i.img, pending: []stretch{{off: region, end: 3 * region}}}
+	if want(t, m.run(), errImmovable); !slices.Equal(i.Damaged(), []block.ExtentMarks{{Regions: 0b110}}) {
+		t.Fatalf("damaged regions: %v", i.Damaged())
+	}
+}
+
 func TestLossesLastUntilAPrimaryKnowsThem(t *testing.T) {
 	const at = 3 * region
 	seal := func(checksums bool) func(*testing.T, *Image) {

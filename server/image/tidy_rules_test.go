@@ -97,15 +97,42 @@ func TestWhenAnIntactChainIsDeleted(t *testing.T) {
 			}
 			w.quarantine(last)
 			w.restart()
+			h := w.disk.histories.all()[0]
 			w.fails = c.fails
 			if err := errors.Join(w.disk.Purge(last), w.disk.Tidy(t.Context())); c.fails == nil {
 				testkit.Check(t, err)
+				if listed := w.disk.histories.find(h.id) != nil; listed != c.chain || errors.Is(h.checkBase(), errChainGone) == listed {
+					t.Fatalf("the chain is listed: %t, and its use returns %v", listed, h.checkBase())
+				}
 			}
 			if chain, retired := w.files(w.chain, ""), w.files(volumesDir, retiredPrefix); len(chain) > 0 != c.chain || len(retired) > 0 != c.retired {
 				t.Fatalf("%v and %v remain", chain, retired)
 			}
 		})
 	}
+}
+
+func TestWhenAnEmptyChainIsAboutToBeUsed(t *testing.T) {
+	t.Run("its base has joined it in memory", func(t *testing.T) {
+		h := newSumsLab(t, extent).join(true)
+		testkit.Check(t, errors.Join(h.removeIfUnused(), h.checkBase()))
+	})
+	t.Run("a layer arrives while its base is opened", func(t *testing.T) {
+		w := newWreck(t)
+		w.restart()
+		w.quarantine(volA, volB, volC)
+		w.restart()
+		h := w.disk.layers()[volB][0].history
+		for _, l := range h.chain.Layers() {
+			testkit.Check(t, l.Delete())
+		}
+		w.fails = func(vfstest.Op) bool {
+			w.fails = nil
+			h.chain.Insert(volD, nil)
+			return false
+		}
+		testkit.Check(t, errors.Join(h.removeIfUnused(), h.checkBase()))
+	})
 }
 
 func TestWhichFilesOfAChainAreLeftovers(t *testing.T) {
@@ -131,6 +158,9 @@ func TestWhichFilesOfAChainAreLeftovers(t *testing.T) {
 			w.fails = c.fails
 			if err := w.disk.Tidy(t.Context()); (err != nil) != (c.fails != nil) {
 				t.Fatal(err)
+			}
+			if c.deletes && takeLogged(t, getImage(t, w.disk, volA), volD).logged.layer.Number <= 901 {
+				t.Error("a leftover's number can be reused")
 			}
 			for _, name := range slices.AppendSeq(logs, maps.Keys(leftover)) {
 				if gone := !slices.Contains(w.files(w.chain, ""), name); gone != (leftover[name] && c.deletes) {
