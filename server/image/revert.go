@@ -20,6 +20,7 @@ type revert struct {
 	snapshot *logged
 	base     *Image // valid while it is borrowed
 	buffer   []byte // of the current batch
+	bad      losses // the snapshot's bad blocks that the attempt has read
 }
 
 // planRevert recognises a clone into the source of the image's chain. Until the attempt ends, the disk
@@ -65,6 +66,8 @@ func (i *Image) tryRevert(ctx context.Context, c *clone) error {
 
 func (r *revert) run(ctx context.Context) error {
 	d := r.reverts.disk
+	// An earlier repair would change the snapshot, and turn the revert into a full copy.
+	defer func() { d.noteLosses(r.snapshot.image.id, r.bad.get()) }()
 	if err := d.replacing(r.clone, r.proceed, func(*holder) error { return nil }); err != nil {
 		return err
 	}

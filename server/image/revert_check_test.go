@@ -7,6 +7,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/vfs"
+	"github.com/gabion-storage/gabion/server/vfs/vfstest"
 )
 
 func TestHasLostBlocksFindsDamagedFiles(t *testing.T) {
@@ -69,4 +70,28 @@ func TestHasLostBlocksReadsNoIntactData(t *testing.T) {
 	testkit.Check(t, snapshot.Settle(snapshot.Generation(), nil, []block.RunIndex{0}))
 	_, err := snapshot.HasLostBlocks(0, 2*extent)
 	want(t, err, block.ErrCorrupt)
+}
+
+func TestRevertReportsTheBadBlocksThatItWrites(t *testing.T) {
+	k := newKin(t, false, 2*extent)
+	k.write(volA, 0, 2*extent)
+	k.snapshot(volB)
+	k.write(volA, extent, grain)
+	k.snapshot(volC)
+	snapshot := k.image(volB)
+	k.hook = func(op vfstest.Op) error {
+		if op.Kind == "write" && op.Name == imageFile && len(snapshot.Damaged()) > 0 {
+			t.Error("the snapshot's repair may begin during the revert")
+		}
+		if op.Kind == "read" && path.Ext(op.Name) == ".log" {
+			return block.ErrIO
+		}
+		return nil
+	}
+	testkit.Check(t, k.startRevert(volB)())
+	for _, id := range []block.VolumeID{volA, volB} {
+		if marks := getImage(t, k.disk, id).Damaged(); len(marks) != 1 || marks[0].Extent != 1 {
+			t.Errorf("volume %s reports %v", id, marks)
+		}
+	}
 }

@@ -123,6 +123,9 @@ func (r *revert) read(p *revertPart, list []chain.Piece) error {
 	if err := chain.ReadPieces(r.base.asBase(), p.Blocks, own); err != nil {
 		return err
 	}
+	damage := chain.DamageIn(p.Blocks, chain.Ranges{span})
+	r.bad.add(damage)
+	r.base.disk.noteLosses(r.Volume, damage)
 	if !r.checked && worstOf(p.Blocks) == block.Unreadable {
 		return errNotInPlace // only an absent extent can stand for it
 	}

@@ -5,11 +5,13 @@ import (
 	"path/filepath"
 	"slices"
 	"testing"
+	"time"
 
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/internal/testkit/advice"
 	"github.com/gabion-storage/gabion/nbd/client"
 	"github.com/gabion-storage/gabion/test/cluster"
+	"github.com/gabion-storage/gabion/test/internal/rig"
 )
 
 // The files of a chain.
@@ -78,6 +80,28 @@ func TestRevertRefusesADamagedSnapshot(t *testing.T) {
 					sameBytes(t, "the intact part", got, monday[mib:])
 				})
 			}
+		})
+	}
+}
+
+// Nothing reads or scrubs the volume between the revert and the repair.
+func TestRevertRepairsTheReplicaWithADamagedSnapshot(t *testing.T) {
+	for name, files := range map[string]string{"manifests": chainManifests, "indexes": chainIndexes, "log": chainLogs} {
+		t.Run(name, func(t *testing.T) {
+			c := rig.Start(t, rig.Spec{})
+			c.AwaitVoters(t)
+			n1, n3 := c.Servers[0], c.Servers[2]
+			monday, _ := changedSinceMonday(t, n1, "3")
+			damageChain(t, n3, files, scramble)
+			cli(t, n1, revertToMonday()...)
+			id := (&changedVolume{Server: n1}).state(t).GetId()
+			for _, s := range c.Servers {
+				testkit.Eventually(t, 30*time.Second, s.Node+" has the snapshot's content", func() bool {
+					got, _ := os.ReadFile(filepath.Join(s.Disks[0], "volumes", id, "head.img"))
+					return firstDifference(got, monday) < 0
+				})
+			}
+			sameBytes(t, "the volume", bytesOf(t, n1, "db"), monday)
 		})
 	}
 }
