@@ -72,8 +72,11 @@ func (o *options) prove(ctx context.Context, r rule, out io.Writer) error {
 		return err
 	}
 	chosen := func(m mutant) bool { return o.only.MatchString(m.name) }
-	if !slices.ContainsFunc(mutants, chosen) {
+	if len(mutants) == 0 {
 		return errors.New("there is nothing to mutate")
+	} else if !slices.ContainsFunc(mutants, chosen) {
+		fmt.Fprintf(out, "%s: skipped, because -only matches no mutant\n", r.title)
+		return nil
 	}
 	scratch, err := os.MkdirTemp("", "mutate")
 	if err != nil {

@@ -112,7 +112,7 @@ func (r *runner) try(ctx context.Context, id int) (outcome, string, error) {
 		if !slices.Contains(t.reaches, strconv.Itoa(id)) {
 			continue
 		}
-		_, err := r.execute(ctx, t, r.grace+5*t.took, t.flag(), "GABION_MUTANT="+strconv.Itoa(id))
+		err := r.withMutant(ctx, t, id)
 		switch _, failed := errors.AsType[*exec.ExitError](err); {
 		case errors.Is(err, context.DeadlineExceeded):
 			return timedOut, t.name, nil
@@ -124,6 +124,23 @@ func (r *runner) try(ctx context.Context, id int) (outcome, string, error) {
 		result = survived
 	}
 	return result, "", nil
+}
+
+// withMutant runs a test. A timeout counts only if the test is still quick without the mutant.
+func (r *runner) withMutant(ctx context.Context, t test, id int) error {
+	for {
+		_, err := r.execute(ctx, t, r.grace+5*t.took, t.flag(), "GABION_MUTANT="+strconv.Itoa(id))
+		if !errors.Is(err, context.DeadlineExceeded) {
+			return err
+		}
+		start, before := time.Now(), t.took
+		if out, err := r.execute(ctx, t, 10*time.Minute, t.flag()); err != nil {
+			return fmt.Errorf("%s fails without a mutant: %v\n%s", t.name, err, out)
+		}
+		if t.took = time.Since(start); t.took < 2*before {
+			return err
+		}
+	}
 }
 
 // execute runs a test binary with its own TMPDIR, because a test that crashes does not clean up.
