@@ -99,6 +99,7 @@ func TestDeletionRules(t *testing.T) {
 		"a changed group":           {group, given(), &request{Id: "v4", WithGroup: true, Version: 99}, block.ErrStale, ""},
 		"a group with a reader":     {group, given("attach a1 v5 read-only"), &request{Id: "v4", WithGroup: true}, block.ErrInUse, ""},
 		"a member":                  {group, given(), &request{Id: "v4"}, block.ErrInvalid, ""},
+		"a pending member":          {func(t *testing.T) revertLab { return newGroupLab(t).revertLab }, given(), &request{Id: "v4"}, nil, "v1 v2 v3"},
 		"a closed member":           {group, closing("v4"), &request{Id: "v4"}, nil, "v1 v2 v3 v5 v6"},
 		"a member, alone":           {group, given(), &request{Id: "v4", DissolveGroup: true}, nil, "v1 v2 v3 v5 v6"},
 		"an attached member, alone": {group, given("attach a1 v4 read-only"), &request{Id: "v4", DissolveGroup: true}, block.ErrInUse, ""},
@@ -210,10 +211,25 @@ func TestRebindRules(t *testing.T) {
 			l.once(softDeleteOf("v5"), undeleteOf("v5"))
 			c.change(l)
 			c.request.Claim, c.request.Name = cmp.Or(c.request.Claim, ordersClaim), cmp.Or(c.request.Name, "new")
-			after := l.preview(undoCommand(&metapb.UndoCommand{Kind: &metapb.UndoCommand_Rebind{Rebind: c.request}}), c.err)
-			if got := after.VolumeByName(c.request.Name); c.err == nil && got.GetId() != id("v5") {
-				t.Errorf("the claim got %v", got)
+			r := l.View().Try(undoCommand(&metapb.UndoCommand{Kind: &metapb.UndoCommand_Rebind{Rebind: c.request}}))
+			got, _ := r.Value.(*metapb.Volume)
+			if !errors.Is(r.Err, c.err) || (got.GetId() == id("v5")) != (c.err == nil) || r.Changed != (len(r.Events) == 1) {
+				t.Errorf("got %+v, want %v", r, c.err)
 			}
 		})
 	}
+}
+
+func TestDeletionWaitedForADetachBeforeLevelLosses(t *testing.T) {
+	l := newRevertLab(t)
+	l.do("attach a2 v1", "detach v1 a2")
+	for level, want := range map[uint32]error{LevelLosses - 1: block.ErrInUse, LevelLosses: nil} {
+		l.preview(&metapb.Command{Level: level, Kind: &metapb.Command_DeleteVolume{DeleteVolume: &metapb.DeleteVolume{Id: id("v1")}}}, want)
+	}
+}
+
+func TestDeletionOfAPendingSnapshotByALargerRound(t *testing.T) {
+	l := newStandbyLab(t).applyFirst()
+	l.steps("ROUND 2", "confirm-size v1 size=2GiB", "SNAPSHOT 2 v3", "ROUND 3")
+	l.wantSnapshots(1)
 }

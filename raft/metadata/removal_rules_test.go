@@ -69,6 +69,7 @@ func TestDiskRemovalRules(t *testing.T) {
 
 func TestDiskRemovalCanBeRepeated(t *testing.T) {
 	l := newReplicaLab(t)
+	l.View().Disks()[4].Location = &metapb.DiskLocation{Node: "n5", Managed: true}
 	for i, c := range []struct {
 		disk          string
 		swap, changes bool
@@ -76,6 +77,9 @@ func TestDiskRemovalCanBeRepeated(t *testing.T) {
 		if r := l.apply(removalOf(c.disk, c.swap)); r.Err != nil || r.Changed != c.changes || (len(r.Events) > 0) != (i == 1) {
 			t.Errorf("%+v: %+v", c, r)
 		}
+	}
+	if !l.View().Disks()[4].Location.Managed {
+		t.Error("the swap has forgotten where the disk was")
 	}
 }
 
@@ -140,5 +144,57 @@ func TestDropRules(t *testing.T) {
 	l := newReplicaLab(t)
 	for runs, want := range map[int]error{MaxPlannedRuns: nil, MaxPlannedRuns + 1: block.ErrTooLarge} {
 		l.refuses("drop v1 d4 runs=(0"+strings.Repeat(", 0", runs-1)+")", want, "")
+	}
+}
+
+func TestNodeRemovalAtOlderLevels(t *testing.T) {
+	l := newReplicaLab(t)
+	for _, c := range []struct {
+		node  string
+		level uint32
+		err   error
+	}{{"n4", LevelMoves - 1, block.ErrInUse}, {"n4", LevelMoves, nil}, {"", LevelMoves, block.ErrInvalid}} {
+		l.preview(&metapb.Command{Level: c.level, Kind: &metapb.Command_RemoveNode{RemoveNode: &metapb.RemoveNode{Name: c.node}}}, c.err)
+	}
+}
+
+func TestNodeRemovalConfirmsNoDetachOfAVolumeWithData(t *testing.T) {
+	l := newReplicaLab(t)
+	if l.do("attach a1 v1", "grant v1 node=n5", "detach v1 a1", "remove n5"); len(l.db().attachments) != 1 {
+		t.Error("the detach is complete, although the removed primary may still write")
+	}
+}
+
+// An operator keeps only some replicas. The rows change the one on d2.
+func TestDeclaredLossRules(t *testing.T) {
+	const never, differ = "never had an in-sync replica", "may differ"
+	for name, c := range map[string]struct {
+		member          *metapb.Member
+		clone, orphaned bool
+		chosen, refusal string
+	}{
+		"both are in sync":      {member: &metapb.Member{State: metapb.Member_IN, AdmittedGeneration: 1}, clone: true, chosen: "d1 d2"},
+		"one is out":            {member: &metapb.Member{State: metapb.Member_OUT, AdmittedGeneration: 1}, chosen: "d1 d2", refusal: differ},
+		"one is rolled back":    {member: &metapb.Member{State: metapb.Member_IN, AdmittedGeneration: 1, RolledBack: true}, chosen: "d1 d2", refusal: differ},
+		"it was never admitted": {member: &metapb.Member{State: metapb.Member_OUT}, chosen: "d2", refusal: never},
+		"it missed the cloning": {member: &metapb.Member{State: metapb.Member_OUT, AdmittedGeneration: 1}, clone: true, chosen: "d2", refusal: never},
+		"it left a clone later": {member: &metapb.Member{State: metapb.Member_OUT, AdmittedGeneration: 1, Incarnation: &metapb.Incarnation{}}, clone: true, chosen: "d2"},
+		"its disk has no node":  {member: &metapb.Member{State: metapb.Member_IN, AdmittedGeneration: 1}, orphaned: true, chosen: "d2", refusal: "belongs to no node"},
+	} {
+		l := newReplicaLab(t)
+		if c.orphaned {
+			l.once(removalOf("d2", true))
+		}
+		if c.member.DiskId, l.db().members[1] = id("d2"), c.member; c.clone {
+			l.db().Source = &metapb.Source{VolumeId: id("v9")}
+		}
+		loss := &metapb.DeclareLost{VolumeId: id("v1"), Version: l.db().Version}
+		for disk := range strings.FieldsSeq(c.chosen) {
+			loss.Disks = append(loss.Disks, id(disk))
+		}
+		err := l.View().Try(&metapb.Command{Level: Level, Kind: &metapb.Command_DeclareLost{DeclareLost: loss}}).Err
+		if (err == nil) != (c.refusal == "") || !strings.Contains(fmt.Sprint(err), c.refusal) {
+			t.Errorf("%s: got %v, want %q", name, err, c.refusal)
+		}
 	}
 }

@@ -48,20 +48,21 @@ func TestRetentionRules(t *testing.T) {
 		change  func(revertLab)
 		expired string
 	}{
-		"keep 1":                   {nil, given(), "v2 v3"},
-		"keep 2":                   {nil, func(l revertLab) { l.db().Policy.SnapshotKeep = 2 }, "v2"},
-		"a user made the oldest":   {nil, func(l revertLab) { l.edit("v2").Schedules = nil }, "v3"},
-		"a user made the newest":   {nil, func(l revertLab) { l.edit("v4").Schedules = nil }, "v2"},
-		"the schedule was removed": {nil, func(l revertLab) { l.db().Policy.SnapshotSchedule = "" }, ""},
-		"retention is suspended":   {nil, func(l revertLab) { l.db().Schedules.Snapshot.RetentionSuspended = true }, ""},
-		"the clock went back":      {nil, func(l revertLab) { l.db().Schedules.Snapshot.Last = job("v2") }, "v3"},
-		"a job is running":         {nil, func(l revertLab) { l.db().Schedules.Snapshot.Running = job("v4") }, "v2"},
-		"a job was abandoned":      {[]string{"cut v5 of=v1 name=s snapshot"}, func(l revertLab) { l.madeBy(snapshotSchedule, "v5") }, "v2 v3 v5"},
-		"a snapshot is closed":     {nil, closing("v4"), "v2"},
-		"the volume is closed":     {nil, closing("v1"), ""},
-		"the volume is deleted":    {nil, func(l revertLab) { l.db().Deletion = &metapb.Deletion{} }, ""},
-		"the volume is restored":   {nil, func(l revertLab) { l.db().Load = &metapb.Load{} }, ""},
-		"the volume is reverted":   {[]string{"revert v1 v3"}, given(), ""},
+		"keep 1":                        {nil, given(), "v2 v3"},
+		"keep 2":                        {nil, func(l revertLab) { l.db().Policy.SnapshotKeep = 2 }, "v2"},
+		"a user made the oldest":        {nil, func(l revertLab) { l.edit("v2").Schedules = nil }, "v3"},
+		"a user made the newest":        {nil, func(l revertLab) { l.edit("v4").Schedules = nil }, "v2"},
+		"the schedule was removed":      {nil, func(l revertLab) { l.db().Policy.SnapshotSchedule = "" }, ""},
+		"retention is suspended":        {nil, func(l revertLab) { l.db().Schedules.Snapshot.RetentionSuspended = true }, ""},
+		"the clock went back":           {nil, func(l revertLab) { l.db().Schedules.Snapshot.Last = job("v2") }, "v3"},
+		"a job is running":              {nil, func(l revertLab) { l.db().Schedules.Snapshot.Running = job("v4") }, "v2"},
+		"a job was abandoned":           {[]string{"cut v5 of=v1 name=s snapshot"}, func(l revertLab) { l.madeBy(snapshotSchedule, "v5") }, "v2 v3 v5"},
+		"a snapshot is closed":          {nil, closing("v4"), "v2"},
+		"the volume is closed":          {nil, closing("v1"), ""},
+		"the volume is deleted":         {nil, func(l revertLab) { l.db().Deletion = &metapb.Deletion{} }, ""},
+		"the volume is restored":        {nil, func(l revertLab) { l.db().Load = &metapb.Load{} }, ""},
+		"the volume is a pending clone": {nil, func(l revertLab) { l.db().Source = &metapb.Source{Pending: true} }, ""},
+		"the volume is reverted":        {[]string{"revert v1 v3"}, given(), ""},
 		"a clone has a newer snapshot": {[]string{"cut v5 of=v1 name=c", "take-cut v1 v5", "finish-cut v1 v5",
 			"grant v5", "takeover v5 members=(d1:in:b1/p1/i1, d2:in:b1/p1/i2, d3:in:b1/p1/i3)", "cut v6 of=v5 name=s snapshot", "take-cut v5 v6", "finish-cut v5 v6"},
 			func(l revertLab) { l.scheduleSnapshots("v5", "v6") }, "v2 v3"},
@@ -79,6 +80,12 @@ func TestRetentionRules(t *testing.T) {
 			c.change(l)
 			l.expires(now, c.expired)
 		})
+	}
+}
+
+func TestRetentionNeedsAVolume(t *testing.T) {
+	if Schedulable(nil) {
+		t.Error("schedules may delete the copies of a volume that is gone")
 	}
 }
 

@@ -96,20 +96,27 @@ func clusterWithLoad(t *testing.T, id string, load *metapb.Load) *metadata.State
 // Only a backup that the listings also show as unfinished is exempt from the minimum age.
 func TestDeletionOfAnUnfinishedBackup(t *testing.T) {
 	for name, c := range map[string]struct {
-		vanished string // the record that is really missing
-		deleted  bool
+		change func(manifest string) error
+		want   error
 	}{
-		"it is unfinished":               {".manifest", true},
-		"the target denies its manifest": {"", false},
+		"it is unfinished":               {os.Remove, nil},
+		"the target denies its manifest": {func(string) error { return nil }, block.ErrPrecondition},
+		"the listings lack it too": {func(manifest string) error { // they do not follow a link
+			dir, aside := filepath.Dir(manifest), filepath.Join(t.TempDir(), "aside")
+			return errors.Join(os.Rename(dir, aside), os.Symlink(aside, dir))
+		}, block.ErrUnavailable},
 	} {
 		dir := t.TempDir()
-		direct, id := backUpInto(t, dir, "c")
-		records := filepath.Join(dir, "backups", strings.Replace(id, "-", "/", 1))
-		os.Remove(records + c.vanished)
-		guarded := Target{MinAge: time.Hour, Repository: asBucket(t, dir, func(key string) bool { return strings.HasSuffix(key, id[9:]+".manifest") })}
+		direct, _ := backUpInto(t, dir, "c")
+		about := backup.Snapshot{ClusterID: "c", VolumeID: "v", SnapshotID: "later", TakenAt: time.Unix(1e9, 0), Size: 4096, BlockSize: 4096}
+		id := testkit.Must(direct.Create(t.Context(), about, ones{}, backup.CreateOptions{})).ID
+		manifest := "backups/" + strings.Replace(id, "-", "/", 1) + ".manifest"
+		testkit.Check(t, c.change(filepath.Join(dir, manifest)))
+		guarded := Target{MinAge: time.Hour, Repository: asBucket(t, dir, func(key string) bool { return key == manifest })}
 		err := quietServer().execute(t.Context(), guarded, deletion(id), discard)
-		if _, gone := direct.Get(t.Context(), id); (err == nil) != c.deleted || (gone != nil) != c.deleted {
-			t.Errorf("%s: got %v; afterwards: %v", name, err, gone)
+		_, gone := os.Stat(filepath.Join(dir, strings.TrimSuffix(manifest, "manifest")+"start"))
+		if !errors.Is(err, c.want) || (gone != nil) != (c.want == nil) {
+			t.Errorf("%s: got %v, want %v; afterwards: %v", name, err, c.want, gone)
 		}
 	}
 }

@@ -12,6 +12,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/backup"
 	"github.com/gabion-storage/gabion/internal/backup/jobs"
 	"github.com/gabion-storage/gabion/internal/testkit"
+	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
@@ -29,6 +30,30 @@ func TestExpiryByTiers(t *testing.T) {
 		list[2].GroupOmitted = c.omitted
 		if got := expiredBackups(list, list[5], metapb.SchedulePolicy{Keep: 1, Daily: c.daily}, list[5].TakenAt); strings.Join(got, " ") != c.expired {
 			t.Errorf("%+v: got %q", c, got)
+		}
+	}
+}
+
+func TestExpiryCountsOnlyGoodMembersOfAGroup(t *testing.T) {
+	group := backup.Snapshot{GroupID: "g"}
+	list := []backup.Backup{{Snapshot: group, State: backup.Finished}, {Snapshot: group, State: backup.Finished, Suspect: true}, {Snapshot: group, State: backup.Unfinished}}
+	if got := goodMembers(list)["g"]; got != 1 {
+		t.Errorf("%d members count", got)
+	}
+}
+
+func TestExpiryDetachesOnlyBackupJobs(t *testing.T) {
+	for _, c := range []struct {
+		consumer                     string
+		revoking, released, detached bool
+	}{{metadata.BackupConsumer, false, true, true}, {"reader", false, false, false}, {"reader", true, true, false}} {
+		w := newWorld(t)
+		s := w.add(&metapb.CreateVolume{Name: "s", Source: w.create("db", nil).Id, Snapshot: true})
+		id := testkit.Must(metapb.ParseVolumeID("id", testkit.Must(w.attach(s, c.consumer)).VolumeId))
+		w.state.View().Attachments(id)[0].Revoking = c.revoking
+		released := w.runner.release(t.Context(), w.state.View(), s)
+		if left := w.state.View().Attachments(id); released != c.released || (len(left) == 0) != c.detached {
+			t.Errorf("%+v: released %t, with the attachments %v", c, released, left)
 		}
 	}
 }
@@ -106,16 +131,24 @@ func TestExpiryRules(t *testing.T) {
 		"a backup is restored": {func(c *expiryCase) {
 			c.add(&metapb.CreateVolume{Name: "copy", Load: &metapb.Load{Target: "default", Backup: c.list[0].ID}})
 		}, 2, false},
-		"the volume is deleted":    {func(c *expiryCase) { c.delete(c.db.Id) }, 3, false},
-		"the volume is restored":   {func(c *expiryCase) { c.db.Load = &metapb.Load{} }, 3, false},
-		"the schedule is off":      {func(c *expiryCase) { c.db.Policy.BackupSchedule = "" }, 3, false},
-		"the target has changed":   {func(c *expiryCase) { c.db.Policy.BackupTarget = "other" }, 3, false},
-		"retention is suspended":   {func(c *expiryCase) { c.db.Schedules.Backup.RetentionSuspended = true }, 3, false},
-		"a tier has a whole group": {func(c *expiryCase) { c.db.Policy.BackupKeepDaily = new(uint32(2)) }, 3, false},
-		"the listing fails":        {func(c *expiryCase) { c.db.Policy.BackupKeepDaily = new(uint32(1)); c.obstruct("backups", c.list[0]) }, 3, true},
-		"a member's listing fails": {func(c *expiryCase) { c.db.Policy.BackupKeepDaily = new(uint32(1)); c.obstruct("backups", c.other) }, 3, true},
-		"only tiers need that":     {func(c *expiryCase) { c.obstruct("backups", c.other) }, 1, false},
-		"a deletion fails midway":  {func(c *expiryCase) { c.obstruct("data", c.list[0]) }, 2, true},
+		"the volume is deleted":  {func(c *expiryCase) { c.delete(c.db.Id) }, 3, false},
+		"the volume is restored": {func(c *expiryCase) { c.db.Load = &metapb.Load{} }, 3, false},
+		"the schedule is off":    {func(c *expiryCase) { c.db.Policy.BackupSchedule = "" }, 3, false},
+		"the target has changed": {func(c *expiryCase) { c.db.Policy.BackupTarget = "other" }, 3, false},
+		"retention is suspended": {func(c *expiryCase) { c.db.Schedules.Backup.RetentionSuspended = true }, 3, false},
+		"its policy's retention is suspended": {func(c *expiryCase) {
+			c.setPolicy("", "1h", 1)
+			db := volumeOf(c.state.View(), c.db.Id)
+			db.Policy.BackupSchedule = ""
+			from := c.state.View().Schedule(db, backups).From
+			db.Schedules.Backup.AdoptedBy, from.RetentionSuspended = from.CreatedAt, true
+		}, 3, false},
+		"a tier has a whole group":   {func(c *expiryCase) { c.db.Policy.BackupKeepDaily = new(uint32(2)) }, 3, false},
+		"a tier has only the newest": {func(c *expiryCase) { c.db.Policy.BackupKeepDaily = new(uint32(1)) }, 1, false},
+		"the listing fails":          {func(c *expiryCase) { c.db.Policy.BackupKeepDaily = new(uint32(1)); c.obstruct("backups", c.list[0]) }, 3, true},
+		"a member's listing fails":   {func(c *expiryCase) { c.db.Policy.BackupKeepDaily = new(uint32(1)); c.obstruct("backups", c.other) }, 3, true},
+		"only tiers need that":       {func(c *expiryCase) { c.obstruct("backups", c.other) }, 1, false},
+		"a deletion fails midway":    {func(c *expiryCase) { c.obstruct("data", c.list[0]) }, 2, true},
 	} {
 		t.Run(name, func(t *testing.T) {
 			c := &expiryCase{world: newWorld(t), repair: func() {}}

@@ -148,6 +148,14 @@ func TestPurgeRulesForARefusedWrite(t *testing.T) {
 	}
 }
 
+func TestPurgeOnOneDiskKeepsThePauseOfAnother(t *testing.T) {
+	p := newPurgeCase(t).purger
+	p.expectSpace([]*metapb.Member{{DiskId: "a"}})
+	if p.expectSpace([]*metapb.Member{{DiskId: "b"}}); !p.purgedWithin("a", freeingPause) {
+		t.Error("the first disk would lose more volumes at once")
+	}
+}
+
 func TestAbandonedCloneRules(t *testing.T) {
 	const midway, never = abandonedAfter / 2, 3 * abandonedAfter
 	request := func(l *idleLeader, c *CloneCollector) { c.Requested(l.volume(20).Id) }
@@ -204,14 +212,15 @@ func TestGoneNodeRules(t *testing.T) {
 	} {
 		l := newLeaderOf(t, 1)
 		l.AddNode("diskless")
-		l.silent, l.Fleet.View().Node(row.node).Departure = row.node, &metapb.Departure{Stage: metapb.Departure_GONE}
-		l.elapse(time.Hour)
 		got := ""
 		d := &Departures{Env: l.Env, Rebuilds: true, Remove: func(context.Context, string) error { got += "remove"; return block.ErrIO }}
 		d.Propose = func(_ context.Context, c *metapb.Command) (metadata.Result, error) {
 			got += fmt.Sprint("rebuild ", len(c.GetMarkDisks().Disks))
 			return metadata.Result{}, block.ErrIO
 		}
+		testkit.Check(t, d.Round(t.Context(), l.term))
+		l.silent, l.Fleet.View().Node(row.node).Departure = row.node, &metapb.Departure{Stage: metapb.Departure_GONE}
+		l.elapse(time.Hour)
 		for range goneAfter / MaintainEvery {
 			testkit.Check(t, d.Round(t.Context(), l.term))
 			l.elapse(MaintainEvery)

@@ -68,3 +68,43 @@ func TestOwedSpaceIsNotPromisedAgain(t *testing.T) {
 		})
 	}
 }
+
+// A preallocated volume of 20 GiB has no extent groups yet. The only disk has room for 34 GiB.
+func TestUnplacedVolumesCompeteForTheirDisks(t *testing.T) {
+	for name, c := range map[string]struct {
+		theirs, ours, disk string // types
+		confined, drained  bool
+		fits               int64 // whole GiB, after the checksums
+	}{
+		"no types":                  {fits: 13},
+		"the same type":             {theirs: "ssd", ours: "ssd", disk: "ssd", fits: 13},
+		"only theirs has a type":    {theirs: "ssd", disk: "ssd", fits: 13},
+		"only ours has a type":      {ours: "ssd", disk: "ssd", fits: 13},
+		"different types":           {theirs: "hdd", ours: "ssd", disk: "ssd", fits: 33},
+		"confined to the rack":      {confined: true, fits: 13},
+		"the disk has another type": {ours: "ssd", disk: "hdd"},
+		"the disk is drained":       {drained: true},
+	} {
+		s, disk := statetest.New(t, metadata.Level), statetest.Disk(1)
+		disk.ReportedType = c.theirs
+		s.AddNode("n1")
+		s.AddNode("n1", disk) // types need the level that the first call has announced
+		policy := &metapb.Policy{Preallocate: new(true), DiskType: c.theirs}
+		create := &metapb.CreateVolume{Id: statetest.VolumeID(0).String(), Name: "v", Size: 20 * gib}
+		if c.confined {
+			policy.Access, policy.Spread, create.Rack = metapb.Policy_SAME_RACK, metapb.Policy_NODE, "rack-n1"
+		}
+		create.Policy = policy.WithDefaults(s.View().Cluster())
+		s.Commit(&metapb.Command{Kind: &metapb.Command_CreateVolume{CreateVolume: create}})
+		disk = proto.CloneOf(s.View().Disks()[0])
+		disk.ReportedType, disk.Drained, disk.Capacity, disk.Available = c.disk, c.drained, 40*gib, 40*gib
+		l := Ledger{s.View(), placement.Cell{Nodes: s.View().Nodes(), Disks: []*metapb.Disk{disk}}, func(*metadata.View, string, string) (int64, bool) { return 0, true }}
+		ours := &metapb.Policy{Replicas: 1, DiskType: c.ours}
+		if _, unplaced := l.debts(ours, ""); (len(unplaced.Racks) > 0) != c.confined {
+			t.Errorf("%s: the promises are %v", name, unplaced)
+		}
+		if got := l.Capacity(ours, "").Available / gib; got != c.fits {
+			t.Errorf("%s: %d GiB fit, want %d", name, got, c.fits)
+		}
+	}
+}

@@ -1,0 +1,168 @@
+package rawdisk
+
+import (
+	"context"
+	"fmt"
+	"os"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/gabion-storage/gabion/csi/mount/mounttest"
+	"github.com/gabion-storage/gabion/internal/testkit"
+)
+
+// These tests call the checks alone, so they format nothing even if a check is wrong.
+
+type blankCase struct {
+	*pass
+	m      *machine
+	disk   mounttest.Disk
+	device device
+}
+
+func newBlankCase(t *testing.T) *blankCase {
+	m := newMachine(t)
+	disk := m.plug("sdb")
+	return &blankCase{m.newPass(&record{}, []string{m.path("sdb")}), m, disk, testkit.Must(m.lookUp(m.path("sdb")))}
+}
+
+// write puts data on the disk, and returns the fingerprint.
+func (c *blankCase) write(at int64) string {
+	c.disk.Write(c.m.t, at, []byte("data"))
+	return testkit.Must(c.sample(c.m.t.Context(), c.device))
+}
+
+// attempted records a start of mkfs.xfs that has left data.
+func (c *blankCase) attempted(pin string) {
+	c.disk.Write(c.m.t, 0, []byte("data"))
+	c.record.FileSystems = []*fileSystem{{Names: []string{c.device.path}, State: formatting, Pin: pin, Attempt: formatAttempt{Began: time.Now()}}}
+}
+
+func (c *blankCase) occupy() {
+	f := testkit.Must(os.OpenFile(c.disk.Path, os.O_RDONLY|os.O_EXCL, 0))
+	c.m.t.Cleanup(func() { f.Close() })
+}
+
+func expectRefusal(t *testing.T, err error, want string) {
+	t.Helper()
+	if (err == nil) != (want == "") || !strings.Contains(fmt.Sprint(err), want) {
+		t.Errorf("got %v, want the refusal %q", err, want)
+	}
+}
+
+func TestBlankRules(t *testing.T) {
+	const data = "unknown format"
+	program := func(name, script string) func(*blankCase) {
+		return func(c *blankCase) { replaceProgram(c.m.t, name, script) }
+	}
+	for _, row := range []struct {
+		name    string
+		change  func(*blankCase)
+		refusal string
+	}{
+		{"too small", func(c *blankCase) { c.disk.Grow(c.m.t, 1<<20) }, "has only"},
+		{"in use", (*blankCase).occupy, "in use"},
+		{"invisible under its kernel name", func(c *blankCase) { c.m.unplug(c.disk) }, "not also visible"},
+		{"a signature", program("wipefs", "echo ext4"), "signature (ext4)"},
+		{"a read fails", program("dd", "exit 1"), "cannot be read"},
+		{"a read is short", program("dd", "exit 0"), "cannot be read"},
+		{"blank", func(*blankCase) {}, ""},
+		{"wipefs fails", program("wipefs", "exit 1"), "wipefs of"},
+		{"data in the middle", func(c *blankCase) { c.disk.Write(c.m.t, minSize/2, []byte{1}) }, data},
+		{"data that was given up", func(c *blankCase) { c.Overwrite = []string{c.write(0)} }, ""},
+		{"an interrupted format", func(c *blankCase) { c.attempted(c.device.pin()) }, ""},
+		{"one that left other data", func(c *blankCase) { c.attempted(c.device.pin()); c.record.FileSystems[0].Attempt.Left = new("") }, data},
+		{"one of another device", func(c *blankCase) { c.attempted("other") }, data},
+	} {
+		t.Run(row.name, func(t *testing.T) {
+			c := newBlankCase(t)
+			row.change(c)
+			expectRefusal(t, c.checkBlank(t.Context(), c.device), row.refusal)
+		})
+	}
+}
+
+func TestBlankRulesAfterAFormat(t *testing.T) {
+	for name, c := range map[string]struct {
+		ago      time.Duration
+		left     *string
+		explains bool
+	}{
+		"it was interrupted": {0, nil, true},
+		"long ago":           {resumeWithin, nil, false},
+		"it left this data":  {0, new("this"), true},
+		"it left other data": {0, new("other"), false},
+	} {
+		if got := (formatAttempt{time.Now().Add(-c.ago), c.left}).explains("this"); got != c.explains {
+			t.Errorf("%s: the attempt explains the data: %t", name, got)
+		}
+	}
+}
+
+func TestSampleOfOtherDataOrHardwareDiffers(t *testing.T) {
+	c := newBlankCase(t)
+	first, second := c.write(0), c.write(9)
+	if c.disk.Grow(t, 2*minSize); first == second || second == c.write(9) {
+		t.Error("the fingerprints are equal")
+	}
+}
+
+func TestSampleOfAHungDeviceFails(t *testing.T) {
+	c := newBlankCase(t)
+	replaceProgram(t, "dd", "exec sleep 600")
+	c.readLimit = time.Millisecond
+	_, err := c.sample(t.Context(), c.device)
+	expectRefusal(t, err, "is not responding")
+}
+
+// Another device has a Gabion file system, which may be the one that the name was meant for.
+func TestStrayRules(t *testing.T) {
+	for name, row := range map[string]struct {
+		label         string
+		known         *fileSystem
+		listed, inUse bool
+		refusal       string
+	}{
+		"it is unknown":          {label: labelReady, refusal: "is not listed"},
+		"it is listed too":       {label: labelReady, listed: true},
+		"it is another server's": {label: labelReady, inUse: true},
+		"it is unfinished":       {label: labelUnfinished},
+		"it was added":           {label: labelReady, known: &fileSystem{State: ready}},
+		"it was adopted":         {label: labelReady, known: &fileSystem{State: ready, Adopted: true}, refusal: "this server uses"},
+		"it was forgotten":       {label: labelReady, known: &fileSystem{State: forgotten, Adopted: true}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			c := newBlankCase(t)
+			c.disk = c.m.plug("sdc")
+			stray := sighting{device: testkit.Must(c.lookUp(c.m.path("sdc")))}
+			stray.label = row.label
+			if c.sightings[true] = []sighting{stray}; row.known != nil {
+				c.record.FileSystems = []*fileSystem{row.known}
+			}
+			if row.listed {
+				c.listed = append(c.listed, stray.path)
+			}
+			if row.inUse {
+				c.occupy()
+			}
+			expectRefusal(t, c.checkNoStray(t.Context(), c.device), row.refusal)
+		})
+	}
+}
+
+func TestPinRules(t *testing.T) {
+	p := New(t.TempDir(), "").newPass(&record{Pins: map[string]string{"same": "pin", "renamed": "other"}}, nil)
+	for name, refusal := range map[string]string{"new": "", "same": "", "renamed": "may have meant another device"} {
+		expectRefusal(t, p.checkPin(device{path: name}, "pin"), refusal)
+	}
+}
+
+func TestStrayRulesNeedASearch(t *testing.T) {
+	c := newBlankCase(t)
+	ctx, cancel := context.WithCancel(t.Context())
+	cancel()
+	if c.checkNoStray(ctx, c.device) == nil {
+		t.Error("a failed search permits the format")
+	}
+}
