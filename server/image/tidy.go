@@ -64,6 +64,9 @@ func (step stepper) while(due func() bool, do func() error) (more bool, err erro
 func (d *Disk) reclaimStrays(step stepper) (err error) {
 	for _, i := range d.OpenImages() {
 		runs := i.strayRuns()
+		if len(runs) > 0 && slices.Contains(d.DamagedChains(), i.id) { // the chain may only be missing
+			continue
+		}
 		if len(runs) > 0 {
 			d.log.Info("freeing extent groups that no snapshot uses", "disk_id", d.name, "volume_id", i.name, "runs", len(runs))
 		}

@@ -4,6 +4,7 @@ import (
 	"errors"
 	"maps"
 	"slices"
+	"strings"
 	"testing"
 
 	"github.com/gabion-storage/gabion/internal/testkit"
@@ -166,6 +167,49 @@ func TestWhichFilesOfAChainAreLeftovers(t *testing.T) {
 				if gone := !slices.Contains(w.files(w.chain, ""), name); gone != (leftover[name] && c.deletes) {
 					t.Errorf("%s was deleted: %t", name, gone)
 				}
+			}
+		})
+	}
+}
+
+// The source's extents leave the disk while its snapshots need them.
+func TestWhenKeptExtentsAreFreed(t *testing.T) {
+	deleteSnapshots := func(ids ...block.VolumeID) func(*wreck) {
+		return func(w *wreck) {
+			for _, id := range ids {
+				deleteImage(w.t, w.disk, id)
+			}
+		}
+	}
+	for name, c := range map[string]struct {
+		change func(*wreck)
+		freed  bool
+	}{
+		"a snapshot remains":        {change: deleteSnapshots(volC)},
+		"the snapshots are deleted": {deleteSnapshots(volB, volC), true},
+		"the manifests are damaged": {change: func(w *wreck) { w.garble(w.chain, "manifest") }},
+		"the index is unreadable": {change: func(w *wreck) {
+			w.fails = func(op vfstest.Op) bool {
+				return !strings.HasPrefix(op.Name, "manifest") && (failing("read", ".a")(op) || failing("read", ".b")(op))
+			}
+		}},
+		"the chain is missing": {change: func(w *wreck) { w.remove(w.chain) }},
+		"its snapshots are deleted too": {func(w *wreck) {
+			w.remove(w.chain)
+			w.restart()
+			deleteSnapshots(volB, volC)(w)
+		}, true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			w := newWreck(t)
+			w.restart()
+			testkit.Check(t, getImage(t, w.disk, volA).Settle(1, nil, []block.RunIndex{0}))
+			w.restart()
+			c.change(w)
+			w.restart()
+			source := getImage(t, w.disk, volA)
+			if w.tidy(2); source.index.kept(0) == c.freed {
+				t.Fatalf("the extent is kept: %t", c.freed)
 			}
 		})
 	}
