@@ -73,7 +73,7 @@ func TestOwedSpaceIsNotPromisedAgain(t *testing.T) {
 func TestUnplacedVolumesCompeteForTheirDisks(t *testing.T) {
 	for name, c := range map[string]struct {
 		theirs, ours, disk string // types
-		confined, drained  bool
+		confined, lost     bool
 		fits               int64 // whole GiB, after the checksums
 	}{
 		"no types":                  {fits: 13},
@@ -83,7 +83,7 @@ func TestUnplacedVolumesCompeteForTheirDisks(t *testing.T) {
 		"different types":           {theirs: "hdd", ours: "ssd", disk: "ssd", fits: 33},
 		"confined to the rack":      {confined: true, fits: 13},
 		"the disk has another type": {ours: "ssd", disk: "hdd"},
-		"the disk is drained":       {drained: true},
+		"the disk is lost":          {lost: true},
 	} {
 		s, disk := statetest.New(t, metadata.Level), statetest.Disk(1)
 		disk.ReportedType = c.theirs
@@ -97,7 +97,7 @@ func TestUnplacedVolumesCompeteForTheirDisks(t *testing.T) {
 		create.Policy = policy.WithDefaults(s.View().Cluster())
 		s.Commit(&metapb.Command{Kind: &metapb.Command_CreateVolume{CreateVolume: create}})
 		disk = proto.CloneOf(s.View().Disks()[0])
-		disk.ReportedType, disk.Drained, disk.Capacity, disk.Available = c.disk, c.drained, 40*gib, 40*gib
+		disk.ReportedType, disk.Lost, disk.Capacity, disk.Available = c.disk, c.lost, 40*gib, 40*gib
 		l := Ledger{s.View(), placement.Cell{Nodes: s.View().Nodes(), Disks: []*metapb.Disk{disk}}, func(*metadata.View, string, string) (int64, bool) { return 0, true }}
 		ours := &metapb.Policy{Replicas: 1, DiskType: c.ours}
 		if _, unplaced := l.debts(ours, ""); (len(unplaced.Racks) > 0) != c.confined {
