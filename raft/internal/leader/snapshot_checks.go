@@ -49,11 +49,17 @@ type snapshotCheck struct {
 	id        block.VolumeID
 	witnesses map[block.RunIndex]string // the disk on which each extent group is intact
 	failures  map[string]int            // by disk id
-	ended     time.Time                 // zero while it runs; guarded by SnapshotChecks.mu
 	done      chan struct{}
+
+	// Guarded by SnapshotChecks.mu.
+	ended   time.Time      // zero while it runs
+	resume  bool           // the next request starts a check that keeps the witnesses
+	stuck   error          // why this check, or the one that it resumes, has not got past stuckAt
+	stuckAt block.RunIndex // valid if stuck is set
 }
 
-// Await starts or joins the check of a snapshot. It returns an error only if ctx ends first.
+// Await starts or joins the check of a snapshot. If ctx ends first, it returns the failure that the
+// check is retrying, or else ctx's error.
 func (s *SnapshotChecks) Await(ctx context.Context, id block.VolumeID) (SnapshotState, error) {
 	for ctx.Err() == nil {
 		c := s.join(id)
@@ -62,16 +68,29 @@ func (s *SnapshotChecks) Await(ctx context.Context, id block.VolumeID) (Snapshot
 		case <-ctx.Done():
 			continue
 		}
-		if c.Unopened != nil || c.Lost { // the next request may follow a repair
+		switch {
+		case Unanswered(c.Unopened):
+			s.resumeLater(c)
+		case c.Unopened != nil || c.Lost: // the next request may follow a repair
 			s.Forget(id)
-			return c.SnapshotState, nil
+		case !s.allWitnessed(c):
+			s.resumeLater(c)
+			continue
 		}
-		if s.witnessed(c) {
-			return c.SnapshotState, nil
-		}
-		s.Forget(id)
+		return c.SnapshotState, nil
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if c := s.checks[id]; c != nil && Unanswered(c.stuck) {
+		return SnapshotState{Unopened: c.stuck}, nil
 	}
 	return SnapshotState{}, ctx.Err()
+}
+
+func (s *SnapshotChecks) resumeLater(c *snapshotCheck) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	c.resume = true
 }
 
 // Forget drops the result of a snapshot's finished check.
@@ -89,13 +108,17 @@ func (s *SnapshotChecks) join(id block.VolumeID) *snapshotCheck {
 	maps.DeleteFunc(s.checks, func(_ block.VolumeID, c *snapshotCheck) bool {
 		return !c.ended.IsZero() && s.Clock().Sub(c.ended) > checkLifetime
 	})
-	if c := s.checks[id]; c != nil {
-		return c
+	last := s.checks[id]
+	if last != nil && !last.resume {
+		return last
 	}
 	if s.checks == nil {
 		s.checks = map[block.VolumeID]*snapshotCheck{}
 	}
 	c := &snapshotCheck{id: id, witnesses: map[block.RunIndex]string{}, failures: map[string]int{}, done: make(chan struct{})}
+	if last != nil {
+		c.witnesses, c.failures, c.stuck, c.stuckAt = maps.Clone(last.witnesses), maps.Clone(last.failures), last.stuck, last.stuckAt
+	}
 	s.checks[id] = c
 	s.Go(func(ctx context.Context) {
 		defer close(c.done)
@@ -107,13 +130,16 @@ func (s *SnapshotChecks) join(id block.VolumeID) *snapshotCheck {
 	return c
 }
 
-// witnessed reports whether the revert can still use the replicas that were found intact. One that
-// has moved counts, because a move copies its good blocks.
-func (s *SnapshotChecks) witnessed(c *snapshotCheck) bool {
+// witnessed reports whether a revert can still use the replica of an extent group that was found
+// intact. Its replacement does not count, because that may be a copy of a damaged replica.
+func (s *SnapshotChecks) witnessed(v *metadata.View, c *snapshotCheck, run block.RunIndex) bool {
+	return slices.ContainsFunc(s.replicas(v, c.id, run), func(m *metapb.Member) bool { return m.GetDiskId() == c.witnesses[run] })
+}
+
+func (s *SnapshotChecks) allWitnessed(c *snapshotCheck) bool {
 	v := s.View()
-	for run, disk := range c.witnesses {
-		usable := slices.ContainsFunc(s.replicas(v, c.id, run), func(m *metapb.Member) bool { return m.GetDiskId() == disk })
-		if !usable && slices.Contains(v.Run(c.id, run).GetDisks(), disk) {
+	for r := range v.Runs(c.id) {
+		if !s.witnessed(v, c, block.RunIndex(r.GetIndex())) {
 			return false
 		}
 	}
@@ -136,6 +162,11 @@ func (s *SnapshotChecks) run(ctx context.Context, c *snapshotCheck) {
 			state = s.checkRun(ctx, now, c, run)
 		}
 		c.Unopened, c.Lost = state.Unopened, c.Lost || state.Lost
+		s.mu.Lock()
+		if c.Unopened != nil || run >= c.stuckAt {
+			c.stuck, c.stuckAt = c.Unopened, run
+		}
+		s.mu.Unlock()
 		if c.Unopened != nil {
 			return
 		}
@@ -145,6 +176,9 @@ func (s *SnapshotChecks) run(ctx context.Context, c *snapshotCheck) {
 // checkRun looks for one intact replica of an extent group. It asks disks that have failed last, so
 // that a hung one costs only one timeout.
 func (s *SnapshotChecks) checkRun(ctx context.Context, v *metadata.View, c *snapshotCheck, run block.RunIndex) SnapshotState {
+	if s.witnessed(v, c, run) {
+		return SnapshotState{}
+	}
 	members := s.replicas(v, c.id, run)
 	if len(members) == 0 {
 		return SnapshotState{Unopened: fmt.Errorf("%w: extent group %d has no reachable in-sync replica", block.ErrUnavailable, run)}
@@ -160,6 +194,8 @@ func (s *SnapshotChecks) checkRun(ctx context.Context, v *metadata.View, c *snap
 		case !lost:
 			c.witnesses[run] = disk.GetId()
 			return SnapshotState{}
+		case c.Lost: // an intact replica would not change the result
+			return SnapshotState{Lost: true}
 		}
 	}
 	if len(failures) < len(members) {
