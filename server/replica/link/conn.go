@@ -431,7 +431,12 @@ func (c *conn) room(n int) {
 // flush sends the reader's buffered replies and submits the posted requests, which may block. It is
 // called before the reader waits for the client.
 func (c *conn) flush() {
-	c.round.End() // its requests hold the fences of many volumes, and the peer may block the send
+	// Posted requests hold their volumes' fences, and the peer may block the send.
+	c.round.End()
+	if c.begun && !c.out.empty() {
+		c.begun = false
+		c.copy.Submit(false) // the replies must not wait for the disk
+	}
 	c.send(&c.out)
 	c.submit()
 }

@@ -211,6 +211,14 @@ func TestSlowReservationStallsNoOtherOnATrunk(t *testing.T) {
 // A posted request holds its volume's fence, so a new primary's seal waits for it. The request must
 // therefore reach the disk even if a partition blocks the trunk's replies.
 func TestBlockedTrunkDelaysNoSeal(t *testing.T) {
+	postBehindBlockedReply(t, frame(request{op: opBind, cookie: 1, number: 1}, new(linkName{1})[:]), 1)
+}
+
+func TestBlockedLinkDelaysNoSeal(t *testing.T) {
+	postBehindBlockedReply(t, frame(request{op: opPing, cookie: 1}, nil), 0)
+}
+
+func postBehindBlockedReply(t *testing.T, first []byte, channel uint16) {
 	synctest.Test(t, func(t *testing.T) {
 		m, release := hungCopy(t, true) // so that only the reader sends
 		defer release()
@@ -226,8 +234,8 @@ func TestBlockedTrunkDelaysNoSeal(t *testing.T) {
 
 		// The server reads both requests at once. Nobody reads its reply to the first.
 		_, err = trunk.Write(slices.Concat(
-			frame(request{op: opBind, cookie: 1, number: 1}, name[:]),
-			frame(request{op: opWrite, cookie: 2, channel: 1, generation: 1, length: 1}, []byte{7})))
+			first,
+			frame(request{op: opWrite, cookie: 2, channel: channel, generation: 1, length: 1}, []byte{7})))
 		testkit.Check(t, err)
 		synctest.Wait()
 		if m.running != 1 {
