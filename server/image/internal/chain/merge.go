@@ -152,11 +152,28 @@ func (m *merging) survey(off int64) (err error) {
 	if m.records, m.visited.End, err = m.deleted.nextRecords(off); err != nil {
 		return err
 	}
-	defer m.chain.takeTurn()()
 	unread := m.records.rangesOf(unreadable)
-	m.needed, m.undecided, err = m.chain.patientNeeds(m.layers[:m.at], m.records.ranges().Without(unread))
-	m.undecided = m.undecided.Union(unread)
+	if len(unread) > 0 {
+		if err := m.shorten(); err != nil {
+			return err
+		}
+	}
+	defer m.chain.takeTurn()()
+	needed, undecided, err := m.chain.patientNeeds(m.layers[:m.at], m.records.ranges())
+	m.needed, m.undecided = needed.Without(unread), undecided.Union(needed.Within(unread))
 	return err
+}
+
+// shorten ends the step after about mergeBlocks records of any older layer.
+func (m *merging) shorten() (err error) {
+	r := Range{m.records[0].Off, m.visited.End}
+	for _, older := range m.layers[:m.at] {
+		if _, r.End, err = older.scan(r, mergeBlocks); err != nil {
+			return err
+		}
+	}
+	m.records, m.visited.End = m.records.within(r), r.End
+	return nil
 }
 
 // nextRecords returns all records from an offset up to end. They are at most mergeBlocks.
@@ -164,7 +181,7 @@ func (l *Layer) nextRecords(off int64) (list entries, end int64, err error) {
 	if list, end, err = l.scan(Range{off, wholeVolume.End}, mergeBlocks); err != nil {
 		return nil, 0, err
 	}
-	if len(list) > 0 && list[0].Kind == unreadable { // it may be very long, and takes no work
+	if len(list) > 0 && list[0].Kind == unreadable { // it may be very long, but has no blocks to read
 		return list[:1], list[0].End, nil
 	}
 	if len(list) > mergeBlocks {

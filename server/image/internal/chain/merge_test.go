@@ -2,6 +2,7 @@ package chain
 
 import (
 	"errors"
+	"slices"
 	"testing"
 
 	"github.com/gabion-storage/gabion/internal/testkit"
@@ -106,6 +107,20 @@ func TestMergeKeepsALossThatASaveFindsMeanwhile(t *testing.T) {
 		if found := testkit.Must(l[0].records(Ranges{lost})); len(c.current()) != 1 || len(found.rangesOf(Lost)) != 1 {
 			t.Errorf("step %d: %d layers remain, and the heir has %v", step, len(c.current()), found)
 		}
+	}
+}
+
+func TestMergeVisitsAnUnreadableRangeInShortSteps(t *testing.T) {
+	c, l := chainOf(t, configIn(t, noFaults), alternating(8*mergeBlocks), alternating(1))
+	s := l[1].index.Load().segments[0]
+	s.noteFailure()
+	testkit.Check(t, errors.Join(c.dir.unlink(s.files()), l[1].Delete()))
+	if steps := mergeAll(t, c); steps < 4 || steps > 9 {
+		t.Errorf("the pass took %d steps", steps)
+	}
+	left := testkit.Must(l[1].records(Ranges{wholeVolume})).rangesOf(unreadable)
+	if !slices.Equal(left, Ranges{wholeVolume}.Without(alternating(8*mergeBlocks).ranges())) {
+		t.Errorf("the %d remaining ranges are not those that the heir reads", len(left))
 	}
 }
 
