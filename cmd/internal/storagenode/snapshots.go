@@ -39,12 +39,10 @@ func (s *Server) reportDamagedSnapshots(ctx context.Context, disk block.DiskID, 
 	})
 }
 
-// reportDamagedReplica implements replica.Config.ImageDamaged. No primary can open a clone or a
-// reverted volume until it is complete.
+// reportDamagedReplica implements replica.Config.ImageDamaged.
 func (s *Server) reportDamagedReplica(ctx context.Context, disk block.DiskID, id block.VolumeID) error {
-	view := s.machine.View()
-	if v := view.Volume(id); v.GetSource().GetPending() || v.GetRevert().GetPending() || !inSyncOn(view, id, disk) {
-		return fmt.Errorf("%w: volume %s is not in sync on disk %s", block.ErrPrecondition, id, disk)
+	if view := s.machine.View(); !repairable(view, view.Volume(id)) || !inSyncOn(view, id, disk) {
+		return fmt.Errorf("%w: no primary can repair volume %s on disk %s", block.ErrPrecondition, id, disk)
 	}
 	ctx, cancel := context.WithTimeout(ctx, 10*heartbeatInterval)
 	defer cancel()
@@ -52,6 +50,12 @@ func (s *Server) reportDamagedReplica(ctx context.Context, disk block.DiskID, id
 		Type: replicaDamaged, Volume: id, Disk: disk,
 		Message: fmt.Sprintf("the replica on disk %s has bad blocks; they are repaired if another replica has them", disk),
 	})
+}
+
+// repairable reports whether a primary would act on a report of bad blocks. It needs checksums, and
+// cannot open a clone or a reverted volume until that is complete.
+func repairable(view *metadata.View, v *metapb.Volume) bool {
+	return view.Checksums(v) && !v.GetSource().GetPending() && !v.GetRevert().GetPending()
 }
 
 func inSyncOn(view *metadata.View, id block.VolumeID, disk block.DiskID) bool {
