@@ -24,6 +24,7 @@ type storage struct {
 	refusal  error                   // of Revoke
 	down     error                   // of Attachments
 	listed   func()                  // runs once, after a list was read
+	revokes  func()                  // runs before each revocation
 }
 
 func (s *storage) attach(node string) Attachment {
@@ -56,6 +57,9 @@ func (s *storage) Attachments(_ context.Context, node string) ([]Attachment, err
 }
 
 func (s *storage) Revoke(_ context.Context, a Attachment) error {
+	if s.revokes != nil {
+		s.revokes()
+	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for node, list := range s.attached {
