@@ -3,10 +3,14 @@ package cluster
 import (
 	"context"
 	"errors"
+	"io"
 	"testing"
+	"testing/synctest"
 
+	"github.com/spf13/cobra"
 	"google.golang.org/grpc"
 
+	"github.com/gabion-storage/gabion/cmd/internal/cli/app"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
@@ -31,5 +35,47 @@ func TestVacateCheck(t *testing.T) {
 		if err := checkStop(t.Context(), &client.Client{MetadataClient: answer}, "n1"); !errors.Is(err, want) {
 			t.Errorf("%+v: got %v, want %v", answer, err, want)
 		}
+	}
+}
+
+// stopAnswers gives its answers in turn, and then interrupts the command.
+type stopAnswers struct {
+	metapb.MetadataClient
+	left      []stopAnswer
+	interrupt func()
+}
+
+func (a *stopAnswers) CheckStop(ctx context.Context, in *metapb.CheckStopRequest, _ ...grpc.CallOption) (*metapb.CheckStopResponse, error) {
+	if len(a.left) == 0 {
+		a.interrupt()
+		return nil, block.ErrIO
+	}
+	next := a.left[0]
+	a.left = a.left[1:]
+	return next.CheckStop(ctx, in)
+}
+
+func TestVacateWait(t *testing.T) {
+	busy, down := stopAnswer{obstacle: "a last replica"}, stopAnswer{err: block.ErrUnavailable}
+	for name, row := range map[string]struct {
+		answers []stopAnswer
+		want    error
+	}{
+		"no obstacle":         {[]stopAnswer{{}}, nil},
+		"the obstacle ends":   {[]stopAnswer{busy, busy, {}}, nil},
+		"the obstacle stays":  {[]stopAnswer{busy, busy}, context.Canceled},
+		"the service returns": {[]stopAnswer{down, busy, down, {}}, nil},
+		"it stays down":       {[]stopAnswer{down, down}, context.Canceled},
+		"the call is refused": {[]stopAnswer{busy, {err: block.ErrPermission}}, block.ErrPermission},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			ctx, cancel := context.WithCancel(t.Context())
+			defer cancel()
+			service := &stopAnswers{left: row.answers, interrupt: cancel}
+			a := new(app.App).Fork(io.Discard, &client.Client{MetadataClient: service})
+			if err := awaitStop(ctx, a, new(cobra.Command), "n1"); !errors.Is(err, row.want) || len(service.left) > 0 {
+				t.Errorf("%s: got %v with %d answers left, want %v", name, err, len(service.left), row.want)
+			}
+		})
 	}
 }
