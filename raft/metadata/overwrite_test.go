@@ -99,3 +99,23 @@ func TestVolumeDeletedDuringAnOverwriteReturnsWithItsOldContent(t *testing.T) {
 	l.do("detach v1 a2", "confirm-detach v1 a2", "revert v1 v5")
 	l.once(undeleteOf("v1"))
 }
+
+func TestOverwriteKeepsOnlyTheSnapshotThatItNeeds(t *testing.T) {
+	d := &draft{View: *newOverwriteLab(t).View(), at: Level}
+	for _, row := range []struct {
+		snapshot        string
+		suspended, kept bool
+	}{{"v5", false, true}, {"v4", false, false}, {"v5", true, false}} {
+		d.lookupText(id("v1")).Load.Suspended = row.suspended
+		if err := d.checkNotKept(d.lookupText(id(row.snapshot))); (err != nil) != row.kept {
+			t.Errorf("%+v: %v", row, err)
+		}
+	}
+}
+
+func TestStoppingAnOverwriteNeedsAValidReason(t *testing.T) {
+	l := newOverwriteLab(t)
+	stop := l.loadStep(metapb.UpdateLoadRequest_STOP)
+	stop.GetUpdateLoad().Failure = "\x00"
+	l.rejects(stop, block.ErrInvalid)
+}

@@ -1,0 +1,76 @@
+package metadata
+
+import (
+	"errors"
+	"slices"
+	"testing"
+
+	"github.com/gabion-storage/gabion/internal/testkit"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+func TestReadmissionAcceptsDirectories(t *testing.T) {
+	for _, row := range []struct {
+		registered, retired, offered string
+		awaits, accepted             bool
+	}{
+		{"a", "old", "a", false, true},
+		{"a", "old", "b", false, false},
+		{"", "old", "b", false, true},
+		{"a", "a", "b", true, true},
+		{"a", "a", "a", true, false},
+		{"", "", "", true, true}, // an old server names no directory
+	} {
+		n := &metapb.Node{Directory: row.registered, Readmission: &metapb.Readmission{Retired: []string{row.retired}}}
+		if row.awaits {
+			n.Readmission.Stage = metapb.Readmission_AWAITS_SERVER
+		}
+		if err := CheckDirectory(n, row.offered); (err == nil) != row.accepted || errors.Is(err, block.ErrInUse) == row.accepted {
+			t.Errorf("%+v: %v", row, err)
+		}
+	}
+}
+
+func TestReadmissionRetiresOnce(t *testing.T) {
+	d := &draft{View: *newRevertLab(t).View(), at: Level}
+	process := d.Node("n3").Process
+	for _, row := range []struct {
+		name, process string
+		err           error
+		retired       int
+	}{{"n9", process, block.ErrNotFound, 0}, {"n3", "earlier", block.ErrUnavailable, 0}, {"n3", process, nil, 1}, {"n3", process, nil, 1}} {
+		err := d.readmitNode(&metapb.ReadmitNode{Name: row.name, Process: row.process})
+		if r := d.Node("n3").Readmission; !errors.Is(err, row.err) || len(r.GetRetired()) != row.retired || len(d.emitted) != row.retired {
+			t.Errorf("%+v: got %v, with {%v} and the events %v", row, err, r, d.emitted)
+		}
+	}
+}
+
+// Node n3 registers with or without its disk.
+func TestReadmissionLosesDisks(t *testing.T) {
+	const server, disks = metapb.Readmission_AWAITS_SERVER, metapb.Readmission_AWAITS_DISKS
+	v, d3 := newRevertLab(t).View(), block.DiskID{UUID: testkit.Must(block.ParseUUID(id("d3")))}
+	for _, row := range []struct {
+		stage, next           metapb.Readmission_Stage
+		listed, wasLost, lost bool
+		events                []string
+	}{
+		{stage: server, next: disks},
+		{stage: disks, listed: true},
+		{stage: disks, lost: true, events: []string{DiskLost, DiskFailed}},
+		{stage: disks, wasLost: true, lost: true, events: []string{DiskFailed}},
+		{events: []string{DiskFailed}},
+	} {
+		d, before := &draft{View: *v, at: Level}, &metapb.Node{Readmission: &metapb.Readmission{Stage: row.stage}}
+		d.Disk(d3).Lost = row.wasLost
+		d.dropUnlistedDisks("n3", before, map[block.DiskID]bool{d3: row.listed})
+		var events []string
+		for _, e := range d.emitted {
+			events = append(events, e.Type)
+		}
+		if next := readmissionAfter(before.Readmission).Stage; next != row.next || d.Disk(d3).Lost != row.lost || !slices.Equal(events, row.events) {
+			t.Errorf("%+v: got the stage %v, the disk {%v} and the events %v", row, next, d.Disk(d3), events)
+		}
+	}
+}

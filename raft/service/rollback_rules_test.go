@@ -1,0 +1,93 @@
+package service
+
+import (
+	"context"
+	"slices"
+	"sync"
+	"testing"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/gabion-storage/gabion/internal/testkit"
+	"github.com/gabion-storage/gabion/raft/internal/query"
+	"github.com/gabion-storage/gabion/raft/metadata"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// The leader has decided to roll back the restore in place that it has seen. In no row may it revert
+// the volume or revoke a user's attachment.
+func TestRollbackRules(t *testing.T) {
+	t.Parallel()
+	damage := func(l *revertLab, _ *metapb.Volume) { l.finishSnapshot(); l.answer(failsWith(block.ErrCorrupt)) }
+	for name, row := range map[string]struct {
+		change        func(l *revertLab, seen *metapb.Volume)
+		reason        string
+		err           error
+		running, kept bool
+	}{
+		"the snapshot is pending": {func(*revertLab, *metapb.Volume) {}, "why", nil, false, false},
+		"the stop is refused":     {damage, "\x00", block.ErrInvalid, true, true},
+		"the revert is refused":   {damage, "why", block.ErrPrecondition, true, true},
+		"another restore runs":    {func(_ *revertLab, seen *metapb.Volume) { seen.Overwrite.SnapshotId = seen.Id }, "why", block.ErrPrecondition, true, true},
+		"a user has it again": {func(l *revertLab, _ *metapb.Volume) {
+			testkit.Must(l.DeleteVolume(l.t.Context(), &metapb.DeleteVolumeRequest{Volume: &metapb.VolumeRef{Id: proc}}))
+			l.attach("db", "n2")
+		}, "why", nil, false, false},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			l := newRevertLab(t, nil)
+			in := &metapb.OverwriteVolumeRequest{VolumeId: l.id, SnapshotId: proc, Load: &metapb.Load{Origin: "backup"}}
+			seen := proto.CloneOf(testkit.Must(l.service.OverwriteVolume(t.Context(), in)))
+			row.change(l, seen)
+			ctx, cancel := l.untilRevoked()
+			defer cancel()
+			wantError(t, l.service.rollBack(ctx, seen, row.reason), row.err)
+			vol, kept := l.volume("db").Volume, l.service.machine.View().Volume(query.ID(proc))
+			if vol.Revert != nil || vol.Overwrite.Running != row.running || (kept != nil) != row.kept {
+				t.Errorf("the volume is %v, and its snapshot %v", vol, kept)
+			}
+		})
+	}
+}
+
+// untilRevoked returns a context that ends when an attachment of the volume is being revoked, since
+// the lab's primary never confirms that.
+func (l *revertLab) untilRevoked() (context.Context, func()) {
+	ctx, cancel := context.WithCancel(l.t.Context())
+	var watcher sync.WaitGroup
+	watcher.Go(func() {
+		defer cancel()
+		_, _ = l.service.machine.until(ctx, func(v *metadata.View) bool {
+			return slices.ContainsFunc(v.Attachments(query.ID(l.id)), (*metapb.Attachment).GetRevoking)
+		})
+	})
+	return ctx, func() { cancel(); watcher.Wait() }
+}
+
+func TestRollbackWaitsForTheLoadersDetach(t *testing.T) {
+	t.Parallel()
+	l := newRevertLab(t, nil)
+	in := &metapb.OverwriteVolumeRequest{VolumeId: l.id, SnapshotId: proc, Load: &metapb.Load{Origin: "backup"}}
+	seen := testkit.Must(l.service.OverwriteVolume(t.Context(), in))
+	l.finishSnapshot()
+	testkit.Must(l.service.UpdateLoad(t.Context(), &metapb.UpdateLoadRequest{VolumeId: l.id, SnapshotId: proc, Loader: "n2", Step: metapb.UpdateLoadRequest_BEGIN}))
+	l.attach("db", "n2")
+	ctx, cancel := l.untilRevoked()
+	defer cancel()
+	if err := l.service.stopOverwrite(ctx, seen, "why"); err == nil || ctx.Err() == nil {
+		t.Errorf("before the detach is confirmed: %v", err)
+	}
+}
+
+// Another restore may begin between two steps of a rollback.
+func TestRollbackRecognisesItsRestore(t *testing.T) {
+	t.Parallel()
+	restore := func(snapshot string) *metapb.Volume {
+		return &metapb.Volume{Overwrite: &metapb.Overwrite{SnapshotId: snapshot, Running: true}}
+	}
+	if sameOverwrite(restore("a"), restore("b")) {
+		t.Error("a later restore counts as the same")
+	}
+}
