@@ -54,6 +54,12 @@ func (b base) classify(part chain.Blocks) error {
 	if !x.mayHaveSums() {
 		return nil
 	}
+	return b.compareSums(part)
+}
+
+// compareSums is classify for blocks that the file is known to have.
+func (b base) compareSums(part chain.Blocks) error {
+	r := part.Range()
 	return b.image.sums.each(r.Off, r.End, false, func(p *cachedPage) error {
 		p.entries(r.Off, r.End, func(at int64, e entry) {
 			_, found := part.At(at)

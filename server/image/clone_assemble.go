@@ -41,7 +41,7 @@ func (a *assembly) fromImage() error {
 	i := a.source
 	err := chain.ReadFile(device{i.disk}, i.img, []chain.Blocks{a.blocks})
 	if err == nil && i.sums.on() {
-		err = i.asBase().classify(a.blocks)
+		err = i.asBase().compareSums(a.blocks) // an extent that is leaving is no longer held
 	}
 	if err != nil {
 		return err

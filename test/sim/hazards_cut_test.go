@@ -172,3 +172,25 @@ func TestH62CloneAndItsSource(t *testing.T) {
 	clone.verify(c1)
 	s.verify(n1)
 }
+
+// TestCloneWhileItsSourceLeaves: a disk without reflink must copy an extent group for an unfinished
+// clone before it frees that group.
+func TestCloneWhileItsSourceLeaves(t *testing.T) {
+	met := false
+	for seed := range uint64(6) {
+		s := start(t, seed, setup{nodes: 2, size: runSize, mixed: true})
+		s.do(s.device("n1"), write(0, 4*blockSize), flush())
+		s.run(time.Second) // taken cannot see a cut at time zero
+		from, clone := s.holders(0)[0], s.cut("clone", false)
+		clone.taken()
+		s.drain(from)
+		s.until("the source has left", func() bool { return !s.hasRuns(from.id.String()) })
+		s.mark(metapb.MarkDisks_KEPT, from) // or the clone starts again on the other disk
+		met = met || from.noReflink && clone.pending()
+		s.until("the clone is made", func() bool { return !clone.pending() })
+		clone.verify(clone.device("n2"))
+	}
+	if !met {
+		t.Error("no source left a disk without reflink before its clone was finished")
+	}
+}
