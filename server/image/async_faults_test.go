@@ -21,7 +21,7 @@ type postLab struct {
 
 func newPostLab(t *testing.T) *postLab {
 	l, config := &postLab{t: t, onLogSync: func() {}}, labConfig()
-	config.Mode, config.Go = Direct, func(task func()) { l.tasks = append(l.tasks, task) }
+	config.Mode, config.Hooks = Direct, &Hooks{Go: func(task func()) { l.tasks = append(l.tasks, task) }}
 	d := testkit.Must(Open(vfstest.Inject(labFS(t), func(op vfstest.Op) error {
 		if l.ops = append(l.ops, op); len(l.ops) == maxOperations {
 			t.Fatalf("the write is still running after %d file operations", maxOperations)

@@ -61,14 +61,9 @@ type Config struct {
 	Log     *slog.Logger
 	Fault   *fault.Set   // nil: none
 	Cache   *CacheBudget // memory for checksums; nil: DefaultChecksumCache for this disk alone
-	// Go starts the steps of posted operations that may block. It must not run the task itself.
-	// If it is nil, a new goroutine runs each.
-	Go func(task func())
+	Hooks   *Hooks       // nil: none; a pointer, so that Config stays comparable
 
 	Epoch block.MetadataEpoch // the server's; Open records it, and refuses a disk of a later one
-
-	// FoundDamage, if set, is called when DamagedChains or DamagedImages may have grown. It must not block.
-	FoundDamage func()
 }
 
 // Counters are totals since Open.
@@ -103,7 +98,7 @@ type Disk struct {
 	digests  *buffers // a separate pool, so that client I/O never waits for a digest or a fill
 	sharing  sharing
 	cache    *sumCache
-	spawn    func(task func()) // Config.Go
+	spawn    func(task func()) // Hooks.Go
 
 	largeBlocks bool // the file system allocates more than 4 KiB at a time
 
@@ -219,16 +214,11 @@ func Open(fs vfs.FS, c Config) (*Disk, error) {
 	d := &Disk{
 		fs: fs, path: c.Path, mode: c.Mode, boot: c.Boot, process: c.Process, log: c.Log, fault: c.Fault,
 		failed: make(chan struct{}), holders: map[block.VolumeID]*holder{}, buffers: newBuffers(), digests: newBuffers(),
-		loggedDigests: newBuffers(), queue: newSyncQueue(), ballast: newTurn(), cache: newSumCache(c.Cache), spawn: c.Go,
+		loggedDigests: newBuffers(), queue: newSyncQueue(), ballast: newTurn(), cache: newSumCache(c.Cache),
 	}
-	if d.spawn == nil {
-		d.spawn = func(task func()) { go task() }
-	}
+	d.setHooks(c.Hooks)
 	if d.log == nil {
 		d.log = slog.New(slog.DiscardHandler)
-	}
-	if d.foundDamage = c.FoundDamage; d.foundDamage == nil {
-		d.foundDamage = func() {}
 	}
 	if d.mode == Auto {
 		d.mode = Buffered

@@ -85,7 +85,7 @@ func (d *driver) reseed(seed uint64, seen *paths) {
 func (d *driver) open(fs vfs.FS, hook vfstest.Hook, c Config) (*Disk, error) {
 	d.burst, d.queue = burst{}, vfstest.NewQueue(d.random.Uint64())
 	d.queue.Keep = func(op vfstest.Op) bool { return d.image != nil && isPostedWrite(op) && !d.oneIn(4) }
-	c.Go = d.spawn
+	c.Hooks = &Hooks{Go: d.spawn}
 	return Open(d.queue.Inject(fs, func(op vfstest.Op) error {
 		if d.image != nil {
 			d.interleave(op)

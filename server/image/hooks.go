@@ -1,0 +1,20 @@
+package image
+
+// Hooks are a disk's calls to its owner. Each may be nil.
+type Hooks struct {
+	// Go starts the steps of posted operations that may block. It must not run the task itself. By
+	// default a new goroutine runs each.
+	Go func(task func())
+	// FoundDamage is called when DamagedChains or DamagedImages may have grown. It must not block.
+	FoundDamage func()
+}
+
+func (d *Disk) setHooks(h *Hooks) {
+	d.spawn, d.foundDamage = func(task func()) { go task() }, func() {}
+	if h != nil && h.Go != nil {
+		d.spawn = h.Go
+	}
+	if h != nil && h.FoundDamage != nil {
+		d.foundDamage = h.FoundDamage
+	}
+}
