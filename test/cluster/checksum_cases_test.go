@@ -29,7 +29,6 @@ func TestChecksumCases(t *testing.T) {
 		{"head.sum of an only replica is deleted", r.checksumsDeleted},
 		{"checksums are switched on", r.checksumsSwitchedOn},
 		{"a scrub outlives its primary", r.scrubResumes},
-		{"snapshots keep their checksums", r.snapshotsKeepChecksums},
 	})
 }
 
@@ -149,35 +148,6 @@ func (r *racks) checksumsSwitchedOn(t *testing.T) {
 	v.verifyImages(t, r.Servers...)
 }
 
-func (r *racks) snapshotsKeepChecksums(t *testing.T) {
-	const rotten = 2 * checksumBlock
-	n1 := r.Servers[0]
-	var sources, snapshots []*specimen
-	for _, checksums := range []string{"true", "false"} {
-		v := r.specimen(t, n1, "source-"+checksums, 2*mib, "--replicas", "1")
-		name := "snapshot-" + checksums
-		cli(t, n1, "snapshot", "create", v.name, name)
-		cli(t, n1, "volume", "set", v.name, "--checksums", checksums)
-		v.corrupt(t, n1, rotten)
-		conn := connect(t, n1, v.uris)
-		testkit.Check(t, errors.Join(conn.write(0, page('n')), conn.flush()))
-		sources, snapshots = append(sources, v), append(snapshots, &specimen{r, name, slices.Clone(v.model)})
-		copy(v.model, page('n'))
-	}
-	n1.Kill()
-	ready(t, n1)
-	for _, s := range snapshots {
-		s.racks = &racks{r.Cluster, testkit.Must(n1.Attach(t.Context(), s.name))}
-		s.verifyAllBut(t, n1, rotten)
-		s.scrubFinds(t, n1, rotten)
-	}
-	for _, v := range sources {
-		cli(t, n1, "volume", "set", v.name, "--checksums", "true")
-		v.scrubFinds(t, n1, rotten)
-		v.verifyAllBut(t, n1, rotten)
-	}
-}
-
 // No client is connected, so the cluster itself has to find a new primary.
 func (r *racks) scrubResumes(t *testing.T) {
 	const size = 32 * mib
@@ -238,5 +208,38 @@ func TestScheduledScrub(t *testing.T) {
 	for _, one := range both {
 		one.await(t, n1, "the disk is empty", func(state *metapb.GetVolumeResponse) bool { return !isInSyncOn(state, n2.Node) })
 		one.verifyImages(t, n1, r.Servers[2], n4)
+	}
+}
+
+// A write nearby, with checksums on or off, and a kill must not hide rot in an only replica.
+func TestSnapshotsKeepTheirChecksums(t *testing.T) {
+	t.Parallel()
+	const rotten = 2 * checksumBlock
+	r := &racks{Cluster: rig.Start(t, rig.Spec{})}
+	r.settled(t)
+	n1 := r.Servers[0]
+	var sources, snapshots []*specimen
+	for _, checksums := range []string{"true", "false"} {
+		v := r.specimen(t, n1, "source-"+checksums, 2*mib, "--replicas", "1")
+		name := "snapshot-" + checksums
+		cli(t, n1, "snapshot", "create", v.name, name)
+		cli(t, n1, "volume", "set", v.name, "--checksums", checksums)
+		v.corrupt(t, n1, rotten)
+		conn := connect(t, n1, v.uris)
+		testkit.Check(t, errors.Join(conn.write(0, page('n')), conn.flush()))
+		sources, snapshots = append(sources, v), append(snapshots, &specimen{r, name, slices.Clone(v.model)})
+		copy(v.model, page('n'))
+	}
+	n1.Kill()
+	ready(t, n1)
+	for _, s := range snapshots {
+		s.racks = &racks{r.Cluster, testkit.Must(n1.Attach(t.Context(), s.name))}
+		s.verifyAllBut(t, n1, rotten)
+		s.scrubFinds(t, n1, rotten)
+	}
+	for _, v := range sources {
+		cli(t, n1, "volume", "set", v.name, "--checksums", "true")
+		v.scrubFinds(t, n1, rotten)
+		v.verifyAllBut(t, n1, rotten)
 	}
 }
