@@ -83,6 +83,7 @@ func TestDamageCostsOnlyTheDamagedRanges(t *testing.T) {
 
 	// The healed volume, after a backup that failed.
 	failsSaying(t, s, "--allow-incomplete", v.command("create", "db")...)
+	copy(content[lost.Offset:], page('h')) // the original content could heal that backup's snapshot too
 	useVolume(t, s, "db", func(c *client.Client) {
 		testkit.Check(t, c.WriteDurable(content[lost.Offset:][:lost.Length], int64(lost.Offset)))
 	})
