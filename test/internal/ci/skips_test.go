@@ -10,10 +10,20 @@ import (
 	"github.com/gabion-storage/gabion/internal/testkit"
 )
 
+// sampleTests declares only TestA.
+const sampleTests = `package a
+func TestMain(m *testing.M) {}
+func TestA(t *testing.T) {}
+func (suite) TestMethod(t *testing.T) {}
+/*
+func TestInComment(t *testing.T) {}
+*/
+` + "const sample = `\nfunc TestInString(t *testing.T) {}\n`\n"
+
 func sourceWith(exceptions string) fstest.MapFS {
 	return fstest.MapFS{
 		exceptionsFile: {Data: []byte(exceptions)},
-		"a/a_test.go":  {Data: []byte("func TestMain(m *testing.M) {}\nfunc TestA(t *testing.T) {}\n")},
+		"a/a_test.go":  {Data: []byte(sampleTests)},
 	}
 }
 

@@ -2,6 +2,9 @@ package main
 
 import (
 	"fmt"
+	"go/ast"
+	"go/parser"
+	"go/token"
 	"io/fs"
 	"path"
 	"regexp"
@@ -24,7 +27,7 @@ func (t test) matches(exception test) bool {
 	return ok && t.dir == exception.dir
 }
 
-var testFunction = regexp.MustCompile(`(?m)^func ((?:Test|Fuzz)\w*)\((?:\w+ )?\*testing\.[TF]\)`)
+var testFunction = regexp.MustCompile(`^func (?:Test|Fuzz)\w*\((?:\w+ )?\*testing\.[TF]\)`)
 
 type declaration struct {
 	test
@@ -43,13 +46,29 @@ func declarations(source fs.FS) (tests []declaration, err error) {
 		case !strings.HasSuffix(file, "_test.go"):
 			return nil
 		}
-		code, err := fs.ReadFile(source, file)
-		for _, match := range testFunction.FindAllSubmatch(code, -1) {
-			tests = append(tests, declaration{test{path.Dir(file), string(match[1])}, file})
-		}
+		declared, err := declarationsIn(source, file)
+		tests = append(tests, declared...)
 		return err
 	})
 	return tests, err
+}
+
+// declarationsIn parses the file, because a string or a comment may contain the text of a test.
+func declarationsIn(source fs.FS, file string) (tests []declaration, err error) {
+	code, err := fs.ReadFile(source, file)
+	if err != nil {
+		return nil, err
+	}
+	parsed, err := parser.ParseFile(token.NewFileSet(), file, code, parser.SkipObjectResolution)
+	if err != nil {
+		return nil, err
+	}
+	for _, d := range parsed.Decls {
+		if f, ok := d.(*ast.FuncDecl); ok && testFunction.Match(code[f.Pos()-parsed.FileStart:]) {
+			tests = append(tests, declaration{test{path.Dir(file), f.Name.Name}, file})
+		}
+	}
+	return tests, nil
 }
 
 // readExceptions reads exceptionsFile. Each entry must be below a comment, and name a declared test.
