@@ -195,7 +195,7 @@ func (i *Image) takeMoment(c *clone) error {
 		return fmt.Errorf("%w: the clone has %d bytes, but its source has grown to %d", block.ErrInvalid, c.Size, c.limit)
 	}
 	c.format2, c.source = (x.format2 || i.logged != nil) && !c.Logged, i.layout.last.Load()
-	c.checked = i.sums.on() || i.logged != nil && i.logged.verifies.Load()
+	c.checked = i.verifies()
 	for _, r := range c.Runs {
 		for e := r.First(); e < r.First()+block.ExtentsPerRun; e++ {
 			if !x.present(e) {

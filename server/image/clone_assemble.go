@@ -52,11 +52,8 @@ func (a *assembly) fromImage() error {
 // noteLosses gets the bad blocks repaired, in the source and in the clone.
 func (a *assembly) noteLosses() {
 	i, all := a.source, chain.Ranges{a.blocks.Range()}
-	damage := chain.DamageIn(a.blocks, all)
-	i.disk.noteLosses(a.clone.Volume, damage)
-	if i.disk.noteLosses(i.id, damage); i.logged != nil {
-		i.logged.noteBadInBase(a.blocks, all)
-	}
+	i.disk.noteLosses(a.clone.Volume, chain.DamageIn(a.blocks, all))
+	i.noteBad(a.blocks, all)
 }
 
 func (a *assembly) fromChain(b chain.Base) error {

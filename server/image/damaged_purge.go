@@ -3,7 +3,6 @@ package image
 import (
 	"errors"
 	"fmt"
-	"io"
 
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image/internal/chain"
@@ -86,17 +85,11 @@ func (h *history) mayServe(parent vfs.Dir, name string) (bool, error) {
 	if _, err := dir.Stat(imageFile); !errors.Is(err, block.ErrNotFound) {
 		return false, err
 	}
-	f, err := dir.Open(indexFile, vfs.ReadOnly)
-	if err != nil {
-		return true, unlessMissing(err)
+	stored, err := readNewestHeader(dir)
+	if errors.Is(err, block.ErrCorrupt) {
+		return true, nil
 	}
-	defer f.Close()
-	pages := make([]byte, headerSize)
-	if _, err := f.ReadAt(pages, 0); err != nil && !errors.Is(err, io.EOF) {
-		return true, err
-	}
-	stored, damage := newestHeader(pages)
-	return damage != nil || stored.link.chain == h.id, nil
+	return err != nil || stored.link.chain == h.id, err
 }
 
 func unlessMissing(err error) error {

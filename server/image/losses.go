@@ -64,10 +64,12 @@ func (i *Image) noteUnreadable(off, length int64, err error) {
 	i.disk.noteLosses(i.id, chain.Damage{Ranges: chain.Ranges{wholeBlocks(off, length)}})
 }
 
-// noteBad records the bad ones among blocks that a task has read from the snapshot.
-func (l *logged) noteBad(b chain.Blocks, set chain.Ranges) {
-	l.image.disk.noteLosses(l.image.id, chain.DamageIn(b, set))
-	l.noteBadInBase(b, set)
+// noteBad records the bad ones among blocks that a task has read from the image.
+func (i *Image) noteBad(b chain.Blocks, set chain.Ranges) {
+	i.disk.noteLosses(i.id, chain.DamageIn(b, set))
+	if i.logged != nil {
+		i.logged.noteBadInBase(b, set)
+	}
 }
 
 // noteBadInBase is noteBad only for the source, whose blocks no repair of the snapshot rewrites.
@@ -127,7 +129,7 @@ func (i *Image) MarkDamaged() error {
 	}
 	return i.operation("mark the bad blocks of volume "+i.name, func() (err error) {
 		// Without checksums, a reconciliation may copy a bad block that can be read to other replicas.
-		if i.logged == nil && i.sums.on() || i.logged != nil && (i.logged.verifies.Load() || !damage.Mismatch) {
+		if i.verifies() || i.logged != nil && !damage.Mismatch {
 			err = i.markBehind(damage)
 		}
 		if err == nil {

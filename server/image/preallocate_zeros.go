@@ -136,7 +136,7 @@ func (l *logged) intactZeros(r chain.Range) (zeros chain.Ranges) {
 	if l.history.borrow(func(b chain.Base) error { return l.layer.Read(b, blocks, set) }) != nil {
 		return nil
 	}
-	l.noteBad(blocks, set)
+	l.image.noteBad(blocks, set)
 	for off := range set.Blocks {
 		if content, found := blocks.At(off); mayBeHole(found.Condition) && allZeros(content) {
 			zeros.Add(wholeBlocks(off, grain))

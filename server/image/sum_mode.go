@@ -29,6 +29,14 @@ func (i *Image) SetChecksums(on bool) error {
 	return nil
 }
 
+// verifies reports whether checksums are on.
+func (i *Image) verifies() bool {
+	if i.logged != nil {
+		return i.logged.verifies.Load()
+	}
+	return i.sums.on()
+}
+
 // setSumming decides whether the writes that begin later keep head.sum up to date.
 func (i *Image) setSumming(on bool) error {
 	x := &i.index

@@ -175,7 +175,7 @@ func (i *Image) resolve(verdicts []block.Verdict) error {
 			return i.disk.failOnIOError(err)
 		}
 	}
-	switch on := i.sums.on() || i.logged != nil && i.logged.verifies.Load(); {
+	switch on := i.verifies(); {
 	case condemns && !on:
 		return fmt.Errorf("%w: a lost block cannot be recorded without checksums", block.ErrPrecondition)
 	case len(others) == 0 || !on:
