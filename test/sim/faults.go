@@ -120,7 +120,7 @@ func (f *faults) anyServer() *server { return f.net.servers[f.rand.IntN(len(f.ne
 
 // weak returns a server that may lose data or become unreachable.
 func (f *faults) weak() *server {
-	if f.copies == 1 {
+	if f.copies == 1 && !f.recoversFromRollback() {
 		return f.anyDisk().host.server
 	}
 	if f.victim == nil || !f.rots && f.whole() {

@@ -165,9 +165,10 @@ func (f *faults) recoversFromRollback() bool {
 }
 
 // dispensable reports whether every extent group of every volume is in sync on another server, and
-// is not about to be marked out there by a running takeover or because of a partition.
+// is not about to be marked out there by a running takeover or because of a partition. Once the
+// volume has had a single replica, faults hit several servers at once, so none is dispensable.
 func (f *faults) dispensable(s *server) bool {
-	if grantedTo(f.view().Grant(f.id)) == "granted" {
+	if f.copies == 1 || grantedTo(f.view().Grant(f.id)) == "granted" {
 		return false
 	}
 	elsewhere := func(id string) bool {
