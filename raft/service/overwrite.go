@@ -2,6 +2,7 @@ package service
 
 import (
 	"context"
+	"fmt"
 
 	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/metapb"
@@ -36,10 +37,20 @@ func sameOverwrite(earlier, now *metapb.Volume) bool {
 	return now.GetOverwrite().GetRunning() && now.GetOverwrite().GetSnapshotId() == earlier.GetOverwrite().GetSnapshotId()
 }
 
-// rollBack ends a restore in place with the volume's old content.
+// rollBack ends a restore in place with the volume's old content. It does not stop a restore that
+// can still resume, unless the revert can follow.
 func (s *Service) rollBack(ctx context.Context, vol *metapb.Volume, reason string) error {
+	v, id := s.machine.View(), query.ID(vol.GetId())
+	if !sameOverwrite(vol, v.Volume(id)) {
+		return nil
+	}
+	if !vol.GetLoad().GetPermanent() {
+		if _, err := s.admitRevert(ctx, v, query.ID(vol.GetOverwrite().GetSnapshotId()), vol.GetWantedSize(), true); err != nil {
+			return fmt.Errorf("the restore of volume %q was not rolled back: %w", vol.GetName(), err)
+		}
+	}
 	err := s.stopOverwrite(ctx, vol, reason)
-	if now := s.machine.View().Volume(query.ID(vol.GetId())); err == nil && sameOverwrite(vol, now) {
+	if now := s.machine.View().Volume(id); err == nil && sameOverwrite(vol, now) {
 		_, err = s.RevertVolume(ctx, &metapb.RevertVolumeRequest{VolumeId: now.GetId(), SnapshotId: now.GetOverwrite().GetSnapshotId(), Version: now.GetVersion()})
 	}
 	return err

@@ -85,7 +85,7 @@ func (s *Service) admitRevert(ctx context.Context, v *metadata.View, id block.Vo
 	case leader.Unanswered(state.Unopened):
 		return false, fmt.Errorf("%w: snapshot %q could not be checked (%v): try again", block.ErrUnavailable, name, state.Unopened)
 	case state.Unopened != nil:
-		return false, fmt.Errorf("%w: snapshot %q cannot be opened (%v): bring back a disk with another replica of it, or restore a backup",
+		return false, fmt.Errorf("%w: snapshot %q cannot be opened (%v): bring back a disk with another replica of it, or restore a backup to a new volume",
 			block.ErrPrecondition, name, state.Unopened)
 	case (recorded || state.Lost) && !acceptDamage:
 		return true, damageRefusal(v, snapshot, recorded)

@@ -27,9 +27,13 @@ func TestRollbackRules(t *testing.T) {
 		running, kept bool
 	}{
 		"the snapshot is pending": {func(*revertLab, *metapb.Volume) {}, "why", nil, false, false},
-		"the stop is refused":     {damage, "\x00", block.ErrInvalid, true, true},
+		"the stop is refused":     {func(l *revertLab, _ *metapb.Volume) { l.finishSnapshot() }, "\x00", block.ErrInvalid, true, true},
 		"the revert is refused":   {damage, "why", block.ErrPrecondition, true, true},
-		"another restore runs":    {func(_ *revertLab, seen *metapb.Volume) { seen.Overwrite.SnapshotId = seen.Id }, "why", block.ErrPrecondition, true, true},
+		"another restore runs":    {func(_ *revertLab, seen *metapb.Volume) { seen.Overwrite.SnapshotId = seen.Id }, "why", nil, true, true},
+		"the restore has failed": {func(l *revertLab, seen *metapb.Volume) {
+			damage(l, seen)
+			seen.Load.Permanent = true
+		}, "why", block.ErrPrecondition, true, true},
 		"a user has it again": {func(l *revertLab, _ *metapb.Volume) {
 			testkit.Must(l.DeleteVolume(l.t.Context(), &metapb.DeleteVolumeRequest{Volume: &metapb.VolumeRef{Id: proc}}))
 			l.attach("db", "n2")
@@ -47,6 +51,9 @@ func TestRollbackRules(t *testing.T) {
 			vol, kept := l.volume("db").Volume, l.service.machine.View().Volume(query.ID(proc))
 			if vol.Revert != nil || vol.Overwrite.Running != row.running || (kept != nil) != row.kept {
 				t.Errorf("the volume is %v, and its snapshot %v", vol, kept)
+			}
+			if stopped := vol.GetLoad().GetPermanent(); stopped != seen.Load.Permanent {
+				t.Errorf("the restore can no longer resume: %t", stopped)
 			}
 		})
 	}

@@ -72,7 +72,11 @@ func (c Cluster) awaitOverwrite(ctx context.Context, begun *metapb.Volume, repor
 			return nil, fmt.Errorf("%w: the restore of volume %q was rolled back: %s", block.ErrPrecondition, v.GetName(), o.GetFailure())
 		case !o.GetRunning():
 			return v, nil
-		case load.GetFailure() != "" && load.GetFailure() != failure && !load.GetPermanent():
+		case load.GetFailure() == "" || load.GetFailure() == failure:
+		case load.GetPermanent():
+			failure = load.GetFailure()
+			c.noticef("waiting for the cluster to revert the volume to snapshot %s: %s", o.GetSnapshotId(), failure)
+		default:
 			failure = load.GetFailure()
 			c.noticef("the cluster will try again: %s", failure)
 		}
