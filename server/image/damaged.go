@@ -22,6 +22,13 @@ func (d *Disk) DamagedChains() (sources []block.VolumeID) {
 			sources = append(sources, h.id.source)
 		}
 	}
+	sources = append(sources, d.lostChains()...)
+	slices.SortFunc(sources, compareVolumes)
+	return slices.Compact(sources)
+}
+
+// lostChains returns the source of each snapshot whose chain is missing or damaged.
+func (d *Disk) lostChains() (sources []block.VolumeID) {
 	layers := d.layers()
 	for _, id := range d.Images() {
 		if !slices.ContainsFunc(layers[id], func(l placedLayer) bool { return !l.Broken }) {
@@ -31,8 +38,7 @@ func (d *Disk) DamagedChains() (sources []block.VolumeID) {
 			sources = append(sources, lost.source)
 		}
 	}
-	slices.SortFunc(sources, compareVolumes)
-	return slices.Compact(sources)
+	return sources
 }
 
 // DamagedImages lists the plain images that have bad blocks; see Image.Damaged.

@@ -38,7 +38,7 @@ func (h *history) obsoleteWith(purged block.VolumeID) (bool, error) {
 	}
 	for _, id := range h.disk.Images() {
 		if uses, err := h.mayServe(h.disk.volumes, id.String()); err != nil || uses {
-			return false, err
+			return false, unlessMissing(err)
 		}
 	}
 	return true, nil
@@ -57,6 +57,9 @@ func (h *history) wasGivenUp(purged block.VolumeID) (bool, error) {
 	names, err := h.disk.quarantined(prefix)
 	for _, name := range names {
 		used, failure := h.mayServe(h.disk.quarantine, name)
+		if errors.Is(failure, block.ErrNotFound) { // the purge of any volume may have begun here
+			continue
+		}
 		if used { // even after a read error, which may be why it was quarantined
 			return true, nil
 		}
@@ -75,18 +78,19 @@ func (h *history) hasManifestFile() (bool, error) {
 }
 
 // mayServe reports whether the image in a directory may be a snapshot of the chain. That includes
-// any logged snapshot whose header is damaged or unreadable.
+// any logged snapshot whose header is damaged or unreadable. It returns ErrNotFound if the directory
+// or its index is missing.
 func (h *history) mayServe(parent vfs.Dir, name string) (bool, error) {
 	dir, err := parent.OpenDir(name)
 	if err != nil {
-		return errors.Is(err, block.ErrNotFound), unlessMissing(err)
+		return false, err
 	}
 	defer dir.Close()
 	if _, err := dir.Stat(imageFile); !errors.Is(err, block.ErrNotFound) {
 		return false, err
 	}
 	stored, err := readNewestHeader(dir)
-	if errors.Is(err, block.ErrCorrupt) {
+	if errors.Is(err, block.ErrCorrupt) && !errors.Is(err, block.ErrNotFound) {
 		return true, nil
 	}
 	return err != nil || stored.link.chain == h.id, err

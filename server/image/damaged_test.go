@@ -111,6 +111,10 @@ func TestWhenTheLogsOfADamagedChainAreDeleted(t *testing.T) {
 		w.restart()
 		testkit.Must(w.disk.CreateSnapshotImage(Description{ID: volD, Size: extent}, volE, nil))
 	}
+	halfPurged := func(w *wreck) {
+		noSnapshots(w)
+		testkit.Check(w.t, w.dir(quarantineDir).Mkdir(volD.String()+".1"))
+	}
 	badHeader := func(w *wreck) { w.garble(imagePath(volC), indexFile) }
 	for _, c := range []struct {
 		name        string
@@ -131,6 +135,7 @@ func TestWhenTheLogsOfADamagedChainAreDeleted(t *testing.T) {
 		{name: "a snapshot has an empty index", damage: emptyIndex, quarantined: ids{volB}, purged: volB},
 		{name: "another chain has snapshots", damage: otherChain, quarantined: both, purged: volC, deleted: true},
 		{name: "one of those is purged", damage: otherChain, quarantined: ids{volB, volC, volD}, purged: volD},
+		{name: "another purge was interrupted", damage: halfPurged, purged: volD},
 		{name: "another volume is purged", quarantined: both, purged: volD},
 		{name: "the last snapshot is purged", quarantined: both, purged: volC, deleted: true},
 		{name: "that has a damaged header", damage: badHeader, quarantined: both, purged: volC, deleted: true},

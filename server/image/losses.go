@@ -24,7 +24,7 @@ func (s *losses) add(more chain.Damage) (first bool) {
 	defer s.mu.Unlock()
 	first, all := len(s.damage.Ranges) == 0, s.damage.Union(more.Ranges)
 	for unit := int64(block.MaxFill); len(all) > maxLosses; unit *= 2 {
-		all = roundOut(all, unit)
+		all, more.Mismatch = roundOut(all, unit), true // the added blocks may be readable and wrong
 	}
 	s.damage = chain.Damage{Ranges: all, Mismatch: more.Mismatch || s.damage.Mismatch && !first}
 	return first

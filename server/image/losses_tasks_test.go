@@ -127,4 +127,7 @@ func TestManyLossesAreRoundedOutwards(t *testing.T) {
 	if kept := s.get().Ranges; len(kept) > maxLosses || len(all.Without(kept)) > 0 {
 		t.Fatalf("%d ranges, which lack %v", len(kept), all.Without(kept))
 	}
+	if !s.get().Mismatch {
+		t.Error("blocks that no task has read count as unreadable")
+	}
 }

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"sync"
 
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image/internal/chain"
@@ -28,10 +29,11 @@ func (d *Disk) Tidy(ctx context.Context) error {
 		defer d.leave()
 		return d.freeing(do)
 	}
-	errs := []error{step(d.releaseSuperseded), step(d.removeLeftovers), d.reclaimStrays(step)}
+	mayFree := d.freeable(step)
+	errs := []error{step(d.releaseSuperseded), step(d.removeLeftovers), d.reclaimStrays(step, mayFree)}
 	for pending := slices.Clone(d.histories.all()); len(pending) > 0 && ctx.Err() == nil; pending = pending[1:] {
 		h := pending[0]
-		more, err := h.tidy(ctx, step)
+		more, err := h.tidy(ctx, step, mayFree)
 		if more {
 			pending = append(pending, h)
 			_ = step(d.adjustBallast) // the last call reports the same errors
@@ -60,16 +62,33 @@ func (step stepper) while(due func() bool, do func() error) (more bool, err erro
 	return true, nil
 }
 
+// sourceFilter selects source volumes.
+type sourceFilter func(block.VolumeID) bool
+
+// freeable selects the volumes whose unneeded blocks may be freed. Those of a volume with a lost chain
+// may be the last copy of its snapshots.
+func (d *Disk) freeable(step stepper) sourceFilter {
+	lost := sync.OnceValues(func() (sources []block.VolumeID, err error) {
+		err = step(func() error {
+			sources = d.lostChains()
+			return nil
+		})
+		return sources, err
+	})
+	return func(id block.VolumeID) bool {
+		sources, err := lost()
+		return err == nil && !slices.Contains(sources, id)
+	}
+}
+
 // reclaimStrays frees some of the stray extent groups of each open image.
-func (d *Disk) reclaimStrays(step stepper) (err error) {
+func (d *Disk) reclaimStrays(step stepper, mayFree sourceFilter) (err error) {
 	for _, i := range d.OpenImages() {
 		runs := i.strayRuns()
-		if len(runs) > 0 && slices.Contains(d.DamagedChains(), i.id) { // the chain may only be missing
+		if len(runs) == 0 || !mayFree(i.id) {
 			continue
 		}
-		if len(runs) > 0 {
-			d.log.Info("freeing extent groups that no snapshot uses", "disk_id", d.name, "volume_id", i.name, "runs", len(runs))
-		}
+		d.log.Info("freeing extent groups that no snapshot uses", "disk_id", d.name, "volume_id", i.name, "runs", len(runs))
 		for _, run := range runs[:min(len(runs), tidySteps/block.ExtentsPerRun)] {
 			failure := step(func() error {
 				return i.operation("free extents of volume "+i.name, func() error { return i.reclaimRuns([]block.RunIndex{run}) })
@@ -83,11 +102,12 @@ func (d *Disk) reclaimStrays(step stepper) (err error) {
 	return err
 }
 
-func (h *history) tidy(ctx context.Context, step stepper) (more bool, err error) {
+func (h *history) tidy(ctx context.Context, step stepper, mayFree sourceFilter) (more bool, err error) {
 	if err := step(h.open); err != nil {
 		return false, err
 	}
-	for _, task := range []func(stepper) (bool, error){h.reshareSome, h.mergeSome, h.sweepSome} {
+	sweepSome := func(step stepper) (bool, error) { return h.sweepSome(step, mayFree) }
+	for _, task := range []func(stepper) (bool, error){h.reshareSome, h.mergeSome, sweepSome} {
 		more, failure := task(step)
 		// A later task may free the space that this one lacks.
 		if err = errors.Join(err, failure); more || failure != nil && !errors.Is(failure, block.ErrNoSpace) {
@@ -124,9 +144,10 @@ type sweep struct {
 }
 
 // sweepSome continues the sweep, or starts one that is due.
-func (h *history) sweepSome(step stepper) (more bool, err error) {
+func (h *history) sweepSome(step stepper, mayFree sourceFilter) (more bool, err error) {
 	due := func() bool {
-		if h.sweep == nil && h.mayReclaim.Swap(false) {
+		if h.sweep == nil && h.mayReclaim.Load() && mayFree(h.id.source) {
+			h.mayReclaim.Store(false)
 			h.sweep = &sweep{layers: h.chain.Layers()}
 		}
 		return h.sweep != nil

@@ -118,6 +118,18 @@ func TestWhenAnEmptyChainIsAboutToBeUsed(t *testing.T) {
 		h := newSumsLab(t, extent).join(true)
 		testkit.Check(t, errors.Join(h.removeIfUnused(), h.checkBase()))
 	})
+	t.Run("its base is closed", func(t *testing.T) {
+		w := newWreck(t)
+		w.restart()
+		getImage(t, w.disk, volA)
+		deleteImage(t, w.disk, volB)
+		deleteImage(t, w.disk, volC)
+		w.tidy(2)
+		testkit.Check(t, w.disk.closeImages(w.disk.all(), func(*Image) bool { return true }))
+		w.fails = func(vfstest.Op) bool { return true }
+		testkit.Check(t, w.disk.histories.all()[0].removeIfUnused())
+		w.fails = nil
+	})
 	t.Run("a layer arrives while its base is opened", func(t *testing.T) {
 		w := newWreck(t)
 		w.restart()
@@ -177,10 +189,13 @@ func TestWhenKeptExtentsAreFreed(t *testing.T) {
 	deleteSnapshots := func(ids ...block.VolumeID) func(*wreck) {
 		return func(w *wreck) {
 			for _, id := range ids {
-				deleteImage(w.t, w.disk, id)
+				if w.disk.HasImage(id) {
+					deleteImage(w.t, w.disk, id)
+				}
 			}
 		}
 	}
+	snapshot := func(w *wreck) { w.restart(); takeLogged(w.t, getImage(w.t, w.disk, volA), volD) }
 	for name, c := range map[string]struct {
 		change func(*wreck)
 		freed  bool
@@ -193,7 +208,9 @@ func TestWhenKeptExtentsAreFreed(t *testing.T) {
 				return !strings.HasPrefix(op.Name, "manifest") && (failing("read", ".a")(op) || failing("read", ".b")(op))
 			}
 		}},
-		"the chain is missing": {change: func(w *wreck) { w.remove(w.chain) }},
+		"the chain is missing":              {change: func(w *wreck) { w.remove(w.chain) }},
+		"a new chain follows a missing one": {change: func(w *wreck) { w.remove(w.chain); snapshot(w) }},
+		"a new chain follows a damaged one": {change: func(w *wreck) { w.garble(w.chain, "manifest"); snapshot(w) }},
 		"its snapshots are deleted too": {func(w *wreck) {
 			w.remove(w.chain)
 			w.restart()
@@ -210,6 +227,11 @@ func TestWhenKeptExtentsAreFreed(t *testing.T) {
 			source := getImage(t, w.disk, volA)
 			if w.tidy(2); source.index.kept(0) == c.freed {
 				t.Fatalf("the extent is kept: %t", c.freed)
+			}
+			w.fails = nil
+			deleteSnapshots(volB, volC)(w)
+			if w.tidy(2); source.index.kept(0) {
+				t.Fatal("the extent is kept without its snapshots")
 			}
 		})
 	}
