@@ -41,12 +41,14 @@ var faults = []fault{
 	{"corruption", 20, (*run).corrupt},
 }
 
-// pauseKinds lists the faults whose pause is a failover after a crash, and those whose pause includes
-// the timeout for a silent replica.
-var pauseKinds = [][]string{
-	{"restarts", "kill", "reverted-disk", "reverted-server"},
-	{"replica-port", "partition", "no-inbound", "hung-disk"},
-}
+var (
+	// crashes are the faults whose pause is a failover, if they hit a primary.
+	crashes = []string{"restarts", "kill"}
+	// silences are those whose pause includes the timeout for a silent replica.
+	silences = []string{"replica-port", "partition", "no-inbound", "hung-disk"}
+
+	pauseKinds = [][]string{crashes, silences}
+)
 
 // schedule returns the named faults, or all, in the seed's order. With a length, it returns as many
 // as fit, and at least one. Without names, it adds the first fault of each of pauseKinds that is
@@ -137,6 +139,9 @@ func (r *run) chooseDisk(v *volume, random *rand.Rand) *disk {
 func (r *run) chooseServer(random *rand.Rand) *node {
 	state, leader := r.show(r.steady.name), query[statusView](r, "status").Leader
 	n := r.node(pick(random, []string{leader, state.Primary.Node, pick(random, state.Members).Node}))
+	if r.failover {
+		n = r.node(state.Primary.Node)
+	}
 	if n == nil { // an election or a failover is in progress
 		n = pick(random, r.nodes)
 	}

@@ -8,6 +8,7 @@ import (
 	"os/signal"
 	"path/filepath"
 	"runtime"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"syscall"
@@ -37,6 +38,7 @@ type run struct {
 	users  []*user
 
 	rollbacks  int64
+	failover   bool         // the current fault must hit the steady volume's primary
 	pauseLimit atomic.Int64 // of a request, in nanoseconds; it also holds before and after its fault
 
 	victim   atomic.Pointer[node] // the server with a fault, if any
@@ -104,7 +106,9 @@ func (r *run) scenario() {
 // injectAll runs the faults, and checks their median pauses.
 func (r *run) injectAll(plan []fault, promises map[string]promise) {
 	pauses := map[string][]time.Duration{}
+	firstCrash := slices.IndexFunc(plan, func(f fault) bool { return slices.Contains(crashes, f.name) })
 	for i, f := range plan {
+		r.failover = i == firstCrash
 		r.pauseLimit.Store(int64(promises[f.name].limit))
 		var err error
 		// A repetition makes the same choices, so it hits a server in the same role.
