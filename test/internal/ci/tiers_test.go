@@ -83,6 +83,8 @@ func TestChangesSelect(t *testing.T) {
 		"server/replica/link/conn.go":         "race:server/replica/link faults",
 		"server/image/internal/chain/save.go": "race:server/image+server/image/internal/chain power",
 		"internal/base/round/round.go":        "race:nbd+server/replica/link",
+		"raft/internal/liveness/nodes.go":     "race:raft/service",
+		"raft/metadata/view.go":               "race:raft/service",
 		"raft/internal/diagnosis/stop.go":     "space",
 		"cmd/internal/eviction/guard.go":      "kube",
 		"test/cluster/space_vacate_test.go":   "space:TestVacateWithoutASpare",

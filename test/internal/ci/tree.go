@@ -39,7 +39,8 @@ func readTree(root string) (t tree, err error) {
 var unracedList = regexp.MustCompile(`(?m)^(?:PROCESSES|SUITES|NO_RACE) *:=((?:.*\\\n)*.*)`)
 
 // readPackages lists the packages of make race. Besides its own code, a package stands for those of
-// its imports that are internal to it or have no tests, because its tests drive them.
+// its imports that its tests drive: the internal ones below or beside it, and those that have no
+// tests or no race run of their own.
 func (t *tree) readPackages(root string) error {
 	makefile, err := os.ReadFile(path.Join(root, "Makefile"))
 	if err != nil {
@@ -64,7 +65,9 @@ func (t *tree) readPackages(root string) error {
 		p := part{name: dir, files: patterns(dir + "/*.go"), cost: raceCosts[dir]}
 		for _, imported := range slices.Compact(slices.Sorted(slices.Values(packages[1:]))) {
 			imported, ours := strings.CutPrefix(imported, module+"/")
-			if ours && (!tested[imported] || strings.HasPrefix(imported, dir+"/internal/")) {
+			near := strings.HasPrefix(imported, dir+"/internal/") || strings.HasPrefix(imported, path.Dir(dir)+"/internal/")
+			unracedProduct := unraced.match(imported) && !strings.HasPrefix(imported, "test/")
+			if ours && (near || !tested[imported] || unracedProduct) {
 				p.files += patterns(" " + imported + "/*.go")
 			}
 		}
