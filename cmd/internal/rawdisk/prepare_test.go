@@ -71,15 +71,15 @@ func TestTheOwnerOfTheDataDirectoryGetsTheFileSystem(t *testing.T) {
 func TestAnInterruptedRunResumes(t *testing.T) {
 	for _, c := range []struct {
 		name, program, script string
-		renamed               bool
+		renamed, complete     bool
 	}{
-		{"before mkfs", "mkfs.xfs", "exit 1", false},
-		{"before the superblock", "mkfs.xfs", `for d; do :; done; echo log | dd of=$d seek=9 conv=fsync; exit 1`, false},
+		{"before mkfs", "mkfs.xfs", "exit 1", false, false},
+		{"before the superblock", "mkfs.xfs", `for d; do :; done; echo log | dd of=$d seek=9 conv=fsync; exit 1`, false, false},
 		// Only the superblock reached the device.
-		{"during mkfs", "mkfs.xfs", `$real "$@"; for d; do :; done; dd if=/dev/zero of=$d bs=512 seek=1 count=255 conv=fsync; exit 1`, true},
-		{"before the label", "xfs_db", "exit 0", true},
-		{"after the label", "xfs_db", `$real "$@"; exit 1`, true},
-		{"before the mount", "mount", "exit 1", true},
+		{"during mkfs", "mkfs.xfs", `$real "$@"; for d; do :; done; dd if=/dev/zero of=$d bs=512 seek=1 count=255 conv=fsync; exit 1`, true, false},
+		{"before the label", "xfs_db", "exit 0", true, false},
+		{"after the label", "xfs_db", `$real "$@"; exit 1`, true, true},
+		{"before the mount", "mount", "exit 1", true, true},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			m := newMachine(t)
@@ -90,6 +90,9 @@ func TestAnInterruptedRunResumes(t *testing.T) {
 				t.Errorf("mount points are left: %v", entries(m.mounts))
 			}
 			restore()
+			if c.complete {
+				replaceProgram(t, "mkfs.xfs", "echo it is formatted again >&2; exit 1")
+			}
 			if m.rename("sdb", other.Path); !c.renamed { // nothing on the device identifies it yet
 				m.refuses("sdb", "may have meant another device")
 				m.rename("sdb", disk.Path)
