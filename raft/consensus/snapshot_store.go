@@ -49,9 +49,11 @@ func openSnapshots(dir string, log *slog.Logger) (*snapshotStore, error) {
 		return nil, err
 	}
 	s := &snapshotStore{dir: dir, log: log}
-	unfinished, err := filepath.Glob(filepath.Join(dir, "*.tmp"))
-	for _, path := range unfinished {
-		err = errors.Join(err, os.Remove(path))
+	files, err := os.ReadDir(dir)
+	for _, file := range files {
+		if strings.HasSuffix(file.Name(), ".tmp") {
+			err = errors.Join(err, os.Remove(filepath.Join(dir, file.Name())))
+		}
 	}
 	return s, err
 }
@@ -62,14 +64,14 @@ func (s *snapshotStore) path(id string) string { return filepath.Join(s.dir, id+
 
 // ids are the finished snapshots, newest first.
 func (s *snapshotStore) ids() ([]string, error) {
-	paths, err := filepath.Glob(filepath.Join(s.dir, "*.snap"))
+	files, err := os.ReadDir(s.dir)
 	if err != nil {
 		return nil, err
 	}
 	var ids []string
-	for _, path := range paths {
-		id := strings.TrimSuffix(filepath.Base(path), ".snap")
-		if _, ok := parseSnapshotID(id); ok {
+	for _, file := range files {
+		id, finished := strings.CutSuffix(file.Name(), ".snap")
+		if _, ok := parseSnapshotID(id); ok && finished {
 			ids = append(ids, id)
 		}
 	}

@@ -44,3 +44,19 @@ func TestDamagedSnapshotIsRefusedEachTime(t *testing.T) {
 		}
 	}
 }
+
+func TestSnapshotDirectoryIsNoPattern(t *testing.T) {
+	for _, name := range []string{"data[1]", "data[", `data\x2d1`} {
+		s, err := openSnapshots(filepath.Join(t.TempDir(), name), testLog(t))
+		testkit.Check(t, err)
+		testkit.Check(t, testkit.Must(s.Create(1, 10, 1, hraft.Configuration{}, 1, nil)).Close())
+		if ids, err := s.ids(); len(ids) != 1 {
+			t.Errorf("%s has the snapshots %v: %v", name, ids, err)
+		}
+		testkit.Check(t, os.WriteFile(filepath.Join(s.dir, "unfinished.tmp"), nil, 0o600))
+		testkit.Must(openSnapshots(s.dir, testLog(t)))
+		if left := testkit.Must(os.ReadDir(s.dir)); len(left) != 1 || filepath.Ext(left[0].Name()) != ".snap" {
+			t.Errorf("after a restart, %s has %v", name, left)
+		}
+	}
+}
