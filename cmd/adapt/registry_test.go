@@ -118,3 +118,30 @@ func TestRegistryUsesTheLocalStateOnlyToKeepFiles(t *testing.T) {
 		}
 	}
 }
+
+// GetVolume knows the volume as a deleted one, which could still be undeleted.
+func (l leaderSays) GetVolume(_ context.Context, in *metapb.GetVolumeRequest, _ ...grpc.CallOption) (*metapb.GetVolumeResponse, error) {
+	if !in.GetOrDeleted() {
+		return nil, block.ErrNotFound
+	}
+	return &metapb.GetVolumeResponse{Volume: l.layout.GetVolume()}, l.err
+}
+
+func TestRegistryAsksTheLeaderAboutReverts(t *testing.T) {
+	reverted := &metapb.VolumeMap{Volume: &metapb.Volume{Revert: &metapb.Revert{Generation: 5}}}
+	for name, c := range map[string]struct {
+		registry replica.Registry
+		want     block.Generation
+		err      error
+	}{
+		"reverted":                   {Metadata{API: leaderSays{layout: reverted}}, 5, nil},
+		"never reverted":             {Metadata{API: leaderSays{}}, 0, nil},
+		"the call fails":             {Metadata{API: leaderSays{err: block.ErrUnavailable}}, 0, block.ErrUnavailable},
+		"a registry without reverts": {struct{ replica.Registry }{}, 0, nil},
+	} {
+		registry := LocalRegistry{Registry: c.registry} // without a view to consult
+		if got, err := registry.RevertedIn(t.Context(), block.VolumeID{}); got != c.want || !errors.Is(err, c.err) {
+			t.Errorf("%s: got %d, %v", name, got, err)
+		}
+	}
+}
