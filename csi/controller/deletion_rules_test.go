@@ -3,10 +3,12 @@ package controller
 import (
 	"context"
 	"errors"
+	"fmt"
 	"strings"
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/csi/driver"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -142,6 +144,73 @@ func TestDeleteBackupRulesForUnusableHandles(t *testing.T) {
 	for id, fails := range map[string]bool{handlePrefix + "nonsense": false, handle{"vault", numberedVolume(1), numberedVolume(2)}.String(): true} {
 		if err := c.deleteBackup(t.Context(), id); (err != nil) != fails || d.deleted != nil {
 			t.Errorf("%s: deleted %q; error %v", id, d.deleted, err)
+		}
+	}
+}
+
+func TestFailedRestoreRules(t *testing.T) {
+	failed := Restore{Running: true, Problem: "damage", Failed: true}
+	for name, row := range map[string]struct {
+		restore        Restore
+		fails, deleted string
+		err            error
+		says           string
+	}{
+		"finished":                 {Restore{}, "", "", nil, ""},
+		"finished after a failure": {Restore{Problem: "damage", Failed: true}, "", "", nil, ""},
+		"running":                  {Restore{Running: true, Percent: 7}, "", "", driver.ErrPending, "7% done"},
+		"waiting":                  {Restore{Running: true, Problem: "outage"}, "", "", driver.ErrPending, "waiting at 0%: outage"},
+		"failed without a problem": {Restore{Running: true, Failed: true}, "", "", driver.ErrPending, "0% done"},
+		"failed":                   {failed, "", "old", block.ErrPrecondition, "was deleted: damage"},
+		"DeleteVolume fails":       {failed, "DeleteVolume", "", driver.ErrPending, "not deleted yet"},
+	} {
+		d, c := newDeletionCase()
+		d.fails, d.with = row.fails, block.ErrIO
+		err := c.restored(t.Context(), Volume{ID: numberedVolume(2), Restore: row.restore}, Backup{})
+		if strings.Join(d.deleted, ", ") != row.deleted || !errors.Is(err, row.err) || !strings.Contains(fmt.Sprint(err), row.says) {
+			t.Errorf("%s: deleted %q, want %q; error %v", name, d.deleted, row.deleted, err)
+		}
+	}
+}
+
+// formerMembers serves the snapshots of a deletionCase. Only calls about the first one fail.
+type formerMembers struct {
+	GroupSnapshotter
+	d *deletionCase
+}
+
+func (f formerMembers) VolumeByID(ctx context.Context, id block.VolumeID) (Volume, error) {
+	if second := f.d.snapshots[1]; id == second.ID {
+		f.d.fails = ""
+		return second, nil
+	}
+	return f.d.VolumeByID(ctx, id)
+}
+
+func (f formerMembers) DeleteVolume(ctx context.Context, id block.VolumeID) error {
+	return f.d.DeleteVolume(ctx, id)
+}
+
+func TestFormerMemberRules(t *testing.T) {
+	for name, row := range map[string]struct {
+		change  func(*deletionCase)
+		deleted string
+		err     error
+	}{
+		"both are in no group":     {func(*deletionCase) {}, "old, new", nil},
+		"one is in a group":        {func(d *deletionCase) { d.snapshots[0].Source.Group = "other" }, "new", nil},
+		"one is a volume":          {func(d *deletionCase) { d.snapshots[0].Snapshot = false }, "new", nil},
+		"one is gone":              {failingCall("VolumeByID", block.ErrNotFound), "new", nil},
+		"one is deleted meanwhile": {failingCall("DeleteVolume", block.ErrNotFound), "new", nil},
+		"VolumeByID fails":         {failingCall("VolumeByID", block.ErrIO), "", block.ErrIO},
+		"DeleteVolume fails":       {failingCall("DeleteVolume", block.ErrInUse), "", block.ErrInUse},
+	} {
+		d, _ := newDeletionCase()
+		row.change(d)
+		listed := []string{"nonsense", d.snapshots[0].ID.String(), d.snapshots[1].ID.String()}
+		err := groups{volumes: formerMembers{d: d}}.deleteFormerMembers(t.Context(), listed)
+		if strings.Join(d.deleted, ", ") != row.deleted || !errors.Is(err, row.err) {
+			t.Errorf("%s: deleted %q, want %q; error %v", name, d.deleted, row.deleted, err)
 		}
 	}
 }
