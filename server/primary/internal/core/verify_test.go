@@ -183,3 +183,31 @@ func TestVerificationWithoutChecksums(t *testing.T) {
 		}
 	}
 }
+
+// A step finds a source damaged. Its migration must keep the leaving replica until the repair ends.
+func TestVerificationOfDamagedSources(t *testing.T) {
+	for name, row := range map[string]struct {
+		change func(step *repair)
+		waits  bool
+	}{
+		"a migration":            {func(*repair) {}, true},
+		"an abandoned migration": {func(m *repair) { m.resyncing.life++ }, false},
+		"a resync":               {func(m *repair) { m.leaving = nil }, false},
+		"a drop":                 {func(m *repair) { *m = *dropRepair(m.off, m.length, m.leaving, new(verification)) }, false},
+	} {
+		c, job := newVerifyCase(t), new(resync)
+		step := resyncRepair(c.geometry.RunSize(), 4096, &Copy{host: c.kept, resync: job}, c.leaving)
+		row.change(step)
+		c.checkEnded(Check{Op: &Op{repair: step}, Offset: step.off, Length: step.length}, &CheckResult{SourceDamaged: true})
+		op := c.lists[opReady].tail
+		if op == nil || op.repair.kind != kindSources || op.window != step.whole() {
+			t.Fatalf("%s: the sources are not repaired", name)
+		}
+		if (job.running == 1) != row.waits || (op.repair.leaving == c.leaving) != row.waits {
+			t.Errorf("%s: it waits for %d repairs; the repair is %+v", name, job.running, op.repair)
+		}
+		if c.repaired(op); job.running != 0 {
+			t.Errorf("%s: afterwards, it waits for %d repairs", name, job.running)
+		}
+	}
+}
