@@ -6,7 +6,6 @@ import (
 	"slices"
 
 	"github.com/gabion-storage/gabion/server/block"
-	"github.com/gabion-storage/gabion/server/image/internal/chain"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
@@ -17,28 +16,39 @@ func (d *Disk) DamagedChains() (sources []block.VolumeID) {
 		return nil
 	}
 	defer d.leave()
+	sources, _ = d.lostChains() // the next call finds the rest
 	for _, h := range d.histories.all() {
-		if h.damaged() {
+		if slices.ContainsFunc(h.snapshots(), d.hasLosses) {
 			sources = append(sources, h.id.source)
 		}
 	}
-	sources = append(sources, d.lostChains()...)
 	slices.SortFunc(sources, compareVolumes)
 	return slices.Compact(sources)
 }
 
-// lostChains returns the source of each snapshot whose chain is missing or damaged.
-func (d *Disk) lostChains() (sources []block.VolumeID) {
+// lostChains returns the source of each snapshot whose chain is missing, damaged or without its
+// base. After an error, the list may be incomplete.
+func (d *Disk) lostChains() (sources []block.VolumeID, err error) {
 	layers := d.layers()
 	for _, id := range d.Images() {
 		if !slices.ContainsFunc(layers[id], func(l placedLayer) bool { return !l.Broken }) {
-			d.examine(id)
+			err = errors.Join(err, d.examine(id))
 		}
 		if lost := d.place(id).lostChain.Load(); lost != nil {
 			sources = append(sources, lost.source)
 		}
 	}
-	return sources
+	for _, h := range d.histories.all() {
+		if h.hasBase.Load() || len(h.snapshots()) == 0 {
+			continue
+		}
+		if failure := h.checkBase(); errors.Is(failure, block.ErrCorrupt) {
+			sources = append(sources, h.id.source)
+		} else {
+			err = errors.Join(err, failure)
+		}
+	}
+	return sources, err
 }
 
 // DamagedImages lists the plain images that have bad blocks; see Image.Damaged.
@@ -51,15 +61,19 @@ func (d *Disk) DamagedImages() []block.VolumeID {
 	return slices.DeleteFunc(d.Images(), func(id block.VolumeID) bool { return len(layers[id]) > 0 || !d.hasLosses(id) })
 }
 
-// damaged is false for a chain that cannot be opened, which a crash before its first commit also
-// leaves. Only the images of its snapshots show that something is lost.
-func (h *history) damaged() bool {
+// snapshots lists the volumes of the layers that have an image. It is empty for a chain that cannot
+// be opened, which a crash before its first commit also leaves. Only the images of its snapshots
+// show that something is lost.
+func (h *history) snapshots() (ids []block.VolumeID) {
 	if h.open() != nil {
-		return false
+		return nil
 	}
-	layers := slices.DeleteFunc(h.chain.Layers(), func(l *chain.Layer) bool { return !h.disk.HasImage(l.Volume) })
-	return len(layers) > 0 && !h.hasBase.Load() && errors.Is(h.checkBase(), block.ErrCorrupt) ||
-		slices.ContainsFunc(layers, func(l *chain.Layer) bool { return h.disk.hasLosses(l.Volume) })
+	for _, l := range h.chain.Layers() {
+		if h.disk.HasImage(l.Volume) {
+			ids = append(ids, l.Volume)
+		}
+	}
+	return ids
 }
 
 // hasLosses reports whether a volume has losses in the extents that it has on this disk.
@@ -81,10 +95,10 @@ func (d *Disk) hasLosses(id block.VolumeID) bool {
 }
 
 // examine opens an image once, unless it is plain, so that noteLostChain can see it.
-func (d *Disk) examine(id block.VolumeID) {
+func (d *Disk) examine(id block.VolumeID) error {
 	h := d.place(id)
 	if h.examined.Load() {
-		return
+		return nil
 	}
 	err := d.inDir(id.String(), func(dir vfs.Dir) error {
 		_, err := dir.Stat(imageFile)
@@ -94,6 +108,7 @@ func (d *Disk) examine(id block.VolumeID) {
 		_, err = h.openIfUsable(d, id)
 	}
 	h.examined.Store(err == nil)
+	return err
 }
 
 // noteLostChain records the result of openLogged. An image without extents has nothing to lose: its

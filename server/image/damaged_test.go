@@ -1,6 +1,7 @@
 package image
 
 import (
+	"cmp"
 	"errors"
 	"slices"
 	"strings"
@@ -20,6 +21,7 @@ type wreck struct {
 	disk  *Disk
 	chain string // the path of the chain's directory, from the disk's
 	fails func(vfstest.Op) bool
+	cause error // of those failures, or nil for ErrIO
 }
 
 // newWreck returns a closed disk.
@@ -34,7 +36,7 @@ func (w *wreck) restart() {
 	_ = w.disk.Close() // it may have failed
 	w.disk = openDisk(w.t, vfstest.Inject(w.mem, func(op vfstest.Op) error {
 		if w.fails != nil && w.fails(op) {
-			return block.ErrIO
+			return cmp.Or(w.cause, block.ErrIO)
 		}
 		return nil
 	}))

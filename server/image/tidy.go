@@ -69,9 +69,11 @@ type sourceFilter func(block.VolumeID) bool
 // may be the last copy of its snapshots.
 func (d *Disk) freeable(step stepper) sourceFilter {
 	lost := sync.OnceValues(func() (sources []block.VolumeID, err error) {
-		err = step(func() error {
-			sources = d.lostChains()
-			return nil
+		err = step(func() (err error) {
+			if sources, err = d.lostChains(); errors.Is(err, block.ErrUnavailable) {
+				return err
+			}
+			return nil // other errors may last, and must not stop all of the disk's sweeps
 		})
 		return sources, err
 	})

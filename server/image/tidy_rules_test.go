@@ -211,6 +211,8 @@ func TestWhenKeptExtentsAreFreed(t *testing.T) {
 		"the chain is missing":              {change: func(w *wreck) { w.remove(w.chain) }},
 		"a new chain follows a missing one": {change: func(w *wreck) { w.remove(w.chain); snapshot(w) }},
 		"a new chain follows a damaged one": {change: func(w *wreck) { w.garble(w.chain, "manifest"); snapshot(w) }},
+		"the chain is unlinked":             {change: (*wreck).dropLink},
+		"a new chain follows that one":      {change: func(w *wreck) { w.dropLink(); snapshot(w) }},
 		"its snapshots are deleted too": {func(w *wreck) {
 			w.remove(w.chain)
 			w.restart()
@@ -218,10 +220,7 @@ func TestWhenKeptExtentsAreFreed(t *testing.T) {
 		}, true},
 	} {
 		t.Run(name, func(t *testing.T) {
-			w := newWreck(t)
-			w.restart()
-			testkit.Check(t, getImage(t, w.disk, volA).Settle(1, nil, []block.RunIndex{0}))
-			w.restart()
+			w := newKeptWreck(t)
 			c.change(w)
 			w.restart()
 			source := getImage(t, w.disk, volA)
