@@ -20,23 +20,24 @@ import (
 func TestRollbackRules(t *testing.T) {
 	t.Parallel()
 	damage := func(l *revertLab, _ *metapb.Volume) { l.finishSnapshot(); l.answer(failsWith(block.ErrCorrupt)) }
+	failed := func(l *revertLab, seen *metapb.Volume) { damage(l, seen); seen.Load.Permanent = true }
 	for name, row := range map[string]struct {
-		change        func(l *revertLab, seen *metapb.Volume)
-		reason        string
-		err           error
-		running, kept bool
+		change           func(l *revertLab, seen *metapb.Volume)
+		reason           string
+		err              error
+		running, stopped bool // a running restore keeps its snapshot
 	}{
 		"the snapshot is pending": {func(*revertLab, *metapb.Volume) {}, "why", nil, false, false},
-		"the stop is refused":     {func(l *revertLab, _ *metapb.Volume) { l.finishSnapshot() }, "\x00", block.ErrInvalid, true, true},
-		"the revert is refused":   {damage, "why", block.ErrPrecondition, true, true},
-		"another restore runs":    {func(_ *revertLab, seen *metapb.Volume) { seen.Overwrite.SnapshotId = seen.Id }, "why", nil, true, true},
-		"the restore has failed": {func(l *revertLab, seen *metapb.Volume) {
-			damage(l, seen)
-			seen.Load.Permanent = true
-		}, "why", block.ErrPrecondition, true, true},
-		"a user has it again": {func(l *revertLab, _ *metapb.Volume) {
+		"the stop is refused":     {failed, "\x00", block.ErrInvalid, true, false},
+		"the revert is refused":   {damage, "why", block.ErrPrecondition, true, false},
+		"the restore has failed":  {failed, "why", block.ErrPrecondition, true, true},
+		"another restore runs":    {func(_ *revertLab, seen *metapb.Volume) { seen.Overwrite.SnapshotId = seen.Id }, "why", nil, true, false},
+		"a user has it again": {func(l *revertLab, seen *metapb.Volume) {
 			testkit.Must(l.DeleteVolume(l.t.Context(), &metapb.DeleteVolumeRequest{Volume: &metapb.VolumeRef{Id: proc}}))
 			l.attach("db", "n2")
+			ctx, cancel := l.untilRevoked()
+			defer cancel()
+			wantError(l.t, l.service.stopOverwrite(ctx, seen, "why"), nil) // of a rollback that began earlier
 		}, "why", nil, false, false},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -49,10 +50,10 @@ func TestRollbackRules(t *testing.T) {
 			defer cancel()
 			wantError(t, l.service.rollBack(ctx, seen, row.reason), row.err)
 			vol, kept := l.volume("db").Volume, l.service.machine.View().Volume(query.ID(proc))
-			if vol.Revert != nil || vol.Overwrite.Running != row.running || (kept != nil) != row.kept {
+			if vol.Revert != nil || vol.Overwrite.Running != row.running || (kept != nil) != row.running {
 				t.Errorf("the volume is %v, and its snapshot %v", vol, kept)
 			}
-			if stopped := vol.GetLoad().GetPermanent(); stopped != seen.Load.Permanent {
+			if stopped := vol.GetLoad().GetPermanent(); stopped != row.stopped {
 				t.Errorf("the restore can no longer resume: %t", stopped)
 			}
 		})
