@@ -239,10 +239,11 @@ linters:
           deny: *module
         # Apply sees no clock, randomness or I/O: times and ids come in the command.
         metadata:
-          files: ["**/raft/metadata/**", "**/raft/placement/**", "**/raft/internal/planner/**", "**/raft/internal/inventory/**", "**/raft/internal/query/**", "**/raft/internal/reservation/**", "**/internal/eventlog/**", "!$test"]
+          files: ["**/raft/metadata/**", "**/raft/placement/**", "**/raft/internal/planner/**", "**/raft/internal/inventory/**", "**/raft/internal/query/**", "**/raft/internal/space/**", "**/internal/eventlog/**", "!$test"]
           list-mode: lax
           allow:
             - github.com/gabion-storage/gabion/internal/base/detail
+            - github.com/gabion-storage/gabion/internal/base/fill
             - github.com/gabion-storage/gabion/internal/base/remedy
             - github.com/gabion-storage/gabion/internal/base/sumpage
             - github.com/gabion-storage/gabion/internal/base/text
@@ -251,6 +252,7 @@ linters:
             - github.com/gabion-storage/gabion/raft/metadata
             - github.com/gabion-storage/gabion/raft/placement
             - github.com/gabion-storage/gabion/raft/internal/query
+            - github.com/gabion-storage/gabion/raft/internal/space
             - github.com/gabion-storage/gabion/internal/eventlog
           deny:
             - {pkg: github.com/gabion-storage/gabion, desc: "not below this layer; see ARCHITECTURE.md"}

@@ -108,6 +108,8 @@ var kinds = map[string]kind{
 	metapb.Metadata_PurgeVolume_FullMethodName:        keyed,
 	metapb.Metadata_RebindVolume_FullMethodName:       keyed,
 	metapb.Metadata_OverwriteVolume_FullMethodName:    keyed,
+	metapb.Metadata_ReserveSpace_FullMethodName:       keyed,
+	metapb.Metadata_ReleaseSnapshot_FullMethodName:    keyed,
 	metapb.Metadata_RevertVolume_FullMethodName:       keyed,
 	metapb.Metadata_UpdateLoad_FullMethodName:         keyed,
 	metapb.Metadata_RunBackupJob_FullMethodName:       keyed,

@@ -13,9 +13,9 @@ import (
 
 // Level is the highest feature level that this binary can apply. Proposers use View.Level instead,
 // because a level above 1 takes effect only when all nodes have announced it.
-const Level = LevelReplacement
+const Level = LevelSpace
 
-// The feature levels, each with what it added. All of them are released, and so closed: a new
+// The feature levels, each with what it added. Those up to 11 are released, and so closed: a new
 // command, field or enum value needs level 12.
 const (
 	levelFirst = 1
@@ -63,6 +63,9 @@ const (
 	// changes of the default number of replicas, backup policies, logged snapshots, and
 	// preallocation.
 	LevelReplacement = 11
+	// LevelSpace adds the reclaiming of single replicas and of backups' snapshots, and restores in
+	// place that discard the old content.
+	LevelSpace = 12
 )
 
 // ErrNewer reports a command or a snapshot of a newer feature level. It wraps block.ErrFormat.
@@ -197,6 +200,10 @@ var features = []feature{
 	{LevelReplacement, "backup policies and tiers of retention", usesBackupPolicies},
 	{LevelReplacement, "counting proven repairs", func(c *metapb.Command) bool { return c.GetReportScrub().GetScrub().GetProven() != 0 }},
 	{LevelReplacement, "changing the default number of replicas", func(c *metapb.Command) bool { return c.GetSetDefaultReplicas() != nil }},
+	{LevelSpace, "reclaiming space", func(c *metapb.Command) bool {
+		return c.GetUndo().GetReclaim() != nil || c.GetUndo().GetRelease() != nil
+	}},
+	{LevelSpace, "discarding the old content in a restore", func(c *metapb.Command) bool { return c.GetUndo().GetOverwrite().GetDiscard() }},
 }
 
 // needs returns the newest feature that a command uses, or the zero feature if it uses none.

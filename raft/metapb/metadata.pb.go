@@ -2177,6 +2177,7 @@ func (*ListDisksRequest) Descriptor() ([]byte, []int) {
 type ListDisksResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Disks         []*Disk                `protobuf:"bytes,1,rep,name=disks,proto3" json:"disks,omitempty"`
+	Spaces        map[string]*Space      `protobuf:"bytes,2,rep,name=spaces,proto3" json:"spaces,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"` // of the working disks' file systems, by disk id
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2214,6 +2215,13 @@ func (*ListDisksResponse) Descriptor() ([]byte, []int) {
 func (x *ListDisksResponse) GetDisks() []*Disk {
 	if x != nil {
 		return x.Disks
+	}
+	return nil
+}
+
+func (x *ListDisksResponse) GetSpaces() map[string]*Space {
+	if x != nil {
+		return x.Spaces
 	}
 	return nil
 }
@@ -2285,6 +2293,7 @@ type GetStatusResponse struct {
 	DeleteRetention int64    `protobuf:"varint,26,opt,name=delete_retention,json=deleteRetention,proto3" json:"delete_retention,omitempty"` // nanoseconds for which a deleted volume can be undeleted
 	DeletedVolumes  int64    `protobuf:"varint,27,opt,name=deleted_volumes,json=deletedVolumes,proto3" json:"deleted_volumes,omitempty"`    // not purged yet, and not counted in volumes
 	DeletedUsed     int64    `protobuf:"varint,28,opt,name=deleted_used,json=deletedUsed,proto3" json:"deleted_used,omitempty"`             // their part of used
+	Space           *Space   `protobuf:"bytes,29,opt,name=space,proto3" json:"space,omitempty"`                                             // absent from an older server, or without a leader
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
@@ -2513,6 +2522,13 @@ func (x *GetStatusResponse) GetDeletedUsed() int64 {
 		return x.DeletedUsed
 	}
 	return 0
+}
+
+func (x *GetStatusResponse) GetSpace() *Space {
+	if x != nil {
+		return x.Space
+	}
+	return nil
 }
 
 // A problem and its remedy, one sentence each.
@@ -4757,7 +4773,7 @@ const file_metadata_proto_rawDesc = "" +
 	"\n" +
 	"\x0emetadata.proto\x12\tgabion.v1\x1a\x13backup_policy.proto\x1a\rchanges.proto\x1a\x0fdeparture.proto\x1a\vdisks.proto\x1a\vepoch.proto\x1a\fgroups.proto\x1a\fhealth.proto\x1a\rhistory.proto\x1a\x0fintegrity.proto\x1a\n" +
 	"jobs.proto\x1a\n" +
-	"load.proto\x1a\vnodes.proto\x1a\robjects.proto\x1a\x0frebalance.proto\x1a\x0erecovery.proto\x1a\frevert.proto\x1a\x0esecurity.proto\x1a\vshare.proto\x1a\fstamps.proto\x1a\rtraffic.proto\x1a\n" +
+	"load.proto\x1a\vnodes.proto\x1a\robjects.proto\x1a\x0frebalance.proto\x1a\x0erecovery.proto\x1a\frevert.proto\x1a\x0esecurity.proto\x1a\vshare.proto\x1a\vspace.proto\x1a\fstamps.proto\x1a\rtraffic.proto\x1a\n" +
 	"undo.proto\x1a\vusage.proto\x1a\fvoters.proto\"\xcb\x01\n" +
 	"\x13CreateVolumeRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
@@ -4913,10 +4929,14 @@ const file_metadata_proto_rawDesc = "" +
 	"\x04undo\x18\x03 \x01(\bR\x04undo\"6\n" +
 	"\rDrainResponse\x12%\n" +
 	"\x05disks\x18\x01 \x03(\v2\x0f.gabion.v1.DiskR\x05disks\"\x12\n" +
-	"\x10ListDisksRequest\":\n" +
+	"\x10ListDisksRequest\"\xc9\x01\n" +
 	"\x11ListDisksResponse\x12%\n" +
-	"\x05disks\x18\x01 \x03(\v2\x0f.gabion.v1.DiskR\x05disks\"\x12\n" +
-	"\x10GetStatusRequest\"\xcb\a\n" +
+	"\x05disks\x18\x01 \x03(\v2\x0f.gabion.v1.DiskR\x05disks\x12@\n" +
+	"\x06spaces\x18\x02 \x03(\v2(.gabion.v1.ListDisksResponse.SpacesEntryR\x06spaces\x1aK\n" +
+	"\vSpacesEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12&\n" +
+	"\x05value\x18\x02 \x01(\v2\x10.gabion.v1.SpaceR\x05value:\x028\x01\"\x12\n" +
+	"\x10GetStatusRequest\"\xf3\a\n" +
 	"\x11GetStatusResponse\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x1f\n" +
@@ -4951,7 +4971,8 @@ const file_metadata_proto_rawDesc = "" +
 	"\x10default_replicas\x18\x19 \x01(\rR\x0fdefaultReplicas\x12)\n" +
 	"\x10delete_retention\x18\x1a \x01(\x03R\x0fdeleteRetention\x12'\n" +
 	"\x0fdeleted_volumes\x18\x1b \x01(\x03R\x0edeletedVolumes\x12!\n" +
-	"\fdeleted_used\x18\x1c \x01(\x03R\vdeletedUsed\"\xb9\x02\n" +
+	"\fdeleted_used\x18\x1c \x01(\x03R\vdeletedUsed\x12&\n" +
+	"\x05space\x18\x1d \x01(\v2\x10.gabion.v1.SpaceR\x05space\"\xb9\x02\n" +
 	"\tCondition\x129\n" +
 	"\bseverity\x18\x01 \x01(\x0e2\x1d.gabion.v1.Condition.SeverityR\bseverity\x12\x16\n" +
 	"\x06object\x18\x02 \x01(\tR\x06object\x12\x18\n" +
@@ -5183,7 +5204,7 @@ const file_metadata_proto_rawDesc = "" +
 	"\x0eraft_addresses\x18\x01 \x03(\v2,.gabion.v1.LocateResponse.RaftAddressesEntryR\rraftAddresses\x1a@\n" +
 	"\x12RaftAddressesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x012\xa82\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x012\xc23\n" +
 	"\bMetadata\x12A\n" +
 	"\fCreateVolume\x12\x1e.gabion.v1.CreateVolumeRequest\x1a\x11.gabion.v1.Volume\x12;\n" +
 	"\tCutVolume\x12\x1b.gabion.v1.CutVolumeRequest\x1a\x11.gabion.v1.Volume\x12C\n" +
@@ -5196,7 +5217,9 @@ const file_metadata_proto_rawDesc = "" +
 	"\x0eUndeleteVolume\x12 .gabion.v1.UndeleteVolumeRequest\x1a\x11.gabion.v1.Volume\x12M\n" +
 	"\vPurgeVolume\x12\x1d.gabion.v1.PurgeVolumeRequest\x1a\x1f.gabion.v1.DeleteVolumeResponse\x12A\n" +
 	"\fRebindVolume\x12\x1e.gabion.v1.RebindVolumeRequest\x1a\x11.gabion.v1.Volume\x12G\n" +
-	"\x0fOverwriteVolume\x12!.gabion.v1.OverwriteVolumeRequest\x1a\x11.gabion.v1.Volume\x12I\n" +
+	"\x0fOverwriteVolume\x12!.gabion.v1.OverwriteVolumeRequest\x1a\x11.gabion.v1.Volume\x12O\n" +
+	"\fReserveSpace\x12\x1e.gabion.v1.ReserveSpaceRequest\x1a\x1f.gabion.v1.ReserveSpaceResponse\x12G\n" +
+	"\x0fReleaseSnapshot\x12!.gabion.v1.ReleaseSnapshotRequest\x1a\x11.gabion.v1.Volume\x12I\n" +
 	"\n" +
 	"MoveVolume\x12\x1c.gabion.v1.MoveVolumeRequest\x1a\x1d.gabion.v1.MoveVolumeResponse\x12?\n" +
 	"\vDeclareLost\x12\x1d.gabion.v1.DeclareLostRequest\x1a\x11.gabion.v1.Volume\x12L\n" +
@@ -5299,7 +5322,7 @@ func file_metadata_proto_rawDescGZIP() []byte {
 }
 
 var file_metadata_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_metadata_proto_msgTypes = make([]protoimpl.MessageInfo, 83)
+var file_metadata_proto_msgTypes = make([]protoimpl.MessageInfo, 84)
 var file_metadata_proto_goTypes = []any{
 	(Condition_Severity)(0),            // 0: gabion.v1.Condition.Severity
 	(LookupVolumeResponse_State)(0),    // 1: gabion.v1.LookupVolumeResponse.State
@@ -5373,428 +5396,440 @@ var file_metadata_proto_goTypes = []any{
 	(*LocateRequest)(nil),              // 69: gabion.v1.LocateRequest
 	(*LocateResponse)(nil),             // 70: gabion.v1.LocateResponse
 	nil,                                // 71: gabion.v1.ListNodesResponse.StandingsEntry
-	nil,                                // 72: gabion.v1.RegisterNodeRequest.MaxFileSizesEntry
-	nil,                                // 73: gabion.v1.RegisterNodeRequest.TraitsEntry
-	nil,                                // 74: gabion.v1.RegisterNodeRequest.LocationsEntry
-	nil,                                // 75: gabion.v1.ReportDisksRequest.MaxFileSizesEntry
-	nil,                                // 76: gabion.v1.ReportDisksRequest.TraitsEntry
-	nil,                                // 77: gabion.v1.ReportDisksRequest.ErrorsEntry
-	nil,                                // 78: gabion.v1.ReportDisksRequest.ImpairmentsEntry
-	nil,                                // 79: gabion.v1.ReportDisksRequest.ReplicaPortsEntry
-	nil,                                // 80: gabion.v1.ReportDisksRequest.LocationsEntry
-	nil,                                // 81: gabion.v1.DiskContent.UsedEntry
-	nil,                                // 82: gabion.v1.DiskContent.DetailsEntry
-	nil,                                // 83: gabion.v1.DiskContent.PreallocationsEntry
-	nil,                                // 84: gabion.v1.LocateResponse.RaftAddressesEntry
-	(*Policy)(nil),                     // 85: gabion.v1.Policy
-	(*Claim)(nil),                      // 86: gabion.v1.Claim
-	(*Load)(nil),                       // 87: gabion.v1.Load
-	(*Volume)(nil),                     // 88: gabion.v1.Volume
-	(*Attachment)(nil),                 // 89: gabion.v1.Attachment
-	(*Grant)(nil),                      // 90: gabion.v1.Grant
-	(*Member)(nil),                     // 91: gabion.v1.Member
-	(*Move)(nil),                       // 92: gabion.v1.Move
-	(*Preallocation)(nil),              // 93: gabion.v1.Preallocation
-	(*VolumeHealth)(nil),               // 94: gabion.v1.VolumeHealth
-	(*Deletion)(nil),                   // 95: gabion.v1.Deletion
-	(Volume_Format)(0),                 // 96: gabion.v1.Volume.Format
-	(*Node)(nil),                       // 97: gabion.v1.Node
-	(*Disk)(nil),                       // 98: gabion.v1.Disk
-	(*TypeCapacity)(nil),               // 99: gabion.v1.TypeCapacity
-	(TLSMode)(0),                       // 100: gabion.v1.TLSMode
-	(*Cause)(nil),                      // 101: gabion.v1.Cause
-	(*NodeTraffic)(nil),                // 102: gabion.v1.NodeTraffic
-	(*ServerSettings)(nil),             // 103: gabion.v1.ServerSettings
-	(*Event)(nil),                      // 104: gabion.v1.Event
-	(*Run)(nil),                        // 105: gabion.v1.Run
-	(*Fence)(nil),                      // 106: gabion.v1.Fence
-	(*Takeover)(nil),                   // 107: gabion.v1.Takeover
-	(*CommitRuns)(nil),                 // 108: gabion.v1.CommitRuns
-	(*ConfirmSize)(nil),                // 109: gabion.v1.ConfirmSize
-	(*ConfirmDetach)(nil),              // 110: gabion.v1.ConfirmDetach
-	(*Leave)(nil),                      // 111: gabion.v1.Leave
-	(*Join)(nil),                       // 112: gabion.v1.Join
-	(*MoveRun)(nil),                    // 113: gabion.v1.MoveRun
-	(*TakeCut)(nil),                    // 114: gabion.v1.TakeCut
-	(*FinishCut)(nil),                  // 115: gabion.v1.FinishCut
-	(*DropReplica)(nil),                // 116: gabion.v1.DropReplica
-	(*ConfirmWriteThrough)(nil),        // 117: gabion.v1.ConfirmWriteThrough
-	(*Standing)(nil),                   // 118: gabion.v1.Standing
-	(*DiskTraits)(nil),                 // 119: gabion.v1.DiskTraits
-	(*DiskLocation)(nil),               // 120: gabion.v1.DiskLocation
-	(*DiskErrors)(nil),                 // 121: gabion.v1.DiskErrors
-	(Disk_Impairment)(0),               // 122: gabion.v1.Disk.Impairment
-	(*ImageUsage)(nil),                 // 123: gabion.v1.ImageUsage
-	(*UndeleteVolumeRequest)(nil),      // 124: gabion.v1.UndeleteVolumeRequest
-	(*PurgeVolumeRequest)(nil),         // 125: gabion.v1.PurgeVolumeRequest
-	(*RebindVolumeRequest)(nil),        // 126: gabion.v1.RebindVolumeRequest
-	(*OverwriteVolumeRequest)(nil),     // 127: gabion.v1.OverwriteVolumeRequest
-	(*DiffSnapshotsRequest)(nil),       // 128: gabion.v1.DiffSnapshotsRequest
-	(*RevertVolumeRequest)(nil),        // 129: gabion.v1.RevertVolumeRequest
-	(*UpdateLoadRequest)(nil),          // 130: gabion.v1.UpdateLoadRequest
-	(*BackupJob)(nil),                  // 131: gabion.v1.BackupJob
-	(*ReportFlushRequest)(nil),         // 132: gabion.v1.ReportFlushRequest
-	(*ShareVolumeRequest)(nil),         // 133: gabion.v1.ShareVolumeRequest
-	(*ReportSharesRequest)(nil),        // 134: gabion.v1.ReportSharesRequest
-	(*RecordOwnersRequest)(nil),        // 135: gabion.v1.RecordOwnersRequest
-	(*Consumer)(nil),                   // 136: gabion.v1.Consumer
-	(*SetDepartureRequest)(nil),        // 137: gabion.v1.SetDepartureRequest
-	(*CheckStopRequest)(nil),           // 138: gabion.v1.CheckStopRequest
-	(*AddDiskRequest)(nil),             // 139: gabion.v1.AddDiskRequest
-	(*RemoveDiskRequest)(nil),          // 140: gabion.v1.RemoveDiskRequest
-	(*SwapDiskRequest)(nil),            // 141: gabion.v1.SwapDiskRequest
-	(*SetDiskRequest)(nil),             // 142: gabion.v1.SetDiskRequest
-	(*CordonRequest)(nil),              // 143: gabion.v1.CordonRequest
-	(*ReadmitNodeRequest)(nil),         // 144: gabion.v1.ReadmitNodeRequest
-	(*SetMaintenanceRequest)(nil),      // 145: gabion.v1.SetMaintenanceRequest
-	(*SetBackupPolicyRequest)(nil),     // 146: gabion.v1.SetBackupPolicyRequest
-	(*DeleteBackupPolicyRequest)(nil),  // 147: gabion.v1.DeleteBackupPolicyRequest
-	(*ListBackupPoliciesRequest)(nil),  // 148: gabion.v1.ListBackupPoliciesRequest
-	(*GetRebalanceRequest)(nil),        // 149: gabion.v1.GetRebalanceRequest
-	(*ConfigureRebalanceRequest)(nil),  // 150: gabion.v1.ConfigureRebalanceRequest
-	(*ListEventsRequest)(nil),          // 151: gabion.v1.ListEventsRequest
-	(*GetTrafficRequest)(nil),          // 152: gabion.v1.GetTrafficRequest
-	(*ExportMetadataRequest)(nil),      // 153: gabion.v1.ExportMetadataRequest
-	(*GetRecoveryRequest)(nil),         // 154: gabion.v1.GetRecoveryRequest
-	(*AcceptLossRequest)(nil),          // 155: gabion.v1.AcceptLossRequest
-	(*GetTLSRequest)(nil),              // 156: gabion.v1.GetTLSRequest
-	(*ConfigureTLSRequest)(nil),        // 157: gabion.v1.ConfigureTLSRequest
-	(*RotateCARequest)(nil),            // 158: gabion.v1.RotateCARequest
-	(*CreateJoinTokenRequest)(nil),     // 159: gabion.v1.CreateJoinTokenRequest
-	(*RevokeJoinTokensRequest)(nil),    // 160: gabion.v1.RevokeJoinTokensRequest
-	(*EnrollRequest)(nil),              // 161: gabion.v1.EnrollRequest
-	(*IssueCredentialRequest)(nil),     // 162: gabion.v1.IssueCredentialRequest
-	(*RenewCredentialRequest)(nil),     // 163: gabion.v1.RenewCredentialRequest
-	(*RevokeCredentialRequest)(nil),    // 164: gabion.v1.RevokeCredentialRequest
-	(*GetServerTLSRequest)(nil),        // 165: gabion.v1.GetServerTLSRequest
-	(*ReportFullRequest)(nil),          // 166: gabion.v1.ReportFullRequest
-	(*ReportScrubRequest)(nil),         // 167: gabion.v1.ReportScrubRequest
-	(*ReportStampsRequest)(nil),        // 168: gabion.v1.ReportStampsRequest
-	(*MeetGroupRequest)(nil),           // 169: gabion.v1.MeetGroupRequest
-	(*ReserveCopyRequest)(nil),         // 170: gabion.v1.ReserveCopyRequest
-	(*ChangeDiskRequest)(nil),          // 171: gabion.v1.ChangeDiskRequest
-	(*DiffImagesRequest)(nil),          // 172: gabion.v1.DiffImagesRequest
-	(*ListImagesRequest)(nil),          // 173: gabion.v1.ListImagesRequest
-	(*GetEpochRequest)(nil),            // 174: gabion.v1.GetEpochRequest
-	(*ScrubVolumeResponse)(nil),        // 175: gabion.v1.ScrubVolumeResponse
-	(*DiffSnapshotsResponse)(nil),      // 176: gabion.v1.DiffSnapshotsResponse
-	(*BackupJobUpdate)(nil),            // 177: gabion.v1.BackupJobUpdate
-	(*ReportFlushResponse)(nil),        // 178: gabion.v1.ReportFlushResponse
-	(*ShareClient)(nil),                // 179: gabion.v1.ShareClient
-	(*ReportSharesResponse)(nil),       // 180: gabion.v1.ReportSharesResponse
-	(*RecordOwnersResponse)(nil),       // 181: gabion.v1.RecordOwnersResponse
-	(*SetDepartureResponse)(nil),       // 182: gabion.v1.SetDepartureResponse
-	(*CheckStopResponse)(nil),          // 183: gabion.v1.CheckStopResponse
-	(*RemoveDiskResponse)(nil),         // 184: gabion.v1.RemoveDiskResponse
-	(*SwapProgress)(nil),               // 185: gabion.v1.SwapProgress
-	(*SetMaintenanceResponse)(nil),     // 186: gabion.v1.SetMaintenanceResponse
-	(*BackupPolicy)(nil),               // 187: gabion.v1.BackupPolicy
-	(*DeleteBackupPolicyResponse)(nil), // 188: gabion.v1.DeleteBackupPolicyResponse
-	(*ListBackupPoliciesResponse)(nil), // 189: gabion.v1.ListBackupPoliciesResponse
-	(*GetRebalanceResponse)(nil),       // 190: gabion.v1.GetRebalanceResponse
-	(*RebalanceSettings)(nil),          // 191: gabion.v1.RebalanceSettings
-	(*ListEventsResponse)(nil),         // 192: gabion.v1.ListEventsResponse
-	(*GetTrafficResponse)(nil),         // 193: gabion.v1.GetTrafficResponse
-	(*ExportMetadataResponse)(nil),     // 194: gabion.v1.ExportMetadataResponse
-	(*GetRecoveryResponse)(nil),        // 195: gabion.v1.GetRecoveryResponse
-	(*AcceptLossResponse)(nil),         // 196: gabion.v1.AcceptLossResponse
-	(*GetTLSResponse)(nil),             // 197: gabion.v1.GetTLSResponse
-	(*Trust)(nil),                      // 198: gabion.v1.Trust
-	(*CreateJoinTokenResponse)(nil),    // 199: gabion.v1.CreateJoinTokenResponse
-	(*RevokeJoinTokensResponse)(nil),   // 200: gabion.v1.RevokeJoinTokensResponse
-	(*EnrollResponse)(nil),             // 201: gabion.v1.EnrollResponse
-	(*IssuedCertificate)(nil),          // 202: gabion.v1.IssuedCertificate
-	(*RevokeCredentialResponse)(nil),   // 203: gabion.v1.RevokeCredentialResponse
-	(*ServerTLS)(nil),                  // 204: gabion.v1.ServerTLS
-	(*ReportFullResponse)(nil),         // 205: gabion.v1.ReportFullResponse
-	(*ReportScrubResponse)(nil),        // 206: gabion.v1.ReportScrubResponse
-	(*ReportStampsResponse)(nil),       // 207: gabion.v1.ReportStampsResponse
-	(*MeetGroupResponse)(nil),          // 208: gabion.v1.MeetGroupResponse
-	(*ReserveCopyResponse)(nil),        // 209: gabion.v1.ReserveCopyResponse
-	(*ChangeDiskResponse)(nil),         // 210: gabion.v1.ChangeDiskResponse
-	(*DiffImagesResponse)(nil),         // 211: gabion.v1.DiffImagesResponse
-	(*ListImagesResponse)(nil),         // 212: gabion.v1.ListImagesResponse
-	(*GetEpochResponse)(nil),           // 213: gabion.v1.GetEpochResponse
+	nil,                                // 72: gabion.v1.ListDisksResponse.SpacesEntry
+	nil,                                // 73: gabion.v1.RegisterNodeRequest.MaxFileSizesEntry
+	nil,                                // 74: gabion.v1.RegisterNodeRequest.TraitsEntry
+	nil,                                // 75: gabion.v1.RegisterNodeRequest.LocationsEntry
+	nil,                                // 76: gabion.v1.ReportDisksRequest.MaxFileSizesEntry
+	nil,                                // 77: gabion.v1.ReportDisksRequest.TraitsEntry
+	nil,                                // 78: gabion.v1.ReportDisksRequest.ErrorsEntry
+	nil,                                // 79: gabion.v1.ReportDisksRequest.ImpairmentsEntry
+	nil,                                // 80: gabion.v1.ReportDisksRequest.ReplicaPortsEntry
+	nil,                                // 81: gabion.v1.ReportDisksRequest.LocationsEntry
+	nil,                                // 82: gabion.v1.DiskContent.UsedEntry
+	nil,                                // 83: gabion.v1.DiskContent.DetailsEntry
+	nil,                                // 84: gabion.v1.DiskContent.PreallocationsEntry
+	nil,                                // 85: gabion.v1.LocateResponse.RaftAddressesEntry
+	(*Policy)(nil),                     // 86: gabion.v1.Policy
+	(*Claim)(nil),                      // 87: gabion.v1.Claim
+	(*Load)(nil),                       // 88: gabion.v1.Load
+	(*Volume)(nil),                     // 89: gabion.v1.Volume
+	(*Attachment)(nil),                 // 90: gabion.v1.Attachment
+	(*Grant)(nil),                      // 91: gabion.v1.Grant
+	(*Member)(nil),                     // 92: gabion.v1.Member
+	(*Move)(nil),                       // 93: gabion.v1.Move
+	(*Preallocation)(nil),              // 94: gabion.v1.Preallocation
+	(*VolumeHealth)(nil),               // 95: gabion.v1.VolumeHealth
+	(*Deletion)(nil),                   // 96: gabion.v1.Deletion
+	(Volume_Format)(0),                 // 97: gabion.v1.Volume.Format
+	(*Node)(nil),                       // 98: gabion.v1.Node
+	(*Disk)(nil),                       // 99: gabion.v1.Disk
+	(*TypeCapacity)(nil),               // 100: gabion.v1.TypeCapacity
+	(TLSMode)(0),                       // 101: gabion.v1.TLSMode
+	(*Cause)(nil),                      // 102: gabion.v1.Cause
+	(*Space)(nil),                      // 103: gabion.v1.Space
+	(*NodeTraffic)(nil),                // 104: gabion.v1.NodeTraffic
+	(*ServerSettings)(nil),             // 105: gabion.v1.ServerSettings
+	(*Event)(nil),                      // 106: gabion.v1.Event
+	(*Run)(nil),                        // 107: gabion.v1.Run
+	(*Fence)(nil),                      // 108: gabion.v1.Fence
+	(*Takeover)(nil),                   // 109: gabion.v1.Takeover
+	(*CommitRuns)(nil),                 // 110: gabion.v1.CommitRuns
+	(*ConfirmSize)(nil),                // 111: gabion.v1.ConfirmSize
+	(*ConfirmDetach)(nil),              // 112: gabion.v1.ConfirmDetach
+	(*Leave)(nil),                      // 113: gabion.v1.Leave
+	(*Join)(nil),                       // 114: gabion.v1.Join
+	(*MoveRun)(nil),                    // 115: gabion.v1.MoveRun
+	(*TakeCut)(nil),                    // 116: gabion.v1.TakeCut
+	(*FinishCut)(nil),                  // 117: gabion.v1.FinishCut
+	(*DropReplica)(nil),                // 118: gabion.v1.DropReplica
+	(*ConfirmWriteThrough)(nil),        // 119: gabion.v1.ConfirmWriteThrough
+	(*Standing)(nil),                   // 120: gabion.v1.Standing
+	(*DiskTraits)(nil),                 // 121: gabion.v1.DiskTraits
+	(*DiskLocation)(nil),               // 122: gabion.v1.DiskLocation
+	(*DiskErrors)(nil),                 // 123: gabion.v1.DiskErrors
+	(Disk_Impairment)(0),               // 124: gabion.v1.Disk.Impairment
+	(*ImageUsage)(nil),                 // 125: gabion.v1.ImageUsage
+	(*UndeleteVolumeRequest)(nil),      // 126: gabion.v1.UndeleteVolumeRequest
+	(*PurgeVolumeRequest)(nil),         // 127: gabion.v1.PurgeVolumeRequest
+	(*RebindVolumeRequest)(nil),        // 128: gabion.v1.RebindVolumeRequest
+	(*OverwriteVolumeRequest)(nil),     // 129: gabion.v1.OverwriteVolumeRequest
+	(*ReserveSpaceRequest)(nil),        // 130: gabion.v1.ReserveSpaceRequest
+	(*ReleaseSnapshotRequest)(nil),     // 131: gabion.v1.ReleaseSnapshotRequest
+	(*DiffSnapshotsRequest)(nil),       // 132: gabion.v1.DiffSnapshotsRequest
+	(*RevertVolumeRequest)(nil),        // 133: gabion.v1.RevertVolumeRequest
+	(*UpdateLoadRequest)(nil),          // 134: gabion.v1.UpdateLoadRequest
+	(*BackupJob)(nil),                  // 135: gabion.v1.BackupJob
+	(*ReportFlushRequest)(nil),         // 136: gabion.v1.ReportFlushRequest
+	(*ShareVolumeRequest)(nil),         // 137: gabion.v1.ShareVolumeRequest
+	(*ReportSharesRequest)(nil),        // 138: gabion.v1.ReportSharesRequest
+	(*RecordOwnersRequest)(nil),        // 139: gabion.v1.RecordOwnersRequest
+	(*Consumer)(nil),                   // 140: gabion.v1.Consumer
+	(*SetDepartureRequest)(nil),        // 141: gabion.v1.SetDepartureRequest
+	(*CheckStopRequest)(nil),           // 142: gabion.v1.CheckStopRequest
+	(*AddDiskRequest)(nil),             // 143: gabion.v1.AddDiskRequest
+	(*RemoveDiskRequest)(nil),          // 144: gabion.v1.RemoveDiskRequest
+	(*SwapDiskRequest)(nil),            // 145: gabion.v1.SwapDiskRequest
+	(*SetDiskRequest)(nil),             // 146: gabion.v1.SetDiskRequest
+	(*CordonRequest)(nil),              // 147: gabion.v1.CordonRequest
+	(*ReadmitNodeRequest)(nil),         // 148: gabion.v1.ReadmitNodeRequest
+	(*SetMaintenanceRequest)(nil),      // 149: gabion.v1.SetMaintenanceRequest
+	(*SetBackupPolicyRequest)(nil),     // 150: gabion.v1.SetBackupPolicyRequest
+	(*DeleteBackupPolicyRequest)(nil),  // 151: gabion.v1.DeleteBackupPolicyRequest
+	(*ListBackupPoliciesRequest)(nil),  // 152: gabion.v1.ListBackupPoliciesRequest
+	(*GetRebalanceRequest)(nil),        // 153: gabion.v1.GetRebalanceRequest
+	(*ConfigureRebalanceRequest)(nil),  // 154: gabion.v1.ConfigureRebalanceRequest
+	(*ListEventsRequest)(nil),          // 155: gabion.v1.ListEventsRequest
+	(*GetTrafficRequest)(nil),          // 156: gabion.v1.GetTrafficRequest
+	(*ExportMetadataRequest)(nil),      // 157: gabion.v1.ExportMetadataRequest
+	(*GetRecoveryRequest)(nil),         // 158: gabion.v1.GetRecoveryRequest
+	(*AcceptLossRequest)(nil),          // 159: gabion.v1.AcceptLossRequest
+	(*GetTLSRequest)(nil),              // 160: gabion.v1.GetTLSRequest
+	(*ConfigureTLSRequest)(nil),        // 161: gabion.v1.ConfigureTLSRequest
+	(*RotateCARequest)(nil),            // 162: gabion.v1.RotateCARequest
+	(*CreateJoinTokenRequest)(nil),     // 163: gabion.v1.CreateJoinTokenRequest
+	(*RevokeJoinTokensRequest)(nil),    // 164: gabion.v1.RevokeJoinTokensRequest
+	(*EnrollRequest)(nil),              // 165: gabion.v1.EnrollRequest
+	(*IssueCredentialRequest)(nil),     // 166: gabion.v1.IssueCredentialRequest
+	(*RenewCredentialRequest)(nil),     // 167: gabion.v1.RenewCredentialRequest
+	(*RevokeCredentialRequest)(nil),    // 168: gabion.v1.RevokeCredentialRequest
+	(*GetServerTLSRequest)(nil),        // 169: gabion.v1.GetServerTLSRequest
+	(*ReportFullRequest)(nil),          // 170: gabion.v1.ReportFullRequest
+	(*ReportScrubRequest)(nil),         // 171: gabion.v1.ReportScrubRequest
+	(*ReportStampsRequest)(nil),        // 172: gabion.v1.ReportStampsRequest
+	(*MeetGroupRequest)(nil),           // 173: gabion.v1.MeetGroupRequest
+	(*ReserveCopyRequest)(nil),         // 174: gabion.v1.ReserveCopyRequest
+	(*ChangeDiskRequest)(nil),          // 175: gabion.v1.ChangeDiskRequest
+	(*DiffImagesRequest)(nil),          // 176: gabion.v1.DiffImagesRequest
+	(*ListImagesRequest)(nil),          // 177: gabion.v1.ListImagesRequest
+	(*GetEpochRequest)(nil),            // 178: gabion.v1.GetEpochRequest
+	(*ReserveSpaceResponse)(nil),       // 179: gabion.v1.ReserveSpaceResponse
+	(*ScrubVolumeResponse)(nil),        // 180: gabion.v1.ScrubVolumeResponse
+	(*DiffSnapshotsResponse)(nil),      // 181: gabion.v1.DiffSnapshotsResponse
+	(*BackupJobUpdate)(nil),            // 182: gabion.v1.BackupJobUpdate
+	(*ReportFlushResponse)(nil),        // 183: gabion.v1.ReportFlushResponse
+	(*ShareClient)(nil),                // 184: gabion.v1.ShareClient
+	(*ReportSharesResponse)(nil),       // 185: gabion.v1.ReportSharesResponse
+	(*RecordOwnersResponse)(nil),       // 186: gabion.v1.RecordOwnersResponse
+	(*SetDepartureResponse)(nil),       // 187: gabion.v1.SetDepartureResponse
+	(*CheckStopResponse)(nil),          // 188: gabion.v1.CheckStopResponse
+	(*RemoveDiskResponse)(nil),         // 189: gabion.v1.RemoveDiskResponse
+	(*SwapProgress)(nil),               // 190: gabion.v1.SwapProgress
+	(*SetMaintenanceResponse)(nil),     // 191: gabion.v1.SetMaintenanceResponse
+	(*BackupPolicy)(nil),               // 192: gabion.v1.BackupPolicy
+	(*DeleteBackupPolicyResponse)(nil), // 193: gabion.v1.DeleteBackupPolicyResponse
+	(*ListBackupPoliciesResponse)(nil), // 194: gabion.v1.ListBackupPoliciesResponse
+	(*GetRebalanceResponse)(nil),       // 195: gabion.v1.GetRebalanceResponse
+	(*RebalanceSettings)(nil),          // 196: gabion.v1.RebalanceSettings
+	(*ListEventsResponse)(nil),         // 197: gabion.v1.ListEventsResponse
+	(*GetTrafficResponse)(nil),         // 198: gabion.v1.GetTrafficResponse
+	(*ExportMetadataResponse)(nil),     // 199: gabion.v1.ExportMetadataResponse
+	(*GetRecoveryResponse)(nil),        // 200: gabion.v1.GetRecoveryResponse
+	(*AcceptLossResponse)(nil),         // 201: gabion.v1.AcceptLossResponse
+	(*GetTLSResponse)(nil),             // 202: gabion.v1.GetTLSResponse
+	(*Trust)(nil),                      // 203: gabion.v1.Trust
+	(*CreateJoinTokenResponse)(nil),    // 204: gabion.v1.CreateJoinTokenResponse
+	(*RevokeJoinTokensResponse)(nil),   // 205: gabion.v1.RevokeJoinTokensResponse
+	(*EnrollResponse)(nil),             // 206: gabion.v1.EnrollResponse
+	(*IssuedCertificate)(nil),          // 207: gabion.v1.IssuedCertificate
+	(*RevokeCredentialResponse)(nil),   // 208: gabion.v1.RevokeCredentialResponse
+	(*ServerTLS)(nil),                  // 209: gabion.v1.ServerTLS
+	(*ReportFullResponse)(nil),         // 210: gabion.v1.ReportFullResponse
+	(*ReportScrubResponse)(nil),        // 211: gabion.v1.ReportScrubResponse
+	(*ReportStampsResponse)(nil),       // 212: gabion.v1.ReportStampsResponse
+	(*MeetGroupResponse)(nil),          // 213: gabion.v1.MeetGroupResponse
+	(*ReserveCopyResponse)(nil),        // 214: gabion.v1.ReserveCopyResponse
+	(*ChangeDiskResponse)(nil),         // 215: gabion.v1.ChangeDiskResponse
+	(*DiffImagesResponse)(nil),         // 216: gabion.v1.DiffImagesResponse
+	(*ListImagesResponse)(nil),         // 217: gabion.v1.ListImagesResponse
+	(*GetEpochResponse)(nil),           // 218: gabion.v1.GetEpochResponse
 }
 var file_metadata_proto_depIdxs = []int32{
-	85,  // 0: gabion.v1.CreateVolumeRequest.policy:type_name -> gabion.v1.Policy
-	86,  // 1: gabion.v1.CreateVolumeRequest.claim:type_name -> gabion.v1.Claim
-	87,  // 2: gabion.v1.CreateVolumeRequest.load:type_name -> gabion.v1.Load
+	86,  // 0: gabion.v1.CreateVolumeRequest.policy:type_name -> gabion.v1.Policy
+	87,  // 1: gabion.v1.CreateVolumeRequest.claim:type_name -> gabion.v1.Claim
+	88,  // 2: gabion.v1.CreateVolumeRequest.load:type_name -> gabion.v1.Load
 	6,   // 3: gabion.v1.CutVolumeRequest.source:type_name -> gabion.v1.VolumeRef
 	2,   // 4: gabion.v1.CutVolumeRequest.volume:type_name -> gabion.v1.CreateVolumeRequest
-	88,  // 5: gabion.v1.CutGroupResponse.snapshots:type_name -> gabion.v1.Volume
+	89,  // 5: gabion.v1.CutGroupResponse.snapshots:type_name -> gabion.v1.Volume
 	6,   // 6: gabion.v1.GetVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
-	88,  // 7: gabion.v1.GetVolumeResponse.volume:type_name -> gabion.v1.Volume
-	89,  // 8: gabion.v1.GetVolumeResponse.attachments:type_name -> gabion.v1.Attachment
-	90,  // 9: gabion.v1.GetVolumeResponse.grant:type_name -> gabion.v1.Grant
-	91,  // 10: gabion.v1.GetVolumeResponse.members:type_name -> gabion.v1.Member
+	89,  // 7: gabion.v1.GetVolumeResponse.volume:type_name -> gabion.v1.Volume
+	90,  // 8: gabion.v1.GetVolumeResponse.attachments:type_name -> gabion.v1.Attachment
+	91,  // 9: gabion.v1.GetVolumeResponse.grant:type_name -> gabion.v1.Grant
+	92,  // 10: gabion.v1.GetVolumeResponse.members:type_name -> gabion.v1.Member
 	39,  // 11: gabion.v1.GetVolumeResponse.conditions:type_name -> gabion.v1.Condition
 	9,   // 12: gabion.v1.GetVolumeResponse.places:type_name -> gabion.v1.Place
-	92,  // 13: gabion.v1.GetVolumeResponse.move:type_name -> gabion.v1.Move
-	93,  // 14: gabion.v1.GetVolumeResponse.preallocation:type_name -> gabion.v1.Preallocation
-	88,  // 15: gabion.v1.ListVolumesResponse.volumes:type_name -> gabion.v1.Volume
-	89,  // 16: gabion.v1.ListVolumesResponse.attachments:type_name -> gabion.v1.Attachment
-	94,  // 17: gabion.v1.ListVolumesResponse.health:type_name -> gabion.v1.VolumeHealth
+	93,  // 13: gabion.v1.GetVolumeResponse.move:type_name -> gabion.v1.Move
+	94,  // 14: gabion.v1.GetVolumeResponse.preallocation:type_name -> gabion.v1.Preallocation
+	89,  // 15: gabion.v1.ListVolumesResponse.volumes:type_name -> gabion.v1.Volume
+	90,  // 16: gabion.v1.ListVolumesResponse.attachments:type_name -> gabion.v1.Attachment
+	95,  // 17: gabion.v1.ListVolumesResponse.health:type_name -> gabion.v1.VolumeHealth
 	6,   // 18: gabion.v1.ResizeVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
 	6,   // 19: gabion.v1.SetVolumePolicyRequest.volume:type_name -> gabion.v1.VolumeRef
-	85,  // 20: gabion.v1.SetVolumePolicyRequest.changes:type_name -> gabion.v1.Policy
+	86,  // 20: gabion.v1.SetVolumePolicyRequest.changes:type_name -> gabion.v1.Policy
 	6,   // 21: gabion.v1.DeleteVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
-	95,  // 22: gabion.v1.DeleteVolumeResponse.deletion:type_name -> gabion.v1.Deletion
+	96,  // 22: gabion.v1.DeleteVolumeResponse.deletion:type_name -> gabion.v1.Deletion
 	6,   // 23: gabion.v1.MoveVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
 	6,   // 24: gabion.v1.DeclareLostRequest.volume:type_name -> gabion.v1.VolumeRef
 	6,   // 25: gabion.v1.ScrubVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
 	6,   // 26: gabion.v1.AttachRequest.volume:type_name -> gabion.v1.VolumeRef
-	88,  // 27: gabion.v1.AttachResponse.volume:type_name -> gabion.v1.Volume
-	89,  // 28: gabion.v1.AttachResponse.attachment:type_name -> gabion.v1.Attachment
+	89,  // 27: gabion.v1.AttachResponse.volume:type_name -> gabion.v1.Volume
+	90,  // 28: gabion.v1.AttachResponse.attachment:type_name -> gabion.v1.Attachment
 	22,  // 29: gabion.v1.AttachResponse.endpoints:type_name -> gabion.v1.Endpoint
 	6,   // 30: gabion.v1.DetachRequest.volume:type_name -> gabion.v1.VolumeRef
 	6,   // 31: gabion.v1.GetAttachmentRequest.volume:type_name -> gabion.v1.VolumeRef
 	6,   // 32: gabion.v1.SetFormatRequest.volume:type_name -> gabion.v1.VolumeRef
-	96,  // 33: gabion.v1.SetFormatRequest.format:type_name -> gabion.v1.Volume.Format
-	97,  // 34: gabion.v1.ListNodesResponse.nodes:type_name -> gabion.v1.Node
+	97,  // 33: gabion.v1.SetFormatRequest.format:type_name -> gabion.v1.Volume.Format
+	98,  // 34: gabion.v1.ListNodesResponse.nodes:type_name -> gabion.v1.Node
 	71,  // 35: gabion.v1.ListNodesResponse.standings:type_name -> gabion.v1.ListNodesResponse.StandingsEntry
-	98,  // 36: gabion.v1.DrainResponse.disks:type_name -> gabion.v1.Disk
-	98,  // 37: gabion.v1.ListDisksResponse.disks:type_name -> gabion.v1.Disk
-	39,  // 38: gabion.v1.GetStatusResponse.conditions:type_name -> gabion.v1.Condition
-	99,  // 39: gabion.v1.GetStatusResponse.disk_types:type_name -> gabion.v1.TypeCapacity
-	100, // 40: gabion.v1.GetStatusResponse.tls_mode:type_name -> gabion.v1.TLSMode
-	101, // 41: gabion.v1.GetStatusResponse.causes:type_name -> gabion.v1.Cause
-	0,   // 42: gabion.v1.Condition.severity:type_name -> gabion.v1.Condition.Severity
-	85,  // 43: gabion.v1.GetCapacityRequest.policy:type_name -> gabion.v1.Policy
-	97,  // 44: gabion.v1.RegisterNodeRequest.node:type_name -> gabion.v1.Node
-	98,  // 45: gabion.v1.RegisterNodeRequest.disks:type_name -> gabion.v1.Disk
-	72,  // 46: gabion.v1.RegisterNodeRequest.max_file_sizes:type_name -> gabion.v1.RegisterNodeRequest.MaxFileSizesEntry
-	73,  // 47: gabion.v1.RegisterNodeRequest.traits:type_name -> gabion.v1.RegisterNodeRequest.TraitsEntry
-	74,  // 48: gabion.v1.RegisterNodeRequest.locations:type_name -> gabion.v1.RegisterNodeRequest.LocationsEntry
-	98,  // 49: gabion.v1.ReportDisksRequest.disks:type_name -> gabion.v1.Disk
-	39,  // 50: gabion.v1.ReportDisksRequest.conditions:type_name -> gabion.v1.Condition
-	46,  // 51: gabion.v1.ReportDisksRequest.contents:type_name -> gabion.v1.DiskContent
-	75,  // 52: gabion.v1.ReportDisksRequest.max_file_sizes:type_name -> gabion.v1.ReportDisksRequest.MaxFileSizesEntry
-	76,  // 53: gabion.v1.ReportDisksRequest.traits:type_name -> gabion.v1.ReportDisksRequest.TraitsEntry
-	77,  // 54: gabion.v1.ReportDisksRequest.errors:type_name -> gabion.v1.ReportDisksRequest.ErrorsEntry
-	102, // 55: gabion.v1.ReportDisksRequest.traffic:type_name -> gabion.v1.NodeTraffic
-	78,  // 56: gabion.v1.ReportDisksRequest.impairments:type_name -> gabion.v1.ReportDisksRequest.ImpairmentsEntry
-	79,  // 57: gabion.v1.ReportDisksRequest.replica_ports:type_name -> gabion.v1.ReportDisksRequest.ReplicaPortsEntry
-	80,  // 58: gabion.v1.ReportDisksRequest.locations:type_name -> gabion.v1.ReportDisksRequest.LocationsEntry
-	103, // 59: gabion.v1.ReportDisksRequest.settings:type_name -> gabion.v1.ServerSettings
-	81,  // 60: gabion.v1.DiskContent.used:type_name -> gabion.v1.DiskContent.UsedEntry
-	82,  // 61: gabion.v1.DiskContent.details:type_name -> gabion.v1.DiskContent.DetailsEntry
-	83,  // 62: gabion.v1.DiskContent.preallocations:type_name -> gabion.v1.DiskContent.PreallocationsEntry
-	104, // 63: gabion.v1.ReportEventRequest.event:type_name -> gabion.v1.Event
-	22,  // 64: gabion.v1.GetPrimaryResponse.primary:type_name -> gabion.v1.Endpoint
-	1,   // 65: gabion.v1.LookupVolumeResponse.state:type_name -> gabion.v1.LookupVolumeResponse.State
-	88,  // 66: gabion.v1.VolumeMap.volume:type_name -> gabion.v1.Volume
-	90,  // 67: gabion.v1.VolumeMap.grant:type_name -> gabion.v1.Grant
-	105, // 68: gabion.v1.VolumeMap.runs:type_name -> gabion.v1.Run
-	91,  // 69: gabion.v1.VolumeMap.members:type_name -> gabion.v1.Member
-	89,  // 70: gabion.v1.VolumeMap.attachments:type_name -> gabion.v1.Attachment
-	61,  // 71: gabion.v1.VolumeMap.cuts:type_name -> gabion.v1.Cut
-	92,  // 72: gabion.v1.VolumeMap.move:type_name -> gabion.v1.Move
-	88,  // 73: gabion.v1.Cut.volume:type_name -> gabion.v1.Volume
-	105, // 74: gabion.v1.PlaceRunsResponse.runs:type_name -> gabion.v1.Run
-	106, // 75: gabion.v1.ProposeRequest.fence:type_name -> gabion.v1.Fence
-	107, // 76: gabion.v1.ProposeRequest.takeover:type_name -> gabion.v1.Takeover
-	108, // 77: gabion.v1.ProposeRequest.commit_runs:type_name -> gabion.v1.CommitRuns
-	109, // 78: gabion.v1.ProposeRequest.confirm_size:type_name -> gabion.v1.ConfirmSize
-	110, // 79: gabion.v1.ProposeRequest.confirm_detach:type_name -> gabion.v1.ConfirmDetach
-	111, // 80: gabion.v1.ProposeRequest.leave:type_name -> gabion.v1.Leave
-	112, // 81: gabion.v1.ProposeRequest.join:type_name -> gabion.v1.Join
-	113, // 82: gabion.v1.ProposeRequest.move_run:type_name -> gabion.v1.MoveRun
-	114, // 83: gabion.v1.ProposeRequest.take_cut:type_name -> gabion.v1.TakeCut
-	115, // 84: gabion.v1.ProposeRequest.finish_cut:type_name -> gabion.v1.FinishCut
-	116, // 85: gabion.v1.ProposeRequest.drop_replica:type_name -> gabion.v1.DropReplica
-	117, // 86: gabion.v1.ProposeRequest.confirm_write_through:type_name -> gabion.v1.ConfirmWriteThrough
-	84,  // 87: gabion.v1.LocateResponse.raft_addresses:type_name -> gabion.v1.LocateResponse.RaftAddressesEntry
-	118, // 88: gabion.v1.ListNodesResponse.StandingsEntry.value:type_name -> gabion.v1.Standing
-	119, // 89: gabion.v1.RegisterNodeRequest.TraitsEntry.value:type_name -> gabion.v1.DiskTraits
-	120, // 90: gabion.v1.RegisterNodeRequest.LocationsEntry.value:type_name -> gabion.v1.DiskLocation
-	119, // 91: gabion.v1.ReportDisksRequest.TraitsEntry.value:type_name -> gabion.v1.DiskTraits
-	121, // 92: gabion.v1.ReportDisksRequest.ErrorsEntry.value:type_name -> gabion.v1.DiskErrors
-	122, // 93: gabion.v1.ReportDisksRequest.ImpairmentsEntry.value:type_name -> gabion.v1.Disk.Impairment
-	120, // 94: gabion.v1.ReportDisksRequest.LocationsEntry.value:type_name -> gabion.v1.DiskLocation
-	123, // 95: gabion.v1.DiskContent.DetailsEntry.value:type_name -> gabion.v1.ImageUsage
-	93,  // 96: gabion.v1.DiskContent.PreallocationsEntry.value:type_name -> gabion.v1.Preallocation
-	2,   // 97: gabion.v1.Metadata.CreateVolume:input_type -> gabion.v1.CreateVolumeRequest
-	3,   // 98: gabion.v1.Metadata.CutVolume:input_type -> gabion.v1.CutVolumeRequest
-	4,   // 99: gabion.v1.Metadata.CutGroup:input_type -> gabion.v1.CutGroupRequest
-	7,   // 100: gabion.v1.Metadata.GetVolume:input_type -> gabion.v1.GetVolumeRequest
-	10,  // 101: gabion.v1.Metadata.ListVolumes:input_type -> gabion.v1.ListVolumesRequest
-	12,  // 102: gabion.v1.Metadata.ResizeVolume:input_type -> gabion.v1.ResizeVolumeRequest
-	13,  // 103: gabion.v1.Metadata.SetVolumePolicy:input_type -> gabion.v1.SetVolumePolicyRequest
-	14,  // 104: gabion.v1.Metadata.DeleteVolume:input_type -> gabion.v1.DeleteVolumeRequest
-	124, // 105: gabion.v1.Metadata.UndeleteVolume:input_type -> gabion.v1.UndeleteVolumeRequest
-	125, // 106: gabion.v1.Metadata.PurgeVolume:input_type -> gabion.v1.PurgeVolumeRequest
-	126, // 107: gabion.v1.Metadata.RebindVolume:input_type -> gabion.v1.RebindVolumeRequest
-	127, // 108: gabion.v1.Metadata.OverwriteVolume:input_type -> gabion.v1.OverwriteVolumeRequest
-	16,  // 109: gabion.v1.Metadata.MoveVolume:input_type -> gabion.v1.MoveVolumeRequest
-	18,  // 110: gabion.v1.Metadata.DeclareLost:input_type -> gabion.v1.DeclareLostRequest
-	19,  // 111: gabion.v1.Metadata.ScrubVolume:input_type -> gabion.v1.ScrubVolumeRequest
-	128, // 112: gabion.v1.Metadata.DiffSnapshots:input_type -> gabion.v1.DiffSnapshotsRequest
-	129, // 113: gabion.v1.Metadata.RevertVolume:input_type -> gabion.v1.RevertVolumeRequest
-	130, // 114: gabion.v1.Metadata.UpdateLoad:input_type -> gabion.v1.UpdateLoadRequest
-	131, // 115: gabion.v1.Metadata.RunBackupJob:input_type -> gabion.v1.BackupJob
-	20,  // 116: gabion.v1.Metadata.Attach:input_type -> gabion.v1.AttachRequest
-	23,  // 117: gabion.v1.Metadata.Detach:input_type -> gabion.v1.DetachRequest
-	25,  // 118: gabion.v1.Metadata.GetAttachment:input_type -> gabion.v1.GetAttachmentRequest
-	26,  // 119: gabion.v1.Metadata.SetFormat:input_type -> gabion.v1.SetFormatRequest
-	132, // 120: gabion.v1.Metadata.ReportFlush:input_type -> gabion.v1.ReportFlushRequest
-	133, // 121: gabion.v1.Metadata.ShareVolume:input_type -> gabion.v1.ShareVolumeRequest
-	134, // 122: gabion.v1.Metadata.ReportShares:input_type -> gabion.v1.ReportSharesRequest
-	135, // 123: gabion.v1.Metadata.RecordOwners:input_type -> gabion.v1.RecordOwnersRequest
-	136, // 124: gabion.v1.Metadata.RegisterConsumer:input_type -> gabion.v1.Consumer
-	28,  // 125: gabion.v1.Metadata.GetConsumer:input_type -> gabion.v1.GetConsumerRequest
-	29,  // 126: gabion.v1.Metadata.ListNodes:input_type -> gabion.v1.ListNodesRequest
-	35,  // 127: gabion.v1.Metadata.ListDisks:input_type -> gabion.v1.ListDisksRequest
-	31,  // 128: gabion.v1.Metadata.RemoveNode:input_type -> gabion.v1.RemoveNodeRequest
-	33,  // 129: gabion.v1.Metadata.Drain:input_type -> gabion.v1.DrainRequest
-	137, // 130: gabion.v1.Metadata.SetDeparture:input_type -> gabion.v1.SetDepartureRequest
-	138, // 131: gabion.v1.Metadata.CheckStop:input_type -> gabion.v1.CheckStopRequest
-	139, // 132: gabion.v1.Metadata.AddDisk:input_type -> gabion.v1.AddDiskRequest
-	140, // 133: gabion.v1.Metadata.RemoveDisk:input_type -> gabion.v1.RemoveDiskRequest
-	141, // 134: gabion.v1.Metadata.SwapDisk:input_type -> gabion.v1.SwapDiskRequest
-	142, // 135: gabion.v1.Metadata.SetDisk:input_type -> gabion.v1.SetDiskRequest
-	143, // 136: gabion.v1.Metadata.Cordon:input_type -> gabion.v1.CordonRequest
-	144, // 137: gabion.v1.Metadata.ReadmitNode:input_type -> gabion.v1.ReadmitNodeRequest
-	145, // 138: gabion.v1.Metadata.SetMaintenance:input_type -> gabion.v1.SetMaintenanceRequest
-	146, // 139: gabion.v1.Metadata.SetBackupPolicy:input_type -> gabion.v1.SetBackupPolicyRequest
-	147, // 140: gabion.v1.Metadata.DeleteBackupPolicy:input_type -> gabion.v1.DeleteBackupPolicyRequest
-	148, // 141: gabion.v1.Metadata.ListBackupPolicies:input_type -> gabion.v1.ListBackupPoliciesRequest
-	149, // 142: gabion.v1.Metadata.GetRebalance:input_type -> gabion.v1.GetRebalanceRequest
-	150, // 143: gabion.v1.Metadata.ConfigureRebalance:input_type -> gabion.v1.ConfigureRebalanceRequest
-	37,  // 144: gabion.v1.Metadata.GetStatus:input_type -> gabion.v1.GetStatusRequest
-	40,  // 145: gabion.v1.Metadata.GetCapacity:input_type -> gabion.v1.GetCapacityRequest
-	42,  // 146: gabion.v1.Metadata.Watch:input_type -> gabion.v1.WatchRequest
-	151, // 147: gabion.v1.Metadata.ListEvents:input_type -> gabion.v1.ListEventsRequest
-	152, // 148: gabion.v1.Metadata.GetTraffic:input_type -> gabion.v1.GetTrafficRequest
-	153, // 149: gabion.v1.Metadata.ExportMetadata:input_type -> gabion.v1.ExportMetadataRequest
-	154, // 150: gabion.v1.Metadata.GetRecovery:input_type -> gabion.v1.GetRecoveryRequest
-	155, // 151: gabion.v1.Metadata.AcceptLoss:input_type -> gabion.v1.AcceptLossRequest
-	156, // 152: gabion.v1.Metadata.GetTLS:input_type -> gabion.v1.GetTLSRequest
-	157, // 153: gabion.v1.Metadata.ConfigureTLS:input_type -> gabion.v1.ConfigureTLSRequest
-	158, // 154: gabion.v1.Metadata.RotateCA:input_type -> gabion.v1.RotateCARequest
-	159, // 155: gabion.v1.Metadata.CreateJoinToken:input_type -> gabion.v1.CreateJoinTokenRequest
-	160, // 156: gabion.v1.Metadata.RevokeJoinTokens:input_type -> gabion.v1.RevokeJoinTokensRequest
-	161, // 157: gabion.v1.Metadata.Enroll:input_type -> gabion.v1.EnrollRequest
-	162, // 158: gabion.v1.Metadata.IssueCredential:input_type -> gabion.v1.IssueCredentialRequest
-	163, // 159: gabion.v1.Metadata.RenewCredential:input_type -> gabion.v1.RenewCredentialRequest
-	164, // 160: gabion.v1.Metadata.RevokeCredential:input_type -> gabion.v1.RevokeCredentialRequest
-	165, // 161: gabion.v1.Metadata.GetServerTLS:input_type -> gabion.v1.GetServerTLSRequest
-	43,  // 162: gabion.v1.Metadata.RegisterNode:input_type -> gabion.v1.RegisterNodeRequest
-	45,  // 163: gabion.v1.Metadata.ReportDisks:input_type -> gabion.v1.ReportDisksRequest
-	48,  // 164: gabion.v1.Metadata.ReportEvent:input_type -> gabion.v1.ReportEventRequest
-	50,  // 165: gabion.v1.Metadata.GetPrimary:input_type -> gabion.v1.GetPrimaryRequest
-	52,  // 166: gabion.v1.Metadata.Grant:input_type -> gabion.v1.GrantRequest
-	53,  // 167: gabion.v1.Metadata.Resign:input_type -> gabion.v1.ResignRequest
-	55,  // 168: gabion.v1.Metadata.HandOver:input_type -> gabion.v1.HandOverRequest
-	57,  // 169: gabion.v1.Metadata.ReadMap:input_type -> gabion.v1.ReadMapRequest
-	58,  // 170: gabion.v1.Metadata.LookupVolume:input_type -> gabion.v1.LookupVolumeRequest
-	62,  // 171: gabion.v1.Metadata.PlaceRuns:input_type -> gabion.v1.PlaceRunsRequest
-	64,  // 172: gabion.v1.Metadata.ReplaceDisk:input_type -> gabion.v1.ReplaceDiskRequest
-	166, // 173: gabion.v1.Metadata.ReportFull:input_type -> gabion.v1.ReportFullRequest
-	167, // 174: gabion.v1.Metadata.ReportScrub:input_type -> gabion.v1.ReportScrubRequest
-	168, // 175: gabion.v1.Metadata.ReportStamps:input_type -> gabion.v1.ReportStampsRequest
-	169, // 176: gabion.v1.Metadata.MeetGroup:input_type -> gabion.v1.MeetGroupRequest
-	170, // 177: gabion.v1.Metadata.ReserveCopy:input_type -> gabion.v1.ReserveCopyRequest
-	171, // 178: gabion.v1.Metadata.ChangeDisk:input_type -> gabion.v1.ChangeDiskRequest
-	65,  // 179: gabion.v1.Metadata.Propose:input_type -> gabion.v1.ProposeRequest
-	67,  // 180: gabion.v1.Metadata.GetProgress:input_type -> gabion.v1.GetProgressRequest
-	69,  // 181: gabion.v1.Metadata.Locate:input_type -> gabion.v1.LocateRequest
-	172, // 182: gabion.v1.Metadata.DiffImages:input_type -> gabion.v1.DiffImagesRequest
-	173, // 183: gabion.v1.Metadata.ListImages:input_type -> gabion.v1.ListImagesRequest
-	174, // 184: gabion.v1.Metadata.GetEpoch:input_type -> gabion.v1.GetEpochRequest
-	88,  // 185: gabion.v1.Metadata.CreateVolume:output_type -> gabion.v1.Volume
-	88,  // 186: gabion.v1.Metadata.CutVolume:output_type -> gabion.v1.Volume
-	5,   // 187: gabion.v1.Metadata.CutGroup:output_type -> gabion.v1.CutGroupResponse
-	8,   // 188: gabion.v1.Metadata.GetVolume:output_type -> gabion.v1.GetVolumeResponse
-	11,  // 189: gabion.v1.Metadata.ListVolumes:output_type -> gabion.v1.ListVolumesResponse
-	88,  // 190: gabion.v1.Metadata.ResizeVolume:output_type -> gabion.v1.Volume
-	88,  // 191: gabion.v1.Metadata.SetVolumePolicy:output_type -> gabion.v1.Volume
-	15,  // 192: gabion.v1.Metadata.DeleteVolume:output_type -> gabion.v1.DeleteVolumeResponse
-	88,  // 193: gabion.v1.Metadata.UndeleteVolume:output_type -> gabion.v1.Volume
-	15,  // 194: gabion.v1.Metadata.PurgeVolume:output_type -> gabion.v1.DeleteVolumeResponse
-	88,  // 195: gabion.v1.Metadata.RebindVolume:output_type -> gabion.v1.Volume
-	88,  // 196: gabion.v1.Metadata.OverwriteVolume:output_type -> gabion.v1.Volume
-	17,  // 197: gabion.v1.Metadata.MoveVolume:output_type -> gabion.v1.MoveVolumeResponse
-	88,  // 198: gabion.v1.Metadata.DeclareLost:output_type -> gabion.v1.Volume
-	175, // 199: gabion.v1.Metadata.ScrubVolume:output_type -> gabion.v1.ScrubVolumeResponse
-	176, // 200: gabion.v1.Metadata.DiffSnapshots:output_type -> gabion.v1.DiffSnapshotsResponse
-	88,  // 201: gabion.v1.Metadata.RevertVolume:output_type -> gabion.v1.Volume
-	88,  // 202: gabion.v1.Metadata.UpdateLoad:output_type -> gabion.v1.Volume
-	177, // 203: gabion.v1.Metadata.RunBackupJob:output_type -> gabion.v1.BackupJobUpdate
-	21,  // 204: gabion.v1.Metadata.Attach:output_type -> gabion.v1.AttachResponse
-	24,  // 205: gabion.v1.Metadata.Detach:output_type -> gabion.v1.DetachResponse
-	21,  // 206: gabion.v1.Metadata.GetAttachment:output_type -> gabion.v1.AttachResponse
-	88,  // 207: gabion.v1.Metadata.SetFormat:output_type -> gabion.v1.Volume
-	178, // 208: gabion.v1.Metadata.ReportFlush:output_type -> gabion.v1.ReportFlushResponse
-	179, // 209: gabion.v1.Metadata.ShareVolume:output_type -> gabion.v1.ShareClient
-	180, // 210: gabion.v1.Metadata.ReportShares:output_type -> gabion.v1.ReportSharesResponse
-	181, // 211: gabion.v1.Metadata.RecordOwners:output_type -> gabion.v1.RecordOwnersResponse
-	27,  // 212: gabion.v1.Metadata.RegisterConsumer:output_type -> gabion.v1.RegisterConsumerResponse
-	136, // 213: gabion.v1.Metadata.GetConsumer:output_type -> gabion.v1.Consumer
-	30,  // 214: gabion.v1.Metadata.ListNodes:output_type -> gabion.v1.ListNodesResponse
-	36,  // 215: gabion.v1.Metadata.ListDisks:output_type -> gabion.v1.ListDisksResponse
-	32,  // 216: gabion.v1.Metadata.RemoveNode:output_type -> gabion.v1.RemoveNodeResponse
-	34,  // 217: gabion.v1.Metadata.Drain:output_type -> gabion.v1.DrainResponse
-	182, // 218: gabion.v1.Metadata.SetDeparture:output_type -> gabion.v1.SetDepartureResponse
-	183, // 219: gabion.v1.Metadata.CheckStop:output_type -> gabion.v1.CheckStopResponse
-	98,  // 220: gabion.v1.Metadata.AddDisk:output_type -> gabion.v1.Disk
-	184, // 221: gabion.v1.Metadata.RemoveDisk:output_type -> gabion.v1.RemoveDiskResponse
-	185, // 222: gabion.v1.Metadata.SwapDisk:output_type -> gabion.v1.SwapProgress
-	98,  // 223: gabion.v1.Metadata.SetDisk:output_type -> gabion.v1.Disk
-	97,  // 224: gabion.v1.Metadata.Cordon:output_type -> gabion.v1.Node
-	97,  // 225: gabion.v1.Metadata.ReadmitNode:output_type -> gabion.v1.Node
-	186, // 226: gabion.v1.Metadata.SetMaintenance:output_type -> gabion.v1.SetMaintenanceResponse
-	187, // 227: gabion.v1.Metadata.SetBackupPolicy:output_type -> gabion.v1.BackupPolicy
-	188, // 228: gabion.v1.Metadata.DeleteBackupPolicy:output_type -> gabion.v1.DeleteBackupPolicyResponse
-	189, // 229: gabion.v1.Metadata.ListBackupPolicies:output_type -> gabion.v1.ListBackupPoliciesResponse
-	190, // 230: gabion.v1.Metadata.GetRebalance:output_type -> gabion.v1.GetRebalanceResponse
-	191, // 231: gabion.v1.Metadata.ConfigureRebalance:output_type -> gabion.v1.RebalanceSettings
-	38,  // 232: gabion.v1.Metadata.GetStatus:output_type -> gabion.v1.GetStatusResponse
-	41,  // 233: gabion.v1.Metadata.GetCapacity:output_type -> gabion.v1.GetCapacityResponse
-	104, // 234: gabion.v1.Metadata.Watch:output_type -> gabion.v1.Event
-	192, // 235: gabion.v1.Metadata.ListEvents:output_type -> gabion.v1.ListEventsResponse
-	193, // 236: gabion.v1.Metadata.GetTraffic:output_type -> gabion.v1.GetTrafficResponse
-	194, // 237: gabion.v1.Metadata.ExportMetadata:output_type -> gabion.v1.ExportMetadataResponse
-	195, // 238: gabion.v1.Metadata.GetRecovery:output_type -> gabion.v1.GetRecoveryResponse
-	196, // 239: gabion.v1.Metadata.AcceptLoss:output_type -> gabion.v1.AcceptLossResponse
-	197, // 240: gabion.v1.Metadata.GetTLS:output_type -> gabion.v1.GetTLSResponse
-	198, // 241: gabion.v1.Metadata.ConfigureTLS:output_type -> gabion.v1.Trust
-	198, // 242: gabion.v1.Metadata.RotateCA:output_type -> gabion.v1.Trust
-	199, // 243: gabion.v1.Metadata.CreateJoinToken:output_type -> gabion.v1.CreateJoinTokenResponse
-	200, // 244: gabion.v1.Metadata.RevokeJoinTokens:output_type -> gabion.v1.RevokeJoinTokensResponse
-	201, // 245: gabion.v1.Metadata.Enroll:output_type -> gabion.v1.EnrollResponse
-	202, // 246: gabion.v1.Metadata.IssueCredential:output_type -> gabion.v1.IssuedCertificate
-	202, // 247: gabion.v1.Metadata.RenewCredential:output_type -> gabion.v1.IssuedCertificate
-	203, // 248: gabion.v1.Metadata.RevokeCredential:output_type -> gabion.v1.RevokeCredentialResponse
-	204, // 249: gabion.v1.Metadata.GetServerTLS:output_type -> gabion.v1.ServerTLS
-	44,  // 250: gabion.v1.Metadata.RegisterNode:output_type -> gabion.v1.RegisterNodeResponse
-	47,  // 251: gabion.v1.Metadata.ReportDisks:output_type -> gabion.v1.ReportDisksResponse
-	49,  // 252: gabion.v1.Metadata.ReportEvent:output_type -> gabion.v1.ReportEventResponse
-	51,  // 253: gabion.v1.Metadata.GetPrimary:output_type -> gabion.v1.GetPrimaryResponse
-	60,  // 254: gabion.v1.Metadata.Grant:output_type -> gabion.v1.VolumeMap
-	54,  // 255: gabion.v1.Metadata.Resign:output_type -> gabion.v1.ResignResponse
-	56,  // 256: gabion.v1.Metadata.HandOver:output_type -> gabion.v1.HandOverResponse
-	60,  // 257: gabion.v1.Metadata.ReadMap:output_type -> gabion.v1.VolumeMap
-	59,  // 258: gabion.v1.Metadata.LookupVolume:output_type -> gabion.v1.LookupVolumeResponse
-	63,  // 259: gabion.v1.Metadata.PlaceRuns:output_type -> gabion.v1.PlaceRunsResponse
-	105, // 260: gabion.v1.Metadata.ReplaceDisk:output_type -> gabion.v1.Run
-	205, // 261: gabion.v1.Metadata.ReportFull:output_type -> gabion.v1.ReportFullResponse
-	206, // 262: gabion.v1.Metadata.ReportScrub:output_type -> gabion.v1.ReportScrubResponse
-	207, // 263: gabion.v1.Metadata.ReportStamps:output_type -> gabion.v1.ReportStampsResponse
-	208, // 264: gabion.v1.Metadata.MeetGroup:output_type -> gabion.v1.MeetGroupResponse
-	209, // 265: gabion.v1.Metadata.ReserveCopy:output_type -> gabion.v1.ReserveCopyResponse
-	210, // 266: gabion.v1.Metadata.ChangeDisk:output_type -> gabion.v1.ChangeDiskResponse
-	66,  // 267: gabion.v1.Metadata.Propose:output_type -> gabion.v1.ProposeResponse
-	68,  // 268: gabion.v1.Metadata.GetProgress:output_type -> gabion.v1.GetProgressResponse
-	70,  // 269: gabion.v1.Metadata.Locate:output_type -> gabion.v1.LocateResponse
-	211, // 270: gabion.v1.Metadata.DiffImages:output_type -> gabion.v1.DiffImagesResponse
-	212, // 271: gabion.v1.Metadata.ListImages:output_type -> gabion.v1.ListImagesResponse
-	213, // 272: gabion.v1.Metadata.GetEpoch:output_type -> gabion.v1.GetEpochResponse
-	185, // [185:273] is the sub-list for method output_type
-	97,  // [97:185] is the sub-list for method input_type
-	97,  // [97:97] is the sub-list for extension type_name
-	97,  // [97:97] is the sub-list for extension extendee
-	0,   // [0:97] is the sub-list for field type_name
+	99,  // 36: gabion.v1.DrainResponse.disks:type_name -> gabion.v1.Disk
+	99,  // 37: gabion.v1.ListDisksResponse.disks:type_name -> gabion.v1.Disk
+	72,  // 38: gabion.v1.ListDisksResponse.spaces:type_name -> gabion.v1.ListDisksResponse.SpacesEntry
+	39,  // 39: gabion.v1.GetStatusResponse.conditions:type_name -> gabion.v1.Condition
+	100, // 40: gabion.v1.GetStatusResponse.disk_types:type_name -> gabion.v1.TypeCapacity
+	101, // 41: gabion.v1.GetStatusResponse.tls_mode:type_name -> gabion.v1.TLSMode
+	102, // 42: gabion.v1.GetStatusResponse.causes:type_name -> gabion.v1.Cause
+	103, // 43: gabion.v1.GetStatusResponse.space:type_name -> gabion.v1.Space
+	0,   // 44: gabion.v1.Condition.severity:type_name -> gabion.v1.Condition.Severity
+	86,  // 45: gabion.v1.GetCapacityRequest.policy:type_name -> gabion.v1.Policy
+	98,  // 46: gabion.v1.RegisterNodeRequest.node:type_name -> gabion.v1.Node
+	99,  // 47: gabion.v1.RegisterNodeRequest.disks:type_name -> gabion.v1.Disk
+	73,  // 48: gabion.v1.RegisterNodeRequest.max_file_sizes:type_name -> gabion.v1.RegisterNodeRequest.MaxFileSizesEntry
+	74,  // 49: gabion.v1.RegisterNodeRequest.traits:type_name -> gabion.v1.RegisterNodeRequest.TraitsEntry
+	75,  // 50: gabion.v1.RegisterNodeRequest.locations:type_name -> gabion.v1.RegisterNodeRequest.LocationsEntry
+	99,  // 51: gabion.v1.ReportDisksRequest.disks:type_name -> gabion.v1.Disk
+	39,  // 52: gabion.v1.ReportDisksRequest.conditions:type_name -> gabion.v1.Condition
+	46,  // 53: gabion.v1.ReportDisksRequest.contents:type_name -> gabion.v1.DiskContent
+	76,  // 54: gabion.v1.ReportDisksRequest.max_file_sizes:type_name -> gabion.v1.ReportDisksRequest.MaxFileSizesEntry
+	77,  // 55: gabion.v1.ReportDisksRequest.traits:type_name -> gabion.v1.ReportDisksRequest.TraitsEntry
+	78,  // 56: gabion.v1.ReportDisksRequest.errors:type_name -> gabion.v1.ReportDisksRequest.ErrorsEntry
+	104, // 57: gabion.v1.ReportDisksRequest.traffic:type_name -> gabion.v1.NodeTraffic
+	79,  // 58: gabion.v1.ReportDisksRequest.impairments:type_name -> gabion.v1.ReportDisksRequest.ImpairmentsEntry
+	80,  // 59: gabion.v1.ReportDisksRequest.replica_ports:type_name -> gabion.v1.ReportDisksRequest.ReplicaPortsEntry
+	81,  // 60: gabion.v1.ReportDisksRequest.locations:type_name -> gabion.v1.ReportDisksRequest.LocationsEntry
+	105, // 61: gabion.v1.ReportDisksRequest.settings:type_name -> gabion.v1.ServerSettings
+	82,  // 62: gabion.v1.DiskContent.used:type_name -> gabion.v1.DiskContent.UsedEntry
+	83,  // 63: gabion.v1.DiskContent.details:type_name -> gabion.v1.DiskContent.DetailsEntry
+	84,  // 64: gabion.v1.DiskContent.preallocations:type_name -> gabion.v1.DiskContent.PreallocationsEntry
+	106, // 65: gabion.v1.ReportEventRequest.event:type_name -> gabion.v1.Event
+	22,  // 66: gabion.v1.GetPrimaryResponse.primary:type_name -> gabion.v1.Endpoint
+	1,   // 67: gabion.v1.LookupVolumeResponse.state:type_name -> gabion.v1.LookupVolumeResponse.State
+	89,  // 68: gabion.v1.VolumeMap.volume:type_name -> gabion.v1.Volume
+	91,  // 69: gabion.v1.VolumeMap.grant:type_name -> gabion.v1.Grant
+	107, // 70: gabion.v1.VolumeMap.runs:type_name -> gabion.v1.Run
+	92,  // 71: gabion.v1.VolumeMap.members:type_name -> gabion.v1.Member
+	90,  // 72: gabion.v1.VolumeMap.attachments:type_name -> gabion.v1.Attachment
+	61,  // 73: gabion.v1.VolumeMap.cuts:type_name -> gabion.v1.Cut
+	93,  // 74: gabion.v1.VolumeMap.move:type_name -> gabion.v1.Move
+	89,  // 75: gabion.v1.Cut.volume:type_name -> gabion.v1.Volume
+	107, // 76: gabion.v1.PlaceRunsResponse.runs:type_name -> gabion.v1.Run
+	108, // 77: gabion.v1.ProposeRequest.fence:type_name -> gabion.v1.Fence
+	109, // 78: gabion.v1.ProposeRequest.takeover:type_name -> gabion.v1.Takeover
+	110, // 79: gabion.v1.ProposeRequest.commit_runs:type_name -> gabion.v1.CommitRuns
+	111, // 80: gabion.v1.ProposeRequest.confirm_size:type_name -> gabion.v1.ConfirmSize
+	112, // 81: gabion.v1.ProposeRequest.confirm_detach:type_name -> gabion.v1.ConfirmDetach
+	113, // 82: gabion.v1.ProposeRequest.leave:type_name -> gabion.v1.Leave
+	114, // 83: gabion.v1.ProposeRequest.join:type_name -> gabion.v1.Join
+	115, // 84: gabion.v1.ProposeRequest.move_run:type_name -> gabion.v1.MoveRun
+	116, // 85: gabion.v1.ProposeRequest.take_cut:type_name -> gabion.v1.TakeCut
+	117, // 86: gabion.v1.ProposeRequest.finish_cut:type_name -> gabion.v1.FinishCut
+	118, // 87: gabion.v1.ProposeRequest.drop_replica:type_name -> gabion.v1.DropReplica
+	119, // 88: gabion.v1.ProposeRequest.confirm_write_through:type_name -> gabion.v1.ConfirmWriteThrough
+	85,  // 89: gabion.v1.LocateResponse.raft_addresses:type_name -> gabion.v1.LocateResponse.RaftAddressesEntry
+	120, // 90: gabion.v1.ListNodesResponse.StandingsEntry.value:type_name -> gabion.v1.Standing
+	103, // 91: gabion.v1.ListDisksResponse.SpacesEntry.value:type_name -> gabion.v1.Space
+	121, // 92: gabion.v1.RegisterNodeRequest.TraitsEntry.value:type_name -> gabion.v1.DiskTraits
+	122, // 93: gabion.v1.RegisterNodeRequest.LocationsEntry.value:type_name -> gabion.v1.DiskLocation
+	121, // 94: gabion.v1.ReportDisksRequest.TraitsEntry.value:type_name -> gabion.v1.DiskTraits
+	123, // 95: gabion.v1.ReportDisksRequest.ErrorsEntry.value:type_name -> gabion.v1.DiskErrors
+	124, // 96: gabion.v1.ReportDisksRequest.ImpairmentsEntry.value:type_name -> gabion.v1.Disk.Impairment
+	122, // 97: gabion.v1.ReportDisksRequest.LocationsEntry.value:type_name -> gabion.v1.DiskLocation
+	125, // 98: gabion.v1.DiskContent.DetailsEntry.value:type_name -> gabion.v1.ImageUsage
+	94,  // 99: gabion.v1.DiskContent.PreallocationsEntry.value:type_name -> gabion.v1.Preallocation
+	2,   // 100: gabion.v1.Metadata.CreateVolume:input_type -> gabion.v1.CreateVolumeRequest
+	3,   // 101: gabion.v1.Metadata.CutVolume:input_type -> gabion.v1.CutVolumeRequest
+	4,   // 102: gabion.v1.Metadata.CutGroup:input_type -> gabion.v1.CutGroupRequest
+	7,   // 103: gabion.v1.Metadata.GetVolume:input_type -> gabion.v1.GetVolumeRequest
+	10,  // 104: gabion.v1.Metadata.ListVolumes:input_type -> gabion.v1.ListVolumesRequest
+	12,  // 105: gabion.v1.Metadata.ResizeVolume:input_type -> gabion.v1.ResizeVolumeRequest
+	13,  // 106: gabion.v1.Metadata.SetVolumePolicy:input_type -> gabion.v1.SetVolumePolicyRequest
+	14,  // 107: gabion.v1.Metadata.DeleteVolume:input_type -> gabion.v1.DeleteVolumeRequest
+	126, // 108: gabion.v1.Metadata.UndeleteVolume:input_type -> gabion.v1.UndeleteVolumeRequest
+	127, // 109: gabion.v1.Metadata.PurgeVolume:input_type -> gabion.v1.PurgeVolumeRequest
+	128, // 110: gabion.v1.Metadata.RebindVolume:input_type -> gabion.v1.RebindVolumeRequest
+	129, // 111: gabion.v1.Metadata.OverwriteVolume:input_type -> gabion.v1.OverwriteVolumeRequest
+	130, // 112: gabion.v1.Metadata.ReserveSpace:input_type -> gabion.v1.ReserveSpaceRequest
+	131, // 113: gabion.v1.Metadata.ReleaseSnapshot:input_type -> gabion.v1.ReleaseSnapshotRequest
+	16,  // 114: gabion.v1.Metadata.MoveVolume:input_type -> gabion.v1.MoveVolumeRequest
+	18,  // 115: gabion.v1.Metadata.DeclareLost:input_type -> gabion.v1.DeclareLostRequest
+	19,  // 116: gabion.v1.Metadata.ScrubVolume:input_type -> gabion.v1.ScrubVolumeRequest
+	132, // 117: gabion.v1.Metadata.DiffSnapshots:input_type -> gabion.v1.DiffSnapshotsRequest
+	133, // 118: gabion.v1.Metadata.RevertVolume:input_type -> gabion.v1.RevertVolumeRequest
+	134, // 119: gabion.v1.Metadata.UpdateLoad:input_type -> gabion.v1.UpdateLoadRequest
+	135, // 120: gabion.v1.Metadata.RunBackupJob:input_type -> gabion.v1.BackupJob
+	20,  // 121: gabion.v1.Metadata.Attach:input_type -> gabion.v1.AttachRequest
+	23,  // 122: gabion.v1.Metadata.Detach:input_type -> gabion.v1.DetachRequest
+	25,  // 123: gabion.v1.Metadata.GetAttachment:input_type -> gabion.v1.GetAttachmentRequest
+	26,  // 124: gabion.v1.Metadata.SetFormat:input_type -> gabion.v1.SetFormatRequest
+	136, // 125: gabion.v1.Metadata.ReportFlush:input_type -> gabion.v1.ReportFlushRequest
+	137, // 126: gabion.v1.Metadata.ShareVolume:input_type -> gabion.v1.ShareVolumeRequest
+	138, // 127: gabion.v1.Metadata.ReportShares:input_type -> gabion.v1.ReportSharesRequest
+	139, // 128: gabion.v1.Metadata.RecordOwners:input_type -> gabion.v1.RecordOwnersRequest
+	140, // 129: gabion.v1.Metadata.RegisterConsumer:input_type -> gabion.v1.Consumer
+	28,  // 130: gabion.v1.Metadata.GetConsumer:input_type -> gabion.v1.GetConsumerRequest
+	29,  // 131: gabion.v1.Metadata.ListNodes:input_type -> gabion.v1.ListNodesRequest
+	35,  // 132: gabion.v1.Metadata.ListDisks:input_type -> gabion.v1.ListDisksRequest
+	31,  // 133: gabion.v1.Metadata.RemoveNode:input_type -> gabion.v1.RemoveNodeRequest
+	33,  // 134: gabion.v1.Metadata.Drain:input_type -> gabion.v1.DrainRequest
+	141, // 135: gabion.v1.Metadata.SetDeparture:input_type -> gabion.v1.SetDepartureRequest
+	142, // 136: gabion.v1.Metadata.CheckStop:input_type -> gabion.v1.CheckStopRequest
+	143, // 137: gabion.v1.Metadata.AddDisk:input_type -> gabion.v1.AddDiskRequest
+	144, // 138: gabion.v1.Metadata.RemoveDisk:input_type -> gabion.v1.RemoveDiskRequest
+	145, // 139: gabion.v1.Metadata.SwapDisk:input_type -> gabion.v1.SwapDiskRequest
+	146, // 140: gabion.v1.Metadata.SetDisk:input_type -> gabion.v1.SetDiskRequest
+	147, // 141: gabion.v1.Metadata.Cordon:input_type -> gabion.v1.CordonRequest
+	148, // 142: gabion.v1.Metadata.ReadmitNode:input_type -> gabion.v1.ReadmitNodeRequest
+	149, // 143: gabion.v1.Metadata.SetMaintenance:input_type -> gabion.v1.SetMaintenanceRequest
+	150, // 144: gabion.v1.Metadata.SetBackupPolicy:input_type -> gabion.v1.SetBackupPolicyRequest
+	151, // 145: gabion.v1.Metadata.DeleteBackupPolicy:input_type -> gabion.v1.DeleteBackupPolicyRequest
+	152, // 146: gabion.v1.Metadata.ListBackupPolicies:input_type -> gabion.v1.ListBackupPoliciesRequest
+	153, // 147: gabion.v1.Metadata.GetRebalance:input_type -> gabion.v1.GetRebalanceRequest
+	154, // 148: gabion.v1.Metadata.ConfigureRebalance:input_type -> gabion.v1.ConfigureRebalanceRequest
+	37,  // 149: gabion.v1.Metadata.GetStatus:input_type -> gabion.v1.GetStatusRequest
+	40,  // 150: gabion.v1.Metadata.GetCapacity:input_type -> gabion.v1.GetCapacityRequest
+	42,  // 151: gabion.v1.Metadata.Watch:input_type -> gabion.v1.WatchRequest
+	155, // 152: gabion.v1.Metadata.ListEvents:input_type -> gabion.v1.ListEventsRequest
+	156, // 153: gabion.v1.Metadata.GetTraffic:input_type -> gabion.v1.GetTrafficRequest
+	157, // 154: gabion.v1.Metadata.ExportMetadata:input_type -> gabion.v1.ExportMetadataRequest
+	158, // 155: gabion.v1.Metadata.GetRecovery:input_type -> gabion.v1.GetRecoveryRequest
+	159, // 156: gabion.v1.Metadata.AcceptLoss:input_type -> gabion.v1.AcceptLossRequest
+	160, // 157: gabion.v1.Metadata.GetTLS:input_type -> gabion.v1.GetTLSRequest
+	161, // 158: gabion.v1.Metadata.ConfigureTLS:input_type -> gabion.v1.ConfigureTLSRequest
+	162, // 159: gabion.v1.Metadata.RotateCA:input_type -> gabion.v1.RotateCARequest
+	163, // 160: gabion.v1.Metadata.CreateJoinToken:input_type -> gabion.v1.CreateJoinTokenRequest
+	164, // 161: gabion.v1.Metadata.RevokeJoinTokens:input_type -> gabion.v1.RevokeJoinTokensRequest
+	165, // 162: gabion.v1.Metadata.Enroll:input_type -> gabion.v1.EnrollRequest
+	166, // 163: gabion.v1.Metadata.IssueCredential:input_type -> gabion.v1.IssueCredentialRequest
+	167, // 164: gabion.v1.Metadata.RenewCredential:input_type -> gabion.v1.RenewCredentialRequest
+	168, // 165: gabion.v1.Metadata.RevokeCredential:input_type -> gabion.v1.RevokeCredentialRequest
+	169, // 166: gabion.v1.Metadata.GetServerTLS:input_type -> gabion.v1.GetServerTLSRequest
+	43,  // 167: gabion.v1.Metadata.RegisterNode:input_type -> gabion.v1.RegisterNodeRequest
+	45,  // 168: gabion.v1.Metadata.ReportDisks:input_type -> gabion.v1.ReportDisksRequest
+	48,  // 169: gabion.v1.Metadata.ReportEvent:input_type -> gabion.v1.ReportEventRequest
+	50,  // 170: gabion.v1.Metadata.GetPrimary:input_type -> gabion.v1.GetPrimaryRequest
+	52,  // 171: gabion.v1.Metadata.Grant:input_type -> gabion.v1.GrantRequest
+	53,  // 172: gabion.v1.Metadata.Resign:input_type -> gabion.v1.ResignRequest
+	55,  // 173: gabion.v1.Metadata.HandOver:input_type -> gabion.v1.HandOverRequest
+	57,  // 174: gabion.v1.Metadata.ReadMap:input_type -> gabion.v1.ReadMapRequest
+	58,  // 175: gabion.v1.Metadata.LookupVolume:input_type -> gabion.v1.LookupVolumeRequest
+	62,  // 176: gabion.v1.Metadata.PlaceRuns:input_type -> gabion.v1.PlaceRunsRequest
+	64,  // 177: gabion.v1.Metadata.ReplaceDisk:input_type -> gabion.v1.ReplaceDiskRequest
+	170, // 178: gabion.v1.Metadata.ReportFull:input_type -> gabion.v1.ReportFullRequest
+	171, // 179: gabion.v1.Metadata.ReportScrub:input_type -> gabion.v1.ReportScrubRequest
+	172, // 180: gabion.v1.Metadata.ReportStamps:input_type -> gabion.v1.ReportStampsRequest
+	173, // 181: gabion.v1.Metadata.MeetGroup:input_type -> gabion.v1.MeetGroupRequest
+	174, // 182: gabion.v1.Metadata.ReserveCopy:input_type -> gabion.v1.ReserveCopyRequest
+	175, // 183: gabion.v1.Metadata.ChangeDisk:input_type -> gabion.v1.ChangeDiskRequest
+	65,  // 184: gabion.v1.Metadata.Propose:input_type -> gabion.v1.ProposeRequest
+	67,  // 185: gabion.v1.Metadata.GetProgress:input_type -> gabion.v1.GetProgressRequest
+	69,  // 186: gabion.v1.Metadata.Locate:input_type -> gabion.v1.LocateRequest
+	176, // 187: gabion.v1.Metadata.DiffImages:input_type -> gabion.v1.DiffImagesRequest
+	177, // 188: gabion.v1.Metadata.ListImages:input_type -> gabion.v1.ListImagesRequest
+	178, // 189: gabion.v1.Metadata.GetEpoch:input_type -> gabion.v1.GetEpochRequest
+	89,  // 190: gabion.v1.Metadata.CreateVolume:output_type -> gabion.v1.Volume
+	89,  // 191: gabion.v1.Metadata.CutVolume:output_type -> gabion.v1.Volume
+	5,   // 192: gabion.v1.Metadata.CutGroup:output_type -> gabion.v1.CutGroupResponse
+	8,   // 193: gabion.v1.Metadata.GetVolume:output_type -> gabion.v1.GetVolumeResponse
+	11,  // 194: gabion.v1.Metadata.ListVolumes:output_type -> gabion.v1.ListVolumesResponse
+	89,  // 195: gabion.v1.Metadata.ResizeVolume:output_type -> gabion.v1.Volume
+	89,  // 196: gabion.v1.Metadata.SetVolumePolicy:output_type -> gabion.v1.Volume
+	15,  // 197: gabion.v1.Metadata.DeleteVolume:output_type -> gabion.v1.DeleteVolumeResponse
+	89,  // 198: gabion.v1.Metadata.UndeleteVolume:output_type -> gabion.v1.Volume
+	15,  // 199: gabion.v1.Metadata.PurgeVolume:output_type -> gabion.v1.DeleteVolumeResponse
+	89,  // 200: gabion.v1.Metadata.RebindVolume:output_type -> gabion.v1.Volume
+	89,  // 201: gabion.v1.Metadata.OverwriteVolume:output_type -> gabion.v1.Volume
+	179, // 202: gabion.v1.Metadata.ReserveSpace:output_type -> gabion.v1.ReserveSpaceResponse
+	89,  // 203: gabion.v1.Metadata.ReleaseSnapshot:output_type -> gabion.v1.Volume
+	17,  // 204: gabion.v1.Metadata.MoveVolume:output_type -> gabion.v1.MoveVolumeResponse
+	89,  // 205: gabion.v1.Metadata.DeclareLost:output_type -> gabion.v1.Volume
+	180, // 206: gabion.v1.Metadata.ScrubVolume:output_type -> gabion.v1.ScrubVolumeResponse
+	181, // 207: gabion.v1.Metadata.DiffSnapshots:output_type -> gabion.v1.DiffSnapshotsResponse
+	89,  // 208: gabion.v1.Metadata.RevertVolume:output_type -> gabion.v1.Volume
+	89,  // 209: gabion.v1.Metadata.UpdateLoad:output_type -> gabion.v1.Volume
+	182, // 210: gabion.v1.Metadata.RunBackupJob:output_type -> gabion.v1.BackupJobUpdate
+	21,  // 211: gabion.v1.Metadata.Attach:output_type -> gabion.v1.AttachResponse
+	24,  // 212: gabion.v1.Metadata.Detach:output_type -> gabion.v1.DetachResponse
+	21,  // 213: gabion.v1.Metadata.GetAttachment:output_type -> gabion.v1.AttachResponse
+	89,  // 214: gabion.v1.Metadata.SetFormat:output_type -> gabion.v1.Volume
+	183, // 215: gabion.v1.Metadata.ReportFlush:output_type -> gabion.v1.ReportFlushResponse
+	184, // 216: gabion.v1.Metadata.ShareVolume:output_type -> gabion.v1.ShareClient
+	185, // 217: gabion.v1.Metadata.ReportShares:output_type -> gabion.v1.ReportSharesResponse
+	186, // 218: gabion.v1.Metadata.RecordOwners:output_type -> gabion.v1.RecordOwnersResponse
+	27,  // 219: gabion.v1.Metadata.RegisterConsumer:output_type -> gabion.v1.RegisterConsumerResponse
+	140, // 220: gabion.v1.Metadata.GetConsumer:output_type -> gabion.v1.Consumer
+	30,  // 221: gabion.v1.Metadata.ListNodes:output_type -> gabion.v1.ListNodesResponse
+	36,  // 222: gabion.v1.Metadata.ListDisks:output_type -> gabion.v1.ListDisksResponse
+	32,  // 223: gabion.v1.Metadata.RemoveNode:output_type -> gabion.v1.RemoveNodeResponse
+	34,  // 224: gabion.v1.Metadata.Drain:output_type -> gabion.v1.DrainResponse
+	187, // 225: gabion.v1.Metadata.SetDeparture:output_type -> gabion.v1.SetDepartureResponse
+	188, // 226: gabion.v1.Metadata.CheckStop:output_type -> gabion.v1.CheckStopResponse
+	99,  // 227: gabion.v1.Metadata.AddDisk:output_type -> gabion.v1.Disk
+	189, // 228: gabion.v1.Metadata.RemoveDisk:output_type -> gabion.v1.RemoveDiskResponse
+	190, // 229: gabion.v1.Metadata.SwapDisk:output_type -> gabion.v1.SwapProgress
+	99,  // 230: gabion.v1.Metadata.SetDisk:output_type -> gabion.v1.Disk
+	98,  // 231: gabion.v1.Metadata.Cordon:output_type -> gabion.v1.Node
+	98,  // 232: gabion.v1.Metadata.ReadmitNode:output_type -> gabion.v1.Node
+	191, // 233: gabion.v1.Metadata.SetMaintenance:output_type -> gabion.v1.SetMaintenanceResponse
+	192, // 234: gabion.v1.Metadata.SetBackupPolicy:output_type -> gabion.v1.BackupPolicy
+	193, // 235: gabion.v1.Metadata.DeleteBackupPolicy:output_type -> gabion.v1.DeleteBackupPolicyResponse
+	194, // 236: gabion.v1.Metadata.ListBackupPolicies:output_type -> gabion.v1.ListBackupPoliciesResponse
+	195, // 237: gabion.v1.Metadata.GetRebalance:output_type -> gabion.v1.GetRebalanceResponse
+	196, // 238: gabion.v1.Metadata.ConfigureRebalance:output_type -> gabion.v1.RebalanceSettings
+	38,  // 239: gabion.v1.Metadata.GetStatus:output_type -> gabion.v1.GetStatusResponse
+	41,  // 240: gabion.v1.Metadata.GetCapacity:output_type -> gabion.v1.GetCapacityResponse
+	106, // 241: gabion.v1.Metadata.Watch:output_type -> gabion.v1.Event
+	197, // 242: gabion.v1.Metadata.ListEvents:output_type -> gabion.v1.ListEventsResponse
+	198, // 243: gabion.v1.Metadata.GetTraffic:output_type -> gabion.v1.GetTrafficResponse
+	199, // 244: gabion.v1.Metadata.ExportMetadata:output_type -> gabion.v1.ExportMetadataResponse
+	200, // 245: gabion.v1.Metadata.GetRecovery:output_type -> gabion.v1.GetRecoveryResponse
+	201, // 246: gabion.v1.Metadata.AcceptLoss:output_type -> gabion.v1.AcceptLossResponse
+	202, // 247: gabion.v1.Metadata.GetTLS:output_type -> gabion.v1.GetTLSResponse
+	203, // 248: gabion.v1.Metadata.ConfigureTLS:output_type -> gabion.v1.Trust
+	203, // 249: gabion.v1.Metadata.RotateCA:output_type -> gabion.v1.Trust
+	204, // 250: gabion.v1.Metadata.CreateJoinToken:output_type -> gabion.v1.CreateJoinTokenResponse
+	205, // 251: gabion.v1.Metadata.RevokeJoinTokens:output_type -> gabion.v1.RevokeJoinTokensResponse
+	206, // 252: gabion.v1.Metadata.Enroll:output_type -> gabion.v1.EnrollResponse
+	207, // 253: gabion.v1.Metadata.IssueCredential:output_type -> gabion.v1.IssuedCertificate
+	207, // 254: gabion.v1.Metadata.RenewCredential:output_type -> gabion.v1.IssuedCertificate
+	208, // 255: gabion.v1.Metadata.RevokeCredential:output_type -> gabion.v1.RevokeCredentialResponse
+	209, // 256: gabion.v1.Metadata.GetServerTLS:output_type -> gabion.v1.ServerTLS
+	44,  // 257: gabion.v1.Metadata.RegisterNode:output_type -> gabion.v1.RegisterNodeResponse
+	47,  // 258: gabion.v1.Metadata.ReportDisks:output_type -> gabion.v1.ReportDisksResponse
+	49,  // 259: gabion.v1.Metadata.ReportEvent:output_type -> gabion.v1.ReportEventResponse
+	51,  // 260: gabion.v1.Metadata.GetPrimary:output_type -> gabion.v1.GetPrimaryResponse
+	60,  // 261: gabion.v1.Metadata.Grant:output_type -> gabion.v1.VolumeMap
+	54,  // 262: gabion.v1.Metadata.Resign:output_type -> gabion.v1.ResignResponse
+	56,  // 263: gabion.v1.Metadata.HandOver:output_type -> gabion.v1.HandOverResponse
+	60,  // 264: gabion.v1.Metadata.ReadMap:output_type -> gabion.v1.VolumeMap
+	59,  // 265: gabion.v1.Metadata.LookupVolume:output_type -> gabion.v1.LookupVolumeResponse
+	63,  // 266: gabion.v1.Metadata.PlaceRuns:output_type -> gabion.v1.PlaceRunsResponse
+	107, // 267: gabion.v1.Metadata.ReplaceDisk:output_type -> gabion.v1.Run
+	210, // 268: gabion.v1.Metadata.ReportFull:output_type -> gabion.v1.ReportFullResponse
+	211, // 269: gabion.v1.Metadata.ReportScrub:output_type -> gabion.v1.ReportScrubResponse
+	212, // 270: gabion.v1.Metadata.ReportStamps:output_type -> gabion.v1.ReportStampsResponse
+	213, // 271: gabion.v1.Metadata.MeetGroup:output_type -> gabion.v1.MeetGroupResponse
+	214, // 272: gabion.v1.Metadata.ReserveCopy:output_type -> gabion.v1.ReserveCopyResponse
+	215, // 273: gabion.v1.Metadata.ChangeDisk:output_type -> gabion.v1.ChangeDiskResponse
+	66,  // 274: gabion.v1.Metadata.Propose:output_type -> gabion.v1.ProposeResponse
+	68,  // 275: gabion.v1.Metadata.GetProgress:output_type -> gabion.v1.GetProgressResponse
+	70,  // 276: gabion.v1.Metadata.Locate:output_type -> gabion.v1.LocateResponse
+	216, // 277: gabion.v1.Metadata.DiffImages:output_type -> gabion.v1.DiffImagesResponse
+	217, // 278: gabion.v1.Metadata.ListImages:output_type -> gabion.v1.ListImagesResponse
+	218, // 279: gabion.v1.Metadata.GetEpoch:output_type -> gabion.v1.GetEpochResponse
+	190, // [190:280] is the sub-list for method output_type
+	100, // [100:190] is the sub-list for method input_type
+	100, // [100:100] is the sub-list for extension type_name
+	100, // [100:100] is the sub-list for extension extendee
+	0,   // [0:100] is the sub-list for field type_name
 }
 
 func init() { file_metadata_proto_init() }
@@ -5820,6 +5855,7 @@ func file_metadata_proto_init() {
 	file_revert_proto_init()
 	file_security_proto_init()
 	file_share_proto_init()
+	file_space_proto_init()
 	file_stamps_proto_init()
 	file_traffic_proto_init()
 	file_undo_proto_init()
@@ -5847,7 +5883,7 @@ func file_metadata_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_metadata_proto_rawDesc), len(file_metadata_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   83,
+			NumMessages:   84,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

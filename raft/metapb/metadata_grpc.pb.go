@@ -37,6 +37,8 @@ const (
 	Metadata_PurgeVolume_FullMethodName        = "/gabion.v1.Metadata/PurgeVolume"
 	Metadata_RebindVolume_FullMethodName       = "/gabion.v1.Metadata/RebindVolume"
 	Metadata_OverwriteVolume_FullMethodName    = "/gabion.v1.Metadata/OverwriteVolume"
+	Metadata_ReserveSpace_FullMethodName       = "/gabion.v1.Metadata/ReserveSpace"
+	Metadata_ReleaseSnapshot_FullMethodName    = "/gabion.v1.Metadata/ReleaseSnapshot"
 	Metadata_MoveVolume_FullMethodName         = "/gabion.v1.Metadata/MoveVolume"
 	Metadata_DeclareLost_FullMethodName        = "/gabion.v1.Metadata/DeclareLost"
 	Metadata_ScrubVolume_FullMethodName        = "/gabion.v1.Metadata/ScrubVolume"
@@ -146,6 +148,11 @@ type MetadataClient interface {
 	RebindVolume(ctx context.Context, in *RebindVolumeRequest, opts ...grpc.CallOption) (*Volume, error)
 	// OverwriteVolume starts a restore into an existing, detached volume, and returns at once.
 	OverwriteVolume(ctx context.Context, in *OverwriteVolumeRequest, opts ...grpc.CallOption) (*Volume, error)
+	// ReserveSpace holds the space that a load will still take, for a minute. RESOURCE_EXHAUSTED: it
+	// does not fit.
+	ReserveSpace(ctx context.Context, in *ReserveSpaceRequest, opts ...grpc.CallOption) (*ReserveSpaceResponse, error)
+	// ReleaseSnapshot lets the cluster delete a snapshot when it needs its space or its disk.
+	ReleaseSnapshot(ctx context.Context, in *ReleaseSnapshotRequest, opts ...grpc.CallOption) (*Volume, error)
 	// MoveVolume makes another node the primary. It returns when that node has the grant.
 	MoveVolume(ctx context.Context, in *MoveVolumeRequest, opts ...grpc.CallOption) (*MoveVolumeResponse, error)
 	// DeclareLost makes the replicas on the given disks authoritative, giving up data that only other
@@ -452,6 +459,26 @@ func (c *metadataClient) OverwriteVolume(ctx context.Context, in *OverwriteVolum
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(Volume)
 	err := c.cc.Invoke(ctx, Metadata_OverwriteVolume_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *metadataClient) ReserveSpace(ctx context.Context, in *ReserveSpaceRequest, opts ...grpc.CallOption) (*ReserveSpaceResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ReserveSpaceResponse)
+	err := c.cc.Invoke(ctx, Metadata_ReserveSpace_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *metadataClient) ReleaseSnapshot(ctx context.Context, in *ReleaseSnapshotRequest, opts ...grpc.CallOption) (*Volume, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(Volume)
+	err := c.cc.Invoke(ctx, Metadata_ReleaseSnapshot_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -1276,6 +1303,11 @@ type MetadataServer interface {
 	RebindVolume(context.Context, *RebindVolumeRequest) (*Volume, error)
 	// OverwriteVolume starts a restore into an existing, detached volume, and returns at once.
 	OverwriteVolume(context.Context, *OverwriteVolumeRequest) (*Volume, error)
+	// ReserveSpace holds the space that a load will still take, for a minute. RESOURCE_EXHAUSTED: it
+	// does not fit.
+	ReserveSpace(context.Context, *ReserveSpaceRequest) (*ReserveSpaceResponse, error)
+	// ReleaseSnapshot lets the cluster delete a snapshot when it needs its space or its disk.
+	ReleaseSnapshot(context.Context, *ReleaseSnapshotRequest) (*Volume, error)
 	// MoveVolume makes another node the primary. It returns when that node has the grant.
 	MoveVolume(context.Context, *MoveVolumeRequest) (*MoveVolumeResponse, error)
 	// DeclareLost makes the replicas on the given disks authoritative, giving up data that only other
@@ -1503,6 +1535,12 @@ func (UnimplementedMetadataServer) RebindVolume(context.Context, *RebindVolumeRe
 }
 func (UnimplementedMetadataServer) OverwriteVolume(context.Context, *OverwriteVolumeRequest) (*Volume, error) {
 	return nil, status.Error(codes.Unimplemented, "method OverwriteVolume not implemented")
+}
+func (UnimplementedMetadataServer) ReserveSpace(context.Context, *ReserveSpaceRequest) (*ReserveSpaceResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ReserveSpace not implemented")
+}
+func (UnimplementedMetadataServer) ReleaseSnapshot(context.Context, *ReleaseSnapshotRequest) (*Volume, error) {
+	return nil, status.Error(codes.Unimplemented, "method ReleaseSnapshot not implemented")
 }
 func (UnimplementedMetadataServer) MoveVolume(context.Context, *MoveVolumeRequest) (*MoveVolumeResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method MoveVolume not implemented")
@@ -1965,6 +2003,42 @@ func _Metadata_OverwriteVolume_Handler(srv interface{}, ctx context.Context, dec
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(MetadataServer).OverwriteVolume(ctx, req.(*OverwriteVolumeRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Metadata_ReserveSpace_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ReserveSpaceRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(MetadataServer).ReserveSpace(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Metadata_ReserveSpace_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(MetadataServer).ReserveSpace(ctx, req.(*ReserveSpaceRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Metadata_ReleaseSnapshot_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ReleaseSnapshotRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(MetadataServer).ReleaseSnapshot(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Metadata_ReleaseSnapshot_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(MetadataServer).ReleaseSnapshot(ctx, req.(*ReleaseSnapshotRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -3370,6 +3444,14 @@ var Metadata_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "OverwriteVolume",
 			Handler:    _Metadata_OverwriteVolume_Handler,
+		},
+		{
+			MethodName: "ReserveSpace",
+			Handler:    _Metadata_ReserveSpace_Handler,
+		},
+		{
+			MethodName: "ReleaseSnapshot",
+			Handler:    _Metadata_ReleaseSnapshot_Handler,
 		},
 		{
 			MethodName: "MoveVolume",

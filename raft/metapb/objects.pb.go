@@ -1021,6 +1021,7 @@ type Volume struct {
 	Deletion      *Deletion        `protobuf:"bytes,30,opt,name=deletion,proto3" json:"deletion,omitempty"`   // present while it can be undeleted. Since level 11, like the next two fields
 	Binding       Volume_Binding   `protobuf:"varint,31,opt,name=binding,proto3,enum=gabion.v1.Volume_Binding" json:"binding,omitempty"`
 	Overwrite     *Overwrite       `protobuf:"bytes,32,opt,name=overwrite,proto3" json:"overwrite,omitempty"` // its latest restore in place; absent: none
+	Released      bool             `protobuf:"varint,33,opt,name=released,proto3" json:"released,omitempty"`  // a snapshot that its creator keeps only to speed up a backup. Since level 12
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1242,6 +1243,13 @@ func (x *Volume) GetOverwrite() *Overwrite {
 		return x.Overwrite
 	}
 	return nil
+}
+
+func (x *Volume) GetReleased() bool {
+	if x != nil {
+		return x.Released
+	}
+	return false
 }
 
 // See raft/metadata/UNDELETE.md.
@@ -3361,7 +3369,7 @@ const file_objects_proto_rawDesc = "" +
 	"\f_preallocate\"9\n" +
 	"\x05Claim\x12\x1c\n" +
 	"\tnamespace\x18\x01 \x01(\tR\tnamespace\x12\x12\n" +
-	"\x04name\x18\x02 \x01(\tR\x04name\"\x81\t\n" +
+	"\x04name\x18\x02 \x01(\tR\x04name\"\x9d\t\n" +
 	"\x06Volume\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x12\n" +
@@ -3393,7 +3401,8 @@ const file_objects_proto_rawDesc = "" +
 	"\x05share\x18\x18 \x01(\v2\x10.gabion.v1.ShareR\x05share\x12/\n" +
 	"\bdeletion\x18\x1e \x01(\v2\x13.gabion.v1.DeletionR\bdeletion\x123\n" +
 	"\abinding\x18\x1f \x01(\x0e2\x19.gabion.v1.Volume.BindingR\abinding\x122\n" +
-	"\toverwrite\x18  \x01(\v2\x14.gabion.v1.OverwriteR\toverwrite\"A\n" +
+	"\toverwrite\x18  \x01(\v2\x14.gabion.v1.OverwriteR\toverwrite\x12\x1a\n" +
+	"\breleased\x18! \x01(\bR\breleased\"A\n" +
 	"\x06Format\x12\x16\n" +
 	"\x12FORMAT_UNSPECIFIED\x10\x00\x12\b\n" +
 	"\x04NONE\x10\x01\x12\v\n" +

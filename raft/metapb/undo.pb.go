@@ -32,6 +32,8 @@ type UndoCommand struct {
 	//	*UndoCommand_Purge
 	//	*UndoCommand_Rebind
 	//	*UndoCommand_Overwrite
+	//	*UndoCommand_Reclaim
+	//	*UndoCommand_Release
 	Kind          isUndoCommand_Kind `protobuf_oneof:"kind"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -110,6 +112,24 @@ func (x *UndoCommand) GetOverwrite() *OverwriteVolumeRequest {
 	return nil
 }
 
+func (x *UndoCommand) GetReclaim() *Reclaim {
+	if x != nil {
+		if x, ok := x.Kind.(*UndoCommand_Reclaim); ok {
+			return x.Reclaim
+		}
+	}
+	return nil
+}
+
+func (x *UndoCommand) GetRelease() *ReleaseSnapshotRequest {
+	if x != nil {
+		if x, ok := x.Kind.(*UndoCommand_Release); ok {
+			return x.Release
+		}
+	}
+	return nil
+}
+
 type isUndoCommand_Kind interface {
 	isUndoCommand_Kind()
 }
@@ -130,6 +150,14 @@ type UndoCommand_Overwrite struct {
 	Overwrite *OverwriteVolumeRequest `protobuf:"bytes,4,opt,name=overwrite,proto3,oneof"`
 }
 
+type UndoCommand_Reclaim struct {
+	Reclaim *Reclaim `protobuf:"bytes,5,opt,name=reclaim,proto3,oneof"` // since level 12, like the next one
+}
+
+type UndoCommand_Release struct {
+	Release *ReleaseSnapshotRequest `protobuf:"bytes,6,opt,name=release,proto3,oneof"`
+}
+
 func (*UndoCommand_Undelete) isUndoCommand_Kind() {}
 
 func (*UndoCommand_Purge) isUndoCommand_Kind() {}
@@ -137,6 +165,10 @@ func (*UndoCommand_Purge) isUndoCommand_Kind() {}
 func (*UndoCommand_Rebind) isUndoCommand_Kind() {}
 
 func (*UndoCommand_Overwrite) isUndoCommand_Kind() {}
+
+func (*UndoCommand_Reclaim) isUndoCommand_Kind() {}
+
+func (*UndoCommand_Release) isUndoCommand_Kind() {}
 
 type UndeleteVolumeRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -332,6 +364,7 @@ type OverwriteVolumeRequest struct {
 	VolumeId      string                 `protobuf:"bytes,1,opt,name=volume_id,json=volumeId,proto3" json:"volume_id,omitempty"`
 	SnapshotId    string                 `protobuf:"bytes,2,opt,name=snapshot_id,json=snapshotId,proto3" json:"snapshot_id,omitempty"` // for the old content; chosen by the caller, and the same in a retry
 	Load          *Load                  `protobuf:"bytes,3,opt,name=load,proto3" json:"load,omitempty"`                               // as for a new volume, but no standby
+	Discard       bool                   `protobuf:"varint,4,opt,name=discard,proto3" json:"discard,omitempty"`                        // keep no snapshot of the old content. Since level 12
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -387,18 +420,27 @@ func (x *OverwriteVolumeRequest) GetLoad() *Load {
 	return nil
 }
 
+func (x *OverwriteVolumeRequest) GetDiscard() bool {
+	if x != nil {
+		return x.Discard
+	}
+	return false
+}
+
 var File_undo_proto protoreflect.FileDescriptor
 
 const file_undo_proto_rawDesc = "" +
 	"\n" +
 	"\n" +
 	"undo.proto\x12\tgabion.v1\x1a\n" +
-	"load.proto\x1a\robjects.proto\"\x89\x02\n" +
+	"load.proto\x1a\robjects.proto\x1a\vspace.proto\"\xf8\x02\n" +
 	"\vUndoCommand\x12>\n" +
 	"\bundelete\x18\x01 \x01(\v2 .gabion.v1.UndeleteVolumeRequestH\x00R\bundelete\x125\n" +
 	"\x05purge\x18\x02 \x01(\v2\x1d.gabion.v1.PurgeVolumeRequestH\x00R\x05purge\x128\n" +
 	"\x06rebind\x18\x03 \x01(\v2\x1e.gabion.v1.RebindVolumeRequestH\x00R\x06rebind\x12A\n" +
-	"\toverwrite\x18\x04 \x01(\v2!.gabion.v1.OverwriteVolumeRequestH\x00R\toverwriteB\x06\n" +
+	"\toverwrite\x18\x04 \x01(\v2!.gabion.v1.OverwriteVolumeRequestH\x00R\toverwrite\x12.\n" +
+	"\areclaim\x18\x05 \x01(\v2\x12.gabion.v1.ReclaimH\x00R\areclaim\x12=\n" +
+	"\arelease\x18\x06 \x01(\v2!.gabion.v1.ReleaseSnapshotRequestH\x00R\areleaseB\x06\n" +
 	"\x04kind\"H\n" +
 	"\x15UndeleteVolumeRequest\x12\x1b\n" +
 	"\tvolume_id\x18\x01 \x01(\tR\bvolumeId\x12\x12\n" +
@@ -413,12 +455,13 @@ const file_undo_proto_rawDesc = "" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x1c\n" +
 	"\tencrypted\x18\x03 \x01(\bR\tencrypted\x12\x17\n" +
 	"\afs_type\x18\x04 \x01(\tR\x06fsType\x12\x14\n" +
-	"\x05racks\x18\x05 \x03(\tR\x05racks\"{\n" +
+	"\x05racks\x18\x05 \x03(\tR\x05racks\"\x95\x01\n" +
 	"\x16OverwriteVolumeRequest\x12\x1b\n" +
 	"\tvolume_id\x18\x01 \x01(\tR\bvolumeId\x12\x1f\n" +
 	"\vsnapshot_id\x18\x02 \x01(\tR\n" +
 	"snapshotId\x12#\n" +
-	"\x04load\x18\x03 \x01(\v2\x0f.gabion.v1.LoadR\x04loadB.Z,github.com/gabion-storage/gabion/raft/metapbb\x06proto3"
+	"\x04load\x18\x03 \x01(\v2\x0f.gabion.v1.LoadR\x04load\x12\x18\n" +
+	"\adiscard\x18\x04 \x01(\bR\adiscardB.Z,github.com/gabion-storage/gabion/raft/metapbb\x06proto3"
 
 var (
 	file_undo_proto_rawDescOnce sync.Once
@@ -439,21 +482,25 @@ var file_undo_proto_goTypes = []any{
 	(*PurgeVolumeRequest)(nil),     // 2: gabion.v1.PurgeVolumeRequest
 	(*RebindVolumeRequest)(nil),    // 3: gabion.v1.RebindVolumeRequest
 	(*OverwriteVolumeRequest)(nil), // 4: gabion.v1.OverwriteVolumeRequest
-	(*Claim)(nil),                  // 5: gabion.v1.Claim
-	(*Load)(nil),                   // 6: gabion.v1.Load
+	(*Reclaim)(nil),                // 5: gabion.v1.Reclaim
+	(*ReleaseSnapshotRequest)(nil), // 6: gabion.v1.ReleaseSnapshotRequest
+	(*Claim)(nil),                  // 7: gabion.v1.Claim
+	(*Load)(nil),                   // 8: gabion.v1.Load
 }
 var file_undo_proto_depIdxs = []int32{
 	1, // 0: gabion.v1.UndoCommand.undelete:type_name -> gabion.v1.UndeleteVolumeRequest
 	2, // 1: gabion.v1.UndoCommand.purge:type_name -> gabion.v1.PurgeVolumeRequest
 	3, // 2: gabion.v1.UndoCommand.rebind:type_name -> gabion.v1.RebindVolumeRequest
 	4, // 3: gabion.v1.UndoCommand.overwrite:type_name -> gabion.v1.OverwriteVolumeRequest
-	5, // 4: gabion.v1.RebindVolumeRequest.claim:type_name -> gabion.v1.Claim
-	6, // 5: gabion.v1.OverwriteVolumeRequest.load:type_name -> gabion.v1.Load
-	6, // [6:6] is the sub-list for method output_type
-	6, // [6:6] is the sub-list for method input_type
-	6, // [6:6] is the sub-list for extension type_name
-	6, // [6:6] is the sub-list for extension extendee
-	0, // [0:6] is the sub-list for field type_name
+	5, // 4: gabion.v1.UndoCommand.reclaim:type_name -> gabion.v1.Reclaim
+	6, // 5: gabion.v1.UndoCommand.release:type_name -> gabion.v1.ReleaseSnapshotRequest
+	7, // 6: gabion.v1.RebindVolumeRequest.claim:type_name -> gabion.v1.Claim
+	8, // 7: gabion.v1.OverwriteVolumeRequest.load:type_name -> gabion.v1.Load
+	8, // [8:8] is the sub-list for method output_type
+	8, // [8:8] is the sub-list for method input_type
+	8, // [8:8] is the sub-list for extension type_name
+	8, // [8:8] is the sub-list for extension extendee
+	0, // [0:8] is the sub-list for field type_name
 }
 
 func init() { file_undo_proto_init() }
@@ -463,11 +510,14 @@ func file_undo_proto_init() {
 	}
 	file_load_proto_init()
 	file_objects_proto_init()
+	file_space_proto_init()
 	file_undo_proto_msgTypes[0].OneofWrappers = []any{
 		(*UndoCommand_Undelete)(nil),
 		(*UndoCommand_Purge)(nil),
 		(*UndoCommand_Rebind)(nil),
 		(*UndoCommand_Overwrite)(nil),
+		(*UndoCommand_Reclaim)(nil),
+		(*UndoCommand_Release)(nil),
 	}
 	type x struct{}
 	out := protoimpl.TypeBuilder{

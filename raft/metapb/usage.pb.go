@@ -111,6 +111,7 @@ type Preallocation struct {
 	Reserved      int64                  `protobuf:"varint,1,opt,name=reserved,proto3" json:"reserved,omitempty"` // in blocks that no other volume shares
 	Ready         int64                  `protobuf:"varint,2,opt,name=ready,proto3" json:"ready,omitempty"`       // the part of reserved that is written
 	Total         int64                  `protobuf:"varint,3,opt,name=total,proto3" json:"total,omitempty"`       // what both will reach; not in heartbeats
+	Blank         int64                  `protobuf:"varint,4,opt,name=blank,proto3" json:"blank,omitempty"`       // the part of reserved that no client has written; only in heartbeats
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -166,6 +167,13 @@ func (x *Preallocation) GetTotal() int64 {
 	return 0
 }
 
+func (x *Preallocation) GetBlank() int64 {
+	if x != nil {
+		return x.Blank
+	}
+	return 0
+}
+
 var File_usage_proto protoreflect.FileDescriptor
 
 const file_usage_proto_rawDesc = "" +
@@ -178,11 +186,12 @@ const file_usage_proto_rawDesc = "" +
 	"\x04runs\x18\x03 \x03(\rR\x04runs\x12\x1f\n" +
 	"\vrun_charged\x18\x04 \x03(\x03R\n" +
 	"runCharged\x12\x16\n" +
-	"\x06logged\x18\x05 \x01(\bR\x06logged\"W\n" +
+	"\x06logged\x18\x05 \x01(\bR\x06logged\"m\n" +
 	"\rPreallocation\x12\x1a\n" +
 	"\breserved\x18\x01 \x01(\x03R\breserved\x12\x14\n" +
 	"\x05ready\x18\x02 \x01(\x03R\x05ready\x12\x14\n" +
-	"\x05total\x18\x03 \x01(\x03R\x05totalB.Z,github.com/gabion-storage/gabion/raft/metapbb\x06proto3"
+	"\x05total\x18\x03 \x01(\x03R\x05total\x12\x14\n" +
+	"\x05blank\x18\x04 \x01(\x03R\x05blankB.Z,github.com/gabion-storage/gabion/raft/metapbb\x06proto3"
 
 var (
 	file_usage_proto_rawDescOnce sync.Once

@@ -8,6 +8,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/gabion-storage/gabion/internal/base/fill"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -302,7 +303,7 @@ func mul(a, b int64) int64 {
 
 // HighWater is the used fraction of a disk above which the planner moves data off it, and new
 // extent groups go to other disks if they can.
-const HighWater = 0.9
+const HighWater = fill.HighWater
 
 // AboveHighWater reports whether a disk is filled beyond HighWater.
 func AboveHighWater(d *metapb.Disk) bool {

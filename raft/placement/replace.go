@@ -19,7 +19,7 @@ func Leaves(d *metapb.Disk) bool { return d.GetDrained() || d.GetLost() }
 
 // spared is the fraction of a disk that moves leave free: a missing replica is better than blocking
 // allocation for all volumes.
-const spared = 0.1
+const spared = 1 - HighWater
 
 // ReplaceDisk returns the run with one draining or lost disk replaced at the same position, or the
 // run itself if it has none. It ignores q.Runs. It serves clusters whose feature level has no

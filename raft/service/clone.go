@@ -46,7 +46,11 @@ func (s *Service) requestClone(ctx context.Context, v *metadata.View, in *metapb
 		}
 		r, refusal := s.propose(ctx, command)
 		if refusal == nil {
-			return value[*metapb.Volume](r)
+			vol, err := value[*metapb.Volume](r)
+			if err == nil && r.Changed {
+				s.reclaimForClone(ctx, vol)
+			}
+			return vol, err
 		}
 		if !errors.Is(refusal, block.ErrInvalid) && !errors.Is(refusal, block.ErrNoSpace) && !errors.Is(refusal, block.ErrExists) {
 			return nil, refusal

@@ -154,7 +154,7 @@ func (s *Service) dryRun(c *metapb.Command) (r metadata.Result, final bool) {
 	if r = v.Try(c); r.Changed {
 		r.Err = checkLimits(v, c, r)
 		if r.Err == nil && mayReserve(v, c) {
-			r.Err = checkVolume(v, r, s.checkReservation)
+			r.Err = checkVolume(v, r, s.checkSpace)
 		}
 	}
 	return r, r.Err != nil || !r.Changed

@@ -19,7 +19,8 @@ import (
 // initLeader creates the units that RPC handlers share with the leader's loops.
 func (s *Service) initLeader() {
 	c := s.config
-	env := leader.Env{View: s.machine.View, Propose: s.propose, Nodes: s.nodes, Clock: c.Clock, Log: s.log}
+	s.space = leader.NewAccountant(s.nodes, c.Clock)
+	env := leader.Env{View: s.machine.View, Propose: s.propose, Nodes: s.nodes, Space: s.space, Clock: c.Clock, Log: s.log}
 	s.prober = &liveness.Prober{
 		Nodes: s.nodes, View: s.machine.View, ProcessAt: s.processAt, LastRaftAnswer: s.consensus.LastAnswer, Lifetime: s.lifetime, Log: s.log,
 	}
@@ -32,7 +33,8 @@ func (s *Service) initLeader() {
 		View: s.machine.View, Clock: c.Clock, Usable: s.nodes.Usable, DiffImages: s.askToDiff,
 		Go: func(check func(context.Context)) { s.wait.Go(func() { check(s.lifetime) }) },
 	}
-	s.purger, s.overwrites = &leader.Purger{Env: env}, &leader.Overwrites{Env: env, RollBack: s.rollBack}
+	s.reclaimer = &leader.Reclaimer{Env: env, LastPlan: s.mover.LastPlan}
+	s.overwrites = &leader.Overwrites{Env: env, RollBack: s.rollBack}
 	s.flusher, s.barrier = &leader.Flusher{Env: env}, barrier.New(rand.Uint64())
 	s.exporters = s.newExporters(env)
 	s.scrubs = &leader.ScrubScheduler{Env: env, Interval: c.ScrubInterval}
@@ -66,8 +68,8 @@ func (s *Service) startRounds() {
 	s.whileLeading(leader.MaintainEvery, func(ctx context.Context, term uint64) {
 		s.logRetry("cannot rebuild or remove a node that is gone; retrying", departures.Round(ctx, term))
 	})
-	s.whileLeading(leader.PurgeEvery, func(ctx context.Context, _ uint64) {
-		s.logRetry("cannot purge a deleted volume; retrying", s.purger.Round(ctx))
+	s.whileLeading(leader.ReclaimEvery, func(ctx context.Context, term uint64) {
+		s.logRetry("cannot reclaim space; retrying", s.reclaimer.Round(ctx, term))
 	})
 	s.whileLeading(leader.MaintainEvery, func(ctx context.Context, term uint64) {
 		s.logRetry("cannot roll back a restore in place; retrying", s.overwrites.Round(ctx, term))

@@ -29,21 +29,23 @@ func (w *world) reportImages(available int64, details map[string]*metapb.ImageUs
 	}))
 }
 
-func TestThinCloneNeedsRoomForItsPreallocatedSource(t *testing.T) {
+func TestThinCloneNeedsRoomOnlyWithoutReflink(t *testing.T) {
 	t.Parallel()
 	w, p := filled(t)
 	db := w.volume("db").Volume
 	testkit.Check(t, w.setPreallocate("db", true))
 	for _, source := range []string{db.Id, p.snapshotNow("db", "hourly", true)} {
-		clone := func(available int64) error {
-			w.reportImages(available, map[string]*metapb.ImageUsage{db.Id: {Exclusive: gib, Charged: gib}})
+		clone := func(available int64, reflink bool) error {
+			w.reportImages(available, map[string]*metapb.ImageUsage{db.Id: {Exclusive: gib, Charged: gib}, source: {Exclusive: gib, Charged: gib}})
+			w.service.machine.View().Disks()[0].Reflink = reflink
 			_, do := offline(w)
 			return do(&metapb.Command{Kind: &metapb.Command_CreateVolume{CreateVolume: &metapb.CreateVolume{
 				Id: numberedID(1, 1), Name: "clone", Source: source, Policy: db.Policy, Converge: true,
 			}}})
 		}
-		testkit.Check(t, clone(17*gib))
-		wantError(t, clone(15*gib+gib/2), block.ErrNoSpace, `turn preallocation off for volume "db"`)
+		testkit.Check(t, clone(4*gib+gib/2, true))
+		testkit.Check(t, clone(6*gib, false))
+		wantError(t, clone(4*gib+gib/2, false), block.ErrNoSpace, "needs 1GiB", "96%")
 	}
 }
 
@@ -51,17 +53,17 @@ func TestPreallocationCountsReflinkedBlocksAsMissing(t *testing.T) {
 	t.Parallel()
 	w, p := filled(t)
 	db, snapshot := w.volume("db").Volume.Id, p.snapshotNow("db", "hourly", true)
-	w.reportImages(15*gib+gib/2, map[string]*metapb.ImageUsage{db: {Charged: gib}, snapshot: {}})
+	w.reportImages(12*gib+gib/2, map[string]*metapb.ImageUsage{db: {Charged: gib}, snapshot: {}})
 	wantError(t, w.setPreallocate("db", true), block.ErrNoSpace)
-	w.reportImages(15*gib+gib/2, map[string]*metapb.ImageUsage{db: {Charged: gib}, snapshot: {Logged: true}})
+	w.reportImages(12*gib+gib/2, map[string]*metapb.ImageUsage{db: {Charged: gib}, snapshot: {Logged: true}})
 	testkit.Check(t, w.setPreallocate("db", true))
 }
 
 func TestPreallocationLeavesAMarginAndRoomForChecksums(t *testing.T) {
 	t.Parallel()
 	w, _ := filled(t)
-	wantError(t, w.tryCreate("large", 85*gib-gib/16, preallocate(true)), block.ErrNoSpace, "85%")
-	testkit.Check(t, w.tryCreate("large", 84*gib, preallocate(true)))
+	wantError(t, w.tryCreate("large", 88*gib-gib/16, preallocate(true)), block.ErrNoSpace, "88%")
+	testkit.Check(t, w.tryCreate("large", 87*gib, preallocate(true)))
 }
 
 func TestPreallocationCanBeDeclinedAtLevel10(t *testing.T) {
@@ -84,9 +86,9 @@ func TestPreallocationNeedsRoomWhereTheVolumeIs(t *testing.T) {
 	t.Parallel()
 	w, _ := filled(t)
 	w.register("n2", disk(2, 100*gib))
-	w.reportImages(15*gib+gib/2, nil)
+	w.reportImages(12*gib+gib/2, nil)
 	wantError(t, w.setPreallocate("db", true), block.ErrNoSpace, "of node n1")
-	w.reportImages(17*gib, nil)
+	w.reportImages(14*gib, nil)
 	testkit.Check(t, w.setPreallocate("db", true))
 }
 
@@ -106,7 +108,7 @@ func TestPreallocatedVolumeGrowsWhileADiskIsReplaced(t *testing.T) {
 			grow := func(size int64) error {
 				return do(&metapb.Command{Kind: &metapb.Command_ResizeVolume{ResizeVolume: &metapb.ResizeVolume{Id: id, Size: size}}})
 			}
-			wantError(t, grow(d[0].Capacity*9/10), block.ErrNoSpace, "85%")
+			wantError(t, grow(d[0].Capacity*9/10), block.ErrNoSpace, "88%")
 			testkit.Check(t, grow(d[0].Capacity/2))
 		})
 	}

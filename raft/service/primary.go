@@ -184,9 +184,11 @@ func (s *Service) PlaceRuns(ctx context.Context, in *metapb.PlaceRunsRequest) (*
 func (s *Service) placeRuns(v *metadata.View, q placement.Request) ([]*metapb.Run, error) {
 	vol, topology := v.Volume(q.Volume), query.WithinMemberLimit(s.placesFor(v, q.Near), q.Members)
 	q.Sets, q.Size, q.AllowFull = v.ReplicaSets(q.Volume), vol.GetWantedSize(), query.PlansMoves(v)
+	account := s.space.Last // a write waits
 	if vol.Preallocated() {
-		topology = s.ledger(v, topology).After(vol, q.Runs)
+		account = s.space.Current
 	}
+	topology = account(v).ForPlacement(topology, vol, q.Runs)
 	place := func() ([]*metapb.Run, error) {
 		if len(q.Sets) == 0 {
 			return s.growth.PlaceFirst(v, topology, q)
@@ -234,7 +236,7 @@ func (s *Service) ReportFull(ctx context.Context, in *metapb.ReportFullRequest) 
 	if !query.PlansMoves(v) {
 		return &metapb.ReportFullResponse{Remedy: metapb.ReportFullResponse_NONE}, nil
 	}
-	if retry, err := s.purger.MakeRoom(ctx, v.Volume(id), disk.GetId()); retry || err != nil {
+	if retry, err := s.reclaimer.ForWrite(ctx, v.Volume(id), disk.GetId()); retry || err != nil {
 		return &metapb.ReportFullResponse{Remedy: metapb.ReportFullResponse_MOVE}, err
 	}
 	w := planner.Waiting{Volume: id, Disk: disk.GetId(), Runs: in.GetRuns()}

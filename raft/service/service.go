@@ -128,7 +128,8 @@ type Service struct {
 	pacer      leader.Pacer
 	clones     *leader.CloneCollector
 	checks     *leader.SnapshotChecks
-	purger     *leader.Purger
+	space      *leader.Accountant
+	reclaimer  *leader.Reclaimer
 	overwrites *leader.Overwrites
 	flusher    *leader.Flusher
 	exporters  *leader.Exporters
@@ -137,7 +138,7 @@ type Service struct {
 	corruption *leader.CorruptionMonitor
 	recovery   *leader.Recovery
 
-	reserving sync.Mutex // held from the check of a preallocated volume's space to its commit
+	reserving sync.Mutex // held from an admission to the account of space until that shows it
 
 	planMu sync.Mutex // held during planRound
 	swapMu sync.Mutex // keeps two swaps from relying on each other's disks

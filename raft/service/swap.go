@@ -208,12 +208,12 @@ func (w *swap) objection(v *metadata.View, risk redundancy.Risk) string {
 	if degraded := slices.Concat(replicated, risk.Second); len(degraded) > 0 {
 		return fmt.Sprintf("volume %s would lose a second replica, because another one is missing or out of sync, or its node is about to stop: see `gabion status`", text.Quote(degraded[0]))
 	}
-	needed, disks := map[string]int64{}, w.nodes.Disks(v) // bytes by the type of disk
+	needed, account := map[string]int64{}, w.space.Recent(v) // bytes by the type of disk
 	for _, name := range risk.Last {
 		vol, room := v.VolumeByName(name), int64(0)
-		for _, d := range disks {
+		for _, d := range account.Disks() {
 			if d.GetId() != w.old.GetId() && w.works(v, d) && !placement.Leaves(d) && placement.OfType(d, vol.Wanted()) && !v.Node(d.GetNode()).GetCordoned() {
-				room += max(d.GetAvailable()-d.GetCapacity()/10, 0) // moves leave a tenth free
+				room += max(account.BesideMoves(d).Room(placement.HighWater), 0)
 			}
 		}
 		diskType := vol.Wanted().GetDiskType()

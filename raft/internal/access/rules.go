@@ -82,6 +82,8 @@ var rules = map[string]Rule{
 	"MoveVolume":      {allow: byOperators, Recorded: true},
 	"DeclareLost":     {allow: byOperators, Recorded: true},
 	"RevertVolume":    {allow: byOperators, Recorded: true},
+	"ReserveSpace":    {allow: byOperators},
+	"ReleaseSnapshot": {allow: byOperators},
 	"UpdateLoad":      {allow: byOperators, Recorded: true},
 
 	// Backup jobs. Each kind has its own rule; see AuthorizeJob.

@@ -114,6 +114,9 @@ func (m *CorruptionMonitor) roomElsewhere(v *metadata.View, from *metapb.Disk) b
 	var needed int64
 	sets, taken := 0, map[string]int{} // by node: the sets that have another replica there
 	for _, id := range v.Contents(func(d *metapb.Disk) bool { return d.GetId() == from.GetId() })[from.GetId()].Volumes {
+		if v.Reclaimable(id) {
+			continue
+		}
 		needed += m.Nodes.Usage.Charged(id.String(), from.GetId())
 		for _, set := range v.Layout(id).Sets {
 			if !slices.Contains(set.Disks, from.GetId()) {
@@ -130,10 +133,11 @@ func (m *CorruptionMonitor) roomElsewhere(v *metadata.View, from *metapb.Disk) b
 			}
 		}
 	}
+	account := m.Space.Recent(v)
 	for _, d := range topology.Disks {
 		node := d.GetNode()
 		if taken[node] < sets && !placement.Leaves(d) && !m.Nodes.Unreachable(v, d) && !v.Node(node).GetCordoned() {
-			needed -= max(d.GetAvailable()-d.GetCapacity()/10, 0) // moves leave a tenth free
+			needed -= max(account.Of(d).Room(placement.HighWater), 0)
 		}
 	}
 	return needed <= 0

@@ -27,6 +27,7 @@ type Env struct {
 	// Propose commits a command. A refusal by the state machine is returned as the error.
 	Propose func(context.Context, *metapb.Command) (metadata.Result, error)
 	Nodes   *liveness.Tracker
+	Space   *Accountant
 	Clock   func() time.Time
 	Log     *slog.Logger
 }

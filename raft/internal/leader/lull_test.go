@@ -52,6 +52,7 @@ func newLeaderOf(t *testing.T, volumes int) *idleLeader {
 		View: l.Fleet.View, Nodes: liveness.NewTracker("n0", downAfter, clock), Clock: clock, Log: slog.New(slog.DiscardHandler),
 		Propose: func(context.Context, *metapb.Command) (metadata.Result, error) { return metadata.Result{}, nil },
 	}
+	env.Space = NewAccountant(env.Nodes, clock)
 	l.Selector = &Selector{Env: env, Serving: new(liveness.Serving)}
 	l.balancer, l.growth, l.mover = &Balancer{Selector: l.Selector}, &Growth{Env: env}, NewMover(env)
 	l.rebuilder, l.scrubs = &Rebuilder{Selector: l.Selector}, &ScrubScheduler{Env: env, Interval: time.Hour}

@@ -165,13 +165,15 @@ func (m *Mover) hasReports() bool {
 
 // observe gathers the planner's unreplicated input, without the reports that have expired.
 func (m *Mover) observe(v *metadata.View) planner.Observed {
-	topology := m.Nodes.Topology(v)
+	topology, account := m.Nodes.Topology(v), m.Space.Recent(v)
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	now := m.Clock()
 	maps.DeleteFunc(m.waiting, func(_ replicaID, w waitingWrites) bool { return now.Sub(w.last) > WaitingFor })
 	maps.DeleteFunc(m.stalled, func(_ replicaID, at time.Time) bool { return now.Sub(at) > StalledFor })
 	o := planner.Observed{Now: now.Sub(m.began), History: m.history, Cell: topology, StayedSince: now.Add(-m.LocalityAfter).UnixNano()}
+	o.Balance, o.Reclaimable = account.BesideMoves, v.Reclaimable
+	o.Retained = func(id block.VolumeID) bool { return account.Retained(id) && v.Reclaimable(id) } // the account may be older
 	o.Usage = func(volume, disk string) (int64, *metapb.ImageUsage) {
 		return m.Nodes.Usage.Used(volume, disk), m.Nodes.Usage.Detail(volume, disk)
 	}
@@ -227,6 +229,7 @@ type Plan struct {
 	BytesLeft int64
 	Blocked   []planner.Problem
 	ByVolume  map[block.VolumeID][]planner.Problem
+	stuckOn   map[string][]block.VolumeID // by the disk that they must leave
 }
 
 // Round runs the planner once and commits its changes. It returns the time spent planning. Rounds
@@ -277,14 +280,17 @@ func presumedUp(n *metapb.Node) bool { return n.GetUp() && n.GetSeenAt() == 0 }
 
 func newPlan(v *metadata.View, o planner.Observed) *Plan {
 	began := time.Now()
-	p := &Plan{Result: planner.Plan(v, o), ByVolume: map[block.VolumeID][]planner.Problem{}}
+	p := &Plan{Result: planner.Plan(v, o), ByVolume: map[block.VolumeID][]planner.Problem{}, stuckOn: map[string][]block.VolumeID{}}
 	for _, work := range slices.Concat(p.Active, p.Queued) {
 		p.BytesLeft += work.Bytes
 	}
 	for _, problem := range p.Problems {
 		p.ByVolume[problem.Volume] = append(p.ByVolume[problem.Volume], problem)
-		if problem.Blocked {
+		if problem.Blocked && (problem.Reason != metapb.Move_POLICY || !v.Reclaimable(problem.Volume)) {
 			p.Blocked = append(p.Blocked, problem)
+		}
+		if problem.Blocked && problem.Reason != metapb.Move_POLICY {
+			p.stuckOn[problem.Disk] = append(p.stuckOn[problem.Disk], problem.Volume)
 		}
 	}
 	p.cost = time.Since(began)

@@ -4,15 +4,16 @@ import (
 	"cmp"
 	"slices"
 
+	"github.com/gabion-storage/gabion/internal/base/fill"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/raft/placement"
 )
 
 // Fill levels, as fractions of a disk's capacity. placement.HighWater lies between the last two.
 const (
-	lowWater = 0.80 // relief aims for it, and targets that stay below it are preferred
-	ceiling  = 0.88 // relief and balance fill no target beyond it
-	brim     = 0.98 // urgent moves, drains and rebuilds stop short of the state FULL
+	lowWater = fill.LowWater                // relief aims for it, and targets that stay below it are preferred
+	ceiling  = fill.HighWater - fill.Margin // relief and balance fill no target beyond it
+	brim     = fill.Limit                   // urgent moves, drains and rebuilds stop short of the state FULL
 )
 
 // A disk takes part in maxTransfers at once, or in maxSmallTransfers within smallBytes in total.
@@ -25,7 +26,7 @@ const (
 // disk is a disk during a round.
 type disk struct {
 	*metapb.Disk
-	*space
+	*fileSystem
 	class
 	number    int               // position in the order of ids
 	reachable bool              // its node is up and it has not failed
@@ -41,11 +42,13 @@ type class struct {
 	reflink        bool
 }
 
-// space is the account of one file system, in bytes.
-type space struct {
+// fileSystem is the space of one file system, in bytes.
+type fileSystem struct {
 	disks          []*disk
 	capacity, used int64
-	full           bool // it reports the state FULL, or refuses a write
+	full           bool  // it reports the state FULL, or refuses a write
+	reclaimable    int64 // the part of used that yields to necessary moves
+	promised       int64 // reserved for other work than moves
 
 	arriving  int64 // planned, in flight or recently copied; used may include some
 	committed int64 // the part of arriving that is in flight, and that used cannot include yet
@@ -59,28 +62,42 @@ type space struct {
 }
 
 // level returns the bytes that fill the space to a fraction.
-func (s *space) level(fraction float64) int64 { return int64(fraction * float64(s.capacity)) }
+func (s *fileSystem) level(fraction float64) int64 { return fill.Bytes(s.capacity, fraction) }
 
-func (s *space) fraction(n int64) float64 { return float64(n) / float64(max(s.capacity, 1)) }
+func (s *fileSystem) fraction(n int64) float64 { return float64(n) / float64(max(s.capacity, 1)) }
 
-// most and least bound the usage once all transfers have finished and been reported.
-func (s *space) most() int64  { return s.used + s.arriving }
-func (s *space) least() int64 { return s.used - s.leaving }
+// most and least bound the usage once all transfers have finished and been reported. Live data
+// never leaves for the sake of reclaimable data, so least omits that.
+func (s *fileSystem) most() int64  { return s.used + s.arriving }
+func (s *fileSystem) least() int64 { return s.used - s.leaving - s.reclaimable }
 
 // room is the number of bytes that certainly fit below a fill level.
-func (s *space) room(limit float64) int64 {
+func (s *fileSystem) room(limit float64) int64 {
 	if s.full {
 		return -1
 	}
-	return s.level(limit) - s.most()
+	return s.unpromised(limit) - s.most()
 }
 
 // futureRoom is the number of bytes that may fit once the reports show all moves.
-func (s *space) futureRoom(limit float64) int64 { return s.level(limit) - s.least() - s.committed }
+func (s *fileSystem) futureRoom(limit float64) int64 {
+	return s.unpromised(limit) - s.used + s.leaving - s.committed
+}
 
-func (s *space) aboveHighWater() bool { return s.full || s.used > s.level(placement.HighWater) }
+// unpromised is like level, without reserved space. Moves that may fill a disk to the brim come
+// before reservations.
+func (s *fileSystem) unpromised(limit float64) int64 {
+	if limit >= brim {
+		return s.level(limit)
+	}
+	return s.level(limit) - s.promised
+}
 
-func (s *space) hasSlot(j *job, size int64) bool {
+func (s *fileSystem) aboveHighWater() bool {
+	return s.full || s.used-s.reclaimable > s.level(placement.HighWater)
+}
+
+func (s *fileSystem) hasSlot(j *job, size int64) bool {
 	ahead := s.transfers
 	if j.reason == metapb.Move_REBUILD && !j.yields() {
 		ahead -= s.snapshotRebuilds // their primaries make them yield
@@ -89,7 +106,7 @@ func (s *space) hasSlot(j *job, size int64) bool {
 }
 
 // expect accounts for arriving bytes, and keeps the pools in order.
-func (s *space) expect(size int64) {
+func (s *fileSystem) expect(size int64) {
 	for _, d := range s.disks {
 		if p := d.pool; p != nil {
 			i, _ := slices.BinarySearchFunc(p.disks, d, emptierFirst)
@@ -136,20 +153,24 @@ func (r *round) loadDisks() {
 	for _, n := range r.Cell.Nodes {
 		nodes[n.Name] = n
 	}
-	type fileSystem struct{ node, id string }
-	spaces := map[fileSystem]*space{}
+	type name struct{ node, id string }
+	spaces := map[name]*fileSystem{}
 	byID := func(a, b *metapb.Disk) int { return cmp.Compare(a.Id, b.Id) }
 	for _, reported := range slices.SortedFunc(slices.Values(r.Cell.Disks), byID) {
 		d, node := r.disk(reported.Id), nodes[reported.Node]
 		d.Disk, d.class = reported, class{node.GetRack(), placement.DiskType(reported), reported.Reflink}
 		d.reachable = node.GetUp() && d.State != metapb.Disk_FAILED && d.Impairment != metapb.Disk_HUNG
 		d.cordoned, d.departure = node.GetCordoned(), node.GetDeparture()
-		if key := (fileSystem{d.Node, d.FileSystem}); d.reachable && key.id != "" {
-			d.space = cmp.Or(spaces[key], d.space)
-			spaces[key] = d.space
+		if key := (name{d.Node, d.FileSystem}); d.reachable && key.id != "" {
+			d.fileSystem = cmp.Or(spaces[key], d.fileSystem)
+			spaces[key] = d.fileSystem
 		}
 		d.disks = append(d.disks, d)
 		d.capacity, d.used = max(d.capacity, d.Capacity), max(d.used, d.Capacity-d.Available)
+		if r.Balance != nil {
+			b := r.Balance(reported)
+			d.reclaimable, d.promised = b.Reclaimable, b.Reserved
+		}
 		d.full = d.full || d.State == metapb.Disk_FULL
 		if node != nil && !d.Drained && d.departure.GetStage() != metapb.Departure_GONE {
 			r.addRack("", d.rack)
@@ -162,7 +183,7 @@ func (r *round) loadDisks() {
 func (r *round) disk(id string) *disk {
 	d := r.diskByID[id]
 	if d == nil && id != "" {
-		d = &disk{Disk: &metapb.Disk{Id: id}, space: new(space), number: len(r.disks)}
+		d = &disk{Disk: &metapb.Disk{Id: id}, fileSystem: new(fileSystem), number: len(r.disks)}
 		r.disks, r.diskByID[id] = append(r.disks, d), d
 	}
 	return d

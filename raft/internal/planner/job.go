@@ -79,6 +79,8 @@ func (j *job) optional() bool {
 // limit is the level to which the job may fill a target.
 func (j *job) limit() float64 {
 	switch {
+	case j.family != nil && j.family.retained:
+		return ceiling
 	case j.urgent, j.from != nil && placement.Leaves(j.from.Disk):
 		return brim
 	case j.goal == freeSpace, j.goal == reachHome:
@@ -130,7 +132,7 @@ func (j *job) suits(p part, d *disk) bool {
 	if j.reason == metapb.Move_BALANCE && !j.urgent && p.local.pins(j.from) && d.Node != j.from.Node {
 		return false
 	}
-	return (j.from == nil || j.from.space != d.space) && j.admitsClass(p, d.class) &&
+	return (j.from == nil || j.from.fileSystem != d.fileSystem) && j.admitsClass(p, d.class) &&
 		p.count(j.from, func(o *disk) bool { return o.Node == d.Node }) == 0
 }
 

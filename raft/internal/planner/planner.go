@@ -7,6 +7,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/gabion-storage/gabion/raft/internal/space"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/raft/placement"
@@ -31,7 +32,11 @@ type Observed struct {
 	Cell placement.Cell // nodes with their liveness, and disks with their latest figures
 	// Usage returns the bytes that an image takes, and how it shares them. Zero and nil mean that
 	// the figure has not been reported.
-	Usage   func(volume, disk string) (used int64, detail *metapb.ImageUsage)
+	Usage func(volume, disk string) (used int64, detail *metapb.ImageUsage)
+	// Balance, Retained and Reclaimable come from the account of space. Each may be nil.
+	Balance               func(*metapb.Disk) space.Balance
+	Retained, Reclaimable func(block.VolumeID) bool
+
 	Waiting []Waiting // in any order
 	Stalled []Stall   // in any order
 
@@ -66,6 +71,9 @@ type Result struct {
 	Queued   []Work
 	Problems []Problem // in order of priority
 	History  History   // for the next round
+	// Shortages has the disks on which reclaimable data must yield to queued work, each with the
+	// used bytes that it may keep.
+	Shortages map[string]int64
 	// NextConsumer is the created_at of the oldest consumer that has yet to stay long enough, or 0.
 	NextConsumer int64
 }

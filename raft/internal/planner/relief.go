@@ -48,7 +48,7 @@ func (r *round) movableShares(on *disk, except *family, urgent bool) (jobs []*jo
 	for _, d := range on.disks {
 		for _, f := range d.families {
 			unreliable := f.cloning || slices.Contains(f.recentDisks, d)
-			if f == except || !f.idle() || unreliable && !urgent || f.rebuilds() {
+			if f == except || f.retained || !f.idle() || unreliable && !urgent || f.rebuilds() {
 				continue
 			}
 			j := r.newJob(need{metapb.Move_RELIEF, freeSpace, d}, f.share(d))
@@ -94,13 +94,17 @@ func (r *round) evict(shares []*job, wanted int64) *transfer {
 	return nil
 }
 
+// prospect is a disk that could take a part of a job, if it had room for the needed bytes.
+type prospect struct {
+	*disk
+	needed int64
+}
+
+func (j *job) missing(p prospect) int64 { return p.needed - p.futureRoom(j.limit()) }
+
 // makeRoomFor reports whether a job that fits nowhere now will find room on an eligible disk. If
-// necessary, it moves other families off one.
+// necessary, it asks for reclaimable data to yield, or else moves other families off one.
 func (r *round) makeRoomFor(j *job) bool {
-	type prospect struct {
-		*disk
-		needed int64
-	}
 	var prospects []prospect
 	for p := range r.poolsFor(j) {
 		if r.searches++; r.searches > maxSearches {
@@ -112,18 +116,46 @@ func (r *round) makeRoomFor(j *job) bool {
 			}
 		}
 	}
-	missing := func(p prospect) int64 { return p.needed - p.futureRoom(j.limit()) }
-	slices.SortStableFunc(prospects, func(a, b prospect) int { return cmp.Compare(missing(a), missing(b)) })
+	slices.SortStableFunc(prospects, func(a, b prospect) int { return cmp.Compare(j.missing(a), j.missing(b)) })
+	displaces := r.Reclaimable == nil || slices.ContainsFunc(j.parts, func(p part) bool { return !r.Reclaimable(p.id) })
+	if displaces && r.reclaimFor(j, prospects) {
+		return true
+	}
 	for _, p := range prospects[:min(len(prospects), roomAttempts)] {
 		r.keepDepartures(p.disk, j.urgent)
-		inTransit := p.arriving > 0 || p.leaving > 0
-		if missing(p) <= 0 && inTransit || missing(p) > 0 && r.vacate(p.disk, missing(p), j.family, j.urgent) {
+		excess := j.missing(p) - p.reclaimable
+		if j.missing(p) <= 0 && p.inTransit() || excess > 0 && displaces && r.vacate(p.disk, excess, j.family, j.urgent) {
 			p.reserved = true
 			return true
 		}
 	}
 	return false
 }
+
+// reclaimFor reports whether reclaimable data can make room for a job, and records the shortage. A
+// rebuild or a waiting write gains from each extent group. Other jobs must fit as a whole.
+func (r *round) reclaimFor(j *job, prospects []prospect) bool {
+	var room int64
+	for _, p := range prospects {
+		room += max(0, p.futureRoom(j.limit())+p.reclaimable)
+	}
+	for _, p := range prospects {
+		switch lacks := j.missing(p); {
+		case lacks <= 0 && p.inTransit():
+			return false
+		case lacks <= 0, lacks > p.reclaimable:
+		case j.urgent, j.reason == metapb.Move_REBUILD, r.pricing(j, p.disk).total() <= room:
+			if _, asked := r.shortages[p.Id]; !asked && !r.paused(j) {
+				r.shortages[p.Id] = p.used - lacks
+			}
+			p.reserved = true
+			return true
+		}
+	}
+	return false
+}
+
+func (s *fileSystem) inTransit() bool { return s.arriving > 0 || s.leaving > 0 }
 
 // leastNeeded is the room that a disk needs for the smallest useful group of a job, if it can ever
 // take one.
@@ -143,7 +175,7 @@ func (r *round) leastNeeded(j *job, d *disk) (needed int64, ok bool) {
 // keepDepartures reviews the stored transfers off a disk ahead of their phases, because a job of
 // higher priority depends on them.
 func (r *round) keepDepartures(d *disk, urgent bool) {
-	for _, t := range r.storedFrom[d.space] {
+	for _, t := range r.storedFrom[d.fileSystem] {
 		if r.keep(t) && urgent {
 			t.urgent = true
 		}

@@ -11,6 +11,9 @@ import (
 
 // needs lists what is wrong with a replica set, most pressing first.
 func (p part) needs() (needs []need) {
+	if p.family.retained {
+		return p.needsOfRetained()
+	}
 	wanted := int(p.Wanted().Replicas)
 	if len(p.disks) > wanted {
 		d := p.surplus()
@@ -36,6 +39,18 @@ func (p part) needs() (needs []need) {
 		needs = append(needs, need{metapb.Move_POLICY, spreadRacks, p.crowded().leastValuable()})
 	case p.home != "" && p.racks[p.home] && !p.inRack(p.home, nil):
 		needs = append(needs, need{metapb.Move_POLICY, reachHome, p.leastValuable()})
+	}
+	return needs
+}
+
+// needsOfRetained is needs for a deleted volume. Only its last replica moves, and only off a disk
+// that leaves for good. The leader drops the others.
+func (p part) needsOfRetained() (needs []need) {
+	good := func(d *disk) bool { return p.live(d) && !d.Lost && !p.member(d).RolledBack }
+	for _, d := range p.disks {
+		if (d.Drained || d.departure.GetStage() == metapb.Departure_LEAVING) && p.count(d, good) == 0 {
+			needs = append(needs, need{metapb.Move_DRAIN, replaceDisk, d})
+		}
 	}
 	return needs
 }
@@ -172,7 +187,8 @@ func (r *round) repairJobs() (jobs []rankedJob) {
 		jobs[i].live, jobs[i].snapshots = jobs[i].redundancy(), jobs[i].yields()
 	}
 	slices.SortStableFunc(jobs, func(a, b rankedJob) int {
-		return cmp.Or(a.live-b.live, query.TrueFirst(a.restores, b.restores), query.TrueFirst(!a.snapshots, !b.snapshots))
+		return cmp.Or(query.TrueFirst(!a.family.retained, !b.family.retained),
+			a.live-b.live, query.TrueFirst(a.restores, b.restores), query.TrueFirst(!a.snapshots, !b.snapshots))
 	})
 	return jobs
 }

@@ -32,7 +32,7 @@ func (c *command) add(changes ...*metapb.VolumeMove) bool {
 
 // result turns the round's decisions into changes of the stored moves.
 func (r *round) result() Result {
-	out := Result{Problems: r.problems, NextConsumer: r.nextConsumer}
+	out := Result{Problems: r.problems, Shortages: r.shortages, NextConsumer: r.nextConsumer}
 	var c command
 	for _, f := range r.families {
 		for _, v := range f.volumes {

@@ -23,7 +23,7 @@ func (r *round) loadMoves() {
 				t := &transfer{job: &job{need: need{v.move.Reason, freeSpace, from}, family: f, urgent: v.move.Urgent}, to: to}
 				i, r.stored = len(r.stored)-first, append(r.stored, t)
 				if from != nil {
-					r.storedFrom[from.space] = append(r.storedFrom[from.space], t)
+					r.storedFrom[from.fileSystem] = append(r.storedFrom[from.fileSystem], t)
 				}
 				if to != nil {
 					f.targets = append(f.targets, to)
@@ -72,7 +72,7 @@ func (r *round) keep(t *transfer) bool {
 // goal, which a move does not record.
 func (t *transfer) serves(p part) bool {
 	if t.reason >= metapb.Move_RELIEF {
-		return t.to != nil && p.on(t.from) && p.ready(t.need) && (t.reason != metapb.Move_LOCALITY || p.local.stillNeeds(t))
+		return !p.family.retained && t.to != nil && p.on(t.from) && p.ready(t.need) && (t.reason != metapb.Move_LOCALITY || p.local.stillNeeds(t))
 	}
 	for _, n := range p.needs() {
 		if n.reason == t.reason && n.from == t.from && (n.goal == dropReplica) == (t.to == nil) {

@@ -22,10 +22,11 @@ type round struct {
 	families    []*family
 	volumeByID  map[block.VolumeID]*volume
 	stored      []*transfer // the moves in the view
-	storedFrom  map[*space][]*transfer
+	storedFrom  map[*fileSystem][]*transfer
 
 	active, queued []*transfer // in order of priority
 	problems       []Problem
+	shortages      map[string]int64
 	next           History
 	nextConsumer   int64
 
@@ -39,7 +40,8 @@ func newRound(v State, o Observed) *round {
 		disksOfNode: make(map[string][]*disk, len(o.Cell.Nodes)),
 		racks:       map[string]map[string]bool{},
 		volumeByID:  make(map[block.VolumeID]*volume, v.VolumeCount()),
-		storedFrom:  map[*space][]*transfer{},
+		shortages:   map[string]int64{},
+		storedFrom:  map[*fileSystem][]*transfer{},
 	}
 	r.loadDisks()
 	r.loadVolumes()

@@ -7,14 +7,11 @@ import (
 	"slices"
 
 	"github.com/gabion-storage/gabion/raft/internal/query"
+	"github.com/gabion-storage/gabion/raft/internal/space"
 )
 
-const (
-	// offersPerPool is how many fitting disks of a pool are compared, beginning with the emptiest.
-	offersPerPool = 8
-	// worthMoving is the least that a move must free to count as making room.
-	worthMoving = 1 << 20
-)
+// offersPerPool is how many fitting disks of a pool are compared, beginning with the emptiest.
+const offersPerPool = 8
 
 // offer is a disk that can take a job, or some of its groups.
 type offer struct {
@@ -134,7 +131,7 @@ func (r *round) placeSome(j *job, enough int64) *transfer {
 
 // helps reports whether moving a group, which frees some bytes, serves the job's goal.
 func (j *job) helps(run uint32, freed int64) bool {
-	return j.goal != freeSpace || j.waiting[run] || freed >= min(worthMoving, j.from.capacity/100)
+	return j.goal != freeSpace || j.waiting[run] || freed >= space.WorthFreeing(j.from.capacity)
 }
 
 // place finds a target for all of a job, or else for as much as it takes.

@@ -42,18 +42,24 @@ type family struct {
 	targets      []*disk // of its stored moves
 	active       []*transfer
 	needsReflink bool     // it has clones, or snapshots are not logged
+	retained     bool     // it has only deleted volumes and their snapshots, apart from live relatives
 	cloning      bool     // it has a pending clone
 	consumers    []string // the nodes that its volumes follow
 	recentDisks  []*disk  // it has just moved from or to these, so its figures there are unreliable
 }
 
 func (r *round) loadVolumes() {
-	families := make(map[block.VolumeID]*family, r.view.VolumeCount())
+	type key struct {
+		id       block.VolumeID
+		retained bool
+	}
+	families := make(map[key]*family, r.view.VolumeCount())
 	for l := range r.view.Layouts() {
-		f := families[l.Family]
+		k := key{l.Family, r.Retained != nil && r.Retained(l.ID)}
+		f := families[k]
 		if f == nil {
-			f = &family{id: l.Family}
-			r.families, families[f.id] = append(r.families, f), f
+			f = &family{id: k.id, retained: k.retained}
+			r.families, families[k] = append(r.families, f), f
 		}
 		v := &volume{Volume: l.Volume, id: l.ID, family: f, members: l.Members, move: l.Move, home: l.Volume.Rack}
 		v.racks = r.racks[v.Wanted().DiskType]

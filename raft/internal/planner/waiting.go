@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"slices"
 
+	"github.com/gabion-storage/gabion/raft/internal/space"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
@@ -24,7 +25,7 @@ func (r *round) loadWaiting() {
 		if d == nil || v != nil && v.hasLeft(d, w.Runs) {
 			continue
 		}
-		d.full, d.used = true, d.capacity
+		d.full, d.used, d.reclaimable = true, d.capacity, 0 // reclaiming has not helped
 		if v != nil {
 			r.next.overflows[volumeDisk{v.family.id, d.Id}] = r.Now
 		}
@@ -108,8 +109,8 @@ func (r *round) unblockDisk(v *volume, d *disk, runs []uint32) bool {
 }
 
 // gainsRoom reports whether enough data is leaving a full disk for writes to resume.
-func (s *space) gainsRoom() bool {
-	return s.leaving > 0 && s.leaving >= min(worthMoving, s.capacity/100)
+func (s *fileSystem) gainsRoom() bool {
+	return s.leaving > 0 && s.leaving >= space.WorthFreeing(s.capacity)
 }
 
 // freeUrgently reports whether a full disk gains room, if necessary by moving a family other than

@@ -61,12 +61,13 @@ func (s *layouts) Rebalance() *metapb.RebalanceSettings {
 // world models a cluster that carries out plans. A disk is named like "a1" or "a1x": the letter of
 // its rack, the digit of its node, and any suffix. Sizes are in MiB.
 type world struct {
-	t       *testing.T
-	nodes   map[string]*metapb.Node
-	disks   map[string]*metapb.Disk
-	foreign map[string]int64 // space that other files take
-	volumes []*testVolume
-	paused  bool
+	t        *testing.T
+	nodes    map[string]*metapb.Node
+	disks    map[string]*metapb.Disk
+	foreign  map[string]int64 // space that other files take
+	reserved map[string]int64
+	volumes  []*testVolume
+	paused   bool
 
 	waiting []Waiting
 	stalled []Stall
@@ -265,6 +266,7 @@ func (w *world) input() (State, Observed) {
 		}
 		return r.images[key], r.details[key]
 	}
+	w.addAccount(&o)
 	return s, o
 }
 

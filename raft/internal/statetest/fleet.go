@@ -35,13 +35,13 @@ func NewFleet(t testing.TB, nodes, volumes int, created time.Time) *Fleet {
 		f.register(n)
 	}
 	policy := (&metapb.Policy{Replicas: replicas}).WithDefaults(f.View().Cluster())
-	create := func(i int, source string) {
-		c := &metapb.CreateVolume{Id: VolumeID(i).String(), Name: fmt.Sprint("v", i), Size: volumeSize, Policy: policy, Source: source, Snapshot: source != ""}
+	create := func(i int) {
+		c := &metapb.CreateVolume{Id: VolumeID(i).String(), Name: fmt.Sprint("v", i), Size: volumeSize, Policy: policy}
 		f.apply(&metapb.Command{Time: created.UnixNano(), Kind: &metapb.Command_CreateVolume{CreateVolume: c}})
 	}
 	for i := range volumes { // before the other nodes, because a creation looks at every disk
 		if kind := i % 10; kind != 7 && kind != 8 {
-			create(i, "")
+			create(i)
 		}
 	}
 	for n := replicas; n < nodes; n++ {
@@ -55,8 +55,7 @@ func NewFleet(t testing.TB, nodes, volumes int, created time.Time) *Fleet {
 		case 4, 5, 6:
 			f.write(i)
 		case 7, 8:
-			create(i, VolumeID(i-kind).String())
-			f.finishSnapshot(i-kind, i)
+			f.AddClone(i-kind, i, true)
 		}
 	}
 	return f
@@ -102,6 +101,9 @@ func (f *Fleet) addImages(i, beside int) (disks []string) {
 	nodes, disk := f.place(beside)
 	for _, n := range nodes {
 		c, id := n.Contents[disk], VolumeID(i).String()
+		if c.Used == nil { // it has been sent
+			c.Used = map[string]int64{}
+		}
 		c.Used[id], c.Details[id] = volumeSize/2, &metapb.ImageUsage{Charged: volumeSize / 2}
 		disks = append(disks, c.DiskId)
 	}
@@ -120,7 +122,11 @@ func (f *Fleet) write(i int) {
 	f.Fenced(i, &metapb.FencedCommand{Kind: &metapb.FencedCommand_CommitRuns{CommitRuns: c}})
 }
 
-func (f *Fleet) finishSnapshot(source, i int) {
+// AddClone makes volume i a clone or a snapshot of a written volume.
+func (f *Fleet) AddClone(source, i int, snapshot bool) {
+	from := f.View().Volume(VolumeID(source))
+	c := &metapb.CreateVolume{Id: VolumeID(i).String(), Name: fmt.Sprint("v", i), Size: volumeSize, Policy: from.Policy, Source: from.Id, Snapshot: snapshot}
+	f.apply(&metapb.Command{Time: from.CreatedAt, Kind: &metapb.Command_CreateVolume{CreateVolume: c}})
 	id := VolumeID(i).String()
 	f.Fenced(source, &metapb.FencedCommand{Kind: &metapb.FencedCommand_TakeCut{TakeCut: &metapb.TakeCut{VolumeId: id, Generation: 1}}})
 	f.Fenced(source, &metapb.FencedCommand{Kind: &metapb.FencedCommand_FinishCut{FinishCut: &metapb.FinishCut{VolumeId: id}}})

@@ -68,7 +68,7 @@ func serverTiers(seed uint64) table {
 			paths: "internal/backup internal/rescue internal/lineage server/image server/replica/revert* raft/service " +
 				"raft/consensus raft/internal/inventory cmd/internal/cli/backup cmd/internal/cli/recovery"},
 		{name: "space", stage: longPairs, cost: 450, base: 20, each: 40, narrow: byTest, tests: "test/cluster/space_*",
-			paths: "raft/placement raft/internal/planner raft/internal/reservation raft/internal/primaries " +
+			paths: "raft/placement raft/internal/planner raft/internal/space raft/internal/primaries " +
 				"raft/internal/redundancy raft/internal/diagnosis raft/metadata server/image server/internal/usage " +
 				"internal/copyorder cmd/internal/rawdisk cmd/internal/cli/cluster"},
 		{name: "faults", stage: alone, cost: 330, base: 30, each: 30, narrow: byTest, tests: "test/cluster/faults_*",

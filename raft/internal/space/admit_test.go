@@ -1,4 +1,4 @@
-package reservation
+package space
 
 import (
 	"errors"
@@ -11,7 +11,6 @@ import (
 	"github.com/gabion-storage/gabion/raft/internal/statetest"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/raft/placement"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -39,29 +38,27 @@ func TestOwedSpaceIsNotPromisedAgain(t *testing.T) {
 			}
 			v0 := f.View().VolumeByName("v0")
 			part := func(p float64) int64 { return int64(p * float64(v0.Size)) }
-			l := Ledger{View: f.View(), Topology: placement.Cell{Nodes: f.View().Nodes()}}
-			l.Owned = func(_ *metadata.View, volume, _ string) (int64, bool) {
-				if volume != v0.Id {
-					return 0, !c.unreported
-				}
-				return part(c.owned), !c.unreported
-			}
+			var disks []*metapb.Disk
 			for _, r := range f.Reports {
 				d := proto.CloneOf(query.Disk(f.View(), r.Disks[0].Id))
-				d.Capacity, d.Available = 1000*gib, 150*gib+part(c.reserved)+spare
-				l.Topology.Disks = append(l.Topology.Disks, d)
+				d.Capacity, d.Available = 1000*gib, 120*gib+part(c.reserved)+spare
+				disks, r.Contents[0].Details[v0.Id].Charged = append(disks, d), part(c.owned)
+				if c.unreported {
+					r.Contents = nil
+				}
 			}
+			a := accountOf(f.View(), disks, f.Reports...)
 			for size, want := range map[int64]error{spare - gib: nil, spare + gib: block.ErrNoSpace} {
 				created := &metapb.Volume{Id: statetest.VolumeID(1).String(), WantedSize: size, Policy: v0.Wanted()}
-				if err := l.Check(created); !errors.Is(err, want) {
+				if err := a.AdmitPreallocation(created); !errors.Is(err, want) {
 					t.Errorf("a new volume of %s: got %v, want %v", block.FormatSize(size), err, want)
 				}
-				if fits := l.Capacity(v0.Wanted(), "").Available; (size <= fits) != (want == nil) {
+				if fits := a.Capacity(v0.Wanted(), "").Available; (size <= fits) != (want == nil) {
 					t.Errorf("the capacity is %s", block.FormatSize(fits))
 				}
 				grown := proto.CloneOf(v0)
 				grown.WantedSize = part(c.owned+c.reserved) + size
-				if err := l.Check(grown); !c.thin && !errors.Is(err, want) {
+				if err := a.AdmitPreallocation(grown); !c.thin && !errors.Is(err, want) {
 					t.Errorf("resizing v0 to %s: got %v, want %v", block.FormatSize(grown.WantedSize), err, want)
 				}
 			}
@@ -69,19 +66,19 @@ func TestOwedSpaceIsNotPromisedAgain(t *testing.T) {
 	}
 }
 
-// A preallocated volume of 20 GiB has no extent groups yet. The only disk has room for 34 GiB.
+// A preallocated volume of 20 GiB has no extent groups yet. The only disk has room for 35.2 GiB.
 func TestUnplacedVolumesCompeteForTheirDisks(t *testing.T) {
 	for name, c := range map[string]struct {
 		theirs, ours, disk string // types
 		confined, lost     bool
 		fits               int64 // whole GiB, after the checksums
 	}{
-		"no types":                  {fits: 13},
-		"the same type":             {theirs: "ssd", ours: "ssd", disk: "ssd", fits: 13},
-		"only theirs has a type":    {theirs: "ssd", disk: "ssd", fits: 13},
-		"only ours has a type":      {ours: "ssd", disk: "ssd", fits: 13},
-		"different types":           {theirs: "hdd", ours: "ssd", disk: "ssd", fits: 33},
-		"confined to the rack":      {confined: true, fits: 13},
+		"no types":                  {fits: 15},
+		"the same type":             {theirs: "ssd", ours: "ssd", disk: "ssd", fits: 15},
+		"only theirs has a type":    {theirs: "ssd", disk: "ssd", fits: 15},
+		"only ours has a type":      {ours: "ssd", disk: "ssd", fits: 15},
+		"different types":           {theirs: "hdd", ours: "ssd", disk: "ssd", fits: 35},
+		"confined to the rack":      {confined: true, fits: 15},
 		"the disk has another type": {ours: "ssd", disk: "hdd"},
 		"the disk is lost":          {lost: true},
 	} {
@@ -98,12 +95,12 @@ func TestUnplacedVolumesCompeteForTheirDisks(t *testing.T) {
 		s.Commit(&metapb.Command{Kind: &metapb.Command_CreateVolume{CreateVolume: create}})
 		disk = proto.CloneOf(s.View().Disks()[0])
 		disk.ReportedType, disk.Lost, disk.Capacity, disk.Available = c.disk, c.lost, 40*gib, 40*gib
-		l := Ledger{s.View(), placement.Cell{Nodes: s.View().Nodes(), Disks: []*metapb.Disk{disk}}, func(*metadata.View, string, string) (int64, bool) { return 0, true }}
+		a := accountOf(s.View(), []*metapb.Disk{disk})
 		ours := &metapb.Policy{Replicas: 1, DiskType: c.ours}
-		if _, unplaced := l.debts(ours, ""); (len(unplaced.Racks) > 0) != c.confined {
+		if unplaced := a.unplaced(ours, ""); (len(unplaced.Racks) > 0) != c.confined {
 			t.Errorf("%s: the promises are %v", name, unplaced)
 		}
-		if got := l.Capacity(ours, "").Available / gib; got != c.fits {
+		if got := a.Capacity(ours, "").Available / gib; got != c.fits {
 			t.Errorf("%s: %d GiB fit, want %d", name, got, c.fits)
 		}
 	}

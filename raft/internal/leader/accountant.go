@@ -1,0 +1,165 @@
+package leader
+
+import (
+	"maps"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/gabion-storage/gabion/raft/internal/liveness"
+	"github.com/gabion-storage/gabion/raft/internal/space"
+	"github.com/gabion-storage/gabion/raft/metadata"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/raft/placement"
+)
+
+const (
+	// ReservedFor is how long a reservation lasts unless it is renewed.
+	ReservedFor = time.Minute
+	// reportsSettle is how long a disk's reports may contradict each other after a change.
+	reportsSettle = 5 * time.Second
+	// freeingLimit is how long a disk may make no progress in deleting reclaimed images.
+	freeingLimit = time.Minute
+)
+
+// Accountant supplies the account of space; see raft/internal/space/DESIGN.md. It is safe for
+// concurrent use.
+type Accountant struct {
+	nodes *liveness.Tracker
+	clock func() time.Time
+	last  atomic.Pointer[timedSurvey]
+
+	mu      sync.Mutex
+	holds   map[string]hold     // by volume id
+	freeing map[string]*freeing // by disk id
+}
+
+type timedSurvey struct {
+	*space.Survey
+	inputs surveyInputs
+	rested time.Time // when another one is affordable, in real time
+}
+
+type surveyInputs struct {
+	view         *metadata.View
+	nodes, usage uint64
+}
+
+// hold is a reservation that is not replicated.
+type hold struct {
+	space.Need
+	at time.Time
+}
+
+// freeing follows a disk that deletes reclaimed data.
+type freeing struct {
+	images       []string // volume ids
+	bytes        int64    // left to free
+	used, stored int64    // the disk's and the images' bytes in the last report
+	progressAt   time.Time
+}
+
+// NewAccountant returns an Accountant without reservations.
+func NewAccountant(nodes *liveness.Tracker, clock func() time.Time) *Accountant {
+	return &Accountant{nodes: nodes, clock: clock, holds: map[string]hold{}, freeing: map[string]*freeing{}}
+}
+
+// Current returns the account of a state. It may take a pass over all volumes.
+func (a *Accountant) Current(v *metadata.View) *space.Account { return a.account(v, a.survey(v), "") }
+
+// Recent is like Current, but in a large cluster its volumes may be some seconds old.
+func (a *Accountant) Recent(v *metadata.View) *space.Account {
+	if last := a.last.Load(); last != nil && time.Now().Before(last.rested) {
+		return a.Last(v)
+	}
+	return a.Current(v)
+}
+
+// Last is like Recent, but leaves the passes over a large cluster to the leader's loops.
+func (a *Accountant) Last(v *metadata.View) *space.Account {
+	if last := a.last.Load(); last != nil && v.VolumeCount() > freshPlanVolumes {
+		return a.account(v, last.Survey, "")
+	}
+	return a.Current(v)
+}
+
+func (a *Accountant) survey(v *metadata.View) *space.Survey {
+	inputs := surveyInputs{v, a.nodes.Revision(), a.nodes.Usage.Revision()}
+	if last := a.last.Load(); last != nil && last.inputs == inputs && v.VolumeCount() > freshPlanVolumes {
+		return last.Survey
+	}
+	began := time.Now()
+	s := space.NewSurvey(v, &a.nodes.Usage, a.nodes.Dependable)
+	a.last.Store(&timedSurvey{s, inputs, time.Now().Add(idleRestFactor * time.Since(began))})
+	return s
+}
+
+// account adds the latest reports to a survey, and all holds but that of one volume.
+func (a *Accountant) account(v *metadata.View, s *space.Survey, without string) *space.Account {
+	topology, needs := a.nodes.Topology(v), map[string]space.Need{}
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	now := a.clock()
+	maps.DeleteFunc(a.holds, func(_ string, h hold) bool { return now.Sub(h.at) > ReservedFor })
+	for id, h := range a.holds {
+		if id != without {
+			needs[id] = h.Need
+		}
+	}
+	return space.New(s, topology, space.Pending{Needs: needs, Freeing: a.followFreeing(topology, now)})
+}
+
+// followFreeing returns the bytes that disks will still free, and forgets those that have finished.
+func (a *Accountant) followFreeing(topology placement.Cell, now time.Time) map[string]int64 {
+	left := map[string]int64{}
+	for _, d := range topology.Disks {
+		f := a.freeing[d.GetId()]
+		if f == nil {
+			continue
+		}
+		var stored int64
+		for _, id := range f.images {
+			stored += a.nodes.Usage.Used(id, d.GetId())
+		}
+		freed := min(f.bytes, max(0, f.used-space.Used(d)))
+		if freed >= space.WorthFreeing(d.GetCapacity()) || stored < f.stored {
+			f.progressAt = now
+		}
+		f.bytes, f.used, f.stored = f.bytes-freed, space.Used(d), stored
+		// An image that has lost its extent groups keeps its index.
+		gone := stored < space.WorthFreeing(d.GetCapacity()) || f.bytes == 0
+		if idle := now.Sub(f.progressAt); idle >= freeingLimit || gone && idle >= reportsSettle {
+			delete(a.freeing, d.GetId())
+		} else {
+			left[d.GetId()] = f.bytes
+		}
+	}
+	return left
+}
+
+// expect records that a disk will delete an item.
+func (a *Accountant) expect(d *metapb.Disk, it space.Item) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	f := a.freeing[it.Disk]
+	if f == nil {
+		f = &freeing{used: space.Used(d)}
+		a.freeing[it.Disk] = f
+	}
+	f.images, f.bytes, f.progressAt = slices.Concat(f.images, it.Images), f.bytes+it.Bytes, a.clock()
+}
+
+// Reserve admits the need of a load or a revert, and holds its space for ReservedFor. The need
+// replaces the volume's earlier one. Admissions must not overlap.
+func (a *Accountant) Reserve(v *metadata.View, vol *metapb.Volume, need space.Need) (err error) {
+	if !need.None() {
+		err = a.account(v, a.survey(v), vol.GetId()).Admit(vol, need)
+	}
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	if delete(a.holds, vol.GetId()); err == nil && !need.None() {
+		a.holds[vol.GetId()] = hold{need, a.clock()}
+	}
+	return err
+}

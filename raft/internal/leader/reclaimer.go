@@ -1,0 +1,187 @@
+package leader
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/gabion-storage/gabion/raft/internal/planner"
+	"github.com/gabion-storage/gabion/raft/internal/space"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+const (
+	// ReclaimEvery is the period of the Reclaimer.
+	ReclaimEvery = time.Second
+	// maxDeleted limits the deleted volumes that a cluster retains.
+	maxDeleted = 10_000
+)
+
+// Reclaimer purges deleted volumes when their retention period ends, and gives up the data that the
+// account of space chooses; see raft/internal/space/DESIGN.md. It is safe for concurrent use.
+type Reclaimer struct {
+	Env
+	// LastPlan returns the planner's last result, or nil.
+	LastPlan func() *Plan
+
+	mu sync.Mutex // from a decision to its last commit
+
+	// Only Round uses these.
+	timer  roundTimer
+	wanted map[string]time.Duration // how long each disk has needed a valuable item
+}
+
+// Round is to be called every ReclaimEvery.
+func (r *Reclaimer) Round(ctx context.Context, term uint64) error {
+	v := r.View()
+	if v.Cluster() == nil {
+		return nil
+	}
+	passed, newTerm := r.timer.lap(term, r.Clock())
+	plan, recent, before := r.LastPlan(), r.Space.Recent(v), r.wanted
+	r.wanted = map[string]time.Duration{}
+	var failed error
+	for _, d := range recent.Disks() {
+		id := d.GetId()
+		if len(r.unrequested(recent, d, plan)) == 0 {
+			continue
+		}
+		if so, known := before[id]; known && !newTerm {
+			r.wanted[id] = so + passed
+		} else {
+			r.wanted[id] = 0
+		}
+		_, err := r.reclaimOn(ctx, id, func(a *space.Account, d *metapb.Disk) []space.Item {
+			items := r.unrequested(a, d, plan)
+			if r.wanted[id] < reportsSettle && slices.ContainsFunc(items, func(it space.Item) bool { return it.Kind > space.SurplusReplica }) {
+				return nil
+			}
+			return items
+		})
+		failed = errors.Join(failed, err)
+	}
+	return errors.Join(failed, r.expire(ctx))
+}
+
+// expire purges the volumes whose period has ended, and the oldest beyond maxDeleted.
+func (r *Reclaimer) expire(ctx context.Context) error {
+	list := slices.DeleteFunc(slices.Collect(r.View().Deleted()), func(vol *metapb.Volume) bool { return vol.GetDeletion().GetPurgeAt() == 0 })
+	for i, vol := range list {
+		if len(list)-i > maxDeleted || vol.GetDeletion().GetPurgeAt() <= r.Clock().UnixNano() {
+			if _, err := r.Propose(ctx, purgeCommand(vol, space.Temporary(r.View(), vol, vol.GetDeletion().GetDeletedAt()))); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+// unrequested returns the items that a disk gives up for its own sake, or for the planner's.
+func (r *Reclaimer) unrequested(a *space.Account, d *metapb.Disk, plan *Plan) []space.Item {
+	items := a.Routine(d)
+	if len(items) > 0 || plan == nil {
+		return items
+	}
+	if used, short := plan.Shortages[d.GetId()]; short && !a.Freeing(d) {
+		return a.Lower(d, used)
+	}
+	if !d.GetLost() && d.GetState() != metapb.Disk_FAILED && !r.Nodes.Up(d.GetNode()) { // it may only be restarting
+		return nil
+	}
+	stuck, leaves := plan.stuckOn[d.GetId()], func(w planner.Work) bool { return w.From == d.GetId() }
+	if len(stuck) == 0 || slices.ContainsFunc(plan.Active, leaves) || slices.ContainsFunc(plan.Queued, leaves) {
+		return nil
+	}
+	return a.Obstructing(d, stuck)
+}
+
+// ForWrite reclaims data for a write that a disk has refused. An empty id means that no disk has
+// room for a new extent group. It reports whether a retry is worthwhile.
+func (r *Reclaimer) ForWrite(ctx context.Context, writer *metapb.Volume, disk string) (retry bool, err error) {
+	decide := func(a *space.Account) (items []space.Item) {
+		if disk == "" {
+			items, retry = a.ForAllocation(writer)
+		} else if d := a.Disk(disk); d != nil {
+			items, retry = a.ForWrite(d, writer, 0), a.Freeing(d)
+		}
+		return items
+	}
+	r.mu.Lock() // also for the first look, which must not fall between a commit and its record
+	defer r.mu.Unlock()
+	if len(decide(r.Space.Recent(r.View()))) == 0 {
+		return retry, nil
+	}
+	a := r.Space.Current(r.View())
+	some, err := r.giveUp(ctx, a, decide(a))
+	return retry || some, err
+}
+
+// ForNeed reclaims data for admitted work. It reports whether the work should wait for a disk to
+// free that.
+func (r *Reclaimer) ForNeed(ctx context.Context, need space.Need) (freeing bool, err error) {
+	recent := r.Space.Last(r.View())
+	for _, d := range recent.Disks() {
+		if recent.Shortage(d, need) == 0 {
+			continue
+		}
+		waits, err := r.reclaimOn(ctx, d.GetId(), func(a *space.Account, d *metapb.Disk) []space.Item {
+			return a.Lower(d, space.Used(d)-a.Shortage(d, need))
+		})
+		if err != nil {
+			return false, err
+		}
+		freeing = freeing || waits
+	}
+	return freeing, nil
+}
+
+// reclaimOn gives up the items that decide chooses from a current account. It reports whether the
+// disk is freeing space afterwards.
+func (r *Reclaimer) reclaimOn(ctx context.Context, disk string, decide func(*space.Account, *metapb.Disk) []space.Item) (freeing bool, _ error) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	a := r.Space.Current(r.View())
+	d := a.Disk(disk)
+	if d == nil {
+		return false, nil
+	}
+	some, err := r.giveUp(ctx, a, decide(a, d))
+	return a.Freeing(d) || some, err
+}
+
+// giveUp reports whether any of the items has yielded.
+func (r *Reclaimer) giveUp(ctx context.Context, a *space.Account, items []space.Item) (some bool, _ error) {
+	for _, it := range items {
+		switch _, err := r.Propose(ctx, commandFor(it)); {
+		case errors.Is(err, block.ErrStale): // it was undeleted or is in use
+			continue
+		case err != nil:
+			return some, err
+		}
+		some = true
+		r.Log.Info("reclaimed data, because its space or its disk is needed", "kind", it.Kind.String(), "volume_id", it.Volume.GetId(), "disk_id", it.Disk)
+		for _, freed := range a.FreedWith(it) {
+			r.Space.expect(a.Disk(freed.Disk), freed)
+		}
+	}
+	return some, nil
+}
+
+func commandFor(it space.Item) *metapb.Command {
+	c := &metapb.Reclaim{VolumeId: it.Volume.GetId()}
+	switch it.Kind {
+	case space.TemporaryClone, space.LastCopy:
+		return purgeCommand(it.Volume, true)
+	case space.SurplusReplica:
+		c.DeletedAt, c.DiskId = it.Volume.GetDeletion().GetDeletedAt(), it.Disk
+	}
+	return &metapb.Command{Kind: &metapb.Command_Undo{Undo: &metapb.UndoCommand{Kind: &metapb.UndoCommand_Reclaim{Reclaim: c}}}}
+}
+
+func purgeCommand(vol *metapb.Volume, withSnapshots bool) *metapb.Command {
+	c := &metapb.PurgeVolumeRequest{VolumeId: vol.GetId(), DeletedAt: vol.GetDeletion().GetDeletedAt(), WithSnapshots: withSnapshots}
+	return &metapb.Command{Kind: &metapb.Command_Undo{Undo: &metapb.UndoCommand{Kind: &metapb.UndoCommand_Purge{Purge: c}}}}
+}

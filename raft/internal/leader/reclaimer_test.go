@@ -1,0 +1,392 @@
+package leader
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/gabion-storage/gabion/internal/testkit"
+	"github.com/gabion-storage/gabion/raft/internal/planner"
+	"github.com/gabion-storage/gabion/raft/internal/query"
+	"github.com/gabion-storage/gabion/raft/internal/space"
+	"github.com/gabion-storage/gabion/raft/internal/statetest"
+	"github.com/gabion-storage/gabion/raft/metadata"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+const (
+	retention = 24 * time.Hour
+	percent   = 1 << 30 // of the disk of a reclaimCase
+)
+
+// reclaimCase watches the first disk of n6, which has replicas of v4, v5 and v6. Rows edit the state
+// in place.
+type reclaimCase struct {
+	*idleLeader
+	reclaimer *Reclaimer
+	disk      string
+	plan      *Plan
+	commands  []string
+	err       error // of proposals
+}
+
+func newReclaimCase(t *testing.T) *reclaimCase {
+	c := &reclaimCase{idleLeader: newLeaderOf(t, 10)}
+	c.disk = c.Reports[6].Disks[0].Id
+	c.reclaimer = &Reclaimer{Env: c.Env, LastPlan: func() *Plan { return c.plan }}
+	c.reclaimer.Propose = func(ctx context.Context, command *metapb.Command) (metadata.Result, error) {
+		if c.err != nil {
+			return metadata.Result{}, c.err
+		}
+		c.commands = append(c.commands, c.describe(command.GetUndo()))
+		return c.commit(ctx, command)
+	}
+	c.fill(50)
+	return c
+}
+
+func (c *reclaimCase) describe(u *metapb.UndoCommand) string {
+	vol := c.Fleet.View().Volume(query.ID(u.GetPurge().GetVolumeId() + u.GetReclaim().GetVolumeId()))
+	switch name := vol.GetDeletion().GetName(); {
+	case vol.GetSnapshot():
+		return "delete " + vol.GetName()
+	case u.GetReclaim() != nil:
+		return "drop " + name
+	case u.GetPurge().GetWithSnapshots():
+		return "purge " + name
+	default:
+		return "expire " + name
+	}
+}
+
+func (c *reclaimCase) fill(percents float64) { c.fillDisk(6, 0, percents) }
+
+func (c *reclaimCase) fillDisk(node, disk int, percents float64) {
+	r := c.Reports[node]
+	r.Disks = slices.Clone(r.Disks)
+	d := proto.CloneOf(r.Disks[disk])
+	d.Capacity, d.Available, r.Disks[disk] = 100*percent, int64((100-percents)*percent), d
+	c.Commit(&metapb.Command{Kind: &metapb.Command_PutDisks{PutDisks: &metapb.PutDisks{Node: r.Node, Disks: r.Disks}}})
+	c.beat()
+}
+
+// report gives the image of a volume on the disk its used, charged and exclusive percents.
+func (c *reclaimCase) report(i int, used, charged, exclusive float64) {
+	content, id := c.Reports[6].Contents[0], statetest.VolumeID(i).String()
+	content.Used = map[string]int64{id: int64(used * percent)}
+	content.Details[id] = &metapb.ImageUsage{Charged: int64(charged * percent), Exclusive: int64(exclusive * percent), Logged: c.volume(i).GetSnapshot()}
+	c.beat()
+}
+
+// surplus deletes a volume of some size, which has lived for as many weeks as its number.
+func (c *reclaimCase) surplus(i int, size float64) {
+	c.volume(i).CreatedAt = c.now.AddDate(0, 0, -7*i).UnixNano()
+	del := &metapb.DeleteVolume{Id: c.volume(i).Id, PurgeAt: c.now.Add(retention).UnixNano()}
+	c.Commit(&metapb.Command{Time: c.now.UnixNano(), Kind: &metapb.Command_DeleteVolume{DeleteVolume: del}})
+	c.report(i, size, size, size)
+}
+
+// last is like surplus, with the other replicas out of sync.
+func (c *reclaimCase) last(i int, size float64) {
+	c.surplus(i, size)
+	c.others(i, func(m *metapb.Member) { m.State = metapb.Member_OUT })
+}
+
+func (c *reclaimCase) others(i int, change func(*metapb.Member)) {
+	for _, m := range c.Fleet.View().Members(statetest.VolumeID(i)) {
+		if m.DiskId != c.disk {
+			change(m)
+		}
+	}
+}
+
+// stranded is like surplus for v6, whose only other in-sync replica is on a node that is down.
+func (c *reclaimCase) stranded(size float64) {
+	c.surplus(6, size)
+	c.others(6, func(m *metapb.Member) { m.RolledBack = m.DiskId != c.Reports[7].Disks[0].Id })
+	c.stop("n7")
+}
+
+func (c *reclaimCase) stop(node string) {
+	c.silent = node
+	c.elapse(time.Hour)
+}
+
+// clone makes v21 a clone of v4, and deletes it at some age with surplus or last.
+func (c *reclaimCase) clone(remove func(int, float64), age time.Duration) {
+	c.AddClone(4, 21, false)
+	remove(21, 3)
+	c.volume(4).CreatedAt, c.volume(21).CreatedAt = 0, c.now.Add(-age).UnixNano()
+}
+
+// snapshot makes v20 a snapshot of v4, with some changes.
+func (c *reclaimCase) snapshot(changes float64, ofBackup bool) {
+	c.AddClone(4, 20, true)
+	c.volume(20).Released = ofBackup
+	c.report(20, 10, changes, changes)
+}
+
+func (c *reclaimCase) stored() *metapb.Disk { return query.Disk(c.Fleet.View(), c.disk) }
+
+func (c *reclaimCase) stuck(volumes ...int) {
+	c.plan = &Plan{stuckOn: map[string][]block.VolumeID{}}
+	for _, i := range volumes {
+		c.plan.stuckOn[c.disk] = append(c.plan.stuckOn[c.disk], statetest.VolumeID(i))
+	}
+}
+
+func (c *reclaimCase) shortOf(used int64) {
+	c.plan = &Plan{Result: planner.Result{Shortages: map[string]int64{c.disk: used * percent}}}
+}
+
+func (c *reclaimCase) need(percents int64) space.Need {
+	return space.Need{Disks: map[string]int64{c.disk: percents * percent}}
+}
+
+// expectIn runs rounds for some time, and compares their commands.
+func (c *reclaimCase) expectIn(d time.Duration, want string) {
+	c.t.Helper()
+	for range d / ReclaimEvery {
+		c.elapse(ReclaimEvery)
+		if err := c.reclaimer.Round(c.t.Context(), c.term); !errors.Is(err, c.err) {
+			c.t.Fatalf("the round returned %v", err)
+		}
+	}
+	if got := strings.Join(c.commands, ", "); got != want {
+		c.t.Fatalf("the commands are %q, want %q", got, want)
+	}
+	c.commands = nil
+}
+
+type reclaimRows map[string]struct {
+	fill   float64
+	change func(*reclaimCase)
+	want   string
+}
+
+func (rows reclaimRows) run(t *testing.T, check func(c *reclaimCase, want string)) {
+	for name, row := range rows {
+		t.Run(name, func(t *testing.T) {
+			c := newReclaimCase(t)
+			c.fill(row.fill)
+			row.change(c)
+			check(c, row.want)
+		})
+	}
+}
+
+func inRounds(c *reclaimCase, want string) { c.expectIn(reportsSettle+ReclaimEvery, want) }
+
+func TestReclaimByTime(t *testing.T) {
+	after := func(c *reclaimCase, d time.Duration) { c.surplus(6, 1); c.elapse(d - ReclaimEvery) }
+	reclaimRows{
+		"just before the time": {50, func(c *reclaimCase) { after(c, retention-1) }, ""},
+		"at the time":          {50, func(c *reclaimCase) { after(c, retention) }, "expire v6"},
+		"a temporary clone":    {50, func(c *reclaimCase) { c.clone(c.last, 0); c.elapse(retention) }, "purge v21"},
+		"after a recovery":     {50, func(c *reclaimCase) { after(c, retention); c.volume(6).Deletion.PurgeAt = 0 }, ""},
+		"without a quorum":     {50, func(c *reclaimCase) { after(c, retention); c.err = block.ErrUnavailable }, ""},
+	}.run(t, func(c *reclaimCase, want string) { c.expectIn(ReclaimEvery, want) })
+}
+
+func TestReclaimAboveAMark(t *testing.T) {
+	type C = *reclaimCase
+	preallocating := func(c C) { // v4 lacks 2%
+		c.Commit(&metapb.Command{Kind: &metapb.Command_SetPolicy{SetPolicy: &metapb.SetPolicy{VolumeId: c.volume(4).Id, Changes: &metapb.Policy{Preallocate: new(true)}}}})
+		owned := float64(c.volume(4).Size)/percent - 2
+		c.report(4, owned, owned, owned)
+	}
+	loading := func(c C) { testkit.Check(c.t, c.Space.Reserve(c.Fleet.View(), c.volume(4), c.need(1))) }
+	reclaimRows{
+		"at the high-water mark":           {90, func(c C) { c.surplus(6, 10) }, ""},
+		"above it":                         {90.1, func(c C) { c.surplus(6, 10) }, "drop v6"},
+		"a replica that would not help":    {92, func(c C) { c.surplus(6, 1) }, ""},
+		"two that help together":           {92, func(c C) { c.surplus(6, 1); c.surplus(5, 1) }, "drop v5, drop v6"},
+		"one makes the other unnecessary":  {92, func(c C) { c.surplus(6, 2); c.surplus(5, 1) }, "drop v6"},
+		"a temporary clone goes first":     {92, func(c C) { c.surplus(5, 9); c.clone(c.last, 23*time.Hour) }, "purge v21"},
+		"a clone that lived for a day":     {92, func(c C) { c.clone(c.last, 24*time.Hour) }, ""},
+		"a clone of a deleted original":    {92, func(c C) { c.clone(c.last, 0); c.last(4, 1) }, ""},
+		"valuable data at the limit":       {98, func(c C) { c.last(6, 50); c.snapshot(10, true) }, ""},
+		"a backup's snapshot above it":     {99, func(c C) { c.last(6, 50); c.snapshot(2, true) }, "delete v20"},
+		"a user's snapshot":                {99, func(c C) { c.snapshot(9, false) }, ""},
+		"a backup's snapshot in use":       {99, func(c C) { c.snapshot(9, true); c.volume(20).Cuts = []string{"x"} }, ""},
+		"the shortest-lived last copy":     {99, func(c C) { c.last(6, 30); c.last(5, 2) }, "purge v5"},
+		"a last copy that would not help":  {99, func(c C) { c.last(6, 0.5) }, ""},
+		"a user's snapshot keeps the data": {99, func(c C) { c.snapshot(0, false); c.surplus(4, 10); c.report(4, 10, 10, 0) }, ""},
+		"a backup's snapshot goes along":   {92, func(c C) { c.snapshot(1, true); c.surplus(4, 1); c.report(4, 1, 1, 0) }, "drop v4"},
+		"the other replica is down":        {92, func(c C) { c.stranded(10) }, ""},
+		"a preallocation fits":             {88, func(c C) { c.last(6, 10); preallocating(c) }, ""},
+		"a preallocation does not fit":     {89, func(c C) { c.last(6, 10); preallocating(c) }, "purge v6"},
+		"it can only just finish":          {93, func(c C) { c.last(6, 4); preallocating(c) }, "purge v6"},
+		"a load has its margin":            {96, func(c C) { c.last(6, 10); loading(c) }, ""},
+		"a load lacks its margin":          {97, func(c C) { c.last(6, 10); loading(c) }, "purge v6"},
+		"a load has gone away":             {97, func(c C) { c.last(6, 10); loading(c); c.elapse(ReservedFor) }, ""},
+		"after a recovery":                 {99, func(c C) { c.surplus(6, 10); c.volume(6).Deletion.PurgeAt = 0 }, ""},
+		"without a quorum":                 {99, func(c C) { c.surplus(6, 10); c.err = block.ErrUnavailable }, ""},
+		"the node is down":                 {99, func(c C) { c.surplus(6, 10); c.stop("n6") }, ""},
+		"without a usage report":           {99, func(c C) { c.surplus(6, 10); c.term++ }, ""},
+	}.run(t, inRounds)
+}
+
+func TestReclaimForThePlanner(t *testing.T) {
+	type C = *reclaimCase
+	departs := func(c C, stage metapb.Departure_Stage) {
+		c.Fleet.View().Node("n6").Departure = &metapb.Departure{Stage: stage}
+	}
+	drained := func(c C, stuck ...int) { c.stored().Drained = true; c.stuck(stuck...) }
+	reclaimRows{
+		"a move needs room":                {80, func(c C) { c.last(6, 10); c.shortOf(70) }, "purge v6"},
+		"it needs more than there is":      {80, func(c C) { c.last(6, 10); c.shortOf(69) }, ""},
+		"the room is there by now":         {70, func(c C) { c.last(6, 10); c.shortOf(70) }, ""},
+		"a drain":                          {50, func(c C) { c.surplus(5, 1); c.last(6, 1); c.snapshot(1, true); drained(c) }, "drop v5"},
+		"a lost disk":                      {50, func(c C) { c.surplus(5, 1); c.last(6, 1); c.stored().Lost = true; c.stuck(6) }, "drop v5"},
+		"a node that stops":                {50, func(c C) { c.surplus(5, 1); departs(c, metapb.Departure_STOPPING) }, ""},
+		"a node that leaves":               {50, func(c C) { c.surplus(5, 1); departs(c, metapb.Departure_LEAVING) }, "drop v5"},
+		"a last copy blocks a drain":       {50, func(c C) { c.last(5, 1); c.last(6, 1); drained(c, 6) }, "purge v6"},
+		"a live volume blocks it too":      {50, func(c C) { c.last(6, 1); drained(c, 6, 4) }, ""},
+		"the drained node restarts":        {50, func(c C) { c.last(6, 1); drained(c, 6); c.stop("n6") }, ""},
+		"the drained node is lost":         {50, func(c C) { c.last(6, 1); drained(c, 6); c.stop("n6"); c.stored().Lost = true }, "purge v6"},
+		"another replica may return":       {50, func(c C) { c.stranded(1); drained(c, 6) }, "drop v6"},
+		"a backup's snapshot cannot leave": {50, func(c C) { c.snapshot(1, true); c.stored().Lost = true; c.stuck(20) }, "delete v20"},
+		"it need not leave":                {50, func(c C) { c.snapshot(1, true); c.stuck(20) }, ""},
+		"other data is still leaving":      {50, func(c C) { c.last(6, 1); drained(c, 6); c.plan.Active = []planner.Work{{From: c.disk}} }, ""},
+		"other data is queued":             {50, func(c C) { c.last(6, 1); drained(c, 6); c.plan.Queued = []planner.Work{{From: c.disk}} }, ""},
+		"a temporary clone has others":     {50, func(c C) { c.clone(c.surplus, 0); drained(c) }, "drop v21"},
+		"a temporary clone does not move":  {50, func(c C) { c.clone(c.last, 0); drained(c) }, "purge v21"},
+		"its lost disk may return":         {50, func(c C) { c.clone(c.last, 0); c.stored().Lost = true }, ""},
+	}.run(t, inRounds)
+}
+
+// The writer is v4.
+func TestReclaimForARefusedWrite(t *testing.T) {
+	type C = *reclaimCase
+	write := func(disk func(C) string) func(C, string) {
+		return func(c C, want string) {
+			for _, commands := range []string{want, ""} { // the disk needs time to free them
+				if retry, err := c.reclaimer.ForWrite(c.t.Context(), c.volume(4), disk(c)); err != nil || retry != (want != "") {
+					c.t.Errorf("retry %t, error %v", retry, err)
+				}
+				c.expectIn(0, commands)
+			}
+		}
+	}
+	reclaimRows{
+		"whatever the disk has reported":    {10, func(c C) { c.last(6, 5); c.last(5, 5) }, "purge v5"},
+		"a small last copy stays":           {100, func(c C) { c.last(6, 5); c.last(5, 1) }, "purge v6"},
+		"a small last copy is all there is": {100, func(c C) { c.last(5, 1) }, "purge v5"},
+		"a last copy that would not help":   {100, func(c C) { c.last(5, 0.0001) }, ""},
+		"a small replica goes first":        {100, func(c C) { c.last(5, 5); c.surplus(6, 1) }, "drop v6"},
+		"the writer's empty snapshot":       {100, func(c C) { c.last(5, 5); c.snapshot(0, true) }, "delete v20"},
+		"a replica spares that snapshot":    {100, func(c C) { c.surplus(5, 2); c.snapshot(0, true) }, "drop v5"},
+		"an unrelated empty replica":        {100, func(c C) { c.surplus(5, 0) }, ""},
+	}.run(t, write(func(c C) string { return c.disk }))
+
+	// allocate leaves room on some of the other nodes.
+	allocate := func(nodes int, change func(C)) func(C) {
+		return func(c C) {
+			for node := nodes; node < len(c.Reports); node++ {
+				for disk := range c.Reports[node].Disks {
+					c.fillDisk(node, disk, 100)
+				}
+			}
+			c.Reports[7].Contents[0].Used = map[string]int64{c.volume(6).Id: 0}
+			c.Reports[8].Contents[0].Used = map[string]int64{c.volume(6).Id: 0}
+			c.last(6, 5)
+			change(c)
+		}
+	}
+	confine := func(rack string) func(C) {
+		return func(c C) {
+			c.volume(4).Rack, c.volume(4).Policy = rack, &metapb.Policy{Replicas: 1, Access: metapb.Policy_SAME_RACK}
+		}
+	}
+	reclaimRows{
+		"enough nodes have room":  {0, allocate(3, func(C) {}), ""},
+		"one node is missing":     {0, allocate(2, func(C) {}), "purge v6"},
+		"too many are missing":    {0, allocate(0, func(C) {}), ""},
+		"one extent fits":         {0, allocate(2, func(c C) { c.fill(100 - float64(block.DefaultExtentSize)/percent) }), ""},
+		"the disk is down":        {0, allocate(2, func(c C) { c.stop("n6") }), ""},
+		"the disk is drained":     {0, allocate(2, func(c C) { c.stored().Drained = true }), ""},
+		"another type of disk":    {0, allocate(2, func(c C) { c.volume(4).Policy.DiskType = "nvme" }), ""},
+		"confined to this rack":   {0, allocate(3, confine("r6")), "purge v6"},
+		"confined to another one": {0, allocate(0, confine("r1")), ""},
+	}.run(t, write(func(C) string { return "" }))
+}
+
+func TestReclaimForAdmittedWork(t *testing.T) {
+	for need, want := range map[int64]string{16: "", 17: "drop v5", 20: "purge v6", 28: "drop v5, purge v6"} {
+		c := newReclaimCase(t)
+		c.fill(80)
+		c.surplus(5, 3)
+		c.last(6, 10)
+		if err := c.Space.Reserve(c.Fleet.View(), c.volume(4), c.need(30)); !errors.Is(err, block.ErrNoSpace) {
+			t.Errorf("a need beyond the reclaimable space: %v", err)
+		}
+		for _, commands := range []string{want, ""} { // a renewal, while the disk frees them
+			testkit.Check(t, c.Space.Reserve(c.Fleet.View(), c.volume(4), c.need(need)))
+			if freeing := testkit.Must(c.reclaimer.ForNeed(t.Context(), c.need(need))); freeing != (want != "") {
+				t.Errorf("a need of %d%% waits: %t", need, freeing)
+			}
+			c.expectIn(0, commands)
+		}
+		if err := c.Space.Reserve(c.Fleet.View(), c.volume(1), c.need(30-need)); !errors.Is(err, block.ErrNoSpace) {
+			t.Errorf("space that is reserved for another volume: %v", err)
+		}
+	}
+}
+
+func TestReclaimWaitsForReports(t *testing.T) {
+	c := newReclaimCase(t)
+	for i := 4; i <= 6; i++ {
+		c.last(i, 5)
+	}
+	c.fill(99)
+	c.expectIn(reportsSettle, "")
+	c.fill(50)
+	c.expectIn(ReclaimEvery, "")
+	c.fill(99)
+	c.expectIn(reportsSettle, "")
+	c.expectIn(ReclaimEvery, "purge v4")
+
+	c.expectIn(freeingLimit/2, "")
+	c.report(4, 2, 2, 2)
+	c.expectIn(freeingLimit, "")
+	c.expectIn(reportsSettle+ReclaimEvery, "purge v5") // the disk is stuck
+
+	c.expectIn(ReclaimEvery, "")
+	c.report(5, 0, 0, 0) // and a writer takes the space
+	c.expectIn(2*reportsSettle, "")
+	c.expectIn(ReclaimEvery, "purge v6")
+}
+
+func TestReclaimKeepsOneReplicaOfEquallyFullDisks(t *testing.T) {
+	c := newReclaimCase(t)
+	c.surplus(6, 2)
+	for node := 6; node <= 8; node++ {
+		c.fillDisk(node, 0, 91)
+	}
+	c.expectIn(2*freeingLimit, "drop v6, drop v6")
+}
+
+func TestReclaimLimitsTheDeletedVolumes(t *testing.T) {
+	c := newReclaimCase(t)
+	c.Fleet = statetest.NewFleet(t, 3, 1, c.now)
+	c.reclaimer.View = c.Fleet.View
+	for i := 1; i <= maxDeleted+1; i++ {
+		id := statetest.VolumeID(i).String()
+		for _, command := range []*metapb.Command{
+			{Kind: &metapb.Command_CreateVolume{CreateVolume: &metapb.CreateVolume{Id: id, Name: fmt.Sprint("v", i), Size: 1 << 20, Policy: c.volume(0).Policy}}},
+			{Kind: &metapb.Command_DeleteVolume{DeleteVolume: &metapb.DeleteVolume{Id: id, PurgeAt: c.now.Add(retention).UnixNano()}}},
+		} {
+			command.Time = int64(i)
+			c.Commit(command)
+		}
+	}
+	c.expectIn(ReclaimEvery, "expire v1")
+}

@@ -1,0 +1,120 @@
+package planner
+
+import (
+	"fmt"
+	"testing"
+
+	"github.com/gabion-storage/gabion/raft/internal/space"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+func (w *world) deleted(name, disks string, sizes ...int64) *testVolume {
+	v := w.volume(name, disks, sizes...)
+	v.Deletion = &metapb.Deletion{}
+	return v
+}
+
+// addAccount gives the planner the world's deleted volumes and reservations.
+func (w *world) addAccount(o *Observed) {
+	o.Retained = func(id block.VolumeID) bool { return w.volumes[position(id)].Deletion != nil }
+	o.Reclaimable = o.Retained
+	o.Balance = func(d *metapb.Disk) space.Balance {
+		b := space.Balance{Reserved: w.reserved[d.Id] * mib}
+		for _, v := range w.volumes {
+			if v.Deletion != nil {
+				used, _ := o.Usage(v.Id, d.Id)
+				b.Reclaimable += used
+			}
+		}
+		return b
+	}
+}
+
+// expectShortages compares the MiB that disks may keep, in a round that moves nothing.
+func (w *world) expectShortages(want string) {
+	w.t.Helper()
+	w.expectMoves("")
+	got := map[string]int64{}
+	for disk, used := range w.last.Shortages {
+		got[disk] = used / mib
+	}
+	if fmt.Sprint(got) != "map["+want+"]" {
+		w.t.Errorf("the shortages are %v, want %s", got, want)
+	}
+}
+
+func TestReclaimableSpace(t *testing.T) {
+	runScenarios(t, []scenario{
+		{"a rebuild asks for it", "a1 b1 c1", func(w *world) {
+			w.volume("v", "a1 b1", 60)
+			w.deleted("old", "c1", times(15, 64)...)
+			w.lose("a1")
+			w.expectShortages("c1:920")
+		}},
+		{"a rebuild prefers free space", "a1 b1 c1 d1", func(w *world) {
+			w.volume("v", "a1 b1", 60)
+			w.deleted("old", "c1", times(15, 64)...)
+			w.fillTo(850, "d1")
+			w.lose("a1")
+			w.expectMoves("v a1>d1 [0] REBUILD")
+		}},
+		{"a stop asks for it, and leaves deleted volumes behind", "a1 b1", func(w *world) {
+			w.volume("v", "a1", 60)
+			w.deleted("small", "a1", 1)
+			w.deleted("old", "b1", times(14, 62)...)
+			w.depart("a1", metapb.Departure_STOPPING)
+			w.expectShortages("b1:840")
+			w.paused = true
+			w.expectShortages("")
+		}},
+		{"a stop that cannot finish does not", "a1 b1", func(w *world) {
+			w.volume("v", "a1", 60, 60)
+			w.deleted("old", "b1", 64)
+			w.fillTo(880, "b1")
+			w.depart("a1", metapb.Departure_STOPPING)
+			w.expectShortages("")
+		}},
+		{"too little is not asked for", "a1 b1", func(w *world) {
+			w.volume("v", "a1", 60)
+			w.deleted("old", "b1", 10)
+			w.fillTo(950, "b1")
+			w.disks["a1"].Drained = true
+			w.expectShortages("")
+			w.expectBlocked("enough free space")
+		}},
+		{"it causes neither relief nor balance", "a1 b1", func(w *world) {
+			w.volume("v", "a1", 60)
+			w.deleted("old", "a1", times(14, 64)...)
+			w.expectShortages("")
+		}},
+		{"a deleted volume is not repaired until its undelete", "a1 b1 c1", func(w *world) {
+			old := w.deleted("old", "a1 b1", 10)
+			w.lose("a1")
+			w.expectShortages("")
+			old.Deletion = nil
+			w.expectMoves("old a1>c1 [0] REBUILD")
+		}},
+		{"only a last copy leaves a drained disk", "a1 b1", func(w *world) {
+			w.deleted("last", "a1", 10)
+			w.deleted("surplus", "a1 b1", 10)
+			w.disks["a1"].Drained = true
+			w.expectMoves("last a1>b1 [0] DRAIN")
+		}},
+		{"a last copy displaces nothing", "a1 b1", func(w *world) {
+			w.deleted("last", "a1", 60)
+			w.deleted("old", "b1", times(14, 60)...)
+			w.disks["a1"].Drained = true
+			w.expectShortages("")
+			w.expectBlocked("enough free space")
+		}},
+		{"only a drain takes reserved space", "a1 b1", func(w *world) {
+			w.volume("v", "a1", 60)
+			w.reserved = map[string]int64{"b1": 950}
+			w.depart("a1", metapb.Departure_STOPPING)
+			w.expectBlocked("enough free space")
+			w.disks["a1"].Drained = true
+			w.expectMoves("v a1>b1 [0] DRAIN")
+		}},
+	})
+}

@@ -1,0 +1,152 @@
+// Package space is the cluster's one account of disk space. It divides each disk into live,
+// reserved, reclaimable and free space, admits work that needs some, and chooses the data that
+// yields to it. It is pure. See DESIGN.md.
+package space
+
+import (
+	"cmp"
+
+	"github.com/gabion-storage/gabion/internal/base/fill"
+	"github.com/gabion-storage/gabion/raft/internal/query"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/raft/placement"
+)
+
+// Balance divides the capacity of a file system, in bytes.
+type Balance struct{ Capacity, Live, Reserved, Reclaimable int64 }
+
+// Room returns the bytes that fit below a mark once all reclaimable data has yielded. It may be
+// negative.
+func (b Balance) Room(mark float64) int64 { return fill.Bytes(b.Capacity, mark) - b.Live - b.Reserved }
+
+// Shown returns four parts that add up to the capacity. Reservations take free space first, and
+// then reclaimable space.
+func (b Balance) Shown() *metapb.Space {
+	reserved := min(b.Reserved, b.Capacity-b.Live)
+	rest := b.Capacity - b.Live - reserved
+	reclaimable := min(b.Reclaimable, rest)
+	return &metapb.Space{Live: b.Live, Reserved: reserved, Reclaimable: reclaimable, Free: rest - reclaimable}
+}
+
+// Pending is what only the leader's memory knows.
+type Pending struct {
+	Needs map[string]Need // of loads and reverts, by volume id
+	// Freeing has the disks that are deleting reclaimed data, by id, each with the bytes that it
+	// will still free.
+	Freeing map[string]int64
+}
+
+// Account is the leader's knowledge of space at one moment. It is immutable.
+type Account struct {
+	*Survey
+	topology placement.Cell
+	held     []reservation
+	freeing  map[fileSystem]int64
+}
+
+// New returns the account of a cluster whose disks have their latest reports in topology.
+func New(s *Survey, topology placement.Cell, p Pending) *Account {
+	a := &Account{Survey: s, topology: topology, freeing: map[fileSystem]int64{}}
+	for id, need := range p.Needs {
+		if vol := s.view.Volume(query.ID(id)); vol != nil {
+			a.held = append(a.held, reservation{vol, need, forCopy})
+		}
+	}
+	for id, bytes := range p.Freeing {
+		a.freeing[s.fileSystems[id]] += bytes
+	}
+	return a
+}
+
+// Disk returns a disk with its latest report, or nil.
+func (a *Account) Disk(id string) *metapb.Disk {
+	for _, d := range a.topology.Disks {
+		if d.GetId() == id {
+			return d
+		}
+	}
+	return nil
+}
+
+// Disks returns all disks with their latest reports.
+func (a *Account) Disks() []*metapb.Disk { return a.topology.Disks }
+
+// Of returns the balance of a disk's file system. d must have its latest report.
+func (a *Account) Of(d *metapb.Disk) Balance {
+	fs := a.fileSystems[d.GetId()]
+	b := Balance{Capacity: d.GetCapacity(), Reclaimable: min(a.reclaimable[fs]+a.freeing[fs], Used(d))}
+	b.Live = Used(d) - b.Reclaimable
+	for _, bytes := range a.reserved[fs] {
+		b.Reserved += bytes
+	}
+	for _, r := range a.held {
+		b.Reserved += a.on(d, r.Disks)
+	}
+	return b
+}
+
+// BesideMoves is like Of, without the reservations of moves. The planner counts those itself.
+func (a *Account) BesideMoves(d *metapb.Disk) Balance {
+	b := a.Of(d)
+	b.Reserved -= a.reserved[a.fileSystems[d.GetId()]][forMove]
+	return b
+}
+
+// Certain is like Of, without the reservations of which the disk may report a part as used.
+func (a *Account) Certain(d *metapb.Disk) Balance {
+	b := a.Of(d)
+	b.Reserved = a.reserved[a.fileSystems[d.GetId()]][forReplica]
+	return b
+}
+
+// Total returns the balance of all working disks. It includes reservations that have no disk yet.
+func (a *Account) Total() (sum Balance) {
+	for _, disks := range ByFileSystem(a.topology.Disks) {
+		b := a.Of(disks[0])
+		sum = Balance{sum.Capacity + b.Capacity, sum.Live + b.Live, sum.Reserved + b.Reserved, sum.Reclaimable + b.Reclaimable}
+	}
+	sum.Reserved += a.unplaced(nil, "").Total()
+	return sum
+}
+
+// ByFileSystem groups the working disks by the file system that they are on.
+func ByFileSystem(disks []*metapb.Disk) (groups [][]*metapb.Disk) {
+	index := map[fileSystem]int{}
+	for _, d := range disks {
+		if d.GetState() == metapb.Disk_FAILED {
+			continue
+		}
+		fs := fileSystemOf(d)
+		if _, seen := index[fs]; !seen {
+			index[fs], groups = len(groups), append(groups, nil)
+		}
+		groups[index[fs]] = append(groups[index[fs]], d)
+	}
+	return groups
+}
+
+// Freeing reports whether a disk's file system is deleting reclaimed data.
+func (a *Account) Freeing(d *metapb.Disk) bool {
+	_, freeing := a.freeing[a.fileSystems[d.GetId()]]
+	return freeing
+}
+
+// on adds up the bytes, by disk id, that are on a disk's file system.
+func (s *Survey) on(d *metapb.Disk, byDisk map[string]int64) (sum int64) {
+	for id, bytes := range byDisk {
+		if s.fileSystems[id] == s.fileSystems[d.GetId()] {
+			sum += bytes
+		}
+	}
+	return sum
+}
+
+// Used returns the bytes that a disk has reported as used: live and reclaimable ones.
+func Used(d *metapb.Disk) int64 { return d.GetCapacity() - d.GetAvailable() }
+
+// fileSystem identifies the space that some disks of a node share.
+type fileSystem struct{ node, id string }
+
+func fileSystemOf(d *metapb.Disk) fileSystem {
+	return fileSystem{d.GetNode(), cmp.Or(d.GetFileSystem(), d.GetId())}
+}

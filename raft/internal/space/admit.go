@@ -1,0 +1,144 @@
+package space
+
+import (
+	"fmt"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/gabion-storage/gabion/internal/base/fill"
+	"github.com/gabion-storage/gabion/internal/base/sumpage"
+	"github.com/gabion-storage/gabion/raft/internal/query"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/raft/placement"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// The levels below which new work must fit.
+const (
+	preallocationLevel = fill.HighWater - fill.Margin
+	copyLevel          = fill.Limit - fill.Margin
+)
+
+// Admit returns ErrNoSpace unless a clone, a revert or a load of a volume fits beside all live data
+// and all reservations. The account must not include the need yet.
+func (a *Account) Admit(vol *metapb.Volume, need Need) error {
+	if d, lacks := a.overfilled(need, copyLevel); d != nil {
+		return fmt.Errorf("%w: it needs %s on disk %s of node %s, which would fill that beyond %.0f%%: free %s there, or enlarge the disk",
+			block.ErrNoSpace, block.FormatSize(a.on(d, need.Disks)), d.GetPath(), d.GetNode(), 100*copyLevel, block.FormatSize(lacks))
+	}
+	if need.Unplaced <= 0 {
+		return nil
+	}
+	p, rack := vol.Wanted(), query.RequiredRack(vol)
+	rooms := a.rooms(p, copyLevel, func(d *metapb.Disk) int64 { return -a.on(d, need.Disks) }).WithStandIn(p, rack)
+	if fits := rooms.Capacity(a.unplaced(p, ""), rack, int(p.GetReplicas())).Available; need.Unplaced > fits {
+		return fmt.Errorf("%w: it needs %s with replicas %d, but only %s fit without filling the disks beyond %.0f%%: add disks, or free space",
+			block.ErrNoSpace, block.FormatSize(need.Unplaced), p.GetReplicas(), block.FormatSize(fits), 100*copyLevel)
+	}
+	return nil
+}
+
+// AdmitPreallocation returns ErrNoSpace unless the whole size of a new or changed volume fits.
+func (a *Account) AdmitPreallocation(vol *metapb.Volume) error {
+	p, rack, old := vol.Wanted(), query.RequiredRack(vol), a.view.Volume(query.ID(vol.GetId()))
+	var reserved Need
+	if old.Preallocated() {
+		reserved = a.Unreserved(old)
+	}
+	rooms := a.rooms(p, preallocationLevel, func(d *metapb.Disk) int64 { return a.owned(vol, d.GetId()) + a.on(d, reserved.Disks) })
+	if old != nil && vol.GetWantedSize() > old.GetWantedSize() {
+		rooms = rooms.WithStandIn(p, rack)
+	}
+	if fits := rooms.Capacity(a.unplaced(p, vol.GetId()), rack, int(p.GetReplicas())).Available; vol.GetWantedSize() > fits {
+		return fmt.Errorf("%w: %s cannot be preallocated with replicas %d: only %s fit without filling the disks beyond %.0f%%: "+
+			"add disks, free space, request a smaller size or turn preallocation off",
+			block.ErrNoSpace, block.FormatSize(vol.GetWantedSize()), p.GetReplicas(), block.FormatSize(fits), 100*preallocationLevel)
+	}
+	if old.Preallocated() {
+		return nil
+	}
+	if d, lacks := a.overfilled(a.Unreserved(vol), preallocationLevel); d != nil {
+		return fmt.Errorf("%w: volume %q cannot be preallocated without filling disk %s of node %s beyond %.0f%%: free %s there, or drain the disk",
+			block.ErrNoSpace, vol.GetName(), d.GetPath(), d.GetNode(), 100*preallocationLevel, block.FormatSize(lacks))
+	}
+	return nil
+}
+
+// Capacity returns the room for new preallocated volumes, in a rack unless that is empty.
+func (a *Account) Capacity(p *metapb.Policy, rack string) placement.Capacity {
+	return a.rooms(p, preallocationLevel, func(*metapb.Disk) int64 { return 0 }).Capacity(a.unplaced(p, ""), rack, int(p.GetReplicas()))
+}
+
+// overfilled returns a disk that lacks room for its part of a need, or nil.
+func (a *Account) overfilled(need Need, level float64) (disk *metapb.Disk, lacks int64) {
+	for _, d := range a.topology.Disks {
+		if need.Disks[d.GetId()] == 0 || d.GetLost() || d.GetState() == metapb.Disk_FAILED {
+			continue
+		}
+		if d.GetDrained() && level == preallocationLevel { // the work continues on the next disk
+			continue
+		}
+		if lacks = a.on(d, need.Disks) - a.room(d, level); lacks > 0 {
+			return d, lacks
+		}
+	}
+	return nil, 0
+}
+
+// room returns the bytes of data that fit on a disk with their checksums. It may be negative.
+func (a *Account) room(d *metapb.Disk, level float64) int64 {
+	extent, b := a.view.Geometry().ExtentSize, a.Of(d)
+	sums := sumpage.PerExtent(extent) * sumpage.Size
+	return int64(float64(b.Room(level)+b.Reserved)*float64(extent)/float64(extent+sums)) - b.Reserved
+}
+
+// rooms returns an input of the capacity formula in which a disk's capacity is its room below a
+// level, plus a correction, and nothing is overcommitted.
+func (a *Account) rooms(p *metapb.Policy, level float64, correction func(*metapb.Disk) int64) placement.Cell {
+	cell := placement.Cell{Nodes: a.topology.Nodes, Overcommit: 1}
+	for _, d := range a.topology.Disks {
+		if placement.OfType(d, p) && !placement.Leaves(d) {
+			room := proto.CloneOf(d)
+			room.Capacity = max(0, a.room(d, level)+correction(d))
+			cell.Disks = append(cell.Disks, room)
+		}
+	}
+	return cell
+}
+
+// ForPlacement returns some disks as the placement of a volume's new extent groups should see
+// them: with their reservations taken, and with the groups if the volume will fill those.
+func (a *Account) ForPlacement(cell placement.Cell, vol *metapb.Volume, runs []block.RunIndex) placement.Cell {
+	var batch int64
+	for _, run := range runs {
+		batch += runBytes(a.view, vol, run)
+	}
+	if !vol.Preallocated() {
+		batch = min(batch, a.loading(vol))
+	}
+	disks := make([]*metapb.Disk, len(cell.Disks))
+	for i, d := range cell.Disks {
+		b := a.BesideMoves(d)
+		// One extent stays, so that a write is never refused for space that is still free.
+		available := max(d.Available-b.Reserved-batch, min(d.Available, a.view.Geometry().ExtentSize))
+		if b.Room(fill.HighWater) >= batch { // it qualifies, but after the disks that need to reclaim nothing
+			available = max(available, b.Capacity-fill.Bytes(b.Capacity, fill.HighWater))
+		}
+		if disks[i] = d; available != d.Available {
+			disks[i] = proto.CloneOf(d)
+			disks[i].Available = available
+		}
+	}
+	cell.Disks = disks
+	return cell
+}
+
+// loading returns the bytes that a volume's load has reserved for new extent groups.
+func (a *Account) loading(vol *metapb.Volume) int64 {
+	for _, r := range a.held {
+		if r.volume.GetId() == vol.GetId() {
+			return r.Unplaced
+		}
+	}
+	return 0
+}

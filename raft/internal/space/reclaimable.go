@@ -1,0 +1,197 @@
+package space
+
+import (
+	"cmp"
+	"slices"
+	"time"
+
+	"github.com/gabion-storage/gabion/raft/internal/query"
+	"github.com/gabion-storage/gabion/raft/metadata"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// Kind says what users lose with an item. Lower kinds yield first.
+type Kind int
+
+const (
+	// TemporaryClone is a deleted clone that was short-lived. It is purged from all its disks.
+	TemporaryClone Kind = iota
+	// SurplusReplica is a replica of a deleted volume that has another usable one.
+	SurplusReplica
+	// BackupSnapshot only spares the next backup from reading the whole volume.
+	BackupSnapshot
+	// LastCopy is a replica without which a deleted volume cannot be undeleted. It is purged.
+	LastCopy
+)
+
+func (k Kind) String() string {
+	return [...]string{"temporary clone", "surplus replica", "backup snapshot", "last copy"}[k]
+}
+
+// Item is reclaimable data on one disk that yields as a whole.
+type Item struct {
+	Kind   Kind
+	Volume *metapb.Volume
+	Disk   string
+	Bytes  int64    // an estimate of what it frees there
+	Images []string // the ids of the volume, and of the snapshots that go with it
+}
+
+// shortLife is the age below which a deleted clone counts as temporary. A data mover that runs
+// every night deletes its clone within that time.
+const shortLife = 24 * time.Hour
+
+// Temporary reports whether a volume that is deleted at a time, in Unix nanoseconds, was only a
+// working copy: a short-lived clone whose original is still in service.
+func Temporary(v *metadata.View, vol *metapb.Volume, deletedAt int64) bool {
+	if vol.GetSource() == nil || deletedAt-vol.GetCreatedAt() >= int64(shortLife) {
+		return false
+	}
+	return slices.ContainsFunc(v.Relatives(query.ID(vol.GetId())), func(id block.VolumeID) bool {
+		other := v.Volume(id)
+		return !other.GetSnapshot() && other.GetDeletion() == nil && other.GetCreatedAt() < vol.GetCreatedAt()
+	})
+}
+
+// lifetime is 0 for a snapshot.
+func (it Item) lifetime() int64 {
+	return max(0, it.Volume.GetDeletion().GetDeletedAt()-it.Volume.GetCreatedAt())
+}
+
+// yieldsFirst orders items by kind, then by their volumes' lifetimes, and then from the largest.
+func yieldsFirst(a, b Item) int {
+	return cmp.Or(cmp.Compare(a.Kind, b.Kind), cmp.Compare(a.lifetime(), b.lifetime()), cmp.Compare(b.Bytes, a.Bytes),
+		cmp.Compare(a.Volume.GetId(), b.Volume.GetId()), cmp.Compare(a.Disk, b.Disk))
+}
+
+func (s *Survey) findItems() {
+	found := s.view.Select(metadata.Position{}, 0, func(vol *metapb.Volume) bool {
+		possible := vol.GetDeletion() != nil || vol.GetReleased() || scheduled(vol)
+		return possible && s.view.Reclaimable(query.ID(vol.GetId()))
+	})
+	f := finder{s, s.view.Level() >= metadata.LevelSpace, map[block.VolumeID]map[string]int64{}}
+	snapshots := map[string][]string{} // by the id of their deleted source
+	for _, vol := range found {
+		switch source := vol.GetSource().GetVolumeId(); {
+		case !vol.GetSnapshot():
+		case s.view.Reclaimable(query.ID(source)):
+			snapshots[source] = append(snapshots[source], vol.GetId())
+		case f.partial:
+			f.addSnapshot(vol)
+		}
+	}
+	for _, vol := range found {
+		if !vol.GetSnapshot() {
+			f.addDeleted(vol, append(snapshots[vol.GetId()], vol.GetId()))
+		}
+	}
+	for _, items := range s.items {
+		slices.SortFunc(items, yieldsFirst)
+	}
+}
+
+func scheduled(vol *metapb.Volume) bool {
+	return vol.GetSchedules().GetMadeBy() != metapb.ScheduleKind_SCHEDULE_KIND_UNSPECIFIED
+}
+
+// finder adds items to a survey.
+type finder struct {
+	*Survey
+	partial bool                                // the feature level can reclaim less than a whole deleted volume
+	live    map[block.VolumeID]map[string]int64 // the results of keptByLive, by family
+}
+
+func (f finder) add(it Item) {
+	fs := f.fileSystems[it.Disk]
+	f.items[fs] = append(f.items[fs], it)
+	f.reclaimable[fs] += it.Bytes
+	f.byVolume[it.Volume.GetId()] = append(f.byVolume[it.Volume.GetId()], it)
+}
+
+func (f finder) addSnapshot(vol *metapb.Volume) {
+	for _, m := range f.view.Copies(query.ID(vol.GetId())) {
+		disk := m.GetDiskId()
+		f.add(Item{BackupSnapshot, vol, disk, f.usage.Detail(vol.GetId(), disk).GetExclusive(), []string{vol.GetId()}})
+	}
+}
+
+func (f finder) addDeleted(vol *metapb.Volume, images []string) {
+	for _, id := range images {
+		f.retained[query.ID(id)] = f.partial
+	}
+	temporary := Temporary(f.view, vol, vol.GetDeletion().GetDeletedAt())
+	for disk, last := range f.needed(images, f.dependable) {
+		it := Item{Kind: SurplusReplica, Volume: vol, Disk: disk, Images: images}
+		switch {
+		case temporary:
+			it.Kind = TemporaryClone
+		case last || !f.partial:
+			it.Kind = LastCopy
+		}
+		var exclusive, charged int64
+		for _, id := range images {
+			exclusive, charged = exclusive+f.usage.Detail(id, disk).GetExclusive(), charged+f.usage.Charged(id, disk)
+		}
+		it.Bytes = max(exclusive, charged-f.keptByLive(query.ID(vol.GetId()))[disk])
+		f.add(it)
+	}
+}
+
+func (s *Survey) dependable(disk string) bool { return s.usable[disk] }
+
+// needed returns the disks of some volumes. A disk is true if one of its extent groups has no other
+// in-sync replica on a usable disk.
+func (s *Survey) needed(volumes []string, usable func(disk string) bool) map[string]bool {
+	needed := map[string]bool{}
+	for _, id := range volumes {
+		l, good := s.view.Layout(query.ID(id)), map[string]bool{}
+		for _, m := range l.Members {
+			good[m.GetDiskId()] = m.GetState() == metapb.Member_IN && !m.GetRolledBack() && usable(m.GetDiskId())
+		}
+		for _, set := range l.Sets {
+			for _, disk := range set.Disks {
+				needed[disk] = needed[disk] || !slices.ContainsFunc(set.Disks, func(other string) bool { return other != disk && good[other] })
+			}
+		}
+	}
+	return needed
+}
+
+// keptByLive returns, by disk, the most bytes of a deleted volume that its live relatives can keep:
+// those that they use without being charged for them.
+func (f finder) keptByLive(id block.VolumeID) map[string]int64 {
+	family := f.view.Family(id)
+	if f.live[family] == nil {
+		f.live[family] = map[string]int64{}
+		for _, relative := range slices.DeleteFunc(f.view.Relatives(id), f.view.Reclaimable) {
+			for _, m := range f.view.Copies(relative) {
+				image, disk := relative.String(), m.GetDiskId()
+				f.live[family][disk] += f.usage.Used(image, disk) - f.usage.Detail(image, disk).GetCharged()
+			}
+		}
+	}
+	return f.live[family]
+}
+
+// Items returns the reclaimable data on a disk, in the order in which it yields.
+func (s *Survey) Items(disk string) []Item {
+	return where(s.items[s.fileSystems[disk]], func(it Item) bool { return it.Disk == disk })
+}
+
+// FreedWith returns what all disks free when an item yields.
+func (s *Survey) FreedWith(it Item) []Item {
+	if it.Kind == SurplusReplica {
+		return []Item{it}
+	}
+	return s.byVolume[it.Volume.GetId()]
+}
+
+func where(items []Item, keep func(Item) bool) (kept []Item) {
+	for _, it := range items {
+		if keep(it) {
+			kept = append(kept, it)
+		}
+	}
+	return kept
+}

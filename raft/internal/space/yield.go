@@ -1,0 +1,185 @@
+package space
+
+import (
+	"slices"
+
+	"github.com/gabion-storage/gabion/internal/base/fill"
+	"github.com/gabion-storage/gabion/raft/internal/query"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/raft/placement"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// This file decides which items yield. DESIGN.md has the table.
+
+// WorthFreeing returns the fewest bytes that count as making room on a disk of some capacity.
+func WorthFreeing(capacity int64) int64 { return min(1<<20, capacity/100) }
+
+// Routine returns the items that a disk gives up without a request: because it leaves the cluster,
+// or because its data and its reservations exceed a mark.
+func (a *Account) Routine(d *metapb.Disk) []Item {
+	fs := a.fileSystems[d.GetId()]
+	if stage := a.view.Node(d.GetNode()).GetDeparture().GetStage(); placement.Leaves(d) || stage >= metapb.Departure_LEAVING {
+		cheap := a.spare(upTo(a.Items(d.GetId()), SurplusReplica), a.dependable)
+		if cheap = where(cheap, func(it Item) bool { return it.Kind == SurplusReplica || d.GetDrained() }); len(cheap) > 0 {
+			return cheap
+		}
+	}
+	expected := Used(d) + a.reserved[fs][forReplica]
+	for _, rule := range []struct {
+		applies bool
+		level   float64
+		most    Kind
+	}{
+		{true, fill.HighWater, SurplusReplica},
+		{a.preallocating[fs], fill.HighWater, LastCopy},
+		{a.preallocating[fs], fill.HighWater + fill.Margin, LastCopy},
+		{a.Of(d).Reserved > 0, copyLevel, LastCopy},
+		{true, fill.Limit, LastCopy},
+	} {
+		if excess := expected - fill.Bytes(d.GetCapacity(), rule.level); rule.applies && excess > 0 {
+			if items := choose(upTo(a.offered(d), rule.most), excess); len(items) > 0 {
+				return items
+			}
+		}
+	}
+	return nil
+}
+
+// Lower returns the items that bring a disk down to some used bytes, beside those that it is
+// freeing already. It returns none if they cannot.
+func (a *Account) Lower(d *metapb.Disk, used int64) []Item {
+	if fs := a.fileSystems[d.GetId()]; a.usable[d.GetId()] {
+		return choose(a.items[fs], Used(d)-a.freeing[fs]-used)
+	}
+	return nil
+}
+
+// Shortage returns the bytes that a disk must free before the work of an admitted need begins.
+func (a *Account) Shortage(d *metapb.Disk, need Need) int64 {
+	if need.Disks[d.GetId()] == 0 || !a.usable[d.GetId()] {
+		return 0
+	}
+	return max(0, Used(d)+a.on(d, need.Disks)-fill.Bytes(d.GetCapacity(), copyLevel))
+}
+
+// ForWrite returns the items that yield to a write which a disk has refused, whatever the disk has
+// reported since. The write needs at least some bytes.
+func (a *Account) ForWrite(d *metapb.Disk, writer *metapb.Volume, least int64) []Item {
+	all, worth := a.offered(d), max(least, WorthFreeing(d.GetCapacity()))
+	enough := max(worth, d.GetCapacity()-fill.Bytes(d.GetCapacity(), fill.Limit))
+	spare := upTo(all, BackupSnapshot)
+	// These free little, but the write needs no space for the old content once they are gone.
+	related := where(spare, func(it Item) bool {
+		return least == 0 && a.view.Family(query.ID(it.Volume.GetId())) == a.view.Family(query.ID(writer.GetId()))
+	})
+	for _, items := range [][]Item{choose(spare, enough), related, choose(spare, worth), choose(all, enough)} {
+		if len(items) > 0 {
+			return items
+		}
+	}
+	return choose(all, worth)
+}
+
+// ForAllocation returns the items that give one more node room for a new extent group of a volume.
+// It returns none unless enough nodes can get room. freeing means that a suitable disk is making some.
+func (a *Account) ForAllocation(writer *metapb.Volume) (items []Item, freeing bool) {
+	extent, rack := a.view.Geometry().ExtentSize, query.RequiredRack(writer)
+	withRoom, offers := map[string]bool{}, map[string][]Item{} // by node
+	for _, d := range a.topology.Disks {
+		switch node := d.GetNode(); {
+		case !a.usable[d.GetId()], placement.Leaves(d), !placement.OfType(d, writer.Wanted()), rack != "" && a.view.Node(node).GetRack() != rack:
+		case a.Freeing(d):
+			withRoom[node], freeing = true, true
+		case d.GetState() == metapb.Disk_ONLINE && d.GetAvailable() >= extent:
+			withRoom[node] = true
+		default:
+			offers[node] = cheaper(offers[node], a.ForWrite(d, writer, max(1, extent-d.GetAvailable())))
+		}
+	}
+	wanted, possible := int(writer.Wanted().GetReplicas()), len(withRoom)
+	for node, offer := range offers {
+		if len(offer) > 0 && !withRoom[node] {
+			items, possible = cheaper(items, offer), possible+1
+		}
+	}
+	if len(withRoom) >= wanted || possible < placement.MinReplicas(wanted) {
+		return nil, freeing
+	}
+	return items, freeing
+}
+
+// cheaper returns the choice whose most valuable item yields first. An empty one is no choice.
+func cheaper(a, b []Item) []Item {
+	if len(a) == 0 || len(b) > 0 && yieldsFirst(b[len(b)-1], a[len(a)-1]) < 0 {
+		return b
+	}
+	return a
+}
+
+// offered returns the items of a disk's file system, unless its figures cannot be trusted now.
+func (a *Account) offered(d *metapb.Disk) []Item {
+	if !a.usable[d.GetId()] || a.Freeing(d) {
+		return nil
+	}
+	return a.items[a.fileSystems[d.GetId()]]
+}
+
+func upTo(items []Item, most Kind) []Item {
+	return where(items, func(it Item) bool { return it.Kind <= most })
+}
+
+// choose returns the first items that free some bytes, without those that the others make
+// unnecessary. It returns none if all of them together free too little.
+func choose(items []Item, bytes int64) (chosen []Item) {
+	n := 0
+	for ; n < len(items) && bytes > 0; n++ {
+		bytes -= items[n].Bytes
+	}
+	if bytes > 0 {
+		return nil
+	}
+	for _, it := range slices.Backward(items[:n]) {
+		if bytes+it.Bytes <= 0 {
+			bytes += it.Bytes
+		} else {
+			chosen = append(chosen, it)
+		}
+	}
+	slices.Reverse(chosen)
+	return chosen
+}
+
+// Obstructing returns the items of the volumes that cannot leave a disk, unless a live one is among
+// them: then giving up the others would not empty it.
+func (a *Account) Obstructing(d *metapb.Disk, stuck []block.VolumeID) []Item {
+	ids := map[string]bool{}
+	for _, id := range stuck {
+		if ids[id.String()] = true; !a.view.Reclaimable(id) {
+			return nil
+		}
+	}
+	return a.Evacuate(where(a.Items(d.GetId()), func(it Item) bool {
+		stuck := slices.ContainsFunc(it.Images, func(id string) bool { return ids[id] })
+		return stuck && (d.GetDrained() || d.GetLost() && it.Kind == BackupSnapshot)
+	}))
+}
+
+// Evacuate changes items for a disk that leaves, and so need not free anything. A deleted volume then
+// survives even on a node that is down, unless that disk has failed or is lost.
+func (a *Account) Evacuate(items []Item) []Item {
+	return a.spare(items, func(disk string) bool {
+		d := query.Disk(a.view, disk)
+		return d.GetState() != metapb.Disk_FAILED && !d.GetLost()
+	})
+}
+
+// spare turns purges into the drop of one replica, where another remains on a disk that counts.
+func (a *Account) spare(items []Item, counts func(disk string) bool) []Item {
+	for i, it := range items {
+		if a.Retained(query.ID(it.Volume.GetId())) && !a.needed(it.Images, counts)[it.Disk] {
+			items[i].Kind = SurplusReplica
+		}
+	}
+	return items
+}

@@ -1,0 +1,104 @@
+package service
+
+import (
+	"context"
+	"fmt"
+
+	"github.com/gabion-storage/gabion/raft/internal/query"
+	"github.com/gabion-storage/gabion/raft/internal/space"
+	"github.com/gabion-storage/gabion/raft/metadata"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/raft/placement"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// This file admits the calls that need space; see raft/internal/space/DESIGN.md.
+
+// mayReserve reports whether a command may start a copy, or make a preallocated volume need more space.
+func mayReserve(v *metadata.View, c *metapb.Command) bool {
+	preallocated := func(id string) bool {
+		vol, _, _ := query.VolumeByID(v, id) // the state machine reports an unknown volume
+		return vol.Preallocated()
+	}
+	switch k := c.GetKind().(type) {
+	case *metapb.Command_CreateVolume:
+		create := k.CreateVolume
+		return !create.GetSnapshot() && (create.GetPolicy().GetPreallocate() || create.GetSource() != "")
+	case *metapb.Command_ResizeVolume:
+		return preallocated(k.ResizeVolume.GetId())
+	case *metapb.Command_SetPolicy:
+		return k.SetPolicy.GetChanges().GetPreallocate() || preallocated(k.SetPolicy.GetVolumeId())
+	}
+	return false
+}
+
+// checkSpace refuses a new or changed volume whose copy or preallocation does not fit.
+func (s *Service) checkSpace(v *metadata.View, vol *metapb.Volume) error {
+	old := v.Volume(query.ID(vol.GetId()))
+	if need := space.CloneNeed(v, &s.nodes.Usage, vol); old == nil && !need.None() {
+		if err := s.space.Current(v).Admit(vol, need); err != nil {
+			return err
+		}
+	}
+	more := !old.Preallocated() || vol.GetWantedSize() > old.GetWantedSize() || vol.Wanted().NeedsMoreThan(old.Wanted())
+	if !vol.Preallocated() || !more {
+		return nil
+	}
+	return s.space.Current(v).AdmitPreallocation(vol)
+}
+
+// reclaimForClone makes room for a clone that was just accepted. Its attempts fail until there is some.
+func (s *Service) reclaimForClone(ctx context.Context, clone *metapb.Volume) {
+	if need := space.CloneNeed(s.machine.View(), &s.nodes.Usage, clone); !need.None() {
+		_, err := s.reclaimer.ForNeed(ctx, need)
+		s.logRetry("cannot reclaim space for a clone; retrying", err)
+	}
+}
+
+// ReserveSpace implements the API.
+func (s *Service) ReserveSpace(ctx context.Context, in *metapb.ReserveSpaceRequest) (*metapb.ReserveSpaceResponse, error) {
+	v, vol, _, err := s.readVolumeByID(ctx, in.GetVolumeId())
+	if err != nil {
+		return nil, err
+	}
+	runs, sizes := in.GetRuns(), in.GetRunBytes()
+	if len(runs) != len(sizes) {
+		return nil, fmt.Errorf("%w: the request has %d extent groups and %d sizes", block.ErrInvalid, len(runs), len(sizes))
+	}
+	var need space.Need
+	for i, run := range runs {
+		if sizes[i] < 0 || sizes[i] > 2*v.Geometry().RunSize() { // its new content and its old one
+			return nil, fmt.Errorf("%w: extent group %d cannot take %d bytes", block.ErrInvalid, run, sizes[i])
+		}
+		need.AddRun(v, vol, block.RunIndex(run), sizes[i])
+	}
+	freeing, err := s.reserve(ctx, vol, need)
+	if err != nil {
+		return nil, err
+	}
+	return &metapb.ReserveSpaceResponse{Freeing: freeing}, nil
+}
+
+// reserve admits and holds the need of a load or a revert, and reclaims the data in its way. It
+// reports whether a disk has yet to free that.
+func (s *Service) reserve(ctx context.Context, vol *metapb.Volume, need space.Need) (freeing bool, err error) {
+	s.reserving.Lock()
+	err = s.space.Reserve(s.machine.View(), vol, need)
+	s.reserving.Unlock()
+	if err != nil {
+		return false, err
+	}
+	return s.reclaimer.ForNeed(ctx, need)
+}
+
+// limitToFreeSpace reduces the room for thin volumes to that for volumes of a policy.
+func (s *Service) limitToFreeSpace(v *metadata.View, thin placement.Capacity, p *metapb.Policy, rack string) placement.Capacity {
+	if !p.GetPreallocate() {
+		return thin
+	}
+	if p.GetAccess() != metapb.Policy_SAME_RACK {
+		rack = ""
+	}
+	free := s.space.Current(v).Capacity(p, rack).Available
+	return placement.Capacity{Available: min(thin.Available, free), MaximumVolumeSize: min(thin.MaximumVolumeSize, free)}
+}
