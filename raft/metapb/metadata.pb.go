@@ -4019,7 +4019,8 @@ func (x *VolumeMap) GetLacksRuns() bool {
 type Cut struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Volume        *Volume                `protobuf:"bytes,1,opt,name=volume,proto3" json:"volume,omitempty"`
-	Generation    uint64                 `protobuf:"varint,2,opt,name=generation,proto3" json:"generation,omitempty"` // of the last attempt; 0: there was none
+	Generation    uint64                 `protobuf:"varint,2,opt,name=generation,proto3" json:"generation,omitempty"`                     // of the last attempt; 0: there was none
+	MayMarkOut    bool                   `protobuf:"varint,3,opt,name=may_mark_out,json=mayMarkOut,proto3" json:"may_mark_out,omitempty"` // its FinishCut may name a full disk
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4066,6 +4067,13 @@ func (x *Cut) GetGeneration() uint64 {
 		return x.Generation
 	}
 	return 0
+}
+
+func (x *Cut) GetMayMarkOut() bool {
+	if x != nil {
+		return x.MayMarkOut
+	}
+	return false
 }
 
 type PlaceRunsRequest struct {
@@ -5143,12 +5151,14 @@ const file_metadata_proto_rawDesc = "" +
 	" \x01(\bR\tchecksums\x12\x16\n" +
 	"\x06stamps\x18\v \x01(\bR\x06stamps\x12\x1d\n" +
 	"\n" +
-	"lacks_runs\x18\f \x01(\bR\tlacksRuns\"P\n" +
+	"lacks_runs\x18\f \x01(\bR\tlacksRuns\"r\n" +
 	"\x03Cut\x12)\n" +
 	"\x06volume\x18\x01 \x01(\v2\x11.gabion.v1.VolumeR\x06volume\x12\x1e\n" +
 	"\n" +
 	"generation\x18\x02 \x01(\x04R\n" +
-	"generation\"c\n" +
+	"generation\x12 \n" +
+	"\fmay_mark_out\x18\x03 \x01(\bR\n" +
+	"mayMarkOut\"c\n" +
 	"\x10PlaceRunsRequest\x12\x1b\n" +
 	"\tvolume_id\x18\x01 \x01(\tR\bvolumeId\x12\x1e\n" +
 	"\n" +

@@ -3165,6 +3165,7 @@ func (x *TakeCut) GetAttempt() uint64 {
 type FinishCut struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	VolumeId      string                 `protobuf:"bytes,1,opt,name=volume_id,json=volumeId,proto3" json:"volume_id,omitempty"`
+	FullDiskId    string                 `protobuf:"bytes,2,opt,name=full_disk_id,json=fullDiskId,proto3" json:"full_disk_id,omitempty"` // had no room for a revert, and is marked out. Since level 12
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3202,6 +3203,13 @@ func (*FinishCut) Descriptor() ([]byte, []int) {
 func (x *FinishCut) GetVolumeId() string {
 	if x != nil {
 		return x.VolumeId
+	}
+	return ""
+}
+
+func (x *FinishCut) GetFullDiskId() string {
+	if x != nil {
+		return x.FullDiskId
 	}
 	return ""
 }
@@ -3630,9 +3638,11 @@ const file_objects_proto_rawDesc = "" +
 	"generation\x12\x10\n" +
 	"\x03age\x18\x03 \x01(\x03R\x03age\x12\x1c\n" +
 	"\tidentical\x18\x04 \x01(\bR\tidentical\x12\x18\n" +
-	"\aattempt\x18\x05 \x01(\x04R\aattempt\"(\n" +
+	"\aattempt\x18\x05 \x01(\x04R\aattempt\"J\n" +
 	"\tFinishCut\x12\x1b\n" +
-	"\tvolume_id\x18\x01 \x01(\tR\bvolumeId\"!\n" +
+	"\tvolume_id\x18\x01 \x01(\tR\bvolumeId\x12 \n" +
+	"\ffull_disk_id\x18\x02 \x01(\tR\n" +
+	"fullDiskId\"!\n" +
 	"\vConfirmSize\x12\x12\n" +
 	"\x04size\x18\x01 \x01(\x03R\x04size\"4\n" +
 	"\rConfirmDetach\x12#\n" +
