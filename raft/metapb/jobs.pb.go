@@ -41,6 +41,7 @@ type BackupJob struct {
 	//	*BackupJob_Restore_
 	//	*BackupJob_Scheduled_
 	//	*BackupJob_Fill_
+	//	*BackupJob_Check_
 	Kind          isBackupJob_Kind `protobuf_oneof:"kind"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -185,6 +186,15 @@ func (x *BackupJob) GetFill() *BackupJob_Fill {
 	return nil
 }
 
+func (x *BackupJob) GetCheck() *BackupJob_Check {
+	if x != nil {
+		if x, ok := x.Kind.(*BackupJob_Check_); ok {
+			return x.Check
+		}
+	}
+	return nil
+}
+
 type isBackupJob_Kind interface {
 	isBackupJob_Kind()
 }
@@ -225,6 +235,10 @@ type BackupJob_Fill_ struct {
 	Fill *BackupJob_Fill `protobuf:"bytes,12,opt,name=fill,proto3,oneof"`
 }
 
+type BackupJob_Check_ struct {
+	Check *BackupJob_Check `protobuf:"bytes,13,opt,name=check,proto3,oneof"`
+}
+
 func (*BackupJob_Locate_) isBackupJob_Kind() {}
 
 func (*BackupJob_List_) isBackupJob_Kind() {}
@@ -242,6 +256,8 @@ func (*BackupJob_Restore_) isBackupJob_Kind() {}
 func (*BackupJob_Scheduled_) isBackupJob_Kind() {}
 
 func (*BackupJob_Fill_) isBackupJob_Kind() {}
+
+func (*BackupJob_Check_) isBackupJob_Kind() {}
 
 // A message has one of the fields. A partial result precedes the job's error.
 type BackupJobUpdate struct {
@@ -810,6 +826,67 @@ func (x *BackupJob_Fill) GetBackupId() string {
 	return ""
 }
 
+// Fails unless a restore in place could finish. It changes nothing.
+type BackupJob_Check struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	VolumeId      string                 `protobuf:"bytes,1,opt,name=volume_id,json=volumeId,proto3" json:"volume_id,omitempty"`
+	BackupId      string                 `protobuf:"bytes,2,opt,name=backup_id,json=backupId,proto3" json:"backup_id,omitempty"`
+	Discard       bool                   `protobuf:"varint,3,opt,name=discard,proto3" json:"discard,omitempty"` // as in OverwriteVolumeRequest
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *BackupJob_Check) Reset() {
+	*x = BackupJob_Check{}
+	mi := &file_jobs_proto_msgTypes[11]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *BackupJob_Check) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*BackupJob_Check) ProtoMessage() {}
+
+func (x *BackupJob_Check) ProtoReflect() protoreflect.Message {
+	mi := &file_jobs_proto_msgTypes[11]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use BackupJob_Check.ProtoReflect.Descriptor instead.
+func (*BackupJob_Check) Descriptor() ([]byte, []int) {
+	return file_jobs_proto_rawDescGZIP(), []int{0, 9}
+}
+
+func (x *BackupJob_Check) GetVolumeId() string {
+	if x != nil {
+		return x.VolumeId
+	}
+	return ""
+}
+
+func (x *BackupJob_Check) GetBackupId() string {
+	if x != nil {
+		return x.BackupId
+	}
+	return ""
+}
+
+func (x *BackupJob_Check) GetDiscard() bool {
+	if x != nil {
+		return x.Discard
+	}
+	return false
+}
+
 // The first update of each server that runs the job.
 type BackupJobUpdate_Started struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -821,7 +898,7 @@ type BackupJobUpdate_Started struct {
 
 func (x *BackupJobUpdate_Started) Reset() {
 	*x = BackupJobUpdate_Started{}
-	mi := &file_jobs_proto_msgTypes[11]
+	mi := &file_jobs_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -833,7 +910,7 @@ func (x *BackupJobUpdate_Started) String() string {
 func (*BackupJobUpdate_Started) ProtoMessage() {}
 
 func (x *BackupJobUpdate_Started) ProtoReflect() protoreflect.Message {
-	mi := &file_jobs_proto_msgTypes[11]
+	mi := &file_jobs_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -876,7 +953,7 @@ type BackupJobUpdate_Progress struct {
 
 func (x *BackupJobUpdate_Progress) Reset() {
 	*x = BackupJobUpdate_Progress{}
-	mi := &file_jobs_proto_msgTypes[12]
+	mi := &file_jobs_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -888,7 +965,7 @@ func (x *BackupJobUpdate_Progress) String() string {
 func (*BackupJobUpdate_Progress) ProtoMessage() {}
 
 func (x *BackupJobUpdate_Progress) ProtoReflect() protoreflect.Message {
-	mi := &file_jobs_proto_msgTypes[12]
+	mi := &file_jobs_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -949,7 +1026,7 @@ type BackupJobUpdate_Freed struct {
 
 func (x *BackupJobUpdate_Freed) Reset() {
 	*x = BackupJobUpdate_Freed{}
-	mi := &file_jobs_proto_msgTypes[13]
+	mi := &file_jobs_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -961,7 +1038,7 @@ func (x *BackupJobUpdate_Freed) String() string {
 func (*BackupJobUpdate_Freed) ProtoMessage() {}
 
 func (x *BackupJobUpdate_Freed) ProtoReflect() protoreflect.Message {
-	mi := &file_jobs_proto_msgTypes[13]
+	mi := &file_jobs_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -996,7 +1073,8 @@ var File_jobs_proto protoreflect.FileDescriptor
 const file_jobs_proto_rawDesc = "" +
 	"\n" +
 	"\n" +
-	"jobs.proto\x12\tgabion.v1\x1a\robjects.proto\"\x95\t\n" +
+	"jobs.proto\x12\tgabion.v1\x1a\robjects.proto\"\xa6\n" +
+	"\n" +
 	"\tBackupJob\x12\x16\n" +
 	"\x06target\x18\x01 \x01(\tR\x06target\x12\x18\n" +
 	"\arelayed\x18\x02 \x01(\bR\arelayed\x12#\n" +
@@ -1010,7 +1088,8 @@ const file_jobs_proto_rawDesc = "" +
 	"\arestore\x18\n" +
 	" \x01(\v2\x1c.gabion.v1.BackupJob.RestoreH\x00R\arestore\x12>\n" +
 	"\tscheduled\x18\v \x01(\v2\x1e.gabion.v1.BackupJob.ScheduledH\x00R\tscheduled\x12/\n" +
-	"\x04fill\x18\f \x01(\v2\x19.gabion.v1.BackupJob.FillH\x00R\x04fill\x1a\b\n" +
+	"\x04fill\x18\f \x01(\v2\x19.gabion.v1.BackupJob.FillH\x00R\x04fill\x122\n" +
+	"\x05check\x18\r \x01(\v2\x1a.gabion.v1.BackupJob.CheckH\x00R\x05check\x1a\b\n" +
 	"\x06Locate\x1a\x1e\n" +
 	"\x04List\x12\x16\n" +
 	"\x06volume\x18\x01 \x01(\tR\x06volume\x1a\"\n" +
@@ -1037,7 +1116,11 @@ const file_jobs_proto_rawDesc = "" +
 	"\x05label\x18\x02 \x01(\tR\x05label\x1a@\n" +
 	"\x04Fill\x12\x1b\n" +
 	"\tvolume_id\x18\x01 \x01(\tR\bvolumeId\x12\x1b\n" +
-	"\tbackup_id\x18\x02 \x01(\tR\bbackupIdB\x06\n" +
+	"\tbackup_id\x18\x02 \x01(\tR\bbackupId\x1a[\n" +
+	"\x05Check\x12\x1b\n" +
+	"\tvolume_id\x18\x01 \x01(\tR\bvolumeId\x12\x1b\n" +
+	"\tbackup_id\x18\x02 \x01(\tR\bbackupId\x12\x18\n" +
+	"\adiscard\x18\x03 \x01(\bR\adiscardB\x06\n" +
 	"\x04kind\"\xca\x04\n" +
 	"\x0fBackupJobUpdate\x12<\n" +
 	"\astarted\x18\x01 \x01(\v2\".gabion.v1.BackupJobUpdate.StartedR\astarted\x12?\n" +
@@ -1073,7 +1156,7 @@ func file_jobs_proto_rawDescGZIP() []byte {
 	return file_jobs_proto_rawDescData
 }
 
-var file_jobs_proto_msgTypes = make([]protoimpl.MessageInfo, 14)
+var file_jobs_proto_msgTypes = make([]protoimpl.MessageInfo, 15)
 var file_jobs_proto_goTypes = []any{
 	(*BackupJob)(nil),                // 0: gabion.v1.BackupJob
 	(*BackupJobUpdate)(nil),          // 1: gabion.v1.BackupJobUpdate
@@ -1086,11 +1169,12 @@ var file_jobs_proto_goTypes = []any{
 	(*BackupJob_Restore)(nil),        // 8: gabion.v1.BackupJob.Restore
 	(*BackupJob_Scheduled)(nil),      // 9: gabion.v1.BackupJob.Scheduled
 	(*BackupJob_Fill)(nil),           // 10: gabion.v1.BackupJob.Fill
-	(*BackupJobUpdate_Started)(nil),  // 11: gabion.v1.BackupJobUpdate.Started
-	(*BackupJobUpdate_Progress)(nil), // 12: gabion.v1.BackupJobUpdate.Progress
-	(*BackupJobUpdate_Freed)(nil),    // 13: gabion.v1.BackupJobUpdate.Freed
-	(*Volume)(nil),                   // 14: gabion.v1.Volume
-	(*Policy)(nil),                   // 15: gabion.v1.Policy
+	(*BackupJob_Check)(nil),          // 11: gabion.v1.BackupJob.Check
+	(*BackupJobUpdate_Started)(nil),  // 12: gabion.v1.BackupJobUpdate.Started
+	(*BackupJobUpdate_Progress)(nil), // 13: gabion.v1.BackupJobUpdate.Progress
+	(*BackupJobUpdate_Freed)(nil),    // 14: gabion.v1.BackupJobUpdate.Freed
+	(*Volume)(nil),                   // 15: gabion.v1.Volume
+	(*Policy)(nil),                   // 16: gabion.v1.Policy
 }
 var file_jobs_proto_depIdxs = []int32{
 	2,  // 0: gabion.v1.BackupJob.locate:type_name -> gabion.v1.BackupJob.Locate
@@ -1102,16 +1186,17 @@ var file_jobs_proto_depIdxs = []int32{
 	8,  // 6: gabion.v1.BackupJob.restore:type_name -> gabion.v1.BackupJob.Restore
 	9,  // 7: gabion.v1.BackupJob.scheduled:type_name -> gabion.v1.BackupJob.Scheduled
 	10, // 8: gabion.v1.BackupJob.fill:type_name -> gabion.v1.BackupJob.Fill
-	11, // 9: gabion.v1.BackupJobUpdate.started:type_name -> gabion.v1.BackupJobUpdate.Started
-	12, // 10: gabion.v1.BackupJobUpdate.progress:type_name -> gabion.v1.BackupJobUpdate.Progress
-	13, // 11: gabion.v1.BackupJobUpdate.freed:type_name -> gabion.v1.BackupJobUpdate.Freed
-	14, // 12: gabion.v1.BackupJobUpdate.volume:type_name -> gabion.v1.Volume
-	15, // 13: gabion.v1.BackupJob.Restore.policy:type_name -> gabion.v1.Policy
-	14, // [14:14] is the sub-list for method output_type
-	14, // [14:14] is the sub-list for method input_type
-	14, // [14:14] is the sub-list for extension type_name
-	14, // [14:14] is the sub-list for extension extendee
-	0,  // [0:14] is the sub-list for field type_name
+	11, // 9: gabion.v1.BackupJob.check:type_name -> gabion.v1.BackupJob.Check
+	12, // 10: gabion.v1.BackupJobUpdate.started:type_name -> gabion.v1.BackupJobUpdate.Started
+	13, // 11: gabion.v1.BackupJobUpdate.progress:type_name -> gabion.v1.BackupJobUpdate.Progress
+	14, // 12: gabion.v1.BackupJobUpdate.freed:type_name -> gabion.v1.BackupJobUpdate.Freed
+	15, // 13: gabion.v1.BackupJobUpdate.volume:type_name -> gabion.v1.Volume
+	16, // 14: gabion.v1.BackupJob.Restore.policy:type_name -> gabion.v1.Policy
+	15, // [15:15] is the sub-list for method output_type
+	15, // [15:15] is the sub-list for method input_type
+	15, // [15:15] is the sub-list for extension type_name
+	15, // [15:15] is the sub-list for extension extendee
+	0,  // [0:15] is the sub-list for field type_name
 }
 
 func init() { file_jobs_proto_init() }
@@ -1130,6 +1215,7 @@ func file_jobs_proto_init() {
 		(*BackupJob_Restore_)(nil),
 		(*BackupJob_Scheduled_)(nil),
 		(*BackupJob_Fill_)(nil),
+		(*BackupJob_Check_)(nil),
 	}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
@@ -1137,7 +1223,7 @@ func file_jobs_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_jobs_proto_rawDesc), len(file_jobs_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   14,
+			NumMessages:   15,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

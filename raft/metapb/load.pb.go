@@ -238,6 +238,7 @@ type Overwrite struct {
 	EarlierLoad   *Load                  `protobuf:"bytes,4,opt,name=earlier_load,json=earlierLoad,proto3" json:"earlier_load,omitempty"` // while it runs
 	Loader        string                 `protobuf:"bytes,5,opt,name=loader,proto3" json:"loader,omitempty"`                              // afterwards: the last one, which may repeat its FINISH
 	Failure       string                 `protobuf:"bytes,6,opt,name=failure,proto3" json:"failure,omitempty"`                            // afterwards: why the volume did not get the backup's content
+	Discarded     bool                   `protobuf:"varint,7,opt,name=discarded,proto3" json:"discarded,omitempty"`                       // there is no snapshot, and snapshot_id only identifies the restore. Since level 12
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -312,6 +313,13 @@ func (x *Overwrite) GetFailure() string {
 		return x.Failure
 	}
 	return ""
+}
+
+func (x *Overwrite) GetDiscarded() bool {
+	if x != nil {
+		return x.Discarded
+	}
+	return false
 }
 
 // See raft/metadata/STANDBY.md. A request sets only the first three fields.
@@ -627,7 +635,7 @@ const file_load_proto_rawDesc = "" +
 	"\bfinished\x18\t \x01(\bR\bfinished\x12\x1c\n" +
 	"\tpermanent\x18\n" +
 	" \x01(\bR\tpermanent\x12,\n" +
-	"\astandby\x18\v \x01(\v2\x12.gabion.v1.StandbyR\astandby\"\xd1\x01\n" +
+	"\astandby\x18\v \x01(\v2\x12.gabion.v1.StandbyR\astandby\"\xef\x01\n" +
 	"\tOverwrite\x12\x1f\n" +
 	"\vsnapshot_id\x18\x01 \x01(\tR\n" +
 	"snapshotId\x12#\n" +
@@ -635,7 +643,8 @@ const file_load_proto_rawDesc = "" +
 	"\arunning\x18\x03 \x01(\bR\arunning\x122\n" +
 	"\fearlier_load\x18\x04 \x01(\v2\x0f.gabion.v1.LoadR\vearlierLoad\x12\x16\n" +
 	"\x06loader\x18\x05 \x01(\tR\x06loader\x12\x18\n" +
-	"\afailure\x18\x06 \x01(\tR\afailure\"\xe5\x01\n" +
+	"\afailure\x18\x06 \x01(\tR\afailure\x12\x1c\n" +
+	"\tdiscarded\x18\a \x01(\bR\tdiscarded\"\xe5\x01\n" +
 	"\aStandby\x12\x1b\n" +
 	"\tsource_id\x18\x01 \x01(\tR\bsourceId\x12\x1f\n" +
 	"\vsource_name\x18\x02 \x01(\tR\n" +

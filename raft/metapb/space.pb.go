@@ -23,6 +23,56 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
+// A check changes nothing. It asks whether a restore in place with these sizes could begin.
+type ReserveSpaceRequest_Check int32
+
+const (
+	ReserveSpaceRequest_CHECK_UNSPECIFIED ReserveSpaceRequest_Check = 0
+	ReserveSpaceRequest_KEEPING           ReserveSpaceRequest_Check = 1 // beside a snapshot of the old content
+	ReserveSpaceRequest_DISCARDING        ReserveSpaceRequest_Check = 2 // instead of the old content
+)
+
+// Enum value maps for ReserveSpaceRequest_Check.
+var (
+	ReserveSpaceRequest_Check_name = map[int32]string{
+		0: "CHECK_UNSPECIFIED",
+		1: "KEEPING",
+		2: "DISCARDING",
+	}
+	ReserveSpaceRequest_Check_value = map[string]int32{
+		"CHECK_UNSPECIFIED": 0,
+		"KEEPING":           1,
+		"DISCARDING":        2,
+	}
+)
+
+func (x ReserveSpaceRequest_Check) Enum() *ReserveSpaceRequest_Check {
+	p := new(ReserveSpaceRequest_Check)
+	*p = x
+	return p
+}
+
+func (x ReserveSpaceRequest_Check) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (ReserveSpaceRequest_Check) Descriptor() protoreflect.EnumDescriptor {
+	return file_space_proto_enumTypes[0].Descriptor()
+}
+
+func (ReserveSpaceRequest_Check) Type() protoreflect.EnumType {
+	return &file_space_proto_enumTypes[0]
+}
+
+func (x ReserveSpaceRequest_Check) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use ReserveSpaceRequest_Check.Descriptor instead.
+func (ReserveSpaceRequest_Check) EnumDescriptor() ([]byte, []int) {
+	return file_space_proto_rawDescGZIP(), []int{1, 0}
+}
+
 // The capacity of one or more disks by its use, in bytes. The four parts add up to the capacity.
 type Space struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -97,8 +147,11 @@ type ReserveSpaceRequest struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	VolumeId string                 `protobuf:"bytes,1,opt,name=volume_id,json=volumeId,proto3" json:"volume_id,omitempty"`
 	// Extent groups, and the bytes that each replica of them will still take.
-	Runs          []uint32 `protobuf:"varint,2,rep,packed,name=runs,proto3" json:"runs,omitempty"`
-	RunBytes      []int64  `protobuf:"varint,3,rep,packed,name=run_bytes,json=runBytes,proto3" json:"run_bytes,omitempty"`
+	Runs          []uint32                  `protobuf:"varint,2,rep,packed,name=runs,proto3" json:"runs,omitempty"`
+	RunBytes      []int64                   `protobuf:"varint,3,rep,packed,name=run_bytes,json=runBytes,proto3" json:"run_bytes,omitempty"`
+	FreeOnly      bool                      `protobuf:"varint,4,opt,name=free_only,json=freeOnly,proto3" json:"free_only,omitempty"` // the sizes are upper bounds, to which no reclaimable data may yield
+	Accepted      bool                      `protobuf:"varint,5,opt,name=accepted,proto3" json:"accepted,omitempty"`                 // the work was admitted earlier, and may use the margin
+	Check         ReserveSpaceRequest_Check `protobuf:"varint,6,opt,name=check,proto3,enum=gabion.v1.ReserveSpaceRequest_Check" json:"check,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -154,9 +207,34 @@ func (x *ReserveSpaceRequest) GetRunBytes() []int64 {
 	return nil
 }
 
+func (x *ReserveSpaceRequest) GetFreeOnly() bool {
+	if x != nil {
+		return x.FreeOnly
+	}
+	return false
+}
+
+func (x *ReserveSpaceRequest) GetAccepted() bool {
+	if x != nil {
+		return x.Accepted
+	}
+	return false
+}
+
+func (x *ReserveSpaceRequest) GetCheck() ReserveSpaceRequest_Check {
+	if x != nil {
+		return x.Check
+	}
+	return ReserveSpaceRequest_CHECK_UNSPECIFIED
+}
+
 type ReserveSpaceResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Freeing       bool                   `protobuf:"varint,1,opt,name=freeing,proto3" json:"freeing,omitempty"` // a disk is still freeing a part of the space: ask again before writing
+	state   protoimpl.MessageState `protogen:"open.v1"`
+	Freeing bool                   `protobuf:"varint,1,opt,name=freeing,proto3" json:"freeing,omitempty"`                // a disk is still freeing a part of the space: ask again before writing
+	RunSize int64                  `protobuf:"varint,2,opt,name=run_size,json=runSize,proto3" json:"run_size,omitempty"` // of an extent group
+	// The bytes that the fullest disk of the request's first extent group has reported as free below
+	// the limit. Absent: that group has no working disk yet.
+	Free          *int64 `protobuf:"varint,3,opt,name=free,proto3,oneof" json:"free,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -196,6 +274,20 @@ func (x *ReserveSpaceResponse) GetFreeing() bool {
 		return x.Freeing
 	}
 	return false
+}
+
+func (x *ReserveSpaceResponse) GetRunSize() int64 {
+	if x != nil {
+		return x.RunSize
+	}
+	return 0
+}
+
+func (x *ReserveSpaceResponse) GetFree() int64 {
+	if x != nil && x.Free != nil {
+		return *x.Free
+	}
+	return 0
 }
 
 // Gives up reclaimable data. Since level 12.
@@ -315,13 +407,24 @@ const file_space_proto_rawDesc = "" +
 	"\x04live\x18\x01 \x01(\x03R\x04live\x12\x1a\n" +
 	"\breserved\x18\x02 \x01(\x03R\breserved\x12 \n" +
 	"\vreclaimable\x18\x03 \x01(\x03R\vreclaimable\x12\x12\n" +
-	"\x04free\x18\x04 \x01(\x03R\x04free\"c\n" +
+	"\x04free\x18\x04 \x01(\x03R\x04free\"\x95\x02\n" +
 	"\x13ReserveSpaceRequest\x12\x1b\n" +
 	"\tvolume_id\x18\x01 \x01(\tR\bvolumeId\x12\x12\n" +
 	"\x04runs\x18\x02 \x03(\rR\x04runs\x12\x1b\n" +
-	"\trun_bytes\x18\x03 \x03(\x03R\brunBytes\"0\n" +
+	"\trun_bytes\x18\x03 \x03(\x03R\brunBytes\x12\x1b\n" +
+	"\tfree_only\x18\x04 \x01(\bR\bfreeOnly\x12\x1a\n" +
+	"\baccepted\x18\x05 \x01(\bR\baccepted\x12:\n" +
+	"\x05check\x18\x06 \x01(\x0e2$.gabion.v1.ReserveSpaceRequest.CheckR\x05check\";\n" +
+	"\x05Check\x12\x15\n" +
+	"\x11CHECK_UNSPECIFIED\x10\x00\x12\v\n" +
+	"\aKEEPING\x10\x01\x12\x0e\n" +
+	"\n" +
+	"DISCARDING\x10\x02\"m\n" +
 	"\x14ReserveSpaceResponse\x12\x18\n" +
-	"\afreeing\x18\x01 \x01(\bR\afreeing\"^\n" +
+	"\afreeing\x18\x01 \x01(\bR\afreeing\x12\x19\n" +
+	"\brun_size\x18\x02 \x01(\x03R\arunSize\x12\x17\n" +
+	"\x04free\x18\x03 \x01(\x03H\x00R\x04free\x88\x01\x01B\a\n" +
+	"\x05_free\"^\n" +
 	"\aReclaim\x12\x1b\n" +
 	"\tvolume_id\x18\x01 \x01(\tR\bvolumeId\x12\x1d\n" +
 	"\n" +
@@ -343,20 +446,23 @@ func file_space_proto_rawDescGZIP() []byte {
 	return file_space_proto_rawDescData
 }
 
+var file_space_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
 var file_space_proto_msgTypes = make([]protoimpl.MessageInfo, 5)
 var file_space_proto_goTypes = []any{
-	(*Space)(nil),                  // 0: gabion.v1.Space
-	(*ReserveSpaceRequest)(nil),    // 1: gabion.v1.ReserveSpaceRequest
-	(*ReserveSpaceResponse)(nil),   // 2: gabion.v1.ReserveSpaceResponse
-	(*Reclaim)(nil),                // 3: gabion.v1.Reclaim
-	(*ReleaseSnapshotRequest)(nil), // 4: gabion.v1.ReleaseSnapshotRequest
+	(ReserveSpaceRequest_Check)(0), // 0: gabion.v1.ReserveSpaceRequest.Check
+	(*Space)(nil),                  // 1: gabion.v1.Space
+	(*ReserveSpaceRequest)(nil),    // 2: gabion.v1.ReserveSpaceRequest
+	(*ReserveSpaceResponse)(nil),   // 3: gabion.v1.ReserveSpaceResponse
+	(*Reclaim)(nil),                // 4: gabion.v1.Reclaim
+	(*ReleaseSnapshotRequest)(nil), // 5: gabion.v1.ReleaseSnapshotRequest
 }
 var file_space_proto_depIdxs = []int32{
-	0, // [0:0] is the sub-list for method output_type
-	0, // [0:0] is the sub-list for method input_type
-	0, // [0:0] is the sub-list for extension type_name
-	0, // [0:0] is the sub-list for extension extendee
-	0, // [0:0] is the sub-list for field type_name
+	0, // 0: gabion.v1.ReserveSpaceRequest.check:type_name -> gabion.v1.ReserveSpaceRequest.Check
+	1, // [1:1] is the sub-list for method output_type
+	1, // [1:1] is the sub-list for method input_type
+	1, // [1:1] is the sub-list for extension type_name
+	1, // [1:1] is the sub-list for extension extendee
+	0, // [0:1] is the sub-list for field type_name
 }
 
 func init() { file_space_proto_init() }
@@ -364,18 +470,20 @@ func file_space_proto_init() {
 	if File_space_proto != nil {
 		return
 	}
+	file_space_proto_msgTypes[2].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_space_proto_rawDesc), len(file_space_proto_rawDesc)),
-			NumEnums:      0,
+			NumEnums:      1,
 			NumMessages:   5,
 			NumExtensions: 0,
 			NumServices:   0,
 		},
 		GoTypes:           file_space_proto_goTypes,
 		DependencyIndexes: file_space_proto_depIdxs,
+		EnumInfos:         file_space_proto_enumTypes,
 		MessageInfos:      file_space_proto_msgTypes,
 	}.Build()
 	File_space_proto = out.File
