@@ -380,12 +380,15 @@ func (x *ScheduleTiming) GetDeadlineAt() int64 {
 }
 
 type ScheduledJob struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"` // of its snapshot
-	SnapshotId    string                 `protobuf:"bytes,2,opt,name=snapshot_id,json=snapshotId,proto3" json:"snapshot_id,omitempty"`
-	StartedAt     int64                  `protobuf:"varint,3,opt,name=started_at,json=startedAt,proto3" json:"started_at,omitempty"`
-	FinishedAt    int64                  `protobuf:"varint,4,opt,name=finished_at,json=finishedAt,proto3" json:"finished_at,omitempty"`
-	BackupId      string                 `protobuf:"bytes,5,opt,name=backup_id,json=backupId,proto3" json:"backup_id,omitempty"` // of a finished backup, in its target
+	state      protoimpl.MessageState `protogen:"open.v1"`
+	Name       string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"` // of its snapshot
+	SnapshotId string                 `protobuf:"bytes,2,opt,name=snapshot_id,json=snapshotId,proto3" json:"snapshot_id,omitempty"`
+	StartedAt  int64                  `protobuf:"varint,3,opt,name=started_at,json=startedAt,proto3" json:"started_at,omitempty"`
+	FinishedAt int64                  `protobuf:"varint,4,opt,name=finished_at,json=finishedAt,proto3" json:"finished_at,omitempty"`
+	BackupId   string                 `protobuf:"bytes,5,opt,name=backup_id,json=backupId,proto3" json:"backup_id,omitempty"` // of a finished backup, in its target
+	// Of the group that its snapshot was in, once a member has been reclaimed. Since level 12.
+	GroupId       string   `protobuf:"bytes,6,opt,name=group_id,json=groupId,proto3" json:"group_id,omitempty"`
+	GroupOmitted  []string `protobuf:"bytes,7,rep,name=group_omitted,json=groupOmitted,proto3" json:"group_omitted,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -453,6 +456,20 @@ func (x *ScheduledJob) GetBackupId() string {
 		return x.BackupId
 	}
 	return ""
+}
+
+func (x *ScheduledJob) GetGroupId() string {
+	if x != nil {
+		return x.GroupId
+	}
+	return ""
+}
+
+func (x *ScheduledJob) GetGroupOmitted() []string {
+	if x != nil {
+		return x.GroupOmitted
+	}
+	return nil
 }
 
 type ScheduleFailure struct {
@@ -1070,7 +1087,7 @@ const file_schedule_proto_rawDesc = "" +
 	"\bschedule\x18\x01 \x01(\tR\bschedule\x12\x15\n" +
 	"\x06due_at\x18\x02 \x01(\x03R\x05dueAt\x12\x1f\n" +
 	"\vdeadline_at\x18\x03 \x01(\x03R\n" +
-	"deadlineAt\"\xa0\x01\n" +
+	"deadlineAt\"\xe0\x01\n" +
 	"\fScheduledJob\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1f\n" +
 	"\vsnapshot_id\x18\x02 \x01(\tR\n" +
@@ -1079,7 +1096,9 @@ const file_schedule_proto_rawDesc = "" +
 	"started_at\x18\x03 \x01(\x03R\tstartedAt\x12\x1f\n" +
 	"\vfinished_at\x18\x04 \x01(\x03R\n" +
 	"finishedAt\x12\x1b\n" +
-	"\tbackup_id\x18\x05 \x01(\tR\bbackupId\"W\n" +
+	"\tbackup_id\x18\x05 \x01(\tR\bbackupId\x12\x19\n" +
+	"\bgroup_id\x18\x06 \x01(\tR\agroupId\x12#\n" +
+	"\rgroup_omitted\x18\a \x03(\tR\fgroupOmitted\"W\n" +
 	"\x0fScheduleFailure\x12\x0e\n" +
 	"\x02at\x18\x01 \x01(\x03R\x02at\x12\x18\n" +
 	"\amessage\x18\x02 \x01(\tR\amessage\x12\x1a\n" +
