@@ -7,6 +7,7 @@ import (
 	"slices"
 	"sync"
 
+	fillmark "github.com/gabion-storage/gabion/internal/base/fill"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image/internal/chain"
 	"github.com/gabion-storage/gabion/server/vfs"
@@ -102,7 +103,7 @@ func (a *assembly) share(from *Image, list []chain.Piece) (shared chain.Ranges, 
 	if !d.reflink {
 		return nil, nil
 	}
-	ample := sync.OnceValue(func() bool { return d.space.leaves(a.blocks.Range().Len(), spareFraction) })
+	ample := sync.OnceValue(func() bool { return d.space.fitsBelow(a.blocks.Range().Len(), fillmark.LowWater) })
 	for _, s := range chain.Stretches(list) {
 		if s.Len() < min(chain.MinShared, a.blocks.Range().Len()) && ample() {
 			continue
@@ -137,7 +138,7 @@ func (a *assembly) write(set chain.Ranges) error {
 	if len(data) == 0 {
 		return nil
 	}
-	if !d.space.takeLeaving(sizeOf(data), relocationSpare) {
+	if !d.space.takeBelow(sizeOf(data), fillmark.Limit) {
 		return fmt.Errorf("%w: the clone needs a copy of blocks that the file system cannot share", block.ErrNoSpace)
 	}
 	defer d.space.give(sizeOf(data), true)
@@ -148,15 +149,6 @@ func (a *assembly) write(set chain.Ranges) error {
 	}
 	vfs.StartWriteBack(a.clone.img, a.blocks.Off, int64(len(a.blocks.Data)))
 	return nil
-}
-
-// leaves reports whether a part of the disk stays free after a write of n bytes.
-func (s *space) leaves(n int64, fraction float64) bool {
-	fits := s.takeLeaving(n, fraction)
-	if fits {
-		s.give(n, false)
-	}
-	return fits
 }
 
 func sizeOf(set chain.Ranges) (size int64) {

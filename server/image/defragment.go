@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 
+	fillmark "github.com/gabion-storage/gabion/internal/base/fill"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
@@ -83,7 +84,7 @@ func (d *Disk) makeContiguous(id block.VolumeID, r stretch) (moved int64, err er
 // allocate finds the new blocks, so that a move without gain transfers no data.
 func (m *stretchMove) allocate(r stretch) error {
 	space := &m.image.disk.space
-	if !space.takeLeaving(r.length(), relocationSpare) {
+	if !space.takeBelow(r.length(), fillmark.Limit) {
 		return errNoRoomToMove
 	}
 	defer space.give(r.length(), true)

@@ -313,13 +313,23 @@ func TestDefragmentingBacksOff(t *testing.T) {
 	}
 }
 
+func TestDefragmentingWorksOnANearlyFullDisk(t *testing.T) {
+	t.Parallel()
+	l := newAgedLab(t, Direct, 4*pieceSize)
+	stuffing, u := l.file("stuffing"), testkit.Must(l.disk.Usage())
+	defer stuffing.Close()
+	testkit.Check(t, stuffing.ZeroRange(0, u.Available-u.Capacity/25))
+	l.round(nil)
+	l.expect(4 * fewFragments)
+}
+
 func TestDefragmentingNeedsContiguousFreeSpace(t *testing.T) {
 	t.Parallel()
 	l := newAgedLab(t, Direct, pieceSize)
 	stuffing := l.file("stuffing")
 	defer stuffing.Close()
 	u, err := l.disk.Usage()
-	testkit.Check(t, errors.Join(err, stuffing.ZeroRange(0, u.Available-u.Capacity/25)))
+	testkit.Check(t, errors.Join(err, stuffing.ZeroRange(0, u.Available-u.Capacity/100)))
 	if calls := l.round(nil); calls["zero"]+calls["read"] > 0 || !strings.Contains(l.log.String(), "free space") {
 		t.Errorf("the calls are %v, and the log is %q", calls, &l.log)
 	}

@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 
+	fillmark "github.com/gabion-storage/gabion/internal/base/fill"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image/internal/chain"
 	"github.com/gabion-storage/gabion/server/vfs"
@@ -14,9 +15,8 @@ import (
 // PreallocateKey has the value "true" in the Description.Policy of a preallocated volume.
 const PreallocateKey = "preallocate"
 
-// unsharingSpare is the part of a disk that unsharing leaves free. A clone must not push the disk
-// over the high-water mark, beyond which the space belongs to writes and their saves.
-const unsharingSpare = 0.12
+// preallocationMark is above the high-water mark, so that the planner makes room if it can.
+const preallocationMark = fillmark.HighWater + fillmark.Margin
 
 // Preallocate takes one short step towards giving a volume's image all its blocks, and reports
 // whether it found work. The description replaces an older one that lacks the policy. placed lists
@@ -29,8 +29,8 @@ func (d *Disk) Preallocate(desc Description, takeSpace bool, placed func() []blo
 		h.backlog.place(desc.Version, d.identity.Geometry, placed())
 	}
 	h.backlog.takeSpace = takeSpace
-	hasRoom := func(spare float64) bool {
-		return takeSpace && d.space.leaves(max(d.identity.Geometry.ExtentSize, pieceSize), spare)
+	hasRoom := func(mark float64) bool {
+		return takeSpace && d.space.fitsBelow(max(d.identity.Geometry.ExtentSize, pieceSize), mark)
 	}
 	if !h.backlog.due(&h.reflinks, hasRoom) {
 		return false, nil
@@ -170,7 +170,7 @@ func (i *Image) measureExtent(e block.ExtentIndex, extent chain.Range) (spaceMap
 
 // usingSpace calls use, which takes n bytes of the disk, if the step may take that much.
 func (i *Image) usingSpace(n int64, use func() error) error {
-	if n > 0 && (!i.backlog.takeSpace || !i.disk.space.takeLeaving(n, relocationSpare)) {
+	if n > 0 && (!i.backlog.takeSpace || !i.disk.space.takeBelow(n, preallocationMark)) {
 		return fmt.Errorf("disk %s: %w", i.disk.name, block.ErrNoSpace)
 	}
 	defer i.disk.space.give(n, true)
@@ -185,7 +185,7 @@ func (i *Image) writeNextPiece(e block.ExtentIndex, extent chain.Range, off int6
 		return err
 	}
 	m, err := i.mapSpace(chain.Range{Off: off, End: up(end)})
-	if err == nil && len(m.shared) > 0 && !i.disk.space.leaves(sizeOf(m.shared), unsharingSpare) {
+	if err == nil && len(m.shared) > 0 && !i.disk.space.fitsBelow(sizeOf(m.shared), fillmark.LowWater) {
 		i.backlog.postponeUnsharing(extent)
 		return nil
 	}

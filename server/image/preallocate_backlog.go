@@ -4,6 +4,7 @@ import (
 	"sync"
 	"sync/atomic"
 
+	fillmark "github.com/gabion-storage/gabion/internal/base/fill"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image/internal/chain"
 )
@@ -54,9 +55,9 @@ func (b *backlog) place(version block.Version, g block.Geometry, runs []block.Ru
 }
 
 // due reports whether there is work. It calls hasRoom only if some is postponed.
-func (b *backlog) due(reflinks *atomic.Uint64, hasRoom func(spare float64) bool) bool {
-	b.resume(&b.postponed, func() bool { return hasRoom(relocationSpare) })
-	b.resume(&b.shared, func() bool { return hasRoom(unsharingSpare) })
+func (b *backlog) due(reflinks *atomic.Uint64, hasRoom func(mark float64) bool) bool {
+	b.resume(&b.postponed, func() bool { return hasRoom(preallocationMark) })
+	b.resume(&b.shared, func() bool { return hasRoom(fillmark.LowWater) })
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	now := reflinks.Load()
@@ -138,7 +139,7 @@ func (b *backlog) postpone(r chain.Range) {
 	b.unwritten, b.postponed = b.unwritten.Without(chain.Ranges{r}), b.postponed.Union(chain.Ranges{r})
 }
 
-// postponeUnsharing is postpone for work that needs unsharingSpare.
+// postponeUnsharing is postpone for an optional copy.
 func (b *backlog) postponeUnsharing(r chain.Range) {
 	b.mu.Lock()
 	defer b.mu.Unlock()

@@ -5,12 +5,10 @@ import (
 	"fmt"
 	"time"
 
+	fillmark "github.com/gabion-storage/gabion/internal/base/fill"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
-
-// relocationSpare is the part of a disk that relocations leave free for the writes of clients.
-const relocationSpare = 0.05
 
 var errNoRoomToRelocate = fmt.Errorf("%w: the file system refuses to share blocks, as XFS with rmapbt=1 does in a full "+
 	"allocation group, and the disk is too full to copy them; delete snapshots or add a disk", block.ErrNoSpace)
@@ -85,7 +83,7 @@ func reflinkFragments(dst, src vfs.File, off, end int64) (refused []vfs.Fragment
 // copyFragment copies zeros too, so that the source keeps its space when it adopts the copy.
 func (d *Disk) copyFragment(dst, src vfs.File, f vfs.Fragment) error {
 	length := f.End - f.Offset
-	if !d.space.takeLeaving(length, relocationSpare) {
+	if !d.space.takeBelow(length, fillmark.Limit) {
 		return errNoRoomToRelocate
 	}
 	defer d.space.give(length, true)

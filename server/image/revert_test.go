@@ -180,7 +180,7 @@ func TestRevertWithoutRoomForNewerSnapshots(t *testing.T) {
 			k.hasFree(0.15)
 		} else {
 			want(t, err, block.ErrNoSpace)
-			k.hasFree(0.04)
+			k.hasFree(0.01)
 			k.mem.SetCapacity(4 * kinRun)
 			writes := k.count("write", imageFile)
 			if k.revert(volB); writes.Load() >= block.ExtentsPerRun {

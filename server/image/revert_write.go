@@ -8,6 +8,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
+	fillmark "github.com/gabion-storage/gabion/internal/base/fill"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image/internal/chain"
 	"github.com/gabion-storage/gabion/server/vfs"
@@ -172,11 +173,11 @@ func (b base) equal(wanted chain.Blocks) (equal chain.Ranges, err error) {
 
 // checkRoom returns ErrNoSpace if writing a set of the pieces takes space that other volumes need.
 func (r *revert) checkRoom(list []chain.Piece, set chain.Ranges) error {
-	d, spare := r.base.disk, relocationSpare
+	d, mark := r.base.disk, fillmark.Limit
 	if d.reflink { // a clone needs no copies, so these are optional
-		spare = spareFraction
+		mark = fillmark.LowWater
 	}
-	if len(set) == 0 || d.space.leaves(sizeOf(set), spare) {
+	if len(set) == 0 || d.space.fitsBelow(sizeOf(set), mark) {
 		return nil
 	}
 	needed, hidden, err := r.reverts.chain.RestoreCost(list, set)
@@ -189,14 +190,14 @@ func (r *revert) checkRoom(list []chain.Piece, set chain.Ranges) error {
 			growth += part.Len()
 		}
 	}
-	if growth == 0 || d.space.leaves(growth, spare) {
+	if growth == 0 || d.space.fitsBelow(growth, mark) {
 		return nil
 	}
 	// The commit frees the records of earlier batches.
-	if err := r.reverts.chain.Commit(r.base.asBase()); err != nil || d.space.leaves(growth, spare) {
+	if err := r.reverts.chain.Commit(r.base.asBase()); err != nil || d.space.fitsBelow(growth, mark) {
 		return err
 	}
-	return fmt.Errorf("%w: the revert would leave less than %.0f%% of disk %s free", block.ErrNoSpace, 100*spare, d.name)
+	return fmt.Errorf("%w: the revert would fill disk %s beyond %.0f%%", block.ErrNoSpace, d.name, 100*mark)
 }
 
 // writeDescribed is a Write of blocks that keep their conditions. A checkpoint must follow.

@@ -6,6 +6,7 @@ import (
 	"sync/atomic"
 
 	"github.com/gabion-storage/gabion/internal/base/faultpoint"
+	fillmark "github.com/gabion-storage/gabion/internal/base/fill"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
@@ -15,9 +16,6 @@ const (
 	nearlyFull = 1 << 30
 	// trustSpent is the number of bytes written after which the estimate is refreshed.
 	trustSpent = 64 << 20
-	// spareFraction is the part of a disk that optional copies leave free. It keeps them well below
-	// the planner's high-water mark.
-	spareFraction = 0.2
 )
 
 // space is a conservative estimate of a disk's free space. A credit costs two atomic operations
@@ -60,19 +58,25 @@ func (s *space) tryTake(n int64) bool {
 	return false
 }
 
-// takeSpare acquires a credit of n bytes for an optional copy, if the disk has ample room. If it
-// returns false, no credit is held.
-func (s *space) takeSpare(n int64) bool { return s.takeLeaving(n, spareFraction) }
-
-// takeLeaving is takeSpare for a copy that must leave the given part of the disk free.
-func (s *space) takeLeaving(n int64, fraction float64) bool {
+// takeBelow acquires a credit of n bytes for the disk's own work, unless they would fill the disk
+// beyond a mark of package fill. If it returns false, no credit is held.
+func (s *space) takeBelow(n int64, mark float64) bool {
 	held := s.held.Add(n)
 	now, err := s.usage()
-	if err != nil || float64(now.Available-held) < fraction*float64(now.Capacity) {
+	if err != nil || now.Capacity-now.Available+held > fillmark.Bytes(now.Capacity, mark) {
 		s.give(n, false)
 		return false
 	}
 	return true
+}
+
+// fitsBelow is a takeBelow that holds no credit.
+func (s *space) fitsBelow(n int64, mark float64) bool {
+	fits := s.takeBelow(n, mark)
+	if fits {
+		s.give(n, false)
+	}
+	return fits
 }
 
 // canLend reports whether n bytes may be written without credit, because as many are freed next. That

@@ -6,6 +6,7 @@ import (
 	"sync"
 	"time"
 
+	fillmark "github.com/gabion-storage/gabion/internal/base/fill"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
@@ -54,7 +55,7 @@ func (i *Image) unsharePiece(start int64) error {
 		return err
 	}
 	shared := m.shared()
-	if shared == 0 || fragments > maxFragments || !i.disk.space.takeSpare(shared*grain) {
+	if shared == 0 || fragments > maxFragments || !i.disk.space.takeBelow(shared*grain, fillmark.LowWater) {
 		return nil
 	}
 	defer i.disk.space.give(shared*grain, true)
