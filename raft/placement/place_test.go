@@ -122,8 +122,8 @@ func TestPlaceGathers(t *testing.T) {
 	}
 }
 
-// fill is a cluster of equal disks to which volumes are written in sequence.
-type fill struct {
+// filling is a cluster of equal disks to which volumes are written in sequence.
+type filling struct {
 	Cell
 	byID     map[string]*metapb.Disk
 	replicas uint32
@@ -132,8 +132,8 @@ type fill struct {
 	members  []*metapb.Member
 }
 
-func newFill(nodes, racks, disks int, replicas uint32) *fill {
-	f := &fill{byID: map[string]*metapb.Disk{}, replicas: replicas}
+func newFill(nodes, racks, disks int, replicas uint32) *filling {
+	f := &filling{byID: map[string]*metapb.Disk{}, replicas: replicas}
 	for i := range nodes {
 		name := fmt.Sprint("n", i)
 		f.Nodes = append(f.Nodes, &metapb.Node{Name: name, Rack: fmt.Sprint("r", i%racks), Up: true})
@@ -145,7 +145,7 @@ func newFill(nodes, racks, disks int, replicas uint32) *fill {
 	return f
 }
 
-func (f *fill) used() float64 {
+func (f *filling) used() float64 {
 	var available, capacity int64
 	for _, d := range f.Disks {
 		available, capacity = available+d.Available, capacity+d.Capacity
@@ -154,7 +154,7 @@ func (f *fill) used() float64 {
 }
 
 // place places the next extent groups, and starts a new volume after the given number.
-func (f *fill) place(t interface{ Fatal(args ...any) }, runs, size int) {
+func (f *filling) place(t interface{ Fatal(args ...any) }, runs, size int) {
 	if f.next >= size {
 		f.next, f.members = 0, nil
 		binary.BigEndian.PutUint32(f.volume.UUID[8:], binary.BigEndian.Uint32(f.volume.UUID[8:])+1)

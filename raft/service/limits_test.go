@@ -21,7 +21,7 @@ import (
 // offline is a service with a copy of a world's state and no log, so that thousands of commands
 // cost no syncs. do checks and applies one.
 func offline(w *world) (s *Service, do func(*metapb.Command) error) {
-	s = &Service{machine: NewMachine(), nodes: w.service.nodes}
+	s = &Service{machine: NewMachine(), nodes: w.service.nodes, space: w.service.space}
 	s.machine.state.Restore(w.service.machine.View())
 	return s, func(c *metapb.Command) error {
 		c.Level = metadata.Level

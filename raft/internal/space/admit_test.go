@@ -42,7 +42,7 @@ func TestOwedSpaceIsNotPromisedAgain(t *testing.T) {
 			for _, r := range f.Reports {
 				d := proto.CloneOf(query.Disk(f.View(), r.Disks[0].Id))
 				d.Capacity, d.Available = 1000*gib, 120*gib+part(c.reserved)+spare
-				disks, r.Contents[0].Details[v0.Id].Charged = append(disks, d), part(c.owned)
+				disks, r.Contents[0].Used[v0.Id], r.Contents[0].Details = append(disks, d), part(c.owned), nil
 				if c.unreported {
 					r.Contents = nil
 				}
