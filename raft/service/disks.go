@@ -28,7 +28,8 @@ func (s *Service) ListDisks(ctx context.Context, _ *metapb.ListDisksRequest) (*m
 		return nil, err
 	}
 	gone := func(d *metapb.Disk) bool { return d.GetRemoved() && d.GetRuns() == 0 && !query.AwaitsSuccessor(v, d) }
-	return &metapb.ListDisksResponse{Disks: slices.DeleteFunc(s.observe(v).ShownDisks(s.nodes.Disks(v)), gone)}, nil
+	disks := slices.DeleteFunc(s.observe(v).ShownDisks(s.nodes.Disks(v)), gone)
+	return &metapb.ListDisksResponse{Disks: disks, Spaces: diskSpaces(s.space.Recent(v))}, nil
 }
 
 // AddDisk implements the API. It returns when the disk can receive data.

@@ -14,6 +14,7 @@ import (
 	"github.com/gabion-storage/gabion/raft/internal/diagnosis"
 	"github.com/gabion-storage/gabion/raft/internal/leader"
 	"github.com/gabion-storage/gabion/raft/internal/query"
+	"github.com/gabion-storage/gabion/raft/internal/space"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/raft/placement"
@@ -51,6 +52,7 @@ func (s *Service) GetStatus(ctx context.Context, _ *metapb.GetStatusRequest) (*m
 		in.DrainObstacles, in.AwaitedClients = s.corruption.Obstacles(v), access.AwaitedClients(v.Security(), in.Now)
 		in.LateScrubs = s.scrubs.Late()
 		out = in.Status(s.quorum(v))
+		out.Space = s.space.Recent(v).Total().Shown()
 	}
 	snapshots, trust := int64(v.Snapshots()), s.security.NewestTrust(v)
 	out.ClusterId, out.ExtentSize, out.FeatureLevel = s.consensus.Cluster().String(), v.Cluster().GetExtentSize(), v.CommonLevel()
@@ -62,6 +64,30 @@ func (s *Service) GetStatus(ctx context.Context, _ *metapb.GetStatusRequest) (*m
 	out.Attachments, out.Provisioned = int64(v.AttachmentCount()), v.Provisioned()
 	out.TlsMode, out.PlainNbd = trust.GetMode(), trust.GetPlainNbd()
 	return out, nil
+}
+
+// addDeleted reports the deleted volumes in a status, apart from the others.
+func (s *Service) addDeleted(v *metadata.View, out *metapb.GetStatusResponse) {
+	out.DeleteRetention = int64(s.deleteRetention(v))
+	for vol := range v.Deleted() {
+		out.Volumes--
+		out.DeletedVolumes++
+		for _, m := range v.Members(query.ID(vol.GetId())) {
+			out.DeletedUsed += s.nodes.Usage.Charged(vol.GetId(), m.GetDiskId())
+		}
+	}
+	out.DeletedUsed = min(out.DeletedUsed, out.Used) // an image counts in full until it is measured
+}
+
+// diskSpaces returns the space of the working disks, by id.
+func diskSpaces(a *space.Account) map[string]*metapb.Space {
+	spaces := map[string]*metapb.Space{}
+	for _, d := range a.Disks() {
+		if d.GetState() != metapb.Disk_FAILED {
+			spaces[d.GetId()] = a.Of(d).Shown()
+		}
+	}
+	return spaces
 }
 
 // observe returns the input of a diagnosis, without the leader's work.

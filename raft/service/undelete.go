@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
@@ -20,16 +19,6 @@ func (s *Service) deleteRetention(v *metadata.View) time.Duration {
 		return *flag
 	}
 	return time.Duration(v.Cluster().GetDeleteRetention())
-}
-
-// addDeleted reports the deleted volumes in a status, apart from the others.
-func (s *Service) addDeleted(v *metadata.View, out *metapb.GetStatusResponse) {
-	out.DeleteRetention = int64(s.deleteRetention(v))
-	for vol := range v.Deleted() {
-		out.Volumes--
-		out.DeletedVolumes++
-		out.DeletedUsed += s.used(v, query.ID(vol.GetId()))
-	}
 }
 
 // proposeUndo serves a call that consists of an UndoCommand. The volume is nil after a purge.

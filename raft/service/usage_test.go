@@ -2,6 +2,7 @@ package service
 
 import (
 	"testing"
+	"time"
 
 	"google.golang.org/protobuf/proto"
 
@@ -31,5 +32,32 @@ func TestUsageDetail(t *testing.T) {
 		if got := report(bad); got != nil {
 			t.Errorf("after %v the leader has %v", bad, got)
 		}
+	}
+}
+
+func TestStatusDividesSpace(t *testing.T) {
+	t.Parallel()
+	w, _ := filled(t, func(c *Config) { c.DeleteRetention = new(time.Hour) })
+	db, d := w.volume("db").Volume.Id, disk(1, 100*gib)
+	status := func() *metapb.GetStatusResponse {
+		return testkit.Must(w.GetStatus(t.Context(), &metapb.GetStatusRequest{}))
+	}
+	testkit.Must(w.DeleteVolume(t.Context(), &metapb.DeleteVolumeRequest{Volume: byName("db")}))
+	testkit.Check(t, w.tryCreate("unwritten", 5*gib, preallocate(true)))
+
+	// The image has 1 GiB, and shares most of it.
+	w.reportImages(90*gib, map[string]*metapb.ImageUsage{db: {Exclusive: gib / 4, Charged: gib / 4}})
+	want := &metapb.Space{Live: 10*gib - gib/4, Reserved: 5 * gib, Reclaimable: gib / 4, Free: 85 * gib}
+	if s := status(); !proto.Equal(s.Space, want) || s.Used != 10*gib || s.DeletedUsed != gib/4 {
+		t.Errorf("the status is %v, want the space %v", s, want)
+	}
+	want.Reserved, want.Free = 0, 90*gib // the reservation has no disk yet
+	if got := testkit.Must(w.ListDisks(t.Context(), &metapb.ListDisksRequest{})).Spaces[d.Id]; !proto.Equal(got, want) {
+		t.Errorf("the disk has %v, want %v", got, want)
+	}
+
+	w.reportImages(100*gib-gib/2, map[string]*metapb.ImageUsage{db: {Charged: gib}})
+	if s := status(); s.DeletedUsed != s.Used {
+		t.Errorf("deleted volumes use %d of the %d used bytes", s.DeletedUsed, s.Used)
 	}
 }
