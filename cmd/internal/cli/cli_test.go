@@ -30,6 +30,7 @@ type fakeService struct {
 	resize     func(*metapb.ResizeVolumeRequest) error
 	nodes      []*metapb.Node
 	disks      []*metapb.Disk
+	space      *metapb.Space // of the cluster and of diskA
 	watch      func(*metapb.WatchRequest, grpc.ServerStreamingServer[metapb.Event]) error
 	fate       map[string]metapb.LookupVolumeResponse_State
 	conditions []*metapb.Condition
@@ -65,7 +66,11 @@ func (c *fakeService) ListVolumes(_ context.Context, r *metapb.ListVolumesReques
 }
 
 func (c *fakeService) ListDisks(context.Context, *metapb.ListDisksRequest) (*metapb.ListDisksResponse, error) {
-	return &metapb.ListDisksResponse{Disks: c.disks}, nil
+	out := &metapb.ListDisksResponse{Disks: c.disks}
+	if c.space != nil {
+		out.Spaces = map[string]*metapb.Space{diskA: c.space}
+	}
+	return out, nil
 }
 
 func (c *fakeService) ListNodes(context.Context, *metapb.ListNodesRequest) (*metapb.ListNodesResponse, error) {
@@ -95,7 +100,7 @@ func (c *fakeService) Watch(r *metapb.WatchRequest, s grpc.ServerStreamingServer
 }
 
 func (c *fakeService) GetStatus(context.Context, *metapb.GetStatusRequest) (*metapb.GetStatusResponse, error) {
-	return &metapb.GetStatusResponse{AppliedIndex: 10, Conditions: c.conditions, Causes: c.causes}, nil
+	return &metapb.GetStatusResponse{AppliedIndex: 10, Conditions: c.conditions, Causes: c.causes, Space: c.space}, nil
 }
 
 // serve returns the address of a server that ends with the test.

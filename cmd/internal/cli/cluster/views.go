@@ -53,6 +53,8 @@ type (
 		Removed     bool   `json:"removed,omitempty"`       // listed until its replicas are rebuilt
 		Impairment  string `json:"impairment,omitempty"`    // hung, slow, unreachable or flapping
 
+		Space *view.Space `json:"space,omitempty"` // only in `disk list`
+
 		// Where it was last seen; absent: unknown.
 		Device   string `json:"device,omitempty"`
 		Serial   string `json:"serial,omitempty"`

@@ -46,6 +46,7 @@ type statusView struct {
 	Attachments     int64            `json:"attachments"`
 	Capacity        int64            `json:"capacity"`
 	Used            int64            `json:"used"`
+	Space           *view.Space      `json:"space,omitempty"`
 	ProvisionedSize int64            `json:"provisioned"`
 	DiskTypes       []diskTypeView   `json:"disk_types"`
 	TLS             string           `json:"tls"` // the mode
@@ -115,7 +116,7 @@ func viewStatus(r *metapb.GetStatusResponse) statusView {
 		Nodes: r.GetNodes(), NodesUp: r.GetNodesUp(), Disks: r.GetDisks(), DisksOnline: r.GetDisksOnline(),
 		Volumes: r.GetVolumes(), Snapshots: r.GetSnapshots(), Attachments: r.GetAttachments(),
 		Deleted:  deletedView{r.GetDeletedVolumes(), r.GetDeletedUsed(), r.GetDeleteRetention() / int64(time.Second)},
-		Capacity: r.GetCapacity(), Used: r.GetUsed(), ProvisionedSize: r.GetProvisioned(),
+		Capacity: r.GetCapacity(), Used: r.GetUsed(), Space: view.SpaceOf(r.GetSpace()), ProvisionedSize: r.GetProvisioned(),
 		DiskTypes: view.All(viewDiskType, r.GetDiskTypes()), TLS: r.GetTlsMode().Text(), PlainNBD: r.GetPlainNbd(),
 		DefaultReplicas: r.GetDefaultReplicas(), leaderless: apiclient.Leaderless(r),
 	}
@@ -160,12 +161,21 @@ func showHardware(t *app.Table, s statusView) {
 	}
 	t.Row("nodes", fmt.Sprintf("%d of %d up", s.NodesUp, s.Nodes)+app.Choose(s.WithoutDisks > 0, fmt.Sprintf(", %d without disks", s.WithoutDisks), ""))
 	t.Row("disks", fmt.Sprintf("%d of %d online", s.DisksOnline, s.Disks))
-	t.Row("space", fmt.Sprintf("%s free of %s", block.FormatSize(s.Capacity-s.Used), block.FormatSize(s.Capacity)))
+	t.Row("space", describeSpace(s))
 	if len(s.DiskTypes) > 1 {
 		for _, c := range s.DiskTypes {
-			t.Row("  "+cmp.Or(c.Type, "no type"), fmt.Sprintf("%s free of %s on %s", block.FormatSize(c.Capacity-c.Used), block.FormatSize(c.Capacity), text.Count(c.Disks, "disk")))
+			t.Row("  "+cmp.Or(c.Type, "no type"), fmt.Sprintf("%s used of %s on %s", block.FormatSize(c.Used), block.FormatSize(c.Capacity), text.Count(c.Disks, "disk")))
 		}
 	}
+}
+
+func describeSpace(s statusView) string {
+	size := block.FormatSize
+	if s.Space == nil {
+		return fmt.Sprintf("%s free of %s", size(s.Capacity-s.Used), size(s.Capacity))
+	}
+	return fmt.Sprintf("%s: %s live, %s reserved, %s reclaimable, %s free",
+		size(s.Capacity), size(s.Space.Live), size(s.Space.Reserved), size(s.Space.Reclaimable), size(s.Space.Free))
 }
 
 // describeObject formats the subject of a condition, such as "volume NAME" or "disk ID".
