@@ -31,6 +31,10 @@ const (
 	movesLeft  = "gabion_rebalance_left_bytes"
 )
 
+func reclaimable(leader string) string {
+	return `gabion_disk_reclaimable_bytes{instance="` + leader + `",disk_id="d1"}`
+}
+
 func up(instance string) string    { return `up{job="gabion-server",instance="` + instance + `"}` }
 func volumes(health string) string { return `gabion_volumes{kind="volume",health="` + health + `"}` }
 func moves(state string) string    { return `gabion_rebalance_moves{state="` + state + `"}` }
@@ -95,6 +99,12 @@ var alertCases = []alertCase{
 		series{online: "1x69 0"}},
 	{"GabionDiskImpaired", disk, series{hung: never, slow: always}, series{hung: "0x69 1", slow: never}},
 	{"GabionDiskFillingUp", disk, series{available: "4000-10x70"}, series{available: "10000-60x70"}}, // the latter is a new disk
+	{"GabionDiskFillingUp", disk,
+		series{available: "2000-2x70", reclaimable("n2"): "50x70"},
+		series{available: "2000-2x70", reclaimable("n2"): "3000x70"}},
+	{"GabionDiskNearlyFull", disk,
+		series{available: "900x70", reclaimable("n2"): "50x70", reclaimable("n3"): "_x60 50x9"}, // two leaders overlap
+		series{available: "900x70", reclaimable("n2"): "200x70"}},
 	{"GabionDiskNearlyFull", disk, series{available: "900x70"}, series{available: "900+5x70"}},
 	{"GabionDiskErrors", disk, series{corrupt: "0x40 1x29"}, series{corrupt: "0 5x69", readErrors: "3x30 0x39"}}, // old errors, and a restart
 	{"GabionDiskCorrupting", `server="n1",disk_id="d1",path="/a"`, series{corrupting: always, corrupt: rising}, series{corrupting: "1x30"}},

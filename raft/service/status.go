@@ -118,6 +118,7 @@ type Census struct {
 	Volumes, Snapshots map[metapb.VolumeHealth_State]int
 	CorruptingDisks    []*metapb.Disk
 	OverdueScrubs      int
+	Spaces             map[string]*metapb.Space // by disk id
 }
 
 // Census returns nil unless this server leads. It does not wait for a quorum.
@@ -128,7 +129,7 @@ func (s *Service) Census() *Census {
 		return nil
 	}
 	c, in := s.countVolumes(term), s.observe(v)
-	c.Nodes = s.nodes.ShownNodes(v)
+	c.Nodes, c.Spaces = s.nodes.ShownNodes(v), diskSpaces(s.space.Last(v))
 	for _, d := range v.Disks() {
 		if in.Corrupting(d) {
 			c.CorruptingDisks = append(c.CorruptingDisks, d)

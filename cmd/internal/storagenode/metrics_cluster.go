@@ -28,6 +28,9 @@ func (s *Server) censusMetrics(m process.Scrape) {
 	for _, disk := range c.CorruptingDisks {
 		m.Gauge("disk_corrupting", "1 while the disk is at --corruption-limit; otherwise absent. Only the leader reports it.", "disk_id", "path", "server").Set(1, disk.GetId(), disk.GetPath(), disk.GetNode())
 	}
+	for id, space := range c.Spaces {
+		m.Gauge("disk_reclaimable_bytes", "Used space that the disk gives up when it is needed. Only the leader reports it.", "disk_id").Set(float64(space.GetReclaimable()), id)
+	}
 	m.Gauge("scrubs_overdue", "Volumes and snapshots without a finished scrub for twice --scrub-interval. Only the leader reports it.").Set(float64(c.OverdueScrubs))
 }
 

@@ -101,12 +101,17 @@ groups:
           description: Disk {{ $labels.path }} on {{ $labels.instance }} makes too little progress.
           runbook_url: https://github.com/gabion-storage/gabion/blob/main/docs/troubleshooting.md#disk-impaired
 
+      # This alert and the next count reclaimable space as available, if a leader reports it.
       # A new disk fills quickly until it has its share, so the first half does not count.
       # The chart replaces the 24 with monitoring.rules.diskFullHours.
       - alert: GabionDiskFillingUp
         expr: |
           min by (gabion_cluster, instance, disk_id, path) (
-            gabion_disk_available_bytes / -(deriv(gabion_disk_available_bytes[3h]) < 0)
+            (
+              gabion_disk_available_bytes + on (gabion_cluster, disk_id) group_left ()
+                max by (gabion_cluster, disk_id) (gabion_disk_reclaimable_bytes)
+              or gabion_disk_available_bytes
+            ) / -(deriv(gabion_disk_available_bytes[3h]) < 0)
             and gabion_disk_available_bytes < gabion_disk_capacity_bytes / 2
           ) < 24 * 3600
         for: 30m
@@ -121,7 +126,11 @@ groups:
       - alert: GabionDiskNearlyFull
         expr: |
           min by (gabion_cluster, instance, disk_id, path) (
-            gabion_disk_available_bytes / gabion_disk_capacity_bytes
+            (
+              gabion_disk_available_bytes + on (gabion_cluster, disk_id) group_left ()
+                max by (gabion_cluster, disk_id) (gabion_disk_reclaimable_bytes)
+              or gabion_disk_available_bytes
+            ) / gabion_disk_capacity_bytes
           ) < 0.1
         for: 30m
         labels: {severity: warning}
@@ -129,7 +138,7 @@ groups:
           summary: A disk stays above the high-water mark.
           description: >-
             Disk {{ $labels.path }} on {{ $labels.instance }} has {{ $value | humanizePercentage }}
-            free.
+            free or reclaimable.
           runbook_url: https://github.com/gabion-storage/gabion/blob/main/docs/troubleshooting.md#disk-nearly-full
 
       - alert: GabionDiskErrors
