@@ -33,7 +33,7 @@ func TestTabsShareReadsAndNobodyPollsWithoutThem(t *testing.T) {
 			"GetStatus": 1, "ListNodes": 1, "ListDisks": 1, "GetRebalance": 1, "ListEvents": 1,
 			"GetVolume":               2, // the details, and the target of the backups
 			"GetTraffic":              2, // the cluster's and the volume's
-			"ListVolumes":             5, // the scrubs, the groups, the volume's snapshots, the inventory's two
+			"ListVolumes":             6, // the scrubs, the groups, the deleted, the volume's snapshots, the inventory's two
 			"ListBackupPolicies":      1,
 			"ListVolumes with health": 1,
 		}

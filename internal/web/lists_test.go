@@ -3,6 +3,7 @@ package web
 import (
 	"context"
 	"encoding/json"
+	"fmt"
 	"io"
 	"math"
 	"reflect"
@@ -189,5 +190,28 @@ func TestShareNamesItsExporter(t *testing.T) {
 	})
 	if !reflect.DeepEqual(got, &shareView{true, "a", []string{"b"}}) {
 		t.Errorf("share %+v", got)
+	}
+}
+
+func TestTenThousandDeletedVolumes(t *testing.T) {
+	c := newFakeCluster()
+	c.deleted = []*metapb.Volume{c.addVolume("live")} // an older leader lists these instead
+	for i := range 10_000 {
+		c.deleted = append(c.deleted, &metapb.Volume{
+			Id: volumeID(1 + i), Claim: &metapb.Claim{Namespace: "shop", Name: fmt.Sprint("data-", i)},
+			Deletion: &metapb.Deletion{Name: fmt.Sprint("pvc-", i), DeletedAt: int64(1 + i)},
+		})
+	}
+	h := c.handler(t)
+	for query, want := range map[string]struct {
+		first   string
+		matches int
+	}{
+		"": {"pvc-9999", 10_000}, "page=200": {"pvc-49", 10_000}, "q=shop/data-731": {"pvc-7319", 11}, "q=" + volumeID(8): {"pvc-7", 1},
+	} {
+		got := data[pageView[deletedRow]](t, h, "/api/deleted?"+query)
+		if got.Matches != want.matches || len(got.Rows) != min(pageSize, want.matches) || got.Rows[0].Name != want.first {
+			t.Errorf("%q: %d rows of %d, from %+v; want %+v", query, len(got.Rows), got.Matches, head(got.Rows, 1), want)
+		}
 	}
 }

@@ -124,7 +124,7 @@ func (c *fakeCluster) ListVolumes(ctx context.Context, in *metapb.ListVolumesReq
 		}
 	}
 	from, _ := strconv.Atoi(in.StartingToken)
-	out := &metapb.ListVolumesResponse{Volumes: head(all[from:], int(in.MaxEntries))}
+	out := &metapb.ListVolumesResponse{Volumes: head(all[from:], cmp.Or(int(in.MaxEntries), 500))}
 	if end := from + len(out.Volumes); end < len(all) {
 		out.NextToken = strconv.Itoa(end)
 	}
@@ -189,6 +189,6 @@ func data[T any](t *testing.T, h http.Handler, path string) T {
 func endpoints(id string) []string {
 	return []string{
 		"/api/status", "/api/servers", "/api/activity", "/api/traffic", "/api/events", "/api/volumes", "/api/groups", "/api/backups",
-		"/api/volumes/" + id, "/api/volumes/" + id + "/backups", "/api/traffic?volume=" + id,
+		"/api/deleted", "/api/volumes/" + id, "/api/volumes/" + id + "/backups", "/api/traffic?volume=" + id,
 	}
 }

@@ -55,6 +55,7 @@ type site struct {
 	scrubs    *cache[[]taskView]
 	events    *cache[[]eventView]
 	volumes   *cache[[]*volumeRow]
+	deleted   *cache[[]deletedRow]
 	inventory *cache[inventory]
 	groups    *cache[[]groupRow]
 
@@ -76,6 +77,7 @@ func newHandler(ctx context.Context, config Config) http.Handler {
 	s.events = newCache(ctx, paceListing, s.eventsReader())
 	s.groups = newCache(ctx, paceGroups, s.readGroups)
 	s.volumes = newCache(ctx, paceListing, s.readVolumes)
+	s.deleted = newCache(ctx, paceListing, s.readDeleted)
 	s.inventory = newCache(ctx, paceInventory, s.readInventory)
 	s.details = newCacheSet(ctx, paceLive, s.detailsReader)
 	s.volumeTraffic = newCacheSet(ctx, paceLive, s.trafficReader)
@@ -89,6 +91,7 @@ func newHandler(ctx context.Context, config Config) http.Handler {
 	mux.Handle("/api/traffic", endpoint(s.serveTraffic))
 	mux.Handle("/api/events", endpoint(s.serveEvents))
 	mux.Handle("/api/groups", endpoint(s.serveGroups))
+	mux.Handle("/api/deleted", endpoint(s.serveDeleted))
 	mux.Handle("/api/backups", endpoint(s.serveCatalog))
 	mux.Handle("/api/volumes", endpoint(s.serveVolumes))
 	mux.Handle("/api/volumes/{id}", endpoint(s.serveDetails))

@@ -41,6 +41,8 @@ type diskView struct {
 	Capacity int64  `json:"capacity"`
 	Used     int64  `json:"used"`
 	Corrupt  uint64 `json:"corrupt"` // blocks, since its server started
+
+	Space *view.Space `json:"space,omitempty"`
 }
 
 // diskName returns NODE:PATH, or the id if no server has the disk.
@@ -69,7 +71,7 @@ func (r *serverReader) read(ctx context.Context) (serversView, error) {
 	}
 	most := map[string]int64{}
 	servers := view.All(func(n *metapb.Node) serverView {
-		out := viewServer(n, disksOf[n.GetName()])
+		out := viewServer(n, disksOf[n.GetName()], disks.GetSpaces())
 		if out.Outdated > 0 {
 			out.mostOutdated = max(out.Outdated, r.mostOutdated[out.Name])
 			most[out.Name] = out.mostOutdated
@@ -81,7 +83,7 @@ func (r *serverReader) read(ctx context.Context) (serversView, error) {
 	return serversView{servers, names}, nil
 }
 
-func viewServer(n *metapb.Node, disks []*metapb.Disk) serverView {
+func viewServer(n *metapb.Node, disks []*metapb.Disk, spaces map[string]*metapb.Space) serverView {
 	out := serverView{
 		Name: n.GetName(), Rack: n.GetRack(), State: serverState(n, disks), Role: word(n.GetRole()), Version: n.GetVersion(),
 		SeenAt: view.Time(n.GetSeenAt()), Outdated: n.GetOutdated(),
@@ -89,7 +91,7 @@ func viewServer(n *metapb.Node, disks []*metapb.Disk) serverView {
 	out.Disks = view.All(func(d *metapb.Disk) diskView {
 		return diskView{
 			ID: d.GetId(), Path: d.GetPath(), Type: placement.DiskType(d), State: diskState(d, n.GetUp()), Problem: d.GetProblem(),
-			Device: d.GetLocation().GetDevice(), Serial: d.GetLocation().GetSerial(),
+			Device: d.GetLocation().GetDevice(), Serial: d.GetLocation().GetSerial(), Space: view.SpaceOf(spaces[d.GetId()]),
 			Capacity: d.GetCapacity(), Used: max(0, d.GetCapacity()-d.GetAvailable()), Corrupt: d.GetErrors().GetCorruptBlocks(),
 		}
 	}, disks)

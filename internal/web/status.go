@@ -29,9 +29,11 @@ type statusView struct {
 	DisksOnline int64       `json:"disks_online"`
 	Volumes     int64       `json:"volumes"`
 	Snapshots   int64       `json:"snapshots"`
+	Deleted     int64       `json:"deleted"`
 	Attachments int64       `json:"attachments"`
 	Capacity    int64       `json:"capacity"`
 	Used        int64       `json:"used"`
+	Space       *view.Space `json:"space,omitempty"`
 	Provisioned int64       `json:"provisioned"`
 }
 
@@ -66,8 +68,8 @@ func (s *site) readStatus(ctx context.Context) (statusView, error) {
 		ClusterID: r.GetClusterId(), Verdict: verdict(causes), Problems: len(causes), Causes: head(causes, maxCauses),
 		Leader: r.GetLeader(), Leaderless: apiclient.Leaderless(r), Voters: len(r.GetVoters()), Tolerance: r.GetEndurance(), TLS: r.GetTlsMode().Text(),
 		Servers: r.GetNodes(), ServersUp: r.GetNodesUp(), Disks: r.GetDisks(), DisksOnline: r.GetDisksOnline(),
-		Volumes: r.GetVolumes(), Snapshots: r.GetSnapshots(), Attachments: r.GetAttachments(),
-		Capacity: r.GetCapacity(), Used: r.GetUsed(), Provisioned: r.GetProvisioned(),
+		Volumes: r.GetVolumes(), Snapshots: r.GetSnapshots(), Deleted: r.GetDeletedVolumes(), Attachments: r.GetAttachments(),
+		Capacity: r.GetCapacity(), Used: r.GetUsed(), Space: view.SpaceOf(r.GetSpace()), Provisioned: r.GetProvisioned(),
 	}
 	servers := s.servers.get
 	if out.Leaderless { // a read would only time out

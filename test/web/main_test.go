@@ -28,7 +28,7 @@ func TestMain(m *testing.M) { os.Exit(rig.Main(m.Run)) }
 func TestPage(t *testing.T) {
 	needTools(t)
 	// The disks stay under 20% full, so that rebalancing moves no replica behind a test's back.
-	s, b := newSite(t, t.TempDir(), 3, 2048*mib), newBrowser(t)
+	s, b := newSite(t, t.TempDir(), 3, 2048*mib, "--delete-retention", "1d"), newBrowser(t)
 	s.fill(t, s.createVolume(t, "db", "shop", "data-postgres-0"), "worker-1", dbBytes)
 	for _, c := range []struct {
 		name string
@@ -38,6 +38,7 @@ func TestPage(t *testing.T) {
 		{"Plots", testPlots},
 		{"SnapshotsAndBackups", testSnapshotsAndBackups},
 		{"GroupsAndShares", testGroupsAndShares},
+		{"SpaceAndDeletedVolumes", testSpaceAndDeletedVolumes},
 		{"MarkupStaysText", testMarkupStaysText},
 		{"NoSecretsWithAdminCredentials", testNoSecretsWithAdminCredentials},
 		{"ForeignHost", testForeignHost},

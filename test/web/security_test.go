@@ -71,7 +71,7 @@ func (p *tab) tour(db string, visit func(view string)) {
 	p.show("events")
 	p.await("#events li[data-type]")
 	visit("events")
-	for _, view := range []string{"groups", "backups"} {
+	for _, view := range []string{"groups", "backups", "deleted"} {
 		p.show(view)
 		p.await("#view-" + view + " .range")
 		visit(view)

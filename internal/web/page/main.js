@@ -2,6 +2,7 @@
 
 import { drawActivity } from "./activity.js";
 import { drawCatalog } from "./backups.js";
+import { drawDeleted } from "./deleted.js";
 import { openVolume } from "./details.js";
 import { byId } from "./dom.js";
 import { drawEvents, drawRecent } from "./events.js";
@@ -36,6 +37,9 @@ const feeds = {
   ],
   backups: [
     [feed("view-backups", "the backups", drawCatalog), ({ target, q, page }) => `api/backups${queryOf({ target, q, page })}`],
+  ],
+  deleted: [
+    [feed("view-deleted", "the deleted volumes", drawDeleted), ({ q, page }) => `api/deleted${queryOf({ q, page })}`],
   ],
 };
 

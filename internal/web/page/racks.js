@@ -2,7 +2,8 @@
 
 import { byId, h, render } from "./dom.js";
 import * as format from "./format.js";
-import { badge, fill, muted, note } from "./widgets.js";
+import { spaceBar } from "./space.js";
+import { badge, muted, note } from "./widgets.js";
 
 /** Returns a server without the facts that an outage may have changed. */
 const doubted = (s) => ({ ...s, state: "unknown", role: "", outdated: 0 });
@@ -39,7 +40,7 @@ function disk(d) {
       d.type && h("span", { class: "tag", "data-key": "type" }, d.type),
       d.state !== "online" && badge(d.state),
       h("span", { class: "space", "data-key": "space" }, space)),
-    fill(`Used space of ${d.path}`, d.used, d.capacity),
+    spaceBar(`Used space of ${d.path}`, d),
     d.device && note(d.serial ? `${d.device}, serial number ${d.serial}` : d.device),
     d.state !== "unreachable" && d.problem && note(format.capital(d.problem)),
     d.corrupt > 0 && note(`${format.count(d.corrupt, "corrupt block")} found`));

@@ -1,6 +1,6 @@
 // The URL's hash, #/VIEW?PARAMETERS, which holds all navigation state.
 
-export const views = ["overview", "volumes", "events", "groups", "backups"];
+export const views = ["overview", "volumes", "events", "groups", "backups", "deleted"];
 
 /** Returns the current view and its parameters. */
 export function route() {

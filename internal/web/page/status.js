@@ -2,7 +2,8 @@
 
 import { byId, h, render } from "./dom.js";
 import * as format from "./format.js";
-import { badge, facts, fill, icon, muted, note, prose, toneOf } from "./widgets.js";
+import { spaceBar } from "./space.js";
+import { badge, facts, icon, muted, note, prose, toneOf } from "./widgets.js";
 
 const verdicts = { healthy: "Healthy", warning: "Warning", error: "Error", stale: "Stale" };
 
@@ -79,9 +80,10 @@ function figures(s) {
     Servers: figure(s.servers_up, `of ${s.servers} up`,
       note(`${s.disks_online} of ${format.count(s.disks, "disk")} online`)),
     Volumes: figure(format.number(s.volumes), "",
-      note(`${format.count(s.attachments, "attachment")} · ${format.count(s.snapshots, "snapshot")}`)),
+      note(`${format.count(s.attachments, "attachment")} · ${format.count(s.snapshots, "snapshot")}`),
+      s.deleted > 0 && note(h("a", { href: "#/deleted" }, format.count(s.deleted, "deleted volume")))),
     Space: figure(format.size(s.used), `of ${format.size(s.capacity)} used`,
-      fill("Used space", s.used, s.capacity), note(`${format.size(s.provisioned)} provisioned`)),
+      spaceBar("Used space", s), note(`${format.size(s.provisioned)} provisioned`)),
     Metadata: figure(s.leader, "leads", note(tolerance || format.count(s.voters, "voter"))),
     ...(s.leaderless && {
       Servers: figure("Unknown", "",

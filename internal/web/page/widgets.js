@@ -49,20 +49,14 @@ export const timeOf = (value) =>
 export const prose = (text) =>
   format.sentence(text).split(/`([^`]+)`/).map((part, i) => (i % 2 ? h("code", {}, part) : part));
 
-function bar(role, label, part, whole, tone) {
-  const percent = format.percent(part, whole);
-  return h("div", { class: `bar ${tone}`, role, "aria-label": label, "aria-valuenow": percent },
+/** Returns a progress bar, which is indeterminate if done is null. */
+export function progress(label, done, total) {
+  const attributes = { role: "progressbar", "aria-label": label };
+  if (done == null) return h("div", { class: "bar indeterminate", ...attributes });
+  const percent = format.percent(done, total);
+  return h("div", { class: "bar busy", ...attributes, "aria-valuenow": percent },
     h("span", { style: `width: ${percent}%` }));
 }
-
-/** Returns a progress bar, which is indeterminate if done is null. */
-export const progress = (label, done, total) => done == null
-  ? h("div", { class: "bar indeterminate", role: "progressbar", "aria-label": label })
-  : bar("progressbar", label, done, total, "busy");
-
-/** Returns a bar of used space, which changes its tone at the high-water mark. */
-export const fill = (label, used, capacity) =>
-  bar("meter", label, used, capacity, used > 0.9 * capacity ? "warning" : "accent");
 
 /** Returns a table. A heading that starts with ">" marks a column of figures. */
 export function table(headings, rows) {
