@@ -30,7 +30,7 @@ func beganRevert(old, now *volume) bool {
 func checkRevertTransition(old, now *volume) error {
 	resized := now.Size != old.WantedSize && old.Standby() == nil // a promotion restores the size
 	switch {
-	case now.Revert.GetFromVersion() != old.Version || len(old.attachments) > 0:
+	case now.Revert.GetFromVersion() != old.Version || len(old.attachments) > 0 && !now.discarding() || len(now.attachments) > 0:
 		return broken("volume %q was reverted while attached, or from another version than %d", old.Name, old.Version)
 	case now.Name != old.Name, now.Rack != old.Rack, resized, now.WantedSize != now.Size,
 		!proto.Equal(now.Source, old.Source), !proto.Equal(now.Wanted(), old.Wanted()):

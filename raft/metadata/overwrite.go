@@ -16,7 +16,7 @@ const overwriteStarted = "RestoreStarted"
 func (v *volume) overwriting() bool { return v.GetOverwrite().GetRunning() }
 
 // beginOverwrite requests a snapshot of a detached volume, and starts a load into the volume. It
-// joins a running overwrite with the same content.
+// joins a running overwrite with the same content, unless it discards the volume's.
 func (d *draft) beginOverwrite(c *metapb.OverwriteVolumeRequest) (*metapb.Volume, error) {
 	v, err := d.find(c.VolumeId)
 	_, badID := parseVolume(c.SnapshotId)
@@ -25,7 +25,11 @@ func (d *draft) beginOverwrite(c *metapb.OverwriteVolumeRequest) (*metapb.Volume
 		return nil, err
 	case c.Load == nil || c.Load.Standby != nil:
 		return nil, fmt.Errorf("%w: a restore in place must name one backup", block.ErrInvalid)
-	case v.Overwrite.GetSnapshotId() == c.SnapshotId, v.overwriting() && v.Load.Content() == c.Load.Content():
+	case v.Overwrite.GetSnapshotId() == c.SnapshotId:
+		return v.Volume, nil
+	case c.Discard:
+		return d.overwriteBlank(v, c)
+	case v.overwriting() && v.Load.Content() == c.Load.Content():
 		return v.Volume, nil
 	}
 	if err := d.mayOverwrite(v); err != nil {
@@ -43,17 +47,24 @@ func (d *draft) beginOverwrite(c *metapb.OverwriteVolumeRequest) (*metapb.Volume
 }
 
 func (d *draft) mayOverwrite(v *volume) error {
-	switch err := cmp.Or(v.finished(), v.usable()); {
+	switch err := cmp.Or(v.finished(), v.usable(), v.checkWritable(v.users())); {
 	case err != nil:
 		return err
-	case v.Snapshot:
-		return fmt.Errorf("%w: %q is a snapshot and cannot be written: name a volume", block.ErrReadOnly, v.Name)
-	case len(v.users()) > 0:
-		return fmt.Errorf("%w: volume %q is attached to %s: stop its pods or detach it first", block.ErrInUse, v.Name, nodesOf(v.users()))
 	case v.Size != v.WantedSize:
 		return fmt.Errorf("%w: volume %q is still growing: try again when that has finished", block.ErrUnavailable, v.Name)
 	}
 	return d.checkNoPendingClones(v, block.ErrUnavailable)
+}
+
+// checkWritable refuses a snapshot, and a volume that has some users.
+func (v *volume) checkWritable(users []*metapb.Attachment) error {
+	switch {
+	case v.Snapshot:
+		return fmt.Errorf("%w: %q is a snapshot and cannot be written: name a volume", block.ErrReadOnly, v.Name)
+	case len(users) > 0:
+		return fmt.Errorf("%w: volume %q is attached to %s: stop its pods or detach it first", block.ErrInUse, v.Name, nodesOf(users))
+	}
+	return nil
 }
 
 // stopOverwrite fences the loaders of the overwrite that a command names, if it still runs.
@@ -96,9 +107,9 @@ func (d *draft) checkNotKept(v *volume) error {
 func checkOverwrite(v *View, vol *volume) error {
 	switch o := vol.Overwrite; {
 	case o == nil:
-	case v.level < LevelReplacement || o.Running && !vol.Loading():
+	case v.level < LevelReplacement || o.Discarded && v.level < LevelSpace || o.Running && !vol.Loading():
 		return broken("volume %q has the overwrite %v and the load %v at level %d", vol.Name, o, vol.Load, v.level)
-	case o.Running && !vol.Load.Suspended && v.lookupText(o.SnapshotId).Volume == nil:
+	case o.Running && !o.Discarded && !vol.Load.Suspended && v.lookupText(o.SnapshotId).Volume == nil:
 		return broken("volume %q is being overwritten without a snapshot", vol.Name)
 	case o.Running && len(vol.Cuts) > 0 && len(vol.attachments) > 0:
 		return broken("volume %q is being overwritten before its snapshot is ready", vol.Name)

@@ -138,7 +138,7 @@ func (v *volume) mayUpdateLoad(c *metapb.UpdateLoadRequest) error {
 	case c.Step == metapb.UpdateLoadRequest_STOP, c.Step == metapb.UpdateLoadRequest_PROMOTE:
 		return nil
 	case v.overwriting() && l.Permanent && (c.Step != metapb.UpdateLoadRequest_FAIL || !c.Permanent):
-		return fmt.Errorf("%w: the restore of volume %q is being rolled back: %s", block.ErrStale, v.Name, l.Failure)
+		return fmt.Errorf("%w: the restore of volume %q was stopped: %s", block.ErrStale, v.Name, l.Failure)
 	case l.Standby.GetStopped():
 		return fmt.Errorf("%w: volume %q no longer follows its source, because of a promotion", block.ErrStale, v.Name)
 	case c.Loader != l.Loader && !(begins && (l.Finished || c.Replaces == l.Loader)):

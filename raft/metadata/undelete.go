@@ -64,7 +64,7 @@ func (v *View) Unclaimed() iter.Seq[*metapb.Volume] { return matching(v.busy, (*
 
 // retainable reports whether a volume has content that an undelete could bring back.
 func (v *volume) retainable() bool {
-	return !v.Snapshot && !v.Source.GetPending() && (!v.Loading() || v.overwriting()) && !v.closed()
+	return !v.Snapshot && !v.Source.GetPending() && (!v.Loading() || v.overwriting()) && !v.discarding() && !v.closed()
 }
 
 // softDelete hides a volume that is not in use, and frees its name.

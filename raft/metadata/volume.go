@@ -203,6 +203,7 @@ func (d *draft) deleteVolume(c *metapb.DeleteVolume) error {
 	if err != nil {
 		return err
 	}
+	d.cancelPendingOverwrite(id)
 	switch v, ok := d.volumes.Get(id); {
 	case !ok, v.deleted():
 		return nil

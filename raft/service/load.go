@@ -17,7 +17,7 @@ func (s *Service) UpdateLoad(ctx context.Context, in *metapb.UpdateLoadRequest) 
 	step := in.GetStep()
 	if o := vol.GetOverwrite(); o.GetRunning() {
 		s.overwrites.Loaders.Requested(vol.GetId())
-		if step == metapb.UpdateLoadRequest_BEGIN {
+		if step == metapb.UpdateLoadRequest_BEGIN && !o.GetDiscarded() {
 			if _, err := s.AwaitSnapshot(ctx, o.GetSnapshotId()); err != nil {
 				return nil, err
 			}

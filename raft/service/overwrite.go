@@ -2,15 +2,92 @@ package service
 
 import (
 	"context"
+	"errors"
 	"fmt"
+	"slices"
+	"strings"
+
+	"google.golang.org/protobuf/proto"
 
 	"github.com/gabion-storage/gabion/raft/internal/query"
+	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/raft/placement"
+	"github.com/gabion-storage/gabion/server/block"
 )
 
 // OverwriteVolume implements the API.
 func (s *Service) OverwriteVolume(ctx context.Context, in *metapb.OverwriteVolumeRequest) (*metapb.Volume, error) {
-	return s.proposeUndo(ctx, "a restore in place", &metapb.UndoCommand{Kind: &metapb.UndoCommand_Overwrite{Overwrite: in}})
+	v, vol, id, err := s.readVolumeByID(ctx, in.GetVolumeId())
+	if err != nil {
+		return nil, err
+	}
+	if in.GetDiscard() && resumesDiscarded(vol, in.GetLoad()) && s.unreachable(ctx, v, id) == nil {
+		return vol, nil
+	}
+	if err := s.admitOverwrite(ctx, v, vol, in); err != nil {
+		return nil, err
+	}
+	return s.proposeVolume(ctx, overwriteCommand(in))
+}
+
+func overwriteCommand(in *metapb.OverwriteVolumeRequest) *metapb.Command {
+	return &metapb.Command{Kind: &metapb.Command_Undo{Undo: &metapb.UndoCommand{Kind: &metapb.UndoCommand_Overwrite{Overwrite: in}}}}
+}
+
+// resumesDiscarded reports whether a volume has discarded its content for a load that can continue.
+func resumesDiscarded(vol *metapb.Volume, load *metapb.Load) bool {
+	o, l := vol.GetOverwrite(), vol.GetLoad()
+	return o.GetRunning() && o.GetDiscarded() && l.Content() == load.Content() && !l.GetPermanent() && !l.GetSuspended()
+}
+
+// admitOverwrite refuses a restore in place that the state machine would refuse, or that would wait
+// for unreachable replicas. Only the caller knows how much space it needs.
+func (s *Service) admitOverwrite(ctx context.Context, v *metadata.View, vol *metapb.Volume, in *metapb.OverwriteVolumeRequest) error {
+	level, operation := uint32(metadata.LevelReplacement), "a restore in place"
+	if in.GetDiscard() {
+		level, operation = metadata.LevelSpace, "discarding the old content"
+	}
+	if _, err := s.upgradedCluster(ctx, level, operation); err != nil {
+		return err
+	}
+	switch o := vol.GetOverwrite(); {
+	case o != nil && o.GetSnapshotId() == in.GetSnapshotId(): // it is repeated
+	case in.GetDiscard():
+		if err := s.checkPlaceable(v, vol); err != nil {
+			return fmt.Errorf("volume %q could not get new replicas: %w", vol.GetName(), err)
+		}
+	case !o.GetRunning():
+		if disks := s.unreachable(ctx, v, query.ID(vol.GetId())); disks != nil {
+			return fmt.Errorf("%w: the old content of volume %q cannot be kept, because a part has no reachable in-sync replica: start the servers of disks %s",
+				block.ErrPrecondition, vol.GetName(), strings.Join(disks, ", "))
+		}
+	}
+	c := overwriteCommand(in)
+	c.Level, c.Time = v.Level(), s.config.Clock().UnixNano()
+	return v.Try(c).Err
+}
+
+// checkPlaceable returns why a volume without data could not place an extent group on empty disks.
+func (s *Service) checkPlaceable(v *metadata.View, vol *metapb.Volume) error {
+	q, cell := query.PlacementRequest(v, query.ID(vol.GetId()), v.Cluster().GetExtentSize()), s.nodes.Topology(v)
+	q.Runs, q.Members, q.Near, cell.Disks = []block.RunIndex{0}, nil, "", slices.Clone(cell.Disks)
+	for i, d := range cell.Disks {
+		d = proto.CloneOf(d)
+		if d.Available, cell.Disks[i] = d.Capacity, d; d.State != metapb.Disk_FAILED {
+			d.State = metapb.Disk_ONLINE
+		}
+	}
+	_, err := cell.Place(q)
+	if errors.Is(err, block.ErrPrecondition) && query.LacksDisk(v, block.VolumeID{}) { // as in placeRuns
+		q.Policy = proto.CloneOf(q.Policy)
+		q.Policy.Replicas = uint32(placement.MinReplicas(int(q.Policy.GetReplicas())))
+		_, err = cell.Place(q)
+	}
+	if errors.Is(err, block.ErrUnavailable) { // which clients would retry
+		return fmt.Errorf("%w: %v", block.ErrPrecondition, err)
+	}
+	return err
 }
 
 // stopOverwrite fences and detaches the loaders of a volume's restore in place. If the snapshot is

@@ -3,6 +3,7 @@ package service
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"strings"
@@ -10,6 +11,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/base/detail"
 	"github.com/gabion-storage/gabion/raft/internal/leader"
 	"github.com/gabion-storage/gabion/raft/internal/query"
+	"github.com/gabion-storage/gabion/raft/internal/space"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
@@ -32,7 +34,8 @@ func (s *Service) RevertVolume(ctx context.Context, in *metapb.RevertVolumeReque
 	c := &metapb.Command{Kind: &metapb.Command_RevertVolume{RevertVolume: &metapb.RevertVolume{
 		VolumeId: id.String(), SnapshotId: snapshot.String(), Version: in.GetVersion(),
 	}}}
-	rollsBack := vol.GetVersion() == in.GetVersion() && vol.GetOverwrite().GetRunning() && vol.GetOverwrite().GetSnapshotId() == snapshot.String()
+	o := vol.GetOverwrite()
+	rollsBack := vol.GetVersion() == in.GetVersion() && o.GetRunning() && !o.GetDiscarded() && o.GetSnapshotId() == snapshot.String()
 	if !rollsBack { // the state machine accepts a rollback only once the loaders are stopped
 		c.Level, c.Time = v.Level(), s.config.Clock().UnixNano()
 		if r := v.Try(c); r.Err != nil {
@@ -65,8 +68,9 @@ func (s *Service) RevertVolume(ctx context.Context, in *metapb.RevertVolumeReque
 }
 
 // admitRevert decides whether a volume of the given size may give up its data for a snapshot. That
-// cannot be undone, so whatever the revert needs in order to finish is checked here.
-func (s *Service) admitRevert(ctx context.Context, v *metadata.View, id block.VolumeID, size int64, acceptDamage bool) (damaged bool, err error) {
+// cannot be undone, so whatever the revert needs in order to finish is checked here. The rollback
+// of a restore needs only a snapshot that opens.
+func (s *Service) admitRevert(ctx context.Context, v *metadata.View, id block.VolumeID, size int64, rollback bool) (damaged bool, err error) {
 	snapshot := v.Volume(id)
 	if snapshot.GetSource().GetPending() { // the state machine refuses it, and a rollback deletes it
 		return false, nil
@@ -87,10 +91,35 @@ func (s *Service) admitRevert(ctx context.Context, v *metadata.View, id block.Vo
 	case state.Unopened != nil:
 		return false, fmt.Errorf("%w: snapshot %q cannot be opened (%v): bring back a disk with another replica of it, or restore a backup to a new volume",
 			block.ErrPrecondition, name, state.Unopened)
-	case (recorded || state.Lost) && !acceptDamage:
+	case (recorded || state.Lost) && !rollback:
 		return true, damageRefusal(v, snapshot, recorded)
+	case !rollback:
+		return false, s.reserveRevert(ctx, snapshot)
 	}
 	return recorded || state.Lost, nil
+}
+
+// reserveRevert holds the space for a revert to a snapshot. The disks repeat their attempts while
+// they free reclaimed data.
+func (s *Service) reserveRevert(ctx context.Context, snapshot *metapb.Volume) error {
+	v := s.machine.View()
+	vol, later := v.Volume(query.ID(snapshot.GetSource().GetVolumeId())), space.LaterSnapshots(v, snapshot)
+	need, kept := space.RevertNeed(v, &s.nodes.Usage, snapshot, later), len(later)
+	if !need.None() && v.Level() >= metadata.LevelSpace && s.space.Current(v).AdmitInstead(vol, need, true) != nil {
+		for kept > 0 && v.Reclaimable(query.ID(later[kept-1].GetId())) { // these yield, and so need no copies
+			kept--
+		}
+		need = space.RevertNeed(v, &s.nodes.Usage, snapshot, later[:kept])
+	}
+	_, err := s.reserve(ctx, vol, need)
+	for ; err == nil && kept < len(later); kept++ {
+		reclaim := &metapb.UndoCommand_Reclaim{Reclaim: &metapb.Reclaim{VolumeId: later[kept].GetId()}}
+		_, err = s.proposeUndo(ctx, "a revert", &metapb.UndoCommand{Kind: reclaim})
+	}
+	if errors.Is(err, block.ErrNoSpace) {
+		return fmt.Errorf("%w; a revert needs less once the snapshots after %q are deleted", err, snapshot.GetName())
+	}
+	return err
 }
 
 func damageRefusal(v *metadata.View, snapshot *metapb.Volume, recorded bool) error {
@@ -118,17 +147,25 @@ func (s *Service) reportInheritedDamage(ctx context.Context, vol *metapb.Volume)
 
 // checkReachable refuses a snapshot with an extent group whose in-sync replicas are all down.
 func (s *Service) checkReachable(ctx context.Context, v *metadata.View, snapshot block.VolumeID) error {
+	if disks := s.unreachable(ctx, v, snapshot); disks != nil {
+		return fmt.Errorf("%w: a part of snapshot %q has no reachable in-sync replica: start the servers of disks %s",
+			block.ErrPrecondition, v.Volume(snapshot).GetName(), strings.Join(disks, ", "))
+	}
+	return nil
+}
+
+// unreachable returns the disks of an extent group whose in-sync replicas are all down, or nil.
+func (s *Service) unreachable(ctx context.Context, v *metadata.View, volume block.VolumeID) []string {
 	var usable []string
-	for _, m := range v.Copies(snapshot) {
+	for _, m := range v.Copies(volume) {
 		d := query.Disk(v, m.GetDiskId())
 		if m.GetState() == metapb.Member_IN && s.nodes.Usable(v, d) && s.prober.Answers(ctx, v, d.GetNode()) {
 			usable = append(usable, d.GetId())
 		}
 	}
-	for run := range v.Runs(snapshot) {
+	for run := range v.Runs(volume) {
 		if !slices.ContainsFunc(run.GetDisks(), func(id string) bool { return slices.Contains(usable, id) }) {
-			return fmt.Errorf("%w: a part of snapshot %q has no reachable in-sync replica: start the servers of disks %s",
-				block.ErrPrecondition, v.Volume(snapshot).GetName(), strings.Join(run.GetDisks(), ", "))
+			return run.GetDisks()
 		}
 	}
 	return nil
@@ -137,6 +174,9 @@ func (s *Service) checkReachable(ctx context.Context, v *metadata.View, snapshot
 // awaitRevert waits for the revert that was requested at a version, replacing the snapshot's
 // primary if it is unreachable.
 func (s *Service) awaitRevert(ctx context.Context, id, snapshot block.VolumeID, version uint64) (*metapb.Volume, error) {
+	if _, err := s.reserve(ctx, s.machine.View().Volume(id), space.Need{}); err != nil { // the state reserves it now
+		return nil, err
+	}
 	wait, cancel := s.beforeDeadline(ctx)
 	defer cancel()
 	v, waitErr := s.awaitPrimary(wait, snapshot, func(v *metadata.View) bool {
@@ -147,6 +187,8 @@ func (s *Service) awaitRevert(ctx context.Context, id, snapshot block.VolumeID, 
 	switch r := vol.GetRevert(); {
 	case err != nil:
 		return nil, err
+	case r.GetFromVersion() != version && r.GetSnapshotName() == "":
+		return nil, fmt.Errorf("%w: a restore has since discarded the content of volume %q", block.ErrStale, vol.GetName())
 	case r.GetFromVersion() != version:
 		return nil, fmt.Errorf("%w: another request has since reverted volume %q to snapshot %q", block.ErrStale, vol.GetName(), r.GetSnapshotName())
 	case r.GetPending():

@@ -2,14 +2,12 @@ package service
 
 import (
 	"context"
-	"fmt"
 
 	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/internal/space"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/raft/placement"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 // This file admits the calls that need space; see raft/internal/space/DESIGN.md.
@@ -53,42 +51,6 @@ func (s *Service) reclaimForClone(ctx context.Context, clone *metapb.Volume) {
 		_, err := s.reclaimer.ForNeed(ctx, need)
 		s.logRetry("cannot reclaim space for a clone; retrying", err)
 	}
-}
-
-// ReserveSpace implements the API.
-func (s *Service) ReserveSpace(ctx context.Context, in *metapb.ReserveSpaceRequest) (*metapb.ReserveSpaceResponse, error) {
-	v, vol, _, err := s.readVolumeByID(ctx, in.GetVolumeId())
-	if err != nil {
-		return nil, err
-	}
-	runs, sizes := in.GetRuns(), in.GetRunBytes()
-	if len(runs) != len(sizes) {
-		return nil, fmt.Errorf("%w: the request has %d extent groups and %d sizes", block.ErrInvalid, len(runs), len(sizes))
-	}
-	var need space.Need
-	for i, run := range runs {
-		if sizes[i] < 0 || sizes[i] > 2*v.Geometry().RunSize() { // its new content and its old one
-			return nil, fmt.Errorf("%w: extent group %d cannot take %d bytes", block.ErrInvalid, run, sizes[i])
-		}
-		need.AddRun(v, vol, block.RunIndex(run), sizes[i])
-	}
-	freeing, err := s.reserve(ctx, vol, need)
-	if err != nil {
-		return nil, err
-	}
-	return &metapb.ReserveSpaceResponse{Freeing: freeing}, nil
-}
-
-// reserve admits and holds the need of a load or a revert, and reclaims the data in its way. It
-// reports whether a disk has yet to free that.
-func (s *Service) reserve(ctx context.Context, vol *metapb.Volume, need space.Need) (freeing bool, err error) {
-	s.reserving.Lock()
-	err = s.space.Reserve(s.machine.View(), vol, need)
-	s.reserving.Unlock()
-	if err != nil {
-		return false, err
-	}
-	return s.reclaimer.ForNeed(ctx, need)
 }
 
 // limitToFreeSpace reduces the room for thin volumes to that for volumes of a policy.

@@ -14,6 +14,7 @@ var jobRules = map[string]Rule{
 	"list":      {allow: byObservers | byController},
 	"get":       {allow: byObservers | byController},
 	"verify":    {allow: byOperators},
+	"check":     {allow: byOperators},
 	"create":    {allow: byOperators, Recorded: true},
 	"restore":   {allow: byOperators, Recorded: true},
 	"delete":    {allow: byOperators, Recorded: true},

@@ -154,7 +154,7 @@ func (a *Accountant) expect(d *metapb.Disk, it space.Item) {
 // replaces the volume's earlier one. Admissions must not overlap.
 func (a *Accountant) Reserve(v *metadata.View, vol *metapb.Volume, need space.Need) (err error) {
 	if !need.None() {
-		err = a.account(v, a.survey(v), vol.GetId()).Admit(vol, need)
+		err = a.account(v, a.survey(v), vol.GetId()).AdmitInstead(vol, need, false)
 	}
 	a.mu.Lock()
 	defer a.mu.Unlock()

@@ -32,7 +32,7 @@ func (o *Overwrites) Round(ctx context.Context, term uint64) (err error) {
 	passed, newTerm := o.timer.lap(term, o.Clock())
 	for vol := range o.View().Loading() {
 		load, id := vol.GetLoad(), vol.GetOverwrite().GetSnapshotId()
-		if !vol.GetOverwrite().GetRunning() || load.GetSuspended() {
+		if !vol.GetOverwrite().GetRunning() || vol.GetOverwrite().GetDiscarded() || load.GetSuspended() {
 			continue
 		}
 		if load.GetTarget() == "" && !heard[vol.GetId()] && !newTerm { // the cluster resumes its own restores

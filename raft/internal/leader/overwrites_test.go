@@ -24,6 +24,7 @@ func TestRollbackRules(t *testing.T) {
 		"the cluster restores":    {func(_ *Overwrites, v *metapb.Volume) { v.Load.Target = "offsite" }, false},
 		"that has failed forever": {func(_ *Overwrites, v *metapb.Volume) { v.Load.Target, v.Load.Permanent = "offsite", true }, true},
 		"it is suspended":         {func(_ *Overwrites, v *metapb.Volume) { v.Load.Suspended = true }, false},
+		"the content is gone":     {func(_ *Overwrites, v *metapb.Volume) { v.Overwrite.Discarded = true }, false},
 		"it is another load":      {func(_ *Overwrites, v *metapb.Volume) { v.Overwrite.Running = false }, false},
 	} {
 		l, id := newIdleLeader(t), statetest.VolumeID(4)

@@ -81,6 +81,7 @@ func (s *Survey) findReservations() {
 			s.reserve(vol, CloneNeed(s.view, s.usage, vol), forCopy)
 		}
 	}
+	s.reserveReverts()
 	for id, move := range s.view.Moves() {
 		if to := move.GetToDisk(); to != "" && move.GetReason() < metapb.Move_RELIEF && !s.view.Reclaimable(id) {
 			var need Need

@@ -1,0 +1,183 @@
+package space
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/gabion-storage/gabion/internal/base/fill"
+	"github.com/gabion-storage/gabion/raft/internal/query"
+	"github.com/gabion-storage/gabion/raft/metadata"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// This file has the needs of loads and reverts; see raft/metadata/LOADS.md and REVERTS.md.
+
+// beside returns a copy of the account without what a volume's load or revert holds, and
+// without the disks that it cannot write to now, whose reports are old.
+func (a *Account) beside(vol *metapb.Volume) *Account {
+	other := *a
+	other.held = slices.DeleteFunc(slices.Clone(a.held), func(r reservation) bool { return r.volume.GetId() == vol.GetId() })
+	other.topology.Disks = nil
+	for _, d := range a.topology.Disks {
+		if a.usable[d.GetId()] {
+			d = proto.CloneOf(d)
+			d.State = metapb.Disk_ONLINE // a full one may get room
+			other.topology.Disks = append(other.topology.Disks, d)
+		}
+	}
+	return &other
+}
+
+// AdmitInstead is Admit for a need that replaces what the volume holds. With freeOnly, reclaimable
+// data counts as live.
+func (a *Account) AdmitInstead(vol *metapb.Volume, need Need, freeOnly bool) error {
+	other := a.beside(vol)
+	if len(other.topology.Disks) == 0 { // an outage is no lack of space
+		return nil
+	}
+	if freeOnly {
+		survey := *a.Survey
+		survey.reclaimable = nil
+		other.Survey, other.freeing = &survey, nil
+	}
+	return other.Admit(vol, need)
+}
+
+// LessMargin returns the part of a need that does not fit in the margin, which accepted work may use.
+func (a *Account) LessMargin(need Need) (rest Need) {
+	var margins []int64
+	for _, d := range a.topology.Disks {
+		if margin := fill.Bytes(d.GetCapacity(), fill.Margin); margin > 0 {
+			rest.Add(d.GetId(), need.Disks[d.GetId()]-margin)
+			margins = append(margins, max(0, margin-need.Disks[d.GetId()]))
+		}
+	}
+	if rest.Unplaced = need.Unplaced; len(margins) > 0 {
+		rest.Unplaced = max(0, need.Unplaced-slices.Min(margins))
+	}
+	return rest
+}
+
+// LeastFree returns the free bytes below the limit on the fullest of some disks, or nil if none is
+// usable.
+func (a *Account) LeastFree(disks []string) (least *int64) {
+	for _, id := range disks {
+		d := a.Disk(id)
+		if free := fill.Bytes(d.GetCapacity(), fill.Limit) - Used(d); a.usable[id] && (least == nil || free < *least) {
+			least = &free
+		}
+	}
+	return least
+}
+
+// AdmitReplacement returns ErrNoSpace unless some bytes for each replica fit on the usable disks,
+// once a volume has discarded its content.
+func (a *Account) AdmitReplacement(vol *metapb.Volume, bytes int64) error {
+	freed, kept := a.discardable(vol)
+	if vol.Preallocated() {
+		bytes = vol.GetWantedSize()
+	}
+	for _, r := range a.reservations {
+		for disk, reserved := range r.Disks {
+			if r.volume.GetId() == vol.GetId() {
+				freed.Add(disk, reserved)
+			}
+		}
+	}
+	after := a.beside(vol)
+	p, rack := vol.Wanted(), query.RequiredRack(vol)
+	rooms := after.rooms(p, copyLevel, func(d *metapb.Disk) int64 { return a.on(d, freed.Disks) }).WithStandIn(p, rack)
+	fits := rooms.Capacity(after.unplaced(p, vol.GetId()), rack, int(p.GetReplicas())).Available
+	if bytes <= fits {
+		return nil
+	}
+	remedy := "start all servers, add disks, or free space"
+	if kept {
+		remedy = "delete the snapshots and clones that keep the old content, or free other space"
+	}
+	return fmt.Errorf("%w: it needs %s with replicas %d, but only %s would fit: %s",
+		block.ErrNoSpace, block.FormatSize(bytes), p.GetReplicas(), block.FormatSize(fits), remedy)
+}
+
+// discardable returns the live bytes that become free or reclaimable when a volume discards its
+// content, and whether relatives may keep others.
+func (s *Survey) discardable(vol *metapb.Volume) (freed Need, kept bool) {
+	id := query.ID(vol.GetId())
+	relatives := slices.DeleteFunc(s.view.Relatives(id), s.view.Reclaimable)
+	for _, m := range s.view.Members(id) {
+		disk := m.GetDiskId()
+		bytes, exclusive := s.usage.Charged(vol.GetId(), disk), s.usage.Detail(vol.GetId(), disk).GetExclusive()
+		for _, relative := range relatives {
+			image, o := relative.String(), vol.GetOverwrite()
+			charged := s.usage.Detail(image, disk).GetCharged()
+			if o.GetRunning() && o.GetSnapshotId() == image && len(s.view.Attachments(relative))+len(s.view.Volume(relative).GetCuts()) == 0 {
+				bytes += charged
+				continue
+			}
+			used := s.usage.Used(image, disk)
+			if r := s.view.Volume(relative); used == 0 && r.GetSource().GetVolumeId() == vol.GetId() && includesDisk(s.view.Copies(relative), disk) {
+				bytes, exclusive, kept = 0, 0, true // it is newer than the report
+				break
+			}
+			bytes, kept = bytes-(used-charged), kept || used > 0
+		}
+		freed.Add(disk, max(bytes, exclusive))
+	}
+	return freed, kept
+}
+
+// LaterSnapshots returns the snapshots of the same volume that follow one, oldest first.
+func LaterSnapshots(v *metadata.View, snapshot *metapb.Volume) (later []*metapb.Volume) {
+	own := snapshot.GetSource()
+	for _, id := range v.Relatives(query.ID(snapshot.GetId())) {
+		other := v.Volume(id)
+		if from := other.GetSource(); other.GetSnapshot() && from.GetVolumeId() == own.GetVolumeId() && from.GetTakenAt() > own.GetTakenAt() {
+			later = append(later, other)
+		}
+	}
+	slices.SortFunc(later, func(a, b *metapb.Volume) int {
+		return cmp.Compare(a.GetSource().GetTakenAt(), b.GetSource().GetTakenAt())
+	})
+	return later
+}
+
+// RevertNeed returns the most space that a revert to a snapshot takes. Only disks without reflink
+// need any: for the blocks that the later snapshots must keep, or for a whole copy if the volume's
+// image is not the one that the snapshot was taken of.
+func RevertNeed(v *metadata.View, usage Usage, snapshot *metapb.Volume, later []*metapb.Volume) (need Need) {
+	source := snapshot.GetSource().GetVolumeId()
+	last := v.Volume(query.ID(source)).GetRevert()
+	discarded := last.GetSnapshotName() == "" && last.GetRequestedAt() > snapshot.GetSource().GetTakenAt()
+	for _, m := range v.Copies(query.ID(snapshot.GetId())) {
+		disk := m.GetDiskId()
+		if m.GetState() != metapb.Member_IN || query.Disk(v, disk).GetReflink() {
+			continue
+		}
+		whole := usage.Used(snapshot.GetId(), disk)
+		if discarded || !last.GetPending() && !includesDisk(v.Copies(query.ID(source)), disk) {
+			need.Add(disk, whole-usage.Detail(source, disk).GetExclusive())
+			continue
+		}
+		var changed int64
+		for _, s := range slices.Concat([]*metapb.Volume{snapshot}, later)[:len(later)] {
+			changed += usage.Charged(s.GetId(), disk)
+		}
+		need.Add(disk, min(whole, changed))
+	}
+	return need
+}
+
+func (s *Survey) reserveReverts() {
+	for vol := range s.view.Reverting() {
+		snapshot := s.view.Volume(query.ID(vol.GetRevert().GetSnapshotId()))
+		s.reserve(vol, RevertNeed(s.view, s.usage, snapshot, LaterSnapshots(s.view, snapshot)), forCopy)
+	}
+}
+
+func includesDisk(members []*metapb.Member, disk string) bool {
+	return slices.ContainsFunc(members, func(m *metapb.Member) bool { return m.GetDiskId() == disk })
+}

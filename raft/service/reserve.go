@@ -1,0 +1,81 @@
+package service
+
+import (
+	"context"
+	"errors"
+	"fmt"
+
+	"github.com/gabion-storage/gabion/raft/internal/space"
+	"github.com/gabion-storage/gabion/raft/metadata"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// ReserveSpace implements the API.
+func (s *Service) ReserveSpace(ctx context.Context, in *metapb.ReserveSpaceRequest) (*metapb.ReserveSpaceResponse, error) {
+	v, vol, id, err := s.readVolumeByID(ctx, in.GetVolumeId())
+	if err != nil {
+		return nil, err
+	}
+	need, total, err := requestedNeed(v, vol, in)
+	if err != nil {
+		return nil, err
+	}
+	out := &metapb.ReserveSpaceResponse{RunSize: v.Geometry().RunSize()}
+	if in.GetCheck() != metapb.ReserveSpaceRequest_CHECK_UNSPECIFIED {
+		probe := &metapb.OverwriteVolumeRequest{
+			VolumeId: vol.GetId(), SnapshotId: block.NewUUID().String(), Load: &metapb.Load{Origin: "a check"},
+			Discard: in.GetCheck() == metapb.ReserveSpaceRequest_DISCARDING,
+		}
+		if err := s.admitOverwrite(ctx, v, vol, probe); err != nil || len(in.GetRuns()) == 0 {
+			return out, err
+		}
+		if probe.Discard {
+			return out, s.space.Current(v).AdmitReplacement(vol, total)
+		}
+		return out, s.space.Current(v).AdmitInstead(vol, need, in.GetFreeOnly())
+	}
+	if vol.GetOverwrite().GetRunning() { // a loader that waits for space is not silent
+		s.overwrites.Loaders.Requested(vol.GetId())
+	}
+	if in.GetFreeOnly() {
+		if err := s.space.Current(v).AdmitInstead(vol, need, true); err != nil {
+			return nil, err
+		}
+	}
+	if out.Freeing, err = s.reserve(ctx, vol, need); errors.Is(err, block.ErrNoSpace) && in.GetAccepted() {
+		out.Freeing, err = s.reserve(ctx, vol, s.space.Last(v).LessMargin(need))
+	}
+	if runs := in.GetRuns(); len(runs) > 0 {
+		out.Free = s.space.Last(v).LeastFree(v.Run(id, block.RunIndex(runs[0])).GetDisks())
+	}
+	return out, err
+}
+
+// requestedNeed also returns the request's bytes for one replica.
+func requestedNeed(v *metadata.View, vol *metapb.Volume, in *metapb.ReserveSpaceRequest) (need space.Need, total int64, _ error) {
+	runs, sizes := in.GetRuns(), in.GetRunBytes()
+	if len(runs) != len(sizes) {
+		return need, 0, fmt.Errorf("%w: the request has %d extent groups and %d sizes", block.ErrInvalid, len(runs), len(sizes))
+	}
+	for i, run := range runs {
+		if sizes[i] < 0 || sizes[i] > 2*vol.GetWantedSize()-total { // an estimate may be too high
+			return need, 0, fmt.Errorf("%w: extent group %d cannot take %d bytes", block.ErrInvalid, run, sizes[i])
+		}
+		need.AddRun(v, vol, block.RunIndex(run), sizes[i])
+		total += sizes[i]
+	}
+	return need, total, nil
+}
+
+// reserve admits and holds the need of a load or a revert, and reclaims the data in its way. It
+// reports whether a disk has yet to free that.
+func (s *Service) reserve(ctx context.Context, vol *metapb.Volume, need space.Need) (freeing bool, err error) {
+	s.reserving.Lock()
+	err = s.space.Reserve(s.machine.View(), vol, need)
+	s.reserving.Unlock()
+	if err != nil {
+		return false, err
+	}
+	return s.reclaimer.ForNeed(ctx, need)
+}
