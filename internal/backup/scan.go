@@ -74,11 +74,7 @@ func (s *scan) addChunk(ctx context.Context, work *pipeline, offset int64, e ent
 	var readErr error
 	return work.add(func(ctx context.Context) error {
 		var chunk []byte
-		shard := place(offset / shardSize)
-		readErr = s.read(ctx, s.id.group.key(shard, e.ref), func() (err error) {
-			chunk, stored, err = s.r.readData(ctx, s.id.group, shard, e.ref, int(e.bytes))
-			return err
-		})
+		chunk, stored, readErr = s.readChunk(ctx, offset, e)
 		if readErr != nil || s.use == nil {
 			return nil
 		}
@@ -93,6 +89,16 @@ func (s *scan) addChunk(ctx context.Context, work *pipeline, offset int64, e ent
 		}
 		return s.report(offset + length)
 	})
+}
+
+// readChunk returns the verified chunk at an offset without its trailing zeros, and its stored size.
+func (s *scan) readChunk(ctx context.Context, offset int64, e entry) (chunk []byte, stored int64, err error) {
+	shard := place(offset / shardSize)
+	err = s.read(ctx, s.id.group.key(shard, e.ref), func() (err error) {
+		chunk, stored, err = s.r.readData(ctx, s.id.group, shard, e.ref, int(e.bytes))
+		return err
+	})
+	return chunk, stored, err
 }
 
 // read runs the read of an object. It returns damage only if that fails twice, while the target

@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-	"sync"
 
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -13,61 +12,96 @@ import (
 // Mirror is a volume that Update makes equal to a backup. Calls are concurrent, and an Update
 // gives each byte at most one value.
 type Mirror interface {
-	Sink
 	// ReadAt is as in Source.
 	ReadAt(ctx context.Context, p []byte, offset int64) error
+	// WriteAt writes whole blocks of 4 KiB within one chunk.
+	WriteAt(ctx context.Context, p []byte, offset int64) error
 	Zero(ctx context.Context, r Range) error
 	// Allocated returns the parts of a range of at most 1 GiB that may be non-zero.
 	Allocated(ctx context.Context, r Range) ([]Range, error)
 	Size() int64
+	// Preallocated reports whether zeros take space too.
+	Preallocated() bool
+	// Spend calls change, which takes some disk space for the chunk at an offset, if there is room.
+	Spend(ctx context.Context, offset, space int64, change func() error) error
+}
+
+// UpdateOptions are the optional arguments of Update.
+type UpdateOptions struct {
+	// Base is a backup that the mirror equals wherever the two backups are equal. Without one, and
+	// wherever its index is gone, Update reads all of the mirror's data.
+	Base     string
+	From     int64 // a Progress.Offset of an earlier attempt
+	Progress ProgressFunc
 }
 
 // Update makes a mirror equal to a finished backup, followed by zeros. It downloads only the chunks
-// whose hashes differ from those of the backup base. The mirror must equal base wherever the two
-// backups are equal. If base is empty, and wherever its index is gone, Update hashes the mirror's
-// chunks instead. After an error, the mirror is a mix of both states.
-func (r *Repository) Update(ctx context.Context, id, base string, m Mirror, progress ProgressFunc) error {
-	return r.update(ctx, id, base, m, 0, progress)
+// that differ, and writes only the blocks that differ or are lost. After an error, the mirror is a
+// mix of both states.
+func (r *Repository) Update(ctx context.Context, id string, m Mirror, o UpdateOptions) error {
+	return r.update(ctx, id, m, o, nil)
 }
 
-// UpdateFrom is Update without a base, for a mirror that already equals the backup below an offset.
-func (r *Repository) UpdateFrom(ctx context.Context, id string, m Mirror, from int64, progress ProgressFunc) error {
-	return r.update(ctx, id, "", m, from, progress)
-}
-
-func (r *Repository) update(ctx context.Context, id, base string, m Mirror, from int64, progress ProgressFunc) error {
-	k, err := r.loadFinished(ctx, id)
-	if err != nil {
-		return err
-	}
-	if k.state != Finished {
-		return fmt.Errorf("%w: backup %s is incomplete: it lacks %v", block.ErrCorrupt, id, k.missing())
-	}
-	if k.Size > m.Size() {
-		return fmt.Errorf("%w: backup %s has %d bytes, but the volume only %d", block.ErrInvalid, id, k.Size, m.Size())
-	}
-	u := &update{scan: scan{r: r, known: k, notify: progress}, mirror: m, work: newPipeline(ctx, r.workers)}
-	defer u.work.stop()
-	var mark sync.Once
-	u.use = u.overwrite
-	u.damage = func(d Damage) error {
-		mark.Do(func() { _ = r.markSuspect(ctx, k) }) // the credentials may be read-only
-		return fmt.Errorf("%w: backup %s: object %s %s (%d bytes at offset %d); make a new backup of the volume with --full",
-			block.ErrCorrupt, id, d.Object, d.Problem, d.Length, d.Offset)
-	}
-	if err := u.loadBase(ctx, base); err != nil {
-		return err
-	}
-	return u.apply(ctx, from)
-}
-
-// update is the state of one Update.
+// update is the state of one Update or Estimate.
 type update struct {
 	scan
-	mirror   Mirror
+	mirror   Mirror    // nil: the estimate is for a blank volume
+	size     int64     // of the mirror
+	estimate *Estimate // nil: write
 	work     *pipeline
 	base     known
 	baseRoot table // nil: unknown
+}
+
+func (r *Repository) newUpdate(ctx context.Context, id string, progress ProgressFunc) (_ *update, root table, _ error) {
+	k, err := r.loadFinished(ctx, id)
+	if err != nil {
+		return nil, nil, err
+	}
+	if k.state != Finished {
+		return nil, nil, fmt.Errorf("%w: backup %s is incomplete: it lacks %v", block.ErrCorrupt, id, k.missing())
+	}
+	u := &update{scan: scan{r: r, known: k, notify: progress}, size: k.Size}
+	u.damage = func(d Damage) error {
+		_ = r.markSuspect(ctx, k) // the credentials may be read-only
+		return fmt.Errorf("%w: backup %s: object %s %s (%d bytes at offset %d); make a new backup of the volume with --full",
+			block.ErrCorrupt, id, d.Object, d.Problem, d.Length, d.Offset)
+	}
+	err = u.read(ctx, u.id.group.key(rootPlace, *u.Root), func() (err error) {
+		root, err = r.readRoot(ctx, u.id.group, *u.Root, u.Size)
+		return err
+	})
+	return u, root, u.check(err, 0, u.Size)
+}
+
+func (r *Repository) update(ctx context.Context, id string, m Mirror, o UpdateOptions, e *Estimate) error {
+	u, root, err := r.newUpdate(ctx, id, o.Progress)
+	if err != nil {
+		return err
+	}
+	u.mirror, u.from, u.estimate, u.work = m, o.From, e, newPipeline(ctx, r.workers)
+	defer u.work.stop()
+	if m != nil {
+		u.size = m.Size()
+	}
+	if u.Size > u.size {
+		return fmt.Errorf("%w: backup %s has %d bytes, but the volume only %d", block.ErrInvalid, id, u.Size, u.size)
+	}
+	if err := u.loadBase(ctx, o.Base); err != nil {
+		return err
+	}
+	for shard := uint32(u.from / shardSize); int64(shard)*shardSize < u.size; shard++ {
+		if u.baseRoot != nil && u.baseRoot[shard].hash == root[shard].hash {
+			continue
+		}
+		if err := u.addShard(ctx, shard, root); err != nil {
+			return err
+		}
+	}
+	if err := u.work.drain(); err != nil {
+		return err
+	}
+	return u.report(u.Size)
 }
 
 func (u *update) loadBase(ctx context.Context, id string) (err error) {
@@ -84,30 +118,7 @@ func (u *update) loadBase(ctx context.Context, id string) (err error) {
 	return err
 }
 
-func (u *update) apply(ctx context.Context, from int64) error {
-	var root table
-	err := u.read(ctx, u.id.group.key(rootPlace, *u.Root), func() (err error) {
-		root, err = u.r.readRoot(ctx, u.id.group, *u.Root, u.Size)
-		return err
-	})
-	if err := u.check(err, 0, u.Size); err != nil {
-		return err
-	}
-	for shard := uint32(from / shardSize); int64(shard)*shardSize < u.mirror.Size(); shard++ {
-		if u.baseRoot != nil && u.baseRoot[shard].hash == root[shard].hash {
-			continue
-		}
-		if err := u.applyShard(ctx, shard, root); err != nil {
-			return err
-		}
-	}
-	if err := u.work.drain(); err != nil {
-		return err
-	}
-	return u.report(u.Size)
-}
-
-func (u *update) applyShard(ctx context.Context, shard uint32, root table) error {
+func (u *update) addShard(ctx context.Context, shard uint32, root table) error {
 	start := int64(shard) * shardSize
 	var want table
 	if e, stored := root[shard]; stored {
@@ -126,99 +137,96 @@ func (u *update) applyShard(ctx context.Context, shard uint32, root table) error
 	slots := append(want.slots(), have.slots()...)
 	slices.Sort(slots)
 	for _, slot := range slices.Compact(slots) {
-		chunk := u.chunkAt(start + int64(slot)*chunkSize)
-		switch e, stored := want[slot]; {
-		case !stored:
-			err = u.work.add(func(ctx context.Context) error { return u.mirror.Zero(ctx, chunk) }, func() error { return u.reach(chunk) })
-		case e.hash != have[slot].hash:
-			err = u.addChunk(ctx, u.work, chunk.Offset, e)
+		offset := start + int64(slot)*chunkSize
+		old, present := have[slot]
+		// Where the base has nothing, an earlier attempt may have written.
+		c := &chunkUpdate{Range: Range{offset, min(chunkSize, u.size-offset)}, want: want[slot], blank: !present && u.baseRoot == nil}
+		if c.end() <= u.from || c.want.bytes > 0 && c.want.hash == old.hash || u.estimate != nil && !u.estimate.Reads(offset, u.most(c)) {
+			continue
 		}
-		if err != nil {
+		if err := u.work.add(func(ctx context.Context) error { return u.change(ctx, c) }, func() error { return u.complete(c) }); err != nil {
 			return err
 		}
 	}
-	return nil
+	return u.work.add(nil, func() error { return u.report(min(start+shardSize, u.Size)) })
 }
 
-// present returns the hashes of a shard's chunks that may be non-zero in the mirror.
+// present returns the chunks of a shard that may be non-zero in the mirror, with the known hashes.
 func (u *update) present(ctx context.Context, shard uint32) (table, error) {
-	if u.baseRoot == nil {
-		return u.hashMirror(ctx, shard)
-	}
-	e, stored := u.baseRoot[shard]
-	if !stored {
+	if e, stored := u.baseRoot[shard]; stored {
+		if chunks, err := u.r.readShard(ctx, u.base.id.group, shard, e.ref, u.base.Size); !isDamage(err) {
+			return chunks, err
+		}
+	} else if u.baseRoot != nil || u.mirror == nil {
 		return nil, nil
 	}
-	chunks, err := u.r.readShard(ctx, u.base.id.group, shard, e.ref, u.base.Size)
-	if isDamage(err) {
-		return u.hashMirror(ctx, shard)
+	start, chunks := int64(shard)*shardSize, table{}
+	allocated, err := u.mirror.Allocated(ctx, Range{start, shardLength(u.size, shard)})
+	for _, a := range allocated {
+		for at := a.Offset / chunkSize * chunkSize; at < a.end(); at += chunkSize {
+			chunks[uint32((at-start)/chunkSize)] = entry{}
+		}
 	}
 	return chunks, err
 }
 
-// hashMirror reads a shard of the mirror. A chunk with a lost block gets a hash that matches none.
-func (u *update) hashMirror(ctx context.Context, shard uint32) (table, error) {
-	if err := u.work.drain(); err != nil { // so that the offsets of the reports keep their order
-		return nil, err
+// chunkUpdate is the work on a chunk that may differ.
+type chunkUpdate struct {
+	Range
+	want  entry // empty: zeros
+	blank bool  // the mirror is known to have zeros
+
+	downloaded int64
+	readErr    error // of the download
+}
+
+// most returns an upper bound of the space that a chunk takes.
+func (u *update) most(c *chunkUpdate) int64 {
+	switch {
+	case u.mirror == nil || !u.mirror.Preallocated():
+		return min(c.Length, (int64(c.want.bytes)+holeSize-1)/holeSize*holeSize)
+	case c.blank:
+		return 0
 	}
-	start := int64(shard) * shardSize
-	allocated, err := u.mirror.Allocated(ctx, Range{start, shardLength(u.mirror.Size(), shard)})
-	if err != nil {
-		return nil, err
-	}
-	chunks, buffer, next := table{}, make([]byte, chunkSize), start
-	for _, a := range allocated {
-		for next = max(next, a.Offset/chunkSize*chunkSize); next < a.Offset+a.Length; next += chunkSize {
-			data, slot := buffer[:u.chunkAt(next).Length], uint32((next-start)/chunkSize)
-			err := u.mirror.ReadAt(ctx, data, next)
-			if _, lost := errors.AsType[*LostError](err); lost {
-				chunks[slot] = entry{}
-			} else if err != nil {
-				return nil, err
-			} else if data = trimZeros(data); len(data) > 0 {
-				chunks[slot] = entry{ref: ref{hash: u.r.codec.digest(data)}}
-			}
-			if err := u.reach(Range{Offset: start}); err != nil {
-				return nil, err
-			}
+	return c.Length
+}
+
+func (u *update) change(ctx context.Context, c *chunkUpdate) error {
+	e := edits{offset: c.Offset, old: make([]byte, c.Length)}
+	if !c.blank {
+		err := u.mirror.ReadAt(ctx, e.old, c.Offset)
+		if e.lost = LostIn(err); err != nil && e.lost == nil {
+			return err
+		}
+		if err == nil && u.r.codec.digest(trimZeros(e.old)) == c.want.hash {
+			return nil
 		}
 	}
-	return chunks, nil
-}
-
-func (u *update) chunkAt(offset int64) Range {
-	return Range{offset, min(chunkSize, u.mirror.Size()-offset)}
-}
-
-// reach reports that all work before the end of a range is complete.
-func (u *update) reach(r Range) error { return u.report(min(r.Offset+r.Length, u.Size)) }
-
-// overwrite replaces a whole chunk of the mirror, and leaves holes for its 64 KiB units of zeros.
-func (u *update) overwrite(ctx context.Context, data []byte, offset int64) error {
-	sink := &holePuncher{Mirror: u.mirror, next: offset}
-	if err := WriteSparse(ctx, sink, data, offset); err != nil {
-		return err
+	if c.want.bytes > 0 {
+		if e.new, c.downloaded, c.readErr = u.readChunk(ctx, c.Offset, c.want); c.readErr != nil {
+			return nil //nolint:nilerr // complete reports it in order
+		}
 	}
-	return sink.zeroUpTo(ctx, offset+u.chunkAt(offset).Length)
-}
-
-// holePuncher zeroes the gaps between ascending writes.
-type holePuncher struct {
-	Mirror
-	next int64
-}
-
-func (h *holePuncher) WriteAt(ctx context.Context, p []byte, offset int64) error {
-	if err := h.zeroUpTo(ctx, offset); err != nil {
-		return err
+	e.new = append(e.new, make([]byte, len(e.old)-len(e.new))...)
+	if u.mirror == nil {
+		return WriteSparse(ctx, u.estimate, e.new, c.Offset)
 	}
-	h.next = offset + int64(len(p))
-	return h.Mirror.WriteAt(ctx, p, offset)
-}
-
-func (h *holePuncher) zeroUpTo(ctx context.Context, end int64) error {
-	if end == h.next {
+	e.find()
+	space := e.space(u.mirror.Preallocated())
+	if u.estimate != nil {
+		u.estimate.Add(c.Offset, space)
 		return nil
 	}
-	return h.Zero(ctx, Range{h.next, end - h.next})
+	return u.mirror.Spend(ctx, c.Offset, space, func() error { return e.apply(ctx, u.mirror) })
+}
+
+func (u *update) complete(c *chunkUpdate) error {
+	end := min(c.end(), u.Size)
+	if err := u.check(c.readErr, c.Offset, end-c.Offset); err != nil {
+		return err
+	}
+	if u.progress.Stored += c.downloaded; c.downloaded > 0 {
+		u.progress.Data += end - c.Offset
+	}
+	return u.report(end)
 }

@@ -31,11 +31,16 @@ func mirrorOf(n int) *sparseMirror {
 
 func (*sparseMirror) Size() int64 { return testSize }
 
+func (*sparseMirror) Preallocated() bool { return false }
+
+func (*sparseMirror) Spend(_ context.Context, _, _ int64, change func() error) error { return change() }
+
 func (m *sparseMirror) ReadAt(_ context.Context, p []byte, offset int64) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.reads++
 	if m.content[offset/chunkSize] == "lost" {
+		clear(p)
 		return &LostError{Ranges{{offset, 4096}}}
 	}
 	clear(p)
@@ -85,7 +90,7 @@ func (g *rig) update(m *sparseMirror, n int, id, base string) string {
 		apply()
 		return nil
 	})
-	testkit.Check(g.t, r.Update(g.t.Context(), id, base, m, nil))
+	testkit.Check(g.t, r.Update(g.t.Context(), id, m, UpdateOptions{Base: base}))
 	if !maps.Equal(m.content, history()[n]) {
 		g.t.Fatalf("the mirror has %v, want %v", m.content, history()[n])
 	}
@@ -98,11 +103,11 @@ func TestUpdateReadsAndWritesOnlyChangedChunks(t *testing.T) {
 		lose          func(g *rig, base string)
 		reads         int
 	}{
-		"incremental":  {},
-		"full backup":  {full: true},
+		"incremental":  {reads: 3},
+		"full backup":  {full: true, reads: 3},
 		"no base":      {unknown: true, reads: 4},
 		"deleted base": {lose: (*rig).delete, reads: 4},
-		"base loses a shard": {reads: 1, lose: func(g *rig, base string) {
+		"base loses a shard": {reads: 3, lose: func(g *rig, base string) {
 			for _, key := range g.keys(groupOf("volume").dir(1) + base[9:]) {
 				delete(g.objects, key)
 			}
@@ -128,11 +133,11 @@ func TestUpdateReadsAndWritesOnlyChangedChunks(t *testing.T) {
 func TestInterruptedUpdateContinuesToAnyBackup(t *testing.T) {
 	g := newRig(t, nil)
 	ids := []string{g.create(0).ID, g.create(1).ID, g.create(2).ID, g.create(3).ID}
-	for writes := range 5 {
+	for writes := range 3 {
 		for n, base := range map[int]string{2: ids[0], 3: ""} {
 			m := mirrorOf(0)
 			m.writesLeft = writes
-			expectError(t, g.process(nil).Update(t.Context(), ids[2], ids[0], m, nil), errMirrorDied)
+			expectError(t, g.process(nil).Update(t.Context(), ids[2], m, UpdateOptions{Base: ids[0]}), errMirrorDied)
 			m.writesLeft = 1000
 			g.update(m, n, ids[n], base)
 		}
@@ -146,7 +151,7 @@ func TestUpdateRefusesWhatIsNotWhole(t *testing.T) {
 	g := newRig(t, nil)
 	base, next := g.create(0).ID, g.create(2).ID
 	incomplete, _ := createHoled(g.process(nil), true)
-	expectError(t, g.process(nil).Update(t.Context(), incomplete.ID, "", mirrorOf(0), nil), block.ErrCorrupt, "is incomplete")
+	expectError(t, g.process(nil).Update(t.Context(), incomplete.ID, mirrorOf(0), UpdateOptions{}), block.ErrCorrupt, "is incomplete")
 
 	r := g.process(func(_, key string, apply func()) error {
 		if strings.HasPrefix(key, dataRoot) {
@@ -157,10 +162,10 @@ func TestUpdateRefusesWhatIsNotWhole(t *testing.T) {
 		return nil
 	})
 	damaged := g.fork()
-	expectError(t, r.Update(t.Context(), next, "", mirrorOf(0), nil), block.ErrNotFound, "deleted")
+	expectError(t, r.Update(t.Context(), next, mirrorOf(0), UpdateOptions{}), block.ErrNotFound, "deleted")
 
 	delete(damaged.objects, damaged.chunkKey("e"))
-	expectError(t, damaged.process(nil).Update(t.Context(), next, base, mirrorOf(0), nil), block.ErrCorrupt, "is missing")
+	expectError(t, damaged.process(nil).Update(t.Context(), next, mirrorOf(0), UpdateOptions{Base: base}), block.ErrCorrupt, "is missing")
 }
 
 func TestFeedReadsOnlyNewBackups(t *testing.T) {

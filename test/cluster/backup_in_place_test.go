@@ -7,6 +7,7 @@ import (
 	"testing"
 
 	"github.com/gabion-storage/gabion/internal/backup"
+	"github.com/gabion-storage/gabion/internal/backup/transfer"
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/internal/testkit/advice"
 	"github.com/gabion-storage/gabion/raft/metapb"
@@ -55,12 +56,17 @@ func TestRestoreInPlaceKilledAtEveryStep(t *testing.T) {
 			t.Run(fmt.Sprintf("step %d, resumed %t", n, resumes), func(t *testing.T) {
 				m, notices := newMortal(t, c.Server, n), ""
 				m.Notice = func(text string) { notices += text + "\n" }
-				if _, err := m.Overwrite(m.ctx, repo, c.backupID, c.state(t), func(backup.Progress) error { return nil }); (err != nil) != (m.death() != "") {
+				before, options := c.state(t), transfer.OverwriteOptions{Progress: func(backup.Progress) error { return nil }}
+				if _, err := m.Overwrite(m.ctx, repo, c.backupID, before, options); (err != nil) != (m.death() != "") {
 					t.Fatalf("the restore died at %q, and returned %v", m.death(), err)
 				}
 				deaths[m.death()]++
 				v := c.state(t)
 				kept := v.GetOverwrite().GetSnapshotName()
+				if kept == before.GetOverwrite().GetSnapshotName() { // it died in its check
+					sameBytes(t, "the unchanged volume", bytesOf(t, c.Server, "db"), c.latest)
+					return
+				}
 				if v.Loading() {
 					mentions(t, cliRefuses(t, c.Server, 1, "attach", "db"), "incomplete")
 				}

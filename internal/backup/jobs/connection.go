@@ -27,7 +27,7 @@ type Connection struct {
 // attachment's token. No certificate exists for that name: the server vouches for it.
 func (s *Server) Connect(term context.Context, more ...string) (*Connection, error) {
 	identity := &metapb.Identity{Role: metapb.Identity_ADMIN, Name: "backups@" + s.Node}
-	allowed := append([]string{"GetVolume", "Attach", "Detach", "DiffSnapshots", "UpdateLoad"}, more...)
+	allowed := append([]string{"GetVolume", "Attach", "Detach", "DiffSnapshots", "UpdateLoad", "ReserveSpace"}, more...)
 	c, err := client.Dial([]string{s.Address}, client.WithTLS(s.TLS), client.OnBehalfOf(identity), grpc.WithChainUnaryInterceptor(confine(term, allowed)))
 	if err != nil {
 		return nil, err

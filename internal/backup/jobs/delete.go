@@ -21,7 +21,7 @@ const csiSnapshotPrefix = "csi-backup:"
 
 // ReadsBackup reports whether a load restores a backup, whether the cluster or a client runs it.
 func ReadsBackup(l *metapb.Load, id string) bool {
-	return l.GetBackup() == id || l.GetOrigin() == "backup "+id
+	return l.GetBackup() == id || strings.TrimSuffix(l.GetOrigin(), " in place") == "backup "+id
 }
 
 // delete runs a deletion. If the backup is not found, it only frees what an earlier deletion has

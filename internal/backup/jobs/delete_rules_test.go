@@ -56,6 +56,7 @@ func TestDeletionRules(t *testing.T) {
 		"the same, too early":             {caller: controller, cluster: ours, minAge: time.Hour, err: block.ErrPermission, says: "the target's credentials"},
 		"the cluster restores it":         {cluster: ours, load: &metapb.Load{Target: "offsite", Backup: "ID"}, err: block.ErrInUse},
 		"a client restores it":            {cluster: ours, load: &metapb.Load{Origin: "backup ID"}, err: block.ErrInUse},
+		"a client restores it in place":   {cluster: ours, load: &metapb.Load{Origin: "backup ID in place"}, err: block.ErrInUse},
 		"a client restores another":       {cluster: ours, load: &metapb.Load{Origin: "backup other"}},
 	} {
 		t.Run(name, func(t *testing.T) {

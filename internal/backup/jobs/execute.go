@@ -71,7 +71,7 @@ func (s *Server) move(ctx context.Context, t Target, job *metapb.BackupJob, r *r
 	case job.GetCreate() != nil:
 		more = []string{"ListVolumes", "CutVolume", "DeleteVolume"}
 	case job.GetRestore() != nil:
-		more = []string{"GetStatus", "CreateVolume"}
+		more = []string{"GetStatus", "CreateVolume", "DeleteVolume"}
 	}
 	c, err := s.Connect(termOf(ctx, job), more...)
 	if err != nil {
@@ -98,6 +98,9 @@ func (s *Server) move(ctx context.Context, t Target, job *metapb.BackupJob, r *r
 		in := &metapb.CreateVolumeRequest{Name: kind.Restore.GetName(), Size: kind.Restore.GetSize(), Policy: kind.Restore.GetPolicy(), Racks: kind.Restore.GetRacks()}
 		options := transfer.Options{AllowIncomplete: kind.Restore.GetAllowIncomplete(), Progress: r.progress(ctx)}
 		return r.volume(c.Restore(ctx, t.Repository, kind.Restore.GetBackupId(), in, options))
+	case *metapb.BackupJob_Check_:
+		options := transfer.OverwriteOptions{Discard: kind.Check.GetDiscard(), Progress: r.progress(ctx)}
+		return c.CheckOverwrite(ctx, t.Repository, kind.Check.GetBackupId(), kind.Check.GetVolumeId(), options)
 	case *metapb.BackupJob_Fill_:
 		v, err := c.volume(ctx, kind.Fill.GetVolumeId())
 		if err != nil {

@@ -92,6 +92,8 @@ func workers(v *metadata.View, job *metapb.BackupJob) (list []*metapb.Node) {
 		names = holders(v, volumeOf(v, kind.Create.GetVolumeId()))
 	case *metapb.BackupJob_Scheduled_:
 		names = holders(v, volumeOf(v, kind.Scheduled.GetSnapshotId()))
+	case *metapb.BackupJob_Check_:
+		names = holders(v, volumeOf(v, kind.Check.GetVolumeId()))
 	case *metapb.BackupJob_Fill_:
 		vol = volumeOf(v, kind.Fill.GetVolumeId())
 		names = append(holders(v, vol), spread(v, vol.GetName(), []string{vol.GetRack()})...)

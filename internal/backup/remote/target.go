@@ -87,6 +87,12 @@ func (t Target) Restore(ctx context.Context, job *metapb.BackupJob_Restore, prog
 	return r.Volume, err
 }
 
+// Check returns why a restore in place could not finish, or nil.
+func (t Target) Check(ctx context.Context, job *metapb.BackupJob_Check, progress backup.ProgressFunc) error {
+	_, err := t.run(ctx, &metapb.BackupJob{Kind: &metapb.BackupJob_Check_{Check: job}}, progress, nil)
+	return err
+}
+
 func (t Target) run(ctx context.Context, job *metapb.BackupJob, progress backup.ProgressFunc, freed func(backup.Freed)) (r Result, err error) {
 	job.Target, job.RepositoryId = t.Name, t.Repository
 	err = Run(ctx, t.API, job, func(u *metapb.BackupJobUpdate) error {

@@ -220,7 +220,8 @@ func (w *world) Restore(ctx context.Context, _ jobs.Target, vol *metapb.Volume, 
 	return w.intercept(ctx, vol)
 }
 
-func (w *world) FailRestore(_ context.Context, id string, cause error) error {
+func (w *world) FailRestore(_ context.Context, vol *metapb.Volume, cause error) error {
+	id := vol.GetId()
 	return w.failLoad(id, cause.Error(), false)
 }
 

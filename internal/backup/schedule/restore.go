@@ -13,8 +13,9 @@ import (
 
 // retry is the history of a failed restore. It is not replicated, so a new leader tries at once.
 type retry struct {
-	attempts uint32
-	failedAt time.Time
+	attempts  uint32
+	failedAt  time.Time
+	overwrite string // as in job
 }
 
 // dueRestores returns the restores that the cluster must begin or resume, and forgets the failures
@@ -27,7 +28,7 @@ func (r *runner) dueRestores(v *metadata.View, now time.Time) (due []dueJob) {
 		}
 		since := time.Unix(0, vol.GetCreatedAt())
 		earlier, failed := r.retries[vol.GetId()]
-		if failed {
+		if failed = failed && earlier.overwrite == vol.GetOverwrite().GetSnapshotId(); failed {
 			retries[vol.GetId()], since = earlier, earlier.failedAt.Add(pause(earlier.attempts))
 		}
 		if (!failed || !now.Before(since)) && r.jobs[jobKey{restores, vol.GetId()}] == nil {
@@ -58,7 +59,7 @@ func (c *Config) restore(ctx context.Context, vol *metapb.Volume) error {
 	log.Warn("a restore failed", "err", err)
 	// The cause loses its sentinel, so that it is not permanent: an operator can repair the target.
 	if text := message(err); (!opened || errors.Is(err, jobs.ErrStalled)) && text != vol.GetLoad().GetFailure() {
-		if err := c.Transfers.FailRestore(ctx, vol.GetId(), errors.New(text)); err != nil {
+		if err := c.Transfers.FailRestore(ctx, vol, errors.New(text)); err != nil {
 			log.Warn("cannot record that a restore failed", "err", err)
 		}
 	}

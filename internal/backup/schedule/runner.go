@@ -34,7 +34,7 @@ type Transfers interface {
 	Apply(ctx context.Context, from jobs.Target, standby *metapb.Volume, backupID string, progress func()) error
 	// FailRestore records in a volume's load why it could not be restored. For a standby, a cause
 	// without a text clears the record.
-	FailRestore(ctx context.Context, volumeID string, cause error) error
+	FailRestore(ctx context.Context, volume *metapb.Volume, cause error) error
 	// Detach revokes an attachment that a BackUp left behind.
 	Detach(context.Context, *metapb.Attachment) error
 }
@@ -89,10 +89,11 @@ type jobKey struct {
 
 // job is one attempt, in a goroutine of its own.
 type job struct {
-	target string
-	cancel func()
-	done   chan struct{}
-	err    error // valid when done is closed
+	target    string
+	overwrite string // identifies the volume's latest restore in place
+	cancel    func()
+	done      chan struct{}
+	err       error // valid when done is closed
 }
 
 // dueJob is a job that waits for its turn.
@@ -149,18 +150,18 @@ func (r *runner) reap() {
 		}
 		r.sweepAt = time.Time{}
 		if key.kind == restores && j.err != nil {
-			r.retries[key.volume] = retry{r.retries[key.volume].attempts + 1, r.Clock()}
+			r.retries[key.volume] = retry{r.retries[key.volume].attempts + 1, r.Clock(), j.overwrite}
 		}
 	}
 }
 
 // cancelUnwanted stops the jobs whose schedule was turned off or got another target, the restores
-// of deleted volumes, and the rounds of former standbys. The backup of a deleted volume continues,
-// since it reads a snapshot.
+// that were replaced or whose volumes were deleted, and the rounds of former standbys. The backup of
+// a deleted volume continues, since it reads a snapshot.
 func (r *runner) cancelUnwanted(v *metadata.View) {
 	for key, j := range r.jobs {
 		vol := volumeOf(v, key.volume)
-		unwanted := vol == nil
+		unwanted := vol == nil || vol.GetOverwrite().GetSnapshotId() != j.overwrite
 		if key.kind == standbys {
 			unwanted = !follows(vol)
 		} else if key.kind != restores {
@@ -200,7 +201,7 @@ func (r *runner) start(ctx context.Context, kind metapb.ScheduleKind, due []dueJ
 		running[target]++
 		started++
 		ctx, cancel := context.WithCancel(ctx)
-		j := &job{target: target, cancel: cancel, done: make(chan struct{})}
+		j := &job{target: target, overwrite: d.vol.GetOverwrite().GetSnapshotId(), cancel: cancel, done: make(chan struct{})}
 		r.jobs[jobKey{kind, d.vol.GetId()}] = j
 		f := r.followers[d.vol.GetId()]
 		go func() {

@@ -152,7 +152,7 @@ func (c *Config) recordProblem(ctx context.Context, vol *metapb.Volume, problem 
 	if problem != nil {
 		log.Warn("a standby cannot follow its source; will retry", "err", problem)
 	}
-	if err := c.Transfers.FailRestore(ctx, vol.GetId(), errors.New(text)); err != nil {
+	if err := c.Transfers.FailRestore(ctx, vol, errors.New(text)); err != nil {
 		log.Warn("cannot record the state of a standby", "err", err)
 	}
 }

@@ -47,8 +47,8 @@ func (t *ClusterTransfers) Apply(ctx context.Context, from jobs.Target, volume *
 }
 
 // FailRestore implements Transfers.
-func (t *ClusterTransfers) FailRestore(ctx context.Context, volumeID string, cause error) error {
-	return t.Fail(ctx, volumeID, cause)
+func (t *ClusterTransfers) FailRestore(ctx context.Context, volume *metapb.Volume, cause error) error {
+	return t.Fail(ctx, volume, cause)
 }
 
 // Detach implements Transfers.

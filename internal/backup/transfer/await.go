@@ -27,13 +27,17 @@ func WithKeepAlive(ctx context.Context, alive func()) context.Context {
 	return context.WithValue(ctx, keepAliveKey{}, alive)
 }
 
+func keepAlive(ctx context.Context) {
+	if alive, ok := ctx.Value(keepAliveKey{}).(func()); ok {
+		alive()
+	}
+}
+
 // AwaitClone repeats an idempotent request for a snapshot or a revert while it runs into its timeout,
 // for at most limit in total.
 func AwaitClone(ctx context.Context, limit time.Duration, request func(timeout time.Duration) (*metapb.Volume, error)) (*metapb.Volume, error) {
 	for ; ; limit -= requestEvery {
-		if alive, ok := ctx.Value(keepAliveKey{}).(func()); ok {
-			alive()
-		}
+		keepAlive(ctx)
 		began := time.Now()
 		v, err := request(min(limit, requestEvery))
 		timedOut := apiclient.Transient(err) && time.Since(began) > requestEvery/2 // the leader answers a little early

@@ -29,6 +29,7 @@ type device struct {
 	volume     *metapb.Volume
 	attachment *metapb.Attachment
 	conn       *nbd.Client
+	space      *reservation // of a load
 	// reconnect makes one more connection with the same attachment.
 	reconnect func(context.Context) (connection, error)
 }
@@ -46,7 +47,7 @@ func (c Cluster) open(ctx context.Context, volumeID, consumer string, readOnly b
 	if err != nil {
 		return nil, err
 	}
-	d := &device{cluster: c, clusterID: r.GetClusterId(), volume: r.GetVolume(), attachment: r.GetAttachment()}
+	d := &device{cluster: c, clusterID: r.GetClusterId(), volume: r.GetVolume(), attachment: r.GetAttachment(), space: &reservation{}}
 	var targets []nbd.Target
 	for _, e := range r.GetEndpoints() {
 		targets = append(targets, nbd.Target{Network: "tcp", Address: e.GetNbdAddress(), Export: strings.TrimPrefix(apiclient.ExportPath(r), "/"), TLS: c.TLS})
@@ -82,11 +83,12 @@ func (c Cluster) end(ctx context.Context, a *metapb.Attachment) error {
 	return err
 }
 
-// close disconnects and detaches. It does not flush.
+// close disconnects, ends any reservation and detaches. It does not flush.
 func (d *device) close(ctx context.Context) error {
 	if d.conn != nil {
 		d.conn.Abort()
 	}
+	d.space.release(ctx)
 	return d.cluster.end(ctx, d.attachment)
 }
 

@@ -47,9 +47,9 @@ func (c Cluster) Import(ctx context.Context, from *Input, in *metapb.CreateVolum
 	if err != nil || !v.Loading() {
 		return v, err
 	}
-	write := contentOfImage(from, from.size)
+	write := intoBlank(contentOfImage(from, from.size), measureImage(from))
 	if from.isStream() {
-		write = c.contentOfStream(from, v)
+		write = intoBlank(c.contentOfStream(from, v), nil)
 	}
 	return c.load(ctx, v, func(ctx context.Context, to *device, offset int64, report backup.ProgressFunc) error {
 		if err := write(ctx, to, offset, report); err != nil {
@@ -105,7 +105,7 @@ func (c Cluster) deletePartial(ctx context.Context, from *Input, v *metapb.Volum
 		}
 	}
 	// Once fenced, the earlier loader cannot finish, so the deletion cannot hit a usable volume.
-	_, v, err := c.begin(ctx, v.GetId())
+	_, v, err := c.begin(ctx, v)
 	if err != nil {
 		return err
 	}

@@ -33,14 +33,6 @@ const (
 // it has written all but the ranges named there.
 type content func(ctx context.Context, to backup.Sink, from int64, report backup.ProgressFunc) error
 
-// filler is like content, for an attached volume, which it may also read and zero.
-type filler func(ctx context.Context, to *device, from int64, report backup.ProgressFunc) error
-
-// fill is the filler of a new volume.
-func (c content) fill(ctx context.Context, to *device, from int64, report backup.ProgressFunc) error {
-	return c(ctx, to, from, report)
-}
-
 // checkpointed returns a ProgressFunc that also calls save at intervals, with an offset below which
 // all writes have completed. That offset never passes a missing range, so that a later attempt
 // cannot overlook one.
@@ -67,21 +59,34 @@ type loader struct {
 	name     string
 	// snapshotSize is the size of the volume if BEGIN waits for the snapshot of a restore in place.
 	snapshotSize int64
+	blank        bool // the volume is new, and nothing was written to it
 }
 
 // begin fences the volume's previous loader. It returns the volume, which may have finished loading.
-func (c Cluster) begin(ctx context.Context, volumeID string) (*loader, *metapb.Volume, error) {
-	l := &loader{Cluster: c, volumeID: volumeID}
-	r, err := c.volume(ctx, volumeID)
+// It leaves a restore in place alone that has begun since the caller saw the volume.
+func (c Cluster) begin(ctx context.Context, seen *metapb.Volume) (*loader, *metapb.Volume, error) {
+	l := &loader{Cluster: c, volumeID: seen.GetId()}
+	r, err := c.volume(ctx, l.volumeID)
 	if err != nil {
 		return l, nil, err
 	}
+	if replaced(seen, r.GetVolume()) {
+		return l, nil, takenOver(seen)
+	}
 	l.name = r.GetVolume().GetLoad().GetLoader()
-	if r.GetVolume().GetOverwrite().GetRunning() {
+	l.blank = r.GetBornExtents() == 0 && !r.GetVolume().GetOverwrite().GetRunning()
+	if r.GetVolume().GetOverwrite().GetRunning() && !discarding(r.GetVolume()) {
 		l.snapshotSize = r.GetVolume().GetSize()
 	}
 	v, err := l.rename(ctx, skippedDamage(l.name))
+	if replaced(seen, v) {
+		return l, nil, takenOver(seen)
+	}
 	return l, v, err
+}
+
+func replaced(seen, now *metapb.Volume) bool {
+	return now.Loading() && now.GetOverwrite().GetSnapshotId() != seen.GetOverwrite().GetSnapshotId()
 }
 
 func skippedDamage(loader string) bool { return strings.HasPrefix(loader, incompleteLoader) }
@@ -117,12 +122,9 @@ func (l *loader) update(ctx context.Context, in *metapb.UpdateLoadRequest) (*met
 
 // load fills a volume and makes it usable, or records why it could not.
 func (c Cluster) load(ctx context.Context, into *metapb.Volume, write filler, report backup.ProgressFunc) (*metapb.Volume, error) {
-	l, v, err := c.begin(ctx, into.GetId())
+	l, v, err := c.begin(ctx, into)
 	if err != nil {
 		return nil, err
-	}
-	if v.Loading() && v.GetOverwrite().GetSnapshotId() != into.GetOverwrite().GetSnapshotId() {
-		return nil, takenOver(v)
 	}
 	if !v.Loading() {
 		return v, checkWhole(v)
@@ -139,8 +141,12 @@ func (c Cluster) load(ctx context.Context, into *metapb.Volume, write filler, re
 	}
 	if ctx.Err() == nil {
 		// To a fenced loader, this refusal says more than the error of its revoked connection.
-		if refusal := l.fail(ctx, err); errors.Is(refusal, block.ErrStale) || errors.Is(refusal, block.ErrNotFound) {
+		refusal := l.fail(ctx, err)
+		if errors.Is(refusal, block.ErrStale) || errors.Is(refusal, block.ErrNotFound) {
 			return nil, refusal
+		}
+		if refusal == nil && l.withdraw(ctx, err) {
+			return nil, err
 		}
 	}
 	if into.GetOverwrite() == nil {
@@ -148,6 +154,20 @@ func (c Cluster) load(ctx context.Context, into *metapb.Volume, write filler, re
 			"or give up with `gabion volume delete %s`", name, into.GetId())
 	}
 	return nil, err
+}
+
+// withdraw deletes the volume of a client's load that was refused for lack of space, and reports
+// whether it has. The CSI controller does that for the cluster's restores.
+func (l *loader) withdraw(ctx context.Context, cause error) bool {
+	if !l.blank || !errors.Is(cause, block.ErrNoSpace) {
+		return false
+	}
+	r, _ := l.volume(ctx, l.volumeID) // without an answer, the loader differs
+	if load := r.GetVolume().GetLoad(); load.GetLoader() != l.name || load.GetTarget() != "" || load.GetFinished() {
+		return false
+	}
+	_, err := call(ctx, l.API.DeleteVolume, &metapb.DeleteVolumeRequest{Volume: byID(l.volumeID)})
+	return err == nil
 }
 
 func (l *loader) fill(ctx context.Context, write filler, report backup.ProgressFunc) (*metapb.Volume, error) {
@@ -159,7 +179,7 @@ func (l *loader) fill(ctx context.Context, write filler, report backup.ProgressF
 		return nil, err
 	}
 	result := l.write(ctx, d, write, report)
-	if failed(result) {
+	if l.blank = l.blank && d.space.runSize > 0 && d.space.spent == 0; failed(result) {
 		d.abandon(ctx)
 		return nil, result
 	}
@@ -236,14 +256,16 @@ func (l *loader) write(ctx context.Context, d *device, write filler, report back
 func (l *loader) fail(ctx context.Context, cause error) error {
 	ctx, cancel := cleanupContext(ctx)
 	defer cancel()
-	_, err := l.update(ctx, &metapb.UpdateLoadRequest{Step: metapb.UpdateLoadRequest_FAIL, Failure: failureText(cause), Permanent: permanent(cause)})
+	// A load that has written nothing is refused, and a rollback gives the space back.
+	final := permanent(cause) || errors.Is(cause, block.ErrNoSpace) && (l.blank || l.snapshotSize > 0)
+	_, err := l.update(ctx, &metapb.UpdateLoadRequest{Step: metapb.UpdateLoadRequest_FAIL, Failure: failureText(cause), Permanent: final})
 	return err
 }
 
 // Fail records why a load cannot start, for example because its backup target is unknown. It fences
 // the current loader.
-func (c Cluster) Fail(ctx context.Context, volumeID string, cause error) error {
-	l, v, err := c.begin(ctx, volumeID)
+func (c Cluster) Fail(ctx context.Context, seen *metapb.Volume, cause error) error {
+	l, v, err := c.begin(ctx, seen)
 	if err != nil || !v.Loading() {
 		return err
 	}

@@ -21,7 +21,7 @@ func (m mirror) apply(ctx context.Context, repo *backup.Repository, s *metapb.St
 	if round.GetIncremental() {
 		base = s.GetApplied().GetBackup()
 	}
-	if err := repo.Update(ctx, round.GetBackup(), base, m, report); err != nil {
+	if err := differencesOf(repo, round.GetBackup(), base)(ctx, m.device, 0, report); err != nil {
 		return err
 	}
 	if err := m.conn.Flush(); err != nil {
@@ -31,6 +31,12 @@ func (m mirror) apply(ctx context.Context, repo *backup.Repository, s *metapb.St
 }
 
 func (m mirror) Size() int64 { return m.volume.GetSize() }
+
+func (m mirror) Preallocated() bool { return m.volume.Preallocated() }
+
+func (m mirror) Spend(ctx context.Context, offset, space int64, change func() error) error {
+	return m.space.spend(ctx, offset, space, change)
+}
 
 func (m mirror) Zero(_ context.Context, r backup.Range) error {
 	if err := m.conn.Zero(r.Offset, r.Length, false); err != nil {

@@ -3,6 +3,7 @@ package transfer
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"time"
 
@@ -16,35 +17,59 @@ import (
 // overwritePoll is the time between two looks at a restore that the cluster runs.
 const overwritePoll = 250 * time.Millisecond
 
-// Overwrite restores a backup into an existing, detached volume, whose old content stays in a new
-// snapshot; see raft/metadata/LOADS.md. Repeating the call resumes an unfinished restore.
-func (c Cluster) Overwrite(ctx context.Context, repo *backup.Repository, id string, v *metapb.Volume, report backup.ProgressFunc) (*metapb.Volume, error) {
-	v, err := c.beginOverwrite(ctx, repo, id, v, &metapb.Load{Origin: "backup " + id + " in place"})
+// OverwriteOptions are the settings of a restore in place.
+type OverwriteOptions struct {
+	Discard  bool // keep no snapshot of the old content
+	Progress backup.ProgressFunc
+}
+
+// discarding reports whether a volume is being restored in place, and its old content is gone.
+func discarding(v *metapb.Volume) bool {
+	return v.GetOverwrite().GetRunning() && v.GetOverwrite().GetDiscarded()
+}
+
+// Overwrite restores a backup into an existing, detached volume, if that can finish; see
+// raft/metadata/LOADS.md. Repeating the call resumes an unfinished restore.
+func (c Cluster) Overwrite(ctx context.Context, repo *backup.Repository, id string, v *metapb.Volume, o OverwriteOptions) (*metapb.Volume, error) {
+	in := &metapb.OverwriteVolumeRequest{Load: &metapb.Load{Origin: "backup " + id + " in place"}, Discard: o.Discard}
+	v, err := c.beginOverwrite(ctx, repo, id, v, in, func(discard bool) error {
+		return c.CheckOverwrite(ctx, repo, id, v.GetId(), OverwriteOptions{discard, o.Progress})
+	})
 	if err != nil {
 		return nil, err
 	}
-	if v.Loading() {
-		_, err = c.Fill(ctx, repo, id, v, report)
+	if v.Loading() && !v.GetLoad().GetPermanent() {
+		_, err = c.Fill(ctx, repo, id, v, o.Progress)
 	}
-	if err != nil && !permanent(err) {
+	switch {
+	case err == nil, permanent(err), errors.Is(err, block.ErrNoSpace) && !discarding(v):
+		return c.awaitOverwrite(ctx, v, o.Progress)
+	case discarding(v):
+		c.noticef("if volume %q is incomplete, repeat the command to resume", v.GetName())
+	default:
 		c.noticef("if volume %q is incomplete, repeat the command to resume, or get the old content back with `gabion snapshot revert %s %s`",
 			v.GetName(), v.GetId(), v.GetOverwrite().GetSnapshotId())
-		return nil, err
 	}
-	return c.awaitOverwrite(ctx, v, report)
+	return nil, err
 }
 
 // OverwriteFrom is like Overwrite for a target of the servers. They run the restore, and continue
 // when the caller goes away.
-func (c Cluster) OverwriteFrom(ctx context.Context, target remote.Target, id string, v *metapb.Volume, report backup.ProgressFunc) (*metapb.Volume, error) {
-	v, err := c.beginOverwrite(ctx, target, id, v, &metapb.Load{Target: target.Name, Backup: id})
+func (c Cluster) OverwriteFrom(ctx context.Context, target remote.Target, id string, v *metapb.Volume, o OverwriteOptions) (*metapb.Volume, error) {
+	in := &metapb.OverwriteVolumeRequest{Load: &metapb.Load{Target: target.Name, Backup: id}, Discard: o.Discard}
+	v, err := c.beginOverwrite(ctx, target, id, v, in, func(discard bool) error {
+		return target.Check(ctx, &metapb.BackupJob_Check{VolumeId: v.GetId(), BackupId: id, Discard: discard}, o.Progress)
+	})
 	if err != nil {
 		return nil, err
 	}
-	return c.awaitOverwrite(ctx, v, report)
+	return c.awaitOverwrite(ctx, v, o.Progress)
 }
 
-func (c Cluster) beginOverwrite(ctx context.Context, repo catalogue, id string, v *metapb.Volume, load *metapb.Load) (*metapb.Volume, error) {
+// beginOverwrite completes a request, and sends it if check passes or the restore is running already.
+func (c Cluster) beginOverwrite(ctx context.Context, repo catalogue, id string, v *metapb.Volume, in *metapb.OverwriteVolumeRequest,
+	check func(discard bool) error,
+) (*metapb.Volume, error) {
 	b, err := restorable(ctx, repo, id, Options{})
 	if err = cmp.Or(err, fits(b, v.GetSize(), v.GetPolicy())); err != nil {
 		return nil, err
@@ -52,7 +77,19 @@ func (c Cluster) beginOverwrite(ctx context.Context, repo catalogue, id string, 
 	if b.VolumeID != v.GetId() {
 		c.noticef("backup %s is of another volume, %q", id, b.VolumeName)
 	}
-	return call(ctx, c.API.OverwriteVolume, &metapb.OverwriteVolumeRequest{VolumeId: v.GetId(), SnapshotId: block.NewUUID().String(), Load: load})
+	if resumes := v.GetOverwrite().GetRunning() && v.GetLoad().Content() == in.GetLoad().Content(); !resumes || in.GetDiscard() {
+		if err = check(in.GetDiscard()); errors.Is(err, block.ErrUnsupported) && !in.GetDiscard() {
+			err = nil // older servers restore without a check
+		}
+	}
+	if err == nil {
+		in.VolumeId, in.SnapshotId = v.GetId(), block.NewUUID().String()
+		v, err = call(ctx, c.API.OverwriteVolume, in)
+	}
+	if !in.GetDiscard() && (errors.Is(err, block.ErrNoSpace) || errors.Is(err, block.ErrPrecondition)) {
+		err = withAlternative(err, check(true))
+	}
+	return v, err
 }
 
 // awaitOverwrite waits until a volume has the backup's content, or has been rolled back.
@@ -72,6 +109,9 @@ func (c Cluster) awaitOverwrite(ctx context.Context, begun *metapb.Volume, repor
 			return nil, fmt.Errorf("%w: the restore of volume %q was rolled back: %s", block.ErrPrecondition, v.GetName(), o.GetFailure())
 		case !o.GetRunning():
 			return v, nil
+		case o.GetDiscarded() && load.GetPermanent():
+			return nil, fmt.Errorf("%w: the restore of volume %q failed, and its old content was discarded: restore another backup with --discard, or delete the volume (%s)",
+				block.ErrPrecondition, v.GetName(), load.GetFailure())
 		case load.GetFailure() == "" || load.GetFailure() == failure:
 		case load.GetPermanent():
 			failure = load.GetFailure()
@@ -83,13 +123,5 @@ func (c Cluster) awaitOverwrite(ctx context.Context, begun *metapb.Volume, repor
 		if err := report(backup.Progress{Offset: v.Loaded(), Size: v.GetSize(), Data: max(v.Loaded()-begun.Loaded(), 0)}); err != nil {
 			return nil, err
 		}
-	}
-}
-
-// differencesOf writes only the chunks in which a volume differs from a backup, so that the snapshot
-// of the old content stays small.
-func differencesOf(repo *backup.Repository, b backup.Backup) filler {
-	return func(ctx context.Context, to *device, from int64, report backup.ProgressFunc) error {
-		return repo.UpdateFrom(ctx, b.ID, mirror{to}, from, report)
 	}
 }

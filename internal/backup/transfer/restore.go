@@ -32,7 +32,7 @@ func (c Cluster) Restore(ctx context.Context, repo *backup.Repository, id string
 	if err != nil || !v.Loading() {
 		return v, err
 	}
-	return c.load(ctx, v, contentOf(repo, b, o).fill, o.Progress)
+	return c.load(ctx, v, backupInto(repo, b, o), o.Progress)
 }
 
 // explainTaken replaces the advice to request the same settings, if the volume has other content.
@@ -81,14 +81,14 @@ func (c Cluster) Fill(ctx context.Context, repo *backup.Repository, id string, v
 		err = fits(b, v.GetSize(), v.GetPolicy())
 	}
 	if err == nil {
-		write := contentOf(repo, b, Options{}).fill
-		if v.GetOverwrite().GetRunning() {
-			write = differencesOf(repo, b)
+		write := backupInto(repo, b, Options{})
+		if v.GetOverwrite().GetRunning() && !discarding(v) {
+			write = differencesOf(repo, b.ID, "")
 		}
 		return c.load(ctx, v, write, report)
 	}
 	if ctx.Err() == nil && failureText(err) != v.GetLoad().GetFailure() {
-		if failure := c.Fail(ctx, v.GetId(), err); failure != nil {
+		if failure := c.Fail(ctx, v, err); failure != nil {
 			c.noticef("cannot record why the restore of volume %q failed: %v", v.GetName(), failure)
 		}
 	}

@@ -73,7 +73,7 @@ func (c Cluster) Apply(ctx context.Context, repo *backup.Repository, id string, 
 	if err := fits(b, b.Size, &metapb.Policy{Encrypted: v.GetPolicy().GetEncrypted(), BlockSize: v.GetPolicy().GetBlockSize()}); err != nil {
 		return nil, err
 	}
-	l, v, err := c.begin(ctx, v.GetId())
+	l, v, err := c.begin(ctx, v)
 	if err != nil || v.Standby() == nil || v.Standby().GetApplied().GetBackup() == id {
 		return v, err
 	}

@@ -12,6 +12,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/apiclient"
 	"github.com/gabion-storage/gabion/internal/backup"
 	"github.com/gabion-storage/gabion/internal/backup/remote"
+	"github.com/gabion-storage/gabion/internal/base/text"
 	"github.com/gabion-storage/gabion/internal/process"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
@@ -163,6 +164,23 @@ func (p *place) useFlags(ids []string) (err error) {
 		p.location, err = filepath.Abs(p.URL)
 	}
 	return err
+}
+
+// asArguments returns the value of --target for a resolved place, and the flags for reaching it.
+func (p *place) asArguments() string {
+	if p.name != "" {
+		return clusterScheme + p.name
+	}
+	words := []string{text.ShellWord(p.location)}
+	for _, flag := range [][2]string{
+		{"--endpoint", p.Endpoint}, {"--region", p.Region}, {"--addressing", p.Addressing},
+		{"--ca-file", p.CAFile}, {"--credentials-file", p.CredentialsFile}, {"--key-file", p.KeyFile},
+	} {
+		if flag[1] != "" {
+			words = append(words, flag[0], text.ShellWord(flag[1]))
+		}
+	}
+	return strings.Join(words, " ")
 }
 
 func isDir(path string) bool {

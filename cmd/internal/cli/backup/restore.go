@@ -2,6 +2,7 @@ package backup
 
 import (
 	"context"
+	"errors"
 	"fmt"
 
 	"github.com/spf13/cobra"
@@ -24,7 +25,8 @@ The volume's size, block size and encryption are the backup's. The rest of its
 policy is that of a new volume.
 
 With --in-place, NAME is an existing, detached volume or its NAMESPACE/CLAIM. It
-keeps its id, size and policy, and a new snapshot keeps its old content.
+keeps its id, size and policy, and a new snapshot keeps its old content. If that
+does not fit or is lost, the restore is refused. --discard gives it up for good.
 
 With --group, ID is any backup of a group snapshot. All of the group's volumes are
 restored, each under its original name after --prefix.`
@@ -32,7 +34,7 @@ restored, each under its original name after --prefix.`
 func restoreCommand(a *app.App) *cobra.Command {
 	var file transfer.Destination
 	var options transfer.Options
-	var group, inPlace bool
+	var group, inPlace, discard bool
 	var prefix string
 	cmd := &cobra.Command{
 		Use: "restore ID {NAME | --file FILE | --group} --target TARGET", Short: "Restore a backup into a new volume, an existing one, or a raw image",
@@ -51,6 +53,7 @@ func restoreCommand(a *app.App) *cobra.Command {
 	cmd.Flags().StringVar(&file.Path, "file", "", "write a raw image to this `FILE` or block device instead of creating a volume")
 	cmd.Flags().BoolVar(&file.Overwrite, "force", false, forceHelp)
 	cmd.Flags().BoolVar(&inPlace, "in-place", false, "replace the content of the existing volume NAME, and keep a snapshot of it")
+	cmd.Flags().BoolVar(&discard, "discard", false, "with --in-place: keep no snapshot of the old content, and replace an unfinished restore")
 	cmd.Flags().BoolVar(&group, "group", false, "restore all volumes of the backup's group snapshot")
 	cmd.Flags().StringVar(&prefix, "prefix", "", "with --group: "+app.PrefixHelp)
 	addIncompleteFlag(cmd, &options.AllowIncomplete)
@@ -63,7 +66,9 @@ func restoreCommand(a *app.App) *cobra.Command {
 		case inPlace && (group || prefix != "" || file.Path != "" || flags.given() || options.AllowIncomplete):
 			return process.Usagef("--in-place gives one volume a whole backup: omit --file, --group, --prefix, --allow-incomplete and the flags of a new volume")
 		case inPlace:
-			return restoreInPlace(ctx, from, args[0], args[1])
+			return restoreInPlace(ctx, from, args[0], args[1], discard)
+		case discard:
+			return process.Usagef("--discard needs --in-place")
 		case group && (file.Path != "" || flags.size != 0 || options.AllowIncomplete):
 			return process.Usagef("--file, --size and --allow-incomplete are for one backup: omit them or --group")
 		case group:
@@ -116,17 +121,23 @@ func restoreVolume(ctx context.Context, from *place, id, name string, flags *new
 	})
 }
 
-func restoreInPlace(ctx context.Context, from *place, id, name string) error {
+func restoreInPlace(ctx context.Context, from *place, id, name string, discard bool) error {
 	if err := from.resolve(ctx, id); err != nil {
 		return err
 	}
 	return from.withRepository(ctx, func(ctx context.Context, repo repository) error {
 		return withCluster(ctx, from.app, from.meter, name, func(ctx context.Context, c transfer.Cluster, v *metapb.Volume) error {
-			v, err := repo.Overwrite(ctx, c, id, v, from.meter.report)
-			if from.meter.Clear(); err != nil {
+			restored, err := repo.Overwrite(ctx, c, id, v, transfer.OverwriteOptions{Discard: discard, Progress: from.meter.report})
+			from.meter.Clear()
+			if _, ok := errors.AsType[transfer.DiscardableError](err); ok {
+				return fmt.Errorf("%w; or give up the old content for good with `gabion backup restore %s %s --in-place --discard --target %s`",
+					err, id, v.GetId(), from.asArguments())
+			} else if err != nil {
 				return err
 			}
-			return from.app.PrintVolume(v, fmt.Sprintf("%s is restored; snapshot %s has its old content", app.Label(v), text.Quote(v.GetOverwrite().GetSnapshotName())))
+			old := "snapshot " + text.Quote(restored.GetOverwrite().GetSnapshotName()) + " has its old content"
+			old = app.Choose(restored.GetOverwrite().GetDiscarded(), "its old content was discarded", old)
+			return from.app.PrintVolume(restored, app.Label(restored)+" is restored; "+old)
 		})
 	})
 }

@@ -1,0 +1,65 @@
+package backup
+
+import (
+	"context"
+	"math/rand/v2"
+	"sync"
+)
+
+// Estimate adds up the disk space that writing some chunks takes.
+type Estimate struct {
+	Unit int64 // divides the volume into parts; a multiple of 1 MiB
+	// Every selects one of so many chunks for reading, so 1 is exact. With 0 none is read, and the
+	// result is an upper bound.
+	Every int64
+	Bytes map[int64]int64 // the result, by part
+
+	mu           sync.Mutex
+	random       rand.PCG // so that no period of the data matches Every
+	seen, chosen int64
+}
+
+// Reads registers a chunk that takes at most some bytes. If it returns true, the caller reads the
+// chunk and calls Add. Calls must not overlap.
+func (e *Estimate) Reads(offset, most int64) bool {
+	if e.Every == 0 || most == 0 {
+		e.Add(offset, most)
+		return false
+	}
+	if e.seen%e.Every == 0 {
+		e.chosen = e.seen + rand.New(&e.random).Int64N(e.Every)
+	}
+	e.seen++
+	return e.seen-1 == e.chosen
+}
+
+// Add counts the space of a chunk, and of those that it stands for. Calls may be concurrent.
+func (e *Estimate) Add(offset, bytes int64) {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	if e.Bytes == nil {
+		e.Bytes = map[int64]int64{}
+	}
+	e.Bytes[offset/e.Unit] += bytes * max(1, e.Every)
+}
+
+// WriteAt implements Sink. It counts p.
+func (e *Estimate) WriteAt(_ context.Context, p []byte, offset int64) error {
+	e.Add(offset, int64(len(p)))
+	return nil
+}
+
+// Estimate finds the space that Update would take in a mirror whose old content stays in a snapshot.
+// If m is nil, it finds that of Restore, which is also the most for a thin mirror.
+func (r *Repository) Estimate(ctx context.Context, id string, m Mirror, o UpdateOptions, e *Estimate) error {
+	return r.update(ctx, id, m, o, e)
+}
+
+// CheckPresent returns ErrCorrupt unless a backup's index is intact, and all its chunks exist.
+func (r *Repository) CheckPresent(ctx context.Context, id string, progress ProgressFunc) error {
+	u, root, err := r.newUpdate(ctx, id, progress)
+	if err != nil {
+		return err
+	}
+	return u.check(r.checkPresent(ctx, u.id.group, root, u.Size, func() error { return u.report(0) }), 0, u.Size)
+}

@@ -1,0 +1,109 @@
+package transfer
+
+import (
+	"context"
+
+	"github.com/gabion-storage/gabion/internal/backup"
+)
+
+// filler reserves space in an attached volume, and writes a load's content from an offset.
+type filler func(ctx context.Context, to *device, from int64, report backup.ProgressFunc) error
+
+// measure estimates the space that some content takes in a blank volume.
+type measure func(ctx context.Context, e *backup.Estimate, report backup.ProgressFunc) error
+
+// intoBlank returns the filler of a volume that has nothing but parts of the content. size is nil
+// for content that can be read only once.
+func intoBlank(write content, size measure) filler {
+	return func(ctx context.Context, to *device, from int64, report backup.ProgressFunc) error {
+		var estimate estimator
+		if size != nil {
+			estimate = func(e *backup.Estimate) error {
+				if err := size(ctx, e, stayingAt(from, report)); err != nil {
+					return err
+				}
+				return to.subtractData(e)
+			}
+		}
+		if err := to.reserve(ctx, estimate); err != nil {
+			return err
+		}
+		return write(ctx, rationed{to}, from, to.space.renewing(ctx, report))
+	}
+}
+
+// backupInto returns the filler that restores a backup into a blank volume.
+func backupInto(repo *backup.Repository, b backup.Backup, o Options) filler {
+	return intoBlank(contentOf(repo, b, o), func(ctx context.Context, e *backup.Estimate, report backup.ProgressFunc) error {
+		return repo.Estimate(ctx, b.ID, nil, backup.UpdateOptions{Progress: report}, e)
+	})
+}
+
+// differencesOf returns the filler that writes only the blocks in which a volume differs from a
+// backup, so that the snapshot of the old content stays small. base is as in backup.UpdateOptions.
+func differencesOf(repo *backup.Repository, id, base string) filler {
+	return func(ctx context.Context, to *device, from int64, report backup.ProgressFunc) error {
+		o := backup.UpdateOptions{Base: base, From: from, Progress: stayingAt(from, report)}
+		if err := to.reserve(ctx, func(e *backup.Estimate) error { return repo.Estimate(ctx, id, mirror{to}, o, e) }); err != nil {
+			return err
+		}
+		o.Progress = to.space.renewing(ctx, report)
+		return repo.Update(ctx, id, mirror{to}, o)
+	}
+}
+
+// stayingAt returns the ProgressFunc of an estimate, whose offsets must never be recorded as loaded.
+func stayingAt(offset int64, report backup.ProgressFunc) backup.ProgressFunc {
+	if report == nil {
+		return nil
+	}
+	return func(p backup.Progress) error {
+		p.Offset = offset
+		return report(p)
+	}
+}
+
+// subtractData reduces an estimate by what earlier attempts have written.
+func (d *device) subtractData(e *backup.Estimate) error {
+	for r, err := range d.ranges(0) {
+		if err != nil {
+			return err
+		}
+		for at, end := r.Offset, r.Offset+r.Length; at < end && !r.Zero; {
+			part := at / e.Unit
+			next := min(end, (part+1)*e.Unit)
+			if e.Bytes[part] > 0 {
+				e.Bytes[part] = max(0, e.Bytes[part]-(next-at))
+			}
+			at = next
+		}
+	}
+	return nil
+}
+
+// measureImage returns the measure of contentOfImage.
+func measureImage(img image) measure {
+	return func(ctx context.Context, e *backup.Estimate, _ backup.ProgressFunc) error {
+		buffer := make([]byte, pieceSize)
+		for r, err := range img.ranges(0) {
+			for at, end := r.Offset, r.Offset+r.Length; at < end && !r.Zero && err == nil && ctx.Err() == nil; at += pieceSize {
+				if p := buffer[:min(pieceSize, end-at)]; e.Reads(at, int64(len(p))) {
+					if err = img.ReadAt(ctx, p, at); err == nil {
+						err = backup.WriteSparse(ctx, e, p, at)
+					}
+				}
+			}
+			if err != nil {
+				return err
+			}
+		}
+		return ctx.Err()
+	}
+}
+
+// rationed is a backup.Sink that stays within a volume's reservation.
+type rationed struct{ to *device }
+
+func (r rationed) WriteAt(ctx context.Context, p []byte, offset int64) error {
+	return r.to.space.spend(ctx, offset, int64(len(p)), func() error { return r.to.WriteAt(ctx, p, offset) })
+}
