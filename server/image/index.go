@@ -223,9 +223,9 @@ func (x *index) eachGroup(visit func(*group)) {
 	}
 }
 
-// writtenOutside visits, in order, the records of present, written extents outside the given extent
-// groups. Called with turn held.
-func (x *index) writtenOutside(runs runSet, visit func(*record)) error {
+// presentOutside visits, in order, the records of present extents outside the given extent groups.
+// Called with turn held.
+func (x *index) presentOutside(runs runSet, visit func(*record)) error {
 	groups := x.nodesFor(x.header.size) * groupsPerNode
 	for k := range groups {
 		g := x.group(block.ExtentIndex(k * slotsPerPage))
@@ -242,8 +242,8 @@ func (x *index) writtenOutside(runs runSet, visit func(*record)) error {
 			}
 			x.mu.Lock()
 			for e := run.First(); e < run.First()+block.ExtentsPerRun; e++ {
-				if r := x.record(e); x.present(e) && r.flags&written != 0 {
-					visit(r)
+				if x.present(e) {
+					visit(x.record(e))
 				}
 			}
 			x.mu.Unlock()

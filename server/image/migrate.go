@@ -226,7 +226,8 @@ func (i *Image) free(e block.ExtentIndex) error {
 // sorted. runs are the groups for Settle to decide: their migration was interrupted, or they were
 // written here in a generation up to moved and then migrated away. strangers are all other written
 // extents outside the committed groups. A group is committed before it is written, so strangers
-// prove that the caller's metadata is older than this disk.
+// prove that the caller's metadata is older than this disk. If the volume has left the disk, runs
+// also has the groups with only preallocated blocks, which likewise follow the commit.
 func (i *Image) Unsettled(committed []block.RunIndex, moved block.Generation) (runs []block.RunIndex, strangers []block.ExtentIndex, err error) {
 	if err := i.enter(); err != nil {
 		return nil, nil, err
@@ -236,9 +237,14 @@ func (i *Image) Unsettled(committed []block.RunIndex, moved block.Generation) (r
 	x.turn.Lock()
 	defer x.turn.Unlock()
 	runs = x.arriving()
-	err = x.writtenOutside(setOf(committed), func(r *record) {
+	var unwritten []block.RunIndex
+	err = x.presentOutside(setOf(committed), func(r *record) {
 		switch {
 		case r.flags&arriving != 0:
+		case r.flags&written == 0:
+			if len(committed) == 0 && r.allocatedAt <= moved {
+				unwritten = append(unwritten, r.extent.RunOf())
+			}
 		case r.allocatedAt <= moved:
 			runs = append(runs, r.extent.RunOf())
 		default:
@@ -248,6 +254,18 @@ func (i *Image) Unsettled(committed []block.RunIndex, moved block.Generation) (r
 	if err != nil {
 		return nil, nil, fmt.Errorf("volume %s: %w", i.name, i.disk.failUnlessFull(err))
 	}
+	runs = append(runs, slices.DeleteFunc(slices.Compact(unwritten), i.takesNoSpace)...)
 	slices.Sort(runs)
 	return slices.Compact(runs), strangers, nil
+}
+
+// takesNoSpace reports whether no block of an extent group is known to be allocated.
+func (i *Image) takesNoSpace(run block.RunIndex) bool {
+	size := i.index.geometry.RunSize()
+	off := int64(run) * size
+	if i.img == nil || off >= i.Size() {
+		return true
+	}
+	list, err := i.nextFragments(off, min(off+size, i.Size()))
+	return err != nil || len(list) == 0
 }
