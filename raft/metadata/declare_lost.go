@@ -71,12 +71,7 @@ func (d *draft) checkChoice(v *volume, disks []string) (server *metapb.Node, err
 	if server == nil {
 		return nil, fmt.Errorf("%w: no replica of volume %q was chosen to be kept", block.ErrInvalid, v.Name)
 	}
-	in := d.disksIn(v)
-	for _, m := range v.members {
-		if m.RolledBack {
-			delete(in, d.number(m.DiskId))
-		}
-	}
+	in := d.trustedDisks(v)
 	for index, r := range entries(v.runs) {
 		switch n := r.among(chosen); {
 		case n == 0:

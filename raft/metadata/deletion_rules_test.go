@@ -53,13 +53,7 @@ func closing(v string) func(revertLab) {
 
 func TestDeletionRules(t *testing.T) {
 	standby := func(t *testing.T) revertLab { return newStandbyLab(t).applyFirst().revertLab }
-	group := func(t *testing.T) revertLab {
-		l := newGroupLab(t)
-		l.take("v1", "v4", 1)
-		l.take("v2", "v5", 1)
-		return l.revertLab
-	}
-	scheduled := func(l revertLab) { l.edit("v4").Schedules = &metapb.Schedules{MadeBy: snapshotSchedule} }
+	group, scheduled := newReadyGroupLab, madeBy(snapshotSchedule, "v4")
 	suspended := func(l revertLab) { l.edit("v1").Load.Suspended = true }
 	type request = metapb.DeleteVolume
 	for name, c := range map[string]struct {

@@ -136,7 +136,7 @@ func checkVolumes(v *View) error {
 func checkWholeVolume(v *View, vol *volume) error {
 	for _, check := range []func(*View, *volume) error{
 		checkVolume, checkNoPendingClones, checkRevert, checkAttachments, checkSharing, checkShare, checkMembers, checkRuns, checkPolicies,
-		checkFamily, checkGroup, checkMove, checkIntegrity, checkLoad, checkRecovery, checkDeletion, checkOverwrite,
+		checkFamily, checkGroup, checkMove, checkIntegrity, checkLoad, checkRecovery, checkDeletion, checkOverwrite, checkReclaim,
 	} {
 		if err := check(v, vol); err != nil {
 			return err

@@ -121,6 +121,7 @@ func checkVolumeTransition(to *View, old, now *volume) error {
 
 // checkMoves checks that changes to existing runs never lower redundancy: one command moves or adds
 // at most one replica, on a disk that is admitted in the current generation, or drops surplus ones.
+// A deleted volume needs only one.
 func checkMoves(to *View, old, now *volume) error {
 	moves := 0
 	for index, was := range entries(old.runs) {
@@ -139,6 +140,7 @@ func checkMoves(to *View, old, now *volume) error {
 			}
 		}
 		switch admitted := to.admittedDisks(now); {
+		case dropped && reclaimed(to, old, now) && is.among(to.trustedDisks(now)) > 0:
 		case dropped && is.among(admitted) < int(now.Wanted().Replicas):
 			return broken("run %d of volume %q dropped a replica and kept only %d in sync", index, old.Name, is.among(admitted))
 		case dropped:

@@ -12,6 +12,7 @@ func (v *View) AtLevel10() *View {
 	if v.level < LevelReplacement {
 		return v
 	}
+	v = v.AtLevel11()
 	w := *v
 	w.level, w.settings = LevelHealth, nil
 	w.cluster = proto.CloneOf(v.cluster)

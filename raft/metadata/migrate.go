@@ -202,7 +202,7 @@ func (v *View) flaggedMembers(vol *volume) []*metapb.Member {
 	for i, m := range members {
 		d := v.diskOf(m)
 		leaving := placement.Leaves(d) && vol.hasDataOn(v.number(m.DiskId))
-		leftover := m.MovedGeneration > 0 && inService(d)
+		leftover := m.MovedGeneration > 0 && (inService(d) || !vol.openedSince(m.MovedGeneration))
 		full := filled(d) && v.planned()
 		if leaving || leftover || full {
 			members[i] = proto.CloneOf(m)
@@ -210,6 +210,12 @@ func (v *View) flaggedMembers(vol *volume) []*metapb.Member {
 		}
 	}
 	return members
+}
+
+// openedSince reports whether a primary has taken a volume over in a generation or a later one.
+// Until then, the layout records list a disk that lost its runs when that generation began.
+func (v *volume) openedSince(g uint64) bool {
+	return v.grant.GetOpened() || slices.ContainsFunc(v.members, func(m *metapb.Member) bool { return m.AdmittedGeneration >= g })
 }
 
 // filled reports whether a working disk is above its high-water mark.

@@ -28,5 +28,5 @@ func namesPreallocation(p *metapb.Policy) bool { return p != nil && p.Preallocat
 // lacksRuns reports whether a preallocated volume was written, and has extent groups to allocate.
 func (v *View) lacksRuns(vol *volume) bool {
 	n := int64(vol.runs.Len())
-	return vol.Preallocated() && n > 0 && n < v.Geometry().Runs(vol.Size)
+	return vol.Preallocated() && !vol.deleted() && n > 0 && n < v.Geometry().Runs(vol.Size)
 }

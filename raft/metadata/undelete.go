@@ -33,6 +33,10 @@ func (d *draft) applyUndo(c *metapb.UndoCommand) (*metapb.Volume, error) {
 		return d.rebind(k.Rebind)
 	case *metapb.UndoCommand_Overwrite:
 		return d.beginOverwrite(k.Overwrite)
+	case *metapb.UndoCommand_Reclaim:
+		return nil, d.reclaim(k.Reclaim)
+	case *metapb.UndoCommand_Release:
+		return d.release(k.Release)
 	}
 	return nil, fmt.Errorf("%w: the undo command is empty", block.ErrInvalid)
 }
@@ -189,12 +193,10 @@ func (d *draft) purge(c *metapb.PurgeVolumeRequest) error {
 	d.remove(v)
 	for _, s := range snapshots {
 		switch s = d.lookup(s.id); { // an earlier removal may have changed it
-		case !s.madeBySchedule():
+		case !s.automatic():
 		case c.WithSnapshots && len(s.attachments)+len(s.Cuts) == 0 && !s.closed():
-			if d.remove(s); s.group() != nil {
-				d.dissolveGroup(s.group().Name)
-			}
-		case s.Schedules.MadeBy == snapshotSchedule:
+			d.removeAlone(s)
+		case s.Schedules.GetMadeBy() == snapshotSchedule:
 			orphan := s.annotated()
 			orphan.Schedules.OrphanedAt = v.Deletion.DeletedAt
 			d.store(orphan)

@@ -38,6 +38,7 @@ func TestUngatedAdditionsAreFound(t *testing.T) {
 		"Move.Reason.LOCALITY":    metadata.LevelHealth,
 		"Command.set_maintenance": metadata.LevelReplacement,
 		"DeleteVolume.purge_at":   metadata.LevelReplacement,
+		"UndoCommand.reclaim":     metadata.LevelSpace,
 	} {
 		known := current.protobuf(t)
 		delete(known, "proto gabion.v1."+name)

@@ -1,0 +1,28 @@
+package metadata
+
+import "github.com/gabion-storage/gabion/raft/metapb"
+
+// AtLevel11 returns the state at feature level 11, for a reader that knows no higher one. The
+// result is only for encoding.
+func (v *View) AtLevel11() *View {
+	if v.level < LevelSpace {
+		return v
+	}
+	w := *v
+	w.level = LevelReplacement
+	for id, vol := range entries(v.volumes) {
+		vol = vol.annotated()
+		vol.Released = false
+		if job := vol.lastBackup(); job != nil {
+			job.GroupId, job.GroupOmitted = "", nil
+		}
+		if vol.Overwrite.GetDiscarded() { // it has no snapshot to roll back to
+			if vol.overwriting() {
+				vol.Load = &metapb.Load{Origin: vol.Load.Content(), Suspended: true}
+			}
+			vol.Overwrite = nil
+		}
+		w.volumes = w.volumes.Set(id, vol)
+	}
+	return &w
+}
