@@ -69,7 +69,7 @@ func (s *Server) move(ctx context.Context, t Target, job *metapb.BackupJob, r *r
 	var more []string
 	switch {
 	case job.GetCreate() != nil:
-		more = []string{"ListVolumes", "CutVolume", "DeleteVolume"}
+		more = []string{"ListVolumes", "CutVolume", "DeleteVolume", "ReleaseSnapshot"}
 	case job.GetRestore() != nil:
 		more = []string{"GetStatus", "CreateVolume", "DeleteVolume"}
 	}

@@ -71,7 +71,11 @@ func (obstacle obstacles) split(v *metadata.View, kind metapb.ScheduleKind, grou
 
 // lastOmitted returns the names of the volumes that the group of a volume's last job left out.
 func lastOmitted(v *metadata.View, kind metapb.ScheduleKind, vol *metapb.Volume) []string {
-	return volumeOf(v, vol.GetSchedules().Of(kind).GetLast().GetSnapshotId()).GetSource().GetGroup().GetOmitted()
+	last := vol.GetSchedules().Of(kind).GetLast()
+	if g := volumeOf(v, last.GetSnapshotId()).GetSource().GetGroup(); g != nil {
+		return g.GetOmitted()
+	}
+	return last.GetGroupOmitted()
 }
 
 // newGroup returns the group snapshot with which a job begins, or nil if the volume is in no group.

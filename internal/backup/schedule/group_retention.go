@@ -3,6 +3,7 @@ package schedule
 import (
 	"context"
 	"slices"
+	"sync"
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/backup"
@@ -48,12 +49,23 @@ func expiredSparingGroups(v *metadata.View, vol *metapb.Volume, list []backup.Ba
 	}
 	// An outage may have interrupted the last group before it, so an older one may be the last whole.
 	outage := partial(newest) || awaitsWholeGroup(v, vol)
+	reclaimed := sync.OnceValue(func() map[string]bool { return reclaimedGroups(v) })
 	for _, b := range list {
 		grouped := b.GroupID != ""
-		spared[b.ID] = grouped && v.Group(b.GroupName) != nil || // it may be the last good one of another volume
+		spared[b.ID] = v.Group(b.GroupName) != nil || grouped && reclaimed()[b.GroupID] || // it may be the last good one of another volume
 			!partial(b) && (grouped && outage || !slices.Contains(surplus, b.ID))
 	}
 	return slices.DeleteFunc(expired, func(id string) bool { return spared[id] })
+}
+
+// reclaimedGroups returns the ids of the groups that have the last backup of a volume, but no longer
+// their snapshots. It scans every volume.
+func reclaimedGroups(v *metadata.View) map[string]bool {
+	ids := map[string]bool{}
+	for _, vol := range v.Volumes(metadata.Position{}, 0) {
+		ids[vol.GetSchedules().GetBackup().GetLast().GetGroupId()] = true
+	}
+	return ids
 }
 
 // awaitsWholeGroup reports whether the last backup of any volume in vol's group is of a partial one.

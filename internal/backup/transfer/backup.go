@@ -118,6 +118,7 @@ func (s series) extend(ctx context.Context) (backup.Backup, error) {
 		s.discardUnlessBegun(ctx, snapshot)
 		return b, err
 	}
+	s.release(ctx, snapshot)
 	for _, old := range older {
 		s.discard(ctx, old, consumer)
 	}
@@ -176,6 +177,7 @@ func (s series) resume(ctx context.Context, snapshots []*metapb.Volume) ([]*meta
 		case err != nil:
 			return nil, fmt.Errorf("finishing backup %s, which `gabion backup delete %[1]s --target TARGET` gives up: %w", b.ID, err)
 		case opened:
+			s.release(ctx, snapshots[i])
 			continue
 		}
 		snapshots = slices.Delete(snapshots, i, i+1)

@@ -41,3 +41,23 @@ func TestSkippedBackupKeepsItsSnapshot(t *testing.T) {
 		t.Errorf("got error %v, and would delete the snapshots %v", err, deletable)
 	}
 }
+
+// refusingRelease is a metadata service that answers ReleaseSnapshot with an error.
+type refusingRelease struct {
+	metapb.MetadataClient
+	err error
+}
+
+func (r refusingRelease) ReleaseSnapshot(context.Context, *metapb.ReleaseSnapshotRequest, ...grpc.CallOption) (*metapb.Volume, error) {
+	return nil, r.err
+}
+
+func TestReleaseIsQuietInAnOlderCluster(t *testing.T) {
+	for err, want := range map[error]bool{nil: false, block.ErrUnsupported: false, block.ErrPrecondition: false, block.ErrNotFound: false, block.ErrUnavailable: true} {
+		noticed := false
+		Cluster{API: refusingRelease{err: err}, Notice: func(string) { noticed = true }}.release(t.Context(), &metapb.Volume{})
+		if noticed != want {
+			t.Errorf("%v: noticed %t", err, noticed)
+		}
+	}
+}

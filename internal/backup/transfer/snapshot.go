@@ -62,6 +62,17 @@ func (c Cluster) discard(ctx context.Context, snapshot *metapb.Volume, consumer 
 	}
 }
 
+// release lets the cluster reclaim a snapshot that this package took, and whose backup is stored.
+func (c Cluster) release(ctx context.Context, snapshot *metapb.Volume) {
+	ctx, cancel := cleanupContext(ctx)
+	defer cancel()
+	_, err := call(ctx, c.API.ReleaseSnapshot, &metapb.ReleaseSnapshotRequest{SnapshotId: snapshot.GetId()})
+	older := errors.Is(err, block.ErrUnsupported) || errors.Is(err, block.ErrPrecondition) // server or feature level
+	if err != nil && !older && !errors.Is(err, block.ErrNotFound) {
+		c.noticef("snapshot %s stays until the next backup, even if its space is needed: %v", snapshot.GetName(), err)
+	}
+}
+
 // startsOver is the notice for a failure to read a device of openDetached.
 const startsOver = "a volume without a snapshot may change from now on, so the next attempt starts from the beginning"
 
