@@ -63,14 +63,14 @@ func (d *draft) removeDisk(c *metapb.RemoveDisk) error {
 		return err
 	}
 	mustBeEmpty := inService(old.Disk) && !c.Swap
-	switch names := d.dependents(old, mustBeEmpty); {
+	switch names, reclaimable := d.obstacles(d.dependents(old, mustBeEmpty)); {
 	case names == nil:
 	case mustBeEmpty:
-		return fmt.Errorf("%w: disk %s holds data of %s: to swap it for a new one, run `gabion disk replace %[2]s`; "+
-			"if other disks can take its data, run `gabion disk drain %[2]s --wait` first", block.ErrInUse, id, volumeList(names))
+		return reclaimable.mark(fmt.Errorf("%w: disk %s holds data of %s: to swap it for a new one, run `gabion disk replace %[2]s`; "+
+			"if other disks can take its data, run `gabion disk drain %[2]s --wait` first", block.ErrInUse, id, volumeList(names)))
 	default:
-		return fmt.Errorf("%w: disk %s holds data of %s that no working disk has in sync: %s",
-			block.ErrInUse, id, volumeList(names), remedy.NoReplica(d.VolumeByName(slices.Min(names)).GetId()))
+		return reclaimable.mark(fmt.Errorf("%w: disk %s holds data of %s that no working disk has in sync: %s",
+			block.ErrInUse, id, volumeList(names), remedy.NoReplica(d.VolumeByName(slices.Min(names)).GetId())))
 	}
 	next := proto.CloneOf(old.Disk)
 	next.Node, next.State, next.Available, next.Problem = "", metapb.Disk_FAILED, 0, "it was removed"

@@ -25,8 +25,9 @@ func (d *draft) removeNode(c *metapb.RemoveNode) error {
 		return nil
 	}
 	if held := d.heldBy(c.Name, d.at < LevelMoves); len(held) > 0 {
-		return fmt.Errorf("%w: disks of node %q hold data of %s: move it with `gabion node drain %s`, which also works while the node is down; %s instead",
-			block.ErrInUse, c.Name, volumeList(held), text.ShellWord(c.Name), remedy.Readmit(c.Name))
+		held, reclaimable := d.obstacles(held)
+		return reclaimable.mark(fmt.Errorf("%w: disks of node %q hold data of %s: move it with `gabion node drain %s`, which also works while the node is down; %s instead",
+			block.ErrInUse, c.Name, volumeList(held), text.ShellWord(c.Name), remedy.Readmit(c.Name)))
 	}
 	d.nodes, d.outages = d.nodes.Delete(c.Name), d.outages.Delete(c.Name)
 	for id := range entries(d.volumes) {
@@ -91,6 +92,43 @@ func (v *View) Holds(disk string) bool {
 	}
 	return false
 }
+
+// obstacles takes the names of the volumes that prevent a removal, and returns those of the live
+// ones. If there are none, it returns all, with their ids.
+func (v *View) obstacles(names []string) ([]string, reclaimableIDs) {
+	var live []string
+	ids := reclaimableIDs{}
+	for _, name := range names {
+		if id, _ := v.names.Get(name); v.Reclaimable(id) {
+			ids[id.String()] = true
+		} else {
+			live = append(live, name)
+		}
+	}
+	if live != nil {
+		return live, nil
+	}
+	return names, ids
+}
+
+type reclaimableIDs map[string]bool
+
+// mark adds the ids, if there are any, to a refusal.
+func (ids reclaimableIDs) mark(refusal error) error {
+	if ids == nil {
+		return refusal
+	}
+	return &reclaimableError{refusal, ids}
+}
+
+// reclaimableError tells the leader which volumes to give up before it repeats a removal.
+type reclaimableError struct {
+	error
+	ids reclaimableIDs
+}
+
+func (e *reclaimableError) Unwrap() error                { return e.error }
+func (e *reclaimableError) Reclaimable() map[string]bool { return e.ids }
 
 // volumeList names volumes, not all of them if there are many.
 func volumeList(names []string) string {

@@ -127,11 +127,11 @@ func (s *Service) awaitRelease(ctx context.Context, n *metapb.Node, disk string)
 	return nil
 }
 
-// mayRemoveDisk keeps a disk whose volumes have no other replica on a server that is up. The state
-// machine makes the other checks, but does not know which servers are.
+// mayRemoveDisk keeps a disk whose live volumes have no other replica on a server that is up. The
+// state machine makes the other checks, but does not know which servers are.
 func (s *Service) mayRemoveDisk(v *metadata.View, disk string) error {
 	for _, id := range v.Contents(func(d *metapb.Disk) bool { return d.GetId() == disk && !d.GetRemoved() })[disk].Volumes {
-		if s.nodes.Blocked(v, id) {
+		if !query.Yields(v, id) && s.nodes.Blocked(v, id) {
 			return fmt.Errorf("%w: disk %s holds data of volume %q, part of which has no reachable in-sync replica: %s",
 				block.ErrInUse, disk, v.Volume(id).GetName(), remedy.NoReplica(id.String()))
 		}

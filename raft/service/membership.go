@@ -170,10 +170,11 @@ func (s *Service) RemoveNode(ctx context.Context, in *metapb.RemoveNodeRequest) 
 		return nil, fmt.Errorf("%w: node %q is up (last heartbeat %v ago): stop its server first; it counts as down after %v without a heartbeat",
 			block.ErrPrecondition, in.GetName(), s.config.Clock().Sub(at).Round(time.Second), s.config.DownAfter)
 	}
-	if err := checkHasSpare(v, in.GetName()); err != nil {
+	disks, _ := toDrain(v, &metapb.DrainRequest{Node: in.GetName()}) // none for an unknown node
+	if err := checkHasSpare(v, in.GetName(), disks); err != nil {
 		return nil, err
 	}
-	_, err = s.propose(ctx, &metapb.Command{Kind: &metapb.Command_RemoveNode{RemoveNode: &metapb.RemoveNode{Name: in.GetName()}}})
+	err = s.proposeRemoval(ctx, &metapb.Command{Kind: &metapb.Command_RemoveNode{RemoveNode: &metapb.RemoveNode{Name: in.GetName()}}}, disks...)
 	if err != nil {
 		return nil, err
 	}

@@ -119,8 +119,7 @@ func (s *Service) endFormerDrain(ctx context.Context, v *metadata.View, node str
 
 // checkHasSpare refuses to remove a node whose data has nowhere to go. The state machine's refusal
 // would suggest a drain, which is refused too.
-func checkHasSpare(v *metadata.View, node string) error {
-	disks, _ := toDrain(v, &metapb.DrainRequest{Node: node}) // none for an unknown node
+func checkHasSpare(v *metadata.View, node string, disks []string) error {
 	if query.CheckDrain(v, disks) == nil {
 		return nil
 	}

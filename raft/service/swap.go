@@ -261,8 +261,8 @@ func (w *swap) takeSuccessor(ctx context.Context) (p *metapb.SwapProgress, err e
 }
 
 func (s *Service) commitRemoval(ctx context.Context, disk string, swap bool) error {
-	_, err := s.propose(ctx, &metapb.Command{Kind: &metapb.Command_RemoveDisk{RemoveDisk: &metapb.RemoveDisk{DiskId: disk, Swap: swap}}})
-	return err
+	c := &metapb.RemoveDisk{DiskId: disk, Swap: swap}
+	return s.proposeRemoval(ctx, &metapb.Command{Kind: &metapb.Command_RemoveDisk{RemoveDisk: c}}, disk)
 }
 
 // endSwaps ends the wait of the disk that a new one replaces, which may be nil, and of any other

@@ -48,19 +48,23 @@ func (d *Departures) Round(ctx context.Context, term uint64) (err error) {
 	return err
 }
 
-// advance removes a node that holds no data, and otherwise starts the rebuild of its disks.
+// advance removes a node that holds no live data, and otherwise starts the rebuild of its disks.
 func (d *Departures) advance(ctx context.Context, v *metadata.View, node string) error {
-	holding := slices.DeleteFunc(v.Disks(), func(disk *metapb.Disk) bool { return disk.GetNode() != node || !v.Holds(disk.GetId()) })
+	own := func(disk *metapb.Disk) bool { return disk.GetNode() == node }
+	if !d.Rebuilds && len(v.Contents(own)) > 0 { // only an operator gives data up
+		return nil
+	}
+	holding := query.Remaining(v, own)
 	if len(holding) == 0 && dispensable(v, node) {
 		return d.Remove(ctx, node)
 	}
 	mark := &metapb.MarkDisks{Mark: metapb.MarkDisks_LOST}
-	for _, disk := range holding {
-		if !disk.GetLost() {
+	for _, disk := range v.Disks() {
+		if holding[disk.GetId()].Runs > 0 && !disk.GetLost() {
 			mark.Disks = append(mark.Disks, disk.GetId())
 		}
 	}
-	if len(mark.Disks) == 0 || !d.Rebuilds {
+	if len(mark.Disks) == 0 {
 		return nil
 	}
 	_, err := d.Propose(ctx, &metapb.Command{Kind: &metapb.Command_MarkDisks{MarkDisks: mark}})
@@ -74,6 +78,6 @@ func dispensable(v *metadata.View, node string) bool {
 	before := cluster.Equipped("")
 	cluster.Disks = slices.DeleteFunc(cluster.Disks, func(d *metapb.Disk) bool { return d.GetNode() == node })
 	left := cluster.Equipped("")
-	needsMore := func(vol *metapb.Volume) bool { return int(vol.Wanted().GetReplicas()) > left }
+	needsMore := func(vol *metapb.Volume) bool { return int(vol.Wanted().GetReplicas()) > left && query.Live(v, vol) }
 	return left == before || int(v.Cluster().GetDefaultReplicas()) <= left && v.Select(metadata.Position{}, 1, needsMore) == nil
 }

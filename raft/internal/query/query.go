@@ -76,11 +76,15 @@ func NodesWithDisks(v *metadata.View) map[string]bool {
 	return equipped
 }
 
-// OutOfSync counts the out-of-sync replicas of each node.
+// OutOfSync counts the out-of-sync replicas of live volumes, by node.
 func OutOfSync(v *metadata.View) map[string]int64 {
 	replicas := map[string]int64{}
-	for m := range v.Out() {
-		replicas[Disk(v, m.GetDiskId()).GetNode()]++
+	for vol := range v.Degraded() {
+		for _, m := range v.Copies(ID(vol.GetId())) {
+			if m.GetState() == metapb.Member_OUT && Live(v, vol) {
+				replicas[Disk(v, m.GetDiskId()).GetNode()]++
+			}
+		}
 	}
 	return replicas
 }
@@ -178,9 +182,9 @@ func ReplaceDisk(c placement.Cell, v *metadata.View, id block.VolumeID, run *met
 	return WithinMemberLimit(c, q.Members).ReplaceDisk(q, run)
 }
 
-// CheckDrain refuses a drain that could never finish: a volume on these disks has more replicas
-// than nodes with disks of its type would remain, or needs a larger file than those can hold. It
-// ignores free space and node liveness, which can change.
+// CheckDrain refuses a drain that could never finish: a live volume on these disks has more
+// replicas than nodes with disks of its type would remain, or needs a larger file than those can
+// hold. It ignores free space and node liveness, which can change.
 func CheckDrain(v *metadata.View, disks []string) error {
 	leaves := func(d *metapb.Disk) bool { return slices.Contains(disks, d.GetId()) }
 	nodes, remaining := v.Nodes(), slices.DeleteFunc(v.Disks(), leaves)
@@ -191,7 +195,7 @@ func CheckDrain(v *metadata.View, disks []string) error {
 	}
 	met := map[demand]bool{} // the status asks too, and most volumes are alike
 	for disk, content := range v.Contents(func(d *metapb.Disk) bool { return leaves(d) && !d.GetDrained() }) {
-		for _, id := range content.Volumes {
+		for _, id := range OnlyLive(v, content.Volumes) {
 			vol, rack, where := v.Volume(id), "", ""
 			if vol.Wanted().GetAccess() == metapb.Policy_SAME_RACK {
 				rack = v.RackOf(id)

@@ -9,7 +9,7 @@ import (
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
-// Risk names volumes, with snapshots after the others. A volume is in at most one list.
+// Risk names live volumes, with snapshots after the others. A volume is in at most one list.
 type Risk struct {
 	Last   []string // would have an extent group without a usable in-sync replica
 	Second []string // would have one that lacks two replicas of its policy
@@ -23,7 +23,7 @@ func Without(v *metadata.View, taken, usable func(*metapb.Disk) bool) (risk Risk
 		lost[d.GetId()], kept[d.GetId()] = taken(d), !taken(d) && usable(d)
 	}
 	affected := v.Select(metadata.Position{}, 0, func(vol *metapb.Volume) bool {
-		return slices.ContainsFunc(v.Members(query.ID(vol.GetId())), func(m *metapb.Member) bool { return lost[m.GetDiskId()] })
+		return slices.ContainsFunc(v.Members(query.ID(vol.GetId())), func(m *metapb.Member) bool { return lost[m.GetDiskId()] }) && query.Live(v, vol)
 	})
 	slices.SortStableFunc(affected, func(a, b *metapb.Volume) int { return query.TrueFirst(!a.GetSnapshot(), !b.GetSnapshot()) })
 	for _, vol := range affected {

@@ -1,0 +1,52 @@
+package leader
+
+import (
+	"context"
+	"slices"
+
+	"github.com/gabion-storage/gabion/raft/internal/planner"
+	"github.com/gabion-storage/gabion/raft/internal/query"
+	"github.com/gabion-storage/gabion/raft/internal/space"
+	"github.com/gabion-storage/gabion/raft/metadata"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/raft/placement"
+)
+
+// ForRemoval gives up what some volumes, by id, have on disks that are to be removed. It gives up
+// nothing if that would destroy data which the planner is about to move.
+func (r *Reclaimer) ForRemoval(ctx context.Context, disks []string, volumes map[string]bool, plan *Plan) error {
+	inTheWay := func(a *space.Account, disk string) []space.Item {
+		return slices.DeleteFunc(a.Items(disk), func(it space.Item) bool {
+			return !slices.ContainsFunc(it.Images, func(id string) bool { return volumes[id] })
+		})
+	}
+	v := r.View()
+	if v.Level() < metadata.LevelSpace { // a deleted volume would lose all its replicas
+		return nil
+	}
+	account := r.Space.Current(v)
+	for _, disk := range disks {
+		d := query.Disk(v, disk)
+		drains := d.GetDrained() && !r.Nodes.Unreachable(v, d)
+		for _, it := range inTheWay(account, disk) {
+			due := it.Kind == space.LastCopy && drains || it.Kind == space.BackupSnapshot && placement.Leaves(d)
+			if due && !plan.blocks(it) {
+				return nil
+			}
+		}
+	}
+	for _, disk := range disks {
+		decide := func(a *space.Account, _ *metapb.Disk) []space.Item { return a.Evacuate(inTheWay(a, disk)) }
+		if _, err := r.reclaimOn(ctx, disk, decide); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// blocks reports whether a part of an item cannot leave its disk.
+func (p *Plan) blocks(it space.Item) bool {
+	return slices.ContainsFunc(it.Images, func(id string) bool {
+		return slices.ContainsFunc(p.ByVolume[query.ID(id)], func(x planner.Problem) bool { return x.Blocked && x.Disk == it.Disk })
+	})
+}

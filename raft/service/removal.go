@@ -1,0 +1,27 @@
+package service
+
+import (
+	"context"
+	"errors"
+
+	"github.com/gabion-storage/gabion/raft/metapb"
+)
+
+// reclaimableRefusal is the state machine's refusal of a removal that only reclaimable volumes prevent.
+type reclaimableRefusal interface {
+	error
+	Reclaimable() map[string]bool // their ids
+}
+
+// proposeRemoval commits a command that takes disks out of the cluster. Reclaimable data yields to
+// it, so the caller must have made all its own checks.
+func (s *Service) proposeRemoval(ctx context.Context, c *metapb.Command, disks ...string) error {
+	_, err := s.propose(ctx, c)
+	if refusal, ok := errors.AsType[reclaimableRefusal](err); ok {
+		plan, _ := s.mover.CurrentPlan(s.machine.View())
+		if err = s.reclaimer.ForRemoval(ctx, disks, refusal.Reclaimable(), plan); err == nil {
+			_, err = s.propose(ctx, c)
+		}
+	}
+	return err
+}
