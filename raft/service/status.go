@@ -94,8 +94,9 @@ func diskSpaces(a *space.Account) map[string]*metapb.Space {
 func (s *Service) observe(v *metadata.View) *diagnosis.Input {
 	c := &s.config
 	return &diagnosis.Input{
-		View: v, Nodes: &s.nodes.Observations, Usage: &s.nodes.Usage, Now: c.Clock(), Shares: s.exporters.Problems(),
+		View: v, Nodes: &s.nodes.Observations, Now: c.Clock(), Shares: s.exporters.Problems(),
 		DownAfter: c.DownAfter, RebuildAfter: c.RebuildAfter, ScrubInterval: c.ScrubInterval, CorruptionLimit: c.CorruptionLimit,
+		Space: sync.OnceValue(func() *space.Account { return s.space.Last(v) }),
 	}
 }
 

@@ -130,9 +130,10 @@ func (d *diagnoser) mayRebuild(c *cause, trials *int) bool {
 	}
 	topology := d.Nodes.Topology(d.View)
 	for i, disk := range topology.Disks {
-		if slices.Contains(c.disks, disk.GetId()) {
-			topology.Disks[i] = proto.CloneOf(disk)
-			topology.Disks[i].Lost = true
+		if lost, reclaimable := slices.Contains(c.disks, disk.GetId()), d.balance(disk).Reclaimable; lost || reclaimable > 0 {
+			disk = proto.CloneOf(disk)
+			disk.Lost, disk.Available = disk.Lost || lost, disk.Available+reclaimable
+			topology.Disks[i] = disk
 		}
 	}
 	tried := map[string]bool{}
@@ -232,7 +233,7 @@ func (m *Meter) Sample(in *Input) {
 func (in *Input) reportedResyncs() (reports, bytes map[string]int64) {
 	v := in.View
 	reports, bytes = map[string]int64{}, map[string]int64{}
-	for _, c := range in.Nodes.Conditions(v) {
+	for _, c := range in.liveReports() {
 		if c.ResyncLeft == nil {
 			continue
 		}

@@ -27,6 +27,7 @@ const (
 	diskCorrupting
 	diskNearlyFull
 	draining
+	vacating
 	diskEmpty
 	serverProblem
 	volumeProblem
@@ -80,6 +81,7 @@ func (k causeKind) about() (name, several string) {
 		diskCorrupting:   {"DiskCorrupting", "disks keep corrupting data"},
 		diskNearlyFull:   {"DiskNearlyFull", "disks are nearly full"},
 		draining:         {"Drain", "disks are draining"},
+		vacating:         {"Drain", "nodes cannot be vacated"},
 		diskEmpty:        {"DiskEmpty", "drained or lost disks are empty"},
 		serverProblem:    {"ServerProblem", "similar problems are reported by servers"},
 		volumeProblem:    {"VolumeProblem", "volumes have a similar problem"},

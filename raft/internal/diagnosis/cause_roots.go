@@ -28,7 +28,7 @@ func (d *diagnoser) findDownRacks() map[string][]string {
 
 func (d *diagnoser) findDownWithData() map[string]bool {
 	nodes := map[string]bool{}
-	for id := range d.View.Contents(func(disk *metapb.Disk) bool { return !d.up[disk.GetNode()] }) {
+	for id := range query.Remaining(d.View, func(disk *metapb.Disk) bool { return !d.up[disk.GetNode()] }) {
 		nodes[query.Disk(d.View, id).GetNode()] = true
 	}
 	return nodes
@@ -68,7 +68,7 @@ func (d *diagnoser) diskState(disk *metapb.Disk) *cause {
 		return d.ofDisk(failureKind(disk), disk)
 	case disk.GetState() == metapb.Disk_FULL:
 		return d.ofDisk(diskFull, disk)
-	case placement.AboveHighWater(disk):
+	case d.nearlyFull(disk):
 		return d.ofDisk(diskNearlyFull, disk)
 	}
 	return nil
@@ -161,7 +161,7 @@ func (d *diagnoser) resync(node string) *cause {
 	return c
 }
 
-// traceReplicas counts every volume for the causes that concern its disks. This explains all
+// traceReplicas counts every live volume for the causes that concern its disks. This explains all
 // conditions of degraded volumes.
 func (d *diagnoser) traceReplicas() {
 	concern := map[string][]*cause{}
@@ -180,6 +180,9 @@ func (d *diagnoser) traceReplicas() {
 		return
 	}
 	for l := range d.View.Layouts() {
+		if query.Yields(d.View, l.ID) {
+			continue
+		}
 		replicas, least := d.replicas(l)
 		for _, r := range replicas {
 			for _, c := range concern[r.disk] {

@@ -12,6 +12,7 @@ import (
 	"github.com/gabion-storage/gabion/raft/internal/leader"
 	"github.com/gabion-storage/gabion/raft/internal/liveness"
 	"github.com/gabion-storage/gabion/raft/internal/query"
+	"github.com/gabion-storage/gabion/raft/internal/space"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
@@ -21,8 +22,10 @@ import (
 type Input struct {
 	View  *metadata.View
 	Nodes *liveness.Observations // may change during a call
-	Usage *liveness.Usage        // likewise; needed only for preallocated volumes
 	Now   time.Time
+	// Space returns the same account in every call. The first may be costly. If it is nil, all used
+	// space counts as live.
+	Space func() *space.Account
 
 	Shares map[string]leader.ShareProblem // by volume id
 
@@ -46,6 +49,9 @@ type Input struct {
 func (in *Input) Status(q Quorum) *metapb.GetStatusResponse {
 	in = new(*in)
 	in.Nodes = in.Nodes.Snapshot() // the causes rely on reading the same twice
+	if q.Unconfirmed != nil {      // only the leader knows the sizes of images
+		in.Space = nil
+	}
 	v, out := in.View, &metapb.GetStatusResponse{}
 	d, equipped := newDiagnoser(in), query.NodesWithDisks(v)
 	for _, n := range v.Nodes() {
@@ -57,8 +63,9 @@ func (in *Input) Status(q Quorum) *metapb.GetStatusResponse {
 			out.NodesWithoutDisks++
 		}
 	}
+	orphaned := query.Remaining(v, func(disk *metapb.Disk) bool { return disk.GetNode() == "" })
 	orphanedAndEmpty := func(disk *metapb.Disk) bool {
-		return disk.GetNode() == "" && !v.Holds(disk.GetId()) && !query.AwaitsSuccessor(v, disk)
+		return disk.GetNode() == "" && orphaned[disk.GetId()].Runs == 0 && !query.AwaitsSuccessor(v, disk)
 	}
 	disks := slices.DeleteFunc(in.Nodes.Disks(v), orphanedAndEmpty)
 	for _, disk := range disks {
@@ -91,7 +98,8 @@ func (d *diagnoser) conditions(disks []*metapb.Disk) []*metapb.Condition {
 		d.each(tooFewNodes, defaultReplicaConditions(v)...),
 		d.diskConditions(disks),
 		d.leavingConditions(disks),
-		d.traceReports(d.Nodes.Conditions(v)),
+		d.vacateConditions(),
+		d.traceReports(d.liveReports()),
 		d.degradedConditions(),
 		d.shareConditions(),
 		d.planConditions(),
@@ -167,6 +175,21 @@ func confirmation(down bool) string {
 		return "The operation completes when the primary is back."
 	}
 	return "This normally takes a moment. If it persists, check the primary's log."
+}
+
+// liveReports returns the conditions that servers report, except those of reclaimable volumes. A
+// count of omitted warnings goes with the condition before it.
+func (in *Input) liveReports() (list []*metapb.Condition) {
+	live := true
+	for _, c := range in.Nodes.Conditions(in.View) {
+		if c.GetObject() != liveness.OmittedObject || c.GetSeverity() == metapb.Condition_ERROR {
+			live = !query.Yields(in.View, query.ID(c.GetVolumeId()))
+		}
+		if live {
+			list = append(list, c)
+		}
+	}
+	return list
 }
 
 // reportsOn returns the conditions that servers report of a volume.

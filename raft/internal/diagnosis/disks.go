@@ -10,9 +10,11 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/gabion-storage/gabion/internal/base/detail"
+	"github.com/gabion-storage/gabion/internal/base/fill"
 	"github.com/gabion-storage/gabion/internal/base/text"
 	"github.com/gabion-storage/gabion/raft/internal/liveness"
 	"github.com/gabion-storage/gabion/raft/internal/query"
+	"github.com/gabion-storage/gabion/raft/internal/space"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/raft/placement"
@@ -21,8 +23,32 @@ import (
 
 // spaceRemedy names the disk's own node, because the others may all have a replica already.
 func spaceRemedy(d *metapb.Disk) string {
-	return "To make room, add a disk (`gabion disk add " + text.ShellWord(d.LastNode()) + " PATH`), delete or trim volumes, " +
-		"or enlarge the device. Gabion grows only the file systems that it made."
+	return "To make room, add a disk (`gabion disk add " + text.ShellWord(d.LastNode()) + " PATH`), delete snapshots or volumes, trim volumes, " +
+		"or enlarge the device. A trim frees nothing that a snapshot holds. Gabion grows only the file systems that it made."
+}
+
+// balance divides the space of a disk, which must have its latest report.
+func (in *Input) balance(d *metapb.Disk) space.Balance {
+	if in.Space == nil {
+		return space.Balance{Capacity: d.GetCapacity(), Live: space.Used(d)}
+	}
+	return in.Space().Certain(d)
+}
+
+// nearlyFull reports whether a disk's live and reserved space exceed the high-water mark.
+func (in *Input) nearlyFull(d *metapb.Disk) bool { return in.balance(d).Room(fill.HighWater) < 0 }
+
+// describeRoom says how much of a disk is free, and what else is not live.
+func describeRoom(b space.Balance) string {
+	parts := b.Shown()
+	room := fmt.Sprintf("%s of %s is free", block.FormatSize(parts.GetFree()+parts.GetReclaimable()), block.FormatSize(b.Capacity))
+	if parts.GetReclaimable() > 0 {
+		room += " or reclaimable"
+	}
+	if parts.GetReserved() > 0 {
+		room += ", and " + block.FormatSize(parts.GetReserved()) + " is reserved"
+	}
+	return room
 }
 
 // awaited reports whether no server has brought a disk back since a quorum recovery. The metadata
@@ -50,9 +76,9 @@ func (in *Input) stateCondition(d *metapb.Disk) *metapb.Condition {
 		return condition(metapb.Condition_ERROR, object,
 			fmt.Sprintf("Disk %s is full.", metadata.DiskName(d)),
 			spaceRemedy(d)+" Blocked writes then resume automatically.")
-	case placement.AboveHighWater(d):
+	case in.nearlyFull(d):
 		return condition(metapb.Condition_WARNING, object,
-			fmt.Sprintf("Disk %s is nearly full: %s of %s is free.", metadata.DiskName(d), block.FormatSize(d.GetAvailable()), block.FormatSize(d.GetCapacity())),
+			fmt.Sprintf("Disk %s is nearly full: %s.", metadata.DiskName(d), describeRoom(in.balance(d))),
 			"`gabion rebalance` shows whether data is moving to other disks. "+spaceRemedy(d))
 	}
 	return nil
@@ -136,10 +162,19 @@ func (in *Input) progressCondition(d *metapb.Disk) *metapb.Condition {
 			"The disk returns to service automatically when it recovers. If it is broken, "+in.replacement(d)+".")
 }
 
+// leftToMove returns what the draining and lost disks still hold, by id. Reclaimable data counts
+// while a drain can read it, because it then moves or yields soon.
+func (in *Input) leftToMove() map[string]metadata.Content {
+	drains := func(d *metapb.Disk) bool { return d.GetDrained() && !in.Nodes.Unreachable(in.View, d) }
+	left := in.View.Contents(drains)
+	maps.Copy(left, query.Remaining(in.View, func(d *metapb.Disk) bool { return placement.Leaves(d) && left[d.GetId()].Runs == 0 }))
+	return left
+}
+
 // ShownDisks adds derived fields to disks: the runs left to move, and the problem of a disk whose
 // node is down or that is impaired.
 func (in *Input) ShownDisks(list []*metapb.Disk) []*metapb.Disk {
-	contents := in.View.Contents(placement.Leaves)
+	contents := in.leftToMove()
 	for i, d := range list {
 		node := d.GetNode()
 		down := node != "" && d.GetProblem() == "" && !in.Nodes.ShownUp(in.View, node)
@@ -157,28 +192,11 @@ func (in *Input) ShownDisks(list []*metapb.Disk) []*metapb.Disk {
 	return list
 }
 
-// byFileSystem groups the working disks by the file system that they are on.
-func byFileSystem(disks []*metapb.Disk) (groups [][]*metapb.Disk) {
-	type fileSystem struct{ node, id string }
-	index := map[fileSystem]int{}
-	for _, d := range disks {
-		if d.GetState() == metapb.Disk_FAILED {
-			continue
-		}
-		fs := fileSystem{d.GetNode(), cmp.Or(d.GetFileSystem(), d.GetId())}
-		if _, seen := index[fs]; !seen {
-			index[fs], groups = len(groups), append(groups, nil)
-		}
-		groups[index[fs]] = append(groups[index[fs]], d)
-	}
-	return groups
-}
-
 // addCapacity adds the space of the disks to a status. A file system counts once in the total, and
 // once for each type that its disks have.
 func addCapacity(out *metapb.GetStatusResponse, disks []*metapb.Disk) {
 	types := map[string]*metapb.TypeCapacity{}
-	for _, group := range byFileSystem(disks) {
+	for _, group := range space.ByFileSystem(disks) {
 		size, used := group[0].GetCapacity(), group[0].GetCapacity()-group[0].GetAvailable()
 		out.Capacity, out.Used = out.Capacity+size, out.Used+used
 		disksOfType := map[string]int64{}
@@ -197,7 +215,7 @@ func addCapacity(out *metapb.GetStatusResponse, disks []*metapb.Disk) {
 
 // sharedFileSystems warns of each file system that has several disks of one node.
 func sharedFileSystems(disks []*metapb.Disk) (list []*metapb.Condition) {
-	for _, group := range byFileSystem(disks) {
+	for _, group := range space.ByFileSystem(disks) {
 		if len(group) == 1 {
 			continue
 		}

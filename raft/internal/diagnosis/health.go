@@ -102,11 +102,11 @@ func (h *Health) replicas(l metadata.Layout) (list []replica, least int) {
 	return list, least
 }
 
-// mayResync reports whether a replica can catch up on its disk. Above the high-water mark it does
+// mayResync reports whether a replica can catch up on its disk. On a nearly full one it does
 // unless it ran out of space, which only the primary knows.
 func (h *Health) mayResync(vol *metapb.Volume, disk string) bool {
 	d := h.disks[disk]
-	noRoom := d.GetState() == metapb.Disk_FULL || placement.AboveHighWater(d) && h.hindered[vol.GetId()]
+	noRoom := d.GetState() == metapb.Disk_FULL || h.hindered[vol.GetId()] && h.nearlyFull(d)
 	return h.reachable(disk) && !d.Stalled() && !placement.Leaves(d) && !noRoom
 }
 

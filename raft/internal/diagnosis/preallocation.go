@@ -2,18 +2,16 @@ package diagnosis
 
 import (
 	"fmt"
-	"maps"
 	"slices"
 
+	"github.com/gabion-storage/gabion/internal/base/fill"
 	"github.com/gabion-storage/gabion/raft/internal/query"
-	"github.com/gabion-storage/gabion/raft/internal/space"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/raft/placement"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
 func (d *diagnoser) preallocationConditions(disks []*metapb.Disk) []*metapb.Condition {
-	if !slices.ContainsFunc(disks, placement.AboveHighWater) {
+	if !slices.ContainsFunc(disks, d.nearlyFull) {
 		return nil
 	}
 	list := d.listVolumes(causeKey{kind: notReserved}, false, d.View.Preallocated(), d.preallocationCondition)
@@ -23,14 +21,17 @@ func (d *diagnoser) preallocationConditions(disks []*metapb.Disk) []*metapb.Cond
 // preallocationCondition says that a nearly full disk keeps a volume from reserving its space, or
 // is nil.
 func (in *Input) preallocationCondition(vol *metapb.Volume) *metapb.Condition {
-	if !vol.Preallocated() || vol.GetDeletion() != nil {
+	if !vol.Preallocated() || vol.GetDeletion() != nil || in.Space == nil {
 		return nil
 	}
-	shares := space.Shares(in.View, vol)
-	for _, id := range slices.Sorted(maps.Keys(shares.Disks)) {
-		disk := in.Nodes.WithReports([]*metapb.Disk{query.Disk(in.View, id)})[0]
-		owned, known := in.Usage.Owned(in.View, vol.GetId(), id)
-		if missing := shares.Unplaced + max(0, shares.Disks[id]-owned); missing > 0 && known && placement.AboveHighWater(disk) {
+	need := in.Space().Unreserved(vol)
+	for _, m := range in.View.Copies(query.ID(vol.GetId())) {
+		disk, mark := in.Nodes.Latest(query.Disk(in.View, m.GetDiskId())), fill.HighWater+fill.Margin
+		if need.Unplaced > 0 { // its primary places no extent group while a disk is above this mark
+			mark = fill.HighWater
+		}
+		missing := need.Unplaced + need.Disks[disk.GetId()]
+		if missing > 0 && disk.GetState() != metapb.Disk_FAILED && in.balance(disk).Room(mark) < 0 {
 			return volumeCondition(metapb.Condition_WARNING, vol,
 				fmt.Sprintf("Its space is not guaranteed: %s are not reserved, and disk %s of node %s is nearly full.",
 					block.FormatSize(missing), disk.GetPath(), disk.GetNode()),

@@ -24,8 +24,9 @@ func (in *Input) degradedConditions() []*metapb.Condition {
 	var list namedList
 	v, seen := in.View, map[string]bool{}
 	add := func(vol *metapb.Volume) {
-		seen[vol.GetId()] = true
-		list.add(func() *metapb.Condition { return in.degradation(vol) })
+		if seen[vol.GetId()] = true; query.Live(v, vol) {
+			list.add(func() *metapb.Condition { return in.degradation(vol) })
+		}
 	}
 	for vol := range v.Degraded() {
 		add(vol)
@@ -137,7 +138,7 @@ func (d *diagnoser) planConditions() (list []*metapb.Condition) {
 	seen := map[block.VolumeID]bool{}
 	for _, problem := range d.Plan.Problems {
 		vol := v.Volume(problem.Volume)
-		if problem.Reason != metapb.Move_POLICY || vol == nil {
+		if problem.Reason != metapb.Move_POLICY || vol == nil || !query.Live(v, vol) {
 			continue
 		}
 		if d.policyProblem(vol, problem); seen[problem.Volume] {
@@ -207,7 +208,7 @@ func (in *Input) plannedObstacle(id block.VolumeID, disk string) string {
 // leavingConditions reports the progress of draining and lost disks, and any obstacles.
 func (d *diagnoser) leavingConditions(disks []*metapb.Disk) []*metapb.Condition {
 	var list namedList
-	contents := d.View.Contents(placement.Leaves)
+	contents := d.leftToMove()
 	for _, disk := range disks {
 		left := contents[disk.GetId()]
 		if !placement.Leaves(disk) || left.Runs == 0 && !disk.GetDrained() && !d.up[disk.GetNode()] { // the node's condition covers it
@@ -236,7 +237,11 @@ func leavingCondition(d *metapb.Disk, left metadata.Content, obstacle string) *m
 
 // leavingObstacle is why some data cannot leave a disk now, empty if all can.
 func (in *Input) leavingObstacle(d *metapb.Disk, left metadata.Content) string {
-	for i, id := range left.Volumes {
+	volumes := left.Volumes
+	if live := query.OnlyLive(in.View, volumes); len(live) > 0 {
+		volumes = live
+	}
+	for i, id := range volumes {
 		if i >= obstaclesSought && in.plannedObstacle(id, d.GetId()) == "" {
 			continue
 		}

@@ -41,7 +41,9 @@ func (in *Input) movesFrom(node string) (moving bool, progress string) {
 		return reason == metapb.Move_DRAIN && query.Disk(in.View, disk).GetNode() == node
 	}
 	moving = slices.ContainsFunc(slices.Concat(in.Plan.Active, in.Plan.Queued), func(w planner.Work) bool { return leaves(w.From, w.Reason) })
-	blocked := slices.IndexFunc(in.Plan.Blocked, func(p planner.Problem) bool { return leaves(p.Disk, p.Reason) })
+	blocked := slices.IndexFunc(in.Plan.Blocked, func(p planner.Problem) bool {
+		return leaves(p.Disk, p.Reason) && !query.Yields(in.View, p.Volume)
+	})
 	switch {
 	case moving && in.View.Rebalance().GetPaused():
 		return true, "; moves are paused: run `gabion rebalance resume`"
@@ -53,6 +55,30 @@ func (in *Input) movesFrom(node string) (moving bool, progress string) {
 		return false, "; one-replica volumes move only when all older servers are upgraded or removed: see `gabion status`"
 	}
 	return false, ""
+}
+
+// vacateConditions lists the running nodes whose announced stop cannot become safe. Its other
+// obstacles pass, or have causes of their own.
+func (d *diagnoser) vacateConditions() (list []*metapb.Condition) {
+	report := func(node, problem, remedy string) *cause {
+		c := d.ofNode(vacating, node)
+		if c.problem == "" {
+			list = append(list, d.named(condition(metapb.Condition_WARNING, "node "+node, "The node cannot be vacated. "+problem, remedy)))
+			c.explains(list[len(list)-1])
+		}
+		return c
+	}
+	for _, p := range d.Plan.Blocked {
+		disk, vol := d.disks[p.Disk], d.View.Volume(p.Volume)
+		departs := vol != nil && d.View.Node(disk.GetNode()).GetDeparture().Displaces(vol.Wanted())
+		if departs && p.Reason == metapb.Move_DRAIN && !disk.GetDrained() && d.reachable(p.Disk) && query.Live(d.View, vol) {
+			report(disk.GetNode(), p.Cause, p.Remedy).affects(vol, false)
+		}
+	}
+	if nodes := d.View.Nodes(); len(nodes) == 1 && nodes[0].GetDeparture().GetStage() != metapb.Departure_STAGE_UNSPECIFIED {
+		report(nodes[0].GetName(), "It is the cluster's only server.", "Start another server with --join, or keep this one in service.")
+	}
+	return list
 }
 
 // survives reports whether a majority of the voters works without a node. A server that is being

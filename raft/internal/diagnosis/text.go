@@ -53,11 +53,11 @@ func (l *namedList) addVolume(c *cause, vol *metapb.Volume, blocked bool, descri
 	l.add(describe)
 }
 
-// listVolumes lists the conditions that describe finds, and counts their volumes for one cause.
+// listVolumes lists the conditions that describe finds in live volumes, and counts those for a cause.
 func (d *diagnoser) listVolumes(key causeKey, blocked bool, volumes iter.Seq[*metapb.Volume], describe func(*metapb.Volume) *metapb.Condition) *namedList {
 	var list namedList
 	for vol := range volumes {
-		if c := describe(vol); c != nil {
+		if c := describe(vol); c != nil && query.Live(d.View, vol) {
 			list.addVolume(d.ofVolumes(key.kind, key.name), vol, blocked, func() *metapb.Condition { return c })
 		}
 	}

@@ -36,7 +36,7 @@ func (d *diagnoser) loadConditions() []*metapb.Condition {
 	var list namedList
 	for vol := range d.View.Loading() {
 		l := vol.GetLoad()
-		if isFollowing(vol) {
+		if isFollowing(vol) || !query.Live(d.View, vol) {
 			continue
 		}
 		// These must not hide behind those that proceed.
@@ -331,7 +331,10 @@ func (in *Input) Corrupting(d *metapb.Disk) bool {
 func (d *diagnoser) integrityConditions() []*metapb.Condition {
 	var damaged, corrupting, overdue namedList
 	v := d.View
-	for _, vol := range v.Scrubbable() {
+	for id, vol := range v.Scrubbable() {
+		if query.Yields(v, id) {
+			continue
+		}
 		if vol.GetIntegrity().GetDamage() != nil {
 			damaged.addVolume(d.ofVolumes(volumeDamaged, ""), vol, false, func() *metapb.Condition { return d.damageCondition(vol) })
 		}

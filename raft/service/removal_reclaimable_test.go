@@ -1,0 +1,134 @@
+package service
+
+import (
+	"fmt"
+	"math"
+	"regexp"
+	"testing"
+	"time"
+
+	"github.com/gabion-storage/gabion/internal/testkit"
+	"github.com/gabion-storage/gabion/raft/internal/query"
+	"github.com/gabion-storage/gabion/raft/metapb"
+)
+
+func deleted(name string) func(*removalCase) {
+	return func(c *removalCase) {
+		in := &metapb.DeleteVolume{Id: c.service.machine.View().VolumeByName(name).GetId(), PurgeAt: math.MaxInt64}
+		testkit.Must(c.service.propose(c.t.Context(), &metapb.Command{Kind: &metapb.Command_DeleteVolume{DeleteVolume: in}}))
+	}
+}
+
+func leftFree(bytes int64, nodes ...int) func(*removalCase) {
+	return func(c *removalCase) {
+		for _, n := range nodes {
+			c.disks[n-1].Available = bytes
+			c.beat(c.disks[n-1])
+		}
+	}
+}
+
+func drainLast(c *removalCase) { c.drain(&metapb.DrainRequest{Node: "n3"}) }
+
+func TestRemovalRulesForDeletedVolumes(t *testing.T) {
+	type changes = removalChanges
+	const done = "<nil>"
+	node := func(c *removalCase) string {
+		return fmt.Sprint(errorOf(c.service.RemoveNode(c.t.Context(), &metapb.RemoveNodeRequest{Name: "n3"})))
+	}
+	disk := func(c *removalCase) string {
+		return fmt.Sprint(errorOf(c.service.RemoveDisk(c.t.Context(), &metapb.RemoveDiskRequest{Disk: c.disks[2].Id})))
+	}
+	swap := func(c *removalCase) string { _, outcome := c.retire(nil); return outcome }
+	down, full, live := onlyUp(1, 2), leftFree(gib, 1, 2), volumeOn(3, &metapb.Policy{})
+	for name, row := range map[string]struct {
+		replicas int
+		changes  changes
+		remove   func(*removalCase) string
+		outcome  string
+		left     int // replicas of the deleted volume
+	}{
+		"node, surplus replica":          {3, changes{down}, node, done, 2},
+		"node, the other one is down":    {2, changes{onlyUp(1)}, node, done, 1},
+		"node, last copy":                {1, changes{down}, node, done, 0},
+		"node, drained too late":         {1, changes{down, drainLast}, node, done, 0},
+		"node, still up":                 {1, nil, node, "stop its server", 1},
+		"node, with a live volume":       {1, changes{live, down}, node, `data of volume "single":`, 1},
+		"disk, surplus replica":          {3, nil, disk, done, 2},
+		"disk, drained, surplus replica": {3, changes{drainLast}, disk, done, 2},
+		"disk, last copy":                {1, nil, disk, done, 0},
+		"disk, failed":                   {1, changes{failedDisk(3)}, disk, done, 0},
+		"disk, both have failed":         {2, changes{failedDisk(2), failedDisk(3)}, disk, done, 0},
+		"disk, the last copy can move":   {1, changes{drainLast}, disk, "--wait", 1},
+		"disk, it cannot move":           {1, changes{full, drainLast}, disk, done, 0},
+		"disk, with a live volume":       {3, changes{live}, disk, `data of volume "single":`, 3},
+		"swap, the last copy can move":   {1, changes{drainLast}, swap, "moves 1", 1},
+		"swap, it cannot move":           {1, changes{full, drainLast}, swap, "removed", 0},
+		"swap, failed":                   {1, changes{failedDisk(3)}, swap, "removed", 0},
+		"swap, with a live volume":       {1, changes{live, failedDisk(3)}, swap, "refused.*single", 1},
+	} {
+		t.Run(name, func(t *testing.T) {
+			c := newRemovalCase(t, row.replicas, append(changes{deleted("v")}, row.changes...)...)
+			outcome, left := row.remove(c), 0
+			v := c.service.machine.View()
+			for vol := range v.Deleted() {
+				left += len(v.Copies(query.ID(vol.GetId())))
+			}
+			if !regexp.MustCompile(row.outcome).MatchString(outcome) || left != row.left {
+				t.Errorf("got %q with %d replicas left, want %q with %d", outcome, left, row.outcome, row.left)
+			}
+		})
+	}
+}
+
+func TestStatusCountsOnlyLiveData(t *testing.T) {
+	type changes = removalChanges
+	single, stopping := volumeOn(3, &metapb.Policy{}), departing("n3", metapb.Departure_STOPPING)
+	tight, noPlace := leftFree(19*gib/2, 3), leftFree(10*gib+1, 1, 2)
+	for name, row := range map[string]struct {
+		replicas int
+		changes  changes
+		causes   []string
+	}{
+		"a replica is out":         {3, changes{replicaOut(2), deleted("v")}, nil},
+		"its node is down":         {1, changes{deleted("v"), onlyUp(1, 2)}, []string{"NodeDown 0/0"}},
+		"live data fills a disk":   {0, changes{tight, single}, []string{"DiskNearlyFull 1/0"}},
+		"deleted data fills it":    {0, changes{tight, single, deleted("single")}, nil},
+		"a vacate proceeds":        {0, changes{single, stopping}, nil},
+		"a vacate is blocked":      {0, changes{single, noPlace, stopping}, []string{"Drain 1/0"}},
+		"its obstacle was deleted": {0, changes{single, noPlace, stopping, deleted("single")}, nil},
+	} {
+		t.Run(name, func(t *testing.T) {
+			c := newRemovalCase(t, row.replicas, row.changes...)
+			c.wantCauses(row.causes...)
+			for _, n := range testkit.Must(c.ListNodes(t.Context(), &metapb.ListNodesRequest{})).Nodes {
+				if n.Outdated > 0 {
+					t.Errorf("node %s is not ready", n.Name)
+				}
+			}
+		})
+	}
+}
+
+func TestDeadNodeIsDrainedDespiteDeletedVolumes(t *testing.T) {
+	c := newRemovalCase(t, 1, deleted("v"), onlyUp(1, 2))
+	if disks := c.drain(&metapb.DrainRequest{Node: "n3"}); disks[0].Runs != 0 {
+		t.Errorf("the drain waits: %v", disks)
+	}
+}
+
+func TestGoneNodeIsRemovedDespiteDeletedVolumes(t *testing.T) {
+	c := newRemovalCase(t, 3, deleted("v"), departing("n3", metapb.Departure_GONE), onlyUp(1, 2))
+	departures := c.service.newDepartures()
+	for i := range 40 {
+		if departures.Rebuilds = i > 35; i == 35 && c.service.machine.View().Node("n3") == nil {
+			t.Fatal("the node is removed although rebuilds are off")
+		}
+		c.clock.pass(time.Second)
+		c.beat(c.disks[:2]...)
+		testkit.Check(t, departures.Round(t.Context(), 1))
+	}
+	if c.service.machine.View().Node("n3") != nil {
+		t.Error("the node stays")
+	}
+}
