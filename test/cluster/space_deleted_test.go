@@ -1,11 +1,16 @@
 package cluster_test
 
 import (
+	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/gabion-storage/gabion/internal/testkit"
-	"github.com/gabion-storage/gabion/nbd/client"
+	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/test/cluster"
 	"github.com/gabion-storage/gabion/test/internal/rig"
 )
@@ -17,20 +22,42 @@ func retainingServer(t *testing.T, flags ...string) *cluster.Server {
 	return s
 }
 
+// retainingSite starts servers with the chart's retention, and 231 MiB of space each. An extent group
+// has 128 MiB.
+func retainingSite(t *testing.T, servers int, flags ...string) *site {
+	spec := siteSpec(servers, rig.SmallestXFS)
+	spec.Flags, spec.BootstrapFlags = append(flags, "--delete-retention", "1d"), []string{"--extent-size", "8MiB", "--default-replicas", "1"}
+	return &site{rig.Start(t, spec)}
+}
+
+// createFilled creates a detached volume full of noise. Its first replica is on s.
+func createFilled(t *testing.T, s *cluster.Server, name string, mebibytes int, flags ...string) {
+	t.Helper()
+	r := connect(t, s, volume(t, s, name, fmt.Sprint(mebibytes, "MiB"), append(flags, "--durability", "flush")...))
+	writeNoise(t, r, 1, 0, int64(mebibytes)*mib)
+	testkit.Check(t, r.Close())
+	cli(t, s, "detach", name)
+}
+
+func verifyFilled(t *testing.T, s *cluster.Server, name string) {
+	t.Helper()
+	verifyNoise(t, connect(t, s, testkit.Must(s.Attach(t.Context(), name))), 1, 0, show(t, s, name).Size)
+}
+
+// deletedOn returns the ids of the disks of each deleted volume, by its former name.
+func deletedOn(t *testing.T, s *cluster.Server) map[string][]string {
+	r, disks := testkit.Must(api(t, s).ListVolumes(t.Context(), &metapb.ListVolumesRequest{Deleted: true, Health: true})), map[string][]string{}
+	for i, vol := range r.Volumes {
+		disks[vol.Deletion.Name] = r.Health[i].DiskIds
+	}
+	return disks
+}
+
 // The disk holds only one of the two volumes, and the second fails a write that finds no room.
 func TestDeletedVolumeAndItsSnapshotsYieldToWrites(t *testing.T) {
 	t.Parallel()
 	s := retainingServer(t, "--delete-retention", "1d")
-	write := func(name string) {
-		cli(t, s, "volume", "create", name, "--size", "180MiB", "--on-full", "error", "--durability", "flush")
-		useVolume(t, s, name, func(c *client.Client) {
-			for off := int64(0); off < c.Export().Size; off += mib {
-				_, err := c.WriteAt(noise(1, off, mib), off)
-				testkit.Check(t, err)
-			}
-			testkit.Check(t, c.Flush())
-		})
-	}
+	write := func(name string) { createFilled(t, s, name, 180, "--on-full", "error") }
 	write("old")
 	cli(t, s, "volume", "set", "old", "--snapshot-schedule", "2s")
 	testkit.Eventually(t, patience, "a scheduled snapshot", func() bool { return len(snapshotNames(t, s, "old")) > 0 })
@@ -62,4 +89,141 @@ func TestDeleteRetentionFlagOverridesTheInitialPeriod(t *testing.T) {
 		}
 		testkit.Eventually(t, patience, "the volume is purged", func() bool { return strings.Contains(cli(t, s, "events"), "VolumeDeleted") })
 	}
+}
+
+// One disk of three is 93% full. Only the replica of "big" there can relieve it.
+func TestNearlyFullDiskKeepsTheUndo(t *testing.T) {
+	t.Parallel()
+	c := retainingSite(t, 3)
+	s := c.Servers[0]
+	release := leaveAvailable(t, s, 0.18)
+	createFilled(t, s, "small", 1, "--replicas", "3")
+	createFilled(t, s, "big", 24, "--replicas", "3")
+	testkit.Eventually(t, time.Minute, "a disk is nearly full", func() bool { return strings.Contains(cli(t, s, "status"), "is nearly full") })
+	cli(t, s, "volume", "delete", "small")
+	cli(t, s, "volume", "delete", "big")
+	testkit.Eventually(t, time.Minute, "big loses a replica", func() bool { return len(deletedOn(t, s)["big"]) == 2 })
+	c.awaitHealthy(t)
+	if left := deletedOn(t, s); len(left["small"]) != 3 {
+		t.Errorf("the deleted volumes are on %v", left)
+	}
+	release()
+	cli(t, s, "volume", "undelete", "big")
+	c.awaitHealthy(t)
+	c.AwaitInSync(t, "big", 3)
+	verifyFilled(t, s, "big")
+}
+
+// Each disk has 28% live and 42% deleted data.
+func TestVacateTakesTheSpaceOfOneDeletedVolume(t *testing.T) {
+	t.Parallel()
+	c := retainingSite(t, 3)
+	n1 := c.Servers[0]
+	cli(t, n1, "rebalance", "pause")
+	for _, s := range c.Servers {
+		createFilled(t, s, "live-"+s.Node, 64)
+		createFilled(t, s, "old-"+s.Node, 96, "--rack", s.Rack)
+	}
+	cli(t, n1, "volume", "delete", "old-n1")
+	home := deletedOn(t, n1)["old-n1"]
+	testkit.Must(api(t, n1).SetDeparture(t.Context(), &metapb.SetDepartureRequest{Node: "n1", Departure: &metapb.Departure{Stage: metapb.Departure_STOPPING}}))
+	namedBy(t, n1, "Drain", "n1", "cannot be vacated")
+	cli(t, n1, "volume", "delete", "old-n2")
+	cli(t, n1, "volume", "delete", "old-n3")
+	cli(t, n1, "rebalance", "resume")
+	cli(t, n1, "node", "vacate", "n1", "--timeout", "1m")
+	c.awaitHealthy(t)
+	if left := deletedOn(t, n1); len(left) != 2 || !slices.Equal(left["old-n1"], home) {
+		t.Errorf("the deleted volumes are on %v, and old-n1 was on %v", left, home)
+	}
+	verifyFilled(t, n1, "live-n1")
+}
+
+// The cluster has no spare for a volume with three replicas.
+func TestOnlyADrainMovesADeletedVolume(t *testing.T) {
+	t.Parallel()
+	c := retainingSite(t, 3)
+	n3 := c.Servers[2]
+	createFilled(t, n3, "single", 4, "--rack", n3.Rack)
+	createFilled(t, n3, "triple", 4, "--replicas", "3")
+	cli(t, n3, "volume", "delete", "single")
+	cli(t, n3, "volume", "delete", "triple")
+	home := deletedOn(t, n3)["single"]
+	cli(t, n3, "node", "vacate", "n3", "--timeout", "1m")
+	if plan := testkit.Must(api(t, n3).GetRebalance(t.Context(), &metapb.GetRebalanceRequest{})); len(plan.Transfers) > 0 {
+		t.Errorf("the vacate moves data: %v", plan)
+	}
+	if left := deletedOn(t, n3); len(left["triple"]) != 3 || !slices.Equal(left["single"], home) {
+		t.Errorf("after the vacate, the deleted volumes are on %v, and single was on %v", left, home)
+	}
+	cli(t, n3, "disk", "drain", home[0], "--wait", "--timeout", "1m")
+	cli(t, n3, "disk", "remove", home[0])
+	c.awaitHealthy(t)
+	for _, name := range []string{"single", "triple"} {
+		cli(t, n3, "volume", "undelete", name)
+		verifyFilled(t, c.Servers[0], name)
+	}
+}
+
+// A deleted volume fills 80% of the only spare disk.
+func TestRebuildTakesTheSpaceOfADeletedVolume(t *testing.T) {
+	t.Parallel()
+	c := retainingSite(t, 3, "--rebuild-after", "3s")
+	n1, n2, n3 := c.Servers[0], c.Servers[1], c.Servers[2]
+	cli(t, n1, "rebalance", "pause")
+	cli(t, n1, "node", "cordon", "n3")
+	createFilled(t, n1, "v", 64, "--replicas", "2")
+	cli(t, n1, "node", "uncordon", "n3")
+	createFilled(t, n2, "stranded", 1)
+	createFilled(t, n3, "old", 184)
+	cli(t, n1, "volume", "delete", "stranded")
+	cli(t, n1, "volume", "delete", "old")
+	c.AwaitVoters(t)
+	n2.Kill()
+	testkit.Eventually(t, time.Minute, "v is rebuilt", func() bool { return c.nodesInSync(t) == "n1 n3" })
+	if left := deletedOn(t, n1); len(left) != 1 || left["stranded"] == nil {
+		t.Errorf("the deleted volumes are on %v", left)
+	}
+	cli(t, n1, "node", "remove", "n2")
+	verifyFilled(t, n1, "v")
+}
+
+func TestPreallocatedVolumeCanBeCreatedAgain(t *testing.T) {
+	t.Parallel()
+	c := retainingSite(t, 1)
+	s := c.Servers[0]
+	service, ask := api(t, s), &metapb.GetCapacityRequest{Policy: &metapb.Policy{Preallocate: new(true)}}
+	empty := testkit.Must(service.GetCapacity(t.Context(), ask)).Available
+	for range 2 {
+		writeNoise(t, connect(t, s, volume(t, s, "db", "120MiB", "--preallocate")), 1, 0, mib)
+		awaitPreallocated(t, "db", s)
+		cli(t, s, "detach", "db")
+		cli(t, s, "volume", "delete", "db")
+		if room := testkit.Must(service.GetCapacity(t.Context(), ask)).Available; room < empty-8*mib {
+			t.Errorf("the capacity is %d bytes, and was %d", room, empty)
+		}
+	}
+	c.awaitHealthy(t)
+}
+
+func TestBackupSnapshotYieldsToAPreallocatedVolume(t *testing.T) {
+	t.Parallel()
+	targets := filepath.Join(tempDir(t), "targets.yaml")
+	testkit.Check(t, os.WriteFile(targets, fmt.Appendf(nil, "targets:\n  default: {url: %s/backups, init: true}\n", filepath.Dir(targets)), 0o600))
+	s := retainingSite(t, 1, "--backup-targets", targets, "--fault-injection").Servers[0]
+	r := connect(t, s, volume(t, s, "db", "32MiB", "--preallocate", "--on-full", "error"))
+	writeNoise(t, r, 1, 0, 32*mib)
+	awaitPreallocated(t, "db", s)
+	service := api(t, s)
+	backups := func() *metapb.ScheduleState {
+		return testkit.Must(service.GetVolume(t.Context(), &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Name: "db"}})).Volume.GetSchedules().GetBackup()
+	}
+	cli(t, s, "backup", "policy", "set", "--schedule", "3s")
+	testkit.Eventually(t, time.Minute, "a backup", func() bool { return backups().GetLast() != nil })
+	cli(t, s, "backup", "policy", "set", "--schedule", "30d")
+	testkit.Eventually(t, time.Minute, "no backup runs", func() bool { return backups().GetRunning() == nil })
+	mentions(t, cli(t, s, "snapshot", "list"), "db-backup-")
+	exhaust(t, s)
+	writeNoise(t, r, 2, 0, 32*mib)
+	verifyNoise(t, r, 2, 0, 32*mib)
 }
