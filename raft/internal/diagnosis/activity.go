@@ -50,7 +50,22 @@ func (d *diagnoser) describeActivity() {
 		if blocked := c.blocked(); len(blocked) > 0 && c.kind != diskFull && c.obstacle == "" {
 			c.nextStep += fmt.Sprintf(" Blocked I/O resumes when a replica returns. If none will, see `gabion volume declare-lost %s`.", blocked[0].GetId())
 		}
+		c.nextStep += d.backupAdvice(c)
 	}
+}
+
+// backupAdvice returns a sentence, with a leading space, if a volume that has no replica because of
+// a cause has a scheduled backup.
+func (d *diagnoser) backupAdvice(c *cause) string {
+	if c.kind == diskFull || d.View.Level() < metadata.LevelSpace {
+		return ""
+	}
+	for _, vol := range c.blocked() {
+		if vol.GetSchedules().GetBackup().GetLast() != nil {
+			return fmt.Sprintf(" If no replica of volume %s will return, restore its backup with --in-place --discard.", volumeName(vol))
+		}
+	}
+	return ""
 }
 
 // plannedWork sums up the moves off some disks.

@@ -121,3 +121,21 @@ func TestAnswersIdentifyVolumes(t *testing.T) {
 		t.Errorf("got %v", c)
 	}
 }
+
+func TestNoRevertIsSuggestedForDiscardedContent(t *testing.T) {
+	for _, load := range []*metapb.Load{{}, {Target: "t"}, {Permanent: true}, {Suspended: true}} {
+		got := overwriteRemedy(&metapb.Volume{Load: load, Overwrite: &metapb.Overwrite{Running: true, Discarded: true}})
+		if strings.Contains(got, "revert") || !strings.Contains(got, "--discard") {
+			t.Errorf("%v: got %q", load, got)
+		}
+	}
+}
+
+func TestLostVolumeIsReferredToItsBackup(t *testing.T) {
+	vol := &metapb.Volume{Name: "db", Schedules: &metapb.Schedules{Backup: &metapb.ScheduleState{Last: &metapb.ScheduledJob{}}}}
+	for kind, want := range map[causeKind]bool{nodeDown: true, diskFull: false} {
+		if got := newDiagnoser(inputOf(t)).backupAdvice(&cause{kind: kind, volumes: map[*metapb.Volume]bool{vol: true}}); (got != "") != want {
+			t.Errorf("kind %d: got %q", kind, got)
+		}
+	}
+}

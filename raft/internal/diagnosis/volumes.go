@@ -150,16 +150,23 @@ func unclaimedCondition(vol *metapb.Volume) *metapb.Condition {
 
 // overwriteRemedy is the advice for an unfinished restore in place.
 func overwriteRemedy(vol *metapb.Volume) string {
-	revert := fmt.Sprintf("For the old content, run `gabion snapshot revert %s %s`.", vol.GetId(), vol.GetOverwrite().GetSnapshotId())
+	const again = "restore a backup with --in-place --discard"
+	o := vol.GetOverwrite()
+	old := fmt.Sprintf("For the old content, run `gabion snapshot revert %s %s`.", vol.GetId(), o.GetSnapshotId())
+	if o.GetDiscarded() {
+		old = "Its old content was discarded: to start over, " + again + "."
+	}
 	switch l := vol.GetLoad(); {
 	case l.GetSuspended():
-		return fmt.Sprintf("If it had, run `gabion volume release %s`. %s", vol.GetId(), revert)
+		return fmt.Sprintf("If it had, run `gabion volume release %s`. %s", vol.GetId(), old)
+	case l.GetPermanent() && o.GetDiscarded():
+		return old + " Otherwise delete the volume."
 	case l.GetPermanent():
-		return "The cluster is giving the volume its old content back. " + revert + " It says why if that is not possible."
+		return "The cluster is giving the volume its old content back. " + old + " It says why if that is not possible; then " + again + "."
 	case l.GetTarget() != "":
-		return "The cluster keeps trying to restore it. " + revert
+		return "The cluster keeps trying to restore it. " + old
 	}
-	return "Wait for the command that restores it, or repeat that to resume. " + revert
+	return "Wait for the command that restores it, or repeat that to resume. " + old
 }
 
 // hardware is what the cluster has to place new data on. Nodes that are down and disks that have
