@@ -164,4 +164,6 @@ func (v device) Available() int64 {
 	return usage.Available
 }
 
+func (v device) Free() int64 { return v.disk.space.free() - v.disk.space.ballast.Load() }
+
 func (v device) Advanced(began time.Time) { v.disk.queue.advanced(began) }

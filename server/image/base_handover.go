@@ -8,14 +8,19 @@ import (
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
-// minHandOver is the shortest range for which reflinks are worth a sync of their own, in bytes.
+// minHandOver is the shortest unshared range whose reflinks are worth a sync, in bytes.
 const minHandOver = 256 << 10
 
 // handOver spares the copy of blocks that are about to be saved and freed; see COPIES.md.
 func (i *Image) handOver(r chain.Range) error {
 	h := i.history()
-	if h == nil || !i.disk.reflink || r.Len() < minHandOver {
+	if h == nil || !i.disk.reflink || r.Len() <= 0 {
 		return nil
+	}
+	if r.Len() < minHandOver {
+		if shared, err := chain.SharedIn(i.img, r); err != nil || len(shared) == 0 {
+			return i.disk.failOnIOError(err)
+		}
 	}
 	for ; r.Len() > 0; r.Off += chain.MaxHandOver {
 		if err := h.chain.HandOver(i.asBase(), r.Clip(chain.Range{End: r.Off + chain.MaxHandOver})); err != nil {
@@ -26,6 +31,8 @@ func (i *Image) handOver(r chain.Range) error {
 }
 
 func (b base) File() vfs.File { return b.file }
+
+func (b base) KeepsZeros() bool { return b.image.preallocated.Load() }
 
 func (b base) Trust(blocks chain.Blocks) (all bool, err error) {
 	if all = b.image.index.mayHaveSums(); !all {

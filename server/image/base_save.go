@@ -10,9 +10,6 @@ import (
 
 // This file decides what a base saves for its snapshots; SNAPSHOTS.md has the table.
 
-// trimStep is the most data that a trim saves before it frees it, in bytes.
-const trimStep = 4 << 20
-
 // wholeBlocks returns the blocks that a range touches.
 func wholeBlocks(off, length int64) chain.Range {
 	return chain.Range{Off: down(off), End: up(off + length)}
@@ -65,45 +62,8 @@ func (i *Image) mustSave(off, length int64) bool {
 	if h == nil {
 		return false
 	}
-	needed, err := h.chain.Needs(wholeBlocks(off, length))
-	return needed || err != nil
-}
-
-// eraseInSteps executes a trim or a zeroing of blocks that may need a save. It holds no credit, so it
-// borrows the space of one step from the disk's reserve.
-func (i *Image) eraseInSteps(w *block.IO) error {
-	var handed int64
-	for step, end := *w, w.Offset+w.Length; step.Offset < end; step.Offset += step.Length {
-		data, err := i.seekData(i.skipBlank(step.Offset, end), end)
-		if err != nil {
-			return i.disk.failUnlessFull(err)
-		}
-		if step.Length = end - step.Offset; end-data > trimStep+minPunch {
-			step.Length = (data+trimStep)/maxFileSystemBlock*maxFileSystemBlock - step.Offset
-		}
-		if data < end && !i.hasRoomToErase() && i.mustSave(step.Offset, step.Length) {
-			return fmt.Errorf("disk %s: %w", i.disk.name, block.ErrNoSpace)
-		}
-		if data < end && handed < step.Offset+step.Length && !i.preallocated.Load() {
-			from := max(handed, up(data))
-			handed = min(down(end), from+chain.MaxHandOver)
-			if err := i.handOver(chain.Range{Off: from, End: handed}); err != nil {
-				return err
-			}
-		}
-		if err := i.writePlain(&step); err != nil {
-			return err
-		}
-	}
-	return nil
-}
-
-// hasRoomToErase reports whether one step of eraseInSteps can be saved.
-func (i *Image) hasRoomToErase() bool {
-	if i.preallocated.Load() { // the step frees nothing
-		return device{i.disk}.Room(trimStep) == nil
-	}
-	return i.disk.space.canLend(trimStep)
+	needed, err := h.chain.Needed(wholeBlocks(off, length))
+	return len(needed) > 0 || err != nil
 }
 
 // contradicted returns the blocks of a range that are known to have, or to need, other content than

@@ -109,7 +109,7 @@ func TestBaseSavesOnlyBlankExtentsBeforeTheyLeave(t *testing.T) {
 }
 
 func TestBaseSavesForATrim(t *testing.T) {
-	const size = 2 * trimStep
+	const size = 2 * maxLoan
 	for name, c := range map[string]struct {
 		prepare func(*kin)
 		full    bool
@@ -139,8 +139,8 @@ func TestBaseSavesForATrim(t *testing.T) {
 				c.prepare(k)
 			}
 			if c.full {
-				k.disk.space.reserve = 4 * trimStep
-				k.mem.SetCapacity(k.stored() + trimStep/2)
+				k.disk.space.reserve = 4 * maxLoan
+				k.mem.SetCapacity(k.stored() + ballastSize/2)
 				testkit.Must(k.disk.Usage())
 			}
 			k.hook = func(op vfstest.Op) error {
@@ -159,10 +159,10 @@ func TestBaseSavesForATrim(t *testing.T) {
 
 func TestBaseSavesALongTrimInSteps(t *testing.T) {
 	for length, expected := range map[int64][]int64{
-		trimStep + minPunch:         {trimStep + minPunch},
-		trimStep + minPunch + grain: {trimStep, trimStep + minPunch + grain},
+		maxLoan:         {maxLoan},
+		maxLoan + grain: {maxLoan, maxLoan + grain},
 	} {
-		k := newKin(t, false, 2*trimStep)
+		k := newKin(t, false, 2*maxLoan)
 		k.write(volA, 0, length)
 		k.snapshot(volB)
 		var saved []int64 // at each punch
@@ -178,27 +178,6 @@ func TestBaseSavesALongTrimInSteps(t *testing.T) {
 		}
 		k.check(volA, volB)
 	}
-}
-
-// A trim of a preallocated image frees nothing, so it may neither borrow space nor give blocks away.
-func TestBaseSavesForATrimOfAPreallocatedImage(t *testing.T) {
-	mem := labFS(t)
-	fs, rules := inject(t, mem)
-	d := openDisk(t, fs, func(c *Config) { c.Reserve = 4 * trimStep })
-	i, trim := summedImage(t, d, volA, extent), erase(block.OpTrim, false, 0, extent)
-	testkit.Check(t, do(i, put(1, 0, fill('a', extent))))
-	snapshot := takeLogged(t, i, volB)
-	i.preallocated.Store(true)
-	testkit.Check(t, rules.Add("clone * * eio"))
-	for _, c := range []struct {
-		capacity int64
-		err      error
-	}{{4 * trimStep, block.ErrNoSpace}, {vfstest.MemCapacity, nil}} {
-		mem.SetCapacity(c.capacity)
-		testkit.Must(d.Usage())
-		want(t, do(i, trim), c.err)
-	}
-	isAll(t, get(t, snapshot, 0, extent), 'a')
 }
 
 func TestBaseSavesNothingWithoutSnapshots(t *testing.T) {

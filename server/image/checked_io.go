@@ -59,7 +59,7 @@ func (i *Image) writeChecked(a *access, w *block.IO) (healed []int64, err error)
 		}
 	}
 	// Zeros in a page that describes only zeros change nothing.
-	return i.change(a, !hasData(w), func() error { return i.execute(w) }, func(p *cachedPage) {
+	return i.change(a, !hasData(w), func() error { return i.execute(a, w) }, func(p *cachedPage) {
 		if from, to := up(off), down(end); from < to && w.Op == block.OpWrite {
 			p.record(w.Data[from-off:to-off], from)
 		} else if from < to {

@@ -43,10 +43,13 @@ type access struct {
 
 	data []byte        // the new content, if it is known
 	only *chain.Ranges // the blocks that change; nil stands for all
+
+	erases   bool         // it is a trim or a zeroing
+	released chain.Ranges // the blocks that a trim must free
 }
 
 func writeOf(w *block.IO) access {
-	return access{off: w.Offset, length: w.Length, seq: w.Sequence, data: w.Data}
+	return access{off: w.Offset, length: w.Length, seq: w.Sequence, data: w.Data, erases: w.Op != block.OpWrite}
 }
 
 // dirty returns the regions in which a write needs no more dirty bits.
@@ -108,6 +111,7 @@ func (x *index) begin(a *access) (readiness, block.ExtentIndex) {
 			r.newest.seq = max(r.newest.seq, a.seq)
 		}
 	}
+	x.forgetZeroed(a)
 	a.period, a.summed = x.period, x.summing.Load()
 	x.running[a.period]++
 	return ready, 0

@@ -93,6 +93,7 @@ type Disk struct {
 	log      *slog.Logger
 	fault    *fault.Set
 	space    space
+	loans    loans
 	queue    *syncQueue
 	buffers  *buffers
 	digests  *buffers // a separate pool, so that client I/O never waits for a digest or a fill
@@ -215,6 +216,7 @@ func Open(fs vfs.FS, c Config) (*Disk, error) {
 		fs: fs, path: c.Path, mode: c.Mode, boot: c.Boot, process: c.Process, log: c.Log, fault: c.Fault,
 		failed: make(chan struct{}), holders: map[block.VolumeID]*holder{}, buffers: newBuffers(), digests: newBuffers(),
 		loggedDigests: newBuffers(), queue: newSyncQueue(), ballast: newTurn(), cache: newSumCache(c.Cache),
+		loans: loans{turn: newTurn()},
 	}
 	d.setHooks(c.Hooks)
 	if d.log == nil {

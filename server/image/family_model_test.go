@@ -73,6 +73,7 @@ func (v *modelVolume) verify(d *Disk) error {
 type familyModel struct {
 	preallocates      bool // each use of a volume takes some steps of preallocation
 	switchesChecksums bool // some uses of a volume turn its checksums off
+	lends             bool // some trims find the disk full
 
 	t          *testing.T
 	random     *rand.Rand
@@ -163,6 +164,9 @@ func (f *familyModel) step() (string, error) {
 
 // write changes a volume, or repairs a snapshot, while it and its snapshots are read.
 func (f *familyModel) write(v *modelVolume, i *Image, run block.RunIndex) error {
+	if f.lends && v.source == nil && f.random.IntN(3) == 0 {
+		return f.trimOnAFullDisk(v, i, run)
+	}
 	count := 1
 	if v.source == nil && f.random.IntN(3) > 0 {
 		scatter(i) // with spare dirty bits, more writes can be posted
@@ -183,6 +187,18 @@ func (f *familyModel) write(v *modelVolume, i *Image, run block.RunIndex) error 
 		}
 	}
 	return f.driver.run(i, requests...)
+}
+
+// trimOnAFullDisk trims while all free space belongs to the reserve.
+func (f *familyModel) trimOnAFullDisk(v *modelVolume, i *Image, run block.RunIndex) error {
+	s := &f.disk.space
+	s.reserve = s.free()
+	s.free()
+	defer func() { s.reserve = 0; s.free() }()
+	at := f.random.Int64N(windowSize/512) * 512
+	p := v.content[run][at:min(windowSize, at+512<<f.random.IntN(9))]
+	clear(p)
+	return f.driver.write(i, erase(block.OpTrim, false, windowAt(run)+at, int64(len(p))))
 }
 
 // overwrite writes half of a window's blocks concurrently.

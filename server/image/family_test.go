@@ -168,6 +168,16 @@ func TestFamilyModelWithPostponedMerges(t *testing.T) {
 	}).require(t, true)
 }
 
+func TestFamilyModelWithLoans(t *testing.T) {
+	eachFamilySeed(t, 6, func(r *familyRun) {
+		r.preallocates, r.lends = r.random.IntN(2) == 0, true
+		for range 150 {
+			r.faultyStep()
+			r.verifyAll()
+		}
+	}).require(t, true)
+}
+
 func TestPreallocatedFamilyModel(t *testing.T) {
 	eachFamilySeed(t, 6, func(r *familyRun) {
 		r.preallocates = true

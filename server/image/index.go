@@ -68,8 +68,9 @@ type index struct {
 	period  uint8
 	// making is the clone in progress, or nil. Its pending regions are reflinked before a change.
 	making   *clone
-	excluded chain.Range // no write starts here; see withoutWrites
-	idle     sync.Cond   // broadcast when the last write to an extent ends, or excluded changes
+	excluded chain.Range  // no write starts here; see withoutWrites
+	zeroed   chain.Ranges // zeroed in place, and not written since; see zeroOnce
+	idle     sync.Cond    // broadcast when the last write to an extent ends, or excluded changes
 	// tree is replaced when the volume grows; its pointers are set once.
 	tree atomic.Pointer[[]atomic.Pointer[node]]
 	// completed counts finished writes to the image, from 1: the open counts as one.

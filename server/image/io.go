@@ -8,11 +8,8 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/base/faultpoint"
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/chain"
 )
-
-// minPunch is the shortest trim that makes a hole, in bytes. Shorter ones write zeros, so that
-// small trims do not fragment the file.
-const minPunch = 16 << 10
 
 // checkRange accepts a range of at least one byte inside the volume.
 func (i *Image) checkRange(op string, off, length int64) error {
@@ -142,11 +139,12 @@ func (i *Image) write(w *block.IO) error {
 	case credit(w) == 0 && !i.index.saved(&a):
 		return i.eraseInSteps(w)
 	}
-	return i.writePlain(w)
+	return i.writePlain(w, nil)
 }
 
-func (i *Image) writePlain(w *block.IO) error {
+func (i *Image) writePlain(w *block.IO, released chain.Ranges) error {
 	a := writeOf(w)
+	a.released = released
 	if err := i.prepare(&a); err != nil {
 		return err
 	}
@@ -160,10 +158,10 @@ func (i *Image) writePlain(w *block.IO) error {
 }
 
 // execute changes the data of a prepared write.
-func (i *Image) execute(w *block.IO) error {
+func (i *Image) execute(a *access, w *block.IO) error {
 	err := i.disk.fault.Hit(faultpoint.DiskWrite, i.name)
 	if err == nil {
-		err = i.apply(w)
+		err = i.apply(a, w)
 	}
 	if err != nil {
 		return i.writeFailed(w, err)
@@ -224,28 +222,21 @@ func (i *Image) errNoRecord(e block.ExtentIndex) error {
 	return fmt.Errorf("%w: extent %d has no record on disk %s; it must be allocated first", block.ErrPrecondition, e, i.disk.name)
 }
 
-func (i *Image) apply(w *block.IO) error {
+func (i *Image) apply(a *access, w *block.IO) error {
 	switch {
 	case hasData(w):
 		return i.writeData(w.Data, w.Offset)
 	case w.Op == block.OpWrite:
 		return i.zeroAllocated(w.Offset, w.Length)
-	case i.preallocated.Load() && (credit(w) == 0 || i.overwritesInPlace(w)):
-		return i.zeroInPlace(w.Offset, w.Length)
-	case w.Op == block.OpZero && w.NoHole:
-		defer i.backlog.examine(wholeBlocks(w.Offset, w.Length))
-		err := i.inSteps(w.Offset, w.Length, i.img.ZeroRange)
-		if errors.Is(err, block.ErrUnsupported) {
-			return i.writeZeros(w.Offset, w.Length)
-		}
-		return err
-	case w.Length < minPunch:
-		if err := i.zeroAllocated(w.Offset, w.Length); !errors.Is(err, block.ErrNoSpace) {
-			return err
-		}
-		// Blocks shared with another file cannot be overwritten on a full disk, so punch a hole.
+	case credit(w) == 0 || i.preallocated.Load() && i.overwritesInPlace(w):
+		return i.erase(chain.Range{Off: w.Offset, End: w.Offset + w.Length}, a.released)
 	}
-	return i.trim(w.Offset, w.Length)
+	defer i.backlog.examine(wholeBlocks(w.Offset, w.Length))
+	err := i.inSteps(w.Offset, w.Length, i.img.ZeroRange)
+	if errors.Is(err, block.ErrUnsupported) {
+		return i.writeZeros(w.Offset, w.Length)
+	}
+	return err
 }
 
 // Sync makes every write completed before the call durable. Concurrent calls

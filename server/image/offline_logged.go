@@ -76,6 +76,7 @@ func (offlineDevice) Sync(func() error) error     { return nil }
 func (offlineDevice) WriteFailed(err error) error { return err }
 func (offlineDevice) ReadFailed(error) error      { return nil }
 func (offlineDevice) Room(int64) error            { return block.ErrNoSpace }
+func (offlineDevice) Free() int64                 { return 0 }
 func (offlineDevice) Available() int64            { return 0 }
 func (offlineDevice) Advanced(time.Time)          {}
 

@@ -191,7 +191,7 @@ func TestPreallocatedImageWorksOnAFullDisk(t *testing.T) {
 		testkit.Check(t, l.change(0))
 		takeLogged(t, l.image, volB)
 		want(t, do(l.image, put(3, 0, fill(9, grain))), block.ErrNoSpace)
-		want(t, do(l.image, erase(block.OpTrim, false, 0, pieceSize)), block.ErrNoSpace)
+		l.erase(block.OpTrim, false, 0, pieceSize)
 	})
 }
 

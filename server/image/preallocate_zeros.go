@@ -65,6 +65,11 @@ func (i *Image) zeroInPlace(off, length int64) error {
 		}
 		return err
 	}
+	return i.zeroWithoutWrites(off, length)
+}
+
+// zeroWithoutWrites is zeroInPlace for a long range, or a part of one. It punches out shared blocks.
+func (i *Image) zeroWithoutWrites(off, length int64) error {
 	whole := chain.Range{Off: off, End: off + length}
 	for _, r := range (chain.Ranges{whole}).Without(i.blankIn(whole)) {
 		err := i.inSteps(r.Off, r.Len(), i.zeroOwnBlocks)

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"slices"
 
+	fillmark "github.com/gabion-storage/gabion/internal/base/fill"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image/internal/chain"
 )
@@ -29,6 +30,7 @@ func (i *Image) planRevert(c *clone) {
 	if l := i.logged; l != nil && !c.Snapshot && c.Volume == l.history.id.source {
 		c.reverts = l.history
 		c.reverts.retired.cutting.Add(1)
+		i.disk.lendBallast() // for the attempt's directory
 	}
 }
 
@@ -235,10 +237,10 @@ func (r *revert) trim(list []chain.Piece) error {
 	for len(set) > 0 {
 		// Ranges that are not handed over share the sync of their saves.
 		n, size := 0, int64(0)
-		for ; n < len(set) && set[n].Len() < minHandOver && size+set[n].Len() <= trimStep; n++ {
+		for ; n < len(set) && set[n].Len() < minHandOver && size+set[n].Len() <= maxLoan; n++ {
 			size += set[n].Len()
 		}
-		if n > 1 && i.disk.space.canLend(size) {
+		if n > 1 && i.disk.space.fitsBelow(size, fillmark.Limit) {
 			if err := i.preserve(chain.Change{Ranges: set[:n]}); err != nil {
 				return err
 			}
@@ -254,11 +256,15 @@ func (r *revert) trim(list []chain.Piece) error {
 }
 
 func (r *revert) punch(zeros chain.Range) error {
-	if zeros.Len() < minPunch { // a trim would write zeros, which count as changed data
-		_, err := r.base.Fill(&block.Fill{Offset: zeros.Off, Length: zeros.Len()}, nil)
-		return err
+	short := zeros.Len() < minPunch
+	if !short || r.base.mustSave(zeros.Off, zeros.Len()) {
+		if err := r.base.Write(&block.IO{Op: block.OpTrim, Offset: zeros.Off, Length: zeros.Len()}); err != nil || !short {
+			return err
+		}
 	}
-	return r.base.Write(&block.IO{Op: block.OpTrim, Offset: zeros.Off, Length: zeros.Len()})
+	// A short trim may write zeros, which count as changed data.
+	_, err := r.base.Fill(&block.Fill{Offset: zeros.Off, Length: zeros.Len()}, nil)
+	return err
 }
 
 // withoutHoles returns those ranges that are not wholly a hole of the base.

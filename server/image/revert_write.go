@@ -41,7 +41,15 @@ func (r *revert) write(list []chain.Piece) error {
 	err := r.trim(list) // a merge may have found stored blocks to be zeros
 	for set := chain.Where(list, chain.Stored, chain.Lost); err == nil && len(set) > 0; {
 		batch := firstBytes(set, revertBatch)
-		set, err = set.Without(batch), r.writeBatch(batch)
+		if d := r.base.disk; d.space.fitsBelow(sizeOf(batch), fillmark.Limit) || (device{d}).Available() > nearlyFull {
+			err = r.writeBatch(batch, false)
+		} else {
+			err = r.base.withLoan(func(limit int64) error {
+				batch = firstBytes(batch, max(limit, minLoan))
+				return r.writeBatch(batch, limit > 0)
+			})
+		}
+		set = set.Without(batch)
 	}
 	return err
 }
@@ -54,7 +62,8 @@ func firstBytes(set chain.Ranges, limit int64) (first chain.Ranges) {
 	return first
 }
 
-func (r *revert) writeBatch(set chain.Ranges) error {
+// writeBatch takes space credit, unless it has a loan.
+func (r *revert) writeBatch(set chain.Ranges, hasLoan bool) error {
 	i, parts := r.base, r.newParts(set)
 	list, err := r.view(set, func(list []chain.Piece) error {
 		return eachPart(parts, func(p *revertPart) error { return r.read(p, list) })
@@ -75,7 +84,7 @@ func (r *revert) writeBatch(set chain.Ranges) error {
 	}
 	err = eachPart(parts, func(p *revertPart) (err error) {
 		for n := 0; err == nil && n < len(p.differing); n++ {
-			err = i.writeDescribed(p.Part(p.differing[n]))
+			err = i.writeDescribed(p.Part(p.differing[n]), hasLoan)
 		}
 		return err
 	})
@@ -180,12 +189,12 @@ func (r *revert) checkRoom(list []chain.Piece, set chain.Ranges) error {
 	if len(set) == 0 || d.space.fitsBelow(sizeOf(set), mark) {
 		return nil
 	}
-	needed, hidden, err := r.reverts.chain.RestoreCost(list, set)
+	needed, kept, err := r.reverts.chain.RestoreCost(list, set)
 	if err != nil {
 		return err
 	}
 	growth := sizeOf(needed)
-	for _, part := range hidden {
+	for _, part := range kept {
 		if mapped, err := r.base.img.Mapped(part.Off, part.Len()); err != nil || !mapped {
 			growth += part.Len()
 		}
@@ -201,10 +210,13 @@ func (r *revert) checkRoom(list []chain.Piece, set chain.Ranges) error {
 }
 
 // writeDescribed is a Write of blocks that keep their conditions. A checkpoint must follow.
-func (i *Image) writeDescribed(b chain.Blocks) error {
+func (i *Image) writeDescribed(b chain.Blocks, hasLoan bool) error {
 	r := b.Range()
 	w := &block.IO{Op: block.OpWrite, Offset: r.Off, Length: r.Len(), Data: b.Data}
-	if err := i.Reserve(w); err != nil {
+	if hasLoan {
+		i.disk.space.hold(credit(w))
+		i.countWrite(w)
+	} else if err := i.Reserve(w); err != nil {
 		return err
 	}
 	defer i.disk.space.give(credit(w), true)
@@ -213,7 +225,7 @@ func (i *Image) writeDescribed(b chain.Blocks) error {
 		return err
 	}
 	defer i.index.finish(&a)
-	_, err := i.change(&a, false, func() error { return i.execute(w) }, func(p *cachedPage) {
+	_, err := i.change(&a, false, func() error { return i.execute(&a, w) }, func(p *cachedPage) {
 		p.entries(r.Off, r.End, func(off int64, _ entry) {
 			_, found := b.At(off)
 			p.put(off, entryOf(*found))

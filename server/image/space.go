@@ -79,14 +79,6 @@ func (s *space) fitsBelow(n int64, mark float64) bool {
 	return fits
 }
 
-// canLend reports whether n bytes may be written without credit, because as many are freed next. That
-// may use half of the reserve.
-func (s *space) canLend(n int64) bool {
-	fits := s.take(n)
-	s.give(n, true)
-	return fits || s.available.Load() >= -s.reserve/2
-}
-
 // give releases a credit. used means that its bytes were written.
 func (s *space) give(n int64, used bool) {
 	if used {

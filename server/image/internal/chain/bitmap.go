@@ -65,13 +65,19 @@ func (c *Chain) Saved(r Range) bool {
 	return true
 }
 
-// Needs reports whether a snapshot reads any block of a range from the base.
-func (c *Chain) Needs(r Range) (bool, error) {
+// Needed returns the blocks of a range that a snapshot reads from the base.
+func (c *Chain) Needed(r Range) (Ranges, error) {
 	if c.Saved(r) {
-		return false, nil
+		return nil, nil
 	}
 	needed, _, err := c.current().needs(Ranges{r})
-	return len(needed) > 0, err
+	return needed, err
+}
+
+// InLogs returns the blocks of a set whose last save has taken space in a log.
+func (c *Chain) InLogs(set Ranges) (Ranges, error) {
+	_, newest, err := c.current().needs(set)
+	return Where(newest, Stored), err
 }
 
 // commitExtent makes the edits in the extent of a range durable, so that the blocks which are not

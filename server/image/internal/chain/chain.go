@@ -45,6 +45,8 @@ type Device interface {
 	// Available returns the free bytes without the reserve, or 0 if they are unknown. Unlike Room, it
 	// takes no credit that a writer could miss.
 	Available() int64
+	// Free returns the bytes that the file system can allocate now, including those of the reserve.
+	Free() int64
 	// Advanced reports that an operation has completed another of many steps.
 	Advanced(began time.Time)
 }

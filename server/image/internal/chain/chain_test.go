@@ -26,6 +26,7 @@ func (healthyDevice) WriteFailed(err error) error  { return err }
 func (healthyDevice) ReadFailed(error) error       { return nil }
 func (healthyDevice) Room(int64) error             { return nil }
 func (healthyDevice) Available() int64             { return math.MaxInt64 }
+func (healthyDevice) Free() int64                  { return math.MaxInt64 }
 func (healthyDevice) Advanced(time.Time)           {}
 
 func configIn(t *testing.T, hook vfstest.Hook) Config {

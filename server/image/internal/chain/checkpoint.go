@@ -14,7 +14,6 @@ import (
 const (
 	maxBuffered    = 32 << 10 // entries in memory that cause a checkpoint
 	maxInlineMerge = 256      // pages that a checkpoint merges, while saves wait
-	maxMergeIfFull = 64       // the same on a full disk, whose ballast must hold the manifests too
 )
 
 // Commit makes all edits and new layers durable, and frees the space that they have given up.
@@ -102,12 +101,11 @@ func (l *Layer) storeIndex() error {
 		return nil
 	}
 	kept := max(l.pinned, afterFailing(x.segments))
-	first := kept + similar(x.segments[kept:], x.bufferedPages(), maxInlineMerge)
-	if few := kept + similar(x.segments[kept:], x.bufferedPages(), maxMergeIfFull); first < few && c.dir.Device.Available() == 0 {
-		first = few
-	}
+	// A quarter of the free space leaves enough for the other layers and the manifests.
+	limit := min(maxInlineMerge, c.dir.Device.Free()/4/pairSize)
+	first := kept + similar(x.segments[kept:], x.bufferedPages(), int(limit))
 	merged, gaps, err := x.merge(context.Background(), c.dir, first)
-	if (errors.Is(err, block.ErrNoSpace) || errors.Is(err, errUnreadable)) && first < len(x.segments) { // store only the new entries
+	if errors.Is(err, errUnreadable) && first < len(x.segments) { // store only the new entries
 		first = len(x.segments)
 		merged, gaps, err = x.merge(context.Background(), c.dir, first)
 	}

@@ -22,12 +22,14 @@ type Donor interface {
 	Trust(b Blocks) (bool, error)
 	// File returns the data, at the volume's offsets.
 	File() vfs.File
+	// KeepsZeros reports whether blocks of zeros should keep their space in the base.
+	KeepsZeros() bool
 }
 
-// HandOver saves the long needed parts of a range that the base is about to free, by reflinks. A Save
-// must follow for the rest, and for what the file system refuses.
+// HandOver saves the long or shared needed parts of a range that the base is about to free, by
+// reflinks. A Save must follow for the rest, and for what the file system refuses.
 func (c *Chain) HandOver(base Donor, r Range) (err error) {
-	for began := time.Now(); err == nil && r.Len() >= MinShared && !c.Saved(r); c.dir.Device.Advanced(began) {
+	for began := time.Now(); err == nil && r.Len() > 0 && !c.Saved(r); c.dir.Device.Advanced(began) {
 		r.Off, err = c.handOverBatch(base, r)
 	}
 	return err
@@ -62,12 +64,18 @@ func (b *batch) reflinkFirst(base Donor, r Range) (end int64, err error) {
 		return 0, err
 	}
 	part := needed.first(r.Clip(b.chain.extentAt(r.Off)).Clip(Range{0, r.Off + block.MaxFill}))
-	if part.Len() < MinShared {
+	if part.Len() <= 0 {
 		return part.End, nil
+	}
+	shared, err := SharedIn(base.File(), part)
+	// A copy of a shared block would free nothing.
+	worthwhile := func(r Range) bool { return r.Len() >= MinShared || len(shared.overlapping(r)) > 0 }
+	if err != nil || !worthwhile(part) {
+		return part.End, err
 	}
 	b.steps++
 	var kind Kind
-	if kind, part.End, err = base.Probe(part); err != nil || kind != Inherited || part.Len() < MinShared {
+	if kind, part.End, err = base.Probe(part); err != nil || kind != Inherited || !worthwhile(part) {
 		return part.End, err
 	}
 	blocks := packed(*b.buffer)(part)
@@ -79,18 +87,37 @@ func (b *batch) reflinkFirst(base Donor, r Range) (end int64, err error) {
 	if err != nil || slices.ContainsFunc(blocks.Found, func(f block.Inspected) bool { return f.Condition.Bad() }) {
 		return part.End, err
 	}
-	slot, err := b.layers.target().log.appendShared(base.File(), part)
-	if errors.Is(err, block.ErrIO) {
-		return 0, b.chain.dir.Device.WriteFailed(err)
+	var data Ranges
+	for n, found := range blocks.Found {
+		if found.Sum != 0 || !base.KeepsZeros() {
+			data.Add(blockAt(part.Off + int64(n)*BlockSize))
+		}
 	}
+	for _, run := range data {
+		if !worthwhile(run) {
+			continue
+		}
+		if err := b.reflink(base, blocks.Part(run)); errors.Is(err, block.ErrIO) {
+			return 0, b.chain.dir.Device.WriteFailed(err)
+		} else if err != nil {
+			return r.End, nil //nolint:nilerr // the Save copies the rest
+		}
+	}
+	b.steps += max(0, len(data)-1)
+	return part.End, nil
+}
+
+// reflink appends described blocks of the base to the target's log.
+func (b *batch) reflink(base Donor, blocks Blocks) error {
+	slot, err := b.layers.target().log.appendShared(base.File(), blocks.Range())
 	if err != nil {
-		return r.End, nil //nolint:nilerr // the Save copies the rest
+		return err
 	}
 	for n, found := range blocks.Found {
 		at := int64(n) * BlockSize
-		b.records = append(b.records, entry{Range: blockAt(part.Off + at), Kind: Stored, condition: found.Condition, sum: found.Sum, slot: slot + at})
+		b.records = append(b.records, entry{Range: blockAt(blocks.Off + at), Kind: Stored, condition: found.Condition, sum: found.Sum, slot: slot + at})
 	}
-	return part.End, nil
+	return nil
 }
 
 // appendShared is append for a range of another file.

@@ -85,7 +85,7 @@ func (g *log) writeAhead(batch int) error {
 	if g.small++; batch > smallBatch {
 		g.small = 0
 	}
-	if g.small < smallInARow || g.end < g.written {
+	if g.small < smallInARow || g.end < g.written || g.dir.Device.Available() < maxAhead {
 		return nil
 	}
 	err := g.writeAt(zeros()[:min(maxAhead, max(minAhead, g.end/8/BlockSize*BlockSize))], g.end)

@@ -7,7 +7,6 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
-	"github.com/gabion-storage/gabion/server/vfs/vfstest"
 )
 
 // fullDevice has no space beyond its reserve.
@@ -137,26 +136,22 @@ func TestScrubOfTheHeirRepairsTheIndexOfADeletedLayer(t *testing.T) {
 	}
 }
 
-func TestCheckpointOnAFullDiskRewritesNoSegment(t *testing.T) {
-	c, l := chainOf(t, configIn(t, func(op vfstest.Op) error {
-		if op.Kind == "write" && op.Offset+op.Length > pageSize {
-			return block.ErrNoSpace
-		}
-		return nil
-	}), alternating(entriesPerPage))
-	l[0].put(alternating(entriesPerPage + 1)[entriesPerPage:])
-	testkit.Check(t, l[0].storeIndex())
-	if found := testkit.Must(c.Layers()[0].records(Ranges{wholeVolume})); len(found) != entriesPerPage+1 {
-		t.Errorf("the layer has %d records", len(found))
-	}
+// tightDevice has few free bytes.
+type tightDevice struct {
+	fullDevice
+	free int64
 }
 
-func TestCheckpointOnAFullDiskMergesOnlySmallSegments(t *testing.T) {
-	for pages, segments := range map[int64]int{maxMergeIfFull / 2: 1, maxMergeIfFull: 2} {
-		_, l := fullChainOf(t, alternating(pages*entriesPerPage))
+func (d tightDevice) Free() int64 { return d.free }
+
+func TestCheckpointMergesWithinAQuarterOfTheFreeSpace(t *testing.T) {
+	const pages = 32
+	for free, segments := range map[int64]int{0: 2, 8*pages*pairSize - 1: 2, 8 * pages * pairSize: 1} {
+		c, l := fullChainOf(t, alternating(pages*entriesPerPage))
+		c.dir.Device = tightDevice{free: free}
 		l[0].put(alternating(pages * entriesPerPage))
 		if testkit.Check(t, l[0].storeIndex()); len(l[0].index.Load().segments) != segments {
-			t.Errorf("twice %d pages are not in %d segments", pages, segments)
+			t.Errorf("with %d free bytes, twice %d pages are not in %d segments", free, pages, segments)
 		}
 	}
 }

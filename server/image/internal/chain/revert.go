@@ -25,9 +25,15 @@ func (c *Chain) Restored(base Base, list []Piece) error {
 }
 
 // RestoreCost returns the parts of a set for which writing the sorted pieces to the base frees no
-// record: those that need a save first, and those of which a newer layer has another version.
-func (c *Chain) RestoreCost(list []Piece, set Ranges) (needed, hidden Ranges, err error) {
+// block of a log. Those in needed take a save first. Those in kept have another version in a newer
+// layer, or share their block with another file.
+func (c *Chain) RestoreCost(list []Piece, set Ranges) (needed, kept Ranges, err error) {
 	defer c.share()()
 	needed, newest, err := c.current().needs(set)
-	return needed, newest.where(func(p Piece) bool { return p != pieces(list).at(p.Off) }), err
+	if err != nil {
+		return nil, nil, err
+	}
+	shared, err := sharedOf(Stretches(newest))
+	hidden := newest.where(func(p Piece) bool { return c.dir.LargeBlocks || p != pieces(list).at(p.Off) })
+	return needed, hidden.Union(shared), err
 }

@@ -53,26 +53,28 @@ func (l *Layer) stretches(list entries) []Stretch {
 
 // sharedAmong returns the ranges of those records whose blocks another file has too.
 func (l *Layer) sharedAmong(list entries) (set Ranges, err error) {
-	err = l.log.use(func(f vfs.File) error {
-		for _, s := range l.stretches(list) {
-			shared, err := sharedIn(f, s.area())
-			if err != nil {
-				return err
-			}
+	return sharedOf(l.stretches(list))
+}
+
+// sharedOf returns the parts of sorted stretches whose blocks another file has too.
+func sharedOf(list []Stretch) (set Ranges, err error) {
+	for _, s := range list {
+		err := s.log.use(func(f vfs.File) error {
+			shared, err := SharedIn(f, s.area())
 			for _, r := range shared {
 				set.Add(r.shift(s.Off - s.Slot))
 			}
+			return err
+		})
+		if err != nil && !errors.Is(err, block.ErrNotFound) { // a lost log shares nothing
+			return nil, err
 		}
-		return nil
-	})
-	if errors.Is(err, block.ErrNotFound) { // a log is created with its first block
-		err = nil
 	}
-	return set, err
+	return set, nil
 }
 
-// sharedIn returns the parts of a file's range that are known to be shared with another file.
-func sharedIn(f vfs.File, r Range) (set Ranges, err error) {
+// SharedIn returns the parts of a file's range that are known to be shared with another file.
+func SharedIn(f vfs.File, r Range) (set Ranges, err error) {
 	states := make([]vfs.BlockState, r.Len()/BlockSize)
 	if file, ok := f.(vfs.Unsharer); ok {
 		_, err = file.BlockStates(states, r.Off)
