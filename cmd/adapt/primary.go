@@ -70,7 +70,7 @@ func Map(m *metapb.VolumeMap) (primary.Map, error) {
 		}
 		out.Cuts = append(out.Cuts, primary.PendingCut{
 			Volume: id, Name: c.Volume.Name, Size: c.Volume.Size, Generation: block.Generation(c.Generation), Snapshot: c.Volume.Snapshot, Description: c.Volume.Description(),
-			Grouped: c.Volume.GetSource().GetGroup() != nil, Revert: c.Volume.GetRevert().GetPending(),
+			Grouped: c.Volume.GetSource().GetGroup() != nil, Revert: c.Volume.GetRevert().GetPending(), MayMarkOut: c.MayMarkOut,
 		})
 	}
 	return out, nil
@@ -149,6 +149,9 @@ func ProposeRequest(f primary.Fence, c primary.Command) *metapb.ProposeRequest {
 		req.Command = &metapb.ProposeRequest_TakeCut{TakeCut: &metapb.TakeCut{VolumeId: c.Volume.String(), Generation: uint64(c.Generation), Age: int64(c.Age), Identical: c.Identical, Attempt: c.Attempt}}
 	case primary.FinishCut:
 		req.Command = &metapb.ProposeRequest_FinishCut{FinishCut: &metapb.FinishCut{VolumeId: c.Volume.String()}}
+		if !c.Full.IsZero() {
+			req.GetFinishCut().FullDiskId = c.Full.String()
+		}
 	default:
 		panic(fmt.Sprintf("a primary's command of type %T has no form in the metadata API", c))
 	}

@@ -235,6 +235,9 @@ func (d *draft) finishCut(v *volume, c *metapb.FinishCut) error {
 	if made.unserved() || made.group() != nil && made.group().Attempt == 0 {
 		return fmt.Errorf("%w: cloning has not started for volume %q", block.ErrPrecondition, made.Name)
 	}
+	if c.FullDiskId != "" && !made.reverting() {
+		return fmt.Errorf("%w: volume %q: only a revert can finish without a full disk", block.ErrInvalid, made.Name)
+	}
 	if err := d.checkClonedDisks(v, made); err != nil {
 		return err
 	}
@@ -242,7 +245,7 @@ func (d *draft) finishCut(v *volume, c *metapb.FinishCut) error {
 		return d.finishMember(v, made)
 	}
 	if made.reverting() {
-		return d.finishRevert(v, made)
+		return d.finishRevert(v, made, c.FullDiskId)
 	}
 	next := made.changed()
 	next.Source.Pending = false

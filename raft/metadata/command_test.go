@@ -170,7 +170,7 @@ func (s *script) fenced(verb string, a args) *metapb.FencedCommand {
 	case "take-cut":
 		f.Kind = &metapb.FencedCommand_TakeCut{TakeCut: &metapb.TakeCut{VolumeId: a.id(1), Generation: uint64(a.num("as", 1)), Attempt: uint64(a.num("attempt", 0))}}
 	case "finish-cut":
-		f.Kind = &metapb.FencedCommand_FinishCut{FinishCut: &metapb.FinishCut{VolumeId: a.id(1)}}
+		f.Kind = &metapb.FencedCommand_FinishCut{FinishCut: &metapb.FinishCut{VolumeId: a.id(1), FullDiskId: id(a.str("full", ""))}}
 	case "leave":
 		f.Kind = &metapb.FencedCommand_Leave{Leave: &metapb.Leave{DiskId: a.id(1), Restarted: a.flag("restarted"), Full: a.flag("full"), Least: uint32(a.num("least", 0))}}
 	case "join":

@@ -200,6 +200,9 @@ var features = []feature{
 	{LevelReplacement, "backup policies and tiers of retention", usesBackupPolicies},
 	{LevelReplacement, "counting proven repairs", func(c *metapb.Command) bool { return c.GetReportScrub().GetScrub().GetProven() != 0 }},
 	{LevelReplacement, "changing the default number of replicas", func(c *metapb.Command) bool { return c.GetSetDefaultReplicas() != nil }},
+	{LevelSpace, "finishing a revert without a full disk", func(c *metapb.Command) bool {
+		return c.GetFenced().GetFinishCut().GetFullDiskId() != ""
+	}},
 	{LevelSpace, "reclaiming space", func(c *metapb.Command) bool {
 		return c.GetUndo().GetReclaim() != nil || c.GetUndo().GetRelease() != nil
 	}},

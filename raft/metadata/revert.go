@@ -129,11 +129,18 @@ func (d *draft) endRevert(v *volume) {
 }
 
 // finishRevert is finishCut for a reverting volume, which has no runs until an attempt has started.
-func (d *draft) finishRevert(snapshot, v *volume) error {
+func (d *draft) finishRevert(snapshot, v *volume, fullDisk string) error {
 	if v.runs.Len() == 0 {
 		return fmt.Errorf("%w: cloning has not started for volume %q", block.ErrPrecondition, v.Name)
 	}
 	next := v.changed()
+	if fullDisk != "" {
+		if err := d.leave(next, &metapb.Leave{DiskId: fullDisk, Full: true}); err != nil {
+			return err
+		}
+		g := next.grant.Generation // like a disk that has missed the revert, it was never in sync
+		next.setMember(&metapb.Member{DiskId: fullDisk, State: metapb.Member_OUT, AdmittedGeneration: g, MovedGeneration: g})
+	}
 	snapshot.Cuts = without(snapshot.Cuts, v.Id)
 	d.endRevert(next)
 	d.store(next)

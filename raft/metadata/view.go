@@ -368,7 +368,9 @@ func (v *View) mapWith(id block.VolumeID, listed []*metapb.Run) *metapb.VolumeMa
 		m.Attachments = append(m.Attachments, WithoutToken(a))
 	}
 	for made := range v.pendingClones(vol) {
-		m.Cuts = append(m.Cuts, &metapb.Cut{Volume: made.Volume, Generation: made.grant.GetGeneration()})
+		m.Cuts = append(m.Cuts, &metapb.Cut{
+			Volume: made.Volume, Generation: made.grant.GetGeneration(), MayMarkOut: made.reverting() && v.level >= LevelSpace,
+		})
 	}
 	return m
 }

@@ -37,3 +37,7 @@ func (r registry) Standing(_ context.Context, id block.VolumeID, disk block.Disk
 	member := slices.ContainsFunc(v.Members(id), func(m *metapb.Member) bool { return m.DiskId == disk.String() })
 	return block.Generation(v.Grant(id).GetGeneration()), member, nil
 }
+
+func (r registry) RevertedIn(_ context.Context, id block.VolumeID) (block.Generation, error) {
+	return block.Generation(r.state.View().Volume(id).GetRevert().GetGeneration()), nil
+}

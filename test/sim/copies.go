@@ -87,6 +87,9 @@ func (n *network) incarnation(m *metapb.Member) (block.Incarnation, bool) {
 func (n *network) judgeEpochs(before, after *metadata.View) error {
 	for _, v := range after.Volumes(metadata.Position{}, 0) {
 		id := volumeID(v.Id)
+		if v.GetRevert().GetPending() { // it discards writes on purpose
+			continue
+		}
 		if old := before.Volume(id); old != nil && old.CacheEpoch < v.CacheEpoch && !n.mayHaveLost(before.Map(id), n.named(before.Grant(id).GetNode())) {
 			return fmt.Errorf("the cache epoch of %q rose to %d, and each run has a copy that lost nothing", v.Name, v.CacheEpoch)
 		}

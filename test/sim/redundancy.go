@@ -131,7 +131,7 @@ func onlyIn(a, b *metapb.Run) string {
 // judgeMoves checks every extent group whose disks a command changed.
 func (n *network) judgeMoves(before, after *metadata.View) error {
 	for id, vol := range volumesOf(before) {
-		if vol.GetSource().GetPending() || after.Volume(id) == nil {
+		if vol.GetSource().GetPending() || after.Volume(id) == nil || after.Volume(id).GetRevert().GetPending() {
 			continue
 		}
 		for was := range before.Runs(id) {

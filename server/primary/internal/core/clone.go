@@ -16,6 +16,7 @@ type clone struct {
 	phase     clonePhase
 	next      PendingCut    // the current clone, with this attempt's generation
 	parts     []part        // the participating replicas
+	full      block.DiskID  // the replica that has left this attempt for lack of space
 	at        time.Duration // the last Tick before the point in time
 	version   block.Version // this volume's version at that point
 	identical bool          // the replicas had the same content at that point
@@ -27,6 +28,7 @@ type clone struct {
 	since       int           // the tick at which mutations were paused
 	notBefore   time.Duration // earliest start of the next attempt
 	attempts    int           // consecutive failures
+	fullSince   time.Duration // since then, all of them were for lack of space; or 0
 	lastFailure string        // why the last attempt failed
 }
 
@@ -89,7 +91,7 @@ func (k *clone) choose() PendingCut {
 
 // begin makes a pending clone the current one, in a new generation.
 func (k *clone) begin(p PendingCut) {
-	k.next, k.attempt, k.offered = p, 0, false
+	k.next, k.attempt, k.offered, k.full = p, 0, false, block.DiskID{}
 	k.next.Generation++
 }
 
@@ -250,12 +252,25 @@ func (c *Core) partDone(cp *Copy, err error) bool {
 	case errors.Is(err, block.ErrStale) && k.phase == cloneTaking:
 		c.depose(err)
 		return false
+	case errors.Is(err, block.ErrNoSpace) && c.mayCloneWithout(cp):
+		k.full, k.parts = cp.Disk, slices.DeleteFunc(k.parts, func(p part) bool { return p.replica == cp })
 	case err != nil && k.err == nil:
 		k.err = fmt.Errorf("disk %s: %w", cp.Disk, err)
 		cp.sync.diskChanged = true // perhaps its open instance has ended
 		c.wake(opBlocked)          // do not wait for the other replicas
 	}
 	return true
+}
+
+// mayCloneWithout reports whether the attempt goes on without a replica that has no room. As for a
+// write, each of its runs must keep two others. The leader first gets time to reclaim space.
+func (c *Core) mayCloneWithout(cp *Copy) bool {
+	k := &c.cloning
+	waited := k.attempts > 0 && k.fullSince > 0 && c.clock.tick-k.fullSince >= remedyTimeout
+	return k.next.MayMarkOut && waited && k.full.IsZero() &&
+		c.keepsTwoWithout(cp, func(o *Copy) bool {
+			return slices.ContainsFunc(k.parts, func(p part) bool { return p.replica == o })
+		})
 }
 
 // cloneCommand returns the command that the clone needs, if any, and whether all other commands
@@ -267,7 +282,7 @@ func (c *Core) cloneCommand() (cmd Command, exclusive bool) {
 	case cloneTaken:
 		return TakeCut{Volume: k.next.Volume, Generation: k.next.Generation, Identical: k.identical, Attempt: k.attempt}, true
 	case cloneFinished:
-		return FinishCut{Volume: k.next.Volume}, false
+		return FinishCut{Volume: k.next.Volume, Full: k.full}, false
 	}
 	return nil, k.pausesWrites()
 }
@@ -318,6 +333,11 @@ func (c *Core) cloneFailed() {
 				what = "revert volume"
 			}
 			c.report("CutFailed", block.DiskID{}, "cannot %s %q: %s; retrying automatically", what, k.next.Name, k.lastFailure)
+		}
+		if !errors.Is(k.err, block.ErrNoSpace) {
+			k.fullSince = 0
+		} else if k.attempts == 0 || k.fullSince == 0 {
+			k.fullSince = c.clock.tick
 		}
 		k.notBefore = c.clock.tick + cloneBackoff<<min(k.attempts, maxBackoffDoublings)
 		k.attempts++

@@ -211,6 +211,8 @@ type PendingCut struct {
 	Grouped bool
 	// Revert means that Volume is an existing volume, which is being reverted to this snapshot.
 	Revert bool
+	// MayMarkOut means that the metadata service accepts FinishCut.Full.
+	MayMarkOut bool
 }
 
 // Attachment is one consumer's right to connect.
@@ -293,7 +295,10 @@ type TakeCut struct {
 }
 
 // FinishCut records that a snapshot or clone is complete and durable on every in-sync replica.
-type FinishCut struct{ Volume block.VolumeID }
+type FinishCut struct {
+	Volume block.VolumeID
+	Full   block.DiskID // if set, this replica had no room, and is marked out
+}
 
 // ConfirmSize records that all in-sync replicas have grown to Size bytes.
 type ConfirmSize struct{ Size int64 }

@@ -147,10 +147,15 @@ func (c *Core) leavesFull(cp *Copy) bool {
 	if !cp.refusal.advises(RemedyMarkOut, c.clock.tick) || !cp.holdsData() || cp.state != replicaLive || cp.leaveRefused {
 		return false
 	}
+	return c.keepsTwoWithout(cp, func(o *Copy) bool { return isCurrent(o) && !o.refusal.recent(c.clock.tick) })
+}
+
+// keepsTwoWithout reports whether each run of a replica has two others that are usable.
+func (c *Core) keepsTwoWithout(cp *Copy, usable func(*Copy) bool) bool {
 	return !c.runs.some(func(replicas []*Copy) bool {
 		rest := 0
 		for _, o := range replicas {
-			if o != cp && isCurrent(o) && !o.refusal.recent(c.clock.tick) {
+			if o != cp && usable(o) {
 				rest++
 			}
 		}
