@@ -36,10 +36,10 @@ func (r *run) expectCause(object string, kinds ...string) {
 	var first time.Duration
 	var leader string
 	dueFrom := namedWithin
-	for began := time.Now(); ; r.pass(2 * time.Second) {
+	for began := time.Now(); ; r.Pass(2 * time.Second) {
 		age := time.Since(began)
 		status, kind := query[statusView](r, "status"), ""
-		r.note("leader: %s; causes: %v", status.Leader, status.Causes)
+		r.Note("leader: %s; causes: %v", status.Leader, status.Causes)
 		if leader != "" && status.Leader != leader {
 			dueFrom = min(max(dueFrom, time.Since(began)+relearnedWithin), patience)
 		}
@@ -54,17 +54,17 @@ func (r *run) expectCause(object string, kinds ...string) {
 		}
 		switch {
 		case age >= dueFrom && kind == "":
-			r.failf("after %v the status has no cause %s for %s, only %v", dueFrom, strings.Join(kinds, " or "), object, status.Causes)
+			r.Failf("after %v the status has no cause %s for %s, only %v", dueFrom, strings.Join(kinds, " or "), object, status.Causes)
 		case kind != "" && time.Since(began) >= faultLasts:
-			r.report("  the status has %s, and first named the fault after %.0fs", kind, first.Seconds())
+			r.Report("  the status has %s, and first named the fault after %.0fs", kind, first.Seconds())
 			return
 		}
 	}
 }
 
 func (r *run) awaitAllIsWell() {
-	r.await("the cluster heals", func() error {
-		out, err := r.gabion(r.ctx, "status")
+	r.Await("the cluster heals", func() error {
+		out, err := r.Gabion(r.Ctx, "status")
 		if err == nil && !strings.Contains(out, "All is well") {
 			err = errors.New(out)
 		}
@@ -75,7 +75,7 @@ func (r *run) awaitAllIsWell() {
 // scrub repeats a scrub until one covers all replicas, and returns the number of repaired blocks.
 // The command fails if blocks are lost or conflict.
 func (r *run) scrub(name string) (repaired int) {
-	r.await("a scrub of "+name+" is complete", func() error {
+	r.Await("a scrub of "+name+" is complete", func() error {
 		result := query[struct {
 			Repaired int
 			Partial  bool
@@ -90,13 +90,13 @@ func (r *run) scrub(name string) (repaired int) {
 
 // verifyReplicas compares the image of each replica with the model. The volume must be idle.
 func (v *volume) verifyReplicas() {
-	v.await("the replicas of "+v.name+" stay in place", func() error {
+	v.Await("the replicas of "+v.name+" stay in place", func() error {
 		before := v.do("volume", "map", v.name)
 		state := v.show(v.name)
 		err := v.compareImages(state, decode[[]placedRange](v.run, before))
 		// Balancing may move a replica at any time, and then deletes the old image.
 		if err != nil && before == v.do("volume", "map", v.name) && slices.Equal(state.Members, v.show(v.name).Members) {
-			v.failf("a replica of %s (%s) differs from the model: %w", v.name, v.id, err)
+			v.Failf("a replica of %s (%s) differs from the model: %w", v.name, v.id, err)
 		}
 		return err
 	})
@@ -183,24 +183,24 @@ func (r *run) verifyEverything() {
 			v = &volume{run: r, name: listed.Name, content: model}
 		}
 		if v == nil {
-			r.failf("%s should not exist", listed.Name)
+			r.Failf("%s should not exist", listed.Name)
 		}
-		tasks = append(tasks, r.start(func() {
+		tasks = append(tasks, r.Start(func() {
 			if repaired := r.scrub(v.name); repaired > 0 {
-				r.failf("the final scrub of %s repaired %d blocks", v.name, repaired)
+				r.Failf("the final scrub of %s repaired %d blocks", v.name, repaired)
 			}
 			v.verify()
 			v.verifyReplicas()
 		}))
 		if len(tasks) >= 4 { // at a time
-			r.join(tasks[len(tasks)-4])
+			r.Join(tasks[len(tasks)-4])
 		}
 	}
 	for _, done := range tasks {
-		r.join(done)
+		r.Join(done)
 	}
 	for name := range volumes {
-		r.failf("%s is not listed", name)
+		r.Failf("%s is not listed", name)
 	}
-	r.report("every replica of %d volumes and snapshots is scrubbed and equals the model", len(all))
+	r.Report("every replica of %d volumes and snapshots is scrubbed and equals the model", len(all))
 }

@@ -1,13 +1,11 @@
 package chaos
 
 import (
-	"context"
 	"fmt"
 	"os"
 	"path/filepath"
 	"strings"
 	"sync/atomic"
-	"time"
 
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/internal/testkit/loopdisk"
@@ -63,14 +61,15 @@ func (r *run) startCluster() {
 		Flags:          []string{"--rebuild-after=20s", "--corruption-limit=0"},
 		BootstrapFlags: []string{fmt.Sprint("--extent-size=", extentSize)},
 	})
+	r.Servers, r.Env = c.Addresses, []string{"GABION_BACKUP_TARGET=" + r.backupTarget()}
 	r.t.Cleanup(func() { testkit.Check(r.t, c.Close()) })
 	for range servers {
 		r.addServer(c)
 	}
-	r.must(os.Mkdir(r.backupTarget(), 0o700))
-	_, err := r.nodes[0].CLI(r.ctx, "credentials", "create", "admin:chaos", "--file", string(r.credentials()))
-	r.must(err)
-	r.await("there are three voters", func() error {
+	r.Must(os.Mkdir(r.backupTarget(), 0o700))
+	_, err := r.nodes[0].CLI(r.Ctx, "credentials", "create", "admin:chaos", "--file", string(r.Credentials()))
+	r.Must(err)
+	r.Await("there are three voters", func() error {
 		if s := query[statusView](r, "status"); len(s.Voters) < 3 || s.DisksOnline < 2*servers {
 			return fmt.Errorf("the status is %+v", s)
 		}
@@ -90,27 +89,27 @@ func (r *run) addServer(c *rig.Cluster) {
 	n := new(node)
 	r.nodes = append(r.nodes, n)
 	name := fmt.Sprint("n", len(r.nodes))
-	o := cluster.Options{Dir: filepath.Join(r.dir, name), Node: name, Rack: "rack-" + name, Ports: &ports}
+	o := cluster.Options{Dir: filepath.Join(r.Dir, name), Node: name, Rack: "rack-" + name, Ports: &ports}
 	if name == bufferedNode {
 		o.Flags = []string{"--io-mode", "buffered"}
 	}
-	r.must(os.Mkdir(o.Dir, 0o700))
+	r.Must(os.Mkdir(o.Dir, 0o700))
 	var err error
 	n.data, err = loopdisk.New(filepath.Join(o.Dir, "data"), dataSize)
-	r.must(err)
+	r.Must(err)
 	for _, name := range []string{"a", "b"} {
 		d, err := loopdisk.New(filepath.Join(o.Dir, name), diskSize)
-		r.must(err)
+		r.Must(err)
 		n.disks, o.Disks = append(n.disks, &disk{Disk: d, node: n}), append(o.Disks, d.Point)
 	}
-	n.Server, err = c.Join(r.ctx, o)
-	r.must(err)
+	n.Server, err = c.Join(r.Ctx, o)
+	r.Must(err)
 	n.rack = n.In
 	r.watchServer(n)
 }
 
 func (r *run) startServer(n *node) {
-	r.must(n.Start(r.ctx))
+	r.Must(n.Start(r.Ctx))
 	r.watchServer(n)
 }
 
@@ -118,13 +117,13 @@ func (r *run) startServer(n *node) {
 func (r *run) watchServer(n *node) {
 	pid, exited := int64(n.PID()), n.Exited()
 	n.running.Store(pid)
-	r.start(func() {
+	r.Start(func() {
 		select {
 		case <-exited:
 			if n.running.Load() == pid {
-				r.failf("%s has exited: see %s", n.Node, n.LogPath())
+				r.Failf("%s has exited: see %s", n.Node, n.LogPath())
 			}
-		case <-r.ctx.Done():
+		case <-r.Ctx.Done():
 		}
 	})
 }
@@ -157,7 +156,7 @@ func (r *run) disk(id string) *disk {
 			return d
 		}
 	}
-	r.failf("the cluster names an unknown disk %q", id)
+	r.Failf("the cluster names an unknown disk %q", id)
 	return nil
 }
 
@@ -184,25 +183,12 @@ func (r *run) stopCluster() {
 	}
 }
 
-// saveEvidence stores the cluster's state next to the logs, and returns its status.
 func (r *run) saveEvidence() (status string) {
-	if _, err := os.Stat(string(r.credentials())); err != nil {
-		return "the cluster did not start"
+	var metrics []string
+	for _, n := range r.nodes {
+		if n.Server != nil {
+			metrics = append(metrics, fmt.Sprintf("%s:%d", n.Host(), ports.HTTP))
+		}
 	}
-	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
-	defer cancel()
-	status, err := r.gabion(ctx, "status", "--all")
-	if err != nil {
-		status = err.Error()
-	}
-	r.note("%s", status)
-	metrics := make([]string, len(r.nodes))
-	for i, n := range r.nodes {
-		metrics[i] = fmt.Sprintf("%s:%d", n.Host(), ports.HTTP)
-	}
-	bundle := filepath.Join(r.dir, "support.tar.gz")
-	if _, err := r.gabion(ctx, "support-bundle", bundle, "--timeout=5s", "--metrics", strings.Join(metrics, ",")); err != nil {
-		r.note("%v", err)
-	}
-	return status
+	return r.SaveEvidence("--metrics", strings.Join(metrics, ","))
 }

@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/testkit/loopdisk"
+	"github.com/gabion-storage/gabion/test/chaos/internal/trial"
 )
 
 // dirtyBitsLifetime is long enough for a primary to clear the dirty bits of a write. After that,
@@ -33,32 +34,32 @@ func (r *run) revertServer(random *rand.Rand) {
 // rollBack copies file systems of a running server, and later restarts the server with the copies.
 func (r *run) rollBack(n *node, fileSystems ...*loopdisk.Disk) {
 	if len(fileSystems) > 1 { // the copies must show one moment
-		r.must(n.Signal(syscall.SIGSTOP))
+		r.Must(n.Signal(syscall.SIGSTOP))
 	}
 	for _, d := range fileSystems {
-		r.must(d.Snapshot("old"))
+		r.Must(d.Snapshot("old"))
 	}
-	r.must(n.Signal(syscall.SIGCONT))
+	r.Must(n.Signal(syscall.SIGCONT))
 	// The copies have dirty bits for recent writes, which would give the rollback away. So write to
 	// an extent that has been idle.
 	offset := groupSize/2 + r.rollbacks%8*extentSize
 	r.rollbacks++
 	r.quiet.fill(offset, offset+extentSize)
-	r.pass(dirtyBitsLifetime)
+	r.Pass(dirtyBitsLifetime)
 	// A replica elsewhere may be out, for example because the machine is busy. Reverting the other
 	// one would then be a second fault.
-	r.await("the other servers have all data", func() error {
+	r.Await("the other servers have all data", func() error {
 		n.kill()
 		err := r.inSyncExcept(n)
 		if err != nil {
-			r.note("the revert is postponed: %v", err)
+			r.Note("the revert is postponed: %v", err)
 			r.startServer(n)
-			r.pass(5 * time.Second)
+			r.Pass(5 * time.Second)
 		}
 		return err
 	})
 	for _, d := range fileSystems {
-		r.must(d.Revert("old"))
+		r.Must(d.Revert("old"))
 	}
 	r.startServer(n)
 }
@@ -67,10 +68,10 @@ func (r *run) rollBack(n *node, fileSystems ...*loopdisk.Disk) {
 func (r *run) inSyncExcept(n *node) error {
 	for _, listed := range r.listAll() {
 		out, err := r.try("volume", "show", listed.Name)
-		if hasCode(err, "not_found") {
+		if trial.HasCode(err, "not_found") {
 			continue
 		}
-		r.must(err)
+		r.Must(err)
 		for _, m := range decode[volumeView](r, out).Members {
 			if m.Node != n.Node && m.State != "in" {
 				return fmt.Errorf("the replica of %s on %s is %s", listed.Name, m.Node, m.State)
@@ -101,14 +102,14 @@ func (r *run) corrupt(random *rand.Rand) {
 			r.overwriteLogs(d, v.ID, random)
 		}
 	}
-	r.report("  %d blocks are overwritten", damaged)
-	r.pass(8 * time.Second)
+	r.Report("  %d blocks are overwritten", damaged)
+	r.Pass(8 * time.Second)
 	// Snapshots and clones inherit bad blocks, so no new ones may be taken during the scrubs.
 	r.pauseOperations()
 	for _, v := range r.listAll() {
 		r.scrub(v.Name)
 	}
-	r.await("`gabion disk list` counts the corrupt blocks", func() error {
+	r.Await("`gabion disk list` counts the corrupt blocks", func() error {
 		if damaged > 0 && found() == before {
 			return fmt.Errorf("it still shows %d for %v", before, d)
 		}
@@ -121,7 +122,7 @@ func (r *run) corrupt(random *rand.Rand) {
 func (r *run) overwriteLogs(d *disk, source string, random *rand.Rand) {
 	const pair = 2 * blockSize
 	logs, err := filepath.Glob(filepath.Join(d.Point, "snapshots", source+".*", "*.log"))
-	r.must(err)
+	r.Must(err)
 	for _, path := range logs {
 		if info, err := os.Stat(path); err == nil && info.Size() >= pair {
 			r.overwriteBlocks(path, info.Size(), pair, random)
@@ -135,17 +136,17 @@ func (r *run) overwriteBlocks(path string, size, stride int64, random *rand.Rand
 	if errors.Is(err, fs.ErrNotExist) {
 		return 0
 	}
-	r.must(err)
+	r.Must(err)
 	defer image.Close()
 	data, zeros := make([]byte, blockSize), make([]byte, blockSize)
 	for range 32 {
 		offset := random.Int64N(size/stride) * stride
 		if n, _ := image.ReadAt(data, offset); n == blockSize && !bytes.Equal(data, zeros) {
 			_, err := image.WriteAt([]byte("corrupt"), offset+random.Int64N(blockSize-8))
-			r.must(err)
+			r.Must(err)
 			damaged++
 		}
 	}
-	r.must(image.Sync())
+	r.Must(image.Sync())
 	return damaged
 }

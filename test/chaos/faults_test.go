@@ -93,12 +93,12 @@ func schedule(seed uint64, names string, length time.Duration) (plan []fault, er
 
 // inject runs a fault, and waits until the cluster has healed. It returns the fault's pause.
 func (r *run) inject(f fault, random *rand.Rand) time.Duration {
-	r.pass(time.Duration(2000+random.IntN(3000)) * time.Millisecond) // operations get under way
-	r.report("%s", f.name)
+	r.Pass(time.Duration(2000+random.IntN(3000)) * time.Millisecond) // operations get under way
+	r.Report("%s", f.name)
 	r.takePause()
 	f.do(r, random)
 	ended := time.Now()
-	r.pass(2 * time.Second) // operations also begin while the cluster heals
+	r.Pass(2 * time.Second) // operations also begin while the cluster heals
 	r.pauseOperations()
 	r.awaitAllIsWell()
 	healed := time.Since(ended)
@@ -108,7 +108,7 @@ func (r *run) inject(f fault, random *rand.Rand) time.Duration {
 	r.pinned.Store(false)
 	r.calm.Store(false)
 	pause := r.takePause()
-	r.report("  all is well after %.0fs; the slowest request took %v", healed.Seconds(), pause)
+	r.Report("  all is well after %.0fs; the slowest request took %v", healed.Seconds(), pause)
 	return pause
 }
 
@@ -131,7 +131,7 @@ func (r *run) chooseDisk(v *volume, random *rand.Rand) *disk {
 	}
 	d := r.disk(member.DiskID)
 	r.victim.Store(d.node)
-	r.report("  of %v (%s); the primary of %s is %s", d, d.id, v.name, state.Primary.Node)
+	r.Report("  of %v (%s); the primary of %s is %s", d, d.id, v.name, state.Primary.Node)
 	return d
 }
 
@@ -146,17 +146,17 @@ func (r *run) chooseServer(random *rand.Rand) *node {
 		n = pick(random, r.nodes)
 	}
 	r.victim.Store(n)
-	r.report("  of %s; the leader is %s, and the primary of %s is %s", n.Node, leader, r.steady.name, state.Primary.Node)
+	r.Report("  of %s; the leader is %s, and the primary of %s is %s", n.Node, leader, r.steady.name, state.Primary.Node)
 	return n
 }
 
 // repeatedly runs cycle again and again until hold returns.
 func (r *run) repeatedly(cycle, hold func()) {
-	for done := r.start(hold); ; {
+	for done := r.Start(hold); ; {
 		cycle()
 		select {
 		case <-done:
-			r.join(done)
+			r.Join(done)
 			return
 		default:
 		}
@@ -176,25 +176,25 @@ func (r *run) restartServer(random *rand.Rand) {
 	for range 3 {
 		n.kill()
 		r.startServer(n)
-		r.pass(time.Duration(random.IntN(2000)) * time.Millisecond)
+		r.Pass(time.Duration(random.IntN(2000)) * time.Millisecond)
 	}
 }
 
 func (r *run) flap(random *rand.Rand) {
 	n := r.chooseServer(random)
 	r.repeatedly(func() {
-		r.must(n.Signal(syscall.SIGSTOP))
-		r.pass(3500 * time.Millisecond)
-		r.must(n.Signal(syscall.SIGCONT))
-		r.pass(2500 * time.Millisecond)
+		r.Must(n.Signal(syscall.SIGSTOP))
+		r.Pass(3500 * time.Millisecond)
+		r.Must(n.Signal(syscall.SIGCONT))
+		r.Pass(2500 * time.Millisecond)
 	}, func() { r.expectCause(n.object(), "NodeFlapping", "NodeDown") })
 }
 
 func (r *run) partition(random *rand.Rand) {
 	n := r.chooseServer(random)
-	r.must(n.rack.Cut())
+	r.Must(n.rack.Cut())
 	r.expectCause(n.object(), "NodeDown")
-	r.must(n.rack.Mend())
+	r.Must(n.rack.Mend())
 }
 
 // dropReplies makes a server drop the packets that it sends from some of its ports to a network.
@@ -205,7 +205,7 @@ func (r *run) dropReplies(n *node, to string, from ...int) (undo func()) {
 			out, err := exec.Command("nsenter", "--net", "--target", strconv.Itoa(n.rack.Namespace()), "--",
 				"ip", "rule", verb, "to", to, "ipproto", "tcp", "sport", strconv.Itoa(port), "blackhole").CombinedOutput()
 			if err != nil {
-				r.failf("ip rule %s: %w: %s", verb, err, out)
+				r.Failf("ip rule %s: %w: %s", verb, err, out)
 			}
 		}
 	}
@@ -221,7 +221,7 @@ func (r *run) blockInbound(random *rand.Rand) { r.blockInboundOf(r.chooseServer(
 // blockInboundOfLeader leaves Raft working, because the leader opens its connections.
 func (r *run) blockInboundOfLeader(*rand.Rand) {
 	var leader *node
-	r.await("there is a leader", func() error {
+	r.Await("there is a leader", func() error {
 		name := query[statusView](r, "status").Leader
 		if leader = r.node(name); leader == nil {
 			return fmt.Errorf("the status names %q", name)
@@ -229,7 +229,7 @@ func (r *run) blockInboundOfLeader(*rand.Rand) {
 		return nil
 	})
 	r.victim.Store(leader)
-	r.report("  of %s", leader.Node)
+	r.Report("  of %s", leader.Node)
 	r.blockInboundOf(leader)
 }
 
@@ -263,18 +263,18 @@ func (r *run) blockReplicaPort(random *rand.Rand) {
 
 func (r *run) hangDisk(random *rand.Rand) {
 	d := r.chooseDisk(r.steady, random)
-	r.must(d.Hang())
+	r.Must(d.Hang())
 	r.expectCause(d.object(), "DiskHung")
-	r.must(d.Resume())
+	r.Must(d.Resume())
 }
 
 // slowDisk lets the device work for a moment every three seconds.
 func (r *run) slowDisk(random *rand.Rand) {
 	d := r.chooseDisk(r.steady, random)
 	r.repeatedly(func() {
-		r.must(d.Hang())
-		r.pass(3 * time.Second)
-		r.must(d.Resume())
+		r.Must(d.Hang())
+		r.Pass(3 * time.Second)
+		r.Must(d.Resume())
 	}, func() { r.expectCause(d.object(), "DiskSlow", "DiskHung") })
 }
 
@@ -282,7 +282,7 @@ func (r *run) slowDisk(random *rand.Rand) {
 func (r *run) fillData(random *rand.Rand) {
 	n := r.chooseServer(random)
 	filler, err := os.Create(filepath.Join(n.data.Point, "filler"))
-	r.must(err)
+	r.Must(err)
 	defer filler.Close()
 	var size int64
 	r.repeatedly(func() {
@@ -291,14 +291,14 @@ func (r *run) fillData(random *rand.Rand) {
 				size += step
 			}
 		}
-		r.pass(time.Second)
+		r.Pass(time.Second)
 	}, func() { r.expectCause(n.object(), "DataDirectory", "VoterBehind") })
-	r.must(os.Remove(filler.Name()))
+	r.Must(os.Remove(filler.Name()))
 }
 
 func (r *run) hangData(random *rand.Rand) {
 	n := r.chooseServer(random)
-	r.must(n.data.Hang())
+	r.Must(n.data.Hang())
 	r.expectCause(n.object(), "DataDirectory", "VoterBehind")
-	r.must(n.data.Resume())
+	r.Must(n.data.Resume())
 }

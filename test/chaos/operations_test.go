@@ -9,6 +9,8 @@ import (
 	"slices"
 	"strings"
 	"time"
+
+	"github.com/gabion-storage/gabion/test/chaos/internal/trial"
 )
 
 // kept is how many snapshots, and how many backups, a user has before it deletes the oldest.
@@ -86,7 +88,7 @@ func (r *run) operate(name string, do func()) {
 // pauseOperations waits until only the writers are left. Clearing calm resumes the operations.
 func (r *run) pauseOperations() {
 	r.calm.Store(true)
-	r.await("the operations in progress finish", func() error {
+	r.Await("the operations in progress finish", func() error {
 		if n := r.active.Load(); n > 0 {
 			return fmt.Errorf("%d are left", n)
 		}
@@ -103,7 +105,7 @@ func (r *run) allOperationsRan() error {
 	return nil
 }
 
-func (u *user) writeFor(d time.Duration) { u.volume.during(u.random, func() { u.pass(d) }) }
+func (u *user) writeFor(d time.Duration) { u.volume.during(u.random, func() { u.Pass(d) }) }
 
 // command runs a command while the user's volume is in use.
 func (u *user) command(args ...string) { u.volume.during(u.random, func() { u.do(args...) }) }
@@ -222,7 +224,7 @@ func (u *user) backUp() {
 			}
 		}
 		if _, listed := u.bases[created.SnapshotName]; !listed {
-			u.failf("backup %s of %s is not listed as finished", created.ID, v.name)
+			u.Failf("backup %s of %s is not listed as finished", created.ID, v.name)
 		}
 		for ; len(u.backups) > kept; u.backups = u.backups[1:] {
 			u.remove("backup", "delete", u.backups[0].id)
@@ -231,11 +233,11 @@ func (u *user) backUp() {
 }
 
 func (r *run) download(id string) []byte {
-	file := filepath.Join(r.dir, id+".raw")
+	file := filepath.Join(r.Dir, id+".raw")
 	r.do("backup", "restore", id, "--file", file)
 	data, err := os.ReadFile(file)
-	r.must(err)
-	r.must(os.Remove(file))
+	r.Must(err)
+	r.Must(os.Remove(file))
 	return data
 }
 
@@ -250,7 +252,7 @@ func (u *user) restore() {
 
 // drainDisks empties one disk or server after another, and puts each back into service.
 func (r *run) drainDisks(random *rand.Rand) {
-	for ; !r.stopping.Load(); r.pass(time.Duration(5+random.IntN(10)) * time.Second) {
+	for ; !r.stopping.Load(); r.Pass(time.Duration(5+random.IntN(10)) * time.Second) {
 		d := pick(random, r.disks())
 		command := pick(random, [][]string{{"disk", "drain", d.id}, {"node", "drain", d.node.Node}})
 		r.draining.Store(true)
@@ -267,10 +269,10 @@ func (r *run) drainDisks(random *rand.Rand) {
 // awaitDrain runs a drain command to its end. If a second server lags during a fault, no server can
 // take the vote of a drained node. The command then fails, and an operator would repeat it.
 func (r *run) awaitDrain(command []string) {
-	r.await("the drained node hands over its vote", func() error {
+	r.Await("the drained node hands over its vote", func() error {
 		_, err := r.try(append(command, "--wait")...)
-		if r.victim.Load() == nil || !hasCode(err, "precondition") || !strings.Contains(err.Error(), "cannot hand over its vote") {
-			r.must(err)
+		if r.victim.Load() == nil || !trial.HasCode(err, "precondition") || !strings.Contains(err.Error(), "cannot hand over its vote") {
+			r.Must(err)
 		}
 		return err
 	})
@@ -294,7 +296,7 @@ func (r *run) disturbsFault(d *disk, wholeServer bool) bool {
 // one of its disks.
 func (r *run) pinQuietVolume(random *rand.Rand) *disk {
 	r.pinned.Store(true)
-	r.await("the current drain ends", func() error {
+	r.Await("the current drain ends", func() error {
 		if r.draining.Load() {
 			return errors.New("it is still running")
 		}

@@ -49,7 +49,7 @@ func (r *run) create(name string, replicas int) *volume {
 	r.do("volume", "create", name, "--size", fmt.Sprint(initialSize), "--replicas", fmt.Sprint(replicas))
 	v := r.attach(name)
 	id, err := block.ParseUUID(v.id)
-	r.must(err)
+	r.Must(err)
 	v.content = content{checker.New(block.VolumeID{UUID: id}, blockSize, false), initialSize}
 	v.fill(0, groupSize/2)
 	return v
@@ -68,9 +68,9 @@ func (v *volume) attach() {
 		URI    string
 	}](v.run, "attach", v.name, "--node", "chaos")
 	target, err := client.ParseURI(attached.URI)
-	v.must(err)
+	v.Must(err)
 	if !strings.HasPrefix(attached.URI, "nbds://") {
-		v.failf("the export of %s does not use TLS", v.name)
+		v.Failf("the export of %s does not use TLS", v.name)
 	}
 	v.id, v.source = attached.Volume.ID, attached.Volume.Source.VolumeID
 	v.export, v.epoch = target.Export, attached.Volume.CacheEpoch
@@ -85,19 +85,19 @@ func (v *volume) connect() {
 	var targets []client.Target
 	for _, i := range rand.Perm(len(v.nodes)) {
 		address := fmt.Sprintf("%s:%d", v.nodes[i].Host(), ports.NBD)
-		targets = append(targets, client.Target{Network: "tcp", Address: address, Export: export, TLS: v.credentials()})
+		targets = append(targets, client.Target{Network: "tcp", Address: address, Export: export, TLS: v.Credentials()})
 	}
-	v.note("%s connects, first to %s", v.name, targets[0].Address)
-	conn, err := client.Follow(v.ctx, targets, client.Config{Connections: 2, Timeout: 5 * time.Second, Patience: patience})
+	v.Note("%s connects, first to %s", v.name, targets[0].Address)
+	conn, err := client.Follow(v.Ctx, targets, client.Config{Connections: 2, Timeout: 5 * time.Second, Patience: patience})
 	if err != nil {
-		v.failf("opening %s: %w", v.name, err)
+		v.Failf("opening %s: %w", v.name, err)
 	}
 	v.conn = conn
 }
 
 func (v *volume) disconnect() {
 	v.request("a flush", v.conn.Flush)
-	v.must(v.conn.Close())
+	v.Must(v.conn.Close())
 	v.conn = nil
 }
 
@@ -110,16 +110,16 @@ func (v *volume) detach() {
 func (v *volume) request(what string, send func() error) {
 	began, pauseLimit := time.Now(), time.Duration(v.pauseLimit.Load())
 	limit := time.AfterFunc(pauseLimit, func() {
-		v.cancel(fmt.Errorf("%s of %s (%s) has had no answer for %v", what, v.name, v.id, pauseLimit))
+		v.Cancel(fmt.Errorf("%s of %s (%s) has had no answer for %v", what, v.name, v.id, pauseLimit))
 	})
 	err := send()
 	limit.Stop()
 	if err != nil {
-		v.failf("%s of %s (%s): %w", what, v.name, v.id, err)
+		v.Failf("%s of %s (%s): %w", what, v.name, v.id, err)
 	}
 	took := time.Since(began)
 	if took > 2*time.Second {
-		v.note("%s of %s took %.1fs", what, v.name, took.Seconds())
+		v.Note("%s of %s took %.1fs", what, v.name, took.Seconds())
 	}
 	v.requests.Add(1)
 	v.mu.Lock()
@@ -192,7 +192,7 @@ func (v *volume) useUntil(done <-chan struct{}, step func()) {
 	for {
 		select {
 		case <-done:
-			v.must(v.ctx.Err())
+			v.Must(v.Ctx.Err())
 			return
 		case <-time.After(pace):
 			step()
@@ -202,7 +202,7 @@ func (v *volume) useUntil(done <-chan struct{}, step func()) {
 
 // during runs a task while the volume is in use.
 func (v *volume) during(random *rand.Rand, task func()) {
-	v.useUntil(v.start(task), func() { v.step(random, 0, v.size, nil) })
+	v.useUntil(v.Start(task), func() { v.step(random, 0, v.size, nil) })
 }
 
 // capture runs a task that takes a snapshot while the volume is in use, and returns every state that
@@ -211,7 +211,7 @@ func (v *volume) during(random *rand.Rand, task func()) {
 func (v *volume) capture(random *rand.Rand, task func()) (states []content) {
 	record := func() { states = append(states, v.fork()) }
 	record()
-	v.useUntil(v.start(task), func() {
+	v.useUntil(v.Start(task), func() {
 		if len(states) <= changesPerCapture {
 			v.step(random, 0, v.size, record)
 		} else {
@@ -226,7 +226,7 @@ func (r *run) match(what string, data []byte, states ...content) content {
 	var differences []string
 	for i, state := range states {
 		if int64(len(data)) != state.size {
-			r.failf("%s has %d bytes, want %d", what, len(data), state.size)
+			r.Failf("%s has %d bytes, want %d", what, len(data), state.size)
 		}
 		err := state.log.Verify(bytes.NewReader(data), state.size)
 		if err == nil {
@@ -234,7 +234,7 @@ func (r *run) match(what string, data []byte, states ...content) content {
 		}
 		differences = append(differences, fmt.Sprintf("state %d: %v", i, err))
 	}
-	r.failf("%s differs from the model:\n%s", what, strings.Join(differences, "\n"))
+	r.Failf("%s differs from the model:\n%s", what, strings.Join(differences, "\n"))
 	return content{}
 }
 
@@ -267,13 +267,13 @@ func (r *run) writeSteadily() {
 	const writers, share = 3, initialSize / 3
 	var tasks []<-chan struct{}
 	for i := range int64(writers) {
-		tasks = append(tasks, r.start(func() {
-			for random := r.random(20 + uint64(i)); !r.stopping.Load(); r.pass(2 * pace) {
+		tasks = append(tasks, r.Start(func() {
+			for random := r.random(20 + uint64(i)); !r.stopping.Load(); r.Pass(2 * pace) {
 				r.steady.step(random, i*share, (i+1)*share, nil)
 			}
 		}))
 	}
 	for _, done := range tasks {
-		r.join(done)
+		r.Join(done)
 	}
 }
