@@ -3,7 +3,7 @@
 SHELL       := /bin/bash
 .SHELLFLAGS := -eu -o pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help setup build image dist sbom release workflows packages demo test test-all suites race plan skips manual interop cluster sanity chart space security backups monitoring faults scale chaos web s3 vault compat vm power kube kube-build kube-control shared podnet firstrun conformance sim soak fuzz mutate bench check vuln lint generate clean
+.PHONY: help setup build image dist sbom release workflows packages demo test test-all suites race plan skips manual interop cluster sanity chart space security backups monitoring faults scale chaos months web s3 vault compat vm power kube kube-build kube-control shared podnet firstrun conformance sim soak fuzz mutate bench check vuln lint generate clean
 
 GO      ?= go
 VERSION ?= $(shell git describe --tags --always --dirty 2>/dev/null || echo unknown)
@@ -38,6 +38,11 @@ FUZZTIME ?= 30s
 # is the approximate time to spend on them; with 0, each runs once.
 FAULTS ?=
 LENGTH ?= 0
+# The months run takes SEEDS seeds, starting at SEED, for SPAN each. make chaos omits it if SPAN=0.
+# RELEASE is a commit to test instead of this tree, and SCENARIO selects operations.
+SEEDS   ?= 1
+SPAN    ?= 5m
+RELEASE ?=
 # VM tests:
 # KERNEL lists Debian cloud kernel series; "latest" is the newest.
 # PARALLEL is the number of concurrent guests (default: the number of CPUs plus one).
@@ -101,6 +106,7 @@ demo: build ## show a volume's life cycle on loopback servers: a corrupt block, 
 
 test: setup-test build ## run the unit tests, models, simulator and a three-server life cycle
 	@$(TEST) -p $(WIDTH) -parallel $(WIDTH) -timeout 20m $(SLOWEST) $(call except,$(SUITES))
+	@$(TEST) -count=1 ./test/chaos/months -skip '^TestMonths$$'
 
 test-all: test ## run make test, the race detector, and the cluster, manual, chart, sanity and interop suites
 	@$(MAKE) --no-print-directory suites
@@ -148,8 +154,12 @@ faults: setup-test build ## test hung, slow and reverted disks, flapping servers
 scale: setup-test build ## count the device I/O of large volumes that are never idle, at two sizes
 	@$(TEST) -count=1 -parallel 4 -timeout $(if $(GABION_AGED_MIB),0,20m) -v ./test/cluster -run '$(or $(SCENARIO),$(call tests_in,scale))'
 
-chaos: setup-test build ## run all operations at once under faults, on real servers; SEED=n LENGTH=2m FAULTS=name
+chaos: setup-test build ## run all operations at once under faults, on real servers, and then make months; SEED=n LENGTH=2m FAULTS=name
 	@$(TEST) -count=1 -timeout 0 -v ./test/chaos -seed $(SEED) -length $(LENGTH) -faults '$(FAULTS)'
+	$(if $(filter 0,$(SPAN)),,@$(MAKE) --no-print-directory months)
+
+months: setup-test build ## run every command on nearly full disks (part of chaos); SEED=n SEEDS=30 SPAN=5m RELEASE=commit
+	@$(TEST) -count=1 -timeout 0 -v ./test/chaos/months -seed $(SEED) -seeds $(SEEDS) -length $(SPAN) -release '$(RELEASE)' -operations '$(SCENARIO)'
 
 web: setup-test+web build ## test the web page in headless Chromium against real servers
 	$(TEST) -C test/web -count=1 -timeout 20m ./...

@@ -1,0 +1,116 @@
+package months
+
+import (
+	"fmt"
+	"time"
+)
+
+func (w *world) backUp(v *volume) *backup {
+	b := &backup{content: v.content, volume: v, id: w.decode(w.do("backup create", v.name)).ID}
+	w.backups = append(w.backups, b)
+	return b
+}
+
+// backupOf returns a backup that was made by hand, or the policy's newest if the volume was idle at
+// its moment. Without either, it makes one.
+func (w *world) backupOf(v *volume) *backup {
+	choices := those(w.backups, func(b *backup) bool { return b.volume == v })
+	last := w.seen.find(v.id).GetSchedules().GetBackup().GetLast()
+	if taken := w.seen.find(last.GetSnapshotId()).GetSource().GetTakenAt(); taken != 0 {
+		if states := v.statesAt(time.Unix(0, taken)); len(states) == 1 {
+			choices = append(choices, &backup{states[0], last.GetBackupId(), v})
+		}
+	}
+	if len(choices) == 0 {
+		return w.backUp(v)
+	}
+	return oneOf(w, choices...)
+}
+
+func (w *world) deleteBackup() {
+	if b := oneOf(w, w.backups...); b != nil {
+		w.do("backup verify", b.id)
+		w.do("backup delete", b.id, "--if-exists")
+		w.backups = those(w.backups, func(other *backup) bool { return other != b })
+	}
+}
+
+func (w *world) restore(source *volume) {
+	b := w.backupOf(source)
+	v := w.newVolume(b.size())
+	v.content = b.content
+	c := w.cli("backup restore", v.policy(b.id, v.name)...)
+	if v.claim != "" {
+		request := claimRequest(v)
+		request.Parameters["restoreBackup"], request.Parameters["restoreTarget"] = b.id, "default"
+		c = w.createClaim(request)
+	}
+	if w.obtain(c, v.anywhere()) {
+		w.adopt(v)
+		w.verify(v)
+	}
+}
+
+func (w *world) damageAndRestore(v *volume) {
+	b := w.backupOf(v)
+	w.damage(v)
+	w.restoreInPlace(v, b)
+	w.verify(v)
+}
+
+// restoreInPlace discards the old content if a refusal offers that.
+func (w *world) restoreInPlace(v *volume, b *backup) {
+	w.detach(v)
+	began := time.Now()
+	next, cost := w.rewritten(v, b.content, sameData)
+	refusal := w.ask(w.cli("backup restore", b.id, v.name, "--in-place"), want{bytes: cost + snapshotOverhead, beside: v})
+	switch {
+	case refusal == nil:
+		w.look()
+		w.adopt(snapshotOf(v, w.seen.find(v.id).GetOverwrite().GetSnapshotName()))
+		v.changed(next, began)
+	case offersDiscard(refusal):
+		next, w.demand = w.rewritten(v, b.content, bothHoles)
+		if _, err := w.try(w.advised(refusal, "backup restore")); err != nil {
+			w.record(helpful.broken("%v, as advised by %v", err, refusal))
+			w.checkRefusal(err)
+			return
+		}
+		v.changed(next, began)
+	}
+}
+
+// standby follows a volume through two backups, and is promoted.
+func (w *world) standby(source *volume) {
+	v := w.newVolume(source.size())
+	v.content, v.claim, v.standby = source.content, "", true
+	defer hold(source, v)()
+	// A standby waits for space instead of being refused, so its owner provides that.
+	n := v.anywhere()
+	if n.bytes += v.size()/40 + snapshotOverhead; !w.makeRoom(n) {
+		return
+	}
+	w.backUp(source)
+	if w.ask(w.cli("standby create", v.policy(v.name, "--source", source.id, "--target=default", "--interval=1s")...), n) != nil {
+		return
+	}
+	w.await(finishes, func() error {
+		if o := w.seen.find(v.name); o.Standby().GetApplied() == nil {
+			return fmt.Errorf("standby %s has applied no backup: %v", v.name, o.GetLoad())
+		}
+		return nil
+	})
+	w.adopt(v)
+	w.update(source)
+	next, _ := w.rewritten(v, source.content, sameData)
+	v.change(next, func() {
+		w.backUp(source)
+		w.do("standby promote", v.name)
+	})
+	w.verify(v)
+}
+
+func (w *world) changeBackupPolicy() {
+	w.must(w.cli("backup policy delete", "--namespace", namespace), "not_found")
+	w.do("backup policy set", "--namespace", namespace, "--schedule", oneOf(w, "20s", "1m", "@daily"), "--keep=5", "--keep-daily=2", "--adopt")
+}
