@@ -103,7 +103,8 @@ type Disk struct {
 
 	largeBlocks bool // the file system allocates more than 4 KiB at a time
 
-	foundDamage func() // never nil
+	foundDamage  func() // never nil, like the next field
+	unshareBelow func(block.VolumeID) float64
 
 	histories histories
 	// A read of a logged snapshot may wait for a fill of its base, so it must not hold that fill's buffer.

@@ -25,21 +25,23 @@ const preallocationMark = fillmark.HighWater + fillmark.Margin
 // call at a time.
 func (d *Disk) Preallocate(desc Description, takeSpace bool, placed func() []block.RunIndex) (worked bool, err error) {
 	h := d.place(desc.ID)
-	if desc.Version != h.backlog.version {
-		h.backlog.place(desc.Version, d.identity.Geometry, placed())
+	b := &h.backlog
+	if desc.Version != b.version {
+		b.place(desc.Version, d.identity.Geometry, placed())
 	}
-	h.backlog.takeSpace = takeSpace
-	hasRoom := func(mark float64) bool {
-		return takeSpace && d.space.fitsBelow(max(d.identity.Geometry.ExtentSize, pieceSize), mark)
-	}
-	if !h.backlog.due(&h.reflinks, hasRoom) {
+	b.takeSpace = takeSpace
+	room := max(d.identity.Geometry.ExtentSize, pieceSize)
+	b.resume(&b.postponed, func() bool { return takeSpace && d.space.fitsBelow(room, preallocationMark) })
+	b.resume(&b.shared, func() bool { return d.mayUnshare(desc.ID, room) })
+	due := b.due(&h.reflinks)
+	if !due && !b.hasShared() {
 		return false, nil
 	}
 	i, err := d.Image(desc.ID)
 	if err != nil {
 		return false, err
 	}
-	err = i.operation("preallocate volume "+i.name, func() error {
+	err = i.operation("preallocate volume "+i.name, func() (err error) {
 		if old, _ := i.Description(); !i.preallocated.Load() && desc.Version > old.Version {
 			if err := i.describe(desc); err != nil {
 				return err
@@ -48,7 +50,11 @@ func (d *Disk) Preallocate(desc Description, takeSpace bool, placed func() []blo
 		if worked = i.preallocated.Load(); !worked {
 			return nil
 		}
-		return i.preallocateNext()
+		if due {
+			return i.preallocateNext()
+		}
+		worked, err = i.reviewShared()
+		return err
 	})
 	return worked && err == nil, err
 }
@@ -106,7 +112,7 @@ func (i *Image) reserveExtent(e block.ExtentIndex, extent chain.Range) error {
 	if err == nil {
 		err = i.reserveSums(extent)
 	}
-	if err != nil || m.progress().Ready == extent.Len() {
+	if err != nil || i.withoutPostponed(m, extent).progress().Ready == extent.Len() {
 		return err
 	}
 	i.backlog.schedule(extent)
@@ -185,10 +191,7 @@ func (i *Image) writeNextPiece(e block.ExtentIndex, extent chain.Range, off int6
 		return err
 	}
 	m, err := i.mapSpace(chain.Range{Off: off, End: up(end)})
-	if err == nil && len(m.shared) > 0 && !i.disk.space.fitsBelow(sizeOf(m.shared), fillmark.LowWater) {
-		i.backlog.postponeUnsharing(extent)
-		return nil
-	}
+	m = i.withoutPostponed(m, extent)
 	if err == nil && m.progress().Ready < m.Len() {
 		err = i.usingSpace(m.Len()-m.progress().Reserved, func() error { return i.writePiece(m) })
 	}

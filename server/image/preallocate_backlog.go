@@ -3,8 +3,8 @@ package image
 import (
 	"sync"
 	"sync/atomic"
+	"time"
 
-	fillmark "github.com/gabion-storage/gabion/internal/base/fill"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image/internal/chain"
 )
@@ -29,7 +29,10 @@ type backlog struct {
 	// Only Disk.Preallocate uses these.
 	placed    chain.Ranges // the volume's extent groups on this disk, as of version
 	version   block.Version
-	takeSpace bool // the current step may do so
+	takeSpace bool    // the current step may do so
+	mark      float64 // of Hooks.UnshareBelow, as of markedAt
+	markedAt  time.Time
+	reviewed  int64 // the offset up to which shared was measured again
 
 	mu         sync.Mutex
 	current    bool   // otherwise, all extents must be examined
@@ -37,7 +40,7 @@ type backlog struct {
 	unexamined chain.Ranges
 	unwritten  chain.Ranges
 	postponed  chain.Ranges // for lack of space
-	shared     chain.Ranges // postponed for lack of space to unshare
+	shared     chain.Ranges // extents whose unsharing is postponed
 	extents    map[block.ExtentIndex]Preallocation
 	total      Preallocation // of extents
 }
@@ -54,10 +57,8 @@ func (b *backlog) place(version block.Version, g block.Geometry, runs []block.Ru
 	b.placed, b.version = now, version
 }
 
-// due reports whether there is work. It calls hasRoom only if some is postponed.
-func (b *backlog) due(reflinks *atomic.Uint64, hasRoom func(mark float64) bool) bool {
-	b.resume(&b.postponed, func() bool { return hasRoom(preallocationMark) })
-	b.resume(&b.shared, func() bool { return hasRoom(fillmark.LowWater) })
+// due reports whether there is work that is not postponed.
+func (b *backlog) due(reflinks *atomic.Uint64) bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	now := reflinks.Load()
@@ -99,7 +100,8 @@ func (b *backlog) next(g block.Geometry, size int64) (off int64, unexamined bool
 		return b.unwritten[0].Off, false
 	}
 	off = b.unexamined[0].Off / g.ExtentSize * g.ExtentSize
-	b.unexamined = b.unexamined.Without(chain.Ranges{{Off: off, End: off + g.ExtentSize}})
+	extent := chain.Ranges{{Off: off, End: off + g.ExtentSize}}
+	b.unexamined, b.shared = b.unexamined.Without(extent), b.shared.Without(extent)
 	return off, true
 }
 
@@ -137,13 +139,6 @@ func (b *backlog) postpone(r chain.Range) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	b.unwritten, b.postponed = b.unwritten.Without(chain.Ranges{r}), b.postponed.Union(chain.Ranges{r})
-}
-
-// postponeUnsharing is postpone for an optional copy.
-func (b *backlog) postponeUnsharing(r chain.Range) {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	b.unwritten, b.shared = b.unwritten.Without(chain.Ranges{r}), b.shared.Union(chain.Ranges{r})
 }
 
 // record replaces an extent's progress.

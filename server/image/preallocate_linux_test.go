@@ -324,25 +324,6 @@ func TestDataWithTheChecksumOfZerosIsNotBlank(t *testing.T) {
 	}
 }
 
-func TestUnsharingStopsBelowTheHighWaterMark(t *testing.T) {
-	l := newThickLab(t, "xfs", Direct, 64<<20)
-	for off := int64(0); off < 64<<20; off += pieceSize {
-		testkit.Check(t, l.change(off))
-	}
-	l.finish()
-	snapshotOf(t, takeLogged(t, l.image, volB))
-	neighbour, before := l.file("neighbour"), testkit.Must(l.disk.Usage())
-	defer neighbour.Close()
-	testkit.Check(t, neighbour.ZeroRange(0, before.Available-before.Capacity*15/100))
-	for l.step() {
-	}
-	if now := testkit.Must(l.disk.Usage()); now.Available <= now.Capacity/10 {
-		t.Errorf("unsharing leaves %+v", now)
-	}
-	testkit.Check(t, neighbour.Truncate(0))
-	l.finish()
-}
-
 func TestBlankRangesAreUnchangedOutsideAChain(t *testing.T) {
 	l := newThickLab(t, "xfs", Direct, 32<<20)
 	testkit.Check(t, l.disk.Close())

@@ -118,7 +118,7 @@ func (s *Store) openDisk(sl *slot) (*image.Disk, error) {
 		Path: sl.path, Cluster: s.cfg.Cluster, Epoch: s.cfg.Epoch, Geometry: s.cfg.Geometry, Mode: s.cfg.Mode,
 		Reserve: reserve, InstanceFile: filepath.Join(s.cfg.StateDir, "disk-"+id.Disk.String()+".json"),
 		Ended: sl.ended, Boot: s.cfg.Boot, Process: s.cfg.Process, Log: s.cfg.Log, Fault: s.cfg.Fault, Cache: s.cache,
-		Hooks: &image.Hooks{Go: s.cfg.Go, FoundDamage: func() { wake(sl.damage) }},
+		Hooks: &image.Hooks{Go: s.cfg.Go, FoundDamage: func() { wake(sl.damage) }, UnshareBelow: s.cfg.UnshareBelow},
 	})
 	if err != nil {
 		return nil, fmt.Errorf("disk %s: %w", sl.path, err)

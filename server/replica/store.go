@@ -72,6 +72,8 @@ type Config struct {
 	Describe func(block.VolumeID) (d image.Description, ok bool)
 	// Preallocation, if set, lets the disks preallocate volumes. It needs Describe.
 	Preallocation PreallocationRegistry
+	// UnshareBelow, if set, is the hook of that name in image.Hooks.
+	UnshareBelow func(block.VolumeID) float64
 	// Snapshots, if set, lets the disks store snapshots as logs.
 	Snapshots SnapshotRegistry
 	// Damaged, if set, is called when a source's snapshots on a disk cannot be opened or have bad

@@ -2,7 +2,9 @@ package storagenode
 
 import (
 	"slices"
+	"time"
 
+	"github.com/gabion-storage/gabion/internal/base/fill"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -49,4 +51,53 @@ func (r preallocationRegistry) Rebuilding(disk block.DiskID) bool {
 // takesSpace reports whether the disks should work on a volume's preallocation.
 func takesSpace(vol *metapb.Volume) bool {
 	return vol.Preallocated() && vol.GetRecovery() == nil && vol.GetDeletion() == nil
+}
+
+// unshareBelow implements image.Hooks.UnshareBelow.
+func (r preallocationRegistry) unshareBelow(id block.VolumeID) float64 {
+	view, relatives := r.server.machine.View(), map[string]*metapb.Volume{}
+	for _, other := range view.Relatives(id) {
+		vol := view.Volume(other)
+		relatives[vol.GetId()] = vol
+	}
+	for vol := range view.Pending() { // which Relatives omits
+		if vol.GetFamily() == view.Family(id).String() {
+			relatives[vol.GetId()] = vol
+		}
+	}
+	return unsharingMark(view.Volume(id), view.Attachments(id), relatives, time.Now())
+}
+
+// unsharingMark has the rules of "Preallocated images" in server/image/CLONES.md.
+func unsharingMark(vol *metapb.Volume, users []*metapb.Attachment, relatives map[string]*metapb.Volume, now time.Time) float64 {
+	young := func(v *metapb.Volume) bool { return now.Sub(time.Unix(0, v.GetCreatedAt())) < fill.ShortLife }
+	writes := func(a *metapb.Attachment) bool { return !a.GetReadOnly() }
+	if vol.GetSource() != nil && young(vol) && len(users) > 0 && !slices.ContainsFunc(users, writes) {
+		return 0
+	}
+	mark := 1.0
+	for _, other := range relatives {
+		switch {
+		case other.GetSnapshot(), !mayDescend(other, vol, relatives):
+		case young(other), other.GetDeletion() != nil:
+			return 0
+		default:
+			mark = fill.LowWater
+		}
+	}
+	return mark
+}
+
+// mayDescend reports whether a clone's sources lead to vol, or to an unknown volume that may have.
+func mayDescend(clone, vol *metapb.Volume, relatives map[string]*metapb.Volume) bool {
+	for ; clone != nil; clone = relatives[clone.GetSource().GetVolumeId()] {
+		source := clone.GetSource().GetVolumeId()
+		if source == vol.GetId() {
+			return true
+		}
+		if source == vol.GetSource().GetVolumeId() || clone.GetCreatedAt() < vol.GetCreatedAt() {
+			return false
+		}
+	}
+	return true
 }

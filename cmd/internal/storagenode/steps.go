@@ -232,7 +232,7 @@ func (s *Server) openDisks(ctx context.Context) (err error) {
 		FS: s.fs, Paths: s.Disks, StateDir: s.Data, Cluster: s.cluster, Epoch: s.epoch, Geometry: s.geometry,
 		Mode: s.ImageMode(), Boot: s.boot, Process: s.process, Registry: registry, Log: s.log, Fault: s.Faults,
 		Describe: describer(s.machine.View), ChecksumCache: s.ChecksumCache,
-		Preallocation: preallocationRegistry{s},
+		Preallocation: preallocationRegistry{s}, UnshareBelow: preallocationRegistry{s}.unshareBelow,
 		Changed: func(id block.DiskID) {
 			if s.manager == nil { // from reopenFormerDisks
 				return

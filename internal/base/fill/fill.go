@@ -2,6 +2,8 @@
 // them. See raft/internal/space/DESIGN.md.
 package fill
 
+import "time"
+
 // The marks, as used fractions of a disk's capacity. Only the writes of clients go beyond the last.
 const (
 	// LowWater is where work stops that only makes a volume faster.
@@ -17,3 +19,7 @@ const Margin = 0.02
 
 // Bytes returns the bytes that fill a disk of the given capacity to a mark.
 func Bytes(capacity int64, mark float64) int64 { return int64(mark * float64(capacity)) }
+
+// ShortLife is the age below which a clone may be only a working copy. A data mover that runs every
+// night deletes its clone within that time.
+const ShortLife = 24 * time.Hour
