@@ -410,7 +410,7 @@ func blockTasks() []backgroundTask {
 			}
 			return err
 		},
-		done: func(l *faultLab) bool { return l.disk.Preallocation(volA) == Preallocation{faultSize, faultSize} },
+		done: func(l *faultLab) bool { return l.disk.Preallocation(volA).Ready == faultSize },
 	}, {
 		name: "defragmenting", xfs: true,
 		prepare: func(l *faultLab) {

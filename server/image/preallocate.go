@@ -33,8 +33,8 @@ func (d *Disk) Preallocate(desc Description, takeSpace bool, placed func() []blo
 	room := max(d.identity.Geometry.ExtentSize, pieceSize)
 	b.resume(&b.postponed, func() bool { return takeSpace && d.space.fitsBelow(room, preallocationMark) })
 	b.resume(&b.shared, func() bool { return d.mayUnshare(desc.ID, room) })
-	due := b.due(&h.reflinks)
-	if !due && !b.hasShared() {
+	due, recount := b.due(&h.reflinks), b.recountDue(h.written.Load())
+	if !due && !recount && !b.hasShared() {
 		return false, nil
 	}
 	i, err := d.Image(desc.ID)
@@ -49,6 +49,9 @@ func (d *Disk) Preallocate(desc Description, takeSpace bool, placed func() []blo
 		}
 		if worked = i.preallocated.Load(); !worked {
 			return nil
+		}
+		if recount {
+			i.recountBlank()
 		}
 		if due {
 			return i.preallocateNext()
@@ -169,7 +172,9 @@ func (i *Image) releaseExtent(e block.ExtentIndex, extent chain.Range) error {
 func (i *Image) measureExtent(e block.ExtentIndex, extent chain.Range) (spaceMap, error) {
 	m, err := i.mapSpace(extent)
 	if err == nil {
-		i.backlog.record(e, m.progress())
+		p := m.progress()
+		p.Blank = sizeOf(i.blankIn(extent).Without(m.holes).Without(m.shared))
+		i.backlog.record(e, p)
 	}
 	return m, err
 }

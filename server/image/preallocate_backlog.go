@@ -13,6 +13,7 @@ import (
 type Preallocation struct {
 	Reserved int64 // in blocks that only this image has
 	Ready    int64 // the part of Reserved that is written
+	Blank    int64 // the part of Reserved that no client has written
 }
 
 // Preallocation returns an image's progress, as far as Preallocate has measured it.
@@ -33,6 +34,8 @@ type backlog struct {
 	mark      float64 // of Hooks.UnshareBelow, as of markedAt
 	markedAt  time.Time
 	reviewed  int64 // the offset up to which shared was measured again
+	counted   int64 // Disk.ImageWritten at countedAt, when the blank bytes were counted
+	countedAt time.Time
 
 	mu         sync.Mutex
 	current    bool   // otherwise, all extents must be examined
@@ -155,6 +158,7 @@ func (b *backlog) record(e block.ExtentIndex, now Preallocation) {
 	b.extents[e] = now
 	b.total.Reserved += now.Reserved - old.Reserved
 	b.total.Ready += now.Ready - old.Ready
+	b.total.Blank += now.Blank - old.Blank
 }
 
 // extentsChanged queues extents that the image has gained or lost.

@@ -72,7 +72,7 @@ func (l *thickLab) finish() int64 {
 	}
 	size := l.image.Size()
 	found := testkit.Must(l.image.mapSpace(chain.Range{End: size})).progress()
-	if reported := l.disk.Preallocation(volA); found != (Preallocation{size, size}) || reported != found {
+	if reported := l.disk.Preallocation(volA); found.Ready != size || reported.Ready != size || reported.Reserved != size {
 		l.t.Errorf("of %d bytes, the file has %+v and the disk reports %+v", size, found, reported)
 	}
 	hasContent(l.t, l.disk, volA, l.content)
@@ -241,6 +241,26 @@ func TestZerosDoNotBloatSnapshots(t *testing.T) {
 			t.Errorf("the snapshots keep %d bytes of the deleted volume", kept)
 		}
 	})
+}
+
+func TestBlankBytesFollowWrites(t *testing.T) {
+	const size = 16 << 20
+	l := newThickLab(t, "ext4", Direct, size)
+	l.finish()
+	testkit.Check(t, l.change(0))
+	takeLogged(t, l.image, volB)
+	testkit.Check(t, l.change(2*pageSpan))
+	for _, when := range []string{"at first", "after a restart"} {
+		if used := l.disk.Used()[volB]; used < pageSpan || used > 2*pageSpan {
+			t.Errorf("%s, the snapshot uses %d bytes", when, used)
+		}
+		l.image = getImage(t, l.disk, volA)
+		if p := l.progress(); p.Blank != size-2*pageSpan {
+			t.Errorf("%s, the progress is %+v", when, p)
+		}
+		testkit.Check(t, l.disk.Close())
+		l.start()
+	}
 }
 
 func TestPreallocationWithoutChecksums(t *testing.T) {

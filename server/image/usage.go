@@ -10,7 +10,8 @@ import (
 )
 
 // ChainUsage describes the files of logged snapshots to the disk's meter. It omits the chains that are
-// inaccessible or that no image uses. Neither it nor its result opens an Image or keeps one open.
+// inaccessible or that no image uses. Its result opens an Image only to size the snapshots of a
+// preallocated one.
 func (d *Disk) ChainUsage() []usage.Chain {
 	if d.enter() != nil {
 		return nil
@@ -192,8 +193,9 @@ func (s *chainSurvey) addSizes(sizes map[usage.LayerID]int64, off int64) (next i
 	if err != nil {
 		return 0, err
 	}
+	data := s.withoutBlank(m.data)
 	err = s.read(func() error {
-		next, err = s.history.chain.AddSizes(sizes, m.data, chain.Range{Off: off, End: m.end})
+		next, err = s.history.chain.AddSizes(sizes, data, chain.Range{Off: off, End: m.end})
 		return err
 	})
 	return next, err

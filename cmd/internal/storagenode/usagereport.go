@@ -108,7 +108,8 @@ func (u *usageReport) add(c *metapb.DiskContent, id block.VolumeID, usage usageE
 	if detail != nil {
 		u.room -= entryBytes + proto.Size(detail)
 	}
-	progress := &metapb.Preallocation{Reserved: usage.preallocation.Reserved, Ready: usage.preallocation.Ready}
+	p := usage.preallocation
+	progress := &metapb.Preallocation{Reserved: p.Reserved, Ready: p.Ready, Blank: p.Blank}
 	if progress.Reserved > 0 {
 		u.room -= entryBytes + proto.Size(progress)
 	}
