@@ -187,6 +187,28 @@ func TestDefragmentingWaitsUntilNothingIsShared(t *testing.T) {
 	l.expect(4)
 }
 
+func TestDefragmentingContinuesWhereACloneStoppedIt(t *testing.T) {
+	t.Parallel()
+	l := newAgedLab(t, Direct, 4*pieceSize)
+	clone := l.file("clone")
+	defer clone.Close()
+	for _, pieces := range []uint64{3, 5} {
+		l.age()
+		l.disk.Defragment(func() bool {
+			if l.disk.Counters().Defragmented == pieces*pieceSize {
+				testkit.Check(t, clone.CloneRange(l.image.img, 0, l.image.Size()))
+			}
+			return true
+		})
+		testkit.Check(t, clone.Truncate(0))
+	}
+	if n := fragmentsIn(t, l.image, 3*pieceSize, 4*pieceSize); n > fewFragments {
+		t.Errorf("the last piece still has %d fragments", n)
+	}
+	l.round(nil)
+	l.expect(4)
+}
+
 func TestDefragmentingResumesAfterARestart(t *testing.T) {
 	t.Parallel()
 	l := newAgedLab(t, Buffered, 3*pieceSize)

@@ -35,7 +35,8 @@ func (d *Disk) Defragment(rest func() bool) {
 		if !s.due(last) {
 			continue
 		}
-		if !s.run(rest) {
+		from := min(last.resume, s.file.Size)
+		if s.resume = from; !s.run(from, s.file.Size, rest) || !s.run(0, from, rest) {
 			return
 		}
 		*last = s.finish(last)
@@ -46,6 +47,7 @@ func (d *Disk) Defragment(rest func() bool) {
 type scanResult struct {
 	file    vfs.Info     // head.img before the scan
 	shared  vfs.Fragment // the last one for which it skipped a piece; zero: none
+	resume  int64        // the piece at which the next scan starts
 	delay   int          // rounds still to wait
 	backoff int          // the delay that a failure has set; 0 after a success
 }
@@ -56,6 +58,7 @@ type mapScan struct {
 	disk     *Disk
 	id       block.VolumeID
 	next     int64 // the first piece that it has not examined
+	end      int64 // of the current run
 	listings int
 	moved    int64 // bytes
 	failure  error // the last one
@@ -102,10 +105,11 @@ func (s *mapScan) open() (f vfs.File, err error) {
 	return f, err
 }
 
-// run returns false if rest has.
-func (s *mapScan) run(rest func() bool) bool {
+// run scans a range. It returns false if rest has.
+func (s *mapScan) run(off, end int64, rest func() bool) bool {
+	s.next, s.end = off, end
 	var found []stretch
-	for s.next < s.file.Size || len(found) > 0 {
+	for s.next < s.end || len(found) > 0 {
 		var err error
 		if len(found) == 0 {
 			found, err = s.search()
@@ -132,7 +136,7 @@ func (s *mapScan) search() (found []stretch, err error) {
 		return nil, err
 	}
 	defer f.Close()
-	for limit := s.listings + listingsPerRest; s.listings < limit && s.next < s.file.Size; {
+	for limit := s.listings + listingsPerRest; s.listings < limit && s.next < s.end; {
 		if found, err = s.examine(f); len(found) > 0 || err != nil {
 			break
 		}
@@ -143,20 +147,20 @@ func (s *mapScan) search() (found []stretch, err error) {
 // examine advances by at least one piece. It skips long fragments and holes whole.
 func (s *mapScan) examine(f vfs.File) ([]stretch, error) {
 	s.listings++
-	list, err := fragmentsUpTo(2*fewFragments, f, s.next, s.file.Size)
+	list, err := fragmentsUpTo(2*fewFragments, f, s.next, s.end)
 	if err != nil {
 		return nil, err
 	}
 	for n := fewFragments; n < len(list); n++ {
 		if start := pieceStart(list[n].Offset); list[n-fewFragments].End > start {
-			s.next = min(start+pieceSize, s.file.Size)
+			s.next = min(start+pieceSize, s.end)
 			if s.skips(list[n-fewFragments : n+1]) {
 				return nil, nil
 			}
 			return s.examinePiece(f, start, s.next)
 		}
 	}
-	if s.next = s.file.Size; len(list) == 2*fewFragments {
+	if s.next = s.end; len(list) == 2*fewFragments {
 		s.next = pieceStart(list[len(list)-1].Offset)
 	}
 	return nil, nil
@@ -183,7 +187,9 @@ func (s *mapScan) skips(list []vfs.Fragment) bool {
 
 func (s *mapScan) move(r stretch) error {
 	moved, err := s.disk.makeContiguous(s.id, r)
-	s.moved += moved
+	if s.moved += moved; moved > 0 {
+		s.resume = pieceStart(r.off)
+	}
 	s.disk.defragmented.Add(uint64(moved))
 	if time.Since(s.logged) >= scanLogEvery {
 		s.logged = time.Now()
@@ -204,6 +210,9 @@ func (s *mapScan) finish(last *scanResult) scanResult {
 		log.Info("an image stays partly fragmented; will retry", "err", s.failure)
 	case s.moved > 0:
 		log.Info("image defragmented")
+	}
+	if !s.shared.Shared {
+		s.resume = 0
 	}
 	s.delay = max(s.backoff, min(1+s.listings/listingsPerRound, maxScanDelay))
 	return s.scanResult
