@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/gabion-storage/gabion/raft/internal/space"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
@@ -19,6 +20,19 @@ func (s *Service) deleteRetention(v *metadata.View) time.Duration {
 		return *flag
 	}
 	return time.Duration(v.Cluster().GetDeleteRetention())
+}
+
+// purgeTime returns until when a volume that is deleted now is kept, or 0 if it is not. A temporary
+// clone is kept no longer than it has existed, because it fragments its source meanwhile.
+func (s *Service) purgeTime(v *metadata.View, vol *metapb.Volume) int64 {
+	now, period := s.config.Clock().UnixNano(), int64(s.deleteRetention(v))
+	if period <= 0 {
+		return 0
+	}
+	if space.Temporary(v, vol, now) {
+		period = min(period, now-vol.GetCreatedAt())
+	}
+	return now + period
 }
 
 // proposeUndo serves a call that consists of an UndoCommand. The volume is nil after a purge.

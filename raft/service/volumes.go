@@ -363,9 +363,7 @@ func (s *Service) DeleteVolume(ctx context.Context, in *metapb.DeleteVolumeReque
 	}
 	c := &metapb.DeleteVolume{Id: id.String(), WithGroup: in.GetWithGroup()}
 	c.DissolveGroup = in.GetDissolveGroup() && v.Level() >= metadata.LevelReplacement
-	if period := s.deleteRetention(v); period > 0 {
-		c.PurgeAt = s.config.Clock().Add(period).UnixNano()
-	}
+	c.PurgeAt = s.purgeTime(v, v.Volume(id))
 	_, err = s.propose(ctx, &metapb.Command{Kind: &metapb.Command_DeleteVolume{DeleteVolume: c}})
 	return &metapb.DeleteVolumeResponse{Deletion: s.machine.View().Volume(id).GetDeletion()}, err
 }

@@ -3,8 +3,8 @@ package space
 import (
 	"cmp"
 	"slices"
-	"time"
 
+	"github.com/gabion-storage/gabion/internal/base/fill"
 	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
@@ -38,19 +38,29 @@ type Item struct {
 	Images []string // the ids of the volume, and of the snapshots that go with it
 }
 
-// shortLife is the age below which a deleted clone counts as temporary. A data mover that runs
-// every night deletes its clone within that time.
-const shortLife = 24 * time.Hour
-
 // Temporary reports whether a volume that is deleted at a time, in Unix nanoseconds, was only a
 // working copy: a short-lived clone whose original is still in service.
 func Temporary(v *metadata.View, vol *metapb.Volume, deletedAt int64) bool {
-	if vol.GetSource() == nil || deletedAt-vol.GetCreatedAt() >= int64(shortLife) {
+	return hasOriginal(v, vol, deletedAt, func(d *metapb.Deletion) bool { return d == nil })
+}
+
+// Expired reports whether the retention of a deleted volume has ended. A short-lived clone whose
+// originals are all deleted stays as long as they do, since it may have replaced them.
+func Expired(v *metadata.View, vol *metapb.Volume, now int64) bool {
+	own := vol.GetDeletion()
+	kept := func(d *metapb.Deletion) bool { return d.GetPurgeAt() > now }
+	return !kept(own) && (Temporary(v, vol, own.GetDeletedAt()) || !hasOriginal(v, vol, own.GetDeletedAt(), kept))
+}
+
+// hasOriginal reports whether vol is a short-lived clone, and its family has an older volume whose
+// deletion matches.
+func hasOriginal(v *metadata.View, vol *metapb.Volume, deletedAt int64, match func(*metapb.Deletion) bool) bool {
+	if vol.GetSource() == nil || deletedAt-vol.GetCreatedAt() >= int64(fill.ShortLife) {
 		return false
 	}
 	return slices.ContainsFunc(v.Relatives(query.ID(vol.GetId())), func(id block.VolumeID) bool {
 		other := v.Volume(id)
-		return !other.GetSnapshot() && other.GetDeletion() == nil && other.GetCreatedAt() < vol.GetCreatedAt()
+		return !other.GetSnapshot() && match(other.GetDeletion()) && other.GetCreatedAt() < vol.GetCreatedAt()
 	})
 }
 
