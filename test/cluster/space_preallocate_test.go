@@ -2,6 +2,7 @@ package cluster_test
 
 import (
 	"encoding/json"
+	"errors"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -19,7 +20,9 @@ import (
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/internal/view"
 	nbdclient "github.com/gabion-storage/gabion/nbd/client"
+	apiclient "github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/test/cluster"
 	"github.com/gabion-storage/gabion/test/internal/rig"
 )
@@ -171,6 +174,10 @@ func TestPreallocationWithoutSpace(t *testing.T) {
 	csi := controller.New(adapt.Volumes{API: api(t, s)})
 	class := map[string]string{"preallocate": "true", "replicas": "1", "on-full": "error"}
 	room := testkit.Must(csi.GetCapacity(t.Context(), &csispec.GetCapacityRequest{Parameters: class})).AvailableCapacity
+	d := testkit.Must(api(t, s).ListDisks(t.Context(), &metapb.ListDisksRequest{})).Disks[0]
+	if level := float64(d.Capacity-d.Available+room) / float64(d.Capacity); level < 0.87 || level > 0.881 {
+		t.Errorf("the capacity of %d bytes fills %.3f of the disk, want 0.88", room, level)
+	}
 	size := room * 2 / 3 / mib * mib
 	created := make(chan string)
 	for _, name := range []string{"a", "b", "c", "d"} {
@@ -215,6 +222,56 @@ func TestPreallocationWithoutSpace(t *testing.T) {
 	exhaust(t, s)
 	writeNoise(t, r, 2, size-16*mib, size)
 	verifyNoise(t, r, 2, size-16*mib, size)
+}
+
+func claimFromSnapshot(name, snapshot string, preallocate bool) *csispec.CreateVolumeRequest {
+	return &csispec.CreateVolumeRequest{
+		Name: name, Parameters: map[string]string{"preallocate": fmt.Sprint(preallocate), "replicas": "1"},
+		VolumeContentSource: &csispec.VolumeContentSource{Type: &csispec.VolumeContentSource_Snapshot{
+			Snapshot: &csispec.VolumeContentSource_SnapshotSource{SnapshotId: snapshot}}},
+		VolumeCapabilities: []*csispec.VolumeCapability{{
+			AccessType: &csispec.VolumeCapability_Block{Block: &csispec.VolumeCapability_BlockVolume{}},
+			AccessMode: &csispec.VolumeCapability_AccessMode{Mode: csispec.VolumeCapability_AccessMode_SINGLE_NODE_WRITER}}},
+	}
+}
+
+// The source takes over half of the disk, so a second copy of its whole size does not fit.
+func TestThinClonesOfAPreallocatedVolume(t *testing.T) {
+	t.Parallel()
+	for fs, whenFull := range map[string]error{"xfs": nil, "ext4": block.ErrNoSpace} {
+		t.Run(fs, func(t *testing.T) {
+			const size = 240 * mib
+			s := rig.Start(t, rig.Spec{Servers: 1, Disks: []rig.Disk{{FS: fs, Size: 512 * mib}}}).Servers[0]
+			metadata := testkit.Must(apiclient.Dial([]string{s.MetadataAddress()}))
+			defer metadata.Close()
+			csi := controller.New(adapt.Volumes{API: metadata})
+			u := volume(t, s, "db", fmt.Sprint(size), "--replicas", "1", "--preallocate")
+			conn := rig.Dial(t, s, u)
+			testkit.Check(t, conn.WriteDurable(page(1), 0))
+			awaitPreallocated(t, "db", s)
+			clone := func(name string) (*csispec.CreateVolumeResponse, error) {
+				id := testkit.Must(csi.CreateSnapshot(t.Context(), &csispec.CreateSnapshotRequest{Name: "of-" + name, SourceVolumeId: u.VolumeID()})).Snapshot.SnapshotId
+				testkit.Eventually(t, time.Minute, "the snapshot is measured", func() bool {
+					return testkit.Must(metadata.GetVolume(t.Context(), &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Id: id}})).Places[0].Used > 0
+				})
+				return csi.CreateVolume(t.Context(), claimFromSnapshot(name, id, false))
+			}
+
+			cli(t, s, "volume", "create", "direct", "--from", "db", "--preallocate=false")
+			small, err := clone("small")
+			testkit.Check(t, err)
+			if took := imageSpace(small.Volume.VolumeId, s); took > 5*mib {
+				t.Errorf("the clone of one block takes %d bytes", took)
+			}
+			cli(t, s, "snapshot", "delete", "of-small")
+			for off, data := int64(0), noise(1, 0, mib); off < size; off += mib {
+				testkit.Must(conn.WriteAt(data, off))
+			}
+			if _, err := clone("large"); !errors.Is(err, whenFull) {
+				t.Errorf("the clone of the full volume: got %v, want %v", err, whenFull)
+			}
+		})
+	}
 }
 
 // leaveAvailable fills a server's only disk until a fraction of it is left.
