@@ -32,6 +32,7 @@ type backlog struct {
 	version   block.Version
 	takeSpace bool    // the current step may do so
 	mark      float64 // of Hooks.UnshareBelow, as of markedAt
+	askedAt   time.Time
 	markedAt  time.Time
 	reviewed  int64 // the offset up to which shared was measured again
 	counted   int64 // Disk.ImageWritten at countedAt, when the blank bytes were counted

@@ -12,6 +12,7 @@ import (
 type spaceMap struct {
 	chain.Range
 	holes, unwritten, shared chain.Ranges
+	fragments                int
 }
 
 func (m spaceMap) progress() Preallocation {
@@ -31,6 +32,7 @@ func (i *Image) mapSpace(r chain.Range) (spaceMap, error) {
 		if len(list) == 0 {
 			break
 		}
+		m.fragments += len(list)
 		for _, f := range list {
 			blocks := chain.Range{Off: up(f.Offset), End: up(f.End)}
 			if allocated.Add(blocks); f.Shared {

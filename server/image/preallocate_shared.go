@@ -14,7 +14,9 @@ const (
 	// markDelay is how long a lower mark stays in force. The disk frees a clone's blocks some time
 	// after the metadata has forgotten it.
 	markDelay = time.Minute
-	// One review lists about reviewFragments shared ranges, and at most reviewExtents extents.
+	// askEvery limits the calls of Hooks.UnshareBelow, which visits the whole family.
+	askEvery = 100 * time.Millisecond
+	// One review lists about reviewFragments fragments, and at most reviewExtents extents.
 	reviewFragments = 1024
 	reviewExtents   = 32
 )
@@ -22,8 +24,11 @@ const (
 // mayUnshare reports whether the current step of a volume's preallocation may copy n shared bytes.
 func (d *Disk) mayUnshare(id block.VolumeID, n int64) bool {
 	b := &d.place(id).backlog
-	if mark := d.unshareBelow(id); mark <= b.mark || time.Since(b.markedAt) >= markDelay {
-		b.mark, b.markedAt = mark, time.Now()
+	if now := time.Now(); now.Sub(b.askedAt) >= askEvery {
+		b.askedAt = now
+		if mark := d.unshareBelow(id); mark <= b.mark || now.Sub(b.markedAt) >= markDelay {
+			b.mark, b.markedAt = mark, now
+		}
 	}
 	return b.takeSpace && d.space.fitsBelow(n, min(b.mark, preallocationMark))
 }
@@ -56,9 +61,9 @@ func (i *Image) reviewShared() (released bool, err error) {
 		if err != nil {
 			return false, err
 		}
-		if fragments += len(m.shared); len(m.shared) == 0 {
+		if fragments += m.fragments; len(m.shared) == 0 {
 			b.examine(x.rangeOf(e))
-			released = true
+			released, b.markedAt = true, time.Now() // the file system may be freeing more
 		}
 	}
 	return released, nil

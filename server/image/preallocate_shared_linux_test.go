@@ -2,6 +2,7 @@ package image
 
 import (
 	"testing"
+	"time"
 
 	fillmark "github.com/gabion-storage/gabion/internal/base/fill"
 	"github.com/gabion-storage/gabion/internal/testkit"
@@ -52,6 +53,7 @@ func TestSourceIsCompleteAgainWithoutACopy(t *testing.T) {
 		t.Errorf("beside a clone of %d bytes, the progress is %+v", shared, p)
 	}
 	l.disk.unshareBelow = func(block.VolumeID) float64 { return 1 } // the clone is purged
+	l.image.backlog.askedAt = time.Time{}
 	testkit.Check(t, l.change(0))
 	if p := l.progress(); p.Reserved != size-shared+grain {
 		t.Errorf("after one write, the progress is %+v", p)

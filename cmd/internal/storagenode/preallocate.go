@@ -75,17 +75,22 @@ func unsharingMark(vol *metapb.Volume, users []*metapb.Attachment, relatives map
 	if vol.GetSource() != nil && young(vol) && len(users) > 0 && !slices.ContainsFunc(users, writes) {
 		return 0
 	}
-	mark := 1.0
+	var borrows, lends bool
 	for _, other := range relatives {
 		switch {
+		case other.GetCreatedAt() < vol.GetCreatedAt():
+			borrows = true
 		case other.GetSnapshot(), !mayDescend(other, vol, relatives):
 		case young(other), other.GetDeletion() != nil:
 			return 0
 		default:
-			mark = fill.LowWater
+			lends = true
 		}
 	}
-	return mark
+	if lends && !borrows {
+		return fill.LowWater
+	}
+	return 1
 }
 
 // mayDescend reports whether a clone's sources lead to vol, or to an unknown volume that may have.

@@ -42,6 +42,7 @@ func TestUnsharingMark(t *testing.T) {
 		"a clone with a reader":        {restored, reader, volumes{db}, 0},
 		"an old clone with a reader":   {clone("a", "db", 24), reader, volumes{db}, 1},
 		"a clone with siblings":        {restored, nil, volumes{db, snapshot, clone("a", "gone", 1), clone("b", "snapshot", 1)}, 1},
+		"a clone with an old clone":    {clone("a", "db", 30), nil, volumes{db, clone("b", "a", 25)}, 1},
 		"a clone with a clone":         {restored, nil, volumes{db, clone("a", "restored", 1)}, 0},
 	} {
 		relatives := map[string]*metapb.Volume{}
