@@ -174,6 +174,9 @@ func (n *network) judgeRacks(v *metadata.View, t transfer, was, is *metapb.Run) 
 // synced. A write that is still in flight counts as one that follows the drop.
 func (n *network) judgeDrop(before, after *metadata.View, t transfer, was, is *metapb.Run) error {
 	left := inSync(after, t.volume, is)
+	if after.Reclaimable(t.volume) && after.Grant(t.volume).Generation > before.Grant(t.volume).Generation && len(left) > 0 {
+		return nil // a Reclaim
+	}
 	if want := int(after.Volume(t.volume).Wanted().Replicas); len(left) < want {
 		return fmt.Errorf("%d in-sync replicas are left, and the volume wants %d", len(left), want)
 	}
