@@ -146,6 +146,9 @@ func (d *draft) reclaimReplica(deleted *volume, diskID string) error {
 // primary, which assumes that only its own commands change the extent groups.
 func (d *draft) withoutDisk(v *volume, from disk) (*volume, error) {
 	next, trusted := v.changed(), d.trustedDisks(v)
+	for n := range trusted { // no primary marks a failed disk out of an idle volume
+		trusted[n] = trusted[n] && d.Disk(d.numbered[n-1]).State != metapb.Disk_FAILED
+	}
 	for index, r := range entries(v.runs) {
 		if !r.has(from.number) {
 			continue
