@@ -26,7 +26,10 @@ const (
 	// With one rack more than replicas, every server's data can be rebuilt or drained.
 	servers  = 4
 	diskSize = 200 * mib // about the capacity that Gabion reports
-	consumer = "app"
+	// A first write needs a free extent, and the default would be a third of a disk. With this size,
+	// the largest volume is still one extent group, as the model assumes.
+	extentSize = 8 * mib
+	consumer   = "app"
 
 	// These stand for the chart's day and ten minutes.
 	retention    = 3 * time.Minute
@@ -83,7 +86,7 @@ func (w *world) startCluster() {
 	w.Must(unix.Mount("tmpfs", w.memory(""), "tmpfs", 0, "mode=700"))
 	targets := fmt.Sprintf("targets: {default: {url: %q, init: true, min-age: 0}}", w.memory("backups"))
 	w.Must(os.WriteFile(w.memory("targets.yaml"), []byte(targets), 0o600))
-	w.rig = rig.New(rig.Spec{TLS: true, Flags: []string{
+	w.rig = rig.New(rig.Spec{TLS: true, BootstrapFlags: []string{fmt.Sprint("--extent-size=", extentSize)}, Flags: []string{
 		"--backup-targets=" + w.memory("targets.yaml"), "--fault-injection", // for schedules of seconds
 		fmt.Sprint("--initial-delete-retention=", retention), fmt.Sprint("--rebuild-after=", rebuildAfter),
 	}})
