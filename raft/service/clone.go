@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"time"
 
 	"google.golang.org/protobuf/proto"
 
@@ -101,17 +102,24 @@ func sourceOf(v *metadata.View, in *metapb.CutVolumeRequest) (like *metapb.Volum
 }
 
 // awaitClone waits until a clone is ready, replacing the source's primary if it is unreachable. It
-// gives up at once if the source gains data on a healthy disk that cannot hold the clone.
+// gives up at once if the source gains data on a healthy disk that cannot hold the clone, or if the
+// space for its copy is gone.
 func (s *Service) awaitClone(ctx context.Context, vol *metapb.Volume) (*metapb.Volume, error) {
 	id, source := query.ID(vol.GetId()), query.ID(vol.GetSource().GetVolumeId())
+	var noRoom error
 	refusal := func(v *metadata.View) error {
-		return cmp.Or(v.MayCut(source), query.CheckSourceDisks(v, source, vol.GetSize()))
+		return cmp.Or(noRoom, v.MayCut(source), query.CheckSourceDisks(v, source, vol.GetSize()))
 	}
 	wait, cancel := s.beforeDeadline(ctx)
 	defer cancel()
+	attempt := vol.GetSource().GetTakenAt()
 	v, err := s.awaitPrimary(wait, source, func(v *metadata.View) bool {
 		from := v.Volume(id).GetSource()
-		return !from.GetPending() || from.GetTakenAt() == 0 && refusal(v) != nil && !hasFailedReplica(v, source)
+		if from.GetPending() && attempt != 0 && time.Duration(from.GetTakenAt()-attempt) >= attemptReported {
+			noRoom = s.reviewClone(ctx, v, vol)
+		}
+		attempt = from.GetTakenAt()
+		return !from.GetPending() || noRoom != nil || from.GetTakenAt() == 0 && refusal(v) != nil && !hasFailedReplica(v, source)
 	})
 	s.clones.Requested(vol.GetId())
 	if v.Volume(id).GetSource().GetPending() {

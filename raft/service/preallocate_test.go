@@ -1,6 +1,7 @@
 package service
 
 import (
+	"errors"
 	"testing"
 
 	"github.com/gabion-storage/gabion/internal/testkit"
@@ -17,12 +18,16 @@ func (w *world) setPreallocate(name string, on bool) error {
 
 // reportImages reports that the disk of filled has images of 1 GiB each.
 func (w *world) reportImages(available int64, details map[string]*metapb.ImageUsage) {
+	d := disk(1, 100*gib)
+	d.Available = available
+	w.reportDisk(d, details)
+}
+
+func (w *world) reportDisk(d *metapb.Disk, details map[string]*metapb.ImageUsage) {
 	used := map[string]int64{}
 	for id := range details {
 		used[id] = gib
 	}
-	d := disk(1, 100*gib)
-	d.Available = available
 	testkit.Must(w.ReportDisks(w.t.Context(), &metapb.ReportDisksRequest{
 		Node: "n1", Disks: []*metapb.Disk{d}, UsageVersion: 1,
 		Contents: []*metapb.DiskContent{{DiskId: d.Id, Used: used, Details: details}},
@@ -36,8 +41,9 @@ func TestThinCloneNeedsRoomOnlyWithoutReflink(t *testing.T) {
 	testkit.Check(t, w.setPreallocate("db", true))
 	for _, source := range []string{db.Id, p.snapshotNow("db", "hourly", true)} {
 		clone := func(available int64, reflink bool) error {
-			w.reportImages(available, map[string]*metapb.ImageUsage{db.Id: {Exclusive: gib, Charged: gib}, source: {Exclusive: gib, Charged: gib}})
-			w.service.machine.View().Disks()[0].Reflink = reflink
+			d := disk(1, 100*gib)
+			d.Available, d.Reflink = available, reflink
+			w.reportDisk(d, map[string]*metapb.ImageUsage{db.Id: {Exclusive: gib, Charged: gib}, source: {Exclusive: gib, Charged: gib}})
 			_, do := offline(w)
 			return do(&metapb.Command{Kind: &metapb.Command_CreateVolume{CreateVolume: &metapb.CreateVolume{
 				Id: numberedID(1, 1), Name: "clone", Source: source, Policy: db.Policy, Converge: true,
@@ -111,5 +117,29 @@ func TestPreallocatedVolumeGrowsWhileADiskIsReplaced(t *testing.T) {
 			wantError(t, grow(d[0].Capacity*9/10), block.ErrNoSpace, "88%")
 			testkit.Check(t, grow(d[0].Capacity/2))
 		})
+	}
+}
+
+func TestCloneThatNoLongerFitsIsRefused(t *testing.T) {
+	t.Parallel()
+	w, p := filled(t)
+	first := w.creating(t.Context(), cloneOfDB("clone", false, nil))
+	id := p.asked().Volume.Id
+	p.must(&metapb.ProposeRequest_TakeCut{TakeCut: &metapb.TakeCut{VolumeId: id, Generation: 1, Age: int64(attemptReported)}})
+	pending := w.service.machine.View().VolumeByName("clone")
+	p.must(&metapb.ProposeRequest_TakeCut{TakeCut: &metapb.TakeCut{VolumeId: id, Generation: 2}})
+	report := func(available int64) *metadata.View {
+		d := disk(1, 100*gib)
+		d.Available, d.Reflink = available, false
+		w.reportDisk(d, map[string]*metapb.ImageUsage{pending.Source.VolumeId: {Exclusive: gib, Charged: gib}})
+		return w.service.machine.View()
+	}
+	testkit.Check(t, w.service.reviewClone(t.Context(), report(5*gib+gib/2), pending))
+	report(4*gib + gib/2)
+	if _, err := w.service.awaitClone(t.Context(), pending); !errors.Is(err, block.ErrNoSpace) {
+		wantError(t, (<-first).err, block.ErrNoSpace) // either call may notice it
+	}
+	if w.service.machine.View().VolumeByName("clone") != nil {
+		t.Error("the refused clone is still pending")
 	}
 }

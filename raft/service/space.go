@@ -2,6 +2,7 @@ package service
 
 import (
 	"context"
+	"time"
 
 	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/internal/space"
@@ -45,12 +46,30 @@ func (s *Service) checkSpace(v *metadata.View, vol *metapb.Volume) error {
 	return s.space.Current(v).AdmitPreallocation(vol)
 }
 
-// reclaimForClone makes room for a clone that was just accepted. Its attempts fail until there is some.
+// reclaimForClone makes room for an accepted clone. Its attempts fail until there is some.
 func (s *Service) reclaimForClone(ctx context.Context, clone *metapb.Volume) {
 	if need := space.CloneNeed(s.machine.View(), &s.nodes.Usage, clone); !need.None() {
 		_, err := s.reclaimer.ForNeed(ctx, need)
 		s.logRetry("cannot reclaim space for a clone; retrying", err)
 	}
+}
+
+// attemptReported is the time between two attempts of a clone after which the disks' reports no
+// longer include the failed one's copy.
+const attemptReported = 4 * time.Second
+
+// reviewClone repeats the admission of a clone whose next attempt is starting. The first one used
+// reports that lag, and other volumes may have taken the space since.
+func (s *Service) reviewClone(ctx context.Context, v *metadata.View, clone *metapb.Volume) error {
+	need := space.CloneNeed(v, &s.nodes.Usage, clone)
+	if need.None() {
+		return nil
+	}
+	err := s.space.Current(v).AdmitAgain(clone, need)
+	if err == nil {
+		s.reclaimForClone(ctx, clone)
+	}
+	return err
 }
 
 // limitToFreeSpace reduces the room for thin volumes to that for volumes of a policy.

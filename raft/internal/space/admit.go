@@ -38,6 +38,13 @@ func (a *Account) Admit(vol *metapb.Volume, need Need) error {
 	return nil
 }
 
+// AdmitAgain is Admit for accepted work that starts over. Only live data can be in its way.
+func (a *Account) AdmitAgain(vol *metapb.Volume, need Need) error {
+	other, survey := a.beside(vol), *a.Survey
+	survey.reserved, other.held, other.Survey = nil, nil, &survey
+	return other.Admit(vol, need)
+}
+
 // AdmitPreallocation returns ErrNoSpace unless the whole size of a new or changed volume fits.
 func (a *Account) AdmitPreallocation(vol *metapb.Volume) error {
 	p, rack, old := vol.Wanted(), query.RequiredRack(vol), a.view.Volume(query.ID(vol.GetId()))
