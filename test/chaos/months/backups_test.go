@@ -43,6 +43,7 @@ func (w *world) restore(source *volume) {
 	if v.claim != "" {
 		request := claimRequest(v)
 		request.Parameters["restoreBackup"], request.Parameters["restoreTarget"] = b.id, "default"
+		request.Parameters["restoreNamespace"] = namespace
 		c = w.createClaim(request)
 	}
 	if w.obtain(c, v.anywhere()) {
