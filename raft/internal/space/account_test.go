@@ -63,6 +63,19 @@ func TestDeletedVolumeIsNotInTheWay(t *testing.T) {
 	}
 }
 
+func TestFirstLoadNeedsRoomForAnExtent(t *testing.T) {
+	s := statetest.New(t, metadata.Level)
+	s.AddNode("n1", statetest.Disk(1))
+	vol := &metapb.Volume{Id: statetest.VolumeID(0).String(), Policy: &metapb.Policy{Replicas: 1}}
+	for available, fits := range map[int64]bool{block.DefaultExtentSize: true, block.DefaultExtentSize - 1: false} {
+		d := proto.CloneOf(s.View().Disks()[0])
+		d.Capacity, d.Available = 4*block.DefaultExtentSize, available
+		if err := accountOf(s.View(), []*metapb.Disk{d}).Admit(vol, Need{Unplaced: 1 << 20}); (err == nil) != fits {
+			t.Errorf("with %d bytes free: %v", available, err)
+		}
+	}
+}
+
 func BenchmarkSurvey(b *testing.B) {
 	for _, volumes := range []int{10_000, 100_000} {
 		f, usage := statetest.NewFleet(b, volumes/100, volumes, time.Unix(1e9, 0)), new(liveness.Usage)

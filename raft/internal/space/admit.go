@@ -30,7 +30,13 @@ func (a *Account) Admit(vol *metapb.Volume, need Need) error {
 		return nil
 	}
 	p, rack := vol.Wanted(), query.RequiredRack(vol)
-	rooms := a.rooms(p, copyLevel, func(d *metapb.Disk) int64 { return -a.on(d, need.Disks) }).WithStandIn(p, rack)
+	first := a.view.RunCount(query.ID(vol.GetId())) == 0
+	rooms := a.rooms(p, copyLevel, func(d *metapb.Disk) int64 {
+		if b := a.Of(d); first && b.Capacity-b.Live < a.view.Geometry().ExtentSize { // placement skips it
+			return -b.Capacity
+		}
+		return -a.on(d, need.Disks)
+	}).WithStandIn(p, rack)
 	if fits := rooms.Capacity(a.unplaced(p, ""), rack, int(p.GetReplicas())).Available; need.Unplaced > fits {
 		return fmt.Errorf("%w: it needs %s with replicas %d, but only %s fit without filling the disks beyond %.0f%%: add disks, or free space",
 			block.ErrNoSpace, block.FormatSize(need.Unplaced), p.GetReplicas(), block.FormatSize(fits), 100*copyLevel)
