@@ -5,6 +5,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
@@ -53,4 +54,18 @@ func TestCensusCountsAgainOnlyAfterAChange(t *testing.T) {
 	}
 	overdueAfter(2*time.Minute, -1)
 	overdueAfter(time.Nanosecond, 1)
+}
+
+func TestCensusOmitsUnhealthyReclaimableSnapshots(t *testing.T) {
+	t.Parallel()
+	w, p := filled(t)
+	p.snapshotNow("db", "own", true)
+	testkit.Must(w.ReleaseSnapshot(t.Context(), &metapb.ReleaseSnapshotRequest{SnapshotId: p.snapshotNow("db", "backup", true)}))
+	if got := w.service.Census().Snapshots; got[metapb.VolumeHealth_HEALTHY] != 2 {
+		t.Errorf("the snapshots are %v", got)
+	}
+	w.clock.pass(2 * w.service.config.DownAfter)
+	if got := w.service.Census().Snapshots; got[metapb.VolumeHealth_BLOCKED] != 1 {
+		t.Errorf("without their server, the snapshots are %v", got)
+	}
 }

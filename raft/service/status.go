@@ -171,7 +171,11 @@ func takeCensus(health *diagnosis.Health, lull *leader.Lull) Census {
 		if vol.GetSnapshot() {
 			counts = c.Snapshots
 		}
-		counts[health.Of(query.ID(vol.GetId())).GetState()]++
+		// No alert may fire for a reclaimable snapshot, because the status would not explain it.
+		id := query.ID(vol.GetId())
+		if state := health.Of(id).GetState(); state == metapb.VolumeHealth_HEALTHY || !health.View.Reclaimable(id) {
+			counts[state]++
+		}
 		if vol.GetSource().GetPending() || vol.GetRevert().GetPending() { // it may get stuck
 			lull.End()
 		}
