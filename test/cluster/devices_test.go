@@ -86,7 +86,7 @@ func (h *deviceHost) disks() map[string]string {
 	disks := map[string]string{}
 	for _, line := range strings.Split(strings.TrimSpace(cli(h.t, h.Server, "disk", "list")), "\n")[1:] {
 		f := strings.Fields(line)
-		disks[f[9]] = f[2] + " " + f[1]
+		disks[f[6]] = f[2] + " " + f[1]
 	}
 	return disks
 }

@@ -110,7 +110,7 @@ func diskOf(t *testing.T, s *cluster.Server) string {
 	t.Helper()
 	for line := range strings.Lines(cli(t, s, "disk", "list")) {
 		if fields := strings.Fields(line); fields[0] == s.Node && fields[1] == s.Disks[0] {
-			return fields[9]
+			return fields[6]
 		}
 	}
 	t.Fatalf("node %s has no disk at %s", s.Node, s.Disks[0])

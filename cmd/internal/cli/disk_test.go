@@ -140,7 +140,6 @@ func TestKindsOfSpace(t *testing.T) {
 	for _, c := range []struct{ line, current, older string }{
 		{"status", "1B live, 2B reserved, 3B reclaimable, 4B free", "0B free of 0B"},
 		{"status -o json", inJSON, `"used": 0`},
-		{"disk list", "10B 1B 2B 3B 4B", "10B - - - 6B"},
 		{"disk list -o json", inJSON, `"available": 6`},
 	} {
 		if _, out, errs := current.gabion(t, strings.Fields(c.line)...); !says(out, c.current) {

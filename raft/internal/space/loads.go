@@ -14,7 +14,8 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// This file has the needs of loads and reverts; see raft/metadata/LOADS.md and REVERTS.md.
+// This file has the needs of loads and reverts; see raft/metadata/LOADS.md and
+// raft/metadata/REVERTS.md.
 
 // beside returns a copy of the account without what a volume's load or revert holds, and
 // without the disks that it cannot write to now, whose reports are old.

@@ -51,22 +51,10 @@ func (d *diskView) damage() string {
 	return app.Choose(d.CorruptBlocks+d.DamagedChecksumPages+d.ReadErrors == 0, "", fmt.Sprintf("%d/%d/%d", d.CorruptBlocks, d.DamagedChecksumPages, d.ReadErrors))
 }
 
-const spaceHelp = `LIVE space holds data that stays, and RESERVED space is promised to accepted work.
-RECLAIMABLE data, such as a deleted volume, yields when its space is needed.`
-
-// spaceColumns leaves empty what the leader has not reported.
-func (d *diskView) spaceColumns() (live, reserved, reclaimable, free string) {
-	size := block.FormatSize
-	if s := d.Space; s != nil {
-		return size(s.Live), size(s.Reserved), size(s.Reclaimable), size(s.Free)
-	}
-	return "", "", "", size(d.Available)
-}
-
 func diskListCommand(a *app.App) *cobra.Command {
 	return &cobra.Command{
 		Use: "list", Aliases: []string{"ls"}, Short: "List disks by node and path", Args: cobra.NoArgs,
-		Long: "List disks by node and path.\n\n" + spaceHelp + "\n\n" + drainColumnsHelp + "\n\n" + damageHelp,
+		Long: "List disks by node and path.\n\n" + drainColumnsHelp + "\n\n" + damageHelp,
 		RunE: a.ClientAction(func(ctx context.Context, c *client.Client, _ []string) error {
 			r, err := c.ListDisks(ctx, &metapb.ListDisksRequest{})
 			if err != nil {
@@ -78,17 +66,14 @@ func diskListCommand(a *app.App) *cobra.Command {
 			}
 			slices.SortFunc(views, func(a, b diskView) int { return cmp.Or(cmp.Compare(a.Node, b.Node), cmp.Compare(a.Path, b.Path)) })
 			return a.Print(views, func(t *app.Table) {
-				t.Row("NODE", "PATH", "STATE", "CAPACITY", "LIVE", "RESERVED", "RECLAIMABLE", "FREE",
-					"MODE", "ID", "LEAVING", "LEFT", "TYPE", "DAMAGE", "DEVICE", "SERIAL", "PROBLEM")
+				t.Row("NODE", "PATH", "STATE", "CAPACITY", "AVAILABLE", "MODE", "ID", "LEAVING", "LEFT", "TYPE", "DAMAGE", "DEVICE", "SERIAL", "PROBLEM")
 				for _, d := range views {
 					if d.Node == "" && d.Lost && d.Left == 0 && !d.Swapping { // it left with its machine
 						continue
 					}
 					leaving, left := drainColumns(d.Drained, d.Lost, d.Left)
-					live, reserved, reclaimable, free := d.spaceColumns()
 					t.Row(cmp.Or(d.Node, d.LastNode), d.Path, cmp.Or(d.Impairment, app.Choose(d.Swapping, "released", d.State)),
-						block.FormatSize(d.Capacity), live, reserved, reclaimable, free,
-						d.IOMode, d.ID, leaving, left, d.Type, d.damage(), d.Device, d.Serial, d.Problem)
+						block.FormatSize(d.Capacity), block.FormatSize(d.Available), d.IOMode, d.ID, leaving, left, d.Type, d.damage(), d.Device, d.Serial, d.Problem)
 				}
 			})
 		}),
