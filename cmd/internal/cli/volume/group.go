@@ -110,11 +110,13 @@ source, after --prefix. After an interruption, repeat the command.`,
 				return fmt.Errorf("%w: group snapshot %s is partial, because it lacks %s: choose another in `gabion snapshot group list`, or restore its snapshots one by one",
 					block.ErrPrecondition, text.Quote(g.Name), strings.Join(view.All(text.Quote, g.Omitted), ", "))
 			}
+			earlier := map[string]bool{} // the volumes of earlier attempts, by id
 			for _, m := range members {
 				existing, err := app.CheckRestoredName(ctx, c, prefix+m.GetSource().GetVolumeName(), func(v *metapb.Volume) bool { return v.GetSource().GetVolumeId() == m.GetId() })
 				if err != nil {
 					return err
 				}
+				earlier[existing.GetId()] = true
 				if existing != nil && !existing.GetSource().GetPending() && !a.WantsJSON() {
 					a.Notice(app.Label(existing) + " was already restored from this group, so it is left as it is")
 				}
@@ -123,7 +125,9 @@ source, after --prefix. After an interruption, repeat the command.`,
 			for _, m := range members {
 				in := &metapb.CreateVolumeRequest{Name: prefix + m.GetSource().GetVolumeName()}
 				v, err := c.CutVolume(ctx, &metapb.CutVolumeRequest{Source: &metapb.VolumeRef{Id: m.GetId()}, Volume: in})
-				if err != nil {
+				if errors.Is(err, block.ErrNoSpace) && takeBack(ctx, c, restored, earlier) {
+					return app.WithAdvice(err, "This command has restored no volume of the group")
+				} else if err != nil {
 					return app.WithAdvice(err, app.RestoreAdvice)
 				}
 				restored = append(restored, v)
@@ -133,6 +137,24 @@ source, after --prefix. After an interruption, repeat the command.`,
 	}
 	cmd.Flags().StringVar(&prefix, "prefix", "", app.PrefixHelp)
 	return cmd
+}
+
+// takeBack removes the clones that a refused restore has created, and reports whether all are gone.
+// One that has changed stays, because it may have been attached and written.
+func takeBack(ctx context.Context, c metapb.MetadataClient, restored []*metapb.Volume, earlier map[string]bool) bool {
+	for _, v := range restored {
+		if earlier[v.GetId()] {
+			continue
+		}
+		ref := &metapb.VolumeRef{Id: v.GetId()}
+		if now, err := c.GetVolume(ctx, &metapb.GetVolumeRequest{Volume: ref}); err != nil || now.GetVolume().GetVersion() != v.GetVersion() {
+			return false
+		}
+		if _, err := c.DeleteVolume(ctx, &metapb.DeleteVolumeRequest{Volume: ref}); err != nil {
+			return false
+		}
+	}
+	return true
 }
 
 func groupDeleteCommand(a *app.App) *cobra.Command {
