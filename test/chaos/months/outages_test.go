@@ -39,28 +39,36 @@ func (w *world) removeForeignFile(d *disk) {
 	w.look()
 }
 
-// crowdDisk takes one disk to the top of the run's range.
+// crowdDisk leaves one disk little room, but enough for the writes.
 func (w *world) crowdDisk() {
 	d := oneOf(w, w.disks...)
-	w.addForeignFile(d, d.bytes(0.95)-d.used())
+	w.addForeignFile(d, d.bytes(oneOf(w, 0.93, 0.98))-d.used())
 	on(isVolume, (*world).deleteByMistake)(w)
 	w.perform(w.draw())
 	w.removeForeignFile(d)
 }
 
-// fillDisk does on a disk without a free block what must work there.
+// fillDisk does on a disk without a free block what must work there. Mostly it fills all disks, so
+// that no data can move out of the way.
 func (w *world) fillDisk() {
-	d := oneOf(w, w.disks...)
+	full := w.disks
+	if w.oneIn(3) {
+		full = []*disk{oneOf(w, w.disks...)}
+	}
 	for _, step := range []func(*world){
 		on(func(v *volume) bool { return isVolume(v) && w.guaranteed(v) }, (*world).rewrite),
 		on(isVolume, (*world).trim),
 		on(isSnapshot, (*world).deleteSnapshot),
 		on(isVolume, (*world).delete),
 	} {
-		w.addForeignFile(d, 2*diskSize)
+		for _, d := range full {
+			w.addForeignFile(d, 2*diskSize)
+		}
 		step(w)
 	}
-	w.removeForeignFile(d)
+	for _, d := range full {
+		w.removeForeignFile(d)
+	}
 }
 
 // prepareOutage waits until the quorum and the neighbours can spare a server. It also stops the

@@ -143,11 +143,10 @@ func (w *world) allIsWellIsTrue() error {
 // deletedVolumesStay forgets the deleted volumes that the cluster has purged. Before its time, it
 // may purge one only if each disk that had it needed space.
 func (w *world) deletedVolumesStay(before sight) (err error) {
-	moving := slices.ContainsFunc(w.seen.liveObjects(), func(o *object) bool {
-		astray := o.GetRack() != "" && !slices.ContainsFunc(o.disks, func(d *disk) bool { return d.node.Rack == o.GetRack() })
-		return o.misplaced() || astray || o.details.GetMove().GetUrgent()
-	})
 	for _, d := range w.disks {
+		moving := slices.ContainsFunc(w.seen.liveObjects(), func(o *object) bool {
+			return o.misplaced() || o.details.GetMove().GetUrgent() || o.GetRack() == d.node.Rack && !slices.Contains(o.disks, d)
+		})
 		if moving || !d.accepts() || max(d.used(), before.total[d], w.seen.total[d])+w.demand > d.bytes(roomy) {
 			d.neededAt = time.Now()
 		}

@@ -93,6 +93,7 @@ func (w *world) deleteByMistake(v *volume) {
 
 // undelete leaves it to deletedVolumesStay to judge a volume that is gone.
 func (w *world) undelete(v *volume) {
+	w.look() // the undelete's own demand excuses no earlier purge
 	w.demand = v.footprint()
 	w.must(w.cli("volume undelete", v.id), "not_found")
 	if w.look(); w.seen.find(v.id).Volume == nil {
