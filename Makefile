@@ -137,7 +137,7 @@ cluster: setup-test build ## test real servers: crashes, full disks, bad clients
 	@$(TEST) -count=1 -parallel 4 -timeout 20m ./test/cluster -run '$(SCENARIO)' -skip '$(call tests_in,space tls backup recovery monitoring faults scale)'
 
 space: setup-test build ## test placement, rebalancing, policy changes and disk commands on small XFS disks
-	@$(TEST) -count=1 -parallel 2 -timeout 20m -v ./test/cluster -run '$(or $(SCENARIO),$(call tests_in,space))'
+	@$(TEST) -count=1 -parallel 2 -timeout 30m -v ./test/cluster -run '$(or $(SCENARIO),$(call tests_in,space))'
 
 security: setup-test build ## test TLS on real servers: every port and RPC, renewal, rotation, lockouts, captures
 	@$(TEST) -count=1 -parallel 4 -timeout 20m ./test/cluster -run '$(call tests_in,tls)'

@@ -80,6 +80,6 @@ func (s *Service) limitToFreeSpace(v *metadata.View, thin placement.Capacity, p 
 	if p.GetAccess() != metapb.Policy_SAME_RACK {
 		rack = ""
 	}
-	free := s.space.Current(v).Capacity(p, rack).Available
+	free := s.space.Current(v).Capacity(p, rack)
 	return placement.Capacity{Available: min(thin.Available, free), MaximumVolumeSize: min(thin.MaximumVolumeSize, free)}
 }

@@ -49,7 +49,7 @@ func TestDeletedVolumeIsNotInTheWay(t *testing.T) {
 	if got, want := a.Total(), (Balance{Capacity: 300 * gib, Live: 105 * gib, Reclaimable: 180 * gib}); got != want {
 		t.Errorf("the total is %+v, want %+v", got, want)
 	}
-	if got := a.Capacity(old.Policy, "").Available / gib; got != 52 {
+	if got := a.Capacity(old.Policy, "") / gib; got != 52 {
 		t.Errorf("%d GiB can be preallocated, want 52", got)
 	}
 	writer := f.View().VolumeByName("v3")
@@ -72,6 +72,21 @@ func TestFirstLoadNeedsRoomForAnExtent(t *testing.T) {
 		d.Capacity, d.Available = 4*block.DefaultExtentSize, available
 		if err := accountOf(s.View(), []*metapb.Disk{d}).Admit(vol, Need{Unplaced: 1 << 20}); (err == nil) != fits {
 			t.Errorf("with %d bytes free: %v", available, err)
+		}
+	}
+}
+
+func TestExtentGroupIsNotSplit(t *testing.T) {
+	s := statetest.New(t, metadata.Level)
+	for n := range byte(3) {
+		d := statetest.Disk(n)
+		d.Capacity, d.Available = 100<<20, 100<<20
+		s.AddNode(fmt.Sprint("n", n), d)
+	}
+	a := accountOf(s.View(), s.View().Disks())
+	for replicas := uint32(1); replicas <= 3; replicas++ {
+		if got := a.Capacity(&metapb.Policy{Replicas: replicas}, "") >> 20; got != 87 {
+			t.Errorf("%d MiB fit with %d replicas, want 87", got, replicas)
 		}
 	}
 }

@@ -2,6 +2,7 @@ package space
 
 import (
 	"fmt"
+	"slices"
 
 	"google.golang.org/protobuf/proto"
 
@@ -37,7 +38,7 @@ func (a *Account) Admit(vol *metapb.Volume, need Need) error {
 		}
 		return -a.on(d, need.Disks)
 	}).WithStandIn(p, rack)
-	if fits := rooms.Capacity(a.unplaced(p, ""), rack, int(p.GetReplicas())).Available; need.Unplaced > fits {
+	if fits := a.largest(rooms, p, rack, ""); need.Unplaced > fits {
 		return fmt.Errorf("%w: it needs %s with replicas %d, but only %s fit without filling the disks beyond %.0f%%: add disks, or free space",
 			block.ErrNoSpace, block.FormatSize(need.Unplaced), p.GetReplicas(), block.FormatSize(fits), 100*copyLevel)
 	}
@@ -62,7 +63,7 @@ func (a *Account) AdmitPreallocation(vol *metapb.Volume) error {
 	if old != nil && vol.GetWantedSize() > old.GetWantedSize() {
 		rooms = rooms.WithStandIn(p, rack)
 	}
-	if fits := rooms.Capacity(a.unplaced(p, vol.GetId()), rack, int(p.GetReplicas())).Available; vol.GetWantedSize() > fits {
+	if fits := a.largest(rooms, p, rack, vol.GetId()); vol.GetWantedSize() > fits {
 		return fmt.Errorf("%w: %s cannot be preallocated with replicas %d: only %s fit without filling the disks beyond %.0f%%: "+
 			"add disks, free space, request a smaller size or turn preallocation off",
 			block.ErrNoSpace, block.FormatSize(vol.GetWantedSize()), p.GetReplicas(), block.FormatSize(fits), 100*preallocationLevel)
@@ -78,8 +79,31 @@ func (a *Account) AdmitPreallocation(vol *metapb.Volume) error {
 }
 
 // Capacity returns the room for new preallocated volumes, in a rack unless that is empty.
-func (a *Account) Capacity(p *metapb.Policy, rack string) placement.Capacity {
-	return a.rooms(p, preallocationLevel, func(*metapb.Disk) int64 { return 0 }).Capacity(a.unplaced(p, ""), rack, int(p.GetReplicas()))
+func (a *Account) Capacity(p *metapb.Policy, rack string) int64 {
+	return a.largest(a.rooms(p, preallocationLevel, func(*metapb.Disk) int64 { return 0 }), p, rack, "")
+}
+
+// largest returns the most bytes for each replica that fit in some rooms, beside the unplaced
+// reservations of all volumes but one. An extent group cannot be split among disks.
+func (a *Account) largest(rooms placement.Cell, p *metapb.Policy, rack, without string) int64 {
+	replicas, best := int(p.GetReplicas()), map[string]int64{} // the largest room of each node
+	for _, d := range rooms.Disks {
+		if d.GetState() != metapb.Disk_FAILED {
+			best[d.GetNode()] = max(best[d.GetNode()], d.GetCapacity())
+		}
+	}
+	sizes := make([]int64, replicas)
+	for _, n := range rooms.Nodes {
+		if rack == "" || n.GetRack() == rack {
+			sizes = append(sizes, best[n.GetName()])
+		}
+	}
+	slices.Sort(sizes)
+	fits := rooms.Capacity(a.unplaced(p, without), rack, replicas).Available
+	if group := sizes[len(sizes)-replicas]; group < a.view.Geometry().RunSize() {
+		return min(fits, group/block.LockGrain*block.LockGrain)
+	}
+	return fits
 }
 
 // overfilled returns a disk that lacks room for its part of a need, or nil.
@@ -129,12 +153,16 @@ func (a *Account) ForPlacement(cell placement.Cell, vol *metapb.Volume, runs []b
 	if !vol.Preallocated() {
 		batch = min(batch, a.loading(vol))
 	}
+	level := fill.HighWater
+	if a.loading(vol) > 0 && a.view.RunCount(query.ID(vol.GetId())) == 0 {
+		level = copyLevel
+	}
 	disks := make([]*metapb.Disk, len(cell.Disks))
 	for i, d := range cell.Disks {
 		b := a.BesideMoves(d)
 		// One extent stays, so that a write is never refused for space that is still free.
 		available := max(d.Available-b.Reserved-batch, min(d.Available, a.view.Geometry().ExtentSize))
-		if b.Room(fill.HighWater) >= batch { // it qualifies, but after the disks that need to reclaim nothing
+		if b.Room(level) >= batch { // it qualifies, but after the disks that need to reclaim nothing
 			available = max(available, b.Capacity-fill.Bytes(b.Capacity, fill.HighWater))
 		}
 		if disks[i] = d; available != d.Available {

@@ -53,7 +53,7 @@ func TestOwedSpaceIsNotPromisedAgain(t *testing.T) {
 				if err := a.AdmitPreallocation(created); !errors.Is(err, want) {
 					t.Errorf("a new volume of %s: got %v, want %v", block.FormatSize(size), err, want)
 				}
-				if fits := a.Capacity(v0.Wanted(), "").Available; (size <= fits) != (want == nil) {
+				if fits := a.Capacity(v0.Wanted(), ""); (size <= fits) != (want == nil) {
 					t.Errorf("the capacity is %s", block.FormatSize(fits))
 				}
 				grown := proto.CloneOf(v0)
@@ -100,7 +100,7 @@ func TestUnplacedVolumesCompeteForTheirDisks(t *testing.T) {
 		if unplaced := a.unplaced(ours, ""); (len(unplaced.Racks) > 0) != c.confined {
 			t.Errorf("%s: the promises are %v", name, unplaced)
 		}
-		if got := a.Capacity(ours, "").Available / gib; got != c.fits {
+		if got := a.Capacity(ours, "") / gib; got != c.fits {
 			t.Errorf("%s: %d GiB fit, want %d", name, got, c.fits)
 		}
 	}

@@ -92,7 +92,7 @@ func (a *Account) AdmitReplacement(vol *metapb.Volume, bytes int64) error {
 	after := a.beside(vol)
 	p, rack := vol.Wanted(), query.RequiredRack(vol)
 	rooms := after.rooms(p, copyLevel, func(d *metapb.Disk) int64 { return a.on(d, freed.Disks) }).WithStandIn(p, rack)
-	fits := rooms.Capacity(after.unplaced(p, vol.GetId()), rack, int(p.GetReplicas())).Available
+	fits := after.largest(rooms, p, rack, vol.GetId())
 	if bytes <= fits {
 		return nil
 	}
