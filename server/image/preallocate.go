@@ -26,6 +26,9 @@ const preallocationMark = fillmark.HighWater + fillmark.Margin
 func (d *Disk) Preallocate(desc Description, takeSpace bool, placed func() []block.RunIndex) (worked bool, err error) {
 	h := d.place(desc.ID)
 	b := &h.backlog
+	if b.stepState == nil {
+		b.stepState = new(stepState)
+	}
 	if desc.Version != b.version {
 		b.place(desc.Version, d.identity.Geometry, placed())
 	}

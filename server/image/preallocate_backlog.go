@@ -27,16 +27,7 @@ func (d *Disk) Preallocation(id block.VolumeID) Preallocation {
 // backlog is the remaining work of an image's preallocation. It outlives the open image, so that a
 // finished one can stay closed. In the zero value, all extents are still to be examined.
 type backlog struct {
-	// Only Disk.Preallocate uses these.
-	placed    chain.Ranges // the volume's extent groups on this disk, as of version
-	version   block.Version
-	takeSpace bool    // the current step may do so
-	mark      float64 // of Hooks.UnshareBelow, as of markedAt
-	askedAt   time.Time
-	markedAt  time.Time
-	reviewed  int64 // the offset up to which shared was measured again
-	counted   int64 // Disk.ImageWritten at countedAt, when the blank bytes were counted
-	countedAt time.Time
+	*stepState // nil before the first step, so that thin volumes stay small
 
 	mu         sync.Mutex
 	current    bool   // otherwise, all extents must be examined
@@ -47,6 +38,19 @@ type backlog struct {
 	shared     chain.Ranges // extents whose unsharing is postponed
 	extents    map[block.ExtentIndex]Preallocation
 	total      Preallocation // of extents
+}
+
+// stepState is the part of a backlog that only Disk.Preallocate uses.
+type stepState struct {
+	placed    chain.Ranges // the volume's extent groups on this disk, as of version
+	version   block.Version
+	takeSpace bool    // the current step may do so
+	mark      float64 // of Hooks.UnshareBelow, as of markedAt
+	askedAt   time.Time
+	markedAt  time.Time
+	reviewed  int64 // the offset up to which shared was measured again
+	counted   int64 // Disk.ImageWritten at countedAt, when the blank bytes were counted
+	countedAt time.Time
 }
 
 // place queues the extent groups that the metadata has given to the disk, or taken from it.
