@@ -23,7 +23,7 @@ func TestWhoRunsWhichBackupJob(t *testing.T) {
 	const reading = "locate list get "
 	kinds := new(metapb.BackupJob).ProtoReflect().Descriptor().Oneofs().ByName("kind").Fields()
 	for id, rights := range map[string]string{
-		"admin:a": reading + "verify create restore delete", "read-only:a": reading, "controller:a": reading + "create", "node:a": "", "server:n2": reading + "scheduled fill",
+		"admin:a": reading + "verify check create restore delete", "read-only:a": reading, "controller:a": reading + "create", "node:a": "", "server:n2": reading + "scheduled fill",
 	} {
 		c := w.as(id)
 		for i := range 2 * kinds.Len() {
