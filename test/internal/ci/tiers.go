@@ -64,18 +64,18 @@ func serverTiers(seed uint64) table {
 			paths: "internal/backup internal/testkit/s3test .ci/s3"},
 		{name: "vault", stage: longPairs, cost: 40, prefix: "TestVault", tests: "internal/security/luks/vault_test.go",
 			paths: "internal/security/luks csi/internal/kms"},
-		{name: "backups", stage: longPairs, cost: 350, base: 20, each: 30, narrow: byTest,
+		{name: "backups", stage: longPairs, cost: 420, base: 20, each: 30, narrow: byTest,
 			tests: "test/cluster/backup_* test/cluster/recovery_*",
 			paths: "internal/backup internal/rescue internal/lineage server/image server/replica/revert* raft/service " +
 				"raft/consensus raft/internal/inventory cmd/internal/cli/backup cmd/internal/cli/recovery"},
-		{name: "space", stage: longPairs, cost: 450, base: 20, each: 40, narrow: byTest, tests: "test/cluster/space_*",
+		{name: "space", stage: longPairs, cost: 560, base: 20, each: 40, narrow: byTest, tests: "test/cluster/space_*",
 			paths: "raft/placement raft/internal/planner raft/internal/space raft/internal/primaries " +
 				"raft/internal/redundancy raft/internal/diagnosis raft/metadata server/image server/internal/usage " +
 				"internal/copyorder cmd/internal/rawdisk cmd/internal/cli/cluster"},
 		{name: "faults", stage: alone, cost: 330, base: 30, each: 30, narrow: byTest, tests: "test/cluster/faults_*",
 			paths: "server/replica server/primary raft/consensus raft/internal/liveness raft/internal/leader " +
 				"cmd/internal/storagenode internal/testkit/loopdisk test/internal/crowd"},
-		{name: "scale", stage: idle, cost: 290, base: 100, each: 60, narrow: byTest, tests: "test/cluster/scale_*",
+		{name: "scale", stage: idle, cost: 520, base: 100, each: 60, narrow: byTest, tests: "test/cluster/scale_*",
 			paths: "server/image server/primary internal/equalise"},
 		{name: "security", stage: longPairs, cost: 110, tests: "test/cluster/tls_*",
 			paths: "internal/security server/socket raft/internal/access raft/internal/channel raft/metapb " +
