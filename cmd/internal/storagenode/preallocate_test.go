@@ -19,8 +19,8 @@ func TestDeletedVolumeStopsPreallocating(t *testing.T) {
 func TestUnsharingMark(t *testing.T) {
 	type volumes = []*metapb.Volume
 	now := time.Unix(1e9, 0)
-	clone := func(id, source string, hours time.Duration) *metapb.Volume {
-		return &metapb.Volume{Id: id, Source: &metapb.Source{VolumeId: source}, CreatedAt: now.Add(-hours * time.Hour).UnixNano()}
+	clone := func(id, source string, hours int) *metapb.Volume {
+		return &metapb.Volume{Id: id, Source: &metapb.Source{VolumeId: source}, CreatedAt: now.Add(-time.Duration(hours) * time.Hour).UnixNano()}
 	}
 	db, restored := &metapb.Volume{Id: "db"}, clone("restored", "gone", 5)
 	snapshot, deleted := clone("snapshot", "db", 2), clone("deleted", "db", 25)
