@@ -149,6 +149,7 @@ func TestRestoreInPlaceOfALostVolume(t *testing.T) {
 			c.Server = s
 		}
 	}
+	servers.AwaitVoters(t)
 	dead.Kill()
 	testkit.Eventually(t, time.Minute, "the node is down", func() bool { return strings.Contains(cli(t, c.Server, "node", "list"), "down") })
 
@@ -236,6 +237,7 @@ func TestDiscardFinishesWhileANodeIsDown(t *testing.T) {
 	c.change(t, 1, mib, mib)
 	c.backUp(t)
 	c.change(t, 2, mib, c.size)
+	servers.AwaitVoters(t)
 	servers.Servers[2].Kill()
 	testkit.Eventually(t, time.Minute, "the node is down", func() bool { return strings.Contains(cli(t, c.Server, "node", "list"), "down") })
 	cli(t, c.Server, c.inPlace(c.dir, "--discard")...)
