@@ -64,7 +64,7 @@ func serverTiers(seed uint64) table {
 			paths: "internal/backup internal/testkit/s3test .ci/s3"},
 		{name: "vault", stage: longPairs, cost: 40, prefix: "TestVault", tests: "internal/security/luks/vault_test.go",
 			paths: "internal/security/luks csi/internal/kms"},
-		{name: "backups", stage: longPairs, cost: 420, base: 20, each: 30, narrow: byTest,
+		{name: "backups", stage: longPairs, cost: 350, base: 20, each: 30, narrow: byTest,
 			tests: "test/cluster/backup_* test/cluster/recovery_*",
 			paths: "internal/backup internal/rescue internal/lineage server/image server/replica/revert* raft/service " +
 				"raft/consensus raft/internal/inventory cmd/internal/cli/backup cmd/internal/cli/recovery"},
