@@ -23,33 +23,50 @@ func (s *Service) ReserveSpace(ctx context.Context, in *metapb.ReserveSpaceReque
 	}
 	out := &metapb.ReserveSpaceResponse{RunSize: v.Geometry().RunSize()}
 	if in.GetCheck() != metapb.ReserveSpaceRequest_CHECK_UNSPECIFIED {
-		probe := &metapb.OverwriteVolumeRequest{
-			VolumeId: vol.GetId(), SnapshotId: block.NewUUID().String(), Load: &metapb.Load{Origin: "a check"},
-			Discard: in.GetCheck() == metapb.ReserveSpaceRequest_DISCARDING,
-		}
-		if err := s.admitOverwrite(ctx, v, vol, probe); err != nil || len(in.GetRuns()) == 0 {
-			return out, err
-		}
-		if probe.Discard {
-			return out, s.space.Current(v).AdmitReplacement(vol, total)
-		}
-		return out, s.space.Current(v).AdmitInstead(vol, need, in.GetFreeOnly())
+		return out, s.checkRestore(ctx, v, vol, in, need, total)
 	}
 	if vol.GetOverwrite().GetRunning() { // a loader that waits for space is not silent
 		s.overwrites.Loaders.Requested(vol.GetId())
 	}
-	if in.GetFreeOnly() {
-		if err := s.space.Current(v).AdmitInstead(vol, need, true); err != nil {
-			return nil, err
-		}
-	}
-	if out.Freeing, err = s.reserve(ctx, vol, need); errors.Is(err, block.ErrNoSpace) && in.GetAccepted() {
-		out.Freeing, err = s.reserve(ctx, vol, s.space.Last(v).LessMargin(need))
+	standing := standingOf(in)
+	if out.Freeing, err = s.reserve(ctx, vol, need, standing); errors.Is(err, block.ErrNoSpace) && standing == space.Accepted {
+		out.Freeing, err = s.reserve(ctx, vol, s.space.Last(v).LessMargin(need), standing)
 	}
 	if runs := in.GetRuns(); len(runs) > 0 {
 		out.Free = s.space.Last(v).LeastFree(v.Run(id, block.RunIndex(runs[0])).GetDisks())
 	}
 	return out, err
+}
+
+// checkRestore returns why a restore in place with a need could not begin.
+func (s *Service) checkRestore(ctx context.Context, v *metadata.View, vol *metapb.Volume, in *metapb.ReserveSpaceRequest, need space.Need, total int64) error {
+	probe := &metapb.OverwriteVolumeRequest{
+		VolumeId: vol.GetId(), SnapshotId: block.NewUUID().String(), Load: &metapb.Load{Origin: "a check"},
+		Discard: in.GetCheck() == metapb.ReserveSpaceRequest_DISCARDING,
+	}
+	err := s.admitOverwrite(ctx, v, vol, probe)
+	switch {
+	case err != nil || len(in.GetRuns()) == 0:
+		return err
+	case probe.Discard:
+		need, err = s.space.Current(v).AdmitReplacement(vol, total)
+	default:
+		err = s.space.Current(v).Admit(vol, need, standingOf(in))
+	}
+	if err == nil {
+		s.space.Checked(vol, need)
+	}
+	return err
+}
+
+func standingOf(in *metapb.ReserveSpaceRequest) space.Standing {
+	switch {
+	case in.GetFreeOnly():
+		return space.Bounded
+	case in.GetAccepted():
+		return space.Accepted
+	}
+	return space.Requested
 }
 
 // requestedNeed also returns the request's bytes for one replica.
@@ -70,9 +87,9 @@ func requestedNeed(v *metadata.View, vol *metapb.Volume, in *metapb.ReserveSpace
 
 // reserve admits and holds the need of a load or a revert, and reclaims the data in its way. It
 // reports whether a disk has yet to free that.
-func (s *Service) reserve(ctx context.Context, vol *metapb.Volume, need space.Need) (freeing bool, err error) {
+func (s *Service) reserve(ctx context.Context, vol *metapb.Volume, need space.Need, standing space.Standing) (freeing bool, err error) {
 	s.reserving.Lock()
-	err = s.space.Reserve(s.machine.View(), vol, need)
+	err = s.space.Reserve(s.machine.View(), vol, need, standing)
 	s.reserving.Unlock()
 	if err != nil {
 		return false, err

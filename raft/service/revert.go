@@ -105,13 +105,13 @@ func (s *Service) reserveRevert(ctx context.Context, snapshot *metapb.Volume) er
 	v := s.machine.View()
 	vol, later := v.Volume(query.ID(snapshot.GetSource().GetVolumeId())), space.LaterSnapshots(v, snapshot)
 	need, kept := space.RevertNeed(v, &s.nodes.Usage, snapshot, later), len(later)
-	if !need.None() && v.Level() >= metadata.LevelSpace && s.space.Current(v).AdmitInstead(vol, need, true) != nil {
+	if !need.None() && v.Level() >= metadata.LevelSpace && s.space.Current(v).Admit(vol, need, space.Bounded) != nil {
 		for kept > 0 && v.Reclaimable(query.ID(later[kept-1].GetId())) { // these yield, and so need no copies
 			kept--
 		}
 		need = space.RevertNeed(v, &s.nodes.Usage, snapshot, later[:kept])
 	}
-	_, err := s.reserve(ctx, vol, need)
+	_, err := s.reserve(ctx, vol, need, space.Requested)
 	for ; err == nil && kept < len(later); kept++ {
 		reclaim := &metapb.UndoCommand_Reclaim{Reclaim: &metapb.Reclaim{VolumeId: later[kept].GetId()}}
 		_, err = s.proposeUndo(ctx, "a revert", &metapb.UndoCommand{Kind: reclaim})
@@ -174,7 +174,7 @@ func (s *Service) unreachable(ctx context.Context, v *metadata.View, volume bloc
 // awaitRevert waits for the revert that was requested at a version, replacing the snapshot's
 // primary if it is unreachable.
 func (s *Service) awaitRevert(ctx context.Context, id, snapshot block.VolumeID, version uint64) (*metapb.Volume, error) {
-	if _, err := s.reserve(ctx, s.machine.View().Volume(id), space.Need{}); err != nil { // the state reserves it now
+	if _, err := s.reserve(ctx, s.machine.View().Volume(id), space.Need{}, space.Accepted); err != nil { // the state reserves it now
 		return nil, err
 	}
 	wait, cancel := s.beforeDeadline(ctx)

@@ -35,7 +35,7 @@ func mayReserve(v *metadata.View, c *metapb.Command) bool {
 func (s *Service) checkSpace(v *metadata.View, vol *metapb.Volume) error {
 	old := v.Volume(query.ID(vol.GetId()))
 	if need := space.CloneNeed(v, &s.nodes.Usage, vol); old == nil && !need.None() {
-		if err := s.space.Current(v).Admit(vol, need); err != nil {
+		if err := s.space.Current(v).Admit(vol, need, space.Requested); err != nil {
 			return err
 		}
 	}
@@ -65,7 +65,7 @@ func (s *Service) reviewClone(ctx context.Context, v *metadata.View, clone *meta
 	if need.None() {
 		return nil
 	}
-	err := s.space.Current(v).AdmitAgain(clone, need)
+	err := s.space.Current(v).Admit(clone, need, space.Accepted)
 	if err == nil {
 		s.reclaimForClone(ctx, clone)
 	}

@@ -1,13 +1,13 @@
 package leader
 
 import (
-	"maps"
 	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
 
 	"github.com/gabion-storage/gabion/raft/internal/liveness"
+	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/internal/space"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
@@ -50,6 +50,8 @@ type surveyInputs struct {
 type hold struct {
 	space.Need
 	at time.Time
+	// checked means that it counts only while the volume is being restored in place.
+	checked bool
 }
 
 // freeing follows a disk that deletes reclaimed data.
@@ -66,7 +68,7 @@ func NewAccountant(nodes *liveness.Tracker, clock func() time.Time) *Accountant 
 }
 
 // Current returns the account of a state. It may take a pass over all volumes.
-func (a *Accountant) Current(v *metadata.View) *space.Account { return a.account(v, a.survey(v), "") }
+func (a *Accountant) Current(v *metadata.View) *space.Account { return a.account(v, a.survey(v)) }
 
 // Recent is like Current, but in a large cluster its volumes may be some seconds old.
 func (a *Accountant) Recent(v *metadata.View) *space.Account {
@@ -79,7 +81,7 @@ func (a *Accountant) Recent(v *metadata.View) *space.Account {
 // Last is like Recent, but leaves the passes over a large cluster to the leader's loops.
 func (a *Accountant) Last(v *metadata.View) *space.Account {
 	if last := a.last.Load(); last != nil && v.VolumeCount() > freshPlanVolumes {
-		return a.account(v, last.Survey, "")
+		return a.account(v, last.Survey)
 	}
 	return a.Current(v)
 }
@@ -95,15 +97,19 @@ func (a *Accountant) survey(v *metadata.View) *space.Survey {
 	return s
 }
 
-// account adds the latest reports to a survey, and all holds but that of one volume.
-func (a *Accountant) account(v *metadata.View, s *space.Survey, without string) *space.Account {
+// account adds the latest reports and the holds to a survey.
+func (a *Accountant) account(v *metadata.View, s *space.Survey) *space.Account {
 	topology, needs := a.nodes.Topology(v), map[string]space.Need{}
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	now := a.clock()
-	maps.DeleteFunc(a.holds, func(_ string, h hold) bool { return now.Sub(h.at) > ReservedFor })
 	for id, h := range a.holds {
-		if id != without {
+		switch {
+		case h.checked && v.Volume(query.ID(id)).GetOverwrite().GetRunning():
+			needs[id] = h.Need
+		case now.Sub(h.at) > ReservedFor:
+			delete(a.holds, id)
+		case !h.checked:
 			needs[id] = h.Need
 		}
 	}
@@ -150,16 +156,30 @@ func (a *Accountant) expect(d *metapb.Disk, it space.Item) {
 	f.images, f.bytes, f.progressAt = slices.Concat(f.images, it.Images), f.bytes+it.Bytes, a.clock()
 }
 
-// Reserve admits the need of a load or a revert, and holds its space for ReservedFor. The need
-// replaces the volume's earlier one. Admissions must not overlap.
-func (a *Accountant) Reserve(v *metadata.View, vol *metapb.Volume, need space.Need) (err error) {
+// Reserve admits the need of a load or a revert, and holds its space for ReservedFor. If it is
+// admitted, it replaces the volume's earlier one. Admissions must not overlap.
+func (a *Accountant) Reserve(v *metadata.View, vol *metapb.Volume, need space.Need, s space.Standing) error {
 	if !need.None() {
-		err = a.account(v, a.survey(v), vol.GetId()).AdmitInstead(vol, need, false)
+		if err := a.Current(v).Admit(vol, need, s); err != nil {
+			return err
+		}
 	}
+	a.hold(vol, hold{Need: need})
+	return nil
+}
+
+// Checked records the need with which a restore in place has passed its check. If the restore
+// begins within ReservedFor, it holds that space until its loader calls Reserve.
+func (a *Accountant) Checked(vol *metapb.Volume, need space.Need) {
+	a.hold(vol, hold{Need: need, checked: true})
+}
+
+func (a *Accountant) hold(vol *metapb.Volume, h hold) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	if delete(a.holds, vol.GetId()); err == nil && !need.None() {
-		a.holds[vol.GetId()] = hold{need, a.clock()}
+	if h.at = a.clock(); h.None() {
+		delete(a.holds, vol.GetId())
+	} else {
+		a.holds[vol.GetId()] = h
 	}
-	return err
 }

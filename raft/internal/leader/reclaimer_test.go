@@ -202,7 +202,9 @@ func TestReclaimAboveAMark(t *testing.T) {
 		owned := float64(c.volume(4).Size)/percent - 2
 		c.report(4, owned, owned, owned)
 	}
-	loading := func(c C) { testkit.Check(c.t, c.Space.Reserve(c.Fleet.View(), c.volume(4), c.need(1))) }
+	loading := func(c C) {
+		testkit.Check(c.t, c.Space.Reserve(c.Fleet.View(), c.volume(4), c.need(1), space.Requested))
+	}
 	reclaimRows{
 		"at the high-water mark":           {90, func(c C) { c.surplus(6, 10) }, ""},
 		"above it":                         {90.1, func(c C) { c.surplus(6, 10) }, "drop v6"},
@@ -325,19 +327,36 @@ func TestReclaimForAdmittedWork(t *testing.T) {
 		c.fill(80)
 		c.surplus(5, 3)
 		c.last(6, 10)
-		if err := c.Space.Reserve(c.Fleet.View(), c.volume(4), c.need(30)); !errors.Is(err, block.ErrNoSpace) {
+		if err := c.Space.Reserve(c.Fleet.View(), c.volume(4), c.need(30), space.Requested); !errors.Is(err, block.ErrNoSpace) {
 			t.Errorf("a need beyond the reclaimable space: %v", err)
 		}
 		for _, commands := range []string{want, ""} { // a renewal, while the disk frees them
-			testkit.Check(t, c.Space.Reserve(c.Fleet.View(), c.volume(4), c.need(need)))
+			testkit.Check(t, c.Space.Reserve(c.Fleet.View(), c.volume(4), c.need(need), space.Requested))
 			if freeing := testkit.Must(c.reclaimer.ForNeed(t.Context(), c.need(need))); freeing != (want != "") {
 				t.Errorf("a need of %d%% waits: %t", need, freeing)
 			}
 			c.expectIn(0, commands)
 		}
-		if err := c.Space.Reserve(c.Fleet.View(), c.volume(1), c.need(30-need)); !errors.Is(err, block.ErrNoSpace) {
+		if err := c.Space.Reserve(c.Fleet.View(), c.volume(1), c.need(30-need), space.Requested); !errors.Is(err, block.ErrNoSpace) {
 			t.Errorf("space that is reserved for another volume: %v", err)
 		}
+	}
+}
+
+func TestRestoreKeepsTheSpaceOfItsCheck(t *testing.T) {
+	c := newReclaimCase(t)
+	admits := func(s space.Standing) bool {
+		return c.Space.Current(c.Fleet.View()).Admit(c.volume(5), c.need(30), s) == nil
+	}
+	if c.Space.Checked(c.volume(4), c.need(30)); !admits(space.Requested) {
+		t.Error("a mere check holds space")
+	}
+	c.volume(4).Overwrite = &metapb.Overwrite{Running: true}
+	if c.elapse(2 * ReservedFor); admits(space.Requested) {
+		t.Error("a restore whose loader still estimates holds no space")
+	}
+	if !admits(space.Accepted) {
+		t.Error("a reservation is in the way of accepted work")
 	}
 }
 

@@ -49,6 +49,7 @@ type fileSystem struct {
 	full           bool  // it reports the state FULL, or refuses a write
 	reclaimable    int64 // the part of used that yields to necessary moves
 	promised       int64 // reserved for other work than moves
+	firm           int64 // the part of promised that no move may take
 
 	arriving  int64 // planned, in flight or recently copied; used may include some
 	committed int64 // the part of arriving that is in flight, and that used cannot include yet
@@ -85,10 +86,10 @@ func (s *fileSystem) futureRoom(limit float64) int64 {
 }
 
 // unpromised is like level, without reserved space. Moves that may fill a disk to the brim come
-// before reservations.
+// before preallocations and resyncs.
 func (s *fileSystem) unpromised(limit float64) int64 {
 	if limit >= brim {
-		return s.level(limit)
+		return s.level(limit) - s.firm
 	}
 	return s.level(limit) - s.promised
 }
@@ -169,7 +170,7 @@ func (r *round) loadDisks() {
 		d.capacity, d.used = max(d.capacity, d.Capacity), max(d.used, d.Capacity-d.Available)
 		if r.Balance != nil {
 			b := r.Balance(reported)
-			d.reclaimable, d.promised = b.Reclaimable, b.Reserved
+			d.reclaimable, d.promised, d.firm = b.Reclaimable, b.Reserved, b.Firm
 		}
 		d.full = d.full || d.State == metapb.Disk_FULL
 		if node != nil && !d.Drained && d.departure.GetStage() != metapb.Departure_GONE {

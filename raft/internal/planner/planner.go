@@ -33,8 +33,9 @@ type Observed struct {
 	// Usage returns the bytes that an image takes, and how it shares them. Zero and nil mean that
 	// the figure has not been reported.
 	Usage func(volume, disk string) (used int64, detail *metapb.ImageUsage)
-	// Balance, Retained and Reclaimable come from the account of space. Each may be nil.
+	// These come from the account of space. Either all of them are nil, or none.
 	Balance               func(*metapb.Disk) space.Balance
+	Loss                  func(d *metapb.Disk, used int64) space.Kind
 	Retained, Reclaimable func(block.VolumeID) bool
 
 	Waiting []Waiting // in any order

@@ -19,8 +19,9 @@ func (w *world) deleted(name, disks string, sizes ...int64) *testVolume {
 func (w *world) addAccount(o *Observed) {
 	o.Retained = func(id block.VolumeID) bool { return w.volumes[position(id)].Deletion != nil }
 	o.Reclaimable = o.Retained
+	o.Loss = func(d *metapb.Disk, _ int64) space.Kind { return w.losses[d.Id] }
 	o.Balance = func(d *metapb.Disk) space.Balance {
-		b := space.Balance{Reserved: w.reserved[d.Id] * mib}
+		b := space.Balance{Reserved: (w.reserved[d.Id] + w.firm[d.Id]) * mib, Firm: w.firm[d.Id] * mib}
 		for _, v := range w.volumes {
 			if v.Deletion != nil {
 				used, _ := o.Usage(v.Id, d.Id)
@@ -51,6 +52,14 @@ func TestReclaimableSpace(t *testing.T) {
 			w.deleted("old", "c1", times(15, 64)...)
 			w.lose("a1")
 			w.expectShortages("c1:920")
+		}},
+		{"a rebuild spares a last copy", "a1 b1 c1 d1", func(w *world) {
+			w.volume("v", "a1 b1", 60)
+			w.deleted("last", "c1", times(15, 62)...)
+			w.deleted("surplus", "d1", times(15, 64)...)
+			w.losses = map[string]space.Kind{"c1": space.LastCopy, "d1": space.SurplusReplica}
+			w.lose("a1")
+			w.expectShortages("d1:920")
 		}},
 		{"a rebuild prefers free space", "a1 b1 c1 d1", func(w *world) {
 			w.volume("v", "a1 b1", 60)
@@ -108,7 +117,20 @@ func TestReclaimableSpace(t *testing.T) {
 			w.expectShortages("")
 			w.expectBlocked("enough free space")
 		}},
-		{"only a drain takes reserved space", "a1 b1", func(w *world) {
+		{"a return to the volume's rack asks for it", "a1 b1", func(w *world) {
+			w.volume("v", "a1", 60, 60).Rack = "b"
+			w.deleted("old", "b1", times(13, 62)...)
+			w.expectShortages("b1:760")
+		}},
+		{"a rebuild leaves a restore its space", "a1 b1 c1", func(w *world) {
+			w.volume("v", "a1 b1", 60)
+			w.firm = map[string]int64{"c1": 950}
+			w.lose("a1")
+			w.expectBlocked("enough free space")
+			w.firm["c1"] = 900
+			w.expectMoves("v a1>c1 [0] REBUILD")
+		}},
+		{"only a drain takes a preallocation's space", "a1 b1", func(w *world) {
 			w.volume("v", "a1", 60)
 			w.reserved = map[string]int64{"b1": 950}
 			w.depart("a1", metapb.Departure_STOPPING)

@@ -121,6 +121,9 @@ func (r *round) makeRoomFor(j *job) bool {
 	if displaces && r.reclaimFor(j, prospects) {
 		return true
 	}
+	if j.goal == reachHome { // a preference displaces no live data
+		return false
+	}
 	for _, p := range prospects[:min(len(prospects), roomAttempts)] {
 		r.keepDepartures(p.disk, j.urgent)
 		excess := j.missing(p) - p.reclaimable
@@ -132,27 +135,37 @@ func (r *round) makeRoomFor(j *job) bool {
 	return false
 }
 
-// reclaimFor reports whether reclaimable data can make room for a job, and records the shortage. A
-// rebuild or a waiting write gains from each extent group. Other jobs must fit as a whole.
+// reclaimFor reports whether reclaimable data can make room for a job, and records the shortage on
+// the disk that loses least. A rebuild or a waiting write gains from each extent group. Other jobs
+// must fit as a whole.
 func (r *round) reclaimFor(j *job, prospects []prospect) bool {
 	var room int64
 	for _, p := range prospects {
 		room += max(0, p.futureRoom(j.limit())+p.reclaimable)
 	}
+	var possible []prospect
 	for _, p := range prospects {
 		switch lacks := j.missing(p); {
 		case lacks <= 0 && p.inTransit():
 			return false
 		case lacks <= 0, lacks > p.reclaimable:
 		case j.urgent, j.reason == metapb.Move_REBUILD, r.pricing(j, p.disk).total() <= room:
-			if _, asked := r.shortages[p.Id]; !asked && !r.paused(j) {
-				r.shortages[p.Id] = p.used - lacks
-			}
-			p.reserved = true
-			return true
+			possible = append(possible, p)
+		}
+		if len(possible) == roomAttempts {
+			break
 		}
 	}
-	return false
+	if len(possible) == 0 {
+		return false
+	}
+	goal := func(p prospect) int64 { return p.used - j.missing(p) }
+	p := slices.MinFunc(possible, func(a, b prospect) int { return cmp.Compare(r.Loss(a.Disk, goal(a)), r.Loss(b.Disk, goal(b))) })
+	if _, asked := r.shortages[p.Id]; !asked && !r.paused(j) {
+		r.shortages[p.Id] = goal(p)
+	}
+	p.reserved = true
+	return true
 }
 
 func (s *fileSystem) inTransit() bool { return s.arriving > 0 || s.leaving > 0 }
@@ -164,6 +177,9 @@ func (r *round) leastNeeded(j *job, d *disk) (needed int64, ok bool) {
 		return 0, false
 	}
 	needed, price := math.MaxInt64, r.pricing(j, d)
+	if j.goal == reachHome { // it moves as a whole
+		return price.total(), r.admitsAll(j, d)
+	}
 	for _, g := range r.admitted(j, d) {
 		if j.helps(g.run, g.shared) {
 			needed = min(needed, price.now(g))

@@ -211,7 +211,7 @@ func (r *round) startOrQueue(j *job) bool {
 		return true
 	}
 	t := r.place(j)
-	if t == nil && (j.claimed() || j.goal != reachHome && r.makeRoomFor(j)) {
+	if t == nil && (j.claimed() || r.makeRoomFor(j)) {
 		r.enqueue(&transfer{job: j})
 		return true
 	}

@@ -13,6 +13,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/gabion-storage/gabion/raft/internal/space"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
@@ -66,6 +67,8 @@ type world struct {
 	disks    map[string]*metapb.Disk
 	foreign  map[string]int64 // space that other files take
 	reserved map[string]int64
+	firm     map[string]int64
+	losses   map[string]space.Kind
 	volumes  []*testVolume
 	paused   bool
 

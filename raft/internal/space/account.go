@@ -13,7 +13,12 @@ import (
 )
 
 // Balance divides the capacity of a file system, in bytes.
-type Balance struct{ Capacity, Live, Reserved, Reclaimable int64 }
+type Balance struct {
+	Capacity, Live, Reserved, Reclaimable int64
+	// Firm is the part of Reserved that not even a rebuild may take, because its work would fail:
+	// that of clones, reverts and loads. A preallocation or a resync only waits.
+	Firm int64
+}
 
 // Room returns the bytes that fit below a mark once all reclaimable data has yielded. It may be
 // negative.
@@ -76,12 +81,12 @@ func (a *Account) Of(d *metapb.Disk) Balance {
 	fs := a.fileSystems[d.GetId()]
 	b := Balance{Capacity: d.GetCapacity(), Reclaimable: min(a.reclaimable[fs]+a.freeing[fs], Used(d))}
 	b.Live = Used(d) - b.Reclaimable
-	for _, bytes := range a.reserved[fs] {
-		b.Reserved += bytes
-	}
+	reserved := a.reserved[fs]
+	b.Firm = reserved[forCopy]
 	for _, r := range a.held {
-		b.Reserved += a.on(d, r.Disks)
+		b.Firm += a.on(d, r.Disks)
 	}
+	b.Reserved = b.Firm + reserved[forReplica] + reserved[forMove]
 	return b
 }
 
@@ -95,7 +100,7 @@ func (a *Account) BesideMoves(d *metapb.Disk) Balance {
 // Certain is like Of, without the reservations of which the disk may report a part as used.
 func (a *Account) Certain(d *metapb.Disk) Balance {
 	b := a.Of(d)
-	b.Reserved = a.reserved[a.fileSystems[d.GetId()]][forReplica]
+	b.Reserved, b.Firm = a.reserved[a.fileSystems[d.GetId()]][forReplica], 0
 	return b
 }
 
@@ -103,7 +108,7 @@ func (a *Account) Certain(d *metapb.Disk) Balance {
 func (a *Account) Total() (sum Balance) {
 	for _, disks := range ByFileSystem(a.topology.Disks) {
 		b := a.Of(disks[0])
-		sum = Balance{sum.Capacity + b.Capacity, sum.Live + b.Live, sum.Reserved + b.Reserved, sum.Reclaimable + b.Reclaimable}
+		sum = Balance{sum.Capacity + b.Capacity, sum.Live + b.Live, sum.Reserved + b.Reserved, sum.Reclaimable + b.Reclaimable, sum.Firm + b.Firm}
 	}
 	sum.Reserved += a.unplaced(nil, "").Total()
 	return sum

@@ -54,7 +54,7 @@ func TestDeletedVolumeIsNotInTheWay(t *testing.T) {
 	}
 	writer := f.View().VolumeByName("v3")
 	for size, fits := range map[int64]bool{60 * gib: true, 61 * gib: false} {
-		if err := a.Admit(writer, Need{Unplaced: size}); (err == nil) != fits {
+		if err := a.Admit(writer, Need{Unplaced: size}, Requested); (err == nil) != fits {
 			t.Errorf("a load of %s: %v", block.FormatSize(size), err)
 		}
 	}
@@ -70,7 +70,7 @@ func TestFirstLoadNeedsRoomForAnExtent(t *testing.T) {
 	for available, fits := range map[int64]bool{block.DefaultExtentSize: true, block.DefaultExtentSize - 1: false} {
 		d := proto.CloneOf(s.View().Disks()[0])
 		d.Capacity, d.Available = 4*block.DefaultExtentSize, available
-		if err := accountOf(s.View(), []*metapb.Disk{d}).Admit(vol, Need{Unplaced: 1 << 20}); (err == nil) != fits {
+		if err := accountOf(s.View(), []*metapb.Disk{d}).Admit(vol, Need{Unplaced: 1 << 20}, Requested); (err == nil) != fits {
 			t.Errorf("with %d bytes free: %v", available, err)
 		}
 	}

@@ -20,9 +20,8 @@ const (
 	copyLevel          = fill.Limit - fill.Margin
 )
 
-// Admit returns ErrNoSpace unless a clone, a revert or a load of a volume fits beside all live data
-// and all reservations. The account must not include the need yet.
-func (a *Account) Admit(vol *metapb.Volume, need Need) error {
+// fit returns ErrNoSpace unless a need fits beside the account's live data and reservations.
+func (a *Account) fit(vol *metapb.Volume, need Need) error {
 	if d, lacks := a.overfilled(need, copyLevel); d != nil {
 		return fmt.Errorf("%w: it needs %s on disk %s of node %s, which would fill that beyond %.0f%%: free %s there, or enlarge the disk",
 			block.ErrNoSpace, block.FormatSize(a.on(d, need.Disks)), d.GetPath(), d.GetNode(), 100*copyLevel, block.FormatSize(lacks))
@@ -43,13 +42,6 @@ func (a *Account) Admit(vol *metapb.Volume, need Need) error {
 			block.ErrNoSpace, block.FormatSize(need.Unplaced), p.GetReplicas(), block.FormatSize(fits), 100*copyLevel)
 	}
 	return nil
-}
-
-// AdmitAgain is Admit for accepted work that starts over. Only live data can be in its way.
-func (a *Account) AdmitAgain(vol *metapb.Volume, need Need) error {
-	other, survey := a.beside(vol), *a.Survey
-	survey.reserved, other.held, other.Survey = nil, nil, &survey
-	return other.Admit(vol, need)
 }
 
 // AdmitPreallocation returns ErrNoSpace unless the whole size of a new or changed volume fits.

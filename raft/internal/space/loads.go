@@ -33,19 +33,32 @@ func (a *Account) beside(vol *metapb.Volume) *Account {
 	return &other
 }
 
-// AdmitInstead is Admit for a need that replaces what the volume holds. With freeOnly, reclaimable
-// data counts as live.
-func (a *Account) AdmitInstead(vol *metapb.Volume, need Need, freeOnly bool) error {
-	other := a.beside(vol)
+// Standing says what a need has to fit beside.
+type Standing int
+
+const (
+	// Requested work must fit beside live data and all reservations.
+	Requested Standing = iota
+	// Bounded work knows only an upper bound of its need, to which no reclaimable data may yield.
+	Bounded
+	// Accepted work was admitted earlier, so only live data can be in its way.
+	Accepted
+)
+
+// Admit returns ErrNoSpace unless a clone, a revert or a load of a volume fits. The need replaces
+// what the volume holds.
+func (a *Account) Admit(vol *metapb.Volume, need Need, s Standing) error {
+	other, survey := a.beside(vol), *a.Survey
 	if len(other.topology.Disks) == 0 { // an outage is no lack of space
 		return nil
 	}
-	if freeOnly {
-		survey := *a.Survey
-		survey.reclaimable = nil
-		other.Survey, other.freeing = &survey, nil
+	switch other.Survey = &survey; s {
+	case Bounded:
+		survey.reclaimable, other.freeing = nil, nil
+	case Accepted:
+		survey.reserved, survey.reservations, other.held = nil, nil, nil
 	}
-	return other.Admit(vol, need)
+	return other.fit(vol, need)
 }
 
 // LessMargin returns the part of a need that does not fit in the margin, which accepted work may use.
@@ -76,11 +89,12 @@ func (a *Account) LeastFree(disks []string) (least *int64) {
 }
 
 // AdmitReplacement returns ErrNoSpace unless some bytes for each replica fit on the usable disks,
-// once a volume has discarded its content.
-func (a *Account) AdmitReplacement(vol *metapb.Volume, bytes int64) error {
+// once a volume has discarded its content. Otherwise it returns the need of the load that follows.
+func (a *Account) AdmitReplacement(vol *metapb.Volume, bytes int64) (Need, error) {
 	freed, kept := a.discardable(vol)
-	if vol.Preallocated() {
-		bytes = vol.GetWantedSize()
+	need := Need{Unplaced: bytes}
+	if vol.Preallocated() { // its own reservation covers the load
+		need, bytes = Need{}, vol.GetWantedSize()
 	}
 	for _, r := range a.reservations {
 		for disk, reserved := range r.Disks {
@@ -94,13 +108,13 @@ func (a *Account) AdmitReplacement(vol *metapb.Volume, bytes int64) error {
 	rooms := after.rooms(p, copyLevel, func(d *metapb.Disk) int64 { return a.on(d, freed.Disks) }).WithStandIn(p, rack)
 	fits := after.largest(rooms, p, rack, vol.GetId())
 	if bytes <= fits {
-		return nil
+		return need, nil
 	}
 	remedy := "start all servers, add disks, or free space"
 	if kept {
 		remedy = "delete the snapshots and clones that keep the old content, or free other space"
 	}
-	return fmt.Errorf("%w: it needs %s with replicas %d, but only %s would fit: %s",
+	return Need{}, fmt.Errorf("%w: it needs %s with replicas %d, but only %s would fit: %s",
 		block.ErrNoSpace, block.FormatSize(bytes), p.GetReplicas(), block.FormatSize(fits), remedy)
 }
 

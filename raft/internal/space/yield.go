@@ -55,6 +55,14 @@ func (a *Account) Lower(d *metapb.Disk, used int64) []Item {
 	return nil
 }
 
+// Loss returns the most valuable kind among the items of Lower.
+func (a *Account) Loss(d *metapb.Disk, used int64) (most Kind) {
+	for _, it := range a.Lower(d, used) {
+		most = max(most, it.Kind)
+	}
+	return most
+}
+
 // Shortage returns the bytes that a disk must free before the work of an admitted need begins.
 func (a *Account) Shortage(d *metapb.Disk, need Need) int64 {
 	if need.Disks[d.GetId()] == 0 || !a.usable[d.GetId()] {

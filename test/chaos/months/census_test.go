@@ -146,6 +146,7 @@ func (w *world) listDisks(ctx context.Context) (online map[*disk]bool, err error
 		for _, d := range w.disks {
 			if d.path == listed.GetPath() {
 				d.id, d.capacity = listed.GetId(), max(d.capacity, listed.GetCapacity())
+				d.account = disks.GetSpaces()[d.id]
 				online[d] = up && listed.GetState() != metapb.Disk_FAILED
 			}
 		}
@@ -259,8 +260,10 @@ func (w *world) obstacle(n want) *disk {
 func (w *world) describeDisks() string {
 	var text strings.Builder
 	for _, d := range those(w.disks, func(d *disk) bool { return d.id != "" }) {
-		fmt.Fprintf(&text, "\n  %v (%.8s, accepts data: %t) uses %d of %d MiB; the model has %d live and %d in all: foreign=%d",
-			d, d.id, d.accepts(), d.used()/mib, d.capacity/mib, w.seen.live[d]/mib, w.seen.total[d]/mib, d.foreign/mib)
+		fmt.Fprintf(&text, "\n  %v (%.8s, accepts data: %t) uses %d of %d MiB, counted as %d live, %d reserved and %d reclaimable; "+
+			"the model has %d live and %d in all: foreign=%d",
+			d, d.id, d.accepts(), d.used()/mib, d.capacity/mib,
+			d.account.GetLive()/mib, d.account.GetReserved()/mib, d.account.GetReclaimable()/mib, w.seen.live[d]/mib, w.seen.total[d]/mib, d.foreign/mib)
 		for _, o := range those(w.seen.objects, func(o *object) bool { return o.on(d) }) {
 			entry := fmt.Sprintf("%.24s=%d", o.GetName(), w.need([]*object{o})/mib)
 			if !slices.Contains(o.inSync, d) {

@@ -55,8 +55,9 @@ type disk struct {
 	node           *node
 	capacity       int64
 	dead, draining bool
-	foreign        int64     // the size of another program's file
-	neededAt       time.Time // when it last had a reason to give up deleted data
+	foreign        int64         // the size of another program's file
+	account        *metapb.Space // the cluster's own, only for the evidence
+	neededAt       time.Time     // when it last had a reason to give up deleted data
 }
 
 func (d *disk) String() string { return d.node.Node + ":" + filepath.Base(d.path) }

@@ -5,6 +5,7 @@ import (
 	"cmp"
 	"errors"
 	"fmt"
+	"os/exec"
 	"slices"
 	"strings"
 	"time"
@@ -55,8 +56,20 @@ func (r rule) broken(format string, args ...any) error {
 func (w *world) record(err error) {
 	if err != nil {
 		w.Note("%v", err)
+		w.noteState()
 		w.t.Errorf("%v\nat %s, during: %s%s\n%s", err, time.Now().UTC().Format(time.TimeOnly),
 			strings.Join(w.doing, " > "), w.describeDisks(), repeat(*seedFlag))
+	}
+}
+
+// noteState writes the volumes' records and the sizes of the disks' files to the journal.
+func (w *world) noteState() {
+	for _, o := range w.seen.objects {
+		w.Note("state of %s: %v", o.GetName(), o.details)
+	}
+	for _, d := range those(w.disks, (*disk).works) {
+		files, _ := exec.Command("du", "--all", "--threshold=256K", d.path).Output() // some may vanish
+		w.Note("KiB on %v:\n%s", d, files)
 	}
 }
 
