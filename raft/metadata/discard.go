@@ -2,7 +2,6 @@ package metadata
 
 import (
 	"cmp"
-	"slices"
 
 	"google.golang.org/protobuf/proto"
 
@@ -38,29 +37,41 @@ func (d *draft) overwriteBlank(v *volume, c *metapb.OverwriteVolumeRequest) (*me
 }
 
 func (v *volume) mayDiscard() error {
-	users := slices.DeleteFunc(v.users(), (*metapb.Attachment).GetRevoking)
 	switch {
 	case v.Source.GetPending(), v.closed():
 		return v.finished()
 	case v.overwriting() && !v.deleted(): // only loaders can be attached
 		return nil
 	}
-	return cmp.Or(v.usable(), v.checkWritable(users))
+	return cmp.Or(v.usable(), v.checkWritable(v.lastingUsers()))
 }
 
 // discardedWith reports whether a snapshot is deleted with the content of a volume. Those are the
 // unused ones that the cluster has taken for a backup or for the unfinished restore, and those that
 // a schedule is waiting for.
 func (d *draft) discardedWith(v, s *volume) bool {
-	if s.Source.VolumeId != v.Id || s.group() != nil || s.closed() || len(s.attachments)+len(s.Cuts) > 0 {
+	if s.Source.VolumeId != v.Id || s.group() != nil || s.closed() || len(s.lastingUsers())+len(s.Cuts) > 0 {
 		return false
 	}
 	return v.overwriting() && s.Id == v.Overwrite.SnapshotId || s.pending() && s.madeBySchedule() || d.Reclaimable(s.id)
 }
 
-// cancelPendingOverwrite ends an overwrite whose snapshot is not ready, and may never be.
-func (d *draft) cancelPendingOverwrite(id block.VolumeID) {
-	if v := d.lookup(id); d.at >= LevelSpace && v.overwriting() && len(v.Cuts) > 0 {
-		d.remove(d.lookupText(v.Overwrite.SnapshotId))
+// cancelOwnSnapshots removes the pending snapshots that the cluster has requested of a volume which
+// is to be deleted, since on a full or lost disk they never become ready. That ends an overwrite.
+func (d *draft) cancelOwnSnapshots(id block.VolumeID) {
+	v := d.lookup(id)
+	if d.at < LevelSpace {
+		return
+	}
+	for _, cut := range v.GetCuts() {
+		switch s := d.lookupText(cut); {
+		case cut != v.Overwrite.GetSnapshotId() && !s.madeBySchedule():
+		case s.group() == nil:
+			d.remove(s)
+		default:
+			for _, m := range d.groupMembers(s.group().Name) {
+				d.remove(d.lookup(m.id))
+			}
+		}
 	}
 }

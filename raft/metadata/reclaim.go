@@ -29,7 +29,13 @@ func (v *View) Reclaimable(id block.VolumeID) bool {
 func (v *volume) awaitsPurge() bool { return v.GetDeletion().GetPurgeAt() != 0 && !v.reverting() }
 
 func (v *volume) unusedSnapshot() bool {
-	return v.GetSnapshot() && !v.pending() && !v.closed() && len(v.users())+len(v.Cuts) == 0
+	return v.GetSnapshot() && !v.pending() && !v.closed() && len(v.lastingUsers())+len(v.Cuts) == 0
+}
+
+// lastingUsers omits the attachments that are being revoked. The replica that must confirm their
+// end may be lost.
+func (v *volume) lastingUsers() []*metapb.Attachment {
+	return slices.DeleteFunc(v.users(), (*metapb.Attachment).GetRevoking)
 }
 
 // automatic reports whether no user has asked to keep a snapshot.

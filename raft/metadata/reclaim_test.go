@@ -96,6 +96,7 @@ func TestReclaimSnapshotRules(t *testing.T) {
 		"the base of a running backup": {newRevertLab, changes{stored, ofBackup("v3", true)}, true, false},
 		"released":                     {newRevertLab, changes{released}, true, false},
 		"released, purged source":      {newRevertLab, changes{released, given("delete v1")}, true, false},
+		"an unconfirmed detach":        {newRevertLab, changes{released, given("attach a2 v4 read-only"), given("detach v4 a2")}, true, false},
 		"attached":                     {newRevertLab, changes{released, given("attach a2 v4 read-only")}, false, false},
 		"the target of a revert":       {newRevertLab, changes{stored, given("revert v1 v4")}, false, false},
 		"closed":                       {newRevertLab, changes{stored, closing("v4")}, false, false},
@@ -230,6 +231,41 @@ func TestPurgeTakesReleasedSnapshotsOnlyForSpace(t *testing.T) {
 	l.leaves(purge, nil, "v2 v3 v4")
 	purge.GetUndo().GetPurge().WithSnapshots = true
 	l.leaves(purge, nil, "v2 v4")
+}
+
+func TestPurgeTakesASnapshotWhoseDetachIsUnconfirmed(t *testing.T) {
+	l, purge := newRevertLab(t), purgeOf("v1", deletionTime)
+	changes{ofBackup("v4", true), given("attach a2 v4 read-only", "detach v4 a2"), applying(softDeleteOf("v1"))}.to(l)
+	purge.GetUndo().GetPurge().WithSnapshots = true
+	l.leaves(purge, nil, "v2 v3")
+	purge.Level = LevelReplacement
+	l.leaves(purge, nil, "v2 v3 v4")
+}
+
+func TestDeletionCancelsScheduledSnapshots(t *testing.T) {
+	alone := changes{given("cut v5 of=v1 name=s snapshot")}.to(newRevertLab(t))
+	for left, l := range map[string]revertLab{"(v1) v2 v3 v4": alone, "(v1) v2 v3": newGroupLab(t).revertLab} {
+		deletion := softDeleteOf("v1")
+		l.preview(deletion, block.ErrInUse)
+		changes{madeBy(backupSchedule, "v4"), madeBy(backupSchedule, "v5")}.to(l)
+		l.leaves(deletion, nil, left)
+		deletion.Level = LevelReplacement
+		l.preview(deletion, block.ErrInUse)
+	}
+}
+
+func TestJobOfADeletedVolumeCanOnlyBeAbandoned(t *testing.T) {
+	l := changes{ofBackup("v4", true), applying(softDeleteOf("v1"))}.to(newRevertLab(t))
+	l.edit("v1").Schedules.Backup.Timing = &metapb.ScheduleTiming{Schedule: "1h"}
+	fail := &metapb.ScheduleCommand_Fail{Message: "lost"}
+	step := &metapb.ScheduleCommand{VolumeId: id("v1"), Kind: backupSchedule, Step: &metapb.ScheduleCommand_Fail_{Fail: fail}}
+	c := &metapb.Command{Level: LevelSpace, Kind: &metapb.Command_Schedule{Schedule: step}}
+	l.preview(c, block.ErrPrecondition)
+	if fail.Abandon = true; l.preview(c, nil).backingUp(l.View().lookupText(id("v4"))) {
+		t.Error("the job still runs")
+	}
+	c.Level = LevelReplacement
+	l.preview(c, block.ErrPrecondition)
 }
 
 func TestReclaimNeedsLevel12(t *testing.T) {

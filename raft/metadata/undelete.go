@@ -194,7 +194,7 @@ func (d *draft) purge(c *metapb.PurgeVolumeRequest) error {
 	for _, s := range snapshots {
 		switch s = d.lookup(s.id); { // an earlier removal may have changed it
 		case !s.automatic():
-		case c.WithSnapshots && len(s.attachments)+len(s.Cuts) == 0 && !s.closed():
+		case c.WithSnapshots && (len(s.attachments)+len(s.Cuts) == 0 && !s.closed() || d.at >= LevelSpace && s.unusedSnapshot()):
 			d.removeAlone(s)
 		case s.Schedules.GetMadeBy() == snapshotSchedule:
 			orphan := s.annotated()

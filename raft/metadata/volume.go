@@ -3,7 +3,6 @@ package metadata
 import (
 	"cmp"
 	"fmt"
-	"slices"
 	"time"
 
 	"github.com/benbjohnson/immutable"
@@ -203,7 +202,7 @@ func (d *draft) deleteVolume(c *metapb.DeleteVolume) error {
 	if err != nil {
 		return err
 	}
-	d.cancelPendingOverwrite(id)
+	d.cancelOwnSnapshots(id)
 	switch v, ok := d.volumes.Get(id); {
 	case !ok, v.deleted():
 		return nil
@@ -219,10 +218,8 @@ func (d *draft) deleteVolume(c *metapb.DeleteVolume) error {
 // checkDetached refuses to delete a volume that a consumer uses.
 func (d *draft) checkDetached(v *volume) error {
 	held := v.users()
-	// Attachments being revoked do not block deletion: the replica needed to confirm the detach may
-	// be lost.
 	if d.at >= LevelLosses {
-		held = slices.DeleteFunc(held, (*metapb.Attachment).GetRevoking)
+		held = v.lastingUsers()
 	}
 	if len(held) > 0 && !v.Loading() { // nor does a loader, which may have been killed
 		return fmt.Errorf("%w: volume %q is attached to %s: detach it first", block.ErrInUse, v.Name, nodesOf(held))
