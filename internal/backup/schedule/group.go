@@ -85,7 +85,7 @@ func (a *attempt) newGroup() (*metapb.CreateGroup, error) {
 	key, obstacle := groupOf(v, a.kind, a.vol), a.obstaclesIn(v)
 	if why := obstacle(a.vol); why != "" && a.state().GetRunning() == nil {
 		if key == (groupKey{}) {
-			return nil, fmt.Errorf("no snapshot can be taken, because %s", why)
+			return nil, noSnapshot(why)
 		}
 		return nil, fmt.Errorf("schedule group %q continues without this volume, because %s", key.name, why)
 	}

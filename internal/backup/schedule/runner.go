@@ -121,7 +121,7 @@ func (r *runner) wait() {
 }
 
 func (r *runner) round(ctx context.Context) {
-	r.abandonStuckGroups(ctx, r.View(), r.Clock())
+	r.abandonStuck(ctx, r.View(), r.Clock())
 	r.reap() // so that the view has the outcome of every job that is no longer listed
 	v, now := r.View(), r.Clock()
 	r.cancelUnwanted(v)

@@ -118,7 +118,7 @@ func TestFailingBackupBacksOffAndStartsAgain(t *testing.T) {
 	}
 	w.pass(10 * time.Minute)
 	for attempt := uint32(1); attempt < attemptsPerJob; attempt++ {
-		w.pass(pause(attempt) - time.Second)
+		w.pass(min(pause(attempt), 10*time.Minute) - time.Second)
 		if got := w.stateOf(db, backups).GetFailure().GetAttempts(); got != attempt {
 			t.Fatalf("%d attempts before the pause has ended, want %d", got, attempt)
 		}
@@ -131,7 +131,7 @@ func TestFailingBackupBacksOffAndStartsAgain(t *testing.T) {
 
 	w.intercept = nil
 	w.pass(maxPause)
-	w.wantBackups("default", "00:10", "01:11")
+	w.wantBackups("default", "00:10", "01:05")
 	if state := w.stateOf(db, backups); state.GetFailure() != nil || state.Overdue(w.now) || state.GetFailures() != attemptsPerJob {
 		t.Errorf("after a success, the state is %v", state)
 	}

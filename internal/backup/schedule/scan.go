@@ -100,7 +100,8 @@ func (r *runner) definedTargets() func(name string) bool {
 // their pause ended, so failing volumes cannot take every turn.
 func dueSince(state *metapb.ScheduleState) int64 {
 	if f := state.GetFailure(); f != nil && f.GetAt() >= state.GetRunning().GetStartedAt() { // its group may have begun a job since
-		return f.GetAt() + int64(pause(f.GetAttempts()))
+		period := state.GetTiming().GetDeadlineAt() - state.GetTiming().GetDueAt()
+		return f.GetAt() + min(int64(pause(f.GetAttempts())), max(period, int64(minPause)))
 	}
 	if running := state.GetRunning(); running != nil {
 		return min(running.GetStartedAt(), state.GetTiming().GetDueAt())

@@ -80,10 +80,12 @@ func TestAbandonmentRules(t *testing.T) {
 		"no exception":               {func(*groupCase) {}, 2},
 		"it may be a failover":       {func(c *groupCase) { c.skip(-1) }, 0},
 		"a job has another snapshot": {func(c *groupCase) { c.source(1).Schedules.Backup.Running.SnapshotId = "" }, 1},
-		"there is no group":          {func(c *groupCase) { c.members[0].Source.Group, c.members[1].Source.Group = nil, nil }, 0},
-		"all are available":          {regroup("app", "app"), 0},
-		"one is in another group":    {regroup("app", "other"), 2},
-		"all have left the group":    {regroup("", ""), 2},
+		"there is no group": {func(c *groupCase) {
+			c.members[0].Source.Group, c.members[1].Source.Group, c.down = nil, nil, c.source(0).Id
+		}, 1},
+		"all are available":       {regroup("app", "app"), 0},
+		"one is in another group": {regroup("app", "other"), 2},
+		"all have left the group": {regroup("", ""), 2},
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			w := newWorld(t)
@@ -91,7 +93,7 @@ func TestAbandonmentRules(t *testing.T) {
 				w.addServed(1<<30, &metapb.Policy{BackupSchedule: "1h", ScheduleGroup: "app"})
 			}
 			w.runner.Metadata = endlessClones{w, func() {}}
-			for _, d := range []time.Duration{time.Hour, groupPatience} {
+			for _, d := range []time.Duration{time.Hour, pendingPatience} {
 				w.runner.round(t.Context())
 				synctest.Wait()
 				w.skip(d)
@@ -100,7 +102,7 @@ func TestAbandonmentRules(t *testing.T) {
 			c.subject.jobs[jobKey{backups, c.source(0).Id}] = &job{cancel: func() { cancelled = true }}
 			c.down, c.subject.sweepAt = c.source(1).Id, w.now
 			row.change(c)
-			c.subject.abandonStuckGroups(t.Context(), w.state.View(), w.now)
+			c.subject.abandonStuck(t.Context(), w.state.View(), w.now)
 			if sweeps := c.subject.sweepAt.IsZero(); len(c.steps) != row.steps || cancelled != (row.steps > 0) || sweeps != cancelled {
 				t.Errorf("%s: got the steps %v, want %d; cancelled: %t, sweeps: %t", name, c.steps, row.steps, cancelled, sweeps)
 			}

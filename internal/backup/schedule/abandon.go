@@ -1,0 +1,93 @@
+package schedule
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/gabion-storage/gabion/raft/metadata"
+	"github.com/gabion-storage/gabion/raft/metapb"
+)
+
+// pendingPatience is how long a pending snapshot waits in any case. It covers a failover.
+const pendingPatience = 10 * time.Second
+
+// abandonStuck abandons the jobs whose snapshot is not worth waiting for. The sweep then deletes
+// that, which frees its volume, its group and its disks. The jobs cannot do this themselves, because
+// some may wait for a turn for hours.
+func (r *runner) abandonStuck(ctx context.Context, v *metadata.View, now time.Time) {
+	var steps []*metapb.ScheduleCommand
+	abandon := func(key jobKey, why string) {
+		if j := r.jobs[key]; j != nil {
+			j.cancel()
+		}
+		fail := &metapb.ScheduleCommand_Fail{Message: why, Abandon: true}
+		steps = append(steps, &metapb.ScheduleCommand{VolumeId: key.volume, Kind: key.kind, Step: &metapb.ScheduleCommand_Fail_{Fail: fail}})
+		r.sweepAt = time.Time{}
+	}
+	reasons := map[string]string{} // by the group's name
+	for s := range v.Pending() {
+		kind, source, group := s.GetSchedules().GetMadeBy(), volumeOf(v, s.GetSource().GetVolumeId()), s.GetSource().GetGroup().GetName()
+		running, key := source.GetSchedules().Of(kind).GetRunning(), jobKey{kind, source.GetId()}
+		if running.GetSnapshotId() != s.GetId() || now.Sub(time.Unix(0, running.GetStartedAt())) < pendingPatience {
+			continue
+		}
+		if group == "" {
+			if why := r.obstaclesIn(v)(source); why != "" {
+				abandon(key, noSnapshot(why).Error())
+			}
+			continue
+		}
+		if _, known := reasons[group]; !known {
+			reasons[group] = r.whyStuck(v, kind, group)
+		}
+		if reasons[group] != "" {
+			abandon(key, fmt.Sprintf("group snapshot %q was abandoned, because %s", group, reasons[group]))
+		}
+	}
+	for key := range r.jobs {
+		if key.kind == backups && backsUpLostData(v, volumeOf(v, key.volume)) {
+			abandon(key, "the disks of its snapshot are lost")
+		}
+	}
+	r.commitAll(ctx, steps)
+}
+
+func noSnapshot(obstacle string) error {
+	return fmt.Errorf("no snapshot can be taken, because %s", obstacle)
+}
+
+// backsUpLostData reports whether a volume's running backup reads content that its owner has
+// deleted or discarded, and of which a part is only on lost disks.
+func backsUpLostData(v *metadata.View, vol *metapb.Volume) bool {
+	running := vol.GetSchedules().GetBackup().GetRunning()
+	discarded := vol.GetOverwrite().GetDiscarded() && vol.GetRevert().GetRequestedAt() > running.GetStartedAt()
+	id, err := metapb.ParseVolumeID("snapshot id", running.GetSnapshotId())
+	if err != nil || vol.GetDeletion() == nil && !discarded {
+		return false
+	}
+	remains := map[string]bool{}
+	for _, d := range v.Disks() {
+		remains[d.GetId()] = !d.GetLost()
+	}
+	return slices.ContainsFunc(v.ReplicaSets(id), func(disks []string) bool {
+		return !slices.ContainsFunc(disks, func(disk string) bool { return remains[disk] })
+	})
+}
+
+// whyStuck returns "" if a pending group is worth waiting for.
+func (r *runner) whyStuck(v *metadata.View, kind metapb.ScheduleKind, group string) string {
+	obstacle, keys := r.obstaclesIn(v), map[groupKey]bool{}
+	for _, member := range v.Group(group) {
+		vol := volumeOf(v, member.GetSource().GetVolumeId())
+		if why := obstacle(vol); why != "" {
+			return fmt.Sprintf("volume %q is unavailable: %s", vol.GetName(), why)
+		}
+		keys[groupOf(v, kind, vol)] = true
+	}
+	if len(keys) > 1 || keys[groupKey{}] {
+		return "a volume has left the schedule group"
+	}
+	return ""
+}

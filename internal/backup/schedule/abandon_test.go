@@ -1,0 +1,40 @@
+package schedule
+
+import (
+	"testing"
+
+	"github.com/gabion-storage/gabion/raft/metapb"
+)
+
+func TestBackupOfLostData(t *testing.T) {
+	deleted := func(v *metapb.Volume) { v.Deletion = &metapb.Deletion{} }
+	restored := func(at int64, discarded bool) func(*metapb.Volume) {
+		return func(v *metapb.Volume) {
+			v.Overwrite, v.Revert = &metapb.Overwrite{Discarded: discarded}, &metapb.Revert{RequestedAt: at}
+		}
+	}
+	for name, row := range map[string]struct {
+		change          func(*metapb.Volume)
+		kind            metapb.ScheduleKind
+		lost, abandoned bool
+	}{
+		"deleted":               {deleted, backups, true, true},
+		"its disk may return":   {deleted, backups, false, false},
+		"another job":           {deleted, restores, true, false},
+		"discarded":             {restored(6, true), backups, true, true},
+		"discarded before":      {restored(5, true), backups, true, false},
+		"its content is wanted": {restored(6, false), backups, true, false},
+	} {
+		w := newWorld(t)
+		id, disk := w.addServed(1<<30, &metapb.Policy{}), w.state.View().Disks()[0]
+		w.asPrimary(id, &metapb.FencedCommand{Kind: &metapb.FencedCommand_CommitRuns{CommitRuns: &metapb.CommitRuns{Runs: []*metapb.Run{{Disks: []string{disk.Id}}}}}})
+		vol := volumeOf(w.state.View(), id) // it stands in for its own snapshot
+		vol.Schedules = &metapb.Schedules{Backup: &metapb.ScheduleState{Running: &metapb.ScheduledJob{SnapshotId: id, StartedAt: 5}}}
+		row.change(vol)
+		c := &groupCase{world: w, subject: w.runner}
+		disk.Lost, w.runner.Metadata, w.runner.jobs[jobKey{row.kind, id}] = row.lost, c, &job{cancel: func() {}}
+		if w.runner.abandonStuck(t.Context(), w.state.View(), w.now); len(c.steps) > 0 != row.abandoned {
+			t.Errorf("%s: got the steps %v", name, c.steps)
+		}
+	}
+}
