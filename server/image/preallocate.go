@@ -1,8 +1,11 @@
 package image
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
+	"math"
+	"time"
 
 	fillmark "github.com/gabion-storage/gabion/internal/base/fill"
 	"github.com/gabion-storage/gabion/server/block"
@@ -33,8 +36,11 @@ func (d *Disk) Preallocate(desc Description, takeSpace bool, placed func() []blo
 		b.place(desc.Version, d.identity.Geometry, placed())
 	}
 	b.takeSpace = takeSpace
-	room := max(d.identity.Geometry.ExtentSize, pieceSize)
-	b.resume(&b.postponed, func() bool { return takeSpace && d.space.fitsBelow(room, preallocationMark) })
+	missing := max(0, cmp.Or(desc.Size, math.MaxInt64)-d.Preallocation(desc.ID).Reserved)
+	room := min(d.identity.Geometry.ExtentSize, missing) + pieceSize
+	b.resume(&b.postponed, func() bool {
+		return b.mayBeWritten(h.written.Load()) || takeSpace && d.space.fitsBelow(room, preallocationMark)
+	})
 	b.resume(&b.shared, func() bool { return d.mayUnshare(desc.ID, room) })
 	due, recount := b.due(&h.reflinks), b.recountDue(h.written.Load())
 	if !due && !recount && !b.hasShared() {
@@ -101,6 +107,7 @@ func (i *Image) preallocateNext() (err error) {
 	}
 	if errors.Is(err, block.ErrNoSpace) && i.disk.Err() == nil {
 		b.postpone(extent)
+		b.postponedAt = time.Now()
 		if _, refused := errors.AsType[*vfs.OpError](err); refused {
 			return err // statfs may still show room, as under a quota, so the next step would resume it
 		}

@@ -51,6 +51,9 @@ type stepState struct {
 	reviewed  int64 // the offset up to which shared was measured again
 	counted   int64 // Disk.ImageWritten at countedAt, when the blank bytes were counted
 	countedAt time.Time
+
+	postponedAt time.Time
+	remeasured  int64 // Disk.ImageWritten when mayBeWritten was last true
 }
 
 // place queues the extent groups that the metadata has given to the disk, or taken from it.
@@ -84,6 +87,21 @@ func (b *backlog) resume(list *chain.Ranges, hasRoom func() bool) {
 		defer b.mu.Unlock()
 		b.unexamined, *list = b.unexamined.Union(*list), nil
 	}
+}
+
+// remeasurePause is the pause that each extent adds between two examinations of postponed work.
+const remeasurePause = 20 * time.Millisecond
+
+// mayBeWritten reports whether it is time to examine the postponed extents again, because clients
+// may have filled them. It takes Disk.ImageWritten.
+func (b *backlog) mayBeWritten(written int64) bool {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if written == b.remeasured || time.Since(b.postponedAt) < time.Second+time.Duration(sizeOf(b.postponed)/block.DefaultExtentSize)*remeasurePause {
+		return false
+	}
+	b.remeasured = written
+	return true
 }
 
 // noteReflinkIn counts a reflink within a range, so that preallocation examines only that range.

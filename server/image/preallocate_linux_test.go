@@ -8,6 +8,7 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
+	"time"
 
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
@@ -209,10 +210,19 @@ func TestPreallocationWaitsForSpace(t *testing.T) {
 func TestPreallocationThatMayTakeNoSpaceStillMeasures(t *testing.T) {
 	l := newThickLab(t, "xfs", Direct, 8<<20)
 	testkit.Check(t, l.change(0))
-	for testkit.Must(l.disk.Preallocate(preallocatedDescription(volA), false, func() []block.RunIndex { return allRuns(l.image) })) {
+	measure := func() {
+		for testkit.Must(l.disk.Preallocate(preallocatedDescription(volA), false, func() []block.RunIndex { return allRuns(l.image) })) {
+		}
 	}
+	measure()
 	if got := l.disk.Preallocation(volA).Reserved; got < grain || got > pieceSize {
 		t.Errorf("%d bytes are reserved, want only those of one write", got)
+	}
+	before := l.disk.Preallocation(volA).Reserved
+	testkit.Check(t, l.change(4<<20))
+	l.image.backlog.postponedAt = time.Time{}
+	if measure(); l.disk.Preallocation(volA).Reserved <= before {
+		t.Error("the space that a later write has taken does not count")
 	}
 	l.finish()
 }
