@@ -95,11 +95,19 @@ func (i *Image) preserveJudged(verdicts []block.Verdict) error {
 		if err != nil {
 			return err
 		}
-		if len(other) > 0 || v.Kind != block.Vouch && !i.expects(v) {
+		if len(other) > 0 && !i.confirms(v) || v.Kind != block.Vouch && !i.expects(v) {
 			judged.Add(r)
 		}
 	}
 	return i.preserve(chain.Change{Ranges: judged})
+}
+
+// confirms reports whether a verdict vouches for the data that a block has, and only replaces a
+// checksum that a crash has left outdated. Zeros do not count, because lost data reads as zeros too.
+func (i *Image) confirms(v block.Verdict) bool {
+	var found [1]block.Inspected
+	return v.Kind == block.Vouch && i.inspectPlain(block.Inspection{Offset: v.Offset, Length: grain}, found[:], nil) == nil &&
+		found[0].Condition == block.Suspect && found[0].Sum == v.Sum && found[0].Hash != 0
 }
 
 // expects reports whether a verdict condemns a block with the checksum that it has anyway.

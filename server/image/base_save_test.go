@@ -55,6 +55,21 @@ func TestBaseSavesBeforeAVerdict(t *testing.T) {
 	}
 }
 
+// A crash has left an outdated checksum, and a snapshot precedes the check of the replicas.
+func TestBaseSavesNothingThatAVerdictConfirms(t *testing.T) {
+	for stored, saves := range map[sumState]bool{uncertain: false, trusted: true} {
+		l := savingLab(t)
+		testkit.Check(t, l.sums.each(0, grain, false, func(p *cachedPage) error {
+			p.locked(func() { p.put(0, entry{blockSum(blocksOf("x")), stored}) })
+			return nil
+		}))
+		testkit.Check(t, verdict(l.Image, block.Vouch, 0, blockSum(blocksOf("a"))))
+		if saved := !l.mustSave(0, grain); saved != saves {
+			t.Errorf("with a checksum in state %v, the block is saved: %t", stored, saved)
+		}
+	}
+}
+
 func TestBaseSavesOnlyWhatAFillChanges(t *testing.T) {
 	k := newKin(t, false, extent)
 	k.write(volA, 0, 8*grain)

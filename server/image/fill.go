@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/base/faultpoint"
+	fillmark "github.com/gabion-storage/gabion/internal/base/fill"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image/internal/chain"
 	"github.com/gabion-storage/gabion/server/vfs"
@@ -112,7 +113,11 @@ func (s *filling) execute(relatives []block.VolumeID) error {
 	if err := s.executePlain(relatives); err != nil || i.history() == nil {
 		return err
 	}
-	return i.disk.failOnIOError(i.history().chain.Share(i.asBase(), wholeBlocks(s.Offset, s.Length), s.sums[:]))
+	err := i.history().chain.Share(i.asBase(), wholeBlocks(s.Offset, s.Length), s.sums[:])
+	if err == nil && !i.disk.space.fitsBelow(0, fillmark.HighWater) { // the data is stored twice until then
+		return i.freeDropped()
+	}
+	return i.disk.failOnIOError(err)
 }
 
 func (s *filling) executePlain(relatives []block.VolumeID) error {
