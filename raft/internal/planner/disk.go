@@ -171,6 +171,7 @@ func (r *round) loadDisks() {
 		if r.Balance != nil {
 			b := r.Balance(reported)
 			d.reclaimable, d.promised, d.firm = b.Reclaimable, b.Reserved, b.Firm
+			r.anyReclaimable = r.anyReclaimable || b.Reclaimable > 0
 		}
 		d.full = d.full || d.State == metapb.Disk_FULL
 		if node != nil && !d.Drained && d.departure.GetStage() != metapb.Departure_GONE {

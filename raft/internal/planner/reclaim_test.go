@@ -61,6 +61,13 @@ func TestReclaimableSpace(t *testing.T) {
 			w.lose("a1")
 			w.expectShortages("d1:920")
 		}},
+		{"one volume of a family asks for it", "a1 b1 c1", func(w *world) {
+			w.clone("copy", w.volume("v", "a1 b1", 60)).overwrite(0)
+			w.deleted("old", "c1", 64)
+			w.fillTo(960, "c1")
+			w.lose("a1")
+			w.expectShortages("c1:920")
+		}},
 		{"a rebuild prefers free space", "a1 b1 c1 d1", func(w *world) {
 			w.volume("v", "a1 b1", 60)
 			w.deleted("old", "c1", times(15, 64)...)

@@ -102,13 +102,11 @@ type prospect struct {
 
 func (j *job) missing(p prospect) int64 { return p.needed - p.futureRoom(j.limit()) }
 
-// makeRoomFor reports whether a job that fits nowhere now will find room on an eligible disk. If
-// necessary, it asks for reclaimable data to yield, or else moves other families off one.
-func (r *round) makeRoomFor(j *job) bool {
-	var prospects []prospect
+// prospects returns those of a job, beginning with the one that lacks least.
+func (r *round) prospects(j *job) (prospects []prospect) {
 	for p := range r.poolsFor(j) {
 		if r.searches++; r.searches > maxSearches {
-			return false
+			return nil
 		}
 		for _, d := range p.disks {
 			if needed, ok := r.leastNeeded(j, d); ok {
@@ -117,12 +115,18 @@ func (r *round) makeRoomFor(j *job) bool {
 		}
 	}
 	slices.SortStableFunc(prospects, func(a, b prospect) int { return cmp.Compare(j.missing(a), j.missing(b)) })
-	displaces := r.Reclaimable == nil || slices.ContainsFunc(j.parts, func(p part) bool { return !r.Reclaimable(p.id) })
-	if displaces && r.reclaimFor(j, prospects) {
-		return true
+	return prospects
+}
+
+// makeRoomFor reports whether a job that fits nowhere now will find room on an eligible disk. If
+// necessary, it asks for reclaimable data to yield, or else moves other families off one.
+func (r *round) makeRoomFor(j *job) bool {
+	prospects, displaces := r.prospects(j), len(r.liveParts(j)) > 0
+	if j.goal == reachHome { // a preference displaces no live data, and nothing for a backup's snapshot
+		return len(r.liveParts(j)) == len(j.parts) && r.reclaimFor(j, prospects)
 	}
-	if j.goal == reachHome { // a preference displaces no live data
-		return false
+	if r.reclaimFor(j, prospects) {
+		return true
 	}
 	for _, p := range prospects[:min(len(prospects), roomAttempts)] {
 		r.keepDepartures(p.disk, j.urgent)
@@ -156,7 +160,7 @@ func (r *round) reclaimFor(j *job, prospects []prospect) bool {
 			break
 		}
 	}
-	if len(possible) == 0 {
+	if len(possible) == 0 || len(r.liveParts(j)) == 0 {
 		return false
 	}
 	goal := func(p prospect) int64 { return p.used - j.missing(p) }

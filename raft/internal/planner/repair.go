@@ -215,8 +215,12 @@ func (r *round) startOrQueue(j *job) bool {
 		r.enqueue(&transfer{job: j})
 		return true
 	}
-	if t == nil && j.goal != reachHome && (!j.guessed || r.historyComplete()) {
-		t = r.placeAlone(j)
+	if t == nil && (!j.guessed || r.historyComplete()) {
+		var reclaims bool
+		if t, reclaims = r.placeLess(j); reclaims {
+			r.enqueue(&transfer{job: j})
+			return true
+		}
 	}
 	if t == nil {
 		return false
@@ -268,15 +272,32 @@ func (j *job) partsOf(v *volume) []part {
 	return nil
 }
 
-// placeAlone finds a target for one volume of a job whose family fits nowhere.
-func (r *round) placeAlone(j *job) *transfer {
-	for _, own := range byVolume(j.parts) {
-		if len(own) == len(j.parts) {
-			break
-		}
-		if t := r.place(r.withParts(j, own)); t != nil {
-			return t
+// placeLess finds a target for a part of a job whose family fits nowhere: for its live volumes, or
+// else for one of them. Without a target, it reports whether reclaimable data will make room.
+func (r *round) placeLess(j *job) (_ *transfer, reclaims bool) {
+	parts := r.liveParts(j)
+	if len(parts) == 0 {
+		parts = j.parts
+	}
+	var lesser []*job
+	if len(parts) < len(j.parts) {
+		lesser = append(lesser, r.withParts(j, parts))
+	}
+	for _, own := range byVolume(parts) {
+		if len(own) < len(parts) && j.goal != reachHome {
+			lesser = append(lesser, r.withParts(j, own))
 		}
 	}
-	return nil
+	for _, less := range lesser {
+		if t := r.place(less); t != nil {
+			return t, false
+		}
+	}
+	asks := func(less *job) bool { return r.reclaimFor(less, r.prospects(less)) }
+	return nil, r.anyReclaimable && slices.ContainsFunc(lesser[:min(len(lesser), roomAttempts)], asks)
+}
+
+// liveParts returns the parts of a job that are not reclaimable.
+func (r *round) liveParts(j *job) []part {
+	return slices.DeleteFunc(slices.Clone(j.parts), func(p part) bool { return r.Reclaimable != nil && r.Reclaimable(p.id) })
 }

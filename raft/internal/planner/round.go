@@ -30,7 +30,8 @@ type round struct {
 	next           History
 	nextConsumer   int64
 
-	searches int // costly searches made, up to maxSearches
+	anyReclaimable bool // some disk has reclaimable space
+	searches       int  // costly searches made, up to maxSearches
 }
 
 func newRound(v State, o Observed) *round {
