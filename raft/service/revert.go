@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/gabion-storage/gabion/internal/base/detail"
 	"github.com/gabion-storage/gabion/raft/internal/leader"
@@ -104,6 +105,10 @@ func (s *Service) admitRevert(ctx context.Context, v *metadata.View, id block.Vo
 func (s *Service) reserveRevert(ctx context.Context, snapshot *metapb.Volume) error {
 	v := s.machine.View()
 	vol, later := v.Volume(query.ID(snapshot.GetSource().GetVolumeId())), space.LaterSnapshots(v, snapshot)
+	if s.revertAwaitsReports(v, vol, snapshot, later) {
+		err := fmt.Errorf("%w: the disks are still measuring the snapshots after %q: try again", block.ErrUnavailable, snapshot.GetName())
+		return metapb.WithDetail(err, detail.Checking, snapshot.GetId())
+	}
 	need, kept := space.RevertNeed(v, &s.nodes.Usage, snapshot, later), len(later)
 	if !need.None() && v.Level() >= metadata.LevelSpace && s.space.Current(v).Admit(vol, need, space.Bounded) != nil {
 		for kept > 0 && v.Reclaimable(query.ID(later[kept-1].GetId())) { // these yield, and so need no copies
@@ -120,6 +125,21 @@ func (s *Service) reserveRevert(ctx context.Context, snapshot *metapb.Volume) er
 		return fmt.Errorf("%w; a revert needs less once the snapshots after %q are deleted", err, snapshot.GetName())
 	}
 	return err
+}
+
+// revertAwaitsReports reports whether a revert's need may include changes that the disks have not
+// reported yet, and might then not fit. Those changes precede the newest snapshot.
+func (s *Service) revertAwaitsReports(v *metadata.View, vol, snapshot *metapb.Volume, later []*metapb.Volume) bool {
+	if len(later) == 0 || s.config.Clock().Sub(time.Unix(0, later[len(later)-1].GetCreatedAt())).Abs() >= leader.ReportsSettle {
+		return false
+	}
+	var most space.Need
+	for _, m := range v.Copies(query.ID(snapshot.GetId())) {
+		if !query.Disk(v, m.GetDiskId()).GetReflink() {
+			most.Add(m.GetDiskId(), 2*vol.GetWantedSize()) // the changes themselves, and their copies
+		}
+	}
+	return s.space.Current(v).Admit(vol, most, space.Requested) != nil
 }
 
 func damageRefusal(v *metadata.View, snapshot *metapb.Volume, recorded bool) error {

@@ -224,3 +224,21 @@ func TestPromotionChecksTheAppliedSnapshot(t *testing.T) {
 	l.answer(intact)
 	l.accepts(operator(metapb.UpdateLoadRequest_PROMOTE))
 }
+
+// The disks lack reflink, and room for the changes that they may not have reported yet.
+func TestRevertAwaitsTheReportsOfANewSnapshot(t *testing.T) {
+	t.Parallel()
+	l := snapshottedLab(t)
+	later := l.source.snapshotNow("db", "later", true)
+	for _, d := range l.disks {
+		d.Reflink, d.Available = false, revertSize
+	}
+	l.beat(l.disks...)
+	v, now := l.service.machine.View(), l.service.config.Clock()
+	for age, waits := range map[time.Duration]bool{0: true, time.Minute: false} {
+		newest := &metapb.Volume{Id: later, CreatedAt: now.Add(-age).UnixNano()}
+		if l.service.revertAwaitsReports(v, v.Volume(query.ID(l.id)), v.Volume(query.ID(l.snapshot)), []*metapb.Volume{newest}) != waits {
+			t.Errorf("after %v, the revert waits: %t", age, !waits)
+		}
+	}
+}

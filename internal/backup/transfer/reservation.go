@@ -24,6 +24,9 @@ const (
 	// renewEvery is the period of a reservation's renewals, and spacePoll that of a wait for space.
 	renewEvery = 5 * time.Second
 	spacePoll  = 250 * time.Millisecond
+	// acceptedPatience is how long an accepted load waits for space that has been taken since. A
+	// snapshot that is in use or not yet measured may soon become reclaimable.
+	acceptedPatience = 20 * time.Second
 	// longestWait bounds the wait for discarded content to be freed, so that a job does not stall.
 	longestWait = 10 * time.Minute
 	// sampleSize is the most data that an estimate reads, unless it would skip more than
@@ -142,6 +145,9 @@ func (r *reservation) request(ctx context.Context, run, bytes int64) (*metapb.Re
 
 // await renews the reservation, and returns when an extent group has room for some bytes.
 func (r *reservation) await(ctx context.Context, run, bytes int64) error {
+	if r.accepted {
+		r.patience = max(r.patience, acceptedPatience)
+	}
 	for deadline := time.Now().Add(r.patience); ; {
 		late := time.Now().After(deadline)
 		out, err := r.request(ctx, run, bytes)

@@ -11,7 +11,7 @@ import (
 )
 
 func (d *diagnoser) preallocationConditions(disks []*metapb.Disk) []*metapb.Condition {
-	if !slices.ContainsFunc(disks, d.nearlyFull) {
+	if !slices.ContainsFunc(disks, d.aboveLowWater) {
 		return nil
 	}
 	list := d.listVolumes(causeKey{kind: notReserved}, false, d.View.Preallocated(), d.preallocationCondition)
@@ -37,6 +37,19 @@ func (in *Input) preallocationCondition(vol *metapb.Volume) *metapb.Condition {
 					block.FormatSize(missing), disk.GetPath(), disk.GetNode()),
 				"Add a disk or free space; preallocation then continues.")
 		}
+		if clone := in.Space().LastingBorrower(vol, disk, in.Now); clone != nil && in.aboveLowWater(disk) {
+			return volumeCondition(metapb.Condition_WARNING, vol,
+				fmt.Sprintf("Its space is not guaranteed: it shares blocks with the thin clone %s, and disk %s of node %s has too little room to copy them.",
+					clone.GetName(), disk.GetPath(), disk.GetNode()),
+				fmt.Sprintf("Delete the clone, or free space until the copy fits below %.0f%%.", 100*fill.LowWater))
+		}
 	}
 	return nil
+}
+
+// aboveLowWater reports whether a disk is too full for optional copies, which stop an extent short
+// of that mark.
+func (in *Input) aboveLowWater(d *metapb.Disk) bool {
+	b := in.balance(d)
+	return d.GetState() != metapb.Disk_FAILED && b.Room(fill.LowWater)-b.Reclaimable < 2*in.View.Geometry().ExtentSize
 }

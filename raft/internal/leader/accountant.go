@@ -1,6 +1,7 @@
 package leader
 
 import (
+	"maps"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -17,8 +18,10 @@ import (
 const (
 	// ReservedFor is how long a reservation lasts unless it is renewed.
 	ReservedFor = time.Minute
-	// reportsSettle is how long a disk's reports may contradict each other after a change.
-	reportsSettle = 5 * time.Second
+	// checkedFor is how long a restore may take from its check to its own reservation.
+	checkedFor = 15 * time.Minute
+	// ReportsSettle is how long a disk's reports may contradict each other after a change.
+	ReportsSettle = 5 * time.Second
 	// freeingLimit is how long a disk may make no progress in deleting reclaimed images.
 	freeingLimit = time.Minute
 )
@@ -32,6 +35,7 @@ type Accountant struct {
 
 	mu      sync.Mutex
 	holds   map[string]hold     // by volume id
+	checks  map[string]check    // likewise
 	freeing map[string]*freeing // by disk id
 }
 
@@ -50,8 +54,16 @@ type surveyInputs struct {
 type hold struct {
 	space.Need
 	at time.Time
-	// checked means that it counts only while the volume is being restored in place.
-	checked bool
+}
+
+// check is the hold of a restore in place that may not have begun.
+type check struct {
+	hold
+	earlier string // identifies the volume's previous restore
+}
+
+func (c check) begun(vol *metapb.Volume) bool {
+	return vol.GetOverwrite().GetRunning() && vol.GetOverwrite().GetSnapshotId() != c.earlier
 }
 
 // freeing follows a disk that deletes reclaimed data.
@@ -64,7 +76,7 @@ type freeing struct {
 
 // NewAccountant returns an Accountant without reservations.
 func NewAccountant(nodes *liveness.Tracker, clock func() time.Time) *Accountant {
-	return &Accountant{nodes: nodes, clock: clock, holds: map[string]hold{}, freeing: map[string]*freeing{}}
+	return &Accountant{nodes: nodes, clock: clock, holds: map[string]hold{}, checks: map[string]check{}, freeing: map[string]*freeing{}}
 }
 
 // Current returns the account of a state. It may take a pass over all volumes.
@@ -103,14 +115,14 @@ func (a *Accountant) account(v *metadata.View, s *space.Survey) *space.Account {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	now := a.clock()
+	maps.DeleteFunc(a.holds, func(_ string, h hold) bool { return now.Sub(h.at) > ReservedFor })
+	maps.DeleteFunc(a.checks, func(_ string, c check) bool { return now.Sub(c.at) > checkedFor })
 	for id, h := range a.holds {
-		switch {
-		case h.checked && v.Volume(query.ID(id)).GetOverwrite().GetRunning():
-			needs[id] = h.Need
-		case now.Sub(h.at) > ReservedFor:
-			delete(a.holds, id)
-		case !h.checked:
-			needs[id] = h.Need
+		needs[id] = h.Need
+	}
+	for id, c := range a.checks {
+		if c.begun(v.Volume(query.ID(id))) {
+			needs[id] = c.Need
 		}
 	}
 	return space.New(s, topology, space.Pending{Needs: needs, Freeing: a.followFreeing(topology, now)})
@@ -135,7 +147,7 @@ func (a *Accountant) followFreeing(topology placement.Cell, now time.Time) map[s
 		f.bytes, f.used, f.stored = f.bytes-freed, space.Used(d), stored
 		// An image that has lost its extent groups keeps its index.
 		gone := stored < space.WorthFreeing(d.GetCapacity()) || f.bytes == 0
-		if idle := now.Sub(f.progressAt); idle >= freeingLimit || gone && idle >= reportsSettle {
+		if idle := now.Sub(f.progressAt); idle >= freeingLimit || gone && idle >= ReportsSettle {
 			delete(a.freeing, d.GetId())
 		} else {
 			left[d.GetId()] = f.bytes
@@ -164,22 +176,23 @@ func (a *Accountant) Reserve(v *metadata.View, vol *metapb.Volume, need space.Ne
 			return err
 		}
 	}
-	a.hold(vol, hold{Need: need})
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	id := vol.GetId()
+	if need.None() {
+		delete(a.holds, id)
+		return nil
+	}
+	if a.holds[id] = (hold{need, a.clock()}); a.checks[id].begun(vol) {
+		delete(a.checks, id)
+	}
 	return nil
 }
 
-// Checked records the need with which a restore in place has passed its check. If the restore
-// begins within ReservedFor, it holds that space until its loader calls Reserve.
+// Checked records the need with which a restore in place has passed its check. Once the restore has
+// begun, it holds that space until its loader reserves some.
 func (a *Accountant) Checked(vol *metapb.Volume, need space.Need) {
-	a.hold(vol, hold{Need: need, checked: true})
-}
-
-func (a *Accountant) hold(vol *metapb.Volume, h hold) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	if h.at = a.clock(); h.None() {
-		delete(a.holds, vol.GetId())
-	} else {
-		a.holds[vol.GetId()] = h
-	}
+	a.checks[vol.GetId()] = check{hold{need, a.clock()}, vol.GetOverwrite().GetSnapshotId()}
 }

@@ -56,7 +56,7 @@ func (r *Reclaimer) Round(ctx context.Context, term uint64) error {
 		}
 		_, err := r.reclaimOn(ctx, id, func(a *space.Account, d *metapb.Disk) []space.Item {
 			items := r.unrequested(a, d, plan)
-			if r.wanted[id] < reportsSettle && slices.ContainsFunc(items, func(it space.Item) bool { return it.Kind > space.SurplusReplica }) {
+			if r.wanted[id] < ReportsSettle && slices.ContainsFunc(items, func(it space.Item) bool { return it.Kind > space.SurplusReplica }) {
 				return nil
 			}
 			return items
@@ -155,7 +155,7 @@ func (r *Reclaimer) reclaimOn(ctx context.Context, disk string, decide func(*spa
 // giveUp reports whether any of the items has yielded.
 func (r *Reclaimer) giveUp(ctx context.Context, a *space.Account, items []space.Item) (some bool, _ error) {
 	for _, it := range items {
-		switch _, err := r.Propose(ctx, commandFor(it)); {
+		switch err := r.commit(ctx, it); {
 		case errors.Is(err, block.ErrStale): // it was undeleted or is in use
 			continue
 		case err != nil:
@@ -170,14 +170,28 @@ func (r *Reclaimer) giveUp(ctx context.Context, a *space.Account, items []space.
 	return some, nil
 }
 
-func commandFor(it space.Item) *metapb.Command {
-	c := &metapb.Reclaim{VolumeId: it.Volume.GetId()}
+// commit proposes the commands that give up an item.
+func (r *Reclaimer) commit(ctx context.Context, it space.Item) error {
+	var commands []*metapb.Command
 	switch it.Kind {
 	case space.TemporaryClone, space.LastCopy:
-		return purgeCommand(it.Volume, true)
+		commands = append(commands, purgeCommand(it.Volume, true))
 	case space.SurplusReplica:
-		c.DeletedAt, c.DiskId = it.Volume.GetDeletion().GetDeletedAt(), it.Disk
+		commands = append(commands, reclaimCommand(&metapb.Reclaim{VolumeId: it.Volume.GetId(), DeletedAt: it.Volume.GetDeletion().GetDeletedAt(), DiskId: it.Disk}))
+	case space.BackupSnapshot:
+		for _, id := range it.Images {
+			commands = append(commands, reclaimCommand(&metapb.Reclaim{VolumeId: id}))
+		}
 	}
+	for _, c := range commands {
+		if _, err := r.Propose(ctx, c); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func reclaimCommand(c *metapb.Reclaim) *metapb.Command {
 	return &metapb.Command{Kind: &metapb.Command_Undo{Undo: &metapb.UndoCommand{Kind: &metapb.UndoCommand_Reclaim{Reclaim: c}}}}
 }
 

@@ -182,7 +182,7 @@ func (rows reclaimRows) run(t *testing.T, check func(c *reclaimCase, want string
 	}
 }
 
-func inRounds(c *reclaimCase, want string) { c.expectIn(reportsSettle+ReclaimEvery, want) }
+func inRounds(c *reclaimCase, want string) { c.expectIn(ReportsSettle+ReclaimEvery, want) }
 
 func TestReclaimByTime(t *testing.T) {
 	after := func(c *reclaimCase, d time.Duration) { c.surplus(6, 1); c.elapse(d - ReclaimEvery) }
@@ -202,37 +202,62 @@ func TestReclaimAboveAMark(t *testing.T) {
 		owned := float64(c.volume(4).Size)/percent - 2
 		c.report(4, owned, owned, owned)
 	}
+	borrowing := func(c C) { // v21 shares 2% with the deleted v4, which has nothing else
+		c.AddClone(4, 21, false)
+		c.Commit(&metapb.Command{Kind: &metapb.Command_SetPolicy{SetPolicy: &metapb.SetPolicy{VolumeId: c.volume(21).Id, Changes: &metapb.Policy{Preallocate: new(true)}}}})
+		c.last(4, 2)
+		c.report(4, 2, 2, 0)
+		size := float64(c.volume(21).Size) / percent
+		c.volume(21).CreatedAt = c.now.UnixNano()
+		c.report(21, size, size-2, size-2)
+	}
+	later := func(c C) { // a backup's snapshot has 5% that v20 also needs
+		c.AddClone(4, 22, true)
+		c.volume(22).Released, c.volume(22).Source.TakenAt = true, c.volume(20).Source.TakenAt+1
+		c.report(22, 10, 5, 0)
+	}
 	loading := func(c C) {
 		testkit.Check(c.t, c.Space.Reserve(c.Fleet.View(), c.volume(4), c.need(1), space.Requested))
 	}
 	reclaimRows{
-		"at the high-water mark":           {90, func(c C) { c.surplus(6, 10) }, ""},
-		"above it":                         {90.1, func(c C) { c.surplus(6, 10) }, "drop v6"},
-		"a replica that would not help":    {92, func(c C) { c.surplus(6, 1) }, ""},
-		"two that help together":           {92, func(c C) { c.surplus(6, 1); c.surplus(5, 1) }, "drop v5, drop v6"},
-		"one makes the other unnecessary":  {92, func(c C) { c.surplus(6, 2); c.surplus(5, 1) }, "drop v6"},
-		"a temporary clone goes first":     {92, func(c C) { c.surplus(5, 9); c.clone(c.last, 23*time.Hour) }, "purge v21"},
-		"a clone that lived for a day":     {92, func(c C) { c.clone(c.last, 24*time.Hour) }, ""},
-		"a clone of a deleted original":    {92, func(c C) { c.clone(c.last, 0); c.last(4, 1) }, ""},
-		"valuable data at the limit":       {98, func(c C) { c.last(6, 50); c.snapshot(10, true) }, ""},
-		"a backup's snapshot above it":     {99, func(c C) { c.last(6, 50); c.snapshot(2, true) }, "delete v20"},
-		"a user's snapshot":                {99, func(c C) { c.snapshot(9, false) }, ""},
-		"a backup's snapshot in use":       {99, func(c C) { c.snapshot(9, true); c.volume(20).Cuts = []string{"x"} }, ""},
-		"the shortest-lived last copy":     {99, func(c C) { c.last(6, 30); c.last(5, 2) }, "purge v5"},
-		"a last copy that would not help":  {99, func(c C) { c.last(6, 0.5) }, ""},
-		"a user's snapshot keeps the data": {99, func(c C) { c.snapshot(0, false); c.surplus(4, 10); c.report(4, 10, 10, 0) }, ""},
-		"a backup's snapshot goes along":   {92, func(c C) { c.snapshot(1, true); c.surplus(4, 1); c.report(4, 1, 1, 0) }, "drop v4"},
-		"the other replica is down":        {92, func(c C) { c.stranded(10) }, ""},
-		"a preallocation fits":             {88, func(c C) { c.last(6, 10); preallocating(c) }, ""},
-		"a preallocation does not fit":     {89, func(c C) { c.last(6, 10); preallocating(c) }, "purge v6"},
-		"it can only just finish":          {93, func(c C) { c.last(6, 4); preallocating(c) }, "purge v6"},
-		"a load has its margin":            {96, func(c C) { c.last(6, 10); loading(c) }, ""},
-		"a load lacks its margin":          {97, func(c C) { c.last(6, 10); loading(c) }, "purge v6"},
-		"a load has gone away":             {97, func(c C) { c.last(6, 10); loading(c); c.elapse(ReservedFor) }, ""},
-		"after a recovery":                 {99, func(c C) { c.surplus(6, 10); c.volume(6).Deletion.PurgeAt = 0 }, ""},
-		"without a quorum":                 {99, func(c C) { c.surplus(6, 10); c.err = block.ErrUnavailable }, ""},
-		"the node is down":                 {99, func(c C) { c.surplus(6, 10); c.stop("n6") }, ""},
-		"without a usage report":           {99, func(c C) { c.surplus(6, 10); c.term++ }, ""},
+		"at the high-water mark":              {90, func(c C) { c.surplus(6, 10) }, ""},
+		"above it":                            {90.1, func(c C) { c.surplus(6, 10) }, "drop v6"},
+		"a replica that would not help":       {92, func(c C) { c.surplus(6, 1) }, ""},
+		"two that help together":              {92, func(c C) { c.surplus(6, 1); c.surplus(5, 1) }, "drop v5, drop v6"},
+		"one makes the other unnecessary":     {92, func(c C) { c.surplus(6, 2); c.surplus(5, 1) }, "drop v6"},
+		"a temporary clone goes first":        {92, func(c C) { c.surplus(5, 9); c.clone(c.last, 23*time.Hour) }, "purge v21"},
+		"a clone that lived for a day":        {92, func(c C) { c.clone(c.last, 24*time.Hour) }, ""},
+		"a clone of a deleted original":       {92, func(c C) { c.clone(c.last, 0); c.last(4, 1) }, ""},
+		"valuable data at the limit":          {98, func(c C) { c.last(6, 50); c.snapshot(10, true) }, ""},
+		"a backup's snapshot above it":        {99, func(c C) { c.last(6, 50); c.snapshot(2, true) }, "delete v20"},
+		"a user's snapshot":                   {99, func(c C) { c.snapshot(9, false) }, ""},
+		"a backup's snapshot in use":          {99, func(c C) { c.snapshot(9, true); c.volume(20).Cuts = []string{"x"} }, ""},
+		"the shortest-lived last copy":        {99, func(c C) { c.last(6, 30); c.last(5, 2) }, "purge v5"},
+		"a last copy that would not help":     {99, func(c C) { c.last(6, 0.5) }, ""},
+		"a user's snapshot keeps the data":    {99, func(c C) { c.snapshot(0, false); c.surplus(4, 10); c.report(4, 10, 10, 0) }, ""},
+		"a backup's snapshot goes along":      {92, func(c C) { c.snapshot(1, true); c.surplus(4, 1); c.report(4, 1, 1, 0) }, "drop v4"},
+		"the other replica is down":           {92, func(c C) { c.stranded(10) }, ""},
+		"a preallocation fits":                {88, func(c C) { c.last(6, 10); preallocating(c) }, ""},
+		"a preallocation does not fit":        {89, func(c C) { c.last(6, 10); preallocating(c) }, "purge v6"},
+		"it can only just finish":             {93, func(c C) { c.last(6, 4); preallocating(c) }, "purge v6"},
+		"a clone need not copy its source":    {89, borrowing, "purge v4"},
+		"a relative's snapshot keeps nothing": {92, func(c C) { c.snapshot(0, false); c.clone(c.last, 0); c.report(21, 3, 3, 0) }, "purge v21"},
+		"two backups keep the same blocks":    {99, func(c C) { c.snapshot(0, true); later(c) }, "delete v20, delete v22"},
+		"a user's snapshot keeps them too":    {99, func(c C) { c.snapshot(0, false); later(c) }, ""},
+		"snapshots keep only older data": {92, func(c C) {
+			c.snapshot(0, false)
+			later(c)
+			c.volume(22).Released = false
+			c.surplus(4, 10)
+			c.report(4, 10, 10, 0)
+		}, "drop v4"},
+		"a load has its margin":   {96, func(c C) { c.last(6, 10); loading(c) }, ""},
+		"a load lacks its margin": {97, func(c C) { c.last(6, 10); loading(c) }, "purge v6"},
+		"a load has gone away":    {97, func(c C) { c.last(6, 10); loading(c); c.elapse(ReservedFor) }, ""},
+		"after a recovery":        {99, func(c C) { c.surplus(6, 10); c.volume(6).Deletion.PurgeAt = 0 }, ""},
+		"without a quorum":        {99, func(c C) { c.surplus(6, 10); c.err = block.ErrUnavailable }, ""},
+		"the node is down":        {99, func(c C) { c.surplus(6, 10); c.stop("n6") }, ""},
+		"without a usage report":  {99, func(c C) { c.surplus(6, 10); c.term++ }, ""},
 	}.run(t, inRounds)
 }
 
@@ -351,12 +376,16 @@ func TestRestoreKeepsTheSpaceOfItsCheck(t *testing.T) {
 	if c.Space.Checked(c.volume(4), c.need(30)); !admits(space.Requested) {
 		t.Error("a mere check holds space")
 	}
-	c.volume(4).Overwrite = &metapb.Overwrite{Running: true}
+	c.volume(4).Overwrite = &metapb.Overwrite{Running: true, SnapshotId: "new"}
+	testkit.Check(t, c.Space.Reserve(c.Fleet.View(), c.volume(4), space.Need{}, space.Accepted)) // its loader starts
 	if c.elapse(2 * ReservedFor); admits(space.Requested) {
 		t.Error("a restore whose loader still estimates holds no space")
 	}
 	if !admits(space.Accepted) {
 		t.Error("a reservation is in the way of accepted work")
+	}
+	if testkit.Check(t, c.Space.Reserve(c.Fleet.View(), c.volume(4), c.need(1), space.Accepted)); !admits(space.Requested) {
+		t.Error("the loader's reservation does not replace the check")
 	}
 }
 
@@ -366,21 +395,21 @@ func TestReclaimWaitsForReports(t *testing.T) {
 		c.last(i, 5)
 	}
 	c.fill(99)
-	c.expectIn(reportsSettle, "")
+	c.expectIn(ReportsSettle, "")
 	c.fill(50)
 	c.expectIn(ReclaimEvery, "")
 	c.fill(99)
-	c.expectIn(reportsSettle, "")
+	c.expectIn(ReportsSettle, "")
 	c.expectIn(ReclaimEvery, "purge v4")
 
 	c.expectIn(freeingLimit/2, "")
 	c.report(4, 2, 2, 2)
 	c.expectIn(freeingLimit, "")
-	c.expectIn(reportsSettle+ReclaimEvery, "purge v5") // the disk is stuck
+	c.expectIn(ReportsSettle+ReclaimEvery, "purge v5") // the disk is stuck
 
 	c.expectIn(ReclaimEvery, "")
 	c.report(5, 0, 0, 0) // and a writer takes the space
-	c.expectIn(2*reportsSettle, "")
+	c.expectIn(2*ReportsSettle, "")
 	c.expectIn(ReclaimEvery, "purge v6")
 }
 

@@ -86,7 +86,7 @@ func (a *Account) Of(d *metapb.Disk) Balance {
 	for _, r := range a.held {
 		b.Firm += a.on(d, r.Disks)
 	}
-	b.Reserved = b.Firm + reserved[forReplica] + reserved[forMove]
+	b.Reserved = b.Firm + a.forReplicas(fs) + reserved[forMove]
 	return b
 }
 
@@ -100,8 +100,13 @@ func (a *Account) BesideMoves(d *metapb.Disk) Balance {
 // Certain is like Of, without the reservations of which the disk may report a part as used.
 func (a *Account) Certain(d *metapb.Disk) Balance {
 	b := a.Of(d)
-	b.Reserved, b.Firm = a.reserved[a.fileSystems[d.GetId()]][forReplica], 0
+	b.Reserved, b.Firm = a.forReplicas(a.fileSystems[d.GetId()]), 0
 	return b
+}
+
+// forReplicas returns what preallocations and resyncs need once all reclaimable data has yielded.
+func (s *Survey) forReplicas(fs fileSystem) int64 {
+	return max(0, s.reserved[fs][forReplica]-s.lent[fs])
 }
 
 // Total returns the balance of all working disks. It includes reservations that have no disk yet.

@@ -2,6 +2,7 @@ package space
 
 import (
 	"fmt"
+	"slices"
 	"testing"
 	"time"
 
@@ -88,6 +89,27 @@ func TestExtentGroupIsNotSplit(t *testing.T) {
 		if got := a.Capacity(&metapb.Policy{Replicas: replicas}, "") >> 20; got != 87 {
 			t.Errorf("%d MiB fit with %d replicas, want 87", got, replicas)
 		}
+	}
+}
+
+// The disks of three nodes have 500, 200 and 100 of 1,000 MiB free.
+func TestAdmissionAgreesWithPlacement(t *testing.T) {
+	s := statetest.New(t, metadata.Level)
+	for n, free := range []int64{500, 200, 100} {
+		d := statetest.Disk(byte(n))
+		d.Capacity, d.Available = 1000<<20, free<<20
+		s.AddNode(fmt.Sprint("n", n), d)
+	}
+	a := accountOf(s.View(), s.View().Disks())
+	for replicas, want := range map[uint32]int{1: 1, 2: 2} {
+		vol := &metapb.Volume{Id: statetest.VolumeID(0).String(), WantedSize: 150 << 20, Policy: &metapb.Policy{Replicas: replicas, Preallocate: new(true)}}
+		if good := slices.DeleteFunc(a.ForPlacement(a.topology, vol, []block.RunIndex{0}).Disks, placement.AboveHighWater); len(good) != want {
+			t.Errorf("%d disks qualify for %d replicas, want %d", len(good), replicas, want)
+		}
+	}
+	s.View().Node("n0").Cordoned = true
+	if got := a.Capacity(&metapb.Policy{Replicas: 1}, "") >> 20; got != 79 {
+		t.Errorf("%d MiB fit beside a cordoned node, want 79", got)
 	}
 }
 

@@ -31,7 +31,7 @@ func (a *Account) fit(vol *metapb.Volume, need Need) error {
 	}
 	p, rack := vol.Wanted(), query.RequiredRack(vol)
 	first := a.view.RunCount(query.ID(vol.GetId())) == 0
-	rooms := a.rooms(p, copyLevel, func(d *metapb.Disk) int64 {
+	rooms := a.rooms(p, rack, copyLevel, func(d *metapb.Disk) int64 {
 		if b := a.Of(d); first && b.Capacity-b.Live < a.view.Geometry().ExtentSize { // placement skips it
 			return -b.Capacity
 		}
@@ -51,7 +51,7 @@ func (a *Account) AdmitPreallocation(vol *metapb.Volume) error {
 	if old.Preallocated() {
 		reserved = a.Unreserved(old)
 	}
-	rooms := a.rooms(p, preallocationLevel, func(d *metapb.Disk) int64 { return a.owned(vol, d.GetId()) + a.on(d, reserved.Disks) })
+	rooms := a.rooms(p, rack, preallocationLevel, func(d *metapb.Disk) int64 { return a.owned(vol, d.GetId()) + a.on(d, reserved.Disks) })
 	if old != nil && vol.GetWantedSize() > old.GetWantedSize() {
 		rooms = rooms.WithStandIn(p, rack)
 	}
@@ -72,7 +72,7 @@ func (a *Account) AdmitPreallocation(vol *metapb.Volume) error {
 
 // Capacity returns the room for new preallocated volumes, in a rack unless that is empty.
 func (a *Account) Capacity(p *metapb.Policy, rack string) int64 {
-	return a.largest(a.rooms(p, preallocationLevel, func(*metapb.Disk) int64 { return 0 }), p, rack, "")
+	return a.largest(a.rooms(p, rack, preallocationLevel, func(*metapb.Disk) int64 { return 0 }), p, rack, "")
 }
 
 // largest returns the most bytes for each replica that fit in some rooms, beside the unplaced
@@ -122,17 +122,37 @@ func (a *Account) room(d *metapb.Disk, level float64) int64 {
 }
 
 // rooms returns an input of the capacity formula in which a disk's capacity is its room below a
-// level, plus a correction, and nothing is overcommitted.
-func (a *Account) rooms(p *metapb.Policy, level float64, correction func(*metapb.Disk) int64) placement.Cell {
+// level, plus a correction, and nothing is overcommitted. Like placement, it avoids the disks that
+// are not ready while enough others are, unless the correction says that the volume uses them.
+func (a *Account) rooms(p *metapb.Policy, rack string, level float64, correction func(*metapb.Disk) int64) placement.Cell {
 	cell := placement.Cell{Nodes: a.topology.Nodes, Overcommit: 1}
+	enough := a.enoughNodes(p, rack, func(*metapb.Disk) bool { return true })
 	for _, d := range a.topology.Disks {
-		if placement.OfType(d, p) && !placement.Leaves(d) {
+		if placement.OfType(d, p) && !placement.Leaves(d) && (!enough || a.ready(d, p) || correction(d) > 0) {
 			room := proto.CloneOf(d)
 			room.Capacity = max(0, a.room(d, level)+correction(d))
 			cell.Disks = append(cell.Disks, room)
 		}
 	}
 	return cell
+}
+
+// ready reports whether a disk is among the first choices for new extent groups of a policy.
+func (a *Account) ready(d *metapb.Disk, p *metapb.Policy) bool {
+	n := a.view.Node(d.GetNode())
+	return a.usable[d.GetId()] && placement.OfType(d, p) && !placement.Leaves(d) && !n.GetCordoned() && !n.GetDeparture().Displaces(p)
+}
+
+// enoughNodes reports whether each replica can have its own node with a ready disk that suits. The
+// rack may be empty.
+func (a *Account) enoughNodes(p *metapb.Policy, rack string, suits func(*metapb.Disk) bool) bool {
+	nodes := map[string]bool{}
+	for _, d := range a.topology.Disks {
+		if a.ready(d, p) && (rack == "" || a.view.Node(d.GetNode()).GetRack() == rack) && suits(d) {
+			nodes[d.GetNode()] = true
+		}
+	}
+	return len(nodes) >= int(p.GetReplicas())
 }
 
 // ForPlacement returns some disks as the placement of a volume's new extent groups should see
@@ -146,7 +166,8 @@ func (a *Account) ForPlacement(cell placement.Cell, vol *metapb.Volume, runs []b
 		batch = min(batch, a.loading(vol))
 	}
 	level := fill.HighWater
-	if a.loading(vol) > 0 && a.view.RunCount(query.ID(vol.GetId())) == 0 {
+	fits := func(d *metapb.Disk) bool { return a.BesideMoves(d).Room(level) >= batch }
+	if batch > 0 && a.view.RunCount(query.ID(vol.GetId())) == 0 && !a.enoughNodes(vol.Wanted(), query.RequiredRack(vol), fits) {
 		level = copyLevel
 	}
 	disks := make([]*metapb.Disk, len(cell.Disks))
@@ -154,7 +175,7 @@ func (a *Account) ForPlacement(cell placement.Cell, vol *metapb.Volume, runs []b
 		b := a.BesideMoves(d)
 		// One extent stays, so that a write is never refused for space that is still free.
 		available := max(d.Available-b.Reserved-batch, min(d.Available, a.view.Geometry().ExtentSize))
-		if b.Room(level) >= batch { // it qualifies, but after the disks that need to reclaim nothing
+		if fits(d) { // it qualifies, but after the disks that need to reclaim nothing
 			available = max(available, b.Capacity-fill.Bytes(b.Capacity, fill.HighWater))
 		}
 		if disks[i] = d; available != d.Available {

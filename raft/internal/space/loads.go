@@ -1,7 +1,6 @@
 package space
 
 import (
-	"cmp"
 	"fmt"
 	"slices"
 
@@ -54,7 +53,7 @@ func (a *Account) Admit(vol *metapb.Volume, need Need, s Standing) error {
 	}
 	switch other.Survey = &survey; s {
 	case Bounded:
-		survey.reclaimable, other.freeing = nil, nil
+		survey.reclaimable, survey.lent, other.freeing = nil, nil, nil
 	case Accepted:
 		survey.reserved, survey.reservations, other.held = nil, nil, nil
 	}
@@ -105,7 +104,7 @@ func (a *Account) AdmitReplacement(vol *metapb.Volume, bytes int64) (Need, error
 	}
 	after := a.beside(vol)
 	p, rack := vol.Wanted(), query.RequiredRack(vol)
-	rooms := after.rooms(p, copyLevel, func(d *metapb.Disk) int64 { return a.on(d, freed.Disks) }).WithStandIn(p, rack)
+	rooms := after.rooms(p, rack, copyLevel, func(d *metapb.Disk) int64 { return a.on(d, freed.Disks) }).WithStandIn(p, rack)
 	fits := after.largest(rooms, p, rack, vol.GetId())
 	if bytes <= fits {
 		return need, nil
@@ -129,7 +128,7 @@ func (s *Survey) discardable(vol *metapb.Volume) (freed Need, kept bool) {
 		for _, relative := range relatives {
 			image, o := relative.String(), vol.GetOverwrite()
 			charged := s.usage.Detail(image, disk).GetCharged()
-			if o.GetRunning() && o.GetSnapshotId() == image && len(s.view.Attachments(relative))+len(s.view.Volume(relative).GetCuts()) == 0 {
+			if o.GetRunning() && o.GetSnapshotId() == image && !inUse(s.view, relative) {
 				bytes += charged
 				continue
 			}
@@ -145,19 +144,16 @@ func (s *Survey) discardable(vol *metapb.Volume) (freed Need, kept bool) {
 	return freed, kept
 }
 
+func inUse(v *metadata.View, id block.VolumeID) bool {
+	lasts := func(a *metapb.Attachment) bool { return !a.GetRevoking() }
+	return slices.ContainsFunc(v.Attachments(id), lasts) || len(v.Volume(id).GetCuts()) > 0
+}
+
 // LaterSnapshots returns the snapshots of the same volume that follow one, oldest first.
-func LaterSnapshots(v *metadata.View, snapshot *metapb.Volume) (later []*metapb.Volume) {
-	own := snapshot.GetSource()
-	for _, id := range v.Relatives(query.ID(snapshot.GetId())) {
-		other := v.Volume(id)
-		if from := other.GetSource(); other.GetSnapshot() && from.GetVolumeId() == own.GetVolumeId() && from.GetTakenAt() > own.GetTakenAt() {
-			later = append(later, other)
-		}
-	}
-	slices.SortFunc(later, func(a, b *metapb.Volume) int {
-		return cmp.Compare(a.GetSource().GetTakenAt(), b.GetSource().GetTakenAt())
+func LaterSnapshots(v *metadata.View, snapshot *metapb.Volume) []*metapb.Volume {
+	return slices.DeleteFunc(snapshotsBySource(v, query.ID(snapshot.GetId()))[snapshot.GetSource().GetVolumeId()], func(other *metapb.Volume) bool {
+		return other.GetSource().GetTakenAt() <= snapshot.GetSource().GetTakenAt()
 	})
-	return later
 }
 
 // RevertNeed returns the most space that a revert to a snapshot takes. Only disks without reflink

@@ -35,7 +35,8 @@ type Item struct {
 	Volume *metapb.Volume
 	Disk   string
 	Bytes  int64    // an estimate of what it frees there
-	Images []string // the ids of the volume, and of the snapshots that go with it
+	Images []string // the ids of the snapshots that go with it, and its own
+	lent   int64    // the shared bytes that a preallocated clone need not copy once it is gone
 }
 
 // Temporary reports whether a volume that is deleted at a time, in Unix nanoseconds, was only a
@@ -80,7 +81,7 @@ func (s *Survey) findItems() {
 		possible := vol.GetDeletion() != nil || vol.GetReleased() || scheduled(vol)
 		return possible && s.view.Reclaimable(query.ID(vol.GetId()))
 	})
-	f := finder{s, s.view.Level() >= metadata.LevelSpace, map[block.VolumeID]map[string]int64{}}
+	f := finder{s, s.view.Level() >= metadata.LevelSpace, map[block.VolumeID]sharing{}}
 	snapshots := map[string][]string{} // by the id of their deleted source
 	for _, vol := range found {
 		switch source := vol.GetSource().GetVolumeId(); {
@@ -108,21 +109,21 @@ func scheduled(vol *metapb.Volume) bool {
 // finder adds items to a survey.
 type finder struct {
 	*Survey
-	partial bool                                // the feature level can reclaim less than a whole deleted volume
-	live    map[block.VolumeID]map[string]int64 // the results of keptByLive, by family
+	partial bool                       // the feature level can reclaim less than a whole deleted volume
+	live    map[block.VolumeID]sharing // by family
 }
 
 func (f finder) add(it Item) {
 	fs := f.fileSystems[it.Disk]
 	f.items[fs] = append(f.items[fs], it)
 	f.reclaimable[fs] += it.Bytes
+	f.lent[fs] += it.lent
 	f.byVolume[it.Volume.GetId()] = append(f.byVolume[it.Volume.GetId()], it)
 }
 
 func (f finder) addSnapshot(vol *metapb.Volume) {
 	for _, m := range f.view.Copies(query.ID(vol.GetId())) {
-		disk := m.GetDiskId()
-		f.add(Item{BackupSnapshot, vol, disk, f.usage.Detail(vol.GetId(), disk).GetExclusive(), []string{vol.GetId()}})
+		f.add(f.snapshotItem(vol, m.GetDiskId()))
 	}
 }
 
@@ -139,11 +140,7 @@ func (f finder) addDeleted(vol *metapb.Volume, images []string) {
 		case last || !f.partial:
 			it.Kind = LastCopy
 		}
-		var exclusive, charged int64
-		for _, id := range images {
-			exclusive, charged = exclusive+f.usage.Detail(id, disk).GetExclusive(), charged+f.usage.Charged(id, disk)
-		}
-		it.Bytes = max(exclusive, charged-f.keptByLive(query.ID(vol.GetId()))[disk])
+		it.Bytes, it.lent = f.gain(it)
 		f.add(it)
 	}
 }
@@ -166,22 +163,6 @@ func (s *Survey) needed(volumes []string, usable func(disk string) bool) map[str
 		}
 	}
 	return needed
-}
-
-// keptByLive returns, by disk, the most bytes of a deleted volume that its live relatives can keep:
-// those that they use without being charged for them.
-func (f finder) keptByLive(id block.VolumeID) map[string]int64 {
-	family := f.view.Family(id)
-	if f.live[family] == nil {
-		f.live[family] = map[string]int64{}
-		for _, relative := range slices.DeleteFunc(f.view.Relatives(id), f.view.Reclaimable) {
-			for _, m := range f.view.Copies(relative) {
-				image, disk := relative.String(), m.GetDiskId()
-				f.live[family][disk] += f.usage.Used(image, disk) - f.usage.Detail(image, disk).GetCharged()
-			}
-		}
-	}
-	return f.live[family]
 }
 
 // Items returns the reclaimable data on a disk, in the order in which it yields.

@@ -3,7 +3,9 @@ package space
 import (
 	"math"
 	"slices"
+	"time"
 
+	"github.com/gabion-storage/gabion/internal/base/fill"
 	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
@@ -158,6 +160,23 @@ func (s *Survey) owned(vol *metapb.Volume, disk string) int64 {
 		return used
 	}
 	return min(own, used)
+}
+
+// LastingBorrower returns a long-lived thin clone that still shares blocks of a preallocated volume
+// on a disk, or nil. No space is reserved for their copy.
+func (s *Survey) LastingBorrower(vol *metapb.Volume, d *metapb.Disk, now time.Time) *metapb.Volume {
+	p := s.usage.Preallocation(vol.GetId(), d.GetId())
+	if p == nil || !d.GetReflink() || p.GetReserved() >= min(s.owned(vol, d.GetId()), Shares(s.view, vol).Disks[d.GetId()]) {
+		return nil
+	}
+	for _, id := range s.view.Relatives(query.ID(vol.GetId())) {
+		c := s.view.Volume(id)
+		lasting := c.GetCreatedAt() > vol.GetCreatedAt() && now.Sub(time.Unix(0, c.GetCreatedAt())) >= fill.ShortLife && c.GetDeletion() == nil
+		if lasting && !c.GetSnapshot() && !c.Preallocated() && s.usage.Used(c.GetId(), d.GetId()) > 0 {
+			return c
+		}
+	}
+	return nil
 }
 
 // resyncNeed returns how much smaller a volume's out-of-sync replicas are than the others. Replicas

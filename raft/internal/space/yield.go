@@ -38,7 +38,7 @@ func (a *Account) Routine(d *metapb.Disk) []Item {
 		{true, fill.Limit, LastCopy},
 	} {
 		if excess := expected - fill.Bytes(d.GetCapacity(), rule.level); rule.applies && excess > 0 {
-			if items := choose(upTo(a.offered(d), rule.most), excess); len(items) > 0 {
+			if items := chooseBy(upTo(a.offered(d), rule.most), excess, func(it Item) int64 { return it.Bytes + it.lent }); len(items) > 0 {
 				return items
 			}
 		}
@@ -139,17 +139,21 @@ func upTo(items []Item, most Kind) []Item {
 
 // choose returns the first items that free some bytes, without those that the others make
 // unnecessary. It returns none if all of them together free too little.
-func choose(items []Item, bytes int64) (chosen []Item) {
+func choose(items []Item, bytes int64) []Item {
+	return chooseBy(items, bytes, func(it Item) int64 { return it.Bytes })
+}
+
+func chooseBy(items []Item, bytes int64, size func(Item) int64) (chosen []Item) {
 	n := 0
 	for ; n < len(items) && bytes > 0; n++ {
-		bytes -= items[n].Bytes
+		bytes -= size(items[n])
 	}
 	if bytes > 0 {
 		return nil
 	}
 	for _, it := range slices.Backward(items[:n]) {
-		if bytes+it.Bytes <= 0 {
-			bytes += it.Bytes
+		if bytes+size(it) <= 0 {
+			bytes += size(it)
 		} else {
 			chosen = append(chosen, it)
 		}
