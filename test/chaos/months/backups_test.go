@@ -85,6 +85,7 @@ func (w *world) restoreInPlace(v *volume, b *backup) {
 func (w *world) standby(source *volume) {
 	v := w.newVolume(source.size())
 	v.content, v.claim, v.standby = source.content, "", true
+	source.followed = true
 	defer hold(source, v)()
 	// A standby waits for space instead of being refused, so its owner provides that.
 	n := v.anywhere()

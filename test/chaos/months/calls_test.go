@@ -40,7 +40,11 @@ func (w *world) rpc(method string, in, out fmt.Stringer) call {
 		err := w.plugin.Invoke(ctx, "/csi.v1."+method, in, out)
 		w.Note("%s %v: %v", method, in, err)
 		if s := grpcstatus.Convert(err); err != nil {
-			return "", &trial.CommandError{Command: method, Code: cmp.Or(csiCodes[s.Code()], s.Code().String()), Message: s.Message()}
+			code := cmp.Or(csiCodes[s.Code()], s.Code().String())
+			if code == "precondition" && strings.Contains(s.Message(), "does not fit") { // as any failed restore
+				code = "no_space"
+			}
+			return "", &trial.CommandError{Command: method, Code: code, Message: s.Message()}
 		}
 		return "", nil
 	}}

@@ -25,9 +25,9 @@ const (
 
 // What a disk may store besides data.
 const (
-	diskOverhead     = 12 * mib // the file system's own blocks, and the ballast
-	volumeOverhead   = mib / 2  // indexes and checksums
-	snapshotOverhead = 5 * mib  // the working space of a volume that has snapshots
+	diskOverhead     = 6 * mib // the ballast, and the growth of the file system's own blocks
+	volumeOverhead   = mib / 2 // indexes and checksums
+	snapshotOverhead = 5 * mib // the working space of a volume that has snapshots
 )
 
 // sight is one look at the cluster. The cluster says where the replicas are, and the model how much
@@ -57,6 +57,8 @@ func (o *object) owner() string {
 	}
 	return o.GetId()
 }
+
+func (o *object) family() string { return cmp.Or(o.GetFamily(), o.GetId()) }
 
 func (o *object) on(d *disk) bool { return o.target == d || slices.Contains(o.disks, d) }
 
@@ -126,8 +128,8 @@ func (w *world) survey() (s sight, err error) {
 	}
 	for _, d := range w.disks {
 		here := func(o *object) bool { return o.on(d) }
-		s.live[d] = diskOverhead + d.foreign + w.need(those(s.liveObjects(), here))
-		s.total[d] = diskOverhead + d.foreign + w.need(those(s.objects, here))
+		s.live[d] = diskOverhead + d.empty + d.foreign + w.need(those(s.liveObjects(), here))
+		s.total[d] = diskOverhead + d.empty + d.foreign + w.need(those(s.objects, here))
 	}
 	s.status, err = w.api.GetStatus(ctx, &metapb.GetStatusRequest{})
 	return s, err

@@ -54,6 +54,7 @@ type disk struct {
 	id, path       string
 	node           *node
 	capacity       int64
+	empty          int64 // what its file system used at first
 	dead, draining bool
 	foreign        int64         // the size of another program's file
 	account        *metapb.Space // the cluster's own, only for the evidence
@@ -121,7 +122,7 @@ func (w *world) newDisk(n *node, fs string) *disk {
 	}
 	w.Must(loopdisk.Mount(d.path+".img", d.path, fs, size, options...))
 	w.Must(os.Remove(d.path + ".img")) // the mount keeps it
-	w.disks = append(w.disks, d)
+	d.empty, w.disks = d.used(), append(w.disks, d)
 	return d
 }
 

@@ -168,7 +168,11 @@ func (w *world) load(v *volume) {
 
 // trim discards a large range, as the deletion of a file does.
 func (w *world) trim(v *volume) {
-	spans := w.stretch(v.content, w.between(v.size()/8, v.size()))
+	length := w.between(v.size()/8, v.size())
+	if w.keepsOldData(v) && slices.ContainsFunc(w.seen.find(v.id).disks, func(d *disk) bool { return d.foreign > 0 }) {
+		length = min(length, 48*mib) // see "Loans" in server/image/SNAPSHOTS.md
+	}
+	spans := w.stretch(v.content, length)
 	whole, trimmed := span{spans[0].first, len(spans) * pagesPerMiB}, slices.Clone(v.content)
 	clear(trimmed[whole.first:][:whole.count])
 	next, _ := w.rewritten(v, trimmed, sameStore)

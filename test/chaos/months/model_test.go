@@ -92,6 +92,7 @@ type volume struct {
 	padded       bool // it may store zeros for its holes, because it or its origin was preallocated
 	clone        bool
 	standby      bool // it is or was one, so the cluster has taken snapshots of it
+	followed     bool // it has had a standby, which a second one would take for a rival
 	neighbour    bool // operations leave it alone
 
 	export    string // empty while it is detached

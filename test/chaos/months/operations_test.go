@@ -59,7 +59,7 @@ func operations() []operation {
 		{"delete a backup", 1, anyTime, (*world).deleteBackup, "backup verify, backup delete"},
 		{"restore", 2, anyTime, on(isVolume, (*world).restore), "backup restore"},
 		{"restore in place", 3, anyTime, on(isVolume, (*world).damageAndRestore), ""},
-		{"standby", 1, anyTime, on(isVolume, (*world).standby), "standby create, standby promote"},
+		{"standby", 1, anyTime, on(hasNoRival, (*world).standby), "standby create, standby promote"},
 		{"backup policy", 1, anyTime, (*world).changeBackupPolicy, "backup policy set, backup policy delete"},
 
 		{"drain", 1, anyTime, (*world).drain, "disk drain"},
@@ -123,6 +123,7 @@ func isLive(v *volume) bool     { return !v.deleted }
 func isDeleted(v *volume) bool  { return v.deleted }
 func isSnapshot(v *volume) bool { return v.source != nil }
 func isVolume(v *volume) bool   { return isLive(v) && !isSnapshot(v) }
+func hasNoRival(v *volume) bool { return isVolume(v) && !v.standby && !v.followed }
 
 // on makes an operation of something that is done to one volume of a kind, if there is any.
 func on(kind func(*volume) bool, do func(*world, *volume)) func(*world) {

@@ -31,7 +31,7 @@ func (w *world) drain() {
 func (w *world) vacate() {
 	n, intact := oneOf(w, those(w.disks, (*disk).accepts)...).node, w.intact()
 	n.vacated = true
-	if _, err := w.once(w.cli("node vacate", n.Node, "--timeout=2s")); err != nil {
+	if _, err := w.once(w.cli("node vacate", n.Node, "--timeout=5s")); err != nil {
 		w.checkRefusal(err)
 	}
 	if intact {

@@ -56,8 +56,8 @@ func (w *world) fillDisk() {
 		full = []*disk{oneOf(w, w.disks...)}
 	}
 	for _, step := range []func(*world){
+		on(isVolume, (*world).trim), // first, or the other program could take what a deletion leaves of the ballast
 		on(func(v *volume) bool { return isVolume(v) && w.guaranteed(v) }, (*world).rewrite),
-		on(isVolume, (*world).trim),
 		on(isSnapshot, (*world).deleteSnapshot),
 		on(isVolume, (*world).delete),
 	} {

@@ -36,7 +36,8 @@ const (
 	// staleLimit is how long the cluster may act on outdated figures.
 	staleLimit = 15 * time.Second
 	// workLimit is for a command or background work, neither of which copies more than a few disks.
-	workLimit = time.Minute
+	// It allows for the minute that a move or a resync pauses after it has run out of space.
+	workLimit = 90 * time.Second
 	// spaceTolerance is by how much a disk may exceed the model for longer than that.
 	spaceTolerance = 0.05
 )
@@ -154,7 +155,7 @@ func (w *world) allIsWellIsTrue() error {
 }
 
 // deletedVolumesStay forgets the deleted volumes that the cluster has purged. Before its time, it
-// may purge one only if each disk that had it needed space.
+// may purge one only if each disk that had it needed space, or for a clone, any of them.
 func (w *world) deletedVolumesStay(before sight) (err error) {
 	for _, d := range w.disks {
 		moving := slices.ContainsFunc(w.seen.liveObjects(), func(o *object) bool {
@@ -174,7 +175,8 @@ func (w *world) deletedVolumesStay(before sight) (err error) {
 		w.forget(v)
 		w.Note("the cluster has purged %s", v.name)
 		idle := those(before.find(v.id).inSync, func(d *disk) bool { return before.at.Sub(d.neededAt) > staleLimit })
-		if left := time.Until(v.keptUntil); left > 0 && len(idle) > 0 {
+		excused := len(idle) == 0 || v.clone && len(idle) < len(before.find(v.id).disks)
+		if left := time.Until(v.keptUntil); left > 0 && !excused {
 			err = errors.Join(err, undoable.broken("%s is purged %v early, although %v had room", v.name, left.Round(time.Second), idle))
 		}
 	}
@@ -239,7 +241,7 @@ func (w *world) workIsDone() error {
 // lets a preallocated volume share blocks with one for a day.
 func (w *world) lendsBlocks(o *object) bool {
 	return slices.ContainsFunc(w.seen.objects, func(other *object) bool {
-		related := other.GetFamily() == cmp.Or(o.GetFamily(), o.GetId())
+		related := other.GetFamily() == o.family()
 		return related && !other.GetSnapshot() && (!other.Preallocated() || other.GetDeletion() != nil)
 	})
 }
@@ -251,11 +253,16 @@ func (w *world) placeFor(o *object) *disk {
 		taken := slices.ContainsFunc(staying, func(other *disk) bool { return other.node == d.node })
 		resync := slices.Contains(staying, d) && !slices.Contains(o.inSync, d)
 		arrived := w.need(those(lineage, func(o *object) bool { return o.on(d) }))
-		if (resync || !taken && len(staying) < int(o.Wanted().GetReplicas())) && w.room(d, roomy) >= w.need(lineage)-arrived {
+		if (resync || !taken && len(staying) < int(o.Wanted().GetReplicas())) && w.moveFits(d, w.need(lineage)-arrived) {
 			return d
 		}
 	}
 	return nil
+}
+
+// moveFits allows for the eighth that the planner adds on a disk where the volume has lacked space.
+func (w *world) moveFits(d *disk, bytes int64) bool {
+	return w.room(d, roomy) >= bytes && w.room(d, roomy+0.03) >= bytes+bytes/8
 }
 
 func (w *world) spaceIsNearModel() error {

@@ -59,6 +59,12 @@ func (w *world) revert(v *volume) {
 	if !slices.Equal(w.seen.find(v.id).inSync, w.seen.find(s.id).disks) {
 		cost = stored(v.padded, next) // the volume starts on the snapshot's disks
 	}
+	if v.padded || w.seen.find(v.id).misplaced() { // it may get its own copy; see server/image/SNAPSHOTS.md
+		next, _ = w.rewritten(v, s.content, bothHoles)
+	}
+	if cost > 0 && len(w.seen.lineage(v.id)) > 3 { // admission adds up the changes of later snapshots
+		cost = s.footprint()
+	}
 	if w.obtain(w.cli("snapshot revert", v.name, s.name, "--yes", v.name), want{bytes: cost, beside: s}) {
 		v.changed(next, began)
 	}

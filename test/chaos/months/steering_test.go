@@ -111,11 +111,14 @@ func (w *world) heal() {
 	}
 }
 
-// makeRoomInRacks lets volumes return to the racks that they prefer.
+// makeRoomInRacks lets volumes return to the racks that they prefer. A family returns together.
 func (w *world) makeRoomInRacks() {
 	for _, o := range w.seen.liveObjects() {
 		for _, d := range w.disks {
-			if d.node.Rack == o.GetRack() && !o.on(d) && w.room(d, roomy) < w.need(w.seen.lineage(o.owner())) {
+			away := func(other *object) bool {
+				return other.family() == o.family() && other.GetRack() == d.node.Rack && !other.on(d)
+			}
+			if away(o) && !w.moveFits(d, w.need(those(w.seen.liveObjects(), away))) {
 				if !w.deleteFrom(d, nil) {
 					w.deleteObject(o)
 				}

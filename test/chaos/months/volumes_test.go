@@ -10,6 +10,8 @@ import (
 	"time"
 
 	"github.com/container-storage-interface/spec/lib/go/csi"
+
+	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
 // newVolume draws the policy of an empty volume, and whether it is a claim.
@@ -104,7 +106,11 @@ func (w *world) undelete(v *volume) {
 		v.name = w.newName("v")
 		w.must(w.createClaim(claimRequest(v)))
 	}
-	if w.seen.find(v.id).available() {
+	if o := w.seen.find(v.id); o.available() {
+		if v.claim == "" && o.GetBinding() == metapb.Volume_AWAITS_CLAIM { // a restore gave it its source's claim
+			w.publish(v)
+			w.unpublish(v)
+		}
 		w.verify(v)
 	}
 }
@@ -149,7 +155,11 @@ func (w *world) set(v *volume, key, value string) call {
 func (w *world) setReplicas(v *volume) {
 	replicas := 1 + (v.replicas+w.random.IntN(2))%3
 	missing := replicas - len(those(w.seen.find(v.id).disks, (*disk).accepts))
-	if w.obtain(w.set(v, "replicas", fmt.Sprint(replicas)), want{bytes: w.need(w.seen.lineage(v.id)), servers: max(0, missing), without: v}) {
+	n := want{bytes: w.need(w.seen.lineage(v.id)), servers: max(0, missing), without: v}
+	if v.preallocated && w.obstacle(n) == nil { // its present replicas must fit too
+		n = want{beside: v}
+	}
+	if w.obtain(w.set(v, "replicas", fmt.Sprint(replicas)), n) {
 		v.replicas = replicas
 	}
 }
