@@ -38,7 +38,7 @@ FUZZTIME ?= 30s
 # is the approximate time to spend on them; with 0, each runs once.
 FAULTS ?=
 LENGTH ?= 0
-# The months run takes SEEDS seeds, starting at SEED, for SPAN each.
+# The months run takes SEEDS seeds, starting at SEED, for SPAN each. make chaos omits it if SPAN=0.
 # RELEASE is a commit to test instead of this tree, and SCENARIO selects operations.
 SEEDS   ?= 1
 SPAN    ?= 5m
@@ -154,10 +154,11 @@ faults: setup-test build ## test hung, slow and reverted disks, flapping servers
 scale: setup-test build ## count the device I/O of large volumes that are never idle, at two sizes
 	@$(TEST) -count=1 -parallel 4 -timeout $(if $(GABION_AGED_MIB),0,20m) -v ./test/cluster -run '$(or $(SCENARIO),$(call tests_in,scale))'
 
-chaos: setup-test build ## run all operations at once under faults, on real servers; SEED=n LENGTH=2m FAULTS=name
+chaos: setup-test build ## run all operations at once under faults, on real servers, and then make months; SEED=n LENGTH=2m FAULTS=name
 	@$(TEST) -count=1 -timeout 0 -v ./test/chaos -seed $(SEED) -length $(LENGTH) -faults '$(FAULTS)'
+	$(if $(filter 0,$(SPAN)),,@$(MAKE) --no-print-directory months)
 
-months: setup-test build ## run every command on nearly full disks; SEED=n SEEDS=30 SPAN=5m RELEASE=commit
+months: setup-test build ## run every command on nearly full disks (part of chaos); SEED=n SEEDS=30 SPAN=5m RELEASE=commit
 	@$(TEST) -count=1 -timeout 0 -v ./test/chaos/months -seed $(SEED) -seeds $(SEEDS) -length $(SPAN) -release '$(RELEASE)' -operations '$(SCENARIO)'
 
 web: setup-test+web build ## test the web page in headless Chromium against real servers

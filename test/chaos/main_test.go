@@ -29,7 +29,7 @@ func TestChaos(t *testing.T) {
 	if _, err := schedule(seed, *faultsFlag, *lengthFlag); err != nil {
 		t.Fatal(err)
 	}
-	repeat := fmt.Sprintf("to repeat: make chaos SEED=%d", seed)
+	repeat := fmt.Sprintf("to repeat: make chaos SPAN=0 SEED=%d", seed)
 	if *lengthFlag != 0 {
 		repeat += fmt.Sprint(" LENGTH=", *lengthFlag)
 	}

@@ -54,7 +54,11 @@ func basicTiers(source tree, seed uint64) table {
 
 func serverTiers(seed uint64) table {
 	return table{
-		{name: "chaos", stage: alone, cost: 200, args: fmt.Sprint("chaos LENGTH=2m SEED=", seed),
+		{name: "months", stage: alone, cost: 140, args: fmt.Sprint("months SPAN=90s SEED=", seed),
+			tests: "test/chaos/months", prefix: "TestMonths",
+			paths: "raft/internal/space raft/internal/planner raft/internal/leader raft/placement raft/service server/image " +
+				"internal/backup internal/base/fill csi/controller test/chaos/internal"},
+		{name: "chaos", stage: alone, cost: 200, args: fmt.Sprint("chaos LENGTH=2m SPAN=0 SEED=", seed),
 			tests: "test/chaos/*.go test/chaos/internal",
 			paths: dataPath + "raft nbd/client nbd/relay cmd/internal/storagenode test/checker docs/operate/failures.md"},
 		{name: "power", stage: idle, cost: 480, base: 60, each: 120, args: "power KERNEL=6.1", narrow: byPowerTest,
