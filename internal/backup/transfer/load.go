@@ -59,7 +59,7 @@ type loader struct {
 	name     string
 	// snapshotSize is the size of the volume if BEGIN waits for the snapshot of a restore in place.
 	snapshotSize int64
-	blank        bool // the volume is new, and nothing was written to it
+	blank        bool // the volume is new, and has nothing that is worth resuming
 }
 
 // begin fences the volume's previous loader. It returns the volume, which may have finished loading.
@@ -179,7 +179,7 @@ func (l *loader) fill(ctx context.Context, write filler, report backup.ProgressF
 		return nil, err
 	}
 	result := l.write(ctx, d, write, report)
-	if l.blank = l.blank && d.space.runSize > 0 && d.space.spent == 0; failed(result) {
+	if l.blank = l.blank && d.space.barelyBegun(); failed(result) {
 		d.abandon(ctx)
 		return nil, result
 	}
@@ -256,7 +256,7 @@ func (l *loader) write(ctx context.Context, d *device, write filler, report back
 func (l *loader) fail(ctx context.Context, cause error) error {
 	ctx, cancel := cleanupContext(ctx)
 	defer cancel()
-	// A load that has written nothing is refused, and a rollback gives the space back.
+	// A load that has barely begun is refused, and a rollback gives the space back.
 	final := permanent(cause) || errors.Is(cause, block.ErrNoSpace) && (l.blank || l.snapshotSize > 0)
 	_, err := l.update(ctx, &metapb.UpdateLoadRequest{Step: metapb.UpdateLoadRequest_FAIL, Failure: failureText(cause), Permanent: final})
 	return err

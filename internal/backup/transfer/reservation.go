@@ -46,6 +46,7 @@ type reservation struct {
 	check    metapb.ReserveSpaceRequest_Check
 	patience time.Duration // how long a refusal must last
 	runSize  int64         // 0: nothing is reserved or limited
+	sized    bool          // its size was known in advance
 	prepaid  bool          // a preallocation has reserved the space
 
 	mu       sync.Mutex
@@ -94,7 +95,7 @@ func (d *device) reserve(ctx context.Context, estimate estimator) (err error) {
 		r.left, r.loose = nil, false
 		return nil
 	}
-	r.accepted = true
+	r.accepted, r.sized = true, true
 	return err
 }
 
@@ -239,6 +240,10 @@ func (r *reservation) renew(ctx context.Context, offset int64) error {
 	maps.DeleteFunc(r.left, func(run, _ int64) bool { return run < offset/r.runSize })
 	return r.await(ctx, 0, 0)
 }
+
+// barelyBegun reports whether a lack of space counts as a refusal of the load. Its admission may have
+// used figures that lacked the last few seconds.
+func (r *reservation) barelyBegun() bool { return r.spent < r.runSize && (r.sized || r.spent == 0) }
 
 // release ends the reservation.
 func (r *reservation) release(ctx context.Context) {

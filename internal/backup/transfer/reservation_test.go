@@ -83,6 +83,9 @@ func TestLoadStaysWithinItsSpace(t *testing.T) {
 				err = d.space.spend(t.Context(), n*pieceSize, pieceSize, func() error { disk.writes = append(disk.writes, time.Now()); return nil })
 			}
 			d.space.release(t.Context())
+			if want := c.bound > 0 && !c.older; d.space.barelyBegun() != want {
+				t.Errorf("%s: a lack of space deletes the volume: %t", name, !want)
+			}
 			if !errors.Is(err, c.err) || len(disk.writes) != c.writes || reads != c.reads || disk.freedAt.IsZero() == c.reclaims || disk.held != 0 {
 				t.Errorf("%s: %v after %d writes; read: %t, reclaimed at %v, still held: %d", name, err, len(disk.writes), reads, disk.freedAt, disk.held)
 			}

@@ -71,6 +71,7 @@ type freeing struct {
 	images       []string // volume ids
 	bytes        int64    // left to free
 	used, stored int64    // the disk's and the images' bytes in the last report
+	unexplained  int64    // at the start
 	progressAt   time.Time
 }
 
@@ -147,13 +148,22 @@ func (a *Accountant) followFreeing(topology placement.Cell, now time.Time) map[s
 		f.bytes, f.used, f.stored = f.bytes-freed, space.Used(d), stored
 		// An image that has lost its extent groups keeps its index.
 		gone := stored < space.WorthFreeing(d.GetCapacity()) || f.bytes == 0
-		if idle := now.Sub(f.progressAt); idle >= freeingLimit || gone && idle >= ReportsSettle {
+		switch idle := now.Sub(f.progressAt); {
+		case idle >= freeingLimit, gone && idle >= ReportsSettle:
 			delete(a.freeing, d.GetId())
-		} else {
+		case gone: // other images may have taken the space as fast as it became free
+			left[d.GetId()] = min(f.bytes, max(0, a.unexplained(d)-f.unexplained))
+		default:
 			left[d.GetId()] = f.bytes
 		}
 	}
 	return left
+}
+
+// unexplained returns the used bytes of a disk that are in no image. Deleted images add to them
+// until their blocks are free.
+func (a *Accountant) unexplained(d *metapb.Disk) int64 {
+	return space.Used(d) - a.nodes.Usage.ChargedOn(d.GetId())
 }
 
 // expect records that a disk will delete an item.
@@ -162,7 +172,7 @@ func (a *Accountant) expect(d *metapb.Disk, it space.Item) {
 	defer a.mu.Unlock()
 	f := a.freeing[it.Disk]
 	if f == nil {
-		f = &freeing{used: space.Used(d)}
+		f = &freeing{used: space.Used(d), unexplained: a.unexplained(d)}
 		a.freeing[it.Disk] = f
 	}
 	f.images, f.bytes, f.progressAt = slices.Concat(f.images, it.Images), f.bytes+it.Bytes, a.clock()

@@ -389,6 +389,22 @@ func TestRestoreKeepsTheSpaceOfItsCheck(t *testing.T) {
 	}
 }
 
+func TestReclaimedSpaceIsNotCountedTwice(t *testing.T) {
+	c := newReclaimCase(t)
+	c.report(4, 1, 1, 1)
+	c.surplus(6, 10)
+	c.fill(95)
+	c.expectIn(ReclaimEvery, "drop v6")
+	c.report(6, 0, 0, 0)
+	for _, taken := range []float64{0, 4, 10} { // by another volume, so that the disk's level never falls
+		c.report(4, 1+taken, 1+taken, 1+taken)
+		a := c.Space.Current(c.Fleet.View())
+		if got := a.Of(a.Disk(c.disk)).Reclaimable / percent; got != int64(10-taken) {
+			t.Errorf("after %v%% were taken, %d%% are reclaimable", taken, got)
+		}
+	}
+}
+
 func TestReclaimWaitsForReports(t *testing.T) {
 	c := newReclaimCase(t)
 	for i := 4; i <= 6; i++ {

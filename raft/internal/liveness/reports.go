@@ -96,10 +96,26 @@ func (u *Usage) Detail(volume, disk string) *metapb.ImageUsage {
 
 // Charged is like Used, but counts shared blocks once where they have been measured.
 func (u *Usage) Charged(volume, disk string) int64 {
-	if detail := u.Detail(volume, disk); detail != nil {
-		return detail.GetCharged()
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	return u.images[disk][volume].charged()
+}
+
+// ChargedOn returns the sum of Charged over the images of a disk.
+func (u *Usage) ChargedOn(disk string) (sum int64) {
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	for _, image := range u.images[disk] {
+		sum += image.charged()
 	}
-	return u.Used(volume, disk)
+	return sum
+}
+
+func (s imageSpace) charged() int64 {
+	if s.detail != nil {
+		return s.detail.GetCharged()
+	}
+	return s.used
 }
 
 // Preallocation returns the progress of a volume's image on a disk, or nil. The caller must not

@@ -2,7 +2,10 @@ package months
 
 import (
 	"fmt"
+	"slices"
 	"time"
+
+	"github.com/gabion-storage/gabion/test/chaos/internal/trial"
 )
 
 func (w *world) backUp(v *volume) *backup {
@@ -62,7 +65,7 @@ func (w *world) damageAndRestore(v *volume) {
 // restoreInPlace discards the old content if a refusal offers that.
 func (w *world) restoreInPlace(v *volume, b *backup) {
 	w.detach(v)
-	began := time.Now()
+	began, moving := time.Now(), slices.ContainsFunc(w.seen.liveObjects(), (*object).awaitsMove)
 	next, cost := w.rewritten(v, b.content, sameData)
 	refusal := w.ask(w.cli("backup restore", b.id, v.name, "--in-place"), want{bytes: cost + snapshotOverhead, beside: v})
 	switch {
@@ -73,7 +76,9 @@ func (w *world) restoreInPlace(v *volume, b *backup) {
 	case offersDiscard(refusal):
 		next, w.demand = w.rewritten(v, b.content, bothHoles)
 		if _, err := w.try(w.advised(refusal, "backup restore")); err != nil {
-			w.record(helpful.broken("%v, as advised by %v", err, refusal))
+			if !moving || !trial.HasCode(err, "no_space") { // a move may take the room between the two commands
+				w.record(helpful.broken("%v, as advised by %v", err, refusal))
+			}
 			w.checkRefusal(err)
 			return
 		}

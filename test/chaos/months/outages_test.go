@@ -166,18 +166,27 @@ func (w *world) liveWithLoss() {
 	w.liveOn(duringOutage)
 	w.await(finishes, w.workIsDone)
 	for _, b := range slices.Backward(w.backups) {
-		v := b.volume
-		if isVolume(v) && !w.seen.find(v.id).available() && w.makeRoom(want{bytes: v.size(), servers: v.replicas}) {
-			w.restoreInPlace(v, b)
-			if w.look(); !w.seen.find(v.id).available() {
-				w.Must(finishes.broken("%s is lost, and cannot be restored in place", v.name))
-			}
-			w.verify(v)
+		if isVolume(b.volume) && !w.seen.find(b.volume.id).available() {
+			w.restoreLost(b.volume, b)
 		}
 	}
 	for _, o := range w.seen.liveObjects() {
 		if !o.available() {
 			w.deleteObject(o)
+		}
+	}
+}
+
+// restoreLost makes room for a restore in place, and does so again if a rebuild takes that.
+func (w *world) restoreLost(v *volume, b *backup) {
+	for n := (want{bytes: v.size(), servers: v.replicas}); w.makeRoom(n); {
+		w.restoreInPlace(v, b)
+		if w.look(); w.seen.find(v.id).available() {
+			w.verify(v)
+			return
+		}
+		if w.obstacle(n) == nil {
+			w.Must(finishes.broken("%s is lost, and cannot be restored in place", v.name))
 		}
 	}
 }

@@ -217,6 +217,8 @@ func (o *object) misplaced() bool {
 	return len(o.disks) > 0 && len(those(o.inSync, o.mayStay)) < int(o.Wanted().GetReplicas())
 }
 
+func (o *object) awaitsMove() bool { return o.target != nil || o.available() && o.misplaced() }
+
 // workIsDone returns an error while background work is left for which the model has room: a resync,
 // a rebuild, a drain, a policy change or a preallocation.
 func (w *world) workIsDone() error {
