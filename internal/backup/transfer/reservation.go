@@ -53,6 +53,7 @@ type reservation struct {
 	left     map[int64]int64 // by extent group
 	loose    bool            // left is only an upper bound
 	accepted bool
+	refusal  error           // it is final, so that parallel writes do not each wait for it
 	free     map[int64]int64 // as last reported, by extent group
 	freeAt   time.Time
 	renewAt  time.Time
@@ -146,6 +147,9 @@ func (r *reservation) request(ctx context.Context, run, bytes int64) (*metapb.Re
 
 // await renews the reservation, and returns when an extent group has room for some bytes.
 func (r *reservation) await(ctx context.Context, run, bytes int64) error {
+	if r.refusal != nil {
+		return r.refusal
+	}
 	if r.accepted {
 		r.patience = max(r.patience, acceptedPatience)
 	}
@@ -174,7 +178,8 @@ func (r *reservation) await(ctx context.Context, run, bytes int64) error {
 			err = fmt.Errorf("%w: one of its disks is nearly full: free space there, or enlarge the disk", block.ErrNoSpace)
 		}
 		if late {
-			return fmt.Errorf("the data for volume %q does not fit: %w", r.volume.GetName(), err)
+			r.refusal = fmt.Errorf("the data for volume %q does not fit: %w", r.volume.GetName(), err)
+			return r.refusal
 		}
 		if !wait.Sleep(ctx, spacePoll) {
 			return ctx.Err()

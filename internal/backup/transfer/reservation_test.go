@@ -82,6 +82,9 @@ func TestLoadStaysWithinItsSpace(t *testing.T) {
 			for n := int64(0); n < c.exact && err == nil; n++ {
 				err = d.space.spend(t.Context(), n*pieceSize, pieceSize, func() error { disk.writes = append(disk.writes, time.Now()); return nil })
 			}
+			if began := time.Now(); err != nil && (d.space.await(t.Context(), 0, pieceSize) == nil || time.Since(began) > 0) {
+				t.Errorf("%s: the next write is not refused at once", name)
+			}
 			d.space.release(t.Context())
 			if want := c.bound > 0 && !c.older; d.space.barelyBegun() != want {
 				t.Errorf("%s: a lack of space deletes the volume: %t", name, !want)
