@@ -167,8 +167,9 @@ func (a *Account) ForPlacement(cell placement.Cell, vol *metapb.Volume, runs []b
 	}
 	level := fill.HighWater
 	fits := func(d *metapb.Disk) bool { return a.BesideMoves(d).Room(level) >= batch }
-	if batch > 0 && a.view.RunCount(query.ID(vol.GetId())) == 0 && !a.enoughNodes(vol.Wanted(), query.RequiredRack(vol), fits) {
-		level = copyLevel
+	first := batch > 0 && a.view.RunCount(query.ID(vol.GetId())) == 0
+	for first && level < copyLevel && !a.enoughNodes(vol.Wanted(), query.RequiredRack(vol), fits) {
+		level = min(copyLevel, level+fill.Margin/2) // so that only the emptiest disks qualify
 	}
 	disks := make([]*metapb.Disk, len(cell.Disks))
 	for i, d := range cell.Disks {
