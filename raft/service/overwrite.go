@@ -12,7 +12,6 @@ import (
 	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/raft/placement"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -78,12 +77,7 @@ func (s *Service) checkPlaceable(v *metadata.View, vol *metapb.Volume) error {
 			d.State = metapb.Disk_ONLINE
 		}
 	}
-	_, err := cell.Place(q)
-	if errors.Is(err, block.ErrPrecondition) && query.LacksDisk(v, block.VolumeID{}) { // as in placeRuns
-		q.Policy = proto.CloneOf(q.Policy)
-		q.Policy.Replicas = uint32(placement.MinReplicas(int(q.Policy.GetReplicas())))
-		_, err = cell.Place(q)
-	}
+	_, err := placeOrFewer(q, cell.Place, q.Policy.GetReplicas(), func() bool { return query.LacksDisk(v, block.VolumeID{}) })
 	if errors.Is(err, block.ErrUnavailable) { // which clients would retry
 		return fmt.Errorf("%w: %v", block.ErrPrecondition, err)
 	}

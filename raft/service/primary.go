@@ -189,24 +189,29 @@ func (s *Service) placeRuns(v *metadata.View, q placement.Request) ([]*metapb.Ru
 		account = s.space.Current
 	}
 	topology = account(v).ForPlacement(topology, vol, q.Runs)
-	place := func() ([]*metapb.Run, error) {
+	place := func(q placement.Request) ([]*metapb.Run, error) {
 		if len(q.Sets) == 0 {
 			return s.growth.PlaceFirst(v, topology, q)
 		}
 		q.Growth = s.growth.Current()
 		return topology.Place(q)
 	}
-	runs, err := place()
-	// Neither a replica that the volume does not have yet, nor one whose disk awaits its replacement,
-	// may block writes. The planner adds it later.
-	fewer := vol.GetPolicy().GetReplicas()
-	if errors.Is(err, block.ErrPrecondition) && query.LacksDisk(v, q.Volume) {
+	return placeOrFewer(q, place, vol.GetPolicy().GetReplicas(), func() bool { return query.LacksDisk(v, q.Volume) })
+}
+
+// placeOrFewer repeats a refused placement with fewer replicas. Neither a replica that the volume
+// does not have yet, nor one whose disk awaits its replacement, may block writes. The planner adds
+// it later.
+func placeOrFewer(q placement.Request, place func(placement.Request) ([]*metapb.Run, error), present uint32, lacksDisk func() bool) ([]*metapb.Run, error) {
+	runs, err := place(q)
+	fewer := present
+	if errors.Is(err, block.ErrPrecondition) && lacksDisk() {
 		fewer = min(fewer, uint32(placement.MinReplicas(int(q.Policy.GetReplicas()))))
 	}
 	if err != nil && fewer < q.Policy.GetReplicas() {
 		q.Policy = proto.CloneOf(q.Policy)
 		q.Policy.Replicas = fewer
-		return place()
+		return place(q)
 	}
 	return runs, err
 }

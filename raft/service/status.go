@@ -173,7 +173,7 @@ func takeCensus(health *diagnosis.Health, lull *leader.Lull) Census {
 		}
 		// No alert may fire for a reclaimable snapshot, because the status would not explain it.
 		id := query.ID(vol.GetId())
-		if state := health.Of(id).GetState(); state == metapb.VolumeHealth_HEALTHY || !health.View.Reclaimable(id) {
+		if state := health.Of(id).GetState(); state == metapb.VolumeHealth_HEALTHY || !query.Yields(health.View, id) {
 			counts[state]++
 		}
 		if vol.GetSource().GetPending() || vol.GetRevert().GetPending() { // it may get stuck
