@@ -2,7 +2,10 @@ package schedule
 
 import (
 	"testing"
+	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
+	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
@@ -35,6 +38,26 @@ func TestBackupOfLostData(t *testing.T) {
 		disk.Lost, w.runner.Metadata, w.runner.jobs[jobKey{row.kind, id}] = row.lost, c, &job{cancel: func() {}}
 		if w.runner.abandonStuck(t.Context(), w.state.View(), w.now); len(c.steps) > 0 != row.abandoned {
 			t.Errorf("%s: got the steps %v", name, c.steps)
+		}
+	}
+}
+
+func TestSweepDetachesTheBackupOfADeletedVolume(t *testing.T) {
+	for _, c := range []struct{ deleted, running, reclaimable bool }{{true, false, true}, {true, true, false}, {false, false, false}} {
+		w := newWorld(t)
+		db := w.create("db", &metapb.Policy{BackupSchedule: "1h"})
+		w.pass(time.Hour)
+		snapshot := w.snapshots()[0]
+		testkit.Must(w.attach(snapshot, metadata.BackupConsumer))
+		if c.deleted {
+			w.must(&metapb.Command{Kind: &metapb.Command_DeleteVolume{DeleteVolume: &metapb.DeleteVolume{Id: db.Id, PurgeAt: w.now.Add(time.Hour).UnixNano()}}})
+		}
+		if c.running {
+			w.runner.jobs[jobKey{backups, db.Id}] = &job{}
+		}
+		w.runner.sweep(t.Context(), w.state.View(), w.now)
+		if w.state.View().Reclaimable(testkit.Must(metapb.ParseVolumeID("id", snapshot.Id))) != c.reclaimable {
+			t.Errorf("want %+v", c)
 		}
 	}
 }

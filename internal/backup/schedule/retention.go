@@ -26,6 +26,9 @@ func (r *runner) sweep(ctx context.Context, v *metadata.View, now time.Time) {
 		busy := s.GetSchedules().GetMadeBy() == backups && r.jobs[jobKey{backups, s.GetSource().GetVolumeId()}] != nil
 		return busy || !r.release(ctx, v, s)
 	}
+	for _, s := range v.Select(metadata.Position{}, 0, func(s *metapb.Volume) bool { return r.stranded(v, s) }) {
+		r.release(ctx, v, s)
+	}
 	for _, s := range expired {
 		together := []*metapb.Volume{s}
 		if g := s.GetSource().GetGroup(); g != nil { // one step deletes all members
@@ -39,6 +42,16 @@ func (r *runner) sweep(ctx context.Context, v *metadata.View, now time.Time) {
 	if len(steps) < stepsPerRound {
 		r.sweepAt = now.Add(sweepEvery)
 	}
+}
+
+// stranded reports whether no job reads a backup's snapshot, or will until its volume can be used
+// again. It does not expire meanwhile, and a leftover attachment would keep it from being reclaimed.
+func (r *runner) stranded(v *metadata.View, s *metapb.Volume) bool {
+	if s.GetSchedules().GetMadeBy() != backups {
+		return false
+	}
+	source := volumeOf(v, s.GetSource().GetVolumeId())
+	return source != nil && !metadata.Schedulable(source) && r.jobs[jobKey{backups, source.GetId()}] == nil
 }
 
 // release revokes the attachment that an interrupted backup left on a snapshot. It reports false if
@@ -56,7 +69,7 @@ func (r *runner) release(ctx context.Context, v *metadata.View, snapshot *metapb
 		default:
 			call, cancel := context.WithTimeout(ctx, detachTimeout)
 			if err := r.Transfers.Detach(call, a); err != nil {
-				r.Log.Debug("the detach of an expired snapshot is not confirmed", "volume_id", id, "err", err)
+				r.Log.Debug("the detach of an unused snapshot is not confirmed", "volume_id", id, "err", err)
 			}
 			cancel()
 		}
