@@ -37,7 +37,9 @@ func (s *Store) measureLoop(ctx context.Context, sl *slot) {
 		if d == nil {
 			continue
 		}
-		usage, _ := d.Usage() // the disk's probe reports an error
+		s.mu.Lock()
+		usage := sl.usage
+		s.mu.Unlock()
 		began := time.Now()
 		if !pace.begin(began, usage) {
 			continue
