@@ -116,10 +116,11 @@ func (w *world) keepsOldData(v *volume) bool {
 	return len(w.seen.lineage(v.id)) > 1 || w.seen.find(v.id).GetPolicy().GetSnapshotSchedule() != ""
 }
 
-// guaranteed reports whether the volume's writes must succeed on a full disk.
+// guaranteed reports whether the volume's writes must succeed on a full disk. Data that is trimmed
+// under a snapshot takes its space along, and the reports show that only later.
 func (w *world) guaranteed(v *volume) bool {
 	p := w.seen.find(v.id).details.GetPreallocation()
-	return p.GetTotal() > 0 && p.GetReserved() >= p.GetTotal() && !w.keepsOldData(v)
+	return p.GetTotal() > 0 && p.GetReserved() >= p.GetTotal() && !w.keepsOldData(v) && time.Since(v.trimmedAt) > staleLimit
 }
 
 // write writes those of the spans for which the volume's disks have room.
@@ -178,6 +179,7 @@ func (w *world) trim(v *volume) {
 	next, _ := w.rewritten(v, trimmed, sameStore)
 	w.Note("trimming %d MiB of %s at %d", len(spans), v.name, whole.offset())
 	w.send(v, next, []span{whole}, false)
+	v.trimmedAt = time.Now()
 }
 
 // verify reads a volume or snapshot as a client does.

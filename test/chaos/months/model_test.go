@@ -98,6 +98,7 @@ type volume struct {
 	export    string // empty while it is detached
 	deleted   bool
 	keptUntil time.Time // if it is deleted
+	trimmedAt time.Time
 	history   []state
 }
 
