@@ -203,3 +203,25 @@ func TestBaseSavesNothingWithoutSnapshots(t *testing.T) {
 		t.Fatal("an overwrite needs space")
 	}
 }
+
+func TestFillAboveTheMarkFreesWhatItShares(t *testing.T) {
+	const size = 8 * block.MaxFill // so that a tight disk has room for a checkpoint
+	for percent, frees := range map[int64]bool{87: false, 92: true} {
+		k := newKin(t, false, size)
+		for off := int64(0); off < size; off += block.MaxFill {
+			k.write(volA, off, block.MaxFill)
+		}
+		k.snapshot(volB)
+		k.write(volA, 0, block.MaxFill)
+		i, old := k.image(volA), k.content[volB][:block.MaxFill]
+		copy(k.content[volA], old)
+		testkit.Check(t, do(i, put(1, 0, old))) // the image and the log now both have it
+		before := k.stored()
+		k.leaveFree(before * (100 - percent) / percent)
+		testkit.Must(i.Fill(fillOf(0, old), nil))
+		if freed := before - k.stored(); (freed > block.MaxFill/2) != frees {
+			t.Errorf("on a disk that is %d%% full, the fill freed %d bytes", percent, freed)
+		}
+		k.check(volA, volB)
+	}
+}
