@@ -121,9 +121,9 @@ func (r *round) prospects(j *job) (prospects []prospect) {
 // makeRoomFor reports whether a job that fits nowhere now will find room on an eligible disk. If
 // necessary, it asks for reclaimable data to yield, or else moves other families off one.
 func (r *round) makeRoomFor(j *job) bool {
-	prospects, displaces := r.prospects(j), len(r.liveParts(j)) > 0
+	prospects, live := r.prospects(j), len(r.liveParts(j))
 	if j.goal == reachHome { // a preference displaces no live data, and nothing for a backup's snapshot
-		return len(r.liveParts(j)) == len(j.parts) && r.reclaimFor(j, prospects)
+		return live == len(j.parts) && r.reclaimFor(j, prospects)
 	}
 	if r.reclaimFor(j, prospects) {
 		return true
@@ -131,7 +131,7 @@ func (r *round) makeRoomFor(j *job) bool {
 	for _, p := range prospects[:min(len(prospects), roomAttempts)] {
 		r.keepDepartures(p.disk, j.urgent)
 		excess := j.missing(p) - p.reclaimable
-		if j.missing(p) <= 0 && p.inTransit() || excess > 0 && displaces && r.vacate(p.disk, excess, j.family, j.urgent) {
+		if j.missing(p) <= 0 && p.inTransit() || excess > 0 && live > 0 && r.vacate(p.disk, excess, j.family, j.urgent) {
 			p.reserved = true
 			return true
 		}

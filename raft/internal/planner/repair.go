@@ -279,10 +279,14 @@ func (r *round) placeLess(j *job) (_ *transfer, reclaims bool) {
 	if len(parts) == 0 {
 		parts = j.parts
 	}
-	var lesser []*job
+	asks := func(less *job) bool { return r.anyReclaimable && r.reclaimFor(less, r.prospects(less)) }
 	if len(parts) < len(j.parts) {
-		lesser = append(lesser, r.withParts(j, parts))
+		live := r.withParts(j, parts)
+		if t := r.place(live); t != nil || asks(live) {
+			return t, t == nil
+		}
 	}
+	var lesser []*job
 	for _, own := range byVolume(parts) {
 		if len(own) < len(parts) && j.goal != reachHome {
 			lesser = append(lesser, r.withParts(j, own))
@@ -293,8 +297,7 @@ func (r *round) placeLess(j *job) (_ *transfer, reclaims bool) {
 			return t, false
 		}
 	}
-	asks := func(less *job) bool { return r.reclaimFor(less, r.prospects(less)) }
-	return nil, r.anyReclaimable && slices.ContainsFunc(lesser[:min(len(lesser), roomAttempts)], asks)
+	return nil, slices.ContainsFunc(lesser[:min(len(lesser), roomAttempts)], asks)
 }
 
 // liveParts returns the parts of a job that are not reclaimable.
