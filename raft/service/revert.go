@@ -127,10 +127,13 @@ func (s *Service) reserveRevert(ctx context.Context, snapshot *metapb.Volume) er
 	return err
 }
 
+// measuredWithin is how long a busy disk may take to measure a change and report it.
+const measuredWithin = 2 * leader.ReportsSettle
+
 // revertAwaitsReports reports whether a revert's need may include changes that the disks have not
 // reported yet, and might then not fit. Those changes precede the newest snapshot.
 func (s *Service) revertAwaitsReports(v *metadata.View, vol, snapshot *metapb.Volume, later []*metapb.Volume) bool {
-	if len(later) == 0 || s.config.Clock().Sub(time.Unix(0, later[len(later)-1].GetCreatedAt())).Abs() >= leader.ReportsSettle {
+	if len(later) == 0 || s.config.Clock().Sub(time.Unix(0, later[len(later)-1].GetCreatedAt())).Abs() >= measuredWithin {
 		return false
 	}
 	var most space.Need
