@@ -221,7 +221,7 @@ func (d *draft) checkDetached(v *volume) error {
 	if d.at >= LevelLosses {
 		held = v.lastingUsers()
 	}
-	if len(held) > 0 && !v.Loading() { // nor does a loader, which may have been killed
+	if len(held) > 0 && !v.Loading() { // a loader does not count, since it may have been killed
 		return fmt.Errorf("%w: volume %q is attached to %s: detach it first", block.ErrInUse, v.Name, nodesOf(held))
 	}
 	return nil

@@ -27,6 +27,11 @@ func (s *Service) OverwriteVolume(ctx context.Context, in *metapb.OverwriteVolum
 	if err := s.admitOverwrite(ctx, v, vol, in); err != nil {
 		return nil, err
 	}
+	s.reserving.Lock()
+	defer s.reserving.Unlock()
+	if err := s.space.Recheck(s.machine.View(), vol, in.GetDiscard()); err != nil {
+		return nil, fmt.Errorf("the data for volume %q does not fit any more: %w", vol.GetName(), err)
+	}
 	return s.proposeVolume(ctx, overwriteCommand(in))
 }
 

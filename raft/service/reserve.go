@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 
+	"github.com/gabion-storage/gabion/raft/internal/leader"
 	"github.com/gabion-storage/gabion/raft/internal/space"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
@@ -44,19 +45,10 @@ func (s *Service) checkRestore(ctx context.Context, v *metadata.View, vol *metap
 		VolumeId: vol.GetId(), SnapshotId: block.NewUUID().String(), Load: &metapb.Load{Origin: "a check"},
 		Discard: in.GetCheck() == metapb.ReserveSpaceRequest_DISCARDING,
 	}
-	err := s.admitOverwrite(ctx, v, vol, probe)
-	switch {
-	case err != nil || len(in.GetRuns()) == 0:
+	if err := s.admitOverwrite(ctx, v, vol, probe); err != nil || len(in.GetRuns()) == 0 {
 		return err
-	case probe.Discard:
-		need, err = s.space.Current(v).AdmitReplacement(vol, total)
-	default:
-		err = s.space.Current(v).Admit(vol, need, standingOf(in))
 	}
-	if err == nil {
-		s.space.Checked(vol, need)
-	}
-	return err
+	return s.space.Check(v, vol, leader.Restore{Discard: probe.Discard, Changes: need, Bytes: total}, standingOf(in))
 }
 
 func standingOf(in *metapb.ReserveSpaceRequest) space.Standing {

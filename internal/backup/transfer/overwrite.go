@@ -17,6 +17,10 @@ import (
 // overwritePoll is the time between two looks at a restore that the cluster runs.
 const overwritePoll = 250 * time.Millisecond
 
+// beginAttempts bounds the checks of a restore whose space other work takes before it begins. The
+// first may have asked for an upper bound, and the real need may still fit.
+const beginAttempts = 3
+
 // OverwriteOptions are the settings of a restore in place.
 type OverwriteOptions struct {
 	Discard  bool // keep no snapshot of the old content
@@ -67,6 +71,7 @@ func (c Cluster) OverwriteFrom(ctx context.Context, target remote.Target, id str
 }
 
 // beginOverwrite completes a request, and sends it if check passes or the restore is running already.
+// Servers that cannot check a restore begin it unchecked.
 func (c Cluster) beginOverwrite(ctx context.Context, repo catalogue, id string, v *metapb.Volume, in *metapb.OverwriteVolumeRequest,
 	check func(discard bool) error,
 ) (*metapb.Volume, error) {
@@ -77,14 +82,18 @@ func (c Cluster) beginOverwrite(ctx context.Context, repo catalogue, id string, 
 	if b.VolumeID != v.GetId() {
 		c.noticef("backup %s is of another volume, %q", id, b.VolumeName)
 	}
-	if resumes := v.GetOverwrite().GetRunning() && v.GetLoad().Content() == in.GetLoad().Content(); !resumes || in.GetDiscard() {
-		if err = check(in.GetDiscard()); errors.Is(err, block.ErrUnsupported) && !in.GetDiscard() {
-			err = nil // older servers restore without a check
+	resumes := v.GetOverwrite().GetRunning() && v.GetLoad().Content() == in.GetLoad().Content()
+	in.VolumeId, in.SnapshotId = v.GetId(), block.NewUUID().String()
+	for range beginAttempts {
+		if !resumes || in.GetDiscard() {
+			err = check(in.GetDiscard())
+			if oldServers := errors.Is(err, block.ErrUnsupported) && !in.GetDiscard(); err != nil && !oldServers {
+				break
+			}
 		}
-	}
-	if err == nil {
-		in.VolumeId, in.SnapshotId = v.GetId(), block.NewUUID().String()
-		v, err = call(ctx, c.API.OverwriteVolume, in)
+		if v, err = call(ctx, c.API.OverwriteVolume, in); !errors.Is(err, block.ErrNoSpace) {
+			break
+		}
 	}
 	if !in.GetDiscard() && (errors.Is(err, block.ErrNoSpace) || errors.Is(err, block.ErrPrecondition)) {
 		err = withAlternative(err, check(true))

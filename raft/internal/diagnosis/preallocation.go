@@ -37,7 +37,10 @@ func (in *Input) preallocationCondition(vol *metapb.Volume) *metapb.Condition {
 					block.FormatSize(missing), disk.GetPath(), disk.GetNode()),
 				"Add a disk or free space; preallocation then continues.")
 		}
-		if clone := in.Space().LastingBorrower(vol, disk, in.Now); clone != nil && in.aboveLowWater(disk) {
+		if !in.aboveLowWater(disk) {
+			continue
+		}
+		if clone := in.Space().LastingBorrower(vol, disk, in.Now); clone != nil {
 			return volumeCondition(metapb.Condition_WARNING, vol,
 				fmt.Sprintf("Its space is not guaranteed: it shares blocks with the thin clone %s, and disk %s of node %s has too little room to copy them.",
 					clone.GetName(), disk.GetPath(), disk.GetNode()),

@@ -56,9 +56,17 @@ type hold struct {
 	at time.Time
 }
 
+// Restore is what a restore in place has asked for.
+type Restore struct {
+	Discard bool
+	Changes space.Need // what it writes if it keeps the old content
+	Bytes   int64      // the same for one replica, if it discards that
+}
+
 // check is the hold of a restore in place that may not have begun.
 type check struct {
 	hold
+	Restore
 	earlier string // identifies the volume's previous restore
 }
 
@@ -191,18 +199,42 @@ func (a *Accountant) Reserve(v *metadata.View, vol *metapb.Volume, need space.Ne
 	id := vol.GetId()
 	if need.None() {
 		delete(a.holds, id)
-		return nil
+	} else {
+		a.holds[id] = hold{need, a.clock()}
 	}
-	if a.holds[id] = (hold{need, a.clock()}); a.checks[id].begun(vol) {
+	// A loader's first request is empty, and precedes its estimate.
+	if estimated := !need.None() || s != space.Requested; estimated && a.checks[id].begun(vol) {
 		delete(a.checks, id)
 	}
 	return nil
 }
 
-// Checked records the need with which a restore in place has passed its check. Once the restore has
-// begun, it holds that space until its loader reserves some.
-func (a *Accountant) Checked(vol *metapb.Volume, need space.Need) {
+// Check admits a restore in place. Once that has begun, it holds the space until its loader states
+// its own need.
+func (a *Accountant) Check(v *metadata.View, vol *metapb.Volume, r Restore, s space.Standing) (err error) {
+	need := r.Changes
+	if r.Discard {
+		need, err = a.Current(v).AdmitReplacement(vol, r.Bytes)
+	} else {
+		err = a.Current(v).Admit(vol, need, s)
+	}
+	if err != nil {
+		return err
+	}
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	a.checks[vol.GetId()] = check{hold{need, a.clock()}, vol.GetOverwrite().GetSnapshotId()}
+	a.checks[vol.GetId()] = check{hold{need, a.clock()}, r, vol.GetOverwrite().GetSnapshotId()}
+	return nil
+}
+
+// Recheck repeats the check of a restore that is about to begin, since other work may have taken
+// its space. No admission may come between this call and the beginning.
+func (a *Accountant) Recheck(v *metadata.View, vol *metapb.Volume, discard bool) error {
+	a.mu.Lock()
+	c, found := a.checks[vol.GetId()]
+	a.mu.Unlock()
+	if !found || c.Discard != discard || c.earlier != vol.GetOverwrite().GetSnapshotId() {
+		return nil
+	}
+	return a.Check(v, vol, c.Restore, space.Requested)
 }

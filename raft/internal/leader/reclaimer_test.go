@@ -133,6 +133,13 @@ func (c *reclaimCase) snapshot(changes float64, ofBackup bool) {
 	c.report(20, 10, changes, changes)
 }
 
+// laterBackup makes v22 a backup's snapshot of v4. It has 5% that v20 also needs.
+func (c *reclaimCase) laterBackup() {
+	c.AddClone(4, 22, true)
+	c.volume(22).Released, c.volume(22).Source.TakenAt = true, c.volume(20).Source.TakenAt+1
+	c.report(22, 10, 5, 0)
+}
+
 func (c *reclaimCase) stored() *metapb.Disk { return query.Disk(c.Fleet.View(), c.disk) }
 
 func (c *reclaimCase) stuck(volumes ...int) {
@@ -211,11 +218,6 @@ func TestReclaimAboveAMark(t *testing.T) {
 		c.volume(21).CreatedAt = c.now.UnixNano()
 		c.report(21, size, size-2, size-2)
 	}
-	later := func(c C) { // a backup's snapshot has 5% that v20 also needs
-		c.AddClone(4, 22, true)
-		c.volume(22).Released, c.volume(22).Source.TakenAt = true, c.volume(20).Source.TakenAt+1
-		c.report(22, 10, 5, 0)
-	}
 	loading := func(c C) {
 		testkit.Check(c.t, c.Space.Reserve(c.Fleet.View(), c.volume(4), c.need(1), space.Requested))
 	}
@@ -242,11 +244,11 @@ func TestReclaimAboveAMark(t *testing.T) {
 		"it can only just finish":             {93, func(c C) { c.last(6, 4); preallocating(c) }, "purge v6"},
 		"a clone need not copy its source":    {89, borrowing, "purge v4"},
 		"a relative's snapshot keeps nothing": {92, func(c C) { c.snapshot(0, false); c.clone(c.last, 0); c.report(21, 3, 3, 0) }, "purge v21"},
-		"two backups keep the same blocks":    {99, func(c C) { c.snapshot(0, true); later(c) }, "delete v20, delete v22"},
-		"a user's snapshot keeps them too":    {99, func(c C) { c.snapshot(0, false); later(c) }, ""},
+		"two backups keep the same blocks":    {99, func(c C) { c.snapshot(0, true); c.laterBackup() }, "delete v20, delete v22"},
+		"a user's snapshot keeps them too":    {99, func(c C) { c.snapshot(0, false); c.laterBackup() }, ""},
 		"snapshots keep only older data": {92, func(c C) {
 			c.snapshot(0, false)
-			later(c)
+			c.laterBackup()
 			c.volume(22).Released = false
 			c.surplus(4, 10)
 			c.report(4, 10, 10, 0)
@@ -281,6 +283,7 @@ func TestReclaimForThePlanner(t *testing.T) {
 		"the drained node is lost":         {50, func(c C) { c.last(6, 1); drained(c, 6); c.stop("n6"); c.stored().Lost = true }, "purge v6"},
 		"another replica may return":       {50, func(c C) { c.stranded(1); drained(c, 6) }, "drop v6"},
 		"a backup's snapshot cannot leave": {50, func(c C) { c.snapshot(1, true); c.stored().Lost = true; c.stuck(20) }, "delete v20"},
+		"a later one can":                  {50, func(c C) { c.snapshot(1, true); c.laterBackup(); drained(c, 20) }, "delete v20"},
 		"it need not leave":                {50, func(c C) { c.snapshot(1, true); c.stuck(20) }, ""},
 		"other data is still leaving":      {50, func(c C) { c.last(6, 1); drained(c, 6); c.plan.Active = []planner.Work{{From: c.disk}} }, ""},
 		"other data is queued":             {50, func(c C) { c.last(6, 1); drained(c, 6); c.plan.Queued = []planner.Work{{From: c.disk}} }, ""},
@@ -373,18 +376,24 @@ func TestRestoreKeepsTheSpaceOfItsCheck(t *testing.T) {
 	admits := func(s space.Standing) bool {
 		return c.Space.Current(c.Fleet.View()).Admit(c.volume(5), c.need(30), s) == nil
 	}
-	if c.Space.Checked(c.volume(4), c.need(30)); !admits(space.Requested) {
+	for _, i := range []int{4, 6} {
+		testkit.Check(t, c.Space.Check(c.Fleet.View(), c.volume(i), Restore{Changes: c.need(30)}, space.Requested))
+	}
+	if testkit.Check(t, c.Space.Recheck(c.Fleet.View(), c.volume(4), false)); !admits(space.Requested) {
 		t.Error("a mere check holds space")
 	}
 	c.volume(4).Overwrite = &metapb.Overwrite{Running: true, SnapshotId: "new"}
-	testkit.Check(t, c.Space.Reserve(c.Fleet.View(), c.volume(4), space.Need{}, space.Accepted)) // its loader starts
+	testkit.Check(t, c.Space.Reserve(c.Fleet.View(), c.volume(4), space.Need{}, space.Requested)) // its loader starts
 	if c.elapse(2 * ReservedFor); admits(space.Requested) {
 		t.Error("a restore whose loader still estimates holds no space")
+	}
+	if err := c.Space.Recheck(c.Fleet.View(), c.volume(6), false); !errors.Is(err, block.ErrNoSpace) {
+		t.Errorf("a second restore that was checked for the same space: %v", err)
 	}
 	if !admits(space.Accepted) {
 		t.Error("a reservation is in the way of accepted work")
 	}
-	if testkit.Check(t, c.Space.Reserve(c.Fleet.View(), c.volume(4), c.need(1), space.Accepted)); !admits(space.Requested) {
+	if testkit.Check(t, c.Space.Reserve(c.Fleet.View(), c.volume(4), space.Need{}, space.Accepted)); !admits(space.Requested) {
 		t.Error("the loader's reservation does not replace the check")
 	}
 }

@@ -17,7 +17,7 @@ import (
 func (r *Reclaimer) ForRemoval(ctx context.Context, disks []string, volumes map[string]bool, plan *Plan) error {
 	inTheWay := func(a *space.Account, disk string) []space.Item {
 		return slices.DeleteFunc(a.Items(disk), func(it space.Item) bool {
-			return !slices.ContainsFunc(it.Images, func(id string) bool { return volumes[id] })
+			return !it.Covers(func(id string) bool { return volumes[id] })
 		})
 	}
 	v := r.View()
@@ -46,7 +46,7 @@ func (r *Reclaimer) ForRemoval(ctx context.Context, disks []string, volumes map[
 
 // blocks reports whether a part of an item cannot leave its disk.
 func (p *Plan) blocks(it space.Item) bool {
-	return slices.ContainsFunc(it.Images, func(id string) bool {
+	return it.Covers(func(id string) bool {
 		return slices.ContainsFunc(p.ByVolume[query.ID(id)], func(x planner.Problem) bool { return x.Blocked && x.Disk == it.Disk })
 	})
 }

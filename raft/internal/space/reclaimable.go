@@ -39,6 +39,15 @@ type Item struct {
 	lent   int64    // the shared bytes that a preallocated clone need not copy once it is gone
 }
 
+// Covers reports whether the item is the one that gives up a matching volume or snapshot. The older
+// snapshots that go with a backup's have items of their own.
+func (it Item) Covers(match func(id string) bool) bool {
+	if it.Kind == BackupSnapshot {
+		return match(it.Volume.GetId())
+	}
+	return slices.ContainsFunc(it.Images, match)
+}
+
 // Temporary reports whether a volume that is deleted at a time, in Unix nanoseconds, was only a
 // working copy: a short-lived clone whose original is still in service.
 func Temporary(v *metadata.View, vol *metapb.Volume, deletedAt int64) bool {

@@ -172,7 +172,7 @@ func (a *Account) Obstructing(d *metapb.Disk, stuck []block.VolumeID) []Item {
 		}
 	}
 	return a.Evacuate(where(a.Items(d.GetId()), func(it Item) bool {
-		stuck := slices.ContainsFunc(it.Images, func(id string) bool { return ids[id] })
+		stuck := it.Covers(func(id string) bool { return ids[id] })
 		return stuck && (d.GetDrained() || d.GetLost() && it.Kind == BackupSnapshot)
 	}))
 }
