@@ -3,7 +3,9 @@ package schedule
 import (
 	"context"
 	"fmt"
+	"maps"
 	"slices"
+	"sync"
 	"time"
 
 	"github.com/gabion-storage/gabion/raft/metadata"
@@ -26,6 +28,7 @@ func (r *runner) abandonStuck(ctx context.Context, v *metadata.View, now time.Ti
 		steps = append(steps, &metapb.ScheduleCommand{VolumeId: key.volume, Kind: key.kind, Step: &metapb.ScheduleCommand_Fail_{Fail: fail}})
 		r.sweepAt = time.Time{}
 	}
+	obstacle := sync.OnceValue(func() obstacles { return r.obstaclesIn(v) })
 	reasons := map[string]string{} // by the group's name
 	for s := range v.Pending() {
 		kind, source, group := s.GetSchedules().GetMadeBy(), volumeOf(v, s.GetSource().GetVolumeId()), s.GetSource().GetGroup().GetName()
@@ -34,19 +37,25 @@ func (r *runner) abandonStuck(ctx context.Context, v *metadata.View, now time.Ti
 			continue
 		}
 		if group == "" {
-			if why := r.obstaclesIn(v)(source); why != "" {
+			if why := obstacle()(source); why != "" {
 				abandon(key, noSnapshot(why).Error())
 			}
 			continue
 		}
 		if _, known := reasons[group]; !known {
-			reasons[group] = r.whyStuck(v, kind, group)
+			reasons[group] = obstacle().whyStuck(v, kind, group)
 		}
 		if reasons[group] != "" {
 			abandon(key, fmt.Sprintf("group snapshot %q was abandoned, because %s", group, reasons[group]))
 		}
 	}
-	for key := range r.jobs {
+	unfinished := slices.Collect(maps.Keys(r.jobs))
+	for vol := range v.Loading() { // no job resumes its backup until the restore has ended
+		if key := (jobKey{backups, vol.GetId()}); r.jobs[key] == nil {
+			unfinished = append(unfinished, key)
+		}
+	}
+	for _, key := range unfinished {
 		if key.kind == backups && backsUpLostData(v, volumeOf(v, key.volume)) {
 			abandon(key, "the disks of its snapshot are lost")
 		}
@@ -77,8 +86,8 @@ func backsUpLostData(v *metadata.View, vol *metapb.Volume) bool {
 }
 
 // whyStuck returns "" if a pending group is worth waiting for.
-func (r *runner) whyStuck(v *metadata.View, kind metapb.ScheduleKind, group string) string {
-	obstacle, keys := r.obstaclesIn(v), map[groupKey]bool{}
+func (obstacle obstacles) whyStuck(v *metadata.View, kind metapb.ScheduleKind, group string) string {
+	keys := map[groupKey]bool{}
 	for _, member := range v.Group(group) {
 		vol := volumeOf(v, member.GetSource().GetVolumeId())
 		if why := obstacle(vol); why != "" {

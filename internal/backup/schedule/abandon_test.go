@@ -42,6 +42,26 @@ func TestBackupOfLostData(t *testing.T) {
 	}
 }
 
+// A restore keeps the backup's job from resuming, and so from noticing the loss itself.
+func TestPausedBackupOfDiscardedData(t *testing.T) {
+	for _, runs := range []bool{false, true} {
+		w := newWorld(t)
+		snapshot, disk := w.addServed(1<<30, &metapb.Policy{}), w.state.View().Disks()[0]
+		w.asPrimary(snapshot, &metapb.FencedCommand{Kind: &metapb.FencedCommand_CommitRuns{CommitRuns: &metapb.CommitRuns{Runs: []*metapb.Run{{Disks: []string{disk.Id}}}}}})
+		id := w.add(&metapb.CreateVolume{Name: "restored", Size: 1 << 20, Policy: volumeOf(w.state.View(), snapshot).Policy, Load: &metapb.Load{Origin: "a backup"}}).Id
+		vol := volumeOf(w.state.View(), id)
+		vol.Schedules = &metapb.Schedules{Backup: &metapb.ScheduleState{Running: &metapb.ScheduledJob{SnapshotId: snapshot}}}
+		vol.Overwrite, vol.Revert = &metapb.Overwrite{Discarded: true}, &metapb.Revert{RequestedAt: 1}
+		c := &groupCase{world: w, subject: w.runner}
+		if disk.Lost, w.runner.Metadata = true, c; runs {
+			w.runner.jobs[jobKey{backups, id}] = &job{cancel: func() {}}
+		}
+		if w.runner.abandonStuck(t.Context(), w.state.View(), w.now); len(c.steps) != 1 {
+			t.Errorf("its job runs: %t; got the steps %v", runs, c.steps)
+		}
+	}
+}
+
 func TestSweepDetachesTheBackupOfADeletedVolume(t *testing.T) {
 	for _, c := range []struct{ deleted, running, reclaimable bool }{{true, false, true}, {true, true, false}, {false, false, false}} {
 		w := newWorld(t)
