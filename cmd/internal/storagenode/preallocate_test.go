@@ -25,6 +25,9 @@ func TestUnsharingMark(t *testing.T) {
 	db, restored := &metapb.Volume{Id: "db"}, clone("restored", "gone", 5)
 	snapshot, deleted := clone("snapshot", "db", 2), clone("deleted", "db", 25)
 	snapshot.Snapshot, deleted.Deletion = true, &metapb.Deletion{}
+	reverted := func(at int64) *metapb.Volume {
+		return &metapb.Volume{Id: "db", Revert: &metapb.Revert{RequestedAt: at}}
+	}
 	reader := []*metapb.Attachment{{ReadOnly: true}}
 	for name, c := range map[string]struct {
 		vol       *metapb.Volume
@@ -33,6 +36,8 @@ func TestUnsharingMark(t *testing.T) {
 		want      float64
 	}{
 		"only a snapshot":              {db, nil, volumes{snapshot}, 1},
+		"a snapshot before a revert":   {reverted(snapshot.CreatedAt + 1), nil, volumes{snapshot}, fill.LowWater},
+		"a snapshot after a revert":    {reverted(snapshot.CreatedAt - 1), nil, volumes{snapshot}, 1},
 		"a young clone":                {db, nil, volumes{snapshot, clone("a", "snapshot", 1)}, 0},
 		"a clone without its snapshot": {db, nil, volumes{clone("a", "snapshot", 23)}, 0},
 		"an old clone":                 {db, nil, volumes{clone("a", "db", 24)}, fill.LowWater},

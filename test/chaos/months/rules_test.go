@@ -240,11 +240,16 @@ func (w *world) workIsDone() error {
 }
 
 // lendsBlocks reports whether a volume has a thin or deleted clone among its relatives. The manual
-// lets a preallocated volume share blocks with one for a day.
+// lets a preallocated volume share blocks with one for a day, and with the snapshots that precede
+// its last revert.
 func (w *world) lendsBlocks(o *object) bool {
 	return slices.ContainsFunc(w.seen.objects, func(other *object) bool {
+		if other.GetSnapshot() {
+			return other.owner() == o.GetId() && other.GetCreatedAt() < o.GetRevert().GetRequestedAt() &&
+				slices.ContainsFunc(o.disks, func(d *disk) bool { return strings.Contains(d.path, "xfs") })
+		}
 		related := other.GetFamily() == o.family()
-		return related && !other.GetSnapshot() && (!other.Preallocated() || other.GetDeletion() != nil)
+		return related && (!other.Preallocated() || other.GetDeletion() != nil)
 	})
 }
 
