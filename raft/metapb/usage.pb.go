@@ -35,7 +35,11 @@ type ImageUsage struct {
 	Runs       []uint32 `protobuf:"varint,3,rep,packed,name=runs,proto3" json:"runs,omitempty"`
 	RunCharged []int64  `protobuf:"varint,4,rep,packed,name=run_charged,json=runCharged,proto3" json:"run_charged,omitempty"`
 	// It is a snapshot that is not charged for blocks that its source or a newer snapshot has.
-	Logged        bool `protobuf:"varint,5,opt,name=logged,proto3" json:"logged,omitempty"`
+	Logged bool `protobuf:"varint,5,opt,name=logged,proto3" json:"logged,omitempty"`
+	// The bytes of its logs that other files share. Those files are charged, but cannot free them.
+	Pinned int64 `protobuf:"varint,6,opt,name=pinned,proto3" json:"pinned,omitempty"`
+	// The part of charged that a scan found in blocks without reflinks. Logged snapshots may read them.
+	Unshared      int64 `protobuf:"varint,7,opt,name=unshared,proto3" json:"unshared,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -103,6 +107,20 @@ func (x *ImageUsage) GetLogged() bool {
 		return x.Logged
 	}
 	return false
+}
+
+func (x *ImageUsage) GetPinned() int64 {
+	if x != nil {
+		return x.Pinned
+	}
+	return 0
+}
+
+func (x *ImageUsage) GetUnshared() int64 {
+	if x != nil {
+		return x.Unshared
+	}
+	return 0
 }
 
 // The progress of a preallocated volume, in bytes.
@@ -178,7 +196,7 @@ var File_usage_proto protoreflect.FileDescriptor
 
 const file_usage_proto_rawDesc = "" +
 	"\n" +
-	"\vusage.proto\x12\tgabion.v1\"\x91\x01\n" +
+	"\vusage.proto\x12\tgabion.v1\"\xc5\x01\n" +
 	"\n" +
 	"ImageUsage\x12\x1c\n" +
 	"\texclusive\x18\x01 \x01(\x03R\texclusive\x12\x18\n" +
@@ -186,7 +204,9 @@ const file_usage_proto_rawDesc = "" +
 	"\x04runs\x18\x03 \x03(\rR\x04runs\x12\x1f\n" +
 	"\vrun_charged\x18\x04 \x03(\x03R\n" +
 	"runCharged\x12\x16\n" +
-	"\x06logged\x18\x05 \x01(\bR\x06logged\"m\n" +
+	"\x06logged\x18\x05 \x01(\bR\x06logged\x12\x16\n" +
+	"\x06pinned\x18\x06 \x01(\x03R\x06pinned\x12\x1a\n" +
+	"\bunshared\x18\a \x01(\x03R\bunshared\"m\n" +
 	"\rPreallocation\x12\x1a\n" +
 	"\breserved\x18\x01 \x01(\x03R\breserved\x12\x14\n" +
 	"\x05ready\x18\x02 \x01(\x03R\x05ready\x12\x14\n" +

@@ -23,7 +23,7 @@ func TestUsageDetail(t *testing.T) {
 	}
 	good := &metapb.ImageUsage{Exclusive: 1, Charged: 5, Runs: []uint32{0, 7}, RunCharged: []int64{2, 3}}
 	for _, bad := range []*metapb.ImageUsage{
-		nil, {Exclusive: -1}, {Exclusive: 2, Charged: 1}, {Runs: []uint32{0}},
+		nil, {Exclusive: -1}, {Pinned: -1}, {Unshared: -1}, {Exclusive: 2, Charged: 1}, {Runs: []uint32{0}},
 		{Runs: []uint32{0}, RunCharged: []int64{-1}}, {Runs: []uint32{1, 1}, RunCharged: []int64{0, 0}},
 	} {
 		if got := report(good); !proto.Equal(got, good) {

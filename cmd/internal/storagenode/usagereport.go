@@ -130,7 +130,7 @@ func imageSpaceTo(s *replica.ImageSpace) *metapb.ImageUsage {
 	if s == nil {
 		return nil
 	}
-	out := &metapb.ImageUsage{Exclusive: s.Exclusive, Charged: s.Charged, Logged: s.Logged}
+	out := &metapb.ImageUsage{Exclusive: s.Exclusive, Charged: s.Charged, Logged: s.Logged, Pinned: s.Pinned, Unshared: s.Unshared}
 	for _, r := range s.Runs {
 		out.Runs, out.RunCharged = append(out.Runs, uint32(r.Run)), append(out.RunCharged, r.Charged)
 	}

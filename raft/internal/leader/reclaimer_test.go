@@ -79,9 +79,13 @@ func (c *reclaimCase) fillDisk(node, disk int, percents float64) {
 
 // report gives the image of a volume on the disk its used, charged and exclusive percents.
 func (c *reclaimCase) report(i int, used, charged, exclusive float64) {
+	c.reportDetail(i, used, &metapb.ImageUsage{Charged: int64(charged * percent), Exclusive: int64(exclusive * percent), Logged: c.volume(i).GetSnapshot()})
+}
+
+func (c *reclaimCase) reportDetail(i int, used float64, detail *metapb.ImageUsage) {
 	content, id := c.Reports[6].Contents[0], statetest.VolumeID(i).String()
 	content.Used = map[string]int64{id: int64(used * percent)}
-	content.Details[id] = &metapb.ImageUsage{Charged: int64(charged * percent), Exclusive: int64(exclusive * percent), Logged: c.volume(i).GetSnapshot()}
+	content.Details[id] = detail
 	c.beat()
 }
 
@@ -218,6 +222,16 @@ func TestReclaimAboveAMark(t *testing.T) {
 		c.volume(21).CreatedAt = c.now.UnixNano()
 		c.report(21, size, size-2, size-2)
 	}
+	scanned := func(c C, part int64) { // of the 5% that a backup's snapshot seems to have alone
+		c.snapshot(0, false)
+		c.laterBackup()
+		c.reportDetail(22, 10, &metapb.ImageUsage{Logged: true, Charged: 5 * percent, Exclusive: 5 * percent, Unshared: part * percent})
+	}
+	pins := func(c C, snapshot int) { // its log shares all blocks of a deleted clone
+		c.clone(c.last, 0)
+		c.report(21, 3, 3, 0)
+		c.reportDetail(snapshot, 10, &metapb.ImageUsage{Logged: true, Pinned: 3 * percent})
+	}
 	loading := func(c C) {
 		testkit.Check(c.t, c.Space.Reserve(c.Fleet.View(), c.volume(4), c.need(1), space.Requested))
 	}
@@ -244,8 +258,18 @@ func TestReclaimAboveAMark(t *testing.T) {
 		"it can only just finish":             {93, func(c C) { c.last(6, 4); preallocating(c) }, "purge v6"},
 		"a clone need not copy its source":    {89, borrowing, "purge v4"},
 		"a relative's snapshot keeps nothing": {92, func(c C) { c.snapshot(0, false); c.clone(c.last, 0); c.report(21, 3, 3, 0) }, "purge v21"},
+		"its log keeps the blocks":            {92, func(c C) { c.snapshot(0, false); pins(c, 20) }, ""},
+		"a later log keeps them for it":       {92, func(c C) { c.snapshot(0, false); c.laterBackup(); pins(c, 22) }, ""},
+		"that log is reclaimable too":         {92, func(c C) { c.snapshot(0, true); pins(c, 20) }, "purge v21"},
+		"blocks that are not scanned yet":     {99, func(c C) { scanned(c, 0) }, ""},
+		"blocks that only a backup has":       {99, func(c C) { scanned(c, 5) }, "delete v22"},
 		"two backups keep the same blocks":    {99, func(c C) { c.snapshot(0, true); c.laterBackup() }, "delete v20, delete v22"},
 		"a user's snapshot keeps them too":    {99, func(c C) { c.snapshot(0, false); c.laterBackup() }, ""},
+		"a log keeps other blocks": {92, func(c C) {
+			c.snapshot(0, false)
+			pins(c, 20)
+			c.reportDetail(21, 3, &metapb.ImageUsage{Charged: 3 * percent, Unshared: 3 * percent})
+		}, "purge v21"},
 		"snapshots keep only older data": {92, func(c C) {
 			c.snapshot(0, false)
 			c.laterBackup()

@@ -148,7 +148,7 @@ func (u *Usage) Owned(v *metadata.View, volume, disk string) (bytes int64, known
 
 // wellFormed returns d, or nil if it breaks a rule that readers rely on.
 func wellFormed(d *metapb.ImageUsage) *metapb.ImageUsage {
-	if d.GetExclusive() < 0 || d.GetCharged() < d.GetExclusive() || len(d.GetRuns()) != len(d.GetRunCharged()) {
+	if min(d.GetExclusive(), d.GetPinned(), d.GetUnshared()) < 0 || d.GetCharged() < d.GetExclusive() || len(d.GetRuns()) != len(d.GetRunCharged()) {
 		return nil
 	}
 	for i, run := range d.GetRuns() {

@@ -140,7 +140,7 @@ func (s *Survey) Unreserved(vol *metapb.Volume) Need {
 }
 
 // owned returns the bytes that a volume has on a disk. A block that clones share belongs to the
-// oldest of them, and one that a reflinked snapshot shares to that.
+// oldest of them, and one that a reflinked snapshot shares to that, unless a revert followed.
 func (s *Survey) owned(vol *metapb.Volume, disk string) int64 {
 	own, _ := s.usage.Owned(s.view, vol.GetId(), disk)
 	used, borrows := s.usage.Used(vol.GetId(), disk), false
@@ -150,6 +150,7 @@ func (s *Survey) owned(vol *metapb.Volume, disk string) int64 {
 	for _, id := range s.view.Relatives(query.ID(vol.GetId())) {
 		other, detail := s.view.Volume(id), s.usage.Detail(id.String(), disk)
 		switch shared := s.usage.Used(id.String(), disk) - detail.GetExclusive(); {
+		case other.GetSnapshot() && other.GetSource().GetVolumeId() == vol.GetId() && other.GetCreatedAt() < vol.GetRevert().GetRequestedAt():
 		case other.GetCreatedAt() < vol.GetCreatedAt(), other.GetSnapshot() && detail != nil && !detail.GetLogged():
 			borrows = borrows || shared > 0
 		case !other.GetSnapshot():

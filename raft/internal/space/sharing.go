@@ -16,6 +16,7 @@ import (
 type sharing struct {
 	reflinked map[string]int64 // may be blocks of any relative
 	logged    map[image]int64  // are blocks of the snapshots' own source
+	pinned    map[string]int64 // are in the logs that live snapshots read, and may be blocks of any relative
 	// borrowed is what a preallocated volume, as the only live one, has reserved to copy from deleted
 	// ones. Those blocks become its own when they are purged.
 	borrowed map[string]int64
@@ -27,14 +28,15 @@ type image struct{ volume, disk string }
 
 // gain returns the Bytes and lent of a deleted volume. Call it once for each item.
 func (f finder) gain(it Item) (freed, lent int64) {
-	var exclusive, charged int64
+	var exclusive, unshared, charged int64
 	for _, id := range it.Images {
-		exclusive, charged = exclusive+f.usage.Detail(id, it.Disk).GetExclusive(), charged+f.usage.Charged(id, it.Disk)
+		detail := f.usage.Detail(id, it.Disk)
+		exclusive, unshared, charged = exclusive+detail.GetExclusive(), unshared+detail.GetUnshared(), charged+f.usage.Charged(id, it.Disk)
 	}
 	id := it.Volume.GetId()
 	live := f.sharingOf(query.ID(id))
 	logged := live.logged[image{id, it.Disk}]
-	freed = max(exclusive, charged-live.reflinked[it.Disk]-logged)
+	freed = max(exclusive, unshared-logged, charged-live.reflinked[it.Disk]-live.pinned[it.Disk]-logged)
 	lent = max(0, min(live.borrowed[it.Disk], f.usage.Used(id, it.Disk)-freed-logged))
 	live.borrowed[it.Disk] -= lent
 	return freed, lent
@@ -45,13 +47,15 @@ func (f finder) gain(it Item) (freed, lent int64) {
 func (f finder) snapshotItem(vol *metapb.Volume, disk string) Item {
 	id, detail := query.ID(vol.GetId()), f.usage.Detail(vol.GetId(), disk)
 	it := Item{Kind: BackupSnapshot, Volume: vol, Disk: disk, Bytes: detail.GetExclusive(), Images: []string{vol.GetId()}}
-	if !detail.GetLogged() || detail.GetCharged() == it.Bytes {
+	if !detail.GetLogged() {
 		return it
 	}
 	var older []string
 	for _, s := range f.sharingOf(id).snapshots[vol.GetSource().GetVolumeId()] {
 		if s.GetSource().GetTakenAt() < vol.GetSource().GetTakenAt() && f.usage.Used(s.GetId(), disk) > 0 {
 			if !f.view.Reclaimable(query.ID(s.GetId())) {
+				// New blocks count as exclusive until a scan has found their other readers.
+				it.Bytes = max(0, it.Bytes-(detail.GetCharged()-detail.GetUnshared()))
 				return it
 			}
 			older = append(older, s.GetId())
@@ -84,7 +88,7 @@ func (f finder) sharingOf(id block.VolumeID) sharing {
 	if s, known := f.live[family]; known {
 		return s
 	}
-	s := sharing{map[string]int64{}, map[image]int64{}, map[string]int64{}, snapshotsBySource(f.view, id)}
+	s := sharing{map[string]int64{}, map[image]int64{}, map[string]int64{}, map[string]int64{}, snapshotsBySource(f.view, id)}
 	newest := map[image]int64{} // older snapshots reach the source's blocks only through the newest
 	for _, relative := range slices.DeleteFunc(f.view.Relatives(id), f.view.Reclaimable) {
 		vol := f.view.Volume(relative)
@@ -104,6 +108,24 @@ func (f finder) sharingOf(id block.VolumeID) sharing {
 			}
 		}
 	}
+	for _, snapshots := range s.snapshots {
+		f.addPinned(s.pinned, snapshots)
+	}
 	f.live[family] = s
 	return s
+}
+
+// addPinned adds, by disk, what the live snapshots of one source keep of other files' blocks. They
+// also read the logs of all newer ones.
+func (f finder) addPinned(pinned map[string]int64, oldestFirst []*metapb.Volume) {
+	read := map[string]bool{}
+	for _, s := range oldestFirst {
+		id := query.ID(s.GetId())
+		for _, m := range f.view.Copies(id) {
+			disk := m.GetDiskId()
+			if read[disk] = read[disk] || !f.view.Reclaimable(id); read[disk] {
+				pinned[disk] += f.usage.Detail(s.GetId(), disk).GetPinned()
+			}
+		}
+	}
 }

@@ -63,7 +63,7 @@ func TestRealXFS(t *testing.T) {
 	}
 
 	write(48*mib, 48*mib)
-	want := &Space{Exclusive: 48 * mib, Charged: 48 * mib, Runs: []RunSpace{{0, 16 * mib}, {1, 32 * mib}}}
+	want := &Space{Exclusive: 48 * mib, Charged: 48 * mib, Unshared: 48 * mib, Runs: []RunSpace{{0, 16 * mib}, {1, 32 * mib}}}
 	if got, _ := measure("before write-back"); !got.Equal(want) {
 		t.Errorf("want %+v", want)
 	}
@@ -120,4 +120,7 @@ func TestCloneThatSharesALog(t *testing.T) {
 	l.verify("cloned")
 	l.write(3, 0, mib)
 	l.verify("the clone is written")
+	if _, spaces := l.measure(); spaces[id(2)].Pinned != mib || spaces[id(3)].Unshared != mib {
+		t.Errorf("the snapshot has %+v, and the clone %+v", spaces[id(2)], spaces[id(3)])
+	}
 }

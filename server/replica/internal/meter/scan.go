@@ -124,10 +124,12 @@ func (s *scan) count(c *cursor, run block.RunIndex, end int64) {
 		t.mapped += n
 		switch {
 		case e.Shared && c.file.log: // the data files that share it are charged
+			t.Pinned += n
 		case e.Shared:
 			c.shared.Bytes += n
 			s.edges = append(s.edges, edge{e.Physical, true, t}, edge{e.Physical + n, false, t})
 		default:
+			t.Unshared += n
 			if t.charge(n); e.Sole {
 				t.Exclusive += n
 			}

@@ -20,6 +20,10 @@ type Space struct {
 	Runs []RunSpace
 	// Logged means that it is not charged for blocks that its source or a newer snapshot has.
 	Logged bool
+	// Pinned is in blocks of its logs that other files share. Those are charged, but cannot free them.
+	Pinned int64
+	// Unshared is the part of Charged that a scan found without reflinks. Logged snapshots may read it.
+	Unshared int64
 }
 
 // RunSpace is the part of an image's charge that lies in one extent group.
@@ -30,7 +34,8 @@ type RunSpace struct {
 
 // Equal reports whether two Spaces, which may be nil, have the same figures.
 func (s *Space) Equal(o *Space) bool {
-	return s == o || s != nil && o != nil && s.Exclusive == o.Exclusive && s.Charged == o.Charged && s.Logged == o.Logged && slices.Equal(s.Runs, o.Runs)
+	return s == o || s != nil && o != nil && s.Exclusive == o.Exclusive && s.Charged == o.Charged && s.Logged == o.Logged &&
+		s.Pinned == o.Pinned && s.Unshared == o.Unshared && slices.Equal(s.Runs, o.Runs)
 }
 
 // tally is what a scan found in a file for one image. Its Runs end with the first beyond maxRuns.
@@ -76,6 +81,8 @@ func spaceOf(shares iter.Seq[share]) *Space {
 		}
 		s.Exclusive += min(t.Exclusive, part.allocated)
 		s.Charged += min(t.Charged+unmapped, part.allocated)
+		s.Pinned += t.Pinned
+		s.Unshared += min(t.Unshared, part.allocated)
 		scanned += t.Charged
 		for _, r := range t.Runs {
 			runs[r.Run] += r.Charged
