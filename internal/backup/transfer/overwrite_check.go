@@ -4,8 +4,10 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"time"
 
 	"github.com/gabion-storage/gabion/internal/backup"
+	"github.com/gabion-storage/gabion/internal/base/wait"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -52,6 +54,7 @@ func (c Cluster) checkKeeping(ctx context.Context, repo *backup.Repository, id s
 	if err != nil {
 		return err
 	}
+	settled := time.Now().Add(2 * reportLag)
 	err = r.admit(ctx, func(e *backup.Estimate) error {
 		o := backup.UpdateOptions{Progress: report}
 		if e.Every == 0 && !v.Preallocated() {
@@ -64,6 +67,10 @@ func (c Cluster) checkKeeping(ctx context.Context, repo *backup.Repository, id s
 		defer d.abandon(ctx)
 		return repo.Estimate(ctx, id, mirror{d}, o, e)
 	})
+	if err == nil && !r.loose { // space is tight, and the reports may lack the volume's last changes
+		wait.Sleep(ctx, time.Until(settled))
+		err = r.await(ctx, 0, 0)
+	}
 	if errors.Is(err, block.ErrNoSpace) {
 		return fmt.Errorf("beside a snapshot of its old content, %w", err)
 	}
