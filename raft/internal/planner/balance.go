@@ -40,7 +40,7 @@ func (r *round) balance() {
 
 // mayRebalance reports whether a family is in a state to move for the sake of tidiness.
 func (f *family) mayRebalance() bool {
-	return !f.retained && !f.cloning && len(f.recentDisks) == 0 && f.idle() && !slices.ContainsFunc(f.volumes, func(v *volume) bool {
+	return !f.retained && !f.cloning && !f.loading && len(f.recentDisks) == 0 && f.idle() && !slices.ContainsFunc(f.volumes, func(v *volume) bool {
 		return len(v.stalls) > 0 || slices.ContainsFunc(v.layout, func(p part) bool { return p.redundancy() < len(p.disks) })
 	})
 }

@@ -202,8 +202,8 @@ func (r *round) pricing(j *job, to *disk) pricing {
 	return p
 }
 
-// exclusive returns the bytes that a job's volumes hold alone. Only a disk that also holds a
-// relative outside the job can tell.
+// exclusive returns the bytes that a job's volumes hold alone, at least. Only a disk that also holds
+// a relative outside the job can tell.
 func (r *round) exclusive(j *job) (size int64) {
 	inJob := map[*volume]bool{}
 	for _, p := range j.parts {
@@ -219,6 +219,25 @@ func (r *round) exclusive(j *job) (size int64) {
 		}
 		if len(reported) > 0 {
 			size += slices.Min(reported)
+		}
+	}
+	return max(size, r.beyond(j, others))
+}
+
+// beyond returns by how much a job is larger than some volumes together, or 0 if that is unknown.
+// It finds blocks that only the job's own volumes share, which are not exclusive.
+func (r *round) beyond(j *job, others []*volume) int64 {
+	if j.guessed {
+		return 0
+	}
+	size := j.shared
+	for _, o := range others {
+		var used int64
+		for _, d := range j.parts[0].disks {
+			used = max(used, r.image(o, d).used)
+		}
+		if size -= used; used == 0 || size <= 0 {
+			return 0
 		}
 	}
 	return size

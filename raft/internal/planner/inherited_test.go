@@ -47,3 +47,27 @@ func TestLoggedSnapshotsThatMoveWithoutTheirSource(t *testing.T) {
 		}
 	}
 }
+
+// The volume and its new snapshot share 60 MiB, so neither has any alone. The old snapshot has 40.
+func TestJobSharesNoMoreThanItsRelativesHave(t *testing.T) {
+	t.Parallel()
+	w := newWorld(t, "a1 a2")
+	v := w.volume("v", "a1", 60)
+	for n, name := range []string{"old", "new"} {
+		s := w.clone(name, v)
+		s.Snapshot, s.Source = true, &metapb.Source{VolumeId: "v", TakenAt: int64(n + 1)}
+	}
+	state, observed := w.input()
+	observed.Usage = func(volume, _ string) (int64, *metapb.ImageUsage) {
+		if volume == "v" {
+			return 60 * mib, &metapb.ImageUsage{Charged: 60 * mib}
+		}
+		return map[string]int64{"old": 40, "new": 60}[volume] * mib, &metapb.ImageUsage{Logged: true}
+	}
+	r := newRound(state, observed)
+	from, f := r.disk("a1"), r.families[0]
+	parts := slices.DeleteFunc(slices.Clone(f.share(from)), func(p part) bool { return p.Id == "old" })
+	if got := r.exclusive(r.withParts(&job{need: need{from: from}, family: f}, parts)) / mib; got != 20 {
+		t.Errorf("the job has %d MiB alone, want 20", got)
+	}
+}

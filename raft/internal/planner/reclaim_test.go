@@ -129,6 +129,27 @@ func TestReclaimableSpace(t *testing.T) {
 			w.deleted("old", "b1", times(13, 62)...)
 			w.expectShortages("b1:760")
 		}},
+		{"a restore keeps its disks until it has finished", "a1 b1", func(w *world) {
+			v := w.volume("v", "a1", 60)
+			v.Rack, v.Load = "b", &metapb.Load{Origin: "a backup"}
+			w.expectMoves("")
+			v.Load = nil
+			w.expectMoves("v a1>b1 [0] POLICY")
+		}},
+		{"a rebuild continues on a target that it fills", "a1 b1 c1", func(w *world) {
+			w.volume("v", "a1 b1", 60)
+			old := w.deleted("old", "c1", 64)
+			w.lose("a1")
+			w.expectMoves("v a1>c1 [0] REBUILD")
+			w.fillTo(1001, "c1")
+			if w.plan(); len(w.last.History.overflows) > 0 {
+				w.t.Error("deleted data has cancelled the rebuild")
+			}
+			old.Deletion = nil
+			if w.plan(); len(w.last.History.overflows) == 0 {
+				w.t.Error("live data has not cancelled the rebuild")
+			}
+		}},
 		{"a rebuild leaves a restore its space", "a1 b1 c1", func(w *world) {
 			w.volume("v", "a1 b1", 60)
 			w.firm = map[string]int64{"c1": 950}

@@ -37,7 +37,7 @@ func (p part) needs() (needs []need) {
 	case slices.ContainsFunc(p.disks, func(d *disk) bool { return d.Node == "" }): // its rack is unknown
 	case p.spreads() && p.rackCount() < min(len(p.disks), len(p.racks)):
 		needs = append(needs, need{metapb.Move_POLICY, spreadRacks, p.crowded().leastValuable()})
-	case p.home != "" && p.racks[p.home] && !p.inRack(p.home, nil):
+	case p.home != "" && p.racks[p.home] && !p.inRack(p.home, nil) && !p.family.loading:
 		needs = append(needs, need{metapb.Move_POLICY, reachHome, p.leastValuable()})
 	}
 	return needs

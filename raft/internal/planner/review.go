@@ -110,12 +110,16 @@ func (r *round) keepsTarget(t *transfer, uncopied int64) bool {
 	case t.stalled(): // a target that overflows discards the group, so its reports may never show it
 		uncopied = t.size(t.to) + r.runSize
 	}
+	needed := t.to.used + t.to.committed + uncopied
 	switch {
 	case !r.admitsAll(t.job, t.to):
 		return false
 	case t.to.contested && t.size(t.to) > t.to.room(limit): // a higher priority has taken its room
 		return false
-	case t.to.full, t.to.used+t.to.committed+uncopied > t.to.level(limit):
+	case !t.to.full && needed <= t.to.level(limit):
+	case !optional && !t.stalled() && t.to.reclaimable > 0 && needed-t.to.reclaimable <= t.to.level(brim) && len(r.liveParts(t.job)) > 0:
+		// The reclaimable data yields as the disk fills.
+	default:
 		r.next.overflows[volumeDisk{t.family.id, t.to.Id}] = r.Now
 		return false
 	}

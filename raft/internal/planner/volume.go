@@ -44,6 +44,7 @@ type family struct {
 	needsReflink bool     // it has clones, or snapshots are not logged
 	retained     bool     // it has only deleted volumes and their snapshots, apart from live relatives
 	cloning      bool     // it has a pending clone
+	loading      bool     // a restore or an import will add data that no report shows yet
 	consumers    []string // the nodes that its volumes follow
 	recentDisks  []*disk  // it has just moved from or to these, so its figures there are unreliable
 }
@@ -76,6 +77,7 @@ func (r *round) loadVolumes() {
 		}
 		r.loadLocality(v)
 		f.needsReflink = f.needsReflink || v.id != f.id && !v.Snapshot || !r.view.LogsSnapshots()
+		f.loading = f.loading || v.Loading() && v.Standby().GetApplied() == nil
 		f.cloning = f.cloning || len(v.Cuts) > 0
 		f.volumes, r.volumeByID[v.id] = append(f.volumes, v), v
 	}
