@@ -56,9 +56,11 @@ func (v *View) speedsUpBackup(s *volume) bool {
 	return s.Released || s.Schedules.GetMadeBy() == backupSchedule && !slices.ContainsFunc(v.groupMembers(s.group().GetName()), needsGroup)
 }
 
-// backingUp reports whether a snapshot is that of an unfinished scheduled backup.
+// backingUp reports whether a snapshot is that of an unfinished scheduled backup. One that waits for
+// a restore in place does not count, because the restore may be waiting for its space.
 func (v *View) backingUp(s *volume) bool {
-	return v.sourceVolume(s).GetSchedules().GetBackup().GetRunning().GetSnapshotId() == s.Id
+	source := v.sourceVolume(s)
+	return source.GetSchedules().GetBackup().GetRunning().GetSnapshotId() == s.Id && !source.GetOverwrite().GetRunning()
 }
 
 // release makes a snapshot reclaimable, unless the cluster has its own use for it.

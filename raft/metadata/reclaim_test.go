@@ -55,6 +55,8 @@ func ofBackup(v string, running bool) func(revertLab) {
 	}
 }
 
+func restoring(l revertLab) { l.once(discardOf("v1")) }
+
 func newReadyGroupLab(t *testing.T) revertLab {
 	l := newGroupLab(t)
 	l.take("v1", "v4", 1)
@@ -93,6 +95,7 @@ func TestReclaimSnapshotRules(t *testing.T) {
 		"a stored backup":              {newRevertLab, changes{stored}, true, false},
 		"a running backup":             {newRevertLab, changes{ofBackup("v4", true)}, false, false},
 		"the same, deleted source":     {newRevertLab, changes{ofBackup("v4", true), deleted}, false, true},
+		"the same, during a restore":   {newRevertLab, changes{ofBackup("v4", true), restoring}, true, false},
 		"the base of a running backup": {newRevertLab, changes{stored, ofBackup("v3", true)}, true, false},
 		"released":                     {newRevertLab, changes{released}, true, false},
 		"released, purged source":      {newRevertLab, changes{released, given("delete v1")}, true, false},
