@@ -34,7 +34,7 @@ type Accountant struct {
 	last  atomic.Pointer[timedSurvey]
 
 	mu      sync.Mutex
-	holds   map[string]hold     // by volume id
+	holds   map[string]renewals // by volume id
 	checks  map[string]check    // likewise
 	freeing map[string]*freeing // by disk id
 }
@@ -54,6 +54,28 @@ type surveyInputs struct {
 type hold struct {
 	space.Need
 	at time.Time
+}
+
+// renewals are the recent holds of one volume, oldest first. There is at least one.
+type renewals []hold
+
+// current omits the holds that were replaced so long ago that the reports show what they have spent.
+func (r renewals) current(now time.Time) renewals {
+	for len(r) > 1 && now.Sub(r[1].at) >= ReportsSettle {
+		r = r[1:]
+	}
+	return r
+}
+
+// need returns the most that any of the holds has on each disk.
+func (r renewals) need() space.Need {
+	most := space.Need{Unplaced: r[len(r)-1].Unplaced}
+	for _, h := range r {
+		for disk, bytes := range h.Disks {
+			most.Add(disk, bytes-most.Disks[disk])
+		}
+	}
+	return most
 }
 
 // Restore is what a restore in place has asked for.
@@ -85,7 +107,7 @@ type freeing struct {
 
 // NewAccountant returns an Accountant without reservations.
 func NewAccountant(nodes *liveness.Tracker, clock func() time.Time) *Accountant {
-	return &Accountant{nodes: nodes, clock: clock, holds: map[string]hold{}, checks: map[string]check{}, freeing: map[string]*freeing{}}
+	return &Accountant{nodes: nodes, clock: clock, holds: map[string]renewals{}, checks: map[string]check{}, freeing: map[string]*freeing{}}
 }
 
 // Current returns the account of a state. It may take a pass over all volumes.
@@ -124,10 +146,10 @@ func (a *Accountant) account(v *metadata.View, s *space.Survey) *space.Account {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	now := a.clock()
-	maps.DeleteFunc(a.holds, func(_ string, h hold) bool { return now.Sub(h.at) > ReservedFor })
+	maps.DeleteFunc(a.holds, func(_ string, r renewals) bool { return now.Sub(r[len(r)-1].at) > ReservedFor })
 	maps.DeleteFunc(a.checks, func(_ string, c check) bool { return now.Sub(c.at) > checkedFor })
-	for id, h := range a.holds {
-		needs[id] = h.Need
+	for id, r := range a.holds {
+		needs[id] = r.current(now).need()
 	}
 	for id, c := range a.checks {
 		if c.begun(v.Volume(query.ID(id))) {
@@ -200,7 +222,7 @@ func (a *Accountant) Reserve(v *metadata.View, vol *metapb.Volume, need space.Ne
 	if need.None() {
 		delete(a.holds, id)
 	} else {
-		a.holds[id] = hold{need, a.clock()}
+		a.holds[id] = append(a.holds[id].current(a.clock()), hold{need, a.clock()})
 	}
 	// A loader's first request is empty, and precedes its estimate.
 	if estimated := !need.None() || s != space.Requested; estimated && a.checks[id].begun(vol) {

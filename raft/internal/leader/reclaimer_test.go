@@ -422,6 +422,20 @@ func TestRestoreKeepsTheSpaceOfItsCheck(t *testing.T) {
 	}
 }
 
+func TestSpentSpaceIsHeldUntilTheReportsShowIt(t *testing.T) {
+	c := newReclaimCase(t)
+	for i, step := range []struct{ left, held int64 }{{30, 30}, {20, 30}, {10, 30}, {10, 20}, {10, 10}, {0, 0}} {
+		var need space.Need
+		need.Add(c.disk, step.left*percent)
+		testkit.Check(t, c.Space.Reserve(c.Fleet.View(), c.volume(4), need, space.Accepted))
+		a := c.Space.Current(c.Fleet.View())
+		if got := a.Of(a.Disk(c.disk)).Firm / percent; got != step.held {
+			t.Errorf("step %d: %d%% are held, want %d%%", i, got, step.held)
+		}
+		c.elapse(ReportsSettle / 2)
+	}
+}
+
 func TestReclaimedSpaceIsNotCountedTwice(t *testing.T) {
 	c := newReclaimCase(t)
 	c.report(4, 1, 1, 1)

@@ -150,6 +150,15 @@ func TestReclaimableSpace(t *testing.T) {
 				w.t.Error("live data has not cancelled the rebuild")
 			}
 		}},
+		{"relief asks for it only if a restore cannot finish", "a1 b1", func(w *world) {
+			w.volume("v", "a1", 60)
+			w.deleted("old", "b1", times(14, 64)...)
+			w.fillTo(970, "a1")
+			w.firm = map[string]int64{"a1": 10}
+			w.expectShortages("")
+			w.firm["a1"] = 11
+			w.expectShortages("b1:820")
+		}},
 		{"a rebuild leaves a restore its space", "a1 b1 c1", func(w *world) {
 			w.volume("v", "a1 b1", 60)
 			w.firm = map[string]int64{"c1": 950}

@@ -24,9 +24,24 @@ func (r *round) relieve() {
 		for d.least() > d.level(ceiling) {
 			t := r.evict(shares, d.least()-d.level(lowWater))
 			if t == nil {
+				r.reclaimForRelief(d, shares)
 				break
 			}
 			r.submit(t)
+		}
+	}
+}
+
+// reclaimForRelief asks for room for the smallest share whose departure lets the accepted work on a
+// disk finish. Other relief costs no reclaimable data.
+func (r *round) reclaimForRelief(d *disk, shares []*job) {
+	excess := d.least() + d.firm - d.level(brim)
+	if d.firm == 0 || excess <= 0 {
+		return
+	}
+	for _, j := range slices.Backward(shares) {
+		if j.shared >= excess && j.family.idle() && r.reclaimFor(j, r.prospects(j)) {
+			return
 		}
 	}
 }
@@ -42,7 +57,7 @@ func (r *round) sourcesAbove(level float64) []*disk {
 
 // movableShares returns a relief job for each share on a disk's file system, the largest first.
 func (r *round) movableShares(on *disk, except *family, urgent bool) (jobs []*job) {
-	if !r.anyRoom((&job{need: need{goal: freeSpace}, urgent: urgent}).limit()) {
+	if mayReclaim := on.firm > 0 && r.anyReclaimable; !mayReclaim && !r.anyRoom((&job{need: need{goal: freeSpace}, urgent: urgent}).limit()) {
 		return nil
 	}
 	for _, d := range on.disks {

@@ -166,14 +166,17 @@ func (a *Account) ForPlacement(cell placement.Cell, vol *metapb.Volume, runs []b
 		batch = min(batch, a.loading(vol))
 	}
 	level := fill.HighWater
-	fits := func(d *metapb.Disk) bool { return a.BesideMoves(d).Room(level) >= batch }
-	first := batch > 0 && a.view.RunCount(query.ID(vol.GetId())) == 0
+	first, balance := batch > 0 && a.view.RunCount(query.ID(vol.GetId())) == 0, a.BesideMoves
+	if first { // as in its admission
+		balance = a.Of
+	}
+	fits := func(d *metapb.Disk) bool { return balance(d).Room(level) >= batch }
 	for first && level < copyLevel && !a.enoughNodes(vol.Wanted(), query.RequiredRack(vol), fits) {
 		level = min(copyLevel, level+fill.Margin/2) // so that only the emptiest disks qualify
 	}
 	disks := make([]*metapb.Disk, len(cell.Disks))
 	for i, d := range cell.Disks {
-		b := a.BesideMoves(d)
+		b := balance(d)
 		// One extent stays, so that a write is never refused for space that is still free.
 		available := max(d.Available-b.Reserved-batch, min(d.Available, a.view.Geometry().ExtentSize))
 		if fits(d) { // it qualifies, but after the disks that need to reclaim nothing
