@@ -56,7 +56,11 @@ func (r *runner) abandonStuck(ctx context.Context, v *metadata.View, now time.Ti
 		}
 	}
 	for _, key := range unfinished {
-		if key.kind == backups && backsUpLostData(v, volumeOf(v, key.volume)) {
+		switch vol := volumeOf(v, key.volume); {
+		case key.kind != backups:
+		case backsUpDiscardedData(vol): // the restore counts on the space
+			abandon(key, "a restore has discarded the content of its snapshot")
+		case backsUpLostData(v, vol):
 			abandon(key, "the disks of its snapshot are lost")
 		}
 	}
@@ -67,13 +71,17 @@ func noSnapshot(obstacle string) error {
 	return fmt.Errorf("no snapshot can be taken, because %s", obstacle)
 }
 
-// backsUpLostData reports whether a volume's running backup reads content that its owner has
-// deleted or discarded, and of which a part is only on lost disks.
+func backsUpDiscardedData(vol *metapb.Volume) bool {
+	running, o := vol.GetSchedules().GetBackup().GetRunning(), vol.GetOverwrite()
+	return running != nil && o.GetDiscarded() && vol.GetRevert().GetSnapshotId() == o.GetSnapshotId() &&
+		vol.GetRevert().GetRequestedAt() > running.GetStartedAt()
+}
+
+// backsUpLostData reports whether the running backup of a deleted volume reads content of which a
+// part is only on lost disks.
 func backsUpLostData(v *metadata.View, vol *metapb.Volume) bool {
-	running := vol.GetSchedules().GetBackup().GetRunning()
-	discarded := vol.GetOverwrite().GetDiscarded() && vol.GetRevert().GetRequestedAt() > running.GetStartedAt()
-	id, err := metapb.ParseVolumeID("snapshot id", running.GetSnapshotId())
-	if err != nil || vol.GetDeletion() == nil && !discarded {
+	id, err := metapb.ParseVolumeID("snapshot id", vol.GetSchedules().GetBackup().GetRunning().GetSnapshotId())
+	if err != nil || vol.GetDeletion() == nil {
 		return false
 	}
 	remains := map[string]bool{}

@@ -24,7 +24,9 @@ func TestBackupOfLostData(t *testing.T) {
 		"deleted":               {deleted, backups, true, true},
 		"its disk may return":   {deleted, backups, false, false},
 		"another job":           {deleted, restores, true, false},
-		"discarded":             {restored(6, true), backups, true, true},
+		"discarded":             {restored(6, true), backups, false, true},
+		"reverted since":        {func(v *metapb.Volume) { restored(6, true)(v); v.Revert.SnapshotId = "other" }, backups, false, false},
+		"no backup runs":        {func(v *metapb.Volume) { restored(6, true)(v); v.Schedules = nil }, backups, false, false},
 		"discarded before":      {restored(5, true), backups, true, false},
 		"its content is wanted": {restored(6, false), backups, true, false},
 	} {
@@ -42,18 +44,17 @@ func TestBackupOfLostData(t *testing.T) {
 	}
 }
 
-// A restore keeps the backup's job from resuming, and so from noticing the loss itself.
+// A restore keeps the backup's job from resuming.
 func TestPausedBackupOfDiscardedData(t *testing.T) {
 	for _, runs := range []bool{false, true} {
 		w := newWorld(t)
-		snapshot, disk := w.addServed(1<<30, &metapb.Policy{}), w.state.View().Disks()[0]
-		w.asPrimary(snapshot, &metapb.FencedCommand{Kind: &metapb.FencedCommand_CommitRuns{CommitRuns: &metapb.CommitRuns{Runs: []*metapb.Run{{Disks: []string{disk.Id}}}}}})
+		snapshot := w.addServed(1<<30, &metapb.Policy{})
 		id := w.add(&metapb.CreateVolume{Name: "restored", Size: 1 << 20, Policy: volumeOf(w.state.View(), snapshot).Policy, Load: &metapb.Load{Origin: "a backup"}}).Id
 		vol := volumeOf(w.state.View(), id)
 		vol.Schedules = &metapb.Schedules{Backup: &metapb.ScheduleState{Running: &metapb.ScheduledJob{SnapshotId: snapshot}}}
 		vol.Overwrite, vol.Revert = &metapb.Overwrite{Discarded: true}, &metapb.Revert{RequestedAt: 1}
 		c := &groupCase{world: w, subject: w.runner}
-		if disk.Lost, w.runner.Metadata = true, c; runs {
+		if w.runner.Metadata = c; runs {
 			w.runner.jobs[jobKey{backups, id}] = &job{cancel: func() {}}
 		}
 		if w.runner.abandonStuck(t.Context(), w.state.View(), w.now); len(c.steps) != 1 {

@@ -105,3 +105,20 @@ func TestUnplacedVolumesCompeteForTheirDisks(t *testing.T) {
 		}
 	}
 }
+
+func TestDiscardFreesWhatARunningBackupKeeps(t *testing.T) {
+	for running, want := range map[bool]int64{false: 0, true: 11 * gib} {
+		f := statetest.NewFleet(t, 3, 1, time.Unix(1e9, 0))
+		f.AddClone(0, 1, true)
+		vol, snapshot, content := f.View().VolumeByName("v0"), statetest.VolumeID(1).String(), f.Reports[0].Contents[0]
+		content.Used = map[string]int64{vol.Id: 10 * gib, snapshot: 11 * gib}
+		content.Details = map[string]*metapb.ImageUsage{vol.Id: {Charged: 10 * gib}, snapshot: {Charged: gib, Logged: true}}
+		if running {
+			vol.Schedules = &metapb.Schedules{Backup: &metapb.ScheduleState{Running: &metapb.ScheduledJob{SnapshotId: snapshot}}}
+		}
+		freed, _ := accountOf(f.View(), nil, f.Reports[0]).discardable(vol)
+		if got := freed.Disks[f.Reports[0].Disks[0].Id]; got != want {
+			t.Errorf("the snapshot is that of a running backup: %t; a discard frees %d bytes, want %d", running, got, want)
+		}
+	}
+}

@@ -126,9 +126,9 @@ func (s *Survey) discardable(vol *metapb.Volume) (freed Need, kept bool) {
 		disk := m.GetDiskId()
 		bytes, exclusive := s.usage.Charged(vol.GetId(), disk), s.usage.Detail(vol.GetId(), disk).GetExclusive()
 		for _, relative := range relatives {
-			image, o := relative.String(), vol.GetOverwrite()
+			image := relative.String()
 			charged := s.usage.Detail(image, disk).GetCharged()
-			if o.GetRunning() && o.GetSnapshotId() == image && !inUse(s.view, relative) {
+			if goesWithContent(s.view, vol, relative) {
 				bytes += charged
 				continue
 			}
@@ -144,9 +144,16 @@ func (s *Survey) discardable(vol *metapb.Volume) (freed Need, kept bool) {
 	return freed, kept
 }
 
-func inUse(v *metadata.View, id block.VolumeID) bool {
-	lasts := func(a *metapb.Attachment) bool { return !a.GetRevoking() }
-	return slices.ContainsFunc(v.Attachments(id), lasts) || len(v.Volume(id).GetCuts()) > 0
+// goesWithContent reports whether a discard ends the work that keeps a live snapshot: an earlier
+// restore, or a scheduled backup of the volume alone.
+func goesWithContent(v *metadata.View, vol *metapb.Volume, id block.VolumeID) bool {
+	s := v.Volume(id)
+	ofRestore := vol.GetOverwrite().GetRunning() && vol.GetOverwrite().GetSnapshotId() == s.GetId()
+	ofBackup := vol.GetSchedules().GetBackup().GetRunning().GetSnapshotId() == s.GetId() && s.GetSource().GetGroup() == nil
+	lasts := func(a *metapb.Attachment) bool {
+		return !a.GetRevoking() && (ofRestore || a.GetNode() != metadata.BackupConsumer)
+	}
+	return (ofRestore || ofBackup) && len(s.GetCuts()) == 0 && !slices.ContainsFunc(v.Attachments(id), lasts)
 }
 
 // LaterSnapshots returns the snapshots of the same volume that follow one, oldest first.
