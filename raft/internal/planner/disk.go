@@ -50,6 +50,7 @@ type fileSystem struct {
 	reclaimable    int64 // the part of used that yields to necessary moves
 	promised       int64 // reserved for other work than moves
 	firm           int64 // the part of promised that no move may take
+	firmLeaving    int64 // the part of firm that moves away with its volumes
 
 	arriving  int64 // planned, in flight or recently copied; used may include some
 	committed int64 // the part of arriving that is in flight, and that used cannot include yet

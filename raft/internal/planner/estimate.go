@@ -39,6 +39,7 @@ type estimate struct {
 	footprint
 	groups  []group // ascending
 	charged []int64 // to each volume, in the order of the parts
+	growth  int64   // what restores will add to these groups, wherever they are then
 	guessed bool    // an image is unreported, or may share blocks and is unmeasured
 }
 
@@ -55,6 +56,9 @@ func (r *round) measure(parts []part, from *disk) (e estimate) {
 			}
 			img := r.image(v, source)
 			e.guessed = e.guessed || img.detail == nil && (img.used == 0 || v.family.sharesOn(source.class) && len(v.family.volumes) > 1)
+			if r.Held != nil && v.Loading() {
+				e.growth += portion(r.Held(v.Id, source.Id), int64(len(p.runs)), img.groups)
+			}
 			for _, run := range p.runs {
 				g := group{run, img.footprint(run, r.span(v, run))}
 				e.groups = append(e.groups, g)
@@ -244,7 +248,10 @@ func (r *round) beyond(j *job, others []*volume) int64 {
 }
 
 // now is the room that a group needs in order to move.
-func (p pricing) now(g group) int64 {
+func (p pricing) now(g group) int64 { return p.stored(g) + p.job.growth/int64(len(p.job.groups)) }
+
+// stored is the room for a group's present data.
+func (p pricing) stored(g group) int64 {
 	size := g.size(p.to)
 	switch {
 	case p.wary && p.job.waiting[g.run]: // or a large write could send the group back and forth
@@ -269,7 +276,7 @@ func (p pricing) grown(g group) int64 {
 // total is the room that the whole job needs.
 func (p pricing) total() (size int64) {
 	if !p.wary && len(p.present) == 0 && p.job.writer == nil {
-		return p.job.size(p.to)
+		return p.job.size(p.to) + p.job.growth
 	}
 	for _, g := range p.job.groups {
 		size += p.grown(g)

@@ -20,6 +20,7 @@ func (w *world) addAccount(o *Observed) {
 	o.Retained = func(id block.VolumeID) bool { return w.volumes[position(id)].Deletion != nil }
 	o.Reclaimable = o.Retained
 	o.Loss = func(d *metapb.Disk, _ int64) space.Kind { return w.losses[d.Id] }
+	o.Held = func(_, disk string) int64 { return w.firm[disk] * mib }
 	o.Balance = func(d *metapb.Disk) space.Balance {
 		b := space.Balance{Reserved: (w.reserved[d.Id] + w.firm[d.Id]) * mib, Firm: w.firm[d.Id] * mib}
 		for _, v := range w.volumes {
@@ -158,6 +159,17 @@ func TestReclaimableSpace(t *testing.T) {
 			w.expectShortages("")
 			w.firm["a1"] = 11
 			w.expectShortages("b1:820")
+		}},
+		{"a rebuild needs room for the rest of a restore", "a1 b1 c1", func(w *world) {
+			w.volume("v", "a1 b1", 10).Load = &metapb.Load{Origin: "a backup"}
+			w.fillTo(950, "c1")
+			w.firm = map[string]int64{"b1": 21}
+			w.lose("a1")
+			w.expectBlocked("enough free space")
+			w.firm["b1"] = 20
+			w.expectMoves("v a1>c1 [0] REBUILD")
+			w.firm["b1"] = 51
+			w.expectMoves("")
 		}},
 		{"a rebuild leaves a restore its space", "a1 b1 c1", func(w *world) {
 			w.volume("v", "a1 b1", 60)

@@ -35,12 +35,13 @@ func (r *round) relieve() {
 // reclaimForRelief asks for room for the smallest share whose departure lets the accepted work on a
 // disk finish. Other relief costs no reclaimable data.
 func (r *round) reclaimForRelief(d *disk, shares []*job) {
-	excess := d.least() + d.firm - d.level(brim)
-	if d.firm == 0 || excess <= 0 {
+	firm := d.firm - d.firmLeaving
+	excess := d.least() + firm - d.level(brim)
+	if firm <= 0 || excess <= 0 {
 		return
 	}
 	for _, j := range slices.Backward(shares) {
-		if j.shared >= excess && j.family.idle() && r.reclaimFor(j, r.prospects(j)) {
+		if j.shared+j.growth >= excess && j.family.idle() && r.reclaimFor(j, r.prospects(j)) {
 			return
 		}
 	}

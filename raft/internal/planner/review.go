@@ -110,7 +110,7 @@ func (r *round) keepsTarget(t *transfer, uncopied int64) bool {
 	case t.stalled(): // a target that overflows discards the group, so its reports may never show it
 		uncopied = t.size(t.to) + r.runSize
 	}
-	needed := t.to.used + t.to.committed + uncopied
+	needed := t.to.used + t.to.committed + uncopied + t.growth
 	switch {
 	case !r.admitsAll(t.job, t.to):
 		return false

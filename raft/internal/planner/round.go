@@ -101,7 +101,7 @@ func (r *round) activate(t *transfer, uncopied int64) {
 	t.family.active = append(t.family.active, t)
 	t.reserve()
 	if t.to != nil {
-		t.to.committed += uncopied
+		t.to.committed += uncopied + t.growth
 		t.to.contested = t.to.contested || !t.kept
 		for _, d := range []*disk{t.to, t.source()} {
 			d.transfers++
@@ -125,10 +125,11 @@ func (r *round) enqueue(t *transfer) {
 
 func (t *transfer) reserve() {
 	if t.to != nil {
-		t.to.expect(t.size(t.to))
+		t.to.expect(t.size(t.to) + t.growth)
 	}
 	if t.from != nil {
 		t.from.leaving += t.shared
+		t.from.firmLeaving += t.growth
 	}
 }
 

@@ -163,7 +163,7 @@ func (a *Account) ForPlacement(cell placement.Cell, vol *metapb.Volume, runs []b
 		batch += runBytes(a.view, vol, run)
 	}
 	if !vol.Preallocated() {
-		batch = min(batch, a.loading(vol))
+		batch = min(batch, a.heldBy(vol.GetId()).Unplaced)
 	}
 	level := fill.HighWater
 	first, balance := batch > 0 && a.view.RunCount(query.ID(vol.GetId())) == 0, a.BesideMoves
@@ -189,14 +189,4 @@ func (a *Account) ForPlacement(cell placement.Cell, vol *metapb.Volume, runs []b
 	}
 	cell.Disks = disks
 	return cell
-}
-
-// loading returns the bytes that a volume's load has reserved for new extent groups.
-func (a *Account) loading(vol *metapb.Volume) int64 {
-	for _, r := range a.held {
-		if r.volume.GetId() == vol.GetId() {
-			return r.Unplaced
-		}
-	}
-	return 0
 }

@@ -32,6 +32,18 @@ func (a *Account) beside(vol *metapb.Volume) *Account {
 	return &other
 }
 
+// Held returns the bytes that a volume's load or revert will still write to a disk.
+func (a *Account) Held(volume, disk string) int64 { return a.heldBy(volume).Disks[disk] }
+
+func (a *Account) heldBy(volume string) Need {
+	for _, r := range a.held {
+		if r.volume.GetId() == volume {
+			return r.Need
+		}
+	}
+	return Need{}
+}
+
 // Standing says what a need has to fit beside.
 type Standing int
 
