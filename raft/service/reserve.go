@@ -18,18 +18,18 @@ func (s *Service) ReserveSpace(ctx context.Context, in *metapb.ReserveSpaceReque
 	if err != nil {
 		return nil, err
 	}
-	need, total, err := requestedNeed(v, vol, in)
+	writes, err := requestedWrites(vol, in)
 	if err != nil {
 		return nil, err
 	}
 	out := &metapb.ReserveSpaceResponse{RunSize: v.Geometry().RunSize()}
 	if in.GetCheck() != metapb.ReserveSpaceRequest_CHECK_UNSPECIFIED {
-		return out, s.checkRestore(ctx, v, vol, in, need, total)
+		return out, s.checkRestore(ctx, v, vol, in, writes)
 	}
 	if vol.GetOverwrite().GetRunning() { // a loader that waits for space is not silent
 		s.overwrites.Loaders.Requested(vol.GetId())
 	}
-	standing := standingOf(in)
+	need, standing := writes.Need(v, vol), standingOf(in)
 	if out.Freeing, err = s.reserve(ctx, vol, need, standing); errors.Is(err, block.ErrNoSpace) && standing == space.Accepted {
 		out.Freeing, err = s.reserve(ctx, vol, s.space.Last(v).LessMargin(need), standing)
 	}
@@ -39,8 +39,8 @@ func (s *Service) ReserveSpace(ctx context.Context, in *metapb.ReserveSpaceReque
 	return out, err
 }
 
-// checkRestore returns why a restore in place with a need could not begin.
-func (s *Service) checkRestore(ctx context.Context, v *metadata.View, vol *metapb.Volume, in *metapb.ReserveSpaceRequest, need space.Need, total int64) error {
+// checkRestore returns why a restore in place could not begin.
+func (s *Service) checkRestore(ctx context.Context, v *metadata.View, vol *metapb.Volume, in *metapb.ReserveSpaceRequest, writes space.Writes) error {
 	probe := &metapb.OverwriteVolumeRequest{
 		VolumeId: vol.GetId(), SnapshotId: block.NewUUID().String(), Load: &metapb.Load{Origin: "a check"},
 		Discard: in.GetCheck() == metapb.ReserveSpaceRequest_DISCARDING,
@@ -48,7 +48,7 @@ func (s *Service) checkRestore(ctx context.Context, v *metadata.View, vol *metap
 	if err := s.admitOverwrite(ctx, v, vol, probe); err != nil || len(in.GetRuns()) == 0 {
 		return err
 	}
-	return s.space.Check(v, vol, leader.Restore{Discard: probe.Discard, Changes: need, Bytes: total}, standingOf(in))
+	return s.space.Check(v, vol, leader.Restore{Discard: probe.Discard, Writes: writes}, standingOf(in))
 }
 
 func standingOf(in *metapb.ReserveSpaceRequest) space.Standing {
@@ -61,20 +61,20 @@ func standingOf(in *metapb.ReserveSpaceRequest) space.Standing {
 	return space.Requested
 }
 
-// requestedNeed also returns the request's bytes for one replica.
-func requestedNeed(v *metadata.View, vol *metapb.Volume, in *metapb.ReserveSpaceRequest) (need space.Need, total int64, _ error) {
+func requestedWrites(vol *metapb.Volume, in *metapb.ReserveSpaceRequest) (space.Writes, error) {
 	runs, sizes := in.GetRuns(), in.GetRunBytes()
 	if len(runs) != len(sizes) {
-		return need, 0, fmt.Errorf("%w: the request has %d extent groups and %d sizes", block.ErrInvalid, len(runs), len(sizes))
+		return nil, fmt.Errorf("%w: the request has %d extent groups and %d sizes", block.ErrInvalid, len(runs), len(sizes))
 	}
+	writes, total := space.Writes{}, int64(0)
 	for i, run := range runs {
 		if sizes[i] < 0 || sizes[i] > 2*vol.GetWantedSize()-total { // an estimate may be too high
-			return need, 0, fmt.Errorf("%w: extent group %d cannot take %d bytes", block.ErrInvalid, run, sizes[i])
+			return nil, fmt.Errorf("%w: extent group %d cannot take %d bytes", block.ErrInvalid, run, sizes[i])
 		}
-		need.AddRun(v, vol, block.RunIndex(run), sizes[i])
+		writes[block.RunIndex(run)] += sizes[i]
 		total += sizes[i]
 	}
-	return need, total, nil
+	return writes, nil
 }
 
 // reserve admits and holds the need of a load or a revert, and reclaims the data in its way. It

@@ -81,8 +81,7 @@ func (r renewals) need() space.Need {
 // Restore is what a restore in place has asked for.
 type Restore struct {
 	Discard bool
-	Changes space.Need // what it writes if it keeps the old content
-	Bytes   int64      // the same for one replica, if it discards that
+	Writes  space.Writes
 }
 
 // check is the hold of a restore in place that may not have begun.
@@ -234,9 +233,9 @@ func (a *Accountant) Reserve(v *metadata.View, vol *metapb.Volume, need space.Ne
 // Check admits a restore in place. Once that has begun, it holds the space until its loader states
 // its own need.
 func (a *Accountant) Check(v *metadata.View, vol *metapb.Volume, r Restore, s space.Standing) (err error) {
-	need := r.Changes
+	need := r.Writes.NeedWithMove(v, vol)
 	if r.Discard {
-		need, err = a.Current(v).AdmitReplacement(vol, r.Bytes)
+		need, err = a.Current(v).AdmitReplacement(vol, r.Writes.Total())
 	} else {
 		err = a.Current(v).Admit(vol, need, s)
 	}

@@ -401,7 +401,7 @@ func TestRestoreKeepsTheSpaceOfItsCheck(t *testing.T) {
 		return c.Space.Current(c.Fleet.View()).Admit(c.volume(5), c.need(30), s) == nil
 	}
 	for _, i := range []int{4, 6} {
-		testkit.Check(t, c.Space.Check(c.Fleet.View(), c.volume(i), Restore{Changes: c.need(30)}, space.Requested))
+		testkit.Check(t, c.Space.Check(c.Fleet.View(), c.volume(i), Restore{Writes: space.Writes{0: 30 * percent}}, space.Requested))
 	}
 	if testkit.Check(t, c.Space.Recheck(c.Fleet.View(), c.volume(4), false)); !admits(space.Requested) {
 		t.Error("a mere check holds space")

@@ -44,6 +44,42 @@ func (a *Account) heldBy(volume string) Need {
 	return Need{}
 }
 
+// Writes are the bytes that a load adds to each replica, by extent group.
+type Writes map[block.RunIndex]int64
+
+// Total returns the bytes for one replica.
+func (w Writes) Total() (total int64) {
+	for _, bytes := range w {
+		total += bytes
+	}
+	return total
+}
+
+// Need returns the space that the writes take on a volume's present disks.
+func (w Writes) Need(v *metadata.View, vol *metapb.Volume) (need Need) {
+	for index, bytes := range w {
+		run := v.Run(query.ID(vol.GetId()), index)
+		for _, disk := range run.GetDisks() {
+			need.Add(disk, bytes)
+		}
+		if run == nil && !vol.Preallocated() { // whose reservation covers the group
+			need.Unplaced += bytes
+		}
+	}
+	return need
+}
+
+// NeedWithMove is like Need, and includes the disk to which some of the extent groups are moving.
+func (w Writes) NeedWithMove(v *metadata.View, vol *metapb.Volume) Need {
+	need := w.Need(v, vol)
+	if move := v.Layout(query.ID(vol.GetId())).Move; move.GetToDisk() != "" {
+		for _, run := range move.GetRuns() {
+			need.Add(move.GetToDisk(), w[block.RunIndex(run)])
+		}
+	}
+	return need
+}
+
 // Standing says what a need has to fit beside.
 type Standing int
 

@@ -33,17 +33,6 @@ func (n *Need) Add(disk string, bytes int64) {
 	n.Disks[disk] += bytes
 }
 
-// AddRun adds bytes for each replica of a volume's extent group.
-func (n *Need) AddRun(v *metadata.View, vol *metapb.Volume, index block.RunIndex, bytes int64) {
-	run := v.Run(query.ID(vol.GetId()), index)
-	for _, disk := range run.GetDisks() {
-		n.Add(disk, bytes)
-	}
-	if run == nil && !vol.Preallocated() { // whose reservation covers the group
-		n.Unplaced += bytes
-	}
-}
-
 // purpose is what space is reserved for.
 type purpose int
 
