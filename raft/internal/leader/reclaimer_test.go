@@ -422,6 +422,26 @@ func TestRestoreKeepsTheSpaceOfItsCheck(t *testing.T) {
 	}
 }
 
+// The clone v21 shares all its blocks with v4.
+func TestReclaimableSourceSparesItsCloneTheCopy(t *testing.T) {
+	for deleted, want := range map[bool]error{false: block.ErrNoSpace, true: nil} {
+		c := newReclaimCase(t)
+		if c.AddClone(4, 21, false); deleted {
+			c.last(4, 0)
+		}
+		c.volume(21).CreatedAt = c.now.UnixNano() + 1
+		size := float64(c.volume(21).Size) / percent
+		c.report(4, size, size/2, 0)
+		c.report(21, size, size/2, 0)
+		c.fill(87)
+		wanted := proto.CloneOf(c.volume(21))
+		wanted.Policy.Preallocate = new(true)
+		if err := c.Space.Current(c.Fleet.View()).AdmitPreallocation(wanted); !errors.Is(err, want) {
+			t.Errorf("the source is deleted: %t; got %v", deleted, err)
+		}
+	}
+}
+
 func TestSpentSpaceIsHeldUntilTheReportsShowIt(t *testing.T) {
 	c := newReclaimCase(t)
 	for i, step := range []struct{ left, held int64 }{{30, 30}, {20, 30}, {10, 30}, {10, 20}, {10, 10}, {0, 0}} {

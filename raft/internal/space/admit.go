@@ -51,7 +51,9 @@ func (a *Account) AdmitPreallocation(vol *metapb.Volume) error {
 	if old.Preallocated() {
 		reserved = a.Unreserved(old)
 	}
-	rooms := a.rooms(p, rack, preallocationLevel, func(d *metapb.Disk) int64 { return a.owned(vol, d.GetId()) + a.on(d, reserved.Disks) })
+	rooms := a.rooms(p, rack, preallocationLevel, func(d *metapb.Disk) int64 {
+		return a.owned(vol, d.GetId()) + a.inheritable[image{vol.GetId(), d.GetId()}] + a.on(d, reserved.Disks)
+	})
 	if old != nil && vol.GetWantedSize() > old.GetWantedSize() {
 		rooms = rooms.WithStandIn(p, rack)
 	}
@@ -63,7 +65,11 @@ func (a *Account) AdmitPreallocation(vol *metapb.Volume) error {
 	if old.Preallocated() {
 		return nil
 	}
-	if d, lacks := a.overfilled(a.Unreserved(vol), preallocationLevel); d != nil {
+	var need Need
+	for disk, bytes := range a.Unreserved(vol).Disks {
+		need.Add(disk, bytes-a.inheritable[image{vol.GetId(), disk}])
+	}
+	if d, lacks := a.overfilled(need, preallocationLevel); d != nil {
 		return fmt.Errorf("%w: volume %q cannot be preallocated without filling disk %s of node %s beyond %.0f%%: free %s there, or drain the disk",
 			block.ErrNoSpace, vol.GetName(), d.GetPath(), d.GetNode(), 100*preallocationLevel, block.FormatSize(lacks))
 	}

@@ -17,9 +17,10 @@ type sharing struct {
 	reflinked map[string]int64 // may be blocks of any relative
 	logged    map[image]int64  // are blocks of the snapshots' own source
 	pinned    map[string]int64 // are in the logs that live snapshots read, and may be blocks of any relative
-	// borrowed is what a preallocated volume, as the only live one, has reserved to copy from deleted
-	// ones. Those blocks become its own when they are purged.
+	// borrowed is what the only live volume, the borrower, must copy from deleted ones in order to be
+	// preallocated. Those blocks become its own when they are purged.
 	borrowed map[string]int64
+	borrower map[string]*metapb.Volume
 
 	snapshots map[string][]*metapb.Volume // see snapshotsBySource
 }
@@ -39,6 +40,10 @@ func (f finder) gain(it Item) (freed, lent int64) {
 	freed = max(exclusive, unshared-logged, charged-live.reflinked[it.Disk]-live.pinned[it.Disk]-logged)
 	lent = max(0, min(live.borrowed[it.Disk], f.usage.Used(id, it.Disk)-freed-logged))
 	live.borrowed[it.Disk] -= lent
+	if b := live.borrower[it.Disk]; lent > 0 && !b.Preallocated() {
+		f.inheritable[image{b.GetId(), it.Disk}] += lent
+		return freed, 0
+	}
 	return freed, lent
 }
 
@@ -88,7 +93,10 @@ func (f finder) sharingOf(id block.VolumeID) sharing {
 	if s, known := f.live[family]; known {
 		return s
 	}
-	s := sharing{map[string]int64{}, map[image]int64{}, map[string]int64{}, map[string]int64{}, snapshotsBySource(f.view, id)}
+	s := sharing{
+		reflinked: map[string]int64{}, logged: map[image]int64{}, pinned: map[string]int64{},
+		borrowed: map[string]int64{}, borrower: map[string]*metapb.Volume{}, snapshots: snapshotsBySource(f.view, id),
+	}
 	newest := map[image]int64{} // older snapshots reach the source's blocks only through the newest
 	for _, relative := range slices.DeleteFunc(f.view.Relatives(id), f.view.Reclaimable) {
 		vol := f.view.Volume(relative)
@@ -103,8 +111,8 @@ func (f finder) sharingOf(id block.VolumeID) sharing {
 			}
 			_, another := s.reflinked[disk]
 			s.reflinked[disk] += used - detail.GetCharged()
-			if s.borrowed[disk] = 0; vol.Preallocated() && !another {
-				s.borrowed[disk] = used - f.owned(vol, disk)
+			if s.borrowed[disk] = 0; !another {
+				s.borrowed[disk], s.borrower[disk] = used-f.owned(vol, disk), vol
 			}
 		}
 	}
