@@ -105,6 +105,11 @@ func TestReclaimableSpace(t *testing.T) {
 			w.deleted("old", "a1", times(14, 64)...)
 			w.expectShortages("")
 		}},
+	})
+}
+
+func TestMovesAndDeletedVolumes(t *testing.T) {
+	runScenarios(t, []scenario{
 		{"a deleted volume is not repaired until its undelete", "a1 b1 c1", func(w *world) {
 			old := w.deleted("old", "a1 b1", 10)
 			w.lose("a1")
@@ -130,6 +135,11 @@ func TestReclaimableSpace(t *testing.T) {
 			w.deleted("old", "b1", times(13, 62)...)
 			w.expectShortages("b1:760")
 		}},
+	})
+}
+
+func TestMovesBesideOtherWork(t *testing.T) {
+	runScenarios(t, []scenario{
 		{"a restore keeps its disks until it has finished", "a1 b1", func(w *world) {
 			v := w.volume("v", "a1", 60)
 			v.Rack, v.Load = "b", &metapb.Load{Origin: "a backup"}
