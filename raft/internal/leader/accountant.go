@@ -155,6 +155,9 @@ func (a *Accountant) account(v *metadata.View, s *space.Survey) *space.Account {
 			needs[id] = c.Need
 		}
 	}
+	maps.DeleteFunc(a.freeing, func(disk string, f *freeing) bool {
+		return slices.ContainsFunc(f.images, func(id string) bool { return s.Stranded(id, disk) && v.Volume(query.ID(id)) != nil })
+	})
 	return space.New(s, topology, space.Pending{Needs: needs, Freeing: a.followFreeing(topology, now)})
 }
 

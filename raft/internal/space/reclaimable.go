@@ -2,6 +2,7 @@ package space
 
 import (
 	"cmp"
+	"maps"
 	"slices"
 
 	"github.com/gabion-storage/gabion/internal/base/fill"
@@ -141,7 +142,11 @@ func (f finder) addDeleted(vol *metapb.Volume, images []string) {
 		f.retained[query.ID(id)] = f.partial
 	}
 	temporary := Temporary(f.view, vol, vol.GetDeletion().GetDeletedAt())
-	for disk, last := range f.needed(images, f.dependable) {
+	needed := f.needed(images, f.dependable)
+	if !slices.ContainsFunc(slices.Collect(maps.Keys(needed)), f.dependable) {
+		f.addStranded(vol, images, needed)
+	}
+	for disk, last := range needed {
 		it := Item{Kind: SurplusReplica, Volume: vol, Disk: disk, Images: images}
 		switch {
 		case temporary:
@@ -153,6 +158,22 @@ func (f finder) addDeleted(vol *metapb.Volume, images []string) {
 		f.add(it)
 	}
 }
+
+// addStranded adds the replicas that a deleted volume has dropped, after its others have become
+// unusable. Only a primary discards their data, so now only a purge frees it.
+func (f finder) addStranded(vol *metapb.Volume, images []string, replicas map[string]bool) {
+	for _, m := range f.view.Members(query.ID(vol.GetId())) {
+		it := Item{Kind: LastCopy, Volume: vol, Disk: m.GetDiskId(), Images: images}
+		if _, replica := replicas[it.Disk]; !replica && m.GetMovedGeneration() > 0 {
+			it.Bytes, it.lent = f.gain(it)
+			f.add(it)
+			f.stranded[image{vol.GetId(), it.Disk}] = true
+		}
+	}
+}
+
+// Stranded reports whether a disk cannot free the replica that a deleted volume has dropped.
+func (s *Survey) Stranded(volume, disk string) bool { return s.stranded[image{volume, disk}] }
 
 func (s *Survey) dependable(disk string) bool { return s.usable[disk] }
 

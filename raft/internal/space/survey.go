@@ -32,6 +32,7 @@ type Survey struct {
 	reclaimable map[fileSystem]int64
 	lent        map[fileSystem]int64
 	inheritable map[image]int64 // what would be lent to a thin volume if it were preallocated
+	stranded    map[image]bool
 	retained    map[block.VolumeID]bool
 }
 
@@ -41,7 +42,8 @@ func NewSurvey(v *metadata.View, usage Usage, usable func(*metadata.View, *metap
 		view: v, usage: usage, fileSystems: map[string]fileSystem{}, usable: map[string]bool{},
 		reserved: map[fileSystem][purposes]int64{}, preallocating: map[fileSystem]bool{},
 		items: map[fileSystem][]Item{}, byVolume: map[string][]Item{},
-		reclaimable: map[fileSystem]int64{}, lent: map[fileSystem]int64{}, inheritable: map[image]int64{}, retained: map[block.VolumeID]bool{},
+		reclaimable: map[fileSystem]int64{}, lent: map[fileSystem]int64{}, inheritable: map[image]int64{},
+		stranded: map[image]bool{}, retained: map[block.VolumeID]bool{},
 	}
 	for _, d := range v.Disks() {
 		s.fileSystems[d.GetId()], s.usable[d.GetId()] = fileSystemOf(d), usable(v, d)
