@@ -41,3 +41,9 @@ func (l *Load) Content() string {
 	}
 	return l.GetOrigin()
 }
+
+// PredatesRevertOf reports whether the volume is a snapshot of a source from before the source's
+// last revert, which may have reflinked its blocks.
+func (v *Volume) PredatesRevertOf(source *Volume) bool {
+	return v.GetSnapshot() && v.GetSource().GetVolumeId() == source.GetId() && v.GetCreatedAt() < source.GetRevert().GetRequestedAt()
+}

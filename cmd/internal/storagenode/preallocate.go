@@ -80,8 +80,8 @@ func unsharingMark(vol *metapb.Volume, users []*metapb.Attachment, relatives map
 		switch {
 		case other.GetCreatedAt() < vol.GetCreatedAt():
 			borrows = true
-		case other.GetSnapshot(): // a revert may have reflinked its blocks
-			lends = lends || other.GetSource().GetVolumeId() == vol.GetId() && other.GetCreatedAt() < vol.GetRevert().GetRequestedAt()
+		case other.GetSnapshot():
+			lends = lends || other.PredatesRevertOf(vol)
 		case !mayDescend(other, vol, relatives):
 		case young(other), other.GetDeletion() != nil:
 			return 0

@@ -139,7 +139,7 @@ func (s *Survey) owned(vol *metapb.Volume, disk string) int64 {
 	for _, id := range s.view.Relatives(query.ID(vol.GetId())) {
 		other, detail := s.view.Volume(id), s.usage.Detail(id.String(), disk)
 		switch shared := s.usage.Used(id.String(), disk) - detail.GetExclusive(); {
-		case other.GetSnapshot() && other.GetSource().GetVolumeId() == vol.GetId() && other.GetCreatedAt() < vol.GetRevert().GetRequestedAt():
+		case other.PredatesRevertOf(vol):
 		case other.GetCreatedAt() < vol.GetCreatedAt(), other.GetSnapshot() && detail != nil && !detail.GetLogged():
 			borrows = borrows || shared > 0
 		case !other.GetSnapshot():
