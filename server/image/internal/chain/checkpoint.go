@@ -105,7 +105,8 @@ func (l *Layer) storeIndex() error {
 	limit := min(maxInlineMerge, c.dir.Device.Free()/4/pairSize)
 	first := kept + similar(x.segments[kept:], x.bufferedPages(), int(limit))
 	merged, gaps, err := x.merge(context.Background(), c.dir, first)
-	if errors.Is(err, errUnreadable) && first < len(x.segments) { // store only the new entries
+	// Store only the new entries if the merge fails. A quota may refuse it although space is free.
+	if (errors.Is(err, block.ErrNoSpace) || errors.Is(err, errUnreadable)) && first < len(x.segments) {
 		first = len(x.segments)
 		merged, gaps, err = x.merge(context.Background(), c.dir, first)
 	}

@@ -7,6 +7,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/vfs/vfstest"
 )
 
 // fullDevice has no space beyond its reserve.
@@ -133,6 +134,21 @@ func TestScrubOfTheHeirRepairsTheIndexOfADeletedLayer(t *testing.T) {
 	testkit.Check(t, errors.Join(err, c.Compact(t.Context())))
 	if l[1].index.Load().segments[0] == damaged {
 		t.Error("the segment was not rewritten")
+	}
+}
+
+// A quota refuses writes although the device reports free space.
+func TestCheckpointWithoutRoomForAMergeStoresOnlyNewEntries(t *testing.T) {
+	c, l := chainOf(t, configIn(t, func(op vfstest.Op) error {
+		if op.Kind == "write" && op.Offset+op.Length > pageSize {
+			return block.ErrNoSpace
+		}
+		return nil
+	}), alternating(entriesPerPage))
+	l[0].put(alternating(entriesPerPage + 1)[entriesPerPage:])
+	testkit.Check(t, l[0].storeIndex())
+	if found := testkit.Must(c.Layers()[0].records(Ranges{wholeVolume})); len(found) != entriesPerPage+1 {
+		t.Errorf("the layer has %d records", len(found))
 	}
 }
 
