@@ -91,6 +91,11 @@ func (c Cluster) beginOverwrite(ctx context.Context, repo catalogue, id string, 
 				break
 			}
 		}
+		if in.GetDiscard() { // retention spares a backup only once its restore has begun
+			if _, err = restorable(ctx, repo, id, Options{}); err != nil {
+				break
+			}
+		}
 		if v, err = call(ctx, c.API.OverwriteVolume, in); !errors.Is(err, block.ErrNoSpace) {
 			break
 		}

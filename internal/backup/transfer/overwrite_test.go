@@ -2,6 +2,7 @@ package transfer
 
 import (
 	"context"
+	"errors"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -11,6 +12,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/backup"
 	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
 )
 
 // unchangingVolume is a metadata service whose only volume stays as it is.
@@ -39,5 +41,39 @@ func TestWaitForARestoreInPlaceGivesItsCauseOnce(t *testing.T) {
 				t.Errorf("%v after %q, want %q", err, notices, want)
 			}
 		})
+	}
+}
+
+// expiringBackup is a catalogue with one backup.
+type expiringBackup struct{ expired bool }
+
+func (b *expiringBackup) Get(context.Context, string) (backup.Backup, error) {
+	if b.expired {
+		return backup.Backup{}, block.ErrNotFound
+	}
+	return backup.Backup{}, nil
+}
+
+// overwriteCounter is a metadata service that accepts every restore in place.
+type overwriteCounter struct {
+	metapb.MetadataClient
+	begun int
+}
+
+func (s *overwriteCounter) OverwriteVolume(context.Context, *metapb.OverwriteVolumeRequest, ...grpc.CallOption) (*metapb.Volume, error) {
+	s.begun++
+	return new(metapb.Volume), nil
+}
+
+func TestNothingIsDiscardedForABackupThatExpiresDuringItsCheck(t *testing.T) {
+	for _, expires := range []bool{false, true} {
+		api, repo := new(overwriteCounter), new(expiringBackup)
+		_, err := Cluster{API: api}.beginOverwrite(t.Context(), repo, "b", new(metapb.Volume), &metapb.OverwriteVolumeRequest{Discard: true}, func(bool) error {
+			repo.expired = expires
+			return nil
+		})
+		if errors.Is(err, errNoBackup) != expires || (api.begun == 0) != expires {
+			t.Errorf("the backup expires: %t; %d restores began, with the error %v", expires, api.begun, err)
+		}
 	}
 }
