@@ -61,6 +61,8 @@ func TestRemovalRulesForDeletedVolumes(t *testing.T) {
 		"disk, both have failed":         {2, changes{failedDisk(2), failedDisk(3)}, disk, done, 0},
 		"disk, the last copy can move":   {1, changes{drainLast}, disk, "--wait", 1},
 		"disk, it cannot move":           {1, changes{full, drainLast}, disk, done, 0},
+		"disk, its target restarts":      {1, changes{leftFree(gib, 1), drainLast, onlyUp(1, 3)}, disk, "--wait", 1},
+		"disk, a full node restarts":     {1, changes{full, drainLast, onlyUp(1, 3)}, disk, done, 0},
 		"disk, with a live volume":       {3, changes{live}, disk, `data of volume "single":`, 3},
 		"swap, the last copy can move":   {1, changes{drainLast}, swap, "moves 1", 1},
 		"swap, it cannot move":           {1, changes{full, drainLast}, swap, "removed", 0},

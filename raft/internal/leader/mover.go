@@ -289,7 +289,7 @@ func newPlan(v *metadata.View, o planner.Observed) *Plan {
 		if problem.Blocked && (problem.Reason != metapb.Move_POLICY || !v.Reclaimable(problem.Volume)) {
 			p.Blocked = append(p.Blocked, problem)
 		}
-		if problem.Blocked && problem.Reason != metapb.Move_POLICY {
+		if problem.Stuck() && problem.Reason != metapb.Move_POLICY {
 			p.stuckOn[problem.Disk] = append(p.stuckOn[problem.Disk], problem.Volume)
 		}
 	}

@@ -47,6 +47,6 @@ func (r *Reclaimer) ForRemoval(ctx context.Context, disks []string, volumes map[
 // blocks reports whether a part of an item cannot leave its disk.
 func (p *Plan) blocks(it space.Item) bool {
 	return it.Covers(func(id string) bool {
-		return slices.ContainsFunc(p.ByVolume[query.ID(id)], func(x planner.Problem) bool { return x.Blocked && x.Disk == it.Disk })
+		return slices.ContainsFunc(p.ByVolume[query.ID(id)], func(x planner.Problem) bool { return x.Stuck() && x.Disk == it.Disk })
 	})
 }

@@ -105,7 +105,13 @@ type Problem struct {
 	Blocked bool   // no move can solve it now; otherwise one is active or queued
 	Cause   string // one sentence, for Condition.problem
 	Remedy  string // one sentence, for Condition.remedy
+	// AwaitsTarget is set if a deleted volume is blocked only until an unreachable disk returns or
+	// is marked as lost.
+	AwaitsTarget bool
 }
+
+// Stuck reports whether waiting will not solve the problem.
+func (p Problem) Stuck() bool { return p.Blocked && !p.AwaitsTarget }
 
 // Plan reviews the stored moves and starts new ones.
 func Plan(v State, o Observed) Result {

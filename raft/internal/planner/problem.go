@@ -29,6 +29,7 @@ func (r *round) report(j *job, proceeds bool) {
 		switch {
 		case !proceeds:
 			p.Remedy = fmt.Sprintf("Volume %s cannot move: %s.", v.Name, r.obstacle(j, parts[0]))
+			p.AwaitsTarget = v.family.retained && r.awaitsTarget(j, parts)
 		case r.paused(j):
 			p.Remedy = remedy.MovesPaused
 		default:
@@ -105,6 +106,18 @@ func (r *round) hindrance(j *job, p part, d *disk) hindrance {
 		return tooManyMembers
 	}
 	return targetOutOfSync
+}
+
+// awaitsTarget reports whether one volume's parts of a blocked job could move to a disk that is
+// unreachable but not lost. The disk's last report decides whether it has room.
+func (r *round) awaitsTarget(j *job, parts []part) bool {
+	return parts[0].redundancy() > 0 && slices.ContainsFunc(r.disks, func(d *disk) bool {
+		if d.reachable || d.Lost || d.cordoned || d == j.from {
+			return false
+		}
+		h := r.hindrance(j, parts[0], d)
+		return (h == targetDown || h == targetImpaired) && r.measure(parts, j.from).size(d) <= d.room(j.limit())
+	})
 }
 
 // obstacle explains why a part of a job is blocked, with the remedy.

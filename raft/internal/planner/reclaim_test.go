@@ -199,3 +199,28 @@ func TestMovesBesideOtherWork(t *testing.T) {
 		}},
 	})
 }
+
+func TestLastCopyAwaitsATargetThatMayReturn(t *testing.T) {
+	for name, c := range map[string]struct {
+		change func(*world)
+		awaits bool
+	}{
+		"its node is down":     {func(w *world) { w.nodes["b1"].Up = false }, true},
+		"it is hung":           {func(w *world) { w.disks["b1"].Impairment = metapb.Disk_HUNG }, true},
+		"it is lost":           {func(w *world) { w.lose("b1") }, false},
+		"it has failed":        {func(w *world) { w.disks["b1"].State = metapb.Disk_FAILED }, false},
+		"its node is cordoned": {func(w *world) { w.nodes["b1"].Up, w.nodes["b1"].Cordoned = false, true }, false},
+		"it has no room":       {func(w *world) { w.nodes["b1"].Up = false; w.fillTo(850, "b1") }, false},
+		"the source is lost":   {func(w *world) { w.nodes["b1"].Up = false; w.lose("a1") }, false},
+	} {
+		t.Run(name, func(t *testing.T) {
+			w := newWorld(t, "a1 b1")
+			w.deleted("last", "a1", 60)
+			w.disks["a1"].Drained = true
+			c.change(w)
+			if w.expectBlocked("cannot move"); w.last.Problems[0].AwaitsTarget != c.awaits {
+				t.Errorf("got %+v", w.last.Problems[0])
+			}
+		})
+	}
+}
