@@ -127,9 +127,7 @@ func (r *Reclaimer) ForNeed(ctx context.Context, need space.Need) (freeing bool,
 		if recent.Shortage(d, need) == 0 {
 			continue
 		}
-		waits, err := r.reclaimOn(ctx, d.GetId(), func(a *space.Account, d *metapb.Disk) []space.Item {
-			return a.Lower(d, space.Used(d)-a.Shortage(d, need))
-		})
+		waits, err := r.reclaimOn(ctx, d.GetId(), func(a *space.Account, d *metapb.Disk) []space.Item { return a.ForNeed(d, need) })
 		if err != nil {
 			return false, err
 		}

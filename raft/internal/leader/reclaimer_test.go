@@ -444,3 +444,29 @@ func TestReclaimLimitsTheDeletedVolumes(t *testing.T) {
 	}
 	c.expectIn(ReclaimEvery, "expire v1")
 }
+
+// A backup's snapshot has 5% of the disk, and a deleted volume has 3%.
+func TestRevertsAndClonesCannotReclaimTheirSource(t *testing.T) {
+	for name, needOf := range map[string]func(*reclaimCase) space.Need{
+		"a revert": func(c *reclaimCase) space.Need {
+			return space.RevertNeed(c.Fleet.View(), &c.Nodes.Usage, c.volume(20), nil)
+		},
+		"a clone": func(c *reclaimCase) space.Need {
+			return space.CloneNeed(c.Fleet.View(), &c.Nodes.Usage, &metapb.Volume{Source: &metapb.Source{VolumeId: c.volume(20).Id}})
+		},
+	} {
+		c := newReclaimCase(t)
+		c.fill(90)
+		c.snapshot(5, true)
+		c.last(6, 3)
+		need := needOf(c)
+		need.Disks = c.need(10).Disks
+		if err := c.Space.Reserve(c.Fleet.View(), c.volume(4), need, space.Requested); !errors.Is(err, block.ErrNoSpace) {
+			t.Errorf("%s that fits only without its source: %v", name, err)
+		}
+		need.Disks = c.need(8).Disks
+		testkit.Check(t, c.Space.Reserve(c.Fleet.View(), c.volume(4), need, space.Requested))
+		testkit.Must(c.reclaimer.ForNeed(t.Context(), need))
+		c.expectIn(0, "purge v6")
+	}
+}

@@ -95,15 +95,15 @@ const (
 // Admit returns ErrNoSpace unless a clone, a revert or a load of a volume fits. The need replaces
 // what the volume holds.
 func (a *Account) Admit(vol *metapb.Volume, need Need, s Standing) error {
-	other, survey := a.beside(vol), *a.Survey
+	other := a.beside(vol).keeping(need.Source)
 	if len(other.topology.Disks) == 0 { // an outage is no lack of space
 		return nil
 	}
-	switch other.Survey = &survey; s {
+	switch s {
 	case Bounded:
-		survey.reclaimable, survey.lent, other.freeing = nil, nil, nil
+		other.reclaimable, other.lent, other.freeing = nil, nil, nil
 	case Accepted:
-		survey.reserved, survey.reservations, other.held = nil, nil, nil
+		other.reserved, other.reservations, other.held = nil, nil, nil
 	}
 	return other.fit(vol, need)
 }
@@ -215,6 +215,7 @@ func LaterSnapshots(v *metadata.View, snapshot *metapb.Volume) []*metapb.Volume 
 // need any: for the blocks that the later snapshots must keep, or for a whole copy if the volume's
 // image is not the one that the snapshot was taken of.
 func RevertNeed(v *metadata.View, usage Usage, snapshot *metapb.Volume, later []*metapb.Volume) (need Need) {
+	need.Source = snapshot.GetId()
 	source := snapshot.GetSource().GetVolumeId()
 	last := v.Volume(query.ID(source)).GetRevert()
 	discarded := last.GetSnapshotName() == "" && last.GetRequestedAt() > snapshot.GetSource().GetTakenAt()

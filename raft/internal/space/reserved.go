@@ -17,6 +17,7 @@ import (
 type Need struct {
 	Disks    map[string]int64 // by id
 	Unplaced int64            // for each replica, in extent groups that have no disks yet
+	Source   string           // the id of the snapshot or volume that it copies, which cannot yield to it
 }
 
 // None reports whether the work takes no space.
@@ -194,6 +195,7 @@ func (s *Survey) resyncNeed(vol *metapb.Volume) (need Need) {
 // without reflink. A snapshot takes none.
 func CloneNeed(v *metadata.View, usage Usage, clone *metapb.Volume) (need Need) {
 	source := clone.GetSource().GetVolumeId()
+	need.Source = source
 	for _, m := range v.Copies(query.ID(source)) {
 		if disk := m.GetDiskId(); !clone.GetSnapshot() && m.GetState() == metapb.Member_IN && !query.Disk(v, disk).GetReflink() {
 			like := source

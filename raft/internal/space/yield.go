@@ -71,6 +71,28 @@ func (a *Account) Shortage(d *metapb.Disk, need Need) int64 {
 	return max(0, Used(d)+a.on(d, need.Disks)-fill.Bytes(d.GetCapacity(), copyLevel))
 }
 
+// ForNeed returns the items that end a disk's Shortage.
+func (a *Account) ForNeed(d *metapb.Disk, need Need) []Item {
+	return a.keeping(need.Source).Lower(d, Used(d)-a.Shortage(d, need))
+}
+
+// keeping returns a copy of the account in which a volume or snapshot is live, with all items that
+// include it. The work that copies it is not in the state yet, so the survey cannot know.
+func (a *Account) keeping(id string) *Account {
+	other, survey := *a, *a.Survey
+	if other.Survey = &survey; id == "" {
+		return &other
+	}
+	survey.items, survey.reclaimable = map[fileSystem][]Item{}, map[fileSystem]int64{}
+	for fs, items := range a.items {
+		survey.items[fs] = where(items, func(it Item) bool { return !slices.Contains(it.Images, id) })
+		for _, it := range survey.items[fs] {
+			survey.reclaimable[fs] += it.Bytes
+		}
+	}
+	return &other
+}
+
 // ForWrite returns the items that yield to a write which a disk has refused, whatever the disk has
 // reported since. The write needs at least some bytes.
 func (a *Account) ForWrite(d *metapb.Disk, writer *metapb.Volume, least int64) []Item {
@@ -167,7 +189,7 @@ func chooseBy(items []Item, bytes int64, size func(Item) int64) (chosen []Item) 
 func (a *Account) Obstructing(d *metapb.Disk, stuck []block.VolumeID) []Item {
 	ids := map[string]bool{}
 	for _, id := range stuck {
-		if ids[id.String()] = true; !a.view.Reclaimable(id) {
+		if ids[id.String()] = true; !query.Yields(a.view, id) {
 			return nil
 		}
 	}

@@ -30,7 +30,13 @@ type Fleet struct {
 // NewFleet returns a fleet of at least three nodes, whose volumes were created at a time.
 func NewFleet(t testing.TB, nodes, volumes int, created time.Time) *Fleet {
 	t.Helper()
-	f := &Fleet{State: New(t, metadata.Level)}
+	return NewFleetAt(t, metadata.Level, nodes, volumes, created)
+}
+
+// NewFleetAt is like NewFleet, at a feature level.
+func NewFleetAt(t testing.TB, level uint32, nodes, volumes int, created time.Time) *Fleet {
+	t.Helper()
+	f := &Fleet{State: New(t, level)}
 	for n := range replicas {
 		f.register(n)
 	}
@@ -82,7 +88,7 @@ func (f *Fleet) register(n int) {
 		report.Disks = append(report.Disks, d)
 		report.Contents = append(report.Contents, &metapb.DiskContent{DiskId: d.Id, Used: map[string]int64{}, Details: map[string]*metapb.ImageUsage{}})
 	}
-	node := &metapb.Node{Name: report.Node, Rack: fmt.Sprint("r", n%racks), Process: process, FeatureLevel: metadata.Level}
+	node := &metapb.Node{Name: report.Node, Rack: fmt.Sprint("r", n%racks), Process: process, FeatureLevel: f.level}
 	f.apply(&metapb.Command{Kind: &metapb.Command_PutNode{PutNode: &metapb.PutNode{Node: node, Disks: report.Disks}}})
 	f.Reports = append(f.Reports, report)
 }
@@ -148,7 +154,7 @@ func (f *Fleet) Fenced(i int, c *metapb.FencedCommand) {
 
 // apply is like Commit, without the cost of finding the level.
 func (f *Fleet) apply(c *metapb.Command) {
-	c.Level = metadata.Level
+	c.Level = f.level
 	if r := f.Apply(f.View().Index()+1, c); r.Err != nil {
 		f.t.Fatalf("%v: %v", c, r.Err)
 	}
