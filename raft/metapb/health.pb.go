@@ -226,6 +226,7 @@ type VolumeHealth struct {
 	// number that the reachable disks could give it.
 	Replicas      uint32   `protobuf:"varint,4,opt,name=replicas,proto3" json:"replicas,omitempty"`
 	DiskIds       []string `protobuf:"bytes,5,rep,name=disk_ids,json=diskIds,proto3" json:"disk_ids,omitempty"` // the disks that hold its replicas
+	Slow          bool     `protobuf:"varint,6,opt,name=slow,proto3" json:"slow,omitempty"`                     // a request waits long, whatever the state
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -295,6 +296,13 @@ func (x *VolumeHealth) GetDiskIds() []string {
 	return nil
 }
 
+func (x *VolumeHealth) GetSlow() bool {
+	if x != nil {
+		return x.Slow
+	}
+	return false
+}
+
 var File_health_proto protoreflect.FileDescriptor
 
 const file_health_proto_rawDesc = "" +
@@ -317,13 +325,14 @@ const file_health_proto_rawDesc = "" +
 	"\vClaimsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\x0f\n" +
-	"\r_seconds_left\"\x95\x02\n" +
+	"\r_seconds_left\"\xa9\x02\n" +
 	"\fVolumeHealth\x12\x1b\n" +
 	"\tvolume_id\x18\x01 \x01(\tR\bvolumeId\x123\n" +
 	"\x05state\x18\x02 \x01(\x0e2\x1d.gabion.v1.VolumeHealth.StateR\x05state\x12\x18\n" +
 	"\aprimary\x18\x03 \x01(\tR\aprimary\x12\x1a\n" +
 	"\breplicas\x18\x04 \x01(\rR\breplicas\x12\x19\n" +
-	"\bdisk_ids\x18\x05 \x03(\tR\adiskIds\"b\n" +
+	"\bdisk_ids\x18\x05 \x03(\tR\adiskIds\x12\x12\n" +
+	"\x04slow\x18\x06 \x01(\bR\x04slow\"b\n" +
 	"\x05State\x12\x15\n" +
 	"\x11STATE_UNSPECIFIED\x10\x00\x12\v\n" +
 	"\aHEALTHY\x10\x01\x12\r\n" +

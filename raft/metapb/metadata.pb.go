@@ -635,11 +635,13 @@ type Place struct {
 	Node          string                 `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"`
 	Rack          string                 `protobuf:"bytes,2,opt,name=rack,proto3" json:"rack,omitempty"`
 	Path          string                 `protobuf:"bytes,3,opt,name=path,proto3" json:"path,omitempty"`
-	Away          bool                   `protobuf:"varint,4,opt,name=away,proto3" json:"away,omitempty"`                   // the node is down, or the disk failed
-	LeftAt        int64                  `protobuf:"varint,5,opt,name=left_at,json=leftAt,proto3" json:"left_at,omitempty"` // when the replica was marked out, if it is out and the time is known
-	Used          int64                  `protobuf:"varint,6,opt,name=used,proto3" json:"used,omitempty"`                   // bytes that the replica uses, as last reported by the node
-	Runs          int64                  `protobuf:"varint,7,opt,name=runs,proto3" json:"runs,omitempty"`                   // number of the volume's extent groups on the disk
-	Exclusive     *int64                 `protobuf:"varint,8,opt,name=exclusive,proto3,oneof" json:"exclusive,omitempty"`   // the part of used that no other volume shares, if measured
+	Away          bool                   `protobuf:"varint,4,opt,name=away,proto3" json:"away,omitempty"`                                  // the node is down, or the disk failed
+	LeftAt        int64                  `protobuf:"varint,5,opt,name=left_at,json=leftAt,proto3" json:"left_at,omitempty"`                // when the replica was marked out, if it is out and the time is known
+	Used          int64                  `protobuf:"varint,6,opt,name=used,proto3" json:"used,omitempty"`                                  // bytes that the replica uses, as last reported by the node
+	Runs          int64                  `protobuf:"varint,7,opt,name=runs,proto3" json:"runs,omitempty"`                                  // number of the volume's extent groups on the disk
+	Exclusive     *int64                 `protobuf:"varint,8,opt,name=exclusive,proto3,oneof" json:"exclusive,omitempty"`                  // the part of used that no other volume shares, if measured
+	Latency       *Latency               `protobuf:"bytes,9,opt,name=latency,proto3" json:"latency,omitempty"`                             // of this replica, as the primary sees it
+	DiskLatency   *Latency               `protobuf:"bytes,10,opt,name=disk_latency,json=diskLatency,proto3" json:"disk_latency,omitempty"` // of all replicas on the disk, as its own server sees it
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -728,6 +730,20 @@ func (x *Place) GetExclusive() int64 {
 		return *x.Exclusive
 	}
 	return 0
+}
+
+func (x *Place) GetLatency() *Latency {
+	if x != nil {
+		return x.Latency
+	}
+	return nil
+}
+
+func (x *Place) GetDiskLatency() *Latency {
+	if x != nil {
+		return x.DiskLatency
+	}
+	return nil
 }
 
 // Pages are in order of (name, id); a token names the last one seen.
@@ -2177,7 +2193,8 @@ func (*ListDisksRequest) Descriptor() ([]byte, []int) {
 type ListDisksResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Disks         []*Disk                `protobuf:"bytes,1,rep,name=disks,proto3" json:"disks,omitempty"`
-	Spaces        map[string]*Space      `protobuf:"bytes,2,rep,name=spaces,proto3" json:"spaces,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"` // of the working disks' file systems, by disk id
+	Spaces        map[string]*Space      `protobuf:"bytes,2,rep,name=spaces,proto3" json:"spaces,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`       // of the working disks' file systems, by disk id
+	Latencies     map[string]*Latency    `protobuf:"bytes,3,rep,name=latencies,proto3" json:"latencies,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"` // at the disks, by disk id
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2222,6 +2239,13 @@ func (x *ListDisksResponse) GetDisks() []*Disk {
 func (x *ListDisksResponse) GetSpaces() map[string]*Space {
 	if x != nil {
 		return x.Spaces
+	}
+	return nil
+}
+
+func (x *ListDisksResponse) GetLatencies() map[string]*Latency {
+	if x != nil {
+		return x.Latencies
 	}
 	return nil
 }
@@ -2975,10 +2999,16 @@ type ReportDisksRequest struct {
 	// By node, whether its replica port answers this server's probes. At most 32 entries.
 	ReplicaPorts map[string]bool `protobuf:"bytes,21,rep,name=replica_ports,json=replicaPorts,proto3" json:"replica_ports,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
 	// Nanoseconds since the last four freezes of this process ended, the oldest first.
-	FreezeAges    []int64                  `protobuf:"varint,22,rep,packed,name=freeze_ages,json=freezeAges,proto3" json:"freeze_ages,omitempty"`
-	Locations     map[string]*DiskLocation `protobuf:"bytes,30,rep,name=locations,proto3" json:"locations,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"` // by disk id; an absent one stays as it is
-	Settings      *ServerSettings          `protobuf:"bytes,23,opt,name=settings,proto3" json:"settings,omitempty"`                                                                             // absent from an older server
-	Stopped       bool                     `protobuf:"varint,24,opt,name=stopped,proto3" json:"stopped,omitempty"`                                                                              // the last report of a server that was told to stop; it has only node and process
+	FreezeAges      []int64                  `protobuf:"varint,22,rep,packed,name=freeze_ages,json=freezeAges,proto3" json:"freeze_ages,omitempty"`
+	Locations       map[string]*DiskLocation `protobuf:"bytes,30,rep,name=locations,proto3" json:"locations,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`                              // by disk id; an absent one stays as it is
+	Settings        *ServerSettings          `protobuf:"bytes,23,opt,name=settings,proto3" json:"settings,omitempty"`                                                                                                          // absent from an older server
+	Stopped         bool                     `protobuf:"varint,24,opt,name=stopped,proto3" json:"stopped,omitempty"`                                                                                                           // the last report of a server that was told to stop; it has only node and process
+	DiskLatencies   map[string]*Latency      `protobuf:"bytes,31,rep,name=disk_latencies,json=diskLatencies,proto3" json:"disk_latencies,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"` // by disk id
+	VolumeLatencies []*VolumeLatency         `protobuf:"bytes,32,rep,name=volume_latencies,json=volumeLatencies,proto3" json:"volume_latencies,omitempty"`                                                                     // of its primaries; the slowest, if too many
+	Waits           []*Wait                  `protobuf:"bytes,33,rep,name=waits,proto3" json:"waits,omitempty"`                                                                                                                // the longest, if too many
+	// The nodes that fail in replica_ports because only small packets pass, and the MTU that this
+	// server uses towards each.
+	MtuMismatches map[string]uint32 `protobuf:"bytes,34,rep,name=mtu_mismatches,json=mtuMismatches,proto3" json:"mtu_mismatches,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3144,6 +3174,34 @@ func (x *ReportDisksRequest) GetStopped() bool {
 		return x.Stopped
 	}
 	return false
+}
+
+func (x *ReportDisksRequest) GetDiskLatencies() map[string]*Latency {
+	if x != nil {
+		return x.DiskLatencies
+	}
+	return nil
+}
+
+func (x *ReportDisksRequest) GetVolumeLatencies() []*VolumeLatency {
+	if x != nil {
+		return x.VolumeLatencies
+	}
+	return nil
+}
+
+func (x *ReportDisksRequest) GetWaits() []*Wait {
+	if x != nil {
+		return x.Waits
+	}
+	return nil
+}
+
+func (x *ReportDisksRequest) GetMtuMismatches() map[string]uint32 {
+	if x != nil {
+		return x.MtuMismatches
+	}
+	return nil
 }
 
 // The space used by the replicas on a disk.
@@ -4780,7 +4838,7 @@ var File_metadata_proto protoreflect.FileDescriptor
 const file_metadata_proto_rawDesc = "" +
 	"\n" +
 	"\x0emetadata.proto\x12\tgabion.v1\x1a\x13backup_policy.proto\x1a\rchanges.proto\x1a\x0fdeparture.proto\x1a\vdisks.proto\x1a\vepoch.proto\x1a\fgroups.proto\x1a\fhealth.proto\x1a\rhistory.proto\x1a\x0fintegrity.proto\x1a\n" +
-	"jobs.proto\x1a\n" +
+	"jobs.proto\x1a\rlatency.proto\x1a\n" +
 	"load.proto\x1a\vnodes.proto\x1a\robjects.proto\x1a\x0frebalance.proto\x1a\x0erecovery.proto\x1a\frevert.proto\x1a\x0esecurity.proto\x1a\vshare.proto\x1a\vspace.proto\x1a\fstamps.proto\x1a\rtraffic.proto\x1a\n" +
 	"undo.proto\x1a\vusage.proto\x1a\fvoters.proto\"\xcb\x01\n" +
 	"\x13CreateVolumeRequest\x12\x12\n" +
@@ -4826,7 +4884,7 @@ const file_metadata_proto_rawDesc = "" +
 	"\x04move\x18\b \x01(\v2\x0f.gabion.v1.MoveR\x04move\x12\x1c\n" +
 	"\tchecksums\x18\t \x01(\bR\tchecksums\x12>\n" +
 	"\rpreallocation\x18\n" +
-	" \x01(\v2\x18.gabion.v1.PreallocationR\rpreallocation\"\xc9\x01\n" +
+	" \x01(\v2\x18.gabion.v1.PreallocationR\rpreallocation\"\xae\x02\n" +
 	"\x05Place\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12\x12\n" +
 	"\x04rack\x18\x02 \x01(\tR\x04rack\x12\x12\n" +
@@ -4835,7 +4893,10 @@ const file_metadata_proto_rawDesc = "" +
 	"\aleft_at\x18\x05 \x01(\x03R\x06leftAt\x12\x12\n" +
 	"\x04used\x18\x06 \x01(\x03R\x04used\x12\x12\n" +
 	"\x04runs\x18\a \x01(\x03R\x04runs\x12!\n" +
-	"\texclusive\x18\b \x01(\x03H\x00R\texclusive\x88\x01\x01B\f\n" +
+	"\texclusive\x18\b \x01(\x03H\x00R\texclusive\x88\x01\x01\x12,\n" +
+	"\alatency\x18\t \x01(\v2\x12.gabion.v1.LatencyR\alatency\x125\n" +
+	"\fdisk_latency\x18\n" +
+	" \x01(\v2\x12.gabion.v1.LatencyR\vdiskLatencyB\f\n" +
 	"\n" +
 	"_exclusive\"\xdf\x01\n" +
 	"\x12ListVolumesRequest\x12\x1f\n" +
@@ -4937,13 +4998,17 @@ const file_metadata_proto_rawDesc = "" +
 	"\x04undo\x18\x03 \x01(\bR\x04undo\"6\n" +
 	"\rDrainResponse\x12%\n" +
 	"\x05disks\x18\x01 \x03(\v2\x0f.gabion.v1.DiskR\x05disks\"\x12\n" +
-	"\x10ListDisksRequest\"\xc9\x01\n" +
+	"\x10ListDisksRequest\"\xe6\x02\n" +
 	"\x11ListDisksResponse\x12%\n" +
 	"\x05disks\x18\x01 \x03(\v2\x0f.gabion.v1.DiskR\x05disks\x12@\n" +
-	"\x06spaces\x18\x02 \x03(\v2(.gabion.v1.ListDisksResponse.SpacesEntryR\x06spaces\x1aK\n" +
+	"\x06spaces\x18\x02 \x03(\v2(.gabion.v1.ListDisksResponse.SpacesEntryR\x06spaces\x12I\n" +
+	"\tlatencies\x18\x03 \x03(\v2+.gabion.v1.ListDisksResponse.LatenciesEntryR\tlatencies\x1aK\n" +
 	"\vSpacesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12&\n" +
-	"\x05value\x18\x02 \x01(\v2\x10.gabion.v1.SpaceR\x05value:\x028\x01\"\x12\n" +
+	"\x05value\x18\x02 \x01(\v2\x10.gabion.v1.SpaceR\x05value:\x028\x01\x1aP\n" +
+	"\x0eLatenciesEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12(\n" +
+	"\x05value\x18\x02 \x01(\v2\x12.gabion.v1.LatencyR\x05value:\x028\x01\"\x12\n" +
 	"\x10GetStatusRequest\"\xf3\a\n" +
 	"\x11GetStatusResponse\x12\x1d\n" +
 	"\n" +
@@ -5030,7 +5095,7 @@ const file_metadata_proto_rawDesc = "" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x1f\n" +
 	"\vextent_size\x18\x02 \x01(\x03R\n" +
-	"extentSize\"\x9e\v\n" +
+	"extentSize\"\xd4\x0e\n" +
 	"\x12ReportDisksRequest\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12%\n" +
 	"\x05disks\x18\x02 \x03(\v2\x0f.gabion.v1.DiskR\x05disks\x124\n" +
@@ -5056,7 +5121,11 @@ const file_metadata_proto_rawDesc = "" +
 	"freezeAges\x12J\n" +
 	"\tlocations\x18\x1e \x03(\v2,.gabion.v1.ReportDisksRequest.LocationsEntryR\tlocations\x125\n" +
 	"\bsettings\x18\x17 \x01(\v2\x19.gabion.v1.ServerSettingsR\bsettings\x12\x18\n" +
-	"\astopped\x18\x18 \x01(\bR\astopped\x1a?\n" +
+	"\astopped\x18\x18 \x01(\bR\astopped\x12W\n" +
+	"\x0edisk_latencies\x18\x1f \x03(\v20.gabion.v1.ReportDisksRequest.DiskLatenciesEntryR\rdiskLatencies\x12C\n" +
+	"\x10volume_latencies\x18  \x03(\v2\x18.gabion.v1.VolumeLatencyR\x0fvolumeLatencies\x12%\n" +
+	"\x05waits\x18! \x03(\v2\x0f.gabion.v1.WaitR\x05waits\x12W\n" +
+	"\x0emtu_mismatches\x18\" \x03(\v20.gabion.v1.ReportDisksRequest.MtuMismatchesEntryR\rmtuMismatches\x1a?\n" +
 	"\x11MaxFileSizesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01\x1aP\n" +
@@ -5074,7 +5143,13 @@ const file_metadata_proto_rawDesc = "" +
 	"\x05value\x18\x02 \x01(\bR\x05value:\x028\x01\x1aU\n" +
 	"\x0eLocationsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12-\n" +
-	"\x05value\x18\x02 \x01(\v2\x17.gabion.v1.DiskLocationR\x05value:\x028\x01\"\xd8\x03\n" +
+	"\x05value\x18\x02 \x01(\v2\x17.gabion.v1.DiskLocationR\x05value:\x028\x01\x1aT\n" +
+	"\x12DiskLatenciesEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12(\n" +
+	"\x05value\x18\x02 \x01(\v2\x12.gabion.v1.LatencyR\x05value:\x028\x01\x1a@\n" +
+	"\x12MtuMismatchesEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\rR\x05value:\x028\x01\"\xd8\x03\n" +
 	"\vDiskContent\x12\x17\n" +
 	"\adisk_id\x18\x01 \x01(\tR\x06diskId\x124\n" +
 	"\x04used\x18\x02 \x03(\v2 .gabion.v1.DiskContent.UsedEntryR\x04used\x12=\n" +
@@ -5332,7 +5407,7 @@ func file_metadata_proto_rawDescGZIP() []byte {
 }
 
 var file_metadata_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_metadata_proto_msgTypes = make([]protoimpl.MessageInfo, 84)
+var file_metadata_proto_msgTypes = make([]protoimpl.MessageInfo, 87)
 var file_metadata_proto_goTypes = []any{
 	(Condition_Severity)(0),            // 0: gabion.v1.Condition.Severity
 	(LookupVolumeResponse_State)(0),    // 1: gabion.v1.LookupVolumeResponse.State
@@ -5407,439 +5482,454 @@ var file_metadata_proto_goTypes = []any{
 	(*LocateResponse)(nil),             // 70: gabion.v1.LocateResponse
 	nil,                                // 71: gabion.v1.ListNodesResponse.StandingsEntry
 	nil,                                // 72: gabion.v1.ListDisksResponse.SpacesEntry
-	nil,                                // 73: gabion.v1.RegisterNodeRequest.MaxFileSizesEntry
-	nil,                                // 74: gabion.v1.RegisterNodeRequest.TraitsEntry
-	nil,                                // 75: gabion.v1.RegisterNodeRequest.LocationsEntry
-	nil,                                // 76: gabion.v1.ReportDisksRequest.MaxFileSizesEntry
-	nil,                                // 77: gabion.v1.ReportDisksRequest.TraitsEntry
-	nil,                                // 78: gabion.v1.ReportDisksRequest.ErrorsEntry
-	nil,                                // 79: gabion.v1.ReportDisksRequest.ImpairmentsEntry
-	nil,                                // 80: gabion.v1.ReportDisksRequest.ReplicaPortsEntry
-	nil,                                // 81: gabion.v1.ReportDisksRequest.LocationsEntry
-	nil,                                // 82: gabion.v1.DiskContent.UsedEntry
-	nil,                                // 83: gabion.v1.DiskContent.DetailsEntry
-	nil,                                // 84: gabion.v1.DiskContent.PreallocationsEntry
-	nil,                                // 85: gabion.v1.LocateResponse.RaftAddressesEntry
-	(*Policy)(nil),                     // 86: gabion.v1.Policy
-	(*Claim)(nil),                      // 87: gabion.v1.Claim
-	(*Load)(nil),                       // 88: gabion.v1.Load
-	(*Volume)(nil),                     // 89: gabion.v1.Volume
-	(*Attachment)(nil),                 // 90: gabion.v1.Attachment
-	(*Grant)(nil),                      // 91: gabion.v1.Grant
-	(*Member)(nil),                     // 92: gabion.v1.Member
-	(*Move)(nil),                       // 93: gabion.v1.Move
-	(*Preallocation)(nil),              // 94: gabion.v1.Preallocation
-	(*VolumeHealth)(nil),               // 95: gabion.v1.VolumeHealth
-	(*Deletion)(nil),                   // 96: gabion.v1.Deletion
-	(Volume_Format)(0),                 // 97: gabion.v1.Volume.Format
-	(*Node)(nil),                       // 98: gabion.v1.Node
-	(*Disk)(nil),                       // 99: gabion.v1.Disk
-	(*TypeCapacity)(nil),               // 100: gabion.v1.TypeCapacity
-	(TLSMode)(0),                       // 101: gabion.v1.TLSMode
-	(*Cause)(nil),                      // 102: gabion.v1.Cause
-	(*Space)(nil),                      // 103: gabion.v1.Space
-	(*NodeTraffic)(nil),                // 104: gabion.v1.NodeTraffic
-	(*ServerSettings)(nil),             // 105: gabion.v1.ServerSettings
-	(*Event)(nil),                      // 106: gabion.v1.Event
-	(*Run)(nil),                        // 107: gabion.v1.Run
-	(*Fence)(nil),                      // 108: gabion.v1.Fence
-	(*Takeover)(nil),                   // 109: gabion.v1.Takeover
-	(*CommitRuns)(nil),                 // 110: gabion.v1.CommitRuns
-	(*ConfirmSize)(nil),                // 111: gabion.v1.ConfirmSize
-	(*ConfirmDetach)(nil),              // 112: gabion.v1.ConfirmDetach
-	(*Leave)(nil),                      // 113: gabion.v1.Leave
-	(*Join)(nil),                       // 114: gabion.v1.Join
-	(*MoveRun)(nil),                    // 115: gabion.v1.MoveRun
-	(*TakeCut)(nil),                    // 116: gabion.v1.TakeCut
-	(*FinishCut)(nil),                  // 117: gabion.v1.FinishCut
-	(*DropReplica)(nil),                // 118: gabion.v1.DropReplica
-	(*ConfirmWriteThrough)(nil),        // 119: gabion.v1.ConfirmWriteThrough
-	(*Standing)(nil),                   // 120: gabion.v1.Standing
-	(*DiskTraits)(nil),                 // 121: gabion.v1.DiskTraits
-	(*DiskLocation)(nil),               // 122: gabion.v1.DiskLocation
-	(*DiskErrors)(nil),                 // 123: gabion.v1.DiskErrors
-	(Disk_Impairment)(0),               // 124: gabion.v1.Disk.Impairment
-	(*ImageUsage)(nil),                 // 125: gabion.v1.ImageUsage
-	(*UndeleteVolumeRequest)(nil),      // 126: gabion.v1.UndeleteVolumeRequest
-	(*PurgeVolumeRequest)(nil),         // 127: gabion.v1.PurgeVolumeRequest
-	(*RebindVolumeRequest)(nil),        // 128: gabion.v1.RebindVolumeRequest
-	(*OverwriteVolumeRequest)(nil),     // 129: gabion.v1.OverwriteVolumeRequest
-	(*ReserveSpaceRequest)(nil),        // 130: gabion.v1.ReserveSpaceRequest
-	(*ReleaseSnapshotRequest)(nil),     // 131: gabion.v1.ReleaseSnapshotRequest
-	(*DiffSnapshotsRequest)(nil),       // 132: gabion.v1.DiffSnapshotsRequest
-	(*RevertVolumeRequest)(nil),        // 133: gabion.v1.RevertVolumeRequest
-	(*UpdateLoadRequest)(nil),          // 134: gabion.v1.UpdateLoadRequest
-	(*BackupJob)(nil),                  // 135: gabion.v1.BackupJob
-	(*ReportFlushRequest)(nil),         // 136: gabion.v1.ReportFlushRequest
-	(*ShareVolumeRequest)(nil),         // 137: gabion.v1.ShareVolumeRequest
-	(*ReportSharesRequest)(nil),        // 138: gabion.v1.ReportSharesRequest
-	(*RecordOwnersRequest)(nil),        // 139: gabion.v1.RecordOwnersRequest
-	(*Consumer)(nil),                   // 140: gabion.v1.Consumer
-	(*SetDepartureRequest)(nil),        // 141: gabion.v1.SetDepartureRequest
-	(*CheckStopRequest)(nil),           // 142: gabion.v1.CheckStopRequest
-	(*AddDiskRequest)(nil),             // 143: gabion.v1.AddDiskRequest
-	(*RemoveDiskRequest)(nil),          // 144: gabion.v1.RemoveDiskRequest
-	(*SwapDiskRequest)(nil),            // 145: gabion.v1.SwapDiskRequest
-	(*SetDiskRequest)(nil),             // 146: gabion.v1.SetDiskRequest
-	(*CordonRequest)(nil),              // 147: gabion.v1.CordonRequest
-	(*ReadmitNodeRequest)(nil),         // 148: gabion.v1.ReadmitNodeRequest
-	(*SetMaintenanceRequest)(nil),      // 149: gabion.v1.SetMaintenanceRequest
-	(*SetBackupPolicyRequest)(nil),     // 150: gabion.v1.SetBackupPolicyRequest
-	(*DeleteBackupPolicyRequest)(nil),  // 151: gabion.v1.DeleteBackupPolicyRequest
-	(*ListBackupPoliciesRequest)(nil),  // 152: gabion.v1.ListBackupPoliciesRequest
-	(*GetRebalanceRequest)(nil),        // 153: gabion.v1.GetRebalanceRequest
-	(*ConfigureRebalanceRequest)(nil),  // 154: gabion.v1.ConfigureRebalanceRequest
-	(*ListEventsRequest)(nil),          // 155: gabion.v1.ListEventsRequest
-	(*GetTrafficRequest)(nil),          // 156: gabion.v1.GetTrafficRequest
-	(*ExportMetadataRequest)(nil),      // 157: gabion.v1.ExportMetadataRequest
-	(*GetRecoveryRequest)(nil),         // 158: gabion.v1.GetRecoveryRequest
-	(*AcceptLossRequest)(nil),          // 159: gabion.v1.AcceptLossRequest
-	(*GetTLSRequest)(nil),              // 160: gabion.v1.GetTLSRequest
-	(*ConfigureTLSRequest)(nil),        // 161: gabion.v1.ConfigureTLSRequest
-	(*RotateCARequest)(nil),            // 162: gabion.v1.RotateCARequest
-	(*CreateJoinTokenRequest)(nil),     // 163: gabion.v1.CreateJoinTokenRequest
-	(*RevokeJoinTokensRequest)(nil),    // 164: gabion.v1.RevokeJoinTokensRequest
-	(*EnrollRequest)(nil),              // 165: gabion.v1.EnrollRequest
-	(*IssueCredentialRequest)(nil),     // 166: gabion.v1.IssueCredentialRequest
-	(*RenewCredentialRequest)(nil),     // 167: gabion.v1.RenewCredentialRequest
-	(*RevokeCredentialRequest)(nil),    // 168: gabion.v1.RevokeCredentialRequest
-	(*GetServerTLSRequest)(nil),        // 169: gabion.v1.GetServerTLSRequest
-	(*ReportFullRequest)(nil),          // 170: gabion.v1.ReportFullRequest
-	(*ReportScrubRequest)(nil),         // 171: gabion.v1.ReportScrubRequest
-	(*ReportStampsRequest)(nil),        // 172: gabion.v1.ReportStampsRequest
-	(*MeetGroupRequest)(nil),           // 173: gabion.v1.MeetGroupRequest
-	(*ReserveCopyRequest)(nil),         // 174: gabion.v1.ReserveCopyRequest
-	(*ChangeDiskRequest)(nil),          // 175: gabion.v1.ChangeDiskRequest
-	(*DiffImagesRequest)(nil),          // 176: gabion.v1.DiffImagesRequest
-	(*ListImagesRequest)(nil),          // 177: gabion.v1.ListImagesRequest
-	(*GetEpochRequest)(nil),            // 178: gabion.v1.GetEpochRequest
-	(*ReserveSpaceResponse)(nil),       // 179: gabion.v1.ReserveSpaceResponse
-	(*ScrubVolumeResponse)(nil),        // 180: gabion.v1.ScrubVolumeResponse
-	(*DiffSnapshotsResponse)(nil),      // 181: gabion.v1.DiffSnapshotsResponse
-	(*BackupJobUpdate)(nil),            // 182: gabion.v1.BackupJobUpdate
-	(*ReportFlushResponse)(nil),        // 183: gabion.v1.ReportFlushResponse
-	(*ShareClient)(nil),                // 184: gabion.v1.ShareClient
-	(*ReportSharesResponse)(nil),       // 185: gabion.v1.ReportSharesResponse
-	(*RecordOwnersResponse)(nil),       // 186: gabion.v1.RecordOwnersResponse
-	(*SetDepartureResponse)(nil),       // 187: gabion.v1.SetDepartureResponse
-	(*CheckStopResponse)(nil),          // 188: gabion.v1.CheckStopResponse
-	(*RemoveDiskResponse)(nil),         // 189: gabion.v1.RemoveDiskResponse
-	(*SwapProgress)(nil),               // 190: gabion.v1.SwapProgress
-	(*SetMaintenanceResponse)(nil),     // 191: gabion.v1.SetMaintenanceResponse
-	(*BackupPolicy)(nil),               // 192: gabion.v1.BackupPolicy
-	(*DeleteBackupPolicyResponse)(nil), // 193: gabion.v1.DeleteBackupPolicyResponse
-	(*ListBackupPoliciesResponse)(nil), // 194: gabion.v1.ListBackupPoliciesResponse
-	(*GetRebalanceResponse)(nil),       // 195: gabion.v1.GetRebalanceResponse
-	(*RebalanceSettings)(nil),          // 196: gabion.v1.RebalanceSettings
-	(*ListEventsResponse)(nil),         // 197: gabion.v1.ListEventsResponse
-	(*GetTrafficResponse)(nil),         // 198: gabion.v1.GetTrafficResponse
-	(*ExportMetadataResponse)(nil),     // 199: gabion.v1.ExportMetadataResponse
-	(*GetRecoveryResponse)(nil),        // 200: gabion.v1.GetRecoveryResponse
-	(*AcceptLossResponse)(nil),         // 201: gabion.v1.AcceptLossResponse
-	(*GetTLSResponse)(nil),             // 202: gabion.v1.GetTLSResponse
-	(*Trust)(nil),                      // 203: gabion.v1.Trust
-	(*CreateJoinTokenResponse)(nil),    // 204: gabion.v1.CreateJoinTokenResponse
-	(*RevokeJoinTokensResponse)(nil),   // 205: gabion.v1.RevokeJoinTokensResponse
-	(*EnrollResponse)(nil),             // 206: gabion.v1.EnrollResponse
-	(*IssuedCertificate)(nil),          // 207: gabion.v1.IssuedCertificate
-	(*RevokeCredentialResponse)(nil),   // 208: gabion.v1.RevokeCredentialResponse
-	(*ServerTLS)(nil),                  // 209: gabion.v1.ServerTLS
-	(*ReportFullResponse)(nil),         // 210: gabion.v1.ReportFullResponse
-	(*ReportScrubResponse)(nil),        // 211: gabion.v1.ReportScrubResponse
-	(*ReportStampsResponse)(nil),       // 212: gabion.v1.ReportStampsResponse
-	(*MeetGroupResponse)(nil),          // 213: gabion.v1.MeetGroupResponse
-	(*ReserveCopyResponse)(nil),        // 214: gabion.v1.ReserveCopyResponse
-	(*ChangeDiskResponse)(nil),         // 215: gabion.v1.ChangeDiskResponse
-	(*DiffImagesResponse)(nil),         // 216: gabion.v1.DiffImagesResponse
-	(*ListImagesResponse)(nil),         // 217: gabion.v1.ListImagesResponse
-	(*GetEpochResponse)(nil),           // 218: gabion.v1.GetEpochResponse
+	nil,                                // 73: gabion.v1.ListDisksResponse.LatenciesEntry
+	nil,                                // 74: gabion.v1.RegisterNodeRequest.MaxFileSizesEntry
+	nil,                                // 75: gabion.v1.RegisterNodeRequest.TraitsEntry
+	nil,                                // 76: gabion.v1.RegisterNodeRequest.LocationsEntry
+	nil,                                // 77: gabion.v1.ReportDisksRequest.MaxFileSizesEntry
+	nil,                                // 78: gabion.v1.ReportDisksRequest.TraitsEntry
+	nil,                                // 79: gabion.v1.ReportDisksRequest.ErrorsEntry
+	nil,                                // 80: gabion.v1.ReportDisksRequest.ImpairmentsEntry
+	nil,                                // 81: gabion.v1.ReportDisksRequest.ReplicaPortsEntry
+	nil,                                // 82: gabion.v1.ReportDisksRequest.LocationsEntry
+	nil,                                // 83: gabion.v1.ReportDisksRequest.DiskLatenciesEntry
+	nil,                                // 84: gabion.v1.ReportDisksRequest.MtuMismatchesEntry
+	nil,                                // 85: gabion.v1.DiskContent.UsedEntry
+	nil,                                // 86: gabion.v1.DiskContent.DetailsEntry
+	nil,                                // 87: gabion.v1.DiskContent.PreallocationsEntry
+	nil,                                // 88: gabion.v1.LocateResponse.RaftAddressesEntry
+	(*Policy)(nil),                     // 89: gabion.v1.Policy
+	(*Claim)(nil),                      // 90: gabion.v1.Claim
+	(*Load)(nil),                       // 91: gabion.v1.Load
+	(*Volume)(nil),                     // 92: gabion.v1.Volume
+	(*Attachment)(nil),                 // 93: gabion.v1.Attachment
+	(*Grant)(nil),                      // 94: gabion.v1.Grant
+	(*Member)(nil),                     // 95: gabion.v1.Member
+	(*Move)(nil),                       // 96: gabion.v1.Move
+	(*Preallocation)(nil),              // 97: gabion.v1.Preallocation
+	(*Latency)(nil),                    // 98: gabion.v1.Latency
+	(*VolumeHealth)(nil),               // 99: gabion.v1.VolumeHealth
+	(*Deletion)(nil),                   // 100: gabion.v1.Deletion
+	(Volume_Format)(0),                 // 101: gabion.v1.Volume.Format
+	(*Node)(nil),                       // 102: gabion.v1.Node
+	(*Disk)(nil),                       // 103: gabion.v1.Disk
+	(*TypeCapacity)(nil),               // 104: gabion.v1.TypeCapacity
+	(TLSMode)(0),                       // 105: gabion.v1.TLSMode
+	(*Cause)(nil),                      // 106: gabion.v1.Cause
+	(*Space)(nil),                      // 107: gabion.v1.Space
+	(*NodeTraffic)(nil),                // 108: gabion.v1.NodeTraffic
+	(*ServerSettings)(nil),             // 109: gabion.v1.ServerSettings
+	(*VolumeLatency)(nil),              // 110: gabion.v1.VolumeLatency
+	(*Wait)(nil),                       // 111: gabion.v1.Wait
+	(*Event)(nil),                      // 112: gabion.v1.Event
+	(*Run)(nil),                        // 113: gabion.v1.Run
+	(*Fence)(nil),                      // 114: gabion.v1.Fence
+	(*Takeover)(nil),                   // 115: gabion.v1.Takeover
+	(*CommitRuns)(nil),                 // 116: gabion.v1.CommitRuns
+	(*ConfirmSize)(nil),                // 117: gabion.v1.ConfirmSize
+	(*ConfirmDetach)(nil),              // 118: gabion.v1.ConfirmDetach
+	(*Leave)(nil),                      // 119: gabion.v1.Leave
+	(*Join)(nil),                       // 120: gabion.v1.Join
+	(*MoveRun)(nil),                    // 121: gabion.v1.MoveRun
+	(*TakeCut)(nil),                    // 122: gabion.v1.TakeCut
+	(*FinishCut)(nil),                  // 123: gabion.v1.FinishCut
+	(*DropReplica)(nil),                // 124: gabion.v1.DropReplica
+	(*ConfirmWriteThrough)(nil),        // 125: gabion.v1.ConfirmWriteThrough
+	(*Standing)(nil),                   // 126: gabion.v1.Standing
+	(*DiskTraits)(nil),                 // 127: gabion.v1.DiskTraits
+	(*DiskLocation)(nil),               // 128: gabion.v1.DiskLocation
+	(*DiskErrors)(nil),                 // 129: gabion.v1.DiskErrors
+	(Disk_Impairment)(0),               // 130: gabion.v1.Disk.Impairment
+	(*ImageUsage)(nil),                 // 131: gabion.v1.ImageUsage
+	(*UndeleteVolumeRequest)(nil),      // 132: gabion.v1.UndeleteVolumeRequest
+	(*PurgeVolumeRequest)(nil),         // 133: gabion.v1.PurgeVolumeRequest
+	(*RebindVolumeRequest)(nil),        // 134: gabion.v1.RebindVolumeRequest
+	(*OverwriteVolumeRequest)(nil),     // 135: gabion.v1.OverwriteVolumeRequest
+	(*ReserveSpaceRequest)(nil),        // 136: gabion.v1.ReserveSpaceRequest
+	(*ReleaseSnapshotRequest)(nil),     // 137: gabion.v1.ReleaseSnapshotRequest
+	(*DiffSnapshotsRequest)(nil),       // 138: gabion.v1.DiffSnapshotsRequest
+	(*RevertVolumeRequest)(nil),        // 139: gabion.v1.RevertVolumeRequest
+	(*UpdateLoadRequest)(nil),          // 140: gabion.v1.UpdateLoadRequest
+	(*BackupJob)(nil),                  // 141: gabion.v1.BackupJob
+	(*ReportFlushRequest)(nil),         // 142: gabion.v1.ReportFlushRequest
+	(*ShareVolumeRequest)(nil),         // 143: gabion.v1.ShareVolumeRequest
+	(*ReportSharesRequest)(nil),        // 144: gabion.v1.ReportSharesRequest
+	(*RecordOwnersRequest)(nil),        // 145: gabion.v1.RecordOwnersRequest
+	(*Consumer)(nil),                   // 146: gabion.v1.Consumer
+	(*SetDepartureRequest)(nil),        // 147: gabion.v1.SetDepartureRequest
+	(*CheckStopRequest)(nil),           // 148: gabion.v1.CheckStopRequest
+	(*AddDiskRequest)(nil),             // 149: gabion.v1.AddDiskRequest
+	(*RemoveDiskRequest)(nil),          // 150: gabion.v1.RemoveDiskRequest
+	(*SwapDiskRequest)(nil),            // 151: gabion.v1.SwapDiskRequest
+	(*SetDiskRequest)(nil),             // 152: gabion.v1.SetDiskRequest
+	(*CordonRequest)(nil),              // 153: gabion.v1.CordonRequest
+	(*ReadmitNodeRequest)(nil),         // 154: gabion.v1.ReadmitNodeRequest
+	(*SetMaintenanceRequest)(nil),      // 155: gabion.v1.SetMaintenanceRequest
+	(*SetBackupPolicyRequest)(nil),     // 156: gabion.v1.SetBackupPolicyRequest
+	(*DeleteBackupPolicyRequest)(nil),  // 157: gabion.v1.DeleteBackupPolicyRequest
+	(*ListBackupPoliciesRequest)(nil),  // 158: gabion.v1.ListBackupPoliciesRequest
+	(*GetRebalanceRequest)(nil),        // 159: gabion.v1.GetRebalanceRequest
+	(*ConfigureRebalanceRequest)(nil),  // 160: gabion.v1.ConfigureRebalanceRequest
+	(*ListEventsRequest)(nil),          // 161: gabion.v1.ListEventsRequest
+	(*GetTrafficRequest)(nil),          // 162: gabion.v1.GetTrafficRequest
+	(*ExportMetadataRequest)(nil),      // 163: gabion.v1.ExportMetadataRequest
+	(*GetRecoveryRequest)(nil),         // 164: gabion.v1.GetRecoveryRequest
+	(*AcceptLossRequest)(nil),          // 165: gabion.v1.AcceptLossRequest
+	(*GetTLSRequest)(nil),              // 166: gabion.v1.GetTLSRequest
+	(*ConfigureTLSRequest)(nil),        // 167: gabion.v1.ConfigureTLSRequest
+	(*RotateCARequest)(nil),            // 168: gabion.v1.RotateCARequest
+	(*CreateJoinTokenRequest)(nil),     // 169: gabion.v1.CreateJoinTokenRequest
+	(*RevokeJoinTokensRequest)(nil),    // 170: gabion.v1.RevokeJoinTokensRequest
+	(*EnrollRequest)(nil),              // 171: gabion.v1.EnrollRequest
+	(*IssueCredentialRequest)(nil),     // 172: gabion.v1.IssueCredentialRequest
+	(*RenewCredentialRequest)(nil),     // 173: gabion.v1.RenewCredentialRequest
+	(*RevokeCredentialRequest)(nil),    // 174: gabion.v1.RevokeCredentialRequest
+	(*GetServerTLSRequest)(nil),        // 175: gabion.v1.GetServerTLSRequest
+	(*ReportFullRequest)(nil),          // 176: gabion.v1.ReportFullRequest
+	(*ReportScrubRequest)(nil),         // 177: gabion.v1.ReportScrubRequest
+	(*ReportStampsRequest)(nil),        // 178: gabion.v1.ReportStampsRequest
+	(*MeetGroupRequest)(nil),           // 179: gabion.v1.MeetGroupRequest
+	(*ReserveCopyRequest)(nil),         // 180: gabion.v1.ReserveCopyRequest
+	(*ChangeDiskRequest)(nil),          // 181: gabion.v1.ChangeDiskRequest
+	(*DiffImagesRequest)(nil),          // 182: gabion.v1.DiffImagesRequest
+	(*ListImagesRequest)(nil),          // 183: gabion.v1.ListImagesRequest
+	(*GetEpochRequest)(nil),            // 184: gabion.v1.GetEpochRequest
+	(*ReserveSpaceResponse)(nil),       // 185: gabion.v1.ReserveSpaceResponse
+	(*ScrubVolumeResponse)(nil),        // 186: gabion.v1.ScrubVolumeResponse
+	(*DiffSnapshotsResponse)(nil),      // 187: gabion.v1.DiffSnapshotsResponse
+	(*BackupJobUpdate)(nil),            // 188: gabion.v1.BackupJobUpdate
+	(*ReportFlushResponse)(nil),        // 189: gabion.v1.ReportFlushResponse
+	(*ShareClient)(nil),                // 190: gabion.v1.ShareClient
+	(*ReportSharesResponse)(nil),       // 191: gabion.v1.ReportSharesResponse
+	(*RecordOwnersResponse)(nil),       // 192: gabion.v1.RecordOwnersResponse
+	(*SetDepartureResponse)(nil),       // 193: gabion.v1.SetDepartureResponse
+	(*CheckStopResponse)(nil),          // 194: gabion.v1.CheckStopResponse
+	(*RemoveDiskResponse)(nil),         // 195: gabion.v1.RemoveDiskResponse
+	(*SwapProgress)(nil),               // 196: gabion.v1.SwapProgress
+	(*SetMaintenanceResponse)(nil),     // 197: gabion.v1.SetMaintenanceResponse
+	(*BackupPolicy)(nil),               // 198: gabion.v1.BackupPolicy
+	(*DeleteBackupPolicyResponse)(nil), // 199: gabion.v1.DeleteBackupPolicyResponse
+	(*ListBackupPoliciesResponse)(nil), // 200: gabion.v1.ListBackupPoliciesResponse
+	(*GetRebalanceResponse)(nil),       // 201: gabion.v1.GetRebalanceResponse
+	(*RebalanceSettings)(nil),          // 202: gabion.v1.RebalanceSettings
+	(*ListEventsResponse)(nil),         // 203: gabion.v1.ListEventsResponse
+	(*GetTrafficResponse)(nil),         // 204: gabion.v1.GetTrafficResponse
+	(*ExportMetadataResponse)(nil),     // 205: gabion.v1.ExportMetadataResponse
+	(*GetRecoveryResponse)(nil),        // 206: gabion.v1.GetRecoveryResponse
+	(*AcceptLossResponse)(nil),         // 207: gabion.v1.AcceptLossResponse
+	(*GetTLSResponse)(nil),             // 208: gabion.v1.GetTLSResponse
+	(*Trust)(nil),                      // 209: gabion.v1.Trust
+	(*CreateJoinTokenResponse)(nil),    // 210: gabion.v1.CreateJoinTokenResponse
+	(*RevokeJoinTokensResponse)(nil),   // 211: gabion.v1.RevokeJoinTokensResponse
+	(*EnrollResponse)(nil),             // 212: gabion.v1.EnrollResponse
+	(*IssuedCertificate)(nil),          // 213: gabion.v1.IssuedCertificate
+	(*RevokeCredentialResponse)(nil),   // 214: gabion.v1.RevokeCredentialResponse
+	(*ServerTLS)(nil),                  // 215: gabion.v1.ServerTLS
+	(*ReportFullResponse)(nil),         // 216: gabion.v1.ReportFullResponse
+	(*ReportScrubResponse)(nil),        // 217: gabion.v1.ReportScrubResponse
+	(*ReportStampsResponse)(nil),       // 218: gabion.v1.ReportStampsResponse
+	(*MeetGroupResponse)(nil),          // 219: gabion.v1.MeetGroupResponse
+	(*ReserveCopyResponse)(nil),        // 220: gabion.v1.ReserveCopyResponse
+	(*ChangeDiskResponse)(nil),         // 221: gabion.v1.ChangeDiskResponse
+	(*DiffImagesResponse)(nil),         // 222: gabion.v1.DiffImagesResponse
+	(*ListImagesResponse)(nil),         // 223: gabion.v1.ListImagesResponse
+	(*GetEpochResponse)(nil),           // 224: gabion.v1.GetEpochResponse
 }
 var file_metadata_proto_depIdxs = []int32{
-	86,  // 0: gabion.v1.CreateVolumeRequest.policy:type_name -> gabion.v1.Policy
-	87,  // 1: gabion.v1.CreateVolumeRequest.claim:type_name -> gabion.v1.Claim
-	88,  // 2: gabion.v1.CreateVolumeRequest.load:type_name -> gabion.v1.Load
+	89,  // 0: gabion.v1.CreateVolumeRequest.policy:type_name -> gabion.v1.Policy
+	90,  // 1: gabion.v1.CreateVolumeRequest.claim:type_name -> gabion.v1.Claim
+	91,  // 2: gabion.v1.CreateVolumeRequest.load:type_name -> gabion.v1.Load
 	6,   // 3: gabion.v1.CutVolumeRequest.source:type_name -> gabion.v1.VolumeRef
 	2,   // 4: gabion.v1.CutVolumeRequest.volume:type_name -> gabion.v1.CreateVolumeRequest
-	89,  // 5: gabion.v1.CutGroupResponse.snapshots:type_name -> gabion.v1.Volume
+	92,  // 5: gabion.v1.CutGroupResponse.snapshots:type_name -> gabion.v1.Volume
 	6,   // 6: gabion.v1.GetVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
-	89,  // 7: gabion.v1.GetVolumeResponse.volume:type_name -> gabion.v1.Volume
-	90,  // 8: gabion.v1.GetVolumeResponse.attachments:type_name -> gabion.v1.Attachment
-	91,  // 9: gabion.v1.GetVolumeResponse.grant:type_name -> gabion.v1.Grant
-	92,  // 10: gabion.v1.GetVolumeResponse.members:type_name -> gabion.v1.Member
+	92,  // 7: gabion.v1.GetVolumeResponse.volume:type_name -> gabion.v1.Volume
+	93,  // 8: gabion.v1.GetVolumeResponse.attachments:type_name -> gabion.v1.Attachment
+	94,  // 9: gabion.v1.GetVolumeResponse.grant:type_name -> gabion.v1.Grant
+	95,  // 10: gabion.v1.GetVolumeResponse.members:type_name -> gabion.v1.Member
 	39,  // 11: gabion.v1.GetVolumeResponse.conditions:type_name -> gabion.v1.Condition
 	9,   // 12: gabion.v1.GetVolumeResponse.places:type_name -> gabion.v1.Place
-	93,  // 13: gabion.v1.GetVolumeResponse.move:type_name -> gabion.v1.Move
-	94,  // 14: gabion.v1.GetVolumeResponse.preallocation:type_name -> gabion.v1.Preallocation
-	89,  // 15: gabion.v1.ListVolumesResponse.volumes:type_name -> gabion.v1.Volume
-	90,  // 16: gabion.v1.ListVolumesResponse.attachments:type_name -> gabion.v1.Attachment
-	95,  // 17: gabion.v1.ListVolumesResponse.health:type_name -> gabion.v1.VolumeHealth
-	6,   // 18: gabion.v1.ResizeVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
-	6,   // 19: gabion.v1.SetVolumePolicyRequest.volume:type_name -> gabion.v1.VolumeRef
-	86,  // 20: gabion.v1.SetVolumePolicyRequest.changes:type_name -> gabion.v1.Policy
-	6,   // 21: gabion.v1.DeleteVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
-	96,  // 22: gabion.v1.DeleteVolumeResponse.deletion:type_name -> gabion.v1.Deletion
-	6,   // 23: gabion.v1.MoveVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
-	6,   // 24: gabion.v1.DeclareLostRequest.volume:type_name -> gabion.v1.VolumeRef
-	6,   // 25: gabion.v1.ScrubVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
-	6,   // 26: gabion.v1.AttachRequest.volume:type_name -> gabion.v1.VolumeRef
-	89,  // 27: gabion.v1.AttachResponse.volume:type_name -> gabion.v1.Volume
-	90,  // 28: gabion.v1.AttachResponse.attachment:type_name -> gabion.v1.Attachment
-	22,  // 29: gabion.v1.AttachResponse.endpoints:type_name -> gabion.v1.Endpoint
-	6,   // 30: gabion.v1.DetachRequest.volume:type_name -> gabion.v1.VolumeRef
-	6,   // 31: gabion.v1.GetAttachmentRequest.volume:type_name -> gabion.v1.VolumeRef
-	6,   // 32: gabion.v1.SetFormatRequest.volume:type_name -> gabion.v1.VolumeRef
-	97,  // 33: gabion.v1.SetFormatRequest.format:type_name -> gabion.v1.Volume.Format
-	98,  // 34: gabion.v1.ListNodesResponse.nodes:type_name -> gabion.v1.Node
-	71,  // 35: gabion.v1.ListNodesResponse.standings:type_name -> gabion.v1.ListNodesResponse.StandingsEntry
-	99,  // 36: gabion.v1.DrainResponse.disks:type_name -> gabion.v1.Disk
-	99,  // 37: gabion.v1.ListDisksResponse.disks:type_name -> gabion.v1.Disk
-	72,  // 38: gabion.v1.ListDisksResponse.spaces:type_name -> gabion.v1.ListDisksResponse.SpacesEntry
-	39,  // 39: gabion.v1.GetStatusResponse.conditions:type_name -> gabion.v1.Condition
-	100, // 40: gabion.v1.GetStatusResponse.disk_types:type_name -> gabion.v1.TypeCapacity
-	101, // 41: gabion.v1.GetStatusResponse.tls_mode:type_name -> gabion.v1.TLSMode
-	102, // 42: gabion.v1.GetStatusResponse.causes:type_name -> gabion.v1.Cause
-	103, // 43: gabion.v1.GetStatusResponse.space:type_name -> gabion.v1.Space
-	0,   // 44: gabion.v1.Condition.severity:type_name -> gabion.v1.Condition.Severity
-	86,  // 45: gabion.v1.GetCapacityRequest.policy:type_name -> gabion.v1.Policy
-	98,  // 46: gabion.v1.RegisterNodeRequest.node:type_name -> gabion.v1.Node
-	99,  // 47: gabion.v1.RegisterNodeRequest.disks:type_name -> gabion.v1.Disk
-	73,  // 48: gabion.v1.RegisterNodeRequest.max_file_sizes:type_name -> gabion.v1.RegisterNodeRequest.MaxFileSizesEntry
-	74,  // 49: gabion.v1.RegisterNodeRequest.traits:type_name -> gabion.v1.RegisterNodeRequest.TraitsEntry
-	75,  // 50: gabion.v1.RegisterNodeRequest.locations:type_name -> gabion.v1.RegisterNodeRequest.LocationsEntry
-	99,  // 51: gabion.v1.ReportDisksRequest.disks:type_name -> gabion.v1.Disk
-	39,  // 52: gabion.v1.ReportDisksRequest.conditions:type_name -> gabion.v1.Condition
-	46,  // 53: gabion.v1.ReportDisksRequest.contents:type_name -> gabion.v1.DiskContent
-	76,  // 54: gabion.v1.ReportDisksRequest.max_file_sizes:type_name -> gabion.v1.ReportDisksRequest.MaxFileSizesEntry
-	77,  // 55: gabion.v1.ReportDisksRequest.traits:type_name -> gabion.v1.ReportDisksRequest.TraitsEntry
-	78,  // 56: gabion.v1.ReportDisksRequest.errors:type_name -> gabion.v1.ReportDisksRequest.ErrorsEntry
-	104, // 57: gabion.v1.ReportDisksRequest.traffic:type_name -> gabion.v1.NodeTraffic
-	79,  // 58: gabion.v1.ReportDisksRequest.impairments:type_name -> gabion.v1.ReportDisksRequest.ImpairmentsEntry
-	80,  // 59: gabion.v1.ReportDisksRequest.replica_ports:type_name -> gabion.v1.ReportDisksRequest.ReplicaPortsEntry
-	81,  // 60: gabion.v1.ReportDisksRequest.locations:type_name -> gabion.v1.ReportDisksRequest.LocationsEntry
-	105, // 61: gabion.v1.ReportDisksRequest.settings:type_name -> gabion.v1.ServerSettings
-	82,  // 62: gabion.v1.DiskContent.used:type_name -> gabion.v1.DiskContent.UsedEntry
-	83,  // 63: gabion.v1.DiskContent.details:type_name -> gabion.v1.DiskContent.DetailsEntry
-	84,  // 64: gabion.v1.DiskContent.preallocations:type_name -> gabion.v1.DiskContent.PreallocationsEntry
-	106, // 65: gabion.v1.ReportEventRequest.event:type_name -> gabion.v1.Event
-	22,  // 66: gabion.v1.GetPrimaryResponse.primary:type_name -> gabion.v1.Endpoint
-	1,   // 67: gabion.v1.LookupVolumeResponse.state:type_name -> gabion.v1.LookupVolumeResponse.State
-	89,  // 68: gabion.v1.VolumeMap.volume:type_name -> gabion.v1.Volume
-	91,  // 69: gabion.v1.VolumeMap.grant:type_name -> gabion.v1.Grant
-	107, // 70: gabion.v1.VolumeMap.runs:type_name -> gabion.v1.Run
-	92,  // 71: gabion.v1.VolumeMap.members:type_name -> gabion.v1.Member
-	90,  // 72: gabion.v1.VolumeMap.attachments:type_name -> gabion.v1.Attachment
-	61,  // 73: gabion.v1.VolumeMap.cuts:type_name -> gabion.v1.Cut
-	93,  // 74: gabion.v1.VolumeMap.move:type_name -> gabion.v1.Move
-	89,  // 75: gabion.v1.Cut.volume:type_name -> gabion.v1.Volume
-	107, // 76: gabion.v1.PlaceRunsResponse.runs:type_name -> gabion.v1.Run
-	108, // 77: gabion.v1.ProposeRequest.fence:type_name -> gabion.v1.Fence
-	109, // 78: gabion.v1.ProposeRequest.takeover:type_name -> gabion.v1.Takeover
-	110, // 79: gabion.v1.ProposeRequest.commit_runs:type_name -> gabion.v1.CommitRuns
-	111, // 80: gabion.v1.ProposeRequest.confirm_size:type_name -> gabion.v1.ConfirmSize
-	112, // 81: gabion.v1.ProposeRequest.confirm_detach:type_name -> gabion.v1.ConfirmDetach
-	113, // 82: gabion.v1.ProposeRequest.leave:type_name -> gabion.v1.Leave
-	114, // 83: gabion.v1.ProposeRequest.join:type_name -> gabion.v1.Join
-	115, // 84: gabion.v1.ProposeRequest.move_run:type_name -> gabion.v1.MoveRun
-	116, // 85: gabion.v1.ProposeRequest.take_cut:type_name -> gabion.v1.TakeCut
-	117, // 86: gabion.v1.ProposeRequest.finish_cut:type_name -> gabion.v1.FinishCut
-	118, // 87: gabion.v1.ProposeRequest.drop_replica:type_name -> gabion.v1.DropReplica
-	119, // 88: gabion.v1.ProposeRequest.confirm_write_through:type_name -> gabion.v1.ConfirmWriteThrough
-	85,  // 89: gabion.v1.LocateResponse.raft_addresses:type_name -> gabion.v1.LocateResponse.RaftAddressesEntry
-	120, // 90: gabion.v1.ListNodesResponse.StandingsEntry.value:type_name -> gabion.v1.Standing
-	103, // 91: gabion.v1.ListDisksResponse.SpacesEntry.value:type_name -> gabion.v1.Space
-	121, // 92: gabion.v1.RegisterNodeRequest.TraitsEntry.value:type_name -> gabion.v1.DiskTraits
-	122, // 93: gabion.v1.RegisterNodeRequest.LocationsEntry.value:type_name -> gabion.v1.DiskLocation
-	121, // 94: gabion.v1.ReportDisksRequest.TraitsEntry.value:type_name -> gabion.v1.DiskTraits
-	123, // 95: gabion.v1.ReportDisksRequest.ErrorsEntry.value:type_name -> gabion.v1.DiskErrors
-	124, // 96: gabion.v1.ReportDisksRequest.ImpairmentsEntry.value:type_name -> gabion.v1.Disk.Impairment
-	122, // 97: gabion.v1.ReportDisksRequest.LocationsEntry.value:type_name -> gabion.v1.DiskLocation
-	125, // 98: gabion.v1.DiskContent.DetailsEntry.value:type_name -> gabion.v1.ImageUsage
-	94,  // 99: gabion.v1.DiskContent.PreallocationsEntry.value:type_name -> gabion.v1.Preallocation
-	2,   // 100: gabion.v1.Metadata.CreateVolume:input_type -> gabion.v1.CreateVolumeRequest
-	3,   // 101: gabion.v1.Metadata.CutVolume:input_type -> gabion.v1.CutVolumeRequest
-	4,   // 102: gabion.v1.Metadata.CutGroup:input_type -> gabion.v1.CutGroupRequest
-	7,   // 103: gabion.v1.Metadata.GetVolume:input_type -> gabion.v1.GetVolumeRequest
-	10,  // 104: gabion.v1.Metadata.ListVolumes:input_type -> gabion.v1.ListVolumesRequest
-	12,  // 105: gabion.v1.Metadata.ResizeVolume:input_type -> gabion.v1.ResizeVolumeRequest
-	13,  // 106: gabion.v1.Metadata.SetVolumePolicy:input_type -> gabion.v1.SetVolumePolicyRequest
-	14,  // 107: gabion.v1.Metadata.DeleteVolume:input_type -> gabion.v1.DeleteVolumeRequest
-	126, // 108: gabion.v1.Metadata.UndeleteVolume:input_type -> gabion.v1.UndeleteVolumeRequest
-	127, // 109: gabion.v1.Metadata.PurgeVolume:input_type -> gabion.v1.PurgeVolumeRequest
-	128, // 110: gabion.v1.Metadata.RebindVolume:input_type -> gabion.v1.RebindVolumeRequest
-	129, // 111: gabion.v1.Metadata.OverwriteVolume:input_type -> gabion.v1.OverwriteVolumeRequest
-	130, // 112: gabion.v1.Metadata.ReserveSpace:input_type -> gabion.v1.ReserveSpaceRequest
-	131, // 113: gabion.v1.Metadata.ReleaseSnapshot:input_type -> gabion.v1.ReleaseSnapshotRequest
-	16,  // 114: gabion.v1.Metadata.MoveVolume:input_type -> gabion.v1.MoveVolumeRequest
-	18,  // 115: gabion.v1.Metadata.DeclareLost:input_type -> gabion.v1.DeclareLostRequest
-	19,  // 116: gabion.v1.Metadata.ScrubVolume:input_type -> gabion.v1.ScrubVolumeRequest
-	132, // 117: gabion.v1.Metadata.DiffSnapshots:input_type -> gabion.v1.DiffSnapshotsRequest
-	133, // 118: gabion.v1.Metadata.RevertVolume:input_type -> gabion.v1.RevertVolumeRequest
-	134, // 119: gabion.v1.Metadata.UpdateLoad:input_type -> gabion.v1.UpdateLoadRequest
-	135, // 120: gabion.v1.Metadata.RunBackupJob:input_type -> gabion.v1.BackupJob
-	20,  // 121: gabion.v1.Metadata.Attach:input_type -> gabion.v1.AttachRequest
-	23,  // 122: gabion.v1.Metadata.Detach:input_type -> gabion.v1.DetachRequest
-	25,  // 123: gabion.v1.Metadata.GetAttachment:input_type -> gabion.v1.GetAttachmentRequest
-	26,  // 124: gabion.v1.Metadata.SetFormat:input_type -> gabion.v1.SetFormatRequest
-	136, // 125: gabion.v1.Metadata.ReportFlush:input_type -> gabion.v1.ReportFlushRequest
-	137, // 126: gabion.v1.Metadata.ShareVolume:input_type -> gabion.v1.ShareVolumeRequest
-	138, // 127: gabion.v1.Metadata.ReportShares:input_type -> gabion.v1.ReportSharesRequest
-	139, // 128: gabion.v1.Metadata.RecordOwners:input_type -> gabion.v1.RecordOwnersRequest
-	140, // 129: gabion.v1.Metadata.RegisterConsumer:input_type -> gabion.v1.Consumer
-	28,  // 130: gabion.v1.Metadata.GetConsumer:input_type -> gabion.v1.GetConsumerRequest
-	29,  // 131: gabion.v1.Metadata.ListNodes:input_type -> gabion.v1.ListNodesRequest
-	35,  // 132: gabion.v1.Metadata.ListDisks:input_type -> gabion.v1.ListDisksRequest
-	31,  // 133: gabion.v1.Metadata.RemoveNode:input_type -> gabion.v1.RemoveNodeRequest
-	33,  // 134: gabion.v1.Metadata.Drain:input_type -> gabion.v1.DrainRequest
-	141, // 135: gabion.v1.Metadata.SetDeparture:input_type -> gabion.v1.SetDepartureRequest
-	142, // 136: gabion.v1.Metadata.CheckStop:input_type -> gabion.v1.CheckStopRequest
-	143, // 137: gabion.v1.Metadata.AddDisk:input_type -> gabion.v1.AddDiskRequest
-	144, // 138: gabion.v1.Metadata.RemoveDisk:input_type -> gabion.v1.RemoveDiskRequest
-	145, // 139: gabion.v1.Metadata.SwapDisk:input_type -> gabion.v1.SwapDiskRequest
-	146, // 140: gabion.v1.Metadata.SetDisk:input_type -> gabion.v1.SetDiskRequest
-	147, // 141: gabion.v1.Metadata.Cordon:input_type -> gabion.v1.CordonRequest
-	148, // 142: gabion.v1.Metadata.ReadmitNode:input_type -> gabion.v1.ReadmitNodeRequest
-	149, // 143: gabion.v1.Metadata.SetMaintenance:input_type -> gabion.v1.SetMaintenanceRequest
-	150, // 144: gabion.v1.Metadata.SetBackupPolicy:input_type -> gabion.v1.SetBackupPolicyRequest
-	151, // 145: gabion.v1.Metadata.DeleteBackupPolicy:input_type -> gabion.v1.DeleteBackupPolicyRequest
-	152, // 146: gabion.v1.Metadata.ListBackupPolicies:input_type -> gabion.v1.ListBackupPoliciesRequest
-	153, // 147: gabion.v1.Metadata.GetRebalance:input_type -> gabion.v1.GetRebalanceRequest
-	154, // 148: gabion.v1.Metadata.ConfigureRebalance:input_type -> gabion.v1.ConfigureRebalanceRequest
-	37,  // 149: gabion.v1.Metadata.GetStatus:input_type -> gabion.v1.GetStatusRequest
-	40,  // 150: gabion.v1.Metadata.GetCapacity:input_type -> gabion.v1.GetCapacityRequest
-	42,  // 151: gabion.v1.Metadata.Watch:input_type -> gabion.v1.WatchRequest
-	155, // 152: gabion.v1.Metadata.ListEvents:input_type -> gabion.v1.ListEventsRequest
-	156, // 153: gabion.v1.Metadata.GetTraffic:input_type -> gabion.v1.GetTrafficRequest
-	157, // 154: gabion.v1.Metadata.ExportMetadata:input_type -> gabion.v1.ExportMetadataRequest
-	158, // 155: gabion.v1.Metadata.GetRecovery:input_type -> gabion.v1.GetRecoveryRequest
-	159, // 156: gabion.v1.Metadata.AcceptLoss:input_type -> gabion.v1.AcceptLossRequest
-	160, // 157: gabion.v1.Metadata.GetTLS:input_type -> gabion.v1.GetTLSRequest
-	161, // 158: gabion.v1.Metadata.ConfigureTLS:input_type -> gabion.v1.ConfigureTLSRequest
-	162, // 159: gabion.v1.Metadata.RotateCA:input_type -> gabion.v1.RotateCARequest
-	163, // 160: gabion.v1.Metadata.CreateJoinToken:input_type -> gabion.v1.CreateJoinTokenRequest
-	164, // 161: gabion.v1.Metadata.RevokeJoinTokens:input_type -> gabion.v1.RevokeJoinTokensRequest
-	165, // 162: gabion.v1.Metadata.Enroll:input_type -> gabion.v1.EnrollRequest
-	166, // 163: gabion.v1.Metadata.IssueCredential:input_type -> gabion.v1.IssueCredentialRequest
-	167, // 164: gabion.v1.Metadata.RenewCredential:input_type -> gabion.v1.RenewCredentialRequest
-	168, // 165: gabion.v1.Metadata.RevokeCredential:input_type -> gabion.v1.RevokeCredentialRequest
-	169, // 166: gabion.v1.Metadata.GetServerTLS:input_type -> gabion.v1.GetServerTLSRequest
-	43,  // 167: gabion.v1.Metadata.RegisterNode:input_type -> gabion.v1.RegisterNodeRequest
-	45,  // 168: gabion.v1.Metadata.ReportDisks:input_type -> gabion.v1.ReportDisksRequest
-	48,  // 169: gabion.v1.Metadata.ReportEvent:input_type -> gabion.v1.ReportEventRequest
-	50,  // 170: gabion.v1.Metadata.GetPrimary:input_type -> gabion.v1.GetPrimaryRequest
-	52,  // 171: gabion.v1.Metadata.Grant:input_type -> gabion.v1.GrantRequest
-	53,  // 172: gabion.v1.Metadata.Resign:input_type -> gabion.v1.ResignRequest
-	55,  // 173: gabion.v1.Metadata.HandOver:input_type -> gabion.v1.HandOverRequest
-	57,  // 174: gabion.v1.Metadata.ReadMap:input_type -> gabion.v1.ReadMapRequest
-	58,  // 175: gabion.v1.Metadata.LookupVolume:input_type -> gabion.v1.LookupVolumeRequest
-	62,  // 176: gabion.v1.Metadata.PlaceRuns:input_type -> gabion.v1.PlaceRunsRequest
-	64,  // 177: gabion.v1.Metadata.ReplaceDisk:input_type -> gabion.v1.ReplaceDiskRequest
-	170, // 178: gabion.v1.Metadata.ReportFull:input_type -> gabion.v1.ReportFullRequest
-	171, // 179: gabion.v1.Metadata.ReportScrub:input_type -> gabion.v1.ReportScrubRequest
-	172, // 180: gabion.v1.Metadata.ReportStamps:input_type -> gabion.v1.ReportStampsRequest
-	173, // 181: gabion.v1.Metadata.MeetGroup:input_type -> gabion.v1.MeetGroupRequest
-	174, // 182: gabion.v1.Metadata.ReserveCopy:input_type -> gabion.v1.ReserveCopyRequest
-	175, // 183: gabion.v1.Metadata.ChangeDisk:input_type -> gabion.v1.ChangeDiskRequest
-	65,  // 184: gabion.v1.Metadata.Propose:input_type -> gabion.v1.ProposeRequest
-	67,  // 185: gabion.v1.Metadata.GetProgress:input_type -> gabion.v1.GetProgressRequest
-	69,  // 186: gabion.v1.Metadata.Locate:input_type -> gabion.v1.LocateRequest
-	176, // 187: gabion.v1.Metadata.DiffImages:input_type -> gabion.v1.DiffImagesRequest
-	177, // 188: gabion.v1.Metadata.ListImages:input_type -> gabion.v1.ListImagesRequest
-	178, // 189: gabion.v1.Metadata.GetEpoch:input_type -> gabion.v1.GetEpochRequest
-	89,  // 190: gabion.v1.Metadata.CreateVolume:output_type -> gabion.v1.Volume
-	89,  // 191: gabion.v1.Metadata.CutVolume:output_type -> gabion.v1.Volume
-	5,   // 192: gabion.v1.Metadata.CutGroup:output_type -> gabion.v1.CutGroupResponse
-	8,   // 193: gabion.v1.Metadata.GetVolume:output_type -> gabion.v1.GetVolumeResponse
-	11,  // 194: gabion.v1.Metadata.ListVolumes:output_type -> gabion.v1.ListVolumesResponse
-	89,  // 195: gabion.v1.Metadata.ResizeVolume:output_type -> gabion.v1.Volume
-	89,  // 196: gabion.v1.Metadata.SetVolumePolicy:output_type -> gabion.v1.Volume
-	15,  // 197: gabion.v1.Metadata.DeleteVolume:output_type -> gabion.v1.DeleteVolumeResponse
-	89,  // 198: gabion.v1.Metadata.UndeleteVolume:output_type -> gabion.v1.Volume
-	15,  // 199: gabion.v1.Metadata.PurgeVolume:output_type -> gabion.v1.DeleteVolumeResponse
-	89,  // 200: gabion.v1.Metadata.RebindVolume:output_type -> gabion.v1.Volume
-	89,  // 201: gabion.v1.Metadata.OverwriteVolume:output_type -> gabion.v1.Volume
-	179, // 202: gabion.v1.Metadata.ReserveSpace:output_type -> gabion.v1.ReserveSpaceResponse
-	89,  // 203: gabion.v1.Metadata.ReleaseSnapshot:output_type -> gabion.v1.Volume
-	17,  // 204: gabion.v1.Metadata.MoveVolume:output_type -> gabion.v1.MoveVolumeResponse
-	89,  // 205: gabion.v1.Metadata.DeclareLost:output_type -> gabion.v1.Volume
-	180, // 206: gabion.v1.Metadata.ScrubVolume:output_type -> gabion.v1.ScrubVolumeResponse
-	181, // 207: gabion.v1.Metadata.DiffSnapshots:output_type -> gabion.v1.DiffSnapshotsResponse
-	89,  // 208: gabion.v1.Metadata.RevertVolume:output_type -> gabion.v1.Volume
-	89,  // 209: gabion.v1.Metadata.UpdateLoad:output_type -> gabion.v1.Volume
-	182, // 210: gabion.v1.Metadata.RunBackupJob:output_type -> gabion.v1.BackupJobUpdate
-	21,  // 211: gabion.v1.Metadata.Attach:output_type -> gabion.v1.AttachResponse
-	24,  // 212: gabion.v1.Metadata.Detach:output_type -> gabion.v1.DetachResponse
-	21,  // 213: gabion.v1.Metadata.GetAttachment:output_type -> gabion.v1.AttachResponse
-	89,  // 214: gabion.v1.Metadata.SetFormat:output_type -> gabion.v1.Volume
-	183, // 215: gabion.v1.Metadata.ReportFlush:output_type -> gabion.v1.ReportFlushResponse
-	184, // 216: gabion.v1.Metadata.ShareVolume:output_type -> gabion.v1.ShareClient
-	185, // 217: gabion.v1.Metadata.ReportShares:output_type -> gabion.v1.ReportSharesResponse
-	186, // 218: gabion.v1.Metadata.RecordOwners:output_type -> gabion.v1.RecordOwnersResponse
-	27,  // 219: gabion.v1.Metadata.RegisterConsumer:output_type -> gabion.v1.RegisterConsumerResponse
-	140, // 220: gabion.v1.Metadata.GetConsumer:output_type -> gabion.v1.Consumer
-	30,  // 221: gabion.v1.Metadata.ListNodes:output_type -> gabion.v1.ListNodesResponse
-	36,  // 222: gabion.v1.Metadata.ListDisks:output_type -> gabion.v1.ListDisksResponse
-	32,  // 223: gabion.v1.Metadata.RemoveNode:output_type -> gabion.v1.RemoveNodeResponse
-	34,  // 224: gabion.v1.Metadata.Drain:output_type -> gabion.v1.DrainResponse
-	187, // 225: gabion.v1.Metadata.SetDeparture:output_type -> gabion.v1.SetDepartureResponse
-	188, // 226: gabion.v1.Metadata.CheckStop:output_type -> gabion.v1.CheckStopResponse
-	99,  // 227: gabion.v1.Metadata.AddDisk:output_type -> gabion.v1.Disk
-	189, // 228: gabion.v1.Metadata.RemoveDisk:output_type -> gabion.v1.RemoveDiskResponse
-	190, // 229: gabion.v1.Metadata.SwapDisk:output_type -> gabion.v1.SwapProgress
-	99,  // 230: gabion.v1.Metadata.SetDisk:output_type -> gabion.v1.Disk
-	98,  // 231: gabion.v1.Metadata.Cordon:output_type -> gabion.v1.Node
-	98,  // 232: gabion.v1.Metadata.ReadmitNode:output_type -> gabion.v1.Node
-	191, // 233: gabion.v1.Metadata.SetMaintenance:output_type -> gabion.v1.SetMaintenanceResponse
-	192, // 234: gabion.v1.Metadata.SetBackupPolicy:output_type -> gabion.v1.BackupPolicy
-	193, // 235: gabion.v1.Metadata.DeleteBackupPolicy:output_type -> gabion.v1.DeleteBackupPolicyResponse
-	194, // 236: gabion.v1.Metadata.ListBackupPolicies:output_type -> gabion.v1.ListBackupPoliciesResponse
-	195, // 237: gabion.v1.Metadata.GetRebalance:output_type -> gabion.v1.GetRebalanceResponse
-	196, // 238: gabion.v1.Metadata.ConfigureRebalance:output_type -> gabion.v1.RebalanceSettings
-	38,  // 239: gabion.v1.Metadata.GetStatus:output_type -> gabion.v1.GetStatusResponse
-	41,  // 240: gabion.v1.Metadata.GetCapacity:output_type -> gabion.v1.GetCapacityResponse
-	106, // 241: gabion.v1.Metadata.Watch:output_type -> gabion.v1.Event
-	197, // 242: gabion.v1.Metadata.ListEvents:output_type -> gabion.v1.ListEventsResponse
-	198, // 243: gabion.v1.Metadata.GetTraffic:output_type -> gabion.v1.GetTrafficResponse
-	199, // 244: gabion.v1.Metadata.ExportMetadata:output_type -> gabion.v1.ExportMetadataResponse
-	200, // 245: gabion.v1.Metadata.GetRecovery:output_type -> gabion.v1.GetRecoveryResponse
-	201, // 246: gabion.v1.Metadata.AcceptLoss:output_type -> gabion.v1.AcceptLossResponse
-	202, // 247: gabion.v1.Metadata.GetTLS:output_type -> gabion.v1.GetTLSResponse
-	203, // 248: gabion.v1.Metadata.ConfigureTLS:output_type -> gabion.v1.Trust
-	203, // 249: gabion.v1.Metadata.RotateCA:output_type -> gabion.v1.Trust
-	204, // 250: gabion.v1.Metadata.CreateJoinToken:output_type -> gabion.v1.CreateJoinTokenResponse
-	205, // 251: gabion.v1.Metadata.RevokeJoinTokens:output_type -> gabion.v1.RevokeJoinTokensResponse
-	206, // 252: gabion.v1.Metadata.Enroll:output_type -> gabion.v1.EnrollResponse
-	207, // 253: gabion.v1.Metadata.IssueCredential:output_type -> gabion.v1.IssuedCertificate
-	207, // 254: gabion.v1.Metadata.RenewCredential:output_type -> gabion.v1.IssuedCertificate
-	208, // 255: gabion.v1.Metadata.RevokeCredential:output_type -> gabion.v1.RevokeCredentialResponse
-	209, // 256: gabion.v1.Metadata.GetServerTLS:output_type -> gabion.v1.ServerTLS
-	44,  // 257: gabion.v1.Metadata.RegisterNode:output_type -> gabion.v1.RegisterNodeResponse
-	47,  // 258: gabion.v1.Metadata.ReportDisks:output_type -> gabion.v1.ReportDisksResponse
-	49,  // 259: gabion.v1.Metadata.ReportEvent:output_type -> gabion.v1.ReportEventResponse
-	51,  // 260: gabion.v1.Metadata.GetPrimary:output_type -> gabion.v1.GetPrimaryResponse
-	60,  // 261: gabion.v1.Metadata.Grant:output_type -> gabion.v1.VolumeMap
-	54,  // 262: gabion.v1.Metadata.Resign:output_type -> gabion.v1.ResignResponse
-	56,  // 263: gabion.v1.Metadata.HandOver:output_type -> gabion.v1.HandOverResponse
-	60,  // 264: gabion.v1.Metadata.ReadMap:output_type -> gabion.v1.VolumeMap
-	59,  // 265: gabion.v1.Metadata.LookupVolume:output_type -> gabion.v1.LookupVolumeResponse
-	63,  // 266: gabion.v1.Metadata.PlaceRuns:output_type -> gabion.v1.PlaceRunsResponse
-	107, // 267: gabion.v1.Metadata.ReplaceDisk:output_type -> gabion.v1.Run
-	210, // 268: gabion.v1.Metadata.ReportFull:output_type -> gabion.v1.ReportFullResponse
-	211, // 269: gabion.v1.Metadata.ReportScrub:output_type -> gabion.v1.ReportScrubResponse
-	212, // 270: gabion.v1.Metadata.ReportStamps:output_type -> gabion.v1.ReportStampsResponse
-	213, // 271: gabion.v1.Metadata.MeetGroup:output_type -> gabion.v1.MeetGroupResponse
-	214, // 272: gabion.v1.Metadata.ReserveCopy:output_type -> gabion.v1.ReserveCopyResponse
-	215, // 273: gabion.v1.Metadata.ChangeDisk:output_type -> gabion.v1.ChangeDiskResponse
-	66,  // 274: gabion.v1.Metadata.Propose:output_type -> gabion.v1.ProposeResponse
-	68,  // 275: gabion.v1.Metadata.GetProgress:output_type -> gabion.v1.GetProgressResponse
-	70,  // 276: gabion.v1.Metadata.Locate:output_type -> gabion.v1.LocateResponse
-	216, // 277: gabion.v1.Metadata.DiffImages:output_type -> gabion.v1.DiffImagesResponse
-	217, // 278: gabion.v1.Metadata.ListImages:output_type -> gabion.v1.ListImagesResponse
-	218, // 279: gabion.v1.Metadata.GetEpoch:output_type -> gabion.v1.GetEpochResponse
-	190, // [190:280] is the sub-list for method output_type
-	100, // [100:190] is the sub-list for method input_type
-	100, // [100:100] is the sub-list for extension type_name
-	100, // [100:100] is the sub-list for extension extendee
-	0,   // [0:100] is the sub-list for field type_name
+	96,  // 13: gabion.v1.GetVolumeResponse.move:type_name -> gabion.v1.Move
+	97,  // 14: gabion.v1.GetVolumeResponse.preallocation:type_name -> gabion.v1.Preallocation
+	98,  // 15: gabion.v1.Place.latency:type_name -> gabion.v1.Latency
+	98,  // 16: gabion.v1.Place.disk_latency:type_name -> gabion.v1.Latency
+	92,  // 17: gabion.v1.ListVolumesResponse.volumes:type_name -> gabion.v1.Volume
+	93,  // 18: gabion.v1.ListVolumesResponse.attachments:type_name -> gabion.v1.Attachment
+	99,  // 19: gabion.v1.ListVolumesResponse.health:type_name -> gabion.v1.VolumeHealth
+	6,   // 20: gabion.v1.ResizeVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
+	6,   // 21: gabion.v1.SetVolumePolicyRequest.volume:type_name -> gabion.v1.VolumeRef
+	89,  // 22: gabion.v1.SetVolumePolicyRequest.changes:type_name -> gabion.v1.Policy
+	6,   // 23: gabion.v1.DeleteVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
+	100, // 24: gabion.v1.DeleteVolumeResponse.deletion:type_name -> gabion.v1.Deletion
+	6,   // 25: gabion.v1.MoveVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
+	6,   // 26: gabion.v1.DeclareLostRequest.volume:type_name -> gabion.v1.VolumeRef
+	6,   // 27: gabion.v1.ScrubVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
+	6,   // 28: gabion.v1.AttachRequest.volume:type_name -> gabion.v1.VolumeRef
+	92,  // 29: gabion.v1.AttachResponse.volume:type_name -> gabion.v1.Volume
+	93,  // 30: gabion.v1.AttachResponse.attachment:type_name -> gabion.v1.Attachment
+	22,  // 31: gabion.v1.AttachResponse.endpoints:type_name -> gabion.v1.Endpoint
+	6,   // 32: gabion.v1.DetachRequest.volume:type_name -> gabion.v1.VolumeRef
+	6,   // 33: gabion.v1.GetAttachmentRequest.volume:type_name -> gabion.v1.VolumeRef
+	6,   // 34: gabion.v1.SetFormatRequest.volume:type_name -> gabion.v1.VolumeRef
+	101, // 35: gabion.v1.SetFormatRequest.format:type_name -> gabion.v1.Volume.Format
+	102, // 36: gabion.v1.ListNodesResponse.nodes:type_name -> gabion.v1.Node
+	71,  // 37: gabion.v1.ListNodesResponse.standings:type_name -> gabion.v1.ListNodesResponse.StandingsEntry
+	103, // 38: gabion.v1.DrainResponse.disks:type_name -> gabion.v1.Disk
+	103, // 39: gabion.v1.ListDisksResponse.disks:type_name -> gabion.v1.Disk
+	72,  // 40: gabion.v1.ListDisksResponse.spaces:type_name -> gabion.v1.ListDisksResponse.SpacesEntry
+	73,  // 41: gabion.v1.ListDisksResponse.latencies:type_name -> gabion.v1.ListDisksResponse.LatenciesEntry
+	39,  // 42: gabion.v1.GetStatusResponse.conditions:type_name -> gabion.v1.Condition
+	104, // 43: gabion.v1.GetStatusResponse.disk_types:type_name -> gabion.v1.TypeCapacity
+	105, // 44: gabion.v1.GetStatusResponse.tls_mode:type_name -> gabion.v1.TLSMode
+	106, // 45: gabion.v1.GetStatusResponse.causes:type_name -> gabion.v1.Cause
+	107, // 46: gabion.v1.GetStatusResponse.space:type_name -> gabion.v1.Space
+	0,   // 47: gabion.v1.Condition.severity:type_name -> gabion.v1.Condition.Severity
+	89,  // 48: gabion.v1.GetCapacityRequest.policy:type_name -> gabion.v1.Policy
+	102, // 49: gabion.v1.RegisterNodeRequest.node:type_name -> gabion.v1.Node
+	103, // 50: gabion.v1.RegisterNodeRequest.disks:type_name -> gabion.v1.Disk
+	74,  // 51: gabion.v1.RegisterNodeRequest.max_file_sizes:type_name -> gabion.v1.RegisterNodeRequest.MaxFileSizesEntry
+	75,  // 52: gabion.v1.RegisterNodeRequest.traits:type_name -> gabion.v1.RegisterNodeRequest.TraitsEntry
+	76,  // 53: gabion.v1.RegisterNodeRequest.locations:type_name -> gabion.v1.RegisterNodeRequest.LocationsEntry
+	103, // 54: gabion.v1.ReportDisksRequest.disks:type_name -> gabion.v1.Disk
+	39,  // 55: gabion.v1.ReportDisksRequest.conditions:type_name -> gabion.v1.Condition
+	46,  // 56: gabion.v1.ReportDisksRequest.contents:type_name -> gabion.v1.DiskContent
+	77,  // 57: gabion.v1.ReportDisksRequest.max_file_sizes:type_name -> gabion.v1.ReportDisksRequest.MaxFileSizesEntry
+	78,  // 58: gabion.v1.ReportDisksRequest.traits:type_name -> gabion.v1.ReportDisksRequest.TraitsEntry
+	79,  // 59: gabion.v1.ReportDisksRequest.errors:type_name -> gabion.v1.ReportDisksRequest.ErrorsEntry
+	108, // 60: gabion.v1.ReportDisksRequest.traffic:type_name -> gabion.v1.NodeTraffic
+	80,  // 61: gabion.v1.ReportDisksRequest.impairments:type_name -> gabion.v1.ReportDisksRequest.ImpairmentsEntry
+	81,  // 62: gabion.v1.ReportDisksRequest.replica_ports:type_name -> gabion.v1.ReportDisksRequest.ReplicaPortsEntry
+	82,  // 63: gabion.v1.ReportDisksRequest.locations:type_name -> gabion.v1.ReportDisksRequest.LocationsEntry
+	109, // 64: gabion.v1.ReportDisksRequest.settings:type_name -> gabion.v1.ServerSettings
+	83,  // 65: gabion.v1.ReportDisksRequest.disk_latencies:type_name -> gabion.v1.ReportDisksRequest.DiskLatenciesEntry
+	110, // 66: gabion.v1.ReportDisksRequest.volume_latencies:type_name -> gabion.v1.VolumeLatency
+	111, // 67: gabion.v1.ReportDisksRequest.waits:type_name -> gabion.v1.Wait
+	84,  // 68: gabion.v1.ReportDisksRequest.mtu_mismatches:type_name -> gabion.v1.ReportDisksRequest.MtuMismatchesEntry
+	85,  // 69: gabion.v1.DiskContent.used:type_name -> gabion.v1.DiskContent.UsedEntry
+	86,  // 70: gabion.v1.DiskContent.details:type_name -> gabion.v1.DiskContent.DetailsEntry
+	87,  // 71: gabion.v1.DiskContent.preallocations:type_name -> gabion.v1.DiskContent.PreallocationsEntry
+	112, // 72: gabion.v1.ReportEventRequest.event:type_name -> gabion.v1.Event
+	22,  // 73: gabion.v1.GetPrimaryResponse.primary:type_name -> gabion.v1.Endpoint
+	1,   // 74: gabion.v1.LookupVolumeResponse.state:type_name -> gabion.v1.LookupVolumeResponse.State
+	92,  // 75: gabion.v1.VolumeMap.volume:type_name -> gabion.v1.Volume
+	94,  // 76: gabion.v1.VolumeMap.grant:type_name -> gabion.v1.Grant
+	113, // 77: gabion.v1.VolumeMap.runs:type_name -> gabion.v1.Run
+	95,  // 78: gabion.v1.VolumeMap.members:type_name -> gabion.v1.Member
+	93,  // 79: gabion.v1.VolumeMap.attachments:type_name -> gabion.v1.Attachment
+	61,  // 80: gabion.v1.VolumeMap.cuts:type_name -> gabion.v1.Cut
+	96,  // 81: gabion.v1.VolumeMap.move:type_name -> gabion.v1.Move
+	92,  // 82: gabion.v1.Cut.volume:type_name -> gabion.v1.Volume
+	113, // 83: gabion.v1.PlaceRunsResponse.runs:type_name -> gabion.v1.Run
+	114, // 84: gabion.v1.ProposeRequest.fence:type_name -> gabion.v1.Fence
+	115, // 85: gabion.v1.ProposeRequest.takeover:type_name -> gabion.v1.Takeover
+	116, // 86: gabion.v1.ProposeRequest.commit_runs:type_name -> gabion.v1.CommitRuns
+	117, // 87: gabion.v1.ProposeRequest.confirm_size:type_name -> gabion.v1.ConfirmSize
+	118, // 88: gabion.v1.ProposeRequest.confirm_detach:type_name -> gabion.v1.ConfirmDetach
+	119, // 89: gabion.v1.ProposeRequest.leave:type_name -> gabion.v1.Leave
+	120, // 90: gabion.v1.ProposeRequest.join:type_name -> gabion.v1.Join
+	121, // 91: gabion.v1.ProposeRequest.move_run:type_name -> gabion.v1.MoveRun
+	122, // 92: gabion.v1.ProposeRequest.take_cut:type_name -> gabion.v1.TakeCut
+	123, // 93: gabion.v1.ProposeRequest.finish_cut:type_name -> gabion.v1.FinishCut
+	124, // 94: gabion.v1.ProposeRequest.drop_replica:type_name -> gabion.v1.DropReplica
+	125, // 95: gabion.v1.ProposeRequest.confirm_write_through:type_name -> gabion.v1.ConfirmWriteThrough
+	88,  // 96: gabion.v1.LocateResponse.raft_addresses:type_name -> gabion.v1.LocateResponse.RaftAddressesEntry
+	126, // 97: gabion.v1.ListNodesResponse.StandingsEntry.value:type_name -> gabion.v1.Standing
+	107, // 98: gabion.v1.ListDisksResponse.SpacesEntry.value:type_name -> gabion.v1.Space
+	98,  // 99: gabion.v1.ListDisksResponse.LatenciesEntry.value:type_name -> gabion.v1.Latency
+	127, // 100: gabion.v1.RegisterNodeRequest.TraitsEntry.value:type_name -> gabion.v1.DiskTraits
+	128, // 101: gabion.v1.RegisterNodeRequest.LocationsEntry.value:type_name -> gabion.v1.DiskLocation
+	127, // 102: gabion.v1.ReportDisksRequest.TraitsEntry.value:type_name -> gabion.v1.DiskTraits
+	129, // 103: gabion.v1.ReportDisksRequest.ErrorsEntry.value:type_name -> gabion.v1.DiskErrors
+	130, // 104: gabion.v1.ReportDisksRequest.ImpairmentsEntry.value:type_name -> gabion.v1.Disk.Impairment
+	128, // 105: gabion.v1.ReportDisksRequest.LocationsEntry.value:type_name -> gabion.v1.DiskLocation
+	98,  // 106: gabion.v1.ReportDisksRequest.DiskLatenciesEntry.value:type_name -> gabion.v1.Latency
+	131, // 107: gabion.v1.DiskContent.DetailsEntry.value:type_name -> gabion.v1.ImageUsage
+	97,  // 108: gabion.v1.DiskContent.PreallocationsEntry.value:type_name -> gabion.v1.Preallocation
+	2,   // 109: gabion.v1.Metadata.CreateVolume:input_type -> gabion.v1.CreateVolumeRequest
+	3,   // 110: gabion.v1.Metadata.CutVolume:input_type -> gabion.v1.CutVolumeRequest
+	4,   // 111: gabion.v1.Metadata.CutGroup:input_type -> gabion.v1.CutGroupRequest
+	7,   // 112: gabion.v1.Metadata.GetVolume:input_type -> gabion.v1.GetVolumeRequest
+	10,  // 113: gabion.v1.Metadata.ListVolumes:input_type -> gabion.v1.ListVolumesRequest
+	12,  // 114: gabion.v1.Metadata.ResizeVolume:input_type -> gabion.v1.ResizeVolumeRequest
+	13,  // 115: gabion.v1.Metadata.SetVolumePolicy:input_type -> gabion.v1.SetVolumePolicyRequest
+	14,  // 116: gabion.v1.Metadata.DeleteVolume:input_type -> gabion.v1.DeleteVolumeRequest
+	132, // 117: gabion.v1.Metadata.UndeleteVolume:input_type -> gabion.v1.UndeleteVolumeRequest
+	133, // 118: gabion.v1.Metadata.PurgeVolume:input_type -> gabion.v1.PurgeVolumeRequest
+	134, // 119: gabion.v1.Metadata.RebindVolume:input_type -> gabion.v1.RebindVolumeRequest
+	135, // 120: gabion.v1.Metadata.OverwriteVolume:input_type -> gabion.v1.OverwriteVolumeRequest
+	136, // 121: gabion.v1.Metadata.ReserveSpace:input_type -> gabion.v1.ReserveSpaceRequest
+	137, // 122: gabion.v1.Metadata.ReleaseSnapshot:input_type -> gabion.v1.ReleaseSnapshotRequest
+	16,  // 123: gabion.v1.Metadata.MoveVolume:input_type -> gabion.v1.MoveVolumeRequest
+	18,  // 124: gabion.v1.Metadata.DeclareLost:input_type -> gabion.v1.DeclareLostRequest
+	19,  // 125: gabion.v1.Metadata.ScrubVolume:input_type -> gabion.v1.ScrubVolumeRequest
+	138, // 126: gabion.v1.Metadata.DiffSnapshots:input_type -> gabion.v1.DiffSnapshotsRequest
+	139, // 127: gabion.v1.Metadata.RevertVolume:input_type -> gabion.v1.RevertVolumeRequest
+	140, // 128: gabion.v1.Metadata.UpdateLoad:input_type -> gabion.v1.UpdateLoadRequest
+	141, // 129: gabion.v1.Metadata.RunBackupJob:input_type -> gabion.v1.BackupJob
+	20,  // 130: gabion.v1.Metadata.Attach:input_type -> gabion.v1.AttachRequest
+	23,  // 131: gabion.v1.Metadata.Detach:input_type -> gabion.v1.DetachRequest
+	25,  // 132: gabion.v1.Metadata.GetAttachment:input_type -> gabion.v1.GetAttachmentRequest
+	26,  // 133: gabion.v1.Metadata.SetFormat:input_type -> gabion.v1.SetFormatRequest
+	142, // 134: gabion.v1.Metadata.ReportFlush:input_type -> gabion.v1.ReportFlushRequest
+	143, // 135: gabion.v1.Metadata.ShareVolume:input_type -> gabion.v1.ShareVolumeRequest
+	144, // 136: gabion.v1.Metadata.ReportShares:input_type -> gabion.v1.ReportSharesRequest
+	145, // 137: gabion.v1.Metadata.RecordOwners:input_type -> gabion.v1.RecordOwnersRequest
+	146, // 138: gabion.v1.Metadata.RegisterConsumer:input_type -> gabion.v1.Consumer
+	28,  // 139: gabion.v1.Metadata.GetConsumer:input_type -> gabion.v1.GetConsumerRequest
+	29,  // 140: gabion.v1.Metadata.ListNodes:input_type -> gabion.v1.ListNodesRequest
+	35,  // 141: gabion.v1.Metadata.ListDisks:input_type -> gabion.v1.ListDisksRequest
+	31,  // 142: gabion.v1.Metadata.RemoveNode:input_type -> gabion.v1.RemoveNodeRequest
+	33,  // 143: gabion.v1.Metadata.Drain:input_type -> gabion.v1.DrainRequest
+	147, // 144: gabion.v1.Metadata.SetDeparture:input_type -> gabion.v1.SetDepartureRequest
+	148, // 145: gabion.v1.Metadata.CheckStop:input_type -> gabion.v1.CheckStopRequest
+	149, // 146: gabion.v1.Metadata.AddDisk:input_type -> gabion.v1.AddDiskRequest
+	150, // 147: gabion.v1.Metadata.RemoveDisk:input_type -> gabion.v1.RemoveDiskRequest
+	151, // 148: gabion.v1.Metadata.SwapDisk:input_type -> gabion.v1.SwapDiskRequest
+	152, // 149: gabion.v1.Metadata.SetDisk:input_type -> gabion.v1.SetDiskRequest
+	153, // 150: gabion.v1.Metadata.Cordon:input_type -> gabion.v1.CordonRequest
+	154, // 151: gabion.v1.Metadata.ReadmitNode:input_type -> gabion.v1.ReadmitNodeRequest
+	155, // 152: gabion.v1.Metadata.SetMaintenance:input_type -> gabion.v1.SetMaintenanceRequest
+	156, // 153: gabion.v1.Metadata.SetBackupPolicy:input_type -> gabion.v1.SetBackupPolicyRequest
+	157, // 154: gabion.v1.Metadata.DeleteBackupPolicy:input_type -> gabion.v1.DeleteBackupPolicyRequest
+	158, // 155: gabion.v1.Metadata.ListBackupPolicies:input_type -> gabion.v1.ListBackupPoliciesRequest
+	159, // 156: gabion.v1.Metadata.GetRebalance:input_type -> gabion.v1.GetRebalanceRequest
+	160, // 157: gabion.v1.Metadata.ConfigureRebalance:input_type -> gabion.v1.ConfigureRebalanceRequest
+	37,  // 158: gabion.v1.Metadata.GetStatus:input_type -> gabion.v1.GetStatusRequest
+	40,  // 159: gabion.v1.Metadata.GetCapacity:input_type -> gabion.v1.GetCapacityRequest
+	42,  // 160: gabion.v1.Metadata.Watch:input_type -> gabion.v1.WatchRequest
+	161, // 161: gabion.v1.Metadata.ListEvents:input_type -> gabion.v1.ListEventsRequest
+	162, // 162: gabion.v1.Metadata.GetTraffic:input_type -> gabion.v1.GetTrafficRequest
+	163, // 163: gabion.v1.Metadata.ExportMetadata:input_type -> gabion.v1.ExportMetadataRequest
+	164, // 164: gabion.v1.Metadata.GetRecovery:input_type -> gabion.v1.GetRecoveryRequest
+	165, // 165: gabion.v1.Metadata.AcceptLoss:input_type -> gabion.v1.AcceptLossRequest
+	166, // 166: gabion.v1.Metadata.GetTLS:input_type -> gabion.v1.GetTLSRequest
+	167, // 167: gabion.v1.Metadata.ConfigureTLS:input_type -> gabion.v1.ConfigureTLSRequest
+	168, // 168: gabion.v1.Metadata.RotateCA:input_type -> gabion.v1.RotateCARequest
+	169, // 169: gabion.v1.Metadata.CreateJoinToken:input_type -> gabion.v1.CreateJoinTokenRequest
+	170, // 170: gabion.v1.Metadata.RevokeJoinTokens:input_type -> gabion.v1.RevokeJoinTokensRequest
+	171, // 171: gabion.v1.Metadata.Enroll:input_type -> gabion.v1.EnrollRequest
+	172, // 172: gabion.v1.Metadata.IssueCredential:input_type -> gabion.v1.IssueCredentialRequest
+	173, // 173: gabion.v1.Metadata.RenewCredential:input_type -> gabion.v1.RenewCredentialRequest
+	174, // 174: gabion.v1.Metadata.RevokeCredential:input_type -> gabion.v1.RevokeCredentialRequest
+	175, // 175: gabion.v1.Metadata.GetServerTLS:input_type -> gabion.v1.GetServerTLSRequest
+	43,  // 176: gabion.v1.Metadata.RegisterNode:input_type -> gabion.v1.RegisterNodeRequest
+	45,  // 177: gabion.v1.Metadata.ReportDisks:input_type -> gabion.v1.ReportDisksRequest
+	48,  // 178: gabion.v1.Metadata.ReportEvent:input_type -> gabion.v1.ReportEventRequest
+	50,  // 179: gabion.v1.Metadata.GetPrimary:input_type -> gabion.v1.GetPrimaryRequest
+	52,  // 180: gabion.v1.Metadata.Grant:input_type -> gabion.v1.GrantRequest
+	53,  // 181: gabion.v1.Metadata.Resign:input_type -> gabion.v1.ResignRequest
+	55,  // 182: gabion.v1.Metadata.HandOver:input_type -> gabion.v1.HandOverRequest
+	57,  // 183: gabion.v1.Metadata.ReadMap:input_type -> gabion.v1.ReadMapRequest
+	58,  // 184: gabion.v1.Metadata.LookupVolume:input_type -> gabion.v1.LookupVolumeRequest
+	62,  // 185: gabion.v1.Metadata.PlaceRuns:input_type -> gabion.v1.PlaceRunsRequest
+	64,  // 186: gabion.v1.Metadata.ReplaceDisk:input_type -> gabion.v1.ReplaceDiskRequest
+	176, // 187: gabion.v1.Metadata.ReportFull:input_type -> gabion.v1.ReportFullRequest
+	177, // 188: gabion.v1.Metadata.ReportScrub:input_type -> gabion.v1.ReportScrubRequest
+	178, // 189: gabion.v1.Metadata.ReportStamps:input_type -> gabion.v1.ReportStampsRequest
+	179, // 190: gabion.v1.Metadata.MeetGroup:input_type -> gabion.v1.MeetGroupRequest
+	180, // 191: gabion.v1.Metadata.ReserveCopy:input_type -> gabion.v1.ReserveCopyRequest
+	181, // 192: gabion.v1.Metadata.ChangeDisk:input_type -> gabion.v1.ChangeDiskRequest
+	65,  // 193: gabion.v1.Metadata.Propose:input_type -> gabion.v1.ProposeRequest
+	67,  // 194: gabion.v1.Metadata.GetProgress:input_type -> gabion.v1.GetProgressRequest
+	69,  // 195: gabion.v1.Metadata.Locate:input_type -> gabion.v1.LocateRequest
+	182, // 196: gabion.v1.Metadata.DiffImages:input_type -> gabion.v1.DiffImagesRequest
+	183, // 197: gabion.v1.Metadata.ListImages:input_type -> gabion.v1.ListImagesRequest
+	184, // 198: gabion.v1.Metadata.GetEpoch:input_type -> gabion.v1.GetEpochRequest
+	92,  // 199: gabion.v1.Metadata.CreateVolume:output_type -> gabion.v1.Volume
+	92,  // 200: gabion.v1.Metadata.CutVolume:output_type -> gabion.v1.Volume
+	5,   // 201: gabion.v1.Metadata.CutGroup:output_type -> gabion.v1.CutGroupResponse
+	8,   // 202: gabion.v1.Metadata.GetVolume:output_type -> gabion.v1.GetVolumeResponse
+	11,  // 203: gabion.v1.Metadata.ListVolumes:output_type -> gabion.v1.ListVolumesResponse
+	92,  // 204: gabion.v1.Metadata.ResizeVolume:output_type -> gabion.v1.Volume
+	92,  // 205: gabion.v1.Metadata.SetVolumePolicy:output_type -> gabion.v1.Volume
+	15,  // 206: gabion.v1.Metadata.DeleteVolume:output_type -> gabion.v1.DeleteVolumeResponse
+	92,  // 207: gabion.v1.Metadata.UndeleteVolume:output_type -> gabion.v1.Volume
+	15,  // 208: gabion.v1.Metadata.PurgeVolume:output_type -> gabion.v1.DeleteVolumeResponse
+	92,  // 209: gabion.v1.Metadata.RebindVolume:output_type -> gabion.v1.Volume
+	92,  // 210: gabion.v1.Metadata.OverwriteVolume:output_type -> gabion.v1.Volume
+	185, // 211: gabion.v1.Metadata.ReserveSpace:output_type -> gabion.v1.ReserveSpaceResponse
+	92,  // 212: gabion.v1.Metadata.ReleaseSnapshot:output_type -> gabion.v1.Volume
+	17,  // 213: gabion.v1.Metadata.MoveVolume:output_type -> gabion.v1.MoveVolumeResponse
+	92,  // 214: gabion.v1.Metadata.DeclareLost:output_type -> gabion.v1.Volume
+	186, // 215: gabion.v1.Metadata.ScrubVolume:output_type -> gabion.v1.ScrubVolumeResponse
+	187, // 216: gabion.v1.Metadata.DiffSnapshots:output_type -> gabion.v1.DiffSnapshotsResponse
+	92,  // 217: gabion.v1.Metadata.RevertVolume:output_type -> gabion.v1.Volume
+	92,  // 218: gabion.v1.Metadata.UpdateLoad:output_type -> gabion.v1.Volume
+	188, // 219: gabion.v1.Metadata.RunBackupJob:output_type -> gabion.v1.BackupJobUpdate
+	21,  // 220: gabion.v1.Metadata.Attach:output_type -> gabion.v1.AttachResponse
+	24,  // 221: gabion.v1.Metadata.Detach:output_type -> gabion.v1.DetachResponse
+	21,  // 222: gabion.v1.Metadata.GetAttachment:output_type -> gabion.v1.AttachResponse
+	92,  // 223: gabion.v1.Metadata.SetFormat:output_type -> gabion.v1.Volume
+	189, // 224: gabion.v1.Metadata.ReportFlush:output_type -> gabion.v1.ReportFlushResponse
+	190, // 225: gabion.v1.Metadata.ShareVolume:output_type -> gabion.v1.ShareClient
+	191, // 226: gabion.v1.Metadata.ReportShares:output_type -> gabion.v1.ReportSharesResponse
+	192, // 227: gabion.v1.Metadata.RecordOwners:output_type -> gabion.v1.RecordOwnersResponse
+	27,  // 228: gabion.v1.Metadata.RegisterConsumer:output_type -> gabion.v1.RegisterConsumerResponse
+	146, // 229: gabion.v1.Metadata.GetConsumer:output_type -> gabion.v1.Consumer
+	30,  // 230: gabion.v1.Metadata.ListNodes:output_type -> gabion.v1.ListNodesResponse
+	36,  // 231: gabion.v1.Metadata.ListDisks:output_type -> gabion.v1.ListDisksResponse
+	32,  // 232: gabion.v1.Metadata.RemoveNode:output_type -> gabion.v1.RemoveNodeResponse
+	34,  // 233: gabion.v1.Metadata.Drain:output_type -> gabion.v1.DrainResponse
+	193, // 234: gabion.v1.Metadata.SetDeparture:output_type -> gabion.v1.SetDepartureResponse
+	194, // 235: gabion.v1.Metadata.CheckStop:output_type -> gabion.v1.CheckStopResponse
+	103, // 236: gabion.v1.Metadata.AddDisk:output_type -> gabion.v1.Disk
+	195, // 237: gabion.v1.Metadata.RemoveDisk:output_type -> gabion.v1.RemoveDiskResponse
+	196, // 238: gabion.v1.Metadata.SwapDisk:output_type -> gabion.v1.SwapProgress
+	103, // 239: gabion.v1.Metadata.SetDisk:output_type -> gabion.v1.Disk
+	102, // 240: gabion.v1.Metadata.Cordon:output_type -> gabion.v1.Node
+	102, // 241: gabion.v1.Metadata.ReadmitNode:output_type -> gabion.v1.Node
+	197, // 242: gabion.v1.Metadata.SetMaintenance:output_type -> gabion.v1.SetMaintenanceResponse
+	198, // 243: gabion.v1.Metadata.SetBackupPolicy:output_type -> gabion.v1.BackupPolicy
+	199, // 244: gabion.v1.Metadata.DeleteBackupPolicy:output_type -> gabion.v1.DeleteBackupPolicyResponse
+	200, // 245: gabion.v1.Metadata.ListBackupPolicies:output_type -> gabion.v1.ListBackupPoliciesResponse
+	201, // 246: gabion.v1.Metadata.GetRebalance:output_type -> gabion.v1.GetRebalanceResponse
+	202, // 247: gabion.v1.Metadata.ConfigureRebalance:output_type -> gabion.v1.RebalanceSettings
+	38,  // 248: gabion.v1.Metadata.GetStatus:output_type -> gabion.v1.GetStatusResponse
+	41,  // 249: gabion.v1.Metadata.GetCapacity:output_type -> gabion.v1.GetCapacityResponse
+	112, // 250: gabion.v1.Metadata.Watch:output_type -> gabion.v1.Event
+	203, // 251: gabion.v1.Metadata.ListEvents:output_type -> gabion.v1.ListEventsResponse
+	204, // 252: gabion.v1.Metadata.GetTraffic:output_type -> gabion.v1.GetTrafficResponse
+	205, // 253: gabion.v1.Metadata.ExportMetadata:output_type -> gabion.v1.ExportMetadataResponse
+	206, // 254: gabion.v1.Metadata.GetRecovery:output_type -> gabion.v1.GetRecoveryResponse
+	207, // 255: gabion.v1.Metadata.AcceptLoss:output_type -> gabion.v1.AcceptLossResponse
+	208, // 256: gabion.v1.Metadata.GetTLS:output_type -> gabion.v1.GetTLSResponse
+	209, // 257: gabion.v1.Metadata.ConfigureTLS:output_type -> gabion.v1.Trust
+	209, // 258: gabion.v1.Metadata.RotateCA:output_type -> gabion.v1.Trust
+	210, // 259: gabion.v1.Metadata.CreateJoinToken:output_type -> gabion.v1.CreateJoinTokenResponse
+	211, // 260: gabion.v1.Metadata.RevokeJoinTokens:output_type -> gabion.v1.RevokeJoinTokensResponse
+	212, // 261: gabion.v1.Metadata.Enroll:output_type -> gabion.v1.EnrollResponse
+	213, // 262: gabion.v1.Metadata.IssueCredential:output_type -> gabion.v1.IssuedCertificate
+	213, // 263: gabion.v1.Metadata.RenewCredential:output_type -> gabion.v1.IssuedCertificate
+	214, // 264: gabion.v1.Metadata.RevokeCredential:output_type -> gabion.v1.RevokeCredentialResponse
+	215, // 265: gabion.v1.Metadata.GetServerTLS:output_type -> gabion.v1.ServerTLS
+	44,  // 266: gabion.v1.Metadata.RegisterNode:output_type -> gabion.v1.RegisterNodeResponse
+	47,  // 267: gabion.v1.Metadata.ReportDisks:output_type -> gabion.v1.ReportDisksResponse
+	49,  // 268: gabion.v1.Metadata.ReportEvent:output_type -> gabion.v1.ReportEventResponse
+	51,  // 269: gabion.v1.Metadata.GetPrimary:output_type -> gabion.v1.GetPrimaryResponse
+	60,  // 270: gabion.v1.Metadata.Grant:output_type -> gabion.v1.VolumeMap
+	54,  // 271: gabion.v1.Metadata.Resign:output_type -> gabion.v1.ResignResponse
+	56,  // 272: gabion.v1.Metadata.HandOver:output_type -> gabion.v1.HandOverResponse
+	60,  // 273: gabion.v1.Metadata.ReadMap:output_type -> gabion.v1.VolumeMap
+	59,  // 274: gabion.v1.Metadata.LookupVolume:output_type -> gabion.v1.LookupVolumeResponse
+	63,  // 275: gabion.v1.Metadata.PlaceRuns:output_type -> gabion.v1.PlaceRunsResponse
+	113, // 276: gabion.v1.Metadata.ReplaceDisk:output_type -> gabion.v1.Run
+	216, // 277: gabion.v1.Metadata.ReportFull:output_type -> gabion.v1.ReportFullResponse
+	217, // 278: gabion.v1.Metadata.ReportScrub:output_type -> gabion.v1.ReportScrubResponse
+	218, // 279: gabion.v1.Metadata.ReportStamps:output_type -> gabion.v1.ReportStampsResponse
+	219, // 280: gabion.v1.Metadata.MeetGroup:output_type -> gabion.v1.MeetGroupResponse
+	220, // 281: gabion.v1.Metadata.ReserveCopy:output_type -> gabion.v1.ReserveCopyResponse
+	221, // 282: gabion.v1.Metadata.ChangeDisk:output_type -> gabion.v1.ChangeDiskResponse
+	66,  // 283: gabion.v1.Metadata.Propose:output_type -> gabion.v1.ProposeResponse
+	68,  // 284: gabion.v1.Metadata.GetProgress:output_type -> gabion.v1.GetProgressResponse
+	70,  // 285: gabion.v1.Metadata.Locate:output_type -> gabion.v1.LocateResponse
+	222, // 286: gabion.v1.Metadata.DiffImages:output_type -> gabion.v1.DiffImagesResponse
+	223, // 287: gabion.v1.Metadata.ListImages:output_type -> gabion.v1.ListImagesResponse
+	224, // 288: gabion.v1.Metadata.GetEpoch:output_type -> gabion.v1.GetEpochResponse
+	199, // [199:289] is the sub-list for method output_type
+	109, // [109:199] is the sub-list for method input_type
+	109, // [109:109] is the sub-list for extension type_name
+	109, // [109:109] is the sub-list for extension extendee
+	0,   // [0:109] is the sub-list for field type_name
 }
 
 func init() { file_metadata_proto_init() }
@@ -5857,6 +5947,7 @@ func file_metadata_proto_init() {
 	file_history_proto_init()
 	file_integrity_proto_init()
 	file_jobs_proto_init()
+	file_latency_proto_init()
 	file_load_proto_init()
 	file_nodes_proto_init()
 	file_objects_proto_init()
@@ -5893,7 +5984,7 @@ func file_metadata_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_metadata_proto_rawDesc), len(file_metadata_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   84,
+			NumMessages:   87,
 			NumExtensions: 0,
 			NumServices:   1,
 		},
