@@ -24,8 +24,9 @@ func TestBusyDisksKeepTheirReplicas(t *testing.T) {
 	const size, depth, phase = 8 * mib, 128, 40 * time.Second
 	var spec rig.Spec
 	for range 3 {
-		disk := loopdisk.MountRotating(t, 1<<30, 8*time.Millisecond)
-		spec.Overrides = append(spec.Overrides, cluster.Options{Disks: []string{disk}})
+		disk := loopdisk.MountPaced(t, 1<<30)
+		disk.SetPace(loopdisk.Pace{Seek: 8 * time.Millisecond})
+		spec.Overrides = append(spec.Overrides, cluster.Options{Disks: []string{disk.Point}})
 	}
 	c := rig.Start(t, spec)
 	n1, content := c.Servers[0], noise(1, 0, size)

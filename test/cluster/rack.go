@@ -1,6 +1,7 @@
 package cluster
 
 import (
+	"errors"
 	"fmt"
 	"net/netip"
 	"os/exec"
@@ -11,7 +12,13 @@ import (
 
 // Switch connects racks. It lives in the caller's network namespace, which should be one of its
 // own.
-type Switch struct{ racks int }
+type Switch struct {
+	// Jumbo gives the racks that are made afterwards an MTU of 9000. They then send single frames,
+	// because a virtual link passes a batch of segments whatever their size.
+	Jumbo bool
+
+	racks int
+}
 
 // Rack is a network namespace with one link to a switch.
 type Rack struct {
@@ -22,6 +29,7 @@ type Rack struct {
 
 const (
 	bridge = "switch"
+	subnet = "10.77.0.0/24"
 	mac    = "02:00:00:00:00:01" // fixed, or the switch uses its lowest port's and changes it when that port is cut
 	nobody = "nobody"            // a bridge that nothing else is connected to
 )
@@ -46,7 +54,12 @@ func (s *Switch) Rack() (*Rack, error) {
 	}
 	err := ip(0, fmt.Sprintf("link add %s type veth peer name uplink netns %d", r.port, r.Namespace()), "link set "+r.port+" up master "+bridge)
 	if err == nil {
-		err = ip(r.Namespace(), "link set lo up", "link set uplink up", "addr add "+r.Address+"/24 dev uplink")
+		err = ip(r.Namespace(), "link set lo up", "link set uplink up", "addr add "+r.Address+"/24 dev uplink",
+			"route replace "+subnet+" dev uplink congctl cubic") // Linux's default, whatever this machine's is
+	}
+	if err == nil && s.Jumbo {
+		const jumbo = " mtu 9000 gso_max_segs 1"
+		err = errors.Join(ip(0, "link set "+r.port+jumbo, "link set "+bridge+jumbo), ip(r.Namespace(), "link set uplink"+jumbo))
 	}
 	if err != nil {
 		r.Close()
@@ -63,6 +76,23 @@ func (r *Rack) Cut() error { return ip(0, "link set "+r.port+" master "+nobody) 
 
 // Mend undoes Cut.
 func (r *Rack) Mend() error { return ip(0, "link set "+r.port+" master "+bridge) }
+
+// Limit lets the link carry so many bytes per second in each direction, headers included. Each end
+// buffers 20 ms, and drops the rest. A rate of 0 ends the limit.
+func (r *Rack) Limit(rate int64) error {
+	qdisc := "pfifo"
+	if rate > 0 {
+		qdisc = fmt.Sprintf("tbf rate %dbps burst %d latency 20ms", rate, max(rate/250, 20_000))
+	}
+	return errors.Join(batch("tc", 0, "qdisc replace dev "+r.port+" root "+qdisc),
+		batch("tc", r.Namespace(), "qdisc replace dev uplink root "+qdisc))
+}
+
+// SetPortMTU makes the switch's port silently drop larger frames, in both directions. The rack keeps
+// its own MTU; see Switch.Jumbo.
+func (r *Rack) SetPortMTU(mtu int) error {
+	return ip(0, fmt.Sprintf("link set %s mtu %d", r.port, mtu))
+}
 
 // CutPorts is like Cut, but drops only packets that the rack sends to or from the given TCP ports.
 func (r *Rack) CutPorts(ports ...int) error { return r.rules("add", ports) }
@@ -86,14 +116,16 @@ func (r *Rack) Close() {
 	_ = r.holder.Wait()
 }
 
-// ip runs a batch of ip(8) commands in the network namespace of a process, or in the caller's if
-// the process id is 0.
-func ip(namespace int, commands ...string) error {
-	args := inNamespace(namespace, []string{"ip", "-batch", "-"})
+func ip(namespace int, commands ...string) error { return batch("ip", namespace, commands...) }
+
+// batch runs commands of ip(8) or tc(8) in the network namespace of a process, or in the caller's
+// if the process id is 0.
+func batch(tool string, namespace int, commands ...string) error {
+	args := inNamespace(namespace, []string{tool, "-batch", "-"})
 	run := exec.Command(args[0], args[1:]...)
 	run.Stdin = strings.NewReader(strings.Join(commands, "\n"))
 	if out, err := run.CombinedOutput(); err != nil {
-		return fmt.Errorf("ip: %w: %s: %q", err, out, commands)
+		return fmt.Errorf("%s: %w: %s: %q", tool, err, out, commands)
 	}
 	return nil
 }

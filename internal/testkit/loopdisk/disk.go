@@ -16,7 +16,9 @@ type Disk struct {
 	// Point is where the disk is mounted.
 	Point string
 
-	backing string
+	backing  string
+	queue    *queue // nil unless the disk is paced
+	unexport func() // ends what mountPaced started
 
 	mu     sync.Mutex
 	frozen []func() error // thaws one frozen file system each
@@ -24,12 +26,17 @@ type Disk struct {
 
 // New mounts a disk of the given size on the new directory point. Its other files and directories
 // are named point plus a suffix. The caller must call Close.
-func New(point string, size int64) (*Disk, error) {
-	d := &Disk{Point: point, backing: point + ".backing"}
+func New(point string, size int64) (*Disk, error) { return newDisk(point, size, nil) }
+
+func newDisk(point string, size int64, q *queue) (*Disk, error) {
+	d := &Disk{Point: point, backing: point + ".backing", queue: q, unexport: func() {}}
 	// The backing file system is sparse, and has room for copies of the disk.
 	err := Mount(point+".img", d.backing, "xfs", 4*size)
 	if err == nil {
-		err = Mount(d.image(), point, "xfs", size)
+		err = errors.Join(format(d.image(), "xfs", size), os.Mkdir(point, 0o700))
+	}
+	if err == nil {
+		err = d.mount()
 	}
 	if err != nil {
 		return nil, errors.Join(err, d.Close())
@@ -39,22 +46,40 @@ func New(point string, size int64) (*Disk, error) {
 
 func (d *Disk) image() string { return filepath.Join(d.backing, "disk.img") }
 
+func (d *Disk) mount() error {
+	if d.Paced() {
+		return d.mountPaced()
+	}
+	return mountImage(d.image(), d.Point)
+}
+
 // Hang stops the device until Resume. The next write to the device never completes, and all later
 // requests queue behind it. Data in the page cache stays readable and writable.
-func (d *Disk) Hang() error { return d.freeze(d.backing) }
+// A paced disk stops at its next request of any kind.
+func (d *Disk) Hang() error {
+	if !d.Paced() {
+		return d.freeze(d.backing)
+	}
+	d.queue.gate.Lock()
+	d.onResume(func() error { d.queue.gate.Unlock(); return nil })
+	return nil
+}
 
 // Freeze blocks every change to the disk's file system until Resume. Reads continue.
 func (d *Disk) Freeze() error { return d.freeze(d.Point) }
 
 func (d *Disk) freeze(point string) error {
 	thaw, err := freeze(point)
-	if err != nil {
-		return err
+	if err == nil {
+		d.onResume(thaw)
 	}
+	return err
+}
+
+func (d *Disk) onResume(thaw func() error) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	d.frozen = append(d.frozen, thaw)
-	return nil
 }
 
 // Resume ends Hang and Freeze, if any. A process that waits for the disk cannot be killed, so call
@@ -81,13 +106,18 @@ func (d *Disk) Snapshot(name string) error {
 
 // Revert mounts the content that Snapshot saved. No process may be using the disk.
 func (d *Disk) Revert(name string) error {
-	if err := Release(d.image(), d.Point); err != nil {
+	attached := d.image()
+	if d.Paced() {
+		attached = d.export()
+	}
+	if err := Release(attached, d.Point); err != nil {
 		return err
 	}
+	d.unexport()
 	if err := run("cp", "--reflink=always", "--remove-destination", d.saved(name), d.image()); err != nil {
 		return err
 	}
-	return mountImage(d.image(), d.Point)
+	return d.mount()
 }
 
 func (d *Disk) saved(name string) string { return filepath.Join(d.backing, name+".snapshot") }
@@ -95,7 +125,11 @@ func (d *Disk) saved(name string) string { return filepath.Join(d.backing, name+
 // Close resumes and unmounts the disk.
 func (d *Disk) Close() error {
 	err := d.Resume()
+	if d.Paced() {
+		d.SetPace(Pace{})
+	}
 	Unmount(d.Point)
+	d.unexport()
 	// The kernel releases the loop device in the background. An error means that nothing is mounted.
 	_ = run("umount", "--lazy", d.backing)
 	return err

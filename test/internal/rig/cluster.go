@@ -147,6 +147,7 @@ func (c *Cluster) provideNetwork(o *cluster.Options, owner *resources) (err erro
 		if c.network, err = cluster.NewSwitch(); err != nil {
 			return err
 		}
+		c.network.Jumbo = c.spec.Jumbo
 	}
 	if o.In, err = c.network.Rack(); err != nil {
 		return err

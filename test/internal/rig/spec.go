@@ -23,6 +23,7 @@ type Spec struct {
 	// Namespaces gives each server a network namespace, Server.In, that the test can cut off. The
 	// test process must itself run in a private network namespace.
 	Namespaces bool
+	Jumbo      bool // with Namespaces: the MTU is 9000
 
 	Flags          []string // of every server
 	BootstrapFlags []string // of the first server only

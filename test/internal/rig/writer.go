@@ -16,7 +16,7 @@ import (
 	"github.com/gabion-storage/gabion/test/checker"
 )
 
-// BlockSize is the length of a Writer's requests.
+// BlockSize is the default length of a Writer's requests.
 const BlockSize = 4096
 
 // Load describes the requests of a Writer. The writer sends no flushes.
@@ -24,6 +24,7 @@ type Load struct {
 	// Offsets are the distinct blocks to overwrite in a cycle. The writer's memory follows their
 	// number, not the volume's size. Default: 1,024 blocks scattered over the volume.
 	Offsets []int64
+	Size    int  // of a block, in bytes; default BlockSize. Another size needs Offsets.
 	Rate    int  // most writes per second, without catching up after a pause; default: unlimited
 	Depth   int  // most writes in flight; default 1
 	Durable bool // write with FUA
@@ -79,9 +80,10 @@ func StartWriter(t testing.TB, conn *client.Client, load Load) *Writer {
 	if len(load.Offsets) == 0 {
 		load.Offsets = Scatter(0, conn.Export().Size, 1024)
 	}
+	load.Size = cmp.Or(load.Size, BlockSize)
 	// A new id tells this writer's blocks from an earlier writer's. No acknowledged write may be
 	// lost, so the log treats all as durable.
-	log := checker.New(block.VolumeID{UUID: block.NewUUID()}, BlockSize, true)
+	log := checker.New(block.VolumeID{UUID: block.NewUUID()}, load.Size, true)
 	ctx, cancel := context.WithCancel(t.Context())
 	w := &Writer{conn: conn, load: load, log: log, slots: make([]slot, len(load.Offsets)), cancel: cancel}
 	var pace <-chan time.Time
@@ -104,7 +106,7 @@ func StartWriter(t testing.TB, conn *client.Client, load Load) *Writer {
 }
 
 func (w *Writer) run(ctx context.Context, pace <-chan time.Time) error {
-	p := make([]byte, BlockSize)
+	p := make([]byte, w.load.Size)
 	for ctx.Err() == nil {
 		if pace != nil {
 			select {
@@ -133,7 +135,7 @@ func (w *Writer) write(i int, p []byte) (err error) {
 	s, off := &w.slots[i], w.load.Offsets[i]
 	s.Lock()
 	defer s.Unlock()
-	write := w.log.Write(off, BlockSize, w.load.Durable)
+	write := w.log.Write(off, int64(len(p)), w.load.Durable)
 	write.Fill(p)
 	if w.load.Durable {
 		err = w.conn.WriteDurable(p, off)
@@ -186,13 +188,26 @@ func (w *Writer) Await(t testing.TB, n int64) {
 
 // Verify checks that each block holds its last acknowledged write. The writer may be running.
 func (w *Writer) Verify() error {
-	p := make([]byte, BlockSize)
+	p := make([]byte, w.load.Size)
 	for i := range w.slots {
 		if err := w.verify(i, p); err != nil {
 			return err
 		}
 	}
 	return nil
+}
+
+// Drain ends the load of all writers at once, and waits for the writes in flight.
+func Drain(t testing.TB, writers ...*Writer) {
+	t.Helper()
+	for _, w := range writers {
+		w.cancel()
+	}
+	for _, w := range writers {
+		if w.workers.Wait(); w.failed.Load() {
+			t.Fatal("the writer has failed")
+		}
+	}
 }
 
 // Stop waits for the writes in flight, verifies the volume and returns the totals. The client stays
@@ -202,11 +217,7 @@ func (w *Writer) Stop(t testing.TB) Progress {
 	if w.Progress().Writes == 0 {
 		w.Await(t, 1) // or there would be nothing to verify
 	}
-	w.cancel()
-	w.workers.Wait()
-	if w.failed.Load() {
-		t.Fatal("the writer has failed")
-	}
+	Drain(t, w)
 	testkit.Check(t, w.Verify())
 	p := w.Progress()
 	t.Logf("%d writes; the longest pause was %v", p.Writes, p.LongestPause)
