@@ -3,7 +3,7 @@
 SHELL       := /bin/bash
 .SHELLFLAGS := -eu -o pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help setup build image dist sbom release workflows packages demo test test-all suites race plan skips manual interop cluster sanity chart space security backups monitoring faults scale chaos months web s3 vault compat vm power kube kube-build kube-control shared podnet firstrun conformance sim soak fuzz mutate bench check vuln lint generate clean
+.PHONY: help setup build image dist sbom release workflows packages demo test test-all suites race plan skips manual interop cluster sanity chart space security backups monitoring faults saturation scale chaos months web s3 vault compat vm power kube kube-build kube-control shared podnet firstrun conformance sim soak fuzz mutate bench check vuln lint generate clean
 
 GO      ?= go
 VERSION ?= $(shell git describe --tags --always --dirty 2>/dev/null || echo unknown)
@@ -47,12 +47,13 @@ RELEASE ?=
 # KERNEL lists Debian cloud kernel series; "latest" is the newest.
 # PARALLEL is the number of concurrent guests (default: the number of CPUs plus one).
 # SCENARIO selects a scenario by name (default: all).
-# LONG=1 enables the longer rounds.
+# LONG=1 enables the longer rounds, also of make saturation.
 KERNEL   ?= 6.1,latest
 PARALLEL ?=
 SCENARIO ?=
 LONG     ?=
-# SCENARIO also selects tests of make cluster, space, backups, faults and scale, as go test -run does.
+# SCENARIO also selects tests of make cluster, space, backups, faults, saturation and scale, as
+# go test -run does.
 # PKG lists the packages of make race (default: all with concurrent code) or make mutate.
 PKG ?=
 # KUBE lists the packages of test/kube that make kube tests.
@@ -73,8 +74,8 @@ SERIAL    := ^Test(PowerCut(During|AtEvery|With|Random)|FamilyModel|SnapshotsSur
 # These start first, so that none of them runs alone at the end.
 SLOWEST   := ./test/sim ./server/image
 except     = $(shell $(GO) list -f '{{if or .TestGoFiles .XTestGoFiles}}{{.ImportPath}}{{end}}' ./... | grep -v $(patsubst .%,-e %,$1))
-# The tests in test/cluster/space_*, tls_*, backup_*, recovery_*, monitoring_*, faults_* and
-# scale_* take minutes, so they have their own targets too.
+# The tests in test/cluster/space_*, tls_*, backup_*, recovery_*, monitoring_*, faults_*,
+# saturation_* and scale_* take minutes, so they have their own targets too.
 tests_in   = ^($(shell .ci/tests-in $(1:%=test/cluster/%_*_test.go) | paste -sd '|'))$$
 
 help: ## list the targets
@@ -134,7 +135,7 @@ interop: setup-test build ## test third-party NBD clients against a real server
 	$(TEST) -count=1 -timeout 20m ./test/interop
 
 cluster: setup-test build ## test real servers: crashes, full disks, bad clients, memory and size limits
-	@$(TEST) -count=1 -parallel 4 -timeout 20m ./test/cluster -run '$(SCENARIO)' -skip '$(call tests_in,space tls backup recovery monitoring faults scale)'
+	@$(TEST) -count=1 -parallel 4 -timeout 20m ./test/cluster -run '$(SCENARIO)' -skip '$(call tests_in,space tls backup recovery monitoring faults saturation scale)'
 
 space: setup-test build ## test placement, rebalancing, policy changes and disk commands on small XFS disks
 	@$(TEST) -count=1 -parallel 2 -timeout 30m -v ./test/cluster -run '$(or $(SCENARIO),$(call tests_in,space))'
@@ -150,6 +151,9 @@ monitoring: setup-test build ## test status, events, top, the support bundle, al
 
 faults: setup-test build ## test hung, slow and reverted disks, flapping servers, and a full or hung --data
 	@$(TEST) -count=1 -parallel 4 -timeout 20m -v ./test/cluster -run '$(or $(SCENARIO),$(call tests_in,faults))'
+
+saturation: setup-test build ## overload the links and disks of real servers; LONG=1 for two minutes each
+	@$(if $(LONG),GABION_SOAK=1) $(TEST) -count=1 -parallel 5 -timeout 40m -v ./test/cluster -run '$(or $(SCENARIO),$(call tests_in,saturation))'
 
 scale: setup-test build ## count the device I/O of large volumes that are never idle, at two sizes
 	@$(TEST) -count=1 -parallel 4 -timeout $(if $(GABION_AGED_MIB),0,20m) -v ./test/cluster -run '$(or $(SCENARIO),$(call tests_in,scale))'
