@@ -264,7 +264,7 @@ var _ block.Limitable = (*conn)(nil)
 // Limit implements block.Limitable.
 func (c *conn) Limit(l block.Limits, overrun func()) {
 	switch {
-	case !c.info.Resends:
+	case !c.timesOut():
 		c.payloads.setRates(l)
 	case l == block.Limits{}:
 		c.overrun.Store(nil)

@@ -54,6 +54,7 @@ type conn struct {
 	entry      *socket.Entry   // with the Guard of clients, or that of relays
 	secured    *socket.TLSConn // nil without TLS
 	relayed    bool            // the peer is a relay
+	patient    bool            // the client sent PATIENT; see patient.go
 	client     net.Addr        // the relay's client, unless it is on the relay's host
 	export     string          // kept for reopening; contains a token
 	observer   Observer        // the first Device's Observer, or nil
@@ -383,6 +384,10 @@ func (c *conn) complete(r *request) {
 		if r.Err != nil && c.cameBack(r) {
 			return
 		}
+	}
+	if r.Op == block.OpWrite {
+		// A client that is blocked sending may read no reply, so the next payload must not wait for it.
+		c.releaseMemory(r)
 	}
 	// A longer reply would delay the completing goroutine.
 	short := r.Op != block.OpRead || r.Length <= maxSmall

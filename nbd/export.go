@@ -143,6 +143,10 @@ func (n *negotiation) appendInfo(id uint32, info block.Info) {
 		p = binary.BigEndian.AppendUint16(p[:0], relaywire.InfoServed)
 		n.appendReply(id, protocol.NEGOTIATION_TYPE_REPLY_INFO, relaywire.AppendServed(p, info.Served))
 	}
+	if n.relayed && info.Term.Generation > 0 {
+		p = binary.BigEndian.AppendUint16(p[:0], relaywire.InfoTerm)
+		n.appendReply(id, protocol.NEGOTIATION_TYPE_REPLY_INFO, relaywire.AppendTerm(p, info.Term))
+	}
 }
 
 func (n *negotiation) transmissionFlags(info block.Info) uint16 {
@@ -195,7 +199,7 @@ func (n *negotiation) open(name string) error {
 		return err
 	}
 	n.dev, n.info, n.export = dev, dev.Info(), name
-	n.size = n.info.Size
+	n.size, n.moving.term = n.info.Size, n.info.Term
 	n.observer, _ = dev.(Observer)
 	n.allocation = n.meta && n.metaName == name
 	if err := n.adopt(n.info.Served); err != nil {

@@ -33,9 +33,10 @@ type Client interface {
 }
 
 var (
-	_ Client          = (*conn)(nil)
-	_ TLSClient       = (*conn)(nil)
-	_ block.Resumable = (*conn)(nil)
+	_ Client              = (*conn)(nil)
+	_ TLSClient           = (*conn)(nil)
+	_ block.Resumable     = (*conn)(nil)
+	_ block.PatientStream = (*conn)(nil)
 )
 
 // RemoteAddr implements Client.

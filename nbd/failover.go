@@ -103,7 +103,7 @@ func (s *Server) keepalives() {
 func (c *conn) keepalive() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	expected := c.relayed && c.failover.attempt.Number > 0 && c.transmitting()
+	expected := c.relayed && (c.failover.attempt.Number > 0 || c.patient) && c.transmitting()
 	owesReply := c.inflight > 0 || !c.idle
 	if expected && owesReply && c.reason == nil && c.first == nil && !c.sending {
 		c.notify(nil)

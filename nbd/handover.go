@@ -22,6 +22,9 @@ type moveState struct {
 	active  bool       // the Device is being replaced
 	again   bool       // its replacement must be replaced too
 	waiting []*request // requests queued for the next Device
+
+	term       block.Term // of the current Device
+	handedOver bool       // its primary ended with a handover, while this session was its newest
 }
 
 var errChanged = fmt.Errorf("nbd: the reopened export differs from the one negotiated with the client: %w", block.ErrPrecondition)
@@ -59,6 +62,7 @@ func (c *conn) release(n int) {
 func (c *conn) Moved() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+	c.moving.handedOver = true
 	if c.relayed && c.slot != 0 && c.reason == nil {
 		c.notify(block.ErrMoved)
 	}
@@ -181,7 +185,7 @@ func (c *conn) reopen() (block.Device, error) {
 	}
 	if now := dev.Info(); now.ReadOnly != c.info.ReadOnly || now.Size < c.info.Size {
 		err = errChanged
-	} else {
+	} else if err = c.continueIn(now.Term); err == nil {
 		err = c.adopt(now.Served)
 	}
 	if err != nil {
@@ -227,7 +231,7 @@ func (c *conn) resume(dev block.Device) (moved bool) {
 	c.dev, c.moving.again = dev, false
 	slices.SortFunc(c.moving.waiting, func(a, b *request) int { return cmp.Compare(a.turn, b.turn) })
 	for len(c.moving.waiting) > 0 && c.reason == nil && !c.moving.again {
-		if c.info.Resends && c.srv.now()-time.Duration(c.moving.waiting[0].Start) > holdUpLimit {
+		if c.timesOut() && c.srv.now()-time.Duration(c.moving.waiting[0].Start) > holdUpLimit {
 			// The client may have resent it on another connection.
 			c.halt(errHeldUp, true)
 			break

@@ -120,6 +120,8 @@ func (n *negotiation) option() (open bool, err error) {
 		err = n.relay(id, data)
 	case relaywire.OptNoResend:
 		err = n.noResend(id, data)
+	case relaywire.OptPatient:
+		err = n.declarePatient(id, data)
 	case wire.OptStartTLS:
 		err = n.startTLS(id, data)
 	default:
@@ -154,6 +156,7 @@ func known() []uint32 {
 		protocol.NEGOTIATION_ID_OPTION_ABORT, protocol.NEGOTIATION_ID_OPTION_LIST,
 		protocol.NEGOTIATION_ID_OPTION_INFO, protocol.NEGOTIATION_ID_OPTION_GO, wire.OptStartTLS,
 		wire.OptStructuredReply, wire.OptListMetaContext, wire.OptSetMetaContext, wire.OptRelay, relaywire.OptNoResend,
+		relaywire.OptPatient,
 	}
 }
 

@@ -85,12 +85,15 @@ func (s *Server) beatOnce() {
 	}
 }
 
-// waitsThroughStalls reports whether the client never resends a request on another connection. A
-// relay that numbers no attempts may serve a client that does.
+// waitsThroughStalls reports whether the client never resends a request on another connection of
+// its session. A relay that numbers no attempts may serve a client that does.
 func (c *conn) waitsThroughStalls() bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return !c.info.Resends && !c.failover.declined && (!c.relayed || c.failover.attempt.Number > 0)
+	if c.info.Resends {
+		return c.patient
+	}
+	return !c.failover.declined && (!c.relayed || c.failover.attempt.Number > 0)
 }
 
 // resting reports whether the connection holds no request, not even in part.

@@ -188,7 +188,7 @@ func (c *conn) endTurn(in *round.Round, stalled bool) {
 		c.abort(errStalled)
 	}
 	late := c.srv.now()-rd.age.since > holdUpLimit
-	if late && c.info.Resends {
+	if late && c.timesOut() {
 		c.abort(errHeldUp)
 	}
 	inPart, progress := rd.w > 0 || c.heldByTLS() > 0, len(rd.batch) > 0

@@ -346,7 +346,7 @@ func (c *conn) enter(n int, gather bool) error {
 // its replies.
 func (c *conn) tooLate(now time.Duration) error {
 	rd := &c.reader
-	if c.info.Resends && now-rd.readAt > holdUpLimit || now-rd.age.since > holdUpLimit && hungUp(uintptr(c.link.fd)) {
+	if c.timesOut() && now-rd.readAt > holdUpLimit || now-rd.age.since > holdUpLimit && hungUp(uintptr(c.link.fd)) {
 		return errHeldUp
 	}
 	return nil

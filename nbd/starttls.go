@@ -50,7 +50,7 @@ func (n *negotiation) forgetOptions() {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.structured, n.meta, n.metaName = false, false, ""
-	n.relayed, n.client, n.failover = false, nil, failover{}
+	n.relayed, n.patient, n.client, n.failover = false, false, nil, failover{}
 	n.payloads.pool, n.replies.pool = &n.srv.direct.payloads, &n.srv.direct.replies
 }
 

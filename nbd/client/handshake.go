@@ -34,6 +34,7 @@ type Export struct {
 	Allocation     bool   // base:allocation was negotiated, so BLOCK_STATUS works
 
 	Served block.Served // the answer to Target.Attempt; zero if the server did not check it
+	Term   block.Term   // for a relayed Target.Patient; zero if the server does not know that option
 
 	contextID uint32 // of base:allocation
 }
@@ -98,6 +99,11 @@ func (h *handshake) run(ctx context.Context, structured bool) (Export, error) {
 	}
 	if err := h.introduce(); err != nil {
 		return Export{}, err
+	}
+	if h.target.Patient {
+		if err := h.option(relaywire.OptPatient, nil, nothing); err != nil && !declined(err) {
+			return Export{}, err
+		}
 	}
 	if structured {
 		if err := h.askStructured(); err != nil {
@@ -227,6 +233,10 @@ func (h *handshake) info(kind uint32, data []byte) (isExport bool, err error) {
 		h.export.MaxPayload = min(int64(be.Uint32(data[10:])), block.MaxPayload)
 	case info == relaywire.InfoServed && h.target.Attempt.Number > 0:
 		if h.export.Served, err = relaywire.ParseServed(data[2:]); err != nil {
+			return false, fmt.Errorf("%w: %v", ErrProtocol, err)
+		}
+	case info == relaywire.InfoTerm && h.target.Patient:
+		if h.export.Term, err = relaywire.ParseTerm(data[2:]); err != nil {
 			return false, fmt.Errorf("%w: %v", ErrProtocol, err)
 		}
 	case info == protocol.NEGOTIATION_TYPE_INFO_EXPORT, info == protocol.NEGOTIATION_TYPE_INFO_BLOCKSIZE:

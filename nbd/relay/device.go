@@ -36,6 +36,7 @@ type device struct {
 	ended  chan struct{}                             // closed when every request is completed
 
 	resumable bool        // the stream reopens the volume and resends when this connection fails
+	watched   bool        // the primary sends keepalives, and a watchdog reads
 	needsTLS  bool        // the client uses TLS
 	released  atomic.Bool // Disconnect found every request answered
 
@@ -64,21 +65,18 @@ type query struct {
 
 var errOver = fmt.Errorf("%w: the connection to the primary closed", block.ErrShutdown)
 
-// newDevice takes over a connection after its handshake. replaced reports whether the volume has
-// another primary by now.
-func newDevice(conn *upstream, s block.Stream, info block.Info,
-	look func(context.Context) (block.Info, error), replaced func(context.Context) bool,
-) *device {
+// newDevice takes over a connection after its handshake. w is nil if the primary sends no keepalives.
+func newDevice(conn *upstream, s block.Stream, info block.Info, look func(context.Context) (block.Info, error), w *watchdog) *device {
 	d := &device{
-		stream: s, conn: conn, look: look, info: info, resumable: !info.Served.IsZero(),
+		stream: s, conn: conn, look: look, info: info, resumable: !info.Served.IsZero(), watched: w != nil,
 		ended: make(chan struct{}), sent: map[uint64]*block.Request{},
 	}
 	if s, ok := s.(relaywire.Stream); ok {
 		d.needsTLS = s.Secured()
 	}
 	var in io.Reader = conn
-	if d.resumable {
-		in = &watchdog{d: d, replaced: replaced}
+	if d.watched {
+		w.d, in = d, w
 	}
 	_ = conn.tcp.SetLinger(0) // discard unsent requests on close
 	d.replies = replies{d: d, in: bufio.NewReaderSize(in, replyBuffer)}
@@ -100,6 +98,9 @@ func (d *device) run() {
 	err := d.replies.read()
 	cancel()
 	d.conn.close()
+	if d.replies.moved {
+		d.stream.Moved()
+	}
 	rest := errOver
 	switch {
 	case d.released.Load(): // the stream may go on with another Device

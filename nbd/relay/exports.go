@@ -5,12 +5,14 @@ import (
 	"errors"
 	"fmt"
 	"net"
+	"slices"
 	"strings"
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/base/wait"
 	"github.com/gabion-storage/gabion/nbd"
 	"github.com/gabion-storage/gabion/nbd/client"
+	"github.com/gabion-storage/gabion/nbd/internal/alive"
 	"github.com/gabion-storage/gabion/nbd/wire"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/socket"
@@ -19,14 +21,14 @@ import (
 )
 
 const (
-	greetTime = time.Second // for a server's greeting; detects a frozen server
-	// Timeout for the primary to accept a kernel device's requests; see nbd/RELAY.md.
+	greetTime = time.Second // for the greeting of a server that shows no other sign of life
+	// Timeout for the primary to accept the requests of a client that times out; see nbd/RELAY.md.
 	wireTime = 500 * time.Millisecond
 
-	// The pause between two tries to open a volume, and the time limit of one try to reopen it.
-	// Both grow with the outage.
+	// The pause between two tries to open a volume. It grows with the outage.
 	minPause, maxPause = 20 * time.Millisecond, time.Second
-	minTry, maxTry     = 3 * time.Second, 30 * time.Second
+	// maxTry bounds one try to resume a stream, as a primary's OpenTimeout does for a remote one.
+	maxTry = 30 * time.Second
 )
 
 // Where returns the address of the server that should serve a volume, or "" for this server. It
@@ -37,6 +39,7 @@ type Where func(ctx context.Context, id block.VolumeID) (address string, err err
 type Exports struct {
 	nbd.Exports // the local exports
 	where       Where
+	servers     *alive.Servers
 	policy      socket.DialPolicy
 	keyLimit    int64 // bytes that one TLS connection carries
 }
@@ -47,7 +50,8 @@ func New(here nbd.Exports, where Where) *Exports { return NewWithTLS(here, where
 // NewWithTLS is New with a policy for the connections to other servers. When the policy begins to
 // ask for TLS, the plain connections are replaced, and their clients see only a pause.
 func NewWithTLS(here nbd.Exports, where Where, policy socket.DialPolicy) *Exports {
-	return &Exports{Exports: here, where: where, policy: policy, keyLimit: socket.KeyLimit}
+	servers := alive.New(context.Background(), alive.Greet)
+	return &Exports{Exports: here, where: where, servers: servers, policy: policy, keyLimit: socket.KeyLimit}
 }
 
 // Open implements nbd.Exports. While the volume has no primary, as during a failover, it retries
@@ -103,9 +107,9 @@ func (o *opening) try(ctx context.Context) (block.Device, error) {
 		return nil, err
 	}
 	if address == "" {
-		return o.local(ctx)
+		return o.watched(ctx, "", address, o.local)
 	}
-	far, err := o.relay(ctx, address)
+	far, err := o.watched(ctx, address, address, func(ctx context.Context) (block.Device, error) { return o.relay(ctx, address) })
 	if err == nil {
 		return far, nil
 	}
@@ -114,7 +118,7 @@ func (o *opening) try(ctx context.Context) (block.Device, error) {
 	}
 	// The primary is unreachable. Try to take over; the metadata service decides whether it is
 	// replaced, and by which server.
-	d, refusal := o.local(ctx)
+	d, refusal := o.watched(ctx, "", address, o.local)
 	if errors.Is(refusal, block.ErrUnavailable) || errors.Is(refusal, block.ErrPrecondition) {
 		// Another server may take over.
 		return nil, err
@@ -130,39 +134,65 @@ func (o *opening) passing(err error) bool {
 	return errors.Is(err, block.ErrUnavailable) && (o.resumes || !errors.Is(err, block.ErrPrecondition))
 }
 
-// limit bounds one try to resume, because the next primary may freeze in its handshake too.
-func (o *opening) limit(ctx context.Context) (context.Context, context.CancelFunc) {
-	if !o.resumes {
-		return ctx, func() {}
+// watched runs one try to open the export at a server, or here if that is "". The try may take long
+// behind a slow disk. It ends when the server is dead, or the volume's primary is neither that
+// server nor the one that was known before.
+func (o *opening) watched(ctx context.Context, server, known string, open func(context.Context) (block.Device, error)) (d block.Device, _ error) {
+	if o.resumes {
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeout(ctx, maxTry)
+		defer cancel()
 	}
-	return context.WithTimeout(ctx, min(minTry+time.Since(o.began)/2, maxTry))
+	err := o.exports.servers.Open(ctx, server, o.replaced(server, known), func(ctx context.Context) (err error) {
+		d, err = open(ctx)
+		return err
+	})
+	return d, err
+}
+
+// replaced returns a function that reports whether the volume's primary is none of the given ones.
+func (o *opening) replaced(addresses ...string) func(context.Context) bool {
+	return func(ctx context.Context) bool {
+		now, err := o.exports.where(ctx, o.id)
+		return err == nil && ctx.Err() == nil && !slices.Contains(addresses, now)
+	}
 }
 
 // local opens the export on this server.
 func (o *opening) local(ctx context.Context) (block.Device, error) {
-	ctx, cancel := o.limit(ctx)
-	defer cancel()
 	return o.exports.Exports.Open(ctx, o.name, o.stream)
 }
 
 // relay opens the export on another server.
-func (o *opening) relay(ctx context.Context, address string) (*device, error) {
-	ctx, cancel := o.limit(ctx)
-	defer cancel()
+func (o *opening) relay(ctx context.Context, address string) (block.Device, error) {
+	began, servers := time.Now(), o.exports.servers
 	conn, err := o.exports.dial(ctx, address)
 	if err != nil {
 		return nil, err
 	}
-	late := time.AfterFunc(greetTime, func() { _ = conn.tcp.Close() })
+	late := time.AfterFunc(greetTime, func() {
+		if !servers.HeardSince(address, began) {
+			_ = conn.tcp.Close()
+		}
+	})
 	defer late.Stop()
 	target := client.Target{Address: address, Export: o.name, Relayed: true, Client: hostOf(o.client.RemoteAddr()), TLS: conn.policy}
 	device := OfDevice(o.name)
 	if !device {
 		target.Attempt = block.NextAttempt(o.stream)
+	} else if p, ok := o.stream.(block.PatientStream); ok {
+		target.Patient = p.Patient()
 	}
 	_, export, err := client.Negotiate(ctx, greeting{conn.tcp, late}, target, true, conn.upgrade)
-	if err == nil && device {
-		err = dropLate(conn.tcp)
+	var w *watchdog
+	switch {
+	case err != nil:
+	case !export.Served.IsZero() || export.Term.Generation > 0:
+		w = &watchdog{servers: servers, address: address, replaced: o.replaced(address)}
+		err = limitDelivery(conn.tcp, 0) // TCP would also give up on a primary that only reads late
+	case device && !target.Patient:
+		// The original of a resent request must not arrive later, when the network recovers.
+		err = limitDelivery(conn.tcp, wireTime)
 	}
 	if err != nil {
 		conn.close()
@@ -170,14 +200,10 @@ func (o *opening) relay(ctx context.Context, address string) (*device, error) {
 	}
 	info := block.Info{
 		Size: export.Size, MinBlock: export.MinBlock, PreferredBlock: export.PreferredBlock,
-		ReadOnly: export.ReadOnly(), MultiConn: export.MultiConn(), Resends: device, Served: export.Served,
+		ReadOnly: export.ReadOnly(), MultiConn: export.MultiConn(), Resends: device, Served: export.Served, Term: export.Term,
 	}
 	look := func(ctx context.Context) (block.Info, error) { return o.exports.Describe(ctx, o.name) }
-	replaced := func(ctx context.Context) bool {
-		now, err := o.exports.where(ctx, o.id)
-		return err == nil && ctx.Err() == nil && now != address
-	}
-	return newDevice(conn, o.stream, info, look, replaced), nil
+	return newDevice(conn, o.stream, info, look, w), nil
 }
 
 // explain returns the error to show a client when the open on another server has failed.
@@ -222,16 +248,14 @@ func (g greeting) Read(p []byte) (int, error) {
 	return n, err
 }
 
-// dropLate makes a connection fail if the peer does not accept sent data in time. A kernel device
-// resends a request after its timeout, and the original must not arrive later, when the network
-// recovers.
-func dropLate(conn *net.TCPConn) error {
+// limitDelivery makes a connection fail if the peer does not accept sent data in time. 0 is no limit.
+func limitDelivery(conn *net.TCPConn, limit time.Duration) error {
 	raw, err := conn.SyscallConn()
 	if err != nil {
 		return err
 	}
 	if cerr := raw.Control(func(fd uintptr) {
-		err = unix.SetsockoptInt(int(fd), unix.IPPROTO_TCP, unix.TCP_USER_TIMEOUT, int(wireTime.Milliseconds()))
+		err = unix.SetsockoptInt(int(fd), unix.IPPROTO_TCP, unix.TCP_USER_TIMEOUT, int(limit.Milliseconds()))
 	}); cerr != nil {
 		return cerr
 	}

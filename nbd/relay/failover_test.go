@@ -32,6 +32,7 @@ type primary struct {
 	outage  atomic.Bool // the metadata service does not answer
 	lookups atomic.Int64
 	refusal atomic.Pointer[error]
+	term    atomic.Pointer[block.Term] // its answer to a patient client
 
 	mu       sync.Mutex
 	attempts []block.Attempt
@@ -57,6 +58,9 @@ func (p *primary) Open(ctx context.Context, name string, s block.Stream) (block.
 		return nil, *err
 	}
 	d, err := p.Exports.Open(ctx, name, s)
+	if err == nil && s.(block.PatientStream).Patient() {
+		return inTerm{d, *p.term.Load()}, nil
+	}
 	if err != nil || a.Number == 0 {
 		return d, err
 	}
@@ -152,11 +156,14 @@ func TestFailoverResendsInOrder(t *testing.T) {
 	for failure, strike := range map[string]func(*testing.T, trio){
 		"killed":           func(_ *testing.T, r trio) { r.old.path.reset() },
 		"stopped":          func(t *testing.T, r trio) { r.old.stop(t) },
-		"frozen":           func(_ *testing.T, r trio) { r.old.path.allowed.Store(1) },
+		"frozen":           func(_ *testing.T, r trio) { r.old.path.frozen.Store(true) },
 		"replaced unaware": func(*testing.T, trio) {},
-		"the next one freezes in its handshake": func(_ *testing.T, r trio) {
+		"the next one freezes in its handshake": func(t *testing.T, r trio) {
 			r.next.path.allowed.Store(20)
+			r.next.path.freezes.Store(true)
 			r.old.path.reset()
+			testkit.Eventually(t, 30*time.Second, "the relay tries to take over", func() bool { return len(r.own.seen()) > 0 })
+			r.next.path.frozen.Store(false)
 		},
 	} {
 		t.Run(failure, func(t *testing.T) {
@@ -211,6 +218,7 @@ func TestFailoverInTheMiddleOfARead(t *testing.T) {
 	testkit.Eventually(t, 30*time.Second, "the first read is parked", func() bool { return r.old.parked.Load() == 1 })
 	r.old.parks.Store(false)
 	r.old.path.allowed.Store(1 << 20)
+	r.old.path.freezes.Store(true)
 	r.grant(r.next)
 	c.Start(&client.Call{Op: block.OpRead, Data: make([]byte, len(want)), Done: done})
 	testkit.Eventually(t, 30*time.Second, "both reads are answered", func() bool { return len(done) == 2 })

@@ -16,9 +16,13 @@ import (
 
 // path is the network between a relay and a primary.
 type path struct {
-	address string
-	older   atomic.Bool  // RELAY is refused unless it is a bare address, as older servers do
-	allowed atomic.Int64 // if positive: the latest connection goes silent after so many more bytes of replies
+	address   string
+	older     atomic.Bool  // RELAY is refused unless it is a bare address, as older servers do
+	allowed   atomic.Int64 // if positive: the latest connection goes silent after so many more bytes of replies
+	freezes   atomic.Bool  // frozen is set then
+	frozen    atomic.Bool  // no connection carries replies or a greeting
+	congested sync.RWMutex // while it is locked, only greetings pass
+	accepted  atomic.Int64
 
 	mu    sync.Mutex
 	conns []net.Conn
@@ -34,6 +38,7 @@ func newPath(t *testing.T, to string) *path {
 			if err != nil {
 				return
 			}
+			p.accepted.Add(1)
 			far, err := net.Dial("tcp", to)
 			if err != nil {
 				near.Close()
@@ -85,9 +90,18 @@ func (p *path) requests(near, far net.Conn) {
 
 func (p *path) replies(near, far net.Conn) {
 	buf := make([]byte, 64<<10)
-	for {
+	for greeted := false; ; greeted = true {
 		n, err := far.Read(buf)
+		if greeted && n > 0 {
+			p.congested.RLock()
+			p.congested.RUnlock() //nolint:staticcheck // it only waits
+		}
+		if p.frozen.Load() {
+			io.Copy(io.Discard, far)
+			return
+		}
 		if left := p.allowed.Load(); left > 0 && p.allowed.Add(-int64(n)) <= 0 {
+			p.frozen.Store(p.freezes.Load())
 			near.Write(buf[:left])
 			io.Copy(io.Discard, far)
 			return

@@ -11,6 +11,7 @@ import (
 const (
 	renewPause  = 100 * time.Millisecond // between tries to replace a connection
 	parkedAfter = 5 * time.Second        // a request that takes longer counts as parked
+	lookTime    = 3 * time.Second        // for the metadata service
 )
 
 // renew has the stream replace a working connection that lacks TLS or has worn out its keys. It
@@ -60,7 +61,7 @@ func (d *device) answeredUpTo(last uint64) bool {
 }
 
 func (d *device) describable(ctx context.Context) bool {
-	ctx, cancel := context.WithTimeout(ctx, minTry)
+	ctx, cancel := context.WithTimeout(ctx, lookTime)
 	defer cancel()
 	_, err := d.look(ctx)
 	return err == nil

@@ -7,30 +7,33 @@ import (
 	"os"
 	"time"
 
-	"github.com/gabion-storage/gabion/nbd/internal/relaywire"
+	"github.com/gabion-storage/gabion/internal/base/tcpwatch"
+	"github.com/gabion-storage/gabion/nbd/internal/alive"
 )
 
 // The watchdog counts ticks instead of elapsed time, so that a stall of the relay itself is not
 // mistaken for a failed primary.
 const (
-	tick         = relaywire.KeepaliveInterval
-	silentTicks  = 4  // without a byte: the primary is frozen or unreachable
-	stalledTicks = 10 // with keepalives only: the primary may have been replaced without knowing it
+	brokenTicks  = int(alive.BrokenAfter / alive.Tick) // without progress, although keepalives are due
+	stalledTicks = int(5 * time.Second / alive.Tick)   // without a reply: the primary may have been replaced unawares
 )
 
-var (
-	errSilent   = fmt.Errorf("the primary sent nothing for %v", silentTicks*tick)
-	errReplaced = errors.New("another server is the primary now")
-)
+var errBroken = fmt.Errorf("the primary runs, but its connection has carried nothing for %v", alive.BrokenAfter)
 
-// watchdog reads from the primary of a resumable stream, and fails when the stream should try
-// again. It ticks by the connection's read deadline, and only while a reply is due.
+// watchdog reads from a primary that sends keepalives, and fails when the connection should be
+// given up. It ticks by the connection's read deadline, and only while a reply is due.
 type watchdog struct {
 	d        *device
+	servers  *alive.Servers
+	address  string
 	replaced func(context.Context) bool
-	silent   int    // ticks since the last byte
-	stalled  int    // ticks since the last reply
-	answered uint64 // replies as of the last tick
+
+	received bool            // since the last tick
+	sample   tcpwatch.Sample // as of the last tick
+	quiet    time.Time       // the last tick with progress; zero while no reply is due
+	silent   int             // ticks since then
+	stalled  int             // ticks since the last reply
+	answered uint64          // replies as of the last tick
 }
 
 // Read implements io.Reader.
@@ -38,7 +41,7 @@ func (w *watchdog) Read(p []byte) (int, error) {
 	for {
 		n, err := w.d.conn.Read(p)
 		if !errors.Is(err, os.ErrDeadlineExceeded) {
-			w.silent = 0
+			w.received = true
 			return n, err
 		}
 		if err := w.check(); err != nil {
@@ -49,8 +52,18 @@ func (w *watchdog) Read(p []byte) (int, error) {
 }
 
 func (w *watchdog) check() error {
-	if w.silent++; w.silent > silentTicks { // the first tick may come right after a byte
-		return errSilent
+	before := w.sample
+	w.sample = tcpwatch.Of(w.d.conn.tcp)
+	switch w.silent++; {
+	case w.received || w.sample.MovedSince(before):
+		w.servers.Heard(w.address)
+		fallthrough
+	case w.quiet.IsZero():
+		w.received, w.quiet, w.silent = false, time.Now(), 0
+	case w.servers.Dead(w.address, w.quiet):
+		return alive.ErrSilent
+	case w.silent >= brokenTicks:
+		return errBroken
 	}
 	if w.stalled++; w.answered != w.d.replies.count {
 		w.answered, w.stalled = w.d.replies.count, 0
@@ -62,7 +75,7 @@ func (w *watchdog) check() error {
 	ctx, cancel := context.WithTimeout(context.Background(), greetTime)
 	defer cancel()
 	if w.replaced(ctx) {
-		return errReplaced
+		return alive.ErrReplaced
 	}
 	return nil
 }
@@ -74,17 +87,17 @@ func (w *watchdog) rearm() {
 	defer d.mu.Unlock()
 	var next time.Time
 	if d.watching = len(d.sent) > 0 || d.replies.partial; d.watching {
-		next = time.Now().Add(tick)
+		next = time.Now().Add(alive.Tick)
 	} else {
-		w.silent, w.stalled = 0, 0
+		w.quiet, w.stalled = time.Time{}, 0
 	}
 	_ = d.conn.tcp.SetReadDeadline(next)
 }
 
-// watch starts the ticks of a resumable stream, unless they run. Called with mu held.
+// watch starts the watchdog's ticks, unless they run. Called with mu held.
 func (d *device) watch() {
-	if d.resumable && !d.watching {
+	if d.watched && !d.watching {
 		d.watching = true
-		_ = d.conn.tcp.SetReadDeadline(time.Now().Add(tick))
+		_ = d.conn.tcp.SetReadDeadline(time.Now().Add(alive.Tick))
 	}
 }

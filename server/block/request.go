@@ -102,6 +102,7 @@ type Info struct {
 	Resends bool
 
 	Served Served // the primary's answer to the stream's Attempt; zero if it checked none
+	Term   Term   // for a patient client; zero if the primary runs an older version
 }
 
 // Device is an open volume as one stream uses it.

@@ -37,6 +37,8 @@ func newDevice(v *volume, s block.Stream, n name) *device {
 	d.conn = Conn{Stream: s, Epoch: n.epoch, Number: n.session, Tag: d}
 	if n.session == 0 {
 		d.conn.Attempt = block.NextAttempt(s)
+	} else if p, ok := s.(block.PatientStream); ok {
+		d.conn.Patient = p.Patient()
 	}
 	d.buffer = d.runBuffer
 	return d

@@ -1,5 +1,5 @@
 // Package relaywire encodes Gabion's additions to the NBD handshake. The layouts are in
-// nbd/RELAY.md, under "Failover".
+// nbd/RELAY.md, under "Failover" and "Patient clients".
 package relaywire
 
 import (
@@ -14,6 +14,10 @@ import (
 const (
 	// OptNoResend is the option by which a client says that it fails over by itself.
 	OptNoResend = uint32(0x67620002)
+	// OptPatient is the option by which a client says that it resends only in a newer session.
+	OptPatient = uint32(0x67620003)
+	// InfoTerm is the type of the NBD_REP_INFO that carries a block.Term.
+	InfoTerm = uint16(0x6763)
 	// InfoServed is the type of the NBD_REP_INFO that carries a block.Served.
 	InfoServed = uint16(0x6762)
 	// KeepaliveInterval is how often a primary tells a waiting relay that it is running.
@@ -21,6 +25,7 @@ const (
 
 	version     = 1
 	servedSize  = 16
+	termSize    = 16
 	attemptSize = 2 + 16 + 8 + servedSize
 )
 
@@ -85,4 +90,22 @@ func ParseServed(p []byte) (block.Served, error) {
 		return block.Served{}, fmt.Errorf("%w: only one of cache epoch and generation is zero", block.ErrInvalid)
 	}
 	return s, nil
+}
+
+// AppendTerm appends a generation and the one that it follows.
+func AppendTerm(p []byte, t block.Term) []byte {
+	p = binary.BigEndian.AppendUint64(p, uint64(t.Generation))
+	return binary.BigEndian.AppendUint64(p, uint64(t.Follows))
+}
+
+// ParseTerm decodes exactly what AppendTerm appends.
+func ParseTerm(p []byte) (block.Term, error) {
+	if len(p) != termSize {
+		return block.Term{}, fmt.Errorf("%w: a term takes %d bytes, not %d", block.ErrInvalid, termSize, len(p))
+	}
+	t := block.Term{Generation: block.Generation(binary.BigEndian.Uint64(p)), Follows: block.Generation(binary.BigEndian.Uint64(p[8:]))}
+	if t.Follows >= t.Generation {
+		return block.Term{}, fmt.Errorf("%w: generation %d cannot follow generation %d", block.ErrInvalid, t.Generation, t.Follows)
+	}
+	return t, nil
 }

@@ -15,6 +15,7 @@ type Core struct {
 	geometry   block.Geometry
 	runShift   int
 	generation block.Generation
+	follows    block.Generation // see block.Term
 
 	info        VolumeInfo     // Version is the newest known; CacheEpoch is the one served
 	wantedSize  int64          // bytes, >= info.Size
@@ -124,6 +125,7 @@ func New(g block.Geometry, m Map, now time.Duration, before Map) *Core {
 	c := &Core{
 		geometry: g, runShift: bits.TrailingZeros64(uint64(g.RunSize())), generation: m.Generation,
 		info: m.Volume, wantedSize: max(m.Volume.WantedSize, m.Volume.Size),
+		follows:  lastServed(&m, &before),
 		sameNode: sameNode, noStaleReaders: m.Generation == 1 || sameNode && before.Orderly,
 		clock: clock{tick: now, exact: unknown, latest: now}, began: now, lastWrite: now, usedAt: now, epoch: 1,
 	}

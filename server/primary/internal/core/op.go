@@ -161,7 +161,7 @@ func (c *Core) newOp(cn *Conn, r *block.Request) *Op {
 	op := c.takeOp()
 	op.Req, op.conn, op.window = r, cn, wholeRange(r.Offset, r.Offset+r.Length)
 	op.arrival, op.layout = c.reads.started, c.layouts.committed
-	op.submitted, op.resends, op.charged, op.inWindow = c.clock.latest, cn.Number > 0, false, false
+	op.submitted, op.resends, op.charged, op.inWindow = c.clock.latest, cn.Number > 0 && !cn.Patient, false, false
 	op.hurried = false
 	if r.Op != block.OpWrite {
 		c.timed++

@@ -15,6 +15,7 @@ type Conn struct {
 	Attachment block.AttachmentID
 	Epoch      block.CacheEpoch    // numbered sessions
 	Number     block.SessionNumber // 0: plain
+	Patient    bool                // a numbered session whose client resends only in a newer one
 	Attempt    block.Attempt       // plain connections whose requests a server may resend
 	Tag        any                 // reserved for the driver
 
@@ -287,10 +288,23 @@ func (c *Core) Info(cn *Conn) block.Info {
 	if cn.Attempt.Number > 0 {
 		i.Served = block.Served{CacheEpoch: cn.answeredIn, Generation: c.generation}
 	}
+	if cn.Patient {
+		i.Term = block.Term{Generation: c.generation, Follows: c.follows}
+	}
 	if c.handover == handoverDone {
 		i.Size = block.MaxVolumeSize
 	}
 	return i
+}
+
+// lastServed returns the newest generation before m's in which a session may have been answered. A
+// resignation grants the volume to a successor, which then takes a grant of its own. The first of
+// these serves nothing. before is the map that preceded m's grant.
+func lastServed(m, before *Map) block.Generation {
+	if before.Orderly && !before.Opened && before.Node == m.Node && before.Generation+1 == m.Generation {
+		return before.Generation - 1
+	}
+	return m.Generation - 1
 }
 
 // DeviceInfo returns the properties that a volume announces to a session.

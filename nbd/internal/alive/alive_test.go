@@ -1,0 +1,97 @@
+package alive_test
+
+import (
+	"context"
+	"errors"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/gabion-storage/gabion/nbd/internal/alive"
+)
+
+const address = "server"
+
+// greeter answers every nth question, or none if n is 0.
+func greeter(n int64, asked *atomic.Int64) func(context.Context, string) error {
+	return func(ctx context.Context, _ string) error {
+		if k := asked.Add(1); n > 0 && k%n == 0 {
+			return nil
+		}
+		<-ctx.Done()
+		return ctx.Err()
+	}
+}
+
+func TestDead(t *testing.T) {
+	for name, c := range map[string]struct {
+		answers int64
+		others  bool // another connection makes progress
+		dead    bool
+	}{
+		"greets":                   {answers: 1},
+		"loses three SYNs of four": {answers: 4},
+		"serves another client":    {others: true},
+		"frozen":                   {dead: true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				var asked atomic.Int64
+				s := alive.New(t.Context(), greeter(c.answers, &asked))
+				defer s.Wait()
+				quiet, dead := time.Now(), false
+				for !dead && time.Since(quiet) < time.Minute {
+					time.Sleep(alive.Tick)
+					if c.others {
+						s.Heard(address)
+					}
+					for range 100 { // devices share their questions
+						dead = s.Dead(address, quiet) || dead
+					}
+				}
+				took := time.Since(quiet)
+				if dead != c.dead || dead && took > 2*time.Second || asked.Load() > int64(took/alive.Tick) {
+					t.Errorf("dead: %v, after %v and %d questions", dead, took, asked.Load())
+				}
+			})
+		})
+	}
+}
+
+func TestAStallOfTheClientIsNoDeath(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := alive.New(t.Context(), greeter(0, new(atomic.Int64)))
+		defer s.Wait()
+		quiet := time.Now()
+		time.Sleep(time.Hour)
+		if s.Dead(address, quiet) {
+			t.Error("dead without a question")
+		}
+	})
+}
+
+func TestOpen(t *testing.T) {
+	for name, c := range map[string]struct {
+		answers  int64
+		replaced bool
+		want     error
+	}{"slow": {answers: 1}, "frozen": {want: alive.ErrSilent}, "replaced": {1, true, alive.ErrReplaced}} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				s := alive.New(t.Context(), greeter(c.answers, new(atomic.Int64)))
+				defer s.Wait()
+				err := s.Open(t.Context(), address, func(context.Context) bool { return c.replaced }, func(ctx context.Context) error {
+					select {
+					case <-time.After(5 * time.Minute):
+					case <-ctx.Done():
+					}
+					return ctx.Err()
+				})
+				if !errors.Is(err, c.want) {
+					t.Errorf("%v, want %v", err, c.want)
+				}
+			})
+		})
+	}
+}

@@ -1,0 +1,48 @@
+package nbd
+
+import (
+	"fmt"
+
+	"github.com/gabion-storage/gabion/nbd/wire"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// A patient client has a numbered session, and resends only in a newer one. The primary fences older
+// sessions, so no clock is needed. See "Patient clients" in RELAY.md.
+
+var errMayBeSuperseded = fmt.Errorf("%w: a primary in between may have served a newer session, so the client must reconnect", block.ErrStale)
+
+// declarePatient handles the option PATIENT.
+func (n *negotiation) declarePatient(id uint32, data []byte) error {
+	if len(data) != 0 {
+		return n.refuse(id, wire.RepErrInvalid, "PATIENT takes no data")
+	}
+	n.mu.Lock()
+	n.patient = true
+	n.mu.Unlock()
+	return n.ack(id)
+}
+
+// Patient implements block.PatientStream.
+func (c *conn) Patient() bool { return c.patient }
+
+// timesOut reports whether the client resends a request merely because it is late.
+func (c *conn) timesOut() bool { return c.info.Resends && !c.patient }
+
+// continueIn records the term of a reopened Device. It fails if a patient client may have resent
+// its requests in a newer session that this Device's primary has never seen.
+func (c *conn) continueIn(next block.Term) error {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	last, handedOver := c.moving.term, c.moving.handedOver
+	c.moving.term, c.moving.handedOver = next, false
+	switch {
+	case !c.patient || !c.info.Resends:
+		return nil
+	case last.Generation == 0: // an older primary
+		return errMayBeSuperseded
+	case next.Generation == last.Generation, handedOver && next.Follows == last.Generation:
+		return nil
+	}
+	return errMayBeSuperseded
+}
