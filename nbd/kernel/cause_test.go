@@ -48,7 +48,7 @@ func TestAttachStopsWhenOutdated(t *testing.T) {
 // After all servers have lost power, the first connection opens the volume, which raises its epoch.
 // A new device has written nothing, so that is no reason to fail its attach.
 func TestAttachFollowsARisenEpoch(t *testing.T) {
-	bubble(t, func(t *testing.T, r *rig) {
+	bothKinds(t, func(t *testing.T, r *rig) {
 		m := r.manager()
 		defer m.Close()
 		v := r.volume()
@@ -85,7 +85,7 @@ func TestAttachTimeoutKeepsTheCause(t *testing.T) {
 
 // A call that arrives after its deadline blames no other call.
 func TestExpiredCallBlamesNoOther(t *testing.T) {
-	bubble(t, func(t *testing.T, r *rig) {
+	bothKinds(t, func(t *testing.T, r *rig) {
 		m := r.manager()
 		defer m.Close()
 		v := r.volume()
@@ -102,7 +102,7 @@ func TestExpiredCallBlamesNoOther(t *testing.T) {
 
 // The caller is not told to retry the growth of a device that has ended.
 func TestResizeOfEndedDevice(t *testing.T) {
-	bubble(t, func(t *testing.T, r *rig) {
+	bothKinds(t, func(t *testing.T, r *rig) {
 		m := r.manager()
 		defer m.Close()
 		v := r.volume()

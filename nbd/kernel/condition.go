@@ -19,17 +19,14 @@ type memory struct {
 	shown     Condition // the last one reported
 	trouble   string    // why the last attempt failed
 	nextCheck time.Time // time of the next metadata check
-	warned    time.Time // when a failure to replace working sockets was last logged
+	warned    time.Time // see mayWarn
 	upToDate  bool      // no work is needed until the next check
 	phase     phase     // the record's phase at the last scan
-	queue     queueState
 
-	session       block.SessionNumber
-	since         time.Time // when this process first saw session
-	taken         uint64    // bytes read from all sockets at the last poll
-	progress      time.Time // when taken last changed, or nothing was in flight
-	stallDetector stallDetector
-	silent        bool // no progress for too long, or the driver's receiver has stalled
+	route    route
+	activity activity
+	silent   bool      // its server was found dead since the supervisor last asked
+	down     time.Time // when it first needed a reconnect; zero after one has succeeded
 }
 
 // with lets f update a device's observations. f must not block.
@@ -51,6 +48,7 @@ func (c *conditions) checkNow(id block.VolumeID) (found bool) {
 	for backend, m := range c.of {
 		if i, ours := ParseBackend(backend); ours && i.Volume == id {
 			m.nextCheck, found = time.Now(), true
+			m.activity.inquire = time.Time{}
 		}
 	}
 	return found
@@ -75,26 +73,18 @@ func (c *conditions) mayWarn(r *record) (yes bool) {
 	return yes
 }
 
-// moved records a reconnect. Requests in flight may have been sent on the old sockets, and are
-// resent only when they time out.
-func (c *conditions) moved(r *record) {
+// outage returns for how long this process has been trying to reconnect a device.
+func (c *conditions) outage(r *record) (length time.Duration) {
 	c.with(r.Backend(), func(m *memory) {
-		m.session, m.progress, m.silent, m.stallDetector = r.Session, time.Now().Add(r.Timeout), false, stallDetector{}
-		m.since = time.Now()
-	})
-}
-
-// sessionAge returns for how long this process has seen the device use the record's session.
-func (c *conditions) sessionAge(r *record) (age time.Duration) {
-	c.with(r.Backend(), func(m *memory) {
-		if m.session == r.Session && !m.since.IsZero() {
-			age = time.Since(m.since)
+		if m.down.IsZero() {
+			m.down = time.Now()
 		}
+		length = time.Since(m.down)
 	})
-	return age
+	return length
 }
 
-// silent returns and clears the flag by which the watcher reports an unresponsive server.
+// silent returns and clears the flag by which observe reports a dead server.
 func (c *conditions) silent(r *record) (yes bool) {
 	c.with(r.Backend(), func(m *memory) { yes, m.silent = m.silent, false })
 	return yes

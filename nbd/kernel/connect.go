@@ -46,6 +46,7 @@ func (m *Manager) connect(ctx context.Context, r *record, readOnly bool) error {
 		err = m.verify(r)
 	}
 	if err == nil {
+		m.setTimer(ctx, r)
 		r.Phase = phaseConnected
 		err = m.state.save(r)
 	}
@@ -53,10 +54,10 @@ func (m *Manager) connect(ctx context.Context, r *record, readOnly bool) error {
 		return m.undo(ctx, r, err)
 	}
 	if err := m.cfg.Kernel.Tune(r.Index); err != nil {
-		m.cfg.Log.Warn("cannot set the device's maximum request sizes", "volume_id", r.Volume, "device", r.path(), "err", err)
+		m.cfg.Log.Warn("cannot set the device's maximum request size", "volume_id", r.Volume, "device", r.path(), "err", err)
 	}
 	m.conditions.with(r.Backend(), func(k *memory) { *k = memory{made: time.Now(), phase: r.Phase, upToDate: true} })
-	m.deadSockets.touch(r.Index) // make the watcher start monitoring the new device
+	m.opened(r)
 	m.cfg.Log.Info("attached", "volume_id", r.Volume, "device", r.path(), "server", r.Server, "size", r.Size, "tls", r.TLS)
 	return nil
 }
@@ -110,6 +111,9 @@ func (m *Manager) takeAt(ctx context.Context, r *record, s *session, flags uint1
 	c := Connect{
 		Index: r.Index, Backend: r.Backend(), Size: r.Size, BlockSize: r.BlockSize, Flags: flags,
 		Timeout: r.Timeout, DeadTimeout: r.DeadTimeout, Sockets: s.sockets,
+	}
+	if r.patient() {
+		c.Timeout = 0
 	}
 	return m.calls.do(ctx, call{
 		name: "connecting " + r.path(), do: func() error { return m.cfg.Kernel.Connect(c) },

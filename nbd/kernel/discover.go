@@ -118,7 +118,6 @@ func (m *Manager) recognise(ctx context.Context, p Place, i Identity) (found, er
 func (m *Manager) rebuilt(n Node, i Identity) *record {
 	r := m.newRecord(i)
 	r.Index, r.Phase, r.Size, r.BlockSize = n.Index, phaseConnected, n.Size, cmp.Or(n.BlockSize, block.SizeQuantum)
-	r.Bounded = m.conditions.queue(r).Queue != Queue{} // other settings may be the administrator's
 	if n.Queues > 0 {
 		r.Connections = n.Queues
 	}

@@ -24,7 +24,7 @@ const slack = time.Second
 
 // B029: the server is killed under load 20 times, and comes back here or elsewhere.
 func TestB029ServerKilled(t *testing.T) {
-	bubble(t, func(t *testing.T, r *rig) {
+	bothKinds(t, func(t *testing.T, r *rig) {
 		m, stop := r.run()
 		defer stop()
 		v := r.volume(r.one, r.two)
@@ -53,7 +53,7 @@ func TestB029ServerKilled(t *testing.T) {
 // B030, H83: the primary is silent, its host alive, and another takes the volume
 // over. The old sockets are ended, and the new server gets the device's requests.
 func TestB030TrafficMoves(t *testing.T) {
-	bubble(t, func(t *testing.T, r *rig) {
+	bothKinds(t, func(t *testing.T, r *rig) {
 		m, stop := r.run()
 		defer stop()
 		v := r.volume(r.one, r.two)
@@ -111,7 +111,7 @@ func TestB030PlannedMove(t *testing.T) {
 
 // B030: ten moves within ten seconds.
 func TestB030TenMoves(t *testing.T) {
-	bubble(t, func(t *testing.T, r *rig) {
+	bothKinds(t, func(t *testing.T, r *rig) {
 		m, stop := r.run()
 		defer stop()
 		v := r.volume(r.one, r.two)
@@ -255,7 +255,7 @@ func TestH84Parked(t *testing.T) {
 
 // H85: the plugin is down for an hour, during which the primary changes and the volume grows.
 func TestH85PluginAway(t *testing.T) {
-	bubble(t, func(t *testing.T, r *rig) {
+	bothKinds(t, func(t *testing.T, r *rig) {
 		m, stop := r.run()
 		v := r.volume(r.one, r.two)
 		d := r.attach(m, v)
@@ -350,7 +350,7 @@ func TestMetadataAway(t *testing.T) {
 // Lost local state is recovered from the kernel and the metadata. Old sockets end when their server
 // closes them.
 func TestStateLost(t *testing.T) {
-	bubble(t, func(t *testing.T, r *rig) {
+	bothKinds(t, func(t *testing.T, r *rig) {
 		m, stop := r.run()
 		v := r.volume(r.one, r.two)
 		d := r.attach(m, v)
@@ -378,7 +378,7 @@ func TestStateLost(t *testing.T) {
 // The local state is lost and the attachment has ended. The device is left alone, and the log
 // suggests a way to remove it that involves no other node's attachment.
 func TestStateLostLeftAlone(t *testing.T) {
-	bubble(t, func(t *testing.T, r *rig) {
+	bothKinds(t, func(t *testing.T, r *rig) {
 		m, stop := r.run()
 		v := r.volume()
 		d := r.attach(m, v)
@@ -435,7 +435,7 @@ func TestRecordChanges(t *testing.T) {
 // The state directory is removed while a device is in use. The device still reconnects, and its
 // record is recreated.
 func TestStateGoes(t *testing.T) {
-	bubble(t, func(t *testing.T, r *rig) {
+	bothKinds(t, func(t *testing.T, r *rig) {
 		m, stop := r.run()
 		defer stop()
 		v := r.volume()
@@ -457,7 +457,7 @@ func TestStateGoes(t *testing.T) {
 
 // The driver notices closed sockets late, or sends no event for them.
 func TestEventsLost(t *testing.T) {
-	bubble(t, func(t *testing.T, r *rig) {
+	bothKinds(t, func(t *testing.T, r *rig) {
 		m, stop := r.run()
 		defer stop()
 		v := r.volume()
@@ -474,7 +474,7 @@ func TestEventsLost(t *testing.T) {
 
 // A server's export information is also validated for an existing device.
 func TestB170ServerLiesLater(t *testing.T) {
-	bubble(t, func(t *testing.T, r *rig) {
+	bothKinds(t, func(t *testing.T, r *rig) {
 		m, stop := r.run()
 		defer stop()
 		v := r.volume()
@@ -506,7 +506,7 @@ func TestB170ServerLiesLater(t *testing.T) {
 // B031: a resize against a silent server fails retryably, blocks no other device, and succeeds
 // later.
 func TestB031ResizeOfASilentServer(t *testing.T) {
-	bubble(t, func(t *testing.T, r *rig) {
+	bothKinds(t, func(t *testing.T, r *rig) {
 		m, stop := r.run()
 		defer stop()
 		v := r.volume()
@@ -552,7 +552,7 @@ func TestB031ResizeOfASilentServer(t *testing.T) {
 
 // A device grows under load, never shrinks, and not beyond what is served.
 func TestResize(t *testing.T) {
-	bubble(t, func(t *testing.T, r *rig) {
+	bothKinds(t, func(t *testing.T, r *rig) {
 		m, stop := r.run()
 		defer stop()
 		v := r.volume()
@@ -579,7 +579,7 @@ func TestResize(t *testing.T) {
 // The process is killed before it restores a device's timeout after a resize. The next process
 // restores it.
 func TestResizeKilled(t *testing.T) {
-	bubble(t, func(t *testing.T, r *rig) {
+	bothKinds(t, func(t *testing.T, r *rig) {
 		m := r.manager()
 		v := r.volume()
 		d := r.attach(m, v)
@@ -605,7 +605,7 @@ func TestResizeKilled(t *testing.T) {
 // The server falls silent during a resize. The machine hangs for a bounded time, not a day, and the
 // caller does not hang.
 func TestResizeMeetsSilence(t *testing.T) {
-	bubble(t, func(t *testing.T, r *rig) {
+	bothKinds(t, func(t *testing.T, r *rig) {
 		m, stop := r.run()
 		defer stop()
 		v := r.volume()
@@ -718,7 +718,7 @@ func TestUndoThatFails(t *testing.T) {
 
 // A silence that ends before the manager can react causes no action.
 func TestSilenceThatIsOver(t *testing.T) {
-	bubble(t, func(t *testing.T, r *rig) {
+	bothKinds(t, func(t *testing.T, r *rig) {
 		m, stop := r.run()
 		defer stop()
 		v := r.volume()
@@ -750,7 +750,7 @@ func TestSilenceThatIsOver(t *testing.T) {
 
 // Silence is also detected when a volume's new device has a different number from its last.
 func TestSilenceAtANewIndex(t *testing.T) {
-	bubble(t, func(t *testing.T, r *rig) {
+	bothKinds(t, func(t *testing.T, r *rig) {
 		m, stop := r.run()
 		defer stop()
 		v := r.volume(r.one, r.two)

@@ -27,7 +27,7 @@ func (k *oneUnreadable) Node(index int) (kernel.Node, error) {
 }
 
 func TestFindAllListsOnceAndSkipsAnUnreadableDevice(t *testing.T) {
-	bubble(t, func(t *testing.T, r *rig) {
+	bothKinds(t, func(t *testing.T, r *rig) {
 		m, stop := r.run()
 		defer stop()
 		bad, good := r.attach(m, r.volume()), r.attach(m, r.volume())

@@ -82,6 +82,9 @@ func (l *Linux) Reconfigure(index int, backend string, c Change) error {
 			if c.Size > 0 {
 				e.Uint64(attrSize, uint64(c.Size))
 			}
+			if c.Timeout != 0 {
+				e.Uint64(attrTimeout, seconds(max(c.Timeout, 0)))
+			}
 			if c.DeadTimeout > 0 {
 				e.Uint64(attrDeadTimeout, seconds(c.DeadTimeout))
 			}

@@ -14,7 +14,7 @@ import (
 // B044: all servers and the metadata are permanently gone. No device is removed automatically, and
 // an operator can remove all of them.
 func TestB044ServersGoneForGood(t *testing.T) {
-	bubble(t, func(t *testing.T, r *rig) {
+	bothKinds(t, func(t *testing.T, r *rig) {
 		m, stop := r.run()
 		defer stop()
 		v := r.volume()
@@ -51,7 +51,7 @@ func TestB044ServersGoneForGood(t *testing.T) {
 // A detach from a server that accepts no data closes the sockets first, so the machine's lock is
 // not held.
 func TestDetachFromASilentServer(t *testing.T) {
-	bubble(t, func(t *testing.T, r *rig) {
+	bothKinds(t, func(t *testing.T, r *rig) {
 		m := r.manager()
 		defer m.Close()
 		v := r.volume()
@@ -70,7 +70,7 @@ func TestDetachFromASilentServer(t *testing.T) {
 // The server falls silent in the moment of a detach: the machine's lock is held until the watchdog
 // ends the sockets.
 func TestDetachMeetsSilence(t *testing.T) {
-	bubble(t, func(t *testing.T, r *rig) {
+	bothKinds(t, func(t *testing.T, r *rig) {
 		m := r.manager()
 		defer m.Close()
 		v := r.volume()
@@ -91,7 +91,7 @@ func TestDetachMeetsSilence(t *testing.T) {
 // The same, but the caller of detach gives up before the watchdog fires. That does not prolong
 // other calls' wait.
 func TestDetachLeavesInSilence(t *testing.T) {
-	bubble(t, func(t *testing.T, r *rig) {
+	bothKinds(t, func(t *testing.T, r *rig) {
 		m := r.manager()
 		defer m.Close()
 		v, w := r.volume(), r.volume(r.two)
@@ -213,7 +213,7 @@ func TestDetachWaitsForConnect(t *testing.T) {
 
 // The same, and the volume is staged again: its device is the one that was begun, not a second one.
 func TestAttachWaitsForConnect(t *testing.T) {
-	bubble(t, func(t *testing.T, r *rig) {
+	bothKinds(t, func(t *testing.T, r *rig) {
 		m := r.manager()
 		defer m.Close()
 		v := r.volume()
@@ -239,7 +239,7 @@ func TestAttachWaitsForConnect(t *testing.T) {
 
 // A stream of failing calls does not prevent a device from reconnecting.
 func TestCallsDoNotStopMoves(t *testing.T) {
-	bubble(t, func(t *testing.T, r *rig) {
+	bothKinds(t, func(t *testing.T, r *rig) {
 		m, stop := r.run()
 		defer stop()
 		v := r.volume()

@@ -18,7 +18,7 @@ import (
 
 // An operator disconnects the device manually.
 func TestDisconnectedByAnother(t *testing.T) {
-	bubble(t, func(t *testing.T, r *rig) {
+	bothKinds(t, func(t *testing.T, r *rig) {
 		m, stop := r.run()
 		defer stop()
 		v := r.volume()
@@ -84,7 +84,7 @@ func (unread) Node(index int) (kernel.Node, error) {
 // An unreadable device is not reported as gone, or the caller would give its volume to another
 // node.
 func TestDeviceThatCannotBeReadIsNotGone(t *testing.T) {
-	bubble(t, func(t *testing.T, r *rig) {
+	bothKinds(t, func(t *testing.T, r *rig) {
 		m := r.manager()
 		defer m.Close()
 		v := r.volume()
@@ -168,7 +168,7 @@ func TestH76NumberIsAnothersBeforeItIsVerified(t *testing.T) {
 
 // A kernel without backend identifiers is refused, and left as it was.
 func TestOldKernel(t *testing.T) {
-	bubble(t, func(t *testing.T, r *rig) {
+	bothKinds(t, func(t *testing.T, r *rig) {
 		m := r.manager()
 		defer m.Close()
 		v := r.volume()
@@ -182,7 +182,7 @@ func TestOldKernel(t *testing.T) {
 
 // A record is damaged: the kernel and metadata are enough.
 func TestDamagedRecord(t *testing.T) {
-	bubble(t, func(t *testing.T, r *rig) {
+	bothKinds(t, func(t *testing.T, r *rig) {
 		m, stop := r.run()
 		v := r.volume()
 		d := r.attach(m, v)

@@ -13,7 +13,7 @@ import (
 
 // B041: every detach fails while the device is held open, and succeeds once it is closed.
 func TestB041HeldOpen(t *testing.T) {
-	bubble(t, func(t *testing.T, r *rig) {
+	bothKinds(t, func(t *testing.T, r *rig) {
 		m, stop := r.run()
 		defer stop()
 		v := r.volume()
@@ -36,7 +36,7 @@ func TestB041HeldOpen(t *testing.T) {
 
 // B041: a device held by an invisible process becomes a zombie, and detach fails until it is gone.
 func TestB041Zombie(t *testing.T) {
-	bubble(t, func(t *testing.T, r *rig) {
+	bothKinds(t, func(t *testing.T, r *rig) {
 		m, stop := r.run()
 		defer stop()
 		v := r.volume()
@@ -94,7 +94,7 @@ func TestB043Mounted(t *testing.T) {
 // B043: no opener is visible any more, but write-back is in progress. The device stays until it
 // completes.
 func TestB043PagesAreStillWritten(t *testing.T) {
-	bubble(t, func(t *testing.T, r *rig) {
+	bothKinds(t, func(t *testing.T, r *rig) {
 		m, stop := r.run()
 		defer stop()
 		v := r.volume()
@@ -118,7 +118,7 @@ func TestB043PagesAreStillWritten(t *testing.T) {
 
 // B043: a device is left alone if the manager cannot determine whether it is in use.
 func TestB043CannotBeOpened(t *testing.T) {
-	bubble(t, func(t *testing.T, r *rig) {
+	bothKinds(t, func(t *testing.T, r *rig) {
 		m, stop := r.run()
 		defer stop()
 		v := r.volume()

@@ -44,7 +44,7 @@ type Kernel interface {
 	// its page cache. ErrInUse: it is mounted or held, possibly in another mount namespace.
 	// ErrUnavailable: write-back has not finished.
 	Claim(ctx context.Context, index int) (release func(), err error)
-	// Tune sets the queue limits of a device that was just connected. It is not essential.
+	// Tune sets the request size of a device that was just connected. It is not essential.
 	Tune(index int) error
 	// Poke reads one uncached page in [0, size) through each of the device's queues, so that every
 	// socket carries a request. It returns when all pages have arrived or ctx ends. A page that the
@@ -65,11 +65,11 @@ type Kernel interface {
 // Connect holds the parameters of a new device. All fields are required.
 type Connect struct {
 	Index       int
-	Backend     string // fixed for the device's lifetime; under 200 bytes
-	Size        int64  // bytes
-	BlockSize   int64  // bytes, 512 to 4096
-	Flags       uint16 // NBD transmission flags; cannot be changed later
-	Timeout     time.Duration
+	Backend     string        // fixed for the device's lifetime; under 200 bytes
+	Size        int64         // bytes
+	BlockSize   int64         // bytes, 512 to 4096
+	Flags       uint16        // NBD transmission flags; cannot be changed later
+	Timeout     time.Duration // of a request; 0, with one socket, means none
 	DeadTimeout time.Duration // how long requests wait while no socket is alive, before EIO
 	Sockets     []Socket      // in the transmission phase; the kernel takes references of its own
 }
@@ -80,7 +80,13 @@ type Change struct {
 	Sockets     []Socket
 	Size        int64
 	DeadTimeout time.Duration
+	// Timeout replaces the request timeout, and with it the timer of later requests. It applies to
+	// requests in flight when their timers expire.
+	Timeout time.Duration
 }
+
+// NoTimeout is the Change.Timeout that removes the request timeout. The timer becomes 30 s.
+const NoTimeout time.Duration = -1
 
 // Place identifies the nbd device at an index.
 type Place struct {
@@ -93,11 +99,12 @@ type Place struct {
 type Node struct {
 	Place
 	Size         int64 // bytes; a zombie keeps its size
-	BlockSize    int64 // 0 while the queue is being changed; see QueueSetter
+	BlockSize    int64 // 0 while the queue is being changed
 	ReadOnly     bool
 	Major, Minor uint32
-	InFlight     int // requests that are not answered
-	Queues       int // the number of sockets or of CPUs, whichever is lower
+	InFlight     int    // requests that are not answered
+	Completed    uint64 // requests that have ended
+	Queues       int    // the number of sockets or of CPUs, whichever is lower
 }
 
 // Users lists the users of a device.
@@ -137,6 +144,7 @@ type SocketInfo struct {
 	Untaken     uint32 // bytes received and not yet read
 	Unsent      uint32 // bytes in the send buffer, including unacknowledged ones
 	Sent        uint64 // bytes written since it was opened, including Unsent
+	AwaitsAck   bool   // the peer owes an acknowledgement: of bytes for which it has room, or of probes
 }
 
 // Socket is a connection to a server that can be handed to the kernel.

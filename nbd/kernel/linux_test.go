@@ -83,8 +83,8 @@ func TestPlaces(t *testing.T) {
 	for name, content := range map[string]string{
 		"nbd2/dev": "43:64\n", "nbd2/pid": "711\n", "nbd2/backend": "gabion/x\n", "nbd2/size": "2048\n", "nbd2/ro": "1\n",
 		"nbd2/queue/logical_block_size": "4096\n", "nbd2/queue/max_sectors_kb": "128\n", "nbd2/queue/max_hw_sectors_kb": "32768\n",
-		"nbd2/queue/discard_max_bytes": "2199023255040\n",
-		"nbd2/inflight":                "       3        2\n", "nbd2/mq/0/cpu_list": "0\n", "nbd2/mq/1/cpu_list": "1\n", "nbd2/holders/dm-0/x": "",
+		"nbd2/stat":     "1 9 9 9 2 9 9 9 9 9 9 4 9 9 9 9 9\n",
+		"nbd2/inflight": "       3        2\n", "nbd2/mq/0/cpu_list": "0\n", "nbd2/mq/1/cpu_list": "1\n", "nbd2/holders/dm-0/x": "",
 		"nbd10/dev": "43:320\n", "nbd10/size": "0\n", "sda/dev": "8:0\n", "nbd02/dev": "43:1\n", "nbd3/size": "0\n",
 	} {
 		path := filepath.Join(root, "block", name)
@@ -97,7 +97,7 @@ func TestPlaces(t *testing.T) {
 		t.Errorf("Places: %+v, %v", got, err)
 	}
 	for index, want := range map[int]Node{
-		2:  {Place: used, Size: 1 << 20, BlockSize: 4096, ReadOnly: true, Major: 43, Minor: 64, InFlight: 5, Queues: 2},
+		2:  {Place: used, Size: 1 << 20, BlockSize: 4096, ReadOnly: true, Major: 43, Minor: 64, InFlight: 5, Completed: 7, Queues: 2},
 		10: {Place: Place{Index: 10}, Major: 43, Minor: 320},
 	} {
 		if got, err := l.Node(index); err != nil || got != want {
@@ -121,9 +121,6 @@ func TestPlaces(t *testing.T) {
 	}
 	if p, err := os.ReadFile(filepath.Join(root, "block/nbd2/queue/max_sectors_kb")); err != nil || string(p) != "1280" {
 		t.Errorf("after Tune: %q, %v", p, err)
-	}
-	if got := l.device(2).number("queue/discard_max_bytes"); got != 32<<20 {
-		t.Errorf("after Tune, discards have up to %d bytes", got)
 	}
 }
 

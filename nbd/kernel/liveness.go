@@ -12,42 +12,45 @@ import (
 )
 
 const (
-	answerTime        = time.Second // time for a healthy device to answer a new request
 	answerPoll        = 20 * time.Millisecond
 	receiverStallTime = 500 * time.Millisecond
+	// oneSocketTime is how long answers waits for the other sockets after a reply on one.
+	oneSocketTime = time.Second
 )
 
-// errSilent means that requests go unanswered although the connections are alive.
-var errSilent = fmt.Errorf("%w: silent", block.ErrUnavailable)
+// errUnanswered means that the caller stopped waiting for a server that is alive.
+var errUnanswered = fmt.Errorf("%w: the server runs but has not answered yet", block.ErrUnavailable)
 
-// answers returns nil if the device's server is responsive. It waits for a reply to a request in
-// flight or, if ask is set, for a reply on each socket, sending probe reads as needed. It destroys
-// the sockets if a receiver of the driver has stalled.
-func (m *Manager) answers(ctx context.Context, r *record, ask bool, timeout time.Duration) error {
-	ctx, cancel := context.WithTimeout(ctx, timeout)
+// answers waits for a reply to a request in flight or, if ask is set, for a reply on each socket,
+// sending probe reads as needed. It waits for a slow server until ctx ends.
+func (m *Manager) answers(ctx context.Context, r *record, ask bool) error {
+	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	var probed chan error
 	var h stallDetector
-	before := m.sockets(r)
+	before, began := m.sockets(r), time.Now()
 	poll := time.NewTicker(answerPoll)
 	defer poll.Stop()
 	for {
 		n, err := m.cfg.Kernel.Node(r.Index)
+		if err == nil {
+			err = m.observe(r)
+		}
 		if err != nil {
 			return err
 		}
 		now := m.sockets(r)
 		heard := progress(before, now)
+		unread := slices.ContainsFunc(now, func(s SocketInfo) bool { return s.Untaken > 0 })
 		switch {
 		case !established(now):
 			return fmt.Errorf("%w: the connections of %s are closed", block.ErrUnavailable, r.path())
-		case h.receiverStalled(now) || m.conditions.silent(r):
-			if err := m.endSockets(ctx, r); err != nil {
-				return err
-			}
-			return fmt.Errorf("%w: %s was not responding; its connections are being replaced", errSilent, r.path())
+		case len(now) > 1 && h.receiverStalled(now):
+			return errors.Join(errUnread, m.endSockets(ctx, r))
 		case ask && heard >= min(n.Queues, len(now)), !ask && (n.InFlight == 0 || heard > 0):
 			return nil
+		case heard > 0 && !unread && time.Since(began) > oneSocketTime:
+			return nil // an error reply also proves that the server responds
 		case probed == nil && (n.InFlight == 0 || heard > 0):
 			// The condition keeps unanswered probes from accumulating.
 			probed = make(chan error, 1)
@@ -64,14 +67,9 @@ func (m *Manager) answers(ctx context.Context, r *record, ask bool, timeout time
 		case <-poll.C:
 		case <-ctx.Done():
 		}
-		if ctx.Err() == nil {
-			continue
+		if ctx.Err() != nil {
+			return fmt.Errorf("%s: %w", r.path(), errUnanswered)
 		}
-		now = m.sockets(r)
-		if progress(before, now) > 0 && !slices.ContainsFunc(now, func(s SocketInfo) bool { return s.Untaken > 0 }) {
-			return nil // an error reply also proves that the server responds
-		}
-		return fmt.Errorf("%w: the server of %s has not answered for %v", errSilent, r.path(), timeout)
 	}
 }
 
@@ -109,14 +107,6 @@ func progress(before, now []SocketInfo) (n int) {
 		}
 	}
 	return n
-}
-
-// taken counts the bytes that the driver has read from the device's sockets.
-func taken(all []SocketInfo) (sum uint64) {
-	for _, s := range all {
-		sum += s.Taken
-	}
-	return sum
 }
 
 // stallDetector detects stalled receivers: sockets with data that the driver does not read. Before

@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"log/slog"
 	"os"
-	"runtime"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -16,6 +15,7 @@ import (
 	"github.com/cenkalti/backoff/v5"
 
 	"github.com/gabion-storage/gabion/internal/base/wait"
+	"github.com/gabion-storage/gabion/nbd/internal/alive"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/fault"
 	"github.com/gabion-storage/gabion/server/socket"
@@ -35,18 +35,17 @@ type Config struct {
 	TLS socket.DialPolicy
 
 	// Parameters of new devices. Existing devices keep theirs.
-	Connections int           // sockets, default min(4, CPUs); more would be idle
-	Timeout     time.Duration // request timeout (T) in whole seconds, default 3 s
+	Connections int           // sockets, default 1; only then does a device wait for a slow server
+	Timeout     time.Duration // request timeout (T) with several sockets, in whole seconds; default 3 s
 	DeadTimeout time.Duration // default a day
 	KeyLimit    uint64        // bytes per TLS key; the default and maximum is 256 GiB
 }
 
 const (
-	maxConnections     = 4
 	defaultTimeout     = 3 * time.Second
 	defaultDeadTimeout = 24 * time.Hour
 
-	attachTimeout = 10 * time.Second // how long to retry if no server accepts the session
+	attachTimeout = 10 * time.Second // how long to start new tries if no server accepts the session
 	closeTimeout  = 5 * time.Second
 )
 
@@ -61,6 +60,7 @@ type Manager struct {
 	lanes       *lanes
 	conditions  conditions
 	deadSockets *deadSockets
+	servers     *alive.Servers
 	informed    atomic.Bool // the metadata service has answered this process
 
 	life    context.Context // ends with Close
@@ -74,7 +74,7 @@ type Manager struct {
 
 // New returns a manager, creating only its state directory. The caller must close it.
 func New(cfg Config) (*Manager, error) {
-	cfg.Connections = cmp.Or(cfg.Connections, min(maxConnections, runtime.NumCPU()))
+	cfg.Connections = cmp.Or(cfg.Connections, 1)
 	cfg.Timeout = cmp.Or(cfg.Timeout, defaultTimeout)
 	cfg.DeadTimeout = cmp.Or(cfg.DeadTimeout, defaultDeadTimeout)
 	if cfg.Connections < 1 || cfg.Timeout < time.Second || cfg.DeadTimeout < cfg.Timeout {
@@ -99,6 +99,7 @@ func New(cfg Config) (*Manager, error) {
 		reserved:    make(map[int]bool), blank: make(map[int]bool),
 	}
 	m.life, m.cancel = context.WithCancel(context.Background())
+	m.servers = alive.New(m.life, func(ctx context.Context, address string) error { return cfg.Dialer.Reach(ctx, address) })
 	return m, nil
 }
 
@@ -108,7 +109,7 @@ func (m *Manager) Close() error {
 	m.cancel()
 	ctx, cancel := context.WithTimeout(context.Background(), closeTimeout)
 	defer cancel()
-	if !wait.For(ctx, func() { m.calls.running.Wait(); m.running.Wait() }) {
+	if !wait.For(ctx, func() { m.calls.running.Wait(); m.running.Wait(); m.servers.Wait() }) {
 		return fmt.Errorf("%w: a call into the nbd driver has not returned", block.ErrUnavailable)
 	}
 	return nil
@@ -140,9 +141,6 @@ func (m *Manager) Attach(ctx context.Context, id block.VolumeID, readOnly bool) 
 			r, err = m.attach(ctx, Identity{id, a.ID, a.Epoch}, a, readOnly)
 		}
 	}
-	if err == nil {
-		err = m.fitQueue(ctx, r, a.Limits)
-	}
 	if err != nil {
 		return Device{}, fmt.Errorf("attaching volume %s: %w", id, err)
 	}
@@ -167,8 +165,6 @@ func (m *Manager) attach(ctx context.Context, i Identity, a Attachment, readOnly
 			mine = &d
 		}
 	}
-	ctx, cancel := context.WithTimeout(ctx, attachTimeout)
-	defer cancel()
 	if mine == nil {
 		return m.attachNew(ctx, i, a, readOnly)
 	}
@@ -228,7 +224,8 @@ func (m *Manager) attachNew(ctx context.Context, i Identity, a Attachment, readO
 // errOutdated ends the retries of an attach. A new call starts from the current attachment.
 var errOutdated = fmt.Errorf("%w: the attachment has changed", block.ErrUnavailable)
 
-// reconsider asks the metadata service again when a server denies or contradicts the attachment.
+// reconsider asks the metadata service again when a server denies or contradicts the attachment, or
+// is no longer the primary.
 func (m *Manager) reconsider(ctx context.Context, r *record, failure error) error {
 	if errors.Is(failure, errNoAccess) {
 		ctx, cancel := context.WithTimeout(ctx, inquiryBriefWait)
@@ -237,7 +234,7 @@ func (m *Manager) reconsider(ctx context.Context, r *record, failure error) erro
 			return fmt.Errorf("%w: %s", errOutdated, reason)
 		}
 	}
-	if errors.Is(failure, block.ErrCorrupt) {
+	if errors.Is(failure, block.ErrCorrupt) || errors.Is(failure, alive.ErrReplaced) {
 		a, err := m.attachment(ctx, r.Volume)
 		if err == nil && r.verdict(a, nil) == "" && block.ValidateSize(a.Size) == nil {
 			r.Size = a.Size
@@ -247,29 +244,36 @@ func (m *Manager) reconsider(ctx context.Context, r *record, failure error) erro
 	return failure
 }
 
-// repair ensures that an existing device has live sockets and a responsive server. If ask is set it
-// verifies this with a request, as it always does after a reconnect.
+// repair ensures that an existing device has live sockets. If ask is set it waits for the reply to a
+// request. Otherwise it only checks that new sockets do not fail at their first requests.
 func (m *Manager) repair(ctx context.Context, r *record, ask bool) error {
-	timeout := answerTime
-	if !m.alive(r) {
-		if err := m.move(ctx, r); err != nil {
-			return err
-		}
-		ask, timeout = true, r.Timeout+answerTime
+	moves := !m.alive(r)
+	var err error
+	if moves {
+		err = m.move(ctx, r)
+	} else if r.Phase == phaseMoving || m.lacksTimer(r) { // an operation was interrupted
+		err = m.restoreTimeout(ctx, r)
 	}
-	if r.Phase == phaseMoving { // a reconnect was interrupted after the kernel got its sockets
-		if err := m.restoreTimeout(ctx, r); err != nil {
-			return err
-		}
+	switch {
+	case err != nil || !ask && !moves:
+		return err
+	case ask:
+		return m.answers(ctx, r, true)
 	}
-	return m.answers(ctx, r, ask, timeout)
+	ctx, cancel := context.WithTimeout(ctx, r.Timeout+oneSocketTime)
+	defer cancel()
+	if err := m.answers(ctx, r, true); !errors.Is(err, errUnanswered) {
+		return err
+	}
+	return nil
 }
 
-// retry repeats a step until ctx ends, while its error is transient. An attempt that the
-// deadline interrupts may show no cause, so the previous error is reported with it.
+// retry repeats a step for attachTimeout, while its error is transient. It does not interrupt a
+// step, which ends by itself if its server is dead. An attempt that ctx interrupts may show no cause,
+// so the previous error is reported with it.
 func retry(ctx context.Context, step func() error) error {
 	var previous error
-	for delays := retryDelays(); ; {
+	for delays, began := retryDelays(), time.Now(); ; {
 		err := step()
 		transient := errors.Is(err, block.ErrUnavailable) || errors.Is(err, block.ErrCorrupt)
 		switch {
@@ -277,7 +281,7 @@ func retry(ctx context.Context, step func() error) error {
 			return err
 		case ctx.Err() != nil && previous != nil:
 			return fmt.Errorf("%w; previous attempt: %v", err, previous)
-		case !transient || !wait.Sleep(ctx, delays.NextBackOff()):
+		case !transient || time.Since(began) >= attachTimeout || !wait.Sleep(ctx, delays.NextBackOff()):
 			return err
 		}
 		previous = err
@@ -427,7 +431,7 @@ func (m *Manager) forgetGone(id block.VolumeID) error {
 
 // Resize grows the volume's device to the size that is being served, which must be at least size
 // bytes; 0 accepts any size. It never shrinks a device. ErrUnavailable means that the volume has
-// not reached that size yet or its server is not responding, and the device is unchanged.
+// not reached that size yet or its server is too slow, and the device is unchanged.
 // ErrPrecondition means that the device has failed, so a retry cannot help.
 func (m *Manager) Resize(ctx context.Context, id block.VolumeID, size int64) (Device, error) {
 	now, err := m.Find(id)
@@ -476,7 +480,7 @@ func (m *Manager) grow(ctx context.Context, d found, size int64) error {
 	if !m.alive(r) { // the metadata query could hang on the same server
 		return fmt.Errorf("%w: %s is not connected to a server", block.ErrUnavailable, r.path())
 	}
-	if err := m.answers(ctx, r, true, answerTime); err != nil {
+	if err := m.keepsUp(ctx, r); err != nil {
 		return err
 	}
 	a, err := m.attachment(ctx, r.Volume)

@@ -16,7 +16,7 @@ import (
 )
 
 func TestAttachAndDetach(t *testing.T) {
-	bubble(t, func(t *testing.T, r *rig) {
+	bothKinds(t, func(t *testing.T, r *rig) {
 		m := r.manager()
 		defer m.Close()
 		v := r.volume()
@@ -28,7 +28,7 @@ func TestAttachAndDetach(t *testing.T) {
 			t.Errorf("Attach: %+v", d)
 		}
 		again := r.attach(m, v)
-		if again.Index != d.Index || r.one.Sessions() != 4 {
+		if again.Index != d.Index || r.one.Sessions() != max(r.connections, 1) {
 			t.Errorf("the second Attach: %+v, after %d connections", again, r.one.Sessions())
 		}
 		found, err := m.Find(v.Volume)
@@ -68,7 +68,7 @@ func TestAttachRacesWithItself(t *testing.T) {
 }
 
 func TestReadOnly(t *testing.T) {
-	bubble(t, func(t *testing.T, r *rig) {
+	bothKinds(t, func(t *testing.T, r *rig) {
 		m := r.manager()
 		defer m.Close()
 		v := r.volume()
@@ -91,7 +91,7 @@ func TestReadOnly(t *testing.T) {
 }
 
 func TestNotAttached(t *testing.T) {
-	bubble(t, func(t *testing.T, r *rig) {
+	bothKinds(t, func(t *testing.T, r *rig) {
 		m := r.manager()
 		defer m.Close()
 		v := r.volume()
@@ -116,7 +116,7 @@ func TestNotAttached(t *testing.T) {
 // After a clock that was ahead, or a loss of local state, the server knows a newer session than any
 // this node would choose.
 func TestSessionNumbersOvertake(t *testing.T) {
-	bubble(t, func(t *testing.T, r *rig) {
+	bothKinds(t, func(t *testing.T, r *rig) {
 		m := r.manager()
 		defer m.Close()
 		v := r.volume()
@@ -168,7 +168,7 @@ func TestB170ServerLies(t *testing.T) {
 // B069: any reply proves that a server is reachable. A read error goes to the reader and is not
 // mistaken for an outage.
 func TestB069Unreadable(t *testing.T) {
-	bubble(t, func(t *testing.T, r *rig) {
+	bothKinds(t, func(t *testing.T, r *rig) {
 		m, stop := r.run()
 		defer stop()
 		v := r.volume()
@@ -192,7 +192,7 @@ func TestB069Unreadable(t *testing.T) {
 
 // The volume has grown, and metadata is told a moment later.
 func TestAttachMeetsGrowth(t *testing.T) {
-	bubble(t, func(t *testing.T, r *rig) {
+	bothKinds(t, func(t *testing.T, r *rig) {
 		m := r.manager()
 		defer m.Close()
 		v := r.volume()
@@ -208,7 +208,7 @@ func TestAttachMeetsGrowth(t *testing.T) {
 
 // B065: when every index is busy, attach fails retryably and leaves nothing behind.
 func TestB065NoDeviceFree(t *testing.T) {
-	bubble(t, func(t *testing.T, r *rig) {
+	bothKinds(t, func(t *testing.T, r *rig) {
 		m := r.manager()
 		defer m.Close()
 		v := r.volume()
@@ -224,7 +224,7 @@ func TestB065NoDeviceFree(t *testing.T) {
 
 // B039: other programs take device numbers, and their devices are never touched.
 func TestB039OthersTakeNumbers(t *testing.T) {
-	bubble(t, func(t *testing.T, r *rig) {
+	bothKinds(t, func(t *testing.T, r *rig) {
 		m, stop := r.run()
 		defer stop()
 		for i, backend := range []string{"", "vol-a/gen1", "gabion/x", "gabion/" + block.NewUUID().String()} {
@@ -253,7 +253,7 @@ func TestB039OthersTakeNumbers(t *testing.T) {
 // B039: a device manager that looks at a new device, while it is being connected, costs no index
 // and leaves nothing.
 func TestB039NewDeviceIsOpenForAMoment(t *testing.T) {
-	bubble(t, func(t *testing.T, r *rig) {
+	bothKinds(t, func(t *testing.T, r *rig) {
 		m, stop := r.run()
 		defer stop()
 		r.f.Curious = 3
@@ -271,7 +271,7 @@ func TestB039NewDeviceIsOpenForAMoment(t *testing.T) {
 // H76: an interrupted call created a device without connecting it. The next volume reuses that
 // number, and the device is removed afterwards. Another program's leftover device is untouched.
 func TestH76DeviceMadeAndNotConnected(t *testing.T) {
-	bubble(t, func(t *testing.T, r *rig) {
+	bothKinds(t, func(t *testing.T, r *rig) {
 		killed := r.manager()
 		defer killed.Close()
 		v := r.volume()
@@ -307,7 +307,7 @@ func TestH76DeviceMadeAndNotConnected(t *testing.T) {
 
 // A device of Gabion's that neither a record nor metadata knows may be another cluster's.
 func TestUnknownDeviceIsLeftAlone(t *testing.T) {
-	bubble(t, func(t *testing.T, r *rig) {
+	bothKinds(t, func(t *testing.T, r *rig) {
 		m := r.manager()
 		defer m.Close()
 		v := r.volume()
@@ -326,7 +326,7 @@ func TestUnknownDeviceIsLeftAlone(t *testing.T) {
 
 // B046: a volume's device is found by what the kernel says it is.
 func TestB046NumbersChange(t *testing.T) {
-	bubble(t, func(t *testing.T, r *rig) {
+	bothKinds(t, func(t *testing.T, r *rig) {
 		m := r.manager()
 		a, b, c := r.volume(), r.volume(), r.volume()
 		r.attach(m, a)
@@ -359,7 +359,7 @@ func TestB046NumbersChange(t *testing.T) {
 
 // B046: another volume takes the device's number between listing and inspection.
 func TestB046NumberIsAnothersWhenItIsLookedAt(t *testing.T) {
-	bubble(t, func(t *testing.T, r *rig) {
+	bothKinds(t, func(t *testing.T, r *rig) {
 		machine := &between{Kernel: r.f}
 		m, other := r.manager(func(c *kernel.Config) { c.Kernel = machine }), r.manager()
 		defer m.Close()
@@ -381,7 +381,7 @@ func TestB046NumberIsAnothersWhenItIsLookedAt(t *testing.T) {
 // B037, B038: repeated concurrent attaches and detaches, while other programs briefly open the
 // devices.
 func TestB037AttachAndDetachAtOnce(t *testing.T) {
-	bubble(t, func(t *testing.T, r *rig) {
+	bothKinds(t, func(t *testing.T, r *rig) {
 		r.log = t.Output()
 		m, stop := r.run()
 		ctx, cancel := context.WithCancel(context.Background())

@@ -17,15 +17,16 @@ import (
 
 // While a write to a queue attribute waits for the requests in flight, the kernel blocks reads of
 // all attributes of that queue. If Node waited too, the device could never be reconnected. So
-// SetQueue holds a file lock on the only such attribute that Node reads, and Node skips it then.
+// a change holds a file lock on the only such attribute that Node reads, and Node skips it then.
 const blockSizeAttribute = "queue/logical_block_size"
 
-const discardAttribute = "queue/discard_max_bytes"
-
-var (
-	_ QueueSetter    = (*Linux)(nil)
-	_ discardLimiter = (*Linux)(nil)
+const (
+	discardAttribute = "queue/discard_max_bytes"
+	discardBytes     = 32 << 20
+	maxDepth         = 128 // the driver's tags per queue
 )
+
+var _ QueueSetter = (*Linux)(nil)
 
 // queueChange is the task of a child process.
 type queueChange struct {
@@ -50,6 +51,8 @@ func init() {
 }
 
 // SetQueue implements QueueSetter.
+//
+// Deprecated: a Manager bounds no queue.
 func (l *Linux) SetQueue(index int, backend string, q Queue) error {
 	if err := changeInChild(queueChange{Dir: l.device(index).path, Backend: backend, Queue: q}); err != nil {
 		return fmt.Errorf("nbd%d: setting the queue's depth and request size: %w", index, err)
@@ -57,13 +60,17 @@ func (l *Linux) SetQueue(index int, backend string, q Queue) error {
 	return nil
 }
 
-// LimitDiscards sets Tune's discard limit on a device that is in use. It may wait like SetQueue.
+// LimitDiscards limits a device's discards to 32 MiB each. It may wait like SetQueue.
+//
+// Deprecated: a Manager limits no discards.
 func (l *Linux) LimitDiscards(index int, backend string) error {
 	return changeInChild(queueChange{Dir: l.device(index).path, Backend: backend, Discards: true})
 }
 
 // LacksDiscardLimit reports whether a device has the driver's own maximum discard size. It returns
 // false while the queue is being changed.
+//
+// Deprecated: a Manager limits no discards.
 func (l *Linux) LacksDiscardLimit(index int) bool {
 	d := l.device(index)
 	lock, err := d.lockQueue(unix.LOCK_SH | unix.LOCK_NB)

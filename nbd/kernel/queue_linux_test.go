@@ -16,37 +16,6 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-func TestQueueDrainsInTimeAndReachesTheLimits(t *testing.T) {
-	for _, iops := range []int64{0, 100, 101, 333, 3000, 16000, 100_000_000} {
-		for _, throughput := range []int64{0, 5 << 20, 7e6, 20 << 20, 125 << 20, 1 << 30, 1 << 40} {
-			for connections := int64(1); connections <= maxConnections; connections++ {
-				l := block.Limits{IOPS: iops, Throughput: throughput}
-				q := queueFor(l, int(connections))
-				if q == (Queue{}) {
-					q = Queue{maxDepth, wantedKiB}
-				}
-				requests, size, perSecond := connections*q.Depth, q.RequestKiB<<10, int64(time.Second/drainTime)
-				switch {
-				case q.Depth < minDepth || q.Depth > maxDepth || size%4096 != 0 || size <= 0:
-					t.Errorf("%+v: the kernel refuses %+v", l, q)
-				case iops > 0 && requests*perSecond > iops, throughput > 0 && requests*size*perSecond > throughput:
-					t.Errorf("%+v: %d queues of %+v drain too slowly", l, connections, q)
-				case iops > 0 && q.RequestKiB < wantedKiB && iops*size < throughput*97/100:
-					t.Errorf("%+v: the requests of %+v are too small", l, q)
-				}
-			}
-		}
-	}
-	// The table in docs/use/volumes.md#limits-on-kernel-devices.
-	for l, want := range map[block.Limits]Queue{
-		{}: {}, {IOPS: 100}: {5, 1280}, {Throughput: 5 << 20}: {4, 64}, {IOPS: 3000}: {}, {IOPS: 3000, Throughput: 125 << 20}: {50, 128},
-	} {
-		if got := queueFor(l, 4); got != want {
-			t.Errorf("%+v: %+v, want %+v", l, got, want)
-		}
-	}
-}
-
 func queueInSysfs(t *testing.T, scheduler string) (*Linux, *sysDir) {
 	l := &Linux{sys: t.TempDir()}
 	d := l.device(0)
@@ -151,5 +120,17 @@ func TestLimitDiscards(t *testing.T) {
 	testkit.Check(t, l.LimitDiscards(0, "gabion/x"))
 	if l.LacksDiscardLimit(0) || d.number("queue/nr_requests") != 9 {
 		t.Errorf("discards of %d bytes at depth %d", d.number(discardAttribute), d.number("queue/nr_requests"))
+	}
+}
+
+func TestSetTimer(t *testing.T) {
+	l, d := queueInSysfs(t, "[none]")
+	testkit.Check(t, os.WriteFile(filepath.Join(d.path, timerAttribute), []byte("3000\n"), 0o600))
+	if err := l.SetTimer(0, "gabion/earlier"); !errors.Is(err, block.ErrNotFound) || !l.LacksTimer(0) {
+		t.Errorf("the timer of another device: %v", err)
+	}
+	testkit.Check(t, l.SetTimer(0, "gabion/x"))
+	if l.LacksTimer(0) {
+		t.Errorf("the timer is %d ms", d.number(timerAttribute))
 	}
 }

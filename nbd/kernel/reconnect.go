@@ -45,15 +45,20 @@ func (m *Manager) move(ctx context.Context, r *record) error {
 	// Sockets that the kernel did not accept were closed with this process's reference.
 	r.Sockets = s.ids()
 	if !m.alive(r) {
-		return fmt.Errorf("%w: the driver did not accept all sockets, or they closed immediately", block.ErrUnavailable)
+		if r.patient() { // it may have a socket that the record does not know, and never give it up
+			err = m.shortenTimeouts(ctx, r, Change{Timeout: giveUpTimeout})
+		}
+		return errors.Join(errNotAccepted, err)
 	}
+	m.setTimerBriefly(ctx, r)
 	r.Phase, r.Server, r.ShortTimeout = phaseConnected, s.server, false
 	m.write(r)
-	m.conditions.moved(r)
-	m.deadSockets.touch(r.Index)
+	m.opened(r)
 	m.cfg.Log.Info("device reconnected", "volume_id", r.Volume, "device", r.path(), "server", r.Server, "session", r.Session, "tls", r.TLS)
 	return nil
 }
+
+var errNotAccepted = fmt.Errorf("%w: the driver did not accept all sockets, or they closed immediately", block.ErrUnavailable)
 
 // errEnded means that the driver rejects new sockets because the device was disconnected.
 var errEnded = fmt.Errorf("%w: %s", block.ErrPrecondition, endedReason)
@@ -72,11 +77,11 @@ func (m *Manager) handOver(ctx context.Context, r *record, s *session) error {
 		return err
 	}
 	m.deadSockets.reset(r.Index)
+	change := m.timeouts(r)
+	change.Sockets = s.sockets
 	err := m.calls.do(ctx, call{
-		name: "moving " + r.path(),
-		do: func() error {
-			return m.cfg.Kernel.Reconfigure(r.Index, r.Backend(), Change{Sockets: s.sockets, DeadTimeout: r.DeadTimeout})
-		},
+		name:   "moving " + r.path(),
+		do:     func() error { return m.cfg.Kernel.Reconfigure(r.Index, r.Backend(), change) },
 		rescue: m.destroyer(r), abandon: s.close,
 	})
 	if errors.Is(err, block.ErrNotFound) {

@@ -3,26 +3,29 @@ package kernel
 import (
 	"context"
 	"fmt"
+	"slices"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/base/wait"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// resizeDeadTimeout is how long the driver waits for new sockets if the server fails during a
-// resize. It is short because no sockets can be handed over then, and the call blocks all devices
-// of the machine.
-const resizeDeadTimeout = 10 * time.Second
+// A resize blocks the netlink calls of the whole machine until the device's requests are answered.
+// No socket can be handed over meanwhile, so these timeouts end it if the server fails.
+const (
+	resizeTimeout     = 30 * time.Second // of a request of a patient device
+	resizeDeadTimeout = 10 * time.Second
+
+	drainTime = time.Second // a device that takes longer for its queue is not resized yet
+	maxQueued = 256         // requests that the block layer holds for a queue
+)
 
 // resize grows a device that is currently healthy. DESIGN.md describes a failure during the resize.
 func (m *Manager) resize(ctx context.Context, r *record, size int64) error {
-	if err := m.answers(ctx, r, true, answerTime); err != nil {
+	if err := m.keepsUp(ctx, r); err != nil {
 		return err
 	}
-	r.ShortTimeout = true
-	if err := m.state.save(r); err != nil {
-		return err
-	}
-	err := m.change(ctx, r, Change{DeadTimeout: resizeDeadTimeout})
+	err := m.boundWaits(ctx, r)
 	if err == nil {
 		err = m.change(ctx, r, Change{Size: size})
 	}
@@ -42,23 +45,45 @@ func (m *Manager) resize(ctx context.Context, r *record, size int64) error {
 		return err
 	}
 	r.Size = size
-	m.conditions.checkWithin(r, 0) // the kernel may have lifted the discard limit
 	m.cfg.Log.Info("resized", "volume_id", r.Volume, "device", r.path(), "size", size)
 	return m.state.save(r)
 }
 
-// restoreTimeout restores a device's configured timeout.
-func (m *Manager) restoreTimeout(ctx context.Context, r *record) error {
-	if err := m.change(ctx, r, Change{DeadTimeout: r.DeadTimeout}); err != nil {
+// keepsUp returns nil if a device's server responds, and answers its whole queue within drainTime.
+func (m *Manager) keepsUp(ctx context.Context, r *record) error {
+	before, err := m.cfg.Kernel.Node(r.Index)
+	if err != nil {
 		return err
 	}
-	r.ShortTimeout, r.Phase = false, phaseConnected
-	return m.state.save(r)
+	drained := func() bool {
+		n, err := m.cfg.Kernel.Node(r.Index)
+		if err != nil || n.BlockSize == 0 { // another change is waiting for the queue
+			return false
+		}
+		queued := before.InFlight
+		if slices.ContainsFunc(m.sockets(r), backlogged) { // more wait for room in the socket
+			queued = maxQueued
+		}
+		return n.InFlight == 0 || n.Completed-before.Completed >= uint64(max(queued, 1))
+	}
+	if !wait.Within(ctx, drainTime, answerPoll, drained) {
+		return fmt.Errorf("%w: %s takes more than %v to answer its requests, and can grow when it is less busy", block.ErrUnavailable, r.path(), drainTime)
+	}
+	return m.answers(ctx, r, true)
 }
 
-// change has no rescue: a resize waits for replies, so closing sockets would not unblock it.
-func (m *Manager) change(ctx context.Context, r *record, c Change) error {
-	return m.calls.do(ctx, call{
-		name: "changing " + r.path(), do: func() error { return m.cfg.Kernel.Reconfigure(r.Index, r.Backend(), c) },
-	})
+// boundWaits gives a device the timeouts for a resize. On a patient device, requests that were sent
+// before would time out with their short timers, so it waits until they have ended either way.
+func (m *Manager) boundWaits(ctx context.Context, r *record) error {
+	if !r.patient() {
+		return m.shortenTimeouts(ctx, r, Change{DeadTimeout: resizeDeadTimeout})
+	}
+	if err := m.shortenTimeouts(ctx, r, Change{Timeout: resizeTimeout}); err != nil {
+		return err
+	}
+	wait.Within(ctx, requestTimer+timerSlack, answerPoll, func() bool { return m.cfg.Kernel.InFlight(r.Index) == 0 || !m.alive(r) })
+	if err := m.keepsUp(ctx, r); err != nil {
+		return err
+	}
+	return m.change(ctx, r, Change{DeadTimeout: resizeDeadTimeout})
 }

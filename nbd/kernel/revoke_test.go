@@ -83,7 +83,7 @@ func (r *rig) revokeSilent(change func()) {
 // H86: an invisible process holds a permanently failed device forever. The volume can still be
 // detached, even if it has had another device since, but not while the old one is mounted here.
 func TestH86FailedAndHeldElsewhere(t *testing.T) {
-	bubble(t, func(t *testing.T, r *rig) {
+	bothKinds(t, func(t *testing.T, r *rig) {
 		m, stop := r.run()
 		defer stop()
 		v := r.volume()
@@ -154,7 +154,7 @@ func TestAnotherCellIsNoProof(t *testing.T) {
 
 // An NBD server's claim that an attachment is unknown is not enough to end a device.
 func TestNoAccessIsNoProof(t *testing.T) {
-	bubble(t, func(t *testing.T, r *rig) {
+	bothKinds(t, func(t *testing.T, r *rig) {
 		m, stop := r.run()
 		defer stop()
 		v := r.volume()
@@ -227,7 +227,7 @@ func TestH86CacheEpoch(t *testing.T) {
 // Another process has a server's address and refuses permanently. The metadata overrides it, and
 // the other server serves the volume.
 func TestImpostorRefusesForGood(t *testing.T) {
-	bubble(t, func(t *testing.T, r *rig) {
+	bothKinds(t, func(t *testing.T, r *rig) {
 		m, stop := r.run()
 		defer stop()
 		v := r.volume()
@@ -252,7 +252,7 @@ func TestImpostorRefusesForGood(t *testing.T) {
 
 // H75: the volume was reattached while the plugin was down. The watch ends the old device.
 func TestH75WatchEndsTheOld(t *testing.T) {
-	bubble(t, func(t *testing.T, r *rig) {
+	bothKinds(t, func(t *testing.T, r *rig) {
 		m, stop := r.run()
 		v := r.volume()
 		d := r.attach(m, v)
@@ -279,7 +279,7 @@ func TestH75WatchEndsTheOld(t *testing.T) {
 // H75: the node returns with a device of an attachment that has ended, and gets
 // the volume again. The old device is never joined to the new attachment.
 func TestH75NodeReturns(t *testing.T) {
-	bubble(t, func(t *testing.T, r *rig) {
+	bothKinds(t, func(t *testing.T, r *rig) {
 		m := r.manager()
 		defer m.Close()
 		v := r.volume()
@@ -312,7 +312,7 @@ func TestH75NodeReturns(t *testing.T) {
 // H75: a metadata reply about the old device arrives after the new attachment has its own device,
 // which is unaffected.
 func TestH75AnswerAboutTheOldDevice(t *testing.T) {
-	bubble(t, func(t *testing.T, r *rig) {
+	bothKinds(t, func(t *testing.T, r *rig) {
 		m, stop := r.run()
 		defer stop()
 		v := r.volume()

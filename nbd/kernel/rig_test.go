@@ -31,13 +31,14 @@ const (
 
 // rig is a machine, two servers and a metadata service.
 type rig struct {
-	t        *testing.T
-	f        *kerneltest.Fake
-	md       *kerneltest.Metadata
-	one, two *kerneltest.Server
-	dir      string
-	faults   fault.Set
-	log      io.Writer
+	t           *testing.T
+	f           *kerneltest.Fake
+	md          *kerneltest.Metadata
+	one, two    *kerneltest.Server
+	dir         string
+	faults      fault.Set
+	log         io.Writer
+	connections int // of new devices; 0 is the default
 }
 
 // bubble runs a test on a rig with a fake clock, in parallel with other tests.
@@ -47,12 +48,29 @@ func bubble(t *testing.T, test func(t *testing.T, r *rig)) {
 	serialBubble(t, test)
 }
 
+// patientBubble is bubble with the devices that a manager creates by default.
+func patientBubble(t *testing.T, test func(t *testing.T, r *rig)) {
+	t.Helper()
+	bubble(t, func(t *testing.T, r *rig) {
+		r.connections = 0
+		test(t, r)
+	})
+}
+
+// bothKinds runs a test with the default devices, and with those that have a request timeout.
+func bothKinds(t *testing.T, test func(t *testing.T, r *rig)) {
+	t.Helper()
+	t.Parallel()
+	t.Run("one socket", func(t *testing.T) { patientBubble(t, test) })
+	t.Run("four sockets", func(t *testing.T) { bubble(t, test) })
+}
+
 // serialBubble is bubble for a test that measures the whole process, or has several rigs.
 func serialBubble(t *testing.T, test func(t *testing.T, r *rig)) {
 	t.Helper()
 	dir := stateDir(t)
 	synctest.Test(t, func(t *testing.T) {
-		r := &rig{t: t, f: kerneltest.New(), md: &kerneltest.Metadata{}, dir: dir, log: t.Output()}
+		r := &rig{t: t, f: kerneltest.New(), md: &kerneltest.Metadata{}, dir: dir, log: t.Output(), connections: 4}
 		r.one, r.two = r.f.Server(oneHost), r.f.Server(another)
 		defer r.faults.Clear("")
 		defer r.f.Close()
@@ -74,7 +92,7 @@ func stateDir(t *testing.T) string {
 func (r *rig) manager(change ...func(*kernel.Config)) *kernel.Manager {
 	r.t.Helper()
 	cfg := kernel.Config{
-		State: r.dir, Kernel: r.f, Dialer: r.f, Metadata: r.md, Faults: &r.faults, Connections: 4,
+		State: r.dir, Kernel: r.f, Dialer: r.f, Metadata: r.md, Faults: &r.faults, Connections: r.connections,
 		Log: slog.New(slog.NewTextHandler(r.log, nil)),
 	}
 	for _, c := range change {

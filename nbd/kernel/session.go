@@ -14,6 +14,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/base/faultpoint"
 	"github.com/gabion-storage/gabion/nbd/client"
+	"github.com/gabion-storage/gabion/nbd/internal/alive"
 	"github.com/gabion-storage/gabion/nbd/kernel/internal/ktls"
 	"github.com/gabion-storage/gabion/nbd/wire"
 	"github.com/gabion-storage/gabion/server/block"
@@ -21,10 +22,9 @@ import (
 )
 
 const (
-	// sessionTimeout bounds one try at one server, which may have to drain older sessions or take
-	// the volume over first.
-	sessionTimeout = 15 * time.Second
-	maxDoublings   = 24 // enough to exceed a session number taken from any other clock
+	// longWait is a wait for a session after which the list of servers may be outdated.
+	longWait     = 10 * time.Second
+	maxDoublings = 24 // enough to exceed a session number taken from any other clock
 )
 
 // session holds one session's connections to a server until they are passed to the kernel.
@@ -74,7 +74,8 @@ func (m *Manager) openSession(ctx context.Context, r *record) (*session, error) 
 	}
 	var failure error
 	for _, address := range r.Addresses {
-		s, err := m.openAt(ctx, r, address, policy)
+		began := time.Now()
+		s, err := m.awaitSession(ctx, r, address, policy)
 		if errors.Is(err, ktls.ErrUnsupported) { // no other server can help
 			return nil, err
 		}
@@ -89,6 +90,13 @@ func (m *Manager) openSession(ctx context.Context, r *record) (*session, error) 
 		} else {
 			failure = fmt.Errorf("%w; %w", failure, err)
 		}
+		if errors.Is(err, alive.ErrReplaced) || time.Since(began) > longWait {
+			// The next try starts with the primary, or without the metadata service with the others.
+			if r.tryLast(address); r.Phase != phaseConnecting {
+				m.write(r)
+			}
+			break
+		}
 	}
 	return nil, failure
 }
@@ -102,9 +110,22 @@ func denied(err error) bool {
 	return errors.Is(err, block.ErrNotFound) || errors.Is(err, block.ErrCacheLost)
 }
 
+// awaitSession opens a session at one server, which may have to drain older sessions or take the
+// volume over behind a slow disk. It waits while the server lives and the primary stays the same.
+func (m *Manager) awaitSession(ctx context.Context, r *record, address string, policy socket.DialPolicy) (s *session, err error) {
+	volume, known := r.Volume, r.Addresses[0]
+	replaced := func(ctx context.Context) bool {
+		a, err := m.attachment(ctx, volume)
+		return err == nil && len(a.Addresses) > 0 && a.Addresses[0] != known && a.Addresses[0] != address
+	}
+	err = m.servers.Open(ctx, address, replaced, func(ctx context.Context) (err error) {
+		s, err = m.openAt(ctx, r, address, policy)
+		return err
+	})
+	return s, err
+}
+
 func (m *Manager) openAt(ctx context.Context, r *record, address string, policy socket.DialPolicy) (*session, error) {
-	ctx, cancel := context.WithTimeout(ctx, sessionTimeout)
-	defer cancel()
 	number := max(r.Session+1, block.SessionNumber(time.Now().UnixMilli()))
 	for doubled := 0; ; doubled++ {
 		r.Session = number
@@ -155,7 +176,7 @@ func firstError(errs []error) error {
 // target names the record's newest session at a server.
 func (r *record) target(address string, policy socket.DialPolicy) client.Target {
 	export := fmt.Sprintf("%s/%s/%d/%d", r.Volume, string(r.Token), r.Epoch, r.Session)
-	return client.Target{Network: "tcp", Address: address, Export: export, TLS: policy}
+	return client.Target{Network: "tcp", Address: address, Export: export, TLS: policy, Patient: r.patient()}
 }
 
 const (

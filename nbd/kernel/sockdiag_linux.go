@@ -21,6 +21,7 @@ const (
 	diagInfo        = 2  // INET_DIAG_INFO, an attribute; 1<<(n-1) asks for it
 
 	tcpEstablished = 1
+	lostProbes     = 5
 )
 
 // sockDiag looks TCP sockets up by their addresses: one message each, no walk
@@ -123,12 +124,16 @@ func diagReply(p []byte) (SocketInfo, error) {
 		return info, fmt.Errorf("%w: parsing the kernel's reply to a socket query: %w", block.ErrUnavailable, err)
 	}
 	for d.Next() {
-		const acked = unsafe.Offsetof(unix.TCPInfo{}.Bytes_acked) // precedes Bytes_received
-		const received = unsafe.Offsetof(unix.TCPInfo{}.Bytes_received)
-		if b := d.Bytes(); d.Type() == diagInfo && len(b) >= int(received)+8 {
-			info.Taken = binary.NativeEndian.Uint64(b[received:]) - uint64(info.Untaken)
-			info.Sent = binary.NativeEndian.Uint64(b[acked:]) + uint64(info.Unsent)
+		if d.Type() != diagInfo {
+			continue
 		}
+		var tcp unix.TCPInfo // the kernel's may be shorter or longer
+		copy(unsafe.Slice((*byte)(unsafe.Pointer(&tcp)), unsafe.Sizeof(tcp)), d.Bytes())
+		info.Taken = tcp.Bytes_received - uint64(info.Untaken)
+		info.Sent = tcp.Bytes_acked + uint64(info.Unsent)
+		// Probes of a closed window become rare, so the loss of a few says little.
+		probing := tcp.Probes > 0 && info.Unsent == 0 || tcp.Probes >= lostProbes
+		info.AwaitsAck = tcp.Unacked > 0 && tcp.Snd_wnd > 0 || probing
 	}
 	return info, nil
 }

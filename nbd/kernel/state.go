@@ -39,9 +39,9 @@ type record struct {
 	Phase   phase  `json:"phase"`
 	Index   int    `json:"index"`
 	Refused string `json:"refused,omitempty"` // why it failed permanently
-	// The short dead-connection timeout of a resize may still be in effect.
+	// Other timeouts than the usual ones may still be in effect; see shortenTimeouts.
 	ShortTimeout bool `json:"hasty,omitempty"`
-	// The queue may be bounded for rate limits. Otherwise its settings are left to the administrator.
+	// An older release has bounded the queue for rate limits, and lifts that after a rollback.
 	Bounded bool `json:"bounded,omitempty"`
 
 	Cluster   block.ClusterID `json:"cluster,omitzero"` // zero: not known
@@ -59,8 +59,8 @@ type record struct {
 	Connections int           `json:"connections"` // at least 1
 	Size        int64         `json:"size"`
 	BlockSize   int64         `json:"block_size"`
-	Flags       uint16        `json:"flags"` // as the server gave them; 0: not known
-	Timeout     time.Duration `json:"timeout"`
+	Flags       uint16        `json:"flags"`   // as the server gave them; 0: not known
+	Timeout     time.Duration `json:"timeout"` // with one socket, only older releases use it
 	DeadTimeout time.Duration `json:"dead_timeout"`
 	KeyLimit    uint64        `json:"key_limit"`
 }

@@ -115,44 +115,36 @@ func (k *supervisor) supervise(ctx context.Context, d found) error {
 	if err := k.checkMetadata(ctx, d, m.alive(r)); err != nil || d.rec.Refused != "" {
 		return err
 	}
-	if r.ShortTimeout && m.alive(r) {
-		if err := m.restoreTimeout(ctx, r); err != nil {
-			return err
-		}
+	switch {
+	case !m.alive(r):
+		return k.reconnect(ctx, d)
+	case r.ShortTimeout || r.Phase == phaseMoving || m.lacksTimer(r):
+		return m.restoreTimeout(ctx, r)
 	}
-	silent := k.silent(r)
-	if silent || !m.alive(r) {
-		a, err := k.inquiry(d).getBriefly(ctx)
-		if reason := r.verdict(a, err); reason != "" {
-			return k.refuse(ctx, d, reason)
-		}
-		if err == nil {
-			r.learn(a)
-		} else if silent {
-			// The metadata query may be stuck on the same server, so try that server last.
-			r.tryLast(r.Server)
-		}
-	}
-	var err error
-	if silent {
-		err = m.endSockets(ctx, r)
-	}
-	if err == nil {
-		err = m.repair(ctx, r, false)
-	}
-	if err == nil {
-		return nil
-	}
-	return k.handleFailure(ctx, d, err)
+	return nil
 }
 
-// silent reports whether the watcher found the server unresponsive and it still is.
-func (k *supervisor) silent(r *record) (yes bool) {
-	sockets := k.w.m.sockets(r)
-	k.w.m.conditions.with(r.Backend(), func(c *memory) {
-		yes, c.silent = c.silent && (taken(sockets) == c.taken || c.stallDetector.receiverStalled(sockets)), false
-	})
-	return yes && k.w.m.cfg.Kernel.InFlight(r.Index) > 0
+// reconnect tries once to give a device new sockets.
+func (k *supervisor) reconnect(ctx context.Context, d found) error {
+	m, r := k.w.m, d.rec
+	if err := m.enforceOutageLimit(ctx, r); err != nil && !errors.Is(err, block.ErrNotFound) {
+		return err
+	}
+	silent := m.conditions.silent(r)
+	a, err := k.inquiry(d).getBriefly(ctx)
+	if reason := r.verdict(a, err); reason != "" {
+		return k.refuse(ctx, d, reason)
+	}
+	if err == nil {
+		r.learn(a)
+	} else if silent {
+		// The metadata query may be stuck on the same server, so try that server last.
+		r.tryLast(r.Server)
+	}
+	if err := m.repair(ctx, r, false); err != nil {
+		return k.handleFailure(ctx, d, err)
+	}
+	return nil
 }
 
 // disconnectFailed disconnects a permanently failed device. It does not wait for a zombie's last
@@ -237,12 +229,7 @@ func (k *supervisor) checkMetadata(ctx context.Context, d found, alive bool) err
 		d.rec.learn(a)
 		m.write(d.rec)
 	}
-	if err := m.fitQueue(ctx, d.rec, a.Limits); err != nil {
-		return err
-	}
-	if err := m.restoreDiscardLimit(ctx, d.rec); err != nil {
-		return err
-	}
+	m.conditions.told(d.rec, a, nil)
 	elsewhere := a.Addresses[0] != d.rec.Server && d.rec.Server != ""
 	return m.replaceSockets(ctx, d.rec, elsewhere)
 }
@@ -261,11 +248,7 @@ func (k *supervisor) handleFailure(ctx context.Context, d found, failure error) 
 		d.zombie = true
 		return k.disconnectFailed(ctx, d)
 	}
-	if !errors.Is(failure, errSilent) {
-		// The primary may change at any moment, whereas a silent server may just be waiting for
-		// space.
-		k.inquiry(d).delays.Reset()
-	}
+	k.inquiry(d).delays.Reset() // the primary may change at any moment
 	ask := k.inquiry(d).getBriefly
 	if errors.Is(failure, errNoAccess) || d.rec.Token == "" {
 		// Only the metadata service can resolve this, so wait for its answer.

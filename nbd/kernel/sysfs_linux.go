@@ -16,7 +16,6 @@ import (
 const (
 	sectorSize   = 512 // the unit of sysfs, regardless of the device's block size
 	wantedKiB    = 1280
-	discardBytes = 32 << 20 // the largest discard request; see "Discards" in DESIGN.md
 	devicePrefix = "nbd"
 )
 
@@ -66,7 +65,7 @@ func (l *Linux) Node(index int) (Node, error) {
 	n := Node{
 		Place: d.place(index),
 		Size:  d.number("size") * sectorSize, BlockSize: d.blockSize(), ReadOnly: d.number("ro") == 1,
-		Queues: len(d.list("mq")), InFlight: d.inFlight(),
+		Queues: len(d.list("mq")), InFlight: d.inFlight(), Completed: d.completed(),
 	}
 	if d.err != nil {
 		return Node{}, d.unreadable(index)
@@ -98,25 +97,19 @@ func (d *sysDir) inFlight() int {
 	return sum
 }
 
-// Tune implements Kernel.
+// completed returns the number of reads, writes and discards that have ended.
+func (d *sysDir) completed() (sum uint64) {
+	for i, f := range strings.Fields(d.text("stat")) {
+		if n, _ := strconv.ParseUint(f, 10, 64); i == 0 || i == 4 || i == 11 {
+			sum += n
+		}
+	}
+	return sum
+}
+
+// Tune implements Kernel. Linux 6.1 limits requests of nbd to 128 KiB, where later kernels take 1280.
 func (l *Linux) Tune(index int) error {
 	d := l.device(index)
-	return errors.Join(d.raiseRequestSize(index), d.limitDiscards(index))
-}
-
-func (d *sysDir) limitDiscards(index int) error {
-	if d.number(discardAttribute) <= discardBytes {
-		return nil
-	}
-	if err := os.WriteFile(filepath.Join(d.path, discardAttribute), strconv.AppendInt(nil, discardBytes, 10), 0); err != nil {
-		return fmt.Errorf("nbd%d: lowering the maximum discard size: %w", index, refused(err))
-	}
-	return nil
-}
-
-// raiseRequestSize is for Linux 6.1, which limits requests of nbd to 128 KiB, where later kernels
-// take 1280.
-func (d *sysDir) raiseRequestSize(index int) error {
 	kib := min(wantedKiB, d.number("queue/max_hw_sectors_kb"))
 	if d.number("queue/max_sectors_kb") >= kib {
 		return nil

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/nbd/client"
+	"github.com/gabion-storage/gabion/nbd/internal/alive"
 	"github.com/gabion-storage/gabion/nbd/kernel/internal/ktls"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/socket"
@@ -19,7 +20,6 @@ import (
 const (
 	connectTimeout  = time.Second // per address; short, so that a lost SYN costs little
 	greetingTimeout = 2 * time.Second
-	pathTimeout     = 3 * time.Second // abandon a handshake after this long without network traffic
 )
 
 // TCP is the network Dialer. Kernel devices use TCP even on the server's own host, because
@@ -45,11 +45,9 @@ func (TCP) Dial(ctx context.Context, t client.Target) (Socket, client.Export, er
 
 // Reach implements Dialer.
 func (TCP) Reach(ctx context.Context, address string) error {
-	s, err := greeted(ctx, address)
-	if err != nil {
-		return err
-	}
-	return s.Close()
+	ctx, cancel := context.WithTimeout(ctx, connectTimeout+greetingTimeout)
+	defer cancel()
+	return alive.Greet(ctx, address)
 }
 
 // missingTLS returns the operator's error if err shows that the kernel lacks TLS, otherwise nil.
@@ -64,15 +62,15 @@ func missingTLS(err error) error {
 func greeted(ctx context.Context, address string) (*tcpSocket, error) {
 	d := net.Dialer{
 		Timeout: connectTimeout,
-		// Detect a dead network path during the handshake, while the server drains older sessions.
-		KeepAliveConfig: net.KeepAliveConfig{Enable: true, Idle: time.Second, Interval: time.Second, Count: 3},
+		// Detect a broken connection during the handshake, while the server drains older sessions.
+		KeepAliveConfig: net.KeepAliveConfig{Enable: true, Idle: time.Second, Interval: time.Second, Count: 9},
 	}
 	conn, err := d.DialContext(ctx, "tcp", address)
 	if err != nil {
 		return nil, fmt.Errorf("%w: %w", block.ErrUnavailable, err)
 	}
 	s := &tcpSocket{TCPConn: conn.(*net.TCPConn)}
-	err = s.control(func(fd int) error { return userTimeout(fd, pathTimeout) })
+	err = s.control(func(fd int) error { return userTimeout(fd, alive.BrokenAfter) })
 	if err == nil {
 		err = s.awaitGreeting()
 	}
@@ -130,10 +128,10 @@ func (s *tcpSocket) negotiate(ctx context.Context, t client.Target) (client.Expo
 // ID implements Socket.
 func (s *tcpSocket) ID() SocketID { return s.id }
 
-// configure lets the connection survive silence. An idle connection closes only when the peer
-// is gone; with requests pending, the driver's own timeout applies.
+// configure lets the connection survive silence. It closes when the peer has been gone for 90 s.
+// Keepalives are frequent, because only they show a broken connection that has nothing to send.
 func (s *tcpSocket) configure() error {
-	slow := net.KeepAliveConfig{Enable: true, Idle: 30 * time.Second, Interval: 10 * time.Second, Count: 6}
+	slow := net.KeepAliveConfig{Enable: true, Idle: 2 * time.Second, Interval: 2 * time.Second, Count: 44}
 	if err := s.SetKeepAliveConfig(slow); err != nil {
 		return fmt.Errorf("%w: %w", block.ErrUnavailable, err)
 	}

@@ -9,17 +9,17 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/base/wait"
+	"github.com/gabion-storage/gabion/nbd/internal/alive"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
 const (
-	silenceCheckEvery = 250 * time.Millisecond
-	scanEvery         = 2 * time.Second
-	checkEvery        = time.Minute      // interval of a device's metadata check, ± one third
-	checkSoon         = 5 * time.Second  // interval while working sockets await replacement
-	maxChecks         = 8                // concurrent metadata checks
-	logAgain          = time.Minute      // log interval for an unchanged error
-	logOther          = 10 * time.Second // log interval for a changed error
+	scanEvery  = 2 * time.Second
+	checkEvery = time.Minute      // interval of a device's metadata check, ± one third
+	checkSoon  = 5 * time.Second  // interval while working sockets await replacement
+	maxChecks  = 8                // concurrent metadata checks
+	logAgain   = time.Minute      // log interval for an unchanged error
+	logOther   = 10 * time.Second // log interval for a changed error
 )
 
 // Run keeps the devices connected until ctx ends. It adopts existing devices, including those of
@@ -28,7 +28,7 @@ const (
 func (m *Manager) Run(ctx context.Context) error {
 	w := &watch{m: m, supervisors: make(map[block.VolumeID]bool), checks: make(chan struct{}, maxChecks)}
 	defer m.deadSockets.listen(m)()
-	w.running.Go(func() { w.detectSilence(ctx) })
+	w.running.Go(func() { w.observe(ctx) })
 	tick := time.NewTicker(scanEvery)
 	defer tick.Stop()
 	for all := true; ctx.Err() == nil; {
@@ -53,7 +53,7 @@ func (m *Manager) Run(ctx context.Context) error {
 	return nil
 }
 
-// Moved reports that a volume's primary or rate limits may have changed. Its device, if any, is
+// Moved reports that a volume's primary may have changed. Its device, if any, is
 // checked immediately instead of within a minute.
 func (m *Manager) Moved(id block.VolumeID) {
 	if m.conditions.checkNow(id) {
@@ -61,49 +61,16 @@ func (m *Manager) Moved(id block.VolumeID) {
 	}
 }
 
-// detectSilence detects unresponsive servers before the driver's request timeout (T) expires. The
-// driver would only resend the request on another silent socket, where it would wait another T
-// after that socket is destroyed.
-func (w *watch) detectSilence(ctx context.Context) {
-	for wait.Sleep(ctx, silenceCheckEvery) {
+// observe samples the connected devices until ctx ends.
+func (w *watch) observe(ctx context.Context) {
+	for wait.Sleep(ctx, alive.Tick) {
 		w.mu.Lock()
 		connected := w.connected
 		w.mu.Unlock()
 		for _, r := range connected {
-			if w.silent(r) {
-				w.startSupervisor(ctx, r.Volume)
-			}
+			_ = w.m.observe(r) // closed sockets start a supervisor
 		}
 	}
-}
-
-// silent reports whether requests have waited three quarters of the request timeout without any
-// reply, or the driver is leaving replies unread in a socket.
-func (w *watch) silent(r *record) (yes bool) {
-	waiting := w.m.cfg.Kernel.InFlight(r.Index) > 0
-	var sockets []SocketInfo
-	if waiting {
-		sockets = w.m.sockets(r)
-	}
-	sum := taken(sockets)
-	w.m.conditions.with(r.Backend(), func(k *memory) {
-		now := time.Now()
-		if k.session != 0 && k.session != r.Session { // another process has reconnected it
-			k.progress, k.stallDetector = now.Add(r.Timeout), stallDetector{}
-		}
-		if k.session != r.Session {
-			k.session, k.since = r.Session, now
-		}
-		if !waiting || sum != k.taken || k.progress.IsZero() {
-			k.taken = sum
-			if now.After(k.progress) {
-				k.progress = now
-			}
-		}
-		yes = now.Sub(k.progress) >= r.Timeout*3/4 || k.stallDetector.receiverStalled(sockets)
-		k.silent = yes
-	})
-	return yes
 }
 
 // watch is the state of one call of Run.

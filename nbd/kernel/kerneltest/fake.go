@@ -1,9 +1,11 @@
 package kerneltest
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"maps"
+	"math"
 	"slices"
 	"sync"
 	"time"
@@ -14,9 +16,11 @@ import (
 )
 
 const (
-	noticeDelay = time.Millisecond // until the driver notices a closed socket
-	goingDown   = 5 * time.Millisecond
-	nbdMajor    = 43
+	noticeDelay  = time.Millisecond // until the driver notices a closed socket
+	goingDown    = 5 * time.Millisecond
+	nbdMajor     = 43
+	defaultTimer = 30 * time.Second // without a request timeout
+	shortTimer   = time.Second
 )
 
 // Fake is a machine: a kernel.Kernel and the kernel.Dialer that goes with it.
@@ -87,8 +91,10 @@ type device struct {
 	disconnected bool // a zombie, or another program's device
 	foreign      bool
 	blank        bool // made and not connected
-	frozen       bool
+	frozen       int  // changes that wait for its requests
 	inflight     int
+	completed    uint64
+	timer        time.Duration // of later requests
 	served       int
 	mounts       []string
 	hidden       int // users in other namespaces
@@ -189,7 +195,7 @@ func (f *Fake) Connect(c kernel.Connect) error {
 	if len(c.Sockets) > 1 && c.Flags&0x100 == 0 || c.Size <= 0 || len(c.Backend) >= 200 {
 		return fmt.Errorf("%w: EINVAL", block.ErrInUse)
 	}
-	d := &device{Connect: c}
+	d := &device{Connect: c, timer: cmp.Or(c.Timeout, defaultTimer)}
 	f.deafen(c.Sockets)
 	for _, k := range c.Sockets {
 		s := k.(*socket)
@@ -219,6 +225,10 @@ func (f *Fake) Reconfigure(index int, backend string, c kernel.Change) error {
 	}
 	if c.DeadTimeout > 0 {
 		d.DeadTimeout = c.DeadTimeout
+	}
+	if c.Timeout != 0 {
+		d.Timeout = max(c.Timeout, 0)
+		d.timer = cmp.Or(d.Timeout, defaultTimer)
 	}
 	if c.Size > 0 {
 		f.resize(d, c.Size)
@@ -259,14 +269,41 @@ func (f *Fake) resize(d *device, size int64) {
 	f.mu.Unlock()
 	f.happen("resize")
 	f.mu.Lock()
-	if !f.NoFreeze && size != d.Size {
-		d.frozen = true
-		for d.inflight > 0 && !f.closed {
-			f.await(nil)
-		}
-		d.frozen = false
+	if size != d.Size {
+		f.freeze(d)
 	}
 	d.Size = size
+}
+
+// freeze holds new requests back until none is left. f.mu is held, and released while waiting.
+func (f *Fake) freeze(d *device) {
+	d.frozen++
+	for !f.NoFreeze && d.inflight > 0 && !f.closed {
+		f.await(nil)
+	}
+	d.frozen--
+	f.change()
+}
+
+// LacksTimer reports whether SetTimer would change a device.
+func (f *Fake) LacksTimer(index int) bool {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	d := f.devices[index]
+	return d != nil && d.frozen == 0 && d.timer != shortTimer
+}
+
+// SetTimer shortens the timer of a device's requests to a second. It freezes the queue like a resize.
+func (f *Fake) SetTimer(index int, backend string) error {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	d := f.devices[index]
+	if d == nil || d.Backend != backend {
+		return fmt.Errorf("%w: nbd%d", block.ErrNotFound, index)
+	}
+	f.freeze(d)
+	d.timer = shortTimer
+	return nil
 }
 
 // await waits for a change or for stop. f.mu is held, and released while waiting.
@@ -293,6 +330,9 @@ func (f *Fake) Disconnect(index int) error {
 		return nil
 	}
 	begin, limit := time.Now(), d.Timeout*time.Duration(len(d.slots)) // each socket's send timeout
+	if limit == 0 {
+		limit = math.MaxInt64
+	}
 	t := time.NewTimer(limit)
 	defer t.Stop()
 	for f.fullBuffers(d) && time.Since(begin) < limit && !f.closed {
@@ -424,7 +464,7 @@ func (d *device) node() kernel.Node {
 		Place: kernel.Place{Index: d.Index, Backend: d.Backend, Configured: !d.blank},
 		Size:  d.Size, BlockSize: d.BlockSize,
 		ReadOnly: d.Flags&wire.TransReadOnly != 0, Major: nbdMajor, Minor: uint32(d.Index),
-		InFlight: d.inflight, Queues: len(d.slots),
+		InFlight: d.inflight, Completed: d.completed, Queues: len(d.slots),
 	}
 }
 

@@ -77,13 +77,14 @@ func (f *Fake) Poke(ctx context.Context, index int, _ int64) error {
 func (f *Fake) request(d *device, parked func() bool) error {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	for d.frozen && !f.closed {
+	for d.frozen > 0 && !f.closed {
 		f.await(nil)
 	}
 	d.inflight++
 	f.change()
 	defer func() {
 		d.inflight--
+		d.completed++
 		f.change()
 	}()
 	for !d.disconnected && !f.closed {
@@ -128,14 +129,15 @@ func (f *Fake) awaitSockets(d *device) bool {
 }
 
 // send sends a request on a socket and waits for the reply. It returns false, to retry, if the
-// device was disconnected or the request timed out. A timeout also closes the socket, but closing
-// the socket does not shorten the wait.
+// device was disconnected or the request's timer expired. That closes the socket, but closing the
+// socket does not shorten the wait. A lone socket without a request timeout stays open instead, and
+// the timer restarts until the socket has been replaced.
 func (f *Fake) send(d *device, p *slot, parked func() bool) (answered bool, err error) {
 	s := p.socket
 	var expired <-chan time.Time // most requests need no timer
-	begin := time.Now()
+	begin, timer := time.Now(), d.timer
 	for !d.disconnected && !f.closed {
-		answered := s.established && s.server.state == serving && !s.volume.parked && !parked()
+		answered := s.established && !s.lossy && s.server.state == serving && !s.volume.parked && !parked()
 		if answered && s.deaf {
 			s.untaken = 16
 		} else if answered {
@@ -146,14 +148,17 @@ func (f *Fake) send(d *device, p *slot, parked func() bool) (answered bool, err 
 			}
 			return true, err
 		}
-		if time.Since(begin) >= d.Timeout {
-			if p.socket == s && !p.dead {
-				f.die(d, p)
+		if time.Since(begin) >= timer {
+			if d.Timeout > 0 || len(d.slots) > 1 || d.slots[0] != p {
+				if !p.dead {
+					f.die(d, p)
+				}
+				return false, nil
 			}
-			return false, nil
+			begin, expired = time.Now(), nil
 		}
 		if expired == nil {
-			expired = time.After(d.Timeout)
+			expired = time.After(timer)
 		}
 		f.await(expired)
 	}

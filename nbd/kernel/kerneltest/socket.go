@@ -29,6 +29,7 @@ type socket struct {
 	taken       uint64
 	untaken     uint32
 	deaf        bool // the driver does not receive from it
+	lossy       bool // its packets vanish
 	device      *device
 }
 
@@ -48,10 +49,15 @@ func (s *socket) Close() error {
 
 // unsent returns the number of bytes in the send buffer. f.mu is held.
 func (s *socket) unsent() uint32 {
-	if s.server.state == dropping && s.device != nil && s.device.inflight > 0 || s.server.full {
+	if s.awaitsAck() || s.server.full {
 		return 1 << 16
 	}
 	return 0
+}
+
+// awaitsAck reports whether requests are being lost. f.mu is held.
+func (s *socket) awaitsAck() bool {
+	return (s.lossy || s.server.state == dropping) && s.device != nil && s.device.inflight > 0
 }
 
 // unref gives a reference up; the last one ends the connection. f.mu is held.
@@ -82,7 +88,9 @@ func (f *Fake) Socket(id kernel.SocketID) (kernel.SocketInfo, error) {
 	if s == nil || s.id != id {
 		return kernel.SocketInfo{}, fmt.Errorf("%w: socket", block.ErrNotFound)
 	}
-	return kernel.SocketInfo{Established: true, Taken: s.taken, Untaken: s.untaken, Unsent: s.unsent()}, nil
+	return kernel.SocketInfo{
+		Established: true, Taken: s.taken, Untaken: s.untaken, Unsent: s.unsent(), Sent: uint64(s.unsent()), AwaitsAck: s.awaitsAck(),
+	}, nil
 }
 
 // Destroy implements kernel.Kernel.
@@ -170,6 +178,15 @@ func (s *Server) Stop() { s.become(silent) }
 // Drop loses all packets to and from a server.
 func (s *Server) Drop() { s.become(dropping) }
 
+// DropEstablished loses all packets of the server's present connections. New ones work.
+func (s *Server) DropEstablished() {
+	s.f.mu.Lock()
+	defer s.f.mu.Unlock()
+	for _, k := range s.f.sockets {
+		k.lossy = k.lossy || k.server == s
+	}
+}
+
 // Serve resumes normal service. A server that was frozen closes its connections.
 func (s *Server) Serve() { s.become(serving) }
 
@@ -191,7 +208,7 @@ func (s *Server) Fill(full bool) {
 	s.full = full
 }
 
-// Slow delays each handshake by d.
+// Slow delays each handshake by d, after the greeting.
 func (s *Server) Slow(d time.Duration) {
 	s.f.mu.Lock()
 	defer s.f.mu.Unlock()
@@ -276,6 +293,18 @@ func (f *Fake) Dial(ctx context.Context, t client.Target) (kernel.Socket, client
 	if err != nil {
 		return nil, client.Export{}, err
 	}
+	if s.slow > 0 {
+		late := time.After(s.slow)
+		f.mu.Unlock()
+		select {
+		case <-late:
+		case <-ctx.Done():
+		}
+		f.mu.Lock()
+	}
+	if s.state != serving || f.closed || ctx.Err() != nil {
+		return nil, client.Export{}, fmt.Errorf("%w: %s: the handshake was interrupted", block.ErrUnavailable, t.Address)
+	}
 	return s.open(t)
 }
 
@@ -307,15 +336,6 @@ func (f *Fake) greet(ctx context.Context, address string) (*Server, error) {
 		if ctx.Err() != nil {
 			return nil, fmt.Errorf("%w: %s: %w", block.ErrUnavailable, address, ctx.Err())
 		}
-	}
-	if s.slow > 0 {
-		late := time.After(s.slow)
-		f.mu.Unlock()
-		select {
-		case <-late:
-		case <-ctx.Done():
-		}
-		f.mu.Lock()
 	}
 	if s.state != serving || f.closed || ctx.Err() != nil {
 		return nil, refused

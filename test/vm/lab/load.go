@@ -202,34 +202,25 @@ func (l *Load) Stall() time.Duration {
 	return time.Duration(longest)
 }
 
-// requestTimeout is what a request in flight on a dead socket waits before the kernel sends it
-// again.
-const requestTimeout = 3 * time.Second
+// resendTime is how long after a reconnect the kernel may take to send a request again.
+const resendTime = 2 * time.Second
 
 // slowness is the allowance beyond the documented bound for a guest on the host's clock, where it
-// is ten times slower than real hardware. It is 2 s, plus a further T if the driver's receiver
-// stalled (nbd/kernel/DESIGN.md), which happens when CPU is scarce. The bound is printed next to
-// the measurement.
-const slowness = 2*time.Second + requestTimeout
+// is ten times slower than real hardware. It is 2 s, plus a request timeout if the receiver of a
+// device with several sockets stalled (nbd/kernel/DESIGN.md), which happens when CPU is scarce. The
+// bound is printed next to the measurement.
+const slowness = 2*time.Second + 3*time.Second
 
 // Outage runs a fault from its beginning until it is healed, waits until the load resumes, and
-// fails the scenario if an operation took much longer than the documented bound, max(outage, T) + 1
-// s. It prints and returns the longest.
-func (l *Load) Outage(what string, fault func()) time.Duration { return l.outage(what, 0, fault) }
-
-// Silence is Outage for a fault that is healed as soon as the silent sockets are closed. A request
-// may have entered one just before, and the kernel sends it again only after its timeout.
-func (l *Load) Silence(what string, fault func()) time.Duration {
-	return l.outage(what, requestTimeout, fault)
-}
-
-func (l *Load) outage(what string, resend time.Duration, fault func()) time.Duration {
+// fails the scenario if an operation took much longer than the documented bound: the outage, 1 s for
+// the reconnect, and resendTime. It prints and returns the longest.
+func (l *Load) Outage(what string, fault func()) time.Duration {
 	l.Steady(30 * time.Second)
 	l.Stall()
 	began := time.Now()
 	fault()
 	outage := time.Since(began)
-	allowed := max(outage+resend, requestTimeout) + time.Second
+	allowed := outage + time.Second + resendTime
 	l.Steady(allowed + 30*time.Second)
 	late := time.Duration(l.late.Load())
 	if l.t.Scenario.CPUs > 1 {

@@ -21,6 +21,7 @@ func All() []lab.Scenario {
 		snapshots(),
 		kernelTLS(),
 		failover(),
+		slowOrDead(),
 		refusals(),
 		shared(),
 		nfs(),

@@ -13,13 +13,13 @@ func failover() []lab.Scenario {
 	return []lab.Scenario{
 		{Name: "B029-in-flight-when-killed", Run: inFlightWhenKilled, Once: true, Timeout: 5 * time.Minute},
 		{Name: "H01-H02-stale-write", Run: staleWrite},
-		{Name: "H05-one-of-the-sockets", Run: oneOfTheSockets, CPUs: 2},
+		{Name: "H05-one-of-the-sockets", Run: oneOfTheSockets, Released: true, CPUs: 2},
 		{Name: "B030-move", Run: tenMoves, CPUs: 2, Timeout: 3 * time.Minute},
 		{Name: "B031-expand-while-silent", Run: expandWhileSilent, Once: true},
 		{Name: "B031-expand-and-kill", Run: expandAndKill, Once: true, Timeout: 3 * time.Minute},
 		{Name: "B033-H83-server-and-plugin-away", Run: serverAndPluginAway, Once: true, Timeout: 5 * time.Minute},
 		{Name: "B035-pause", Run: networkPause, Once: true, Timeout: 6 * time.Minute},
-		{Name: "B036-B085-idle-and-upgraded", Run: idleAndUpgraded, Once: true, CPUs: 2, Timeout: 20 * time.Minute},
+		{Name: "B036-B085-idle-and-upgraded", Run: idleAndUpgraded, Released: true, Once: true, CPUs: 2, Timeout: 20 * time.Minute},
 		{Name: "B086-stats-of-the-silent", Run: statsOfTheSilent, Once: true},
 	}
 }
@@ -75,6 +75,7 @@ func staleWrite(t *lab.T) {
 			written <- err
 		}()
 		s.AwaitHit(point)
+		t.Net().Destroy()
 		// Wait until the kernel has resent the write, or its new session waits for the old one.
 		acknowledged := false
 		select {
@@ -109,19 +110,21 @@ func staleWrite(t *lab.T) {
 	v.Down()
 }
 
-// oneOfTheSockets: one connection of a device dies silently. Later, a reconnect attempt completes
-// only after the following attempt has (H05).
+// oneOfTheSockets: one connection of a released plugin's device dies silently. Later, a reconnect
+// attempt completes only after the following attempt has (H05).
 func oneOfTheSockets(t *lab.T) {
 	t.LoadDriver()
 	s := t.Server(lab.Everywhere()...)
-	p := t.Plugin()
+	p := releasedPlugin(t)
 	v := t.Volume(p, p, lab.VolumeSpec{Name: "ext4"})
 	l := t.Load(v.Up("pod"))
+	p.Restart()
 	l.Outage("one connection cut off", func() {
-		all := t.Net().Connections()
-		if len(all) < 2 {
-			t.Fatalf("the device has %d connections", len(all))
-		}
+		var all []lab.Connection
+		t.Eventually(20*time.Second, "the device has two connections", func() bool {
+			all = t.Net().Connections()
+			return len(all) == 2
+		})
 		t.Net().CutOff(all[0])
 	})
 	t.Net().Join()
@@ -134,9 +137,7 @@ func oneOfTheSockets(t *lab.T) {
 		s.Disarm("nbd.handshake")
 	})
 	l.Quiet("after the first attempt has come to its end", time.Second, func() { t.Pause(time.Second) })
-	if n := len(t.Net().Connections()); n != 2 {
-		t.Errorf("the device has %d connections", n)
-	}
+	t.Eventually(10*time.Second, "only its connections are left", func() bool { return len(t.Net().Connections()) == 2 })
 	l.Stop()
 	t.NoIOErrors()
 	v.Down()
@@ -156,7 +157,7 @@ func tenMoves(t *lab.T) {
 	for i := range 10 {
 		t.Net().Destroy()
 		t.Eventually(5*time.Second, "connections are there again", func() bool {
-			return p.Reconnects(v) > i && len(t.Net().Connections()) == 2
+			return p.Reconnects(v) > i && len(t.Net().Connections()) == 1
 		})
 		if d := time.Until(began.Add(time.Duration(i+1) * time.Second)); d > 0 {
 			t.Pause(d)
@@ -165,7 +166,7 @@ func tenMoves(t *lab.T) {
 	took := time.Since(began)
 	l.Steady(10 * time.Second)
 	t.Figure("ten moves in %.1f s, reconnects %d, longest write %.2f s", took.Seconds(), p.Reconnects(v), l.Stall().Seconds())
-	if n := s.Metric("gabion_volume_sessions", v.ID); n != 2 {
+	if n := s.Metric("gabion_volume_sessions", v.ID); n != 1 {
 		t.Errorf("the server has %v connections of the device", n)
 	}
 	l.Stop()

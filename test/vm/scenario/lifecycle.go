@@ -51,8 +51,8 @@ func queue(t *lab.T, v *lab.Volume) {
 			t.Errorf("%s is %q, not %q", name, got, want)
 		}
 	}
-	if got := v.Queue("queue/discard_max_bytes"); got != "33554432" {
-		t.Errorf("the device takes trims of %s bytes, not of 32 MiB", got)
+	if got := v.Queue("queue/io_timeout"); got != "1000" {
+		t.Errorf("the device's requests have a timer of %s ms", got)
 	}
 	if v.DeviceSize() != v.Size {
 		t.Errorf("the device has %d bytes, the volume %d", v.DeviceSize(), v.Size)

@@ -164,7 +164,7 @@ func fullDisk(t *lab.T) {
 		t.Pause(full)
 	})
 	t.Figure("waiting for space for %v: %v requests, %d reconnects", full, s.Metric("gabion_volume_requests", wait.ID, `"space"`), p.Reconnects(wait)-before)
-	if n := p.Reconnects(wait) - before; n > int(full/(3*time.Second))+2 {
+	if n := p.Reconnects(wait) - before; n > 0 {
 		t.Errorf("%d reconnects", n)
 	}
 	t.Logf("status: %s", s.CLI("status"))

@@ -3,6 +3,7 @@ package scenario
 import (
 	"context"
 	"path/filepath"
+	"slices"
 	"time"
 
 	"google.golang.org/grpc/codes"
@@ -111,13 +112,13 @@ func expandAndKill(t *lab.T) {
 func idleAndUpgraded(t *lab.T) {
 	t.LoadDriver()
 	t.Server()
-	p := t.PluginUnder("taskset", "--cpu-list", "0") // one CPU gives one connection
+	p := releasedPlugin(t)
 	v := t.Volume(p, p, lab.VolumeSpec{Name: "old"})
 	pod := v.Up("pod")
 	t.Write(filepath.Join(pod, "file"), "first")
 	mine := t.Net().Connections()
-	if len(mine) != 1 {
-		t.Fatalf("a device of a plugin with one processor has %d connections", len(mine))
+	if len(mine) != 2 {
+		t.Fatalf("a device of the released plugin has %d connections", len(mine))
 	}
 	said := len(t.KernelLines("nbd"))
 	idle := 6 * time.Second
@@ -127,7 +128,7 @@ func idleAndUpgraded(t *lab.T) {
 	t.Pause(idle)
 	same := func(when string) {
 		now := t.Net().Connections()
-		if len(now) < 1 || now[0] != mine[0] && (len(now) < 2 || now[1] != mine[0]) {
+		if !slices.Contains(now, mine[0]) || !slices.Contains(now, mine[1]) {
 			t.Errorf("%s: connections %v became %v", when, mine, now)
 		}
 		if n := p.Reconnects(v); n != 0 {
@@ -140,7 +141,6 @@ func idleAndUpgraded(t *lab.T) {
 	same("after a rest")
 	l := t.Load(pod)
 	l.Quiet("the plugin upgraded", time.Second, func() {
-		p.Wrapper = nil
 		p.Restart()
 		v.Stage()
 		v.PublishTo("pod")
@@ -149,9 +149,7 @@ func idleAndUpgraded(t *lab.T) {
 	same("after an upgrade")
 	other := t.Volume(p, p, lab.VolumeSpec{Name: "new"})
 	other.Up("pod")
-	if n := len(t.Net().Connections()); n != 1+2 {
-		t.Errorf("the old and a new device have %d connections", n)
-	}
+	t.Eventually(10*time.Second, "the new device has one connection", func() bool { return len(t.Net().Connections()) == 2+1 })
 	l.Stop()
 	t.NoIOErrors()
 	other.Down()

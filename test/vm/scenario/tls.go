@@ -221,7 +221,8 @@ func awaitClosed(t *lab.T) {
 	})
 }
 
-// tlsSockets: the plugin closes and replaces several encrypted sockets whose path has died.
+// tlsSockets: the plugin closes and replaces an encrypted socket whose path has died, on a machine
+// with several CPUs.
 func tlsSockets(t *lab.T) {
 	_, controller, node := secureCell(t)
 	v := t.Volume(controller, node, lab.VolumeSpec{Name: "v", Size: 16 * mib, Block: true})
@@ -244,7 +245,7 @@ func tlsFrozen(t *lab.T) {
 	l := t.Load(pod)
 	original := t.Dir + "/bulk"
 	t.Sh("dd", "if=/dev/urandom", "of="+original, "bs=1M", "count=4")
-	l.Silence("the server frozen, with full send buffers", func() {
+	l.Outage("the server frozen, with full send buffers", func() {
 		s.Process().Freeze()
 		writer := t.Start(lab.Spec{Name: "dd", Args: []string{"dd", "if=" + original, "of=" + pod + "/bulk", "bs=4M", "oflag=direct"}})
 		awaitClosed(t)

@@ -1,0 +1,188 @@
+package kernel
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/gabion-storage/gabion/nbd/internal/alive"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// This file decides when a device gives up its sockets; see "Slow or dead" in DESIGN.md.
+
+const (
+	// backlogBytes in a send buffer cannot have left at once, so their acknowledgement is progress.
+	backlogBytes = 64 << 10
+
+	// A device that gets no replies asks the metadata service: often at first, and then rarely.
+	inquireAfter = 1500 * time.Millisecond
+	inquireOften = time.Second
+	inquireLimit = 10 * time.Second
+	inquireRare  = 5 * time.Second
+)
+
+var (
+	errUndelivered = fmt.Errorf("%w: the server has acknowledged no byte for %v: check the network and its MTU", block.ErrUnavailable, alive.BrokenAfter)
+	errUnread      = fmt.Errorf("%w: the driver does not read its replies", block.ErrUnavailable)
+)
+
+func backlogged(s SocketInfo) bool { return s.Unsent >= backlogBytes }
+
+// activity is what a device's sockets have done since it last had nothing in flight.
+type activity struct {
+	sockets   []SocketInfo // the last sample
+	moved     time.Time    // the last progress in either direction
+	replied   time.Time    // bytes last arrived
+	delivered []time.Time  // by socket: bytes were last acknowledged, or none was under way
+	inquire   time.Time    // the earliest time of the next metadata query
+	stalls    stallDetector
+}
+
+// update takes a sample. It reports whether the sockets have made progress, and returns an error if
+// one of them is broken.
+func (a *activity) update(sockets []SocketInfo, now time.Time) (moved bool, err error) {
+	if a.sockets == nil {
+		*a = activity{sockets: sockets, moved: now, replied: now, delivered: make([]time.Time, len(sockets))}
+	}
+	for i, s := range sockets {
+		before := a.sockets[i]
+		acknowledged := s.Sent-uint64(s.Unsent) > before.Sent-uint64(before.Unsent)
+		if s.Taken+uint64(s.Untaken) > before.Taken+uint64(before.Untaken) {
+			a.replied, moved = now, true
+		}
+		moved = moved || acknowledged && backlogged(before)
+		if acknowledged || !s.AwaitsAck || a.delivered[i].IsZero() {
+			a.delivered[i] = now
+		} else if now.Sub(a.delivered[i]) >= alive.BrokenAfter {
+			err = errUndelivered
+		}
+	}
+	if a.sockets = sockets; moved {
+		a.moved = now
+	}
+	// A lone receiver cannot be starved by another, but pauses while a send is blocked.
+	if len(sockets) > 1 && a.stalls.receiverStalled(sockets) {
+		err = errUnread
+	}
+	return moved, err
+}
+
+// route is what a device knows of the primary behind its session.
+type route struct {
+	session   block.SessionNumber
+	primary   string // when the session was opened; empty until the metadata service has told it
+	outdated  bool   // that service has named another since
+	inquiring bool
+}
+
+// follows reports whether r has the newest session that was seen, and starts observing a new one.
+func (k *memory) follows(r *record) bool {
+	if r.Session > k.route.session {
+		k.route, k.activity = route{session: r.Session, primary: r.Server}, activity{}
+	}
+	return r.Session == k.route.session
+}
+
+// observe samples a device, and must be called every alive.Tick. If the device waits for a server
+// that is dead or replaced, it destroys the sockets and returns the reason. That is always safe, so
+// it needs no lock.
+func (m *Manager) observe(r *record) (reason error) {
+	var sockets []SocketInfo
+	if m.cfg.Kernel.InFlight(r.Index) > 0 {
+		sockets = m.sockets(r)
+	}
+	inquire := false
+	m.conditions.with(r.Backend(), func(k *memory) {
+		switch {
+		case !k.follows(r):
+		case !established(sockets):
+			k.activity = activity{}
+		default:
+			inquire, reason = m.judge(k, r.Sockets[0].Remote.String(), sockets)
+			k.silent = k.silent || errors.Is(reason, alive.ErrSilent)
+		}
+	})
+	if reason != nil {
+		m.cfg.Log.Warn("closing a device's connections", "volume_id", r.Volume, "device", r.path(), "server", r.Server, "reason", reason)
+		reason = errors.Join(reason, m.destroy(r.Sockets))
+		m.deadSockets.touch(r.Index)
+	} else if inquire {
+		m.inquire(r)
+	}
+	return reason
+}
+
+// judge applies the rule to a device with requests in flight.
+func (m *Manager) judge(k *memory, server string, sockets []SocketInfo) (inquire bool, reason error) {
+	a, now := &k.activity, time.Now()
+	moved, err := a.update(sockets, now)
+	if moved {
+		m.servers.Heard(server)
+	}
+	unanswered := now.Sub(a.replied)
+	switch {
+	case err != nil:
+		return false, err
+	case m.servers.Dead(server, a.moved):
+		return false, alive.ErrSilent
+	case unanswered < inquireAfter:
+		return false, nil
+	case k.route.outdated:
+		return false, alive.ErrReplaced
+	case k.route.inquiring || now.Before(a.inquire):
+		return false, nil
+	}
+	if a.inquire = now.Add(inquireOften); unanswered > inquireLimit {
+		a.inquire = now.Add(inquireRare)
+	}
+	k.route.inquiring = true
+	return true, nil
+}
+
+// inquire asks the metadata service for a device's primary, in the background.
+func (m *Manager) inquire(r *record) {
+	device := *r
+	m.running.Go(func() {
+		ctx, cancel := context.WithTimeout(m.life, inquiryTimeout)
+		defer cancel()
+		a, err := m.attachment(ctx, device.Volume)
+		m.conditions.told(&device, a, err)
+	})
+}
+
+// told records a metadata answer about a device's primary.
+func (c *conditions) told(r *record, a Attachment, err error) {
+	c.with(r.Backend(), func(k *memory) {
+		if !k.follows(r) {
+			return
+		}
+		k.route.inquiring = false
+		switch {
+		case r.verdict(a, err) != "": // the reconnect finds out the rest
+			k.route.outdated = true
+		case err != nil || len(a.Addresses) == 0:
+		case k.route.primary == "":
+			k.route.primary = a.Addresses[0]
+		case k.route.primary != a.Addresses[0]:
+			k.route.outdated = true
+		}
+	})
+}
+
+// opened starts observing a device's new session. If the primary did not accept it, its server may
+// relay it or have taken over.
+func (m *Manager) opened(r *record) {
+	direct := r.Server == r.Addresses[0]
+	m.conditions.with(r.Backend(), func(k *memory) {
+		k.silent, k.down = false, time.Time{}
+		if k.follows(r) && !direct {
+			k.route.primary = ""
+		}
+	})
+	if !direct {
+		m.inquire(r)
+	}
+	m.deadSockets.touch(r.Index)
+}

@@ -1,0 +1,112 @@
+package kernel
+
+import (
+	"context"
+	"time"
+
+	"github.com/gabion-storage/gabion/internal/base/wait"
+	"github.com/gabion-storage/gabion/nbd/internal/alive"
+)
+
+// This file sets the driver's timeouts; see "Timeouts" in DESIGN.md.
+
+const (
+	// requestTimer is how often the driver checks whether a late request's socket was replaced.
+	requestTimer = time.Second
+	timerSlack   = 1500 * time.Millisecond // the kernel rounds request timers up to whole seconds
+	timerWait    = time.Second             // setting the timer continues in the background after this
+	// giveUpTimeout makes the driver give up a socket by itself. It differs from requestTimer, so
+	// that sysfs shows it.
+	giveUpTimeout = 2 * time.Second
+)
+
+// timerSetter is a Kernel that can set the timer of a device without a request timeout.
+type timerSetter interface {
+	// LacksTimer returns false while the timer is being set.
+	LacksTimer(index int) bool
+	// SetTimer may wait until the requests in flight are answered.
+	SetTimer(index int, backend string) error
+}
+
+// patient reports whether the device has no request timeout. The driver allows that only with one
+// socket.
+func (r *record) patient() bool { return r.Connections == 1 }
+
+// lacksTimer reports whether a device is not yet, or not any more, set up as a patient one.
+func (m *Manager) lacksTimer(r *record) bool {
+	k, ok := m.cfg.Kernel.(timerSetter)
+	return ok && r.patient() && k.LacksTimer(r.Index)
+}
+
+// timeouts returns the change that gives a device its usual timeouts. setTimer must follow it.
+func (m *Manager) timeouts(r *record) Change {
+	c := Change{DeadTimeout: r.DeadTimeout}
+	if r.patient() && r.ShortTimeout || m.lacksTimer(r) {
+		c.Timeout = NoTimeout // this resets the timer
+	}
+	return c
+}
+
+// setTimer sets the timer of a device that has no request timeout. It stops waiting when ctx ends or
+// the device needs a reconnect. After a failure the device works, and the metadata check retries.
+func (m *Manager) setTimer(ctx context.Context, r *record) {
+	if !m.lacksTimer(r) {
+		return
+	}
+	device, done := *r, make(chan struct{})
+	m.running.Go(func() {
+		defer close(done)
+		if err := m.cfg.Kernel.(timerSetter).SetTimer(device.Index, device.Backend()); err != nil && m.conditions.mayWarn(&device) {
+			m.cfg.Log.Warn("cannot set a device's request timer, so a failover takes it 30 s", "volume_id", device.Volume, "device", device.path(), "err", err)
+		}
+	})
+	for wait.SleepOr(ctx, alive.Tick, done) && m.alive(r) && m.observe(r) == nil {
+		select {
+		case <-done:
+			return
+		default:
+		}
+	}
+}
+
+// setTimerBriefly is setTimer for a device in use, whose volume's lock others may need.
+func (m *Manager) setTimerBriefly(ctx context.Context, r *record) {
+	ctx, cancel := context.WithTimeout(ctx, timerWait)
+	defer cancel()
+	m.setTimer(ctx, r)
+}
+
+// shortenTimeouts changes a device's timeouts until restoreTimeout or the next reconnect.
+func (m *Manager) shortenTimeouts(ctx context.Context, r *record, c Change) error {
+	r.ShortTimeout = true
+	if err := m.state.save(r); err != nil {
+		return err
+	}
+	return m.change(ctx, r, c)
+}
+
+// restoreTimeout restores a device's usual timeouts.
+func (m *Manager) restoreTimeout(ctx context.Context, r *record) error {
+	if err := m.change(ctx, r, m.timeouts(r)); err != nil {
+		return err
+	}
+	m.setTimerBriefly(ctx, r)
+	r.ShortTimeout, r.Phase = false, phaseConnected
+	return m.state.save(r)
+}
+
+// enforceOutageLimit fails the requests that a patient device sent on a socket that has been dead
+// for the dead-connection timeout. The driver applies that limit only to requests it has not sent.
+func (m *Manager) enforceOutageLimit(ctx context.Context, r *record) error {
+	if !r.patient() || m.conditions.outage(r) < r.DeadTimeout || m.cfg.Kernel.InFlight(r.Index) == 0 {
+		return nil
+	}
+	return m.shortenTimeouts(ctx, r, Change{Timeout: giveUpTimeout, DeadTimeout: time.Second})
+}
+
+// change has no rescue: a resize waits for replies, so closing sockets would not unblock it.
+func (m *Manager) change(ctx context.Context, r *record, c Change) error {
+	return m.calls.do(ctx, call{
+		name: "changing " + r.path(), do: func() error { return m.cfg.Kernel.Reconfigure(r.Index, r.Backend(), c) },
+	})
+}

@@ -1,0 +1,190 @@
+package scenario
+
+import (
+	"os"
+	"slices"
+	"time"
+
+	"github.com/gabion-storage/gabion/test/vm/lab"
+)
+
+func slowOrDead() []lab.Scenario {
+	return []lab.Scenario{
+		{Name: "slow/request", Run: slowRequest},
+		{Name: "slow/black-hole", Run: blackHole},
+		{Name: "slow/outage-limit", Run: sentRequestMeetsTheLimit},
+		{Name: "upgrade/devices", Run: devicesThroughAnUpgrade, Released: true, CPUs: 2, Timeout: 5 * time.Minute},
+		{Name: "sockets/one-or-two", Run: oneSocketOrTwo, Released: true, CPUs: 2, Long: true, Timeout: 10 * time.Minute},
+	}
+}
+
+// releasedPlugin starts the released plugin. It gives a device a socket for each CPU, and a request
+// timeout. The next start runs the new binary.
+func releasedPlugin(t *lab.T) *lab.Plugin {
+	defer func(was string) { t.Binary = was }(t.Binary)
+	t.Binary = lab.Released
+	return t.Plugin()
+}
+
+func awaitTimer(t *lab.T, v *lab.Volume, milliseconds string) {
+	t.Eventually(20*time.Second, "a timer of "+milliseconds+" ms", func() bool { return v.Queue("queue/io_timeout") == milliseconds })
+}
+
+// writeLater starts a direct write, and returns its outcome.
+func writeLater(f *os.File) <-chan error {
+	written := make(chan error, 1)
+	go func() {
+		_, err := f.WriteAt(lab.AlignedBlock(), 0)
+		written <- err
+	}()
+	return written
+}
+
+// slowRequest: a write waits for 10 s at a live server, also after a resize, and is sent once.
+func slowRequest(t *lab.T) {
+	s, p := cell(t, lab.Everywhere()...)
+	v := t.Volume(p, p, lab.VolumeSpec{Name: "raw", Size: 16 * mib, Block: true})
+	v.Up("pod")
+	v.Expand(32 * mib)
+	awaitTimer(t, v, "1000")
+	device := openDevice(t, v)
+	s.Arm(lab.Fault{Point: "primary.write", Match: v.ID, Hold: true})
+	written := writeLater(device)
+	s.AwaitHit("primary.write")
+	t.Pause(10 * time.Second)
+	hits := s.Hits("primary.write")
+	s.Disarm("")
+	t.Await(written, 10*time.Second, "the slow write")
+	if lines := t.KernelLines(reconnectMessages); hits != 1 || p.Reconnects(v) > 0 || len(lines) > 0 {
+		t.Errorf("the write arrived %d times, with %d reconnects: %q", hits, p.Reconnects(v), lines)
+	}
+	t.Figure("the kernel has logged the write %d times", len(t.KernelLines("stuck request")))
+	t.NoIOErrors()
+	t.Check(device.Close(), "closing the device")
+}
+
+// blackHole: the device's connection loses all packets, while the server greets new ones. That
+// happens once before a write is sent, and once after it was acknowledged.
+func blackHole(t *lab.T) {
+	s, p := cell(t, lab.Everywhere()...)
+	v := t.Volume(p, p, lab.VolumeSpec{Name: "raw", Size: 16 * mib, Block: true})
+	v.Up("pod")
+	t.Settle()
+	device := openDevice(t, v)
+	for _, acknowledged := range []bool{false, true} {
+		var written <-chan error
+		t.Eventually(10*time.Second, "only the device is connected", func() bool { return len(t.Net().Connections()) == 1 })
+		mine := t.Net().Connections()[0]
+		if acknowledged {
+			s.Arm(lab.Fault{Point: "primary.write", Match: v.ID, Hold: true})
+			written = writeLater(device)
+			s.AwaitHit("primary.write")
+			t.Pause(time.Second) // for a delayed acknowledgement
+		}
+		began := time.Now()
+		t.Net().CutOff(mine)
+		if s.Disarm(""); !acknowledged {
+			written = writeLater(device)
+		}
+		t.Await(written, 25*time.Second, "the write")
+		t.Figure("acknowledged before the cut %v: the write ended after %.1f s", acknowledged, time.Since(began).Seconds())
+		t.Net().Join()
+	}
+	t.NoIOErrors()
+	t.Check(device.Close(), "closing the device")
+}
+
+// sentRequestMeetsTheLimit: the outage limit also ends a request that was sent before the outage.
+func sentRequestMeetsTheLimit(t *lab.T) {
+	const limit = 10 * time.Second
+	t.LoadDriver()
+	s := t.Server(lab.Everywhere()...)
+	p := t.Plugin("--outage-limit", limit.String())
+	v := t.Volume(p, p, lab.VolumeSpec{Name: "raw", Size: 16 * mib, Block: true})
+	v.Up("pod")
+	t.Settle()
+	device := openDevice(t, v)
+	s.Arm(lab.Fault{Point: "primary.write", Match: v.ID, Hold: true})
+	written := writeLater(device)
+	s.AwaitHit("primary.write")
+	began := time.Now()
+	s.Kill()
+	t.Eventually(limit+20*time.Second, "the write ends", func() bool { return len(written) > 0 })
+	t.Refused(<-written, "a write beyond the limit")
+	if took := time.Since(began); took < limit {
+		t.Errorf("the write failed after %v; the limit is %v", took, limit)
+	}
+	s.Start()
+	t.Eventually(30*time.Second, "the device works again", func() bool { return <-writeLater(device) == nil })
+	awaitTimer(t, v, "1000")
+	t.Check(device.Close(), "closing the device")
+}
+
+// devicesThroughAnUpgrade: a device of the released plugin keeps its sockets and its timeout through
+// the upgrade of plugin and server, and a failover. A new device works with the released server, and
+// after a rollback with the released plugin.
+func devicesThroughAnUpgrade(t *lab.T) {
+	t.LoadDriver()
+	t.Binary = lab.Released
+	s, p := t.Server(), t.Plugin()
+	old := t.Volume(p, p, lab.VolumeSpec{Name: "old", Size: 64 * mib})
+	places := []string{old.Up("pod")}
+	t.Binary = lab.Gabion
+	p.Restart()
+	recent := t.Volume(p, p, lab.VolumeSpec{Name: "new", Size: 64 * mib})
+	l := t.Load(append(places, recent.Up("pod"))...)
+	same := func() {
+		awaitTimer(t, old, "3000")
+		awaitTimer(t, recent, "1000")
+		t.Eventually(20*time.Second, "two connections and one", func() bool { return len(t.Net().Connections()) == 2+1 })
+	}
+	same()
+	l.Outage("the server upgraded", func() { s.Restart(lab.AddrB) })
+	l.Outage("the server frozen", func() {
+		s.Process().Freeze()
+		awaitClosed(t)
+		s.Process().Thaw()
+	})
+	same()
+	l.Outage("the plugin rolled back while the server restarts", func() {
+		p.Kill()
+		s.Restart(lab.AddrA)
+		t.Binary = lab.Released
+		p.Start()
+		t.Binary = lab.Gabion
+	})
+	same()
+	p.Restart()
+	l.Stop()
+	t.NoIOErrors()
+	for _, v := range []*lab.Volume{old, recent} {
+		v.Down()
+		s.CheckImage(v)
+	}
+}
+
+// oneSocketOrTwo prints the throughput of a device with one socket, relative to one with a socket
+// for each CPU. It alternates between them, so that both meet the same noise.
+func oneSocketOrTwo(t *lab.T) {
+	t.LoadDriver()
+	s, p := t.Server(), releasedPlugin(t)
+	two := newThrottled(t, s, p, "two")
+	p.Restart()
+	one := newThrottled(t, s, p, "one")
+	for _, load := range []struct{ requests, size int }{{32, 4096}, {8, mib}} {
+		rate := func(d *throttled) float64 {
+			done, stop := d.flood(load.requests, load.size)
+			defer stop()
+			t.Pause(time.Second)
+			began, before := time.Now(), done.Load()
+			t.Pause(3 * time.Second)
+			return float64(done.Load()-before) / time.Since(began).Seconds()
+		}
+		var ratios []float64
+		for range 7 {
+			ratios = append(ratios, rate(one)/rate(two))
+		}
+		slices.Sort(ratios)
+		t.Figure("%d requests of %d KiB: one socket has %.2f of two sockets' rate; all rounds: %.2f", load.requests, load.size>>10, ratios[len(ratios)/2], ratios)
+	}
+}
