@@ -14,6 +14,7 @@ import (
 
 	hraft "github.com/hashicorp/raft"
 
+	"github.com/gabion-storage/gabion/internal/base/mtu"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -129,6 +130,7 @@ func (n *Node) listen() error {
 	if err != nil {
 		return fmt.Errorf("%w: raft port: %w", block.ErrInUse, err)
 	}
+	mtu.Limit(listener) // an MTU mismatch must not stop the service that reports it
 	address, err := advertised(listener, n.config.Advertise)
 	if err != nil {
 		return errors.Join(err, listener.Close())

@@ -1,7 +1,9 @@
 package link
 
 import (
+	"bytes"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"io"
 	"net"
@@ -128,6 +130,9 @@ func welcome(conn io.Reader) (h Hello, version uint16, err error) {
 		return h, version, fmt.Errorf("%w: the client supports versions %d to %d of the replica protocol, and this server %d to %d; upgrade in smaller steps",
 			block.ErrUnsupported, g.oldest, g.newest, oldestVersion, newestVersion)
 	}
+	if bytes.Equal(g.payload, padding) {
+		return h, version, errPadded
+	}
 	if err := json.Unmarshal(g.payload, &h); err != nil {
 		return h, version, fmt.Errorf("%w: hello: %w", block.ErrInvalid, err)
 	}
@@ -142,5 +147,8 @@ func welcome(conn io.Reader) (h Hello, version uint16, err error) {
 // answer completes the server's side of the handshake. A nil refusal accepts the client.
 func answer(conn net.Conn, version uint16, refusal error) error {
 	status, text := statusOf(refusal)
+	if errors.Is(refusal, errPadded) {
+		text = string(padding)
+	}
 	return greeting{newest: version, oldest: version, status: status, payload: []byte(text)}.send(conn)
 }
