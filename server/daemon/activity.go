@@ -43,3 +43,26 @@ func (t *TrafficTable) TakeActivity() map[block.VolumeID]Activity {
 	}
 	return active
 }
+
+// Progress counts a volume's requests by how far they have come.
+type Progress struct {
+	Waiting  int64 // now
+	Answered int64 // so far, also with an error
+	Dropped  int64 // so far, because their connection ended
+}
+
+// Progress returns the counts of all volumes.
+func (t *TrafficTable) Progress() map[block.VolumeID]Progress {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	all := make(map[block.VolumeID]Progress, len(t.volumes))
+	for id, v := range t.volumes {
+		var finished int64
+		for op := range v.ops {
+			finished += v.ops[op].tally().Requests
+		}
+		dropped := v.dropped.Load() // last, so that no dropped request passes for answered
+		all[id] = Progress{Waiting: v.inFlight.Load(), Answered: finished - dropped, Dropped: dropped}
+	}
+	return all
+}

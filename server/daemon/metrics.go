@@ -1,6 +1,7 @@
 package daemon
 
 import (
+	"errors"
 	"maps"
 	"slices"
 	"sync"
@@ -36,6 +37,7 @@ const opCount = int(block.OpCache) + 1
 // until its reply is about to be sent. It satisfies nbd.Observer; nothing is locked or allocated.
 type Traffic struct {
 	inFlight atomic.Int64
+	dropped  atomic.Int64 // requests whose connection ended first
 	ops      [opCount]opTraffic
 
 	// Guarded by the table's mu.
@@ -64,6 +66,9 @@ func (t *Traffic) Finished(op block.Op, bytes int64, latency time.Duration, err 
 	o := &t.ops[op]
 	if err != nil {
 		o.errors.Add(1)
+		if errors.Is(err, block.ErrShutdown) {
+			t.dropped.Add(1)
+		}
 	} else {
 		o.bytes.Add(bytes)
 	}

@@ -199,6 +199,25 @@ type (
 	MemberStatus = core.MemberStatus
 	// MemberState is a replica's state as operators see it.
 	MemberState = core.MemberState
+	// Wait describes a request, or a new connection, that has waited long.
+	Wait = core.Wait
+	// WaitReason is what it waits for.
+	WaitReason = core.WaitReason
+)
+
+// The reasons of a Wait.
+const (
+	WaitReplica  = core.WaitReplica
+	WaitFlush    = core.WaitFlush
+	WaitLease    = core.WaitLease
+	WaitMetadata = core.WaitMetadata
+	WaitQueue    = core.WaitQueue
+)
+
+// When a wait is reported, and when it counts as stuck.
+const (
+	LongWait  = core.LongWait
+	StuckWait = core.StuckWait
 )
 
 // The states of a replica.

@@ -18,6 +18,8 @@ type lane struct {
 	work func() // runWorker, bound once so that starting it does not allocate
 	sync laneSync
 
+	meters, diskMeters *replicaMeters // a guest shares its host's
+
 	reserving sync.Mutex // held while a reservation waits for the disk
 
 	mu      sync.Mutex
@@ -29,9 +31,9 @@ type lane struct {
 }
 
 func newLane(v *volume, cp *Copy) *lane {
-	l := &lane{v: v, cp: cp, posted: new(postings)}
+	l := &lane{v: v, cp: cp, posted: new(postings), meters: new(replicaMeters), diskMeters: v.m.meters.of(cp.Disk)}
 	if host := cp.Host(); host != nil {
-		l.posted = host.Tag.(*lane).posted
+		l.posted, l.meters = host.Tag.(*lane).posted, host.Tag.(*lane).meters
 	}
 	l.work, l.sync.lane, l.sync.run = l.runWorker, l, l.sync.call
 	return l

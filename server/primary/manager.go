@@ -53,6 +53,7 @@ type Manager struct {
 	lookups, grants, queries, commands callQueue
 	waking                             *workQueue
 	pacer                              pacer
+	meters                             diskMeters
 	witness                            *witness
 
 	brokenInvariant func(error) // set by tests; see Core.CheckInvariants

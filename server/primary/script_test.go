@@ -302,6 +302,9 @@ func (s *script) verb(verb string, args []string) {
 			s.printf("ask %s", diskName(p.Member.Disk()))
 		}
 		return
+	case "wait": // the long wait that the status reports
+		s.printf("%s", describeWait(s.core.Status().Wait))
+		return
 	case "status":
 		st := s.core.Status()
 		s.printf("sessions %d, in flight %d, queued %d, blocked %d, births %d, space %d, syncing %d, epoch %d, size %dM",
@@ -497,6 +500,23 @@ func (s *script) settle() {
 			s.printf("reply %s %s", s.names[r], errorName(r.Err))
 		}
 	}
+}
+
+func describeWait(w Wait) string {
+	text := [...]string{"none", "replica", "flush", "lease", "metadata", "queue"}[w.Reason]
+	if !w.Disk.IsZero() {
+		text += " " + diskName(w.Disk)
+	}
+	if w.Age > 0 {
+		text += fmt.Sprintf(" for %v", w.Age)
+	}
+	if w.Connection {
+		text += ", a connection"
+	}
+	if w.Stuck {
+		text += ", stuck"
+	}
+	return text
 }
 
 func describeIOs(op *Op) string {

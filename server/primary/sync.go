@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/base/faultpoint"
+	"github.com/gabion-storage/gabion/internal/base/latency"
 	"github.com/gabion-storage/gabion/internal/base/round"
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -28,8 +29,9 @@ const quickSync = time.Millisecond
 // block.Completion of a sync that was posted to a link.
 type laneSync struct {
 	lane  *lane
-	run   func()      // call, bound once so that starting it does not allocate
-	err   error       // the result, until it is reported
+	run   func() // call, bound once so that starting it does not allocate
+	err   error  // the result, until it is reported
+	began latency.Instant
 	early atomic.Bool // the next call follows a local write, and so has work to do
 	quick atomic.Bool // the last such call took less than quickSync, and no slow one followed
 }
@@ -38,6 +40,7 @@ type laneSync struct {
 func (y *laneSync) start(in *round.Round) {
 	v := y.lane.v
 	v.wg.Add(1)
+	y.began = latency.Now()
 	remote, posts := y.lane.cp.Member.(SyncPoster)
 	switch shared, joins := joinsRound(y.lane.cp.Member, in); {
 	case !posts || v.armed(faultpoint.PrimaryFlush):
@@ -56,7 +59,7 @@ func (y *laneSync) chainTo(io *IO) bool {
 	if !ok || !remote.ChainsSyncs() || y.lane.v.armed(faultpoint.PrimaryFlush) { // only call has the fault point
 		return false
 	}
-	io.Chained = true
+	io.Chained, y.began = true, latency.Now()
 	y.lane.v.wg.Add(1)
 	return true
 }
@@ -75,12 +78,13 @@ func (y *laneSync) callAfter(io *IO) {
 }
 
 func (y *laneSync) call() {
-	v, began := y.lane.v, time.Now()
+	v := y.lane.v
+	y.began = latency.Now()
 	err := v.hit(faultpoint.PrimaryFlush)
 	if err == nil {
 		err = y.lane.cp.Member.Sync(v.ctx, v.core.Generation())
 	}
-	if quick := time.Since(began) < quickSync; y.early.Swap(false) || !quick {
+	if quick := time.Duration(latency.Now()-y.began) < quickSync; y.early.Swap(false) || !quick {
 		y.quick.Store(quick)
 	}
 	y.Complete(err)
@@ -89,6 +93,9 @@ func (y *laneSync) call() {
 
 // Complete implements block.Completion.
 func (y *laneSync) Complete(err error) {
+	if err == nil {
+		y.lane.timeSync(y.began)
+	}
 	q := y.lane.posted
 	q.mu.Lock()
 	defer q.mu.Unlock()

@@ -27,6 +27,7 @@ type volume struct {
 	wakeup wakeup
 	pacing pacing
 	alarm  alarm
+	timer  writeTimer
 	idle   chan struct{} // created by drain; closed when no request is running
 	// resizing is closed when the pending ConfirmSize returns. It is nil if none is pending.
 	resizing chan struct{}
@@ -133,6 +134,7 @@ func (v *volume) event(f func(*Core)) {
 func (v *volume) pump(s *scratch) {
 	for {
 		for _, io := range s.finished {
+			v.timer.finished(io)
 			v.core.Finished(io)
 		}
 		clear(s.finished)
@@ -153,6 +155,7 @@ func (v *volume) pump(s *scratch) {
 		v.beginWakeup()
 		v.core.Take(&s.out)
 		v.endWakeup()
+		v.timer.started(s.out.Start)
 		v.setAlarm()
 		v.checkIdle()
 		v.mu.Unlock()
@@ -233,6 +236,7 @@ func (v *volume) tick(now time.Duration) {
 		c.SharesDisk(slices.ContainsFunc(c.Copies(), onSharedDisk))
 		c.Tick(now)
 		v.tickPacing(now)
+		v.timer.due = true
 		for _, cp := range c.Copies() {
 			if p, remote := cp.Member.(Poster); remote {
 				if err := p.Err(); err != nil {

@@ -8,6 +8,7 @@ import (
 	"sync"
 	"sync/atomic"
 
+	"github.com/gabion-storage/gabion/internal/base/latency"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image"
 )
@@ -312,7 +313,9 @@ func (c *Copy) TryWrite(io *block.IO) (done bool, err error) {
 		c.Release(io)
 		return true, err
 	}
+	began := c.slot.timing.beginWrite(io)
 	done, err = img.TryWrite(io)
+	c.slot.timing.endWrite(began, done && err == nil)
 	c.seat.exit()
 	return done, err
 }
@@ -325,7 +328,9 @@ func (c *Copy) WriteCached(io *block.IO) (done bool, err error) {
 		c.Release(io)
 		return true, err
 	}
+	began := c.slot.timing.beginWrite(io)
 	done, err = img.WriteCached(io)
+	c.slot.timing.endWrite(began, done && err == nil)
 	c.seat.exit()
 	return done, c.noteSpace(err)
 }
@@ -337,7 +342,9 @@ func (c *Copy) Write(io *block.IO) error {
 		c.Release(io)
 		return err
 	}
+	began := c.slot.timing.beginWrite(io)
 	err = img.Write(io)
+	c.slot.timing.endWrite(began, err == nil)
 	c.seat.exit()
 	return c.noteSpace(err)
 }
@@ -355,10 +362,11 @@ func (c *Copy) TryPost(io *block.IO, done block.Completion) bool {
 	}
 	c.slot.neighbours.use(c.seat)
 	p := postings.Get().(*posted)
-	p.copy, p.read, p.done = c, io.Op == block.OpRead, done
+	p.copy, p.read, p.done, p.began = c, io.Op == block.OpRead, done, c.slot.timing.beginWrite(io)
 	if img.Post(io, p) {
 		return true
 	}
+	c.slot.timing.endWrite(p.began, false)
 	p.free()
 	c.seat.exit()
 	return false
@@ -366,9 +374,10 @@ func (c *Copy) TryPost(io *block.IO, done block.Completion) bool {
 
 // posted is an asynchronous operation that has passed the fence.
 type posted struct {
-	copy *Copy
-	read bool
-	done block.Completion
+	copy  *Copy
+	read  bool
+	done  block.Completion
+	began latency.Instant // 0: it is not timed
 }
 
 var postings = sync.Pool{New: func() any { return new(posted) }}
@@ -378,6 +387,7 @@ func (p *posted) Complete(err error) {
 	if p.copy.seat.exit(); p.read {
 		err = p.copy.rangeError(err)
 	} else {
+		p.copy.slot.timing.endWrite(p.began, err == nil)
 		err = p.copy.noteSpace(err)
 	}
 	p.done.Complete(err)
@@ -444,7 +454,11 @@ func (c *Copy) Sync(_ context.Context, g block.Generation) error {
 		return err
 	}
 	defer c.seat.exit()
-	return c.noteSpace(img.Sync())
+	began := latency.Now()
+	if err = img.Sync(); err == nil {
+		c.slot.timing.flush.Add(began, latency.Now())
+	}
+	return c.noteSpace(err)
 }
 
 // noteSpace records an out-of-space error, so that the store signals when space is available.

@@ -4,6 +4,7 @@ import (
 	"context"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/base/latency"
 	"github.com/gabion-storage/gabion/internal/base/wait"
 	"github.com/gabion-storage/gabion/server/image"
 	"github.com/gabion-storage/gabion/server/replica/internal/progress"
@@ -97,8 +98,9 @@ func (p *prober) write() {
 		p.file = f
 	}
 	p.block[0]++ // some file systems skip writes of zeros or of equal content
-	if _, err := p.file.WriteAt(p.block[:], 0); err == nil {
-		_ = p.file.Datasync()
+	began := latency.Now()
+	if _, err := p.file.WriteAt(p.block[:], 0); err == nil && p.file.Datasync() == nil {
+		p.slot.timing.probe.Add(began, latency.Now())
 	}
 }
 
@@ -117,6 +119,7 @@ func (p *prober) work() progress.Work {
 func (p *prober) publish() {
 	s, sl, hung, slow := p.store, p.slot, p.detector.Hung(), p.detector.Slow()
 	sl.congested.Store(p.detector.Congested())
+	sl.timing.due.Store(true)
 	s.mu.Lock()
 	wasHung, wasSlow := sl.hung, sl.slow
 	sl.hung, sl.slow = hung, slow

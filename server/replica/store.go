@@ -10,6 +10,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/base/latency"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/fault"
 	"github.com/gabion-storage/gabion/server/image"
@@ -107,6 +108,7 @@ type Report struct {
 	Integrity           image.Integrity                // totals since this process started
 
 	Preallocations map[block.VolumeID]image.Preallocation // not to be changed
+	Latency        latency.Figures                        // since this process started
 }
 
 // Store manages the disks of a node. It is safe for concurrent use.
@@ -143,6 +145,7 @@ type slot struct {
 	tasks   sync.WaitGroup
 
 	neighbours neighbours
+	timing     timing
 	congested  atomic.Bool // the prober sees the device work off a backlog
 
 	// Guarded by Store.mu.
@@ -287,7 +290,7 @@ func (s *Store) Reports() []Report {
 			r.Capacity, r.Available = sl.usage.Capacity, max(0, sl.usage.Available)
 			r.Full = full(sl.usage)
 			r.Type, r.Device = sl.hardware.diskType, sl.hardware.device
-			r.MaxFileSize = sl.disk.MaxFileSize()
+			r.MaxFileSize, r.Latency = sl.disk.MaxFileSize(), sl.timing.read()
 			r.Mode, r.Reflink, r.Incarnation = sl.disk.Mode().String(), sl.disk.Reflink(), sl.disk.Incarnation()
 			counters := sl.disk.Counters()
 			r.TrimsWritten, r.Defragmented = counters.TrimsWritten, counters.Defragmented

@@ -85,6 +85,9 @@ type Core struct {
 	takesTurns bool                       // see turn.go
 	skipsHoles bool                       // see survey.go
 
+	longWait   longWait
+	reconnects Reconnects
+
 	requests int64 // answered
 	copied   int64 // bytes copied by repairs
 	diverged bool  // a repair was abandoned, so the replicas may differ
@@ -248,6 +251,7 @@ func (c *Core) Tick(now time.Duration) {
 	}
 	c.countStranded()
 	c.countOutages()
+	c.ageWaits()
 	c.wakeForLateLayouts()
 	c.failRefused()
 	c.reportDamage()

@@ -85,6 +85,7 @@ func (s *fairness) leave(op *Op) {
 // AwaitsBuffer reports that a started read waits for its client to consume earlier replies. It
 // occupies no disk meanwhile, so it leaves the window.
 func (c *Core) AwaitsBuffer(op *Op) {
+	op.age.exempt = true
 	op.leaveBacklog()
 	if op.weight > 0 {
 		c.fairness.leave(op)

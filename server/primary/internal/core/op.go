@@ -52,6 +52,8 @@ type Op struct {
 	startTime time.Duration // when it took them on a shared disk, or unknown
 	startTick int
 
+	age age // see waiting.go
+
 	refusal   *refusal      // of the disk or placement that last had no room for it, or nil
 	refusedAt time.Duration // when it was first refused
 
@@ -163,6 +165,7 @@ func (c *Core) newOp(cn *Conn, r *block.Request) *Op {
 	op.arrival, op.layout = c.reads.started, c.layouts.committed
 	op.submitted, op.resends, op.charged, op.inWindow = c.clock.latest, cn.Number > 0 && !cn.Patient, false, false
 	op.hurried = false
+	op.age = age{}
 	if r.Op != block.OpWrite {
 		c.timed++
 	}

@@ -268,6 +268,7 @@ func (c *Core) admitting() bool {
 func (c *Core) Sealed(cp *Copy, member Member, s block.Sealed, err error) {
 	cp.busy--
 	c.audit.returned(cp)
+	switched := cp.seal.switching
 	cp.state, cp.seal.switching, cp.seal.corrupt = replicaUnreachable, false, errors.Is(err, block.ErrCorrupt)
 	switch {
 	case errors.Is(err, block.ErrStale):
@@ -293,6 +294,9 @@ func (c *Core) Sealed(cp *Copy, member Member, s block.Sealed, err error) {
 		c.closeLink(member)
 	default:
 		c.dropParked(cp)
+		if cp.problem != "" && cp.Member != nil && !cp.local && !switched {
+			c.reconnects.Links++
+		}
 		cp.state, cp.Member, cp.seal.Sealed, cp.seal.tick = replicaSealed, member, s, c.ticks
 		_, remote := member.(Poster)
 		cp.local, cp.seal.fenced, cp.lease.until = !remote, true, 0

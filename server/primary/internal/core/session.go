@@ -26,6 +26,7 @@ type Conn struct {
 	running         int  // requests in flight
 	firstOp, lastOp *Op
 	in              *attachment // nil once it is forgotten
+	age             age         // until it is answered
 }
 
 type connState uint8
@@ -92,6 +93,9 @@ func (c *Core) Connect(cn *Conn) {
 	a := c.attachment(cn.Attachment)
 	if a.newest.before(cn.session()) {
 		a.newest = cn.session()
+		if cn.Number > 1 {
+			c.reconnects.Devices++
+		}
 		for _, o := range slices.Clone(a.conns) {
 			if o.session().before(a.newest) {
 				c.close(o, fmt.Errorf("%w: superseded by session %d", block.ErrStale, cn.Number))

@@ -41,6 +41,17 @@ type VolumeStatus struct {
 
 	Members []MemberStatus // in order of first mention
 	Copied  int64          // bytes copied by repairs since the volume was opened
+
+	// Wait is the latest long wait, for a few seconds after it has ended. It is zero if there is none,
+	// or if Problem explains it.
+	Wait       Wait
+	Reconnects Reconnects
+}
+
+// Reconnects counts the connections that replaced lost ones since the volume was opened.
+type Reconnects struct {
+	Devices int64 // sessions of kernel devices, other than a device's first
+	Links   int64 // to replicas on other servers
 }
 
 // MemberStatus describes one replica.
@@ -84,8 +95,9 @@ func (c *Core) Status() VolumeStatus {
 	}
 	if s.Problem, s.Remedy = c.diagnose(); s.Problem == "" {
 		s.Problem, s.Remedy = c.degraded()
-		s.Degraded = s.Problem != ""
+		s.Degraded, s.Wait = s.Problem != "", c.longWait.Wait
 	}
+	s.Reconnects = c.reconnects
 	return s
 }
 

@@ -1,0 +1,40 @@
+package replica
+
+import (
+	"sync/atomic"
+
+	"github.com/gabion-storage/gabion/internal/base/latency"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// timing measures a disk: each sync and probe, and the first write after each tick of its prober.
+// The other writes pay one atomic load.
+type timing struct {
+	due                 atomic.Bool
+	write, flush, probe latency.Meter
+}
+
+// beginWrite returns the time if io is a write that is to be timed, and otherwise 0.
+func (t *timing) beginWrite(io *block.IO) latency.Instant {
+	if io.Op == block.OpWrite && t.due.Load() && t.due.Swap(false) {
+		return latency.Now()
+	}
+	return 0
+}
+
+// endWrite takes the result of beginWrite. If nothing was written, the next attempt is timed
+// instead, so that the figure does not favour the writes that need not wait.
+func (t *timing) endWrite(began latency.Instant, written bool) {
+	switch {
+	case began == 0:
+	case written:
+		t.write.Add(began, latency.Now())
+	default:
+		t.due.Store(true)
+	}
+}
+
+func (t *timing) read() latency.Figures {
+	now := latency.Now()
+	return latency.Figures{Write: t.write.Read(now), Flush: t.flush.Read(now), Probe: t.probe.Read(now)}
+}
