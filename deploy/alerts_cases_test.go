@@ -44,6 +44,10 @@ func requests(state string) string {
 	return `gabion_volume_requests{volume_id="a",state="` + state + `"}`
 }
 
+func waits(id, reason string) string {
+	return `gabion_volume_wait_seconds{volume_id="` + id + `",waits_for="` + reason + `",server="n2",disk_id="d2"}`
+}
+
 func epochOn(instance string) string {
 	return `gabion_volume_cache_epoch{volume_id="a",instance="` + instance + `"}`
 }
@@ -113,6 +117,9 @@ var alertCases = []alertCase{
 		series{volumes("blocked"): "1000x70", requests("blocked"): "8x70", device: always},
 		series{requests("blocked"): justNow, `gabion_volumes{kind="snapshot",health="blocked"}`: always}},
 	{"GabionVolumesBlocked", "", series{requests("space"): always}, series{requests("queued"): always}},
+	{"GabionVolumesSlow", `waits_for="flush",server="n2"`,
+		series{waits("a", "flush"): "7x70", waits("b", "flush"): "9x70"},
+		series{waits("a", "flush"): "_x68 7 7 stale", waits("a", "lease"): "7x60 stale"}}, // a short spell, and one that is over
 	{"GabionVolumesDamaged", "", series{of("a", "damaged"): always, of("b", "damaged"): always}, series{of("a", "damaged"): "1x30"}},
 	{"GabionUnflushedWritesLost", "",
 		series{epochOn("n1"): "1x30", epochOn("n2"): "_x31 2x39"},

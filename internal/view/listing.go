@@ -17,12 +17,14 @@ type ListedVolume struct {
 	Primary *ListedPrimary `json:"primary,omitempty"`
 	DiskIDs []string       `json:"disk_ids,omitempty"` // of its replicas
 
+	Slow bool `json:"slow,omitempty"` // a request waits long, whatever the health
+
 	Attachments []Attachment `json:"attachments"`
 }
 
 func (v *ListedVolume) setHealth(h *metapb.VolumeHealth) {
-	v.Health, v.InSync, v.DiskIDs = strings.ToLower(h.GetState().String()), &h.Replicas, h.GetDiskIds()
-	if h.GetPrimary() != "" {
+	v.Health, v.InSync, v.DiskIDs = HealthOf(h), &h.Replicas, h.GetDiskIds()
+	if v.Slow = h.GetSlow(); h.GetPrimary() != "" {
 		v.Primary = &ListedPrimary{h.GetPrimary()}
 	}
 }
@@ -55,8 +57,19 @@ type ListedPrimary struct {
 // Healthy is the health of a volume whose replicas are all in sync.
 const Healthy = "healthy"
 
+// Slow is the health of a volume that would be healthy, but has a request that waits long.
+const Slow = "slow"
+
 // HealthNames is in order of severity.
-var HealthNames = []string{Healthy, "resyncing", "degraded", "damaged", "blocked"}
+var HealthNames = []string{Healthy, Slow, "resyncing", "degraded", "damaged", "blocked"}
+
+// HealthOf returns one of HealthNames.
+func HealthOf(h *metapb.VolumeHealth) string {
+	if h.GetSlow() && h.GetState() == metapb.VolumeHealth_HEALTHY {
+		return Slow
+	}
+	return strings.ToLower(h.GetState().String())
+}
 
 // ListingOf converts one page of a listing.
 func ListingOf(page *metapb.ListVolumesResponse) []ListedVolume {

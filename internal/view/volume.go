@@ -134,6 +134,9 @@ type (
 		Runs       int64     `json:"runs"`              // extent groups on this disk
 		// RolledBack means that it is marked in, but its disk has older content that is not served.
 		RolledBack bool `json:"rolled_back,omitempty"`
+
+		Latency     Latency `json:"latency,omitzero"`      // as the primary sees it
+		DiskLatency Latency `json:"disk_latency,omitzero"` // at the disk, of all its volumes
 	}
 )
 
@@ -219,6 +222,7 @@ func DetailsOf(r *metapb.GetVolumeResponse) Details {
 		if at := r.GetPlaces(); i < len(at) { // an older server sends no places
 			view.Node, view.Rack, view.Away, view.LeftAt = at[i].GetNode(), at[i].GetRack(), at[i].GetAway(), Time(at[i].GetLeftAt())
 			view.Used, view.Exclusive, view.Leaving, view.Runs = at[i].GetUsed(), at[i].Exclusive, m.GetLeaving(), at[i].GetRuns()
+			view.Latency, view.DiskLatency = LatencyOf(at[i].GetLatency()), LatencyOf(at[i].GetDiskLatency())
 			d.Used += view.Used
 		}
 		d.Members = append(d.Members, view)

@@ -59,6 +59,9 @@ type replicaView struct {
 	Path   string `json:"path"`
 	State  string `json:"state"`
 	Used   int64  `json:"used"`
+
+	Latency     view.Latency `json:"latency"` // as the primary sees it
+	DiskLatency view.Latency `json:"disk_latency"`
 }
 
 // membership names the group of a snapshot.
@@ -156,7 +159,10 @@ func viewDetails(r *metapb.GetVolumeResponse) detailsView {
 		if i < len(r.GetPlaces()) {
 			at = r.GetPlaces()[i]
 		}
-		out.Members = append(out.Members, replicaView{m.GetDiskId(), at.GetNode(), at.GetRack(), at.GetPath(), replicaState(m, at), at.GetUsed()})
+		out.Members = append(out.Members, replicaView{
+			m.GetDiskId(), at.GetNode(), at.GetRack(), at.GetPath(), replicaState(m, at), at.GetUsed(),
+			view.LatencyOf(at.GetLatency()), view.LatencyOf(at.GetDiskLatency()),
+		})
 		out.Used += at.GetUsed()
 	}
 	return out

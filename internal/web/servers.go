@@ -42,7 +42,8 @@ type diskView struct {
 	Used     int64  `json:"used"`
 	Corrupt  uint64 `json:"corrupt"` // blocks, since its server started
 
-	Space *view.Space `json:"space,omitempty"`
+	Space   *view.Space  `json:"space,omitempty"`
+	Latency view.Latency `json:"latency"`
 }
 
 // diskName returns NODE:PATH, or the id if no server has the disk.
@@ -71,7 +72,7 @@ func (r *serverReader) read(ctx context.Context) (serversView, error) {
 	}
 	most := map[string]int64{}
 	servers := view.All(func(n *metapb.Node) serverView {
-		out := viewServer(n, disksOf[n.GetName()], disks.GetSpaces())
+		out := viewServer(n, disksOf[n.GetName()], disks)
 		if out.Outdated > 0 {
 			out.mostOutdated = max(out.Outdated, r.mostOutdated[out.Name])
 			most[out.Name] = out.mostOutdated
@@ -83,7 +84,7 @@ func (r *serverReader) read(ctx context.Context) (serversView, error) {
 	return serversView{servers, names}, nil
 }
 
-func viewServer(n *metapb.Node, disks []*metapb.Disk, spaces map[string]*metapb.Space) serverView {
+func viewServer(n *metapb.Node, disks []*metapb.Disk, figures *metapb.ListDisksResponse) serverView {
 	out := serverView{
 		Name: n.GetName(), Rack: n.GetRack(), State: serverState(n, disks), Role: word(n.GetRole()), Version: n.GetVersion(),
 		SeenAt: view.Time(n.GetSeenAt()), Outdated: n.GetOutdated(),
@@ -91,7 +92,8 @@ func viewServer(n *metapb.Node, disks []*metapb.Disk, spaces map[string]*metapb.
 	out.Disks = view.All(func(d *metapb.Disk) diskView {
 		return diskView{
 			ID: d.GetId(), Path: d.GetPath(), Type: placement.DiskType(d), State: diskState(d, n.GetUp()), Problem: d.GetProblem(),
-			Device: d.GetLocation().GetDevice(), Serial: d.GetLocation().GetSerial(), Space: view.SpaceOf(spaces[d.GetId()]),
+			Device: d.GetLocation().GetDevice(), Serial: d.GetLocation().GetSerial(),
+			Space: view.SpaceOf(figures.GetSpaces()[d.GetId()]), Latency: view.LatencyOf(figures.GetLatencies()[d.GetId()]),
 			Capacity: d.GetCapacity(), Used: max(0, d.GetCapacity()-d.GetAvailable()), Corrupt: d.GetErrors().GetCorruptBlocks(),
 		}
 	}, disks)

@@ -23,9 +23,10 @@ type trafficView struct {
 }
 
 type sampleView struct {
-	Time   int64     `json:"time"` // Unix milliseconds
-	Reads  ratesView `json:"reads"`
-	Writes ratesView `json:"writes"`
+	Time    int64     `json:"time"` // Unix milliseconds
+	Reads   ratesView `json:"reads"`
+	Writes  ratesView `json:"writes"`
+	Flushes ratesView `json:"flushes"`
 }
 
 type ratesView struct {
@@ -67,7 +68,7 @@ func (s *site) trafficReader(volumeID string) reader[trafficView] {
 		}
 		now := time.Now().UnixMilli()
 		samples = slices.DeleteFunc(samples, func(s sampleView) bool { return s.Time < now-plotWindow.Milliseconds() || s.Time > now })
-		samples = append(samples, sampleView{now, viewRates(traffic.GetReads()), viewRates(traffic.GetWrites())})
+		samples = append(samples, sampleView{now, viewRates(traffic.GetReads()), viewRates(traffic.GetWrites()), viewRates(traffic.GetFlushes())})
 		busiest := view.All(viewBusy, r.GetVolumes())
 		for i := 0; i < len(busiest) && volumeID == ""; i++ {
 			busiest[i].Claim = claims.Of(ctx, busiest[i].ID)

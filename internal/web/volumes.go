@@ -19,7 +19,7 @@ import (
 const listingPage = 2000
 
 // healthOrder lists the states of a volume, the worst first. An older leader reports none.
-var healthOrder = []string{"blocked", "damaged", "degraded", "resyncing", "healthy", "unknown"}
+var healthOrder = []string{"blocked", "damaged", "degraded", "resyncing", "slow", "healthy", "unknown"}
 
 type volumeRow struct {
 	ID        string   `json:"id"`
@@ -70,6 +70,9 @@ func viewRow(v *metapb.Volume, health *metapb.VolumeHealth, attached []*metapb.A
 		Size: v.GetPolicy().UsableSize(v.GetSize()), Used: v.GetUsed(), Primary: health.GetPrimary(),
 		Consumers: view.All((*metapb.Attachment).GetNode, metapb.OnePerNode(attached)),
 		Share:     viewShare(v, attached), ScheduleGroup: v.GetPolicy().GetScheduleGroup(),
+	}
+	if health.GetSlow() {
+		row.Health = view.HealthOf(health)
 	}
 	if row.Claim = v.GetClaim().Text(); v.Standby() != nil {
 		row.Standby = view.VolumeOf(v).Standby

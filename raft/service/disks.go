@@ -29,7 +29,13 @@ func (s *Service) ListDisks(ctx context.Context, _ *metapb.ListDisksRequest) (*m
 	}
 	gone := func(d *metapb.Disk) bool { return d.GetRemoved() && d.GetRuns() == 0 && !query.AwaitsSuccessor(v, d) }
 	disks := slices.DeleteFunc(s.observe(v).ShownDisks(s.nodes.Disks(v)), gone)
-	return &metapb.ListDisksResponse{Disks: disks, Spaces: diskSpaces(s.space.Recent(v))}, nil
+	out := &metapb.ListDisksResponse{Disks: disks, Spaces: diskSpaces(s.space.Recent(v)), Latencies: map[string]*metapb.Latency{}}
+	for _, d := range disks {
+		if l := s.nodes.DiskLatency(d); l != nil {
+			out.Latencies[d.GetId()] = l
+		}
+	}
+	return out, nil
 }
 
 // AddDisk implements the API. It returns when the disk can receive data.

@@ -120,6 +120,7 @@ type Census struct {
 	CorruptingDisks    []*metapb.Disk
 	OverdueScrubs      int
 	Spaces             map[string]*metapb.Space // by disk id
+	Waits              []diagnosis.Wait
 }
 
 // Census returns nil unless this server leads. It does not wait for a quorum.
@@ -130,7 +131,7 @@ func (s *Service) Census() *Census {
 		return nil
 	}
 	c, in := s.countVolumes(term), s.observe(v)
-	c.Nodes, c.Spaces = s.nodes.ShownNodes(v), diskSpaces(s.space.Last(v))
+	c.Nodes, c.Spaces, c.Waits = s.nodes.ShownNodes(v), diskSpaces(s.space.Last(v)), in.Waits()
 	for _, d := range v.Disks() {
 		if in.Corrupting(d) {
 			c.CorruptingDisks = append(c.CorruptingDisks, d)

@@ -195,8 +195,10 @@ func (s *Service) GetVolume(ctx context.Context, in *metapb.GetVolumeRequest) (*
 			runs[disk]++
 		}
 	}
+	latencies := s.nodes.ReplicaLatencies(v, id)
 	for _, m := range out.Members {
 		p := s.place(v, id, m)
+		p.Latency, p.DiskLatency = latencies[m.GetDiskId()], s.nodes.DiskLatency(query.Disk(v, m.GetDiskId()))
 		p.Runs, p.Exclusive = runs[m.GetDiskId()], s.exclusive(vol, m)
 		out.Places = append(out.Places, p)
 	}

@@ -191,12 +191,13 @@ func (c *scraped) lintMetrics(t *testing.T) {
 func (c *scraped) findNamedMetrics(t *testing.T) {
 	known := promData[[]string](t, c.prometheus, "label/__name__/values", nil)
 	known = append(known, "gabion_cluster") // a label
-	// Only a plugin with kernel devices or NFS, or a cluster with a standby, reports these.
+	// Only a plugin with kernel devices or NFS, or a cluster with a standby or a slow volume, reports these.
 	for metric, file := range map[string]string{
 		"device_health":              "cmd/internal/plugin/metrics.go",
 		"share_exporting":            "internal/share/health.go",
 		"share_exports_total":        "internal/share/health.go",
 		"share_health":               "internal/share/health.go",
+		"volume_wait_seconds":        "cmd/internal/storagenode/metrics_cluster.go",
 		"volume_standby_failing":     "cmd/internal/storagenode/metrics_cluster.go",
 		"volume_standby_lag_seconds": "cmd/internal/storagenode/metrics_cluster.go",
 	} {

@@ -46,6 +46,7 @@ type registrar struct {
 	freezes    freezeWatch
 
 	locations func([]replica.Report) map[string]*metapb.DiskLocation // may be nil
+	slowness  func() ([]*metapb.Wait, []*metapb.VolumeLatency)       // called by run only; may be nil
 }
 
 // reportNow triggers an immediate heartbeat. It does not block.
@@ -162,11 +163,16 @@ func (r *registrar) send(ctx context.Context) error {
 	in.Disks, in.MaxFileSizes = describeDisks(disks)
 	in.Traits, in.Locations = traitsOf(r.node.GetName(), disks), r.locate(disks)
 	in.Errors, in.Impairments = troublesOf(disks)
-	in.ReplicaPorts, in.Settings = r.ports.report(), r.settings
+	in.ReplicaPorts, in.MtuMismatches = r.ports.report()
+	in.Settings = r.settings
 	in.BusyDisks, in.FreezeAges = r.busyDisks(), r.freezes.ages(time.Now())
 	in.Unready = r.readiness != nil && r.readiness() != nil
 	if r.traffic != nil {
 		r.traffic.addTo(in, time.Now())
+	}
+	if r.slowness != nil {
+		waits, volumes := r.slowness()
+		addSlowness(in, disks, waits, volumes)
 	}
 	r.usage.addTo(in, disks)
 	out, err := r.client.ReportDisks(ctx, in)

@@ -97,6 +97,9 @@ func (s *Server) volumeMetrics(m process.Scrape) {
 		}
 		m.Counter("volume_throttled_seconds_total", "Time in which at least one request waited for a rate limit.", "volume_id").Set(v.ThrottledTime.Seconds(), id)
 		m.Counter("volume_limit_overruns_total", "Requests of kernel devices that started beyond the rate limits, so as not to time out.", "volume_id").Set(float64(v.Overruns), id)
+		reconnects := m.Counter("volume_reconnects_total", "Connections that replaced lost ones: of kernel devices (device), and to replicas on other servers (link).", "volume_id", "kind")
+		reconnects.Set(float64(v.Reconnects.Devices), id, "device")
+		reconnects.Set(float64(v.Reconnects.Links), id, "link")
 		held := m.Gauge("volume_held_requests", "Requests that wait for a rate limit (limit), or yield to other volumes on a disk (sharing).", "volume_id", "reason")
 		held.Set(float64(v.Throttled), id, "limit")
 		held.Set(float64(v.Yielding), id, "sharing")

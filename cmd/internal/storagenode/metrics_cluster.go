@@ -31,6 +31,10 @@ func (s *Server) censusMetrics(m process.Scrape) {
 	for id, space := range c.Spaces {
 		m.Gauge("disk_reclaimable_bytes", "Used space that the disk gives up when it is needed. Only the leader reports it.", "disk_id").Set(float64(space.GetReclaimable()), id)
 	}
+	for _, w := range c.Waits {
+		m.Gauge("volume_wait_seconds", "Age of the volume's oldest request, if that is 5 s or more and no outage or rate limit explains it; otherwise absent. Only the leader reports it.",
+			"volume_id", "waits_for", "server", "disk_id").Set(float64(w.GetSeconds()), w.GetVolumeId(), strings.ToLower(w.GetReason().String()), w.Node, w.GetDiskId())
+	}
 	m.Gauge("scrubs_overdue", "Volumes and snapshots without a finished scrub for twice --scrub-interval. Only the leader reports it.").Set(float64(c.OverdueScrubs))
 }
 

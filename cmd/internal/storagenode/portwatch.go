@@ -2,6 +2,7 @@ package storagenode
 
 import (
 	"context"
+	"errors"
 	"maps"
 	"slices"
 	"sync"
@@ -10,6 +11,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/base/wait"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/replica/link"
 )
 
 const (
@@ -24,9 +26,10 @@ const (
 // port that no volume uses. The zero value is ready to use.
 type portWatch struct {
 	mu      sync.Mutex
-	asked   []string        // by the leader
-	failed  map[string]bool // nodes to which a primary could not connect since the last round
-	answers map[string]bool // of the last round, by node; nil if there is nothing to report
+	asked   []string          // by the leader
+	failed  map[string]bool   // nodes to which a primary could not connect since the last round
+	answers map[string]bool   // of the last round, by node; nil if there is nothing to report
+	mtus    map[string]uint32 // towards those that failed because only small packets pass
 }
 
 // suspect records that a primary could not connect to a replica on a node.
@@ -47,10 +50,10 @@ func (w *portWatch) ask(nodes []string) {
 }
 
 // report returns the answers for a heartbeat. The caller must not change them.
-func (w *portWatch) report() map[string]bool {
+func (w *portWatch) report() (answers map[string]bool, mtus map[string]uint32) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	return w.answers
+	return w.answers, w.mtus
 }
 
 // takeSuspects returns the nodes that the next round must probe, the leader's first.
@@ -68,14 +71,14 @@ func (w *portWatch) takeSuspects() []string {
 }
 
 // record stores the answers of a round, and reports whether the leader has news to hear.
-func (w *portWatch) record(answers map[string]bool) bool {
+func (w *portWatch) record(answers map[string]bool, mtus map[string]uint32) bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if len(w.asked) == 0 && !slices.Contains(slices.Collect(maps.Values(answers)), false) {
 		answers = nil
 	}
 	changed := !maps.Equal(answers, w.answers)
-	w.answers = answers
+	w.answers, w.mtus = answers, mtus
 	return changed
 }
 
@@ -85,10 +88,11 @@ func (s *Server) watchReplicaPorts(ctx context.Context) {
 	wait.Every(ctx, portProbeEvery, func() {
 		round++
 		var answers map[string]bool
+		var mtus map[string]uint32
 		if suspects := w.takeSuspects(); len(suspects) > 0 || round%idlePortRounds == 0 {
-			answers = s.probePorts(ctx, portTargets(s.machine.View(), s.Node, suspects))
+			answers, mtus = s.probePorts(ctx, portTargets(s.machine.View(), s.Node, suspects))
 		}
-		if w.record(answers) {
+		if w.record(answers, mtus) {
 			s.registrar.reportNow()
 		}
 	})
@@ -112,7 +116,7 @@ func portTargets(v *metadata.View, self string, suspects []string) (targets []*m
 	return targets
 }
 
-func (s *Server) probePorts(ctx context.Context, nodes []*metapb.Node) map[string]bool {
+func (s *Server) probePorts(ctx context.Context, nodes []*metapb.Node) (answers map[string]bool, mtus map[string]uint32) {
 	ctx, cancel := context.WithTimeout(ctx, portProbeEvery)
 	defer cancel()
 	errs := make([]error, len(nodes))
@@ -121,9 +125,12 @@ func (s *Server) probePorts(ctx context.Context, nodes []*metapb.Node) map[strin
 		probes.Go(func() { errs[i] = s.dialer.Probe(ctx, n.GetReplicaAddress()) })
 	}
 	probes.Wait()
-	answers := map[string]bool{}
+	answers, mtus = map[string]bool{}, map[string]uint32{}
 	for i, n := range nodes {
 		answers[n.GetName()] = errs[i] == nil
+		if mismatch, ok := errors.AsType[*link.MTUError](errs[i]); ok {
+			mtus[n.GetName()] = uint32(mismatch.MTU)
+		}
 	}
-	return answers
+	return answers, mtus
 }

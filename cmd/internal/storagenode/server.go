@@ -76,6 +76,7 @@ type Server struct {
 	serving   sync.WaitGroup // goroutines that serve a listener
 	registry  *prometheus.Registry
 	traffic   daemon.TrafficTable
+	stalls    stallWatch
 	http      *daemon.HTTP
 
 	trust   *trust.Keeper

@@ -15,6 +15,7 @@ import (
 
 	"github.com/gabion-storage/gabion/cmd/adapt"
 	"github.com/gabion-storage/gabion/internal/apiclient"
+	"github.com/gabion-storage/gabion/internal/base/mtu"
 	"github.com/gabion-storage/gabion/internal/copyorder"
 	"github.com/gabion-storage/gabion/internal/process"
 	"github.com/gabion-storage/gabion/internal/security/trust"
@@ -68,6 +69,7 @@ func (s *Server) listen(context.Context) (err error) {
 			return err
 		}
 	}
+	mtu.Limit(s.listeners.metadata) // an MTU mismatch must not stop the service that reports it
 	if s.listeners.local, err = trust.ListenLocal(s.listeners.metadata); err != nil {
 		s.log.Warn("the CLI on this machine cannot find this server's credentials, and needs --credentials", "err", err)
 	}
@@ -303,8 +305,8 @@ func (s *Server) startVolumes(context.Context) (err error) {
 	if err != nil {
 		return err
 	}
-	s.registry.MustRegister(process.Collector(s.volumeMetrics, s.rebalanceMetrics, s.censusMetrics, s.linkMetrics), &s.traffic)
-	s.registrar.busy = s.manager.BusyDisks
+	s.registry.MustRegister(process.Collector(s.volumeMetrics, s.rebalanceMetrics, s.censusMetrics, s.linkMetrics, s.latencyMetrics), &s.traffic)
+	s.registrar.busy, s.registrar.slowness = s.manager.BusyDisks, s.slowness
 	s.registrar.traffic = &trafficMeter{table: &s.traffic, sampled: time.Now()}
 	s.registrar.readiness = s.Readiness
 	host := newHostChecker(&s.Config, s.store.Reports, s.log)
@@ -347,7 +349,8 @@ func (s *Server) startNBD(context.Context) (err error) {
 	if !s.AllowLocalDevices && s.ImageMode() != image.Direct {
 		exports = localDeviceGuard{exports, s.store.Reports, &s.localDevices}
 	}
-	exports = countedExports{s.guardOwners(relay.NewWithTLS(exports, s.primaryAddress, s.trust.Policy(trust.Relay))), &s.traffic}
+	exports = watchedExports{relay.NewWithTLS(exports, s.primaryAddress, s.trust.Policy(trust.Relay)), &s.stalls, s.relaysUnlimited}
+	exports = countedExports{s.guardOwners(exports), &s.traffic}
 	config := nbd.Config{Exports: exports, Log: s.log, Fault: s.Faults, Guard: s.guards[trust.NBD], RelayGuard: s.guards[trust.Relay]}
 	if limit := debug.SetMemoryLimit(-1); limit < math.MaxInt64 { // GOMEMLIMIT: requests get half of it
 		config.ServerBytes = min(max(limit/2, 4*block.MaxPayload), 512<<20)

@@ -109,7 +109,8 @@ function standby(s) {
 
 function replicas({ members, primary }) {
   if (members.length === 0) return note("None yet: replicas are placed at the first write.");
-  return table(["Server", "Rack", "Disk", "State", ">Used"], members.map((m) => ({
+  const latency = (m, op) => [format.latency(m.latency[op]), m.disk_latency[op] && note(`disk ${format.latency(m.disk_latency[op])}`)];
+  return table(["Server", "Rack", "Disk", "State", ">Used", ">Write", ">Flush"], members.map((m) => ({
     kind: "replica",
     id: m.disk_id,
     cells: [
@@ -118,6 +119,8 @@ function replicas({ members, primary }) {
       h("code", {}, m.path || m.disk_id),
       badge(m.state),
       format.size(m.used),
+      latency(m, "write"),
+      latency(m, "flush"),
     ],
   })));
 }

@@ -25,7 +25,7 @@ export function iops(n) {
 }
 
 export function latency(seconds) {
-  if (seconds === 0) return "–";
+  if (!seconds) return "–";
   if (seconds < 1e-3) return `${threeDigits(seconds * 1e6)}µs`;
   return seconds < 1 ? `${threeDigits(seconds * 1e3)}ms` : `${threeDigits(seconds)}s`;
 }

@@ -34,6 +34,7 @@ function server(s) {
 
 function disk(d) {
   const space = `${format.percent(d.used, d.capacity)}% of ${format.size(d.capacity)}`;
+  const latencies = Object.entries(d.latency).map(([op, seconds]) => `${op} ${format.latency(seconds)}`);
   return h("div", { class: "disk", "data-key": d.id, "data-disk": d.id, "data-state": d.state },
     h("p", {},
       h("code", { title: `${d.path}\n${d.id}` }, h("bdi", {}, d.path)),
@@ -41,6 +42,7 @@ function disk(d) {
       d.state !== "online" && badge(d.state),
       h("span", { class: "space", "data-key": "space" }, space)),
     spaceBar(`Used space of ${d.path}`, d),
+    latencies.length > 0 && note(format.capital(latencies.join(" · "))),
     d.device && note(d.serial ? `${d.device}, serial number ${d.serial}` : d.device),
     d.state !== "unreachable" && d.problem && note(format.capital(d.problem)),
     d.corrupt > 0 && note(`${format.count(d.corrupt, "corrupt block")} found`));

@@ -6,13 +6,13 @@ import { muted, note, table, volumeLink } from "./widgets.js";
 
 const minute = 60000;
 const longestGap = 15000; // a line breaks where nobody was sampling
-const series = ["reads", "writes"];
+const transfers = ["reads", "writes"];
 
 // The scale of a plot ends at a round number, in steps of base, and at floor or above.
 const plots = {
-  iops: { title: "IOPS", base: 1000, floor: 10 },
-  throughput: { title: "Throughput", base: 1024, floor: 1024 },
-  latency: { title: "Mean latency", base: 1000, floor: 1e-4 },
+  iops: { title: "IOPS", base: 1000, floor: 10, series: transfers },
+  throughput: { title: "Throughput", base: 1024, floor: 1024, series: transfers },
+  latency: { title: "Mean latency", base: 1000, floor: 1e-4, series: [...transfers, "flushes"] },
 };
 
 export function drawTraffic({ samples, silent }) {
@@ -26,7 +26,7 @@ export function drawPlots(prefix, samples) {
 }
 
 function plot(metric, samples) {
-  const { title, base, floor } = plots[metric];
+  const { title, base, floor, series } = plots[metric];
   const text = format[metric];
   const now = samples.at(-1);
   const span = Math.max(minute, now.time - samples[0].time);

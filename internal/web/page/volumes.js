@@ -5,7 +5,7 @@ import * as format from "./format.js";
 import { go, hashWith, route } from "./route.js";
 import { badge, icon, note, orDash, pager, toneOf, volumeLink } from "./widgets.js";
 
-const healths = ["healthy", "resyncing", "degraded", "damaged", "blocked"];
+const healths = ["healthy", "slow", "resyncing", "degraded", "damaged", "blocked"];
 
 const tags = (v) => [v.standby && `standby: ${v.standby.state}`, v.share && (v.share.nfs ? "shared: NFS" : "shared")];
 

@@ -22,6 +22,7 @@ const (
 	nodeFlapping
 	diskSlow
 	pathBroken
+	volumeSlow
 	rebuilding
 	resyncing
 	diskCorrupting
@@ -76,6 +77,7 @@ func (k causeKind) about() (name, several string) {
 		nodeFlapping:     {"NodeFlapping", "nodes are flapping"},
 		diskSlow:         {"DiskSlow", "disks are very slow"},
 		pathBroken:       {"ReplicaPathBroken", "nodes cannot reach other nodes' replica ports"},
+		volumeSlow:       {"VolumeSlow", "volumes have requests that wait long"},
 		rebuilding:       {"Rebuild", "lost disks still hold data"},
 		resyncing:        {"Resync", "nodes have replicas that missed writes"},
 		diskCorrupting:   {"DiskCorrupting", "disks keep corrupting data"},

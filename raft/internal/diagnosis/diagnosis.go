@@ -100,6 +100,7 @@ func (d *diagnoser) conditions(disks []*metapb.Disk) []*metapb.Condition {
 		d.leavingConditions(disks),
 		d.vacateConditions(),
 		d.traceReports(d.liveReports()),
+		d.waitConditions(),
 		d.degradedConditions(),
 		d.shareConditions(),
 		d.planConditions(),
@@ -143,6 +144,7 @@ func (in *Input) volumeConditions(id block.VolumeID, successor func() *metapb.No
 	ofPrimary := in.primaryOutage(vol, grant.GetNode(), successor)
 	waits := ofPrimary.GetSeverity() == metapb.Condition_ERROR
 	list = in.replicaConditions(vol, ofPrimary)
+	list = append(list, in.slowCondition(id))
 	list = append(list, in.policyConditions(id)...)
 	list = append(list, in.moving(vol, id)...)
 	list = append(list, in.volumeIntegrity(vol)...)

@@ -131,14 +131,10 @@ func (d *diagnoser) impairmentConditions(disks []*metapb.Disk) (list []*metapb.C
 			list = append(list, x)
 		}
 		if d.up[name] && d.Nodes.PortUnreachable(name) {
-			add(portUnreachable, condition(metapb.Condition_ERROR, object,
-				fmt.Sprintf("The node is up, but other servers cannot reach its replica port, %s.", n.GetReplicaAddress()),
-				"Check the firewall and the network for that port. Its replicas resync automatically when it is reachable."))
+			add(portUnreachable, d.portCondition(n))
 		}
 		if to := d.Nodes.BrokenPaths(name); d.up[name] && to != nil {
-			add(pathBroken, condition(metapb.Condition_WARNING, object,
-				fmt.Sprintf("The node cannot reach the replica port of node %s.", text.FirstFew(to, itemsNamed)),
-				"Check the firewall and the network between these nodes."))
+			add(pathBroken, d.pathCondition(name, to))
 		}
 		if d.Nodes.Flapping(name) {
 			add(nodeFlapping, condition(metapb.Condition_WARNING, object,

@@ -23,6 +23,7 @@ type Health struct {
 	stalled     map[string]bool // the ids of volumes with an error
 	hindered    map[string]bool // the ids of volumes with a warning other than a running resync
 	omitsErrors map[string]bool // by node
+	waits       map[string]Wait // by volume id
 }
 
 // Health indexes the observations.
@@ -48,6 +49,7 @@ func (in *Input) Health() *Health {
 		unreachable := func(d *metapb.Disk) bool { return !h.reachable(d.GetId()) }
 		return hardwareAmong(v, slices.DeleteFunc(slices.Collect(maps.Values(h.disks)), unreachable))
 	})
+	h.waits = h.findWaits()
 	return h
 }
 
@@ -118,6 +120,16 @@ func (h *Health) blocksSilently(primary string, p replica) bool {
 
 // Of returns the health of a volume.
 func (h *Health) Of(id block.VolumeID) *metapb.VolumeHealth {
+	out := h.rate(id)
+	w, slow := h.waits[out.GetVolumeId()]
+	if out.Slow = slow; w.GetStuck() {
+		out.State = metapb.VolumeHealth_BLOCKED
+	}
+	return out
+}
+
+// rate is Of without the waits.
+func (h *Health) rate(id block.VolumeID) *metapb.VolumeHealth {
 	vol := h.View.Volume(id)
 	out := &metapb.VolumeHealth{VolumeId: vol.GetId(), Primary: h.View.Grant(id).GetNode()}
 	h.rateReplicas(id, out)

@@ -253,6 +253,17 @@ func (o *Observations) BrokenPaths(from string) (to []string) {
 	return to
 }
 
+// MTUMismatch returns the MTU that one node uses towards another if its last probe found that only
+// small packets pass, and otherwise 0.
+func (o *Observations) MTUMismatch(from, to string) int {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	if o.ports.reports[from][to].IsZero() {
+		return 0
+	}
+	return int(o.records[from].mtus[to])
+}
+
 // CutOff reports whether a primary on one node is known not to reach the replicas of another.
 func (o *Observations) CutOff(from, to string) bool {
 	return from != to && (o.PortUnreachable(to) || slices.Contains(o.BrokenPaths(from), to))

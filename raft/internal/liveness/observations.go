@@ -50,6 +50,8 @@ type nodeRecord struct {
 	freezes   interruptions // as the node itself reports them
 
 	settings *metapb.ServerSettings // of its last heartbeat
+	slowness *slowness              // likewise; nil before the first
+	mtus     map[string]uint32      // likewise; see MTUMismatch
 
 	verdicts verdicts // as Revision last found them
 }

@@ -94,8 +94,8 @@ func (t *Tracker) Heard(v *metadata.View, node string, disks []*metapb.Disk) {
 // OmittedObject is the object of the condition that ends a truncated report, and counts the rest.
 const OmittedObject = "metrics"
 
-// Report records the conditions, freezes and probes of replica ports in a registered node's
-// heartbeat. It returns the nodes whose ports that node should probe.
+// Report records the conditions, freezes, latencies and probes of replica ports in a registered
+// node's heartbeat. It returns the nodes whose ports that node should probe.
 func (t *Tracker) Report(v *metadata.View, in *metapb.ReportDisksRequest) (suspects []string) {
 	if v.Node(in.GetNode()) == nil {
 		return nil
@@ -106,7 +106,13 @@ func (t *Tracker) Report(v *metadata.View, in *metapb.ReportDisksRequest) (suspe
 			freezes.add(t.clock().Add(-time.Duration(age)))
 		}
 	}
-	t.update(in.GetNode(), func(r *nodeRecord) { r.freezes, r.settings, r.stopped = freezes, in.GetSettings(), false })
+	t.update(in.GetNode(), func(r *nodeRecord) {
+		slow := slownessOf(in)
+		if slow.blocks() || r.slowness.blocks() {
+			t.revision++
+		}
+		r.freezes, r.settings, r.stopped, r.slowness, r.mtus = freezes, in.GetSettings(), false, slow, in.GetMtuMismatches()
+	})
 	upgradeConditions(v, in.GetConditions())
 	t.mu.Lock()
 	defer t.mu.Unlock()

@@ -46,6 +46,10 @@ func pathArgument(path string) error {
 const damageHelp = `DAMAGE is the number of corrupt blocks, damaged checksum pages and read errors since
 the disk's server started, such as 12/0/1.`
 
+const latencyHelp = `WRITE and FLUSH are mean latencies at the disk in the last 5 to 10 seconds. PROBE is
+that of a flushed write of 4 KiB, which the server makes every second, also to an
+idle disk.`
+
 // damage returns the DAMAGE column, which is empty for a sound disk.
 func (d *diskView) damage() string {
 	return app.Choose(d.CorruptBlocks+d.DamagedChecksumPages+d.ReadErrors == 0, "", fmt.Sprintf("%d/%d/%d", d.CorruptBlocks, d.DamagedChecksumPages, d.ReadErrors))
@@ -54,7 +58,7 @@ func (d *diskView) damage() string {
 func diskListCommand(a *app.App) *cobra.Command {
 	return &cobra.Command{
 		Use: "list", Aliases: []string{"ls"}, Short: "List disks by node and path", Args: cobra.NoArgs,
-		Long: "List disks by node and path.\n\n" + drainColumnsHelp + "\n\n" + damageHelp,
+		Long: "List disks by node and path.\n\n" + drainColumnsHelp + "\n\n" + damageHelp + "\n\n" + latencyHelp,
 		RunE: a.ClientAction(func(ctx context.Context, c *client.Client, _ []string) error {
 			r, err := c.ListDisks(ctx, &metapb.ListDisksRequest{})
 			if err != nil {
@@ -62,18 +66,19 @@ func diskListCommand(a *app.App) *cobra.Command {
 			}
 			views := view.All(viewDisk, r.GetDisks())
 			for i, d := range views {
-				views[i].Space = view.SpaceOf(r.GetSpaces()[d.ID])
+				views[i].Space, views[i].Latency = view.SpaceOf(r.GetSpaces()[d.ID]), view.LatencyOf(r.GetLatencies()[d.ID])
 			}
 			slices.SortFunc(views, func(a, b diskView) int { return cmp.Or(cmp.Compare(a.Node, b.Node), cmp.Compare(a.Path, b.Path)) })
 			return a.Print(views, func(t *app.Table) {
-				t.Row("NODE", "PATH", "STATE", "CAPACITY", "AVAILABLE", "MODE", "ID", "LEAVING", "LEFT", "TYPE", "DAMAGE", "DEVICE", "SERIAL", "PROBLEM")
+				t.Row("NODE", "PATH", "STATE", "CAPACITY", "AVAILABLE", "MODE", "ID", "LEAVING", "LEFT", "TYPE", "DAMAGE", "DEVICE", "SERIAL", "WRITE", "FLUSH", "PROBE", "PROBLEM")
 				for _, d := range views {
 					if d.Node == "" && d.Lost && d.Left == 0 && !d.Swapping { // it left with its machine
 						continue
 					}
 					leaving, left := drainColumns(d.Drained, d.Lost, d.Left)
 					t.Row(cmp.Or(d.Node, d.LastNode), d.Path, cmp.Or(d.Impairment, app.Choose(d.Swapping, "released", d.State)),
-						block.FormatSize(d.Capacity), block.FormatSize(d.Available), d.IOMode, d.ID, leaving, left, d.Type, d.damage(), d.Device, d.Serial, d.Problem)
+						block.FormatSize(d.Capacity), block.FormatSize(d.Available), d.IOMode, d.ID, leaving, left, d.Type, d.damage(), d.Device, d.Serial,
+						view.Seconds(d.Latency.Write), view.Seconds(d.Latency.Flush), view.Seconds(d.Latency.Probe), d.Problem)
 				}
 			})
 		}),

@@ -53,7 +53,8 @@ type (
 		Removed     bool   `json:"removed,omitempty"`       // listed until its replicas are rebuilt
 		Impairment  string `json:"impairment,omitempty"`    // hung, slow, unreachable or flapping
 
-		Space *view.Space `json:"space,omitempty"` // only in `disk list`
+		Space   *view.Space  `json:"space,omitempty"`  // only in `disk list`
+		Latency view.Latency `json:"latency,omitzero"` // likewise
 
 		// Where it was last seen; absent: unknown.
 		Device   string `json:"device,omitempty"`

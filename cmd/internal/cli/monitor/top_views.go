@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/base/text"
+	"github.com/gabion-storage/gabion/internal/view"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -95,13 +96,8 @@ func (r ratesView) iops() string {
 func (r ratesView) throughput() string { return block.FormatSize(int64(r.Throughput)) }
 
 func (r ratesView) latency() string {
-	switch {
-	case r.IOPS == 0:
+	if r.IOPS == 0 {
 		return "-"
-	case r.Latency >= 0.9995:
-		return fmt.Sprintf("%.1fs", r.Latency)
-	case r.Latency >= 0.00995:
-		return fmt.Sprintf("%.0fms", r.Latency*1e3)
 	}
-	return fmt.Sprintf("%.2fms", r.Latency*1e3)
+	return view.Seconds(max(r.Latency, 1e-9))
 }

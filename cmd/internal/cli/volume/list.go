@@ -23,6 +23,7 @@ const volumeListHelp = `List volumes by name. PATTERN selects whole names with t
 A volume is listed if it passes all filters. HEALTH is one of:
 
   healthy    all replicas are in sync
+  slow       a request has waited for 5 s or more; "gabion volume show" says for what
   resyncing  a replica is catching up or being rebuilt
   degraded   a replica is missing, and nothing is replacing it yet
   damaged    some blocks are lost or conflict; the others are served
@@ -194,7 +195,8 @@ func (f *volumeFilter) passes(v *view.ListedVolume) bool {
 	named, _ := matchName(f.pattern, v.Name) // patternArgument has checked it
 	claim := v.Claim
 	return (f.pattern == "" || named) &&
-		(f.health == nil || slices.Contains(f.health, v.Health) || v.Health != view.Healthy && slices.Contains(f.health, unhealthy)) &&
+		(f.health == nil || slices.Contains(f.health, v.Health) || v.Slow && slices.Contains(f.health, view.Slow) ||
+			v.Health != view.Healthy && slices.Contains(f.health, unhealthy)) &&
 		(f.node == "" || v.PrimaryNode() == f.node || v.HasReplicaOn(f.nodeDisks...)) &&
 		(f.primary == "" || v.PrimaryNode() == f.primary) &&
 		(f.consumer == "" || slices.Contains(v.Consumers(), f.consumer)) &&

@@ -85,6 +85,11 @@ func showVolume(t *app.Table, v *metapb.Volume, d view.Details, diskName func(st
 	for _, m := range d.Members {
 		t.Row("replica", diskName(m.DiskID)+": "+describeReplica(m))
 	}
+	for _, m := range d.Members {
+		if s := describeLatency(m); s != "" {
+			t.Row("latency", diskName(m.DiskID)+": "+s)
+		}
+	}
 	if d.Move != nil {
 		t.Row("move", describeReplicaMove(d.Move, diskName))
 	}
@@ -129,6 +134,18 @@ func describeReplica(m view.Member) string {
 		s += ", " + text.Count(m.Runs, "extent group") + " left to move"
 	}
 	return s
+}
+
+// describeLatency returns what the primary sees, then what the disk's own server does.
+func describeLatency(m view.Member) string {
+	var parts []string
+	if l := m.Latency; l != (view.Latency{}) {
+		parts = append(parts, fmt.Sprintf("write %s, flush %s", view.Seconds(l.Write), view.Seconds(l.Flush)))
+	}
+	if l := m.DiskLatency; l != (view.Latency{}) {
+		parts = append(parts, fmt.Sprintf("at the disk: write %s, flush %s, probe %s", view.Seconds(l.Write), view.Seconds(l.Flush), view.Seconds(l.Probe)))
+	}
+	return strings.Join(parts, "; ")
 }
 
 func describeReplicaMove(m *view.Move, diskName func(string) string) string {

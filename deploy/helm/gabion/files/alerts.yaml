@@ -182,6 +182,21 @@ groups:
           description: "Volumes whose I/O cannot proceed: {{ $value }}."
           runbook_url: https://github.com/gabion-storage/gabion/blob/main/docs/troubleshooting.md#volumes-blocked
 
+      # A busy volume's oldest request waits for one thing after another, hence the 2 minutes.
+      - alert: GabionVolumesSlow
+        expr: |
+          count by (gabion_cluster, waits_for, server) (
+            max by (gabion_cluster, waits_for, server, volume_id) (max_over_time(gabion_volume_wait_seconds[2m]))
+          )
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Requests wait long.
+          description: >-
+            Volumes whose requests wait for 5 s or more: {{ $value }}. They wait for:
+            {{ $labels.waits_for }}{{ with $labels.server }}, on server {{ . }}{{ end }}.
+          runbook_url: https://github.com/gabion-storage/gabion/blob/main/docs/troubleshooting.md#volumes-slow
+
       - alert: GabionVolumesDamaged
         expr: count by (gabion_cluster) (gabion_volume_damaged == 1)
         labels: {severity: critical}

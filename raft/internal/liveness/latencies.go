@@ -1,0 +1,55 @@
+package liveness
+
+import (
+	"slices"
+
+	"github.com/gabion-storage/gabion/raft/metadata"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// slowness is what a node's last heartbeat says about latencies and waits. See "Latencies and waits"
+// in DESIGN.md. It is replaced, never changed.
+type slowness struct {
+	disks   map[string]*metapb.Latency
+	volumes []*metapb.VolumeLatency
+	waits   []*metapb.Wait
+}
+
+func slownessOf(in *metapb.ReportDisksRequest) *slowness {
+	return &slowness{in.GetDiskLatencies(), in.GetVolumeLatencies(), in.GetWaits()}
+}
+
+// blocks reports whether a wait makes its volume count as blocked.
+func (s *slowness) blocks() bool {
+	return s != nil && slices.ContainsFunc(s.waits, (*metapb.Wait).GetStuck)
+}
+
+// slownessAt returns the report of a node that is up, and otherwise an empty one.
+func (o *Observations) slownessAt(node string) slowness {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	if rec := o.records[node]; rec.slowness != nil && o.isUp(rec) {
+		return *rec.slowness
+	}
+	return slowness{}
+}
+
+// DiskLatency returns the latency at a disk, or nil if it is unknown.
+func (o *Observations) DiskLatency(d *metapb.Disk) *metapb.Latency {
+	return o.slownessAt(d.GetNode()).disks[d.GetId()]
+}
+
+// ReplicaLatencies returns the latencies that a volume's primary sees, by disk id.
+func (o *Observations) ReplicaLatencies(v *metadata.View, id block.VolumeID) map[string]*metapb.Latency {
+	wanted := id.String()
+	for _, l := range o.slownessAt(v.Grant(id).GetNode()).volumes {
+		if l.GetVolumeId() == wanted {
+			return l.GetReplicas()
+		}
+	}
+	return nil
+}
+
+// Waits returns the long waits that a node reports, if it is up.
+func (o *Observations) Waits(node string) []*metapb.Wait { return o.slownessAt(node).waits }
