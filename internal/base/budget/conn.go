@@ -1,0 +1,172 @@
+package budget
+
+import (
+	"cmp"
+	"math"
+	"sync/atomic"
+	"syscall"
+)
+
+// Options describe a connection.
+type Options struct {
+	Source Source
+	Volume string
+	Disk   string // of a link
+	// Limit bounds the connection's bytes in each direction; 0 means no bound of its own.
+	Limit int64
+	// Done is closed when the connection begins to end. It then gets no more memory.
+	Done <-chan struct{}
+	// Socket shows whether the peer takes replies; nil if only Sending does.
+	Socket syscall.RawConn
+	// Evict ends the connection, because its peer has stalled while others need its memory.
+	Evict func()
+}
+
+// Conn is a connection's access to a budget.
+type Conn struct {
+	Payloads, Replies Share
+	// The connection reports when it waits for the rest of a payload, or for room in its socket.
+	Receiving, Sending Stall
+
+	budget  *Budget
+	options Options
+}
+
+// Join registers a connection. Leave must follow.
+func (b *Budget) Join(o Options) *Conn {
+	c := &Conn{budget: b, options: o}
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	for d, s := range c.shares() {
+		s.account = b.open(accountKey{groupKey{o.Source, direction(d), o.Disk}, o.Volume})
+		s.limit, s.done = cmp.Or(o.Limit, math.MaxInt64), o.Done
+	}
+	b.conns[c] = struct{}{}
+	return c
+}
+
+// Leave unregisters a connection that has released all its grants. Its socket is not used afterwards.
+func (c *Conn) Leave() {
+	b := c.budget
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	for _, s := range c.shares() {
+		b.close(s.account)
+	}
+	delete(b.conns, c)
+}
+
+func (c *Conn) shares() [directions]*Share {
+	return [directions]*Share{payloads: &c.Payloads, replies: &c.Replies}
+}
+
+// Share is a connection's memory in one direction.
+type Share struct {
+	account *account
+	limit   int64
+	done    <-chan struct{}
+
+	// Changed with the account's mu held.
+	held    held
+	waiters atomic.Int32
+}
+
+// Grant is memory that a request holds. The zero value holds none.
+type Grant struct {
+	share *Share
+	n     int64
+	from  origin
+}
+
+// Try takes n bytes if it need not wait.
+func (s *Share) Try(n int64) (Grant, bool) {
+	if s.ended() {
+		return Grant{}, false
+	}
+	a := s.account
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	switch {
+	case s.waiters.Load() > 0 || !s.fits(n):
+		return Grant{}, false
+	case s.guarantees(n):
+		return s.grant(guaranteed, n), true
+	case len(a.waiters) == 0 && a.held[shared]+n <= a.lent:
+		return s.grant(shared, n), true
+	}
+	a.mu.Unlock()
+	b := a.budget
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	a.mu.Lock()
+	if s.fits(n) && !a.hasTurnPending() {
+		if from, ok := b.lend(a, n); ok {
+			return s.grant(from, n), true
+		}
+	}
+	return Grant{}, false
+}
+
+// Take waits for n bytes. It fails only if the connection ends.
+func (s *Share) Take(n int64) (Grant, bool) {
+	if g, ok := s.Try(n); ok || s.ended() {
+		return g, ok
+	}
+	b, w := s.account.budget, &waiter{share: s, n: n, granted: make(chan Grant, 1)}
+	b.enqueue(w)
+	select {
+	case g := <-w.granted:
+		return g, true
+	case <-s.done:
+	}
+	if b.withdraw(w) {
+		return Grant{}, false
+	}
+	return <-w.granted, true
+}
+
+func (s *Share) ended() bool {
+	select {
+	case <-s.done:
+		return true
+	default:
+		return false
+	}
+}
+
+// fits reports whether the connection's limit allows n more bytes. Like guarantees and grant, it is
+// called with the account's mu held.
+func (s *Share) fits(n int64) bool { return s.held.total()+n <= s.limit }
+
+// guarantees reports whether the account's guarantee has n bytes for this connection. Half is left
+// to the others, such as the link of a new primary beside that of a dead one.
+func (s *Share) guarantees(n int64) bool {
+	return s.held[guaranteed]+n <= guarantee/2 && s.account.held[guaranteed]+n <= guarantee
+}
+
+func (s *Share) grant(from origin, n int64) Grant {
+	s.held[from] += n
+	s.account.held[from] += n
+	return Grant{share: s, n: n, from: from}
+}
+
+// Release returns the memory, and makes g the zero value.
+func (g *Grant) Release() {
+	s, n, from := g.share, g.n, g.from
+	if s == nil {
+		return
+	}
+	*g = Grant{}
+	a := s.account
+	a.mu.Lock()
+	s.held[from] -= n
+	a.held[from] -= n
+	if from != guaranteed && !s.ended() { // dropped requests are no progress
+		a.drained.bytes += n
+	}
+	settle := from == inLane || len(a.waiters) > 0 || a.spare() > 0
+	a.mu.Unlock()
+	if settle {
+		a.budget.settle(a, from)
+	}
+}
