@@ -3,6 +3,7 @@ package nbd
 import (
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/base/budget"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -97,12 +98,11 @@ func (c *conn) abandon() {
 		}
 		again.command, again.observed, again.submitted, again.turn = r.command, r.observed, true, r.turn
 		if r.Op == block.OpWrite && r.Length > 0 {
-			again.buf, again.taken = c.srv.pools.Get(len(r.Data)), r.taken
+			again.buf, again.taken, r.taken = c.srv.pools.Get(len(r.Data)), r.taken, budget.Grant{}
 			again.Data = append(again.buf.Data[:0:len(r.Data)], r.Data...)
-		} else if r.taken > 0 {
-			c.replies.put(r.taken)
 		}
-		r.taken, r.abandoned = 0, true
+		r.taken.Release()
+		r.abandoned = true
 		c.moving.waiting = append(c.moving.waiting, again)
 	}
 	if c.lent.newest != nil {

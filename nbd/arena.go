@@ -26,12 +26,19 @@ func (c *conn) reserve(r *request, n int) bool {
 	return true
 }
 
-// newArena starts a new current arena. It returns nil if maxArenas are in use.
+// newArena starts a new current arena. It returns nil if maxArenas are in use, or if the budget has
+// no memory for one more. The first is not counted.
 func (c *conn) newArena() *buffer.Buffer {
 	if c.arenas >= maxArenas {
 		return nil
 	}
-	c.retireArena()
+	if c.retireArena(); c.arenas > 0 {
+		taken, ok := c.memory.Replies.Try(chunkSize)
+		if !ok {
+			return nil
+		}
+		c.forArenas = append(c.forArenas, taken)
+	}
 	c.arena = c.srv.pools.Get(chunkSize)
 	c.arenas++
 	return c.arena
@@ -42,8 +49,15 @@ func (c *conn) retireArena() {
 	a := c.arena
 	c.arena = nil
 	if a != nil && a.Refs == 0 {
-		c.srv.pools.Put(a)
-		c.arenas--
+		c.freeArena(a)
+	}
+}
+
+func (c *conn) freeArena(a *buffer.Buffer) {
+	c.srv.pools.Put(a)
+	if c.arenas--; c.arenas > 0 {
+		c.forArenas[c.arenas-1].Release()
+		c.forArenas = c.forArenas[:c.arenas-1]
 	}
 }
 
@@ -56,7 +70,6 @@ func (c *conn) releaseArena(a *buffer.Buffer) {
 	case a == c.arena:
 		a.Used = 0
 	default:
-		c.srv.pools.Put(a)
-		c.arenas--
+		c.freeArena(a)
 	}
 }

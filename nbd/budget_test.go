@@ -1,165 +1,182 @@
-package nbd
+package nbd_test
 
 import (
-	"errors"
-	"math/rand/v2"
+	"bytes"
+	"fmt"
+	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
-	"testing/synctest"
+	"time"
 
+	"github.com/gabion-storage/gabion/internal/base/budget"
+	"github.com/gabion-storage/gabion/internal/testkit"
+	"github.com/gabion-storage/gabion/nbd"
+	"github.com/gabion-storage/gabion/nbd/nbdtest"
+	"github.com/gabion-storage/gabion/nbd/wire"
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/pojntfx/go-nbd/pkg/protocol"
 )
 
-func newShare(p *bytePool) *share { return &share{pool: p, limit: 100, reserve: 10} }
+const mib = 1 << 20
 
-// Newer kernels send writes of up to 4096 KiB by default.
-func TestLargestDeviceWriteNeedsNoPool(t *testing.T) {
-	s := &share{pool: &bytePool{}, limit: block.MaxPayload, reserve: deviceWrite}
-	if !s.try(4096 << 10) {
-		t.Error("a device's write waits for other connections")
-	}
+// neighbours is a server with the smallest budget. Besides v, it has numbered volumes that park all
+// writes.
+type neighbours struct {
+	*served
+	t       *testing.T
+	sending sync.WaitGroup
 }
 
-// Each connection has a reserve of bytes, whatever other connections hold.
-func TestShareReserve(t *testing.T) {
-	p := &bytePool{free: 50}
-	a, b := newShare(p), newShare(p)
-	if !a.try(60) || p.free != 0 {
-		t.Fatalf("a has 60 of 50+10; %d are free", p.free)
-	}
-	if !b.try(10) || b.try(1) || a.try(1) {
-		t.Error("b gets its reserve and no more, a nothing more")
-	}
-	a.put(60)
-	b.put(10)
-	if p.free != 50 || a.used != 0 || b.used != 0 {
-		t.Errorf("at the end %d are free, %d and %d used", p.free, a.used, b.used)
-	}
+func serveNeighbours(t *testing.T, volumes int) *neighbours {
+	n := &neighbours{t: t, served: serve(t, func(c *nbd.Config, s *served) {
+		c.ServerBytes, c.StallTimeout = budget.Minimum, time.Hour
+		for i := range volumes {
+			m := nbdtest.NewMemory(size)
+			m.Hold = func(r *block.Request) bool { return r.Op == block.OpWrite }
+			s.exports.Volumes[fmt.Sprint(i)] = m
+		}
+	})}
+	t.Cleanup(n.sending.Wait)
+	return n
 }
 
-// Waiters are served in order, and a small request does not overtake a large one.
-func TestShareOrder(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		p := &bytePool{free: 50}
-		a, b, c := newShare(p), newShare(p), newShare(p)
-		if !a.try(60) {
-			t.Fatal("a gets 60")
-		}
-		var mu sync.Mutex
-		var order []string
-		var all sync.WaitGroup
-		wait := func(name string, s *share, n int64) {
-			all.Go(func() {
-				if err := s.take(n); err != nil {
-					t.Error(err)
-				}
-				mu.Lock()
-				order = append(order, name)
-				mu.Unlock()
-			})
-			synctest.Wait()
-		}
-		wait("b large", b, 60)
-		wait("c small", c, 20)
-		if b.try(1) || c.try(11) {
-			t.Error("a later request overtook a waiting one")
-		}
-		a.put(60) // all for b
-		synctest.Wait()
-		b.put(60)
-		all.Wait()
-		if len(order) != 2 || order[0] != "b large" {
-			t.Errorf("order %v", order)
-		}
-		c.put(20)
-		if p.free != 50 || len(p.waiting) != 0 {
-			t.Errorf("%d free, %d wait", p.free, len(p.waiting))
+// send opens a connection to a numbered volume, sends p so many times, and reads nothing.
+func (n *neighbours) send(volume int, p []byte, times int) {
+	c := enter(n.t, "unix", n.unix, fmt.Sprint(volume), false)
+	n.t.Cleanup(c.close)
+	n.sending.Go(func() {
+		for range times {
+			if _, err := c.nc.Write(p); err != nil {
+				return
+			}
 		}
 	})
 }
 
-// A connection that holds much of the pool gets no more than it leaves for others, and does not
-// block them while it waits.
-func TestShareLeavesRoom(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		p := &bytePool{free: 50}
-		a, b := newShare(p), newShare(p)
-		if !a.try(30) || a.try(20) {
-			t.Error("a gets 20 of the pool's 50, and not 20 of the other 30")
-		}
-		var all sync.WaitGroup
-		all.Go(func() {
-			if err := a.take(20); err != nil {
-				t.Error(err)
-			}
-		})
-		synctest.Wait()
-		if !b.try(20) || !b.try(5) {
-			t.Error("b waits for a")
-		}
-		a.put(30)
-		all.Wait()
-		a.put(20)
-		b.put(25)
-		if p.free != 50 || len(p.waiting) != 0 {
-			t.Errorf("%d free, %d wait", p.free, len(p.waiting))
-		}
-	})
+func (n *neighbours) awaitWaiting(requests int) {
+	n.t.Helper()
+	testkit.Eventually(n.t, 20*time.Second, "requests that wait for memory", func() bool { return n.Waiting() >= requests })
 }
 
-// Closing a connection releases its waiters and those queued behind it.
-func TestShareClose(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		p := &bytePool{free: 50}
-		a, b, c := newShare(p), newShare(p), newShare(p)
-		a.try(40) // 30 of the pool
-		var all sync.WaitGroup
-		all.Go(func() {
-			if err := b.take(60); !errors.Is(err, block.ErrShutdown) {
-				t.Errorf("b: %v", err)
-			}
-		})
-		synctest.Wait()
-		all.Go(func() {
-			if err := c.take(30); err != nil {
-				t.Errorf("c: %v", err)
-			}
-		})
-		synctest.Wait()
-		b.close()
-		all.Wait()
-		if err := b.take(1); !errors.Is(err, block.ErrShutdown) || b.try(1) {
-			t.Errorf("a closed share gives: %v", err)
-		}
-	})
-}
-
-// Many connections acquire and release at random. None waits forever, and no bytes leak.
-func TestShareRandom(t *testing.T) {
-	seed := rand.Uint64()
-	t.Logf("seed %d", seed)
-	p := &bytePool{free: 150}
-	var all sync.WaitGroup
-	for i := range 8 {
-		s := newShare(p)
-		for j := range 4 {
-			rnd := rand.New(rand.NewPCG(seed, uint64(i*4+j)))
-			all.Go(func() {
-				for range 500 {
-					n := 1 + rnd.Int64N(100)
-					if !s.try(n) {
-						if err := s.take(n); err != nil {
-							t.Error(err)
-							return
-						}
-					}
-					s.put(n)
-				}
-			})
+// expectService checks the bound, and that v serves requests of these sizes.
+func (n *neighbours) expectService(sizes ...int) {
+	n.t.Helper()
+	if st := n.Stats(); st.PayloadBytes+st.ReplyBytes > budget.Minimum {
+		n.t.Errorf("beyond the budget: %+v", st)
+	}
+	p := n.enter(n.t, false)
+	defer p.close()
+	for _, length := range sizes {
+		data := bytes.Repeat([]byte{byte(length >> 12)}, length)
+		p.write(1, 0, data)
+		written := p.reply()
+		p.send(wire.Request{Cookie: 2, Length: uint32(length)}, nil)
+		if read := p.replyTo(length); written.errno != 0 || !bytes.Equal(read.data, data) {
+			n.t.Errorf("%d bytes: errnos %d and %d", length, written.errno, read.errno)
 		}
 	}
-	all.Wait()
-	if p.free != 150 || len(p.waiting) != 0 {
-		t.Errorf("%d free, %d wait", p.free, len(p.waiting))
+}
+
+func (n *neighbours) expectEvictions(want bool) {
+	n.t.Helper()
+	testkit.Eventually(n.t, 20*time.Second, fmt.Sprint("evictions: ", want), func() bool {
+		return strings.Contains(n.log.String(), "others needed its memory") == want
+	})
+}
+
+func writeOf(length int) []byte {
+	return append(wire.Request{Command: protocol.TRANSMISSION_TYPE_REQUEST_WRITE, Length: uint32(length)}.Append(nil), make([]byte, length)...)
+}
+
+func TestClientsThatReadNoRepliesStopNoOthers(t *testing.T) {
+	const volumes = 80 // more than the budget has room for
+	n := serveNeighbours(t, volumes)
+	for i := range volumes {
+		n.send(i, wire.Request{Length: mib}.Append(nil), 64)
+	}
+	n.awaitWaiting(volumes)
+	n.expectService(4096, mib)
+	n.expectEvictions(true)
+}
+
+func TestUnfinishedPayloadsStopNoOthers(t *testing.T) {
+	const volumes, fit = 80, 72
+	n, half := serveNeighbours(t, volumes), writeOf(mib)[:mib/2]
+	for i := range volumes {
+		n.send(i, half, 1)
+	}
+	n.awaitWaiting(volumes - fit)
+	n.expectService(4096, mib)
+	n.expectEvictions(true)
+}
+
+// H84: volumes that park their writes one after another, for space or for a rate limit, leave
+// memory for a device's largest write.
+func TestH84ParkedWritesStopNoOthers(t *testing.T) {
+	const volumes = 16
+	n, write := serveNeighbours(t, volumes), writeOf(mib)
+	for i := range volumes {
+		n.send(i, write, 128)
+		n.awaitWaiting(i + 1)
+	}
+	n.expectService(4096, mib, 4*mib, block.MaxPayload)
+	n.expectEvictions(false)
+}
+
+func TestManyConnectionsToASlowDiskStopNoOthers(t *testing.T) {
+	const connections = 64
+	n, write := serveNeighbours(t, 1), writeOf(mib)
+	for range connections {
+		n.send(0, write, 128)
+	}
+	n.awaitWaiting(connections)
+	if held := n.Stats().PayloadBytes; held != 48*mib {
+		t.Errorf("%d connections hold %d MiB", connections, held/mib)
+	}
+	n.expectService(4096, mib, block.MaxPayload)
+	n.expectEvictions(false)
+}
+
+// A device with one socket sends the discard that frees space behind its parked writes.
+func TestDiscardPassesAQueueOfParkedWrites(t *testing.T) {
+	s := serve(t, func(_ *nbd.Config, s *served) {
+		s.volume.Hold = func(r *block.Request) bool { return r.Op == block.OpWrite }
+	})
+	p, write := s.enter(t, false), writeOf(mib)
+	defer p.close()
+	for range 127 {
+		testkit.Must(p.nc.Write(write))
+	}
+	p.send(wire.Request{Command: wire.CmdTrim, Cookie: 7, Length: 4096}, nil)
+	if r := p.reply(); r.cookie != 7 || r.errno != 0 {
+		t.Errorf("%+v", r)
+	}
+}
+
+// A slow read keeps its whole arena alive.
+func TestArenasCount(t *testing.T) {
+	const small, perArena = 32 << 10, 7
+	var pinned atomic.Int64
+	s := serve(t, func(_ *nbd.Config, s *served) {
+		s.volume.Hold = func(r *block.Request) bool {
+			hold := r.Length < small && r.Stream.TryReadBuffer(r)
+			if hold {
+				pinned.Add(1)
+			}
+			return hold
+		}
+	})
+	p := s.enter(t, false)
+	defer p.close()
+	for range 4 {
+		p.send(wire.Request{Length: 4096}, nil)
+		for range perArena + 1 {
+			p.send(wire.Request{Length: small}, nil)
+			p.replyTo(small)
+		}
+	}
+	if held := s.Stats().ReplyBytes; pinned.Load() != 4 || held < 3*256<<10 {
+		t.Errorf("%d reads count as %d bytes", pinned.Load(), held)
 	}
 }

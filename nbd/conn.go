@@ -12,6 +12,7 @@ import (
 	"time"
 	"unsafe"
 
+	"github.com/gabion-storage/gabion/internal/base/budget"
 	"github.com/gabion-storage/gabion/nbd/wire"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/buffer"
@@ -32,7 +33,7 @@ type request struct {
 	arena *buffer.Buffer            // holds the reply header and a small read's data, or nil
 	at    int                       // offset in arena
 	head  [wire.OffsetDataSize]byte // the header, if no arena had room
-	taken int64                     // the bytes that the request holds of its direction's share
+	taken budget.Grant              // the memory of its payload or read data
 	loan
 }
 
@@ -65,8 +66,8 @@ type conn struct {
 	allocation bool // base:allocation was negotiated
 	slot       int  // header size of a read reply; 0 during the handshake
 
-	payloads, replies share
-	overrun           atomic.Pointer[func()] // see Limit; nil without limits
+	memory  *budget.Conn           // nil until an export is open
+	overrun atomic.Pointer[func()] // see Limit; nil without limits
 
 	reader reader // owned by the goroutine with the reader role
 	loop   *loop  // set before the transmission phase
@@ -100,6 +101,7 @@ type conn struct {
 	last      *request       // tail of the queue of finished requests
 	arena     *buffer.Buffer // current, or nil
 	arenas    int            // number of live arenas
+	forArenas []budget.Grant // the memory of all live arenas but one
 	free      []*request
 }
 
@@ -123,8 +125,6 @@ func newConn(s *Server, nc net.Conn) (*conn, error) {
 		wake:       make(chan struct{}, 1),
 		writerDone: make(chan struct{}),
 		ended:      make(chan struct{}),
-		payloads:   share{pool: &s.direct.payloads, limit: s.cfg.ConnectionBytes, reserve: deviceWrite},
-		replies:    share{pool: &s.direct.replies, limit: s.cfg.ConnectionBytes, reserve: chunkSize},
 	}
 	c.room.L = &c.mu
 	c.reader.readable = c.readable
@@ -192,6 +192,9 @@ func (c *conn) relink() {
 
 // closeSocket closes both descriptors of the socket. The link must not be in use.
 func (c *conn) closeSocket() {
+	if c.memory != nil { // first, because the budget watches the socket
+		c.memory.Leave()
+	}
 	_ = c.nc.Close()
 	_ = c.link.Close()
 }
@@ -241,8 +244,6 @@ func (c *conn) halt(reason error, dead bool) {
 		_ = c.wait.SetWriteDeadline(past())
 		c.dropQueue()
 	}
-	c.payloads.close()
-	c.replies.close()
 	c.room.Broadcast()
 }
 
@@ -325,12 +326,11 @@ func (c *conn) ReadBuffer(br *block.Request) error {
 	c.handReplies()
 	c.mu.Unlock()
 	r := c.own(br)
-	weight := buffer.SizeOf(r.Length)
-	if err := c.replies.take(weight); err != nil {
-		return err
+	taken, err := await(&c.memory.Replies, buffer.SizeOf(r.Length))
+	if err == nil {
+		c.place(r, taken)
 	}
-	c.place(r, weight)
-	return nil
+	return err
 }
 
 // TryReadBuffer implements block.Stream.
@@ -339,20 +339,19 @@ func (c *conn) TryReadBuffer(br *block.Request) bool {
 	if r.Data != nil { // a Device may restart a read
 		return true
 	}
-	weight := buffer.SizeOf(r.Length)
-	if !c.replies.try(weight) {
-		return false
+	taken, ok := c.memory.Replies.Try(buffer.SizeOf(r.Length))
+	if ok {
+		c.place(r, taken)
 	}
-	c.place(r, weight)
-	return true
+	return ok
 }
 
 // place assigns memory to a read that has acquired its budget. During Submit, a small read gets
 // arena space directly after its header.
-func (c *conn) place(r *request, weight int64) {
+func (c *conn) place(r *request, taken budget.Grant) {
 	n := int(r.Length)
 	c.mu.Lock()
-	r.taken = weight
+	r.taken = taken
 	inArena := n <= maxSmall && c.gathering && c.reserve(r, c.slot+n)
 	c.mu.Unlock()
 	if inArena {
@@ -466,14 +465,8 @@ func (c *conn) releaseMemory(r *request) {
 	if r.arena != nil {
 		c.releaseArena(r.arena)
 	}
-	if r.taken > 0 {
-		if r.Op == block.OpWrite {
-			c.payloads.put(r.taken)
-		} else {
-			c.replies.put(r.taken)
-		}
-	}
-	r.buf, r.arena, r.taken, r.Data = nil, nil, 0, nil
+	r.taken.Release()
+	r.buf, r.arena, r.Data = nil, nil, nil
 }
 
 // recycle releases a request and its resources. Called with mu held.

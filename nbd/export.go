@@ -201,6 +201,7 @@ func (n *negotiation) open(name string) error {
 	n.dev, n.info, n.export = dev, dev.Info(), name
 	n.size, n.moving.term = n.info.Size, n.info.Term
 	n.observer, _ = dev.(Observer)
+	n.joinBudget()
 	n.allocation = n.meta && n.metaName == name
 	if err := n.adopt(n.info.Served); err != nil {
 		return err

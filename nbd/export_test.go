@@ -4,6 +4,8 @@ import (
 	"net"
 	"slices"
 	"time"
+
+	"github.com/gabion-storage/gabion/internal/base/budget"
 )
 
 // SetClock replaces the monotonic clock of requests before the server serves.
@@ -41,14 +43,8 @@ func (s *Server) Parting() bool {
 // LastBeat returns the time of the latest heartbeat.
 func (s *Server) LastBeat() time.Duration { return time.Duration(s.beat.Load()) }
 
-// AwaitsPayload reports whether a connection waits for payload memory.
-func (s *Server) AwaitsPayload() bool {
-	return slices.ContainsFunc(s.snapshot(), func(c *conn) bool {
-		c.payloads.mu.Lock()
-		defer c.payloads.mu.Unlock()
-		return len(c.payloads.waiting) > 0
-	})
-}
+// Waiting returns the number of requests that wait for memory.
+func (s *Server) Waiting() int { return s.cfg.Budget.Usage(budget.Direct, budget.Relayed).Waiting }
 
 // Members returns the number of connections that a loop reads.
 func (s *Server) Members() (n int) {

@@ -610,30 +610,3 @@ func TestEndedDeviceAnswersNoErrors(t *testing.T) {
 		t.Errorf("%d bytes of a reply", n)
 	}
 }
-
-// H84: writes parked for space leave every other connection enough memory for a device's largest
-// write.
-func TestH84ParkedWritesStopNoOthers(t *testing.T) {
-	s := serve(t, func(_ *nbd.Config, s *served) {
-		s.volume.Hold = func(r *block.Request) bool { return r.Op == block.OpWrite }
-		s.exports.Volumes["healthy"] = nbdtest.NewMemory(size)
-	})
-	long := make([]byte, 1<<20+256<<10) // as a device writes at most; the others write a little less
-	const budget = 128 << 20
-	for left := int64(budget / 2); left >= 1<<20; left /= 2 { // each takes as much as it leaves
-		p := s.enter(t, false)
-		defer p.close()
-		go func() {
-			for err := error(nil); err == nil; {
-				_, err = p.nc.Write(append(wire.Request{Command: 1, Length: 1 << 20}.Append(nil), long[:1<<20]...))
-			}
-		}()
-		testkit.Eventually(t, 20*time.Second, "that it waits", func() bool { return s.Stats().PayloadBytes >= budget-left-1<<20 })
-	}
-	p := enter(t, "unix", s.unix, "healthy", false)
-	defer p.close()
-	p.send(wire.Request{Command: 1, Cookie: 7, Length: uint32(len(long))}, long)
-	if r := p.reply(); r.cookie != 7 || r.errno != 0 {
-		t.Errorf("%+v", r)
-	}
-}

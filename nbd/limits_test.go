@@ -3,9 +3,7 @@ package nbd_test
 import (
 	"bytes"
 	"context"
-	"fmt"
 	"sync"
-	"sync/atomic"
 	"testing"
 	"time"
 
@@ -78,51 +76,20 @@ func TestDisconnectWaitsForHeldRequests(t *testing.T) {
 	})
 }
 
-// throttled serves a volume that has limits and holds every write until Release. A client sends it
-// n writes of size bytes.
-func throttled(t *testing.T, l block.Limits, resends bool, n, size int) (*served, *peer, *atomic.Int64) {
-	held := new(atomic.Int64)
+func TestResendingClientOverrunsWhenMemoryIsShort(t *testing.T) {
+	const fit = block.MaxPayload / mib
 	s := serve(t, func(c *nbd.Config, s *served) {
 		c.ConnectionBytes = block.MaxPayload
-		s.volume.Resends = resends
+		s.volume.Resends = true
 		s.volume.Hold = func(r *block.Request) bool {
-			r.Stream.(block.Limitable).Limit(l, s.volume.Release)
-			held.Add(1)
+			r.Stream.(block.Limitable).Limit(block.Limits{Throughput: 5 * mib}, s.volume.Release)
 			return true
 		}
 	})
 	p := s.enter(t, false)
 	var sender sync.WaitGroup
-	t.Cleanup(sender.Wait)
-	t.Cleanup(p.close)
-	write := wire.Request{Command: protocol.TRANSMISSION_TYPE_REQUEST_WRITE, Length: uint32(size)}.Append(nil)
-	sender.Go(func() { _, _ = p.nc.Write(bytes.Repeat(append(write, make([]byte, size)...), n)) })
-	return s, p, held
-}
-
-func TestPlainClientHoldsASecondOfPayloads(t *testing.T) {
-	for _, c := range []struct {
-		limits     block.Limits
-		size, want int
-	}{
-		{block.Limits{Throughput: 5 << 20}, 1 << 20, 5},
-		{block.Limits{Throughput: 5 << 20}, 8 << 20, 1},
-		{block.Limits{IOPS: 100}, 64 << 10, 100},
-	} {
-		t.Run(fmt.Sprint(c), func(t *testing.T) {
-			s, _, held := throttled(t, c.limits, false, c.want+1, c.size)
-			testkit.Eventually(t, 20*time.Second, "a reader that waits", func() bool { return s.AwaitsPayload() || held.Load() > int64(c.want) })
-			if held.Load() != int64(c.want) {
-				t.Fatalf("%d writes are held", held.Load())
-			}
-			s.volume.Release()
-			testkit.Eventually(t, 20*time.Second, "the next write", func() bool { return held.Load() > int64(c.want) })
-		})
-	}
-}
-
-func TestResendingClientOverrunsWhenMemoryIsShort(t *testing.T) {
-	const fit = block.MaxPayload >> 20
-	_, p, _ := throttled(t, block.Limits{Throughput: 5 << 20}, true, fit+1, 1<<20)
+	defer sender.Wait()
+	defer p.close()
+	sender.Go(func() { _, _ = p.nc.Write(bytes.Repeat(writeOf(mib), fit+1)) })
 	p.expectErrnos(fit, 0)
 }

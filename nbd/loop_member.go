@@ -168,11 +168,12 @@ func (c *conn) parseShallow() bool {
 		if len(payload) < int(h.Length) {
 			break
 		}
-		if !c.payloads.try(buffer.SizeOf(int64(h.Length))) {
+		taken, ok := c.memory.Payloads.Try(buffer.SizeOf(int64(h.Length)))
+		if !ok {
 			return false
 		}
 		r := c.requestFor(h)
-		c.placePayload(r, int(h.Length))
+		c.placePayload(r, int(h.Length), taken)
 		rd.r += wire.RequestSize + copy(r.Data, payload)
 		c.accept(r, h, block.OpWrite)
 	}

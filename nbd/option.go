@@ -91,7 +91,6 @@ func (n *negotiation) relay(id uint32, data []byte) error {
 	}
 	n.mu.Lock()
 	n.relayed, n.failover.attempt = true, attempt
-	n.payloads.pool, n.replies.pool = &n.srv.relayed.payloads, &n.srv.relayed.replies
 	n.mu.Unlock()
 	return n.ack(id)
 }

@@ -3,6 +3,7 @@ package nbd
 import (
 	"fmt"
 
+	"github.com/gabion-storage/gabion/internal/base/budget"
 	"github.com/gabion-storage/gabion/nbd/wire"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/buffer"
@@ -75,8 +76,8 @@ func (c *conn) requestFor(h wire.Request) *request {
 }
 
 // placePayload assigns memory to a write that has acquired its budget.
-func (c *conn) placePayload(r *request, n int) {
-	r.Op, r.taken, r.buf = block.OpWrite, buffer.SizeOf(int64(n)), c.srv.pools.Get(n)
+func (c *conn) placePayload(r *request, n int, taken budget.Grant) {
+	r.Op, r.taken, r.buf = block.OpWrite, taken, c.srv.pools.Get(n)
 	r.Data = r.buf.Data[:n:n]
 }
 
@@ -97,22 +98,22 @@ func (c *conn) parseWrite(r *request, h wire.Request) error {
 	rd := &c.reader
 	n := int(h.Length)
 	weight := buffer.SizeOf(int64(n))
-	if !c.payloads.try(weight) {
+	taken, ok := c.memory.Payloads.Try(weight)
+	if !ok {
 		err := c.submit(within)
 		if err == nil {
-			err = c.awaitPayload(weight)
+			taken, err = c.awaitPayload(weight)
 		}
 		if err == nil {
-			if err = c.tooLate(c.srv.now()); err != nil {
-				c.payloads.put(weight)
-			}
+			err = c.tooLate(c.srv.now())
 		}
 		if err != nil {
+			taken.Release()
 			c.unused(r)
 			return err
 		}
 	}
-	c.placePayload(r, n)
+	c.placePayload(r, n, taken)
 	if err := c.readFull(r.Data); err != nil {
 		c.unused(r)
 		return err

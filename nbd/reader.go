@@ -105,6 +105,9 @@ func (c *conn) read(p []byte) error {
 	rd.age.parsed()
 	err := c.link.in.pass(rd.readable)
 	rd.dst, rd.pieces = nil, [2]unix.Iovec{}
+	if p != nil {
+		c.memory.Receiving.End()
+	}
 	if rd.joins {
 		c.sleepInLoop()
 	}
@@ -167,6 +170,9 @@ func (c *conn) readable(fd uintptr) bool {
 			idle := !payload && rd.w == 0 && c.heldByTLS() == 0
 			if rd.joins = idle && !rd.spin.active() && c.suitsLoop(); !rd.joins && rd.spin.more(c.srv.spinners, payload) {
 				continue
+			}
+			if payload {
+				c.memory.Receiving.Begin()
 			}
 			if idle {
 				c.rest()

@@ -116,10 +116,12 @@ func (c *conn) sendAll() {
 }
 
 // sendWaiting sends the remaining pieces. It gives up only if the client reads nothing for
-// StallTimeout.
+// StallTimeout, or the budget evicts it.
 func (c *conn) sendWaiting() {
 	defer c.writeDeadline(time.Time{})
+	defer c.memory.Sending.End()
 	for {
+		c.memory.Sending.Begin()
 		c.writeDeadline(time.Now().Add(c.srv.cfg.StallTimeout))
 		if c.send(true) {
 			return

@@ -13,6 +13,7 @@ import (
 
 	"golang.org/x/time/rate"
 
+	"github.com/gabion-storage/gabion/internal/base/budget"
 	"github.com/gabion-storage/gabion/internal/base/wait"
 	"github.com/gabion-storage/gabion/nbd/internal/relaywire"
 	"github.com/gabion-storage/gabion/server/block"
@@ -50,6 +51,8 @@ type Config struct {
 	// ServerBytes limits the bytes in flight on all connections. The default is 512 MiB, and the
 	// minimum 4*block.MaxPayload.
 	ServerBytes int64
+	// Budget replaces ServerBytes by memory that the Server shares with the rest of its process.
+	Budget *budget.Budget
 
 	// BootTime is a monotonic clock that includes time in suspend. The default is CLOCK_BOOTTIME.
 	BootTime func() time.Duration
@@ -77,10 +80,13 @@ func (c *Config) defaults() error {
 	c.FailoverTimeout = cmp.Or(c.FailoverTimeout, 10*time.Minute)
 	c.StallTimeout = cmp.Or(c.StallTimeout, 60*time.Second)
 	c.ConnectionBytes = cmp.Or(c.ConnectionBytes, 128<<20)
-	c.ServerBytes = cmp.Or(c.ServerBytes, 512<<20)
-	if c.ConnectionBytes < block.MaxPayload || c.ServerBytes < 4*block.MaxPayload {
+	c.ServerBytes = cmp.Or(c.ServerBytes, budget.Default)
+	if c.ConnectionBytes < block.MaxPayload || c.ServerBytes < budget.Minimum {
 		return fmt.Errorf("nbd: %w: ConnectionBytes must be at least %d and ServerBytes %d, or the largest request would wait for ever",
-			block.ErrInvalid, block.MaxPayload, 4*block.MaxPayload)
+			block.ErrInvalid, block.MaxPayload, budget.Minimum)
+	}
+	if c.Budget == nil {
+		c.Budget = budget.New(c.ServerBytes)
 	}
 	if min(c.MaxConnections, c.MaxHandshakes, c.MaxRequests) < 1 ||
 		min(c.HandshakeTimeout, c.OpenTimeout, c.MoveTimeout, c.FailoverTimeout, c.StallTimeout) < 0 {
@@ -94,8 +100,6 @@ func (c *Config) defaults() error {
 type Server struct {
 	cfg      Config
 	now      func() time.Duration // the monotonic clock of requests
-	direct   budget               // for directly connected clients
-	relayed  budget               // for relayed sessions
 	pools    buffer.Pools
 	requests sync.Pool // of *request
 	noise    *rate.Limiter
@@ -131,8 +135,6 @@ func New(c Config) (*Server, error) {
 	s := &Server{
 		cfg:       c,
 		now:       func() time.Duration { return time.Since(start) },
-		direct:    newBudget(c.ServerBytes / 2),
-		relayed:   newBudget(c.ServerBytes / 2),
 		requests:  sync.Pool{New: func() any { return new(request) }},
 		noise:     rate.NewLimiter(rate.Every(time.Second), 10),
 		listeners: map[net.Listener]struct{}{},
@@ -282,8 +284,8 @@ func (s *Server) Shutdown(ctx context.Context) error {
 type Stats struct {
 	Connections   int   // including HalfOpen
 	HalfOpen      int   // connections that have not yet sent an export name
-	PayloadBytes  int64 // write payloads in flight beyond the connections' own shares
-	ReplyBytes    int64 // read data in flight beyond the connections' own shares
+	PayloadBytes  int64 // write payloads in flight
+	ReplyBytes    int64 // read data in flight
 	Stalls        uint64
 	SilencedLines int64 // log lines suppressed by rate limiting
 }
@@ -293,10 +295,8 @@ func (s *Server) Stats() Stats {
 	s.mu.Lock()
 	st := Stats{Connections: len(s.conns), HalfOpen: s.halfOpen.Len()}
 	s.mu.Unlock()
-	for _, b := range []*budget{&s.direct, &s.relayed} {
-		st.PayloadBytes += b.payloads.inUse()
-		st.ReplyBytes += b.replies.inUse()
-	}
+	used := s.cfg.Budget.Usage(budget.Direct, budget.Relayed)
+	st.PayloadBytes, st.ReplyBytes = used.Payloads, used.Replies
 	st.Stalls, st.SilencedLines = s.stall.Load(), s.quiet.Load()
 	return st
 }

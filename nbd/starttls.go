@@ -51,7 +51,6 @@ func (n *negotiation) forgetOptions() {
 	defer n.mu.Unlock()
 	n.structured, n.meta, n.metaName = false, false, ""
 	n.relayed, n.patient, n.client, n.failover = false, false, nil, failover{}
-	n.payloads.pool, n.replies.pool = &n.srv.direct.payloads, &n.srv.direct.replies
 }
 
 // admit returns why the peer may not use an option. From RELAY on, the policy of relays decides.

@@ -105,11 +105,11 @@ func (c *conn) queryStatus(off, length int64, limit int) ([]block.Status, error)
 // describe encodes the descriptors of r's range as its reply payload. It merges adjacent
 // descriptors with equal flags and clips the last one to the range.
 func (c *conn) describe(r *request, found []block.Status) error {
-	weight := buffer.SizeOf(int64(4 + 8*len(found)))
-	if err := c.replies.take(weight); err != nil {
+	taken, err := await(&c.memory.Replies, buffer.SizeOf(int64(4+8*len(found))))
+	if err != nil {
 		return err
 	}
-	r.taken, r.buf = weight, c.srv.pools.Get(4+8*len(found))
+	r.taken, r.buf = taken, c.srv.pools.Get(4+8*len(found))
 	p := r.buf.Data
 	binary.BigEndian.PutUint32(p, allocationID)
 	n := 4

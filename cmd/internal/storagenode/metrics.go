@@ -1,6 +1,7 @@
 package storagenode
 
 import (
+	"github.com/gabion-storage/gabion/internal/base/budget"
 	"github.com/gabion-storage/gabion/internal/process"
 	"github.com/gabion-storage/gabion/server/primary"
 	"github.com/gabion-storage/gabion/server/replica/link"
@@ -113,14 +114,23 @@ func (s *Server) linkMetrics(m process.Scrape) {
 		m.Counter("replica_received_bytes_total", "Bytes received on replica connections.", "side").Set(float64(st.Received), side)
 		m.Counter("replica_sent_bytes_total", "Bytes sent on replica connections.", "side").Set(float64(st.Sent), side)
 	}
+	used := s.budget.Usage(budget.Link)
+	m.Gauge("replica_payload_bytes", "Bytes of payloads in flight from primaries on other nodes, without those on trunks.").Set(float64(used.Payloads))
+	m.Gauge("replica_reply_bytes", "Bytes of read data in flight for primaries on other nodes, without those on trunks.").Set(float64(used.Replies))
+}
+
+func (s *Server) budgetMetrics(m process.Scrape) {
+	waiting := s.budget.Usage(budget.Direct, budget.Relayed, budget.Link).Waiting
+	m.Gauge("memory_budget_bytes", "The memory for requests in flight, on NBD and replica connections together.").Set(float64(s.budget.Size()))
+	m.Gauge("memory_waiting_requests", "Requests that wait for that memory. Later ones of their connections are not counted.").Set(float64(waiting))
 }
 
 func (s *Server) nbdMetrics(m process.Scrape) {
 	st := s.nbd.Stats()
 	m.Gauge("nbd_connections", "Open NBD connections, including those in the handshake.").Set(float64(st.Connections))
 	m.Gauge("nbd_handshakes", "Connections that have not named an export yet.").Set(float64(st.HalfOpen))
-	m.Gauge("nbd_payload_bytes", "Bytes of write payloads in flight beyond the per-connection allowances.").Set(float64(st.PayloadBytes))
-	m.Gauge("nbd_reply_bytes", "Bytes of read replies in flight beyond the per-connection allowances.").Set(float64(st.ReplyBytes))
+	m.Gauge("nbd_payload_bytes", "Bytes of write payloads in flight on NBD connections.").Set(float64(st.PayloadBytes))
+	m.Gauge("nbd_reply_bytes", "Bytes of read replies in flight on NBD connections.").Set(float64(st.ReplyBytes))
 	m.Counter("nbd_stalls_total", "Times that the process or host was paused for so long that the server closed the connections of kernel devices.").Set(float64(st.Stalls))
 	m.Counter("nbd_silenced_lines_total", "Log lines suppressed by rate limiting.").Set(float64(st.SilencedLines))
 }

@@ -13,6 +13,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/gabion-storage/gabion/internal/backup/jobs"
+	"github.com/gabion-storage/gabion/internal/base/budget"
 	"github.com/gabion-storage/gabion/internal/base/text"
 	"github.com/gabion-storage/gabion/internal/copyorder"
 	"github.com/gabion-storage/gabion/internal/process"
@@ -100,8 +101,9 @@ type Server struct {
 	releasing     sync.Mutex // held by releaseDisks
 	localDevices  localDevices
 	devices       blockDevices
-	replicaServer *link.Server // serves local replicas to remote primaries
-	dialer        link.Dialer  // connects to remote replicas
+	budget        *budget.Budget // the memory of requests on links and NBD connections
+	replicaServer *link.Server   // serves local replicas to remote primaries
+	dialer        link.Dialer    // connects to remote replicas
 	registrar     *registrar
 	unlabelled    bool // started without its optional rack label
 	order         *copyorder.Order
@@ -188,7 +190,7 @@ func New(c Config, logTo io.Writer) (*Server, error) {
 	s := &Server{
 		Config: c, log: log, version: daemon.ReadVersion(c.Version),
 		process: block.NewUUID(), boot: boot, fs: vfs.OS{}, machine: service.NewMachine(),
-		locating: make(chan struct{}, maxLocating), started: make(chan struct{}),
+		locating: make(chan struct{}, maxLocating), started: make(chan struct{}), budget: newBudget(),
 	}
 	if c.FaultInjection {
 		s.Faults = &fault.Set{}

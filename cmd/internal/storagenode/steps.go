@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"math"
 	"net"
 	"os"
 	"runtime/debug"
@@ -15,6 +14,7 @@ import (
 
 	"github.com/gabion-storage/gabion/cmd/adapt"
 	"github.com/gabion-storage/gabion/internal/apiclient"
+	"github.com/gabion-storage/gabion/internal/base/budget"
 	"github.com/gabion-storage/gabion/internal/base/mtu"
 	"github.com/gabion-storage/gabion/internal/copyorder"
 	"github.com/gabion-storage/gabion/internal/process"
@@ -282,10 +282,17 @@ func (s *Server) metadata() adapt.Metadata {
 	return adapt.Metadata{API: s.client, Node: s.Node, Process: s.process}
 }
 
+// newBudget returns the memory for requests in flight: half of GOMEMLIMIT, within the budget's range.
+func newBudget() *budget.Budget {
+	return budget.New(min(max(debug.SetMemoryLimit(-1)/2, budget.Minimum), budget.Default))
+}
+
 // startReplicaServer serves the local replicas to primaries on other nodes.
 func (s *Server) startReplicaServer(context.Context) error {
 	s.dialer.TLS = s.trust.Policy(trust.Replica)
-	s.replicaServer = link.New(link.Config{Cluster: s.cluster.InEpoch(s.epoch), Guard: s.guards[trust.Replica], Open: localReplicaOpener(s.store), Log: s.log, Fault: s.Faults})
+	s.replicaServer = link.New(link.Config{
+		Cluster: s.cluster.InEpoch(s.epoch), Guard: s.guards[trust.Replica], Open: localReplicaOpener(s.store), Log: s.log, Fault: s.Faults, Budget: s.budget,
+	})
 	s.serve(func() error { return s.replicaServer.Serve(context.Background(), s.listeners.replica) })
 	return nil
 }
@@ -351,14 +358,11 @@ func (s *Server) startNBD(context.Context) (err error) {
 	}
 	exports = watchedExports{relay.NewWithTLS(exports, s.primaryAddress, s.trust.Policy(trust.Relay)), &s.stalls, s.relaysUnlimited}
 	exports = countedExports{s.guardOwners(exports), &s.traffic}
-	config := nbd.Config{Exports: exports, Log: s.log, Fault: s.Faults, Guard: s.guards[trust.NBD], RelayGuard: s.guards[trust.Relay]}
-	if limit := debug.SetMemoryLimit(-1); limit < math.MaxInt64 { // GOMEMLIMIT: requests get half of it
-		config.ServerBytes = min(max(limit/2, 4*block.MaxPayload), 512<<20)
-	}
+	config := nbd.Config{Exports: exports, Log: s.log, Fault: s.Faults, Guard: s.guards[trust.NBD], RelayGuard: s.guards[trust.Relay], Budget: s.budget}
 	if s.nbd, err = nbd.New(config); err != nil {
 		return err
 	}
-	s.registry.MustRegister(process.Collector(s.nbdMetrics))
+	s.registry.MustRegister(process.Collector(s.nbdMetrics, s.budgetMetrics))
 	for _, l := range []net.Listener{s.listeners.nbd, s.listeners.socket} {
 		if l != nil {
 			s.serve(func() error { return s.nbd.Serve(context.Background(), l) })

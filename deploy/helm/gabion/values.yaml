@@ -175,7 +175,8 @@ server:
   terminationGracePeriodSeconds: 300
   priorityClassName: system-cluster-critical
   resources:
-    # The memory fits four 4 TB disks and 300 volumes; see docs/install/machines.md#memory.
+    # The memory fits four 4 TB disks, 300 volumes and 512 MiB of requests in flight. A limit must also
+    # allow about 1 MiB for each busy connection; see docs/install/machines.md#memory.
     requests: {cpu: 250m, memory: 1Gi}
   tolerations: [] # added to the built-in ones, which keep a server on a node that is not ready
   # Each key replaces that key of the container's built-in security context, and null removes it.

@@ -10,6 +10,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/base/budget"
 	"github.com/gabion-storage/gabion/internal/base/round"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/socket"
@@ -20,7 +21,8 @@ const signAfter = 1 << 20
 
 // conn is a Server's side of one connection. Its reader executes non-blocking requests and passes
 // the rest to workers, so that it answers pings even if the disk hangs. The reader waits only for
-// the socket and, as long as that is fast, for the page cache or a lone request; see relief.
+// the socket, for payload memory and, as long as that is fast, for the page cache or a lone request;
+// see relief.
 type conn struct {
 	srv     *Server
 	nc      net.Conn // the socket
@@ -30,8 +32,9 @@ type conn struct {
 	volume  string // for faults and the log
 	disk    string
 	copy    Copy
-	version uint16   // of the protocol
-	name    linkName // guarded by the Server's mu
+	memory  *budget.Conn // set with copy
+	version uint16       // of the protocol
+	name    linkName     // guarded by the Server's mu
 
 	// Owned by the reader goroutine.
 	in        input
@@ -39,11 +42,12 @@ type conn struct {
 	spare     *job
 	chained   *job // a write whose chained sync has not arrived
 	sealed    bool
+	receiving bool             // in a long payload
 	begun     bool             // posted requests await Submit
 	channels  map[uint16]*conn // the links that use this connection as their trunk
 	round     round.Round      // their replicas whose posted requests await Submit
 	slowUntil time.Time        // until then, no inline write may wait for the page cache
-	waits     atomic.Bool      // the reader is waiting for the page cache
+	waits     atomic.Bool      // the reader is waiting for the page cache or for memory
 	watched   atomic.Bool      // the timer that checks waits is set
 
 	sending sync.Mutex // held for each write of the socket
@@ -73,7 +77,7 @@ func newConn(s *Server, nc net.Conn) (*conn, error) {
 	}
 	c := &conn{srv: s, nc: nc, entry: s.cfg.Guard.Enter(nc)}
 	c.ctx, c.cancel = context.WithCancel(context.Background())
-	c.in = input{pools: &s.pools, count: &s.received, wait: c.flush}
+	c.in = input{pools: &s.pools, count: &s.received, wait: c.beforeRead}
 	c.out = output{pools: &s.pools, count: &s.sent}
 	c.late = output{pools: &s.pools, count: &s.sent}
 	c.work, c.answerPosted, c.ended.L = c.runWorker, c.runAnswer, &c.mu
@@ -109,6 +113,9 @@ func (c *conn) readOn(err error) {
 	c.drain()
 	if cp, ok := c.copy.(interface{ Abandon() }); ok { // lets the disk close the image
 		cp.Abandon()
+	}
+	if c.memory != nil {
+		c.memory.Leave()
 	}
 	c.in.close()
 	c.out.reset()
@@ -154,6 +161,7 @@ func (c *conn) open(h Hello, version uint16) (err error) {
 	c.srv.leadsTo(c, h.Disk)
 	if c.copy, err = c.srv.cfg.Open(ctx, h); err == nil {
 		c.srv.counters.accepted.Add(1)
+		c.joinBudget()
 	}
 	return err
 }
@@ -229,7 +237,10 @@ func (c *conn) start(j *job) error {
 		return err
 	}
 	if payload := j.io.Data; len(payload) > 0 {
-		j.buf = c.srv.pools.Get(len(payload))
+		if err := c.awaitPayload(j); err != nil {
+			c.drop(j)
+			return err
+		}
 		j.io.Data = j.buf.Data[:copy(j.buf.Data, payload)]
 	}
 	return c.dispatch(j)
@@ -242,7 +253,11 @@ func (c *conn) large(r request, sum uint32) error {
 	}
 	c.in.skip(requestSize)
 	j := c.srv.jobs.Get().(*job)
-	j.buf = c.srv.pools.Get(r.payload)
+	j.request = r
+	if err := c.awaitPayload(j); err != nil {
+		c.drop(j)
+		return err
+	}
 	p := j.buf.Data[:r.payload]
 	got, err := c.receive(p)
 	if err == nil && c.in.damaged(got, sum) {
@@ -260,6 +275,11 @@ func (c *conn) large(r request, sum uint32) error {
 // receive fills p and returns its checksum. It sends unsolicited ping replies along the way,
 // because the client would otherwise receive nothing during the transfer.
 func (c *conn) receive(p []byte) (sum uint32, err error) {
+	c.receiving = true
+	defer func() {
+		c.receiving = false
+		c.memory.Receiving.End()
+	}()
 	for {
 		n := min(len(p), signAfter)
 		if sum, err = c.in.full(sum, p[:n]); err != nil || n == len(p) {
@@ -409,7 +429,7 @@ func (c *conn) reply(cookie uint64, err error) {
 
 // flags returns the current reply flags.
 func (c *conn) flags() (flags uint16) {
-	if disk, ok := c.copy.(interface{ Congested() bool }); ok && disk.Congested() {
+	if disk, ok := c.copy.(interface{ Congested() bool }); ok && disk.Congested() || c.memory.Flowing() {
 		flags |= flagCongested
 	}
 	if disk, ok := c.copy.(interface{ Shared() bool }); ok && disk.Shared() {
@@ -460,6 +480,8 @@ func (c *conn) send(o *output) {
 // sendLocked is send for a caller that holds c.sending. It releases the lock.
 func (c *conn) sendLocked(o *output) {
 	defer c.sending.Unlock()
+	c.memory.Sending.Begin()
+	defer c.memory.Sending.End()
 	if o.send(c.stream) != nil {
 		c.close()
 	}

@@ -18,8 +18,7 @@ func (c *Client) sendable() bool {
 	return !c.paused && (c.ping || c.queue.head != nil && c.fits(c.queue.head))
 }
 
-// fits reports whether an op fits into the window. The server can buffer a whole window, so it
-// keeps reading even if its disk hangs.
+// fits reports whether an op fits into the window.
 func (c *Client) fits(o *op) bool {
 	return c.requests < maxRequests && c.bytes+o.weight() <= maxBytes
 }

@@ -9,6 +9,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/base/budget"
 	"github.com/gabion-storage/gabion/internal/base/wait"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/buffer"
@@ -68,6 +69,9 @@ type Config struct {
 	MaxConnections int
 	// Guard authenticates the connections; nil admits all, without TLS.
 	Guard *socket.Guard
+	// Budget is the memory that the Server shares with the rest of its process; nil gives it 512 MiB
+	// of its own.
+	Budget *budget.Budget
 }
 
 const (
@@ -93,6 +97,9 @@ type Server struct {
 // New returns a Server. Call Serve to accept connections.
 func New(cfg Config) *Server {
 	cfg.MaxConnections = cmp.Or(cfg.MaxConnections, defaultConnections)
+	if cfg.Budget == nil {
+		cfg.Budget = budget.New(budget.Default)
+	}
 	return &Server{
 		cfg: cfg, jobs: sync.Pool{New: func() any { return new(job) }},
 		listeners: map[net.Listener]struct{}{}, conns: map[*conn]block.DiskID{}, named: map[linkName]*conn{},

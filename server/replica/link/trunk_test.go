@@ -12,6 +12,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/base/budget"
 	"github.com/gabion-storage/gabion/internal/base/round"
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/internal/testkit/tlstest"
@@ -25,6 +26,7 @@ type bundle struct {
 	t      *testing.T
 	policy *tlstest.Policy
 	addr   string
+	budget *budget.Budget
 
 	mu     sync.Mutex
 	copies map[block.VolumeID]*memCopy
@@ -40,7 +42,7 @@ func newBundle(t *testing.T) *bundle {
 		defer b.mu.Unlock()
 		return b.copies[h.Volume], nil
 	}
-	b.addr, b.TLS = listen(t, s), b.policy
+	b.addr, b.TLS, b.budget = listen(t, s), b.policy, s.cfg.Budget
 	return b
 }
 

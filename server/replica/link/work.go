@@ -6,6 +6,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/base/budget"
 	"github.com/gabion-storage/gabion/internal/base/faultpoint"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/buffer"
@@ -25,6 +26,8 @@ type job struct {
 	err      error
 	then     *job // a write's chained sync
 	next     *job
+
+	payloadMemory, dataMemory budget.Grant
 }
 
 func (j *job) set(link *conn, r request, payload []byte) {
@@ -132,6 +135,9 @@ func (c *conn) post(j *job) bool {
 		return false
 	}
 	if j.op == opRead {
+		if !j.getData((*budget.Share).Try) {
+			return false
+		}
 		j.makeRoom(&c.srv.pools)
 	}
 	c.mu.Lock()
@@ -247,6 +253,9 @@ func (c *conn) take() *job {
 
 // do executes a request, and may block indefinitely.
 func (c *conn) do(j *job) (answer []byte, err error) {
+	if !j.getData((*budget.Share).Take) {
+		return nil, errNoMemory
+	}
 	switch j.op {
 	case opRead:
 		j.makeRoom(&c.srv.pools)
@@ -439,7 +448,7 @@ func (c *conn) layOut(j *job) {
 	}
 }
 
-// drop releases a job's credit and buffer, and returns the job to the pool.
+// drop releases a job's credit and memory, and returns the job to the pool.
 func (c *conn) drop(j *job) {
 	if j.reserved {
 		j.link.copy.Release(&j.io)
@@ -448,6 +457,8 @@ func (c *conn) drop(j *job) {
 		c.drop(j.then)
 	}
 	c.srv.pools.Put(j.buf)
+	j.payloadMemory.Release()
+	j.dataMemory.Release()
 	*j = job{}
 	c.srv.jobs.Put(j)
 }
