@@ -305,6 +305,9 @@ func (s *script) verb(verb string, args []string) {
 	case "wait": // the long wait that the status reports
 		s.printf("%s", describeWait(s.core.Status().Wait))
 		return
+	case "reconnects":
+		s.printf("%+v", s.core.Status().Reconnects)
+		return
 	case "status":
 		st := s.core.Status()
 		s.printf("sessions %d, in flight %d, queued %d, blocked %d, births %d, space %d, syncing %d, epoch %d, size %dM",

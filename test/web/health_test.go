@@ -43,6 +43,7 @@ func testTopology(t *testing.T, s *site, b *browser) {
 		for _, d := range disks.GetDisks() {
 			if d.GetNode() == server.Node {
 				p.await(fmt.Sprintf("%s [data-disk=%q][data-state=online] [role=meter]", box, d.GetId()))
+				p.await(fmt.Sprintf("%s [data-disk=%q]", box, d.GetId()), "robe ") // "Probe" if the disk is idle
 			}
 		}
 	}
