@@ -22,6 +22,8 @@ const (
 	relearnedWithin = 15 * time.Second
 )
 
+const anyObject = "any object"
+
 // object is how the status names a server or a disk.
 func (n *node) object() string { return "node " + n.Node }
 func (d *disk) object() string { return "disk " + d.id }
@@ -45,7 +47,7 @@ func (r *run) expectCause(object string, kinds ...string) {
 		}
 		leader = status.Leader
 		for _, c := range status.Causes {
-			if c.Object == object && slices.Contains(kinds, c.Kind) {
+			if (object == anyObject || c.Object == object) && slices.Contains(kinds, c.Kind) {
 				kind = c.Kind
 			}
 		}

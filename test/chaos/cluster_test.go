@@ -20,6 +20,8 @@ const (
 	dataSize = 512 << 20
 	// The other servers use direct I/O, as in the chart.
 	bufferedNode = "n2"
+	// Only this server's disks can be busy, because such a disk costs more CPU time.
+	pacedNode = "n3"
 )
 
 // Every server has its own network namespace, so all use the same ports.
@@ -56,7 +58,7 @@ func (n *node) fileSystems() (all []*loopdisk.Disk) {
 
 func (r *run) startCluster() {
 	c := rig.New(rig.Spec{
-		TLS: true, Namespaces: true,
+		TLS: true, Namespaces: true, Jumbo: true,
 		// The cluster must heal without an operator, so a disk that corrupts blocks is not retired.
 		Flags:          []string{"--rebuild-after=20s", "--corruption-limit=0"},
 		BootstrapFlags: []string{fmt.Sprint("--extent-size=", extentSize)},
@@ -97,8 +99,12 @@ func (r *run) addServer(c *rig.Cluster) {
 	var err error
 	n.data, err = loopdisk.New(filepath.Join(o.Dir, "data"), dataSize)
 	r.Must(err)
+	newDisk := loopdisk.New
+	if name == pacedNode {
+		newDisk = loopdisk.NewPaced
+	}
 	for _, name := range []string{"a", "b"} {
-		d, err := loopdisk.New(filepath.Join(o.Dir, name), diskSize)
+		d, err := newDisk(filepath.Join(o.Dir, name), diskSize)
 		r.Must(err)
 		n.disks, o.Disks = append(n.disks, &disk{Disk: d, node: n}), append(o.Disks, d.Point)
 	}

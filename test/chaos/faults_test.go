@@ -13,6 +13,8 @@ import (
 	"time"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/gabion-storage/gabion/internal/testkit/loopdisk"
 )
 
 // fault breaks one server or disk, and undoes the damage to the machine before it returns. What it
@@ -32,8 +34,11 @@ var faults = []fault{
 	{"unreachable-leader", 62, (*run).blockInboundOfLeader},
 	{"no-outbound", 57, (*run).blockOutbound},
 	{"replica-port", 57, (*run).blockReplicaPort},
+	{"slow-link", 57, (*run).slowLink},
+	{"mtu", 62, (*run).dropLargeFrames},
 	{"hung-disk", 62, (*run).hangDisk},
 	{"slow-disk", 72, (*run).slowDisk},
+	{"busy-disk", 62, (*run).occupyDisks},
 	{"full-data", 57, (*run).fillData},
 	{"hung-data", 57, (*run).hangData},
 	{"reverted-disk", 60, (*run).revertDisk},
@@ -259,6 +264,41 @@ func (r *run) blockReplicaPort(random *rand.Rand) {
 	undo := r.dropReplies(n, "all", ports.Replica)
 	r.expectCause(n.object(), "ReplicaPortUnreachable")
 	undo()
+}
+
+// slowLink leaves a server 10 Mbit/s, which every copy fills.
+func (r *run) slowLink(random *rand.Rand) {
+	n := r.chooseServer(random)
+	r.Must(n.rack.Limit(10_000_000 / 8))
+	r.Pass(faultLasts)
+	r.Must(n.rack.Limit(0))
+}
+
+// dropLargeFrames gives a server's switch port a smaller MTU than the hosts have.
+func (r *run) dropLargeFrames(random *rand.Rand) {
+	n := r.chooseServer(random)
+	r.Must(n.rack.SetPortMTU(1500))
+	// With too few witnesses, the status names the other end of the path.
+	r.expectCause(anyObject, "NodeDown", "ReplicaPortUnreachable", "ReplicaPathBroken")
+	r.Must(n.rack.SetPortMTU(9000))
+}
+
+// occupyDisks lets another program keep the queues of a server's disks 3 s long.
+func (r *run) occupyDisks(*rand.Rand) {
+	const rate = 8 << 20
+	n := r.node(pacedNode)
+	r.victim.Store(n)
+	r.Report("  of %s; the primary of %s is %s", n.Node, r.steady.name, r.show(r.steady.name).Primary.Node)
+	for _, d := range n.disks {
+		d.SetPace(loopdisk.Pace{Rate: rate})
+		stop, err := d.Occupy(3 * rate)
+		r.Must(err)
+		defer func() {
+			d.SetPace(loopdisk.Pace{})
+			r.Must(stop())
+		}()
+	}
+	r.Pass(faultLasts)
 }
 
 func (r *run) hangDisk(random *rand.Rand) {

@@ -21,7 +21,7 @@ func TestChaos(t *testing.T) {
 		runChaos(t, dir)
 		return
 	}
-	trial.RequireHost(t, "nsenter", "fsfreeze")
+	trial.RequireHost(t, "nsenter", "fsfreeze", "tc", "nbdfuse")
 	seed := *seedFlag
 	if seed == 0 {
 		seed = 1 + rand.Uint64N(1<<32)
