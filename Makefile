@@ -3,7 +3,7 @@
 SHELL       := /bin/bash
 .SHELLFLAGS := -eu -o pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help setup build image dist sbom release workflows packages demo test test-all suites race plan skips manual interop cluster sanity chart space security backups monitoring faults saturation scale chaos months web s3 vault compat vm power kube kube-build kube-control shared podnet firstrun conformance sim soak fuzz mutate bench check vuln lint generate clean
+.PHONY: help setup build image dist sbom release workflows packages demo test test-all suites race plan skips manual interop cluster sanity chart space security backups monitoring faults saturation scale chaos months web s3 vault compat vm power kube kube-build kube-control shared podnet firstrun conformance sim soak fuzz mutate bench overload check vuln lint generate clean
 
 GO      ?= go
 VERSION ?= $(shell git describe --tags --always --dirty 2>/dev/null || echo unknown)
@@ -240,6 +240,9 @@ mutate: ## plant bugs in the rules that delete data or permit a stop; PKG=packag
 
 bench: setup-test build ## compare with the release, local files and other systems; needs an idle machine
 	.ci/ceph $(GO) run ./bench/harness -binary $(BINARY) -rounds $(ROUNDS) $(BENCH)
+
+overload: setup-test build ## measure throughput and read latency on full links and full disks
+	$(GO) run ./bench/overload -binary $(BINARY) $(BENCH)
 
 check: setup-generate lint ## lint, and check that generated files are up to date
 	@.ci/generate --check
