@@ -19,6 +19,11 @@ var raceCosts = map[string]seconds{
 	"cmd/gabion": 60, "cmd/internal/cli": 60, "cmd/internal/rawdisk": 30, "internal/security/luks": 30,
 }
 
+// scenarioCosts has the VM scenarios that take much longer than their tier's usual cost of a part.
+var scenarioCosts = map[string]seconds{
+	"saturation/disks": 200, "saturation/frozen": 200, "saturation/link-tls": 120, "saturation/killed": 120,
+}
+
 const (
 	shortScenarios = `^(module|serve|lifecycle/.*|primary/killed|H22.*|H72.*|attach-device|B020-flush-survives/buffered|` +
 		`B069.*|tls/suites|encrypted/cli|shared/block|nfs/restarts|nfs/handover|doctor|go-nbd)$`

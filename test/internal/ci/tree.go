@@ -101,6 +101,7 @@ func (t *tree) readScenarios(source fs.FS) error {
 		entry := reflect.ValueOf(s.Run).Pointer()
 		file, _ := runtime.FuncForPC(entry).FileLine(entry)
 		p := part{name: s.Name, files: patterns(dir + path.Base(file))}
+		p.cost = scenarioCosts[s.Name]
 		for i, file := range files {
 			if strings.Contains(code[i], "Name: "+strconv.Quote(s.Name)+", Run:") {
 				p.files += patterns(" " + file)
@@ -112,7 +113,7 @@ func (t *tree) readScenarios(source fs.FS) error {
 			t.otherScenarios = append(t.otherScenarios, p)
 		}
 		if !s.Once {
-			t.kernelScenarios = append(t.kernelScenarios, part{name: s.Name})
+			t.kernelScenarios = append(t.kernelScenarios, part{name: s.Name, cost: p.cost})
 		}
 	}
 	return nil

@@ -22,6 +22,7 @@ var guestModules = []string{
 	"dm_mod", "dm_flakey", "dm_crypt", "dm_snapshot", "af_alg", "algif_skcipher", "algif_hash", "aesni_intel", "xts", "sha256_generic", "sha256_ssse3", "essiv", "cbc",
 	"crc32c_generic", "crc32c_intel",
 	"gcm", "ctr", "ghash_generic", "chacha20poly1305", "chacha20", "poly1305", // of kernel TLS
+	"fuse", "sch_tbf", // of slow disks and links
 	"nfsd", "nfsv4",
 	"overlay", // of containers, in test/kube
 }

@@ -6,6 +6,8 @@ import (
 	"strconv"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/gabion-storage/gabion/internal/testkit/loopdisk"
 )
 
 // Disk is a dedicated file system for a server's disk. It can be small, and can lose unsynced data.
@@ -19,6 +21,22 @@ type Disk struct {
 func (t *T) DiskOf(s *Server, mib int) *Disk {
 	image := t.diskImage(s, mib)
 	return t.format(s, image, "-o", "loop", image)
+}
+
+// PacedDiskOf is DiskOf for a disk whose speed the scenario sets.
+func (t *T) PacedDiskOf(s *Server, mib int) *loopdisk.Disk {
+	t.Sh("modprobe", "-a", "loop", "fuse")
+	t.Check(os.Remove(s.Disk), "making room for the disk")
+	d, err := loopdisk.NewPaced(s.Disk, int64(mib)<<20)
+	t.Check(err, "a paced disk")
+	t.Cleanup(func() {
+		d.SetPace(loopdisk.Pace{})
+		if s.proc != nil {
+			s.Kill()
+		}
+		t.Check(d.Close(), "removing the paced disk")
+	})
+	return d
 }
 
 func (t *T) diskImage(s *Server, mib int) string {

@@ -3,6 +3,7 @@ package lab
 import (
 	"fmt"
 	"strings"
+	"sync"
 	"time"
 )
 
@@ -80,6 +81,17 @@ func (n *Network) Drop() {
 func (n *Network) Delay(d time.Duration) (restore func()) {
 	n.t.Sh("tc", "qdisc", "add", "dev", nodeLink, "root", "netem", "delay", fmt.Sprintf("%dms", d.Milliseconds()))
 	return func() { n.t.Sh("tc", "qdisc", "del", "dev", nodeLink, "root") }
+}
+
+// Limit lets the link carry so many bytes per second in each direction, with 20 ms of buffer, until
+// restore is first called.
+func (n *Network) Limit(rate int64) (restore func()) {
+	qdisc := func(verb string, kind ...string) {
+		n.t.Sh("tc", append([]string{"qdisc", verb, "dev", nodeLink, "root"}, kind...)...)
+		n.t.Sh("tc", append([]string{"-netns", storageNS, "qdisc", verb, "dev", "n1", "root"}, kind...)...)
+	}
+	qdisc("add", "tbf", "rate", fmt.Sprint(rate, "bps"), "burst", "20000", "latency", "20ms")
+	return sync.OnceFunc(func() { qdisc("del") })
 }
 
 // Heal undoes Drop.

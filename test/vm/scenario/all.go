@@ -32,5 +32,6 @@ func All() []lab.Scenario {
 		limits(),
 		rateLimits(),
 		encryption(),
+		saturation(),
 	)
 }
