@@ -21,7 +21,7 @@ func TestSealQueue(t *testing.T) {
 	}{
 		{"slow", time.Second, turns * time.Second, nil},
 		{"frozen", time.Second, 2 * time.Second, block.ErrUnavailable},
-		{"hung", sealTimeout, sealTimeout + core.LateTicks*core.TickEvery, block.ErrUnavailable},
+		{"hung", 10 * time.Second, 10*time.Second + core.LateTicks*core.TickEvery, block.ErrUnavailable},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -70,11 +70,11 @@ func TestCongestedDiskIsNotHung(t *testing.T) {
 		c.must(c.write(0, block4k(1)))
 		defer r.disk.hang("")()
 		c.send(&block.Request{Op: block.OpWrite, Length: 4096, Data: block4k(2)})
-		if time.Sleep(29 * time.Second); r.m.Status()[0].Hung {
-			t.Error("hung after 29 s")
+		if time.Sleep(10*time.Minute - time.Second); r.m.Status()[0].Hung {
+			t.Error("hung although the disk makes progress")
 		}
 		if time.Sleep(2 * time.Second); !r.m.Status()[0].Hung {
-			t.Error("not hung after 31 s")
+			t.Error("a write is lost for ten minutes, and the disk is not hung")
 		}
 	})
 }

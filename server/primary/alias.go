@@ -125,6 +125,8 @@ type (
 	Action = core.Action
 	// SealCopy seals a replica, which fences older primaries.
 	SealCopy = core.SealCopy
+	// AbortSeal cancels a seal that makes no progress.
+	AbortSeal = core.AbortSeal
 	// AskPromise requests a read lease.
 	AskPromise = core.AskPromise
 	// EndPromise releases a read lease.

@@ -3,7 +3,6 @@ package primary
 import (
 	"context"
 	"fmt"
-	"slices"
 
 	"github.com/gabion-storage/gabion/internal/base/faultpoint"
 	"github.com/gabion-storage/gabion/server/block"
@@ -110,67 +109,6 @@ func (v *volume) reportFull(a ReportFull) {
 	v.event(func(c *Core) { c.FullReported(a, remedy, err) })
 }
 
-func (v *volume) seal(a SealCopy) {
-	var member Member
-	var sealed block.Sealed
-	err := v.hit(faultpoint.PrimarySeal)
-	if err == nil {
-		v.event(func(c *Core) { c.SealQueued(a.Copy, true) })
-		err = v.m.sealQueue(a.Copy.Disk).run(v.ctx, func() (err error) {
-			v.event(func(c *Core) { c.SealQueued(a.Copy, false) })
-			member, sealed, err = v.sealMember(a)
-			return err
-		})
-	}
-	v.event(func(c *Core) {
-		if a.Copy.Tag == nil {
-			a.Copy.Tag = newLane(v, a.Copy)
-		}
-		c.Sealed(a.Copy, member, sealed, err)
-		if local, ok := member.(abandoner); ok && !a.Copy.IsSealed() { // the core rejected the seal
-			local.Abandon()
-		}
-	})
-}
-
-// sealMember connects to a replica and seals it.
-func (v *volume) sealMember(a SealCopy) (Member, block.Sealed, error) {
-	ctx, cancel := context.WithTimeout(v.ctx, sealTimeout)
-	defer cancel()
-	member, err := v.m.cfg.Replicas.Member(ctx, a.Volume, a.Copy.Disk)
-	if err != nil {
-		return nil, block.Sealed{}, err
-	}
-	_, a.Seal.Layouts = member.(LayoutKeeper)
-	sealed, err := member.Seal(ctx, a.Seal)
-	if err == nil && a.Chosen {
-		err = v.restoreChosen(ctx, member, a, &sealed)
-	}
-	if err != nil {
-		hangUp(member)
-	}
-	return member, sealed, err
-}
-
-// restoreChosen makes a replica usable that an operator chose because no better one exists. It
-// fills missing extents with zeros, and accepts a rolled-back disk.
-func (v *volume) restoreChosen(ctx context.Context, member Member, a SealCopy, s *block.Sealed) error {
-	g := v.core.Generation()
-	if len(s.Lost) == 0 && s.Generation >= a.Seal.Admitted {
-		return nil
-	}
-	var err error
-	gone := slices.DeleteFunc(slices.Clone(s.Unsettled), func(r block.RunIndex) bool { return slices.Contains(a.Seal.Born, r) })
-	if len(gone) > 0 { // first, because Restore erases the evidence that explains them
-		err = member.Settle(ctx, g, nil, gone)
-	}
-	if err == nil {
-		err = member.Restore(ctx, g, a.Seal.Born)
-	}
-	s.Lost, s.Generation = nil, g
-	return err
-}
-
 func (v *volume) storeLayout(a StoreLayout) {
 	err := a.Copy.Member.(LayoutKeeper).StoreLayout(v.ctx, v.core.Generation(), a.Layout)
 	v.event(func(c *Core) { c.LayoutStored(a, err) })
@@ -200,9 +138,9 @@ func (v *volume) cleanUp(a SettleRuns) {
 func (v *volume) startClone(a CutCopy) {
 	err := v.hit(faultpoint.PrimaryCut)
 	if err == nil {
-		ctx, cancel := context.WithTimeout(v.ctx, sealTimeout)
-		err = a.Member.Cut(ctx, v.core.Generation(), a.Cut)
-		cancel()
+		end := v.beginStep(a.Copy)
+		err = a.Member.Cut(v.ctx, v.core.Generation(), a.Cut)
+		end()
 	}
 	v.event(func(c *Core) { c.Cut(a, err) })
 }

@@ -43,7 +43,7 @@ func (v *volume) runCalls(calls []CheckCall) []error {
 	running.SetLimit(maxCheckCalls)
 	for i, call := range calls {
 		running.Go(func() error {
-			defer startStepTimer(call.Copy)()
+			defer v.beginStep(call.Copy)()
 			errs[i] = call.Do(v.ctx)
 			return nil
 		})

@@ -138,6 +138,9 @@ func (d *device) runBuffer() {
 				s.finished = append(s.finished, &op.IOs[i])
 			}
 		} else {
+			d.v.mu.Lock()
+			d.v.core.HasBuffer(op)
+			d.v.mu.Unlock()
 			d.v.read(op, s)
 		}
 		d.v.finish(s)

@@ -96,7 +96,6 @@ func (m *Manager) claim(id block.VolumeID) (o *opening, busy <-chan struct{}) {
 // handOver closes the volume and returns the requests that have not started. On success, orderly
 // reports whether no previous primary can still serve reads.
 func (v *volume) handOver(ctx context.Context) (orderly bool, err error) {
-	v.event((*Core).Hurry)
 	_ = v.drain(ctx, (*Core).HandOver) // on a timeout, close fails too and reports it
 	err = v.close(ctx)
 	var follow []block.Stream

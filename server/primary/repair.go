@@ -81,7 +81,7 @@ func (v *volume) repairStep(job equalise.Job, sides [2]*Copy) equalise.Result {
 	buf := repairBuffers.Get().(*[core.RepairStep]byte)
 	defer repairBuffers.Put(buf)
 	run := func(c equalise.Call) error {
-		defer startStepTimer(sides[c.Side])()
+		defer v.beginStep(sides[c.Side])()
 		return c.Do(v.ctx)
 	}
 	step := equalise.NewStep(job, rand.Uint64(), buf[:])
@@ -106,43 +106,13 @@ func (v *volume) repairStep(job equalise.Job, sides [2]*Copy) equalise.Result {
 // err.
 func (v *volume) readDirtyBits(a ReadMarks) (all []block.ExtentMarks, of *Copy, err error) {
 	for _, cp := range a.Of {
+		end := v.beginStep(cp)
 		list, err := cp.Member.Marks(v.ctx, v.core.Generation())
+		end()
 		if err != nil {
 			return nil, cp, err
 		}
 		all = equalise.MergeDirtyBits(all, list)
 	}
 	return all, nil, nil
-}
-
-// stepTimeout limits one repair step on a remote replica, whose link may stay up while its disk
-// hangs. A congested replica has up to congestedStepTimeouts times as long.
-const (
-	stepTimeout           = 10 * time.Second
-	congestedStepTimeouts = 6
-)
-
-// startStepTimer closes a remote replica's link unless stop is called within stepTimeout. Timing
-// each replica separately attributes the error to the one that hangs.
-func startStepTimer(cp *Copy) (stop func()) {
-	p, remote := cp.Member.(Poster)
-	if !remote {
-		return func() {}
-	}
-	stopped := make(chan struct{})
-	t := time.AfterFunc(stepTimeout, func() {
-		m, ok := p.(congestible)
-		for n := 1; ok && n < congestedStepTimeouts && m.Congested(); n++ {
-			select {
-			case <-stopped:
-				return
-			case <-time.After(stepTimeout):
-			}
-		}
-		p.Close()
-	})
-	return func() {
-		t.Stop()
-		close(stopped)
-	}
 }

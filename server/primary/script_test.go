@@ -279,8 +279,6 @@ func (s *script) verb(verb string, args []string) {
 		s.core.SpaceChanged()
 	case "back": // A: the disk is reachable again
 		s.core.DiskChanged(diskID(args[0]))
-	case "hurry":
-		s.core.Hurry()
 	case "hand-over":
 		s.core.HandOver()
 	case "give-back": // [unsynced]

@@ -28,9 +28,9 @@ func (v *volume) survey(a Survey) {
 	var running sync.WaitGroup
 	for _, cp := range a.Of {
 		running.Go(func() {
-			stop := startStepTimer(cp)
+			end := v.beginStep(cp)
 			data := FindData(v.ctx, a, v.core.Generation(), cp.Member)
-			stop()
+			end()
 			v.event(func(c *Core) { c.Surveyed(a, cp, data) })
 		})
 	}
@@ -44,9 +44,9 @@ type blockingDriver struct {
 }
 
 func (d blockingDriver) Call(cp *Copy, do func(context.Context) error, then func(error)) {
-	stop := startStepTimer(cp)
+	end := d.v.beginStep(cp)
 	err := do(d.v.ctx)
-	stop()
+	end()
 	then(err)
 }
 

@@ -3,6 +3,7 @@ package primary
 import (
 	"context"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/testkit"
@@ -47,20 +48,40 @@ func (d sharedDisks) Member(ctx context.Context, v VolumeInfo, disk block.DiskID
 	return m, err
 }
 
+// A lone volume's window has grown. It returns to its floor when the disk turns out to be shared.
 func TestTickTellsOfSharedDisk(t *testing.T) {
 	for _, shared := range []bool{false, true} {
-		r := newRig(t, nil)
-		if shared {
-			r.m.cfg.Replicas = sharedDisks{r.disks}
-		}
-		c := r.open("")
-		c.must(c.write(0, make([]byte, 4096)))
-		v := r.m.opened(r.meta.m.Volume.ID)
-		v.tick(clock.Boot())
-		v.event(func(c *Core) {
-			if c.Throttles() != shared {
-				t.Errorf("shared disk: %v; the volume yields: %v", shared, c.Throttles())
+		synctest.Test(t, func(t *testing.T) { // no time passes, and so no tick
+			r := newRig(t, nil)
+			if shared {
+				r.m.cfg.Replicas = sharedDisks{r.disks}
 			}
+			c := r.open("")
+			c.must(c.write(0, make([]byte, 4<<20)))
+			submit := func() {
+				var batch []*block.Request
+				for i := range int64(4) {
+					batch = append(batch, &block.Request{Op: block.OpWrite, Offset: i << 20, Length: 1 << 20, Data: make([]byte, 1<<20), Stream: c.s})
+				}
+				c.d.Submit(batch)
+			}
+			finish := func() {
+				for range 4 {
+					c.must(c.wait().Err)
+				}
+			}
+			for range 2 { // one round, after which a window always grows
+				submit()
+				finish()
+			}
+			r.m.opened(r.meta.m.Volume.ID).tick(clock.Boot())
+			release := r.disk.hang("")
+			submit()
+			if n := r.m.Status()[0].Yielding; (n == 3) != shared {
+				t.Errorf("shared disk: %v; %d of 4 requests yield", shared, n)
+			}
+			release()
+			finish()
 		})
 	}
 }
@@ -123,16 +144,5 @@ func TestStreamLearnsLimitsAndMayOverrun(t *testing.T) {
 	c.must(c.wait().Err)
 	if n := r.m.Status()[0].Overruns; n != 1 {
 		t.Errorf("%d overruns", n)
-	}
-}
-
-func TestHandOverAnswersHeldRequestsOfDevices(t *testing.T) {
-	r, c, _ := inDebt(t)
-	for range 3 { // the first is throttled, and the others queue behind it
-		c.send(&block.Request{Op: block.OpWrite, Length: 4096, Data: block4k(1)})
-	}
-	c.must(r.m.HandOver(t.Context(), r.meta.m.Volume.ID, func(context.Context, bool) error { return nil }))
-	for range 3 {
-		c.must(c.wait().Err)
 	}
 }

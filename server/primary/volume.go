@@ -28,7 +28,8 @@ type volume struct {
 	pacing pacing
 	alarm  alarm
 	timer  writeTimer
-	idle   chan struct{} // created by drain; closed when no request is running
+	seals  map[*Copy]*sealCall // under way
+	idle   chan struct{}       // created by drain; closed when no request is running
 	// resizing is closed when the pending ConfirmSize returns. It is nil if none is pending.
 	resizing chan struct{}
 	callDone chan struct{}  // closed when a call returns; nil unless locate is waiting
@@ -36,10 +37,8 @@ type volume struct {
 	durable  bool           // set by close if all acknowledged writes were synced
 }
 
-const (
-	sealTimeout     = 10 * time.Second // a replica that takes longer counts as unreachable
-	metadataTimeout = 10 * time.Second // after that the outcome is unknown
-)
+// metadataTimeout limits a call to the metadata service. After it, the outcome is unknown.
+const metadataTimeout = 10 * time.Second
 
 // scratch is one goroutine's working memory for pump. It is pooled, so that requests allocate
 // nothing.
@@ -86,6 +85,7 @@ func (s *scratch) submit(wait bool) {
 // newVolume returns a volume that starts working at its first event.
 func newVolume(m *Manager, mp, before Map) *volume {
 	v := &volume{m: m, id: mp.Volume.ID, name: mp.Volume.ID.String(), core: NewCore(m.cfg.Geometry, mp, clock.Boot(), before)}
+	v.seals = map[*Copy]*sealCall{}
 	v.core.TakeTurns()
 	v.core.SkipHoles()
 	if order, ok := m.cfg.Replicas.(CopyOrder); ok {
@@ -215,6 +215,8 @@ func (v *volume) do(a Action, s *scratch) {
 		v.m.report(a.Event)
 	case Retire:
 		v.m.retire(v, a.Reason)
+	case AbortSeal:
+		v.abortSeal(a)
 	case MoveOver:
 		v.endMigration()
 	default:
@@ -225,14 +227,10 @@ func (v *volume) do(a Action, s *scratch) {
 	}
 }
 
-// tick reports the time, congested replicas, shared disks and closed links to the core.
+// tick reports the time, the replicas' progress, shared disks and closed links to the core.
 func (v *volume) tick(now time.Duration) {
 	v.event(func(c *Core) {
-		for _, cp := range c.Copies() {
-			if m, ok := cp.Member.(congestible); ok && m.Congested() {
-				c.Congested(cp)
-			}
-		}
+		v.reportProgress()
 		c.SharesDisk(slices.ContainsFunc(c.Copies(), onSharedDisk))
 		c.Tick(now)
 		v.tickPacing(now)
@@ -251,12 +249,6 @@ func (v *volume) tick(now time.Duration) {
 func (v *volume) hit(point string) error { return v.m.cfg.Fault.Hit(point, v.name) }
 
 func (v *volume) armed(point string) bool { return v.m.cfg.Fault.Armed(point, v.name) }
-
-// congestible is a Member that can tell overload from failure.
-type congestible interface {
-	// Congested reports whether its disk or server is working off a backlog. It does not block.
-	Congested() bool
-}
 
 // abandoner is a Member on this server that holds resources until it is told otherwise.
 type abandoner interface {

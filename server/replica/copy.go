@@ -7,6 +7,7 @@ import (
 	"maps"
 	"sync"
 	"sync/atomic"
+	"time"
 
 	"github.com/gabion-storage/gabion/internal/base/latency"
 	"github.com/gabion-storage/gabion/server/block"
@@ -48,6 +49,9 @@ func (c *Copy) Disk() block.DiskID { return c.disk.ID() }
 
 // Congested reports whether the disk is working off a backlog; see server/primary/LOAD.md.
 func (c *Copy) Congested() bool { return c.slot.congested.Load() || c.disk.Congested() }
+
+// Standstill returns for how long the disk has completed no write although its probe waits.
+func (c *Copy) Standstill() time.Duration { return time.Duration(c.slot.standstill.Load()) }
 
 // Seal durably raises the replica's generation, after all admitted operations have finished and any
 // read lease of another primary has ended. It creates the image if there is none. A

@@ -43,6 +43,7 @@ func (p *prober) run(ctx context.Context) {
 		ended = !p.rest(ctx)
 	}
 	p.slot.congested.Store(false)
+	p.slot.standstill.Store(0)
 	if p.file != nil {
 		_ = p.file.Close()
 	}
@@ -120,6 +121,7 @@ func (p *prober) publish() {
 	s, sl, hung, slow := p.store, p.slot, p.detector.Hung(), p.detector.Slow()
 	sl.congested.Store(p.detector.Congested())
 	sl.timing.due.Store(true)
+	sl.standstill.Store(int64(p.detector.Standstill()))
 	s.mu.Lock()
 	wasHung, wasSlow := sl.hung, sl.slow
 	sl.hung, sl.slow = hung, slow

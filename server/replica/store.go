@@ -146,7 +146,8 @@ type slot struct {
 
 	neighbours neighbours
 	timing     timing
-	congested  atomic.Bool // the prober sees the device work off a backlog
+	congested  atomic.Bool  // the prober sees the device work off a backlog
+	standstill atomic.Int64 // a time.Duration; see Copy.Standstill
 
 	// Guarded by Store.mu.
 	stop       func() // ends the tasks

@@ -35,16 +35,6 @@ func Prepare(conn *net.TCPConn) error {
 	}))
 }
 
-// connectTime is the timeout for connecting to another server. The peer's kernel accepts
-// immediately however busy the server is, and a lost SYN is resent only after a second.
-const connectTime = 300 * time.Millisecond
-
-// Dial connects to another server. An error means that it is unreachable or not listening.
-func Dial(ctx context.Context, address string) (net.Conn, error) {
-	d := net.Dialer{Timeout: connectTime}
-	return d.DialContext(ctx, "tcp", address)
-}
-
 // retryAfter is the delay before accepting again when no file descriptor is free.
 const retryAfter = time.Second
 

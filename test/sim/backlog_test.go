@@ -33,7 +33,7 @@ func (s *sim) setLag(lag time.Duration) {
 	}
 }
 
-// discardBurst trims more extents at once than a primary lets run.
+// discardBurst trims several extents at once.
 func (o *owner) discardBurst() {
 	for n := range int64(6) {
 		o.submitExtra(trim(n*geometry.ExtentSize, geometry.ExtentSize))

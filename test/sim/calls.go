@@ -60,6 +60,7 @@ func (v *volume) transfer(k kind, m *member, io *block.IO, ended, answer func(er
 	h := m.disk.host
 	life := h.server.life
 	answer = m.expect(answer)
+	m.loadData(k, int64(len(io.Data)))
 	execute := v.blocking(k, m, func() (err error) {
 		if k == reads {
 			err = m.Read(io.Generation, io.Data, io.Offset)

@@ -13,6 +13,8 @@ import (
 // out is resent with a new cookie, on another connection or in a new session, until it is answered.
 // The device outlives the servers, and records every reply in the volume's history.
 //
+// With name.patient it has one socket, and resends a request only after that was replaced.
+//
 // With name.relayed it is one connection of a plain client, together with its relay: it has one
 // socket, each new one is the next attempt, and all unanswered requests are resent there at once.
 type device struct {
@@ -88,17 +90,31 @@ func (d *device) connect() {
 	for range d.want {
 		d.socks = append(d.socks, d.primary().dial(d, d.name, d.slow))
 	}
-	session := d.name.session
+	d.watchHandshake(d.name.session)
+}
+
+func (d *device) watchHandshake(session block.SessionNumber) {
 	d.after(handshakeTimeout, func() {
 		if d.name.session != session {
 			return
 		}
 		for _, c := range d.socks {
-			if c.up && !c.ready {
+			switch {
+			case !c.up || c.ready:
+			case d.waitsOn(c):
+				d.watchHandshake(session)
+			default:
 				d.giveUp(c)
 			}
 		}
 	})
+}
+
+// waitsOn models the plugin's rule for a patient device: it keeps a socket while its server answers
+// and is the primary.
+func (d *device) waitsOn(c *conn) bool {
+	s := c.server
+	return d.name.patient && c.up && !c.silent && s.up && !s.frozen && s.life == c.life && s == d.primary()
 }
 
 const handshakeTimeout = 2 * time.Second
@@ -216,6 +232,10 @@ func (d *device) expire(k *call, sent int) {
 		return
 	}
 	old := k.conn
+	if d.waitsOn(old) {
+		d.after(d.timeout, func() { d.expire(k, sent) })
+		return
+	}
 	if old.up {
 		d.tracef("dev %s: conn %d is given up: %s timed out", d.node, old.n, k)
 		d.giveUp(old)

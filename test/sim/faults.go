@@ -37,7 +37,7 @@ func newFaults(o *owner) *faults {
 	kinds := []func(){
 		f.kill, f.powerCut, f.missing, f.strike, f.hang, f.badSync, f.badWrite, f.badRead, f.fill, f.metadataTrouble, f.metadataDown,
 		f.badConn, f.badConn, f.stopServer, f.newSession, f.grow, f.moveAway, f.grantAnew, f.drain, f.drain, f.copyVolume,
-		f.orderScrub, f.orderScrub, f.corruptSums, f.toggleChecksums, f.hangDevice, f.slowDisk,
+		f.orderScrub, f.orderScrub, f.corruptSums, f.toggleChecksums, f.hangDevice, f.slowDisk, f.overload,
 	}
 	if o.rots {
 		kinds = append(kinds, f.kill, f.powerCut, f.handOver)

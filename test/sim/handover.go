@@ -31,9 +31,6 @@ func (s *server) handOverTo(id block.VolumeID, successor string) {
 func (v *volume) handOver() {
 	v.tracef("volume: is handed over")
 	v.leaves = true
-	if _, held := v.core.HeldUntil(); held {
-		v.event((*primary.Core).Hurry)
-	}
 	v.event((*primary.Core).HandOver)
 	v.stopWhenQuiet(v.now + handOverTime)
 }

@@ -27,6 +27,7 @@ type host struct {
 	disks    []*disk
 	dead     bool // between the fault and its discovery: nothing works any more
 	off      bool // without power
+	port     pipe // its network port, outwards
 
 	// Countdown of file operations until a fault strikes.
 	faultIn int
@@ -65,9 +66,10 @@ type disk struct {
 	badReads  int     // number of injected read errors
 	badBlocks []int64 // offsets of image blocks that cannot be read until they are overwritten
 
-	held [kinds][]func() // operations that hang, per kind; nil: none is held
-	one  [kinds]bool     // only the first of them
-	lag  time.Duration   // if set, every operation takes up to this much longer
+	held  [kinds][]func() // operations that hang, per kind; nil: none is held
+	one   [kinds]bool     // only the first of them
+	lag   time.Duration   // if set, every operation takes up to this much longer
+	speed pipe
 }
 
 // kind is a class of disk operations that a scenario can stall.
@@ -282,7 +284,8 @@ func (d *disk) release(k kind) {
 
 // calm cancels the host's armed faults and releases its stalled operations.
 func (h *host) calm() {
-	h.faultIn = 0
+	h.faultIn, h.port.rate = 0, 0
+	h.limitDisks(0)
 	for _, d := range h.disks {
 		d.disarm()
 		d.tears, d.missing, d.lag = false, false, 0
@@ -299,10 +302,19 @@ func (d *disk) holdNext(k kind) {
 	d.one[k] = true
 }
 
-// do lets an operation take effect now or, if its kind is held or the disk is slow, later.
+// do lets an operation take effect when it has passed the disk's queue.
 func (d *disk) do(k kind, f func()) {
+	if queue := d.speed.load(d.host.now, overhead); queue > 0 {
+		d.host.after(queue, func() { d.serve(k, f) })
+		return
+	}
+	d.serve(k, f)
+}
+
+// serve lets an operation take effect now or, if its kind is held or the disk is slow, later.
+func (d *disk) serve(k kind, f func()) {
 	if d.held[k] != nil && !(d.one[k] && len(d.held[k]) > 0) {
-		d.held[k] = append(d.held[k], func() { d.do(k, f) })
+		d.held[k] = append(d.held[k], func() { d.serve(k, f) })
 		return
 	}
 	if d.lag > 0 {

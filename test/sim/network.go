@@ -266,11 +266,11 @@ func (l *link) expect(answer func(error)) func(error) {
 
 // there brings f to the process at the far end, here to the near one.
 func (l *link) there(d time.Duration, f func()) {
-	l.pass(l.to, d, func() { l.to.post(l.lives[1], f) })
+	l.pass(l.to, d+l.from.host.port.load(l.now, overhead), func() { l.to.post(l.lives[1], f) })
 }
 
 func (l *link) here(d time.Duration, f func()) {
-	l.pass(l.from, d, func() {
+	l.pass(l.from, d+l.to.host.port.load(l.now, overhead), func() {
 		if !l.mute {
 			l.from.post(l.lives[0], f)
 		}

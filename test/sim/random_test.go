@@ -108,6 +108,7 @@ func randomSetup(seed uint64, copies int) setup {
 		writeThrough: r.IntN(5) == 0, errorOnFull: r.IntN(5) == 0, direct: r.IntN(4) < 3,
 		timeout: 1500*time.Millisecond + time.Duration(r.Int64N(int64(2*time.Second))),
 		relayed: r.IntN(4) == 0 || *relayedFlag, unchecked: r.IntN(5) == 0, tinyCache: r.IntN(3) == 0, restless: r.IntN(2) == 0,
+		patient: r.IntN(3) > 0,
 	}
 	c.rots = copies > 1 && !c.legacy && !c.unchecked && r.IntN(3) == 0
 	c.reflinked = !c.legacy && r.IntN(5) == 0

@@ -22,16 +22,10 @@ func (v *volume) seal(a primary.SealCopy) {
 		return
 	}
 	var sealed block.Sealed
-	g, answered := v.core.Generation(), false
-	if m.link != nil { // a local one is waited for
-		v.later(sealTimeout, func() {
-			if !answered {
-				m.link.fail("a seal takes too long")
-			}
-		})
-	}
+	g := v.core.Generation()
+	v.sealing[a.Copy] = m
 	answer := func(err error) {
-		answered = true
+		delete(v.sealing, a.Copy)
 		if err != nil && m.link != nil {
 			m.link.fail("not sealed")
 		}
@@ -71,4 +65,9 @@ func (v *volume) hangUp() {
 	})
 }
 
-const sealTimeout = 10 * time.Second
+// abortSeal closes the link of a seal. A local one is waited for.
+func (v *volume) abortSeal(a primary.AbortSeal) {
+	if m := v.sealing[a.Copy]; m != nil && m.link != nil {
+		m.link.fail("a seal makes no progress")
+	}
+}

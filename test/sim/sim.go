@@ -46,6 +46,7 @@ type setup struct {
 	errorOnFull  bool
 	direct       bool // O_DIRECT disks
 	relayed      bool // clients are plain ones behind a relay, not devices
+	patient      bool // devices have one socket and no request timeout
 	shared       bool // attachments are shared, so several consumers can write
 	unchecked    bool // the policy has checksums off
 	rots         bool // faults damage the data of one node
@@ -94,6 +95,9 @@ func start(t *testing.T, seed uint64, c setup) *sim {
 	}
 	s.disks, s.copies = max(s.disks, 1), max(s.copies, 1)
 	s.nodes = max(s.nodes, s.copies)
+	if s.patient = s.patient && !s.relayed; s.patient {
+		s.sockets, s.timeout = 1, time.Second // the driver's timer only resends what a closed socket has left
+	}
 	if s.sockets == 0 {
 		s.sockets = 4
 	}
@@ -273,7 +277,7 @@ func (s *sim) stage(a *metapb.Attachment) *device {
 		world: s.world, primary: s.turnTo, log: s.log, node: a.Node, want: s.sockets, timeout: s.timeout,
 		name: name{volume: s.id, digest: digestOf(a.Token), epoch: s.epoch()},
 	}
-	if s.relayed {
+	if d.name.patient = s.patient; s.relayed {
 		d.name.relayed, d.want = true, 1
 	}
 	d.connect()

@@ -39,28 +39,3 @@ func (s *sim) changeLimits() {
 	err := s.trySet(&metapb.Policy{Iops: &iops, Throughput: &throughput}) // an older cluster refuses
 	s.tracef("limits: %d IOPS, %d bytes/s: %s; shared disks: %t", iops, throughput, outcome(err), s.switches.sharedDisks)
 }
-
-// burst submits large requests, because the usual workload never fills a shared disk's window.
-func (o *owner) burst() { o.burstOf(8, runSize/8) }
-
-func (o *owner) burstOf(n int, length int64) {
-	for range n {
-		k := read(o.rand.Int64N(runSize/length)*length, length)
-		if o.chance(30) {
-			k = write(k.off, length)
-		}
-		o.submitExtra(k)
-	}
-}
-
-// submitExtra adds a request to the workload, if the device and the rule on overlaps allow it.
-func (o *owner) submitExtra(k *call) {
-	if o.dev.broken != nil || o.moving || !o.overlap && o.conflicts(k) {
-		return
-	}
-	o.dev.submit(k).then = func() {
-		if k.err != nil && !o.mayFail(k) {
-			o.failf("%s: %v", k, k.err)
-		}
-	}
-}

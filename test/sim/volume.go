@@ -20,6 +20,7 @@ type volume struct {
 	core      *primary.Core // nil: the grant is under way
 	copies    []*primary.Copy
 	was       map[*primary.Copy]string // the replicas' last observed states
+	sealing   map[*primary.Copy]*member
 	waiting   []func(*volume, error)
 	stuck     bool // its migrations never get a slot
 	early     bool // changed before it was open
@@ -42,6 +43,7 @@ func (v *volume) opened(m, before primary.Map, err error) {
 		}
 	} else {
 		v.core = primary.NewCore(v.geometry, m, v.now, before)
+		v.sealing = map[*primary.Copy]*member{}
 		v.core.TakeTurns()
 		v.core.SkipHoles()
 		order := copyorder.New(v.cell.state.View) // it does not run, so only ticks end a wait
@@ -84,11 +86,22 @@ func (v *volume) tick() {
 			if p, ok := cp.Member.(primary.Poster); ok && p.Err() != nil {
 				c.LinkLost(cp, p.Err())
 			}
+			if m := v.current(cp); m != nil && m.congested() {
+				c.Congested(cp)
+			}
 		}
 		c.SharesDisk(v.switches.sharedDisks)
 		c.Tick(v.now)
 		c.CloseIfIdle()
 	})
+}
+
+// current returns the member that a replica's calls use, or nil.
+func (v *volume) current(cp *primary.Copy) *member {
+	if m := v.sealing[cp]; m != nil || cp.Member == nil {
+		return m
+	}
+	return memberOf(cp.Member)
 }
 
 // event feeds an event to the core and carries out the resulting work.
@@ -279,6 +292,8 @@ func (v *volume) tell(a primary.Action) {
 			a.Member.EndCut(v.core.Generation(), a.Volume)
 			return nil
 		}, func(error) {})
+	case primary.AbortSeal:
+		v.abortSeal(a)
 	case primary.HangUp:
 		v.later(0, a.Member.(primary.Poster).Close)
 	case primary.CloseConn:

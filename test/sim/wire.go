@@ -22,6 +22,8 @@ type name struct {
 	epoch   block.CacheEpoch
 	session block.SessionNumber
 
+	patient bool // the device resends only in a newer session
+
 	// relayed: the connection is a relay's for a plain client, and session is its attempt number.
 	relayed    bool
 	generation block.Generation // relayed: of the last primary that answered
@@ -126,7 +128,7 @@ func (s *server) postConn(c *conn, f func()) {
 func (c *conn) identity(id block.AttachmentID) primary.Conn {
 	n := c.name
 	if !n.relayed {
-		return primary.Conn{Attachment: id, Epoch: n.epoch, Number: n.session, Tag: c}
+		return primary.Conn{Attachment: id, Epoch: n.epoch, Number: n.session, Patient: n.patient, Tag: c}
 	}
 	return primary.Conn{Attachment: id, Tag: c, Attempt: block.Attempt{
 		Stream: c.dev.stream, Number: uint64(n.session), Last: block.Served{CacheEpoch: n.epoch, Generation: n.generation},
@@ -200,12 +202,13 @@ func (c *conn) holdUp(d time.Duration) {
 	c.after(d, func() { c.server.post(c.life, c.resume) })
 }
 
-// resume continues reading, unless the backlog is too old. A relay must be safe without that rule.
+// resume continues reading, unless the backlog is too old. Relays and patient devices must be safe
+// without that rule.
 func (c *conn) resume() {
 	if !c.served || c.held > c.now {
 		return
 	}
-	if len(c.unread) > 0 && c.now-c.unread[0].arrived > stallLimit && !c.name.relayed && !c.server.switches.parseLate {
+	if len(c.unread) > 0 && c.now-c.unread[0].arrived > stallLimit && !c.name.relayed && !c.name.patient && !c.server.switches.parseLate {
 		c.tracef("conn %d: closed unparsed after a stall", c.n)
 		c.serverClose()
 		return

@@ -1,6 +1,8 @@
 package storagenode
 
 import (
+	"time"
+
 	"github.com/gabion-storage/gabion/nbd"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/primary"
@@ -36,9 +38,10 @@ var (
 	_ primary.SyncPoster = (*link.Client)(nil)
 
 	// The closing of idle images, and the reports of a disk's load.
-	_ interface{ Abandon() }        = (*replica.Copy)(nil)
-	_ interface{ Congested() bool } = (*replica.Copy)(nil)
-	_ interface{ Shared() bool }    = (*replica.Copy)(nil)
+	_ interface{ Abandon() }                  = (*replica.Copy)(nil)
+	_ interface{ Congested() bool }           = (*replica.Copy)(nil)
+	_ interface{ Standstill() time.Duration } = (*replica.Copy)(nil)
+	_ interface{ Shared() bool }              = (*replica.Copy)(nil)
 
 	// Event loops and trunks.
 	_ interface{ TryReserve(*block.IO) bool } = (*replica.Copy)(nil)

@@ -19,7 +19,10 @@ const (
 	resignCheckInterval = 250 * time.Millisecond
 	// How long a volume must be unservable before this server resigns.
 	isolationTimeout = time.Second
-	hungDiskTimeout  = 3 * time.Second // longer: a slow disk recovers faster than a failover reconciles
+	// Disks that stall together get their verdicts up to a probe interval apart. The leader must know
+	// them all, or it would choose a successor that is just as stuck.
+	verdictsTimeout = 1500 * time.Millisecond
+	hungDiskTimeout = 3 * time.Second // longer: a slow disk recovers faster than a failover reconciles
 	// The wait before another attempt doubles with each refusal, this many times at most.
 	resignAgainAfter = time.Second
 	resignDoublings  = 2
@@ -41,6 +44,7 @@ type resigner struct {
 
 // outage is the time for which a volume has been unservable.
 type outage struct {
+	why             string
 	since, resigned time.Time
 	refusals        int
 }
@@ -54,9 +58,9 @@ func (a *resigner) run(ctx context.Context) {
 			if why == "" {
 				continue
 			}
-			o, known := a.outages[v.ID]
-			if !known {
-				o.since = now
+			o := a.outages[v.ID]
+			if o.why != why {
+				o.why, o.since = why, now
 			}
 			// The second wait applies if no other server can take over.
 			if now.Sub(o.since) >= limit && now.Sub(o.resigned) >= max(limit, resignAgainAfter<<min(o.refusals, resignDoublings)) {
@@ -79,13 +83,15 @@ func (a *resigner) diagnose(v primary.VolumeStatus, disk metapb.Disk_Impairment)
 	blank := len(v.Members) == 0 // any server can make the first allocation
 	remote := a.remoteReplicas(v)
 	answers := func(m primary.MemberStatus) bool {
-		return m.State == primary.MemberIn || m.State == primary.MemberJoining
+		return m.State == primary.MemberIn || m.State == primary.MemberJoining || m.Returning
 	}
 	switch {
 	case len(remote) == 0 && !blank:
 		return "", 0
+	case disk == metapb.Disk_HUNG && v.Hung: // requests have shown that other replicas are faster
+		return "its disk is not responding", resignCheckInterval
 	case disk == metapb.Disk_HUNG:
-		return "its disk is not responding", resignCheckInterval // a refused seal depends on the disk for a moment
+		return "its disk is not responding", verdictsTimeout
 	case v.Hung && !blank:
 		return "its disk is not responding", hungDiskTimeout
 	case !blank && v.Blocked > 0 && !slices.ContainsFunc(remote, answers):

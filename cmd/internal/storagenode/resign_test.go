@@ -64,3 +64,23 @@ func TestH41PrimaryIsTheSickOne(t *testing.T) {
 		}
 	})
 }
+
+// A server resigns at once only if it has seen that another replica is faster than its hung disk.
+func TestResignationNeedsAFasterReplica(t *testing.T) {
+	a := &resigner{remoteReplicas: func(v primary.VolumeStatus) []primary.MemberStatus { return v.Members }}
+	for name, c := range map[string]struct {
+		status primary.VolumeStatus
+		member primary.MemberStatus
+		disk   metapb.Disk_Impairment
+		want   time.Duration // 0: it does not resign
+	}{
+		"others complete writes":   {primary.VolumeStatus{Hung: true}, primary.MemberStatus{State: primary.MemberIn}, metapb.Disk_HUNG, resignCheckInterval},
+		"others may hang too":      {primary.VolumeStatus{}, primary.MemberStatus{State: primary.MemberIn}, metapb.Disk_HUNG, verdictsTimeout},
+		"a slow replica is sealed": {primary.VolumeStatus{Blocked: 1}, primary.MemberStatus{State: primary.MemberAway, Returning: true}, 0, 0},
+	} {
+		c.status.Members = []primary.MemberStatus{c.member}
+		if why, after := a.diagnose(c.status, c.disk); after != c.want {
+			t.Errorf("%s: %q after %v, want %v", name, why, after, c.want)
+		}
+	}
+}

@@ -15,6 +15,8 @@ type Sample struct {
 	Acked uint64 // bytes that the peer has acknowledged since the socket was opened
 	// Backlog means that bytes wait for the path or the peer, or that lost ones are being resent.
 	Backlog bool
+	// WaitsForPath means that there is a backlog although the peer has room for it.
+	WaitsForPath bool
 	// LosesPackets means that repeated retransmissions are unacknowledged. That happens on a dead
 	// path, on one that drops large packets, and sometimes on a full one.
 	LosesPackets bool
@@ -34,6 +36,7 @@ func Of(conn net.Conn) (s Sample) {
 					Backlog:      info.Notsent_bytes > 0 || info.Lost > 0 || info.Retrans > 0,
 					LosesPackets: info.Retransmits >= 2,
 				}
+				s.WaitsForPath = s.Backlog && info.Snd_wnd > 0
 			}
 		})
 	}

@@ -42,7 +42,7 @@ func (d *Dialer) outcome(w *waiter) ([]byte, error) {
 // but the request may still be executed.
 func (c *Client) do(ctx context.Context, r request, data []byte) ([]byte, error) {
 	w := c.dialer.waiter()
-	c.post(r, data, w)
+	c.enqueueIn(nil, r.checkWith(data), submission{r, data, w})
 	select {
 	case <-w.done:
 		return c.dialer.outcome(w)

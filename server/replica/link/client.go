@@ -33,10 +33,12 @@ type Client struct {
 	last     block.Completion   // the batch's last completion, to be settled; nil if none
 	foreign  []block.Completion // the batch's completions of other links, which are all settled
 
-	isTrunk   atomic.Bool
-	congested atomic.Bool // the last reply had flagCongested
-	shared    atomic.Bool // the last reply had flagShared
-	neededAll atomic.Bool // the replica wrote every block of the last fill with data
+	isTrunk     atomic.Bool
+	congested   atomic.Bool // the last reply had flagCongested
+	backlogged  atomic.Bool // a copy of watch.queued
+	inLongReply atomic.Bool // the reader is receiving a long payload
+	shared      atomic.Bool // the last reply had flagShared
+	neededAll   atomic.Bool // the replica wrote every block of the last fill with data
 
 	stream net.Conn   // conn, or TLS over it; changes only while paused
 	out    output     // owned by the sender

@@ -16,9 +16,6 @@ import (
 	"github.com/gabion-storage/gabion/server/socket"
 )
 
-// signAfter is the number of bytes of a long payload between two unsolicited ping replies.
-const signAfter = 1 << 20
-
 // conn is a Server's side of one connection. Its reader executes non-blocking requests and passes
 // the rest to workers, so that it answers pings even if the disk hangs. The reader waits only for
 // the socket, for payload memory and, as long as that is fast, for the page cache or a lone request;
@@ -272,22 +269,13 @@ func (c *conn) large(r request, sum uint32) error {
 	return c.dispatch(j)
 }
 
-// receive fills p and returns its checksum. It sends unsolicited ping replies along the way,
-// because the client would otherwise receive nothing during the transfer.
+// receive fills p with a long payload, and returns its checksum.
 func (c *conn) receive(p []byte) (sum uint32, err error) {
 	c.receiving = true
-	defer func() {
-		c.receiving = false
-		c.memory.Receiving.End()
-	}()
-	for {
-		n := min(len(p), signAfter)
-		if sum, err = c.in.full(sum, p[:n]); err != nil || n == len(p) {
-			return sum, err
-		}
-		p = p[n:]
-		c.reply(0, nil)
-	}
+	sum, err = c.in.full(0, p)
+	c.receiving = false
+	c.memory.Receiving.End()
+	return sum, err
 }
 
 // prepare runs a request's preliminary steps. An error becomes the request's reply.
@@ -371,8 +359,8 @@ func (c *conn) inline(do func(wait bool)) {
 	}
 }
 
-// signTime is the interval of unsolicited ping replies while the reader is blocked and cannot
-// answer pings.
+// signTime is the interval of unsolicited ping replies while pings cannot be answered: the reader is
+// blocked, or they are queued behind other input.
 const signTime = 2 * tickTime
 
 // watchReader starts the timer unless it is running. A timer per write would double a write's cost.
@@ -382,10 +370,11 @@ func (c *conn) watchReader() {
 	}
 }
 
-// sign sends an unsolicited ping reply if the reader is blocked.
+// sign sends an unsolicited ping reply if the reader is blocked, or has received input since the
+// last reply.
 func (c *conn) sign() {
 	c.watched.Store(false) // first, so a reader that blocks now sets the timer or is seen below
-	if !c.waits.Load() {
+	if unanswered := c.in.heard.Swap(false); !unanswered && !c.waits.Load() {
 		return
 	}
 	o := output{pools: &c.srv.pools, count: &c.srv.sent}
@@ -459,6 +448,9 @@ func (c *conn) flush() {
 	}
 	c.send(&c.out)
 	c.submit()
+	if c.in.heard.Load() {
+		c.watchReader()
+	}
 }
 
 func (c *conn) submit() {
@@ -482,6 +474,7 @@ func (c *conn) sendLocked(o *output) {
 	defer c.sending.Unlock()
 	c.memory.Sending.Begin()
 	defer c.memory.Sending.End()
+	c.in.heard.Store(false)
 	if o.send(c.stream) != nil {
 		c.close()
 	}

@@ -33,6 +33,7 @@ type Dialer struct {
 type peer struct {
 	addr            string // empty if the caller made the connection
 	trunks          trunks
+	path            path
 	reads           atomic.Uint64 // incremented on receiving from the server
 	dials, upgrades turns         // separate, because an upgrade may wait behind a hung disk
 }

@@ -212,7 +212,7 @@ func (r *request) check() error {
 	case opPing, opGrow, opSync, opChainedSync, opClearMarks, opMarks, opPromise, opEndPromise, opStartTLS, opStale, opStoreStamp:
 		ok = r.payload == 0
 	}
-	if !ok || r.channel != 0 && !r.suitsTrunk() {
+	if !ok || r.channel != 0 && !r.suitsTrunk(newestVersion) {
 		return fmt.Errorf("%w: request %d of %d bytes at %d with a payload of %d", block.ErrInvalid, r.op, r.length, r.offset, r.payload)
 	}
 	return nil

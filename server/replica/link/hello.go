@@ -38,7 +38,7 @@ const (
 	helloSize = 24       // bytes of the header
 	maxHello  = 64 << 10 // maximum payload, in bytes
 
-	newestVersion = 8
+	newestVersion = 9
 	oldestVersion = 1
 
 	promiseVersion  = 2 // adds read leases, which seals wait for
@@ -51,6 +51,7 @@ const (
 	chainVersion    = 5 // adds syncs that are chained to a write
 	stampVersion    = 6 // adds stamps
 	trunkVersion    = 8 // adds trunks
+	bypassVersion   = 9 // adds lease requests on trunks
 )
 
 type greeting struct {
@@ -111,12 +112,18 @@ func greet(conn net.Conn, h Hello) (version uint16, err error) {
 	case err != nil:
 		return 0, fmt.Errorf("%w: %v", block.ErrUnavailable, err)
 	case answer.status != 0:
-		return 0, errorOf(answer.status, answer.payload)
+		return 0, refusedError{errorOf(answer.status, answer.payload)}
 	case answer.newest > newestVersion || answer.newest < oldestVersion:
 		return 0, fmt.Errorf("%w: the peer chose unsupported version %d", block.ErrFormat, answer.newest)
 	}
 	return answer.newest, nil
 }
+
+// refusedError is a server's answer to a greeting. It tells the primary that the server is alive.
+type refusedError struct{ error }
+
+func (e refusedError) Unwrap() error { return e.error }
+func (refusedError) Refused()        {}
 
 // welcome reads a client's greeting, and returns the requested replica and the newest common
 // version.

@@ -119,6 +119,10 @@ func (c *Client) outcome(o *op, r reply, want uint32) (outcome, err error) {
 			w.data = p
 		}
 	}
+	if len(p) > smallSize {
+		c.inLongReply.Store(true)
+		defer c.inLongReply.Store(false)
+	}
 	sum, err := c.in.full(0, p)
 	if err == nil && c.in.damaged(sum, want) {
 		err = errChecksum

@@ -110,8 +110,8 @@ func (s *trunks) close(ch *channel) {
 	}
 }
 
-// offer queues small requests on the trunk, to be sent at the end of the round. If it returns false,
-// it had no effect.
+// offer queues small requests on the trunk, to be sent at the end of the round, or at once if in is
+// nil. If it returns false, it had no effect.
 func (ch *channel) offer(in *round.Round, list []submission) bool {
 	t, weight := ch.trunk.client, list[0].weight() // a chained sync has none
 	t.mu.Lock()
@@ -122,14 +122,16 @@ func (ch *channel) offer(in *round.Round, list []submission) bool {
 	}
 	ch.requests += len(list)
 	ch.bytes += weight
-	if t.queue.head == nil { // otherwise a round or a sender is already responsible for the queue
+	if in != nil && t.queue.head == nil { // otherwise a round or a sender is already responsible for the queue
 		in.Defer(t)
 	}
 	for _, s := range list {
 		s.channel = ch.number
 		t.push(s).via = ch
 	}
-	t.expect()
+	if t.expect(); in == nil {
+		t.wakeSender()
+	}
 	return true
 }
 

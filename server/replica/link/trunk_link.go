@@ -35,21 +35,25 @@ func (c *Client) PostThenSyncIn(in *round.Round, io *block.IO, written, synced b
 	c.enqueueIn(in, c.checkChain(&write), submission{write, data, written}, submission{sync, nil, synced})
 }
 
-// enqueueIn is enqueue that prefers the trunk in a round.
+// enqueueIn is enqueue that prefers the trunk in a round, and while the link has a backlog.
 func (c *Client) enqueueIn(in *round.Round, err error, list ...submission) {
-	if in != nil && err == nil && list[0].suitsTrunk() {
-		if ch := c.channel.Load(); ch == nil {
-			c.seekTrunk(in.Loop)
-		} else if ch.offer(in, list) {
+	if (in != nil || c.backlogged.Load()) && err == nil && list[0].suitsTrunk(c.version) {
+		switch ch := c.channel.Load(); {
+		case ch != nil && ch.offer(in, list):
 			return
+		case ch == nil && in != nil:
+			c.seekTrunk(in.Loop)
+		case ch == nil:
+			c.seekTrunk(0)
 		}
 	}
 	c.enqueue(err, list...)
 }
 
-// suitsTrunk reports whether a channel may carry the request.
-func (r *request) suitsTrunk() bool {
-	return (r.op == opRead || r.op == opWrite) && r.length <= smallSize || r.op == opSync || r.op == opChainedSync
+// suitsTrunk reports whether a channel may carry the request in a version of the protocol.
+func (r *request) suitsTrunk(version uint16) bool {
+	return (r.op == opRead || r.op == opWrite) && r.length <= smallSize || r.op == opSync || r.op == opChainedSync ||
+		r.op == opPromise && version >= bypassVersion
 }
 
 // seekTrunk starts to get a channel in the background, unless that is under way or impossible.

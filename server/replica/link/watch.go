@@ -1,12 +1,13 @@
 package link
 
 import (
-	"net"
-	"syscall"
+	"sync"
 	"time"
 
-	"golang.org/x/sys/unix"
+	"github.com/gabion-storage/gabion/internal/base/tcpwatch"
 )
+
+// The client's watchdog. See "Failure detection" in DESIGN.md.
 
 const (
 	tickTime = 250 * time.Millisecond
@@ -27,11 +28,14 @@ const (
 type watch struct {
 	timer       *time.Timer
 	watching    bool   // the timer is set
-	silence     int    // ticks without input on this connection
+	silence     int    // ticks without input or other progress on this connection
 	peerSilence int    // ticks without input on any connection to the server
 	peerReads   uint64 // input.peer at the last tick
 	ping        bool   // to be sent
 	handshaking bool   // the reader is in a TLS handshake
+
+	socket tcpwatch.Sample // at the last tick
+	queued bool            // the last tick found requests or replies waiting for a full path
 }
 
 // expect starts the watchdog unless it is running. Called with mu held.
@@ -43,59 +47,52 @@ func (c *Client) expect() {
 	}
 }
 
-// tick sends a ping after one tick without input, and closes the connection on timeout; see
-// maxSilence and maxStarved.
+// tick sends a ping after one tick without input, and closes a connection that is dead.
 func (c *Client) tick() {
 	c.mu.Lock()
-	c.silence++
-	if c.in.heard.Swap(false) {
+	heard := c.in.heard.Swap(false)
+	dead := c.observe(heard, tcpwatch.Of(c.conn))
+	switch {
+	case c.broken != nil || dead:
+	case c.pending == 0:
+		c.watching, c.queued, c.socket = false, false, tcpwatch.Sample{}
+		c.ops, c.free = nil, nil // free an idle connection's memory
+	default:
+		c.ping = !heard
+		c.wakeSender()
+		c.timer.Reset(tickTime)
+	}
+	c.backlogged.Store(c.queued)
+	c.mu.Unlock()
+	if dead {
+		c.fail(errSilent)
+	}
+	c.renewKeys()
+}
+
+// observe takes one tick's evidence, and reports whether the connection is dead. Acknowledgements
+// do not keep a server alive, because the kernel of a frozen process sends them too. Called with mu
+// held.
+func (c *Client) observe(heard bool, now tcpwatch.Sample) (dead bool) {
+	moved := now.MovedSince(c.socket) || heard && c.inLongReply.Load()
+	if c.silence++; heard || moved {
 		c.silence = 0
 	}
 	c.peerSilence++
 	if reads := c.in.peer.Load(); reads != c.peerReads {
 		c.peerSilence, c.peerReads = 0, reads
 	}
+	full := c.peer.path.full(moved)
+	c.socket, c.queued = now, moved || full && now.WaitsForPath
 	limit := maxSilence
 	if c.handshaking {
 		limit = maxHandshaking
 	}
-	silent := c.peerSilence >= limit || c.silence >= maxStarved ||
-		c.silence >= maxSilence && losesPackets(c.conn)
-	switch {
-	case c.broken != nil || silent:
-	case c.pending == 0:
-		c.watching = false
-		c.ops, c.free = nil, nil // free an idle connection's memory
-	default:
-		c.ping = c.silence > 0
-		c.wakeSender()
-		c.timer.Reset(tickTime)
-	}
-	c.mu.Unlock()
-	if silent {
-		c.fail(errSilent)
-	}
-	c.renewKeys()
+	return c.peerSilence >= limit || c.silence >= maxStarved || c.silence >= maxSilence && now.LosesPackets && !full
 }
 
-// losesPackets reports whether the peer's kernel has left repeated retransmissions unacknowledged.
-// That tells a dead path from a busy server, whose kernel still acknowledges.
-func losesPackets(conn net.Conn) (loses bool) {
-	tcp, ok := conn.(syscall.Conn)
-	if !ok {
-		return false
-	}
-	if raw, err := tcp.SyscallConn(); err == nil {
-		_ = raw.Control(func(fd uintptr) { // a closed connection ends by itself
-			info, err := unix.GetsockoptTCPInfo(int(fd), unix.IPPROTO_TCP, unix.TCP_INFO)
-			loses = err == nil && info.Retransmits >= 2
-		})
-	}
-	return loses
-}
-
-// Congested reports whether late answers are explained by overload: the disk is working off a
-// backlog, or the server answers on other connections and has not got round to this one.
+// Congested reports whether the replica is working off a backlog: on its disk, on the network, or in
+// a server that answers on other connections and has not got round to this one.
 func (c *Client) Congested() bool {
 	if ch := c.channel.Load(); ch != nil && ch.congested() {
 		return true
@@ -107,8 +104,25 @@ func (c *Client) Congested() bool {
 
 // overloaded is Congested for this connection alone. Called with mu held.
 func (c *Client) overloaded() bool {
-	return c.watching && (c.congested.Load() || c.silence >= starvedAfter && c.peerSilence < c.silence)
+	return c.watching && (c.congested.Load() || c.queued || c.silence >= starvedAfter && c.peerSilence < c.silence)
 }
 
 // Shared reports whether several volumes were using the replica's disk at the last reply.
 func (c *Client) Shared() bool { return c.shared.Load() }
+
+// path is what the connections to one server know of the network between them.
+type path struct {
+	mu      sync.Mutex
+	movedAt time.Time
+}
+
+// full notes whether a connection's backlog has moved, and reports whether any has lately. A full
+// path drops packets, and may starve single connections for seconds.
+func (p *path) full(moved bool) bool {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if moved {
+		p.movedAt = time.Now()
+	}
+	return time.Since(p.movedAt) < maxSilence*tickTime
+}

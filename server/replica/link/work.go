@@ -215,6 +215,7 @@ func (c *conn) tryAnswer() {
 			c.drop(j)
 		}
 		c.mu.Unlock()
+		c.in.heard.Store(false)
 		if sent = c.late.trySend(c.stream); sent {
 			c.sending.Unlock()
 		}

@@ -102,6 +102,12 @@ type Equalise struct {
 	MayBeSlow      bool // it should yield to clients as far as possible
 }
 
+// AbortSeal cancels a SealCopy that makes no progress. Its result still goes to Sealed.
+type AbortSeal struct {
+	Copy   *Copy
+	Reason error
+}
+
 // HangUp closes the link to a remote replica, which fails its outstanding calls.
 type HangUp struct{ Member Member }
 
@@ -167,6 +173,7 @@ func (MoveOver) action()    {}
 func (ReadMarks) action()   {}
 func (Equalise) action()    {}
 func (HangUp) action()      {}
+func (AbortSeal) action()   {}
 func (Place) action()       {}
 func (Send) action()        {}
 func (ReadMap) action()     {}

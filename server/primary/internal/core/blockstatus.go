@@ -18,14 +18,14 @@ func (c *Core) Look(off, end int64) Stretch {
 	switch {
 	case c.over != nil:
 	case set < firstSet:
-		s.Unborn = !c.mayBeAllocated(set) && c.solePrimary()
+		s.Unborn = !c.mayBeAllocated(set) && c.solePrimary(c.arrival())
 		s.Asked = !s.Unborn
 	case changing, !c.reconciliation.finished(), c.runs.set(set).awaitsReconciliation():
 		// The content may still be undone.
 	case c.runs.set(set).hasStranded(): // no lease will come
 	default:
 		if cp := c.readSource(c.runs.set(set), off, stop, nil); cp != nil {
-			if s.Asked = !c.leased(c.runs.set(set)); !s.Asked {
+			if s.Asked = !c.leased(c.runs.set(set), c.arrival()); !s.Asked {
 				s.Member = cp.Member
 			}
 		}

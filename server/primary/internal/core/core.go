@@ -35,7 +35,6 @@ type Core struct {
 	lists    [opStates]opList
 	count    [opStates]int
 	mutating int    // running mutations
-	discards int    // of those, the long discards
 	epoch    uint64 // migration epoch, from 1; see epochDrained
 	begun    [2]int // requests and repairs in flight, by the parity of their epoch
 	free     *Op    // free list, linked through next
@@ -54,9 +53,7 @@ type Core struct {
 	stamps         stamps
 	expiry         expiry
 	throttle       throttle
-	fairness       fairness
-	readBacklog    backlog
-	writeBacklog   backlog
+	queues         queues
 	cmd            *command // sent, outcome not yet known
 	reads          mapReads
 
@@ -64,6 +61,7 @@ type Core struct {
 	noStaleReaders  bool          // no previous primary can still serve reads
 	began           time.Duration // a time after the grant was made
 	grantValidUntil time.Duration // until then, a map read serves as a read lease
+	leasesAsked     uint64        // lease requests so far, to any replica
 	timed           int           // unanswered requests that may need the current time
 
 	clock     clock
@@ -144,8 +142,7 @@ func New(g block.Geometry, m Map, now time.Duration, before Map) *Core {
 	c.layouts.label = labelOf(m.Volume)
 	c.layouts.changeAll()
 	c.throttle.setLimits(now, m.Volume.Limits)
-	c.fairness = newFairness()
-	c.readBacklog.waiting, c.writeBacklog.waiting = opReadBacklog, opWriteBacklog
+	c.queues = newQueues()
 	c.adoptAttachments(m.Attachments)
 	c.adoptPlan(m)
 	c.cloning.wanted = m.Cuts
@@ -157,8 +154,8 @@ func New(g block.Geometry, m Map, now time.Duration, before Map) *Core {
 // Take processes the consequences of all events since the last Take and stores the resulting work
 // in o. It keeps o's previous slices for reuse.
 func (c *Core) Take(o *Output) {
-	if len(c.fairness.ended) > 0 {
-		c.fairness.observe(c.clock.latest)
+	if c.queues.timing > 0 {
+		c.queues.observe(c.clock.latest)
 	}
 	c.advance()
 	c.countThrottled()
@@ -215,7 +212,7 @@ func (c *Core) examineReady() {
 			c.setState(op, opBlocked)
 		case op.repair != nil:
 			c.examineRepair(op)
-		case c.handover == handoverDraining && op.conn.state == connOpen && !op.hurried:
+		case c.handover == handoverDraining && op.conn.state == connOpen:
 			c.setState(op, opBlocked)
 		case c.over != nil || op.conn.state == connClosed:
 			c.finish(op, c.refusal())
@@ -240,15 +237,12 @@ func (c *Core) Tick(now time.Duration) {
 	c.Now(now)
 	c.clock.tick = now
 	c.ticks++
-	congested := c.anyCongested()
-	c.fairness.tick(congested)
-	c.readBacklog.tick(congested)
-	c.writeBacklog.tick(congested)
 	c.freeIdleMemory() // first, because it discards pending output
-	c.checkTimeouts()  // also after the end, because the driver waits for requests in flight
+	c.checkProgress()  // also after the end, because the driver waits for requests in flight
 	if c.over != nil {
 		return
 	}
+	c.tickQueues()
 	c.countStranded()
 	c.countOutages()
 	c.ageWaits()

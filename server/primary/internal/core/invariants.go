@@ -156,10 +156,10 @@ func checkLock(l *rangeLock, ops []*Op) error {
 
 func checkCounters(c *Core, ops []*Op) error {
 	var (
-		count           [opStates]int
-		begun           [2]int
-		mutating, timed int
-		inFlight, stuck int64
+		count                   [opStates]int
+		begun                   [2]int
+		mutating, timed, timing int
+		inFlight, kept          [queueKinds]int64
 	)
 	for _, op := range ops {
 		count[op.state]++
@@ -174,16 +174,18 @@ func checkCounters(c *Core, ops []*Op) error {
 		if op.Req != nil && op.Req.Op != block.OpWrite {
 			timed++
 		}
-		if op.round == c.fairness.round {
-			inFlight += op.weight
-		} else {
-			stuck += op.weight
+		if op.Req != nil && op.kind.large() {
+			timing++
 		}
+		inFlight[op.kind] += op.weight
+	}
+	for k := range queueKinds {
+		kept[k], timing = c.queues.of[k].inFlight, timing+len(c.queues.of[k].ended)
 	}
 	return cmp.Or(
 		checkCount("count", c.count, count), checkCount("begun", c.begun, begun),
 		checkCount("mutating", c.mutating, mutating), checkCount("timed", c.timed, timed),
-		checkCount("inFlight", c.fairness.inFlight, inFlight), checkCount("stuck", c.fairness.stuck, stuck),
+		checkCount("inFlight", kept, inFlight), checkCount("timing", c.queues.timing, timing),
 	)
 }
 
@@ -201,10 +203,11 @@ func checkLists(c *Core, ops []*Op) error {
 	for s := range c.lists {
 		walk(&c.lists[s])
 	}
-	for _, w := range []*waitList{&c.throttle.waiting, &c.fairness.waiting} {
-		walk(&w.plain)
-		walk(&w.resending)
+	for k := range c.queues.of {
+		walk(&c.queues.of[k].waiting)
 	}
+	walk(&c.throttle.waiting.plain)
+	walk(&c.throttle.waiting.resending)
 	if want := countFunc(ops, func(op *Op) bool { return c.list(op) != nil }); !intact || listed != want {
 		return fmt.Errorf("the state lists hold %d of %d ops; intact: %t", listed, want, intact)
 	}

@@ -31,7 +31,18 @@ type leaseState struct {
 	call
 	askedAt time.Duration // when the pending lease was requested
 	until   time.Duration // expiry; 0 if there is no lease
+	// The values of Core.leasesAsked for the pending request, and for the last granted one.
+	asked, granted uint64
 }
+
+func (l *leaseState) end() { l.until, l.granted = 0, 0 }
+
+// arrival is the moment at which a request or a connection arrived, as the numbers of lease requests
+// and map reads that had begun. A later one proves that no other primary had written at that moment,
+// however late its answer comes.
+type arrival struct{ leases, mapReads uint64 }
+
+func (c *Core) arrival() arrival { return arrival{c.leasesAsked, c.reads.started} }
 
 // Now sets the time until the next Take. The clock must keep running while the machine is
 // suspended, and must be read after the submitted requests arrived. Without Now, all leases count
@@ -41,7 +52,7 @@ func (c *Core) Now(now time.Duration) { c.clock.exact, c.clock.latest = now, max
 // NeedsTime reports whether the next Take may check a lease or a rate limit, or time a request, and
 // so needs a call of Now first.
 func (c *Core) NeedsTime() bool {
-	if c.clock.exact == unknown && (c.held()+len(c.fairness.ended) > 0 || c.Throttles() && c.count[opReady]+c.count[opQueued] > 0) {
+	if c.clock.exact == unknown && (c.count[opThrottled]+c.queues.timing > 0 || c.Throttles() && c.count[opReady]+c.count[opQueued] > 0) {
 		return true
 	}
 	return c.timed > 0 && c.count[opReady]+c.count[opQueued]+c.count[opBlocked]+c.count[opAllocating]+c.count[opSpace] > 0
@@ -55,13 +66,19 @@ func (c *Core) leaseStart() time.Duration {
 	return c.clock.exact
 }
 
-// hasLease reports whether a replica's lease is valid, and renews it if that is due.
-func (c *Core) hasLease(cp *Copy) bool {
+// hasLease reports whether a replica's lease is valid now, or was requested after an arrival. It
+// renews the lease if that is due.
+func (c *Core) hasLease(cp *Copy, since arrival) bool {
 	if cp.lease.until == unknown {
+		return true
+	}
+	if cp.lease.granted > since.leases {
 		return true
 	}
 	left := cp.lease.until - c.clock.exact
 	if left < renewBelow && cp.state >= replicaSealed && !cp.lease.running {
+		c.leasesAsked++
+		cp.lease.asked = c.leasesAsked
 		cp.lease.call, cp.lease.askedAt = call{running: true, life: cp.life}, c.leaseStart()
 		cp.busy++
 		c.act(AskPromise{Copy: cp})
@@ -69,25 +86,25 @@ func (c *Core) hasLease(cp *Copy) bool {
 	return left > 0
 }
 
-// leased reports whether every required replica of a set has a valid lease. No other primary can
-// then have written to its runs, because it must first seal one of those replicas.
-func (c *Core) leased(set *replicaSet) bool {
+// leased reports whether every required replica of a set has a lease. No other primary can then
+// have written to its runs before the arrival, because it must first seal one of those replicas.
+func (c *Core) leased(set *replicaSet, since arrival) bool {
 	ok := true
 	for _, cp := range set.replicas {
-		ok = (!cp.required() || c.hasLease(cp)) && ok
+		ok = (!cp.required() || c.hasLease(cp, since)) && ok
 	}
 	return ok
 }
 
-// solePrimary reports whether no other primary can have allocated a run or grown the volume. That
-// requires sealing a replica, so leases from all replicas rule it out. If there is no replica, or
-// one is unreachable, the metadata service confirms the grant instead.
-func (c *Core) solePrimary() bool {
+// solePrimary reports whether no other primary can have allocated a run or grown the volume before
+// an arrival. That requires sealing a replica, so leases from all replicas rule it out. If there is
+// no replica, or one is unreachable, the metadata service confirms the grant instead.
+func (c *Core) solePrimary(since arrival) bool {
 	allSealed, held := !c.addingReplicas(), true
 	members := false
 	for _, cp := range c.replicas {
 		if cp.required() {
-			members, allSealed, held = true, allSealed && cp.state >= replicaSealed, c.hasLease(cp) && held
+			members, allSealed, held = true, allSealed && cp.state >= replicaSealed, c.hasLease(cp, since) && held
 		}
 	}
 	if members && allSealed {
@@ -95,6 +112,9 @@ func (c *Core) solePrimary() bool {
 	}
 	if c.allocation.proposesAhead() { // a successor could write to those runs without any delay
 		return false
+	}
+	if c.reads.confirmed > since.mapReads {
+		return true
 	}
 	left := c.grantValidUntil - c.clock.exact
 	if left < renewBelow && !c.reads.running {
@@ -124,7 +144,7 @@ func (c *Core) Promised(cp *Copy, err error) {
 	if !c.answered(cp, &cp.lease.call, "read lease", err) {
 		return
 	}
-	cp.lease.until = until
+	cp.lease.until, cp.lease.granted = until, cp.lease.asked
 	c.wake(opBlocked)
 }
 
@@ -138,7 +158,7 @@ func (c *Core) confirmGrant() {
 func (c *Core) releaseLeases() {
 	for _, cp := range c.replicas {
 		if cp.lease.until > 0 && cp.lease.until != unknown {
-			cp.lease.until = 0
+			cp.lease.end()
 			c.act(EndPromise{Member: cp.Member})
 		}
 	}
@@ -149,9 +169,10 @@ func (c *Core) fenced(cp *Copy) bool {
 	return cp.inSync() && (cp.seal.fenced || c.generation == 1 || c.sameNode && cp.membership.Admitted+1 == c.generation)
 }
 
-// dropParked closes connections with pending requests if cp is the first replica of some run to be
-// fenced. An older primary may have served that run until now. Clients may have resent the requests
-// there, followed by newer writes that must not be overwritten.
+// dropParked closes the connections that have pending requests, and those of devices, whose sockets
+// may hold some, if cp is the first replica of some run to be fenced. An older primary may have
+// served that run until now. Clients may have resent the requests there, followed by newer writes
+// that must not be overwritten.
 func (c *Core) dropParked(cp *Copy) {
 	if !c.serving || !cp.inSync() || !c.runs.some(func(replicas []*Copy) bool {
 		return slices.Contains(replicas, cp) && !slices.ContainsFunc(replicas, c.fenced)
@@ -160,7 +181,7 @@ func (c *Core) dropParked(cp *Copy) {
 	}
 	for _, a := range c.attachments {
 		for _, cn := range slices.Clone(a.conns) {
-			if cn.firstOp != nil {
+			if cn.firstOp != nil || cn.Number > 0 && cn.state == connOpen {
 				c.close(cn, errLateSeal)
 			}
 		}

@@ -15,7 +15,7 @@ func (c *Core) leaveCommand() (cmd Leave, ok bool) {
 			continue
 		}
 		restarted := cp.state == replicaSealed || cp.state == replicaLive
-		if restarted || !cp.leaveRefused {
+		if restarted || !cp.leaveRefused && !c.spares(cp) {
 			return Leave{Disk: cp.Disk, Restarted: restarted}, true
 		}
 	}

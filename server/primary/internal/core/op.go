@@ -25,32 +25,29 @@ type Op struct {
 	state    opState
 	pending  int // outstanding IOs while running, outstanding syncs while syncing
 	durable  bool
-	partial  bool           // a mutation that may have reached only some replicas
-	unsynced bool           // a write-through mutation that may be written but not synced
-	old      *Copy          // if partial, a replica that still has the old content, or nil
-	window   window         // the part of the range to do next; a mutation is always done whole
-	bad      []*Copy        // replicas that could not read the window
-	checkDue bool           // it failed on all replicas; examine will call checkAndRetry
-	checked  bool           // checkAndRetry has been called for it
-	arrival  uint64         // how many map reads had begun when the request arrived
+	partial  bool    // a mutation that may have reached only some replicas
+	unsynced bool    // a write-through mutation that may be written but not synced
+	old      *Copy   // if partial, a replica that still has the old content, or nil
+	window   window  // the part of the range to do next; a mutation is always done whole
+	bad      []*Copy // replicas that could not read the window
+	checkDue bool    // it failed on all replicas; examine will call checkAndRetry
+	checked  bool    // checkAndRetry has been called for it
+	arrival  arrival
 	layout   uint64         // the last committed change of the layout when the request arrived
 	first    block.Sequence // sequence number of the first IO
 	epoch    uint64         // the migration epoch in which it started
-	ticks    int            // ticks since it started
-	listed   bool           // in the running list, because it is remote or a mutation
 	repair   *repair        // set for a repair; Req is nil if it has no request to answer
 	one      [1]IO          // backing array for IOs, enough for most requests
 
-	submitted time.Duration // when the request arrived, or earlier
-	resends   bool          // its client, or that of a request behind it, has a request timeout
-	hurried   bool          // it may start during a handover; see Hurry
-	charged   bool          // it has passed the rate limits
-	inWindow  bool          // it has passed the bounds on requests and bytes in flight
-	backlog   *backlog      // in whose depth it counts, or nil
-	weight    int64         // bytes that it takes of the window for shared disks
-	round     uint64        // fairness.round when it took them
-	startTime time.Duration // when it took them on a shared disk, or unknown
-	startTick int
+	submitted  time.Duration // when the request arrived, or earlier
+	resends    bool          // its client has a request timeout
+	charged    bool          // it has passed the rate limits
+	kind       queueKind
+	admitted   bool          // it has waited for its turn in the queue of its kind
+	weight     int64         // what it counts for in that queue while it is in flight
+	unbuffered bool          // a running read that waits for memory
+	startTime  time.Duration // of a large request that measures the window, or unknown
+	startTick  int
 
 	age age // see waiting.go
 
@@ -98,20 +95,17 @@ func (op *Op) Conn() *Conn { return op.conn }
 type opState uint8
 
 const (
-	opFree           opState = iota
-	opQueued                 // waits in the range lock
-	opReady                  // to be examined by the next Take
-	opBlocked                // waits for a replica, a lease, a layout record or the end of a pause
-	opAllocating             // waits for the allocation of a run
-	opSpace                  // waits for space on a replica
-	opThrottled              // waits for the volume's rate limits
-	opReadBacklog            // waits until fewer reads are queued at its disks
-	opWriteBacklog           // the same for writes
-	opDiscardBacklog         // the same for long discards
-	opYielding               // waits so that other volumes can use a shared disk
-	opRunning                // in flight
-	opSyncing                // written, waits for syncs
-	opRepairing              // a repair is in flight
+	opFree       opState = iota
+	opQueued             // waits in the range lock
+	opReady              // to be examined by the next Take
+	opBlocked            // waits for a replica, a lease, a layout record or the end of a pause
+	opAllocating         // waits for the allocation of a run
+	opSpace              // waits for space on a replica
+	opThrottled          // waits for the volume's rate limits
+	opYielding           // waits until fewer requests of its kind are in flight
+	opRunning            // in flight
+	opSyncing            // written, waits for syncs
+	opRepairing          // a repair is in flight
 	opStates
 )
 
@@ -162,10 +156,12 @@ func (c *Core) takeOp() *Op {
 func (c *Core) newOp(cn *Conn, r *block.Request) *Op {
 	op := c.takeOp()
 	op.Req, op.conn, op.window = r, cn, wholeRange(r.Offset, r.Offset+r.Length)
-	op.arrival, op.layout = c.reads.started, c.layouts.committed
-	op.submitted, op.resends, op.charged, op.inWindow = c.clock.latest, cn.Number > 0 && !cn.Patient, false, false
-	op.hurried = false
-	op.age = age{}
+	op.arrival, op.layout = c.arrival(), c.layouts.committed
+	op.submitted, op.resends, op.charged, op.admitted = c.clock.latest, cn.Number > 0 && !cn.Patient, false, false
+	if op.kind = kindOf(r); op.kind.large() {
+		c.queues.timing++
+	}
+	op.age, op.unbuffered = age{}, false
 	if r.Op != block.OpWrite {
 		c.timed++
 	}
@@ -188,14 +184,13 @@ func (c *Core) setState(op *Op, to opState) {
 	if op.state == opSyncing && op.pending > 0 {
 		c.unsync(op)
 	}
-	if op.weight > 0 && to != opSyncing {
-		c.fairness.measure(op, c.count[opYielding] > 0)
-		c.fairness.leave(op)
+	// A large write to the page cache occupies the disk during its sync.
+	if op.weight > 0 && (to != opSyncing || !op.kind.large()) {
+		c.queues.leave(op)
 	}
 	if to == opBlocked { // or all that were blocked would start together
-		op.inWindow = false
+		op.admitted = false
 	}
-	op.hurried = op.hurried && !to.parked()
 	c.count[op.state]--
 	c.count[to]++
 	op.state = to
@@ -212,19 +207,15 @@ func (c *Core) setState(op *Op, to opState) {
 // list returns the list that holds an op, or nil.
 func (c *Core) list(op *Op) *opList {
 	switch op.state {
-	case opReady, opBlocked, opAllocating, opSpace, opReadBacklog, opWriteBacklog, opDiscardBacklog, opRepairing:
+	case opReady, opBlocked, opAllocating, opSpace, opRunning, opRepairing:
 		return &c.lists[op.state]
 	case opThrottled:
 		return c.throttle.waiting.of(op)
 	case opYielding:
-		return c.fairness.waiting.of(op)
+		return &c.queues.of[op.kind].waiting
 	case opQueued:
 		if op.repair != nil {
 			return &c.lists[opQueued]
-		}
-	case opRunning:
-		if op.listed {
-			return &c.lists[opRunning]
 		}
 	}
 	return nil

@@ -40,8 +40,6 @@ type Copy struct {
 	wanted       bool    // an allocation needs this disk
 	local        bool    // on a disk of this server
 	reconciled   int     // number of its reconciliation; 0 if it still needs one
-	excused      int     // it is congested and does not time out before this tick
-	lag          int     // ticks that its last slow answer took
 	attempts     int     // consecutive failed resyncs
 	lastFailure  string  // why the last attempt failed
 	leaveRefused bool    // a Leave was rejected; reset at the next retry
@@ -55,6 +53,7 @@ type Copy struct {
 
 	seal      sealState
 	lease     leaseState
+	liveness  liveness
 	sync      syncState
 	migration migrationState
 	refusal   refusal
@@ -89,6 +88,7 @@ type sealState struct {
 	tick         int           // at which the last seal began or returned
 	notBefore    time.Duration // earliest time of the next seal
 	queued       bool          // the seal waits for admission
+	aborted      bool          // AbortSeal was sent
 	outdated     bool          // the replica's runs changed during the seal
 	fenced       bool          // sealed in this generation, which excludes older primaries
 	checksums    bool          // as the last seal requested
@@ -206,7 +206,7 @@ func (c *Core) advanceReplicas() {
 		case replicaUnreachable:
 			if cp.busy == 0 && !cp.deferred && c.clock.tick >= cp.seal.notBefore &&
 				(cp.recorded || cp.wanted || cp.migration.hosted || cp.guest != nil && cp.guest == c.migration.to) {
-				cp.state, cp.seal.outdated, cp.seal.tick = replicaSealing, false, c.ticks
+				cp.state, cp.seal.outdated, cp.seal.aborted, cp.seal.tick = replicaSealing, false, false, c.ticks
 				cp.busy++
 				cp.requestedSize, cp.seal.checksums = c.wantedSize, c.info.Checksums
 				c.act(SealCopy{Copy: cp, Volume: c.info, Chosen: cp.membership.Chosen, Seal: block.Seal{
@@ -299,7 +299,8 @@ func (c *Core) Sealed(cp *Copy, member Member, s block.Sealed, err error) {
 		}
 		cp.state, cp.Member, cp.seal.Sealed, cp.seal.tick = replicaSealed, member, s, c.ticks
 		_, remote := member.(Poster)
-		cp.local, cp.seal.fenced, cp.lease.until = !remote, true, 0
+		cp.local, cp.seal.fenced = !remote, true
+		cp.lease.end()
 		cp.size, cp.problem, cp.migration.unsettled, cp.migration.since = cp.requestedSize, "", s.Unsettled, 0
 		cp.sync.quiet, cp.cleared = progress{}, progress{}
 		c.layoutSealed(cp)
@@ -317,6 +318,7 @@ func (c *Core) Sealed(cp *Copy, member Member, s block.Sealed, err error) {
 // unreachable records a failed seal. The replica is tried again at the next retry.
 func (c *Core) unreachable(cp *Copy, err error) {
 	cp.deferred, cp.problem = true, err.Error()
+	cp.liveness.noteFailedSeal(err)
 	c.reportUnreachable(cp)
 }
 
@@ -336,7 +338,9 @@ func (c *Core) lose(cp *Copy, err error) {
 	if cp.guest != nil {
 		c.lose(cp.guest, err)
 	}
-	cp.state, cp.resync, cp.commitPending, cp.lease.until = replicaUnreachable, nil, c.joinPending(cp), 0
+	cp.state, cp.resync, cp.commitPending = replicaUnreachable, nil, c.joinPending(cp)
+	cp.liveness.lostAt, cp.liveness.gone = c.ticks, false
+	cp.lease.end()
 	cp.life++
 	cp.sync.lastEarly = 0
 	if cp.host == nil { // a guest shares its host's Member

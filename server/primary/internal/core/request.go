@@ -29,9 +29,6 @@ func (c *Core) Submit(cn *Conn, r *block.Request) {
 		c.setState(op, opReady)
 	default:
 		c.setState(op, opQueued)
-		if op.resends {
-			c.lendDeadline(op)
-		}
 	}
 }
 
@@ -62,7 +59,7 @@ func (c *Core) examine(op *Op) {
 			needAllocation = true
 		case c.mayBeAllocated(set):
 			needAllocation = true
-		case !c.solePrimary():
+		case !c.solePrimary(op.arrival):
 			blocked = true
 		case r.Op == block.OpRead:
 			op.IOs = append(op.IOs, IO{IO: block.IO{Op: block.OpRead, Offset: off, Length: stop - off}, op: op})
@@ -88,11 +85,7 @@ func (c *Core) examine(op *Op) {
 		c.setState(op, opBlocked)
 	case !c.withinLimits(op):
 		c.setState(op, opThrottled)
-	case !c.withinDiscards(op):
-		c.setState(op, opDiscardBacklog)
-	case !c.withinDepth(op):
-		c.setState(op, c.backlogOf(op).waiting)
-	case !c.withinWindow(op):
+	case !c.withinQueue(op):
 		c.setState(op, opYielding)
 	default:
 		c.start(op)
@@ -177,7 +170,7 @@ func (c *Core) readSource(set *replicaSet, off, end int64, but []*Copy) *Copy {
 
 // start assigns one sequence number per stretch and hands the op to the driver.
 func (c *Core) start(op *Op) {
-	mutates, remote, early := op.Req.Op.Mutates(), false, c.syncsEarly(op)
+	mutates, early := op.Req.Op.Mutates(), c.syncsEarly(op)
 	for i := range op.IOs {
 		io := &op.IOs[i]
 		io.Generation, io.Err, io.answered = c.generation, nil, false
@@ -189,7 +182,6 @@ func (c *Core) start(op *Op) {
 		}
 		if cp := io.Copy; cp != nil {
 			io.Member, io.life, io.remote = cp.Member, cp.life, !cp.local
-			remote = remote || io.remote
 			cp.busy++
 		}
 		if early {
@@ -197,18 +189,14 @@ func (c *Core) start(op *Op) {
 		}
 	}
 	op.pending, op.Err, op.Undone = len(op.IOs), nil, false
-	op.first, op.ticks, op.listed = op.IOs[0].Sequence, 0, mutates || remote
+	op.first, op.startTick = op.IOs[0].Sequence, c.ticks
 	op.conn.running++
 	if mutates {
 		c.mutating++
 	}
 	c.enterEpoch(op)
 	c.setState(op, opRunning)
-	c.enterBacklog(op)
-	if op.isLongDiscard() {
-		c.discards++
-	}
-	c.fairness.enter(op, c.clock.exact)
+	c.queues.enter(op, c.clock.exact)
 	c.out.Start = append(c.out.Start, op)
 }
 
@@ -218,8 +206,11 @@ func (c *Core) Finished(io *IO) {
 	io.answered = true
 	if cp := io.Copy; cp != nil {
 		cp.busy--
-		if b := op.backlog; b != nil && (b.bound > 0 || op.startTick != c.ticks) && io.Err == nil && !op.Undone {
-			c.timeAnswer(io)
+		if io.Err == nil && op.Err == nil && !op.Undone {
+			c.noteAnswer(io)
+			if op.pending == 1 && op.weight > 0 && !op.kind.large() {
+				c.queues.adjustDepth(op.kind, c.ticks-op.startTick)
+			}
 		}
 	}
 	c.continueEarlySync(io)
@@ -233,10 +224,6 @@ func (c *Core) returned(op *Op) {
 	cn := op.conn
 	c.begun[op.epoch%2]--
 	cn.running--
-	op.leaveBacklog()
-	if op.isLongDiscard() {
-		c.discards--
-	}
 	if op.Req.Op.Mutates() {
 		c.mutating--
 		c.stamps.written = true
@@ -301,6 +288,9 @@ func (c *Core) answer(op *Op, err error) {
 	r, cn := op.Req, op.conn
 	if r.Op != block.OpWrite {
 		c.timed--
+	}
+	if op.kind.large() {
+		c.queues.timing--
 	}
 	if op.prevConn == nil {
 		cn.firstOp = op.nextConn

@@ -20,6 +20,7 @@ type Conn struct {
 	Tag        any                 // reserved for the driver
 
 	state           connState
+	arrival         arrival
 	answeredIn      block.CacheEpoch // 0 until it is answered
 	readOnly        bool
 	silent          bool // closing needs no notification of the stream
@@ -104,6 +105,7 @@ func (c *Core) Connect(cn *Conn) {
 	}
 	c.closeOlderAttempts(a, cn)
 	cn.in, cn.readOnly, a.numbered = a, a.readOnly, cn.Number > 0
+	cn.arrival = c.arrival()
 	a.conns = append(a.conns, cn)
 }
 
@@ -192,7 +194,7 @@ func (c *Core) answerSessions() {
 				continue
 			}
 			others := slices.ContainsFunc(a.conns, cn.waitsFor)
-			if !others && c.solePrimary() { // a stale primary could announce an old size
+			if !others && c.solePrimary(cn.arrival) { // a stale primary could announce an old size
 				cn.state, cn.answeredIn = connOpen, c.info.CacheEpoch
 				c.act(Answer{Conn: cn})
 			}

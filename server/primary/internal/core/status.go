@@ -32,7 +32,7 @@ type VolumeStatus struct {
 	Syncing  int // waiting for a sync
 
 	Throttled int // waiting for a rate limit
-	Yielding  int // waiting so that other volumes can use a shared disk, or for a shorter queue
+	Yielding  int // waiting until fewer requests are in flight
 	Limits    block.Limits
 	// ThrottledTime is how long at least one request was throttled since the volume was opened.
 	ThrottledTime time.Duration
@@ -59,6 +59,8 @@ type MemberStatus struct {
 	Disk  block.DiskID
 	State MemberState
 	Left  int64 // bytes left to compare in its resync
+	// Returning means that a replica that is away has been reached again, and makes progress.
+	Returning bool
 }
 
 // MemberState is a replica's state as operators see it.
@@ -78,7 +80,7 @@ func (c *Core) Status() VolumeStatus {
 		ID: c.info.ID, Name: c.info.Name, Size: c.info.Size, Generation: c.generation, CacheEpoch: c.info.CacheEpoch,
 		InFlight: c.count[opRunning], Queued: c.count[opQueued], Blocked: c.count[opBlocked],
 		Births: c.count[opAllocating], Space: c.count[opSpace], Syncing: c.count[opSyncing], Copied: c.copied, Hung: c.hung,
-		Throttled: c.count[opThrottled], Yielding: c.count[opYielding] + c.backlogged(),
+		Throttled: c.count[opThrottled], Yielding: c.count[opYielding],
 		Limits: c.throttle.limits, ThrottledTime: c.throttle.waited, Overruns: c.throttle.overruns,
 	}
 	for _, cp := range c.replicas {
@@ -109,7 +111,7 @@ func (c *Core) memberStatus(cp *Copy) MemberStatus {
 	case cp.inSync() && cp.state == replicaLive:
 		m.State = MemberIn
 	case cp.inSync():
-		m.State = MemberAway
+		m.State, m.Returning = MemberAway, c.returning(cp)
 	}
 	return m
 }

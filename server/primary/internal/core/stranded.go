@@ -45,16 +45,16 @@ func (c *Core) releaseStranded() {
 // a replica set. A stranded replica gives no lease. The substitute is a map read that began after
 // the request arrived and still names this primary.
 func (c *Core) mayRead(op *Op, set *replicaSet) bool {
-	if c.leased(set) {
+	if c.leased(set, op.arrival) {
 		return true
 	}
 	if !set.hasStranded() {
 		return false
 	}
-	if c.reads.confirmed > op.arrival {
+	if c.reads.confirmed > op.arrival.mapReads {
 		return true
 	}
-	if c.reads.started == op.arrival {
+	if c.reads.started == op.arrival.mapReads {
 		c.reads.want()
 	}
 	return false

@@ -57,7 +57,7 @@ func (c *Core) flush(op *Op) {
 	}
 	switch {
 	case op.pending > 0:
-	case leased || c.solePrimary():
+	case leased || c.solePrimary(op.arrival):
 		c.finish(op, nil)
 	default: // there is no replica whose sync would reveal a newer primary
 		c.setState(op, opBlocked)

@@ -93,7 +93,7 @@ func (c *Core) takeoverDue() bool {
 				return false
 			}
 			due = true
-		case !c.opened && cp.state != replicaSealed && cp.problem == "": // it has not failed yet
+		case !c.opened && cp.state != replicaSealed && (cp.problem == "" || c.spares(cp)): // it may yet answer
 			return false
 		}
 	}

@@ -193,8 +193,9 @@ func TestLimitsChangeWhileRequestsWait(t *testing.T) {
 func TestLiftedLimitForgivesDebt(t *testing.T) {
 	m := newLimited(t, block.Limits{Throughput: 5 * mib})
 	m.submit(m.open(), block.OpRead, 8*mib, 2)
-	if m.setLimits(block.Limits{IOPS: 100}); len(m.ops) != 2 {
-		t.Errorf("%d of 2 requests started", len(m.ops))
+	m.finish(1)
+	if m.setLimits(block.Limits{IOPS: 100}); len(m.ops) != 1 {
+		t.Error("the second request did not start")
 	}
 }
 
@@ -242,118 +243,4 @@ func TestPlainQueueDoesNotPushDeviceBeyondTheLimit(t *testing.T) {
 	m.run(10 * time.Second)
 	near(t, "plain requests", m.answered[plain], 500)
 	near(t, "device requests", m.answered[device], 500)
-}
-
-// A neighbour is detected by its requests, so it must not wait behind an unbounded backlog.
-func TestLoneVolumeBoundsItsBacklog(t *testing.T) {
-	m := newLimited(t, block.Limits{})
-	m.submit(m.open(), block.OpRead, mib, 64)
-	if len(m.ops) != 16 {
-		t.Errorf("%d requests of 1 MiB started, want 16", len(m.ops))
-	}
-}
-
-func TestSharedDiskBoundsLargeRequestsInFlight(t *testing.T) {
-	const length, fit = largeRequest, contendedWindow / largeRequest
-	m := newLimited(t, block.Limits{})
-	cn := m.open()
-	running := func(when string, want int) {
-		t.Helper()
-		if len(m.ops) != want {
-			t.Fatalf("%s: %d requests are running, want %d", when, len(m.ops), want)
-		}
-	}
-	m.submit(cn, block.OpWrite, length, 64)
-	running("alone", 64)
-	m.c.SharesDisk(true)
-	m.submit(cn, block.OpWrite, length, 64)
-	m.finish(64)
-	running("shared", fit)
-	m.finish(1)
-	running("after one answer", fit)
-	m.submit(cn, block.OpRead, 4*kib, 100)
-	running("with small requests", fit+100)
-	m.tick(1)
-	running("after a tick with progress", fit+100)
-	m.tick(1)
-	running("after a tick without progress", 2*fit+100)
-	m.finish(fit)
-	running("after the stuck ones", fit+100)
-	m.c.SharesDisk(false)
-	m.pump()
-	running("alone again", 64-1-fit+100)
-}
-
-// The sync is where a buffered write occupies the disk.
-func TestWindowCoversTheSync(t *testing.T) {
-	m := newLimited(t, block.Limits{})
-	cn := m.open()
-	m.c.info.WriteThrough = true
-	m.c.SharesDisk(true)
-	m.hold = func(a Action) bool { _, ok := a.(SyncCopy); return ok }
-	m.submit(cn, block.OpWrite, contendedWindow, 2)
-	if m.finish(1); len(m.ops) != 0 {
-		t.Fatal("a write started during the sync")
-	}
-	if m.release(); len(m.ops) != 1 {
-		t.Fatal("no write started after the sync")
-	}
-}
-
-func TestDeviceYieldsOnlyUntilItsDeadline(t *testing.T) {
-	m := newLimited(t, block.Limits{})
-	m.c.SharesDisk(true)
-	m.submit(m.openDevice(), block.OpWrite, contendedWindow, 8)
-	at, held := m.c.HeldUntil()
-	if !held || at != m.now+block.MaxThrottleDelay || len(m.ops) != 1 {
-		t.Fatalf("%d requests run, and the rest are held until %v (%v)", len(m.ops), at, held)
-	}
-	m.now = at
-	if m.pump(); len(m.ops) != 8 {
-		t.Errorf("%d of 8 requests started at the deadline", len(m.ops))
-	}
-}
-
-// A replica hangs under the first 100 requests. The request behind them is for a healthy one.
-func TestStuckRequestsDoNotPaceTheOthers(t *testing.T) {
-	m := newLimited(t, block.Limits{})
-	cn := m.open()
-	m.c.SharesDisk(true)
-	m.submit(cn, block.OpRead, contendedWindow, 101)
-	if m.tick(2); len(m.ops) != 101 {
-		t.Fatalf("%d of 101 requests started", len(m.ops))
-	}
-	m.finish(101)
-	if m.submit(cn, block.OpRead, contendedWindow, 2); len(m.ops) != 1 {
-		t.Errorf("%d requests started after the hang", len(m.ops))
-	}
-}
-
-func TestDeviceLendsItsDeadlineToPlainBlockers(t *testing.T) {
-	m := newLimited(t, block.Limits{Throughput: 5 * mib})
-	plain, device := m.open(), m.openDevice()
-	m.submit(plain, block.OpWrite, 8*mib, 2)
-	m.next = 8 * mib
-	m.submit(plain, block.OpWrite, 8*mib, 1)
-	m.next = 0
-	m.submit(plain, block.OpWrite, 16*mib, 1)
-	m.next = 0 // it overlaps only the first and the last of these
-	m.submit(device, block.OpWrite, 4*kib, 1)
-	if m.run(time.Second); m.answered[device] == 0 || m.longest[device] > block.MaxThrottleDelay {
-		t.Errorf("%d requests were answered, after up to %v", m.answered[device], m.longest[device])
-	}
-}
-
-func TestHandoverRunsRequestsQueuedBehindHeldOnes(t *testing.T) {
-	m := newLimited(t, block.Limits{Throughput: 5 * mib})
-	m.submit(m.openDevice(), block.OpWrite, 8*mib, 6)
-	m.c.Hurry()
-	m.pump()
-	m.c.HandOver()
-	for len(m.ops) > 0 {
-		m.finish(1)
-	}
-	if len(m.done) != 6 {
-		t.Errorf("%d of 6 requests were answered", len(m.done))
-	}
 }

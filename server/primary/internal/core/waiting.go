@@ -48,8 +48,7 @@ type Wait struct {
 // age counts the ticks for which a request or a connection has waited.
 type age struct {
 	ticks  int
-	queued int  // those of them behind other requests
-	exempt bool // its own client delays it
+	queued int // those of them behind other requests
 }
 
 func (a *age) tick(queued bool) {
@@ -78,7 +77,7 @@ type longWait struct {
 func (c *Core) ageWaits() {
 	var oldest, slowest waiter // by all ticks, and by the active ones
 	c.eachWaiter(func(w waiter, a *age) {
-		a.tick(c.queues(w))
+		a.tick(c.isQueued(w))
 		w.age = *a
 		if w.ticks > oldest.ticks {
 			oldest = w
@@ -111,7 +110,7 @@ func (c *Core) eachWaiter(visit func(waiter, *age)) {
 				visit(waiter{conn: cn}, &cn.age)
 			}
 			for op := cn.firstOp; op != nil; op = op.nextConn {
-				if !op.age.exempt && op.state != opThrottled && op.state != opSpace && (op.state != opQueued || !limited) {
+				if !op.unbuffered && op.state != opThrottled && op.state != opSpace && (op.state != opQueued || !limited) {
 					visit(waiter{op: op}, &op.age)
 				}
 			}
@@ -119,8 +118,8 @@ func (c *Core) eachWaiter(visit func(waiter, *age)) {
 	}
 }
 
-// queues reports whether a waiter is behind other requests.
-func (c *Core) queues(w waiter) bool {
+// isQueued reports whether a waiter is behind other requests.
+func (c *Core) isQueued(w waiter) bool {
 	if w.op == nil {
 		return slices.ContainsFunc(w.conn.in.conns, w.conn.waitsFor)
 	}

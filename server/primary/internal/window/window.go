@@ -19,6 +19,9 @@ const (
 	// The rounds between two probes start at firstProbe and quadruple up to rarestProbe.
 	firstProbe  = 6
 	rarestProbe = 96
+	// A transfer ends its round at once if it takes so long, and so many times the base.
+	jammed      = 500 * time.Millisecond
+	jammedRatio = 4
 )
 
 // Transfer is a completed read, write or copy. Its times come from any one monotonic clock.
@@ -34,6 +37,7 @@ type Window struct {
 	floor, ceiling int64
 	size           int64   // a multiple of floor
 	base           float64 // latency at the floor, in nanoseconds; 0: unknown
+	accepted       float64 // see Accept
 	round          round
 
 	rest       int // rounds left at the floor
@@ -46,6 +50,7 @@ type Window struct {
 // round sums the transfers that ran at one size of the window.
 type round struct {
 	since     time.Duration // when the size last changed
+	latest    time.Duration // the end of the last transfer
 	transfers int
 	bytes     int64
 	byteTime  float64 // sum of bytes times latency
@@ -56,6 +61,18 @@ type round struct {
 func New(floor, ceiling int64) Window {
 	return Window{floor: floor, ceiling: ceiling, size: floor}
 }
+
+// Accept sets a latency that counts as no queue, however low the base. When it falls, the window
+// returns to its floor.
+func (w *Window) Accept(latency time.Duration) {
+	if float64(latency) < w.accepted {
+		w.size, w.probing, w.round = w.floor, false, round{since: w.round.latest, latest: w.round.latest}
+	}
+	w.accepted = float64(latency)
+}
+
+// usual returns the latency with which a round is compared.
+func (w *Window) usual() float64 { return max(w.base, w.accepted) }
 
 // Size returns the current limit in bytes, which is a multiple of the floor.
 func (w *Window) Size() int64 {
@@ -71,6 +88,11 @@ func (w *Window) Observe(t Transfer) {
 	if t.Start < r.since || t.Bytes <= 0 {
 		return
 	}
+	r.latest = t.End
+	if took := t.End - t.Start; size > w.floor && took >= jammed && float64(took) >= jammedRatio*w.usual() {
+		w.size, w.rest, *r = w.floor, restRounds, round{since: t.End, latest: t.End}
+		return
+	}
 	r.transfers++
 	r.bytes += t.Bytes
 	r.byteTime += float64(t.Bytes) * float64(max(t.End-t.Start, 1))
@@ -79,7 +101,7 @@ func (w *Window) Observe(t Transfer) {
 		return
 	}
 	w.endRound(r.byteTime/float64(r.bytes), r.limited)
-	*r = round{since: r.since}
+	*r = round{since: r.since, latest: t.End}
 	if w.Size() != size {
 		r.since = t.End
 	}
@@ -87,20 +109,20 @@ func (w *Window) Observe(t Transfer) {
 
 func (w *Window) endRound(latency float64, limited bool) {
 	switch {
-	case w.rest > 0:
+	case w.rest > 0 && latency > w.accepted:
 		w.rest--
 	case w.Size() > w.floor:
-		w.resize(latency/w.base, limited)
+		w.resize(latency/w.usual(), limited)
 	case w.probing:
 		// A probe never raises the base, or windows would take each other's queues for the path.
 		w.base, w.probing = min(w.base, latency), false
 		w.probeAfter(min(4*w.probeEvery, rarestProbe))
 	case !limited:
-	case w.base > 0 && latency > flat*w.base && w.doubts < maxDoubts:
+	case w.base > 0 && latency > flat*w.usual() && w.doubts < maxDoubts:
 		// Either the path has become slower, or other windows have yet to notice their queues.
 		w.doubts, w.rest = w.doubts+1, restRounds
 	default:
-		w.base, w.doubts = latency, 0
+		w.base, w.doubts, w.rest = latency, 0, 0
 		w.probeAfter(firstProbe)
 		w.resize(1, limited)
 	}

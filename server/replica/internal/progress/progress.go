@@ -68,23 +68,27 @@ func (d *Detector) Hung() bool {
 // Slow reports whether probes keep being late while the disk is not busy.
 func (d *Detector) Slow() bool { return d.strikes >= slowStrikes }
 
+// Standstill returns for how long the disk has completed no write although a probe waits.
+func (d *Detector) Standstill() time.Duration { return time.Duration(d.stalled) * Tick }
+
 // Congested reports whether the device is working off a backlog.
 func (d *Detector) Congested() bool { return d.congested > 0 }
 
 // Resting records a tick between two probes.
 func (d *Detector) Resting(now Work) { d.sample(now, false) }
 
-// sample reports whether the device has worked off a backlog since the last tick. A probe that waits
-// while other writes complete reveals a queue that the device's statistics do not include.
+// sample notes whether the device has worked off a backlog since the last tick, and reports whether
+// it did so at a busy rate. A probe that waits while other writes complete reveals a queue that the
+// device's statistics do not include.
 func (d *Detector) sample(now Work, probeWaits bool) bool {
 	queued := uint64(now.Millis-d.last.Millis) >= queuedMillis*(now.Ops-d.last.Ops)
-	backlog := !now.Partial && d.last.Ops > 0 && now.busySince(d.last, 1) &&
-		(queued || probeWaits && now.Written != d.last.Written)
+	backlog := !now.Partial && d.last.Ops > 0 && now.Ops != d.last.Ops && (queued || probeWaits && now.Written != d.last.Written)
+	busy := now.busySince(d.last, 1)
 	d.last, d.congested = now, max(d.congested-1, 0)
 	if backlog {
 		d.congested = congestedTicks
 	}
-	return backlog
+	return backlog && busy
 }
 
 // Waiting records that the probe has run for another tick.

@@ -79,7 +79,7 @@ func TestCongestion(t *testing.T) {
 		{"a long queue", queuedReads, true, true},
 		{"prompt reads, as from a frozen file system", Work{Ops: 1000, Millis: 1000}, false, false},
 		{"prompt writes", Work{Written: 1, Ops: 1000, Millis: 1000}, false, true},
-		{"slow with little to do", Work{Written: 1, Ops: 2, Millis: 6000}, false, false},
+		{"slow with little to do", Work{Written: 1, Ops: 2, Millis: 6000}, true, true},
 		{"no statistics", Work{Written: 100, Partial: true}, false, false},
 	} {
 		t.Run(tc.name, func(t *testing.T) {

@@ -2,7 +2,6 @@ package core
 
 import (
 	"fmt"
-	"slices"
 	"testing"
 	"time"
 
@@ -77,9 +76,6 @@ func TestQueueOfASlowDiskIsBounded(t *testing.T) {
 				if rate, _, longest := m.serve(200); longest > time.Second || rate < 0.99/service.Seconds() {
 					t.Errorf("%.1f requests a second, and a queue of up to %v", rate, longest)
 				}
-				if at, held := m.c.HeldUntil(); held && at <= m.now {
-					t.Error("the driver's timer would spin")
-				}
 			})
 		}
 	}
@@ -87,20 +83,14 @@ func TestQueueOfASlowDiskIsBounded(t *testing.T) {
 
 func TestBoundOnTheQueueEnds(t *testing.T) {
 	const depth = 128
-	for name, event := range map[string]func(*modelled){
-		"the disk becomes fast": func(m *modelled) { m.service = time.Millisecond; m.serve(2 * depth) },
-		"the disk hangs":        func(m *modelled) { m.tick(excusedTicks + 1) },
-	} {
-		t.Run(name, func(t *testing.T) {
-			m := newModelled(t, 32*time.Millisecond, 0)
-			m.submit(m.open(), block.OpWrite, 4*kib, depth)
-			if m.serve(depth); len(m.ops) > depth/4 {
-				t.Fatalf("%d requests are running on the slow disk", len(m.ops))
-			}
-			if event(m); len(m.ops) < depth-1 {
-				t.Errorf("%d requests are running", len(m.ops))
-			}
-		})
+	m := newModelled(t, 32*time.Millisecond, 0)
+	m.submit(m.open(), block.OpWrite, 4*kib, depth)
+	if m.serve(depth); len(m.ops) > depth/4 {
+		t.Fatalf("%d requests are running on the slow disk", len(m.ops))
+	}
+	m.service = time.Millisecond
+	if m.serve(2 * depth); len(m.ops) < depth-1 {
+		t.Errorf("%d requests are running on the fast disk", len(m.ops))
 	}
 }
 
@@ -117,79 +107,74 @@ func TestSlowRequestsHoldBackOnlyTheirKind(t *testing.T) {
 	}
 }
 
-func TestLargeRequestsLeaveRoomForSmallOnes(t *testing.T) {
+func TestLargeRequestsHoldBackNoOtherKind(t *testing.T) {
 	m := newModelled(t, 8*time.Millisecond, 0)
 	cn := m.open()
-	m.submit(cn, block.OpRead, 128*kib, 128)
+	m.submit(cn, block.OpWrite, 128*kib, 64)
 	m.serve(512)
 	before := len(m.ops)
-	if m.submit(cn, block.OpRead, 4*kib, 64); len(m.ops) != before+minDepth {
-		t.Errorf("%d small requests started", len(m.ops)-before)
+	m.submit(cn, block.OpWrite, 4*kib, 64)
+	if m.submit(cn, block.OpRead, mib, 1); len(m.ops) != before+65 {
+		t.Errorf("%d of 65 requests started", len(m.ops)-before)
 	}
 }
 
-func TestLongTrimOnACongestedReplica(t *testing.T) {
-	m := byHand(t, 0, []Run{{0, []block.DiskID{numbered(1), numbered(2)}}}, 1, 2)
+// The window of a lone volume grows while that costs little latency, and falls to its floor when a
+// neighbour appears or the disk jams.
+func TestWindowOfALoneVolume(t *testing.T) {
+	for name, event := range map[string]func(*modelled){
+		"a neighbour": func(m *modelled) { m.c.SharesDisk(true) },
+		"a jam":       func(m *modelled) { m.service = time.Second },
+	} {
+		t.Run(name, func(t *testing.T) {
+			m := newModelled(t, time.Millisecond, 0)
+			m.submit(m.open(), block.OpRead, mib, 32)
+			if m.serve(100); len(m.ops) != maxWindow/mib {
+				t.Fatalf("%d requests are running on a fast disk", len(m.ops))
+			}
+			event(m)
+			for range 2*maxWindow/mib + 1 {
+				m.c.Congested(m.c.replicas[0])
+				if m.serve(1); len(m.ops) == 1 {
+					return
+				}
+			}
+			t.Errorf("%d requests are still running", len(m.ops))
+		})
+	}
+}
+
+// The sync is where a buffered write occupies the disk.
+func TestWindowCoversTheSync(t *testing.T) {
+	m := newLimited(t, block.Limits{})
+	cn := m.open()
+	m.c.info.WriteThrough = true
+	m.hold = func(a Action) bool { _, ok := a.(SyncCopy); return ok }
+	m.submit(cn, block.OpWrite, minWindow, 2)
+	if m.finish(1); len(m.ops) != 0 {
+		t.Fatal("a write started during the sync")
+	}
+	if m.release(); len(m.ops) != 1 {
+		t.Fatal("no write started after the sync")
+	}
+}
+
+func TestStuckReplicaHoldsBackOnlyItsOwnRequests(t *testing.T) {
+	m := byHand(t, 0, []Run{{0, []block.DiskID{numbered(1)}}, {1, []block.DiskID{numbered(2)}}}, 1, 2)
 	m.pump()
-	m.c.Submit(m.open(), &block.Request{Op: block.OpTrim, Length: mib})
+	cn, data, other := m.open(), make([]byte, minWindow), m.c.geometry.RunSize()
+	for _, off := range []int64{0, minWindow, other, other + minWindow} {
+		m.c.Submit(cn, &block.Request{Op: block.OpWrite, Offset: off, Length: minWindow, Data: data})
+	}
 	m.pump()
-	m.c.Finished(&m.ops[0].IOs[0])
-	slow, ticks := m.ops[0].IOs[1].Copy, 0
-	for ; !m.c.hung && slow.state == replicaLive && ticks <= punchTicks; ticks++ {
-		m.c.Congested(slow)
+	for range 2 * stuckTicks {
+		m.c.Congested(m.ops[0].IOs[0].Copy)
 		m.tick(1)
 	}
-	if ticks != punchTicks {
-		t.Errorf("blamed after %d ticks", ticks)
+	if len(m.ops) != 1 {
+		t.Fatalf("%d requests run while the replica makes progress", len(m.ops))
 	}
-}
-
-func TestCongestionKeepsTheWindowClosed(t *testing.T) {
-	m := newLimited(t, block.Limits{})
-	m.c.SharesDisk(true)
-	m.submit(m.open(), block.OpRead, contendedWindow, 8)
-	m.c.Congested(m.c.replicas[0])
-	if m.tick(excusedTicks); len(m.ops) != 1 {
-		t.Errorf("%d requests are running", len(m.ops))
-	}
-}
-
-// One replica completes all writes at once, and the other answers one request per tick.
-func TestOnlyOldAnswersExcuseAReplica(t *testing.T) {
-	const writes = 2 * congestedTicks
-	for _, tc := range []struct {
-		name            string
-		inOrder, blamed int // ticks
-	}{
-		{"hung, but its cache answers", 0, LateTicks},
-		{"hangs under a queue", 50, 50 + excusedTicks + 1},
-		{"a queue of a minute", writes - 1, writes + excusedTicks},
-	} {
-		t.Run(tc.name, func(t *testing.T) {
-			m := byHand(t, 0, []Run{{0, []block.DiskID{numbered(1), numbered(2)}}}, 1, 2)
-			m.pump()
-			cn := m.open()
-			for i := range int64(writes) {
-				m.write(cn, i*4*kib)
-				m.c.Finished(&m.ops[i].IOs[0])
-			}
-			queue, slow, ticks := slices.Clone(m.ops), m.ops[0].IOs[1].Copy, 1
-			for m.tick(1); !m.c.hung && slow.state == replicaLive && ticks <= tc.blamed; ticks++ {
-				if ticks <= tc.inOrder {
-					m.c.Finished(&queue[ticks-1].IOs[1])
-				} else {
-					m.ops = nil
-					m.write(cn, writes*4*kib)
-					for _, op := range m.ops {
-						m.c.Finished(&op.IOs[0])
-						m.c.Finished(&op.IOs[1])
-					}
-				}
-				m.tick(1)
-			}
-			if ticks != tc.blamed {
-				t.Errorf("blamed after %d ticks, want %d", ticks, tc.blamed)
-			}
-		})
+	if m.tick(stuckTicks); len(m.ops) != 3 || m.ops[1].Req.Offset != other {
+		t.Errorf("%d requests run while it stands still, want its first and those of the other replica", len(m.ops))
 	}
 }

@@ -1,0 +1,66 @@
+package link
+
+import (
+	"testing"
+	"time"
+
+	"github.com/gabion-storage/gabion/internal/base/tcpwatch"
+	"github.com/gabion-storage/gabion/internal/testkit"
+)
+
+// Each case watches a connection that receives nothing, for up to a minute.
+func TestWatchTellsAFullPathFromADeadOne(t *testing.T) {
+	const never = 4 * 60
+	lossy := tcpwatch.Sample{Backlog: true, WaitsForPath: true, LosesPackets: true}
+	for name, c := range map[string]struct {
+		socket          tcpwatch.Sample
+		acked           uint64 // per tick
+		answers, moves  bool   // other connections to the server
+		closedAfter     int
+		progressAtFirst bool // after two ticks
+	}{
+		"it sends a backlog":           {tcpwatch.Sample{Backlog: true}, 1000, true, false, never, true},
+		"a frozen server acknowledges": {tcpwatch.Sample{Backlog: true}, 1000, false, false, maxSilence, true},
+		"a full path starves it":       {lossy, 0, true, true, maxStarved, true},
+		"its packets are too large":    {lossy, 0, true, false, maxSilence, false},
+		"the server does not read":     {tcpwatch.Sample{Backlog: true}, 0, true, true, maxStarved, false},
+	} {
+		t.Run(name, func(t *testing.T) {
+			w := &Client{peer: newPeer(), watch: watch{watching: true}}
+			w.in.peer = &w.peer.reads
+			ticks := 0
+			for dead := false; !dead && ticks < never; {
+				if c.answers {
+					w.peer.reads.Add(1)
+				}
+				w.peer.path.full(c.moves)
+				c.socket.Acked += c.acked
+				dead = w.observe(false, c.socket)
+				if ticks++; ticks == 2 && w.overloaded() != c.progressAtFirst {
+					t.Errorf("progress: %t", w.overloaded())
+				}
+			}
+			if ticks != c.closedAfter {
+				t.Errorf("closed after %d ticks, want %d", ticks, c.closedAfter)
+			}
+		})
+	}
+}
+
+func TestLeasePassesTheBacklogOfItsLink(t *testing.T) {
+	c := newBundle(t).link(smallCopy(false))
+	c.mu.Lock()
+	c.paused = true // the link sends nothing more
+	c.timer.Stop()
+	c.watching = true
+	c.mu.Unlock()
+	c.backlogged.Store(true)
+	granted := make(chan error, 1)
+	go func() { granted <- c.Promise(t.Context(), 1) }()
+	select {
+	case err := <-granted:
+		testkit.Check(t, err)
+	case <-time.After(time.Minute):
+		t.Fatal("the lease request waits behind the link's data")
+	}
+}
