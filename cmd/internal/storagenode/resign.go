@@ -19,10 +19,11 @@ const (
 	resignCheckInterval = 250 * time.Millisecond
 	// How long a volume must be unservable before this server resigns.
 	isolationTimeout = time.Second
-	// Disks that stall together get their verdicts up to a probe interval apart. The leader must know
-	// them all, or it would choose a successor that is just as stuck.
-	verdictsTimeout = 1500 * time.Millisecond
-	hungDiskTimeout = 3 * time.Second // longer: a slow disk recovers faster than a failover reconciles
+	// Disks that stall or slow down together get their verdicts this far apart. The leader must know
+	// them all, or it would choose a successor that is no better.
+	hungVerdictsTimeout = 1500 * time.Millisecond
+	slowVerdictsTimeout = 10 * time.Second
+	hungDiskTimeout     = 3 * time.Second // longer: a slow disk recovers faster than a failover reconciles
 	// The wait before another attempt doubles with each refusal, this many times at most.
 	resignAgainAfter = time.Second
 	resignDoublings  = 2
@@ -91,13 +92,13 @@ func (a *resigner) diagnose(v primary.VolumeStatus, disk metapb.Disk_Impairment)
 	case disk == metapb.Disk_HUNG && v.Hung: // requests have shown that other replicas are faster
 		return "its disk is not responding", resignCheckInterval
 	case disk == metapb.Disk_HUNG:
-		return "its disk is not responding", verdictsTimeout
+		return "its disk is not responding", hungVerdictsTimeout
 	case v.Hung && !blank:
 		return "its disk is not responding", hungDiskTimeout
 	case !blank && v.Blocked > 0 && !slices.ContainsFunc(remote, answers):
 		return "it cannot reach any other replica", isolationTimeout
-	case disk == metapb.Disk_SLOW:
-		return "its disk is very slow", hungDiskTimeout
+	case disk == metapb.Disk_SLOW && (blank || slices.ContainsFunc(remote, func(m primary.MemberStatus) bool { return answers(m) && !m.Pauses })):
+		return "its disk is very slow", slowVerdictsTimeout
 	}
 	return "", 0
 }

@@ -36,7 +36,7 @@ const (
 // liveness is what the primary knows of a replica's progress.
 type liveness struct {
 	advanced int             // tick of its last progress
-	lostAt   int             // tick at which it was last taken out of service
+	lostAt   int             // tick at which the standstill began that it was last lost in
 	gone     bool            // since then, a seal has got no answer from its server
 	answered [queueKinds]int // start tick of the newest answered request of each kind
 	steps    []int           // start ticks of the driver's steps
@@ -186,6 +186,9 @@ func (c *Core) ageCalls(cp *Copy) {
 	if steps := cp.liveness.steps; len(steps) > 0 {
 		c.awaits(cp, c.ticks-steps[0], stepTicks, false)
 	}
+	if cp.mayReturn() {
+		c.awaits(cp, c.ticks-cp.liveness.lostAt, never, false)
+	}
 	if cp.state == replicaSealing && !cp.seal.queued {
 		c.awaits(cp, c.ticks-cp.seal.tick, stepTicks, false)
 	}
@@ -207,12 +210,15 @@ func (c *Core) outpaced(cp *Copy, ticks int) bool {
 		!c.coveredElsewhere(cp, reachable)
 }
 
-// spares reports whether a replica that is out of service may still return before it is marked out,
-// because its server answers and the others have stood still for longer.
+// mayReturn reports whether an in-sync replica is out of service although its server answers. Its
+// standstill then continues.
+func (cp *Copy) mayReturn() bool {
+	return cp.inSync() && cp.state <= replicaSealing && !cp.liveness.gone
+}
+
+// spares reports whether such a replica is not yet marked out, because the others stand still too.
 func (c *Core) spares(cp *Copy) bool {
-	l := &cp.liveness
-	return cp.state <= replicaSealing && !l.gone && c.ticks-l.lostAt < lostTicks &&
-		!c.outpaced(cp, c.ticks-max(l.lostAt, l.advanced))
+	return cp.mayReturn() && !c.outpaced(cp, max(cp.liveness.still-LateTicks, 0))
 }
 
 // refusedError is the error of a server that is alive, but cannot use a disk now.

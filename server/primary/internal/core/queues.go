@@ -114,7 +114,7 @@ func (op *Op) needsStuckReplica() bool {
 	return false
 }
 
-func (cp *Copy) stuck() bool { return cp.liveness.still >= stuckTicks }
+func (cp *Copy) stuck() bool { return cp.syncable() && cp.liveness.still >= stuckTicks }
 
 // releaseYielding makes the oldest request of an open queue ready, and reports whether there was one.
 func (c *Core) releaseYielding() bool {

@@ -339,7 +339,7 @@ func (c *Core) lose(cp *Copy, err error) {
 		c.lose(cp.guest, err)
 	}
 	cp.state, cp.resync, cp.commitPending = replicaUnreachable, nil, c.joinPending(cp)
-	cp.liveness.lostAt, cp.liveness.gone = c.ticks, false
+	cp.liveness.lostAt, cp.liveness.gone = c.ticks-cp.liveness.still, false
 	cp.lease.end()
 	cp.life++
 	cp.sync.lastEarly = 0

@@ -61,6 +61,8 @@ type MemberStatus struct {
 	Left  int64 // bytes left to compare in its resync
 	// Returning means that a replica that is away has been reached again, and makes progress.
 	Returning bool
+	// Pauses means that the replica has lately made no progress for a second or more.
+	Pauses bool
 }
 
 // MemberState is a replica's state as operators see it.
@@ -104,7 +106,7 @@ func (c *Core) Status() VolumeStatus {
 }
 
 func (c *Core) memberStatus(cp *Copy) MemberStatus {
-	m := MemberStatus{Disk: cp.Disk, State: MemberOut}
+	m := MemberStatus{Disk: cp.Disk, State: MemberOut, Pauses: cp.liveness.pause > 0}
 	switch {
 	case cp.resync != nil:
 		m.State, m.Left = MemberJoining, int64(cp.resync.total-cp.resync.done)*c.geometry.RegionSize()

@@ -25,7 +25,7 @@ const (
 
 	// A busy device has a long queue if its requests take this long on average.
 	queuedMillis = 200
-	// queuedTicks is how long a probe may wait behind such a queue of reads before that counts.
+	// queuedTicks is how long a probe may wait behind slow reads and flushes before that counts.
 	queuedTicks = 30 * ticksPerSecond
 	// congestedTicks is how long one sample proves congestion.
 	congestedTicks = 2
@@ -52,8 +52,8 @@ type Detector struct {
 	ticks   int  // of the running probe, since its start or its last strike
 	start   Work // at the first of those ticks
 	last    Work // at the latest tick
-	stalled int  // ticks since the last completed write, except those in behind
-	behind  int  // ticks since then in which the device worked off a long queue of reads
+	stalled int  // ticks since the last completed write, or slow read or flush
+	behind  int  // ticks since the last completed write
 
 	congested int // ticks left
 
@@ -77,18 +77,16 @@ func (d *Detector) Congested() bool { return d.congested > 0 }
 // Resting records a tick between two probes.
 func (d *Detector) Resting(now Work) { d.sample(now, false) }
 
-// sample notes whether the device has worked off a backlog since the last tick, and reports whether
-// it did so at a busy rate. A probe that waits while other writes complete reveals a queue that the
-// device's statistics do not include.
+// sample reports whether the device has worked off a backlog since the last tick. A probe that waits
+// while other writes complete reveals a queue that the device's statistics do not include.
 func (d *Detector) sample(now Work, probeWaits bool) bool {
 	queued := uint64(now.Millis-d.last.Millis) >= queuedMillis*(now.Ops-d.last.Ops)
 	backlog := !now.Partial && d.last.Ops > 0 && now.Ops != d.last.Ops && (queued || probeWaits && now.Written != d.last.Written)
-	busy := now.busySince(d.last, 1)
 	d.last, d.congested = now, max(d.congested-1, 0)
 	if backlog {
 		d.congested = congestedTicks
 	}
-	return backlog && busy
+	return backlog
 }
 
 // Waiting records that the probe has run for another tick.
@@ -96,11 +94,10 @@ func (d *Detector) Waiting(now Work) {
 	if now.Written != d.last.Written {
 		d.stalled, d.behind = 0, 0
 	}
-	if d.sample(now, true) && d.stalled > 0 && d.behind < queuedTicks {
-		d.behind++
-	} else {
-		d.stalled++
+	if d.behind++; d.sample(now, true) && d.behind <= queuedTicks {
+		d.stalled = 0
 	}
+	d.stalled++
 	if d.ticks == 0 {
 		d.start = now
 	}
