@@ -69,6 +69,10 @@ func (w workload) run(t *testing.T, device *client.Client) (stop func()) {
 					return
 				}
 			}
+			if err := device.Flush(); err != nil && ctx.Err() == nil {
+				t.Errorf("the workload's flush: %v", err)
+				return
+			}
 		}
 	})
 	stop = func() { cancel(); running.Wait() }

@@ -49,6 +49,10 @@ func testPlots(t *testing.T, s *site, b *browser) {
 		return nil
 	})
 	p.awaitPlots("#volume")
+	p.awaitNumber("#volume-latency [data-now=flushes]", "data-value", 0, math.MaxFloat64)
+	for _, m := range s.volume(t, "db").GetMembers() { // the primary's figure, then the disk's
+		p.await(fmt.Sprintf("#replicas [data-replica=%q] td:last-child", m.GetDiskId()), "s", "disk ")
+	}
 	p.inspect("volume")
 	p.closeVolume()
 
