@@ -104,7 +104,8 @@ func (c *Client) Congested() bool {
 
 // overloaded is Congested for this connection alone. Called with mu held.
 func (c *Client) overloaded() bool {
-	return c.watching && (c.congested.Load() || c.queued || c.silence >= starvedAfter && c.peerSilence < c.silence)
+	return c.watching && c.broken == nil &&
+		(c.congested.Load() || c.queued || c.silence >= starvedAfter && c.peerSilence < c.silence)
 }
 
 // Shared reports whether several volumes were using the replica's disk at the last reply.

@@ -43,6 +43,9 @@ func TestWatchTellsAFullPathFromADeadOne(t *testing.T) {
 			if ticks != c.closedAfter {
 				t.Errorf("closed after %d ticks, want %d", ticks, c.closedAfter)
 			}
+			if w.broken = errSilent; w.overloaded() {
+				t.Error("a closed link makes progress")
+			}
 		})
 	}
 }

@@ -16,7 +16,7 @@ import (
 
 // How long a replica may stand still, by the work that waits for it.
 const (
-	LateTicks = 10 // 2 s: a read, or a mutation or layout record that another replica has completed
+	LateTicks = 10 // 2 s: a remote read, or a mutation or record that another replica has completed
 	stepTicks = 50 // 10 s: a seal or a step
 	LongTicks = 75 // 15 s: a sync or any other call
 	never     = math.MaxInt / 2
@@ -149,7 +149,8 @@ func (c *Core) ageRequest(op *Op) {
 			continue
 		}
 		patience := never
-		if io.Op == block.OpRead || op.doneAt(io.Offset) {
+		// A slow local read does not show that any other replica is faster. The probe judges its disk.
+		if io.Op == block.OpRead && io.remote || op.doneAt(io.Offset) {
 			patience = LateTicks
 		}
 		cp, _ := io.owner()
@@ -235,5 +236,5 @@ func (l *liveness) noteFailedSeal(err error) {
 
 // returning reports whether a replica that is out of service has been reached again.
 func (c *Core) returning(cp *Copy) bool {
-	return cp.state == replicaAdmitted || cp.state == replicaSealing && c.ticks-cp.liveness.advanced < LateTicks
+	return cp.state == replicaAdmitted || cp.state == replicaSealing && cp.liveness.advanced > cp.seal.tick
 }

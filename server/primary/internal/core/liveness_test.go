@@ -130,11 +130,13 @@ func TestReadThatWaitsForMemoryBlamesNoReplica(t *testing.T) {
 	m.c.Submit(m.cn, &block.Request{Op: block.OpRead, Length: 4 * kib})
 	m.pump()
 	m.c.AwaitsBuffer(m.ops[0])
-	if m.tick(2 * LateTicks); m.c.hung {
-		t.Fatal("a client that reads no replies makes a disk hung")
+	if m.tick(2 * LateTicks); m.fast.liveness.still > 0 {
+		t.Fatal("a client that reads no replies makes a replica stand still")
 	}
 	m.c.HasBuffer(m.ops[0])
-	m.blamedAfter(LateTicks, func(int) {})
+	if m.tick(2 * LateTicks); m.fast.liveness.still != 2*LateTicks || m.c.hung {
+		t.Errorf("a local read has waited for %d ticks; hung: %t", m.fast.liveness.still, m.c.hung)
+	}
 }
 
 // On a full link every lease arrives expired. It still covers the reads that preceded its request.
