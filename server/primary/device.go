@@ -134,14 +134,9 @@ func (d *device) runBuffer() {
 		d.mu.Unlock()
 		if err := d.stream.ReadBuffer(op.Req); err != nil {
 			op.Err = core.ErrConnClosed
-			for i := range op.IOs {
-				s.finished = append(s.finished, &op.IOs[i])
-			}
-		} else {
-			d.v.mu.Lock()
-			d.v.core.HasBuffer(op)
-			d.v.mu.Unlock()
-			d.v.read(op, s)
+		}
+		for i := range op.IOs { // the core starts the read again
+			s.finished = append(s.finished, &op.IOs[i])
 		}
 		d.v.finish(s)
 	}

@@ -11,7 +11,7 @@ import (
 // run executes the non-blocking parts of a request and hands off the rest.
 func (v *volume) run(op *Op, s *scratch) {
 	if r := op.Req; r.Op == block.OpRead {
-		if op.Resumed() || r.Stream.TryReadBuffer(r) {
+		if op.Resumed() || r.Data != nil || r.Stream.TryReadBuffer(r) { // it may have waited for its buffer
 			v.read(op, s)
 		} else {
 			s.unbuffered = append(s.unbuffered, op)

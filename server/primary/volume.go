@@ -144,7 +144,7 @@ func (v *volume) pump(s *scratch) {
 		}
 		s.synced = s.synced[:0]
 		for _, op := range s.unbuffered {
-			v.core.AwaitsBuffer(op)
+			v.core.LacksBuffer(op)
 			op.Conn().Tag.(*device).deferRead(op)
 		}
 		clear(s.unbuffered)

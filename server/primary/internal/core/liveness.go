@@ -118,9 +118,7 @@ func (c *Core) measureStandstills() {
 		c.ageCalls(cp)
 	}
 	for op := c.lists[opRunning].head; op != nil; op = op.next {
-		if !op.unbuffered {
-			c.ageRequest(op)
-		}
+		c.ageRequest(op)
 	}
 	for _, cp := range c.replicas {
 		l := &cp.liveness

@@ -124,18 +124,29 @@ func TestLostReplicaIsSparedWhileTheOthersStandStill(t *testing.T) {
 	}
 }
 
-func TestReadThatWaitsForMemoryBlamesNoReplica(t *testing.T) {
+// The memory may belong to a read that waits for the replica to be sealed again.
+func TestReadThatWaitsForMemoryNeedsNoReplica(t *testing.T) {
 	m := newMirrored(t)
-	m.c.Now(m.now)
 	m.c.Submit(m.cn, &block.Request{Op: block.OpRead, Length: 4 * kib})
 	m.pump()
-	m.c.AwaitsBuffer(m.ops[0])
-	if m.tick(2 * LateTicks); m.fast.liveness.still > 0 {
-		t.Fatal("a client that reads no replies makes a replica stand still")
+	read := m.ops[0]
+	m.c.LacksBuffer(read)
+	if m.tick(2 * LateTicks); m.fast.liveness.still > 0 || m.fast.busy > 0 {
+		t.Fatalf("the replica has stood still for %d ticks, with %d calls", m.fast.liveness.still, m.fast.busy)
 	}
-	m.c.HasBuffer(m.ops[0])
+	m.c.Finished(&read.IOs[0])
+	if m.pump(); len(m.done) > 0 || len(m.ops) != 2 || read.IOs[0].Copy != m.fast {
+		t.Errorf("with its buffer, the read was answered: %t, or not started again", len(m.done) > 0)
+	}
+}
+
+// During a read-only load, nothing shows that another replica would be faster.
+func TestSlowLocalReadAsksForNoOtherPrimary(t *testing.T) {
+	m := newMirrored(t)
+	m.c.Submit(m.cn, &block.Request{Op: block.OpRead, Length: 4 * kib})
+	m.pump()
 	if m.tick(2 * LateTicks); m.fast.liveness.still != 2*LateTicks || m.c.hung {
-		t.Errorf("a local read has waited for %d ticks; hung: %t", m.fast.liveness.still, m.c.hung)
+		t.Errorf("the read has waited for %d ticks; hung: %t", m.fast.liveness.still, m.c.hung)
 	}
 }
 

@@ -36,6 +36,10 @@ func (c *Core) evaluate(op *Op) evaluation {
 	if op.Err != nil {
 		return evaluation{outcome: outcomeFailed, err: op.Err}
 	}
+	if op.unbuffered {
+		op.unbuffered = false
+		return evaluation{outcome: outcomeAgain}
+	}
 	var worst evaluation
 	for i := range op.IOs {
 		io := &op.IOs[i]

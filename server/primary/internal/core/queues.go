@@ -198,12 +198,25 @@ func (c *Core) tickQueues() {
 	}
 }
 
-// AwaitsBuffer reports that a started read waits for memory, typically until its client consumes
-// earlier replies. It has reached no replica, so it leaves its queue and nothing times out.
-func (c *Core) AwaitsBuffer(op *Op) {
+// LacksBuffer reports that a started read must wait for memory, typically until its client consumes
+// earlier replies. It gives up its place in the queue and its replicas, whose seals would otherwise
+// wait for it. When the wait ends, the driver reports the IOs as finished without executing them,
+// and the core starts the read again.
+func (c *Core) LacksBuffer(op *Op) {
 	op.unbuffered, op.startTime = true, unknown
 	c.queues.leave(op)
+	for i := range op.IOs {
+		if io := &op.IOs[i]; io.Copy != nil {
+			io.Copy.busy--
+			io.Copy = nil
+		}
+	}
 }
 
-// HasBuffer reports that such a read is about to be sent to its replicas.
-func (c *Core) HasBuffer(op *Op) { op.unbuffered, op.startTick = false, c.ticks }
+// AwaitsBuffer takes a started read out of its queue. The driver still executes its IOs.
+//
+// Deprecated: use LacksBuffer.
+func (c *Core) AwaitsBuffer(op *Op) {
+	op.startTime = unknown
+	c.queues.leave(op)
+}
