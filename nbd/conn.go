@@ -385,7 +385,7 @@ func (c *conn) complete(r *request) {
 		}
 	}
 	if r.Op == block.OpWrite {
-		// A client that is blocked sending may read no reply, so the next payload must not wait for it.
+		// A client that is blocked sending may read no reply, so no payload must wait for one.
 		c.releaseMemory(r)
 	}
 	// A longer reply would delay the completing goroutine.

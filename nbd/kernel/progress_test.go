@@ -289,3 +289,32 @@ func TestResizeAwaitsAParkedRequest(t *testing.T) {
 		})
 	}
 }
+
+// Requests that are sent while a resize is being prepared have its timeout as their timer.
+func TestServerDiesBeforeAResize(t *testing.T) {
+	patientBubble(t, func(t *testing.T, r *rig) {
+		m, stop := r.run()
+		defer stop()
+		v := r.volume()
+		d := r.attach(m, v)
+		r.f.Change(func() { v.Size = 2 * gib })
+		r.attachment(v, oneHost)
+		var l *load
+		r.f.Before("reconfigure", func() {
+			_, release := r.f.StartParked(d.Index)
+			time.AfterFunc(100*time.Millisecond, func() { r.one.Park(v, true) })
+			time.AfterFunc(200*time.Millisecond, func() {
+				r.one.CloseOne(v)
+				r.one.Park(v, false)
+				release()
+			})
+			l = r.load(d.Index)
+		})
+		if _, err := m.Resize(t.Context(), v.Volume, 2*gib); !errors.Is(err, block.ErrUnavailable) {
+			t.Errorf("Resize: %v", err)
+		}
+		time.Sleep(time.Minute)
+		l.end(t, resumes)
+		r.isPatient(d.Index, 24*time.Hour)
+	})
+}

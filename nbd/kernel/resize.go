@@ -13,7 +13,7 @@ import (
 // A resize blocks the netlink calls of the whole machine until the device's requests are answered.
 // No socket can be handed over meanwhile, so these timeouts end it if the server fails.
 const (
-	resizeTimeout     = 30 * time.Second // of a request of a patient device
+	resizeTimeout     = 3 * time.Second // for a patient device; it also delays a resend after a failure
 	resizeDeadTimeout = 10 * time.Second
 
 	drainTime = time.Second // a device that takes longer for its queue is not resized yet
@@ -56,6 +56,9 @@ func (m *Manager) keepsUp(ctx context.Context, r *record) error {
 		return err
 	}
 	drained := func() bool {
+		if !m.alive(r) { // answers reports that
+			return true
+		}
 		n, err := m.cfg.Kernel.Node(r.Index)
 		if err != nil || n.BlockSize == 0 { // another change is waiting for the queue
 			return false

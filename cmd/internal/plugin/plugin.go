@@ -228,15 +228,15 @@ func (p *Plugin) watchDevices(ctx context.Context) {
 	}
 }
 
-// watchEvents tells a device when its volume has a new primary or policy, and flushes it on request.
-// Devices also check the first two themselves, and a snapshot records a missed flush.
+// watchEvents tells a device when its volume has a new primary, and flushes it on request.
+// Devices also check the primary themselves, and a snapshot records a missed flush.
 func (p *Plugin) watchEvents(ctx context.Context) {
 	flusher := p.flusher()
 	for ctx.Err() == nil {
 		err := apiclient.Watch(ctx, p.client, 0, func(e *metapb.Event) error {
 			switch id, err := block.ParseUUID(e.GetVolumeId()); {
 			case err != nil:
-			case e.GetType() == metadata.PrimaryOpened, e.GetType() == metadata.PolicyChanged:
+			case e.GetType() == metadata.PrimaryOpened:
 				p.Devices.Manager.Moved(block.VolumeID{UUID: id})
 			case e.GetType() == metadata.FlushRequested && e.GetNode() == p.Node:
 				flusher.request(ctx, block.VolumeID{UUID: id}, e.GetIndex())

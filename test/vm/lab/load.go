@@ -202,25 +202,29 @@ func (l *Load) Stall() time.Duration {
 	return time.Duration(longest)
 }
 
-// resendTime is how long after a reconnect the kernel may take to send a request again.
-const resendTime = 2 * time.Second
+const (
+	// resendTime is how long after a reconnect the kernel may take to send a request again.
+	resendTime = 2 * time.Second
+	// requestTimeout applies to a device with several sockets, and during a resize.
+	requestTimeout = 3 * time.Second
+)
 
 // slowness is the allowance beyond the documented bound for a guest on the host's clock, where it
 // is ten times slower than real hardware. It is 2 s, plus a request timeout if the receiver of a
 // device with several sockets stalled (nbd/kernel/DESIGN.md), which happens when CPU is scarce. The
 // bound is printed next to the measurement.
-const slowness = 2*time.Second + 3*time.Second
+const slowness = 2*time.Second + requestTimeout
 
 // Outage runs a fault from its beginning until it is healed, waits until the load resumes, and
-// fails the scenario if an operation took much longer than the documented bound: the outage, 1 s for
-// the reconnect, and resendTime. It prints and returns the longest.
+// fails the scenario if an operation took much longer than the documented bound: max(outage +
+// resendTime, requestTimeout) + 1 s. It prints and returns the longest.
 func (l *Load) Outage(what string, fault func()) time.Duration {
 	l.Steady(30 * time.Second)
 	l.Stall()
 	began := time.Now()
 	fault()
 	outage := time.Since(began)
-	allowed := outage + time.Second + resendTime
+	allowed := max(outage+resendTime, requestTimeout) + time.Second
 	l.Steady(allowed + 30*time.Second)
 	late := time.Duration(l.late.Load())
 	if l.t.Scenario.CPUs > 1 {
