@@ -12,8 +12,9 @@ import (
 // This file is a connection's use of the server's memory budget. See "Memory" in DESIGN.md.
 
 var (
-	errNoMemory = fmt.Errorf("nbd: the connection is closing: %w", block.ErrShutdown)
-	errEvicted  = errors.New("nbd: the client stopped sending a payload or reading its replies while others needed its memory")
+	errNoMemory  = fmt.Errorf("nbd: the connection is closing: %w", block.ErrShutdown)
+	errAbandoned = fmt.Errorf("nbd: the request was resent to another primary: %w", block.ErrShutdown)
+	errEvicted   = errors.New("nbd: the client stopped sending a payload or reading its replies while others needed its memory")
 )
 
 // joinBudget gives a connection that has opened its export access to its volume's memory.
@@ -23,8 +24,10 @@ func (c *conn) joinBudget() {
 		source = budget.Relayed
 	}
 	volume, _, _ := strings.Cut(c.export, "/")
+	c.mu.Lock() // for halt
+	defer c.mu.Unlock()
 	c.memory = c.srv.cfg.Budget.Join(budget.Options{
-		Source: source, Volume: volume, Limit: c.srv.cfg.ConnectionBytes,
+		Source: source, Volume: volume, Limit: c.srv.cfg.ConnectionBytes, Hurried: c.timesOut(),
 		Done: c.ended, Socket: rawSocket(c.link.fd), Evict: func() { c.abort(errEvicted) },
 	})
 }

@@ -28,13 +28,16 @@ type neighbours struct {
 	sending sync.WaitGroup
 }
 
-func serveNeighbours(t *testing.T, volumes int) *neighbours {
+func serveNeighbours(t *testing.T, volumes int, changes ...func(*nbd.Config, *served)) *neighbours {
 	n := &neighbours{t: t, served: serve(t, func(c *nbd.Config, s *served) {
 		c.ServerBytes, c.StallTimeout = budget.Minimum, time.Hour
 		for i := range volumes {
 			m := nbdtest.NewMemory(size)
 			m.Hold = func(r *block.Request) bool { return r.Op == block.OpWrite }
 			s.exports.Volumes[fmt.Sprint(i)] = m
+		}
+		for _, change := range changes {
+			change(c, s)
 		}
 	})}
 	t.Cleanup(n.sending.Wait)
@@ -136,6 +139,95 @@ func TestManyConnectionsToASlowDiskStopNoOthers(t *testing.T) {
 	}
 	n.expectService(4096, mib, block.MaxPayload)
 	n.expectEvictions(false)
+}
+
+// serveUnderPressure returns a server on which a parked volume holds all plentiful memory, and has
+// one more request waiting.
+func serveUnderPressure(t *testing.T, change func(*nbd.Config, *served)) *neighbours {
+	n := serveNeighbours(t, 1, change)
+	n.send(0, writeOf(mib), 128)
+	n.awaitWaiting(1)
+	return n
+}
+
+// The hold-up rule closes such a device's socket if its reader waits for long.
+func TestDeviceThatTimesOutKeepsAShallowQueue(t *testing.T) {
+	var held *atomic.Int64
+	n := serveUnderPressure(t, func(_ *nbd.Config, s *served) { s.volume.Resends, held = true, parked(s.volume) })
+	write := writeOf(mib)
+	write[wire.RequestSize] = 1 // so that it is parked
+	for socket := range 4 {
+		p := n.enter(t, false)
+		defer p.close()
+		n.sending.Go(func() { _, _ = p.nc.Write(bytes.Repeat(write, 5)) })
+		n.awaitWaiting(2 + socket)
+		testkit.Eventually(t, 20*time.Second, "four writes of each socket", func() bool { return held.Load() == int64(4+4*socket) })
+	}
+}
+
+func TestHungWriteOfAnEndedConnectionStopsNoLaterOne(t *testing.T) {
+	var hung atomic.Bool
+	thaw := make(chan struct{})
+	defer close(thaw)
+	n := serveUnderPressure(t, func(_ *nbd.Config, s *served) {
+		s.volume.Async = true
+		s.volume.Fail = func(*block.Request) error {
+			if !hung.Swap(true) {
+				<-thaw
+			}
+			return nil
+		}
+	})
+	p := n.enter(t, false)
+	p.write(1, 0, make([]byte, mib))
+	testkit.Eventually(t, 20*time.Second, "the hung write", hung.Load)
+	p.close()
+	n.expectService(mib)
+}
+
+// hungReads is a Device whose reads hang once they have a buffer.
+type hungReads struct {
+	block.Device
+	thaw chan struct{}
+}
+
+func (d hungReads) Submit(batch []*block.Request) {
+	for _, r := range batch {
+		go func() {
+			if r.Err = r.Stream.ReadBuffer(r); r.Err == nil {
+				<-d.thaw
+			}
+			r.Stream.Complete(r)
+		}()
+	}
+}
+
+func TestAbandonedReadTakesNoMemory(t *testing.T) {
+	hangNext, opened, thaw := new(atomic.Bool), make(chan block.Stream, 1), make(chan struct{})
+	defer close(thaw)
+	n := serveUnderPressure(t, func(c *nbd.Config, s *served) {
+		c.Exports = wrapped{s.exports, func(d block.Device, stream block.Stream) block.Device {
+			if hangNext.Swap(false) {
+				d = hungReads{d, thaw}
+				opened <- stream
+			}
+			return hungStatus{d, func() {}} // resumable
+		}}
+	})
+	hangNext.Store(true)
+	p := n.enter(t, false)
+	defer p.close()
+	const reads, length = 2, 8 * mib // two are more than the flow rule grants
+	for i := range uint64(reads) {
+		p.send(wire.Request{Cookie: i, Length: length}, nil)
+	}
+	n.awaitWaiting(2)
+	(<-opened).Close(fmt.Errorf("%w: deposed", block.ErrUnavailable))
+	for range reads {
+		if r := p.replyTo(length); r.errno != 0 {
+			t.Errorf("errno %d", r.errno)
+		}
+	}
 }
 
 // A device with one socket sends the discard that frees space behind its parked writes.

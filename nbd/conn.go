@@ -236,6 +236,9 @@ func (c *conn) halt(reason error, dead bool) {
 		}
 		c.reason = reason
 		close(c.ended)
+		if c.memory != nil {
+			c.memory.Retire()
+		}
 		_ = c.wait.SetReadDeadline(past())
 	}
 	c.shutdown = c.shutdown || errors.Is(reason, errShutdown)
@@ -327,8 +330,8 @@ func (c *conn) ReadBuffer(br *block.Request) error {
 	c.mu.Unlock()
 	r := c.own(br)
 	taken, err := await(&c.memory.Replies, buffer.SizeOf(r.Length))
-	if err == nil {
-		c.place(r, taken)
+	if err == nil && !c.place(r, taken) {
+		return errAbandoned
 	}
 	return err
 }
@@ -340,26 +343,29 @@ func (c *conn) TryReadBuffer(br *block.Request) bool {
 		return true
 	}
 	taken, ok := c.memory.Replies.Try(buffer.SizeOf(r.Length))
-	if ok {
-		c.place(r, taken)
-	}
-	return ok
+	return ok && c.place(r, taken)
 }
 
 // place assigns memory to a read that has acquired its budget. During Submit, a small read gets
-// arena space directly after its header.
-func (c *conn) place(r *request, taken budget.Grant) {
+// arena space directly after its header. An abandoned read gets nothing: its copy needs the budget.
+func (c *conn) place(r *request, taken budget.Grant) bool {
 	n := int(r.Length)
 	c.mu.Lock()
+	if r.abandoned {
+		c.mu.Unlock()
+		taken.Cancel()
+		return false
+	}
 	r.taken = taken
 	inArena := n <= maxSmall && c.gathering && c.reserve(r, c.slot+n)
 	c.mu.Unlock()
 	if inArena {
 		r.Data = r.arena.Data[r.at+c.slot : r.at+c.slot+n : r.at+c.slot+n]
-		return
+		return true
 	}
 	r.buf = c.srv.pools.Get(n)
 	r.Data = r.buf.Data[:n:n]
+	return true
 }
 
 // Complete implements block.Stream.

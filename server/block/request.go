@@ -42,7 +42,7 @@ type Stream interface {
 	// ReadBuffer returns the r.Length bytes that a read's content goes to, and
 	// stores them in r.Data. It may block on the stream's byte budget, so it is
 	// called without locks, after the request was started. It returns an error
-	// only if the stream is closed.
+	// only if the stream is closed, or has given this Device up.
 	ReadBuffer(r *Request) error
 	// TryReadBuffer is a non-blocking ReadBuffer. If it returns false, it had no effect.
 	TryReadBuffer(r *Request) bool

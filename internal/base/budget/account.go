@@ -7,9 +7,10 @@ import (
 )
 
 const (
-	guarantee = 64 << 10  // bytes that each account owns, outside the budget
-	step      = 64 << 10  // accounts borrow multiples of it
-	turnBytes = 256 << 10 // small requests of this size together count as one
+	guarantee  = 64 << 10  // bytes that each account owns, outside the budget
+	step       = 64 << 10  // accounts borrow multiples of it
+	turnBytes  = 256 << 10 // small requests of this size together count as one
+	hurryBytes = 4 << 20   // of payloads, for each connection that is Hurried
 )
 
 func roundUp(n int64) int64 { return (n + step - 1) / step * step }
@@ -29,8 +30,8 @@ type held [origins]int64
 
 func (h *held) total() int64 { return h[guaranteed] + h[shared] + h[inLane] }
 
-// bare reports whether nothing is held beyond the guarantee.
-func (h *held) bare() bool { return h[shared]+h[inLane] == 0 }
+// borrowed returns the bytes beyond the guarantee.
+func (h *held) borrowed() int64 { return h[shared] + h[inLane] }
 
 type accountKey struct {
 	groupKey
@@ -50,6 +51,7 @@ type account struct {
 
 	mu sync.Mutex
 	held
+	retired int64 // the borrowed bytes of retired connections
 	drained meter
 	waiters []*waiter // changes hold the budget's mu too
 }
@@ -70,6 +72,10 @@ func (a *account) spare() int64 {
 	return a.lent - roundUp(a.held[shared])
 }
 
+// active returns the borrowed bytes that count against the account's next request. The cap keeps a
+// volume that reconnects to a hung disk from filling its group. Called with mu held.
+func (a *account) active() int64 { return a.borrowed() - min(a.retired, a.budget.flow) }
+
 // hasTurnPending reports whether a waiter needs more than its own connection's progress, so that
 // new requests must queue behind it. Called with mu held.
 func (a *account) hasTurnPending() bool {
@@ -79,7 +85,7 @@ func (a *account) hasTurnPending() bool {
 // awaited returns the pool in which an account's waiters need room. Called with both locks held.
 func (a *account) awaited() *pool {
 	switch {
-	case !a.bare():
+	case a.active() > 0:
 		return &a.pool
 	case a.group.full():
 		return &a.group.pool

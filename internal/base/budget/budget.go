@@ -37,7 +37,7 @@ const (
 type Budget struct {
 	size int64
 	// The most shared memory in use under the rules of these names, and altogether.
-	plenty, flow, shared int64
+	plenty, flow, hurry, shared int64
 
 	mu       sync.Mutex // acquired before an account's
 	pool     pool
@@ -68,15 +68,24 @@ type group struct {
 	pool
 	limit    int64
 	accounts int
+	// The two groups of a disk share their limit, but neither is full below the floor.
+	other *group
+	floor int64
 }
 
-func (g *group) full() bool { return g.lent >= g.limit }
+func (g *group) full() bool {
+	if g.other != nil {
+		return g.lent >= max(g.limit-g.other.lent, g.floor)
+	}
+	return g.lent >= g.limit
+}
 
 // New returns a budget of size bytes, at least Minimum.
 func New(size int64) *Budget {
 	plenty := size/4 + 16<<20
+	flow := plenty + size/8
 	return &Budget{
-		size: size, plenty: plenty, flow: plenty + size/8, shared: size / 16 * 10,
+		size: size, plenty: plenty, flow: flow, hurry: flow + size/32, shared: size / 16 * 10,
 		groups: map[groupKey]*group{}, accounts: map[accountKey]*account{}, conns: map[*Conn]struct{}{},
 	}
 }
@@ -118,7 +127,7 @@ func (b *Budget) open(key accountKey) *account {
 		if g == nil {
 			g = &group{limit: b.shared - b.size/16}
 			if key.source == Link {
-				g.limit = b.plenty + b.size/16
+				g.limit, g.floor = b.plenty+b.size/16, b.size/32
 			}
 			b.groups[key.groupKey] = g
 		}
@@ -143,11 +152,12 @@ func (b *Budget) close(a *account) {
 	}
 }
 
-// lend finds n bytes for an account beyond its guarantee; see "Who gets memory" in DESIGN.md. Called
+// lend finds n bytes for a share beyond the guarantee; see "Who gets memory" in DESIGN.md. Called
 // with both locks held.
-func (b *Budget) lend(a *account, n int64) (from origin, ok bool) {
-	need := a.held[shared] + n
-	more := roundUp(need) - a.lent
+func (b *Budget) lend(s *Share, n int64) (from origin, ok bool) {
+	a := s.account
+	bare, need := a.active() == 0, a.active()+n
+	more := roundUp(a.held[shared]+n) - a.lent
 	lane := &b.lanes[a.key.source][a.key.direction]
 	switch total := b.pool.lent + more; {
 	case more <= 0:
@@ -156,8 +166,9 @@ func (b *Budget) lend(a *account, n int64) (from origin, ok bool) {
 		return 0, false
 	case total <= b.plenty:
 	case total <= b.flow && need <= min(a.drained.lastSecond(), b.size/32):
-	case total+3*more <= b.shared && (a.bare() || need <= turnBytes):
-	case a.bare() && !*lane:
+	case total <= b.hurry && s.hurries(n):
+	case total+3*more <= b.shared && (bare || need <= turnBytes):
+	case bare && !*lane:
 		*lane = true
 		return inLane, true
 	default:
@@ -231,8 +242,8 @@ func (b *Budget) turn(a *account) (left bool) {
 			return false
 		}
 		from, ok := guaranteed, w.share.guarantees(w.n)
-		if !ok && !asked {
-			from, ok = b.lend(a, w.n)
+		if !ok && (!asked || !served && w.share.hurries(w.n)) {
+			from, ok = b.lend(w.share, w.n)
 			asked, served = true, ok
 		}
 		if ok {

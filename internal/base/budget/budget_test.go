@@ -152,6 +152,12 @@ func TestHungDiskLeavesRoom(t *testing.T) {
 	if inUse(b) != 176*mib {
 		t.Errorf("the disk holds %d MiB", inUse(b)/mib)
 	}
+	for i := range 300 {
+		hoard(&join(t, b, Options{Source: Link, Disk: "hung", Volume: fmt.Sprint(i)}).Replies, mib)
+	}
+	if inUse(b) != 192*mib {
+		t.Errorf("with its reads, the disk holds %d MiB", inUse(b)/mib)
+	}
 	for i := range 2 { // more than the lane takes
 		if _, ok := join(t, b, Options{Source: Link, Disk: "good", Volume: fmt.Sprint(i)}).Payloads.Try(largest); !ok {
 			t.Errorf("request %d of another disk waits", i)
@@ -257,6 +263,55 @@ func TestEndedConnectionLeavesTheQueue(t *testing.T) {
 	})
 }
 
+func TestRetiredConnectionDelaysNoLaterOne(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		b := New(Default)
+		hung := volume(t, b, "v")
+		all := hoard(&hung.Payloads, mib)
+		next := volume(t, b, "v")
+		got := ask(&next.Payloads, mib)
+		hung.end()
+		if hung.Retire(); !granted(got) || passes(&next.Payloads, mib) || inUse(b) != 145*mib {
+			t.Fatalf("%d MiB are in use, want one request more than plenty", inUse(b)/mib)
+		}
+		for range 300 { // each reaches the hung disk
+			c := volume(t, b, "v")
+			next.end()
+			next.Retire()
+			all, next = append(all, hoard(&c.Payloads, mib)...), c
+		}
+		if inUse(b) != 209*mib {
+			t.Errorf("reconnecting has taken %d MiB", inUse(b)/mib)
+		}
+		if release(all); next.Payloads.account.retired != mib {
+			t.Errorf("%d bytes count as retired", next.Payloads.account.retired)
+		}
+	})
+}
+
+func TestHurriedConnectionsLeaveRoom(t *testing.T) {
+	b := New(Default)
+	for range 100 {
+		hoard(&join(t, b, Options{Volume: "v", Hurried: true}).Payloads, mib)
+	}
+	if inUse(b) != 224*mib {
+		t.Errorf("they hold %d MiB", inUse(b)/mib)
+	}
+}
+
+func TestCancelledGrantEarnsNoQueue(t *testing.T) {
+	b := New(Default)
+	hoard(&volume(t, b, "parked").Payloads, mib)
+	s := &volume(t, b, "v").Replies
+	for range 8 {
+		g, _ := s.Try(mib)
+		g.Cancel()
+	}
+	if n := len(hoard(s, mib)); n != 1 {
+		t.Errorf("%d requests", n)
+	}
+}
+
 func TestStalledPeerIsEvictedOnlyForTheStarved(t *testing.T) {
 	const patience = (stallChecks + 1) * checkTime
 	synctest.Test(t, func(t *testing.T) {
@@ -285,6 +340,20 @@ func TestStalledPeerIsEvictedOnlyForTheStarved(t *testing.T) {
 		crowd(t, b, Options{})
 		ask(&volume(t, b, "f").Payloads, mib)
 		expect("another volume waits", true, true)
+	})
+}
+
+// A relay reads no reply while it waits for a buffer.
+func TestRelayThatTakesNoRepliesIsNotEvicted(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		b, o := New(Minimum), Options{Source: Relayed, Volume: "v"}
+		relay := join(t, b, o)
+		hoard(&relay.Replies, mib)
+		relay.Sending.Begin()
+		ask(&join(t, b, o).Replies, largest)
+		if time.Sleep(2 * stallChecks * checkTime); relay.evicted.Load() {
+			t.Error("it is evicted")
+		}
 	})
 }
 
@@ -347,11 +416,12 @@ func TestRandom(t *testing.T) {
 	var all sync.WaitGroup
 	for i := range uint64(64) {
 		rnd := rand.New(rand.NewPCG(seed, i))
-		c := join(t, b, Options{Source: Source(rnd.IntN(3)), Volume: fmt.Sprint(rnd.IntN(6)), Limit: 2 * largest})
+		c := join(t, b, Options{Source: Source(rnd.IntN(3)), Volume: fmt.Sprint(rnd.IntN(6)), Limit: 2 * largest, Hurried: i%4 == 0})
 		all.Go(func() {
 			defer c.Leave()
 			var running sync.WaitGroup
 			defer running.Wait()
+			defer c.Retire()
 			for range 300 {
 				g, _ := c.shares()[rnd.IntN(2)].Take(4096 << rnd.IntN(14))
 				running.Go(g.Release)

@@ -14,6 +14,8 @@ type Options struct {
 	Disk   string // of a link
 	// Limit bounds the connection's bytes in each direction; 0 means no bound of its own.
 	Limit int64
+	// Hurried means that the connection is lost if a payload waits for long.
+	Hurried bool
 	// Done is closed when the connection begins to end. It then gets no more memory.
 	Done <-chan struct{}
 	// Socket shows whether the peer takes replies; nil if only Sending does.
@@ -41,8 +43,28 @@ func (b *Budget) Join(o Options) *Conn {
 		s.account = b.open(accountKey{groupKey{o.Source, direction(d), o.Disk}, o.Volume})
 		s.limit, s.done = cmp.Or(o.Limit, math.MaxInt64), o.Done
 	}
+	c.Payloads.hurried = o.Hurried
+	if in, out := c.Payloads.account.group, c.Replies.account.group; o.Source == Link {
+		in.other, out.other = out, in
+	}
 	b.conns[c] = struct{}{}
 	return c
+}
+
+// Retire keeps the grants of a connection that has ended from delaying the later requests of its
+// volume, because they may be stuck in a disk that those do not use. Call it at most once.
+func (c *Conn) Retire() {
+	b := c.budget
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	for _, s := range c.shares() {
+		a := s.account
+		a.mu.Lock()
+		s.retired = true
+		a.retired += s.held.borrowed()
+		a.mu.Unlock()
+		b.serve(a)
+	}
 }
 
 // Leave unregisters a connection that has released all its grants. Its socket is not used afterwards.
@@ -64,10 +86,12 @@ func (c *Conn) shares() [directions]*Share {
 type Share struct {
 	account *account
 	limit   int64
+	hurried bool
 	done    <-chan struct{}
 
 	// Changed with the account's mu held.
 	held    held
+	retired bool
 	waiters atomic.Int32
 }
 
@@ -99,8 +123,8 @@ func (s *Share) Try(n int64) (Grant, bool) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	a.mu.Lock()
-	if s.fits(n) && !a.hasTurnPending() {
-		if from, ok := b.lend(a, n); ok {
+	if s.fits(n) && (s.hurries(n) || !a.hasTurnPending()) {
+		if from, ok := b.lend(s, n); ok {
 			return s.grant(from, n), true
 		}
 	}
@@ -134,7 +158,7 @@ func (s *Share) ended() bool {
 	}
 }
 
-// fits reports whether the connection's limit allows n more bytes. Like guarantees and grant, it is
+// fits reports whether the connection's limit allows n more bytes. Like the next four methods, it is
 // called with the account's mu held.
 func (s *Share) fits(n int64) bool { return s.held.total()+n <= s.limit }
 
@@ -144,14 +168,30 @@ func (s *Share) guarantees(n int64) bool {
 	return s.held[guaranteed]+n <= guarantee/2 && s.account.held[guaranteed]+n <= guarantee
 }
 
+// hurries reports whether a request qualifies for the rule of that name, and may pass waiters.
+func (s *Share) hurries(n int64) bool { return s.hurried && s.held.borrowed()+n <= hurryBytes }
+
 func (s *Share) grant(from origin, n int64) Grant {
-	s.held[from] += n
-	s.account.held[from] += n
+	s.count(from, n)
 	return Grant{share: s, n: n, from: from}
 }
 
+// count adds n to the bytes held.
+func (s *Share) count(from origin, n int64) {
+	s.held[from] += n
+	s.account.held[from] += n
+	if s.retired && from != guaranteed {
+		s.account.retired += n
+	}
+}
+
 // Release returns the memory, and makes g the zero value.
-func (g *Grant) Release() {
+func (g *Grant) Release() { g.release(true) }
+
+// Cancel is Release for memory that was not used, which is no sign of progress.
+func (g *Grant) Cancel() { g.release(false) }
+
+func (g *Grant) release(used bool) {
 	s, n, from := g.share, g.n, g.from
 	if s == nil {
 		return
@@ -159,9 +199,8 @@ func (g *Grant) Release() {
 	*g = Grant{}
 	a := s.account
 	a.mu.Lock()
-	s.held[from] -= n
-	a.held[from] -= n
-	if from != guaranteed && !s.ended() { // dropped requests are no progress
+	s.count(from, -n)
+	if used && from != guaranteed && !s.ended() { // dropped requests are no progress
 		a.drained.bytes += n
 	}
 	settle := from == inLane || len(a.waiters) > 0 || a.spare() > 0

@@ -83,14 +83,17 @@ func (b *Budget) check() (evict []*Conn) {
 	for _, a := range b.waiting {
 		a.mu.Lock()
 		for _, w := range a.waiters {
-			if w.share.held.bare() {
+			if w.share.held.borrowed() == 0 {
 				a.awaited().starved = b.checks
 			}
 		}
 		a.mu.Unlock()
 	}
 	for c := range b.conns {
-		age := max(c.Receiving.check(nil), c.Sending.check(c.options.Socket))
+		age := c.Receiving.check(nil)
+		if c.options.Source != Relayed { // a relay takes replies only as fast as its client does
+			age = max(age, c.Sending.check(c.options.Socket))
+		}
 		for _, s := range c.shares() {
 			if age == 0 || !s.starves() {
 				continue
@@ -113,7 +116,7 @@ func (s *Share) starves() bool {
 	a, b := s.account, s.account.budget
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	return !s.held.bare() && max(a.starved, a.group.starved, b.pool.starved) == b.checks
+	return s.held.borrowed() > 0 && max(a.starved, a.group.starved, b.pool.starved) == b.checks
 }
 
 // Flowing reports whether the connection waits for memory that is being returned.

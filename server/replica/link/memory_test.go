@@ -152,6 +152,26 @@ func TestLeaseDoesNotWaitBehindReads(t *testing.T) {
 	})
 }
 
+// A read that queues for a worker must not hold the memory that all workers wait for.
+func TestQueuedReadsHoldNoMemory(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		n := newNode(t)
+		slow := &memCopy{data: make([]byte, mib), sealed: 1, gate: make(chan struct{})}
+		n.disks[goodDisk] = slow
+		post(n.link(hungDisk, 1), block.OpWrite, mib, 64)
+		c := n.link(goodDisk, 2)
+		post(c, block.OpWrite, 4096, maxWorkers)
+		post(c, block.OpRead, mib/8, 1)
+		post(c, block.OpRead, mib, maxWorkers)
+		post(c, block.OpRead, mib/8, 1)
+		close(slow.gate)
+		synctest.Wait()
+		if u := n.cfg.Budget.Usage(budget.Link); u.Replies != 0 || u.Waiting != 1 { // the hung disk's reader
+			t.Errorf("%+v", u)
+		}
+	})
+}
+
 func TestTrunkNeedsNoMemory(t *testing.T) {
 	b := newBundle(t)
 	m := smallCopy(true)

@@ -156,6 +156,9 @@ func (c *conn) post(j *job) bool {
 		return true
 	}
 	j.reserved = reserved
+	if j.op == opRead {
+		j.giveUpRoom(&c.srv.pools)
+	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	l.end()
@@ -169,6 +172,14 @@ func (j *job) makeRoom(p *buffer.Pools) {
 		j.answer = j.buf.Data[:j.length]
 		j.io.Op, j.io.Data = block.OpRead, j.answer
 	}
+}
+
+// giveUpRoom takes back the buffer and the memory of a read that is about to queue for a worker,
+// because all workers may be waiting for that memory.
+func (j *job) giveUpRoom(p *buffer.Pools) {
+	p.Put(j.buf)
+	j.buf, j.answer, j.io.Data = nil, nil, nil
+	j.dataMemory.Cancel()
 }
 
 // landing is the Completion of an asynchronous request.
