@@ -83,7 +83,8 @@ func (c *Client) observe(heard bool, now tcpwatch.Sample) (dead bool) {
 		c.peerSilence, c.peerReads = 0, reads
 	}
 	full := c.peer.path.full(moved)
-	c.socket, c.queued = now, moved || full && now.WaitsForPath
+	pingIsLate := c.silence >= 2 // it, or the replies ahead of its own, may have been dropped
+	c.socket, c.queued = now, moved || full && (now.WaitsForPath || !now.Backlog && pingIsLate)
 	limit := maxSilence
 	if c.handshaking {
 		limit = maxHandshaking

@@ -19,11 +19,12 @@ func TestWatchTellsAFullPathFromADeadOne(t *testing.T) {
 		closedAfter     int
 		progressAtFirst bool // after two ticks
 	}{
-		"it sends a backlog":           {tcpwatch.Sample{Backlog: true}, 1000, true, false, never, true},
-		"a frozen server acknowledges": {tcpwatch.Sample{Backlog: true}, 1000, false, false, maxSilence, true},
-		"a full path starves it":       {lossy, 0, true, true, maxStarved, true},
-		"its packets are too large":    {lossy, 0, true, false, maxSilence, false},
-		"the server does not read":     {tcpwatch.Sample{Backlog: true}, 0, true, true, maxStarved, false},
+		"it sends a backlog":            {tcpwatch.Sample{Backlog: true}, 1000, true, false, never, true},
+		"a frozen server acknowledges":  {tcpwatch.Sample{Backlog: true}, 1000, false, false, maxSilence, true},
+		"a full path starves it":        {lossy, 0, true, true, maxStarved, true},
+		"a full path drops its replies": {tcpwatch.Sample{}, 0, true, true, maxStarved, true},
+		"its packets are too large":     {lossy, 0, true, false, maxSilence, false},
+		"the server does not read":      {tcpwatch.Sample{Backlog: true}, 0, true, true, maxStarved, false},
 	} {
 		t.Run(name, func(t *testing.T) {
 			w := &Client{peer: newPeer(), watch: watch{watching: true}}
