@@ -41,7 +41,7 @@ func TestAttachOnBusyDisks(t *testing.T) {
 		testkit.Check(t, v.conn.Close())
 		cli(t, n1, "detach", v.name)
 		before := len(c.upsets(t))
-		defer c.occupyDisks(t, 3*time.Second)()
+		c.occupyDisks(t, 3*time.Second)
 
 		began := time.Now()
 		v.uris = testkit.Must(n1.Attach(t.Context(), v.name, "--timeout", longestWait.String()))
@@ -50,9 +50,11 @@ func TestAttachOnBusyDisks(t *testing.T) {
 			v.conn, err = v.dial(t, n1)
 			return err
 		})
-		c.startLoad(t, smallWrites())
-		testkit.Eventually(t, longestWait, "the first write ends", func() bool { return v.writer.Progress().Writes > 0 })
+		testkit.Check(t, v.conn.WriteDurable(noise(2, 0, rig.BlockSize), 0))
 		t.Logf("the first write ended after %v", time.Since(began))
+		c.relieve(t)
+		c.startLoad(t, smallWrites())
+		c.awaitWrites(t, 1)
 		c.drain(t)
 		if events := c.upsets(t)[before:]; len(events) > 1 || len(events) == 1 && events[0].Type != metadata.PrimaryGranted {
 			t.Errorf("want only the first grant, got %+v", events)
@@ -65,7 +67,7 @@ func TestAttachOnBusyDisks(t *testing.T) {
 func TestWritesOnBusyDisks(t *testing.T) {
 	saturate(t, func(c *saturated) {
 		before := c.addEverywhere(t)
-		defer c.occupyDisks(t, 5*time.Second)()
+		c.occupyDisks(t, 5*time.Second)
 		before.endures(t, smallWrites(), overload)
 	})
 }

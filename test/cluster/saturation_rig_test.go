@@ -39,6 +39,7 @@ type saturated struct {
 	*rig.Cluster
 	disks   []*loopdisk.Disk
 	volumes []*loadedVolume
+	foreign []func() error // each stops another program on a disk
 }
 
 type loadedVolume struct {
@@ -83,26 +84,22 @@ func (c *saturated) paceDisks(p loopdisk.Pace) {
 func (c *saturated) slowLinks(t *testing.T) { c.limitLinks(t, slowLink) }
 func (c *saturated) slowDisks(*testing.T)   { c.paceDisks(loopdisk.Pace{Rate: slowDisk}) }
 
-// occupyDisks lets another program keep every disk's queue so long, until stop is called.
-func (c *saturated) occupyDisks(t *testing.T, queue time.Duration) (stop func()) {
-	var stops []func() error
+// occupyDisks lets another program keep every disk's queue so long.
+func (c *saturated) occupyDisks(t *testing.T, queue time.Duration) {
 	for _, d := range c.disks {
-		stops = append(stops, testkit.Must(d.Occupy(int64(queue.Seconds()*slowDisk))))
+		c.foreign = append(c.foreign, testkit.Must(d.Occupy(int64(queue.Seconds()*slowDisk))))
 	}
 	c.slowDisks(t)
-	return func() {
-		c.relieve(t)
-		for _, stop := range stops {
-			testkit.Check(t, stop())
-		}
-	}
 }
 
-// relieve gives all links and disks their full speed.
+// relieve gives all links and disks their full speed, and stops the other programs.
 func (c *saturated) relieve(t *testing.T) {
 	c.paceDisks(loopdisk.Pace{})
 	for _, d := range c.disks {
 		testkit.Check(t, d.Resume())
+	}
+	for _, stop := range c.foreign {
+		testkit.Check(t, stop())
 	}
 	c.limitLinks(t, 0)
 }
