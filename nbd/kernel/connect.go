@@ -29,7 +29,7 @@ func (m *Manager) connect(ctx context.Context, r *record, readOnly bool) error {
 	if err != nil {
 		return errors.Join(err, m.state.remove(r.Identity))
 	}
-	r.Server, r.Flags = s.server, s.export.Flags&knownFlags
+	r.Flags = s.export.Flags & knownFlags
 	m.assign(r, s)
 	flags := r.Flags
 	if readOnly {

@@ -77,9 +77,10 @@ type route struct {
 	inquiring bool
 }
 
-// follows reports whether r has the newest session that was seen, and starts observing a new one.
+// follows reports whether r has the newest session that was seen, and starts observing a new one
+// once it has sockets. Until then the record names the previous server.
 func (k *memory) follows(r *record) bool {
-	if r.Session > k.route.session {
+	if r.Session > k.route.session && len(r.Sockets) > 0 {
 		k.route, k.activity = route{session: r.Session, primary: r.Server}, activity{}
 	}
 	return r.Session == k.route.session

@@ -318,3 +318,21 @@ func TestServerDiesBeforeAResize(t *testing.T) {
 		r.isPatient(d.Index, 24*time.Hour)
 	})
 }
+
+// The record has the new session's number before it has that session's server.
+func TestSlowSuccessorIsKept(t *testing.T) {
+	patientBubble(t, func(t *testing.T, r *rig) {
+		m, stop := r.run()
+		defer stop()
+		v := r.volume(r.one, r.two)
+		_, release := r.f.StartParked(r.attach(m, v).Index)
+		defer release()
+		r.two.Slow(3 * time.Second)
+		r.attachment(v, another)
+		r.one.Kill()
+		time.Sleep(time.Minute)
+		if n := r.two.Sessions(); n != 1 {
+			t.Errorf("%d connections", n)
+		}
+	})
+}

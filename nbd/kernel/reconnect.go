@@ -51,7 +51,7 @@ func (m *Manager) move(ctx context.Context, r *record) error {
 		return errors.Join(errNotAccepted, err)
 	}
 	m.setTimerBriefly(ctx, r)
-	r.Phase, r.Server, r.ShortTimeout = phaseConnected, s.server, false
+	r.Phase, r.ShortTimeout = phaseConnected, false
 	m.write(r)
 	m.opened(r)
 	m.cfg.Log.Info("device reconnected", "volume_id", r.Volume, "device", r.path(), "server", r.Server, "session", r.Session, "tls", r.TLS)

@@ -49,9 +49,9 @@ func (s *session) close() {
 	}
 }
 
-// assign enters a session's sockets in the record. The driver must not have them yet.
+// assign enters a session in the record. The driver must not have its sockets yet.
 func (m *Manager) assign(r *record, s *session) {
-	r.Sockets, r.TLS, r.Negotiated = s.ids(), s.tls, nil
+	r.Server, r.Sockets, r.TLS, r.Negotiated = s.server, s.ids(), s.tls, nil
 	if s.tls {
 		for _, info := range m.sockets(r) {
 			r.Negotiated = append(r.Negotiated, info.Taken)
