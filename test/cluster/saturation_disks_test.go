@@ -72,9 +72,12 @@ func TestWritesOnBusyDisks(t *testing.T) {
 	})
 }
 
+// Each server finds its disk hung and closes its links, but no replica is worse than another.
 func TestAllDisksStall(t *testing.T) {
 	saturate(t, func(c *saturated) {
-		c.addEverywhere(t).endures(t, smallWrites(), func() {
+		before := c.addEverywhere(t)
+		before.open = nil
+		before.endures(t, smallWrites(), func() {
 			c.awaitWrites(t, 5)
 			for _, d := range c.disks {
 				testkit.Check(t, d.Hang())
