@@ -169,7 +169,7 @@ func (c *conn) reopen() (block.Device, error) {
 	f := c.failover
 	c.mu.Unlock()
 	timeout := c.srv.cfg.MoveTimeout
-	if f.resumable {
+	if f.resumable || c.patient {
 		timeout = c.srv.cfg.FailoverTimeout
 	}
 	if f.cause != nil {

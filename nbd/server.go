@@ -40,7 +40,7 @@ type Config struct {
 	HandshakeTimeout time.Duration // for the client's part of a handshake, default 10 s
 	OpenTimeout      time.Duration // for one call of Exports, default 30 s
 	MoveTimeout      time.Duration // for reopening an export after a handover; default 10 s
-	FailoverTimeout  time.Duration // replaces MoveTimeout for a resumable stream, default 10 min
+	FailoverTimeout  time.Duration // replaces MoveTimeout for a resumable stream or a patient client, default 10 min
 	// StallTimeout limits how long a client may read no byte of a waiting reply, or take to finish
 	// sending a request. The default is 60 s.
 	StallTimeout time.Duration

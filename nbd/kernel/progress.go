@@ -21,6 +21,11 @@ const (
 	inquireOften = time.Second
 	inquireLimit = 10 * time.Second
 	inquireRare  = 5 * time.Second
+
+	// Sysfs does not count a flush as in flight, and samples cannot tell whether it was sent just
+	// before the last reply or just after. So a device's server is watched for this long after any
+	// traffic.
+	flushWatch = 15 * time.Second
 )
 
 var (
@@ -30,11 +35,13 @@ var (
 
 func backlogged(s SocketInfo) bool { return s.Unsent >= backlogBytes }
 
-// activity is what a device's sockets have done since it last had nothing in flight.
+// activity is what a device's sockets have done.
 type activity struct {
 	sockets   []SocketInfo // the last sample
 	moved     time.Time    // the last progress in either direction
-	replied   time.Time    // bytes last arrived
+	replied   time.Time    // bytes last arrived, or no reply was known to be due
+	used      time.Time    // bytes last arrived or were sent
+	owed      bool         // bytes were sent since any arrived
 	delivered []time.Time  // by socket: bytes were last acknowledged, or none was under way
 	inquire   time.Time    // the earliest time of the next metadata query
 	stalls    stallDetector
@@ -44,13 +51,15 @@ type activity struct {
 // one of them is broken.
 func (a *activity) update(sockets []SocketInfo, now time.Time) (moved bool, err error) {
 	if a.sockets == nil {
-		*a = activity{sockets: sockets, moved: now, replied: now, delivered: make([]time.Time, len(sockets))}
+		*a = activity{sockets: sockets, moved: now, replied: now, used: now, delivered: make([]time.Time, len(sockets))}
 	}
 	for i, s := range sockets {
 		before := a.sockets[i]
 		acknowledged := s.Sent-uint64(s.Unsent) > before.Sent-uint64(before.Unsent)
 		if s.Taken+uint64(s.Untaken) > before.Taken+uint64(before.Untaken) {
-			a.replied, moved = now, true
+			a.replied, a.used, a.owed, moved = now, now, false, true
+		} else if s.Sent > before.Sent {
+			a.used, a.owed = now, true
 		}
 		moved = moved || acknowledged && backlogged(before)
 		if acknowledged || !s.AwaitsAck || a.delivered[i].IsZero() {
@@ -81,7 +90,10 @@ type route struct {
 // once it has sockets. Until then the record names the previous server.
 func (k *memory) follows(r *record) bool {
 	if r.Session > k.route.session && len(r.Sockets) > 0 {
-		k.route, k.activity = route{session: r.Session, primary: r.Server}, activity{}
+		k.route, k.activity = route{session: r.Session}, activity{}
+		if !r.Indirect {
+			k.route.primary = r.Server
+		}
 	}
 	return r.Session == k.route.session
 }
@@ -90,10 +102,7 @@ func (k *memory) follows(r *record) bool {
 // that is dead or replaced, it destroys the sockets and returns the reason. That is always safe, so
 // it needs no lock.
 func (m *Manager) observe(r *record) (reason error) {
-	var sockets []SocketInfo
-	if m.cfg.Kernel.InFlight(r.Index) > 0 {
-		sockets = m.sockets(r)
-	}
+	busy, sockets := m.cfg.Kernel.InFlight(r.Index) > 0, m.sockets(r)
 	inquire := false
 	m.conditions.with(r.Backend(), func(k *memory) {
 		switch {
@@ -101,7 +110,8 @@ func (m *Manager) observe(r *record) (reason error) {
 		case !established(sockets):
 			k.activity = activity{}
 		default:
-			inquire, reason = m.judge(k, r.Sockets[0].Remote.String(), sockets)
+			k.down = time.Time{} // another process may have reconnected it
+			inquire, reason = m.judge(k, r.Sockets[0].Remote.String(), sockets, busy)
 			k.silent = k.silent || errors.Is(reason, alive.ErrSilent)
 		}
 	})
@@ -115,12 +125,18 @@ func (m *Manager) observe(r *record) (reason error) {
 	return reason
 }
 
-// judge applies the rule to a device with requests in flight.
-func (m *Manager) judge(k *memory, server string, sockets []SocketInfo) (inquire bool, reason error) {
+// judge applies the rule to a device. busy means that sysfs shows requests in flight.
+func (m *Manager) judge(k *memory, server string, sockets []SocketInfo, busy bool) (inquire bool, reason error) {
 	a, now := &k.activity, time.Now()
 	moved, err := a.update(sockets, now)
 	if moved {
 		m.servers.Heard(server)
+	}
+	if !busy && !a.owed {
+		if a.replied = now; now.Sub(a.used) >= flushWatch {
+			a.moved = now
+			return false, nil
+		}
 	}
 	unanswered := now.Sub(a.replied)
 	switch {
@@ -172,17 +188,13 @@ func (c *conditions) told(r *record, a Attachment, err error) {
 	})
 }
 
-// opened starts observing a device's new session. If the primary did not accept it, its server may
-// relay it or have taken over.
+// opened starts observing a device's new session.
 func (m *Manager) opened(r *record) {
-	direct := r.Server == r.Addresses[0]
 	m.conditions.with(r.Backend(), func(k *memory) {
 		k.silent, k.down = false, time.Time{}
-		if k.follows(r) && !direct {
-			k.route.primary = ""
-		}
+		k.follows(r)
 	})
-	if !direct {
+	if r.Indirect {
 		m.inquire(r)
 	}
 	m.deadSockets.touch(r.Index)

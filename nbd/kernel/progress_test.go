@@ -6,6 +6,7 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -335,4 +336,44 @@ func TestSlowSuccessorIsKept(t *testing.T) {
 			t.Errorf("%d connections", n)
 		}
 	})
+}
+
+// flushing is a machine whose requests are all flushes, which sysfs does not count.
+type flushing struct {
+	*kerneltest.Fake
+	sent *atomic.Uint64 // bytes
+}
+
+func (flushing) InFlight(int) int { return 0 }
+
+func (f flushing) Socket(id kernel.SocketID) (kernel.SocketInfo, error) {
+	s, err := f.Fake.Socket(id)
+	s.Sent += f.sent.Load()
+	return s, err
+}
+
+func TestServerFreezesUnderALoneFlush(t *testing.T) {
+	for name, idle := range map[string]time.Duration{"directly after a reply": 0, "on an idle device": 20 * time.Second} {
+		t.Run(name, func(t *testing.T) {
+			patientBubble(t, func(t *testing.T, r *rig) {
+				f := flushing{r.f, new(atomic.Uint64)}
+				m, stop := r.run(func(cfg *kernel.Config) { cfg.Kernel = f })
+				defer stop()
+				v := r.volume(r.one, r.two)
+				r.attachment(v, oneHost, another)
+				d := r.attach(m, v)
+				r.md.Away(true, false)
+				testkit.Check(t, r.f.Do(d.Index))
+				time.Sleep(idle)
+				r.one.Stop()
+				f.sent.Add(28)
+				select {
+				case err := <-r.f.Start(d.Index):
+					testkit.Check(t, err)
+				case <-time.After(resumes):
+					t.Error("the flush still waits")
+				}
+			})
+		})
+	}
 }

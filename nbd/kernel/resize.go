@@ -76,7 +76,8 @@ func (m *Manager) keepsUp(ctx context.Context, r *record) error {
 }
 
 // boundWaits gives a device the timeouts for a resize. On a patient device, requests that were sent
-// before would time out with their short timers, so it waits until they have ended either way.
+// before would time out with their short timers, so it waits until they have ended either way. One
+// may be a flush, which sysfs does not show.
 func (m *Manager) boundWaits(ctx context.Context, r *record) error {
 	if !r.patient() {
 		return m.shortenTimeouts(ctx, r, Change{DeadTimeout: resizeDeadTimeout})
@@ -84,7 +85,7 @@ func (m *Manager) boundWaits(ctx context.Context, r *record) error {
 	if err := m.shortenTimeouts(ctx, r, Change{Timeout: resizeTimeout}); err != nil {
 		return err
 	}
-	wait.Within(ctx, requestTimer+timerSlack, answerPoll, func() bool { return m.cfg.Kernel.InFlight(r.Index) == 0 || !m.alive(r) })
+	wait.Within(ctx, requestTimer+timerSlack, answerPoll, func() bool { return !m.alive(r) })
 	if err := m.keepsUp(ctx, r); err != nil {
 		return err
 	}

@@ -48,6 +48,8 @@ type record struct {
 	Token     Token           `json:"token"`
 	Addresses []string        `json:"addresses"`
 	Server    string          `json:"server"` // the one of Addresses that has the session
+	// Server was not the primary when it accepted the session. It relays it, or has taken over.
+	Indirect bool `json:"indirect,omitempty"`
 
 	Session block.SessionNumber `json:"session"` // the newest that may have been used
 	Sockets []SocketID          `json:"sockets"` // a superset of the driver's sockets

@@ -61,7 +61,9 @@ func (w *stallWatch) takeOpens() map[block.VolumeID]daemon.Progress {
 func (w *stallWatch) sample(requests map[block.VolumeID]daemon.Progress, watched func(block.VolumeID) bool, now time.Time) (list []*metapb.Wait) {
 	opens, stalls := w.takeOpens(), map[block.VolumeID]stall{}
 	for id := range opens {
-		requests[id] = requests[id] // so that the loop visits it
+		if _, listed := requests[id]; !listed { // so that the loop visits it
+			requests[id] = daemon.Progress{}
+		}
 	}
 	for id, r := range requests {
 		s, known := w.stalls[id]

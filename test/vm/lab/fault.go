@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"net/http"
 	"strconv"
+	"slices"
 	"strings"
 	"time"
 )
@@ -140,4 +141,11 @@ func (p *Plugin) Reconnects(v *Volume) (n int) {
 		}
 	}
 	return n
+}
+
+// GaveUp reports whether the plugin has taken a volume's server for dead.
+func (p *Plugin) GaveUp(v *Volume) bool {
+	return slices.ContainsFunc(lines(p.proc.Log()), func(l string) bool {
+		return strings.Contains(l, "closing a device's connections") && strings.Contains(l, v.ID)
+	})
 }

@@ -11,6 +11,7 @@ import (
 func slowOrDead() []lab.Scenario {
 	return []lab.Scenario{
 		{Name: "slow/request", Run: slowRequest},
+		{Name: "slow/lone-flush", Run: frozenUnderALoneFlush},
 		{Name: "slow/black-hole", Run: blackHole},
 		{Name: "slow/outage-limit", Run: sentRequestMeetsTheLimit},
 		{Name: "upgrade/devices", Run: devicesThroughAnUpgrade, Released: true, CPUs: 2, Timeout: 5 * time.Minute},
@@ -187,4 +188,22 @@ func oneSocketOrTwo(t *lab.T) {
 		slices.Sort(ratios)
 		t.Figure("%d requests of %d KiB: one socket has %.2f of two sockets' rate; all rounds: %.2f", load.requests, load.size>>10, ratios[len(ratios)/2], ratios)
 	}
+}
+
+// The kernel does not count a flush as in flight. The plugin must find its frozen server anyway.
+func frozenUnderALoneFlush(t *lab.T) {
+	s, p := cell(t, lab.Everywhere()...)
+	v := t.Volume(p, p, lab.VolumeSpec{Name: "raw", Size: 16 * mib, Block: true})
+	v.Up("pod")
+	t.Settle()
+	device := openDevice(t, v)
+	t.Await(writeLater(device), 10*time.Second, "a write")
+	s.Process().Freeze()
+	flushed := make(chan error, 1)
+	go func() { flushed <- device.Sync() }()
+	t.Eventually(10*time.Second, "the plugin gives the connection up", func() bool { return p.GaveUp(v) })
+	s.Process().Thaw()
+	t.Await(flushed, 30*time.Second, "the flush")
+	t.NoIOErrors()
+	t.Check(device.Close(), "closing the device")
 }
