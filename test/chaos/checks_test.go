@@ -34,7 +34,12 @@ func (d *disk) image(volumeID string) string {
 
 // expectCause lets a fault that has just begun last. From namedWithin on, every status must have a
 // cause of one of the kinds for the object, unless the leader is new. The last status must have one.
-func (r *run) expectCause(object string, kinds ...string) {
+func (r *run) expectCause(object string, kinds ...string) { r.watchCause(faultLasts, object, kinds) }
+
+// awaitCause is expectCause for a fault that the operator must end. It returns once that is named.
+func (r *run) awaitCause(object string, kinds ...string) { r.watchCause(0, object, kinds) }
+
+func (r *run) watchCause(lasts time.Duration, object string, kinds []string) {
 	var first time.Duration
 	var leader string
 	dueFrom := namedWithin
@@ -57,7 +62,7 @@ func (r *run) expectCause(object string, kinds ...string) {
 		switch {
 		case age >= dueFrom && kind == "":
 			r.Failf("after %v the status has no cause %s for %s, only %v", dueFrom, strings.Join(kinds, " or "), object, status.Causes)
-		case kind != "" && time.Since(began) >= faultLasts:
+		case kind != "" && time.Since(began) >= lasts:
 			r.Report("  the status has %s, and first named the fault after %.0fs", kind, first.Seconds())
 			return
 		}

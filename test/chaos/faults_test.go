@@ -35,7 +35,7 @@ var faults = []fault{
 	{"no-outbound", 57, (*run).blockOutbound},
 	{"replica-port", 57, (*run).blockReplicaPort},
 	{"slow-link", 57, (*run).slowLink},
-	{"mtu", 62, (*run).dropLargeFrames},
+	{"mtu", 40, (*run).dropLargeFrames},
 	{"hung-disk", 62, (*run).hangDisk},
 	{"slow-disk", 72, (*run).slowDisk},
 	{"busy-disk", 62, (*run).occupyDisks},
@@ -274,16 +274,18 @@ func (r *run) slowLink(random *rand.Rand) {
 	r.Must(n.rack.Limit(0))
 }
 
-// dropLargeFrames gives a server's switch port a smaller MTU than the hosts have.
+// dropLargeFrames gives a server's switch port a smaller MTU than the hosts have, until the status
+// names it. The volumes whose primary is there may wait for that long.
 func (r *run) dropLargeFrames(random *rand.Rand) {
 	n := r.chooseServer(random)
 	r.Must(n.rack.SetPortMTU(1500))
 	// With too few witnesses, the status names the other end of the path.
-	r.expectCause(anyObject, "NodeDown", "ReplicaPortUnreachable", "ReplicaPathBroken")
+	r.awaitCause(anyObject, "NodeDown", "ReplicaPortUnreachable", "ReplicaPathBroken")
 	r.Must(n.rack.SetPortMTU(9000))
 }
 
-// occupyDisks lets another program keep the queues of a server's disks 3 s long.
+// occupyDisks lets another program keep the queues of a server's disks 1 s long. A write that
+// allocates or follows a snapshot passes through them many times.
 func (r *run) occupyDisks(*rand.Rand) {
 	const rate = 8 << 20
 	n := r.node(pacedNode)
@@ -291,7 +293,7 @@ func (r *run) occupyDisks(*rand.Rand) {
 	r.Report("  of %s; the primary of %s is %s", n.Node, r.steady.name, r.show(r.steady.name).Primary.Node)
 	for _, d := range n.disks {
 		d.SetPace(loopdisk.Pace{Rate: rate})
-		stop, err := d.Occupy(3 * rate)
+		stop, err := d.Occupy(rate)
 		r.Must(err)
 		defer func() {
 			d.SetPace(loopdisk.Pace{})
