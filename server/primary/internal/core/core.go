@@ -212,7 +212,7 @@ func (c *Core) examineReady() {
 			c.setState(op, opBlocked)
 		case op.repair != nil:
 			c.examineRepair(op)
-		case c.handover == handoverDraining && op.conn.state == connOpen:
+		case c.handover == handoverDraining && op.conn.state == connOpen && !op.restarts:
 			c.setState(op, opBlocked)
 		case c.over != nil || op.conn.state == connClosed:
 			c.finish(op, c.refusal())

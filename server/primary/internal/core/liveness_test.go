@@ -167,3 +167,17 @@ func TestLateLeaseCoversEarlierReadsOnly(t *testing.T) {
 		t.Errorf("%d reads started, want only the first", len(m.ops))
 	}
 }
+
+// A handover waits for running reads, and those may wait for the memory of this one.
+func TestReadThatWaitedForMemoryRunsDuringAHandover(t *testing.T) {
+	m := newMirrored(t)
+	m.c.Submit(m.cn, &block.Request{Op: block.OpRead, Length: 4 * kib})
+	m.pump()
+	read := m.ops[0]
+	m.c.LacksBuffer(read)
+	m.c.HandOver()
+	m.c.Finished(&read.IOs[0])
+	if m.pump(); len(m.ops) != 2 {
+		t.Error("the read keeps its memory until the handover ends")
+	}
+}

@@ -46,6 +46,7 @@ type Op struct {
 	admitted   bool          // it has waited for its turn in the queue of its kind
 	weight     int64         // what it counts for in that queue while it is in flight
 	unbuffered bool          // a running read that waits for memory
+	restarts   bool          // such a read has its memory, which later reads may wait for
 	startTime  time.Duration // of a large request that measures the window, or unknown
 	startTick  int
 
@@ -161,7 +162,7 @@ func (c *Core) newOp(cn *Conn, r *block.Request) *Op {
 	if op.kind = kindOf(r); op.kind.large() {
 		c.queues.timing++
 	}
-	op.age, op.unbuffered = age{}, false
+	op.age, op.unbuffered, op.restarts = age{}, false, false
 	if r.Op != block.OpWrite {
 		c.timed++
 	}

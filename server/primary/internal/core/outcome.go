@@ -37,7 +37,7 @@ func (c *Core) evaluate(op *Op) evaluation {
 		return evaluation{outcome: outcomeFailed, err: op.Err}
 	}
 	if op.unbuffered {
-		op.unbuffered = false
+		op.unbuffered, op.restarts = false, true
 		return evaluation{outcome: outcomeAgain}
 	}
 	var worst evaluation
