@@ -36,7 +36,7 @@ func TestServerRequestsTheMemoryOfTheManualsExample(t *testing.T) {
 		}
 	}
 	need := figure("An idle server") + volumes*figure("Each volume") + terabytes*figure("Each TB") +
-		float64(cache.Value()>>20)*figure(`The \[cache`) + figure("Requests in flight")
+		float64(cache.Value()>>20)*figure(`The \[cache`) + figure(`\[Requests in flight`)
 	if float64(request.Value()>>20) < need {
 		t.Errorf("the server needs %v MiB, and requests %s", need, &request)
 	}

@@ -285,13 +285,12 @@ func TestH75NodeReturns(t *testing.T) {
 		v := r.volume()
 		old := r.attach(m, v)
 		unmount := r.f.Mount(old.Index, "/staging")
-		r.one.Drop()
+		r.one.DropEstablished() // the fake server would not refuse them after the detach
 		dirty := r.f.Start(old.Index)
 		time.Sleep(time.Minute)
 		v.Attachment = block.AttachmentID{UUID: block.NewUUID()}
 		v.Token = kernel.Token("secret-" + block.NewUUID().String())
 		r.attachment(v, oneHost)
-		r.one.Serve()
 		before := r.one.Requests()
 		if _, err := m.Attach(context.Background(), v.Volume, false); !errors.Is(err, block.ErrPrecondition) || !strings.Contains(err.Error(), "/staging") {
 			t.Errorf("Attach while the old device is mounted: %v", err)

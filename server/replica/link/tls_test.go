@@ -58,6 +58,9 @@ func TestUpgradeAndKeyRenewalUnderLoad(t *testing.T) {
 			g := newGuarded(t, m, tlstest.Preparing, tlstest.Preparing)
 			g.keyLimit = 1 << 20
 			c := g.dial(t)
+			c.mu.Lock()
+			c.seeking = true // its backlog would bring a trunk, whose upgrade the test does not await
+			c.mu.Unlock()
 			var load sync.WaitGroup
 			t.Cleanup(load.Wait)
 			load.Go(func() {
