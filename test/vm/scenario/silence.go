@@ -120,7 +120,8 @@ func idleAndUpgraded(t *lab.T) {
 	if len(mine) != 2 {
 		t.Fatalf("a device of the released plugin has %d connections", len(mine))
 	}
-	said := len(t.KernelLines("nbd"))
+	// The attach itself reconnects if one of the two receivers has stalled.
+	said, reconnects := len(t.KernelLines("nbd")), p.Reconnects(v)
 	idle := 6 * time.Second
 	if t.Long {
 		idle = 15 * time.Minute
@@ -131,8 +132,8 @@ func idleAndUpgraded(t *lab.T) {
 		if !slices.Contains(now, mine[0]) || !slices.Contains(now, mine[1]) {
 			t.Errorf("%s: connections %v became %v", when, mine, now)
 		}
-		if n := p.Reconnects(v); n != 0 {
-			t.Errorf("%s: %d reconnects", when, n)
+		if n := p.Reconnects(v); n > reconnects {
+			t.Errorf("%s: %d reconnects", when, n-reconnects)
 		}
 		if lines := t.KernelLines("nbd"); len(lines) > said {
 			t.Errorf("%s: the kernel has said %q", when, lines[said:])
