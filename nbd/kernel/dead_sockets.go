@@ -101,8 +101,9 @@ func (d *deadSockets) next() (touched map[int]bool, more <-chan struct{}) {
 	return touched, d.changed
 }
 
-// wait returns when the driver has reported n dead sockets of a device, or after noticeTime.
-func (d *deadSockets) wait(ctx context.Context, index, n int) {
+// wait returns true when the driver has reported n dead sockets of a device, or false after
+// noticeTime.
+func (d *deadSockets) wait(ctx context.Context, index, n int) bool {
 	ctx, cancel := context.WithTimeout(ctx, noticeTime)
 	defer cancel()
 	for {
@@ -110,7 +111,7 @@ func (d *deadSockets) wait(ctx context.Context, index, n int) {
 		enough, changed := d.count[index] >= n, d.changed
 		d.mu.Unlock()
 		if enough || !wait.SleepOr(ctx, noticeTime, changed) {
-			return
+			return enough
 		}
 	}
 }

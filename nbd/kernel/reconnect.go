@@ -45,7 +45,9 @@ func (m *Manager) move(ctx context.Context, r *record) error {
 	// Sockets that the kernel did not accept were closed with this process's reference.
 	r.Sockets = s.ids()
 	if !m.alive(r) {
-		if r.patient() { // it may have a socket that the record does not know, and never give it up
+		// Unless its socket has just died, it has one that the record does not know, and would never
+		// give that up. Removing the timeout again gives some requests a timer of 30 s.
+		if r.patient() && !m.deadSockets.wait(ctx, r.Index, 1) {
 			err = m.shortenTimeouts(ctx, r, Change{Timeout: giveUpTimeout})
 		}
 		return errors.Join(errNotAccepted, err)
