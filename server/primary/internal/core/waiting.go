@@ -18,7 +18,7 @@ const (
 
 	// A wait stays reported for waitShownTicks, so that a series of them is reported without gaps.
 	waitShownTicks = int((LongWait + time.Second) / TickEvery)
-	// Requests of explainedTicks start anew if the volume has a problem that explains them.
+	// From explainedTicks on, the ages restart at zero if a problem of the volume explains them.
 	explainedTicks = 5
 )
 
