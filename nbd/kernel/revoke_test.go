@@ -1,6 +1,7 @@
 package kernel_test
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"strings"
@@ -150,6 +151,26 @@ func TestAnotherCellIsNoProof(t *testing.T) {
 			})
 		})
 	}
+}
+
+// The periodic check reports the wrong cluster, even while the device works and is idle.
+func TestAnotherClusterIsReported(t *testing.T) {
+	bubble(t, func(t *testing.T, r *rig) {
+		r.md.Cluster = block.ClusterID{UUID: block.NewUUID()}
+		m, stop := r.run()
+		r.attach(m, r.volume())
+		stop()
+
+		var log bytes.Buffer
+		r.log = &log
+		other := &kerneltest.Metadata{Cluster: block.ClusterID{UUID: block.NewUUID()}}
+		_, stop = r.run(func(c *kernel.Config) { c.Metadata = other })
+		time.Sleep(time.Minute + 3*time.Second) // the latest first check, and the scan after it
+		stop()
+		if !strings.Contains(log.String(), "/dev/nbd0 belongs to cluster "+r.md.Cluster.String()) {
+			t.Errorf("the log does not name the device's cluster:\n%s", &log)
+		}
+	})
 }
 
 // An NBD server's claim that an attachment is unknown is not enough to end a device.

@@ -384,7 +384,6 @@ func TestDeviceWithNodeCredentials(t *testing.T) {
 
 // Each message about a device that its cluster no longer knows leads to the device's removal.
 func TestAdviceForAnAbandonedDevice(t *testing.T) {
-	t.Parallel() // it mostly waits for attachd
 	for words, provoke := range map[string]func(*deviceFixture) string{
 		"revoked attachment": func(b *deviceFixture) string {
 			testkit.Check(b.t, os.RemoveAll(b.state))
@@ -424,7 +423,11 @@ func (b *deviceFixture) attachdLog(s *runningServer, words string) string {
 	c := pluginFlags(b.t, "--node=here", "--state="+b.state)
 	c.Machine = b.Machine
 	p := runPlugin(b.t, c, fmt.Sprintf("127.0.0.1:%d", s.Ports.Metadata))
-	testkit.Eventually(b.t, time.Minute, "attachd logs "+words, func() bool { return strings.Contains(p.log.String(), words) })
+	device, _ := kernel.ParseBackend(testkit.Must(b.fake.Node(0)).Backend)
+	testkit.Eventually(b.t, time.Minute, "attachd logs "+words, func() bool {
+		p.Devices.Manager.Moved(device.Volume) // the first periodic check can be a minute away
+		return strings.Contains(p.log.String(), words)
+	})
 	p.end()
 	testkit.Check(b.t, <-p.done)
 	return p.log.String()
