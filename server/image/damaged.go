@@ -100,15 +100,20 @@ func (d *Disk) examine(id block.VolumeID) error {
 	if h.examined.Load() {
 		return nil
 	}
-	err := d.inDir(id.String(), func(dir vfs.Dir) error {
-		_, err := dir.Stat(imageFile)
-		return err
-	})
+	err := d.findDataFile(id)
 	if errors.Is(err, block.ErrNotFound) {
 		_, err = h.openIfUsable(d, id)
 	}
 	h.examined.Store(err == nil)
 	return err
+}
+
+// findDataFile returns nil if a volume's image is plain, without opening it.
+func (d *Disk) findDataFile(id block.VolumeID) error {
+	return d.inDir(id.String(), func(dir vfs.Dir) error {
+		_, err := dir.Stat(imageFile)
+		return err
+	})
 }
 
 // noteLostChain records the result of openLogged. An image without extents has nothing to lose: its

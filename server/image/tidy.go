@@ -203,10 +203,11 @@ func (d *Disk) layers() map[block.VolumeID][]placedLayer {
 	return found
 }
 
-// orphans lists the snapshots that have more layers than images, and the sources of damaged chains.
+// orphans lists the snapshots that have more layers than logged images, and the sources of damaged
+// chains.
 func (d *Disk) orphans() (ids []block.VolumeID) {
 	for id, list := range d.layers() {
-		if h := d.place(id); h.cutting.Load() == 0 && (!h.exists.Load() || len(list) > 1) {
+		if h := d.place(id); h.cutting.Load() == 0 && (!h.exists.Load() || len(list) > 1 || d.findDataFile(id) == nil) {
 			ids = append(ids, id)
 		}
 	}

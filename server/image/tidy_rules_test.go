@@ -44,6 +44,7 @@ func TestWhenALayerIsDeleted(t *testing.T) {
 		{name: "a seal has created an empty image", steps: steps{vanish, create}, attempts: true},
 		{name: "a resync has started", steps: steps{vanish, create, allocate}, tidy: true, attempts: true, purge: true},
 		{name: "a plain image has replaced it", steps: steps{quarantine, allocate}, purge: true},
+		{name: "another attempt has left a plain image", steps: steps{vanish, allocate}, attempts: true, purge: true},
 		{name: "the new image cannot be opened", steps: steps{quarantine, create, fail("open", indexFile)}},
 		{name: "the quarantine cannot be listed", steps: steps{quarantine, fail("readdir", "")}},
 		{name: "the same, with a new image", steps: steps{vanish, create, fail("readdir", "")}},
@@ -55,6 +56,9 @@ func TestWhenALayerIsDeleted(t *testing.T) {
 				w.restart()
 				for _, step := range c.steps {
 					step(w)
+				}
+				if (c.attempts || c.purge) && !slices.Contains(w.disk.Quarantined(), volB) {
+					t.Fatal("the collector would not find the layer")
 				}
 				if err := call(w.disk, volB); err != nil && w.fails == nil && !errors.Is(err, block.ErrShutdown) {
 					t.Fatal(err)
@@ -69,6 +73,14 @@ func TestWhenALayerIsDeleted(t *testing.T) {
 				t.Fatalf("deleted by Tidy: %t, by PurgeAttempts: %t, by Purge: %t", tidy, attempts, purge)
 			}
 		})
+	}
+}
+
+func TestLayersInUseAreNoOrphans(t *testing.T) {
+	w := newWreck(t)
+	w.restart()
+	if ids := w.disk.Quarantined(); len(ids) > 0 {
+		t.Errorf("the collector would examine %v", ids)
 	}
 }
 
