@@ -244,6 +244,32 @@ func TestPowerCutIsNoDamage(t *testing.T) {
 	}, func(after *kin, _ bool) { hasDamagedChains(after.t, after.disk, 0) })
 }
 
+func TestReadErrorsDuringASave(t *testing.T) {
+	for name, lasts := range map[string]bool{"one error loses nothing": false, "a bad sector loses its block": true} {
+		t.Run(name, func(t *testing.T) {
+			w := newWreck(t)
+			w.restart()
+			source := openVerifying(t, w.disk, volA)
+			if w.fails = failing("read", imageFile); !lasts {
+				w.fails = onlyOnce(w.fails)
+			}
+			testkit.Check(t, do(source, put(1, 3*grain, blocksOf("d"))))
+			w.fails = nil
+			hasBlocks(t, source, "bcad")
+			snapshot := openVerifying(t, w.disk, volB)
+			if !lasts {
+				hasBlocks(t, snapshot, "aaaa")
+				return
+			}
+			hasBlocks(t, snapshot, "aaa")
+			err := snapshot.ReadAt(make([]byte, grain), 3*grain)
+			if want(t, err, block.ErrCorrupt); !strings.Contains(err.Error(), "is unreadable") {
+				t.Error(err)
+			}
+		})
+	}
+}
+
 // One copy of each segment is missing, and the other fails for a while.
 func TestPassingReadErrorOfAnIndexLosesNothing(t *testing.T) {
 	for name, task := range map[string]func(*wreck){

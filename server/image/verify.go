@@ -150,7 +150,10 @@ func (s *sums) verify(data []byte, off int64) error {
 
 func (s *sums) blockError(off int64, found block.Condition) error {
 	what := "has no trusted checksum"
-	if found.Bad() {
+	switch {
+	case found == block.Unreadable:
+		what = "is unreadable"
+	case found.Bad():
 		what = "does not match its checksum"
 	}
 	return fmt.Errorf("%w: the block at %d on disk %s %s", block.ErrCorrupt, off, s.disk.name, what)

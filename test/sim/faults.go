@@ -233,6 +233,12 @@ func (f *faults) badWrite() {
 
 func (f *faults) badRead() {
 	d := f.weakDisk()
+	// A second error would hit the retry of the first. That is a bad sector, which may cost an only
+	// replica the block of a snapshot.
+	if d.readArmed {
+		return
+	}
+	d.readArmed = true
 	f.tracef("disk %d: a read will fail", d.n)
 	d.arm("read head.img #1 eio")
 	d.badReads++

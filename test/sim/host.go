@@ -64,6 +64,7 @@ type disk struct {
 	harm      harm
 	bytesRead int64   // without head.idx, whose reads extend far past its end
 	badReads  int     // number of injected read errors
+	readArmed bool    // the last of them has yet to occur
 	badBlocks []int64 // offsets of image blocks that cannot be read until they are overwritten
 
 	held  [kinds][]func() // operations that hang, per kind; nil: none is held
@@ -148,6 +149,9 @@ func (d *disk) meetRules(op vfstest.Op) error {
 		return err
 	}
 	err := d.rules.Hook(op)
+	if err != nil && op.Kind == "read" {
+		d.readArmed = false
+	}
 	if err != nil && op.Posted {
 		op.Posted = false
 		d.doomed[op] = err
@@ -157,6 +161,7 @@ func (d *disk) meetRules(op vfstest.Op) error {
 
 func (d *disk) disarm() {
 	d.rules.Clear()
+	d.readArmed = false
 	clear(d.doomed)
 }
 
