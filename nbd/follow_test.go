@@ -168,6 +168,28 @@ func TestFollowLeavesTheSilent(t *testing.T) {
 	}
 }
 
+// A call that takes longer than the timeout at every server finishes.
+func TestFollowFinishesSlowCalls(t *testing.T) {
+	const timeout = 50 * time.Millisecond
+	c := newCluster(t, 2)
+	c.Async = true
+	c.Fail = func(*block.Request) error {
+		time.Sleep(3 * timeout) // a busy disk
+		return nil
+	}
+	f := c.follow(t, "v", client.Config{Connections: 2, Timeout: timeout})
+	done := make(chan *client.Call, 1)
+	for b := range byte(2) {
+		f.Start(write(b, done))
+		select {
+		case call := <-done:
+			testkit.Check(t, call.Err)
+		case <-time.After(20 * time.Second):
+			t.Fatal("the write is resent without end")
+		}
+	}
+}
+
 func TestFollowEnds(t *testing.T) {
 	for _, e := range []struct {
 		name    string

@@ -15,7 +15,7 @@ type Config struct {
 	Connections int // default 1; more are used only if the export offers multi-conn
 	Depth       int // requests in flight per connection, default 64
 	// Timeout is the longest wait for any reply while one is due. The default is 60 s, or 2 s with
-	// Follow. A negative value disables it.
+	// Follow. A negative value disables it. Follow extends it for calls that are slow everywhere.
 	Timeout time.Duration
 	Simple  bool // disables structured replies, and with them BlockStatus
 	// Patience limits how long Follow retries while no server accepts. The default is unlimited.
@@ -86,6 +86,7 @@ type Call struct {
 
 	original *Call // the caller's Call, if this is a follower's copy
 	lane     int   // index in follower.lanes
+	resent   bool  // it counts in replyTimeout.resent
 }
 
 // do runs calls and returns the first error.

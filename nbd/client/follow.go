@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"os"
 	"slices"
 	"sync"
 	"time"
@@ -28,6 +29,9 @@ const (
 // Config.Timeout, it connects to the next target and resends the unanswered calls in their original
 // order. Answered calls are never resent, and a server failure alone fails no call.
 //
+// Once calls have timed out as often as there are targets, each resend doubles the timeout, up to
+// 10 minutes. It returns to Config.Timeout when the resent calls are answered.
+//
 // If the export name ends in /<cache epoch>/<session>, each connection attempt uses the next
 // session number. The servers then guarantee that no request of an older connection executes after
 // one of a newer connection. Without a session number, they guarantee this only for requests that
@@ -47,6 +51,7 @@ func Follow(ctx context.Context, targets []Target, cfg Config) (*Client, error) 
 	}
 	f := &follower{targets: targets, cfg: cfg.withDefaults(followTimeout), ended: make(chan struct{})}
 	f.changed.L = &f.mu
+	f.timeout = replyTimeout{configured: f.cfg.Timeout, servers: len(targets)}
 	s, err := f.connect(ctx)
 	if err != nil {
 		return nil, err
@@ -64,8 +69,9 @@ func Follow(ctx context.Context, targets []Target, cfg Config) (*Client, error) 
 type follower struct {
 	targets []Target
 	cfg     Config
-	tries   int        // connection attempts so far
-	done    chan *Call // calls completed by sessions; sized to hold all of them
+	tries   int          // connection attempts so far
+	timeout replyTimeout // belongs to run
+	done    chan *Call   // calls completed by sessions; sized to hold all of them
 	quit    context.CancelCauseFunc
 	ended   chan struct{} // closed when run returns
 
@@ -138,9 +144,12 @@ func (f *follower) resume(s *session) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	f.session, f.export = s, s.export
+	s.setTimeout(f.timeout.current())
+	f.timeout.resent = 0
 	for i, lane := range f.lanes {
+		f.timeout.resent += len(lane)
 		for _, call := range lane {
-			call.status = nil
+			call.status, call.resent = nil, true
 			s.links[i].start(call)
 		}
 	}
@@ -151,7 +160,9 @@ func (f *follower) attend(ctx context.Context, s *session) {
 	for lost := false; !lost; {
 		select {
 		case call := <-f.done:
-			lost = !f.answer(call)
+			if lost = !f.answer(call); errors.Is(call.Err, os.ErrDeadlineExceeded) {
+				f.timeout.expiries++
+			}
 		case <-ctx.Done():
 			lost = true
 		}
@@ -179,6 +190,9 @@ func (f *follower) answer(call *Call) bool {
 	lane := f.lanes[call.lane]
 	i := slices.Index(lane, call)
 	f.lanes[call.lane] = slices.Delete(lane, i, i+1)
+	if call.resent && f.timeout.answered() && f.session != nil {
+		f.session.setTimeout(f.timeout.current())
+	}
 	call.finish()
 	f.changed.Broadcast()
 	return true

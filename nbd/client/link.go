@@ -23,7 +23,7 @@ const smallPayload = 16 << 10
 type link struct {
 	nc     net.Conn
 	export Export
-	cfg    Config
+	cfg    Config        // mu guards Timeout
 	in     *bufio.Reader // owned by the reader
 	ended  chan struct{} // closed when all goroutines have exited
 
@@ -146,6 +146,16 @@ func (l *link) due(is bool) {
 	}
 }
 
+// setTimeout replaces Config.Timeout, also for a reply that is due.
+func (l *link) setTimeout(d time.Duration) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if d != l.cfg.Timeout {
+		l.cfg.Timeout = d
+		l.due(len(l.free) < len(l.slots))
+	}
+}
+
 // finish completes a call and frees its slot. Called with mu held.
 func (l *link) finish(i uint32, err error) {
 	call := l.slots[i].call
@@ -193,12 +203,9 @@ func (l *link) write() {
 // limit sets the deadline of the next write. One deadline for the whole queue would disconnect a
 // slow but responsive server.
 func (l *link) limit() {
-	if l.cfg.Timeout <= 0 {
-		return
-	}
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if l.err == nil {
+	if l.err == nil && l.cfg.Timeout > 0 {
 		_ = l.nc.SetWriteDeadline(time.Now().Add(l.cfg.Timeout))
 	}
 }

@@ -64,6 +64,12 @@ func open(ctx context.Context, t Target, structured, follows bool) (net.Conn, Ex
 	return conn, export, nil
 }
 
+func (s *session) setTimeout(d time.Duration) {
+	for _, l := range s.links {
+		l.setTimeout(d)
+	}
+}
+
 // Export implements carrier.
 func (s *session) Export() Export { return s.export }
 
