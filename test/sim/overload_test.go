@@ -75,6 +75,34 @@ func TestOverloadFailsNothing(t *testing.T) {
 	}
 }
 
+// A primary resigns for its slow disk only if another replica does not lag. Disks that steadily work
+// off their queues never stand still, but are no better.
+func TestReplicasWithABacklogLag(t *testing.T) {
+	for _, slow := range []int{1, 3} {
+		t.Run(fmt.Sprint(slow, " slow disks"), func(t *testing.T) {
+			s, n1 := overloaded(t)
+			want := map[block.DiskID]bool{}
+			for i := range slow {
+				s.on(i).host.limitDisks(4 * bulk)
+				want[s.on(i).id] = true
+			}
+			s.flood(n1, s.now+20*time.Second)
+			check := func() {
+				for _, m := range s.status().Members {
+					if m.Lags != want[m.Disk] {
+						s.failf("the replica on disk %d lags: %t", s.net.disk(m.Disk).n, m.Lags)
+					}
+				}
+			}
+			s.run(10 * time.Second)
+			check()
+			s.run(20 * time.Second)
+			clear(want)
+			check()
+		})
+	}
+}
+
 func TestFailuresAreFoundUnderOverload(t *testing.T) {
 	faults := map[string]func(*sim, *disk){
 		"killed":      func(_ *sim, d *disk) { d.host.server.kill() },

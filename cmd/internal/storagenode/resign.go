@@ -97,7 +97,7 @@ func (a *resigner) diagnose(v primary.VolumeStatus, disk metapb.Disk_Impairment)
 		return "its disk is not responding", hungDiskTimeout
 	case !blank && v.Blocked > 0 && !slices.ContainsFunc(remote, answers):
 		return "it cannot reach any other replica", isolationTimeout
-	case disk == metapb.Disk_SLOW && (blank || slices.ContainsFunc(remote, func(m primary.MemberStatus) bool { return answers(m) && !m.Pauses })):
+	case disk == metapb.Disk_SLOW && (blank || slices.ContainsFunc(remote, func(m primary.MemberStatus) bool { return answers(m) && !m.Lags })):
 		return "its disk is very slow", slowVerdictsTimeout
 	}
 	return "", 0

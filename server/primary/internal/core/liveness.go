@@ -209,6 +209,12 @@ func (c *Core) outpaced(cp *Copy, ticks int) bool {
 		!c.coveredElsewhere(cp, reachable)
 }
 
+// lags reports whether a replica has lately stood still, or worked off a backlog.
+func (c *Core) lags(cp *Copy) bool {
+	l := &cp.liveness
+	return l.pause > 0 || l.advanced > 0 && c.ticks-l.advanced < graceTicks
+}
+
 // mayReturn reports whether an in-sync replica is out of service although its server answers. Its
 // standstill then continues.
 func (cp *Copy) mayReturn() bool {

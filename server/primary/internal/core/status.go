@@ -61,8 +61,8 @@ type MemberStatus struct {
 	Left  int64 // bytes left to compare in its resync
 	// Returning means that a replica that is away has been reached again, and makes progress.
 	Returning bool
-	// Pauses means that the replica has lately made no progress for a second or more.
-	Pauses bool
+	// Lags means that the replica has lately had a backlog, or stood still for a second or more.
+	Lags bool
 }
 
 // MemberState is a replica's state as operators see it.
@@ -106,7 +106,7 @@ func (c *Core) Status() VolumeStatus {
 }
 
 func (c *Core) memberStatus(cp *Copy) MemberStatus {
-	m := MemberStatus{Disk: cp.Disk, State: MemberOut, Pauses: cp.liveness.pause > 0}
+	m := MemberStatus{Disk: cp.Disk, State: MemberOut, Lags: c.lags(cp)}
 	switch {
 	case cp.resync != nil:
 		m.State, m.Left = MemberJoining, int64(cp.resync.total-cp.resync.done)*c.geometry.RegionSize()
