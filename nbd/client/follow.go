@@ -29,8 +29,8 @@ const (
 // Config.Timeout, it connects to the next target and resends the unanswered calls in their original
 // order. Answered calls are never resent, and a server failure alone fails no call.
 //
-// Once calls have timed out as often as there are targets, each resend doubles the timeout, up to
-// 10 minutes. It returns to Config.Timeout when the resent calls are answered.
+// Once calls have timed out as often as there are targets, the timeout doubles at each expiry, up
+// to 10 minutes. It returns to Config.Timeout when the resent calls are answered.
 //
 // If the export name ends in /<cache epoch>/<session>, each connection attempt uses the next
 // session number. The servers then guarantee that no request of an older connection executes after

@@ -277,8 +277,8 @@ func (d *Disk) quarantined(name string) (list []string, err error) {
 	return list, err
 }
 
-// Quarantined lists the volumes that have quarantined files, sorted. If the directory cannot be
-// read, it logs the error and returns an empty list.
+// Quarantined lists the volumes that have quarantined files, or layers that may be unused, sorted.
+// If the directory cannot be read, it logs the error and lists only the latter.
 func (d *Disk) Quarantined() []block.VolumeID {
 	if d.enter() != nil {
 		return nil
