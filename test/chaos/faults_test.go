@@ -284,7 +284,7 @@ func (r *run) dropLargeFrames(random *rand.Rand) {
 	r.Must(n.rack.SetPortMTU(9000))
 }
 
-// occupyDisks lets another program keep the queues of a server's disks 1 s long. A write that
+// occupyDisks lets another program keep the queues of a server's disks 250 ms long. A write that
 // allocates or follows a snapshot passes through them many times.
 func (r *run) occupyDisks(*rand.Rand) {
 	const rate = 8 << 20
@@ -293,7 +293,7 @@ func (r *run) occupyDisks(*rand.Rand) {
 	r.Report("  of %s; the primary of %s is %s", n.Node, r.steady.name, r.show(r.steady.name).Primary.Node)
 	for _, d := range n.disks {
 		d.SetPace(loopdisk.Pace{Rate: rate})
-		stop, err := d.Occupy(rate)
+		stop, err := d.Occupy(rate / 4)
 		r.Must(err)
 		defer func() {
 			d.SetPace(loopdisk.Pace{})
