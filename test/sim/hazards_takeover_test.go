@@ -387,3 +387,22 @@ func TestH37KeptCopyDiesEarly(t *testing.T) {
 		s.same()
 	})
 }
+
+// A replica reboots while the metadata service is down. Just as that returns, the intact replica is
+// sealed again to switch its checksums. The takeover must wait for it.
+func TestTakeoverWaitsForAReplicaThatWasJustLive(t *testing.T) {
+	s := start(t, 1, setup{copies: 2, patient: true})
+	n1 := s.device("n1")
+	s.do(n1, write(0, blockSize))
+	s.cell.down = true
+	other := s.on(1).host.server
+	other.cutPower()
+	w := n1.submit(write(blockSize, blockSize))
+	s.run(time.Second)
+	other.start()
+	s.run(10 * time.Second)
+	s.switchChecksums(false)
+	s.cell.down = false
+	s.done(w)
+	s.unbroken(n1, 1)
+}

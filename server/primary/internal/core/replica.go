@@ -86,6 +86,7 @@ type Copy struct {
 type sealState struct {
 	block.Sealed               // the result of the last seal
 	tick         int           // at which the last seal began or returned
+	lastLive     int           // tick at which the replica last ceased to be live
 	notBefore    time.Duration // earliest time of the next seal
 	queued       bool          // the seal waits for admission
 	aborted      bool          // AbortSeal was sent
@@ -337,6 +338,9 @@ func (c *Core) lose(cp *Copy, err error) {
 	}
 	if cp.guest != nil {
 		c.lose(cp.guest, err)
+	}
+	if cp.state == replicaLive {
+		cp.seal.lastLive = c.ticks
 	}
 	cp.state, cp.resync, cp.commitPending = replicaUnreachable, nil, c.joinPending(cp)
 	cp.liveness.lostAt, cp.liveness.gone = c.ticks-cp.liveness.still, false

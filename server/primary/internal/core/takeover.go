@@ -89,7 +89,7 @@ func (c *Core) takeoverDue() bool {
 		switch {
 		case !cp.inSync():
 		case cp.state == replicaSealed && !cp.rolledBack():
-			if c.mayHaveLost(cp) && c.needsUnreachable(cp) && c.ticks-cp.seal.tick < takeoverWaitTicks {
+			if c.mayHaveLost(cp) && c.awaitsUnreachable(cp) {
 				return false
 			}
 			due = true
@@ -100,13 +100,16 @@ func (c *Core) takeoverDue() bool {
 	return due
 }
 
-// needsUnreachable reports whether data that cp may have lost could survive only on an unreachable
-// replica.
-func (c *Core) needsUnreachable(cp *Copy) bool {
+// awaitsUnreachable reports whether data that cp may have lost could survive only on an unreachable
+// replica, and the takeover has not yet waited long enough for it.
+func (c *Core) awaitsUnreachable(cp *Copy) bool {
+	awaited := func(o *Copy) bool {
+		return o.inSync() && o.state <= replicaSealing && c.ticks-max(cp.seal.tick, o.seal.lastLive) < takeoverWaitTicks
+	}
 	return c.runs.some(func(replicas []*Copy) bool {
 		return slices.Contains(replicas, cp) &&
 			!slices.ContainsFunc(replicas, func(o *Copy) bool { return o.inSync() && c.upToDate(o) }) &&
-			slices.ContainsFunc(replicas, func(o *Copy) bool { return o.inSync() && o.state <= replicaSealing })
+			slices.ContainsFunc(replicas, awaited)
 	})
 }
 
