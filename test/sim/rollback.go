@@ -165,15 +165,16 @@ func (f *faults) recoversFromRollback() bool {
 }
 
 // dispensable reports whether every extent group of every volume is in sync on another server, and
-// is not about to be marked out there by a running takeover or because of a partition. Once the
-// volume has had a single replica, faults hit several servers at once, so none is dispensable.
+// is not about to be marked out there by a running takeover or a network fault. Once the volume
+// has had a single replica, faults hit several servers at once, so none is dispensable.
 func (f *faults) dispensable(s *server) bool {
 	if f.copies == 1 || grantedTo(f.view().Grant(f.id)) == "granted" {
 		return false
 	}
 	elsewhere := func(id string) bool {
 		d := f.net.disk(diskID(id))
-		return d.host != s.host && !d.broken && !f.net.route(f.primary(), d.host.server).cut
+		mute := slices.ContainsFunc(f.primary().links, func(l *link) bool { return l.disk == d && l.mute })
+		return d.host != s.host && !d.broken && !mute && !f.net.route(f.primary(), d.host.server).cut
 	}
 	for id := range volumesOf(f.view()) {
 		for r := range f.view().Runs(id) {
