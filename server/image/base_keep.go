@@ -226,8 +226,7 @@ func (d *Disk) retire(h *holder, id block.VolumeID) (retired bool, err error) {
 	if img == nil {
 		return d.retireCorrupt(h, id)
 	}
-	h.img = nil
-	if err := errors.Join(img.close(img.history() != nil), d.Err()); err != nil || !img.hasSnapshots() {
+	if err := errors.Join(h.close(img.history() != nil), d.Err()); err != nil || !img.hasSnapshots() {
 		return false, err
 	}
 	return img.history().inherit(h)

@@ -99,7 +99,7 @@ func TestLostChainSearchOpensOnlySnapshotsWithoutAnIntactLayer(t *testing.T) {
 		w.mem = l.mem.Crash(1) // a close would end the journal
 		w.unlink(w.chain, missing)
 		w.restart()
-		if hasDamagedChains(t, w.disk, damaged); w.disk.place(volB).img != nil {
+		if hasDamagedChains(t, w.disk, damaged); w.disk.place(volB).img.Load() != nil {
 			t.Error("the search has opened an intact snapshot")
 		}
 	}

@@ -179,7 +179,7 @@ func (d *Disk) replacing(c *clone, may func() error, install func(*holder) error
 // peek returns an image's header, or the errors of an open. It opens no logged snapshot, which would
 // wait for its source's lock. Called with the holder's lock.
 func (h *holder) peek(d *Disk, id block.VolumeID) (header, error) {
-	if h.img == nil {
+	if h.img.Load() == nil {
 		f, err := d.openFile(id.String(), indexFile, vfs.ReadOnly)
 		if err != nil {
 			return header{}, missingIsCorrupt(err)

@@ -34,9 +34,9 @@ func (d *Disk) leave() { d.gate.RUnlock() }
 // opened, checked or quarantined.
 type holder struct {
 	mu     turn
-	exists atomic.Bool // the directory exists; changed with mu held
-	img    *Image      // nil: not open
-	looked bool        // Arriving need not open the image, even if img is nil
+	exists atomic.Bool           // the directory exists; changed with mu held
+	img    atomic.Pointer[Image] // nil: not open; changed with mu held
+	looked bool                  // Arriving need not open the image, even if img is nil
 	// proven is the last value of sharing.searches at which it supplied blocks as a distant relative.
 	proven atomic.Uint64
 	// reflinks counts the events that may have shared the image's blocks: its clones, its fills, those
@@ -123,19 +123,21 @@ func (d *Disk) Image(id block.VolumeID) (*Image, error) {
 
 // open is called with the holder's lock.
 func (h *holder) open(d *Disk, id block.VolumeID) (_ *Image, err error) {
-	if h.img == nil {
-		if h.img, err = openImage(d, id, cmp.Or(h.dir, id.String())); err != nil {
+	img := h.img.Load()
+	if img == nil {
+		if img, err = openImage(d, id, cmp.Or(h.dir, id.String())); err != nil {
 			return nil, err
 		}
+		h.img.Store(img)
 	}
-	h.img.idle = false
-	return h.img, nil
+	img.idle.Store(false)
+	return img, nil
 }
 
 // close closes the image if it is open. Called with the holder's lock.
 func (h *holder) close(sync bool) error {
-	img := h.img
-	if h.img = nil; img == nil {
+	img := h.img.Swap(nil)
+	if img == nil {
 		return nil
 	}
 	return img.close(sync)
@@ -154,7 +156,7 @@ func (d *Disk) Arriving(id block.VolumeID) (runs []block.RunIndex, g block.Gener
 		return nil, 0, err
 	}
 	defer h.mu.Unlock()
-	first := h.img == nil
+	first := h.img.Load() == nil
 	if first && h.looked {
 		return nil, 0, nil
 	}

@@ -480,7 +480,7 @@ func (d *Disk) Close() error {
 func (d *Disk) closeImages(holders []*holder, match func(*Image) bool) (err error) {
 	for _, h := range holders {
 		h.mu.Lock()
-		if h.img != nil && match(h.img) {
+		if img := h.img.Load(); img != nil && match(img) {
 			err = errors.Join(err, h.close(true))
 		}
 		h.mu.Unlock()

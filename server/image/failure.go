@@ -136,11 +136,12 @@ func (h *holder) compare() error {
 		return nil
 	}
 	defer h.mu.Unlock()
-	if h.img == nil {
+	i := h.img.Load()
+	if i == nil {
 		return nil
 	}
-	return h.img.disk.inDir(h.img.name, func(dir vfs.Dir) error {
-		return errors.Join(sameFile(dir, imageFile, h.img.img), sameFile(dir, indexFile, h.img.index.file))
+	return i.disk.inDir(i.name, func(dir vfs.Dir) error {
+		return errors.Join(sameFile(dir, imageFile, i.img), sameFile(dir, indexFile, i.index.file))
 	})
 }
 

@@ -1,20 +1,13 @@
 package image
 
-// eachOpen visits the open images by volume, except those being opened or closed.
-func (d *Disk) eachOpen(visit func(*Image)) {
+// OpenImages lists the open images by volume, except those being opened or closed. It takes no
+// volume's lock, so it never waits for the device.
+func (d *Disk) OpenImages() (open []*Image) {
 	for _, h := range d.all() {
-		if h.mu.TryLock() {
-			if h.img != nil {
-				visit(h.img)
-			}
-			h.mu.Unlock()
+		if i := h.img.Load(); i != nil {
+			open = append(open, i)
 		}
 	}
-}
-
-// OpenImages lists the open images by volume, except those being opened or closed.
-func (d *Disk) OpenImages() (open []*Image) {
-	d.eachOpen(func(i *Image) { open = append(open, i) })
 	return open
 }
 
@@ -25,12 +18,11 @@ func (d *Disk) IdleImages() (idle []*Image) {
 		return nil
 	}
 	defer d.leave()
-	d.eachOpen(func(i *Image) {
-		if !i.borrowed.Swap(false) && i.idle && !i.preload.running.Load() {
+	for _, i := range d.OpenImages() {
+		if unused := i.idle.Swap(true); !i.borrowed.Swap(false) && unused && !i.preload.running.Load() {
 			idle = append(idle, i)
 		}
-		i.idle = true
-	})
+	}
 	return idle
 }
 
@@ -46,9 +38,9 @@ func (i *Image) CloseIfIdle() error {
 	h := d.place(i.id)
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	if h.img != i || !i.idle {
+	if h.img.Load() != i || !i.idle.Load() {
 		return nil
 	}
-	h.img, h.looked = nil, !i.hasLeftovers()
-	return i.close(true)
+	h.looked = !i.hasLeftovers()
+	return h.close(true)
 }

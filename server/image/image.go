@@ -37,7 +37,7 @@ type Image struct {
 	gate   sync.RWMutex
 	closed bool
 
-	idle     bool        // not looked up since the last IdleImages; guarded by its holder's lock
+	idle     atomic.Bool // not looked up since the last IdleImages
 	borrowed atomic.Bool // a snapshot has used it since then
 
 	mode turn // held to turn checksums on or off, and while a snapshot vouches for blocks
