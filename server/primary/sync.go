@@ -40,7 +40,7 @@ type laneSync struct {
 func (y *laneSync) start(in *round.Round) {
 	v := y.lane.v
 	v.wg.Add(1)
-	y.began = latency.Now()
+	y.begin()
 	remote, posts := y.lane.cp.Member.(SyncPoster)
 	switch shared, joins := joinsRound(y.lane.cp.Member, in); {
 	case !posts || v.armed(faultpoint.PrimaryFlush):
@@ -59,7 +59,8 @@ func (y *laneSync) chainTo(io *IO) bool {
 	if !ok || !remote.ChainsSyncs() || y.lane.v.armed(faultpoint.PrimaryFlush) { // only call has the fault point
 		return false
 	}
-	io.Chained, y.began = true, latency.Now()
+	io.Chained = true
+	y.begin()
 	y.lane.v.wg.Add(1)
 	return true
 }
@@ -74,12 +75,16 @@ func (y *laneSync) callAfter(io *IO) {
 	written := y.lane.posting(io)
 	written.Complete(io.Member.Write(&io.IO))
 	written.Settle()
+	y.begin()
 	y.call()
 }
 
+// begin starts the timing that Complete ends.
+func (y *laneSync) begin() { y.began = y.lane.meters.flush.Begin(latency.Now()) }
+
 func (y *laneSync) call() {
 	v := y.lane.v
-	y.began = latency.Now()
+	y.began = latency.Now() // without the wait for a goroutine
 	err := v.hit(faultpoint.PrimaryFlush)
 	if err == nil {
 		err = y.lane.cp.Member.Sync(v.ctx, v.core.Generation())
@@ -93,9 +98,7 @@ func (y *laneSync) call() {
 
 // Complete implements block.Completion.
 func (y *laneSync) Complete(err error) {
-	if err == nil {
-		y.lane.timeSync(y.began)
-	}
+	y.lane.timeSync(y.began, err == nil)
 	q := y.lane.posted
 	q.mu.Lock()
 	defer q.mu.Unlock()

@@ -50,6 +50,11 @@ func (t *writeTimer) started(ops []*Op) {
 	for _, op := range ops {
 		if op.Req.Op == block.OpWrite {
 			*t = writeTimer{op: op, left: len(op.IOs), began: latency.Now()}
+			for i := range op.IOs {
+				if cp := op.IOs[i].Copy; cp != nil {
+					cp.Tag.(*lane).meters.write.Begin(t.began)
+				}
+			}
 			return
 		}
 	}
@@ -60,21 +65,26 @@ func (t *writeTimer) finished(io *IO) {
 	if io.Request() != t.op {
 		return
 	}
-	if io.Err == nil && !t.op.Undone && t.op.Err == nil {
+	if io.Copy != nil {
 		l, now := io.Copy.Tag.(*lane), latency.Now()
-		l.meters.write.Add(t.began, now)
-		l.diskMeters.write.Add(t.began, now)
+		written := io.Err == nil && !t.op.Undone && t.op.Err == nil
+		l.meters.write.End(t.began, now, written)
+		if written {
+			l.diskMeters.write.Add(t.began, now)
+		}
 	}
 	if t.left--; t.left == 0 {
 		t.op = nil
 	}
 }
 
-// timeSync records a sync that has just succeeded.
-func (l *lane) timeSync(began latency.Instant) {
+// timeSync records a sync that has just ended.
+func (l *lane) timeSync(began latency.Instant, synced bool) {
 	now := latency.Now()
-	l.meters.flush.Add(began, now)
-	l.diskMeters.flush.Add(began, now)
+	l.meters.flush.End(began, now, synced)
+	if synced {
+		l.diskMeters.flush.Add(began, now)
+	}
 }
 
 // Latencies is how long replicas take to answer this server's primaries.

@@ -458,10 +458,9 @@ func (c *Copy) Sync(_ context.Context, g block.Generation) error {
 		return err
 	}
 	defer c.seat.exit()
-	began := latency.Now()
-	if err = img.Sync(); err == nil {
-		c.slot.timing.flush.Add(began, latency.Now())
-	}
+	began := c.slot.timing.flush.Begin(latency.Now())
+	err = img.Sync()
+	c.slot.timing.flush.End(began, latency.Now(), err == nil)
 	return c.noteSpace(err)
 }
 

@@ -99,10 +99,10 @@ func (p *prober) write() {
 		p.file = f
 	}
 	p.block[0]++ // some file systems skip writes of zeros or of equal content
-	began := latency.Now()
-	if _, err := p.file.WriteAt(p.block[:], 0); err == nil && p.file.Datasync() == nil {
-		p.slot.timing.probe.Add(began, latency.Now())
-	}
+	began := p.slot.timing.probe.Begin(latency.Now())
+	_, err := p.file.WriteAt(p.block[:], 0)
+	synced := err == nil && p.file.Datasync() == nil
+	p.slot.timing.probe.End(began, latency.Now(), synced)
 }
 
 // work returns what the device has completed. Without its statistics, the images' syncs stand in.

@@ -17,7 +17,7 @@ type timing struct {
 // beginWrite returns the time if io is a write that is to be timed, and otherwise 0.
 func (t *timing) beginWrite(io *block.IO) latency.Instant {
 	if io.Op == block.OpWrite && t.due.Load() && t.due.Swap(false) {
-		return latency.Now()
+		return t.write.Begin(latency.Now())
 	}
 	return 0
 }
@@ -25,11 +25,11 @@ func (t *timing) beginWrite(io *block.IO) latency.Instant {
 // endWrite takes the result of beginWrite. If nothing was written, the next attempt is timed
 // instead, so that the figure does not favour the writes that need not wait.
 func (t *timing) endWrite(began latency.Instant, written bool) {
-	switch {
-	case began == 0:
-	case written:
-		t.write.Add(began, latency.Now())
-	default:
+	if began == 0 {
+		return
+	}
+	t.write.End(began, latency.Now(), written)
+	if !written {
 		t.due.Store(true)
 	}
 }

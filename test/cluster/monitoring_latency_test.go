@@ -69,6 +69,7 @@ func TestWhyIsMyVolumeSlow(t *testing.T) {
 		return strings.Contains(cli(t, n1, "status", "-o", "json"), "for a flush of the replica on disk n1:")
 	})
 	t.Log(cli(t, n1, "status"), cli(t, n1, "volume", "show", "v"))
+	testkit.Eventually(t, time.Minute, "the unfinished flush has a latency", func() bool { return latencies(t, n1)["n1"].Latency.Flush >= 5 })
 	if list := cli(t, n1, "volume", "list", "--health", "slow"); !strings.Contains(list, uris.VolumeID()) {
 		t.Errorf("the slow volumes are:\n%s", list)
 	}
