@@ -275,6 +275,13 @@ func (s *script) verb(verb string, args []string) {
 			s.core.Tick(s.now)
 			s.settle()
 		}
+	case "congested": // A: its disk or link has worked off part of a backlog
+		for _, cp := range s.core.Copies() {
+			if cp.Disk == diskID(args[0]) {
+				s.core.Congested(cp)
+			}
+		}
+		return
 	case "space":
 		s.core.SpaceChanged()
 	case "back": // A: the disk is reachable again

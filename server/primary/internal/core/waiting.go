@@ -13,7 +13,8 @@ import (
 const (
 	// LongWait is the age at which a request is reported.
 	LongWait = 5 * time.Second
-	// StuckWait is how long a request may wait outside any queue before its volume counts as blocked.
+	// StuckWait is how long a request may wait outside any queue, and without progress of the
+	// replicas that it waits for, before its volume counts as blocked.
 	StuckWait = 30 * time.Second
 
 	// A wait stays reported for waitShownTicks, so that a series of them is reported without gaps.
@@ -70,7 +71,8 @@ type waiter struct {
 // longWait is the volume's latest long wait.
 type longWait struct {
 	Wait
-	until int // the tick at which it is no longer reported
+	until    int // the tick at which it is no longer reported
+	advanced int // the tick of the last progress that the slowest waiter has seen
 }
 
 // ageWaits adds a tick to everything that clients wait for, and records the longest wait.
@@ -96,8 +98,19 @@ func (c *Core) ageWaits() {
 		c.eachWaiter(func(_ waiter, a *age) { *a = age{} })
 		c.longWait = longWait{}
 	} else if time.Duration(oldest.ticks)*TickEvery >= LongWait {
-		c.longWait = longWait{c.describeWait(oldest, slowest), c.ticks + waitShownTicks}
+		c.longWait.Wait, c.longWait.until = c.describeWait(oldest, slowest), c.ticks+waitShownTicks
+		c.judgeWait(slowest)
 	}
+}
+
+// judgeWait decides whether the slowest waiter is stuck. Behind a busy disk, a request can wait for
+// a minute while the disk works off its queue.
+func (c *Core) judgeWait(slowest waiter) {
+	w := &c.longWait
+	if _, cp := c.awaited(slowest.op); cp != nil {
+		w.advanced = max(w.advanced, min(cp.liveness.advanced, c.ticks-cp.liveness.still))
+	}
+	w.Stuck = time.Duration(min(slowest.active(), c.ticks-w.advanced))*TickEvery >= StuckWait
 }
 
 // eachWaiter visits the new connections, and the requests that wait for more than a rate limit,
@@ -145,7 +158,6 @@ func (c *Core) describeWait(oldest, slowest waiter) Wait {
 	if cp != nil {
 		w.Disk = cp.Disk
 	}
-	w.Stuck = time.Duration(slowest.active())*TickEvery >= StuckWait
 	return w
 }
 
