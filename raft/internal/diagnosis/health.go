@@ -20,20 +20,23 @@ type Health struct {
 	usable func() hardware         // the reachable disks
 
 	// What primaries report:
-	stalled     map[string]bool // the ids of volumes with an error
-	hindered    map[string]bool // the ids of volumes with a warning other than a running resync
-	omitsErrors map[string]bool // by node
-	waits       map[string]Wait // by volume id
+	stalled     map[string]bool   // the ids of volumes with an error
+	hindered    map[string]bool   // the ids of volumes with a warning other than a running resync
+	omitsErrors map[string]bool   // by node
+	reported    map[string][]Wait // by volume id, also of relays; see waitOf
 }
 
 // Health indexes the observations.
 func (in *Input) Health() *Health {
 	v, h := in.View, &Health{
 		Input: in, up: map[string]bool{}, disks: map[string]*metapb.Disk{},
-		stalled: map[string]bool{}, hindered: map[string]bool{}, omitsErrors: map[string]bool{},
+		stalled: map[string]bool{}, hindered: map[string]bool{}, omitsErrors: map[string]bool{}, reported: map[string][]Wait{},
 	}
 	for _, n := range v.Nodes() {
 		h.up[n.GetName()], h.omitsErrors[n.GetName()] = in.Nodes.ShownUp(v, n.GetName()), in.Nodes.OmitsErrors(n.GetName())
+		for _, w := range in.Nodes.Waits(n.GetName()) {
+			h.reported[w.GetVolumeId()] = append(h.reported[w.GetVolumeId()], Wait{Wait: w, reporter: n.GetName()})
+		}
 	}
 	for _, c := range in.Nodes.Conditions(v) {
 		if c.GetSeverity() == metapb.Condition_ERROR {
@@ -49,7 +52,6 @@ func (in *Input) Health() *Health {
 		unreachable := func(d *metapb.Disk) bool { return !h.reachable(d.GetId()) }
 		return hardwareAmong(v, slices.DeleteFunc(slices.Collect(maps.Values(h.disks)), unreachable))
 	})
-	h.waits = h.findWaits()
 	return h
 }
 
@@ -121,7 +123,7 @@ func (h *Health) blocksSilently(primary string, p replica) bool {
 // Of returns the health of a volume.
 func (h *Health) Of(id block.VolumeID) *metapb.VolumeHealth {
 	out := h.rate(id)
-	w, slow := h.waits[out.GetVolumeId()]
+	w, slow := h.waitOf(out.GetVolumeId())
 	if out.Slow = slow; w.GetStuck() {
 		out.State = metapb.VolumeHealth_BLOCKED
 	}

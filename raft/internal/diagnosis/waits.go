@@ -3,7 +3,6 @@ package diagnosis
 import (
 	"cmp"
 	"fmt"
-	"maps"
 	"slices"
 	"strings"
 	"time"
@@ -23,33 +22,29 @@ type Wait struct {
 	volume   *metapb.Volume
 }
 
-// findWaits returns one wait for each slow volume, by id.
-func (h *Health) findWaits() map[string]Wait {
-	waits := map[string]Wait{}
-	for _, n := range h.View.Nodes() {
-		for _, report := range h.Nodes.Waits(n.GetName()) {
-			w, ok := h.acceptWait(n.GetName(), report)
-			if other, found := waits[w.GetVolumeId()]; ok && (!found || w.tellsMoreThan(other)) {
-				waits[w.GetVolumeId()] = w
-			}
+// waitOf returns the wait of a volume, if it is slow.
+func (h *Health) waitOf(volume string) (best Wait, slow bool) {
+	for _, w := range h.reported[volume] {
+		if h.acceptWait(&w) && (!slow || w.tellsMoreThan(best)) {
+			best, slow = w, true
 		}
 	}
-	return waits
+	return best, slow
 }
 
-// acceptWait rejects a report that is outdated, or that an outage explains.
-func (h *Health) acceptWait(reporter string, report *metapb.Wait) (Wait, bool) {
-	vol, id, err := query.VolumeByID(h.View, report.GetVolumeId())
-	if err != nil || vol.GetId() != report.GetVolumeId() || !query.Live(h.View, vol) || h.rate(id).GetState() == metapb.VolumeHealth_BLOCKED {
-		return Wait{}, false
+// acceptWait completes a report. It rejects one that is outdated, or that an outage explains.
+func (h *Health) acceptWait(w *Wait) bool {
+	vol, id, err := query.VolumeByID(h.View, w.GetVolumeId())
+	if err != nil || vol.GetId() != w.GetVolumeId() || !query.Live(h.View, vol) || h.rate(id).GetState() == metapb.VolumeHealth_BLOCKED {
+		return false
 	}
-	w, primary := Wait{Wait: report, reporter: reporter, volume: vol}, h.View.Grant(id).GetNode()
-	if w.relayed() {
+	primary := h.View.Grant(id).GetNode()
+	if w.volume = vol; w.relayed() {
 		w.Node = primary
-		return w, reporter != primary && h.up[primary]
+		return w.reporter != primary && h.up[primary]
 	}
 	w.Node = h.disks[w.GetDiskId()].GetNode()
-	return w, reporter == primary && (w.GetDiskId() == "" || h.reachable(w.GetDiskId()))
+	return w.reporter == primary && (w.GetDiskId() == "" || h.reachable(w.GetDiskId()))
 }
 
 func (w Wait) relayed() bool { return w.GetReason() == metapb.Wait_PRIMARY }
@@ -60,26 +55,38 @@ func (w Wait) tellsMoreThan(o Wait) bool {
 }
 
 // Waits returns the waits of all slow volumes, the worst first.
-func (h *Health) Waits() []Wait {
-	return slices.SortedFunc(maps.Values(h.waits), func(a, b Wait) int {
+func (h *Health) Waits() (list []Wait) {
+	for volume := range h.reported {
+		if w, slow := h.waitOf(volume); slow {
+			list = append(list, w)
+		}
+	}
+	slices.SortFunc(list, func(a, b Wait) int {
 		return cmp.Or(query.TrueFirst(a.GetStuck(), b.GetStuck()), cmp.Compare(b.GetSeconds(), a.GetSeconds()), strings.Compare(a.GetVolumeId(), b.GetVolumeId()))
 	})
+	return list
 }
 
 // Waits is like that of Health, but costs little while no server reports any.
 func (in *Input) Waits() []Wait {
-	if !slices.ContainsFunc(in.View.Nodes(), func(n *metapb.Node) bool { return len(in.Nodes.Waits(n.GetName())) > 0 }) {
+	if !in.reportsWaits() {
 		return nil
 	}
 	return in.Health().Waits()
 }
 
-// slowCondition returns the condition of a volume with a long wait, or nil.
+func (in *Input) reportsWaits() bool {
+	return slices.ContainsFunc(in.View.Nodes(), func(n *metapb.Node) bool { return len(in.Nodes.Waits(n.GetName())) > 0 })
+}
+
+// slowCondition returns the condition of a volume with a long wait, or nil. It rates no other volume,
+// because every waiting device asks for its own each second.
 func (in *Input) slowCondition(id block.VolumeID) *metapb.Condition {
-	for _, w := range in.Waits() {
-		if w.volume == in.View.Volume(id) {
-			return in.waitCondition(w)
-		}
+	if !in.reportsWaits() {
+		return nil
+	}
+	if w, slow := in.Health().waitOf(id.String()); slow {
+		return in.waitCondition(w)
 	}
 	return nil
 }
@@ -101,8 +108,12 @@ func (in *Input) describeWait(w Wait) (what, remedy string) {
 	if w.GetDiskId() != "" {
 		replica = "the replica on disk " + in.diskName(w.GetDiskId())
 	}
-	remedy = fmt.Sprintf("`gabion volume show %s` gives each replica's latency. If it is high at the disk too, the disk is slow or overloaded; otherwise the network is.",
-		text.ShellWord(w.volume.GetName()))
+	remedy = fmt.Sprintf("`gabion volume show %s` gives each replica's latency. ", text.ShellWord(w.volume.GetName()))
+	if w.Node == w.reporter {
+		remedy += "This one is on the primary's node, so its disk is probably slow or overloaded."
+	} else {
+		remedy += "If it is high at the disk too, the disk is slow or overloaded; otherwise the network is."
+	}
 	switch w.GetReason() {
 	case metapb.Wait_REPLICA:
 		return "for " + replica, remedy

@@ -61,6 +61,8 @@ func TestLongWaitsHaveOneCause(t *testing.T) {
 	}{
 		"a flush": {func(h heartbeats) { h.wait(0, metapb.Wait_FLUSH, h.disk(1)) },
 			"VolumeSlow", "HEALTHY slow", "A request has waited 12s for a flush of the replica on disk n1:/disk0"},
+		"the primary's own disk": {func(h heartbeats) { h.wait(0, metapb.Wait_FLUSH, h.disk(0)) },
+			"VolumeSlow", "HEALTHY slow", "This one is on the primary's node"},
 		"a lease": {func(h heartbeats) { h.wait(0, metapb.Wait_LEASE, h.disk(2)).Connection = true },
 			"VolumeSlow", "HEALTHY slow", "A new connection has waited 12s for a read lease from the replica on disk n2:/disk0"},
 		"stuck": {func(h heartbeats) { h.wait(0, metapb.Wait_METADATA, "").Stuck = true },
