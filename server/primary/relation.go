@@ -11,7 +11,7 @@ import (
 const (
 	// maxRelationAttempts limits how often a relation starts over because its sibling has changed.
 	maxRelationAttempts = 8
-	// The bytes that one call covers. An adoption may have to copy them within stepTimeout.
+	// The bytes that one call covers. An adoption may have to copy them in one step.
 	compareStep, adoptStep = 64 << 20, 16 << 20
 )
 

@@ -26,6 +26,7 @@ func (c *Core) HandOver() {
 		return
 	}
 	c.handover = handoverDraining
+	c.wakeYielding() // a read there may have the memory that a running one waits for
 	for _, a := range c.attachments {
 		for _, cn := range slices.Clone(a.conns) {
 			if cn.state == connWaiting {

@@ -146,15 +146,16 @@ func (c *Core) ageRequest(op *Op) {
 		if io.answered || io.Copy == nil {
 			continue
 		}
-		patience := never
-		// A slow local read does not show that any other replica is faster. The probe judges its disk.
-		if io.Op == block.OpRead && io.remote || op.doneAt(io.Offset) {
+		cp, _ := io.owner()
+		age, patience := c.ticks-op.startTick, never
+		// A discard takes time for each fragment that it frees, so later ones may finish first.
+		lost := age >= lostTicks || op.kind != discards && cp.liveness.answered[op.kind]-op.startTick >= overtakenTicks
+		// A local read that is only slow does not show that any other replica is faster. The probe
+		// judges its disk.
+		if io.Op == block.OpRead && (io.remote || lost) || op.doneAt(io.Offset) {
 			patience = LateTicks
 		}
-		cp, _ := io.owner()
-		// A discard takes time for each fragment that it frees, so later ones may finish first.
-		overtaken := op.kind != discards && cp.liveness.answered[op.kind]-op.startTick >= overtakenTicks
-		c.awaits(cp, c.ticks-op.startTick, patience, overtaken)
+		c.awaits(cp, age, patience, lost)
 	}
 }
 

@@ -29,6 +29,14 @@ func (m *mirrored) start(op block.Op, off int64) *IO {
 	return &m.ops[0].IOs[1]
 }
 
+// read submits a read, and returns its op, which must have started.
+func (m *mirrored) read(off, length int64) *Op {
+	m.ops = nil
+	m.c.Submit(m.cn, &block.Request{Op: block.OpRead, Offset: off, Length: length})
+	m.pump()
+	return m.ops[0]
+}
+
 // blamedAfter calls each before every tick, until a replica is given up.
 func (m *mirrored) blamedAfter(want int, each func(tick int)) {
 	m.t.Helper()
@@ -124,27 +132,10 @@ func TestLostReplicaIsSparedWhileTheOthersStandStill(t *testing.T) {
 	}
 }
 
-// The memory may belong to a read that waits for the replica to be sealed again.
-func TestReadThatWaitsForMemoryNeedsNoReplica(t *testing.T) {
-	m := newMirrored(t)
-	m.c.Submit(m.cn, &block.Request{Op: block.OpRead, Length: 4 * kib})
-	m.pump()
-	read := m.ops[0]
-	m.c.LacksBuffer(read)
-	if m.tick(2 * LateTicks); m.fast.liveness.still > 0 || m.fast.busy > 0 {
-		t.Fatalf("the replica has stood still for %d ticks, with %d calls", m.fast.liveness.still, m.fast.busy)
-	}
-	m.c.Finished(&read.IOs[0])
-	if m.pump(); len(m.done) > 0 || len(m.ops) != 2 || read.IOs[0].Copy != m.fast {
-		t.Errorf("with its buffer, the read was answered: %t, or not started again", len(m.done) > 0)
-	}
-}
-
 // During a read-only load, nothing shows that another replica would be faster.
 func TestSlowLocalReadAsksForNoOtherPrimary(t *testing.T) {
 	m := newMirrored(t)
-	m.c.Submit(m.cn, &block.Request{Op: block.OpRead, Length: 4 * kib})
-	m.pump()
+	m.read(0, 4*kib)
 	if m.tick(2 * LateTicks); m.fast.liveness.still != 2*LateTicks || m.c.hung {
 		t.Errorf("the read has waited for %d ticks; hung: %t", m.fast.liveness.still, m.c.hung)
 	}
@@ -168,16 +159,9 @@ func TestLateLeaseCoversEarlierReadsOnly(t *testing.T) {
 	}
 }
 
-// A handover waits for running reads, and those may wait for the memory of this one.
-func TestReadThatWaitedForMemoryRunsDuringAHandover(t *testing.T) {
+// A local read that the disk has lost would otherwise wait for ever, beside working replicas.
+func TestLostLocalReadAsksForAnotherPrimary(t *testing.T) {
 	m := newMirrored(t)
-	m.c.Submit(m.cn, &block.Request{Op: block.OpRead, Length: 4 * kib})
-	m.pump()
-	read := m.ops[0]
-	m.c.LacksBuffer(read)
-	m.c.HandOver()
-	m.c.Finished(&read.IOs[0])
-	if m.pump(); len(m.ops) != 2 {
-		t.Error("the read keeps its memory until the handover ends")
-	}
+	m.read(0, 4*kib)
+	m.blamedAfter(overtakenTicks+1, func(int) { m.c.Finished(&m.read(mib, 4*kib).IOs[0]) })
 }

@@ -14,10 +14,20 @@ func (c *Core) parked() int {
 
 // letRepairsOvertake lets repairs overtake if one has been queued, or an op has been parked.
 func (c *Core) letRepairsOvertake() {
-	if c.reorder && c.parked() > 0 {
+	if c.reorder && c.lists[opQueued].head != nil && (c.parked() > 0 || c.awaitsMemory()) {
 		c.overtake()
 	}
 	c.reorder = false
+}
+
+// awaitsMemory reports whether a started read waits for its buffer, which is like being parked.
+func (c *Core) awaitsMemory() bool {
+	for op := c.lists[opRunning].head; op != nil; op = op.next {
+		if op.unbuffered {
+			return true
+		}
+	}
+	return false
 }
 
 // overtake puts each queued repair ahead of the ops in its range that are not in flight.
@@ -47,7 +57,7 @@ func (c *Core) overtake() {
 func (op *Op) active() bool {
 	switch op.state {
 	case opRunning, opSyncing, opRepairing:
-		return true
+		return !op.unbuffered
 	}
 	return op.state == opReady && op.repair != nil && op.lock.blockers == 0
 }

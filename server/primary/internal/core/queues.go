@@ -99,10 +99,12 @@ func (s *queues) open(k queueKind) bool {
 	return q.depth == 0 || q.inFlight < q.depth
 }
 
-// withinQueue reports whether a planned request may start.
+// withinQueue reports whether a planned request may start. A handover releases no request from a
+// queue, so the reads that it still starts must not join one.
 func (c *Core) withinQueue(op *Op) bool {
 	s := &c.queues
-	return op.admitted || s.of[op.kind].waiting.head == nil && s.open(op.kind) || s.stuck && !op.needsStuckReplica()
+	return op.admitted || s.of[op.kind].waiting.head == nil && s.open(op.kind) || s.stuck && !op.needsStuckReplica() ||
+		c.handover == handoverDraining
 }
 
 func (op *Op) needsStuckReplica() bool {
@@ -192,18 +194,28 @@ func (c *Core) tickQueues() {
 		if q.slack >= slackTicks {
 			q.depth = 0
 		}
-		for s.stuck && q.waiting.head != nil {
-			c.setState(q.waiting.head, opReady)
+	}
+	if s.stuck {
+		c.wakeYielding()
+	}
+}
+
+// wakeYielding schedules all requests that wait in a queue to be examined again.
+func (c *Core) wakeYielding() {
+	for k := range queueKinds {
+		for waiting := &c.queues.of[k].waiting; waiting.head != nil; {
+			c.setState(waiting.head, opReady)
 		}
 	}
 }
 
 // LacksBuffer reports that a started read must wait for memory, typically until its client consumes
-// earlier replies. It gives up its place in the queue and its replicas, whose seals would otherwise
-// wait for it. When the wait ends, the driver reports the IOs as finished without executing them,
-// and the core starts the read again.
+// earlier replies. It gives up its place in the queue and its replicas, and repairs may overtake it.
+// Seals and repairs would otherwise wait for it, and could block the read that has the memory. When
+// the wait ends, the driver reports the IOs as finished without executing them, and the core starts
+// the read again.
 func (c *Core) LacksBuffer(op *Op) {
-	op.unbuffered, op.startTime = true, unknown
+	op.unbuffered, op.startTime, c.reorder = true, unknown, true
 	c.queues.leave(op)
 	for i := range op.IOs {
 		if io := &op.IOs[i]; io.Copy != nil {
