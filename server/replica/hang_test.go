@@ -2,6 +2,7 @@ package replica
 
 import (
 	"context"
+	"errors"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
@@ -68,6 +69,22 @@ func TestStartWithAHungDisk(t *testing.T) {
 			t.Errorf("disk %v changed; %+v", id, s.Reports()[0])
 		}
 		stop()
+	})
+}
+
+// A primary treats a hung disk of its own server like one that another server refuses.
+func TestHungDiskIsRefused(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		n, a := newHangingNode(t)
+		s := n.open()
+		defer n.run(s)()
+		a.hang()
+		defer a.goOn()
+		_, err := s.Copy(volume(), <-n.changed)
+		var refused interface{ Refused() }
+		if !errors.Is(err, block.ErrUnavailable) || !errors.As(err, &refused) {
+			t.Errorf("not a refusal: %v", err)
+		}
 	})
 }
 

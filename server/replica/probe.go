@@ -26,6 +26,13 @@ type prober struct {
 	detector progress.Detector
 }
 
+// hungError refuses a hung disk. Like a link's refusal, it tells a primary that the disk may return,
+// so that it keeps the replica while the other disks stall too.
+type hungError struct{ error }
+
+func (e hungError) Unwrap() error { return e.error }
+func (hungError) Refused()        {}
+
 // probeLoop finds out when a disk is hung, slow or congested. See "Hung and slow disks" in DESIGN.md.
 func (s *Store) probeLoop(ctx context.Context, sl *slot) {
 	for wait.Sleep(ctx, probeEvery) {

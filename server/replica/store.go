@@ -233,7 +233,7 @@ func (s *Store) Copy(desc image.Description, id block.DiskID) (*Copy, error) {
 		return nil, fmt.Errorf("%w: disk %s (%s) has failed: %v", block.ErrUnavailable, id, sl.path, sl.problem)
 	}
 	if sl.hung { // a seal would only time out
-		return nil, fmt.Errorf("%w: disk %s (%s) is hung", block.ErrUnavailable, id, sl.path)
+		return nil, hungError{fmt.Errorf("%w: disk %s (%s) is hung", block.ErrUnavailable, id, sl.path)}
 	}
 	seat := s.seat(key{id, desc.ID})
 	seat.copies++
