@@ -1,6 +1,7 @@
 package storagenode
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -45,9 +46,30 @@ type resigner struct {
 
 // outage is the time for which a volume has been unservable.
 type outage struct {
-	why             string
-	since, resigned time.Time
-	refusals        int
+	since    map[string]time.Time // by reason, so that one that comes and goes delays no other
+	resigned time.Time
+	refusals int
+}
+
+// reason says why another server should serve a volume, and how long to tolerate that.
+type reason struct {
+	why   string
+	limit time.Duration
+}
+
+// due notes the reasons that hold now, and returns one that has held for long enough, or "".
+func (o *outage) due(reasons []reason, now time.Time) (why string) {
+	before := o.since
+	o.since = make(map[string]time.Time, len(reasons))
+	for _, r := range reasons {
+		since := cmp.Or(before[r.why], now)
+		o.since[r.why] = since
+		// The second wait applies if no other server can take over.
+		if now.Sub(since) >= r.limit && now.Sub(o.resigned) >= max(r.limit, resignAgainAfter<<min(o.refusals, resignDoublings)) {
+			why = cmp.Or(why, r.why)
+		}
+	}
+	return why
 }
 
 // run checks the volumes until ctx ends.
@@ -55,16 +77,12 @@ func (a *resigner) run(ctx context.Context) {
 	for ; ctx.Err() == nil; wait.Sleep(ctx, resignCheckInterval) {
 		now, unservable, impaired := time.Now(), map[block.VolumeID]outage{}, a.impaired()
 		for _, v := range a.volumes() {
-			why, limit := a.diagnose(v, impaired[v.ID])
-			if why == "" {
+			reasons := a.diagnose(v, impaired[v.ID])
+			if len(reasons) == 0 {
 				continue
 			}
 			o := a.outages[v.ID]
-			if o.why != why {
-				o.why, o.since = why, now
-			}
-			// The second wait applies if no other server can take over.
-			if now.Sub(o.since) >= limit && now.Sub(o.resigned) >= max(limit, resignAgainAfter<<min(o.refusals, resignDoublings)) {
+			if why := o.due(reasons, now); why != "" {
 				if err := a.resign(ctx, v, why); err != nil {
 					if o.refusals++; o.refusals == 1 {
 						a.log.Warn("cannot serve the volume, and no other node can take over", "volume_id", v.ID, "why", why, "err", err)
@@ -78,29 +96,34 @@ func (a *resigner) run(ctx context.Context) {
 	}
 }
 
-// diagnose returns why another server should serve a volume, and how long to tolerate that. The
-// reason is empty if the volume is healthy, no request is blocked, or all its replicas are here.
-func (a *resigner) diagnose(v primary.VolumeStatus, disk metapb.Disk_Impairment) (why string, limit time.Duration) {
+// diagnose returns the reasons to resign, the gravest first. There is none if the volume is healthy,
+// no request is blocked, or all its replicas are here.
+func (a *resigner) diagnose(v primary.VolumeStatus, disk metapb.Disk_Impairment) (reasons []reason) {
 	blank := len(v.Members) == 0 // any server can make the first allocation
 	remote := a.remoteReplicas(v)
+	if len(remote) == 0 && !blank {
+		return nil
+	}
+	const notResponding = "its disk is not responding"
+	switch {
+	case disk == metapb.Disk_HUNG && v.Hung: // requests have shown that other replicas are faster
+		reasons = append(reasons, reason{notResponding, resignCheckInterval})
+	case disk == metapb.Disk_HUNG:
+		reasons = append(reasons, reason{notResponding, hungVerdictsTimeout})
+	case v.Hung && !blank:
+		reasons = append(reasons, reason{notResponding, hungDiskTimeout})
+	}
 	answers := func(m primary.MemberStatus) bool {
 		return m.State == primary.MemberIn || m.State == primary.MemberJoining || m.Returning
 	}
-	switch {
-	case len(remote) == 0 && !blank:
-		return "", 0
-	case disk == metapb.Disk_HUNG && v.Hung: // requests have shown that other replicas are faster
-		return "its disk is not responding", resignCheckInterval
-	case disk == metapb.Disk_HUNG:
-		return "its disk is not responding", hungVerdictsTimeout
-	case v.Hung && !blank:
-		return "its disk is not responding", hungDiskTimeout
-	case !blank && v.Blocked > 0 && !slices.ContainsFunc(remote, answers):
-		return "it cannot reach any other replica", isolationTimeout
-	case disk == metapb.Disk_SLOW && (blank || slices.ContainsFunc(remote, func(m primary.MemberStatus) bool { return answers(m) && !m.Lags })):
-		return "its disk is very slow", slowVerdictsTimeout
+	if !blank && v.Blocked > 0 && !slices.ContainsFunc(remote, answers) {
+		reasons = append(reasons, reason{"it cannot reach any other replica", isolationTimeout})
 	}
-	return "", 0
+	faster := func(m primary.MemberStatus) bool { return answers(m) && !m.Lags }
+	if disk == metapb.Disk_SLOW && (blank || slices.ContainsFunc(remote, faster)) {
+		reasons = append(reasons, reason{"its disk is very slow", slowVerdictsTimeout})
+	}
+	return reasons
 }
 
 // impairedVolumes returns the open volumes that depend on a local disk that is hung or slow.

@@ -1,6 +1,7 @@
 package storagenode
 
 import (
+	"cmp"
 	"context"
 	"log/slog"
 	"testing"
@@ -65,6 +66,29 @@ func TestH41PrimaryIsTheSickOne(t *testing.T) {
 	})
 }
 
+// Between two writes of a very slow disk, its volumes count as hung for a moment.
+func TestSlowDiskThatSeemsHungAtTimes(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		id, began, given := block.VolumeID{UUID: block.UUID{1}}, time.Now(), resigned{volumes: map[string]int{}}
+		a := &resigner{
+			node: "n1", client: given, log: slog.New(slog.DiscardHandler),
+			impaired: func() map[block.VolumeID]metapb.Disk_Impairment {
+				return map[block.VolumeID]metapb.Disk_Impairment{id: metapb.Disk_SLOW}
+			},
+			remoteReplicas: func(v primary.VolumeStatus) []primary.MemberStatus { return v.Members },
+			volumes: func() []primary.VolumeStatus {
+				hung := time.Since(began)%(3500*time.Millisecond) > 2500*time.Millisecond
+				return []primary.VolumeStatus{{ID: id, Hung: hung, Members: []primary.MemberStatus{{State: primary.MemberIn}}}}
+			},
+		}
+		ctx, cancel := context.WithTimeout(t.Context(), slowVerdictsTimeout+time.Second)
+		defer cancel()
+		if a.run(ctx); given.volumes[id.String()] != 1 {
+			t.Errorf("resignations: %v", given.volumes)
+		}
+	})
+}
+
 // A server resigns at once only if it has seen that another replica is faster than its hung disk.
 func TestResignationNeedsAFasterReplica(t *testing.T) {
 	a := &resigner{remoteReplicas: func(v primary.VolumeStatus) []primary.MemberStatus { return v.Members }}
@@ -81,8 +105,8 @@ func TestResignationNeedsAFasterReplica(t *testing.T) {
 		"a slow replica is sealed": {primary.VolumeStatus{Blocked: 1}, primary.MemberStatus{State: primary.MemberAway, Returning: true}, 0, 0},
 	} {
 		c.status.Members = []primary.MemberStatus{c.member}
-		if why, after := a.diagnose(c.status, c.disk); after != c.want {
-			t.Errorf("%s: %q after %v, want %v", name, why, after, c.want)
+		if reasons := a.diagnose(c.status, c.disk); len(reasons) > 1 || cmp.Or(reasons...).limit != c.want {
+			t.Errorf("%s: %v, want %v", name, reasons, c.want)
 		}
 	}
 }
