@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/gabion-storage/gabion/nbd/internal/alive"
@@ -83,6 +84,7 @@ type route struct {
 	session   block.SessionNumber
 	primary   string // when the session was opened; empty until the metadata service has told it
 	outdated  bool   // that service has named another since
+	opening   bool   // this process has opened the session, and awaits that service's first answer
 	inquiring bool
 }
 
@@ -169,18 +171,20 @@ func (m *Manager) inquire(r *record) {
 	})
 }
 
-// told records a metadata answer about a device's primary.
+// told records a metadata answer about a device's primary, before the record learns of it.
 func (c *conditions) told(r *record, a Attachment, err error) {
 	c.with(r.Backend(), func(k *memory) {
 		if !k.follows(r) {
 			return
 		}
-		k.route.inquiring = false
+		opening := k.route.opening
+		k.route.inquiring, k.route.opening = false, false
 		switch {
 		case r.verdict(a, err) != "": // the reconnect finds out the rest
 			k.route.outdated = true
 		case err != nil || len(a.Addresses) == 0:
-		case k.route.primary == "":
+		// A later answer could name the successor of the session's primary.
+		case k.route.primary == "" && (opening || a.Addresses[0] == r.Server || slices.Index(r.Addresses, a.Addresses[0]) == 0):
 			k.route.primary = a.Addresses[0]
 		case k.route.primary != a.Addresses[0]:
 			k.route.outdated = true
@@ -192,7 +196,7 @@ func (c *conditions) told(r *record, a Attachment, err error) {
 func (m *Manager) opened(r *record) {
 	m.conditions.with(r.Backend(), func(k *memory) {
 		k.silent, k.down = false, time.Time{}
-		k.follows(r)
+		k.route.opening = k.follows(r) && r.Indirect
 	})
 	if r.Indirect {
 		m.inquire(r)

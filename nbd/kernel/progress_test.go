@@ -143,6 +143,43 @@ func TestSlowRelayIsKept(t *testing.T) {
 	}
 }
 
+// After a restart, the manager knows only from the record which primary such a session belongs to.
+func TestIndirectSessionAfterARestart(t *testing.T) {
+	const third = "192.0.2.3:10809"
+	for name, c := range map[string]struct {
+		before, after string // the primary
+		kept          bool
+	}{
+		"it still relays":            {third, third, true},
+		"it is still the primary":    {another, another, true},
+		"it was replaced":            {another, oneHost, false},
+		"its primary was replaced":   {third, oneHost, false},
+		"it has taken over, unknown": {oneHost, another, true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			patientBubble(t, func(t *testing.T, r *rig) {
+				m, stop := r.run()
+				v := r.volume(r.one, r.two)
+				r.attachment(v, oneHost, another)
+				r.one.Kill()
+				r.f.Before("connect", func() { r.attachment(v, c.before, another) })
+				_, release := r.f.StartParked(r.attach(m, v).Index)
+				defer release()
+				time.Sleep(10 * time.Minute)
+				stop()
+				r.one.Serve()
+				r.attachment(v, c.after, another)
+				_, stop = r.run()
+				defer stop()
+				time.Sleep(2 * time.Minute)
+				if kept := r.one.Sessions()+r.two.Sessions() == 1; kept != c.kept {
+					t.Errorf("the first server has had %d sessions, and the second %d", r.one.Sessions(), r.two.Sessions())
+				}
+			})
+		})
+	}
+}
+
 // The server drains or seals for minutes, and then takes as long for the first read.
 func TestSlowSessionIsAwaited(t *testing.T) {
 	patientBubble(t, func(t *testing.T, r *rig) {

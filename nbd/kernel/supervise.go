@@ -225,11 +225,11 @@ func (k *supervisor) checkMetadata(ctx context.Context, d found, alive bool) err
 	if err != nil || len(a.Addresses) == 0 { // the device works: nothing to do about it
 		return nil
 	}
+	m.conditions.told(d.rec, a, nil)
 	if !d.rec.knows(a) {
 		d.rec.learn(a)
 		m.write(d.rec)
 	}
-	m.conditions.told(d.rec, a, nil)
 	elsewhere := a.Addresses[0] != d.rec.Server && d.rec.Server != ""
 	return m.replaceSockets(ctx, d.rec, elsewhere)
 }
