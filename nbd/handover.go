@@ -107,6 +107,9 @@ func (c *conn) cameBack(r *request) bool {
 	case c.reason != nil:
 		r.Err = errShutdown
 		return false
+	case r.Op == block.OpWrite && int64(len(r.Data)) < r.Length:
+		r.Err = errPayloadDropped // its reply closes the connection
+		return false
 	}
 	r.Err = nil
 	if r.Op == block.OpRead {

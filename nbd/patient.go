@@ -10,7 +10,10 @@ import (
 // A patient client has a numbered session, and resends only in a newer one. The primary fences older
 // sessions, so no clock is needed. See "Patient clients" in RELAY.md.
 
-var errMayBeSuperseded = fmt.Errorf("%w: a primary in between may have served a newer session, so the client must reconnect", block.ErrStale)
+var (
+	errMayBeSuperseded = fmt.Errorf("%w: a primary in between may have served a newer session, so the client must reconnect", block.ErrStale)
+	errPayloadDropped  = fmt.Errorf("%w: the volume has moved, and the client must reconnect to send a write again", block.ErrShutdown)
+)
 
 // declarePatient handles the option PATIENT.
 func (n *negotiation) declarePatient(id uint32, data []byte) error {
@@ -25,6 +28,13 @@ func (n *negotiation) declarePatient(id uint32, data []byte) error {
 
 // Patient implements block.PatientStream.
 func (c *conn) Patient() bool { return c.patient }
+
+// DropPayload implements relaywire.Stream.
+func (c *conn) DropPayload(write *block.Request) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.releaseMemory(c.own(write))
+}
 
 // timesOut reports whether the client resends a request merely because it is late.
 func (c *conn) timesOut() bool { return c.info.Resends && !c.patient }

@@ -48,10 +48,11 @@ type device struct {
 	heads  []byte
 	pieces net.Buffers
 
-	mu       sync.Mutex // a leaf lock
+	mu       sync.Mutex // only the stream's lock is taken while it is held
 	cookie   uint64     // the last one
 	sent     map[uint64]*block.Request
 	watching bool // the watchdog ticks
+	payloads payloads
 
 	replies replies // owned by run
 }
@@ -73,6 +74,9 @@ func newDevice(conn *upstream, s block.Stream, info block.Info, look func(contex
 	}
 	if s, ok := s.(relaywire.Stream); ok {
 		d.needsTLS = s.Secured()
+		if p, ok := s.(block.PatientStream); ok && p.Patient() && info.Resends {
+			d.payloads.owner = s
+		}
 	}
 	var in io.Reader = conn
 	if d.watched {
@@ -200,6 +204,7 @@ func (d *device) send(batch []*block.Request) error {
 		_ = d.conn.tcp.Close() // run notices and completes the outstanding requests
 	}
 	clear(d.pieces)
+	d.written()
 	return nil
 }
 

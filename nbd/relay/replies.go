@@ -126,7 +126,7 @@ func (a *replies) data(r *block.Request) error {
 	}
 	if !a.d.stream.TryReadBuffer(r) {
 		a.handBack() // those requests may hold the memory that this read needs
-		if r.Err = a.d.stream.ReadBuffer(r); r.Err != nil {
+		if r.Err = a.d.awaitBuffer(r); r.Err != nil {
 			_, err := a.in.Discard(int(r.Length))
 			return err
 		}
