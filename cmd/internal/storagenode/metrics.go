@@ -101,7 +101,7 @@ func (s *Server) volumeMetrics(m process.Scrape) {
 		reconnects := m.Counter("volume_reconnects_total", "Connections that replaced lost ones: of kernel devices (device), and to replicas on other servers (link).", "volume_id", "kind")
 		reconnects.Set(float64(v.Reconnects.Devices), id, "device")
 		reconnects.Set(float64(v.Reconnects.Links), id, "link")
-		held := m.Gauge("volume_held_requests", "Requests that wait for a rate limit (limit), or yield to other volumes on a disk (sharing).", "volume_id", "reason")
+		held := m.Gauge("volume_held_requests", "Requests that wait for a rate limit (limit), or because the volume has enough in flight (sharing).", "volume_id", "reason")
 		held.Set(float64(v.Throttled), id, "limit")
 		held.Set(float64(v.Yielding), id, "sharing")
 	}
