@@ -78,7 +78,7 @@ func TestB030TrafficMoves(t *testing.T) {
 // B030: the metadata names another primary while both servers are healthy. The device moves without
 // waiting for the timeout T.
 func TestB030PlannedMove(t *testing.T) {
-	bubble(t, func(t *testing.T, r *rig) {
+	bothKinds(t, func(t *testing.T, r *rig) {
 		m, stop := r.run()
 		defer stop()
 		v := r.volume(r.one, r.two)
@@ -87,7 +87,7 @@ func TestB030PlannedMove(t *testing.T) {
 		l := r.load(d.Index)
 		time.Sleep(time.Second)
 		m.Moved(v.Volume)
-		testkit.Eventually(t, 100*time.Millisecond, "a move", func() bool { return r.two.Sessions() == 4 })
+		testkit.Eventually(t, 100*time.Millisecond, "a move", func() bool { return r.two.Sessions() == r.perDevice() })
 		time.Sleep(time.Second)
 		l.end(t, 100*time.Millisecond) // nothing was in flight on the old sockets
 		before := r.two.Requests()
@@ -189,13 +189,13 @@ func TestB035PacketsDropped(t *testing.T) {
 
 // B036: an idle device stays as it is.
 func TestB036Idle(t *testing.T) {
-	bubble(t, func(t *testing.T, r *rig) {
+	bothKinds(t, func(t *testing.T, r *rig) {
 		m, stop := r.run()
 		defer stop()
 		v := r.volume()
 		d := r.attach(m, v)
 		time.Sleep(15 * time.Minute)
-		if err := <-r.f.Start(d.Index); err != nil || r.one.Sessions() != 4 || r.f.Calls("reconfigure") > 1 {
+		if err := <-r.f.Start(d.Index); err != nil || r.one.Sessions() != r.perDevice() || r.f.Calls("reconfigure") > 1 {
 			t.Errorf("after 15 minutes: %v, %d connections, %d changes", err, r.one.Sessions(), r.f.Calls("reconfigure"))
 		}
 		r.detach(m, v)
@@ -229,7 +229,7 @@ func TestH05OneOfFourSockets(t *testing.T) {
 // H84: the server answers nothing for an hour, but takes sessions: no error, at most one move per
 // T.
 func TestH84Parked(t *testing.T) {
-	bubble(t, func(t *testing.T, r *rig) {
+	bothKinds(t, func(t *testing.T, r *rig) {
 		m, stop := r.run()
 		defer stop()
 		v, w := r.volume(), r.volume()
@@ -238,7 +238,7 @@ func TestH84Parked(t *testing.T) {
 		l := r.load(d.Index)
 		healthy := r.slowLoad(e.Index, 200*time.Millisecond)
 		time.Sleep(time.Hour)
-		moves := (r.one.Sessions() - 8) / 4
+		moves := r.one.Sessions()/r.perDevice() - 2
 		if most := int(time.Hour / timer); moves > most {
 			t.Errorf("%d moves in an hour", moves)
 		}
@@ -287,7 +287,7 @@ func TestH85PluginAway(t *testing.T) {
 // B047: repeatedly killing the plugin does not affect I/O, and the next plugin handles a server
 // failure.
 func TestB047PluginRestarts(t *testing.T) {
-	bubble(t, func(t *testing.T, r *rig) {
+	bothKinds(t, func(t *testing.T, r *rig) {
 		m, stop := r.run()
 		var volumes []*kerneltest.Volume
 		var loads []*load
@@ -308,7 +308,7 @@ func TestB047PluginRestarts(t *testing.T) {
 				t.Errorf("a stall of %v", stall)
 			}
 		}
-		if n := r.one.Sessions(); n != 80 {
+		if n := r.one.Sessions(); n != 20*r.perDevice() {
 			t.Errorf("%d connections", n)
 		}
 		r.one.Kill()
@@ -413,7 +413,7 @@ func TestRecordChanges(t *testing.T) {
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
-			bubble(t, func(t *testing.T, r *rig) {
+			bothKinds(t, func(t *testing.T, r *rig) {
 				m, stop := r.run()
 				defer stop()
 				v := r.volume()
@@ -636,7 +636,7 @@ func TestResizeMeetsSilence(t *testing.T) {
 // If the driver receives on only its first socket, the sockets are replaced at once: during an
 // attach, before the device is used, and after a move.
 func TestDeafDriver(t *testing.T) {
-	bubble(t, func(t *testing.T, r *rig) {
+	bothKinds(t, func(t *testing.T, r *rig) {
 		m, stop := r.run()
 		defer stop()
 		v := r.volume()
@@ -674,7 +674,7 @@ func TestDeafDriver(t *testing.T) {
 // A new device that failed verification and could not be removed is found by the next call, which
 // creates no second one.
 func TestUndoThatFails(t *testing.T) {
-	bubble(t, func(t *testing.T, r *rig) {
+	bothKinds(t, func(t *testing.T, r *rig) {
 		m, stop := r.run()
 		defer stop()
 		v, other := r.volume(), r.volume(r.two)

@@ -122,7 +122,7 @@ func TestDetachLeavesInSilence(t *testing.T) {
 func TestDriverHangs(t *testing.T) {
 	for _, call := range []string{"connect", "reconfigure", "disconnect"} {
 		t.Run(call, func(t *testing.T) {
-			bubble(t, func(t *testing.T, r *rig) {
+			bothKinds(t, func(t *testing.T, r *rig) {
 				m, stop := r.run()
 				defer stop()
 				v, w, x := r.volume(), r.volume(r.two), r.volume(r.two)
@@ -181,7 +181,7 @@ func TestDriverHangs(t *testing.T) {
 func TestDetachWaitsForConnect(t *testing.T) {
 	for _, watched := range []bool{false, true} {
 		t.Run(fmt.Sprintf("watched=%v", watched), func(t *testing.T) {
-			bubble(t, func(t *testing.T, r *rig) {
+			bothKinds(t, func(t *testing.T, r *rig) {
 				m, stop := r.manager(), func() {}
 				if watched {
 					m, stop = r.run()

@@ -113,7 +113,7 @@ func TestH76NumberIsAnothers(t *testing.T) {
 		"fail":   func(m *kernel.Manager, id block.VolumeID) error { return m.Fail(context.Background(), id, "given up") },
 	} {
 		t.Run(name, func(t *testing.T) {
-			bubble(t, func(t *testing.T, r *rig) {
+			bothKinds(t, func(t *testing.T, r *rig) {
 				machine := &between{Kernel: r.f}
 				m, other := r.manager(func(c *kernel.Config) { c.Kernel = machine }), r.manager()
 				defer m.Close()

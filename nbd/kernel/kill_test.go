@@ -51,14 +51,14 @@ func TestB040KilledWhileAttaching(t *testing.T) {
 	for _, point := range points["attach"] {
 		for _, retry := range []bool{true, false} {
 			t.Run(point, func(t *testing.T) {
-				bubble(t, func(t *testing.T, r *rig) {
+				bothKinds(t, func(t *testing.T, r *rig) {
 					v := r.volume()
 					r.killAt(point, func(m *kernel.Manager) { _, _ = m.Attach(context.Background(), v.Volume, false) })
 					m, stop := r.run()
 					defer stop()
 					if retry {
 						d := r.attach(m, v)
-						if point == "kernel.connected" && r.one.Sessions() != 4 {
+						if point == "kernel.connected" && r.one.Sessions() != r.perDevice() {
 							t.Errorf("%d connections: it was not taken as it was", r.one.Sessions())
 						}
 						if nodes, _ := r.f.Places(); len(nodes) != 1 || <-r.f.Start(d.Index) != nil {
@@ -78,7 +78,7 @@ func TestB040KilledWhileAttaching(t *testing.T) {
 func TestH76KilledWhileMoving(t *testing.T) {
 	for _, point := range points["move"] {
 		t.Run(point, func(t *testing.T) {
-			bubble(t, func(t *testing.T, r *rig) {
+			bothKinds(t, func(t *testing.T, r *rig) {
 				m := r.manager()
 				v := r.volume()
 				d := r.attach(m, v)
@@ -93,7 +93,7 @@ func TestH76KilledWhileMoving(t *testing.T) {
 				defer stop()
 				time.Sleep(5 * time.Second)
 				l.end(t, timer+slack)
-				if health(m, v) != "connected" || r.f.Established() != 4 {
+				if health(m, v) != "connected" || r.f.Established() != r.perDevice() {
 					t.Errorf("%s, %d connections", health(m, v), r.f.Established())
 				}
 				r.detach(m, v)
@@ -108,7 +108,7 @@ func TestH76KilledWhileDetaching(t *testing.T) {
 	for _, point := range points["detach"] {
 		for _, again := range []string{"detach", "attach", "nothing"} {
 			t.Run(point+", then "+again, func(t *testing.T) {
-				bubble(t, func(t *testing.T, r *rig) {
+				bothKinds(t, func(t *testing.T, r *rig) {
 					m := r.manager()
 					v := r.volume()
 					r.attach(m, v)
@@ -149,7 +149,7 @@ func TestH76UsedAgainAfterDetachWasCutOff(t *testing.T) {
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
-			bubble(t, func(t *testing.T, r *rig) {
+			bothKinds(t, func(t *testing.T, r *rig) {
 				m := r.manager()
 				v := r.volume()
 				d := r.attach(m, v)
@@ -213,7 +213,7 @@ func TestH76DetachFailsBeforeDisconnect(t *testing.T) {
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
-			bubble(t, func(t *testing.T, r *rig) {
+			bothKinds(t, func(t *testing.T, r *rig) {
 				m, stop := r.run()
 				defer stop()
 				v := r.volume()

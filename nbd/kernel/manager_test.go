@@ -46,7 +46,7 @@ func TestAttachAndDetach(t *testing.T) {
 
 // Concurrent attaches get the same device.
 func TestAttachRacesWithItself(t *testing.T) {
-	bubble(t, func(t *testing.T, r *rig) {
+	bothKinds(t, func(t *testing.T, r *rig) {
 		m := r.manager()
 		defer m.Close()
 		v := r.volume()
@@ -137,7 +137,7 @@ func TestB170ServerLies(t *testing.T) {
 		"no multi-conn":              func(e *client.Export) { e.Flags &^= 1 << 8 },
 	} {
 		t.Run(name, func(t *testing.T) {
-			bubble(t, func(t *testing.T, r *rig) {
+			bothKinds(t, func(t *testing.T, r *rig) {
 				m := r.manager()
 				defer m.Close()
 				v := r.volume()

@@ -28,7 +28,7 @@ func TestH86Revoked(t *testing.T) {
 		"idle, server silent, and away": {away: true, end: (*rig).revokeSilent},
 	} {
 		t.Run(name, func(t *testing.T) {
-			bubble(t, func(t *testing.T, r *rig) {
+			bothKinds(t, func(t *testing.T, r *rig) {
 				m, stop := r.run()
 				v := r.volume()
 				d := r.attach(m, v)
@@ -118,7 +118,7 @@ func TestAnotherCellIsNoProof(t *testing.T) {
 		"unsaid":  {},
 	} {
 		t.Run(name, func(t *testing.T) {
-			bubble(t, func(t *testing.T, r *rig) {
+			bothKinds(t, func(t *testing.T, r *rig) {
 				m, stop := r.run()
 				v := r.volume()
 				d := r.attach(m, v)
@@ -155,7 +155,7 @@ func TestAnotherCellIsNoProof(t *testing.T) {
 
 // The periodic check reports the wrong cluster, even while the device works and is idle.
 func TestAnotherClusterIsReported(t *testing.T) {
-	bubble(t, func(t *testing.T, r *rig) {
+	bothKinds(t, func(t *testing.T, r *rig) {
 		r.md.Cluster = block.ClusterID{UUID: block.NewUUID()}
 		m, stop := r.run()
 		r.attach(m, r.volume())

@@ -78,6 +78,9 @@ func serialBubble(t *testing.T, test func(t *testing.T, r *rig)) {
 	})
 }
 
+// perDevice returns the number of sockets of a new device.
+func (r *rig) perDevice() int { return max(r.connections, 1) }
+
 // stateDir returns a directory that is in memory if possible, like /run.
 func stateDir(t *testing.T) string {
 	dir, err := os.MkdirTemp("/dev/shm", "gabion-test")

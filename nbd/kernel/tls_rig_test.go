@@ -119,9 +119,14 @@ type tlsRig struct {
 	l    *load
 }
 
-// tlsBubble attaches the device in the given world. The test must end the load.
+// tlsBubble runs a test of withTLS with both kinds of device.
 func tlsBubble(t *testing.T, w tlsWorld, test func(t *testing.T, r *tlsRig)) {
-	bubble(t, func(t *testing.T, base *rig) {
+	bothKinds(t, withTLS(w, test))
+}
+
+// withTLS attaches the device in the given world. The test must end the load.
+func withTLS(w tlsWorld, test func(t *testing.T, r *tlsRig)) func(*testing.T, *rig) {
+	return func(t *testing.T, base *rig) {
 		r := &tlsRig{rig: base, v: base.volume(), stop: func() {}, tlsMachine: &tlsMachine{
 			Fake: base.f, world: w, secured: map[kernel.SocketID]bool{}, added: map[kernel.SocketID]kernel.SocketInfo{},
 		}}
@@ -129,7 +134,7 @@ func tlsBubble(t *testing.T, w tlsWorld, test func(t *testing.T, r *tlsRig)) {
 		defer func() { r.stop() }()
 		r.l = r.slowLoad(r.attach(r.m, r.v).Index, 70*time.Millisecond)
 		test(t, r)
-	})
+	}
 }
 
 func (r *tlsRig) restart(change ...func(*kernel.Config)) {

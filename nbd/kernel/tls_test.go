@@ -27,9 +27,9 @@ var (
 func TestBusyDeviceFollowsThePolicy(t *testing.T) {
 	tlsBubble(t, tlsWorld{}, func(t *testing.T, r *tlsRig) {
 		r.set(tlsWorld{tls: true, busy: true})
-		r.expect(0, 4)
+		r.expect(0, r.perDevice())
 		r.set(tlsWorld{plainNBD: true, busy: true})
-		r.expect(4, 0)
+		r.expect(r.perDevice(), 0)
 		r.l.end(t, timer+slack)
 	})
 }
@@ -39,7 +39,7 @@ func TestDeviceSwitchesThroughARelay(t *testing.T) {
 		r.two.Drop()
 		r.attachment(r.v, another, oneHost)
 		r.set(tlsWorld{tls: true})
-		r.expect(0, 4)
+		r.expect(0, r.perDevice())
 		r.l.end(t, timer+slack)
 	})
 }
@@ -52,7 +52,7 @@ func TestDeviceOfAReleasedPluginSwitchesOnce(t *testing.T) {
 		os.WriteFile(path, regexp.MustCompile(`,\s*"key_limit": \d+`).ReplaceAll(text, nil), 0o600)
 		r.set(tlsWorld{tls: true})
 		r.restart()
-		r.expect(0, 4)
+		r.expect(0, r.perDevice())
 		r.expectOpen(r.sockets(true)[0], settleTime, true)
 		r.l.end(t, slack)
 	})
@@ -65,7 +65,7 @@ func TestWorkingDeviceWaitsUntilTLSWorks(t *testing.T) {
 		r.one.CloseOne(r.v)
 		r.expectWaiting("expired")
 		r.set(tlsWorld{tls: true})
-		r.expect(0, 4)
+		r.expect(0, r.perDevice())
 		r.l.end(t, settleTime+slack)
 	})
 }
@@ -97,7 +97,7 @@ func TestTLSDeviceNeitherFailsNorDowngrades(t *testing.T) {
 				r.expectWaiting(c.cause)
 				r.set(tlsWorld{tls: true})
 				r.restart()
-				r.expect(0, 4)
+				r.expect(0, r.perDevice())
 				r.l.end(t, settleTime+slack)
 			})
 		})
@@ -112,7 +112,7 @@ func TestOnlyPlainDevicesConnectWhileTheModeIsUnknown(t *testing.T) {
 		if _, err := r.m.Attach(t.Context(), r.volume().Volume, false); !errors.Is(err, block.ErrUnavailable) {
 			t.Errorf("attaching another volume: %v", err)
 		}
-		r.expect(4, 0)
+		r.expect(r.perDevice(), 0)
 		r.l.end(t, timer+slack)
 
 		r.stop()
@@ -130,7 +130,7 @@ func TestPlainNBDOutlivesARestartWithoutMetadata(t *testing.T) {
 		r.set(tlsWorld{tls: true})
 		r.restart()
 		r.one.CloseOne(r.v)
-		r.expect(4, 0)
+		r.expect(r.perDevice(), 0)
 		r.l.end(t, timer+slack)
 	})
 }
@@ -145,7 +145,7 @@ func TestAgingKeysAreReplacedAtAQuietMoment(t *testing.T) {
 		r.expectOpen(id, settleTime, true)
 		r.set(tlsWorld{tls: true})
 		r.expectOpen(id, settleTime, false)
-		r.expect(0, 4)
+		r.expect(0, r.perDevice())
 		r.l.end(t, slack)
 	})
 }
@@ -154,7 +154,7 @@ func TestExhaustedKeysAreNotUsed(t *testing.T) {
 	tlsBubble(t, tlsWorld{tls: true, busy: true}, func(t *testing.T, r *tlsRig) {
 		for _, used := range []kernel.SocketInfo{{Sent: keyLimit}, {Taken: keyLimit}} {
 			r.restart()
-			r.expect(0, 4)
+			r.expect(0, r.perDevice())
 			id := r.sockets(true)[0]
 			r.add(id, used)
 			r.expectOpen(id, 3*time.Second, false)
@@ -182,7 +182,7 @@ func TestKeyLimitCannotBeRaised(t *testing.T) {
 }
 
 func TestIncompleteRecordIsNoStalledReceiver(t *testing.T) {
-	tlsBubble(t, tlsWorld{tls: true}, func(t *testing.T, r *tlsRig) {
+	bubble(t, withTLS(tlsWorld{tls: true}, func(t *testing.T, r *tlsRig) {
 		r.l.end(t, slack)
 		unread := func(bytes uint32, survives bool) {
 			t.Helper()
@@ -195,15 +195,15 @@ func TestIncompleteRecordIsNoStalledReceiver(t *testing.T) {
 		}
 		unread(4000, true)
 		unread(20000, false) // more than any record
-	})
+	}))
 }
 
 func TestStalledReceiverUnderTLS(t *testing.T) {
-	tlsBubble(t, tlsWorld{tls: true}, func(t *testing.T, r *tlsRig) {
+	bubble(t, withTLS(tlsWorld{tls: true}, func(t *testing.T, r *tlsRig) {
 		r.l.end(t, slack)
 		r.Change(func() { r.Deaf = 1 })
 		before := r.one.Sessions()
 		r.one.CloseOne(r.v)
 		testkit.Eventually(t, timer/2, "the stalled sockets are replaced", func() bool { return r.one.Sessions() == before+8 })
-	})
+	}))
 }
