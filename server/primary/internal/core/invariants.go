@@ -238,6 +238,8 @@ func checkOp(op *Op) error {
 		problem = "has neither a request nor a repair"
 	case (m != nil || op.Req.Op.Mutates()) && (!op.lock.held || !op.lock.exclusive):
 		problem = "may write without an exclusive lock"
+	case op.unbuffered && op.state != opRunning:
+		problem = "waits for memory although it is not running"
 	case op.active() && op.lock.held && op.lock.blockers > 0:
 		problem = "is in flight behind a conflicting op"
 	case op.state == opQueued && op.lock.blockers == 0:

@@ -1,6 +1,10 @@
 package core
 
-import "testing"
+import (
+	"testing"
+
+	"github.com/gabion-storage/gabion/server/block"
+)
 
 // A read that has waited for memory keeps that memory until it is answered, and later reads may wait
 // for it. So it must not wait for anything that waits for those reads.
@@ -68,5 +72,23 @@ func TestRepairOvertakesAReadThatWaitsForMemory(t *testing.T) {
 	m.c.Finished(&read.IOs[0])
 	if m.pump(); read.state != opQueued {
 		t.Error("the read does not wait for the repair")
+	}
+}
+
+// A repair may reuse the op of a read whose connection closed while it waited for memory.
+func TestRunningRepairIsNotOvertaken(t *testing.T) {
+	m := newMirrored(t)
+	read := m.read(0, 4*kib)
+	m.c.LacksBuffer(read)
+	read.Err = block.ErrShutdown
+	m.c.Finished(&read.IOs[0])
+	m.hold = func(Action) bool { return true }
+	for range 2 {
+		m.c.reconciliation.running++
+		m.c.startRepair(reconcileRepair(0, 256*kib))
+		m.pump()
+	}
+	if m.c.overtake(); m.c.count[opRepairing] != 1 || m.c.count[opQueued] != 1 {
+		t.Errorf("%d repairs run, and %d wait", m.c.count[opRepairing], m.c.count[opQueued])
 	}
 }

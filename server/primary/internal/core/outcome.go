@@ -33,11 +33,12 @@ type evaluation struct {
 
 // evaluate combines the outcomes of an op's IOs, and takes failed replicas out of service.
 func (c *Core) evaluate(op *Op) evaluation {
-	if op.Err != nil {
+	waited := op.unbuffered
+	if op.unbuffered = false; op.Err != nil {
 		return evaluation{outcome: outcomeFailed, err: op.Err}
 	}
-	if op.unbuffered {
-		op.unbuffered, op.restarts = false, true
+	if waited {
+		op.restarts = true
 		return evaluation{outcome: outcomeAgain}
 	}
 	var worst evaluation
