@@ -115,8 +115,8 @@ func (v *volume) delay(k kind) time.Duration {
 
 // run executes an operation that the core started.
 func (v *volume) run(op *primary.Op) {
-	if op.Req.Op == block.OpRead && op.Req.Data == nil {
-		op.Req.Data = make([]byte, op.Req.Length)
+	if op.Req.Op == block.OpRead && op.Req.Data == nil && !v.giveBuffer(op) {
+		return
 	}
 	for i := range op.IOs {
 		io := &op.IOs[i]

@@ -24,6 +24,7 @@ var traceFlag = flag.Bool("tell", false, "print the whole trace")
 type switches struct {
 	parseLate   bool // breaks a rule: a reader that was held up parses all the same
 	sharedDisks bool // primaries are told that other volumes use their disks
+	tightMemory bool // each connection has a buffer for only one read
 
 	earlyCheckpoints bool  // most checkpoints come long before they are due
 	checksumCache    int64 // of each disk, in bytes; 0: the default

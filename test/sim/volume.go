@@ -131,6 +131,7 @@ func (v *volume) pump() {
 		}
 		for _, r := range v.out.Done {
 			v.noteDone(r)
+			v.passBuffer(r)
 			r.Slot.(*conn).complete(r)
 		}
 		for _, op := range v.out.Start {

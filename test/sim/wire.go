@@ -54,6 +54,7 @@ type conn struct {
 	unread []*message // arrived, not parsed: the reader is held up
 	volume *volume    // set when it requests admission
 	core   primary.Conn
+	memory readMemory
 }
 
 // message is a request on its way, or waiting to be parsed.
