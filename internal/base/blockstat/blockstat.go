@@ -22,8 +22,9 @@ type Stat struct {
 type Completed struct {
 	Reads, Writes, Discards, Flushes uint64
 	ReadBytes, WrittenBytes          uint64
-	// Millis sums the latencies of the reads and writes. It wraps, as in the kernel.
-	Millis uint32
+	// Millis sums the latencies of the reads and writes, and FlushMillis those of the flushes. They
+	// wrap, as in the kernel.
+	Millis, FlushMillis uint32
 }
 
 // Of returns the statistics of the device with that number.
@@ -42,7 +43,7 @@ func Parse(stat string) (Stat, error) {
 	if len(fields) < oldestFormat {
 		return Stat{}, fmt.Errorf("the device statistics have %d fields, not at least %d", len(fields), oldestFormat)
 	}
-	var f [16]uint64
+	var f [17]uint64
 	for i := range min(len(fields), len(f)) {
 		var err error
 		if f[i], err = strconv.ParseUint(fields[i], 10, 64); err != nil {
@@ -51,6 +52,6 @@ func Parse(stat string) (Stat, error) {
 	}
 	return Stat{InFlight: f[8], Completed: Completed{
 		Reads: f[0], Writes: f[4], Discards: f[11], Flushes: f[15],
-		ReadBytes: f[2] * sectorSize, WrittenBytes: f[6] * sectorSize, Millis: uint32(f[3] + f[7]),
+		ReadBytes: f[2] * sectorSize, WrittenBytes: f[6] * sectorSize, Millis: uint32(f[3] + f[7]), FlushMillis: uint32(f[16]),
 	}}, nil
 }

@@ -9,7 +9,7 @@ func TestParse(t *testing.T) {
 	if got, err := Parse(oldSample + "\n"); err != nil || got != want {
 		t.Errorf("the old format gives %+v, %v", got, err)
 	}
-	want.Discards, want.Flushes = 11, 15
+	want.Discards, want.Flushes, want.FlushMillis = 11, 15, 16
 	if got, err := Parse(oldSample + " 11 12 13 14 15 16\n"); err != nil || got != want {
 		t.Errorf("the new format gives %+v, %v", got, err)
 	}

@@ -16,6 +16,9 @@ func OfDevice(device uint64) (w Work, ok bool) {
 // workOf measures the writes in bytes, because a frozen file system still sends empty ones to flush
 // the cache.
 func workOf(c blockstat.Completed) (w Work, ok bool) {
-	w = Work{Written: c.WrittenBytes, Ops: c.Reads + c.Writes, Bytes: c.ReadBytes + c.WrittenBytes, Millis: c.Millis}
+	w = Work{
+		Written: c.WrittenBytes, Ops: c.Reads + c.Writes, Bytes: c.ReadBytes + c.WrittenBytes, Millis: c.Millis,
+		Flushes: c.Flushes, FlushMillis: c.FlushMillis,
+	}
 	return w, w.Ops > 0
 }

@@ -37,6 +37,9 @@ type Work struct {
 	Ops     uint64 // reads and writes
 	Bytes   uint64 // read and written
 	Millis  uint32 // sum of the latencies of Ops; it wraps
+	// A write to a journal can need several cache flushes, and counts in Ops only after the last.
+	Flushes     uint64
+	FlushMillis uint32 // sum of their latencies; it wraps
 	// Partial means that the totals count only syncs, so a busy disk cannot be told from a slow one.
 	Partial bool
 }
@@ -80,8 +83,10 @@ func (d *Detector) Resting(now Work) { d.sample(now, false) }
 // sample reports whether the device has worked off a backlog since the last tick. A probe that waits
 // while other writes complete reveals a queue that the device's statistics do not include.
 func (d *Detector) sample(now Work, probeWaits bool) bool {
-	queued := uint64(now.Millis-d.last.Millis) >= queuedMillis*(now.Ops-d.last.Ops)
-	backlog := !now.Partial && d.last.Ops > 0 && now.Ops != d.last.Ops && (queued || probeWaits && now.Written != d.last.Written)
+	slow := func(ops uint64, millis uint32) bool { return ops > 0 && uint64(millis) >= queuedMillis*ops }
+	ops := now.Ops - d.last.Ops
+	backlog := !now.Partial && d.last.Ops > 0 && (slow(ops, now.Millis-d.last.Millis) ||
+		slow(now.Flushes-d.last.Flushes, now.FlushMillis-d.last.FlushMillis) || probeWaits && ops > 0 && now.Written != d.last.Written)
 	d.last, d.congested = now, max(d.congested-1, 0)
 	if backlog {
 		d.congested = congestedTicks

@@ -14,7 +14,8 @@ type disk struct {
 }
 
 func (d *disk) add(w Work) Work {
-	d.total = Work{d.total.Written + w.Written, d.total.Ops + w.Ops, d.total.Bytes + w.Bytes, d.total.Millis + w.Millis, w.Partial}
+	t := d.total
+	d.total = Work{t.Written + w.Written, t.Ops + w.Ops, t.Bytes + w.Bytes, t.Millis + w.Millis, t.Flushes + w.Flushes, t.FlushMillis + w.FlushMillis, w.Partial}
 	return d.total
 }
 
@@ -80,10 +81,12 @@ func TestCongestion(t *testing.T) {
 		{"prompt reads, as from a frozen file system", Work{Ops: 1000, Millis: 1000}, false, false},
 		{"prompt writes", Work{Written: 1, Ops: 1000, Millis: 1000}, false, true},
 		{"slow with little to do", Work{Written: 1, Ops: 2, Millis: 6000}, true, true},
+		{"slow flushes of an unfinished write", Work{Flushes: 1, FlushMillis: 2000}, true, true},
+		{"prompt flushes, as from a frozen file system", Work{Flushes: 10, FlushMillis: 10}, false, false},
 		{"no statistics", Work{Written: 100, Partial: true}, false, false},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
-			d := &disk{total: Work{Millis: 1<<32 - 1500}} // about to wrap
+			d := &disk{total: Work{Ops: 1, Millis: 1<<32 - 1500}} // about to wrap
 			d.Resting(d.add(tc.perTick))
 			if d.Resting(d.add(tc.perTick)); d.Congested() != tc.resting {
 				t.Errorf("congested between probes: %t", d.Congested())
@@ -123,8 +126,8 @@ func TestHangEndsWithTheFirstWrite(t *testing.T) {
 }
 
 func TestWorkOfADevice(t *testing.T) {
-	c := blockstat.Completed{Reads: 120, Writes: 300, ReadBytes: 2000, WrittenBytes: 6000}
-	if w, ok := workOf(c); !ok || w != (Work{Written: 6000, Ops: 420, Bytes: 8000}) {
+	c := blockstat.Completed{Reads: 120, Writes: 300, ReadBytes: 2000, WrittenBytes: 6000, Flushes: 7, FlushMillis: 90}
+	if w, ok := workOf(c); !ok || w != (Work{Written: 6000, Ops: 420, Bytes: 8000, Flushes: 7, FlushMillis: 90}) {
 		t.Errorf("got %+v, %t", w, ok)
 	}
 	if _, ok := workOf(blockstat.Completed{}); ok {
