@@ -42,10 +42,23 @@ type liveness struct {
 	steps    []int           // start ticks of the driver's steps
 	probe    int             // ticks for which its disk's probe has stood still
 
-	still     int // ticks for which it has had work and made no progress
-	overdue   int // by how many ticks that exceeds what its work allows; negative if it does not
-	pause     int // its longest recent standstill, or 0
-	pauseEnds int
+	still   int // ticks for which it has had work and made no progress
+	overdue int // by how many ticks that exceeds what its work allows; negative if it does not
+	// ended has the lengths of the recent standstills, by the tick that found them ended.
+	ended [graceTicks - 1]int32
+}
+
+// endedPause returns its longest recent standstill that has ended, or 0 if that was short.
+func (l *liveness) endedPause() int { return asPause(int(slices.Max(l.ended[:]))) }
+
+// pause is like endedPause, but includes the current standstill.
+func (l *liveness) pause() int { return max(l.endedPause(), asPause(l.still)) }
+
+func asPause(still int) int {
+	if still < pauseTicks {
+		return 0
+	}
+	return still
 }
 
 // Congested says, before a Tick, that a replica's disk or link has worked off part of a backlog.
@@ -112,8 +125,10 @@ var errLate = fmt.Errorf("%w: the replica timed out", block.ErrUnavailable)
 
 // measureStandstills ages all outstanding work by one tick.
 func (c *Core) measureStandstills() {
+	now := c.ticks % len(liveness{}.ended)
 	for _, cp := range c.replicas {
 		l := &cp.liveness
+		l.ended[now] = int32(l.still)
 		l.still, l.overdue, l.probe = l.probe, -1, 0
 		c.ageCalls(cp)
 	}
@@ -121,12 +136,8 @@ func (c *Core) measureStandstills() {
 		c.ageRequest(op)
 	}
 	for _, cp := range c.replicas {
-		l := &cp.liveness
-		if c.ticks >= l.pauseEnds {
-			l.pause = 0
-		}
-		if l.still >= max(pauseTicks, l.pause) {
-			l.pause, l.pauseEnds = l.still, c.ticks+graceTicks
+		if l := &cp.liveness; l.still >= int(l.ended[now]) { // it continues
+			l.ended[now] = 0
 		}
 	}
 }
@@ -203,17 +214,24 @@ func (c *Core) lagsWithLayout(cp *Copy) bool {
 }
 
 // outpaced reports whether replicas that have lately stood still for at most so many ticks hold all
-// of a replica's data. It is also true if the replica has no substitute to compare it with.
+// of a replica's data. It is also true if the replica has no substitute to compare it with. It is
+// false while one that would stay is known to be slower, because requests would wait for that one.
 func (c *Core) outpaced(cp *Copy, ticks int) bool {
 	reachable := func(o *Copy) bool { return o.state != replicaUnreachable && o.problem == "" }
-	return c.coveredElsewhere(cp, func(o *Copy) bool { return reachable(o) && o.liveness.pause <= ticks }) ||
-		!c.coveredElsewhere(cp, reachable)
+	if !c.coveredElsewhere(cp, reachable) {
+		return true
+	}
+	slower := func(o *Copy) bool { return o != cp && o.inSync() && reachable(o) && o.liveness.endedPause() > ticks }
+	return c.coveredElsewhere(cp, func(o *Copy) bool { return reachable(o) && o.liveness.pause() <= ticks }) &&
+		!c.runs.some(func(replicas []*Copy) bool {
+			return slices.Contains(replicas, cp) && slices.ContainsFunc(replicas, slower)
+		})
 }
 
 // lags reports whether a replica has lately stood still, or worked off a backlog.
 func (c *Core) lags(cp *Copy) bool {
 	l := &cp.liveness
-	return l.pause > 0 || l.advanced > 0 && c.ticks-l.advanced < graceTicks
+	return l.pause() > 0 || l.advanced > 0 && c.ticks-l.advanced < graceTicks
 }
 
 // mayReturn reports whether an in-sync replica is out of service although its server answers. Its

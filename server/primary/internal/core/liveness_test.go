@@ -105,6 +105,53 @@ func TestReplicaIsGivenUpOnlyForAFasterOne(t *testing.T) {
 	})
 }
 
+// Another disk that keeps standing still for over a second excuses a replica at every moment.
+func TestShorterStandstillsKeepExcusing(t *testing.T) {
+	for phase := range 2 * graceTicks {
+		m := newMirrored(t)
+		tick := 0
+		next := func() {
+			tick++
+			still := tick
+			if tick > LateTicks { // the first standstill is the longest
+				still = (tick-LateTicks-1)%(pauseTicks+2) + 1
+			}
+			m.c.StandsStill(m.fast, time.Duration(still)*TickEvery)
+			m.tick(1)
+		}
+		for range LateTicks + phase {
+			next()
+		}
+		m.start(block.OpWrite, 0)
+		for range LateTicks + pauseTicks {
+			if next(); m.c.hung || m.slow.state != replicaLive {
+				t.Fatalf("phase %d: the replica was given up", phase)
+			}
+		}
+	}
+}
+
+// An idle remote replica shows nothing of its disk, so it does not prove that others are faster.
+func TestStandstillThatHasEndedExcusesBesideAnIdleReplica(t *testing.T) {
+	const stall = 8 // ticks
+	for name, c := range map[string]struct {
+		still func(tick int) int
+		want  int
+	}{
+		"it is slow too": {func(tick int) int { return tick%stall + 1 }, LateTicks + stall},
+		"it hangs too":   {func(tick int) int { return tick + 1 }, LateTicks},
+	} {
+		t.Run(name, func(t *testing.T) {
+			h := byHand(t, 0, []Run{{0, []block.DiskID{numbered(1), numbered(2), numbered(3)}}}, 1, 2, 3)
+			h.pump()
+			m := &mirrored{h, h.open(), h.c.replicas[0], h.c.replicas[1]}
+			m.start(block.OpWrite, 0)
+			m.c.Finished(&m.ops[0].IOs[2])
+			m.blamedAfter(c.want, func(tick int) { m.c.StandsStill(m.fast, time.Duration(c.still(tick))*TickEvery) })
+		})
+	}
+}
+
 type hungDiskError struct{ error }
 
 func (hungDiskError) Refused() {}
