@@ -239,6 +239,20 @@ func (c calm) keptRoles(t *testing.T) {
 	for _, e := range c.upsets(t)[c.events:] {
 		t.Errorf("%s %s: %s", e.Type, e.Volume, e.Message)
 	}
+	if t.Failed() {
+		c.logLostReplicas(t)
+	}
+}
+
+// logLostReplicas prints why primaries gave replicas up. Events lack that, and the end of a log may too.
+func (c *saturated) logLostReplicas(t *testing.T) {
+	for _, s := range c.Servers {
+		for line := range strings.Lines(s.Log()) {
+			if strings.Contains(line, "is out of service") {
+				t.Logf("%s: %s", s.Node, line)
+			}
+		}
+	}
 }
 
 // endures runs a load until meanwhile returns. Every request must finish, once, and nothing be taken
