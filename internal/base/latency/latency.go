@@ -22,8 +22,8 @@ func Now() Instant { return Instant(time.Since(origin)) + 1 }
 
 // Figure is a reading of a Meter.
 type Figure struct {
-	Count  int64         // of all operations so far
-	Total  time.Duration // their sum
+	Count int64         // of all operations so far
+	Total time.Duration // their sum
 	// Recent is the mean of the last 5 to 10 s, or 0 without operations. If running operations have
 	// had no result for a second or more, it is at least that time.
 	Recent time.Duration
