@@ -152,7 +152,7 @@ func (f *faults) swapDisk() {
 // breakDisk restarts a server without one of its disks, which does not return when the faults stop.
 func (f *faults) breakDisk() {
 	d := f.weakDisk()
-	if !f.retire(d) {
+	if f.mayHoldLastReplica(d.host.server) || !f.retire(d) {
 		return
 	}
 	f.tracef("disk %d: breaks", d.n)

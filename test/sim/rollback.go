@@ -140,6 +140,12 @@ func (f *faults) rollBack() {
 	f.startAgain(s)
 }
 
+// mayHoldLastReplica reports whether another server's rollback may have destroyed a replica of a
+// closed snapshot or clone, which still counts as in sync.
+func (f *faults) mayHoldLastReplica(s *server) bool {
+	return f.past.server != nil && f.past.server != s && len(f.made) > 0
+}
+
 // witnessed reports whether the metadata has a later stamp for every replica in the backup.
 func (f *faults) witnessed(b *backup) bool {
 	return !slices.ContainsFunc(f.view().Members(f.id), func(m *metapb.Member) bool {
