@@ -163,13 +163,14 @@ func TestH19WriteBackOfARelativeFails(t *testing.T) {
 }
 
 // mountOverTmpfs formats a disk whose device cannot write new blocks while the file stuffing fills
-// the tmpfs beneath it.
+// the tmpfs beneath it. The tmpfs is little larger than the journal, so it fills up at once: a
+// write-back of the whole machine would succeed until then.
 func mountOverTmpfs(t *testing.T) (m *mounted, stuffing string) {
 	t.Helper()
 	dir := t.TempDir()
 	back := filepath.Join(dir, "back")
 	testkit.Check(t, os.Mkdir(back, 0o700))
-	if err := command("mount", "-t", "tmpfs", "-o", "size=400m", "tmpfs", back); err != nil {
+	if err := command("mount", "-t", "tmpfs", "-o", "size=80m", "tmpfs", back); err != nil {
 		testkit.Unavailable(t, err.Error())
 	}
 	t.Cleanup(func() { _ = command("umount", "-l", back) })
