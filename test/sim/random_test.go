@@ -138,6 +138,9 @@ func randomRunOn(t *testing.T, seed uint64, c setup, extra func(o *owner, end ti
 	f.heal()
 	s.settle(o)
 	s.settle(o) // a growth may have added extent groups
+	for _, n := range s.net.servers {
+		n.collect() // or space that is freed later could allow a further move
+	}
 	s.converge()
 	s.settle(o) // a late grant may have replaced the primary
 	for _, c := range o.made {
