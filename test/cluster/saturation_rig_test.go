@@ -244,7 +244,7 @@ func (c calm) keptRoles(t *testing.T) {
 	}
 }
 
-// logLostReplicas prints why primaries gave replicas up. Events lack that, and the end of a log may too.
+// logLostReplicas prints why primaries gave replicas up, which events do not say.
 func (c *saturated) logLostReplicas(t *testing.T) {
 	for _, s := range c.Servers {
 		for line := range strings.Lines(s.Log()) {
