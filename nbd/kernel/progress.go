@@ -39,7 +39,8 @@ func backlogged(s SocketInfo) bool { return s.Unsent >= backlogBytes }
 // activity is what a device's sockets have done.
 type activity struct {
 	sockets   []SocketInfo // the last sample
-	moved     time.Time    // the last progress in either direction
+	heard     time.Time    // bytes last arrived, or the server was not being watched
+	drained   time.Time    // part of a backlog was last acknowledged
 	replied   time.Time    // bytes last arrived, or no reply was known to be due
 	used      time.Time    // bytes last arrived or were sent
 	owed      bool         // bytes were sent since any arrived
@@ -48,35 +49,35 @@ type activity struct {
 	stalls    stallDetector
 }
 
-// update takes a sample. It reports whether the sockets have made progress, and returns an error if
-// one of them is broken.
-func (a *activity) update(sockets []SocketInfo, now time.Time) (moved bool, err error) {
+// update takes a sample. It reports whether bytes have arrived, and returns an error if a socket is
+// broken.
+func (a *activity) update(sockets []SocketInfo, now time.Time) (received bool, err error) {
 	if a.sockets == nil {
-		*a = activity{sockets: sockets, moved: now, replied: now, used: now, delivered: make([]time.Time, len(sockets))}
+		*a = activity{sockets: sockets, heard: now, replied: now, used: now, delivered: make([]time.Time, len(sockets))}
 	}
 	for i, s := range sockets {
 		before := a.sockets[i]
 		acknowledged := s.Sent-uint64(s.Unsent) > before.Sent-uint64(before.Unsent)
 		if s.Taken+uint64(s.Untaken) > before.Taken+uint64(before.Untaken) {
-			a.replied, a.used, a.owed, moved = now, now, false, true
+			a.heard, a.replied, a.used, a.owed, received = now, now, now, false, true
 		} else if s.Sent > before.Sent {
 			a.used, a.owed = now, true
 		}
-		moved = moved || acknowledged && backlogged(before)
+		if acknowledged && backlogged(before) {
+			a.drained = now
+		}
 		if acknowledged || !s.AwaitsAck || a.delivered[i].IsZero() {
 			a.delivered[i] = now
 		} else if now.Sub(a.delivered[i]) >= alive.BrokenAfter {
 			err = errUndelivered
 		}
 	}
-	if a.sockets = sockets; moved {
-		a.moved = now
-	}
+	a.sockets = sockets
 	// A lone receiver cannot be starved by another, but pauses while a send is blocked.
 	if len(sockets) > 1 && a.stalls.receiverStalled(sockets) {
 		err = errUnread
 	}
-	return moved, err
+	return received, err
 }
 
 // route is what a device knows of the primary behind its session.
@@ -114,8 +115,8 @@ func (m *Manager) observe(r *record) (reason error) {
 		default:
 			k.down = time.Time{} // another process may have reconnected it
 			inquire, reason = m.judge(k, r.Sockets[0].Remote.String(), sockets, busy)
-			if a := k.activity; a.moved.After(a.replied) {
-				k.served = a.moved
+			if a := k.activity; a.drained.After(a.replied) {
+				k.served = a.drained
 			} else {
 				k.served = a.replied
 			}
@@ -135,13 +136,15 @@ func (m *Manager) observe(r *record) (reason error) {
 // judge applies the rule to a device. busy means that sysfs shows requests in flight.
 func (m *Manager) judge(k *memory, server string, sockets []SocketInfo, busy bool) (inquire bool, reason error) {
 	a, now := &k.activity, time.Now()
-	moved, err := a.update(sockets, now)
-	if moved {
+	received, err := a.update(sockets, now)
+	if received {
 		m.servers.Heard(server)
+	} else if a.drained.Equal(now) {
+		m.servers.Drained(server)
 	}
 	if !busy && !a.owed {
 		if a.replied = now; now.Sub(a.used) >= flushWatch {
-			a.moved = now
+			a.heard = now
 			return false, nil
 		}
 	}
@@ -149,7 +152,7 @@ func (m *Manager) judge(k *memory, server string, sockets []SocketInfo, busy boo
 	switch {
 	case err != nil:
 		return false, err
-	case m.servers.Dead(server, a.moved):
+	case m.servers.Dead(server, a.heard):
 		return false, alive.ErrSilent
 	case unanswered < inquireAfter:
 		return false, nil

@@ -30,8 +30,8 @@ type watchdog struct {
 
 	received bool            // since the last tick
 	sample   tcpwatch.Sample // as of the last tick
-	quiet    time.Time       // the last tick with progress; zero while no reply is due
-	silent   int             // ticks since then
+	quiet    time.Time       // the last tick with input; zero while no reply is due
+	silent   int             // ticks without input or a draining backlog
 	stalled  int             // ticks since the last reply
 	answered uint64          // replies as of the last tick
 }
@@ -54,8 +54,12 @@ func (w *watchdog) Read(p []byte) (int, error) {
 func (w *watchdog) check() error {
 	before := w.sample
 	w.sample = tcpwatch.Of(w.d.conn.tcp)
-	switch w.silent++; {
-	case w.received || w.sample.MovedSince(before):
+	if w.silent++; w.sample.MovedSince(before) {
+		w.servers.Drained(w.address)
+		w.silent = 0
+	}
+	switch {
+	case w.received:
 		w.servers.Heard(w.address)
 		fallthrough
 	case w.quiet.IsZero():

@@ -1,6 +1,6 @@
 // Package alive tells a slow NBD server from a dead one, for kernel devices and relays. A server is
-// dead only if none of its connections makes progress and it greets no new one. See "Slow or dead"
-// in nbd/DESIGN.md.
+// dead only if it sends nothing on any connection and greets no new one. See "Slow or dead" in
+// nbd/DESIGN.md.
 package alive
 
 import (
@@ -9,6 +9,7 @@ import (
 	"fmt"
 	"io"
 	"net"
+	"slices"
 	"sync"
 	"time"
 
@@ -23,7 +24,7 @@ const (
 	// its server lives. TCP has then retransmitted five times, which a full link rarely causes.
 	BrokenAfter = 10 * time.Second
 
-	askAfter   = 750 * time.Millisecond // without progress; longer than a keepalive's interval
+	askAfter   = 750 * time.Millisecond // without input; longer than a keepalive's interval
 	askEvery   = 200 * time.Millisecond // at most, per server
 	askTimeout = 3 * time.Second
 	// A server is dead when this many questions are open. Each is a new connection, so a lost packet
@@ -52,8 +53,30 @@ type Servers struct {
 }
 
 type server struct {
-	heard time.Time
-	asked [questions]time.Time // the latest questions, oldest first
+	heard   time.Time // its process last sent a byte
+	drained time.Time // its kernel last acknowledged part of a backlog
+	asked   latest
+	ignored latest // questions that its kernel accepted, and whose greeting was then overdue
+}
+
+// latest holds the start times of the last few questions.
+type latest [questions]time.Time
+
+func (l *latest) add(t time.Time) {
+	copy(l[:], l[1:])
+	l[questions-1] = t
+}
+
+// allFollow reports whether every question was asked because of a silence that began at quiet.
+func (l *latest) allFollow(quiet time.Time) bool {
+	return slices.MinFunc(l[:], time.Time.Compare).Sub(quiet) >= askAfter
+}
+
+func later(a, b time.Time) time.Time {
+	if a.After(b) {
+		return a
+	}
+	return b
 }
 
 // New returns Servers that asks with greet, until ctx ends.
@@ -72,45 +95,71 @@ func (s *Servers) at(address string) *server {
 	return s.of[address]
 }
 
-// Heard records that a connection to a server has made progress.
+// Heard records that a server has sent bytes on some connection.
 func (s *Servers) Heard(address string) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.at(address).heard = time.Now()
 }
 
+// Drained records that a server has acknowledged part of a backlog. That proves the path, but not
+// the process, whose kernel acknowledges until the receive buffer is full.
+func (s *Servers) Drained(address string) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.at(address).drained = time.Now()
+}
+
 // HeardSince reports whether a server has shown a sign of life after t.
 func (s *Servers) HeardSince(address string, t time.Time) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.at(address).heard.After(t)
+	v := s.at(address)
+	return later(v.heard, v.drained).After(t)
 }
 
-// Dead reports whether a server is dead, to a caller that has waited for it without progress since
+// Dead reports whether a server is dead, to a caller that has waited for it without input since
 // quiet. It does not block, and must be called every Tick, because it asks the server meanwhile.
 func (s *Servers) Dead(address string, quiet time.Time) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	v, now := s.at(address), time.Now()
-	if v.heard.After(quiet) {
-		quiet = v.heard
-	}
-	if now.Sub(quiet) < askAfter {
+	if quiet = later(quiet, v.heard); now.Sub(quiet) < askAfter {
 		return false
 	}
 	if now.Sub(v.asked[questions-1]) >= askEvery {
-		copy(v.asked[:], v.asked[1:])
-		v.asked[questions-1] = now
-		s.asking.Go(func() { s.ask(address) })
+		v.asked.add(now)
+		s.asking.Go(func() { s.ask(address, now) })
 	}
-	return v.asked[0].Sub(quiet) >= askAfter
+	// While a backlog drains, the path is full and may lose or delay the questions themselves.
+	return v.ignored.allFollow(quiet) || v.asked.allFollow(later(quiet, v.drained))
 }
 
-func (s *Servers) ask(address string) {
+func (s *Servers) ask(address string, began time.Time) {
 	ctx, cancel := context.WithTimeout(s.ctx, askTimeout)
 	defer cancel()
+	ctx = context.WithValue(ctx, acceptHook{}, func() {
+		// The greeting takes one more round trip. Allow for two.
+		overdue := time.AfterFunc(2*time.Since(began), func() {
+			s.mu.Lock()
+			defer s.mu.Unlock()
+			s.at(address).ignored.add(began)
+		})
+		context.AfterFunc(ctx, func() { overdue.Stop() })
+	})
 	if s.greet(ctx, address) == nil {
 		s.Heard(address)
+	}
+}
+
+// acceptHook is the context key of the function that accepted calls. The context carries it because
+// a kernel.Dialer stands between Servers and Greet.
+type acceptHook struct{}
+
+// accepted reports that the server's kernel has accepted the connection of ctx's question.
+func accepted(ctx context.Context) {
+	if hook, ok := ctx.Value(acceptHook{}).(func()); ok {
+		hook()
 	}
 }
 
@@ -153,6 +202,7 @@ func Greet(ctx context.Context, address string) error {
 	}
 	defer func() { _ = conn.Close() }()
 	defer context.AfterFunc(ctx, func() { _ = conn.Close() })()
+	accepted(ctx)
 	// Unread bytes would turn the close into a reset, which the server logs.
 	if _, err := io.CopyN(io.Discard, conn, greetingSize); err != nil {
 		return fmt.Errorf("%w: the server at %s accepted the connection but sent no greeting", block.ErrUnavailable, address)

@@ -8,6 +8,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/base/wait"
 	"github.com/gabion-storage/gabion/nbd/internal/alive"
 )
 
@@ -53,6 +54,41 @@ func TestDead(t *testing.T) {
 				took := time.Since(quiet)
 				if dead != c.dead || dead && took > 2*time.Second || asked.Load() > int64(took/alive.Tick) {
 					t.Errorf("dead: %v, after %v and %d questions", dead, took, asked.Load())
+				}
+			})
+		})
+	}
+}
+
+func TestDeadWhileABacklogDrains(t *testing.T) {
+	const never = time.Hour
+	for name, c := range map[string]struct {
+		accepts, greets time.Duration // each after the step before
+		dead            bool
+	}{
+		"frozen":                    {50 * time.Millisecond, never, true},
+		"the path loses every SYN":  {never, never, false},
+		"a round trip takes 1.4 s":  {1400 * time.Millisecond, 1400 * time.Millisecond, false},
+		"every greeting comes late": {50 * time.Millisecond, 500 * time.Millisecond, false},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				s := alive.New(t.Context(), func(ctx context.Context, _ string) error {
+					if wait.Sleep(ctx, c.accepts) {
+						alive.Accepted(ctx)
+						wait.Sleep(ctx, c.greets)
+					}
+					return ctx.Err()
+				})
+				defer s.Wait()
+				quiet, dead := time.Now(), false
+				for !dead && time.Since(quiet) < time.Minute {
+					time.Sleep(alive.Tick)
+					s.Drained(address)
+					dead = s.Dead(address, quiet)
+				}
+				if took := time.Since(quiet); dead != c.dead || dead && took > 2*time.Second {
+					t.Errorf("dead: %v, after %v", dead, took)
 				}
 			})
 		})
