@@ -14,7 +14,8 @@ import (
 // This file decides when a device gives up its sockets; see "Slow or dead" in DESIGN.md.
 
 const (
-	// backlogBytes in a send buffer cannot have left at once, so their acknowledgement is progress.
+	// backlogBytes in a send buffer cannot have left at once, so their acknowledgement shows
+	// that a full path works.
 	backlogBytes = 64 << 10
 
 	// A device that gets no replies asks the metadata service: often at first, and then rarely.

@@ -14,7 +14,7 @@ import (
 // The watchdog counts ticks instead of elapsed time, so that a stall of the relay itself is not
 // mistaken for a failed primary.
 const (
-	brokenTicks  = int(alive.BrokenAfter / alive.Tick) // without progress, although keepalives are due
+	brokenTicks  = int(alive.BrokenAfter / alive.Tick) // without moving data, although keepalives are due
 	stalledTicks = int(5 * time.Second / alive.Tick)   // without a reply: the primary may have been replaced unawares
 )
 

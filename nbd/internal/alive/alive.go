@@ -9,7 +9,6 @@ import (
 	"fmt"
 	"io"
 	"net"
-	"slices"
 	"sync"
 	"time"
 
@@ -30,6 +29,8 @@ const (
 	// A server is dead when this many questions are open. Each is a new connection, so a lost packet
 	// costs only one. Counting them, not time, keeps a stall of the client from looking like death.
 	questions = 5
+	// acceptPause is longer than a running server leaves a burst of connections in its listen queue.
+	acceptPause = 1100 * time.Millisecond
 
 	replacedEvery = time.Second
 	greetingSize  = 18
@@ -37,7 +38,7 @@ const (
 
 // The reasons for giving a server up.
 var (
-	ErrSilent   = fmt.Errorf("%w: the server makes no progress and greets no new connection", block.ErrUnavailable)
+	ErrSilent   = fmt.Errorf("%w: the server sends nothing and greets no new connection", block.ErrUnavailable)
 	ErrReplaced = fmt.Errorf("%w: another server is the primary now", block.ErrUnavailable)
 )
 
@@ -53,23 +54,24 @@ type Servers struct {
 }
 
 type server struct {
-	heard   time.Time // its process last sent a byte
-	drained time.Time // its kernel last acknowledged part of a backlog
-	asked   latest
-	ignored latest // questions that its kernel accepted, and whose greeting was then overdue
+	heard   time.Time            // a byte last arrived from it
+	drained time.Time            // its kernel last acknowledged part of a backlog
+	asked   [questions]time.Time // the latest questions, oldest first
+	// connected has the open questions whose connection is established: by the time of the question,
+	// the time at which its greeting is overdue.
+	connected map[time.Time]time.Time
 }
 
-// latest holds the start times of the last few questions.
-type latest [questions]time.Time
-
-func (l *latest) add(t time.Time) {
-	copy(l[:], l[1:])
-	l[questions-1] = t
-}
-
-// allFollow reports whether every question was asked because of a silence that began at quiet.
-func (l *latest) allFollow(quiet time.Time) bool {
-	return slices.MinFunc(l[:], time.Time.Compare).Sub(quiet) >= askAfter
+// ignores reports whether the server accepts connections without greeting them. It considers the
+// questions that were asked at or after since.
+func (v *server) ignores(since, now time.Time) bool {
+	overdue, longest := 0, time.Duration(0)
+	for asked, due := range v.connected {
+		if !asked.Before(since) && !now.Before(due) {
+			overdue, longest = overdue+1, max(longest, now.Sub(asked))
+		}
+	}
+	return overdue >= questions && longest >= acceptPause
 }
 
 func later(a, b time.Time) time.Time {
@@ -90,7 +92,7 @@ func (s *Servers) Wait() { s.asking.Wait() }
 // at is called with mu held.
 func (s *Servers) at(address string) *server {
 	if s.of[address] == nil {
-		s.of[address] = new(server)
+		s.of[address] = &server{connected: map[time.Time]time.Time{}}
 	}
 	return s.of[address]
 }
@@ -110,7 +112,7 @@ func (s *Servers) Drained(address string) {
 	s.at(address).drained = time.Now()
 }
 
-// HeardSince reports whether a server has shown a sign of life after t.
+// HeardSince reports whether a server has sent a byte or acknowledged a backlog after t.
 func (s *Servers) HeardSince(address string, t time.Time) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -128,37 +130,39 @@ func (s *Servers) Dead(address string, quiet time.Time) bool {
 		return false
 	}
 	if now.Sub(v.asked[questions-1]) >= askEvery {
-		v.asked.add(now)
+		copy(v.asked[:], v.asked[1:])
+		v.asked[questions-1] = now
 		s.asking.Go(func() { s.ask(address, now) })
 	}
 	// While a backlog drains, the path is full and may lose or delay the questions themselves.
-	return v.ignored.allFollow(quiet) || v.asked.allFollow(later(quiet, v.drained))
+	return v.asked[0].Sub(later(quiet, v.drained)) >= askAfter || v.ignores(quiet.Add(askAfter), now)
 }
 
 func (s *Servers) ask(address string, began time.Time) {
 	ctx, cancel := context.WithTimeout(s.ctx, askTimeout)
 	defer cancel()
-	ctx = context.WithValue(ctx, acceptHook{}, func() {
+	err := s.greet(context.WithValue(ctx, connectHook{}, func() {
+		s.mu.Lock()
+		defer s.mu.Unlock()
 		// The greeting takes one more round trip. Allow for two.
-		overdue := time.AfterFunc(2*time.Since(began), func() {
-			s.mu.Lock()
-			defer s.mu.Unlock()
-			s.at(address).ignored.add(began)
-		})
-		context.AfterFunc(ctx, func() { overdue.Stop() })
-	})
-	if s.greet(ctx, address) == nil {
-		s.Heard(address)
+		s.at(address).connected[began] = time.Now().Add(2 * time.Since(began))
+	}), address)
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	v := s.at(address)
+	delete(v.connected, began)
+	if err == nil {
+		v.heard = time.Now()
 	}
 }
 
-// acceptHook is the context key of the function that accepted calls. The context carries it because
-// a kernel.Dialer stands between Servers and Greet.
-type acceptHook struct{}
+// connectHook is the context key of the function that connected calls. The context carries it
+// because a kernel.Dialer stands between Servers and Greet.
+type connectHook struct{}
 
-// accepted reports that the server's kernel has accepted the connection of ctx's question.
-func accepted(ctx context.Context) {
-	if hook, ok := ctx.Value(acceptHook{}).(func()); ok {
+// connected reports that the connection of ctx's question is established.
+func connected(ctx context.Context) {
+	if hook, ok := ctx.Value(connectHook{}).(func()); ok {
 		hook()
 	}
 }
@@ -202,7 +206,7 @@ func Greet(ctx context.Context, address string) error {
 	}
 	defer func() { _ = conn.Close() }()
 	defer context.AfterFunc(ctx, func() { _ = conn.Close() })()
-	accepted(ctx)
+	connected(ctx)
 	// Unread bytes would turn the close into a reset, which the server logs.
 	if _, err := io.CopyN(io.Discard, conn, greetingSize); err != nil {
 		return fmt.Errorf("%w: the server at %s accepted the connection but sent no greeting", block.ErrUnavailable, address)

@@ -3,12 +3,14 @@ package alive_test
 import (
 	"context"
 	"errors"
+	"net"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/base/wait"
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/nbd/internal/alive"
 )
 
@@ -66,16 +68,16 @@ func TestDeadWhileABacklogDrains(t *testing.T) {
 		accepts, greets time.Duration // each after the step before
 		dead            bool
 	}{
-		"frozen":                    {50 * time.Millisecond, never, true},
-		"the path loses every SYN":  {never, never, false},
-		"a round trip takes 1.4 s":  {1400 * time.Millisecond, 1400 * time.Millisecond, false},
-		"every greeting comes late": {50 * time.Millisecond, 500 * time.Millisecond, false},
+		"frozen":                   {50 * time.Millisecond, never, true},
+		"the path loses every SYN": {never, never, false},
+		"a round trip takes 1.4 s": {1400 * time.Millisecond, 1400 * time.Millisecond, false},
+		"every greeting takes 1 s": {time.Millisecond, time.Second, false},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				s := alive.New(t.Context(), func(ctx context.Context, _ string) error {
 					if wait.Sleep(ctx, c.accepts) {
-						alive.Accepted(ctx)
+						alive.Connected(ctx)
 						wait.Sleep(ctx, c.greets)
 					}
 					return ctx.Err()
@@ -93,6 +95,18 @@ func TestDeadWhileABacklogDrains(t *testing.T) {
 			})
 		})
 	}
+}
+
+// A listener that never accepts is what the kernel makes of a frozen process.
+func TestAListenerThatNeverAcceptsIsDead(t *testing.T) {
+	ln := testkit.Must(net.Listen("tcp", "127.0.0.1:0"))
+	ctx, cancel := context.WithCancel(t.Context())
+	s, frozen, quiet := alive.New(ctx, alive.Greet), ln.Addr().String(), time.Now()
+	defer func() { cancel(); s.Wait(); _ = ln.Close() }()
+	testkit.Eventually(t, time.Minute, "the verdict", func() bool {
+		s.Drained(frozen)
+		return s.Dead(frozen, quiet)
+	})
 }
 
 func TestAStallOfTheClientIsNoDeath(t *testing.T) {

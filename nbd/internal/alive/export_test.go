@@ -1,4 +1,4 @@
 package alive
 
-// Accepted lets a fake greeter report what Greet reports.
-var Accepted = accepted
+// Connected lets a fake greeter report what Greet reports.
+var Connected = connected
