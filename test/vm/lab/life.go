@@ -84,7 +84,10 @@ func (p *Plugin) KillWhen(what string, seen func() bool, call func(context.Conte
 	for !seen() {
 		select {
 		case err := <-ended:
-			p.t.Fatalf("the call ended before %s: %v", what, err)
+			if !seen() { // it may have come true since the last look
+				p.t.Fatalf("the call ended before %s: %v", what, err)
+			}
+			ended <- err
 		case <-time.After(time.Millisecond):
 		}
 	}

@@ -214,7 +214,7 @@ func lateDuplicate(t *lab.T, s *lab.Server, v *lab.Volume) {
 // finishes or undoes it from the kernel's state: one device, no residue, nothing lost (H76, B040).
 func killedAtEachStep(t *lab.T) {
 	t.LoadDriver()
-	t.Server()
+	s := t.Server(lab.Everywhere()...)
 	p := t.Plugin(lab.Injectable()...)
 	base := t.Baseline()
 	steps := []string{"kernel.dial", "kernel.connect", "kernel.connected", "mkfs", "mounted"}
@@ -227,7 +227,7 @@ func killedAtEachStep(t *lab.T) {
 			v := t.Volume(p, p, lab.VolumeSpec{Name: fmt.Sprintf("%d-%s", i, strings.Fields(next)[0]+fmt.Sprint(len(next))), Size: 64 * mib})
 			v.Create()
 			v.Publish()
-			killStage(p, v, step)
+			killStage(s, p, v, step)
 			if next == "stage without state" {
 				t.Sh("sh", "-c", "rm -rf /run/gabion/nbd/*.json /run/gabion/csi")
 			}
@@ -258,10 +258,12 @@ func oneDevice(t *lab.T, v *lab.Volume, what string) {
 	}
 }
 
-func killStage(p *lab.Plugin, v *lab.Volume, step string) {
+func killStage(s *lab.Server, p *lab.Plugin, v *lab.Volume, step string) {
 	switch step {
 	case "mkfs":
+		s.Arm(lab.Fault{Point: "disk.write", Match: v.ID, Delay: "1s"}) // otherwise it can end unseen
 		p.KillWhen("mkfs", func() bool { return lab.Running("mkfs") }, v.TryStage)
+		s.Disarm("")
 	case "mounted":
 		p.KillWhen("the mount", func() bool { return lab.Mounted(v.Staging()) }, v.TryStage)
 	default:
