@@ -14,8 +14,13 @@ import (
 // machine that created a mount namespace meanwhile has a copy of the mount. The next mount would
 // then reuse the old file system with its cache and its errors, or fail if the options differ.
 func Release(image, point string) error {
-	if err := run("umount", point); err != nil {
-		return err
+	// A child that another test has just forked holds our descriptors until it calls exec.
+	for deadline := time.Now().Add(10 * time.Second); ; time.Sleep(20 * time.Millisecond) {
+		if err := run("umount", point); err == nil {
+			break
+		} else if time.Now().After(deadline) {
+			return err
+		}
 	}
 	// Removing a directory detaches the mounts that other namespaces have on it.
 	if err := os.Remove(point); err != nil {
