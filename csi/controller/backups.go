@@ -16,8 +16,9 @@ type BackupService interface {
 	// OfVolume returns the backups that may be of a volume. ErrNotFound means that the target is
 	// defined, and shows no repository.
 	OfVolume(ctx context.Context, target string, id block.VolumeID) ([]BackupRecord, error)
-	// OfClaim returns a claim's backups, those of volumes that have lost it, and all unreadable ones.
-	// Unless repository is empty, it fails if the target holds another one, and names that.
+	// OfClaim returns a claim's backups, those of volumes that have lost it, and all unreadable ones
+	// that may be its own. Unless repository is empty, it fails if the target holds another one,
+	// and names that.
 	OfClaim(ctx context.Context, target, repository string, claim Claim) ([]BackupRecord, error)
 	// BackUp backs up a snapshot. Repeating the call resumes the backup, or finds it finished.
 	BackUp(ctx context.Context, target string, snapshot block.VolumeID) error

@@ -85,7 +85,7 @@ func TestWrongAnswerAtEachRequest(t *testing.T) {
 		kept []string
 	}{
 		"create": {func(r *Repository) (made, _ []string, err error) {
-			if err := initialize(context.Background(), r.store, nil, 4); err != nil {
+			if err := initialize(context.Background(), r.store, nil, 4, formatOf(t)); err != nil {
 				return nil, nil, err
 			}
 			b, err := create(r, 3)

@@ -11,10 +11,14 @@ import (
 	"github.com/gabion-storage/gabion/internal/base/succession"
 )
 
-// formatVersion is the version of the repository format that this package reads and writes.
-const formatVersion = 1
+// The versions of the repository format. This package reads and writes all of them.
+const (
+	FirstFormat  = 1
+	patchFormat  = 2 // adds patches, summaries and the lookup
+	NewestFormat = patchFormat
+)
 
-// chunkSize is the unit in which a backup reads, stores and shares data.
+// chunkSize is the unit in which a full backup reads and stores data.
 const chunkSize = 1 << 20
 
 // Snapshot describes what a backup holds: all that a restore into another cluster needs.
@@ -69,7 +73,8 @@ type Backup struct {
 	ID    string `json:"id"`
 	State State  `json:"state"`
 	Snapshot
-	Base       string    `json:"base,omitempty"` // the backup that it built on, which may be gone
+	Format     int       `json:"format,omitempty"` // of its objects; an upgraded repository has both
+	Base       string    `json:"base,omitempty"`   // the backup that it built on, which may be gone
 	StartedAt  time.Time `json:"started_at"`
 	FinishedAt time.Time `json:"finished_at,omitzero"`
 	Data       int64     `json:"data_bytes"`     // size of its non-zero chunks, shared ones included
@@ -90,7 +95,7 @@ type Change struct {
 
 // Source is the snapshot that Create backs up.
 type Source interface {
-	// ReadAt fills p from the offset, which is a multiple of chunkSize. Calls are concurrent.
+	// ReadAt fills p from the offset, which is a multiple of 4 KiB. Calls are concurrent.
 	// It returns a *LostError for damage, and other errors for an outage.
 	ReadAt(ctx context.Context, p []byte, offset int64) error
 	// Comparable reports whether Changes can compare with the snapshot of that id.
@@ -117,7 +122,7 @@ type Progress struct {
 	Gaps   bool  // a range before Offset is missing; an attempt that resumed there would not know
 	Size   int64 // of the volume; the last report has Offset == Size
 	Data   int64 // bytes of volume data that this call has read, restored or verified
-	Stored int64 // bytes of chunks that this call has uploaded or downloaded
+	Stored int64 // bytes of chunks and patches that this call has uploaded or downloaded
 }
 
 // ProgressFunc receives progress after every chunk, on the goroutine that called the operation. An

@@ -135,7 +135,7 @@ func TestManifestAndRepeatedCreate(t *testing.T) {
 	scheduled, err := r.Create(t.Context(), snapshot, sourceOf(0), CreateOptions{})
 	testkit.Check(t, err)
 	got, err := r.Get(t.Context(), scheduled.ID)
-	if testkit.Check(t, err); got.Snapshot != snapshot || got.ID == manual.ID || got.State != Finished || got.Data != 4 {
+	if testkit.Check(t, err); got.Snapshot != snapshot || got.ID == manual.ID || got.State != Finished || got.Data != 3*(markOffset+1)+1 {
 		t.Fatalf("got %+v", got)
 	}
 

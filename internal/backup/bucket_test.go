@@ -77,7 +77,7 @@ func (b *bucket) serve(w http.ResponseWriter, r *http.Request) {
 func (b *bucket) writeListing(w http.ResponseWriter, keys []string) {
 	fmt.Fprint(w, "<ListBucketResult><IsTruncated>false</IsTruncated>")
 	for _, key := range keys {
-		fmt.Fprintf(w, "<Contents><Key>%s</Key><Size>%d</Size></Contents>", key, len(b.objects[key]))
+		fmt.Fprintf(w, "<Contents><Key>%s</Key><Size>%d</Size><ETag>%q</ETag></Contents>", key, len(b.objects[key]), versionOf(b.objects[key]))
 	}
 	fmt.Fprint(w, "</ListBucketResult>")
 }

@@ -8,18 +8,24 @@ import (
 	"time"
 )
 
-// builder turns the base's index into the snapshot's, one shard at a time. The result depends only
-// on the base and the snapshot's content, so two processes may build the same backup at once.
+// builder turns the base's index into the snapshot's, one shard at a time. Two processes may build
+// the same backup at once.
 type builder struct {
 	creation
 	checkpoint
-	id       backupID
+	backup   known
 	work     *pipeline
 	buffers  chan []byte // unused chunk buffers
 	savedAt  int64       // the value of read in the last checkpoint
 	savedOn  time.Time
 	uploads  sync.Map // from digest to *sharedUpload, in the open shard
 	progress Progress
+
+	// These serve a backup that may patch its base.
+	patching bool
+	touched  []Range      // the changes that may lie ahead
+	plan     *segmentPlan // of the segment whose steps are being collected, or nil
+	planEnd  int64        // the chunk after its last step
 }
 
 // sharedUpload stores the equal chunks of a shard, which have one name.
@@ -36,7 +42,7 @@ func (b *builder) build(ctx context.Context, baseSnapshotID string) (ref, error)
 	b.work.stop()
 	var root ref
 	if err == nil {
-		root, err = b.writeTable(ctx, rootPlace, b.root)
+		root, err = b.writeIndex(ctx, rootPlace, b.root.encode())
 	}
 	if err != nil && b.read > b.savedAt {
 		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), cleanupTimeout)
@@ -58,6 +64,9 @@ func (b *builder) applyChanges(ctx context.Context, since string) error {
 		}
 	}
 	p := planner{size: b.snapshot.Size, relative: since != "", next: b.next, do: func(s step) error { return b.apply(ctx, s) }}
+	if b.patching = p.relative && b.backup.Format >= patchFormat; b.patching {
+		p.touch = b.touch
+	}
 	if from := b.next * chunkSize; from < p.size {
 		if err := p.run(b.source.Changes(ctx, since, from)); err != nil {
 			return err
@@ -78,7 +87,11 @@ func (b *builder) apply(ctx context.Context, s step) error {
 			if err := b.openShard(ctx, shard); err != nil {
 				return err
 			}
-			if err := b.applyInShard(ctx, step{s.first, end, s.zero}); err != nil {
+			apply := b.applyInShard
+			if b.patching {
+				apply = b.collect
+			}
+			if err := apply(ctx, step{s.first, end, s.zero}); err != nil {
 				return err
 			}
 		}
@@ -91,14 +104,14 @@ func (b *builder) applyInShard(ctx context.Context, s step) error {
 	if s.zero {
 		return b.work.add(nil, func() error {
 			for chunk := s.first; chunk < s.end; chunk++ {
-				delete(b.chunks, uint32(chunk%shardChunks))
+				b.open.setChunk(uint32(chunk%shardChunks), entry{})
 			}
-			b.next = s.end
+			b.next = max(b.next, s.end)
 			return nil
 		})
 	}
 	for chunk := s.first; chunk < s.end; chunk++ {
-		c := chunkUpload{chunk: chunk, entry: b.chunks[uint32(chunk%shardChunks)]}
+		c := chunkUpload{chunk: chunk, entry: b.open.chunks[uint32(chunk%shardChunks)]}
 		err := b.work.add(
 			func(ctx context.Context) error { return b.upload(ctx, &c) },
 			func() error { return b.record(ctx, c) })
@@ -128,8 +141,8 @@ func (b *builder) upload(ctx context.Context, c *chunkUpload) (err error) {
 
 	offset := c.chunk * chunkSize
 	c.read = min(chunkSize, b.snapshot.Size-offset)
-	if err := b.source.ReadAt(ctx, buffer[:c.read], offset); err != nil {
-		return fmt.Errorf("reading snapshot %s at offset %d: %w", b.snapshot.SnapshotName, offset, err)
+	if err := b.readAt(ctx, buffer[:c.read], offset); err != nil {
+		return err
 	}
 	content := trimZeros(buffer[:c.read])
 	if len(content) == 0 {
@@ -137,18 +150,25 @@ func (b *builder) upload(ctx context.Context, c *chunkUpload) (err error) {
 		return nil
 	}
 	if hash := b.r.codec.digest(content); hash != c.entry.hash {
-		c.entry = entry{ref{b.id.owner, hash}, uint32(len(content))}
-		c.uploaded, err = b.writeChunk(ctx, place(c.chunk/shardChunks), c.entry.ref, content)
+		c.entry = entry{ref{b.backup.id.owner, hash}, uint32(len(content))}
+		c.uploaded, err = b.writeData(ctx, place(c.chunk/shardChunks), c.entry.ref, content)
 	}
 	return err
 }
 
-// writeChunk stores a chunk, or waits for the call that stores an equal one. Some services refuse
+func (b *builder) readAt(ctx context.Context, p []byte, offset int64) error {
+	if err := b.source.ReadAt(ctx, p, offset); err != nil {
+		return fmt.Errorf("reading snapshot %s at offset %d: %w", b.snapshot.SnapshotName, offset, err)
+	}
+	return nil
+}
+
+// writeData stores an object, or waits for the call that stores an equal one. Some services refuse
 // a second write to a name within a second.
-func (b *builder) writeChunk(ctx context.Context, p place, at ref, content []byte) (size int64, err error) {
+func (b *builder) writeData(ctx context.Context, p place, at ref, content []byte) (size int64, err error) {
 	found, _ := b.uploads.LoadOrStore(at.hash, new(sharedUpload))
 	u := found.(*sharedUpload)
-	u.Do(func() { size, u.err = b.r.write(ctx, b.id.group.key(p, at), content) })
+	u.Do(func() { size, u.err = b.r.write(ctx, b.backup.id.group.key(p, at), content) })
 	return size, u.err
 }
 
@@ -163,16 +183,17 @@ func trimZeros(data []byte) []byte {
 
 // record enters an uploaded chunk in the index.
 func (b *builder) record(ctx context.Context, c chunkUpload) error {
-	if slot := uint32(c.chunk % shardChunks); c.entry.bytes == 0 {
-		delete(b.chunks, slot)
-	} else {
-		b.chunks[slot] = c.entry
-	}
-	b.next = c.chunk + 1
-	b.read += c.read
-	b.uploaded += c.uploaded
-	b.progress.Data += c.read
-	b.progress.Stored += c.uploaded
+	b.open.setChunk(uint32(c.chunk%shardChunks), c.entry)
+	b.next = max(b.next, c.chunk+1) // upkeep may rewrite a chunk that a resumed backup has passed
+	return b.advance(ctx, c.read, c.uploaded)
+}
+
+// advance counts completed work, and saves it if that is due.
+func (b *builder) advance(ctx context.Context, read, uploaded int64) error {
+	b.read += read
+	b.uploaded += uploaded
+	b.progress.Data += read
+	b.progress.Stored += uploaded
 	// A large volume has large checkpoints. They stay below 1 % of the data.
 	due := b.read-b.savedAt >= max(b.r.checkpointEvery, 100*entrySize*int64(len(b.root)))
 	if due && time.Since(b.savedOn) >= b.r.checkpointPause {
@@ -185,10 +206,10 @@ func (b *builder) record(ctx context.Context, c chunkUpload) error {
 
 // save writes a checkpoint. It is also where a backup notices that it was deleted.
 func (b *builder) save(ctx context.Context) error {
-	if err := b.r.checkAlive(ctx, b.id); err != nil {
+	if err := b.r.checkAlive(ctx, b.backup.id); err != nil {
 		return err
 	}
-	size, err := b.r.writeCheckpoint(ctx, b.id, b.checkpoint)
+	size, err := b.r.writeCheckpoint(ctx, b.backup, b.checkpoint)
 	if err == nil {
 		b.savedAt, b.savedOn = b.read, time.Now()
 		b.uploaded += size
@@ -197,12 +218,12 @@ func (b *builder) save(ctx context.Context) error {
 }
 
 func (b *builder) report(offset int64) error {
-	b.progress.ID, b.progress.Size = b.id.String(), b.snapshot.Size
+	b.progress.ID, b.progress.Size = b.backup.id.String(), b.snapshot.Size
 	b.progress.Offset = min(offset, b.snapshot.Size)
 	return b.options.Progress.report(b.progress)
 }
 
-func (b *builder) isOpen(shard uint32) bool { return b.chunks != nil && b.shard == shard }
+func (b *builder) isOpen(shard uint32) bool { return b.open.chunks != nil && b.shard == shard }
 
 func (b *builder) openShard(ctx context.Context, shard uint32) (err error) {
 	if b.isOpen(shard) {
@@ -211,39 +232,41 @@ func (b *builder) openShard(ctx context.Context, shard uint32) (err error) {
 	if err := b.closeShard(ctx); err != nil {
 		return err
 	}
-	chunks := table{}
+	x := shardIndex{chunks: table{}}
 	if e, ok := b.root[shard]; ok {
-		if chunks, err = b.r.readShard(ctx, b.id.group, shard, e.ref, b.snapshot.Size); err != nil {
+		if x, err = b.r.readShard(ctx, b.backup.id.group, shard, e.ref, b.snapshot.Size); err != nil {
 			return err
 		}
 	}
-	b.shard, b.chunks = shard, chunks
+	b.shard, b.open = shard, x
 	return nil
 }
 
 // closeShard completes the open shard's chunks, and stores its index if that changed.
 func (b *builder) closeShard(ctx context.Context) error {
-	if err := b.work.drain(); err != nil || b.chunks == nil {
+	if err := b.closeSegment(ctx); err != nil {
 		return err
 	}
-	if len(b.chunks) == 0 {
+	if err := b.work.drain(); err != nil || b.open.chunks == nil {
+		return err
+	}
+	if content := b.open.encode(); len(content) == 0 {
 		delete(b.root, b.shard)
-	} else if b.r.codec.digest(b.chunks.encode()) != b.root[b.shard].hash {
-		at, err := b.writeTable(ctx, place(b.shard), b.chunks)
+	} else if b.r.codec.digest(content) != b.root[b.shard].hash {
+		at, err := b.writeIndex(ctx, place(b.shard), content)
 		if err != nil {
 			return err
 		}
-		b.root[b.shard] = entry{at, uint32(b.chunks.bytes())}
+		b.root[b.shard] = entry{at, uint32(b.open.chunks.bytes())}
 	}
-	b.chunks = nil
+	b.open = shardIndex{}
 	b.uploads.Clear()
 	return nil
 }
 
-func (b *builder) writeTable(ctx context.Context, p place, t table) (ref, error) {
-	content := t.encode()
-	at := ref{b.id.owner, b.r.codec.digest(content)}
-	size, err := b.r.write(ctx, b.id.group.key(p, at), content)
+func (b *builder) writeIndex(ctx context.Context, p place, content []byte) (ref, error) {
+	at := ref{b.backup.id.owner, b.r.codec.digest(content)}
+	size, err := b.r.write(ctx, b.backup.id.group.key(p, at), content)
 	b.uploaded += size
 	return at, err
 }

@@ -3,6 +3,8 @@ package backup
 import (
 	"context"
 	"errors"
+	"path"
+	"slices"
 
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -61,20 +63,25 @@ func (c *collection) countWith(ctx context.Context, marker string) ([]known, err
 	return live, nil
 }
 
-// makeRoom removes the deleted backup's manifest and checkpoint. It looks for the start record
-// after each of them: only once the backup has written one is a missing start record final.
+// makeRoom removes the deleted backup's manifest and checkpoint.
 func (c *collection) makeRoom(ctx context.Context) error {
-	for _, kind := range []string{manifestRecord, checkpointRecord} {
-		key := c.deleted.record(kind)
-		if found, err := exists(ctx, c.r.store, key); err != nil {
+	return c.r.removeLeftovers(ctx, c.deleted, c.deleted.record(manifestRecord), c.deleted.record(checkpointRecord))
+}
+
+// removeLeftovers removes objects that serve only one backup, if that is deleted. It looks for the
+// start record after each of them: only once the backup has written one is a missing start record
+// final.
+func (r *Repository) removeLeftovers(ctx context.Context, id backupID, keys ...string) error {
+	for _, key := range keys {
+		if found, err := exists(ctx, r.store, key); err != nil {
 			return err
 		} else if !found {
 			continue
 		}
-		if alive, err := exists(ctx, c.r.store, c.deleted.record(startRecord)); alive || err != nil {
+		if alive, err := exists(ctx, r.store, id.record(startRecord)); alive || err != nil {
 			return err
 		}
-		if err := c.r.store.remove(ctx, key); err != nil {
+		if err := r.store.remove(ctx, key); err != nil {
 			return err
 		}
 	}
@@ -102,23 +109,33 @@ func (c *collection) count(ctx context.Context, times int) ([]known, error) {
 	return live, err
 }
 
+// listRoots returns the roots of the group's indexes, by their backup.
+func (c *collection) listRoots(ctx context.Context) (map[backupID][]ref, error) {
+	roots := map[backupID][]ref{}
+	for o, err := range relist(ctx, c.r.store, c.group.dir(rootPlace), listings) {
+		if err != nil {
+			return nil, err
+		}
+		var at ref
+		if n, ok := parseKey(o.key); ok && at.UnmarshalText([]byte(path.Base(o.key))) == nil && !slices.Contains(roots[n.id], at) {
+			roots[n.id] = append(roots[n.id], at)
+		}
+	}
+	return roots, nil
+}
+
 // confirm returns errAgain if the census missed a backup that has left other traces: objects that
 // count as garbage, or a root, which every finished backup has.
-func (c *collection) confirm(ctx context.Context, live []known, garbage []candidate) error {
+func (c *collection) confirm(ctx context.Context, live []known, garbage []candidate, roots map[backupID][]ref) error {
 	if len(garbage) == 0 {
 		return nil
 	}
 	owners := recordSet{}
 	for _, o := range garbage {
-		owners[name{id: o.id, record: startRecord}] = true
+		owners[name{id: o.id, record: startRecord}] = ""
 	}
-	for o, err := range c.r.store.list(ctx, c.group.dir(rootPlace)) {
-		if err != nil {
-			return err
-		}
-		if n, ok := parseKey(o.key); ok {
-			owners[name{id: n.id, record: startRecord}] = true
-		}
+	for id := range roots {
+		owners[name{id: id, record: startRecord}] = ""
 	}
 	for _, k := range live {
 		delete(owners, name{id: k.id, record: startRecord})

@@ -69,7 +69,7 @@ func TestConfirmationAsksForTheDeletedBackupToo(t *testing.T) {
 	g := newRig(t, nil)
 	id := testkit.Must(parseID(g.create(0).ID))
 	c := collection{r: g.process(nil), group: id.group, deleted: id}
-	expectError(t, c.confirm(t.Context(), nil, []candidate{{name: name{id: id}}}), errAgain)
+	expectError(t, c.confirm(t.Context(), nil, []candidate{{name: name{id: id}}}, nil), errAgain)
 }
 
 // censusListings deletes a backup, and counts the listings of records before the first removal of

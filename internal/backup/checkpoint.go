@@ -7,34 +7,42 @@ import (
 
 const (
 	checkpointHeader = 32
-	maxCheckpoint    = checkpointHeader + (maxShards+shardChunks)*entrySize
+	maxCheckpoint    = checkpointHeader + maxShardIndex + maxShards*entrySize
 )
 
-// checkpoint is an index under construction. It describes the snapshot before the chunk next, and
-// the base from there on.
+// checkpoint is an index under construction. It describes the snapshot before the chunk next. From
+// there on, each block is as in the base or as in the snapshot.
 type checkpoint struct {
 	next           int64
 	read, uploaded int64 // bytes, over all attempts
 	root           table
 	shard          uint32
-	chunks         table // replaces root[shard], unless it is nil
+	open           shardIndex // replaces root[shard], unless its chunks are nil
 }
 
-func (c checkpoint) encode() []byte {
-	shard := c.shard
-	if c.chunks == nil {
+// checkpointUnit returns the unit in which a checkpoint states the size of the open shard's index.
+func checkpointUnit(format int) int {
+	if format < patchFormat {
+		return entrySize
+	}
+	return 1
+}
+
+func (c checkpoint) encode(format int) []byte {
+	shard, open := c.shard, c.open.encode()
+	if c.open.chunks == nil {
 		shard = maxShards
 	}
 	data := binary.BigEndian.AppendUint64(nil, uint64(c.next))
 	data = binary.BigEndian.AppendUint64(data, uint64(c.read))
 	data = binary.BigEndian.AppendUint64(data, uint64(c.uploaded))
 	data = binary.BigEndian.AppendUint32(data, shard)
-	data = binary.BigEndian.AppendUint32(data, uint32(len(c.chunks)))
-	return append(append(data, c.chunks.encode()...), c.root.encode()...)
+	data = binary.BigEndian.AppendUint32(data, uint32(len(open)/checkpointUnit(format)))
+	return append(append(data, open...), c.root.encode()...)
 }
 
 // parseCheckpoint reads the checkpoint of a snapshot of that size.
-func parseCheckpoint(key string, data []byte, size int64) (c checkpoint, err error) {
+func parseCheckpoint(key string, data []byte, size int64, format int) (c checkpoint, err error) {
 	if len(data) < checkpointHeader {
 		return checkpoint{}, damaged(key, "is too short")
 	}
@@ -42,14 +50,14 @@ func parseCheckpoint(key string, data []byte, size int64) (c checkpoint, err err
 	c.read = int64(binary.BigEndian.Uint64(data[8:]))
 	c.uploaded = int64(binary.BigEndian.Uint64(data[16:]))
 	c.shard = binary.BigEndian.Uint32(data[24:])
-	split := checkpointHeader + int64(binary.BigEndian.Uint32(data[28:]))*entrySize
+	split := checkpointHeader + int64(binary.BigEndian.Uint32(data[28:]))*int64(checkpointUnit(format))
 	open := c.shard != maxShards
 	if c.next < 0 || c.next > chunksIn(size) || c.read < 0 || c.uploaded < 0 || split > int64(len(data)) ||
 		open && shardLength(size, c.shard) <= 0 || !open && split != checkpointHeader {
 		return checkpoint{}, damaged(key, "has an invalid field")
 	}
 	if open {
-		if c.chunks, err = parseTable(key, data[checkpointHeader:split], chunkSize, shardLength(size, c.shard)); err != nil {
+		if c.open, err = parseShard(key, data[checkpointHeader:split], shardLength(size, c.shard)); err != nil {
 			return checkpoint{}, err
 		}
 	}
@@ -63,9 +71,9 @@ func (r *Repository) readCheckpoint(ctx context.Context, k known) (checkpoint, e
 	if err != nil {
 		return checkpoint{}, err
 	}
-	return parseCheckpoint(key, data, k.Size)
+	return parseCheckpoint(key, data, k.Size, k.Format)
 }
 
-func (r *Repository) writeCheckpoint(ctx context.Context, id backupID, c checkpoint) (int64, error) {
-	return r.write(ctx, id.record(checkpointRecord), c.encode())
+func (r *Repository) writeCheckpoint(ctx context.Context, k known, c checkpoint) (int64, error) {
+	return r.write(ctx, k.id.record(checkpointRecord), c.encode(k.Format))
 }

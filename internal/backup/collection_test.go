@@ -25,7 +25,8 @@ func newCollectionCase(t *testing.T) collectionCase {
 	deleted, second := load(g.create(0)), g.create(1)
 	delete(g.objects, load(second).id.record(manifestRecord))
 	delete(g.objects, load(second).id.record(checkpointRecord))
-	c := collectionCase{g, deleted, load(g.create(2)), load(second)}
+	whole := &sparseSource{history: history(), n: 2, incomparable: true} // so that it patches no chunk
+	c := collectionCase{g, deleted, load(testkit.Must(g.process(nil).Create(t.Context(), snapshotOf(2), whole, CreateOptions{}))), load(second)}
 	delete(g.objects, deleted.id.record(startRecord))
 	return c
 }
@@ -67,7 +68,7 @@ func TestCollectionMarks(t *testing.T) {
 	} {
 		c := base.fork()
 		maps.DeleteFunc(c.objects, func(key string, _ []byte) bool { return slices.Contains(row.missing, key) })
-		m := newMarking(c.process(nil), done.id.group, row.live, batch)
+		m := newMarking(c.process(nil), done.id.group, row.live, batch, nil)
 		for _, k := range row.live {
 			testkit.Check(t, m.mark(t.Context(), k))
 		}
@@ -99,7 +100,7 @@ func TestCollectionMeetsAnUnreadableIndex(t *testing.T) {
 	} {
 		c := base.fork()
 		c.objects[row.written] = []byte("x")
-		m := newMarking(c.process(answering("get", row.fails, errInjected)), done.id.group, nil, nil)
+		m := newMarking(c.process(answering("get", row.fails, errInjected)), done.id.group, nil, nil, nil)
 		if keep, err := m.handleUnreadable(t.Context(), row.backup, row.cause); keep != row.keep || !errors.Is(err, row.err) || (m.blocked != nil) != keep {
 			t.Errorf("%s: keep %t, error %v, blocked by %v", name, keep, err, m.blocked)
 		}
@@ -121,7 +122,7 @@ func TestCollectionNoticesABackupThatTheCensusMissed(t *testing.T) {
 		"it owns garbage": {c.finished, c.unfinished, errAgain},
 	} {
 		run := collection{r: c.process(nil), group: c.deleted.id.group}
-		if err := run.confirm(t.Context(), []known{row.live}, candidates(row.owner.id.record(checkpointRecord))); !errors.Is(err, row.want) {
+		if err := run.confirm(t.Context(), []known{row.live}, candidates(row.owner.id.record(checkpointRecord)), testkit.Must(run.listRoots(t.Context()))); !errors.Is(err, row.want) {
 			t.Errorf("%s: got %v, want %v", name, err, row.want)
 		}
 	}
@@ -137,7 +138,7 @@ func TestCollectionNoticesABackupThatTheCensusMissed(t *testing.T) {
 		}
 		return nil
 	})}
-	expectError(t, run.confirm(t.Context(), []known{c.finished, c.unfinished}, garbage), errInjected)
+	expectError(t, run.confirm(t.Context(), []known{c.finished, c.unfinished}, garbage, nil), errInjected)
 }
 
 func TestCollectionChecksAListingThatShowsTheDeletedBackup(t *testing.T) {

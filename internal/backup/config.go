@@ -2,12 +2,16 @@ package backup
 
 import (
 	"bytes"
+	"cmp"
+	"context"
 	"crypto/hmac"
 	"crypto/sha256"
+	"encoding/hex"
 	"encoding/json"
 	"fmt"
 	"os"
 	"path/filepath"
+	"regexp"
 
 	"golang.org/x/crypto/scrypt"
 
@@ -21,11 +25,15 @@ const (
 	saltSize    = 32
 )
 
-// config is the one object that is neither compressed nor encrypted. It never changes.
+// config is the one object that is neither compressed nor encrypted. Only an upgrade changes it.
 type config struct {
 	Format     int         `json:"format"`
 	Nonce      []byte      `json:"nonce"`      // makes the configuration of every repository different
 	Encryption *encryption `json:"encryption"` // null if there is none
+	// ID is the repository's id, if it was upgraded. Otherwise the id is a hash of this object.
+	ID string `json:"id,omitempty"`
+	// Upgrading means that some backups may lack their links.
+	Upgrading bool `json:"upgrading,omitempty"`
 }
 
 type encryption struct {
@@ -37,8 +45,8 @@ type encryption struct {
 
 type keys struct{ cipher, hash, check []byte }
 
-func newConfig(secret []byte, cost int) (config, error) {
-	c := config{Format: formatVersion, Nonce: randomBytes(16)}
+func newConfig(secret []byte, cost, format int) (config, error) {
+	c := config{Format: format, Nonce: randomBytes(16)}
 	if secret == nil {
 		return c, nil
 	}
@@ -78,11 +86,13 @@ func checkFormat(key string, data []byte) error {
 	if err := json.Unmarshal(data, &header); err != nil || header.Format < 1 {
 		return damaged(key, "is not JSON with a format version")
 	}
-	if header.Format > formatVersion {
-		return fmt.Errorf("%w: object %s has backup format %d, and this program reads format %d; use a newer gabion", block.ErrFormat, key, header.Format, formatVersion)
+	if header.Format > NewestFormat {
+		return fmt.Errorf("%w: object %s has backup format %d, and this program reads formats up to %d; use a newer gabion", block.ErrFormat, key, header.Format, NewestFormat)
 	}
 	return nil
 }
+
+var repositoryIDPattern = regexp.MustCompile(`^([0-9a-f]{16})?$`)
 
 func parseConfig(data []byte) (config, error) {
 	if err := checkFormat(configKey, data); err != nil {
@@ -91,13 +101,34 @@ func parseConfig(data []byte) (config, error) {
 	var c config
 	decoder := json.NewDecoder(bytes.NewReader(data))
 	decoder.DisallowUnknownFields()
-	if err := decoder.Decode(&c); err != nil {
+	if err := decoder.Decode(&c); err != nil || !repositoryIDPattern.MatchString(c.ID) {
 		return config{}, damaged(configKey, "has an invalid field")
 	}
 	if e := c.Encryption; e != nil && (e.Cost < 1 || e.Cost > maxCost || len(e.Salt) != saltSize || !bytes.Equal(e.Checksum, e.sum())) {
 		return config{}, damaged(configKey, "has invalid encryption parameters; replace it with its copy in config-copies/")
 	}
 	return c, nil
+}
+
+// write stores the configuration with put, after its spare copy.
+func (c config) write(ctx context.Context, s store, put func(context.Context, string, []byte) error) error {
+	data, err := json.Marshal(c)
+	if err != nil {
+		return err
+	}
+	data = append(data, '\n')
+	if e := c.Encryption; e != nil { // without the salt, the key would decrypt nothing
+		if err := s.put(ctx, fmt.Sprintf("config-copies/%x.json", e.Salt[:8]), data); err != nil {
+			return err
+		}
+	}
+	return put(ctx, configKey, data)
+}
+
+// identify returns the id of the repository whose configuration was parsed from data.
+func (c config) identify(data []byte) string {
+	sum := sha256.Sum256(data)
+	return cmp.Or(c.ID, hex.EncodeToString(sum[:8]))
 }
 
 // unlock returns the keys, or nil for a repository without encryption.

@@ -58,8 +58,9 @@ func TestKilledBackupResumes(t *testing.T) {
 		g.delete(base.ID) // the unfinished backup must keep what it inherits
 		b, err := g.process(nil).Create(t.Context(), snapshotOf(3), second, CreateOptions{})
 		testkit.Check(t, err)
-		// Three chunks changed, and the kill may lose the one in flight.
-		if reads := first.reads.Load() + second.reads.Load(); first.reads.Load() > 0 && reads > 4 {
+		// Three chunks changed, and the kill may lose the one in flight. A patch of one block
+		// before it is too little for a checkpoint.
+		if reads := first.reads.Load() + second.reads.Load(); first.reads.Load() > 0 && reads > map[int]int64{FirstFormat: 4, patchFormat: 5}[formatOf(t)] {
 			t.Fatalf("the two attempts read %d chunks", reads)
 		}
 		g.check(b.ID)
@@ -249,12 +250,12 @@ func TestRacingFirstBackupsAgreeOnOneKey(t *testing.T) {
 	var winner *Repository
 	testkit.Check(t, initialize(t.Context(), memoryStore{m, func(verb, key string, apply func()) (err error) {
 		if verb == "put" && key == configKey {
-			testkit.Check(t, initialize(t.Context(), memoryStore{memory: m}, secret, 4))
+			testkit.Check(t, initialize(t.Context(), memoryStore{memory: m}, secret, 4, formatOf(t)))
 			winner, err = open(t.Context(), memoryStore{memory: m}, secret)
 		}
 		apply()
 		return err
-	}}, secret, 4))
+	}}, secret, 4, formatOf(t)))
 	testkit.Check(t, winner.checkConfig(t.Context()))
 
 	m.objects[configKey] = []byte(`{"format":1}`) // as on a server that ignores the condition

@@ -53,6 +53,7 @@ type creation struct {
 	snapshot Snapshot
 	source   Source
 	options  CreateOptions
+	catalog  []known // of the group, when the attempt began
 }
 
 func (c creation) attempt(ctx context.Context) (known, error) {
@@ -60,7 +61,7 @@ func (c creation) attempt(ctx context.Context) (known, error) {
 	if err != nil {
 		return known{}, err
 	}
-	c.snapshot.Follows = c.follows(all)
+	c.snapshot.Follows, c.catalog = c.follows(all), slices.Clone(all)
 	slices.Reverse(all)
 	all = slices.DeleteFunc(all, func(k known) bool {
 		return k.suspect || k.VolumeID != c.snapshot.VolumeID || k.Size > c.snapshot.Size
@@ -109,7 +110,13 @@ func (c creation) same(k known) bool {
 
 // reuse checks that a finished backup of the snapshot is still complete.
 func (c creation) reuse(ctx context.Context, k known) error {
-	_, err := c.presentRoot(ctx, k)
+	now, err := c.r.loadChecked(ctx, k.id)
+	if err == nil && now.state != Finished {
+		return errAgain
+	}
+	if err == nil {
+		_, err = c.presentRoot(ctx, k)
+	}
 	if err == nil {
 		err = c.r.checkAlive(ctx, k.id)
 	}
@@ -169,10 +176,14 @@ func (c creation) chooseBase(ctx context.Context, newestFirst []known) (*known, 
 func (c creation) start(ctx context.Context, base *known) (known, checkpoint, error) {
 	id := newID(groupOf(c.snapshot.VolumeID))
 	k := known{id: id, state: Unfinished, record: record{
-		Format: formatVersion, ID: id.String(), Snapshot: c.snapshot, StartedAt: c.r.now().UTC(), Chain: id.String(),
+		Format: c.r.format, ID: id.String(), Snapshot: c.snapshot, StartedAt: c.r.now().UTC(), Chain: id.String(),
 	}}
 	if base != nil {
 		k.Chain, k.Base, k.BaseSnapshotID, k.Root = base.Chain, base.ID, base.SnapshotID, base.Root
+		k.Format = max(k.Format, base.Format) // an older configuration may have been restored
+		if k.Format >= patchFormat {
+			k.BaseRoot = base.Root
+		}
 	}
 	saved := checkpoint{root: table{}}
 	err := c.r.writeRecord(ctx, id, startRecord, k.record)
@@ -197,14 +208,14 @@ func (c creation) start(ctx context.Context, base *known) (known, checkpoint, er
 		_ = c.r.store.remove(ctx, id.record(startRecord)) // otherwise it is listed as unfinished
 		return known{}, checkpoint{}, err
 	}
-	_, err = c.r.writeCheckpoint(ctx, id, saved)
+	_, err = c.r.writeCheckpoint(ctx, k, saved)
 	return k, saved, err
 }
 
 func (c creation) resume(ctx context.Context, k known, saved checkpoint) (known, error) {
 	err := c.r.checkPresent(ctx, k.id.group, saved.root, k.Size, c.checking)
 	if err == nil {
-		err = c.r.checkChunksPresent(ctx, k.id.group, saved.shard, saved.chunks)
+		err = c.r.checkShardPresent(ctx, k.id.group, saved.shard, saved.open)
 	}
 	if err != nil {
 		return known{}, c.abandon(ctx, k, err)
@@ -214,7 +225,13 @@ func (c creation) resume(ctx context.Context, k known, saved checkpoint) (known,
 
 // run uploads the rest of an unfinished backup, and finishes it.
 func (c creation) run(ctx context.Context, k known, saved checkpoint) (known, error) {
-	b := &builder{creation: c, id: k.id, checkpoint: saved, savedAt: saved.read}
+	if err := c.r.link(ctx, c.r.linksOf(k)); err != nil {
+		return known{}, err
+	}
+	if err := c.r.summarize(ctx, k.id.group, c.catalog); err != nil {
+		return known{}, err
+	}
+	b := &builder{creation: c, backup: k, checkpoint: saved, savedAt: saved.read}
 	root, err := b.build(ctx, k.BaseSnapshotID)
 	var missing Ranges
 	if c.options.AllowIncomplete && LostIn(err) != nil {
@@ -239,7 +256,7 @@ func (c creation) run(ctx context.Context, k known, saved checkpoint) (known, er
 	if missing != nil {
 		return c.finishIncomplete(ctx, k, missing)
 	}
-	if err := c.r.writeRecord(ctx, k.id, manifestRecord, k.record); err != nil {
+	if k, err = c.publish(ctx, k); err != nil {
 		return known{}, err
 	}
 	if err := c.r.checkAlive(ctx, k.id); err != nil {
@@ -247,4 +264,20 @@ func (c creation) run(ctx context.Context, k known, saved checkpoint) (known, er
 	}
 	_ = c.r.store.remove(ctx, k.id.record(checkpointRecord)) // otherwise it goes with the backup
 	return k, b.report(k.Size)
+}
+
+// publish writes the manifest, unless another process has finished the backup. With patches, the two
+// indexes may need different objects of the base, and a collection may have kept only the other's.
+func (c creation) publish(ctx context.Context, k known) (known, error) {
+	if k.Format >= patchFormat {
+		first, err := c.r.readRecord(ctx, k.id, manifestRecord)
+		if isDamage(err) && !isMissing(err) {
+			return known{}, errAgain
+		}
+		if !isMissing(err) {
+			k.record = first
+			return k, err
+		}
+	}
+	return k, c.r.writeRecord(ctx, k.id, manifestRecord, k.record)
 }

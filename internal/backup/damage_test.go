@@ -59,7 +59,7 @@ func TestVerifyReportsAllDamageWithItsRange(t *testing.T) {
 	delete(g.objects, last)
 	report, err := g.process(nil).Verify(t.Context(), b.ID, nil)
 	expectError(t, err, block.ErrCorrupt)
-	want := []Damage{{first, chunkSize, chunkSize, "does not match the hash in its name"}, {last, 2049 * chunkSize, 4096, "is missing"}}
+	want := []Damage{{first, chunkSize, chunkSize, "does not match the hash in its name", chunkSize}, {last, 2049 * chunkSize, 4096, "is missing", 4096}}
 	if !slices.Equal(report.Damage, want) || report.Bytes != 2*chunkSize {
 		t.Fatalf("got %+v", report)
 	}
@@ -108,7 +108,7 @@ func TestDeleteKeepsWhatADamagedIndexMayNeed(t *testing.T) {
 	before := g.keys("")
 	second := g.create(1)
 	for _, key := range slices.Concat(g.keys(dataRoot), g.keys(recordRoot)) {
-		if slices.Contains(before, key) || key == g.chunkKey("B") || strings.HasSuffix(key, startRecord) {
+		if slices.Contains(before, key) || key == g.chunkKey("B") || key == groupOf("volume").summary() || strings.HasSuffix(key, startRecord) {
 			continue
 		}
 		g := g.fork()
@@ -127,8 +127,8 @@ func TestNewerFormatIsRefused(t *testing.T) {
 	id, err := parseID(b.ID)
 	testkit.Check(t, err)
 	key := id.record(manifestRecord)
-	g.objects[key] = g.template.codec.seal(key, []byte(`{"format":2,"size":"huge"}`))
-	g.objects[configKey] = []byte(`{"format":2,"encryption":7}`)
+	g.objects[key] = g.template.codec.seal(key, []byte(`{"format":3,"size":"huge"}`))
+	g.objects[configKey] = []byte(`{"format":3,"encryption":7}`)
 	before := g.keys("")
 
 	_, err = open(t.Context(), memoryStore{memory: g.memory}, nil)
@@ -152,7 +152,7 @@ func TestEncryption(t *testing.T) {
 		}
 	}
 	reopen := func(m *memory, secret []byte) error {
-		testkit.Check(t, initialize(t.Context(), memoryStore{memory: m}, secret, 4))
+		testkit.Check(t, initialize(t.Context(), memoryStore{memory: m}, secret, 4, formatOf(t)))
 		_, err := open(t.Context(), memoryStore{memory: m}, secret)
 		return err
 	}

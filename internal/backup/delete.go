@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"iter"
 
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -17,7 +18,8 @@ type Freed struct {
 
 // Delete deletes a backup in any state, and then removes the objects that no other backup of its
 // volume needs. If the backup is gone already, Delete does only the second part, so repeating it
-// completes an interrupted call. It calls progress, unless that is nil, after every object.
+// completes an interrupted call. It calls progress, unless that is nil, after every object
+// and every page of a listing.
 func (r *Repository) Delete(ctx context.Context, id string, progress func(Freed)) (Freed, error) {
 	parsed, err := parseID(id)
 	if err != nil {
@@ -39,7 +41,7 @@ func (r *Repository) Delete(ctx context.Context, id string, progress func(Freed)
 		return Freed{}, fmt.Errorf("%w: backup %s still exists, although the target confirmed its deletion; check the target, and try again", block.ErrUnavailable, id)
 	}
 	c := collection{r: r, group: parsed.group, deleted: parsed, progress: progress}
-	if err := c.run(ctx); err != nil {
+	if err := c.run(ctx, k); err != nil {
 		return c.freed, fmt.Errorf("backup %s is deleted, but not all of its space is free (deleting it again frees the rest): %w", id, err)
 	}
 	return c.freed, nil
@@ -52,13 +54,25 @@ func (r *Repository) Collect(ctx context.Context, id string, progress func(Freed
 	if err != nil {
 		return Freed{}, err
 	}
+	k, err := r.describe(ctx, parsed)
+	if err != nil && !errors.Is(err, block.ErrNotFound) {
+		return Freed{}, err
+	}
+	listed, err := r.listRecords(ctx, parsed.group.records(), listings)
+	if err != nil {
+		return Freed{}, err
+	}
+	denied := fmt.Errorf("%w: backup %s exists, although the target denied it; check the target, and try again", block.ErrUnavailable, id)
+	if listed.has(parsed, startRecord) {
+		return Freed{}, denied
+	}
 	c := collection{r: r, group: parsed.group, progress: progress}
-	if err := c.run(ctx); err != nil {
+	if err := c.run(ctx, k); err != nil {
 		return c.freed, err
 	}
 	remains, err := exists(ctx, r.store, parsed.record(startRecord))
 	if remains {
-		err = fmt.Errorf("%w: backup %s exists, although the target denied it; check the target, and try again", block.ErrUnavailable, id)
+		err = denied
 	}
 	return c.freed, err
 }
@@ -79,23 +93,21 @@ type candidate struct {
 	name
 }
 
-func (c *collection) run(ctx context.Context) error {
+// run collects after the deletion of k, which is zero if its records are gone.
+func (c *collection) run(ctx context.Context, k known) error {
+	if err := c.r.removeLeftovers(ctx, k.id, c.r.linksOf(k)...); err != nil {
+		return err
+	}
 	var batch []candidate
-	for _, prefix := range []string{c.group.data(), c.group.records()} {
-		for o, err := range c.r.store.list(ctx, prefix) {
-			if err != nil {
+	for o, err := range c.candidates(ctx) {
+		if err != nil {
+			return err
+		}
+		if batch = append(batch, o); len(batch) == c.r.collectBatch {
+			if err := c.collect(ctx, batch); err != nil {
 				return err
 			}
-			// Removing a start record deletes a backup, which a collection never does.
-			if n, ok := parseKey(o.key); ok && (n.record != startRecord || n.temporary) {
-				batch = append(batch, candidate{o, n})
-			}
-			if len(batch) == c.r.collectBatch {
-				if err := c.collect(ctx, batch); err != nil {
-					return err
-				}
-				batch = batch[:0]
-			}
+			batch = batch[:0]
 		}
 	}
 	if err := c.collect(ctx, batch); err != nil {
@@ -104,7 +116,39 @@ func (c *collection) run(ctx context.Context) error {
 	if err := c.r.tidyMarkers(ctx, c.group); err != nil {
 		return err
 	}
-	return c.blocked
+	return cmp.Or(c.r.tidyEmptyGroup(ctx, c.group, k), c.blocked)
+}
+
+// candidates yields the objects of the backups that appear to be deleted, their data first.
+func (c *collection) candidates(ctx context.Context) iter.Seq2[candidate, error] {
+	return func(yield func(candidate, error) bool) {
+		var records []candidate
+		started, seen := map[backupID]bool{}, 0
+		for _, prefix := range []string{c.group.records(), c.group.data()} {
+			for o, err := range c.r.store.list(ctx, prefix) {
+				if seen++; seen%listPage == 0 { // a long history may have no garbage for many pages
+					c.report()
+				}
+				switch n, ours := parseKey(o.key); {
+				case err != nil:
+					yield(candidate{}, err)
+					return
+				case !ours:
+				case n.record == startRecord && !n.temporary: // a collection never deletes a backup
+					started[n.id] = n.id != c.deleted
+				case n.record != "":
+					records = append(records, candidate{o, n})
+				case !started[n.id] && !yield(candidate{o, n}, nil):
+					return
+				}
+			}
+		}
+		for _, o := range records {
+			if !started[o.id] && !yield(o, nil) {
+				return
+			}
+		}
+	}
 }
 
 // collect removes the garbage among objects that were listed before the call.
@@ -129,18 +173,28 @@ func (c *collection) findGarbage(ctx context.Context, batch []candidate) ([]cand
 	if err != nil {
 		return nil, err
 	}
-	m := newMarking(c.r, c.group, live, batch)
+	roots, err := c.listRoots(ctx) // after the census: see "Two processes" in FORMAT.md
+	if err != nil {
+		return nil, err
+	}
+	m := newMarking(c.r, c.group, live, batch, roots)
 	for _, k := range live {
 		if err := m.mark(ctx, k); err != nil {
 			return nil, err
 		}
 	}
 	garbage := m.garbage(batch)
-	if err := c.confirm(ctx, live, garbage); err != nil {
+	if err := c.confirm(ctx, live, garbage, roots); err != nil {
 		return nil, err
 	}
 	c.blocked = cmp.Or(c.blocked, m.blocked)
 	return garbage, nil
+}
+
+func (c *collection) report() {
+	if c.progress != nil {
+		c.progress(c.freed)
+	}
 }
 
 func (c *collection) sweep(ctx context.Context, garbage []candidate) error {
@@ -150,9 +204,7 @@ func (c *collection) sweep(ctx context.Context, garbage []candidate) error {
 		err := work.add(func(ctx context.Context) error { return c.r.store.remove(ctx, o.key) }, func() error {
 			c.freed.Objects++
 			c.freed.Bytes += o.size
-			if c.progress != nil {
-				c.progress(c.freed)
-			}
+			c.report()
 			return nil
 		})
 		if err != nil {

@@ -90,8 +90,9 @@ func TestDeleteAndCollectSpareALiveBackup(t *testing.T) {
 	}{
 		"the target ignores the removal": {(*Repository).Delete, id, answering("remove", parsed.record(startRecord), nil), block.ErrUnavailable},
 		"its absence was false":          {(*Repository).Collect, id, nil, block.ErrUnavailable},
-		"the target denies its start":    {(*Repository).Collect, id, answering("get", parsed.record(startRecord), nil), nil},
-		"the listing fails":              {(*Repository).Collect, id, answering("list", parsed.group.data(), errInjected), errInjected},
+		"the target denies its start":    {(*Repository).Collect, id, answering("get", parsed.record(startRecord), nil), block.ErrUnavailable},
+		"the listings lack it":           {(*Repository).Collect, id, answering("list", parsed.group.records(), nil), block.ErrUnavailable},
+		"the listing fails":              {(*Repository).Collect, newID(parsed.group).String(), answering("list", parsed.group.data(), errInjected), errInjected},
 		"another backup is gone":         {(*Repository).Collect, newID(parsed.group).String(), nil, nil},
 		"the id is invalid":              {(*Repository).Collect, "nonsense", nil, block.ErrInvalid},
 	} {

@@ -117,7 +117,7 @@ func (d *dirStore) walk(ctx context.Context, prefix string, yield func(object, e
 		for _, info := range infos {
 			more := true
 			if !info.IsDir() {
-				more = yield(object{key: prefix + info.Name(), size: info.Size()}, nil)
+				more = yield(object{key: prefix + info.Name(), size: info.Size(), version: fmt.Sprint(info.ModTime().UnixNano(), "-", info.Size())}, nil)
 			} else if !strings.Contains(info.Name(), temporaryMark) {
 				more, err = d.walk(ctx, prefix+info.Name()+"/", yield)
 			}

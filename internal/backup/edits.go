@@ -3,15 +3,9 @@ package backup
 import (
 	"bytes"
 	"context"
-	"slices"
-
-	"github.com/gabion-storage/gabion/server/block"
 )
 
-// editSize is the unit in which an update compares and writes, and in which snapshots keep old data.
-const editSize = block.ChecksumBlock
-
-// edits turn the old content of a chunk into the new one.
+// edits turn the old content of a chunk, or of some of its blocks, into the new one.
 type edits struct {
 	offset   int64
 	old, new []byte // of equal length
@@ -36,8 +30,8 @@ func (e *edits) find() {
 		if hole.Length == 0 {
 			end = min(start+holeSize, len(e.new))
 		}
-		for ; start < end; start += editSize {
-			e.compare(start, min(start+editSize, end), hole)
+		for ; start < end; start += blockSize {
+			e.compare(start, min(start+blockSize, end), hole)
 		}
 	}
 }
@@ -45,7 +39,7 @@ func (e *edits) find() {
 // compare adds the edit of one block, which lies in hole unless that is empty.
 func (e *edits) compare(start, end int, hole Range) {
 	r := Range{e.offset + int64(start), int64(end - start)}
-	lost := slices.ContainsFunc(e.lost, func(l Range) bool { return l.Offset < r.end() && r.Offset < l.end() })
+	lost := e.lost.overlaps(r)
 	if !lost && bytes.Equal(e.old[start:end], e.new[start:end]) {
 		return
 	}

@@ -11,12 +11,12 @@ func TestEditsCoverOnlyTheBlocksThatDiffer(t *testing.T) {
 	// A character stands for a block, and a dot for one of zeros.
 	data := func(text string) (p []byte) {
 		for _, c := range []byte(text) {
-			p = append(p, bytes.Repeat([]byte{c - '.'}, editSize)...)
+			p = append(p, bytes.Repeat([]byte{c - '.'}, blockSize)...)
 		}
 		return p
 	}
-	blocks := func(first, n int64) Range { return Range{chunkSize + first*editSize, n * editSize} }
-	unit := strings.Repeat(".", holeSize/editSize)
+	blocks := func(first, n int64) Range { return Range{chunkSize + first*blockSize, n * blockSize} }
+	unit := strings.Repeat(".", holeSize/blockSize)
 	for name, c := range map[string]struct {
 		old, new            string
 		lost, writes, zeros Ranges
@@ -31,7 +31,7 @@ func TestEditsCoverOnlyTheBlocksThatDiffer(t *testing.T) {
 	} {
 		e := edits{offset: chunkSize, old: data(c.old), new: data(c.new), lost: c.lost}
 		e.find()
-		if !slices.Equal(e.writes, c.writes) || !slices.Equal(e.zeros, c.zeros) || e.space(false) != c.thin*editSize || e.space(true) != c.preallocated*editSize {
+		if !slices.Equal(e.writes, c.writes) || !slices.Equal(e.zeros, c.zeros) || e.space(false) != c.thin*blockSize || e.space(true) != c.preallocated*blockSize {
 			t.Errorf("%s: it writes %v and zeroes %v, which takes %d or %d bytes", name, e.writes, e.zeros, e.space(false), e.space(true))
 		}
 	}

@@ -1,8 +1,10 @@
 package backup
 
 import (
+	"bytes"
 	"context"
 	"math/rand/v2"
+	"slices"
 	"sync"
 )
 
@@ -55,11 +57,63 @@ func (r *Repository) Estimate(ctx context.Context, id string, m Mirror, o Update
 	return r.update(ctx, id, m, o, e)
 }
 
-// CheckPresent returns ErrCorrupt unless a backup's index is intact, and all its chunks exist.
+// CheckPresent returns ErrCorrupt unless a backup's index is intact, and all its objects exist.
 func (r *Repository) CheckPresent(ctx context.Context, id string, progress ProgressFunc) error {
 	u, root, err := r.newUpdate(ctx, id, progress)
 	if err != nil {
 		return err
 	}
-	return u.check(r.checkPresent(ctx, u.id.group, root, u.Size, func() error { return u.report(0) }), 0, u.Size)
+	return u.check(r.checkPresent(ctx, u.id.group, root, u.Size, func() error { return u.report(0) }), Range{0, u.Size})
+}
+
+// samplePatches verifies some patches, and adds the space that their blocks take in a mirror.
+// Patches are sampled by themselves, because a single chunk may need all patches of its segment.
+func (u *update) samplePatches(shard uint32, patches []patch) error {
+	within := shardAt(u.Size, shard)
+	for _, p := range patches {
+		if u.estimate.Every == 0 || !u.estimate.Reads(within.Offset, int64(p.bytes)) {
+			continue
+		}
+		var readErr error
+		err := u.work.add(func(ctx context.Context) error {
+			var data [][]byte
+			if data, _, readErr = u.readPatch(ctx, shard, p); readErr != nil || u.mirror == nil {
+				return nil //nolint:nilerr // it is reported in order
+			}
+			for run := range runsOf(p.blocks) {
+				e, err := u.readMirror(ctx, within.run(run), false)
+				if err != nil {
+					return err
+				}
+				e.new, data = slices.Concat(data[:len(run)]...)[:len(e.old)], data[len(run):]
+				for at := 0; at < len(e.new); at += blockSize {
+					e.compare(at, min(at+blockSize, len(e.new)), Range{})
+				}
+				u.estimate.Add(e.offset, e.space(u.mirror.Preallocated()))
+			}
+			return nil
+		}, func() error { return u.check(readErr, within.ranges(p.blocks)...) })
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// sampleChunk adds the space that a chunk's own blocks take. e has those, and the mirror's content.
+func (u *update) sampleChunk(ctx context.Context, c *chunkUpdate, e edits) error {
+	for _, r := range c.patched {
+		at := r.Offset - c.Offset
+		if u.mirror == nil { // assume that they are not zero
+			copy(e.new[at:], bytes.Repeat([]byte{1}, int(r.Length)))
+		} else {
+			copy(e.new[at:], e.old[at:][:r.Length])
+		}
+	}
+	if u.mirror == nil {
+		return WriteSparse(ctx, u.estimate, e.new, c.Offset)
+	}
+	e.find()
+	u.estimate.Add(c.Offset, e.space(u.mirror.Preallocated()))
+	return nil
 }

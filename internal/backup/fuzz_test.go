@@ -38,24 +38,55 @@ func FuzzEnvelope(f *testing.F) {
 func FuzzIndex(f *testing.F) {
 	entries := table{0: {bytes: 1}, 1: {bytes: 4096}}
 	f.Add(entries.encode())
-	f.Add(checkpoint{next: 3, root: entries, shard: 2, chunks: entries}.encode())
+	patched := shardIndex{entries, []patch{{entry{bytes: 2 * patchedSize}, []uint32{0, chunkBlocks}}}}
+	f.Add(patched.encode())
+	f.Add(checkpoint{next: 3, root: entries, shard: 2, open: shardIndex{chunks: entries}}.encode(FirstFormat))
+	f.Add(checkpoint{next: 3, root: entries, shard: 2, open: patched}.encode(patchFormat))
 	f.Fuzz(func(t *testing.T, data []byte) {
 		if parsed, err := parseTable("key", data, shardSize, testSize); err == nil && (!bytes.Equal(parsed.encode(), data) || parsed.bytes() > testSize) {
 			t.Fatalf("accepted table %v", parsed)
 		}
-		if parsed, err := parseCheckpoint("key", data, testSize); err == nil && !bytes.Equal(parsed.encode(), data) {
-			t.Fatalf("accepted checkpoint %v", parsed)
+		if parsed, err := parseShard("key", data, shardSize); err == nil && !bytes.Equal(parsed.encode(), data) {
+			t.Fatalf("accepted shard %v", parsed)
+		}
+		for format := FirstFormat; format <= NewestFormat; format++ {
+			if parsed, err := parseCheckpoint("key", data, testSize, format); err == nil && !bytes.Equal(parsed.encode(format), data) {
+				t.Fatalf("accepted checkpoint %v", parsed)
+			}
+		}
+	})
+}
+
+func FuzzPatch(f *testing.F) {
+	f.Add(sealPatch(make([]byte, 2*blockSize), []uint32{3, 7}), uint32(7))
+	f.Fuzz(func(t *testing.T, content []byte, wanted uint32) {
+		data, err := parsePatch("key", content, []uint32{wanted})
+		if err == nil && (len(data) != 1 || len(data[0]) != blockSize) || err != nil && !isDamage(err) {
+			t.Fatalf("got %d blocks and error %v", len(data), err)
+		}
+	})
+}
+
+func FuzzSummary(f *testing.F) {
+	id := backupID{group: groupOf("volume")}
+	manifest := testkit.Must(json.Marshal(record{Format: NewestFormat, ID: id.String(), Chain: id.String(), Snapshot: snapshotOf(0), Root: &ref{}}))
+	f.Add(testkit.Must(json.Marshal([]summarized{{id.String(), "1", manifest}})))
+	f.Fuzz(func(t *testing.T, data []byte) {
+		for found, k := range parseSummary(data, recordSet{{id: id, record: manifestRecord}: "1"}) {
+			if found != id || k.copy.Version != "1" || k.Root == nil {
+				t.Fatalf("accepted %+v", k)
+			}
 		}
 	})
 }
 
 func FuzzRecords(f *testing.F) {
 	id := backupID{group: groupOf("volume")}
-	c, err := newConfig([]byte(testSecret), 1)
+	c, err := newConfig([]byte(testSecret), 1, NewestFormat)
 	testkit.Check(f, err)
 	configuration, err := json.Marshal(c)
 	testkit.Check(f, err)
-	manifest, err := json.Marshal(record{Format: formatVersion, ID: id.String(), Chain: id.String(), Snapshot: snapshotOf(0), Root: &ref{}})
+	manifest, err := json.Marshal(record{Format: NewestFormat, ID: id.String(), Chain: id.String(), Snapshot: snapshotOf(0), Root: &ref{}})
 	testkit.Check(f, err)
 	f.Add(configuration)
 	f.Add(manifest)
@@ -65,7 +96,7 @@ func FuzzRecords(f *testing.F) {
 			t.Fatalf("accepted %+v", rec)
 		}
 		c, configErr := parseConfig(data)
-		if configErr == nil && (c.Format != formatVersion || c.Encryption != nil && c.Encryption.Cost > maxCost) {
+		if configErr == nil && (c.Format > NewestFormat || c.Encryption != nil && c.Encryption.Cost > maxCost) {
 			t.Fatalf("accepted %+v", c)
 		}
 		for _, err := range []error{recordErr, configErr} {

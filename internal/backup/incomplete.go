@@ -68,7 +68,7 @@ func (c creation) buildAround(ctx context.Context, k known) (*builder, ref, Rang
 	}
 	source := &lossySource{Source: c.source}
 	c.source = source
-	b := &builder{creation: c, id: k.id, checkpoint: saved, savedAt: math.MaxInt64}
+	b := &builder{creation: c, backup: k, checkpoint: saved, savedAt: math.MaxInt64}
 	root, err := b.build(ctx, k.BaseSnapshotID)
 	return b, root, source.Lost, err
 }

@@ -23,10 +23,20 @@ type ref struct {
 	hash  digest
 }
 
-// entry refers to a chunk, or to the index of a shard.
+// entry refers to a chunk, a patch or the index of a shard.
 type entry struct {
 	ref
-	bytes uint32 // the length of the chunk, or of all the shard's chunks
+	bytes uint32 // the length of the content, or of all the shard's chunks
+}
+
+func (e entry) appendTo(data []byte, slot uint32) []byte {
+	data = binary.BigEndian.AppendUint32(data, slot)
+	data = binary.BigEndian.AppendUint32(data, e.bytes)
+	return append(append(data, e.owner[:]...), e.hash[:]...)
+}
+
+func parseEntry(raw []byte) (slot uint32, e entry) {
+	return binary.BigEndian.Uint32(raw), entry{ref{owner(raw[8:16]), digest(raw[16:])}, binary.BigEndian.Uint32(raw[4:])}
 }
 
 // table is one level of an index: a root, whose slots are shards, or a shard, whose slots are
@@ -45,10 +55,7 @@ func (t table) bytes() (sum int64) {
 func (t table) encode() []byte {
 	data := make([]byte, 0, len(t)*entrySize)
 	for _, slot := range t.slots() {
-		e := t[slot]
-		data = binary.BigEndian.AppendUint32(data, slot)
-		data = binary.BigEndian.AppendUint32(data, e.bytes)
-		data = append(append(data, e.owner[:]...), e.hash[:]...)
+		data = t[slot].appendTo(data, slot)
 	}
 	return data
 }
@@ -61,8 +68,7 @@ func parseTable(key string, data []byte, span, size int64) (table, error) {
 	t := make(table, len(data)/entrySize)
 	previous := int64(-1)
 	for raw := range slices.Chunk(data, entrySize) {
-		slot := binary.BigEndian.Uint32(raw)
-		e := entry{ref{owner(raw[8:16]), digest(raw[16:])}, binary.BigEndian.Uint32(raw[4:])}
+		slot, e := parseEntry(raw)
 		if int64(slot) <= previous || e.bytes == 0 || int64(e.bytes) > min(span, size-int64(slot)*span) {
 			return nil, damaged(key, "has an index entry that is out of order or out of range")
 		}
@@ -94,26 +100,26 @@ func (r *Repository) readRoot(ctx context.Context, g group, at ref, size int64) 
 }
 
 // readShard reads a shard's index, for a volume of at most that size.
-func (r *Repository) readShard(ctx context.Context, g group, shard uint32, at ref, size int64) (table, error) {
-	data, _, err := r.readData(ctx, g, place(shard), at, shardChunks*entrySize)
+func (r *Repository) readShard(ctx context.Context, g group, shard uint32, at ref, size int64) (shardIndex, error) {
+	data, _, err := r.readData(ctx, g, place(shard), at, maxShardIndex)
 	if err != nil {
-		return nil, err
+		return shardIndex{}, err
 	}
-	return parseTable(g.key(place(shard), at), data, chunkSize, shardLength(size, shard))
+	return parseShard(g.key(place(shard), at), data, shardLength(size, shard))
 }
 
-// checkPresent reads an index, and checks in listings that all its chunks exist. It calls checked
+// checkPresent reads an index, and checks in listings that all its objects exist. It calls checked
 // after each shard.
 func (r *Repository) checkPresent(ctx context.Context, g group, root table, size int64, checked func() error) error {
 	work := newPipeline(ctx, r.workers)
 	defer work.stop()
 	for _, shard := range root.slots() {
 		err := work.add(func(ctx context.Context) error {
-			chunks, err := r.readShard(ctx, g, shard, root[shard].ref, size)
+			x, err := r.readShard(ctx, g, shard, root[shard].ref, size)
 			if err != nil {
 				return err
 			}
-			return r.checkChunksPresent(ctx, g, shard, chunks)
+			return r.checkShardPresent(ctx, g, shard, x)
 		}, checked)
 		if err != nil {
 			return err
@@ -122,10 +128,10 @@ func (r *Repository) checkPresent(ctx context.Context, g group, root table, size
 	return work.drain()
 }
 
-func (r *Repository) checkChunksPresent(ctx context.Context, g group, shard uint32, chunks table) error {
-	wanted := make(map[string]bool, len(chunks))
-	for _, e := range chunks {
-		wanted[g.key(place(shard), e.ref)] = true
+func (r *Repository) checkShardPresent(ctx context.Context, g group, shard uint32, x shardIndex) error {
+	wanted := make(map[string]bool, len(x.chunks))
+	for at := range x.refs() {
+		wanted[g.key(place(shard), at)] = true
 	}
 	if len(wanted) == 0 {
 		return nil
@@ -142,7 +148,7 @@ func (r *Repository) checkChunksPresent(ctx context.Context, g group, shard uint
 		}
 	}
 	for _, key := range slices.Sorted(maps.Keys(wanted)) { // the listing may have been short
-		if _, _, err := r.read(ctx, key, chunkSize); err != nil {
+		if _, _, err := r.read(ctx, key, maxPatchBlocks*patchedSize); err != nil {
 			return err
 		}
 	}

@@ -9,12 +9,15 @@ import (
 )
 
 // marking finds out which objects of one batch the live backups need. It holds one index table at a
-// time, and reads only the shards in which the batch has objects of deleted backups.
+// time, and reads only the shards in which the batch has objects of deleted backups, and only
+// for the backups whose base is deleted.
 type marking struct {
 	r        *Repository
 	group    group
 	unneeded map[string]bool // keys of deleted backups' objects that no live one has claimed so far
 	places   map[place]bool  // where those lie
+	roots    map[backupID][]ref
+	finished map[string]ref // the root of each finished backup, by its id
 	visited  map[shardRef]bool
 	keepAt   map[place]bool // a damaged index may refer to anything here
 	keepAll  bool
@@ -26,11 +29,17 @@ type shardRef struct {
 	ref
 }
 
-func newMarking(r *Repository, g group, live []known, batch []candidate) *marking {
-	m := &marking{r: r, group: g, unneeded: map[string]bool{}, places: map[place]bool{}, visited: map[shardRef]bool{}, keepAt: map[place]bool{}}
+func newMarking(r *Repository, g group, live []known, batch []candidate, roots map[backupID][]ref) *marking {
+	m := &marking{
+		r: r, group: g, roots: roots, finished: map[string]ref{},
+		unneeded: map[string]bool{}, places: map[place]bool{}, visited: map[shardRef]bool{}, keepAt: map[place]bool{},
+	}
 	alive, chains := map[backupID]bool{}, map[backupID]bool{}
 	for _, k := range live {
 		alive[k.id], chains[k.chain()] = true, true
+		if k.state == Finished {
+			m.finished[k.ID] = *k.Root
+		}
 	}
 	for _, o := range batch {
 		if alive[o.id] || o.record == suspectRecord && chains[o.id] {
@@ -53,13 +62,45 @@ func (m *marking) mark(ctx context.Context, k known) error {
 		m.keepAll = true
 		m.block(k, k.problem)
 		return nil
-	case k.Root == nil:
+	case k.Root == nil, m.coveredByBase(k):
 		return nil
 	}
+	for _, other := range m.roots[k.id] {
+		if k.state == Finished && other != *k.Root {
+			// Another process has built the backup too, and may yet replace its manifest. If this index
+			// lacks an object, that process has seen the manifest instead.
+			rival := k
+			rival.Root = &other
+			if err := m.markIndex(ctx, rival, ignoreDamage); err != nil {
+				return err
+			}
+		}
+	}
+	return m.markIndex(ctx, k, m.handleUnreadable)
+}
+
+// coveredByBase reports whether the census has the index that k has built on. Apart from its own
+// objects, k refers only to objects of that index.
+func (m *marking) coveredByBase(k known) bool {
+	root, live := m.finished[k.Base]
+	return live && (k.Format < patchFormat || k.BaseRoot != nil && *k.BaseRoot == root)
+}
+
+// unreadableFunc is as handleUnreadable.
+type unreadableFunc func(ctx context.Context, k known, cause error) (keep bool, err error)
+
+func ignoreDamage(_ context.Context, _ known, cause error) (keep bool, err error) {
+	if isDamage(cause) {
+		return false, nil
+	}
+	return false, cause
+}
+
+func (m *marking) markIndex(ctx context.Context, k known, unreadable unreadableFunc) error {
 	delete(m.unneeded, m.group.key(rootPlace, *k.Root))
 	root, err := m.r.readRoot(ctx, m.group, *k.Root, k.Size)
 	if err != nil {
-		keep, err := m.handleUnreadable(ctx, k, err)
+		keep, err := unreadable(ctx, k, err)
 		m.keepAll = m.keepAll || keep
 		return err
 	}
@@ -70,7 +111,7 @@ func (m *marking) mark(ctx context.Context, k known) error {
 	defer work.stop()
 	for _, shard := range root.slots() {
 		if at := (shardRef{shard, root[shard].ref}); m.places[place(shard)] && !m.visited[at] {
-			if err := m.addShard(ctx, work, k, at); err != nil {
+			if err := m.addShard(ctx, work, k, at, unreadable); err != nil {
 				return err
 			}
 		}
@@ -78,23 +119,23 @@ func (m *marking) mark(ctx context.Context, k known) error {
 	return work.drain()
 }
 
-func (m *marking) addShard(ctx context.Context, work *pipeline, k known, at shardRef) error {
-	var chunks table
+func (m *marking) addShard(ctx context.Context, work *pipeline, k known, at shardRef, unreadable unreadableFunc) error {
+	var x shardIndex
 	var readErr error
 	return work.add(func(ctx context.Context) error {
-		chunks, readErr = m.r.readShard(ctx, m.group, at.shard, at.ref, k.Size)
+		x, readErr = m.r.readShard(ctx, m.group, at.shard, at.ref, k.Size)
 		return nil
 	}, func() error {
 		p := place(at.shard)
 		if readErr != nil {
-			keep, err := m.handleUnreadable(ctx, k, readErr)
+			keep, err := unreadable(ctx, k, readErr)
 			m.keepAt[p] = m.keepAt[p] || keep
 			return err
 		}
 		m.visited[at] = true
 		delete(m.unneeded, m.group.key(p, at.ref))
-		for _, e := range chunks {
-			delete(m.unneeded, m.group.key(p, e.ref))
+		for object := range x.refs() {
+			delete(m.unneeded, m.group.key(p, object))
 		}
 		return nil
 	})

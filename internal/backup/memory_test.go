@@ -4,6 +4,8 @@ import (
 	"bytes"
 	"context"
 	"errors"
+	"fmt"
+	"hash/crc32"
 	"iter"
 	"maps"
 	"slices"
@@ -38,6 +40,8 @@ func (m *memory) keys(prefix string) []string {
 	slices.Sort(keys)
 	return keys
 }
+
+func versionOf(data []byte) string { return fmt.Sprint(crc32.ChecksumIEEE(data)) }
 
 // hook surrounds each request of a process. It may delay it, and fail before or after applying it.
 type hook func(verb, key string, apply func()) error
@@ -108,7 +112,7 @@ func (s memoryStore) list(ctx context.Context, prefix string) iter.Seq2[object, 
 			err := s.request(ctx, "page", prefix, func() {
 				for _, key := range keys {
 					if data, found := s.objects[key]; found {
-						page = append(page, object{key, int64(len(data))})
+						page = append(page, object{key, int64(len(data)), versionOf(data)})
 					}
 				}
 			})

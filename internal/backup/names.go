@@ -17,6 +17,7 @@ const (
 	recordRoot    = "backups/"
 	dataRoot      = "data/"
 	markerRoot    = "collecting/"
+	lookupRoot    = "lookup/"
 	temporaryMark = "~" // between an object's name and the suffix of a directory's temporary file
 
 	startRecord      = "start"
@@ -41,6 +42,7 @@ func IsOfVolume(id, volumeID string) bool {
 }
 
 func (g group) records() string { return recordRoot + string(g) + "/" }
+func (g group) summary() string { return g.records() + "summary" }
 func (g group) data() string    { return dataRoot + string(g) + "/" }
 func (g group) markers() string { return markerRoot + string(g) + "/" }
 

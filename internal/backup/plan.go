@@ -23,6 +23,7 @@ type planner struct {
 	relative bool
 	next     int64 // the first chunk that no step has passed
 	do       func(step) error
+	touch    func(Range) // receives each change before its steps; may be nil
 }
 
 func (p *planner) run(changes iter.Seq2[Change, error]) error {
@@ -38,6 +39,9 @@ func (p *planner) run(changes iter.Seq2[Change, error]) error {
 		end = start + min(change.Length, p.size-start)
 		if start == end {
 			continue
+		}
+		if p.touch != nil {
+			p.touch(Range{start, end - start})
 		}
 		if err := p.change(start, end, change.Zero); err != nil {
 			return err

@@ -46,6 +46,17 @@ func span(a, b Range) Range {
 	return Range{start, max(a.end(), b.end()) - start}
 }
 
+func (list Ranges) overlaps(r Range) bool {
+	return slices.ContainsFunc(list, func(l Range) bool { return l.Offset < r.end() && r.Offset < l.end() })
+}
+
+func (list Ranges) bytes() (sum int64) {
+	for _, r := range list {
+		sum += r.Length
+	}
+	return sum
+}
+
 // valid reports whether Add could have made the list, for a volume of that size.
 func (list Ranges) valid(size int64) bool {
 	end := int64(-1)
@@ -60,10 +71,7 @@ func (list Ranges) valid(size int64) bool {
 
 // String sums up a list that is not empty, such as "4KiB at offset 8192".
 func (list Ranges) String() string {
-	var sum int64
-	for _, r := range list {
-		sum += r.Length
-	}
+	sum := list.bytes()
 	if len(list) == 1 {
 		return fmt.Sprintf("%s at offset %d", block.FormatSize(sum), list[0].Offset)
 	}

@@ -29,6 +29,8 @@ type record struct {
 	// Root is the index that the record keeps alive: the backup's own in a manifest, and the base's
 	// in a start record.
 	Root *ref `json:"root,omitempty"`
+	// BaseRoot is the index that a backup with patches has built on. Its base may have had two.
+	BaseRoot *ref `json:"base_root,omitempty"`
 
 	FinishedAt time.Time `json:"finished_at,omitzero"`
 	Data       int64     `json:"data_bytes,omitempty"`
@@ -102,12 +104,24 @@ type known struct {
 	problem error // why it is Unreadable
 	suspect bool
 	salvage *salvage // of an Unfinished backup that has ended as an incomplete one
+	// copy is the entry of a Finished backup for the summary, if the catalog is of one group. copied
+	// means that the summary has it.
+	copy   summarized
+	copied bool
+}
+
+func public(all []known) []Backup {
+	backups := make([]Backup, len(all))
+	for i, k := range all {
+		backups[i] = k.public()
+	}
+	return backups
 }
 
 func (k known) public() Backup {
 	k = k.salvaged()
 	b := Backup{
-		ID: k.id.String(), State: k.state, Snapshot: k.Snapshot, Base: k.Base, StartedAt: k.StartedAt,
+		ID: k.id.String(), State: k.state, Snapshot: k.Snapshot, Format: k.Format, Base: k.Base, StartedAt: k.StartedAt,
 		FinishedAt: k.FinishedAt, Data: k.Data, Read: k.Read, Uploaded: k.Uploaded, Suspect: k.suspect,
 		Missing: k.missing(),
 	}
@@ -130,8 +144,11 @@ func notFound(id backupID) error {
 // describe reads the records of a backup whose start record the caller has seen.
 func (r *Repository) describe(ctx context.Context, id backupID) (known, error) {
 	k := known{id: id, state: Finished}
-	var err error
-	if k.record, err = r.readRecord(ctx, id, manifestRecord); isMissing(err) {
+	manifest, _, err := r.read(ctx, id.record(manifestRecord), maxRecord)
+	if err == nil {
+		k.copy = summarized{ID: id.String(), Manifest: manifest}
+		k.record, err = parseRecord(id, manifestRecord, manifest)
+	} else if isMissing(err) {
 		k.state = Unfinished
 		if k.record, err = r.readRecord(ctx, id, startRecord); err == nil {
 			k.salvage, err = r.readSalvage(ctx, id)
@@ -197,10 +214,15 @@ func denied(id backupID, kind string) known {
 	return known{id: id, state: Unreadable, problem: damaged(id.record(kind), "is listed, but cannot be read")}
 }
 
-// recordSet holds the names of records.
-type recordSet map[name]bool
+// recordSet holds the names of records, each with the version of its object.
+type recordSet map[name]string
 
-func (s recordSet) has(id backupID, kind string) bool { return s[name{id: id, record: kind}] }
+func (s recordSet) has(id backupID, kind string) bool {
+	_, listed := s[name{id: id, record: kind}]
+	return listed
+}
+
+func (s recordSet) version(id backupID, kind string) string { return s[name{id: id, record: kind}] }
 
 // started returns the backups that have a start record, in the order of their ids.
 func (s recordSet) started() (ids []backupID) {
@@ -221,18 +243,25 @@ func (r *Repository) listRecords(ctx context.Context, prefix string, times int) 
 			return nil, err
 		}
 		if n, ok := parseKey(o.key); ok && !n.temporary {
-			listed[n] = true
+			listed[n] = o.version
 		}
 	}
 	return listed, nil
 }
 
-// describeAll describes those of some listed backups that still exist, oldest first.
+// describeAll describes those of some listed backups that still exist, oldest first. The ids are
+// sorted.
 func (r *Repository) describeAll(ctx context.Context, listed recordSet, ids []backupID) ([]known, error) {
 	all := make([]known, len(ids))
+	if err := r.describeFromSummaries(ctx, listed, ids, all); err != nil {
+		return nil, err
+	}
 	work := newPipeline(ctx, r.workers)
 	defer work.stop()
 	for i, id := range ids {
+		if all[i].copied {
+			continue
+		}
 		err := work.add(func(ctx context.Context) (err error) {
 			if all[i], err = r.describe(ctx, id); errors.Is(err, block.ErrNotFound) {
 				return nil
@@ -241,7 +270,10 @@ func (r *Repository) describeAll(ctx context.Context, listed recordSet, ids []ba
 			if all[i].state == Unfinished && listed.has(id, manifestRecord) {
 				all[i] = denied(id, manifestRecord)
 			}
-			all[i].suspect = listed.has(all[i].chain(), suspectRecord)
+			all[i].copy.Version = listed.version(id, manifestRecord)
+			if all[i].state != Finished || ids[0].group != ids[len(ids)-1].group {
+				all[i].copy = summarized{}
+			}
 			return err
 		}, nil)
 		if err != nil {
@@ -252,11 +284,18 @@ func (r *Repository) describeAll(ctx context.Context, listed recordSet, ids []ba
 		return nil, err
 	}
 	all = slices.DeleteFunc(all, func(k known) bool { return k.state == "" })
+	for i, k := range all {
+		all[i].suspect = listed.has(k.chain(), suspectRecord)
+	}
+	sortKnown(all)
+	return all, nil
+}
+
+func sortKnown(all []known) {
 	slices.SortFunc(all, func(a, b known) int {
 		return cmp.Or(a.StartedAt.Compare(b.StartedAt), slices.Compare(a.id.owner[:], b.id.owner[:]))
 	})
 	succession.Sort(all, known.Moment) // keeps that order among the backups of one snapshot
-	return all, nil
 }
 
 // List returns the backups of a volume, or of all volumes if volumeID is empty, in the order of
@@ -270,13 +309,7 @@ func (r *Repository) List(ctx context.Context, volumeID string) ([]Backup, error
 	if err != nil {
 		return nil, err
 	}
-	backups := make([]Backup, 0, len(all))
-	for _, k := range all {
-		if volumeID == "" || k.VolumeID == volumeID || k.state == Unreadable {
-			backups = append(backups, k.public())
-		}
-	}
-	return backups, nil
+	return public(slices.DeleteFunc(all, func(k known) bool { return volumeID != "" && k.VolumeID != volumeID && k.state != Unreadable })), nil
 }
 
 // Get returns one backup, in any state, or ErrNotFound.

@@ -1,11 +1,7 @@
 package backup
 
 import (
-	"bytes"
 	"context"
-	"crypto/sha256"
-	"encoding/hex"
-	"encoding/json"
 	"fmt"
 	"time"
 
@@ -13,7 +9,7 @@ import (
 )
 
 const (
-	defaultWorkers = 8  // requests in flight; each holds at most two chunks in memory
+	defaultWorkers = 8  // requests in flight; each holds at most one object, in two forms, in memory
 	maxAttempts    = 20 // of a step that concurrent operations can force to start again
 
 	// R2 and Google Cloud Storage allow one write per second to a name.
@@ -26,7 +22,11 @@ type Repository struct {
 	store  store
 	codec  *codec
 	config []byte // as it was when the repository was opened
+	id     string
+	format int
+	linked bool // every backup has its links
 
+	upkeep          upkeep
 	now             func() time.Time // for information, never for safety
 	workers         int
 	checkpointEvery int64         // bytes read
@@ -36,15 +36,22 @@ type Repository struct {
 
 // Open opens an existing repository. It returns ErrNotFound if the target holds none, and
 // ErrPermission if the key is wrong, missing, or given for a repository without encryption.
-func Open(ctx context.Context, t Target) (*Repository, error) { return openTarget(ctx, t, false) }
+func Open(ctx context.Context, t Target) (*Repository, error) { return openTarget(ctx, t, 0) }
 
 // OpenOrCreate is Open, but starts a repository if the target holds none. The new repository is
 // encrypted if the target has a key file. A bucket must exist already.
 func OpenOrCreate(ctx context.Context, t Target) (*Repository, error) {
-	return openTarget(ctx, t, true)
+	return openTarget(ctx, t, NewestFormat)
 }
 
-func openTarget(ctx context.Context, t Target, create bool) (*Repository, error) {
+// OpenOrCreateFirst is OpenOrCreate, but a new repository has the format that all releases read.
+func OpenOrCreateFirst(ctx context.Context, t Target) (*Repository, error) {
+	return openTarget(ctx, t, FirstFormat)
+}
+
+// openTarget starts a missing repository in a format, unless that is 0.
+func openTarget(ctx context.Context, t Target, format int) (*Repository, error) {
+	create := format != 0
 	if err := t.Validate(); err != nil {
 		return nil, err
 	}
@@ -59,7 +66,7 @@ func openTarget(ctx context.Context, t Target, create bool) (*Repository, error)
 		s, err = openS3(t)
 	}
 	if err == nil && create {
-		err = initialize(ctx, s, secret, defaultCost)
+		err = initialize(ctx, s, secret, defaultCost, format)
 	}
 	var r *Repository
 	if err == nil {
@@ -75,28 +82,18 @@ func openTarget(ctx context.Context, t Target, create bool) (*Repository, error)
 }
 
 // initialize writes the configuration, unless the store has one or has lost one.
-func initialize(ctx context.Context, s store, secret []byte, cost int) error {
+func initialize(ctx context.Context, s store, secret []byte, cost, format int) error {
 	if found, err := exists(ctx, s, configKey); found || err != nil {
 		return err
 	}
 	if found, err := holdsBackups(ctx, s); found || err != nil {
 		return err
 	}
-	c, err := newConfig(secret, cost)
+	c, err := newConfig(secret, cost, format)
 	if err != nil {
 		return err
 	}
-	data, err := json.Marshal(c)
-	if err != nil {
-		return err
-	}
-	data = append(data, '\n')
-	if e := c.Encryption; e != nil { // without the salt, the key would decrypt nothing
-		if err := s.put(ctx, fmt.Sprintf("config-copies/%x.json", e.Salt[:8]), data); err != nil {
-			return err
-		}
-	}
-	return s.putNew(ctx, configKey, data)
+	return c.write(ctx, s, s.putNew)
 }
 
 func holdsBackups(ctx context.Context, s store) (bool, error) {
@@ -114,7 +111,7 @@ func open(ctx context.Context, s store, secret []byte) (*Repository, error) {
 		if found, err := holdsBackups(ctx, s); err != nil {
 			return nil, err
 		} else if found {
-			return nil, damaged(configKey, `is missing, but there are backups; restore it from config-copies/ or, without encryption, write {"format":1} to it`)
+			return nil, damaged(configKey, `is missing, but there are backups; restore it from config-copies/ or, without encryption, write {"format":1} to it; then upgrade it if it had format 2`)
 		}
 		return nil, fmt.Errorf("%w: it holds no backup repository; check the location, and that a directory's file system is mounted", block.ErrNotFound)
 	} else if err != nil {
@@ -128,25 +125,28 @@ func open(ctx context.Context, s store, secret []byte) (*Repository, error) {
 	if err != nil {
 		return nil, err
 	}
-	r := &Repository{store: s, config: data, now: time.Now, workers: defaultWorkers, checkpointEvery: 16 << 20, collectBatch: 50_000}
+	r := &Repository{
+		store: s, config: data, id: c.identify(data), format: c.Format, linked: c.Format >= patchFormat && !c.Upgrading,
+		upkeep: defaultUpkeep(), now: time.Now, workers: defaultWorkers, checkpointEvery: 16 << 20, collectBatch: 50_000,
+	}
 	r.codec, err = newCodec(k)
 	return r, err
 }
 
 // ID returns 16 hexadecimal digits that identify the repository, wherever it is moved or mounted.
-func (r *Repository) ID() string {
-	sum := sha256.Sum256(r.config)
-	return hex.EncodeToString(sum[:8])
-}
+func (r *Repository) ID() string { return r.id }
 
-// checkConfig fails if the configuration changed, as when two first backups race on a server that
-// ignores conditional writes.
+// Format returns the version of the format in which new backups are written.
+func (r *Repository) Format() int { return r.format }
+
+// checkConfig fails if the repository was upgraded or replaced. Two first backups can replace each
+// other's on a server that ignores conditional writes.
 func (r *Repository) checkConfig(ctx context.Context) error {
 	data, err := getSmall(ctx, r.store, configKey)
 	if err != nil && !isDamage(err) {
 		return err
 	}
-	if !bytes.Equal(data, r.config) {
+	if c, err := parseConfig(data); err != nil || c.identify(data) != r.id || c.Format != r.format {
 		return fmt.Errorf("%w: object %s changed after the repository was opened; try again", block.ErrPrecondition, configKey)
 	}
 	return nil

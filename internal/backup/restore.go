@@ -42,15 +42,15 @@ func (r *Repository) Restore(ctx context.Context, id string, sink Sink, options 
 		return WriteSparse(ctx, sink, chunk, offset)
 	}
 	var mark sync.Once
-	s.damage = func(d Damage) error {
+	s.damage = func(d Damage, lost Ranges) error {
 		// Credentials that only restore cannot write the mark, and Verify reports that.
 		mark.Do(func() { _ = r.markSuspect(ctx, k) })
 		if options.AllowIncomplete {
-			s.gaps.Add(Range{d.Offset, d.Length})
+			s.gaps.Add(lost...)
 			return nil
 		}
-		return fmt.Errorf("%w: backup %s: object %s %s (%d bytes at offset %d); `gabion backup verify %[2]s --target TARGET` lists all damage, and %[7]s",
-			block.ErrCorrupt, id, d.Object, d.Problem, d.Length, d.Offset, restoreTheRest(id))
+		return fmt.Errorf("%w: backup %s: object %s %s (%s); `gabion backup verify %[2]s --target TARGET` lists all damage, and %[6]s",
+			block.ErrCorrupt, id, d.Object, d.Problem, d.extent(), restoreTheRest(id))
 	}
 	if err := s.run(ctx); err != nil {
 		return err
@@ -89,7 +89,7 @@ func WriteSparse(ctx context.Context, sink Sink, data []byte, offset int64) erro
 
 // Report is the result of Verify.
 type Report struct {
-	Objects int64    `json:"objects"`           // index objects and chunks that were checked
+	Objects int64    `json:"objects"`           // index objects, chunks and patches that were checked
 	Bytes   int64    `json:"bytes"`             // of volume data that is intact
 	Damaged int64    `json:"damaged"`           // objects that are missing or corrupt
 	Damage  []Damage `json:"damage"`            // the first 1,000 of them
@@ -102,13 +102,22 @@ type Damage struct {
 	Offset  int64  `json:"offset"`
 	Length  int64  `json:"length"`
 	Problem string `json:"problem"` // continues "The object ..."
+	// Lost is how many bytes of the range depend on the object. Other objects supply the rest.
+	Lost int64 `json:"lost_bytes"`
+}
+
+func (d Damage) extent() string {
+	if d.Lost < d.Length {
+		return fmt.Sprintf("%d of the %d bytes at offset %d", d.Lost, d.Length, d.Offset)
+	}
+	return fmt.Sprintf("%d bytes at offset %d", d.Length, d.Offset)
 }
 
 // Verify reads and checks every object of a finished backup. If some are damaged, it returns the
 // report together with ErrCorrupt, and marks the backup as Suspect. An Incomplete backup fails too.
 func (r *Repository) Verify(ctx context.Context, id string, progress ProgressFunc) (Report, error) {
 	report := Report{Damage: []Damage{}}
-	add := func(d Damage) error {
+	add := func(d Damage, _ Ranges) error {
 		if report.Damaged++; len(report.Damage) < maxDamage {
 			report.Damage = append(report.Damage, d)
 		}
@@ -125,7 +134,7 @@ func (r *Repository) Verify(ctx context.Context, id string, progress ProgressFun
 		_, err := r.readRecord(ctx, k.id, startRecord)
 		return err
 	})
-	if err = s.check(err, 0, 0); err == nil {
+	if err = s.check(err); err == nil {
 		err = s.run(ctx)
 	}
 	report.Objects, report.Bytes = s.objects, s.progress.Data
@@ -148,7 +157,7 @@ func (r *Repository) loadFinished(ctx context.Context, text string) (known, erro
 	if err != nil {
 		return known{}, err
 	}
-	k, err := r.load(ctx, id)
+	k, err := r.loadChecked(ctx, id)
 	switch k = k.salvaged(); {
 	case err != nil:
 		return known{}, err

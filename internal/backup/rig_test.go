@@ -10,6 +10,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strconv"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -25,8 +26,22 @@ const (
 	testSize   = 2*shardSize + chunkSize + 4096 // three shards; the last chunk is short
 )
 
-// sparse is a volume's content: a text at the start of some chunks, and zeros elsewhere.
+// sparse is a volume's content: a text at the start of some chunks, and zeros elsewhere. Each text has
+// a mark at markOffset, which makes its chunk long enough for a patch to replace the text.
 type sparse map[int64]string
+
+const markOffset = 3 * blockSize
+
+// read fills p, which begins with a chunk.
+func (s sparse) read(p []byte, offset int64) {
+	clear(p)
+	if copy(p, s[offset/chunkSize]) > 0 && len(p) > markOffset {
+		p[markOffset] = 1
+	}
+}
+
+// textOf returns the text in the start of a chunk or a patch.
+func textOf(p []byte) string { return string(trimZeros(p[:min(len(p), blockSize)])) }
 
 // history is the snapshots of one volume. Each keeps, changes, drops and adds chunks.
 func history() []sparse {
@@ -57,8 +72,7 @@ func sourceOf(n int) *sparseSource { return &sparseSource{history: history(), n:
 
 func (s *sparseSource) ReadAt(_ context.Context, p []byte, offset int64) error {
 	s.reads.Add(1)
-	clear(p)
-	copy(p, s.history[s.n][offset/chunkSize])
+	s.history[s.n].read(p, offset)
 	return nil
 }
 
@@ -67,13 +81,17 @@ func (s *sparseSource) Comparable(context.Context, string) (bool, error) { retur
 func (s *sparseSource) Changes(_ context.Context, since string, _ int64) iter.Seq2[Change, error] {
 	now, before := s.history[s.n], sparse{}
 	if since != "" {
-		before = s.history[since[0]-'0']
+		before = s.history[testkit.Must(strconv.Atoi(since))]
 	}
 	both := maps.Clone(now)
 	maps.Copy(both, before)
 	return func(yield func(Change, error) bool) {
 		for _, chunk := range slices.Sorted(maps.Keys(both)) {
-			if now[chunk] != before[chunk] && !yield(Change{chunk * chunkSize, chunkSize, now[chunk] == ""}, nil) {
+			change := Change{chunk * chunkSize, chunkSize, now[chunk] == ""}
+			if now[chunk] != "" && before[chunk] != "" {
+				change.Length = blockSize
+			}
+			if now[chunk] != before[chunk] && !yield(change, nil) {
 				return
 			}
 		}
@@ -95,12 +113,15 @@ func (s *sinkFunc) WriteAt(_ context.Context, p []byte, offset int64) error {
 
 func (s sparse) sink() Sink {
 	return &sinkFunc{write: func(p []byte, offset int64) {
-		end := bytes.IndexByte(p, 0)
-		if offset%chunkSize != 0 || end < 0 || bytes.Count(p, []byte{0}) != len(p)-end {
+		text, want := textOf(p), make([]byte, len(p))
+		sparse{0: text}.read(want, 0)
+		unmarked := len(trimZeros(p)) == len(text) // as in testdata
+		switch {
+		case offset%chunkSize != 0 || !bytes.Equal(p, want) && !unmarked && text != "":
 			s[-1] = "unexpected write"
-			return
+		case text != "": // otherwise its patch is damaged
+			s[offset/chunkSize] = text
 		}
-		s[offset/chunkSize] = string(p[:end])
 	}}
 }
 
@@ -111,13 +132,23 @@ type rig struct {
 	template Repository
 }
 
-func newRig(t *testing.T, secret []byte) *rig {
+// formatOf returns the format of a test's new repositories.
+func formatOf(t *testing.T) int {
+	if strings.HasPrefix(t.Name(), "TestFirstFormat/") {
+		return FirstFormat
+	}
+	return NewestFormat
+}
+
+func newRig(t *testing.T, secret []byte) *rig { return newRigOf(t, secret, formatOf(t)) }
+
+func newRigOf(t *testing.T, secret []byte, format int) *rig {
 	t.Helper()
 	m := &memory{objects: map[string][]byte{}}
-	testkit.Check(t, initialize(t.Context(), memoryStore{memory: m}, secret, 4))
+	testkit.Check(t, initialize(t.Context(), memoryStore{memory: m}, secret, 4, format))
 	r, err := open(t.Context(), memoryStore{memory: m}, secret)
 	testkit.Check(t, err)
-	r.workers, r.checkpointEvery = 1, chunkSize
+	r.workers, r.checkpointEvery, r.upkeep.leastWeight = 1, blockSize, 1
 	return &rig{m, t, *r}
 }
 
@@ -178,16 +209,22 @@ func (g *rig) deleteAll() {
 		g.delete(b.ID)
 	}
 	g.delete(newID(groupOf("volume")).String())
-	if left := slices.Concat(g.keys(dataRoot), g.keys(recordRoot), g.keys(markerRoot)); len(left) > 0 {
+	if left := slices.Concat(g.keys(dataRoot), g.keys(recordRoot), g.keys(markerRoot), g.keys(lookupRoot)); len(left) > 0 {
 		g.t.Fatalf("objects remain: %v", left)
 	}
 }
 
-// chunkKey returns the key of the only stored chunk with that content.
+// textAt returns the text of a stored chunk or patch, and something else for other objects.
+func (g *rig) textAt(key string) string {
+	stored, _ := memoryStore{memory: g.memory}.get(context.Background(), key, chunkSize)
+	content, _ := g.template.codec.open(key, stored, chunkSize)
+	return textOf(content)
+}
+
+// chunkKey returns the key of the only stored chunk or patch with that text.
 func (g *rig) chunkKey(text string) string {
 	g.t.Helper()
-	hash := fmt.Sprintf("%x", g.template.codec.digest([]byte(text)))
-	keys := slices.DeleteFunc(g.keys(dataRoot), func(key string) bool { return !strings.HasSuffix(key, hash) })
+	keys := slices.DeleteFunc(g.keys(dataRoot), func(key string) bool { return g.textAt(key) != text })
 	if len(keys) != 1 {
 		g.t.Fatalf("chunk %q is stored as %v", text, keys)
 	}

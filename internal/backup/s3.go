@@ -214,7 +214,7 @@ func (s *s3Store) page(ctx context.Context, prefix, after string) (page []object
 			if info.Err != nil {
 				return info.Err
 			}
-			page = append(page, object{key: strings.TrimPrefix(info.Key, s.prefix), size: info.Size})
+			page = append(page, object{key: strings.TrimPrefix(info.Key, s.prefix), size: info.Size, version: info.ETag})
 			if len(page) == listPage {
 				break
 			}

@@ -7,6 +7,7 @@ import (
 	"math/rand/v2"
 	"runtime/debug"
 	"runtime/metrics"
+	"slices"
 	"sync/atomic"
 	"testing"
 
@@ -24,19 +25,21 @@ type generatedSource struct {
 
 func (s *generatedSource) ReadAt(_ context.Context, p []byte, offset int64) error {
 	s.read.Add(int64(len(p)))
-	var seed [32]byte
-	binary.BigEndian.PutUint64(seed[:], uint64(offset))
-	for _, piece := range s.pieces {
-		if piece.Offset < offset+chunkSize && offset < piece.Offset+piece.Length {
+	clear(p)
+	for part := range slices.Chunk(p, blockSize) {
+		var seed [32]byte
+		binary.BigEndian.PutUint64(seed[:], uint64(offset))
+		if slices.ContainsFunc(s.pieces, func(c Change) bool { return c.Offset <= offset && offset < c.Offset+c.Length }) {
 			seed[8] = 1
 		}
+		if noise := s.noise - int(offset%chunkSize); noise > 0 {
+			_, _ = rand.NewChaCha8(seed).Read(part[:min(noise, blockSize)])
+		}
+		if offset += blockSize; s.dense && offset%chunkSize == 0 {
+			part[blockSize-1] = 1
+		}
 	}
-	clear(p)
-	if s.dense {
-		p[len(p)-1] = 1
-	}
-	_, err := rand.NewChaCha8(seed).Read(p[:s.noise])
-	return err
+	return nil
 }
 
 func (*generatedSource) Comparable(context.Context, string) (bool, error) { return true, nil }

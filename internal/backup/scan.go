@@ -7,7 +7,7 @@ import (
 	"syscall"
 )
 
-// scan reads and verifies the chunks of a finished backup, for Restore and Verify.
+// scan reads and verifies the objects of a finished backup, for Restore and Verify.
 type scan struct {
 	known
 	r      *Repository
@@ -15,8 +15,9 @@ type scan struct {
 	notify ProgressFunc
 	// use receives each chunk, concurrently. It may be nil.
 	use func(ctx context.Context, chunk []byte, offset int64) error
-	// damage receives each damaged object in order. The scan continues unless it returns an error.
-	damage func(Damage) error
+	// damage receives each damaged object in order, with the ranges that depend on it. The scan
+	// continues unless it returns an error.
+	damage func(Damage, Ranges) error
 	// badSectors makes an object on a bad sector count as damaged. A plain restore leaves that out:
 	// it cannot continue anyway, and a later attempt may succeed.
 	badSectors bool
@@ -35,26 +36,14 @@ func (s *scan) run(ctx context.Context) error {
 		root, err = s.r.readRoot(ctx, s.id.group, *s.Root, s.Size)
 		return err
 	})
-	if err := s.check(err, 0, s.Size); err != nil {
+	if err := s.check(err, Range{0, s.Size}); err != nil {
 		return err
 	}
 	work := newPipeline(ctx, s.r.workers)
 	defer work.stop()
 	for _, shard := range root.slots() {
-		start, length := int64(shard)*shardSize, shardLength(s.Size, shard)
-		if start+length <= s.from {
-			continue
-		}
-		var chunks table
-		readErr := s.read(ctx, s.id.group.key(place(shard), root[shard].ref), func() (err error) {
-			chunks, err = s.r.readShard(ctx, s.id.group, shard, root[shard].ref, s.Size)
-			return err
-		})
-		if err := work.add(nil, func() error { return s.check(readErr, start, length) }); err != nil {
-			return err
-		}
-		for _, slot := range chunks.slots() {
-			if err := s.addChunk(ctx, work, start+int64(slot)*chunkSize, chunks[slot]); err != nil {
+		if Range(shardAt(s.Size, shard)).end() > s.from {
+			if err := s.addShard(ctx, work, shard, root[shard].ref); err != nil {
 				return err
 			}
 		}
@@ -65,30 +54,62 @@ func (s *scan) run(ctx context.Context) error {
 	return s.report(s.Size)
 }
 
-func (s *scan) addChunk(ctx context.Context, work *pipeline, offset int64, e entry) error {
-	length := min(chunkSize, s.Size-offset)
-	if offset+length <= s.from {
-		return nil
+func (s *scan) addShard(ctx context.Context, work *pipeline, shard uint32, at ref) error {
+	within := shardAt(s.Size, shard)
+	x, readErr := s.readShard(ctx, shard, at)
+	err := work.add(nil, func() error { return s.check(readErr, Range(within)) })
+	chunkAt := func(slot uint32) Range {
+		offset := within.Offset + int64(slot)*chunkSize
+		return Range{offset, min(chunkSize, s.Size-offset)}
 	}
-	var stored int64
+	ahead := func(block uint32) bool { return chunkAt(block/chunkBlocks).end() > s.from }
+	slots := x.chunks.slots()
+	for segment := uint32(0); segment < shardSegments && err == nil; segment++ {
+		var o *overlay
+		o, err = s.addPatches(work, shard, x.patchesOf(segment, ahead), s.use != nil)
+		for _, slot := range between(slots, segment*segmentChunks, (segment+1)*segmentChunks) {
+			if err == nil && ahead(slot*chunkBlocks) {
+				err = s.addChunk(work, chunkAt(slot), x.chunks[slot], o)
+			}
+		}
+	}
+	return err
+}
+
+func (s *scan) addChunk(work *pipeline, r Range, e entry, o *overlay) error {
+	var stored, lost int64
 	var readErr error
 	return work.add(func(ctx context.Context) error {
 		var chunk []byte
-		chunk, stored, readErr = s.readChunk(ctx, offset, e)
-		if readErr != nil || s.use == nil {
+		chunk, stored, readErr = s.readChunk(ctx, r.Offset, e)
+		if s.use == nil || readErr != nil && !isDamage(readErr) {
+			lost = o.take(nil, r)
 			return nil
 		}
-		padded := min(int(length), (len(chunk)+holeSize-1)/holeSize*holeSize)
-		return s.use(ctx, append(chunk, make([]byte, padded-len(chunk))...), offset)
+		padded := min(int(r.Length), (int(e.bytes)+holeSize-1)/holeSize*holeSize)
+		chunk = append(chunk, make([]byte, padded-len(chunk))...)
+		lost = o.take(chunk, r)
+		return s.use(ctx, chunk, r.Offset)
 	}, func() error {
-		if err := s.check(readErr, offset, length); err != nil {
+		var own Ranges
+		if readErr != nil {
+			own = o.unpatched(r)
+		}
+		if err := s.check(readErr, own...); err != nil {
 			return err
 		}
-		if s.progress.Stored += stored; readErr == nil {
-			s.progress.Data += length
-		}
-		return s.report(offset + length)
+		s.progress.Stored += stored
+		s.progress.Data += r.Length - own.bytes() - lost
+		return s.report(r.end())
 	})
+}
+
+func (s *scan) readShard(ctx context.Context, shard uint32, at ref) (x shardIndex, err error) {
+	err = s.read(ctx, s.id.group.key(place(shard), at), func() (err error) {
+		x, err = s.r.readShard(ctx, s.id.group, shard, at, s.Size)
+		return err
+	})
+	return x, err
 }
 
 // readChunk returns the verified chunk at an offset without its trailing zeros, and its stored size.
@@ -127,14 +148,18 @@ func isBadSector(err error) bool {
 	return errors.Is(err, syscall.EIO) || errors.Is(err, syscall.EBADMSG) || errors.Is(err, syscall.EUCLEAN)
 }
 
-// check handles the result of reading the object that covers a range.
-func (s *scan) check(err error, offset, length int64) error {
+// check handles the result of reading the object that supplies some ascending ranges.
+func (s *scan) check(err error, ranges ...Range) error {
 	s.objects++
 	d, ok := errors.AsType[*damageError](err)
 	if !ok {
 		return err
 	}
-	return s.damage(Damage{Object: d.key, Offset: offset, Length: length, Problem: d.problem})
+	var all Range
+	if len(ranges) > 0 {
+		all = span(ranges[0], ranges[len(ranges)-1])
+	}
+	return s.damage(Damage{Object: d.key, Offset: all.Offset, Length: all.Length, Problem: d.problem, Lost: Ranges(ranges).bytes()}, ranges)
 }
 
 func (s *scan) report(offset int64) error {

@@ -29,6 +29,8 @@ type store interface {
 type object struct {
 	key  string
 	size int64
+	// version changes when the object is replaced by other content. It is empty if the store has none.
+	version string
 }
 
 // damageError reports an object that is missing or does not hold what was written.

@@ -32,8 +32,13 @@ func checkStore(t *testing.T, s store) {
 	}
 	_, err = s.get(ctx, "a/b/one", 5)
 	expectError(t, err, block.ErrCorrupt, "a/b/one", "larger")
-	if got := listAll(t, s, "a/"); !slices.Equal(got, []object{{"a/b/one", 6}, {"a/two", 0}}) {
+	got := listAll(t, s, "a/")
+	if len(got) != 2 || !slices.Equal(got, []object{{"a/b/one", 6, got[0].version}, {"a/two", 0, got[1].version}}) {
 		t.Fatalf("listed %v", got)
+	}
+	testkit.Check(t, s.put(ctx, "a/two", []byte("x")))
+	if again := listAll(t, s, "a/"); again[0] != got[0] || again[1].version == got[1].version {
+		t.Fatalf("after a write, the listing %v became %v", got, again)
 	}
 	for _, key := range []string{"a/b/one", "a/b/one", "a/two", "ab/three"} {
 		testkit.Check(t, s.remove(ctx, key))

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"slices"
 
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -35,9 +34,9 @@ type UpdateOptions struct {
 	Progress ProgressFunc
 }
 
-// Update makes a mirror equal to a finished backup, followed by zeros. It downloads only the chunks
-// that differ, and writes only the blocks that differ or are lost. After an error, the mirror is a
-// mix of both states.
+// Update makes a mirror equal to a finished backup, followed by zeros. It downloads only the objects
+// that differ, and without a base also every chunk that has patches. It writes only the blocks that
+// differ or are lost. After an error, the mirror is a mix of both states.
 func (r *Repository) Update(ctx context.Context, id string, m Mirror, o UpdateOptions) error {
 	return r.update(ctx, id, m, o, nil)
 }
@@ -62,16 +61,16 @@ func (r *Repository) newUpdate(ctx context.Context, id string, progress Progress
 		return nil, nil, fmt.Errorf("%w: backup %s is incomplete: it lacks %v", block.ErrCorrupt, id, k.missing())
 	}
 	u := &update{scan: scan{r: r, known: k, notify: progress}, size: k.Size}
-	u.damage = func(d Damage) error {
+	u.damage = func(d Damage, _ Ranges) error {
 		_ = r.markSuspect(ctx, k) // the credentials may be read-only
-		return fmt.Errorf("%w: backup %s: object %s %s (%d bytes at offset %d); make a new backup of the volume with --full",
-			block.ErrCorrupt, id, d.Object, d.Problem, d.Length, d.Offset)
+		return fmt.Errorf("%w: backup %s: object %s %s (%s); make a new backup of the volume with --full",
+			block.ErrCorrupt, id, d.Object, d.Problem, d.extent())
 	}
 	err = u.read(ctx, u.id.group.key(rootPlace, *u.Root), func() (err error) {
 		root, err = r.readRoot(ctx, u.id.group, *u.Root, u.Size)
 		return err
 	})
-	return u, root, u.check(err, 0, u.Size)
+	return u, root, u.check(err, Range{0, u.Size})
 }
 
 func (r *Repository) update(ctx context.Context, id string, m Mirror, o UpdateOptions, e *Estimate) error {
@@ -118,71 +117,73 @@ func (u *update) loadBase(ctx context.Context, id string) (err error) {
 	return err
 }
 
-func (u *update) addShard(ctx context.Context, shard uint32, root table) error {
-	start := int64(shard) * shardSize
-	var want table
+func (u *update) addShard(ctx context.Context, shard uint32, root table) (err error) {
+	var want shardIndex
 	if e, stored := root[shard]; stored {
-		err := u.read(ctx, u.id.group.key(place(shard), e.ref), func() (err error) {
-			want, err = u.r.readShard(ctx, u.id.group, shard, e.ref, u.Size)
-			return err
-		})
-		if err := u.check(err, start, shardLength(u.Size, shard)); err != nil {
+		want, err = u.readShard(ctx, shard, e.ref)
+		if err := u.check(err, Range(shardAt(u.Size, shard))); err != nil {
 			return err
 		}
 	}
 	have, err := u.present(ctx, shard)
+	for segment := uint32(0); segment < shardSegments && err == nil; segment++ {
+		chunks, patches := u.differences(shard, segment, want, have)
+		err = u.addSegment(shard, chunks, patches)
+	}
 	if err != nil {
 		return err
 	}
-	slots := append(want.slots(), have.slots()...)
-	slices.Sort(slots)
-	for _, slot := range slices.Compact(slots) {
-		offset := start + int64(slot)*chunkSize
-		old, present := have[slot]
-		// Where the base has nothing, an earlier attempt may have written.
-		c := &chunkUpdate{Range: Range{offset, min(chunkSize, u.size-offset)}, want: want[slot], blank: !present && u.baseRoot == nil}
-		if c.end() <= u.from || c.want.bytes > 0 && c.want.hash == old.hash || u.estimate != nil && !u.estimate.Reads(offset, u.most(c)) {
-			continue
-		}
-		if err := u.work.add(func(ctx context.Context) error { return u.change(ctx, c) }, func() error { return u.complete(c) }); err != nil {
-			return err
-		}
-	}
-	return u.work.add(nil, func() error { return u.report(min(start+shardSize, u.Size)) })
+	return u.work.add(nil, func() error { return u.report(min(int64(shard+1)*shardSize, u.Size)) })
 }
 
 // present returns the chunks of a shard that may be non-zero in the mirror, with the known hashes.
-func (u *update) present(ctx context.Context, shard uint32) (table, error) {
+func (u *update) present(ctx context.Context, shard uint32) (shardIndex, error) {
 	if e, stored := u.baseRoot[shard]; stored {
-		if chunks, err := u.r.readShard(ctx, u.base.id.group, shard, e.ref, u.base.Size); !isDamage(err) {
-			return chunks, err
+		if x, err := u.r.readShard(ctx, u.base.id.group, shard, e.ref, u.base.Size); !isDamage(err) {
+			return x, err
 		}
 	} else if u.baseRoot != nil || u.mirror == nil {
-		return nil, nil
+		return shardIndex{}, nil
 	}
-	start, chunks := int64(shard)*shardSize, table{}
-	allocated, err := u.mirror.Allocated(ctx, Range{start, shardLength(u.size, shard)})
+	within, chunks := shardAt(u.size, shard), table{}
+	allocated, err := u.mirror.Allocated(ctx, Range(within))
 	for _, a := range allocated {
 		for at := a.Offset / chunkSize * chunkSize; at < a.end(); at += chunkSize {
-			chunks[uint32((at-start)/chunkSize)] = entry{}
+			chunks[uint32((at-within.Offset)/chunkSize)] = entry{}
 		}
 	}
-	return chunks, err
+	return shardIndex{chunks: chunks}, err
 }
 
-// chunkUpdate is the work on a chunk that may differ.
-type chunkUpdate struct {
-	Range
-	want  entry // empty: zeros
-	blank bool  // the mirror is known to have zeros
+// addSegment starts the work on some chunks, and on the patches that they need.
+func (u *update) addSegment(shard uint32, chunks []*chunkUpdate, patches []patch) (err error) {
+	var o *overlay
+	if u.estimate == nil {
+		o, err = u.addPatches(u.work, shard, patches, true)
+	} else {
+		err = u.samplePatches(shard, patches)
+	}
+	for _, c := range chunks {
+		if err == nil && (u.estimate == nil || u.samples(c)) {
+			err = u.work.add(func(ctx context.Context) error { return u.change(ctx, c, o) }, func() error { return u.complete(c) })
+		}
+	}
+	return err
+}
 
-	downloaded int64
-	readErr    error // of the download
+// samples registers a chunk with the estimate, and reports whether it must be read.
+func (u *update) samples(c *chunkUpdate) bool {
+	if c.partial && u.estimate.Every > 0 { // its patches stand for it
+		return false
+	}
+	return u.estimate.Reads(c.Offset, u.most(c))
 }
 
 // most returns an upper bound of the space that a chunk takes.
 func (u *update) most(c *chunkUpdate) int64 {
 	switch {
+	case c.partial:
+		return c.patched.bytes()
 	case u.mirror == nil || !u.mirror.Preallocated():
 		return min(c.Length, (int64(c.want.bytes)+holeSize-1)/holeSize*holeSize)
 	case c.blank:
@@ -191,42 +192,66 @@ func (u *update) most(c *chunkUpdate) int64 {
 	return c.Length
 }
 
-func (u *update) change(ctx context.Context, c *chunkUpdate) error {
-	e := edits{offset: c.Offset, old: make([]byte, c.Length)}
-	if !c.blank {
-		err := u.mirror.ReadAt(ctx, e.old, c.Offset)
-		if e.lost = LostIn(err); err != nil && e.lost == nil {
+// readMirror returns edits with the old content of a range.
+func (u *update) readMirror(ctx context.Context, r Range, blank bool) (edits, error) {
+	e := edits{offset: r.Offset, old: make([]byte, r.Length)}
+	if blank {
+		return e, nil
+	}
+	err := u.mirror.ReadAt(ctx, e.old, r.Offset)
+	if e.lost = LostIn(err); e.lost != nil {
+		return e, nil
+	}
+	return e, err
+}
+
+// change updates or estimates one chunk. An estimate has no overlay. If a download fails, the chunk
+// stays as it is, and the task of that object reports the failure in order.
+func (u *update) change(ctx context.Context, c *chunkUpdate, o *overlay) error {
+	var all []edits
+	var space int64
+	for _, part := range c.parts() {
+		e, err := u.readMirror(ctx, part, c.blank)
+		if err != nil {
 			return err
 		}
-		if err == nil && u.r.codec.digest(trimZeros(e.old)) == c.want.hash {
+		if !c.partial && c.want.bytes > 0 {
+			if !c.blank && e.lost == nil && c.patched == nil && u.r.codec.digest(trimZeros(e.old)) == c.want.hash {
+				return nil
+			}
+			e.new, c.downloaded, c.readErr = u.readChunk(ctx, c.Offset, c.want)
+		}
+		e.new = append(e.new, make([]byte, len(e.old)-len(e.new))...)
+		switch {
+		case c.readErr != nil:
+			return nil //nolint:nilerr // complete reports it in order
+		case u.estimate != nil:
+			return u.sampleChunk(ctx, c, e)
+		case o.take(e.new, part) > 0:
 			return nil
 		}
+		e.find()
+		all, space = append(all, e), space+e.space(u.mirror.Preallocated())
 	}
-	if c.want.bytes > 0 {
-		if e.new, c.downloaded, c.readErr = u.readChunk(ctx, c.Offset, c.want); c.readErr != nil {
-			return nil //nolint:nilerr // complete reports it in order
+	return u.mirror.Spend(ctx, c.Offset, space, func() error {
+		for _, e := range all {
+			if err := e.apply(ctx, u.mirror); err != nil {
+				return err
+			}
 		}
-	}
-	e.new = append(e.new, make([]byte, len(e.old)-len(e.new))...)
-	if u.mirror == nil {
-		return WriteSparse(ctx, u.estimate, e.new, c.Offset)
-	}
-	e.find()
-	space := e.space(u.mirror.Preallocated())
-	if u.estimate != nil {
-		u.estimate.Add(c.Offset, space)
 		return nil
-	}
-	return u.mirror.Spend(ctx, c.Offset, space, func() error { return e.apply(ctx, u.mirror) })
+	})
 }
 
 func (u *update) complete(c *chunkUpdate) error {
 	end := min(c.end(), u.Size)
-	if err := u.check(c.readErr, c.Offset, end-c.Offset); err != nil {
+	if err := u.check(c.readErr, Range{c.Offset, end - c.Offset}); err != nil {
 		return err
 	}
 	if u.progress.Stored += c.downloaded; c.downloaded > 0 {
 		u.progress.Data += end - c.Offset
+	} else if c.partial {
+		u.progress.Data += c.patched.bytes()
 	}
 	return u.report(end)
 }

@@ -3,7 +3,6 @@ package backup
 import (
 	"context"
 	"errors"
-	"fmt"
 	"maps"
 	"slices"
 	"strings"
@@ -42,8 +41,7 @@ func (m *sparseMirror) ReadAt(_ context.Context, p []byte, offset int64) error {
 		clear(p)
 		return &LostError{Ranges{{offset, 4096}}}
 	}
-	clear(p)
-	copy(p, m.content[offset/chunkSize])
+	m.content.read(p, offset)
 	return nil
 }
 
@@ -53,11 +51,11 @@ func (m *sparseMirror) WriteAt(_ context.Context, p []byte, offset int64) error 
 	if m.writesLeft--; m.writesLeft < 0 {
 		return errMirrorDied
 	}
-	if offset%chunkSize != 0 { // the rest of a chunk has only zeros
+	if offset%chunkSize != 0 { // the rest of a chunk has only zeros and the mark
 		return nil
 	}
 	m.writes++
-	if m.content[offset/chunkSize] = string(trimZeros(p)); len(p) == 0 {
+	if m.content[offset/chunkSize] = textOf(p); len(p) == 0 {
 		delete(m.content, offset/chunkSize)
 	}
 	return nil
@@ -81,10 +79,8 @@ func (g *rig) update(m *sparseMirror, n int, id, base string) string {
 	g.t.Helper()
 	var got []string
 	r := g.process(func(verb, key string, apply func()) error {
-		for _, text := range history()[n] {
-			if verb == "get" && strings.HasSuffix(key, fmt.Sprintf("%x", g.template.codec.digest([]byte(text)))) {
-				got = append(got, text)
-			}
+		if text := g.textAt(key); verb == "get" && len(text) == 1 {
+			got = append(got, text)
 		}
 		apply()
 		return nil
@@ -122,7 +118,11 @@ func TestUpdateReadsAndWritesOnlyChangedChunks(t *testing.T) {
 			} else if c.unknown {
 				base = ""
 			}
-			if got := g.update(m, 2, next.ID, base); got != "Be" || m.writes != 3 || m.reads != c.reads {
+			want := "Be"
+			if c.reads == 4 && formatOf(t) >= patchFormat { // no hash shows that the mirror has the rest of the patched chunk
+				want = "Bbe"
+			}
+			if got := g.update(m, 2, next.ID, base); got != want || m.writes != 3 || m.reads != c.reads {
 				t.Errorf("it downloaded %q, and wrote %d and read %d chunks of the mirror", got, m.writes, m.reads)
 			}
 		})

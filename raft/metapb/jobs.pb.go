@@ -42,6 +42,7 @@ type BackupJob struct {
 	//	*BackupJob_Scheduled_
 	//	*BackupJob_Fill_
 	//	*BackupJob_Check_
+	//	*BackupJob_Upgrade_
 	Kind          isBackupJob_Kind `protobuf_oneof:"kind"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -195,6 +196,15 @@ func (x *BackupJob) GetCheck() *BackupJob_Check {
 	return nil
 }
 
+func (x *BackupJob) GetUpgrade() *BackupJob_Upgrade {
+	if x != nil {
+		if x, ok := x.Kind.(*BackupJob_Upgrade_); ok {
+			return x.Upgrade
+		}
+	}
+	return nil
+}
+
 type isBackupJob_Kind interface {
 	isBackupJob_Kind()
 }
@@ -239,6 +249,10 @@ type BackupJob_Check_ struct {
 	Check *BackupJob_Check `protobuf:"bytes,13,opt,name=check,proto3,oneof"`
 }
 
+type BackupJob_Upgrade_ struct {
+	Upgrade *BackupJob_Upgrade `protobuf:"bytes,14,opt,name=upgrade,proto3,oneof"`
+}
+
 func (*BackupJob_Locate_) isBackupJob_Kind() {}
 
 func (*BackupJob_List_) isBackupJob_Kind() {}
@@ -259,17 +273,20 @@ func (*BackupJob_Fill_) isBackupJob_Kind() {}
 
 func (*BackupJob_Check_) isBackupJob_Kind() {}
 
+func (*BackupJob_Upgrade_) isBackupJob_Kind() {}
+
 // A message has one of the fields. A partial result precedes the job's error.
 type BackupJobUpdate struct {
 	state         protoimpl.MessageState    `protogen:"open.v1"`
 	Started       *BackupJobUpdate_Started  `protobuf:"bytes,1,opt,name=started,proto3" json:"started,omitempty"`
 	Progress      *BackupJobUpdate_Progress `protobuf:"bytes,2,opt,name=progress,proto3" json:"progress,omitempty"`
-	Notice        string                    `protobuf:"bytes,3,opt,name=notice,proto3" json:"notice,omitempty"`   // a remark for the user
-	Freed         *BackupJobUpdate_Freed    `protobuf:"bytes,4,opt,name=freed,proto3" json:"freed,omitempty"`     // by a deletion, so far
-	Backup        []byte                    `protobuf:"bytes,5,opt,name=backup,proto3" json:"backup,omitempty"`   // a manifest, as in `gabion backup list -o json`
-	Report        []byte                    `protobuf:"bytes,6,opt,name=report,proto3" json:"report,omitempty"`   // of a verification, as JSON
-	Volume        *Volume                   `protobuf:"bytes,7,opt,name=volume,proto3" json:"volume,omitempty"`   // that was restored
-	Missing       []byte                    `protobuf:"bytes,8,opt,name=missing,proto3" json:"missing,omitempty"` // the ranges that it lacks, as JSON
+	Notice        string                    `protobuf:"bytes,3,opt,name=notice,proto3" json:"notice,omitempty"`     // a remark for the user
+	Freed         *BackupJobUpdate_Freed    `protobuf:"bytes,4,opt,name=freed,proto3" json:"freed,omitempty"`       // by a deletion, so far
+	Backup        []byte                    `protobuf:"bytes,5,opt,name=backup,proto3" json:"backup,omitempty"`     // a manifest, as in `gabion backup list -o json`
+	Report        []byte                    `protobuf:"bytes,6,opt,name=report,proto3" json:"report,omitempty"`     // of a verification, as JSON
+	Volume        *Volume                   `protobuf:"bytes,7,opt,name=volume,proto3" json:"volume,omitempty"`     // that was restored
+	Missing       []byte                    `protobuf:"bytes,8,opt,name=missing,proto3" json:"missing,omitempty"`   // the ranges that it lacks, as JSON
+	Upgraded      []byte                    `protobuf:"bytes,9,opt,name=upgraded,proto3" json:"upgraded,omitempty"` // the result of an upgrade, as JSON
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -360,6 +377,13 @@ func (x *BackupJobUpdate) GetMissing() []byte {
 	return nil
 }
 
+func (x *BackupJobUpdate) GetUpgraded() []byte {
+	if x != nil {
+		return x.Upgraded
+	}
+	return nil
+}
+
 // Reports the target's location, and does not contact it.
 type BackupJob_Locate struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -398,8 +422,11 @@ func (*BackupJob_Locate) Descriptor() ([]byte, []int) {
 }
 
 type BackupJob_List struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Volume        string                 `protobuf:"bytes,1,opt,name=volume,proto3" json:"volume,omitempty"` // a name, an id or NAMESPACE/CLAIM; empty: all
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Volume string                 `protobuf:"bytes,1,opt,name=volume,proto3" json:"volume,omitempty"` // a name, an id or NAMESPACE/CLAIM; empty: all
+	// A NAMESPACE/CLAIM, in place of volume. The result has at least the backups that a restore by
+	// that name considers. A server below level 12 lists all.
+	History       string `protobuf:"bytes,2,opt,name=history,proto3" json:"history,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -437,6 +464,13 @@ func (*BackupJob_List) Descriptor() ([]byte, []int) {
 func (x *BackupJob_List) GetVolume() string {
 	if x != nil {
 		return x.Volume
+	}
+	return ""
+}
+
+func (x *BackupJob_List) GetHistory() string {
+	if x != nil {
+		return x.History
 	}
 	return ""
 }
@@ -887,6 +921,43 @@ func (x *BackupJob_Check) GetDiscard() bool {
 	return false
 }
 
+// Converts the repository to the newest format. Since level 12.
+type BackupJob_Upgrade struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *BackupJob_Upgrade) Reset() {
+	*x = BackupJob_Upgrade{}
+	mi := &file_jobs_proto_msgTypes[12]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *BackupJob_Upgrade) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*BackupJob_Upgrade) ProtoMessage() {}
+
+func (x *BackupJob_Upgrade) ProtoReflect() protoreflect.Message {
+	mi := &file_jobs_proto_msgTypes[12]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use BackupJob_Upgrade.ProtoReflect.Descriptor instead.
+func (*BackupJob_Upgrade) Descriptor() ([]byte, []int) {
+	return file_jobs_proto_rawDescGZIP(), []int{0, 10}
+}
+
 // The first update of each server that runs the job.
 type BackupJobUpdate_Started struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -898,7 +969,7 @@ type BackupJobUpdate_Started struct {
 
 func (x *BackupJobUpdate_Started) Reset() {
 	*x = BackupJobUpdate_Started{}
-	mi := &file_jobs_proto_msgTypes[12]
+	mi := &file_jobs_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -910,7 +981,7 @@ func (x *BackupJobUpdate_Started) String() string {
 func (*BackupJobUpdate_Started) ProtoMessage() {}
 
 func (x *BackupJobUpdate_Started) ProtoReflect() protoreflect.Message {
-	mi := &file_jobs_proto_msgTypes[12]
+	mi := &file_jobs_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -953,7 +1024,7 @@ type BackupJobUpdate_Progress struct {
 
 func (x *BackupJobUpdate_Progress) Reset() {
 	*x = BackupJobUpdate_Progress{}
-	mi := &file_jobs_proto_msgTypes[13]
+	mi := &file_jobs_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -965,7 +1036,7 @@ func (x *BackupJobUpdate_Progress) String() string {
 func (*BackupJobUpdate_Progress) ProtoMessage() {}
 
 func (x *BackupJobUpdate_Progress) ProtoReflect() protoreflect.Message {
-	mi := &file_jobs_proto_msgTypes[13]
+	mi := &file_jobs_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1026,7 +1097,7 @@ type BackupJobUpdate_Freed struct {
 
 func (x *BackupJobUpdate_Freed) Reset() {
 	*x = BackupJobUpdate_Freed{}
-	mi := &file_jobs_proto_msgTypes[14]
+	mi := &file_jobs_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1038,7 +1109,7 @@ func (x *BackupJobUpdate_Freed) String() string {
 func (*BackupJobUpdate_Freed) ProtoMessage() {}
 
 func (x *BackupJobUpdate_Freed) ProtoReflect() protoreflect.Message {
-	mi := &file_jobs_proto_msgTypes[14]
+	mi := &file_jobs_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1073,8 +1144,7 @@ var File_jobs_proto protoreflect.FileDescriptor
 const file_jobs_proto_rawDesc = "" +
 	"\n" +
 	"\n" +
-	"jobs.proto\x12\tgabion.v1\x1a\robjects.proto\"\xa6\n" +
-	"\n" +
+	"jobs.proto\x12\tgabion.v1\x1a\robjects.proto\"\x85\v\n" +
 	"\tBackupJob\x12\x16\n" +
 	"\x06target\x18\x01 \x01(\tR\x06target\x12\x18\n" +
 	"\arelayed\x18\x02 \x01(\bR\arelayed\x12#\n" +
@@ -1089,10 +1159,12 @@ const file_jobs_proto_rawDesc = "" +
 	" \x01(\v2\x1c.gabion.v1.BackupJob.RestoreH\x00R\arestore\x12>\n" +
 	"\tscheduled\x18\v \x01(\v2\x1e.gabion.v1.BackupJob.ScheduledH\x00R\tscheduled\x12/\n" +
 	"\x04fill\x18\f \x01(\v2\x19.gabion.v1.BackupJob.FillH\x00R\x04fill\x122\n" +
-	"\x05check\x18\r \x01(\v2\x1a.gabion.v1.BackupJob.CheckH\x00R\x05check\x1a\b\n" +
-	"\x06Locate\x1a\x1e\n" +
+	"\x05check\x18\r \x01(\v2\x1a.gabion.v1.BackupJob.CheckH\x00R\x05check\x128\n" +
+	"\aupgrade\x18\x0e \x01(\v2\x1c.gabion.v1.BackupJob.UpgradeH\x00R\aupgrade\x1a\b\n" +
+	"\x06Locate\x1a8\n" +
 	"\x04List\x12\x16\n" +
-	"\x06volume\x18\x01 \x01(\tR\x06volume\x1a\"\n" +
+	"\x06volume\x18\x01 \x01(\tR\x06volume\x12\x18\n" +
+	"\ahistory\x18\x02 \x01(\tR\ahistory\x1a\"\n" +
 	"\x03Get\x12\x1b\n" +
 	"\tbackup_id\x18\x01 \x01(\tR\bbackupId\x1ad\n" +
 	"\x06Create\x12\x1b\n" +
@@ -1120,8 +1192,9 @@ const file_jobs_proto_rawDesc = "" +
 	"\x05Check\x12\x1b\n" +
 	"\tvolume_id\x18\x01 \x01(\tR\bvolumeId\x12\x1b\n" +
 	"\tbackup_id\x18\x02 \x01(\tR\bbackupId\x12\x18\n" +
-	"\adiscard\x18\x03 \x01(\bR\adiscardB\x06\n" +
-	"\x04kind\"\xca\x04\n" +
+	"\adiscard\x18\x03 \x01(\bR\adiscard\x1a\t\n" +
+	"\aUpgradeB\x06\n" +
+	"\x04kind\"\xe6\x04\n" +
 	"\x0fBackupJobUpdate\x12<\n" +
 	"\astarted\x18\x01 \x01(\v2\".gabion.v1.BackupJobUpdate.StartedR\astarted\x12?\n" +
 	"\bprogress\x18\x02 \x01(\v2#.gabion.v1.BackupJobUpdate.ProgressR\bprogress\x12\x16\n" +
@@ -1130,7 +1203,8 @@ const file_jobs_proto_rawDesc = "" +
 	"\x06backup\x18\x05 \x01(\fR\x06backup\x12\x16\n" +
 	"\x06report\x18\x06 \x01(\fR\x06report\x12)\n" +
 	"\x06volume\x18\a \x01(\v2\x11.gabion.v1.VolumeR\x06volume\x12\x18\n" +
-	"\amissing\x18\b \x01(\fR\amissing\x1a9\n" +
+	"\amissing\x18\b \x01(\fR\amissing\x12\x1a\n" +
+	"\bupgraded\x18\t \x01(\fR\bupgraded\x1a9\n" +
 	"\aStarted\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12\x1a\n" +
 	"\blocation\x18\x02 \x01(\tR\blocation\x1a\x7f\n" +
@@ -1156,7 +1230,7 @@ func file_jobs_proto_rawDescGZIP() []byte {
 	return file_jobs_proto_rawDescData
 }
 
-var file_jobs_proto_msgTypes = make([]protoimpl.MessageInfo, 15)
+var file_jobs_proto_msgTypes = make([]protoimpl.MessageInfo, 16)
 var file_jobs_proto_goTypes = []any{
 	(*BackupJob)(nil),                // 0: gabion.v1.BackupJob
 	(*BackupJobUpdate)(nil),          // 1: gabion.v1.BackupJobUpdate
@@ -1170,11 +1244,12 @@ var file_jobs_proto_goTypes = []any{
 	(*BackupJob_Scheduled)(nil),      // 9: gabion.v1.BackupJob.Scheduled
 	(*BackupJob_Fill)(nil),           // 10: gabion.v1.BackupJob.Fill
 	(*BackupJob_Check)(nil),          // 11: gabion.v1.BackupJob.Check
-	(*BackupJobUpdate_Started)(nil),  // 12: gabion.v1.BackupJobUpdate.Started
-	(*BackupJobUpdate_Progress)(nil), // 13: gabion.v1.BackupJobUpdate.Progress
-	(*BackupJobUpdate_Freed)(nil),    // 14: gabion.v1.BackupJobUpdate.Freed
-	(*Volume)(nil),                   // 15: gabion.v1.Volume
-	(*Policy)(nil),                   // 16: gabion.v1.Policy
+	(*BackupJob_Upgrade)(nil),        // 12: gabion.v1.BackupJob.Upgrade
+	(*BackupJobUpdate_Started)(nil),  // 13: gabion.v1.BackupJobUpdate.Started
+	(*BackupJobUpdate_Progress)(nil), // 14: gabion.v1.BackupJobUpdate.Progress
+	(*BackupJobUpdate_Freed)(nil),    // 15: gabion.v1.BackupJobUpdate.Freed
+	(*Volume)(nil),                   // 16: gabion.v1.Volume
+	(*Policy)(nil),                   // 17: gabion.v1.Policy
 }
 var file_jobs_proto_depIdxs = []int32{
 	2,  // 0: gabion.v1.BackupJob.locate:type_name -> gabion.v1.BackupJob.Locate
@@ -1187,16 +1262,17 @@ var file_jobs_proto_depIdxs = []int32{
 	9,  // 7: gabion.v1.BackupJob.scheduled:type_name -> gabion.v1.BackupJob.Scheduled
 	10, // 8: gabion.v1.BackupJob.fill:type_name -> gabion.v1.BackupJob.Fill
 	11, // 9: gabion.v1.BackupJob.check:type_name -> gabion.v1.BackupJob.Check
-	12, // 10: gabion.v1.BackupJobUpdate.started:type_name -> gabion.v1.BackupJobUpdate.Started
-	13, // 11: gabion.v1.BackupJobUpdate.progress:type_name -> gabion.v1.BackupJobUpdate.Progress
-	14, // 12: gabion.v1.BackupJobUpdate.freed:type_name -> gabion.v1.BackupJobUpdate.Freed
-	15, // 13: gabion.v1.BackupJobUpdate.volume:type_name -> gabion.v1.Volume
-	16, // 14: gabion.v1.BackupJob.Restore.policy:type_name -> gabion.v1.Policy
-	15, // [15:15] is the sub-list for method output_type
-	15, // [15:15] is the sub-list for method input_type
-	15, // [15:15] is the sub-list for extension type_name
-	15, // [15:15] is the sub-list for extension extendee
-	0,  // [0:15] is the sub-list for field type_name
+	12, // 10: gabion.v1.BackupJob.upgrade:type_name -> gabion.v1.BackupJob.Upgrade
+	13, // 11: gabion.v1.BackupJobUpdate.started:type_name -> gabion.v1.BackupJobUpdate.Started
+	14, // 12: gabion.v1.BackupJobUpdate.progress:type_name -> gabion.v1.BackupJobUpdate.Progress
+	15, // 13: gabion.v1.BackupJobUpdate.freed:type_name -> gabion.v1.BackupJobUpdate.Freed
+	16, // 14: gabion.v1.BackupJobUpdate.volume:type_name -> gabion.v1.Volume
+	17, // 15: gabion.v1.BackupJob.Restore.policy:type_name -> gabion.v1.Policy
+	16, // [16:16] is the sub-list for method output_type
+	16, // [16:16] is the sub-list for method input_type
+	16, // [16:16] is the sub-list for extension type_name
+	16, // [16:16] is the sub-list for extension extendee
+	0,  // [0:16] is the sub-list for field type_name
 }
 
 func init() { file_jobs_proto_init() }
@@ -1216,6 +1292,7 @@ func file_jobs_proto_init() {
 		(*BackupJob_Scheduled_)(nil),
 		(*BackupJob_Fill_)(nil),
 		(*BackupJob_Check_)(nil),
+		(*BackupJob_Upgrade_)(nil),
 	}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
@@ -1223,7 +1300,7 @@ func file_jobs_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_jobs_proto_rawDesc), len(file_jobs_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   15,
+			NumMessages:   16,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

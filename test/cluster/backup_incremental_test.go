@@ -2,6 +2,7 @@ package cluster_test
 
 import (
 	"bytes"
+	cryptorand "crypto/rand"
 	"encoding/json"
 	"fmt"
 	"os"
@@ -69,6 +70,47 @@ func TestBackupReadsOnlyChanges(t *testing.T) {
 			sameBytes(t, fmt.Sprint("the piece at ", off), got, want)
 		}
 	})
+}
+
+// An hour of a database rewrites 2.3 % of its pages, all over the volume.
+func TestBackupOfScatteredPages(t *testing.T) {
+	t.Parallel()
+	const page = 8 << 10
+	size, random := int64(scaled(32, 320))*mib, seeded(t)
+	s := reflinkServer(t, 2*size+rig.SmallestXFS)
+	v, dir := directoryVault(t)
+	cli(t, s, "volume", "create", "v", "--size", fmt.Sprint(size), "--durability", "flush")
+	want := noise(1, 0, int(size))
+	write := func(length int64, offsets ...int64) {
+		useVolume(t, s, "v", func(c *client.Client) {
+			for _, off := range offsets {
+				testkit.Must(c.WriteAt(want[off:off+length], off))
+			}
+		})
+	}
+	var chunks []int64
+	for off := int64(0); off < size; off += mib {
+		chunks = append(chunks, off)
+	}
+	write(mib, chunks...)
+	b := v.create(t, s, "v")
+	for hour := range 3 {
+		var pages []int64
+		for _, n := range random.Perm(int(size / page))[:size/page*23/1000] {
+			pages = append(pages, int64(n)*page)
+			_, _ = cryptorand.Read(want[n*page:][:page])
+		}
+		write(page, pages...)
+		stored, changed := used(t, dir), int64(len(pages))*page
+		b = v.create(t, s, "v")
+		grown := used(t, dir) - stored
+		if t.Logf("hour %d: %d bytes changed, %d were read, and the target grew by %d", hour, changed, b.Read, grown); b.Read != changed || grown > changed*5/4 {
+			t.Fail()
+		}
+	}
+	file := filepath.Join(tempDir(t), "v.img")
+	cli(t, s, v.command("restore", b.ID, "--file", file)...)
+	sameBytes(t, "the restored image", bytesOfFile(t, file), want)
 }
 
 // diskReads returns how many bytes a server has read from storage.

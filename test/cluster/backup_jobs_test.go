@@ -94,6 +94,7 @@ func (c *withTargets) backsUpByName(t *testing.T) {
 	if other := cli(t, c.at, offsite("list", "--volume", "other", "-o", "json")...); strings.TrimSpace(other) != "[]" {
 		t.Errorf("another volume has the backups %s", other)
 	}
+	mentions(t, cli(t, c.at, offsite("upgrade")...), "has backup format 2")
 	mentions(t, cli(t, c.at, offsite("verify", c.first.ID)...), "is intact")
 	mentions(t, cliRefuses(t, c.at, 1, "backup", "create", "v", "--target", "ofsite"), `no backup target "ofsite"`, "./ofsite")
 	mentions(t, cliRefuses(t, c.at, 2, offsite("restore", c.first.ID, "--file", filepath.Join(c.dir, "image"))...), "volume export")

@@ -75,9 +75,10 @@ func (l *level9) target() []string {
 }
 
 type backupView struct {
-	ID   string `json:"id"`
-	Base string `json:"base"`
-	Read int64  `json:"read_bytes"`
+	ID     string `json:"id"`
+	Base   string `json:"base"`
+	Format int    `json:"format"`
+	Read   int64  `json:"read_bytes"`
 }
 
 func parseBackup(t *testing.T, out string) (backup backupView) {
@@ -111,7 +112,8 @@ func (l *level9) check(t *testing.T) {
 	l.run(t, "metadata", "recover", "--data", tempDir(t), "--node", "n1", "--from", l.path("metadata"), "--yes", "n1")
 }
 
-// checkBackups adds a backup to the release's series, deletes the first, and restores the rest.
+// checkBackups adds a backup to the release's series before and after upgrading its repository,
+// deletes the first, and restores the rest.
 func (l *level9) checkBackups(t *testing.T) {
 	l.tuned.write(t, l.servers[0], l.random, groupSize)
 	l.tuned.requireSnapshot(t, l.released.snapshotForm(t)) // the base
@@ -121,6 +123,7 @@ func (l *level9) checkBackups(t *testing.T) {
 	}
 	l.tuned.requireSnapshot(t, loggedImage)
 	ids, contents := append(l.backups, added.ID), append(l.contents, l.tuned.log.Cut(false))
+	ids, contents = append(ids, l.upgradeRepository(t, added.ID)), append(contents, l.tuned.log.Cut(false))
 	for i, id := range ids {
 		file := l.path(fmt.Sprint("restored-", i))
 		l.run(t, append([]string{"backup", "restore", id, "--file", file}, l.target()...)...)
@@ -131,4 +134,22 @@ func (l *level9) checkBackups(t *testing.T) {
 			l.run(t, append([]string{"backup", "delete", id}, l.target()...)...)
 		}
 	}
+}
+
+// upgradeRepository returns the id of the first backup in the new format.
+func (l *level9) upgradeRepository(t *testing.T, last string) string {
+	command := func(args ...string) []string { return slices.Concat([]string{"backup"}, args, l.target()) }
+	l.releasedCLI(t, command("verify", last)...) // the new binary has kept the format
+	l.run(t, command("upgrade")...)
+	for _, args := range [][]string{command("list"), command("delete", l.backups[1]), command("create", "tuned")} {
+		if _, err := l.cliOf(t, l.released).CLI(bounded(t), args...); err == nil || !strings.Contains(err.Error(), "use a newer gabion") {
+			t.Errorf("the release runs %q with the result %v", args, err)
+		}
+	}
+	l.tuned.write(t, l.servers[0], l.random, groupSize)
+	added := parseBackup(t, l.run(t, command("create", "tuned", "-o", "json")...))
+	if added.Format != 2 || added.Base != last || added.Read > groupSize {
+		t.Errorf("the backup %+v is not an increment of at most %d bytes on %s", added, groupSize, last)
+	}
+	return added.ID
 }

@@ -36,7 +36,7 @@ func (s Backups) OfVolume(ctx context.Context, target string, id block.VolumeID)
 
 // OfClaim implements controller.BackupService.
 func (s Backups) OfClaim(ctx context.Context, target, repository string, claim controller.Claim) ([]controller.BackupRecord, error) {
-	list, err := remote.Target{API: s.API, Name: target, Repository: repository}.Find(ctx, "")
+	list, err := remote.Target{API: s.API, Name: target, Repository: repository}.Search(ctx, claim.Namespace+"/"+claim.Name)
 	return ofClaim(list, claim), err
 }
 

@@ -25,7 +25,7 @@ func (s *Server) execute(ctx context.Context, t Target, job *metapb.BackupJob, s
 	}
 	switch kind := job.GetKind().(type) {
 	case *metapb.BackupJob_List_:
-		return t.list(ctx, kind.List.GetVolume(), r)
+		return t.list(ctx, kind.List, r)
 	case *metapb.BackupJob_Get_:
 		return r.backup(t.Get(ctx, kind.Get.GetBackupId()))
 	case *metapb.BackupJob_Verify_:
@@ -33,19 +33,24 @@ func (s *Server) execute(ctx context.Context, t Target, job *metapb.BackupJob, s
 		return cmp.Or(r.report(report), err)
 	case *metapb.BackupJob_Delete_:
 		return s.delete(ctx, t, kind.Delete, r)
+	case *metapb.BackupJob_Upgrade_:
+		if s.View().Level() < metadata.LevelSpace {
+			return fmt.Errorf("%w: some servers could not read the new format of target %q: upgrade all servers first", block.ErrPrecondition, t.Name)
+		}
+		return r.upgraded(t.Upgrade(ctx, r.progress(ctx)))
 	}
 	return s.move(ctx, t, job, r)
 }
 
-// list reports the backups that may be of a volume.
-func (t Target) list(ctx context.Context, volume string, r *reporter) error {
-	var only string
+// list reports the backups that a job asks for.
+func (t Target) list(ctx context.Context, job *metapb.BackupJob_List, r *reporter) error {
+	volume, find := job.GetVolume(), t.Search
 	if id, ok := strings.CutPrefix(volume, remote.VolumeIDPrefix); ok {
 		if _, err := block.ParseUUID(id); err == nil {
-			only, volume = id, id
+			volume, find = id, t.List
 		}
 	}
-	list, err := t.List(ctx, only)
+	list, err := find(ctx, cmp.Or(volume, job.GetHistory()))
 	for _, b := range list {
 		if err == nil && remote.Matches(b, volume) {
 			err = r.backup(b, nil)

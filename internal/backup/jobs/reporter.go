@@ -80,6 +80,14 @@ func (r *reporter) report(report backup.Report) error {
 	return r.send(&metapb.BackupJobUpdate{Report: text})
 }
 
+func (r *reporter) upgraded(result backup.Upgraded, failure error) error {
+	text, err := json.Marshal(result)
+	if err = cmp.Or(failure, err); err != nil {
+		return err
+	}
+	return r.send(&metapb.BackupJobUpdate{Upgraded: text})
+}
+
 // backup sends the result of an operation, even an incomplete one, and returns its error.
 func (r *reporter) backup(b backup.Backup, failure error) error {
 	if failure != nil && b.Missing == nil {

@@ -14,6 +14,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/backup"
 	"github.com/gabion-storage/gabion/internal/backup/targets"
+	"github.com/gabion-storage/gabion/internal/backup/transfer"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
@@ -187,7 +188,7 @@ func (s *Server) serve(ctx context.Context, job *metapb.BackupJob, send Send) er
 	}
 	open := backup.Open
 	if job.GetCreate() != nil && job.GetRepositoryId() == "" {
-		open = backup.OpenOrCreate
+		open = transfer.OpenerAt(s.View().Level())
 	}
 	t, err := Open(ctx, s.Targets, job.GetTarget(), open)
 	switch {

@@ -30,7 +30,7 @@ type Target struct {
 	MinAge   time.Duration
 }
 
-// Opener is backup.Open or backup.OpenOrCreate.
+// Opener is backup.Open, or a function that may also start a repository.
 type Opener func(context.Context, backup.Target) (*backup.Repository, error)
 
 // Open opens a target as the file defines it now.

@@ -45,6 +45,7 @@ type Result struct {
 	Backups        []backup.Backup
 	Report         backup.Report
 	Freed          backup.Freed
+	Upgraded       backup.Upgraded
 	Volume         *metapb.Volume
 	Missing        backup.Ranges // in Volume
 }
@@ -60,6 +61,8 @@ func (r *Result) Add(u *metapb.BackupJobUpdate) (err error) {
 		r.Volume = u.GetVolume()
 	case len(u.GetMissing()) > 0:
 		err = json.Unmarshal(u.GetMissing(), &r.Missing)
+	case len(u.GetUpgraded()) > 0:
+		err = json.Unmarshal(u.GetUpgraded(), &r.Upgraded)
 	case len(u.GetReport()) > 0:
 		err = json.Unmarshal(u.GetReport(), &r.Report)
 	case len(u.GetBackup()) > 0:

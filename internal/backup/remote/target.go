@@ -41,7 +41,16 @@ func (t Target) Locate(ctx context.Context) (string, error) {
 
 // Find returns the backups that Matches selects, oldest first. An empty list is not nil.
 func (t Target) Find(ctx context.Context, volume string) ([]backup.Backup, error) {
-	r, err := t.run(ctx, &metapb.BackupJob{Kind: &metapb.BackupJob_List_{List: &metapb.BackupJob_List{Volume: volume}}}, nil, nil)
+	return t.list(ctx, &metapb.BackupJob_List{Volume: volume})
+}
+
+// Search returns at least the backups that backup.History needs for a claim.
+func (t Target) Search(ctx context.Context, claim string) ([]backup.Backup, error) {
+	return t.list(ctx, &metapb.BackupJob_List{History: claim})
+}
+
+func (t Target) list(ctx context.Context, job *metapb.BackupJob_List) ([]backup.Backup, error) {
+	r, err := t.run(ctx, &metapb.BackupJob{Kind: &metapb.BackupJob_List_{List: job}}, nil, nil)
 	if err != nil { // a part of the list must not pass for all of it
 		return nil, err
 	}
@@ -76,6 +85,12 @@ func (t Target) Verify(ctx context.Context, id string, progress backup.ProgressF
 func (t Target) Delete(ctx context.Context, id string, progress func(backup.Freed)) (backup.Freed, error) {
 	r, err := t.run(ctx, &metapb.BackupJob{Kind: &metapb.BackupJob_Delete_{Delete: &metapb.BackupJob_Delete{BackupId: id}}}, nil, progress)
 	return r.Freed, err
+}
+
+// Upgrade converts the repository to the newest format.
+func (t Target) Upgrade(ctx context.Context, progress backup.ProgressFunc) (backup.Upgraded, error) {
+	r, err := t.run(ctx, &metapb.BackupJob{Kind: &metapb.BackupJob_Upgrade_{Upgrade: &metapb.BackupJob_Upgrade{}}}, progress, nil)
+	return r.Upgraded, err
 }
 
 // Restore creates a volume with the content of a backup.

@@ -10,9 +10,19 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/backup"
+	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 )
+
+// OpenerAt returns the function that opens or starts a repository for a cluster at a feature level.
+// A new repository gets the newest format that all its servers can read.
+func OpenerAt(level uint32) func(context.Context, backup.Target) (*backup.Repository, error) {
+	if level < metadata.LevelSpace {
+		return backup.OpenOrCreateFirst
+	}
+	return backup.OpenOrCreate
+}
 
 // BackupOptions are the optional settings of a backup.
 type BackupOptions struct {

@@ -18,6 +18,7 @@ var jobRules = map[string]Rule{
 	"create":    {allow: byOperators, Recorded: true},
 	"restore":   {allow: byOperators, Recorded: true},
 	"delete":    {allow: byOperators, Recorded: true},
+	"upgrade":   {allow: byOperators, Recorded: true},
 	"scheduled": {allow: byPeers},
 	"fill":      {allow: byPeers},
 }

@@ -18,6 +18,7 @@ type repository interface {
 	Get(ctx context.Context, id string) (backup.Backup, error)
 	Verify(ctx context.Context, id string, progress backup.ProgressFunc) (backup.Report, error)
 	Delete(ctx context.Context, id string, progress func(backup.Freed)) (backup.Freed, error)
+	Upgrade(ctx context.Context, progress backup.ProgressFunc) (backup.Upgraded, error)
 	// RestoreTo is transfer.Cluster.Restore.
 	RestoreTo(ctx context.Context, c transfer.Cluster, id string, in *metapb.CreateVolumeRequest, o transfer.Options) (*metapb.Volume, error)
 	// Overwrite is transfer.Cluster.Overwrite.
@@ -61,7 +62,11 @@ func (p *place) backUp(ctx context.Context, c transfer.Cluster, v *metapb.Volume
 		job := &metapb.BackupJob_Create{VolumeId: v.GetId(), Full: o.Full, AllowIncomplete: o.AllowIncomplete}
 		return remote.Target{API: c.API, Name: p.name, Notice: c.Notice}.BackUp(ctx, job, o.Progress)
 	}
-	repo, err := backup.OpenOrCreate(ctx, p.Target)
+	status, err := c.API.GetStatus(ctx, &metapb.GetStatusRequest{})
+	if err != nil {
+		return backup.Backup{}, err
+	}
+	repo, err := transfer.OpenerAt(status.GetFeatureLevel())(ctx, p.Target)
 	if err != nil {
 		return backup.Backup{}, err
 	}
@@ -72,7 +77,7 @@ func (p *place) backUp(ctx context.Context, c transfer.Cluster, v *metapb.Volume
 type direct struct{ *backup.Repository }
 
 func (d direct) Find(ctx context.Context, volume string) ([]backup.Backup, error) {
-	all, err := d.List(ctx, "")
+	all, err := d.Search(ctx, volume)
 	return slices.DeleteFunc(all, func(b backup.Backup) bool { return !remote.Matches(b, volume) }), err
 }
 

@@ -41,6 +41,9 @@ with the damaged one. Only a target of the servers needs the cluster.`,
 				t.Row("", fmt.Sprint(r.Offset), fmt.Sprint(r.Length), "was lost before the backup")
 			}
 			for _, d := range report.Damage {
+				if d.Lost < d.Length {
+					d.Problem += fmt.Sprintf(" (it holds %s of this range)", block.FormatSize(d.Lost))
+				}
 				t.Row(d.Object, fmt.Sprint(d.Offset), fmt.Sprint(d.Length), d.Problem)
 			}
 		}))
