@@ -57,7 +57,7 @@ func runBackup(ctx context.Context, c config, s *storage, out io.Writer) (err er
 		backups, restores = append(backups, theirs.backup/ours.backup), append(restores, theirs.restore/ours.restore)
 	}
 	fmt.Fprintf(out, "speed ÷ restic's: backup %.2f, restore %.2f (target ≥ 1.5)\n", median(backups), median(restores))
-	return nil
+	return b.scattered(ctx, out)
 }
 
 // prepare writes the key and the image, and imports the image as a volume.
@@ -138,9 +138,7 @@ func (b *backupBench) gabion(ctx context.Context, repository, restored string) (
 func (b *backupBench) restic(ctx context.Context, repository, restored string) (t backupTimes, err error) {
 	restic := func(args ...string) (seconds float64, err error) {
 		began := time.Now()
-		// In the image's directory, restic stores the image under its base name.
-		common := []string{"--chdir", filepath.Dir(b.image), "restic", "--repo", repository, "--password-file", b.key, "--no-cache", "--quiet"}
-		err = peer.Run(ctx, "env", append(common, args...)...)
+		err = b.runRestic(ctx, repository, args...)
 		return time.Since(began).Seconds(), err
 	}
 	if _, err = restic("init"); err == nil {
@@ -150,4 +148,10 @@ func (b *backupBench) restic(ctx context.Context, repository, restored string) (
 		t.restore, err = restic("restore", "latest", "--target", filepath.Dir(restored))
 	}
 	return t, err
+}
+
+func (b *backupBench) runRestic(ctx context.Context, repository string, args ...string) error {
+	// In the image's directory, restic stores the image under its base name.
+	common := []string{"--chdir", filepath.Dir(b.image), "restic", "--repo", repository, "--password-file", b.key, "--no-cache", "--quiet"}
+	return peer.Run(ctx, "env", append(common, args...)...)
 }

@@ -16,7 +16,7 @@ func TestBackupComparisonRuns(t *testing.T) {
 	r := newRunner(t, "-binary", binary, "-backup")
 	var out strings.Builder
 	testkit.Check(t, runBackup(t.Context(), r.config, r.storage, &out))
-	if !regexp.MustCompile(`restic's: backup \d+\.\d+, restore \d+\.\d+`).MatchString(out.String()) {
+	if !regexp.MustCompile(`restic's: backup \d+\.\d+, restore \d+\.\d+.*\n.*scattered pages: gabion 1\.\d+, restic \d+\.\d+`).MatchString(out.String()) {
 		t.Errorf("no ratios in:\n%s", &out)
 	}
 }
