@@ -17,4 +17,7 @@ type Cut struct {
 	// Logged stores a snapshot as a log of its source's later changes. The replica's server decides
 	// that, so the link does not carry it.
 	Logged bool
+	// Relatives lists the volumes that may have the source's blocks, the most likely first. The link does
+	// not carry it either.
+	Relatives []VolumeID
 }

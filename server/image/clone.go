@@ -28,7 +28,8 @@ type clone struct {
 	groups  []*cloneGroup // by index group; nil if the clone has no extents there
 	source  *block.Layout // the source's layout record at that point, or nil
 
-	checked bool // the source verifies its checksums
+	checked bool             // the source verifies its checksums
+	donors  []block.VolumeID // see donorsFor; guarded by turn
 
 	// A logged snapshot has these instead of img and sums.
 	history *history
@@ -118,6 +119,7 @@ func (i *Image) Cut(c block.Cut) error {
 }
 
 func (i *Image) startClone(spec block.Cut) error {
+	donors := i.donorsFor(spec)
 	i.endClones(errAnother)
 	if !i.disk.reflink && !spec.Logged {
 		return fmt.Errorf("%w: the file system of disk %s cannot share blocks between files; use XFS made with reflink=1", block.ErrUnsupported, i.disk.name)
@@ -127,7 +129,7 @@ func (i *Image) startClone(spec block.Cut) error {
 	}
 	spec.Logged = spec.Logged && spec.Snapshot
 	c := &clone{
-		Cut: spec, turn: newTurn(), ended: make(chan struct{}),
+		Cut: spec, donors: donors, turn: newTurn(), ended: make(chan struct{}),
 		dir:    fmt.Sprintf("%s%s.%d", unfinished, spec.Volume, i.disk.clones.Add(1)),
 		groups: make([]*cloneGroup, i.index.nodesFor(spec.Size)*groupsPerNode),
 	}

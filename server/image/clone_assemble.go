@@ -127,7 +127,7 @@ func (a *assembly) share(from *Image, list []chain.Piece) (shared chain.Ranges, 
 }
 
 // write stores those blocks of a set that are not zeros.
-func (a *assembly) write(set chain.Ranges) error {
+func (a *assembly) write(set chain.Ranges) (err error) {
 	d := a.source.disk
 	var data chain.Ranges
 	for off := range set.Blocks {
@@ -135,8 +135,8 @@ func (a *assembly) write(set chain.Ranges) error {
 			data.Add(wholeBlocks(off, grain))
 		}
 	}
-	if len(data) == 0 {
-		return nil
+	if data, err = a.shareWithClones(data); len(data) == 0 || err != nil {
+		return err
 	}
 	if !d.space.takeBelow(sizeOf(data), fillmark.Limit) {
 		return fmt.Errorf("%w: the clone needs a copy of blocks that the file system cannot share", block.ErrNoSpace)

@@ -1,6 +1,7 @@
 package image
 
 import (
+	"fmt"
 	"slices"
 	"testing"
 
@@ -50,5 +51,37 @@ func TestClonesTrimsAndRevertsOnRealFileSystems(t *testing.T) {
 				}
 			})
 		}
+	}
+}
+
+func TestClonesOfOneSnapshotShareOnXFS(t *testing.T) {
+	for _, size := range []int64{3 << 20, 30 << 20} {
+		t.Run(fmt.Sprint(size>>20, " MiB"), func(t *testing.T) {
+			t.Parallel()
+			m := mount(t, "xfs")
+			config := m.config(Direct)
+			config.Geometry.ExtentSize = 64 << 20
+			k := realKin(t, m, config, size)
+			k.write(volA, 0, size)
+			k.snapshot(volB)
+			for off := int64(0); off < size; off += 16 * grain {
+				k.write(volA, off, 7*grain)
+			}
+			clone := func(n byte, relatives ...block.VolumeID) (id block.VolumeID, takes int64) {
+				id, before := block.VolumeID{UUID: block.UUID{0xf, n}}, spaceUsed(t, k.disk)
+				testkit.Check(t, k.start(volB, id, func(c *block.Cut) { c.Relatives = relatives })())
+				takes = spaceUsed(t, k.disk) - before
+				k.check(id)
+				return id, takes
+			}
+			first, copied := clone(1, volA)
+			second, beforeTheMetadata := clone(2, volA)
+			k.write(second, 0, size) // so the third has to look further
+			_, fromARelative := clone(3, second, volA, volB, first)
+			if copied < size/3 || max(beforeTheMetadata, fromARelative) > copied/5 {
+				t.Errorf("three clones take %d, %d and %d bytes", copied, beforeTheMetadata, fromARelative)
+			}
+			k.check(volA, volB, first, second)
+		})
 	}
 }

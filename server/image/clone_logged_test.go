@@ -49,7 +49,7 @@ func withAndWithoutReflink(t *testing.T, size int64, test func(*testing.T, *kin)
 	}
 }
 
-func (k *kin) open() {
+func (k *kin) open(change ...func(*Config)) {
 	k.disk = openDisk(k.t, vfstest.Inject(k.mem, func(op vfstest.Op) error {
 		switch data := op.Name == imageFile || strings.HasSuffix(op.Name, ".log"); {
 		case op.Kind == "clone" && !k.reflink:
@@ -63,7 +63,7 @@ func (k *kin) open() {
 			return nil
 		}
 		return k.hook(op)
-	}))
+	}), change...)
 }
 
 // image opens an image as a primary does.
@@ -310,19 +310,45 @@ func (k *kin) hasFree(fraction float64) {
 	}
 }
 
-func TestCloneSharesShortStretchesOnATightDisk(t *testing.T) {
-	k := newKin(t, true, kinRun)
+// scatteredKin has a snapshot volB whose log consists of short stretches.
+func scatteredKin(t *testing.T, size int64) *kin {
+	k := newKin(t, true, size)
 	k.mem = vfstest.NewMem() // with regions of more than one block
 	testkit.Check(t, k.mem.MkdirAll("/disk"))
 	testkit.Check(t, k.mem.MkdirAll("/state"))
 	testkit.Must(Init(k.mem, "/disk", labCluster, block.Geometry{ExtentSize: kinRun}))
-	k.disk = openDisk(t, k.mem, func(c *Config) { c.Geometry.ExtentSize = kinRun })
-	summedImage(t, k.disk, volA, kinRun)
-	k.write(volA, 0, kinRun)
+	k.open(func(c *Config) { c.Geometry.ExtentSize = kinRun })
+	summedImage(t, k.disk, volA, size)
+	k.write(volA, 0, size)
 	k.snapshot(volB)
-	for off := int64(0); off < kinRun; off += 8 * grain {
+	for off := int64(0); off < size; off += 8 * grain {
 		k.write(volA, off, 7*grain)
 	}
+	return k
+}
+
+func TestCloneIgnoresAWriteToTheCloneThatItSharesWith(t *testing.T) {
+	k := scatteredKin(t, 16*grain)
+	testkit.Check(t, k.start(volB, volC)())
+	finish, raced := k.start(volB, volD), false
+	k.hook = func(op vfstest.Op) error {
+		if op.Kind == "clone" && op.Name == imageFile && op.Offset == 0 {
+			k.hook, raced = nil, true
+			k.write(volC, grain, grain)
+		}
+		return nil
+	}
+	k.image(volC)
+	k.written.Store(0)
+	testkit.Check(t, finish())
+	if n := k.written.Load(); !raced || n != 2*grain {
+		t.Errorf("raced: %t; the two clones wrote %d bytes, want one block each", raced, n)
+	}
+	k.check(volC, volD)
+}
+
+func TestCloneSharesShortStretchesOnATightDisk(t *testing.T) {
+	k := scatteredKin(t, kinRun)
 	k.mem.SetCapacity(spaceUsed(t, k.disk) * 13 / 10)
 	testkit.Check(t, k.start(volB, volC)())
 	k.hasFree(0.15)

@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"errors"
 	"fmt"
-	"io"
 	"slices"
 	"time"
 
@@ -14,9 +13,6 @@ import (
 	"github.com/gabion-storage/gabion/server/image/internal/chain"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
-
-// readGap is the longest gap, in bytes, that a comparison reads through to save a request.
-const readGap = 64 << 10
 
 // Fill executes f and returns the blocks that it had to write; see block.Fill. relatives lists the
 // volumes that may have equal blocks, the most likely first. They need not be on this disk, and may
@@ -196,7 +192,7 @@ func (s *filling) survey() (zeros block.BlockSet) {
 	differing := s.Blocks()
 	hole, _ := isHole(i.img, s.Offset, s.Length) // after an error, the comparison decides
 	if s.occupied = !hole; s.occupied {
-		differing = differing.Without(s.matching(i.img, differing))
+		differing = differing.Without(s.matching(differing))
 	}
 	zero := i.disk.buffers.zeros()[:block.FillBlock]
 	for at := int64(0); at < s.Length; at += block.FillBlock {
@@ -211,28 +207,12 @@ func (s *filling) survey() (zeros block.BlockSet) {
 	return zeros
 }
 
-// matching returns those of the given blocks that have the right content in a file. A block that
-// cannot be read does not match.
-func (s *filling) matching(f vfs.File, among block.BlockSet) (found block.BlockSet) {
-	d := s.image.disk
-	buf := d.digests.get()
-	defer d.digests.put(buf)
-	for start, end := range among.Spans(readGap) {
-		n, err := f.ReadAt((*buf)[start:end], s.Offset+start)
-		if err != nil && !errors.Is(err, io.EOF) { // a relative may be smaller
-			d.noteReadError(err)
-			continue
-		}
-		for at := start; at+block.FillBlock <= start+int64(n); at += block.FillBlock {
-			if among.Has(at) && s.wanted(at, (*buf)[at:at+block.FillBlock]) {
-				if found.Add(at); f == s.image.img {
-					s.noteSum(at, (*buf)[at:])
-				}
-			}
-		}
-	}
-	return found
+// matching returns those of the given blocks that have the right content in the image.
+func (s *filling) matching(among block.BlockSet) block.BlockSet {
+	return s.content().in(s.image.img, among, s.noteSum)
 }
+
+func (s *filling) content() content { return content{s.image.disk, s.Offset, s.wanted} }
 
 // request describes a write to [start, end), without its data.
 func (s *filling) request(start, end int64) *block.IO {

@@ -2,7 +2,6 @@ package image
 
 import (
 	"cmp"
-	"errors"
 	"math/rand/v2"
 	"slices"
 	"sync"
@@ -112,7 +111,7 @@ func (s *filling) search(list []relative, limit int, found func(relative)) (rest
 		limit--
 		before := s.missing
 		for n := 0; err == nil && n < len(donors); n++ {
-			err = s.reflink(donors[n], s.matching(donors[n], s.missing.Without(donors[n].lacks)))
+			err = s.reflink(donors[n], s.content().in(donors[n], s.missing.Without(donors[n].lacks), nil))
 		}
 		closeDonors(donors)
 		if err != nil {
@@ -144,32 +143,13 @@ func (s *filling) awaitRelative(r relative) []donor {
 	return donors
 }
 
-// reflink shares blocks of source with the image, and verifies the result: the source may have
-// changed since it was compared, or its cached pages may never have reached the device. Blocks that
-// turn out wrong are punched out and stay missing.
+// reflink shares blocks of source with the image, and verifies the result. Blocks that turn out wrong
+// are punched out and stay missing.
 func (s *filling) reflink(source donor, blocks block.BlockSet) error {
-	if blocks.Empty() {
-		return nil
+	if err := s.content().reflink(s.image.img, source, blocks); err != nil {
+		return err
 	}
-	i := s.image
-	fits := i.disk.space.take(grain) // for the file system's extent maps
-	defer i.disk.space.give(grain, fits)
-	if !fits {
-		return nil
-	}
-	for start, end := range blocks.Ranges() {
-		err := source.reflink(i.img, s.Offset+start, s.Offset+end)
-		if err == nil {
-			continue
-		}
-		// The cause may be a failed write-back of the source, even for ErrNoSpace. The kernel will
-		// not report that again to an image that is opened later.
-		if syncErr := source.Datasync(); syncErr != nil || errors.Is(err, block.ErrIO) {
-			return i.disk.fail(errors.Join(err, syncErr))
-		}
-		break // the verification shows how far it got
-	}
-	verified := s.matching(i.img, blocks)
+	verified := s.matching(blocks)
 	s.missing = s.missing.Without(verified)
 	return s.punch(blocks.Without(verified))
 }
