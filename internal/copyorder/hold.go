@@ -71,12 +71,27 @@ func (h *Hold) HoldsResync(bytes int64, now time.Duration) bool {
 	if h.holds(v, now, bytes, of) {
 		return true
 	}
-	source := h.newer[len(h.newer)-1]
-	if now >= h.examinedAt || of(source) != due {
-		return false
+	for _, id := range []block.VolumeID{h.newer[len(h.newer)-1], h.reference(v)} {
+		if now < h.examinedAt && of(id) == due {
+			h.order.watch(h, v, id)
+			return true
+		}
 	}
-	h.order.watch(h, v, source)
-	return true
+	return false
+}
+
+// reference returns the nearest older snapshot that the disk has, if it has missed this one. That may
+// be marked out too, but has nothing to copy.
+func (h *Hold) reference(v *metadata.View) block.VolumeID {
+	has := func(id block.VolumeID) bool {
+		return slices.ContainsFunc(v.Copies(id), func(m *metapb.Member) bool { return m.GetDiskId() == h.disk && !m.Missed() })
+	}
+	if l, _ := v.Lineage(h.snapshot); !has(h.snapshot) {
+		if i := slices.IndexFunc(l.Older, has); i >= 0 {
+			return l.Older[i]
+		}
+	}
+	return block.VolumeID{}
 }
 
 // usableReplicas counts a volume's in-sync replicas whose disks and nodes are not known to be down.

@@ -18,10 +18,10 @@ const (
 
 // Reclaimable reports whether the cluster may give a volume up when it needs its space or its disk.
 // That is a deleted volume, an unused scheduled snapshot of one, or an unused snapshot that only
-// speeds up the next backup. A quorum recovery puts such records in doubt.
+// speeds up the next backup or a resync. A quorum recovery puts such records in doubt.
 func (v *View) Reclaimable(id block.VolumeID) bool {
 	vol := v.lookup(id)
-	return vol.awaitsPurge() || v.goesWithSource(vol) || v.speedsUpBackup(vol)
+	return vol.awaitsPurge() || v.goesWithSource(vol) || v.savesReads(vol)
 }
 
 // awaitsPurge reports whether a volume is deleted, and the cluster will purge it. A revert replaces
@@ -46,14 +46,18 @@ func (v *View) goesWithSource(s *volume) bool {
 	return s.unusedSnapshot() && s.automatic() && v.lookupText(s.Source.VolumeId).awaitsPurge()
 }
 
-// speedsUpBackup reports whether a snapshot serves only to find the changes for the next backup.
-func (v *View) speedsUpBackup(s *volume) bool {
+// savesReads reports whether a snapshot serves only to find the changes for the next backup, or for
+// a resync.
+func (v *View) savesReads(s *volume) bool {
 	if !s.unusedSnapshot() || v.backingUp(s) || v.sourceVolume(s).GetRecovery() != nil {
 		return false
 	}
 	// A member that is backed up after its group was dissolved would leave the group incomplete.
 	needsGroup := func(m *volume) bool { return v.backingUp(m) && v.sourceVolume(m).Deletion == nil }
-	return s.Released || s.Schedules.GetMadeBy() == backupSchedule && !slices.ContainsFunc(v.groupMembers(s.group().GetName()), needsGroup)
+	if s.Schedules.GetMadeBy() == backupSchedule {
+		return !slices.ContainsFunc(v.groupMembers(s.group().GetName()), needsGroup)
+	}
+	return s.Released || v.outlivesSchedule(s)
 }
 
 // backingUp reports whether a snapshot is that of an unfinished scheduled backup. One that waits for
@@ -100,11 +104,15 @@ func (d *draft) reclaimSnapshot(s *volume) error {
 	if s.Volume == nil {
 		return nil
 	}
-	if !d.speedsUpBackup(s) {
+	if !d.savesReads(s) {
 		return fmt.Errorf("%w: %s %q is in use, or does not only speed up a backup", block.ErrStale, kindOf(s.Volume), s.Name)
 	}
-	d.emitVolume(snapshotReclaimed, s, "", "snapshot %q was deleted because its space or its disk is needed, so the next backup of volume %q may read all its data",
-		s.Name, s.Source.VolumeName)
+	work := "backup"
+	if d.ServesResync(s.id) {
+		work = "resync"
+	}
+	d.emitVolume(snapshotReclaimed, s, "", "snapshot %q was deleted because its space or its disk is needed, so the next %s of volume %q may read all its data",
+		s.Name, work, s.Source.VolumeName)
 	d.routine = true
 	d.removeAlone(s)
 	return nil

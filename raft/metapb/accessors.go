@@ -68,3 +68,7 @@ func OnePerNode(list []*Attachment) []*Attachment {
 	}
 	return slices.DeleteFunc(slices.Clone(list), func(a *Attachment) bool { return !a.NfsClient })
 }
+
+// Missed reports whether a replica has never been in sync, like that of a snapshot which was taken while
+// its disk was out.
+func (x *Member) Missed() bool { return x.GetState() == Member_OUT && x.GetIncarnation() == nil }

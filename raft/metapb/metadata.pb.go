@@ -1026,6 +1026,9 @@ type DeleteVolumeRequest struct {
 	// A member of a group snapshot needs one of these two.
 	WithGroup     bool `protobuf:"varint,2,opt,name=with_group,json=withGroup,proto3" json:"with_group,omitempty"`             // deletes all members
 	DissolveGroup bool `protobuf:"varint,3,opt,name=dissolve_group,json=dissolveGroup,proto3" json:"dissolve_group,omitempty"` // keeps the others, as single snapshots; ignored below level 11
+	// Refuses a released snapshot as in use while it spares an absent disk a full resync. Ignored below
+	// level 12.
+	UnlessNeeded  bool `protobuf:"varint,4,opt,name=unless_needed,json=unlessNeeded,proto3" json:"unless_needed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1077,6 +1080,13 @@ func (x *DeleteVolumeRequest) GetWithGroup() bool {
 func (x *DeleteVolumeRequest) GetDissolveGroup() bool {
 	if x != nil {
 		return x.DissolveGroup
+	}
+	return false
+}
+
+func (x *DeleteVolumeRequest) GetUnlessNeeded() bool {
+	if x != nil {
+		return x.UnlessNeeded
 	}
 	return false
 }
@@ -4928,12 +4938,13 @@ const file_metadata_proto_rawDesc = "" +
 	"\x16SetVolumePolicyRequest\x12,\n" +
 	"\x06volume\x18\x01 \x01(\v2\x14.gabion.v1.VolumeRefR\x06volume\x12+\n" +
 	"\achanges\x18\x02 \x01(\v2\x11.gabion.v1.PolicyR\achanges\x12\"\n" +
-	"\rany_disk_type\x18\x03 \x01(\bR\vanyDiskType\"\x89\x01\n" +
+	"\rany_disk_type\x18\x03 \x01(\bR\vanyDiskType\"\xae\x01\n" +
 	"\x13DeleteVolumeRequest\x12,\n" +
 	"\x06volume\x18\x01 \x01(\v2\x14.gabion.v1.VolumeRefR\x06volume\x12\x1d\n" +
 	"\n" +
 	"with_group\x18\x02 \x01(\bR\twithGroup\x12%\n" +
-	"\x0edissolve_group\x18\x03 \x01(\bR\rdissolveGroup\"G\n" +
+	"\x0edissolve_group\x18\x03 \x01(\bR\rdissolveGroup\x12#\n" +
+	"\runless_needed\x18\x04 \x01(\bR\funlessNeeded\"G\n" +
 	"\x14DeleteVolumeResponse\x12/\n" +
 	"\bdeletion\x18\x01 \x01(\v2\x13.gabion.v1.DeletionR\bdeletion\"U\n" +
 	"\x11MoveVolumeRequest\x12,\n" +

@@ -363,6 +363,9 @@ func (s *Service) DeleteVolume(ctx context.Context, in *metapb.DeleteVolumeReque
 	if err != nil || id.IsZero() {
 		return &metapb.DeleteVolumeResponse{}, err
 	}
+	if vol := v.Volume(id); in.GetUnlessNeeded() && vol.GetReleased() && v.ServesResync(id) {
+		return nil, fmt.Errorf("%w: snapshot %q spares an absent disk a full resync of the newer ones", block.ErrInUse, vol.GetName())
+	}
 	c := &metapb.DeleteVolume{Id: id.String(), WithGroup: in.GetWithGroup()}
 	c.DissolveGroup = in.GetDissolveGroup() && v.Level() >= metadata.LevelReplacement
 	c.PurgeAt = s.purgeTime(v, v.Volume(id))

@@ -36,3 +36,27 @@ func TestHowLongAResyncWaitsForTheSource(t *testing.T) {
 	s.mark(metapb.MarkDisks_LOST, s.on(0))
 	waits("the snapshot of an unreachable source", snapshots[1], 4<<30, 0)
 }
+
+func TestResyncOfAMissedSnapshotWaitsForItsReference(t *testing.T) {
+	s, n1 := onThree(t, 1)
+	out := s.on(2)
+	take := func(name string) *sim {
+		o := s.cut(name, true)
+		s.until("the snapshot is taken", func() bool { return !o.pending() })
+		return o
+	}
+	older := take("older")
+	s.away(n1, out, 1)
+	missed := take("missed")
+	s.release(n1) // without the source, only the reference can hold the resync
+	s.must("delete", &metapb.Command{Kind: &metapb.Command_DeleteVolume{DeleteVolume: &metapb.DeleteVolume{Id: s.id.String()}}})
+	h := copyorder.New(s.view).Hold(missed.id, out.id, nil)
+	if h.HoldsResync(4<<30, 0) {
+		t.Error("it waits for a reference that is in sync")
+	}
+	older.do(older.device("n2"), read(0, blockSize))
+	older.leaves(out)
+	if !h.HoldsResync(4<<30, 59*time.Second) || h.HoldsResync(4<<30, time.Minute) {
+		t.Error("it does not wait one minute for a reference that is out")
+	}
+}

@@ -44,12 +44,13 @@ func (c Cluster) snapshotsOf(ctx context.Context, volumeID string) (list []*meta
 }
 
 // deleteSnapshot deletes a snapshot that this package took, and the attachment that a killed process
-// may have left. Another consumer's attachment prevents it.
+// may have left. Another consumer's attachment prevents it, and so does a resync that needs a released
+// snapshot.
 func (c Cluster) deleteSnapshot(ctx context.Context, snapshot *metapb.Volume, consumer string) error {
 	if err := c.detach(ctx, snapshot.GetId(), consumer); err != nil {
 		return err
 	}
-	_, err := call(ctx, c.API.DeleteVolume, &metapb.DeleteVolumeRequest{Volume: byID(snapshot.GetId())})
+	_, err := call(ctx, c.API.DeleteVolume, &metapb.DeleteVolumeRequest{Volume: byID(snapshot.GetId()), UnlessNeeded: true})
 	return err
 }
 
@@ -57,7 +58,9 @@ func (c Cluster) deleteSnapshot(ctx context.Context, snapshot *metapb.Volume, co
 func (c Cluster) discard(ctx context.Context, snapshot *metapb.Volume, consumer string) {
 	ctx, cancel := cleanupContext(ctx)
 	defer cancel()
-	if err := c.deleteSnapshot(ctx, snapshot, consumer); err != nil {
+	if err := c.deleteSnapshot(ctx, snapshot, consumer); errors.Is(err, block.ErrInUse) {
+		c.noticef("snapshot %s is kept for now: %v", snapshot.GetName(), err)
+	} else if err != nil {
 		c.noticef("snapshot %s is no longer needed, but could not be deleted: %v", snapshot.GetName(), err)
 	}
 }

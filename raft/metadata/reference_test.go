@@ -1,0 +1,66 @@
+package metadata
+
+import (
+	"testing"
+	"time"
+
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// markingOut marks d2 out for some snapshots. If it has missed them, it never had their data.
+func markingOut(missed bool, snapshots ...string) func(revertLab) {
+	return func(l revertLab) {
+		for _, s := range snapshots {
+			m := l.edit(s).member(id("d2"))
+			if m.State = metapb.Member_OUT; missed {
+				m.Incarnation = nil
+			}
+		}
+	}
+}
+
+// The schedule of v1 keeps one snapshot, and has made v3, v4 and v5, in that order.
+func TestRetentionKeepsTheReferenceOfAResync(t *testing.T) {
+	disk := func(change func(*metapb.Disk)) func(revertLab) {
+		return func(l revertLab) { change(l.View().registered(id("d2")).Disk) }
+	}
+	for name, c := range map[string]struct {
+		changes       changes
+		kept, expired string
+	}{
+		"in sync":                  {nil, "", "v4 v3"},
+		"one is missed":            {changes{markingOut(true, "v5")}, "v4", "v3"},
+		"two are missed":           {changes{markingOut(true, "v4", "v5")}, "v3", "v4"},
+		"all are missed":           {changes{markingOut(true, "v3", "v4", "v5")}, "", "v4 v3"},
+		"the reference is out too": {changes{markingOut(true, "v5"), markingOut(false, "v4")}, "v4", "v3"},
+		"the newest is only out":   {changes{markingOut(false, "v5")}, "", "v4 v3"},
+		"a newer one has arrived":  {changes{markingOut(true, "v4")}, "", "v4 v3"},
+		"no rebuild has a target":  {changes{markingOut(true, "v5"), disk(func(d *metapb.Disk) { d.Lost = true })}, "v4", "v3"},
+		"the disk has failed":      {changes{markingOut(true, "v5"), disk(func(d *metapb.Disk) { d.State = metapb.Disk_FAILED })}, "", "v4 v3"},
+		"it has not expired":       {changes{markingOut(true, "v5"), func(l revertLab) { l.db().Policy.SnapshotKeep = 2 }}, "", "v3"},
+		"level 11":                 {changes{markingOut(true, "v5"), func(l revertLab) { l.View().level = LevelReplacement }}, "", "v4 v3"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			l := newRevertLab(t)
+			l.do("cut v5 of=v1 name=s snapshot", "take-cut v1 v5", "finish-cut v1 v5")
+			l.scheduleSnapshots("v1", "v3", "v4", "v5")
+			l.db().Schedules.Snapshot.Last = &metapb.ScheduledJob{SnapshotId: id("v5")}
+			for n, s := range []string{"v3", "v4", "v5"} {
+				l.edit(s).Source.TakenAt = int64(n + 1)
+			}
+			c.changes.to(l)
+			if expired, _ := l.View().Retention(time.Unix(0, 0)); idsOf(expired) != c.expired {
+				t.Errorf("%q expire, want %q", idsOf(expired), c.expired)
+			}
+			for _, s := range []string{"v3", "v4", "v5"} {
+				if got := l.View().Reclaimable(volumeID(s)); got != (s == c.kept) {
+					t.Errorf("%s is reclaimable: %t", s, got)
+				}
+			}
+			if l.View().ServesResync(volumeID("v1")) || l.View().ServesResync(block.VolumeID{}) {
+				t.Error("only a snapshot can serve a resync")
+			}
+		})
+	}
+}
