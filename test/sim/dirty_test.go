@@ -46,11 +46,11 @@ func TestRecoveryFollowsRecentWrites(t *testing.T) {
 			out := s.on(2)
 			out.host.server.cutPower()
 			s.trickle(n1, 5*time.Second)
-			out.host.server.start()
-			s.joins(out)
-			s.compared("the resync", 1)
+			if n := s.rejoins(out); n != 1 {
+				s.failf("the resync compared %d blocks, want 1", n)
+			}
 
-			s.trickle(n1, time.Second)
+			s.trickle(n1, 40*time.Second) // nor is the resync recent
 			s.killed()
 			s.trickle(n1, 5*time.Second)
 			s.compared("the takeover", 1)

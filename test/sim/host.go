@@ -63,6 +63,7 @@ type disk struct {
 
 	harm      harm
 	bytesRead int64   // without head.idx, whose reads extend far past its end
+	compared  int64   // blocks that repairs have inspected or digested
 	badReads  int     // number of injected read errors
 	readArmed bool    // the last of them has yet to occur
 	badBlocks []int64 // offsets of image blocks that cannot be read until they are overwritten

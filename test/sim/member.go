@@ -1,6 +1,7 @@
 package sim
 
 import (
+	"context"
 	"fmt"
 	"time"
 
@@ -87,6 +88,16 @@ func memberOf(m primary.Member) *member {
 }
 
 // Reserve takes credit on a local disk. A remote write takes its credit on arrival.
+func (m *member) Inspect(ctx context.Context, q block.Inspection, found []block.Inspected) error {
+	m.disk.compared += q.Blocks().Bytes() / blockSize
+	return m.Copy.Inspect(ctx, q, found)
+}
+
+func (m *member) Digest(ctx context.Context, g block.Generation, seed uint64, off, length int64, sums []uint64) error {
+	m.disk.compared += length / blockSize
+	return m.Copy.Digest(ctx, g, seed, off, length, sums)
+}
+
 func (m *member) Reserve(io *block.IO) error {
 	if m.link != nil {
 		return nil

@@ -33,7 +33,7 @@ func TestResyncComparesOnlyMissedRegions(t *testing.T) {
 		"at once":                 {func(*sim) {}, scatteredRegions},
 		"after a handover":        {func(s *sim) { s.server.find(s.id).handOver(); s.run(time.Second) }, scatteredRegions},
 		"after a later power cut": {func(s *sim) { s.run(time.Minute); s.powerCut() }, scatteredRegions},
-		"after a power cut":       {(*sim).powerCut, block.ExtentsPerRun * block.MarksPerExtent},
+		"after a power cut":       {(*sim).powerCut, scatteredRegions + filledSize/blockSize - 1}, // all but holes
 	} {
 		for _, unchecked := range []bool{false, true} {
 			t.Run(fmt.Sprintf("%s, unchecked %t", name, unchecked), func(t *testing.T) {
@@ -44,10 +44,8 @@ func TestResyncComparesOnlyMissedRegions(t *testing.T) {
 				s.leaves(out)
 				c.meanwhile(s)
 				s.do(dev, read(0, blockSize))
-				out.host.server.start()
-				s.joins(out)
-				if s.dirty != c.compared {
-					t.Errorf("the resync compared %d regions, want %d", s.dirty, c.compared)
+				if n := s.rejoins(out); n != c.compared {
+					t.Errorf("the resync compared %d regions, want %d", n, c.compared)
 				}
 				s.same()
 				for _, k := range missed {

@@ -222,6 +222,20 @@ func (s *sim) joins(d *disk) {
 	s.until(fmt.Sprintf("disk %d is in", d.n), func() bool { return s.isIn(d) })
 }
 
+// rejoins starts the server of a disk, and returns how many blocks its resync compares. It checks the
+// replicas at once, because a patrol may follow and hide a difference.
+func (s *sim) rejoins(d *disk) (compared int) {
+	s.t.Helper()
+	s.leaves(d)
+	d.compared = 0
+	d.host.server.start()
+	s.joins(d)
+	if err := s.alike(); err != nil {
+		s.failf("when disk %d was marked in: %v", d.n, err)
+	}
+	return int(d.compared)
+}
+
 // catchesUp waits until a disk's replica is resyncing.
 func (s *sim) catchesUp(d *disk) {
 	s.t.Helper()

@@ -1,10 +1,6 @@
 package core
 
-import (
-	"slices"
-
-	"github.com/gabion-storage/gabion/server/block"
-)
+import "github.com/gabion-storage/gabion/server/block"
 
 // badBlocks tracks a disk's report of bad blocks in a replica; see "Patrol" in CHECKS.md.
 type badBlocks struct {
@@ -31,18 +27,10 @@ func (c *Core) listBadBlocks() {
 	}
 }
 
-// badBlocksListed puts the regions at the front of the patrol. A repeated report adds nothing.
+// badBlocksListed puts the regions at the front of the patrol.
 func (c *Core) badBlocksListed(cp *Copy, regions []block.ExtentMarks, err error) {
 	if cp.badBlocks.listing = false; err != nil { // the disk repeats its report
 		return
 	}
-	var patrol []block.ExtentMarks
-	queued := map[block.ExtentIndex]uint64{}
-	for _, m := range slices.Concat(regions, c.scrub.patrol) {
-		if m.Regions &^= queued[m.Extent]; m.Regions != 0 && c.runs.committed(m.Extent.RunOf()) != nil {
-			queued[m.Extent] |= m.Regions
-			patrol = append(patrol, m)
-		}
-	}
-	c.scrub.patrol = patrol
+	c.setPatrol(regions, c.scrub.patrol)
 }

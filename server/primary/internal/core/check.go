@@ -47,9 +47,9 @@ type Check struct {
 	Turn      block.DiskID // AskTurn.To, if it waited for its turn
 	MayBeSlow bool         // it should yield to clients as far as possible
 
-	selected []block.BlockSet // see Skipped
-	runStart int64
-	fetches  bool
+	selected     []block.BlockSet // see Skipped
+	selectedFrom int64
+	fetches      bool
 }
 
 func (Check) action() {}
@@ -95,7 +95,7 @@ func (m *repair) checksAlone(set *replicaSet) bool {
 
 // checks reports whether a repair of a stretch is a Check instead of an Equalise for each target.
 func (c *Core) checks(m *repair, set *replicaSet) bool {
-	if m.compares(set) || m.kind == kindResync && m.survey.selected() != nil {
+	if m.compares(set) || m.kind == kindResync && m.selected != nil {
 		return true
 	}
 	if !slices.ContainsFunc(set.replicas, (*Copy).verifies) {
@@ -113,10 +113,7 @@ func (c *Core) planCheck(a Check, set *replicaSet, from *Copy) (_ Check, ok bool
 	a.Equal = (m.kind.verifies() || m.kind == kindResync) && len(m.bad) == 0 && m.overtook != overtookPartial &&
 		!c.diverged && c.reconciliation.finished()
 	a.Cautious, a.Store = m.kind.verifies() && !a.Equal, m.kind == kindScrub && m.step.stores
-	a.Turn, a.Leaving = m.turn, m.leaving
-	if m.survey != nil {
-		a.selected, a.runStart = m.survey.selected(), m.survey.off
-	}
+	a.Turn, a.Leaving, a.selected, a.selectedFrom = m.turn, m.leaving, m.selected, m.selectedFrom
 	if j := m.resyncing; j != nil {
 		a.fetches = j.host != nil || c.info.Snapshot || from.local
 		a.Resync, a.GiveUp = true, j.verifies() && c.damage.unreadable[c.geometry.Run(a.Offset)] >= giveUpAfter

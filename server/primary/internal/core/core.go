@@ -52,6 +52,7 @@ type Core struct {
 	layouts        layouts
 	stamps         stamps
 	expiry         expiry
+	writes         writes
 	throttle       throttle
 	queues         queues
 	cmd            *command // sent, outcome not yet known
@@ -129,6 +130,7 @@ func New(g block.Geometry, m Map, now time.Duration, before Map) *Core {
 		follows:  lastServed(&m, &before),
 		sameNode: sameNode, noStaleReaders: m.Generation == 1 || sameNode && before.Orderly,
 		clock: clock{tick: now, exact: unknown, latest: now}, began: now, lastWrite: now, usedAt: now, epoch: 1,
+		writes: writes{older: writeSet{unknown: true}},
 	}
 	for _, mb := range m.Members {
 		cp := c.replicaOn(mb.Disk)

@@ -17,6 +17,9 @@ func (c *Core) clearDirtyBits() {
 			equal = false
 		}
 	}
+	if equal {
+		c.writes = writes{}
+	}
 	for _, cp := range c.replicas {
 		done := cp.cleared.reached(c.sequence) && (cp.clearedAll || !equal)
 		if cp.holdsData() && cp.state == replicaLive && cp.sync.quiet.reached(c.sequence) && !cp.clear.running && !done {

@@ -12,6 +12,9 @@ import (
 // the writes of up to two rounds.
 const expiryPause = 10 * time.Second
 
+// syncBeforeStamp is how long before the next stamp a round stops waiting for a client's flush.
+const syncBeforeStamp = time.Second
+
 // MarkExpirer is a Member whose dirty bits can expire.
 type MarkExpirer interface {
 	// ExpireMarks is ClearMarks for equal replicas that are being written. The replica may keep the
@@ -25,7 +28,7 @@ type expiry struct {
 	phase     expiryPhase
 	notBefore time.Duration  // earliest start of the next round
 	upto      block.Sequence // the last mutation that the round covers
-	stamp     block.Stamp    // the first one that covers it
+	stamp     block.Stamp    // the first one after its syncs
 	number    uint64         // of rounds that have drained; each sync records it at its start
 }
 
@@ -34,7 +37,8 @@ type expiryPhase uint8
 const (
 	expiryIdle     expiryPhase = iota
 	expiryDraining             // mutations up to upto, or their repairs, are unfinished
-	expirySecuring             // the round waits for stamps and syncs
+	expirySyncing              // some replica has yet to sync them
+	expiryStamping             // the metadata has yet to witness that
 )
 
 // startExpiry starts a round if one is due. Call it at a Tick that has seen new mutations, before
@@ -61,19 +65,19 @@ func (c *Core) advanceExpiry() {
 		if c.mutatingUpTo(e.upto) || !c.identical() {
 			return
 		}
-		e.phase, e.stamp = expirySecuring, c.stamps.covering()
+		e.phase = expirySyncing
 		e.number++
+		c.writes.age()
 	}
-	// The stamp comes first, because a client's flush may do the syncs meanwhile.
-	if !c.witnessed(e.stamp) || !c.syncForExpiry() {
-		return
+	switch {
+	case !c.syncForExpiry():
+		e.phase = expirySyncing
+	case e.phase == expirySyncing:
+		e.phase, e.stamp = expiryStamping, c.stamps.covering()
 	}
-	for _, cp := range c.replicas {
-		if cp.holdsData() && !cp.clear.running {
-			c.startClear(ClearMarks{Copy: cp, Upto: e.upto, Equal: true, Expire: true})
-		}
+	if e.phase == expiryStamping && c.witnessed(e.stamp) {
+		c.expire()
 	}
-	e.phase, e.notBefore = expiryIdle, c.clock.tick+expiryPause
 }
 
 // syncForExpiry starts the syncs that the round lacks, and reports whether it has them all.
@@ -81,9 +85,22 @@ func (c *Core) syncForExpiry() bool {
 	synced := true
 	for _, cp := range c.replicas {
 		if cp.holdsData() && cp.sync.secured != c.expiry.number {
-			c.startSync(cp)
-			synced = false
+			if synced = false; c.clock.tick >= c.stamps.nextAt-syncBeforeStamp {
+				c.startSync(cp)
+			}
 		}
 	}
 	return synced
+}
+
+// expire ends a round.
+func (c *Core) expire() {
+	e := &c.expiry
+	c.writes.older = writeSet{}
+	for _, cp := range c.replicas {
+		if cp.holdsData() && !cp.clear.running {
+			c.startClear(ClearMarks{Copy: cp, Upto: e.upto, Equal: true, Expire: true})
+		}
+	}
+	e.phase, e.notBefore = expiryIdle, c.clock.tick+expiryPause
 }

@@ -36,7 +36,7 @@ func (c *Core) Unused() bool {
 		c.cmd == nil && max(c.wantedSize, c.info.WantedSize) == c.info.Size && c.ReplicasEqual() &&
 		c.allocation.phase == allocIdle && c.migration.phase == migrationIdle && !c.migration.due &&
 		c.cloning.phase == cloneIdle && len(c.cloning.wanted) == 0 && !c.info.WantsWriteThrough && c.scrub.current.ID == 0 &&
-		!c.lacksRuns() && !slices.ContainsFunc(c.replicas, c.needsPrimary)
+		!c.patrolling() && !c.lacksRuns() && !slices.ContainsFunc(c.replicas, c.needsPrimary)
 }
 
 // needsPrimary reports whether a replica has to be resynced, moved or cleaned up. A former

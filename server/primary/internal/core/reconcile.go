@@ -129,7 +129,7 @@ func (c *Core) Marked(a ReadMarks, dirtyBits []block.ExtentMarks, of *Copy, err 
 			j.resync.phase = resyncDraining // read them again
 		}
 	case a.For != nil:
-		c.resyncRegions(a.For, dirtyBits)
+		c.resyncMarked(a.For, dirtyBits)
 	default:
 		c.beginReconciliation(a.Of, dirtyBits)
 	}

@@ -48,7 +48,7 @@ func RelationOf(a Survey) *Relation {
 // Skipped returns the blocks that a check leaves out, in at most block.MaxFill bytes of its range.
 func Skipped(a Check, off, end int64) (skip block.BlockSet) {
 	for at := off; a.selected != nil && at < end; at += block.FillBlock {
-		if n := at - a.runStart; !a.selected[n/block.MaxFill].Has(n % block.MaxFill) {
+		if n := at - a.selectedFrom; !a.selected[n/block.MaxFill].Has(n % block.MaxFill) {
 			skip.Add(at - off)
 		}
 	}
@@ -108,7 +108,7 @@ func keeperOfNotes(sources []*Copy, leaving *Copy) (keeper *Copy) {
 // following makes a repair a step in a survey, if that has a relation and covers it.
 func (m *repair) following(s *survey) *repair {
 	if s != nil && s.relation != nil && s.off <= m.off && m.off+m.length <= s.end {
-		m.survey = s
+		m.survey, m.selected, m.selectedFrom = s, s.selected(), s.off
 		s.unverified += m.length
 	}
 	return m

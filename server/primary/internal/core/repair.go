@@ -20,6 +20,10 @@ type repair struct {
 	err         error   // the answer to its request, if it has one
 	copied      int64   // bytes copied
 	survey      *survey // the one with a relation that it is a step of, or nil
+	// selected has the blocks that need work, with one set for each block.MaxFill bytes from
+	// selectedFrom. It is nil if all do.
+	selected     []block.BlockSet
+	selectedFrom int64
 
 	// Each of these belongs to one kind.
 	old          *Copy         // kindPartial: the preferred source, with the content before the write
@@ -207,7 +211,9 @@ func (c *Core) repairAnswered(op *Op, from, to *Copy, copied int64, of *Copy, er
 	}
 	if op.first != 0 {
 		c.mutating--
-		c.stamps.written = true
+		if c.stamps.written = true; m.kind != kindResync { // that removes differences
+			c.noteWrite(op.window)
+		}
 	}
 	c.begun[op.epoch%2]--
 	switch {

@@ -44,6 +44,8 @@ type Copy struct {
 	lastFailure  string  // why the last attempt failed
 	leaveRefused bool    // a Leave was rejected; reset at the next retry
 	resync       *resync // progress of its resync, or nil
+	// restored lists, in order, the runs in which it has lacked extents since it was last in sync.
+	restored []block.RunIndex
 	// The target of a migration is a guest: a separate Copy that resyncs the one run. It uses the
 	// Member of its host, the Copy that keeps serving the disk's other runs.
 	guest, host *Copy

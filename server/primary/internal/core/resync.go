@@ -17,6 +17,10 @@ type resync struct {
 	after     block.Sequence      // the last mutation that was not sent to it
 	dirtyBits []block.ExtentMarks // regions to compare, starting at next
 	next      int
+	// exact means that the write set decides what is compared. The replica's dirty bits then only show
+	// where a crash has left checksums uncertain.
+	exact     bool
+	uncertain []block.ExtentMarks
 	survey    *survey // of the latest run that had one
 	lookahead lookahead
 	hold      Hold
@@ -94,7 +98,9 @@ func (c *Core) startResync(cp *Copy) {
 	}
 	cp.restore = call{running: true, life: cp.life}
 	cp.busy++
-	c.act(RestoreRuns{Copy: cp, Runs: c.runsToRestore(cp)})
+	runs := c.runsToRestore(cp)
+	cp.restored = slices.Compact(slices.Sorted(slices.Values(slices.Concat(cp.restored, runs))))
+	c.act(RestoreRuns{Copy: cp, Runs: runs})
 }
 
 // runsToRestore lists the runs in which a replica lacks data that dirty bits do not cover.
@@ -136,20 +142,46 @@ func (c *Core) advanceResyncs() {
 		switch j.phase {
 		case resyncDraining:
 			// Wait for older writes, which may set their dirty bits only just before they land.
-			of, ok := c.sources(cp)
-			if !ok || c.mutatingUpTo(j.after) {
-				break
-			}
-			if j.phase = resyncReading; cp.host != nil {
-				c.resyncRegions(cp, c.allRegions())
-				c.compareAhead(cp)
-			} else {
-				c.readDirtyBits(cp, append(of, cp))
+			if of, ok := c.sources(cp); ok && !c.mutatingUpTo(j.after) {
+				c.findRegions(cp, of)
 			}
 		case resyncComparing:
 			c.compareAhead(cp)
 		}
 	}
+}
+
+// findRegions lists the regions that a resync compares, or asks for the dirty bits that it needs.
+func (c *Core) findRegions(cp *Copy, sources []*Copy) {
+	j := cp.resync
+	j.phase, j.exact = resyncReading, cp.host == nil && c.usesWriteSet()
+	switch {
+	case cp.host != nil:
+		c.resyncRegions(cp, c.allRegions())
+		c.compareAhead(cp)
+	case j.exact:
+		j.dirtyBits = c.writtenRegions(cp.restored)
+		c.readDirtyBits(cp, []*Copy{cp})
+	default:
+		c.readDirtyBits(cp, append(sources, cp))
+	}
+}
+
+// resyncMarked takes the dirty bits that findRegions has asked for.
+func (c *Core) resyncMarked(cp *Copy, dirtyBits []block.ExtentMarks) {
+	j := cp.resync
+	if cp.state != replicaResyncing || j.phase != resyncReading {
+		return
+	}
+	if j.exact {
+		j.uncertain, dirtyBits = slices.DeleteFunc(dirtyBits, func(m block.ExtentMarks) bool { return !cp.suspect() || cp.wasRestored(m.Extent.RunOf()) }), j.dirtyBits
+	}
+	c.resyncRegions(cp, dirtyBits)
+}
+
+func (cp *Copy) wasRestored(run block.RunIndex) bool {
+	_, found := slices.BinarySearch(cp.restored, run)
+	return found
 }
 
 // mutatingUpTo reports whether a mutation with a sequence number up to upto is in flight.
@@ -169,9 +201,6 @@ func (c *Core) mutatingUpTo(upto block.Sequence) bool {
 // resyncRegions sets the regions that a resync must compare.
 func (c *Core) resyncRegions(cp *Copy, dirtyBits []block.ExtentMarks) {
 	j := cp.resync
-	if cp.state != replicaResyncing || j.phase != resyncReading {
-		return
-	}
 	j.phase = resyncComparing
 	j.dirtyBits = slices.DeleteFunc(dirtyBits, func(m block.ExtentMarks) bool {
 		set := c.runs.at(m.Extent.RunOf())
@@ -206,7 +235,11 @@ func (c *Core) compareAhead(cp *Copy) {
 			continue
 		}
 		j.running++
-		c.startStep(resyncRepair(off, length, cp, c.leavingFor(cp)).following(j.survey))
+		step := resyncRepair(off, length, cp, c.leavingFor(cp))
+		if j.exact && !cp.wasRestored(m.Extent.RunOf()) {
+			step.selected, step.selectedFrom = c.writes.writtenBlocks(off, length), off
+		}
+		c.startStep(step.following(j.survey))
 	}
 	switch {
 	case j.next < len(j.dirtyBits) || j.running > 0:
@@ -291,7 +324,9 @@ func (c *Core) markedIn(m Membership) {
 	copied := int64(0)
 	if cp.resync != nil {
 		copied = cp.resync.copied
+		c.patrolLater(cp.resync.uncertain)
 	}
+	cp.restored = nil
 	cp.resync, cp.commitPending, cp.reconciled, cp.attempts, cp.lastFailure = nil, false, c.reconciliation.number, 0, ""
 	if cp.state == replicaResyncing {
 		c.report(EventMemberJoined, cp.Disk, "the replica on disk %s is in sync again; %d bytes were copied", cp.Disk, copied)

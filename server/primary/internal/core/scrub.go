@@ -39,6 +39,8 @@ type scrubbing struct {
 
 	patrol    []block.ExtentMarks // regions that are left
 	patrolAt  time.Duration
+	later     []block.ExtentMarks // regions that join it at laterAt
+	laterAt   time.Duration
 	patrolled bool // the last step was the patrol's
 
 	steps     []*scrubStep // started and not yet counted, in order
@@ -294,52 +296,5 @@ func (c *Core) ScrubReported(a ReportScrub, err error) {
 		if k.reported = a.Scrub.Offset; !k.current.Done {
 			k.reportAt = c.clock.tick + scrubReportEvery
 		}
-	}
-}
-
-// startPatrol asks the replicas that are alone in some run for their busy regions, once the previous
-// patrol has ended.
-func (c *Core) startPatrol() {
-	k := &c.scrub
-	if c.clock.tick < k.patrolAt || len(k.patrol) > 0 {
-		return
-	}
-	k.patrolAt = c.clock.tick + PatrolEvery
-	for _, cp := range c.replicas {
-		if cp.holdsData() && cp.state == replicaLive && cp.seal.checksums && !c.coveredElsewhere(cp, isComplete) {
-			cp.busy++
-			c.act(ListStale{Copy: cp})
-		}
-	}
-}
-
-// StaleListed takes the result of ListStale. After an error, the next patrol tries again.
-func (c *Core) StaleListed(cp *Copy, regions []block.ExtentMarks, err error) {
-	cp.busy--
-	c.audit.returned(cp)
-	if cp.badBlocks.listing {
-		c.badBlocksListed(cp, regions, err)
-		return
-	}
-	if err != nil {
-		return
-	}
-	for _, m := range regions {
-		if set := c.runs.committed(m.Extent.RunOf()); set != nil && set.sources() == 1 && m.Regions != 0 {
-			c.scrub.patrol = append(c.scrub.patrol, m)
-		}
-	}
-}
-
-func (c *Core) patrolNext() {
-	k := &c.scrub
-	m := &k.patrol[0]
-	some := c.regionBatch(m.Regions)
-	off, length := c.regionRange(m.Extent, some)
-	if m.Regions &^= some; m.Regions == 0 {
-		k.patrol = k.patrol[1:]
-	}
-	if length > 0 {
-		c.startScrubStep(new(scrubStep), off, length)
 	}
 }

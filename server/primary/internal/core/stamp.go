@@ -56,7 +56,7 @@ func (ReportStamps) action() {}
 // stamps is the volume's clock for its replicas' content.
 type stamps struct {
 	issued    block.Stamp   // at least the stamp of every replica that was sealed
-	content   block.Stamp   // the first one that was issued after the last mutation, unless written is set
+	content   block.Stamp   // the first one after the last mutation and its sync, unless one is due
 	written   bool          // a mutation has ended since the last stamp was issued
 	synced    bool          // a sync has made more data durable since then
 	nextAt    time.Duration // earliest time of the next periodic stamp
@@ -73,8 +73,11 @@ type keptStamp struct {
 	flaggedAt block.Version // at which the metadata service was last told so
 }
 
+// due reports whether the content has changed since the last stamp.
+func (s *stamps) due() bool { return s.written || s.synced }
+
 func (s *stamps) issue() block.Stamp {
-	if s.issued++; s.written {
+	if s.issued++; s.due() {
 		s.content = s.issued
 	}
 	s.written, s.synced = false, false
@@ -93,7 +96,7 @@ func (c *Core) tickStamps() {
 		return
 	}
 	s := &c.stamps
-	if (s.written || s.synced) && c.clock.tick >= s.nextAt {
+	if s.due() && c.clock.tick >= s.nextAt {
 		s.issue()
 		s.nextAt = c.clock.tick + StampEvery
 	}
@@ -167,9 +170,10 @@ func (c *Core) StampsReported(a ReportStamps, err error) {
 	}
 }
 
-// covering returns the first stamp after all mutations that have ended. It may not be issued yet.
+// covering returns the first stamp after all mutations and syncs that have ended. It may not be
+// issued yet.
 func (s *stamps) covering() block.Stamp {
-	if s.written {
+	if s.due() {
 		return s.issued + 1
 	}
 	return s.content
@@ -187,7 +191,7 @@ func (c *Core) witnessed(s block.Stamp) bool {
 func (c *Core) finalStamp() block.Stamp {
 	s := &c.stamps
 	unwitnessed := func(cp *Copy) bool { return cp.holdsData() && cp.stamp.witnessed < s.issued }
-	if !c.info.Stamps || !s.written && !s.synced && !slices.ContainsFunc(c.replicas, unwitnessed) {
+	if !c.info.Stamps || !s.due() && !slices.ContainsFunc(c.replicas, unwitnessed) {
 		return 0
 	}
 	return s.issued + 1
