@@ -80,8 +80,8 @@ func (h *Hold) HoldsResync(bytes int64, now time.Duration) bool {
 	return false
 }
 
-// reference returns the nearest older snapshot that the disk has, if it has missed this one. That may
-// be marked out too, but has nothing to copy.
+// reference returns the nearest older snapshot that the disk has, if it has missed this one. Even if the
+// reference is marked out, its resync is short.
 func (h *Hold) reference(v *metadata.View) block.VolumeID {
 	has := func(id block.VolumeID) bool {
 		return slices.ContainsFunc(v.Copies(id), func(m *metapb.Member) bool { return m.GetDiskId() == h.disk && !m.Missed() })

@@ -4,8 +4,8 @@ func checkReclaim(v *View, vol *volume) error {
 	switch {
 	case v.level < LevelSpace && (vol.Released || vol.lastBackup().GetGroupId() != ""):
 		return broken("volume %q is released, or remembers a group, at level %d", vol.Name, v.level)
-	case vol.Released && (!vol.Snapshot || vol.pending() || vol.madeBySchedule() || vol.group() != nil):
-		return broken("%s %q is released, but is no single, finished, unscheduled snapshot", kindOf(vol.Volume), vol.Name)
+	case vol.Released && (!vol.Snapshot || vol.pending() || vol.group() != nil && !vol.madeBySchedule()):
+		return broken("%s %q is released, but is no finished snapshot, or belongs to a user's group", kindOf(vol.Volume), vol.Name)
 	}
 	return nil
 }

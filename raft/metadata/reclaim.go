@@ -54,10 +54,7 @@ func (v *View) savesReads(s *volume) bool {
 	}
 	// A member that is backed up after its group was dissolved would leave the group incomplete.
 	needsGroup := func(m *volume) bool { return v.backingUp(m) && v.sourceVolume(m).Deletion == nil }
-	if s.Schedules.GetMadeBy() == backupSchedule {
-		return !slices.ContainsFunc(v.groupMembers(s.group().GetName()), needsGroup)
-	}
-	return s.Released || v.outlivesSchedule(s)
+	return s.Released || s.Schedules.GetMadeBy() == backupSchedule && !slices.ContainsFunc(v.groupMembers(s.group().GetName()), needsGroup)
 }
 
 // backingUp reports whether a snapshot is that of an unfinished scheduled backup. One that waits for
@@ -105,7 +102,7 @@ func (d *draft) reclaimSnapshot(s *volume) error {
 		return nil
 	}
 	if !d.savesReads(s) {
-		return fmt.Errorf("%w: %s %q is in use, or does not only speed up a backup", block.ErrStale, kindOf(s.Volume), s.Name)
+		return fmt.Errorf("%w: %s %q is in use, or does not only speed up a backup or a resync", block.ErrStale, kindOf(s.Volume), s.Name)
 	}
 	work := "backup"
 	if d.ServesResync(s.id) {

@@ -9,10 +9,10 @@ import (
 
 // ServesResync reports whether a snapshot is the newest one of its source on a disk that has missed a
 // later one. That disk then copies only the differences from it; see "References" in
-// server/primary/FAMILIES.md. An earlier feature level could not reclaim a snapshot that is kept for this.
+// server/primary/FAMILIES.md. It is false below level 12, which could not reclaim such a snapshot.
 func (v *View) ServesResync(id block.VolumeID) bool {
 	s := v.lookup(id)
-	if v.level < LevelSpace || !s.GetSnapshot() {
+	if v.level < LevelSpace || !s.GetSnapshot() || s.pending() {
 		return false
 	}
 	newer := slices.DeleteFunc(v.wholeFamily(s), func(o *volume) bool {
@@ -25,9 +25,20 @@ func (v *View) ServesResync(id block.VolumeID) bool {
 	})
 }
 
-// outlivesSchedule reports whether a snapshot has expired, and is kept only for a resync.
-func (v *View) outlivesSchedule(s *volume) bool {
-	last := v.lookupText(v.sourceVolume(s).GetSchedules().GetSnapshot().GetLast().GetSnapshotId())
-	// The first condition spares a healthy cluster the others, which scan the family.
-	return slices.ContainsFunc(last.members, isOut) && v.hasExpired(s, 0) && v.ServesResync(s.id)
+// keepForResync releases expired snapshots in place of their deletion, if one of them serves a resync.
+// They are a group, or a single snapshot.
+func (d *draft) keepForResync(expired []*volume) (kept bool) {
+	if !slices.ContainsFunc(expired, d.keptForResync) {
+		return false
+	}
+	for _, s := range expired {
+		next := s.annotated()
+		next.Released = true
+		d.store(next)
+	}
+	return true
 }
+
+// keptForResync reports whether an expired snapshot stays. The snapshots of a deleted volume have had
+// their grace period.
+func (v *View) keptForResync(s *volume) bool { return v.sourceVolume(s) != nil && v.ServesResync(s.id) }

@@ -4,6 +4,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -18,6 +19,11 @@ func markingOut(missed bool, snapshots ...string) func(revertLab) {
 			}
 		}
 	}
+}
+
+func expiryOf(snapshot string) *metapb.Command {
+	step := &metapb.ScheduleCommand{VolumeId: snapshot, Step: &metapb.ScheduleCommand_Expire_{Expire: &metapb.ScheduleCommand_Expire{}}}
+	return &metapb.Command{Level: LevelReplacement, Kind: &metapb.Command_Schedule{Schedule: step}}
 }
 
 // The schedule of v1 keeps one snapshot, and has made v3, v4 and v5, in that order.
@@ -39,6 +45,8 @@ func TestRetentionKeepsTheReferenceOfAResync(t *testing.T) {
 		"no rebuild has a target":  {changes{markingOut(true, "v5"), disk(func(d *metapb.Disk) { d.Lost = true })}, "v4", "v3"},
 		"the disk has failed":      {changes{markingOut(true, "v5"), disk(func(d *metapb.Disk) { d.State = metapb.Disk_FAILED })}, "", "v4 v3"},
 		"it has not expired":       {changes{markingOut(true, "v5"), func(l revertLab) { l.db().Policy.SnapshotKeep = 2 }}, "", "v3"},
+		"it is already kept":       {changes{markingOut(true, "v5"), func(l revertLab) { l.edit("v4").Released = true }}, "", "v3"},
+		"the resync has ended":     {changes{func(l revertLab) { l.edit("v4").Released = true }}, "", "v4 v3"},
 		"level 11":                 {changes{markingOut(true, "v5"), func(l revertLab) { l.View().level = LevelReplacement }}, "", "v4 v3"},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -50,13 +58,19 @@ func TestRetentionKeepsTheReferenceOfAResync(t *testing.T) {
 				l.edit(s).Source.TakenAt = int64(n + 1)
 			}
 			c.changes.to(l)
-			if expired, _ := l.View().Retention(time.Unix(0, 0)); idsOf(expired) != c.expired {
-				t.Errorf("%q expire, want %q", idsOf(expired), c.expired)
-			}
-			for _, s := range []string{"v3", "v4", "v5"} {
-				if got := l.View().Reclaimable(volumeID(s)); got != (s == c.kept) {
-					t.Errorf("%s is reclaimable: %t", s, got)
+			expired, _ := l.View().Retention(time.Unix(0, 0))
+			var deleted []*metapb.Volume
+			for _, s := range expired {
+				after, r := l.View().step(l.View().Index()+1, expiryOf(s.Id))
+				if testkit.Check(t, r.Err); after.lookupText(s.Id).Volume == nil {
+					deleted = append(deleted, s)
+				} else if again, _ := after.Retention(time.Unix(0, 0)); len(again) != len(expired)-1 || named(s.Id) != c.kept ||
+					!after.Reclaimable(volumeID(c.kept)) {
+					t.Errorf("%s is kept; then %q expire", named(s.Id), idsOf(again))
 				}
+			}
+			if idsOf(deleted) != c.expired {
+				t.Errorf("%q are deleted, want %q", idsOf(deleted), c.expired)
 			}
 			if l.View().ServesResync(volumeID("v1")) || l.View().ServesResync(block.VolumeID{}) {
 				t.Error("only a snapshot can serve a resync")

@@ -15,8 +15,8 @@ import (
 const OrphansKept = 24 * time.Hour
 
 // Retention returns the scheduled snapshots that have expired, including attached ones, and those
-// whose source was deleted but which are not marked as orphans yet. It leaves out those that serve a
-// resync. It scans every volume.
+// whose source was deleted but which are not marked as orphans yet. It leaves out those that are
+// already kept for a resync. It scans every volume.
 func (v *View) Retention(now time.Time) (expired, orphans []*metapb.Volume) {
 	var sources []string
 	bySource := map[string][]*volume{}
@@ -33,7 +33,7 @@ func (v *View) Retention(now time.Time) (expired, orphans []*metapb.Volume) {
 	for _, source := range sources {
 		made := bySource[source]
 		for _, s := range v.expired(made, now.UnixNano()) {
-			if v.sourceVolume(s) == nil || !v.ServesResync(s.id) {
+			if !s.Released || !v.keptForResync(s) {
 				expired = append(expired, s.Volume)
 			}
 		}
@@ -110,19 +110,22 @@ func (d *draft) expireSnapshot(v *volume) error {
 	if g := v.group(); g != nil {
 		all = d.groupMembers(g.Name)
 	}
-	if i := slices.IndexFunc(all, func(s *volume) bool { return !d.hasExpired(s, d.time) }); i >= 0 {
+	if i := slices.IndexFunc(all, func(s *volume) bool { return !d.hasExpired(s) }); i >= 0 {
 		return fmt.Errorf("%w: %s %q has not expired", block.ErrPrecondition, kindOf(all[i].Volume), all[i].Name)
+	}
+	if d.keepForResync(all) {
+		return nil
 	}
 	d.routine = v.Schedules.MadeBy == backupSchedule
 	return d.deleteVolume(&metapb.DeleteVolume{Id: v.Id, WithGroup: true})
 }
 
-func (v *View) hasExpired(s *volume, now int64) bool {
+func (d *draft) hasExpired(s *volume) bool {
 	if !s.madeBySchedule() {
 		return false
 	}
-	made := slices.DeleteFunc(v.wholeFamily(s), func(o *volume) bool { return !o.madeBySchedule() || o.Source.VolumeId != s.Source.VolumeId })
-	return slices.Contains(v.expired(made, now), s)
+	made := slices.DeleteFunc(d.wholeFamily(s), func(o *volume) bool { return !o.madeBySchedule() || o.Source.VolumeId != s.Source.VolumeId })
+	return slices.Contains(d.expired(made, d.time), s)
 }
 
 func (d *draft) orphanSnapshot(v *volume) error {

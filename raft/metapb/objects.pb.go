@@ -1107,7 +1107,7 @@ type Volume struct {
 	Deletion   *Deletion        `protobuf:"bytes,30,opt,name=deletion,proto3" json:"deletion,omitempty"`   // present while it can be undeleted. Since level 11, like the next two fields
 	Binding    Volume_Binding   `protobuf:"varint,31,opt,name=binding,proto3,enum=gabion.v1.Volume_Binding" json:"binding,omitempty"`
 	Overwrite  *Overwrite       `protobuf:"bytes,32,opt,name=overwrite,proto3" json:"overwrite,omitempty"`                     // its latest restore in place; absent: none
-	Released   bool             `protobuf:"varint,33,opt,name=released,proto3" json:"released,omitempty"`                      // a snapshot that its creator keeps only to speed up a backup. Since level 12
+	Released   bool             `protobuf:"varint,33,opt,name=released,proto3" json:"released,omitempty"`                      // a snapshot that is kept only to speed up a backup or a resync. Since level 12
 	ClaimState *ClaimState      `protobuf:"bytes,34,opt,name=claim_state,json=claimState,proto3" json:"claim_state,omitempty"` // may be absent. Since level 12
 	// When it was requested. Absent if that was below level 12, or a quorum recovery has adopted it.
 	Created *Position `protobuf:"bytes,35,opt,name=created,proto3" json:"created,omitempty"`
