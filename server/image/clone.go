@@ -29,7 +29,8 @@ type clone struct {
 	source  *block.Layout // the source's layout record at that point, or nil
 
 	checked bool             // the source verifies its checksums
-	donors  []block.VolumeID // see donorsFor; guarded by turn
+	donors  []block.VolumeID // see donorsFor; guarded by turn, like the next field
+	chosen  []block.VolumeID // see chooseDonors
 
 	// A logged snapshot has these instead of img and sums.
 	history *history

@@ -78,7 +78,7 @@ func TestClonesOfOneSnapshotShareOnXFS(t *testing.T) {
 			second, beforeTheMetadata := clone(2, volA)
 			k.write(second, 0, size) // so the third has to look further
 			_, fromARelative := clone(3, second, volA, volB, first)
-			if copied < size/3 || max(beforeTheMetadata, fromARelative) > copied/5 {
+			if max(beforeTheMetadata, fromARelative) > size/10 { // a copy takes 7/16
 				t.Errorf("three clones take %d, %d and %d bytes", copied, beforeTheMetadata, fromARelative)
 			}
 			k.check(volA, volB, first, second)

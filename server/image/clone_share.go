@@ -4,12 +4,14 @@ import (
 	"bytes"
 	"errors"
 	"slices"
+	"time"
 
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image/internal/chain"
+	"github.com/gabion-storage/gabion/server/vfs"
 )
 
-// earlierClones is how many relatives with data a clone compares in one range, before it copies.
+// earlierClones is how many relatives a clone compares before it copies.
 const earlierClones = 4
 
 // donorsFor returns the volumes that may have the blocks which a clone would copy from logs, the most
@@ -31,26 +33,24 @@ func (i *Image) donorsFor(spec block.Cut) (ids []block.VolumeID) {
 
 // shareWithClones reflinks the blocks of a set that other clones have, and returns the rest.
 func (a *assembly) shareWithClones(set chain.Ranges) (chain.Ranges, error) {
+	if len(set) == 0 {
+		return nil, nil
+	}
 	d, c, span := a.source.disk, a.clone, a.blocks.Range()
 	want := content{disk: d, off: span.Off, wanted: func(at int64, p []byte) bool { return bytes.Equal(p, a.blocks.Data[at:at+grain]) }}
 	var missing block.BlockSet
 	for off := range set.Blocks {
 		missing.Add(off - span.Off)
 	}
-	compared := 0
-	for _, r := range d.relativesHere(c.donors) {
-		if missing.Empty() || compared == earlierClones {
+	var waited time.Duration
+	for _, r := range d.relativesHere(c.chooseDonors(d)) {
+		if missing.Empty() || waited >= relativesWait {
 			break
 		}
-		donors, err := d.openDonor(r.id.String(), span)
-		// A logged snapshot has no such file. A preallocated image would have to copy the blocks back.
-		if img := r.holder.img.Load(); errors.Is(err, block.ErrNotFound) || img != nil && img.preallocated.Load() {
-			c.donors = slices.DeleteFunc(c.donors, func(id block.VolumeID) bool { return id == r.id })
-		} else if len(donors) > 0 {
-			compared++
-			equal := want.in(donors[0], missing, nil)
-			if err := want.reflink(c.img, donors[0], equal); err != nil {
-				closeDonors(donors)
+		for _, from := range awaitDonors(&waited, func() []donor { list, _ := d.openDonor(r.id.String(), span); return list }) {
+			equal := want.in(from, missing, nil)
+			err := want.reflink(c.img, from, equal)
+			if _ = from.Close(); err != nil {
 				return nil, err
 			}
 			if !equal.Empty() { // the donor may have changed since the comparison
@@ -58,7 +58,21 @@ func (a *assembly) shareWithClones(set chain.Ranges) (chain.Ranges, error) {
 				r.holder.noteReflinkIn(span)
 			}
 		}
-		closeDonors(donors)
 	}
 	return rangesOf(missing, span.Off), nil
+}
+
+// chooseDonors returns the first of a clone's donors that are thin, plain images. A preallocated one would
+// have to copy the shared blocks back. Called with c.turn held.
+func (c *clone) chooseDonors(d *Disk) []block.VolumeID {
+	for ; len(c.donors) > 0 && len(c.chosen) < earlierClones; c.donors = c.donors[1:] {
+		_ = d.inDir(c.donors[0].String(), func(dir vfs.Dir) error {
+			_, err := dir.Stat(imageFile)
+			if desc, _ := readDescription(dir); err == nil && !desc.preallocated() {
+				c.chosen = append(c.chosen, c.donors[0])
+			}
+			return err
+		})
+	}
+	return c.chosen
 }

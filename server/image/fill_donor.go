@@ -3,6 +3,7 @@ package image
 import (
 	"errors"
 	"slices"
+	"time"
 
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image/internal/chain"
@@ -32,6 +33,21 @@ func closeDonors(list []donor) {
 	for _, d := range list {
 		_ = d.Close()
 	}
+}
+
+// relativesWait is how long one MiB waits for the extent maps of relatives; see FRAGMENTS.md.
+const relativesWait = 3 * time.Second
+
+// awaitDonors calls open, and adds its duration to waited. It gives up at relativesWait. The file system
+// then continues to load the extent map, for later calls.
+func awaitDonors(waited *time.Duration, open func() []donor) []donor {
+	began := time.Now()
+	defer func() { *waited += time.Since(began) }()
+	var donors []donor
+	if !callWithin(relativesWait-*waited, func() { donors = open() }, func() { closeDonors(donors) }) {
+		return nil
+	}
+	return donors
 }
 
 // openRelative returns the available files in which a relative has data in a range.

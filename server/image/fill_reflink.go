@@ -6,7 +6,6 @@ import (
 	"slices"
 	"sync"
 	"sync/atomic"
-	"time"
 
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -17,9 +16,6 @@ const (
 	provenRelatives = 4 // the distant ones that most recently had blocks which the near ones lacked
 	randomRelatives = 4 // other distant ones, to discover such relatives
 )
-
-// relativesWait is how long one fill waits for the extent maps of relatives; see FRAGMENTS.md.
-const relativesWait = 3 * time.Second
 
 // sharing coordinates the fills of related volumes on one disk.
 type sharing struct {
@@ -104,7 +100,8 @@ func (s *filling) search(list []relative, limit int, found func(relative)) (rest
 		if list[0].chains.skips(list[0].id, s.image) {
 			continue
 		}
-		donors := s.awaitRelative(list[0])
+		r, i, span := list[0], s.image, wholeBlocks(s.Offset, s.Length)
+		donors := awaitDonors(&s.waited, func() []donor { return i.openRelative(r, span) })
 		if len(donors) == 0 {
 			continue
 		}
@@ -119,7 +116,6 @@ func (s *filling) search(list []relative, limit int, found func(relative)) (rest
 		}
 		if s.missing != before {
 			s.image.pieces.reflinks.Add(1)
-			span := wholeBlocks(s.Offset, s.Length)
 			list[0].holder.noteReflinkIn(span)
 			if h := list[0].chains.layers[list[0].id].history; h != nil {
 				h.disk.place(h.id.source).noteReflinkIn(span)
@@ -128,19 +124,6 @@ func (s *filling) search(list []relative, limit int, found func(relative)) (rest
 		}
 	}
 	return list, nil
-}
-
-// awaitRelative is an openRelative that gives up when the fill has waited for relativesWait. The
-// file system then continues to load the extent map, for later fills.
-func (s *filling) awaitRelative(r relative) []donor {
-	began := time.Now()
-	defer func() { s.waited += time.Since(began) }()
-	var donors []donor
-	span := wholeBlocks(s.Offset, s.Length)
-	if !callWithin(relativesWait-s.waited, func() { donors = s.image.openRelative(r, span) }, func() { closeDonors(donors) }) {
-		return nil
-	}
-	return donors
 }
 
 // reflink shares blocks of source with the image, and verifies the result. Blocks that turn out wrong
