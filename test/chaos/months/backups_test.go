@@ -2,9 +2,11 @@ package months
 
 import (
 	"fmt"
+	"os"
 	"slices"
 	"time"
 
+	repository "github.com/gabion-storage/gabion/internal/backup"
 	"github.com/gabion-storage/gabion/test/chaos/internal/trial"
 )
 
@@ -120,4 +122,18 @@ func (w *world) standby(source *volume) {
 func (w *world) changeBackupPolicy() {
 	w.must(w.cli("backup policy delete", "--namespace", namespace), "not_found")
 	w.do("backup policy set", "--namespace", namespace, "--schedule", oneOf(w, "20s", "1m", "@daily"), "--keep=5", "--keep-daily=2", "--adopt")
+}
+
+// startOldRepository gives the target the format of earlier releases.
+func (w *world) startOldRepository() {
+	w.Must(os.Mkdir(w.memory("backups"), 0o700))
+	_, err := repository.OpenOrCreateFirst(w.Ctx, repository.Target{URL: w.memory("backups")})
+	w.Must(err)
+}
+
+// upgradeRepository leaves two thirds of the run to the old format.
+func (w *world) upgradeRepository() {
+	if time.Until(w.end) < *lengthFlag/3 && len(w.backups) > 0 {
+		w.do("backup upgrade")
+	}
 }

@@ -88,6 +88,9 @@ func (w *world) startCluster() {
 	w.Must(unix.Mount("tmpfs", w.memory(""), "tmpfs", 0, "mode=700"))
 	targets := fmt.Sprintf("targets: {default: {url: %q, init: true, min-age: 0}}", w.memory("backups"))
 	w.Must(os.WriteFile(w.memory("targets.yaml"), []byte(targets), 0o600))
+	if *seedFlag%2 == 1 {
+		w.startOldRepository()
+	}
 	w.rig = rig.New(rig.Spec{TLS: true, BootstrapFlags: []string{fmt.Sprint("--extent-size=", extentSize)}, Flags: []string{
 		"--backup-targets=" + w.memory("targets.yaml"), "--fault-injection", // for schedules of seconds
 		fmt.Sprint("--initial-delete-retention=", retention), fmt.Sprint("--rebuild-after=", rebuildAfter),

@@ -60,6 +60,7 @@ func operations() []operation {
 		{"delete a backup", 1, anyTime, (*world).deleteBackup, "backup verify, backup delete"},
 		{"restore", 2, anyTime, on(isVolume, (*world).restore), "backup restore"},
 		{"restore in place", 3, anyTime, on(isVolume, (*world).damageAndRestore), ""},
+		{"upgrade the repository", 1, anyTime, (*world).upgradeRepository, "backup upgrade"},
 		{"standby", 1, anyTime, on(hasNoRival, (*world).standby), "standby create, standby promote"},
 		{"backup policy", 1, anyTime, (*world).changeBackupPolicy, "backup policy set, backup policy delete"},
 
