@@ -335,6 +335,21 @@ func TestPatrol(t *testing.T) {
 	s.lacksOnlyTheVictim(s.afterBlackoutOfFlushed(dev))
 }
 
+// The scrub has ended in the last extent group, and the patrol's last step is in the first.
+func TestPatrolAfterAScrub(t *testing.T) {
+	s, dev := filled(t, 1, setup{size: 3 * runSize})
+	s.do(dev, write(2*runSize, blockSize))
+	s.scrubFinds(0, 0, 0)
+	s.on(0).compared = 0
+	for range 12*60 + 2 {
+		s.do(dev, write(0, blockSize))
+		s.run(5 * time.Second)
+	}
+	if n := s.on(0).compared; n != 1 {
+		s.failf("the patrol has checked %d blocks, want 1", n)
+	}
+}
+
 // Checksums go on and off under load, without an error, a lost session or a replica marked out.
 func TestChecksumsSwitchUnderLoad(t *testing.T) {
 	eachSeed(t, 3, func(t *testing.T, seed uint64) {

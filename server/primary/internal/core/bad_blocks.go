@@ -32,5 +32,5 @@ func (c *Core) badBlocksListed(cp *Copy, regions []block.ExtentMarks, err error)
 	if cp.badBlocks.listing = false; err != nil { // the disk repeats its report
 		return
 	}
-	c.setPatrol(regions, c.scrub.patrol)
+	c.scrub.patrol = c.toPatrol(regions, c.scrub.patrol)
 }

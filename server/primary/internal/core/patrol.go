@@ -12,14 +12,10 @@ import (
 // afterReturn is how long a patrol leaves a returning server to the resyncs of other volumes.
 const afterReturn = time.Minute
 
-// startPatrol queues the regions that are due. It also asks the replicas that are alone in some run for
-// their busy regions, once the previous patrol has ended.
+// startPatrol asks the replicas that are alone in some run for their busy regions, once the previous
+// patrol has ended.
 func (c *Core) startPatrol() {
 	k := &c.scrub
-	if len(k.later) > 0 && c.clock.tick >= k.laterAt {
-		c.setPatrol(k.patrol, k.later)
-		k.later = nil
-	}
 	if c.clock.tick < k.patrolAt || len(k.patrol) > 0 {
 		return
 	}
@@ -50,38 +46,41 @@ func (c *Core) StaleListed(cp *Copy, regions []block.ExtentMarks, err error) {
 	}
 }
 
-func (c *Core) patrolNext() {
-	k := &c.scrub
-	m := &k.patrol[0]
+// patrolNext starts a step in the first regions of a list, which is not empty, and returns the rest.
+func (c *Core) patrolNext(list []block.ExtentMarks) []block.ExtentMarks {
+	m := &list[0]
 	some := c.regionBatch(m.Regions)
 	off, length := c.regionRange(m.Extent, some)
 	if m.Regions &^= some; m.Regions == 0 {
-		k.patrol = k.patrol[1:]
+		list = list[1:]
 	}
 	if length > 0 {
-		c.startScrubStep(&scrubStep{stores: len(k.patrol) == 0}, off, length)
+		c.startScrubStep(&scrubStep{stores: len(list) == 0}, off, length)
+	}
+	return list
+}
+
+// noteUncertain queues the regions in which a replica that has rejoined has uncertain checksums.
+func (c *Core) noteUncertain(regions []block.ExtentMarks) {
+	if k := &c.scrub; len(regions) > 0 {
+		k.uncertain, k.uncertainAt = c.toPatrol(k.uncertain, regions), c.clock.tick+afterReturn
 	}
 }
 
-// patrolLater adds regions to the end of the patrol, after afterReturn.
-func (c *Core) patrolLater(regions []block.ExtentMarks) {
-	c.scrub.later, c.scrub.laterAt = append(c.scrub.later, regions...), c.clock.tick+afterReturn
-}
-
-// setPatrol makes the patrol visit each allocated region of two lists once, in their order.
-func (c *Core) setPatrol(first, second []block.ExtentMarks) {
-	var patrol []block.ExtentMarks
+// toPatrol returns each allocated region of two lists once, in their order.
+func (c *Core) toPatrol(first, second []block.ExtentMarks) (list []block.ExtentMarks) {
 	queued := map[block.ExtentIndex]uint64{}
 	for _, m := range slices.Concat(first, second) {
 		if m.Regions &^= queued[m.Extent]; m.Regions != 0 && c.runs.committed(m.Extent.RunOf()) != nil {
 			queued[m.Extent] |= m.Regions
-			patrol = append(patrol, m)
+			list = append(list, m)
 		}
 	}
-	c.scrub.patrol = patrol
+	return list
 }
 
 // patrolling reports whether a patrol has checks left that it can run.
 func (c *Core) patrolling() bool {
-	return c.info.Checksums && len(c.scrub.later)+len(c.scrub.patrol)+len(c.scrub.steps) > 0
+	k := &c.scrub
+	return c.info.Checksums && len(k.uncertain)+len(k.patrol)+len(k.steps) > 0
 }

@@ -211,9 +211,10 @@ func (c *Core) repairAnswered(op *Op, from, to *Copy, copied int64, of *Copy, er
 	}
 	if op.first != 0 {
 		c.mutating--
-		if c.stamps.written = true; m.kind != kindResync { // that removes differences
-			c.noteWrite(op.window)
-		}
+		c.stamps.written = true
+	}
+	if op.first != 0 && m.kind != kindResync { // a resync only removes differences
+		c.noteWrite(op.window)
 	}
 	c.begun[op.epoch%2]--
 	switch {

@@ -226,6 +226,7 @@ func (c *Core) returned(op *Op) {
 	cn.running--
 	if op.Req.Op.Mutates() {
 		c.mutating--
+		c.stamps.written = true
 		c.noteWrite(op.window)
 	}
 	o := c.evaluate(op)

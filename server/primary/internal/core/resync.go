@@ -173,8 +173,11 @@ func (c *Core) resyncMarked(cp *Copy, dirtyBits []block.ExtentMarks) {
 	if cp.state != replicaResyncing || j.phase != resyncReading {
 		return
 	}
+	if j.exact && cp.suspect() {
+		j.uncertain = slices.DeleteFunc(dirtyBits, func(m block.ExtentMarks) bool { return cp.wasRestored(m.Extent.RunOf()) })
+	}
 	if j.exact {
-		j.uncertain, dirtyBits = slices.DeleteFunc(dirtyBits, func(m block.ExtentMarks) bool { return !cp.suspect() || cp.wasRestored(m.Extent.RunOf()) }), j.dirtyBits
+		dirtyBits = j.dirtyBits
 	}
 	c.resyncRegions(cp, dirtyBits)
 }
@@ -324,7 +327,7 @@ func (c *Core) markedIn(m Membership) {
 	copied := int64(0)
 	if cp.resync != nil {
 		copied = cp.resync.copied
-		c.patrolLater(cp.resync.uncertain)
+		c.noteUncertain(cp.resync.uncertain)
 	}
 	cp.restored = nil
 	cp.resync, cp.commitPending, cp.reconciled, cp.attempts, cp.lastFailure = nil, false, c.reconciliation.number, 0, ""

@@ -39,9 +39,12 @@ type scrubbing struct {
 
 	patrol    []block.ExtentMarks // regions that are left
 	patrolAt  time.Duration
-	later     []block.ExtentMarks // regions that join it at laterAt
-	laterAt   time.Duration
 	patrolled bool // the last step was the patrol's
+
+	// uncertain has the regions whose checksums a crash has put in doubt. From uncertainAt on, they are
+	// patrolled while nothing else is.
+	uncertain   []block.ExtentMarks
+	uncertainAt time.Duration
 
 	steps     []*scrubStep // started and not yet counted, in order
 	lookahead lookahead
@@ -96,16 +99,18 @@ func (c *Core) scrubLoses(cp *Copy) {
 // advanceScrub starts the next background check, and reports progress.
 func (c *Core) advanceScrub() {
 	k := &c.scrub
-	if k.current.ID == 0 && len(k.patrol) == 0 {
+	if k.current.ID == 0 && len(k.patrol)+len(k.uncertain) == 0 {
 		return
 	}
 	if len(k.steps) == 0 && c.mayCheck() {
 		// A patrol does not wait for copying, because a rebuild is when a replica is alone.
 		scrubs := k.current.ID != 0 && !k.current.Done && !c.copying()
 		if k.patrolled = len(k.patrol) > 0 && (!k.patrolled || !scrubs); k.patrolled {
-			c.patrolNext()
+			k.patrol = c.patrolNext(k.patrol)
 		} else if scrubs && !c.reconcileDiverged() {
 			c.scrubNext()
+		} else if k.current.ID == 0 && c.clock.tick >= k.uncertainAt && !c.copying() {
+			k.uncertain = c.patrolNext(k.uncertain)
 		}
 	}
 	c.scrubAhead()
@@ -172,7 +177,7 @@ func (c *Core) scrubNext() {
 // checksums gets none, because a step that stores them must follow all earlier ones.
 func (c *Core) scrubAhead() {
 	k := &c.scrub
-	if k.survey == nil || len(k.patrol) > 0 || c.info.Unchecked || c.diverged {
+	if k.current.ID == 0 || k.survey == nil || len(k.patrol) > 0 || c.info.Unchecked || c.diverged {
 		return
 	}
 	for len(k.steps) > 0 && len(k.steps) < k.lookahead.steps() && c.mayCheck() && !c.copying() {

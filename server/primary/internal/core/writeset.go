@@ -40,7 +40,6 @@ func (w *writes) age() {
 
 // noteWrite records a mutation or repair that has ended, whatever its outcome.
 func (c *Core) noteWrite(r window) {
-	c.stamps.written = true
 	s := &c.writes.newer
 	first, last := r.off/wordSize, (r.end-1)/wordSize
 	if s.unknown || len(c.replicas) < 2 || int64(len(s.words)+len(c.writes.older.words))+last-first >= max(minWords, c.info.Size/bytesPerWord) {
