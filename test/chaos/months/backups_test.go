@@ -127,7 +127,7 @@ func (w *world) changeBackupPolicy() {
 // startOldRepository gives the target the format of earlier releases.
 func (w *world) startOldRepository() {
 	w.Must(os.Mkdir(w.memory("backups"), 0o700))
-	_, err := repository.OpenOrCreateFirst(w.Ctx, repository.Target{URL: w.memory("backups")})
+	_, err := repository.OpenOrCreateFirst(w.Ctx, repository.Target{URL: w.memory("backups"), Init: true})
 	w.Must(err)
 }
 
