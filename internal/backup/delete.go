@@ -62,18 +62,15 @@ func (r *Repository) Collect(ctx context.Context, id string, progress func(Freed
 	if err != nil {
 		return Freed{}, err
 	}
-	denied := fmt.Errorf("%w: backup %s exists, although the target denied it; check the target, and try again", block.ErrUnavailable, id)
-	if listed.has(parsed, startRecord) {
-		return Freed{}, denied
+	alive, err := exists(ctx, r.store, parsed.record(startRecord))
+	if err != nil {
+		return Freed{}, err
+	}
+	if alive || listed.has(parsed, startRecord) {
+		return Freed{}, fmt.Errorf("%w: backup %s exists, although the target denied it; check the target, and try again", block.ErrUnavailable, id)
 	}
 	c := collection{r: r, group: parsed.group, progress: progress}
-	if err := c.run(ctx, k); err != nil {
-		return c.freed, err
-	}
-	remains, err := exists(ctx, r.store, parsed.record(startRecord))
-	if remains {
-		err = denied
-	}
+	err = c.run(ctx, k)
 	return c.freed, err
 }
 

@@ -76,6 +76,13 @@ func answering(verb, key string, err error) hook {
 	}
 }
 
+func listsNothing(verb, _ string, apply func()) error {
+	if verb != "list" {
+		apply()
+	}
+	return nil
+}
+
 func TestDeleteAndCollectSpareALiveBackup(t *testing.T) {
 	g := newRig(t, nil)
 	id := g.create(0).ID
@@ -91,8 +98,11 @@ func TestDeleteAndCollectSpareALiveBackup(t *testing.T) {
 		"the target ignores the removal": {(*Repository).Delete, id, answering("remove", parsed.record(startRecord), nil), block.ErrUnavailable},
 		"its absence was false":          {(*Repository).Collect, id, nil, block.ErrUnavailable},
 		"the target denies its start":    {(*Repository).Collect, id, answering("get", parsed.record(startRecord), nil), block.ErrUnavailable},
-		"the listings lack it":           {(*Repository).Collect, id, answering("list", parsed.group.records(), nil), block.ErrUnavailable},
+		"the listings lack it":           {(*Repository).Collect, id, listsNothing, block.ErrUnavailable},
 		"the listing fails":              {(*Repository).Collect, newID(parsed.group).String(), answering("list", parsed.group.data(), errInjected), errInjected},
+		"its manifest is unreadable":     {(*Repository).Collect, id, answering("get", parsed.record(manifestRecord), errInjected), errInjected},
+		"its records cannot be listed":   {(*Repository).Collect, id, answering("list", parsed.group.records(), errInjected), errInjected},
+		"its start is unreadable":        {(*Repository).Collect, id, answering("get", parsed.record(startRecord), errInjected), errInjected},
 		"another backup is gone":         {(*Repository).Collect, newID(parsed.group).String(), nil, nil},
 		"the id is invalid":              {(*Repository).Collect, "nonsense", nil, block.ErrInvalid},
 	} {
@@ -100,5 +110,45 @@ func TestDeleteAndCollectSpareALiveBackup(t *testing.T) {
 		if _, err := c.call(after.process(c.hook), t.Context(), c.id, nil); !errors.Is(err, c.want) || !slices.Equal(after.content(), g.content()) {
 			t.Errorf("%s: got %v, want %v; %q are left", name, err, c.want, after.content())
 		}
+	}
+}
+
+func TestDeleteRemovesTheLinksOfItsBackup(t *testing.T) {
+	g := newRig(t, nil)
+	first := g.create(0)
+	links := len(g.keys(lookupRoot))
+	g.create(1)
+	if g.delete(first.ID); links == 0 || len(g.keys(lookupRoot)) != links {
+		t.Errorf("one backup had %d links, and now %q are left", links, g.keys(lookupRoot))
+	}
+}
+
+// A backup's objects are candidates if it starts after the collection's first listing.
+func TestCollectionSparesTheObjectsOfABackupInTheCensus(t *testing.T) {
+	g := newRig(t, nil)
+	id := testkit.Must(parseID(g.create(0).ID))
+	k := testkit.Must(g.process(nil).load(t.Context(), id))
+	own := []candidate{{object{key: id.record(manifestRecord)}, name{id: id, record: manifestRecord}}}
+	if garbage := newMarking(g.process(nil), id.group, []known{k}, own, nil).garbage(own); len(garbage) > 0 {
+		t.Errorf("%v is garbage", garbage)
+	}
+}
+
+// A process that has lost the race for a manifest leaves its root, whose objects may be gone.
+func TestCollectionMeetsTheRootOfAnotherProcess(t *testing.T) {
+	g := newRig(t, nil)
+	first, second := g.create(0), g.create(1)
+	id := testkit.Must(parseID(second.ID))
+	rival := *testkit.Must(g.process(nil).load(t.Context(), id)).Root
+	rival.hash[0]++
+	key, undisturbed := id.group.key(rootPlace, rival), g.fork()
+	undisturbed.delete(first.ID)
+	g.objects[key] = []byte("damaged")
+
+	_, err := g.fork().process(answering("get", key, errInjected)).Delete(t.Context(), first.ID, nil)
+	expectError(t, err, errInjected)
+	g.delete(first.ID)
+	if delete(g.objects, key); !slices.Equal(g.content(), undisturbed.content()) {
+		t.Errorf("%q are left, want %q", g.content(), undisturbed.content())
 	}
 }

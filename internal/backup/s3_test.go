@@ -149,7 +149,7 @@ func TestS3BackupsSurviveErrorsAndLongListings(t *testing.T) {
 	testkit.Check(t, err)
 	expectContent(t, r, second.ID, snapshots[1])
 	objects := listAll(t, r.store, dataRoot)
-	if len(objects) != 1100+3 { // two shards and the root
+	if len(objects) != 1100+11+3 { // chunks, patches, two shards and the root
 		t.Fatalf("%d data objects remain", len(objects))
 	}
 
