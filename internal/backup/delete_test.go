@@ -77,7 +77,7 @@ func answering(verb, key string, err error) hook {
 }
 
 func listsNothing(verb, _ string, apply func()) error {
-	if verb != "list" {
+	if verb != "page" {
 		apply()
 	}
 	return nil

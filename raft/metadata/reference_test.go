@@ -1,6 +1,7 @@
 package metadata
 
 import (
+	"strings"
 	"testing"
 	"time"
 
@@ -45,6 +46,8 @@ func TestRetentionKeepsTheReferenceOfAResync(t *testing.T) {
 		"no rebuild has a target":  {changes{markingOut(true, "v5"), disk(func(d *metapb.Disk) { d.Lost = true })}, "v4", "v3"},
 		"the disk has failed":      {changes{markingOut(true, "v5"), disk(func(d *metapb.Disk) { d.State = metapb.Disk_FAILED })}, "", "v4 v3"},
 		"it has not expired":       {changes{markingOut(true, "v5"), func(l revertLab) { l.db().Policy.SnapshotKeep = 2 }}, "", "v3"},
+		"it is pending itself":     {changes{markingOut(true, "v5"), func(l revertLab) { l.edit("v4").Source.Pending = true }}, "v3", "v4"},
+		"the missed one has moved": {changes{markingOut(true, "v5"), func(l revertLab) { l.edit("v5").runs = l.edit("v2").runs }}, "", "v4 v3"},
 		"it is already kept":       {changes{markingOut(true, "v5"), func(l revertLab) { l.edit("v4").Released = true }}, "", "v3"},
 		"the resync has ended":     {changes{func(l revertLab) { l.edit("v4").Released = true }}, "", "v4 v3"},
 		"level 11":                 {changes{markingOut(true, "v5"), func(l revertLab) { l.View().level = LevelReplacement }}, "", "v4 v3"},
@@ -69,12 +72,34 @@ func TestRetentionKeepsTheReferenceOfAResync(t *testing.T) {
 					t.Errorf("%s is kept; then %q expire", named(s.Id), idsOf(again))
 				}
 			}
-			if idsOf(deleted) != c.expired {
-				t.Errorf("%q are deleted, want %q", idsOf(deleted), c.expired)
+			if idsOf(deleted) != c.expired || len(expired)-len(deleted) != len(strings.Fields(c.kept)) {
+				t.Errorf("%q expire and %q are deleted; want %q deleted and %q kept", idsOf(expired), idsOf(deleted), c.expired, c.kept)
 			}
 			if l.View().ServesResync(volumeID("v1")) || l.View().ServesResync(block.VolumeID{}) {
 				t.Error("only a snapshot can serve a resync")
 			}
 		})
+	}
+}
+
+func TestRetentionKeepsNoNeedlessReference(t *testing.T) {
+	l := newRevertLab(t)
+	l.edit("v3").Source.TakenAt, l.edit("v4").Source.TakenAt = 1, 2
+	markingOut(true, "v4")(l)
+	if !l.View().keptForResync(l.edit("v3")) {
+		t.Error("v3 is not kept")
+	}
+	if l.edit("v4").Source.Pending = true; l.View().ServesResync(volumeID("v3")) {
+		t.Error("v3 serves the resync of a pending snapshot")
+	}
+	l.edit("v4").Source.Pending = false
+	source := l.edit("v4").Source.VolumeId
+	if l.edit("v4").Source.VolumeId = id("v3"); l.View().ServesResync(volumeID("v3")) {
+		t.Error("v3 serves the resync of another source's snapshot")
+	}
+	l.edit("v4").Source.VolumeId = source
+	l.View().volumes = l.View().volumes.Delete(volumeID("v1"))
+	if l.View().keptForResync(l.edit("v3")) {
+		t.Error("v3 outlives the grace period of its deleted volume")
 	}
 }
