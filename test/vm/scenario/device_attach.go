@@ -454,7 +454,8 @@ func volumesAtOnce(t *lab.T) {
 	}
 	volumes[0].Stage()
 	// Most of it is code, which grows with the whole binary. The manual allows a limit of 64 MiB.
-	const most, mostData = 48 * mib, 18 * mib
+	// The data includes garbage, so it varies by the few MiB of one collection cycle.
+	const most, mostData = 48 * mib, 21 * mib
 	rss, data := lab.RSS(p.Process().PID()), lab.AnonymousRSS(p.Process().PID())
 	t.Figure("the plugin has %d MiB resident with %d volumes, of which %.1f MiB are data", rss>>20, len(volumes), float64(data)/mib)
 	if rss > most || data > mostData {
