@@ -71,13 +71,18 @@ func (h *Hold) HoldsResync(bytes int64, now time.Duration) bool {
 	if h.holds(v, now, bytes, of) {
 		return true
 	}
-	for _, id := range []block.VolumeID{h.newer[len(h.newer)-1], h.reference(v)} {
-		if now < h.examinedAt && of(id) == due {
-			h.order.watch(h, v, id)
-			return true
-		}
+	if now >= h.examinedAt {
+		return false
 	}
-	return false
+	awaited := h.newer[len(h.newer)-1] // the source
+	if of(awaited) != due {
+		awaited = h.reference(v)
+	}
+	if of(awaited) != due {
+		return false
+	}
+	h.order.watch(h, v, awaited)
+	return true
 }
 
 // reference returns the nearest older snapshot that the disk has, if it has missed this one. Even if the
@@ -86,10 +91,12 @@ func (h *Hold) reference(v *metadata.View) block.VolumeID {
 	has := func(id block.VolumeID) bool {
 		return slices.ContainsFunc(v.Copies(id), func(m *metapb.Member) bool { return m.GetDiskId() == h.disk && !m.Missed() })
 	}
-	if l, _ := v.Lineage(h.snapshot); !has(h.snapshot) {
-		if i := slices.IndexFunc(l.Older, has); i >= 0 {
-			return l.Older[i]
-		}
+	if has(h.snapshot) {
+		return block.VolumeID{}
+	}
+	l, _ := v.Lineage(h.snapshot)
+	if i := slices.IndexFunc(l.Older, has); i >= 0 {
+		return l.Older[i]
 	}
 	return block.VolumeID{}
 }
