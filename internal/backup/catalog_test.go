@@ -57,26 +57,28 @@ func TestBaseAndListingFollowPositions(t *testing.T) {
 	}
 }
 
-func TestCatalogHasTheHistoryOfAListing(t *testing.T) {
-	g := newRig(t, nil)
-	of := func(claim, group string) func(*Snapshot) {
-		return func(s *Snapshot) {
-			s.ClaimNamespace, s.ClaimName, s.CreatedAt = "shop", claim, time.Unix(1, 0).UTC()
-			if group != "" {
-				s.GroupID, s.GroupSize = group, 2
-			}
+// ofClaim gives a snapshot a claim in the namespace "shop", and a group of two unless that is empty.
+func ofClaim(claim, group string) func(*Snapshot) {
+	return func(s *Snapshot) {
+		s.ClaimNamespace, s.ClaimName, s.CreatedAt = "shop", claim, time.Unix(1, 0).UTC()
+		if group != "" {
+			s.GroupID, s.GroupSize = group, 2
 		}
 	}
-	g.createAs("old", 1, 1, of("db", ""))
+}
+
+func TestCatalogHasTheHistoryOfAListing(t *testing.T) {
+	g := newRig(t, nil)
+	g.createAs("old", 1, 1, ofClaim("db", ""))
 	g.createAs("old", 2, 2, nil) // its snapshot has outlived it
 	g.createAs("old", 3, 3, func(s *Snapshot) { s.FormerClaim, s.CreatedAt = "shop/db", time.Unix(1, 0).UTC() })
-	g.createAs("old", 4, 4, of("", "")) // undeleted under another name
-	g.createAs("new", 5, 5, of("prime", ""))
-	g.createAs("new", 6, 6, of("db", "whole"))
-	g.createAs("log", 7, 6, of("log", "whole"))
-	g.createAs("new", 8, 7, of("db", "partial"))
-	g.createAs("other", 9, 8, of("other", ""))
-	damaged := testkit.Must(parseID(g.createAs("other", 10, 9, of("other", "")).ID))
+	g.createAs("old", 4, 4, ofClaim("", "")) // undeleted under another name
+	g.createAs("new", 5, 5, ofClaim("prime", ""))
+	g.createAs("new", 6, 6, ofClaim("db", "whole"))
+	g.createAs("log", 7, 6, ofClaim("log", "whole"))
+	g.createAs("new", 8, 7, ofClaim("db", "partial"))
+	g.createAs("other", 9, 8, ofClaim("other", ""))
+	damaged := testkit.Must(parseID(g.createAs("other", 10, 9, ofClaim("other", "")).ID))
 	r := g.process(nil)
 	testkit.Check(t, r.store.put(t.Context(), damaged.record(manifestRecord), []byte("damaged")))
 

@@ -7,7 +7,6 @@ import (
 	"slices"
 	"strings"
 	"testing"
-	"time"
 
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
@@ -88,10 +87,8 @@ func TestSearchHasTheHistoryOfAListing(t *testing.T) {
 		}
 		of := func(claim, group string) func(*Snapshot) {
 			return func(s *Snapshot) {
-				s.VolumeName, s.ClaimNamespace, s.ClaimName, s.CreatedAt = "pvc-"+s.VolumeID, "shop", claim, time.Unix(1, 0).UTC()
-				if group != "" {
-					s.GroupID, s.GroupSize = group, 2
-				}
+				ofClaim(claim, group)(s)
+				s.VolumeName = "pvc-" + s.VolumeID
 			}
 		}
 		g.createAs("old", 1, 1, func(s *Snapshot) { s.FormerClaim = "shop/db" })
