@@ -141,6 +141,8 @@ linters:
           list-mode: lax
           allow:
             - github.com/gabion-storage/gabion/internal/base
+            - github.com/gabion-storage/gabion/internal/iosched
+            - github.com/gabion-storage/gabion/internal/member
             - github.com/gabion-storage/gabion/server/block
             - github.com/gabion-storage/gabion/server/clock
             - github.com/gabion-storage/gabion/server/fault
@@ -157,11 +159,21 @@ linters:
           list-mode: lax
           allow:
             - github.com/gabion-storage/gabion/internal/base
+            - github.com/gabion-storage/gabion/internal/iosched
+            - github.com/gabion-storage/gabion/internal/member
             - github.com/gabion-storage/gabion/server/block
             - github.com/gabion-storage/gabion/server/fault
             - github.com/gabion-storage/gabion/server/buffer
             - github.com/gabion-storage/gabion/server/socket
             - github.com/gabion-storage/gabion/server/internal/crc32c
+          deny: *module
+        scheduling:
+          files: ["**/internal/iosched/*.go", "**/internal/member/*.go", "!$test"]
+          list-mode: lax
+          allow:
+            - github.com/gabion-storage/gabion/internal/base
+            - github.com/gabion-storage/gabion/internal/iosched
+            - github.com/gabion-storage/gabion/server/block
           deny: *module
         equalise:
           files: ["**/internal/equalise/*.go", "!$test"]
@@ -172,6 +184,8 @@ linters:
           list-mode: lax
           allow:
             - github.com/gabion-storage/gabion/internal/base
+            - github.com/gabion-storage/gabion/internal/iosched
+            - github.com/gabion-storage/gabion/internal/member
             - github.com/gabion-storage/gabion/internal/equalise
             - github.com/gabion-storage/gabion/server/block
             - github.com/gabion-storage/gabion/server/clock
@@ -196,6 +210,7 @@ linters:
             - strings
             - time # for Duration; forbidigo denies the clock and timers
             - github.com/gabion-storage/gabion/server/block
+            - github.com/gabion-storage/gabion/internal/member # to describe a Member; the core starts nothing
             - github.com/gabion-storage/gabion/server/primary/internal/window
         daemon:
           files: ["**/server/daemon/**", "!$test"]

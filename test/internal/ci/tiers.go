@@ -28,7 +28,7 @@ const (
 	shortScenarios = `^(module|serve|lifecycle/.*|primary/killed|H22.*|H72.*|attach-device|B020-flush-survives/buffered|` +
 		`B069.*|tls/suites|encrypted/cli|shared/block|nfs/restarts|nfs/handover|doctor|go-nbd)$`
 
-	dataPath patterns = " server/image server/replica server/primary server/vfs "
+	dataPath patterns = " server/image server/replica server/primary server/vfs internal/iosched internal/member "
 	devices  patterns = " nbd/kernel csi/node csi/mount cmd/internal/plugin cmd/internal/systemd "
 	kubeLab  patterns = " test/kube/lab test/kube/internal test/kube/programs test/kube/go.* "
 
@@ -86,10 +86,10 @@ func serverTiers(seed uint64) table {
 				"internal/copyorder cmd/internal/rawdisk cmd/internal/cli/cluster"},
 		{name: "faults", stage: alone, cost: 330, base: 30, each: 30, narrow: byTest, tests: "test/cluster/faults_*",
 			paths: "server/replica server/primary raft/consensus raft/internal/liveness raft/internal/leader " +
-				"cmd/internal/storagenode internal/testkit/loopdisk test/internal/crowd"},
+				"internal/iosched cmd/internal/storagenode internal/testkit/loopdisk test/internal/crowd"},
 		{name: "saturation", stage: idle, cost: 280, base: 50, each: 15, narrow: byTest, tests: "test/cluster/saturation_*",
 			paths: "server/primary server/replica/link server/replica/internal/progress nbd/relay " +
-				"cmd/internal/storagenode/resign.go internal/testkit/loopdisk"},
+				"internal/iosched cmd/internal/storagenode/resign.go internal/testkit/loopdisk"},
 		{name: "scale", stage: idle, cost: 520, base: 100, each: 60, narrow: byTest, tests: "test/cluster/scale_*",
 			paths: "server/image server/primary internal/equalise"},
 		{name: "security", stage: longPairs, cost: 110, tests: "test/cluster/tls_*",
@@ -101,7 +101,8 @@ func serverTiers(seed uint64) table {
 		{name: "cluster", stage: alone, cost: 600, base: 30, each: 15, narrow: byTest, tests: "test/cluster",
 			paths: "server raft nbd/*.go nbd/client nbd/relay nbd/internal cmd/adapt cmd/gabion cmd/internal/cli " +
 				"cmd/internal/storagenode cmd/internal/progress internal/apiclient internal/base internal/equalise " +
-				"internal/process internal/testkit test/internal/rig test/internal/crowd test/checker test/netns go.mod"},
+				"internal/iosched internal/member internal/process internal/testkit " +
+				"test/internal/rig test/internal/crowd test/checker test/netns go.mod"},
 		{name: "sanity", stage: shortPairs, cost: 110, tests: "test/sanity", paths: "csi cmd/adapt cmd/internal/plugin"},
 		{name: "interop", stage: shortPairs, cost: 40, tests: "test/interop", paths: "nbd server/daemon"},
 		{name: "web", stage: longPairs, cost: 200, tests: "test/web", paths: "internal/web internal/view"},

@@ -1,0 +1,111 @@
+package iosched
+
+import (
+	"context"
+	"sync"
+
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// Request is a read, a mutation or a sync of one replica.
+type Request struct {
+	// Context must not be nil. When it ends, an operation that has not begun may be dropped.
+	Context context.Context
+	// IO is in use until Done is completed. OpFlush is a sync, and uses only the generation.
+	IO *block.IO
+	// Reserved says that the caller has taken a mutation's space credit. The replica releases it.
+	Reserved bool
+	// Done may be completed before Start returns.
+	Done block.Completion
+	// Synced, if set, makes a write a commit, and receives the result of its sync.
+	Synced block.Completion
+}
+
+// Replica has the ways to execute an operation, among which a Queue chooses. The methods are those
+// of member.Base.
+type Replica interface {
+	// TryReserve is a Reserve that does not wait. If it returns false, it had no effect.
+	TryReserve(io *block.IO) bool
+	Reserve(io *block.IO) error
+	Release(io *block.IO)
+
+	TryPost(io *block.IO, c block.Completion) bool
+	Submit(wait bool)
+
+	TryRead(g block.Generation, p []byte, off int64) (done bool, err error)
+	WriteCached(io *block.IO) (done bool, err error)
+
+	Read(g block.Generation, p []byte, off int64) error
+	Write(io *block.IO) error
+	Sync(ctx context.Context, g block.Generation) error
+}
+
+// MaxWorkers bounds the goroutines that may block in the transfers of one replica.
+const MaxWorkers = 32
+
+// Queue starts the operations of one replica. It is safe for concurrent use.
+type Queue struct {
+	disk    *Scheduler
+	replica Replica
+
+	mu      sync.Mutex
+	workers int
+	waiting taskList // empty unless there are MaxWorkers
+}
+
+// Queue returns the queue of a replica on the scheduler's disk.
+func (s *Scheduler) Queue(r Replica) *Queue { return &Queue{disk: s, replica: r} }
+
+// Start starts an operation, at the latest when its batch runs. in may be nil. It never waits.
+func (q *Queue) Start(r Request, in *Batch) {
+	t := q.newTask(r)
+	switch {
+	case r.IO.Op == block.OpFlush:
+		t.Done, t.Synced, t.IO = nil, r.Done, nil
+		q.disk.startWorker(t)
+	case !t.tryReserve():
+		q.put(t)
+	case t.commit && in.keep(t), q.post(t, in), in.keep(t):
+	default:
+		q.put(t)
+	}
+}
+
+// post queues a transfer for the kernel. If it returns false, it had no effect.
+func (q *Queue) post(t *task, in *Batch) bool {
+	length := t.IO.Length // a posted task may end at any time
+	if t.IO.Op != block.OpRead && t.IO.Op != block.OpWrite {
+		return false
+	}
+	if t.beginTiming(); !q.replica.TryPost(t.IO, t) {
+		return false
+	}
+	in.add(q, length)
+	return true
+}
+
+// put gives a transfer to a worker.
+func (q *Queue) put(t *task) {
+	q.mu.Lock()
+	free := q.workers < MaxWorkers
+	if free {
+		q.workers++
+	} else {
+		q.waiting.push(t)
+	}
+	q.mu.Unlock()
+	if free {
+		q.disk.startWorker(t)
+	}
+}
+
+// take returns a worker's next transfer. After nil, the worker must exit.
+func (q *Queue) take() *task {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	t := q.waiting.pop()
+	if t == nil {
+		q.workers--
+	}
+	return t
+}
