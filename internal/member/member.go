@@ -1,0 +1,149 @@
+// Package member gives a primary and a link's server one complete view of a replica.
+//
+// The released interfaces of a replica cannot grow, so later abilities are optional methods. Of is the
+// only code that looks for them. The package is outside server so that the simulator can import it.
+package member
+
+import (
+	"github.com/gabion-storage/gabion/internal/iosched"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// Starter starts the reads, writes and syncs of a replica.
+type Starter interface {
+	// Start starts an operation, at the latest when its batch runs. in may be nil. It never waits.
+	// Several completions of a replica may share the Settle of the last one.
+	Start(r iosched.Request, in *iosched.Batch)
+}
+
+// native is a replica with a Start of its own.
+type native interface {
+	Starter
+	// Self returns its receiver. A type that embeds a native replica inherits Start, which would
+	// bypass the methods that the type overrides.
+	Self() Base
+}
+
+// Replica is a replica with all optional methods. Those that it lacks return ErrUnsupported, or
+// report that there is nothing to report.
+type Replica struct {
+	Base
+	Starter
+
+	verifier
+	fetcher
+	filler
+	offerer
+	comparer
+	layoutKeeper
+	stampKeeper
+	expirer
+
+	identified
+	quickReserver
+	congestible
+	probed
+	sharer
+	connection
+
+	// Remote says that the replica is behind a link. Its Close waits for the link's goroutines.
+	Remote bool
+	// ChainsSyncs says that a Request may have Synced.
+	ChainsSyncs bool
+	// KeepsLayouts says that the replica, and the server that it is on, store layout records.
+	KeepsLayouts bool
+	// Fills says that Fill and IsHole exist. An older server may still refuse them.
+	Fills bool
+}
+
+// Local and Linked have all that Of looks for in a replica on this server and behind a link. Assert
+// them at compile time: after a change of signature, a feature would silently be off.
+type (
+	Local interface {
+		common
+		offerer
+		quickReserver
+		probed
+		abandoner
+	}
+	Linked interface {
+		common
+		syncPoster
+		versioned
+	}
+	common interface {
+		Base
+		native
+		verifier
+		fetcher
+		filler
+		comparer
+		layoutKeeper
+		stampKeeper
+		expirer
+		identified
+		congestible
+		sharer
+	}
+)
+
+// Of returns the complete view of a replica. If b already is one, Of returns it and does not
+// allocate.
+func Of(b Base) *Replica {
+	if r, ok := b.(*Replica); ok {
+		return r
+	}
+	r := OfLocal(b)
+	if p, remote := b.(poster); remote {
+		r.Remote, r.connection, r.quickReserver = true, p, reservesNothing{b}
+		posts := postsOf(p)
+		if r.ChainsSyncs = posts.chainsSyncs(); !isNative(b) {
+			r.Starter = posts
+		}
+	}
+	return r
+}
+
+// OfLocal is Of for a replica that is used like one on this server, whatever it is.
+func OfLocal(b Base) *Replica {
+	none := absent{b}
+	r := &Replica{
+		Base:     b,
+		verifier: or[verifier](b, none), fetcher: or[fetcher](b, none), filler: or[filler](b, none),
+		offerer: or[offerer](b, none), comparer: or[comparer](b, none), expirer: or[expirer](b, none),
+		layoutKeeper: or[layoutKeeper](b, none), stampKeeper: or[stampKeeper](b, none),
+		identified: or[identified](b, none), quickReserver: or[quickReserver](b, none),
+		congestible: or[congestible](b, none), probed: or[probed](b, none), sharer: or[sharer](b, none),
+		connection:  local{or[abandoner](b, none)},
+		ChainsSyncs: true,
+	}
+	_, r.Fills = b.(filler)
+	_, r.KeepsLayouts = b.(layoutKeeper)
+	if server, ok := b.(versioned); ok {
+		r.KeepsLayouts = server.KeepsLayouts()
+	}
+	if isNative(b) {
+		r.Starter = b.(native)
+	} else {
+		r.Starter = iosched.New(nil).Queue(r)
+	}
+	return r
+}
+
+// or returns b as a T if it is one, and otherwise the substitute.
+func or[T comparable](b Base, substitute T) T {
+	if t, ok := b.(T); ok {
+		return t
+	}
+	return substitute
+}
+
+func isNative(b Base) bool {
+	n, ok := b.(native)
+	return ok && n.Self() == b
+}
+
+// reservesNothing is the quickReserver of a remote replica, whose Reserve never waits.
+type reservesNothing struct{ base Base }
+
+func (r reservesNothing) TryReserve(io *block.IO) bool { return r.base.Reserve(io) == nil }
