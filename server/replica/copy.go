@@ -5,11 +5,10 @@ import (
 	"errors"
 	"fmt"
 	"maps"
-	"sync"
 	"sync/atomic"
 	"time"
 
-	"github.com/gabion-storage/gabion/internal/base/latency"
+	"github.com/gabion-storage/gabion/internal/iosched"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image"
 )
@@ -36,6 +35,7 @@ type Copy struct {
 	slot  *slot
 	disk  *image.Disk
 	desc  image.Description
+	queue *iosched.Queue
 	// number orders the seat's handles. A primary abandons one before it gets the next.
 	number uint64
 	ticket atomic.Pointer[ticket] // of its last Seal; nil: never sealed
@@ -283,165 +283,6 @@ func (c *Copy) Grow(_ context.Context, g block.Generation, size int64) error {
 	})
 }
 
-// Reserve takes space credit for io; see image.Image.Reserve.
-func (c *Copy) Reserve(io *block.IO) error {
-	img, err := c.enter(io.Generation)
-	if err != nil {
-		return err
-	}
-	defer c.seat.exit()
-	c.slot.neighbours.use(c.seat)
-	return c.noteSpace(img.Reserve(io))
-}
-
-// TryReserve is a Reserve that never waits for the disk. If it returns false, it had no effect.
-func (c *Copy) TryReserve(io *block.IO) bool {
-	img, err := c.enter(io.Generation)
-	if err != nil {
-		return false // Reserve will report the error
-	}
-	defer c.seat.exit()
-	c.slot.neighbours.use(c.seat)
-	return img.TryReserve(io)
-}
-
-// Release releases the credit of an io that will not be written. It must follow a successful
-// Reserve, which guarantees that the image exists.
-func (c *Copy) Release(io *block.IO) { c.ticket.Load().img.Release(io) }
-
-// TryWrite is a non-blocking Write. If done is false and there is no error, it had no effect and
-// the credit is still held. An error releases the credit.
-func (c *Copy) TryWrite(io *block.IO) (done bool, err error) {
-	img, err := c.enter(io.Generation)
-	if err != nil {
-		c.Release(io)
-		return true, err
-	}
-	began := c.slot.timing.beginWrite(io)
-	done, err = img.TryWrite(io)
-	c.slot.timing.endWrite(began, done && err == nil)
-	c.seat.exit()
-	return done, err
-}
-
-// WriteCached executes a Write that waits only for the page cache. If done is false and there is no
-// error, it had no effect and the credit is still held.
-func (c *Copy) WriteCached(io *block.IO) (done bool, err error) {
-	img, err := c.enter(io.Generation)
-	if err != nil {
-		c.Release(io)
-		return true, err
-	}
-	began := c.slot.timing.beginWrite(io)
-	done, err = img.WriteCached(io)
-	c.slot.timing.endWrite(began, done && err == nil)
-	c.seat.exit()
-	return done, c.noteSpace(err)
-}
-
-// Write executes io and always releases its credit; see image.Image.Write.
-func (c *Copy) Write(io *block.IO) error {
-	img, err := c.enter(io.Generation)
-	if err != nil {
-		c.Release(io)
-		return err
-	}
-	began := c.slot.timing.beginWrite(io)
-	err = img.Write(io)
-	c.slot.timing.endWrite(began, err == nil)
-	c.seat.exit()
-	return c.noteSpace(err)
-}
-
-// Submit starts the operations that TryPost queued; see image.Image.
-func (c *Copy) Submit(wait bool) { c.ticket.Load().img.Submit(wait) }
-
-// TryPost queues a read or write for the next Submit, if the disk can execute it asynchronously. If
-// it returns false it had no effect, and a write's credit is still held. Otherwise done is
-// completed and settled once, from another goroutine or in Submit.
-func (c *Copy) TryPost(io *block.IO, done block.Completion) bool {
-	img, err := c.enter(io.Generation)
-	if err != nil {
-		return false // Read or Write will report the error
-	}
-	c.slot.neighbours.use(c.seat)
-	p := postings.Get().(*posted)
-	p.copy, p.read, p.done, p.began = c, io.Op == block.OpRead, done, c.slot.timing.beginWrite(io)
-	if img.Post(io, p) {
-		return true
-	}
-	c.slot.timing.endWrite(p.began, false)
-	p.free()
-	c.seat.exit()
-	return false
-}
-
-// posted is an asynchronous operation that has passed the fence.
-type posted struct {
-	copy  *Copy
-	read  bool
-	done  block.Completion
-	began latency.Instant // 0: it is not timed
-}
-
-var postings = sync.Pool{New: func() any { return new(posted) }}
-
-// Complete implements block.Completion.
-func (p *posted) Complete(err error) {
-	if p.copy.seat.exit(); p.read {
-		err = p.copy.rangeError(err)
-	} else {
-		p.copy.slot.timing.endWrite(p.began, err == nil)
-		err = p.copy.noteSpace(err)
-	}
-	p.done.Complete(err)
-}
-
-// Settle implements block.Completion.
-func (p *posted) Settle() {
-	p.done.Settle()
-	p.free()
-}
-
-func (p *posted) free() {
-	*p = posted{}
-	postings.Put(p)
-}
-
-// TryRead is a non-blocking Read. If done is false, p is undefined.
-func (c *Copy) TryRead(g block.Generation, p []byte, off int64) (done bool, err error) {
-	img, err := c.enter(g)
-	if err != nil {
-		return false, err
-	}
-	c.slot.neighbours.use(c.seat)
-	done, err = img.TryReadAt(p, off)
-	c.seat.exit()
-	return done, c.rangeError(err)
-}
-
-// Read fills p from off. ErrIO and ErrCorrupt concern this range only;
-// ErrUnavailable: the instance has ended.
-func (c *Copy) Read(g block.Generation, p []byte, off int64) error {
-	img, err := c.enter(g)
-	if err != nil {
-		return err
-	}
-	c.slot.neighbours.use(c.seat)
-	err = img.ReadAt(p, off)
-	c.seat.exit()
-	return c.rangeError(err)
-}
-
-// rangeError separates an error in the range from a failure of the whole disk, which says nothing
-// about the range.
-func (c *Copy) rangeError(err error) error {
-	if err == nil || c.disk.Err() == nil {
-		return err
-	}
-	return c.wrap("read", fmt.Errorf("%w: %v", block.ErrUnavailable, err))
-}
-
 // Status appends the allocation status of a range; see image.Image.Status.
 func (c *Copy) Status(dst []block.Status, off, length int64, limit int) ([]block.Status, error) {
 	t := c.ticket.Load()
@@ -449,19 +290,6 @@ func (c *Copy) Status(dst []block.Status, off, length int64, limit int) ([]block
 		return dst, c.wrap("status", fmt.Errorf("%w: this replica was never sealed", block.ErrUnavailable))
 	}
 	return t.img.Status(dst, off, length, limit)
-}
-
-// Sync makes every write completed before the call durable.
-func (c *Copy) Sync(_ context.Context, g block.Generation) error {
-	img, err := c.enter(g)
-	if err != nil {
-		return err
-	}
-	defer c.seat.exit()
-	began := c.slot.timing.flush.Begin(latency.Now())
-	err = img.Sync()
-	c.slot.timing.flush.End(began, latency.Now(), err == nil)
-	return c.noteSpace(err)
 }
 
 // noteSpace records an out-of-space error, so that the store signals when space is available.

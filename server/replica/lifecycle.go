@@ -38,7 +38,7 @@ func (s *Store) openNew(path string, use func(*slot) error) (block.DiskID, error
 			return block.DiskID{}, fmt.Errorf("%w: this path has a failed disk: %s", block.ErrInUse, r.Problem)
 		}
 	}
-	sl := newSlot(path, block.DiskID{})
+	sl := s.newSlot(path, block.DiskID{})
 	sl.ended = true // nothing is known about its time out of service
 	if err := s.openSlot(sl); err != nil {
 		return block.DiskID{}, err

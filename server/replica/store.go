@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/base/latency"
+	"github.com/gabion-storage/gabion/internal/iosched"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/fault"
 	"github.com/gabion-storage/gabion/server/image"
@@ -43,8 +44,8 @@ type Config struct {
 	Log      *slog.Logger
 	Fault    *fault.Set
 	Clock    Clock // nil: the system clock
-	// Go starts a cleanup that its caller does not wait for, or a step of a posted operation. If it
-	// is nil, a new goroutine runs the task.
+	// Go starts a cleanup that its caller does not wait for, or a step of an operation that Start or
+	// TryPost has begun. If it is nil, a new goroutine runs the task.
 	Go func(task func())
 	// ChecksumCache is the memory for checksums of all disks together, in bytes. 0 selects
 	// image.DefaultChecksumCache.
@@ -144,6 +145,7 @@ type slot struct {
 	starved atomic.Bool   // an operation failed for lack of space
 	tasks   sync.WaitGroup
 
+	scheduler  *iosched.Scheduler
 	neighbours neighbours
 	timing     timing
 	congested  atomic.Bool  // the prober sees the device work off a backlog
@@ -170,9 +172,9 @@ type hardware struct {
 	diskType string
 }
 
-func newSlot(path string, id block.DiskID) *slot {
+func (s *Store) newSlot(path string, id block.DiskID) *slot {
 	return &slot{
-		path: path, id: id, problem: errHangs, stop: func() {},
+		path: path, id: id, problem: errHangs, stop: func() {}, scheduler: iosched.New(s.cfg.Go),
 		collect: make(chan struct{}, 1), tidy: make(chan struct{}, 1), damage: make(chan struct{}, 1),
 	}
 }
@@ -206,7 +208,7 @@ func Open(cfg Config) (*Store, error) {
 	}
 	s.known = known
 	for _, path := range s.pathsInService() {
-		s.slots = append(s.slots, newSlot(path, known[path].Disk))
+		s.slots = append(s.slots, s.newSlot(path, known[path].Disk))
 	}
 	err = s.openAll()
 	if err == nil {
@@ -237,7 +239,9 @@ func (s *Store) Copy(desc image.Description, id block.DiskID) (*Copy, error) {
 	}
 	seat := s.seat(key{id, desc.ID})
 	seat.copies++
-	return &Copy{store: s, seat: seat, slot: sl, disk: sl.disk, desc: desc, number: seat.copies}, nil
+	c := &Copy{store: s, seat: seat, slot: sl, disk: sl.disk, desc: desc, number: seat.copies}
+	c.queue = sl.scheduler.Queue(c)
+	return c, nil
 }
 
 // seat finds or makes the seat of a volume on a disk; mu is held.
