@@ -11,6 +11,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/iosched"
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -71,7 +72,7 @@ func TestServerEndsWhatItBegan(t *testing.T) {
 			c.Post(&block.IO{Op: block.OpTrim, Generation: 1, Length: 4096}, done)
 		}
 		synctest.Wait()
-		if m.running != maxWorkers || m.credits != 100 {
+		if m.running != iosched.MaxWorkers || m.credits != 100 {
 			t.Errorf("%d are running, with %d credits", m.running, m.credits)
 		}
 		ended := false
@@ -85,7 +86,7 @@ func TestServerEndsWhatItBegan(t *testing.T) {
 		}
 		close(m.gate)
 		synctest.Wait()
-		if !ended || m.running != 0 || m.credits != 0 || len(m.calls) != maxWorkers {
+		if !ended || m.running != 0 || m.credits != 0 || len(m.calls) != iosched.MaxWorkers {
 			t.Errorf("ended %v, %d are running, with %d credits; %d were done", ended, m.running, m.credits, len(m.calls))
 		}
 	})

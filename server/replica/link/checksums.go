@@ -73,23 +73,19 @@ func (c *Client) knowsChecksums() error { return c.needs(checksumVersion, "for c
 
 // verify executes the operations of a Verifier.
 func (c *conn) verify(j *job) (answer []byte, err error) {
-	replica, ok := c.copy.(Verifier)
-	if !ok {
-		return nil, fmt.Errorf("%w: the replica on disk %s has no checksums", block.ErrUnsupported, c.disk)
-	}
 	switch j.op {
 	case opInspect:
 		found := make([]block.Inspected, j.length/block.ChecksumBlock)
-		err = replica.Inspect(c.ctx, j.inspection(), found)
+		err = c.copy.Inspect(c.ctx, j.inspection(), found)
 		return putInspected(found), err
 	case opResolve:
 		verdicts := decodeVerdicts(j.io.Data)
 		if err := block.ValidateVerdicts(verdicts); err != nil {
 			return nil, err
 		}
-		return nil, replica.Resolve(c.ctx, j.generation, verdicts)
+		return nil, c.copy.Resolve(c.ctx, j.generation, verdicts)
 	}
-	marks, err := replica.Stale(c.ctx, j.generation)
+	marks, err := c.copy.Stale(c.ctx, j.generation)
 	return putMarks(marks), err
 }
 

@@ -106,7 +106,7 @@ func (l *opList) pop() *op {
 
 func newClient(d *Dialer, conn, stream net.Conn, h Hello, version uint16, p *peer) *Client {
 	c := &Client{dialer: d, peer: p, conn: conn, stream: stream, hello: h, version: version, running: 1}
-	c.in = input{pools: &d.pools, count: &d.received, wait: c.endBatch, peer: &p.reads}
+	c.in = input{pools: &d.pools, count: &d.received, wait: func() error { c.endBatch(); return nil }, peer: &p.reads}
 	c.in.use(stream)
 	c.ctx, c.cancel = context.WithCancel(context.Background())
 	c.out = output{pools: &d.pools, count: &d.sent}
@@ -158,34 +158,6 @@ func (c *Client) leave() {
 	defer c.mu.Unlock()
 	c.running--
 	c.end.Broadcast()
-}
-
-// Post starts an asynchronous read, write, trim or zero operation. At most, it writes one short
-// frame to the socket itself. The caller must not touch io.Data until done is completed, which
-// happens on another goroutine, possibly before Post returns. Two goroutines may complete and
-// settle batches concurrently.
-func (c *Client) Post(io *block.IO, done block.Completion) {
-	c.PostIn(nil, io, done)
-}
-
-// requestFor returns the request for io, and its payload or read buffer.
-func requestFor(io *block.IO) (request, []byte) {
-	r := request{generation: io.Generation, number: uint64(io.Sequence), offset: io.Offset, length: io.Length}
-	if io.NoHole {
-		r.flags |= flagNoHole
-	}
-	data := io.Data
-	switch io.Op {
-	case block.OpRead:
-		r.op = opRead
-	case block.OpWrite:
-		r.op, r.payload = opWrite, len(data)
-	case block.OpTrim:
-		r.op, data = opTrim, nil
-	case block.OpZero:
-		r.op, data = opZero, nil
-	}
-	return r, data
 }
 
 // submission is a request that is about to be queued.

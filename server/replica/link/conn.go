@@ -11,15 +11,14 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/base/budget"
-	"github.com/gabion-storage/gabion/internal/base/round"
+	"github.com/gabion-storage/gabion/internal/iosched"
+	"github.com/gabion-storage/gabion/internal/member"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/socket"
 )
 
-// conn is a Server's side of one connection. Its reader executes non-blocking requests and passes
-// the rest to workers, so that it answers pings even if the disk hangs. The reader waits only for
-// the socket, for payload memory and, as long as that is fast, for the page cache or a lone request;
-// see relief.
+// conn is a Server's side of one connection. Its reader starts the requests, and never waits for a
+// disk without a replacement (see turn), so that pings are answered even if the disk hangs.
 type conn struct {
 	srv     *Server
 	nc      net.Conn // the socket
@@ -28,7 +27,7 @@ type conn struct {
 	cancel  context.CancelFunc
 	volume  string // for faults and the log
 	disk    string
-	copy    Copy
+	copy    *member.Replica
 	memory  *budget.Conn // set with copy
 	version uint16       // of the protocol
 	name    linkName     // guarded by the Server's mu
@@ -36,34 +35,29 @@ type conn struct {
 	// Owned by the reader goroutine.
 	in        input
 	out       output
-	spare     *job
-	chained   *job // a write whose chained sync has not arrived
+	turn      *turn
+	forwarded iosched.Batch // the requests of channels; it never waits
+	chained   *job          // a write whose chained sync has not arrived
 	sealed    bool
 	receiving bool             // in a long payload
-	begun     bool             // posted requests await Submit
 	channels  map[uint16]*conn // the links that use this connection as their trunk
-	round     round.Round      // their replicas whose posted requests await Submit
-	slowUntil time.Time        // until then, no inline write may wait for the page cache
-	waits     atomic.Bool      // the reader is waiting for the page cache or for memory
+	waits     atomic.Bool      // the reader is waiting for memory
 	watched   atomic.Bool      // the timer that checks waits is set
 
 	sending sync.Mutex // held for each write of the socket
 	stream  net.Conn   // nc, or TLS over it; guarded by sending
 	late    output     // owned by the goroutine that sends the finished jobs' replies
-	work    func()     // runWorker, stored so that starting a goroutine does not allocate
-	// answerPosted is runAnswer, stored for the same reason.
-	answerPosted func()
+	// answerLate is runAnswer, stored so that starting a goroutine does not allocate.
+	answerLate func()
+	calls      chan struct{} // an element for each running call; see call
 
 	mu        sync.Mutex
-	ended     sync.Cond // broadcast when a worker or a posted request ends
-	over      bool      // closed: queued jobs are no longer started
-	workers   int
-	posted    int     // asynchronous requests in flight
-	queue     jobList // not started
-	done      jobList // finished, reply not sent
-	answering bool    // a goroutine is sending the replies of done
-	requests  int     // admitted and unanswered; limited by the client's window
+	ended     sync.Cond // broadcast when the connection has become idle
+	done      jobList   // finished, reply not sent
+	answering bool      // a goroutine is sending the replies of done
+	requests  int       // admitted and unanswered; limited by the client's window
 	bytes     int64
+	landings  *landing // the free ones
 	relief    relief
 }
 
@@ -77,7 +71,8 @@ func newConn(s *Server, nc net.Conn) (*conn, error) {
 	c.in = input{pools: &s.pools, count: &s.received, wait: c.beforeRead}
 	c.out = output{pools: &s.pools, count: &s.sent}
 	c.late = output{pools: &s.pools, count: &s.sent}
-	c.work, c.answerPosted, c.ended.L = c.runWorker, c.runAnswer, &c.mu
+	c.turn, c.calls = &turn{c: c}, make(chan struct{}, maxCalls)
+	c.answerLate, c.ended.L = c.runAnswer, &c.mu
 	return c, nil
 }
 
@@ -106,12 +101,10 @@ func (c *conn) readOn(err error) {
 	}
 	c.close()
 	c.entry.Leave()
-	c.submit()
+	c.handOff()
 	c.drain()
-	if cp, ok := c.copy.(interface{ Abandon() }); ok { // lets the disk close the image
-		cp.Abandon()
-	}
-	if c.memory != nil {
+	if c.copy != nil {
+		c.copy.Close()
 		c.memory.Leave()
 	}
 	c.in.close()
@@ -151,19 +144,22 @@ func (c *conn) authorize(h Hello) error {
 }
 
 // open finds the replica that the client requests.
-func (c *conn) open(h Hello, version uint16) (err error) {
+func (c *conn) open(h Hello, version uint16) error {
 	ctx, cancel := context.WithTimeout(c.ctx, handshakeTime)
 	defer cancel()
 	c.volume, c.disk, c.version = h.Volume.String(), h.Disk.String(), version
 	c.srv.leadsTo(c, h.Disk)
-	if c.copy, err = c.srv.cfg.Open(ctx, h); err == nil {
+	replica, err := c.srv.cfg.Open(ctx, h)
+	if err == nil {
+		c.copy = member.OfLocal(replica)
 		c.srv.counters.accepted.Add(1)
 		c.joinBudget()
 	}
 	return err
 }
 
-// request reads one request and executes or dispatches it. An error ends the connection.
+// request reads one request and executes or starts it. An error ends the connection, except for
+// errRelieved, after which another reader repeats the call.
 func (c *conn) request() error {
 	c.in.rest()
 	p, err := c.in.peek(requestSize)
@@ -186,87 +182,72 @@ func (c *conn) request() error {
 		c.in.skip(requestSize)
 		return c.startTLS(r.cookie)
 	}
-	c.srv.requests.Add(1)
 	if r.payload > smallSize {
+		c.srv.requests.Add(1)
 		return c.large(r, sum)
 	}
 	if p, err = c.in.peek(requestSize + r.payload); err != nil {
 		return err
 	}
+	c.srv.requests.Add(1)
 	c.in.skip(len(p))
 	if p = p[requestSize:]; c.in.damaged(c.in.extend(0, p), sum) {
 		return errChecksum
 	}
+	return c.small(r, p)
+}
+
+// small handles a request whose payload is in the read buffer.
+func (c *conn) small(r request, payload []byte) error {
+	link := c
 	switch {
 	case r.channel != 0:
-		return c.forward(r, p)
+		if link = c.channels[r.channel]; link == nil {
+			return fmt.Errorf("%w: channel %d is not bound", block.ErrInvalid, r.channel)
+		}
 	case r.op == opName:
-		c.srv.setName(c, linkName(p))
+		c.srv.setName(c, linkName(payload))
 		c.reply(r.cookie, nil)
+		return nil
 	case r.op == opBind:
-		c.reply(r.cookie, c.bind(uint16(r.number), linkName(p)))
-	default:
-		return c.small(r, p)
+		c.reply(r.cookie, c.bind(uint16(r.number), linkName(payload)))
+		return nil
 	}
+	if r.needsNoDisk() && !link.faultArmed() && link.ctx.Err() == nil { // it must not queue behind calls
+		_, err := link.control(&job{request: r, io: block.IO{Data: payload}})
+		c.reply(r.cookie, err)
+		return nil
+	}
+	j, err := c.admit(link, r)
+	if err != nil {
+		return err
+	}
+	copy(j.io.Data, payload)
+	c.dispatch(j)
 	return nil
 }
 
-// small handles a request whose payload is in the read buffer, inline if that does not block.
-func (c *conn) small(r request, payload []byte) error {
-	if c.spare == nil {
-		c.spare = c.srv.jobs.Get().(*job)
-	}
-	j := c.spare
-	j.set(c, r, payload)
-	if r.syncFollows() {
-		j.err = c.prepare(j)
-	} else if c.try(j) {
-		return nil
-	}
-	c.spare = nil
-	return c.start(j)
+func (r *request) needsNoDisk() bool {
+	return r.op == opPromise || r.op == opEndPromise || r.op == opEndCut
 }
 
-// start admits and dispatches a prepared job whose payload is in the read buffer.
-func (c *conn) start(j *job) error {
-	if err := c.admit(&j.request); err != nil {
-		c.drop(j)
-		return err
-	}
-	if payload := j.io.Data; len(payload) > 0 {
-		if err := c.awaitPayload(j); err != nil {
-			c.drop(j)
-			return err
-		}
-		j.io.Data = j.buf.Data[:copy(j.buf.Data, payload)]
-	}
-	return c.dispatch(j)
-}
-
-// large receives a long payload directly into its final buffer, and dispatches the request.
+// large receives a long payload directly into its final buffer, and starts the request.
 func (c *conn) large(r request, sum uint32) error {
-	if err := c.admit(&r); err != nil {
-		return err
-	}
 	c.in.skip(requestSize)
-	j := c.srv.jobs.Get().(*job)
-	j.request = r
-	if err := c.awaitPayload(j); err != nil {
-		c.drop(j)
+	j, err := c.admit(c, r)
+	if err != nil {
 		return err
 	}
-	p := j.buf.Data[:r.payload]
-	got, err := c.receive(p)
+	got, err := c.receive(j.io.Data)
 	if err == nil && c.in.damaged(got, sum) {
 		err = errChecksum
 	}
 	if err != nil {
-		c.drop(j)
+		c.discard(j)
 		return err
 	}
-	j.set(c, r, p)
-	j.err = c.prepare(j)
-	return c.dispatch(j)
+	c.dispatch(j)
+	return nil
 }
 
 // receive fills p with a long payload, and returns its checksum.
@@ -276,87 +257,6 @@ func (c *conn) receive(p []byte) (sum uint32, err error) {
 	c.receiving = false
 	c.memory.Receiving.End()
 	return sum, err
-}
-
-// prepare runs a request's preliminary steps. An error becomes the request's reply.
-func (c *conn) prepare(j *job) error {
-	switch j.op {
-	case opWrite, opTrim, opZero:
-		err := c.copy.Reserve(&j.io)
-		j.reserved = err == nil
-		return err
-	case opSeal:
-		if c.sealed {
-			return fmt.Errorf("%w: a connection can seal only once; reconnect", block.ErrPrecondition)
-		}
-		c.sealed = true
-	}
-	return nil
-}
-
-// try executes and answers a request if that does not block. If it returns false, the request has
-// only been prepared.
-func (c *conn) try(j *job) bool {
-	if err := c.prepare(j); err != nil {
-		c.reply(j.cookie, err)
-		return true
-	}
-	switch {
-	case c.faultArmed(): // a delayed request must not delay the reader
-	case j.op == opWrite:
-		done, err := c.copy.TryWrite(&j.io)
-		if !done && err == nil {
-			done, err = c.writeCached(&j.io)
-		}
-		if done || err != nil {
-			j.reserved = false
-			c.reply(j.cookie, err)
-			return true
-		}
-	case j.op == opRead && j.length <= smallSize:
-		return c.tryRead(j)
-	case j.op == opPromise, j.op == opEndPromise, j.op == opEndCut:
-		// These need no disk I/O and must not queue behind it.
-		_, err := c.control(j)
-		c.reply(j.cookie, err)
-		return true
-	}
-	return false
-}
-
-// A write to the page cache takes microseconds, and a direct write little more, unless memory is
-// short or the disk has a backlog. If an inline operation exceeds cacheTime, the reader delegates
-// all blocking work for restFactor times that operation's duration, up to restLimit.
-const (
-	cacheTime  = time.Millisecond
-	restFactor = 10
-	restLimit  = 10 * time.Second
-)
-
-func (c *conn) writeCached(io *block.IO) (done bool, err error) {
-	c.inline(func(wait bool) {
-		if wait {
-			done, err = c.copy.WriteCached(io)
-		}
-	})
-	return done, err
-}
-
-// inline runs do on the reader, and tells it whether it may block.
-func (c *conn) inline(do func(wait bool)) {
-	began := time.Now()
-	if began.Before(c.slowUntil) {
-		do(false)
-		return
-	}
-	c.waits.Store(true)
-	c.watchReader()
-	do(true)
-	c.waits.Store(false)
-	now := time.Now()
-	if took := now.Sub(began); took > cacheTime {
-		c.slowUntil = now.Add(min(restFactor*took, restLimit))
-	}
 }
 
 // signTime is the interval of unsolicited ping replies while pings cannot be answered: the reader is
@@ -383,29 +283,6 @@ func (c *conn) sign() {
 	c.watchReader()
 }
 
-// tryRead reads directly into the output buffer.
-func (c *conn) tryRead(j *job) bool {
-	n := replySize + int(j.length)
-	c.room(n)
-	p := c.out.grow(n)
-	var done bool
-	var err error
-	c.inline(func(wait bool) { // a full device queue blocks even this read
-		if wait {
-			done, err = c.copy.TryRead(j.generation, p[replySize:], j.offset)
-		}
-	})
-	if done && err == nil {
-		(&reply{flags: c.flags(), cookie: j.cookie}).put(p, p[replySize:])
-		return true
-	}
-	c.out.shrink(n)
-	if err != nil {
-		c.reply(j.cookie, err)
-	}
-	return err != nil
-}
-
 // reply buffers a reply without data.
 func (c *conn) reply(cookie uint64, err error) {
 	status, text := statusOf(err)
@@ -418,10 +295,10 @@ func (c *conn) reply(cookie uint64, err error) {
 
 // flags returns the current reply flags.
 func (c *conn) flags() (flags uint16) {
-	if disk, ok := c.copy.(interface{ Congested() bool }); ok && disk.Congested() || c.memory.Flowing() {
+	if c.copy.Congested() || c.memory.Flowing() {
 		flags |= flagCongested
 	}
-	if disk, ok := c.copy.(interface{ Shared() bool }); ok && disk.Shared() {
+	if c.copy.Shared() {
 		flags |= flagShared
 	}
 	if c.entry.State() != nil {
@@ -437,27 +314,16 @@ func (c *conn) room(n int) {
 	}
 }
 
-// flush sends the reader's buffered replies and submits the posted requests, which may block. It is
-// called before the reader waits for the client.
+// flush sends the reader's buffered replies, and leaves all its requests to other goroutines.
 func (c *conn) flush() {
-	// Posted requests hold their volumes' fences, and the peer may block the send.
-	c.round.End()
-	if c.begun && !c.out.empty() {
-		c.begun = false
-		c.copy.Submit(false) // the replies must not wait for the disk
-	}
-	c.send(&c.out)
-	c.submit()
-	if c.in.heard.Load() {
-		c.watchReader()
-	}
+	c.handOff() // first: posted requests hold their volumes' fences, and the peer may block the send
+	c.sendReplies()
 }
 
-func (c *conn) submit() {
-	c.round.End()
-	if c.begun {
-		c.begun = false
-		c.inline(c.copy.Submit)
+func (c *conn) sendReplies() {
+	c.send(&c.out)
+	if c.in.heard.Load() {
+		c.watchReader()
 	}
 }
 

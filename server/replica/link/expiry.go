@@ -6,11 +6,6 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// markExpirer is a Copy whose dirty bits can expire, like replica.Copy.
-type markExpirer interface {
-	ExpireMarks(ctx context.Context, g block.Generation, upto block.Sequence) error
-}
-
 // ExpireMarks is ClearMarks for equal replicas that are being written. The replica may keep the bits
 // on its disk, so that later writes find them set.
 func (c *Client) ExpireMarks(ctx context.Context, g block.Generation, upto block.Sequence) error {
@@ -19,8 +14,8 @@ func (c *Client) ExpireMarks(ctx context.Context, g block.Generation, upto block
 
 func (c *conn) clearMarks(j *job) error {
 	upto, equal := block.Sequence(j.number), j.flags&flagEqual != 0
-	if replica, ok := c.copy.(markExpirer); ok && equal && j.flags&flagExpire != 0 {
-		return replica.ExpireMarks(c.ctx, j.generation, upto)
+	if equal && j.flags&flagExpire != 0 {
+		return c.copy.ExpireMarks(c.ctx, j.generation, upto)
 	}
 	return c.copy.ClearMarks(c.ctx, j.generation, upto, equal)
 }

@@ -8,11 +8,6 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// fetcher is a Copy that returns the blocks which it inspects, like replica.Copy.
-type fetcher interface {
-	Fetch(ctx context.Context, q block.Inspection, found []block.Inspected, data []byte) error
-}
-
 // Fetch is Inspect, and also copies the described blocks to their places in data, unless that is
 // nil. ErrUnsupported: the server is too old.
 func (c *Client) Fetch(ctx context.Context, q block.Inspection, found []block.Inspected, data []byte) error {
@@ -34,10 +29,6 @@ func (c *Client) Fetch(ctx context.Context, q block.Inspection, found []block.In
 }
 
 func (c *conn) fetch(j *job) ([]byte, error) {
-	replica, ok := c.copy.(fetcher)
-	if !ok {
-		return nil, fmt.Errorf("%w: the replica on disk %s has no fetch operation", block.ErrUnsupported, c.disk)
-	}
 	blocks, err := decodeBlockSet(j.io.Data, j.length)
 	if err != nil {
 		return nil, err
@@ -50,7 +41,7 @@ func (c *conn) fetch(j *job) ([]byte, error) {
 	}
 	q, found := j.inspection(), make([]block.Inspected, j.length/block.ChecksumBlock)
 	q.Skip = q.Blocks().Without(blocks)
-	if err := replica.Fetch(c.ctx, q, found, data); err != nil {
+	if err := c.copy.Fetch(c.ctx, q, found, data); err != nil {
 		return nil, err
 	}
 	return putFetched(blocks, found, data), nil

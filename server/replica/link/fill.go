@@ -2,7 +2,6 @@ package link
 
 import (
 	"context"
-	"fmt"
 	"math/rand/v2"
 
 	"github.com/cespare/xxhash/v2"
@@ -66,26 +65,22 @@ func (c *Client) knowsFills() error { return c.needs(fillVersion, "to share copi
 
 // fill executes the operations of a Filler.
 func (c *conn) fill(j *job) (answer []byte, err error) {
-	replica, ok := c.copy.(Filler)
-	if !ok {
-		return nil, fmt.Errorf("%w: the replica on disk %s has no fill operation", block.ErrUnsupported, c.disk)
-	}
 	f, payload := j.fill(), j.io.Data
 	var blocks block.BlockSet
 	switch j.op {
 	case opIsHole:
-		hole, err := replica.IsHole(j.generation, j.offset, j.length)
+		hole, err := c.copy.IsHole(j.generation, j.offset, j.length)
 		return []byte{byte(bit(hole, 1))}, err
 	case opOffer:
 		words := make([]uint64, len(payload)/8)
 		if err = decodeSums(payload, words); err == nil {
-			blocks, err = replica.Offer(f, words[0], words[1:])
+			blocks, err = c.copy.Offer(f, words[0], words[1:])
 		}
 	case opFill:
 		scratch := c.srv.pools.Get(int(f.Length))
 		defer c.srv.pools.Put(scratch)
 		if err = decodeFill(f, payload, scratch.Data); err == nil {
-			blocks, err = replica.Fill(f)
+			blocks, err = c.copy.Fill(f)
 		}
 	}
 	return putSums(blocks[:]), err

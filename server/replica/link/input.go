@@ -13,7 +13,7 @@ import (
 const (
 	// chunkSize is the size of a read or write buffer, in bytes.
 	chunkSize = 256 << 10
-	// smallSize is the longest payload that is copied into a batch and handled inline, in bytes.
+	// smallSize is the longest payload that is copied into a batch, in bytes.
 	smallSize = 32 << 10
 )
 
@@ -23,8 +23,9 @@ type input struct {
 	secured *socket.TLSConn // conn, if it uses TLS
 	pools   *buffer.Pools
 	count   *atomic.Uint64 // bytes received
-	// wait is called before every socket read, which may block, to flush finished work.
-	wait func()
+	// wait is called before every socket read, which may block, to flush finished work. After an
+	// error the input may belong to another goroutine.
+	wait func() error
 	// heard is set whenever something was received.
 	heard atomic.Bool
 	// peer counts the reads of all connections to the same server; nil on the server's side.
@@ -92,11 +93,13 @@ func (in *input) fill(need int) error {
 		space = in.data[in.w:need]
 	}
 	n, err := in.read(space)
-	in.w += n
-	if err == nil && n == firstSize && in.buf == nil { // read the rest into the same batch
+	if err != nil {
+		return err
+	}
+	if in.w += n; n == firstSize && in.buf == nil { // read the rest into the same batch
 		return in.fill(need)
 	}
-	return err
+	return nil
 }
 
 // full fills p, first from the buffer and then directly from the socket. It returns sum extended by
@@ -133,7 +136,9 @@ func (in *input) read(p []byte) (n int, err error) {
 		n = in.secured.ReadBuffered(p)
 	}
 	if n == 0 {
-		in.wait()
+		if err = in.wait(); err != nil {
+			return 0, err
+		}
 		n, err = in.conn.Read(p)
 	}
 	if n > 0 {

@@ -3,7 +3,6 @@ package link
 import (
 	"context"
 	"errors"
-	"fmt"
 
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -31,15 +30,11 @@ func (c *Client) StoreLayout(ctx context.Context, g block.Generation, l *block.L
 }
 
 func (c *conn) storeLayout(j *job) error {
-	replica, ok := c.copy.(LayoutKeeper)
-	if !ok {
-		return fmt.Errorf("%w: the replica on disk %s keeps no layout record", block.ErrUnsupported, c.disk)
-	}
 	l, err := block.DecodeLayout(j.io.Data)
 	if j.payload > 0 && errors.Is(err, block.ErrCorrupt) {
 		return err
 	}
-	return replica.StoreLayout(c.ctx, j.generation, l) // nil if it is empty or of a newer version
+	return c.copy.StoreLayout(c.ctx, j.generation, l) // nil if it is empty or of a newer version
 }
 
 // putCloneDescription appends a clone's description to the payload of its request, as whole words:

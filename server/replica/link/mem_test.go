@@ -211,17 +211,10 @@ func (m *memCopy) Release(*block.IO) {
 	m.credits--
 }
 
-func (m *memCopy) TryWrite(io *block.IO) (bool, error) {
-	if m.slow || m.gate != nil {
-		return false, nil
-	}
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	return true, m.write(io)
-}
+func (m *memCopy) TryWrite(*block.IO) (bool, error) { panic("the scheduler uses WriteCached") }
 
 func (m *memCopy) WriteCached(io *block.IO) (bool, error) {
-	if !m.cached {
+	if !m.cached && (m.slow || m.posts || m.gate != nil) {
 		return false, nil
 	}
 	return true, m.Write(io)

@@ -12,7 +12,7 @@ import (
 // This file is a link's use of the server's memory budget. See "Flow control" in DESIGN.md. Requests
 // on a trunk's channels take nothing from it, and so never wait.
 
-var errNoMemory = fmt.Errorf("%w: the connection is closing", block.ErrUnavailable)
+var errClosing = fmt.Errorf("%w: the connection is closing", block.ErrUnavailable)
 
 // joinBudget gives a connection access to the memory of its replica.
 func (c *conn) joinBudget() {
@@ -36,29 +36,18 @@ func (c *conn) awaitPayload(j *job) error {
 		n := buffer.SizeOf(int64(j.payload))
 		var ok bool
 		if j.payloadMemory, ok = c.memory.Payloads.Try(n); !ok {
-			c.flush() // posted requests hold memory too
+			c.flush() // started requests hold memory too
 			c.waits.Store(true)
 			c.watchReader()
 			j.payloadMemory, ok = c.memory.Payloads.Take(n)
 			c.waits.Store(false)
 		}
 		if !ok {
-			return errNoMemory
+			return errClosing
 		}
 	}
 	j.buf = c.srv.pools.Get(j.payload)
 	return nil
-}
-
-// beforeRead precedes every read of the socket.
-func (c *conn) beforeRead() {
-	if !c.receiving {
-		c.flush()
-		return
-	}
-	c.memory.Receiving.End() // the disk may delay flush
-	c.flush()
-	c.memory.Receiving.Begin()
 }
 
 // dataBytes returns the memory that a request needs for the data that it reads or assembles.

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/base/budget"
+	"github.com/gabion-storage/gabion/internal/iosched"
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -152,17 +153,17 @@ func TestLeaseDoesNotWaitBehindReads(t *testing.T) {
 	})
 }
 
-// A read that queues for a worker must not hold the memory that all workers wait for.
-func TestQueuedReadsHoldNoMemory(t *testing.T) {
+// Reads that queue for workers hold memory that other reads wait for, and all of them end.
+func TestQueuedReadsDoNotDeadlock(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNode(t)
 		slow := &memCopy{data: make([]byte, mib), sealed: 1, gate: make(chan struct{})}
 		n.disks[goodDisk] = slow
 		post(n.link(hungDisk, 1), block.OpWrite, mib, 64)
 		c := n.link(goodDisk, 2)
-		post(c, block.OpWrite, 4096, maxWorkers)
+		post(c, block.OpWrite, 4096, iosched.MaxWorkers)
 		post(c, block.OpRead, mib/8, 1)
-		post(c, block.OpRead, mib, maxWorkers)
+		post(c, block.OpRead, mib, iosched.MaxWorkers)
 		post(c, block.OpRead, mib/8, 1)
 		close(slow.gate)
 		synctest.Wait()

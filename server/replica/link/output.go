@@ -36,9 +36,6 @@ func (o *output) grow(n int) []byte {
 	return o.chunk.Data[o.used-n : o.used]
 }
 
-// shrink takes back the last n bytes of a grow.
-func (o *output) shrink(n int) { o.used -= n }
-
 // refer appends p by reference. p must not change until send returns.
 func (o *output) refer(p []byte) {
 	o.pieces = append(o.pieces, o.chunk.Data[o.queued:o.used], p)

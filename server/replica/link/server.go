@@ -11,6 +11,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/base/budget"
 	"github.com/gabion-storage/gabion/internal/base/wait"
+	"github.com/gabion-storage/gabion/internal/member"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/buffer"
 	"github.com/gabion-storage/gabion/server/fault"
@@ -18,43 +19,8 @@ import (
 )
 
 // Copy is a Server's interface to a replica. Its methods have the meaning of those in the primary's
-// Member, and use the ticket of this Copy's last Seal.
-type Copy interface {
-	Seal(ctx context.Context, s block.Seal) (block.Sealed, error)
-	// Promise and EndPromise do not block.
-	Promise(ctx context.Context, g block.Generation) error
-	EndPromise(g block.Generation)
-	Birth(ctx context.Context, g block.Generation, runs []block.RunIndex) error
-	Restore(ctx context.Context, g block.Generation, runs []block.RunIndex) error
-	Arrive(ctx context.Context, g block.Generation, runs []block.RunIndex) error
-	Settle(ctx context.Context, g block.Generation, here, gone []block.RunIndex) error
-	Cut(ctx context.Context, g block.Generation, cut block.Cut) error
-	FinishCut(ctx context.Context, g block.Generation, volume block.VolumeID) error
-	// EndCut does not block.
-	EndCut(g block.Generation, volume block.VolumeID)
-	Grow(ctx context.Context, g block.Generation, size int64) error
-	// Reserve may query the file system. Write releases the credit, as does a TryWrite that is done
-	// or fails.
-	Reserve(io *block.IO) error
-	Release(io *block.IO)
-	// TryWrite and TryRead do not block. If done is false and err is nil, they had no effect.
-	TryWrite(io *block.IO) (done bool, err error)
-	// WriteCached is TryWrite that may wait for the page cache, but not for a sync.
-	WriteCached(io *block.IO) (done bool, err error)
-	Write(io *block.IO) error
-	// TryPost queues an asynchronous Write or Read for the next Submit. If it returns false, it had
-	// no effect.
-	TryPost(io *block.IO, c block.Completion) bool
-	// Submit may block on the disk only if wait is set.
-	Submit(wait bool)
-	TryRead(g block.Generation, p []byte, off int64) (done bool, err error)
-	Read(g block.Generation, p []byte, off int64) error
-	Status(dst []block.Status, off, length int64, limit int) ([]block.Status, error)
-	Sync(ctx context.Context, g block.Generation) error
-	ClearMarks(ctx context.Context, g block.Generation, upto block.Sequence, equal bool) error
-	Marks(ctx context.Context, g block.Generation) ([]block.ExtentMarks, error)
-	Digest(ctx context.Context, g block.Generation, seed uint64, off, length int64, sums []uint64) error
-}
+// Member, and use the ticket of this Copy's last Seal. Promise does not block.
+type Copy interface{ member.Base }
 
 // Config configures a Server.
 type Config struct {

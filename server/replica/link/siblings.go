@@ -3,7 +3,6 @@ package link
 import (
 	"context"
 	"encoding/binary"
-	"fmt"
 
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -13,11 +12,6 @@ const (
 
 	comparisonSize = 81 // bytes of a comparisonHeader
 )
-
-// comparer is a Copy that relates a snapshot to its siblings, like replica.Copy.
-type comparer interface {
-	Compare(ctx context.Context, q block.Comparison, blocks []block.BlockSet) error
-}
 
 // comparisonHeader has the fields of a block.Comparison that precede the bitmaps in its payload.
 type comparisonHeader struct {
@@ -52,16 +46,12 @@ func (c *Client) Compare(ctx context.Context, q block.Comparison, blocks []block
 }
 
 func (c *conn) compare(j *job) ([]byte, error) {
-	replica, ok := c.copy.(comparer)
-	if !ok {
-		return nil, fmt.Errorf("%w: the replica on disk %s cannot compare snapshots", block.ErrUnsupported, c.disk)
-	}
 	var h comparisonHeader
 	blocks := make([]block.BlockSet, blockSets(j.length))
 	if _, err := binary.Decode(j.io.Data, le, &h); err != nil || addBlockSets(blocks, j.io.Data[comparisonSize:], j.length) != nil {
 		return nil, errPayload
 	}
-	err := replica.Compare(c.ctx, block.Comparison{
+	err := c.copy.Compare(c.ctx, block.Comparison{
 		Kind: h.Kind, Generation: j.generation, Sequence: block.Sequence(j.number), Offset: j.offset, Length: j.length,
 		Sibling: h.Sibling, Admitted: h.Admitted, Stamp: h.Stamp, Verified: h.Verified,
 	}, blocks)

@@ -2,17 +2,11 @@ package link
 
 import (
 	"context"
-	"fmt"
 
 	"github.com/gabion-storage/gabion/server/block"
 )
 
 const stampSize = 8 // bytes
-
-// stampKeeper is a Copy that stores stamps, like replica.Copy.
-type stampKeeper interface {
-	StoreStamp(ctx context.Context, g block.Generation, s block.Stamp) error
-}
 
 // StoreStamp durably raises the replica's stamp. ErrUnsupported: the server is too old for stamps.
 func (c *Client) StoreStamp(ctx context.Context, g block.Generation, s block.Stamp) error {
@@ -20,14 +14,6 @@ func (c *Client) StoreStamp(ctx context.Context, g block.Generation, s block.Sta
 		return err
 	}
 	return c.run(ctx, request{op: opStoreStamp, generation: g, number: uint64(s)}, nil)
-}
-
-func (c *conn) storeStamp(j *job) error {
-	replica, ok := c.copy.(stampKeeper)
-	if !ok {
-		return fmt.Errorf("%w: the replica on disk %s keeps no stamp", block.ErrUnsupported, c.disk)
-	}
-	return replica.StoreStamp(c.ctx, j.generation, block.Stamp(j.number))
 }
 
 // appendStamp ends the payload of a seal or of its reply with a stamp, if the version has stamps.

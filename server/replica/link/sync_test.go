@@ -3,10 +3,12 @@ package link
 import (
 	"bytes"
 	"errors"
+	"io"
 	"net"
 	"slices"
 	"testing"
 	"testing/synctest"
+	"time"
 
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
@@ -24,8 +26,8 @@ func TestChainedSync(t *testing.T) {
 			m := newCopy()
 			m.gate = make(chan struct{})
 			c := pipe(t, server(t, m))
-			io, written, synced := writeOf(size), newPosted(), newPosted()
-			c.PostThenSync(io, written, synced)
+			w, written, synced := writeOf(size), newPosted(), newPosted()
+			c.PostThenSync(w, written, synced)
 			synctest.Wait()
 			if m.running != 1 {
 				t.Errorf("%d operations run while the write hangs", m.running)
@@ -34,7 +36,7 @@ func TestChainedSync(t *testing.T) {
 			m.gate <- struct{}{}
 			testkit.Check(t, <-written.wake)
 			testkit.Check(t, c.Promise(t.Context(), 1))
-			if !bytes.Equal(m.data[:size], io.Data) || synced.told != 0 {
+			if !bytes.Equal(m.data[:size], w.Data) || synced.told != 0 {
 				t.Errorf("the write of %d bytes is missing, or the sync was answered early", size)
 			}
 			m.gate <- struct{}{}
@@ -89,4 +91,47 @@ func TestOlderServerChainsNoSyncs(t *testing.T) {
 	if c.ChainsSyncs() || !errors.Is(<-written.wake, block.ErrUnsupported) || !errors.Is(<-synced.wake, block.ErrUnsupported) {
 		t.Error("a sync was chained")
 	}
+}
+
+// The reader writes to a page cache that hangs. Another reader continues, also in the middle of a
+// request that has arrived only in part.
+func TestBlockedReaderIsReplaced(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		m := newCopy()
+		m.cached, m.gate = true, make(chan struct{})
+		a, b := net.Pipe()
+		defer a.Close()
+		server(t, m).accept(b)
+		_, err := greet(a, hello)
+		testkit.Check(t, err)
+		write := func(cookie uint64) []byte {
+			return frame(request{op: opWrite, cookie: cookie, generation: 1, offset: int64(cookie), length: 1}, []byte{7})
+		}
+		replies := func(n int) (cookies []uint64) {
+			for p := make([]byte, replySize); len(cookies) < n; {
+				_, err := io.ReadFull(a, p)
+				testkit.Check(t, err)
+				if r, _, err := decodeReply(p); err != nil || r.status != 0 {
+					t.Fatalf("%+v, %v", r, err)
+				} else if r.cookie != 0 {
+					cookies = append(cookies, r.cookie)
+				}
+			}
+			slices.Sort(cookies)
+			return cookies
+		}
+		stream := slices.Concat(write(1), write(2), write(3), frame(request{op: opPromise, cookie: 4, generation: 1}, nil))
+		began, split := time.Now(), 3*len(write(1))-1
+		for _, part := range [][]byte{stream[:split], stream[split:]} {
+			_, err = a.Write(part)
+			testkit.Check(t, err)
+		}
+		if got, took := replies(1), time.Since(began); got[0] != 4 || took == 0 || took > 2*reliefTime {
+			t.Errorf("request %d was answered after %v", got[0], took)
+		}
+		close(m.gate)
+		if got := replies(3); !slices.Equal(got, []uint64{1, 2, 3}) || !bytes.Equal(m.data[:5], []byte{0, 7, 7, 7, 0}) {
+			t.Errorf("requests %v were answered, and the data is %v", got, m.data[:5])
+		}
+	})
 }

@@ -7,6 +7,7 @@ import (
 	"sync"
 
 	"github.com/gabion-storage/gabion/internal/base/round"
+	"github.com/gabion-storage/gabion/internal/iosched"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -16,7 +17,7 @@ import (
 const (
 	// A link has at most channelRequests and channelBytes outstanding on its trunk, and sends the
 	// rest on its own connection.
-	channelRequests = maxWorkers
+	channelRequests = iosched.MaxWorkers
 	channelBytes    = 256 << 10
 	maxChannels     = 1<<16 - 1
 )

@@ -7,33 +7,12 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/base/round"
 	"github.com/gabion-storage/gabion/internal/base/wait"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 // This file is a link's use of a trunk. See TRUNKS.md.
 
 // rebindTime is how long a link stays without a trunk after a failure.
 const rebindTime = time.Second
-
-// PostIn is Post in a round of an event loop, or outside of one if in is nil. In a round, small
-// requests share a connection with those of other volumes.
-func (c *Client) PostIn(in *round.Round, io *block.IO, done block.Completion) {
-	r, data := requestFor(io)
-	c.enqueueIn(in, r.checkWith(data), submission{r, data, done})
-}
-
-// PostSyncIn is PostSync in a round; see PostIn.
-func (c *Client) PostSyncIn(in *round.Round, g block.Generation, done block.Completion) {
-	c.enqueueIn(in, nil, submission{request{op: opSync, generation: g}, nil, done})
-}
-
-// PostThenSyncIn is PostThenSync in a round; see PostIn.
-func (c *Client) PostThenSyncIn(in *round.Round, io *block.IO, written, synced block.Completion) {
-	write, data := requestFor(io)
-	write.flags |= flagSyncFollows
-	sync := request{op: opChainedSync, generation: io.Generation}
-	c.enqueueIn(in, c.checkChain(&write), submission{write, data, written}, submission{sync, nil, synced})
-}
 
 // enqueueIn is enqueue that prefers the trunk in a round, and while the link has a backlog.
 func (c *Client) enqueueIn(in *round.Round, err error, list ...submission) {

@@ -35,21 +35,3 @@ func (c *conn) bind(channel uint16, name linkName) error {
 	c.channels[channel] = link
 	return nil
 }
-
-// forward starts a request of a channel on the replica of the channel's link. It leaves all that may
-// block to other goroutines, because the reader serves other volumes too.
-func (c *conn) forward(r request, payload []byte) error {
-	link := c.channels[r.channel]
-	if link == nil {
-		return fmt.Errorf("%w: channel %d is not bound", block.ErrInvalid, r.channel)
-	}
-	j := c.srv.jobs.Get().(*job)
-	j.set(link, r, payload)
-	if link.ctx.Err() != nil {
-		j.err = errLinkGone
-	} else if r.op == opWrite {
-		quick, ok := link.copy.(interface{ TryReserve(*block.IO) bool })
-		j.reserved = ok && quick.TryReserve(&j.io) // otherwise a worker reserves
-	}
-	return c.start(j)
-}

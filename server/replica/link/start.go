@@ -1,0 +1,81 @@
+package link
+
+import (
+	"github.com/gabion-storage/gabion/internal/base/round"
+	"github.com/gabion-storage/gabion/internal/iosched"
+	"github.com/gabion-storage/gabion/internal/member"
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+var _ member.Linked = (*Client)(nil)
+
+// Start starts a read, a mutation or a sync. At most, it writes one short frame to the socket itself.
+// In a round of an event loop, small requests share a connection with those of other volumes.
+//
+// The completions arrive on another goroutine, possibly before Start returns. Two goroutines may
+// complete and settle batches concurrently.
+func (c *Client) Start(r iosched.Request, in *iosched.Batch) { c.start(r, in.Round()) }
+
+// Self returns c, which tells it from a type that embeds it and overrides Post.
+func (c *Client) Self() member.Base { return c }
+
+func (c *Client) start(r iosched.Request, in *round.Round) {
+	first, data := requestFor(r.IO)
+	if r.Synced == nil {
+		c.enqueueIn(in, first.checkWith(data), submission{first, data, r.Done})
+		return
+	}
+	first.flags |= flagSyncFollows
+	sync := request{op: opChainedSync, generation: first.generation}
+	c.enqueueIn(in, c.checkChain(&first), submission{first, data, r.Done}, submission{sync, nil, r.Synced})
+}
+
+// requestFor returns the request for io, and its payload or read buffer.
+func requestFor(io *block.IO) (request, []byte) {
+	r := request{generation: io.Generation, number: uint64(io.Sequence), offset: io.Offset, length: io.Length}
+	if io.NoHole {
+		r.flags |= flagNoHole
+	}
+	data := io.Data
+	switch io.Op {
+	case block.OpRead:
+		r.op = opRead
+	case block.OpWrite:
+		r.op, r.payload = opWrite, len(data)
+	case block.OpTrim:
+		r.op, data = opTrim, nil
+	case block.OpZero:
+		r.op, data = opZero, nil
+	case block.OpFlush:
+		return request{op: opSync, generation: io.Generation}, nil
+	}
+	return r, data
+}
+
+// Post is Start for a read, write, trim or zero operation. The caller must not touch io.Data until
+// done is completed.
+func (c *Client) Post(io *block.IO, done block.Completion) { c.PostIn(nil, io, done) }
+
+// PostSync is Start for a sync.
+func (c *Client) PostSync(g block.Generation, done block.Completion) { c.PostSyncIn(nil, g, done) }
+
+// PostThenSync is Start for a write, and a sync that the replica begins when the write has succeeded
+// or failed.
+func (c *Client) PostThenSync(io *block.IO, written, synced block.Completion) {
+	c.PostThenSyncIn(nil, io, written, synced)
+}
+
+// PostIn is Post in a round, unless in is nil.
+func (c *Client) PostIn(in *round.Round, io *block.IO, done block.Completion) {
+	c.start(iosched.Request{IO: io, Done: done}, in)
+}
+
+// PostSyncIn is PostSync in a round, unless in is nil.
+func (c *Client) PostSyncIn(in *round.Round, g block.Generation, done block.Completion) {
+	c.PostIn(in, &block.IO{Op: block.OpFlush, Generation: g}, done)
+}
+
+// PostThenSyncIn is PostThenSync in a round, unless in is nil.
+func (c *Client) PostThenSyncIn(in *round.Round, io *block.IO, written, synced block.Completion) {
+	c.start(iosched.Request{IO: io, Done: written, Synced: synced}, in)
+}
