@@ -12,16 +12,12 @@ import (
 // fill, the step continues with fallback.
 func (s *Step) fill(r block.Range, fallback func() []Call) []Call {
 	j := &s.job
-	target, ok := j.To.(Filler)
-	if !ok {
-		return fallback()
-	}
 	f := &block.Fill{Generation: j.Generation, Sequence: j.Sequence, Offset: r.Offset, Length: r.Length, Dirty: j.All}
 	return s.transfer(func(context.Context) (err error) {
 		f.Data, err = j.readUnlessHole(s.buffer[:r.Length], r.Offset)
 		return err
 	}, func(context.Context) error {
-		written, err := target.Fill(f)
+		written, err := j.To.Fill(f)
 		if err == nil {
 			s.result.Copied += written.Bytes()
 		}
@@ -31,11 +27,9 @@ func (s *Step) fill(r block.Range, fallback func() []Call) []Call {
 
 // readUnlessHole reads into p and returns it, or returns nil if the whole range is a hole.
 func (j Job) readUnlessHole(p []byte, off int64) ([]byte, error) {
-	if source, ok := j.From.(Filler); ok {
-		hole, err := source.IsHole(j.Generation, off, int64(len(p)))
-		if hole || err != nil && !errors.Is(err, block.ErrUnsupported) {
-			return nil, err
-		}
+	hole, err := j.From.IsHole(j.Generation, off, int64(len(p)))
+	if hole || err != nil && !errors.Is(err, block.ErrUnsupported) {
+		return nil, err
 	}
 	return p, j.From.Read(j.Generation, p, off)
 }
@@ -70,7 +64,7 @@ func (s *Step) writeSparse(p []byte, off int64) error {
 }
 
 // ReserveAndWrite writes to one replica, after reserving the space that the write needs.
-func ReserveAndWrite(m Replica, io *block.IO) error {
+func ReserveAndWrite(m Writer, io *block.IO) error {
 	if err := m.Reserve(io); err != nil {
 		return err
 	}

@@ -19,16 +19,18 @@ const (
 	ContendedStep = 2 * block.DigestBlock
 )
 
-// Replica is the part of primary.Member that a repair uses.
-type Replica interface {
-	Digest(ctx context.Context, g block.Generation, seed uint64, off, length int64, sums []uint64) error
-	Read(g block.Generation, p []byte, off int64) error
+// Writer is a replica that can be written.
+type Writer interface {
 	Reserve(io *block.IO) error
 	Write(io *block.IO) error
 }
 
-// Filler is an optional interface of a Replica; see primary.Filler.
-type Filler interface {
+// Replica is the part of member.Replica that a repair uses.
+type Replica interface {
+	Digest(ctx context.Context, g block.Generation, seed uint64, off, length int64, sums []uint64) error
+	Read(g block.Generation, p []byte, off int64) error
+	Writer
+	// Fill and IsHole may return ErrUnsupported.
 	Fill(f *block.Fill) (written block.BlockSet, err error)
 	IsHole(g block.Generation, off, length int64) (bool, error)
 }

@@ -5,6 +5,7 @@ import (
 	"fmt"
 
 	"github.com/gabion-storage/gabion/internal/base/faultpoint"
+	"github.com/gabion-storage/gabion/internal/member"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/primary/internal/core"
 )
@@ -68,7 +69,7 @@ func (v *volume) call(a Action) {
 	case ReportScrub:
 		v.reportScrub(a)
 	case HangUp:
-		a.Member.(Poster).Close()
+		member.Of(a.Member).Close()
 	case Place:
 		v.place(a)
 	case Replace:
@@ -110,7 +111,7 @@ func (v *volume) reportFull(a ReportFull) {
 }
 
 func (v *volume) storeLayout(a StoreLayout) {
-	err := a.Copy.Member.(LayoutKeeper).StoreLayout(v.ctx, v.core.Generation(), a.Layout)
+	err := member.Of(a.Copy.Member).StoreLayout(v.ctx, v.core.Generation(), a.Layout)
 	v.event(func(c *Core) { c.LayoutStored(a, err) })
 }
 
@@ -220,8 +221,8 @@ func (v *volume) send(a Send) {
 }
 
 func (v *volume) clearMarks(a ClearMarks) error {
-	if m, ok := a.Copy.Member.(core.MarkExpirer); ok && a.Expire {
-		return m.ExpireMarks(v.ctx, v.core.Generation(), a.Upto)
+	if a.Expire {
+		return member.Of(a.Copy.Member).ExpireMarks(v.ctx, v.core.Generation(), a.Upto)
 	}
 	return a.Copy.Member.ClearMarks(v.ctx, v.core.Generation(), a.Upto, a.Equal)
 }

@@ -8,6 +8,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
+	"github.com/gabion-storage/gabion/internal/member"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/primary/internal/core"
 )
@@ -54,7 +55,7 @@ func (v *volume) runCalls(calls []CheckCall) []error {
 
 func (v *volume) listStale(a ListStale) {
 	var regions []block.ExtentMarks
-	err := v.runCalls([]CheckCall{verifierCall(a.Copy, CheckInspects, func(ctx context.Context, replica Verifier) (err error) {
+	err := v.runCalls([]CheckCall{verifierCall(a.Copy, CheckInspects, func(ctx context.Context, replica *member.Replica) (err error) {
 		regions, err = replica.Stale(ctx, v.core.Generation())
 		return err
 	})})[0]

@@ -4,6 +4,7 @@ import (
 	"context"
 	"slices"
 
+	"github.com/gabion-storage/gabion/internal/member"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/primary/internal/core"
 	"github.com/gabion-storage/gabion/server/primary/internal/vote"
@@ -207,7 +208,7 @@ func (p *checkPlan) planLoss(at int64, blocks []block.Inspected) {
 func (p *checkPlan) resolutions() (calls []CheckCall) {
 	for i, verdicts := range p.verdicts {
 		if len(verdicts) > 0 {
-			calls = append(calls, verifierCall(p.replicas[i], CheckResolves, func(ctx context.Context, v Verifier) error {
+			calls = append(calls, verifierCall(p.replicas[i], CheckResolves, func(ctx context.Context, v *member.Replica) error {
 				return v.Resolve(ctx, p.generation, verdicts)
 			}))
 		}
@@ -221,7 +222,7 @@ func (p *checkPlan) stores() (calls []CheckCall) {
 		return nil
 	}
 	for _, cp := range p.Targets {
-		calls = append(calls, verifierCall(cp, CheckResolves, func(ctx context.Context, v Verifier) error {
+		calls = append(calls, verifierCall(cp, CheckResolves, func(ctx context.Context, v *member.Replica) error {
 			return v.Resolve(ctx, p.generation, nil)
 		}))
 	}
@@ -231,7 +232,7 @@ func (p *checkPlan) stores() (calls []CheckCall) {
 // writes returns the calls that copy the winners from the buffer.
 func (p *checkPlan) writes() (calls []CheckCall) {
 	for i, cp := range p.replicas {
-		if target, ok := cp.Member.(Filler); ok && p.Resync {
+		if target := member.Of(cp.Member); target.Fills && p.Resync {
 			calls = append(calls, p.fills(cp, target, &p.wrong[i])...)
 			continue
 		}

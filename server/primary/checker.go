@@ -3,10 +3,10 @@ package primary
 import (
 	"context"
 	"errors"
-	"fmt"
 	"slices"
 
 	"github.com/gabion-storage/gabion/internal/equalise"
+	"github.com/gabion-storage/gabion/internal/member"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/primary/internal/core"
 )
@@ -118,11 +118,6 @@ func (k *Checker) Failed(c CheckCall, err error) {
 // Result returns the outcome of a check that has ended.
 func (k *Checker) Result() CheckResult { return k.result }
 
-// fetcher is a Verifier that returns the blocks which it inspects, so that a copy reads them once.
-type fetcher interface {
-	Fetch(ctx context.Context, q block.Inspection, found []block.Inspected, data []byte) error
-}
-
 // inspect begins the next step.
 func (k *Checker) inspect() (calls []CheckCall) {
 	k.off, k.end, k.blind = k.end, min(k.end+block.MaxFill, k.Offset+k.Length), false
@@ -131,9 +126,9 @@ func (k *Checker) inspect() (calls []CheckCall) {
 	for i, cp := range k.replicas {
 		found := make([]block.Inspected, q.Length/block.ChecksumBlock)
 		k.found = append(k.found, found)
-		calls = append(calls, verifierCall(cp, CheckInspects, func(ctx context.Context, v Verifier) error {
-			if source, ok := v.(fetcher); ok && i == 0 && core.Fetches(k.Check) {
-				err := source.Fetch(ctx, q, found, k.buffer[:q.Length])
+		calls = append(calls, verifierCall(cp, CheckInspects, func(ctx context.Context, v *member.Replica) error {
+			if i == 0 && core.Fetches(k.Check) { // a copy then reads the blocks once
+				err := v.Fetch(ctx, q, found, k.buffer[:q.Length])
 				if k.fetched = err == nil; !errors.Is(err, block.ErrUnsupported) {
 					return err
 				}
@@ -144,14 +139,9 @@ func (k *Checker) inspect() (calls []CheckCall) {
 	return calls
 }
 
-func verifierCall(cp *Copy, kind CheckCallKind, do func(context.Context, Verifier) error) CheckCall {
-	v, ok := cp.Member.(Verifier)
-	return CheckCall{Copy: cp, Kind: kind, Do: func(ctx context.Context) error {
-		if !ok {
-			return fmt.Errorf("%w: the replica on disk %s has no checksums", block.ErrUnsupported, cp.Disk)
-		}
-		return do(ctx, v)
-	}}
+func verifierCall(cp *Copy, kind CheckCallKind, do func(context.Context, *member.Replica) error) CheckCall {
+	replica := member.Of(cp.Member)
+	return CheckCall{Copy: cp, Kind: kind, Do: func(ctx context.Context) error { return do(ctx, replica) }}
 }
 
 // read returns the call that reads [start, end) of the step into the buffer.

@@ -7,6 +7,7 @@ import (
 	"sync"
 
 	"github.com/gabion-storage/gabion/internal/base/wait"
+	"github.com/gabion-storage/gabion/internal/member"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/primary/internal/core"
 )
@@ -104,25 +105,17 @@ func (v *volume) await(ctx context.Context, call func() error) error {
 	}
 }
 
-// hangUp ends the use of a member, so that its disk can close the image.
-func hangUp(m Member) {
-	switch m := m.(type) {
-	case Poster:
-		m.Close()
-	case abandoner:
-		m.Abandon()
-	}
-}
-
 // hangUpAll releases all replicas of a volume that has ended.
 func (v *volume) hangUpAll() {
 	v.mu.Lock()
 	var members []Member
 	for _, cp := range v.core.Copies() {
-		members = append(members, cp.Member)
+		if cp.Member != nil {
+			members = append(members, cp.Member)
+		}
 	}
 	v.mu.Unlock()
 	for _, m := range members {
-		hangUp(m)
+		member.Of(m).Close()
 	}
 }

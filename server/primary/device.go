@@ -60,8 +60,10 @@ func (d *device) SubmitIn(in *round.Round, batch []*block.Request) {
 	d.pending.Add(int64(len(batch)))
 	v := d.v
 	s := v.scratchPool.Get().(*scratch)
-	if s.round = in; in == nil {
-		s.inline.begin(d.stream)
+	if s.ofStream = in == nil; s.ofStream {
+		s.batch.Begin(d.stream)
+	} else {
+		s.batch.BeginIn(in)
 	}
 	v.mu.Lock()
 	if v.core.Throttles() {
@@ -75,8 +77,8 @@ func (d *device) SubmitIn(in *round.Round, batch []*block.Request) {
 		v.core.Submit(&d.conn, r)
 	}
 	v.pump(s)
-	s.round = nil
-	s.inline.begin(nil)
+	s.batch.End()
+	s.ofStream = false
 	v.scratchPool.Put(s)
 }
 

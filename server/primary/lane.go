@@ -3,88 +3,106 @@ package primary
 import (
 	"sync"
 
+	"github.com/gabion-storage/gabion/internal/iosched"
+	"github.com/gabion-storage/gabion/internal/member"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// maxLaneWorkers bounds the goroutines that may block on one replica, and so the resources that a
-// hung disk can tie up.
-const maxLaneWorkers = 32
-
-// lane runs the blocking I/O and the syncs of one replica. Its workers start on demand and exit
-// when the queue is empty.
+// lane is the driver's state for one replica. It starts the replica's IOs and syncs, and reports
+// their results to the core in batches.
 type lane struct {
 	v    *volume
 	cp   *Copy
-	work func() // runWorker, bound once so that starting it does not allocate
 	sync laneSync
 
 	meters, diskMeters *replicaMeters // a guest shares its host's
 
 	reserving sync.Mutex // held while a reservation waits for the disk
 
-	mu      sync.Mutex
-	queue   []*IO // pending from index head
-	head    int
-	workers int
-
-	posted *postings // shared by guest and host, since a Member settles each batch only once
+	results *results // shared by guest and host, since a Member settles each batch only once
 }
 
+// results holds a lane's free completion records, and the completed IOs and syncs not yet reported
+// to the core.
+type results struct {
+	mu       sync.Mutex
+	free     *completion
+	finished []*IO
+	synced   []*laneSync
+}
+
+// completion is the block.Completion of one IO. It can be reused right after Complete, even before
+// Settle, because Settle uses only the lane.
+type completion struct {
+	lane *lane // never changes
+	io   *IO
+	next *completion
+}
+
+var _ block.Completion = (*completion)(nil)
+
 func newLane(v *volume, cp *Copy) *lane {
-	l := &lane{v: v, cp: cp, posted: new(postings), meters: new(replicaMeters), diskMeters: v.m.meters.of(cp.Disk)}
+	l := &lane{v: v, cp: cp, results: new(results), meters: new(replicaMeters), diskMeters: v.m.meters.of(cp.Disk)}
 	if host := cp.Host(); host != nil {
-		l.posted, l.meters = host.Tag.(*lane).posted, host.Tag.(*lane).meters
+		l.results, l.meters = host.Tag.(*lane).results, host.Tag.(*lane).meters
 	}
-	l.work, l.sync.lane, l.sync.run = l.runWorker, l, l.sync.call
+	l.sync.lane = l
 	return l
 }
 
-// put queues an IO for a worker. On a disk without non-blocking writes, all writes take this path.
-func (l *lane) put(io *IO) {
-	l.mu.Lock()
-	if l.head > maxLaneWorkers && l.head > len(l.queue)/2 { // compact a queue that never empties
-		n := copy(l.queue, l.queue[l.head:])
-		clear(l.queue[n:])
-		l.queue, l.head = l.queue[:n], 0
+// start starts an IO whose space is reserved, with its early sync if possible.
+func (l *lane) start(io *IO, in *iosched.Batch) {
+	replica := member.Of(io.Member)
+	r := iosched.Request{Context: l.v.ctx, IO: &io.IO, Reserved: io.Op.Mutates(), Done: l.completion(io)}
+	if io.EarlySync && replica.ChainsSyncs && l.sync.chain() {
+		io.Chained, r.Synced = true, &l.sync
 	}
-	l.queue = append(l.queue, io)
-	more := l.workers < maxLaneWorkers
-	if more {
-		l.workers++
-		l.v.wg.Add(1)
-	}
-	l.mu.Unlock()
-	if more {
-		go l.work()
-	}
+	replica.Start(r, in)
 }
 
-// take returns the next IO. If it returns nil, the worker must exit.
-func (l *lane) take() *IO {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	if l.head == len(l.queue) {
-		l.queue, l.head = l.queue[:0], 0
-		l.workers--
-		return nil
+func (l *lane) completion(io *IO) *completion {
+	q := l.results
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	c := q.free
+	if c == nil {
+		c = &completion{lane: l}
+	} else {
+		q.free, c.next = c.next, nil
 	}
-	io := l.queue[l.head]
-	l.queue[l.head] = nil
-	l.head++
-	return io
+	c.io = io
+	return c
 }
 
-func (l *lane) runWorker() {
-	defer l.v.wg.Done()
-	s := l.v.scratchPool.Get().(*scratch)
-	for io := l.take(); io != nil; io = l.take() {
-		if io.Op == block.OpRead {
-			io.Err = io.Member.Read(io.Generation, io.Data, io.Offset)
-		} else {
-			io.Err = io.Member.Write(&io.IO)
-		}
-		s.finished = append(s.finished, io)
-		l.v.finish(s)
+// Complete implements block.Completion.
+func (c *completion) Complete(err error) {
+	q := c.lane.results
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	c.io.Err = err
+	q.finished = append(q.finished, c.io)
+	c.io, c.next, q.free = nil, q.free, c
+}
+
+// Settle implements block.Completion.
+func (c *completion) Settle() { c.lane.report() }
+
+// report reports all completed IOs and syncs to the core in one batch.
+func (l *lane) report() {
+	v, q := l.v, l.results
+	s := v.scratchPool.Get().(*scratch)
+	q.mu.Lock()
+	s.finished = append(s.finished, q.finished...)
+	clear(q.finished)
+	s.synced = append(s.synced, q.synced...)
+	q.finished, q.synced = q.finished[:0], q.synced[:0]
+	q.mu.Unlock()
+	if len(s.finished)+len(s.synced) > 0 {
+		// Safe: close waits only after the last IO is reported, and a sync holds a count until it is.
+		v.wg.Add(1)
+		v.mu.Lock()
+		v.pump(s)
+		v.wg.Done()
 	}
-	l.v.scratchPool.Put(s)
+	v.scratchPool.Put(s)
 }

@@ -17,8 +17,6 @@ import (
 	"github.com/gabion-storage/gabion/server/replica/link"
 )
 
-var _ roundPoster = (*link.Client)(nil)
-
 // linkDisks reaches remote replicas over links that a test can break.
 type linkDisks struct {
 	*memDisks

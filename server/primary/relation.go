@@ -4,6 +4,7 @@ import (
 	"context"
 	"slices"
 
+	"github.com/gabion-storage/gabion/internal/member"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/primary/internal/core"
 )
@@ -29,11 +30,6 @@ type Lineage interface {
 // snapshot reads its sibling's map, so whole maps would cost the square of the volume's size.
 type RunMapReader interface {
 	ReadRunMap(ctx context.Context, id block.VolumeID, run block.RunIndex) (Map, error)
-}
-
-// comparer is a Member that relates a snapshot to its siblings.
-type comparer interface {
-	Compare(ctx context.Context, q block.Comparison, blocks []block.BlockSet) error
 }
 
 // relationDriver schedules the calls of a relation. Call and ReadRunMap pass their result to then,
@@ -208,11 +204,7 @@ func (r *relating) call(list []comparison, at int64, then func(ok bool)) {
 		then(true)
 		return
 	}
-	replica, ok := list[0].on.Member.(comparer)
-	if !ok {
-		then(false)
-		return
-	}
+	replica := member.Of(list[0].on.Member)
 	q := r.request(list[0], at)
 	blocks := r.blocks[at/block.MaxFill : (at+q.Length+block.MaxFill-1)/block.MaxFill]
 	r.driver.Call(list[0].on, func(ctx context.Context) error { return replica.Compare(ctx, q, blocks) }, func(err error) {

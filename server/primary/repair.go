@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/equalise"
+	"github.com/gabion-storage/gabion/internal/member"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/primary/internal/core"
 	"github.com/gabion-storage/gabion/server/primary/internal/pace"
@@ -61,7 +62,7 @@ func (v *volume) repair(a Equalise, work core.Work) (copied int64, of *Copy, err
 		size = equalise.ContendedStep
 	}
 	job := equalise.Job{
-		From: a.From.Member, To: a.To.Member, Generation: v.core.Generation(), Sequence: a.Sequence,
+		From: member.Of(a.From.Member), To: member.Of(a.To.Member), Generation: v.core.Generation(), Sequence: a.Sequence,
 		Offset: a.Offset, Length: a.Length, All: a.All, Resyncs: a.Resyncs(), Migrates: a.Migrates(),
 	}
 	sides := [2]*Copy{equalise.Source: a.From, equalise.Target: a.To}

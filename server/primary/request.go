@@ -4,11 +4,11 @@ import (
 	"errors"
 
 	"github.com/gabion-storage/gabion/internal/base/faultpoint"
-	"github.com/gabion-storage/gabion/internal/base/round"
+	"github.com/gabion-storage/gabion/internal/member"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// run executes the non-blocking parts of a request and hands off the rest.
+// run starts the IOs of a request.
 func (v *volume) run(op *Op, s *scratch) {
 	if r := op.Req; r.Op == block.OpRead {
 		if op.Resumed() || r.Data != nil || r.Stream.TryReadBuffer(r) { // it may have waited for its buffer
@@ -20,7 +20,7 @@ func (v *volume) run(op *Op, s *scratch) {
 	}
 	if !v.armed(faultpoint.PrimaryWrite) {
 		// Only a stream's own goroutine may wait. Any other serves more volumes.
-		if failed, err := reserve(op, s.inline.stream != nil); !errors.Is(err, errMustWait) {
+		if failed, err := reserve(op, s.ofStream); !errors.Is(err, errMustWait) {
 			v.write(op, failed, err, s)
 			return
 		}
@@ -41,28 +41,7 @@ func (v *volume) read(op *Op, s *scratch) {
 		io := &op.IOs[i]
 		io.Data = r.Data[io.Offset-r.Offset:][:io.Length]
 	}
-	// op may be reused as soon as its last IO is handed off.
-	for i, left := 0, postRemote(op, s.round); left > 0; i++ {
-		io := &op.IOs[i]
-		if io.Remote() {
-			continue
-		}
-		left--
-		switch {
-		case io.Copy == nil:
-			clear(io.Data)
-			s.finished = append(s.finished, io)
-		case s.post(io), s.inline.put(io):
-		default:
-			io.Copy.Tag.(*lane).put(io)
-		}
-	}
-}
-
-// quickReserver is a Member whose Reserve may wait for its disk.
-type quickReserver interface {
-	// TryReserve is a Reserve that does not wait. If it returns false, it had no effect.
-	TryReserve(io *block.IO) bool
+	start(op, s)
 }
 
 var errMustWait = errors.New("reserving space would wait for a disk")
@@ -84,17 +63,16 @@ func reserve(op *Op, wait bool) (failed int, err error) {
 
 // reserve reserves space for one IO. Only one thread of a lane waits for its disk.
 func (l *lane) reserve(io *IO, wait bool) error {
-	switch quick, mayWait := io.Member.(quickReserver); {
-	case !mayWait:
-		return io.Member.Reserve(&io.IO)
-	case quick.TryReserve(&io.IO):
+	replica := member.Of(io.Member)
+	switch {
+	case replica.TryReserve(&io.IO):
 		return nil
 	case !wait:
 		return errMustWait
 	}
 	l.reserving.Lock()
 	defer l.reserving.Unlock()
-	return io.Member.Reserve(&io.IO)
+	return replica.Reserve(&io.IO)
 }
 
 // write starts the IOs of a mutation, unless reserve has returned an error.
@@ -103,39 +81,28 @@ func (v *volume) write(op *Op, failed int, err error, s *scratch) {
 		failOne(op, failed, err, s)
 		return
 	}
-	for i, left := 0, postRemote(op, s.round); left > 0; i++ {
-		io := &op.IOs[i]
-		if io.Remote() {
-			continue
-		}
-		left--
-		if io.EarlySync {
-			io.Copy.Tag.(*lane).sync.early.Store(true)
-		}
-		switch {
-		case syncsInline(io) && s.inline.put(io), s.post(io), s.inline.put(io):
-		default:
-			io.Copy.Tag.(*lane).put(io)
-		}
-	}
+	start(op, s)
 }
 
-// postRemote sends an op's remote IOs and returns the number of other IOs. If that is 0, the caller
-// must not access the op again.
-func postRemote(op *Op, in *round.Round) (left int) {
-	for i := range op.IOs {
-		if !op.IOs[i].Remote() {
-			left++
+// start starts the IOs of an op, the remote ones first because they take longest. The op may be
+// reused as soon as its last IO has started.
+func start(op *Op, s *scratch) {
+	ios, left := op.IOs, len(op.IOs)
+	for _, remote := range [...]bool{true, false} {
+		for i := 0; i < len(ios) && left > 0; i++ {
+			io := &ios[i]
+			if io.Remote() != remote {
+				continue
+			}
+			left--
+			if io.Copy == nil { // a read of an unallocated range
+				clear(io.Data)
+				s.finished = append(s.finished, io)
+			} else {
+				io.Copy.Tag.(*lane).start(io, &s.batch)
+			}
 		}
 	}
-	remote := len(op.IOs) - left
-	for i := 0; remote > 0; i++ {
-		if io := &op.IOs[i]; io.Remote() {
-			remote--
-			io.Copy.Tag.(*lane).post(io, in)
-		}
-	}
-	return left
 }
 
 // failOne finishes an op that was not executed because its i-th IO failed to start.

@@ -6,19 +6,20 @@ import (
 	"slices"
 
 	"github.com/gabion-storage/gabion/internal/base/faultpoint"
+	"github.com/gabion-storage/gabion/internal/member"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
 // sealCall is a SealCopy that has left the disk's queue. The volume's mu guards it.
 type sealCall struct {
-	member Member // nil until the replica has been reached
-	cancel context.CancelFunc
-	abort  error // why the core has cancelled it, or nil
+	replica *member.Replica // nil until the replica has been reached
+	cancel  context.CancelFunc
+	abort   error // why the core has cancelled it, or nil
 }
 
 // seal carries out a SealCopy. It has no deadline: the core watches its progress.
 func (v *volume) seal(a SealCopy) {
-	var member Member
+	var replica *member.Replica
 	var sealed block.Sealed
 	ctx, cancel := context.WithCancel(v.ctx)
 	defer cancel()
@@ -31,7 +32,7 @@ func (v *volume) seal(a SealCopy) {
 				v.seals[a.Copy] = call
 				c.SealQueued(a.Copy, false)
 			})
-			member, sealed, err = v.sealMember(ctx, a, call)
+			replica, sealed, err = v.sealMember(ctx, a, call)
 			return err
 		})
 	}
@@ -43,36 +44,41 @@ func (v *volume) seal(a SealCopy) {
 		if a.Copy.Tag == nil {
 			a.Copy.Tag = newLane(v, a.Copy)
 		}
-		c.Sealed(a.Copy, member, sealed, err)
-		if local, ok := member.(abandoner); ok && !a.Copy.IsSealed() { // the core rejected the seal
-			local.Abandon()
+		if replica == nil {
+			c.Sealed(a.Copy, nil, sealed, err)
+			return
+		}
+		c.Sealed(a.Copy, replica, sealed, err)
+		if !replica.Remote && !a.Copy.IsSealed() { // the core rejected the seal, and closes only links
+			replica.Close()
 		}
 	})
 }
 
 // sealMember connects to a replica and seals it.
-func (v *volume) sealMember(ctx context.Context, a SealCopy, call *sealCall) (Member, block.Sealed, error) {
-	member, err := v.m.cfg.Replicas.Member(ctx, a.Volume, a.Copy.Disk)
+func (v *volume) sealMember(ctx context.Context, a SealCopy, call *sealCall) (*member.Replica, block.Sealed, error) {
+	found, err := v.m.cfg.Replicas.Member(ctx, a.Volume, a.Copy.Disk)
 	if err != nil {
 		return nil, block.Sealed{}, err
 	}
+	replica := member.Of(found)
 	v.mu.Lock()
-	call.member = member
+	call.replica = replica
 	v.mu.Unlock()
-	_, a.Seal.Layouts = member.(LayoutKeeper)
-	sealed, err := member.Seal(ctx, a.Seal)
+	a.Seal.Layouts = replica.KeepsLayouts
+	sealed, err := replica.Seal(ctx, a.Seal)
 	if err == nil && a.Chosen {
-		err = v.restoreChosen(ctx, member, a, &sealed)
+		err = v.restoreChosen(ctx, replica, a, &sealed)
 	}
 	if err != nil {
-		hangUp(member)
+		replica.Close()
 	}
-	return member, sealed, err
+	return replica, sealed, err
 }
 
 // restoreChosen makes a replica usable that an operator chose because no better one exists. It
 // fills missing extents with zeros, and accepts a rolled-back disk.
-func (v *volume) restoreChosen(ctx context.Context, member Member, a SealCopy, s *block.Sealed) error {
+func (v *volume) restoreChosen(ctx context.Context, replica *member.Replica, a SealCopy, s *block.Sealed) error {
 	g := v.core.Generation()
 	if len(s.Lost) == 0 && s.Generation >= a.Seal.Admitted {
 		return nil
@@ -80,10 +86,10 @@ func (v *volume) restoreChosen(ctx context.Context, member Member, a SealCopy, s
 	var err error
 	gone := slices.DeleteFunc(slices.Clone(s.Unsettled), func(r block.RunIndex) bool { return slices.Contains(a.Seal.Born, r) })
 	if len(gone) > 0 { // first, because Restore erases the evidence that explains them
-		err = member.Settle(ctx, g, nil, gone)
+		err = replica.Settle(ctx, g, nil, gone)
 	}
 	if err == nil {
-		err = member.Restore(ctx, g, a.Seal.Born)
+		err = replica.Restore(ctx, g, a.Seal.Born)
 	}
 	s.Lost, s.Generation = nil, g
 	return err

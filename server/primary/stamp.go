@@ -7,6 +7,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/member"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/primary/internal/core"
 )
@@ -110,11 +111,7 @@ func (v *volume) stamp(a Action) {
 }
 
 func (v *volume) storeStamp(ctx context.Context, a StoreStamp) error {
-	keeper, ok := a.Copy.Member.(StampKeeper)
-	if !ok {
-		return errNoStamps
-	}
-	return keeper.StoreStamp(ctx, v.core.Generation(), a.Stamp)
+	return member.Of(a.Copy.Member).StoreStamp(ctx, v.core.Generation(), a.Stamp)
 }
 
 // stampFinally stamps the replicas whose final sync had no error, and reports whether the metadata

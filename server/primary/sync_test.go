@@ -105,9 +105,9 @@ func TestSlowEarlySyncLeavesTheSubmitter(t *testing.T) {
 			}()
 			select {
 			case <-returned:
-				time.Sleep(2 * quickSync)
+				time.Sleep(2 * time.Millisecond)
 				return false
-			case <-time.After(2 * quickSync):
+			case <-time.After(2 * time.Millisecond):
 				return true
 			}
 		}

@@ -3,6 +3,7 @@ package primary
 import (
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/member"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/clock"
 )
@@ -53,13 +54,5 @@ func (d *device) announce(l block.Limits) {
 
 func (d *device) overrun() { d.v.event(func(c *Core) { c.Overrun(&d.conn) }) }
 
-// sharer is a Member that knows whether its disk serves other volumes too.
-type sharer interface {
-	// Shared reports whether another volume has used the disk recently. It does not block.
-	Shared() bool
-}
-
-func onSharedDisk(cp *Copy) bool {
-	m, ok := cp.Member.(sharer)
-	return ok && cp.ServesClients() && m.Shared()
-}
+// onSharedDisk reports whether another volume has recently used the disk of a replica in service.
+func onSharedDisk(cp *Copy) bool { return cp.ServesClients() && member.Of(cp.Member).Shared() }

@@ -6,7 +6,8 @@ import (
 	"sync"
 	"time"
 
-	"github.com/gabion-storage/gabion/internal/base/round"
+	"github.com/gabion-storage/gabion/internal/iosched"
+	"github.com/gabion-storage/gabion/internal/member"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/clock"
 )
@@ -47,40 +48,12 @@ type scratch struct {
 	finished   []*IO
 	synced     []*laneSync
 	unbuffered []*Op // started reads that got no buffer
-	inline     inline
-	posted     Member       // the Member with IOs that await Submit, or nil
-	round      *round.Round // of the event loop that called SubmitIn, or nil
+	batch      iosched.Batch
+	ofStream   bool // the goroutine serves only one stream
 }
 
 // reported says whether the core knows all results so far.
 func (s *scratch) reported() bool { return len(s.finished)+len(s.unbuffered) == 0 }
-
-// post queues an asynchronous IO on a local disk, to start no later than submit. If it returns
-// false, it has done nothing.
-func (s *scratch) post(io *IO) bool {
-	m := io.Member // io must not be accessed after it is posted
-	if !io.Copy.Tag.(*lane).tryPost(io) {
-		return false
-	}
-	if s.posted != m {
-		s.submit(false)
-		s.posted = m
-	}
-	return true
-}
-
-// submit starts the posted IOs. It may wait for the disk only if wait is set.
-func (s *scratch) submit(wait bool) {
-	m := s.posted
-	s.posted = nil
-	switch {
-	case m == nil:
-	case s.round != nil:
-		s.round.Defer(m)
-	default:
-		m.Submit(wait)
-	}
-}
 
 // newVolume returns a volume that starts working at its first event.
 func newVolume(m *Manager, mp, before Map) *volume {
@@ -96,11 +69,7 @@ func newVolume(m *Manager, mp, before Map) *volume {
 		v.core.CheckInvariants(m.brokenInvariant)
 	}
 	v.ctx, v.cancel = context.WithCancel(context.Background())
-	v.scratchPool.New = func() any {
-		s := new(scratch)
-		s.inline.handOff = func() { v.handOff(&s.inline) }
-		return s
-	}
+	v.scratchPool.New = func() any { return new(scratch) }
 	return v
 }
 
@@ -130,7 +99,7 @@ func (v *volume) event(f func(*Core)) {
 
 // pump reports s.finished to the core and executes the core's output, repeatedly, until all
 // remaining work is asynchronous. It is called with mu held and releases it. It never waits for a
-// client, and waits for a disk only in doInline.
+// client, and waits for a disk only where s.batch or s.ofStream allows it.
 func (v *volume) pump(s *scratch) {
 	for {
 		for _, io := range s.finished {
@@ -169,9 +138,7 @@ func (v *volume) pump(s *scratch) {
 			v.run(op, s)
 		}
 		if s.reported() {
-			v.doInline(s)
-		}
-		if s.reported() {
+			s.batch.Run()
 			return
 		}
 		v.mu.Lock()
@@ -191,7 +158,7 @@ func (v *volume) spawn(f func(s *scratch)) {
 // finish reports s.finished and pumps.
 func (v *volume) finish(s *scratch) {
 	if len(s.finished) == 0 {
-		s.submit(false)
+		s.batch.Run()
 		return
 	}
 	v.mu.Lock()
@@ -202,7 +169,7 @@ func (v *volume) finish(s *scratch) {
 func (v *volume) do(a Action, s *scratch) {
 	switch a := a.(type) {
 	case SyncCopy:
-		a.Copy.Tag.(*lane).sync.start(s.round)
+		a.Copy.Tag.(*lane).sync.start(&s.batch)
 	case EndPromise:
 		a.Member.EndPromise(v.core.Generation())
 	case EndCut:
@@ -236,10 +203,11 @@ func (v *volume) tick(now time.Duration) {
 		v.tickPacing(now)
 		v.timer.due = true
 		for _, cp := range c.Copies() {
-			if p, remote := cp.Member.(Poster); remote {
-				if err := p.Err(); err != nil {
-					c.LinkLost(cp, err)
-				}
+			if cp.Member == nil {
+				continue
+			}
+			if err := member.Of(cp.Member).Err(); err != nil {
+				c.LinkLost(cp, err)
 			}
 		}
 		c.CloseIfIdle()
@@ -249,9 +217,3 @@ func (v *volume) tick(now time.Duration) {
 func (v *volume) hit(point string) error { return v.m.cfg.Fault.Hit(point, v.name) }
 
 func (v *volume) armed(point string) bool { return v.m.cfg.Fault.Armed(point, v.name) }
-
-// abandoner is a Member on this server that holds resources until it is told otherwise.
-type abandoner interface {
-	// Abandon says that the primary will not use it again. It does not block.
-	Abandon()
-}

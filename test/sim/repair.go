@@ -78,7 +78,7 @@ func atLevel(m primary.Member) equalise.Replica {
 	if memberOf(m).disk.host.server.level < metadata.LevelPlanner {
 		return withoutFill{m}
 	}
-	return m
+	return memberOf(m)
 }
 
 // withoutFill answers as the link to an older server does.

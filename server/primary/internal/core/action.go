@@ -42,7 +42,7 @@ type ClearMarks struct {
 	Upto  block.Sequence
 	Equal bool
 	// Expire means that the volume is being written, and implies Equal. The driver should then call
-	// ExpireMarks instead, if the Member has it.
+	// ExpireMarks instead.
 	Expire bool
 }
 

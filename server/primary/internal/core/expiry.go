@@ -1,7 +1,6 @@
 package core
 
 import (
-	"context"
 	"slices"
 	"time"
 
@@ -14,13 +13,6 @@ const expiryPause = 10 * time.Second
 
 // syncBeforeStamp is how long before the next stamp a round stops waiting for a client's flush.
 const syncBeforeStamp = time.Second
-
-// MarkExpirer is a Member whose dirty bits can expire.
-type MarkExpirer interface {
-	// ExpireMarks is ClearMarks for equal replicas that are being written. The replica may keep the
-	// bits on its disk, so that later writes find them set.
-	ExpireMarks(ctx context.Context, g block.Generation, upto block.Sequence) error
-}
 
 // expiry lets the dirty bits of a volume expire while it is being written, in rounds. See "Clearing
 // dirty bits" in server/primary/REPLICAS.md.

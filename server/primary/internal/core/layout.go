@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/gabion-storage/gabion/internal/member"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -210,12 +211,9 @@ func (c *Core) LayoutStored(a StoreLayout, err error) {
 // downgraded reports whether a seal went to an older server than an earlier one of this generation.
 // That server finds the generation in the header and leaves it, so an old record would stay current.
 func (k *keptLayout) downgraded(m Member) bool {
-	remote, ok := m.(interface{ KeepsLayouts() bool })
-	if !ok {
-		return false
-	}
-	k.offered = k.offered || remote.KeepsLayouts()
-	return k.offered && !remote.KeepsLayouts()
+	keeps := member.Of(m).KeepsLayouts
+	k.offered = k.offered || keeps
+	return k.offered && !keeps
 }
 
 // layoutSealed notes what a seal says about a replica's record, which may have been lost with its

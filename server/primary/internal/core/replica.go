@@ -301,8 +301,7 @@ func (c *Core) Sealed(cp *Copy, member Member, s block.Sealed, err error) {
 			c.reconnects.Links++
 		}
 		cp.state, cp.Member, cp.seal.Sealed, cp.seal.tick = replicaSealed, member, s, c.ticks
-		_, remote := member.(Poster)
-		cp.local, cp.seal.fenced = !remote, true
+		cp.local, cp.seal.fenced = !remote(member), true
 		cp.lease.end()
 		cp.size, cp.problem, cp.migration.unsettled, cp.migration.since = cp.requestedSize, "", s.Unsettled, 0
 		cp.sync.quiet, cp.cleared = progress{}, progress{}
@@ -374,8 +373,8 @@ func (c *Core) callFailed(cp *Copy, err error) {
 
 // closeLink closes a Member's link, if it has one.
 func (c *Core) closeLink(m Member) {
-	if p, remote := m.(Poster); remote {
-		c.act(HangUp{Member: p})
+	if remote(m) {
+		c.act(HangUp{Member: m})
 	}
 }
 
