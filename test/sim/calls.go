@@ -54,29 +54,19 @@ func (v *volume) reply(k kind, m *member, err error, answer func(error)) {
 	}
 }
 
-// transfer is call for a client's read or write. The replica posts it if it can, and otherwise
-// executes it. In both cases, ended then runs on the replica's node.
+// transfer is call for a client's read or write, which the disk's scheduler posts or gives to a
+// worker. In both cases, ended then runs on the replica's node.
 func (v *volume) transfer(k kind, m *member, io *block.IO, ended, answer func(error)) {
 	h := m.disk.host
 	life := h.server.life
 	answer = m.expect(answer)
 	m.loadData(k, int64(len(io.Data)))
-	execute := v.blocking(k, m, func() (err error) {
-		if k == reads {
-			err = m.Read(io.Generation, io.Data, io.Offset)
-		} else {
-			err = m.Write(io)
-		}
-		ended(err)
-		return err
-	}, answer)
-	completed := func(err error) {
-		ended(err)
-		v.reply(k, m, err, answer)
-	}
 	m.there(v.delay(k), func() {
-		if h.server.life != life || h.dead || !m.post(io, completed) {
-			execute()
+		if h.server.life == life && !h.dead {
+			m.start(k, io, func(err error) {
+				ended(err)
+				v.reply(k, m, err, answer)
+			})
 		}
 	})
 }

@@ -16,10 +16,11 @@ type member struct {
 	*replica.Copy // of the open instance that was sealed
 	volume        block.VolumeID
 	disk          *disk
-	near          *server // where the primary runs
-	life          int     // of that process
-	link          *link   // nil: the disk is the primary's own
-	older         bool    // it was reached through a server without layout records and chained syncs
+	near          *server    // where the primary runs
+	life          int        // of that process
+	link          *link      // nil: the disk is the primary's own
+	scheduled     *scheduled // nil before the first read or write
+	older         bool       // it was reached through a server without layout records and chained syncs
 }
 
 // reach returns a handle on a disk's replica, or nil if no server has opened that disk.
@@ -87,7 +88,6 @@ func memberOf(m primary.Member) *member {
 	return m.(*member)
 }
 
-// Reserve takes credit on a local disk. A remote write takes its credit on arrival.
 func (m *member) Inspect(ctx context.Context, q block.Inspection, found []block.Inspected) error {
 	m.disk.compared += q.Blocks().Bytes() / blockSize
 	return m.Copy.Inspect(ctx, q, found)
@@ -98,6 +98,7 @@ func (m *member) Digest(ctx context.Context, g block.Generation, seed uint64, of
 	return m.Copy.Digest(ctx, g, seed, off, length, sums)
 }
 
+// Reserve takes credit on a local disk. A remote write takes its credit on arrival.
 func (m *member) Reserve(io *block.IO) error {
 	if m.link != nil {
 		return nil

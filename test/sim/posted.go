@@ -41,58 +41,6 @@ func newPostedIO(d *disk) *postedIO {
 	return p
 }
 
-// post starts a read or write, as the primary's driver and a link's server do. If it returns false,
-// it had no effect, and the caller uses the blocking call.
-func (m *member) post(io *block.IO, done func(error)) bool {
-	p := m.disk.posted
-	// A link's TryReserve uses an estimate, which would miss that a scenario has just filled the disk.
-	reserves := m.link != nil && io.Op != block.OpRead
-	if m.disk.host.mode != image.Direct || reserves && m.Copy.Reserve(io) != nil {
-		return false
-	}
-	if !m.TryPost(io, &completion{postedIO: p, volume: m.volume, done: done}) {
-		if reserves {
-			m.Copy.Release(io)
-		}
-		return false
-	}
-	p.count("posted: %s", io.Op)
-	p.meet(m.volume, "another operation")
-	p.running[m.volume]++
-	m.Submit(p.chance(20))
-	m.disk.reopenIfEnded()
-	return true
-}
-
-// completion implements block.Completion. Like the real drivers, it reports the result in Settle.
-type completion struct {
-	*postedIO
-	volume block.VolumeID
-	done   func(error)
-
-	err                error
-	completed, settled bool
-}
-
-func (c *completion) Complete(err error) {
-	if c.completed {
-		c.failf("disk %d: an operation was completed twice", c.disk.n)
-	}
-	c.completed, c.err = true, err
-	c.running[c.volume]--
-	if err != nil && !c.disk.host.dead {
-		c.count("posted: failed retry")
-	}
-}
-
-func (c *completion) Settle() {
-	if !c.completed || c.settled {
-		c.failf("disk %d: an operation was settled twice, or before its completion", c.disk.n)
-	}
-	c.settled = true
-	c.done(c.err)
-}
-
 // started schedules the completion of a transfer. Some of its data may move earlier.
 func (p *postedIO) started(t *vfstest.Transfer) {
 	k := writes

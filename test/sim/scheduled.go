@@ -1,0 +1,104 @@
+package sim
+
+import (
+	"context"
+
+	"github.com/gabion-storage/gabion/internal/iosched"
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/replica"
+)
+
+// scheduled is a replica below production's scheduler. It turns the workers into events, and watches
+// the posted operations.
+type scheduled struct {
+	*replica.Copy
+	member   *member
+	queue    *iosched.Queue
+	starting kind // of the operation in Start
+}
+
+// start starts a read or write, as the primary's driver and a link's server do.
+func (m *member) start(k kind, io *block.IO, done func(error)) {
+	if m.scheduled == nil {
+		s := &scheduled{Copy: m.Copy, member: m}
+		s.queue, m.scheduled = iosched.New(s.spawn).Queue(s), s
+	}
+	m.scheduled.starting = k
+	m.scheduled.queue.Start(iosched.Request{
+		Context: context.Background(), IO: io, Reserved: m.link == nil && io.Op.Mutates(), Done: &result{disk: m.disk, done: done},
+	}, nil)
+}
+
+// spawn runs a worker once the disk lets it. Its call takes effect atomically.
+func (s *scheduled) spawn(worker func()) {
+	d := s.member.disk
+	life := d.host.server.life
+	d.do(s.starting, func() {
+		if d.host.server.life == life && !d.host.dead {
+			worker()
+			d.reopenIfEnded()
+		}
+	})
+}
+
+// TryReserve implements iosched.Replica. Production's estimate would miss that a scenario has just
+// filled the disk, because the loop that refreshes it does not run here.
+func (s *scheduled) TryReserve(io *block.IO) bool { return s.Reserve(io) == nil }
+
+// TryPost implements iosched.Replica.
+func (s *scheduled) TryPost(io *block.IO, c block.Completion) bool {
+	p, volume := s.member.disk.posted, s.member.volume
+	if !s.Copy.TryPost(io, &posting{Completion: c, on: p, volume: volume}) {
+		return false
+	}
+	p.count("posted: %s", io.Op)
+	p.meet(volume, "another operation")
+	p.running[volume]++
+	return true
+}
+
+// Submit implements iosched.Replica. It sometimes waits, as the readers of connections do.
+func (s *scheduled) Submit(bool) {
+	d := s.member.disk
+	s.Copy.Submit(d.posted.chance(20))
+	d.reopenIfEnded()
+}
+
+// posting counts the end of a posted operation.
+type posting struct {
+	block.Completion
+	on     *postedIO
+	volume block.VolumeID
+}
+
+func (p *posting) Complete(err error) {
+	p.on.running[p.volume]--
+	if err != nil && !p.on.disk.host.dead {
+		p.on.count("posted: failed retry")
+	}
+	p.Completion.Complete(err)
+}
+
+// result implements block.Completion. Like the real drivers, it reports the result in Settle.
+type result struct {
+	disk *disk
+	done func(error)
+
+	err                error
+	completed, settled bool
+}
+
+func (r *result) Complete(err error) {
+	if r.completed {
+		r.disk.host.failf("disk %d: an operation was completed twice", r.disk.n)
+	}
+	r.completed, r.err = true, err
+}
+
+func (r *result) Settle() {
+	if !r.completed || r.settled {
+		r.disk.host.failf("disk %d: an operation was settled twice, or before its completion", r.disk.n)
+	}
+	r.settled = true
+	r.done(r.err)
+}
