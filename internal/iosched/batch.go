@@ -35,6 +35,7 @@ type Batch struct {
 
 	posted []*Queue // with transfers that await Submit
 	bytes  int64    // of the last one's transfers
+	kind   *verdict // of the first of those
 	kept   bool     // inline may have tasks
 
 	handOff func() // HandOff, bound once so that passing it does not allocate
@@ -71,14 +72,14 @@ func (b *Batch) Round() *round.Round {
 }
 
 // add notes a posted transfer. Without a batch, it submits the transfer.
-func (b *Batch) add(q *Queue, bytes int64) {
+func (b *Batch) add(q *Queue, kind *verdict, bytes int64) {
 	switch {
 	case b == nil:
 		q.replica.Submit(false)
 	case len(b.posted) > 0 && b.posted[len(b.posted)-1] == q:
 		b.bytes += bytes
 	default:
-		b.posted, b.bytes = append(b.posted, q), bytes
+		b.posted, b.kind, b.bytes = append(b.posted, q), kind, bytes
 	}
 }
 
@@ -96,8 +97,7 @@ func (b *Batch) keep(t *task) bool {
 
 // slow reports whether the disk is too slow for a batch to wait for the task.
 func (t *task) slow() bool {
-	disk := t.queue.disk
-	return disk.transfers.slow.Load() || t.commit && disk.syncs.slow.Load()
+	return t.verdict().forbidsWaiting() || t.durable && t.queue.disk.syncs.forbidsWaiting()
 }
 
 // Submit starts the posted transfers without waiting. They hold their replicas' fences, so the
@@ -122,13 +122,13 @@ func (b *Batch) Run() {
 	}
 	b.kept = false
 	var last *Queue
-	for t := b.take(); t != nil; t = b.take() {
-		if t.queue != last || t.commit {
+	for t, more := b.take(); t != nil; t, more = b.take() {
+		if t.queue != last || t.durable {
 			b.settle()
 		}
 		last = t.queue
-		if began, ok := b.mayWait(); !ok || t.slow() || !b.execute(t, began) {
-			t.queue.put(t)
+		if began, ok := b.mayWait(); !ok || t.slow() || t.durable && more || !b.execute(t, began) {
+			t.queue.disk.put(t)
 		}
 	}
 	b.settle()
@@ -141,7 +141,7 @@ func (b *Batch) submitAndWait() {
 		return
 	}
 	q := b.posted[n]
-	if b.caller == nil || q.disk.transfers.slow.Load() {
+	if b.caller == nil || b.kind.forbidsWaiting() {
 		b.Submit()
 		return
 	}
@@ -152,9 +152,9 @@ func (b *Batch) submitAndWait() {
 		q.replica.Submit(false)
 		return
 	}
-	b.awaited.Store(&q.disk.transfers)
+	b.awaited.Store(b.kind)
 	q.replica.Submit(true)
-	b.waited(q.disk, began, b.bytes)
+	b.waited(b.kind, began, b.bytes)
 }
 
 // mayWait returns the time, and whether the goroutine may begin to wait for a disk.
@@ -166,44 +166,51 @@ func (b *Batch) mayWait() (now latency.Instant, ok bool) {
 	return now, b.permitted && now < b.until
 }
 
-// waited ends a wait for transfers.
-func (b *Batch) waited(disk *Scheduler, began latency.Instant, bytes int64) {
-	b.awaited.Store(nil)
+// waited ends a wait for transfers of one kind.
+func (b *Batch) waited(kind *verdict, began latency.Instant, bytes int64) {
 	if !quick(time.Duration(latency.Now()-began), bytes) {
-		disk.transfers.set(true)
+		kind.set(true)
+	}
+	b.endWait(kind)
+}
+
+func (b *Batch) endWait(kind *verdict) {
+	if b.awaited.Swap(nil) == nil { // HandOff has counted it
+		kind.stuck.Add(-1)
 	}
 }
 
 // execute runs and frees a task on the batch's goroutine. If it returns false, it had no effect.
 func (b *Batch) execute(t *task, began latency.Instant) (done bool) {
-	disk := t.queue.disk
+	kind, syncs := t.verdict(), &t.queue.disk.syncs
 	var err error
-	b.awaited.Store(&disk.transfers)
-	if t.commit {
+	b.awaited.Store(kind)
+	if t.durable {
 		done, err = true, t.transfer()
 	} else {
 		done, err = t.transferCached()
 	}
-	if b.waited(disk, began, t.IO.Length); !done {
+	if b.waited(kind, began, t.IO.Length); !done {
 		return false
 	}
 	b.complete(t.Done, err)
-	if t.commit {
+	if t.durable {
 		b.settle()
-		b.awaited.Store(&disk.syncs)
+		b.awaited.Store(syncs)
 		err = t.sync()
-		b.awaited.Store(nil)
+		b.endWait(syncs)
 		b.complete(t.Synced, err)
 	}
 	t.free()
 	return true
 }
 
-// take returns the next inline task, or nil.
-func (b *Batch) take() *task {
+// take returns the next inline task, or nil, and whether more follow.
+func (b *Batch) take() (t *task, more bool) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	return b.inline.pop()
+	t = b.inline.pop()
+	return t, b.inline.head != nil
 }
 
 // complete delivers an inline result; settle must follow.
@@ -227,11 +234,11 @@ func (b *Batch) settle() {
 // HandOff passes the operations that the batch was to execute itself to workers, and settles those
 // that it has completed. Unlike the other methods, it may be called from any goroutine.
 func (b *Batch) HandOff() {
-	if v := b.awaited.Load(); v != nil {
-		v.set(true)
+	if kind := b.awaited.Swap(nil); kind != nil {
+		kind.stuck.Add(1)
 	}
-	for t := b.take(); t != nil; t = b.take() {
-		t.queue.put(t)
+	for t, _ := b.take(); t != nil; t, _ = b.take() {
+		t.queue.disk.put(t)
 	}
 	b.settle()
 }

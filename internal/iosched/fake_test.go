@@ -113,7 +113,7 @@ func (r *rig) request(op block.Op) Request {
 	}
 }
 
-func (r *rig) commit() Request {
+func (r *rig) durable() Request {
 	request := r.request(block.OpWrite)
 	request.Synced = outcome{r, "sync"}
 	return request

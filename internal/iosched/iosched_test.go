@@ -16,7 +16,7 @@ var errBroken = errors.New("broken")
 
 func TestRoutes(t *testing.T) {
 	of := func(op block.Op) func(*rig) Request { return func(r *rig) Request { return r.request(op) } }
-	read, write, commit := of(block.OpRead), of(block.OpWrite), (*rig).commit
+	read, write, durable := of(block.OpRead), of(block.OpWrite), (*rig).durable
 	sized := func(length int64) func(*rig) Request {
 		return func(r *rig) Request {
 			request := write(r)
@@ -49,22 +49,22 @@ func TestRoutes(t *testing.T) {
 		{"posted write", fake{direct: true}, write, "TryPost, ask, Submit true, " + written, "TryPost, Submit false, " + written},
 		{"trim", fake{direct: true}, of(block.OpTrim), "worker, Write, trim done, settle trim", ""},
 		{"sync", fake{}, of(block.OpFlush), "worker, Sync 7, flush done, settle flush", ""},
-		{"commit", fake{}, commit, "ask, Write, " + written + ", " + synced, "worker, Write, " + written + ", " + synced},
-		{"direct commit", fake{direct: true, flush: time.Microsecond}, commit, "ask, Write, " + written + ", " + synced, ""},
+		{"durable write", fake{}, durable, "ask, Write, " + written + ", " + synced, "worker, Write, " + written + ", " + synced},
+		{"direct durable write", fake{direct: true, flush: time.Microsecond}, durable, "ask, Write, " + written + ", " + synced, ""},
 		{"failed cached write", fake{err: errBroken}, write, "ask, WriteCached, write: broken, settle write", ""},
 		{"failed posted write", fake{direct: true, err: errBroken}, write, "TryPost, ask, Submit true, write: broken, settle write", ""},
 		{
-			"failed commit", fake{err: errBroken}, commit,
+			"failed durable write", fake{err: errBroken}, durable,
 			"ask, Write, write: broken, settle write, " + synced, "worker, Write, write: broken, settle write, " + synced,
 		},
 		{"failed sync", fake{syncErr: errBroken}, of(block.OpFlush), "worker, Sync 7, flush: broken, settle flush", ""},
 		{
-			"failed sync of a commit", fake{syncErr: errBroken}, commit,
+			"failed sync of a durable write", fake{syncErr: errBroken}, durable,
 			"ask, Write, " + written + ", " + failedSync, "worker, Write, " + written + ", " + failedSync,
 		},
 		{"estimated credit", fake{}, unreserved(write), "TryReserve, ask, WriteCached, " + written, "TryReserve, worker, Write, " + written},
 		{"queried credit", fake{direct: true, mustQuery: true}, unreserved(write), "TryReserve, worker, Reserve, Write, " + written, ""},
-		{"no credit", fake{full: true}, unreserved(commit), "TryReserve, worker, Reserve, write: full, settle write, " + synced, ""},
+		{"no credit", fake{full: true}, unreserved(durable), "TryReserve, worker, Reserve, write: full, settle write, " + synced, ""},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			run(t, func(r *rig) {
@@ -76,18 +76,18 @@ func TestRoutes(t *testing.T) {
 					time.Sleep(time.Second)
 					r.expect(c.alone)
 				}
-				if n := r.disk.workers.Load(); n != 0 || f.queue.workers != 0 {
-					t.Errorf("%d workers of the disk and %d of the replica are left", n, f.queue.workers)
+				if r.disk.workers != 0 || f.queue.transfers.running != 0 {
+					t.Errorf("%d workers and %d transfers are left", r.disk.workers, f.queue.transfers.running)
 				}
 			})
 		})
 	}
 }
 
-func TestPostedCommitSyncsAfterItsWrite(t *testing.T) {
+func TestPostedDurableWriteSyncsAfterItsWrite(t *testing.T) {
 	run(t, func(r *rig) {
 		f := r.replica(&fake{direct: true, transfer: time.Second, flush: time.Second, err: errBroken})
-		f.queue.Start(r.commit(), nil)
+		f.queue.Start(r.durable(), nil)
 		r.expect("TryPost, Submit false")
 		time.Sleep(1500 * time.Millisecond)
 		if got := r.take(); got[0] != "write: broken" || !slices.Contains(got, "Sync 7") || !slices.Contains(got, "settle write") {
@@ -110,7 +110,7 @@ func TestBatchSharesSubmitsAndSettles(t *testing.T) {
 		one.queue.Start(write, &b)
 		one.queue.Start(read, &b)
 		other.queue.Start(write, &b)
-		other.queue.Start(r.commit(), &b)
+		other.queue.Start(r.durable(), &b)
 		r.expect("")
 		b.End()
 		r.expect("ask, WriteCached, write done, TryRead, read done, settle read, WriteCached, write done, settle write, " +
@@ -200,20 +200,21 @@ func TestSlowDiskIsNotAwaited(t *testing.T) {
 				{slow, long, true}, // quick for its size
 				{slow, write, true},
 				{slow, write, false},
-				{failing, write, false}, // a quick failure proves nothing
-				{quick, r.commit(), false},
+				{quick, r.request(block.OpRead), true}, // reads have their own verdict
+				{failing, write, false},                // a quick failure proves nothing
+				{quick, r.durable(), false},
 				{quick, write, true},
 				{slow, write, true},
 				{quick, r.request(block.OpTrim), false},
 				{quick, write, true},
 
-				{slowSync, r.commit(), true},
+				{slowSync, r.durable(), true},
 				{quick, write, true},
 				{quick, sync, false}, // it may have had nothing to do
-				{quick, r.commit(), false},
-				{quick, r.commit(), true},
+				{quick, r.durable(), false},
+				{quick, r.durable(), true},
 				{slowSync, sync, false},
-				{quick, r.commit(), false},
+				{quick, r.durable(), false},
 			} {
 				if got := r.inline(step.on, step.request); got != step.inline {
 					t.Errorf("direct %t, step %d: inline is %t", direct, n, got)
@@ -248,13 +249,20 @@ func TestHandOff(t *testing.T) {
 		r.expect("ask, WriteCached")
 		r.handOff()
 		r.expect("Read, read done, settle read")
-		r.waiting(hung, r.request(block.OpRead))
-		r.expect("worker, Read")
-		if !r.inline(sound, r.request(block.OpRead)) {
+		neighbour := r.replica(&fake{})
+		for range 2 { // a quick write proves nothing meanwhile
+			if r.inline(neighbour, r.request(block.OpWrite)) {
+				t.Error("another batch waits for the disk")
+			}
+		}
+		if !r.inline(sound, r.request(block.OpWrite)) {
 			t.Error("another disk counts as slow")
 		}
 		close(hung.gate)
-		r.expectCounts(map[string]int{"write done": 1, "settle write": 1, "read done": 1})
+		r.expect("write done, settle write")
+		if r.inline(neighbour, r.request(block.OpWrite)) || !r.inline(neighbour, r.request(block.OpWrite)) {
+			t.Error("the disk does not count as slow for exactly one more write")
+		}
 	})
 }
 
@@ -274,17 +282,20 @@ func TestHandOffSettlesWhatTheBatchHasCompleted(t *testing.T) {
 func TestHandOffDuringAWaitMarksItsKindSlow(t *testing.T) {
 	for _, f := range []fake{{flush: time.Hour}, {direct: true, transfer: time.Hour}} {
 		run(t, func(r *rig) {
-			request := r.commit()
+			request := r.durable()
 			if f.direct {
 				request = r.request(block.OpWrite)
 			}
 			go r.waiting(r.replica(&f), request)
 			r.take()
 			r.handOff()
-			if transfers, syncs := r.disk.transfers.slow.Load(), r.disk.syncs.slow.Load(); transfers != f.direct || syncs == f.direct {
+			if transfers, syncs := r.disk.mutations.forbidsWaiting(), r.disk.syncs.forbidsWaiting(); transfers != f.direct || syncs == f.direct {
 				t.Errorf("direct %t: slow transfers %t, slow syncs %t", f.direct, transfers, syncs)
 			}
-			time.Sleep(time.Hour)
+			time.Sleep(2 * time.Hour)
+			if n := r.disk.mutations.stuck.Load() | r.disk.syncs.stuck.Load(); n != 0 {
+				t.Errorf("direct %t: %d batches count as stuck", f.direct, n)
+			}
 		})
 	}
 }
@@ -292,7 +303,7 @@ func TestHandOffDuringAWaitMarksItsKindSlow(t *testing.T) {
 func TestLateHandOffMarksNothingSlow(t *testing.T) {
 	run(t, func(r *rig) {
 		f := r.replica(&fake{})
-		for _, request := range []Request{r.request(block.OpWrite), r.commit(), r.commit()} {
+		for _, request := range []Request{r.request(block.OpWrite), r.durable(), r.durable()} {
 			if !r.inline(f, request) {
 				t.Error("the disk counts as slow")
 			}
@@ -326,8 +337,8 @@ func TestWorkersAreBounded(t *testing.T) {
 		r.expectCounts(map[string]int{
 			"Write": 5, "write done": MaxWorkers + 5, "Read": 0, "Release": 1, "trim: " + unavailable: 1, "read: " + unavailable: 1,
 		})
-		if n := blocked.queue.workers; n != 0 {
-			t.Errorf("%d workers are left", n)
+		if n := blocked.queue.transfers.running; n != 0 {
+			t.Errorf("%d transfers are left", n)
 		}
 	})
 }
@@ -336,7 +347,7 @@ func TestSubmissionIsJudgedByItsSize(t *testing.T) {
 	run(t, func(r *rig) {
 		f, half := r.replica(&fake{direct: true, transfer: 2 * quickTime}), r.request(block.OpWrite)
 		half.IO.Length = quickBytes / 2
-		if r.waiting(f, half, half); r.disk.transfers.slow.Load() {
+		if r.waiting(f, half, half); r.disk.mutations.slow.Load() {
 			t.Error("the disk counts as slow")
 		}
 	})
@@ -384,4 +395,90 @@ func TestNothingIsAllocatedPerOperation(t *testing.T) {
 	if n >= 1 {
 		t.Errorf("%.2f allocations for four writes", n)
 	}
+}
+
+// heldWorkers returns a disk whose workers start only when the test calls release.
+func (r *rig) heldWorkers() (release func()) {
+	held := make(chan func(), 1) // a second starting worker would block the test
+	r.disk = New(func(worker func()) { held <- worker })
+	return func() { go (<-held)() }
+}
+
+// One worker executes the tasks that do not block, and settles them together.
+func TestQuickTasksShareAWorker(t *testing.T) {
+	run(t, func(r *rig) {
+		release := r.heldWorkers()
+		r.replica(&fake{}).queue.Start(r.request(block.OpRead), nil)
+		r.replica(&fake{}).queue.Start(r.request(block.OpWrite), nil)
+		release()
+		r.expect("Read, read done, Write, write done, settle read, settle write")
+	})
+}
+
+// A worker that blocks leaves neither results nor tasks behind.
+func TestBlockedWorkerHasASuccessor(t *testing.T) {
+	for _, more := range []bool{false, true} {
+		run(t, func(r *rig) {
+			release := r.heldWorkers()
+			quick, blocked := r.replica(&fake{}), r.replica(&fake{gate: make(chan struct{})})
+			quick.queue.Start(r.request(block.OpRead), nil)
+			blocked.queue.Start(r.request(block.OpWrite), nil)
+			want := "settle read"
+			if more {
+				quick.queue.Start(r.request(block.OpTrim), nil)
+				want += ", Write, trim done, settle trim"
+			}
+			release()
+			r.expect("Read, read done, Write")
+			release()
+			r.expect(want)
+			close(blocked.gate)
+			r.expect("write done, settle write")
+		})
+	}
+}
+
+// A worker has passed a transfer's place to the next one, which blocks.
+func TestResultDoesNotWaitForTheNextTransfer(t *testing.T) {
+	run(t, func(r *rig) {
+		f := r.replica(&fake{gate: make(chan struct{})})
+		for range MaxWorkers + 1 {
+			f.queue.Start(r.request(block.OpWrite), nil)
+		}
+		r.take()
+		f.gate <- struct{}{}
+		r.expectCounts(map[string]int{"write done": 1, "settle write": 1, "Write": 1})
+		close(f.gate)
+		r.expectCounts(map[string]int{"write done": MaxWorkers, "settle write": MaxWorkers})
+	})
+}
+
+func TestSyncsAreBounded(t *testing.T) {
+	run(t, func(r *rig) {
+		f := r.replica(&fake{flush: time.Second})
+		for range MaxWorkers + 1 {
+			f.queue.Start(r.request(block.OpFlush), nil)
+		}
+		r.expectCounts(map[string]int{"Sync 7": MaxWorkers})
+		f.queue.Start(r.request(block.OpRead), nil)
+		r.expect("worker, Read, read done, settle read")
+		time.Sleep(3 * time.Second)
+		r.expectCounts(map[string]int{"settle flush": MaxWorkers + 1})
+	})
+}
+
+func TestNothingWaitsBehindAnInlineSync(t *testing.T) {
+	run(t, func(r *rig) {
+		r.waiting(r.replica(&fake{flush: time.Second}), r.durable(), r.request(block.OpRead))
+		r.expectCounts(map[string]int{"settle read": 1, "settle write": 1, "sync done": 0})
+		time.Sleep(2 * time.Second)
+	})
+}
+
+func TestDurableWriteIsPostedIfSyncsAreSlow(t *testing.T) {
+	run(t, func(r *rig) {
+		r.disk.syncs.set(true)
+		r.waiting(r.replica(&fake{direct: true}), r.durable())
+		r.expectCounts(map[string]int{"TryPost": 1, "Write": 0, "sync done": 1})
+	})
 }

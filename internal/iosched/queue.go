@@ -2,7 +2,6 @@ package iosched
 
 import (
 	"context"
-	"sync"
 
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -17,7 +16,7 @@ type Request struct {
 	Reserved bool
 	// Done may be completed before Start returns.
 	Done block.Completion
-	// Synced, if set, makes a write a commit, and receives the result of its sync.
+	// Synced, if set, makes a write durable: it receives the result of a sync that follows the write.
 	Synced block.Completion
 }
 
@@ -40,17 +39,12 @@ type Replica interface {
 	Sync(ctx context.Context, g block.Generation) error
 }
 
-// MaxWorkers bounds the goroutines that may block in the transfers of one replica.
-const MaxWorkers = 32
-
 // Queue starts the operations of one replica. It is safe for concurrent use.
 type Queue struct {
 	disk    *Scheduler
 	replica Replica
 
-	mu      sync.Mutex
-	workers int
-	waiting taskList // empty unless there are MaxWorkers
+	transfers, syncs share // guarded by the disk's mu
 }
 
 // Queue returns the queue of a replica on the scheduler's disk.
@@ -58,54 +52,29 @@ func (s *Scheduler) Queue(r Replica) *Queue { return &Queue{disk: s, replica: r}
 
 // Start starts an operation, at the latest when its batch runs. in may be nil. It never waits.
 func (q *Queue) Start(r Request, in *Batch) {
-	t := q.newTask(r)
-	switch {
+	t := q.newTask(r, r.IO.Generation)
+	switch t.durable = r.Synced != nil; {
 	case r.IO.Op == block.OpFlush:
-		t.Done, t.Synced, t.IO = nil, r.Done, nil
-		q.disk.startWorker(t)
+		t.IO = nil
+		q.disk.put(t)
 	case !t.tryReserve():
-		q.put(t)
-	case t.commit && in.keep(t), q.post(t, in), in.keep(t):
-	default:
-		q.put(t)
+		q.disk.put(t)
+	case t.durable && in.keep(t):
+	case q.post(t, in):
+	case !in.keep(t):
+		q.disk.put(t)
 	}
 }
 
 // post queues a transfer for the kernel. If it returns false, it had no effect.
 func (q *Queue) post(t *task, in *Batch) bool {
-	length := t.IO.Length // a posted task may end at any time
+	kind, length := t.verdict(), t.IO.Length // a posted task may end at any time
 	if t.IO.Op != block.OpRead && t.IO.Op != block.OpWrite {
 		return false
 	}
 	if t.beginTiming(); !q.replica.TryPost(t.IO, t) {
 		return false
 	}
-	in.add(q, length)
+	in.add(q, kind, length)
 	return true
-}
-
-// put gives a transfer to a worker.
-func (q *Queue) put(t *task) {
-	q.mu.Lock()
-	free := q.workers < MaxWorkers
-	if free {
-		q.workers++
-	} else {
-		q.waiting.push(t)
-	}
-	q.mu.Unlock()
-	if free {
-		q.disk.startWorker(t)
-	}
-}
-
-// take returns a worker's next transfer. After nil, the worker must exit.
-func (q *Queue) take() *task {
-	q.mu.Lock()
-	defer q.mu.Unlock()
-	t := q.waiting.pop()
-	if t == nil {
-		q.workers--
-	}
-	return t
 }

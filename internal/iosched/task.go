@@ -2,46 +2,34 @@ package iosched
 
 import (
 	"fmt"
-	"runtime"
+	"sync"
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/base/latency"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// task is a started Request. Its transfer is IO and Done, and its sync is Synced; either may be
-// missing. It is also the block.Completion of a posted transfer.
+// task is a started Request, and the block.Completion of a posted transfer. In a sync, IO is nil.
 type task struct {
 	Request
 	queue      *Queue
-	generation block.Generation // IO belongs to the caller again when the sync begins
-	commit     bool
-	began      latency.Instant // of a transfer that may clear a verdict; otherwise 0
-
-	work func() // runWorker, bound once so that starting it does not allocate
-	next *task
+	generation block.Generation // IO belongs to the caller again when a write's sync begins
+	durable    bool             // it is a durable write, or the sync of one
+	began      latency.Instant  // of a transfer that may clear a verdict; otherwise 0
+	next       *task
 }
 
-func (q *Queue) newTask(r Request) *task {
-	t := q.blankTask()
-	t.Request, t.generation, t.commit = r, r.IO.Generation, r.Synced != nil
-	return t
-}
+var tasks = sync.Pool{New: func() any { return new(task) }}
 
-func (q *Queue) blankTask() *task {
-	t, ok := q.disk.tasks.Get().(*task)
-	if !ok {
-		t = new(task)
-		t.work = t.runWorker
-	}
-	t.queue = q
+func (q *Queue) newTask(r Request, g block.Generation) *task {
+	t := tasks.Get().(*task)
+	t.Request, t.queue, t.generation = r, q, g
 	return t
 }
 
 func (t *task) free() {
-	disk := t.queue.disk
-	*t = task{work: t.work}
-	disk.tasks.Put(t)
+	*t = task{}
+	tasks.Put(t)
 }
 
 // tryReserve reports whether a transfer has all the credit that it needs.
@@ -53,9 +41,17 @@ func (t *task) tryReserve() bool {
 	return t.Reserved
 }
 
+// verdict returns the disk's verdict on the kind of the transfer.
+func (t *task) verdict() *verdict {
+	if t.IO.Op == block.OpRead {
+		return &t.queue.disk.reads
+	}
+	return &t.queue.disk.mutations
+}
+
 // beginTiming times the transfer only if the disk counts as slow, so a quick disk pays nothing.
 func (t *task) beginTiming() {
-	if t.began = 0; t.queue.disk.transfers.slow.Load() {
+	if t.began = 0; t.verdict().slow.Load() {
 		t.began = latency.Now()
 	}
 }
@@ -63,7 +59,7 @@ func (t *task) beginTiming() {
 // endTiming must precede the transfer's completion.
 func (t *task) endTiming(err error) {
 	if t.began != 0 && err == nil && quick(time.Duration(latency.Now()-t.began), t.IO.Length) {
-		t.queue.disk.transfers.set(false)
+		t.verdict().set(false)
 	}
 }
 
@@ -72,9 +68,9 @@ func (t *task) Complete(err error) {
 	t.endTiming(err)
 	t.Done.Complete(err)
 	if t.Synced != nil { // only now, so that the write is answered first
-		sync := t.queue.blankTask()
-		sync.Context, sync.Synced, sync.generation, sync.commit = t.Context, t.Synced, t.generation, true
-		t.queue.disk.startWorker(sync)
+		sync := t.queue.newTask(Request{Context: t.Context, Done: t.Synced}, t.generation)
+		sync.durable = true
+		t.queue.disk.put(sync)
 	}
 }
 
@@ -84,41 +80,19 @@ func (t *task) Settle() {
 	t.free()
 }
 
-// runWorker is a worker, and t its first task. A worker that starts with a sync takes no others.
-func (t *task) runWorker() {
-	q := t.queue
-	defer q.disk.workers.Add(-1)
-	if t.IO == nil {
-		t.execute()
-		return
-	}
-	for ; t != nil; t = q.take() {
-		t.execute()
-	}
-}
-
-// execute runs and frees a task on a worker.
+// execute runs and completes a task on a worker; Settle must follow.
 func (t *task) execute() {
 	if t.IO != nil {
 		t.beginTiming()
 		err := t.transfer()
 		t.endTiming(err)
-		t.report(t.Done, err)
+		if t.Done.Complete(err); !t.durable {
+			return
+		}
+		t.Done.Settle()
+		t.Done = t.Synced
 	}
-	if t.Synced != nil {
-		t.report(t.Synced, t.sync())
-	}
-	t.free()
-}
-
-// report delivers a worker's result. Other workers may add theirs first: a yield costs less than a
-// separate reply.
-func (t *task) report(done block.Completion, err error) {
-	done.Complete(err)
-	if t.queue.disk.workers.Load() > 1 {
-		runtime.Gosched()
-	}
-	done.Settle()
+	t.Done.Complete(t.sync())
 }
 
 // transfer executes the transfer with blocking calls.
@@ -155,7 +129,7 @@ func (t *task) transferCached() (done bool, err error) {
 func (t *task) sync() error {
 	began := latency.Now()
 	err := t.queue.replica.Sync(t.Context, t.generation)
-	if slow := !quick(time.Duration(latency.Now()-began), 0); slow || t.commit {
+	if slow := !quick(time.Duration(latency.Now()-began), 0); slow || t.durable {
 		t.queue.disk.syncs.set(slow)
 	}
 	return err

@@ -12,19 +12,15 @@ import (
 // the posted operations.
 type scheduled struct {
 	*replica.Copy
-	member   *member
-	queue    *iosched.Queue
-	starting kind // of the operation in Start
+	member *member
+	kind   kind
 }
 
-// start starts a read or write, as the primary's driver and a link's server do.
+// start starts a read or write, as the primary's driver and a link's server do. Each has its own
+// scheduler, so that its worker is delayed separately.
 func (m *member) start(k kind, io *block.IO, done func(error)) {
-	if m.scheduled == nil {
-		s := &scheduled{Copy: m.Copy, member: m}
-		s.queue, m.scheduled = iosched.New(s.spawn).Queue(s), s
-	}
-	m.scheduled.starting = k
-	m.scheduled.queue.Start(iosched.Request{
+	s := &scheduled{Copy: m.Copy, member: m, kind: k}
+	iosched.New(s.spawn).Queue(s).Start(iosched.Request{
 		Context: context.Background(), IO: io, Reserved: m.link == nil && io.Op.Mutates(), Done: &result{disk: m.disk, done: done},
 	}, nil)
 }
@@ -33,7 +29,7 @@ func (m *member) start(k kind, io *block.IO, done func(error)) {
 func (s *scheduled) spawn(worker func()) {
 	d := s.member.disk
 	life := d.host.server.life
-	d.do(s.starting, func() {
+	d.do(s.kind, func() {
 		if d.host.server.life == life && !d.host.dead {
 			worker()
 			d.reopenIfEnded()
