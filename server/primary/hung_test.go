@@ -180,3 +180,33 @@ func TestHungDiskIsForAnotherServer(t *testing.T) {
 		})
 	})
 }
+
+// A batch has posted writes to two disks when its reservation hangs on a third. They must start,
+// because they hold their replicas' fences.
+func TestHungReservationHoldsNoPostedWrite(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		r := newRig(t, nil)
+		run, others := r.disk.geometry.RunSize(), r.addFar(2, 2*rigSize)
+		others[0].far, others[1].far = false, false
+		r.meta.place = func(i block.RunIndex) []block.DiskID { return []block.DiskID{r.disks.members[i].disk} }
+		c := r.open("")
+		var batch []*block.Request
+		for i, m := range r.disks.members {
+			c.must(c.write(int64(i)*run, block4k(1)))
+			m.set(func() { m.posts, m.submitted = true, false })
+			batch = append(batch, &block.Request{Op: block.OpWrite, Offset: int64(i) * run, Length: 4096, Data: block4k(2), Stream: c.s})
+		}
+		release := others[1].hang("Reserve")
+		go c.d.Submit(batch)
+		synctest.Wait()
+		for i, m := range r.disks.members[:2] {
+			if !m.submitted {
+				t.Errorf("the write to disk %d has not started", i)
+			}
+		}
+		release()
+		for range batch {
+			c.must(c.wait().Err)
+		}
+	})
+}

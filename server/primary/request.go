@@ -20,7 +20,7 @@ func (v *volume) run(op *Op, s *scratch) {
 	}
 	if !v.armed(faultpoint.PrimaryWrite) {
 		// Only a stream's own goroutine may wait. Any other serves more volumes.
-		if failed, err := reserve(op, s.ofStream); !errors.Is(err, errMustWait) {
+		if failed, err := reserve(op, s, s.ofStream); !errors.Is(err, errMustWait) {
 			v.write(op, failed, err, s)
 			return
 		}
@@ -28,7 +28,7 @@ func (v *volume) run(op *Op, s *scratch) {
 	v.spawn(func(s *scratch) {
 		failed, err := 0, v.hit(faultpoint.PrimaryWrite)
 		if err == nil {
-			failed, err = reserve(op, true)
+			failed, err = reserve(op, s, true)
 		}
 		v.write(op, failed, err, s)
 	})
@@ -48,10 +48,10 @@ var errMustWait = errors.New("reserving space would wait for a disk")
 
 // reserve reserves space for all IOs of a mutation, or for none. With an error it returns the index
 // of the IO that caused it.
-func reserve(op *Op, wait bool) (failed int, err error) {
+func reserve(op *Op, s *scratch, wait bool) (failed int, err error) {
 	for i := range op.IOs {
 		io := &op.IOs[i]
-		if err = io.Copy.Tag.(*lane).reserve(io, wait); err != nil {
+		if err = io.Copy.Tag.(*lane).reserve(io, s, wait); err != nil {
 			for j := range i {
 				op.IOs[j].Member.Release(&op.IOs[j].IO)
 			}
@@ -62,7 +62,7 @@ func reserve(op *Op, wait bool) (failed int, err error) {
 }
 
 // reserve reserves space for one IO. Only one thread of a lane waits for its disk.
-func (l *lane) reserve(io *IO, wait bool) error {
+func (l *lane) reserve(io *IO, s *scratch, wait bool) error {
 	replica := member.Of(io.Member)
 	switch {
 	case replica.TryReserve(&io.IO):
@@ -70,6 +70,7 @@ func (l *lane) reserve(io *IO, wait bool) error {
 	case !wait:
 		return errMustWait
 	}
+	s.batch.Submit() // its IOs may be for other disks
 	l.reserving.Lock()
 	defer l.reserving.Unlock()
 	return replica.Reserve(&io.IO)
