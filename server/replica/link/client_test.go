@@ -169,7 +169,7 @@ func TestErrors(t *testing.T) {
 		{Op: block.OpWrite, Generation: 1, Offset: -1, Length: 512, Data: make([]byte, 512)},
 		{Op: block.OpRead, Generation: 1, Length: 4096, Data: make([]byte, 512)},
 		{Op: block.OpWrite, Generation: 1, Length: block.MaxPayload + 1, Data: make([]byte, block.MaxPayload+1)},
-		{Op: block.OpCache, Generation: 1},
+		{Op: block.OpFlush, Generation: 1},
 	} {
 		if err := c.Write(bad); !errors.Is(err, block.ErrInvalid) {
 			t.Errorf("%v of %d bytes with %d: %v", bad.Op, bad.Length, len(bad.Data), err)

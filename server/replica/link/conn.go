@@ -101,7 +101,7 @@ func (c *conn) readOn(err error) {
 	}
 	c.close()
 	c.entry.Leave()
-	c.handOff()
+	c.startAll()
 	c.drain()
 	if c.copy != nil {
 		c.copy.Close()
@@ -170,7 +170,7 @@ func (c *conn) request() error {
 	if err != nil {
 		return err
 	}
-	if r.op != opPing && (r.op == opChainedSync) != (c.chained != nil) {
+	if r.op != opPing && !c.fitsChain(&r) {
 		return errChain
 	}
 	switch r.op {
@@ -183,7 +183,6 @@ func (c *conn) request() error {
 		return c.startTLS(r.cookie)
 	}
 	if r.payload > smallSize {
-		c.srv.requests.Add(1)
 		return c.large(r, sum)
 	}
 	if p, err = c.in.peek(requestSize + r.payload); err != nil {
@@ -233,6 +232,10 @@ func (r *request) needsNoDisk() bool {
 
 // large receives a long payload directly into its final buffer, and starts the request.
 func (c *conn) large(r request, sum uint32) error {
+	if err := c.endBatch(); err != nil {
+		return err
+	}
+	c.srv.requests.Add(1)
 	c.in.skip(requestSize)
 	j, err := c.admit(c, r)
 	if err != nil {
@@ -316,7 +319,7 @@ func (c *conn) room(n int) {
 
 // flush sends the reader's buffered replies, and leaves all its requests to other goroutines.
 func (c *conn) flush() {
-	c.handOff() // first: posted requests hold their volumes' fences, and the peer may block the send
+	c.startAll() // first: posted requests hold their volumes' fences, and the peer may block the send
 	c.sendReplies()
 }
 

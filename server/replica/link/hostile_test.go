@@ -60,6 +60,9 @@ func TestHostileClients(t *testing.T) {
 		"a short link name": frame(request{op: opName, cookie: 1}, make([]byte, 15)),
 		"sync of no write":  frame(request{op: opChainedSync, cookie: 1}, nil),
 		"write of no sync":  bytes.Repeat(frame(request{op: opWrite, flags: flagSyncFollows, cookie: 1, length: 1}, []byte{1}), 2),
+		"sync of another generation": append(
+			frame(request{op: opWrite, flags: flagSyncFollows, cookie: 1, generation: 1, length: 1}, []byte{1}),
+			frame(request{op: opChainedSync, cookie: 2, generation: 9}, nil)...),
 		"beyond the window": bytes.Repeat(frame(request{op: opSync, cookie: 1}, nil), maxRequests+1),
 		"too many bytes":    bytes.Repeat(frame(request{op: opRead, cookie: 1, length: block.MaxPayload}, nil), 3),
 	} {

@@ -14,20 +14,31 @@ var _ member.Linked = (*Client)(nil)
 //
 // The completions arrive on another goroutine, possibly before Start returns. Two goroutines may
 // complete and settle batches concurrently.
-func (c *Client) Start(r iosched.Request, in *iosched.Batch) { c.start(r, in.Round()) }
+func (c *Client) Start(r iosched.Request, in *iosched.Batch) {
+	if r.IO.Op == block.OpFlush {
+		c.startSync(in.Round(), r.IO.Generation, r.Done)
+	} else {
+		c.startTransfer(in.Round(), r.IO, r.Done, r.Synced)
+	}
+}
 
 // Self returns c, which tells it from a type that embeds it and overrides Post.
 func (c *Client) Self() member.Base { return c }
 
-func (c *Client) start(r iosched.Request, in *round.Round) {
-	first, data := requestFor(r.IO)
-	if r.Synced == nil {
-		c.enqueueIn(in, first.checkWith(data), submission{first, data, r.Done})
+func (c *Client) startSync(in *round.Round, g block.Generation, done block.Completion) {
+	c.enqueueIn(in, nil, submission{request{op: opSync, generation: g}, nil, done})
+}
+
+// startTransfer chains a sync to the transfer, unless synced is nil.
+func (c *Client) startTransfer(in *round.Round, io *block.IO, done, synced block.Completion) {
+	r, data := requestFor(io)
+	if synced == nil {
+		c.enqueueIn(in, r.checkWith(data), submission{r, data, done})
 		return
 	}
-	first.flags |= flagSyncFollows
-	sync := request{op: opChainedSync, generation: first.generation}
-	c.enqueueIn(in, c.checkChain(&first), submission{first, data, r.Done}, submission{sync, nil, r.Synced})
+	r.flags |= flagSyncFollows
+	sync := request{op: opChainedSync, generation: r.generation}
+	c.enqueueIn(in, c.checkChain(&r), submission{r, data, done}, submission{sync, nil, synced})
 }
 
 // requestFor returns the request for io, and its payload or read buffer.
@@ -46,8 +57,6 @@ func requestFor(io *block.IO) (request, []byte) {
 		r.op, data = opTrim, nil
 	case block.OpZero:
 		r.op, data = opZero, nil
-	case block.OpFlush:
-		return request{op: opSync, generation: io.Generation}, nil
 	}
 	return r, data
 }
@@ -67,15 +76,15 @@ func (c *Client) PostThenSync(io *block.IO, written, synced block.Completion) {
 
 // PostIn is Post in a round, unless in is nil.
 func (c *Client) PostIn(in *round.Round, io *block.IO, done block.Completion) {
-	c.start(iosched.Request{IO: io, Done: done}, in)
+	c.startTransfer(in, io, done, nil)
 }
 
 // PostSyncIn is PostSync in a round, unless in is nil.
 func (c *Client) PostSyncIn(in *round.Round, g block.Generation, done block.Completion) {
-	c.PostIn(in, &block.IO{Op: block.OpFlush, Generation: g}, done)
+	c.startSync(in, g, done)
 }
 
 // PostThenSyncIn is PostThenSync in a round, unless in is nil.
 func (c *Client) PostThenSyncIn(in *round.Round, io *block.IO, written, synced block.Completion) {
-	c.start(iosched.Request{IO: io, Done: written, Synced: synced}, in)
+	c.startTransfer(in, io, written, synced)
 }

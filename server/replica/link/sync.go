@@ -24,3 +24,12 @@ func (c *Client) checkChain(r *request) error {
 func (r *request) syncFollows() bool { return r.op == opWrite && r.flags&flagSyncFollows != 0 }
 
 var errChain = fmt.Errorf("%w: a chained sync must directly follow the write that announces it", block.ErrInvalid)
+
+// fitsChain reports whether a request is a chained sync exactly if one is due, and then belongs to
+// its write.
+func (c *conn) fitsChain(r *request) bool {
+	if write := c.chained; write != nil {
+		return r.op == opChainedSync && r.generation == write.generation && r.channel == write.channel
+	}
+	return r.op != opChainedSync
+}

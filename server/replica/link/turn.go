@@ -40,22 +40,27 @@ func (c *conn) batchFor(link *conn) *iosched.Batch {
 	return &c.turn.batch
 }
 
-// handOff starts all requests that the reader has collected, without waiting for the disk.
-func (c *conn) handOff() {
+// startAll starts all requests that the reader has collected, without waiting for the disk.
+func (c *conn) startAll() {
 	c.forwarded.Run()
 	c.turn.batch.Submit()
 	c.turn.batch.HandOff()
 }
 
-// beforeRead precedes every read of the socket. It waits for the disk only between requests, or in a
-// short one that has not been consumed, because another reader can continue there.
+// beforeRead precedes every read of the socket.
 func (c *conn) beforeRead() error {
-	if c.receiving {
-		c.memory.Receiving.End() // the peer may delay flush
-		c.flush()
-		c.memory.Receiving.Begin()
-		return nil
+	if !c.receiving {
+		return c.endBatch()
 	}
+	c.memory.Receiving.End() // the peer may delay flush
+	c.flush()
+	c.memory.Receiving.Begin()
+	return nil
+}
+
+// endBatch is a flush that may wait for the disk. The reader must not have consumed a part of the next
+// request, so that another reader can continue.
+func (c *conn) endBatch() error {
 	t := c.turn
 	if c.forwarded.Run(); !c.out.empty() {
 		t.batch.Submit() // as in flush

@@ -11,7 +11,7 @@ import (
 )
 
 // maxCalls bounds the control requests that may block on one connection, and so the cost of a hung
-// disk. The disk's scheduler bounds the reads and mutations.
+// disk. The disk's scheduler bounds the reads, mutations and syncs.
 const maxCalls = 32
 
 // job is a request that a Server is processing.
@@ -147,7 +147,7 @@ func (c *conn) call(j *job) {
 	switch {
 	case err != nil:
 	case j.io.Op == 0:
-		j.answer, err = link.controlInTurn(j)
+		j.answer, err = link.awaitControl(j)
 	case j.getData((*budget.Share).Take):
 		link.copy.Start(c.requestOf(j), nil)
 		return
@@ -158,9 +158,9 @@ func (c *conn) call(j *job) {
 	done.Settle()
 }
 
-// controlInTurn executes a control request when fewer than maxCalls are running, unless the
+// awaitControl executes a control request when fewer than maxCalls are running, unless the
 // connection ends first.
-func (c *conn) controlInTurn(j *job) ([]byte, error) {
+func (c *conn) awaitControl(j *job) ([]byte, error) {
 	select {
 	case c.calls <- struct{}{}:
 		defer func() { <-c.calls }()
@@ -189,7 +189,8 @@ func (c *conn) drop(j *job) {
 	c.srv.jobs.Put(j)
 }
 
-// drain waits for all jobs of a closed connection. Those that have not begun fail without effect.
+// drain waits for all jobs of a closed connection. Those of its own replica that have not begun
+// are dropped, except for syncs.
 func (c *conn) drain() {
 	if c.chained != nil {
 		c.discard(c.chained)
