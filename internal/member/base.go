@@ -59,12 +59,13 @@ type Base interface {
 	Grow(ctx context.Context, g block.Generation, size int64) error
 	// Reserve takes space credit for io before any replica is written. ErrNoSpace means that
 	// nothing changed. Write, or a completed TryWrite, returns the credit. Reserve always succeeds
-	// if io needs no new space. Remote replicas reserve nothing.
+	// if io needs no new space, and may query the file system. Remote replicas reserve nothing.
 	Reserve(io *block.IO) error
 	// Release returns the credit of an io that will not be written.
 	Release(io *block.IO)
 	// TryWrite performs io without blocking. If it returns false and no error, the write might have
-	// blocked and nothing changed. An error is final and returns the credit.
+	// blocked and nothing changed. An error is final and returns the credit. Gabion itself uses
+	// WriteCached instead, because a frozen file system blocks this call too.
 	TryWrite(io *block.IO) (done bool, err error)
 	// WriteCached is like TryWrite, but may wait for the page cache. It never waits for a sync.
 	WriteCached(io *block.IO) (done bool, err error)

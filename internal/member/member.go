@@ -19,8 +19,8 @@ type Starter interface {
 // native is a replica with a Start of its own.
 type native interface {
 	Starter
-	// Self returns its receiver. A type that embeds a native replica inherits Start, which would
-	// bypass the methods that the type overrides.
+	// Self returns its receiver. This reveals a type that only embeds a native replica: the inherited
+	// Start would bypass the methods that the type overrides.
 	Self() Base
 }
 
@@ -94,17 +94,15 @@ func Of(b Base) *Replica {
 		return r
 	}
 	r := OfLocal(b)
+	r.quickReserver = or[quickReserver](b, neverWaits{b})
 	if p, remote := b.(poster); remote {
-		r.Remote, r.connection, r.quickReserver = true, p, reservesNothing{b}
 		posts := postsOf(p)
-		if r.ChainsSyncs = posts.chainsSyncs(); !isNative(b) {
-			r.Starter = posts
-		}
+		r.Remote, r.connection, r.ChainsSyncs, r.Starter = true, p, posts.chainsSyncs(), nativeOr(b, posts)
 	}
 	return r
 }
 
-// OfLocal is Of for a replica that is used like one on this server, whatever it is.
+// OfLocal is Of for a link.Copy, which is used like a replica on this server whatever it is.
 func OfLocal(b Base) *Replica {
 	none := absent{b}
 	r := &Replica{
@@ -122,10 +120,9 @@ func OfLocal(b Base) *Replica {
 	if server, ok := b.(versioned); ok {
 		r.KeepsLayouts = server.KeepsLayouts()
 	}
-	if isNative(b) {
-		r.Starter = b.(native)
-	} else {
-		r.Starter = iosched.New(nil).Queue(r)
+	r.Starter = iosched.New(nil).Queue(r)
+	if _, remote := b.(poster); !remote {
+		r.Starter = nativeOr(b, r.Starter)
 	}
 	return r
 }
@@ -138,12 +135,15 @@ func or[T comparable](b Base, substitute T) T {
 	return substitute
 }
 
-func isNative(b Base) bool {
-	n, ok := b.(native)
-	return ok && n.Self() == b
+// nativeOr returns b if it has a Start of its own, and otherwise the substitute.
+func nativeOr(b Base, substitute Starter) Starter {
+	if n, ok := b.(native); ok && n.Self() == b {
+		return n
+	}
+	return substitute
 }
 
-// reservesNothing is the quickReserver of a remote replica, whose Reserve never waits.
-type reservesNothing struct{ base Base }
+// neverWaits is the quickReserver of a primary.Member without one, whose Reserve must not wait.
+type neverWaits struct{ base Base }
 
-func (r reservesNothing) TryReserve(io *block.IO) bool { return r.base.Reserve(io) == nil }
+func (r neverWaits) TryReserve(io *block.IO) bool { return r.base.Reserve(io) == nil }

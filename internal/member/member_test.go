@@ -71,7 +71,7 @@ type ignored struct{}
 func (ignored) Complete(error) {}
 func (ignored) Settle()        {}
 
-// Each kind of replica gets a write, a commit if it chains syncs, and a sync, and is then closed.
+// Each kind of replica gets a write, a durable one if it chains syncs, and a sync. It is then closed.
 func TestStartReachesEveryKindOfReplica(t *testing.T) {
 	for name, c := range map[string]struct {
 		wrap   func(*plain) Base
@@ -127,13 +127,13 @@ func TestMissingMethods(t *testing.T) {
 			t.Errorf("call %d: %v", n, err)
 		}
 	}
-	if r.Fills || r.KeepsLayouts || r.Congested() || r.Shared() || r.Standstill() != 0 || r.TryReserve(nil) {
+	if r.Fills || r.KeepsLayouts || r.Congested() || r.Shared() || r.Standstill() != 0 || OfLocal(p).TryReserve(nil) {
 		t.Errorf("%+v reports something", r)
 	}
 	if err := r.ExpireMarks(ctx, 1, 1); err != nil || !slices.Equal(p.calls, []string{"ClearMarks"}) {
 		t.Errorf("ExpireMarks: %v, calls %q", err, p.calls)
 	}
-	if !Of(far{p}).TryReserve(nil) {
-		t.Error("a reservation on a remote replica needs a goroutine")
+	if !r.TryReserve(nil) {
+		t.Error("a primary's reservation needs a goroutine")
 	}
 }

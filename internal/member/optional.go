@@ -82,7 +82,7 @@ func (absent) Fill(*block.Fill) (block.BlockSet, error) { return block.BlockSet{
 func (absent) IsHole(block.Generation, int64, int64) (bool, error) { return false, lacks("fills") }
 
 func (absent) Offer(*block.Fill, uint64, []uint64) (block.BlockSet, error) {
-	return block.BlockSet{}, lacks("fills")
+	return block.BlockSet{}, lacks("offers")
 }
 
 func (absent) Compare(context.Context, block.Comparison, []block.BlockSet) error {

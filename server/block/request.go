@@ -127,16 +127,16 @@ type Device interface {
 	Disconnect()
 }
 
-// IO is a mutating operation that a primary sends to a replica. It carries the generation for
+// IO is an operation that a primary sends to a replica. It carries the generation for
 // fencing and a sequence number, and the range lock has already ordered it.
 type IO struct {
 	Generation Generation
 	Sequence   Sequence
-	Op         Op // OpWrite, OpTrim or OpZero
+	Op         Op // OpWrite, OpTrim or OpZero; if it is asynchronous, also OpRead or OpFlush
 	NoHole     bool
 	Offset     int64
 	Length     int64
-	Data       []byte // OpWrite: Length bytes
+	Data       []byte // OpWrite and OpRead: Length bytes
 }
 
 // Completion receives the outcome of an asynchronous ("posted") operation.
@@ -144,9 +144,9 @@ type Completion interface {
 	// Complete is called exactly once, from any goroutine, and must not block. Ownership of the IO
 	// and its Data returns to the submitter.
 	Complete(err error)
-	// Settle follows the last Complete of a batch, on the same goroutine, and processes the results
-	// of the whole batch. Earlier completions get no Settle of their own, unless the executor
-	// documents otherwise. Settle may start operations but must not wait for them, because the same
-	// goroutine may have to complete them.
+	// Settle follows the last Complete of a batch, and processes the results of the whole batch. It
+	// runs on the same goroutine, and earlier completions get no Settle of their own, unless the
+	// executor documents otherwise. Settle may start operations but must not wait for them, because
+	// the same goroutine may have to complete them.
 	Settle()
 }

@@ -16,11 +16,10 @@ type member struct {
 	*replica.Copy // of the open instance that was sealed
 	volume        block.VolumeID
 	disk          *disk
-	near          *server    // where the primary runs
-	life          int        // of that process
-	link          *link      // nil: the disk is the primary's own
-	scheduled     *scheduled // nil before the first read or write
-	older         bool       // it was reached through a server without layout records and chained syncs
+	near          *server // where the primary runs
+	life          int     // of that process
+	link          *link   // nil: the disk is the primary's own
+	older         bool    // it was reached through a server without layout records and chained syncs
 }
 
 // reach returns a handle on a disk's replica, or nil if no server has opened that disk.
@@ -79,6 +78,14 @@ func (f far) Err() error {
 
 // Close ends the link. Requests already sent may still take effect.
 func (f far) Close() { f.link.fail("closed") }
+
+// linkOf returns the link to a remote replica, and otherwise nil. m may be nil.
+func linkOf(m primary.Member) *link {
+	if m == nil {
+		return nil
+	}
+	return memberOf(m).link
+}
 
 // memberOf is the inverse of asMember.
 func memberOf(m primary.Member) *member {

@@ -55,8 +55,8 @@ func (v *volume) hangUp() {
 			return
 		}
 		for _, cp := range v.copies {
-			if p, ok := cp.Member.(primary.Poster); ok {
-				p.Close()
+			if l := linkOf(cp.Member); l != nil {
+				l.fail("closed")
 			}
 			if cp.Member != nil {
 				memberOf(cp.Member).abandon()

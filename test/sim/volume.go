@@ -83,8 +83,8 @@ func (v *volume) connect(c *conn, id block.AttachmentID) {
 func (v *volume) tick() {
 	v.event(func(c *primary.Core) {
 		for _, cp := range v.copies {
-			if p, ok := cp.Member.(primary.Poster); ok && p.Err() != nil {
-				c.LinkLost(cp, p.Err())
+			if l := linkOf(cp.Member); l != nil && l.broken {
+				c.LinkLost(cp, l.lost())
 			}
 			if m := v.current(cp); m != nil && m.congested() {
 				c.Congested(cp)
@@ -296,7 +296,7 @@ func (v *volume) tell(a primary.Action) {
 	case primary.AbortSeal:
 		v.abortSeal(a)
 	case primary.HangUp:
-		v.later(0, a.Member.(primary.Poster).Close)
+		v.later(0, far{memberOf(a.Member)}.Close)
 	case primary.CloseConn:
 		c := a.Conn.Tag.(*conn)
 		v.tracef("conn %d: closed by the server: %s", c.n, outcome(a.Reason))
