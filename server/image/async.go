@@ -5,6 +5,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/base/faultpoint"
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/grid"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
@@ -51,7 +52,7 @@ func (i *Image) Submit(wait bool) {
 // returns false it had no effect, and a write's credit is still held. Otherwise c is completed and
 // settled once, from another goroutine or in Submit.
 func (i *Image) Post(w *block.IO, c block.Completion) bool {
-	if i.disk.mode != Direct || i.logged != nil || w.Offset%grain != 0 || w.Length%grain != 0 || !i.sums.canHold(w.Offset, w.Length) || i.enter() != nil {
+	if i.disk.mode != Direct || i.logged != nil || w.Offset%grid.Grain != 0 || w.Length%grid.Grain != 0 || !i.sums.canHold(w.Offset, w.Length) || i.enter() != nil {
 		return false
 	}
 	p := postings.Get().(*posted)

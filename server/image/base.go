@@ -7,6 +7,7 @@ import (
 
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image/internal/chain"
+	"github.com/gabion-storage/gabion/server/image/internal/grid"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
@@ -69,7 +70,7 @@ func (b base) compareSums(part chain.Blocks) error {
 	})
 }
 
-func (b base) Probe(r chain.Range) (chain.Kind, int64, error) {
+func (b base) Probe(r grid.Range) (chain.Kind, int64, error) {
 	i, e := b.image, b.image.index.geometry.Extent(r.Off)
 	if r = r.Clip(i.index.rangeOf(e)); !i.index.holds(e) {
 		return chain.Lost, r.End, nil
@@ -78,20 +79,20 @@ func (b base) Probe(r chain.Range) (chain.Kind, int64, error) {
 	if err != nil {
 		return 0, 0, i.readFailed(r.Off, r.Len(), err)
 	}
-	if hole = hole && down(next) > r.Off; hole && i.index.mayHaveSums() {
-		next, hole, err = i.sums.storedHoleEnd(r.Off, down(next), mayBeHole)
+	if hole = hole && grid.Down(next) > r.Off; hole && i.index.mayHaveSums() {
+		next, hole, err = i.sums.storedHoleEnd(r.Off, grid.Down(next), mayBeHole)
 	}
 	if hole {
-		return chain.Zeros, down(next), err
+		return chain.Zeros, grid.Down(next), err
 	}
-	return chain.Inherited, up(next), err
+	return chain.Inherited, grid.Up(next), err
 }
 
 // Drain refuses everything during a revert, which may cut off blocks that it has already saved.
-func (b base) Drain(r chain.Range) bool { return !b.image.reverting() && b.drain(r) }
+func (b base) Drain(r grid.Range) bool { return !b.image.reverting() && b.drain(r) }
 
 // drain refuses an extent that was never written, because that is deallocated without being kept.
-func (b base) drain(r chain.Range) bool {
+func (b base) drain(r grid.Range) bool {
 	x := &b.image.index
 	e := x.geometry.Extent(r.Off)
 	if !x.present(e) {
@@ -145,7 +146,7 @@ func (v device) WriteFailed(err error) error { return v.disk.failUnlessFull(post
 
 func (v device) ReadFailed(err error) error {
 	v.disk.noteReadError(err)
-	return v.disk.probeDevice(vfs.AlignedBuffer(grain))
+	return v.disk.probeDevice(vfs.AlignedBuffer(grid.Grain))
 }
 
 func (v device) Room(bytes int64) error {

@@ -5,6 +5,7 @@ import (
 
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image/internal/chain"
+	"github.com/gabion-storage/gabion/server/image/internal/grid"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
@@ -12,7 +13,7 @@ import (
 const minHandOver = 256 << 10
 
 // handOver spares the copy of blocks that are about to be saved and freed; see COPIES.md.
-func (i *Image) handOver(r chain.Range) error {
+func (i *Image) handOver(r grid.Range) error {
 	h := i.history()
 	if h == nil || !i.disk.reflink || r.Len() <= 0 {
 		return nil
@@ -23,7 +24,7 @@ func (i *Image) handOver(r chain.Range) error {
 		}
 	}
 	for ; r.Len() > 0; r.Off += chain.MaxHandOver {
-		if err := h.chain.HandOver(i.asBase(), r.Clip(chain.Range{End: r.Off + chain.MaxHandOver})); err != nil {
+		if err := h.chain.HandOver(i.asBase(), r.Clip(grid.Range{End: r.Off + chain.MaxHandOver})); err != nil {
 			return fmt.Errorf("hand blocks over to snapshots: %w", i.disk.failOnIOError(err))
 		}
 	}

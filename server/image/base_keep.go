@@ -7,6 +7,7 @@ import (
 
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image/internal/chain"
+	"github.com/gabion-storage/gabion/server/image/internal/grid"
 )
 
 // This file frees the data that a base keeps only for its snapshots.
@@ -54,8 +55,8 @@ func (h *history) mayReadLiveImage() bool {
 	return !h.retired.exists.Load() && (h.open() != nil || h.chain.UsesBase() && len(h.chain.Layers()) > 0)
 }
 
-func (x *index) rangeOf(e block.ExtentIndex) chain.Range {
-	return wholeBlocks(int64(e)*x.geometry.ExtentSize, x.geometry.ExtentSize)
+func (x *index) rangeOf(e block.ExtentIndex) grid.Range {
+	return grid.WholeBlocks(int64(e)*x.geometry.ExtentSize, x.geometry.ExtentSize)
 }
 
 // extentsWhere returns the extents whose records match.
@@ -96,7 +97,7 @@ func (i *Image) vacate(runs []block.RunIndex) error {
 }
 
 // evacuate saves a range of one extent that is about to be freed, if the disk has room for that.
-func (i *Image) evacuate(r chain.Range) error {
+func (i *Image) evacuate(r grid.Range) error {
 	if err := i.handOver(r); err != nil {
 		return err
 	}
@@ -105,7 +106,7 @@ func (i *Image) evacuate(r chain.Range) error {
 			return err
 		}
 	}
-	return i.preserve(chain.Change{Ranges: chain.Ranges{r}})
+	return i.preserve(chain.Change{Ranges: grid.Ranges{r}})
 }
 
 // readmit makes a kept extent of a retired base present. Only the blocks that snapshots need are valid.
@@ -157,14 +158,14 @@ func (i *Image) reclaimIf(e block.ExtentIndex, unused func(block.ExtentIndex) bo
 		return nil
 	}
 	whole := i.index.rangeOf(e)
-	free := func(unneeded chain.Ranges) error {
+	free := func(unneeded grid.Ranges) error {
 		i.moves.Lock()
 		defer i.moves.Unlock()
 		if !unused(e) {
 			return nil
 		}
 		all := len(unneeded) == 1 && unneeded[0] == whole
-		for _, r := range unneeded.Union(i.blankIn(whole)).Within(chain.Ranges{{End: i.Size()}}) {
+		for _, r := range unneeded.Union(i.blankIn(whole)).Within(grid.Ranges{{End: i.Size()}}) {
 			// The writers of a live base wait meanwhile, so short ranges stay until they have grown.
 			if !all && !i.retired() && r.Len() < block.MaxFill {
 				continue
@@ -181,11 +182,11 @@ func (i *Image) reclaimIf(e block.ExtentIndex, unused func(block.ExtentIndex) bo
 	if h := i.history(); h != nil {
 		return h.chain.Unneeded(i.asBase(), whole, free)
 	}
-	return free(chain.Ranges{whole})
+	return free(grid.Ranges{whole})
 }
 
 // freeRange counts as a write, so that a snapshot which comes to read the hole makes it durable.
-func (i *Image) freeRange(r chain.Range) error {
+func (i *Image) freeRange(r grid.Range) error {
 	if hole, _ := isHole(i.img, r.Off, r.Len()); hole {
 		// A reserved block counts as a hole until it is written.
 		if reserved, _ := fragmentsUpTo(1, i.img, r.Off, r.End); len(reserved) == 0 {

@@ -6,22 +6,10 @@ import (
 
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image/internal/chain"
+	"github.com/gabion-storage/gabion/server/image/internal/grid"
 )
 
 // This file decides what a base saves for its snapshots; SNAPSHOTS.md has the table.
-
-// wholeBlocks returns the blocks that a range touches.
-func wholeBlocks(off, length int64) chain.Range {
-	return chain.Range{Off: down(off), End: up(off + length)}
-}
-
-// rangesOf returns the blocks of a set whose first one is at off.
-func rangesOf(set block.BlockSet, off int64) (list chain.Ranges) {
-	for start, end := range set.Ranges() {
-		list.Add(chain.Range{Off: off + start, End: off + end})
-	}
-	return list
-}
 
 // saved reports whether an access is known to change nothing that a snapshot needs.
 func (x *index) saved(a *access) bool {
@@ -29,14 +17,14 @@ func (x *index) saved(a *access) bool {
 	case h == nil || a.amends:
 		return true
 	case a.only == nil:
-		return h.chain.Saved(wholeBlocks(a.off, a.length))
+		return h.chain.Saved(grid.WholeBlocks(a.off, a.length))
 	default:
-		return !slices.ContainsFunc(*a.only, func(r chain.Range) bool { return !h.chain.Saved(r) })
+		return !slices.ContainsFunc(*a.only, func(r grid.Range) bool { return !h.chain.Saved(r) })
 	}
 }
 
 func (a *access) change() chain.Change {
-	c := chain.Change{Ranges: chain.Ranges{wholeBlocks(a.off, a.length)}, Off: a.off, Data: a.data}
+	c := chain.Change{Ranges: grid.Ranges{grid.WholeBlocks(a.off, a.length)}, Off: a.off, Data: a.data}
 	if a.only != nil {
 		c.Ranges = *a.only
 	}
@@ -62,20 +50,20 @@ func (i *Image) mustSave(off, length int64) bool {
 	if h == nil {
 		return false
 	}
-	needed, err := h.chain.Needed(wholeBlocks(off, length))
+	needed, err := h.chain.Needed(grid.WholeBlocks(off, length))
 	return len(needed) > 0 || err != nil
 }
 
 // contradicted returns the blocks of a range that are known to have, or to need, other content than
 // that with the checksum which sum returns.
-func (i *Image) contradicted(r chain.Range, sum func(off int64) uint32) (found chain.Ranges, err error) {
+func (i *Image) contradicted(r grid.Range, sum func(off int64) uint32) (found grid.Ranges, err error) {
 	if !i.index.mayHaveSums() {
 		return nil, nil
 	}
 	err = i.sums.each(r.Off, r.End, false, func(p *cachedPage) error {
 		p.entries(r.Off, r.End, func(at int64, e entry) {
 			if c := e.condition(sum(at)); c.Bad() || c == block.Suspect && e.state == uncertain {
-				found.Add(wholeBlocks(at, grain))
+				found.Add(grid.WholeBlocks(at, grid.Grain))
 			}
 		})
 		return nil
@@ -88,9 +76,9 @@ func (i *Image) preserveJudged(verdicts []block.Verdict) error {
 	if i.history() == nil {
 		return nil
 	}
-	var judged chain.Ranges
+	var judged grid.Ranges
 	for _, v := range verdicts {
-		r := wholeBlocks(v.Offset, grain)
+		r := grid.WholeBlocks(v.Offset, grid.Grain)
 		other, err := i.contradicted(r, func(int64) uint32 { return v.Sum })
 		if err != nil {
 			return err
@@ -106,14 +94,14 @@ func (i *Image) preserveJudged(verdicts []block.Verdict) error {
 // checksum that a crash has left outdated. Zeros do not count, because lost data reads as zeros too.
 func (i *Image) confirms(v block.Verdict) bool {
 	var found [1]block.Inspected
-	return v.Kind == block.Vouch && i.inspectPlain(block.Inspection{Offset: v.Offset, Length: grain}, found[:], nil) == nil &&
+	return v.Kind == block.Vouch && i.inspectPlain(block.Inspection{Offset: v.Offset, Length: grid.Grain}, found[:], nil) == nil &&
 		found[0].Condition == block.Suspect && found[0].Sum == v.Sum && found[0].Hash != 0
 }
 
 // expects reports whether a verdict condemns a block with the checksum that it has anyway.
 func (i *Image) expects(v block.Verdict) (same bool) {
-	err := i.sums.each(v.Offset, v.Offset+grain, false, func(p *cachedPage) error {
-		p.entries(v.Offset, v.Offset+grain, func(_ int64, e entry) { same = e.condition(v.Sum) == block.Good })
+	err := i.sums.each(v.Offset, v.Offset+grid.Grain, false, func(p *cachedPage) error {
+		p.entries(v.Offset, v.Offset+grid.Grain, func(_ int64, e entry) { same = e.condition(v.Sum) == block.Good })
 		return nil
 	})
 	return err == nil && same && v.Kind == block.Condemn
@@ -133,7 +121,7 @@ func (i *Image) preserveBlank(runs []block.RunIndex) error {
 	if err != nil {
 		return err
 	}
-	var blank chain.Ranges
+	var blank grid.Ranges
 	for _, e := range extents {
 		blank.Add(x.rangeOf(e))
 	}

@@ -9,6 +9,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image/internal/chain"
+	"github.com/gabion-storage/gabion/server/image/internal/grid"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
 )
 
@@ -198,7 +199,7 @@ func TestBaseSavesALongTrimInSteps(t *testing.T) {
 func TestBaseSavesNothingWithoutSnapshots(t *testing.T) {
 	l := newSumsLab(t, extent)
 	testkit.Check(t, do(l.Image, put(1, 0, blocksOf("a"))))
-	testkit.Check(t, l.preserve(chain.Change{Ranges: chain.Ranges{wholeBlocks(0, grain)}}))
+	testkit.Check(t, l.preserve(chain.Change{Ranges: grid.Ranges{grid.WholeBlocks(0, grain)}}))
 	if l.mustSave(0, grain) {
 		t.Fatal("an overwrite needs space")
 	}

@@ -8,6 +8,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/grid"
 )
 
 // database is a clean image with data in every extent. Its writes pass through the index only,
@@ -39,7 +40,7 @@ func (d *database) write(off, length int64) {
 }
 
 func (d *database) below(end int64) func() int64 {
-	return func() int64 { return down(d.rng.Int64N(end)) }
+	return func() int64 { return grid.Down(d.rng.Int64N(end)) }
 }
 
 // run writes at a rate per second, with two rounds of expiry per period. It returns the commits per

@@ -5,6 +5,7 @@ import (
 	"fmt"
 
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/grid"
 )
 
 // This file has the blocking reads that verify checksums, and the writes that update them.
@@ -12,14 +13,14 @@ import (
 // readChecked reads and verifies a range. It reads a partial block whole.
 func (i *Image) readChecked(p []byte, off int64) error {
 	for len(p) > 0 {
-		n := int(down(int64(len(p))))
+		n := int(grid.Down(int64(len(p))))
 		var err error
-		if off%grain == 0 && n > 0 {
+		if off%grid.Grain == 0 && n > 0 {
 			err = i.readBlocks(p[:n], off)
 		} else {
 			buf := bounces.Get().(*[]byte)
-			err = i.readBlocks((*buf)[:grain], down(off))
-			n = copy(p, (*buf)[off%grain:grain])
+			err = i.readBlocks((*buf)[:grid.Grain], grid.Down(off))
+			n = copy(p, (*buf)[off%grid.Grain:grid.Grain])
 			bounces.Put(buf)
 		}
 		if err != nil {
@@ -49,8 +50,8 @@ func (i *Image) writeChecked(a *access, w *block.IO) (healed []int64, err error)
 		i.sums.prefetch(off, w.Length)
 	}
 	var edges [2]entry
-	partial := [2]bool{off%grain != 0, end%grain != 0 && (down(end) > off || off%grain == 0)}
-	at := [2]int64{down(off), down(end)}
+	partial := [2]bool{off%grid.Grain != 0, end%grid.Grain != 0 && (grid.Down(end) > off || off%grid.Grain == 0)}
+	at := [2]int64{grid.Down(off), grid.Down(end)}
 	for n := range edges {
 		if partial[n] && i.sums.on() {
 			if edges[n], err = i.merged(w, at[n]); err != nil {
@@ -60,14 +61,14 @@ func (i *Image) writeChecked(a *access, w *block.IO) (healed []int64, err error)
 	}
 	// Zeros in a page that describes only zeros change nothing.
 	return i.change(a, !hasData(w), func() error { return i.execute(a, w) }, func(p *cachedPage) {
-		if from, to := up(off), down(end); from < to && w.Op == block.OpWrite {
+		if from, to := grid.Up(off), grid.Down(end); from < to && w.Op == block.OpWrite {
 			p.record(w.Data[from-off:to-off], from)
 		} else if from < to {
 			p.entries(from, to, func(at int64, _ entry) { p.put(at, entry{}) })
 		}
 		for n, e := range edges {
 			if partial[n] {
-				p.entries(at[n], at[n]+grain, func(at int64, _ entry) { p.put(at, e) })
+				p.entries(at[n], at[n]+grid.Grain, func(at int64, _ entry) { p.put(at, e) })
 			}
 		}
 	})
@@ -78,12 +79,12 @@ func (i *Image) writeChecked(a *access, w *block.IO) (healed []int64, err error)
 func (i *Image) merged(w *block.IO, off int64) (e entry, err error) {
 	buf := bounces.Get().(*[]byte)
 	defer bounces.Put(buf)
-	content := (*buf)[:grain]
+	content := (*buf)[:grid.Grain]
 	if err := i.readBlock(content, off); err != nil {
 		return e, i.writeFailed(w, err)
 	}
 	var found block.Condition
-	err = i.sums.each(off, off+grain, false, func(p *cachedPage) error {
+	err = i.sums.each(off, off+grid.Grain, false, func(p *cachedPage) error {
 		p.withSums(content, off, func(at int64, sum uint32) bool {
 			found = p.classify(at, sum)
 			return true
@@ -93,7 +94,7 @@ func (i *Image) merged(w *block.IO, off int64) (e entry, err error) {
 	if err != nil {
 		return e, i.disk.failUnlessFull(err)
 	}
-	from, to := max(off, w.Offset), min(off+grain, w.Offset+w.Length)
+	from, to := max(off, w.Offset), min(off+grid.Grain, w.Offset+w.Length)
 	if part := content[from-off : to-off]; w.Op == block.OpWrite {
 		copy(part, w.Data[from-w.Offset:])
 	} else {
@@ -123,7 +124,7 @@ func (i *Image) change(a *access, sparse bool, apply func() error, record func(*
 	if !a.summed {
 		return nil, failure
 	}
-	off, end := down(a.off), up(a.off+a.length)
+	off, end := grid.Down(a.off), grid.Up(a.off+a.length)
 	err = i.sums.each(off, end, sparse, func(p *cachedPage) error {
 		if failure != nil {
 			p.changedBy(a, p.markUncertain)
@@ -142,7 +143,7 @@ func (i *Image) change(a *access, sparse bool, apply func() error, record func(*
 			p.locked(p.noteData)
 		}
 		for _, at := range before {
-			if len(p.condemnedIn(at, at+grain)) == 0 {
+			if len(p.condemnedIn(at, at+grid.Grain)) == 0 {
 				healed = append(healed, at)
 			}
 		}
@@ -157,7 +158,7 @@ func (i *Image) change(a *access, sparse bool, apply func() error, record func(*
 // changedBy is entries for the blocks whose data an access changes.
 func (p *cachedPage) changedBy(a *access, f func(at int64, e entry)) {
 	if a.only == nil {
-		p.entries(down(a.off), up(a.off+a.length), f)
+		p.entries(grid.Down(a.off), grid.Up(a.off+a.length), f)
 		return
 	}
 	for _, r := range *a.only {
@@ -203,8 +204,8 @@ func (i *Image) persist(verdicts []block.Verdict) error {
 	err := i.checkpoint(noRegions)
 	for n := 0; err == nil && n < len(verdicts); n++ {
 		v := verdicts[n]
-		err = i.sums.each(v.Offset, v.Offset+grain, false, func(p *cachedPage) error {
-			if is := len(p.condemnedIn(v.Offset, v.Offset+grain)) > 0; is == (v.Kind == block.Vouch) {
+		err = i.sums.each(v.Offset, v.Offset+grid.Grain, false, func(p *cachedPage) error {
+			if is := len(p.condemnedIn(v.Offset, v.Offset+grid.Grain)) > 0; is == (v.Kind == block.Vouch) {
 				return fmt.Errorf("%s on disk %s: %w", sumFile, i.disk.name, block.ErrNoSpace)
 			}
 			return nil

@@ -13,6 +13,7 @@ import (
 
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image/internal/chain"
+	"github.com/gabion-storage/gabion/server/image/internal/grid"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
@@ -274,7 +275,7 @@ func (i *Image) cloneRegion(c *clone, e block.ExtentIndex, region int) {
 		return
 	}
 	off := int64(e)*x.geometry.ExtentSize + int64(region)*x.geometry.RegionSize()
-	if err := i.cloneData(c, chain.Range{Off: off, End: min(off+x.geometry.RegionSize(), c.limit)}); err != nil {
+	if err := i.cloneData(c, grid.Range{Off: off, End: min(off+x.geometry.RegionSize(), c.limit)}); err != nil {
 		i.abandonClone(c, err)
 		return
 	}
@@ -282,7 +283,7 @@ func (i *Image) cloneRegion(c *clone, e block.ExtentIndex, region int) {
 }
 
 // cloneData gives a clone the blocks of a range within one extent. Called with c.turn held.
-func (i *Image) cloneData(c *clone, r chain.Range) error {
+func (i *Image) cloneData(c *clone, r grid.Range) error {
 	if i.logged == nil && i.disk.reflink {
 		return i.disk.reflinkOrCopy(c, c.img, i.img, r.Off, r.End)
 	}

@@ -10,6 +10,7 @@ import (
 	fillmark "github.com/gabion-storage/gabion/internal/base/fill"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image/internal/chain"
+	"github.com/gabion-storage/gabion/server/image/internal/grid"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
@@ -21,7 +22,7 @@ type assembly struct {
 	blocks chain.Blocks // those that were not read count as good
 }
 
-func (i *Image) assemble(c *clone, r chain.Range) (err error) {
+func (i *Image) assemble(c *clone, r grid.Range) (err error) {
 	blocks, free := chain.NewBlocks(r)
 	defer free()
 	clear(blocks.Found)
@@ -47,19 +48,19 @@ func (a *assembly) fromImage() error {
 	if err != nil {
 		return err
 	}
-	return a.write(chain.Ranges{a.blocks.Range()})
+	return a.write(grid.Ranges{a.blocks.Range()})
 }
 
 // noteLosses gets the bad blocks repaired, in the source and in the clone.
 func (a *assembly) noteLosses() {
-	i, all := a.source, chain.Ranges{a.blocks.Range()}
+	i, all := a.source, grid.Ranges{a.blocks.Range()}
 	i.disk.noteLosses(a.clone.Volume, chain.DamageIn(a.blocks, all))
 	i.noteBad(a.blocks, all)
 }
 
 func (a *assembly) fromChain(b chain.Base) error {
 	again := false
-	return a.source.logged.layer.View(chain.Ranges{a.blocks.Range()}, func(list []chain.Piece) error {
+	return a.source.logged.layer.View(grid.Ranges{a.blocks.Range()}, func(list []chain.Piece) error {
 		if again {
 			if err := a.undo(chain.Where(list, chain.Zeros, chain.Stored, chain.Lost)); err != nil {
 				return err
@@ -72,7 +73,7 @@ func (a *assembly) fromChain(b chain.Base) error {
 		}
 		// A good record's checksum also reveals damage later, so its shared block needs no read.
 		unverified := slices.DeleteFunc(slices.Clone(list), func(p chain.Piece) bool {
-			return p.Kind == chain.Zeros || p.Found().Condition == block.Good && len(chain.Ranges{p.Range}.Within(shared)) > 0
+			return p.Kind == chain.Zeros || p.Found().Condition == block.Good && len(grid.Ranges{p.Range}.Within(shared)) > 0
 		})
 		if err := chain.ReadPieces(b, a.blocks, unverified); err != nil {
 			return err
@@ -82,7 +83,7 @@ func (a *assembly) fromChain(b chain.Base) error {
 }
 
 // undo removes what the clone has of some blocks.
-func (a *assembly) undo(set chain.Ranges) error {
+func (a *assembly) undo(set grid.Ranges) error {
 	for _, r := range set {
 		part := a.blocks.Part(r)
 		part.Clear(block.Good)
@@ -98,7 +99,7 @@ func (a *assembly) undo(set chain.Ranges) error {
 }
 
 // share reflinks the pieces for which that is possible and worthwhile. from is the base, or nil.
-func (a *assembly) share(from *Image, list []chain.Piece) (shared chain.Ranges, err error) {
+func (a *assembly) share(from *Image, list []chain.Piece) (shared grid.Ranges, err error) {
 	d, c := a.source.disk, a.clone
 	if !d.reflink {
 		return nil, nil
@@ -110,7 +111,7 @@ func (a *assembly) share(from *Image, list []chain.Piece) (shared chain.Ranges, 
 		}
 		if s.Reflink(c.img) == nil {
 			shared.Add(s.Range)
-		} else if err := a.undo(chain.Ranges{s.Range}); err != nil { // the copy finds out what is wrong
+		} else if err := a.undo(grid.Ranges{s.Range}); err != nil { // the copy finds out what is wrong
 			return nil, err
 		}
 	}
@@ -127,21 +128,21 @@ func (a *assembly) share(from *Image, list []chain.Piece) (shared chain.Ranges, 
 }
 
 // write stores those blocks of a set that are not zeros.
-func (a *assembly) write(set chain.Ranges) (err error) {
+func (a *assembly) write(set grid.Ranges) (err error) {
 	d := a.source.disk
-	var data chain.Ranges
+	var data grid.Ranges
 	for off := range set.Blocks {
-		if content, _ := a.blocks.At(off); !bytes.Equal(content, d.buffers.zeros()[:grain]) {
-			data.Add(wholeBlocks(off, grain))
+		if content, _ := a.blocks.At(off); !bytes.Equal(content, d.buffers.zeros()[:grid.Grain]) {
+			data.Add(grid.WholeBlocks(off, grid.Grain))
 		}
 	}
 	if data, err = a.shareWithClones(data); len(data) == 0 || err != nil {
 		return err
 	}
-	if !d.space.takeBelow(sizeOf(data), fillmark.Limit) {
+	if !d.space.takeBelow(data.Size(), fillmark.Limit) {
 		return fmt.Errorf("%w: the clone needs a copy of blocks that the file system cannot share", block.ErrNoSpace)
 	}
-	defer d.space.give(sizeOf(data), true)
+	defer d.space.give(data.Size(), true)
 	for _, r := range data {
 		if _, err := a.clone.img.WriteAt(a.blocks.Part(r).Data, r.Off); err != nil {
 			return err
@@ -149,13 +150,6 @@ func (a *assembly) write(set chain.Ranges) (err error) {
 	}
 	vfs.StartWriteBack(a.clone.img, a.blocks.Off, int64(len(a.blocks.Data)))
 	return nil
-}
-
-func sizeOf(set chain.Ranges) (size int64) {
-	for _, r := range set {
-		size += r.Len()
-	}
-	return size
 }
 
 // recordDamage keeps the blocks that were found bad from passing for good ones in the clone.
@@ -172,7 +166,7 @@ func (a *assembly) recordDamage() error {
 		return err
 	}
 	for k, found := range a.blocks.Found {
-		off := a.blocks.Off + int64(k)*grain
+		off := a.blocks.Off + int64(k)*grid.Grain
 		if page, n := pages.locate(off); found.Condition.Bad() && page.get(n).state != trusted && !page.get(n).condemned() {
 			pages.set(off, entryOf(found))
 		}
@@ -195,18 +189,18 @@ func (c *clone) lose(e block.ExtentIndex) {
 // loggedFinder is a dataFinder for a logged snapshot. It may stop short of the data.
 type loggedFinder struct {
 	logged *logged
-	end    int64        // of the last search
-	data   chain.Ranges // that it has found
+	end    int64       // of the last search
+	data   grid.Ranges // that it has found
 }
 
 func (f *loggedFinder) from(off int64) (int64, error) {
 	if off >= f.end {
-		r := chain.Range{Off: off, End: (off/loggedStep + 1) * loggedStep}
+		r := grid.Range{Off: off, End: (off/loggedStep + 1) * loggedStep}
 		holes, err := f.logged.holes(r)
 		if err != nil {
 			return 0, err
 		}
-		f.end, f.data = r.End, chain.Ranges{r}.Without(holes)
+		f.end, f.data = r.End, grid.Ranges{r}.Without(holes)
 	}
 	for ; len(f.data) > 0; f.data = f.data[1:] {
 		if f.data[0].End > off {

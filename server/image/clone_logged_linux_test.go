@@ -7,6 +7,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/grid"
 )
 
 func TestClonesTrimsAndRevertsOnRealFileSystems(t *testing.T) {
@@ -36,7 +37,7 @@ func TestClonesTrimsAndRevertsOnRealFileSystems(t *testing.T) {
 				finish, result := k.start(volB, volE), make(chan error, 1)
 				go func() { result <- finish() }()
 				for len(result) == 0 {
-					k.write(volA, down(int64(k.random.Uint64()%size)), grain)
+					k.write(volA, grid.Down(int64(k.random.Uint64()%size)), grain)
 				}
 				testkit.Check(t, <-result)
 				k.check(volA, volB, volC, volD, volE)

@@ -3,6 +3,7 @@ package image
 import (
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image/internal/chain"
+	"github.com/gabion-storage/gabion/server/image/internal/grid"
 )
 
 // entryOf returns the checksum with which a block keeps its condition in another image.
@@ -72,7 +73,7 @@ func (p *clonePages) page(data []byte, number int64) *sumPage {
 
 // locate returns the page of a block, and its position there.
 func (p *clonePages) locate(off int64) (*sumPage, int) {
-	return p.page(p.data, p.layout.page(off)), int(off % p.layout.ExtentSize % pageSpan / grain)
+	return p.page(p.data, p.layout.page(off)), int(off % p.layout.ExtentSize % pageSpan / grid.Grain)
 }
 
 func (p *clonePages) set(off int64, e entry) {
@@ -82,17 +83,17 @@ func (p *clonePages) set(off int64, e entry) {
 	}
 }
 
-func (p *clonePages) setAll(r chain.Range, e entry) {
+func (p *clonePages) setAll(r grid.Range, e entry) {
 	if *p.stored == 0 && e == (entry{state: p.blank}) {
 		return
 	}
-	for off := r.Off; off < r.End; off += grain {
+	for off := r.Off; off < r.End; off += grid.Grain {
 		p.set(off, e)
 	}
 }
 
 // noteData stores the pages of a range, like cachedPage.noteData.
-func (p *clonePages) noteData(r chain.Range) {
+func (p *clonePages) noteData(r grid.Range) {
 	for n := p.layout.page(r.Off); p.blank == trusted && n <= p.layout.page(r.End-1); n++ {
 		*p.stored |= p.layout.bit(n)
 	}
@@ -123,7 +124,7 @@ func (l *logged) composeSums(c *clone, e block.ExtentIndex) error {
 	return l.history.borrow(func(b chain.Base) error {
 		from := holding(b, e)
 		for r := range l.image.index.rangeOf(e).Split(loggedStep) {
-			if err := l.layer.View(chain.Ranges{r}, func(list []chain.Piece) error { return p.compose(holding(b, e), list) }); err != nil {
+			if err := l.layer.View(grid.Ranges{r}, func(list []chain.Piece) error { return p.compose(holding(b, e), list) }); err != nil {
 				return err
 			}
 		}
@@ -161,7 +162,7 @@ func (p *clonePages) compose(from *Image, list []chain.Piece) error {
 			err := from.sums.each(piece.Off, piece.End, true, func(page *cachedPage) error {
 				page.entries(piece.Off, piece.End, p.set)
 				if !from.sums.unchanged(page.number) {
-					p.noteData(chain.Range{Off: page.start, End: page.end})
+					p.noteData(grid.Range{Off: page.start, End: page.end})
 				}
 				return nil
 			})

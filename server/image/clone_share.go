@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/server/block"
-	"github.com/gabion-storage/gabion/server/image/internal/chain"
+	"github.com/gabion-storage/gabion/server/image/internal/grid"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
@@ -32,12 +32,12 @@ func (i *Image) donorsFor(spec block.Cut) (ids []block.VolumeID) {
 }
 
 // shareWithClones reflinks the blocks of a set that other clones have, and returns the rest.
-func (a *assembly) shareWithClones(set chain.Ranges) (chain.Ranges, error) {
+func (a *assembly) shareWithClones(set grid.Ranges) (grid.Ranges, error) {
 	if len(set) == 0 {
 		return nil, nil
 	}
 	d, c, span := a.source.disk, a.clone, a.blocks.Range()
-	want := content{disk: d, off: span.Off, wanted: func(at int64, p []byte) bool { return bytes.Equal(p, a.blocks.Data[at:at+grain]) }}
+	want := content{disk: d, off: span.Off, wanted: func(at int64, p []byte) bool { return bytes.Equal(p, a.blocks.Data[at:at+grid.Grain]) }}
 	var missing block.BlockSet
 	for off := range set.Blocks {
 		missing.Add(off - span.Off)
@@ -59,7 +59,7 @@ func (a *assembly) shareWithClones(set chain.Ranges) (chain.Ranges, error) {
 			}
 		}
 	}
-	return rangesOf(missing, span.Off), nil
+	return grid.RangesOf(missing, span.Off), nil
 }
 
 // chooseDonors returns the first of a clone's donors that are thin, plain images. A preallocated one would

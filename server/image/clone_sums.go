@@ -4,6 +4,7 @@ import (
 	"fmt"
 
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/grid"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
@@ -90,7 +91,7 @@ func (i *Image) reflinkSums(c *clone, e block.ExtentIndex) error {
 		return err
 	}
 	l := i.sums.layout
-	off, end := l.first(e)*pageSize, min(down(info.Size), l.first(e+1)*pageSize)
+	off, end := l.first(e)*pageSize, min(grid.Down(info.Size), l.first(e+1)*pageSize)
 	if end <= off {
 		return nil
 	}

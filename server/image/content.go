@@ -5,6 +5,7 @@ import (
 	"io"
 
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/grid"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
@@ -48,8 +49,8 @@ func (c content) reflink(dst vfs.File, source donor, blocks block.BlockSet) erro
 	if blocks.Empty() {
 		return nil
 	}
-	fits := c.disk.space.take(grain) // for the file system's extent maps
-	defer c.disk.space.give(grain, fits)
+	fits := c.disk.space.take(grid.Grain) // for the file system's extent maps
+	defer c.disk.space.give(grid.Grain, fits)
 	if !fits {
 		return nil
 	}

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/grid"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
@@ -90,7 +91,7 @@ func (s *mapScan) released(shared vfs.Fragment) bool {
 		return false
 	}
 	defer f.Close()
-	now, err := fragmentsUpTo(1, f, shared.Offset, shared.Offset+grain)
+	now, err := fragmentsUpTo(1, f, shared.Offset, shared.Offset+grid.Grain)
 	return err == nil && !slices.ContainsFunc(now, isShared)
 }
 
@@ -169,7 +170,7 @@ func (s *mapScan) examine(f vfs.File) ([]stretch, error) {
 func pieceStart(off int64) int64 { return off / pieceSize * pieceSize }
 
 func (s *mapScan) examinePiece(f vfs.File, off, end int64) ([]stretch, error) {
-	list, err := fragmentsUpTo(pieceSize/grain, f, off, end)
+	list, err := fragmentsUpTo(pieceSize/grid.Grain, f, off, end)
 	if s.listings += 1 + len(list)/(2*fewFragments); err != nil || s.skips(list) {
 		return nil, err
 	}

@@ -6,7 +6,7 @@ import (
 	"fmt"
 
 	"github.com/gabion-storage/gabion/server/block"
-	"github.com/gabion-storage/gabion/server/image/internal/chain"
+	"github.com/gabion-storage/gabion/server/image/internal/grid"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
@@ -47,7 +47,7 @@ func (i *Image) Diff(ctx context.Context, base *Image, m *block.ChangeMap) error
 
 func (i *Image) diffWindow(base *Image, m *block.ChangeMap, off, length int64) error {
 	if i.logged != nil && (base == nil || i.logged.sameChain(base)) {
-		return i.logged.diff(base, m, wholeBlocks(off, length))
+		return i.logged.diff(base, m, grid.WholeBlocks(off, length))
 	}
 	old, errOld := base.survey(off, length)
 	now, errNow := i.survey(off, length)
@@ -56,15 +56,15 @@ func (i *Image) diffWindow(base *Image, m *block.ChangeMap, off, length int64) e
 	if err := errors.Join(errOld, errNow, errAgain); err != nil {
 		return err
 	}
-	var likely chain.Ranges
+	var likely grid.Ranges
 	for n := range now {
 		if old[n] != again[n] {
 			old[n].address = vfs.AddressUnknown
 		}
 		if c := now[n].changeFrom(old[n]); c == block.Changed && now[n].resembles(old[n]) && i.logged != nil && base.logged != nil {
-			likely.Add(wholeBlocks(off+int64(n)*grain, grain))
+			likely.Add(grid.WholeBlocks(off+int64(n)*grid.Grain, grid.Grain))
 		} else if c != block.Unchanged {
-			m.Mark(off+int64(n)*grain, grain, c)
+			m.Mark(off+int64(n)*grid.Grain, grid.Grain, c)
 		}
 	}
 	for _, r := range likely {
@@ -108,7 +108,7 @@ func (b storedBlock) changeFrom(old storedBlock) block.Change {
 
 // survey describes the blocks of a range. A nil image consists of zeros.
 func (i *Image) survey(off, length int64) ([]storedBlock, error) {
-	blocks := make([]storedBlock, length/grain)
+	blocks := make([]storedBlock, length/grid.Grain)
 	if i == nil {
 		for n := range blocks {
 			blocks[n].address = vfs.AddressZeros
@@ -116,7 +116,7 @@ func (i *Image) survey(off, length int64) ([]storedBlock, error) {
 		return blocks, nil
 	}
 	if i.logged != nil {
-		return blocks, i.logged.survey(blocks, wholeBlocks(off, length))
+		return blocks, i.logged.survey(blocks, grid.WholeBlocks(off, length))
 	}
 	file, ok := i.img.(vfs.Addresser)
 	if !ok {
@@ -126,13 +126,13 @@ func (i *Image) survey(off, length int64) ([]storedBlock, error) {
 	if err := file.Addresses(addresses, off); err != nil {
 		return nil, err
 	}
-	for _, r := range i.blankIn(wholeBlocks(off, length)) {
-		for at := r.Off; at < r.End; at += grain {
-			addresses[(at-off)/grain] = vfs.AddressZeros
+	for _, r := range i.blankIn(grid.WholeBlocks(off, length)) {
+		for at := r.Off; at < r.End; at += grid.Grain {
+			addresses[(at-off)/grid.Grain] = vfs.AddressZeros
 		}
 	}
 	for n, a := range addresses {
-		if blocks[n].address = a; !i.index.present(i.index.geometry.Extent(off + int64(n)*grain)) {
+		if blocks[n].address = a; !i.index.present(i.index.geometry.Extent(off + int64(n)*grid.Grain)) {
 			blocks[n].address = vfs.AddressUnknown
 		}
 	}
@@ -145,10 +145,10 @@ func (i *Image) surveySums(blocks []storedBlock, off int64) error {
 	if !i.index.mayHaveSums() {
 		return nil
 	}
-	end := off + int64(len(blocks))*grain
+	end := off + int64(len(blocks))*grid.Grain
 	return i.sums.each(off, end, true, func(p *cachedPage) error {
 		p.entries(off, end, func(at int64, e entry) {
-			switch b := &blocks[(at-off)/grain]; {
+			switch b := &blocks[(at-off)/grid.Grain]; {
 			case e.state == absent:
 			case e.state > absent, b.address == vfs.AddressZeros && e.sum != 0:
 				b.address = vfs.AddressUnknown

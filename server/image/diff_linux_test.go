@@ -9,6 +9,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/grid"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
@@ -124,7 +125,7 @@ func diffNeverMisses(t *testing.T, d *Disk, rng *rand.Rand, checksums bool) {
 			testkit.Check(t, d.Purge(i.id))
 			family = slices.Delete(family, n, n+1)
 		case choice == 14 && i != other:
-			_, err := i.Fill(fillOf(down(off), aligned(get(t, other, down(off), int(up(off+length)-down(off))))), []block.VolumeID{other.id})
+			_, err := i.Fill(fillOf(grid.Down(off), aligned(get(t, other, grid.Down(off), int(grid.Up(off+length)-grid.Down(off))))), []block.VolumeID{other.id})
 			testkit.Check(t, err)
 		case choice == 15:
 			verifyChanges(t, nil, i)

@@ -6,6 +6,7 @@ import (
 	"github.com/cespare/xxhash/v2"
 
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/grid"
 )
 
 // Digest fills sums with the XXH64, under seed, of each block.DigestBlock bytes of [off,
@@ -20,8 +21,8 @@ func (i *Image) Digest(seed uint64, off, length int64, sums []uint64) error {
 	if err := i.checkRead("digest", off, length); err != nil {
 		return err
 	}
-	if off%grain != 0 || length%grain != 0 || int64(len(sums)) != (length+block.DigestBlock-1)/block.DigestBlock {
-		return i.errorAt("digest", off, length, fmt.Errorf("%w: the range is not aligned to %d bytes, or does not match %d checksums", block.ErrInvalid, grain, len(sums)))
+	if off%grid.Grain != 0 || length%grid.Grain != 0 || int64(len(sums)) != (length+block.DigestBlock-1)/block.DigestBlock {
+		return i.errorAt("digest", off, length, fmt.Errorf("%w: the range is not aligned to %d bytes, or does not match %d checksums", block.ErrInvalid, grid.Grain, len(sums)))
 	}
 	pool := i.disk.digests
 	if i.logged != nil {

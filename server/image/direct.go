@@ -7,17 +7,13 @@ import (
 	"sync"
 
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/grid"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
-const grain = vfs.DirectAlign
-
-func down(off int64) int64 { return off / grain * grain }
-func up(off int64) int64   { return (off + grain - 1) / grain * grain }
-
 // asItIs reports whether p can be read or written at off without a bounce buffer.
 func (i *Image) asItIs(p []byte, off int64) bool {
-	return i.disk.mode == Buffered || off%grain == 0 && vfs.Aligned(p)
+	return i.disk.mode == Buffered || off%grid.Grain == 0 && vfs.Aligned(p)
 }
 
 func (i *Image) readData(p []byte, off int64) error {
@@ -28,8 +24,8 @@ func (i *Image) readData(p []byte, off int64) error {
 	buf := i.disk.buffers.getFor(off, len(p))
 	defer i.disk.buffers.put(buf)
 	for len(p) > 0 {
-		start := down(off)
-		window := (*buf)[:min(up(off+int64(len(p)))-start, bounceSize)]
+		start := grid.Down(off)
+		window := (*buf)[:min(grid.Up(off+int64(len(p)))-start, bounceSize)]
 		if _, err := i.img.ReadAt(window, start); err != nil {
 			return err
 		}
@@ -47,7 +43,7 @@ func (i *Image) writeData(p []byte, off int64) error {
 	buf := i.disk.buffers.getFor(off, len(p))
 	defer i.disk.buffers.put(buf)
 	for len(p) > 0 {
-		n := min(int64(len(p)), bounceSize-off%grain)
+		n := min(int64(len(p)), bounceSize-off%grid.Grain)
 		if err := i.writeBlocks(*buf, p[:n], off); err != nil {
 			return err
 		}
@@ -59,17 +55,17 @@ func (i *Image) writeData(p []byte, off int64) error {
 // writeBlocks writes p as whole 4 KiB blocks, assembled in buf. A partial first or last block needs
 // a read-modify-write, so writes that share such a block are serialized.
 func (i *Image) writeBlocks(buf, p []byte, off int64) error {
-	start, end := down(off), up(off+int64(len(p)))
+	start, end := grid.Down(off), grid.Up(off+int64(len(p)))
 	window := buf[:end-start]
-	defer i.lockEdges(start, end-grain)()
+	defer i.lockEdges(start, end-grid.Grain)()
 	headPart, tailPart := off > start, off+int64(len(p)) < end
-	if headPart || tailPart && len(window) == grain {
-		if err := i.readBlock(window[:grain], start); err != nil {
+	if headPart || tailPart && len(window) == grid.Grain {
+		if err := i.readBlock(window[:grid.Grain], start); err != nil {
 			return err
 		}
 	}
-	if tailPart && len(window) > grain {
-		if err := i.readBlock(window[len(window)-grain:], end-grain); err != nil {
+	if tailPart && len(window) > grid.Grain {
+		if err := i.readBlock(window[len(window)-grid.Grain:], end-grid.Grain); err != nil {
 			return err
 		}
 	}
@@ -95,13 +91,13 @@ func (i *Image) readBlock(p []byte, off int64) error {
 
 // readEdges is readBlock for the blocks that a range covers in part.
 func (i *Image) readEdges(off, end int64) error {
-	buf := i.disk.buffers.getFor(0, grain)
+	buf := i.disk.buffers.getFor(0, grid.Grain)
 	defer i.disk.buffers.put(buf)
 	for _, at := range []int64{off, end} {
-		if at%grain == 0 {
+		if at%grid.Grain == 0 {
 			continue
 		}
-		if err := i.readBlock((*buf)[:grain], down(at)); err != nil {
+		if err := i.readBlock((*buf)[:grid.Grain], grid.Down(at)); err != nil {
 			return err
 		}
 	}
@@ -111,7 +107,7 @@ func (i *Image) readEdges(off, end int64) error {
 // lockEdges locks two blocks, in a fixed order to avoid deadlock.
 func (i *Image) lockEdges(first, last int64) (unlock func()) {
 	n := int64(len(i.edges))
-	a, b := first/grain%n, last/grain%n
+	a, b := first/grid.Grain%n, last/grid.Grain%n
 	if a == b {
 		i.edges[a].Lock()
 		return i.edges[a].Unlock
@@ -153,7 +149,7 @@ func (b *buffers) get() *[]byte {
 
 // getFor is get for the blocks of one range. A short range gets a small buffer, and never waits.
 func (b *buffers) getFor(off int64, length int) *[]byte {
-	if up(off+int64(length))-down(off) <= maxBounce {
+	if grid.Up(off+int64(length))-grid.Down(off) <= maxBounce {
 		return bounces.Get().(*[]byte)
 	}
 	return b.get()

@@ -4,7 +4,7 @@ import (
 	"slices"
 
 	"github.com/gabion-storage/gabion/server/block"
-	"github.com/gabion-storage/gabion/server/image/internal/chain"
+	"github.com/gabion-storage/gabion/server/image/internal/grid"
 )
 
 // Marks selects kinds of dirty bits.
@@ -41,11 +41,11 @@ type access struct {
 	period      uint8 // set by begin
 	summed      bool  // set by begin: the write must update head.sum
 
-	data []byte        // the new content, if it is known
-	only *chain.Ranges // the blocks that change; nil stands for all
+	data []byte       // the new content, if it is known
+	only *grid.Ranges // the blocks that change; nil stands for all
 
-	erases   bool         // it is a trim or a zeroing
-	released chain.Ranges // the blocks that a trim must free
+	erases   bool        // it is a trim or a zeroing
+	released grid.Ranges // the blocks that a trim must free
 }
 
 func writeOf(w *block.IO) access {

@@ -13,6 +13,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/base/faultpoint"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/fault"
+	"github.com/gabion-storage/gabion/server/image/internal/grid"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
@@ -309,7 +310,7 @@ func (d *Disk) identify(c Config) (err error) {
 	if err != nil {
 		return fmt.Errorf("disk %s: %w", d.name, err)
 	}
-	d.inode, d.largeBlocks = info.Inode, info.Allocated > grain // the file takes one block
+	d.inode, d.largeBlocks = info.Inode, info.Allocated > grid.Grain // the file takes one block
 	return nil
 }
 

@@ -9,6 +9,7 @@ import (
 	"testing"
 
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/grid"
 	"github.com/gabion-storage/gabion/server/vfs"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
 )
@@ -239,7 +240,7 @@ func (d *driver) inline(r *request) (done bool) {
 // read returns a request that passes the content of a range to check.
 func (d *driver) read(off, length int64, check func([]byte)) *request {
 	skew := int64(d.random.IntN(2)) // a client's data follows a header in memory
-	p := vfs.AlignedBuffer(int(up(length + skew)))[skew:][:length]
+	p := vfs.AlignedBuffer(int(grid.Up(length + skew)))[skew:][:length]
 	return &request{io: &block.IO{Op: block.OpRead, Offset: off, Length: length, Data: p}, acknowledged: func() { check(p) }}
 }
 
@@ -247,7 +248,7 @@ func (r *request) changes() bool { return r.io != nil && r.io.Op != block.OpRead
 
 func (r *request) overlaps(other *request) bool {
 	a, b := r.io, other.io
-	return a != nil && b != nil && down(a.Offset) < b.Offset+b.Length && down(b.Offset) < a.Offset+a.Length
+	return a != nil && b != nil && grid.Down(a.Offset) < b.Offset+b.Length && grid.Down(b.Offset) < a.Offset+a.Length
 }
 
 func (r *request) end(err error) {

@@ -8,6 +8,7 @@ import (
 
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image/internal/chain"
+	"github.com/gabion-storage/gabion/server/image/internal/grid"
 )
 
 // This file executes trims, and the zeroing that may punch holes; see "Trims" in SNAPSHOTS.md.
@@ -24,7 +25,7 @@ const (
 type erasure struct {
 	image   *Image
 	request *block.IO
-	rest    chain.Range
+	rest    grid.Range
 }
 
 // eraseInSteps executes a trim of blocks that may need a save.
@@ -32,7 +33,7 @@ func (i *Image) eraseInSteps(w *block.IO) error {
 	if e, ok := i.index.absent(w.Offset, w.Length); !ok {
 		return i.errNoRecord(e)
 	}
-	e := erasure{i, w, chain.Range{Off: w.Offset, End: w.Offset + w.Length}}
+	e := erasure{i, w, grid.Range{Off: w.Offset, End: w.Offset + w.Length}}
 	err := e.run(e.withRoom, e.moveNext)
 	if !errors.Is(err, block.ErrNoSpace) || i.disk.Err() != nil {
 		return err
@@ -62,23 +63,23 @@ func (e *erasure) withRoom(work limitedWork) error {
 }
 
 // window returns up to size bytes from the next data on, and their blocks that snapshots need.
-func (e *erasure) window(size int64) (window chain.Range, needed chain.Ranges, err error) {
+func (e *erasure) window(size int64) (window grid.Range, needed grid.Ranges, err error) {
 	i := e.image
 	data, err := i.seekData(i.skipBlank(e.rest.Off, e.rest.End), e.rest.End)
 	if err != nil {
 		return window, nil, i.disk.failUnlessFull(err)
 	}
-	if window = e.rest.Clip(chain.Range{Off: data, End: (data/size + 1) * size}); window.Len() == 0 {
+	if window = e.rest.Clip(grid.Range{Off: data, End: (data/size + 1) * size}); window.Len() == 0 {
 		return window, nil, nil
 	}
-	needed, err = i.history().chain.Needed(wholeBlocks(window.Off, window.Len()))
+	needed, err = i.history().chain.Needed(grid.WholeBlocks(window.Off, window.Len()))
 	return window, needed, err
 }
 
 // freeNext frees the blocks of a window that no snapshot needs.
 func (e *erasure) freeNext(int64) error {
 	window, needed, err := e.window(chain.MaxHandOver)
-	for unneeded := (chain.Ranges{window}).Without(needed); err == nil && len(unneeded) > 0; unneeded = unneeded[1:] {
+	for unneeded := (grid.Ranges{window}).Without(needed); err == nil && len(unneeded) > 0; unneeded = unneeded[1:] {
 		err = e.erase(unneeded[0], unneeded[:1])
 	}
 	e.rest.Off = window.End
@@ -96,7 +97,7 @@ func (e *erasure) moveNext(limit int64) error {
 	case limit == 0:
 		return e.image.disk.errNoLoan()
 	}
-	if err := e.image.handOver(chain.Range{Off: up(window.Off), End: down(window.End)}); err != nil {
+	if err := e.image.handOver(grid.Range{Off: grid.Up(window.Off), End: grid.Down(window.End)}); err != nil {
 		return err
 	}
 	for step := range window.Split(limit) {
@@ -108,9 +109,9 @@ func (e *erasure) moveNext(limit int64) error {
 }
 
 // moveUpTo erases the start of the rest. The needed blocks lose their space to the snapshots.
-func (e *erasure) moveUpTo(end int64, needed chain.Ranges) (err error) {
-	i, step := e.image, chain.Range{Off: e.rest.Off, End: end}
-	blocks := chain.Ranges{wholeBlocks(step.Off, step.Len())}
+func (e *erasure) moveUpTo(end int64, needed grid.Ranges) (err error) {
+	i, step := e.image, grid.Range{Off: e.rest.Off, End: end}
+	blocks := grid.Ranges{grid.WholeBlocks(step.Off, step.Len())}
 	released := blocks.Within(needed)
 	if i.preallocated.Load() { // zeros take no space in a log, so they keep theirs
 		if err = i.preserve(chain.Change{Ranges: blocks}); err == nil {
@@ -128,7 +129,7 @@ func (e *erasure) moveUpTo(end int64, needed chain.Ranges) (err error) {
 	return err
 }
 
-func (e *erasure) erase(r chain.Range, released chain.Ranges) error {
+func (e *erasure) erase(r grid.Range, released grid.Ranges) error {
 	part := *e.request
 	part.Offset, part.Length = r.Off, r.Len()
 	return e.image.writePlain(&part, released)
@@ -136,22 +137,22 @@ func (e *erasure) erase(r chain.Range, released chain.Ranges) error {
 
 // erase zeroes a prepared range. Released and shared blocks become holes, because another file now
 // has their space.
-func (i *Image) erase(r chain.Range, released chain.Ranges) error {
+func (i *Image) erase(r grid.Range, released grid.Ranges) error {
 	thin := !i.preallocated.Load()
 	if thin && r.Len() >= minPunch {
 		return i.trim(r.Off, r.Len())
 	}
 	if i.disk.reflink && r.Len() <= block.MaxFill { // zeroWithoutWrites finds those of a longer range
-		shared, err := chain.SharedIn(i.img, wholeBlocks(r.Off, r.Len()))
+		shared, err := chain.SharedIn(i.img, grid.WholeBlocks(r.Off, r.Len()))
 		if err != nil {
 			return err
 		}
 		released = released.Union(shared)
 	}
 	if len(released) > 0 {
-		defer i.backlog.examine(wholeBlocks(r.Off, r.Len()))
+		defer i.backlog.examine(grid.WholeBlocks(r.Off, r.Len()))
 	}
-	for _, part := range released.Within(chain.Ranges{r}) {
+	for _, part := range released.Within(grid.Ranges{r}) {
 		if err := i.trim(part.Off, part.Len()); err != nil {
 			return err
 		}
@@ -170,8 +171,8 @@ const maxZeroed = 1024
 
 // zeroOnce is zeroInPlace, except where that has just been done. A primary repeats a parked request
 // on all replicas, and each repetition would make the preallocation write the range again.
-func (i *Image) zeroOnce(r chain.Range) error {
-	x, rest, zero := &i.index, chain.Ranges{r}, i.zeroInPlace
+func (i *Image) zeroOnce(r grid.Range) error {
+	x, rest, zero := &i.index, grid.Ranges{r}, i.zeroInPlace
 	if r.Len() > block.MaxFill { // a shorter one may be a repair
 		x.mu.Lock()
 		rest, zero = rest.Without(x.zeroed), i.zeroWithoutWrites
@@ -187,7 +188,7 @@ func (i *Image) zeroOnce(r chain.Range) error {
 	if len(x.zeroed) >= maxZeroed {
 		x.zeroed = nil
 	}
-	x.zeroed = x.zeroed.Union(chain.Ranges{r})
+	x.zeroed = x.zeroed.Union(grid.Ranges{r})
 	return nil
 }
 

@@ -9,7 +9,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
-	"github.com/gabion-storage/gabion/server/image/internal/chain"
+	"github.com/gabion-storage/gabion/server/image/internal/grid"
 )
 
 func TestFreeingOnADiskThatAnotherProgramHasFilled(t *testing.T) {
@@ -80,8 +80,8 @@ func TestTrimOfAPreallocatedImageReleasesOnlyWhatOthersNeed(t *testing.T) {
 		l.erase(block.OpTrim, false, 0, size)
 		for l.step() {
 		}
-		holes := testkit.Must(l.image.mapSpace(chain.Range{End: size})).holes
-		if reserved := l.disk.Preallocation(volA).Reserved; sizeOf(holes) != needed || reserved != size-needed {
+		holes := testkit.Must(l.image.mapSpace(grid.Range{End: size})).holes
+		if reserved := l.disk.Preallocation(volA).Reserved; holes.Size() != needed || reserved != size-needed {
 			t.Errorf("the image has the holes %v, and reports %d reserved bytes", holes, reserved)
 		}
 		isAll(t, get(t, snapshot, 0, needed+pieceSize), 1)

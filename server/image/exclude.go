@@ -4,7 +4,7 @@ import (
 	"errors"
 	"time"
 
-	"github.com/gabion-storage/gabion/server/image/internal/chain"
+	"github.com/gabion-storage/gabion/server/image/internal/grid"
 )
 
 // drainLimit is how long withoutWrites holds an extent's new writes behind a slow one.
@@ -14,8 +14,8 @@ var errBusy = errors.New("a write is still running")
 
 // withoutWrites calls do while no write runs in a range of one extent, or returns errBusy. The
 // index counts running writes by extent, so it first drains all of that. Called with moves held.
-func (x *index) withoutWrites(r chain.Range, do func() error) error {
-	defer x.exclude(chain.Range{})
+func (x *index) withoutWrites(r grid.Range, do func() error) error {
+	defer x.exclude(grid.Range{})
 	if !x.drainExtent(r.Off) {
 		return errBusy
 	}
@@ -44,7 +44,7 @@ func (x *index) drainExtent(off int64) bool {
 	return true
 }
 
-func (x *index) exclude(r chain.Range) {
+func (x *index) exclude(r grid.Range) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	x.excluded = r

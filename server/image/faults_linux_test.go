@@ -16,6 +16,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image/internal/chain"
+	"github.com/gabion-storage/gabion/server/image/internal/grid"
 	"github.com/gabion-storage/gabion/server/vfs"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
 )
@@ -283,7 +284,7 @@ func (l *faultLab) checkAll() {
 }
 
 func (l *faultLab) hasContent(id block.VolumeID) bool {
-	blocks, free := chain.NewBlocks(chain.Range{End: faultSize})
+	blocks, free := chain.NewBlocks(grid.Range{End: faultSize})
 	defer free()
 	testkit.Check(l.t, l.image(id).Fetch(block.Inspection{Length: faultSize}, blocks.Found, blocks.Data))
 	if worst := worstOf(blocks); worst.Bad() || worst != block.Good && !l.uncertain {

@@ -10,7 +10,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/base/faultpoint"
 	fillmark "github.com/gabion-storage/gabion/internal/base/fill"
 	"github.com/gabion-storage/gabion/server/block"
-	"github.com/gabion-storage/gabion/server/image/internal/chain"
+	"github.com/gabion-storage/gabion/server/image/internal/grid"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
@@ -76,10 +76,10 @@ type filling struct {
 	wanted func(at int64, p []byte) bool // reports whether p is the right content for a block
 	write  bool                          // write the blocks that the disk does not have
 
-	missing  block.BlockSet                // blocks that do not have the right content yet
-	occupied bool                          // the range had data before
-	sums     [block.MaxFill / grain]uint32 // of the blocks that are not missing, or were written
-	waited   time.Duration                 // for relatives to open
+	missing  block.BlockSet                     // blocks that do not have the right content yet
+	occupied bool                               // the range had data before
+	sums     [block.MaxFill / grid.Grain]uint32 // of the blocks that are not missing, or were written
+	waited   time.Duration                      // for relatives to open
 }
 
 func (s *filling) run(relatives []block.VolumeID) (block.BlockSet, error) {
@@ -109,7 +109,7 @@ func (s *filling) execute(relatives []block.VolumeID) error {
 	if err := s.executePlain(relatives); err != nil || i.history() == nil {
 		return err
 	}
-	err := i.history().chain.Share(i.asBase(), wholeBlocks(s.Offset, s.Length), s.sums[:])
+	err := i.history().chain.Share(i.asBase(), grid.WholeBlocks(s.Offset, s.Length), s.sums[:])
 	if err == nil && !i.disk.space.fitsBelow(0, fillmark.HighWater) { // the data is stored twice until then
 		return i.freeDropped()
 	}
@@ -148,17 +148,17 @@ func (s *filling) limitSaves(a *access, zeros block.BlockSet) error {
 	if i.history() == nil {
 		return nil
 	}
-	misjudged, err := i.contradicted(wholeBlocks(s.Offset, s.Length), func(off int64) uint32 { return s.sums[(off-s.Offset)/grain] })
+	misjudged, err := i.contradicted(grid.WholeBlocks(s.Offset, s.Length), func(off int64) uint32 { return s.sums[(off-s.Offset)/grid.Grain] })
 	if err != nil {
 		return err
 	}
-	missing := rangesOf(s.missing, s.Offset)
-	changed := misjudged.Without(rangesOf(s.Skip, s.Offset)).Union(missing).Union(rangesOf(zeros, s.Offset))
+	missing := grid.RangesOf(s.missing, s.Offset)
+	changed := misjudged.Without(grid.RangesOf(s.Skip, s.Offset)).Union(missing).Union(grid.RangesOf(zeros, s.Offset))
 	if a.only = &changed; s.write {
 		a.data = s.Data
 	}
 	err = device{i.disk}.Room(s.missing.Bytes())
-	if err != nil && slices.ContainsFunc(missing, func(r chain.Range) bool { return i.mustSave(r.Off, r.Len()) }) {
+	if err != nil && slices.ContainsFunc(missing, func(r grid.Range) bool { return i.mustSave(r.Off, r.Len()) }) {
 		return err
 	}
 	return nil
@@ -247,7 +247,7 @@ func (s *filling) writeMissing() error {
 		if err != nil {
 			return i.disk.failUnlessFull(err)
 		}
-		for at := start; at < end; at += grain {
+		for at := start; at < end; at += grid.Grain {
 			s.noteSum(at, s.Data[at:])
 		}
 	}

@@ -7,6 +7,7 @@ import (
 
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image/internal/chain"
+	"github.com/gabion-storage/gabion/server/image/internal/grid"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
@@ -51,7 +52,7 @@ func awaitDonors(waited *time.Duration, open func() []donor) []donor {
 }
 
 // openRelative returns the available files in which a relative has data in a range.
-func (i *Image) openRelative(r relative, span chain.Range) []donor {
+func (i *Image) openRelative(r relative, span grid.Range) []donor {
 	donors, err := i.disk.openDonor(r.id.String(), span)
 	if !errors.Is(err, block.ErrNotFound) {
 		return donors
@@ -63,7 +64,7 @@ func (i *Image) openRelative(r relative, span chain.Range) []donor {
 }
 
 // openDonor returns the head.img in a directory, unless it has no data in a range.
-func (d *Disk) openDonor(dir string, span chain.Range) ([]donor, error) {
+func (d *Disk) openDonor(dir string, span grid.Range) ([]donor, error) {
 	f, err := d.openFile(dir, imageFile, d.mode.flag()|vfs.ReadOnly)
 	if err != nil {
 		return nil, err
@@ -113,7 +114,7 @@ func (s *chainSearch) find(d *Disk, id block.VolumeID) (placedLayer, bool) {
 }
 
 // open returns a layer's base and its long stretches.
-func (s *chainSearch) open(l placedLayer, span chain.Range) (donors []donor) {
+func (s *chainSearch) open(l placedLayer, span grid.Range) (donors []donor) {
 	s.searched++
 	h, pieces := l.history, l.Guess(span)
 	if len(chain.Where(pieces, chain.Inherited)) > 0 && !slices.Contains(s.bases, h) {

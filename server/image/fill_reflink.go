@@ -8,6 +8,7 @@ import (
 	"sync/atomic"
 
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/grid"
 )
 
 // The number of relatives that one fill reads, however large the family is; see CLONES.md.
@@ -100,7 +101,7 @@ func (s *filling) search(list []relative, limit int, found func(relative)) (rest
 		if list[0].chains.skips(list[0].id, s.image) {
 			continue
 		}
-		r, i, span := list[0], s.image, wholeBlocks(s.Offset, s.Length)
+		r, i, span := list[0], s.image, grid.WholeBlocks(s.Offset, s.Length)
 		donors := awaitDonors(&s.waited, func() []donor { return i.openRelative(r, span) })
 		if len(donors) == 0 {
 			continue

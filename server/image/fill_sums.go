@@ -1,11 +1,14 @@
 package image
 
-import "github.com/gabion-storage/gabion/server/block"
+import (
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/grid"
+)
 
 // noteSum records the checksum of a block that has its right content.
 func (s *filling) noteSum(at int64, content []byte) {
 	if s.image.sums.on() || s.image.history() != nil {
-		s.sums[at/grain] = blockSum(content)
+		s.sums[at/grid.Grain] = blockSum(content)
 	}
 }
 
@@ -18,7 +21,7 @@ func (s *filling) summed() bool {
 	err := s.image.sums.each(s.Offset, s.Offset+s.Length, s.onlyZeros(), func(p *cachedPage) error {
 		p.entries(s.Offset, s.Offset+s.Length, func(off int64, e entry) {
 			at := off - s.Offset
-			right = right && (s.Skip.Has(at) || e == entry{sum: s.sums[at/grain]})
+			right = right && (s.Skip.Has(at) || e == entry{sum: s.sums[at/grid.Grain]})
 		})
 		return nil
 	})
@@ -26,7 +29,7 @@ func (s *filling) summed() bool {
 }
 
 func (s *filling) onlyZeros() bool {
-	return s.missing.Empty() && s.sums == [block.MaxFill / grain]uint32{}
+	return s.missing.Empty() && s.sums == [block.MaxFill / grid.Grain]uint32{}
 }
 
 // recordSums updates a page after the fill. The blocks that an Offer leaves missing may have been
@@ -38,7 +41,7 @@ func (s *filling) recordSums(p *cachedPage) {
 		case !s.write && s.missing.Has(at):
 			p.markUncertain(off, e)
 		default:
-			p.put(off, entry{sum: s.sums[at/grain]})
+			p.put(off, entry{sum: s.sums[at/grid.Grain]})
 		}
 	})
 }

@@ -8,6 +8,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/grid"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
@@ -85,13 +86,13 @@ func (i *Image) runStep(off, end int64, change func(off, length int64) error) (i
 
 // stepEnd returns the end of the first step of [off, end).
 func (i *Image) stepEnd(off, end int64) (int64, error) {
-	if end-off <= stepFragments*grain {
+	if end-off <= stepFragments*grid.Grain {
 		return end, nil
 	}
 	fragments, err := fragmentsUpTo(stepFragments, i.img, off, end)
 	if errors.Is(err, block.ErrUnsupported) {
 		data, err := i.seekData(off, end)
-		return min(end, down(data)+stepBytes), err
+		return min(end, grid.Down(data)+stepBytes), err
 	}
 	left := int64(stepBytes)
 	for n, f := range fragments {

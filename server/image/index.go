@@ -10,6 +10,7 @@ import (
 
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image/internal/chain"
+	"github.com/gabion-storage/gabion/server/image/internal/grid"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
@@ -68,9 +69,9 @@ type index struct {
 	period  uint8
 	// making is the clone in progress, or nil. Its pending regions are reflinked before a change.
 	making   *clone
-	excluded chain.Range  // no write starts here; see withoutWrites
-	zeroed   chain.Ranges // zeroed in place, and not written since; see zeroOnce
-	idle     sync.Cond    // broadcast when the last write to an extent ends, or excluded changes
+	excluded grid.Range  // no write starts here; see withoutWrites
+	zeroed   grid.Ranges // zeroed in place, and not written since; see zeroOnce
+	idle     sync.Cond   // broadcast when the last write to an extent ends, or excluded changes
 	// tree is replaced when the volume grows; its pointers are set once.
 	tree atomic.Pointer[[]atomic.Pointer[node]]
 	// completed counts finished writes to the image, from 1: the open counts as one.

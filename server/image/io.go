@@ -8,7 +8,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/base/faultpoint"
 	"github.com/gabion-storage/gabion/server/block"
-	"github.com/gabion-storage/gabion/server/image/internal/chain"
+	"github.com/gabion-storage/gabion/server/image/internal/grid"
 )
 
 // checkRange accepts a range of at least one byte inside the volume.
@@ -142,7 +142,7 @@ func (i *Image) write(w *block.IO) error {
 	return i.writePlain(w, nil)
 }
 
-func (i *Image) writePlain(w *block.IO, released chain.Ranges) error {
+func (i *Image) writePlain(w *block.IO, released grid.Ranges) error {
 	a := writeOf(w)
 	a.released = released
 	if err := i.prepare(&a); err != nil {
@@ -229,9 +229,9 @@ func (i *Image) apply(a *access, w *block.IO) error {
 	case w.Op == block.OpWrite:
 		return i.zeroAllocated(w.Offset, w.Length)
 	case credit(w) == 0 || i.preallocated.Load() && i.overwritesInPlace(w):
-		return i.erase(chain.Range{Off: w.Offset, End: w.Offset + w.Length}, a.released)
+		return i.erase(grid.Range{Off: w.Offset, End: w.Offset + w.Length}, a.released)
 	}
-	defer i.backlog.examine(wholeBlocks(w.Offset, w.Length))
+	defer i.backlog.examine(grid.WholeBlocks(w.Offset, w.Length))
 	err := i.inSteps(w.Offset, w.Length, i.img.ZeroRange)
 	if errors.Is(err, block.ErrUnsupported) {
 		return i.writeZeros(w.Offset, w.Length)

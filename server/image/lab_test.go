@@ -8,6 +8,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/grid"
 	"github.com/gabion-storage/gabion/server/vfs"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
 )
@@ -156,3 +157,5 @@ func realDiskAt(t *testing.T, path string) (vfs.FS, Config) {
 	testkit.Check(t, err)
 	return vfs.OS{}, c
 }
+
+const grain = grid.Grain

@@ -6,6 +6,7 @@ import (
 
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image/internal/chain"
+	"github.com/gabion-storage/gabion/server/image/internal/grid"
 )
 
 // chooseChain finds the chain of a logged snapshot. If its source is logged too, it gets an empty
@@ -28,7 +29,7 @@ func (i *Image) chooseChain(c *clone) {
 // giveExtent gives a further layer the content of an extent. Called with c.turn held.
 func (l *logged) giveExtent(c *clone, e block.ExtentIndex) error {
 	return l.edit(func(b chain.Base) error {
-		missing, err := c.layer.Adopt(b, l.layer, chain.Ranges{l.image.index.rangeOf(e)})
+		missing, err := c.layer.Adopt(b, l.layer, grid.Ranges{l.image.index.rangeOf(e)})
 		if len(missing) > 0 {
 			c.lose(e)
 		}
@@ -38,12 +39,12 @@ func (l *logged) giveExtent(c *clone, e block.ExtentIndex) error {
 
 // appendLayer fixes the content of a logged snapshot. Called with index.mu held.
 func (c *clone) appendLayer(x *index) {
-	var held chain.Ranges
+	var held grid.Ranges
 	for e := range c.extents {
-		held.Add(x.rangeOf(e).Clip(chain.Range{End: c.limit}))
+		held.Add(x.rangeOf(e).Clip(grid.Range{End: c.limit}))
 	}
 	c.holder.cutting.Add(1)
-	c.layer = c.history.chain.Append(c.Volume, chain.Ranges{{End: block.MaxVolumeSize}}.Without(held))
+	c.layer = c.history.chain.Append(c.Volume, grid.Ranges{{End: block.MaxVolumeSize}}.Without(held))
 }
 
 // commitLayer makes the content of a logged snapshot durable.

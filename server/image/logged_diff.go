@@ -6,6 +6,7 @@ import (
 
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image/internal/chain"
+	"github.com/gabion-storage/gabion/server/image/internal/grid"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
@@ -15,8 +16,8 @@ func (l *logged) sameChain(other *Image) bool {
 }
 
 // diff is Image.Diff for another layer of the chain, or for nil.
-func (l *logged) diff(old *Image, m *block.ChangeMap, r chain.Range) error {
-	changed := chain.Ranges{r}
+func (l *logged) diff(old *Image, m *block.ChangeMap, r grid.Range) error {
+	changed := grid.Ranges{r}
 	var errChanged, errOld error
 	if old != nil {
 		changed, errChanged = l.differences(old.logged, r)
@@ -24,7 +25,7 @@ func (l *logged) diff(old *Image, m *block.ChangeMap, r chain.Range) error {
 	}
 	zeros, err := l.zeros(changed)
 	if mark(m, changed.Without(zeros), block.Changed); old != nil {
-		var before chain.Ranges
+		var before grid.Ranges
 		before, errOld = old.logged.holes(zeros...)
 		mark(m, zeros.Without(before), block.ChangedToZero)
 	}
@@ -33,12 +34,12 @@ func (l *logged) diff(old *Image, m *block.ChangeMap, r chain.Range) error {
 }
 
 // differences returns the parts of a range in which two layers may differ.
-func (l *logged) differences(old *logged, r chain.Range) (chain.Ranges, error) {
+func (l *logged) differences(old *logged, r grid.Range) (grid.Ranges, error) {
 	changed, err := l.layer.Differences(old.layer, r)
 	if err != nil || len(changed) == 0 {
 		return nil, err
 	}
-	var undone chain.Ranges
+	var undone grid.Ranges
 	err = l.history.borrow(func(b chain.Base) (err error) {
 		undone, err = l.layer.Undone(b, old.layer, changed)
 		return err
@@ -47,7 +48,7 @@ func (l *logged) differences(old *logged, r chain.Range) (chain.Ranges, error) {
 }
 
 // markUnequal compares at most block.MaxFill bytes with a snapshot of another chain, by content.
-func (l *logged) markUnequal(old *logged, m *block.ChangeMap, r chain.Range) error {
+func (l *logged) markUnequal(old *logged, m *block.ChangeMap, r grid.Range) error {
 	now, before := make([]byte, r.Len()), make([]byte, r.Len())
 	err := errors.Join(l.read(now, r.Off), old.read(before, r.Off))
 	if err != nil && !errors.Is(err, block.ErrCorrupt) {
@@ -60,9 +61,9 @@ func (l *logged) markUnequal(old *logged, m *block.ChangeMap, r chain.Range) err
 }
 
 // survey is Image.survey. A block in a log shares its address with no plain image.
-func (l *logged) survey(blocks []storedBlock, r chain.Range) error {
+func (l *logged) survey(blocks []storedBlock, r grid.Range) error {
 	return l.history.borrow(func(b chain.Base) error {
-		return l.layer.View(chain.Ranges{r}, func(pieces []chain.Piece) (err error) {
+		return l.layer.View(grid.Ranges{r}, func(pieces []chain.Piece) (err error) {
 			var inBase []storedBlock
 			for _, p := range pieces {
 				if b, ok := b.(base); ok && inBase == nil && p.Kind == chain.Inherited {
@@ -70,9 +71,9 @@ func (l *logged) survey(blocks []storedBlock, r chain.Range) error {
 						return err
 					}
 				}
-				for n := (p.Off - r.Off) / grain; n < (p.End-r.Off)/grain; n++ {
+				for n := (p.Off - r.Off) / grid.Grain; n < (p.End-r.Off)/grid.Grain; n++ {
 					switch blocks[n] = (storedBlock{address: vfs.AddressUnknown}); {
-					case !l.image.index.present(l.image.index.geometry.Extent(r.Off + n*grain)):
+					case !l.image.index.present(l.image.index.geometry.Extent(r.Off + n*grid.Grain)):
 					case p.Kind == chain.Inherited && inBase != nil:
 						blocks[n] = inBase[n]
 					case p.Kind == chain.Zeros:
@@ -92,7 +93,7 @@ func (l *logged) survey(blocks []storedBlock, r chain.Range) error {
 func (i *Image) MarkOwn(m *block.ChangeMap) error {
 	return i.operation("find the own blocks of volume "+i.name, func() error {
 		off, end := m.Bounds()
-		r := chain.Range{Off: off, End: end}
+		r := grid.Range{Off: off, End: end}
 		if i.markAbsent(m, r); i.logged == nil {
 			m.Mark(off, end-off, block.Changed)
 			return nil
@@ -110,7 +111,7 @@ func (i *Image) MarkOwn(m *block.ChangeMap) error {
 }
 
 // absentIn returns the parts of a range whose extents are not present.
-func (i *Image) absentIn(r chain.Range) (set chain.Ranges) {
+func (i *Image) absentIn(r grid.Range) (set grid.Ranges) {
 	for part := range r.Split(i.index.geometry.ExtentSize) {
 		if !i.index.present(i.index.geometry.Extent(part.Off)) {
 			set.Add(part)
@@ -119,11 +120,11 @@ func (i *Image) absentIn(r chain.Range) (set chain.Ranges) {
 	return set
 }
 
-func (i *Image) markAbsent(m *block.ChangeMap, r chain.Range) {
+func (i *Image) markAbsent(m *block.ChangeMap, r grid.Range) {
 	mark(m, i.absentIn(r), block.AssumeChanged)
 }
 
-func mark(m *block.ChangeMap, set chain.Ranges, c block.Change) {
+func mark(m *block.ChangeMap, set grid.Ranges, c block.Change) {
 	for _, r := range set {
 		m.Mark(r.Off, r.Len(), c)
 	}

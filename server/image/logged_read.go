@@ -6,6 +6,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/base/faultpoint"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image/internal/chain"
+	"github.com/gabion-storage/gabion/server/image/internal/grid"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
@@ -13,7 +14,7 @@ import (
 const loggedStep = 64 << 20
 
 // readBlocks reads and describes a set of blocks, as the checksum mode has it.
-func (l *logged) readBlocks(into chain.Blocks, set chain.Ranges, uncached bool) error {
+func (l *logged) readBlocks(into chain.Blocks, set grid.Ranges, uncached bool) error {
 	i, d := l.image, l.image.disk
 	if err := d.fault.Hit(faultpoint.DiskRead, i.name); err != nil {
 		return i.readFailed(into.Off, int64(len(into.Data)), err)
@@ -47,7 +48,7 @@ func (l *logged) readBlocks(into chain.Blocks, set chain.Ranges, uncached bool) 
 }
 
 func (l *logged) read(p []byte, off int64) error {
-	for r := range wholeBlocks(off, int64(len(p))).Split(block.MaxFill) {
+	for r := range grid.WholeBlocks(off, int64(len(p))).Split(block.MaxFill) {
 		if err := l.readPart(p[max(0, r.Off-off):], max(off, r.Off), r); err != nil {
 			return err
 		}
@@ -56,15 +57,15 @@ func (l *logged) read(p []byte, off int64) error {
 }
 
 // readPart reads the blocks r, and copies their bytes from off on.
-func (l *logged) readPart(p []byte, off int64, r chain.Range) error {
+func (l *logged) readPart(p []byte, off int64, r grid.Range) error {
 	b, free := chain.NewBlocks(r)
 	defer free()
-	if err := l.readBlocks(b, chain.Ranges{r}, false); err != nil {
+	if err := l.readBlocks(b, grid.Ranges{r}, false); err != nil {
 		return err
 	}
 	for n, found := range b.Found {
 		if !found.Condition.Readable() {
-			return l.image.errorAt("read", r.Off, r.Len(), l.image.sums.blockError(r.Off+int64(n)*grain, found.Condition))
+			return l.image.errorAt("read", r.Off, r.Len(), l.image.sums.blockError(r.Off+int64(n)*grid.Grain, found.Condition))
 		}
 	}
 	copy(p, b.Data[off-r.Off:])
@@ -72,15 +73,15 @@ func (l *logged) readPart(p []byte, off int64, r chain.Range) error {
 }
 
 func (l *logged) inspect(q block.Inspection, found []block.Inspected, data []byte) error {
-	b, free := chain.NewBlocks(wholeBlocks(q.Offset, q.Length))
+	b, free := chain.NewBlocks(grid.WholeBlocks(q.Offset, q.Length))
 	defer free()
 	clear(found)
 	b.Found = found
-	set := rangesOf(q.Blocks(), q.Offset)
+	set := grid.RangesOf(q.Blocks(), q.Offset)
 	if err := l.readBlocks(b, set, q.Uncached); err != nil {
 		return err
 	}
-	hash, zeros := summer{seed: q.Seed}, l.image.disk.buffers.zeros()[:grain]
+	hash, zeros := summer{seed: q.Seed}, l.image.disk.buffers.zeros()[:grid.Grain]
 	for off := range set.Blocks {
 		content, found := b.At(off)
 		if !bytes.Equal(content, zeros) {
@@ -96,14 +97,14 @@ func (l *logged) inspect(q block.Inspection, found []block.Inspected, data []byt
 // readBlock reads one block, whatever its checksum says. ErrCorrupt: it cannot be read.
 func (l *logged) readBlock(p []byte, off int64) error {
 	b := chain.Blocks{Off: off, Data: p, Found: make([]block.Inspected, 1)}
-	if err := l.readBlocks(b, chain.Ranges{b.Range()}, false); err != nil || b.Found[0].Condition != block.Unreadable {
+	if err := l.readBlocks(b, grid.Ranges{b.Range()}, false); err != nil || b.Found[0].Condition != block.Unreadable {
 		return err
 	}
 	return l.image.sums.blockError(off, block.Unreadable)
 }
 
 // holes returns the parts of a set that are known to be zeros.
-func (l *logged) holes(set ...chain.Range) (holes chain.Ranges, err error) {
+func (l *logged) holes(set ...grid.Range) (holes grid.Ranges, err error) {
 	if len(set) == 0 {
 		return nil, nil
 	}
@@ -115,7 +116,7 @@ func (l *logged) holes(set ...chain.Range) (holes chain.Ranges, err error) {
 }
 
 func (l *logged) isHole(off, length int64) (bool, error) {
-	for r := range wholeBlocks(off, length).Split(loggedStep) {
+	for r := range grid.WholeBlocks(off, length).Split(loggedStep) {
 		if holes, err := l.holes(r); err != nil || len(holes) != 1 || holes[0] != r {
 			return false, err
 		}
@@ -125,7 +126,7 @@ func (l *logged) isHole(off, length int64) (bool, error) {
 
 func (l *logged) status(dst []block.Status, off, length int64, limit int) ([]block.Status, error) {
 	length, limit = min(length, loggedStep), len(dst)+limit
-	holes, err := l.holes(wholeBlocks(off, length))
+	holes, err := l.holes(grid.WholeBlocks(off, length))
 	if err != nil {
 		return dst, l.image.errorAt("status", off, length, err)
 	}

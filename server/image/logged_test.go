@@ -13,6 +13,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/grid"
 	"github.com/gabion-storage/gabion/server/vfs"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
 )
@@ -74,7 +75,7 @@ func TestDamagedPageOfAChainCostsAtMostOneBlock(t *testing.T) {
 	intact, losses := l.mem, 0
 	for _, file := range testkit.Must(l.chainDir().ReadDir()) {
 		l.mem = intact
-		for page := range up(testkit.Must(l.chainDir().Stat(file.Name)).Size) / pageSize {
+		for page := range grid.Up(testkit.Must(l.chainDir().Stat(file.Name)).Size) / pageSize {
 			l.mem = intact.Backup()
 			testkit.Must(testkit.Must(l.chainDir().Open(file.Name, 0)).WriteAt(fill(0xee, 64), page*pageSize))
 			l.crash(1)

@@ -7,6 +7,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/base/faultpoint"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image/internal/chain"
+	"github.com/gabion-storage/gabion/server/image/internal/grid"
 )
 
 // asWrite runs a change that counts as one write for dirty bits, pending clones and syncs.
@@ -25,7 +26,7 @@ func (l *logged) asWrite(a access, change func() error) error {
 // write executes a repair. It commits at once, because a completed write must outlive the process.
 func (l *logged) write(w *block.IO) error {
 	return l.asWrite(writeOf(w), func() error {
-		for r := range wholeBlocks(w.Offset, w.Length).Split(block.MaxFill) {
+		for r := range grid.WholeBlocks(w.Offset, w.Length).Split(block.MaxFill) {
 			if err := l.writePart(w, r); err != nil {
 				return err
 			}
@@ -34,15 +35,15 @@ func (l *logged) write(w *block.IO) error {
 	})
 }
 
-func (l *logged) writePart(w *block.IO, r chain.Range) error {
+func (l *logged) writePart(w *block.IO, r grid.Range) error {
 	b, free := chain.NewBlocks(r)
 	defer free()
-	part := r.Clip(chain.Range{Off: w.Offset, End: w.Offset + w.Length})
+	part := r.Clip(grid.Range{Off: w.Offset, End: w.Offset + w.Length})
 	for _, edge := range []int64{part.Off, part.End} {
-		if edge%grain == 0 {
+		if edge%grid.Grain == 0 {
 			continue
 		}
-		if err := l.read(b.Part(wholeBlocks(edge, 1)).Data, down(edge)); err != nil {
+		if err := l.read(b.Part(grid.WholeBlocks(edge, 1)).Data, grid.Down(edge)); err != nil {
 			return err
 		}
 	}
@@ -51,12 +52,12 @@ func (l *logged) writePart(w *block.IO, r chain.Range) error {
 	} else {
 		clear(changed)
 	}
-	_, err := l.store(b, chain.Ranges{r})
+	_, err := l.store(b, grid.Ranges{r})
 	return err
 }
 
 // store writes a set of good blocks, and returns those that took space.
-func (l *logged) store(b chain.Blocks, set chain.Ranges) (stored chain.Ranges, err error) {
+func (l *logged) store(b chain.Blocks, set grid.Ranges) (stored grid.Ranges, err error) {
 	for off := range set.Blocks {
 		content, found := b.At(off)
 		*found = block.Inspected{Sum: blockSum(content)}
@@ -73,7 +74,7 @@ func (l *logged) fill(s *filling) error {
 	if err := l.image.index.markBacklog(s.Offset, s.Length); err != nil {
 		return err
 	}
-	set := rangesOf(s.Blocks(), s.Offset)
+	set := grid.RangesOf(s.Blocks(), s.Offset)
 	err := l.asWrite(writeOf(s.request(0, s.Length)), func() (err error) {
 		if !s.write {
 			return l.edit(func(b chain.Base) (err error) {
@@ -81,7 +82,7 @@ func (l *logged) fill(s *filling) error {
 				return err
 			})
 		}
-		b, free := chain.NewBlocks(wholeBlocks(s.Offset, s.Length))
+		b, free := chain.NewBlocks(grid.WholeBlocks(s.Offset, s.Length))
 		defer free()
 		if s.Data == nil {
 			clear(b.Data)
@@ -98,7 +99,7 @@ func (l *logged) fill(s *filling) error {
 }
 
 func (l *logged) resolve(verdicts []block.Verdict) error {
-	off, end := verdicts[0].Offset, verdicts[len(verdicts)-1].Offset+grain
+	off, end := verdicts[0].Offset, verdicts[len(verdicts)-1].Offset+grid.Grain
 	return l.asWrite(access{off: off, length: end - off, amends: true}, func() error {
 		return l.edit(func(b chain.Base) error {
 			if err := l.layer.Resolve(b, verdicts); err != nil {
@@ -130,13 +131,13 @@ func (i *Image) Adopt(from *Image, m *block.ChangeMap, seq block.Sequence) error
 
 func (l *logged) adopt(from *Image, m *block.ChangeMap) error {
 	off, end := m.Bounds()
-	whole, began := chain.Range{Off: off, End: end}, time.Now()
+	whole, began := grid.Range{Off: off, End: end}, time.Now()
 	from.markAbsent(m, whole)
 	defer from.markAbsent(m, whole) // an extent that leaves meanwhile reads as zeros
 	m.Mark(from.Size(), end-from.Size(), block.AssumeChanged)
-	var changed chain.Ranges
+	var changed grid.Ranges
 	for r := range m.Ranges() {
-		changed.Add(wholeBlocks(r.Offset, r.Length))
+		changed.Add(grid.WholeBlocks(r.Offset, r.Length))
 	}
 	for r := range whole.Split(l.image.index.geometry.ExtentSize) {
 		err := l.edit(func(b chain.Base) error {
@@ -145,7 +146,7 @@ func (l *logged) adopt(from *Image, m *block.ChangeMap) error {
 					return err
 				}
 			}
-			missing, err := l.layer.Adopt(b, from.logged.layer, chain.Ranges{r}.Without(changed))
+			missing, err := l.layer.Adopt(b, from.logged.layer, grid.Ranges{r}.Without(changed))
 			mark(m, missing, block.AssumeChanged)
 			return err
 		})

@@ -6,6 +6,7 @@ import (
 
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image/internal/chain"
+	"github.com/gabion-storage/gabion/server/image/internal/grid"
 )
 
 // maxLosses is the number of ranges beyond which a volume's losses are rounded outwards.
@@ -30,10 +31,10 @@ func (s *losses) add(more chain.Damage) (first bool) {
 	return first
 }
 
-func roundOut(set chain.Ranges, unit int64) (rounded chain.Ranges) {
-	var last chain.Range
+func roundOut(set grid.Ranges, unit int64) (rounded grid.Ranges) {
+	var last grid.Range
 	for _, r := range set {
-		last = chain.Range{Off: max(last.End, r.Off/unit*unit), End: (r.End + unit - 1) / unit * unit}
+		last = grid.Range{Off: max(last.End, r.Off/unit*unit), End: (r.End + unit - 1) / unit * unit}
 		rounded.Add(last)
 	}
 	return rounded
@@ -45,7 +46,7 @@ func (s *losses) get() chain.Damage {
 	return s.damage
 }
 
-func (s *losses) remove(set chain.Ranges) {
+func (s *losses) remove(set grid.Ranges) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.damage.Ranges = s.damage.Without(set)
@@ -61,11 +62,11 @@ func (d *Disk) noteLosses(id block.VolumeID, damage chain.Damage) {
 // noteUnreadable records that a background task has failed to read a range of head.img.
 func (i *Image) noteUnreadable(off, length int64, err error) {
 	i.disk.noteReadError(err)
-	i.disk.noteLosses(i.id, chain.Damage{Ranges: chain.Ranges{wholeBlocks(off, length)}})
+	i.disk.noteLosses(i.id, chain.Damage{Ranges: grid.Ranges{grid.WholeBlocks(off, length)}})
 }
 
 // noteBad records the bad ones among blocks that a task has read from the image.
-func (i *Image) noteBad(b chain.Blocks, set chain.Ranges) {
+func (i *Image) noteBad(b chain.Blocks, set grid.Ranges) {
 	i.disk.noteLosses(i.id, chain.DamageIn(b, set))
 	if i.logged != nil {
 		i.logged.noteBadInBase(b, set)
@@ -73,7 +74,7 @@ func (i *Image) noteBad(b chain.Blocks, set chain.Ranges) {
 }
 
 // noteBadInBase is noteBad only for the source, whose blocks no repair of the snapshot rewrites.
-func (l *logged) noteBadInBase(b chain.Blocks, set chain.Ranges) {
+func (l *logged) noteBadInBase(b chain.Blocks, set grid.Ranges) {
 	if bad := chain.DamageIn(b, set); len(bad.Ranges) > 0 && !l.history.retired.exists.Load() {
 		inBase := bad.Within(chain.Where(l.layer.Guess(b.Range()), chain.Inherited))
 		l.image.disk.noteLosses(l.history.id.source, chain.DamageIn(b, inBase))
@@ -103,9 +104,9 @@ func (i *Image) losses() *losses { return &i.disk.place(i.id).losses }
 func (i *Image) Damaged() []block.ExtentMarks { return i.regionsOf(i.losses().get().Ranges) }
 
 // regionsOf returns the regions of present extents that a set touches.
-func (i *Image) regionsOf(set chain.Ranges) (list []block.ExtentMarks) {
+func (i *Image) regionsOf(set grid.Ranges) (list []block.ExtentMarks) {
 	g := i.index.geometry
-	for _, whole := range set.Within(chain.Ranges{{End: i.Size()}}) {
+	for _, whole := range set.Within(grid.Ranges{{End: i.Size()}}) {
 		for r := range whole.Split(g.ExtentSize) {
 			e := g.Extent(r.Off)
 			if !i.index.present(e) {

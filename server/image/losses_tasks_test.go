@@ -8,6 +8,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image/internal/chain"
+	"github.com/gabion-storage/gabion/server/image/internal/grid"
 )
 
 func damagedVolumes(t *testing.T, d *Disk) []block.VolumeID {
@@ -105,7 +106,7 @@ func TestLossesLastUntilAPrimaryKnowsThem(t *testing.T) {
 				d := threeVersions(t).disk
 				i := getImage(t, d, id)
 				testkit.Check(t, errors.Join(i.Sync(), i.ClearMarks(1, Behind)))
-				d.noteLosses(id, chain.Damage{Ranges: chain.Ranges{wholeBlocks(at, grain)}, Mismatch: true})
+				d.noteLosses(id, chain.Damage{Ranges: grid.Ranges{grid.WholeBlocks(at, grain)}, Mismatch: true})
 				c.then(t, i)
 				remain := len(d.DamagedChains())+len(d.DamagedImages()) > 0
 				if marked := slices.Equal(i.Behind(), []block.ExtentMarks{{Regions: 1 << 3}}); remain != c.remain || marked != c.marked || i.Suspect() != marked {
@@ -118,11 +119,11 @@ func TestLossesLastUntilAPrimaryKnowsThem(t *testing.T) {
 
 func TestManyLossesAreRoundedOutwards(t *testing.T) {
 	var s losses
-	var all chain.Ranges
+	var all grid.Ranges
 	for n := range int64(4 * maxLosses) {
-		r := wholeBlocks(n*n*block.MaxFill+grain, grain)
+		r := grid.WholeBlocks(n*n*block.MaxFill+grain, grain)
 		all.Add(r)
-		s.add(chain.Damage{Ranges: chain.Ranges{r}})
+		s.add(chain.Damage{Ranges: grid.Ranges{r}})
 	}
 	if kept := s.get().Ranges; len(kept) > maxLosses || len(all.Without(kept)) > 0 {
 		t.Fatalf("%d ranges, which lack %v", len(kept), all.Without(kept))

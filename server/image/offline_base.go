@@ -6,6 +6,7 @@ import (
 
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image/internal/chain"
+	"github.com/gabion-storage/gabion/server/image/internal/grid"
 )
 
 // offlineBase implements the reads of chain.Base, with whatever is left of an image.
@@ -36,17 +37,17 @@ func (b *offlineBase) open(d *OfflineDisk, id chainID) error {
 }
 
 // held returns the first part of a range within one extent, as far as the image has it.
-func (b offlineBase) held(r chain.Range) chain.Range {
+func (b offlineBase) held(r grid.Range) grid.Range {
 	i := b.image
 	if i.img == nil {
-		return chain.Range{}
+		return grid.Range{}
 	}
 	if !b.raw {
 		if s, _ := i.record(i.index.geometry.Extent(r.Off)); s.flags&(present|kept) == 0 {
-			return chain.Range{}
+			return grid.Range{}
 		}
 	}
-	return r.Clip(chain.Range{End: i.dataEnd})
+	return r.Clip(grid.Range{End: i.dataEnd})
 }
 
 func (b offlineBase) Read(parts []chain.Blocks) error {
@@ -75,7 +76,7 @@ func (b offlineBase) read(part chain.Blocks) {
 }
 
 // Probe reports a hole only if it covers the range's whole part of an extent.
-func (b offlineBase) Probe(r chain.Range) (chain.Kind, int64, error) {
+func (b offlineBase) Probe(r grid.Range) (chain.Kind, int64, error) {
 	i := b.image
 	r = r.Clip(i.index.rangeOf(i.index.geometry.Extent(r.Off)))
 	if b.held(r) == r && i.lacksData(r.Off, r.Len()) && (b.raw || i.expectsZeros(r.Off, r.Len())) {

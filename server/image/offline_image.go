@@ -6,6 +6,7 @@ import (
 	"sync"
 
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/grid"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
@@ -100,7 +101,7 @@ func (i *OfflineImage) openData(dir vfs.Dir) (err error) {
 	if i.img, i.dataEnd, err = i.openFile(dir, imageFile); err != nil {
 		return missingIsCorrupt(err)
 	}
-	i.dataEnd = min(down(i.dataEnd), i.Size)
+	i.dataEnd = min(grid.Down(i.dataEnd), i.Size)
 	if i.sum, _, err = i.openFile(dir, sumFile); errors.Is(err, block.ErrNotFound) || errors.Is(err, block.ErrIO) {
 		return nil // its pages count as damaged
 	}

@@ -10,6 +10,7 @@ import (
 
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image/internal/chain"
+	"github.com/gabion-storage/gabion/server/image/internal/grid"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
@@ -137,14 +138,14 @@ func (l *offlineLogged) findLayer(c *chain.Chain, number chain.Number, id block.
 }
 
 func (l *offlineLogged) read(b chain.Blocks) {
-	if l.layer.Read(l.base, b, chain.Ranges{b.Range()}) != nil {
+	if l.layer.Read(l.base, b, grid.Ranges{b.Range()}) != nil {
 		b.Clear(block.Unreadable)
 	}
 }
 
-func (l *offlineLogged) isHole(whole chain.Range) bool {
+func (l *offlineLogged) isHole(whole grid.Range) bool {
 	for r := range whole.Split(loggedStep) {
-		if holes, err := l.layer.Holes(l.base, chain.Ranges{r}); err != nil || !slices.Equal(holes, chain.Ranges{r}) {
+		if holes, err := l.layer.Holes(l.base, grid.Ranges{r}); err != nil || !slices.Equal(holes, grid.Ranges{r}) {
 			return false
 		}
 	}

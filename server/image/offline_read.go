@@ -6,27 +6,28 @@ import (
 
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image/internal/chain"
+	"github.com/gabion-storage/gabion/server/image/internal/grid"
 )
 
 // ReadBlocks fills p with the whole blocks at off, which must lie within present extents, and
 // describes each in found, without a hash. It classifies them as a server would after opening the
 // image. A block that the device cannot read is Unreadable, and zeros in p.
 func (i *OfflineImage) ReadBlocks(p []byte, off int64, found []block.Inspected) {
-	b := chain.Blocks{Off: off, Data: p, Found: found[:len(p)/grain]}
+	b := chain.Blocks{Off: off, Data: p, Found: found[:len(p)/grid.Grain]}
 	if i.logged != nil {
 		i.logged.read(b)
 		return
 	}
 	i.readUnchecked(b)
 	for n := range b.Found {
-		i.entry(off + int64(n)*grain).describe(&found[n])
+		i.entry(off + int64(n)*grid.Grain).describe(&found[n])
 	}
 }
 
 // readUnchecked reads head.img. Any error makes only the blocks Unreadable at which it recurs.
 func (i *OfflineImage) readUnchecked(b chain.Blocks) {
 	_, failed := i.img.ReadAt(b.Data, b.Off)
-	for r := range b.Range().Split(grain) {
+	for r := range b.Range().Split(grid.Grain) {
 		data, found := b.At(r.Off)
 		if failed != nil {
 			if _, err := i.img.ReadAt(data, r.Off); err != nil {
@@ -41,7 +42,7 @@ func (i *OfflineImage) readUnchecked(b chain.Blocks) {
 // IsHole reports whether a range of whole blocks has no data, and its checksums expect none.
 func (i *OfflineImage) IsHole(off, length int64) bool {
 	if i.logged != nil {
-		return i.logged.isHole(wholeBlocks(off, length))
+		return i.logged.isHole(grid.WholeBlocks(off, length))
 	}
 	return i.lacksData(off, length) && i.expectsZeros(off, length)
 }
@@ -52,7 +53,7 @@ func (i *OfflineImage) lacksData(off, length int64) bool {
 }
 
 func (i *OfflineImage) expectsZeros(off, length int64) bool {
-	for at := off; at < off+length; at += grain {
+	for at := off; at < off+length; at += grid.Grain {
 		if i.entry(at).condition(0).Bad() {
 			return false
 		}
@@ -67,7 +68,7 @@ func (i *OfflineImage) entry(off int64) entry {
 		i.pageNumber = number
 		i.loadPage(number)
 	}
-	return i.page.get(int(off % l.ExtentSize % pageSpan / grain))
+	return i.page.get(int(off % l.ExtentSize % pageSpan / grid.Grain))
 }
 
 // loadPage is the counterpart of index.adoptSums and sums.read.

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/grid"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
@@ -76,7 +77,7 @@ func (t *pieces) count(w *block.IO) {
 		if period := uint16(time.Since(t.opened) / countPeriod); c.period != period {
 			c.period, c.classes = period, 0
 		}
-		n := uint8(w.Offset / grain) // hashed, so that aligned pages of any size reach all classes
+		n := uint8(w.Offset / grid.Grain) // hashed, so that aligned pages of any size reach all classes
 		c.classes |= 1 << ((n ^ n>>3 ^ n>>6) % 8)
 	})
 }

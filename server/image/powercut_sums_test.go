@@ -11,6 +11,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/grid"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
@@ -51,11 +52,11 @@ func (s *sumsModel) forget(r block.RunIndex) {
 // widen extends a range so that it covers no condemned block in part.
 func (s *sumsModel) widen(off, length int64) (int64, int64) {
 	end := off + length
-	if _, bad := s.condemned[down(off)]; bad {
-		off = down(off)
+	if _, bad := s.condemned[grid.Down(off)]; bad {
+		off = grid.Down(off)
 	}
-	if _, bad := s.condemned[down(end)]; bad {
-		end = up(end)
+	if _, bad := s.condemned[grid.Down(end)]; bad {
+		end = grid.Up(end)
 	}
 	return off, end - off
 }
@@ -180,7 +181,7 @@ func (w *world) sumsStep(rng *rand.Rand, id block.VolumeID, r block.RunIndex) {
 	m := w.vols[id]
 	start := int64(r.First()) * extent
 	limit := min(m.sure, start+block.ExtentsPerRun*extent)
-	at := start + down(rng.Int64N(limit-start))
+	at := start + grid.Down(rng.Int64N(limit-start))
 	bad := slices.DeleteFunc(slices.Sorted(maps.Keys(m.sums.condemned)), func(at int64) bool { return at < start || at >= limit })
 	switch n := rng.IntN(18); {
 	case n < 7:

@@ -15,6 +15,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/grid"
 	"github.com/gabion-storage/gabion/server/vfs"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
 )
@@ -933,7 +934,7 @@ func (w *world) writeSome(rng *rand.Rand, id block.VolumeID, r block.RunIndex) {
 	limit := min(w.vols[id].sure, int64(r+1)*16*extent) - int64(r)*16*extent
 	off := rng.Int64N(limit/sectorSize) * sectorSize
 	if rng.IntN(3) == 0 {
-		w.writeConcurrently(rng, id, int64(r)*16*extent+down(off), min(limit-down(off), 8*grain))
+		w.writeConcurrently(rng, id, int64(r)*16*extent+grid.Down(off), min(limit-grid.Down(off), 8*grain))
 		return
 	}
 	length := min(limit-off, (1+rng.Int64N(1+rng.Int64N(100)))*sectorSize)

@@ -9,7 +9,7 @@ import (
 
 	fillmark "github.com/gabion-storage/gabion/internal/base/fill"
 	"github.com/gabion-storage/gabion/server/block"
-	"github.com/gabion-storage/gabion/server/image/internal/chain"
+	"github.com/gabion-storage/gabion/server/image/internal/grid"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
@@ -91,12 +91,12 @@ func (i *Image) preallocateNext() (err error) {
 	x, b := &i.index, i.backlog
 	off, unexamined := b.next(x.geometry, i.Size())
 	e := x.geometry.Extent(off)
-	extent := x.rangeOf(e).Clip(chain.Range{End: i.Size()})
+	extent := x.rangeOf(e).Clip(grid.Range{End: i.Size()})
 	switch {
 	case extent.Len() <= 0 || !x.present(e) || x.moving(e):
 		b.record(e, Preallocation{})
 		b.finish(x.rangeOf(e))
-	case len(b.placed.Within(chain.Ranges{extent})) == 0:
+	case len(b.placed.Within(grid.Ranges{extent})) == 0:
 		b.record(e, Preallocation{})
 		b.finish(extent)
 		err = i.releaseExtent(e, extent)
@@ -120,7 +120,7 @@ func (i *Image) preallocateNext() (err error) {
 }
 
 // reserveExtent allocates the holes of an extent, and schedules the writes that it needs.
-func (i *Image) reserveExtent(e block.ExtentIndex, extent chain.Range) error {
+func (i *Image) reserveExtent(e block.ExtentIndex, extent grid.Range) error {
 	m, err := i.measureExtent(e, extent)
 	if err == nil {
 		err = i.reserveSums(extent)
@@ -133,7 +133,7 @@ func (i *Image) reserveExtent(e block.ExtentIndex, extent chain.Range) error {
 	if !ok || len(m.holes) == 0 {
 		return nil
 	}
-	err = i.usingSpace(sizeOf(m.holes), func() error { return i.inSteps(extent.Off, extent.Len(), file.Allocate) })
+	err = i.usingSpace(m.holes.Size(), func() error { return i.inSteps(extent.Off, extent.Len(), file.Allocate) })
 	if err != nil && !errors.Is(err, block.ErrUnsupported) { // the zeros then take the space
 		return i.disk.failOnIOError(err)
 	}
@@ -142,7 +142,7 @@ func (i *Image) reserveExtent(e block.ExtentIndex, extent chain.Range) error {
 }
 
 // reserveSums allocates an extent's pages of head.sum, even while checksums are off.
-func (i *Image) reserveSums(extent chain.Range) error {
+func (i *Image) reserveSums(extent grid.Range) error {
 	s := &i.sums
 	s.creating.Lock()
 	f, err := s.create()
@@ -152,7 +152,7 @@ func (i *Image) reserveSums(extent chain.Range) error {
 		return i.disk.failOnIOError(err)
 	}
 	s.reserved.Store(true)
-	pages := chain.Range{Off: s.layout.page(extent.Off) * pageSize, End: (s.layout.page(extent.End-1) + 1) * pageSize}
+	pages := grid.Range{Off: s.layout.page(extent.Off) * pageSize, End: (s.layout.page(extent.End-1) + 1) * pageSize}
 	if mapped, err := f.Mapped(pages.Off, pages.Len()); err != nil || mapped {
 		return err
 	}
@@ -165,8 +165,8 @@ func (i *Image) reserveSums(extent chain.Range) error {
 
 // releaseExtent frees an extent that was never written, and belongs to other disks. A seal finds
 // only the written ones.
-func (i *Image) releaseExtent(e block.ExtentIndex, extent chain.Range) error {
-	if m, err := i.mapSpace(extent); err != nil || sizeOf(m.holes) == extent.Len() {
+func (i *Image) releaseExtent(e block.ExtentIndex, extent grid.Range) error {
+	if m, err := i.mapSpace(extent); err != nil || m.holes.Size() == extent.Len() {
 		return err
 	}
 	return i.index.withoutWrites(extent, func() error {
@@ -179,11 +179,11 @@ func (i *Image) releaseExtent(e block.ExtentIndex, extent chain.Range) error {
 }
 
 // measureExtent records an extent's progress.
-func (i *Image) measureExtent(e block.ExtentIndex, extent chain.Range) (spaceMap, error) {
+func (i *Image) measureExtent(e block.ExtentIndex, extent grid.Range) (spaceMap, error) {
 	m, err := i.mapSpace(extent)
 	if err == nil {
 		p := m.progress()
-		p.Blank = sizeOf(i.blankIn(extent).Without(m.holes).Without(m.shared))
+		p.Blank = i.blankIn(extent).Without(m.holes).Without(m.shared).Size()
 		i.backlog.record(e, p)
 	}
 	return m, err
@@ -200,12 +200,12 @@ func (i *Image) usingSpace(n int64, use func() error) error {
 }
 
 // writeNextPiece prepares the blocks from off on: at most one piece, and stepFragments fragments.
-func (i *Image) writeNextPiece(e block.ExtentIndex, extent chain.Range, off int64) error {
+func (i *Image) writeNextPiece(e block.ExtentIndex, extent grid.Range, off int64) error {
 	end, err := i.stepEnd(off, min(pieceStart(off)+pieceSize, extent.End))
 	if err != nil {
 		return err
 	}
-	m, err := i.mapSpace(chain.Range{Off: off, End: up(end)})
+	m, err := i.mapSpace(grid.Range{Off: off, End: grid.Up(end)})
 	m = i.withoutPostponed(m, extent)
 	if err == nil && m.progress().Ready < m.Len() {
 		err = i.usingSpace(m.Len()-m.progress().Reserved, func() error { return i.writePiece(m) })
@@ -250,7 +250,7 @@ func (i *Image) writePiece(m spaceMap) error {
 
 // rewrite reads ranges of a piece, and writes back the blocks that pick returns. No write to them may
 // run.
-func (i *Image) rewrite(set chain.Ranges, pick func(p []byte, off int64) chain.Ranges) error {
+func (i *Image) rewrite(set grid.Ranges, pick func(p []byte, off int64) grid.Ranges) error {
 	buf := i.disk.buffers.get()
 	defer i.disk.buffers.put(buf)
 	for _, r := range set {
@@ -269,19 +269,19 @@ func (i *Image) rewrite(set chain.Ranges, pick func(p []byte, off int64) chain.R
 
 // rewriteShared makes the file system copy the blocks of a range that are still shared. It lists them
 // again, so that it does not overwrite in place what a client has just written.
-func (i *Image) rewriteShared(r chain.Range) error {
+func (i *Image) rewriteShared(r grid.Range) error {
 	m, err := i.mapSpace(r)
 	if err != nil {
 		return err
 	}
-	return i.rewrite(m.shared, func(p []byte, off int64) chain.Ranges { return chain.Ranges{wholeBlocks(off, int64(len(p)))} })
+	return i.rewrite(m.shared, func(p []byte, off int64) grid.Ranges { return grid.Ranges{grid.WholeBlocks(off, int64(len(p)))} })
 }
 
 // zerosIn returns the blocks of zeros in p, which was read at off.
-func zerosIn(p []byte, off int64) (zeros chain.Ranges) {
-	for at := 0; at < len(p); at += grain {
-		if allZeros(p[at : at+grain]) {
-			zeros.Add(wholeBlocks(off+int64(at), grain))
+func zerosIn(p []byte, off int64) (zeros grid.Ranges) {
+	for at := 0; at < len(p); at += grid.Grain {
+		if grid.AllZeros(p[at : at+grid.Grain]) {
+			zeros.Add(grid.WholeBlocks(off+int64(at), grid.Grain))
 		}
 	}
 	return zeros

@@ -6,7 +6,7 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/server/block"
-	"github.com/gabion-storage/gabion/server/image/internal/chain"
+	"github.com/gabion-storage/gabion/server/image/internal/grid"
 )
 
 // Preallocation is the progress of a preallocated image, in bytes.
@@ -32,17 +32,17 @@ type backlog struct {
 	mu         sync.Mutex
 	current    bool   // otherwise, all extents must be examined
 	reflinks   uint64 // the part of the holder's count that the lists reflect
-	unexamined chain.Ranges
-	unwritten  chain.Ranges
-	postponed  chain.Ranges // for lack of space
-	shared     chain.Ranges // extents whose unsharing is postponed
+	unexamined grid.Ranges
+	unwritten  grid.Ranges
+	postponed  grid.Ranges // for lack of space
+	shared     grid.Ranges // extents whose unsharing is postponed
 	extents    map[block.ExtentIndex]Preallocation
 	total      Preallocation // of extents
 }
 
 // stepState is the part of a backlog that only Disk.Preallocate uses.
 type stepState struct {
-	placed    chain.Ranges // the volume's extent groups on this disk, as of version
+	placed    grid.Ranges // the volume's extent groups on this disk, as of version
 	version   block.Version
 	takeSpace bool    // the current step may do so
 	mark      float64 // of Hooks.UnshareBelow, as of markedAt
@@ -58,9 +58,9 @@ type stepState struct {
 
 // place queues the extent groups that the metadata has given to the disk, or taken from it.
 func (b *backlog) place(version block.Version, g block.Geometry, runs []block.RunIndex) {
-	var now chain.Ranges
+	var now grid.Ranges
 	for _, run := range runs {
-		now.Add(wholeBlocks(int64(run)*g.RunSize(), g.RunSize()))
+		now.Add(grid.WholeBlocks(int64(run)*g.RunSize(), g.RunSize()))
 	}
 	for _, r := range now.Without(b.placed).Union(b.placed.Without(now)) {
 		b.examine(r)
@@ -78,7 +78,7 @@ func (b *backlog) due(reflinks *atomic.Uint64) bool {
 }
 
 // resume queues a list of postponed work again, if there is room for it.
-func (b *backlog) resume(list *chain.Ranges, hasRoom func() bool) {
+func (b *backlog) resume(list *grid.Ranges, hasRoom func() bool) {
 	b.mu.Lock()
 	waiting := len(*list) > 0
 	b.mu.Unlock()
@@ -97,7 +97,7 @@ const remeasurePause = 20 * time.Millisecond
 func (b *backlog) mayBeWritten(written int64) bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if written == b.remeasured || time.Since(b.postponedAt) < time.Second+time.Duration(sizeOf(b.postponed)/block.DefaultExtentSize)*remeasurePause {
+	if written == b.remeasured || time.Since(b.postponedAt) < time.Second+time.Duration(b.postponed.Size()/block.DefaultExtentSize)*remeasurePause {
 		return false
 	}
 	b.remeasured = written
@@ -105,7 +105,7 @@ func (b *backlog) mayBeWritten(written int64) bool {
 }
 
 // noteReflinkIn counts a reflink within a range, so that preallocation examines only that range.
-func (h *holder) noteReflinkIn(r chain.Range) {
+func (h *holder) noteReflinkIn(r grid.Range) {
 	b := &h.backlog
 	b.mu.Lock()
 	h.reflinks.Add(1)
@@ -120,13 +120,13 @@ func (b *backlog) next(g block.Geometry, size int64) (off int64, unexamined bool
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	if !b.current {
-		b.current, b.unexamined, b.unwritten, b.postponed, b.shared = true, chain.Ranges{{End: size}}, nil, nil, nil
+		b.current, b.unexamined, b.unwritten, b.postponed, b.shared = true, grid.Ranges{{End: size}}, nil, nil, nil
 	}
 	if len(b.unexamined) == 0 {
 		return b.unwritten[0].Off, false
 	}
 	off = b.unexamined[0].Off / g.ExtentSize * g.ExtentSize
-	extent := chain.Ranges{{Off: off, End: off + g.ExtentSize}}
+	extent := grid.Ranges{{Off: off, End: off + g.ExtentSize}}
 	b.unexamined, b.shared = b.unexamined.Without(extent), b.shared.Without(extent)
 	return off, true
 }
@@ -138,33 +138,33 @@ func (b *backlog) examineAll() {
 }
 
 // examine queues a range whose allocation has changed.
-func (b *backlog) examine(r chain.Range) {
+func (b *backlog) examine(r grid.Range) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	if b.current {
-		b.unexamined = b.unexamined.Union(chain.Ranges{r})
+		b.unexamined = b.unexamined.Union(grid.Ranges{r})
 	}
 }
 
 // schedule queues a range for writing.
-func (b *backlog) schedule(r chain.Range) {
+func (b *backlog) schedule(r grid.Range) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	b.unwritten = b.unwritten.Union(chain.Ranges{r})
+	b.unwritten = b.unwritten.Union(grid.Ranges{r})
 }
 
 // finish undoes schedule.
-func (b *backlog) finish(r chain.Range) {
+func (b *backlog) finish(r grid.Range) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	b.unwritten = b.unwritten.Without(chain.Ranges{r})
+	b.unwritten = b.unwritten.Without(grid.Ranges{r})
 }
 
 // postpone sets a range aside until the disk has room.
-func (b *backlog) postpone(r chain.Range) {
+func (b *backlog) postpone(r grid.Range) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	b.unwritten, b.postponed = b.unwritten.Without(chain.Ranges{r}), b.postponed.Union(chain.Ranges{r})
+	b.unwritten, b.postponed = b.unwritten.Without(grid.Ranges{r}), b.postponed.Union(grid.Ranges{r})
 }
 
 // record replaces an extent's progress.
@@ -187,6 +187,6 @@ func (b *backlog) record(e block.ExtentIndex, now Preallocation) {
 // extentsChanged queues extents that the image has gained or lost.
 func (i *Image) extentsChanged(extents []block.ExtentIndex) {
 	for first, last := range ranges(extents) {
-		i.backlog.examine(chain.Range{Off: i.index.rangeOf(first).Off, End: i.index.rangeOf(last).End})
+		i.backlog.examine(grid.Range{Off: i.index.rangeOf(first).Off, End: i.index.rangeOf(last).End})
 	}
 }

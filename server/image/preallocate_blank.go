@@ -4,7 +4,7 @@ import (
 	"maps"
 	"time"
 
-	"github.com/gabion-storage/gabion/server/image/internal/chain"
+	"github.com/gabion-storage/gabion/server/image/internal/grid"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
@@ -33,7 +33,7 @@ func (i *Image) recountBlank() {
 	b.mu.Unlock()
 	for e, p := range extents {
 		if p.Blank > 0 {
-			p.Blank = min(p.Blank, sizeOf(i.blankIn(i.index.rangeOf(e).Clip(chain.Range{End: i.Size()}))))
+			p.Blank = min(p.Blank, i.blankIn(i.index.rangeOf(e).Clip(grid.Range{End: i.Size()})).Size())
 			b.record(e, p)
 		}
 	}
@@ -41,7 +41,7 @@ func (i *Image) recountBlank() {
 
 // withoutBlank returns the parts of a base's data that are not blank. It opens the image only if that
 // is preallocated.
-func (s *chainSurvey) withoutBlank(data chain.Ranges) chain.Ranges {
+func (s *chainSurvey) withoutBlank(data grid.Ranges) grid.Ranges {
 	d, source := s.history.disk, s.history.id.source
 	if len(data) == 0 || s.base != source.String() { // a retired base frees its blank ranges
 		return data
@@ -59,5 +59,5 @@ func (s *chainSurvey) withoutBlank(data chain.Ranges) chain.Ranges {
 		return data
 	}
 	defer i.leave()
-	return data.Without(i.blankIn(chain.Range{Off: data[0].Off, End: min(data[len(data)-1].End, i.Size())}))
+	return data.Without(i.blankIn(grid.Range{Off: data[0].Off, End: min(data[len(data)-1].End, i.Size())}))
 }

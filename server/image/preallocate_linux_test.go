@@ -12,7 +12,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
-	"github.com/gabion-storage/gabion/server/image/internal/chain"
+	"github.com/gabion-storage/gabion/server/image/internal/grid"
 	"github.com/gabion-storage/gabion/server/vfs"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
 )
@@ -72,7 +72,7 @@ func (l *thickLab) finish() int64 {
 	for l.step() {
 	}
 	size := l.image.Size()
-	found := testkit.Must(l.image.mapSpace(chain.Range{End: size})).progress()
+	found := testkit.Must(l.image.mapSpace(grid.Range{End: size})).progress()
 	if reported := l.disk.Preallocation(volA); found.Ready != size || reported.Ready != size || reported.Reserved != size {
 		l.t.Errorf("of %d bytes, the file has %+v and the disk reports %+v", size, found, reported)
 	}
@@ -368,7 +368,7 @@ func TestDataWithTheChecksumOfZerosIsNotBlank(t *testing.T) {
 	testkit.Check(t, l.change(0)) // the clone takes this block from the log
 	clone := snapshotOf(t, snapshot)
 	testkit.Check(t, clone.SetDescription(preallocatedDescription(clone.id)))
-	if blank := clone.blankIn(chain.Range{End: 4 * pageSpan}); len(blank) > 0 {
+	if blank := clone.blankIn(grid.Range{End: 4 * pageSpan}); len(blank) > 0 {
 		t.Errorf("the clone is blank in %v", blank)
 	}
 }
@@ -436,7 +436,7 @@ func TestPreallocatedImageSharesBlocksOnlyWhileTheyArrive(t *testing.T) {
 	testkit.Check(t, do(summedImage(t, l.disk, volB, pieceSize), put(1, 0, l.content[:2*grain])))
 	sharedByAFill := func() int64 {
 		testkit.Must(l.image.Fill(fillOf(0, l.content[:2*grain]), []block.VolumeID{volB}))
-		return sizeOf(testkit.Must(l.image.mapSpace(chain.Range{End: pieceSize})).shared)
+		return testkit.Must(l.image.mapSpace(grid.Range{End: pieceSize})).shared.Size()
 	}
 	resync, runs := sharedByAFill(), allRuns(l.image)
 	testkit.Check(t, errors.Join(l.image.Settle(1, nil, runs), l.image.Arrive(1, runs)))

@@ -4,26 +4,26 @@ import (
 	"errors"
 
 	"github.com/gabion-storage/gabion/server/block"
-	"github.com/gabion-storage/gabion/server/image/internal/chain"
+	"github.com/gabion-storage/gabion/server/image/internal/grid"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
 // spaceMap lists the blocks of a range that a write cannot simply overwrite.
 type spaceMap struct {
-	chain.Range
-	holes, unwritten, shared chain.Ranges
+	grid.Range
+	holes, unwritten, shared grid.Ranges
 	fragments                int
 }
 
 func (m spaceMap) progress() Preallocation {
-	reserved := m.Len() - sizeOf(m.holes) - sizeOf(m.shared)
-	return Preallocation{Reserved: reserved, Ready: reserved - sizeOf(m.unwritten)}
+	reserved := m.Len() - m.holes.Size() - m.shared.Size()
+	return Preallocation{Reserved: reserved, Ready: reserved - m.unwritten.Size()}
 }
 
 // mapSpace reads the extent map of a range of whole blocks.
-func (i *Image) mapSpace(r chain.Range) (spaceMap, error) {
+func (i *Image) mapSpace(r grid.Range) (spaceMap, error) {
 	m := spaceMap{Range: r}
-	var allocated chain.Ranges
+	var allocated grid.Ranges
 	for off := r.Off; off < r.End; {
 		list, err := i.nextFragments(off, r.End)
 		if err != nil {
@@ -34,7 +34,7 @@ func (i *Image) mapSpace(r chain.Range) (spaceMap, error) {
 		}
 		m.fragments += len(list)
 		for _, f := range list {
-			blocks := chain.Range{Off: up(f.Offset), End: up(f.End)}
+			blocks := grid.Range{Off: grid.Up(f.Offset), End: grid.Up(f.End)}
 			if allocated.Add(blocks); f.Shared {
 				m.shared.Add(blocks)
 			} else if f.Unwritten {
@@ -43,7 +43,7 @@ func (i *Image) mapSpace(r chain.Range) (spaceMap, error) {
 			off = blocks.End
 		}
 	}
-	m.holes = chain.Ranges{r}.Without(allocated)
+	m.holes = grid.Ranges{r}.Without(allocated)
 	return m, nil
 }
 

@@ -4,7 +4,7 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/server/block"
-	"github.com/gabion-storage/gabion/server/image/internal/chain"
+	"github.com/gabion-storage/gabion/server/image/internal/grid"
 )
 
 // This file decides when a preallocated image copies its shared blocks; see "Preallocated images"
@@ -35,8 +35,8 @@ func (d *Disk) mayUnshare(id block.VolumeID, n int64) bool {
 
 // withoutPostponed takes the shared blocks out of a map of a part of an extent, if their copy must
 // wait.
-func (i *Image) withoutPostponed(m spaceMap, extent chain.Range) spaceMap {
-	if len(m.shared) > 0 && !i.disk.mayUnshare(i.id, min(sizeOf(m.shared), pieceSize)) {
+func (i *Image) withoutPostponed(m spaceMap, extent grid.Range) spaceMap {
+	if len(m.shared) > 0 && !i.disk.mayUnshare(i.id, min(m.shared.Size(), pieceSize)) {
 		i.backlog.postponeUnsharing(extent)
 		m.shared = nil
 	}
@@ -57,7 +57,7 @@ func (i *Image) reviewShared() (released bool, err error) {
 		}
 		e := x.geometry.Extent(off)
 		b.reviewed = x.rangeOf(e).End
-		m, err := i.measureExtent(e, x.rangeOf(e).Clip(chain.Range{End: i.Size()}))
+		m, err := i.measureExtent(e, x.rangeOf(e).Clip(grid.Range{End: i.Size()}))
 		if err != nil {
 			return false, err
 		}
@@ -70,10 +70,10 @@ func (i *Image) reviewShared() (released bool, err error) {
 }
 
 // postponeUnsharing sets the shared blocks of an extent aside.
-func (b *backlog) postponeUnsharing(extent chain.Range) {
+func (b *backlog) postponeUnsharing(extent grid.Range) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	b.shared = b.shared.Union(chain.Ranges{extent})
+	b.shared = b.shared.Union(grid.Ranges{extent})
 }
 
 func (b *backlog) hasShared() bool {

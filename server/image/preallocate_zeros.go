@@ -5,6 +5,7 @@ import (
 
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image/internal/chain"
+	"github.com/gabion-storage/gabion/server/image/internal/grid"
 )
 
 // This file tells the zeros of a preallocated image from its data; see PREALLOCATION.md.
@@ -45,11 +46,11 @@ func (i *Image) skipBlank(off, end int64) int64 {
 }
 
 // blankIn returns the blank parts of a range.
-func (i *Image) blankIn(r chain.Range) (set chain.Ranges) {
+func (i *Image) blankIn(r grid.Range) (set grid.Ranges) {
 	for r.Len() > 0 {
 		next, blank := i.blankEnd(r.Off, r.End)
 		if blank {
-			set.Add(chain.Range{Off: r.Off, End: next})
+			set.Add(grid.Range{Off: r.Off, End: next})
 		}
 		r.Off = next
 	}
@@ -70,8 +71,8 @@ func (i *Image) zeroInPlace(off, length int64) error {
 
 // zeroWithoutWrites is zeroInPlace for a long range, or a part of one. It punches out shared blocks.
 func (i *Image) zeroWithoutWrites(off, length int64) error {
-	whole := chain.Range{Off: off, End: off + length}
-	for _, r := range (chain.Ranges{whole}).Without(i.blankIn(whole)) {
+	whole := grid.Range{Off: off, End: off + length}
+	for _, r := range (grid.Ranges{whole}).Without(i.blankIn(whole)) {
 		err := i.inSteps(r.Off, r.Len(), i.zeroOwnBlocks)
 		if i.backlog.examine(r); errors.Is(err, block.ErrUnsupported) {
 			err = i.zeroAllocated(r.Off, r.Len())
@@ -89,11 +90,11 @@ func (i *Image) zeroWithoutWrites(off, length int64) error {
 // zeroOwnBlocks zeroes one step. A trim holds no credit, so it must not allocate holes or replace
 // shared blocks.
 func (i *Image) zeroOwnBlocks(off, length int64) error {
-	m, err := i.mapSpace(wholeBlocks(off, length))
+	m, err := i.mapSpace(grid.WholeBlocks(off, length))
 	if err != nil {
 		return err
 	}
-	all := chain.Ranges{{Off: off, End: off + length}}
+	all := grid.Ranges{{Off: off, End: off + length}}
 	own := all.Without(m.holes).Without(m.shared)
 	for _, r := range all.Without(own) {
 		if err := i.img.PunchHole(r.Off, r.Len()); err != nil {
@@ -110,12 +111,12 @@ func (i *Image) zeroOwnBlocks(off, length int64) error {
 
 // giveUpSpace zeroes a range that cannot be zeroed in place on a full disk.
 func (i *Image) giveUpSpace(off, length int64) error {
-	defer i.backlog.examine(wholeBlocks(off, length))
+	defer i.backlog.examine(grid.WholeBlocks(off, length))
 	return i.trim(off, length)
 }
 
 // zeros is holes, plus the blocks of zeros that the snapshot reads from a preallocated base.
-func (l *logged) zeros(set chain.Ranges) (chain.Ranges, error) {
+func (l *logged) zeros(set grid.Ranges) (grid.Ranges, error) {
 	holes, err := l.holes(set...)
 	if err != nil {
 		return nil, err
@@ -134,24 +135,24 @@ func (l *logged) zeros(set chain.Ranges) (chain.Ranges, error) {
 
 // intactZeros reads a range, and returns its undamaged blocks of zeros. It ignores the checksum
 // mode, which only a seal sets. A block that cannot be read counts as data.
-func (l *logged) intactZeros(r chain.Range) (zeros chain.Ranges) {
+func (l *logged) intactZeros(r grid.Range) (zeros grid.Ranges) {
 	blocks, free := chain.NewBlocks(r)
 	defer free()
-	set := chain.Ranges{r}
+	set := grid.Ranges{r}
 	if l.history.borrow(func(b chain.Base) error { return l.layer.Read(b, blocks, set) }) != nil {
 		return nil
 	}
 	l.image.noteBad(blocks, set)
 	for off := range set.Blocks {
-		if content, found := blocks.At(off); mayBeHole(found.Condition) && allZeros(content) {
-			zeros.Add(wholeBlocks(off, grain))
+		if content, found := blocks.At(off); mayBeHole(found.Condition) && grid.AllZeros(content) {
+			zeros.Add(grid.WholeBlocks(off, grid.Grain))
 		}
 	}
 	return zeros
 }
 
 // likelyZeros returns the blocks of a set for which a preallocated base has the trusted checksum 0.
-func (l *logged) likelyZeros(set chain.Ranges) (likely chain.Ranges, err error) {
+func (l *logged) likelyZeros(set grid.Ranges) (likely grid.Ranges, err error) {
 	if len(set) == 0 {
 		return nil, nil
 	}
@@ -161,7 +162,7 @@ func (l *logged) likelyZeros(set chain.Ranges) (likely chain.Ranges, err error) 
 			err = from.image.sums.each(set[n].Off, set[n].End, false, func(p *cachedPage) error {
 				p.entries(set[n].Off, set[n].End, func(at int64, e entry) {
 					if e == (entry{}) {
-						likely.Add(wholeBlocks(at, grain))
+						likely.Add(grid.WholeBlocks(at, grid.Grain))
 					}
 				})
 				return nil

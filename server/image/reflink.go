@@ -5,6 +5,7 @@ import (
 	"errors"
 
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/grid"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
@@ -15,7 +16,7 @@ const maxFileSystemBlock = 64 << 10
 // their range, which may be empty. A file system refuses a range that is not aligned to its blocks
 // before it changes anything, so this tries each possible block size in turn.
 func reflinkBlocks(dst, src vfs.File, off, end int64) (from, to int64, err error) {
-	for size := int64(grain); size <= maxFileSystemBlock; size *= 2 {
+	for size := int64(grid.Grain); size <= maxFileSystemBlock; size *= 2 {
 		if from, to = (off+size-1)/size*size, end/size*size; from >= to {
 			return end, end, nil
 		}
@@ -61,15 +62,15 @@ func (d *Disk) copyData(dst, src vfs.File, off, end int64) error {
 		return nil
 	}
 	// Not a bounce buffer: the writer that waits for this copy may hold one.
-	p, zeros := vfs.AlignedBuffer(int(end-off)), d.buffers.zeros()[:grain]
+	p, zeros := vfs.AlignedBuffer(int(end-off)), d.buffers.zeros()[:grid.Grain]
 	if _, err := src.ReadAt(p, off); err != nil {
 		return err
 	}
-	for ; len(p) > 0; p, off = p[grain:], off+grain {
-		if bytes.Equal(p[:grain], zeros) {
+	for ; len(p) > 0; p, off = p[grid.Grain:], off+grid.Grain {
+		if bytes.Equal(p[:grid.Grain], zeros) {
 			continue
 		}
-		if _, err := dst.WriteAt(p[:grain], off); err != nil {
+		if _, err := dst.WriteAt(p[:grid.Grain], off); err != nil {
 			return err
 		}
 	}

@@ -8,6 +8,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/grid"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
 )
 
@@ -95,7 +96,7 @@ func TestRelocationLeavesRoomForWrites(t *testing.T) {
 	d, i := refusingReflinks(t, Direct, func(*Image, vfstest.Op) {})
 	u, err := d.Usage()
 	testkit.Check(t, err)
-	testkit.Check(t, do(newImage(t, d.Disk, volC, 1<<30), erase(block.OpZero, true, 0, down(u.Available-u.Capacity/100))))
+	testkit.Check(t, do(newImage(t, d.Disk, volC, 1<<30), erase(block.OpZero, true, 0, grid.Down(u.Available-u.Capacity/100))))
 	want(t, i.FinishCut(t.Context(), volB), errNoRoomToRelocate)
 	testkit.Check(t, do(i, put(2, 8*grain, fill(2, grain))))
 }

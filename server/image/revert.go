@@ -10,6 +10,7 @@ import (
 	fillmark "github.com/gabion-storage/gabion/internal/base/fill"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image/internal/chain"
+	"github.com/gabion-storage/gabion/server/image/internal/grid"
 )
 
 // errNotInPlace means that a revert must create its image like any other clone.
@@ -158,7 +159,7 @@ func (r *revert) free(run block.RunIndex) error {
 			}
 		}
 		// The file ends at the new size, so the snapshots must not read it beyond.
-		if tail := i.index.rangeOf(e).Clip(chain.Range{Off: r.Size, End: i.Size()}); err == nil && tail.Len() > 0 && i.index.holds(e) {
+		if tail := i.index.rangeOf(e).Clip(grid.Range{Off: r.Size, End: i.Size()}); err == nil && tail.Len() > 0 && i.index.holds(e) {
 			err = i.evacuate(tail)
 		}
 		if err == nil && !r.takes(e) {
@@ -187,7 +188,7 @@ func (r *revert) restore(run block.RunIndex) error {
 
 func (r *revert) allocate(extents []block.ExtentIndex) error {
 	i := r.base
-	var set chain.Ranges
+	var set grid.Ranges
 	for _, e := range extents {
 		set.Add(i.index.rangeOf(e))
 	}
@@ -203,8 +204,8 @@ func (r *revert) allocate(extents []block.ExtentIndex) error {
 
 // eachStep calls change with the snapshot's pieces of an extent, a limited range at a time.
 func (r *revert) eachStep(e block.ExtentIndex, change func([]chain.Piece) error) error {
-	for step := range r.base.index.rangeOf(e).Clip(chain.Range{End: r.base.Size()}).Split(loggedStep) {
-		list, err := r.view(chain.Ranges{step}, func([]chain.Piece) error { return nil })
+	for step := range r.base.index.rangeOf(e).Clip(grid.Range{End: r.base.Size()}).Split(loggedStep) {
+		list, err := r.view(grid.Ranges{step}, func([]chain.Piece) error { return nil })
 		if err = cmp.Or(err, r.proceed()); err == nil {
 			err = change(list)
 		}
@@ -216,7 +217,7 @@ func (r *revert) eachStep(e block.ExtentIndex, change func([]chain.Piece) error)
 }
 
 // view returns the snapshot's pieces. The first visit suffices, because only the revert writes the base.
-func (r *revert) view(set chain.Ranges, visit func([]chain.Piece) error) (first []chain.Piece, err error) {
+func (r *revert) view(set grid.Ranges, visit func([]chain.Piece) error) (first []chain.Piece, err error) {
 	err = r.snapshot.layer.View(set, func(list []chain.Piece) error {
 		if first != nil {
 			return nil
@@ -255,7 +256,7 @@ func (r *revert) trim(list []chain.Piece) error {
 	return nil
 }
 
-func (r *revert) punch(zeros chain.Range) error {
+func (r *revert) punch(zeros grid.Range) error {
 	short := zeros.Len() < minPunch
 	if !short || r.base.mustSave(zeros.Off, zeros.Len()) {
 		if err := r.base.Write(&block.IO{Op: block.OpTrim, Offset: zeros.Off, Length: zeros.Len()}); err != nil || !short {
@@ -268,7 +269,7 @@ func (r *revert) punch(zeros chain.Range) error {
 }
 
 // withoutHoles returns those ranges that are not wholly a hole of the base.
-func (r *revert) withoutHoles(list chain.Ranges) (rest chain.Ranges, err error) {
+func (r *revert) withoutHoles(list grid.Ranges) (rest grid.Ranges, err error) {
 	for _, part := range list {
 		kind, end, err := r.base.asBase().Probe(part)
 		if err != nil {

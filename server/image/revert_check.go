@@ -5,6 +5,7 @@ import (
 
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image/internal/chain"
+	"github.com/gabion-storage/gabion/server/image/internal/grid"
 )
 
 // HasLostBlocks reports whether a snapshot's indexes or stored checksums reveal a bad block in a
@@ -15,7 +16,7 @@ func (i *Image) HasLostBlocks(off, length int64) (lost bool, err error) {
 		if err := i.checkRange("check", off, length); err != nil {
 			return err
 		}
-		whole := wholeBlocks(off, length)
+		whole := grid.WholeBlocks(off, length)
 		if absent := i.absentIn(whole); len(absent) > 0 {
 			return fmt.Errorf("%w: the extent at offset %d is missing", block.ErrCorrupt, absent[0].Off)
 		}
@@ -34,7 +35,7 @@ func (i *Image) HasLostBlocks(off, length int64) (lost bool, err error) {
 }
 
 // plainHasLost is HasLostBlocks for a part of one extent of a plain image.
-func (i *Image) plainHasLost(r chain.Range) (bool, error) {
+func (i *Image) plainHasLost(r grid.Range) (bool, error) {
 	suspects, err := i.condemnedIn(r)
 	if err != nil {
 		return false, err
@@ -43,22 +44,22 @@ func (i *Image) plainHasLost(r chain.Range) (bool, error) {
 }
 
 // hasLost is HasLostBlocks for a part of one extent.
-func (l *logged) hasLost(r chain.Range) (lost bool, err error) {
+func (l *logged) hasLost(r grid.Range) (lost bool, err error) {
 	err = l.history.borrow(func(b chain.Base) (err error) {
 		// The base comes first: a block that is overwritten meanwhile then has a record.
-		inBase := chain.Ranges{r}
+		inBase := grid.Ranges{r}
 		if from := holding(b, l.image.index.geometry.Extent(r.Off)); from != nil {
 			if inBase, err = from.condemnedIn(r); err != nil {
 				return err
 			}
 		}
-		var suspects chain.Ranges
-		err = l.layer.View(chain.Ranges{r}, func(list []chain.Piece) error {
+		var suspects grid.Ranges
+		err = l.layer.View(grid.Ranges{r}, func(list []chain.Piece) error {
 			suspects = suspects.Union(chain.KnownBad(list)).Union(chain.Where(list, chain.Inherited).Within(inBase))
 			return nil
 		})
 		if err == nil {
-			lost, err = anyBad(suspects, func(into chain.Blocks) error { return l.layer.Read(b, into, chain.Ranges{into.Range()}) })
+			lost, err = anyBad(suspects, func(into chain.Blocks) error { return l.layer.Read(b, into, grid.Ranges{into.Range()}) })
 		}
 		return err
 	})
@@ -66,14 +67,14 @@ func (l *logged) hasLost(r chain.Range) (lost bool, err error) {
 }
 
 // condemnedIn returns the blocks of a range that head.sum records as lost.
-func (i *Image) condemnedIn(r chain.Range) (set chain.Ranges, err error) {
+func (i *Image) condemnedIn(r grid.Range) (set grid.Ranges, err error) {
 	if !i.index.mayHaveSums() {
 		return nil, nil
 	}
 	err = i.sums.each(r.Off, r.End, true, func(p *cachedPage) error {
 		p.entries(r.Off, r.End, func(off int64, e entry) {
 			if e.condemned() {
-				set.Add(wholeBlocks(off, grain))
+				set.Add(grid.WholeBlocks(off, grid.Grain))
 			}
 		})
 		return nil
@@ -83,7 +84,7 @@ func (i *Image) condemnedIn(r chain.Range) (set chain.Ranges, err error) {
 
 // anyBad reads a set up to its first bad block. A condemned block is good if it matches its
 // checksum after all.
-func anyBad(set chain.Ranges, read func(chain.Blocks) error) (bool, error) {
+func anyBad(set grid.Ranges, read func(chain.Blocks) error) (bool, error) {
 	for _, r := range set {
 		for part := range r.Split(block.MaxFill) {
 			blocks, free := chain.NewBlocks(part)

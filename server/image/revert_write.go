@@ -11,6 +11,7 @@ import (
 	fillmark "github.com/gabion-storage/gabion/internal/base/fill"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image/internal/chain"
+	"github.com/gabion-storage/gabion/server/image/internal/grid"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
@@ -25,7 +26,7 @@ type restoredBase struct {
 	size int64 // at which the file will end
 }
 
-func (b restoredBase) Drain(r chain.Range) bool {
+func (b restoredBase) Drain(r grid.Range) bool {
 	return r.End <= b.size && b.drain(r)
 }
 
@@ -33,7 +34,7 @@ func (b restoredBase) Drain(r chain.Range) bool {
 type revertPart struct {
 	chain.Blocks
 	intact    []chain.Piece // the readable ones
-	differing chain.Ranges  // from the base
+	differing grid.Ranges   // from the base
 }
 
 // write gives the base the content of all pieces.
@@ -41,7 +42,7 @@ func (r *revert) write(list []chain.Piece) error {
 	err := r.trim(list) // a merge may have found stored blocks to be zeros
 	for set := chain.Where(list, chain.Stored, chain.Lost); err == nil && len(set) > 0; {
 		batch := firstBytes(set, revertBatch)
-		if d := r.base.disk; d.space.fitsBelow(sizeOf(batch), fillmark.Limit) || (device{d}).Available() > nearlyFull {
+		if d := r.base.disk; d.space.fitsBelow(batch.Size(), fillmark.Limit) || (device{d}).Available() > nearlyFull {
 			err = r.writeBatch(batch, false)
 		} else {
 			err = r.base.withLoan(func(limit int64) error {
@@ -54,16 +55,16 @@ func (r *revert) write(list []chain.Piece) error {
 	return err
 }
 
-func firstBytes(set chain.Ranges, limit int64) (first chain.Ranges) {
+func firstBytes(set grid.Ranges, limit int64) (first grid.Ranges) {
 	for n := 0; n < len(set) && limit > 0; n++ {
-		first.Add(set[n].Clip(chain.Range{End: set[n].Off + limit}))
+		first.Add(set[n].Clip(grid.Range{End: set[n].Off + limit}))
 		limit -= set[n].Len()
 	}
 	return first
 }
 
 // writeBatch takes space credit, unless it has a loan.
-func (r *revert) writeBatch(set chain.Ranges, hasLoan bool) error {
+func (r *revert) writeBatch(set grid.Ranges, hasLoan bool) error {
 	i, parts := r.base, r.newParts(set)
 	list, err := r.view(set, func(list []chain.Piece) error {
 		return eachPart(parts, func(p *revertPart) error { return r.read(p, list) })
@@ -71,7 +72,7 @@ func (r *revert) writeBatch(set chain.Ranges, hasLoan bool) error {
 	if err != nil {
 		return err
 	}
-	var differing chain.Ranges
+	var differing grid.Ranges
 	var intact []chain.Piece
 	for _, p := range parts {
 		differing, intact = append(differing, p.differing...), append(intact, p.intact...)
@@ -95,17 +96,17 @@ func (r *revert) writeBatch(set chain.Ranges, hasLoan bool) error {
 }
 
 // newParts packs a set into the buffer.
-func (r *revert) newParts(set chain.Ranges) (parts []revertPart) {
-	size := int(sizeOf(set))
+func (r *revert) newParts(set grid.Ranges) (parts []revertPart) {
+	size := int(set.Size())
 	if len(r.buffer) < size {
 		r.buffer = vfs.AlignedBuffer(size)
 	}
-	data, found := r.buffer, make([]block.Inspected, size/grain)
+	data, found := r.buffer, make([]block.Inspected, size/grid.Grain)
 	for _, whole := range set {
 		for part := range whole.Split(block.MaxFill) {
 			n := part.Len()
-			parts = append(parts, revertPart{Blocks: chain.Blocks{Off: part.Off, Data: data[:n], Found: found[:n/grain]}})
-			data, found = data[n:], found[n/grain:]
+			parts = append(parts, revertPart{Blocks: chain.Blocks{Off: part.Off, Data: data[:n], Found: found[:n/grid.Grain]}})
+			data, found = data[n:], found[n/grid.Grain:]
 		}
 	}
 	return parts
@@ -133,7 +134,7 @@ func (r *revert) read(p *revertPart, list []chain.Piece) error {
 	if err := chain.ReadPieces(r.base.asBase(), p.Blocks, own); err != nil {
 		return err
 	}
-	damage := chain.DamageIn(p.Blocks, chain.Ranges{span})
+	damage := chain.DamageIn(p.Blocks, grid.Ranges{span})
 	r.bad.add(damage)
 	r.base.disk.noteLosses(r.Volume, damage)
 	if !r.checked && worstOf(p.Blocks) == block.Unreadable {
@@ -144,12 +145,12 @@ func (r *revert) read(p *revertPart, list []chain.Piece) error {
 		return !found.Condition.Readable()
 	})
 	equal, err := r.base.asBase().equal(p.Blocks)
-	p.differing = chain.Ranges{span}.Without(equal)
+	p.differing = grid.Ranges{span}.Without(equal)
 	return err
 }
 
 // equal returns the good blocks that the base has too. It reads only those whose checksums match.
-func (b base) equal(wanted chain.Blocks) (equal chain.Ranges, err error) {
+func (b base) equal(wanted chain.Blocks) (equal grid.Ranges, err error) {
 	if !b.image.sums.on() {
 		return nil, nil
 	}
@@ -158,10 +159,10 @@ func (b base) equal(wanted chain.Blocks) (equal chain.Ranges, err error) {
 	if _, err := b.Trust(own); err != nil {
 		return nil, err
 	}
-	var likely chain.Ranges
+	var likely grid.Ranges
 	for n, found := range wanted.Found {
 		if found.Condition == block.Good && found.Sum == own.Found[n].Sum {
-			likely.Add(wholeBlocks(wanted.Off+int64(n)*grain, grain))
+			likely.Add(grid.WholeBlocks(wanted.Off+int64(n)*grid.Grain, grid.Grain))
 		}
 	}
 	parts := make([]chain.Blocks, len(likely))
@@ -174,26 +175,26 @@ func (b base) equal(wanted chain.Blocks) (equal chain.Ranges, err error) {
 	for off := range likely.Blocks {
 		content, _ := wanted.At(off)
 		if has, found := own.At(off); found.Condition == block.Good && bytes.Equal(has, content) {
-			equal.Add(wholeBlocks(off, grain))
+			equal.Add(grid.WholeBlocks(off, grid.Grain))
 		}
 	}
 	return equal, nil
 }
 
 // checkRoom returns ErrNoSpace if writing a set of the pieces takes space that other volumes need.
-func (r *revert) checkRoom(list []chain.Piece, set chain.Ranges) error {
+func (r *revert) checkRoom(list []chain.Piece, set grid.Ranges) error {
 	d, mark := r.base.disk, fillmark.Limit
 	if d.reflink { // a clone needs no copies, so these are optional
 		mark = fillmark.LowWater
 	}
-	if len(set) == 0 || d.space.fitsBelow(sizeOf(set), mark) {
+	if len(set) == 0 || d.space.fitsBelow(set.Size(), mark) {
 		return nil
 	}
 	needed, kept, err := r.reverts.chain.RestoreCost(list, set)
 	if err != nil {
 		return err
 	}
-	growth := sizeOf(needed)
+	growth := needed.Size()
 	for _, part := range kept {
 		if mapped, err := r.base.img.Mapped(part.Off, part.Len()); err != nil || !mapped {
 			growth += part.Len()

@@ -115,8 +115,8 @@ func (s *space) usage() (Usage, error) {
 // credit returns the disk space that an operation may consume, in bytes.
 func credit(w *block.IO) int64 {
 	if w.Op == block.OpWrite || w.Op == block.OpZero && w.NoHole {
-		const grain = block.LockGrain
-		return (w.Offset+w.Length+grain-1)/grain*grain - w.Offset/grain*grain
+		const unit = block.LockGrain
+		return (w.Offset+w.Length+unit-1)/unit*unit - w.Offset/unit*unit
 	}
 	return 0
 }

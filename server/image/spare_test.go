@@ -13,6 +13,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/grid"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
 )
 
@@ -51,7 +52,7 @@ func TestScatteredWritesShareCommits(t *testing.T) {
 			g, written := i.index.geometry, map[block.ExtentIndex]uint64{}
 			load := func(writes int) {
 				for range writes {
-					off := down(rng.Int64N(i.Size()))
+					off := grid.Down(rng.Int64N(i.Size()))
 					testkit.Check(t, do(i, put(1, off, data)))
 					written[g.Extent(off)] |= g.Regions(g.Extent(off), off, grain)
 				}

@@ -5,6 +5,7 @@ import (
 	"io"
 
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/grid"
 )
 
 // statusGrain is the granularity of block status in bytes, equal to the smallest minimum block
@@ -96,7 +97,7 @@ func (i *Image) dataEnd(off, end int64) (int64, error) {
 		at = f.End
 	}
 	if at == off && err == nil { // only the page cache has the data
-		_, at, err = i.nextData(off, min(end, down(off)+listFragments*grain))
+		_, at, err = i.nextData(off, min(end, grid.Down(off)+listFragments*grid.Grain))
 	}
 	return at, err
 }

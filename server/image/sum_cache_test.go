@@ -11,6 +11,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/grid"
 )
 
 // TestLargeExtents crashes an image whose extents have several pages, also per paged bit.
@@ -30,7 +31,7 @@ func TestLargeExtents(t *testing.T) {
 					if at := places[rng.IntN(len(places))]; rng.IntN(6) == 0 {
 						testkit.Check(t, l.Checkpoint())
 					} else if rng.IntN(5) == 0 {
-						testkit.Check(t, do(l.Image, erase(block.OpTrim, false, down(at/2), at-down(at/2)+grain)))
+						testkit.Check(t, do(l.Image, erase(block.OpTrim, false, grid.Down(at/2), at-grid.Down(at/2)+grain)))
 					} else {
 						testkit.Check(t, do(l.Image, put(1, at, fill(byte(rng.Uint32()), 2*grain))))
 					}

@@ -3,6 +3,7 @@ package image
 import (
 	"github.com/gabion-storage/gabion/internal/base/sumpage"
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/grid"
 	"github.com/gabion-storage/gabion/server/internal/crc32c"
 )
 
@@ -11,7 +12,7 @@ const (
 	sumFile        = "head.sum"
 	sumSector      = 512 // bytes that a device writes atomically
 	sectorsPerPage = pageSize / sumSector
-	sumsPerPage    = pageSpan / grain
+	sumsPerPage    = pageSpan / grid.Grain
 	sumsPerSector  = sumsPerPage / sectorsPerPage
 	sumsAt         = 8 // in a sector
 	statesAt       = sumsAt + 4*sumsPerSector

@@ -5,6 +5,7 @@ import (
 
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image/internal/chain"
+	"github.com/gabion-storage/gabion/server/image/internal/grid"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
@@ -37,13 +38,13 @@ func findWitnesses(c *chain.Chain, base header, imageDir func(block.VolumeID) (v
 // except for the blocks that a witness reads. It may block if there are witnesses.
 func (l sumLayout) distrust(p *sumPage, number int64, regions uint64, w *witnesses) {
 	start, end := l.span(number)
-	changed := chain.Ranges{{Off: start, End: end}}
+	changed := grid.Ranges{{Off: start, End: end}}
 	if w != nil {
 		unchanged, _ := w.chain.Unchanged(changed[0], w.layers) // an unreadable index proves nothing
 		changed = changed.Without(unchanged)
 	}
 	for at := range changed.Blocks {
-		n := int((at - start) / grain)
+		n := int((at - start) / grid.Grain)
 		if e := p.get(n); e.state == trusted && regions>>(at%l.ExtentSize/l.RegionSize())&1 != 0 {
 			p.set(n, entry{e.sum, uncertain})
 		}

@@ -8,6 +8,7 @@ import (
 
 	fillmark "github.com/gabion-storage/gabion/internal/base/fill"
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/grid"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
@@ -20,7 +21,7 @@ const (
 )
 
 // pieceMap has the state of each block of a piece.
-type pieceMap [pieceSize / grain]vfs.BlockState
+type pieceMap [pieceSize / grid.Grain]vfs.BlockState
 
 var pieceMaps = sync.Pool{New: func() any { return new(pieceMap) }}
 
@@ -29,7 +30,7 @@ func (i *Image) openPieces() {
 	i.pieces.reflinks, i.pieces.opened = &i.disk.place(i.id).reflinks, time.Now()
 	if file, ok := i.img.(vfs.Unsharer); ok && i.disk.reflink {
 		i.pieces.file = file
-		_ = file.SetCopySize(grain) // without the hint, XFS only reserves more space for a while
+		_ = file.SetCopySize(grid.Grain) // without the hint, XFS only reserves more space for a while
 	}
 }
 
@@ -55,16 +56,16 @@ func (i *Image) unsharePiece(start int64) error {
 		return err
 	}
 	shared := m.shared()
-	if shared == 0 || fragments > maxFragments || !i.disk.space.takeBelow(shared*grain, fillmark.LowWater) {
+	if shared == 0 || fragments > maxFragments || !i.disk.space.takeBelow(shared*grid.Grain, fillmark.LowWater) {
 		return nil
 	}
-	defer i.disk.space.give(shared*grain, true)
-	i.written.Add(shared * grain)
+	defer i.disk.space.give(shared*grid.Grain, true)
+	i.written.Add(shared * grid.Grain)
 	for from, to := range m.data {
 		if to-from < minUnshare || !slices.Contains(m[from:to], vfs.Shared) {
 			continue
 		}
-		if err = file.Unshare(start+int64(from)*grain, int64(to-from)*grain); err != nil {
+		if err = file.Unshare(start+int64(from)*grid.Grain, int64(to-from)*grid.Grain); err != nil {
 			break
 		}
 	}

@@ -5,6 +5,7 @@ import (
 
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image/internal/chain"
+	"github.com/gabion-storage/gabion/server/image/internal/grid"
 	"github.com/gabion-storage/gabion/server/internal/usage"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
@@ -195,7 +196,7 @@ func (s *chainSurvey) addSizes(sizes map[usage.LayerID]int64, off int64) (next i
 	}
 	data := s.withoutBlank(m.data)
 	err = s.read(func() error {
-		next, err = s.history.chain.AddSizes(sizes, data, chain.Range{Off: off, End: m.end})
+		next, err = s.history.chain.AddSizes(sizes, data, grid.Range{Off: off, End: m.end})
 		return err
 	})
 	return next, err

@@ -5,7 +5,7 @@ import (
 	"io"
 
 	"github.com/gabion-storage/gabion/server/block"
-	"github.com/gabion-storage/gabion/server/image/internal/chain"
+	"github.com/gabion-storage/gabion/server/image/internal/grid"
 	"github.com/gabion-storage/gabion/server/internal/usage"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
@@ -45,12 +45,12 @@ func (d *Disk) peekIndex(id block.VolumeID, read func(*OfflineImage)) error {
 }
 
 // live returns the parts of the base's data that are not only there for snapshots.
-func (s *chainSurvey) live(data chain.Ranges) (chain.Ranges, error) {
+func (s *chainSurvey) live(data grid.Ranges) (grid.Ranges, error) {
 	h := s.history
 	if s.base == h.retired.dir || len(data) == 0 {
 		return nil, nil
 	}
-	var left chain.Ranges
+	var left grid.Ranges
 	err := h.disk.peekIndex(h.id.source, func(i *OfflineImage) {
 		g := i.index.geometry
 		for e := g.Extent(data[0].Off); e <= g.Extent(data[len(data)-1].End-1); e++ {
@@ -65,7 +65,7 @@ func (s *chainSurvey) live(data chain.Ranges) (chain.Ranges, error) {
 // baseMap is a part of the extent map of a base, which is complete up to end.
 type baseMap struct {
 	extents []vfs.Extent
-	data    chain.Ranges
+	data    grid.Ranges
 	end     int64
 }
 
@@ -91,7 +91,7 @@ func (s *chainSurvey) readBase(off int64) (baseMap, error) {
 	m.extents = found[:n]
 	m.end = min(m.end, found[n-1].Offset+found[n-1].Length, found[0].Offset+surveyExtents*d.identity.Geometry.ExtentSize)
 	for _, e := range m.extents {
-		m.data.Add(chain.Range{Off: e.Offset, End: min(m.end, e.Offset+e.Length)})
+		m.data.Add(grid.Range{Off: e.Offset, End: min(m.end, e.Offset+e.Length)})
 	}
 	return m, nil
 }

@@ -9,6 +9,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/base/faultpoint"
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/grid"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
@@ -31,12 +32,12 @@ func (i *Image) Fetch(q block.Inspection, found []block.Inspected, data []byte) 
 	if err := i.checkRead("inspect", q.Offset, q.Length); err != nil {
 		return err
 	}
-	if q.Offset%grain != 0 || q.Length > block.MaxFill || int64(len(found))*grain != q.Length || data != nil && int64(len(data)) != q.Length {
+	if q.Offset%grid.Grain != 0 || q.Length > block.MaxFill || int64(len(found))*grid.Grain != q.Length || data != nil && int64(len(data)) != q.Length {
 		return i.errorAt("inspect", q.Offset, q.Length, fmt.Errorf("%w: the range is not %d whole blocks", block.ErrInvalid, len(found)))
 	}
 	err := i.fetch(q, found, data)
 	if noted := i.losses(); err == nil && len(noted.get().Ranges) > 0 {
-		noted.remove(rangesOf(q.Blocks(), q.Offset))
+		noted.remove(grid.RangesOf(q.Blocks(), q.Offset))
 	}
 	return err
 }
@@ -50,7 +51,7 @@ func (i *Image) fetch(q block.Inspection, found []block.Inspected, data []byte) 
 		if data != nil {
 			into = data[start:end]
 		}
-		if err := i.inspectPlain(part, found[start/grain:end/grain], into); err != nil {
+		if err := i.inspectPlain(part, found[start/grid.Grain:end/grid.Grain], into); err != nil {
 			return err
 		}
 	}
@@ -72,7 +73,7 @@ func (i *Image) inspectPlain(q block.Inspection, found []block.Inspected, data [
 	sparse := !slices.ContainsFunc(found, func(b block.Inspected) bool { return b != block.Inspected{} })
 	return i.sums.each(q.Offset, q.Offset+q.Length, sparse, func(p *cachedPage) error {
 		p.entries(q.Offset, q.Offset+q.Length, func(at int64, e entry) {
-			b := &found[(at-q.Offset)/grain]
+			b := &found[(at-q.Offset)/grid.Grain]
 			if e.describe(b); b.Condition == block.Corrupt {
 				p.classify(at, b.Sum) // counts it
 			}
@@ -101,11 +102,11 @@ func (i *Image) hashBlocks(q block.Inspection, found []block.Inspected, data []b
 	buf := i.disk.digests.get()
 	defer i.disk.digests.put(buf)
 	_, failure := f.ReadAt((*buf)[:q.Length], q.Offset)
-	hash, zeros := summer{seed: q.Seed}, i.disk.buffers.zeros()[:grain]
+	hash, zeros := summer{seed: q.Seed}, i.disk.buffers.zeros()[:grid.Grain]
 	for n := range found {
-		content := (*buf)[n*grain:][:grain]
+		content := (*buf)[n*grid.Grain:][:grid.Grain]
 		if failure != nil {
-			_, err := f.ReadAt(content, q.Offset+int64(n)*grain)
+			_, err := f.ReadAt(content, q.Offset+int64(n)*grid.Grain)
 			if errors.Is(err, block.ErrIO) || errors.Is(err, io.EOF) {
 				found[n].Condition = block.Unreadable
 				continue
@@ -122,7 +123,7 @@ func (i *Image) hashBlocks(q block.Inspection, found []block.Inspected, data []b
 		return nil
 	}
 	i.disk.noteReadError(failure)
-	return i.disk.probeDevice((*buf)[:grain])
+	return i.disk.probeDevice((*buf)[:grid.Grain])
 }
 
 // probeDevice returns an error if the device cannot read gabion.json into the aligned buffer p.
@@ -149,7 +150,7 @@ func (i *Image) Resolve(verdicts []block.Verdict) error {
 		return i.checkpoint(noRegions)
 	}
 	off := verdicts[0].Offset
-	length := verdicts[len(verdicts)-1].Offset + grain - off
+	length := verdicts[len(verdicts)-1].Offset + grid.Grain - off
 	err := errors.Join(block.ValidateVerdicts(verdicts), i.checkRead("resolve", off, length))
 	if err == nil {
 		err = i.resolve(verdicts)
@@ -196,7 +197,7 @@ func (i *Image) resolve(verdicts []block.Verdict) error {
 // amend changes the checksums of blocks but not their data. It reports whether it has vouched for a
 // condemned block.
 func (i *Image) amend(verdicts []block.Verdict) (healed bool, err error) {
-	off, end := verdicts[0].Offset, verdicts[len(verdicts)-1].Offset+grain
+	off, end := verdicts[0].Offset, verdicts[len(verdicts)-1].Offset+grid.Grain
 	a := access{off: off, length: end - off, amends: true}
 	if err := i.prepare(&a); err != nil {
 		return false, err
@@ -223,7 +224,7 @@ func (i *Image) amend(verdicts []block.Verdict) (healed bool, err error) {
 
 // save durably copies blocks to minority.img.
 func (i *Image) save(blocks []block.Verdict) error {
-	space := int64(len(blocks)) * grain
+	space := int64(len(blocks)) * grid.Grain
 	enough := i.disk.space.take(space)
 	defer i.disk.space.give(space, enough)
 	if !enough {
@@ -234,7 +235,7 @@ func (i *Image) save(blocks []block.Verdict) error {
 		return err
 	}
 	defer f.Close()
-	content := vfs.AlignedBuffer(grain)
+	content := vfs.AlignedBuffer(grid.Grain)
 	for _, v := range blocks {
 		if err := i.readBlock(content, v.Offset); err != nil {
 			return err

@@ -4,6 +4,7 @@ import (
 	"fmt"
 
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/grid"
 )
 
 // This file compares and updates the checksums in cached pages. A page must be pinned for that.
@@ -12,7 +13,7 @@ import (
 const sumBatch = 32
 
 // slot returns the position in the page of the block at off.
-func (p *cachedPage) slot(off int64) int { return int((off - p.start) / grain) }
+func (p *cachedPage) slot(off int64) int { return int((off - p.start) / grid.Grain) }
 
 // clip returns the part of a range that the page covers.
 func (p *cachedPage) clip(off, end int64) (from, to int64) { return max(off, p.start), min(end, p.end) }
@@ -30,14 +31,14 @@ func (p *cachedPage) locked(f func()) {
 func (p *cachedPage) withSums(data []byte, off int64, f func(at int64, sum uint32) bool) bool {
 	var sums [sumBatch]uint32
 	ok := true
-	for at, end := p.clip(off, off+int64(len(data))); ok && at < end; at += sumBatch * grain {
-		batch := sums[:min(sumBatch, (end-at)/grain)]
+	for at, end := p.clip(off, off+int64(len(data))); ok && at < end; at += sumBatch * grid.Grain {
+		batch := sums[:min(sumBatch, (end-at)/grid.Grain)]
 		for n := range batch {
-			batch[n] = blockSum(data[at-off+int64(n)*grain:])
+			batch[n] = blockSum(data[at-off+int64(n)*grid.Grain:])
 		}
 		p.locked(func() {
 			for n := 0; ok && n < len(batch); n++ {
-				ok = f(at+int64(n)*grain, batch[n])
+				ok = f(at+int64(n)*grid.Grain, batch[n])
 			}
 		})
 	}
@@ -78,7 +79,7 @@ func (p *cachedPage) put(off int64, e entry) {
 // record stores the checksums of data that was written at off.
 func (p *cachedPage) record(data []byte, off int64) {
 	p.withSums(data, off, func(at int64, sum uint32) bool {
-		if p.put(at, entry{sum: sum}); sum == 0 && !allZeros(data[at-off:][:grain]) {
+		if p.put(at, entry{sum: sum}); sum == 0 && !grid.AllZeros(data[at-off:][:grid.Grain]) {
 			p.noteData()
 		}
 		return true
@@ -92,7 +93,7 @@ func (p *cachedPage) noteData() { p.owner.disk.cache.setDirty(p, true) }
 // entries calls f, under the lock, with the page's entries in a range of whole blocks.
 func (p *cachedPage) entries(off, end int64, f func(at int64, e entry)) {
 	p.locked(func() {
-		for at, to := p.clip(off, end); at < to; at += grain {
+		for at, to := p.clip(off, end); at < to; at += grid.Grain {
 			f(at, p.data.get(p.slot(at)))
 		}
 	})
@@ -171,13 +172,13 @@ func (s *sums) holeEnd(off, end int64, accept func(block.Condition) bool) (next 
 // storedHoleEnd is holeEnd whatever the checksum mode.
 func (s *sums) storedHoleEnd(off, end int64, accept func(block.Condition) bool) (next int64, right bool, err error) {
 	next, right = end, true
-	for at := down(off); at < next && err == nil; {
+	for at := grid.Down(off); at < next && err == nil; {
 		_, stop := s.layout.span(s.layout.page(at))
-		stop = min(stop, up(end))
+		stop = min(stop, grid.Up(end))
 		err = s.each(at, stop, true, func(p *cachedPage) error {
 			p.entries(at, stop, func(at int64, e entry) {
 				switch ok := accept(e.condition(0)); {
-				case at == down(off):
+				case at == grid.Down(off):
 					right = ok
 				case ok != right:
 					next = min(next, at)
@@ -214,7 +215,7 @@ type held struct {
 
 // canHold reports whether a non-blocking operation can use the checksums of a range.
 func (s *sums) canHold(off, length int64) bool {
-	return !s.index.summing.Load() || off%grain == 0 && length%grain == 0 && s.layout.page(off+length-1)-s.layout.page(off) < maxHeld
+	return !s.index.summing.Load() || off%grid.Grain == 0 && length%grid.Grain == 0 && s.layout.page(off+length-1)-s.layout.page(off) < maxHeld
 }
 
 // hold pins the pages of a range without a system call. If it returns false, it has pinned none.

@@ -1,18 +1,16 @@
 package image
 
 import (
-	"bytes"
 	"errors"
 	"io"
 
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/grid"
 )
 
 // hasData reports whether w is a write with a byte that is not zero. Any other write leaves holes as
 // they are.
-func hasData(w *block.IO) bool { return w.Op == block.OpWrite && !allZeros(w.Data) }
-
-func allZeros(p []byte) bool { return len(p) == 0 || p[0] == 0 && bytes.Equal(p[1:], p[:len(p)-1]) }
+func hasData(w *block.IO) bool { return w.Op == block.OpWrite && !grid.AllZeros(w.Data) }
 
 // trim zeroes a range, by punching a hole where possible.
 func (i *Image) trim(off, length int64) error {
@@ -45,7 +43,7 @@ func (i *Image) nextData(off, end int64) (from, to int64, err error) {
 	if from, err = i.seekData(off, end); err != nil {
 		return 0, 0, err
 	}
-	for to = down(from) + grain; to < end; to += grain {
+	for to = grid.Down(from) + grid.Grain; to < end; to += grid.Grain {
 		if data, err := i.seekData(to, end); err != nil || data > to {
 			return from, to, err
 		}
@@ -66,7 +64,7 @@ func (i *Image) seekData(off, end int64) (int64, error) {
 func (i *Image) writeZeros(off, length int64) error {
 	zeros := i.disk.buffers.zeros()
 	for length > 0 {
-		n := min(length, int64(len(zeros))-off%grain) // the pieces after the first are aligned
+		n := min(length, int64(len(zeros))-off%grid.Grain) // the pieces after the first are aligned
 		if err := i.writeData(zeros[:n], off); err != nil {
 			return err
 		}

@@ -29,7 +29,7 @@ func (b bitmap) next(r Range, value bool) int64 {
 // first returns the first blocks in a row of a range whose bits are set. The result may be empty.
 func (b bitmap) first(r Range) Range {
 	r.Off = b.next(r, true)
-	return Range{r.Off, b.next(r, false)}
+	return Range{Off: r.Off, End: b.next(r, false)}
 }
 
 func (b bitmap) set(r Range, value bool) {
@@ -46,7 +46,7 @@ func (b bitmap) set(r Range, value bool) {
 // extentAt returns the extent that contains an offset.
 func (c *Chain) extentAt(off int64) Range {
 	size := c.dir.ExtentSize
-	return Range{0, size}.shift(off / size * size)
+	return Range{Off: 0, End: size}.Shift(off / size * size)
 }
 
 // Saved reports whether a range of the base is known to need no Save. It does not block. The answer

@@ -19,11 +19,11 @@ type Blocks struct {
 }
 
 // Range returns the blocks' range.
-func (b Blocks) Range() Range { return Range{b.Off, b.Off + int64(len(b.Data))} }
+func (b Blocks) Range() Range { return Range{Off: b.Off, End: b.Off + int64(len(b.Data))} }
 
 // Part returns some of the blocks, in the same memory.
 func (b Blocks) Part(r Range) Blocks {
-	at := r.shift(-b.Off)
+	at := r.Shift(-b.Off)
 	return Blocks{r.Off, b.Data[at.Off:at.End], b.Found[at.Off/BlockSize : at.End/BlockSize]}
 }
 

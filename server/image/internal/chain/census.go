@@ -56,7 +56,7 @@ func (c *Chain) Census() (*Census, error) {
 		}
 		s.Layers = append(s.Layers, usage.Layer{Entries: m.activity.entries.Load(), Shape: usage.Shape{
 			ID: usage.LayerID(m.Number), Account: usage.Account{Owner: m.Volume}, Deleted: m.deleted,
-			Edits: own.edits, Span: own.extents.total(), Below: reach.total(),
+			Edits: own.edits, Span: own.extents.Size(), Below: reach.Size(),
 		}})
 		if !slices.Equal(own.extents, previous) {
 			reach, previous = reach.Union(own.extents), own.extents
@@ -79,9 +79,9 @@ func (m member) span() (*span, error) {
 			return nil, err
 		}
 		for _, r := range visible {
-			s.extents.Add(Range{max(s.extents.bounds().End, m.chain.extentAt(r.Off).Off), m.chain.extentAt(r.End - 1).End})
+			s.extents.Add(Range{Off: max(s.extents.Bounds().End, m.chain.extentAt(r.Off).Off), End: m.chain.extentAt(r.End - 1).End})
 		}
-		rest.Off = max(end, s.extents.bounds().End)
+		rest.Off = max(end, s.extents.Bounds().End)
 	}
 	m.activity.span.Store(s)
 	return s, nil
@@ -92,9 +92,9 @@ func (m member) visible(r Range) (set Ranges, end int64, err error) {
 	if m.deleted {
 		return nil, r.End, nil
 	}
-	list, end, err := m.scan(r.shift(maskOffset), censusStep)
-	for _, part := range (Ranges{{r.Off + maskOffset, end}}).Without(list.rangesOf(Zeros)) {
-		set.Add(part.shift(-maskOffset))
+	list, end, err := m.scan(r.Shift(maskOffset), censusStep)
+	for _, part := range (Ranges{{Off: r.Off + maskOffset, End: end}}).Without(list.rangesOf(Zeros)) {
+		set.Add(part.Shift(-maskOffset))
 	}
 	return set, end - maskOffset, err
 }
@@ -113,7 +113,7 @@ func (m member) excerpt(r Range) (excerpt, error) {
 	if err != nil {
 		return excerpt{}, err
 	}
-	visible, end, err := m.visible(Range{r.Off, end})
+	visible, end, err := m.visible(Range{Off: r.Off, End: end})
 	return excerpt{list, list.rangesOf(Stored), visible, end, 1 + len(list) + len(visible)}, err
 }
 
@@ -124,13 +124,6 @@ func (s entries) rangesOf(kind Kind) (set Ranges) {
 		}
 	}
 	return set
-}
-
-func (s Ranges) total() (bytes int64) {
-	for _, r := range s {
-		bytes += r.Len()
-	}
-	return bytes
 }
 
 // Claims says who reads the blocks of a log or of the base, up to End.
@@ -155,7 +148,7 @@ func (s *Census) Allocated(at int) (int64, error) { return s.list[at].Allocated(
 // LogClaims describes the next blocks in the log at a position, and says which of them are shared.
 func (s *Census) LogClaims(at int, off int64, shared usage.Reflinks) (Claims, []vfs.Extent, error) {
 	defer s.chain.share()()
-	x, err := s.list[at].excerpt(Range{off, wholeVolume.End})
+	x, err := s.list[at].excerpt(Range{Off: off, End: wholeVolume.End})
 	if err != nil {
 		return Claims{}, nil, err
 	}
@@ -177,14 +170,14 @@ func (s *Census) claims(at int, file excerpt) (Claims, error) {
 	newest := map[int]Ranges{at: claimed}
 	var shared Ranges
 	for n := at - 1; n >= 0; n-- {
-		if open = open.Within(s.reach[n]).Within(Ranges{{0, found.End}}); len(open) == 0 {
+		if open = open.Within(s.reach[n]).Within(Ranges{{Off: 0, End: found.End}}); len(open) == 0 {
 			break
 		}
-		x, err := s.list[n].excerpt(open.bounds())
+		x, err := s.list[n].excerpt(open.Bounds())
 		if err != nil {
 			return Claims{}, err
 		}
-		if x.end < open.bounds().End {
+		if x.end < open.Bounds().End {
 			found.End = x.end
 		}
 		found.Depth, found.Cost = min(at+1, len(s.list))-n, found.Cost+x.cost
@@ -203,7 +196,7 @@ func (s *Census) claims(at int, file excerpt) (Claims, error) {
 }
 
 func (c *Claims) add(set Ranges, reader int, sole bool) {
-	for _, r := range set.Within(Ranges{{0, c.End}}) {
+	for _, r := range set.Within(Ranges{{Off: 0, End: c.End}}) {
 		c.List = append(c.List, Claim{r, reader, sole})
 	}
 }
@@ -230,7 +223,7 @@ func (c *Chain) AddSizes(sizes map[usage.LayerID]int64, data Ranges, r Range) (e
 	}
 	for n, x := range slices.Backward(excerpts) {
 		if data = data.Without(x.records.ranges()).Union(x.stored).Within(Ranges{r}); wanted(list[n]) {
-			sizes[usage.LayerID(list[n].Number)] += data.Within(x.visible).total()
+			sizes[usage.LayerID(list[n].Number)] += data.Within(x.visible).Size()
 		}
 	}
 	return r.End, nil

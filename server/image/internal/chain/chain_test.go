@@ -56,7 +56,7 @@ func TestIndexAgreesWithAnArray(t *testing.T) {
 		for step := range int64(6000) {
 			e := entry{Range: blockAt(random.Int64N(blocks-8) * BlockSize), Kind: Stored, slot: step * BlockSize}
 			if kind := Kind(random.IntN(10)); kind < Stored {
-				e = entry{Range: Range{e.Off, e.End + random.Int64N(8)*BlockSize}, Kind: kind}
+				e = entry{Range: Range{Off: e.Off, End: e.End + random.Int64N(8)*BlockSize}, Kind: kind}
 			}
 			l.put(entries{e})
 			for e.Range = range e.Split(BlockSize) {
@@ -69,7 +69,7 @@ func TestIndexAgreesWithAnArray(t *testing.T) {
 				continue
 			}
 			first := random.Int64N(blocks)
-			found, end, err := l.scan(Range{first * BlockSize, (first + 1 + random.Int64N(blocks-first)) * BlockSize}, 1+random.IntN(500))
+			found, end, err := l.scan(Range{Off: first * BlockSize, End: (first + 1 + random.Int64N(blocks-first)) * BlockSize}, 1+random.IntN(500))
 			var list entries
 			for _, e := range expected[first : end/BlockSize] {
 				list.add(e)
@@ -121,7 +121,7 @@ func TestDestroyedPageCostsOnlyItsRange(t *testing.T) {
 		testkit.Must(f.WriteAt([]byte("damage"), pageSize+100))
 		f.release()
 	}
-	gap := entries{{Range: Range{list[entriesPerPage-1].End, list[2*entriesPerPage].Off}, Kind: unknown}}
+	gap := entries{{Range: Range{Off: list[entriesPerPage-1].End, End: list[2*entriesPerPage].Off}, Kind: unknown}}
 	if found, _, err := l.scan(wholeIndex, math.MaxInt); err != nil || !slices.Equal(found, gap.over(list)) {
 		t.Fatalf("got %d entries: %v", len(found), err)
 	}
@@ -142,7 +142,7 @@ func TestMemoryOfAThousandSnapshotsOfTwoTiB(t *testing.T) {
 		c.Append(block.VolumeID{}, nil).put(entriesOf(scattered(random, 1000, size).Ranges, Zeros, 0))
 	}
 	testkit.Check(t, c.Save(NoBase{}, scattered(random, 200_000, size)))
-	for r := range (Range{0, size}).Split(size / 8) {
+	for r := range (Range{Off: 0, End: size}).Split(size / 8) {
 		testkit.Must(c.Layers()[0].Holes(NoBase{}, Ranges{c.extentAt(r.Off)}))
 	}
 	used, files := heap()-before, len(c.dir.Cache.files.items)
@@ -155,7 +155,7 @@ func TestMemoryOfAThousandSnapshotsOfTwoTiB(t *testing.T) {
 func TestDestroyedIndexIsGivenUpInBoundedWork(t *testing.T) {
 	cfg := configIn(t, noFaults)
 	c := New(cfg)
-	l := c.Append(block.VolumeID{}, Ranges{{1 << 30, block.MaxVolumeSize}})
+	l := c.Append(block.VolumeID{}, Ranges{{Off: 1 << 30, End: block.MaxVolumeSize}})
 	testkit.Check(t, errors.Join(c.Commit(NoBase{}), l.Delete()))
 	c.Close()
 	c = testkit.Must(Open(cfg))

@@ -36,7 +36,7 @@ func (l *Layer) reportBad(list entries) {
 	for _, e := range list {
 		if c := e.Found().Condition; !c.Readable() {
 			d.add(e.Clip(wholeVolume), c)
-			ofMask.add(e.shift(-maskOffset).Clip(wholeVolume), c)
+			ofMask.add(e.Shift(-maskOffset).Clip(wholeVolume), c)
 		}
 	}
 	if len(d.Ranges)+len(ofMask.Ranges) == 0 {

@@ -38,10 +38,10 @@ func (l *Layer) Delete() error {
 // deleted. It returns the offset of the next step, which at the end is block.MaxVolumeSize.
 func (l *Layer) Prune(base Base, off int64) (next int64, err error) {
 	err = l.chain.edit(base, l, func(e *edit) error {
-		masks, end, err := l.scan(Range{off, wholeVolume.End}.shift(maskOffset), 1)
+		masks, end, err := l.scan(Range{Off: off, End: wholeVolume.End}.Shift(maskOffset), 1)
 		next = end - maskOffset
 		for n := 0; err == nil && n < len(masks); n++ {
-			own, end, err := l.scan(masks[n].shift(-maskOffset), mergeStep)
+			own, end, err := l.scan(masks[n].Shift(-maskOffset), mergeStep)
 			if err != nil || len(own) > 0 || end < masks[n].End-maskOffset {
 				next = end
 				return errors.Join(err, e.prune(own.ranges()))

@@ -84,7 +84,7 @@ func (e *edit) apply() error {
 	if _, err := e.vouch(vouched); err != nil {
 		return err
 	}
-	buffer, free := NewBlocks(Range{0, block.MaxFill})
+	buffer, free := NewBlocks(Range{Off: 0, End: block.MaxFill})
 	defer free()
 	for n := range planned {
 		if err := planned[n].store(buffer.Data[:0]); err != nil {
@@ -201,7 +201,7 @@ func (e *edit) hold(set Ranges) (Ranges, error) {
 	}
 	e.inherit(held)
 	rest := set.Without(held)
-	for part := range rest.bounds().Split(e.chain.dir.ExtentSize) {
+	for part := range rest.Bounds().Split(e.chain.dir.ExtentSize) {
 		if e.chain.forget(part); e.base.Drain(part) {
 			held = held.Union(rest.Within(Ranges{part}))
 			e.chain.syncBase = true
@@ -257,7 +257,7 @@ func (e *edit) mask(set Ranges) error {
 		return err
 	}
 	e.setMask(set, Zeros)
-	e.chain.forget(set.bounds())
+	e.chain.forget(set.Bounds())
 	return e.prune(set)
 }
 

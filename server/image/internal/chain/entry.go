@@ -24,7 +24,7 @@ const (
 // maskOffset is the distance in an index from a block's record to its mask.
 const maskOffset = block.MaxVolumeSize
 
-var wholeIndex = Range{0, 2 * maskOffset}
+var wholeIndex = Range{Off: 0, End: 2 * maskOffset}
 
 // entry is a record or a part of a mask. A Stored one has one block, and uses the remaining fields.
 type entry struct {
@@ -61,7 +61,7 @@ type entries []entry
 
 func entriesOf(set Ranges, kind Kind, offset int64) (list entries) {
 	for _, r := range set {
-		list.add(entry{Range: r.shift(offset), Kind: kind})
+		list.add(entry{Range: r.Shift(offset), Kind: kind})
 	}
 	return list
 }
@@ -71,7 +71,7 @@ func sorted(unordered []entry) entries {
 	slices.SortStableFunc(unordered, func(a, b entry) int { return cmp.Compare(a.Off, b.Off) })
 	list, end := entries(unordered[:0]), int64(0)
 	for _, e := range unordered {
-		list.addPart(e, Range{end, e.End})
+		list.addPart(e, Range{Off: end, End: e.End})
 		end = max(end, e.End)
 	}
 	return list
@@ -113,7 +113,7 @@ func (s entries) over(older entries) entries {
 	list, at := make(entries, 0, len(s)+len(older)), int64(0)
 	keepOlder := func(end int64) {
 		for ; len(older) > 0; older = older[1:] {
-			if list.addPart(older[0], Range{at, end}); older[0].End > end {
+			if list.addPart(older[0], Range{Off: at, End: end}); older[0].End > end {
 				return
 			}
 		}

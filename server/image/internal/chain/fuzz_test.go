@@ -12,7 +12,7 @@ import (
 
 func FuzzPage(f *testing.F) {
 	seed := make([]byte, pageSize)
-	page{file: 1, entries: entries{{Range: blockAt(0), Kind: Stored, sum: 7}, {Range: wholeVolume.shift(maskOffset), Kind: Zeros}}}.encode(seed)
+	page{file: 1, entries: entries{{Range: blockAt(0), Kind: Stored, sum: 7}, {Range: wholeVolume.Shift(maskOffset), Kind: Zeros}}}.encode(seed)
 	f.Add(seed[:pageHeader+2*entrySize])
 	f.Fuzz(func(t *testing.T, input []byte) {
 		p := make([]byte, pageSize)

@@ -63,13 +63,13 @@ func (b *batch) reflinkFirst(base Donor, r Range) (end int64, err error) {
 	if err != nil {
 		return 0, err
 	}
-	part := needed.first(r.Clip(b.chain.extentAt(r.Off)).Clip(Range{0, r.Off + block.MaxFill}))
+	part := needed.first(r.Clip(b.chain.extentAt(r.Off)).Clip(Range{Off: 0, End: r.Off + block.MaxFill}))
 	if part.Len() <= 0 {
 		return part.End, nil
 	}
 	shared, err := SharedIn(base.File(), part)
 	// A copy of a shared block would free nothing.
-	worthwhile := func(r Range) bool { return r.Len() >= MinShared || len(shared.overlapping(r)) > 0 }
+	worthwhile := func(r Range) bool { return r.Len() >= MinShared || len(shared.Overlapping(r)) > 0 }
 	if err != nil || !worthwhile(part) {
 		return part.End, err
 	}

@@ -24,7 +24,7 @@ type journal struct {
 	closed bool // it may have a torn batch, so it takes no other
 }
 
-func (j *journal) area() Range { return Range{j.off, j.off + int64(j.pages+1)*pairSize} }
+func (j *journal) area() Range { return Range{Off: j.off, End: j.off + int64(j.pages+1)*pairSize} }
 
 func (j *journal) fits(pages int) bool { return !j.closed && j.used+pages <= j.pages }
 

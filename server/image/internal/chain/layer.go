@@ -80,7 +80,7 @@ func (l *Layer) scan(r Range, limit int) (entries, int64, error) {
 
 // records returns the layer's own records in a set.
 func (l *Layer) records(set Ranges) (entries, error) {
-	list, _, err := l.scan(set.bounds(), math.MaxInt)
+	list, _, err := l.scan(set.Bounds(), math.MaxInt)
 	if len(set) > 1 && len(list) > 0 {
 		list = list.within(set...)
 	}
@@ -100,7 +100,7 @@ type maskCache struct {
 func (l *Layer) maskEntries(r Range) (entries, error) {
 	cache := l.masks.Load()
 	if !cache.tried.Swap(true) {
-		list, end, err := l.scan(wholeVolume.shift(maskOffset), maxCachedMask+1)
+		list, end, err := l.scan(wholeVolume.Shift(maskOffset), maxCachedMask+1)
 		if err == nil && end == wholeIndex.End && len(list) <= maxCachedMask && !slices.ContainsFunc(list, func(e entry) bool { return e.Kind != Zeros }) {
 			cache.whole.Store(new(slices.Clone(list)))
 		}
@@ -123,12 +123,12 @@ func (m member) mask(set Ranges) (masked, doubtful Ranges, err error) {
 	if m.deleted {
 		return set, nil, nil
 	}
-	list, err := m.maskEntries(set.bounds().shift(maskOffset))
+	list, err := m.maskEntries(set.Bounds().Shift(maskOffset))
 	for _, e := range list {
 		if e.Kind == Zeros {
-			masked.Add(e.shift(-maskOffset))
+			masked.Add(e.Shift(-maskOffset))
 		} else {
-			doubtful.Add(e.shift(-maskOffset))
+			doubtful.Add(e.Shift(-maskOffset))
 		}
 	}
 	return masked.Within(set), doubtful.Within(set), err

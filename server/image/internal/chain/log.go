@@ -143,7 +143,7 @@ func (g *log) read(list entries, place func(Range) Blocks) error {
 		for n < len(rest) && rest[n].Off == rest[n-1].End && rest[n].slot == rest[n-1].slot+BlockSize {
 			n++
 		}
-		part := place(Range{rest[0].Off, rest[n-1].End})
+		part := place(Range{Off: rest[0].Off, End: rest[n-1].End})
 		part.Off = rest[0].slot
 		parts, rest = append(parts, part), rest[n:]
 	}
@@ -190,7 +190,7 @@ func (e entry) judge(read block.Inspected) block.Inspected {
 func packed(buffer Blocks) func(Range) Blocks {
 	at := buffer.Off
 	return func(r Range) Blocks {
-		part := buffer.Part(Range{at, at + r.Len()})
+		part := buffer.Part(Range{Off: at, End: at + r.Len()})
 		part.Off, at = r.Off, at+r.Len()
 		return part
 	}

@@ -166,7 +166,7 @@ func (m *merging) survey(off int64) (err error) {
 
 // shorten ends the step after about mergeBlocks records of any older layer.
 func (m *merging) shorten() (err error) {
-	r := Range{m.records[0].Off, m.visited.End}
+	r := Range{Off: m.records[0].Off, End: m.visited.End}
 	for _, older := range m.layers[:m.at] {
 		if _, r.End, err = older.scan(r, mergeBlocks); err != nil {
 			return err
@@ -178,7 +178,7 @@ func (m *merging) shorten() (err error) {
 
 // nextRecords returns all records from an offset up to end. They are at most mergeBlocks.
 func (l *Layer) nextRecords(off int64) (list entries, end int64, err error) {
-	if list, end, err = l.scan(Range{off, wholeVolume.End}, mergeBlocks); err != nil {
+	if list, end, err = l.scan(Range{Off: off, End: wholeVolume.End}, mergeBlocks); err != nil {
 		return nil, 0, err
 	}
 	if len(list) > 0 && list[0].Kind == unreadable { // it may be very long, but has no blocks to read
@@ -189,7 +189,7 @@ func (l *Layer) nextRecords(off int64) (list entries, end int64, err error) {
 	}
 	if len(list) > 0 { // other layers may have many more records in the same range
 		if limit := list[0].Off + block.MaxDiff; list[len(list)-1].End > limit {
-			list, end = list.within(Range{0, limit}), limit
+			list, end = list.within(Range{Off: 0, End: limit}), limit
 		}
 	}
 	return list, end, nil
@@ -199,8 +199,8 @@ func (l *Layer) nextRecords(off int64) (list entries, end int64, err error) {
 // whose removal would take an index entry but free no block.
 func (m *merging) onlyFree(shared Ranges) {
 	private := m.records.rangesOf(Stored).Without(shared)
-	m.freed = private.Without(m.needed).total()
-	m.unmoved = unmoved{private.Within(m.needed).total(), shared.Within(m.needed).total()}
+	m.freed = private.Without(m.needed).Size()
+	m.unmoved = unmoved{private.Within(m.needed).Size(), shared.Within(m.needed).Size()}
 	if len(m.needed) > 0 {
 		m.left, m.obstacle = m.records.ranges().Without(m.gaps(m.needed, private)), block.ErrNoSpace
 	}
@@ -208,7 +208,7 @@ func (m *merging) onlyFree(shared Ranges) {
 
 // gaps returns those visited ranges between the parts of a set that overlap another set.
 func (m *merging) gaps(between, overlapping Ranges) Ranges {
-	return slices.DeleteFunc(Ranges{m.visited}.Without(between), func(r Range) bool { return len(overlapping.overlapping(r)) == 0 })
+	return slices.DeleteFunc(Ranges{m.visited}.Without(between), func(r Range) bool { return len(overlapping.Overlapping(r)) == 0 })
 }
 
 // move gives the heir the needed records. A copy of a shared block would free nothing.
@@ -237,7 +237,7 @@ func (m *merging) copy(list entries) error {
 			m.plan(m.heir, record, nil)
 		}
 	}
-	buffer, free := NewBlocks(Range{0, block.MaxFill})
+	buffer, free := NewBlocks(Range{Off: 0, End: block.MaxFill})
 	defer free()
 	if err := m.deleted.log.read(stored, packed(buffer)); err != nil {
 		return err

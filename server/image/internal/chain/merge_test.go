@@ -91,7 +91,7 @@ func (d watchedDevice) Available() int64 {
 
 // The base overwrites a lost range without a save, so the heir must never read it there.
 func TestMergeKeepsALossThatASaveFindsMeanwhile(t *testing.T) {
-	lost := blockAt(mergeBlocks * 3 * BlockSize).shift(BlockSize)
+	lost := blockAt(mergeBlocks * 3 * BlockSize).Shift(BlockSize)
 	for step := range 3 { // before, during and after the step of that block
 		c, l := chainOf(t, configIn(t, noFaults), nil, alternating(3*mergeBlocks))
 		c.dir.Device = watchedDevice{queried: func() {
@@ -130,7 +130,7 @@ func TestScrubOfTheHeirRepairsTheIndexOfADeletedLayer(t *testing.T) {
 	mergeAll(t, c)
 	damaged := l[1].index.Load().segments[0]
 	testkit.Check(t, c.dir.unlink(damaged.files()[1:]))
-	_, _, err := l[0].Own(Range{0, block.MaxFill})
+	_, _, err := l[0].Own(Range{Off: 0, End: block.MaxFill})
 	testkit.Check(t, errors.Join(err, c.Compact(t.Context())))
 	if l[1].index.Load().segments[0] == damaged {
 		t.Error("the segment was not rewritten")

@@ -128,7 +128,7 @@ func (g *log) harden() (err error) {
 // withoutTorn moves the records of one page whose blocks are bad to l.torn.
 func (l *Layer) withoutTorn(list entries) (entries, error) {
 	stored := slices.DeleteFunc(slices.Clone(list), func(e entry) bool { return e.Kind != Stored })
-	buffer, free := NewBlocks(Range{0, block.MaxFill})
+	buffer, free := NewBlocks(Range{Off: 0, End: block.MaxFill})
 	defer free()
 	if err := l.log.read(stored, packed(buffer)); err != nil {
 		return nil, err

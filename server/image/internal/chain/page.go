@@ -74,7 +74,7 @@ func (e entry) encode(p []byte) {
 func decodeEntry(p []byte) (e entry, ok bool) {
 	off, value := int64(le.Uint64(p)&(1<<40-1))*BlockSize, int64(le.Uint64(p[8:]))
 	e = entry{
-		Range: Range{off, off + value}, Kind: Kind(p[5]), condition: block.Condition(p[6]),
+		Range: Range{Off: off, End: off + value}, Kind: Kind(p[5]), condition: block.Condition(p[6]),
 		expects: p[7] == 1, sum: le.Uint32(p[16:]), expected: le.Uint32(p[20:]),
 	}
 	if e.Kind == Stored {

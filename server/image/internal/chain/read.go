@@ -97,14 +97,14 @@ func (l *Layer) Holes(base Base, set Ranges) (holes Ranges, err error) {
 
 // probe returns the parts of a set that are of one kind in the base.
 func probe(base Base, set Ranges, wanted Kind) (found Ranges, err error) {
-	for rest := set.bounds(); rest.Len() > 0; {
-		rest.Off = max(rest.Off, set.overlapping(rest)[0].Off)
+	for rest := set.Bounds(); rest.Len() > 0; {
+		rest.Off = max(rest.Off, set.Overlapping(rest)[0].Off)
 		kind, end, err := base.Probe(rest)
 		if err != nil {
 			return nil, err
 		}
 		if kind == wanted {
-			found.Add(Range{rest.Off, end})
+			found.Add(Range{Off: rest.Off, End: end})
 		}
 		rest.Off = end
 	}
@@ -144,7 +144,7 @@ func (l *Layer) Own(r Range) (inLogs, inBase Ranges, err error) {
 	open := Ranges{r}.Without(masked)
 	for n := at; n == at || n < len(list) && list[n].deleted; n++ {
 		for _, s := range list[n].index.Load().segments {
-			err = errors.Join(err, s.verify(r), s.verify(r.shift(maskOffset)))
+			err = errors.Join(err, s.verify(r), s.verify(r.Shift(maskOffset)))
 		}
 	}
 	for n := at; err == nil && n < len(list) && len(open) > 0; n++ {

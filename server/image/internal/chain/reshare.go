@@ -71,7 +71,7 @@ func (r *Resharing) Matches(image vfs.File) (bool, error) {
 
 // foundIn returns those of at most mergeBlocks records whose checksum an image's block has too.
 func (c *Chain) foundIn(image vfs.File, list entries) (equal entries, err error) {
-	buffer, free := NewBlocks(Range{0, block.MaxFill})
+	buffer, free := NewBlocks(Range{Off: 0, End: block.MaxFill})
 	defer free()
 	var parts []Blocks
 	place := packed(buffer)

@@ -134,7 +134,7 @@ func (b *batch) take(change *Change) error {
 			b.records = append(b.records, entry{Range: part, Kind: kind})
 		} else if part.Len() > 0 {
 			part.End = min(part.End, part.Off+batchBytes-b.used)
-			blocks := b.buffer.Part(Range{0, part.Len()}.shift(b.used))
+			blocks := b.buffer.Part(Range{Off: 0, End: part.Len()}.Shift(b.used))
 			blocks.Off = part.Off
 			b.parts, b.changes, b.used = append(b.parts, blocks), append(b.changes, change), b.used+part.Len()
 		}
@@ -225,7 +225,7 @@ func (b *batch) read() (content []byte, err error) {
 
 // repair replaces a bad block by its new content, if that is what it should have been.
 func (c *Change) repair(r Range, old []byte, found *block.Inspected) {
-	if at := r.shift(-c.Off); at.Off >= 0 && at.End <= int64(len(c.Data)) && crc32c.Block(c.Data[at.Off:]) == found.Expected {
+	if at := r.Shift(-c.Off); at.Off >= 0 && at.End <= int64(len(c.Data)) && crc32c.Block(c.Data[at.Off:]) == found.Expected {
 		copy(old, c.Data[at.Off:])
 		*found = block.Inspected{Sum: found.Expected}
 	}
@@ -240,7 +240,7 @@ func (b *batch) widenHoles() error {
 			continue
 		}
 		for _, start := range []int64{extent.Off, max(extent.Off, e.Off/block.MaxFill*block.MaxFill), e.Off} {
-			around := b.bitmaps[extent.Off].first(Range{start, extent.End})
+			around := b.bitmaps[extent.Off].first(Range{Off: start, End: extent.End})
 			if around.Off > e.Off || around.End < e.End {
 				continue
 			}
@@ -249,7 +249,7 @@ func (b *batch) widenHoles() error {
 				return err
 			}
 			if kind == Zeros && end >= e.End {
-				b.records[n].Range = Range{around.Off, end}
+				b.records[n].Range = Range{Off: around.Off, End: end}
 				break
 			}
 		}

@@ -60,7 +60,7 @@ func (l *saveLab) reopen(fs vfs.FS) *Chain {
 }
 
 // blockRange converts block numbers.
-func blockRange(first, end int64) Range { return Range{first * BlockSize, end * BlockSize} }
+func blockRange(first, end int64) Range { return Range{Off: first * BlockSize, End: end * BlockSize} }
 
 // save saves each range as a change of its own. Afterwards l.ops has the operations of that call.
 func (l *saveLab) save(ranges ...Range) error {
@@ -135,7 +135,7 @@ type labBase struct {
 
 func (b labBase) content(off int64) []byte {
 	p := make([]byte, BlockSize)
-	if len(b.holes.overlapping(blockAt(off)))+len(b.zeros.overlapping(blockAt(off))) == 0 {
+	if len(b.holes.Overlapping(blockAt(off)))+len(b.zeros.Overlapping(blockAt(off))) == 0 {
 		binary.LittleEndian.PutUint64(p, uint64(off+1))
 	}
 	return p
@@ -149,7 +149,7 @@ func (b labBase) Read(parts []Blocks) error {
 		for r := range part.Range().Split(BlockSize) {
 			p, found := part.At(r.Off)
 			copy(p, b.content(r.Off))
-			if *found = (block.Inspected{Sum: crc32c.Block(p)}); len(b.corrupt.overlapping(r)) > 0 {
+			if *found = (block.Inspected{Sum: crc32c.Block(p)}); len(b.corrupt.Overlapping(r)) > 0 {
 				p[100]++
 				*found = block.Inspected{Condition: block.Corrupt, Sum: crc32c.Block(p), Expected: found.Sum, Expects: true}
 			}
@@ -162,7 +162,7 @@ func (b labBase) Probe(r Range) (Kind, int64, error) {
 	if err := b.hook(vfstest.Op{Kind: "seek", Name: baseName, Offset: r.Off}); err != nil {
 		return 0, 0, err
 	}
-	switch holes := b.holes.overlapping(r); {
+	switch holes := b.holes.Overlapping(r); {
 	case r.Len() <= 0:
 		return 0, 0, block.ErrInvalid
 	case len(holes) == 0:

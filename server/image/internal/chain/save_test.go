@@ -111,7 +111,7 @@ func TestSaveThatFailsFreesItsSlots(t *testing.T) {
 	l, _ := mixedLab(t, 1)
 	testkit.Check(t, l.Commit(l.base))
 	log := &l.Layers()[0].log
-	slots := blockRange(0, 2).shift(log.end)
+	slots := blockRange(0, 2).Shift(log.end)
 	l.hook = func(op vfstest.Op) error {
 		if op.Kind == "write" && op.Offset < slots.Off { // the journal
 			return block.ErrNoSpace
@@ -146,7 +146,7 @@ func TestSaveBatches(t *testing.T) {
 	const probed = probeFrom / BlockSize
 	steps := func(count int64) (set Ranges) {
 		for n := range count {
-			set.Add(blockRange(0, probed).shift((1 + n) * labExtent))
+			set.Add(blockRange(0, probed).Shift((1 + n) * labExtent))
 		}
 		return set
 	}
@@ -189,7 +189,7 @@ func TestSaveBatches(t *testing.T) {
 
 func TestSaveOfALongChangeTakesTurns(t *testing.T) {
 	l, short := newSaveLab(t), blockAt(9*labExtent)
-	testkit.Check(t, l.save(Range{0, 2 * batchBytes}, short))
+	testkit.Check(t, l.save(Range{Off: 0, End: 2 * batchBytes}, short))
 	probes, _ := l.count("seek", baseName)
 	reads := slices.DeleteFunc(l.ops, func(op vfstest.Op) bool { return op.Kind != "read" || op.Name != baseName })
 	if reads[1].Offset != short.Off || l.advances != 3 || probes != 2 {

@@ -130,7 +130,7 @@ func (s *segment) scan(r Range, limit int) (list entries, end int64, err error) 
 			break
 		}
 		if intact > position {
-			list.addPart(s.gap(r), Range{0, content[0].Off})
+			list.addPart(s.gap(r), Range{Off: 0, End: content[0].Off})
 		}
 		for _, e := range content.overlapping(r) {
 			list.addPart(e, r)

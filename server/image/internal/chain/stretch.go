@@ -42,7 +42,7 @@ func (s Stretch) Reflink(dst vfs.File) error {
 }
 
 // area returns the stretch's place in its log.
-func (s Stretch) area() Range { return Range{s.Slot, s.Slot + s.Len()} }
+func (s Stretch) area() Range { return Range{Off: s.Slot, End: s.Slot + s.Len()} }
 
 // stretches joins the Stored ones among some records of the layer.
 func (l *Layer) stretches(list entries) []Stretch {
@@ -62,7 +62,7 @@ func sharedOf(list []Stretch) (set Ranges, err error) {
 		err := s.log.use(func(f vfs.File) error {
 			shared, err := SharedIn(f, s.area())
 			for _, r := range shared {
-				set.Add(r.shift(s.Off - s.Slot))
+				set.Add(r.Shift(s.Off - s.Slot))
 			}
 			return err
 		})

@@ -12,7 +12,7 @@ func (l *Layer) Undone(base Base, other *Layer, set Ranges) (same Ranges, err er
 	if set, err = l.changedTwice(other, set); err != nil {
 		return nil, err
 	}
-	for r := range set.bounds().Split(block.MaxFill) {
+	for r := range set.Bounds().Split(block.MaxFill) {
 		equal, err := l.equalIn(base, other, Ranges{r}.Within(set))
 		if err != nil {
 			return nil, err
@@ -48,9 +48,9 @@ func (l *Layer) equalIn(base Base, other *Layer, set Ranges) (same Ranges, err e
 	if len(set) == 0 {
 		return nil, nil
 	}
-	a, freeA := NewBlocks(set.bounds())
+	a, freeA := NewBlocks(set.Bounds())
 	defer freeA()
-	b, freeB := NewBlocks(set.bounds())
+	b, freeB := NewBlocks(set.Bounds())
 	defer freeB()
 	if err := errors.Join(l.guessSums(base, a, set), other.guessSums(base, b, set)); err != nil {
 		return nil, err

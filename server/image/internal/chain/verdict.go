@@ -9,7 +9,7 @@ func (l *Layer) Resolve(base Base, verdicts []block.Verdict) error {
 	for _, v := range verdicts {
 		set.Add(blockAt(v.Offset))
 	}
-	b, free := NewBlocks(set.bounds())
+	b, free := NewBlocks(set.Bounds())
 	defer free()
 	return l.chain.edit(base, l, func(e *edit) error {
 		places, err := e.layers[e.at:].content(set)

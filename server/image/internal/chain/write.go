@@ -22,7 +22,7 @@ func (l *Layer) Write(base Base, b Blocks, set Ranges) (stored Ranges, err error
 // Offer is a Write of content that only wanted can recognise. It returns the blocks that it has not
 // found nearby in the chain, and leaves those unchanged.
 func (l *Layer) Offer(base Base, set Ranges, wanted func(off int64, content []byte) bool) (missing Ranges, err error) {
-	b, free := NewBlocks(set.bounds())
+	b, free := NewBlocks(set.Bounds())
 	defer free()
 	err = l.chain.edit(base, l, func(e *edit) error {
 		w := write{edit: e, next: b, set: set, wanted: wanted}
@@ -121,7 +121,7 @@ func (w *write) survey() (err error) {
 // matters reports whether a piece may have the new content, or may have to be passed on.
 func (w *write) matters(p Piece) bool {
 	_, next := w.next.At(p.Off)
-	return p.Kind != Stored || w.wanted != nil || p.sum == next.Sum || p.expects || w.needed.has(p.Off)
+	return p.Kind != Stored || w.wanted != nil || p.sum == next.Sum || p.expects || w.needed.Has(p.Off)
 }
 
 // recognise reduces an offer to the blocks whose content it finds.
@@ -176,7 +176,7 @@ func (w *write) decide(off int64) {
 		next.Condition = block.Unchecked
 	}
 	unchanged := current.equal(w.next, off)
-	if !unchanged && !repairs && w.needed.has(off) {
+	if !unchanged && !repairs && w.needed.Has(off) {
 		w.planBlock(w.readers.at(off).layer, current.Blocks, off)
 	}
 	switch {
@@ -247,7 +247,7 @@ func (l *Layer) Adopt(base Base, from *Layer, set Ranges) (missing Ranges, err e
 	if err != nil {
 		return nil, err
 	}
-	for r := range set.bounds().Split(block.MaxFill) {
+	for r := range set.Bounds().Split(block.MaxFill) {
 		bad, err := l.copyFrom(base, from, Ranges{r}.Within(set))
 		if err != nil {
 			return nil, err
@@ -278,7 +278,7 @@ func (l *Layer) copyFrom(base Base, from *Layer, set Ranges) (bad Ranges, err er
 	if len(set) == 0 {
 		return nil, nil
 	}
-	b, free := NewBlocks(set.bounds())
+	b, free := NewBlocks(set.Bounds())
 	defer free()
 	if err := from.Read(base, b, set); err != nil {
 		return nil, err
