@@ -26,12 +26,6 @@ type posted struct {
 	next *posted
 }
 
-// maxBounce is the longest asynchronous read through a bounce buffer, in bytes. Data for clients
-// follows a reply header in memory, so it is never aligned.
-const maxBounce = 32 << 10
-
-var bounces = sync.Pool{New: func() any { b := vfs.AlignedBuffer(maxBounce); return &b }}
-
 var postings = sync.Pool{New: func() any { return new(posted) }}
 
 // Submit starts the operations that Post queued. If wait is set it may block on the disk, which is
@@ -52,7 +46,7 @@ func (i *Image) Submit(wait bool) {
 // returns false it had no effect, and a write's credit is still held. Otherwise c is completed and
 // settled once, from another goroutine or in Submit.
 func (i *Image) Post(w *block.IO, c block.Completion) bool {
-	if i.disk.mode != Direct || i.logged != nil || w.Offset%grid.Grain != 0 || w.Length%grid.Grain != 0 || !i.sums.canHold(w.Offset, w.Length) || i.enter() != nil {
+	if !i.disk.direct || i.logged != nil || w.Offset%grid.Grain != 0 || w.Length%grid.Grain != 0 || !i.sums.canHold(w.Offset, w.Length) || i.enter() != nil {
 		return false
 	}
 	p := postings.Get().(*posted)
@@ -75,7 +69,7 @@ func (p *posted) read() bool {
 		if len(data) > maxBounce {
 			return false
 		}
-		p.bounce = bounces.Get().(*[]byte)
+		p.bounce = smallBuffer()
 		data = (*p.bounce)[:len(data)]
 	}
 	p.missed = !i.sums.hold(&p.quick.pages, w.Offset, w.Length)
@@ -191,7 +185,7 @@ func (p *posted) settle() {
 
 func (p *posted) free() {
 	if p.bounce != nil {
-		bounces.Put(p.bounce)
+		freeSmall(p.bounce)
 	}
 	*p = posted{}
 	postings.Put(p)

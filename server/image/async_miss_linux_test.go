@@ -299,7 +299,7 @@ func TestTrimContinuesAfterALookupGaveUp(t *testing.T) {
 func TestSmallRequestsNeedNoLargeBuffer(t *testing.T) {
 	i := realSummed(t, Direct)
 	i.img = &watchedFile{File: i.img, beforeCall: func() error {
-		if len(i.disk.buffers.slots) > 0 {
+		if i.disk.buffers.InUse() > 0 {
 			t.Error("a large buffer is in use")
 		}
 		return nil

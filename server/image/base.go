@@ -2,7 +2,6 @@ package image
 
 import (
 	"errors"
-	"fmt"
 	"time"
 
 	"github.com/gabion-storage/gabion/server/block"
@@ -31,7 +30,7 @@ func (b base) Read(parts []chain.Blocks) error {
 	for _, part := range parts {
 		i.sums.prefetch(part.Off, int64(len(part.Data)))
 	}
-	if err := chain.ReadFile(device{i.disk}, b.file, parts); err != nil {
+	if err := chain.ReadFile(chainDevice{i.disk.device}, b.file, parts); err != nil {
 		return err
 	}
 	for _, part := range parts {
@@ -127,44 +126,32 @@ func (b base) Sync() error {
 	return b.image.syncWithSums()
 }
 
-// device implements chain.Device.
-type device struct{ disk *Disk }
+// chainDevice implements chain.Device.
+type chainDevice struct{ disk *device }
 
-func (v device) Sync(sync func() error) error {
+func (v chainDevice) Sync(sync func() error) error {
 	d := v.disk
 	if err := d.Err(); err != nil {
 		return err
 	}
 	d.recordSyncs.Add(1)
-	if err := d.queue.run(d.queue.index, sync); err != nil {
+	if err := d.queue.runIndex(sync); err != nil {
 		return d.fail(err)
 	}
 	return d.Err()
 }
 
-func (v device) WriteFailed(err error) error { return v.disk.failUnlessFull(postponed(err)) }
+func (v chainDevice) WriteFailed(err error) error { return v.disk.failUnlessFull(postponed(err)) }
 
-func (v device) ReadFailed(err error) error {
+func (v chainDevice) ReadFailed(err error) error {
 	v.disk.noteReadError(err)
 	return v.disk.probeDevice(vfs.AlignedBuffer(grid.Grain))
 }
 
-func (v device) Room(bytes int64) error {
-	if bytes == 0 {
-		return nil
-	}
-	fits := v.disk.space.take(bytes)
-	if v.disk.space.give(bytes, fits); !fits {
-		return fmt.Errorf("disk %s: %w", v.disk.name, block.ErrNoSpace)
-	}
-	return nil
-}
+func (v chainDevice) Room(bytes int64) error { return v.disk.room(bytes) }
 
-func (v device) Available() int64 {
-	usage, _ := v.disk.space.usage()
-	return usage.Available
-}
+func (v chainDevice) Available() int64 { return v.disk.available() }
 
-func (v device) Free() int64 { return v.disk.space.free() - v.disk.space.ballast.Load() }
+func (v chainDevice) Free() int64 { return v.disk.free() }
 
-func (v device) Advanced(began time.Time) { v.disk.queue.advanced(began) }
+func (v chainDevice) Advanced(began time.Time) { v.disk.queue.advanced(began) }

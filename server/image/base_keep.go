@@ -102,7 +102,7 @@ func (i *Image) evacuate(r grid.Range) error {
 		return err
 	}
 	if hole, _ := isHole(i.img, r.Off, r.Len()); !hole && i.mustSave(r.Off, r.Len()) {
-		if err := (device{i.disk}).Room(r.Len()); err != nil {
+		if err := i.disk.room(r.Len()); err != nil {
 			return err
 		}
 	}

@@ -1,6 +1,7 @@
 package image
 
 import (
+	"errors"
 	"fmt"
 	"slices"
 
@@ -127,3 +128,14 @@ func (i *Image) preserveBlank(runs []block.RunIndex) error {
 	}
 	return i.preserve(chain.Change{Ranges: blank})
 }
+
+// freeDropped frees what the base's chain has given up, if there is room for its checkpoint.
+func (i *Image) freeDropped() error {
+	if err := i.history().chain.Commit(i.asBase()); !errors.Is(err, block.ErrNoSpace) {
+		return i.disk.failOnIOError(err)
+	}
+	return i.disk.Err()
+}
+
+// withLoan runs work with as much of the reserve as the disk can spare.
+func (i *Image) withLoan(work limitedWork) error { return i.disk.lend(work, i.freeDropped) }

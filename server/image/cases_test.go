@@ -169,7 +169,7 @@ func TestB016OffsetArithmeticWraps(t *testing.T) {
 	want(t, i.Write(&block.IO{Op: block.OpRead, Length: 512}), block.ErrInvalid)
 	want(t, do(i, &block.IO{Op: block.OpWrite, Length: 512}), block.ErrInvalid)
 	isAll(t, get(t, i, 0, extent), 1)
-	if held := i.disk.space.held.Load(); held != 0 {
+	if held := i.disk.space.Held(); held != 0 {
 		t.Fatalf("%d bytes of credit left", held)
 	}
 }

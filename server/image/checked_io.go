@@ -18,10 +18,10 @@ func (i *Image) readChecked(p []byte, off int64) error {
 		if off%grid.Grain == 0 && n > 0 {
 			err = i.readBlocks(p[:n], off)
 		} else {
-			buf := bounces.Get().(*[]byte)
+			buf := smallBuffer()
 			err = i.readBlocks((*buf)[:grid.Grain], grid.Down(off))
 			n = copy(p, (*buf)[off%grid.Grain:grid.Grain])
-			bounces.Put(buf)
+			freeSmall(buf)
 		}
 		if err != nil {
 			return err
@@ -77,8 +77,8 @@ func (i *Image) writeChecked(a *access, w *block.IO) (healed []int64, err error)
 // merged returns the entry that a block will have after w has changed a part of it. ErrCorrupt: the
 // rest of the block is bad.
 func (i *Image) merged(w *block.IO, off int64) (e entry, err error) {
-	buf := bounces.Get().(*[]byte)
-	defer bounces.Put(buf)
+	buf := smallBuffer()
+	defer freeSmall(buf)
 	content := (*buf)[:grid.Grain]
 	if err := i.readBlock(content, off); err != nil {
 		return e, i.writeFailed(w, err)

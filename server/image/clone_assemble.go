@@ -41,7 +41,7 @@ func (i *Image) assemble(c *clone, r grid.Range) (err error) {
 
 func (a *assembly) fromImage() error {
 	i := a.source
-	err := chain.ReadFile(device{i.disk}, i.img, []chain.Blocks{a.blocks})
+	err := chain.ReadFile(chainDevice{i.disk.device}, i.img, []chain.Blocks{a.blocks})
 	if err == nil && i.sums.on() {
 		err = i.asBase().compareSums(a.blocks) // an extent that is leaving is no longer held
 	}

@@ -42,7 +42,7 @@ func (c *clone) fill(d *Disk) error {
 		}
 		return errors.Join(
 			c.syncFiles(),
-			writeNew(dir, indexFile, func(f vfs.File) error { return c.writeIndex(f, d.identity.Geometry, hasLayout) }),
+			writeNew(dir, indexFile, func(f vfs.File) error { return c.writeIndex(f, d.geometry, hasLayout) }),
 			dir.Sync(),
 		)
 	})
@@ -50,7 +50,7 @@ func (c *clone) fill(d *Disk) error {
 
 // describe creates and syncs volume.json, and head.lay if the clone has a layout record.
 func (c *clone) describe(d *Disk, dir vfs.Dir) (hasLayout bool, err error) {
-	record, whole, err := c.firstLayout(d.ID(), d.identity.Geometry)
+	record, whole, err := c.firstLayout(d.id, d.geometry)
 	if err != nil {
 		return false, err
 	}
@@ -140,10 +140,10 @@ func (d *Disk) adoptClone(c *clone, may func() error, done func()) error {
 // returns an error. An existing image must come from an earlier attempt, because the volume is not used
 // until an attempt has succeeded.
 func (d *Disk) replacing(c *clone, may func() error, install func(*holder) error) error {
-	if !d.gate.TryRLock() { // only Close takes the write lock, and Close waits for this caller
-		return fmt.Errorf("disk %s: closing: %w", d.name, block.ErrShutdown)
-	}
-	defer d.gate.RUnlock()
+	return d.beforeClose(func() error { return d.replace(c, may, install) })
+}
+
+func (d *Disk) replace(c *clone, may func() error, install func(*holder) error) error {
 	h := d.place(c.Volume)
 	select {
 	case h.mu <- struct{}{}:

@@ -5,30 +5,13 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-	"strconv"
 	"strings"
 	"sync/atomic"
 
 	"github.com/gabion-storage/gabion/server/block"
-	"github.com/gabion-storage/gabion/server/vfs"
 )
 
 func compareVolumes(a, b block.VolumeID) int { return a.Compare(b.UUID) }
-
-// enter begins an operation on the disk; leave ends it.
-func (d *Disk) enter() error {
-	d.gate.RLock()
-	if !d.closed && !d.dead.Load() {
-		return nil
-	}
-	d.gate.RUnlock()
-	if err := d.Err(); err != nil {
-		return err
-	}
-	return fmt.Errorf("disk %s: closed: %w", d.name, block.ErrShutdown)
-}
-
-func (d *Disk) leave() { d.gate.RUnlock() }
 
 // holder tracks one volume on the disk. Its lock is held while the volume's directory is created,
 // opened, checked or quarantined.
@@ -202,12 +185,6 @@ func (d *Disk) create(desc Description, write func() error) (*Image, error) {
 	return h.open(d, desc.ID)
 }
 
-type reasonJSON struct {
-	Type   string `json:"type"`
-	Format int    `json:"format"`
-	Reason string `json:"reason"`
-}
-
 // Quarantine waits for an image's operations, closes it, and durably moves its files to
 // quarantine/, unless its snapshots still need them. ErrNotFound: this disk has no such image. The
 // volume must be deleted or reverted, or have a complete replica elsewhere.
@@ -241,42 +218,6 @@ func (d *Disk) putAside(h *holder, id block.VolumeID, reason string) error {
 	h.exists.Store(false)
 	d.log.Info("image quarantined", "disk_id", d.name, "volume_id", id.String(), "reason", reason)
 	return nil
-}
-
-func (d *Disk) moveAway(name, reason string) error {
-	dir, err := d.volumes.OpenDir(name)
-	if err != nil {
-		return err
-	}
-	// The reason is only for the operator, so a full disk must not prevent the quarantine.
-	err = vfs.Replace(dir, reasonFile, encodeJSON(reasonJSON{"gabion-quarantine", jsonFormat, reason}))
-	_ = dir.Close()
-	if err != nil && !errors.Is(err, block.ErrNoSpace) {
-		return err
-	}
-	taken, err := d.quarantined(name)
-	if err != nil {
-		return err
-	}
-	n := 1
-	for slices.Contains(taken, name+"."+strconv.Itoa(n)) {
-		n++
-	}
-	if err := d.volumes.Rename(name, d.quarantine, name+"."+strconv.Itoa(n)); err != nil {
-		return err
-	}
-	return errors.Join(d.quarantine.Sync(), d.volumes.Sync())
-}
-
-// quarantined lists the directories in quarantine whose names start with name, which may be empty.
-func (d *Disk) quarantined(name string) (list []string, err error) {
-	entries, err := d.quarantine.ReadDir()
-	for _, e := range entries {
-		if e.Dir && strings.HasPrefix(e.Name, name) {
-			list = append(list, e.Name)
-		}
-	}
-	return list, err
 }
 
 // Quarantined lists the volumes that have quarantined files, or layers that may be unused, sorted.
@@ -315,37 +256,4 @@ func (d *Disk) Purge(id block.VolumeID) error {
 		return err
 	}
 	return d.purgeLayers(id)
-}
-
-func (d *Disk) purge(id block.VolumeID) error {
-	list, err := d.quarantined(id.String() + ".")
-	for _, name := range list {
-		err = errors.Join(err, removeDir(d.quarantine, name))
-	}
-	if err != nil {
-		return fmt.Errorf("purge volume %s on disk %s: %w", id, d.name, err)
-	}
-	return nil
-}
-
-// removeDir deletes a flat directory and its files, durably.
-func removeDir(parent vfs.Dir, name string) error {
-	dir, err := parent.OpenDir(name)
-	if err != nil {
-		return err
-	}
-	defer dir.Close()
-	files, err := dir.ReadDir()
-	if err != nil {
-		return err
-	}
-	for _, f := range files {
-		if err := dir.Unlink(f.Name); err != nil && !errors.Is(err, block.ErrNotFound) {
-			return err
-		}
-	}
-	if err := parent.Rmdir(name); err != nil && !errors.Is(err, block.ErrNotFound) {
-		return err
-	}
-	return parent.Sync()
 }

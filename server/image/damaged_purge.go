@@ -95,10 +95,3 @@ func (h *history) mayServe(parent vfs.Dir, name string) (bool, error) {
 	}
 	return err != nil || stored.link.chain == h.id, err
 }
-
-func unlessMissing(err error) error {
-	if errors.Is(err, block.ErrNotFound) {
-		return nil
-	}
-	return err
-}

@@ -73,7 +73,7 @@ func (d *Disk) makeContiguous(id block.VolumeID, r stretch) (moved int64, err er
 		if m.cached, err = d.openFile(m.image.name, imageFile, vfs.ReadOnly); err != nil {
 			return err
 		}
-		if d.mode == Direct {
+		if d.direct {
 			defer func() { _ = m.cached.Evict() }() // the pages only take memory
 		}
 		return m.run()
@@ -132,7 +132,7 @@ func (m *stretchMove) copyParts(parts []stretch) error {
 			return err
 		}
 	}
-	if err := errors.Join(d.queue.run(d.queue.data, m.scratch.Datasync), m.scratch.Evict()); err != nil {
+	if err := errors.Join(d.queue.runData(m.scratch.Datasync), m.scratch.Evict()); err != nil {
 		return err
 	}
 	for _, r := range parts {

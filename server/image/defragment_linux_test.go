@@ -111,7 +111,7 @@ func (l *agedLab) expect(fragments int) {
 	if got := fragmentsIn(l.t, getImage(l.t, l.disk, volA), 0, int64(len(l.content))); got > fragments {
 		l.t.Errorf("%d fragments, want at most %d; the log is:\n%s", got, fragments, &l.log)
 	}
-	if held := l.disk.space.held.Load(); held != 0 {
+	if held := l.disk.space.Held(); held != 0 {
 		l.t.Errorf("%d bytes of credit are still held", held)
 	}
 }

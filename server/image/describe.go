@@ -1,8 +1,6 @@
 package image
 
 import (
-	"bytes"
-	"encoding/json"
 	"errors"
 	"fmt"
 
@@ -10,15 +8,8 @@ import (
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
-// The small JSON files: gabion.json, volume.json, the instance file and
-// reason.json. All are written by vfs.Replace.
 const (
-	diskFile   = "gabion.json"
 	volumeFile = "volume.json"
-	reasonFile = "reason.json"
-
-	jsonFormat = 1
-	jsonLimit  = 64 << 10 // maximum size of these files, in bytes
 	diskType   = "gabion-disk"
 )
 
@@ -110,39 +101,6 @@ func readDescription(dir vfs.Dir) (Description, error) {
 }
 
 func (d Description) preallocated() bool { return d.Policy[PreallocateKey] == "true" }
-
-func encodeJSON(v any) []byte {
-	p, err := json.MarshalIndent(v, "", "  ")
-	if err != nil {
-		// Unreachable: strings, numbers and UUIDs always encode.
-		panic("image: a description cannot be encoded: " + err.Error())
-	}
-	return append(p, '\n')
-}
-
-// decodeJSON decodes one of these files strictly. It checks the type and format first, so that a
-// foreign or newer file yields ErrFormat instead of ErrCorrupt.
-func decodeJSON(p []byte, wantType string, v any) error {
-	var head struct {
-		Type   string `json:"type"`
-		Format int    `json:"format"`
-	}
-	if err := json.Unmarshal(p, &head); err != nil {
-		return fmt.Errorf("%w: %w", block.ErrCorrupt, err)
-	}
-	if head.Type != wantType {
-		return fmt.Errorf("%w: not written by Gabion (type %.40q, not %q)", block.ErrFormat, head.Type, wantType)
-	}
-	if head.Format != jsonFormat {
-		return fmt.Errorf("%w: format %d, but this server supports %d; use a newer server", block.ErrFormat, head.Format, jsonFormat)
-	}
-	d := json.NewDecoder(bytes.NewReader(p))
-	d.DisallowUnknownFields()
-	if err := d.Decode(v); err != nil {
-		return fmt.Errorf("%w: %w", block.ErrCorrupt, err)
-	}
-	return nil
-}
 
 // readIdentity is Probe for an open directory. raw is the unparsed file.
 func readIdentity(dir vfs.Dir, path string) (id Identity, raw []byte, err error) {

@@ -4,7 +4,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"sync"
 
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image/internal/grid"
@@ -13,7 +12,7 @@ import (
 
 // asItIs reports whether p can be read or written at off without a bounce buffer.
 func (i *Image) asItIs(p []byte, off int64) bool {
-	return i.disk.mode == Buffered || off%grid.Grain == 0 && vfs.Aligned(p)
+	return !i.disk.direct || off%grid.Grain == 0 && vfs.Aligned(p)
 }
 
 func (i *Image) readData(p []byte, off int64) error {
@@ -118,48 +117,4 @@ func (i *Image) lockEdges(first, last int64) (unlock func()) {
 		i.edges[a].Unlock()
 		i.edges[b].Unlock()
 	}
-}
-
-const (
-	bounceSize  = 1 << 20   // bytes of one aligned buffer
-	bounceCount = 8         // buffers per disk; further callers wait
-	zerosSize   = 256 << 10 // bytes per write when zero-filling a range
-)
-
-// buffers is a direct disk's pool of bounce buffers for unaligned I/O. An operation holds only one
-// at a time, so waiting for a buffer cannot deadlock.
-type buffers struct {
-	slots chan struct{}
-	pool  sync.Pool
-	zeros func() []byte // never written
-}
-
-func newBuffers() *buffers {
-	return &buffers{
-		slots: make(chan struct{}, bounceCount),
-		pool:  sync.Pool{New: func() any { b := vfs.AlignedBuffer(bounceSize); return &b }},
-		zeros: sync.OnceValue(func() []byte { return vfs.AlignedBuffer(zerosSize) }),
-	}
-}
-
-func (b *buffers) get() *[]byte {
-	b.slots <- struct{}{}
-	return b.pool.Get().(*[]byte)
-}
-
-// getFor is get for the blocks of one range. A short range gets a small buffer, and never waits.
-func (b *buffers) getFor(off int64, length int) *[]byte {
-	if grid.Up(off+int64(length))-grid.Down(off) <= maxBounce {
-		return bounces.Get().(*[]byte)
-	}
-	return b.get()
-}
-
-func (b *buffers) put(p *[]byte) {
-	if len(*p) == maxBounce {
-		bounces.Put(p)
-		return
-	}
-	b.pool.Put(p)
-	<-b.slots
 }

@@ -1,6 +1,7 @@
 package image
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"log/slog"
@@ -17,13 +18,6 @@ import (
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
-const (
-	volumesDir    = "volumes"
-	quarantineDir = "quarantine"
-	unfinished    = ".new-" // name prefix of an image that is being created
-	probeFile     = ".probe"
-)
-
 // Mode is how a disk's images are read and written.
 type Mode uint8
 
@@ -35,14 +29,6 @@ const (
 
 // String is the mode's name in flags and logs.
 func (m Mode) String() string { return [...]string{"auto", "direct", "buffered"}[m] }
-
-// flag returns the flag with which head.img is opened in this mode.
-func (m Mode) flag() vfs.Flag {
-	if m == Direct {
-		return vfs.Direct
-	}
-	return 0
-}
 
 // Config configures Open.
 type Config struct {
@@ -80,58 +66,25 @@ type Counters struct {
 // instance, Failed is closed and all operations return ErrIO. The owner then closes and reopens the
 // disk, which starts a new incarnation.
 type Disk struct {
+	*device
 	fs       vfs.FS
 	path     string
 	identity Identity
-	name     string // the disk's id as text
-	raw      []byte // gabion.json as it was read
+	raw      []byte       // gabion.json as it was read
+	where    vfs.Identity // of the disk's directory
+	inode    uint64       // of gabion.json
 	mode     Mode
-	reflink  bool
-	uncached vfs.Flag // Direct, if the file system supports it
-	maxFile  int64    // see MaxFileSize
+	maxFile  int64 // see MaxFileSize
 	boot     block.UUID
 	process  block.UUID
-	log      *slog.Logger
-	fault    *fault.Set
-	space    space
-	loans    loans
-	queue    *syncQueue
-	buffers  *buffers
-	digests  *buffers // a separate pool, so that client I/O never waits for a digest or a fill
-	sharing  sharing
-	cache    *sumCache
-	spawn    func(task func()) // Hooks.Go
-
-	largeBlocks bool // the file system allocates more than 4 KiB at a time
 
 	foundDamage  func() // never nil, like the next field
 	unshareBelow func(block.VolumeID) float64
 
+	cache     *sumCache
+	sharing   sharing
 	histories histories
-	// A read of a logged snapshot may wait for a fill of its base, so it must not hold that fill's buffer.
-	loggedDigests *buffers
-	ballast       turn        // held to change ballastFile
-	upgrading     atomic.Bool // ballastFile is missing, and stays so until the resharing has ended
-
-	dir, volumes, quarantine vfs.Dir
-	where                    vfs.Identity // of dir
-	inode                    uint64       // of gabion.json
-
-	instance *instance
-	failOnce sync.Once
-	dead     atomic.Bool   // set after err
-	err      error         // why the instance ended; written once, before dead
-	failed   chan struct{} // closed after dead is set
-
-	clones atomic.Uint64 // clones started; gives each a unique directory name
-
-	syncs, recordSyncs, readErrors, trimsWritten, defragmented atomic.Uint64
-
-	scratch sync.Mutex // held while a scratch file has a name
-
-	// gate is held shared by operations on the disk, exclusively by Close.
-	gate   sync.RWMutex
-	closed bool // guarded by gate
+	clones    atomic.Uint64 // clones started; gives each a unique directory name
 
 	mu      sync.Mutex
 	holders map[block.VolumeID]*holder
@@ -215,24 +168,14 @@ func checkBlank(dir vfs.Dir, path string) error {
 // ErrCorrupt as Probe. Images are opened lazily.
 func Open(fs vfs.FS, c Config) (*Disk, error) {
 	d := &Disk{
-		fs: fs, path: c.Path, mode: c.Mode, boot: c.Boot, process: c.Process, log: c.Log, fault: c.Fault,
-		failed: make(chan struct{}), holders: map[block.VolumeID]*holder{}, buffers: newBuffers(), digests: newBuffers(),
-		loggedDigests: newBuffers(), queue: newSyncQueue(), ballast: newTurn(), cache: newSumCache(c.Cache),
-		loans: loans{turn: newTurn()},
+		device: newDevice(cmp.Or(c.Log, slog.New(slog.DiscardHandler)), c.Fault),
+		fs:     fs, path: c.Path, mode: cmp.Or(c.Mode, Buffered), boot: c.Boot, process: c.Process,
+		holders: map[block.VolumeID]*holder{}, cache: newSumCache(c.Cache),
 	}
+	d.direct = d.mode == Direct
 	d.setHooks(c.Hooks)
-	if d.log == nil {
-		d.log = slog.New(slog.DiscardHandler)
-	}
-	if d.mode == Auto {
-		d.mode = Buffered
-	}
 	if err := d.open(c); err != nil {
-		if d.instance != nil && errors.Is(err, block.ErrIO) {
-			err = errors.Join(err, d.instance.end()) // a successful retry cannot rule out data loss
-		}
-		d.closeDirs()
-		return nil, err
+		return nil, d.abortOpen(err)
 	}
 	d.cache.budget.disks.Add(1)
 	return d, nil
@@ -245,7 +188,7 @@ func (d *Disk) open(c Config) (err error) {
 	if err := d.identify(c); err != nil {
 		return err
 	}
-	if d.instance, err = openInstance(d.fs, c.InstanceFile, d.identity.Disk, c.Boot, d.where, c.Ended); err != nil {
+	if err := d.openInstance(d.fs, c.InstanceFile, c.Boot, d.where, c.Ended); err != nil {
 		return err
 	}
 	if err := d.fault.Hit(faultpoint.DiskOpen, d.name); err != nil {
@@ -291,7 +234,7 @@ func (d *Disk) identify(c Config) (err error) {
 	if d.identity, d.raw, err = readIdentity(d.dir, d.path); err != nil {
 		return err
 	}
-	d.name = d.identity.Disk.String()
+	d.id, d.name, d.geometry = d.identity.Disk, d.identity.Disk.String(), d.identity.Geometry
 	if d.identity.Cluster != c.Cluster {
 		return fmt.Errorf("disk %s at %s: %w: it belongs to cluster %s, this server to %s",
 			d.name, d.path, block.ErrPrecondition, d.identity.Cluster, c.Cluster)
@@ -374,7 +317,7 @@ func (d *Disk) ID() block.DiskID { return d.identity.Disk }
 
 // Incarnation identifies this opening of the disk. It is constant while the disk is open.
 func (d *Disk) Incarnation() block.Incarnation {
-	return block.Incarnation{Boot: d.boot, Process: d.process, Instance: d.instance.uuid}
+	return block.Incarnation{Boot: d.boot, Process: d.process, Instance: d.instanceID()}
 }
 
 // Mode is Direct or Buffered, never Auto.
@@ -391,9 +334,9 @@ func (d *Disk) Usage() (Usage, error) {
 	defer d.leave()
 	u, err := d.space.usage()
 	if err != nil {
-		return u, fmt.Errorf("disk %s: %w", d.name, err)
+		return Usage{}, fmt.Errorf("disk %s: %w", d.name, err)
 	}
-	return u, nil
+	return Usage{Capacity: u.Capacity, Available: u.Available}, nil
 }
 
 // Used returns the bytes of each volume's image, including shared ones. It omits inaccessible images.
@@ -421,26 +364,6 @@ func (d *Disk) Counters() Counters {
 	}
 }
 
-// inDir calls use with an image's directory.
-func (d *Disk) inDir(image string, use func(vfs.Dir) error) error {
-	dir, err := d.volumes.OpenDir(image)
-	if err != nil {
-		return err
-	}
-	defer dir.Close()
-	return use(dir)
-}
-
-// openFile opens a file in an image's directory.
-func (d *Disk) openFile(image, name string, flag vfs.Flag) (vfs.File, error) {
-	dir, err := d.volumes.OpenDir(image)
-	if err != nil {
-		return nil, err
-	}
-	defer dir.Close()
-	return dir.Open(name, flag)
-}
-
 // all returns every holder, sorted by volume.
 func (d *Disk) all() []*holder {
 	d.mu.Lock()
@@ -454,13 +377,9 @@ func (d *Disk) all() []*holder {
 
 // Close waits for running operations, syncs and closes all images, and releases the lock. Another
 // process can continue the open instance during the same boot, unless an error ended it.
-func (d *Disk) Close() error {
-	d.gate.Lock()
-	defer d.gate.Unlock()
-	if d.closed {
-		return nil
-	}
-	d.closed = true
+func (d *Disk) Close() error { return d.device.Close(d.closeAllImages) }
+
+func (d *Disk) closeAllImages() error {
 	// Snapshots come first, because they open their bases.
 	err := d.closeImages(d.all(), func(i *Image) bool { return i.logged != nil })
 	rest := d.all()
@@ -473,7 +392,6 @@ func (d *Disk) Close() error {
 			h.chain.Close()
 		}
 	}
-	d.closeDirs()
 	d.cache.budget.disks.Add(-1)
 	return err
 }
@@ -489,14 +407,7 @@ func (d *Disk) closeImages(holders []*holder, match func(*Image) bool) (err erro
 	return err
 }
 
-func (d *Disk) closeDirs() {
-	// d.dir holds the lock, so close it last.
-	for _, dir := range []vfs.Dir{d.quarantine, d.volumes, d.dir} {
-		if dir != nil {
-			_ = dir.Close()
-		}
-	}
-	if d.instance != nil {
-		d.instance.close()
-	}
-}
+// Congested reports whether the disk completed one of a backlog of syncs, or a piece of a long
+// operation, within the last second. Such a disk is slow, not hung. Reads and writes prove nothing,
+// because the page cache serves them while the device hangs.
+func (d *Disk) Congested() bool { return d.queue.Congested() }

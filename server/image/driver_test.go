@@ -143,7 +143,7 @@ func (d *driver) run(i *Image, requests ...*request) error {
 			i.Release(r.io)
 		}
 	}
-	if held := i.disk.space.held.Load(); held != 0 {
+	if held := i.disk.space.Held(); held != 0 {
 		d.t.Fatalf("%d bytes of credit are still held", held)
 	}
 	d.image, d.queue.DeclineOneIn, d.queue.FailOneIn = nil, 0, 0

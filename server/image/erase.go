@@ -56,7 +56,7 @@ func (e *erasure) run(provide func(limitedWork) error, next limitedWork) (err er
 
 // withRoom is withLoan for a disk that is not full.
 func (e *erasure) withRoom(work limitedWork) error {
-	if (device{e.image.disk}).Room(min(e.rest.Len(), maxLoan)) != nil {
+	if e.image.disk.room(min(e.rest.Len(), maxLoan)) != nil {
 		return work(0)
 	}
 	return work(maxLoan)

@@ -294,7 +294,7 @@ func (l *faultLab) hasContent(id block.VolumeID) bool {
 }
 
 func (l *faultLab) holdsNoCredit() {
-	if held := l.disk.space.held.Load(); held != 0 {
+	if held := l.disk.space.Held(); held != 0 {
 		l.t.Fatalf("%d bytes of credit are still held", held)
 	}
 }

@@ -157,7 +157,7 @@ func (s *filling) limitSaves(a *access, zeros block.BlockSet) error {
 	if a.only = &changed; s.write {
 		a.data = s.Data
 	}
-	err = device{i.disk}.Room(s.missing.Bytes())
+	err = i.disk.room(s.missing.Bytes())
 	if err != nil && slices.ContainsFunc(missing, func(r grid.Range) bool { return i.mustSave(r.Off, r.Len()) }) {
 		return err
 	}

@@ -65,7 +65,7 @@ func (i *Image) openRelative(r relative, span grid.Range) []donor {
 
 // openDonor returns the head.img in a directory, unless it has no data in a range.
 func (d *Disk) openDonor(dir string, span grid.Range) ([]donor, error) {
-	f, err := d.openFile(dir, imageFile, d.mode.flag()|vfs.ReadOnly)
+	f, err := d.openFile(dir, imageFile, d.dataFlag()|vfs.ReadOnly)
 	if err != nil {
 		return nil, err
 	}

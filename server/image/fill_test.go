@@ -171,7 +171,7 @@ func TestFillNeedsSpaceOnlyForNewBlocks(t *testing.T) {
 	_, err := i.Fill(fillOf(0, blocksOf("wxyz")), []block.VolumeID{volA})
 	want(t, err, block.ErrNoSpace)
 	hasBlocks(t, i, "abcd")
-	if held := d.space.held.Load(); held != 0 {
+	if held := d.space.Held(); held != 0 {
 		t.Errorf("%d bytes of credit are still held", held)
 	}
 }

@@ -200,7 +200,7 @@ func TestH68FullAndFreeAgain(t *testing.T) {
 	testkit.Check(t, i.Sync())
 	m.SetCapacity(1 << 40)
 	testkit.Check(t, do(i, put(4, 3*extent, fill(3, 4096))))
-	if held := d.space.held.Load(); held != 0 {
+	if held := d.space.Held(); held != 0 {
 		t.Fatalf("%d bytes of credit were never given back", held)
 	}
 	testkit.Check(t, d.Err())

@@ -249,3 +249,12 @@ func (d *Disk) liveHistory(source block.VolumeID) (*history, error) {
 	}
 	return img.history(), err
 }
+
+// adjustBallast restores the ballast, or frees it after the last chain.
+func (d *Disk) adjustBallast() error {
+	if d.upgrading.Load() {
+		d.upgrading.Store(slices.ContainsFunc(d.histories.all(), (*history).mayReshare))
+	}
+	d.keepBallast(len(d.histories.all()) > 0)
+	return nil
+}

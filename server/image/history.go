@@ -83,8 +83,8 @@ func newHistory(d *Disk, id chainID) *history {
 func (h *history) config() chain.Config {
 	d := h.disk
 	return chain.Config{
-		OpenDir: h.openDir, LogFlags: d.uncached, ExtentSize: d.identity.Geometry.ExtentSize,
-		Device: device{d}, Cache: &d.histories.cache, Log: d.log.With("disk_id", d.name),
+		OpenDir: h.openDir, LogFlags: d.uncached, ExtentSize: d.geometry.ExtentSize,
+		Device: chainDevice{d.device}, Cache: &d.histories.cache, Log: d.log.With("disk_id", d.name),
 		LargeBlocks: d.largeBlocks, Damaged: d.noteLosses,
 	}
 }
@@ -104,19 +104,6 @@ func (h *history) openDir() (vfs.Dir, error) {
 		d.takeBallast()
 	}
 	return dir, err
-}
-
-// subdirectory opens a directory. If create is set, it first makes sure that it exists durably.
-func (d *Disk) subdirectory(parent vfs.Dir, name string, create bool) (vfs.Dir, error) {
-	if create {
-		if err := parent.Mkdir(name); err != nil && !errors.Is(err, block.ErrExists) {
-			return nil, err
-		}
-		if err := parent.Sync(); err != nil {
-			return nil, d.fail(err)
-		}
-	}
-	return parent.OpenDir(name)
 }
 
 // open reads the chain on the first call. ErrCorrupt is final.

@@ -15,7 +15,7 @@ type Hooks struct {
 }
 
 func (d *Disk) setHooks(h *Hooks) {
-	d.spawn, d.foundDamage = func(task func()) { go task() }, func() {}
+	d.foundDamage = func() {}
 	if h != nil && h.Go != nil {
 		d.spawn = h.Go
 	}

@@ -78,7 +78,7 @@ type Image struct {
 // asynchronous operations, which the calling goroutine may have to complete.
 func (i *Image) enter() error {
 	if i.gate.TryRLock() { // only close locks it
-		if !i.closed && !i.disk.dead.Load() {
+		if !i.closed && i.disk.Err() == nil {
 			return nil
 		}
 		i.gate.RUnlock()
@@ -149,15 +149,6 @@ func (i *Image) syncForClose() error {
 func (i *Image) closeFiles() {
 	i.sums.close()
 	closeAll(i.img, i.index.file)
-}
-
-// closeAll closes those of the files that were opened.
-func closeAll(files ...vfs.File) {
-	for _, f := range files {
-		if f != nil {
-			_ = f.Close()
-		}
-	}
 }
 
 // ID is the volume.
@@ -364,20 +355,20 @@ func (i *Image) extend(size, need int64) error {
 // the file: the kernel reports a write-back error to only one of them, and the instance must end
 // before another sync succeeds.
 func (i *Image) syncAll() error {
-	i.syncs.turn.Lock()
-	defer i.syncs.turn.Unlock()
-	i.disk.syncs.Add(1)
-	if err := i.disk.queue.run(i.disk.queue.data, i.img.Sync); err != nil {
-		return i.disk.failUnlessFull(fmt.Errorf("%w: %w", errSync, err))
-	}
-	return i.disk.Err()
+	return i.syncs.between(func() error {
+		i.disk.syncs.Add(1)
+		if err := i.disk.queue.runData(i.img.Sync); err != nil {
+			return i.disk.failUnlessFull(fmt.Errorf("%w: %w", errSync, err))
+		}
+		return i.disk.Err()
+	})
 }
 
 // Lost lists the groups' extents, below Size, that have no valid record or lie beyond the end of
 // head.img. If the groups were committed on this disk, it has lost these extents.
 func (i *Image) Lost(runs []block.RunIndex) []block.ExtentIndex {
 	var lost []block.ExtentIndex
-	extents := i.disk.identity.Geometry.Extents(i.Size())
+	extents := i.disk.geometry.Extents(i.Size())
 	for _, r := range runs {
 		for e := r.First(); e < r.First()+block.ExtentsPerRun && int64(e) < extents; e++ {
 			if !i.index.present(e) {

@@ -44,7 +44,7 @@ func (d *Disk) fill(tmp string, desc Description, place link) error {
 	if err != nil {
 		return err
 	}
-	h := header{extentSize: d.identity.Geometry.ExtentSize, volume: desc.ID, size: desc.Size, link: place}
+	h := header{extentSize: d.geometry.ExtentSize, volume: desc.ID, size: desc.Size, link: place}
 	if place.layer == 0 {
 		err = writeNew(dir, imageFile, func(f vfs.File) error {
 			err := f.Truncate(desc.Size)
@@ -62,28 +62,11 @@ func (d *Disk) fill(tmp string, desc Description, place link) error {
 	)
 }
 
-func writeAll(f vfs.File, p []byte) error {
-	_, err := f.WriteAt(p, 0)
-	return err
-}
-
-func writeNew(dir vfs.Dir, name string, write func(vfs.File) error) error {
-	f, err := dir.Open(name, vfs.Create|vfs.Exclusive)
-	if err != nil {
-		return err
-	}
-	err = write(f)
-	if err == nil {
-		err = f.Sync()
-	}
-	return errors.Join(err, f.Close())
-}
-
 func openImage(d *Disk, id block.VolumeID, name string) (_ *Image, err error) {
-	i := &Image{disk: d, id: id, name: name, syncs: rounds{turn: newTurn()}, moves: newTurn(), punched: true}
+	i := &Image{disk: d, id: id, name: name, syncs: newRounds(), moves: newTurn(), punched: true}
 	i.layout.turn, i.steps, i.batch, i.mode = newTurn(), newTurn(), newTurn(), newTurn()
 	i.written, i.backlog = &d.place(id).written, &d.place(id).backlog
-	i.index.layout = newSumLayout(d.identity.Geometry)
+	i.index.layout = newSumLayout(d.geometry)
 	i.sums = sums{disk: d, name: i.name, index: &i.index, layout: i.index.layout, pages: map[int64]*cachedPage{}, creating: newTurn(), syncs: newTurn()}
 	defer func() {
 		if err != nil {
@@ -132,22 +115,13 @@ func openImage(d *Disk, id block.VolumeID, name string) (_ *Image, err error) {
 	return i, nil
 }
 
-// missingIsCorrupt maps ErrNotFound to ErrCorrupt. An image directory is created atomically, so a
-// missing file means damage.
-func missingIsCorrupt(err error) error {
-	if errors.Is(err, block.ErrNotFound) {
-		return fmt.Errorf("%w: %w", block.ErrCorrupt, err)
-	}
-	return err
-}
-
 // harden syncs the index before it is read. A killed process may have left unsynced records, and
 // the image assumes that all records it reads are durable.
 func (i *Image) harden() error {
 	if err := i.index.file.Datasync(); err != nil {
 		return i.disk.failUnlessFull(fmt.Errorf("%s: %w: %w", indexFile, errSync, err))
 	}
-	if !i.disk.instance.cacheUntrusted {
+	if !i.disk.cacheUntrusted() {
 		return nil
 	}
 	return i.index.file.Evict()
@@ -158,10 +132,10 @@ func (i *Image) openData(dir vfs.Dir) (size int64, err error) {
 	if h := i.index.header; h.link.layer != 0 {
 		return h.size, nil
 	}
-	if i.img, err = dir.Open(imageFile, i.disk.mode.flag()); err != nil {
+	if i.img, err = dir.Open(imageFile, i.disk.dataFlag()); err != nil {
 		return 0, missingIsCorrupt(err)
 	}
-	if i.disk.instance.cacheUntrusted {
+	if i.disk.cacheUntrusted() {
 		if err := i.img.Evict(); err != nil {
 			return 0, err
 		}
@@ -172,11 +146,11 @@ func (i *Image) openData(dir vfs.Dir) (size int64, err error) {
 
 func (i *Image) openIndex(dir vfs.Dir) error {
 	x := &i.index
-	x.geometry = i.disk.identity.Geometry
+	x.geometry = i.disk.geometry
 	x.failed, x.noteReadError = i.disk.failUnlessFull, i.disk.noteReadError
 	x.inject = func() error { return i.disk.fault.Hit(faultpoint.DiskRecord, i.name) }
 	x.syncs, x.admit = &i.disk.recordSyncs, i.disk.queue
-	x.turn, x.commits.turn, x.idle.L = newTurn(), newTurn(), &x.mu
+	x.turn, x.commits, x.idle.L = newTurn(), newRounds(), &x.mu
 	x.completed.Store(1)
 	if err := x.readHeader(i.id); err != nil {
 		return err

@@ -343,7 +343,7 @@ func TestFaultPoints(t *testing.T) {
 	want(t, i.ReadAt(make([]byte, 512), 0), block.ErrIO)
 	isAll(t, get(t, i, 0, 512), 1)
 	testkit.Check(t, d.Err())
-	if d.space.held.Load() != 0 {
+	if d.space.Held() != 0 {
 		t.Fatal("credit is lost")
 	}
 	arm("disk.sync", "io")
@@ -477,7 +477,7 @@ func TestTriesOnAClosedImageGiveTheirCreditBack(t *testing.T) {
 			t.Errorf("%s: done %v, %v", name, done, err)
 		}
 	}
-	if held := d.space.held.Load(); held != 0 {
+	if held := d.space.Held(); held != 0 {
 		t.Errorf("%d bytes of credit are still held", held)
 	}
 }

@@ -335,17 +335,6 @@ func (x *index) read(p []byte, off int64) error {
 
 var damagedPage = bytes.Repeat([]byte{0xff}, pageSize)
 
-// readUpTo reads p and pads it with zeros beyond the end of the file, where a truncated head.idx
-// has no records.
-func readUpTo(f vfs.File, p []byte, off int64) error {
-	n, err := f.ReadAt(p, off)
-	if err != nil && !errors.Is(err, io.EOF) {
-		return err
-	}
-	clear(p[n:])
-	return nil
-}
-
 // decodeGroup decodes the records in the pages of group k. Damaged slots are rewritten, because the
 // next write may damage the remaining good one.
 func (x *index) decodeGroup(pages []byte, k int64) (*records, error) {

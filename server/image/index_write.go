@@ -121,7 +121,7 @@ func (x *index) writeSlots(slots []slot) error {
 		}
 		slots = slots[n:]
 	}
-	return x.admit.run(x.admit.index, x.sync)
+	return x.admit.runIndex(x.sync)
 }
 
 // adjacent returns the number of leading slots that follow each other in one page.

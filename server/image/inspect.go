@@ -48,10 +48,5 @@ func readExtents(f vfs.File, dst []vfs.Extent, off int64) (int, error) {
 	return mapper.Extents(dst, off)
 }
 
-func (d *Disk) inspect(image string, read func(vfs.Dir) error) error {
-	if err := d.enter(); err != nil {
-		return err
-	}
-	defer d.leave()
-	return d.inDir(image, read)
-}
+// OpenScratch returns an empty file on the disk that has no name. The caller must close it.
+func (d *Disk) OpenScratch() (vfs.File, error) { return d.device.OpenScratch() }

@@ -100,7 +100,7 @@ func (i *Image) TryReadAt(p []byte, off int64) (done bool, err error) {
 		return false, nil
 	}
 	var pages held
-	if _, ok := i.index.absent(off, length); !ok || i.disk.mode == Direct || !i.sums.hold(&pages, off, length) {
+	if _, ok := i.index.absent(off, length); !ok || i.disk.direct || !i.sums.hold(&pages, off, length) {
 		return false, nil
 	}
 	defer pages.release()
@@ -273,7 +273,7 @@ func (i *Image) syncOnce() error {
 		}
 	} else if err == nil {
 		i.disk.syncs.Add(1)
-		err = i.disk.queue.run(i.disk.queue.data, i.img.Datasync)
+		err = i.disk.queue.runData(i.img.Datasync)
 	}
 	if err != nil {
 		return i.disk.failUnlessFull(fmt.Errorf("%w: %w", errSync, err))

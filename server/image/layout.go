@@ -39,7 +39,7 @@ func (i *Image) StoreLayout(l *block.Layout) error {
 		err = i.setLayout(l)
 	}
 	if err == nil {
-		err = i.setWhole(isWhole(l, i.disk.ID(), i.Content(), i.Lost))
+		err = i.setWhole(isWhole(l, i.disk.id, i.Content(), i.Lost))
 	}
 	err = postponed(err) // the header needs no descriptor or memory
 	if errors.Is(err, block.ErrNoSpace) || errors.Is(err, block.ErrTooLarge) || errors.Is(err, block.ErrFormat) {
@@ -157,7 +157,7 @@ func (i *Image) openLayout(dir vfs.Dir) (f vfs.File, c layoutCopies, err error) 
 		return nil, c, err
 	}
 	if !i.layout.durable { // a killed process may have left an unsynced copy
-		if err = i.syncLayout(f.Datasync); err == nil && i.disk.instance.cacheUntrusted {
+		if err = i.syncLayout(f.Datasync); err == nil && i.disk.cacheUntrusted() {
 			err = f.Evict()
 		}
 	}
@@ -173,7 +173,7 @@ func (i *Image) openLayout(dir vfs.Dir) (f vfs.File, c layoutCopies, err error) 
 }
 
 func (i *Image) syncLayout(sync func() error) error {
-	if err := i.disk.queue.run(i.disk.queue.index, sync); err != nil {
+	if err := i.disk.queue.runIndex(sync); err != nil {
 		return i.disk.failUnlessFull(fmt.Errorf("%s: %w: %w", layoutFile, errSync, err))
 	}
 	return nil
@@ -191,7 +191,7 @@ func (i *Image) Evidence() (e block.Evidence, err error) {
 	h := i.index.header
 	i.index.turn.Unlock()
 	err = i.disk.inDir(i.name, func(dir vfs.Dir) error {
-		e = readEvidence(dir, i.disk.ID(), h)
+		e = readEvidence(dir, i.disk.id, h)
 		return nil
 	})
 	return e, err

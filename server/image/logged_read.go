@@ -20,7 +20,7 @@ func (l *logged) readBlocks(into chain.Blocks, set grid.Ranges, uncached bool) e
 		return i.readFailed(into.Off, int64(len(into.Data)), err)
 	}
 	err := l.history.borrow(func(b chain.Base) error {
-		if direct, ok := b.(base); ok && uncached && d.mode != Direct {
+		if direct, ok := b.(base); ok && uncached && !d.direct {
 			if f, err := d.openFile(direct.image.name, imageFile, vfs.ReadOnly|d.uncached); err == nil {
 				defer f.Close()
 				b = base{direct.image, f}

@@ -33,11 +33,11 @@ func (d *Disk) Preallocate(desc Description, takeSpace bool, placed func() []blo
 		b.stepState = new(stepState)
 	}
 	if desc.Version != b.version {
-		b.place(desc.Version, d.identity.Geometry, placed())
+		b.place(desc.Version, d.geometry, placed())
 	}
 	b.takeSpace = takeSpace
 	missing := max(0, cmp.Or(desc.Size, math.MaxInt64)-d.Preallocation(desc.ID).Reserved)
-	room := min(d.identity.Geometry.ExtentSize, missing) + pieceSize
+	room := min(d.geometry.ExtentSize, missing) + pieceSize
 	b.resume(&b.postponed, func() bool {
 		return b.mayBeWritten(h.written.Load()) || takeSpace && d.space.fitsBelow(room, preallocationMark)
 	})
@@ -242,7 +242,7 @@ func (i *Image) writePiece(m spaceMap) error {
 		}
 	}
 	// A client's next flush must not pay for the piece, and the pacing must see the device's speed.
-	if file, ok := i.img.(vfs.Preallocator); ok && (i.disk.mode == Buffered || len(m.shared) > 0) {
+	if file, ok := i.img.(vfs.Preallocator); ok && (!i.disk.direct || len(m.shared) > 0) {
 		return i.disk.failOnIOError(file.WriteOut(m.Off, m.Len()))
 	}
 	return nil

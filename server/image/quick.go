@@ -45,7 +45,7 @@ func (i *Image) WriteCached(w *block.IO) (done bool, err error) {
 	}
 	defer i.leave()
 	var q quickWrite
-	if i.disk.mode == Direct || !i.beginQuick(&q, w) {
+	if i.disk.direct || !i.beginQuick(&q, w) {
 		return false, nil
 	}
 	defer i.endQuick(&q)

@@ -9,9 +9,6 @@ import (
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
-// maxFileSystemBlock is the largest block size of XFS and btrfs.
-const maxFileSystemBlock = 64 << 10
-
 // reflinkBlocks reflinks the file system blocks that lie wholly within [off, end), and returns
 // their range, which may be empty. A file system refuses a range that is not aligned to its blocks
 // before it changes anything, so this tries each possible block size in turn.

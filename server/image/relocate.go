@@ -29,7 +29,7 @@ func (d *Disk) reflinkOrRelocate(c *clone, dst, src vfs.File, off, end int64) er
 		}
 		d.queue.advanced(began)
 	}
-	if err := d.queue.run(d.queue.data, dst.Datasync); err != nil {
+	if err := d.queue.runData(dst.Datasync); err != nil {
 		return d.failOnIOError(err)
 	}
 	if source, ok := src.(vfs.Deduplicator); ok {

@@ -79,7 +79,7 @@ func (r *revert) run(ctx context.Context) error {
 	}
 	// Freeing comes first, because the writes may need that space.
 	for _, pass := range []func(block.RunIndex) error{r.free, r.restore} {
-		for run := range block.RunIndex(d.identity.Geometry.Runs(r.base.Size())) {
+		for run := range block.RunIndex(d.geometry.Runs(r.base.Size())) {
 			if err := r.step(ctx, func() error { return r.changeRun(run, pass) }); err != nil {
 				return err
 			}

@@ -42,7 +42,7 @@ func (r *revert) write(list []chain.Piece) error {
 	err := r.trim(list) // a merge may have found stored blocks to be zeros
 	for set := chain.Where(list, chain.Stored, chain.Lost); err == nil && len(set) > 0; {
 		batch := firstBytes(set, revertBatch)
-		if d := r.base.disk; d.space.fitsBelow(batch.Size(), fillmark.Limit) || (device{d}).Available() > nearlyFull {
+		if d := r.base.disk; d.space.fitsBelow(batch.Size(), fillmark.Limit) || d.available() > nearlyFull {
 			err = r.writeBatch(batch, false)
 		} else {
 			err = r.base.withLoan(func(limit int64) error {

@@ -35,7 +35,7 @@ func (i *Image) RequireStamp(s block.Stamp, admitted block.Generation) error {
 	if h.stamp = s; admitted > 0 {
 		h.content = min(h.content, admitted-1)
 	}
-	if err := x.admit.run(x.admit.index, func() error { return x.writeHeader(h) }); err != nil {
+	if err := x.admit.runIndex(func() error { return x.writeHeader(h) }); err != nil {
 		return fmt.Errorf("store the stamp of volume %s: %w", i.name, err)
 	}
 	return nil

@@ -46,7 +46,7 @@ func (s *sums) open(dir vfs.Dir) error {
 	}
 	s.file.Store(&f)
 	s.unsynced.Store(true) // a killed process may have written it
-	if s.disk.instance.cacheUntrusted {
+	if s.disk.cacheUntrusted() {
 		return f.Evict()
 	}
 	return nil
@@ -228,15 +228,6 @@ func (s *sums) writeFirst(number int64, p *sumPage) error {
 	return nil
 }
 
-// postponed turns a lack of descriptors or memory into ErrNoSpace, which loses nothing: the stale
-// bits stay set, and the next checkpoint tries again.
-func postponed(err error) error {
-	if errors.Is(err, block.ErrUnavailable) {
-		return fmt.Errorf("%w: %v", block.ErrNoSpace, err)
-	}
-	return err
-}
-
 // create returns the file, creating it if necessary. Called with creating held.
 func (s *sums) create() (vfs.File, error) {
 	if f := s.file.Load(); f != nil {
@@ -287,7 +278,7 @@ func (s *sums) sync() error {
 	}
 	if err == nil {
 		s.unsynced.Store(false)
-		err = s.disk.queue.run(s.disk.queue.data, (*f).Datasync)
+		err = s.disk.queue.runData((*f).Datasync)
 	}
 	if err != nil {
 		return s.disk.failUnlessFull(fmt.Errorf("%s: %w: %w", sumFile, errSync, err))
@@ -322,14 +313,6 @@ func (s *sums) forget(e block.ExtentIndex, legacy bool) error {
 		return nil
 	}
 	return s.disk.failOnIOError(onlyIO((*f).PunchHole(s.layout.first(e)*pageSize, s.layout.perExtent*pageSize)))
-}
-
-// onlyIO drops the errors of optional work, except those that concern the whole disk.
-func onlyIO(err error) error {
-	if errors.Is(err, block.ErrIO) {
-		return err
-	}
-	return nil
 }
 
 // allocated returns the space that the file takes, in bytes.

@@ -79,7 +79,7 @@ func (l *unshareLab) expect(unshares int) {
 	if !bytes.Equal(get(l.t, l.image, 0, len(l.content)), l.content) {
 		l.t.Fatal("the content differs")
 	}
-	if held := l.disk.space.held.Load(); held != 0 {
+	if held := l.disk.space.Held(); held != 0 {
 		l.t.Fatalf("%d bytes of credit are still held", held)
 	}
 	clear(l.calls)

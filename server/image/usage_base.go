@@ -34,7 +34,7 @@ func (h *history) baseDir() string {
 // because they leave one of two slots intact.
 func (d *Disk) peekIndex(id block.VolumeID, read func(*OfflineImage)) error {
 	return d.inDir(id.String(), func(dir vfs.Dir) error {
-		i := newOfflineImage(d.identity.Geometry)
+		i := newOfflineImage(d.geometry)
 		defer i.Close()
 		err := i.openIndex(dir, id)
 		if err == nil {
@@ -89,7 +89,7 @@ func (s *chainSurvey) readBase(off int64) (baseMap, error) {
 		return m, err
 	}
 	m.extents = found[:n]
-	m.end = min(m.end, found[n-1].Offset+found[n-1].Length, found[0].Offset+surveyExtents*d.identity.Geometry.ExtentSize)
+	m.end = min(m.end, found[n-1].Offset+found[n-1].Length, found[0].Offset+surveyExtents*d.geometry.ExtentSize)
 	for _, e := range m.extents {
 		m.data.Add(grid.Range{Off: e.Offset, End: min(m.end, e.Offset+e.Length)})
 	}

@@ -93,7 +93,7 @@ func (i *Image) hashBlocks(q block.Inspection, found []block.Inspected, data []b
 		return err
 	}
 	f := i.img
-	if q.Uncached && i.disk.mode != Direct {
+	if q.Uncached && !i.disk.direct {
 		if direct, err := i.disk.openFile(i.name, imageFile, vfs.ReadOnly|vfs.Direct); err == nil { // not every file system can
 			defer direct.Close()
 			f = direct
@@ -124,17 +124,6 @@ func (i *Image) hashBlocks(q block.Inspection, found []block.Inspected, data []b
 	}
 	i.disk.noteReadError(failure)
 	return i.disk.probeDevice((*buf)[:grid.Grain])
-}
-
-// probeDevice returns an error if the device cannot read gabion.json into the aligned buffer p.
-func (d *Disk) probeDevice(p []byte) error {
-	f, err := d.dir.Open(diskFile, vfs.ReadOnly|vfs.Direct)
-	if err != nil {
-		return onlyIO(err)
-	}
-	defer f.Close()
-	_, err = f.ReadAt(p, 0)
-	return onlyIO(err)
 }
 
 // Resolve carries out verdicts on blocks in ascending order, within block.MaxFill bytes. The caller

@@ -2,7 +2,6 @@ package image
 
 import (
 	"errors"
-	"slices"
 
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/vfs"
@@ -19,7 +18,7 @@ const (
 // no snapshot could leave a disk that has no free block.
 
 // measureBallast counts the file's blocks as a part of the reserve.
-func (d *Disk) measureBallast() (missing bool) {
+func (d *device) measureBallast() (missing bool) {
 	info, err := d.dir.Stat(ballastFile)
 	if missing = errors.Is(err, block.ErrNotFound); err == nil || missing {
 		d.space.ballast.Store(min(info.Allocated, ballastSize))
@@ -28,7 +27,7 @@ func (d *Disk) measureBallast() (missing bool) {
 }
 
 // changeBallast changes the file as far as possible. The next Tidy tries again.
-func (d *Disk) changeBallast(flag vfs.Flag, change func(vfs.File) error) {
+func (d *device) changeBallast(flag vfs.Flag, change func(vfs.File) error) {
 	d.ballast.Lock()
 	defer d.ballast.Unlock()
 	if f, err := d.dir.Open(ballastFile, flag); err == nil {
@@ -38,33 +37,29 @@ func (d *Disk) changeBallast(flag vfs.Flag, change func(vfs.File) error) {
 }
 
 // takeBallast allocates the ballast, if the disk has room.
-func (d *Disk) takeBallast() {
-	if !d.upgrading.Load() && d.space.ballast.Load() < ballastSize && d.space.reserve >= ballastSize && (device{d}).Available() > 0 {
+func (d *device) takeBallast() {
+	if !d.upgrading.Load() && d.space.ballast.Load() < ballastSize && d.space.reserve >= ballastSize && d.available() > 0 {
 		d.changeBallast(vfs.Create, func(f vfs.File) error { return errors.Join(f.Truncate(ballastSize), f.ZeroRange(0, ballastSize)) })
 	}
 }
 
 // dropBallast frees the ballast. An unlink would free the blocks only later.
-func (d *Disk) dropBallast() { d.changeBallast(0, func(f vfs.File) error { return f.Truncate(0) }) }
-
-// adjustBallast restores the ballast, or frees it after the last chain.
-func (d *Disk) adjustBallast() error {
-	if d.upgrading.Load() {
-		d.upgrading.Store(slices.ContainsFunc(d.histories.all(), (*history).mayReshare))
-	}
-	if d.measureBallast(); len(d.histories.all()) > 0 {
-		d.takeBallast()
-	} else if d.space.ballast.Load() > 0 {
-		d.dropBallast()
-	}
-	return nil
-}
+func (d *device) dropBallast() { d.changeBallast(0, func(f vfs.File) error { return f.Truncate(0) }) }
 
 // freeing runs repeatable work that frees space, with the ballast's space if necessary.
-func (d *Disk) freeing(work func() error) error {
+func (d *device) freeing(work func() error) error {
 	if err := work(); !errors.Is(err, block.ErrNoSpace) {
 		return err
 	}
 	d.dropBallast()
 	return work()
+}
+
+// keepBallast restores the ballast if it is needed, and otherwise frees it.
+func (d *device) keepBallast(needed bool) {
+	if d.measureBallast(); needed {
+		d.takeBallast()
+	} else if d.space.ballast.Load() > 0 {
+		d.dropBallast()
+	}
 }

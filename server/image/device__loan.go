@@ -2,7 +2,6 @@ package image
 
 import (
 	"cmp"
-	"errors"
 	"fmt"
 
 	"github.com/gabion-storage/gabion/server/block"
@@ -27,14 +26,15 @@ type loans struct {
 	owed int64 // bytes of the reserve that loans have not returned; guarded by turn
 }
 
-// withLoan runs work on a base, with as much of the reserve as the disk can spare.
-func (i *Image) withLoan(work limitedWork) error {
-	d, s, l := i.disk, &i.disk.space, &i.disk.loans
+// lend runs work on a base, with as much of the reserve as the disk can spare. freeDropped frees
+// the blocks that the base's chain has given up.
+func (d *device) lend(work limitedWork, freeDropped func() error) error {
+	s, l := &d.space, &d.loans
 	l.turn.Lock()
 	defer l.turn.Unlock()
 	d.lendBallast()
 	found := s.free()
-	if err := i.freeDropped(); err != nil {
+	if err := freeDropped(); err != nil {
 		return err
 	}
 	before := s.free()
@@ -42,32 +42,21 @@ func (i *Image) withLoan(work limitedWork) error {
 	spare := min(max(0, before-s.reserve)+s.reserve/2-l.owed, before-min(s.reserve, ballastSize)/2)
 	// The other half is for the chain's journal and checkpoints.
 	err := work(min(max(0, spare/2), maxLoan) / minLoan * minLoan)
-	err = cmp.Or(i.freeDropped(), err)
+	err = cmp.Or(freeDropped(), err)
 	l.owed += before - s.free()
 	return err
 }
 
-// freeDropped frees what the base's chain has given up, if there is room for its checkpoint.
-func (i *Image) freeDropped() error {
-	if err := i.history().chain.Commit(i.asBase()); !errors.Is(err, block.ErrNoSpace) {
-		return i.disk.failOnIOError(err)
-	}
-	return i.disk.Err()
-}
-
 // lendBallast frees half of the ballast if little else is free. Deletions keep the rest.
-func (d *Disk) lendBallast() {
-	if d.space.ballast.Load() > ballastSize/2 && (device{d}).Free() < ballastSize {
+func (d *device) lendBallast() {
+	if d.space.ballast.Load() > ballastSize/2 && d.free() < ballastSize {
 		d.changeBallast(0, func(f vfs.File) error { return f.Truncate(ballastSize / 2) })
 	}
 }
 
-// free returns the free bytes with the reserve and the ballast.
-func (s *space) free() int64 {
-	_, _ = s.refresh() // on failure, keep the old estimate
-	return s.available.Load() + s.reserve
-}
-
-func (d *Disk) errNoLoan() error {
+func (d *device) errNoLoan() error {
 	return fmt.Errorf("disk %s: %w for the blocks that snapshots need; delete a snapshot", d.name, block.ErrNoSpace)
 }
+
+// maxFileSystemBlock is the largest block size of XFS and btrfs.
+const maxFileSystemBlock = 64 << 10

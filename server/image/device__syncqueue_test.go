@@ -21,7 +21,7 @@ func TestCongestion(t *testing.T) {
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				d := &Disk{queue: newSyncQueue()}
+				d := newDevice(nil, nil)
 				began := time.Now()
 				device := func() error {
 					if time.Sleep(300 * time.Millisecond); time.Since(began) > c.hangsAt {
@@ -33,11 +33,11 @@ func TestCongestion(t *testing.T) {
 				for range c.syncs {
 					volumes.Go(func() {
 						for time.Since(began) < 4*time.Second {
-							_ = d.queue.run(d.queue.data, device)
+							_ = d.queue.runData(device)
 						}
 					})
 				}
-				if time.Sleep(3 * time.Second); d.Congested() != c.congested {
+				if time.Sleep(3 * time.Second); d.queue.Congested() != c.congested {
 					t.Errorf("congested: %v", !c.congested)
 				}
 				volumes.Wait()
@@ -48,15 +48,15 @@ func TestCongestion(t *testing.T) {
 
 func TestOnlyPiecesOfALongOperationAreProgress(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		d, began := &Disk{queue: newSyncQueue()}, time.Now()
-		if d.queue.advanced(began); d.Congested() {
+		d, began := newDevice(nil, nil), time.Now()
+		if d.queue.advanced(began); d.queue.Congested() {
 			t.Error("congested by a short operation")
 		}
 		time.Sleep(longOperation)
-		if d.queue.advanced(began); !d.Congested() {
+		if d.queue.advanced(began); !d.queue.Congested() {
 			t.Error("not congested by a long operation")
 		}
-		if time.Sleep(congestedFor); d.Congested() {
+		if time.Sleep(congestedFor); d.queue.Congested() {
 			t.Error("congested although the operation has stopped")
 		}
 	})

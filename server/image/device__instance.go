@@ -166,3 +166,15 @@ func (i *instance) close() {
 		_ = i.dir.Close()
 	}()
 }
+
+// openInstance continues the previous instance or starts a new one; see the function of this name.
+func (d *device) openInstance(fs vfs.FS, path string, boot block.UUID, where vfs.Identity, ended bool) (err error) {
+	d.instance, err = openInstance(fs, path, d.id, boot, where, ended)
+	return err
+}
+
+// instanceID identifies the open instance.
+func (d *device) instanceID() block.UUID { return d.instance.uuid }
+
+// cacheUntrusted reports whether the page cache may hold data that the device lacks.
+func (d *device) cacheUntrusted() bool { return d.instance.cacheUntrusted }

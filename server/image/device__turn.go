@@ -6,11 +6,16 @@ import "sync/atomic"
 // sees the waiters: the holder may be waiting for the fake clock.
 type turn chan struct{}
 
+// newTurn returns a turn that is not held.
 func newTurn() turn { return make(turn, 1) }
 
-func (t turn) Lock()   { t <- struct{}{} }
+// Lock waits for the turn.
+func (t turn) Lock() { t <- struct{}{} }
+
+// Unlock ends the turn.
 func (t turn) Unlock() { <-t }
 
+// TryLock takes the turn if it is free.
 func (t turn) TryLock() bool {
 	select {
 	case t <- struct{}{}:
@@ -44,4 +49,14 @@ func (r *rounds) do(run func() error) error {
 	r.err = run()
 	r.done = n
 	return r.err
+}
+
+// newRounds returns rounds of which none has run.
+func newRounds() rounds { return rounds{turn: newTurn()} }
+
+// between calls run while no execution is running.
+func (r *rounds) between(run func() error) error {
+	r.turn.Lock()
+	defer r.turn.Unlock()
+	return run()
 }

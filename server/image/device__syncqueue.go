@@ -30,6 +30,12 @@ func newSyncQueue() *syncQueue {
 	return &syncQueue{data: make(chan struct{}, maxSyncs), index: make(chan struct{}, maxSyncs), epoch: time.Now()}
 }
 
+// runData calls the sync of a data or checksum file in its turn.
+func (q *syncQueue) runData(sync func() error) error { return q.run(q.data, sync) }
+
+// runIndex calls the sync of an index or of other metadata in its turn.
+func (q *syncQueue) runIndex(sync func() error) error { return q.run(q.index, sync) }
+
 // run calls sync when one of the slots is free.
 func (q *syncQueue) run(slots chan struct{}, sync func() error) error {
 	q.pending.Add(1)
@@ -56,8 +62,7 @@ func (q *syncQueue) advanced(began time.Time) {
 // Congested reports whether the disk completed one of a backlog of syncs, or a piece of a long
 // operation, within the last second. Such a disk is slow, not hung. Reads and writes prove nothing,
 // because the page cache serves them while the device hangs.
-func (d *Disk) Congested() bool {
-	q := d.queue
+func (q *syncQueue) Congested() bool {
 	until := q.until.Load()
 	if until == 0 {
 		return false

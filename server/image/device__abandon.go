@@ -1,8 +1,6 @@
 package image
 
-import (
-	"time"
-)
+import "time"
 
 // callWithin runs a call that may hang, and reports whether it has returned within the limit. It
 // repeats the panic of such a call. Any other call continues, and undo follows it.
