@@ -24,7 +24,7 @@ type miss struct {
 
 // lookUp pins the pages if the kernel has them in memory, and otherwise makes it read them.
 func (p *posted) lookUp() {
-	s, w := &p.img.sums, p.io
+	s, w := p.img.sums, p.io
 	if p.miss.found = s.holdFrom(fromPageCache, &p.quick.pages, w.Offset, w.Length); !p.miss.found {
 		s.prefetch(w.Offset, w.Length)
 	}

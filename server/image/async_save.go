@@ -46,7 +46,7 @@ func (q *saveQueue) take() (batch []*posted) {
 func (i *Image) saveAndWrite(batch []*posted) {
 	changes := make([]chain.Change, len(batch))
 	for n, p := range batch {
-		changes[n] = p.quick.access.change()
+		changes[n] = forChain(p.quick.access.change())
 	}
 	err := i.history().chain.Save(i.asBase(), changes...)
 	for _, p := range batch {

@@ -46,7 +46,7 @@ func (b base) Read(parts []chain.Blocks) error {
 // classify completes the descriptions of blocks within one extent. It counts no corrupt block, because
 // a concurrent write looks the same.
 func (b base) classify(part chain.Blocks) error {
-	x, r := &b.image.index, part.Range()
+	x, r := b.image.index, part.Range()
 	if !x.holds(x.geometry.Extent(r.Off)) {
 		part.Clear(block.Unreadable)
 		return nil
@@ -92,12 +92,12 @@ func (b base) Drain(r grid.Range) bool { return !b.image.reverting() && b.drain(
 
 // drain refuses an extent that was never written, because that is deallocated without being kept.
 func (b base) drain(r grid.Range) bool {
-	x := &b.image.index
+	x := b.image.index
 	e := x.geometry.Extent(r.Off)
 	if !x.present(e) {
 		return false
 	}
-	usable, err := x.extentsWhere([]block.ExtentIndex{e}, func(r *record) bool { return x.present(e) && r.flags&written != 0 })
+	usable, err := x.extentsWhere([]block.ExtentIndex{e}, func(r slot) bool { return x.present(e) && r.flags&written != 0 })
 	x.waitIdle(usable)
 	return err == nil && len(usable) > 0
 }
@@ -109,7 +109,7 @@ func (b base) Vouch(verdicts []block.Verdict) (bool, error) {
 	if !i.Sealed() && !i.index.mayHaveSums() { // a header write would make it count as sealed
 		return false, nil
 	}
-	if err := i.keepSums(); err != nil {
+	if err := i.index.keepSums(); err != nil {
 		return false, err
 	}
 	_, err := i.amend(verdicts)

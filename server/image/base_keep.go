@@ -2,7 +2,6 @@ package image
 
 import (
 	"errors"
-	"math/bits"
 	"slices"
 
 	"github.com/gabion-storage/gabion/server/block"
@@ -11,34 +10,6 @@ import (
 )
 
 // This file frees the data that a base keeps only for its snapshots.
-
-// holds reports whether head.img has an extent, for the volume or only for its snapshots. It looks
-// twice, because the extent may be changing from either state to the other.
-func (x *index) holds(e block.ExtentIndex) bool {
-	if x.present(e) {
-		return true
-	}
-	return x.kept(e) || x.present(e)
-}
-
-func (x *index) kept(e block.ExtentIndex) bool {
-	g := x.group(e)
-	return g != nil && g.kept.Load()>>(e%slotsPerPage)&1 != 0
-}
-
-// keptRuns lists the extent groups that have a kept extent, in order.
-func (x *index) keptRuns() (runs []block.RunIndex) {
-	tree := *x.tree.Load()
-	for n := range tree {
-		groups := tree[n].Load()
-		for k := 0; groups != nil && k < groupsPerNode; k++ {
-			for set := groups[k].kept.Load(); set != 0; set &= set - 1 {
-				runs = append(runs, block.ExtentIndex((n*groupsPerNode+k)*slotsPerPage+bits.TrailingZeros64(set)).RunOf())
-			}
-		}
-	}
-	return slices.Compact(runs)
-}
 
 // strayRuns lists the extent groups that the image keeps although no chain can read it. A snapshot
 // attempt leaves them if it ends before its chain's first commit. A chain that has lost its link to
@@ -55,33 +26,12 @@ func (h *history) mayReadLiveImage() bool {
 	return !h.retired.exists.Load() && (h.open() != nil || h.chain.UsesBase() && len(h.chain.Layers()) > 0)
 }
 
-func (x *index) rangeOf(e block.ExtentIndex) grid.Range {
-	return grid.WholeBlocks(int64(e)*x.geometry.ExtentSize, x.geometry.ExtentSize)
-}
-
-// extentsWhere returns the extents whose records match.
-func (x *index) extentsWhere(extents []block.ExtentIndex, match func(*record) bool) (found []block.ExtentIndex, err error) {
-	x.turn.Lock()
-	defer x.turn.Unlock()
-	for _, e := range extents {
-		if err := x.loadInTurn(e); err != nil {
-			return nil, x.failed(err)
-		}
-		x.mu.Lock()
-		if match(x.record(e)) {
-			found = append(found, e)
-		}
-		x.mu.Unlock()
-	}
-	return found, nil
-}
-
 // hasSnapshots reports whether the image is the base of any layer.
 func (i *Image) hasSnapshots() bool { return i.history() != nil && len(i.history().chain.Layers()) > 0 }
 
 // vacate prepares extent groups for their allocation: the snapshots get what they need of them.
 func (i *Image) vacate(runs []block.RunIndex) error {
-	extents, _ := i.extents(runs) // the allocation reports an invalid group
+	extents, _ := i.index.extentsOf(runs) // the allocation reports an invalid group
 	for _, e := range extents {
 		if !i.index.kept(e) {
 			continue
@@ -107,27 +57,6 @@ func (i *Image) evacuate(r grid.Range) error {
 		}
 	}
 	return i.preserve(chain.Change{Ranges: grid.Ranges{r}})
-}
-
-// readmit makes a kept extent of a retired base present. Only the blocks that snapshots need are valid.
-func (i *Image) readmit(e block.ExtentIndex) error {
-	x := &i.index
-	i.moves.Lock()
-	defer i.moves.Unlock()
-	x.turn.Lock()
-	defer x.turn.Unlock()
-	if !x.kept(e) {
-		return nil
-	}
-	if err := x.rewrite([]block.ExtentIndex{e}, func(s *slot) { s.flags = s.flags&^(kept|arriving) | present }); err != nil {
-		return err
-	}
-	x.mu.Lock()
-	defer x.mu.Unlock()
-	group, bit := x.group(e), uint64(1)<<(e%slotsPerPage)
-	group.present.Or(bit) // first, so that snapshots never miss the extent
-	group.kept.And(^bit)
-	return nil
 }
 
 // reclaimable reports whether only snapshots can have a use for an extent's data.
@@ -158,9 +87,7 @@ func (i *Image) reclaimIf(e block.ExtentIndex, unused func(block.ExtentIndex) bo
 		return nil
 	}
 	whole := i.index.rangeOf(e)
-	free := func(unneeded grid.Ranges) error {
-		i.moves.Lock()
-		defer i.moves.Unlock()
+	freeHeld := func(unneeded grid.Ranges) error {
 		if !unused(e) {
 			return nil
 		}
@@ -179,6 +106,9 @@ func (i *Image) reclaimIf(e block.ExtentIndex, unused func(block.ExtentIndex) bo
 		}
 		return nil
 	}
+	free := func(unneeded grid.Ranges) error {
+		return i.index.holdExtents(func() error { return freeHeld(unneeded) })
+	}
 	if h := i.history(); h != nil {
 		return h.chain.Unneeded(i.asBase(), whole, free)
 	}
@@ -193,22 +123,16 @@ func (i *Image) freeRange(r grid.Range) error {
 			return nil
 		}
 	}
-	defer i.index.completed.Add(1)
+	defer i.index.noteWrite()
 	return i.trim(r.Off, r.Len())
 }
 
-// dropRecord removes an extent whose data was freed. Called with moves held.
+// dropRecord removes an extent whose data was freed. The caller holds the extents.
 func (i *Image) dropRecord(e block.ExtentIndex) error {
 	if err := i.syncAll(); err != nil {
 		return err
 	}
-	x := &i.index
-	x.turn.Lock()
-	defer x.turn.Unlock()
-	if err := x.rewrite([]block.ExtentIndex{e}, func(s *slot) { *s = slot{counter: s.counter, extent: e} }); err != nil {
-		return err
-	}
-	return i.sums.forget(e, false)
+	return i.index.drop(e, func() error { return i.sums.forget(e, false) })
 }
 
 // retire closes a volume's image if it is a base, and leaves it to its snapshots if there are any. Called

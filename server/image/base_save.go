@@ -12,25 +12,16 @@ import (
 
 // This file decides what a base saves for its snapshots; SNAPSHOTS.md has the table.
 
-// saved reports whether an access is known to change nothing that a snapshot needs.
-func (x *index) saved(a *access) bool {
-	switch h := x.history.Load(); {
-	case h == nil || a.amends:
-		return true
-	case a.only == nil:
-		return h.chain.Saved(grid.WholeBlocks(a.off, a.length))
-	default:
-		return !slices.ContainsFunc(*a.only, func(r grid.Range) bool { return !h.chain.Saved(r) })
-	}
+// saved is a hook of the index.
+func (i *Image) saved(r grid.Range) bool {
+	h := i.history()
+	return h == nil || h.chain.Saved(r)
 }
 
-func (a *access) change() chain.Change {
-	c := chain.Change{Ranges: grid.Ranges{grid.WholeBlocks(a.off, a.length)}, Off: a.off, Data: a.data}
-	if a.only != nil {
-		c.Ranges = *a.only
-	}
-	return c
-}
+// save is a hook of the index.
+func (i *Image) save(c change) error { return i.preserve(forChain(c)) }
+
+func forChain(c change) chain.Change { return chain.Change{Ranges: c.Ranges, Off: c.Off, Data: c.Data} }
 
 // preserve saves the blocks of a change, if the image is a base. The caller must hold none of the
 // image's locks.
@@ -114,10 +105,10 @@ func (i *Image) preserveBlank(runs []block.RunIndex) error {
 	if i.history() == nil {
 		return nil
 	}
-	x := &i.index
-	extents, err := i.extents(slices.Compact(slices.Sorted(slices.Values(runs))))
+	x := i.index
+	extents, err := i.index.extentsOf(slices.Compact(slices.Sorted(slices.Values(runs))))
 	if err == nil {
-		extents, err = x.extentsWhere(extents, func(r *record) bool { return !x.holds(r.extent) || r.flags&written == 0 })
+		extents, err = x.extentsWhere(extents, func(r slot) bool { return !x.holds(r.extent) || r.flags&written == 0 })
 	}
 	if err != nil {
 		return err

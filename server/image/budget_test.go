@@ -35,7 +35,7 @@ func newDatabase(t *testing.T, size int64, checksums bool) *database {
 func (d *database) write(off, length int64) {
 	d.seq++
 	a := access{off: off, length: length, seq: d.seq}
-	testkit.Check(d.t, d.prepare(&a))
+	testkit.Check(d.t, d.index.admit(&a))
 	d.index.finish(&a)
 }
 

@@ -79,21 +79,9 @@ func (h *holder) compare() error {
 		return nil
 	}
 	return i.disk.inDir(i.name, func(dir vfs.Dir) error {
-		return errors.Join(sameFile(dir, imageFile, i.img), sameFile(dir, indexFile, i.index.file))
+		if i.img == nil {
+			return i.index.checkFile(dir)
+		}
+		return errors.Join(sameFile(dir, imageFile, i.img), i.index.checkFile(dir))
 	})
-}
-
-func sameFile(dir vfs.Dir, name string, f vfs.File) error {
-	if f == nil {
-		return nil
-	}
-	opened, err := f.Stat()
-	if err != nil {
-		return err
-	}
-	named, err := dir.Stat(name)
-	if err == nil && named.Inode != opened.Inode {
-		err = fmt.Errorf("%s was replaced", name)
-	}
-	return err
 }

@@ -132,7 +132,7 @@ func (i *Image) change(a *access, sparse bool, apply func() error, record func(*
 		}
 		before := p.condemnedIn(off, end)
 		if len(before) > 0 { // or a power cut could leave the bad content under an uncertain checksum
-			i.index.completed.Add(1)
+			i.index.noteWrite()
 			if err := i.sync(); err != nil {
 				return err
 			}

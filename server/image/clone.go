@@ -21,17 +21,19 @@ import (
 // of this in-memory state and a temporary directory, which the next open of the disk removes.
 type clone struct {
 	block.Cut
+	*capture
+	image   *Image
 	dir     string        // in volumes/
 	img     vfs.File      // its head.img
 	sums    vfs.File      // its head.sum, or nil; guarded by turn
 	format2 bool          // the source may have checksums
-	limit   int64         // the source's size at the clone's point in time
-	groups  []*cloneGroup // by index group; nil if the clone has no extents there
-	source  *block.Layout // the source's layout record at that point, or nil
+	checked bool          // the source verifies its checksums
+	layout  *block.Layout // the source's layout record at the clone's point in time, or nil
 
-	checked bool             // the source verifies its checksums
-	donors  []block.VolumeID // see donorsFor; guarded by turn, like the next field
-	chosen  []block.VolumeID // see chooseDonors
+	received map[block.RunIndex]*receivedGroup // of Cut.Runs; guarded by turn
+
+	donors []block.VolumeID // see donorsFor; guarded by turn, like the next field
+	chosen []block.VolumeID // see chooseDonors
 
 	// A logged snapshot has these instead of img and sums.
 	history *history
@@ -39,76 +41,30 @@ type clone struct {
 	holder  *holder // the new volume's
 
 	reverts *history // the source's chain, if its base may become the new image
-	// mustCopy is set once regions may have ceased to be pending, so that the source may differ from the
-	// clone. Guarded by index.mu.
-	mustCopy bool
 
 	// turn is held while reflinking a region, and while completing or removing the clone.
-	turn turn
-	gone bool // the directory was renamed or removed; guarded by turn
-
+	turn   turn
+	gone   bool // the directory was renamed or removed; guarded by turn
 	warned bool // a relocated block stayed unshared, which is logged once; guarded by turn
-
-	over  error         // why the clone ended, or nil while it is in progress; guarded by index.mu
-	ended chan struct{} // closed when over is set
 }
 
-// end is called with index.mu held.
-func (c *clone) end(why error) {
-	if c.over == nil {
-		c.over = why
-		close(c.ended)
-	}
+// receivedExtent describes an extent in the clone.
+type receivedExtent struct {
+	lost   bool   // a resync must supply it
+	legacy bool   // the pages that are not stored stand for absent checksums
+	stored uint32 // see slot.paged
 }
 
-// cloneGroup is a clone's state for one index group of 64 extents.
-type cloneGroup struct {
-	taken   uint64               // the extents that the source had
-	present uint64               // those that were not lost since; guarded by clone.turn
-	behind  [slotsPerPage]uint64 // dirty bits at the clone's point in time
-	pending [slotsPerPage]uint64 // pending regions, not reflinked yet; guarded by index.mu
+// receivedGroup is the extents of one extent group.
+type receivedGroup [block.ExtentsPerRun]receivedExtent
 
-	// pendingSums has the extents whose checksums the clone lacks. A further layer lacks their blocks
-	// too. Guarded by index.mu.
-	pendingSums uint64
-	suspect     uint64 // extents with that flag
-	coverage           // of the extents whose checksums are reflinked
+// extent returns the clone's description of an extent that it takes. Called with c.turn held.
+func (c *clone) extent(e block.ExtentIndex) *receivedExtent {
+	return &c.received[e.RunOf()][e%block.ExtentsPerRun]
 }
 
-// pendingRegions returns the pending regions of e, which must be reflinked before they change.
-// Called with index.mu held; c may be nil.
-func (c *clone) pendingRegions(e block.ExtentIndex) uint64 {
-	if c == nil || int(e/slotsPerPage) >= len(c.groups) || c.groups[e/slotsPerPage] == nil {
-		return 0
-	}
-	return c.groups[e/slotsPerPage].pending[e%slotsPerPage]
-}
-
-// owing reports whether a range has regions pending for a clone, so overwriting it needs space.
-func (x *index) owing(off, length int64) bool {
-	x.mu.Lock()
-	defer x.mu.Unlock()
-	for e := x.geometry.Extent(off); e <= x.geometry.Extent(off+length-1); e++ {
-		if x.making.pendingRegions(e)&x.geometry.Regions(e, off, length) != 0 {
-			return true
-		}
-	}
-	return false
-}
-
-// extents yields the extents to clone, in order.
-func (c *clone) extents(yield func(block.ExtentIndex) bool) {
-	for k, g := range c.groups {
-		if g == nil {
-			continue
-		}
-		for here := g.taken; here != 0; here &= here - 1 {
-			if !yield(block.ExtentIndex(k*slotsPerPage + bits.TrailingZeros64(here))) {
-				return
-			}
-		}
-	}
-}
+// has reports whether the new image has an extent. Called with c.turn held.
+func (c *clone) has(e block.ExtentIndex) bool { return c.takes(e) && !c.extent(e).lost }
 
 // Cut starts a snapshot or clone on this disk, with the current contents of c's extent groups;
 // FinishCut completes it. It waits for no sync. From then on a write clones its region first. It
@@ -131,14 +87,12 @@ func (i *Image) startClone(spec block.Cut) error {
 	}
 	spec.Logged = spec.Logged && spec.Snapshot
 	c := &clone{
-		Cut: spec, donors: donors, turn: newTurn(), ended: make(chan struct{}),
-		dir:    fmt.Sprintf("%s%s.%d", unfinished, spec.Volume, i.disk.clones.Add(1)),
-		groups: make([]*cloneGroup, i.index.nodesFor(spec.Size)*groupsPerNode),
+		Cut: spec, image: i, donors: donors, turn: newTurn(), received: make(map[block.RunIndex]*receivedGroup, len(spec.Runs)),
+		dir: fmt.Sprintf("%s%s.%d", unfinished, spec.Volume, i.disk.clones.Add(1)),
 	}
-	for _, r := range spec.Runs {
-		if k := r.First() / slotsPerPage; c.groups[k] == nil {
-			c.groups[k] = new(cloneGroup)
-		}
+	c.capture = i.index.newCapture(spec, c)
+	for _, run := range spec.Runs {
+		c.received[run] = new(receivedGroup)
 	}
 	if c.Logged {
 		i.chooseChain(c)
@@ -158,7 +112,7 @@ func (i *Image) checkClone(c block.Cut) error {
 	if err := block.ValidateSize(c.Size); err != nil {
 		return err
 	}
-	size := i.size.Load()
+	size := i.Size()
 	runs := i.index.geometry.Runs(size)
 	if c.Volume.IsZero() || c.Volume == i.id || c.Generation == 0 || c.Size < size ||
 		slices.ContainsFunc(c.Runs, func(r block.RunIndex) bool { return int64(r) >= runs }) {
@@ -192,62 +146,23 @@ func (c *clone) create(volumes vfs.Dir, g block.Geometry) error {
 
 // takeMoment fixes the clone's point in time: the new volume gets the image's current contents.
 func (i *Image) takeMoment(c *clone) error {
-	x := &i.index
-	x.mu.Lock()
-	defer x.mu.Unlock()
-	if c.limit = i.size.Load(); c.Size < c.limit {
-		return fmt.Errorf("%w: the clone has %d bytes, but its source has grown to %d", block.ErrInvalid, c.Size, c.limit)
-	}
-	c.format2, c.source = (x.format2 || i.logged != nil) && !c.Logged, i.layout.last.Load()
-	c.checked = i.verifies()
-	for _, r := range c.Runs {
-		for e := r.First(); e < r.First()+block.ExtentsPerRun; e++ {
-			if !x.present(e) {
-				continue // lost in the source, so absent in the clone
-			}
-			g, n := c.groups[e/slotsPerPage], e%slotsPerPage
-			g.taken |= 1 << n
-			if g.present = g.taken; c.format2 || i.logged != nil {
-				g.pendingSums |= 1 << n
-			}
-			if start := int64(e) * x.geometry.ExtentSize; start < c.limit && !c.Logged {
-				g.pending[n] = x.geometry.Regions(e, start, min(x.geometry.ExtentSize, c.limit-start))
-			}
-			if record := x.record(e); record != nil {
-				if record.busy > 0 {
-					return fmt.Errorf("%w: a write is in progress on extent %d", block.ErrUnavailable, e)
-				}
-				if c.Identical {
-					continue
-				}
-				if g.behind[n] = record.differing(); record.flags&suspect != 0 {
-					g.suspect |= 1 << n
-				}
-			}
+	i.clonesMu.Lock()
+	defer i.clonesMu.Unlock()
+	return c.start(c.Cut, captureScope{regions: !c.Logged, extents: i.logged != nil}, func() {
+		c.format2, c.layout = (c.hadSums || i.logged != nil) && !c.Logged, i.layout.last.Load()
+		if c.checked = i.verifies(); c.Logged && c.layer == nil {
+			c.appendLayer(i.index)
 		}
-	}
-	if x.making != nil { // a concurrent Cut started after this one called endClones
-		x.making.end(errAnother)
-	}
-	if x.making = c; c.Logged && c.layer == nil {
-		c.appendLayer(x)
-	}
-	i.clones = append(i.clones, c)
-	return nil
+		i.clones = append(i.clones, c)
+	})
 }
 
 // give reflinks those of the given regions that are pending, so that they can be modified. A failed
 // reflink aborts the clone; the writer sees no error.
-func (i *Image) give(e block.ExtentIndex, regions uint64) {
-	x := &i.index
-	x.mu.Lock()
-	c := x.making
-	pending, sumsPending := c.pendingRegions(e)&regions, c.sumsPending(e)
-	if pending != 0 {
-		c.mustCopy = true
-	}
-	x.mu.Unlock()
-	if pending == 0 && !sumsPending {
+func (c *clone) give(e block.ExtentIndex, regions uint64) {
+	i := c.image
+	pending, whole := c.claim(e, regions)
+	if pending &= regions; pending == 0 && !whole {
 		return
 	}
 	began := time.Now()
@@ -267,11 +182,8 @@ func (i *Image) give(e block.ExtentIndex, regions uint64) {
 // cloneRegion reflinks a region if c is in progress and the region is pending. Called with c.turn
 // held.
 func (i *Image) cloneRegion(c *clone, e block.ExtentIndex, region int) {
-	x := &i.index
-	x.mu.Lock()
-	pending := x.making == c && c.pendingRegions(e)>>region&1 != 0
-	x.mu.Unlock()
-	if !pending {
+	x := i.index
+	if pending, _ := c.pending(e); pending>>region&1 == 0 {
 		return
 	}
 	off := int64(e)*x.geometry.ExtentSize + int64(region)*x.geometry.RegionSize()
@@ -279,7 +191,7 @@ func (i *Image) cloneRegion(c *clone, e block.ExtentIndex, region int) {
 		i.abandonClone(c, err)
 		return
 	}
-	i.clearPending(c, e, 1<<region)
+	c.release(e, 1<<region)
 }
 
 // cloneData gives a clone the blocks of a range within one extent. Called with c.turn held.
@@ -298,26 +210,14 @@ func (i *Image) cloneData(c *clone, r grid.Range) error {
 // abandonClone aborts a clone after a failed reflink.
 func (i *Image) abandonClone(c *clone, err error) {
 	i.disk.log.Error("snapshot or clone attempt abandoned", "disk_id", i.disk.name, "volume_id", i.name, "new_volume_id", c.Volume.String(), "err", err)
-	i.endClone(c, fmt.Errorf("disk %s: %w", i.disk.name, err))
+	c.end(fmt.Errorf("disk %s: %w", i.disk.name, err))
 }
 
 // giveAll reflinks the pending regions of extents that are about to be removed.
-func (i *Image) giveAll(extents []block.ExtentIndex) error {
-	i.index.mu.Lock()
-	c := i.index.making
-	i.index.mu.Unlock()
-	if c == nil {
-		return nil
-	}
+func (c *clone) giveAll(extents []block.ExtentIndex) error {
+	i := c.image
 	began := time.Now()
 	return i.cloneRest(context.Background(), c, slices.Values(extents), func() { i.disk.queue.advanced(began) })
-}
-
-// clearPending records that the regions are no longer pending.
-func (i *Image) clearPending(c *clone, e block.ExtentIndex, regions uint64) {
-	i.index.mu.Lock()
-	defer i.index.mu.Unlock()
-	c.groups[e/slotsPerPage].pending[e%slotsPerPage] &^= regions
 }
 
 // FinishCut returns when the clone that Cut started is complete, durable and independent of this
@@ -344,7 +244,7 @@ func (i *Image) finishClone(ctx context.Context, c *clone) error {
 	if err := i.tryRevert(ctx, c); err != nil {
 		return err
 	}
-	if i.cloneOutcome(c) == nil {
+	if c.outcome() == nil {
 		// No request waits for all regions, so their progress must not suspend the disk's timeouts.
 		if err := i.cloneRest(ctx, c, c.extents, func() {}); err != nil {
 			return err
@@ -362,37 +262,29 @@ func (i *Image) finishClone(ctx context.Context, c *clone) error {
 			err = i.complete(c)
 		}
 		if err != nil {
-			i.endClone(c, i.disk.failOnIOError(err))
+			c.end(i.disk.failOnIOError(err))
 		}
 	}
 	i.removeClones()
-	if err := i.cloneOutcome(c); !errors.Is(err, errWhole) {
+	if err := c.outcome(); !errors.Is(err, errWhole) {
 		return err
 	}
 	return nil
 }
 
-var errAnother = fmt.Errorf("%w: another clone attempt has started", block.ErrStale)
-
-// errWhole is the value of clone.over after a successful clone.
+// errWhole is the outcome of a successful clone.
 var errWhole = errors.New("the new volume is complete")
 
 // cloneInto returns the latest attempt to clone this image into the volume, or nil.
 func (i *Image) cloneInto(volume block.VolumeID) *clone {
-	i.index.mu.Lock()
-	defer i.index.mu.Unlock()
+	i.clonesMu.Lock()
+	defer i.clonesMu.Unlock()
 	for _, c := range slices.Backward(i.clones) {
 		if c.Volume == volume {
 			return c
 		}
 	}
 	return nil
-}
-
-func (i *Image) cloneOutcome(c *clone) error {
-	i.index.mu.Lock()
-	defer i.index.mu.Unlock()
-	return c.over
 }
 
 // cloneRest reflinks the extents' pending regions. It does so one region at a time, because a
@@ -407,31 +299,28 @@ func (i *Image) cloneRest(ctx context.Context, c *clone, extents iter.Seq[block.
 		if i.logged != nil && ctx.Err() != nil { // even an extent without pending regions takes work
 			return fmt.Errorf("%w: %w", block.ErrUnavailable, ctx.Err())
 		}
-		i.give(e, 0) // its checksums
-		i.index.mu.Lock()
-		pending := c.pendingRegions(e)
-		c.mustCopy = true
-		i.index.mu.Unlock()
+		c.give(e, 0) // its checksums
+		pending := c.claimRest(e)
 		for start := int64(e) * g.ExtentSize; pending != 0; pending &= pending - 1 {
 			if ctx.Err() != nil {
 				return fmt.Errorf("%w: %w", block.ErrUnavailable, ctx.Err())
 			}
-			if i.cloneOutcome(c) != nil {
+			if c.outcome() != nil {
 				return nil
 			}
 			region := bits.TrailingZeros64(pending)
 			at, err := dataFrom(i.skipBlank(start+int64(region)*g.RegionSize(), start+g.ExtentSize))
 			if err != nil {
 				i.disk.noteReadError(err)
-				i.endClone(c, err)
+				c.end(err)
 				return nil
 			}
 			if at >= start+g.ExtentSize { // only holes remain, and a write would reflink first
-				i.clearPending(c, e, pending)
+				c.release(e, pending)
 				break
 			}
 			if at >= start+int64(region+1)*g.RegionSize() {
-				i.clearPending(c, e, 1<<region)
+				c.release(e, 1<<region)
 				continue
 			}
 			c.turn.Lock()
@@ -466,28 +355,18 @@ func (f *dataFinder) from(off int64) (int64, error) {
 // deletes the partial files.
 func (i *Image) EndCut(volume block.VolumeID) {
 	if c := i.cloneInto(volume); c != nil {
-		i.endClone(c, fmt.Errorf("%w: the clone attempt was abandoned", block.ErrStale))
-	}
-}
-
-// endClone ends a clone that is in progress. Writes no longer clone regions for it.
-func (i *Image) endClone(c *clone, why error) {
-	i.index.mu.Lock()
-	defer i.index.mu.Unlock()
-	if c.end(why); i.index.making == c {
-		i.index.making = nil
+		c.end(fmt.Errorf("%w: the clone attempt was abandoned", block.ErrStale))
 	}
 }
 
 // endClones aborts the clone in progress and drops the state of completed clones.
 func (i *Image) endClones(why error) {
-	i.index.mu.Lock()
-	defer i.index.mu.Unlock()
-	if c := i.index.making; c != nil {
+	i.clonesMu.Lock()
+	defer i.clonesMu.Unlock()
+	for _, c := range i.clones {
 		c.end(why)
-		i.index.making = nil
 	}
-	i.clones = slices.DeleteFunc(i.clones, func(c *clone) bool { return errors.Is(c.over, errWhole) })
+	i.clones = slices.DeleteFunc(i.clones, func(c *clone) bool { return errors.Is(c.outcome(), errWhole) })
 }
 
 // RemoveCuts deletes the files of aborted clones. It can be slow.
@@ -499,19 +378,19 @@ func (i *Image) RemoveCuts() {
 }
 
 func (i *Image) removeClones() {
-	i.index.mu.Lock()
+	i.clonesMu.Lock()
 	var over []*clone
 	for _, c := range i.clones {
-		if c.over != nil && !errors.Is(c.over, errWhole) {
+		if c.outcome() != nil && !errors.Is(c.outcome(), errWhole) {
 			over = append(over, c)
 		}
 	}
-	i.index.mu.Unlock()
+	i.clonesMu.Unlock()
 	for _, c := range over {
 		c.remove(i.disk)
 	}
-	i.index.mu.Lock()
-	defer i.index.mu.Unlock()
+	i.clonesMu.Lock()
+	defer i.clonesMu.Unlock()
 	i.clones = slices.DeleteFunc(i.clones, func(c *clone) bool { return slices.Contains(over, c) })
 }
 

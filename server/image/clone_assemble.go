@@ -182,9 +182,7 @@ func worstOf(b chain.Blocks) (worst block.Condition) {
 }
 
 // lose leaves an extent for a resync to supply. Called with c.turn held.
-func (c *clone) lose(e block.ExtentIndex) {
-	c.groups[e/slotsPerPage].present &^= 1 << (e % slotsPerPage)
-}
+func (c *clone) lose(e block.ExtentIndex) { c.extent(e).lost = true }
 
 // loggedFinder is a dataFinder for a logged snapshot. It may stop short of the data.
 type loggedFinder struct {

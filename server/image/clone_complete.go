@@ -3,7 +3,6 @@ package image
 import (
 	"errors"
 	"fmt"
-	"math/bits"
 
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/vfs"
@@ -13,7 +12,7 @@ import (
 func (i *Image) complete(c *clone) error {
 	c.turn.Lock()
 	defer c.turn.Unlock()
-	if i.cloneOutcome(c) != nil {
+	if c.outcome() != nil {
 		return nil
 	}
 	if err := c.fill(i.disk); err != nil {
@@ -29,8 +28,8 @@ func (i *Image) complete(c *clone) error {
 		if err := i.disk.Err(); err != nil {
 			return err
 		}
-		return i.cloneOutcome(c)
-	}, func() { i.endClone(c, errWhole) })
+		return c.outcome()
+	}, func() { c.end(errWhole) })
 }
 
 // fill writes the new volume's other files, and syncs all files and the directory.
@@ -71,48 +70,44 @@ func (c *clone) header(g block.Geometry, hasLayout bool) header {
 	}
 }
 
-// encodeNewRecord puts a record into both pages of its index group.
-func encodeNewRecord(pages []byte, s slot) {
-	for s.counter = 1; s.counter <= 2; s.counter++ {
-		s.encode(pages[s.offset()%groupSize:])
-	}
-}
-
 // writeIndex writes both pages of each record. The clone has no unflushed bits.
 func (c *clone) writeIndex(f vfs.File, g block.Geometry, hasLayout bool) error {
-	if err := writeAll(f, c.header(g, hasLayout).pages()); err != nil {
+	if err := writeNewHeader(f, c.header(g, hasLayout)); err != nil {
 		return err
 	}
 	data := dataFinder{file: c.img}
-	pages := make([]byte, groupSize)
-	for k, group := range c.groups {
-		if group == nil || group.present == 0 {
-			continue
+	return writeNewRecords(f, func(yield func(slot, error) bool) {
+		for e := range c.extents {
+			if c.has(e) && !yield(c.newRecord(e, g, &data)) {
+				return
+			}
 		}
-		clear(pages)
-		for here := group.present; here != 0; here &= here - 1 {
-			n := bits.TrailingZeros64(here)
-			s := slot{extent: block.ExtentIndex(k*slotsPerPage + n), flags: present, allocatedAt: c.Generation, behind: group.behind[n]}
-			var at int64 // any extent of a logged snapshot may have data
-			if !c.Logged {
-				var err error
-				if at, err = data.from(int64(s.extent) * g.ExtentSize); err != nil {
-					return err
-				}
-			}
-			if s.behind != 0 || at < (int64(s.extent)+1)*g.ExtentSize {
-				s.flags |= written
-			}
-			if c.format2 {
-				group.describeSums(&s, n)
-			}
-			encodeNewRecord(pages, s)
-		}
-		if _, err := f.WriteAt(pages, groupOffset(int64(k))); err != nil {
-			return err
+	})
+}
+
+// newRecord returns the first record of an extent in the new image.
+func (c *clone) newRecord(e block.ExtentIndex, g block.Geometry, data *dataFinder) (s slot, err error) {
+	behind, wasSuspect := c.marks(e)
+	s = slot{extent: e, flags: present, allocatedAt: c.Generation, behind: behind}
+	var at int64 // any extent of a logged snapshot may have data
+	if !c.Logged {
+		if at, err = data.from(int64(e) * g.ExtentSize); err != nil {
+			return s, err
 		}
 	}
-	return nil
+	if behind != 0 || at < (int64(e)+1)*g.ExtentSize {
+		s.flags |= written
+	}
+	if !c.format2 {
+		return s, nil
+	}
+	if s.paged = c.extent(e).stored; !c.extent(e).legacy {
+		s.flags |= summed
+	}
+	if wasSuspect {
+		s.flags |= suspect
+	}
+	return s, nil
 }
 
 // adoptClone installs a complete clone as its volume's image, unless may returns an error. Called with
@@ -147,7 +142,7 @@ func (d *Disk) replace(c *clone, may func() error, install func(*holder) error) 
 	h := d.place(c.Volume)
 	select {
 	case h.mu <- struct{}{}:
-	case <-c.ended: // the lock's holder may be waiting for the source to close
+	case <-c.Done(): // the lock's holder may be waiting for the source to close
 		return may()
 	}
 	defer h.mu.Unlock()
@@ -157,7 +152,7 @@ func (d *Disk) replace(c *clone, may func() error, install func(*holder) error) 
 	}
 	if h.exists.Load() {
 		before, err := h.peek(d, c.Volume)
-		if err == nil && before.counter > newCounter {
+		if err == nil && before.sealed() {
 			return fmt.Errorf("%w: disk %s already has a used replica of the volume: the metadata service must have been "+
 				"restored from an older backup; restore a newer one",
 				block.ErrPrecondition, d.name)
@@ -180,16 +175,7 @@ func (d *Disk) replace(c *clone, may func() error, install func(*holder) error) 
 // wait for its source's lock. Called with the holder's lock.
 func (h *holder) peek(d *Disk, id block.VolumeID) (header, error) {
 	if h.img.Load() == nil {
-		f, err := d.openFile(id.String(), indexFile, vfs.ReadOnly)
-		if err != nil {
-			return header{}, missingIsCorrupt(err)
-		}
-		defer f.Close()
-		pages := make([]byte, headerSize)
-		if err := (&index{file: f, noteReadError: d.noteReadError}).read(pages, 0); err != nil {
-			return header{}, err
-		}
-		if stored, err := newestHeader(pages); err != nil || stored.link.layer != 0 {
+		if stored, err := peekHeader(d.device, id.String()); err != nil || stored.link.layer != 0 {
 			return stored, err
 		}
 	}
@@ -197,7 +183,5 @@ func (h *holder) peek(d *Disk, id block.VolumeID) (header, error) {
 	if err != nil {
 		return header{}, err
 	}
-	img.index.turn.Lock()
-	defer img.index.turn.Unlock()
-	return img.index.header, nil
+	return img.index.Header(), nil
 }

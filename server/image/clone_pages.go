@@ -40,11 +40,8 @@ type clonePages struct {
 
 // loadPages returns the checksums that a clone of the image has so far.
 func (i *Image) loadPages(c *clone, e block.ExtentIndex) (_ *clonePages, err error) {
-	g, n, l := c.groups[e/slotsPerPage], e%slotsPerPage, i.sums.layout
-	p := &clonePages{clone: c, disk: i.disk, layout: l, extent: e, stored: &g.stored[n]}
-	if g.legacy>>n&1 != 0 {
-		p.blank = absent
-	}
+	r, l := c.extent(e), i.sums.layout
+	p := &clonePages{clone: c, disk: i.disk, layout: l, extent: e, blank: blankState(r.legacy), stored: &r.stored}
 	if p.data, err = p.read(); err != nil {
 		return nil, err
 	}

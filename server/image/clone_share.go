@@ -20,13 +20,13 @@ func (i *Image) donorsFor(spec block.Cut) (ids []block.VolumeID) {
 	if i.logged == nil || !i.disk.reflink {
 		return nil
 	}
-	i.index.mu.Lock()
+	i.clonesMu.Lock()
 	for _, c := range i.clones {
-		if errors.Is(c.over, errWhole) && !slices.Contains(spec.Relatives, c.Volume) {
+		if errors.Is(c.outcome(), errWhole) && !slices.Contains(spec.Relatives, c.Volume) {
 			ids = append(ids, c.Volume)
 		}
 	}
-	i.index.mu.Unlock()
+	i.clonesMu.Unlock()
 	// The base has overwritten those blocks.
 	return slices.DeleteFunc(append(ids, spec.Relatives...), func(id block.VolumeID) bool { return id == i.logged.history.id.source })
 }

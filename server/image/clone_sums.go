@@ -8,22 +8,10 @@ import (
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
-// sumsPending reports whether e's checksums must be reflinked before anything in e changes. Called
-// with index.mu held; c may be nil.
-func (c *clone) sumsPending(e block.ExtentIndex) bool {
-	if c == nil || int(e/slotsPerPage) >= len(c.groups) || c.groups[e/slotsPerPage] == nil {
-		return false
-	}
-	return c.groups[e/slotsPerPage].pendingSums>>(e%slotsPerPage)&1 != 0
-}
-
 // giveSums gives a clone in progress the checksums of an extent, unless it has them. A failure
 // aborts the clone. Called with c.turn held.
 func (i *Image) giveSums(c *clone, e block.ExtentIndex) {
-	x := &i.index
-	x.mu.Lock()
-	pending := x.making == c && c.sumsPending(e)
-	x.mu.Unlock()
+	_, pending := c.pending(e)
 	var err error
 	switch {
 	case !pending:
@@ -39,24 +27,19 @@ func (i *Image) giveSums(c *clone, e block.ExtentIndex) {
 		i.abandonClone(c, fmt.Errorf("checksums of extent %d: %w", e, err))
 		return
 	}
-	x.mu.Lock()
-	defer x.mu.Unlock()
-	c.groups[e/slotsPerPage].pendingSums &^= 1 << (e % slotsPerPage)
+	c.releaseExtent(e)
 }
 
 // shareSums is giveSums for a plain image.
 func (i *Image) shareSums(c *clone, e block.ExtentIndex) error {
-	x := &i.index
-	err := i.touchUncertain(e)
+	err := i.sums.touchUncertain(e)
 	if err == nil {
 		err = i.sums.flush(i.sums.pagesOf(e))
 	}
-	x.mu.Lock()
-	legacy, stored := x.coverageOf(e)
-	if err == nil && x.uncertain[e] != nil { // a page was dropped
+	legacy, stored, uncertain := i.index.pagesOf(e)
+	if err == nil && uncertain { // a page was dropped
 		err = block.ErrNoSpace
 	}
-	x.mu.Unlock()
 	if c.cover(e, legacy, stored); err != nil || stored == 0 {
 		return err
 	}
@@ -65,10 +48,8 @@ func (i *Image) shareSums(c *clone, e block.ExtentIndex) error {
 
 // cover records which checksums the clone has of an extent. Called with c.turn held.
 func (c *clone) cover(e block.ExtentIndex, legacy bool, stored uint32) {
-	g, n := c.groups[e/slotsPerPage], e%slotsPerPage
-	if g.stored[n] = stored; legacy {
-		g.legacy |= 1 << n
-	}
+	r := c.extent(e)
+	r.legacy, r.stored = r.legacy || legacy, stored
 }
 
 // createSums creates the clone's head.sum, unless it has one.
@@ -99,16 +80,6 @@ func (i *Image) reflinkSums(c *clone, e block.ExtentIndex) error {
 		return err
 	}
 	return i.disk.reflinkOrCopy(c, c.sums, *source, off, end)
-}
-
-// describeSums completes the clone's record of the n-th extent of the group.
-func (g *cloneGroup) describeSums(s *slot, n int) {
-	if s.paged = g.stored[n]; g.legacy>>n&1 == 0 {
-		s.flags |= summed
-	}
-	if g.suspect>>n&1 != 0 {
-		s.flags |= suspect
-	}
 }
 
 func (c *clone) syncSums() error {

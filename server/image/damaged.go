@@ -87,7 +87,7 @@ func (d *Disk) hasLosses(id block.VolumeID) bool {
 	if img == nil {
 		return false
 	}
-	here := len(img.regionsOf(set)) > 0
+	here := len(img.index.regionsOf(set)) > 0
 	if !here {
 		h.losses.remove(set)
 	}
@@ -122,12 +122,12 @@ func (i *Image) noteLostChain(err error) {
 	lost := &i.disk.place(i.id).lostChain
 	if err == nil {
 		lost.Store(nil)
-	} else if errors.Is(err, block.ErrCorrupt) && i.hasExtents() && lost.Swap(new(i.index.header.link.chain)) == nil {
+	} else if errors.Is(err, block.ErrCorrupt) && i.hasExtents() && lost.Swap(new(i.index.Header().link.chain)) == nil {
 		i.disk.foundDamage()
 	}
 }
 
-func (i *Image) hasExtents() bool { return i.lastPresent(i.Size()) > 0 }
+func (i *Image) hasExtents() bool { return i.index.lastPresent(i.Size()) > 0 }
 
 // compare checks that an open chain still has its directory. It skips one that is being opened.
 func (h *history) compare() error {

@@ -2,6 +2,7 @@ package image
 
 import (
 	"errors"
+	"fmt"
 	"io"
 
 	"github.com/gabion-storage/gabion/server/block"
@@ -134,4 +135,17 @@ func removeDir(parent vfs.Dir, name string) error {
 		return err
 	}
 	return parent.Sync()
+}
+
+// sameFile returns an error unless a name refers to an open file.
+func sameFile(dir vfs.Dir, name string, f vfs.File) error {
+	opened, err := f.Stat()
+	if err != nil {
+		return err
+	}
+	named, err := dir.Stat(name)
+	if err == nil && named.Inode != opened.Inode {
+		err = fmt.Errorf("%s was replaced", name)
+	}
+	return err
 }

@@ -162,18 +162,10 @@ func (i *Image) surveySums(blocks []storedBlock, off int64) error {
 
 // MarkBehind marks the blocks of m in which the image may differ from the volume's other replicas.
 func (i *Image) MarkBehind(m *block.ChangeMap) {
-	x, g := &i.index, i.index.geometry
+	x, g := i.index, i.index.geometry
 	off, end := m.Bounds()
 	for e := g.Extent(off); e <= g.Extent(end-1); e++ {
-		var behind uint64
-		x.mu.Lock()
-		if r := x.record(e); r != nil { // records with dirty bits are always in memory
-			behind = r.differing()
-		}
-		if !x.present(e) {
-			behind = everywhere
-		}
-		x.mu.Unlock()
+		behind := x.differing(e)
 		for region := range int64(block.MarksPerExtent) {
 			if behind>>region&1 != 0 {
 				m.Mark(int64(e)*g.ExtentSize+region*g.RegionSize(), g.RegionSize(), block.AssumeChanged)

@@ -31,7 +31,7 @@ func TestBitsExpireInAnExtentThatIsAlwaysWritten(t *testing.T) {
 	expire(4, 0x001) // write 4 is not synced
 	testkit.Check(t, l.Sync())
 	running := writeOf(put(5, 4*region, blocksOf("a")))
-	testkit.Check(t, l.prepare(&running))
+	testkit.Check(t, l.index.admit(&running))
 	expire(5, 0x011)
 	l.index.finish(&running)
 	testkit.Check(t, l.Sync())
@@ -46,7 +46,7 @@ func TestBitsExpireInAnExtentThatIsAlwaysWritten(t *testing.T) {
 func TestExpiredBitStaysUntilItsChecksumsAreDurable(t *testing.T) {
 	l := newSumsLab(t, extent)
 	slow := writeOf(put(1, extent, blocksOf("a"))) // it keeps checkpoints from clearing stale bits
-	testkit.Check(t, l.prepare(&slow))
+	testkit.Check(t, l.index.admit(&slow))
 	testkit.Check(t, do(l.Image, put(2, 0, blocksOf("a"))))
 	testkit.Check(t, l.Sync())
 	l.ExpireMarks(2)

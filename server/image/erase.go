@@ -3,8 +3,6 @@ package image
 import (
 	"cmp"
 	"errors"
-	"slices"
-	"sort"
 
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image/internal/chain"
@@ -31,7 +29,7 @@ type erasure struct {
 // eraseInSteps executes a trim of blocks that may need a save.
 func (i *Image) eraseInSteps(w *block.IO) error {
 	if e, ok := i.index.absent(w.Offset, w.Length); !ok {
-		return i.errNoRecord(e)
+		return i.index.errNoRecord(e)
 	}
 	e := erasure{i, w, grid.Range{Off: w.Offset, End: w.Offset + w.Length}}
 	err := e.run(e.withRoom, e.moveNext)
@@ -166,38 +164,18 @@ func (i *Image) erase(r grid.Range, released grid.Ranges) error {
 	return i.trim(r.Off, r.Len()) // some file systems need space for every overwrite
 }
 
-// maxZeroed bounds index.zeroed. It exceeds the requests that a kernel device has outstanding.
-const maxZeroed = 1024
-
 // zeroOnce is zeroInPlace, except where that has just been done. A primary repeats a parked request
 // on all replicas, and each repetition would make the preallocation write the range again.
 func (i *Image) zeroOnce(r grid.Range) error {
-	x, rest, zero := &i.index, grid.Ranges{r}, i.zeroInPlace
+	x, rest, zero := i.index, grid.Ranges{r}, i.zeroInPlace
 	if r.Len() > block.MaxFill { // a shorter one may be a repair
-		x.mu.Lock()
-		rest, zero = rest.Without(x.zeroed), i.zeroWithoutWrites
-		x.mu.Unlock()
+		rest, zero = x.notZeroed(r), i.zeroWithoutWrites
 	}
 	for _, part := range rest {
 		if err := zero(part.Off, part.Len()); err != nil {
 			return err
 		}
 	}
-	x.mu.Lock()
-	defer x.mu.Unlock()
-	if len(x.zeroed) >= maxZeroed {
-		x.zeroed = nil
-	}
-	x.zeroed = x.zeroed.Union(grid.Ranges{r})
+	x.noteZeroed(r)
 	return nil
-}
-
-// forgetZeroed drops the zeroed ranges that an access may change. Called with mu held.
-func (x *index) forgetZeroed(a *access) {
-	if a.erases || len(x.zeroed) == 0 {
-		return
-	}
-	from := sort.Search(len(x.zeroed), func(n int) bool { return x.zeroed[n].End > a.off })
-	to := sort.Search(len(x.zeroed), func(n int) bool { return x.zeroed[n].Off >= a.off+a.length })
-	x.zeroed = slices.Delete(x.zeroed, from, to)
 }

@@ -101,7 +101,7 @@ func (s *filling) execute(relatives []block.VolumeID) error {
 		return err
 	}
 	if e, ok := i.index.absent(s.Offset, s.Length); !ok {
-		return i.errNoRecord(e)
+		return i.index.errNoRecord(e)
 	}
 	if i.logged != nil {
 		return i.logged.fill(s)
@@ -130,7 +130,7 @@ func (s *filling) executePlain(relatives []block.VolumeID) error {
 	if err := s.limitSaves(&a, zeros); err != nil {
 		return err
 	}
-	if err := i.prepare(&a); err != nil {
+	if err := i.index.admit(&a); err != nil {
 		return err
 	}
 	apply := func() error { return s.apply(zeros, relatives) }

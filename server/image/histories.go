@@ -152,7 +152,7 @@ func (i *Image) join(create bool) *history {
 }
 
 // history returns the chain that the image is the base of, or nil.
-func (i *Image) history() *history { return i.index.history.Load() }
+func (i *Image) history() *history { return i.baseOf.Load() }
 
 // joinDurably is join for any sealed image, with the link in its header.
 func (i *Image) joinDurably(create bool) error {
@@ -164,31 +164,22 @@ func (i *Image) joinDurably(create bool) error {
 
 // storeLink makes both header slots of a plain image name its chain, or none.
 func (i *Image) storeLink() error {
-	x, h := &i.index, i.history()
-	x.turn.Lock()
-	defer x.turn.Unlock()
-	var wanted link
-	if h != nil {
-		wanted.chain = h.id
+	h := i.history()
+	if h == nil {
+		return i.index.storeLink(link{})
 	}
-	for x.header.link != wanted || x.olderLink != wanted {
-		next := x.header
-		next.link = wanted
-		if err := x.writeHeader(next); err != nil {
-			return err
-		}
-	}
-	if h != nil && !i.retired() {
+	err := i.index.storeLink(link{chain: h.id})
+	if err == nil && !i.retired() {
 		h.linked.Store(true)
 	}
-	return nil
+	return err
 }
 
 func (i *Image) retired() bool { return i.name != i.id.String() }
 
 // openAsBase attaches an image that is being opened to the chain that its header names.
 func (i *Image) openAsBase() error {
-	id := i.index.header.link.chain
+	id := i.index.Header().link.chain
 	if id == (chainID{}) {
 		return i.storeLink()
 	}
@@ -199,17 +190,17 @@ func (i *Image) openAsBase() error {
 	if err != nil {
 		return err
 	}
-	if err := i.index.checkPairing(h.chain); err != nil {
+	if err := i.index.checkPairing(h.chain.Progress(), h.chain.BaseRevision()); err != nil {
 		i.disk.log.Error("the snapshots of a volume are lost on this disk", "disk_id", i.disk.name, "volume_id", i.id.String(), "err", err)
 		return i.storeLink()
 	}
-	i.index.history.Store(h)
+	i.baseOf.Store(h)
 	i.openTrust(h.chain)
 	if err := errors.Join(h.chain.Recover(i.asBase()), i.storeLink()); err != nil {
 		return err
 	}
 	if !h.hasBase.Load() {
-		i.noteLostExtents(slices.Concat(i.index.truncated, i.index.destroyed))
+		i.noteLostExtents(i.index.lostAtOpen())
 	}
 	if !h.attach(i) {
 		return errChainGone

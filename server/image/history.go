@@ -5,8 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"math"
-	"strconv"
-	"strings"
 	"sync/atomic"
 
 	"golang.org/x/sync/semaphore"
@@ -20,28 +18,6 @@ const (
 	snapshotsDir  = "snapshots"
 	retiredPrefix = ".base-"
 )
-
-// chainID names a chain on its disk. The zero value stands for none.
-type chainID struct {
-	source block.VolumeID
-	n      uint32
-}
-
-func (id chainID) String() string { return fmt.Sprintf("%s.%d", id.source, id.n) }
-
-func parseChainID(name string) (id chainID, ok bool) {
-	source, number, _ := strings.Cut(name, ".")
-	uuid, errUUID := block.ParseUUID(source)
-	n, errNumber := strconv.ParseUint(number, 10, 31)
-	id = chainID{block.VolumeID{UUID: uuid}, uint32(n)}
-	return id, errUUID == nil && errNumber == nil && n > 0 && id.String() == name
-}
-
-// link is an image's place in a chain.
-type link struct {
-	chain chainID
-	layer chain.Number // 0 for the base
-}
 
 // history connects a chain to its base; see SNAPSHOTS.md.
 type history struct {
@@ -137,7 +113,7 @@ func (h *history) attach(base *Image) bool {
 		return false
 	}
 	if h.base = base; base != nil {
-		base.index.history.Store(h)
+		base.baseOf.Store(h)
 		h.hasBase.Store(true)
 	}
 	h.attachments++

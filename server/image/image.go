@@ -10,10 +10,7 @@ import (
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
-const (
-	imageFile = "head.img"
-	indexFile = "head.idx"
-)
+const imageFile = "head.img"
 
 // Image is a volume's replica on one disk. It is safe for concurrent use, but the caller must order
 // operations on the same 4 KiB block: no Write or Birth may overlap another operation on a block of
@@ -27,8 +24,9 @@ type Image struct {
 	name   string   // of its directory: the volume's id as text, unless it is a retired base
 	img    vfs.File // nil in a logged snapshot
 	logged *logged  // nil in a plain image
-	index  index
-	sums   sums
+	index  *index
+	sums   *sums
+	baseOf atomic.Pointer[history] // the chain that the image is the base of, or nil
 	layout layoutState
 	pieces pieces
 
@@ -42,16 +40,11 @@ type Image struct {
 
 	mode turn // held to turn checksums on or off, and while a snapshot vouches for blocks
 
-	size       atomic.Int64 // mirrors index.header
-	generation atomic.Uint64
-	noTry      atomic.Bool // head.img cannot be written without blocking
-	syncs      rounds
-	edges      [64]sync.Mutex // direct I/O: block locks (modulo 64) for read-modify-write
-	// moves serializes checkpoints, removing extents and making them present again. It is taken
-	// before index.turn, which other goroutines can acquire between the steps.
-	moves turn
-	steps turn // held for one step of a trim or a zeroing
-	batch turn // held for batchSteps steps of a long one; taken before steps
+	noTry atomic.Bool // head.img cannot be written without blocking
+	syncs rounds
+	edges [64]sync.Mutex // direct I/O: block locks (modulo 64) for read-modify-write
+	steps turn           // held for one step of a trim or a zeroing
+	batch turn           // held for batchSteps steps of a long one; taken before steps
 
 	saves   saveQueue
 	preload preload
@@ -60,12 +53,12 @@ type Image struct {
 
 	preallocated atomic.Bool // the policy in its description
 
-	clones []*clone // clones with a directory, and the last completed one; guarded by index.mu
+	clonesMu sync.Mutex // taken after index.turn, and before index.mu
+	clones   []*clone   // clones with a directory, and the last completed one; guarded by clonesMu
 
-	fileSize int64 // lower bound on head.img's durable length; guarded by index.turn
-	// A failed or interrupted allocation may have punched holes that are not synced yet. Guarded by
-	// index.turn.
-	punched bool
+	fileSize int64 // lower bound on head.img's durable length; only the index's hooks use it
+	// A failed or interrupted allocation may have punched holes that are not synced yet.
+	punched atomic.Bool
 
 	desc struct { // volume.json
 		mu    sync.Mutex
@@ -143,22 +136,25 @@ func (i *Image) syncForClose() error {
 	if err := i.clearIdleStaleBits(); err != nil {
 		return err
 	}
-	return i.index.unmark(func(r *record) bool { return r.withdraw(everywhere) })
+	return i.index.withdrawSpare()
 }
 
 func (i *Image) closeFiles() {
-	i.sums.close()
-	closeAll(i.img, i.index.file)
+	if i.index != nil {
+		i.sums.close()
+		closeAll(i.img)
+		i.index.Close()
+	}
 }
 
 // ID is the volume.
 func (i *Image) ID() block.VolumeID { return i.id }
 
 // Size is the volume's size as durably known here, in bytes.
-func (i *Image) Size() int64 { return i.size.Load() }
+func (i *Image) Size() int64 { return i.index.Size() }
 
 // Generation is the highest generation durably sealed here.
-func (i *Image) Generation() block.Generation { return block.Generation(i.generation.Load()) }
+func (i *Image) Generation() block.Generation { return i.index.Generation() }
 
 // Description is volume.json as last read or written; ok is false if the file
 // is missing or damaged (SetDescription restores it).
@@ -190,7 +186,7 @@ func (i *Image) describe(d Description) error {
 
 // writeDescription replaces volume.json. Called with desc.mu held.
 func (i *Image) writeDescription(d Description) error {
-	d.Size = i.size.Load()
+	d.Size = i.Size()
 	p, err := d.encode()
 	if err != nil {
 		return err
@@ -210,20 +206,10 @@ func (i *Image) writeDescription(d Description) error {
 
 // Content returns the generation of the data and dirty bits. It is the sealed generation, or an
 // older one if the disk was rolled back and Restore has not run since.
-func (i *Image) Content() block.Generation {
-	x := &i.index
-	x.turn.Lock()
-	defer x.turn.Unlock()
-	return x.header.content
-}
+func (i *Image) Content() block.Generation { return i.index.Header().content }
 
 // Sealed reports whether the image was ever sealed. If not, it is empty or an unmodified clone.
-func (i *Image) Sealed() bool {
-	x := &i.index
-	x.turn.Lock()
-	defer x.turn.Unlock()
-	return x.header.counter > newCounter
-}
+func (i *Image) Sealed() bool { return i.index.Sealed() }
 
 // Seal durably raises the generation. An equal generation is a no-op and a lower one is ErrStale.
 // The caller must have drained writes of older generations. admitted is the generation in which
@@ -234,33 +220,11 @@ func (i *Image) Seal(g, admitted block.Generation) error {
 		return err
 	}
 	defer i.leave()
-	if err := i.seal(g, admitted); err != nil {
+	abort := func() { i.endClones(fmt.Errorf("%w: the volume was sealed again", block.ErrStale)) }
+	if err := i.index.seal(g, admitted, abort); err != nil {
 		return err
 	}
 	return i.joinDurably(false)
-}
-
-func (i *Image) seal(g, admitted block.Generation) error {
-	x := &i.index
-	x.turn.Lock()
-	defer x.turn.Unlock()
-	h := x.header
-	if g < h.generation {
-		return fmt.Errorf("seal volume %s at generation %d: %w: disk %s has seen %d", i.name, g, block.ErrStale, i.disk.name, h.generation)
-	}
-	i.endClones(fmt.Errorf("%w: the volume was sealed again", block.ErrStale))
-	if g == h.generation {
-		return nil
-	}
-	if h.generation = g; h.content >= admitted {
-		h.content = g
-	}
-	if err := x.writeHeader(h); err != nil {
-		return fmt.Errorf("seal volume %s: %w", i.name, err)
-	}
-	x.sealed()
-	i.generation.Store(uint64(g))
-	return nil
 }
 
 // Grow durably increases the size; the new range reads as zeros. An equal size is a no-op and a
@@ -282,54 +246,13 @@ func (i *Image) Grow(size int64) error {
 	return nil
 }
 
-func (i *Image) grow(size int64) error {
-	x := &i.index
-	x.turn.Lock()
-	defer x.turn.Unlock()
-	switch now := i.size.Load(); {
-	case size < now:
-		return fmt.Errorf("%w: from %d to %d bytes; a volume cannot shrink", block.ErrInvalid, now, size)
-	case size == now:
-		return nil
-	}
-	if err := i.extend(size, i.lastPresent(size)); err != nil {
-		return err
-	}
-	h := x.header
-	h.size = size
-	if err := x.writeHeader(h); err != nil {
-		return err
-	}
-	x.mu.Lock()
-	x.resize(size)
-	x.mu.Unlock()
-	i.size.Store(size)
-	i.backlog.examineAll()
-	return nil
-}
-
-// lastPresent is the end of the last extent that is present or kept, at most size.
-func (i *Image) lastPresent(size int64) int64 {
-	x := &i.index
-	for e := int64(x.nodesFor(i.size.Load()))*groupsPerNode*slotsPerPage - 1; e >= 0; e-- {
-		if x.group(block.ExtentIndex(e)) == nil {
-			e -= e % (groupsPerNode * slotsPerPage) // nothing in the whole node
-			continue
-		}
-		if x.holds(block.ExtentIndex(e)) {
-			return min(size, (e+1)*x.geometry.ExtentSize)
-		}
-	}
-	return 0
-}
-
 // extend durably extends head.img to size bytes, or to at least need bytes if size exceeds the file
-// system's limit. Called with index.turn held.
-func (i *Image) extend(size, need int64) error {
-	if size <= i.fileSize || i.logged != nil {
+// system's limit.
+func (i *Image) extend(size, need int64, beforeGrowth func() error) error {
+	if size <= i.fileSize {
 		return nil
 	}
-	if err := i.index.giveUpTruncated(); err != nil {
+	if err := beforeGrowth(); err != nil {
 		return err
 	}
 	err := i.img.Truncate(size)
@@ -366,39 +289,14 @@ func (i *Image) syncAll() error {
 
 // Lost lists the groups' extents, below Size, that have no valid record or lie beyond the end of
 // head.img. If the groups were committed on this disk, it has lost these extents.
-func (i *Image) Lost(runs []block.RunIndex) []block.ExtentIndex {
-	var lost []block.ExtentIndex
-	extents := i.disk.geometry.Extents(i.Size())
-	for _, r := range runs {
-		for e := r.First(); e < r.First()+block.ExtentsPerRun && int64(e) < extents; e++ {
-			if !i.index.present(e) {
-				lost = append(lost, e)
-			}
-		}
-	}
-	return lost
-}
+func (i *Image) Lost(runs []block.RunIndex) []block.ExtentIndex { return i.index.Lost(runs) }
 
 // Unflushed reports whether any region of the extent groups has its unflushed bit set.
-func (i *Image) Unflushed(runs []block.RunIndex) bool {
-	set := setOf(runs)
-	return i.index.some(func(r *record) bool { return r.unflushed != 0 && set[r.extent.RunOf()] })
-}
-
-// runSet is a set of extent groups.
-type runSet map[block.RunIndex]bool
-
-func setOf(runs []block.RunIndex) runSet {
-	s := make(runSet, len(runs))
-	for _, r := range runs {
-		s[r] = true
-	}
-	return s
-}
+func (i *Image) Unflushed(runs []block.RunIndex) bool { return i.index.Unflushed(runs) }
 
 // Behind lists, in order, the present extents with regions that may differ from other replicas.
 // Concurrent writes may mark more.
-func (i *Image) Behind() []block.ExtentMarks { return i.index.marks((*record).differing) }
+func (i *Image) Behind() []block.ExtentMarks { return i.index.Behind() }
 
 // Allocated is the space the image takes on the disk, in bytes.
 func (i *Image) Allocated() (int64, error) {
@@ -410,7 +308,7 @@ func (i *Image) Allocated() (int64, error) {
 	if err != nil {
 		return 0, fmt.Errorf("volume %s: %w", i.name, err)
 	}
-	idx, err := i.index.file.Stat()
+	idx, err := i.index.Allocated()
 	if err != nil {
 		return 0, fmt.Errorf("volume %s: %w", i.name, err)
 	}
@@ -418,7 +316,7 @@ func (i *Image) Allocated() (int64, error) {
 	if err != nil {
 		return 0, fmt.Errorf("volume %s: %w", i.name, err)
 	}
-	return data + idx.Allocated + sums, nil
+	return data + idx + sums, nil
 }
 
 func (i *Image) dataAllocated() (int64, error) {
@@ -427,4 +325,49 @@ func (i *Image) dataAllocated() (int64, error) {
 	}
 	info, err := i.img.Stat()
 	return info.Allocated, err
+}
+
+// Marks selects kinds of dirty bits.
+type Marks uint8
+
+const (
+	Behind    Marks = 1 << iota // written since all replicas of the extent group were equal
+	Unflushed                   // written since the last recorded flush
+)
+
+// ExpireMarks is ClearMarks for a volume that is being written, and whose replicas have all synced
+// the writes up to a sequence number. Behind no longer reports their regions. It does no I/O, so a
+// crash brings the bits back until a checkpoint has withdrawn them.
+func (i *Image) ExpireMarks(upto block.Sequence) { i.index.expire(upto) }
+
+// ClearMarks durably clears the given kinds of dirty bits in extents whose newest write is covered
+// by a completed Sync and has a sequence ≤ upto. Sequences refer to the sealed generation; those of
+// older generations count as lower. Other extents stay dirty.
+func (i *Image) ClearMarks(upto block.Sequence, kinds Marks) error {
+	return i.operation("clear dirty bits of volume "+i.name, func() error {
+		if err := i.clearIdleStaleBits(); err != nil {
+			return err
+		}
+		return i.index.clear(upto, kinds&Behind != 0, kinds&Unflushed != 0)
+	})
+}
+
+// Suspect reports whether a crash has left checksums uncertain, in regions that are marked behind.
+func (i *Image) Suspect() bool { return i.index.Suspect() }
+
+// Stale lists, in order, the regions whose checksums a crash would make uncertain now.
+func (i *Image) Stale() (list []block.ExtentMarks) { return i.index.Stale() }
+
+// RecentlyStale is Stale without the regions that only the recovery budget keeps marked, which can be
+// the whole volume.
+func (i *Image) RecentlyStale() []block.ExtentMarks { return i.index.RecentlyStale() }
+
+// grow is Grow without the description.
+func (i *Image) grow(size int64) error {
+	before := i.Size()
+	err := i.index.grow(size)
+	if err == nil && size > before {
+		i.backlog.examineAll()
+	}
+	return err
 }

@@ -4,7 +4,6 @@ import (
 	"errors"
 	"fmt"
 
-	"github.com/gabion-storage/gabion/internal/base/faultpoint"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
@@ -56,18 +55,17 @@ func (d *Disk) fill(tmp string, desc Description, place link) error {
 	}
 	return errors.Join(
 		err,
-		writeNew(dir, indexFile, func(f vfs.File) error { return writeAll(f, h.pages()) }),
+		writeNew(dir, indexFile, func(f vfs.File) error { return writeNewHeader(f, h) }),
 		writeNew(dir, volumeFile, func(f vfs.File) error { return writeAll(f, text) }),
 		dir.Sync(),
 	)
 }
 
 func openImage(d *Disk, id block.VolumeID, name string) (_ *Image, err error) {
-	i := &Image{disk: d, id: id, name: name, syncs: newRounds(), moves: newTurn(), punched: true}
+	i := &Image{disk: d, id: id, name: name, syncs: newRounds()}
+	i.punched.Store(true)
 	i.layout.turn, i.steps, i.batch, i.mode = newTurn(), newTurn(), newTurn(), newTurn()
 	i.written, i.backlog = &d.place(id).written, &d.place(id).backlog
-	i.index.layout = newSumLayout(d.geometry)
-	i.sums = sums{disk: d, name: i.name, index: &i.index, layout: i.index.layout, pages: map[int64]*cachedPage{}, creating: newTurn(), syncs: newTurn()}
 	defer func() {
 		if err != nil {
 			if errors.Is(err, block.ErrIO) && d.Err() == nil {
@@ -87,16 +85,15 @@ func openImage(d *Disk, id block.VolumeID, name string) (_ *Image, err error) {
 			return nil, d.fail(err)
 		}
 	}
-	if i.index.file, err = dir.Open(indexFile, 0); err != nil {
-		return nil, missingIsCorrupt(err)
-	}
-	if err := i.harden(); err != nil {
+	if i.index, err = openIndex(d.device, dir, id, name); err != nil {
 		return nil, err
 	}
-	if err := i.openIndex(dir); err != nil {
+	i.sums = newSums(d.device, d.cache, name, i.index)
+	i.index.register(i, i)
+	if err := i.openRecords(dir); err != nil {
 		return nil, err
 	}
-	if i.index.format2 {
+	if i.index.mayHaveSums() {
 		if err := i.sums.open(dir); err != nil {
 			return nil, err
 		}
@@ -115,21 +112,9 @@ func openImage(d *Disk, id block.VolumeID, name string) (_ *Image, err error) {
 	return i, nil
 }
 
-// harden syncs the index before it is read. A killed process may have left unsynced records, and
-// the image assumes that all records it reads are durable.
-func (i *Image) harden() error {
-	if err := i.index.file.Datasync(); err != nil {
-		return i.disk.failUnlessFull(fmt.Errorf("%s: %w: %w", indexFile, errSync, err))
-	}
-	if !i.disk.cacheUntrusted() {
-		return nil
-	}
-	return i.index.file.Evict()
-}
-
 // openData opens head.img, unless the image is a logged snapshot, and returns the size of the data.
 func (i *Image) openData(dir vfs.Dir) (size int64, err error) {
-	if h := i.index.header; h.link.layer != 0 {
+	if h := i.index.Header(); h.link.layer != 0 {
 		return h.size, nil
 	}
 	if i.img, err = dir.Open(imageFile, i.disk.dataFlag()); err != nil {
@@ -144,37 +129,18 @@ func (i *Image) openData(dir vfs.Dir) (size int64, err error) {
 	return info.Size, err
 }
 
-func (i *Image) openIndex(dir vfs.Dir) error {
-	x := &i.index
-	x.geometry = i.disk.geometry
-	x.failed, x.noteReadError = i.disk.failUnlessFull, i.disk.noteReadError
-	x.inject = func() error { return i.disk.fault.Hit(faultpoint.DiskRecord, i.name) }
-	x.syncs, x.admit = &i.disk.recordSyncs, i.disk.queue
-	x.turn, x.commits, x.idle.L = newTurn(), newRounds(), &x.mu
-	x.completed.Store(1)
-	if err := x.readHeader(i.id); err != nil {
-		return err
-	}
-	h := x.header
-	x.format2 = h.format2
-	x.resize(h.size)
+func (i *Image) openRecords(dir vfs.Dir) error {
 	dataSize, err := i.openData(dir)
 	if err != nil {
 		return err
 	}
-	damage, err := x.scan(dataSize)
-	if err != nil {
-		return fmt.Errorf("%s: %w", indexFile, err)
+	if err := i.index.readRecords(dataSize); err != nil {
+		return err
 	}
-	if damage > 0 {
-		i.disk.log.Error("index records are damaged: extents are lost on this disk", "disk_id", i.disk.name, "volume_id", i.name, "extents", damage)
-	}
-	i.size.Store(h.size)
-	i.generation.Store(uint64(h.generation))
 	// Trust head.img's length only as far as the header or the last record proves: the length was
 	// synced before they were written.
-	if i.fileSize = h.size; dataSize < h.size {
-		i.fileSize = i.lastPresent(h.size)
+	if i.fileSize = i.Size(); dataSize < i.Size() {
+		i.fileSize = i.index.lastPresent(i.Size())
 	}
 	return nil
 }

@@ -4,7 +4,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"time"
 
 	"github.com/gabion-storage/gabion/internal/base/faultpoint"
 	"github.com/gabion-storage/gabion/server/block"
@@ -13,7 +12,7 @@ import (
 
 // checkRange accepts a range of at least one byte inside the volume.
 func (i *Image) checkRange(op string, off, length int64) error {
-	if size := i.size.Load(); off < 0 || length <= 0 || length > size || off > size-length {
+	if size := i.Size(); off < 0 || length <= 0 || length > size || off > size-length {
 		return fmt.Errorf("%s volume %s: %w: %d bytes at %d of %d", op, i.name, block.ErrInvalid, length, off, size)
 	}
 	return nil
@@ -136,7 +135,7 @@ func (i *Image) write(w *block.IO) error {
 	switch a := writeOf(w); {
 	case i.logged != nil:
 		return i.logged.write(w)
-	case credit(w) == 0 && !i.index.saved(&a):
+	case credit(w) == 0 && !i.index.isSaved(&a):
 		return i.eraseInSteps(w)
 	}
 	return i.writePlain(w, nil)
@@ -145,7 +144,7 @@ func (i *Image) write(w *block.IO) error {
 func (i *Image) writePlain(w *block.IO, released grid.Ranges) error {
 	a := writeOf(w)
 	a.released = released
-	if err := i.prepare(&a); err != nil {
+	if err := i.index.admit(&a); err != nil {
 		return err
 	}
 	i.unshareAround(w)
@@ -184,44 +183,6 @@ func (i *Image) writeFailed(w *block.IO, err error) error {
 	return i.disk.failUnlessFull(err)
 }
 
-// prepare makes a write's dirty bits durable, gives clones and snapshots the old content, and
-// registers the write as in flight.
-func (i *Image) prepare(a *access) error {
-	x, began := &i.index, time.Now()
-	var err error
-	for {
-		state, e := x.begin(a)
-		switch {
-		case state == ready:
-			return nil
-		case err != nil:
-			return err
-		case state == missing:
-			return i.errNoRecord(e)
-		case state == clonePending:
-			i.give(e, x.dataRegions(a, e))
-			i.disk.queue.advanced(began)
-		case state == unsaved:
-			err = i.preserve(a.change())
-		case state == excluded:
-			x.awaitAdmission(a)
-		case state == covered:
-			err = i.uncover(e)
-		case state == unloaded:
-			if err = x.load(e); err != nil {
-				return i.disk.failUnlessFull(err)
-			}
-		default:
-			x.want(a)
-			err = x.commit()
-		}
-	}
-}
-
-func (i *Image) errNoRecord(e block.ExtentIndex) error {
-	return fmt.Errorf("%w: extent %d has no record on disk %s; it must be allocated first", block.ErrPrecondition, e, i.disk.name)
-}
-
 func (i *Image) apply(a *access, w *block.IO) error {
 	switch {
 	case hasData(w):
@@ -251,7 +212,7 @@ func (i *Image) Sync() error {
 }
 
 func (i *Image) sync() error {
-	if i.index.completed.Load() == i.index.synced.Load() {
+	if !i.index.unsynced() {
 		return nil
 	}
 	err := i.syncs.do(i.syncOnce)
@@ -265,7 +226,7 @@ func (i *Image) sync() error {
 }
 
 func (i *Image) syncOnce() error {
-	covered := i.index.completed.Load()
+	covered := i.index.writes()
 	err := i.disk.fault.Hit(faultpoint.DiskSync, i.name)
 	if err == nil && i.logged != nil {
 		if err := i.logged.commit(); err != nil {
@@ -278,6 +239,6 @@ func (i *Image) syncOnce() error {
 	if err != nil {
 		return i.disk.failUnlessFull(fmt.Errorf("%w: %w", errSync, err))
 	}
-	i.index.synced.Store(covered)
+	i.index.noteSynced(covered)
 	return nil
 }

@@ -76,14 +76,7 @@ func (i *Image) abandonLayout() error {
 // setLayout records in head.idx that l is the current record, or that none is.
 func (i *Image) setLayout(l *block.Layout) error {
 	i.layout.last.Store(l)
-	x := &i.index
-	x.turn.Lock()
-	defer x.turn.Unlock()
-	h := x.header
-	if h.layoutCurrent = l != nil; h == x.header {
-		return nil
-	}
-	return x.writeHeader(h)
+	return i.index.setLayoutCurrent(l != nil)
 }
 
 // isWhole reports whether a disk's image is in sync and has every allocated extent.
@@ -187,9 +180,7 @@ func (i *Image) Evidence() (e block.Evidence, err error) {
 	defer i.leave()
 	i.layout.turn.Lock()
 	defer i.layout.turn.Unlock()
-	i.index.turn.Lock()
-	h := i.index.header
-	i.index.turn.Unlock()
+	h := i.index.Header()
 	err = i.disk.inDir(i.name, func(dir vfs.Dir) error {
 		e = readEvidence(dir, i.disk.id, h)
 		return nil
@@ -200,17 +191,17 @@ func (i *Image) Evidence() (e block.Evidence, err error) {
 // firstLayout returns the clone's encoded layout record, and whether the clone is whole. A clone has
 // no record if its source had no current one at the point in time.
 func (c *clone) firstLayout(disk block.DiskID, g block.Geometry) (record []byte, whole bool, err error) {
-	if c.source == nil {
+	if c.layout == nil {
 		return nil, false, nil
 	}
-	l := c.source.ForCut(c.Cut)
+	l := c.layout.ForCut(c.Cut)
 	if record, err = l.Encode(); errors.Is(err, block.ErrTooLarge) {
 		return nil, false, nil
 	}
 	return record, isWhole(l, disk, c.Generation, func(runs []block.RunIndex) (lost []block.ExtentIndex) {
 		for _, r := range runs {
 			for e := r.First(); e < r.First()+block.ExtentsPerRun && int64(e) < g.Extents(c.Size); e++ {
-				if group := c.groups[e/slotsPerPage]; group == nil || group.present>>(e%slotsPerPage)&1 == 0 {
+				if !c.has(e) {
 					lost = append(lost, e)
 				}
 			}

@@ -124,21 +124,3 @@ func ReadEvidence(dir vfs.Dir, disk block.DiskID) (block.Evidence, error) {
 	}
 	return readEvidence(dir, disk, h), nil
 }
-
-// readNewestHeader reads the header in an image's directory, without any lock.
-func readNewestHeader(dir vfs.Dir) (header, error) {
-	f, err := dir.Open(indexFile, vfs.ReadOnly)
-	if err != nil {
-		return header{}, missingIsCorrupt(err)
-	}
-	defer f.Close()
-	pages := make([]byte, headerSize)
-	if err := readUpTo(f, pages, 0); err != nil {
-		return header{}, err
-	}
-	h, err := newestHeader(pages)
-	if err != nil {
-		return header{}, fmt.Errorf("%s: %w", indexFile, err)
-	}
-	return h, nil
-}

@@ -8,6 +8,7 @@ import (
 
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image/internal/chain"
+	"github.com/gabion-storage/gabion/server/image/internal/grid"
 )
 
 // logged is the content of a logged snapshot. It takes the place of head.img and head.sum.
@@ -20,7 +21,7 @@ type logged struct {
 
 // openLogged finds the layer of an image that is being opened.
 func (i *Image) openLogged() error {
-	place := i.index.header.link
+	place := i.index.Header().link
 	h, err := i.disk.histories.open(place.chain)
 	if err != nil {
 		return err
@@ -29,16 +30,17 @@ func (i *Image) openLogged() error {
 	if err != nil {
 		return err
 	}
-	if layer.Revision() < i.index.header.pairing.revision {
+	if layer.Revision() < i.index.Header().pairing.revision {
 		return fmt.Errorf("%w: %w", block.ErrCorrupt, errOlderChain)
 	}
-	i.logged, i.index.layer = &logged{image: i, history: h, layer: layer}, layer
+	i.logged = &logged{image: i, history: h, layer: layer}
+	i.index.register(i.logged, i.logged)
 	return h.checkBase()
 }
 
 func findLayer(c *chain.Chain, place link, id block.VolumeID) (*chain.Layer, error) {
 	layers := c.Layers()
-	n := slices.IndexFunc(layers, func(l *chain.Layer) bool { return l.Number == place.layer && l.Volume == id && !l.Broken })
+	n := slices.IndexFunc(layers, func(l *chain.Layer) bool { return l.Number == chain.Number(place.layer) && l.Volume == id && !l.Broken })
 	if n < 0 {
 		return nil, fmt.Errorf("%w: layer %d of %s/%s is missing or broken", block.ErrCorrupt, place.layer, snapshotsDir, place.chain)
 	}
@@ -68,7 +70,7 @@ func (h *history) insert(b chain.Base, desc Description, older []block.VolumeID)
 	layer := h.chain.Insert(desc.ID, older)
 	err := h.chain.Commit(b)
 	if err == nil {
-		err = createImage(h.disk, desc, link{h.id, layer.Number})
+		err = createImage(h.disk, desc, link{chain: h.id, layer: uint32(layer.Number)})
 	}
 	if err != nil && h.disk.Err() == nil {
 		return errors.Join(err, layer.Delete())
@@ -83,8 +85,8 @@ func (l *logged) edit(change func(chain.Base) error) error {
 
 func (l *logged) commit() error { return l.edit(l.history.chain.Commit) }
 
-// mask makes extents read as zeros, durably.
-func (l *logged) mask(extents []block.ExtentIndex) error {
+// freeAll makes extents read as zeros, durably.
+func (l *logged) freeAll(extents []block.ExtentIndex) error {
 	return l.edit(func(b chain.Base) error {
 		for _, e := range extents {
 			if err := l.layer.Mask(b, l.image.index.rangeOf(e)); err != nil {
@@ -103,4 +105,26 @@ func (l *logged) reclaimRuns(runs []block.RunIndex) error {
 		}
 		return nil
 	})
+}
+
+// A snapshot is no base, and its chain manages its space, so most hooks of its index have no work.
+
+func (l *logged) extend(int64, int64, func() error) error { return nil }
+func (l *logged) takesNoSpace(block.RunIndex) bool        { return true }
+func (l *logged) extentsChanged([]block.ExtentIndex)      {}
+
+func (l *logged) saved(grid.Range) bool { return true }
+func (l *logged) save(change) error     { return nil }
+func (l *logged) hasSnapshots() bool    { return false }
+func (l *logged) withdrawTrust()        {}
+
+func (l *logged) pairingFor(header) pairing { return pairing{revision: l.layer.Revision()} }
+
+func (l *logged) blank(extents []block.ExtentIndex, _ bool, _ func() error) (summed bool, err error) {
+	return false, l.freeAll(extents)
+}
+
+func (l *logged) dropSums(e block.ExtentIndex) error {
+	l.image.index.uncovered(e, true)
+	return nil
 }

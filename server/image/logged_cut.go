@@ -37,7 +37,7 @@ func (l *logged) giveExtent(c *clone, e block.ExtentIndex) error {
 	})
 }
 
-// appendLayer fixes the content of a logged snapshot. Called with index.mu held.
+// appendLayer fixes the content of a logged snapshot. No write can begin meanwhile.
 func (c *clone) appendLayer(x *index) {
 	var held grid.Ranges
 	for e := range c.extents {
@@ -66,7 +66,7 @@ func (c *clone) link() link {
 	if c.layer == nil {
 		return link{}
 	}
-	return link{c.history.id, c.layer.Number}
+	return link{chain: c.history.id, layer: uint32(c.layer.Number)}
 }
 
 // closeFiles ends the attempt's hold on its files or its layer. Called once, with c.turn held.

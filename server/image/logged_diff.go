@@ -101,7 +101,7 @@ func (i *Image) MarkOwn(m *block.ChangeMap) error {
 		return i.logged.history.borrow(func(b chain.Base) error {
 			inLogs, inBase, err := i.logged.layer.Own(r)
 			if live, ok := b.(base); ok && !live.image.retired() {
-				inBase = inBase.Within(live.image.absentIn(r))
+				inBase = inBase.Within(live.image.index.absentIn(r))
 			}
 			holes, errHoles := i.logged.layer.Holes(b, inBase)
 			mark(m, inLogs.Union(inBase.Without(holes)), block.Changed)
@@ -110,18 +110,8 @@ func (i *Image) MarkOwn(m *block.ChangeMap) error {
 	})
 }
 
-// absentIn returns the parts of a range whose extents are not present.
-func (i *Image) absentIn(r grid.Range) (set grid.Ranges) {
-	for part := range r.Split(i.index.geometry.ExtentSize) {
-		if !i.index.present(i.index.geometry.Extent(part.Off)) {
-			set.Add(part)
-		}
-	}
-	return set
-}
-
 func (i *Image) markAbsent(m *block.ChangeMap, r grid.Range) {
-	mark(m, i.absentIn(r), block.AssumeChanged)
+	mark(m, i.index.absentIn(r), block.AssumeChanged)
 }
 
 func mark(m *block.ChangeMap, set grid.Ranges, c block.Change) {

@@ -13,7 +13,7 @@ import (
 // asWrite runs a change that counts as one write for dirty bits, pending clones and syncs.
 func (l *logged) asWrite(a access, change func() error) error {
 	i := l.image
-	if err := i.prepare(&a); err != nil {
+	if err := i.index.admit(&a); err != nil {
 		return err
 	}
 	defer i.index.finish(&a)
@@ -142,7 +142,7 @@ func (l *logged) adopt(from *Image, m *block.ChangeMap) error {
 	for r := range whole.Split(l.image.index.geometry.ExtentSize) {
 		err := l.edit(func(b chain.Base) error {
 			if b, ok := b.(base); ok { // other edits load these pages by reading the blocks
-				if err := b.image.touchUncertain(b.image.index.geometry.Extent(r.Off)); err != nil {
+				if err := b.image.sums.touchUncertain(b.image.index.geometry.Extent(r.Off)); err != nil {
 					return err
 				}
 			}

@@ -101,25 +101,7 @@ func (i *Image) losses() *losses { return &i.disk.place(i.id).losses }
 
 // Damaged lists, in order, the regions in which the disk has found bad blocks that no primary has
 // inspected since.
-func (i *Image) Damaged() []block.ExtentMarks { return i.regionsOf(i.losses().get().Ranges) }
-
-// regionsOf returns the regions of present extents that a set touches.
-func (i *Image) regionsOf(set grid.Ranges) (list []block.ExtentMarks) {
-	g := i.index.geometry
-	for _, whole := range set.Within(grid.Ranges{{End: i.Size()}}) {
-		for r := range whole.Split(g.ExtentSize) {
-			e := g.Extent(r.Off)
-			if !i.index.present(e) {
-				continue
-			}
-			if len(list) == 0 || list[len(list)-1].Extent != e {
-				list = append(list, block.ExtentMarks{Extent: e})
-			}
-			list[len(list)-1].Regions |= g.Regions(e, r.Off, r.Len())
-		}
-	}
-	return list
-}
+func (i *Image) Damaged() []block.ExtentMarks { return i.index.regionsOf(i.losses().get().Ranges) }
 
 // MarkDamaged turns the Damaged regions into dirty bits, which a new primary reconciles. Call it
 // after the first Seal of a generation and SetChecksums.
@@ -131,27 +113,11 @@ func (i *Image) MarkDamaged() error {
 	return i.operation("mark the bad blocks of volume "+i.name, func() (err error) {
 		// Without checksums, a reconciliation may copy a bad block that can be read to other replicas.
 		if i.verifies() || i.logged != nil && !damage.Mismatch {
-			err = i.markBehind(damage)
+			err = i.index.markBehind(damage.Ranges, damage.Mismatch)
 		}
 		if err == nil {
 			i.losses().remove(damage.Ranges)
 		}
 		return err
-	})
-}
-
-func (i *Image) markBehind(damage chain.Damage) error {
-	i.index.turn.Lock()
-	defer i.index.turn.Unlock()
-	var extents []block.ExtentIndex
-	regions := map[block.ExtentIndex]uint64{}
-	for _, m := range i.regionsOf(damage.Ranges) {
-		extents, regions[m.Extent] = append(extents, m.Extent), m.Regions
-	}
-	return i.index.rewrite(extents, func(s *slot) {
-		s.behind |= regions[s.extent]
-		if s.flags |= written; damage.Mismatch { // the primary then checks an only replica too
-			s.flags |= suspect
-		}
 	})
 }

@@ -30,7 +30,7 @@ func (b *offlineBase) open(d *OfflineDisk, id chainID) error {
 	i := b.image
 	if err = i.openIndex(dir, id.source); err != nil {
 		b.raw, i.Size = true, block.MaxVolumeSize
-	} else if i.index.header.link != (link{chain: id}) {
+	} else if i.index.Header().link != (link{chain: id}) {
 		b.later, err = true, errors.New("it was replaced, so later writes to it may show")
 	}
 	return cmp.Or(err, i.openData(dir))
@@ -43,7 +43,7 @@ func (b offlineBase) held(r grid.Range) grid.Range {
 		return grid.Range{}
 	}
 	if !b.raw {
-		if s, _ := i.record(i.index.geometry.Extent(r.Off)); s.flags&(present|kept) == 0 {
+		if s := i.index.record(i.layout.Extent(r.Off)); s.flags&(present|kept) == 0 {
 			return grid.Range{}
 		}
 	}
@@ -53,7 +53,7 @@ func (b offlineBase) held(r grid.Range) grid.Range {
 func (b offlineBase) Read(parts []chain.Blocks) error {
 	for _, part := range parts {
 		part.Clear(block.Unreadable)
-		for r := range part.Range().Split(b.image.index.geometry.ExtentSize) {
+		for r := range part.Range().Split(b.image.layout.ExtentSize) {
 			if r = b.held(r); r.Len() > 0 {
 				b.read(part.Part(r))
 			}
@@ -78,7 +78,7 @@ func (b offlineBase) read(part chain.Blocks) {
 // Probe reports a hole only if it covers the range's whole part of an extent.
 func (b offlineBase) Probe(r grid.Range) (chain.Kind, int64, error) {
 	i := b.image
-	r = r.Clip(i.index.rangeOf(i.index.geometry.Extent(r.Off)))
+	r = r.Clip(i.index.rangeOf(i.layout.Extent(r.Off)))
 	if b.held(r) == r && i.lacksData(r.Off, r.Len()) && (b.raw || i.expectsZeros(r.Off, r.Len())) {
 		return chain.Zeros, r.End, nil
 	}

@@ -2,7 +2,6 @@ package image
 
 import (
 	"errors"
-	"io"
 	"sync"
 
 	"github.com/gabion-storage/gabion/server/block"
@@ -21,14 +20,13 @@ type OfflineImage struct {
 	// best that the disk has, and may be wrong whatever their condition.
 	Doubt string
 
-	index     index // only its file, geometry, layout and header are set
+	index     *indexReader
+	layout    sumLayout
 	img, sum  vfs.File
-	dataEnd   int64             // of the whole blocks in head.img
-	logged    *offlineLogged    // replaces img and sum
-	witnesses func() *witnesses // searches at its first call
+	dataEnd   int64            // of the whole blocks in head.img
+	logged    *offlineLogged   // replaces img and sum
+	witnesses func() witnesses // searches at its first call
 
-	group      int64 // of pages; -1: none
-	pages      [groupSize]byte
 	pageNumber int64 // of page; -1: none
 	page       sumPage
 }
@@ -53,7 +51,7 @@ func (d *OfflineDisk) Image(id block.VolumeID) (*OfflineImage, error) {
 	i := d.newImage()
 	switch err = i.openIndex(dir, id); {
 	case err != nil:
-	case i.index.header.link.layer != 0:
+	case i.index.Header().link.layer != 0:
 		err = d.openLogged(i)
 	default:
 		err = i.openData(dir)
@@ -62,39 +60,35 @@ func (d *OfflineDisk) Image(id block.VolumeID) (*OfflineImage, error) {
 		i.Close()
 		return nil, err
 	}
-	i.Evidence = readEvidence(dir, d.Disk, i.index.header)
+	i.Evidence = readEvidence(dir, d.Disk, i.index.Header())
 	return i, nil
 }
 
 // newImage returns an image whose blocks can be read once its files are open.
 func (d *OfflineDisk) newImage() *OfflineImage {
 	i := newOfflineImage(d.Geometry)
-	i.witnesses = sync.OnceValue(func() *witnesses {
-		c, err := d.openChain(i.index.header.link.chain)
-		if err != nil || i.index.checkPairing(c.Chain) != nil {
+	i.witnesses = sync.OnceValue(func() witnesses {
+		c, err := d.openChain(i.index.Header().link.chain)
+		if err != nil || i.index.checkPairing(c.Progress(), c.BaseRevision()) != nil {
 			return nil
 		}
-		return findWitnesses(c.Chain, i.index.header, d.imageDir)
+		return findWitnesses(c.Chain, i.index.Header(), d.imageDir)
 	})
 	return i
 }
 
 func newOfflineImage(g block.Geometry) *OfflineImage {
-	i := &OfflineImage{group: -1, pageNumber: -1, witnesses: func() *witnesses { return nil }}
-	i.index.geometry, i.index.layout, i.index.noteReadError = g, newSumLayout(g), func(error) {}
-	return i
+	return &OfflineImage{index: newIndexReader(g), layout: newSumLayout(g), pageNumber: -1, witnesses: func() witnesses { return nil }}
 }
 
-func (i *OfflineImage) openIndex(dir vfs.Dir, id block.VolumeID) (err error) {
-	x := &i.index
-	if x.file, _, err = i.openFile(dir, indexFile); err != nil {
+func (i *OfflineImage) openIndex(dir vfs.Dir, id block.VolumeID) error {
+	f, _, err := i.openFile(dir, indexFile)
+	if err != nil {
 		return missingIsCorrupt(err)
 	}
-	if err := x.readHeader(id); err != nil {
-		return err
-	}
-	i.Size = x.header.size
-	return nil
+	err = i.index.Open(f, id)
+	i.Size = i.index.Header().size
+	return err
 }
 
 func (i *OfflineImage) openData(dir vfs.Dir) (err error) {
@@ -120,46 +114,19 @@ func (i *OfflineImage) openFile(dir vfs.Dir, name string) (_ vfs.File, size int6
 
 // Close closes the files.
 func (i *OfflineImage) Close() {
-	if closeAll(i.index.file, i.img, i.sum); i.logged != nil {
+	i.index.Close()
+	if closeAll(i.img, i.sum); i.logged != nil {
 		i.logged.base.image.Close()
 	}
 }
 
 // Runs lists, in order, the extent groups with a record that is present, lost or damaged.
-func (i *OfflineImage) Runs() (runs []block.RunIndex, err error) {
-	const runsPerGroup = slotsPerPage / block.ExtentsPerRun
-	limit := i.index.geometry.Runs(i.Size)
-	for run := int64(0); run < limit; run++ {
-		if run%runsPerGroup == 0 {
-			at, err := i.index.file.SeekData(groupOffset(run / runsPerGroup))
-			if errors.Is(err, io.EOF) {
-				break
-			}
-			if err != nil {
-				return nil, err
-			}
-			run = (at - headerSize) / groupSize * runsPerGroup
-		}
-		if run < limit && i.hasRun(block.RunIndex(run)) {
-			runs = append(runs, block.RunIndex(run))
-		}
-	}
-	return runs, nil
-}
-
-func (i *OfflineImage) hasRun(run block.RunIndex) bool {
-	for e := run.First(); e < run.First()+block.ExtentsPerRun; e++ {
-		if s, state := i.record(e); state == damaged || s.flags&(present|written) != 0 && s.flags&kept == 0 {
-			return true
-		}
-	}
-	return false
-}
+func (i *OfflineImage) Runs() (runs []block.RunIndex, err error) { return i.index.Runs() }
 
 // Extent returns an extent's record. An unreadable record is not present.
 func (i *OfflineImage) Extent(e block.ExtentIndex) OfflineExtent {
-	s, _ := i.record(e)
-	size := i.index.geometry.ExtentSize
+	s := i.index.record(e)
+	size := i.layout.ExtentSize
 	if s.flags&present == 0 || int64(e)*size >= i.dataEnd {
 		return OfflineExtent{}
 	}
@@ -167,16 +134,4 @@ func (i *OfflineImage) Extent(e block.ExtentIndex) OfflineExtent {
 		End:     min((int64(e)+1)*size, i.dataEnd),
 		Written: s.flags&written != 0, Arriving: s.flags&arriving != 0, Behind: s.behind,
 	}
-}
-
-func (i *OfflineImage) record(e block.ExtentIndex) (slot, slotState) {
-	if k := int64(e / slotsPerPage); k != i.group {
-		i.group = k
-		if err := i.index.read(i.pages[:], groupOffset(k)); err != nil {
-			copy(i.pages[:], damagedPage)
-			copy(i.pages[pageSize:], damagedPage)
-		}
-	}
-	at := e % slotsPerPage * slotSize
-	return decodeRecord(i.pages[at:], i.pages[pageSize+at:], e)
 }

@@ -89,7 +89,7 @@ type offlineLogged struct {
 
 // openLogged finds a snapshot's layer and base. Where a server would refuse, it sets Doubt instead.
 func (d *OfflineDisk) openLogged(i *OfflineImage) error {
-	id, place := i.index.header.volume, i.index.header.link
+	id, place := i.index.Header().volume, i.index.Header().link
 	c, errChain := d.openChain(place.chain)
 	l := &offlineLogged{base: offlineBase{image: d.newImage()}}
 	errBase := l.base.open(d, place.chain)
@@ -106,13 +106,13 @@ func (d *OfflineDisk) openLogged(i *OfflineImage) error {
 		i.Doubt = fmt.Sprintf("the image of volume %s, which holds its unchanged blocks, is missing or damaged (%v)", place.chain.source, errBase)
 	}
 	if errChain == nil {
-		errChain = l.findLayer(c.Chain, place.layer, id)
+		errChain = l.findLayer(c.Chain, chain.Number(place.layer), id)
 	}
-	if errChain == nil && l.layer.Revision() < i.index.header.pairing.revision {
+	if errChain == nil && l.layer.Revision() < i.index.Header().pairing.revision {
 		errChain = errOlderChain
 	}
 	if errChain == nil && errBase == nil && c.UsesBase() {
-		errChain = l.base.image.index.checkPairing(c.Chain)
+		errChain = l.base.image.index.checkPairing(c.Progress(), c.BaseRevision())
 	}
 	if errChain != nil {
 		i.Doubt = fmt.Sprintf("%s/%s is damaged, so later writes to the source may show (%v)", snapshotsDir, place.chain, errChain)

@@ -63,7 +63,7 @@ func (i *OfflineImage) expectsZeros(off, length int64) bool {
 
 // entry returns the checksum of the block at off.
 func (i *OfflineImage) entry(off int64) entry {
-	l := i.index.layout
+	l := i.layout
 	if number := l.page(off); number != i.pageNumber {
 		i.pageNumber = number
 		i.loadPage(number)
@@ -73,8 +73,8 @@ func (i *OfflineImage) entry(off int64) entry {
 
 // loadPage is the counterpart of index.adoptSums and sums.read.
 func (i *OfflineImage) loadPage(number int64) {
-	l := i.index.layout
-	s, _ := i.record(l.extentOf(number))
+	l := i.layout
+	s := i.index.record(l.extentOf(number))
 	switch {
 	case s.paged&l.bit(number) != 0:
 		if i.sum == nil || readUpTo(i.sum, i.page[:], number*pageSize) != nil {
@@ -91,6 +91,6 @@ func (i *OfflineImage) loadPage(number int64) {
 		i.page.reset(trusted)
 	}
 	if regions := s.stale & s.behind; regions != 0 {
-		l.distrust(&i.page, number, regions, i.witnesses())
+		i.page.distrust(l, number, regions, i.witnesses())
 	}
 }

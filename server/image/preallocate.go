@@ -63,7 +63,7 @@ func (d *Disk) Preallocate(desc Description, takeSpace bool, placed func() []blo
 			i.recountBlank()
 		}
 		if due {
-			return i.preallocateNext()
+			return i.index.holdExtents(i.preallocateNext)
 		}
 		worked, err = i.reviewShared()
 		return err
@@ -85,10 +85,9 @@ func (i *Image) mayShare(off int64) bool {
 	return !i.preallocated.Load() || i.index.moving(i.index.geometry.Extent(off))
 }
 
+// preallocateNext takes one step. The caller holds the extents.
 func (i *Image) preallocateNext() (err error) {
-	i.moves.Lock()
-	defer i.moves.Unlock()
-	x, b := &i.index, i.backlog
+	x, b := i.index, i.backlog
 	off, unexamined := b.next(x.geometry, i.Size())
 	e := x.geometry.Extent(off)
 	extent := x.rangeOf(e).Clip(grid.Range{End: i.Size()})
@@ -143,7 +142,7 @@ func (i *Image) reserveExtent(e block.ExtentIndex, extent grid.Range) error {
 
 // reserveSums allocates an extent's pages of head.sum, even while checksums are off.
 func (i *Image) reserveSums(extent grid.Range) error {
-	s := &i.sums
+	s := i.sums
 	s.creating.Lock()
 	f, err := s.create()
 	s.creating.Unlock()
@@ -170,7 +169,7 @@ func (i *Image) releaseExtent(e block.ExtentIndex, extent grid.Range) error {
 		return err
 	}
 	return i.index.withoutWrites(extent, func() error {
-		unused, err := i.index.extentsWhere([]block.ExtentIndex{e}, func(r *record) bool { return r.flags&^summed == present })
+		unused, err := i.index.extentsWhere([]block.ExtentIndex{e}, func(r slot) bool { return r.flags&^summed == present })
 		if err != nil || len(unused) == 0 {
 			return err
 		}

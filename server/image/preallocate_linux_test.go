@@ -129,8 +129,8 @@ func TestZerosExcludeOnlyTheWritesToTheirPiece(t *testing.T) {
 	l := newThickLab(t, "xfs", Direct, 2*pieceSize)
 	testkit.Check(t, errors.Join(l.change(0), l.change(pieceSize)))
 	l.step()
-	x, running := &l.image.index, access{off: grain, length: grain}
-	testkit.Check(t, l.image.prepare(&running))
+	x, running := l.image.index, access{off: grain, length: grain}
+	testkit.Check(t, l.image.index.admit(&running))
 	if l.written.Store(0); !l.step() || l.written.Load() > 0 {
 		t.Fatal("the step did not wait for a running write")
 	}
@@ -393,7 +393,7 @@ func TestBlankRangesAreUnchangedOutsideAChain(t *testing.T) {
 func TestPreallocationReservesChecksumPages(t *testing.T) {
 	eachThickLab(t, 32<<20, func(t *testing.T, l *thickLab) {
 		l.finish()
-		s := &l.image.sums
+		s := l.image.sums
 		if got, need := testkit.Must(s.allocated()), (s.layout.page(32<<20-1)+1)*pageSize; got < need {
 			t.Errorf("%s takes %d bytes, want %d", sumFile, got, need)
 		}

@@ -46,7 +46,7 @@ func (i *Image) withoutPostponed(m spaceMap, extent grid.Range) spaceMap {
 // reviewShared measures the next few extents whose unsharing is postponed, and queues those that
 // share nothing any more. No event tells when the file system has freed a clone.
 func (i *Image) reviewShared() (released bool, err error) {
-	x, b := &i.index, i.backlog
+	x, b := i.index, i.backlog
 	for extents, fragments := 0, 0; extents < reviewExtents && fragments < reviewFragments; extents++ {
 		off, found := b.nextShared()
 		if !found && extents == 0 {

@@ -12,10 +12,10 @@ import (
 
 // unchanged is like pristine, but also accepts a page that was only read.
 func (s *sums) unchanged(number int64) bool {
-	s.disk.cache.mu.Lock()
+	s.cache.mu.Lock()
 	p := s.pages[number]
 	changed := p != nil && (p.dirty || p.writing)
-	s.disk.cache.mu.Unlock()
+	s.cache.mu.Unlock()
 	return !changed && s.index.origin(number) == origin{}
 }
 
@@ -25,7 +25,7 @@ func (i *Image) blankEnd(off, end int64) (next int64, blank bool) {
 	if !i.preallocated.Load() {
 		return end, false
 	}
-	s := &i.sums
+	s := i.sums
 	blank = s.unchanged(s.layout.page(off))
 	if !blank { // callers may advance by less, and must not look at all further pages each time
 		end = min(end, i.index.rangeOf(i.index.geometry.Extent(off)).End)

@@ -2,7 +2,6 @@ package image
 
 import (
 	"fmt"
-	"slices"
 
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -25,45 +24,5 @@ func (i *Image) restore(g block.Generation, runs []block.RunIndex) error {
 	if err := i.vacate(runs); err != nil {
 		return err
 	}
-	i.moves.Lock()
-	defer i.moves.Unlock()
-	x := &i.index
-	x.turn.Lock()
-	defer x.turn.Unlock()
-	if err := i.sealedAt(g); err != nil {
-		return err
-	}
-	extents, err := i.extents(runs)
-	if err != nil {
-		return err
-	}
-	if err := i.distrust(extents); err != nil {
-		return err
-	}
-	return i.allocate(slot{flags: present | written, allocatedAt: g, behind: everywhere}, slices.DeleteFunc(extents, x.present), len(runs))
-}
-
-// distrust sets all behind bits of the present extents if the disk was rolled back, because their
-// dirty bits do not cover the missing writes. It writes the bits before the header, so that the
-// step is repeated after a crash between the two. Called with index.turn held.
-func (i *Image) distrust(extents []block.ExtentIndex) error {
-	x := &i.index
-	h := x.header
-	if h.content == h.generation {
-		return nil
-	}
-	if err := x.markAllBehind(extents); err != nil {
-		return err
-	}
-	h.content = h.generation
-	return x.writeHeader(h)
-}
-
-// markAllBehind sets all behind bits of those extents that are present. Called with turn held.
-func (x *index) markAllBehind(extents []block.ExtentIndex) error {
-	here := slices.DeleteFunc(slices.Clone(extents), func(e block.ExtentIndex) bool { return !x.present(e) })
-	return x.rewrite(here, func(s *slot) {
-		s.flags |= written
-		s.behind = everywhere
-	})
+	return i.index.restore(g, runs)
 }

@@ -51,7 +51,7 @@ func (i *Image) tryRevert(ctx context.Context, c *clone) error {
 	select {
 	case attempts <- struct{}{}:
 		defer attempts.Unlock()
-	case <-c.ended:
+	case <-c.Done():
 		return nil
 	case <-ctx.Done():
 		return fmt.Errorf("%w: %w", block.ErrUnavailable, ctx.Err())
@@ -62,7 +62,7 @@ func (i *Image) tryRevert(ctx context.Context, c *clone) error {
 	case errors.Is(err, ctx.Err()):
 		return fmt.Errorf("%w: %w", block.ErrUnavailable, err)
 	default:
-		i.endClone(c, i.disk.failOnIOError(err))
+		c.end(i.disk.failOnIOError(err))
 	}
 	return nil
 }
@@ -93,13 +93,11 @@ func (r *revert) run(ctx context.Context) error {
 
 // proceed returns an error if the attempt has ended, or the snapshot may have changed since its Cut.
 func (r *revert) proceed() error {
-	x := &r.snapshot.image.index
-	x.mu.Lock()
-	defer x.mu.Unlock()
-	if r.over == nil && r.mustCopy {
+	diverged, over := r.state()
+	if over == nil && diverged {
 		return errNotInPlace
 	}
-	return cmp.Or(r.over, r.reverts.disk.Err())
+	return cmp.Or(over, r.reverts.disk.Err())
 }
 
 // step runs do with the base.
@@ -132,8 +130,8 @@ func (r *revert) sync() error {
 
 // changeRun ends with a checkpoint, so that a crash leaves the checksums of one group uncertain.
 func (r *revert) changeRun(run block.RunIndex, change func(block.RunIndex) error) error {
-	before := r.base.index.completed.Load()
-	if err := change(run); err != nil || r.base.index.completed.Load() == before {
+	before := r.base.index.writes()
+	if err := change(run); err != nil || r.base.index.writes() == before {
 		return err
 	}
 	if err := r.base.sync(); err != nil {
@@ -142,19 +140,13 @@ func (r *revert) changeRun(run block.RunIndex, change func(block.RunIndex) error
 	return r.base.ClearMarks(0, Behind|Unflushed)
 }
 
-// takes reports whether the clone gets an extent.
-func (c *clone) takes(e block.ExtentIndex) bool {
-	k := int(e / slotsPerPage)
-	return k < len(c.groups) && c.groups[k] != nil && c.groups[k].taken>>(e%slotsPerPage)&1 != 0
-}
-
 // free removes the data that the reverted volume does not have in a group.
 func (r *revert) free(run block.RunIndex) error {
 	i := r.base
 	for e := run.First(); e < run.First()+block.ExtentsPerRun; e++ {
 		var err error
 		if r.takes(e) && i.index.holds(e) {
-			if err = i.readmit(e); err == nil {
+			if err = i.index.readmit(e); err == nil {
 				err = r.eachStep(e, r.trim)
 			}
 		}
@@ -174,7 +166,7 @@ func (r *revert) free(run block.RunIndex) error {
 
 // restore writes the blocks of a group that the snapshot does not read from the base.
 func (r *revert) restore(run block.RunIndex) error {
-	extents, err := r.base.extents([]block.RunIndex{run})
+	extents, err := r.base.index.extentsOf([]block.RunIndex{run})
 	if err != nil {
 		return err
 	}
@@ -195,11 +187,7 @@ func (r *revert) allocate(extents []block.ExtentIndex) error {
 	if err := i.preserve(chain.Change{Ranges: set}); err != nil {
 		return err
 	}
-	i.moves.Lock()
-	defer i.moves.Unlock()
-	i.index.turn.Lock()
-	defer i.index.turn.Unlock()
-	return i.allocate(slot{flags: present, allocatedAt: r.Generation}, extents, 1)
+	return i.index.reallocate(r.Generation, extents)
 }
 
 // eachStep calls change with the snapshot's pieces of an extent, a limited range at a time.

@@ -17,7 +17,7 @@ func (i *Image) HasLostBlocks(off, length int64) (lost bool, err error) {
 			return err
 		}
 		whole := grid.WholeBlocks(off, length)
-		if absent := i.absentIn(whole); len(absent) > 0 {
+		if absent := i.index.absentIn(whole); len(absent) > 0 {
 			return fmt.Errorf("%w: the extent at offset %d is missing", block.ErrCorrupt, absent[0].Off)
 		}
 		check := i.plainHasLost

@@ -35,7 +35,7 @@ func (r *revert) install() error {
 			return d.fail(err)
 		}
 		r.closeFiles()
-		r.snapshot.image.endClone(r.clone, errWhole)
+		r.end(errWhole)
 		_ = removeDir(d.volumes, r.dir) // or the next open of the disk does
 		return nil
 	})
@@ -74,35 +74,14 @@ func (r *revert) replaceFiles(dir vfs.Dir) error {
 
 // renewIndex writes an index that was never sealed, with the old one's knowledge of checksums.
 func (r *revert) renewIndex(f, old vfs.File, hasLayout bool) error {
-	x := &r.base.index
-	h := r.header(x.geometry, hasLayout)
-	h.format2, h.link = x.header.format2, link{chain: r.reverts.id}
-	h.pairing = x.header.pairing.with(r.reverts.chain)
-	if err := writeAll(f, h.pages()); err != nil {
+	x := r.base.index
+	h, before := r.header(x.geometry, hasLayout), x.Header()
+	h.format2, h.link = before.format2, link{chain: r.reverts.id}
+	h.pairing = pairedWith(before.pairing, r.reverts.chain)
+	if err := writeNewHeader(f, h); err != nil {
 		return err
 	}
-	before, pages := make([]byte, groupSize), make([]byte, groupSize)
-	end := block.RunIndex(x.geometry.Runs(r.Size)).First()
-	for first := block.ExtentIndex(0); first < end; first += slotsPerPage {
-		if g := x.group(first); g == nil || g.present.Load()|g.kept.Load() == 0 {
-			continue
-		}
-		off := groupOffset(int64(first / slotsPerPage))
-		if err := readUpTo(old, before, off); err != nil {
-			return err
-		}
-		clear(pages)
-		for e := first; e < min(end, first+slotsPerPage); e++ {
-			at := (e - first) * slotSize
-			if s, state := decodeRecord(before[at:], before[pageSize+at:], e); state == good && x.holds(e) {
-				encodeNewRecord(pages, r.renewRecord(s))
-			}
-		}
-		if _, err := f.WriteAt(pages, off); err != nil {
-			return err
-		}
-	}
-	return nil
+	return x.renewRecords(f, old, r.Size, r.renewRecord)
 }
 
 // renewRecord keeps the bits that make checksums uncertain, if the last checkpoint has left any.
@@ -115,9 +94,9 @@ func (r *revert) renewRecord(old slot) slot {
 		s.flags |= kept
 		return s
 	}
-	g, n := r.groups[s.extent/slotsPerPage], s.extent%slotsPerPage
-	if s.flags |= present; g.behind[n] != 0 {
-		s.flags, s.behind = s.flags|written, s.behind|g.behind[n]
+	behind, _ := r.marks(s.extent)
+	if s.flags |= present; behind != 0 {
+		s.flags, s.behind = s.flags|written, s.behind|behind
 	}
 	return s
 }

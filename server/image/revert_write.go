@@ -222,7 +222,7 @@ func (i *Image) writeDescribed(b chain.Blocks, hasLoan bool) error {
 	}
 	defer i.disk.space.give(credit(w), true)
 	a := writeOf(w)
-	if err := i.prepare(&a); err != nil {
+	if err := i.index.admit(&a); err != nil {
 		return err
 	}
 	defer i.index.finish(&a)

@@ -1,18 +1,9 @@
 package image
 
-import (
-	"fmt"
-
-	"github.com/gabion-storage/gabion/server/block"
-)
+import "github.com/gabion-storage/gabion/server/block"
 
 // Stamp returns the highest stamp that was stored; see server/primary/STAMPS.md.
-func (i *Image) Stamp() block.Stamp {
-	x := &i.index
-	x.turn.Lock()
-	defer x.turn.Unlock()
-	return x.header.stamp
-}
+func (i *Image) Stamp() block.Stamp { return i.index.Header().stamp }
 
 // StoreStamp durably raises the stamp. It needs no space, and syncs no data.
 func (i *Image) StoreStamp(s block.Stamp) error { return i.RequireStamp(s, 0) }
@@ -25,18 +16,5 @@ func (i *Image) RequireStamp(s block.Stamp, admitted block.Generation) error {
 		return err
 	}
 	defer i.leave()
-	x := &i.index
-	x.turn.Lock()
-	defer x.turn.Unlock()
-	h := x.header
-	if h.stamp >= s {
-		return nil
-	}
-	if h.stamp = s; admitted > 0 {
-		h.content = min(h.content, admitted-1)
-	}
-	if err := x.admit.runIndex(func() error { return x.writeHeader(h) }); err != nil {
-		return fmt.Errorf("store the stamp of volume %s: %w", i.name, err)
-	}
-	return nil
+	return i.index.raiseStamp(s, admitted)
 }

@@ -12,7 +12,8 @@ import (
 
 // sums is an image's head.sum, and its pages in the disk's cache.
 type sums struct {
-	disk   *Disk
+	disk   *device
+	cache  *sumCache
 	name   string // of the image's directory
 	index  *index
 	layout sumLayout
@@ -62,20 +63,20 @@ func (s *sums) close() {
 
 // cached lists the numbers of the cached pages that match, in order.
 func (s *sums) cached(match func(*cachedPage) bool) (numbers []int64) {
-	s.disk.cache.mu.Lock()
+	s.cache.mu.Lock()
 	for n, p := range s.pages {
 		if match(p) {
 			numbers = append(numbers, n)
 		}
 	}
-	s.disk.cache.mu.Unlock()
+	s.cache.mu.Unlock()
 	slices.Sort(numbers)
 	return numbers
 }
 
 func (s *sums) isCached(number int64) bool {
-	s.disk.cache.mu.Lock()
-	defer s.disk.cache.mu.Unlock()
+	s.cache.mu.Lock()
+	defer s.cache.mu.Unlock()
 	return s.pages[number] != nil
 }
 
@@ -142,12 +143,12 @@ func (s *sums) read(p *cachedPage, source pageSource) (pageFound, error) {
 				"volume_id", s.name, "offset", p.start, "length", p.end-p.start)
 		}
 	} else {
-		p.data.reset(o.blank)
+		p.data.reset(blankState(o.legacy))
 	}
 	if !o.uncertain {
 		return found, nil
 	}
-	s.layout.distrust(p.data, p.number, o.regions, o.witnesses)
+	p.data.distrust(s.layout, p.number, o.regions, o.witnesses)
 	return pageUncertain, nil
 }
 
@@ -209,7 +210,7 @@ func (s *sums) writeFirst(number int64, p *sumPage) error {
 	l, o := s.layout, s.index.origin(number)
 	if !o.stored && l.perBit > 1 {
 		blank := new(sumPage)
-		blank.reset(o.blank)
+		blank.reset(blankState(o.legacy))
 		for _, other := range s.pagesOf(l.extentOf(number)) {
 			if other == number || l.bit(other) != l.bit(number) {
 				continue
@@ -242,7 +243,7 @@ func (s *sums) create() (vfs.File, error) {
 
 // flush writes those of the pages that are dirty, and waits for those that are being written.
 func (s *sums) flush(numbers []int64) error {
-	c := s.disk.cache
+	c := s.cache
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for _, n := range numbers {
@@ -289,7 +290,7 @@ func (s *sums) sync() error {
 
 // discard removes pages from the cache, dirty or not.
 func (s *sums) discard(numbers []int64) {
-	c := s.disk.cache
+	c := s.cache
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for _, n := range numbers {
@@ -323,4 +324,27 @@ func (s *sums) allocated() (int64, error) {
 	}
 	info, err := (*f).Stat()
 	return info.Allocated, err
+}
+
+// touch loads pages, which makes the uncertain ones dirty.
+func (s *sums) touch(numbers []int64) error {
+	for _, n := range numbers {
+		p, err := s.cache.pin(fromDevice, s, n)
+		if err != nil {
+			return err
+		}
+		s.cache.unpin(p)
+	}
+	return nil
+}
+
+// touchUncertain loads the uncertain pages of an extent, so that the next checkpoint rewrites them.
+func (s *sums) touchUncertain(e block.ExtentIndex) error { return s.touch(s.index.uncertainPagesOf(e)) }
+
+// newSums returns the checksums of the image in a directory, without a file.
+func newSums(d *device, cache *sumCache, name string, x *index) *sums {
+	return &sums{
+		disk: d, cache: cache, name: name, index: x, layout: newSumLayout(d.geometry),
+		pages: map[int64]*cachedPage{}, creating: newTurn(), syncs: newTurn(),
+	}
 }

@@ -16,10 +16,6 @@ const (
 	sumsPerSector  = sumsPerPage / sectorsPerPage
 	sumsAt         = 8 // in a sector
 	statesAt       = sumsAt + 4*sumsPerSector
-	pageSpan       = sumpage.Span // bytes of data that a page covers
-	pagedBits      = 32           // width of slot.paged
-	// maxExtentPages is the number of pages of the largest extent.
-	maxExtentPages = (block.MaxExtentSize + pageSpan - 1) / pageSpan
 )
 
 // blockSum returns the checksum of the block at the start of p. It is 0 for zeros.
@@ -149,42 +145,26 @@ func (s *sumsSector) valid(number uint32) bool {
 	return true
 }
 
-// sumLayout maps offsets in a volume to the pages of head.sum.
-type sumLayout struct {
-	block.Geometry
-	perExtent int64 // pages
-	perBit    int64 // pages that one bit of slot.paged covers
+// blankState returns the state of the blocks of a page that is not stored.
+func blankState(legacy bool) sumState {
+	if legacy {
+		return absent
+	}
+	return trusted
 }
 
-func newSumLayout(g block.Geometry) sumLayout {
-	pages := sumpage.PerExtent(g.ExtentSize)
-	return sumLayout{Geometry: g, perExtent: pages, perBit: (pages + pagedBits - 1) / pagedBits}
+// distrust makes the checksums of a stored page uncertain where data may have changed: in some regions,
+// except for the blocks that a witness reads. It may block if there are witnesses.
+func (p *sumPage) distrust(l sumLayout, number int64, regions uint64, w witnesses) {
+	start, end := l.span(number)
+	changed := grid.Ranges{{Off: start, End: end}}
+	if w != nil {
+		changed = changed.Without(w.unchanged(changed[0]))
+	}
+	for at := range changed.Blocks {
+		n := int((at - start) / grid.Grain)
+		if e := p.get(n); e.state == trusted && regions>>(at%l.ExtentSize/l.RegionSize())&1 != 0 {
+			p.set(n, entry{e.sum, uncertain})
+		}
+	}
 }
-
-// page returns the number of the page that covers off.
-func (l sumLayout) page(off int64) int64 {
-	return off/l.ExtentSize*l.perExtent + off%l.ExtentSize/pageSpan
-}
-
-// first returns the number of an extent's first page.
-func (l sumLayout) first(e block.ExtentIndex) int64 { return int64(e) * l.perExtent }
-
-func (l sumLayout) extentOf(page int64) block.ExtentIndex {
-	return block.ExtentIndex(page / l.perExtent)
-}
-
-// span returns the range of the volume that a page covers.
-func (l sumLayout) span(page int64) (start, end int64) {
-	base := page / l.perExtent * l.ExtentSize
-	start = base + page%l.perExtent*pageSpan
-	return start, min(start+pageSpan, base+l.ExtentSize)
-}
-
-// regions returns the regions of its extent that a page overlaps.
-func (l sumLayout) regions(page int64) uint64 {
-	start, end := l.span(page)
-	return l.Regions(l.extentOf(page), start, end-start)
-}
-
-// bit returns a page's bit of slot.paged.
-func (l sumLayout) bit(page int64) uint32 { return 1 << (page % l.perExtent / l.perBit) }

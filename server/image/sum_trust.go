@@ -11,17 +11,17 @@ import (
 
 // This file decides which checksums a crash makes uncertain; see "Snapshots" in CHECKSUMS.md.
 
-// witnesses is the layers that prove which blocks of their base were not written before a crash.
-type witnesses struct {
+// witnessLayers is the layers that prove which blocks of their base were not written before a crash.
+type witnessLayers struct {
 	chain  *chain.Chain
 	layers []*chain.Layer
 }
 
 // findWitnesses selects the trusted layers whose snapshots exist. A crash can restore a deleted layer,
 // for which the base had stopped saving.
-func findWitnesses(c *chain.Chain, base header, imageDir func(block.VolumeID) (vfs.Dir, error)) *witnesses {
-	return &witnesses{c, slices.DeleteFunc(c.Layers(), func(l *chain.Layer) bool {
-		if l.Number > base.pairing.trusted {
+func findWitnesses(c *chain.Chain, base header, imageDir func(block.VolumeID) (vfs.Dir, error)) *witnessLayers {
+	return &witnessLayers{c, slices.DeleteFunc(c.Layers(), func(l *chain.Layer) bool {
+		if uint32(l.Number) > base.pairing.trusted {
 			return true
 		}
 		dir, err := imageDir(l.Volume)
@@ -30,31 +30,14 @@ func findWitnesses(c *chain.Chain, base header, imageDir func(block.VolumeID) (v
 		}
 		defer dir.Close()
 		h, err := readNewestHeader(dir)
-		return err != nil || h.link != link{base.link.chain, l.Number}
+		return err != nil || h.link != link{chain: base.link.chain, layer: uint32(l.Number)}
 	})}
-}
-
-// distrust makes the checksums of a stored page uncertain where data may have changed: in some regions,
-// except for the blocks that a witness reads. It may block if there are witnesses.
-func (l sumLayout) distrust(p *sumPage, number int64, regions uint64, w *witnesses) {
-	start, end := l.span(number)
-	changed := grid.Ranges{{Off: start, End: end}}
-	if w != nil {
-		unchanged, _ := w.chain.Unchanged(changed[0], w.layers) // an unreadable index proves nothing
-		changed = changed.Without(unchanged)
-	}
-	for at := range changed.Blocks {
-		n := int((at - start) / grid.Grain)
-		if e := p.get(n); e.state == trusted && regions>>(at%l.ExtentSize/l.RegionSize())&1 != 0 {
-			p.set(n, entry{e.sum, uncertain})
-		}
-	}
 }
 
 // openTrust is called when a base is opened, before any page of checksums is loaded.
 func (i *Image) openTrust(c *chain.Chain) {
-	x := &i.index
-	if len(x.uncertain) == 0 {
+	x := i.index
+	if uncertain, _ := x.lostPages(); !uncertain {
 		c.SetTrusted(c.Newest())
 		return
 	}
@@ -62,37 +45,30 @@ func (i *Image) openTrust(c *chain.Chain) {
 		c.SetTrusted(0)
 		return
 	}
-	x.witnesses = findWitnesses(c, x.header, func(id block.VolumeID) (vfs.Dir, error) {
+	w := findWitnesses(c, x.Header(), func(id block.VolumeID) (vfs.Dir, error) {
 		return i.disk.volumes.OpenDir(id.String())
 	})
+	x.setWitnesses(w)
 	last := c.Newest()
 	for _, l := range c.Layers() {
-		if !slices.Contains(x.witnesses.layers, l) {
+		if !slices.Contains(w.layers, l) {
 			last = min(last, l.Number-1)
 		}
 	}
 	c.SetTrusted(last)
 }
 
-// withdrawTrust is called with mu held when the cache drops a page that a snapshot may rely on.
-func (x *index) withdrawTrust() {
-	x.witnesses = nil
-	x.dropped++
-	if h := x.history.Load(); h != nil {
+// withdrawTrust is a hook of the index.
+func (i *Image) withdrawTrust() {
+	if h := i.history(); h != nil {
 		h.chain.SetTrusted(0)
 	}
-}
-
-func (x *index) lostPages() (uncertain bool, dropped uint64) {
-	x.mu.Lock()
-	defer x.mu.Unlock()
-	return len(x.uncertain) > 0, x.dropped
 }
 
 // syncWithSums makes the data and the checksums durable. Unless uncertain pages remain, the layers that
 // existed before become trusted. The next header records that.
 func (i *Image) syncWithSums() error {
-	x, h := &i.index, i.history()
+	x, h := i.index, i.history()
 	var newest chain.Number
 	if h != nil {
 		newest = h.chain.Newest()
@@ -107,17 +83,13 @@ func (i *Image) syncWithSums() error {
 	if err := i.checkpoint(noRegions); err != nil || uncertain || h == nil {
 		return err
 	}
-	x.mu.Lock()
-	defer x.mu.Unlock()
-	if x.dropped == dropped {
-		h.chain.SetTrusted(max(h.chain.Trusted(), newest))
-	}
+	x.unlessDroppedSince(dropped, func() { h.chain.SetTrusted(max(h.chain.Trusted(), newest)) })
 	return nil
 }
 
 // storeTrust durably makes all layers of a base trusted, unless uncertain pages remain.
 func (i *Image) storeTrust() error {
-	x, h := &i.index, i.history()
+	x, h := i.index, i.history()
 	if uncertain, _ := x.lostPages(); uncertain || h == nil || !x.mayHaveSums() {
 		return nil
 	}
@@ -126,21 +98,15 @@ func (i *Image) storeTrust() error {
 			return err
 		}
 	}
-	x.turn.Lock()
-	stored := x.header.pairing.trusted
-	x.turn.Unlock()
-	if stored == h.chain.Trusted() {
+	if chain.Number(x.Header().pairing.trusted) == h.chain.Trusted() {
 		return nil
 	}
 	_, err := i.storePairing(0)
 	return err
 }
 
-// touchUncertain loads the uncertain pages of an extent, so that the next checkpoint rewrites them.
-func (i *Image) touchUncertain(e block.ExtentIndex) error {
-	x := &i.index
-	x.mu.Lock()
-	pages := x.uncertainPages(e)
-	x.mu.Unlock()
-	return i.sums.touch(pages)
+// unchanged returns the blocks of a range that a layer reads from the base.
+func (w *witnessLayers) unchanged(r grid.Range) grid.Ranges {
+	set, _ := w.chain.Unchanged(r, w.layers) // an unreadable index proves nothing
+	return set
 }

@@ -167,7 +167,7 @@ func TestStaleBitsClearUnderLoadElsewhere(t *testing.T) {
 	testkit.Check(t, do(l.Image, put(1, extent, blocksOf("a"))))
 	for range 2 {
 		running := writeOf(put(2, 5*region, blocksOf("bb")))
-		testkit.Check(t, l.prepare(&running))
+		testkit.Check(t, l.index.admit(&running))
 		testkit.Check(t, l.Checkpoint())
 		l.index.finish(&running)
 	}
@@ -188,7 +188,7 @@ func TestStaleBitsClearUnderLoadElsewhere(t *testing.T) {
 func TestSlowWriteKeepsItsStaleBit(t *testing.T) {
 	l := newSumsLab(t, extent)
 	running := writeOf(put(1, 0, blocksOf("a")))
-	testkit.Check(t, l.prepare(&running))
+	testkit.Check(t, l.index.admit(&running))
 	for range 3 {
 		testkit.Check(t, l.Checkpoint())
 		testkit.Check(t, l.ClearMarks(1, Behind|Unflushed))

@@ -22,26 +22,12 @@ func (h *history) baseDir() string {
 	}
 	linked := h.linked.Load()
 	if !linked { // a missing or damaged image is no base
-		_ = h.disk.peekIndex(h.id.source, func(i *OfflineImage) { linked = i.index.header.link == link{chain: h.id} })
+		_ = peekIndex(h.disk.device, h.id.source, func(x *indexReader) { linked = x.Header().link == link{chain: h.id} })
 	}
 	if !linked {
 		return ""
 	}
 	return h.id.source.String()
-}
-
-// peekIndex calls read with an image of which only head.idx is open. Concurrent writes do no harm,
-// because they leave one of two slots intact.
-func (d *Disk) peekIndex(id block.VolumeID, read func(*OfflineImage)) error {
-	return d.inDir(id.String(), func(dir vfs.Dir) error {
-		i := newOfflineImage(d.geometry)
-		defer i.Close()
-		err := i.openIndex(dir, id)
-		if err == nil {
-			read(i)
-		}
-		return err
-	})
 }
 
 // live returns the parts of the base's data that are not only there for snapshots.
@@ -51,11 +37,11 @@ func (s *chainSurvey) live(data grid.Ranges) (grid.Ranges, error) {
 		return nil, nil
 	}
 	var left grid.Ranges
-	err := h.disk.peekIndex(h.id.source, func(i *OfflineImage) {
-		g := i.index.geometry
+	err := peekIndex(h.disk.device, h.id.source, func(x *indexReader) {
+		g := h.disk.geometry
 		for e := g.Extent(data[0].Off); e <= g.Extent(data[len(data)-1].End-1); e++ {
-			if r, _ := i.record(e); r.flags&kept != 0 {
-				left.Add(i.index.rangeOf(e))
+			if x.record(e).flags&kept != 0 {
+				left.Add(x.rangeOf(e))
 			}
 		}
 	})

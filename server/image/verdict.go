@@ -161,7 +161,7 @@ func (i *Image) resolve(verdicts []block.Verdict) error {
 		}
 	}
 	if len(saves) > 0 {
-		if err := i.save(saves); err != nil {
+		if err := i.saveMinority(saves); err != nil {
 			return i.disk.failOnIOError(err)
 		}
 	}
@@ -188,7 +188,7 @@ func (i *Image) resolve(verdicts []block.Verdict) error {
 func (i *Image) amend(verdicts []block.Verdict) (healed bool, err error) {
 	off, end := verdicts[0].Offset, verdicts[len(verdicts)-1].Offset+grid.Grain
 	a := access{off: off, length: end - off, amends: true}
-	if err := i.prepare(&a); err != nil {
+	if err := i.index.admit(&a); err != nil {
 		return false, err
 	}
 	defer i.index.finish(&a)
@@ -211,8 +211,8 @@ func (i *Image) amend(verdicts []block.Verdict) (healed bool, err error) {
 	return healed, err
 }
 
-// save durably copies blocks to minority.img.
-func (i *Image) save(blocks []block.Verdict) error {
+// saveMinority durably copies blocks to minority.img.
+func (i *Image) saveMinority(blocks []block.Verdict) error {
 	space := int64(len(blocks)) * grid.Grain
 	enough := i.disk.space.take(space)
 	defer i.disk.space.give(space, enough)

@@ -20,7 +20,7 @@ func (p *cachedPage) clip(off, end int64) (from, to int64) { return max(off, p.s
 
 // locked calls f with the cache's lock held.
 func (p *cachedPage) locked(f func()) {
-	c := p.owner.disk.cache
+	c := p.owner.cache
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	f()
@@ -52,7 +52,7 @@ func (p *cachedPage) classify(off int64, sum uint32) block.Condition {
 	found := p.data.get(n).condition(sum)
 	if found == block.Corrupt && !p.isNoticed(n) {
 		p.noticed[n/64] |= 1 << (n % 64)
-		p.owner.disk.cache.countCorrupt(corruption{off, p.data.get(n).sum, sum})
+		p.owner.cache.countCorrupt(corruption{off, p.data.get(n).sum, sum})
 	}
 	return found
 }
@@ -62,7 +62,7 @@ func (p *cachedPage) isNoticed(n int) bool { return p.noticed[n/64]>>(n%64)&1 !=
 // put replaces the entry of the block at off. Called with the cache's lock held, between
 // index.begin and index.finish.
 func (p *cachedPage) put(off int64, e entry) {
-	c, n := p.owner.disk.cache, p.slot(off)
+	c, n := p.owner.cache, p.slot(off)
 	before := p.data.get(n)
 	if e.state == trusted && (before.condemned() || p.isNoticed(n)) {
 		p.noticed[n/64] &^= 1 << (n % 64)
@@ -88,7 +88,7 @@ func (p *cachedPage) record(data []byte, off int64) {
 
 // noteData makes the page count as changed, because data can have the checksum of zeros; see
 // sums.unchanged. Called like put.
-func (p *cachedPage) noteData() { p.owner.disk.cache.setDirty(p, true) }
+func (p *cachedPage) noteData() { p.owner.cache.setDirty(p, true) }
 
 // entries calls f, under the lock, with the page's entries in a range of whole blocks.
 func (p *cachedPage) entries(off, end int64, f func(at int64, e entry)) {
@@ -117,12 +117,12 @@ func (s *sums) each(off, end int64, sparse bool, visit func(*cachedPage) error) 
 		if sparse && s.pristine(n) {
 			continue
 		}
-		p, err := s.disk.cache.pin(fromDevice, s, n)
+		p, err := s.cache.pin(fromDevice, s, n)
 		if err != nil {
 			return err
 		}
 		err = visit(p)
-		s.disk.cache.unpin(p)
+		s.cache.unpin(p)
 		if err != nil {
 			return err
 		}
@@ -215,7 +215,7 @@ type held struct {
 
 // canHold reports whether a non-blocking operation can use the checksums of a range.
 func (s *sums) canHold(off, length int64) bool {
-	return !s.index.summing.Load() || off%grid.Grain == 0 && length%grid.Grain == 0 && s.layout.page(off+length-1)-s.layout.page(off) < maxHeld
+	return !s.index.Summing() || off%grid.Grain == 0 && length%grid.Grain == 0 && s.layout.page(off+length-1)-s.layout.page(off) < maxHeld
 }
 
 // hold pins the pages of a range without a system call. If it returns false, it has pinned none.
@@ -231,7 +231,7 @@ func (s *sums) holdFor(q *quickWrite) bool {
 // holdFrom pins all pages of a range that canHold has accepted, or none.
 func (s *sums) holdFrom(source pageSource, h *held, off, length int64) bool {
 	for n, last := s.layout.page(off), s.layout.page(off+length-1); n <= last; n++ {
-		p, _ := s.disk.cache.pin(source, s, n) // only fromDevice yields errors
+		p, _ := s.cache.pin(source, s, n) // only fromDevice yields errors
 		if p == nil {
 			h.release()
 			return false
@@ -244,7 +244,7 @@ func (s *sums) holdFrom(source pageSource, h *held, off, length int64) bool {
 
 func (h *held) release() {
 	for _, p := range h.pages[:h.n] {
-		p.owner.disk.cache.unpin(p)
+		p.owner.cache.unpin(p)
 	}
 	*h = held{}
 }

@@ -1,18 +1,12 @@
 package image
 
 import (
+	"fmt"
 	"slices"
+	"time"
 
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image/internal/grid"
-)
-
-// Marks selects kinds of dirty bits.
-type Marks uint8
-
-const (
-	Behind    Marks = 1 << iota // written since all replicas of the extent group were equal
-	Unflushed                   // written since the last recorded flush
 )
 
 // everywhere is the mask of all regions of an extent.
@@ -22,15 +16,15 @@ const everywhere = ^uint64(0)
 type readiness uint8
 
 const (
-	ready        readiness = iota // it has started: finish must follow
-	missing                       // an extent is not present
-	clonePending                  // a region is pending for a clone and must be reflinked first
-	unloaded                      // an index group's records are not in memory
-	covered                       // checksums are off, and the write would outdate some
-	unmarked                      // a region's dirty bits are not durably set
-	unsaved                       // a snapshot may need the old content
-	excluded                      // preallocation is writing zeros there
-	unsuited                      // only the blocking path can execute it
+	ready    readiness = iota // it has started: finish must follow
+	missing                   // an extent is not present
+	captured                  // a capture still needs the old content
+	unloaded                  // an index group's records are not in memory
+	covered                   // checksums are off, and the write would outdate some
+	unmarked                  // a region's dirty bits are not durably set
+	unsaved                   // a snapshot may need the old content
+	excluded                  // preallocation is writing zeros there
+	unsuited                  // only the blocking path can execute it
 )
 
 // access is a write as the index sees it.
@@ -48,6 +42,7 @@ type access struct {
 	released grid.Ranges // the blocks that a trim must free
 }
 
+// writeOf returns the access of a write, a trim or a zeroing.
 func writeOf(w *block.IO) access {
 	return access{off: w.Offset, length: w.Length, seq: w.Sequence, data: w.Data, erases: w.Op != block.OpWrite}
 }
@@ -83,8 +78,8 @@ func (x *index) begin(a *access) (readiness, block.ExtentIndex) {
 		}
 		regions, r := x.dataRegions(a, e), x.record(e)
 		switch {
-		case x.making.pendingRegions(e)&regions != 0 || x.making.sumsPending(e):
-			return clonePending, e
+		case x.capture.blocks(e, regions):
+			return captured, e
 		case r == nil:
 			return unloaded, e
 		case x.format2 && !x.summing.Load() && x.covered(r):
@@ -96,7 +91,7 @@ func (x *index) begin(a *access) (readiness, block.ExtentIndex) {
 	if x.excludes(a) {
 		return excluded, first
 	}
-	if !x.saved(a) {
+	if !x.isSaved(a) {
 		return unsaved, first
 	}
 	for e := first; e <= last; e++ {
@@ -293,4 +288,43 @@ func (x *index) marks(selected func(*record) uint64) (list []block.ExtentMarks) 
 // sealed starts a new generation, in which sequence numbers restart at 1.
 func (x *index) sealed() {
 	x.each(func(r *record) { r.newest.seq, r.older.seq = 0, 0 })
+}
+
+// admit makes a write's dirty bits durable, gives clones and snapshots the old content, and
+// registers the write as in flight; finish must follow. It may block.
+func (x *index) admit(a *access) error {
+	began := time.Now()
+	var err error
+	for {
+		state, e := x.begin(a)
+		switch {
+		case state == ready:
+			return nil
+		case err != nil:
+			return err
+		case state == missing:
+			return x.errNoRecord(e)
+		case state == captured:
+			x.giveCaptured(e, x.dataRegions(a, e))
+			x.disk.queue.advanced(began)
+		case state == unsaved:
+			err = x.keeper.save(a.change())
+		case state == excluded:
+			x.awaitAdmission(a)
+		case state == covered:
+			err = x.uncover(e)
+		case state == unloaded:
+			if err = x.load(e); err != nil {
+				return x.disk.failUnlessFull(err)
+			}
+		default:
+			x.want(a)
+			err = x.commit()
+		}
+	}
+}
+
+// errNoRecord returns the error of a write to an extent that is not present.
+func (x *index) errNoRecord(e block.ExtentIndex) error {
+	return fmt.Errorf("%w: extent %d has no record on disk %s; it must be allocated first", block.ErrPrecondition, e, x.disk.name)
 }

@@ -1,15 +1,10 @@
 package image
 
 import (
-	"bytes"
-	"errors"
-	"fmt"
-	"io"
 	"sync"
 	"sync/atomic"
 
 	"github.com/gabion-storage/gabion/server/block"
-	"github.com/gabion-storage/gabion/server/image/internal/chain"
 	"github.com/gabion-storage/gabion/server/image/internal/grid"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
@@ -23,22 +18,26 @@ const groupsPerNode = 128
 // lock. Records are kept only for index groups with dirty bits, writes in flight or migrations, so
 // an idle volume needs almost no memory.
 //
-// Locks, in order: turn, then mu.
+// Locks, in order: moves, turn, mu.
 type index struct {
-	file          vfs.File
-	geometry      block.Geometry
-	layout        sumLayout
-	failed        func(error) error // handles a failed write or sync of the file; see Disk.failUnlessFull
-	noteReadError func(error)       // records a failed read
-	inject        func() error      // fault point disk.record
-	admit         *syncQueue        // the disk's sync queue
-	syncs         *atomic.Uint64    // counts syncs of the file
+	disk     *device
+	name     string // of the image's directory
+	file     vfs.File
+	geometry block.Geometry
+	layout   sumLayout
+	storage  storage // set by register, like keeper
+	keeper   keeper
+
+	size       atomic.Int64 // mirrors header, like generation
+	generation atomic.Uint64
+
+	// moves serializes checkpoints, removing extents and making them present again. Other goroutines
+	// can acquire turn between the steps of its holder.
+	moves turn
 
 	// turn is held across every write to the file.
-	turn      turn
-	header    header // guarded by turn
-	oldSlots  int    // header slots that have version 1; guarded by turn
-	olderLink link   // in the other header slot; guarded by turn
+	turn    turn
+	headers // guarded by turn
 	// truncated lists the extents that are recorded as present, but lay beyond the end of head.img
 	// when it was opened. Guarded by turn.
 	truncated []block.ExtentIndex
@@ -48,11 +47,9 @@ type index struct {
 	slots   []slot
 	encoded []byte
 
-	commits rounds                  // group commit of dirty bits
-	summing atomic.Bool             // writes keep head.sum up to date; changed under mu
-	extents atomic.Int64            // within the volume's size
-	history atomic.Pointer[history] // the chain that the image is the base of, or nil
-	layer   *chain.Layer            // of a logged snapshot; set by its open
+	commits rounds       // group commit of dirty bits
+	summing atomic.Bool  // writes keep head.sum up to date; changed under mu
+	extents atomic.Int64 // within the volume's size
 
 	// mu guards the fields below. It is held briefly, never across I/O.
 	mu        sync.Mutex
@@ -61,16 +58,15 @@ type index struct {
 	isolated  int       // isolated writes since then; see budget.go
 	format2   bool      // the image may have checksums
 	uncertain map[block.ExtentIndex]*uncertainty
-	witnesses *witnesses // for the pages that were uncertain at the open, or nil
-	dropped   uint64     // dirty pages that the cache could not store
+	witnesses witnesses // for the pages that were uncertain at the open, or nil
+	dropped   uint64    // dirty pages that the cache could not store
 	// running counts the writes in flight by the period in which they began. A checkpoint that clears
 	// aged regions starts the other period.
-	running [2]int
-	period  uint8
-	// making is the clone in progress, or nil. Its pending regions are reflinked before a change.
-	making   *clone
+	running  [2]int
+	period   uint8
+	capture  *capture    // in progress, or nil
 	excluded grid.Range  // no write starts here; see withoutWrites
-	zeroed   grid.Ranges // zeroed in place, and not written since; see zeroOnce
+	zeroed   grid.Ranges // zeroed in place, and not written since; see noteZeroed
 	idle     sync.Cond   // broadcast when the last write to an extent ends, or excluded changes
 	// tree is replaced when the volume grows; its pointers are set once.
 	tree atomic.Pointer[[]atomic.Pointer[node]]
@@ -288,165 +284,4 @@ func (x *index) loadInTurn(e block.ExtentIndex) error {
 		}
 	}
 	return nil
-}
-
-// readHeader loads both header slots, and checks that the index belongs to the volume.
-func (x *index) readHeader(volume block.VolumeID) error {
-	pages := make([]byte, headerSize)
-	if err := x.read(pages, 0); err != nil {
-		return err
-	}
-	h, err := newestHeader(pages)
-	if err != nil {
-		return fmt.Errorf("%s: %w", indexFile, err)
-	}
-	if h.volume != volume || h.extentSize != x.geometry.ExtentSize {
-		return fmt.Errorf("%s: %w: it belongs to volume %s with extents of %d bytes", indexFile, block.ErrCorrupt, h.volume, h.extentSize)
-	}
-	x.header, x.oldSlots = h, oldSlots(pages, h)
-	if older, err := decodeHeader(pages[pageSize-h.offset():]); err == nil {
-		x.olderLink = older.link
-	}
-	return nil
-}
-
-// read fills p with whole page pairs. An unreadable page, which a torn write can leave on a hard
-// disk, counts as damaged. ErrIO: both pages of a pair are unreadable.
-func (x *index) read(p []byte, off int64) error {
-	err := readUpTo(x.file, p, off)
-	if !errors.Is(err, block.ErrIO) {
-		return err
-	}
-	x.noteReadError(err)
-	unreadable := int64(-1)
-	for ; len(p) > 0; p, off = p[pageSize:], off+pageSize {
-		err := readUpTo(x.file, p[:pageSize], off)
-		switch {
-		case err == nil:
-		case !errors.Is(err, block.ErrIO), unreadable == off/groupSize:
-			return err
-		default:
-			unreadable = off / groupSize
-			copy(p, damagedPage)
-		}
-	}
-	return nil
-}
-
-var damagedPage = bytes.Repeat([]byte{0xff}, pageSize)
-
-// decodeGroup decodes the records in the pages of group k. Damaged slots are rewritten, because the
-// next write may damage the remaining good one.
-func (x *index) decodeGroup(pages []byte, k int64) (*records, error) {
-	live, last := new(records), lastWrite{tick: x.completed.Load()}
-	for i := range live {
-		e := block.ExtentIndex(k*slotsPerPage + int64(i))
-		s, state := decodeRecord(pages[i*slotSize:], pages[pageSize+i*slotSize:], e)
-		live[i] = record{slot: s, damaged: state == damaged, newest: last, older: last}
-	}
-	for page := range int64(2) {
-		if err := x.heal(live, pages[page*pageSize:][:pageSize], groupOffset(k)+page*pageSize); err != nil {
-			return nil, err
-		}
-	}
-	return live, nil
-}
-
-// heal rewrites a page's damaged slots from the decoded records, leaving lost records unchanged. It
-// writes the whole page, because a partial write would make the kernel read it.
-func (x *index) heal(live *records, page []byte, off int64) error {
-	healed := false
-	for i := range live {
-		r, p := &live[i], page[i*slotSize:][:slotSize]
-		if _, state := decodeSlot(p, r.extent, int(off/pageSize%2)); state != damaged || r.damaged {
-			continue
-		}
-		healed = true
-		if r.counter == 0 { // never allocated
-			clear(p)
-			continue
-		}
-		r.counter++ // switches from the valid slot's page to this one
-		r.encode(p)
-	}
-	if !healed {
-		return nil
-	}
-	if _, err := x.file.WriteAt(page, off); err != nil {
-		return x.failed(err)
-	}
-	return x.sync()
-}
-
-// scan reads the non-sparse parts of the index when the image is opened. fileSize is the size of
-// head.img; an extent beyond it is not present.
-func (x *index) scan(fileSize int64) (damage int, err error) {
-	const chunk = 32 * groupSize
-	groups := int64(x.nodesFor(x.header.size)) * groupsPerNode
-	var buf []byte
-	for k := int64(0); k < groups; {
-		at, err := x.file.SeekData(groupOffset(k))
-		if errors.Is(err, io.EOF) {
-			break
-		}
-		if err != nil {
-			return damage, err
-		}
-		if buf == nil {
-			buf = make([]byte, chunk)
-		}
-		k = max(k, (at-headerSize)/groupSize)
-		err = x.read(buf, groupOffset(k))
-		if errors.Is(err, block.ErrIO) { // the header was readable, so the damage is local
-			err = fmt.Errorf("%w: %v", block.ErrCorrupt, err)
-		}
-		if err != nil {
-			return damage, err
-		}
-		for i := 0; i < len(buf) && k < groups; i += groupSize {
-			n, err := x.adopt(buf[i:i+groupSize], k, fileSize)
-			if err != nil {
-				return damage, err
-			}
-			damage += n
-			k++
-		}
-	}
-	return damage, nil
-}
-
-// adopt adds an index group that scan has read, and counts its damaged records.
-func (x *index) adopt(pages []byte, k, fileSize int64) (damage int, err error) {
-	if bytes.Count(pages, []byte{0}) == len(pages) {
-		return 0, nil
-	}
-	live, err := x.decodeGroup(pages, k)
-	if err != nil {
-		return 0, err
-	}
-	g := x.makeGroup(block.ExtentIndex(k * slotsPerPage))
-	clean := true
-	for i := range live {
-		r := &live[i]
-		clean = clean && r.clean()
-		if r.damaged {
-			damage, x.destroyed = damage+1, append(x.destroyed, r.extent)
-		}
-		switch {
-		case r.flags&(present|kept) == 0:
-		case min(x.header.size, (int64(r.extent)+1)*x.geometry.ExtentSize) <= fileSize:
-			if r.flags&kept != 0 {
-				g.kept.Or(1 << i)
-			} else {
-				g.present.Or(1 << i)
-			}
-			x.adoptSums(r)
-		default:
-			x.truncated = append(x.truncated, r.extent)
-		}
-	}
-	if !clean {
-		g.live = live
-	}
-	return damage, nil
 }

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/gabion-storage/gabion/internal/base/faultpoint"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -15,7 +16,7 @@ func (x *index) rewrite(extents []block.ExtentIndex, change func(*slot)) error {
 	slots := make([]slot, len(extents))
 	for n, e := range extents {
 		if err := x.loadInTurn(e); err != nil {
-			return x.failed(err)
+			return x.disk.failUnlessFull(err)
 		}
 		x.mu.Lock()
 		slots[n] = x.record(e).slot
@@ -54,7 +55,7 @@ func (x *index) deallocate(extents []block.ExtentIndex) error {
 	var slots []slot
 	for _, e := range extents {
 		if err := x.loadInTurn(e); err != nil {
-			return x.failed(err)
+			return x.disk.failUnlessFull(err)
 		}
 		x.mu.Lock()
 		if r := x.record(e); r.flags&(present|written) == present {
@@ -107,8 +108,8 @@ func (x *index) writeBoth(slots []slot) error {
 
 // writeSlots writes the slots and syncs the file. Called with turn held.
 func (x *index) writeSlots(slots []slot) error {
-	if err := x.inject(); err != nil {
-		return x.failed(err)
+	if err := x.disk.fault.Hit(faultpoint.DiskRecord, x.name); err != nil {
+		return x.disk.failUnlessFull(err)
 	}
 	for len(slots) > 0 {
 		n := adjacent(slots)
@@ -117,11 +118,11 @@ func (x *index) writeSlots(slots []slot) error {
 			slots[i].encode(x.encoded[i*slotSize:])
 		}
 		if _, err := x.file.WriteAt(x.encoded, slots[0].offset()); err != nil {
-			return x.failed(err)
+			return x.disk.failUnlessFull(err)
 		}
 		slots = slots[n:]
 	}
-	return x.admit.runIndex(x.sync)
+	return x.disk.queue.runIndex(x.sync)
 }
 
 // adjacent returns the number of leading slots that follow each other in one page.
@@ -134,21 +135,21 @@ func adjacent(slots []slot) int {
 }
 
 func (x *index) sync() error {
-	x.syncs.Add(1)
+	x.disk.recordSyncs.Add(1)
 	if err := x.file.Datasync(); err != nil {
-		return x.failed(fmt.Errorf("%w: %w", errSync, err))
+		return x.disk.failUnlessFull(fmt.Errorf("%w: %w", errSync, err))
 	}
 	return nil
 }
 
 // writeHeader replaces the header, durably. Called with turn held.
 func (x *index) writeHeader(h header) error {
-	h.counter, h.pairing = x.header.counter+1, x.pairingFor(h)
-	if err := x.inject(); err != nil {
-		return x.failed(err)
+	h.counter, h.pairing = x.header.counter+1, x.keeper.pairingFor(h)
+	if err := x.disk.fault.Hit(faultpoint.DiskRecord, x.name); err != nil {
+		return x.disk.failUnlessFull(err)
 	}
 	if _, err := x.file.WriteAt(h.encode(), h.offset()); err != nil {
-		return x.failed(err)
+		return x.disk.failUnlessFull(err)
 	}
 	if err := x.sync(); err != nil {
 		return err

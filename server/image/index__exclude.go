@@ -2,6 +2,8 @@ package image
 
 import (
 	"errors"
+	"slices"
+	"sort"
 	"time"
 
 	"github.com/gabion-storage/gabion/server/image/internal/grid"
@@ -10,10 +12,11 @@ import (
 // drainLimit is how long withoutWrites holds an extent's new writes behind a slow one.
 const drainLimit = 100 * time.Millisecond
 
+// errBusy means that withoutWrites has given up.
 var errBusy = errors.New("a write is still running")
 
 // withoutWrites calls do while no write runs in a range of one extent, or returns errBusy. The
-// index counts running writes by extent, so it first drains all of that. Called with moves held.
+// index counts running writes by extent, so it first drains all of that. The caller holds the extents.
 func (x *index) withoutWrites(r grid.Range, do func() error) error {
 	defer x.exclude(grid.Range{})
 	if !x.drainExtent(r.Off) {
@@ -62,4 +65,35 @@ func (x *index) awaitAdmission(a *access) {
 	for x.excludes(a) {
 		x.idle.Wait()
 	}
+}
+
+// maxZeroed bounds index.zeroed. It exceeds the requests that a kernel device has outstanding.
+const maxZeroed = 1024
+
+// noteZeroed records that a range was zeroed in place. Any later access to it forgets that, unless it
+// erases too.
+func (x *index) noteZeroed(r grid.Range) {
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	if len(x.zeroed) >= maxZeroed {
+		x.zeroed = nil
+	}
+	x.zeroed = x.zeroed.Union(grid.Ranges{r})
+}
+
+// notZeroed returns the parts of a range that noteZeroed does not cover.
+func (x *index) notZeroed(r grid.Range) grid.Ranges {
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	return grid.Ranges{r}.Without(x.zeroed)
+}
+
+// forgetZeroed drops the zeroed ranges that an access may change. Called with mu held.
+func (x *index) forgetZeroed(a *access) {
+	if a.erases || len(x.zeroed) == 0 {
+		return
+	}
+	from := sort.Search(len(x.zeroed), func(n int) bool { return x.zeroed[n].End > a.off })
+	to := sort.Search(len(x.zeroed), func(n int) bool { return x.zeroed[n].Off >= a.off+a.length })
+	x.zeroed = slices.Delete(x.zeroed, from, to)
 }

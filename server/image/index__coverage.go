@@ -5,6 +5,7 @@ import (
 	"slices"
 
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/grid"
 )
 
 // This file has the index's knowledge of which checksums exist, and which a crash has made
@@ -35,6 +36,7 @@ func (x *index) coverageOf(e block.ExtentIndex) (legacy bool, stored uint32) {
 	return g.coverage.legacy>>(e%slotsPerPage)&1 != 0, g.coverage.stored[e%slotsPerPage]
 }
 
+// mayHaveSums reports whether checksums were ever on.
 func (x *index) mayHaveSums() bool {
 	x.mu.Lock()
 	defer x.mu.Unlock()
@@ -95,7 +97,9 @@ func (x *index) addUncertain(r *record, page int64) {
 func (x *index) markPageUncertain(page int64) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
-	x.withdrawTrust()
+	x.witnesses = nil
+	x.dropped++
+	x.keeper.withdrawTrust()
 	if r := x.record(x.layout.extentOf(page)); r != nil {
 		x.addUncertain(r, page)
 	}
@@ -104,20 +108,19 @@ func (x *index) markPageUncertain(page int64) {
 // origin says where the content of a page that is not cached comes from.
 type origin struct {
 	stored    bool
-	blank     sumState // of all its blocks, if it is not stored
+	legacy    bool // its checksums are absent, if it is not stored
 	uncertain bool
 	regions   uint64 // whose checksums are uncertain
-	witnesses *witnesses
+	witnesses witnesses
 }
 
+// origin returns the origin of a page.
 func (x *index) origin(page int64) (o origin) {
 	e := x.layout.extentOf(page)
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	legacy, stored := x.coverageOf(e)
-	if o.stored = stored&x.layout.bit(page) != 0; legacy {
-		o.blank = absent
-	}
+	o.stored, o.legacy = stored&x.layout.bit(page) != 0, legacy
 	if d := x.uncertain[e]; d != nil && d.has(page%x.layout.perExtent) {
 		o.uncertain, o.regions, o.witnesses = true, d.regions, x.witnesses
 	}
@@ -180,23 +183,48 @@ func (x *index) someUncertainPages(limit int) (pages []int64) {
 	return pages
 }
 
-// Suspect reports whether a crash has left checksums uncertain, in regions that are marked behind.
-func (i *Image) Suspect() bool {
-	return i.index.some(func(r *record) bool { return r.flags&suspect != 0 })
+// lostPages reports whether any page is uncertain, and how many the cache has dropped.
+func (x *index) lostPages() (uncertain bool, dropped uint64) {
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	return len(x.uncertain) > 0, x.dropped
 }
 
-// Stale lists, in order, the regions whose checksums a crash would make uncertain now.
-func (i *Image) Stale() (list []block.ExtentMarks) {
-	return i.index.marks(func(r *record) uint64 { return r.stale & r.behind })
+// uncertainPagesOf lists an extent's pages that are uncertain.
+func (x *index) uncertainPagesOf(e block.ExtentIndex) []int64 {
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	return x.uncertainPages(e)
 }
 
-// RecentlyStale is Stale without the regions that only the recovery budget keeps marked, which can be
-// the whole volume.
-func (i *Image) RecentlyStale() []block.ExtentMarks {
-	return i.index.marks(func(r *record) uint64 {
-		if i.index.group(r.extent).paid {
-			return r.stale & r.behind & r.activity.written()
-		}
-		return r.stale & r.behind
-	})
+// pagesOf returns what head.sum has of an extent: whether the pages that are not stored stand for absent
+// checksums, the bits of the stored ones, and whether any page is uncertain.
+func (x *index) pagesOf(e block.ExtentIndex) (legacy bool, stored uint32, uncertain bool) {
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	legacy, stored = x.coverageOf(e)
+	return legacy, stored, x.uncertain[e] != nil
+}
+
+// witnesses proves which blocks were not written before a crash.
+type witnesses interface {
+	// unchanged returns such blocks of a range. It may block.
+	unchanged(r grid.Range) grid.Ranges
+}
+
+// setWitnesses sets the witnesses for the pages that were uncertain at the open.
+func (x *index) setWitnesses(w witnesses) {
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	x.witnesses = w
+}
+
+// unlessDroppedSince calls trust, unless the cache has dropped a page since lostPages returned a count.
+// The call excludes the keeper's withdrawTrust, and must not block.
+func (x *index) unlessDroppedSince(dropped uint64, trust func()) {
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	if x.dropped == dropped {
+		trust()
+	}
 }

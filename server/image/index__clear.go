@@ -13,44 +13,14 @@ func (x *index) settled(w lastWrite, upto block.Sequence) bool {
 	return w.seq <= upto && w.tick <= x.synced.Load()
 }
 
-// ExpireMarks is ClearMarks for a volume that is being written, and whose replicas have all synced
-// the writes up to a sequence number. Behind no longer reports their regions. It does no I/O, so a
-// crash brings the bits back until a checkpoint has withdrawn them.
-func (i *Image) ExpireMarks(upto block.Sequence) {
-	x := &i.index
-	x.each(func(r *record) {
-		if r.busy > 0 || !x.settled(r.older, upto) {
-			return
-		}
-		if x.settled(r.newest, upto) {
-			r.recent = 0
-		}
-		r.spare |= r.behind &^ r.recent
-		r.older, r.recent = r.newest, 0
-		r.flags &^= suspect // equal replicas are reconciled
-	})
-}
-
-// ClearMarks durably clears the given kinds of dirty bits in extents whose newest write is covered
-// by a completed Sync and has a sequence ≤ upto. Sequences refer to the sealed generation; those of
-// older generations count as lower. Other extents stay dirty.
-func (i *Image) ClearMarks(upto block.Sequence, kinds Marks) error {
-	return i.operation("clear dirty bits of volume "+i.name, func() error {
-		if err := i.clearIdleStaleBits(); err != nil {
-			return err
-		}
-		return i.index.clear(upto, kinds)
-	})
-}
-
 // clear clears the given kinds of dirty bits in every extent whose last write is synced and has a
 // sequence number of at most upto. It keeps the behind bit of a region with a stale bit.
-func (x *index) clear(upto block.Sequence, kinds Marks) error {
+func (x *index) clear(upto block.Sequence, clearBehind, clearUnflushed bool) error {
 	var behind, unflushed uint64
-	if kinds&Behind != 0 {
+	if clearBehind {
 		behind = everywhere
 	}
-	if kinds&Unflushed != 0 {
+	if clearUnflushed {
 		unflushed = everywhere
 	}
 	defer x.evict()
@@ -111,3 +81,41 @@ func (x *index) evict() {
 		g.live, g.budget, g.paid = nil, 0, false
 	})
 }
+
+// expire makes the behind bits spare whose writes all replicas have synced, up to a sequence number.
+func (x *index) expire(upto block.Sequence) {
+	x.each(func(r *record) {
+		if r.busy > 0 || !x.settled(r.older, upto) {
+			return
+		}
+		if x.settled(r.newest, upto) {
+			r.recent = 0
+		}
+		r.spare |= r.behind &^ r.recent
+		r.older, r.recent = r.newest, 0
+		r.flags &^= suspect // equal replicas are reconciled
+	})
+}
+
+// withdrawSpare durably clears all spare bits, which the next open could not tell from the others.
+func (x *index) withdrawSpare() error {
+	return x.unmark(func(r *record) bool { return r.withdraw(everywhere) })
+}
+
+// withdrawUnkept durably clears the spare bits that the recovery budget does not keep.
+func (x *index) withdrawUnkept() error {
+	defer x.evict()
+	return x.unmark(func(r *record) bool { return r.withdraw(^r.activity.kept) })
+}
+
+// writes returns a number that grows with every finished write.
+func (x *index) writes() uint64 { return x.completed.Load() }
+
+// noteWrite makes the next sync cover a change of the data for which no access has finished.
+func (x *index) noteWrite() { x.completed.Add(1) }
+
+// unsynced reports whether a write has finished that no sync covers.
+func (x *index) unsynced() bool { return x.completed.Load() != x.synced.Load() }
+
+// noteSynced records a successful sync, before which writes had returned covered.
+func (x *index) noteSynced(covered uint64) { x.synced.Store(covered) }

@@ -5,7 +5,6 @@ import (
 	"fmt"
 
 	"github.com/gabion-storage/gabion/server/block"
-	"github.com/gabion-storage/gabion/server/image/internal/chain"
 	"github.com/gabion-storage/gabion/server/internal/crc32c"
 )
 
@@ -49,6 +48,9 @@ type header struct {
 
 func (h *header) offset() int64 { return int64((h.counter+1)%2) * pageSize }
 
+// sealed reports whether the header has changed since the image was created.
+func (h header) sealed() bool { return h.counter > newCounter }
+
 func (h *header) version() uint32 {
 	switch {
 	case h.link != link{}:
@@ -81,11 +83,11 @@ func (h *header) encode() []byte {
 		le.PutUint32(p[headerLink:], 1)
 	}
 	le.PutUint32(p[headerLink+4:], h.link.chain.n)
-	le.PutUint32(p[headerLink+8:], uint32(h.link.layer))
+	le.PutUint32(p[headerLink+8:], h.link.layer)
 	copy(p[headerLink+12:], h.link.chain.source.UUID[:])
 	le.PutUint64(p[headerPairing:], h.pairing.progress)
 	le.PutUint64(p[headerPairing+8:], h.pairing.revision)
-	le.PutUint32(p[headerPairing+16:], uint32(h.pairing.trusted))
+	le.PutUint32(p[headerPairing+16:], h.pairing.trusted)
 	if h.version() > 1 {
 		le.PutUint32(p[headerSector:], crc32c.Checksum(p[headerPayload+4:headerSector]))
 	}
@@ -127,8 +129,8 @@ func decodeHeader(p []byte) (header, error) {
 	}
 	if v == 3 {
 		source := block.VolumeID{UUID: block.UUID(p[headerLink+12:])}
-		h.link = link{chainID{source, le.Uint32(p[headerLink+4:])}, chain.Number(le.Uint32(p[headerLink+8:]))}
-		h.pairing = pairing{le.Uint64(p[headerPairing:]), le.Uint64(p[headerPairing+8:]), chain.Number(le.Uint32(p[headerPairing+16:]))}
+		h.link = link{chainID{source, le.Uint32(p[headerLink+4:])}, le.Uint32(p[headerLink+8:])}
+		h.pairing = pairing{le.Uint64(p[headerPairing:]), le.Uint64(p[headerPairing+8:]), le.Uint32(p[headerPairing+16:])}
 	}
 	h.content = h.generation - block.Generation(le.Uint64(p[60:]))
 	h.layoutCurrent = h.counter != 0 && le.Uint64(p[headerLayout:]) == h.counter
