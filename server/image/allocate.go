@@ -16,71 +16,28 @@ func (i *Image) Birth(g block.Generation, runs []block.RunIndex) error {
 }
 
 func (i *Image) allocateRuns(g block.Generation, runs []block.RunIndex) error {
-	if err := i.vacate(runs); err != nil {
+	if err := i.content.vacate(runs, nil); err != nil {
 		return err
 	}
 	return i.index.birth(g, runs)
 }
 
-// blank is a hook of the index.
-func (i *Image) blank(extents []block.ExtentIndex, written bool, beforeGrowth func() error) (summed bool, err error) {
-	if err := i.zeroExtents(extents, beforeGrowth); err != nil {
-		return false, err
-	}
-	summed = i.sums.on()
-	for _, e := range extents {
-		if err := i.sums.forget(e, written && !summed); err != nil {
-			return false, err
-		}
-	}
-	return summed, nil
+// Restore durably allocates the missing extents of committed groups: missed allocations, damaged
+// records, and data that head.img lost. They are zero-filled and fully marked behind, so that a
+// resync compares all of them, and any remains of their data are discarded. Present extents are
+// unchanged.
+//
+// If the disk was rolled back, runs must list every group committed here. All are then fully marked
+// behind, and Content becomes g. g must be the sealed generation. Restore is idempotent and returns
+// the errors of Birth.
+func (i *Image) Restore(g block.Generation, runs []block.RunIndex) error {
+	what := fmt.Sprintf("restore extent groups of volume %s at generation %d", i.name, g)
+	return i.operation(what, func() error { return i.restore(g, runs) })
 }
 
-// zeroExtents durably zeroes the extents, so that a new allocation never exposes old data (H49).
-func (i *Image) zeroExtents(extents []block.ExtentIndex, beforeGrowth func() error) error {
-	size, extent := i.Size(), i.index.geometry.ExtentSize
-	for first, last := range ranges(extents) {
-		start, end := int64(first)*extent, min(size, (int64(last)+1)*extent)
-		if end <= start {
-			continue // beyond the size: nothing was ever written there
-		}
-		if err := i.extend(end, end, beforeGrowth); err != nil {
-			return err
-		}
-		at, err := i.seekData(start, end)
-		if err == nil && at == end {
-			continue
-		}
-		if err == nil {
-			i.punched.Store(true)
-			err = i.trim(start, end-start)
-		}
-		if err != nil {
-			return i.disk.failUnlessFull(err)
-		}
+func (i *Image) restore(g block.Generation, runs []block.RunIndex) error {
+	if err := i.content.vacate(runs, i.Lost(runs)); err != nil {
+		return err
 	}
-	if !i.punched.Swap(false) { // before the sync, because a removal may set it meanwhile
-		return nil
-	}
-	err := i.syncAll()
-	if err != nil {
-		i.punched.Store(true)
-	}
-	return err
-}
-
-// ranges yields the first and last extent of each consecutive range.
-func ranges(extents []block.ExtentIndex) func(yield func(first, last block.ExtentIndex) bool) {
-	return func(yield func(first, last block.ExtentIndex) bool) {
-		for a := 0; a < len(extents); {
-			b := a
-			for b+1 < len(extents) && extents[b+1] == extents[b]+1 {
-				b++
-			}
-			if !yield(extents[a], extents[b]) {
-				return
-			}
-			a = b + 1
-		}
-	}
+	return i.index.restore(g, runs)
 }

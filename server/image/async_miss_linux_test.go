@@ -72,28 +72,28 @@ func newMissLab(t *testing.T, pages int) *missLab {
 	i := summedImage(t, openDisk(t, vfs.OS{}, func(d *Config) { *d = c }), volA, int64(pages)*pageSpan)
 	l := &missLab{Image: i, t: t, device: st.Dev, done: make(outcome, missDepth)}
 	for _, n := range rand.New(rand.NewPCG(1, 2)).Perm(pages) {
-		at, _ := i.sums.layout.span(int64(n))
+		at, _ := i.source().sums.layout.span(int64(n))
 		at += grain // the first block would look like part of a stream
 		l.places = append(l.places, at)
 		testkit.Check(t, do(i, put(1, at, blocksOf("a"))))
 	}
-	l.data = &watchedFile{File: i.img}
-	i.img = l.data
+	l.data = &watchedFile{File: i.source().img}
+	i.source().img = l.data
 	l.dropPages()
 	return l
 }
 
 // dropPages leaves the pages only on the device.
 func (l *missLab) dropPages() {
-	testkit.Check(l.t, l.checkpoint(noRegions))
-	l.sums.discard(l.sums.cached(func(*cachedPage) bool { return true }))
-	testkit.Check(l.t, (*l.sums.file.Load()).Evict())
+	testkit.Check(l.t, l.source().checkpoint(noRegions))
+	l.source().sums.discard(l.source().sums.cached(func(*cachedPage) bool { return true }))
+	testkit.Check(l.t, (*l.source().sums.file.Load()).Evict())
 }
 
 func (l *missLab) watchSums(beforeCall func() error) *watchedFile {
-	watched := &watchedFile{File: *l.sums.file.Load(), beforeCall: beforeCall}
+	watched := &watchedFile{File: *l.source().sums.file.Load(), beforeCall: beforeCall}
 	var f vfs.File = watched
-	l.sums.file.Store(&f)
+	l.source().sums.file.Store(&f)
 	return watched
 }
 
@@ -156,7 +156,7 @@ func TestMissesStayAsynchronous(t *testing.T) {
 				for _, w := range l.sweep(c.op) {
 					isAll(t, w.Data, 'b')
 				}
-				testkit.Check(t, l.checkpoint(noRegions))
+				testkit.Check(t, l.source().checkpoint(noRegions))
 				after, bytes := l.deviceIO(), float64(pages*grain)
 				read, written := float64(after.ReadBytes-before.ReadBytes)/bytes, float64(after.WrittenBytes-before.WrittenBytes)/bytes
 				t.Logf("%s, cold %v: %.2f blocks read and %.2f written per request", c.op, c.cold, read, written)
@@ -206,7 +206,7 @@ func TestAStreamReadsPagesAhead(t *testing.T) {
 	l := newMissLab(t, pages)
 	before := l.deviceIO().Reads
 	for n := range int64(pages) {
-		start, _ := l.sums.layout.span(n)
+		start, _ := l.source().sums.layout.span(n)
 		get(t, l.Image, start, grain)
 	}
 	if reads := l.deviceIO().Reads - before; reads > pages/8 {
@@ -224,7 +224,7 @@ func TestWritesThatAwaitPagesShareThreadsAndStayStale(t *testing.T) {
 			l.start(l.request(block.OpWrite, at), true) // each transfer is alone, and so synchronous
 		}
 		testkit.Eventually(t, time.Minute, "reads of pages", func() bool { return sums.calls.Load() >= pageWaiters })
-		testkit.Check(t, errors.Join(l.Checkpoint(), l.Checkpoint(), l.clearIdleStaleBits()))
+		testkit.Check(t, errors.Join(l.Checkpoint(), l.Checkpoint(), l.content.checkpoint(idleExtents)))
 		if blocked := sums.calls.Load(); blocked != pageWaiters || len(l.done) > 0 || len(l.Stale()) != 2 {
 			t.Errorf("%d blocked threads, %d completed writes, stale: %x", blocked, len(l.done), l.Stale())
 		}
@@ -238,7 +238,7 @@ func TestMissesFindBadBlocks(t *testing.T) {
 	for _, cold := range []bool{true, false} {
 		missing := func(w *block.IO) error {
 			if l.dropPages(); !cold {
-				testkit.Check(t, readUpTo(*l.sums.file.Load(), make([]byte, 2*pageSize), 0))
+				testkit.Check(t, readUpTo(*l.source().sums.file.Load(), make([]byte, 2*pageSize), 0))
 			}
 			l.start(w, true)
 			return <-l.done
@@ -251,7 +251,7 @@ func TestMissesFindBadBlocks(t *testing.T) {
 			want(t, missing(read), block.ErrCorrupt)
 			testkit.Check(t, verdict(l.Image, block.CondemnBlind, bad, 0))
 			testkit.Check(t, missing(write))
-			l.sums.discard(l.sums.pagesOf(0)) // the end of the verdict must be stored already
+			l.source().sums.discard(l.source().sums.pagesOf(0)) // the end of the verdict must be stored already
 			hasCondition(t, l.Image, pageSpan-grain, block.Good)
 			hasCondition(t, l.Image, pageSpan, block.Good)
 		}
@@ -288,7 +288,7 @@ func TestTrimContinuesAfterALookupGaveUp(t *testing.T) {
 		testkit.Check(t, do(l.Image, put(1, e*extent, blocksOf("a"))))
 	}
 	get(t, l.Image, 0, grain)
-	if l.sums.hold(new(held), extent, grain) {
+	if l.source().sums.hold(new(held), extent, grain) {
 		t.Fatal("the page is cached")
 	}
 	if l.disk.TrimChecksums(); l.disk.cache.dirty.length > minCachedPages/4 {
@@ -298,7 +298,7 @@ func TestTrimContinuesAfterALookupGaveUp(t *testing.T) {
 
 func TestSmallRequestsNeedNoLargeBuffer(t *testing.T) {
 	i := realSummed(t, Direct)
-	i.img = &watchedFile{File: i.img, beforeCall: func() error {
+	i.source().img = &watchedFile{File: i.source().img, beforeCall: func() error {
 		if i.disk.buffers.InUse() > 0 {
 			t.Error("a large buffer is in use")
 		}

@@ -117,7 +117,7 @@ func TestLostChainSearchAndBases(t *testing.T) {
 		"the base cannot be opened":     {change: unreadable, err: block.ErrIO},
 		"an earlier search has found it": {change: func(w *wreck) {
 			hasDamagedChains(w.t, w.disk, 0)
-			testkit.Check(w.t, w.disk.closeImages(w.disk.all(), func(*Image) bool { return true }))
+			testkit.Check(w.t, closeImages(w.disk.all()))
 			unreadable(w)
 		}},
 	} {
@@ -143,7 +143,7 @@ func TestWhichBlocksOfABaseAreFreed(t *testing.T) {
 	}
 	returns := func(i *Image) error {
 		looks := 0
-		return i.reclaimIf(0, func(block.ExtentIndex) bool { looks++; return looks == 1 })
+		return i.source().reclaimIf(0, func(block.ExtentIndex) bool { looks++; return looks == 1 })
 	}
 	for name, c := range map[string]struct {
 		change      func(*Image) error
@@ -160,7 +160,7 @@ func TestWhichBlocksOfABaseAreFreed(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			l := newSumsLab(t, size)
 			testkit.Check(t, do(l.Image, put(1, 0, fill('a', size))))
-			snapshot, h := takeLogged(t, l.Image, volB), l.history()
+			snapshot, h := takeLogged(t, l.Image, volB), l.source().baseChain()
 			testkit.Check(t, do(l.Image, put(1, 0, fill('b', c.overwritten))))
 			age(t, l.Image)
 			testkit.Check(t, c.change(l.Image))
@@ -259,7 +259,7 @@ func TestWhenASourceThatWasOpenIsRetired(t *testing.T) {
 		w := newWreck(t)
 		w.restart()
 		getImage(t, w.disk, volA)
-		testkit.Check(t, w.disk.closeImages(w.disk.all(), func(*Image) bool { return true }))
+		testkit.Check(t, closeImages(w.disk.all()))
 		w.garble(imagePath(volA), garbled)
 		w.quarantine(volA)
 		hasDamagedChains(t, w.disk, damaged)

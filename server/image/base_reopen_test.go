@@ -72,7 +72,7 @@ func TestExtentsKeptForALostAttemptAreFreed(t *testing.T) {
 			next(k)
 			testkit.Check(t, k.disk.Tidy(t.Context()))
 			i := k.image(volA)
-			if hole, err := isHole(i.img, kinRun, extent); !hole || len(i.index.keptRuns()) > 0 {
+			if hole, err := isHole(i.source().img, kinRun, extent); !hole || len(i.index.keptRuns()) > 0 {
 				t.Errorf("the image still has the group that has left: %v", err)
 			}
 			if !bytes.Equal(get(t, i, 0, grain), k.content[volA][:grain]) {

@@ -41,7 +41,7 @@ func TestBaseSavesBeforeAVerdict(t *testing.T) {
 	} {
 		for _, full := range []bool{false, true} {
 			l := savingLab(t)
-			testkit.Check(t, l.sums.each(0, grain, false, func(p *cachedPage) error {
+			testkit.Check(t, l.source().sums.each(0, grain, false, func(p *cachedPage) error {
 				p.locked(func() { p.put(0, entry{right, c.stored}) })
 				return nil
 			}))
@@ -49,7 +49,7 @@ func TestBaseSavesBeforeAVerdict(t *testing.T) {
 				testkit.Check(t, l.rules.Add("write *.log * enospc"))
 			}
 			err := verdict(l.Image, c.kind, 0, c.sum)
-			if saved := !l.mustSave(0, grain); saved != (c.saves && !full) || (err != nil) != (c.saves && full) {
+			if saved := !l.source().mustSave(0, grain); saved != (c.saves && !full) || (err != nil) != (c.saves && full) {
 				t.Errorf("%s, full %v: saved %v: %v", name, full, saved, err)
 			}
 		}
@@ -60,12 +60,12 @@ func TestBaseSavesBeforeAVerdict(t *testing.T) {
 func TestBaseSavesNothingThatAVerdictConfirms(t *testing.T) {
 	for stored, saves := range map[sumState]bool{uncertain: false, trusted: true} {
 		l := savingLab(t)
-		testkit.Check(t, l.sums.each(0, grain, false, func(p *cachedPage) error {
+		testkit.Check(t, l.source().sums.each(0, grain, false, func(p *cachedPage) error {
 			p.locked(func() { p.put(0, entry{blockSum(blocksOf("x")), stored}) })
 			return nil
 		}))
 		testkit.Check(t, verdict(l.Image, block.Vouch, 0, blockSum(blocksOf("a"))))
-		if saved := !l.mustSave(0, grain); saved != saves {
+		if saved := !l.source().mustSave(0, grain); saved != saves {
 			t.Errorf("with a checksum in state %v, the block is saved: %t", stored, saved)
 		}
 	}
@@ -93,7 +93,7 @@ func TestBaseSavesAreNotSkippedAfterAFailedRead(t *testing.T) {
 	l.crash(1)
 	testkit.Check(t, l.rules.Add("read head.sum #1 enospc"))
 	want(t, verdict(l.Image, block.Vouch, 0, blockSum(blocksOf("x"))), block.ErrNoSpace)
-	if testkit.Check(t, l.rules.Add("read * * enospc")); !l.mustSave(0, grain) {
+	if testkit.Check(t, l.rules.Add("read * * enospc")); !l.source().mustSave(0, grain) {
 		t.Fatal("an unreadable index counts as a saved block")
 	}
 }
@@ -118,8 +118,8 @@ func TestBaseSavesOnlyBlankExtentsBeforeTheyLeave(t *testing.T) {
 	isAll(t, get(t, snapshot, 0, 2*extent), 0)
 
 	l = savingLab(t)
-	want(t, l.preserveBlank(runs(9)), block.ErrInvalid)
-	if testkit.Check(t, l.Settle(1, nil, runs(0))); !l.mustSave(0, grain) {
+	want(t, l.source().preserveBlank(runs(9)), block.ErrInvalid)
+	if testkit.Check(t, l.Settle(1, nil, runs(0))); !l.source().mustSave(0, grain) {
 		t.Fatal("a written extent was copied")
 	}
 }
@@ -199,8 +199,8 @@ func TestBaseSavesALongTrimInSteps(t *testing.T) {
 func TestBaseSavesNothingWithoutSnapshots(t *testing.T) {
 	l := newSumsLab(t, extent)
 	testkit.Check(t, do(l.Image, put(1, 0, blocksOf("a"))))
-	testkit.Check(t, l.preserve(chain.Change{Ranges: grid.Ranges{grid.WholeBlocks(0, grain)}}))
-	if l.mustSave(0, grain) {
+	testkit.Check(t, l.source().preserve(chain.Change{Ranges: grid.Ranges{grid.WholeBlocks(0, grain)}}))
+	if l.source().mustSave(0, grain) {
 		t.Fatal("an overwrite needs space")
 	}
 }

@@ -303,7 +303,7 @@ func TestB142HolesAreHoles(t *testing.T) {
 			testkit.Check(t, do(i, put(1, off, fill(1, 4096))))
 		}
 		testkit.Check(t, i.Sync())
-		used, err := i.img.Stat()
+		used, err := i.source().img.Stat()
 		testkit.Check(t, err)
 		if data := int64(16*extent) / 16; used.Allocated > data*3/2 {
 			t.Fatalf("%d bytes for %d of data", used.Allocated, data)

@@ -79,9 +79,7 @@ func (h *holder) compare() error {
 		return nil
 	}
 	return i.disk.inDir(i.name, func(dir vfs.Dir) error {
-		if i.img == nil {
-			return i.index.checkFile(dir)
-		}
-		return errors.Join(sameFile(dir, imageFile, i.img), i.index.checkFile(dir))
+		err := i.content.maintain(func(p *plain) error { return sameFile(dir, imageFile, p.img) })
+		return errors.Join(err, i.index.checkFile(dir))
 	})
 }

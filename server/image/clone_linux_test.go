@@ -151,7 +151,7 @@ func TestH19WriteBackOfARelativeFails(t *testing.T) {
 				testkit.Check(t, os.Remove(stuffing))
 			}
 			if _, err = i.Fill(fillOf(0, fill(2, extent)), []block.VolumeID{volA}); err == nil && i.Sync() == nil {
-				testkit.Check(t, i.img.Evict())
+				testkit.Check(t, i.source().img.Evict())
 				isAll(t, get(t, i, 0, extent), 2)
 			}
 			if !earlier {

@@ -271,7 +271,7 @@ func TestSnapshotOfASnapshotIsALayer(t *testing.T) {
 	finish := k.start(volC, volD, cutsSnapshot)
 	k.write(volC, 0, 2*grain)
 	k.read.Store(0)
-	if testkit.Check(t, finish()); k.image(volD).logged == nil || k.read.Load() > 0 {
+	if testkit.Check(t, finish()); k.image(volD).snapshot() == nil || k.read.Load() > 0 {
 		t.Errorf("it is plain, or has read %d bytes", k.read.Load())
 	}
 	k.write(volA, 0, 2*extent)

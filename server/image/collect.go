@@ -1,71 +1,13 @@
 package image
 
 import (
-	"cmp"
 	"errors"
 	"fmt"
 	"slices"
 	"strings"
-	"sync/atomic"
 
 	"github.com/gabion-storage/gabion/server/block"
 )
-
-func compareVolumes(a, b block.VolumeID) int { return a.Compare(b.UUID) }
-
-// holder tracks one volume on the disk. Its lock is held while the volume's directory is created,
-// opened, checked or quarantined.
-type holder struct {
-	mu     turn
-	exists atomic.Bool           // the directory exists; changed with mu held
-	img    atomic.Pointer[Image] // nil: not open; changed with mu held
-	looked bool                  // Arriving need not open the image, even if img is nil
-	// proven is the last value of sharing.searches at which it supplied blocks as a distant relative.
-	proven atomic.Uint64
-	// reflinks counts the events that may have shared the image's blocks: its clones, its fills, those
-	// of relatives, and all that happened before the disk was opened.
-	reflinks atomic.Uint64
-	written  atomic.Int64 // see Disk.ImageWritten
-	scanned  scanResult   // belongs to Disk.Defragment
-	backlog  backlog      // of Disk.Preallocate
-
-	dir     string       // set if the directory is not named after the volume
-	joining turn         // held to choose the volume's chain
-	cutting atomic.Int32 // unfinished attempts to create the volume that have a layer
-
-	losses    losses
-	lostChain atomic.Pointer[chainID] // the chain whose damage keeps the snapshot from being opened
-	examined  atomic.Bool             // see Disk.examine
-}
-
-func newHolder() *holder { return &holder{mu: newTurn(), joining: newTurn()} }
-
-// holder returns the volume's holder, locked, if the volume has a directory.
-func (d *Disk) holder(id block.VolumeID) (*holder, error) {
-	d.mu.Lock()
-	h := d.holders[id]
-	d.mu.Unlock()
-	if h != nil {
-		h.mu.Lock()
-		if h.exists.Load() {
-			return h, nil
-		}
-		h.mu.Unlock()
-	}
-	return nil, fmt.Errorf("volume %s: %w on disk %s", id, block.ErrNotFound, d.name)
-}
-
-// place returns the volume's holder, creating it if necessary. The directory need not exist.
-func (d *Disk) place(id block.VolumeID) *holder {
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	h := d.holders[id]
-	if h == nil {
-		h = newHolder()
-		d.holders[id] = h
-	}
-	return h
-}
 
 // Images lists the volumes that have a directory here, sorted.
 func (d *Disk) Images() []block.VolumeID {
@@ -82,12 +24,7 @@ func (d *Disk) Images() []block.VolumeID {
 }
 
 // HasImage reports whether Images lists a volume. It never waits for the device.
-func (d *Disk) HasImage(id block.VolumeID) bool {
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	h := d.holders[id]
-	return h != nil && h.exists.Load()
-}
+func (d *Disk) HasImage(id block.VolumeID) bool { return diskCatalog{d}.existing(id) != nil }
 
 // Image opens a volume's image. Later calls return the same Image until it is closed. ErrNotFound:
 // this disk has no such image. ErrCorrupt, ErrFormat: it cannot be opened.
@@ -101,29 +38,7 @@ func (d *Disk) Image(id block.VolumeID) (*Image, error) {
 		return nil, err
 	}
 	defer h.mu.Unlock()
-	return h.open(d, id)
-}
-
-// open is called with the holder's lock.
-func (h *holder) open(d *Disk, id block.VolumeID) (_ *Image, err error) {
-	img := h.img.Load()
-	if img == nil {
-		if img, err = openImage(d, id, cmp.Or(h.dir, id.String())); err != nil {
-			return nil, err
-		}
-		h.img.Store(img)
-	}
-	img.idle.Store(false)
-	return img, nil
-}
-
-// close closes the image if it is open. Called with the holder's lock.
-func (h *holder) close(sync bool) error {
-	img := h.img.Swap(nil)
-	if img == nil {
-		return nil
-	}
-	return img.close(sync)
+	return h.open()
 }
 
 // Arriving returns the migrating extent groups of a volume's image, in order, and its sealed
@@ -143,7 +58,7 @@ func (d *Disk) Arriving(id block.VolumeID) (runs []block.RunIndex, g block.Gener
 	if first && h.looked {
 		return nil, 0, nil
 	}
-	img, err := h.open(d, id)
+	img, err := h.open()
 	h.looked = err == nil || neverOpens(err)
 	if err != nil {
 		return nil, 0, err
@@ -156,7 +71,9 @@ func (d *Disk) Arriving(id block.VolumeID) (runs []block.RunIndex, g block.Gener
 }
 
 // hasLeftovers reports whether the collector or Tidy may have extent groups to free.
-func (i *Image) hasLeftovers() bool { return len(i.index.arriving())+len(i.strayRuns()) > 0 }
+func (i *Image) hasLeftovers() bool {
+	return len(i.index.arriving())+len(i.disk.histories.strayRuns(i.handle)) > 0
+}
 
 // CreateImage durably creates and opens an empty image, with no extents and generation 0. An
 // existing image is returned unchanged.
@@ -182,7 +99,7 @@ func (d *Disk) create(desc Description, write func() error) (*Image, error) {
 		}
 		h.exists.Store(true)
 	}
-	return h.open(d, desc.ID)
+	return h.open()
 }
 
 // Quarantine waits for an image's operations, closes it, and durably moves its files to
@@ -249,11 +166,59 @@ func (d *Disk) Purge(id block.VolumeID) error {
 		return err
 	}
 	defer d.leave()
-	if err := d.purgeDamagedChains(id); err != nil {
+	if err := d.histories.purgeDamagedChains(id); err != nil {
 		return err
 	}
 	if err := d.purge(id); err != nil {
 		return err
 	}
 	return d.purgeLayers(id)
+}
+
+// retire closes a volume's image if it is a base, and leaves it to its snapshots if there are any. Called
+// with the holder's lock.
+func (d *Disk) retire(h *holder, id block.VolumeID) (retired bool, err error) {
+	if len(d.histories.of(id)) == 0 {
+		return false, nil
+	}
+	img, err := h.open()
+	if err != nil && !errors.Is(err, block.ErrCorrupt) {
+		return false, err
+	}
+	for _, other := range d.histories.of(id) {
+		defer other.linked.Store(false)
+	}
+	if img == nil {
+		return d.histories.retireCorrupt(&h.volumeEntry)
+	}
+	heir := img.content.baseChain()
+	if err := errors.Join(h.close(heir != nil), d.Err()); err != nil || !heir.hasLayers() {
+		return false, err
+	}
+	return heir.inherit(&h.volumeEntry)
+}
+
+// CreateSnapshotImage is CreateImage for a logged snapshot of a source, which need not be on this disk.
+// older lists the source's earlier snapshots, or the latest of them. A wrong list costs only space.
+func (d *Disk) CreateSnapshotImage(desc Description, source block.VolumeID, older []block.VolumeID) (*Image, error) {
+	if source.IsZero() || source == desc.ID {
+		return nil, fmt.Errorf("%w: volume %s cannot be a snapshot of volume %s", block.ErrInvalid, desc.ID, source)
+	}
+	live := func() (*history, error) { return d.liveHistory(source) }
+	return d.create(desc, func() error {
+		return d.histories.insert(source, desc.ID, older, live, func(place link) error { return createImage(d, desc, place) })
+	})
+}
+
+// liveHistory makes a source's image a base if it can be one, and returns its chain.
+func (d *Disk) liveHistory(source block.VolumeID) (*history, error) {
+	img, err := d.place(source).openIfUsable()
+	if img == nil {
+		return nil, err
+	}
+	err = img.operation("link volume "+img.name, func() error { return img.content.joinDurably(true) })
+	if errors.Is(err, block.ErrShutdown) { // it is being deleted
+		return nil, nil
+	}
+	return img.content.baseChain(), err
 }

@@ -1,70 +1,62 @@
 package image
 
 import (
-	"errors"
-	"io"
-
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/chain"
 	"github.com/gabion-storage/gabion/server/image/internal/grid"
-	"github.com/gabion-storage/gabion/server/vfs"
 )
 
-// readGap is the longest gap, in bytes, that a comparison reads through to save a request.
-const readGap = 64 << 10
+// content is how an image stores its blocks: in its own files, or as a layer of a chain. openImage chooses
+// it, and no other code asks which it is. Ranges have been checked, except those of the requests.
+type content interface {
+	requests
+	inspections
+	checksums
+	placement
 
-// content is what a range of at most block.MaxFill bytes should hold. Fills and clones look for it in
-// other files. Positions are relative to off.
-type content struct {
-	disk   *Disk
-	off    int64
-	wanted func(at int64, p []byte) bool // reports whether p is the right content for a block
+	// maintain runs an upkeep task on the image's own files, as far as it has any.
+	maintain(task func(*plain) error) error
+	// preload makes the file system read the extent maps that requests need.
+	preload()
+	// Close closes the files. No operation may be running.
+	Close()
 }
 
-// in returns those of the given blocks that have the right content in a file, and passes each to
-// found, unless that is nil. A block that cannot be read does not match.
-func (c content) in(f vfs.File, among block.BlockSet, found func(at int64, p []byte)) (equal block.BlockSet) {
-	buf := c.disk.digests.get()
-	defer c.disk.digests.put(buf)
-	for start, end := range among.Spans(readGap) {
-		n, err := f.ReadAt((*buf)[start:end], c.off+start)
-		if err != nil && !errors.Is(err, io.EOF) { // a relative may be smaller
-			c.disk.noteReadError(err)
-			continue
-		}
-		for at := start; at+block.FillBlock <= start+int64(n); at += block.FillBlock {
-			if p := (*buf)[at : at+block.FillBlock]; among.Has(at) && c.wanted(at, p) {
-				if equal.Add(at); found != nil {
-					found(at, p)
-				}
-			}
-		}
-	}
-	return equal
+// requests is the I/O of clients. write and post are complete operations.
+type requests interface {
+	tryRead(p []byte, off int64) bool
+	write(w *block.IO, mode wait) (done bool, err error)
+	post(w *block.IO, c block.Completion) bool
+	submit(wait bool)
+	sync() error
 }
 
-// reflink shares blocks of source with dst, as far as the file system can. The caller must read them
-// back: the source may have changed since it was compared, or its cached pages may never have reached
-// the device.
-func (c content) reflink(dst vfs.File, source donor, blocks block.BlockSet) error {
-	if blocks.Empty() {
-		return nil
-	}
-	fits := c.disk.space.take(grid.Grain) // for the file system's extent maps
-	defer c.disk.space.give(grid.Grain, fits)
-	if !fits {
-		return nil
-	}
-	for start, end := range blocks.Ranges() {
-		err := source.reflink(dst, c.off+start, c.off+end)
-		if err == nil {
-			continue
-		}
-		// The cause may be a failed write-back of the source, even for ErrNoSpace. The kernel will
-		// not report that again to an image that is opened later.
-		if syncErr := source.Datasync(); syncErr != nil || errors.Is(err, block.ErrIO) {
-			return c.disk.fail(errors.Join(err, syncErr))
-		}
-		break
-	}
-	return nil
+// inspections is the questions about blocks.
+type inspections interface {
+	peer
+	status(dst []block.Status, off, length int64, limit int) ([]block.Status, error)
+	isHole(off, length int64) (bool, error)
+	digest(seed uint64, off, length int64, sums []uint64) error
+	diff(old peer, m *block.ChangeMap, r grid.Range) error
+	markOwn(m *block.ChangeMap, r grid.Range) error
+	allocated() (int64, error)
+}
+
+// checksums is the verification and repair of blocks.
+type checksums interface {
+	setChecksums(on bool) error
+	checkpoint(which selection) error
+	fetch(q block.Inspection, found []block.Inspected, data []byte) error
+	resolve(verdicts []block.Verdict) error
+	hasLost(r grid.Range) (bool, error)
+	canReconcile(damage chain.Damage) bool
+}
+
+// placement keeps an image's snapshots valid while it gains and loses extents.
+type placement interface {
+	joinDurably(create bool) error
+	baseChain() *history
+	vacate(runs []block.RunIndex, lost []block.ExtentIndex) error
+	preserveBlank(runs []block.RunIndex) error
+	reclaimRuns(runs []block.RunIndex) error
 }

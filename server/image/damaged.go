@@ -2,7 +2,6 @@ package image
 
 import (
 	"errors"
-	"fmt"
 	"slices"
 
 	"github.com/gabion-storage/gabion/server/block"
@@ -29,7 +28,7 @@ func (d *Disk) DamagedChains() (sources []block.VolumeID) {
 // lostChains returns the source of each snapshot whose chain is missing, damaged or without its
 // base. After an error, the list may be incomplete.
 func (d *Disk) lostChains() (sources []block.VolumeID, err error) {
-	layers := d.layers()
+	layers := d.histories.layers()
 	for _, id := range d.Images() {
 		if !slices.ContainsFunc(layers[id], func(l placedLayer) bool { return !l.Broken }) {
 			err = errors.Join(err, d.examine(id))
@@ -57,23 +56,8 @@ func (d *Disk) DamagedImages() []block.VolumeID {
 		return nil
 	}
 	defer d.leave()
-	layers := d.layers()
+	layers := d.histories.layers()
 	return slices.DeleteFunc(d.Images(), func(id block.VolumeID) bool { return len(layers[id]) > 0 || !d.hasLosses(id) })
-}
-
-// snapshots lists the volumes of the layers that have an image. It is empty for a chain that cannot
-// be opened, which a crash before its first commit also leaves. Only the images of its snapshots
-// show that something is lost.
-func (h *history) snapshots() (ids []block.VolumeID) {
-	if h.open() != nil {
-		return nil
-	}
-	for _, l := range h.chain.Layers() {
-		if h.disk.HasImage(l.Volume) {
-			ids = append(ids, l.Volume)
-		}
-	}
-	return ids
 }
 
 // hasLosses reports whether a volume has losses in the extents that it has on this disk.
@@ -83,7 +67,7 @@ func (d *Disk) hasLosses(id block.VolumeID) bool {
 	if len(set) == 0 {
 		return false
 	}
-	img, _ := h.openIfUsable(d, id) // after an error, the next call tries again
+	img, _ := h.openIfUsable() // after an error, the next call tries again
 	if img == nil {
 		return false
 	}
@@ -102,7 +86,7 @@ func (d *Disk) examine(id block.VolumeID) error {
 	}
 	err := d.findDataFile(id)
 	if errors.Is(err, block.ErrNotFound) {
-		_, err = h.openIfUsable(d, id)
+		_, err = h.openIfUsable()
 	}
 	h.examined.Store(err == nil)
 	return err
@@ -128,21 +112,3 @@ func (i *Image) noteLostChain(err error) {
 }
 
 func (i *Image) hasExtents() bool { return i.index.lastPresent(i.Size()) > 0 }
-
-// compare checks that an open chain still has its directory. It skips one that is being opened.
-func (h *history) compare() error {
-	if !h.stored.Load() || !h.opening.TryLock() {
-		return nil
-	}
-	open := h.chain != nil
-	if h.opening.Unlock(); !open {
-		return nil
-	}
-	dir, err := h.openDir()
-	if err == nil {
-		_ = dir.Close()
-	} else if errors.Is(err, block.ErrNotFound) && h.disk.histories.find(h.id) == h {
-		return fmt.Errorf("%s/%s: %w", snapshotsDir, h.id, err)
-	}
-	return nil
-}

@@ -27,7 +27,7 @@ type wreck struct {
 // newWreck returns a closed disk.
 func newWreck(t *testing.T) *wreck {
 	l := threeVersions(t)
-	w := &wreck{t: t, mem: l.mem, disk: l.disk, chain: snapshotsDir + "/" + l.history().id.String()}
+	w := &wreck{t: t, mem: l.mem, disk: l.disk, chain: snapshotsDir + "/" + l.source().baseChain().id.String()}
 	testkit.Check(t, l.disk.Close())
 	return w
 }

@@ -75,7 +75,7 @@ func (l *agedLab) age() {
 	defer f.Close()
 	testkit.Check(l.t, writeAll(f, l.content))
 	for off := int64(0); off < l.image.Size(); off += 4 * grain {
-		testkit.Check(l.t, l.image.img.CloneRange(f, off, 2*grain))
+		testkit.Check(l.t, l.image.source().img.CloneRange(f, off, 2*grain))
 	}
 	testkit.Check(l.t, errors.Join(f.Truncate(0), f.Sync()))
 }
@@ -150,7 +150,7 @@ func TestDefragmentedImageReadsLikeANewOne(t *testing.T) {
 			if n := fragmentsIn(t, l.image, op.Offset, op.Offset+op.Length); n > stepFragments || !synced {
 				t.Errorf("a step has %d fragments; its copy is synced: %v", n, synced)
 			}
-			if private, _ := l.image.img.Mapped(0, op.Offset); !private {
+			if private, _ := l.image.source().img.Mapped(0, op.Offset); !private {
 				t.Error("earlier steps are still shared")
 			}
 			if extra := spaceUsed(t, l.disk) - used; extra > 2*pieceSize {
@@ -196,7 +196,7 @@ func TestDefragmentingContinuesWhereACloneStoppedIt(t *testing.T) {
 		l.age()
 		l.disk.Defragment(func() bool {
 			if l.disk.Counters().Defragmented == pieces*pieceSize {
-				testkit.Check(t, clone.CloneRange(l.image.img, 0, l.image.Size()))
+				testkit.Check(t, clone.CloneRange(l.image.source().img, 0, l.image.Size()))
 			}
 			return true
 		})
@@ -239,7 +239,7 @@ func TestDefragmentingKeepsHoles(t *testing.T) {
 		return nil
 	})
 	for _, off := range []int64{hole, 8 * hole, 12 * hole} {
-		if at, err := l.image.img.SeekData(off); at != off+hole {
+		if at, err := l.image.source().img.SeekData(off); at != off+hole {
 			t.Errorf("the hole at %d ends at %d: %v", off, at, err)
 		}
 	}
@@ -357,7 +357,7 @@ func TestDefragmentingNeedsContiguousFreeSpace(t *testing.T) {
 	}
 
 	testkit.Check(t, stuffing.Truncate(0))
-	m := stretchMove{image: l.image, scratch: scatteredFile{l.image.img, l.image.img.(vfs.FragmentLister)}}
+	m := stretchMove{image: l.image.source().plain, scratch: scatteredFile{l.image.source().img, l.image.source().img.(vfs.FragmentLister)}}
 	want(t, m.allocate(stretch{end: pieceSize, fragments: 256}), errNoRoomToMove)
 }
 

@@ -8,10 +8,7 @@ import (
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
-const (
-	volumeFile = "volume.json"
-	diskType   = "gabion-disk"
-)
+const diskType = "gabion-disk"
 
 // Identity is the content of a disk's gabion.json.
 type Identity struct {
@@ -62,46 +59,6 @@ type Description struct {
 	Whole bool
 }
 
-type volumeJSON struct {
-	Type    string            `json:"type"`
-	Format  int               `json:"format"`
-	ID      block.VolumeID    `json:"id"`
-	Name    string            `json:"name"`
-	Size    int64             `json:"size"`
-	Version block.Version     `json:"version"`
-	Policy  map[string]string `json:"policy,omitempty"`
-	Whole   bool              `json:"whole"`
-}
-
-const volumeType = "gabion-volume"
-
-func (d Description) encode() ([]byte, error) {
-	p := encodeJSON(volumeJSON{volumeType, jsonFormat, d.ID, d.Name, d.Size, d.Version, d.Policy, d.Whole})
-	if len(p) > jsonLimit {
-		return nil, fmt.Errorf("describe volume %s: %w: %d bytes, at most %d", d.ID, block.ErrTooLarge, len(p), jsonLimit)
-	}
-	return p, nil
-}
-
-func decodeDescription(p []byte) (Description, error) {
-	var j volumeJSON
-	if err := decodeJSON(p, volumeType, &j); err != nil {
-		return Description{}, err
-	}
-	return Description{ID: j.ID, Name: j.Name, Size: j.Size, Version: j.Version, Policy: j.Policy, Whole: j.Whole}, nil
-}
-
-// readDescription reads the volume.json in an image's directory.
-func readDescription(dir vfs.Dir) (Description, error) {
-	p, err := vfs.ReadFile(dir, volumeFile, jsonLimit)
-	if err != nil {
-		return Description{}, err
-	}
-	return decodeDescription(p)
-}
-
-func (d Description) preallocated() bool { return d.Policy[PreallocateKey] == "true" }
-
 // readIdentity is Probe for an open directory. raw is the unparsed file.
 func readIdentity(dir vfs.Dir, path string) (id Identity, raw []byte, err error) {
 	raw, err = vfs.ReadFile(dir, diskFile, jsonLimit)
@@ -117,3 +74,6 @@ func readIdentity(dir vfs.Dir, path string) (id Identity, raw []byte, err error)
 	}
 	return id, raw, nil
 }
+
+// PreallocateKey has the value "true" in the Description.Policy of a preallocated volume.
+const PreallocateKey = preallocateKey

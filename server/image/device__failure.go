@@ -119,3 +119,6 @@ func onlyIO(err error) error {
 	}
 	return nil
 }
+
+// syncFailed ends the instance after a failed sync.
+func (d *device) syncFailed(err error) error { return d.fail(fmt.Errorf("%w: %w", errSync, err)) }

@@ -5,11 +5,9 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"maps"
 	"slices"
 	"strings"
 	"sync"
-	"sync/atomic"
 
 	"github.com/gabion-storage/gabion/internal/base/faultpoint"
 	"github.com/gabion-storage/gabion/server/block"
@@ -82,9 +80,9 @@ type Disk struct {
 	unshareBelow func(block.VolumeID) float64
 
 	cache     *sumCache
-	sharing   sharing
-	histories histories
-	clones    atomic.Uint64 // clones started; gives each a unique directory name
+	histories *histories
+	plain     plainShared
+	copies    copyShared
 
 	mu      sync.Mutex
 	holders map[block.VolumeID]*holder
@@ -170,14 +168,16 @@ func Open(fs vfs.FS, c Config) (*Disk, error) {
 	d := &Disk{
 		device: newDevice(cmp.Or(c.Log, slog.New(slog.DiscardHandler)), c.Fault),
 		fs:     fs, path: c.Path, mode: cmp.Or(c.Mode, Buffered), boot: c.Boot, process: c.Process,
-		holders: map[block.VolumeID]*holder{}, cache: newSumCache(c.Cache),
+		holders: map[block.VolumeID]*holder{}, cache: newSumCache(&cmp.Or(c.Cache, NewCacheBudget(0)).shared),
 	}
 	d.direct = d.mode == Direct
+	d.histories = newHistories(d.device, diskCatalog{d}, d.cache)
+	d.plain.cache, d.copies.histories, d.copies.installer = d.cache, d.histories, diskCatalog{d}
 	d.setHooks(c.Hooks)
 	if err := d.open(c); err != nil {
 		return nil, d.abortOpen(err)
 	}
-	d.cache.budget.disks.Add(1)
+	d.cache.Open()
 	return d, nil
 }
 
@@ -207,7 +207,7 @@ func (d *Disk) open(c Config) (err error) {
 	if err := errors.Join(d.dir.Sync(), d.volumes.Sync(), d.quarantine.Sync()); err != nil {
 		return fmt.Errorf("disk %s: %w", d.name, err)
 	}
-	if err := errors.Join(d.listHistories(), d.list()); err != nil {
+	if err := errors.Join(d.histories.load(), d.list()); err != nil {
 		return fmt.Errorf("disk %s: %w", d.name, err)
 	}
 	if err := d.probe(); err != nil {
@@ -265,12 +265,11 @@ func (d *Disk) list() error {
 	}
 	for _, e := range entries {
 		if id, err := block.ParseUUID(e.Name); err == nil && e.Dir {
-			h := newHolder()
+			h := d.place(block.VolumeID{UUID: id})
 			h.exists.Store(true)
 			h.reflinks.Add(1)
-			d.holders[block.VolumeID{UUID: id}] = h
-		} else if id, ok := parseChainID(strings.TrimPrefix(e.Name, retiredPrefix)); ok && e.Name == retiredPrefix+id.String() {
-			d.histories.found(d, id).retired.exists.Store(true)
+		} else if d.histories.foundRetired(e.Name) {
+			continue
 		} else if strings.HasPrefix(e.Name, unfinished) && e.Dir {
 			if err := removeDir(d.volumes, e.Name); err != nil {
 				return err
@@ -364,45 +363,21 @@ func (d *Disk) Counters() Counters {
 	}
 }
 
-// all returns every holder, sorted by volume.
-func (d *Disk) all() []*holder {
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	list := make([]*holder, 0, len(d.holders))
-	for _, id := range slices.SortedFunc(maps.Keys(d.holders), compareVolumes) {
-		list = append(list, d.holders[id])
-	}
-	return list
-}
-
 // Close waits for running operations, syncs and closes all images, and releases the lock. Another
 // process can continue the open instance during the same boot, unless an error ended it.
 func (d *Disk) Close() error { return d.device.Close(d.closeAllImages) }
 
 func (d *Disk) closeAllImages() error {
+	defer d.cache.Close()
 	// Snapshots come first, because they open their bases.
-	err := d.closeImages(d.all(), func(i *Image) bool { return i.logged != nil })
-	rest := d.all()
-	for _, h := range d.histories.all() {
-		rest = append(rest, h.retired)
-	}
-	err = errors.Join(err, d.closeImages(rest, func(*Image) bool { return true }))
-	for _, h := range d.histories.all() {
-		if h.chain != nil {
-			h.chain.Close()
-		}
-	}
-	d.cache.budget.disks.Add(-1)
-	return err
+	first := d.histories.borrowers()
+	err := closeImages(slices.DeleteFunc(d.all(), func(h *holder) bool { return !first[h.id] }))
+	return errors.Join(err, closeImages(d.all()), d.histories.Close())
 }
 
-func (d *Disk) closeImages(holders []*holder, match func(*Image) bool) (err error) {
+func closeImages(holders []*holder) (err error) {
 	for _, h := range holders {
-		h.mu.Lock()
-		if img := h.img.Load(); img != nil && match(img) {
-			err = errors.Join(err, h.close(true))
-		}
-		h.mu.Unlock()
+		err = errors.Join(err, h.whileClosed(true, func() error { return nil }))
 	}
 	return err
 }
@@ -411,3 +386,6 @@ func (d *Disk) closeImages(holders []*holder, match func(*Image) bool) (err erro
 // operation, within the last second. Such a disk is slow, not hung. Reads and writes prove nothing,
 // because the page cache serves them while the device hangs.
 func (d *Disk) Congested() bool { return d.queue.Congested() }
+
+// Usage is a disk's space in bytes. Both values exclude the reserve.
+type Usage struct{ Capacity, Available int64 }

@@ -162,7 +162,7 @@ func (d *driver) interleave(op vfstest.Op) {
 	if d.interleaved || !slices.Contains([]string{"read", "write", "datasync"}, op.Kind) {
 		return
 	}
-	saves := &d.image.saves
+	saves := &d.image.source().saves
 	saving := saves.running && len(saves.waiting) == 0
 	d.interleaved = true
 	for d.oneIn(3) || op.Kind == "datasync" && d.oneIn(2) {

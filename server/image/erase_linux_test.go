@@ -80,7 +80,7 @@ func TestTrimOfAPreallocatedImageReleasesOnlyWhatOthersNeed(t *testing.T) {
 		l.erase(block.OpTrim, false, 0, size)
 		for l.step() {
 		}
-		holes := testkit.Must(l.image.mapSpace(grid.Range{End: size})).holes
+		holes := testkit.Must(l.image.source().mapSpace(grid.Range{End: size})).holes
 		if reserved := l.disk.Preallocation(volA).Reserved; holes.Size() != needed || reserved != size-needed {
 			t.Errorf("the image has the holes %v, and reports %d reserved bytes", holes, reserved)
 		}

@@ -28,7 +28,7 @@ func TestTrimOnAFullDiskCostsItsNeededBlocks(t *testing.T) {
 			withAndWithoutReflink(t, size, func(t *testing.T, k *kin) {
 				k.write(volA, 0, size)
 				k.snapshot(volB)
-				k.image(volA).preallocated.Store(preallocated)
+				k.image(volA).source().preallocated.Store(preallocated)
 				k.leaveOfReserve(kinReserve - ballastSize)
 				k.read.Store(0)
 				k.written.Store(0)
@@ -83,7 +83,7 @@ func TestTrimsLeaveRoomForDeletions(t *testing.T) {
 func TestTrimThatIsRepeatedZeroesNothingTwice(t *testing.T) {
 	k := newKin(t, false, 2*kinRun)
 	k.write(volA, 0, 2*kinRun)
-	k.image(volA).preallocated.Store(true)
+	k.image(volA).source().preallocated.Store(true)
 	k.trim(volA, grain, kinRun)
 	k.write(volA, 0, grain)
 	k.write(volA, grain+kinRun, grain)
@@ -120,7 +120,7 @@ func TestPowerCutDuringATrimAndARevertOnAFullDisk(t *testing.T) {
 			k.write(volA, 0, size)
 			k.snapshot(volB)
 			k.write(volA, extent, grain)
-			k.image(volA).preallocated.Store(preallocated)
+			k.image(volA).source().preallocated.Store(preallocated)
 			k.leaveOfReserve(0)
 			k.cutPower(func() {
 				k.trim(volA, 512, size-1024)

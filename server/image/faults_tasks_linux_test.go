@@ -89,7 +89,7 @@ func withImage(id block.VolumeID, use func(*faultLab, *Image) error) func(*fault
 func tidyTasks() []backgroundTask {
 	deleteMiddle := func(l *faultLab) {
 		l.snapshot(volD)
-		l.obsolete = l.image(volC).logged.layer.Number.String() + ".log"
+		l.obsolete = l.image(volC).snapshot().layer.Number.String() + ".log"
 		testkit.Check(l.t, l.collect(volC))
 	}
 	merge := func(l *faultLab) error {
@@ -108,7 +108,7 @@ func tidyTasks() []backgroundTask {
 		prepare: func(l *faultLab) {
 			l.twoSnapshots()
 			testkit.Check(l.t, l.start(volC, volE)())
-			if testkit.Must(l.image(volE).img.Mapped(4*grain, grain)) {
+			if testkit.Must(l.image(volE).source().img.Mapped(4*grain, grain)) {
 				l.t.Fatal("the clone has copied the log")
 			}
 			deleteMiddle(l)
@@ -132,7 +132,7 @@ func tidyTasks() []backgroundTask {
 		prepare: func(l *faultLab) { l.snapshotted(); testkit.Check(l.t, l.collect(volA)) },
 		run:     (*faultLab).tidy,
 		done: func(l *faultLab) bool {
-			f := testkit.Must(l.disk.openForInspection(l.disk.histories.all()[0].retired.dir))
+			f := testkit.Must(openForInspection(l.disk.device, l.disk.histories.all()[0].retired.dir))
 			defer f.Close()
 			return testkit.Must(isHole(f, 0, 2*grain))
 		},
@@ -254,7 +254,7 @@ func imageTasks() []backgroundTask {
 		name:    "preloading",
 		prepare: func(l *faultLab) { l.snapshotted(); l.restart() },
 		run:     withImage(volB, func(l *faultLab, i *Image) error { return i.Preload(l.t.Context()) }),
-		done:    func(l *faultLab) bool { return l.image(volB).preload.done != nil },
+		done:    func(l *faultLab) bool { return l.image(volB).loading.done != nil },
 	}}
 }
 
@@ -357,7 +357,7 @@ func repairTasks() []backgroundTask {
 				l.image(id)
 			},
 			run: withImage(id, func(_ *faultLab, i *Image) error {
-				if i.logged != nil {
+				if i.snapshot() != nil {
 					if err := scrubIndex(i); err != nil {
 						return err
 					}
@@ -393,8 +393,8 @@ func blockTasks() []backgroundTask {
 	cloned := func(l *faultLab) { l.withData(); testkit.Check(l.t, l.start(volA, volB)()) }
 	return []backgroundTask{{
 		name: "unsharing", prepare: cloned,
-		run:  withImage(volA, func(_ *faultLab, i *Image) error { return i.unsharePiece(0) }),
-		done: func(l *faultLab) bool { return testkit.Must(l.image(volA).img.Mapped(0, dataSize)) },
+		run:  withImage(volA, func(_ *faultLab, i *Image) error { return i.pieces().unsharePiece(0) }),
+		done: func(l *faultLab) bool { return testkit.Must(l.image(volA).source().img.Mapped(0, dataSize)) },
 	}, {
 		name: "preallocation", xfs: true, prepare: cloned,
 		slack: pageSize, // volume.json.new, until the next description

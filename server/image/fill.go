@@ -1,17 +1,9 @@
 package image
 
 import (
-	"bytes"
-	"errors"
 	"fmt"
-	"slices"
-	"time"
 
-	"github.com/gabion-storage/gabion/internal/base/faultpoint"
-	fillmark "github.com/gabion-storage/gabion/internal/base/fill"
 	"github.com/gabion-storage/gabion/server/block"
-	"github.com/gabion-storage/gabion/server/image/internal/grid"
-	"github.com/gabion-storage/gabion/server/vfs"
 )
 
 // Fill executes f and returns the blocks that it had to write; see block.Fill. relatives lists the
@@ -19,251 +11,21 @@ import (
 // change at any time. Fill takes its own space credit, and is durable after the next Sync. It
 // returns the errors of Reserve and Write.
 func (i *Image) Fill(f *block.Fill, relatives []block.VolumeID) (written block.BlockSet, err error) {
-	zeros := i.disk.buffers.zeros()[:block.FillBlock]
-	s := filling{image: i, Fill: f, write: true, wanted: func(at int64, p []byte) bool {
-		if f.Data == nil {
-			return bytes.Equal(p, zeros)
-		}
-		return bytes.Equal(p, f.Data[at:at+block.FillBlock])
-	}}
-	return s.run(relatives)
+	return i.copier.fill(f, relatives)
 }
 
 // Offer is a Fill that knows only the XXH64 of each block under seed, and ignores f.Data. It
 // returns the blocks that this disk does not have, which the caller must then pass to Fill.
 func (i *Image) Offer(f *block.Fill, seed uint64, sums []uint64, relatives []block.VolumeID) (missing block.BlockSet, err error) {
-	if int64(len(sums))*block.FillBlock != f.Length {
-		return missing, i.errorAt("fill", f.Offset, f.Length, fmt.Errorf("%w: %d checksums", block.ErrInvalid, len(sums)))
-	}
-	hash := summer{seed: seed}
-	s := filling{image: i, Fill: f, wanted: func(at int64, p []byte) bool { return hash.sum(p) == sums[at/block.FillBlock] }}
-	return s.run(relatives)
+	return i.copier.offer(f, seed, sums, relatives)
 }
 
-// IsHole reports whether a range has no allocated data, and its checksums expect none. It returns
-// the errors of ReadAt.
-func (i *Image) IsHole(off, length int64) (bool, error) {
-	if err := i.enter(); err != nil {
-		return false, err
-	}
-	defer i.leave()
-	if err := i.checkRead("read", off, length); err != nil {
-		return false, err
-	}
-	if i.logged != nil {
-		return i.logged.isHole(off, length)
-	}
-	hole, err := isHole(i.img, off, length)
-	if err != nil {
-		return false, i.readFailed(off, length, err)
-	}
-	if hole {
-		next, right, err := i.sums.holeEnd(off, off+length, block.Condition.Readable)
-		return right && next == off+length, err
-	}
-	return false, nil
-}
-
-func isHole(f vfs.File, off, length int64) (bool, error) {
-	at, err := (&dataFinder{file: f}).from(off)
-	return err == nil && at >= off+length, err
-}
-
-// filling is a Fill or Offer in progress. Positions are relative to the start of its range.
-type filling struct {
-	*block.Fill
-	image  *Image
-	wanted func(at int64, p []byte) bool // reports whether p is the right content for a block
-	write  bool                          // write the blocks that the disk does not have
-
-	missing  block.BlockSet                     // blocks that do not have the right content yet
-	occupied bool                               // the range had data before
-	sums     [block.MaxFill / grid.Grain]uint32 // of the blocks that are not missing, or were written
-	waited   time.Duration                      // for relatives to open
-}
-
-func (s *filling) run(relatives []block.VolumeID) (block.BlockSet, error) {
-	i := s.image
-	if err := i.enter(); err != nil {
-		return block.BlockSet{}, err
-	}
-	defer i.leave()
-	i.written.Add(s.Length)
-	if err := s.execute(relatives); err != nil {
-		return block.BlockSet{}, i.errorAt("fill", s.Offset, s.Length, err)
-	}
-	return s.missing, nil
-}
-
-func (s *filling) execute(relatives []block.VolumeID) error {
-	i := s.image
-	if err := errors.Join(s.Validate(), i.checkRange("fill", s.Offset, s.Length)); err != nil {
-		return err
-	}
-	if e, ok := i.index.absent(s.Offset, s.Length); !ok {
-		return i.index.errNoRecord(e)
-	}
-	if i.logged != nil {
-		return i.logged.fill(s)
-	}
-	if err := s.executePlain(relatives); err != nil || i.history() == nil {
-		return err
-	}
-	err := i.history().chain.Share(i.asBase(), grid.WholeBlocks(s.Offset, s.Length), s.sums[:])
-	if err == nil && !i.disk.space.fitsBelow(0, fillmark.HighWater) { // the data is stored twice until then
-		return i.freeDropped()
-	}
-	return i.disk.failOnIOError(err)
-}
-
-func (s *filling) executePlain(relatives []block.VolumeID) error {
-	i := s.image
-	zeros := s.survey()
-	if s.missing.Empty() && zeros.Empty() && !s.Dirty && s.summed() {
-		return nil
-	}
-	if err := i.index.markBacklog(s.Offset, s.Length); err != nil {
-		return err
-	}
-	// For dirty bits, pending clones and syncs, all that follows is one write to the whole range.
-	a := writeOf(s.request(0, s.Length))
-	if err := s.limitSaves(&a, zeros); err != nil {
-		return err
-	}
-	if err := i.index.admit(&a); err != nil {
-		return err
-	}
-	apply := func() error { return s.apply(zeros, relatives) }
-	healed, err := i.change(&a, s.onlyZeros(), apply, s.recordSums)
-	i.index.finish(&a)
-	if err != nil {
-		return err
-	}
-	return i.persistHealed(healed)
-}
-
-// limitSaves makes a base save only the blocks that the fill changes, if it has room for them.
-func (s *filling) limitSaves(a *access, zeros block.BlockSet) error {
-	i := s.image
-	if i.history() == nil {
-		return nil
-	}
-	misjudged, err := i.contradicted(grid.WholeBlocks(s.Offset, s.Length), func(off int64) uint32 { return s.sums[(off-s.Offset)/grid.Grain] })
-	if err != nil {
-		return err
-	}
-	missing := grid.RangesOf(s.missing, s.Offset)
-	changed := misjudged.Without(grid.RangesOf(s.Skip, s.Offset)).Union(missing).Union(grid.RangesOf(zeros, s.Offset))
-	if a.only = &changed; s.write {
-		a.data = s.Data
-	}
-	err = i.disk.room(s.missing.Bytes())
-	if err != nil && slices.ContainsFunc(missing, func(r grid.Range) bool { return i.mustSave(r.Off, r.Len()) }) {
-		return err
-	}
-	return nil
-}
-
-// apply changes the data of a prepared fill.
-func (s *filling) apply(zeros block.BlockSet, relatives []block.VolumeID) error {
-	i := s.image
-	if err := i.disk.fault.Hit(faultpoint.DiskWrite, i.name); err != nil {
-		return i.disk.failUnlessFull(err)
-	}
-	if err := s.punch(zeros); err != nil {
-		return err
-	}
-	if i.disk.reflink && len(relatives) > 0 && !s.missing.Empty() && i.mayShare(s.Offset) {
-		defer i.disk.sharing.lock(i.id, relatives, s.Offset, s.Length)()
-		if err := s.share(relatives); err != nil {
-			return err
-		}
-	}
-	if !s.write || s.missing.Empty() {
-		return nil
-	}
-	return s.writeMissing()
-}
-
-// survey finds the blocks that must change. It returns those that must become zeros, and leaves the
-// others in s.missing.
-func (s *filling) survey() (zeros block.BlockSet) {
-	i := s.image
-	differing := s.Blocks()
-	hole, _ := isHole(i.img, s.Offset, s.Length) // after an error, the comparison decides
-	if s.occupied = !hole; s.occupied {
-		differing = differing.Without(s.matching(differing))
-	}
-	zero := i.disk.buffers.zeros()[:block.FillBlock]
-	for at := int64(0); at < s.Length; at += block.FillBlock {
-		switch {
-		case !differing.Has(at):
-		case !s.wanted(at, zero):
-			s.missing.Add(at)
-		case s.occupied:
-			zeros.Add(at)
-		}
-	}
-	return zeros
-}
-
-// matching returns those of the given blocks that have the right content in the image.
-func (s *filling) matching(among block.BlockSet) block.BlockSet {
-	return s.content().in(s.image.img, among, s.noteSum)
-}
-
-func (s *filling) content() content { return content{s.image.disk, s.Offset, s.wanted} }
-
-// request describes a write to [start, end), without its data.
-func (s *filling) request(start, end int64) *block.IO {
-	return &block.IO{Op: block.OpWrite, Sequence: s.Sequence, Offset: s.Offset + start, Length: end - start}
-}
-
-func (s *filling) punch(blocks block.BlockSet) error {
-	erase := s.image.trim
-	if s.image.preallocated.Load() {
-		erase = s.image.zeroInPlace
-	}
-	for start, end := range blocks.Ranges() {
-		if err := erase(s.Offset+start, end-start); err != nil {
-			return s.image.disk.failUnlessFull(err)
-		}
-	}
-	return nil
-}
-
-func (s *filling) writeMissing() error {
-	i := s.image
-	for start, end := range s.missing.Ranges() {
-		w := s.request(start, end)
-		if err := i.Reserve(w); err != nil {
-			return err
-		}
-		err := s.punchShared(w.Offset, w.Length)
-		if err == nil {
-			err = i.writeData(s.Data[start:end], w.Offset)
-		}
-		i.disk.space.give(credit(w), err == nil)
-		if err != nil {
-			return i.disk.failUnlessFull(err)
-		}
-		for at := start; at < end; at += grid.Grain {
-			s.noteSum(at, s.Data[at:])
-		}
-	}
-	vfs.StartWriteBack(i.img, s.Offset, s.Length)
-	return nil
-}
-
-// punchShared punches out a range that is about to be written, if it may have shared blocks.
-// XFS may otherwise reserve 128 KiB around each, and keep the excess for minutes.
-func (s *filling) punchShared(off, length int64) error {
-	i := s.image
-	if !s.occupied || !i.disk.reflink {
-		return nil
-	}
-	if exclusive, err := i.img.Mapped(off, length); err == nil && exclusive {
-		return nil
-	}
-	return i.trim(off, length)
+// Adopt is a Fill with the content of another snapshot on this disk, for the blocks that are unchanged
+// in m. It marks those that it could not take as AssumeChanged. It reads no data if the other snapshot
+// is the next newer one, and so does not notice its damage. ErrUnsupported: the two are not logged
+// snapshots of one chain.
+func (i *Image) Adopt(from *Image, m *block.ChangeMap, seq block.Sequence) error {
+	return i.operation(fmt.Sprintf("fill volume %s from volume %s", i.name, from.name), func() error {
+		return i.copier.adopt(from.content, m, seq)
+	})
 }

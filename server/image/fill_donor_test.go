@@ -50,7 +50,7 @@ func TestBaseLearnsThatItsSnapshotWasShared(t *testing.T) {
 	k.snapshot(volB)
 	testkit.Check(t, k.start(volB, volC)())
 	testkit.Must(summedImage(t, k.disk, volD, extent).Fill(fillOf(0, k.content[volB]), []block.VolumeID{volB}))
-	if n := k.image(volA).pieces.reflinks.Load(); n != 2 {
+	if n := k.image(volA).entry.reflinks.Load(); n != 2 {
 		t.Errorf("the base counts %d events for a clone and a fill", n)
 	}
 }

@@ -64,7 +64,7 @@ func writeFragments(t *testing.T, i *Image, count, each int) []byte {
 
 func fragmentsIn(t *testing.T, i *Image, off, end int64) int {
 	t.Helper()
-	n, err := i.img.(vfs.FragmentLister).Fragments(make([]vfs.Fragment, 4096), off, end)
+	n, err := i.source().img.(vfs.FragmentLister).Fragments(make([]vfs.Fragment, 4096), off, end)
 	testkit.Check(t, err)
 	return n
 }
@@ -92,7 +92,7 @@ func TestFragmentsAreFreedInBoundedSteps(t *testing.T) {
 				return nil
 			})
 			testkit.Check(t, free(i))
-			if at, err := i.seekData(0, size); most != stepFragments || at != size {
+			if at, err := i.source().seekData(0, size); most != stepFragments || at != size {
 				t.Errorf("%s of %d blocks: up to %d fragments in a call; data at %d, %v", name, count, most, at, err)
 			}
 		}

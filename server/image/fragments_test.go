@@ -56,7 +56,7 @@ func TestCloningIsProgressOnlyForARequest(t *testing.T) {
 		excused bool
 	}{
 		"trim":       {func(i *Image) error { return do(i, erase(block.OpTrim, false, 0, extent)) }, true},
-		"removal":    {func(i *Image) error { return i.cloneInto(volB).giveAll([]block.ExtentIndex{0}) }, true},
+		"removal":    {func(i *Image) error { return i.copier.cloneInto(volB).giveAll([]block.ExtentIndex{0}) }, true},
 		"background": {func(i *Image) error { return i.FinishCut(t.Context(), volB) }, false},
 	} {
 		synctest.Test(t, func(t *testing.T) {

@@ -122,7 +122,7 @@ func FuzzSumPage(f *testing.F) {
 func FuzzDecodeJSON(f *testing.F) {
 	id := Identity{Disk: block.DiskID{UUID: block.NewUUID()}, Cluster: labCluster, Format: 1, Geometry: block.Geometry{ExtentSize: extent}}
 	f.Add(id.encode())
-	d, _ := Description{ID: volA, Name: "n\n\"", Size: 4096, Policy: map[string]string{"a": "b"}}.encode()
+	d, _ := description{ID: volA, Name: "n\n\"", Size: 4096, Policy: map[string]string{"a": "b"}}.encode()
 	f.Add(d)
 	f.Add([]byte(`{"type":"gabion-disk","format":9}`))
 	f.Fuzz(func(t *testing.T, p []byte) {

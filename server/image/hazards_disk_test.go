@@ -42,9 +42,9 @@ func TestH49HolesOverOldBytes(t *testing.T) {
 	testkit.Check(t, err)
 	testkit.Check(t, i.Seal(3, 0))
 	// Old bytes are present in an unallocated range.
-	_, err = i.img.WriteAt(fill(0xee, 3*extent), extent/2)
+	_, err = i.source().img.WriteAt(fill(0xee, 3*extent), extent/2)
 	testkit.Check(t, err)
-	testkit.Check(t, i.img.Sync())
+	testkit.Check(t, i.source().img.Sync())
 	testkit.Check(t, i.Birth(3, []block.RunIndex{0}))
 	for seed := range uint64(20) {
 		isAll(t, get(t, getImage(t, openDisk(t, m.Crash(seed)), volA), 0, 4*extent), 0)
@@ -70,10 +70,10 @@ func TestH49HoleOfABirthThatFailed(t *testing.T) {
 	testkit.Check(t, do(i, put(1, 0, fill(1, 4096))))
 	testkit.Check(t, i.Sync())
 	for _, r := range []block.RunIndex{1, 3} {
-		_, err := i.img.WriteAt(fill(0xee, 4096), int64(r.First())*extent)
+		_, err := i.source().img.WriteAt(fill(0xee, 4096), int64(r.First())*extent)
 		testkit.Check(t, err)
 	}
-	testkit.Check(t, i.img.Sync())
+	testkit.Check(t, i.source().img.Sync())
 	testkit.Check(t, rules.Add("punch head.img #2 enospc"))
 	want(t, i.Birth(1, []block.RunIndex{1, 3}), block.ErrNoSpace)
 	testkit.Check(t, i.Birth(1, []block.RunIndex{1}))

@@ -111,7 +111,7 @@ func TestH19FlushBesideAFailedBirth(t *testing.T) {
 		d := openDisk(t, fs)
 		i = newImage(t, d, volA, 32*extent)
 		testkit.Check(t, do(i, put(1, 0, fill(1, 4096))))
-		_, err := i.img.WriteAt(fill(0xee, 4096), 16*extent)
+		_, err := i.source().img.WriteAt(fill(0xee, 4096), 16*extent)
 		testkit.Check(t, err)
 		armed = true
 		want(t, i.Birth(1, []block.RunIndex{1}), block.ErrIO)

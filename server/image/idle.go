@@ -19,7 +19,7 @@ func (d *Disk) IdleImages() (idle []*Image) {
 	}
 	defer d.leave()
 	for _, i := range d.OpenImages() {
-		if unused := i.idle.Swap(true); !i.borrowed.Swap(false) && unused && !i.preload.running.Load() {
+		if unused := i.idle.Swap(true); !i.borrowed.Swap(false) && unused && !i.loading.running.Load() {
 			idle = append(idle, i)
 		}
 	}

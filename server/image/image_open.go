@@ -39,7 +39,7 @@ func (d *Disk) fill(tmp string, desc Description, place link) error {
 	}
 	defer dir.Close()
 	desc.Whole = false
-	text, err := desc.encode()
+	text, err := description(desc).encode()
 	if err != nil {
 		return err
 	}
@@ -62,97 +62,65 @@ func (d *Disk) fill(tmp string, desc Description, place link) error {
 }
 
 func openImage(d *Disk, id block.VolumeID, name string) (_ *Image, err error) {
-	i := &Image{disk: d, id: id, name: name, syncs: newRounds()}
-	i.punched.Store(true)
-	i.layout.turn, i.steps, i.batch, i.mode = newTurn(), newTurn(), newTurn(), newTurn()
-	i.written, i.backlog = &d.place(id).written, &d.place(id).backlog
 	defer func() {
 		if err != nil {
 			if errors.Is(err, block.ErrIO) && d.Err() == nil {
 				d.noteReadError(err)
 			}
-			i.closeFiles()
 			err = fmt.Errorf("volume %s on disk %s: %w", id, d.name, err)
 		}
 	}()
-	dir, err := d.volumes.OpenDir(i.name)
+	dir, err := d.volumes.OpenDir(name)
 	if err != nil {
 		return nil, missingIsCorrupt(err)
 	}
 	defer dir.Close()
-	if i.retired() { // a killed revert may have replaced the index
-		if err := dir.Sync(); err != nil {
-			return nil, d.fail(err)
-		}
-	}
-	if i.index, err = openIndex(d.device, dir, id, name); err != nil {
+	i := &Image{disk: d}
+	if i.handle, err = openHandle(d.device, diskCatalog{d}, id, name, dir); err != nil {
 		return nil, err
 	}
-	i.sums = newSums(d.device, d.cache, name, i.index)
-	i.index.register(i, i)
-	if err := i.openRecords(dir); err != nil {
-		return nil, err
+	open := i.openPlain
+	if i.index.Header().link.layer != 0 {
+		open = i.openLogged
 	}
-	if i.index.mayHaveSums() {
-		if err := i.sums.open(dir); err != nil {
-			return nil, err
-		}
-	}
-	i.openPieces()
-	i.readDescription(dir)
-	if i.img == nil {
-		err = i.openLogged()
-		i.noteLostChain(err)
-	} else {
-		err = i.openAsBase()
-	}
-	if err != nil {
+	if err := open(dir); err != nil {
+		i.index.Close()
 		return nil, err
 	}
 	return i, nil
 }
 
-// openData opens head.img, unless the image is a logged snapshot, and returns the size of the data.
-func (i *Image) openData(dir vfs.Dir) (size int64, err error) {
-	if h := i.index.Header(); h.link.layer != 0 {
-		return h.size, nil
-	}
-	if i.img, err = dir.Open(imageFile, i.disk.dataFlag()); err != nil {
-		return 0, missingIsCorrupt(err)
-	}
-	if i.disk.cacheUntrusted() {
-		if err := i.img.Evict(); err != nil {
-			return 0, err
-		}
-	}
-	info, err := i.img.Stat()
-	return info.Size, err
-}
-
-func (i *Image) openRecords(dir vfs.Dir) error {
-	dataSize, err := i.openData(dir)
+// openPlain gives the image the content of its own files, with the hooks for snapshots and upkeep.
+func (i *Image) openPlain(dir vfs.Dir) error {
+	d := i.disk
+	p, err := openPlain(i.handle, dir, &d.plain)
 	if err != nil {
 		return err
 	}
-	if err := i.index.readRecords(dataSize); err != nil {
+	i.loadDescription(dir)
+	if desc, ok := i.handle.Description(); ok {
+		p.adoptPolicy(desc)
+	}
+	source, err := d.histories.openSource(p, newPieces(p))
+	if err != nil {
+		p.Close()
 		return err
 	}
-	// Trust head.img's length only as far as the header or the last record proves: the length was
-	// synced before they were written.
-	if i.fileSize = i.Size(); dataSize < i.Size() {
-		i.fileSize = i.index.lastPresent(i.Size())
-	}
+	i.content, i.copier = source, d.copies.forSource(source)
 	return nil
 }
 
-// readDescription reads volume.json and tolerates damage, which affects only offline readers.
-func (i *Image) readDescription(dir vfs.Dir) {
-	var err error
-	i.desc.value, err = readDescription(dir)
-	i.desc.valid = err == nil && i.desc.value.ID == i.id
-	if i.desc.valid {
-		i.adoptPolicy(i.desc.value)
-	} else {
-		i.disk.log.Warn("volume.json is missing or damaged; it will be rewritten", "disk_id", i.disk.name, "volume_id", i.name, "err", err)
+// openLogged gives the image the content of its layer.
+func (i *Image) openLogged(dir vfs.Dir) error {
+	d := i.disk
+	if err := i.index.readRecords(i.Size()); err != nil {
+		return err
 	}
+	i.loadDescription(dir)
+	l, err := d.histories.openLogged(i.handle)
+	if i.noteLostChain(err); err != nil {
+		return err
+	}
+	i.content, i.copier = l, d.copies.forLogged(l)
+	return nil
 }

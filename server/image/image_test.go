@@ -498,8 +498,8 @@ func (f *later) PostRead(_ []byte, _ int64, c block.Completion) bool {
 func TestNothingWaitsForClose(t *testing.T) {
 	d := openDisk(t, labFS(t), func(c *Config) { c.Mode = Direct })
 	i := newImage(t, d, volA, 4*extent)
-	f := &later{File: i.img}
-	i.img = f
+	f := &later{File: i.source().img}
+	i.source().img = f
 	read, outcome := &block.IO{Op: block.OpRead, Length: grain, Data: vfs.AlignedBuffer(grain)}, make(told, 1)
 	if !i.Post(read, outcome) {
 		t.Fatal("a read was not posted")

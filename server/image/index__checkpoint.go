@@ -1,7 +1,5 @@
 package image
 
-import "fmt"
-
 // maxUncertainPages bounds the pages that one checkpoint rewrites after a crash.
 const maxUncertainPages = 2048
 
@@ -139,5 +137,5 @@ func (x *index) mustPersist(err error) error {
 	if err == nil {
 		return nil
 	}
-	return x.disk.failUnlessFull(fmt.Errorf("%w: %w", errSync, err))
+	return x.disk.syncFailed(err)
 }

@@ -1,7 +1,6 @@
 package image
 
 import (
-	"fmt"
 	"slices"
 
 	"github.com/gabion-storage/gabion/internal/base/faultpoint"
@@ -137,7 +136,7 @@ func adjacent(slots []slot) int {
 func (x *index) sync() error {
 	x.disk.recordSyncs.Add(1)
 	if err := x.file.Datasync(); err != nil {
-		return x.disk.failUnlessFull(fmt.Errorf("%w: %w", errSync, err))
+		return x.disk.syncFailed(err)
 	}
 	return nil
 }

@@ -1,8 +1,6 @@
 package image
 
 import (
-	"fmt"
-
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
@@ -24,28 +22,12 @@ func (d *Disk) ImageWritten(id block.VolumeID) int64 { return d.place(id).writte
 // ImageExtents reads the extent map of an image's data file; see vfs.ExtentMapper. It holds no lock
 // meanwhile, because the file system may first load the whole map.
 func (d *Disk) ImageExtents(id block.VolumeID, dst []vfs.Extent, off int64) (n int, err error) {
-	f, err := d.openForInspection(id.String())
+	f, err := openForInspection(d.device, id.String())
 	if err != nil {
 		return 0, err
 	}
 	defer f.Close()
 	return readExtents(f, dst, off)
-}
-
-func (d *Disk) openForInspection(image string) (f vfs.File, err error) {
-	err = d.inspect(image, func(dir vfs.Dir) error {
-		f, err = dir.Open(imageFile, vfs.ReadOnly)
-		return err
-	})
-	return f, err
-}
-
-func readExtents(f vfs.File, dst []vfs.Extent, off int64) (int, error) {
-	mapper, ok := f.(vfs.ExtentMapper)
-	if !ok {
-		return 0, fmt.Errorf("map %s: %w", imageFile, block.ErrUnsupported)
-	}
-	return mapper.Extents(dst, off)
 }
 
 // OpenScratch returns an empty file on the disk that has no name. The caller must close it.

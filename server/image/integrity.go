@@ -27,3 +27,37 @@ func (n Integrity) Add(later Integrity) Integrity {
 	later.CacheMisses += n.CacheMisses
 	return later
 }
+
+// CacheBudget is a limit on the memory for checksums, which its open disks share evenly.
+type CacheBudget struct{ shared cacheBudget }
+
+// NewCacheBudget returns a budget of so many bytes; 0 selects DefaultChecksumCache.
+func NewCacheBudget(bytes int64) *CacheBudget {
+	if bytes <= 0 {
+		bytes = DefaultChecksumCache
+	}
+	b := new(CacheBudget)
+	b.shared.setLimit(bytes)
+	return b
+}
+
+// ChecksumsDirty signals that the disk's checksum cache is full and mostly dirty. Requests then
+// have to write pages themselves, unless the owner calls TrimChecksums.
+func (d *Disk) ChecksumsDirty() <-chan struct{} { return d.cache.Dirty() }
+
+// TrimChecksums makes room in the checksum cache. An I/O error ends the instance.
+func (d *Disk) TrimChecksums() {
+	if d.enter() == nil {
+		defer d.leave()
+		_ = d.cache.trim() // on a full disk, the pages stay dirty
+	}
+}
+
+// Integrity returns the disk's totals since Open.
+func (d *Disk) Integrity() Integrity {
+	c := d.cache.Totals()
+	return Integrity{
+		CorruptBlocks: c.corrupt, RepairedBlocks: c.repaired, DamagedPages: c.damaged, ReadErrors: d.readErrors.Load(),
+		CacheHits: c.hits, CacheMisses: c.misses, CacheBytes: c.bytes,
+	}
+}

@@ -80,10 +80,10 @@ func lifetime(t *testing.T, writer *driver, fs vfs.FS, hook vfstest.Hook, first,
 	testkit.Check(t, err)
 	if first {
 		for _, off := range []int64{16 * extent, 32 * extent} {
-			_, err = i.img.WriteAt(aligned(fill(0xee, extent)), off)
+			_, err = i.source().img.WriteAt(aligned(fill(0xee, extent)), off)
 			testkit.Check(t, err)
 		}
-		testkit.Check(t, i.img.Sync())
+		testkit.Check(t, i.source().img.Sync())
 	}
 	testkit.Check(t, i.Seal(2, 0))
 	testkit.Check(t, i.SetChecksums(sums))
@@ -160,7 +160,7 @@ func verifyMigrations(t *testing.T, at int, d *Disk) {
 	if lost := i.Lost([]block.RunIndex{0, 1}); len(unsettled)+len(strangers) > 0 || len(lost) != block.ExtentsPerRun || lost[0] != 0 {
 		t.Fatalf("killed before operation %d: unsettled %v, strangers %v, not here %v", at, unsettled, strangers, lost)
 	}
-	if data, err := i.img.SeekData(0); err != nil || data != 16*extent {
+	if data, err := i.source().img.SeekData(0); err != nil || data != 16*extent {
 		t.Fatalf("killed before operation %d: the first data is at %d, %v", at, data, err)
 	}
 	isAll(t, get(t, i, 16*extent, 4096), 7)

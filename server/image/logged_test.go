@@ -52,7 +52,7 @@ func threeVersions(t *testing.T) *sumsLab {
 }
 
 func (l *sumsLab) chainDir() vfs.Dir {
-	return testkit.Must(l.mem.OpenDir("/disk/snapshots/" + l.history().id.String()))
+	return testkit.Must(l.mem.OpenDir("/disk/snapshots/" + l.source().baseChain().id.String()))
 }
 
 // badBlocks returns the blocks that cannot be read. The others must have their content.
@@ -93,7 +93,7 @@ func TestDamagedPageOfAChainCostsAtMostOneBlock(t *testing.T) {
 
 func TestMissingLogCostsItsOwnBlocksUntilOneRepair(t *testing.T) {
 	l := threeVersions(t)
-	name := getImage(t, l.disk, volC).logged.layer.Number.String() + ".log"
+	name := getImage(t, l.disk, volC).snapshot().layer.Number.String() + ".log"
 	testkit.Check(t, errors.Join(l.disk.Close(), l.chainDir().Unlink(name)))
 	l.crash(1)
 	older, newer := openVerifying(t, l.disk, volB), openVerifying(t, l.disk, volC)
@@ -202,7 +202,7 @@ func TestFirstWritesToAHoleShareOneSave(t *testing.T) {
 	l := newSumsLab(t, extent)
 	snapshot := takeLogged(t, l.Image, volB)
 	testkit.Check(t, do(l.Image, put(1, 9*grain, blocksOf("a"))))
-	if !l.history().chain.Saved(l.index.rangeOf(0)) {
+	if !l.source().baseChain().chain.Saved(l.index.rangeOf(0)) {
 		t.Fatal("the rest of the hole is not saved")
 	}
 	isAll(t, get(t, snapshot, 0, extent), 0)

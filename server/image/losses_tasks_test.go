@@ -22,7 +22,7 @@ func TestTasksReportBadBlocks(t *testing.T) {
 	inBase := func(k *kin) { tamper(k.t, k.image(volA), at, blocksOf("x")) }
 	inChain := func(parts ...string) func(*kin) {
 		return func(k *kin) {
-			w := wreck{t: k.t, mem: k.mem, chain: snapshotsDir + "/" + k.image(volA).history().id.String()}
+			w := wreck{t: k.t, mem: k.mem, chain: snapshotsDir + "/" + k.image(volA).source().baseChain().id.String()}
 			testkit.Check(k.t, k.disk.Close())
 			for _, name := range w.files(w.chain, "") {
 				if slices.Contains(parts, name[1:]) {
@@ -78,7 +78,7 @@ func TestDefragmentationReportsAReadError(t *testing.T) {
 	w.restart()
 	i := getImage(t, w.disk, volA)
 	w.fails = failing("read", imageFile)
-	m := stretchMove{image: i, cached: i.img, pending: []stretch{{off: region, end: 3 * region}}}
+	m := stretchMove{image: i.source().plain, cached: i.source().img, pending: []stretch{{off: region, end: 3 * region}}}
 	if want(t, m.run(), errImmovable); !slices.Equal(i.Damaged(), []block.ExtentMarks{{Regions: 0b110}}) {
 		t.Fatalf("damaged regions: %v", i.Damaged())
 	}
@@ -106,7 +106,7 @@ func TestLossesLastUntilAPrimaryKnowsThem(t *testing.T) {
 				d := threeVersions(t).disk
 				i := getImage(t, d, id)
 				testkit.Check(t, errors.Join(i.Sync(), i.ClearMarks(1, Behind)))
-				d.noteLosses(id, chain.Damage{Ranges: grid.Ranges{grid.WholeBlocks(at, grain)}, Mismatch: true})
+				diskCatalog{d}.noteLosses(id, chain.Damage{Ranges: grid.Ranges{grid.WholeBlocks(at, grain)}, Mismatch: true})
 				c.then(t, i)
 				remain := len(d.DamagedChains())+len(d.DamagedImages()) > 0
 				if marked := slices.Equal(i.Behind(), []block.ExtentMarks{{Regions: 1 << 3}}); remain != c.remain || marked != c.marked || i.Suspect() != marked {

@@ -1,9 +1,7 @@
 package image
 
 import (
-	"errors"
 	"fmt"
-	"time"
 
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -21,13 +19,13 @@ func (i *Image) Arrive(g block.Generation, runs []block.RunIndex) error {
 // arrive first gives the snapshots what they need of the groups, because saves must not hold the
 // extents.
 func (i *Image) arrive(g block.Generation, runs []block.RunIndex) error {
-	if err := i.preserveBlank(runs); err != nil {
+	if err := i.content.preserveBlank(runs); err != nil {
 		return err
 	}
 	if err := i.index.discardArrivals(g, runs); err != nil {
 		return err
 	}
-	if err := i.vacate(runs); err != nil {
+	if err := i.content.vacate(runs, nil); err != nil {
 		return err
 	}
 	return i.index.arrive(g, runs)
@@ -40,48 +38,18 @@ func (i *Image) arrive(g block.Generation, runs []block.RunIndex) error {
 // in progress. ErrInvalid: a group is in both lists.
 func (i *Image) Settle(g block.Generation, here, gone []block.RunIndex) error {
 	return i.operation(fmt.Sprintf("finish migrating extent groups of volume %s at generation %d", i.name, g), func() error {
-		return i.disk.freeing(func() error { return i.settle(g, here, gone) })
+		return i.disk.freeing(func() error { return i.settleRuns(g, here, gone) })
 	})
 }
 
-func (i *Image) settle(g block.Generation, here, gone []block.RunIndex) error {
-	if err := i.preserveBlank(gone); err != nil {
+func (i *Image) settleRuns(g block.Generation, here, gone []block.RunIndex) error {
+	if err := i.content.preserveBlank(gone); err != nil {
 		return err
 	}
 	if err := i.index.settle(g, here, gone); err != nil {
 		return err
 	}
-	if i.logged != nil {
-		return i.logged.reclaimRuns(gone)
-	}
-	return i.reclaimRuns(gone)
-}
-
-// freeAll durably releases the space of extents that are being removed.
-func (i *Image) freeAll(extents []block.ExtentIndex) error {
-	began := time.Now()
-	for _, e := range extents {
-		if err := errors.Join(i.sums.forget(e, false), i.free(e)); err != nil {
-			return i.disk.failUnlessFull(err)
-		}
-		i.disk.queue.advanced(began)
-	}
-	return i.syncAll()
-}
-
-// free releases the space of an extent that is being removed. Its record keeps Birth away, and the
-// index's hold on the extents keeps Arrive and Restore away.
-func (i *Image) free(e block.ExtentIndex) error {
-	extent := i.index.geometry.ExtentSize
-	start, end := int64(e)*extent, min(i.Size(), (int64(e)+1)*extent)
-	if end <= start {
-		return nil
-	}
-	err := i.trim(start, end-start)
-	if err != nil {
-		i.punched.Store(true) // the holes punched so far will not be synced
-	}
-	return err
+	return i.content.reclaimRuns(gone)
 }
 
 // Unsettled compares the image with the extent groups committed on this disk. Both results are
@@ -96,15 +64,4 @@ func (i *Image) Unsettled(committed []block.RunIndex, moved block.Generation) (r
 	}
 	defer i.leave()
 	return i.index.unsettled(committed, moved)
-}
-
-// takesNoSpace reports whether no block of an extent group is known to be allocated.
-func (i *Image) takesNoSpace(run block.RunIndex) bool {
-	size := i.index.geometry.RunSize()
-	off := int64(run) * size
-	if off >= i.Size() {
-		return true
-	}
-	list, err := i.nextFragments(off, min(off+size, i.Size()))
-	return err != nil || len(list) == 0
 }

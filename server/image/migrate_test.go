@@ -163,7 +163,7 @@ func TestRemovalWaitsForWrites(t *testing.T) {
 		close(hold)
 		testkit.Check(t, <-wrote)
 		testkit.Check(t, <-settled)
-		if at, err := i.img.SeekData(0); err == nil {
+		if at, err := i.source().img.SeekData(0); err == nil {
 			t.Errorf("there is data at %d", at)
 		}
 		testkit.Check(t, d.Close())

@@ -108,5 +108,5 @@ func (d *OfflineDisk) Describe(id block.VolumeID) (Description, error) {
 	if err != nil {
 		return Description{}, fmt.Errorf("%s: %w", volumeFile, err)
 	}
-	return desc, nil
+	return Description(desc), nil
 }

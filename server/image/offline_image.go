@@ -5,6 +5,7 @@ import (
 	"sync"
 
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/chain"
 	"github.com/gabion-storage/gabion/server/image/internal/grid"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
@@ -20,15 +21,22 @@ type OfflineImage struct {
 	// best that the disk has, and may be wrong whatever their condition.
 	Doubt string
 
+	content   offlineContent
 	index     *indexReader
 	layout    sumLayout
 	img, sum  vfs.File
 	dataEnd   int64            // of the whole blocks in head.img
-	logged    *offlineLogged   // replaces img and sum
 	witnesses func() witnesses // searches at its first call
 
 	pageNumber int64 // of page; -1: none
 	page       sumPage
+}
+
+// offlineContent reads the blocks of an OfflineImage, from its own files or from its chain.
+type offlineContent interface {
+	read(b chain.Blocks)
+	isHole(r grid.Range) bool
+	close()
 }
 
 // OfflineExtent is an extent's record.
@@ -78,7 +86,9 @@ func (d *OfflineDisk) newImage() *OfflineImage {
 }
 
 func newOfflineImage(g block.Geometry) *OfflineImage {
-	return &OfflineImage{index: newIndexReader(g), layout: newSumLayout(g), pageNumber: -1, witnesses: func() witnesses { return nil }}
+	i := &OfflineImage{index: newIndexReader(g), layout: newSumLayout(g), pageNumber: -1, witnesses: func() witnesses { return nil }}
+	i.content = offlineFiles{i}
+	return i
 }
 
 func (i *OfflineImage) openIndex(dir vfs.Dir, id block.VolumeID) error {
@@ -115,9 +125,7 @@ func (i *OfflineImage) openFile(dir vfs.Dir, name string) (_ vfs.File, size int6
 // Close closes the files.
 func (i *OfflineImage) Close() {
 	i.index.Close()
-	if closeAll(i.img, i.sum); i.logged != nil {
-		i.logged.base.image.Close()
-	}
+	i.content.close()
 }
 
 // Runs lists, in order, the extent groups with a record that is present, lost or damaged.

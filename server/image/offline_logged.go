@@ -93,7 +93,7 @@ func (d *OfflineDisk) openLogged(i *OfflineImage) error {
 	c, errChain := d.openChain(place.chain)
 	l := &offlineLogged{base: offlineBase{image: d.newImage()}}
 	errBase := l.base.open(d, place.chain)
-	i.logged, i.dataEnd, i.Changed = l, i.Size, max(i.Changed, c.changed, l.base.image.Changed)
+	i.content, i.dataEnd, i.Changed = l, i.Size, max(i.Changed, c.changed, l.base.image.Changed)
 	if errChain == nil && !c.UsesBase() {
 		errBase = nil
 	}
@@ -151,3 +151,5 @@ func (l *offlineLogged) isHole(whole grid.Range) bool {
 	}
 	return true
 }
+
+func (l *offlineLogged) close() { l.base.image.Close() }

@@ -13,16 +13,24 @@ import (
 // describes each in found, without a hash. It classifies them as a server would after opening the
 // image. A block that the device cannot read is Unreadable, and zeros in p.
 func (i *OfflineImage) ReadBlocks(p []byte, off int64, found []block.Inspected) {
-	b := chain.Blocks{Off: off, Data: p, Found: found[:len(p)/grid.Grain]}
-	if i.logged != nil {
-		i.logged.read(b)
-		return
-	}
-	i.readUnchecked(b)
+	i.content.read(chain.Blocks{Off: off, Data: p, Found: found[:len(p)/grid.Grain]})
+}
+
+// offlineFiles is the content of a plain image on an OfflineDisk.
+type offlineFiles struct{ image *OfflineImage }
+
+func (f offlineFiles) read(b chain.Blocks) {
+	f.image.readUnchecked(b)
 	for n := range b.Found {
-		i.entry(off + int64(n)*grid.Grain).describe(&found[n])
+		f.image.entry(b.Off + int64(n)*grid.Grain).describe(&b.Found[n])
 	}
 }
+
+func (f offlineFiles) isHole(r grid.Range) bool {
+	return f.image.lacksData(r.Off, r.Len()) && f.image.expectsZeros(r.Off, r.Len())
+}
+
+func (f offlineFiles) close() { closeAll(f.image.img, f.image.sum) }
 
 // readUnchecked reads head.img. Any error makes only the blocks Unreadable at which it recurs.
 func (i *OfflineImage) readUnchecked(b chain.Blocks) {
@@ -41,10 +49,7 @@ func (i *OfflineImage) readUnchecked(b chain.Blocks) {
 
 // IsHole reports whether a range of whole blocks has no data, and its checksums expect none.
 func (i *OfflineImage) IsHole(off, length int64) bool {
-	if i.logged != nil {
-		return i.logged.isHole(grid.WholeBlocks(off, length))
-	}
-	return i.lacksData(off, length) && i.expectsZeros(off, length)
+	return i.content.isHole(grid.WholeBlocks(off, length))
 }
 
 func (i *OfflineImage) lacksData(off, length int64) bool {

@@ -317,9 +317,9 @@ func checkRot(i *Image, at int64) error {
 	before := i.disk.Integrity().CorruptBlocks
 	p := vfs.AlignedBuffer(grain)
 	flip := func() error {
-		_, err := i.img.ReadAt(p, at)
+		_, err := i.source().img.ReadAt(p, at)
 		p[77] ^= 4
-		_, failed := i.img.WriteAt(p, at)
+		_, failed := i.source().img.WriteAt(p, at)
 		return errors.Join(err, failed)
 	}
 	if err := flip(); err != nil {
@@ -343,7 +343,7 @@ func checkVouched(i *Image, off int64, found []block.Inspected) error {
 			continue
 		}
 		at := off + int64(n)*grain
-		if err := errors.Join(i.ReadAt(verified, at), i.readRaw(raw, at)); err != nil || !bytes.Equal(verified, raw) {
+		if err := errors.Join(i.ReadAt(verified, at), i.source().readRaw(raw, at)); err != nil || !bytes.Equal(verified, raw) {
 			return errors.Join(fmt.Errorf("the block at %d does not read back", at), err)
 		}
 	}

@@ -177,7 +177,7 @@ func (w *world) open() {
 
 func (w *world) image(id block.VolumeID) *Image {
 	i := getImage(w.t, w.disk, id)
-	if on := w.vols[id].sums.on; on != i.sums.on() { // as the first seal after an open does
+	if on := w.vols[id].sums.on; on != i.source().sums.on() { // as the first seal after an open does
 		testkit.Check(w.t, i.SetChecksums(on))
 	}
 	return i
@@ -220,7 +220,7 @@ func (w *world) restore(id block.VolumeID, r block.RunIndex) {
 	m, i := w.vols[id], w.image(id)
 	delete(m.moves, r)
 	if !i.index.present(r.First()) {
-		_, err := i.img.WriteAt(fill(0xee, 8192), int64(r.First())*extent)
+		_, err := i.source().img.WriteAt(fill(0xee, 8192), int64(r.First())*extent)
 		testkit.Check(w.t, err)
 	}
 	absent := true // an interrupted removal can leave unwritten extents, which Restore keeps
@@ -445,7 +445,7 @@ func (m *model) checkExtent(i *Image, e block.ExtentIndex, killed, adopt bool) e
 	}
 	p := m.buf[:min(extent, i.Size()-start)]
 	clear(p)
-	if at, err := i.img.SeekData(start); err == nil && at < start+int64(len(p)) { // holes need not be read
+	if at, err := i.source().img.SeekData(start); err == nil && at < start+int64(len(p)) { // holes need not be read
 		if err := i.ReadAt(p, start); err != nil {
 			return err
 		}
@@ -528,7 +528,7 @@ func (m *model) unsettled(i *Image, known []block.RunIndex, adopt bool) (here, l
 			return nil, nil, fmt.Errorf("run %d has arrived and is not told as unsettled", r)
 		case (state == goes || state == gone) && !is:
 			start := int64(r) * block.ExtentsPerRun * extent
-			if at, err := i.img.SeekData(start); err == nil && at < start+block.ExtentsPerRun*extent {
+			if at, err := i.source().img.SeekData(start); err == nil && at < start+block.ExtentsPerRun*extent {
 				return nil, nil, fmt.Errorf("run %d is gone, and there is data at %d", r, at)
 			}
 		}

@@ -72,7 +72,7 @@ func (l *thickLab) finish() int64 {
 	for l.step() {
 	}
 	size := l.image.Size()
-	found := testkit.Must(l.image.mapSpace(grid.Range{End: size})).progress()
+	found := progressOf(testkit.Must(l.image.source().mapSpace(grid.Range{End: size})))
 	if reported := l.disk.Preallocation(volA); found.Ready != size || reported.Ready != size || reported.Reserved != size {
 		l.t.Errorf("of %d bytes, the file has %+v and the disk reports %+v", size, found, reported)
 	}
@@ -183,7 +183,7 @@ func TestPreallocatedImageWorksOnAFullDisk(t *testing.T) {
 		for _, length := range []int64{512, 64 << 10, 5<<20 + 512} {
 			for _, w := range []block.IO{{Op: block.OpTrim}, {Op: block.OpZero}, {Op: block.OpZero, NoHole: true}} {
 				testkit.Check(t, errors.Join(l.change(grain), l.change(4<<20), l.change(5<<20+2*grain)))
-				if l.erase(w.Op, w.NoHole, grain, length); !testkit.Must(l.image.img.Mapped(0, l.image.Size())) {
+				if l.erase(w.Op, w.NoHole, grain, length); !testkit.Must(l.image.source().img.Mapped(0, l.image.Size())) {
 					t.Fatalf("%v of %d bytes gave up space", w.Op, length)
 				}
 				l.finish()
@@ -220,7 +220,7 @@ func TestPreallocationThatMayTakeNoSpaceStillMeasures(t *testing.T) {
 	}
 	before := l.disk.Preallocation(volA).Reserved
 	testkit.Check(t, l.change(4<<20))
-	l.image.backlog.postponedAt = time.Time{}
+	l.image.backlog().postponedAt = time.Time{}
 	if measure(); l.disk.Preallocation(volA).Reserved <= before {
 		t.Error("the space that a later write has taken does not count")
 	}
@@ -245,7 +245,7 @@ func TestZerosDoNotBloatSnapshots(t *testing.T) {
 		deleteImage(t, l.disk, volA)
 		testkit.Check(t, l.disk.Tidy(t.Context()))
 		hasContent(t, l.disk, volC, l.content)
-		base := testkit.Must(l.disk.openFile(now.logged.history.retired.dir, imageFile, vfs.ReadOnly))
+		base := testkit.Must(l.disk.openFile(now.snapshot().history.retired.dir, imageFile, vfs.ReadOnly))
 		defer base.Close()
 		if kept := testkit.Must(base.Stat()).Allocated; kept > 2*pageSpan+pieceSize {
 			t.Errorf("the snapshots keep %d bytes of the deleted volume", kept)
@@ -310,7 +310,7 @@ func TestPreallocationEndsSharingOnAKernelThatCannotUnshare(t *testing.T) {
 	for _, mode := range []Mode{Direct, Buffered} {
 		t.Run(mode.String(), func(t *testing.T) {
 			l := newThickLab(t, "xfs", mode, 8<<20)
-			l.image.pieces.file = oldKernel{l.image.pieces.file}
+			l.image.source().unsharer = oldKernel{l.image.source().unsharer}
 			testkit.Check(t, l.change(0))
 			l.finish()
 			clone := snapshotOf(t, l.image)
@@ -368,7 +368,7 @@ func TestDataWithTheChecksumOfZerosIsNotBlank(t *testing.T) {
 	testkit.Check(t, l.change(0)) // the clone takes this block from the log
 	clone := snapshotOf(t, snapshot)
 	testkit.Check(t, clone.SetDescription(preallocatedDescription(clone.id)))
-	if blank := clone.blankIn(grid.Range{End: 4 * pageSpan}); len(blank) > 0 {
+	if blank := clone.source().blankIn(grid.Range{End: 4 * pageSpan}); len(blank) > 0 {
 		t.Errorf("the clone is blank in %v", blank)
 	}
 }
@@ -393,7 +393,7 @@ func TestBlankRangesAreUnchangedOutsideAChain(t *testing.T) {
 func TestPreallocationReservesChecksumPages(t *testing.T) {
 	eachThickLab(t, 32<<20, func(t *testing.T, l *thickLab) {
 		l.finish()
-		s := l.image.sums
+		s := l.image.source().sums
 		if got, need := testkit.Must(s.allocated()), (s.layout.page(32<<20-1)+1)*pageSize; got < need {
 			t.Errorf("%s takes %d bytes, want %d", sumFile, got, need)
 		}
@@ -407,8 +407,8 @@ func TestFillOfARelativeQueuesOnlyItsRange(t *testing.T) {
 	takeLogged(t, l.image, volB)
 	for donor, id := range map[block.VolumeID]block.VolumeID{volA: volC, volB: volD} {
 		testkit.Must(summedImage(t, l.disk, id, pieceSize).Fill(fillOf(0, l.content[:grain]), []block.VolumeID{donor}))
-		if !l.step() || len(l.image.backlog.unexamined) > 0 {
-			t.Errorf("after the shared extent, %v are to be examined", l.image.backlog.unexamined)
+		if !l.step() || len(l.image.backlog().unexamined) > 0 {
+			t.Errorf("after the shared extent, %v are to be examined", l.image.backlog().unexamined)
 		}
 		l.finish()
 	}
@@ -423,7 +423,7 @@ func TestDamagedBlocksAreNotTakenForZeros(t *testing.T) {
 	testkit.Check(t, verdict(l.image, block.CondemnBlind, grain, 0))
 	snapshot := takeLogged(t, l.image, volB)
 	l.erase(block.OpZero, false, 0, grain) // the log gets the damaged block, and the base the checksum 0
-	snapshot.logged.verifies.Store(false)
+	snapshot.snapshot().verifies.Store(false)
 	if got := changes(t, nil, snapshot)[:2]; got[0] != block.Changed || got[1] != block.Changed {
 		t.Errorf("the damaged blocks are %v", got)
 	}
@@ -436,7 +436,7 @@ func TestPreallocatedImageSharesBlocksOnlyWhileTheyArrive(t *testing.T) {
 	testkit.Check(t, do(summedImage(t, l.disk, volB, pieceSize), put(1, 0, l.content[:2*grain])))
 	sharedByAFill := func() int64 {
 		testkit.Must(l.image.Fill(fillOf(0, l.content[:2*grain]), []block.VolumeID{volB}))
-		return testkit.Must(l.image.mapSpace(grid.Range{End: pieceSize})).shared.Size()
+		return testkit.Must(l.image.source().mapSpace(grid.Range{End: pieceSize})).shared.Size()
 	}
 	resync, runs := sharedByAFill(), allRuns(l.image)
 	testkit.Check(t, errors.Join(l.image.Settle(1, nil, runs), l.image.Arrive(1, runs)))

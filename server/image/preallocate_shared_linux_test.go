@@ -53,12 +53,12 @@ func TestSourceIsCompleteAgainWithoutACopy(t *testing.T) {
 		t.Errorf("beside a clone of %d bytes, the progress is %+v", shared, p)
 	}
 	l.disk.unshareBelow = func(block.VolumeID) float64 { return 1 } // the clone is purged
-	l.image.backlog.askedAt = time.Time{}
+	l.image.backlog().askedAt = time.Time{}
 	testkit.Check(t, l.change(0))
 	if p := l.progress(); p.Reserved != size-shared+grain {
 		t.Errorf("after one write, the progress is %+v", p)
 	}
-	testkit.Check(t, clone.img.Truncate(0)) // XFS would free an unlinked file at some later time
+	testkit.Check(t, clone.source().img.Truncate(0)) // XFS would free an unlinked file at some later time
 	l.finish()
 	if l.calls.Store(0); l.step() || l.calls.Load() > 0 {
 		t.Error("the finished image still causes work")

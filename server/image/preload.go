@@ -7,7 +7,6 @@ import (
 	"sync/atomic"
 
 	"github.com/gabion-storage/gabion/server/block"
-	"github.com/gabion-storage/gabion/server/image/internal/chain"
 )
 
 // preload is the progress of reading an image's extent maps.
@@ -20,7 +19,7 @@ type preload struct {
 // Preload makes the file system read the image's extent maps, so that no request waits for that.
 // ErrUnavailable: ctx ended first. The loading then continues, and a later call waits for the rest.
 func (i *Image) Preload(ctx context.Context) error {
-	p := &i.preload
+	p := &i.loading
 	p.start.Do(func() {
 		p.done = make(chan struct{})
 		p.running.Store(true)
@@ -46,21 +45,5 @@ func (i *Image) readExtentMaps() {
 		return
 	}
 	defer i.leave()
-	if i.logged == nil {
-		i.seekFiles()
-		return
-	}
-	_ = i.logged.history.borrow(func(b chain.Base) error {
-		if b, ok := b.(base); ok {
-			b.image.seekFiles()
-		}
-		return nil
-	})
-}
-
-func (i *Image) seekFiles() {
-	_, _ = i.img.SeekData(0)
-	if sums := i.sums.file.Load(); sums != nil {
-		_, _ = (*sums).SeekData(0)
-	}
+	i.content.preload()
 }

@@ -71,7 +71,7 @@ func TestSourceAdoptsOnlyADurableCopy(t *testing.T) {
 	if at := slices.Index(kinds, "write"); at < 0 || !slices.Equal(kinds[at:at+3], []string{"write", "datasync", "deduplicate"}) {
 		t.Errorf("the calls are %v", kinds)
 	}
-	if private, err := i.img.Mapped(0, grain); private || err != nil {
+	if private, err := i.source().img.Mapped(0, grain); private || err != nil {
 		t.Errorf("the source does not share the copy: %v", err)
 	}
 	hasContent(t, d.Disk, volB, slices.Concat(fill(1, 4*grain), fill(0, grain)))

@@ -14,7 +14,7 @@ const copiedLog, copiedPart = 2 * block.MaxFill, block.MaxFill
 // interruptCopyingMerge deletes volC, and kills the process after a merge has copied copiedPart bytes
 // although they are shared. test/compat produces this state with the release itself.
 func (k *kin) interruptCopyingMerge() {
-	h := k.image(volC).logged.history
+	h := k.image(volC).snapshot().history
 	deleteImage(k.t, k.disk, volC)
 	for _, i := range k.disk.OpenImages() {
 		age(k.t, i)
@@ -130,9 +130,9 @@ func TestResharingReturnsToRefusedBlocks(t *testing.T) {
 
 func TestResharingSparesAPreallocatedImage(t *testing.T) {
 	k := newCopiedLog(t)
-	testkit.Check(t, k.image(volD).describe(preallocatedDescription(volD)))
+	testkit.Check(t, k.image(volD).SetDescription(preallocatedDescription(volD)))
 	testkit.Check(t, k.disk.Tidy(t.Context()))
-	if !testkit.Must(k.image(volD).img.Mapped(0, copiedPart)) {
+	if !testkit.Must(k.image(volD).source().img.Mapped(0, copiedPart)) {
 		t.Error("the image shares blocks again")
 	}
 }
@@ -144,7 +144,7 @@ func TestResharingResumesAfterAPowerCutAndRunsOnce(t *testing.T) {
 	k.cutPower(func() { testkit.Check(t, k.disk.Tidy(t.Context())) }, func(after *kin, _ bool) {
 		testkit.Check(after.t, after.disk.Tidy(t.Context()))
 		after.check(volB, volD, volE)
-		if testkit.Must(after.image(volD).img.Mapped(copiedPart-grain, grain)) {
+		if testkit.Must(after.image(volD).source().img.Mapped(copiedPart-grain, grain)) {
 			after.t.Error("the last copy remains")
 		}
 	})
@@ -160,7 +160,7 @@ func TestRestartFreesTheUncommittedCopiesOfAMerge(t *testing.T) {
 	k := newKin(t, false, copiedLog)
 	k.middleLog(copiedLog, 0)
 	k.snapshot(volD)
-	h := k.image(volA).history()
+	h := k.image(volA).source().baseChain()
 	deleteImage(t, k.disk, volC)
 	before := k.stored()
 	testkit.Check(t, h.borrow(h.chain.Merge))

@@ -25,9 +25,9 @@ func (k *kin) revert(to block.VolumeID, change ...func(*block.Cut)) {
 	k.t.Helper()
 	testkit.Check(k.t, k.startRevert(to, change...)())
 	a := getImage(k.t, k.disk, volA)
-	info, err := a.img.Stat()
+	info, err := a.source().img.Stat()
 	testkit.Check(k.t, err)
-	if a.history() != k.image(to).logged.history || len(names(k.t, k.disk)) != len(k.disk.Images()) {
+	if a.source().baseChain() != k.image(to).snapshot().history || len(names(k.t, k.disk)) != len(k.disk.Images()) {
 		k.t.Fatalf("the base was not reused: %q", names(k.t, k.disk))
 	}
 	if a.Sealed() || a.Generation() != k.last || a.Content() != k.last || info.Size != a.Size() || len(a.Behind()) > 0 {

@@ -184,7 +184,7 @@ func TestBlankExtentsAreMarkedWithTheirGroup(t *testing.T) {
 func TestLostFirstWriteIsInDoubt(t *testing.T) {
 	l := spareLab(t, true)
 	testkit.Check(t, do(l.Image, put(2, 3*extent, blocksOf("a"))))
-	testkit.Check(t, errors.Join(l.Sync(), l.img.PunchHole(3*extent, grain), l.img.Datasync()))
+	testkit.Check(t, errors.Join(l.Sync(), l.source().img.PunchHole(3*extent, grain), l.source().img.Datasync()))
 	l.crash(0)
 	hasCondition(t, l.Image, 3*extent, block.Plausible)
 }

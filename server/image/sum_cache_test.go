@@ -20,9 +20,9 @@ func TestLargeExtents(t *testing.T) {
 		t.Run(fmt.Sprint(size>>20, "MiB"), func(t *testing.T) {
 			l, rng := newSumsLab(t, size), rand.New(rand.NewPCG(1, uint64(size)))
 			var places []int64 // of two blocks, in different pages
-			for _, page := range []int64{0, 1, 2, 9, 10, 11, 17, l.sums.layout.perExtent - 1} {
-				for _, first := range []int64{0, l.sums.layout.perExtent} {
-					_, end := l.sums.layout.span(first + page)
+			for _, page := range []int64{0, 1, 2, 9, 10, 11, 17, l.source().sums.layout.perExtent - 1} {
+				for _, first := range []int64{0, l.source().sums.layout.perExtent} {
+					_, end := l.source().sums.layout.span(first + page)
 					places = append(places, end-grain)
 				}
 			}
@@ -101,7 +101,7 @@ func TestCacheStaysWithinItsBudget(t *testing.T) {
 		})
 	}
 	testkit.Check(t, running.Wait())
-	testkit.Check(t, images[0].clearIdleStaleBits())
+	testkit.Check(t, images[0].content.checkpoint(idleExtents))
 	after := getImage(t, openDisk(t, m.Crash(0)), volA)
 	testkit.Check(t, after.SetChecksums(true))
 	for at := int64(0); at < after.Size(); at += extent {
@@ -128,7 +128,7 @@ func TestHeadSumIsSmallAndShared(t *testing.T) {
 		testkit.Check(t, do(l.Image, put(1, at, blocksOf("a"))))
 	}
 	age(t, l.Image)
-	sums, err := l.sums.allocated()
+	sums, err := l.source().sums.allocated()
 	testkit.Check(t, err)
 	if sums != 19*pageSize || sums > size*12/10000 {
 		t.Errorf("%s takes %d bytes", sumFile, sums)
@@ -147,7 +147,7 @@ func TestHeadSumIsSmallAndShared(t *testing.T) {
 	tamper(t, clone, pageSpan, []byte{1})
 	hasCondition(t, clone, pageSpan, block.Corrupt)
 	testkit.Check(t, l.Settle(1, nil, allRuns(l.Image)))
-	if sums, err = l.sums.allocated(); sums != 0 || err != nil {
+	if sums, err = l.source().sums.allocated(); sums != 0 || err != nil {
 		t.Errorf("%d bytes are left after a removal: %v", sums, err)
 	}
 }

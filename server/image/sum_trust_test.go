@@ -103,12 +103,12 @@ func TestCrashMakesNoNeededBlockCorrupt(t *testing.T) {
 			takeLogged(l.t, l.Image, volB)
 		},
 		"a deletion that the chain has not committed": func(l *sumsLab) {
-			layer := takeLogged(l.t, l.Image, volB).logged.layer
+			layer := takeLogged(l.t, l.Image, volB).snapshot().layer
 			testkit.Check(l.t, errors.Join(l.disk.Quarantine(volB, "test"), layer.Delete()))
 			l.flushed(inherited, "n")
 		},
 		"its record is lost with the log": func(l *sumsLab) {
-			layer := takeLogged(l.t, l.Image, volB).logged.layer
+			layer := takeLogged(l.t, l.Image, volB).snapshot().layer
 			l.flushed(inherited, "n")
 			testkit.Check(l.t, errors.Join(l.chainDir().Unlink(layer.Number.String()+".log"), l.chainDir().Sync()))
 		},
@@ -128,7 +128,7 @@ func TestCrashMakesNoNeededBlockCorrupt(t *testing.T) {
 		"a resync of the volume shares it": func(l *sumsLab) {
 			older := l.arrived("n")
 			fillInherited(l.t, l.Image, "n")
-			testkit.Check(l.t, older.logged.commit())
+			testkit.Check(l.t, older.snapshot().commit())
 		},
 		"the cache drops its page": func(l *sumsLab) {
 			older := l.arrived("n")
@@ -138,7 +138,7 @@ func TestCrashMakesNoNeededBlockCorrupt(t *testing.T) {
 				l.flushed(e*extent, "c")
 			}
 			l.rules.Clear()
-			testkit.Check(l.t, older.logged.commit())
+			testkit.Check(l.t, older.snapshot().commit())
 		},
 		"a close drops its page": func(l *sumsLab) {
 			l.arrived("n")
@@ -148,7 +148,7 @@ func TestCrashMakesNoNeededBlockCorrupt(t *testing.T) {
 			l.disk.IdleImages()
 			testkit.Check(l.t, l.CloseIfIdle())
 			l.rules.Clear()
-			testkit.Check(l.t, getImage(l.t, l.disk, volB).logged.commit())
+			testkit.Check(l.t, getImage(l.t, l.disk, volB).snapshot().commit())
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -214,9 +214,9 @@ func TestPageWrittenDuringASnapshotIsNotTrusted(t *testing.T) {
 			return nil
 		}
 		armed = false
-		return errors.Join(l.sums.touch([]int64{0}), l.sums.flush([]int64{0}))
+		return errors.Join(l.source().sums.touch([]int64{0}), l.source().sums.flush([]int64{0}))
 	})), volA)
-	testkit.Check(t, l.sums.touch(l.index.someUncertainPages(maxUncertainPages)[1:]))
+	testkit.Check(t, l.source().sums.touch(l.index.someUncertainPages(maxUncertainPages)[1:]))
 	l.flushed(extent, "z")
 	armed = true
 	if takeLogged(t, l.Image, volB); armed {

@@ -43,8 +43,8 @@ func TestChecksumsRevealDamage(t *testing.T) {
 			}
 			age(t, l.Image)
 			if c.found == nil {
-				testkit.Check(t, l.img.PunchHole(at, grain))
-				testkit.Check(t, l.img.Sync())
+				testkit.Check(t, l.source().img.PunchHole(at, grain))
+				testkit.Check(t, l.source().img.Sync())
 			} else {
 				tamper(t, l.Image, at, c.found)
 			}
@@ -232,13 +232,13 @@ func TestChecksumsOnAFullDisk(t *testing.T) {
 func TestDroppedVerdictIsNotDurable(t *testing.T) {
 	l := newSumsLab(t, extent)
 	verdicts := []block.Verdict{{Kind: block.CondemnBlind}}
-	_, err := l.amend(verdicts)
+	_, err := l.source().amend(verdicts)
 	testkit.Check(t, err)
 	testkit.Check(t, l.rules.Add("write head.sum #1 enospc"))
 	for e := int64(1); e <= minCachedPages; e++ {
 		testkit.Check(t, do(l.Image, put(1, e*extent, blocksOf("a"))))
 	}
-	want(t, l.persist(verdicts), block.ErrNoSpace)
+	want(t, l.source().persist(verdicts), block.ErrNoSpace)
 }
 
 func TestFailedWriteIsNotCorruption(t *testing.T) {

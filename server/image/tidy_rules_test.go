@@ -22,7 +22,7 @@ func TestWhenALayerIsDeleted(t *testing.T) {
 	}
 	allocate := func(w *wreck) { newImage(w.t, w.disk, volB, extent) }
 	fail := func(kind, name string) func(*wreck) {
-		return func(w *wreck) { w.restart(); w.disk.layers(); w.fails = failing(kind, name) }
+		return func(w *wreck) { w.restart(); w.disk.histories.layers(); w.fails = failing(kind, name) }
 	}
 	cut := func(w *wreck) {
 		source := getImage(w.t, w.disk, volA)
@@ -66,7 +66,7 @@ func TestWhenALayerIsDeleted(t *testing.T) {
 				w.fails, w.mem = nil, w.mem.Crash(1)
 				w.restart()
 				hasBlocks(t, openVerifying(t, w.disk, volC), "baaa")
-				return !slices.ContainsFunc(w.disk.layers()[volB], func(l placedLayer) bool { return l.Number == 1 })
+				return !slices.ContainsFunc(w.disk.histories.layers()[volB], func(l placedLayer) bool { return l.Number == 1 })
 			}
 			tidy := deletes(func(d *Disk, _ block.VolumeID) error { return d.Tidy(t.Context()) })
 			if attempts, purge := deletes((*Disk).PurgeAttempts), deletes((*Disk).Purge); tidy != c.tidy || attempts != c.attempts || purge != c.purge {
@@ -127,7 +127,7 @@ func TestWhenAnIntactChainIsDeleted(t *testing.T) {
 
 func TestWhenAnEmptyChainIsAboutToBeUsed(t *testing.T) {
 	t.Run("its base has joined it in memory", func(t *testing.T) {
-		h := newSumsLab(t, extent).join(true)
+		h := newSumsLab(t, extent).source().join(true)
 		testkit.Check(t, errors.Join(h.removeIfUnused(), h.checkBase()))
 	})
 	t.Run("its base is closed", func(t *testing.T) {
@@ -137,7 +137,7 @@ func TestWhenAnEmptyChainIsAboutToBeUsed(t *testing.T) {
 		deleteImage(t, w.disk, volB)
 		deleteImage(t, w.disk, volC)
 		w.tidy(2)
-		testkit.Check(t, w.disk.closeImages(w.disk.all(), func(*Image) bool { return true }))
+		testkit.Check(t, closeImages(w.disk.all()))
 		w.fails = func(vfstest.Op) bool { return true }
 		testkit.Check(t, w.disk.histories.all()[0].removeIfUnused())
 		w.fails = nil
@@ -147,7 +147,7 @@ func TestWhenAnEmptyChainIsAboutToBeUsed(t *testing.T) {
 		w.restart()
 		w.quarantine(volA, volB, volC)
 		w.restart()
-		h := w.disk.layers()[volB][0].history
+		h := w.disk.histories.layers()[volB][0].history
 		for _, l := range h.chain.Layers() {
 			testkit.Check(t, l.Delete())
 		}
@@ -184,7 +184,7 @@ func TestWhichFilesOfAChainAreLeftovers(t *testing.T) {
 			if err := w.disk.Tidy(t.Context()); (err != nil) != (c.fails != nil) {
 				t.Fatal(err)
 			}
-			if c.deletes && takeLogged(t, getImage(t, w.disk, volA), volD).logged.layer.Number <= 901 {
+			if c.deletes && takeLogged(t, getImage(t, w.disk, volA), volD).snapshot().layer.Number <= 901 {
 				t.Error("a leftover's number can be reused")
 			}
 			for _, name := range slices.AppendSeq(logs, maps.Keys(leftover)) {

@@ -73,7 +73,7 @@ func TestDenseWritesOnXFSLeaveFewFragments(t *testing.T) {
 			const blocks = xfsVolume / grain
 			overwrite(t, i, rand.New(rand.NewPCG(1, 1)).Perm(blocks)[:blocks/2])
 			extents := make([]vfs.Extent, blocks)
-			n, err := i.img.(vfs.ExtentMapper).Extents(extents, 0)
+			n, err := i.source().img.(vfs.ExtentMapper).Extents(extents, 0)
 			testkit.Check(t, err)
 			t.Logf("%d fragments", n)
 			if plain := blocks / 2; n > plain/4 {
@@ -102,13 +102,13 @@ func TestAgedPieceOnXFSIsNotCopied(t *testing.T) {
 			testkit.Check(t, writeFastest(i, put(2, (first+4*n)*grain, buf)))
 		}
 	}
-	i.pieces.surveys = maxSurveys // as if the writes were slow
+	i.pieces().surveys = maxSurveys // as if the writes were slow
 	scatter(0, maxFragments)
-	i.pieces.surveys = 0
+	i.pieces().surveys = 0
 	testkit.Check(t, errors.Join(i.Cut(into(i, volC, 1)), i.FinishCut(t.Context(), volC)))
 	scatter(2, 2*writesPerCopy)
 	var m pieceMap
-	_, err := i.pieces.file.BlockStates(m[:], 0)
+	_, err := i.source().unsharer.BlockStates(m[:], 0)
 	if shared := m.shared(); err != nil || shared != pieceSize/grain-2*writesPerCopy {
 		t.Errorf("%d blocks are still shared: %v", shared, err)
 	}
@@ -151,7 +151,7 @@ func TestWriteBackFailsDuringAnUnshare(t *testing.T) {
 	testkit.Check(t, do(i, put(2, 0, fill(2, grain))))
 
 	_ = command("dd", "if=/dev/zero", "of="+stuffing, "bs=64k", "status=none")
-	err := i.pieces.file.Unshare(0, pieceSize)
+	err := i.source().unsharer.Unshare(0, pieceSize)
 	testkit.Check(t, os.Remove(stuffing))
 	if errors.Is(err, block.ErrUnsupported) {
 		testkit.Unavailable(t, errors.Join(err, d.Close()).Error())

@@ -103,10 +103,10 @@ func writeFastest(i *Image, w *block.IO) error {
 func TestConcurrentCopiesAreBounded(t *testing.T) {
 	l := newUnshareLab(t)
 	l.snapshot(volB)
-	l.image.pieces.surveys = maxSurveys // by the writers of other pieces
+	l.image.pieces().surveys = maxSurveys // by the writers of other pieces
 	l.scatter()
 	l.expect(0)
-	l.image.pieces.surveys--
+	l.image.pieces().surveys--
 	l.write(1, 1, 1)
 	l.expect(1)
 }
@@ -152,7 +152,7 @@ func TestDistantPiecesAreCountedApart(t *testing.T) {
 	l.snapshot(volB)
 	for n := range int64(2 * writesPerCopy) {
 		w := put(2, n*maxCounters*pieceSize, fill(2, grain))
-		if l.image.pieces.count(w); l.image.pieces.due(w) {
+		if l.image.pieces().count(w); l.image.pieces().due(w) {
 			t.Fatalf("write %d is due", n)
 		}
 	}

@@ -1,0 +1,266 @@
+package image
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+
+	fillmark "github.com/gabion-storage/gabion/internal/base/fill"
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/chain"
+	"github.com/gabion-storage/gabion/server/image/internal/grid"
+)
+
+// errNotInPlace means that a revert must create its image like any other clone.
+var errNotInPlace = errors.New("the retired base cannot be reused")
+
+// revert gives a retired base the content of one of its snapshots; see COPIES.md.
+type revert struct {
+	*clone
+	snapshot *logged
+	history  *history     // of the snapshot
+	base     *sourceImage // valid while it is borrowed
+	buffer   []byte       // of the current batch
+	bad      losses       // the snapshot's bad blocks that the attempt has read
+}
+
+// tryRevert ends a clone that can reuse the retired base, or fails it. It leaves any other in progress,
+// and returns an error only if ctx ends.
+func (c *clone) tryRevert(ctx context.Context) error {
+	if c.reverts == nil {
+		return nil
+	}
+	r := &revert{clone: c, snapshot: c.reverts, history: c.reverts.history}
+	var err error
+	ran := r.history.revert(ctx, c.Done(), func() { err = r.conclude(ctx, r.run(ctx)) })
+	if !ran && c.outcome() == nil {
+		return fmt.Errorf("%w: %w", block.ErrUnavailable, ctx.Err())
+	}
+	return err
+}
+
+// conclude handles the result of run, and returns that of tryRevert.
+func (r *revert) conclude(ctx context.Context, err error) error {
+	switch {
+	case err == nil, errors.Is(err, errNotInPlace):
+	case errors.Is(err, block.ErrNoSpace) && r.disk.reflink:
+	case errors.Is(err, ctx.Err()):
+		return fmt.Errorf("%w: %w", block.ErrUnavailable, err)
+	default:
+		r.end(r.disk.failOnIOError(err))
+	}
+	return nil
+}
+
+func (r *revert) run(ctx context.Context) error {
+	d := r.disk
+	// An earlier repair would change the snapshot, and turn the revert into a full copy.
+	defer func() { r.snapshot.images.noteLosses(r.snapshot.id, r.bad.get()) }()
+	if err := r.replacing(r.proceed, func(*volumeEntry) error { return nil }); err != nil {
+		return err
+	}
+	if err := r.step(ctx, r.open); err != nil {
+		return err
+	}
+	// Freeing comes first, because the writes may need that space.
+	for _, pass := range []func(block.RunIndex) error{r.free, r.restore} {
+		for run := range block.RunIndex(d.geometry.Runs(r.base.Size())) {
+			if err := r.step(ctx, func() error { return r.changeRun(run, pass) }); err != nil {
+				return err
+			}
+		}
+	}
+	if err := r.step(ctx, r.sync); err != nil {
+		return err
+	}
+	return r.install()
+}
+
+// proceed returns an error if the attempt has ended, or the snapshot may have changed since its Cut.
+func (r *revert) proceed() error {
+	diverged, over := r.state()
+	if over == nil && diverged {
+		return errNotInPlace
+	}
+	return cmp.Or(over, r.disk.Err())
+}
+
+// step runs do with the base.
+func (r *revert) step(ctx context.Context, do func() error) error {
+	if err := cmp.Or(ctx.Err(), r.proceed()); err != nil {
+		return err
+	}
+	return r.history.borrow(func(borrowed chain.Base) error {
+		i := baseImage(borrowed)
+		if i == nil || !i.retired() {
+			return errNotInPlace
+		}
+		r.base = i
+		return do()
+	})
+}
+
+// open prepares the base for writes.
+func (r *revert) open() error {
+	on := r.checked || r.base.index.mayHaveSums()
+	if err := r.base.operation("prepare the base", func() error { return r.base.setChecksums(on) }); err != nil {
+		return err
+	}
+	return r.base.grow(max(r.Size, r.base.Size()))
+}
+
+func (r *revert) sync() error {
+	b := r.base.asBase()
+	return errors.Join(b.Sync(), r.history.chain.Commit(b))
+}
+
+// changeRun ends with a checkpoint, so that a crash leaves the checksums of one group uncertain.
+func (r *revert) changeRun(run block.RunIndex, change func(block.RunIndex) error) error {
+	before := r.base.index.writes()
+	if err := change(run); err != nil || r.base.index.writes() == before {
+		return err
+	}
+	if err := r.base.sync(); err != nil {
+		return err
+	}
+	return r.base.operation("clear dirty bits of the base", func() error {
+		if err := r.base.checkpoint(idleExtents); err != nil {
+			return err
+		}
+		return r.base.index.clear(0, true, true)
+	})
+}
+
+// free removes the data that the reverted volume does not have in a group.
+func (r *revert) free(run block.RunIndex) error {
+	i := r.base
+	for e := run.First(); e < run.First()+block.ExtentsPerRun; e++ {
+		var err error
+		if r.takes(e) && i.index.holds(e) {
+			if err = i.index.readmit(e); err == nil {
+				err = r.eachStep(e, r.trim)
+			}
+		}
+		// The file ends at the new size, so the snapshots must not read it beyond.
+		if tail := i.index.rangeOf(e).Clip(grid.Range{Off: r.Size, End: i.Size()}); err == nil && tail.Len() > 0 && i.index.holds(e) {
+			err = i.evacuate(tail)
+		}
+		if err == nil && !r.takes(e) {
+			err = i.reclaimIf(e, func(e block.ExtentIndex) bool { return i.index.holds(e) || i.index.moving(e) })
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// restore writes the blocks of a group that the snapshot does not read from the base.
+func (r *revert) restore(run block.RunIndex) error {
+	extents, err := r.base.index.extentsOf([]block.RunIndex{run})
+	if err != nil {
+		return err
+	}
+	extents = slices.DeleteFunc(extents, func(e block.ExtentIndex) bool { return !r.takes(e) })
+	err = r.allocate(slices.DeleteFunc(slices.Clone(extents), r.base.index.present))
+	for n := 0; err == nil && n < len(extents); n++ {
+		err = r.eachStep(extents[n], r.write)
+	}
+	return err
+}
+
+func (r *revert) allocate(extents []block.ExtentIndex) error {
+	i := r.base
+	var set grid.Ranges
+	for _, e := range extents {
+		set.Add(i.index.rangeOf(e))
+	}
+	if err := i.preserve(chain.Change{Ranges: set}); err != nil {
+		return err
+	}
+	return i.index.reallocate(r.Generation, extents)
+}
+
+// eachStep calls change with the snapshot's pieces of an extent, a limited range at a time.
+func (r *revert) eachStep(e block.ExtentIndex, change func([]chain.Piece) error) error {
+	for step := range r.base.index.rangeOf(e).Clip(grid.Range{End: r.base.Size()}).Split(loggedStep) {
+		list, err := r.view(grid.Ranges{step}, func([]chain.Piece) error { return nil })
+		if err = cmp.Or(err, r.proceed()); err == nil {
+			err = change(list)
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// view returns the snapshot's pieces. The first visit suffices, because only the revert writes the base.
+func (r *revert) view(set grid.Ranges, visit func([]chain.Piece) error) (first []chain.Piece, err error) {
+	err = r.snapshot.layer.View(set, func(list []chain.Piece) error {
+		if first != nil {
+			return nil
+		}
+		first = list
+		return visit(list)
+	})
+	return first, err
+}
+
+// trim frees the ranges in which the snapshot has zeros.
+func (r *revert) trim(list []chain.Piece) error {
+	i := r.base
+	set, err := r.withoutHoles(chain.Where(list, chain.Zeros))
+	if err != nil {
+		return err
+	}
+	for len(set) > 0 {
+		// Ranges that are not handed over share the sync of their saves.
+		n, size := 0, int64(0)
+		for ; n < len(set) && set[n].Len() < minHandOver && size+set[n].Len() <= maxLoan; n++ {
+			size += set[n].Len()
+		}
+		if n > 1 && i.disk.space.fitsBelow(size, fillmark.Limit) {
+			if err := i.preserve(chain.Change{Ranges: set[:n]}); err != nil {
+				return err
+			}
+		}
+		for range max(n, 1) {
+			if err := r.punch(set[0]); err != nil {
+				return err
+			}
+			set = set[1:]
+		}
+	}
+	return nil
+}
+
+func (r *revert) punch(zeros grid.Range) error {
+	short := zeros.Len() < minPunch
+	if !short || r.base.mustSave(zeros.Off, zeros.Len()) {
+		trim := &block.IO{Op: block.OpTrim, Offset: zeros.Off, Length: zeros.Len()}
+		if _, err := r.base.write(trim, waitForAll); err != nil || !short {
+			return err
+		}
+	}
+	// A short trim may write zeros, which count as changed data.
+	f := newFill(r.disk, &block.Fill{Offset: zeros.Off, Length: zeros.Len()})
+	_, err := f.run(r.base.handle, plainCopies{r.base, r.from.shared}, nil)
+	return err
+}
+
+// withoutHoles returns those ranges that are not wholly a hole of the base.
+func (r *revert) withoutHoles(list grid.Ranges) (rest grid.Ranges, err error) {
+	for _, part := range list {
+		kind, end, err := r.base.asBase().Probe(part)
+		if err != nil {
+			return nil, err
+		}
+		if kind != chain.Zeros || end < part.End {
+			rest.Add(part)
+		}
+	}
+	return rest, nil
+}

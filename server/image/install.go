@@ -1,0 +1,64 @@
+package image
+
+import (
+	"errors"
+	"fmt"
+
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// replacing calls install with the lock of the clone's volume, once that has no image, unless may
+// returns an error. An existing image must come from an earlier attempt, because the volume is not used
+// until an attempt has succeeded.
+func (c diskCatalog) replacing(cut block.Cut, aborted <-chan struct{}, may func() error, install func(*volumeEntry) error) error {
+	d := c.disk
+	return d.beforeClose(func() error { return d.replace(cut, aborted, may, install) })
+}
+
+func (d *Disk) replace(c block.Cut, aborted <-chan struct{}, may func() error, install func(*volumeEntry) error) error {
+	h := d.place(c.Volume)
+	select {
+	case h.mu <- struct{}{}:
+	case <-aborted: // the lock's holder may be waiting for the source to close
+		return may()
+	}
+	defer h.mu.Unlock()
+	defer h.backlog.examineAll()
+	if err := may(); err != nil {
+		return err
+	}
+	if h.exists.Load() {
+		before, err := h.peek()
+		if err == nil && before.sealed() {
+			return fmt.Errorf("%w: disk %s already has a used replica of the volume: the metadata service must have been "+
+				"restored from an older backup; restore a newer one",
+				block.ErrPrecondition, d.name)
+		}
+		if err == nil && before.generation >= c.Generation {
+			return fmt.Errorf("%w: disk %s has the volume at generation %d", block.ErrStale, d.name, before.generation)
+		}
+		if err != nil && !errors.Is(err, block.ErrCorrupt) {
+			return err
+		}
+		if err := d.putAside(h, c.Volume, "left over from an unfinished snapshot or clone"); err != nil {
+			return err
+		}
+		defer func() { _ = d.purge(c.Volume) }() // on failure, the collector purges it later
+	}
+	return install(&h.volumeEntry)
+}
+
+// peek returns an image's header, or the errors of an open. It opens no logged snapshot, which would
+// wait for its source's lock. Called with the holder's lock.
+func (h *holder) peek() (header, error) {
+	if h.img.Load() == nil {
+		if stored, err := peekHeader(h.disk.device, h.id.String()); err != nil || stored.link.layer != 0 {
+			return stored, err
+		}
+	}
+	img, err := h.open()
+	if err != nil {
+		return header{}, err
+	}
+	return img.index.Header(), nil
+}

@@ -1,0 +1,130 @@
+package image
+
+import (
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/grid"
+	"github.com/gabion-storage/gabion/server/internal/usage"
+)
+
+// Preallocation is the progress of a preallocated image, in bytes.
+type Preallocation struct {
+	Reserved int64 // in blocks that only this image has
+	Ready    int64 // the part of Reserved that is written
+	Blank    int64 // the part of Reserved that no client has written
+}
+
+// Preallocation returns an image's progress, as far as Preallocate has measured it.
+func (d *Disk) Preallocation(id block.VolumeID) Preallocation {
+	return Preallocation(d.place(id).backlog.Progress())
+}
+
+// Preallocate takes one short step towards giving a volume's image all its blocks, and reports
+// whether it found work. The description replaces an older one that lacks the policy. placed lists
+// the volume's extent groups on this disk in order, and is called once for each desc.Version. Work
+// that needs space waits until the disk has some, and takeSpace is set. The disk's owner makes one
+// call at a time.
+func (d *Disk) Preallocate(desc Description, takeSpace bool, placed func() []block.RunIndex) (worked bool, err error) {
+	h := d.place(desc.ID)
+	request := preallocationRequest{version: desc.Version, size: desc.Size, takeSpace: takeSpace, placed: placed, unshareBelow: d.unshareBelow}
+	step, due := h.backlog.plan(d.device, &h.volumeEntry, request)
+	if !due {
+		return false, nil
+	}
+	i, err := d.Image(desc.ID)
+	if err != nil {
+		return false, err
+	}
+	err = i.operation("preallocate volume "+i.name, func() error {
+		if old, _ := i.Description(); !i.preallocated() && desc.Version > old.Version {
+			if err := i.describe(description(desc), i.adoptPolicy); err != nil {
+				return err
+			}
+		}
+		return i.content.maintain(func(p *plain) (err error) {
+			worked, err = step.run(p)
+			return err
+		})
+	})
+	return worked && err == nil, err
+}
+
+// preallocated reports whether the image has adopted that policy.
+func (i *Image) preallocated() (on bool) {
+	_ = i.content.maintain(func(p *plain) error {
+		on = p.preallocated.Load()
+		return nil
+	})
+	return on
+}
+
+// adoptPolicy switches preallocation on or off.
+func (i *Image) adoptPolicy(d description) {
+	_ = i.content.maintain(func(p *plain) error {
+		p.adoptPolicy(d)
+		return nil
+	})
+}
+
+// Defragment runs one round: it makes the fragmented and unshared parts of the images contiguous.
+// It calls rest, with no lock held and no file open, after each short part of the work, and stops
+// if that returns false. The disk's owner makes one call at a time. Failures are logged.
+func (d *Disk) Defragment(rest func() bool) {
+	if !d.reflink || d.where.Type != "xfs" {
+		return
+	}
+	for _, id := range d.Images() {
+		withImage := func(what string, task func(*plain) error) error {
+			i, err := d.Image(id)
+			if err != nil {
+				return err
+			}
+			return i.operation(what, func() error { return i.content.maintain(task) })
+		}
+		if !d.place(id).scanned.defragment(d.device, id, withImage, rest) {
+			return
+		}
+	}
+}
+
+// ChainUsage describes the files of logged snapshots to the disk's meter. It omits the chains that are
+// inaccessible or that no image uses. Its result opens an Image only to size the snapshots of a
+// preallocated one.
+func (d *Disk) ChainUsage() []usage.Chain {
+	if d.enter() != nil {
+		return nil
+	}
+	defer d.leave()
+	return describeChains(d.histories, d.blankIn)
+}
+
+// blankIn returns the blank parts of a range of a volume, as far as its image can be opened.
+func (d *Disk) blankIn(id block.VolumeID, r grid.Range) (blank grid.Ranges) {
+	if i, err := d.Image(id); err == nil {
+		_ = i.operation("measure", func() error {
+			return i.content.maintain(func(p *plain) error {
+				blank = p.blankIn(r.Clip(grid.Range{End: p.Size()}))
+				return nil
+			})
+		})
+	}
+	return blank
+}
+
+// addLoggedSizes gives each logged snapshot the size of its data. It reads all their indexes.
+func (d *Disk) addLoggedSizes(used map[block.VolumeID]int64) {
+	for _, c := range d.ChainUsage() {
+		sizes := map[usage.LayerID]int64{}
+		for _, l := range c.Layers {
+			sizes[l.ID] = 0
+		}
+		var err error
+		for off := int64(0); err == nil && off < usage.End; {
+			off, err = c.AddSizes(sizes, off)
+		}
+		for _, l := range c.Layers {
+			if err == nil && !l.Proxy {
+				used[l.Owner] = max(used[l.Owner], sizes[l.ID])
+			}
+		}
+	}
+}
