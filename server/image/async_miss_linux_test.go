@@ -86,14 +86,13 @@ func newMissLab(t *testing.T, pages int) *missLab {
 // dropPages leaves the pages only on the device.
 func (l *missLab) dropPages() {
 	testkit.Check(l.t, l.source().checkpoint(noRegions))
-	l.source().sums.discard(l.source().sums.cached(func(*cachedPage) bool { return true }))
-	testkit.Check(l.t, (*l.source().sums.file.Load()).Evict())
+	l.source().sums.DiscardAll()
+	testkit.Check(l.t, l.source().sums.File().Evict())
 }
 
 func (l *missLab) watchSums(beforeCall func() error) *watchedFile {
-	watched := &watchedFile{File: *l.source().sums.file.Load(), beforeCall: beforeCall}
-	var f vfs.File = watched
-	l.source().sums.file.Store(&f)
+	watched := &watchedFile{File: l.source().sums.File(), beforeCall: beforeCall}
+	l.source().sums.ReplaceFile(watched)
 	return watched
 }
 
@@ -164,8 +163,9 @@ func TestMissesStayAsynchronous(t *testing.T) {
 					t.Errorf("want %v and %v", c.read, c.written)
 				}
 			}
-			if calls, c := l.data.calls.Load(), l.disk.cache; calls != 0 || c.pins != 0 || c.size()+c.unused.length > missCached {
-				t.Errorf("%d blocking transfers, %d pins, %d+%d pages", calls, c.pins, c.size(), c.unused.length)
+			pins, _, pages := l.disk.cache.Occupancy()
+			if calls := l.data.calls.Load(); calls != 0 || pins != 0 || pages > missCached {
+				t.Errorf("%d blocking transfers, %d pins, %d pages", calls, pins, pages)
 			}
 		})
 	}
@@ -238,7 +238,7 @@ func TestMissesFindBadBlocks(t *testing.T) {
 	for _, cold := range []bool{true, false} {
 		missing := func(w *block.IO) error {
 			if l.dropPages(); !cold {
-				testkit.Check(t, readUpTo(*l.source().sums.file.Load(), make([]byte, 2*pageSize), 0))
+				testkit.Check(t, readUpTo(l.source().sums.File(), make([]byte, 2*pageSize), 0))
 			}
 			l.start(w, true)
 			return <-l.done
@@ -251,7 +251,7 @@ func TestMissesFindBadBlocks(t *testing.T) {
 			want(t, missing(read), block.ErrCorrupt)
 			testkit.Check(t, verdict(l.Image, block.CondemnBlind, bad, 0))
 			testkit.Check(t, missing(write))
-			l.source().sums.discard(l.source().sums.pagesOf(0)) // the end of the verdict must be stored already
+			l.source().sums.DiscardAll() // the end of the verdict must be stored already
 			hasCondition(t, l.Image, pageSpan-grain, block.Good)
 			hasCondition(t, l.Image, pageSpan, block.Good)
 		}
@@ -291,8 +291,8 @@ func TestTrimContinuesAfterALookupGaveUp(t *testing.T) {
 	if l.source().sums.hold(new(held), extent, grain) {
 		t.Fatal("the page is cached")
 	}
-	if l.disk.TrimChecksums(); l.disk.cache.dirty.length > minCachedPages/4 {
-		t.Errorf("%d pages stay dirty", l.disk.cache.dirty.length)
+	if l.disk.TrimChecksums(); dirtyPages(l.disk) > minCachedPages/4 {
+		t.Errorf("%d pages stay dirty", dirtyPages(l.disk))
 	}
 }
 

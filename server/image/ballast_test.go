@@ -27,8 +27,8 @@ func TestBallastLastsAsLongAsTheChains(t *testing.T) {
 	d := openDisk(t, mem, withReserve)
 	holds := func(expected int64) {
 		t.Helper()
-		if info := testkit.Must(d.dir.Stat(ballastFile)); info.Allocated != expected || d.space.ballast.Load() != expected {
-			t.Fatalf("the file has %d bytes and counts as %d, want %d", info.Allocated, d.space.ballast.Load(), expected)
+		if info := testkit.Must(d.dir.Stat(ballastFile)); info.Allocated != expected || d.space.Ballast() != expected {
+			t.Fatalf("the file has %d bytes and counts as %d, want %d", info.Allocated, d.space.Ballast(), expected)
 		}
 	}
 	takeLogged(t, summedImage(t, d, volA, extent), volB)

@@ -167,7 +167,7 @@ func TestWhichBlocksOfABaseAreFreed(t *testing.T) {
 			h.mayReclaim.Store(true)
 			testkit.Check(t, l.disk.Tidy(t.Context()))
 			isAll(t, get(t, snapshot, 0, size), 'a')
-			if freed := testkit.Must(isHole(h.base.img, 0, int64(c.overwritten))); freed != c.freed {
+			if freed := testkit.Must(isHole(baseOf(t, h).img, 0, int64(c.overwritten))); freed != c.freed {
 				t.Fatalf("freed: %t", freed)
 			}
 		})
@@ -191,7 +191,7 @@ func TestWhichBlocksOfABaseNeedNoSecondSweep(t *testing.T) {
 	w := newKeptWreck(t)
 	w.quarantine(volA)
 	w.tidy(1)
-	if base := w.disk.histories.all()[0].base; !base.reclaimable(0) || base.reclaimable(1) {
+	if base := baseOf(t, w.disk.histories.all()[0]); !base.reclaimable(0) || base.reclaimable(1) {
 		t.Fatal("a sweep must visit exactly the extents that the retired base has")
 	}
 }
@@ -203,7 +203,7 @@ func TestWhenASourceIsRetired(t *testing.T) {
 	write := func(w *wreck) { testkit.Check(w.t, do(openVerifying(w.t, w.disk, volA), put(1, 0, blocksOf("z")))) }
 	replace := func(w *wreck) { w.quarantine(volA); newImage(w.t, w.disk, volA, extent) }
 	secondChain := func(w *wreck) { w.dropLink(); takeLogged(w.t, getImage(w.t, w.disk, volA), volD) }
-	reverse := func(w *wreck) { slices.Reverse(w.disk.histories.list) }
+	reverse := func(w *wreck) { slices.Reverse(w.disk.histories.all()) }
 	vanish := func(w *wreck) { w.remove(imagePath(volA)) }
 	type steps = []func(*wreck)
 	for _, c := range []struct {

@@ -42,7 +42,7 @@ func TestBaseSavesBeforeAVerdict(t *testing.T) {
 		for _, full := range []bool{false, true} {
 			l := savingLab(t)
 			testkit.Check(t, l.source().sums.each(0, grain, false, func(p *cachedPage) error {
-				p.locked(func() { p.put(0, entry{right, c.stored}) })
+				p.setAll(0, grain, entry{right, c.stored})
 				return nil
 			}))
 			if full {
@@ -61,7 +61,7 @@ func TestBaseSavesNothingThatAVerdictConfirms(t *testing.T) {
 	for stored, saves := range map[sumState]bool{uncertain: false, trusted: true} {
 		l := savingLab(t)
 		testkit.Check(t, l.source().sums.each(0, grain, false, func(p *cachedPage) error {
-			p.locked(func() { p.put(0, entry{blockSum(blocksOf("x")), stored}) })
+			p.setAll(0, grain, entry{blockSum(blocksOf("x")), stored})
 			return nil
 		}))
 		testkit.Check(t, verdict(l.Image, block.Vouch, 0, blockSum(blocksOf("a"))))

@@ -65,7 +65,7 @@ func (d *database) run(periods, rate int, offset func() int64) float64 {
 
 // afterCrash lists the regions that a crash would leave to compare.
 func (d *database) afterCrash() []block.ExtentMarks {
-	return d.index.marks(func(r *record) uint64 { return r.behind })
+	return d.index.Marked(func(r slot) uint64 { return r.behind })
 }
 
 func atMostRegions(t *testing.T, what string, marks []block.ExtentMarks, limit int) {

@@ -257,7 +257,7 @@ func TestCutFillsTheDisk(t *testing.T) {
 	testkit.Check(t, i.Cut(into(i, volB, 1)))
 	testkit.Check(t, i.FinishCut(t.Context(), volB))
 	fs.SetCapacity(0)
-	d.space.available.Store(0)
+	testkit.Must(d.Usage()) // refreshes the estimate
 	want(t, i.Reserve(put(2, 0, fill(2, 4096))), block.ErrNoSpace)
 	testkit.Check(t, do(i, erase(block.OpTrim, false, 0, 4096)))
 	isAll(t, get(t, i, 0, 4096), 0)
@@ -370,7 +370,7 @@ func TestH67OverwriteBesideACut(t *testing.T) {
 	testkit.Check(t, do(i, put(1, 0, fill(1, extent))))
 	testkit.Check(t, i.Cut(into(i, volB, 1)))
 	fs.SetCapacity(0)
-	d.space.available.Store(0)
+	testkit.Must(d.Usage()) // refreshes the estimate
 	w := put(2, 0, fill(2, 4096))
 	if err := i.Reserve(w); err != nil { // acceptable: refused before any replica is written
 		want(t, err, block.ErrNoSpace)

@@ -138,3 +138,6 @@ func (d *device) available() int64 {
 
 // free returns the bytes that the file system has free.
 func (d *device) free() int64 { return d.space.free() - d.space.ballast.Load() }
+
+// Ballast returns the part of the reserve that the ballast holds, in bytes.
+func (s *space) Ballast() int64 { return s.ballast.Load() }

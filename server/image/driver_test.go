@@ -8,6 +8,7 @@ import (
 	"slices"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image/internal/grid"
 	"github.com/gabion-storage/gabion/server/vfs"
@@ -146,6 +147,7 @@ func (d *driver) run(i *Image, requests ...*request) error {
 	if held := i.disk.space.Held(); held != 0 {
 		d.t.Fatalf("%d bytes of credit are still held", held)
 	}
+	testkit.Check(d.t, i.checkInvariants())
 	d.image, d.queue.DeclineOneIn, d.queue.FailOneIn = nil, 0, 0
 	return d.err
 }
@@ -162,14 +164,15 @@ func (d *driver) interleave(op vfstest.Op) {
 	if d.interleaved || !slices.Contains([]string{"read", "write", "datasync"}, op.Kind) {
 		return
 	}
-	saves := &d.image.source().saves
-	saving := saves.running && len(saves.waiting) == 0
+	running, waiting := d.image.saves()
+	saving := running && waiting == 0
 	d.interleaved = true
 	for d.oneIn(3) || op.Kind == "datasync" && d.oneIn(2) {
 		d.event()
 	}
 	if d.interleaved = false; saving {
-		d.seen.duringSave += len(saves.waiting)
+		_, waiting = d.image.saves()
+		d.seen.duringSave += waiting
 	}
 }
 

@@ -73,7 +73,7 @@ func TestTrimsLeaveRoomForDeletions(t *testing.T) {
 			err = do(k.image(volA), erase(block.OpTrim, false, off, 512))
 		}
 		want(t, err, block.ErrNoSpace)
-		if left := k.disk.space.free(); left < floor || left > floor+2*minLoan || k.disk.space.ballast.Load() < ballastSize/2 {
+		if left := k.disk.space.free(); left < floor || left > floor+2*minLoan || k.disk.space.Ballast() < ballastSize/2 {
 			t.Errorf("%d bytes are left, want %d with half of the ballast", left, floor)
 		}
 		k.check(volB)

@@ -112,6 +112,7 @@ func (r *familyRun) stepWith(before func(vfstest.Op) error) error {
 	name, err := r.step()
 	r.before = nil
 	r.t.Log(name, err)
+	testkit.Check(r.t, r.disk.checkInvariants())
 	return err
 }
 

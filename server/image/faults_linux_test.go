@@ -101,7 +101,7 @@ func (s *faultSweep) rehearse(t *testing.T) []vfstest.Op {
 	if s.done(first) { // on a disk of its own, because looking warms the caches
 		t.Fatal("the task has nothing to do")
 	}
-	if first.disk.space.ballast.Load() > 0 { // the trials can share its blocks
+	if first.disk.space.Ballast() > 0 { // the trials can share its blocks
 		d := openDisk(t, s.blank, func(c *Config) { c.Reserve = ballastSize })
 		d.takeBallast()
 		testkit.Check(t, d.Close())
@@ -325,7 +325,7 @@ func (l *faultLab) footprint() (f footprint) {
 		}
 	}
 	if walk(l.config.Path); l.mem != nil {
-		f.total = l.stored() - l.disk.space.ballast.Load()
+		f.total = l.stored() - l.disk.space.Ballast()
 	}
 	f.listing = listing.String()
 	return f

@@ -126,7 +126,7 @@ func tidyTasks() []backgroundTask {
 		run: merge, done: func(l *faultLab) bool { return !l.disk.upgrading.Load() && merged(l) },
 	}, {
 		name: "sweep after a kill", prepare: (*faultLab).killed, run: (*faultLab).tidy,
-		done: func(l *faultLab) bool { h := l.disk.histories.all()[0]; return !h.mayReclaim.Load() && h.sweep == nil },
+		done: func(l *faultLab) bool { return l.disk.histories.all()[0].Swept() },
 	}, {
 		name:    "sweep of a retired base",
 		prepare: func(l *faultLab) { l.snapshotted(); testkit.Check(l.t, l.collect(volA)) },
@@ -221,7 +221,7 @@ func imageTasks() []backgroundTask {
 			}
 		},
 		run:  func(l *faultLab) error { l.disk.TrimChecksums(); return nil },
-		done: func(l *faultLab) bool { return l.disk.cache.dirty.length <= minCachedPages/4 },
+		done: func(l *faultLab) bool { return dirtyPages(l.disk) <= minCachedPages/4 },
 	}, {
 		name: "clearing of dirty bits", prepare: (*faultLab).withData,
 		run: withImage(volA, func(_ *faultLab, i *Image) error {
@@ -288,7 +288,8 @@ func diskTasks() []backgroundTask {
 				delete(l.content, volC)
 				l.mem.Kill()
 				l.config.Epoch = block.MetadataEpoch{Number: 1, ID: block.UUID{1}}
-				l.disk.closed, l.uncertain = true, true
+				_ = l.disk.device.Close(func() error { return nil }) // without its images, like the killed process
+				l.uncertain = true
 			},
 			run:  func(l *faultLab) error { return errors.Join(l.disk.Close(), l.open()) },
 			done: func(l *faultLab) bool { return !l.hasFile(unfinished) },

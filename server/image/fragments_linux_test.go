@@ -85,7 +85,7 @@ func TestFragmentsAreFreedInBoundedSteps(t *testing.T) {
 			}
 			d.watch(func(op vfstest.Op) error {
 				if op.Kind == "punch" || op.Kind == "zero" {
-					if most = max(most, fragmentsIn(t, i, op.Offset, op.Offset+op.Length)); len(i.index.turn) > 0 {
+					if most = max(most, fragmentsIn(t, i, op.Offset, op.Offset+op.Length)); i.index.Busy() {
 						t.Errorf("%s keeps writers from setting dirty bits", name)
 					}
 				}

@@ -290,8 +290,7 @@ func TestH26TornRecordEverywhere(t *testing.T) {
 	testkit.Check(t, i.Sync())
 	testkit.Check(t, i.ClearMarks(1, Behind|Unflushed))
 	newest := func(e block.ExtentIndex) int64 {
-		testkit.Check(t, i.index.load(e))
-		return i.index.record(e).offset()
+		return testkit.Must(i.index.Load(e)).offset()
 	}
 	torn, both := newest(1), newest(2)
 	testkit.Check(t, d.Close())
@@ -320,7 +319,7 @@ func TestH26TornRecordEverywhere(t *testing.T) {
 	// If the header is torn, the older header is used.
 	testkit.Check(t, i.Seal(2, 0))
 	testkit.Check(t, i.Seal(3, 0))
-	last := i.index.header.offset()
+	last := i.index.Header().offset()
 	testkit.Check(t, d.Close())
 	scribble(t, m, last)
 	d = openDisk(t, m)

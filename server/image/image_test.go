@@ -298,15 +298,12 @@ func TestIdleVolumesAreSmall(t *testing.T) {
 			t.Fatalf("%d bytes on the disk, %v", used, err)
 		}
 	}
-	// Building this set of 65,536 extent groups for each volume would take most of the test's time.
-	everyRun := setOf(allRuns(getImage(t, d, d.Images()[0])))
-	isUnflushed := func(r *record) bool { return r.unflushed != 0 && everyRun[r.extent.RunOf()] }
 	testkit.Check(t, d.Close())
 	before := memory()
 	disks = append(disks, openDisk(t, m, big))
 	for _, id := range disks[0].Images() {
 		i := getImage(t, disks[0], id)
-		unflushed := i.Unflushed(runs) || i.index.some(isUnflushed)
+		unflushed := i.Unflushed(runs) || len(i.index.Marked(func(r slot) uint64 { return r.unflushed })) > 0
 		if lost := i.Lost(runs); len(lost) > 0 || unflushed {
 			t.Fatalf("lost %v, unflushed %v", lost, unflushed)
 		}
@@ -315,7 +312,6 @@ func TestIdleVolumesAreSmall(t *testing.T) {
 		t.Fatalf("%d bytes of memory per idle volume", each)
 	}
 	runtime.KeepAlive(disks)
-	runtime.KeepAlive(everyRun)
 }
 
 func TestFaultPoints(t *testing.T) {
@@ -506,8 +502,8 @@ func TestNothingWaitsForClose(t *testing.T) {
 	}
 	closed := make(chan error)
 	go func() { closed <- d.Close() }()
-	for i.gate.TryRLock() { // until the close waits
-		i.gate.RUnlock()
+	for i.enter() == nil { // until the close waits
+		i.leave()
 		runtime.Gosched()
 	}
 	begun := make(chan error, 1)

@@ -46,7 +46,8 @@ type header struct {
 	pairing       pairing
 }
 
-func (h *header) offset() int64 { return int64((h.counter+1)%2) * pageSize }
+// offset is where the header belongs in head.idx.
+func (h header) offset() int64 { return int64((h.counter+1)%2) * pageSize }
 
 // sealed reports whether the header has changed since the image was created.
 func (h header) sealed() bool { return h.counter > newCounter }
@@ -207,7 +208,7 @@ type slot struct {
 }
 
 // offset is where the slot belongs in head.idx.
-func (s *slot) offset() int64 {
+func (s slot) offset() int64 {
 	page := int64((s.counter + 1) % 2)
 	return groupOffset(int64(s.extent)/slotsPerPage) + page*pageSize + int64(s.extent)%slotsPerPage*slotSize
 }

@@ -191,3 +191,14 @@ func (x *index) absentIn(r grid.Range) (set grid.Ranges) {
 	}
 	return set
 }
+
+// InMemory returns an extent's record if that is in memory, as it is while it has dirty or stale bits.
+// Otherwise the result is zero.
+func (x *index) InMemory(e block.ExtentIndex) slot {
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	if r := x.record(e); r != nil {
+		return r.slot
+	}
+	return slot{}
+}

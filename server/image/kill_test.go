@@ -177,6 +177,7 @@ func verifyAfterKill(t *testing.T, at int, fs vfs.FS, sums bool) {
 	if err != nil {
 		t.Fatalf("killed before operation %d: %v", at, err)
 	}
+	testkit.Check(t, d.checkInvariants())
 	if lost := i.Lost([]block.RunIndex{0, 1, 2}); len(lost) > 0 || i.Generation() != 2 || i.Size() != 36*extent {
 		t.Fatalf("killed before operation %d: lost %v, generation %d, size %d", at, lost, i.Generation(), i.Size())
 	}

@@ -127,12 +127,8 @@ func allRuns(i *Image) (runs []block.RunIndex) {
 
 // marksOf returns an extent's in-memory dirty bits.
 func marksOf(i *Image, e block.ExtentIndex) (behind, unflushed uint64) {
-	i.index.mu.Lock()
-	defer i.index.mu.Unlock()
-	if r := i.index.record(e); r != nil {
-		return r.behind, r.unflushed
-	}
-	return 0, 0
+	r := i.index.InMemory(e)
+	return r.behind, r.unflushed
 }
 
 // inject puts rules between the disk and its file system.
@@ -159,27 +155,3 @@ func realDiskAt(t *testing.T, path string) (vfs.FS, Config) {
 }
 
 const grain = grid.Grain
-
-// source returns the content of a plain image.
-func (i *Image) source() *sourceImage { return i.content.(*sourceImage) }
-
-// snapshot returns the content of a logged snapshot, or nil.
-func (i *Image) snapshot() *logged {
-	l, _ := i.content.(*logged)
-	return l
-}
-
-func (i *Image) pieces() *pieces { return i.source().upkeep.(*pieces) }
-
-func (i *Image) backlog() *backlog { return &i.disk.place(i.id).backlog }
-
-func (i *Image) strayRuns() []block.RunIndex { return i.disk.histories.strayRuns(i.handle) }
-
-// dataAllocated returns the space that head.img takes.
-func (i *Image) dataAllocated() (int64, error) {
-	if l := i.snapshot(); l != nil {
-		return l.allocated()
-	}
-	info, err := i.source().img.Stat()
-	return info.Allocated, err
-}

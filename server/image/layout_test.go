@@ -165,11 +165,11 @@ func TestOlderServerEndsCurrency(t *testing.T) {
 	if currentSerial(t, m) != 1 {
 		t.Error("this server's seal ended the record's currency")
 	}
-	h := i.index.header
+	h := i.index.Header()
 	h.counter, h.generation = h.counter+1, 3
 	page := h.encode()
 	clear(page[headerPayload+4:])
-	_, err := i.index.file.WriteAt(page, h.offset())
+	_, err := i.indexFile(t).WriteAt(page, h.offset())
 	if testkit.Check(t, err); currentSerial(t, m) != 0 {
 		t.Error("the record is still current")
 	}

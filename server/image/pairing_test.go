@@ -69,8 +69,8 @@ func TestPartialRestoreIsDetected(t *testing.T) {
 
 func TestDamagedHeaderSlotIsNoRollback(t *testing.T) {
 	l := threeVersions(t)
-	testkit.Must(l.index.file.WriteAt(damagedPage, l.index.header.offset()))
-	testkit.Check(t, l.index.file.Sync())
+	testkit.Must(l.indexFile(t).WriteAt(damagedPage, l.index.Header().offset()))
+	testkit.Check(t, l.indexFile(t).Sync())
 	for range 2 {
 		l.crash(1)
 		hasBlocks(t, openVerifying(t, l.disk, volB), "aaaa")

@@ -54,3 +54,11 @@ func (i *plain) saveAndWrite(batch []*posted) {
 	}
 	i.submit(true)
 }
+
+// Saves reports whether a batch of posted writes is being saved, and how many others wait. It is for tests.
+func (i *plain) Saves() (running bool, waiting int) {
+	q := &i.saves
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	return q.running, len(q.waiting)
+}

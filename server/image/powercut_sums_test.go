@@ -313,7 +313,7 @@ func (w *world) checkConditions(m *model, e block.ExtentIndex, found []block.Ins
 
 // checkRot flips a bit in a good block for a moment, and expects a read to notice.
 func checkRot(i *Image, at int64) error {
-	clear(i.disk.cache.counted) // a relative may have had the same damage
+	i.disk.cache.ForgetCorruption() // a relative may have had the same damage
 	before := i.disk.Integrity().CorruptBlocks
 	p := vfs.AlignedBuffer(grain)
 	flip := func() error {

@@ -2,6 +2,7 @@ package image
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"encoding/binary"
 	"errors"
@@ -177,6 +178,7 @@ func (w *world) open() {
 
 func (w *world) image(id block.VolumeID) *Image {
 	i := getImage(w.t, w.disk, id)
+	testkit.Check(w.t, i.checkInvariants())                   // after the previous step
 	if on := w.vols[id].sums.on; on != i.source().sums.on() { // as the first seal after an open does
 		testkit.Check(w.t, i.SetChecksums(on))
 	}
@@ -375,7 +377,7 @@ func (w *world) inspect(fs vfs.FS, killed, adopt bool, check func(*model, *Image
 				w.vols[id] = m
 			}
 		}
-		if err := check(m, i); err != nil {
+		if err := cmp.Or(i.checkInvariants(), check(m, i), i.checkInvariants()); err != nil {
 			return fmt.Errorf("volume %s: %w", id, err)
 		}
 	}

@@ -407,8 +407,8 @@ func TestFillOfARelativeQueuesOnlyItsRange(t *testing.T) {
 	takeLogged(t, l.image, volB)
 	for donor, id := range map[block.VolumeID]block.VolumeID{volA: volC, volB: volD} {
 		testkit.Must(summedImage(t, l.disk, id, pieceSize).Fill(fillOf(0, l.content[:grain]), []block.VolumeID{donor}))
-		if !l.step() || len(l.image.backlog().unexamined) > 0 {
-			t.Errorf("after the shared extent, %v are to be examined", l.image.backlog().unexamined)
+		if !l.step() || len(l.image.backlog().Unexamined()) > 0 {
+			t.Errorf("after the shared extent, %v are to be examined", l.image.backlog().Unexamined())
 		}
 		l.finish()
 	}

@@ -212,3 +212,6 @@ func (h *history) removeClosed() error {
 	}
 	return err
 }
+
+// Swept reports whether no sweep is due or running. It must not be called during tidy.
+func (h *history) Swept() bool { return !h.mayReclaim.Load() && h.sweep == nil }

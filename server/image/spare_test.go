@@ -83,11 +83,7 @@ func TestScatteredWritesShareCommits(t *testing.T) {
 }
 
 // scatter makes the image mark whole extents until its next checkpoint.
-func scatter(i *Image) {
-	i.index.mu.Lock()
-	defer i.index.mu.Unlock()
-	i.index.committed = scatteredAfter
-}
+func scatter(i *Image) { i.index.Scatter() }
 
 // spareLab has written the first region of extents 0 and 1, whose other behind bits are spare.
 // Extent 2 is clean, and no longer blank.

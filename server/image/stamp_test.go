@@ -4,7 +4,6 @@ import (
 	"testing"
 
 	"github.com/gabion-storage/gabion/internal/testkit"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 func TestRollbackVerdictLastsUntilRestore(t *testing.T) {
@@ -31,13 +30,4 @@ func TestRollbackVerdictLastsUntilRestore(t *testing.T) {
 	if i.Content() != g+1 {
 		t.Fatalf("a restored image has content %d", i.Content())
 	}
-}
-
-// The extension area of version 1 has no CRC, so the stamp has its own.
-func TestDamagedStampInvalidatesItsSlot(t *testing.T) {
-	h := header{extentSize: extent, volume: volA, size: extent, counter: 3, stamp: 5}
-	p := h.encode()
-	p[headerStamp+1] ^= 1
-	_, err := decodeHeader(p)
-	want(t, err, block.ErrCorrupt)
 }

@@ -54,7 +54,7 @@ func (s *sums) open(dir vfs.Dir) error {
 
 // close discards the cached pages and closes the file. No operation may be running.
 func (s *sums) close() {
-	s.discard(s.cached(func(*cachedPage) bool { return true }))
+	s.DiscardAll()
 	if f := s.file.Load(); f != nil {
 		_ = (*f).Close()
 	}
@@ -383,3 +383,6 @@ func (s *sums) createForReserve() (vfs.File, error) {
 
 // flushExtent writes the dirty pages of an extent.
 func (s *sums) flushExtent(e block.ExtentIndex) error { return s.flush(s.pagesOf(e)) }
+
+// DiscardAll removes the image's pages from the cache, dirty or not.
+func (s *sums) DiscardAll() { s.discard(s.cached(func(*cachedPage) bool { return true })) }

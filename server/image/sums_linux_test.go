@@ -74,7 +74,7 @@ func TestPostVerifiesAndSums(t *testing.T) {
 		testkit.Check(t, i.source().img.PunchHole(2*grain, grain))
 		want(t, read(2*grain), block.ErrCorrupt)
 	}
-	if pins := i.disk.cache.pins; pins != 0 {
+	if pins, _, _ := i.disk.cache.Occupancy(); pins != 0 {
 		t.Errorf("%d pages stay pinned", pins)
 	}
 }

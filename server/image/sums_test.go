@@ -302,7 +302,7 @@ func TestFormat1StaysUntilChecksumsAreOn(t *testing.T) {
 func TestRecordDamagedWhileOpenLeavesDataUnchecked(t *testing.T) {
 	i := newImage(t, openDisk(t, labFS(t)), volA, extent)
 	testkit.Check(t, i.ClearMarks(0, Behind|Unflushed)) // drops the records from memory
-	_, err := i.index.file.WriteAt([]byte{0xff}, groupOffset(0))
+	_, err := i.indexFile(t).WriteAt([]byte{0xff}, groupOffset(0))
 	testkit.Check(t, err)
 	testkit.Check(t, do(i, put(1, 0, blocksOf("a"))))
 	testkit.Check(t, i.SetChecksums(true))

@@ -102,9 +102,9 @@ func TestAgedPieceOnXFSIsNotCopied(t *testing.T) {
 			testkit.Check(t, writeFastest(i, put(2, (first+4*n)*grain, buf)))
 		}
 	}
-	i.pieces().surveys = maxSurveys // as if the writes were slow
+	i.pieces().SetSurveys(maxSurveys) // as if the writes were slow
 	scatter(0, maxFragments)
-	i.pieces().surveys = 0
+	i.pieces().SetSurveys(0)
 	testkit.Check(t, errors.Join(i.Cut(into(i, volC, 1)), i.FinishCut(t.Context(), volC)))
 	scatter(2, 2*writesPerCopy)
 	var m pieceMap

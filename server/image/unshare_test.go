@@ -103,10 +103,10 @@ func writeFastest(i *Image, w *block.IO) error {
 func TestConcurrentCopiesAreBounded(t *testing.T) {
 	l := newUnshareLab(t)
 	l.snapshot(volB)
-	l.image.pieces().surveys = maxSurveys // by the writers of other pieces
+	l.image.pieces().SetSurveys(maxSurveys) // by the writers of other pieces
 	l.scatter()
 	l.expect(0)
-	l.image.pieces().surveys--
+	l.image.pieces().SetSurveys(maxSurveys - 1)
 	l.write(1, 1, 1)
 	l.expect(1)
 }
