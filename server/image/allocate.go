@@ -11,15 +11,15 @@ import (
 // been written, and is left untouched. ErrStale: g is below the sealed generation. ErrNoSpace: no
 // extent can be assumed to be allocated.
 func (i *Image) Birth(g block.Generation, runs []block.RunIndex) error {
-	what := fmt.Sprintf("allocate extents of volume %s at generation %d", i.name, g)
-	return i.operation(what, func() error { return i.allocateRuns(g, runs) })
+	what := fmt.Sprintf("allocate extents of volume %s at generation %d", i.handle.Name, g)
+	return i.handle.Operation(what, func() error { return i.allocateRuns(g, runs) })
 }
 
 func (i *Image) allocateRuns(g block.Generation, runs []block.RunIndex) error {
-	if err := i.content.vacate(runs, nil); err != nil {
+	if err := i.content.Vacate(runs, nil); err != nil {
 		return err
 	}
-	return i.index.birth(g, runs)
+	return i.handle.Index.Birth(g, runs)
 }
 
 // Restore durably allocates the missing extents of committed groups: missed allocations, damaged
@@ -31,13 +31,13 @@ func (i *Image) allocateRuns(g block.Generation, runs []block.RunIndex) error {
 // behind, and Content becomes g. g must be the sealed generation. Restore is idempotent and returns
 // the errors of Birth.
 func (i *Image) Restore(g block.Generation, runs []block.RunIndex) error {
-	what := fmt.Sprintf("restore extent groups of volume %s at generation %d", i.name, g)
-	return i.operation(what, func() error { return i.restore(g, runs) })
+	what := fmt.Sprintf("restore extent groups of volume %s at generation %d", i.handle.Name, g)
+	return i.handle.Operation(what, func() error { return i.restore(g, runs) })
 }
 
 func (i *Image) restore(g block.Generation, runs []block.RunIndex) error {
-	if err := i.content.vacate(runs, i.Lost(runs)); err != nil {
+	if err := i.content.Vacate(runs, i.Lost(runs)); err != nil {
 		return err
 	}
-	return i.index.restore(g, runs)
+	return i.handle.Index.Restore(g, runs)
 }

@@ -14,6 +14,10 @@ import (
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/internal/testkit/loopdisk"
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/device"
+	"github.com/gabion-storage/gabion/server/image/internal/index"
+	"github.com/gabion-storage/gabion/server/image/internal/plain"
+	"github.com/gabion-storage/gabion/server/image/internal/sums"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
@@ -64,35 +68,35 @@ type missLab struct {
 func newMissLab(t *testing.T, pages int) *missLab {
 	c := labConfig()
 	_, c.Path = loopdisk.MountTemp(t, "xfs")
-	c.InstanceFile, c.Mode, c.Cache = t.TempDir()+"/disk.json", Direct, NewCacheBudget(missCached*cachedPageCost)
+	c.InstanceFile, c.Mode, c.Cache = t.TempDir()+"/disk.json", Direct, NewCacheBudget(missCached*sums.CachedPageCost)
 	c.Geometry.ExtentSize = 64 << 20
 	_, err := Init(vfs.OS{}, c.Path, c.Cluster, c.Geometry)
 	var st unix.Stat_t
 	testkit.Check(t, errors.Join(err, unix.Stat(c.Path, &st)))
-	i := summedImage(t, openDisk(t, vfs.OS{}, func(d *Config) { *d = c }), volA, int64(pages)*pageSpan)
+	i := summedImage(t, openDisk(t, vfs.OS{}, func(d *Config) { *d = c }), volA, int64(pages)*index.PageSpan)
 	l := &missLab{Image: i, t: t, device: st.Dev, done: make(outcome, missDepth)}
 	for _, n := range rand.New(rand.NewPCG(1, 2)).Perm(pages) {
-		at, _ := i.source().sums.layout.span(int64(n))
+		at, _ := i.source().Sums.Layout.Span(int64(n))
 		at += grain // the first block would look like part of a stream
 		l.places = append(l.places, at)
 		testkit.Check(t, do(i, put(1, at, blocksOf("a"))))
 	}
-	l.data = &watchedFile{File: i.source().img}
-	i.source().img = l.data
+	l.data = &watchedFile{File: i.source().Data.Raw}
+	i.source().Data.Raw = l.data
 	l.dropPages()
 	return l
 }
 
 // dropPages leaves the pages only on the device.
 func (l *missLab) dropPages() {
-	testkit.Check(l.t, l.source().checkpoint(noRegions))
-	l.source().sums.DiscardAll()
-	testkit.Check(l.t, l.source().sums.File().Evict())
+	testkit.Check(l.t, l.source().Checkpoint(index.NoRegions))
+	l.source().Sums.DiscardAll()
+	testkit.Check(l.t, l.source().Sums.File().Evict())
 }
 
 func (l *missLab) watchSums(beforeCall func() error) *watchedFile {
-	watched := &watchedFile{File: l.source().sums.File(), beforeCall: beforeCall}
-	l.source().sums.ReplaceFile(watched)
+	watched := &watchedFile{File: l.source().Sums.File(), beforeCall: beforeCall}
+	l.source().Sums.ReplaceFile(watched)
 	return watched
 }
 
@@ -155,7 +159,7 @@ func TestMissesStayAsynchronous(t *testing.T) {
 				for _, w := range l.sweep(c.op) {
 					isAll(t, w.Data, 'b')
 				}
-				testkit.Check(t, l.source().checkpoint(noRegions))
+				testkit.Check(t, l.source().Checkpoint(index.NoRegions))
 				after, bytes := l.deviceIO(), float64(pages*grain)
 				read, written := float64(after.ReadBytes-before.ReadBytes)/bytes, float64(after.WrittenBytes-before.WrittenBytes)/bytes
 				t.Logf("%s, cold %v: %.2f blocks read and %.2f written per request", c.op, c.cold, read, written)
@@ -176,7 +180,7 @@ func TestPagesAreReadWithoutWaitingForTheData(t *testing.T) {
 	l := newMissLab(t, 2*missDepth)
 	expect := func(pages uint64) (await func() error) {
 		l.dropPages()
-		target := l.deviceIO().ReadBytes + pages*pageSize
+		target := l.deviceIO().ReadBytes + pages*index.PageSize
 		return func() error {
 			testkit.Eventually(t, time.Minute, "the reads of the pages", func() bool { return l.deviceIO().ReadBytes >= target })
 			return nil
@@ -206,7 +210,7 @@ func TestAStreamReadsPagesAhead(t *testing.T) {
 	l := newMissLab(t, pages)
 	before := l.deviceIO().Reads
 	for n := range int64(pages) {
-		start, _ := l.source().sums.layout.span(n)
+		start, _ := l.source().Sums.Layout.Span(n)
 		get(t, l.Image, start, grain)
 	}
 	if reads := l.deviceIO().Reads - before; reads > pages/8 {
@@ -223,9 +227,9 @@ func TestWritesThatAwaitPagesShareThreadsAndStayStale(t *testing.T) {
 		for _, at := range l.places {
 			l.start(l.request(block.OpWrite, at), true) // each transfer is alone, and so synchronous
 		}
-		testkit.Eventually(t, time.Minute, "reads of pages", func() bool { return sums.calls.Load() >= pageWaiters })
-		testkit.Check(t, errors.Join(l.Checkpoint(), l.Checkpoint(), l.content.checkpoint(idleExtents)))
-		if blocked := sums.calls.Load(); blocked != pageWaiters || len(l.done) > 0 || len(l.Stale()) != 2 {
+		testkit.Eventually(t, time.Minute, "reads of pages", func() bool { return sums.calls.Load() >= plain.PageWaiters })
+		testkit.Check(t, errors.Join(l.Checkpoint(), l.Checkpoint(), l.content.Checkpoint(index.IdleExtents)))
+		if blocked := sums.calls.Load(); blocked != plain.PageWaiters || len(l.done) > 0 || len(l.Stale()) != 2 {
 			t.Errorf("%d blocked threads, %d completed writes, stale: %x", blocked, len(l.done), l.Stale())
 		}
 	}()
@@ -238,22 +242,22 @@ func TestMissesFindBadBlocks(t *testing.T) {
 	for _, cold := range []bool{true, false} {
 		missing := func(w *block.IO) error {
 			if l.dropPages(); !cold {
-				testkit.Check(t, readUpTo(l.source().sums.File(), make([]byte, 2*pageSize), 0))
+				testkit.Check(t, device.ReadUpTo(l.source().Sums.File(), make([]byte, 2*index.PageSize), 0))
 			}
 			l.start(w, true)
 			return <-l.done
 		}
-		write := put(2, pageSpan-grain, aligned(blocksOf("xy"))) // in two pages
+		write := put(2, index.PageSpan-grain, aligned(blocksOf("xy"))) // in two pages
 		read := &block.IO{Op: block.OpRead, Offset: write.Offset, Length: write.Length, Data: vfs.AlignedBuffer(2 * grain)}
 		testkit.Check(t, do(l.Image, write))
-		for _, bad := range []int64{pageSpan - grain, pageSpan} {
+		for _, bad := range []int64{index.PageSpan - grain, index.PageSpan} {
 			tamper(t, l.Image, bad, []byte{1})
 			want(t, missing(read), block.ErrCorrupt)
 			testkit.Check(t, verdict(l.Image, block.CondemnBlind, bad, 0))
 			testkit.Check(t, missing(write))
-			l.source().sums.DiscardAll() // the end of the verdict must be stored already
-			hasCondition(t, l.Image, pageSpan-grain, block.Good)
-			hasCondition(t, l.Image, pageSpan, block.Good)
+			l.source().Sums.DiscardAll() // the end of the verdict must be stored already
+			hasCondition(t, l.Image, index.PageSpan-grain, block.Good)
+			hasCondition(t, l.Image, index.PageSpan, block.Good)
 		}
 	}
 	l.dropPages()
@@ -284,27 +288,27 @@ func TestMissesDoNotAllocate(t *testing.T) {
 // A lookup that gives up has vacated a page, which must not make the cache look roomy.
 func TestTrimContinuesAfterALookupGaveUp(t *testing.T) {
 	l := newSumsLab(t, extent)
-	for e := range int64(2 * minCachedPages) {
+	for e := range int64(2 * sums.MinCachedPages) {
 		testkit.Check(t, do(l.Image, put(1, e*extent, blocksOf("a"))))
 	}
 	get(t, l.Image, 0, grain)
-	if l.source().sums.hold(new(held), extent, grain) {
+	if l.source().Sums.Hold(new(sums.Held), extent, grain) {
 		t.Fatal("the page is cached")
 	}
-	if l.disk.TrimChecksums(); dirtyPages(l.disk) > minCachedPages/4 {
+	if l.disk.TrimChecksums(); dirtyPages(l.disk) > sums.MinCachedPages/4 {
 		t.Errorf("%d pages stay dirty", dirtyPages(l.disk))
 	}
 }
 
 func TestSmallRequestsNeedNoLargeBuffer(t *testing.T) {
 	i := realSummed(t, Direct)
-	i.source().img = &watchedFile{File: i.source().img, beforeCall: func() error {
-		if i.disk.buffers.InUse() > 0 {
+	i.source().Data.Raw = &watchedFile{File: i.source().Data.Raw, beforeCall: func() error {
+		if i.disk.device.Buffers.InUse() > 0 {
 			t.Error("a large buffer is in use")
 		}
 		return nil
 	}}
-	p := fill('a', maxBounce+16)[16:]
+	p := fill('a', device.MaxBounce+16)[16:]
 	testkit.Check(t, errors.Join(do(i, put(1, 0, p)), do(i, put(1, 512, p[:grain])), i.ReadAt(p, 0)))
 	isAll(t, p, 'a')
 }

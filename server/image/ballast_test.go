@@ -5,6 +5,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/device"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
 )
 
@@ -23,12 +24,12 @@ func TestRestartOnAFullDiskWithoutBallast(t *testing.T) {
 
 func TestBallastLastsAsLongAsTheChains(t *testing.T) {
 	mem := labFS(t)
-	withReserve := func(c *Config) { c.Reserve = 2 * ballastSize }
+	withReserve := func(c *Config) { c.Reserve = 2 * device.BallastSize }
 	d := openDisk(t, mem, withReserve)
 	holds := func(expected int64) {
 		t.Helper()
-		if info := testkit.Must(d.dir.Stat(ballastFile)); info.Allocated != expected || d.space.Ballast() != expected {
-			t.Fatalf("the file has %d bytes and counts as %d, want %d", info.Allocated, d.space.Ballast(), expected)
+		if info := testkit.Must(d.device.Dir.Stat(device.BallastFile)); info.Allocated != expected || d.device.Space.Ballast() != expected {
+			t.Fatalf("the file has %d bytes and counts as %d, want %d", info.Allocated, d.device.Space.Ballast(), expected)
 		}
 	}
 	takeLogged(t, summedImage(t, d, volA, extent), volB)
@@ -36,11 +37,11 @@ func TestBallastLastsAsLongAsTheChains(t *testing.T) {
 	_, err := Init(mem, "/disk", labCluster, labConfig().Geometry)
 	want(t, err, block.ErrExists)
 	d = openDisk(t, mem, withReserve)
-	holds(ballastSize)
+	holds(device.BallastSize)
 
-	testkit.Check(t, d.dir.Unlink(ballastFile))
+	testkit.Check(t, d.device.Dir.Unlink(device.BallastFile))
 	testkit.Check(t, d.Tidy(t.Context()))
-	holds(ballastSize)
+	holds(device.BallastSize)
 
 	deleteImage(t, d, volB)
 	deleteImage(t, d, volA)

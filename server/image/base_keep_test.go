@@ -7,6 +7,10 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/datafile"
+	"github.com/gabion-storage/gabion/server/image/internal/device"
+	"github.com/gabion-storage/gabion/server/image/internal/index"
+	"github.com/gabion-storage/gabion/server/image/internal/snapshot"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
 )
 
@@ -21,7 +25,7 @@ func newKeptWreck(t *testing.T) *wreck {
 
 // dropLink opens the source while its chain is away, so that the intact chain loses its base.
 func (w *wreck) dropLink() {
-	all, name := w.dir(snapshotsDir), chainID{volA, 1}.String()
+	all, name := w.dir(snapshot.SnapshotsDir), index.ChainID{Source: volA, N: 1}.String()
 	testkit.Check(w.t, errors.Join(w.disk.Close(), all.Rename(name, all, "away")))
 	w.restart()
 	getImage(w.t, w.disk, volA)
@@ -52,7 +56,7 @@ func TestWhenKeptExtentsAreStrays(t *testing.T) {
 		"the chain has no layer":      {(*wreck).deleteSnapshots, true},
 		"the chain never used a base": {(*wreck).replaceChain, true},
 		"the chain has a retired base": {func(w *wreck) {
-			testkit.Check(w.t, w.dir(volumesDir).Mkdir(retiredPrefix+chainID{volA, 1}.String()))
+			testkit.Check(w.t, w.dir(device.VolumesDir).Mkdir(snapshot.RetiredPrefix+index.ChainID{Source: volA, N: 1}.String()))
 		}, true},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -75,10 +79,10 @@ func TestWhenKeptExtentsOutlastAFailedSearchForLostChains(t *testing.T) {
 		cause error
 		freed bool
 	}{
-		"no descriptor for a snapshot": {missing, failing("open", indexFile), block.ErrUnavailable, false},
-		"no memory for a stat":         {missing, failing("stat", imageFile), block.ErrUnavailable, false},
+		"no descriptor for a snapshot": {missing, failing("open", index.FileName), block.ErrUnavailable, false},
+		"no memory for a stat":         {missing, failing("stat", datafile.FileName), block.ErrUnavailable, false},
 		"no descriptor for a chain":    {unlinked, failing("opendir", ".1"), block.ErrUnavailable, false},
-		"all snapshots are unreadable": {missing, failing("open", indexFile), block.ErrIO, true},
+		"all snapshots are unreadable": {missing, failing("open", index.FileName), block.ErrIO, true},
 	} {
 		t.Run(name, func(t *testing.T) {
 			w := newKeptWreck(t)
@@ -86,7 +90,7 @@ func TestWhenKeptExtentsOutlastAFailedSearchForLostChains(t *testing.T) {
 			w.restart()
 			source := getImage(t, w.disk, volA)
 			w.fails, w.cause = c.fails, c.cause
-			if err := w.disk.Tidy(t.Context()); source.index.kept(0) == c.freed {
+			if err := w.disk.Tidy(t.Context()); source.handle.Index.Kept(0) == c.freed {
 				t.Fatalf("the extent is kept: %t, and Tidy returned %v", c.freed, err)
 			}
 		})
@@ -106,7 +110,7 @@ func TestLostChainSearchOpensOnlySnapshotsWithoutAnIntactLayer(t *testing.T) {
 }
 
 func TestLostChainSearchAndBases(t *testing.T) {
-	unreadable := func(w *wreck) { w.fails = failing("open", imageFile) }
+	unreadable := func(w *wreck) { w.fails = failing("open", datafile.FileName) }
 	for name, c := range map[string]struct {
 		change func(*wreck)
 		lost   bool
@@ -143,7 +147,7 @@ func TestWhichBlocksOfABaseAreFreed(t *testing.T) {
 	}
 	returns := func(i *Image) error {
 		looks := 0
-		return i.source().reclaimIf(0, func(block.ExtentIndex) bool { looks++; return looks == 1 })
+		return i.source().ReclaimIf(0, func(block.ExtentIndex) bool { looks++; return looks == 1 })
 	}
 	for name, c := range map[string]struct {
 		change      func(*Image) error
@@ -160,14 +164,14 @@ func TestWhichBlocksOfABaseAreFreed(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			l := newSumsLab(t, size)
 			testkit.Check(t, do(l.Image, put(1, 0, fill('a', size))))
-			snapshot, h := takeLogged(t, l.Image, volB), l.source().baseChain()
+			snapshot, h := takeLogged(t, l.Image, volB), l.source().BaseChain()
 			testkit.Check(t, do(l.Image, put(1, 0, fill('b', c.overwritten))))
 			age(t, l.Image)
 			testkit.Check(t, c.change(l.Image))
-			h.mayReclaim.Store(true)
+			h.MayReclaim.Store(true)
 			testkit.Check(t, l.disk.Tidy(t.Context()))
 			isAll(t, get(t, snapshot, 0, size), 'a')
-			if freed := testkit.Must(isHole(baseOf(t, h).img, 0, int64(c.overwritten))); freed != c.freed {
+			if freed := testkit.Must(datafile.IsHole(baseOf(t, h).Data.Raw, 0, int64(c.overwritten))); freed != c.freed {
 				t.Fatalf("freed: %t", freed)
 			}
 		})
@@ -179,10 +183,10 @@ func TestWhichBlocksOfABaseOutlastAFailedPunch(t *testing.T) {
 		w := newKeptWreck(t)
 		source := getImage(t, w.disk, volA)
 		w.deleteSnapshots()
-		w.fails, w.cause = failing("punch", imageFile), cause
+		w.fails, w.cause = failing("punch", datafile.FileName), cause
 		want(t, w.disk.Tidy(t.Context()), cause)
-		if !source.index.kept(0) || (w.disk.Err() != nil) != errors.Is(cause, block.ErrIO) {
-			t.Errorf("after %v, the extent is kept: %t, and the disk reports %v", cause, source.index.kept(0), w.disk.Err())
+		if !source.handle.Index.Kept(0) || (w.disk.Err() != nil) != errors.Is(cause, block.ErrIO) {
+			t.Errorf("after %v, the extent is kept: %t, and the disk reports %v", cause, source.handle.Index.Kept(0), w.disk.Err())
 		}
 	}
 }
@@ -191,19 +195,19 @@ func TestWhichBlocksOfABaseNeedNoSecondSweep(t *testing.T) {
 	w := newKeptWreck(t)
 	w.quarantine(volA)
 	w.tidy(1)
-	if base := baseOf(t, w.disk.histories.all()[0]); !base.reclaimable(0) || base.reclaimable(1) {
+	if base := baseOf(t, w.disk.histories.All()[0]); !base.Reclaimable(0) || base.Reclaimable(1) {
 		t.Fatal("a sweep must visit exactly the extents that the retired base has")
 	}
 }
 
 func TestWhenASourceIsRetired(t *testing.T) {
-	corrupt := func(w *wreck) { w.restart(); w.garble(imagePath(volA), indexFile) }
+	corrupt := func(w *wreck) { w.restart(); w.garble(imagePath(volA), index.FileName) }
 	noChain := func(w *wreck) { w.remove(w.chain); w.restart() }
 	badChain := func(w *wreck) { w.garble(w.chain, "manifest") }
 	write := func(w *wreck) { testkit.Check(w.t, do(openVerifying(w.t, w.disk, volA), put(1, 0, blocksOf("z")))) }
 	replace := func(w *wreck) { w.quarantine(volA); newImage(w.t, w.disk, volA, extent) }
 	secondChain := func(w *wreck) { w.dropLink(); takeLogged(w.t, getImage(w.t, w.disk, volA), volD) }
-	reverse := func(w *wreck) { slices.Reverse(w.disk.histories.all()) }
+	reverse := func(w *wreck) { slices.Reverse(w.disk.histories.All()) }
 	vanish := func(w *wreck) { w.remove(imagePath(volA)) }
 	type steps = []func(*wreck)
 	for _, c := range []struct {
@@ -216,9 +220,9 @@ func TestWhenASourceIsRetired(t *testing.T) {
 	}{
 		{name: "it has snapshots", heir: 1},
 		{name: "they are deleted", steps: steps{(*wreck).deleteSnapshots}, quarantined: true},
-		{name: "it cannot be opened", fails: failing("open", imageFile), err: block.ErrIO},
-		{name: "the same, without a chain", steps: steps{noChain}, fails: failing("open", imageFile), quarantined: true},
-		{name: "it cannot be synced", steps: steps{write}, fails: failing("datasync", imageFile), err: block.ErrIO},
+		{name: "it cannot be opened", fails: failing("open", datafile.FileName), err: block.ErrIO},
+		{name: "the same, without a chain", steps: steps{noChain}, fails: failing("open", datafile.FileName), quarantined: true},
+		{name: "it cannot be synced", steps: steps{write}, fails: failing("datasync", datafile.FileName), err: block.ErrIO},
 		{name: "it cannot be renamed", fails: onlyOnce(failing("rename", "")), err: block.ErrIO},
 		{name: "it has vanished", steps: steps{vanish}, err: block.ErrNotFound},
 		{name: "corrupt", steps: steps{corrupt}, heir: 1},
@@ -228,7 +232,7 @@ func TestWhenASourceIsRetired(t *testing.T) {
 		{name: "corrupt, after a retired one", steps: steps{replace, corrupt}, heir: 1, quarantined: true},
 		{name: "corrupt, with two chains", steps: steps{secondChain, corrupt}, heir: 2},
 		{name: "the newer is listed first", steps: steps{secondChain, corrupt, reverse}, heir: 2},
-		{name: "corrupt, and its chain cannot be opened", steps: steps{corrupt}, fails: failing("opendir", snapshotsDir), err: block.ErrIO},
+		{name: "corrupt, and its chain cannot be opened", steps: steps{corrupt}, fails: failing("opendir", snapshot.SnapshotsDir), err: block.ErrIO},
 		{name: "corrupt, and cannot be renamed", steps: steps{corrupt}, fails: onlyOnce(failing("rename", "")), err: block.ErrIO},
 	} {
 		t.Run(c.name, func(t *testing.T) {
@@ -241,9 +245,9 @@ func TestWhenASourceIsRetired(t *testing.T) {
 			want(t, w.disk.Quarantine(volA, "test"), c.err)
 			var bases []string
 			if w.fails = nil; c.heir > 0 {
-				bases = append(bases, retiredPrefix+chainID{volA, c.heir}.String())
+				bases = append(bases, snapshot.RetiredPrefix+index.ChainID{Source: volA, N: c.heir}.String())
 			}
-			retired, quarantined, stays := w.files(volumesDir, retiredPrefix), w.files(quarantineDir, ""), w.disk.HasImage(volA)
+			retired, quarantined, stays := w.files(device.VolumesDir, snapshot.RetiredPrefix), w.files(device.QuarantineDir, ""), w.disk.HasImage(volA)
 			if !slices.Equal(retired, bases) || len(quarantined) > 0 != c.quarantined || stays != errors.Is(c.err, block.ErrIO) {
 				t.Fatalf("retired: %v, quarantined: %v, in place: %t", retired, quarantined, stays)
 			}
@@ -255,7 +259,7 @@ func TestWhenASourceIsRetired(t *testing.T) {
 }
 
 func TestWhenASourceThatWasOpenIsRetired(t *testing.T) {
-	for garbled, damaged := range map[string]int{"nothing": 0, indexFile: 1} {
+	for garbled, damaged := range map[string]int{"nothing": 0, index.FileName: 1} {
 		w := newWreck(t)
 		w.restart()
 		getImage(t, w.disk, volA)
@@ -263,8 +267,8 @@ func TestWhenASourceThatWasOpenIsRetired(t *testing.T) {
 		w.garble(imagePath(volA), garbled)
 		w.quarantine(volA)
 		hasDamagedChains(t, w.disk, damaged)
-		if w.deleteSnapshots(); len(w.files(volumesDir, "")) > 0 {
-			t.Errorf("with %s damaged, %v remain", garbled, w.files(volumesDir, ""))
+		if w.deleteSnapshots(); len(w.files(device.VolumesDir, "")) > 0 {
+			t.Errorf("with %s damaged, %v remain", garbled, w.files(device.VolumesDir, ""))
 		}
 	}
 }

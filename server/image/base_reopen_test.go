@@ -7,6 +7,8 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/datafile"
+	"github.com/gabion-storage/gabion/server/image/internal/snapshot"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
 )
 
@@ -15,7 +17,7 @@ func TestOpenOfARetiredBaseSyncsItsDirectory(t *testing.T) {
 	k.snapshot(volB)
 	testkit.Check(t, k.disk.Quarantine(volA, "reverted"))
 	k.hook = func(op vfstest.Op) error {
-		synced = synced || op.Kind == "syncdir" && strings.HasPrefix(op.Name, retiredPrefix)
+		synced = synced || op.Kind == "syncdir" && strings.HasPrefix(op.Name, snapshot.RetiredPrefix)
 		return nil
 	}
 	if k.check(volB); !synced {
@@ -26,7 +28,7 @@ func TestOpenOfARetiredBaseSyncsItsDirectory(t *testing.T) {
 func TestAllocationBeyondTheFileSizeLimitSparesKeptExtents(t *testing.T) {
 	k := newKin(t, false, 3*kinRun)
 	k.hook = func(op vfstest.Op) error {
-		if op.Kind == "truncate" && op.Name == imageFile && op.Offset+op.Length > 3*kinRun {
+		if op.Kind == "truncate" && op.Name == datafile.FileName && op.Offset+op.Length > 3*kinRun {
 			return block.ErrTooLarge
 		}
 		return nil
@@ -72,7 +74,7 @@ func TestExtentsKeptForALostAttemptAreFreed(t *testing.T) {
 			next(k)
 			testkit.Check(t, k.disk.Tidy(t.Context()))
 			i := k.image(volA)
-			if hole, err := isHole(i.source().img, kinRun, extent); !hole || len(i.index.keptRuns()) > 0 {
+			if hole, err := datafile.IsHole(i.source().Data.Raw, kinRun, extent); !hole || len(i.handle.Index.KeptRuns()) > 0 {
 				t.Errorf("the image still has the group that has left: %v", err)
 			}
 			if !bytes.Equal(get(t, i, 0, grain), k.content[volA][:grain]) {

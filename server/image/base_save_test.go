@@ -9,7 +9,10 @@ import (
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image/internal/chain"
+	"github.com/gabion-storage/gabion/server/image/internal/datafile"
+	"github.com/gabion-storage/gabion/server/image/internal/device"
 	"github.com/gabion-storage/gabion/server/image/internal/grid"
+	"github.com/gabion-storage/gabion/server/image/internal/sums"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
 )
 
@@ -23,33 +26,33 @@ func savingLab(t *testing.T) *sumsLab {
 }
 
 func TestBaseSavesBeforeAVerdict(t *testing.T) {
-	right, other := blockSum(blocksOf("a")), blockSum(blocksOf("x"))
+	right, other := sums.BlockSum(blocksOf("a")), sums.BlockSum(blocksOf("x"))
 	for name, c := range map[string]struct {
-		stored sumState
+		stored sums.State
 		kind   block.VerdictKind
 		sum    uint32
 		saves  bool
 	}{
-		"vouch for the trusted checksum":   {trusted, block.Vouch, right, false},
-		"vouch against a trusted one":      {trusted, block.Vouch, other, true},
-		"vouch for the uncertain checksum": {uncertain, block.Vouch, right, false},
-		"vouch against an uncertain one":   {uncertain, block.Vouch, other, true},
-		"vouch after an interrupted write": {interrupted, block.Vouch, other, false},
-		"condemn with the trusted one":     {trusted, block.Condemn, right, false},
-		"condemn with an uncertain one":    {uncertain, block.Condemn, right, true},
-		"condemn without a checksum":       {trusted, block.CondemnBlind, right, true},
+		"vouch for the trusted checksum":   {sums.Trusted, block.Vouch, right, false},
+		"vouch against a trusted one":      {sums.Trusted, block.Vouch, other, true},
+		"vouch for the uncertain checksum": {sums.Uncertain, block.Vouch, right, false},
+		"vouch against an uncertain one":   {sums.Uncertain, block.Vouch, other, true},
+		"vouch after an interrupted write": {sums.Interrupted, block.Vouch, other, false},
+		"condemn with the trusted one":     {sums.Trusted, block.Condemn, right, false},
+		"condemn with an uncertain one":    {sums.Uncertain, block.Condemn, right, true},
+		"condemn without a checksum":       {sums.Trusted, block.CondemnBlind, right, true},
 	} {
 		for _, full := range []bool{false, true} {
 			l := savingLab(t)
-			testkit.Check(t, l.source().sums.each(0, grain, false, func(p *cachedPage) error {
-				p.setAll(0, grain, entry{right, c.stored})
+			testkit.Check(t, l.source().Sums.Each(0, grain, false, func(p *sums.Page) error {
+				p.SetAll(0, grain, sums.Entry{Sum: right, State: c.stored})
 				return nil
 			}))
 			if full {
 				testkit.Check(t, l.rules.Add("write *.log * enospc"))
 			}
 			err := verdict(l.Image, c.kind, 0, c.sum)
-			if saved := !l.source().mustSave(0, grain); saved != (c.saves && !full) || (err != nil) != (c.saves && full) {
+			if saved := !l.source().MustSave(0, grain); saved != (c.saves && !full) || (err != nil) != (c.saves && full) {
 				t.Errorf("%s, full %v: saved %v: %v", name, full, saved, err)
 			}
 		}
@@ -58,14 +61,14 @@ func TestBaseSavesBeforeAVerdict(t *testing.T) {
 
 // A crash has left an outdated checksum, and a snapshot precedes the check of the replicas.
 func TestBaseSavesNothingThatAVerdictConfirms(t *testing.T) {
-	for stored, saves := range map[sumState]bool{uncertain: false, trusted: true} {
+	for stored, saves := range map[sums.State]bool{sums.Uncertain: false, sums.Trusted: true} {
 		l := savingLab(t)
-		testkit.Check(t, l.source().sums.each(0, grain, false, func(p *cachedPage) error {
-			p.setAll(0, grain, entry{blockSum(blocksOf("x")), stored})
+		testkit.Check(t, l.source().Sums.Each(0, grain, false, func(p *sums.Page) error {
+			p.SetAll(0, grain, sums.Entry{Sum: sums.BlockSum(blocksOf("x")), State: stored})
 			return nil
 		}))
-		testkit.Check(t, verdict(l.Image, block.Vouch, 0, blockSum(blocksOf("a"))))
-		if saved := !l.source().mustSave(0, grain); saved != saves {
+		testkit.Check(t, verdict(l.Image, block.Vouch, 0, sums.BlockSum(blocksOf("a"))))
+		if saved := !l.source().MustSave(0, grain); saved != saves {
 			t.Errorf("with a checksum in state %v, the block is saved: %t", stored, saved)
 		}
 	}
@@ -92,15 +95,15 @@ func TestBaseSavesAreNotSkippedAfterAFailedRead(t *testing.T) {
 	testkit.Check(t, errors.Join(do(l.Image, put(1, grain, blocksOf("b"))), l.disk.Close()))
 	l.crash(1)
 	testkit.Check(t, l.rules.Add("read head.sum #1 enospc"))
-	want(t, verdict(l.Image, block.Vouch, 0, blockSum(blocksOf("x"))), block.ErrNoSpace)
-	if testkit.Check(t, l.rules.Add("read * * enospc")); !l.source().mustSave(0, grain) {
+	want(t, verdict(l.Image, block.Vouch, 0, sums.BlockSum(blocksOf("x"))), block.ErrNoSpace)
+	if testkit.Check(t, l.rules.Add("read * * enospc")); !l.source().MustSave(0, grain) {
 		t.Fatal("an unreadable index counts as a saved block")
 	}
 }
 
 func TestBaseSavesTheLossOfAnExtent(t *testing.T) {
 	l := savingLab(t)
-	testkit.Check(t, errors.Join(l.disk.Close(), testkit.Must(l.dir().Open(imageFile, 0)).Truncate(grain)))
+	testkit.Check(t, errors.Join(l.disk.Close(), testkit.Must(l.dir().Open(datafile.FileName, 0)).Truncate(grain)))
 	l.crash(1)
 	testkit.Check(t, l.Restore(1, runs(0)))
 	if bad := badBlocks(t, openVerifying(t, l.disk, volB), "aaaa"); len(bad) != 4 {
@@ -118,14 +121,14 @@ func TestBaseSavesOnlyBlankExtentsBeforeTheyLeave(t *testing.T) {
 	isAll(t, get(t, snapshot, 0, 2*extent), 0)
 
 	l = savingLab(t)
-	want(t, l.source().preserveBlank(runs(9)), block.ErrInvalid)
-	if testkit.Check(t, l.Settle(1, nil, runs(0))); !l.source().mustSave(0, grain) {
+	want(t, l.source().PreserveBlank(runs(9)), block.ErrInvalid)
+	if testkit.Check(t, l.Settle(1, nil, runs(0))); !l.source().MustSave(0, grain) {
 		t.Fatal("a written extent was copied")
 	}
 }
 
 func TestBaseSavesForATrim(t *testing.T) {
-	const size = 2 * maxLoan
+	const size = 2 * device.MaxLoan
 	for name, c := range map[string]struct {
 		prepare func(*kin)
 		full    bool
@@ -155,8 +158,8 @@ func TestBaseSavesForATrim(t *testing.T) {
 				c.prepare(k)
 			}
 			if c.full {
-				k.disk.space.reserve = 4 * maxLoan
-				k.mem.SetCapacity(k.stored() + ballastSize/2)
+				k.disk.device.Space.Reserve = 4 * device.MaxLoan
+				k.mem.SetCapacity(k.stored() + device.BallastSize/2)
 				testkit.Must(k.disk.Usage())
 			}
 			k.hook = func(op vfstest.Op) error {
@@ -175,10 +178,10 @@ func TestBaseSavesForATrim(t *testing.T) {
 
 func TestBaseSavesALongTrimInSteps(t *testing.T) {
 	for length, expected := range map[int64][]int64{
-		maxLoan:         {maxLoan},
-		maxLoan + grain: {maxLoan, maxLoan + grain},
+		device.MaxLoan:         {device.MaxLoan},
+		device.MaxLoan + grain: {device.MaxLoan, device.MaxLoan + grain},
 	} {
-		k := newKin(t, false, 2*maxLoan)
+		k := newKin(t, false, 2*device.MaxLoan)
 		k.write(volA, 0, length)
 		k.snapshot(volB)
 		var saved []int64 // at each punch
@@ -199,8 +202,8 @@ func TestBaseSavesALongTrimInSteps(t *testing.T) {
 func TestBaseSavesNothingWithoutSnapshots(t *testing.T) {
 	l := newSumsLab(t, extent)
 	testkit.Check(t, do(l.Image, put(1, 0, blocksOf("a"))))
-	testkit.Check(t, l.source().preserve(chain.Change{Ranges: grid.Ranges{grid.WholeBlocks(0, grain)}}))
-	if l.source().mustSave(0, grain) {
+	testkit.Check(t, l.source().Preserve(chain.Change{Ranges: grid.Ranges{grid.WholeBlocks(0, grain)}}))
+	if l.source().MustSave(0, grain) {
 		t.Fatal("an overwrite needs space")
 	}
 }

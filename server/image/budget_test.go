@@ -9,6 +9,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image/internal/grid"
+	"github.com/gabion-storage/gabion/server/image/internal/index"
 )
 
 // database is a clean image with data in every extent. Its writes pass through the index only,
@@ -34,9 +35,9 @@ func newDatabase(t *testing.T, size int64, checksums bool) *database {
 
 func (d *database) write(off, length int64) {
 	d.seq++
-	a := access{off: off, length: length, seq: d.seq}
-	testkit.Check(d.t, d.index.admit(&a))
-	d.index.finish(&a)
+	a := index.Access{Off: off, Length: length, Seq: d.seq}
+	testkit.Check(d.t, d.handle.Index.Admit(&a))
+	d.handle.Index.Finish(&a)
 }
 
 func (d *database) below(end int64) func() int64 {
@@ -65,7 +66,7 @@ func (d *database) run(periods, rate int, offset func() int64) float64 {
 
 // afterCrash lists the regions that a crash would leave to compare.
 func (d *database) afterCrash() []block.ExtentMarks {
-	return d.index.Marked(func(r slot) uint64 { return r.behind })
+	return d.handle.Index.Marked(func(r index.Slot) uint64 { return r.Behind })
 }
 
 func atMostRegions(t *testing.T, what string, marks []block.ExtentMarks, limit int) {
@@ -101,11 +102,11 @@ func TestUniformWritesPayForTheirBits(t *testing.T) {
 		atMostRegions(t, "a failover compares", d.Behind(), 15*rate)
 		atMostRegions(t, "the patrol reads", d.RecentlyStale(), 30*rate)
 
-		d.run(maxPaidPeriods/2, 1, d.below(grain))
+		d.run(index.MaxPaidPeriods/2, 1, d.below(grain))
 		if again := d.run(1, rate, d.below(d.Size())); again > 0.01 {
 			t.Errorf("%.3f commits per write after a pause", again)
 		}
-		d.run(maxPaidPeriods, 1, d.below(grain))
+		d.run(index.MaxPaidPeriods, 1, d.below(grain))
 		atMostRegions(t, "5 minutes later, a crash leaves", d.afterCrash(), 1)
 	})
 }
@@ -117,7 +118,7 @@ func TestOtherWritesKeepACrashCheap(t *testing.T) {
 
 		var off int64
 		const streamRate = 500 // regions per second
-		d.run(3, streamRate, func() int64 { off += d.index.geometry.RegionSize(); return off })
+		d.run(3, streamRate, func() int64 { off += d.handle.Index.Geometry.RegionSize(); return off })
 		atMostRegions(t, "a stream", d.afterCrash(), streamRate*31)
 
 		d.run(3, 300, d.below(8<<30))

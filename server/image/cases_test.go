@@ -8,6 +8,9 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/datafile"
+	"github.com/gabion-storage/gabion/server/image/internal/index"
+	"github.com/gabion-storage/gabion/server/image/internal/volume"
 	"github.com/gabion-storage/gabion/server/vfs"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
 )
@@ -20,7 +23,7 @@ func statusOf(t *testing.T, i *Image, off, length int64, limit int) []block.Stat
 	var sum int64
 	for n, s := range list {
 		sum += s.Length
-		if s.Length <= 0 || n > 0 && list[n-1].Hole == s.Hole || sum != length && (off+sum)%statusGrain != 0 {
+		if s.Length <= 0 || n > 0 && list[n-1].Hole == s.Hole || sum != length && (off+sum)%datafile.StatusGrain != 0 {
 			t.Fatalf("descriptor %d of %+v", n, list)
 		}
 	}
@@ -169,7 +172,7 @@ func TestB016OffsetArithmeticWraps(t *testing.T) {
 	want(t, i.Write(&block.IO{Op: block.OpRead, Length: 512}), block.ErrInvalid)
 	want(t, do(i, &block.IO{Op: block.OpWrite, Length: 512}), block.ErrInvalid)
 	isAll(t, get(t, i, 0, extent), 1)
-	if held := i.disk.space.Held(); held != 0 {
+	if held := i.disk.device.Space.Held(); held != 0 {
 		t.Fatalf("%d bytes of credit left", held)
 	}
 }
@@ -218,9 +221,9 @@ func TestB133DamagedMetadataFiles(t *testing.T) {
 		"gone":   func([]byte) []byte { return nil },
 	}
 	outcomes := map[string]map[string]error{ // nil: opens
-		volumeFile: {"empty": nil, "half": nil, "random": nil, "gone": nil},
-		indexFile:  {"empty": block.ErrCorrupt, "half": nil, "random": block.ErrCorrupt, "gone": block.ErrCorrupt},
-		imageFile:  {"empty": nil, "half": nil, "gone": block.ErrCorrupt},
+		volume.DescriptionFile: {"empty": nil, "half": nil, "random": nil, "gone": nil},
+		index.FileName:         {"empty": block.ErrCorrupt, "half": nil, "random": block.ErrCorrupt, "gone": block.ErrCorrupt},
+		datafile.FileName:      {"empty": nil, "half": nil, "gone": block.ErrCorrupt},
 	}
 	for file, byDamage := range outcomes {
 		for damage, target := range byDamage {
@@ -249,17 +252,17 @@ func TestB133DamagedMetadataFiles(t *testing.T) {
 				lost := i.Lost([]block.RunIndex{0, 1})
 				_, described := i.Description()
 				switch file {
-				case volumeFile:
+				case volume.DescriptionFile:
 					if described || len(lost) > 0 {
 						t.Fatalf("described %v, lost %v", described, lost)
 					}
 					testkit.Check(t, i.SetDescription(Description{ID: volA, Name: "again"}))
 					isAll(t, get(t, i, 0, 4096), 1)
-				case imageFile:
+				case datafile.FileName:
 					if n := map[string]int{"empty": 32, "half": 16}[damage]; len(lost) != n || lost[n-1] != 31 {
 						t.Fatalf("lost %v", lost)
 					}
-				case indexFile: // truncated after the header and the first page
+				case index.FileName: // truncated after the header and the first page
 					if len(lost) > 32 {
 						t.Fatalf("lost %v", lost)
 					}
@@ -273,7 +276,7 @@ func spoil(t *testing.T, m *vfstest.Mem, name string, damage func([]byte) []byte
 	t.Helper()
 	dir, err := m.OpenDir("/disk/volumes/" + volA.String())
 	testkit.Check(t, err)
-	if name == imageFile { // too long to read: truncate it
+	if name == datafile.FileName { // too long to read: truncate it
 		f, err := dir.Open(name, 0)
 		testkit.Check(t, err)
 		info, err := f.Stat()
@@ -303,7 +306,7 @@ func TestB142HolesAreHoles(t *testing.T) {
 			testkit.Check(t, do(i, put(1, off, fill(1, 4096))))
 		}
 		testkit.Check(t, i.Sync())
-		used, err := i.source().img.Stat()
+		used, err := i.source().Data.Raw.Stat()
 		testkit.Check(t, err)
 		if data := int64(16*extent) / 16; used.Allocated > data*3/2 {
 			t.Fatalf("%d bytes for %d of data", used.Allocated, data)

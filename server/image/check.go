@@ -6,6 +6,9 @@ import (
 	"slices"
 
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/datafile"
+	"github.com/gabion-storage/gabion/server/image/internal/device"
+	"github.com/gabion-storage/gabion/server/image/internal/plain"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
@@ -19,15 +22,15 @@ func (d *Disk) Err() error { return d.device.Err() }
 // a replaced directory or unlinked files. The owner calls it every few seconds. An error that only
 // prevents the check (too many open files, no memory) does not end the instance.
 func (d *Disk) Check() error {
-	if err := d.enter(); err != nil {
+	if err := d.device.Enter(); err != nil {
 		return err
 	}
-	defer d.leave()
+	defer d.device.Leave()
 	err := d.compare()
 	if err == nil || errors.Is(err, block.ErrUnavailable) {
 		return err
 	}
-	return d.fail(err)
+	return d.device.Fail(err)
 }
 
 func (d *Disk) compare() error {
@@ -43,19 +46,19 @@ func (d *Disk) compare() error {
 	if where != d.where {
 		return fmt.Errorf("%s resolves to a different directory or mount than when it was opened", d.path)
 	}
-	info, err := dir.Stat(diskFile)
+	info, err := dir.Stat(device.DiskFile)
 	if err != nil {
 		return err
 	}
-	raw, err := vfs.ReadFile(dir, diskFile, jsonLimit)
+	raw, err := vfs.ReadFile(dir, device.DiskFile, device.JsonLimit)
 	if err != nil {
 		return err
 	}
 	if info.Inode != d.inode || !slices.Equal(raw, d.raw) {
-		return fmt.Errorf("%s was replaced", diskFile)
+		return fmt.Errorf("%s was replaced", device.DiskFile)
 	}
-	for _, h := range d.histories.all() {
-		if err := h.compare(); err != nil {
+	for _, h := range d.histories.All() {
+		if err := h.Compare(); err != nil {
 			return err
 		}
 	}
@@ -78,8 +81,8 @@ func (h *holder) compare() error {
 	if i == nil {
 		return nil
 	}
-	return i.disk.inDir(i.name, func(dir vfs.Dir) error {
-		err := i.content.maintain(func(p *plain) error { return sameFile(dir, imageFile, p.img) })
-		return errors.Join(err, i.index.checkFile(dir))
+	return i.disk.device.InDir(i.handle.Name, func(dir vfs.Dir) error {
+		err := i.content.Maintain(func(p *plain.Image) error { return device.SameFile(dir, datafile.FileName, p.Data.Raw) })
+		return errors.Join(err, i.handle.Index.CheckFile(dir))
 	})
 }

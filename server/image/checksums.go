@@ -4,16 +4,17 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/index"
 )
 
 // SetChecksums turns verification and maintenance of checksums on or off. No other operation may be
 // running. Turning them on durably upgrades the index to version 2.
 func (i *Image) SetChecksums(on bool) error {
-	if err := i.enter(); err != nil {
+	if err := i.handle.Enter(); err != nil {
 		return err
 	}
-	defer i.leave()
-	return i.content.setChecksums(on)
+	defer i.handle.Leave()
+	return i.content.SetChecksums(on)
 }
 
 // CheckpointEvery is the interval at which a disk's owner calls Image.Checkpoint.
@@ -22,21 +23,21 @@ const CheckpointEvery = 30 * time.Second
 // Checkpoint makes the checksums durable. It clears the stale bits and the spare dirty bits that
 // the recovery budget does not keep. After ErrNoSpace, all bits stay set.
 func (i *Image) Checkpoint() error {
-	return i.operation("checkpoint of volume "+i.name, func() error {
-		i.index.endPeriod()
-		if err := i.content.checkpoint(agedRegions); err != nil {
+	return i.handle.Operation("checkpoint of volume "+i.handle.Name, func() error {
+		i.handle.Index.EndPeriod()
+		if err := i.content.Checkpoint(index.AgedRegions); err != nil {
 			return err
 		}
-		return i.index.withdrawUnkept()
+		return i.handle.Index.WithdrawUnkept()
 	})
 }
 
 // Suspect reports whether a crash has left checksums uncertain, in regions that are marked behind.
-func (i *Image) Suspect() bool { return i.index.Suspect() }
+func (i *Image) Suspect() bool { return i.handle.Index.Suspect() }
 
 // Stale lists, in order, the regions whose checksums a crash would make uncertain now.
-func (i *Image) Stale() (list []block.ExtentMarks) { return i.index.Stale() }
+func (i *Image) Stale() (list []block.ExtentMarks) { return i.handle.Index.Stale() }
 
 // RecentlyStale is Stale without the regions that only the recovery budget keeps marked, which can be
 // the whole volume.
-func (i *Image) RecentlyStale() []block.ExtentMarks { return i.index.RecentlyStale() }
+func (i *Image) RecentlyStale() []block.ExtentMarks { return i.handle.Index.RecentlyStale() }

@@ -13,8 +13,8 @@ import (
 // ErrUnsupported: the file system has no reflink, and c.Logged is not set. ErrInvalid: c does not fit
 // this volume.
 func (i *Image) Cut(c block.Cut) error {
-	what := fmt.Sprintf("clone volume %s into %s", i.name, c.Volume)
-	return i.operation(what, func() error { return i.copier.startClone(c) })
+	what := fmt.Sprintf("clone volume %s into %s", i.handle.Name, c.Volume)
+	return i.handle.Operation(what, func() error { return i.copier.StartClone(c) })
 }
 
 // FinishCut returns when the clone that Cut started is complete, durable and independent of this
@@ -27,17 +27,17 @@ func (i *Image) FinishCut(ctx context.Context, volume block.VolumeID) error {
 // Finish returns a FinishCut that is bound to the latest attempt, even if another attempt starts
 // before the returned function is called.
 func (i *Image) Finish(volume block.VolumeID) func(context.Context) error {
-	return i.copier.finisher(volume)
+	return i.copier.Finisher(volume)
 }
 
 // EndCut aborts the clone into a volume unless it is complete. It does not block; RemoveCuts
 // deletes the partial files.
-func (i *Image) EndCut(volume block.VolumeID) { i.copier.abort(volume) }
+func (i *Image) EndCut(volume block.VolumeID) { i.copier.Abort(volume) }
 
 // RemoveCuts deletes the files of aborted clones. It can be slow.
 func (i *Image) RemoveCuts() {
-	if i.enter() == nil {
-		defer i.leave()
-		i.copier.removeClones()
+	if i.handle.Enter() == nil {
+		defer i.handle.Leave()
+		i.copier.RemoveClones()
 	}
 }

@@ -10,6 +10,8 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/datafile"
+	"github.com/gabion-storage/gabion/server/image/internal/device"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
@@ -147,11 +149,11 @@ func TestH19WriteBackOfARelativeFails(t *testing.T) {
 
 			_ = command("dd", "if=/dev/zero", "of="+stuffing, "bs=64k", "status=none")
 			if earlier {
-				_ = command("sync", "-d", filepath.Join(m.point, volumesDir, volA.String(), imageFile))
+				_ = command("sync", "-d", filepath.Join(m.point, device.VolumesDir, volA.String(), datafile.FileName))
 				testkit.Check(t, os.Remove(stuffing))
 			}
 			if _, err = i.Fill(fillOf(0, fill(2, extent)), []block.VolumeID{volA}); err == nil && i.Sync() == nil {
-				testkit.Check(t, i.source().img.Evict())
+				testkit.Check(t, i.source().Data.Raw.Evict())
 				isAll(t, get(t, i, 0, extent), 2)
 			}
 			if !earlier {

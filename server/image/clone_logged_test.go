@@ -13,6 +13,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/datafile"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
 )
 
@@ -51,7 +52,7 @@ func withAndWithoutReflink(t *testing.T, size int64, test func(*testing.T, *kin)
 
 func (k *kin) open(change ...func(*Config)) {
 	k.disk = openDisk(k.t, vfstest.Inject(k.mem, func(op vfstest.Op) error {
-		switch data := op.Name == imageFile || strings.HasSuffix(op.Name, ".log"); {
+		switch data := op.Name == datafile.FileName || strings.HasSuffix(op.Name, ".log"); {
 		case op.Kind == "clone" && !k.reflink:
 			return block.ErrUnsupported
 		case op.Kind == "read" && data:
@@ -189,7 +190,7 @@ func TestCloneOfASnapshotIgnoresAWriteToTheBlockItIsTaking(t *testing.T) {
 		k.snapshot(volB)
 		finish := k.start(volB, volC)
 		k.hook = func(op vfstest.Op) error {
-			if op.Name == imageFile && (op.Kind == "clone" || op.Kind == "read") {
+			if op.Name == datafile.FileName && (op.Kind == "clone" || op.Kind == "read") {
 				k.hook = nil
 				k.write(volA, 0, 2*grain)
 			}
@@ -240,7 +241,7 @@ func TestCopyNeverTurnsAnUnreadableBlockIntoZeros(t *testing.T) {
 		testkit.Check(t, do(a, put(1, 0, fill(1, 2*grain))))
 		finish := k.start(volA, volB, func(*block.Cut) { testkit.Check(t, a.SetChecksums(checked)) })
 		k.hook = func(op vfstest.Op) error {
-			if op.Kind == "read" && op.Name == imageFile && op.Offset == 0 {
+			if op.Kind == "read" && op.Name == datafile.FileName && op.Offset == 0 {
 				return block.ErrIO
 			}
 			return nil
@@ -332,7 +333,7 @@ func TestCloneIgnoresAWriteToTheCloneThatItSharesWith(t *testing.T) {
 	testkit.Check(t, k.start(volB, volC)())
 	finish, raced := k.start(volB, volD), false
 	k.hook = func(op vfstest.Op) error {
-		if op.Kind == "clone" && op.Name == imageFile && op.Offset == 0 {
+		if op.Kind == "clone" && op.Name == datafile.FileName && op.Offset == 0 {
 			k.hook, raced = nil, true
 			k.write(volC, grain, grain)
 		}
@@ -359,7 +360,7 @@ func TestCloneAndRevertBeyondTheFileSizeLimit(t *testing.T) {
 	k := newKin(t, false, 2*extent)
 	k.diverge()
 	k.hook = func(op vfstest.Op) error {
-		if op.Kind == "truncate" && op.Name == imageFile && op.Offset+op.Length > kinRun {
+		if op.Kind == "truncate" && op.Name == datafile.FileName && op.Offset+op.Length > kinRun {
 			return block.ErrTooLarge
 		}
 		return nil
@@ -381,7 +382,7 @@ func TestCloneOfASnapshotSyncsTheBlocksThatItShares(t *testing.T) {
 	k.write(volA, 0, grain)
 	testkit.Check(t, k.image(volB).Sync())
 	testkit.Must(k.image(volA).Fill(fillOf(0, k.content[volB][:grain]), nil))
-	finish, syncs := k.start(volB, volC), k.count("datasync", imageFile)
+	finish, syncs := k.start(volB, volC), k.count("datasync", datafile.FileName)
 	if testkit.Check(t, finish()); syncs.Load() == 0 {
 		t.Error("the base was not synced")
 	}

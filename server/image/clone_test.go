@@ -14,6 +14,8 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/datafile"
+	"github.com/gabion-storage/gabion/server/image/internal/index"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
 )
 
@@ -24,7 +26,7 @@ func into(i *Image, volume block.VolumeID, g block.Generation) block.Cut {
 
 func names(t testing.TB, d *Disk) (list []string) {
 	t.Helper()
-	entries, err := d.volumes.ReadDir()
+	entries, err := d.device.Volumes.ReadDir()
 	testkit.Check(t, err)
 	for _, e := range entries {
 		list = append(list, e.Name)
@@ -181,8 +183,8 @@ func TestCutHoldsNobodyUp(t *testing.T) {
 		"seal": func(t *testing.T, _ *Disk, i *Image) { testkit.Check(t, i.Seal(2, 0)) },
 		"close": func(_ *testing.T, d *Disk, i *Image) {
 			go d.Close()
-			for i.enter() == nil { // until it waits
-				i.leave()
+			for i.handle.Enter() == nil { // until it waits
+				i.handle.Leave()
 				runtime.Gosched()
 			}
 		},
@@ -191,7 +193,7 @@ func TestCutHoldsNobodyUp(t *testing.T) {
 			held, release := make(chan struct{}), make(chan struct{})
 			var armed atomic.Bool
 			d := openDisk(t, vfstest.Inject(labFS(t), func(op vfstest.Op) error {
-				if op.Kind == "sync" && op.Name == imageFile && armed.Load() {
+				if op.Kind == "sync" && op.Name == datafile.FileName && armed.Load() {
 					close(held)
 					<-release
 				}
@@ -234,12 +236,12 @@ func TestCutIsRefused(t *testing.T) {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
-	running := access{off: 0, length: 4096, seq: 2}
-	if state, _ := i.index.begin(&running); state != ready {
+	running := index.Access{Off: 0, Length: 4096, Seq: 2}
+	if state, _ := i.handle.Index.Begin(&running); state != index.Ready {
 		t.Fatal(state)
 	}
 	want(t, i.Cut(into(i, volB, 1)), block.ErrUnavailable)
-	i.index.finish(&running)
+	i.handle.Index.Finish(&running)
 	testkit.Check(t, i.Cut(into(i, volB, 1)))
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
@@ -340,7 +342,7 @@ func TestTwoCutsAtOnce(t *testing.T) {
 	held, release := make(chan struct{}), make(chan struct{})
 	var armed atomic.Bool
 	d := openDisk(t, vfstest.Inject(labFS(t), func(op vfstest.Op) error {
-		if op.Kind == "truncate" && op.Name == imageFile && armed.CompareAndSwap(true, false) {
+		if op.Kind == "truncate" && op.Name == datafile.FileName && armed.CompareAndSwap(true, false) {
 			close(held)
 			<-release
 		}
@@ -414,7 +416,7 @@ func TestH19CutBesideAFailedSync(t *testing.T) {
 	var failing atomic.Bool
 	d := openDisk(t, vfstest.Inject(labFS(t), func(op vfstest.Op) error {
 		switch {
-		case op.Kind == "datasync" && op.Name == imageFile && failing.Load():
+		case op.Kind == "datasync" && op.Name == datafile.FileName && failing.Load():
 			return &vfstest.Short{Err: block.ErrIO}
 		case op.Kind == "unlink" && op.Name == "disk.json" && failing.CompareAndSwap(true, false):
 			close(held)

@@ -7,6 +7,10 @@ import (
 	"strings"
 
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/device"
+	"github.com/gabion-storage/gabion/server/image/internal/index"
+	"github.com/gabion-storage/gabion/server/image/internal/snapshot"
+	"github.com/gabion-storage/gabion/server/image/internal/volume"
 )
 
 // Images lists the volumes that have a directory here, sorted.
@@ -14,25 +18,25 @@ func (d *Disk) Images() []block.VolumeID {
 	d.mu.Lock()
 	ids := make([]block.VolumeID, 0, len(d.holders))
 	for id, h := range d.holders {
-		if h.exists.Load() {
+		if h.Exists.Load() {
 			ids = append(ids, id)
 		}
 	}
 	d.mu.Unlock()
-	slices.SortFunc(ids, compareVolumes)
+	slices.SortFunc(ids, volume.CompareVolumes)
 	return ids
 }
 
 // HasImage reports whether Images lists a volume. It never waits for the device.
-func (d *Disk) HasImage(id block.VolumeID) bool { return diskCatalog{d}.existing(id) != nil }
+func (d *Disk) HasImage(id block.VolumeID) bool { return diskCatalog{d}.Existing(id) != nil }
 
 // Image opens a volume's image. Later calls return the same Image until it is closed. ErrNotFound:
 // this disk has no such image. ErrCorrupt, ErrFormat: it cannot be opened.
 func (d *Disk) Image(id block.VolumeID) (*Image, error) {
-	if err := d.enter(); err != nil {
+	if err := d.device.Enter(); err != nil {
 		return nil, err
 	}
-	defer d.leave()
+	defer d.device.Leave()
 	h, err := d.holder(id)
 	if err != nil {
 		return nil, err
@@ -45,10 +49,10 @@ func (d *Disk) Image(id block.VolumeID) (*Image, error) {
 // generation. It opens a closed image only once for this check, unless that fails for a reason that
 // may pass. It returns the errors of Image.
 func (d *Disk) Arriving(id block.VolumeID) (runs []block.RunIndex, g block.Generation, err error) {
-	if err := d.enter(); err != nil {
+	if err := d.device.Enter(); err != nil {
 		return nil, 0, err
 	}
-	defer d.leave()
+	defer d.device.Leave()
 	h, err := d.holder(id)
 	if err != nil {
 		return nil, 0, err
@@ -59,11 +63,11 @@ func (d *Disk) Arriving(id block.VolumeID) (runs []block.RunIndex, g block.Gener
 		return nil, 0, nil
 	}
 	img, err := h.open()
-	h.looked = err == nil || neverOpens(err)
+	h.looked = err == nil || device.NeverOpens(err)
 	if err != nil {
 		return nil, 0, err
 	}
-	runs, g = img.index.arriving(), img.Generation()
+	runs, g = img.handle.Index.Arriving(), img.Generation()
 	if first && !img.hasLeftovers() { // it need not stay open
 		err = h.close(false)
 	}
@@ -72,13 +76,13 @@ func (d *Disk) Arriving(id block.VolumeID) (runs []block.RunIndex, g block.Gener
 
 // hasLeftovers reports whether the collector or Tidy may have extent groups to free.
 func (i *Image) hasLeftovers() bool {
-	return len(i.index.arriving())+len(i.disk.histories.strayRuns(i.handle)) > 0
+	return len(i.handle.Index.Arriving())+len(i.disk.histories.StrayRuns(i.handle)) > 0
 }
 
 // CreateImage durably creates and opens an empty image, with no extents and generation 0. An
 // existing image is returned unchanged.
 func (d *Disk) CreateImage(desc Description) (*Image, error) {
-	return d.create(desc, func() error { return createImage(d, desc, link{}) })
+	return d.create(desc, func() error { return createImage(d, desc, index.Link{}) })
 }
 
 // create opens an image, after calling write if it does not exist.
@@ -86,18 +90,18 @@ func (d *Disk) create(desc Description, write func() error) (*Image, error) {
 	if err := block.ValidateSize(desc.Size); err != nil {
 		return nil, err
 	}
-	if err := d.enter(); err != nil {
+	if err := d.device.Enter(); err != nil {
 		return nil, err
 	}
-	defer d.leave()
+	defer d.device.Leave()
 	h := d.place(desc.ID)
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	if !h.exists.Load() {
+	if !h.Exists.Load() {
 		if err := write(); err != nil {
-			return nil, fmt.Errorf("create volume %s on disk %s: %w", desc.ID, d.name, d.failOnIOError(err))
+			return nil, fmt.Errorf("create volume %s on disk %s: %w", desc.ID, d.device.Name, d.device.FailOnIOError(err))
 		}
-		h.exists.Store(true)
+		h.Exists.Store(true)
 	}
 	return h.open()
 }
@@ -106,10 +110,10 @@ func (d *Disk) create(desc Description, write func() error) (*Image, error) {
 // quarantine/, unless its snapshots still need them. ErrNotFound: this disk has no such image. The
 // volume must be deleted or reverted, or have a complete replica elsewhere.
 func (d *Disk) Quarantine(id block.VolumeID, reason string) error {
-	if err := d.enter(); err != nil {
+	if err := d.device.Enter(); err != nil {
 		return err
 	}
-	defer d.leave()
+	defer d.device.Leave()
 	h, err := d.holder(id)
 	if err != nil {
 		return err
@@ -126,27 +130,27 @@ func (d *Disk) putAside(h *holder, id block.VolumeID, reason string) error {
 	h.lostChain.Store(nil)
 	h.examined.Store(false)
 	_ = h.close(false) // no sync: quarantined data has no durability guarantee
-	if err := d.moveAway(id.String(), reason); err != nil {
+	if err := d.device.MoveAway(id.String(), reason); err != nil {
 		if errors.Is(err, block.ErrNotFound) { // already removed
-			h.exists.Store(false)
+			h.Exists.Store(false)
 		}
-		return fmt.Errorf("quarantine volume %s on disk %s: %w", id, d.name, d.failOnIOError(err))
+		return fmt.Errorf("quarantine volume %s on disk %s: %w", id, d.device.Name, d.device.FailOnIOError(err))
 	}
-	h.exists.Store(false)
-	d.log.Info("image quarantined", "disk_id", d.name, "volume_id", id.String(), "reason", reason)
+	h.Exists.Store(false)
+	d.device.Log.Info("image quarantined", "disk_id", d.device.Name, "volume_id", id.String(), "reason", reason)
 	return nil
 }
 
 // Quarantined lists the volumes that have quarantined files, or layers that may be unused, sorted.
 // If the directory cannot be read, it logs the error and lists only the latter.
 func (d *Disk) Quarantined() []block.VolumeID {
-	if d.enter() != nil {
+	if d.device.Enter() != nil {
 		return nil
 	}
-	defer d.leave()
-	list, err := d.quarantined("")
+	defer d.device.Leave()
+	list, err := d.device.Quarantined("")
 	if err != nil {
-		d.log.Warn("cannot list the quarantine directory", "disk_id", d.name, "err", err)
+		d.device.Log.Warn("cannot list the quarantine directory", "disk_id", d.device.Name, "err", err)
 	}
 	ids := d.orphans()
 	for _, name := range list {
@@ -155,21 +159,21 @@ func (d *Disk) Quarantined() []block.VolumeID {
 			ids = append(ids, block.VolumeID{UUID: id})
 		}
 	}
-	slices.SortFunc(ids, compareVolumes)
+	slices.SortFunc(ids, volume.CompareVolumes)
 	return slices.Compact(ids)
 }
 
 // Purge deletes a volume's quarantined files, if any. The caller must have proof that they are no
 // longer needed.
 func (d *Disk) Purge(id block.VolumeID) error {
-	if err := d.enter(); err != nil {
+	if err := d.device.Enter(); err != nil {
 		return err
 	}
-	defer d.leave()
-	if err := d.histories.purgeDamagedChains(id); err != nil {
+	defer d.device.Leave()
+	if err := d.histories.PurgeDamagedChains(id); err != nil {
 		return err
 	}
-	if err := d.purge(id); err != nil {
+	if err := d.device.Purge(id); err != nil {
 		return err
 	}
 	return d.purgeLayers(id)
@@ -178,24 +182,24 @@ func (d *Disk) Purge(id block.VolumeID) error {
 // retire closes a volume's image if it is a base, and leaves it to its snapshots if there are any. Called
 // with the holder's lock.
 func (d *Disk) retire(h *holder, id block.VolumeID) (retired bool, err error) {
-	if len(d.histories.of(id)) == 0 {
+	if len(d.histories.Of(id)) == 0 {
 		return false, nil
 	}
 	img, err := h.open()
 	if err != nil && !errors.Is(err, block.ErrCorrupt) {
 		return false, err
 	}
-	for _, other := range d.histories.of(id) {
-		defer other.linked.Store(false)
+	for _, other := range d.histories.Of(id) {
+		defer other.Linked.Store(false)
 	}
 	if img == nil {
-		return d.histories.retireCorrupt(&h.volumeEntry)
+		return d.histories.RetireCorrupt(&h.Entry)
 	}
-	heir := img.content.baseChain()
-	if err := errors.Join(h.close(heir != nil), d.Err()); err != nil || !heir.hasLayers() {
+	heir := img.content.BaseChain()
+	if err := errors.Join(h.close(heir != nil), d.Err()); err != nil || !heir.HasLayers() {
 		return false, err
 	}
-	return heir.inherit(&h.volumeEntry)
+	return heir.Inherit(&h.Entry)
 }
 
 // CreateSnapshotImage is CreateImage for a logged snapshot of a source, which need not be on this disk.
@@ -204,21 +208,21 @@ func (d *Disk) CreateSnapshotImage(desc Description, source block.VolumeID, olde
 	if source.IsZero() || source == desc.ID {
 		return nil, fmt.Errorf("%w: volume %s cannot be a snapshot of volume %s", block.ErrInvalid, desc.ID, source)
 	}
-	live := func() (*history, error) { return d.liveHistory(source) }
+	live := func() (*snapshot.History, error) { return d.liveHistory(source) }
 	return d.create(desc, func() error {
-		return d.histories.insert(source, desc.ID, older, live, func(place link) error { return createImage(d, desc, place) })
+		return d.histories.Insert(source, desc.ID, older, live, func(place index.Link) error { return createImage(d, desc, place) })
 	})
 }
 
 // liveHistory makes a source's image a base if it can be one, and returns its chain.
-func (d *Disk) liveHistory(source block.VolumeID) (*history, error) {
+func (d *Disk) liveHistory(source block.VolumeID) (*snapshot.History, error) {
 	img, err := d.place(source).openIfUsable()
 	if img == nil {
 		return nil, err
 	}
-	err = img.operation("link volume "+img.name, func() error { return img.content.joinDurably(true) })
+	err = img.handle.Operation("link volume "+img.handle.Name, func() error { return img.content.JoinDurably(true) })
 	if errors.Is(err, block.ErrShutdown) { // it is being deleted
 		return nil, nil
 	}
-	return img.content.baseChain(), err
+	return img.content.BaseChain(), err
 }

@@ -9,6 +9,8 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/datafile"
+	"github.com/gabion-storage/gabion/server/image/internal/index"
 	"github.com/gabion-storage/gabion/server/vfs"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
 )
@@ -56,7 +58,7 @@ func TestDigest(t *testing.T) {
 func TestDigestReadsNoHoles(t *testing.T) {
 	var read int64
 	fs := vfstest.Inject(labFS(t), func(op vfstest.Op) error {
-		if op.Kind == "read" && op.Name == imageFile {
+		if op.Kind == "read" && op.Name == datafile.FileName {
 			read += op.Length
 		}
 		return nil
@@ -136,13 +138,13 @@ func damagedImage(t *testing.T, m *vfstest.Mem) (lost []block.ExtentIndex) {
 	testkit.Check(t, d.Close())
 	for e := range block.ExtentIndex(2) {
 		for counter := range uint64(2) {
-			scribble(t, m, (&slot{extent: 2 + e, counter: 1 + counter}).offset())
+			scribble(t, m, (&index.Slot{Extent: 2 + e, Counter: 1 + counter}).Offset())
 		}
 	}
-	spoil(t, m, imageFile, func(p []byte) []byte { return p[:750] })
+	spoil(t, m, datafile.FileName, func(p []byte) []byte { return p[:750] })
 	dir, err := m.OpenDir("/disk/volumes/" + volA.String())
 	testkit.Check(t, err)
-	f, err := dir.Open(imageFile, 0)
+	f, err := dir.Open(datafile.FileName, 0)
 	testkit.Check(t, err)
 	testkit.Check(t, f.Sync())
 	testkit.Check(t, f.Close())
@@ -166,7 +168,7 @@ func TestRestoreAfterDamage(t *testing.T) {
 				t.Fatalf("extent %d is gone, too", e)
 			case slices.Contains(lost, e):
 				isAll(t, get(t, i, int64(e)*extent, extent), 0)
-				if behind != everywhere {
+				if behind != index.Everywhere {
 					t.Fatalf("extent %d is zero and marked %x", e, behind)
 				}
 			default:
@@ -247,7 +249,7 @@ func TestImageFromThePast(t *testing.T) {
 
 	marked := func(i *Image) bool {
 		got := i.Behind()
-		return len(got) == 2*block.ExtentsPerRun && !slices.ContainsFunc(got, func(x block.ExtentMarks) bool { return x.Regions != everywhere })
+		return len(got) == 2*block.ExtentsPerRun && !slices.ContainsFunc(got, func(x block.ExtentMarks) bool { return x.Regions != index.Everywhere })
 	}
 	looking, found := false, map[block.Generation]int{}
 	i = getImage(t, openDisk(t, vfstest.Inject(m, func(vfstest.Op) error {

@@ -5,44 +5,47 @@ import (
 	"slices"
 
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/datafile"
+	"github.com/gabion-storage/gabion/server/image/internal/snapshot"
+	"github.com/gabion-storage/gabion/server/image/internal/volume"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
 // DamagedChains returns the source of each chain with snapshots that cannot be opened, or that have
 // bad blocks. It opens no intact snapshot, and no base that an earlier call has found.
 func (d *Disk) DamagedChains() (sources []block.VolumeID) {
-	if d.enter() != nil {
+	if d.device.Enter() != nil {
 		return nil
 	}
-	defer d.leave()
+	defer d.device.Leave()
 	sources, _ = d.lostChains() // the next call finds the rest
-	for _, h := range d.histories.all() {
-		if slices.ContainsFunc(h.snapshots(), d.hasLosses) {
-			sources = append(sources, h.id.source)
+	for _, h := range d.histories.All() {
+		if slices.ContainsFunc(h.Snapshots(), d.hasLosses) {
+			sources = append(sources, h.ID.Source)
 		}
 	}
-	slices.SortFunc(sources, compareVolumes)
+	slices.SortFunc(sources, volume.CompareVolumes)
 	return slices.Compact(sources)
 }
 
 // lostChains returns the source of each snapshot whose chain is missing, damaged or without its
 // base. After an error, the list may be incomplete.
 func (d *Disk) lostChains() (sources []block.VolumeID, err error) {
-	layers := d.histories.layers()
+	layers := d.histories.Layers()
 	for _, id := range d.Images() {
-		if !slices.ContainsFunc(layers[id], func(l placedLayer) bool { return !l.Broken }) {
+		if !slices.ContainsFunc(layers[id], func(l snapshot.PlacedLayer) bool { return !l.Broken }) {
 			err = errors.Join(err, d.examine(id))
 		}
 		if lost := d.place(id).lostChain.Load(); lost != nil {
-			sources = append(sources, lost.source)
+			sources = append(sources, lost.Source)
 		}
 	}
-	for _, h := range d.histories.all() {
-		if h.hasBase.Load() || len(h.snapshots()) == 0 {
+	for _, h := range d.histories.All() {
+		if h.HasBase.Load() || len(h.Snapshots()) == 0 {
 			continue
 		}
-		if failure := h.checkBase(); errors.Is(failure, block.ErrCorrupt) {
-			sources = append(sources, h.id.source)
+		if failure := h.CheckBase(); errors.Is(failure, block.ErrCorrupt) {
+			sources = append(sources, h.ID.Source)
 		} else {
 			err = errors.Join(err, failure)
 		}
@@ -52,18 +55,18 @@ func (d *Disk) lostChains() (sources []block.VolumeID, err error) {
 
 // DamagedImages lists the plain images that have bad blocks; see Image.Damaged.
 func (d *Disk) DamagedImages() []block.VolumeID {
-	if d.enter() != nil {
+	if d.device.Enter() != nil {
 		return nil
 	}
-	defer d.leave()
-	layers := d.histories.layers()
+	defer d.device.Leave()
+	layers := d.histories.Layers()
 	return slices.DeleteFunc(d.Images(), func(id block.VolumeID) bool { return len(layers[id]) > 0 || !d.hasLosses(id) })
 }
 
 // hasLosses reports whether a volume has losses in the extents that it has on this disk.
 func (d *Disk) hasLosses(id block.VolumeID) bool {
 	h := d.place(id)
-	set := h.losses.get().Ranges
+	set := h.Losses.Get().Ranges
 	if len(set) == 0 {
 		return false
 	}
@@ -71,9 +74,9 @@ func (d *Disk) hasLosses(id block.VolumeID) bool {
 	if img == nil {
 		return false
 	}
-	here := len(img.index.regionsOf(set)) > 0
+	here := len(img.handle.Index.RegionsOf(set)) > 0
 	if !here {
-		h.losses.remove(set)
+		h.Losses.Remove(set)
 	}
 	return here
 }
@@ -94,8 +97,8 @@ func (d *Disk) examine(id block.VolumeID) error {
 
 // findDataFile returns nil if a volume's image is plain, without opening it.
 func (d *Disk) findDataFile(id block.VolumeID) error {
-	return d.inDir(id.String(), func(dir vfs.Dir) error {
-		_, err := dir.Stat(imageFile)
+	return d.device.InDir(id.String(), func(dir vfs.Dir) error {
+		_, err := dir.Stat(datafile.FileName)
 		return err
 	})
 }
@@ -103,12 +106,12 @@ func (d *Disk) findDataFile(id block.VolumeID) error {
 // noteLostChain records the result of openLogged. An image without extents has nothing to lose: its
 // replica has moved away, and no primary would replace it.
 func (i *Image) noteLostChain(err error) {
-	lost := &i.disk.place(i.id).lostChain
+	lost := &i.disk.place(i.handle.ID).lostChain
 	if err == nil {
 		lost.Store(nil)
-	} else if errors.Is(err, block.ErrCorrupt) && i.hasExtents() && lost.Swap(new(i.index.Header().link.chain)) == nil {
+	} else if errors.Is(err, block.ErrCorrupt) && i.hasExtents() && lost.Swap(new(i.handle.Index.Header().Link.Chain)) == nil {
 		i.disk.foundDamage()
 	}
 }
 
-func (i *Image) hasExtents() bool { return i.index.lastPresent(i.Size()) > 0 }
+func (i *Image) hasExtents() bool { return i.handle.Index.LastPresent(i.Size()) > 0 }

@@ -10,6 +10,10 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/datafile"
+	"github.com/gabion-storage/gabion/server/image/internal/device"
+	"github.com/gabion-storage/gabion/server/image/internal/index"
+	"github.com/gabion-storage/gabion/server/image/internal/snapshot"
 	"github.com/gabion-storage/gabion/server/vfs"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
 )
@@ -27,7 +31,7 @@ type wreck struct {
 // newWreck returns a closed disk.
 func newWreck(t *testing.T) *wreck {
 	l := threeVersions(t)
-	w := &wreck{t: t, mem: l.mem, disk: l.disk, chain: snapshotsDir + "/" + l.source().baseChain().id.String()}
+	w := &wreck{t: t, mem: l.mem, disk: l.disk, chain: snapshot.SnapshotsDir + "/" + l.source().BaseChain().ID.String()}
 	testkit.Check(t, l.disk.Close())
 	return w
 }
@@ -44,7 +48,7 @@ func (w *wreck) restart() {
 
 func (w *wreck) dir(path string) vfs.Dir { return testkit.Must(w.mem.OpenDir("/disk/" + path)) }
 
-func imagePath(id block.VolumeID) string { return volumesDir + "/" + id.String() }
+func imagePath(id block.VolumeID) string { return device.VolumesDir + "/" + id.String() }
 
 // files lists the files of a directory whose names contain part. The directory may be missing.
 func (w *wreck) files(path, part string) (names []string) {
@@ -76,7 +80,7 @@ func (w *wreck) unlink(path, part string) {
 func (w *wreck) remove(paths ...string) {
 	for _, path := range paths {
 		parent, name, _ := strings.Cut(path, "/")
-		testkit.Check(w.t, removeDir(w.dir(parent), name))
+		testkit.Check(w.t, device.RemoveDir(w.dir(parent), name))
 	}
 }
 
@@ -107,7 +111,7 @@ func TestWhenTheLogsOfADamagedChainAreDeleted(t *testing.T) {
 	noManifests := func(w *wreck) { w.unlink(w.chain, "manifest") }
 	noSnapshots := func(w *wreck) { w.remove(imagePath(volB), imagePath(volC)) }
 	emptyIndex := func(w *wreck) {
-		testkit.Check(w.t, testkit.Must(w.dir(imagePath(volC)).Open(indexFile, 0)).Truncate(0))
+		testkit.Check(w.t, testkit.Must(w.dir(imagePath(volC)).Open(index.FileName, 0)).Truncate(0))
 	}
 	otherChain := func(w *wreck) {
 		w.restart()
@@ -115,9 +119,9 @@ func TestWhenTheLogsOfADamagedChainAreDeleted(t *testing.T) {
 	}
 	halfPurged := func(w *wreck) {
 		noSnapshots(w)
-		testkit.Check(w.t, w.dir(quarantineDir).Mkdir(volD.String()+".1"))
+		testkit.Check(w.t, w.dir(device.QuarantineDir).Mkdir(volD.String()+".1"))
 	}
-	badHeader := func(w *wreck) { w.garble(imagePath(volC), indexFile) }
+	badHeader := func(w *wreck) { w.garble(imagePath(volC), index.FileName) }
 	for _, c := range []struct {
 		name        string
 		damage      func(*wreck) // besides that to the manifests
@@ -131,7 +135,7 @@ func TestWhenTheLogsOfADamagedChainAreDeleted(t *testing.T) {
 		{name: "the manifests are missing", damage: noManifests, purged: volA},
 		{name: "one snapshot remains", quarantined: ids{volB}, purged: volB},
 		{name: "it has a damaged header", damage: badHeader, quarantined: ids{volB}, purged: volB},
-		{name: "it has no index", damage: func(w *wreck) { w.unlink(imagePath(volC), indexFile) }, quarantined: ids{volB}, purged: volB},
+		{name: "it has no index", damage: func(w *wreck) { w.unlink(imagePath(volC), index.FileName) }, quarantined: ids{volB}, purged: volB},
 		{name: "the snapshots have vanished", damage: noSnapshots, purged: volA},
 		{name: "the source is deleted then", damage: noSnapshots, quarantined: ids{volA}, purged: volA},
 		{name: "a snapshot has an empty index", damage: emptyIndex, quarantined: ids{volB}, purged: volB},
@@ -143,13 +147,13 @@ func TestWhenTheLogsOfADamagedChainAreDeleted(t *testing.T) {
 		{name: "that has a damaged header", damage: badHeader, quarantined: both, purged: volC, deleted: true},
 		{name: "all snapshots are being replaced", quarantined: both, purged: volA, deleted: true},
 		{name: "the chain was never committed", damage: func(w *wreck) { noManifests(w); noSnapshots(w) }, purged: volA, deleted: true},
-		{name: "an index cannot be opened", quarantined: ids{volB}, purged: volB, fails: failing("open", indexFile)},
-		{name: "a header cannot be read", quarantined: ids{volB}, purged: volB, fails: failing("read", indexFile)},
+		{name: "an index cannot be opened", quarantined: ids{volB}, purged: volB, fails: failing("open", index.FileName)},
+		{name: "a header cannot be read", quarantined: ids{volB}, purged: volB, fails: failing("read", index.FileName)},
 		{name: "an image cannot be opened", quarantined: ids{volB}, purged: volB, fails: failing("opendir", volC.String())},
-		{name: "the chain cannot be listed", damage: noSnapshots, purged: volA, fails: onlyOnce(failing("opendir", snapshotsDir))},
+		{name: "the chain cannot be listed", damage: noSnapshots, purged: volA, fails: onlyOnce(failing("opendir", snapshot.SnapshotsDir))},
 		{name: "a manifest's stat fails", damage: noSnapshots, purged: volA, fails: failing("stat", "manifest.a")},
 		{name: "a quarantined image cannot be opened", quarantined: both, purged: volC, fails: failing("opendir", volC.String()+".1"), deleted: true},
-		{name: "a stat fails", quarantined: both, purged: volC, fails: failing("stat", imageFile), deleted: true},
+		{name: "a stat fails", quarantined: both, purged: volC, fails: failing("stat", datafile.FileName), deleted: true},
 		{name: "a listing fails", quarantined: both, purged: volC, fails: failing("readdir", ""), deleted: true},
 		{name: "an unlink fails", quarantined: both, purged: volC, fails: failing("unlink", ".log"), deleted: true},
 	} {
@@ -166,7 +170,7 @@ func TestWhenTheLogsOfADamagedChainAreDeleted(t *testing.T) {
 				if err := w.disk.Purge(c.purged); err == nil || !slices.Equal(w.files(w.chain, ".log"), logs) {
 					t.Fatalf("the purge returned %v, and left %v", err, w.files(w.chain, ""))
 				}
-				if len(w.disk.histories.of(volA)) == 0 {
+				if len(w.disk.histories.Of(volA)) == 0 {
 					t.Fatal("the next purge would skip the chain")
 				}
 				w.fails = nil
@@ -176,7 +180,7 @@ func TestWhenTheLogsOfADamagedChainAreDeleted(t *testing.T) {
 			if w.tidy(1); c.deleted {
 				logs = nil
 			}
-			if left := w.files(w.chain, ".log"); !slices.Equal(left, logs) || c.deleted != (len(w.disk.histories.of(volA)) == 0) {
+			if left := w.files(w.chain, ".log"); !slices.Equal(left, logs) || c.deleted != (len(w.disk.histories.Of(volA)) == 0) {
 				t.Fatalf("the logs %v are left, want %v", left, logs)
 			}
 		})
@@ -190,7 +194,7 @@ func TestDamagedChainAndFilesThatFailLater(t *testing.T) {
 	}{
 		"a snapshot vanishes":                    {change: func(w *wreck) { w.remove(imagePath(volC)) }},
 		"the chain vanishes":                     {func(w *wreck) { w.quarantine(volC); w.remove(w.chain) }, true},
-		"the quarantined headers are unreadable": {func(w *wreck) { w.quarantine(volC); w.fails = failing("read", indexFile) }, true},
+		"the quarantined headers are unreadable": {func(w *wreck) { w.quarantine(volC); w.fails = failing("read", index.FileName) }, true},
 	} {
 		t.Run(name, func(t *testing.T) {
 			w := newWreck(t)
@@ -199,7 +203,7 @@ func TestDamagedChainAndFilesThatFailLater(t *testing.T) {
 			w.quarantine(volB)
 			c.change(w)
 			testkit.Check(t, w.disk.Purge(volA))
-			if deleted := len(w.disk.histories.all()) == 0; deleted != c.deleted {
+			if deleted := len(w.disk.histories.All()) == 0; deleted != c.deleted {
 				t.Fatalf("deleted: %t", deleted)
 			}
 		})
@@ -250,7 +254,7 @@ func TestReadErrorsDuringASave(t *testing.T) {
 			w := newWreck(t)
 			w.restart()
 			source := openVerifying(t, w.disk, volA)
-			if w.fails = failing("read", imageFile); !lasts {
+			if w.fails = failing("read", datafile.FileName); !lasts {
 				w.fails = onlyOnce(w.fails)
 			}
 			testkit.Check(t, do(source, put(1, 3*grain, blocksOf("d"))))

@@ -19,6 +19,9 @@ import (
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/internal/testkit/loopdisk"
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/datafile"
+	"github.com/gabion-storage/gabion/server/image/internal/device"
+	"github.com/gabion-storage/gabion/server/image/internal/upkeep"
 	"github.com/gabion-storage/gabion/server/vfs"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
 )
@@ -64,7 +67,7 @@ func (l *agedLab) start() {
 
 // file opens a file beside the volumes.
 func (l *agedLab) file(name string) vfs.File {
-	f, err := l.disk.dir.Open(name, vfs.Create)
+	f, err := l.disk.device.Dir.Open(name, vfs.Create)
 	testkit.Check(l.t, err)
 	return f
 }
@@ -73,9 +76,9 @@ func (l *agedLab) file(name string) vfs.File {
 func (l *agedLab) age() {
 	f := l.file("pages")
 	defer f.Close()
-	testkit.Check(l.t, writeAll(f, l.content))
+	testkit.Check(l.t, device.WriteAll(f, l.content))
 	for off := int64(0); off < l.image.Size(); off += 4 * grain {
-		testkit.Check(l.t, l.image.source().img.CloneRange(f, off, 2*grain))
+		testkit.Check(l.t, l.image.source().Data.Raw.CloneRange(f, off, 2*grain))
 	}
 	testkit.Check(l.t, errors.Join(f.Truncate(0), f.Sync()))
 }
@@ -111,7 +114,7 @@ func (l *agedLab) expect(fragments int) {
 	if got := fragmentsIn(l.t, getImage(l.t, l.disk, volA), 0, int64(len(l.content))); got > fragments {
 		l.t.Errorf("%d fragments, want at most %d; the log is:\n%s", got, fragments, &l.log)
 	}
-	if held := l.disk.space.Held(); held != 0 {
+	if held := l.disk.device.Space.Held(); held != 0 {
 		l.t.Errorf("%d bytes of credit are still held", held)
 	}
 }
@@ -127,8 +130,8 @@ func (l *agedLab) scanReads(i *Image) int {
 		testkit.Check(l.t, err)
 		return n + merged
 	}
-	before, p := reads(), vfs.AlignedBuffer(pieceSize)
-	for off := int64(0); off < i.Size(); off += pieceSize {
+	before, p := reads(), vfs.AlignedBuffer(upkeep.PieceSize)
+	for off := int64(0); off < i.Size(); off += upkeep.PieceSize {
 		testkit.Check(l.t, i.ReadAt(p, off))
 	}
 	return reads() - before
@@ -137,7 +140,7 @@ func (l *agedLab) scanReads(i *Image) int {
 func TestDefragmentedImageReadsLikeANewOne(t *testing.T) {
 	t.Parallel()
 	for _, pieces := range []int{3, 30} {
-		l := newAgedLab(t, Direct, pieces*pieceSize)
+		l := newAgedLab(t, Direct, pieces*upkeep.PieceSize)
 		fresh := summedImage(t, l.disk, volB, l.image.Size())
 		testkit.Check(t, do(fresh, put(1, 0, l.content)))
 		aged, used, syncs := l.scanReads(l.image), spaceUsed(t, l.disk), l.disk.Counters().RecordSyncs
@@ -147,13 +150,13 @@ func TestDefragmentedImageReadsLikeANewOne(t *testing.T) {
 			if op.Kind != "deduplicate" {
 				return nil
 			}
-			if n := fragmentsIn(t, l.image, op.Offset, op.Offset+op.Length); n > stepFragments || !synced {
+			if n := fragmentsIn(t, l.image, op.Offset, op.Offset+op.Length); n > datafile.StepFragments || !synced {
 				t.Errorf("a step has %d fragments; its copy is synced: %v", n, synced)
 			}
-			if private, _ := l.image.source().img.Mapped(0, op.Offset); !private {
+			if private, _ := l.image.source().Data.Raw.Mapped(0, op.Offset); !private {
 				t.Error("earlier steps are still shared")
 			}
-			if extra := spaceUsed(t, l.disk) - used; extra > 2*pieceSize {
+			if extra := spaceUsed(t, l.disk) - used; extra > 2*upkeep.PieceSize {
 				t.Errorf("the work takes %d bytes", extra)
 			}
 			return nil
@@ -176,33 +179,33 @@ func TestDefragmentedImageReadsLikeANewOne(t *testing.T) {
 
 func TestDefragmentingWaitsUntilNothingIsShared(t *testing.T) {
 	t.Parallel()
-	l := newAgedLab(t, Direct, 4*pieceSize)
+	l := newAgedLab(t, Direct, 4*upkeep.PieceSize)
 	testkit.Check(t, errors.Join(l.image.Cut(into(l.image, volB, 1)), l.image.FinishCut(t.Context(), volB)))
 	if first, next := l.round(nil), l.round(nil); first["write"] > 0 || first["map"] != 2*4 || next["map"] != 2 {
 		t.Errorf("two shared images cost %v, and then %v", first, next)
 	}
 	// XFS would free an unlinked file at some later time.
-	testkit.Check(t, os.Truncate(filepath.Join(l.point, volumesDir, volB.String(), imageFile), 0))
+	testkit.Check(t, os.Truncate(filepath.Join(l.point, device.VolumesDir, volB.String(), datafile.FileName), 0))
 	l.round(nil)
 	l.expect(4)
 }
 
 func TestDefragmentingContinuesWhereACloneStoppedIt(t *testing.T) {
 	t.Parallel()
-	l := newAgedLab(t, Direct, 4*pieceSize)
+	l := newAgedLab(t, Direct, 4*upkeep.PieceSize)
 	clone := l.file("clone")
 	defer clone.Close()
 	for _, pieces := range []uint64{3, 5} {
 		l.age()
 		l.disk.Defragment(func() bool {
-			if l.disk.Counters().Defragmented == pieces*pieceSize {
-				testkit.Check(t, clone.CloneRange(l.image.source().img, 0, l.image.Size()))
+			if l.disk.Counters().Defragmented == pieces*upkeep.PieceSize {
+				testkit.Check(t, clone.CloneRange(l.image.source().Data.Raw, 0, l.image.Size()))
 			}
 			return true
 		})
 		testkit.Check(t, clone.Truncate(0))
 	}
-	if n := fragmentsIn(t, l.image, 3*pieceSize, 4*pieceSize); n > fewFragments {
+	if n := fragmentsIn(t, l.image, 3*upkeep.PieceSize, 4*upkeep.PieceSize); n > upkeep.FewFragments {
 		t.Errorf("the last piece still has %d fragments", n)
 	}
 	l.round(nil)
@@ -211,11 +214,11 @@ func TestDefragmentingContinuesWhereACloneStoppedIt(t *testing.T) {
 
 func TestDefragmentingResumesAfterARestart(t *testing.T) {
 	t.Parallel()
-	l := newAgedLab(t, Buffered, 3*pieceSize)
+	l := newAgedLab(t, Buffered, 3*upkeep.PieceSize)
 	l.disk.Defragment(func() bool { return false })
 	testkit.Check(t, l.disk.Close())
 	l.start()
-	if l.round(nil); l.disk.Counters().Defragmented != 2*pieceSize {
+	if l.round(nil); l.disk.Counters().Defragmented != 2*upkeep.PieceSize {
 		t.Errorf("the counters are %+v", l.disk.Counters())
 	}
 	l.expect(3)
@@ -224,7 +227,7 @@ func TestDefragmentingResumesAfterARestart(t *testing.T) {
 func TestDefragmentingKeepsHoles(t *testing.T) {
 	t.Parallel()
 	const hole = 16 * grain
-	l := newAgedLab(t, Direct, pieceSize)
+	l := newAgedLab(t, Direct, upkeep.PieceSize)
 	free := func(op block.Op, off int64) {
 		clear(l.content[off:][:hole])
 		testkit.Check(t, do(l.image, erase(op, op == block.OpZero, off, hole)))
@@ -239,17 +242,17 @@ func TestDefragmentingKeepsHoles(t *testing.T) {
 		return nil
 	})
 	for _, off := range []int64{hole, 8 * hole, 12 * hole} {
-		if at, err := l.image.source().img.SeekData(off); at != off+hole {
+		if at, err := l.image.source().Data.Raw.SeekData(off); at != off+hole {
 			t.Errorf("the hole at %d ends at %d: %v", off, at, err)
 		}
 	}
-	l.expect(stepFragments + 4)
+	l.expect(datafile.StepFragments + 4)
 }
 
 func TestDefragmentingCopiesAChangedStepAgain(t *testing.T) {
 	t.Parallel()
 	for _, mode := range []Mode{Buffered, Direct} {
-		l := newAgedLab(t, mode, pieceSize)
+		l := newAgedLab(t, mode, upkeep.PieceSize)
 		seen := map[int64]bool{}
 		l.round(func(op vfstest.Op) error {
 			if op.Kind != "deduplicate" || seen[op.Offset] {
@@ -268,7 +271,7 @@ func TestDefragmentingABaseUnderWrites(t *testing.T) {
 	t.Parallel()
 	const pieces, writers = 8, 4
 	for _, mode := range []Mode{Buffered, Direct} {
-		l := newAgedLab(t, mode, pieces*pieceSize)
+		l := newAgedLab(t, mode, pieces*upkeep.PieceSize)
 		cut, snapshot := into(l.image, volB, 1), bytes.Clone(l.content)
 		cut.Snapshot, cut.Logged = true, true
 		testkit.Check(t, errors.Join(l.image.Cut(cut), l.image.FinishCut(t.Context(), volB)))
@@ -277,7 +280,7 @@ func TestDefragmentingABaseUnderWrites(t *testing.T) {
 		for w := range int64(writers) {
 			wg.Go(func() {
 				for p := make([]byte, grain); !done.Load(); {
-					off := (rand.Int64N(pieces*pieceSize/grain/writers)*writers + w) * grain
+					off := (rand.Int64N(pieces*upkeep.PieceSize/grain/writers)*writers + w) * grain
 					err := l.image.ReadAt(p, off)
 					same := bytes.Equal(p, l.content[off:][:grain])
 					if err = errors.Join(err, l.change(off)); err != nil || !same {
@@ -292,16 +295,16 @@ func TestDefragmentingABaseUnderWrites(t *testing.T) {
 		wg.Wait()
 		testkit.Check(t, l.image.Sync())
 		t.Logf("%v: %d fragments remain", mode, fragmentsIn(t, l.image, 0, l.image.Size()))
-		l.disk.place(volA).scanned = scanResult{}
+		l.disk.place(volA).scanned = upkeep.ScanResult{}
 		l.round(nil)
-		l.expect(pieces * fewFragments)
+		l.expect(pieces * upkeep.FewFragments)
 		hasContent(t, l.disk, volB, snapshot)
 	}
 }
 
 func TestDefragmentingBacksOff(t *testing.T) {
 	t.Parallel()
-	l := newAgedLab(t, Direct, 2*pieceSize)
+	l := newAgedLab(t, Direct, 2*upkeep.PieceSize)
 	for _, c := range []struct {
 		kind string // of the operation that fails in the first piece
 		err  error  // nil: a client writes before it
@@ -313,7 +316,7 @@ func TestDefragmentingBacksOff(t *testing.T) {
 		var scans []int
 		for n := range 14 {
 			calls := l.round(func(op vfstest.Op) error {
-				if op.Kind != c.kind || op.Offset >= pieceSize {
+				if op.Kind != c.kind || op.Offset >= upkeep.PieceSize {
 					return nil
 				}
 				if c.err == nil {
@@ -337,17 +340,17 @@ func TestDefragmentingBacksOff(t *testing.T) {
 
 func TestDefragmentingWorksOnANearlyFullDisk(t *testing.T) {
 	t.Parallel()
-	l := newAgedLab(t, Direct, 4*pieceSize)
+	l := newAgedLab(t, Direct, 4*upkeep.PieceSize)
 	stuffing, u := l.file("stuffing"), testkit.Must(l.disk.Usage())
 	defer stuffing.Close()
 	testkit.Check(t, stuffing.ZeroRange(0, u.Available-u.Capacity/25))
 	l.round(nil)
-	l.expect(4 * fewFragments)
+	l.expect(4 * upkeep.FewFragments)
 }
 
 func TestDefragmentingNeedsContiguousFreeSpace(t *testing.T) {
 	t.Parallel()
-	l := newAgedLab(t, Direct, pieceSize)
+	l := newAgedLab(t, Direct, upkeep.PieceSize)
 	stuffing := l.file("stuffing")
 	defer stuffing.Close()
 	u, err := l.disk.Usage()
@@ -357,8 +360,8 @@ func TestDefragmentingNeedsContiguousFreeSpace(t *testing.T) {
 	}
 
 	testkit.Check(t, stuffing.Truncate(0))
-	m := stretchMove{image: l.image.source().plain, scratch: scatteredFile{l.image.source().img, l.image.source().img.(vfs.FragmentLister)}}
-	want(t, m.allocate(stretch{end: pieceSize, fragments: 256}), errNoRoomToMove)
+	m := upkeep.StretchMove{Image: l.image.source().Image, Scratch: scatteredFile{l.image.source().Data.Raw, l.image.source().Data.Raw.(vfs.FragmentLister)}}
+	want(t, m.Allocate(upkeep.Stretch{End: upkeep.PieceSize, Fragments: 256}), upkeep.ErrNoRoomToMove)
 }
 
 // scatteredFile keeps its blocks when asked for new ones.
@@ -380,7 +383,7 @@ func (l *agedLab) cutPower(keepLog bool) {
 
 func TestPowerCutWhileDefragmenting(t *testing.T) {
 	t.Parallel()
-	l := newAgedLab(t, Direct, 4*stepFragments*grain)
+	l := newAgedLab(t, Direct, 4*datafile.StepFragments*grain)
 	for _, keepLog := range []bool{true, false} {
 		for at, reached := 1, true; reached; at++ {
 			left := at
@@ -403,7 +406,7 @@ func TestPowerCutWhileDefragmenting(t *testing.T) {
 			l.start()
 			l.image = getImage(t, l.disk, volA)
 			l.round(nil)
-			l.expect(fewFragments)
+			l.expect(upkeep.FewFragments)
 			l.age()
 		}
 	}

@@ -5,6 +5,8 @@ import (
 	"fmt"
 
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/device"
+	"github.com/gabion-storage/gabion/server/image/internal/volume"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
@@ -30,13 +32,13 @@ type diskJSON struct {
 }
 
 func (i Identity) encode() []byte {
-	return encodeJSON(diskJSON{Type: diskType, Format: i.Format, Disk: i.Disk, Cluster: i.Cluster, ExtentSize: i.Geometry.ExtentSize, Epoch: i.Epoch})
+	return device.EncodeJSON(diskJSON{Type: diskType, Format: i.Format, Disk: i.Disk, Cluster: i.Cluster, ExtentSize: i.Geometry.ExtentSize, Epoch: i.Epoch})
 }
 
 // decodeIdentity reads gabion.json. ErrFormat: newer or foreign. ErrCorrupt: damaged.
 func decodeIdentity(p []byte) (Identity, error) {
 	var j diskJSON
-	if err := decodeJSON(p, diskType, &j); err != nil {
+	if err := device.DecodeJSON(p, diskType, &j); err != nil {
 		return Identity{}, err
 	}
 	id := Identity{Disk: j.Disk, Cluster: j.Cluster, Format: j.Format, Geometry: block.Geometry{ExtentSize: j.ExtentSize}, Epoch: j.Epoch}
@@ -61,7 +63,7 @@ type Description struct {
 
 // readIdentity is Probe for an open directory. raw is the unparsed file.
 func readIdentity(dir vfs.Dir, path string) (id Identity, raw []byte, err error) {
-	raw, err = vfs.ReadFile(dir, diskFile, jsonLimit)
+	raw, err = vfs.ReadFile(dir, device.DiskFile, device.JsonLimit)
 	if errors.Is(err, block.ErrTooLarge) {
 		err = fmt.Errorf("%w: %w", block.ErrFormat, err)
 	}
@@ -70,10 +72,10 @@ func readIdentity(dir vfs.Dir, path string) (id Identity, raw []byte, err error)
 	}
 	id, err = decodeIdentity(raw)
 	if err != nil {
-		return Identity{}, nil, fmt.Errorf("disk %s: %s: %w", path, diskFile, err)
+		return Identity{}, nil, fmt.Errorf("disk %s: %s: %w", path, device.DiskFile, err)
 	}
 	return id, raw, nil
 }
 
 // PreallocateKey has the value "true" in the Description.Policy of a preallocated volume.
-const PreallocateKey = preallocateKey
+const PreallocateKey = volume.PreallocateKey

@@ -6,6 +6,7 @@ import (
 
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image/internal/grid"
+	"github.com/gabion-storage/gabion/server/image/internal/snapshot"
 )
 
 // diffWindow is the part of two images that Diff looks at together, in bytes.
@@ -20,28 +21,28 @@ func (i *Image) Diff(ctx context.Context, base *Image, m *block.ChangeMap) error
 		if img == nil {
 			continue
 		}
-		if err := img.enter(); err != nil {
+		if err := img.handle.Enter(); err != nil {
 			return err
 		}
-		defer img.leave()
-		if err := img.checkRange("compare", off, end-off); err != nil {
+		defer img.handle.Leave()
+		if err := img.handle.CheckRange("compare", off, end-off); err != nil {
 			return err
 		}
-		if err := img.content.sync(); err != nil { // the extent map ignores dirty pages
+		if err := img.content.Sync(); err != nil { // the extent map ignores dirty pages
 			return err
 		}
 	}
-	var old peer
+	var old snapshot.Peer
 	if base != nil {
 		old = base.content
 	}
 	for ; off < end; off += diffWindow {
 		if ctx.Err() != nil {
-			return fmt.Errorf("compare volume %s: %w: %w", i.name, block.ErrUnavailable, ctx.Err())
+			return fmt.Errorf("compare volume %s: %w: %w", i.handle.Name, block.ErrUnavailable, ctx.Err())
 		}
 		length := min(diffWindow, end-off)
-		if err := i.content.diff(old, m, grid.WholeBlocks(off, length)); err != nil {
-			return i.errorAt("compare", off, length, err)
+		if err := i.content.Diff(old, m, grid.WholeBlocks(off, length)); err != nil {
+			return i.handle.ErrorAt("compare", off, length, err)
 		}
 	}
 	return nil
@@ -49,10 +50,10 @@ func (i *Image) Diff(ctx context.Context, base *Image, m *block.ChangeMap) error
 
 // MarkBehind marks the blocks of m in which the image may differ from the volume's other replicas.
 func (i *Image) MarkBehind(m *block.ChangeMap) {
-	x, g := i.index, i.index.geometry
+	x, g := i.handle.Index, i.handle.Index.Geometry
 	off, end := m.Bounds()
 	for e := g.Extent(off); e <= g.Extent(end-1); e++ {
-		behind := x.differing(e)
+		behind := x.Differing(e)
 		for region := range int64(block.MarksPerExtent) {
 			if behind>>region&1 != 0 {
 				m.Mark(int64(e)*g.ExtentSize+region*g.RegionSize(), g.RegionSize(), block.AssumeChanged)
@@ -64,10 +65,10 @@ func (i *Image) MarkBehind(m *block.ChangeMap) {
 // MarkOwn marks the blocks of m that a scrub of the image must read, given that the source and its newer
 // snapshots are scrubbed too. For a plain image, those are all blocks. It reads no data.
 func (i *Image) MarkOwn(m *block.ChangeMap) error {
-	return i.operation("find the own blocks of volume "+i.name, func() error {
+	return i.handle.Operation("find the own blocks of volume "+i.handle.Name, func() error {
 		off, end := m.Bounds()
 		r := grid.Range{Off: off, End: end}
-		i.markAbsent(m, r)
-		return i.content.markOwn(m, r)
+		i.handle.MarkAbsent(m, r)
+		return i.content.MarkOwn(m, r)
 	})
 }

@@ -37,7 +37,7 @@ func snapshotOf(t *testing.T, i *Image) *Image {
 	testkit.Check(t, i.Cut(into(i, id, 1)))
 	testkit.Check(t, i.FinishCut(t.Context(), id))
 	clone := getImage(t, i.disk, id)
-	testkit.Check(t, clone.SetChecksums(i.snapshot() == nil && i.source().sums.on()))
+	testkit.Check(t, clone.SetChecksums(i.snapshot() == nil && i.source().Sums.On()))
 	return clone
 }
 
@@ -90,9 +90,9 @@ func diffAssumesDamage(t *testing.T, d *Disk) {
 	testkit.Check(t, do(i, put(1, 0, aligned(fill(1, 4*grain)))))
 	base, now := snapshotOf(t, i), snapshotOf(t, i)
 	testkit.Check(t, verdict(now, block.CondemnBlind, 0, 0))
-	testkit.Check(t, now.source().img.PunchHole(grain, grain)) // data has turned into a hole
+	testkit.Check(t, now.source().Data.Raw.PunchHole(grain, grain)) // data has turned into a hole
 	testkit.Check(t, do(now, put(2, 2*grain, aligned(fill(2, grain)))))
-	testkit.Check(t, now.source().img.CloneRange(base.source().img, 2*grain, grain)) // and that write is lost
+	testkit.Check(t, now.source().Data.Raw.CloneRange(base.source().Data.Raw, 2*grain, grain)) // and that write is lost
 	testkit.Check(t, now.Settle(1, nil, []block.RunIndex{1}))
 	for n, c := range changes(t, base, now) {
 		if damaged := n < 3 || n >= 16*extent/grain; damaged != (c == block.AssumeChanged) {
@@ -121,11 +121,11 @@ func diffNeverMisses(t *testing.T, d *Disk, rng *rand.Rand, checksums bool) {
 		case choice < 13 && len(family) < 5:
 			family = append(family, snapshotOf(t, i))
 		case choice == 13 && len(family) > 2: // its blocks become free for reuse
-			testkit.Check(t, d.Quarantine(i.id, "deleted"))
-			testkit.Check(t, d.Purge(i.id))
+			testkit.Check(t, d.Quarantine(i.handle.ID, "deleted"))
+			testkit.Check(t, d.Purge(i.handle.ID))
 			family = slices.Delete(family, n, n+1)
 		case choice == 14 && i != other:
-			_, err := i.Fill(fillOf(grid.Down(off), aligned(get(t, other, grid.Down(off), int(grid.Up(off+length)-grid.Down(off))))), []block.VolumeID{other.id})
+			_, err := i.Fill(fillOf(grid.Down(off), aligned(get(t, other, grid.Down(off), int(grid.Up(off+length)-grid.Down(off))))), []block.VolumeID{other.handle.ID})
 			testkit.Check(t, err)
 		case choice == 15:
 			verifyChanges(t, nil, i)
@@ -171,8 +171,8 @@ func TestDiffNoticesAReusedBlock(t *testing.T) {
 	m, err := block.NewChangeMap(0, grain)
 	testkit.Check(t, err)
 	want(t, i.Diff(t.Context(), base, m), block.ErrUnsupported) // the memory file system has no extent map
-	base.source().img = &reusedBlock{base.source().img, []vfs.Address{grain, vfs.AddressPrivate}}
-	i.source().img = &reusedBlock{i.source().img, []vfs.Address{grain}}
+	base.source().Data.Raw = &reusedBlock{base.source().Data.Raw, []vfs.Address{grain, vfs.AddressPrivate}}
+	i.source().Data.Raw = &reusedBlock{i.source().Data.Raw, []vfs.Address{grain}}
 	if got := changes(t, base, i); got[0] != block.AssumeChanged {
 		t.Errorf("the block has the change %d", got[0])
 	}

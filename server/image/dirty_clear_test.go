@@ -5,6 +5,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/index"
 )
 
 func TestBitsExpireInAnExtentThatIsAlwaysWritten(t *testing.T) {
@@ -30,10 +31,10 @@ func TestBitsExpireInAnExtentThatIsAlwaysWritten(t *testing.T) {
 	}
 	expire(4, 0x001) // write 4 is not synced
 	testkit.Check(t, l.Sync())
-	running := writeOf(put(5, 4*region, blocksOf("a")))
-	testkit.Check(t, l.index.admit(&running))
+	running := index.WriteOf(put(5, 4*region, blocksOf("a")))
+	testkit.Check(t, l.handle.Index.Admit(&running))
 	expire(5, 0x011)
-	l.index.finish(&running)
+	l.handle.Index.Finish(&running)
 	testkit.Check(t, l.Sync())
 	expire(5, 0)
 
@@ -45,15 +46,15 @@ func TestBitsExpireInAnExtentThatIsAlwaysWritten(t *testing.T) {
 // Without its behind bit, the outdated checksum would make the block look corrupt after a crash.
 func TestExpiredBitStaysUntilItsChecksumsAreDurable(t *testing.T) {
 	l := newSumsLab(t, extent)
-	slow := writeOf(put(1, extent, blocksOf("a"))) // it keeps checkpoints from clearing stale bits
-	testkit.Check(t, l.index.admit(&slow))
+	slow := index.WriteOf(put(1, extent, blocksOf("a"))) // it keeps checkpoints from clearing stale bits
+	testkit.Check(t, l.handle.Index.Admit(&slow))
 	testkit.Check(t, do(l.Image, put(2, 0, blocksOf("a"))))
 	testkit.Check(t, l.Sync())
 	l.ExpireMarks(2)
 	for range 3 {
 		testkit.Check(t, l.Checkpoint())
 	}
-	l.index.finish(&slow)
+	l.handle.Index.Finish(&slow)
 	l.crash(0)
 	reports(t, l.Image, 1)
 }

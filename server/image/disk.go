@@ -12,7 +12,12 @@ import (
 	"github.com/gabion-storage/gabion/internal/base/faultpoint"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/fault"
+	"github.com/gabion-storage/gabion/server/image/internal/copying"
+	"github.com/gabion-storage/gabion/server/image/internal/device"
 	"github.com/gabion-storage/gabion/server/image/internal/grid"
+	"github.com/gabion-storage/gabion/server/image/internal/plain"
+	"github.com/gabion-storage/gabion/server/image/internal/snapshot"
+	"github.com/gabion-storage/gabion/server/image/internal/sums"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
@@ -64,7 +69,7 @@ type Counters struct {
 // instance, Failed is closed and all operations return ErrIO. The owner then closes and reopens the
 // disk, which starts a new incarnation.
 type Disk struct {
-	*device
+	device   *device.Device
 	fs       vfs.FS
 	path     string
 	identity Identity
@@ -79,10 +84,10 @@ type Disk struct {
 	foundDamage  func() // never nil, like the next field
 	unshareBelow func(block.VolumeID) float64
 
-	cache     *sumCache
-	histories *histories
-	plain     plainShared
-	copies    copyShared
+	cache     *sums.Cache
+	histories *snapshot.Histories
+	plain     plain.Shared
+	copies    copying.Shared
 
 	mu      sync.Mutex
 	holders map[block.VolumeID]*holder
@@ -119,7 +124,7 @@ func Init(fs vfs.FS, path string, cluster block.ClusterID, g block.Geometry) (Id
 	if err := checkBlank(dir, path); err != nil {
 		return Identity{}, err
 	}
-	for _, name := range []string{volumesDir, quarantineDir} {
+	for _, name := range []string{device.VolumesDir, device.QuarantineDir} {
 		if err := dir.Mkdir(name); err != nil && !errors.Is(err, block.ErrExists) {
 			return Identity{}, fmt.Errorf("disk %s: %w", path, err)
 		}
@@ -127,8 +132,8 @@ func Init(fs vfs.FS, path string, cluster block.ClusterID, g block.Geometry) (Id
 	if err := dir.Sync(); err != nil {
 		return Identity{}, fmt.Errorf("disk %s: %w", path, err)
 	}
-	id := Identity{Disk: block.DiskID{UUID: block.NewUUID()}, Cluster: cluster, Format: jsonFormat, Geometry: g}
-	if err := vfs.Replace(dir, diskFile, id.encode()); err != nil {
+	id := Identity{Disk: block.DiskID{UUID: block.NewUUID()}, Cluster: cluster, Format: device.JsonFormat, Geometry: g}
+	if err := vfs.Replace(dir, device.DiskFile, id.encode()); err != nil {
 		return Identity{}, fmt.Errorf("disk %s: %w", path, err)
 	}
 	return id, nil
@@ -142,11 +147,11 @@ func checkBlank(dir vfs.Dir, path string) error {
 	}
 	for _, e := range list {
 		switch e.Name {
-		case diskFile:
+		case device.DiskFile:
 			return fmt.Errorf("disk %s: %w: it is already formatted as a Gabion disk", path, block.ErrExists)
-		case "lost+found", diskFile + vfs.NewSuffix:
+		case "lost+found", device.DiskFile + vfs.NewSuffix:
 			continue
-		case volumesDir, quarantineDir:
+		case device.VolumesDir, device.QuarantineDir:
 			if sub, err := dir.OpenDir(e.Name); err == nil {
 				inside, err := sub.ReadDir()
 				_ = sub.Close()
@@ -166,116 +171,116 @@ func checkBlank(dir vfs.Dir, path string) error {
 // ErrCorrupt as Probe. Images are opened lazily.
 func Open(fs vfs.FS, c Config) (*Disk, error) {
 	d := &Disk{
-		device: newDevice(cmp.Or(c.Log, slog.New(slog.DiscardHandler)), c.Fault),
+		device: device.New(cmp.Or(c.Log, slog.New(slog.DiscardHandler)), c.Fault),
 		fs:     fs, path: c.Path, mode: cmp.Or(c.Mode, Buffered), boot: c.Boot, process: c.Process,
-		holders: map[block.VolumeID]*holder{}, cache: newSumCache(&cmp.Or(c.Cache, NewCacheBudget(0)).shared),
+		holders: map[block.VolumeID]*holder{}, cache: sums.NewCache(&cmp.Or(c.Cache, NewCacheBudget(0)).shared),
 	}
-	d.direct = d.mode == Direct
-	d.histories = newHistories(d.device, diskCatalog{d}, d.cache)
-	d.plain.cache, d.copies.histories, d.copies.installer = d.cache, d.histories, diskCatalog{d}
+	d.device.Direct = d.mode == Direct
+	d.histories = snapshot.NewHistories(d.device, diskCatalog{d}, d.cache)
+	d.plain.Cache, d.copies.Histories, d.copies.Installer = d.cache, d.histories, diskCatalog{d}
 	d.setHooks(c.Hooks)
 	if err := d.open(c); err != nil {
-		return nil, d.abortOpen(err)
+		return nil, d.device.AbortOpen(err)
 	}
 	d.cache.Open()
 	return d, nil
 }
 
 func (d *Disk) open(c Config) (err error) {
-	if d.dir, err = d.fs.OpenDir(d.path); err != nil {
+	if d.device.Dir, err = d.fs.OpenDir(d.path); err != nil {
 		return fmt.Errorf("disk %s: %w", d.path, err)
 	}
 	if err := d.identify(c); err != nil {
 		return err
 	}
-	if err := d.openInstance(d.fs, c.InstanceFile, c.Boot, d.where, c.Ended); err != nil {
+	if err := d.device.OpenInstance(d.fs, c.InstanceFile, c.Boot, d.where, c.Ended); err != nil {
 		return err
 	}
-	if err := d.fault.Hit(faultpoint.DiskOpen, d.name); err != nil {
-		return fmt.Errorf("open disk %s: %w", d.name, err)
+	if err := d.device.Fault.Hit(faultpoint.DiskOpen, d.device.Name); err != nil {
+		return fmt.Errorf("open disk %s: %w", d.device.Name, err)
 	}
-	if d.volumes, err = d.dir.OpenDir(volumesDir); err != nil {
-		return fmt.Errorf("disk %s: %w: %w", d.name, block.ErrCorrupt, err)
+	if d.device.Volumes, err = d.device.Dir.OpenDir(device.VolumesDir); err != nil {
+		return fmt.Errorf("disk %s: %w: %w", d.device.Name, block.ErrCorrupt, err)
 	}
-	if err := d.dir.Mkdir(quarantineDir); err != nil && !errors.Is(err, block.ErrExists) {
-		return fmt.Errorf("disk %s: %w", d.name, err)
+	if err := d.device.Dir.Mkdir(device.QuarantineDir); err != nil && !errors.Is(err, block.ErrExists) {
+		return fmt.Errorf("disk %s: %w", d.device.Name, err)
 	}
-	if d.quarantine, err = d.dir.OpenDir(quarantineDir); err != nil {
-		return fmt.Errorf("disk %s: %w", d.name, err)
+	if d.device.Quarantine, err = d.device.Dir.OpenDir(device.QuarantineDir); err != nil {
+		return fmt.Errorf("disk %s: %w", d.device.Name, err)
 	}
 	// A killed process may have left unsynced directory entries.
-	if err := errors.Join(d.dir.Sync(), d.volumes.Sync(), d.quarantine.Sync()); err != nil {
-		return fmt.Errorf("disk %s: %w", d.name, err)
+	if err := errors.Join(d.device.Dir.Sync(), d.device.Volumes.Sync(), d.device.Quarantine.Sync()); err != nil {
+		return fmt.Errorf("disk %s: %w", d.device.Name, err)
 	}
-	if err := errors.Join(d.histories.load(), d.list()); err != nil {
-		return fmt.Errorf("disk %s: %w", d.name, err)
+	if err := errors.Join(d.histories.Load(), d.list()); err != nil {
+		return fmt.Errorf("disk %s: %w", d.device.Name, err)
 	}
 	if err := d.probe(); err != nil {
-		return fmt.Errorf("disk %s: %w", d.name, err)
+		return fmt.Errorf("disk %s: %w", d.device.Name, err)
 	}
-	d.space.dir, d.space.reserve = d.dir, max(0, c.Reserve)
-	d.upgrading.Store(d.measureBallast() && len(d.histories.all()) > 0)
-	if _, err := d.space.refresh(); err != nil {
-		return fmt.Errorf("disk %s: %w", d.name, err)
+	d.device.Space.Dir, d.device.Space.Reserve = d.device.Dir, max(0, c.Reserve)
+	d.device.Upgrading.Store(d.device.MeasureBallast() && len(d.histories.All()) > 0)
+	if _, err := d.device.Space.Refresh(); err != nil {
+		return fmt.Errorf("disk %s: %w", d.device.Name, err)
 	}
 	return nil
 }
 
 // identify locks the disk and verifies its identity.
 func (d *Disk) identify(c Config) (err error) {
-	before, _, err := readIdentity(d.dir, d.path)
+	before, _, err := readIdentity(d.device.Dir, d.path)
 	if err != nil {
 		return err
 	}
-	if err := d.dir.Lock(); err != nil {
+	if err := d.device.Dir.Lock(); err != nil {
 		return fmt.Errorf("disk %s at %s: %w", before.Disk, d.path, err)
 	}
 	// Read it again under the lock, when no other process can be creating it.
-	if d.identity, d.raw, err = readIdentity(d.dir, d.path); err != nil {
+	if d.identity, d.raw, err = readIdentity(d.device.Dir, d.path); err != nil {
 		return err
 	}
-	d.id, d.name, d.geometry = d.identity.Disk, d.identity.Disk.String(), d.identity.Geometry
+	d.device.ID, d.device.Name, d.device.Geometry = d.identity.Disk, d.identity.Disk.String(), d.identity.Geometry
 	if d.identity.Cluster != c.Cluster {
 		return fmt.Errorf("disk %s at %s: %w: it belongs to cluster %s, this server to %s",
-			d.name, d.path, block.ErrPrecondition, d.identity.Cluster, c.Cluster)
+			d.device.Name, d.path, block.ErrPrecondition, d.identity.Cluster, c.Cluster)
 	}
 	if d.identity.Geometry != c.Geometry {
 		return fmt.Errorf("disk %s at %s: %w: it was formatted for extents of %d bytes, but the cluster uses %d",
-			d.name, d.path, block.ErrPrecondition, d.identity.Geometry.ExtentSize, c.Geometry.ExtentSize)
+			d.device.Name, d.path, block.ErrPrecondition, d.identity.Geometry.ExtentSize, c.Geometry.ExtentSize)
 	}
 	if err := d.enterEpoch(c.Epoch); err != nil {
 		return err
 	}
-	if d.where, err = d.dir.Identity(); err != nil {
-		return fmt.Errorf("disk %s: %w", d.name, err)
+	if d.where, err = d.device.Dir.Identity(); err != nil {
+		return fmt.Errorf("disk %s: %w", d.device.Name, err)
 	}
-	info, err := d.dir.Stat(diskFile)
+	info, err := d.device.Dir.Stat(device.DiskFile)
 	if err != nil {
-		return fmt.Errorf("disk %s: %w", d.name, err)
+		return fmt.Errorf("disk %s: %w", d.device.Name, err)
 	}
-	d.inode, d.largeBlocks = info.Inode, info.Allocated > grid.Grain // the file takes one block
+	d.inode, d.device.LargeBlocks = info.Inode, info.Allocated > grid.Grain // the file takes one block
 	return nil
 }
 
 // list finds the volumes and removes partially created images.
 func (d *Disk) list() error {
-	entries, err := d.volumes.ReadDir()
+	entries, err := d.device.Volumes.ReadDir()
 	if err != nil {
 		return err
 	}
 	for _, e := range entries {
 		if id, err := block.ParseUUID(e.Name); err == nil && e.Dir {
 			h := d.place(block.VolumeID{UUID: id})
-			h.exists.Store(true)
-			h.reflinks.Add(1)
-		} else if d.histories.foundRetired(e.Name) {
+			h.Exists.Store(true)
+			h.Reflinks.Add(1)
+		} else if d.histories.FoundRetired(e.Name) {
 			continue
-		} else if strings.HasPrefix(e.Name, unfinished) && e.Dir {
-			if err := removeDir(d.volumes, e.Name); err != nil {
+		} else if strings.HasPrefix(e.Name, device.Unfinished) && e.Dir {
+			if err := device.RemoveDir(d.device.Volumes, e.Name); err != nil {
 				return err
 			}
 		} else {
-			d.log.Warn("ignoring an unknown file in the volumes directory", "disk_id", d.name, "name", e.Name)
+			d.device.Log.Warn("ignoring an unknown file in the volumes directory", "disk_id", d.device.Name, "name", e.Name)
 		}
 	}
 	return nil
@@ -283,19 +288,19 @@ func (d *Disk) list() error {
 
 // probe detects the file system's capabilities.
 func (d *Disk) probe() error {
-	f, err := d.dir.Open(diskFile, vfs.ReadOnly)
+	f, err := d.device.Dir.Open(device.DiskFile, vfs.ReadOnly)
 	if err != nil {
 		return err
 	}
 	defer f.Close()
-	if direct, err := d.dir.Open(diskFile, vfs.ReadOnly|vfs.Direct); err == nil {
-		d.uncached = vfs.Direct
+	if direct, err := d.device.Dir.Open(device.DiskFile, vfs.ReadOnly|vfs.Direct); err == nil {
+		d.device.Uncached = vfs.Direct
 		_ = direct.Close()
 	} else if d.mode == Direct {
 		return fmt.Errorf("%w; use buffered mode on this file system", err)
 	}
-	d.reflink = true // assumed on a full disk; if that is wrong, the first clone fails
-	clone, err := d.dir.Open(probeFile, vfs.Create)
+	d.device.Reflink = true // assumed on a full disk; if that is wrong, the first clone fails
+	clone, err := d.device.Dir.Open(device.ProbeFile, vfs.Create)
 	if errors.Is(err, block.ErrNoSpace) {
 		return nil
 	}
@@ -306,9 +311,9 @@ func (d *Disk) probe() error {
 	if err = clone.Truncate(0); err == nil { // a partial block can only be cloned to a file's end
 		err = clone.CloneRange(f, 0, int64(len(d.raw)))
 	}
-	d.reflink = err == nil || errors.Is(err, block.ErrNoSpace)
+	d.device.Reflink = err == nil || errors.Is(err, block.ErrNoSpace)
 	_ = clone.Close()
-	return d.dir.Unlink(probeFile)
+	return d.device.Dir.Unlink(device.ProbeFile)
 }
 
 // ID is the disk's identity.
@@ -316,24 +321,24 @@ func (d *Disk) ID() block.DiskID { return d.identity.Disk }
 
 // Incarnation identifies this opening of the disk. It is constant while the disk is open.
 func (d *Disk) Incarnation() block.Incarnation {
-	return block.Incarnation{Boot: d.boot, Process: d.process, Instance: d.instanceID()}
+	return block.Incarnation{Boot: d.boot, Process: d.process, Instance: d.device.InstanceID()}
 }
 
 // Mode is Direct or Buffered, never Auto.
 func (d *Disk) Mode() Mode { return d.mode }
 
 // Reflink reports whether the file system can share blocks between files, as thin clones do.
-func (d *Disk) Reflink() bool { return d.reflink }
+func (d *Disk) Reflink() bool { return d.device.Reflink }
 
 // Usage queries the file system for its capacity and free space.
 func (d *Disk) Usage() (Usage, error) {
-	if err := d.enter(); err != nil {
+	if err := d.device.Enter(); err != nil {
 		return Usage{}, err
 	}
-	defer d.leave()
-	u, err := d.space.usage()
+	defer d.device.Leave()
+	u, err := d.device.Space.Usage()
 	if err != nil {
-		return Usage{}, fmt.Errorf("disk %s: %w", d.name, err)
+		return Usage{}, fmt.Errorf("disk %s: %w", d.device.Name, err)
 	}
 	return Usage{Capacity: u.Capacity, Available: u.Available}, nil
 }
@@ -341,10 +346,10 @@ func (d *Disk) Usage() (Usage, error) {
 // Used returns the bytes of each volume's image, including shared ones. It omits inaccessible images.
 // It reads the indexes of all logged snapshots.
 func (d *Disk) Used() map[block.VolumeID]int64 {
-	if d.enter() != nil {
+	if d.device.Enter() != nil {
 		return nil
 	}
-	d.leave()
+	d.device.Leave()
 	used := map[block.VolumeID]int64{}
 	for _, id := range d.Images() {
 		if info, err := d.StatImage(id); err == nil { // otherwise it is logged, deleted or damaged
@@ -358,8 +363,8 @@ func (d *Disk) Used() map[block.VolumeID]int64 {
 // Counters are the disk's totals.
 func (d *Disk) Counters() Counters {
 	return Counters{
-		Syncs: d.syncs.Load(), RecordSyncs: d.recordSyncs.Load(),
-		ReadErrors: d.readErrors.Load(), TrimsWritten: d.trimsWritten.Load(), Defragmented: d.defragmented.Load(),
+		Syncs: d.device.Syncs.Load(), RecordSyncs: d.device.RecordSyncs.Load(),
+		ReadErrors: d.device.ReadErrors.Load(), TrimsWritten: d.device.TrimsWritten.Load(), Defragmented: d.device.Defragmented.Load(),
 	}
 }
 
@@ -370,14 +375,14 @@ func (d *Disk) Close() error { return d.device.Close(d.closeAllImages) }
 func (d *Disk) closeAllImages() error {
 	defer d.cache.Close()
 	// Snapshots come first, because they open their bases.
-	first := d.histories.borrowers()
-	err := closeImages(slices.DeleteFunc(d.all(), func(h *holder) bool { return !first[h.id] }))
+	first := d.histories.Borrowers()
+	err := closeImages(slices.DeleteFunc(d.all(), func(h *holder) bool { return !first[h.ID] }))
 	return errors.Join(err, closeImages(d.all()), d.histories.Close())
 }
 
 func closeImages(holders []*holder) (err error) {
 	for _, h := range holders {
-		err = errors.Join(err, h.whileClosed(true, func() error { return nil }))
+		err = errors.Join(err, h.WhileClosed(true, func() error { return nil }))
 	}
 	return err
 }
@@ -385,7 +390,7 @@ func closeImages(holders []*holder) (err error) {
 // Congested reports whether the disk completed one of a backlog of syncs, or a piece of a long
 // operation, within the last second. Such a disk is slow, not hung. Reads and writes prove nothing,
 // because the page cache serves them while the device hangs.
-func (d *Disk) Congested() bool { return d.queue.Congested() }
+func (d *Disk) Congested() bool { return d.device.Queue.Congested() }
 
 // Usage is a disk's space in bytes. Both values exclude the reserve.
 type Usage struct{ Capacity, Available int64 }

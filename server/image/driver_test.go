@@ -10,6 +10,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/datafile"
 	"github.com/gabion-storage/gabion/server/image/internal/grid"
 	"github.com/gabion-storage/gabion/server/vfs"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
@@ -97,7 +98,7 @@ func (d *driver) open(fs vfs.FS, hook vfstest.Hook, c Config) (*Disk, error) {
 }
 
 func isPostedWrite(op vfstest.Op) bool {
-	return op.Posted && op.Kind == "write" && op.Name == imageFile
+	return op.Posted && op.Kind == "write" && op.Name == datafile.FileName
 }
 
 func (d *driver) oneIn(n int) bool { return d.random.IntN(n) == 0 }
@@ -144,7 +145,7 @@ func (d *driver) run(i *Image, requests ...*request) error {
 			i.Release(r.io)
 		}
 	}
-	if held := i.disk.space.Held(); held != 0 {
+	if held := i.disk.device.Space.Held(); held != 0 {
 		d.t.Fatalf("%d bytes of credit are still held", held)
 	}
 	testkit.Check(d.t, i.checkInvariants())

@@ -4,6 +4,7 @@ import (
 	"fmt"
 
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/device"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
@@ -25,10 +26,10 @@ func (d *Disk) enterEpoch(server block.MetadataEpoch) error {
 	if err == nil && d.identity.Epoch != server {
 		d.identity.Epoch = server
 		d.raw = d.identity.encode()
-		err = vfs.Replace(d.dir, diskFile, d.raw)
+		err = vfs.Replace(d.device.Dir, device.DiskFile, d.raw)
 	}
 	if err != nil {
-		return fmt.Errorf("disk %s at %s: %w", d.name, d.path, err)
+		return fmt.Errorf("disk %s at %s: %w", d.device.Name, d.path, err)
 	}
 	return nil
 }

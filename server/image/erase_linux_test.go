@@ -9,7 +9,9 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/device"
 	"github.com/gabion-storage/gabion/server/image/internal/grid"
+	"github.com/gabion-storage/gabion/server/image/internal/upkeep"
 )
 
 func TestFreeingOnADiskThatAnotherProgramHasFilled(t *testing.T) {
@@ -35,10 +37,10 @@ func TestFreeingOnADiskThatAnotherProgramHasFilled(t *testing.T) {
 					testkit.Check(t, k.start(volB, volC)())
 				}
 				m.stuff()
-				before := k.disk.space.free()
+				before := k.disk.device.Space.Free()
 				k.trimScattered(400)
 				k.trim(volA, 512, size-1024)
-				if taken := before - k.disk.space.free(); taken > trimAllowance(size) {
+				if taken := before - k.disk.device.Space.Free(); taken > trimAllowance(size) {
 					t.Errorf("the trims have taken %d bytes", taken)
 				}
 				if k.check(volA, volB); c.cloned {
@@ -73,18 +75,18 @@ func TestTrimOfAPreallocatedImageReleasesOnlyWhatOthersNeed(t *testing.T) {
 	const size, needed = 8 << 20, 2 << 20
 	eachThickLab(t, size, func(t *testing.T, l *thickLab) {
 		l.finish()
-		testkit.Check(t, do(l.image, put(1, 0, fill(1, needed+pieceSize))))
+		testkit.Check(t, do(l.image, put(1, 0, fill(1, needed+upkeep.PieceSize))))
 		snapshot := takeLogged(t, l.image, volB)
-		testkit.Check(t, do(l.image, put(1, needed, fill(2, pieceSize))))
+		testkit.Check(t, do(l.image, put(1, needed, fill(2, upkeep.PieceSize))))
 		neighbour := l.exhaust()
 		l.erase(block.OpTrim, false, 0, size)
 		for l.step() {
 		}
-		holes := testkit.Must(l.image.source().mapSpace(grid.Range{End: size})).holes
+		holes := testkit.Must(l.image.source().Data.MapSpace(grid.Range{End: size})).Holes
 		if reserved := l.disk.Preallocation(volA).Reserved; holes.Size() != needed || reserved != size-needed {
 			t.Errorf("the image has the holes %v, and reports %d reserved bytes", holes, reserved)
 		}
-		isAll(t, get(t, snapshot, 0, needed+pieceSize), 1)
+		isAll(t, get(t, snapshot, 0, needed+upkeep.PieceSize), 1)
 		testkit.Check(t, neighbour.Truncate(0))
 		l.finish()
 	})
@@ -97,7 +99,7 @@ func TestTrimsOfAPreallocatedImageCopyNothingThatACloneShares(t *testing.T) {
 	testkit.Check(t, do(l.image, put(1, 0, fill(1, size))))
 	snapshotOf(t, l.image)
 	l.written.Store(0)
-	for off := int64(0); off < size; off += pieceSize {
+	for off := int64(0); off < size; off += upkeep.PieceSize {
 		l.erase(block.OpTrim, false, off, grain)
 	}
 	if l.erase(block.OpTrim, false, 0, size); l.written.Load() > 0 {
@@ -115,7 +117,7 @@ func TestTrimOnAFullDiskSurvivesAFaultAtEveryOperation(t *testing.T) {
 			prepare: func(l *faultLab) {
 				l.snapshotted()
 				testkit.Check(l.t, l.start(volB, volC)())
-				l.leaveOfReserve(kinReserve - ballastSize)
+				l.leaveOfReserve(kinReserve - device.BallastSize)
 				clear(l.content[volA])
 			},
 			run: withImage(volA, func(_ *faultLab, i *Image) error {

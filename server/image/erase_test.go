@@ -6,17 +6,20 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/datafile"
+	"github.com/gabion-storage/gabion/server/image/internal/device"
+	"github.com/gabion-storage/gabion/server/image/internal/snapshot"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
 )
 
-const kinReserve = 4 * ballastSize
+const kinReserve = 4 * device.BallastSize
 
 // leaveOfReserve gives the disk a reserve and its ballast, and fills it until some bytes are free.
 func (k *kin) leaveOfReserve(bytes int64) {
-	k.disk.space.reserve = kinReserve
-	k.disk.takeBallast()
+	k.disk.device.Space.Reserve = kinReserve
+	k.disk.device.TakeBallast()
 	k.leaveFree(bytes)
-	k.disk.space.free()
+	k.disk.device.Space.Free()
 }
 
 // trimAllowance is the most space that a trim takes for the blocks that it gives to snapshots.
@@ -28,8 +31,8 @@ func TestTrimOnAFullDiskCostsItsNeededBlocks(t *testing.T) {
 			withAndWithoutReflink(t, size, func(t *testing.T, k *kin) {
 				k.write(volA, 0, size)
 				k.snapshot(volB)
-				k.image(volA).source().preallocated.Store(preallocated)
-				k.leaveOfReserve(kinReserve - ballastSize)
+				k.image(volA).source().Preallocated.Store(preallocated)
+				k.leaveOfReserve(kinReserve - device.BallastSize)
 				k.read.Store(0)
 				k.written.Store(0)
 				before, copied := k.stored(), size
@@ -38,7 +41,7 @@ func TestTrimOnAFullDiskCostsItsNeededBlocks(t *testing.T) {
 				}
 				read, written, taken := k.read.Load(), k.written.Load(), k.stored()-before
 				t.Logf("%d KiB, preallocated %v: read %d, wrote %d, took %d", size>>10, preallocated, read>>10, written>>10, taken>>10)
-				if read > copied+minHandOver || written > copied+size/10 || taken > trimAllowance(size)+size/100 {
+				if read > copied+snapshot.MinHandOver || written > copied+size/10 || taken > trimAllowance(size)+size/100 {
 					t.Error("that is too much")
 				}
 				k.check(volA, volB)
@@ -54,7 +57,7 @@ func TestTrimFreesUnneededBlocksFirst(t *testing.T) {
 		k.write(volA, 16*grain, kinRun-16*grain)
 		k.leaveFree(0) // without ballast, and unknown to the disk's estimate
 		k.trim(volA, 0, kinRun)
-		if free := k.disk.space.free(); free < kinRun-extent {
+		if free := k.disk.device.Space.Free(); free < kinRun-extent {
 			t.Errorf("%d bytes are free", free)
 		}
 		k.check(volA, volB)
@@ -63,7 +66,7 @@ func TestTrimFreesUnneededBlocksFirst(t *testing.T) {
 
 // Trims of single sectors free nothing.
 func TestTrimsLeaveRoomForDeletions(t *testing.T) {
-	for free, floor := range map[int64]int64{kinReserve - ballastSize: kinReserve / 2, 0: ballastSize / 2} {
+	for free, floor := range map[int64]int64{kinReserve - device.BallastSize: kinReserve / 2, 0: device.BallastSize / 2} {
 		k := newKin(t, false, 2*kinRun)
 		k.write(volA, 0, 2*kinRun)
 		k.snapshot(volB)
@@ -73,7 +76,7 @@ func TestTrimsLeaveRoomForDeletions(t *testing.T) {
 			err = do(k.image(volA), erase(block.OpTrim, false, off, 512))
 		}
 		want(t, err, block.ErrNoSpace)
-		if left := k.disk.space.free(); left < floor || left > floor+2*minLoan || k.disk.space.Ballast() < ballastSize/2 {
+		if left := k.disk.device.Space.Free(); left < floor || left > floor+2*device.MinLoan || k.disk.device.Space.Ballast() < device.BallastSize/2 {
 			t.Errorf("%d bytes are left, want %d with half of the ballast", left, floor)
 		}
 		k.check(volB)
@@ -83,12 +86,12 @@ func TestTrimsLeaveRoomForDeletions(t *testing.T) {
 func TestTrimThatIsRepeatedZeroesNothingTwice(t *testing.T) {
 	k := newKin(t, false, 2*kinRun)
 	k.write(volA, 0, 2*kinRun)
-	k.image(volA).source().preallocated.Store(true)
+	k.image(volA).source().Preallocated.Store(true)
 	k.trim(volA, grain, kinRun)
 	k.write(volA, 0, grain)
 	k.write(volA, grain+kinRun, grain)
 	k.hook = func(op vfstest.Op) error {
-		if op.Name == imageFile && (op.Kind == "zero" || op.Kind == "write") {
+		if op.Name == datafile.FileName && (op.Kind == "zero" || op.Kind == "write") {
 			t.Errorf("the repetition causes %+v", op)
 		}
 		return nil
@@ -120,7 +123,7 @@ func TestPowerCutDuringATrimAndARevertOnAFullDisk(t *testing.T) {
 			k.write(volA, 0, size)
 			k.snapshot(volB)
 			k.write(volA, extent, grain)
-			k.image(volA).source().preallocated.Store(preallocated)
+			k.image(volA).source().Preallocated.Store(preallocated)
 			k.leaveOfReserve(0)
 			k.cutPower(func() {
 				k.trim(volA, 512, size-1024)
@@ -141,7 +144,7 @@ func TestRevertOfATrimOnAFullDisk(t *testing.T) {
 			k.write(volA, 0, size)
 			k.snapshot(volB)
 			k.trim(volA, 0, size)
-			k.leaveOfReserve(kinReserve - ballastSize)
+			k.leaveOfReserve(kinReserve - device.BallastSize)
 			k.read.Store(0)
 			k.written.Store(0)
 			before := k.stored()

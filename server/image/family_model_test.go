@@ -9,6 +9,7 @@ import (
 	"testing"
 
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/volume"
 )
 
 // The volumes of a family have two extent groups. In each, only a window across an extent boundary is
@@ -191,10 +192,10 @@ func (f *familyModel) write(v *modelVolume, i *Image, run block.RunIndex) error 
 
 // trimOnAFullDisk trims while all free space belongs to the reserve.
 func (f *familyModel) trimOnAFullDisk(v *modelVolume, i *Image, run block.RunIndex) error {
-	s := &f.disk.space
-	s.reserve = s.free()
-	s.free()
-	defer func() { s.reserve = 0; s.free() }()
+	s := &f.disk.device.Space
+	s.Reserve = s.Free()
+	s.Free()
+	defer func() { s.Reserve = 0; s.Free() }()
 	at := f.random.Int64N(windowSize/512) * 512
 	p := v.content[run][at:min(windowSize, at+512<<f.random.IntN(9))]
 	clear(p)
@@ -302,10 +303,10 @@ func (f *familyModel) copy(v *modelVolume, i *Image, run block.RunIndex) (err er
 	if other := f.volumes[f.random.IntN(len(f.volumes))]; other != v && other.source == v.source && other.here[run] {
 		missing, err = f.adopt(v, other, i, run)
 	} else if f.random.IntN(2) == 0 {
-		var hash summer
+		var hash volume.Summer
 		var sums []uint64
 		for p := range slices.Chunk(rest.Data, grain) {
-			sums = append(sums, hash.sum(p))
+			sums = append(sums, hash.Sum(p))
 		}
 		missing, err = i.Offer(rest, 0, sums, nil)
 	}

@@ -16,7 +16,11 @@ import (
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image/internal/chain"
+	"github.com/gabion-storage/gabion/server/image/internal/device"
 	"github.com/gabion-storage/gabion/server/image/internal/grid"
+	"github.com/gabion-storage/gabion/server/image/internal/index"
+	"github.com/gabion-storage/gabion/server/image/internal/snapshot"
+	"github.com/gabion-storage/gabion/server/image/internal/sums"
 	"github.com/gabion-storage/gabion/server/vfs"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
 )
@@ -44,7 +48,7 @@ type diskFault struct {
 // affects reports whether an operation can have the fault's error. Reading takes no space.
 func (f diskFault) affects(op vfstest.Op) bool {
 	reading := []string{"opendir", "readdir", "stat", "statfile", "space", "identity", "lock", "read", "tryread", "seek", "map", "evict"}
-	reads := slices.Contains(reading, op.Kind) || op.Kind == "open" && op.Name == diskFile
+	reads := slices.Contains(reading, op.Kind) || op.Kind == "open" && op.Name == device.DiskFile
 	return errors.Is(f.err, block.ErrIO) || f.err != nil && !reads
 }
 
@@ -81,14 +85,14 @@ func sweepFaults(t *testing.T, task backgroundTask) {
 // faultSweep is the trials of one task.
 type faultSweep struct {
 	backgroundTask
-	blank   *vfstest.Mem // the disk that each trial copies
-	mounted *mounted     // nil: in memory
-	pools   [3]*buffers  // for all its disks, which saves most allocations
-	clean   footprint    // after a run without a fault
+	blank   *vfstest.Mem       // the disk that each trial copies
+	mounted *mounted           // nil: in memory
+	pools   [3]*device.Buffers // for all its disks, which saves most allocations
+	clean   footprint          // after a run without a fault
 }
 
 func newFaultSweep(t *testing.T, task backgroundTask) *faultSweep {
-	s := &faultSweep{backgroundTask: task, blank: labFS(t), pools: [3]*buffers{newBuffers(), newBuffers(), newBuffers()}}
+	s := &faultSweep{backgroundTask: task, blank: labFS(t), pools: [3]*device.Buffers{device.NewBuffers(), device.NewBuffers(), device.NewBuffers()}}
 	if task.xfs {
 		s.mounted = mount(t, "xfs")
 	}
@@ -101,9 +105,9 @@ func (s *faultSweep) rehearse(t *testing.T) []vfstest.Op {
 	if s.done(first) { // on a disk of its own, because looking warms the caches
 		t.Fatal("the task has nothing to do")
 	}
-	if first.disk.space.Ballast() > 0 { // the trials can share its blocks
-		d := openDisk(t, s.blank, func(c *Config) { c.Reserve = ballastSize })
-		d.takeBallast()
+	if first.disk.device.Space.Ballast() > 0 { // the trials can share its blocks
+		d := openDisk(t, s.blank, func(c *Config) { c.Reserve = device.BallastSize })
+		d.device.TakeBallast()
 		testkit.Check(t, d.Close())
 	}
 	l := s.newLab(t)
@@ -132,10 +136,10 @@ func (s *faultSweep) try(t *testing.T, f diskFault) []vfstest.Op {
 		}
 	}()
 	l.holdsNoCredit()
-	l.uncertain = l.uncertain || slices.ContainsFunc(failed, func(op vfstest.Op) bool { return op.Name == sumFile })
+	l.uncertain = l.uncertain || slices.ContainsFunc(failed, func(op vfstest.Op) bool { return op.Name == sums.FileName })
 	ended := l.disk.Err()
 	if ended != nil {
-		checkpoint := strings.Contains(ended.Error(), errSync.Error()+": write "+indexFile) // see index.mustPersist
+		checkpoint := strings.Contains(ended.Error(), device.ErrSync.Error()+": write "+index.FileName) // see index.mustPersist
 		if errors.Is(f.err, block.ErrNoSpace) && !slices.ContainsFunc(failed, mustPersist) && !checkpoint {
 			t.Fatalf("a lack of space has ended the instance: %v", ended)
 		}
@@ -146,7 +150,7 @@ func (s *faultSweep) try(t *testing.T, f diskFault) []vfstest.Op {
 		t.Fatalf("the repeated task is not done: %v", err)
 	}
 	after := l.settle()
-	halfWritten := strings.Contains(after.listing, unfinished) || s.leaked(after, ended != nil) == pageSize // an image, or a segment
+	halfWritten := strings.Contains(after.listing, device.Unfinished) || s.leaked(after, ended != nil) == index.PageSize // an image, or a segment
 	if l.restart(); halfWritten && slices.ContainsFunc(failed, mayRemove) {
 		after = l.settle() // an open finds the files that could not be removed
 	}
@@ -160,7 +164,7 @@ func (s *faultSweep) try(t *testing.T, f diskFault) []vfstest.Op {
 // leaked returns the bytes that a fault has cost. Like a crash, the end of an instance may keep a
 // checkpoint from punching out what it has dropped, which here is at most one journal.
 func (s *faultSweep) leaked(after footprint, ended bool) int64 {
-	const journalSize = 18 * pageSize
+	const journalSize = 18 * index.PageSize
 	n := after.total - s.clean.total - s.slack
 	if ended {
 		n -= min(max(0, after.logs-s.clean.logs), journalSize)
@@ -184,7 +188,7 @@ type faultLab struct {
 	kin
 	fs        vfs.FS
 	config    Config
-	pools     [3]*buffers
+	pools     [3]*device.Buffers
 	uncertain bool   // a crash or a fault of head.sum has cost checksums
 	obsolete  string // the file that a merge or a compaction must remove
 	observed  bool   // a task that changes no file has had the expected result
@@ -206,7 +210,7 @@ func (s *faultSweep) newLab(t *testing.T) *faultLab {
 		t.Cleanup(func() { testkit.Check(t, os.RemoveAll(path)) })
 		l.fs, l.config = realDiskAt(t, path)
 	}
-	l.config.Mode, l.config.Reserve, l.config.InstanceFile = Direct, 4*ballastSize, ""
+	l.config.Mode, l.config.Reserve, l.config.InstanceFile = Direct, 4*device.BallastSize, ""
 	l.config.Cache = NewCacheBudget(1)
 	testkit.Check(t, l.open())
 	if l.mem == nil {
@@ -229,7 +233,7 @@ func (l *faultLab) open() error {
 		return nil
 	}, l.config)
 	if err == nil {
-		l.disk, d.buffers, d.digests, d.loggedDigests = d, l.pools[0], l.pools[1], l.pools[2]
+		l.disk, d.device.Buffers, d.device.Digests, d.device.LoggedDigests = d, l.pools[0], l.pools[1], l.pools[2]
 	}
 	return err
 }
@@ -287,14 +291,14 @@ func (l *faultLab) hasContent(id block.VolumeID) bool {
 	blocks, free := chain.NewBlocks(grid.Range{End: faultSize})
 	defer free()
 	testkit.Check(l.t, l.image(id).Fetch(block.Inspection{Length: faultSize}, blocks.Found, blocks.Data))
-	if worst := worstOf(blocks); worst.Bad() || worst != block.Good && !l.uncertain {
+	if worst := snapshot.WorstOf(blocks); worst.Bad() || worst != block.Good && !l.uncertain {
 		l.t.Fatalf("volume %s has a block in condition %d", id, worst)
 	}
 	return bytes.Equal(blocks.Data, l.content[id])
 }
 
 func (l *faultLab) holdsNoCredit() {
-	if held := l.disk.space.Held(); held != 0 {
+	if held := l.disk.device.Space.Held(); held != 0 {
 		l.t.Fatalf("%d bytes of credit are still held", held)
 	}
 }
@@ -325,7 +329,7 @@ func (l *faultLab) footprint() (f footprint) {
 		}
 	}
 	if walk(l.config.Path); l.mem != nil {
-		f.total = l.stored() - l.disk.space.Ballast()
+		f.total = l.stored() - l.disk.device.Space.Ballast()
 	}
 	f.listing = listing.String()
 	return f

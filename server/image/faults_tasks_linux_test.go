@@ -10,6 +10,11 @@ import (
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image/internal/chain"
+	"github.com/gabion-storage/gabion/server/image/internal/datafile"
+	"github.com/gabion-storage/gabion/server/image/internal/device"
+	"github.com/gabion-storage/gabion/server/image/internal/index"
+	"github.com/gabion-storage/gabion/server/image/internal/sums"
+	"github.com/gabion-storage/gabion/server/image/internal/upkeep"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
 )
 
@@ -48,7 +53,7 @@ func (l *faultLab) kill() {
 	testkit.Check(l.t, l.open())
 }
 
-func (l *faultLab) chain() *chain.Chain { return l.disk.histories.all()[0].chain }
+func (l *faultLab) chain() *chain.Chain { return l.disk.histories.All()[0].Chain }
 func (l *faultLab) tidy() error         { return l.disk.Tidy(l.t.Context()) }
 func (l *faultLab) hasObserved() bool   { return l.observed }
 
@@ -89,7 +94,7 @@ func withImage(id block.VolumeID, use func(*faultLab, *Image) error) func(*fault
 func tidyTasks() []backgroundTask {
 	deleteMiddle := func(l *faultLab) {
 		l.snapshot(volD)
-		l.obsolete = l.image(volC).snapshot().layer.Number.String() + ".log"
+		l.obsolete = l.image(volC).snapshot().Layer.Number.String() + ".log"
 		testkit.Check(l.t, l.collect(volC))
 	}
 	merge := func(l *faultLab) error {
@@ -108,7 +113,7 @@ func tidyTasks() []backgroundTask {
 		prepare: func(l *faultLab) {
 			l.twoSnapshots()
 			testkit.Check(l.t, l.start(volC, volE)())
-			if testkit.Must(l.image(volE).source().img.Mapped(4*grain, grain)) {
+			if testkit.Must(l.image(volE).source().Data.Raw.Mapped(4*grain, grain)) {
 				l.t.Fatal("the clone has copied the log")
 			}
 			deleteMiddle(l)
@@ -120,21 +125,21 @@ func tidyTasks() []backgroundTask {
 			l.twoSnapshots()
 			testkit.Check(l.t, l.start(volB, volE)()) // copies the short log
 			deleteMiddle(l)
-			testkit.Check(l.t, l.disk.dir.Unlink(ballastFile))
+			testkit.Check(l.t, l.disk.device.Dir.Unlink(device.BallastFile))
 			l.restart()
 		},
-		run: merge, done: func(l *faultLab) bool { return !l.disk.upgrading.Load() && merged(l) },
+		run: merge, done: func(l *faultLab) bool { return !l.disk.device.Upgrading.Load() && merged(l) },
 	}, {
 		name: "sweep after a kill", prepare: (*faultLab).killed, run: (*faultLab).tidy,
-		done: func(l *faultLab) bool { return l.disk.histories.all()[0].Swept() },
+		done: func(l *faultLab) bool { return l.disk.histories.All()[0].Swept() },
 	}, {
 		name:    "sweep of a retired base",
 		prepare: func(l *faultLab) { l.snapshotted(); testkit.Check(l.t, l.collect(volA)) },
 		run:     (*faultLab).tidy,
 		done: func(l *faultLab) bool {
-			f := testkit.Must(openForInspection(l.disk.device, l.disk.histories.all()[0].retired.dir))
+			f := testkit.Must(datafile.OpenForInspection(l.disk.device, l.disk.histories.All()[0].Retired.Dir))
 			defer f.Close()
-			return testkit.Must(isHole(f, 0, 2*grain))
+			return testkit.Must(datafile.IsHole(f, 0, 2*grain))
 		},
 	}, {
 		name:    "rest",
@@ -192,7 +197,7 @@ func collectorTasks() []backgroundTask {
 			name:    "departure of " + name,
 			prepare: func(l *faultLab) { prepare(l); l.image(id); delete(l.content, id) },
 			run:     withImage(id, func(_ *faultLab, i *Image) error { return i.Settle(i.Generation(), nil, runs(0)) }),
-			done:    func(l *faultLab) bool { i := l.image(id); return !i.index.present(0) && !i.hasLeftovers() },
+			done:    func(l *faultLab) bool { i := l.image(id); return !i.handle.Index.Present(0) && !i.hasLeftovers() },
 		}
 	}
 	return []backgroundTask{
@@ -216,12 +221,12 @@ func imageTasks() []backgroundTask {
 		name: "write-back of checksums", size: kinRun,
 		prepare: func(l *faultLab) {
 			l.withData()
-			for e := int64(1); e < minCachedPages; e++ {
+			for e := int64(1); e < sums.MinCachedPages; e++ {
 				testkit.Check(l.t, do(l.image(volA), put(1, e*extent, blocksOf("a"))))
 			}
 		},
 		run:  func(l *faultLab) error { l.disk.TrimChecksums(); return nil },
-		done: func(l *faultLab) bool { return dirtyPages(l.disk) <= minCachedPages/4 },
+		done: func(l *faultLab) bool { return dirtyPages(l.disk) <= sums.MinCachedPages/4 },
 	}, {
 		name: "clearing of dirty bits", prepare: (*faultLab).withData,
 		run: withImage(volA, func(_ *faultLab, i *Image) error {
@@ -270,7 +275,7 @@ func diskTasks() []backgroundTask {
 		observation("check", (*faultLab).withData, func(d *Disk) bool { return d.Check() == nil }),
 		observation("usage", restarted, func(d *Disk) bool { return d.Used()[volB] == dataSize }),
 		observation("search for damage", restarted, func(d *Disk) bool {
-			return len(d.DamagedChains()) == 0 && d.histories.all()[0].hasBase.Load()
+			return len(d.DamagedChains()) == 0 && d.histories.All()[0].HasBase.Load()
 		}),
 		{
 			name: "search for migrations", prepare: restarted, done: (*faultLab).hasObserved,
@@ -292,7 +297,7 @@ func diskTasks() []backgroundTask {
 				l.uncertain = true
 			},
 			run:  func(l *faultLab) error { return errors.Join(l.disk.Close(), l.open()) },
-			done: func(l *faultLab) bool { return !l.hasFile(unfinished) },
+			done: func(l *faultLab) bool { return !l.hasFile(device.Unfinished) },
 		},
 	}
 }
@@ -319,7 +324,7 @@ func cutTasks() []backgroundTask {
 		return task
 	}
 	clone := cut("clone of a snapshot", volC, volD, false, (*faultLab).twoSnapshots)
-	clone.slack = pageSize // after a crash, it cannot share the page of checksums
+	clone.slack = index.PageSize // after a crash, it cannot share the page of checksums
 	revert := cut("revert", volB, volA, false, func(l *faultLab) {
 		l.snapshotted()
 		l.snapshot(volC)
@@ -394,11 +399,11 @@ func blockTasks() []backgroundTask {
 	cloned := func(l *faultLab) { l.withData(); testkit.Check(l.t, l.start(volA, volB)()) }
 	return []backgroundTask{{
 		name: "unsharing", prepare: cloned,
-		run:  withImage(volA, func(_ *faultLab, i *Image) error { return i.pieces().unsharePiece(0) }),
-		done: func(l *faultLab) bool { return testkit.Must(l.image(volA).source().img.Mapped(0, dataSize)) },
+		run:  withImage(volA, func(_ *faultLab, i *Image) error { return i.pieces().UnsharePiece(0) }),
+		done: func(l *faultLab) bool { return testkit.Must(l.image(volA).source().Data.Raw.Mapped(0, dataSize)) },
 	}, {
 		name: "preallocation", xfs: true, prepare: cloned,
-		slack: pageSize, // volume.json.new, until the next description
+		slack: index.PageSize, // volume.json.new, until the next description
 		run: func(l *faultLab) (err error) {
 			if l.disk.Counters().ReadErrors > 0 { // unreadable blocks stay shared until the next open
 				l.restart()
@@ -419,10 +424,10 @@ func blockTasks() []backgroundTask {
 			(&agedLab{mounted: &mounted{t: l.t}, disk: l.disk, image: l.image(volA), content: l.content[volA]}).age()
 		},
 		run: func(l *faultLab) error {
-			l.disk.place(volA).scanned.delay = 0 // skips the rounds of a backoff
+			l.disk.place(volA).scanned.Delay = 0 // skips the rounds of a backoff
 			l.disk.Defragment(func() bool { return true })
 			return nil
 		},
-		done: func(l *faultLab) bool { return fragmentsIn(l.t, l.image(volA), 0, faultSize) <= fewFragments },
+		done: func(l *faultLab) bool { return fragmentsIn(l.t, l.image(volA), 0, faultSize) <= upkeep.FewFragments },
 	}}
 }

@@ -6,6 +6,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/datafile"
 )
 
 func TestClonesOfAGoldenSnapshotStayThin(t *testing.T) {
@@ -50,7 +51,7 @@ func TestBaseLearnsThatItsSnapshotWasShared(t *testing.T) {
 	k.snapshot(volB)
 	testkit.Check(t, k.start(volB, volC)())
 	testkit.Must(summedImage(t, k.disk, volD, extent).Fill(fillOf(0, k.content[volB]), []block.VolumeID{volB}))
-	if n := k.image(volA).entry.reflinks.Load(); n != 2 {
+	if n := k.image(volA).handle.Entry.Reflinks.Load(); n != 2 {
 		t.Errorf("the base counts %d events for a clone and a fill", n)
 	}
 }
@@ -60,7 +61,7 @@ func TestFillOfABaseSkipsItsSnapshots(t *testing.T) {
 	for _, id := range snapshots {
 		k.snapshot(id)
 	}
-	opens := k.count("open", imageFile)
+	opens := k.count("open", datafile.FileName)
 	if testkit.Must(k.image(volA).Fill(fillOf(0, fill(1, grain)), snapshots)); opens.Load() > 1 {
 		t.Errorf("%d opens", opens.Load())
 	}

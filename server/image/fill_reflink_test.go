@@ -13,6 +13,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/datafile"
 	"github.com/gabion-storage/gabion/server/vfs"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
 )
@@ -116,7 +117,7 @@ func TestLargeFamilyStaysThinInAnyOrder(t *testing.T) {
 func TestFillReadsFewRelatives(t *testing.T) {
 	var reads atomic.Int64
 	d := openDisk(t, vfstest.Inject(labFS(t), func(op vfstest.Op) error {
-		if op.Kind == "read" && op.Name == imageFile {
+		if op.Kind == "read" && op.Name == datafile.FileName {
 			reads.Add(1)
 		}
 		return nil

@@ -7,6 +7,8 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/datafile"
+	"github.com/gabion-storage/gabion/server/image/internal/volume"
 	"github.com/gabion-storage/gabion/server/vfs"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
 )
@@ -48,7 +50,7 @@ func fills(t *testing.T, i *Image, letters string, blocks int64, relatives ...bl
 func hasBlocks(t *testing.T, i *Image, letters string) {
 	t.Helper()
 	if !bytes.Equal(get(t, i, 0, len(letters)*grain), blocksOf(letters)) {
-		t.Fatalf("volume %s does not hold %q", i.name, letters)
+		t.Fatalf("volume %s does not hold %q", i.handle.Name, letters)
 	}
 }
 
@@ -82,10 +84,10 @@ func TestOfferReturnsWhatTheDiskLacks(t *testing.T) {
 	d := openDisk(t, labFS(t))
 	imageOf(t, d, volA, "..aa")
 	i := imageOf(t, d, volB, "kxxx")
-	hash := summer{seed: 7}
+	hash := volume.Summer{Seed: 7}
 	var sums []uint64
 	for _, c := range "k.an" {
-		sums = append(sums, hash.sum(blocksOf(string(c))))
+		sums = append(sums, hash.Sum(blocksOf(string(c))))
 	}
 	f := &block.Fill{Length: 4 * grain}
 	_, err := i.Offer(f, 7, sums[1:], nil)
@@ -143,7 +145,7 @@ func TestFillDoesNotDependOnARelative(t *testing.T) {
 func TestFillRewritesWhatItCannotRead(t *testing.T) {
 	broken := false
 	d := openDisk(t, vfstest.Inject(labFS(t), func(op vfstest.Op) error {
-		if broken && op.Kind == "read" && op.Name == imageFile {
+		if broken && op.Kind == "read" && op.Name == datafile.FileName {
 			return block.ErrIO
 		}
 		return nil
@@ -171,7 +173,7 @@ func TestFillNeedsSpaceOnlyForNewBlocks(t *testing.T) {
 	_, err := i.Fill(fillOf(0, blocksOf("wxyz")), []block.VolumeID{volA})
 	want(t, err, block.ErrNoSpace)
 	hasBlocks(t, i, "abcd")
-	if held := d.space.Held(); held != 0 {
+	if held := d.device.Space.Held(); held != 0 {
 		t.Errorf("%d bytes of credit are still held", held)
 	}
 }

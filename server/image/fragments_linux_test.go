@@ -10,6 +10,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/internal/testkit/loopdisk"
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/datafile"
 	"github.com/gabion-storage/gabion/server/vfs"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
 )
@@ -27,7 +28,7 @@ func newWatchedXFS(t *testing.T, mode Mode, mkfsOptions ...string) *watchedXFS {
 	_, err := Init(vfs.OS{}, point, labCluster, g)
 	testkit.Check(t, err)
 	fs := vfstest.Inject(vfs.OS{}, func(op vfstest.Op) error {
-		if hook := w.hook.Load(); hook != nil && op.Name == imageFile {
+		if hook := w.hook.Load(); hook != nil && op.Name == datafile.FileName {
 			return (*hook)(op)
 		}
 		return nil
@@ -64,7 +65,7 @@ func writeFragments(t *testing.T, i *Image, count, each int) []byte {
 
 func fragmentsIn(t *testing.T, i *Image, off, end int64) int {
 	t.Helper()
-	n, err := i.source().img.(vfs.FragmentLister).Fragments(make([]vfs.Fragment, 4096), off, end)
+	n, err := i.source().Data.Raw.(vfs.FragmentLister).Fragments(make([]vfs.Fragment, 4096), off, end)
 	testkit.Check(t, err)
 	return n
 }
@@ -80,19 +81,19 @@ func TestFragmentsAreFreedInBoundedSteps(t *testing.T) {
 	} {
 		for _, count := range []int{150, 1500} {
 			i, most := newImage(t, d.Disk, block.VolumeID{UUID: block.NewUUID()}, size), 0
-			if writeFragments(t, i, count, grain); d.ImageWritten(i.id) != int64(count)*grain {
-				t.Errorf("%d blocks count as %d written bytes", count, d.ImageWritten(i.id))
+			if writeFragments(t, i, count, grain); d.ImageWritten(i.handle.ID) != int64(count)*grain {
+				t.Errorf("%d blocks count as %d written bytes", count, d.ImageWritten(i.handle.ID))
 			}
 			d.watch(func(op vfstest.Op) error {
 				if op.Kind == "punch" || op.Kind == "zero" {
-					if most = max(most, fragmentsIn(t, i, op.Offset, op.Offset+op.Length)); i.index.Busy() {
+					if most = max(most, fragmentsIn(t, i, op.Offset, op.Offset+op.Length)); i.handle.Index.Busy() {
 						t.Errorf("%s keeps writers from setting dirty bits", name)
 					}
 				}
 				return nil
 			})
 			testkit.Check(t, free(i))
-			if at, err := i.source().seekData(0, size); most != stepFragments || at != size {
+			if at, err := i.source().Data.SeekData(0, size); most != datafile.StepFragments || at != size {
 				t.Errorf("%s of %d blocks: up to %d fragments in a call; data at %d, %v", name, count, most, at, err)
 			}
 		}
@@ -105,7 +106,7 @@ func TestTrimOfAnUnfragmentedRangeTakesFewCalls(t *testing.T) {
 	for _, size := range []int64{400 << 20, 4000 << 20} {
 		i := newImage(t, d.Disk, block.VolumeID{UUID: block.NewUUID()}, size)
 		testkit.Check(t, i.Birth(1, allRuns(i)))
-		testkit.Check(t, do(i, erase(block.OpZero, true, size/2, 3*stepBytes)))
+		testkit.Check(t, do(i, erase(block.OpZero, true, size/2, 3*datafile.StepBytes)))
 		trim := func() { testkit.Check(t, do(i, erase(block.OpTrim, false, 0, size))) }
 		if full, empty := len(d.calls("punch", trim)), len(d.calls("punch", trim)); full != 3 || empty != 1 {
 			t.Errorf("%d bytes: %d calls with data and %d without, want 3 and 1", size, full, empty)

@@ -10,6 +10,9 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/datafile"
+	"github.com/gabion-storage/gabion/server/image/internal/device"
+	"github.com/gabion-storage/gabion/server/image/internal/plain"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
 )
 
@@ -20,16 +23,16 @@ func TestLongTrimCountsAsProgress(t *testing.T) {
 		excused := 0
 		d = openDisk(t, vfstest.Inject(labFS(t), func(op vfstest.Op) error {
 			if op.Kind == "punch" {
-				if time.Sleep(longOperation); d.Congested() {
+				if time.Sleep(device.LongOperation); d.Congested() {
 					excused++
 				}
 			}
 			return nil
 		}))
-		i := newImage(t, d, volA, steps*stepBytes)
+		i := newImage(t, d, volA, steps*datafile.StepBytes)
 		testkit.Check(t, i.Birth(1, allRuns(i)))
 		for n := range int64(steps) {
-			testkit.Check(t, do(i, put(1, n*stepBytes, fill(1, grain))))
+			testkit.Check(t, do(i, put(1, n*datafile.StepBytes, fill(1, grain))))
 		}
 		if testkit.Check(t, do(i, erase(block.OpTrim, false, 0, i.Size()))); excused != steps-1 {
 			t.Errorf("%d steps were excused, want all but the first", excused)
@@ -56,13 +59,13 @@ func TestCloningIsProgressOnlyForARequest(t *testing.T) {
 		excused bool
 	}{
 		"trim":       {func(i *Image) error { return do(i, erase(block.OpTrim, false, 0, extent)) }, true},
-		"removal":    {func(i *Image) error { return i.copier.cloneInto(volB).giveAll([]block.ExtentIndex{0}) }, true},
+		"removal":    {func(i *Image) error { return i.copier.CloneInto(volB).GiveAll([]block.ExtentIndex{0}) }, true},
 		"background": {func(i *Image) error { return i.FinishCut(t.Context(), volB) }, false},
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			excused := false
 			d, on := hookedDisk(t, "clone", func(d *Disk, _ vfstest.Op) {
-				time.Sleep(longOperation)
+				time.Sleep(device.LongOperation)
 				excused = d.Congested()
 			})
 			i := newImage(t, d, volA, extent)
@@ -79,25 +82,25 @@ func TestCloningIsProgressOnlyForARequest(t *testing.T) {
 func TestLongTrimsFinishOneByOne(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		d, on := hookedDisk(t, "punch", func(*Disk, vfstest.Op) { time.Sleep(time.Second) })
-		lengths := []int64{batchSteps + 20, 10, 10, 1} // in steps
-		i := newImage(t, d, volA, (batchSteps+41)*stepBytes)
+		lengths := []int64{datafile.BatchSteps + 20, 10, 10, 1} // in steps
+		i := newImage(t, d, volA, (datafile.BatchSteps+41)*datafile.StepBytes)
 		testkit.Check(t, i.Birth(1, allRuns(i)))
-		for off := int64(0); off < i.Size(); off += stepBytes {
+		for off := int64(0); off < i.Size(); off += datafile.StepBytes {
 			testkit.Check(t, do(i, put(1, off, fill(1, grain))))
 		}
 		on.Store(true)
 		var trims sync.WaitGroup
 		began, next, ends := time.Now(), int64(0), make([]int, len(lengths))
 		for n, steps := range lengths {
-			trim := erase(block.OpTrim, false, next, steps*stepBytes)
+			trim := erase(block.OpTrim, false, next, steps*datafile.StepBytes)
 			trims.Go(func() {
 				testkit.Check(t, do(i, trim))
 				ends[n] = int(time.Since(began).Seconds())
 			})
 			synctest.Wait()
-			next += steps * stepBytes
+			next += steps * datafile.StepBytes
 		}
-		if trims.Wait(); !slices.Equal(ends, []int{batchSteps + 41, batchSteps + 13, batchSteps + 22, 4}) {
+		if trims.Wait(); !slices.Equal(ends, []int{datafile.BatchSteps + 41, datafile.BatchSteps + 13, datafile.BatchSteps + 22, 4}) {
 			t.Errorf("the trims ended after %v steps", ends)
 		}
 	})
@@ -119,7 +122,7 @@ func TestFillDoesNotWaitForAColdRelative(t *testing.T) {
 }
 
 func TestStatusOfAHoleLoadsFewChecksumPages(t *testing.T) {
-	const size = 2 * maxStatusSteps * extent
+	const size = 2 * plain.MaxStatusSteps * extent
 	fs := labFS(t)
 	d := openDisk(t, fs)
 	i := summedImage(t, d, volA, size)

@@ -8,6 +8,9 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/datafile"
+	"github.com/gabion-storage/gabion/server/image/internal/device"
+	"github.com/gabion-storage/gabion/server/image/internal/index"
 	"github.com/gabion-storage/gabion/server/vfs"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
 )
@@ -42,9 +45,9 @@ func TestH49HolesOverOldBytes(t *testing.T) {
 	testkit.Check(t, err)
 	testkit.Check(t, i.Seal(3, 0))
 	// Old bytes are present in an unallocated range.
-	_, err = i.source().img.WriteAt(fill(0xee, 3*extent), extent/2)
+	_, err = i.source().Data.Raw.WriteAt(fill(0xee, 3*extent), extent/2)
 	testkit.Check(t, err)
-	testkit.Check(t, i.source().img.Sync())
+	testkit.Check(t, i.source().Data.Raw.Sync())
 	testkit.Check(t, i.Birth(3, []block.RunIndex{0}))
 	for seed := range uint64(20) {
 		isAll(t, get(t, getImage(t, openDisk(t, m.Crash(seed)), volA), 0, 4*extent), 0)
@@ -70,10 +73,10 @@ func TestH49HoleOfABirthThatFailed(t *testing.T) {
 	testkit.Check(t, do(i, put(1, 0, fill(1, 4096))))
 	testkit.Check(t, i.Sync())
 	for _, r := range []block.RunIndex{1, 3} {
-		_, err := i.source().img.WriteAt(fill(0xee, 4096), int64(r.First())*extent)
+		_, err := i.source().Data.Raw.WriteAt(fill(0xee, 4096), int64(r.First())*extent)
 		testkit.Check(t, err)
 	}
-	testkit.Check(t, i.source().img.Sync())
+	testkit.Check(t, i.source().Data.Raw.Sync())
 	testkit.Check(t, rules.Add("punch head.img #2 enospc"))
 	want(t, i.Birth(1, []block.RunIndex{1, 3}), block.ErrNoSpace)
 	testkit.Check(t, i.Birth(1, []block.RunIndex{1}))
@@ -200,7 +203,7 @@ func TestH68FullAndFreeAgain(t *testing.T) {
 	testkit.Check(t, i.Sync())
 	m.SetCapacity(1 << 40)
 	testkit.Check(t, do(i, put(4, 3*extent, fill(3, 4096))))
-	if held := d.space.Held(); held != 0 {
+	if held := d.device.Space.Held(); held != 0 {
 		t.Fatalf("%d bytes of credit were never given back", held)
 	}
 	testkit.Check(t, d.Err())
@@ -225,7 +228,7 @@ func TestCheckDoesNotWaitForAnOpen(t *testing.T) {
 	testkit.Check(t, d.Close())
 	reached, release := make(chan struct{}), make(chan struct{})
 	d = openDisk(t, vfstest.Inject(m, func(op vfstest.Op) error {
-		if op.Kind == "datasync" && op.Name == indexFile {
+		if op.Kind == "datasync" && op.Name == index.FileName {
 			close(reached)
 			<-release
 		}
@@ -257,8 +260,8 @@ func TestH69StrangerOnTheDisk(t *testing.T) {
 	volume := "/disk/volumes/" + volA.String()
 	for name, strange := range map[string]func(t *testing.T, m *vfstest.Mem){
 		"another mount":        func(_ *testing.T, m *vfstest.Mem) { m.Remount() },
-		"gabion.json replaced": func(t *testing.T, m *vfstest.Mem) { replaceFile(t, m, "/disk", diskFile) },
-		"head.idx replaced":    func(t *testing.T, m *vfstest.Mem) { replaceFile(t, m, volume, indexFile) },
+		"gabion.json replaced": func(t *testing.T, m *vfstest.Mem) { replaceFile(t, m, "/disk", device.DiskFile) },
+		"head.idx replaced":    func(t *testing.T, m *vfstest.Mem) { replaceFile(t, m, volume, index.FileName) },
 		"mount missing": func(t *testing.T, m *vfstest.Mem) {
 			move(t, m, "/", "disk", "elsewhere")
 			testkit.Check(t, m.MkdirAll("/disk"))
@@ -268,7 +271,7 @@ func TestH69StrangerOnTheDisk(t *testing.T) {
 		"head.img unlinked": func(t *testing.T, m *vfstest.Mem) {
 			d, err := m.OpenDir(volume)
 			testkit.Check(t, err)
-			testkit.Check(t, d.Unlink(imageFile))
+			testkit.Check(t, d.Unlink(datafile.FileName))
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -312,7 +315,7 @@ func TestH69StrangerOnTheDisk(t *testing.T) {
 		testkit.Check(t, m.MkdirAll("/copy/volumes"))
 		dir, err := m.OpenDir("/copy")
 		testkit.Check(t, err)
-		testkit.Check(t, vfs.Replace(dir, diskFile, d.raw))
+		testkit.Check(t, vfs.Replace(dir, device.DiskFile, d.raw))
 		twin := openDisk(t, m, func(c *Config) { c.Path = "/copy" })
 		if twin.Incarnation().Since(d.Incarnation()) != block.Rebooted {
 			t.Fatal("a copy of a disk claims to be its continuation")
@@ -347,11 +350,11 @@ func TestDiskOfAnotherClusterOrFormat(t *testing.T) {
 		`{"type":"gabion-disk","format":1}`: block.ErrCorrupt,
 		fmt.Sprintf("%070000d", 0):          block.ErrFormat,
 	} {
-		testkit.Check(t, vfs.Replace(dir, diskFile, []byte(content)))
+		testkit.Check(t, vfs.Replace(dir, device.DiskFile, []byte(content)))
 		_, err := Probe(m, "/disk")
 		want(t, err, target)
 		want(t, open(func(*Config) {}), target)
-		after, err := vfs.ReadFile(dir, diskFile, 1<<20)
+		after, err := vfs.ReadFile(dir, device.DiskFile, 1<<20)
 		testkit.Check(t, err)
 		if string(after) != content {
 			t.Fatal("a refused disk was touched")

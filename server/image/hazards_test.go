@@ -10,6 +10,9 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/datafile"
+	"github.com/gabion-storage/gabion/server/image/internal/device"
+	"github.com/gabion-storage/gabion/server/image/internal/index"
 	"github.com/gabion-storage/gabion/server/vfs"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
 )
@@ -100,7 +103,7 @@ func TestH19FlushBesideAFailedBirth(t *testing.T) {
 		fs := vfstest.Inject(labFS(t), func(op vfstest.Op) error {
 			switch {
 			case !armed:
-			case op.Kind == "sync" && op.Name == imageFile:
+			case op.Kind == "sync" && op.Name == datafile.FileName:
 				return &vfs.OpError{Op: op.Kind, Name: op.Name, Kind: block.ErrIO}
 			case op.Kind == "unlink" && op.Name == "disk.json":
 				go func() { flushed <- i.Sync() }()
@@ -111,7 +114,7 @@ func TestH19FlushBesideAFailedBirth(t *testing.T) {
 		d := openDisk(t, fs)
 		i = newImage(t, d, volA, 32*extent)
 		testkit.Check(t, do(i, put(1, 0, fill(1, 4096))))
-		_, err := i.source().img.WriteAt(fill(0xee, 4096), 16*extent)
+		_, err := i.source().Data.Raw.WriteAt(fill(0xee, 4096), 16*extent)
 		testkit.Check(t, err)
 		armed = true
 		want(t, i.Birth(1, []block.RunIndex{1}), block.ErrIO)
@@ -144,7 +147,7 @@ func TestH19StaleCacheIsDropped(t *testing.T) {
 	}
 	restart(0) // a reboot leaves no cache
 	restart(0)
-	want(t, d.fail(errSync), block.ErrIO)
+	want(t, d.device.Fail(device.ErrSync), block.ErrIO)
 	testkit.Check(t, d.Close())
 	d = openDisk(t, fs, boot) // does not open the image
 	restart(2)
@@ -160,7 +163,7 @@ func TestH19NobodyIsToldBeforeTheInstanceEnds(t *testing.T) {
 	order := ""
 	fs := vfstest.Inject(m, func(op vfstest.Op) error {
 		switch {
-		case op.Kind == "datasync" && op.Name == imageFile:
+		case op.Kind == "datasync" && op.Name == datafile.FileName:
 			return &vfs.OpError{Op: op.Kind, Name: op.Name, Kind: block.ErrIO}
 		case op.Kind == "unlink" && op.Name == "disk.json", op.Kind == "syncdir" && op.Name == "/state":
 			if d != nil && d.Err() != nil {
@@ -290,7 +293,7 @@ func TestH26TornRecordEverywhere(t *testing.T) {
 	testkit.Check(t, i.Sync())
 	testkit.Check(t, i.ClearMarks(1, Behind|Unflushed))
 	newest := func(e block.ExtentIndex) int64 {
-		return testkit.Must(i.index.Load(e)).offset()
+		return testkit.Must(i.handle.Index.Load(e)).Offset()
 	}
 	torn, both := newest(1), newest(2)
 	testkit.Check(t, d.Close())
@@ -319,7 +322,7 @@ func TestH26TornRecordEverywhere(t *testing.T) {
 	// If the header is torn, the older header is used.
 	testkit.Check(t, i.Seal(2, 0))
 	testkit.Check(t, i.Seal(3, 0))
-	last := i.index.Header().offset()
+	last := i.handle.Index.Header().Offset()
 	testkit.Check(t, d.Close())
 	scribble(t, m, last)
 	d = openDisk(t, m)
@@ -357,8 +360,8 @@ func badPage(fs vfs.FS, name string, at int64) (_ vfs.FS, bad *bool) {
 // H26 on a hard disk, where a torn sector is one that cannot be read: one of each page, as the
 // image is opened and later.
 func TestH26UnreadableSector(t *testing.T) {
-	for _, at := range []int64{0, pageSize, headerSize, headerSize + pageSize} {
-		fs, bad := badPage(labFS(t), indexFile, at)
+	for _, at := range []int64{0, index.PageSize, index.HeaderSize, index.HeaderSize + index.PageSize} {
+		fs, bad := badPage(labFS(t), index.FileName, at)
 		d := openDisk(t, fs)
 		i := newImage(t, d, volA, extent)
 		testkit.Check(t, do(i, put(1, 0, fill(1, 4096))))
@@ -382,7 +385,7 @@ func TestH26UnreadableSector(t *testing.T) {
 // A partial write to an unreadable block fails, but does not fail the disk for all its volumes.
 func TestPartOfAnUnreadableBlock(t *testing.T) {
 	for _, mode := range []Mode{Buffered, Direct} {
-		fs, bad := badPage(labFS(t), imageFile, 4096)
+		fs, bad := badPage(labFS(t), datafile.FileName, 4096)
 		d := openDisk(t, fs, func(c *Config) { c.Mode = mode })
 		i := newImage(t, d, volA, extent)
 		testkit.Check(t, do(i, put(1, 0, fill(1, 8192))))
@@ -398,10 +401,10 @@ func TestPartOfAnUnreadableBlock(t *testing.T) {
 
 // otherSlot is the place of the same record's other slot.
 func otherSlot(off int64) int64 {
-	if (off-headerSize)%groupSize < pageSize {
-		return off + pageSize
+	if (off-index.HeaderSize)%index.GroupSize < index.PageSize {
+		return off + index.PageSize
 	}
-	return off - pageSize
+	return off - index.PageSize
 }
 
 // scribble damages some bytes of volume A's index.
@@ -409,7 +412,7 @@ func scribble(t *testing.T, m *vfstest.Mem, off int64) {
 	t.Helper()
 	dir, err := m.OpenDir("/disk/volumes/" + volA.String())
 	testkit.Check(t, err)
-	f, err := dir.Open(indexFile, 0)
+	f, err := dir.Open(index.FileName, 0)
 	testkit.Check(t, err)
 	_, err = f.WriteAt([]byte("torn"), off+20)
 	testkit.Check(t, err)
@@ -422,15 +425,15 @@ func TestH27RecordBeforeData(t *testing.T) {
 	var lab *Image
 	fs := vfstest.Inject(m, func(op vfstest.Op) error {
 		changes := op.Kind == "write" || op.Kind == "trywrite" || op.Kind == "punch" || op.Kind == "zero"
-		if op.Name != imageFile || !changes {
+		if op.Name != datafile.FileName || !changes {
 			return nil
 		}
 		checked++
 		// The range's dirty bits must already be durable.
 		i := getImage(t, openDisk(t, m.Crash(0)), volA)
-		for e := i.index.geometry.Extent(op.Offset); e <= i.index.geometry.Extent(op.Offset+op.Length-1); e++ {
+		for e := i.handle.Index.Geometry.Extent(op.Offset); e <= i.handle.Index.Geometry.Extent(op.Offset+op.Length-1); e++ {
 			behind, unflushed := marksOf(i, e)
-			if need := i.index.geometry.Regions(e, op.Offset, op.Length); need&^(behind&unflushed) != 0 {
+			if need := i.handle.Index.Geometry.Regions(e, op.Offset, op.Length); need&^(behind&unflushed) != 0 {
 				t.Errorf("%v of %d bytes at %d: extent %d needs %x, has %x and %x", op.Kind, op.Length, op.Offset, e, need, behind, unflushed)
 			}
 		}
@@ -460,7 +463,7 @@ func TestH28ClearRacesWithAWrite(t *testing.T) {
 	held, release := make(chan struct{}), make(chan struct{})
 	hold := false
 	fs := vfstest.Inject(m, func(op vfstest.Op) error {
-		if hold && op.Kind == "write" && op.Name == imageFile {
+		if hold && op.Kind == "write" && op.Name == datafile.FileName {
 			close(held)
 			<-release
 		}

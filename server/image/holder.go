@@ -10,28 +10,32 @@ import (
 
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image/internal/chain"
+	"github.com/gabion-storage/gabion/server/image/internal/device"
+	"github.com/gabion-storage/gabion/server/image/internal/index"
+	"github.com/gabion-storage/gabion/server/image/internal/upkeep"
+	"github.com/gabion-storage/gabion/server/image/internal/volume"
 )
 
 // holder tracks one volume on the disk. Its lock is held while the volume's directory is created,
 // opened, checked or quarantined.
 type holder struct {
-	volumeEntry
+	volume.Entry
 	disk *Disk
 
-	mu     turn
+	mu     device.Turn
 	img    atomic.Pointer[Image] // nil: not open; changed with mu held
 	looked bool                  // Arriving need not open the image, even if img is nil
 
-	scanned scanResult // belongs to Disk.Defragment
-	backlog backlog    // of Disk.Preallocate
+	scanned upkeep.ScanResult // belongs to Disk.Defragment
+	backlog upkeep.Backlog    // of Disk.Preallocate
 
-	lostChain atomic.Pointer[chainID] // the chain whose damage keeps the snapshot from being opened
-	examined  atomic.Bool             // see Disk.examine
+	lostChain atomic.Pointer[index.ChainID] // the chain whose damage keeps the snapshot from being opened
+	examined  atomic.Bool                   // see Disk.examine
 }
 
 func newHolder(d *Disk, id block.VolumeID) *holder {
-	h := &holder{disk: d, mu: newTurn()}
-	h.id, h.owner, h.watcher = id, h, &h.backlog
+	h := &holder{disk: d, mu: device.NewTurn()}
+	h.ID, h.Owner, h.Watcher = id, h, &h.backlog
 	return h
 }
 
@@ -42,12 +46,12 @@ func (d *Disk) holder(id block.VolumeID) (*holder, error) {
 	d.mu.Unlock()
 	if h != nil {
 		h.mu.Lock()
-		if h.exists.Load() {
+		if h.Exists.Load() {
 			return h, nil
 		}
 		h.mu.Unlock()
 	}
-	return nil, fmt.Errorf("volume %s: %w on disk %s", id, block.ErrNotFound, d.name)
+	return nil, fmt.Errorf("volume %s: %w on disk %s", id, block.ErrNotFound, d.device.Name)
 }
 
 // place returns the volume's holder, creating it if necessary. The directory need not exist.
@@ -67,7 +71,7 @@ func (d *Disk) all() []*holder {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	list := make([]*holder, 0, len(d.holders))
-	for _, id := range slices.SortedFunc(maps.Keys(d.holders), compareVolumes) {
+	for _, id := range slices.SortedFunc(maps.Keys(d.holders), volume.CompareVolumes) {
 		list = append(list, d.holders[id])
 	}
 	return list
@@ -77,7 +81,7 @@ func (d *Disk) all() []*holder {
 func (h *holder) open() (_ *Image, err error) {
 	img := h.img.Load()
 	if img == nil {
-		if img, err = openImage(h.disk, h.id, cmp.Or(h.dir, h.id.String())); err != nil {
+		if img, err = openImage(h.disk, h.ID, cmp.Or(h.Dir, h.ID.String())); err != nil {
 			return nil, err
 		}
 		h.img.Store(img)
@@ -90,7 +94,7 @@ func (h *holder) open() (_ *Image, err error) {
 func (h *holder) openIfUsable() (*Image, error) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	if !h.exists.Load() {
+	if !h.Exists.Load() {
 		return nil, nil
 	}
 	img, err := h.open()
@@ -109,14 +113,14 @@ func (h *holder) close(sync bool) error {
 	return img.close(sync)
 }
 
-// ensureOpen implements imageOwner.
-func (h *holder) ensureOpen() error {
+// EnsureOpen implements imageOwner.
+func (h *holder) EnsureOpen() error {
 	_, err := h.openIfUsable()
 	return err
 }
 
-// whileClosed implements imageOwner.
-func (h *holder) whileClosed(sync bool, do func() error) error {
+// WhileClosed implements imageOwner.
+func (h *holder) WhileClosed(sync bool, do func() error) error {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	if err := h.close(sync); err != nil {
@@ -128,27 +132,27 @@ func (h *holder) whileClosed(sync bool, do func() error) error {
 // diskCatalog gives the layers below the holders of a disk.
 type diskCatalog struct{ disk *Disk }
 
-func (c diskCatalog) entryFor(id block.VolumeID) *volumeEntry { return &c.disk.place(id).volumeEntry }
+func (c diskCatalog) EntryFor(id block.VolumeID) *volume.Entry { return &c.disk.place(id).Entry }
 
-func (c diskCatalog) existing(id block.VolumeID) *volumeEntry {
+func (c diskCatalog) Existing(id block.VolumeID) *volume.Entry {
 	c.disk.mu.Lock()
 	defer c.disk.mu.Unlock()
-	if h := c.disk.holders[id]; h != nil && h.exists.Load() {
-		return &h.volumeEntry
+	if h := c.disk.holders[id]; h != nil && h.Exists.Load() {
+		return &h.Entry
 	}
 	return nil
 }
 
-func (c diskCatalog) listImages() []block.VolumeID { return c.disk.Images() }
+func (c diskCatalog) ListImages() []block.VolumeID { return c.disk.Images() }
 
-func (c diskCatalog) newRetired(source block.VolumeID, dir string) *volumeEntry {
+func (c diskCatalog) NewRetired(source block.VolumeID, dir string) *volume.Entry {
 	h := newHolder(c.disk, source)
-	h.dir = dir
-	return &h.volumeEntry
+	h.Dir = dir
+	return &h.Entry
 }
 
-func (c diskCatalog) noteLosses(id block.VolumeID, damage chain.Damage) {
-	if len(damage.Ranges) > 0 && c.disk.place(id).losses.add(damage) {
+func (c diskCatalog) NoteLosses(id block.VolumeID, damage chain.Damage) {
+	if len(damage.Ranges) > 0 && c.disk.place(id).Losses.Add(damage) {
 		c.disk.foundDamage()
 	}
 }

@@ -17,7 +17,7 @@ type Hooks struct {
 func (d *Disk) setHooks(h *Hooks) {
 	d.foundDamage = func() {}
 	if h != nil && h.Go != nil {
-		d.spawn = h.Go
+		d.device.Spawn = h.Go
 	}
 	if h != nil && h.FoundDamage != nil {
 		d.foundDamage = h.FoundDamage

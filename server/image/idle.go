@@ -14,12 +14,12 @@ func (d *Disk) OpenImages() (open []*Image) {
 // IdleImages lists, by volume, the open images that Image and CreateImage have not returned since
 // the previous call.
 func (d *Disk) IdleImages() (idle []*Image) {
-	if d.enter() != nil {
+	if d.device.Enter() != nil {
 		return nil
 	}
-	defer d.leave()
+	defer d.device.Leave()
 	for _, i := range d.OpenImages() {
-		if unused := i.idle.Swap(true); !i.borrowed.Swap(false) && unused && !i.loading.running.Load() {
+		if unused := i.idle.Swap(true); !i.handle.Borrowed.Swap(false) && unused && !i.loading.running.Load() {
 			idle = append(idle, i)
 		}
 	}
@@ -31,11 +31,11 @@ func (d *Disk) IdleImages() (idle []*Image) {
 // of a file that is not open; a failure ends the disk's instance as always.
 func (i *Image) CloseIfIdle() error {
 	d := i.disk
-	if err := d.enter(); err != nil {
+	if err := d.device.Enter(); err != nil {
 		return err
 	}
-	defer d.leave()
-	h := d.place(i.id)
+	defer d.device.Leave()
+	h := d.place(i.handle.ID)
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	if h.img.Load() != i || !i.idle.Load() {

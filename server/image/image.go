@@ -6,6 +6,9 @@ import (
 	"sync/atomic"
 
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/copying"
+	"github.com/gabion-storage/gabion/server/image/internal/index"
+	"github.com/gabion-storage/gabion/server/image/internal/volume"
 )
 
 // Image is a volume's replica on one disk. It is safe for concurrent use, but the caller must order
@@ -15,10 +18,10 @@ import (
 // ErrIO from a mutating operation or Sync means that the disk instance has failed. After
 // Quarantine, CloseIfIdle or Disk.Close, all operations return ErrShutdown.
 type Image struct {
-	*handle
+	handle  *volume.Handle
 	disk    *Disk
 	content content
-	copier  *copier
+	copier  *copying.Copier
 
 	idle    atomic.Bool // not looked up since the last IdleImages
 	loading preload
@@ -27,15 +30,15 @@ type Image struct {
 // close waits for running operations and closes the files. It syncs first if sync is set.
 func (i *Image) close(sync bool) (err error) {
 	closed := fmt.Errorf("%w: the image is closed", block.ErrShutdown)
-	i.copier.endClones(closed) // a running FinishCut would delay the close
+	i.copier.EndClones(closed) // a running FinishCut would delay the close
 	if sync {
 		if err = i.syncForClose(); errors.Is(err, block.ErrIO) {
 			err = nil // the instance has failed, which was already reported
 		}
 	}
-	i.shut(func() {
-		i.copier.endClones(closed)
-		i.copier.removeClones()
+	i.handle.Shut(func() {
+		i.copier.EndClones(closed)
+		i.copier.RemoveClones()
 		i.content.Close()
 	})
 	return err
@@ -44,27 +47,27 @@ func (i *Image) close(sync bool) (err error) {
 // syncForClose makes the data and the checksums durable, so that the next open trusts them all. It
 // withdraws the spare bits, which the next open could not tell from the others.
 func (i *Image) syncForClose() error {
-	if err := i.enter(); err != nil {
+	if err := i.handle.Enter(); err != nil {
 		return err
 	}
-	defer i.leave()
-	if err := i.content.sync(); err != nil {
+	defer i.handle.Leave()
+	if err := i.content.Sync(); err != nil {
 		return err
 	}
-	if err := i.content.checkpoint(idleExtents); err != nil {
+	if err := i.content.Checkpoint(index.IdleExtents); err != nil {
 		return err
 	}
-	return i.index.withdrawSpare()
+	return i.handle.Index.WithdrawSpare()
 }
 
 // ID is the volume.
-func (i *Image) ID() block.VolumeID { return i.id }
+func (i *Image) ID() block.VolumeID { return i.handle.ID }
 
 // Size is the volume's size as durably known here, in bytes.
-func (i *Image) Size() int64 { return i.index.Size() }
+func (i *Image) Size() int64 { return i.handle.Index.Size() }
 
 // Generation is the highest generation durably sealed here.
-func (i *Image) Generation() block.Generation { return i.index.Generation() }
+func (i *Image) Generation() block.Generation { return i.handle.Index.Generation() }
 
 // Description is volume.json as last read or written; ok is false if the file
 // is missing or damaged (SetDescription restores it).
@@ -75,79 +78,79 @@ func (i *Image) Description() (d Description, ok bool) {
 
 // SetDescription replaces volume.json atomically and durably, using the image's own size.
 func (i *Image) SetDescription(d Description) error {
-	if err := i.enter(); err != nil {
+	if err := i.handle.Enter(); err != nil {
 		return err
 	}
-	defer i.leave()
-	return i.describe(description(d), i.adoptPolicy)
+	defer i.handle.Leave()
+	return i.handle.Describe(volume.Description(d), i.adoptPolicy)
 }
 
 // Content returns the generation of the data and dirty bits. It is the sealed generation, or an
 // older one if the disk was rolled back and Restore has not run since.
-func (i *Image) Content() block.Generation { return i.index.Header().content }
+func (i *Image) Content() block.Generation { return i.handle.Index.Header().Content }
 
 // Sealed reports whether the image was ever sealed. If not, it is empty or an unmodified clone.
-func (i *Image) Sealed() bool { return i.index.Sealed() }
+func (i *Image) Sealed() bool { return i.handle.Index.Sealed() }
 
 // Seal durably raises the generation. An equal generation is a no-op and a lower one is ErrStale.
 // The caller must have drained writes of older generations. admitted is the generation in which
 // this replica was last marked in; older content means that the disk was rolled back, and Content
 // then stays unchanged until Restore. Any seal that is not stale aborts a clone in progress.
 func (i *Image) Seal(g, admitted block.Generation) error {
-	if err := i.enter(); err != nil {
+	if err := i.handle.Enter(); err != nil {
 		return err
 	}
-	defer i.leave()
-	abort := func() { i.copier.endClones(fmt.Errorf("%w: the volume was sealed again", block.ErrStale)) }
-	if err := i.index.seal(g, admitted, abort); err != nil {
+	defer i.handle.Leave()
+	abort := func() { i.copier.EndClones(fmt.Errorf("%w: the volume was sealed again", block.ErrStale)) }
+	if err := i.handle.Index.Seal(g, admitted, abort); err != nil {
 		return err
 	}
-	return i.content.joinDurably(false)
+	return i.content.JoinDurably(false)
 }
 
 // Grow durably increases the size; the new range reads as zeros. An equal size is a no-op and a
 // smaller one is ErrInvalid.
 func (i *Image) Grow(size int64) error {
-	if err := i.enter(); err != nil {
+	if err := i.handle.Enter(); err != nil {
 		return err
 	}
-	defer i.leave()
+	defer i.handle.Leave()
 	if err := block.ValidateSize(size); err != nil {
-		return fmt.Errorf("grow volume %s: %w", i.name, err)
+		return fmt.Errorf("grow volume %s: %w", i.handle.Name, err)
 	}
-	if err := i.grow(size); err != nil {
-		return fmt.Errorf("grow volume %s: %w", i.name, err)
+	if err := i.handle.Grow(size); err != nil {
+		return fmt.Errorf("grow volume %s: %w", i.handle.Name, err)
 	}
 	if d, ok := i.Description(); ok && d.Size != size {
-		return i.describe(description(d), i.adoptPolicy)
+		return i.handle.Describe(volume.Description(d), i.adoptPolicy)
 	}
 	return nil
 }
 
 // Lost lists the groups' extents, below Size, that have no valid record or lie beyond the end of
 // head.img. If the groups were committed on this disk, it has lost these extents.
-func (i *Image) Lost(runs []block.RunIndex) []block.ExtentIndex { return i.index.Lost(runs) }
+func (i *Image) Lost(runs []block.RunIndex) []block.ExtentIndex { return i.handle.Index.Lost(runs) }
 
 // Unflushed reports whether any region of the extent groups has its unflushed bit set.
-func (i *Image) Unflushed(runs []block.RunIndex) bool { return i.index.Unflushed(runs) }
+func (i *Image) Unflushed(runs []block.RunIndex) bool { return i.handle.Index.Unflushed(runs) }
 
 // Behind lists, in order, the present extents with regions that may differ from other replicas.
 // Concurrent writes may mark more.
-func (i *Image) Behind() []block.ExtentMarks { return i.index.Behind() }
+func (i *Image) Behind() []block.ExtentMarks { return i.handle.Index.Behind() }
 
 // Allocated is the space the image takes on the disk, in bytes.
 func (i *Image) Allocated() (int64, error) {
-	if err := i.enter(); err != nil {
+	if err := i.handle.Enter(); err != nil {
 		return 0, err
 	}
-	defer i.leave()
-	data, err := i.content.allocated()
+	defer i.handle.Leave()
+	data, err := i.content.Allocated()
 	if err != nil {
-		return 0, fmt.Errorf("volume %s: %w", i.name, err)
+		return 0, fmt.Errorf("volume %s: %w", i.handle.Name, err)
 	}
-	idx, err := i.index.Allocated()
+	idx, err := i.handle.Index.Allocated()
 	if err != nil {
-		return 0, fmt.Errorf("volume %s: %w", i.name, err)
+		return 0, fmt.Errorf("volume %s: %w", i.handle.Name, err)
 	}
 	return data + idx, nil
 }
@@ -163,16 +166,16 @@ const (
 // ExpireMarks is ClearMarks for a volume that is being written, and whose replicas have all synced
 // the writes up to a sequence number. Behind no longer reports their regions. It does no I/O, so a
 // crash brings the bits back until a checkpoint has withdrawn them.
-func (i *Image) ExpireMarks(upto block.Sequence) { i.index.expire(upto) }
+func (i *Image) ExpireMarks(upto block.Sequence) { i.handle.Index.Expire(upto) }
 
 // ClearMarks durably clears the given kinds of dirty bits in extents whose newest write is covered
 // by a completed Sync and has a sequence ≤ upto. Sequences refer to the sealed generation; those of
 // older generations count as lower. Other extents stay dirty.
 func (i *Image) ClearMarks(upto block.Sequence, kinds Marks) error {
-	return i.operation("clear dirty bits of volume "+i.name, func() error {
-		if err := i.content.checkpoint(idleExtents); err != nil {
+	return i.handle.Operation("clear dirty bits of volume "+i.handle.Name, func() error {
+		if err := i.content.Checkpoint(index.IdleExtents); err != nil {
 			return err
 		}
-		return i.index.clear(upto, kinds&Behind != 0, kinds&Unflushed != 0)
+		return i.handle.Index.ClearMarks(upto, kinds&Behind != 0, kinds&Unflushed != 0)
 	})
 }

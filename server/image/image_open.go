@@ -5,47 +5,53 @@ import (
 	"fmt"
 
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/datafile"
+	"github.com/gabion-storage/gabion/server/image/internal/device"
+	"github.com/gabion-storage/gabion/server/image/internal/index"
+	"github.com/gabion-storage/gabion/server/image/internal/plain"
+	"github.com/gabion-storage/gabion/server/image/internal/upkeep"
+	"github.com/gabion-storage/gabion/server/image/internal/volume"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
 // createImage creates a complete image directory atomically.
-func createImage(d *Disk, desc Description, place link) error {
-	tmp := unfinished + desc.ID.String()
-	if err := removeDir(d.volumes, tmp); err != nil && !errors.Is(err, block.ErrNotFound) {
+func createImage(d *Disk, desc Description, place index.Link) error {
+	tmp := device.Unfinished + desc.ID.String()
+	if err := device.RemoveDir(d.device.Volumes, tmp); err != nil && !errors.Is(err, block.ErrNotFound) {
 		return err
 	}
-	if err := d.volumes.Mkdir(tmp); err != nil {
+	if err := d.device.Volumes.Mkdir(tmp); err != nil {
 		return err
 	}
 	err := d.fill(tmp, desc, place)
 	if err == nil {
-		err = d.volumes.Rename(tmp, d.volumes, desc.ID.String())
+		err = d.device.Volumes.Rename(tmp, d.device.Volumes, desc.ID.String())
 	}
 	if err != nil {
-		_ = removeDir(d.volumes, tmp)
+		_ = device.RemoveDir(d.device.Volumes, tmp)
 		return err
 	}
-	if err := d.volumes.Sync(); err != nil {
-		return d.fail(err)
+	if err := d.device.Volumes.Sync(); err != nil {
+		return d.device.Fail(err)
 	}
 	return nil
 }
 
 // fill writes and syncs the files and directory of a new image.
-func (d *Disk) fill(tmp string, desc Description, place link) error {
-	dir, err := d.volumes.OpenDir(tmp)
+func (d *Disk) fill(tmp string, desc Description, place index.Link) error {
+	dir, err := d.device.Volumes.OpenDir(tmp)
 	if err != nil {
 		return err
 	}
 	defer dir.Close()
 	desc.Whole = false
-	text, err := description(desc).encode()
+	text, err := volume.Description(desc).Encode()
 	if err != nil {
 		return err
 	}
-	h := header{extentSize: d.geometry.ExtentSize, volume: desc.ID, size: desc.Size, link: place}
-	if place.layer == 0 {
-		err = writeNew(dir, imageFile, func(f vfs.File) error {
+	h := index.Header{ExtentSize: d.device.Geometry.ExtentSize, Volume: desc.ID, Size: desc.Size, Link: place}
+	if place.Layer == 0 {
+		err = device.WriteNew(dir, datafile.FileName, func(f vfs.File) error {
 			err := f.Truncate(desc.Size)
 			if errors.Is(err, block.ErrTooLarge) {
 				return nil // beyond the file system's limit; Birth extends the file as needed
@@ -55,8 +61,8 @@ func (d *Disk) fill(tmp string, desc Description, place link) error {
 	}
 	return errors.Join(
 		err,
-		writeNew(dir, indexFile, func(f vfs.File) error { return writeNewHeader(f, h) }),
-		writeNew(dir, volumeFile, func(f vfs.File) error { return writeAll(f, text) }),
+		device.WriteNew(dir, index.FileName, func(f vfs.File) error { return index.WriteNewHeader(f, h) }),
+		device.WriteNew(dir, volume.DescriptionFile, func(f vfs.File) error { return device.WriteAll(f, text) }),
 		dir.Sync(),
 	)
 }
@@ -65,26 +71,26 @@ func openImage(d *Disk, id block.VolumeID, name string) (_ *Image, err error) {
 	defer func() {
 		if err != nil {
 			if errors.Is(err, block.ErrIO) && d.Err() == nil {
-				d.noteReadError(err)
+				d.device.NoteReadError(err)
 			}
-			err = fmt.Errorf("volume %s on disk %s: %w", id, d.name, err)
+			err = fmt.Errorf("volume %s on disk %s: %w", id, d.device.Name, err)
 		}
 	}()
-	dir, err := d.volumes.OpenDir(name)
+	dir, err := d.device.Volumes.OpenDir(name)
 	if err != nil {
-		return nil, missingIsCorrupt(err)
+		return nil, device.MissingIsCorrupt(err)
 	}
 	defer dir.Close()
 	i := &Image{disk: d}
-	if i.handle, err = openHandle(d.device, diskCatalog{d}, id, name, dir); err != nil {
+	if i.handle, err = volume.Open(d.device, diskCatalog{d}, id, name, dir); err != nil {
 		return nil, err
 	}
 	open := i.openPlain
-	if i.index.Header().link.layer != 0 {
+	if i.handle.Index.Header().Link.Layer != 0 {
 		open = i.openLogged
 	}
 	if err := open(dir); err != nil {
-		i.index.Close()
+		i.handle.Index.Close()
 		return nil, err
 	}
 	return i, nil
@@ -93,34 +99,34 @@ func openImage(d *Disk, id block.VolumeID, name string) (_ *Image, err error) {
 // openPlain gives the image the content of its own files, with the hooks for snapshots and upkeep.
 func (i *Image) openPlain(dir vfs.Dir) error {
 	d := i.disk
-	p, err := openPlain(i.handle, dir, &d.plain)
+	p, err := plain.Open(i.handle, dir, &d.plain)
 	if err != nil {
 		return err
 	}
-	i.loadDescription(dir)
+	i.handle.LoadDescription(dir)
 	if desc, ok := i.handle.Description(); ok {
-		p.adoptPolicy(desc)
+		p.AdoptPolicy(desc)
 	}
-	source, err := d.histories.openSource(p, newPieces(p))
+	source, err := d.histories.OpenSource(p, upkeep.NewPieces(p))
 	if err != nil {
 		p.Close()
 		return err
 	}
-	i.content, i.copier = source, d.copies.forSource(source)
+	i.content, i.copier = source, d.copies.ForSource(source)
 	return nil
 }
 
 // openLogged gives the image the content of its layer.
 func (i *Image) openLogged(dir vfs.Dir) error {
 	d := i.disk
-	if err := i.index.readRecords(i.Size()); err != nil {
+	if err := i.handle.Index.ReadRecords(i.Size()); err != nil {
 		return err
 	}
-	i.loadDescription(dir)
-	l, err := d.histories.openLogged(i.handle)
+	i.handle.LoadDescription(dir)
+	l, err := d.histories.OpenLogged(i.handle)
 	if i.noteLostChain(err); err != nil {
 		return err
 	}
-	i.content, i.copier = l, d.copies.forLogged(l)
+	i.content, i.copier = l, d.copies.ForLogged(l)
 	return nil
 }

@@ -13,6 +13,9 @@ import (
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/fault"
+	"github.com/gabion-storage/gabion/server/image/internal/datafile"
+	"github.com/gabion-storage/gabion/server/image/internal/device"
+	"github.com/gabion-storage/gabion/server/image/internal/index"
 	"github.com/gabion-storage/gabion/server/vfs"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
 )
@@ -63,10 +66,10 @@ func TestImagesOnADisk(t *testing.T) {
 
 func TestUnfinishedImagesGo(t *testing.T) {
 	m := labFS(t)
-	testkit.Check(t, m.MkdirAll("/disk/volumes/"+unfinished+volA.String()))
+	testkit.Check(t, m.MkdirAll("/disk/volumes/"+device.Unfinished+volA.String()))
 	testkit.Check(t, m.MkdirAll("/disk/volumes/stranger"))
 	d := openDisk(t, m)
-	list, err := d.volumes.ReadDir()
+	list, err := d.device.Volumes.ReadDir()
 	testkit.Check(t, err)
 	if len(list) != 1 || list[0].Name != "stranger" {
 		t.Fatalf("left: %v", list)
@@ -119,7 +122,7 @@ func TestSyncsAreShared(t *testing.T) {
 		var hold atomic.Bool
 		n := 0
 		fs := vfstest.Inject(m, func(op vfstest.Op) error {
-			if !hold.Load() || op.Kind != "datasync" || op.Name != imageFile {
+			if !hold.Load() || op.Kind != "datasync" || op.Name != datafile.FileName {
 				return nil
 			}
 			n++
@@ -181,7 +184,7 @@ func TestFirstWritersShareCommits(t *testing.T) {
 		started, proceed := make(chan struct{}), make(chan struct{})
 		var hold atomic.Bool
 		fs := vfstest.Inject(labFS(t), func(op vfstest.Op) error {
-			if hold.Load() && op.Kind == "datasync" && op.Name == indexFile {
+			if hold.Load() && op.Kind == "datasync" && op.Name == index.FileName {
 				started <- struct{}{}
 				<-proceed
 			}
@@ -303,7 +306,7 @@ func TestIdleVolumesAreSmall(t *testing.T) {
 	disks = append(disks, openDisk(t, m, big))
 	for _, id := range disks[0].Images() {
 		i := getImage(t, disks[0], id)
-		unflushed := i.Unflushed(runs) || len(i.index.Marked(func(r slot) uint64 { return r.unflushed })) > 0
+		unflushed := i.Unflushed(runs) || len(i.handle.Index.Marked(func(r index.Slot) uint64 { return r.Unflushed })) > 0
 		if lost := i.Lost(runs); len(lost) > 0 || unflushed {
 			t.Fatalf("lost %v, unflushed %v", lost, unflushed)
 		}
@@ -339,7 +342,7 @@ func TestFaultPoints(t *testing.T) {
 	want(t, i.ReadAt(make([]byte, 512), 0), block.ErrIO)
 	isAll(t, get(t, i, 0, 512), 1)
 	testkit.Check(t, d.Err())
-	if d.space.Held() != 0 {
+	if d.device.Space.Held() != 0 {
 		t.Fatal("credit is lost")
 	}
 	arm("disk.sync", "io")
@@ -473,7 +476,7 @@ func TestTriesOnAClosedImageGiveTheirCreditBack(t *testing.T) {
 			t.Errorf("%s: done %v, %v", name, done, err)
 		}
 	}
-	if held := d.space.Held(); held != 0 {
+	if held := d.device.Space.Held(); held != 0 {
 		t.Errorf("%d bytes of credit are still held", held)
 	}
 }
@@ -494,16 +497,16 @@ func (f *later) PostRead(_ []byte, _ int64, c block.Completion) bool {
 func TestNothingWaitsForClose(t *testing.T) {
 	d := openDisk(t, labFS(t), func(c *Config) { c.Mode = Direct })
 	i := newImage(t, d, volA, 4*extent)
-	f := &later{File: i.source().img}
-	i.source().img = f
+	f := &later{File: i.source().Data.Raw}
+	i.source().Data.Raw = f
 	read, outcome := &block.IO{Op: block.OpRead, Length: grain, Data: vfs.AlignedBuffer(grain)}, make(told, 1)
 	if !i.Post(read, outcome) {
 		t.Fatal("a read was not posted")
 	}
 	closed := make(chan error)
 	go func() { closed <- d.Close() }()
-	for i.enter() == nil { // until the close waits
-		i.leave()
+	for i.handle.Enter() == nil { // until the close waits
+		i.handle.Leave()
 		runtime.Gosched()
 	}
 	begun := make(chan error, 1)

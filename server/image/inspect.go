@@ -2,6 +2,7 @@ package image
 
 import (
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/datafile"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
@@ -9,25 +10,25 @@ import (
 // Image nor keeps it from being closed as idle. ErrNotFound includes a logged snapshot, which has no
 // data file; see ChainUsage.
 func (d *Disk) StatImage(id block.VolumeID) (info vfs.Info, err error) {
-	err = d.inspect(id.String(), func(dir vfs.Dir) error {
-		info, err = dir.Stat(imageFile)
+	err = d.device.Inspect(id.String(), func(dir vfs.Dir) error {
+		info, err = dir.Stat(datafile.FileName)
 		return err
 	})
 	return info, err
 }
 
 // ImageWritten returns the bytes written to a volume's image since the disk was opened.
-func (d *Disk) ImageWritten(id block.VolumeID) int64 { return d.place(id).written.Load() }
+func (d *Disk) ImageWritten(id block.VolumeID) int64 { return d.place(id).Written.Load() }
 
 // ImageExtents reads the extent map of an image's data file; see vfs.ExtentMapper. It holds no lock
 // meanwhile, because the file system may first load the whole map.
 func (d *Disk) ImageExtents(id block.VolumeID, dst []vfs.Extent, off int64) (n int, err error) {
-	f, err := openForInspection(d.device, id.String())
+	f, err := datafile.OpenForInspection(d.device, id.String())
 	if err != nil {
 		return 0, err
 	}
 	defer f.Close()
-	return readExtents(f, dst, off)
+	return datafile.ReadExtents(f, dst, off)
 }
 
 // OpenScratch returns an empty file on the disk that has no name. The caller must close it.

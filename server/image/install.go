@@ -5,17 +5,19 @@ import (
 	"fmt"
 
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/index"
+	"github.com/gabion-storage/gabion/server/image/internal/volume"
 )
 
-// replacing calls install with the lock of the clone's volume, once that has no image, unless may
+// Replacing calls install with the lock of the clone's volume, once that has no image, unless may
 // returns an error. An existing image must come from an earlier attempt, because the volume is not used
 // until an attempt has succeeded.
-func (c diskCatalog) replacing(cut block.Cut, aborted <-chan struct{}, may func() error, install func(*volumeEntry) error) error {
+func (c diskCatalog) Replacing(cut block.Cut, aborted <-chan struct{}, may func() error, install func(*volume.Entry) error) error {
 	d := c.disk
-	return d.beforeClose(func() error { return d.replace(cut, aborted, may, install) })
+	return d.device.BeforeClose(func() error { return d.replace(cut, aborted, may, install) })
 }
 
-func (d *Disk) replace(c block.Cut, aborted <-chan struct{}, may func() error, install func(*volumeEntry) error) error {
+func (d *Disk) replace(c block.Cut, aborted <-chan struct{}, may func() error, install func(*volume.Entry) error) error {
 	h := d.place(c.Volume)
 	select {
 	case h.mu <- struct{}{}:
@@ -23,19 +25,19 @@ func (d *Disk) replace(c block.Cut, aborted <-chan struct{}, may func() error, i
 		return may()
 	}
 	defer h.mu.Unlock()
-	defer h.backlog.examineAll()
+	defer h.backlog.ExamineAll()
 	if err := may(); err != nil {
 		return err
 	}
-	if h.exists.Load() {
+	if h.Exists.Load() {
 		before, err := h.peek()
-		if err == nil && before.sealed() {
+		if err == nil && before.Sealed() {
 			return fmt.Errorf("%w: disk %s already has a used replica of the volume: the metadata service must have been "+
 				"restored from an older backup; restore a newer one",
-				block.ErrPrecondition, d.name)
+				block.ErrPrecondition, d.device.Name)
 		}
-		if err == nil && before.generation >= c.Generation {
-			return fmt.Errorf("%w: disk %s has the volume at generation %d", block.ErrStale, d.name, before.generation)
+		if err == nil && before.Generation >= c.Generation {
+			return fmt.Errorf("%w: disk %s has the volume at generation %d", block.ErrStale, d.device.Name, before.Generation)
 		}
 		if err != nil && !errors.Is(err, block.ErrCorrupt) {
 			return err
@@ -43,22 +45,22 @@ func (d *Disk) replace(c block.Cut, aborted <-chan struct{}, may func() error, i
 		if err := d.putAside(h, c.Volume, "left over from an unfinished snapshot or clone"); err != nil {
 			return err
 		}
-		defer func() { _ = d.purge(c.Volume) }() // on failure, the collector purges it later
+		defer func() { _ = d.device.Purge(c.Volume) }() // on failure, the collector purges it later
 	}
-	return install(&h.volumeEntry)
+	return install(&h.Entry)
 }
 
 // peek returns an image's header, or the errors of an open. It opens no logged snapshot, which would
 // wait for its source's lock. Called with the holder's lock.
-func (h *holder) peek() (header, error) {
+func (h *holder) peek() (index.Header, error) {
 	if h.img.Load() == nil {
-		if stored, err := peekHeader(h.disk.device, h.id.String()); err != nil || stored.link.layer != 0 {
+		if stored, err := index.PeekHeader(h.disk.device, h.ID.String()); err != nil || stored.Link.Layer != 0 {
 			return stored, err
 		}
 	}
 	img, err := h.open()
 	if err != nil {
-		return header{}, err
+		return index.Header{}, err
 	}
-	return img.index.Header(), nil
+	return img.handle.Index.Header(), nil
 }

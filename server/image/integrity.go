@@ -1,5 +1,7 @@
 package image
 
+import "github.com/gabion-storage/gabion/server/image/internal/sums"
+
 // DefaultChecksumCache is the default memory for checksums, in bytes. It covers 50 GiB of data.
 const DefaultChecksumCache = 64 << 20
 
@@ -29,7 +31,7 @@ func (n Integrity) Add(later Integrity) Integrity {
 }
 
 // CacheBudget is a limit on the memory for checksums, which its open disks share evenly.
-type CacheBudget struct{ shared cacheBudget }
+type CacheBudget struct{ shared sums.Budget }
 
 // NewCacheBudget returns a budget of so many bytes; 0 selects DefaultChecksumCache.
 func NewCacheBudget(bytes int64) *CacheBudget {
@@ -37,7 +39,7 @@ func NewCacheBudget(bytes int64) *CacheBudget {
 		bytes = DefaultChecksumCache
 	}
 	b := new(CacheBudget)
-	b.shared.setLimit(bytes)
+	b.shared.SetLimit(bytes)
 	return b
 }
 
@@ -47,9 +49,9 @@ func (d *Disk) ChecksumsDirty() <-chan struct{} { return d.cache.Dirty() }
 
 // TrimChecksums makes room in the checksum cache. An I/O error ends the instance.
 func (d *Disk) TrimChecksums() {
-	if d.enter() == nil {
-		defer d.leave()
-		_ = d.cache.trim() // on a full disk, the pages stay dirty
+	if d.device.Enter() == nil {
+		defer d.device.Leave()
+		_ = d.cache.Trim() // on a full disk, the pages stay dirty
 	}
 }
 
@@ -57,7 +59,7 @@ func (d *Disk) TrimChecksums() {
 func (d *Disk) Integrity() Integrity {
 	c := d.cache.Totals()
 	return Integrity{
-		CorruptBlocks: c.corrupt, RepairedBlocks: c.repaired, DamagedPages: c.damaged, ReadErrors: d.readErrors.Load(),
-		CacheHits: c.hits, CacheMisses: c.misses, CacheBytes: c.bytes,
+		CorruptBlocks: c.Corrupt, RepairedBlocks: c.Repaired, DamagedPages: c.Damaged, ReadErrors: d.device.ReadErrors.Load(),
+		CacheHits: c.Hits, CacheMisses: c.Misses, CacheBytes: c.Bytes,
 	}
 }

@@ -5,6 +5,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/index"
 	"github.com/gabion-storage/gabion/server/vfs"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
 )
@@ -80,10 +81,10 @@ func lifetime(t *testing.T, writer *driver, fs vfs.FS, hook vfstest.Hook, first,
 	testkit.Check(t, err)
 	if first {
 		for _, off := range []int64{16 * extent, 32 * extent} {
-			_, err = i.source().img.WriteAt(aligned(fill(0xee, extent)), off)
+			_, err = i.source().Data.Raw.WriteAt(aligned(fill(0xee, extent)), off)
 			testkit.Check(t, err)
 		}
-		testkit.Check(t, i.source().img.Sync())
+		testkit.Check(t, i.source().Data.Raw.Sync())
 	}
 	testkit.Check(t, i.Seal(2, 0))
 	testkit.Check(t, i.SetChecksums(sums))
@@ -160,7 +161,7 @@ func verifyMigrations(t *testing.T, at int, d *Disk) {
 	if lost := i.Lost([]block.RunIndex{0, 1}); len(unsettled)+len(strangers) > 0 || len(lost) != block.ExtentsPerRun || lost[0] != 0 {
 		t.Fatalf("killed before operation %d: unsettled %v, strangers %v, not here %v", at, unsettled, strangers, lost)
 	}
-	if data, err := i.source().img.SeekData(0); err != nil || data != 16*extent {
+	if data, err := i.source().Data.Raw.SeekData(0); err != nil || data != 16*extent {
 		t.Fatalf("killed before operation %d: the first data is at %d, %v", at, data, err)
 	}
 	isAll(t, get(t, i, 16*extent, 4096), 7)
@@ -187,7 +188,7 @@ func verifyAfterKill(t *testing.T, at int, fs vfs.FS, sums bool) {
 	isAll(t, get(t, i, 16*extent, extent), 0)
 	isAll(t, get(t, i, 32*extent, extent), 0)
 	isAll(t, get(t, i, 36*extent-4096, 4096), 3)
-	for e, need := range map[block.ExtentIndex]struct{ behind, unflushed uint64 }{0: {1 | 1<<5, 1}, 32: {everywhere, 0}, 35: {everywhere, 0}} {
+	for e, need := range map[block.ExtentIndex]struct{ behind, unflushed uint64 }{0: {1 | 1<<5, 1}, 32: {index.Everywhere, 0}, 35: {index.Everywhere, 0}} {
 		if behind, unflushed := marksOf(i, e); behind&need.behind != need.behind || unflushed&need.unflushed != need.unflushed {
 			t.Fatalf("killed before operation %d: extent %d is marked %x and %x, not %x", at, e, behind, unflushed, need)
 		}

@@ -119,7 +119,7 @@ func want(t testing.TB, err, target error) {
 
 // allRuns lists every extent group of the volume.
 func allRuns(i *Image) (runs []block.RunIndex) {
-	for r := range block.RunIndex(i.index.geometry.Runs(i.Size())) {
+	for r := range block.RunIndex(i.handle.Index.Geometry.Runs(i.Size())) {
 		runs = append(runs, r)
 	}
 	return runs
@@ -127,8 +127,8 @@ func allRuns(i *Image) (runs []block.RunIndex) {
 
 // marksOf returns an extent's in-memory dirty bits.
 func marksOf(i *Image, e block.ExtentIndex) (behind, unflushed uint64) {
-	r := i.index.InMemory(e)
-	return r.behind, r.unflushed
+	r := i.handle.Index.InMemory(e)
+	return r.Behind, r.Unflushed
 }
 
 // inject puts rules between the disk and its file system.

@@ -7,37 +7,41 @@ import (
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image/internal/chain"
+	"github.com/gabion-storage/gabion/server/image/internal/index"
+	"github.com/gabion-storage/gabion/server/image/internal/plain"
+	"github.com/gabion-storage/gabion/server/image/internal/snapshot"
+	"github.com/gabion-storage/gabion/server/image/internal/upkeep"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
 // This file gives the tests access to the layers of an image.
 
 // source returns the content of a plain image.
-func (i *Image) source() *sourceImage { return i.content.(*sourceImage) }
+func (i *Image) source() *snapshot.SourceImage { return i.content.(*snapshot.SourceImage) }
 
 // snapshot returns the content of a logged snapshot, or nil.
-func (i *Image) snapshot() *logged {
-	l, _ := i.content.(*logged)
+func (i *Image) snapshot() *snapshot.Logged {
+	l, _ := i.content.(*snapshot.Logged)
 	return l
 }
 
-func (i *Image) pieces() *pieces { return i.source().upkeep.(*pieces) }
+func (i *Image) pieces() *upkeep.Pieces { return i.source().Upkeep.(*upkeep.Pieces) }
 
-func (i *Image) backlog() *backlog { return &i.disk.place(i.id).backlog }
+func (i *Image) backlog() *upkeep.Backlog { return &i.disk.place(i.handle.ID).backlog }
 
 // dataAllocated returns the space that head.img takes.
 func (i *Image) dataAllocated() (int64, error) {
 	if l := i.snapshot(); l != nil {
-		return l.allocated()
+		return l.Allocated()
 	}
-	info, err := i.source().img.Stat()
+	info, err := i.source().Data.Raw.Stat()
 	return info.Allocated, err
 }
 
-func (i *Image) strayRuns() []block.RunIndex { return i.disk.histories.strayRuns(i.handle) }
+func (i *Image) strayRuns() []block.RunIndex { return i.disk.histories.StrayRuns(i.handle) }
 
 func (i *Image) saves() (running bool, waiting int) {
-	_ = i.content.maintain(func(p *plain) error {
+	_ = i.content.Maintain(func(p *plain.Image) error {
 		running, waiting = p.Saves()
 		return nil
 	})
@@ -46,15 +50,15 @@ func (i *Image) saves() (running bool, waiting int) {
 
 // indexFile opens the image's head.idx a second time.
 func (i *Image) indexFile(t testing.TB) vfs.File {
-	f := testkit.Must(i.disk.openFile(i.name, indexFile, 0))
+	f := testkit.Must(i.disk.device.OpenFile(i.handle.Name, index.FileName, 0))
 	t.Cleanup(func() { _ = f.Close() })
 	return f
 }
 
 // baseOf returns the image of a chain's base.
-func baseOf(t testing.TB, h *history) (base *sourceImage) {
-	testkit.Check(t, h.borrow(func(b chain.Base) error {
-		base = baseImage(b)
+func baseOf(t testing.TB, h *snapshot.History) (base *snapshot.SourceImage) {
+	testkit.Check(t, h.Borrow(func(b chain.Base) error {
+		base = snapshot.BaseImage(b)
 		return nil
 	}))
 	return base
@@ -67,7 +71,7 @@ func dirtyPages(d *Disk) int {
 
 // checkInvariants returns the first invariant that a layer of the image breaks.
 func (i *Image) checkInvariants() error {
-	return cmp.Or(i.index.CheckInvariants(), i.content.maintain(func(p *plain) error { return p.sums.CheckInvariants() }))
+	return cmp.Or(i.handle.Index.CheckInvariants(), i.content.Maintain(func(p *plain.Image) error { return p.Sums.CheckInvariants() }))
 }
 
 // checkInvariants checks all open images.

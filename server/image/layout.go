@@ -2,6 +2,8 @@ package image
 
 import (
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/index"
+	"github.com/gabion-storage/gabion/server/image/internal/volume"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
@@ -11,23 +13,23 @@ import (
 // ErrNoSpace, ErrTooLarge and ErrFormat mean that the record could not be stored, and that the
 // previous one durably counts as not current instead. The image remains usable. ErrNoSpace also
 // stands for a lack of file descriptors or memory.
-func (i *Image) StoreLayout(l *block.Layout) error { return i.storeLayout(l) }
+func (i *Image) StoreLayout(l *block.Layout) error { return i.handle.StoreLayout(l) }
 
 // AbandonLayout durably makes the layout record count as not current, until the next StoreLayout.
 // It must precede any use of the image by a primary that does not maintain the record.
-func (i *Image) AbandonLayout() error { return i.outdateLayout() }
+func (i *Image) AbandonLayout() error { return i.handle.OutdateLayout() }
 
 // Evidence returns the image's layout record, with what block.Prove needs to judge it.
-func (i *Image) Evidence() (e block.Evidence, err error) { return i.evidence() }
+func (i *Image) Evidence() (e block.Evidence, err error) { return i.handle.Evidence() }
 
 // ReadEvidence reads the layout record in the directory of an image that is not open. It writes
 // nothing. It fails only if head.idx has no valid header.
 //
 // Deprecated: only the simulator needs it.
 func ReadEvidence(dir vfs.Dir, disk block.DiskID) (block.Evidence, error) {
-	h, err := readNewestHeader(dir)
+	h, err := index.ReadNewestHeader(dir)
 	if err != nil {
 		return block.Evidence{}, err
 	}
-	return readEvidence(dir, disk, h), nil
+	return volume.ReadEvidence(dir, disk, h), nil
 }

@@ -7,6 +7,9 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/device"
+	"github.com/gabion-storage/gabion/server/image/internal/index"
+	"github.com/gabion-storage/gabion/server/image/internal/volume"
 	"github.com/gabion-storage/gabion/server/vfs"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
 )
@@ -46,12 +49,12 @@ func currentSerial(t *testing.T, m *vfstest.Mem) uint64 {
 
 func saysWhole(t *testing.T, m *vfstest.Mem, id block.VolumeID) bool {
 	t.Helper()
-	p, err := vfs.ReadFile(dirOf(t, m.Crash(0), id), volumeFile, jsonLimit)
+	p, err := vfs.ReadFile(dirOf(t, m.Crash(0), id), volume.DescriptionFile, device.JsonLimit)
 	if errors.Is(err, block.ErrNotFound) {
 		return false
 	}
 	testkit.Check(t, err)
-	d, err := decodeDescription(p)
+	d, err := volume.DecodeDescription(p)
 	testkit.Check(t, err)
 	return d.Whole
 }
@@ -112,7 +115,7 @@ func TestAllocationCostsOneSync(t *testing.T) {
 	testkit.Check(t, i.StoreLayout(before))
 	syncs, written = 0, 0
 	testkit.Check(t, i.StoreLayout(layoutOn(d, 2, 65536, true)))
-	if syncs != 1 || written != 2*pageSize {
+	if syncs != 1 || written != 2*index.PageSize {
 		t.Errorf("%d syncs and %d bytes", syncs, written)
 	}
 }
@@ -145,9 +148,9 @@ func TestDamageDoesNotUndoAMarkOut(t *testing.T) {
 		i := newImage(t, d, volA, 16*extent)
 		testkit.Check(t, i.StoreLayout(layoutOn(d, 1, 1, true)))
 		testkit.Check(t, i.StoreLayout(layoutOn(d, 2, 1, false)))
-		f, err := dirOf(t, m, volA).Open(layoutFile, 0)
+		f, err := dirOf(t, m, volA).Open(volume.LayoutFile, 0)
 		testkit.Check(t, err)
-		_, err = f.WriteAt([]byte{0xff}, page*pageSize+50)
+		_, err = f.WriteAt([]byte{0xff}, page*index.PageSize+50)
 		testkit.Check(t, errors.Join(err, f.Close()))
 		if got := currentSerial(t, m); got != 2 {
 			t.Errorf("damage to copy %d leaves record %d", page, got)
@@ -165,11 +168,11 @@ func TestOlderServerEndsCurrency(t *testing.T) {
 	if currentSerial(t, m) != 1 {
 		t.Error("this server's seal ended the record's currency")
 	}
-	h := i.index.Header()
-	h.counter, h.generation = h.counter+1, 3
-	page := h.encode()
-	clear(page[headerPayload+4:])
-	_, err := i.indexFile(t).WriteAt(page, h.offset())
+	h := i.handle.Index.Header()
+	h.Counter, h.Generation = h.Counter+1, 3
+	page := h.Encode()
+	clear(page[index.HeaderPayload+4:])
+	_, err := i.indexFile(t).WriteAt(page, h.Offset())
 	if testkit.Check(t, err); currentSerial(t, m) != 0 {
 		t.Error("the record is still current")
 	}

@@ -13,7 +13,10 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/device"
 	"github.com/gabion-storage/gabion/server/image/internal/grid"
+	"github.com/gabion-storage/gabion/server/image/internal/index"
+	"github.com/gabion-storage/gabion/server/image/internal/sums"
 	"github.com/gabion-storage/gabion/server/vfs"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
 )
@@ -52,7 +55,7 @@ func threeVersions(t *testing.T) *sumsLab {
 }
 
 func (l *sumsLab) chainDir() vfs.Dir {
-	return testkit.Must(l.mem.OpenDir("/disk/snapshots/" + l.source().baseChain().id.String()))
+	return testkit.Must(l.mem.OpenDir("/disk/snapshots/" + l.source().BaseChain().ID.String()))
 }
 
 // badBlocks returns the blocks that cannot be read. The others must have their content.
@@ -75,9 +78,9 @@ func TestDamagedPageOfAChainCostsAtMostOneBlock(t *testing.T) {
 	intact, losses := l.mem, 0
 	for _, file := range testkit.Must(l.chainDir().ReadDir()) {
 		l.mem = intact
-		for page := range grid.Up(testkit.Must(l.chainDir().Stat(file.Name)).Size) / pageSize {
+		for page := range grid.Up(testkit.Must(l.chainDir().Stat(file.Name)).Size) / index.PageSize {
 			l.mem = intact.Backup()
-			testkit.Must(testkit.Must(l.chainDir().Open(file.Name, 0)).WriteAt(fill(0xee, 64), page*pageSize))
+			testkit.Must(testkit.Must(l.chainDir().Open(file.Name, 0)).WriteAt(fill(0xee, 64), page*index.PageSize))
 			l.crash(1)
 			hasBlocks(t, l.Image, "bcaa")
 			older, newer := badBlocks(t, openVerifying(t, l.disk, volB), "aaaa"), badBlocks(t, openVerifying(t, l.disk, volC), "baaa")
@@ -93,7 +96,7 @@ func TestDamagedPageOfAChainCostsAtMostOneBlock(t *testing.T) {
 
 func TestMissingLogCostsItsOwnBlocksUntilOneRepair(t *testing.T) {
 	l := threeVersions(t)
-	name := getImage(t, l.disk, volC).snapshot().layer.Number.String() + ".log"
+	name := getImage(t, l.disk, volC).snapshot().Layer.Number.String() + ".log"
 	testkit.Check(t, errors.Join(l.disk.Close(), l.chainDir().Unlink(name)))
 	l.crash(1)
 	older, newer := openVerifying(t, l.disk, volB), openVerifying(t, l.disk, volC)
@@ -161,7 +164,7 @@ func TestBadBlockOfTheBase(t *testing.T) {
 	}{
 		"is repaired":    {func(i *Image) error { return do(i, put(1, at, blocksOf("a"))) }, block.Good},
 		"is overwritten": {func(i *Image) error { return do(i, put(1, at, blocksOf("z"))) }, block.Corrupt},
-		"is vouched for": {func(i *Image) error { return verdict(i, block.Vouch, at, blockSum(blocksOf("x"))) }, block.Corrupt},
+		"is vouched for": {func(i *Image) error { return verdict(i, block.Vouch, at, sums.BlockSum(blocksOf("x"))) }, block.Corrupt},
 		"equals a fill":  {func(i *Image) error { _, err := i.Fill(fillOf(at, blocksOf("x")), nil); return err }, block.Corrupt},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -176,11 +179,11 @@ func TestBadBlockOfTheBase(t *testing.T) {
 
 func TestVerdictsOnASnapshot(t *testing.T) {
 	l := threeVersions(t)
-	testkit.Check(t, errors.Join(l.disk.Close(), l.dir().Unlink(sumFile)))
+	testkit.Check(t, errors.Join(l.disk.Close(), l.dir().Unlink(sums.FileName)))
 	l.crash(1)
 	newer := openVerifying(t, l.disk, volC)
 	hasCondition(t, newer, 2*grain, block.Uncovered)
-	testkit.Check(t, verdict(newer, block.Vouch, 2*grain, blockSum(blocksOf("a"))))
+	testkit.Check(t, verdict(newer, block.Vouch, 2*grain, sums.BlockSum(blocksOf("a"))))
 	hasCondition(t, l.Image, 2*grain, block.Good)
 	testkit.Check(t, verdict(newer, block.CondemnBlind, grain, 0))
 	l.crash(0)
@@ -190,7 +193,7 @@ func TestVerdictsOnASnapshot(t *testing.T) {
 
 func TestReplacedSourceIsNoBase(t *testing.T) {
 	l := threeVersions(t)
-	testkit.Check(t, errors.Join(l.disk.Close(), l.dir().Unlink(indexFile)))
+	testkit.Check(t, errors.Join(l.disk.Close(), l.dir().Unlink(index.FileName)))
 	d := l.open()
 	deleteImage(t, d, volA)
 	newImage(t, d, volA, extent)
@@ -202,7 +205,7 @@ func TestFirstWritesToAHoleShareOneSave(t *testing.T) {
 	l := newSumsLab(t, extent)
 	snapshot := takeLogged(t, l.Image, volB)
 	testkit.Check(t, do(l.Image, put(1, 9*grain, blocksOf("a"))))
-	if !l.source().baseChain().chain.Saved(l.index.rangeOf(0)) {
+	if !l.source().BaseChain().Chain.Saved(l.handle.Index.RangeOf(0)) {
 		t.Fatal("the rest of the hole is not saved")
 	}
 	isAll(t, get(t, snapshot, 0, extent), 0)
@@ -220,7 +223,7 @@ func TestFullDiskCanStillTrimAndDelete(t *testing.T) {
 	takeLogged(t, source, volC)
 	testkit.Check(t, do(source, put(1, 0, fill('c', size))))
 	usage := testkit.Must(d.Usage())
-	mem.SetCapacity(usage.Capacity - usage.Available + d.space.reserve)
+	mem.SetCapacity(usage.Capacity - usage.Available + d.device.Space.Reserve)
 	hasRoom := func(bytes int64) {
 		t.Helper()
 		testkit.Check(t, d.Tidy(t.Context()))
@@ -256,7 +259,7 @@ func TestFamilyArrivesThinAndLeavesNothingInAnyOrder(t *testing.T) {
 		ids = append(ids, volA)
 		atMost := func(limit int64) {
 			testkit.Check(t, errors.Join(d.Tidy(t.Context()), d.Tidy(t.Context())))
-			if usage := testkit.Must(d.Usage()); usage.Capacity-usage.Available > limit+members*10*pageSize {
+			if usage := testkit.Must(d.Usage()); usage.Capacity-usage.Available > limit+members*10*index.PageSize {
 				t.Fatalf("seed %d: %d bytes are used for %d of data", seed, usage.Capacity-usage.Available, limit)
 			}
 		}
@@ -334,18 +337,18 @@ func TestSnapshotsUnderWrites(t *testing.T) {
 		run(1, func(int) error { return d.Tidy(t.Context()) })
 		if running.Wait(); round%3 > 0 {
 			delete(contents, newest)
-			deleteImage(t, d, newest.id)
+			deleteImage(t, d, newest.handle.ID)
 		}
 	}
 }
 
 func TestFamilyLeavesADiskWithoutAFreeBlock(t *testing.T) {
 	mem := labFS(t)
-	d := openDisk(t, mem, func(c *Config) { c.Reserve = ballastSize })
+	d := openDisk(t, mem, func(c *Config) { c.Reserve = device.BallastSize })
 	source := summedImage(t, d, volA, 2*extent)
 	testkit.Check(t, do(source, put(1, 0, fill('a', extent))))
 	snapshot := takeLogged(t, source, volB)
-	space := testkit.Must(d.dir.Space())
+	space := testkit.Must(d.device.Dir.Space())
 	mem.SetCapacity(space.Capacity - space.Available)
 	testkit.Check(t, source.Settle(1, nil, allRuns(source)))
 	isAll(t, get(t, snapshot, 0, extent), 'a')
@@ -358,8 +361,8 @@ func TestFamilyLeavesADiskWithoutAFreeBlock(t *testing.T) {
 func TestDigestOfASnapshotTakesNoBufferOfFills(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		l := threeVersions(t)
-		for range bounceCount {
-			defer l.disk.digests.put(l.disk.digests.get())
+		for range device.BounceCount {
+			defer l.disk.device.Digests.Put(l.disk.device.Digests.Get())
 		}
 		testkit.Check(t, getImage(t, l.disk, volB).Digest(1, 0, grain, make([]uint64, 1)))
 	})

@@ -4,21 +4,23 @@ import "github.com/gabion-storage/gabion/server/block"
 
 // Damaged lists, in order, the regions in which the disk has found bad blocks that no primary has
 // inspected since.
-func (i *Image) Damaged() []block.ExtentMarks { return i.index.regionsOf(i.entry.losses.get().Ranges) }
+func (i *Image) Damaged() []block.ExtentMarks {
+	return i.handle.Index.RegionsOf(i.handle.Entry.Losses.Get().Ranges)
+}
 
 // MarkDamaged turns the Damaged regions into dirty bits, which a new primary reconciles. Call it
 // after the first Seal of a generation and SetChecksums.
 func (i *Image) MarkDamaged() error {
-	damage := i.entry.losses.get()
+	damage := i.handle.Entry.Losses.Get()
 	if len(damage.Ranges) == 0 {
 		return nil
 	}
-	return i.operation("mark the bad blocks of volume "+i.name, func() (err error) {
-		if i.content.canReconcile(damage) {
-			err = i.index.markBehind(damage.Ranges, damage.Mismatch)
+	return i.handle.Operation("mark the bad blocks of volume "+i.handle.Name, func() (err error) {
+		if i.content.CanReconcile(damage) {
+			err = i.handle.Index.MarkBehind(damage.Ranges, damage.Mismatch)
 		}
 		if err == nil {
-			i.entry.losses.remove(damage.Ranges)
+			i.handle.Entry.Losses.Remove(damage.Ranges)
 		}
 		return err
 	})

@@ -8,7 +8,11 @@ import (
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image/internal/chain"
+	"github.com/gabion-storage/gabion/server/image/internal/datafile"
 	"github.com/gabion-storage/gabion/server/image/internal/grid"
+	"github.com/gabion-storage/gabion/server/image/internal/snapshot"
+	"github.com/gabion-storage/gabion/server/image/internal/upkeep"
+	"github.com/gabion-storage/gabion/server/image/internal/volume"
 )
 
 func damagedVolumes(t *testing.T, d *Disk) []block.VolumeID {
@@ -22,7 +26,7 @@ func TestTasksReportBadBlocks(t *testing.T) {
 	inBase := func(k *kin) { tamper(k.t, k.image(volA), at, blocksOf("x")) }
 	inChain := func(parts ...string) func(*kin) {
 		return func(k *kin) {
-			w := wreck{t: k.t, mem: k.mem, chain: snapshotsDir + "/" + k.image(volA).source().baseChain().id.String()}
+			w := wreck{t: k.t, mem: k.mem, chain: snapshot.SnapshotsDir + "/" + k.image(volA).source().BaseChain().ID.String()}
 			testkit.Check(k.t, k.disk.Close())
 			for _, name := range w.files(w.chain, "") {
 				if slices.Contains(parts, name[1:]) {
@@ -77,9 +81,9 @@ func TestDefragmentationReportsAReadError(t *testing.T) {
 	w := newWreck(t)
 	w.restart()
 	i := getImage(t, w.disk, volA)
-	w.fails = failing("read", imageFile)
-	m := stretchMove{image: i.source().plain, cached: i.source().img, pending: []stretch{{off: region, end: 3 * region}}}
-	if want(t, m.run(), errImmovable); !slices.Equal(i.Damaged(), []block.ExtentMarks{{Regions: 0b110}}) {
+	w.fails = failing("read", datafile.FileName)
+	m := upkeep.StretchMove{Image: i.source().Image, Cached: i.source().Data.Raw, Pending: []upkeep.Stretch{{Off: region, End: 3 * region}}}
+	if want(t, m.Run(), upkeep.ErrImmovable); !slices.Equal(i.Damaged(), []block.ExtentMarks{{Regions: 0b110}}) {
 		t.Fatalf("damaged regions: %v", i.Damaged())
 	}
 }
@@ -106,7 +110,7 @@ func TestLossesLastUntilAPrimaryKnowsThem(t *testing.T) {
 				d := threeVersions(t).disk
 				i := getImage(t, d, id)
 				testkit.Check(t, errors.Join(i.Sync(), i.ClearMarks(1, Behind)))
-				diskCatalog{d}.noteLosses(id, chain.Damage{Ranges: grid.Ranges{grid.WholeBlocks(at, grain)}, Mismatch: true})
+				diskCatalog{d}.NoteLosses(id, chain.Damage{Ranges: grid.Ranges{grid.WholeBlocks(at, grain)}, Mismatch: true})
 				c.then(t, i)
 				remain := len(d.DamagedChains())+len(d.DamagedImages()) > 0
 				if marked := slices.Equal(i.Behind(), []block.ExtentMarks{{Regions: 1 << 3}}); remain != c.remain || marked != c.marked || i.Suspect() != marked {
@@ -118,17 +122,17 @@ func TestLossesLastUntilAPrimaryKnowsThem(t *testing.T) {
 }
 
 func TestManyLossesAreRoundedOutwards(t *testing.T) {
-	var s losses
+	var s volume.Losses
 	var all grid.Ranges
-	for n := range int64(4 * maxLosses) {
+	for n := range int64(4 * volume.MaxLosses) {
 		r := grid.WholeBlocks(n*n*block.MaxFill+grain, grain)
 		all.Add(r)
-		s.add(chain.Damage{Ranges: grid.Ranges{r}})
+		s.Add(chain.Damage{Ranges: grid.Ranges{r}})
 	}
-	if kept := s.get().Ranges; len(kept) > maxLosses || len(all.Without(kept)) > 0 {
+	if kept := s.Get().Ranges; len(kept) > volume.MaxLosses || len(all.Without(kept)) > 0 {
 		t.Fatalf("%d ranges, which lack %v", len(kept), all.Without(kept))
 	}
-	if !s.get().Mismatch {
+	if !s.Get().Mismatch {
 		t.Error("blocks that no task has read count as unreadable")
 	}
 }

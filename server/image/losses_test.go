@@ -6,6 +6,8 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/datafile"
+	"github.com/gabion-storage/gabion/server/image/internal/index"
 )
 
 func hasDamagedChains(t *testing.T, d *Disk, count int) {
@@ -17,7 +19,7 @@ func hasDamagedChains(t *testing.T, d *Disk, count int) {
 
 func TestCorruptSourceStaysForItsSnapshots(t *testing.T) {
 	l := threeVersions(t)
-	testkit.Check(t, errors.Join(l.disk.Close(), l.dir().Unlink(indexFile)))
+	testkit.Check(t, errors.Join(l.disk.Close(), l.dir().Unlink(index.FileName)))
 	d := l.open()
 	deleteImage(t, d, volA)
 	newImage(t, d, volA, extent)
@@ -27,24 +29,24 @@ func TestCorruptSourceStaysForItsSnapshots(t *testing.T) {
 	isAll(t, data, 'a')
 	deleteImage(t, d, volB)
 	deleteImage(t, d, volC)
-	if left := testkit.Must(d.volumes.ReadDir()); len(left) != 1 {
+	if left := testkit.Must(d.device.Volumes.ReadDir()); len(left) != 1 {
 		t.Fatalf("the disk has %v", left)
 	}
 }
 
 func TestLostExtentsOfABaseAreMarkedInItsSnapshots(t *testing.T) {
-	for _, file := range []string{indexFile, imageFile} {
+	for _, file := range []string{index.FileName, datafile.FileName} {
 		l := threeVersions(t)
-		testkit.Check(t, errors.Join(l.disk.Close(), testkit.Must(l.dir().Open(file, 0)).Truncate(headerSize)))
+		testkit.Check(t, errors.Join(l.disk.Close(), testkit.Must(l.dir().Open(file, 0)).Truncate(index.HeaderSize)))
 		d := l.open()
-		if file == indexFile { // only the primary knows that these extents existed
+		if file == index.FileName { // only the primary knows that these extents existed
 			testkit.Check(t, getImage(t, d, volA).Restore(1, []block.RunIndex{0}))
 		}
 		for _, id := range []block.VolumeID{volB, volC} {
 			hasDamagedChains(t, d, 1)
 			i := getImage(t, d, id)
 			testkit.Check(t, errors.Join(i.Seal(2, 1), i.MarkDamaged()))
-			if marks := i.Behind(); len(marks) == 0 || marks[0].Extent != 0 || marks[0].Regions != everywhere {
+			if marks := i.Behind(); len(marks) == 0 || marks[0].Extent != 0 || marks[0].Regions != index.Everywhere {
 				t.Fatalf("%s: the snapshot is behind in %v", file, marks)
 			}
 		}

@@ -7,6 +7,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/index"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
 )
 
@@ -77,8 +78,8 @@ func (k *kin) tidyFrees(bytes int64) {
 func (k *kin) hasDeletedLayers(expected int) {
 	k.t.Helper()
 	count := 0
-	for _, h := range k.disk.histories.all() {
-		count += len(testkit.Must(h.chain.Census()).Layers) - len(h.chain.Layers())
+	for _, h := range k.disk.histories.All() {
+		count += len(testkit.Must(h.Chain.Census()).Layers) - len(h.Chain.Layers())
 	}
 	if count != expected {
 		k.t.Fatalf("%d deleted layers remain, want %d", count, expected)
@@ -202,7 +203,7 @@ func cutPowerDuringAMerge(t *testing.T, private int64) {
 func TestMergeWithLargeBlocksNeedsRoomForAllCopies(t *testing.T) {
 	const size = 4 << 20
 	k := newKin(t, true, size)
-	k.disk.largeBlocks = true
+	k.disk.device.LargeBlocks = true
 	k.middleLog(size, 0)
 	k.leaveFree(mergeAllowance + size + indexSlack)
 	k.deleteAndTidy(volC)
@@ -216,7 +217,7 @@ func TestMergeWithLargeBlocksNeedsRoomForAllCopies(t *testing.T) {
 func TestMergeWithLargeBlocksWaitsForAClone(t *testing.T) {
 	const size = 4 << 20
 	k := newKin(t, true, size)
-	k.disk.largeBlocks = true
+	k.disk.device.LargeBlocks = true
 	k.middleLog(size, 0)
 	testkit.Check(t, k.start(volC, volD)())
 	k.write(volD, 0, size/2)
@@ -243,8 +244,8 @@ func TestMergeOnAFullDiskWritesNoEntryThatFreesNothing(t *testing.T) {
 	testkit.Check(t, k.start(volC, volD)())
 	k.write(volD, shared, private)
 	deleteImage(t, k.disk, volC)
-	k.leaveFree(4 * pageSize) // one segment and the manifests
-	k.tidyFrees(private - 2*pageSize)
+	k.leaveFree(4 * index.PageSize) // one segment and the manifests
+	k.tidyFrees(private - 2*index.PageSize)
 }
 
 func TestMergeCopiesNoMoreUntilTheOriginalsAreFree(t *testing.T) {

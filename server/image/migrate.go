@@ -12,23 +12,23 @@ import (
 // of the same attempt. ErrPrecondition: an extent was written here and is not migrating, so Settle
 // must run first. Other errors are those of Birth.
 func (i *Image) Arrive(g block.Generation, runs []block.RunIndex) error {
-	what := fmt.Sprintf("receive extent groups of volume %s at generation %d", i.name, g)
-	return i.operation(what, func() error { return i.arrive(g, runs) })
+	what := fmt.Sprintf("receive extent groups of volume %s at generation %d", i.handle.Name, g)
+	return i.handle.Operation(what, func() error { return i.arrive(g, runs) })
 }
 
 // arrive first gives the snapshots what they need of the groups, because saves must not hold the
 // extents.
 func (i *Image) arrive(g block.Generation, runs []block.RunIndex) error {
-	if err := i.content.preserveBlank(runs); err != nil {
+	if err := i.content.PreserveBlank(runs); err != nil {
 		return err
 	}
-	if err := i.index.discardArrivals(g, runs); err != nil {
+	if err := i.handle.Index.DiscardArrivals(g, runs); err != nil {
 		return err
 	}
-	if err := i.content.vacate(runs, nil); err != nil {
+	if err := i.content.Vacate(runs, nil); err != nil {
 		return err
 	}
-	return i.index.arrive(g, runs)
+	return i.handle.Index.Arrive(g, runs)
 }
 
 // Settle durably ends migrations. The extent groups in here become this disk's own. Those in gone
@@ -37,19 +37,19 @@ func (i *Image) arrive(g block.Generation, runs []block.RunIndex) error {
 // remaining work. The caller must start no more writes to a group in gone; Settle waits for those
 // in progress. ErrInvalid: a group is in both lists.
 func (i *Image) Settle(g block.Generation, here, gone []block.RunIndex) error {
-	return i.operation(fmt.Sprintf("finish migrating extent groups of volume %s at generation %d", i.name, g), func() error {
-		return i.disk.freeing(func() error { return i.settleRuns(g, here, gone) })
+	return i.handle.Operation(fmt.Sprintf("finish migrating extent groups of volume %s at generation %d", i.handle.Name, g), func() error {
+		return i.disk.device.Freeing(func() error { return i.settleRuns(g, here, gone) })
 	})
 }
 
 func (i *Image) settleRuns(g block.Generation, here, gone []block.RunIndex) error {
-	if err := i.content.preserveBlank(gone); err != nil {
+	if err := i.content.PreserveBlank(gone); err != nil {
 		return err
 	}
-	if err := i.index.settle(g, here, gone); err != nil {
+	if err := i.handle.Index.Settle(g, here, gone); err != nil {
 		return err
 	}
-	return i.content.reclaimRuns(gone)
+	return i.content.ReclaimRuns(gone)
 }
 
 // Unsettled compares the image with the extent groups committed on this disk. Both results are
@@ -59,9 +59,9 @@ func (i *Image) settleRuns(g block.Generation, here, gone []block.RunIndex) erro
 // prove that the caller's metadata is older than this disk. If the volume has left the disk, runs
 // also has the groups with only preallocated blocks, which likewise follow the commit.
 func (i *Image) Unsettled(committed []block.RunIndex, moved block.Generation) (runs []block.RunIndex, strangers []block.ExtentIndex, err error) {
-	if err := i.enter(); err != nil {
+	if err := i.handle.Enter(); err != nil {
 		return nil, nil, err
 	}
-	defer i.leave()
-	return i.index.unsettled(committed, moved)
+	defer i.handle.Leave()
+	return i.handle.Index.Unsettled(committed, moved)
 }

@@ -7,6 +7,8 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/datafile"
+	"github.com/gabion-storage/gabion/server/image/internal/index"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
 )
 
@@ -44,7 +46,7 @@ func TestH50ArrivingUntilSettled(t *testing.T) {
 	unsettled(t, i, runs(0), 0, 1, 3)
 	reopen()
 	unsettled(t, i, runs(0), 0, 1, 3)
-	scribble(t, m, groupOffset(0)+16*slotSize) // extent 16, page A
+	scribble(t, m, index.GroupOffset(0)+16*index.SlotSize) // extent 16, page A
 	reopen()
 	unsettled(t, i, runs(0, 1), 0, 1, 3) // also if it was committed
 	testkit.Check(t, i.Seal(2, 0))
@@ -89,7 +91,7 @@ func TestH49RunComesBack(t *testing.T) {
 	}
 	want(t, i.Arrive(1, runs(0)), block.ErrPrecondition)
 	testkit.Check(t, i.Settle(1, nil, runs(0)))
-	if now, err := i.Allocated(); err != nil || now > empty+groupSize {
+	if now, err := i.Allocated(); err != nil || now > empty+index.GroupSize {
 		t.Errorf("%d bytes are allocated, %d before it was written, %v", now, empty, err)
 	}
 	want(t, i.ReadAt(make([]byte, 512), 5*extent), block.ErrCorrupt)
@@ -109,7 +111,7 @@ func TestRemovalHoldsUpNobody(t *testing.T) {
 	hold, held := make(chan struct{}), make(chan struct{})
 	armed := false
 	fs := vfstest.Inject(labFS(t), func(op vfstest.Op) error {
-		if armed && op.Kind == "sync" && op.Name == imageFile {
+		if armed && op.Kind == "sync" && op.Name == datafile.FileName {
 			armed = false
 			close(held)
 			<-hold
@@ -140,7 +142,7 @@ func TestRemovalWaitsForWrites(t *testing.T) {
 		hold, held := make(chan struct{}), make(chan struct{})
 		armed := false
 		fs := vfstest.Inject(labFS(t), func(op vfstest.Op) error {
-			if armed && op.Kind == "write" && op.Name == imageFile {
+			if armed && op.Kind == "write" && op.Name == datafile.FileName {
 				armed = false
 				close(held)
 				<-hold
@@ -163,7 +165,7 @@ func TestRemovalWaitsForWrites(t *testing.T) {
 		close(hold)
 		testkit.Check(t, <-wrote)
 		testkit.Check(t, <-settled)
-		if at, err := i.source().img.SeekData(0); err == nil {
+		if at, err := i.source().Data.Raw.SeekData(0); err == nil {
 			t.Errorf("there is data at %d", at)
 		}
 		testkit.Check(t, d.Close())

@@ -6,6 +6,9 @@ import (
 	"strings"
 
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/device"
+	"github.com/gabion-storage/gabion/server/image/internal/index"
+	"github.com/gabion-storage/gabion/server/image/internal/volume"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
@@ -34,7 +37,7 @@ func OpenOffline(fs vfs.FS, path string) (*OfflineDisk, error) {
 		_ = dir.Close()
 		return nil, err
 	}
-	return &OfflineDisk{Identity: id, dir: dir, chains: &offlineChains{open: map[chainID]offlineChain{}}}, nil
+	return &OfflineDisk{Identity: id, dir: dir, chains: &offlineChains{open: map[index.ChainID]offlineChain{}}}, nil
 }
 
 // Close releases the lock. The disk's images must be closed first.
@@ -47,12 +50,12 @@ func (d *OfflineDisk) Close() error {
 
 // Images lists the volumes that have an image here, sorted. It omits unfinished images.
 func (d *OfflineDisk) Images() ([]block.VolumeID, error) {
-	return d.volumesIn(volumesDir, func(name string) string { return name })
+	return d.volumesIn(device.VolumesDir, func(name string) string { return name })
 }
 
 // Quarantined lists the volume of each quarantined image, sorted.
 func (d *OfflineDisk) Quarantined() ([]block.VolumeID, error) {
-	ids, err := d.volumesIn(quarantineDir, func(name string) string {
+	ids, err := d.volumesIn(device.QuarantineDir, func(name string) string {
 		id, _, _ := strings.Cut(name, ".")
 		return id
 	})
@@ -78,7 +81,7 @@ func (d *OfflineDisk) volumesIn(name string, idOf func(entry string) string) (id
 }
 
 func (d *OfflineDisk) imageDir(id block.VolumeID) (vfs.Dir, error) {
-	return d.openDir(volumesDir, id.String())
+	return d.openDir(device.VolumesDir, id.String())
 }
 
 func (d *OfflineDisk) openDir(parent, name string) (vfs.Dir, error) {
@@ -97,16 +100,16 @@ func (d *OfflineDisk) Describe(id block.VolumeID) (Description, error) {
 		return Description{}, err
 	}
 	defer dir.Close()
-	p, err := vfs.ReadFile(dir, volumeFile, jsonLimit)
+	p, err := vfs.ReadFile(dir, volume.DescriptionFile, device.JsonLimit)
 	if err != nil {
 		return Description{}, err
 	}
-	desc, err := decodeDescription(p)
+	desc, err := volume.DecodeDescription(p)
 	if err == nil && desc.ID != id {
 		err = fmt.Errorf("%w: it describes volume %s", block.ErrCorrupt, desc.ID)
 	}
 	if err != nil {
-		return Description{}, fmt.Errorf("%s: %w", volumeFile, err)
+		return Description{}, fmt.Errorf("%s: %w", volume.DescriptionFile, err)
 	}
 	return Description(desc), nil
 }

@@ -6,7 +6,10 @@ import (
 
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image/internal/chain"
+	"github.com/gabion-storage/gabion/server/image/internal/device"
 	"github.com/gabion-storage/gabion/server/image/internal/grid"
+	"github.com/gabion-storage/gabion/server/image/internal/index"
+	"github.com/gabion-storage/gabion/server/image/internal/snapshot"
 )
 
 // offlineBase implements the reads of chain.Base, with whatever is left of an image.
@@ -18,19 +21,19 @@ type offlineBase struct {
 }
 
 // open leaves a usable base even if it returns an error.
-func (b *offlineBase) open(d *OfflineDisk, id chainID) error {
-	dir, err := d.openDir(volumesDir, retiredPrefix+id.String())
+func (b *offlineBase) open(d *OfflineDisk, id index.ChainID) error {
+	dir, err := d.openDir(device.VolumesDir, snapshot.RetiredPrefix+id.String())
 	if errors.Is(err, block.ErrNotFound) {
-		dir, err = d.imageDir(id.source)
+		dir, err = d.imageDir(id.Source)
 	}
 	if err != nil {
 		return err
 	}
 	defer dir.Close()
 	i := b.image
-	if err = i.openIndex(dir, id.source); err != nil {
+	if err = i.openIndex(dir, id.Source); err != nil {
 		b.raw, i.Size = true, block.MaxVolumeSize
-	} else if i.index.Header().link != (link{chain: id}) {
+	} else if i.index.Header().Link != (index.Link{Chain: id}) {
 		b.later, err = true, errors.New("it was replaced, so later writes to it may show")
 	}
 	return cmp.Or(err, i.openData(dir))
@@ -43,7 +46,7 @@ func (b offlineBase) held(r grid.Range) grid.Range {
 		return grid.Range{}
 	}
 	if !b.raw {
-		if s := i.index.record(i.layout.Extent(r.Off)); s.flags&(present|kept) == 0 {
+		if s := i.index.Record(i.layout.Extent(r.Off)); s.Flags&(index.Present|index.Kept) == 0 {
 			return grid.Range{}
 		}
 	}
@@ -78,7 +81,7 @@ func (b offlineBase) read(part chain.Blocks) {
 // Probe reports a hole only if it covers the range's whole part of an extent.
 func (b offlineBase) Probe(r grid.Range) (chain.Kind, int64, error) {
 	i := b.image
-	r = r.Clip(i.index.rangeOf(i.layout.Extent(r.Off)))
+	r = r.Clip(i.index.RangeOf(i.layout.Extent(r.Off)))
 	if b.held(r) == r && i.lacksData(r.Off, r.Len()) && (b.raw || i.expectsZeros(r.Off, r.Len())) {
 		return chain.Zeros, r.End, nil
 	}

@@ -6,7 +6,13 @@ import (
 
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image/internal/chain"
+	"github.com/gabion-storage/gabion/server/image/internal/datafile"
+	"github.com/gabion-storage/gabion/server/image/internal/device"
 	"github.com/gabion-storage/gabion/server/image/internal/grid"
+	"github.com/gabion-storage/gabion/server/image/internal/index"
+	"github.com/gabion-storage/gabion/server/image/internal/snapshot"
+	"github.com/gabion-storage/gabion/server/image/internal/sums"
+	"github.com/gabion-storage/gabion/server/image/internal/volume"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
@@ -22,14 +28,14 @@ type OfflineImage struct {
 	Doubt string
 
 	content   offlineContent
-	index     *indexReader
-	layout    sumLayout
+	index     *index.Reader
+	layout    index.PageLayout
 	img, sum  vfs.File
-	dataEnd   int64            // of the whole blocks in head.img
-	witnesses func() witnesses // searches at its first call
+	dataEnd   int64                  // of the whole blocks in head.img
+	witnesses func() index.Witnesses // searches at its first call
 
 	pageNumber int64 // of page; -1: none
-	page       sumPage
+	page       sums.StoredPage
 }
 
 // offlineContent reads the blocks of an OfflineImage, from its own files or from its chain.
@@ -59,7 +65,7 @@ func (d *OfflineDisk) Image(id block.VolumeID) (*OfflineImage, error) {
 	i := d.newImage()
 	switch err = i.openIndex(dir, id); {
 	case err != nil:
-	case i.index.Header().link.layer != 0:
+	case i.index.Header().Link.Layer != 0:
 		err = d.openLogged(i)
 	default:
 		err = i.openData(dir)
@@ -68,45 +74,45 @@ func (d *OfflineDisk) Image(id block.VolumeID) (*OfflineImage, error) {
 		i.Close()
 		return nil, err
 	}
-	i.Evidence = readEvidence(dir, d.Disk, i.index.Header())
+	i.Evidence = volume.ReadEvidence(dir, d.Disk, i.index.Header())
 	return i, nil
 }
 
 // newImage returns an image whose blocks can be read once its files are open.
 func (d *OfflineDisk) newImage() *OfflineImage {
 	i := newOfflineImage(d.Geometry)
-	i.witnesses = sync.OnceValue(func() witnesses {
-		c, err := d.openChain(i.index.Header().link.chain)
-		if err != nil || i.index.checkPairing(c.Progress(), c.BaseRevision()) != nil {
+	i.witnesses = sync.OnceValue(func() index.Witnesses {
+		c, err := d.openChain(i.index.Header().Link.Chain)
+		if err != nil || i.index.CheckPairing(c.Progress(), c.BaseRevision()) != nil {
 			return nil
 		}
-		return findWitnesses(c.Chain, i.index.Header(), d.imageDir)
+		return snapshot.FindWitnesses(c.Chain, i.index.Header(), d.imageDir)
 	})
 	return i
 }
 
 func newOfflineImage(g block.Geometry) *OfflineImage {
-	i := &OfflineImage{index: newIndexReader(g), layout: newSumLayout(g), pageNumber: -1, witnesses: func() witnesses { return nil }}
+	i := &OfflineImage{index: index.NewReader(g), layout: index.NewPageLayout(g), pageNumber: -1, witnesses: func() index.Witnesses { return nil }}
 	i.content = offlineFiles{i}
 	return i
 }
 
 func (i *OfflineImage) openIndex(dir vfs.Dir, id block.VolumeID) error {
-	f, _, err := i.openFile(dir, indexFile)
+	f, _, err := i.openFile(dir, index.FileName)
 	if err != nil {
-		return missingIsCorrupt(err)
+		return device.MissingIsCorrupt(err)
 	}
 	err = i.index.Open(f, id)
-	i.Size = i.index.Header().size
+	i.Size = i.index.Header().Size
 	return err
 }
 
 func (i *OfflineImage) openData(dir vfs.Dir) (err error) {
-	if i.img, i.dataEnd, err = i.openFile(dir, imageFile); err != nil {
-		return missingIsCorrupt(err)
+	if i.img, i.dataEnd, err = i.openFile(dir, datafile.FileName); err != nil {
+		return device.MissingIsCorrupt(err)
 	}
 	i.dataEnd = min(grid.Down(i.dataEnd), i.Size)
-	if i.sum, _, err = i.openFile(dir, sumFile); errors.Is(err, block.ErrNotFound) || errors.Is(err, block.ErrIO) {
+	if i.sum, _, err = i.openFile(dir, sums.FileName); errors.Is(err, block.ErrNotFound) || errors.Is(err, block.ErrIO) {
 		return nil // its pages count as damaged
 	}
 	return err
@@ -133,13 +139,13 @@ func (i *OfflineImage) Runs() (runs []block.RunIndex, err error) { return i.inde
 
 // Extent returns an extent's record. An unreadable record is not present.
 func (i *OfflineImage) Extent(e block.ExtentIndex) OfflineExtent {
-	s := i.index.record(e)
+	s := i.index.Record(e)
 	size := i.layout.ExtentSize
-	if s.flags&present == 0 || int64(e)*size >= i.dataEnd {
+	if s.Flags&index.Present == 0 || int64(e)*size >= i.dataEnd {
 		return OfflineExtent{}
 	}
 	return OfflineExtent{
 		End:     min((int64(e)+1)*size, i.dataEnd),
-		Written: s.flags&written != 0, Arriving: s.flags&arriving != 0, Behind: s.behind,
+		Written: s.Flags&index.Written != 0, Arriving: s.Flags&index.Arriving != 0, Behind: s.Behind,
 	}
 }

@@ -11,6 +11,8 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image/internal/chain"
 	"github.com/gabion-storage/gabion/server/image/internal/grid"
+	"github.com/gabion-storage/gabion/server/image/internal/index"
+	"github.com/gabion-storage/gabion/server/image/internal/snapshot"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
@@ -18,7 +20,7 @@ import (
 type offlineChains struct {
 	cache chain.Cache
 	mu    sync.Mutex
-	open  map[chainID]offlineChain
+	open  map[index.ChainID]offlineChain
 }
 
 type offlineChain struct {
@@ -26,15 +28,15 @@ type offlineChain struct {
 	changed int64 // as OfflineImage.Changed
 }
 
-func (d *OfflineDisk) chainConfig(id chainID) chain.Config {
+func (d *OfflineDisk) chainConfig(id index.ChainID) chain.Config {
 	return chain.Config{
-		OpenDir: func() (vfs.Dir, error) { return d.openDir(snapshotsDir, id.String()) },
+		OpenDir: func() (vfs.Dir, error) { return d.openDir(snapshot.SnapshotsDir, id.String()) },
 		Device:  offlineDevice{}, LogFlags: vfs.ReadOnly, ExtentSize: d.Geometry.ExtentSize,
 		Cache: &d.chains.cache, Log: slog.New(slog.DiscardHandler),
 	}
 }
 
-func (d *OfflineDisk) openChain(id chainID) (c offlineChain, err error) {
+func (d *OfflineDisk) openChain(id index.ChainID) (c offlineChain, err error) {
 	d.chains.mu.Lock()
 	defer d.chains.mu.Unlock()
 	if c, ok := d.chains.open[id]; ok {
@@ -50,8 +52,8 @@ func (d *OfflineDisk) openChain(id chainID) (c offlineChain, err error) {
 }
 
 // lastChange covers a chain's files, and its directory, which shows that one was removed.
-func (d *OfflineDisk) lastChange(id chainID) (int64, error) {
-	all, err := d.dir.OpenDir(snapshotsDir)
+func (d *OfflineDisk) lastChange(id index.ChainID) (int64, error) {
+	all, err := d.dir.OpenDir(snapshot.SnapshotsDir)
 	if err != nil {
 		return 0, err
 	}
@@ -89,10 +91,10 @@ type offlineLogged struct {
 
 // openLogged finds a snapshot's layer and base. Where a server would refuse, it sets Doubt instead.
 func (d *OfflineDisk) openLogged(i *OfflineImage) error {
-	id, place := i.index.Header().volume, i.index.Header().link
-	c, errChain := d.openChain(place.chain)
+	id, place := i.index.Header().Volume, i.index.Header().Link
+	c, errChain := d.openChain(place.Chain)
 	l := &offlineLogged{base: offlineBase{image: d.newImage()}}
-	errBase := l.base.open(d, place.chain)
+	errBase := l.base.open(d, place.Chain)
 	i.content, i.dataEnd, i.Changed = l, i.Size, max(i.Changed, c.changed, l.base.image.Changed)
 	if errChain == nil && !c.UsesBase() {
 		errBase = nil
@@ -103,23 +105,23 @@ func (d *OfflineDisk) openLogged(i *OfflineImage) error {
 		}
 	}
 	if errBase != nil {
-		i.Doubt = fmt.Sprintf("the image of volume %s, which holds its unchanged blocks, is missing or damaged (%v)", place.chain.source, errBase)
+		i.Doubt = fmt.Sprintf("the image of volume %s, which holds its unchanged blocks, is missing or damaged (%v)", place.Chain.Source, errBase)
 	}
 	if errChain == nil {
-		errChain = l.findLayer(c.Chain, chain.Number(place.layer), id)
+		errChain = l.findLayer(c.Chain, chain.Number(place.Layer), id)
 	}
-	if errChain == nil && l.layer.Revision() < i.index.Header().pairing.revision {
-		errChain = errOlderChain
+	if errChain == nil && l.layer.Revision() < i.index.Header().Pairing.Revision {
+		errChain = index.ErrOlderChain
 	}
 	if errChain == nil && errBase == nil && c.UsesBase() {
-		errChain = l.base.image.index.checkPairing(c.Progress(), c.BaseRevision())
+		errChain = l.base.image.index.CheckPairing(c.Progress(), c.BaseRevision())
 	}
 	if errChain != nil {
-		i.Doubt = fmt.Sprintf("%s/%s is damaged, so later writes to the source may show (%v)", snapshotsDir, place.chain, errChain)
+		i.Doubt = fmt.Sprintf("%s/%s is damaged, so later writes to the source may show (%v)", snapshot.SnapshotsDir, place.Chain, errChain)
 		l.base.later = true
 	}
 	if l.layer == nil { // only the base is left
-		l.layer = chain.New(d.chainConfig(place.chain)).Append(id, nil)
+		l.layer = chain.New(d.chainConfig(place.Chain)).Append(id, nil)
 	}
 	return nil
 }
@@ -144,7 +146,7 @@ func (l *offlineLogged) read(b chain.Blocks) {
 }
 
 func (l *offlineLogged) isHole(whole grid.Range) bool {
-	for r := range whole.Split(loggedStep) {
+	for r := range whole.Split(snapshot.LoggedStep) {
 		if holes, err := l.layer.Holes(l.base, grid.Ranges{r}); err != nil || !slices.Equal(holes, grid.Ranges{r}) {
 			return false
 		}

@@ -6,7 +6,10 @@ import (
 
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image/internal/chain"
+	"github.com/gabion-storage/gabion/server/image/internal/device"
 	"github.com/gabion-storage/gabion/server/image/internal/grid"
+	"github.com/gabion-storage/gabion/server/image/internal/index"
+	"github.com/gabion-storage/gabion/server/image/internal/sums"
 )
 
 // ReadBlocks fills p with the whole blocks at off, which must lie within present extents, and
@@ -22,7 +25,7 @@ type offlineFiles struct{ image *OfflineImage }
 func (f offlineFiles) read(b chain.Blocks) {
 	f.image.readUnchecked(b)
 	for n := range b.Found {
-		f.image.entry(b.Off + int64(n)*grid.Grain).describe(&b.Found[n])
+		f.image.entry(b.Off + int64(n)*grid.Grain).Describe(&b.Found[n])
 	}
 }
 
@@ -30,7 +33,7 @@ func (f offlineFiles) isHole(r grid.Range) bool {
 	return f.image.lacksData(r.Off, r.Len()) && f.image.expectsZeros(r.Off, r.Len())
 }
 
-func (f offlineFiles) close() { closeAll(f.image.img, f.image.sum) }
+func (f offlineFiles) close() { device.CloseAll(f.image.img, f.image.sum) }
 
 // readUnchecked reads head.img. Any error makes only the blocks Unreadable at which it recurs.
 func (i *OfflineImage) readUnchecked(b chain.Blocks) {
@@ -43,7 +46,7 @@ func (i *OfflineImage) readUnchecked(b chain.Blocks) {
 				continue
 			}
 		}
-		*found = block.Inspected{Condition: block.Unchecked, Sum: blockSum(data)}
+		*found = block.Inspected{Condition: block.Unchecked, Sum: sums.BlockSum(data)}
 	}
 }
 
@@ -59,7 +62,7 @@ func (i *OfflineImage) lacksData(off, length int64) bool {
 
 func (i *OfflineImage) expectsZeros(off, length int64) bool {
 	for at := off; at < off+length; at += grid.Grain {
-		if i.entry(at).condition(0).Bad() {
+		if i.entry(at).Condition(0).Bad() {
 			return false
 		}
 	}
@@ -67,35 +70,35 @@ func (i *OfflineImage) expectsZeros(off, length int64) bool {
 }
 
 // entry returns the checksum of the block at off.
-func (i *OfflineImage) entry(off int64) entry {
+func (i *OfflineImage) entry(off int64) sums.Entry {
 	l := i.layout
-	if number := l.page(off); number != i.pageNumber {
+	if number := l.Page(off); number != i.pageNumber {
 		i.pageNumber = number
 		i.loadPage(number)
 	}
-	return i.page.get(int(off % l.ExtentSize % pageSpan / grid.Grain))
+	return i.page.Get(int(off % l.ExtentSize % index.PageSpan / grid.Grain))
 }
 
 // loadPage is the counterpart of index.adoptSums and sums.read.
 func (i *OfflineImage) loadPage(number int64) {
 	l := i.layout
-	s := i.index.record(l.extentOf(number))
+	s := i.index.Record(l.ExtentOf(number))
 	switch {
-	case s.paged&l.bit(number) != 0:
-		if i.sum == nil || readUpTo(i.sum, i.page[:], number*pageSize) != nil {
+	case s.Paged&l.Bit(number) != 0:
+		if i.sum == nil || device.ReadUpTo(i.sum, i.page[:], number*index.PageSize) != nil {
 			clear(i.page[:])
 		}
-		lost := destroyed
-		if s.stale&l.regions(number) != 0 {
-			lost = interrupted
+		lost := sums.Destroyed
+		if s.Stale&l.PageRegions(number) != 0 {
+			lost = sums.Interrupted
 		}
-		i.page.salvage(number, lost)
-	case s.legacy():
-		i.page.reset(absent)
+		i.page.Salvage(number, lost)
+	case s.Legacy():
+		i.page.Reset(sums.Absent)
 	default:
-		i.page.reset(trusted)
+		i.page.Reset(sums.Trusted)
 	}
-	if regions := s.stale & s.behind; regions != 0 {
-		i.page.distrust(l, number, regions, i.witnesses())
+	if regions := s.Stale & s.Behind; regions != 0 {
+		i.page.Distrust(l, number, regions, i.witnesses())
 	}
 }

@@ -8,6 +8,8 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/datafile"
+	"github.com/gabion-storage/gabion/server/image/internal/sums"
 	"github.com/gabion-storage/gabion/server/vfs"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
 )
@@ -52,7 +54,7 @@ func TestOfflineReaderAgreesWithTheServer(t *testing.T) {
 		}
 		l.mem = l.mem.Crash(seed)
 		if seed%4 == 0 {
-			_ = l.dir().Unlink(sumFile) // it may not exist
+			_ = l.dir().Unlink(sums.FileName) // it may not exist
 		}
 
 		offline, closeAll := openOffline(t, l.mem, &l.rules)
@@ -92,7 +94,7 @@ func TestOfflineReaderSurvivesUnreadableBlocks(t *testing.T) {
 	want(t, err, block.ErrInUse)
 
 	offline, closeAll := openOffline(t, vfstest.Inject(l.mem.Crash(1), func(op vfstest.Op) error {
-		if op.Kind == "read" && op.Name == imageFile && op.Offset <= grain && grain < op.Offset+op.Length {
+		if op.Kind == "read" && op.Name == datafile.FileName && op.Offset <= grain && grain < op.Offset+op.Length {
 			return block.ErrIO
 		}
 		return nil

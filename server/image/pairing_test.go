@@ -6,6 +6,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/index"
 	"github.com/gabion-storage/gabion/server/vfs"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
 )
@@ -32,7 +33,7 @@ func (l *sumsLab) rescued(id block.VolumeID) (data []byte, doubt string) {
 
 func TestPartialRestoreIsDetected(t *testing.T) {
 	t.Parallel()
-	chainDir, baseDir := "snapshots/"+chainID{volA, 1}.String(), "volumes/"+volA.String()
+	chainDir, baseDir := "snapshots/"+index.ChainID{Source: volA, N: 1}.String(), "volumes/"+volA.String()
 	write := func(i *Image) error { return do(i, put(1, 2*grain, blocksOf("z"))) }
 	stamped := func(i *Image) error { return errors.Join(write(i), i.StoreStamp(1)) }
 	for name, c := range map[string]struct {
@@ -69,7 +70,7 @@ func TestPartialRestoreIsDetected(t *testing.T) {
 
 func TestDamagedHeaderSlotIsNoRollback(t *testing.T) {
 	l := threeVersions(t)
-	testkit.Must(l.indexFile(t).WriteAt(damagedPage, l.index.Header().offset()))
+	testkit.Must(l.indexFile(t).WriteAt(index.DamagedPage, l.handle.Index.Header().Offset()))
 	testkit.Check(t, l.indexFile(t).Sync())
 	for range 2 {
 		l.crash(1)

@@ -12,6 +12,9 @@ import (
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image/internal/grid"
+	"github.com/gabion-storage/gabion/server/image/internal/index"
+	"github.com/gabion-storage/gabion/server/image/internal/sums"
+	"github.com/gabion-storage/gabion/server/image/internal/volume"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
@@ -161,10 +164,10 @@ func (w *world) fill(id block.VolumeID, offer bool, off, length int64) {
 	m.filling = block.Range{Offset: off, Length: length}
 	relatives := []block.VolumeID{volC, volD}
 	if offer {
-		var hash summer
+		var hash volume.Summer
 		var sums []uint64
 		for p := range slices.Chunk(f.Data, grain) {
-			sums = append(sums, hash.sum(p))
+			sums = append(sums, hash.Sum(p))
 		}
 		missing, err := w.image(id).Offer(f, 0, sums, relatives)
 		testkit.Check(w.t, err)
@@ -233,7 +236,7 @@ func (w *world) checkPowerCuts() {
 
 // checkTorn checks power cuts that destroy the pages that are being written.
 func (w *world) checkTorn() {
-	for _, w.tearing = range []string{indexFile, sumFile} {
+	for _, w.tearing = range []string{index.FileName, sums.FileName} {
 		fs := w.torn(w.tearing)
 		if fs == nil {
 			continue
@@ -255,8 +258,8 @@ func (w *world) checkSums(m *model, i *Image) error {
 		return err
 	}
 	suspect, corrupt, rotted := i.Suspect(), i.disk.Integrity().CorruptBlocks, uint64(0)
-	for e := range block.ExtentIndex(i.index.geometry.Extents(i.Size())) {
-		if !i.index.present(e) {
+	for e := range block.ExtentIndex(i.handle.Index.Geometry.Extents(i.Size())) {
+		if !i.handle.Index.Present(e) {
 			continue
 		}
 		found, err := inspectExtent(i, e)
@@ -285,7 +288,7 @@ func (w *world) checkConditions(m *model, e block.ExtentIndex, found []block.Ins
 	// Of other extents, the model knows only that they are not corrupt.
 	known := m.born[r] && !m.loose(r) || m.moves[r] == arrived
 	fresh := s.window[e] > 0
-	torn := w.tearing == indexFile // all records of a page are then stale
+	torn := w.tearing == index.FileName // all records of a page are then stale
 	for n, b := range found {
 		at := int64(e)*extent + int64(n)*grain
 		must, may := s.condemned[at]
@@ -298,7 +301,7 @@ func (w *world) checkConditions(m *model, e block.ExtentIndex, found []block.Ins
 		case block.Plausible:
 			allowed = (fresh && (suspect || w.tearing != "") || s.shaky[e] || torn) && !must || !known
 		case block.Suspect:
-			allowed = (fresh && suspect || s.shaky[e] || torn) && !must || fresh && w.tearing == sumFile || !known
+			allowed = (fresh && suspect || s.shaky[e] || torn) && !must || fresh && w.tearing == sums.FileName || !known
 		case block.Condemned:
 			allowed = may
 		default:
@@ -317,9 +320,9 @@ func checkRot(i *Image, at int64) error {
 	before := i.disk.Integrity().CorruptBlocks
 	p := vfs.AlignedBuffer(grain)
 	flip := func() error {
-		_, err := i.source().img.ReadAt(p, at)
+		_, err := i.source().Data.Raw.ReadAt(p, at)
 		p[77] ^= 4
-		_, failed := i.source().img.WriteAt(p, at)
+		_, failed := i.source().Data.Raw.WriteAt(p, at)
 		return errors.Join(err, failed)
 	}
 	if err := flip(); err != nil {
@@ -343,7 +346,7 @@ func checkVouched(i *Image, off int64, found []block.Inspected) error {
 			continue
 		}
 		at := off + int64(n)*grain
-		if err := errors.Join(i.ReadAt(verified, at), i.source().readRaw(raw, at)); err != nil || !bytes.Equal(verified, raw) {
+		if err := errors.Join(i.ReadAt(verified, at), i.source().ReadRaw(raw, at)); err != nil || !bytes.Equal(verified, raw) {
 			return errors.Join(fmt.Errorf("the block at %d does not read back", at), err)
 		}
 	}

@@ -17,6 +17,9 @@ import (
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image/internal/grid"
+	"github.com/gabion-storage/gabion/server/image/internal/index"
+	"github.com/gabion-storage/gabion/server/image/internal/sums"
+	"github.com/gabion-storage/gabion/server/image/internal/volume"
 	"github.com/gabion-storage/gabion/server/vfs"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
 )
@@ -179,7 +182,7 @@ func (w *world) open() {
 func (w *world) image(id block.VolumeID) *Image {
 	i := getImage(w.t, w.disk, id)
 	testkit.Check(w.t, i.checkInvariants())                   // after the previous step
-	if on := w.vols[id].sums.on; on != i.source().sums.on() { // as the first seal after an open does
+	if on := w.vols[id].sums.on; on != i.source().Sums.On() { // as the first seal after an open does
 		testkit.Check(w.t, i.SetChecksums(on))
 	}
 	return i
@@ -221,13 +224,13 @@ func (w *world) orphan(id block.VolumeID, r block.RunIndex) {
 func (w *world) restore(id block.VolumeID, r block.RunIndex) {
 	m, i := w.vols[id], w.image(id)
 	delete(m.moves, r)
-	if !i.index.present(r.First()) {
-		_, err := i.source().img.WriteAt(fill(0xee, 8192), int64(r.First())*extent)
+	if !i.handle.Index.Present(r.First()) {
+		_, err := i.source().Data.Raw.WriteAt(fill(0xee, 8192), int64(r.First())*extent)
 		testkit.Check(w.t, err)
 	}
 	absent := true // an interrupted removal can leave unwritten extents, which Restore keeps
 	for e := r.First(); e < r.First()+block.ExtentsPerRun; e++ {
-		if absent = absent && !i.index.present(e); !m.sums.on {
+		if absent = absent && !i.handle.Index.Present(e); !m.sums.on {
 			m.sums.plain[e] = true
 		}
 	}
@@ -356,7 +359,7 @@ func (w *world) inspect(fs vfs.FS, killed, adopt bool, check func(*model, *Image
 		defer d.Close()
 	}
 	there := d.Images()
-	for _, id := range slices.SortedFunc(maps.Keys(w.vols), compareVolumes) {
+	for _, id := range slices.SortedFunc(maps.Keys(w.vols), volume.CompareVolumes) {
 		m := w.vols[id]
 		found := slices.Contains(there, id)
 		if found != m.exists[0] && found != m.exists[1] {
@@ -414,7 +417,7 @@ func (m *model) check(i *Image, killed, adopt bool) error {
 	if err := m.bearRest(i, adopt); err != nil {
 		return err
 	}
-	for e := range block.ExtentIndex(i.index.geometry.Extents(size)) {
+	for e := range block.ExtentIndex(i.handle.Index.Geometry.Extents(size)) {
 		if err := m.checkExtent(i, e, killed, adopt); err != nil {
 			return err
 		}
@@ -442,12 +445,12 @@ func (m *model) checkHalfGone(i *Image, killed, adopt bool) error {
 
 func (m *model) checkExtent(i *Image, e block.ExtentIndex, killed, adopt bool) error {
 	start := int64(e) * extent
-	if !i.index.present(e) || start >= i.Size() {
+	if !i.handle.Index.Present(e) || start >= i.Size() {
 		return nil
 	}
 	p := m.buf[:min(extent, i.Size()-start)]
 	clear(p)
-	if at, err := i.source().img.SeekData(start); err == nil && at < start+int64(len(p)) { // holes need not be read
+	if at, err := i.source().Data.Raw.SeekData(start); err == nil && at < start+int64(len(p)) { // holes need not be read
 		if err := i.ReadAt(p, start); err != nil {
 			return err
 		}
@@ -459,7 +462,7 @@ func (m *model) checkExtent(i *Image, e block.ExtentIndex, killed, adopt bool) e
 		return nil
 	}
 	behind, unflushed := marksOf(i, e)
-	if m.whole[e.RunOf()] && behind != everywhere {
+	if m.whole[e.RunOf()] && behind != index.Everywhere {
 		return fmt.Errorf("restored extent %d is marked %x only", e, behind)
 	}
 	touched := m.touched[e]
@@ -486,7 +489,7 @@ func (m *model) checkExtent(i *Image, e block.ExtentIndex, killed, adopt bool) e
 // model continues.
 func (m *model) bearRest(i *Image, adopt bool) error {
 	var known, rest []block.RunIndex
-	for r := range block.RunIndex(i.index.geometry.Runs(i.Size())) {
+	for r := range block.RunIndex(i.handle.Index.Geometry.Runs(i.Size())) {
 		if m.born[r] || m.missed[r] {
 			known = append(known, r)
 		} else {
@@ -530,7 +533,7 @@ func (m *model) unsettled(i *Image, known []block.RunIndex, adopt bool) (here, l
 			return nil, nil, fmt.Errorf("run %d has arrived and is not told as unsettled", r)
 		case (state == goes || state == gone) && !is:
 			start := int64(r) * block.ExtentsPerRun * extent
-			if at, err := i.source().img.SeekData(start); err == nil && at < start+block.ExtentsPerRun*extent {
+			if at, err := i.source().Data.Raw.SeekData(start); err == nil && at < start+block.ExtentsPerRun*extent {
 				return nil, nil, fmt.Errorf("run %d is gone, and there is data at %d", r, at)
 			}
 		}
@@ -595,7 +598,7 @@ func (w *world) torn(name string) (torn *vfstest.Mem) {
 			continue // being deleted
 		}
 		p, err := vfs.ReadFile(old, name, 1<<20)
-		if name == sumFile && errors.Is(err, block.ErrNotFound) {
+		if name == sums.FileName && errors.Is(err, block.ErrNotFound) {
 			continue
 		}
 		testkit.Check(w.t, err)
@@ -604,8 +607,8 @@ func (w *world) torn(name string) (torn *vfstest.Mem) {
 		p = append(p, make([]byte, max(0, len(q)-len(p)))...)
 		f, err := old.Open(name, 0)
 		testkit.Check(w.t, err)
-		for at := 0; at < len(q); at += pageSize {
-			end := min(at+pageSize, len(q))
+		for at := 0; at < len(q); at += index.PageSize {
+			end := min(at+index.PageSize, len(q))
 			if !bytes.Equal(p[at:end], q[at:end]) {
 				_, err = f.WriteAt(fill(0x5a, end-at), int64(at))
 				testkit.Check(w.t, err)
@@ -872,7 +875,7 @@ func cutStep(w *world, rng *rand.Rand) {
 }
 
 func randomStep(w *world, rng *rand.Rand, id block.VolumeID, m *model) {
-	r := block.RunIndex(rng.IntN(int(w.image(id).index.geometry.Runs(m.sure))))
+	r := block.RunIndex(rng.IntN(int(w.image(id).handle.Index.Geometry.Runs(m.sure))))
 	if !m.born[r] {
 		if m.generation[0] == 0 {
 			w.seal(id, 1)

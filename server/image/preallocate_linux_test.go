@@ -12,7 +12,11 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/datafile"
 	"github.com/gabion-storage/gabion/server/image/internal/grid"
+	"github.com/gabion-storage/gabion/server/image/internal/index"
+	"github.com/gabion-storage/gabion/server/image/internal/sums"
+	"github.com/gabion-storage/gabion/server/image/internal/upkeep"
 	"github.com/gabion-storage/gabion/server/vfs"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
 )
@@ -54,7 +58,7 @@ func eachThickLab(t *testing.T, size int, run func(*testing.T, *thickLab)) {
 // onImage replaces the function that sees each operation on head.img before it runs.
 func (l *thickLab) onImage(see func(vfstest.Op)) {
 	l.hook.Store(new(vfstest.Hook(func(op vfstest.Op) error {
-		if op.Name == imageFile {
+		if op.Name == datafile.FileName {
 			see(op)
 		}
 		return nil
@@ -72,7 +76,7 @@ func (l *thickLab) finish() int64 {
 	for l.step() {
 	}
 	size := l.image.Size()
-	found := progressOf(testkit.Must(l.image.source().mapSpace(grid.Range{End: size})))
+	found := upkeep.ProgressOf(testkit.Must(l.image.source().Data.MapSpace(grid.Range{End: size})))
 	if reported := l.disk.Preallocation(volA); found.Ready != size || reported.Ready != size || reported.Reserved != size {
 		l.t.Errorf("of %d bytes, the file has %+v and the disk reports %+v", size, found, reported)
 	}
@@ -88,10 +92,10 @@ func (l *thickLab) erase(op block.Op, noHole bool, off, length int64) {
 
 // exhaust leaves the disk only its reserve, and returns the file that has the rest.
 func (l *thickLab) exhaust() vfs.File {
-	l.disk.space.reserve = 16 << 20
+	l.disk.device.Space.Reserve = 16 << 20
 	f := l.file("neighbour")
 	l.t.Cleanup(func() { _ = f.Close() })
-	testkit.Check(l.t, f.ZeroRange(0, testkit.Must(l.disk.Usage()).Available+pieceSize))
+	testkit.Check(l.t, f.ZeroRange(0, testkit.Must(l.disk.Usage()).Available+upkeep.PieceSize))
 	return f
 }
 
@@ -126,25 +130,25 @@ func TestPreallocationKeepsConcurrentWrites(t *testing.T) {
 }
 
 func TestZerosExcludeOnlyTheWritesToTheirPiece(t *testing.T) {
-	l := newThickLab(t, "xfs", Direct, 2*pieceSize)
-	testkit.Check(t, errors.Join(l.change(0), l.change(pieceSize)))
+	l := newThickLab(t, "xfs", Direct, 2*upkeep.PieceSize)
+	testkit.Check(t, errors.Join(l.change(0), l.change(upkeep.PieceSize)))
 	l.step()
-	x, running := l.image.index, access{off: grain, length: grain}
-	testkit.Check(t, l.image.index.admit(&running))
+	x, running := l.image.handle.Index, index.Access{Off: grain, Length: grain}
+	testkit.Check(t, l.image.handle.Index.Admit(&running))
 	if l.written.Store(0); !l.step() || l.written.Load() > 0 {
 		t.Fatal("the step did not wait for a running write")
 	}
-	x.finish(&running)
-	var states [2]readiness
+	x.Finish(&running)
+	var states [2]index.Readiness
 	l.onImage(func(op vfstest.Op) {
 		for n := 0; op.Kind == "write" && n < len(states); n++ {
-			a := access{off: int64(n)*pieceSize + grain, length: grain}
-			if states[n], _ = x.begin(&a); states[n] == ready {
-				x.finish(&a)
+			a := index.Access{Off: int64(n)*upkeep.PieceSize + grain, Length: grain}
+			if states[n], _ = x.Begin(&a); states[n] == index.Ready {
+				x.Finish(&a)
 			}
 		}
 	})
-	if l.step(); states != [2]readiness{excluded, ready} {
+	if l.step(); states != [2]index.Readiness{index.Excluded, index.Ready} {
 		t.Errorf("writes inside and outside the piece were %v", states)
 	}
 }
@@ -170,7 +174,7 @@ func TestPreallocationWorkFollowsTheChanges(t *testing.T) {
 		testkit.Check(t, l.change(0))
 		l.read.Store(0)
 		l.erase(block.OpTrim, false, 0, size) // as mkfs does
-		if read, written := l.read.Load(), l.finish(); read > pageSpan || written != pageSpan {
+		if read, written := l.read.Load(), l.finish(); read > index.PageSpan || written != index.PageSpan {
 			t.Errorf("size %d: a trim of everything read %d bytes, and %d were written again", size, read, written)
 		}
 	}
@@ -183,7 +187,7 @@ func TestPreallocatedImageWorksOnAFullDisk(t *testing.T) {
 		for _, length := range []int64{512, 64 << 10, 5<<20 + 512} {
 			for _, w := range []block.IO{{Op: block.OpTrim}, {Op: block.OpZero}, {Op: block.OpZero, NoHole: true}} {
 				testkit.Check(t, errors.Join(l.change(grain), l.change(4<<20), l.change(5<<20+2*grain)))
-				if l.erase(w.Op, w.NoHole, grain, length); !testkit.Must(l.image.source().img.Mapped(0, l.image.Size())) {
+				if l.erase(w.Op, w.NoHole, grain, length); !testkit.Must(l.image.source().Data.Raw.Mapped(0, l.image.Size())) {
 					t.Fatalf("%v of %d bytes gave up space", w.Op, length)
 				}
 				l.finish()
@@ -192,7 +196,7 @@ func TestPreallocatedImageWorksOnAFullDisk(t *testing.T) {
 		testkit.Check(t, l.change(0))
 		takeLogged(t, l.image, volB)
 		want(t, do(l.image, put(3, 0, fill(9, grain))), block.ErrNoSpace)
-		l.erase(block.OpTrim, false, 0, pieceSize)
+		l.erase(block.OpTrim, false, 0, upkeep.PieceSize)
 	})
 }
 
@@ -215,12 +219,12 @@ func TestPreallocationThatMayTakeNoSpaceStillMeasures(t *testing.T) {
 		}
 	}
 	measure()
-	if got := l.disk.Preallocation(volA).Reserved; got < grain || got > pieceSize {
+	if got := l.disk.Preallocation(volA).Reserved; got < grain || got > upkeep.PieceSize {
 		t.Errorf("%d bytes are reserved, want only those of one write", got)
 	}
 	before := l.disk.Preallocation(volA).Reserved
 	testkit.Check(t, l.change(4<<20))
-	l.image.backlog().postponedAt = time.Time{}
+	l.image.backlog().PostponedAt = time.Time{}
 	if measure(); l.disk.Preallocation(volA).Reserved <= before {
 		t.Error("the space that a later write has taken does not count")
 	}
@@ -232,22 +236,22 @@ func TestZerosDoNotBloatSnapshots(t *testing.T) {
 		testkit.Check(t, l.change(0))
 		old := takeLogged(t, l.image, volB)
 		l.finish()
-		testkit.Check(t, errors.Join(l.change(pieceSize), l.change(20<<20)))
+		testkit.Check(t, errors.Join(l.change(upkeep.PieceSize), l.change(20<<20)))
 		l.erase(block.OpTrim, false, 2<<20, 10<<20)
 		l.finish()
 		now := takeLogged(t, l.image, volC)
 		if since, all := changedBlocks(t, old, now), changedBlocks(t, nil, now); since != 2 || all != 3 {
 			t.Errorf("%d blocks changed and %d have data, want 2 and 3", since, all)
 		}
-		if log := testkit.Must(old.dataAllocated()); log >= pieceSize {
+		if log := testkit.Must(old.dataAllocated()); log >= upkeep.PieceSize {
 			t.Errorf("the log takes %d bytes", log)
 		}
 		deleteImage(t, l.disk, volA)
 		testkit.Check(t, l.disk.Tidy(t.Context()))
 		hasContent(t, l.disk, volC, l.content)
-		base := testkit.Must(l.disk.openFile(now.snapshot().history.retired.dir, imageFile, vfs.ReadOnly))
+		base := testkit.Must(l.disk.device.OpenFile(now.snapshot().History.Retired.Dir, datafile.FileName, vfs.ReadOnly))
 		defer base.Close()
-		if kept := testkit.Must(base.Stat()).Allocated; kept > 2*pageSpan+pieceSize {
+		if kept := testkit.Must(base.Stat()).Allocated; kept > 2*index.PageSpan+upkeep.PieceSize {
 			t.Errorf("the snapshots keep %d bytes of the deleted volume", kept)
 		}
 	})
@@ -259,13 +263,13 @@ func TestBlankBytesFollowWrites(t *testing.T) {
 	l.finish()
 	testkit.Check(t, l.change(0))
 	takeLogged(t, l.image, volB)
-	testkit.Check(t, l.change(2*pageSpan))
+	testkit.Check(t, l.change(2*index.PageSpan))
 	for _, when := range []string{"at first", "after a restart"} {
-		if used := l.disk.Used()[volB]; used < pageSpan || used > 2*pageSpan {
+		if used := l.disk.Used()[volB]; used < index.PageSpan || used > 2*index.PageSpan {
 			t.Errorf("%s, the snapshot uses %d bytes", when, used)
 		}
 		l.image = getImage(t, l.disk, volA)
-		if p := l.progress(); p.Blank != size-2*pageSpan {
+		if p := l.progress(); p.Blank != size-2*index.PageSpan {
 			t.Errorf("%s, the progress is %+v", when, p)
 		}
 		testkit.Check(t, l.disk.Close())
@@ -294,8 +298,8 @@ func TestPreallocationEndsSharingWithClones(t *testing.T) {
 	for _, source := range []*Image{l.image, takeLogged(t, l.image, volB)} {
 		clone := snapshotOf(t, source)
 		l.finish()
-		hasContent(t, l.disk, clone.id, l.content)
-		if took := testkit.Must(clone.dataAllocated()); took > pageSpan+pieceSize {
+		hasContent(t, l.disk, clone.handle.ID, l.content)
+		if took := testkit.Must(clone.dataAllocated()); took > index.PageSpan+upkeep.PieceSize {
 			t.Errorf("the clone takes %d bytes", took)
 		}
 	}
@@ -310,12 +314,12 @@ func TestPreallocationEndsSharingOnAKernelThatCannotUnshare(t *testing.T) {
 	for _, mode := range []Mode{Direct, Buffered} {
 		t.Run(mode.String(), func(t *testing.T) {
 			l := newThickLab(t, "xfs", mode, 8<<20)
-			l.image.source().unsharer = oldKernel{l.image.source().unsharer}
+			l.image.source().Data.Unsharer = oldKernel{l.image.source().Data.Unsharer}
 			testkit.Check(t, l.change(0))
 			l.finish()
 			clone := snapshotOf(t, l.image)
 			l.finish()
-			hasContent(t, l.disk, clone.id, l.content)
+			hasContent(t, l.disk, clone.handle.ID, l.content)
 		})
 	}
 }
@@ -352,23 +356,23 @@ func TestDataWithTheChecksumOfZerosIsNotBlank(t *testing.T) {
 	l.finish()
 	p := l.content[:grain]
 	binary.LittleEndian.PutUint64(p, crc32.Castagnoli<<1|1) // the CRC's own polynomial
-	if blockSum(p) != 0 {
+	if sums.BlockSum(p) != 0 {
 		t.Fatal("the block's checksum is not 0")
 	}
 	for page := 1; page < 4; page++ {
-		copy(l.content[page*pageSpan:], p)
+		copy(l.content[page*index.PageSpan:], p)
 	}
-	testkit.Check(t, errors.Join(do(l.image, put(1, 0, p)), writeFastest(l.image, put(1, pageSpan, p))))
-	testkit.Check(t, do(l.image, put(1, 2*pageSpan, p[:512])))
-	testkit.Must(l.image.Fill(&block.Fill{Offset: 3 * pageSpan, Length: grain, Data: p}, nil))
+	testkit.Check(t, errors.Join(do(l.image, put(1, 0, p)), writeFastest(l.image, put(1, index.PageSpan, p))))
+	testkit.Check(t, do(l.image, put(1, 2*index.PageSpan, p[:512])))
+	testkit.Must(l.image.Fill(&block.Fill{Offset: 3 * index.PageSpan, Length: grain, Data: p}, nil))
 	snapshot := takeLogged(t, l.image, volB)
 	if n := changedBlocks(t, nil, snapshot); n != 4 {
 		t.Errorf("%d blocks have data, want 4", n)
 	}
 	testkit.Check(t, l.change(0)) // the clone takes this block from the log
 	clone := snapshotOf(t, snapshot)
-	testkit.Check(t, clone.SetDescription(preallocatedDescription(clone.id)))
-	if blank := clone.source().blankIn(grid.Range{End: 4 * pageSpan}); len(blank) > 0 {
+	testkit.Check(t, clone.SetDescription(preallocatedDescription(clone.handle.ID)))
+	if blank := clone.source().BlankIn(grid.Range{End: 4 * index.PageSpan}); len(blank) > 0 {
 		t.Errorf("the clone is blank in %v", blank)
 	}
 }
@@ -385,7 +389,7 @@ func TestBlankRangesAreUnchangedOutsideAChain(t *testing.T) {
 	l.finish()
 	testkit.Check(t, l.change(0))
 	now := takeLogged(t, l.image, volB)
-	if n, first := changedBlocks(t, plain, now), changes(t, plain, now)[0]; n > sumsPerPage || first != block.Changed {
+	if n, first := changedBlocks(t, plain, now), changes(t, plain, now)[0]; n > sums.SumsPerPage || first != block.Changed {
 		t.Errorf("%d blocks changed, and the written one is %v", n, first)
 	}
 }
@@ -393,9 +397,9 @@ func TestBlankRangesAreUnchangedOutsideAChain(t *testing.T) {
 func TestPreallocationReservesChecksumPages(t *testing.T) {
 	eachThickLab(t, 32<<20, func(t *testing.T, l *thickLab) {
 		l.finish()
-		s := l.image.source().sums
-		if got, need := testkit.Must(s.allocated()), (s.layout.page(32<<20-1)+1)*pageSize; got < need {
-			t.Errorf("%s takes %d bytes, want %d", sumFile, got, need)
+		s := l.image.source().Sums
+		if got, need := testkit.Must(s.Allocated()), (s.Layout.Page(32<<20-1)+1)*index.PageSize; got < need {
+			t.Errorf("%s takes %d bytes, want %d", sums.FileName, got, need)
 		}
 	})
 }
@@ -406,7 +410,7 @@ func TestFillOfARelativeQueuesOnlyItsRange(t *testing.T) {
 	l.finish()
 	takeLogged(t, l.image, volB)
 	for donor, id := range map[block.VolumeID]block.VolumeID{volA: volC, volB: volD} {
-		testkit.Must(summedImage(t, l.disk, id, pieceSize).Fill(fillOf(0, l.content[:grain]), []block.VolumeID{donor}))
+		testkit.Must(summedImage(t, l.disk, id, upkeep.PieceSize).Fill(fillOf(0, l.content[:grain]), []block.VolumeID{donor}))
 		if !l.step() || len(l.image.backlog().Unexamined()) > 0 {
 			t.Errorf("after the shared extent, %v are to be examined", l.image.backlog().Unexamined())
 		}
@@ -423,7 +427,7 @@ func TestDamagedBlocksAreNotTakenForZeros(t *testing.T) {
 	testkit.Check(t, verdict(l.image, block.CondemnBlind, grain, 0))
 	snapshot := takeLogged(t, l.image, volB)
 	l.erase(block.OpZero, false, 0, grain) // the log gets the damaged block, and the base the checksum 0
-	snapshot.snapshot().verifies.Store(false)
+	snapshot.snapshot().Verifies.Store(false)
 	if got := changes(t, nil, snapshot)[:2]; got[0] != block.Changed || got[1] != block.Changed {
 		t.Errorf("the damaged blocks are %v", got)
 	}
@@ -433,10 +437,10 @@ func TestPreallocatedImageSharesBlocksOnlyWhileTheyArrive(t *testing.T) {
 	l := newThickLab(t, "xfs", Direct, 8<<20)
 	l.finish()
 	copy(l.content, fill(7, 2*grain))
-	testkit.Check(t, do(summedImage(t, l.disk, volB, pieceSize), put(1, 0, l.content[:2*grain])))
+	testkit.Check(t, do(summedImage(t, l.disk, volB, upkeep.PieceSize), put(1, 0, l.content[:2*grain])))
 	sharedByAFill := func() int64 {
 		testkit.Must(l.image.Fill(fillOf(0, l.content[:2*grain]), []block.VolumeID{volB}))
-		return testkit.Must(l.image.source().mapSpace(grid.Range{End: pieceSize})).shared.Size()
+		return testkit.Must(l.image.source().Data.MapSpace(grid.Range{End: upkeep.PieceSize})).Shared.Size()
 	}
 	resync, runs := sharedByAFill(), allRuns(l.image)
 	testkit.Check(t, errors.Join(l.image.Settle(1, nil, runs), l.image.Arrive(1, runs)))

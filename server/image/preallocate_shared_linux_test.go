@@ -7,11 +7,12 @@ import (
 	fillmark "github.com/gabion-storage/gabion/internal/base/fill"
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/upkeep"
 )
 
 // cloneWith writes to each piece up to end, clones the volume, and sets its mark for unsharing.
 func (l *thickLab) cloneWith(end int64, mark float64) *Image {
-	for off := int64(0); off < end; off += pieceSize {
+	for off := int64(0); off < end; off += upkeep.PieceSize {
 		testkit.Check(l.t, l.change(off))
 	}
 	l.disk.unshareBelow = func(block.VolumeID) float64 { return mark }
@@ -26,7 +27,7 @@ func (l *thickLab) progress() Preallocation {
 }
 
 func TestUnsharingStopsAtItsMark(t *testing.T) {
-	for given, mark := range map[float64]float64{fillmark.LowWater: fillmark.LowWater, 1: preallocationMark} {
+	for given, mark := range map[float64]float64{fillmark.LowWater: fillmark.LowWater, 1: upkeep.PreallocationMark} {
 		l := newThickLab(t, "xfs", Direct, 32<<20)
 		l.finish()
 		l.cloneWith(32<<20, given)
@@ -36,7 +37,7 @@ func TestUnsharingStopsAtItsMark(t *testing.T) {
 		}
 		neighbour := l.file("neighbour")
 		testkit.Check(t, neighbour.ZeroRange(0, room()-8<<20))
-		if l.progress(); room() < -pieceSize || room() > 2*pieceSize {
+		if l.progress(); room() < -upkeep.PieceSize || room() > 2*upkeep.PieceSize {
 			t.Errorf("unsharing stops %d bytes below the mark %v", room(), mark)
 		}
 		testkit.Check(t, neighbour.Truncate(0))
@@ -53,12 +54,12 @@ func TestSourceIsCompleteAgainWithoutACopy(t *testing.T) {
 		t.Errorf("beside a clone of %d bytes, the progress is %+v", shared, p)
 	}
 	l.disk.unshareBelow = func(block.VolumeID) float64 { return 1 } // the clone is purged
-	l.image.backlog().askedAt = time.Time{}
+	l.image.backlog().AskedAt = time.Time{}
 	testkit.Check(t, l.change(0))
 	if p := l.progress(); p.Reserved != size-shared+grain {
 		t.Errorf("after one write, the progress is %+v", p)
 	}
-	testkit.Check(t, clone.source().img.Truncate(0)) // XFS would free an unlinked file at some later time
+	testkit.Check(t, clone.source().Data.Raw.Truncate(0)) // XFS would free an unlinked file at some later time
 	l.finish()
 	if l.calls.Store(0); l.step() || l.calls.Load() > 0 {
 		t.Error("the finished image still causes work")

@@ -41,9 +41,9 @@ func (i *Image) Preload(ctx context.Context) error {
 
 // readExtentMaps leaves errors to the requests that they affect.
 func (i *Image) readExtentMaps() {
-	if i.enter() != nil {
+	if i.handle.Enter() != nil {
 		return
 	}
-	defer i.leave()
-	i.content.preload()
+	defer i.handle.Leave()
+	i.content.Preload()
 }

@@ -278,7 +278,7 @@ func realFull(t *testing.T, d *Disk) {
 	// instance survives.
 	err := i.Write(put(2, off-chunk, fill(0x80, 3*chunk)))
 	want(t, err, block.ErrNoSpace)
-	i.disk.space.give(i.disk.space.Held(), false)
+	i.disk.device.Space.Give(i.disk.device.Space.Held(), false)
 	testkit.Check(t, d.Err())
 	for at := off - chunk; at < off+2*chunk; at += 4096 {
 		p := get(t, i, at, 4096)

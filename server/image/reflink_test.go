@@ -9,6 +9,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/internal/testkit/loopdisk"
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/device"
 	"github.com/gabion-storage/gabion/server/vfs"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
 )
@@ -22,7 +23,7 @@ func largeBlockDisk(t *testing.T, blockSize, extentSize int64) *Disk {
 	_, err := Init(m, "/disk", labCluster, g)
 	testkit.Check(t, err)
 	return openDisk(t, vfstest.Inject(m, func(op vfstest.Op) error {
-		if op.Kind == "clone" && op.Name != probeFile && (op.Offset%blockSize != 0 || op.Length%blockSize != 0) {
+		if op.Kind == "clone" && op.Name != device.ProbeFile && (op.Offset%blockSize != 0 || op.Length%blockSize != 0) {
 			return block.ErrInvalid
 		}
 		return nil
@@ -55,7 +56,7 @@ func TestReflinksOnXFSWithLargeBlocks(t *testing.T) {
 			testkit.Check(t, err)
 			d := m.open(c)
 			defer d.Close()
-			if !d.largeBlocks {
+			if !d.device.LargeBlocks {
 				t.Error("the disk has not noticed the size of the blocks")
 			}
 			cloneUnalignedRanges(t, d)

@@ -8,6 +8,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/copying"
 	"github.com/gabion-storage/gabion/server/image/internal/grid"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
 )
@@ -71,7 +72,7 @@ func TestSourceAdoptsOnlyADurableCopy(t *testing.T) {
 	if at := slices.Index(kinds, "write"); at < 0 || !slices.Equal(kinds[at:at+3], []string{"write", "datasync", "deduplicate"}) {
 		t.Errorf("the calls are %v", kinds)
 	}
-	if private, err := i.source().img.Mapped(0, grain); private || err != nil {
+	if private, err := i.source().Data.Raw.Mapped(0, grain); private || err != nil {
 		t.Errorf("the source does not share the copy: %v", err)
 	}
 	hasContent(t, d.Disk, volB, slices.Concat(fill(1, 4*grain), fill(0, grain)))
@@ -97,7 +98,7 @@ func TestRelocationLeavesRoomForWrites(t *testing.T) {
 	u, err := d.Usage()
 	testkit.Check(t, err)
 	testkit.Check(t, do(newImage(t, d.Disk, volC, 1<<30), erase(block.OpZero, true, 0, grid.Down(u.Available-u.Capacity/100))))
-	want(t, i.FinishCut(t.Context(), volB), errNoRoomToRelocate)
+	want(t, i.FinishCut(t.Context(), volB), copying.ErrNoRoomToRelocate)
 	testkit.Check(t, do(i, put(2, 8*grain, fill(2, grain))))
 }
 
@@ -105,7 +106,7 @@ func TestFailedAdoptionsAreLoggedOnce(t *testing.T) {
 	t.Parallel()
 	var log strings.Builder
 	d := newWatchedXFS(t, Direct)
-	d.log = slog.New(slog.NewTextHandler(&log, nil))
+	d.device.Log = slog.New(slog.NewTextHandler(&log, nil))
 	i := newImage(t, d.Disk, volA, 2<<20)
 	content := writeFragments(t, i, 2, 1<<20)
 	testkit.Check(t, i.Cut(into(i, volB, 1)))

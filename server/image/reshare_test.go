@@ -6,6 +6,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image/internal/chain"
+	"github.com/gabion-storage/gabion/server/image/internal/device"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
 )
 
@@ -14,7 +15,7 @@ const copiedLog, copiedPart = 2 * block.MaxFill, block.MaxFill
 // interruptCopyingMerge deletes volC, and kills the process after a merge has copied copiedPart bytes
 // although they are shared. test/compat produces this state with the release itself.
 func (k *kin) interruptCopyingMerge() {
-	h := k.image(volC).snapshot().history
+	h := k.image(volC).snapshot().History
 	deleteImage(k.t, k.disk, volC)
 	for _, i := range k.disk.OpenImages() {
 		age(k.t, i)
@@ -26,8 +27,8 @@ func (k *kin) interruptCopyingMerge() {
 		}
 		return nil
 	}
-	for _, step := range []func(chain.Base) error{h.chain.Merge, h.chain.Commit} {
-		testkit.Check(k.t, h.borrow(step))
+	for _, step := range []func(chain.Base) error{h.Chain.Merge, h.Chain.Commit} {
+		testkit.Check(k.t, h.Borrow(step))
 	}
 	k.hook = nil
 	k.mem.Kill()
@@ -132,19 +133,19 @@ func TestResharingSparesAPreallocatedImage(t *testing.T) {
 	k := newCopiedLog(t)
 	testkit.Check(t, k.image(volD).SetDescription(preallocatedDescription(volD)))
 	testkit.Check(t, k.disk.Tidy(t.Context()))
-	if !testkit.Must(k.image(volD).source().img.Mapped(0, copiedPart)) {
+	if !testkit.Must(k.image(volD).source().Data.Raw.Mapped(0, copiedPart)) {
 		t.Error("the image shares blocks again")
 	}
 }
 
 func TestResharingResumesAfterAPowerCutAndRunsOnce(t *testing.T) {
 	k := newCopiedLog(t)
-	k.disk.space.reserve = ballastSize
+	k.disk.device.Space.Reserve = device.BallastSize
 	k.leaveFree(mergeAllowance / 2) // the merge stays unfinished
 	k.cutPower(func() { testkit.Check(t, k.disk.Tidy(t.Context())) }, func(after *kin, _ bool) {
 		testkit.Check(after.t, after.disk.Tidy(t.Context()))
 		after.check(volB, volD, volE)
-		if testkit.Must(after.image(volD).source().img.Mapped(copiedPart-grain, grain)) {
+		if testkit.Must(after.image(volD).source().Data.Raw.Mapped(copiedPart-grain, grain)) {
 			after.t.Error("the last copy remains")
 		}
 	})
@@ -160,10 +161,10 @@ func TestRestartFreesTheUncommittedCopiesOfAMerge(t *testing.T) {
 	k := newKin(t, false, copiedLog)
 	k.middleLog(copiedLog, 0)
 	k.snapshot(volD)
-	h := k.image(volA).source().baseChain()
+	h := k.image(volA).source().BaseChain()
 	deleteImage(t, k.disk, volC)
 	before := k.stored()
-	testkit.Check(t, h.borrow(h.chain.Merge))
+	testkit.Check(t, h.Borrow(h.Chain.Merge))
 	k.mem.Kill()
 	k.leaveFree(0)
 	k.open()

@@ -6,6 +6,8 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/datafile"
+	"github.com/gabion-storage/gabion/server/image/internal/sums"
 	"github.com/gabion-storage/gabion/server/vfs"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
 )
@@ -22,8 +24,8 @@ func TestHasLostBlocksFindsDamagedFiles(t *testing.T) {
 		"both copies":            {(*sumsLab).chainDir, "[0-9]*.[ab]", empty, true},
 		"truncated logs":         {(*sumsLab).chainDir, "*.log", empty, true},
 		"missing logs":           {(*sumsLab).chainDir, "*.log", vfs.Dir.Unlink, true},
-		"truncated base":         {(*sumsLab).dir, imageFile, empty, true},
-		"checksums of the base":  {(*sumsLab).dir, sumFile, empty, false},
+		"truncated base":         {(*sumsLab).dir, datafile.FileName, empty, true},
+		"checksums of the base":  {(*sumsLab).dir, sums.FileName, empty, false},
 	} {
 		t.Run(name, func(t *testing.T) {
 			l := threeVersions(t)
@@ -80,7 +82,7 @@ func TestRevertReportsTheBadBlocksThatItWrites(t *testing.T) {
 	k.snapshot(volC)
 	snapshot := k.image(volB)
 	k.hook = func(op vfstest.Op) error {
-		if op.Kind == "write" && op.Name == imageFile && len(snapshot.Damaged()) > 0 {
+		if op.Kind == "write" && op.Name == datafile.FileName && len(snapshot.Damaged()) > 0 {
 			t.Error("the snapshot's repair may begin during the revert")
 		}
 		if op.Kind == "read" && path.Ext(op.Name) == ".log" {

@@ -6,6 +6,8 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/datafile"
+	"github.com/gabion-storage/gabion/server/image/internal/plain"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
 )
 
@@ -25,13 +27,13 @@ func (k *kin) revert(to block.VolumeID, change ...func(*block.Cut)) {
 	k.t.Helper()
 	testkit.Check(k.t, k.startRevert(to, change...)())
 	a := getImage(k.t, k.disk, volA)
-	info, err := a.source().img.Stat()
+	info, err := a.source().Data.Raw.Stat()
 	testkit.Check(k.t, err)
-	if a.source().baseChain() != k.image(to).snapshot().history || len(names(k.t, k.disk)) != len(k.disk.Images()) {
+	if a.source().BaseChain() != k.image(to).snapshot().History || len(names(k.t, k.disk)) != len(k.disk.Images()) {
 		k.t.Fatalf("the base was not reused: %q", names(k.t, k.disk))
 	}
 	if a.Sealed() || a.Generation() != k.last || a.Content() != k.last || info.Size != a.Size() || len(a.Behind()) > 0 {
-		k.t.Fatalf("header %+v, file of %d bytes, marks %v", a.index.Header(), info.Size, a.Behind())
+		k.t.Fatalf("header %+v, file of %d bytes, marks %v", a.handle.Index.Header(), info.Size, a.Behind())
 	}
 }
 
@@ -57,7 +59,7 @@ func TestRevertCostsItsChanges(t *testing.T) {
 			k.read.Store(0)
 			k.written.Store(0)
 			k.hook = func(op vfstest.Op) error {
-				if op.Name == imageFile && (op.Kind == "punch" || op.Kind == "clone") {
+				if op.Name == datafile.FileName && (op.Kind == "punch" || op.Kind == "clone") {
 					t.Errorf("the image is fragmented by %+v", op)
 				}
 				return nil
@@ -182,7 +184,7 @@ func TestRevertWithoutRoomForNewerSnapshots(t *testing.T) {
 			want(t, err, block.ErrNoSpace)
 			k.hasFree(0.01)
 			k.mem.SetCapacity(4 * kinRun)
-			writes := k.count("write", imageFile)
+			writes := k.count("write", datafile.FileName)
 			if k.revert(volB); writes.Load() >= block.ExtentsPerRun {
 				t.Errorf("the second attempt started over, with %d writes", writes.Load())
 			}
@@ -201,7 +203,7 @@ func TestRevertWhileAMergeTurnsStoredBlocksIntoZeros(t *testing.T) {
 	testkit.Check(t, k.disk.Quarantine(volC, "deleted"))
 	testkit.Check(t, k.disk.Purge(volC))
 	k.hook = func(op vfstest.Op) error {
-		if op.Kind == "punch" && op.Name == imageFile && op.Offset == extent {
+		if op.Kind == "punch" && op.Name == datafile.FileName && op.Offset == extent {
 			k.hook = nil
 			testkit.Check(t, k.disk.Tidy(t.Context()))
 		}
@@ -228,7 +230,7 @@ func TestDiffOmitsWhatARevertHasUndone(t *testing.T) {
 }
 
 func TestRevertSavesShortRangesOfZerosTogether(t *testing.T) {
-	for _, length := range []int64{grain, minPunch} {
+	for _, length := range []int64{grain, plain.MinPunch} {
 		k := newKin(t, false, extent)
 		for off := int64(0); off < extent; off += extent / 8 {
 			k.write(volA, off+length, extent/8-length)
@@ -257,7 +259,7 @@ func TestShrinkingRevertWhileALargerSnapshotIsRewritten(t *testing.T) {
 	k.snapshot(volC)
 	larger, finish := k.image(volC), k.startRevert(volB)
 	k.hook = func(op vfstest.Op) (err error) {
-		if op.Kind == "write" && op.Name == imageFile && op.Offset == 0 {
+		if op.Kind == "write" && op.Name == datafile.FileName && op.Offset == 0 {
 			k.hook = nil
 			clear(k.content[volC][size:]) // as the base has it by now
 			err = do(larger, put(1, size, make([]byte, grain)))

@@ -14,6 +14,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image/internal/grid"
+	"github.com/gabion-storage/gabion/server/image/internal/index"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
 )
 
@@ -49,7 +50,7 @@ func TestScatteredWritesShareCommits(t *testing.T) {
 		t.Run(fmt.Sprint("checksums=", checksums), func(t *testing.T) {
 			const seed = 1
 			i, rng, data := largeImage(t, checksums), rand.New(rand.NewPCG(seed, 0)), fill(1, grain)
-			g, written := i.index.geometry, map[block.ExtentIndex]uint64{}
+			g, written := i.handle.Index.Geometry, map[block.ExtentIndex]uint64{}
 			load := func(writes int) {
 				for range writes {
 					off := grid.Down(rng.Int64N(i.Size()))
@@ -83,7 +84,7 @@ func TestScatteredWritesShareCommits(t *testing.T) {
 }
 
 // scatter makes the image mark whole extents until its next checkpoint.
-func scatter(i *Image) { i.index.Scatter() }
+func scatter(i *Image) { i.handle.Index.Scatter() }
 
 // spareLab has written the first region of extents 0 and 1, whose other behind bits are spare.
 // Extent 2 is clean, and no longer blank.
@@ -118,11 +119,11 @@ func TestSpareBitsAfterACrash(t *testing.T) {
 		before func(*sumsLab) error
 		want   []uint64
 	}{
-		"at once":        {func(*sumsLab) error { return nil }, []uint64{everywhere, everywhere, 0}},
-		"one checkpoint": {(*sumsLab).Checkpoint, []uint64{everywhere, everywhere, 0}},
+		"at once":        {func(*sumsLab) error { return nil }, []uint64{index.Everywhere, index.Everywhere, 0}},
+		"one checkpoint": {(*sumsLab).Checkpoint, []uint64{index.Everywhere, index.Everywhere, 0}},
 		"one extent stays in use": {func(l *sumsLab) error {
 			return errors.Join(l.Checkpoint(), do(l.Image, put(2, 9*region, blocksOf("b"))), l.Checkpoint())
-		}, []uint64{everywhere, 1, 0}},
+		}, []uint64{index.Everywhere, 1, 0}},
 		"one region stays in use": {func(l *sumsLab) error {
 			return errors.Join(l.Checkpoint(), do(l.Image, put(2, 0, blocksOf("b"))), l.Checkpoint())
 		}, []uint64{1, 1, 0}},
@@ -165,7 +166,7 @@ func TestBlankExtentsAreMarkedWithTheirGroup(t *testing.T) {
 		scatter(i)
 		commits := commitsDuring(i, func() {
 			for e := range int64(2 * block.ExtentsPerRun) {
-				testkit.Check(t, do(i, put(1, e*i.index.geometry.ExtentSize, fill(1, grain))))
+				testkit.Check(t, do(i, put(1, e*i.handle.Index.Geometry.ExtentSize, fill(1, grain))))
 			}
 		})
 		if commits != 2 {
@@ -180,7 +181,7 @@ func TestBlankExtentsAreMarkedWithTheirGroup(t *testing.T) {
 func TestLostFirstWriteIsInDoubt(t *testing.T) {
 	l := spareLab(t, true)
 	testkit.Check(t, do(l.Image, put(2, 3*extent, blocksOf("a"))))
-	testkit.Check(t, errors.Join(l.Sync(), l.source().img.PunchHole(3*extent, grain), l.source().img.Datasync()))
+	testkit.Check(t, errors.Join(l.Sync(), l.source().Data.Raw.PunchHole(3*extent, grain), l.source().Data.Raw.Datasync()))
 	l.crash(0)
 	hasCondition(t, l.Image, 3*extent, block.Plausible)
 }
@@ -193,7 +194,7 @@ func TestLoneWritesToExtentsWithDataStayExact(t *testing.T) {
 		t.Errorf("the first write marked %x", behind)
 	}
 	testkit.Check(t, do(l.Image, put(3, 2*extent+9*region, blocksOf("b"))))
-	if behind, _ := marksOf(l.Image, 2); behind != everywhere {
+	if behind, _ := marksOf(l.Image, 2); behind != index.Everywhere {
 		t.Errorf("the second write marked %x", behind)
 	}
 }
@@ -211,7 +212,7 @@ func TestRestoreLeavesNoSpareBits(t *testing.T) {
 	testkit.Check(t, l.Seal(5, 4))
 	testkit.Check(t, l.Restore(5, allRuns(l.Image)))
 	age(t, l.Image)
-	reports(t, l.Image, everywhere, everywhere, everywhere)
+	reports(t, l.Image, index.Everywhere, index.Everywhere, index.Everywhere)
 }
 
 // Writers that arrive during a commit of their extent need no other.

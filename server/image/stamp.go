@@ -3,7 +3,7 @@ package image
 import "github.com/gabion-storage/gabion/server/block"
 
 // Stamp returns the highest stamp that was stored; see server/primary/STAMPS.md.
-func (i *Image) Stamp() block.Stamp { return i.index.Header().stamp }
+func (i *Image) Stamp() block.Stamp { return i.handle.Index.Header().Stamp }
 
 // StoreStamp durably raises the stamp. It needs no space, and syncs no data.
 func (i *Image) StoreStamp(s block.Stamp) error { return i.RequireStamp(s, 0) }
@@ -12,9 +12,9 @@ func (i *Image) StoreStamp(s block.Stamp) error { return i.RequireStamp(s, 0) }
 // lower one was rolled back. One header write then raises the stamp and makes Content older than
 // admitted, so the verdict lasts until Restore. With admitted 0 there is no content to distrust.
 func (i *Image) RequireStamp(s block.Stamp, admitted block.Generation) error {
-	if err := i.enter(); err != nil {
+	if err := i.handle.Enter(); err != nil {
 		return err
 	}
-	defer i.leave()
-	return i.index.raiseStamp(s, admitted)
+	defer i.handle.Leave()
+	return i.handle.Index.RaiseStamp(s, admitted)
 }

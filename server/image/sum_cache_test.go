@@ -12,6 +12,8 @@ import (
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image/internal/grid"
+	"github.com/gabion-storage/gabion/server/image/internal/index"
+	"github.com/gabion-storage/gabion/server/image/internal/sums"
 )
 
 // TestLargeExtents crashes an image whose extents have several pages, also per paged bit.
@@ -20,9 +22,9 @@ func TestLargeExtents(t *testing.T) {
 		t.Run(fmt.Sprint(size>>20, "MiB"), func(t *testing.T) {
 			l, rng := newSumsLab(t, size), rand.New(rand.NewPCG(1, uint64(size)))
 			var places []int64 // of two blocks, in different pages
-			for _, page := range []int64{0, 1, 2, 9, 10, 11, 17, l.source().sums.layout.perExtent - 1} {
-				for _, first := range []int64{0, l.source().sums.layout.perExtent} {
-					_, end := l.source().sums.layout.span(first + page)
+			for _, page := range []int64{0, 1, 2, 9, 10, 11, 17, l.source().Sums.Layout.PerExtent - 1} {
+				for _, first := range []int64{0, l.source().Sums.Layout.PerExtent} {
+					_, end := l.source().Sums.Layout.Span(first + page)
 					places = append(places, end-grain)
 				}
 			}
@@ -43,8 +45,8 @@ func TestLargeExtents(t *testing.T) {
 				l.crash(round)
 				for _, at := range places {
 					for _, at := range []int64{at, at + grain} {
-						e := l.index.geometry.Extent(at)
-						if b := inspected(t, l.Image, at); b.Condition != block.Good && stale[e]&l.index.geometry.Regions(e, at, grain) != 0 && b.Condition <= block.Suspect {
+						e := l.handle.Index.Geometry.Extent(at)
+						if b := inspected(t, l.Image, at); b.Condition != block.Good && stale[e]&l.handle.Index.Geometry.Regions(e, at, grain) != 0 && b.Condition <= block.Suspect {
 							testkit.Check(t, verdict(l.Image, block.Vouch, at, b.Sum))
 						}
 						hasCondition(t, l.Image, at, block.Good)
@@ -62,7 +64,7 @@ func TestLargeExtents(t *testing.T) {
 // TestCacheStaysWithinItsBudget races reads, writes, evictions, checkpoints and removals over a
 // working set that is ten times as large as the cache.
 func TestCacheStaysWithinItsBudget(t *testing.T) {
-	const pages, workers, budget = 16, 6, 16 * cachedPageCost
+	const pages, workers, budget = 16, 6, 16 * sums.CachedPageCost
 	m := labFS(t)
 	d := openDisk(t, m, func(c *Config) { c.Cache = NewCacheBudget(budget) })
 	images := []*Image{summedImage(t, d, volA, 6*pages*extent), summedImage(t, d, volB, 6*pages*extent)}
@@ -101,7 +103,7 @@ func TestCacheStaysWithinItsBudget(t *testing.T) {
 		})
 	}
 	testkit.Check(t, running.Wait())
-	testkit.Check(t, images[0].content.checkpoint(idleExtents))
+	testkit.Check(t, images[0].content.Checkpoint(index.IdleExtents))
 	after := getImage(t, openDisk(t, m.Crash(0)), volA)
 	testkit.Check(t, after.SetChecksums(true))
 	for at := int64(0); at < after.Size(); at += extent {
@@ -124,19 +126,19 @@ func writeQuickly(i *Image, w *block.IO) error {
 func TestHeadSumIsSmallAndShared(t *testing.T) {
 	const size = 64 << 20
 	l := newSumsLab(t, size)
-	for at := int64(0); at < size; at += pageSpan { // every page that a full extent has
+	for at := int64(0); at < size; at += index.PageSpan { // every page that a full extent has
 		testkit.Check(t, do(l.Image, put(1, at, blocksOf("a"))))
 	}
 	age(t, l.Image)
-	sums, err := l.source().sums.allocated()
+	pages, err := l.source().Sums.Allocated()
 	testkit.Check(t, err)
-	if sums != 19*pageSize || sums > size*12/10000 {
-		t.Errorf("%s takes %d bytes", sumFile, sums)
+	if pages != 19*index.PageSize || pages > size*12/10000 {
+		t.Errorf("%s takes %d bytes", sums.FileName, pages)
 	}
 	before := spaceUsed(t, l.disk)
 	testkit.Check(t, l.Cut(into(l.Image, volB, 1)))
 	testkit.Check(t, l.FinishCut(t.Context(), volB))
-	if grown := spaceUsed(t, l.disk) - before; grown >= sums/2 {
+	if grown := spaceUsed(t, l.disk) - before; grown >= pages/2 {
 		t.Errorf("the snapshot takes %d bytes", grown)
 	}
 	clone := getImage(t, l.disk, volB)
@@ -144,10 +146,10 @@ func TestHeadSumIsSmallAndShared(t *testing.T) {
 	testkit.Check(t, do(l.Image, put(2, 0, blocksOf("b"))))
 	age(t, l.Image)
 	hasCondition(t, clone, 0, block.Good)
-	tamper(t, clone, pageSpan, []byte{1})
-	hasCondition(t, clone, pageSpan, block.Corrupt)
+	tamper(t, clone, index.PageSpan, []byte{1})
+	hasCondition(t, clone, index.PageSpan, block.Corrupt)
 	testkit.Check(t, l.Settle(1, nil, allRuns(l.Image)))
-	if sums, err = l.source().sums.allocated(); sums != 0 || err != nil {
-		t.Errorf("%d bytes are left after a removal: %v", sums, err)
+	if pages, err = l.source().Sums.Allocated(); pages != 0 || err != nil {
+		t.Errorf("%d bytes are left after a removal: %v", pages, err)
 	}
 }

@@ -8,6 +8,8 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/index"
+	"github.com/gabion-storage/gabion/server/image/internal/sums"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
 )
 
@@ -103,12 +105,12 @@ func TestCrashMakesNoNeededBlockCorrupt(t *testing.T) {
 			takeLogged(l.t, l.Image, volB)
 		},
 		"a deletion that the chain has not committed": func(l *sumsLab) {
-			layer := takeLogged(l.t, l.Image, volB).snapshot().layer
+			layer := takeLogged(l.t, l.Image, volB).snapshot().Layer
 			testkit.Check(l.t, errors.Join(l.disk.Quarantine(volB, "test"), layer.Delete()))
 			l.flushed(inherited, "n")
 		},
 		"its record is lost with the log": func(l *sumsLab) {
-			layer := takeLogged(l.t, l.Image, volB).snapshot().layer
+			layer := takeLogged(l.t, l.Image, volB).snapshot().Layer
 			l.flushed(inherited, "n")
 			testkit.Check(l.t, errors.Join(l.chainDir().Unlink(layer.Number.String()+".log"), l.chainDir().Sync()))
 		},
@@ -128,7 +130,7 @@ func TestCrashMakesNoNeededBlockCorrupt(t *testing.T) {
 		"a resync of the volume shares it": func(l *sumsLab) {
 			older := l.arrived("n")
 			fillInherited(l.t, l.Image, "n")
-			testkit.Check(l.t, older.snapshot().commit())
+			testkit.Check(l.t, older.snapshot().Commit())
 		},
 		"the cache drops its page": func(l *sumsLab) {
 			older := l.arrived("n")
@@ -138,7 +140,7 @@ func TestCrashMakesNoNeededBlockCorrupt(t *testing.T) {
 				l.flushed(e*extent, "c")
 			}
 			l.rules.Clear()
-			testkit.Check(l.t, older.snapshot().commit())
+			testkit.Check(l.t, older.snapshot().Commit())
 		},
 		"a close drops its page": func(l *sumsLab) {
 			l.arrived("n")
@@ -148,7 +150,7 @@ func TestCrashMakesNoNeededBlockCorrupt(t *testing.T) {
 			l.disk.IdleImages()
 			testkit.Check(l.t, l.CloseIfIdle())
 			l.rules.Clear()
-			testkit.Check(l.t, getImage(l.t, l.disk, volB).snapshot().commit())
+			testkit.Check(l.t, getImage(l.t, l.disk, volB).snapshot().Commit())
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -157,7 +159,7 @@ func TestCrashMakesNoNeededBlockCorrupt(t *testing.T) {
 			age(t, l.Image)
 			run(l)
 			l.crash(0)
-			if found := inspected(t, l.Image, inherited); found.Condition.Bad() || found.Sum != blockSum(blocksOf("n")) {
+			if found := inspected(t, l.Image, inherited); found.Condition.Bad() || found.Sum != sums.BlockSum(blocksOf("n")) {
 				t.Fatalf("the flushed block is %+v", found)
 			}
 		})
@@ -210,13 +212,13 @@ func TestPageWrittenDuringASnapshotIsNotTrusted(t *testing.T) {
 	l.mem = l.mem.Crash(0)
 	armed := false
 	l.Image = openVerifying(t, openDisk(t, vfstest.Inject(l.mem, func(op vfstest.Op) error {
-		if op.Kind != "datasync" || op.Name != sumFile || !armed {
+		if op.Kind != "datasync" || op.Name != sums.FileName || !armed {
 			return nil
 		}
 		armed = false
-		return errors.Join(l.source().sums.touch([]int64{0}), l.source().sums.flush([]int64{0}))
+		return errors.Join(l.source().Sums.Touch([]int64{0}), l.source().Sums.Flush([]int64{0}))
 	})), volA)
-	testkit.Check(t, l.source().sums.touch(l.index.someUncertainPages(maxUncertainPages)[1:]))
+	testkit.Check(t, l.source().Sums.Touch(l.handle.Index.SomeUncertainPages(index.MaxUncertainPages)[1:]))
 	l.flushed(extent, "z")
 	armed = true
 	if takeLogged(t, l.Image, volB); armed {
@@ -290,7 +292,7 @@ func (r *familyRun) badAfterCrash(d *Disk) error {
 			return err
 		}
 		for _, run := range v.runs() {
-			if _, ok := i.index.absent(windowAt(run), windowSize); !ok {
+			if _, ok := i.handle.Index.Absent(windowAt(run), windowSize); !ok {
 				continue // it is arriving
 			}
 			err := errors.Join(i.SetChecksums(true), i.Inspect(block.Inspection{Offset: windowAt(run), Length: windowSize}, found))

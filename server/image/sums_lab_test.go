@@ -74,8 +74,8 @@ func age(t *testing.T, i *Image) {
 // tamper changes head.img behind the image's back.
 func tamper(t *testing.T, i *Image, off int64, p []byte) {
 	t.Helper()
-	testkit.Check(t, i.source().writeData(p, off))
-	testkit.Check(t, i.source().img.Sync())
+	testkit.Check(t, i.source().Data.WriteData(p, off))
+	testkit.Check(t, i.source().Data.Raw.Sync())
 }
 
 func inspected(t *testing.T, i *Image, off int64) block.Inspected {

@@ -71,7 +71,7 @@ func TestPostVerifiesAndSums(t *testing.T) {
 		isAll(t, buffer, 'x')
 		tamper(t, i, grain, []byte{1})
 		want(t, read(grain), block.ErrCorrupt)
-		testkit.Check(t, i.source().img.PunchHole(2*grain, grain))
+		testkit.Check(t, i.source().Data.Raw.PunchHole(2*grain, grain))
 		want(t, read(2*grain), block.ErrCorrupt)
 	}
 	if pins, _, _ := i.disk.cache.Occupancy(); pins != 0 {

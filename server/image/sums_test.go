@@ -2,19 +2,23 @@ package image
 
 import (
 	"bytes"
+	"encoding/binary"
 	"errors"
 	"hash/crc32"
 	"testing"
 
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/index"
+	"github.com/gabion-storage/gabion/server/image/internal/sums"
+	"github.com/gabion-storage/gabion/server/image/internal/volume"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
 // selfSummed returns a block that ends in its own CRC-32C.
 func selfSummed(b byte) []byte {
 	p := fill(b, grain-4)
-	return le.AppendUint32(p, crc32.Checksum(p, crc32.MakeTable(crc32.Castagnoli)))
+	return binary.LittleEndian.AppendUint32(p, crc32.Checksum(p, crc32.MakeTable(crc32.Castagnoli)))
 }
 
 func TestChecksumsRevealDamage(t *testing.T) {
@@ -39,12 +43,12 @@ func TestChecksumsRevealDamage(t *testing.T) {
 			expected := uint32(0)
 			if c.written != nil {
 				testkit.Check(t, do(l.Image, put(2, at, c.written)))
-				expected = blockSum(c.written)
+				expected = sums.BlockSum(c.written)
 			}
 			age(t, l.Image)
 			if c.found == nil {
-				testkit.Check(t, l.source().img.PunchHole(at, grain))
-				testkit.Check(t, l.source().img.Sync())
+				testkit.Check(t, l.source().Data.Raw.PunchHole(at, grain))
+				testkit.Check(t, l.source().Data.Raw.Sync())
 			} else {
 				tamper(t, l.Image, at, c.found)
 			}
@@ -84,23 +88,23 @@ func isCorrupt(t *testing.T, i *Image, at int64, expected uint32) {
 
 func TestDamageToHeadSumIsNotCorruption(t *testing.T) {
 	for name, damage := range map[string]func(vfs.Dir, vfs.File) error{
-		"flipped": func(_ vfs.Dir, f vfs.File) error { _, err := f.WriteAt([]byte{1}, pageSize+100); return err },
-		"zeroed":  func(_ vfs.Dir, f vfs.File) error { return f.PunchHole(pageSize, pageSize) },
+		"flipped": func(_ vfs.Dir, f vfs.File) error { _, err := f.WriteAt([]byte{1}, index.PageSize+100); return err },
+		"zeroed":  func(_ vfs.Dir, f vfs.File) error { return f.PunchHole(index.PageSize, index.PageSize) },
 		"misplaced": func(_ vfs.Dir, f vfs.File) error {
-			p := make([]byte, pageSize)
+			p := make([]byte, index.PageSize)
 			_, err := f.ReadAt(p, 0)
-			_, failed := f.WriteAt(p, pageSize)
+			_, failed := f.WriteAt(p, index.PageSize)
 			return errors.Join(err, failed)
 		},
-		"truncated": func(_ vfs.Dir, f vfs.File) error { return f.Truncate(pageSize + 10) },
-		"deleted":   func(dir vfs.Dir, _ vfs.File) error { return dir.Unlink(sumFile) },
+		"truncated": func(_ vfs.Dir, f vfs.File) error { return f.Truncate(index.PageSize + 10) },
+		"deleted":   func(dir vfs.Dir, _ vfs.File) error { return dir.Unlink(sums.FileName) },
 	} {
 		t.Run(name, func(t *testing.T) {
 			l := newSumsLab(t, extent)
 			testkit.Check(t, do(l.Image, put(1, 0, blocksOf("a"))))
 			testkit.Check(t, do(l.Image, put(2, extent, blocksOf("bc"))))
 			age(t, l.Image)
-			f, err := l.dir().Open(sumFile, 0)
+			f, err := l.dir().Open(sums.FileName, 0)
 			testkit.Check(t, err)
 			testkit.Check(t, damage(l.dir(), f))
 			l.crash(1)
@@ -109,7 +113,7 @@ func TestDamageToHeadSumIsNotCorruption(t *testing.T) {
 			if n := l.disk.Integrity(); n.CorruptBlocks != 0 || n.DamagedPages != 1 {
 				t.Errorf("%+v", n)
 			}
-			testkit.Check(t, verdict(l.Image, block.Vouch, extent, blockSum(blocksOf("b"))))
+			testkit.Check(t, verdict(l.Image, block.Vouch, extent, sums.BlockSum(blocksOf("b"))))
 			age(t, l.Image)
 			l.crash(0)
 			hasCondition(t, l.Image, extent, block.Good)
@@ -141,7 +145,7 @@ func TestPartialWriteKeepsABlockBad(t *testing.T) {
 func TestCondemnedBlockIsGoodWithItsRightContent(t *testing.T) {
 	l := newSumsLab(t, extent)
 	testkit.Check(t, do(l.Image, put(1, 0, blocksOf("x"))))
-	testkit.Check(t, verdict(l.Image, block.Condemn, 0, blockSum(blocksOf("a"))))
+	testkit.Check(t, verdict(l.Image, block.Condemn, 0, sums.BlockSum(blocksOf("a"))))
 	l.crash(0)
 	tamper(t, l.Image, 0, blocksOf("x"))
 	hasCondition(t, l.Image, 0, block.Condemned)
@@ -166,10 +170,10 @@ func TestStaleBitsClearUnderLoadElsewhere(t *testing.T) {
 	testkit.Check(t, do(l.Image, put(1, 5*region, blocksOf("aa"))))
 	testkit.Check(t, do(l.Image, put(1, extent, blocksOf("a"))))
 	for range 2 {
-		running := writeOf(put(2, 5*region, blocksOf("bb")))
-		testkit.Check(t, l.index.admit(&running))
+		running := index.WriteOf(put(2, 5*region, blocksOf("bb")))
+		testkit.Check(t, l.handle.Index.Admit(&running))
 		testkit.Check(t, l.Checkpoint())
-		l.index.finish(&running)
+		l.handle.Index.Finish(&running)
 	}
 	if stale := l.Stale(); len(stale) != 1 || stale[0] != (block.ExtentMarks{Regions: 3 << 5}) {
 		t.Fatalf("stale: %x", stale)
@@ -187,8 +191,8 @@ func TestStaleBitsClearUnderLoadElsewhere(t *testing.T) {
 
 func TestSlowWriteKeepsItsStaleBit(t *testing.T) {
 	l := newSumsLab(t, extent)
-	running := writeOf(put(1, 0, blocksOf("a")))
-	testkit.Check(t, l.index.admit(&running))
+	running := index.WriteOf(put(1, 0, blocksOf("a")))
+	testkit.Check(t, l.handle.Index.Admit(&running))
 	for range 3 {
 		testkit.Check(t, l.Checkpoint())
 		testkit.Check(t, l.ClearMarks(1, Behind|Unflushed))
@@ -196,7 +200,7 @@ func TestSlowWriteKeepsItsStaleBit(t *testing.T) {
 	if len(l.Stale()) != 1 {
 		t.Error("the bit was cleared under a running write")
 	}
-	l.index.finish(&running)
+	l.handle.Index.Finish(&running)
 	age(t, l.Image)
 }
 
@@ -232,13 +236,13 @@ func TestChecksumsOnAFullDisk(t *testing.T) {
 func TestDroppedVerdictIsNotDurable(t *testing.T) {
 	l := newSumsLab(t, extent)
 	verdicts := []block.Verdict{{Kind: block.CondemnBlind}}
-	_, err := l.source().amend(verdicts)
+	_, err := l.source().Amend(verdicts)
 	testkit.Check(t, err)
 	testkit.Check(t, l.rules.Add("write head.sum #1 enospc"))
-	for e := int64(1); e <= minCachedPages; e++ {
+	for e := int64(1); e <= sums.MinCachedPages; e++ {
 		testkit.Check(t, do(l.Image, put(1, e*extent, blocksOf("a"))))
 	}
-	want(t, l.source().persist(verdicts), block.ErrNoSpace)
+	want(t, l.source().Persist(verdicts), block.ErrNoSpace)
 }
 
 func TestFailedWriteIsNotCorruption(t *testing.T) {
@@ -256,10 +260,10 @@ func TestSaveKeepsTheMinority(t *testing.T) {
 	testkit.Check(t, verdict(l.Image, block.Save, grain, 0))
 	testkit.Check(t, do(l.Image, put(2, 0, blocksOf("xyz"))))
 	l.crash(0)
-	saved, err := vfs.ReadFile(l.dir(), minorityFile, 1<<20)
+	saved, err := vfs.ReadFile(l.dir(), volume.MinorityFile, 1<<20)
 	testkit.Check(t, err)
 	if !bytes.Equal(saved, blocksOf(".b")) {
-		t.Errorf("%s has %d other bytes", minorityFile, len(saved))
+		t.Errorf("%s has %d other bytes", volume.MinorityFile, len(saved))
 	}
 	testkit.Check(t, l.disk.Quarantine(volA, "deleted"))
 	testkit.Check(t, l.disk.Purge(volA))
@@ -270,14 +274,14 @@ func TestFormat1StaysUntilChecksumsAreOn(t *testing.T) {
 	l := &sumsLab{t: t, mem: m, config: labConfig()}
 	versions := func(a, b uint32) {
 		t.Helper()
-		p, err := vfs.ReadFile(l.dir(), indexFile, 1<<20)
+		p, err := vfs.ReadFile(l.dir(), index.FileName, 1<<20)
 		testkit.Check(t, err)
-		if le.Uint32(p[8:]) != a || le.Uint32(p[pageSize+8:]) != b {
-			t.Fatalf("versions %d and %d", le.Uint32(p[8:]), le.Uint32(p[pageSize+8:]))
+		if binary.LittleEndian.Uint32(p[8:]) != a || binary.LittleEndian.Uint32(p[index.PageSize+8:]) != b {
+			t.Fatalf("versions %d and %d", binary.LittleEndian.Uint32(p[8:]), binary.LittleEndian.Uint32(p[index.PageSize+8:]))
 		}
-		for at := headerSize; at < len(p) && a == 1; at += slotSize {
-			if slotFlags(le.Uint32(p[at+12:]))&^(present|written) != 0 || bytes.Count(p[at+40:at+60], []byte{0}) != 20 {
-				t.Fatalf("an older server cannot read the slot %x", p[at:at+slotSize])
+		for at := index.HeaderSize; at < len(p) && a == 1; at += index.SlotSize {
+			if index.SlotFlags(binary.LittleEndian.Uint32(p[at+12:]))&^(index.Present|index.Written) != 0 || bytes.Count(p[at+40:at+60], []byte{0}) != 20 {
+				t.Fatalf("an older server cannot read the slot %x", p[at:at+index.SlotSize])
 			}
 		}
 	}
@@ -287,7 +291,7 @@ func TestFormat1StaysUntilChecksumsAreOn(t *testing.T) {
 	testkit.Check(t, i.Checkpoint())
 	testkit.Check(t, i.disk.Close())
 	versions(1, 1)
-	_, err := l.dir().Stat(sumFile)
+	_, err := l.dir().Stat(sums.FileName)
 	want(t, err, block.ErrNotFound)
 
 	l.crash(0)
@@ -302,7 +306,7 @@ func TestFormat1StaysUntilChecksumsAreOn(t *testing.T) {
 func TestRecordDamagedWhileOpenLeavesDataUnchecked(t *testing.T) {
 	i := newImage(t, openDisk(t, labFS(t)), volA, extent)
 	testkit.Check(t, i.ClearMarks(0, Behind|Unflushed)) // drops the records from memory
-	_, err := i.indexFile(t).WriteAt([]byte{0xff}, groupOffset(0))
+	_, err := i.indexFile(t).WriteAt([]byte{0xff}, index.GroupOffset(0))
 	testkit.Check(t, err)
 	testkit.Check(t, do(i, put(1, 0, blocksOf("a"))))
 	testkit.Check(t, i.SetChecksums(true))

@@ -9,6 +9,8 @@ import (
 	"sync"
 
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/snapshot"
+	"github.com/gabion-storage/gabion/server/image/internal/volume"
 )
 
 // Tidy frees the space of deleted snapshots and sources, and compacts indexes. The disk's owner calls it
@@ -19,31 +21,31 @@ func (d *Disk) Tidy(ctx context.Context) error {
 		if err := ctx.Err(); err != nil {
 			return err
 		}
-		if err := d.enter(); err != nil {
+		if err := d.device.Enter(); err != nil {
 			return err
 		}
-		defer d.leave()
-		return d.freeing(do)
+		defer d.device.Leave()
+		return d.device.Freeing(do)
 	}
 	mayFree := d.freeable(step)
-	errs := []error{step(d.releaseSuperseded), step(d.histories.removeLeftovers), d.reclaimStrays(step, mayFree)}
-	for pending := slices.Clone(d.histories.all()); len(pending) > 0 && ctx.Err() == nil; pending = pending[1:] {
+	errs := []error{step(d.releaseSuperseded), step(d.histories.RemoveLeftovers), d.reclaimStrays(step, mayFree)}
+	for pending := slices.Clone(d.histories.All()); len(pending) > 0 && ctx.Err() == nil; pending = pending[1:] {
 		h := pending[0]
-		more, err := h.tidy(ctx, step, mayFree)
+		more, err := h.Tidy(ctx, step, mayFree)
 		if more {
 			pending = append(pending, h)
-			_ = step(d.histories.adjustBallast) // the last call reports the same errors
+			_ = step(d.histories.AdjustBallast) // the last call reports the same errors
 		}
-		if err != nil && !errors.Is(err, errChainGone) && !errors.Is(err, block.ErrCorrupt) {
-			errs = append(errs, fmt.Errorf("tidy the snapshots of volume %s on disk %s: %w", h.id.source, d.name, err))
+		if err != nil && !errors.Is(err, snapshot.ErrChainGone) && !errors.Is(err, block.ErrCorrupt) {
+			errs = append(errs, fmt.Errorf("tidy the snapshots of volume %s on disk %s: %w", h.ID.Source, d.device.Name, err))
 		}
 	}
-	return errors.Join(append(errs, step(d.histories.adjustBallast))...)
+	return errors.Join(append(errs, step(d.histories.AdjustBallast))...)
 }
 
 // freeable selects the volumes whose unneeded blocks may be freed. Those of a volume with a lost chain
 // may be the last copy of its snapshots.
-func (d *Disk) freeable(step stepper) sourceFilter {
+func (d *Disk) freeable(step snapshot.Stepper) snapshot.SourceFilter {
 	lost := sync.OnceValues(func() (sources []block.VolumeID, err error) {
 		err = step(func() (err error) {
 			if sources, err = d.lostChains(); errors.Is(err, block.ErrUnavailable) {
@@ -60,16 +62,16 @@ func (d *Disk) freeable(step stepper) sourceFilter {
 }
 
 // reclaimStrays frees some of the stray extent groups of each open image.
-func (d *Disk) reclaimStrays(step stepper, mayFree sourceFilter) (err error) {
+func (d *Disk) reclaimStrays(step snapshot.Stepper, mayFree snapshot.SourceFilter) (err error) {
 	for _, i := range d.OpenImages() {
-		runs := d.histories.strayRuns(i.handle)
-		if len(runs) == 0 || !mayFree(i.id) {
+		runs := d.histories.StrayRuns(i.handle)
+		if len(runs) == 0 || !mayFree(i.handle.ID) {
 			continue
 		}
-		d.log.Info("freeing extent groups that no snapshot uses", "disk_id", d.name, "volume_id", i.name, "runs", len(runs))
-		for _, run := range runs[:min(len(runs), tidySteps/block.ExtentsPerRun)] {
+		d.device.Log.Info("freeing extent groups that no snapshot uses", "disk_id", d.device.Name, "volume_id", i.handle.Name, "runs", len(runs))
+		for _, run := range runs[:min(len(runs), snapshot.TidySteps/block.ExtentsPerRun)] {
 			failure := step(func() error {
-				return i.operation("free extents of volume "+i.name, func() error { return i.content.reclaimRuns([]block.RunIndex{run}) })
+				return i.handle.Operation("free extents of volume "+i.handle.Name, func() error { return i.content.ReclaimRuns([]block.RunIndex{run}) })
 			})
 			if failure != nil && !errors.Is(failure, block.ErrShutdown) {
 				err = errors.Join(err, failure)
@@ -83,14 +85,14 @@ func (d *Disk) reclaimStrays(step stepper, mayFree sourceFilter) (err error) {
 // orphans lists the snapshots that have more layers than logged images, and the sources of damaged
 // chains.
 func (d *Disk) orphans() (ids []block.VolumeID) {
-	for id, list := range d.histories.layers() {
-		if h := d.place(id); h.cutting.Load() == 0 && (!h.exists.Load() || len(list) > 1 || d.findDataFile(id) == nil) {
+	for id, list := range d.histories.Layers() {
+		if h := d.place(id); h.Cutting.Load() == 0 && (!h.Exists.Load() || len(list) > 1 || d.findDataFile(id) == nil) {
 			ids = append(ids, id)
 		}
 	}
-	for _, h := range d.histories.all() {
-		if errors.Is(h.open(), block.ErrCorrupt) {
-			ids = append(ids, h.id.source)
+	for _, h := range d.histories.All() {
+		if errors.Is(h.Open(), block.ErrCorrupt) {
+			ids = append(ids, h.ID.Source)
 		}
 	}
 	return ids
@@ -98,20 +100,20 @@ func (d *Disk) orphans() (ids []block.VolumeID) {
 
 // releaseSuperseded deletes the layers of earlier attempts, once a snapshot's image names another.
 func (d *Disk) releaseSuperseded() (err error) {
-	found := d.histories.layers()
-	maps.DeleteFunc(found, func(id block.VolumeID, list []placedLayer) bool { return len(list) < 2 })
-	for _, id := range slices.SortedFunc(maps.Keys(found), compareVolumes) {
-		err = errors.Join(err, deleteLayers(d.unusedLayers(id, found[id], noProof)))
+	found := d.histories.Layers()
+	maps.DeleteFunc(found, func(id block.VolumeID, list []snapshot.PlacedLayer) bool { return len(list) < 2 })
+	for _, id := range slices.SortedFunc(maps.Keys(found), volume.CompareVolumes) {
+		err = errors.Join(err, snapshot.DeleteLayers(d.unusedLayers(id, found[id], noProof)))
 	}
 	return err
 }
 
 // purgeLayers is the part of Purge that concerns chains.
 func (d *Disk) purgeLayers(id block.VolumeID) error {
-	err := deleteLayers(d.unusedLayers(id, d.histories.layers()[id], purgeProof))
-	for _, h := range d.histories.of(id) {
-		if h.open() == nil {
-			err = errors.Join(err, h.removeIfUnused())
+	err := snapshot.DeleteLayers(d.unusedLayers(id, d.histories.Layers()[id], purgeProof))
+	for _, h := range d.histories.Of(id) {
+		if h.Open() == nil {
+			err = errors.Join(err, h.RemoveIfUnused())
 		}
 	}
 	return err
@@ -127,17 +129,17 @@ const (
 )
 
 // unusedLayers returns those of a snapshot's layers that may be deleted; SNAPSHOTS.md has the table.
-func (d *Disk) unusedLayers(id block.VolumeID, list []placedLayer, p proof) []placedLayer {
+func (d *Disk) unusedLayers(id block.VolumeID, list []snapshot.PlacedLayer, p proof) []snapshot.PlacedLayer {
 	if len(list) == 0 {
 		return nil
 	}
 	h := d.place(id)
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	if h.cutting.Load() > 0 || !h.exists.Load() && p == noProof {
+	if h.Cutting.Load() > 0 || !h.Exists.Load() && p == noProof {
 		return nil
 	}
-	if !h.exists.Load() {
+	if !h.Exists.Load() {
 		return list
 	}
 	img, err := h.open()
@@ -145,13 +147,13 @@ func (d *Disk) unusedLayers(id block.VolumeID, list []placedLayer, p proof) []pl
 		return nil
 	}
 	if p != notMember && !img.hasExtents() { // a seal creates such an image if the directory has vanished
-		if replaced, _ := d.quarantined(id.String()); len(replaced) == 0 {
+		if replaced, _ := d.device.Quarantined(id.String()); len(replaced) == 0 {
 			return nil
 		}
 	}
-	return slices.DeleteFunc(list, func(l placedLayer) bool {
-		used := img.content.layerIn(l.history)
-		return used != nil && used.layer == l.Layer
+	return slices.DeleteFunc(list, func(l snapshot.PlacedLayer) bool {
+		used := img.content.LayerIn(l.History)
+		return used != nil && used.Layer == l.Layer
 	})
 }
 
@@ -159,12 +161,12 @@ func (d *Disk) unusedLayers(id block.VolumeID, list []placedLayer, p proof) []pl
 // must have proof that the disk is no member of that snapshot. It has no effect if the snapshot has a
 // quarantined image.
 func (d *Disk) PurgeAttempts(id block.VolumeID) error {
-	if err := d.enter(); err != nil {
+	if err := d.device.Enter(); err != nil {
 		return err
 	}
-	defer d.leave()
-	if replaced, err := d.quarantined(id.String()); err != nil || len(replaced) > 0 {
+	defer d.device.Leave()
+	if replaced, err := d.device.Quarantined(id.String()); err != nil || len(replaced) > 0 {
 		return err
 	}
-	return deleteLayers(d.unusedLayers(id, d.histories.layers()[id], notMember))
+	return snapshot.DeleteLayers(d.unusedLayers(id, d.histories.Layers()[id], notMember))
 }

@@ -9,6 +9,10 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/datafile"
+	"github.com/gabion-storage/gabion/server/image/internal/device"
+	"github.com/gabion-storage/gabion/server/image/internal/index"
+	"github.com/gabion-storage/gabion/server/image/internal/snapshot"
 	"github.com/gabion-storage/gabion/server/vfs"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
 )
@@ -22,7 +26,7 @@ func TestWhenALayerIsDeleted(t *testing.T) {
 	}
 	allocate := func(w *wreck) { newImage(w.t, w.disk, volB, extent) }
 	fail := func(kind, name string) func(*wreck) {
-		return func(w *wreck) { w.restart(); w.disk.histories.layers(); w.fails = failing(kind, name) }
+		return func(w *wreck) { w.restart(); w.disk.histories.Layers(); w.fails = failing(kind, name) }
 	}
 	cut := func(w *wreck) {
 		source := getImage(w.t, w.disk, volA)
@@ -35,7 +39,7 @@ func TestWhenALayerIsDeleted(t *testing.T) {
 		tidy, attempts, purge bool
 	}{
 		{name: "its image names it"},
-		{name: "its image is damaged", steps: steps{func(w *wreck) { w.garble(imagePath(volB), indexFile) }}},
+		{name: "its image is damaged", steps: steps{func(w *wreck) { w.garble(imagePath(volB), index.FileName) }}},
 		{name: "its image is quarantined", steps: steps{quarantine}, purge: true},
 		{name: "it has no image", steps: steps{vanish}, attempts: true, purge: true},
 		{name: "two layers have no image", steps: steps{vanish, create, vanish}, attempts: true, purge: true},
@@ -45,7 +49,7 @@ func TestWhenALayerIsDeleted(t *testing.T) {
 		{name: "a resync has started", steps: steps{vanish, create, allocate}, tidy: true, attempts: true, purge: true},
 		{name: "a plain image has replaced it", steps: steps{quarantine, allocate}, purge: true},
 		{name: "another attempt has left a plain image", steps: steps{vanish, allocate}, attempts: true, purge: true},
-		{name: "the new image cannot be opened", steps: steps{quarantine, create, fail("open", indexFile)}},
+		{name: "the new image cannot be opened", steps: steps{quarantine, create, fail("open", index.FileName)}},
 		{name: "the quarantine cannot be listed", steps: steps{quarantine, fail("readdir", "")}},
 		{name: "the same, with a new image", steps: steps{vanish, create, fail("readdir", "")}},
 		{name: "the disk is closed", steps: steps{vanish, func(w *wreck) { testkit.Check(w.t, w.disk.Close()) }}},
@@ -66,7 +70,7 @@ func TestWhenALayerIsDeleted(t *testing.T) {
 				w.fails, w.mem = nil, w.mem.Crash(1)
 				w.restart()
 				hasBlocks(t, openVerifying(t, w.disk, volC), "baaa")
-				return !slices.ContainsFunc(w.disk.histories.layers()[volB], func(l placedLayer) bool { return l.Number == 1 })
+				return !slices.ContainsFunc(w.disk.histories.Layers()[volB], func(l snapshot.PlacedLayer) bool { return l.Number == 1 })
 			}
 			tidy := deletes(func(d *Disk, _ block.VolumeID) error { return d.Tidy(t.Context()) })
 			if attempts, purge := deletes((*Disk).PurgeAttempts), deletes((*Disk).Purge); tidy != c.tidy || attempts != c.attempts || purge != c.purge {
@@ -96,10 +100,10 @@ func TestWhenAnIntactChainIsDeleted(t *testing.T) {
 		{name: "a snapshot remains", deleted: ids{volA, volB}, chain: true, retired: true},
 		{name: "the source goes last", deleted: ids{volB, volC, volA}},
 		{name: "a snapshot goes last", deleted: ids{volA, volC, volB}},
-		{name: "the source cannot be opened", deleted: ids{volB, volC}, fails: failing("open", imageFile), chain: true},
+		{name: "the source cannot be opened", deleted: ids{volB, volC}, fails: failing("open", datafile.FileName), chain: true},
 		{name: "the chain cannot be opened", deleted: ids{volB, volC, volA}, fails: failing("readdir", ".1"), chain: true},
 		{name: "its manifests cannot be read", deleted: ids{volB, volA}, fails: failing("read", ""), chain: true, retired: true},
-		{name: "its base cannot be deleted", deleted: ids{volA, volB, volC}, fails: failing("unlink", imageFile), chain: true, retired: true},
+		{name: "its base cannot be deleted", deleted: ids{volA, volB, volC}, fails: failing("unlink", datafile.FileName), chain: true, retired: true},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			w := newWreck(t)
@@ -110,15 +114,15 @@ func TestWhenAnIntactChainIsDeleted(t *testing.T) {
 			}
 			w.quarantine(last)
 			w.restart()
-			h := w.disk.histories.all()[0]
+			h := w.disk.histories.All()[0]
 			w.fails = c.fails
 			if err := errors.Join(w.disk.Purge(last), w.disk.Tidy(t.Context())); c.fails == nil {
 				testkit.Check(t, err)
-				if listed := w.disk.histories.find(h.id) != nil; listed != c.chain || errors.Is(h.checkBase(), errChainGone) == listed {
-					t.Fatalf("the chain is listed: %t, and its use returns %v", listed, h.checkBase())
+				if listed := w.disk.histories.Find(h.ID) != nil; listed != c.chain || errors.Is(h.CheckBase(), snapshot.ErrChainGone) == listed {
+					t.Fatalf("the chain is listed: %t, and its use returns %v", listed, h.CheckBase())
 				}
 			}
-			if chain, retired := w.files(w.chain, ""), w.files(volumesDir, retiredPrefix); len(chain) > 0 != c.chain || len(retired) > 0 != c.retired {
+			if chain, retired := w.files(w.chain, ""), w.files(device.VolumesDir, snapshot.RetiredPrefix); len(chain) > 0 != c.chain || len(retired) > 0 != c.retired {
 				t.Fatalf("%v and %v remain", chain, retired)
 			}
 		})
@@ -127,8 +131,8 @@ func TestWhenAnIntactChainIsDeleted(t *testing.T) {
 
 func TestWhenAnEmptyChainIsAboutToBeUsed(t *testing.T) {
 	t.Run("its base has joined it in memory", func(t *testing.T) {
-		h := newSumsLab(t, extent).source().join(true)
-		testkit.Check(t, errors.Join(h.removeIfUnused(), h.checkBase()))
+		h := newSumsLab(t, extent).source().Join(true)
+		testkit.Check(t, errors.Join(h.RemoveIfUnused(), h.CheckBase()))
 	})
 	t.Run("its base is closed", func(t *testing.T) {
 		w := newWreck(t)
@@ -139,7 +143,7 @@ func TestWhenAnEmptyChainIsAboutToBeUsed(t *testing.T) {
 		w.tidy(2)
 		testkit.Check(t, closeImages(w.disk.all()))
 		w.fails = func(vfstest.Op) bool { return true }
-		testkit.Check(t, w.disk.histories.all()[0].removeIfUnused())
+		testkit.Check(t, w.disk.histories.All()[0].RemoveIfUnused())
 		w.fails = nil
 	})
 	t.Run("a layer arrives while its base is opened", func(t *testing.T) {
@@ -147,16 +151,16 @@ func TestWhenAnEmptyChainIsAboutToBeUsed(t *testing.T) {
 		w.restart()
 		w.quarantine(volA, volB, volC)
 		w.restart()
-		h := w.disk.histories.layers()[volB][0].history
-		for _, l := range h.chain.Layers() {
+		h := w.disk.histories.Layers()[volB][0].History
+		for _, l := range h.Chain.Layers() {
 			testkit.Check(t, l.Delete())
 		}
 		w.fails = func(vfstest.Op) bool {
 			w.fails = nil
-			h.chain.Insert(volD, nil)
+			h.Chain.Insert(volD, nil)
 			return false
 		}
-		testkit.Check(t, errors.Join(h.removeIfUnused(), h.checkBase()))
+		testkit.Check(t, errors.Join(h.RemoveIfUnused(), h.CheckBase()))
 	})
 }
 
@@ -184,7 +188,7 @@ func TestWhichFilesOfAChainAreLeftovers(t *testing.T) {
 			if err := w.disk.Tidy(t.Context()); (err != nil) != (c.fails != nil) {
 				t.Fatal(err)
 			}
-			if c.deletes && takeLogged(t, getImage(t, w.disk, volA), volD).snapshot().layer.Number <= 901 {
+			if c.deletes && takeLogged(t, getImage(t, w.disk, volA), volD).snapshot().Layer.Number <= 901 {
 				t.Error("a leftover's number can be reused")
 			}
 			for _, name := range slices.AppendSeq(logs, maps.Keys(leftover)) {
@@ -236,12 +240,12 @@ func TestWhenKeptExtentsAreFreed(t *testing.T) {
 			c.change(w)
 			w.restart()
 			source := getImage(t, w.disk, volA)
-			if w.tidy(2); source.index.kept(0) == c.freed {
+			if w.tidy(2); source.handle.Index.Kept(0) == c.freed {
 				t.Fatalf("the extent is kept: %t", c.freed)
 			}
 			w.fails = nil
 			deleteSnapshots(volB, volC)(w)
-			if w.tidy(2); source.index.kept(0) {
+			if w.tidy(2); source.handle.Index.Kept(0) {
 				t.Fatal("the extent is kept without its snapshots")
 			}
 		})

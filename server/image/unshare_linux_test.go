@@ -14,10 +14,13 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/datafile"
+	"github.com/gabion-storage/gabion/server/image/internal/device"
+	"github.com/gabion-storage/gabion/server/image/internal/upkeep"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
-const xfsVolume = 16 * pieceSize
+const xfsVolume = 16 * upkeep.PieceSize
 
 // snapshottedOnXFS returns a full volume that shares all its blocks with volB.
 func snapshottedOnXFS(t *testing.T, mode Mode) (*mounted, *Image) {
@@ -73,19 +76,19 @@ func TestDenseWritesOnXFSLeaveFewFragments(t *testing.T) {
 			const blocks = xfsVolume / grain
 			overwrite(t, i, rand.New(rand.NewPCG(1, 1)).Perm(blocks)[:blocks/2])
 			extents := make([]vfs.Extent, blocks)
-			n, err := i.source().img.(vfs.ExtentMapper).Extents(extents, 0)
+			n, err := i.source().Data.Raw.(vfs.ExtentMapper).Extents(extents, 0)
 			testkit.Check(t, err)
 			t.Logf("%d fragments", n)
 			if plain := blocks / 2; n > plain/4 {
 				t.Errorf("%d fragments; plain copy-on-write leaves about %d", n, plain)
 			}
 			if mode == Direct {
-				cached, err := exec.Command("fincore", "-nbo", "RES", filepath.Join(m.point, volumesDir, volA.String(), imageFile)).Output()
+				cached, err := exec.Command("fincore", "-nbo", "RES", filepath.Join(m.point, device.VolumesDir, volA.String(), datafile.FileName)).Output()
 				if err != nil {
 					testkit.Unavailable(t, err.Error())
 				}
 				// The kernel keeps a page that another thread still refers to, as one may on a busy machine.
-				if got, err := strconv.Atoi(strings.TrimSpace(string(cached))); err != nil || got > pieceSize {
+				if got, err := strconv.Atoi(strings.TrimSpace(string(cached))); err != nil || got > upkeep.PieceSize {
 					t.Errorf("%d bytes remain in the page cache: %v", got, err)
 				}
 			}
@@ -102,14 +105,14 @@ func TestAgedPieceOnXFSIsNotCopied(t *testing.T) {
 			testkit.Check(t, writeFastest(i, put(2, (first+4*n)*grain, buf)))
 		}
 	}
-	i.pieces().SetSurveys(maxSurveys) // as if the writes were slow
-	scatter(0, maxFragments)
+	i.pieces().SetSurveys(upkeep.MaxSurveys) // as if the writes were slow
+	scatter(0, upkeep.MaxFragments)
 	i.pieces().SetSurveys(0)
 	testkit.Check(t, errors.Join(i.Cut(into(i, volC, 1)), i.FinishCut(t.Context(), volC)))
-	scatter(2, 2*writesPerCopy)
-	var m pieceMap
-	_, err := i.source().unsharer.BlockStates(m[:], 0)
-	if shared := m.shared(); err != nil || shared != pieceSize/grain-2*writesPerCopy {
+	scatter(2, 2*upkeep.WritesPerCopy)
+	var m upkeep.PieceMap
+	_, err := i.source().Data.Unsharer.BlockStates(m[:], 0)
+	if shared := m.Shared(); err != nil || shared != upkeep.PieceSize/grain-2*upkeep.WritesPerCopy {
 		t.Errorf("%d blocks are still shared: %v", shared, err)
 	}
 }
@@ -144,14 +147,14 @@ func TestTrackedWritesDoNotAllocate(t *testing.T) {
 func TestWriteBackFailsDuringAnUnshare(t *testing.T) {
 	m, stuffing := mountOverTmpfs(t)
 	d := m.open(m.config(Buffered))
-	i := newImage(t, d, volA, pieceSize)
-	testkit.Check(t, do(i, put(1, 0, fill(1, pieceSize))))
+	i := newImage(t, d, volA, upkeep.PieceSize)
+	testkit.Check(t, do(i, put(1, 0, fill(1, upkeep.PieceSize))))
 	testkit.Check(t, i.Cut(into(i, volB, 1)))
 	testkit.Check(t, i.FinishCut(t.Context(), volB))
 	testkit.Check(t, do(i, put(2, 0, fill(2, grain))))
 
 	_ = command("dd", "if=/dev/zero", "of="+stuffing, "bs=64k", "status=none")
-	err := i.source().unsharer.Unshare(0, pieceSize)
+	err := i.source().Data.Unsharer.Unshare(0, upkeep.PieceSize)
 	testkit.Check(t, os.Remove(stuffing))
 	if errors.Is(err, block.ErrUnsupported) {
 		testkit.Unavailable(t, errors.Join(err, d.Close()).Error())
@@ -161,5 +164,5 @@ func TestWriteBackFailsDuringAnUnshare(t *testing.T) {
 
 	d = m.open(m.config(Buffered))
 	defer d.Close()
-	isAll(t, get(t, getImage(t, d, volA), grain, pieceSize-grain), 1)
+	isAll(t, get(t, getImage(t, d, volA), grain, upkeep.PieceSize-grain), 1)
 }

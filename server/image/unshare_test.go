@@ -10,6 +10,9 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/datafile"
+	"github.com/gabion-storage/gabion/server/image/internal/sums"
+	"github.com/gabion-storage/gabion/server/image/internal/upkeep"
 	"github.com/gabion-storage/gabion/server/vfs"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
 )
@@ -28,9 +31,9 @@ type unshareLab struct {
 }
 
 func newUnshareLab(t *testing.T) *unshareLab {
-	l := &unshareLab{t: t, mem: labFS(t), calls: map[string]int{}, content: fill(1, 2*pieceSize)}
+	l := &unshareLab{t: t, mem: labFS(t), calls: map[string]int{}, content: fill(1, 2*upkeep.PieceSize)}
 	l.fs = vfstest.Inject(l.mem, func(op vfstest.Op) error {
-		if op.Name == imageFile {
+		if op.Name == datafile.FileName {
 			l.calls[op.Kind]++
 		}
 		if l.before != nil {
@@ -39,7 +42,7 @@ func newUnshareLab(t *testing.T) *unshareLab {
 		return l.rules.Hook(op)
 	})
 	l.disk = openDisk(t, l.fs)
-	l.image = newImage(t, l.disk, volA, 2*pieceSize)
+	l.image = newImage(t, l.disk, volA, 2*upkeep.PieceSize)
 	testkit.Check(t, do(l.image, put(1, 0, l.content)))
 	return l
 }
@@ -68,7 +71,7 @@ func (l *unshareLab) write(count, length, stride int) {
 }
 
 // scatter writes just enough to have the first piece unshared.
-func (l *unshareLab) scatter() { l.write(writesPerCopy, 1, 10) }
+func (l *unshareLab) scatter() { l.write(upkeep.WritesPerCopy, 1, 10) }
 
 // expect checks the number of unshare calls since the last check, and the volume's content.
 func (l *unshareLab) expect(unshares int) {
@@ -79,7 +82,7 @@ func (l *unshareLab) expect(unshares int) {
 	if !bytes.Equal(get(l.t, l.image, 0, len(l.content)), l.content) {
 		l.t.Fatal("the content differs")
 	}
-	if held := l.disk.space.Held(); held != 0 {
+	if held := l.disk.device.Space.Held(); held != 0 {
 		l.t.Fatalf("%d bytes of credit are still held", held)
 	}
 	clear(l.calls)
@@ -103,19 +106,19 @@ func writeFastest(i *Image, w *block.IO) error {
 func TestConcurrentCopiesAreBounded(t *testing.T) {
 	l := newUnshareLab(t)
 	l.snapshot(volB)
-	l.image.pieces().SetSurveys(maxSurveys) // by the writers of other pieces
+	l.image.pieces().SetSurveys(upkeep.MaxSurveys) // by the writers of other pieces
 	l.scatter()
 	l.expect(0)
-	l.image.pieces().SetSurveys(maxSurveys - 1)
+	l.image.pieces().SetSurveys(upkeep.MaxSurveys - 1)
 	l.write(1, 1, 1)
 	l.expect(1)
 }
 
 func TestOnlyBusyPiecesAreUnshared(t *testing.T) {
 	for name, c := range map[string]struct{ count, length, stride, unshares, blocks, surveys int }{
-		"scattered": {writesPerCopy, 1, 10, 1, pieceSize / grain, 1},
-		"many":      {120, 1, 2, 1, pieceSize / grain, 1},
-		"few":       {writesPerCopy - 1, 1, 10, 0, writesPerCopy - 1, 0},
+		"scattered": {upkeep.WritesPerCopy, 1, 10, 1, upkeep.PieceSize / grain, 1},
+		"many":      {120, 1, 2, 1, upkeep.PieceSize / grain, 1},
+		"few":       {upkeep.WritesPerCopy - 1, 1, 10, 0, upkeep.WritesPerCopy - 1, 0},
 		"rewrites":  {50, 1, 0, 0, 1, 0},
 		"large":     {12, 16, 20, 0, 16 * 12, 0},
 	} {
@@ -128,7 +131,7 @@ func TestOnlyBusyPiecesAreUnshared(t *testing.T) {
 				t.Errorf("%d new blocks and %d surveys, want %d and %d", got, l.calls["map"], c.blocks, c.surveys)
 			}
 			l.expect(c.unshares)
-			isAll(t, get(t, getImage(t, l.disk, volB), 0, 2*pieceSize), 1)
+			isAll(t, get(t, getImage(t, l.disk, volB), 0, 2*upkeep.PieceSize), 1)
 		})
 	}
 }
@@ -138,8 +141,8 @@ func TestSlowWriterDoesNotUnshare(t *testing.T) {
 		l := newUnshareLab(t)
 		l.snapshot(volB)
 		for range 5 {
-			time.Sleep(countPeriod)
-			l.write(writesPerCopy-1, 1, 10)
+			time.Sleep(upkeep.CountPeriod)
+			l.write(upkeep.WritesPerCopy-1, 1, 10)
 		}
 		l.expect(0)
 		l.scatter()
@@ -150,9 +153,9 @@ func TestSlowWriterDoesNotUnshare(t *testing.T) {
 func TestDistantPiecesAreCountedApart(t *testing.T) {
 	l := newUnshareLab(t)
 	l.snapshot(volB)
-	for n := range int64(2 * writesPerCopy) {
-		w := put(2, n*maxCounters*pieceSize, fill(2, grain))
-		if l.image.pieces().count(w); l.image.pieces().due(w) {
+	for n := range int64(2 * upkeep.WritesPerCopy) {
+		w := put(2, n*upkeep.MaxCounters*upkeep.PieceSize, fill(2, grain))
+		if l.image.pieces().Count(w); l.image.pieces().Due(w) {
 			t.Fatalf("write %d is due", n)
 		}
 	}
@@ -174,8 +177,8 @@ func TestUnsharedDataIsSurveyedAtMostOnce(t *testing.T) {
 
 func TestEveryKindOfSharingIsNoticed(t *testing.T) {
 	fillRelative := func(l *unshareLab) *Image {
-		relative := newImage(l.t, l.disk, volC, 2*pieceSize)
-		_, err := relative.Fill(fillOf(0, l.content[:pieceSize]), []block.VolumeID{volA})
+		relative := newImage(l.t, l.disk, volC, 2*upkeep.PieceSize)
+		_, err := relative.Fill(fillOf(0, l.content[:upkeep.PieceSize]), []block.VolumeID{volA})
 		testkit.Check(l.t, err)
 		return relative
 	}
@@ -184,7 +187,7 @@ func TestEveryKindOfSharingIsNoticed(t *testing.T) {
 		"restart":          func(l *unshareLab) { l.snapshot(volC); l.restart() },
 		"clone":            func(l *unshareLab) { l.snapshot(volC); l.image = getImage(l.t, l.disk, volC) },
 		"source of a fill": func(l *unshareLab) { fillRelative(l) },
-		"target of a fill": func(l *unshareLab) { l.image, l.content = fillRelative(l), l.content[:pieceSize] },
+		"target of a fill": func(l *unshareLab) { l.image, l.content = fillRelative(l), l.content[:upkeep.PieceSize] },
 	} {
 		t.Run(name, func(t *testing.T) {
 			l := newUnshareLab(t)
@@ -202,13 +205,13 @@ func TestFillSharesAnUnsharedPieceAgain(t *testing.T) {
 	l := newUnshareLab(t)
 	l.snapshot(volB)
 	l.scatter()
-	written, err := newImage(t, l.disk, volC, pieceSize).Fill(fillOf(0, l.content[:pieceSize]), []block.VolumeID{volB})
+	written, err := newImage(t, l.disk, volC, upkeep.PieceSize).Fill(fillOf(0, l.content[:upkeep.PieceSize]), []block.VolumeID{volB})
 	testkit.Check(t, err)
 	var bytes int64
 	for start, end := range written.Ranges() {
 		bytes += end - start
 	}
-	if bytes != writesPerCopy*grain {
+	if bytes != upkeep.WritesPerCopy*grain {
 		t.Errorf("the fill wrote %d bytes", bytes)
 	}
 }
@@ -220,7 +223,7 @@ func TestUnsharePreservesAPendingClone(t *testing.T) {
 	l.scatter()
 	l.expect(1)
 	testkit.Check(t, l.image.FinishCut(t.Context(), volC))
-	isAll(t, get(t, getImage(t, l.disk, volC), 0, 2*pieceSize), 1)
+	isAll(t, get(t, getImage(t, l.disk, volC), 0, 2*upkeep.PieceSize), 1)
 }
 
 func TestUnshareKeepsHoles(t *testing.T) {
@@ -232,7 +235,7 @@ func TestUnshareKeepsHoles(t *testing.T) {
 	used := spaceUsed(t, l.disk)
 	l.scatter()
 	l.expect(2)
-	if got := spaceUsed(t, l.disk) - used; got != pieceSize-length {
+	if got := spaceUsed(t, l.disk) - used; got != upkeep.PieceSize-length {
 		t.Errorf("%d new bytes", got)
 	}
 }
@@ -241,7 +244,7 @@ func TestUnshareLeavesAFifthOfTheDiskFree(t *testing.T) {
 	for percent, unshares := range map[int64]int{79: 1, 81: 0} {
 		l := newUnshareLab(t)
 		l.snapshot(volB)
-		l.mem.SetCapacity((spaceUsed(t, l.disk) + pieceSize) * 100 / percent)
+		l.mem.SetCapacity((spaceUsed(t, l.disk) + upkeep.PieceSize) * 100 / percent)
 		l.scatter()
 		l.expect(unshares)
 	}
@@ -258,7 +261,7 @@ func TestFailedUnshareDoesNotFailTheWrite(t *testing.T) {
 				l.expect(unshares)
 				testkit.Check(t, l.image.Sync())
 				if noted := l.disk.Counters().ReadErrors > 0; noted != (cause == "eio") {
-					t.Errorf("doubted: %v", uncertain)
+					t.Errorf("doubted: %v", sums.Uncertain)
 				}
 			})
 		}
@@ -280,13 +283,13 @@ func TestPowerCutDuringAnUnshare(t *testing.T) {
 	l.expect(1)
 	for n, fs := range crashes {
 		d := openDisk(t, fs)
-		after := get(t, getImage(t, d, volA), 0, pieceSize)
-		for at := 0; at < pieceSize; at += sectorSize {
+		after := get(t, getImage(t, d, volA), 0, upkeep.PieceSize)
+		for at := 0; at < upkeep.PieceSize; at += sectorSize {
 			if b := after[at]; b != 1 && b != l.content[at] || bytes.Count(after[at:at+sectorSize], []byte{b}) != sectorSize {
 				t.Fatalf("crash %d: the sector at %d is neither old nor new", n, at)
 			}
 		}
-		isAll(t, get(t, getImage(t, d, volB), 0, pieceSize), 1)
+		isAll(t, get(t, getImage(t, d, volB), 0, upkeep.PieceSize), 1)
 	}
 	l.image = getImage(t, openDisk(t, l.mem.Crash(0)), volA)
 	l.expect(0)

@@ -3,6 +3,9 @@ package image
 import (
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image/internal/grid"
+	"github.com/gabion-storage/gabion/server/image/internal/plain"
+	"github.com/gabion-storage/gabion/server/image/internal/upkeep"
+	"github.com/gabion-storage/gabion/server/image/internal/volume"
 	"github.com/gabion-storage/gabion/server/internal/usage"
 )
 
@@ -25,8 +28,8 @@ func (d *Disk) Preallocation(id block.VolumeID) Preallocation {
 // call at a time.
 func (d *Disk) Preallocate(desc Description, takeSpace bool, placed func() []block.RunIndex) (worked bool, err error) {
 	h := d.place(desc.ID)
-	request := preallocationRequest{version: desc.Version, size: desc.Size, takeSpace: takeSpace, placed: placed, unshareBelow: d.unshareBelow}
-	step, due := h.backlog.plan(d.device, &h.volumeEntry, request)
+	request := upkeep.PreallocationRequest{Version: desc.Version, Size: desc.Size, TakeSpace: takeSpace, Placed: placed, UnshareBelow: d.unshareBelow}
+	step, due := h.backlog.Plan(d.device, &h.Entry, request)
 	if !due {
 		return false, nil
 	}
@@ -34,14 +37,14 @@ func (d *Disk) Preallocate(desc Description, takeSpace bool, placed func() []blo
 	if err != nil {
 		return false, err
 	}
-	err = i.operation("preallocate volume "+i.name, func() error {
+	err = i.handle.Operation("preallocate volume "+i.handle.Name, func() error {
 		if old, _ := i.Description(); !i.preallocated() && desc.Version > old.Version {
-			if err := i.describe(description(desc), i.adoptPolicy); err != nil {
+			if err := i.handle.Describe(volume.Description(desc), i.adoptPolicy); err != nil {
 				return err
 			}
 		}
-		return i.content.maintain(func(p *plain) (err error) {
-			worked, err = step.run(p)
+		return i.content.Maintain(func(p *plain.Image) (err error) {
+			worked, err = step.Run(p)
 			return err
 		})
 	})
@@ -50,17 +53,17 @@ func (d *Disk) Preallocate(desc Description, takeSpace bool, placed func() []blo
 
 // preallocated reports whether the image has adopted that policy.
 func (i *Image) preallocated() (on bool) {
-	_ = i.content.maintain(func(p *plain) error {
-		on = p.preallocated.Load()
+	_ = i.content.Maintain(func(p *plain.Image) error {
+		on = p.Preallocated.Load()
 		return nil
 	})
 	return on
 }
 
 // adoptPolicy switches preallocation on or off.
-func (i *Image) adoptPolicy(d description) {
-	_ = i.content.maintain(func(p *plain) error {
-		p.adoptPolicy(d)
+func (i *Image) adoptPolicy(d volume.Description) {
+	_ = i.content.Maintain(func(p *plain.Image) error {
+		p.AdoptPolicy(d)
 		return nil
 	})
 }
@@ -69,18 +72,18 @@ func (i *Image) adoptPolicy(d description) {
 // It calls rest, with no lock held and no file open, after each short part of the work, and stops
 // if that returns false. The disk's owner makes one call at a time. Failures are logged.
 func (d *Disk) Defragment(rest func() bool) {
-	if !d.reflink || d.where.Type != "xfs" {
+	if !d.device.Reflink || d.where.Type != "xfs" {
 		return
 	}
 	for _, id := range d.Images() {
-		withImage := func(what string, task func(*plain) error) error {
+		withImage := func(what string, task func(*plain.Image) error) error {
 			i, err := d.Image(id)
 			if err != nil {
 				return err
 			}
-			return i.operation(what, func() error { return i.content.maintain(task) })
+			return i.handle.Operation(what, func() error { return i.content.Maintain(task) })
 		}
-		if !d.place(id).scanned.defragment(d.device, id, withImage, rest) {
+		if !d.place(id).scanned.Defragment(d.device, id, withImage, rest) {
 			return
 		}
 	}
@@ -90,19 +93,19 @@ func (d *Disk) Defragment(rest func() bool) {
 // inaccessible or that no image uses. Its result opens an Image only to size the snapshots of a
 // preallocated one.
 func (d *Disk) ChainUsage() []usage.Chain {
-	if d.enter() != nil {
+	if d.device.Enter() != nil {
 		return nil
 	}
-	defer d.leave()
-	return describeChains(d.histories, d.blankIn)
+	defer d.device.Leave()
+	return upkeep.DescribeChains(d.histories, d.blankIn)
 }
 
 // blankIn returns the blank parts of a range of a volume, as far as its image can be opened.
 func (d *Disk) blankIn(id block.VolumeID, r grid.Range) (blank grid.Ranges) {
 	if i, err := d.Image(id); err == nil {
-		_ = i.operation("measure", func() error {
-			return i.content.maintain(func(p *plain) error {
-				blank = p.blankIn(r.Clip(grid.Range{End: p.Size()}))
+		_ = i.handle.Operation("measure", func() error {
+			return i.content.Maintain(func(p *plain.Image) error {
+				blank = p.BlankIn(r.Clip(grid.Range{End: p.Size()}))
 				return nil
 			})
 		})

@@ -6,6 +6,8 @@ import (
 
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image/internal/grid"
+	"github.com/gabion-storage/gabion/server/image/internal/index"
+	"github.com/gabion-storage/gabion/server/image/internal/snapshot"
 )
 
 // Inspect reads a range and describes each of its blocks in found. With checksums off, all readable
@@ -17,19 +19,19 @@ func (i *Image) Inspect(q block.Inspection, found []block.Inspected) error {
 
 // Fetch is Inspect, and also copies the described blocks to their places in data, unless that is nil.
 func (i *Image) Fetch(q block.Inspection, found []block.Inspected, data []byte) error {
-	if err := i.enter(); err != nil {
+	if err := i.handle.Enter(); err != nil {
 		return err
 	}
-	defer i.leave()
-	if err := i.checkRead("inspect", q.Offset, q.Length); err != nil {
+	defer i.handle.Leave()
+	if err := i.handle.CheckRead("inspect", q.Offset, q.Length); err != nil {
 		return err
 	}
 	if q.Offset%grid.Grain != 0 || q.Length > block.MaxFill || int64(len(found))*grid.Grain != q.Length || data != nil && int64(len(data)) != q.Length {
-		return i.errorAt("inspect", q.Offset, q.Length, fmt.Errorf("%w: the range is not %d whole blocks", block.ErrInvalid, len(found)))
+		return i.handle.ErrorAt("inspect", q.Offset, q.Length, fmt.Errorf("%w: the range is not %d whole blocks", block.ErrInvalid, len(found)))
 	}
-	err := i.content.fetch(q, found, data)
-	if noted := &i.entry.losses; err == nil && len(noted.get().Ranges) > 0 {
-		noted.remove(grid.RangesOf(q.Blocks(), q.Offset))
+	err := i.content.Fetch(q, found, data)
+	if noted := &i.handle.Entry.Losses; err == nil && len(noted.Get().Ranges) > 0 {
+		noted.Remove(grid.RangesOf(q.Blocks(), q.Offset))
 	}
 	return err
 }
@@ -39,21 +41,21 @@ func (i *Image) Fetch(q block.Inspection, found []block.Inspected, data []byte) 
 // returns. A crash may undo a Vouch, until a call without verdicts has returned. ErrPrecondition: a
 // block must be condemned, but checksums are off. Other errors are those of Write.
 func (i *Image) Resolve(verdicts []block.Verdict) error {
-	if err := i.enter(); err != nil {
+	if err := i.handle.Enter(); err != nil {
 		return err
 	}
-	defer i.leave()
+	defer i.handle.Leave()
 	if len(verdicts) == 0 {
-		return i.content.checkpoint(noRegions)
+		return i.content.Checkpoint(index.NoRegions)
 	}
 	off := verdicts[0].Offset
 	length := verdicts[len(verdicts)-1].Offset + grid.Grain - off
-	err := errors.Join(block.ValidateVerdicts(verdicts), i.checkRead("resolve", off, length))
+	err := errors.Join(block.ValidateVerdicts(verdicts), i.handle.CheckRead("resolve", off, length))
 	if err == nil {
-		err = i.content.resolve(verdicts)
+		err = i.content.Resolve(verdicts)
 	}
 	if err != nil {
-		return i.errorAt("resolve", off, length, err)
+		return i.handle.ErrorAt("resolve", off, length, err)
 	}
 	return nil
 }
@@ -62,16 +64,16 @@ func (i *Image) Resolve(verdicts []block.Verdict) error {
 // range of whole blocks. It reads data only to confirm such a finding, and needs no seal.
 // ErrCorrupt: the image lacks an extent of the range, so a primary could not serve it.
 func (i *Image) HasLostBlocks(off, length int64) (lost bool, err error) {
-	err = i.operation("look for lost blocks of volume "+i.name, func() (err error) {
-		if err := i.checkRange("check", off, length); err != nil {
+	err = i.handle.Operation("look for lost blocks of volume "+i.handle.Name, func() (err error) {
+		if err := i.handle.CheckRange("check", off, length); err != nil {
 			return err
 		}
 		whole := grid.WholeBlocks(off, length)
-		if absent := i.index.absentIn(whole); len(absent) > 0 {
+		if absent := i.handle.Index.AbsentIn(whole); len(absent) > 0 {
 			return fmt.Errorf("%w: the extent at offset %d is missing", block.ErrCorrupt, absent[0].Off)
 		}
-		for r := range whole.Split(min(loggedStep, i.index.geometry.ExtentSize)) {
-			if lost, err = i.content.hasLost(r); lost || err != nil {
+		for r := range whole.Split(min(snapshot.LoggedStep, i.handle.Index.Geometry.ExtentSize)) {
+			if lost, err = i.content.HasLost(r); lost || err != nil {
 				break
 			}
 		}

@@ -9,6 +9,8 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/gabion-storage/gabion/internal/testkit"
+	"github.com/gabion-storage/gabion/server/image/internal/datafile"
+	"github.com/gabion-storage/gabion/server/image/internal/device"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
@@ -35,7 +37,7 @@ func writeZerosAroundData(t *testing.T, m *mounted, mode Mode) {
 		copy(data, p)
 		testkit.Check(t, writeFastest(i, put(1, int64(off), data)))
 		var stat unix.Stat_t
-		testkit.Check(t, unix.Stat(filepath.Join(m.point, volumesDir, volA.String(), imageFile), &stat))
+		testkit.Check(t, unix.Stat(filepath.Join(m.point, device.VolumesDir, volA.String(), datafile.FileName), &stat))
 		if got := stat.Blocks * 512 / grain; got != wantBlocks {
 			t.Errorf("%d blocks are allocated after %d bytes at %d, want %d", got, len(p), off, wantBlocks)
 		}

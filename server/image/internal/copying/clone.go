@@ -1,0 +1,272 @@
+package copying
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/chain"
+	"github.com/gabion-storage/gabion/server/image/internal/datafile"
+	"github.com/gabion-storage/gabion/server/image/internal/device"
+	"github.com/gabion-storage/gabion/server/image/internal/index"
+	"github.com/gabion-storage/gabion/server/image/internal/snapshot"
+	"github.com/gabion-storage/gabion/server/image/internal/volume"
+	"github.com/gabion-storage/gabion/server/vfs"
+)
+
+// clone is an attempt to create a snapshot or clone of an image. Until it is complete, it consists
+// of this in-memory state and a temporary directory, which the next open of the disk removes.
+type clone struct {
+	block.Cut
+	*index.Capture
+	from    *Copier
+	disk    *device.Device
+	dir     string   // in volumes/
+	img     vfs.File // its head.img
+	sums    vfs.File // its head.sum, or nil; guarded by turn
+	format2 bool     // the source may have checksums
+	checked bool     // the source verifies its checksums
+	// perExtent means that the source composes each extent for the clone, even one without pending
+	// regions. The clone then always has checksums.
+	perExtent bool
+	layout    *block.Layout // the source's layout record at the clone's point in time, or nil
+
+	received map[block.RunIndex]*receivedGroup // of Cut.Runs; guarded by turn
+
+	donors []block.VolumeID // the volumes that may have the blocks of logs; guarded by turn, like the next field
+	chosen []block.VolumeID // see chooseDonors
+
+	// A logged snapshot has these instead of img and sums.
+	history *snapshot.History
+	layer   *chain.Layer
+	entry   *volume.Entry // the new volume's
+
+	reverts *snapshot.Logged // the source, if the base of its chain may become the new image
+
+	// turn is held while reflinking a region, and while completing or removing the clone.
+	turn   device.Turn
+	gone   bool // the directory was renamed or removed; guarded by turn
+	warned bool // a relocated block stayed unshared, which is logged once; guarded by turn
+}
+
+// receivedExtent describes an extent in the clone.
+type receivedExtent struct {
+	lost   bool   // a resync must supply it
+	legacy bool   // the pages that are not stored stand for absent checksums
+	stored uint32 // see slot.paged
+}
+
+// receivedGroup is the extents of one extent group.
+type receivedGroup [block.ExtentsPerRun]receivedExtent
+
+// extent returns the clone's description of an extent that it takes. Called with c.turn held.
+func (c *clone) extent(e block.ExtentIndex) *receivedExtent {
+	return &c.received[e.RunOf()][e%block.ExtentsPerRun]
+}
+
+// has reports whether the new image has an extent. Called with c.turn held.
+func (c *clone) has(e block.ExtentIndex) bool { return c.Takes(e) && !c.extent(e).lost }
+
+// StartClone fixes the point in time of a clone; see Image.Cut.
+func (i *Copier) StartClone(spec block.Cut) error {
+	earlier := i.completed()
+	i.EndClones(index.ErrAnother)
+	if !i.Disk.Reflink && !spec.Logged {
+		return fmt.Errorf("%w: the file system of disk %s cannot share blocks between files; use XFS made with reflink=1", block.ErrUnsupported, i.Disk.Name)
+	}
+	if err := i.checkClone(spec); err != nil {
+		return err
+	}
+	spec.Logged = spec.Logged && spec.Snapshot
+	c := &clone{
+		Cut: spec, from: i, disk: i.Disk, turn: device.NewTurn(), received: make(map[block.RunIndex]*receivedGroup, len(spec.Runs)),
+		dir: fmt.Sprintf("%s%s.%d", device.Unfinished, spec.Volume, i.shared.attempts.Add(1)),
+	}
+	c.Capture = i.Index.NewCapture(spec, c)
+	for _, run := range spec.Runs {
+		c.received[run] = new(receivedGroup)
+	}
+	if c.Logged {
+		c.entry = i.Images.EntryFor(c.Volume)
+	}
+	i.content.plan(c, earlier)
+	err := c.create(i.Disk.Volumes, i.Index.Geometry)
+	if err == nil {
+		err = i.takeMoment(c)
+	}
+	if err != nil {
+		c.remove(i.Disk)
+	}
+	return err
+}
+
+func (i *Copier) checkClone(c block.Cut) error {
+	if err := block.ValidateSize(c.Size); err != nil {
+		return err
+	}
+	size := i.Size()
+	runs := i.Index.Geometry.Runs(size)
+	if c.Volume.IsZero() || c.Volume == i.ID || c.Generation == 0 || c.Size < size ||
+		slices.ContainsFunc(c.Runs, func(r block.RunIndex) bool { return int64(r) >= runs }) {
+		return fmt.Errorf("%w: a clone of %d bytes at generation %d with %d extent groups, from a volume of %d bytes", block.ErrInvalid, c.Size, c.Generation, len(c.Runs), size)
+	}
+	return nil
+}
+
+// create makes the directory and head.img, without a sync.
+func (c *clone) create(volumes vfs.Dir, g block.Geometry) error {
+	if err := volumes.Mkdir(c.dir); err != nil || c.Logged {
+		return err
+	}
+	dir, err := volumes.OpenDir(c.dir)
+	if err != nil {
+		return err
+	}
+	defer dir.Close()
+	if c.img, err = dir.Open(datafile.FileName, vfs.Create|vfs.Exclusive); err != nil {
+		return err
+	}
+	if err := c.img.Truncate(c.Size); !errors.Is(err, block.ErrTooLarge) {
+		return err
+	}
+	var end int64 // beyond the file system's limit, the file has to hold only its extent groups
+	for _, r := range c.Runs {
+		end = max(end, int64(r.First()+block.ExtentsPerRun)*g.ExtentSize)
+	}
+	return c.img.Truncate(min(end, c.Size))
+}
+
+// takeMoment fixes the clone's point in time: the new volume gets the image's current contents.
+func (i *Copier) takeMoment(c *clone) error {
+	i.clonesMu.Lock()
+	defer i.clonesMu.Unlock()
+	return c.Start(c.Cut, index.CaptureScope{Regions: !c.Logged, Extents: c.perExtent}, func() {
+		c.format2, c.layout = (c.HadSums || c.perExtent) && !c.Logged, i.CurrentLayout()
+		if c.checked = i.content.checksumsOn(); c.Logged && c.layer == nil {
+			c.appendLayer(i.Index)
+		}
+		i.clones = append(i.clones, c)
+	})
+}
+
+func (i *Copier) finishClone(ctx context.Context, c *clone) error {
+	i.RemoveClones()
+	if c == nil {
+		return fmt.Errorf("%w: no clone is in progress", block.ErrStale)
+	}
+	if err := c.tryRevert(ctx); err != nil {
+		return err
+	}
+	if c.Outcome() == nil {
+		// No request waits for all regions, so their progress must not suspend the disk's timeouts.
+		if err := i.cloneRest(ctx, c, c.Extents, func() {}); err != nil {
+			return err
+		}
+		err := i.content.commitGiven(c)
+		if err == nil {
+			err = i.complete(c)
+		}
+		if err != nil {
+			c.End(i.Disk.FailOnIOError(err))
+		}
+	}
+	i.RemoveClones()
+	if err := c.Outcome(); !errors.Is(err, errWhole) {
+		return err
+	}
+	return nil
+}
+
+// errWhole is the outcome of a successful clone.
+var errWhole = errors.New("the new volume is complete")
+
+// CloneInto returns the latest attempt to clone this image into the volume, or nil.
+func (i *Copier) CloneInto(volume block.VolumeID) *clone {
+	i.clonesMu.Lock()
+	defer i.clonesMu.Unlock()
+	for _, c := range slices.Backward(i.clones) {
+		if c.Volume == volume {
+			return c
+		}
+	}
+	return nil
+}
+
+// EndClones aborts the clone in progress and drops the state of completed clones.
+func (i *Copier) EndClones(why error) {
+	i.clonesMu.Lock()
+	defer i.clonesMu.Unlock()
+	for _, c := range i.clones {
+		c.End(why)
+	}
+	i.clones = slices.DeleteFunc(i.clones, func(c *clone) bool { return errors.Is(c.Outcome(), errWhole) })
+}
+
+// RemoveClones deletes the files of aborted clones.
+func (i *Copier) RemoveClones() {
+	i.clonesMu.Lock()
+	var over []*clone
+	for _, c := range i.clones {
+		if c.Outcome() != nil && !errors.Is(c.Outcome(), errWhole) {
+			over = append(over, c)
+		}
+	}
+	i.clonesMu.Unlock()
+	for _, c := range over {
+		c.remove(i.Disk)
+	}
+	i.clonesMu.Lock()
+	defer i.clonesMu.Unlock()
+	i.clones = slices.DeleteFunc(i.clones, func(c *clone) bool { return slices.Contains(over, c) })
+}
+
+// remove deletes an incomplete clone. If that fails, the next open of the disk deletes it.
+func (c *clone) remove(d *device.Device) {
+	if c.leave() && d.Err() == nil {
+		_ = device.RemoveDir(d.Volumes, c.dir) // without c.turn, which a writer may still be waiting for
+		if c.layer != nil {
+			_ = c.layer.Delete()
+			c.history.MayReclaim.Store(true) // the base may have kept extents for it
+		}
+	}
+}
+
+// leave closes the clone's file. It returns false if the clone was already committed or removed.
+func (c *clone) leave() bool {
+	c.turn.Lock()
+	defer c.turn.Unlock()
+	if c.gone {
+		return false
+	}
+	c.closeFiles()
+	return true
+}
+
+// Finisher returns a function that completes the latest attempt to clone the image into a volume.
+func (i *Copier) Finisher(volume block.VolumeID) func(context.Context) error {
+	c, what := i.CloneInto(volume), fmt.Sprintf("finish cloning volume %s into %s", i.Name, volume)
+	return func(ctx context.Context) error {
+		return i.Operation(what, func() error { return i.finishClone(ctx, c) })
+	}
+}
+
+// Abort ends the latest attempt to clone the image into a volume, unless that is complete.
+func (i *Copier) Abort(volume block.VolumeID) {
+	if c := i.CloneInto(volume); c != nil {
+		c.End(fmt.Errorf("%w: the clone attempt was abandoned", block.ErrStale))
+	}
+}
+
+// completed lists the volumes of the completed clones that the copier remembers.
+func (i *Copier) completed() (ids []block.VolumeID) {
+	i.clonesMu.Lock()
+	defer i.clonesMu.Unlock()
+	for _, c := range i.clones {
+		if errors.Is(c.Outcome(), errWhole) {
+			ids = append(ids, c.Volume)
+		}
+	}
+	return ids
+}

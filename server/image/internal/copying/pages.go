@@ -1,0 +1,124 @@
+package copying
+
+import (
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/chain"
+	"github.com/gabion-storage/gabion/server/image/internal/device"
+	"github.com/gabion-storage/gabion/server/image/internal/grid"
+	"github.com/gabion-storage/gabion/server/image/internal/index"
+	"github.com/gabion-storage/gabion/server/image/internal/snapshot"
+	"github.com/gabion-storage/gabion/server/image/internal/sums"
+)
+
+// clonePages edits the checksums of one extent of a clone, whose turn must be held.
+type clonePages struct {
+	clone  *clone
+	disk   *device.Device
+	layout index.PageLayout
+	extent block.ExtentIndex
+	blank  sums.State // of the pages that are not stored
+	stored *uint32    // see slot.paged
+	data   []byte
+}
+
+// loadPages returns the checksums that the clone has so far.
+func (c *clone) loadPages(e block.ExtentIndex) (_ *clonePages, err error) {
+	r, l := c.extent(e), index.NewPageLayout(c.disk.Geometry)
+	p := &clonePages{clone: c, disk: c.disk, layout: l, extent: e, blank: sums.BlankState(r.legacy), stored: &r.stored}
+	if p.data, err = p.read(); err != nil {
+		return nil, err
+	}
+	for number := l.First(e); number < l.First(e+1); number++ {
+		if page := p.page(p.data, number); *p.stored&l.Bit(number) == 0 {
+			page.Reset(p.blank)
+		} else {
+			page.Salvage(number, sums.Destroyed)
+		}
+	}
+	return p, nil
+}
+
+// read returns the extent's part of the file.
+func (p *clonePages) read() ([]byte, error) {
+	data := make([]byte, p.layout.PerExtent*index.PageSize)
+	if p.clone.sums == nil || *p.stored == 0 {
+		return data, nil
+	}
+	return data, device.ReadUpTo(p.clone.sums, data, p.layout.First(p.extent)*index.PageSize)
+}
+
+func (p *clonePages) page(data []byte, number int64) *sums.StoredPage {
+	return (*sums.StoredPage)(data[number%p.layout.PerExtent*index.PageSize:])
+}
+
+// locate returns the page of a block, and its position there.
+func (p *clonePages) locate(off int64) (*sums.StoredPage, int) {
+	return p.page(p.data, p.layout.Page(off)), int(off % p.layout.ExtentSize % index.PageSpan / grid.Grain)
+}
+
+func (p *clonePages) set(off int64, e sums.Entry) {
+	if page, n := p.locate(off); page.Get(n) != e {
+		page.Set(n, e)
+		*p.stored |= p.layout.Bit(p.layout.Page(off))
+	}
+}
+
+func (p *clonePages) setAll(r grid.Range, e sums.Entry) {
+	if *p.stored == 0 && e == (sums.Entry{State: p.blank}) {
+		return
+	}
+	for off := r.Off; off < r.End; off += grid.Grain {
+		p.set(off, e)
+	}
+}
+
+// noteData stores the pages of a range, like cachedPage.noteData.
+func (p *clonePages) noteData(r grid.Range) {
+	for n := p.layout.Page(r.Off); p.blank == sums.Trusted && n <= p.layout.Page(r.End-1); n++ {
+		*p.stored |= p.layout.Bit(n)
+	}
+}
+
+// store writes the pages that differ from the file's, so that the others stay shared.
+func (p *clonePages) store() error {
+	old, err := p.read()
+	for number := p.layout.First(p.extent); err == nil && number < p.layout.First(p.extent+1); number++ {
+		page := p.page(p.data, number)
+		if page.Seal(number); *p.stored&p.layout.Bit(number) == 0 || *page == *p.page(old, number) {
+			continue
+		}
+		if err = p.clone.createSums(p.disk); err == nil {
+			_, err = p.clone.sums.WriteAt(page[:], number*index.PageSize)
+		}
+	}
+	return err
+}
+
+// compose sets the checksums of pieces. from is the base, or nil.
+func (p *clonePages) compose(from *snapshot.SourceImage, list []chain.Piece) error {
+	for _, piece := range list {
+		switch {
+		case piece.Kind == chain.Zeros:
+			p.setAll(piece.Range, sums.Entry{State: p.blank})
+		case piece.Kind != chain.Inherited:
+			p.setAll(piece.Range, sums.EntryOf(piece.Found()))
+			p.noteData(piece.Range)
+		case from == nil:
+			p.setAll(piece.Range, sums.Entry{State: sums.CondemnedBlind})
+		case !from.Index.MayHaveSums():
+			p.setAll(piece.Range, sums.Entry{State: sums.Absent})
+		default:
+			err := from.Sums.Each(piece.Off, piece.End, true, func(page *sums.Page) error {
+				page.Entries(piece.Off, piece.End, p.set)
+				if r, changed := page.ChangedRange(); changed {
+					p.noteData(r)
+				}
+				return nil
+			})
+			if err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}

@@ -1,0 +1,271 @@
+package copying
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+
+	fillmark "github.com/gabion-storage/gabion/internal/base/fill"
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/chain"
+	"github.com/gabion-storage/gabion/server/image/internal/device"
+	"github.com/gabion-storage/gabion/server/image/internal/grid"
+	"github.com/gabion-storage/gabion/server/image/internal/index"
+	"github.com/gabion-storage/gabion/server/image/internal/plain"
+	"github.com/gabion-storage/gabion/server/image/internal/snapshot"
+	"github.com/gabion-storage/gabion/server/image/internal/volume"
+)
+
+// errNotInPlace means that a revert must create its image like any other clone.
+var errNotInPlace = errors.New("the retired base cannot be reused")
+
+// revert gives a retired base the content of one of its snapshots; see COPIES.md.
+type revert struct {
+	*clone
+	snapshot *snapshot.Logged
+	history  *snapshot.History     // of the snapshot
+	base     *snapshot.SourceImage // valid while it is borrowed
+	buffer   []byte                // of the current batch
+	bad      volume.Losses         // the snapshot's bad blocks that the attempt has read
+}
+
+// tryRevert ends a clone that can reuse the retired base, or fails it. It leaves any other in progress,
+// and returns an error only if ctx ends.
+func (c *clone) tryRevert(ctx context.Context) error {
+	if c.reverts == nil {
+		return nil
+	}
+	r := &revert{clone: c, snapshot: c.reverts, history: c.reverts.History}
+	var err error
+	ran := r.history.Revert(ctx, c.Done(), func() { err = r.conclude(ctx, r.run(ctx)) })
+	if !ran && c.Outcome() == nil {
+		return fmt.Errorf("%w: %w", block.ErrUnavailable, ctx.Err())
+	}
+	return err
+}
+
+// conclude handles the result of run, and returns that of tryRevert.
+func (r *revert) conclude(ctx context.Context, err error) error {
+	switch {
+	case err == nil, errors.Is(err, errNotInPlace):
+	case errors.Is(err, block.ErrNoSpace) && r.disk.Reflink:
+	case errors.Is(err, ctx.Err()):
+		return fmt.Errorf("%w: %w", block.ErrUnavailable, err)
+	default:
+		r.End(r.disk.FailOnIOError(err))
+	}
+	return nil
+}
+
+func (r *revert) run(ctx context.Context) error {
+	d := r.disk
+	// An earlier repair would change the snapshot, and turn the revert into a full copy.
+	defer func() { r.snapshot.Images.NoteLosses(r.snapshot.ID, r.bad.Get()) }()
+	if err := r.replacing(r.proceed, func(*volume.Entry) error { return nil }); err != nil {
+		return err
+	}
+	if err := r.step(ctx, r.open); err != nil {
+		return err
+	}
+	// Freeing comes first, because the writes may need that space.
+	for _, pass := range []func(block.RunIndex) error{r.free, r.restore} {
+		for run := range block.RunIndex(d.Geometry.Runs(r.base.Size())) {
+			if err := r.step(ctx, func() error { return r.changeRun(run, pass) }); err != nil {
+				return err
+			}
+		}
+	}
+	if err := r.step(ctx, r.sync); err != nil {
+		return err
+	}
+	return r.install()
+}
+
+// proceed returns an error if the attempt has ended, or the snapshot may have changed since its Cut.
+func (r *revert) proceed() error {
+	diverged, over := r.State()
+	if over == nil && diverged {
+		return errNotInPlace
+	}
+	return cmp.Or(over, r.disk.Err())
+}
+
+// step runs do with the base.
+func (r *revert) step(ctx context.Context, do func() error) error {
+	if err := cmp.Or(ctx.Err(), r.proceed()); err != nil {
+		return err
+	}
+	return r.history.Borrow(func(borrowed chain.Base) error {
+		i := snapshot.BaseImage(borrowed)
+		if i == nil || !i.Retired() {
+			return errNotInPlace
+		}
+		r.base = i
+		return do()
+	})
+}
+
+// open prepares the base for writes.
+func (r *revert) open() error {
+	on := r.checked || r.base.Index.MayHaveSums()
+	if err := r.base.Operation("prepare the base", func() error { return r.base.SetChecksums(on) }); err != nil {
+		return err
+	}
+	return r.base.Grow(max(r.Size, r.base.Size()))
+}
+
+func (r *revert) sync() error {
+	b := r.base.AsBase()
+	return errors.Join(b.Sync(), r.history.Chain.Commit(b))
+}
+
+// changeRun ends with a checkpoint, so that a crash leaves the checksums of one group uncertain.
+func (r *revert) changeRun(run block.RunIndex, change func(block.RunIndex) error) error {
+	before := r.base.Index.Writes()
+	if err := change(run); err != nil || r.base.Index.Writes() == before {
+		return err
+	}
+	if err := r.base.Sync(); err != nil {
+		return err
+	}
+	return r.base.Operation("clear dirty bits of the base", func() error {
+		if err := r.base.Checkpoint(index.IdleExtents); err != nil {
+			return err
+		}
+		return r.base.Index.ClearMarks(0, true, true)
+	})
+}
+
+// free removes the data that the reverted volume does not have in a group.
+func (r *revert) free(run block.RunIndex) error {
+	i := r.base
+	for e := run.First(); e < run.First()+block.ExtentsPerRun; e++ {
+		var err error
+		if r.Takes(e) && i.Index.Holds(e) {
+			if err = i.Index.Readmit(e); err == nil {
+				err = r.eachStep(e, r.trim)
+			}
+		}
+		// The file ends at the new size, so the snapshots must not read it beyond.
+		if tail := i.Index.RangeOf(e).Clip(grid.Range{Off: r.Size, End: i.Size()}); err == nil && tail.Len() > 0 && i.Index.Holds(e) {
+			err = i.Evacuate(tail)
+		}
+		if err == nil && !r.Takes(e) {
+			err = i.ReclaimIf(e, func(e block.ExtentIndex) bool { return i.Index.Holds(e) || i.Index.Moving(e) })
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// restore writes the blocks of a group that the snapshot does not read from the base.
+func (r *revert) restore(run block.RunIndex) error {
+	extents, err := r.base.Index.ExtentsOf([]block.RunIndex{run})
+	if err != nil {
+		return err
+	}
+	extents = slices.DeleteFunc(extents, func(e block.ExtentIndex) bool { return !r.Takes(e) })
+	err = r.allocate(slices.DeleteFunc(slices.Clone(extents), r.base.Index.Present))
+	for n := 0; err == nil && n < len(extents); n++ {
+		err = r.eachStep(extents[n], r.write)
+	}
+	return err
+}
+
+func (r *revert) allocate(extents []block.ExtentIndex) error {
+	i := r.base
+	var set grid.Ranges
+	for _, e := range extents {
+		set.Add(i.Index.RangeOf(e))
+	}
+	if err := i.Preserve(chain.Change{Ranges: set}); err != nil {
+		return err
+	}
+	return i.Index.Reallocate(r.Generation, extents)
+}
+
+// eachStep calls change with the snapshot's pieces of an extent, a limited range at a time.
+func (r *revert) eachStep(e block.ExtentIndex, change func([]chain.Piece) error) error {
+	for step := range r.base.Index.RangeOf(e).Clip(grid.Range{End: r.base.Size()}).Split(snapshot.LoggedStep) {
+		list, err := r.view(grid.Ranges{step}, func([]chain.Piece) error { return nil })
+		if err = cmp.Or(err, r.proceed()); err == nil {
+			err = change(list)
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// view returns the snapshot's pieces. The first visit suffices, because only the revert writes the base.
+func (r *revert) view(set grid.Ranges, visit func([]chain.Piece) error) (first []chain.Piece, err error) {
+	err = r.snapshot.Layer.View(set, func(list []chain.Piece) error {
+		if first != nil {
+			return nil
+		}
+		first = list
+		return visit(list)
+	})
+	return first, err
+}
+
+// trim frees the ranges in which the snapshot has zeros.
+func (r *revert) trim(list []chain.Piece) error {
+	i := r.base
+	set, err := r.withoutHoles(chain.Where(list, chain.Zeros))
+	if err != nil {
+		return err
+	}
+	for len(set) > 0 {
+		// Ranges that are not handed over share the sync of their saves.
+		n, size := 0, int64(0)
+		for ; n < len(set) && set[n].Len() < snapshot.MinHandOver && size+set[n].Len() <= device.MaxLoan; n++ {
+			size += set[n].Len()
+		}
+		if n > 1 && i.Disk.Space.FitsBelow(size, fillmark.Limit) {
+			if err := i.Preserve(chain.Change{Ranges: set[:n]}); err != nil {
+				return err
+			}
+		}
+		for range max(n, 1) {
+			if err := r.punch(set[0]); err != nil {
+				return err
+			}
+			set = set[1:]
+		}
+	}
+	return nil
+}
+
+func (r *revert) punch(zeros grid.Range) error {
+	short := zeros.Len() < plain.MinPunch
+	if !short || r.base.MustSave(zeros.Off, zeros.Len()) {
+		trim := &block.IO{Op: block.OpTrim, Offset: zeros.Off, Length: zeros.Len()}
+		if _, err := r.base.Write(trim, volume.WaitForAll); err != nil || !short {
+			return err
+		}
+	}
+	// A short trim may write zeros, which count as changed data.
+	f := newFill(r.disk, &block.Fill{Offset: zeros.Off, Length: zeros.Len()})
+	_, err := f.run(r.base.Handle, plainCopies{r.base, r.from.shared}, nil)
+	return err
+}
+
+// withoutHoles returns those ranges that are not wholly a hole of the base.
+func (r *revert) withoutHoles(list grid.Ranges) (rest grid.Ranges, err error) {
+	for _, part := range list {
+		kind, end, err := r.base.AsBase().Probe(part)
+		if err != nil {
+			return nil, err
+		}
+		if kind != chain.Zeros || end < part.End {
+			rest.Add(part)
+		}
+	}
+	return rest, nil
+}

@@ -1,0 +1,109 @@
+package datafile
+
+import (
+	"errors"
+	"math"
+	"time"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/device"
+	"github.com/gabion-storage/gabion/server/image/internal/grid"
+	"github.com/gabion-storage/gabion/server/vfs"
+)
+
+// The most that one call to the file system frees or lists; see FRAGMENTS.md.
+const (
+	listFragments = 64
+	StepFragments = 16
+	StepBytes     = 32 << 20 // of data; the kernel also has to drop its cached pages
+)
+
+// BatchSteps is how many steps a long trim takes before the next one's turn. It suffices for the
+// largest discard of a kernel device.
+const BatchSteps = 512
+
+// FirstFragments returns up to listFragments fragments of [off, end); see vfs.FragmentLister.
+func FirstFragments(f vfs.File, off, end int64) ([]vfs.Fragment, error) {
+	return FragmentsUpTo(listFragments, f, off, end)
+}
+
+// FragmentsUpTo is firstFragments with another limit.
+func FragmentsUpTo(limit int, f vfs.File, off, end int64) ([]vfs.Fragment, error) {
+	file, ok := f.(vfs.FragmentLister)
+	if !ok {
+		return nil, block.ErrUnsupported
+	}
+	list := make([]vfs.Fragment, limit)
+	n, err := file.Fragments(list, off, end)
+	return list[:n], err
+}
+
+// InSteps divides a range among calls of change, which blocks all I/O on head.img.
+func (f *File) InSteps(off, length int64, change func(off, length int64) error) error {
+	began, end := time.Now(), off+length
+	run := func(steps int) error {
+		for ; steps > 0 && off < end; steps-- {
+			next, err := f.runStep(off, end, change)
+			if err != nil {
+				return err
+			}
+			f.dev.Queue.Advanced(began)
+			if off = next; off < end {
+				letWaitersLock()
+			}
+		}
+		return nil
+	}
+	if length <= block.MaxFill {
+		return run(math.MaxInt)
+	}
+	err := run(1) // enough for an empty range
+	for err == nil && off < end {
+		f.batch.Lock()
+		err = run(BatchSteps)
+		f.batch.Unlock()
+	}
+	return err
+}
+
+// letWaitersLock pauses between two steps. The kernel would otherwise give the file's lock to the
+// next step before a woken read has run. time.Sleep can take a millisecond, which is two steps.
+func letWaitersLock() {
+	pause := unix.NsecToTimespec(int64(50 * time.Microsecond))
+	_ = unix.Nanosleep(&pause, nil) // a signal only shortens it
+}
+
+// runStep changes the first step of [off, end), and returns its end.
+func (f *File) runStep(off, end int64, change func(off, length int64) error) (int64, error) {
+	f.steps.Lock()
+	defer f.steps.Unlock()
+	next, err := f.StepEnd(off, end)
+	if err != nil {
+		return off, err
+	}
+	return next, change(off, next-off)
+}
+
+// StepEnd returns the end of the first step of [off, end).
+func (f *File) StepEnd(off, end int64) (int64, error) {
+	if end-off <= StepFragments*grid.Grain {
+		return end, nil
+	}
+	fragments, err := FragmentsUpTo(StepFragments, f.Raw, off, end)
+	if errors.Is(err, block.ErrUnsupported) {
+		data, err := f.SeekData(off, end)
+		return min(end, grid.Down(data)+StepBytes), err
+	}
+	left := int64(StepBytes)
+	for n, part := range fragments {
+		if part.End-part.Offset > left { // a file system frees no block that two steps divide
+			return (part.Offset + left) / device.MaxFileSystemBlock * device.MaxFileSystemBlock, err
+		}
+		if left -= part.End - part.Offset; n == StepFragments-1 {
+			return part.End, err
+		}
+	}
+	return end, err
+}

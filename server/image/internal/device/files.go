@@ -1,0 +1,151 @@
+package device
+
+import (
+	"errors"
+	"fmt"
+	"io"
+
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/vfs"
+)
+
+// The files and directories of a disk; DESIGN.md has the table.
+const (
+	DiskFile      = "gabion.json"
+	VolumesDir    = "volumes"
+	QuarantineDir = "quarantine"
+	Unfinished    = ".new-" // name prefix of an image that is being created
+	ProbeFile     = ".probe"
+	reasonFile    = "reason.json"
+)
+
+// InDir calls use with an image's directory.
+func (d *Device) InDir(image string, use func(vfs.Dir) error) error {
+	dir, err := d.Volumes.OpenDir(image)
+	if err != nil {
+		return err
+	}
+	defer dir.Close()
+	return use(dir)
+}
+
+// OpenFile opens a file in an image's directory.
+func (d *Device) OpenFile(image, name string, flag vfs.Flag) (vfs.File, error) {
+	dir, err := d.Volumes.OpenDir(image)
+	if err != nil {
+		return nil, err
+	}
+	defer dir.Close()
+	return dir.Open(name, flag)
+}
+
+func (d *Device) Inspect(image string, read func(vfs.Dir) error) error {
+	if err := d.Enter(); err != nil {
+		return err
+	}
+	defer d.Leave()
+	return d.InDir(image, read)
+}
+
+// Subdirectory opens a directory. If create is set, it first makes sure that it exists durably.
+func (d *Device) Subdirectory(parent vfs.Dir, name string, create bool) (vfs.Dir, error) {
+	if create {
+		if err := parent.Mkdir(name); err != nil && !errors.Is(err, block.ErrExists) {
+			return nil, err
+		}
+		if err := parent.Sync(); err != nil {
+			return nil, d.Fail(err)
+		}
+	}
+	return parent.OpenDir(name)
+}
+
+// OpenScratch returns an empty file on the disk that has no name. The caller must close it.
+func (d *Device) OpenScratch() (vfs.File, error) {
+	if err := d.Enter(); err != nil {
+		return nil, err
+	}
+	defer d.Leave()
+	d.scratch.Lock()
+	defer d.scratch.Unlock()
+	f, err := d.Dir.Open(ProbeFile, vfs.Create) // after a crash, Open removes it
+	if err != nil {
+		return nil, err
+	}
+	if err := d.Dir.Unlink(ProbeFile); err != nil {
+		return nil, errors.Join(err, f.Close())
+	}
+	return f, nil
+}
+
+func WriteAll(f vfs.File, p []byte) error {
+	_, err := f.WriteAt(p, 0)
+	return err
+}
+
+func WriteNew(dir vfs.Dir, name string, write func(vfs.File) error) error {
+	f, err := dir.Open(name, vfs.Create|vfs.Exclusive)
+	if err != nil {
+		return err
+	}
+	err = write(f)
+	if err == nil {
+		err = f.Sync()
+	}
+	return errors.Join(err, f.Close())
+}
+
+// ReadUpTo reads p and pads it with zeros beyond the end of the file, where a truncated head.idx
+// has no records.
+func ReadUpTo(f vfs.File, p []byte, off int64) error {
+	n, err := f.ReadAt(p, off)
+	if err != nil && !errors.Is(err, io.EOF) {
+		return err
+	}
+	clear(p[n:])
+	return nil
+}
+
+// CloseAll closes those of the files that were opened.
+func CloseAll(files ...vfs.File) {
+	for _, f := range files {
+		if f != nil {
+			_ = f.Close()
+		}
+	}
+}
+
+// RemoveDir deletes a flat directory and its files, durably.
+func RemoveDir(parent vfs.Dir, name string) error {
+	dir, err := parent.OpenDir(name)
+	if err != nil {
+		return err
+	}
+	defer dir.Close()
+	files, err := dir.ReadDir()
+	if err != nil {
+		return err
+	}
+	for _, f := range files {
+		if err := dir.Unlink(f.Name); err != nil && !errors.Is(err, block.ErrNotFound) {
+			return err
+		}
+	}
+	if err := parent.Rmdir(name); err != nil && !errors.Is(err, block.ErrNotFound) {
+		return err
+	}
+	return parent.Sync()
+}
+
+// SameFile returns an error unless a name refers to an open file.
+func SameFile(dir vfs.Dir, name string, f vfs.File) error {
+	opened, err := f.Stat()
+	if err != nil {
+		return err
+	}
+	named, err := dir.Stat(name)
+	if err == nil && named.Inode != opened.Inode {
+		err = fmt.Errorf("%s was replaced", name)
+	}
+	return err
+}

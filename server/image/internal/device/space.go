@@ -1,0 +1,143 @@
+package device
+
+import (
+	"fmt"
+	"sync"
+	"sync/atomic"
+
+	fillmark "github.com/gabion-storage/gabion/internal/base/fill"
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/vfs"
+)
+
+const (
+	// NearlyFull is the free space, in bytes, below which every credit queries the file system.
+	NearlyFull = 1 << 30
+	// trustSpent is the number of bytes written after which the estimate is refreshed.
+	trustSpent = 64 << 20
+)
+
+// space is a conservative estimate of a disk's free space. A credit costs two atomic operations
+// unless the disk is nearly full.
+type space struct {
+	Dir     vfs.Dir
+	Reserve int64
+	ballast atomic.Int64 // the part of the reserve that a file holds
+
+	mu        sync.Mutex   // one refresh at a time
+	available atomic.Int64 // free bytes at the last refresh, minus the reserve
+	held      atomic.Int64 // credits outstanding
+	spent     atomic.Int64 // bytes written since the last refresh
+}
+
+// Hold adds a credit of n bytes. It returns the estimate of the space that is then left, and the
+// bytes that were written since the last refresh.
+func (s *space) Hold(n int64) (left, spent int64) {
+	held := s.held.Add(n)
+	spent = s.spent.Load()
+	return s.available.Load() - spent - held, spent
+}
+
+// Take acquires a credit of n bytes and reports whether it fits. The credit is held either way.
+func (s *space) Take(n int64) bool {
+	if left, spent := s.Hold(n); left >= NearlyFull && spent < trustSpent {
+		return true
+	}
+	_, _ = s.Refresh() // on failure, keep the old estimate
+	return s.available.Load()-s.spent.Load()-s.held.Load() >= 0
+}
+
+// TryTake is a take that never queries the file system. The less space is left, the fewer writes it
+// allows on one estimate. If it returns false, no credit is held.
+func (s *space) TryTake(n int64) bool {
+	if left, spent := s.Hold(n); spent < min(trustSpent, left/(NearlyFull/trustSpent)) {
+		return true
+	}
+	s.Give(n, false)
+	return false
+}
+
+// TakeBelow acquires a credit of n bytes for the disk's own work, unless they would fill the disk
+// beyond a mark of package fill. If it returns false, no credit is held.
+func (s *space) TakeBelow(n int64, mark float64) bool {
+	held := s.held.Add(n)
+	now, err := s.Usage()
+	if err != nil || now.Capacity-now.Available+held > fillmark.Bytes(now.Capacity, mark) {
+		s.Give(n, false)
+		return false
+	}
+	return true
+}
+
+// FitsBelow is a takeBelow that holds no credit.
+func (s *space) FitsBelow(n int64, mark float64) bool {
+	fits := s.TakeBelow(n, mark)
+	if fits {
+		s.Give(n, false)
+	}
+	return fits
+}
+
+// Give releases a credit. used means that its bytes were written.
+func (s *space) Give(n int64, used bool) {
+	if used {
+		s.spent.Add(n) // first, so that the bytes are briefly counted twice instead of missed
+	}
+	s.held.Add(-n)
+}
+
+func (s *space) Refresh() (vfs.Space, error) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	spent := s.spent.Load() // the file system's figure may or may not include later writes
+	now, err := s.Dir.Space()
+	if err != nil {
+		return now, err
+	}
+	now.Available += s.ballast.Load()
+	s.available.Store(now.Available - s.Reserve)
+	s.spent.Add(-spent)
+	return now, nil
+}
+
+// Free returns the free bytes with the reserve and the ballast.
+func (s *space) Free() int64 {
+	_, _ = s.Refresh() // on failure, keep the old estimate
+	return s.available.Load() + s.Reserve
+}
+
+// Usage returns the capacity and the free bytes, both without the reserve.
+func (s *space) Usage() (vfs.Space, error) {
+	now, err := s.Refresh()
+	if err != nil {
+		return vfs.Space{}, err
+	}
+	return vfs.Space{Capacity: max(0, now.Capacity-s.Reserve), Available: max(0, now.Available-s.Reserve)}, nil
+}
+
+// Held returns the outstanding credits, in bytes.
+func (s *space) Held() int64 { return s.held.Load() }
+
+// Room returns ErrNoSpace unless some bytes fit, and otherwise counts them as written.
+func (d *Device) Room(bytes int64) error {
+	if bytes == 0 {
+		return nil
+	}
+	fits := d.Space.Take(bytes)
+	if d.Space.Give(bytes, fits); !fits {
+		return fmt.Errorf("disk %s: %w", d.Name, block.ErrNoSpace)
+	}
+	return nil
+}
+
+// Available returns the free bytes without the reserve, or 0 if they are unknown.
+func (d *Device) Available() int64 {
+	usage, _ := d.Space.Usage()
+	return usage.Available
+}
+
+// Free returns the bytes that the file system has free.
+func (d *Device) Free() int64 { return d.Space.Free() - d.Space.ballast.Load() }
+
+// Ballast returns the part of the reserve that the ballast holds, in bytes.
+func (s *space) Ballast() int64 { return s.ballast.Load() }

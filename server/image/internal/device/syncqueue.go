@@ -1,0 +1,74 @@
+package device
+
+import (
+	"sync/atomic"
+	"time"
+)
+
+const (
+	// maxSyncs is how many image files, and how many index files, a disk syncs at a time. Each sync
+	// blocks a thread, and a thousand of them keep the Go scheduler from serving the network.
+	maxSyncs = 16
+	// congestedAt is the number of running and queued syncs from which a disk has a backlog.
+	congestedAt = 8
+	// congestedFor is how long a completed sync proves that the disk works off its backlog.
+	congestedFor = time.Second
+	// LongOperation is the age from which the pieces of an operation prove the same.
+	LongOperation = 500 * time.Millisecond
+)
+
+// syncQueue admits the syncs of one disk in order of arrival. Index files have slots of their own,
+// so that a write never waits for its dirty bits behind the flushes of other volumes.
+type syncQueue struct {
+	data, index chan struct{}
+	pending     atomic.Int64 // running or queued
+	epoch       time.Time
+	until       atomic.Int64 // end of the congestion, in nanoseconds since epoch; 0: none
+}
+
+func newSyncQueue() *syncQueue {
+	return &syncQueue{data: make(chan struct{}, maxSyncs), index: make(chan struct{}, maxSyncs), epoch: time.Now()}
+}
+
+// RunData calls the sync of a data or checksum file in its turn.
+func (q *syncQueue) RunData(sync func() error) error { return q.run(q.data, sync) }
+
+// RunIndex calls the sync of an index or of other metadata in its turn.
+func (q *syncQueue) RunIndex(sync func() error) error { return q.run(q.index, sync) }
+
+// run calls sync when one of the slots is free.
+func (q *syncQueue) run(slots chan struct{}, sync func() error) error {
+	q.pending.Add(1)
+	defer q.pending.Add(-1)
+	slots <- struct{}{}
+	defer func() { <-slots }()
+	err := sync()
+	if err == nil && q.pending.Load() >= congestedAt {
+		q.congest()
+	}
+	return err
+}
+
+func (q *syncQueue) congest() { q.until.Store(int64(time.Since(q.epoch) + congestedFor)) }
+
+// Advanced records that an operation of many pieces, such as a trim, has completed one more. A short
+// operation proves nothing, because the journal's buffers accept it while the device hangs.
+func (q *syncQueue) Advanced(began time.Time) {
+	if time.Since(began) >= LongOperation {
+		q.congest()
+	}
+}
+
+// Congested reports whether the disk completed one of a backlog of syncs, or a piece of a long
+// operation, within the last second. Such a disk is slow, not hung. Reads and writes prove nothing,
+// because the page cache serves them while the device hangs.
+func (q *syncQueue) Congested() bool {
+	until := q.until.Load()
+	if until == 0 {
+		return false
+	}
+	if int64(time.Since(q.epoch)) < until {
+		return true
+	}
+	return !q.until.CompareAndSwap(until, 0) && q.until.Load() != 0
+}

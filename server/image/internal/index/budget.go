@@ -1,0 +1,108 @@
+package index
+
+import (
+	"math/bits"
+
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// The recovery budget decides how long spare and stale bits stay set. They save device flushes, and
+// cost reading after a crash. A period is the time between two checkpoints. See DIRTY.md.
+
+const (
+	// maxIsolatedWrite is the longest write that earns budget, in bytes. A flush matters less to a
+	// longer one.
+	maxIsolatedWrite = 128 << 10
+	// unpaidWrites is the number of an image's isolated writes per period that earn nothing.
+	unpaidWrites = 150
+	// regionsPerWrite is the number of regions that each further one keeps marked for a period.
+	regionsPerWrite = 1024
+	// MaxPaidPeriods bounds how long bits outlast the writes that paid for them.
+	MaxPaidPeriods = 10
+)
+
+// activity describes the recent writes to an extent, as bitmaps of regions.
+type activity struct {
+	now, before uint64 // written in this period, and in the previous one
+	kept        uint64 // the last checkpoint chose to keep their bits
+}
+
+func (a *activity) written() uint64 { return a.now | a.before }
+
+// moves reports whether a write of this period began in a region that had none in the previous one.
+func (a *activity) moves() bool { return a.now&^a.before != 0 }
+
+func (a *activity) endPeriod(paid bool) {
+	if a.kept = a.now; paid || a.moves() {
+		a.kept = Everywhere
+	}
+	a.before, a.now = a.now, 0
+}
+
+// account records that a write of length bytes begins in the regions. Called with mu held.
+func (x *Index) account(r *record, regions uint64, length int64) {
+	if length <= maxIsolatedWrite && x.isIsolated(r, regions) {
+		if x.isolated++; x.isolated > unpaidWrites {
+			g := x.group(r.Extent)
+			g.budget = min(g.budget+regionsPerWrite, MaxPaidPeriods*slotsPerPage*block.MarksPerExtent)
+		}
+	}
+	r.activity.now |= regions
+}
+
+// isIsolated reports whether a write neither repeats nor continues a recent one. Called with mu held.
+func (x *Index) isIsolated(r *record, regions uint64) bool {
+	if (regions|regions>>1)&r.activity.written() != 0 {
+		return false
+	}
+	if regions&1 == 0 || r.Extent == 0 {
+		return true
+	}
+	previous := x.record(r.Extent - 1)
+	return previous == nil || previous.activity.written()>>63 == 0
+}
+
+// wantAffordable requests all dirty bits of an index group's extents with data, if its budget covers
+// them for a period. Called with mu held, and with the group's records in memory.
+func (x *Index) wantAffordable(g *group) {
+	var extents uint64
+	for n := range g.live {
+		if g.live[n].Flags&(Written|Arriving) == Written {
+			extents |= 1 << n
+		}
+	}
+	extents &= g.present.Load()
+	if extents == 0 || int32(bits.OnesCount64(extents))*block.MarksPerExtent > g.budget {
+		return
+	}
+	g.paid = true
+	for ; extents != 0; extents &= extents - 1 {
+		r := &g.live[bits.TrailingZeros64(extents)]
+		if r.dirty() != Everywhere || x.summing.Load() && r.Stale != Everywhere {
+			x.enqueue(r, Everywhere)
+		}
+	}
+}
+
+// pay charges a group for keeping its dirty bits for another period.
+func (g *group) pay() {
+	var cost int32
+	for n := range g.live {
+		cost += int32(bits.OnesCount64(g.live[n].Behind))
+	}
+	g.paid = cost > 0 && g.budget >= cost
+	g.budget = max(0, min(g.budget, MaxPaidPeriods*cost)-cost)
+}
+
+// EndPeriod chooses the bits that a checkpoint keeps.
+func (x *Index) EndPeriod() {
+	x.mu.Lock()
+	x.committed, x.isolated = 0, 0
+	x.mu.Unlock()
+	x.eachGroup(func(g *group) {
+		g.pay()
+		for n := range g.live {
+			g.live[n].activity.endPeriod(g.paid)
+		}
+	})
+}

@@ -1,0 +1,121 @@
+package index
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"maps"
+	"math/bits"
+	"slices"
+
+	"github.com/gabion-storage/gabion/server/block"
+)
+
+// CheckInvariants returns the first invariant that the index breaks in memory. It is for tests, and visits
+// all records. Operations may be running.
+func (x *Index) CheckInvariants() error {
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	if err := cmp.Or(x.checkGroups(), x.checkQueue(), x.checkCapture(), x.checkSums()); err != nil {
+		return fmt.Errorf("index of %s: %w", x.name, err)
+	}
+	return nil
+}
+
+// checkGroups also compares the records' counts of accesses with the totals.
+func (x *Index) checkGroups() error {
+	accesses := 0
+	for first, g := range x.groups {
+		if both := g.present.Load() & g.kept.Load(); both != 0 {
+			return fmt.Errorf("extent %d is both present and kept", int(first)+bits.TrailingZeros64(both))
+		}
+		for n := 0; g.live != nil && n < len(g.live); n++ {
+			r, e := &g.live[n], first+block.ExtentIndex(n)
+			if broken := x.brokenRule(r, e); broken != "" {
+				return fmt.Errorf("extent %d %s: %+v", e, broken, *r)
+			}
+			accesses += int(r.busy + r.amending)
+		}
+	}
+	switch running := x.running[0] + x.running[1]; {
+	case min(x.running[0], x.running[1]) < 0, running > accesses, running == 0 && accesses > 0:
+		return fmt.Errorf("%v accesses are running, but the records count %d", x.running, accesses)
+	case x.synced.Load() > x.completed.Load():
+		return errors.New("a sync covers writes that have not finished")
+	}
+	return nil
+}
+
+// groups yields the index groups that were ever allocated, with their first extents.
+func (x *Index) groups(yield func(block.ExtentIndex, *group) bool) {
+	tree := *x.tree.Load()
+	for i := range tree {
+		n := tree[i].Load()
+		for k := 0; n != nil && k < len(n); k++ {
+			if !yield(block.ExtentIndex((i*groupsPerNode+k)*slotsPerPage), &n[k]) {
+				return
+			}
+		}
+	}
+}
+
+// brokenRule describes what is wrong with the record of e, or returns "".
+func (x *Index) brokenRule(r *record, e block.ExtentIndex) string {
+	_, stored := x.coverageOf(e)
+	switch {
+	case r.Extent != e:
+		return "has the record of another extent"
+	case !r.damaged && (x.Present(e) && r.Flags&Present == 0 || x.Kept(e) && r.Flags&Kept == 0):
+		return "is available without the flag for that"
+	case r.busy < 0 || r.amending < 0:
+		return "has finished more accesses than it has begun"
+	case r.busy > 0 && x.Present(e) && r.dirty() == 0:
+		return "is being written without dirty bits"
+	case r.spare&^r.Behind != 0:
+		return "has spare bits that are not set"
+	case r.wanted|r.wantedStale != 0 && !r.queued:
+		return "has requested bits that no commit will store"
+	case x.Holds(e) && r.Paged&^stored != 0:
+		return "records pages that head.sum lacks"
+	}
+	return ""
+}
+
+func (x *Index) checkQueue() error {
+	for _, r := range x.queue {
+		if !r.queued || x.record(r.Extent) != r {
+			return fmt.Errorf("the queue has a record of extent %d that is evicted or not queued", r.Extent)
+		}
+	}
+	return nil
+}
+
+func (x *Index) checkCapture() error {
+	c := x.capture
+	if c == nil {
+		return nil
+	}
+	if c.over != nil {
+		return errors.New("writes wait for a capture that has ended")
+	}
+	for k, g := range c.groups {
+		for n := 0; g != nil && n < slotsPerPage; n++ {
+			if e := block.ExtentIndex(k*slotsPerPage + n); c.blocks(e, Everywhere) && !c.Takes(e) {
+				return fmt.Errorf("extent %d is pending for a capture that does not take it", e)
+			}
+		}
+	}
+	return nil
+}
+
+func (x *Index) checkSums() error {
+	if x.summing.Load() && !x.format2 {
+		return errors.New("writes keep checksums that the header does not announce")
+	}
+	for _, e := range slices.Sorted(maps.Keys(x.uncertain)) {
+		if r := x.record(e); x.Holds(e) && (r == nil || r.Stale == 0) {
+			return fmt.Errorf("extent %d has uncertain pages, which a crash would make trusted", e)
+		}
+	}
+	return nil
+}

@@ -1,0 +1,48 @@
+package plain
+
+import (
+	"errors"
+
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/chain"
+	"github.com/gabion-storage/gabion/server/image/internal/index"
+)
+
+// SetChecksums turns verification and maintenance of checksums on or off.
+func (i *Image) SetChecksums(on bool) error {
+	i.mode.Lock()
+	defer i.mode.Unlock()
+	if err := i.Index.SetSumming(on); err != nil {
+		return err
+	}
+	i.Sums.SetOn(on)
+	return nil
+}
+
+// CanReconcile reports whether a primary can safely repair bad blocks by comparing replicas. Without
+// checksums, it might copy a bad block that can be read to the others.
+func (i *Image) CanReconcile(chain.Damage) bool { return i.Sums.On() }
+
+// Checkpoint makes the checksums durable, and clears the selected stale bits. On a full disk, those of
+// idleExtents stay set, which is safe.
+func (i *Image) Checkpoint(which index.Selection) error {
+	err := i.Index.Checkpoint(which, imageFiles{i})
+	if which == index.IdleExtents && errors.Is(err, block.ErrNoSpace) {
+		return nil
+	}
+	return err
+}
+
+// imageFiles gives a checkpoint the files of an image.
+type imageFiles struct{ image *Image }
+
+func (f imageFiles) WritePages(load []int64) error {
+	if err := f.image.Sums.Touch(load); err != nil {
+		return err
+	}
+	return f.image.Sums.FlushAll()
+}
+
+func (f imageFiles) SyncData() error { return f.image.Sync() }
+
+func (f imageFiles) SyncPages() error { return f.image.Sums.Sync() }

@@ -1,0 +1,165 @@
+package plain
+
+import (
+	"cmp"
+	"sync/atomic"
+
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/datafile"
+	"github.com/gabion-storage/gabion/server/image/internal/device"
+	"github.com/gabion-storage/gabion/server/image/internal/index"
+	"github.com/gabion-storage/gabion/server/image/internal/sums"
+	"github.com/gabion-storage/gabion/server/image/internal/volume"
+	"github.com/gabion-storage/gabion/server/vfs"
+)
+
+// Image is the content of an image that has its own head.img and head.sum. It is safe for concurrent use,
+// but the caller must order operations on the same block.
+type Image struct {
+	*volume.Handle
+	Data *datafile.File
+	Sums *sums.Sums
+
+	Preallocated atomic.Bool // the policy in its description
+
+	snapshots snapshotHooks // set by Register, like upkeep
+	Upkeep    WriteUpkeep
+
+	mode  device.Turn // held to turn checksums on or off, and while a snapshot vouches for blocks
+	noTry atomic.Bool // head.img cannot be written without blocking
+
+	// The posted operations that wait.
+	saves   saveQueue
+	lookups stepQueue  // for pages that were not cached
+	waiting *stepQueue // for the device to read those; shared by the disk's images
+
+	fileSize int64 // lower bound on head.img's durable length; only the index's hooks use it
+	// A failed or interrupted allocation may have punched holes that are not synced yet.
+	punched atomic.Bool
+}
+
+// snapshotHooks keeps the blocks that an image's snapshots need.
+type snapshotHooks interface {
+	index.Keeper
+	// IsBase reports whether the image belongs to a chain, so that writes may wait for saves.
+	IsBase() bool
+	// MustSave reports whether overwriting a range may need space for its old content.
+	MustSave(off, length int64) bool
+	// SaveBatch is the keeper's save for several writes. It leaves an error for their retries to handle.
+	SaveBatch(changes []index.Change) error
+	// EraseInSteps executes a trim of blocks that may need a save, by calls of erasePart.
+	EraseInSteps(w *block.IO) error
+	// PreserveJudged saves the blocks about which verdicts would mislead a snapshot.
+	PreserveJudged(verdicts []block.Verdict) error
+}
+
+// WriteUpkeep is the upkeep that writes trigger.
+type WriteUpkeep interface {
+	// Count announces a write that is about to be executed. It must not block, and neither must due.
+	Count(w *block.IO)
+	// Due reports whether beforeTransfer has work for a write.
+	Due(w *block.IO) bool
+	// BeforeTransfer is called for an admitted write that may wait.
+	BeforeTransfer(w *block.IO)
+}
+
+// Shared is what the plain images of one disk share.
+type Shared struct {
+	Cache   *sums.Cache
+	waiting stepQueue
+}
+
+// Open opens the data and the checksums in an image's directory, and reads the records of its index.
+// Register must follow.
+func Open(v *volume.Handle, dir vfs.Dir, shared *Shared) (*Image, error) {
+	data, size, err := datafile.Open(v.Disk, dir)
+	if err != nil {
+		return nil, err
+	}
+	i := &Image{Handle: v, Data: data, Sums: sums.New(v.Disk, shared.Cache, v.Name, v.Index), mode: device.NewTurn(), waiting: &shared.waiting}
+	i.punched.Store(true)
+	if err = v.Index.ReadRecords(size); err == nil && v.Index.MayHaveSums() {
+		err = i.Sums.Open(dir)
+	}
+	if err != nil {
+		i.Close()
+		return nil, err
+	}
+	// Trust head.img's length only as far as the header or the last record proves: the length was
+	// synced before they were written.
+	if i.fileSize = i.Size(); size < i.Size() {
+		i.fileSize = v.Index.LastPresent(i.Size())
+	}
+	return i, nil
+}
+
+// Register sets the hooks, before the first operation.
+func (i *Image) Register(s snapshotHooks, u WriteUpkeep) {
+	i.snapshots, i.Upkeep = s, u
+	i.Index.Register(i, s)
+	i.SetSpaceUser(i)
+}
+
+// Close closes the data and the checksums. No operation may be running.
+func (i *Image) Close() {
+	i.Sums.Close()
+	_ = i.Data.Raw.Close()
+}
+
+// Maintain runs a task on the image's files.
+func (i *Image) Maintain(task func(*Image) error) error { return task(i) }
+
+// Allocated returns the space that the data and the checksums take, in bytes.
+func (i *Image) Allocated() (int64, error) {
+	data, err := i.Data.Raw.Stat()
+	if err != nil {
+		return 0, err
+	}
+	pages, err := i.Sums.Allocated()
+	return data.Allocated + pages, err
+}
+
+// Sync makes the finished writes durable.
+func (i *Image) Sync() error {
+	return i.SyncWith(func() error { return i.flush(i.Data.Raw.Datasync) })
+}
+
+// syncAll fsyncs head.img, for changes that fdatasync does not cover. It excludes other syncs of
+// the file: the kernel reports a write-back error to only one of them, and the instance must end
+// before another sync succeeds.
+func (i *Image) syncAll() error {
+	return i.BetweenSyncs(func() error { return cmp.Or(i.flush(i.Data.Raw.Sync), i.Disk.Err()) })
+}
+
+func (i *Image) flush(sync func() error) error {
+	i.Disk.Syncs.Add(1)
+	if err := i.Disk.Queue.RunData(sync); err != nil {
+		return i.Disk.SyncFailed(err)
+	}
+	return nil
+}
+
+// NoteReserved implements spaceUser.
+func (i *Image) NoteReserved(w *block.IO) { i.Upkeep.Count(w) }
+
+// OverwritesInPlace reports whether a write needs no space.
+func (i *Image) OverwritesInPlace(w *block.IO) bool {
+	mapped, err := i.Data.Raw.Mapped(w.Offset, w.Length)
+	return err == nil && mapped && !i.Index.Owing(w.Offset, w.Length) && !i.snapshots.MustSave(w.Offset, w.Length)
+}
+
+// AdoptPolicy switches preallocation on or off.
+func (i *Image) AdoptPolicy(d volume.Description) {
+	on := d.Preallocated()
+	if i.Preallocated.Swap(on) != on && !i.Retired() {
+		i.Entry.Watcher.ExamineAll()
+	}
+}
+
+// Preload makes the file system read the extent maps of the data and the checksums.
+func (i *Image) Preload() {
+	_, _ = i.Data.Raw.SeekData(0)
+	if f := i.Sums.File(); f != nil {
+		_, _ = f.SeekData(0)
+	}
+}

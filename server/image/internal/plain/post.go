@@ -1,0 +1,202 @@
+package plain
+
+import (
+	"sync"
+
+	"github.com/gabion-storage/gabion/internal/base/faultpoint"
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/device"
+	"github.com/gabion-storage/gabion/server/image/internal/grid"
+	"github.com/gabion-storage/gabion/server/image/internal/index"
+	"github.com/gabion-storage/gabion/server/image/internal/sums"
+	"github.com/gabion-storage/gabion/server/image/internal/volume"
+	"github.com/gabion-storage/gabion/server/vfs"
+)
+
+// posted is an asynchronous disk operation.
+type posted struct {
+	op     writeOp          // a read uses only its image, its request and its pages
+	bounce *[]byte          // aligned buffer for a read into unaligned memory, or nil
+	done   block.Completion // nil: a goroutine retries synchronously and reports the result
+
+	succeeded bool // the transfer, and the checksums so far
+	missed    bool // the pages were not cached
+	miss      miss
+
+	// Its place in a stepQueue.
+	step func(*posted)
+	next *posted
+}
+
+var postings = sync.Pool{New: func() any { return new(posted) }}
+
+// Submit starts the posted operations. It may block on the disk if wait is set.
+func (i *Image) Submit(wait bool) {
+	if i.snapshots.IsBase() {
+		i.saves.start(i)
+	}
+	i.lookups.start(i.Disk, 1, wait) // first, because a lone transfer is synchronous
+	i.Data.Raw.Submit(wait)
+}
+
+// Post queues an asynchronous read or write; see Image.Post.
+func (i *Image) Post(w *block.IO, c block.Completion) bool {
+	if !i.Disk.Direct || w.Offset%grid.Grain != 0 || w.Length%grid.Grain != 0 || !i.Sums.CanHold(w.Offset, w.Length) || i.Enter() != nil {
+		return false
+	}
+	p := postings.Get().(*posted)
+	p.op.image, p.op.io, p.op.wait, p.done = i, w, volume.WaitForNothing, c
+	if w.Op == block.OpRead && p.read() || w.Op != block.OpRead && p.write() {
+		return true
+	}
+	p.free()
+	i.Leave()
+	return false
+}
+
+func (p *posted) read() bool {
+	i, w := p.op.image, p.op.io
+	if i.Disk.Fault.Armed(faultpoint.DiskRead, i.Name) || i.CheckRead("read", w.Offset, w.Length) != nil {
+		return false
+	}
+	data := w.Data
+	if !vfs.Aligned(data) {
+		if len(data) > device.MaxBounce {
+			return false
+		}
+		p.bounce = device.SmallBuffer()
+		data = (*p.bounce)[:len(data)]
+	}
+	p.missed = !i.Sums.Hold(&p.op.pages, w.Offset, w.Length)
+	begun := p.transfer(vfs.File.PostRead, data)
+	if !begun {
+		p.op.pages.Release()
+	}
+	return begun
+}
+
+// write admits the write and starts its transfer, or leaves that to the queue of saves.
+func (p *posted) write() bool {
+	op := &p.op
+	if !vfs.Aligned(op.io.Data) {
+		return false
+	}
+	op.access = index.WriteOf(op.io)
+	if state := op.begin(); state != index.Ready {
+		if state == index.Unsaved {
+			op.image.saves.put(p)
+		}
+		return state == index.Unsaved
+	}
+	p.missed = !op.pin()
+	begun := !op.condemned() && p.transfer(vfs.File.PostWrite, op.io.Data)
+	if !begun {
+		_ = op.finish(volume.ErrMustWait)
+	}
+	return begun
+}
+
+// transfer queues the I/O of the data, and after a miss also the lookup of the pages.
+func (p *posted) transfer(post func(vfs.File, []byte, int64, block.Completion) bool, data []byte) bool {
+	if !p.missed {
+		return post(p.op.image.Data.Raw, data, p.op.io.Offset, p)
+	}
+	p.miss.pending.Store(2)
+	begun := post(p.op.image.Data.Raw, data, p.op.io.Offset, p)
+	if begun {
+		p.op.image.lookups.put(p, (*posted).lookUp)
+	}
+	return begun
+}
+
+// Complete implements block.Completion.
+func (p *posted) Complete(err error) {
+	if p.succeeded = err == nil; p.succeeded && p.bounce != nil {
+		copy(p.op.io.Data, *p.bounce)
+	}
+	if p.missed && (p.miss.pending.Load() > 1 || !p.miss.found) {
+		p.miss.early = true // Settle joins, because p must not be freed before that call
+		return
+	}
+	p.applySums()
+	p.finish()
+}
+
+// applySums verifies a read or records a write. It blocks if the lookup has not found the pages.
+func (p *posted) applySums() {
+	op, w := &p.op, p.op.io
+	switch {
+	case w.Op != block.OpRead:
+		var failure error
+		if !p.succeeded || p.missed && op.condemned() {
+			failure = volume.ErrMustWait
+		}
+		p.succeeded = op.checksum(failure, op.describe) == nil
+	case p.missed && !p.miss.found:
+		err := op.image.Sums.Each(w.Offset, w.Offset+w.Length, false, func(page *sums.Page) error {
+			p.succeeded = p.succeeded && page.Readable(w.Data, w.Offset)
+			return nil
+		})
+		p.succeeded = p.succeeded && err == nil // the retry reports the cause
+	default:
+		p.succeeded = p.succeeded && op.pages.Readable(w.Data, w.Offset)
+	}
+}
+
+// finish completes the operation, or repeats it on the blocking path. settle must follow.
+func (p *posted) finish() {
+	i, w, c := p.op.image, p.op.io, p.done
+	result := volume.ErrMustWait
+	if p.succeeded {
+		result = nil
+	}
+	if w.Op == block.OpRead {
+		p.op.pages.Release()
+	} else {
+		i.Settle(w, p.op.finish(result))
+	}
+	i.Leave()
+	if p.succeeded {
+		c.Complete(nil)
+		return
+	}
+	p.done = nil
+	i.repeat(w, c)
+}
+
+// repeat executes a posted operation on the blocking path.
+func (i *Image) repeat(w *block.IO, c block.Completion) {
+	i.Disk.Spawn(func() {
+		if w.Op == block.OpRead {
+			c.Complete(i.ReadWith(w.Data, w.Offset, i.Read))
+		} else {
+			_, err := i.Write(w, volume.WaitForAll)
+			c.Complete(err)
+		}
+		c.Settle()
+	})
+}
+
+// Settle implements block.Completion.
+func (p *posted) Settle() {
+	if p.miss.early {
+		p.join()
+	} else {
+		p.settle()
+	}
+}
+
+func (p *posted) settle() {
+	if p.done != nil {
+		p.done.Settle()
+	}
+	p.free()
+}
+
+func (p *posted) free() {
+	if p.bounce != nil {
+		device.FreeSmall(p.bounce)
+	}
+	*p = posted{}
+	postings.Put(p)
+}

@@ -1,0 +1,139 @@
+package plain
+
+import (
+	"fmt"
+
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/datafile"
+	"github.com/gabion-storage/gabion/server/image/internal/device"
+	"github.com/gabion-storage/gabion/server/image/internal/grid"
+	"github.com/gabion-storage/gabion/server/image/internal/sums"
+)
+
+// IsHole reports whether a checked range has no data, and its checksums expect none.
+func (i *Image) IsHole(off, length int64) (bool, error) {
+	hole, err := datafile.IsHole(i.Data.Raw, off, length)
+	if err != nil {
+		return false, i.ReadFailed(off, length, err)
+	}
+	if hole {
+		next, right, err := i.Sums.HoleEnd(off, off+length, block.Condition.Readable)
+		return right && next == off+length, err
+	}
+	return false, nil
+}
+
+// MaxStatusSteps is how often one call of Status extends a descriptor by another step.
+const MaxStatusSteps = 256
+
+// Status appends descriptors of a checked range; see Image.Status.
+func (i *Image) Status(dst []block.Status, off, length int64, limit int) ([]block.Status, error) {
+	begun, steps := len(dst), 0
+	for end := off + length; off < end && steps < MaxStatusSteps; {
+		next, hole, err := i.Piece(off, end)
+		if hole { // if data has turned into a hole, the client must read it to get a good replica's
+			next, hole, err = i.Sums.HoleEnd(off, i.Sums.StepEnd(off, next), sums.MayBeHole)
+		}
+		if err != nil {
+			i.Disk.NoteReadError(err)
+			return dst, i.ErrorAt("status", off, end-off, err)
+		}
+		if n := len(dst); n > begun && dst[n-1].Hole == hole {
+			dst[n-1].Length += next - off
+			steps++
+		} else if n-begun == limit {
+			break
+		} else {
+			dst = append(dst, block.Status{Length: next - off, Hole: hole, Zero: hole})
+		}
+		off = next
+	}
+	return dst, nil
+}
+
+// Piece returns the end of the hole at off, or of a part of the data there.
+func (i *Image) Piece(off, end int64) (next int64, hole bool, err error) {
+	if end, hole = i.blankEnd(off, end); hole {
+		return end, true, nil
+	}
+	return i.Data.NextPiece(off, end)
+}
+
+// blankEnd returns how far, up to end, the image is blank from off on, or not blank. A thin image
+// is nowhere blank.
+func (i *Image) blankEnd(off, end int64) (next int64, blank bool) {
+	if !i.Preallocated.Load() {
+		return end, false
+	}
+	s := i.Sums
+	blank = s.Unchanged(s.Layout.Page(off))
+	if !blank { // callers may advance by less, and must not look at all further pages each time
+		end = min(end, i.Index.RangeOf(i.Index.Geometry.Extent(off)).End)
+	}
+	for n := s.Layout.Page(off); ; n++ {
+		if _, next = s.Layout.Span(n); next >= end || s.Unchanged(n+1) != blank {
+			return min(next, end), blank
+		}
+	}
+}
+
+// SkipBlank returns the first offset in [off, end) that is not blank, or end.
+func (i *Image) SkipBlank(off, end int64) int64 {
+	if next, blank := i.blankEnd(off, end); blank {
+		return next
+	}
+	return off
+}
+
+// BlankIn returns the blank parts of a range.
+func (i *Image) BlankIn(r grid.Range) (set grid.Ranges) {
+	for r.Len() > 0 {
+		next, blank := i.blankEnd(r.Off, r.End)
+		if blank {
+			set.Add(grid.Range{Off: r.Off, End: next})
+		}
+		r.Off = next
+	}
+	return set
+}
+
+// Digest hashes a checked range; see Image.Digest.
+func (i *Image) Digest(seed uint64, off, length int64, sums []uint64) error {
+	return i.DigestWith(i, i.Disk.Digests, seed, off, length, sums)
+}
+
+// NextDigestPart implements digestReader.
+func (i *Image) NextDigestPart(off, end int64) (next int64, hole bool, err error) {
+	if next, hole, err = i.blocks(off, end); hole {
+		err = i.verifyHole(off, next)
+	}
+	return next, hole, err
+}
+
+// verifyHole returns ErrCorrupt if the checksums expect data in a hole.
+func (i *Image) verifyHole(off, end int64) error {
+	next, right, err := i.Sums.HoleEnd(off, end, block.Condition.Readable)
+	if err == nil && (!right || next < end) {
+		err = i.ErrorAt("digest", off, end-off, fmt.Errorf("%w: data is missing on disk %s", block.ErrCorrupt, i.Disk.Name))
+	}
+	return err
+}
+
+// blocks returns the end of the digest blocks from off that are entirely holes. If the first block
+// has data, it returns the end of the next read instead: up to the next such block, at most one
+// buffer. It avoids SeekHole, which may scan all the remaining fragments of a dense file.
+func (i *Image) blocks(off, end int64) (next int64, hole bool, err error) {
+	data := datafile.Finder{File: i.Data.Raw}
+	for next = off; next < end && (hole || next-off < device.BounceSize); {
+		at, err := data.From(next)
+		if err != nil {
+			return 0, false, i.ReadFailed(off, end-off, err)
+		}
+		stop := min(next+block.DigestBlock, end)
+		if next > off && hole != (at >= stop) {
+			break
+		}
+		next, hole = stop, at >= stop
+	}
+	return next, hole, nil
+}

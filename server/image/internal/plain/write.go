@@ -1,0 +1,220 @@
+package plain
+
+import (
+	"cmp"
+	"errors"
+	"io"
+
+	"github.com/gabion-storage/gabion/internal/base/faultpoint"
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/grid"
+	"github.com/gabion-storage/gabion/server/image/internal/index"
+	"github.com/gabion-storage/gabion/server/image/internal/sums"
+	"github.com/gabion-storage/gabion/server/image/internal/volume"
+	"github.com/gabion-storage/gabion/server/vfs"
+)
+
+// This file has the steps of every change to the data: admit, which includes the save for snapshots and
+// clones, transfer, checksum and finish. Writes differ only in their transfer, and in what they may
+// wait for. A posted write takes the same steps from its completions.
+
+// writeOp is a change of the data on its way through the steps.
+type writeOp struct {
+	image  *Image
+	io     *block.IO // nil if the caller brings its own transfer
+	wait   volume.Wait
+	access index.Access
+
+	pages     sums.Held // pinned in advance, if the write must not wait for them
+	sparse    bool      // it leaves only zeros, so pages that describe only zeros stay as they are
+	edges     [2]edge   // the blocks at both ends
+	untouched bool      // the transfer has failed before it changed any data
+	healed    []int64   // the condemned blocks that it has overwritten
+	// healsLater means that the caller's checkpoint makes the end of those verdicts durable.
+	healsLater bool
+}
+
+// Write executes a write, a trim or a zeroing, and settles its credit if it is done. It is always done
+// with waitForAll. Otherwise the caller may have to repeat it so.
+func (i *Image) Write(w *block.IO, mode volume.Wait) (done bool, err error) {
+	return i.WriteWith(w, func() error {
+		op := writeOp{image: i, io: w, wait: mode, access: index.WriteOf(w)}
+		if mode == volume.WaitForAll {
+			if err := i.CheckWrite(w); err != nil {
+				return err
+			}
+			if volume.Credit(w) == 0 && !i.Index.IsSaved(&op.access) {
+				return i.snapshots.EraseInSteps(w)
+			}
+			op.sparse = !volume.HasData(w)
+		}
+		return op.run(op.transfer, op.describe)
+	})
+}
+
+// ErasePart executes a part of a trim, within write. The released blocks become holes.
+func (i *Image) ErasePart(w *block.IO, released grid.Ranges) error {
+	op := writeOp{image: i, io: w, access: index.WriteOf(w), sparse: true}
+	op.access.Released = released
+	return op.run(op.transfer, op.describe)
+}
+
+// WriteDescribed executes a reserved write of whole blocks, whose checksums describe sets. It settles the
+// credit. A checkpoint must follow.
+func (i *Image) WriteDescribed(w *block.IO, describe func(*sums.Page)) error {
+	op := writeOp{image: i, io: w, access: index.WriteOf(w), healsLater: true}
+	err := op.run(op.apply, describe)
+	i.Settle(w, err)
+	return err
+}
+
+// ChangeWith takes an access through the steps with the caller's transfer, which handles its own errors
+// and credit. describe sets the new checksums in a page. It is not called for the pages that describe
+// only zeros if sparse is set.
+func (i *Image) ChangeWith(a index.Access, sparse bool, transfer func() error, describe func(*sums.Page)) error {
+	op := writeOp{image: i, access: a, sparse: sparse}
+	return op.run(transfer, describe)
+}
+
+func (op *writeOp) run(transfer func() error, describe func(*sums.Page)) error {
+	if err := op.admit(); err != nil {
+		return err
+	}
+	return op.finish(op.checksum(transfer(), describe))
+}
+
+// admit makes the dirty bits durable, has the old content saved, and registers the write as in flight.
+// A write that may not wait for that needs to find it done. After a success, finish must follow.
+func (op *writeOp) admit() error {
+	if op.wait == volume.WaitForAll {
+		return op.image.Index.Admit(&op.access)
+	}
+	if op.wait == volume.WaitForNothing && op.image.noTry.Load() || op.wait == volume.WaitForMemory && op.image.Disk.Direct || op.begin() != index.Ready {
+		return volume.ErrMustWait
+	}
+	if !op.pin() || op.condemned() {
+		return op.finish(volume.ErrMustWait)
+	}
+	return nil
+}
+
+// begin registers an OpWrite that needs no sync before or after it, and no search for holes. Unless it
+// returns ready, it had no effect.
+func (op *writeOp) begin() index.Readiness {
+	i, w := op.image, op.io
+	if !volume.HasData(w) || i.Disk.Fault.Armed(faultpoint.DiskWrite, i.Name) || i.CheckWrite(w) != nil || i.Upkeep.Due(w) {
+		return index.Unsuited
+	}
+	state, _ := i.Index.Begin(&op.access)
+	if state == index.Ready && !i.Sums.CanHold(w.Offset, w.Length) { // only now, because keepSums changes the answer
+		i.Index.Finish(&op.access)
+		return index.Unsuited
+	}
+	return state
+}
+
+// pin reports whether the write has the pages that it needs, without a system call.
+func (op *writeOp) pin() bool {
+	a := &op.access
+	return !a.Summed || op.image.Sums.HoldFrom(sums.FromMemory, &op.pages, a.Off, a.Length)
+}
+
+// condemned reports whether the pinned pages have a verdict on a block of the write. Ending it needs
+// syncs.
+func (op *writeOp) condemned() bool {
+	return op.pages.AnyCondemned(op.access.Off, op.access.Off+op.access.Length)
+}
+
+// transfer changes the data of a request.
+func (op *writeOp) transfer() error {
+	i, w := op.image, op.io
+	switch op.wait {
+	case volume.WaitForNothing:
+		return op.classify(op.tryTransfer())
+	case volume.WaitForMemory:
+		return op.classify(i.Data.WriteData(w.Data, w.Offset))
+	}
+	i.Upkeep.BeforeTransfer(w)
+	if w.Op == block.OpWrite && op.access.Summed {
+		i.Sums.Prefetch(w.Offset, w.Length)
+	}
+	if err := op.mergeEdges(); err != nil {
+		op.untouched = true
+		return err
+	}
+	return op.apply()
+}
+
+// tryTransfer writes without blocking. A partial write is harmless: the caller repeats all of it under
+// the same range lock.
+func (op *writeOp) tryTransfer() error {
+	i, w := op.image, op.io
+	n, err := i.Data.Raw.TryWriteAt(w.Data, w.Offset)
+	if err == nil && n == len(w.Data) {
+		return nil
+	}
+	unsupported := errors.Is(err, block.ErrUnsupported)
+	op.untouched = n == 0 && (unsupported || errors.Is(err, vfs.ErrWouldBlock))
+	i.noTry.Store(unsupported)
+	return cmp.Or(err, io.ErrShortWrite)
+}
+
+// apply is the blocking transfer.
+func (op *writeOp) apply() error {
+	i := op.image
+	err := i.Disk.Fault.Hit(faultpoint.DiskWrite, i.Name)
+	if err == nil {
+		err = i.execute(op.io, op.access.Released)
+	}
+	return op.classify(err)
+}
+
+func (i *Image) execute(w *block.IO, released grid.Ranges) error {
+	switch {
+	case volume.HasData(w):
+		return i.Data.WriteData(w.Data, w.Offset)
+	case w.Op == block.OpWrite:
+		return i.Data.ZeroAllocated(w.Offset, w.Length)
+	case volume.Credit(w) == 0 || i.Preallocated.Load() && i.OverwritesInPlace(w):
+		return i.erase(grid.Range{Off: w.Offset, End: w.Offset + w.Length}, released)
+	}
+	defer i.Entry.Watcher.Examine(grid.WholeBlocks(w.Offset, w.Length))
+	err := i.Data.InSteps(w.Offset, w.Length, i.Data.Raw.ZeroRange)
+	if errors.Is(err, block.ErrUnsupported) {
+		return i.Data.WriteZeros(w.Offset, w.Length)
+	}
+	return err
+}
+
+// classify decides what the failure of a request's transfer means. This is the only place that does so.
+// A partial write to an unreadable block does not end the instance, because it says nothing about the
+// rest of the disk.
+func (op *writeOp) classify(err error) error {
+	i, w := op.image, op.io
+	switch {
+	case err == nil:
+		return nil
+	case op.wait == volume.WaitForNothing: // the repetition finds the cause
+		return volume.ErrMustWait
+	}
+	if errors.Is(err, block.ErrIO) { // the kernel's own read-modify-write may have failed to read
+		if unread := i.Data.ReadEdges(w.Offset, w.Offset+w.Length); errors.Is(unread, block.ErrCorrupt) {
+			err = unread
+		}
+	}
+	if errors.Is(err, block.ErrCorrupt) {
+		i.Disk.NoteReadError(err)
+		return err
+	}
+	return i.Disk.FailUnlessFull(err)
+}
+
+// finish ends an admitted write, and returns its result.
+func (op *writeOp) finish(err error) error {
+	op.pages.Release()
+	op.image.Index.Finish(&op.access)
+	if err != nil || op.healsLater {
+		return err
+	}
+	return op.image.persistHealed(op.healed)
+}

@@ -1,0 +1,175 @@
+package snapshot
+
+import (
+	"bytes"
+
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/chain"
+	"github.com/gabion-storage/gabion/server/image/internal/grid"
+	"github.com/gabion-storage/gabion/server/image/internal/index"
+	"github.com/gabion-storage/gabion/server/image/internal/sums"
+	"github.com/gabion-storage/gabion/server/vfs"
+)
+
+// base implements chain.Base. It uses the stored checksums whatever the image's mode, which is off
+// until a seal.
+type base struct {
+	image *SourceImage
+	file  vfs.File // head.img
+}
+
+// AsBase returns the view of the image that its chain uses.
+func (i *SourceImage) AsBase() base { return base{i, i.Data.Raw} }
+
+// NoteReflink records that another image may share blocks of the base.
+func (h *History) NoteReflink() { h.Images.EntryFor(h.ID.Source).Reflinks.Add(1) }
+
+func (b base) Read(parts []chain.Blocks) error {
+	if len(parts) == 0 {
+		return nil
+	}
+	i := b.image
+	for _, part := range parts {
+		i.Sums.Prefetch(part.Off, int64(len(part.Data)))
+	}
+	if err := ReadDataFile(i.Disk, b.file, parts); err != nil {
+		return err
+	}
+	for _, part := range parts {
+		for r := range part.Range().Split(i.Index.Geometry.ExtentSize) {
+			if err := b.classify(part.Part(r)); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+// classify completes the descriptions of blocks within one extent. It counts no corrupt block, because
+// a concurrent write looks the same.
+func (b base) classify(part chain.Blocks) error {
+	x, r := b.image.Index, part.Range()
+	if !x.Holds(x.Geometry.Extent(r.Off)) {
+		part.Clear(block.Unreadable)
+		return nil
+	}
+	if !x.MayHaveSums() {
+		return nil
+	}
+	return b.CompareSums(part)
+}
+
+// CompareSums is classify for blocks that the file is known to have.
+func (b base) CompareSums(part chain.Blocks) error {
+	r := part.Range()
+	return b.image.Sums.Each(r.Off, r.End, false, func(p *sums.Page) error {
+		p.Entries(r.Off, r.End, func(at int64, e sums.Entry) {
+			_, found := part.At(at)
+			e.Describe(found)
+		})
+		return nil
+	})
+}
+
+func (b base) Probe(r grid.Range) (chain.Kind, int64, error) {
+	i, e := b.image, b.image.Index.Geometry.Extent(r.Off)
+	if r = r.Clip(i.Index.RangeOf(e)); !i.Index.Holds(e) {
+		return chain.Lost, r.End, nil
+	}
+	next, hole, err := i.Piece(r.Off, r.End)
+	if err != nil {
+		return 0, 0, i.ReadFailed(r.Off, r.Len(), err)
+	}
+	if hole = hole && grid.Down(next) > r.Off; hole && i.Index.MayHaveSums() {
+		next, hole, err = i.Sums.StoredHoleEnd(r.Off, grid.Down(next), sums.MayBeHole)
+	}
+	if hole {
+		return chain.Zeros, grid.Down(next), err
+	}
+	return chain.Inherited, grid.Up(next), err
+}
+
+// Drain refuses everything during a revert, which may cut off blocks that it has already saved.
+func (b base) Drain(r grid.Range) bool { return !b.image.reverting() && b.drain(r) }
+
+// drain refuses an extent that was never written, because that is deallocated without being kept.
+func (b base) drain(r grid.Range) bool {
+	x := b.image.Index
+	e := x.Geometry.Extent(r.Off)
+	if !x.Present(e) {
+		return false
+	}
+	usable, err := x.ExtentsWhere([]block.ExtentIndex{e}, func(r index.Slot) bool { return x.Present(e) && r.Flags&index.Written != 0 })
+	x.WaitIdle(usable)
+	return err == nil && len(usable) > 0
+}
+
+func (b base) Vouch(verdicts []block.Verdict) (bool, error) { return b.image.Vouch(verdicts) }
+
+func (b base) Sync() error {
+	if err := b.image.storeLink(); err != nil {
+		return err
+	}
+	return b.image.syncWithSums()
+}
+
+// Holding returns the image of a base that has an extent, or nil.
+func Holding(b chain.Base, e block.ExtentIndex) *SourceImage {
+	if i := BaseImage(b); i != nil && i.Index.Holds(e) {
+		return i
+	}
+	return nil
+}
+
+// restoredBase is the base for the revert's own edits.
+type restoredBase struct {
+	base
+	size int64 // at which the file will end
+}
+
+func (b restoredBase) Drain(r grid.Range) bool {
+	return r.End <= b.size && b.drain(r)
+}
+
+// Equal returns the good blocks that the base has too. It reads only those whose checksums match.
+func (b base) Equal(wanted chain.Blocks) (equal grid.Ranges, err error) {
+	if !b.image.Sums.On() {
+		return nil, nil
+	}
+	own, free := chain.NewBlocks(wanted.Range())
+	defer free()
+	if _, err := b.Trust(own); err != nil {
+		return nil, err
+	}
+	var likely grid.Ranges
+	for n, found := range wanted.Found {
+		if found.Condition == block.Good && found.Sum == own.Found[n].Sum {
+			likely.Add(grid.WholeBlocks(wanted.Off+int64(n)*grid.Grain, grid.Grain))
+		}
+	}
+	parts := make([]chain.Blocks, len(likely))
+	for n, r := range likely {
+		parts[n] = own.Part(r)
+	}
+	if err := b.Read(parts); err != nil {
+		return nil, err
+	}
+	for off := range likely.Blocks {
+		content, _ := wanted.At(off)
+		if has, found := own.At(off); found.Condition == block.Good && bytes.Equal(has, content) {
+			equal.Add(grid.WholeBlocks(off, grid.Grain))
+		}
+	}
+	return equal, nil
+}
+
+// BaseImage returns the image of a borrowed base, or nil if the chain has none.
+func BaseImage(b chain.Base) *SourceImage {
+	if b, ok := b.(base); ok {
+		return b.image
+	}
+	return nil
+}
+
+// AsRestoredBase is asBase for the edits of a revert, after which the file will end at size.
+func (i *SourceImage) AsRestoredBase(size int64) chain.Base { return restoredBase{i.AsBase(), size} }

@@ -1,0 +1,142 @@
+package snapshot
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+	"sync/atomic"
+
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/chain"
+	"github.com/gabion-storage/gabion/server/image/internal/index"
+	"github.com/gabion-storage/gabion/server/image/internal/volume"
+)
+
+// Logged is the content of a logged snapshot. It takes the place of head.img and head.sum.
+type Logged struct {
+	*volume.Handle
+	History  *History
+	Layer    *chain.Layer
+	Verifies atomic.Bool // checksums are on
+}
+
+// OpenLogged finds the layer of a snapshot that is being opened, and registers its hooks. ErrCorrupt: the
+// chain or its base is missing or damaged.
+func (s *Histories) OpenLogged(v *volume.Handle) (*Logged, error) {
+	stored := v.Index.Header()
+	h, err := s.open(stored.Link.Chain)
+	if err != nil {
+		return nil, err
+	}
+	layer, err := findLayer(h.Chain, stored.Link, v.ID)
+	if err != nil {
+		return nil, err
+	}
+	if layer.Revision() < stored.Pairing.Revision {
+		return nil, fmt.Errorf("%w: %w", block.ErrCorrupt, index.ErrOlderChain)
+	}
+	l := &Logged{Handle: v, History: h, Layer: layer}
+	v.Index.Register(l, l)
+	v.SetSpaceUser(l)
+	return l, h.CheckBase()
+}
+
+func findLayer(c *chain.Chain, place index.Link, id block.VolumeID) (*chain.Layer, error) {
+	layers := c.Layers()
+	n := slices.IndexFunc(layers, func(l *chain.Layer) bool { return l.Number == chain.Number(place.Layer) && l.Volume == id && !l.Broken })
+	if n < 0 {
+		return nil, fmt.Errorf("%w: layer %d of %s/%s is missing or broken", block.ErrCorrupt, place.Layer, SnapshotsDir, place.Chain)
+	}
+	return layers[n], nil
+}
+
+// Insert gives an arriving snapshot a layer in a chain of its source, and has create make its image there.
+// live returns the chain that the source's image is the base of, if it can be one.
+func (s *Histories) Insert(source, id block.VolumeID, older []block.VolumeID, live func() (*History, error), create func(index.Link) error) error {
+	for {
+		h, err := s.historyFor(source, live)
+		if err == nil {
+			err = h.Borrow(func(b chain.Base) error { return h.insert(b, id, older, create) })
+		}
+		if !errors.Is(err, ErrChainGone) {
+			return err
+		}
+	}
+}
+
+func (h *History) insert(b chain.Base, id block.VolumeID, older []block.VolumeID, create func(index.Link) error) error {
+	layer := h.Chain.Insert(id, older)
+	err := h.Chain.Commit(b)
+	if err == nil {
+		err = create(index.Link{Chain: h.ID, Layer: uint32(layer.Number)})
+	}
+	if err != nil && h.Disk.Err() == nil {
+		return errors.Join(err, layer.Delete())
+	}
+	return err
+}
+
+// Edit borrows the base for a change, which may have failed the disk if it returns ErrIO.
+func (l *Logged) Edit(change func(chain.Base) error) error {
+	return l.Disk.FailOnIOError(l.History.Borrow(change))
+}
+
+// Commit makes the chain's edits durable. After ErrNoSpace, they are still in memory.
+func (l *Logged) Commit() error { return l.Edit(l.History.Chain.Commit) }
+
+// FreeAll makes extents read as zeros, durably.
+func (l *Logged) FreeAll(extents []block.ExtentIndex) error {
+	return l.Edit(func(b chain.Base) error {
+		for _, e := range extents {
+			if err := l.Layer.Mask(b, l.Index.RangeOf(e)); err != nil {
+				return err
+			}
+		}
+		return l.History.Chain.Commit(b)
+	})
+}
+
+// ReclaimRuns frees what the base has kept for extent groups that the snapshot has given up.
+func (l *Logged) ReclaimRuns(runs []block.RunIndex) error {
+	return l.Edit(func(b chain.Base) error {
+		if i := BaseImage(b); i != nil {
+			return i.ReclaimRuns(runs)
+		}
+		return nil
+	})
+}
+
+// Sync makes the finished writes durable.
+func (l *Logged) Sync() error { return l.SyncWith(l.Commit) }
+
+// SetChecksums turns verification on or off.
+func (l *Logged) SetChecksums(on bool) error {
+	l.Verifies.Store(on)
+	l.Layer.SetChecked(on)
+	return nil
+}
+
+// CanReconcile reports whether a primary can safely repair bad blocks by comparing replicas. Without
+// checksums, it might copy a bad block that can be read to the others.
+func (l *Logged) CanReconcile(damage chain.Damage) bool { return l.Verifies.Load() || !damage.Mismatch }
+
+// Allocated returns the space that the layer takes, in bytes.
+func (l *Logged) Allocated() (int64, error) { return l.Layer.Allocated() }
+
+// Preload makes the file system read the extent maps of the base.
+func (l *Logged) Preload() {
+	_ = l.History.Borrow(func(b chain.Base) error {
+		if i := BaseImage(b); i != nil {
+			i.Preload()
+		}
+		return nil
+	})
+}
+
+// LayerIn returns the snapshot if it is a layer of a chain, and otherwise nil.
+func (l *Logged) LayerIn(h *History) *Logged {
+	if l.History != h {
+		return nil
+	}
+	return l
+}

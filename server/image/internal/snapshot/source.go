@@ -1,0 +1,136 @@
+package snapshot
+
+import (
+	"errors"
+	"sync/atomic"
+
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/index"
+	"github.com/gabion-storage/gabion/server/image/internal/plain"
+)
+
+// SourceImage is the content of a plain image, which is the base of a chain as soon as it has joined one.
+// It gives the plain image its hooks for snapshots.
+type SourceImage struct {
+	*plain.Image
+	histories *Histories
+	baseOf    atomic.Pointer[History] // nil until it joins a chain
+}
+
+// OpenSource registers the hooks of a plain image that is being opened, and attaches it to the chain that
+// its header names.
+func (s *Histories) OpenSource(p *plain.Image, upkeep plain.WriteUpkeep) (*SourceImage, error) {
+	i := &SourceImage{Image: p, histories: s}
+	p.Register(i, upkeep)
+	if err := i.openAsBase(); err != nil {
+		return nil, err
+	}
+	return i, nil
+}
+
+// Close detaches the image from its chain, and closes its files. No operation may be running.
+func (i *SourceImage) Close() {
+	if h := i.BaseChain(); h != nil {
+		h.attach(nil)
+		if i.Disk.Err() == nil {
+			_ = h.Chain.Rest(i.AsBase()) // after a failure, the journal stays valid
+		}
+		if i.Disk.Err() == nil {
+			_, _ = i.storePairing(0) // an older one is valid too
+		}
+	}
+	i.Image.Close()
+}
+
+// Checkpoint also makes the layers trusted, if it is the periodic one.
+func (i *SourceImage) Checkpoint(which index.Selection) error {
+	if err := i.Image.Checkpoint(which); err != nil || which != index.AgedRegions {
+		return err
+	}
+	return i.StoreTrust()
+}
+
+// IsBase reports whether the image has joined a chain.
+func (i *SourceImage) IsBase() bool { return i.BaseChain() != nil }
+
+// LayerIn returns nil: the image is no layer of any chain.
+func (i *SourceImage) LayerIn(*History) *Logged { return nil }
+
+// BaseChain returns the chain that the image is the base of, or nil.
+func (i *SourceImage) BaseChain() *History { return i.baseOf.Load() }
+
+// Join makes a plain image the base of a chain in memory, unless it is one. It returns nil if no chain
+// is vacant and create is not set.
+func (i *SourceImage) Join(create bool) *History {
+	joining := i.histories.joining(i.ID)
+	joining.Lock()
+	defer joining.Unlock()
+	for i.BaseChain() == nil {
+		h := i.histories.vacant(i.ID, create)
+		if h == nil {
+			break
+		}
+		if h.attach(i) && len(i.histories.StrayRuns(i.Handle)) > 0 { // once a snapshot is taken, only a sweep finds them
+			h.MayReclaim.Store(true)
+		}
+	}
+	return i.BaseChain()
+}
+
+// JoinDurably is join for any sealed image, with the link in its header.
+func (i *SourceImage) JoinDurably(create bool) error {
+	if !i.Index.Sealed() || i.Join(create) == nil {
+		return nil
+	}
+	return i.storeLink()
+}
+
+// storeLink makes both header slots of a plain image name its chain, or none.
+func (i *SourceImage) storeLink() error {
+	h := i.BaseChain()
+	if h == nil {
+		return i.Index.StoreLink(index.Link{})
+	}
+	err := i.Index.StoreLink(index.Link{Chain: h.ID})
+	if err == nil && !i.Retired() {
+		h.Linked.Store(true)
+	}
+	return err
+}
+
+// openAsBase attaches an image that is being opened to the chain that its header names.
+func (i *SourceImage) openAsBase() error {
+	id := i.Index.Header().Link.Chain
+	if id == (index.ChainID{}) {
+		return i.storeLink()
+	}
+	h, err := i.histories.open(id)
+	if errors.Is(err, block.ErrCorrupt) || err == nil && h.Retired.Exists.Load() != i.Retired() {
+		return i.storeLink() // its snapshots, if it has any, report the damage
+	}
+	if err != nil {
+		return err
+	}
+	if err := i.Index.CheckPairing(h.Chain.Progress(), h.Chain.BaseRevision()); err != nil {
+		i.Disk.Log.Error("the snapshots of a volume are lost on this disk", "disk_id", i.Disk.Name, "volume_id", i.ID.String(), "err", err)
+		return i.storeLink()
+	}
+	i.baseOf.Store(h)
+	i.openTrust(h.Chain)
+	if err := errors.Join(h.Chain.Recover(i.AsBase()), i.storeLink()); err != nil {
+		return err
+	}
+	if !h.HasBase.Load() {
+		i.noteLostExtents(i.Index.LostAtOpen())
+	}
+	if !h.attach(i) {
+		return ErrChainGone
+	}
+	return nil
+}
+
+// reverting reports whether the image is a retired base that an attempt plans to reuse.
+func (i *SourceImage) reverting() bool {
+	h := i.BaseChain()
+	return h != nil && h.Retired.Cutting.Load() > 0 && i.Retired()
+}

@@ -1,0 +1,144 @@
+package volume
+
+import (
+	"errors"
+	"fmt"
+
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/device"
+	"github.com/gabion-storage/gabion/server/vfs"
+)
+
+// DescriptionFile is the name of the description.
+const DescriptionFile = "volume.json"
+
+// PreallocateKey has the value "true" in the policy of a preallocated volume.
+const PreallocateKey = "preallocate"
+
+// Description is the content of volume.json. Package image exports a type with the same fields, and
+// documents them.
+type Description struct {
+	ID      block.VolumeID
+	Name    string
+	Size    int64
+	Version block.Version
+	Policy  map[string]string
+	Whole   bool
+}
+
+type volumeJSON struct {
+	Type    string            `json:"type"`
+	Format  int               `json:"format"`
+	ID      block.VolumeID    `json:"id"`
+	Name    string            `json:"name"`
+	Size    int64             `json:"size"`
+	Version block.Version     `json:"version"`
+	Policy  map[string]string `json:"policy,omitempty"`
+	Whole   bool              `json:"whole"`
+}
+
+const volumeType = "gabion-volume"
+
+// Encode returns the text of the file.
+func (d Description) Encode() ([]byte, error) {
+	p := device.EncodeJSON(volumeJSON{volumeType, device.JsonFormat, d.ID, d.Name, d.Size, d.Version, d.Policy, d.Whole})
+	if len(p) > device.JsonLimit {
+		return nil, fmt.Errorf("describe volume %s: %w: %d bytes, at most %d", d.ID, block.ErrTooLarge, len(p), device.JsonLimit)
+	}
+	return p, nil
+}
+
+// DecodeDescription is the inverse of encode.
+func DecodeDescription(p []byte) (Description, error) {
+	var j volumeJSON
+	if err := device.DecodeJSON(p, volumeType, &j); err != nil {
+		return Description{}, err
+	}
+	return Description{ID: j.ID, Name: j.Name, Size: j.Size, Version: j.Version, Policy: j.Policy, Whole: j.Whole}, nil
+}
+
+// ReadDescription reads the volume.json in an image's directory.
+func ReadDescription(dir vfs.Dir) (Description, error) {
+	p, err := vfs.ReadFile(dir, DescriptionFile, device.JsonLimit)
+	if err != nil {
+		return Description{}, err
+	}
+	return DecodeDescription(p)
+}
+
+// Preallocated reports whether the policy asks for preallocation.
+func (d Description) Preallocated() bool { return d.Policy[PreallocateKey] == "true" }
+
+// Description returns volume.json as last read or written, and whether that is valid.
+func (v *Handle) Description() (d Description, ok bool) {
+	v.desc.mu.Lock()
+	defer v.desc.mu.Unlock()
+	return v.desc.value, v.desc.valid
+}
+
+// Describe replaces volume.json. It calls adopt first, which must not block.
+func (v *Handle) Describe(d Description, adopt func(Description)) error {
+	if d.ID != v.ID {
+		return fmt.Errorf("describe volume %s: %w: the description belongs to volume %s", v.Name, block.ErrInvalid, d.ID)
+	}
+	v.desc.mu.Lock()
+	defer v.desc.mu.Unlock()
+	d.Whole = v.desc.valid && v.desc.value.Whole
+	adopt(d) // even if the disk is too full for the file
+	return v.writeDescription(d)
+}
+
+// writeDescription replaces volume.json. Called with desc.mu held.
+func (v *Handle) writeDescription(d Description) error {
+	d.Size = v.Size()
+	p, err := d.Encode()
+	if err != nil {
+		return err
+	}
+	dir, err := v.Disk.Volumes.OpenDir(v.Name)
+	if err != nil {
+		return fmt.Errorf("describe volume %s: %w", v.Name, err)
+	}
+	defer dir.Close()
+	if err := vfs.Replace(dir, DescriptionFile, p); err != nil {
+		err = v.Disk.FailOnIOError(err)
+		return fmt.Errorf("describe volume %s: %w", v.Name, err)
+	}
+	v.desc.value, v.desc.valid = d, true
+	return nil
+}
+
+// LoadDescription reads volume.json and tolerates damage, which affects only offline readers.
+func (v *Handle) LoadDescription(dir vfs.Dir) {
+	var err error
+	v.desc.value, err = ReadDescription(dir)
+	v.desc.valid = err == nil && v.desc.value.ID == v.ID
+	if !v.desc.valid {
+		v.Disk.Log.Warn("volume.json is missing or damaged; it will be rewritten", "disk_id", v.Disk.Name, "volume_id", v.Name, "err", err)
+	}
+}
+
+// setWhole updates volume.json. If a full disk prevents that, a file that would wrongly call the
+// image whole is removed; the next seal restores it.
+func (v *Handle) setWhole(whole bool) error {
+	v.desc.mu.Lock()
+	defer v.desc.mu.Unlock()
+	d := v.desc.value
+	if !v.desc.valid || d.Whole == whole {
+		return nil
+	}
+	d.Whole = whole
+	if err := v.writeDescription(d); !errors.Is(err, block.ErrNoSpace) {
+		return err
+	}
+	if whole {
+		return nil
+	}
+	return v.Disk.FailOnIOError(v.Disk.InDir(v.Name, func(dir vfs.Dir) error {
+		if err := dir.Unlink(DescriptionFile); err != nil {
+			return err
+		}
+		v.desc.value, v.desc.valid = Description{}, false
+		return dir.Sync()
+	}))
+}

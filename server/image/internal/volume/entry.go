@@ -1,0 +1,63 @@
+package volume
+
+import (
+	"sync/atomic"
+
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/chain"
+	"github.com/gabion-storage/gabion/server/image/internal/grid"
+)
+
+// Catalog is a disk's list of volumes. Its methods never wait for the device.
+type Catalog interface {
+	// EntryFor returns a volume's entry, which it creates if necessary.
+	EntryFor(id block.VolumeID) *Entry
+	// Existing returns a volume's entry, or nil unless the volume has an image.
+	Existing(id block.VolumeID) *Entry
+	// ListImages returns the volumes that have an image, sorted.
+	ListImages() []block.VolumeID
+	// NewRetired returns an entry for a source's retired base, which the catalog does not list.
+	NewRetired(source block.VolumeID, dir string) *Entry
+	// NoteLosses records bad blocks of a volume, whose image need not exist yet.
+	NoteLosses(id block.VolumeID, damage chain.Damage)
+}
+
+// Entry is what a disk knows of an image, whether that is open or not. It lasts as long as the disk.
+type Entry struct {
+	ID      block.VolumeID
+	Dir     string // set if the directory is not named after the volume
+	Owner   imageOwner
+	Watcher spaceWatcher
+
+	Exists atomic.Bool // the directory exists; changed only while the owner keeps the image from opening
+	// Reflinks counts the events that may have shared the image's blocks: its clones, its fills, those
+	// of relatives, and all that happened before the disk was opened.
+	Reflinks atomic.Uint64
+	// Proven is the number of the last search in which the image supplied blocks as a distant relative.
+	Proven  atomic.Uint64
+	Written atomic.Int64 // bytes since the disk was opened
+	Cutting atomic.Int32 // unfinished attempts to create the volume that have a layer
+	Losses  Losses
+}
+
+// imageOwner opens and closes the image of an entry.
+type imageOwner interface {
+	// EnsureOpen opens the image, unless it is missing or corrupt.
+	EnsureOpen() error
+	// WhileClosed closes the image, after a sync if that is set, and keeps it closed during do.
+	WhileClosed(sync bool, do func() error) error
+}
+
+// spaceWatcher learns which blocks of an image may have lost their own space. Its methods do not block.
+type spaceWatcher interface {
+	Examine(r grid.Range)
+	ExamineAll()
+	// ExamineShared is examine after a reflink, which it adds to the count.
+	ExamineShared(r grid.Range, count *atomic.Uint64)
+}
+
+// NoteReflinkIn counts a reflink within a range, so that preallocation examines only that range.
+func (e *Entry) NoteReflinkIn(r grid.Range) { e.Watcher.ExamineShared(r, &e.Reflinks) }
+
+// CompareVolumes orders volumes by their ids.
+func CompareVolumes(a, b block.VolumeID) int { return a.Compare(b.UUID) }

@@ -1,0 +1,203 @@
+package volume
+
+import (
+	"errors"
+	"fmt"
+	"sync"
+	"sync/atomic"
+
+	"github.com/gabion-storage/gabion/internal/base/faultpoint"
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/device"
+	"github.com/gabion-storage/gabion/server/image/internal/grid"
+	"github.com/gabion-storage/gabion/server/image/internal/index"
+	"github.com/gabion-storage/gabion/server/vfs"
+)
+
+// Handle is the part of an open image that does not depend on how its content is stored.
+type Handle struct {
+	Disk   *device.Device
+	Images Catalog
+	Entry  *Entry // of the volume, even if the image is a retired base
+	ID     block.VolumeID
+	Name   string // of its directory: the volume's id as text, unless it is a retired base
+	Index  *index.Index
+
+	Borrowed atomic.Bool // a snapshot has used it since the disk last looked for idle images
+
+	user   spaceUser
+	syncs  device.Rounds
+	layout layoutState
+
+	// gate is held shared by every operation, and exclusively by shut, so that no descriptor is closed,
+	// and its number reused, under a running operation.
+	gate   sync.RWMutex
+	closed bool
+
+	desc struct { // volume.json
+		mu    sync.Mutex
+		value Description
+		valid bool
+	}
+}
+
+// Open opens the index in an image's directory. The content must then read its records, and
+// register its hooks.
+func Open(d *device.Device, images Catalog, id block.VolumeID, name string, dir vfs.Dir) (_ *Handle, err error) {
+	v := &Handle{Disk: d, Images: images, Entry: images.EntryFor(id), ID: id, Name: name, syncs: device.NewRounds()}
+	v.layout.turn = device.NewTurn()
+	if v.Retired() { // a killed revert may have replaced the index
+		if err := dir.Sync(); err != nil {
+			return nil, d.Fail(err)
+		}
+	}
+	if v.Index, err = index.Open(d, dir, id, name); err != nil {
+		return nil, err
+	}
+	return v, nil
+}
+
+// Shut waits for the running operations, refuses further ones, and closes the index after closeContent.
+func (v *Handle) Shut(closeContent func()) {
+	v.gate.Lock()
+	defer v.gate.Unlock()
+	v.closed = true
+	closeContent()
+	v.Index.Close()
+}
+
+// Size is the volume's size in bytes.
+func (v *Handle) Size() int64 { return v.Index.Size() }
+
+// Enter begins an operation and leave ends it. Enter never waits for a close: a close waits for
+// asynchronous operations, which the calling goroutine may have to complete.
+func (v *Handle) Enter() error {
+	if v.gate.TryRLock() { // only shut locks it
+		if !v.closed && v.Disk.Err() == nil {
+			return nil
+		}
+		v.gate.RUnlock()
+	}
+	if err := v.Disk.Err(); err != nil {
+		return err
+	}
+	return fmt.Errorf("volume %s: image closed: %w", v.Name, block.ErrShutdown)
+}
+
+// Leave ends an operation.
+func (v *Handle) Leave() { v.gate.RUnlock() }
+
+// Operation runs do between enter and leave, and prefixes its error with what.
+func (v *Handle) Operation(what string, do func() error) error {
+	if err := v.Enter(); err != nil {
+		return err
+	}
+	defer v.Leave()
+	if err := do(); err != nil {
+		return fmt.Errorf("%s: %w", what, err)
+	}
+	return nil
+}
+
+// Retired reports whether the image is a base that its volume has left to the snapshots.
+func (v *Handle) Retired() bool { return v.Name != v.ID.String() }
+
+// Grow durably increases the size, without updating the description.
+func (v *Handle) Grow(size int64) error {
+	before := v.Size()
+	err := v.Index.Grow(size)
+	if err == nil && size > before {
+		v.Entry.Watcher.ExamineAll()
+	}
+	return err
+}
+
+// CheckRange accepts a range of at least one byte inside the volume.
+func (v *Handle) CheckRange(op string, off, length int64) error {
+	if size := v.Size(); off < 0 || length <= 0 || length > size || off > size-length {
+		return fmt.Errorf("%s volume %s: %w: %d bytes at %d of %d", op, v.Name, block.ErrInvalid, length, off, size)
+	}
+	return nil
+}
+
+// CheckRead accepts a range of the volume whose extents are all present.
+func (v *Handle) CheckRead(op string, off, length int64) error {
+	if err := v.CheckRange(op, off, length); err != nil {
+		return err
+	}
+	if e, ok := v.Index.Absent(off, length); !ok {
+		return v.ErrorAt(op, off, length, fmt.Errorf("%w: extent %d has no record on disk %s", block.ErrCorrupt, e, v.Disk.Name))
+	}
+	return nil
+}
+
+// ErrorAt adds an operation and its range to an error.
+func (v *Handle) ErrorAt(op string, off, length int64, err error) error {
+	return fmt.Errorf("%s volume %s, %d bytes at %d: %w", op, v.Name, length, off, err)
+}
+
+// ReadFailed records a device read error and returns it as ErrIO.
+func (v *Handle) ReadFailed(off, length int64, err error) error {
+	v.Disk.NoteReadError(err)
+	if !errors.Is(err, block.ErrIO) {
+		err = fmt.Errorf("%w: %v", block.ErrIO, err)
+	}
+	return v.ErrorAt("read", off, length, err)
+}
+
+// MarkAbsent marks the parts of a range whose extents are not present as AssumeChanged.
+func (v *Handle) MarkAbsent(m *block.ChangeMap, r grid.Range) {
+	Mark(m, v.Index.AbsentIn(r), block.AssumeChanged)
+}
+
+// Mark marks a set.
+func Mark(m *block.ChangeMap, set grid.Ranges, c block.Change) {
+	for _, r := range set {
+		m.Mark(r.Off, r.Len(), c)
+	}
+}
+
+// ReadWith is an operation that checks a range, and then reads it.
+func (v *Handle) ReadWith(p []byte, off int64, read func(p []byte, off int64) error) error {
+	if err := v.Enter(); err != nil {
+		return err
+	}
+	defer v.Leave()
+	if len(p) == 0 {
+		return nil
+	}
+	if err := v.CheckRead("read", off, int64(len(p))); err != nil {
+		return err
+	}
+	return read(p, off)
+}
+
+// SyncWith makes the finished writes durable. Concurrent callers share the calls of flush.
+func (v *Handle) SyncWith(flush func() error) error {
+	if !v.Index.Unsynced() {
+		return nil
+	}
+	err := v.syncs.Do(func() error { return v.syncOnce(flush) })
+	if err == nil {
+		err = v.Disk.Err() // if another image has failed the disk, this sync proves nothing
+	}
+	if err != nil {
+		return fmt.Errorf("sync volume %s: %w", v.Name, err)
+	}
+	return nil
+}
+
+func (v *Handle) syncOnce(flush func() error) error {
+	covered := v.Index.Writes()
+	if err := v.Disk.Fault.Hit(faultpoint.DiskSync, v.Name); err != nil {
+		return v.Disk.SyncFailed(err)
+	}
+	if err := flush(); err != nil {
+		return err
+	}
+	v.Index.NoteSynced(covered)
+	return nil
+}
+
+// BetweenSyncs calls run while no flush of syncWith is running.
+func (v *Handle) BetweenSyncs(run func() error) error { return v.syncs.Between(run) }
