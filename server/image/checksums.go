@@ -38,6 +38,6 @@ func (i *Image) Suspect() bool { return i.handle.Index.Suspect() }
 // Stale lists, in order, the regions whose checksums a crash would make uncertain now.
 func (i *Image) Stale() (list []block.ExtentMarks) { return i.handle.Index.Stale() }
 
-// RecentlyStale is Stale without the regions that only the recovery budget keeps marked, which can be
-// the whole volume.
+// RecentlyStale is Stale without the regions that only the recovery budget keeps marked, which can
+// be the whole volume.
 func (i *Image) RecentlyStale() []block.ExtentMarks { return i.handle.Index.RecentlyStale() }

@@ -179,8 +179,8 @@ func (d *Disk) Purge(id block.VolumeID) error {
 	return d.purgeLayers(id)
 }
 
-// retire closes a volume's image if it is a base, and leaves it to its snapshots if there are any. Called
-// with the holder's lock.
+// retire closes a volume's image if it is a base, and leaves it to its snapshots if there are any.
+// Called with the holder's lock.
 func (d *Disk) retire(h *holder, id block.VolumeID) (retired bool, err error) {
 	if len(d.histories.Of(id)) == 0 {
 		return false, nil
@@ -202,8 +202,9 @@ func (d *Disk) retire(h *holder, id block.VolumeID) (retired bool, err error) {
 	return heir.Inherit(&h.Entry)
 }
 
-// CreateSnapshotImage is CreateImage for a logged snapshot of a source, which need not be on this disk.
-// older lists the source's earlier snapshots, or the latest of them. A wrong list costs only space.
+// CreateSnapshotImage is CreateImage for a logged snapshot of a source, which need not be on this
+// disk. older lists the source's earlier snapshots, or the latest of them. A wrong list costs only
+// space.
 func (d *Disk) CreateSnapshotImage(desc Description, source block.VolumeID, older []block.VolumeID) (*Image, error) {
 	if source.IsZero() || source == desc.ID {
 		return nil, fmt.Errorf("%w: volume %s cannot be a snapshot of volume %s", block.ErrInvalid, desc.ID, source)

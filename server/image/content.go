@@ -10,8 +10,9 @@ import (
 	"github.com/gabion-storage/gabion/server/image/internal/volume"
 )
 
-// content is how an image stores its blocks: in its own files, or as a layer of a chain. openImage chooses
-// it, and no other code asks which it is. Ranges have been checked, except those of the requests.
+// content is how an image stores its blocks: in its own files, or as a layer of a chain. openImage
+// chooses it, and no other code asks which it is. Ranges have been checked, except those of the
+// requests.
 type content interface {
 	requests
 	inspections
@@ -26,7 +27,7 @@ type content interface {
 	Close()
 }
 
-// requests is the I/O of clients. write and post are complete operations.
+// requests is the I/O of clients. Write and Post are complete operations.
 type requests interface {
 	TryRead(p []byte, off int64) bool
 	Write(w *block.IO, mode volume.Wait) (done bool, err error)

@@ -12,9 +12,10 @@ import (
 // diffWindow is the part of two images that Diff looks at together, in bytes.
 const diffWindow = 16 << 20
 
-// Diff marks the blocks of m in which the image may differ from base, an image on the same disk; nil
-// stands for zeros. It reads data only across a revert; see server/replica/CHANGES.md. Neither image may
-// be receiving a resync or a migration. ErrUnsupported: the file system has no extent map.
+// Diff marks the blocks of m in which the image may differ from base, an image on the same disk;
+// nil stands for zeros. It reads data only across a revert; see server/replica/CHANGES.md. Neither
+// image may be receiving a resync or a migration. ErrUnsupported: the file system has no extent
+// map.
 func (i *Image) Diff(ctx context.Context, base *Image, m *block.ChangeMap) error {
 	off, end := m.Bounds()
 	for _, img := range []*Image{i, base} {
@@ -62,8 +63,8 @@ func (i *Image) MarkBehind(m *block.ChangeMap) {
 	}
 }
 
-// MarkOwn marks the blocks of m that a scrub of the image must read, given that the source and its newer
-// snapshots are scrubbed too. For a plain image, those are all blocks. It reads no data.
+// MarkOwn marks the blocks of m that a scrub of the image must read, given that the source and its
+// newer snapshots are scrubbed too. For a plain image, those are all blocks. It reads no data.
 func (i *Image) MarkOwn(m *block.ChangeMap) error {
 	return i.handle.Operation("find the own blocks of volume "+i.handle.Name, func() error {
 		off, end := m.Bounds()

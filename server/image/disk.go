@@ -343,8 +343,8 @@ func (d *Disk) Usage() (Usage, error) {
 	return Usage{Capacity: u.Capacity, Available: u.Available}, nil
 }
 
-// Used returns the bytes of each volume's image, including shared ones. It omits inaccessible images.
-// It reads the indexes of all logged snapshots.
+// Used returns the bytes of each volume's image, including shared ones. It omits inaccessible
+// images. It reads the indexes of all logged snapshots.
 func (d *Disk) Used() map[block.VolumeID]int64 {
 	if d.device.Enter() != nil {
 		return nil

@@ -20,10 +20,10 @@ func (i *Image) Offer(f *block.Fill, seed uint64, sums []uint64, relatives []blo
 	return i.copier.Offer(f, seed, sums, relatives)
 }
 
-// Adopt is a Fill with the content of another snapshot on this disk, for the blocks that are unchanged
-// in m. It marks those that it could not take as AssumeChanged. It reads no data if the other snapshot
-// is the next newer one, and so does not notice its damage. ErrUnsupported: the two are not logged
-// snapshots of one chain.
+// Adopt is a Fill with the content of another snapshot on this disk, for the blocks that are
+// unchanged in m. It marks those that it could not take as AssumeChanged. It reads no data if the
+// other snapshot is the next newer one, and so does not notice its damage. ErrUnsupported: the two
+// are not logged snapshots of one chain.
 func (i *Image) Adopt(from *Image, m *block.ChangeMap, seq block.Sequence) error {
 	return i.handle.Operation(fmt.Sprintf("fill volume %s from volume %s", i.handle.Name, from.handle.Name), func() error {
 		return i.copier.Adopt(from.content, m, seq)

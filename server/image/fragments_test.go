@@ -59,7 +59,7 @@ func TestCloningIsProgressOnlyForARequest(t *testing.T) {
 		excused bool
 	}{
 		"trim":       {func(i *Image) error { return do(i, erase(block.OpTrim, false, 0, extent)) }, true},
-		"removal":    {func(i *Image) error { return i.copier.CloneInto(volB).GiveAll([]block.ExtentIndex{0}) }, true},
+		"removal":    {func(i *Image) error { return i.Settle(1, nil, []block.RunIndex{0}) }, true},
 		"background": {func(i *Image) error { return i.FinishCut(t.Context(), volB) }, false},
 	} {
 		synctest.Test(t, func(t *testing.T) {

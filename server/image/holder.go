@@ -113,13 +113,13 @@ func (h *holder) close(sync bool) error {
 	return img.close(sync)
 }
 
-// EnsureOpen implements imageOwner.
+// EnsureOpen implements volume.ImageOwner.
 func (h *holder) EnsureOpen() error {
 	_, err := h.openIfUsable()
 	return err
 }
 
-// WhileClosed implements imageOwner.
+// WhileClosed implements volume.ImageOwner.
 func (h *holder) WhileClosed(sync bool, do func() error) error {
 	h.mu.Lock()
 	defer h.mu.Unlock()

@@ -9,8 +9,9 @@ type Hooks struct {
 	Go func(task func())
 	// FoundDamage is called when DamagedChains or DamagedImages may have grown. It must not block.
 	FoundDamage func()
-	// UnshareBelow returns the used fraction of the disk up to which a preallocated volume copies its
-	// shared blocks. It must not block. By default that is 1, which leaves only the disk's own mark.
+	// UnshareBelow returns the used fraction of the disk up to which a preallocated volume copies
+	// its shared blocks. It must not block. By default that is 1, which leaves only the disk's own
+	// mark.
 	UnshareBelow func(block.VolumeID) float64
 }
 

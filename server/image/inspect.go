@@ -7,8 +7,8 @@ import (
 )
 
 // StatImage describes the data file of a volume's image. Like ImageExtents, it neither opens the
-// Image nor keeps it from being closed as idle. ErrNotFound includes a logged snapshot, which has no
-// data file; see ChainUsage.
+// Image nor keeps it from being closed as idle. ErrNotFound includes a logged snapshot, which has
+// no data file; see ChainUsage.
 func (d *Disk) StatImage(id block.VolumeID) (info vfs.Info, err error) {
 	err = d.device.Inspect(id.String(), func(dir vfs.Dir) error {
 		info, err = dir.Stat(datafile.FileName)

@@ -10,8 +10,8 @@ import (
 )
 
 // Replacing calls install with the lock of the clone's volume, once that has no image, unless may
-// returns an error. An existing image must come from an earlier attempt, because the volume is not used
-// until an attempt has succeeded.
+// returns an error. An existing image must come from an earlier attempt, because the volume is not
+// used until an attempt has succeeded.
 func (c diskCatalog) Replacing(cut block.Cut, aborted <-chan struct{}, may func() error, install func(*volume.Entry) error) error {
 	d := c.disk
 	return d.device.BeforeClose(func() error { return d.replace(cut, aborted, may, install) })
@@ -50,8 +50,8 @@ func (d *Disk) replace(c block.Cut, aborted <-chan struct{}, may func() error, i
 	return install(&h.Entry)
 }
 
-// peek returns an image's header, or the errors of an open. It opens no logged snapshot, which would
-// wait for its source's lock. Called with the holder's lock.
+// peek returns an image's header, or the errors of an open. It opens no logged snapshot, which
+// would wait for its source's lock. Called with the holder's lock.
 func (h *holder) peek() (index.Header, error) {
 	if h.img.Load() == nil {
 		if stored, err := index.PeekHeader(h.disk.device, h.ID.String()); err != nil || stored.Link.Layer != 0 {

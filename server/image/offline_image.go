@@ -23,8 +23,8 @@ type OfflineImage struct {
 	Evidence block.Evidence
 	// Changed is the last change of the files that it reads, in Unix nanoseconds; see vfs.Info.
 	Changed int64
-	// Doubt says why a server would refuse this logged snapshot, or is empty. Its blocks are then the
-	// best that the disk has, and may be wrong whatever their condition.
+	// Doubt says why a server would refuse this logged snapshot, or is empty. Its blocks are then
+	// the best that the disk has, and may be wrong whatever their condition.
 	Doubt string
 
 	content   offlineContent
@@ -47,8 +47,8 @@ type offlineContent interface {
 
 // OfflineExtent is an extent's record.
 type OfflineExtent struct {
-	// End is the offset in the volume up to which the image has the extent. It is 0 if the extent is
-	// not present, and short if head.img was truncated.
+	// End is the offset in the volume up to which the image has the extent. It is 0 if the extent
+	// is not present, and short if head.img was truncated.
 	End      int64
 	Written  bool   // it may hold data
 	Arriving bool   // it is migrating here, and may be incomplete

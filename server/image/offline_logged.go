@@ -72,7 +72,8 @@ func (d *OfflineDisk) lastChange(id index.ChainID) (int64, error) {
 	return last.Changed, errors.Join(errDir, err)
 }
 
-// offlineDevice implements chain.Device. It syncs nothing, and takes every read error for local damage.
+// offlineDevice implements chain.Device. It syncs nothing, and takes every read error for local
+// damage.
 type offlineDevice struct{}
 
 func (offlineDevice) Sync(func() error) error     { return nil }

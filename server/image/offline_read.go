@@ -79,7 +79,7 @@ func (i *OfflineImage) entry(off int64) sums.Entry {
 	return i.page.Get(int(off % l.ExtentSize % index.PageSpan / grid.Grain))
 }
 
-// loadPage is the counterpart of index.adoptSums and sums.read.
+// loadPage is the counterpart of the loading in packages index and sums.
 func (i *OfflineImage) loadPage(number int64) {
 	l := i.layout
 	s := i.index.Record(l.ExtentOf(number))

@@ -13,9 +13,10 @@ import (
 	"github.com/gabion-storage/gabion/server/image/internal/volume"
 )
 
-// Tidy frees the space of deleted snapshots and sources, and compacts indexes. The disk's owner calls it
-// after a Purge and every CheckpointEvery, one call at a time. A chain that has not changed since the
-// previous call gives up its journal and its memory. The work resumes after any interruption.
+// Tidy frees the space of deleted snapshots and sources, and compacts indexes. The disk's owner
+// calls it after a Purge and every CheckpointEvery, one call at a time. A chain that has not
+// changed since the previous call gives up its journal and its memory. The work resumes after any
+// interruption.
 func (d *Disk) Tidy(ctx context.Context) error {
 	step := func(do func() error) error {
 		if err := ctx.Err(); err != nil {
@@ -43,8 +44,8 @@ func (d *Disk) Tidy(ctx context.Context) error {
 	return errors.Join(append(errs, step(d.histories.AdjustBallast))...)
 }
 
-// freeable selects the volumes whose unneeded blocks may be freed. Those of a volume with a lost chain
-// may be the last copy of its snapshots.
+// freeable selects the volumes whose unneeded blocks may be freed. Those of a volume with a lost
+// chain may be the last copy of its snapshots.
 func (d *Disk) freeable(step snapshot.Stepper) snapshot.SourceFilter {
 	lost := sync.OnceValues(func() (sources []block.VolumeID, err error) {
 		err = step(func() (err error) {
@@ -128,7 +129,8 @@ const (
 	notMember        // it has no replica on this disk
 )
 
-// unusedLayers returns those of a snapshot's layers that may be deleted; SNAPSHOTS.md has the table.
+// unusedLayers returns those of a snapshot's layers that may be deleted; SNAPSHOTS.md has the
+// table.
 func (d *Disk) unusedLayers(id block.VolumeID, list []snapshot.PlacedLayer, p proof) []snapshot.PlacedLayer {
 	if len(list) == 0 {
 		return nil
@@ -157,9 +159,9 @@ func (d *Disk) unusedLayers(id block.VolumeID, list []snapshot.PlacedLayer, p pr
 	})
 }
 
-// PurgeAttempts deletes the layers that unfinished attempts to take a snapshot have left. The caller
-// must have proof that the disk is no member of that snapshot. It has no effect if the snapshot has a
-// quarantined image.
+// PurgeAttempts deletes the layers that unfinished attempts to take a snapshot have left. The
+// caller must have proof that the disk is no member of that snapshot. It has no effect if the
+// snapshot has a quarantined image.
 func (d *Disk) PurgeAttempts(id block.VolumeID) error {
 	if err := d.device.Enter(); err != nil {
 		return err

@@ -89,8 +89,8 @@ func (d *Disk) Defragment(rest func() bool) {
 	}
 }
 
-// ChainUsage describes the files of logged snapshots to the disk's meter. It omits the chains that are
-// inaccessible or that no image uses. Its result opens an Image only to size the snapshots of a
+// ChainUsage describes the files of logged snapshots to the disk's meter. It omits the chains that
+// are inaccessible or that no image uses. Its result opens an Image only to size the snapshots of a
 // preallocated one.
 func (d *Disk) ChainUsage() []usage.Chain {
 	if d.device.Enter() != nil {

@@ -17,7 +17,8 @@ func (i *Image) Inspect(q block.Inspection, found []block.Inspected) error {
 	return i.Fetch(q, found, nil)
 }
 
-// Fetch is Inspect, and also copies the described blocks to their places in data, unless that is nil.
+// Fetch is Inspect, and also copies the described blocks to their places in data, unless that is
+// nil.
 func (i *Image) Fetch(q block.Inspection, found []block.Inspected, data []byte) error {
 	if err := i.handle.Enter(); err != nil {
 		return err

@@ -23,8 +23,8 @@ type assembly struct {
 	blocks chain.Blocks // those that were not read count as good
 }
 
-// assemble gives the clone the blocks of a range within one extent, by calls of supply. It gets the bad
-// ones repaired in the clone, and through noteBad in the source.
+// assemble gives the clone the blocks of a range within one extent, by calls of supply. It gets the
+// bad ones repaired in the clone, and through noteBad in the source.
 func (c *clone) assemble(whole grid.Range, supply func(*assembly) error, noteBad func(chain.Blocks, grid.Ranges)) error {
 	for r := range whole.Split(block.MaxFill) {
 		if err := c.assemblePart(r, supply, noteBad); err != nil {

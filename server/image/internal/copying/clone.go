@@ -38,7 +38,7 @@ type clone struct {
 	donors []block.VolumeID // the volumes that may have the blocks of logs; guarded by turn, like the next field
 	chosen []block.VolumeID // see chooseDonors
 
-	// A logged snapshot has these instead of img and sums.
+	// A logged snapshot has these instead of img and sums. A revert has only the chain.
 	history *snapshot.History
 	layer   *chain.Layer
 	entry   *volume.Entry // the new volume's
@@ -55,7 +55,7 @@ type clone struct {
 type receivedExtent struct {
 	lost   bool   // a resync must supply it
 	legacy bool   // the pages that are not stored stand for absent checksums
-	stored uint32 // see slot.paged
+	stored uint32 // see Slot.Paged
 }
 
 // receivedGroup is the extents of one extent group.
@@ -70,45 +70,45 @@ func (c *clone) extent(e block.ExtentIndex) *receivedExtent {
 func (c *clone) has(e block.ExtentIndex) bool { return c.Takes(e) && !c.extent(e).lost }
 
 // StartClone fixes the point in time of a clone; see Image.Cut.
-func (i *Copier) StartClone(spec block.Cut) error {
-	earlier := i.completed()
-	i.EndClones(index.ErrAnother)
-	if !i.Disk.Reflink && !spec.Logged {
-		return fmt.Errorf("%w: the file system of disk %s cannot share blocks between files; use XFS made with reflink=1", block.ErrUnsupported, i.Disk.Name)
+func (cp *Copier) StartClone(spec block.Cut) error {
+	earlier := cp.completed()
+	cp.EndClones(index.ErrAnother)
+	if !cp.Disk.Reflink && !spec.Logged {
+		return fmt.Errorf("%w: the file system of disk %s cannot share blocks between files; use XFS made with reflink=1", block.ErrUnsupported, cp.Disk.Name)
 	}
-	if err := i.checkClone(spec); err != nil {
+	if err := cp.checkClone(spec); err != nil {
 		return err
 	}
 	spec.Logged = spec.Logged && spec.Snapshot
 	c := &clone{
-		Cut: spec, from: i, disk: i.Disk, turn: device.NewTurn(), received: make(map[block.RunIndex]*receivedGroup, len(spec.Runs)),
-		dir: fmt.Sprintf("%s%s.%d", device.Unfinished, spec.Volume, i.shared.attempts.Add(1)),
+		Cut: spec, from: cp, disk: cp.Disk, turn: device.NewTurn(), received: make(map[block.RunIndex]*receivedGroup, len(spec.Runs)),
+		dir: fmt.Sprintf("%s%s.%d", device.Unfinished, spec.Volume, cp.shared.attempts.Add(1)),
 	}
-	c.Capture = i.Index.NewCapture(spec, c)
+	c.Capture = cp.Index.NewCapture(spec, c)
 	for _, run := range spec.Runs {
 		c.received[run] = new(receivedGroup)
 	}
 	if c.Logged {
-		c.entry = i.Images.EntryFor(c.Volume)
+		c.entry = cp.Images.EntryFor(c.Volume)
 	}
-	i.content.plan(c, earlier)
-	err := c.create(i.Disk.Volumes, i.Index.Geometry)
+	cp.content.plan(c, earlier)
+	err := c.create(cp.Disk.Volumes, cp.Index.Geometry)
 	if err == nil {
-		err = i.takeMoment(c)
+		err = cp.takeMoment(c)
 	}
 	if err != nil {
-		c.remove(i.Disk)
+		c.remove(cp.Disk)
 	}
 	return err
 }
 
-func (i *Copier) checkClone(c block.Cut) error {
+func (cp *Copier) checkClone(c block.Cut) error {
 	if err := block.ValidateSize(c.Size); err != nil {
 		return err
 	}
-	size := i.Size()
-	runs := i.Index.Geometry.Runs(size)
-	if c.Volume.IsZero() || c.Volume == i.ID || c.Generation == 0 || c.Size < size ||
+	size := cp.Size()
+	runs := cp.Index.Geometry.Runs(size)
+	if c.Volume.IsZero() || c.Volume == cp.ID || c.Generation == 0 || c.Size < size ||
 		slices.ContainsFunc(c.Runs, func(r block.RunIndex) bool { return int64(r) >= runs }) {
 		return fmt.Errorf("%w: a clone of %d bytes at generation %d with %d extent groups, from a volume of %d bytes", block.ErrInvalid, c.Size, c.Generation, len(c.Runs), size)
 	}
@@ -139,20 +139,20 @@ func (c *clone) create(volumes vfs.Dir, g block.Geometry) error {
 }
 
 // takeMoment fixes the clone's point in time: the new volume gets the image's current contents.
-func (i *Copier) takeMoment(c *clone) error {
-	i.clonesMu.Lock()
-	defer i.clonesMu.Unlock()
+func (cp *Copier) takeMoment(c *clone) error {
+	cp.clonesMu.Lock()
+	defer cp.clonesMu.Unlock()
 	return c.Start(c.Cut, index.CaptureScope{Regions: !c.Logged, Extents: c.perExtent}, func() {
-		c.format2, c.layout = (c.HadSums || c.perExtent) && !c.Logged, i.CurrentLayout()
-		if c.checked = i.content.checksumsOn(); c.Logged && c.layer == nil {
-			c.appendLayer(i.Index)
+		c.format2, c.layout = (c.HadSums || c.perExtent) && !c.Logged, cp.CurrentLayout()
+		if c.checked = cp.content.checksumsOn(); c.Logged && c.layer == nil {
+			c.appendLayer(cp.Index)
 		}
-		i.clones = append(i.clones, c)
+		cp.clones = append(cp.clones, c)
 	})
 }
 
-func (i *Copier) finishClone(ctx context.Context, c *clone) error {
-	i.RemoveClones()
+func (cp *Copier) finishClone(ctx context.Context, c *clone) error {
+	cp.RemoveClones()
 	if c == nil {
 		return fmt.Errorf("%w: no clone is in progress", block.ErrStale)
 	}
@@ -161,18 +161,18 @@ func (i *Copier) finishClone(ctx context.Context, c *clone) error {
 	}
 	if c.Outcome() == nil {
 		// No request waits for all regions, so their progress must not suspend the disk's timeouts.
-		if err := i.cloneRest(ctx, c, c.Extents, func() {}); err != nil {
+		if err := cp.cloneRest(ctx, c, c.Extents, func() {}); err != nil {
 			return err
 		}
-		err := i.content.commitGiven(c)
+		err := cp.content.commitGiven(c)
 		if err == nil {
-			err = i.complete(c)
+			err = cp.complete(c)
 		}
 		if err != nil {
-			c.End(i.Disk.FailOnIOError(err))
+			c.End(cp.Disk.FailOnIOError(err))
 		}
 	}
-	i.RemoveClones()
+	cp.RemoveClones()
 	if err := c.Outcome(); !errors.Is(err, errWhole) {
 		return err
 	}
@@ -182,11 +182,11 @@ func (i *Copier) finishClone(ctx context.Context, c *clone) error {
 // errWhole is the outcome of a successful clone.
 var errWhole = errors.New("the new volume is complete")
 
-// CloneInto returns the latest attempt to clone this image into the volume, or nil.
-func (i *Copier) CloneInto(volume block.VolumeID) *clone {
-	i.clonesMu.Lock()
-	defer i.clonesMu.Unlock()
-	for _, c := range slices.Backward(i.clones) {
+// cloneInto returns the latest attempt to clone this image into the volume, or nil.
+func (cp *Copier) cloneInto(volume block.VolumeID) *clone {
+	cp.clonesMu.Lock()
+	defer cp.clonesMu.Unlock()
+	for _, c := range slices.Backward(cp.clones) {
 		if c.Volume == volume {
 			return c
 		}
@@ -195,31 +195,31 @@ func (i *Copier) CloneInto(volume block.VolumeID) *clone {
 }
 
 // EndClones aborts the clone in progress and drops the state of completed clones.
-func (i *Copier) EndClones(why error) {
-	i.clonesMu.Lock()
-	defer i.clonesMu.Unlock()
-	for _, c := range i.clones {
+func (cp *Copier) EndClones(why error) {
+	cp.clonesMu.Lock()
+	defer cp.clonesMu.Unlock()
+	for _, c := range cp.clones {
 		c.End(why)
 	}
-	i.clones = slices.DeleteFunc(i.clones, func(c *clone) bool { return errors.Is(c.Outcome(), errWhole) })
+	cp.clones = slices.DeleteFunc(cp.clones, func(c *clone) bool { return errors.Is(c.Outcome(), errWhole) })
 }
 
 // RemoveClones deletes the files of aborted clones.
-func (i *Copier) RemoveClones() {
-	i.clonesMu.Lock()
+func (cp *Copier) RemoveClones() {
+	cp.clonesMu.Lock()
 	var over []*clone
-	for _, c := range i.clones {
+	for _, c := range cp.clones {
 		if c.Outcome() != nil && !errors.Is(c.Outcome(), errWhole) {
 			over = append(over, c)
 		}
 	}
-	i.clonesMu.Unlock()
+	cp.clonesMu.Unlock()
 	for _, c := range over {
-		c.remove(i.Disk)
+		c.remove(cp.Disk)
 	}
-	i.clonesMu.Lock()
-	defer i.clonesMu.Unlock()
-	i.clones = slices.DeleteFunc(i.clones, func(c *clone) bool { return slices.Contains(over, c) })
+	cp.clonesMu.Lock()
+	defer cp.clonesMu.Unlock()
+	cp.clones = slices.DeleteFunc(cp.clones, func(c *clone) bool { return slices.Contains(over, c) })
 }
 
 // remove deletes an incomplete clone. If that fails, the next open of the disk deletes it.
@@ -245,25 +245,25 @@ func (c *clone) leave() bool {
 }
 
 // Finisher returns a function that completes the latest attempt to clone the image into a volume.
-func (i *Copier) Finisher(volume block.VolumeID) func(context.Context) error {
-	c, what := i.CloneInto(volume), fmt.Sprintf("finish cloning volume %s into %s", i.Name, volume)
+func (cp *Copier) Finisher(volume block.VolumeID) func(context.Context) error {
+	c, what := cp.cloneInto(volume), fmt.Sprintf("finish cloning volume %s into %s", cp.Name, volume)
 	return func(ctx context.Context) error {
-		return i.Operation(what, func() error { return i.finishClone(ctx, c) })
+		return cp.Operation(what, func() error { return cp.finishClone(ctx, c) })
 	}
 }
 
 // Abort ends the latest attempt to clone the image into a volume, unless that is complete.
-func (i *Copier) Abort(volume block.VolumeID) {
-	if c := i.CloneInto(volume); c != nil {
+func (cp *Copier) Abort(volume block.VolumeID) {
+	if c := cp.cloneInto(volume); c != nil {
 		c.End(fmt.Errorf("%w: the clone attempt was abandoned", block.ErrStale))
 	}
 }
 
 // completed lists the volumes of the completed clones that the copier remembers.
-func (i *Copier) completed() (ids []block.VolumeID) {
-	i.clonesMu.Lock()
-	defer i.clonesMu.Unlock()
-	for _, c := range i.clones {
+func (cp *Copier) completed() (ids []block.VolumeID) {
+	cp.clonesMu.Lock()
+	defer cp.clonesMu.Unlock()
+	for _, c := range cp.clones {
 		if errors.Is(c.Outcome(), errWhole) {
 			ids = append(ids, c.Volume)
 		}

@@ -12,20 +12,20 @@ import (
 )
 
 // complete turns the reflinked data into an independent image.
-func (i *Copier) complete(c *clone) error {
+func (cp *Copier) complete(c *clone) error {
 	c.turn.Lock()
 	defer c.turn.Unlock()
 	if c.Outcome() != nil {
 		return nil
 	}
-	if err := c.fill(i.Disk); err != nil {
+	if err := c.fill(cp.Disk); err != nil {
 		return err
 	}
 	if !c.Logged {
-		i.content.noteShared()
+		cp.content.noteShared()
 	}
-	return c.install(func() error {
-		if err := i.Disk.Err(); err != nil {
+	return c.publish(func() error {
+		if err := cp.Disk.Err(); err != nil {
 			return err
 		}
 		return c.Outcome()
@@ -110,9 +110,9 @@ func (c *clone) newRecord(e block.ExtentIndex, g block.Geometry, data *datafile.
 	return s, nil
 }
 
-// install makes a complete clone its volume's image, unless may returns an error. Called with
+// publish makes a complete clone its volume's image, unless may returns an error. Called with
 // c.turn held.
-func (c *clone) install(may func() error, done func()) error {
+func (c *clone) publish(may func() error, done func()) error {
 	d := c.disk
 	return c.replacing(may, func(h *volume.Entry) error {
 		if err := may(); err != nil {
@@ -137,8 +137,8 @@ func (c *clone) replacing(may func() error, install func(*volume.Entry) error) e
 	return c.from.shared.Installer.Replacing(c.Cut, c.Done(), may, install)
 }
 
-// firstLayout returns the clone's encoded layout record, and whether the clone is whole. A clone has
-// no record if its source had no current one at the point in time.
+// firstLayout returns the clone's encoded layout record, and whether the clone is whole. A clone
+// has no record if its source had no current one at the point in time.
 func (c *clone) firstLayout(disk block.DiskID, g block.Geometry) (record []byte, whole bool, err error) {
 	if c.layout == nil {
 		return nil, false, nil

@@ -13,8 +13,8 @@ import (
 // readGap is the longest gap, in bytes, that a comparison reads through to save a request.
 const readGap = 64 << 10
 
-// wantedContent is what a range of at most block.MaxFill bytes should hold. Fills and clones look for it in
-// other files. Positions are relative to off.
+// wantedContent is what a range of at most block.MaxFill bytes should hold. Fills and clones look
+// for it in other files. Positions are relative to off.
 type wantedContent struct {
 	disk   *device.Device
 	off    int64
@@ -43,9 +43,9 @@ func (c wantedContent) in(f vfs.File, among block.BlockSet, found func(at int64,
 	return equal
 }
 
-// reflink shares blocks of source with dst, as far as the file system can. The caller must read them
-// back: the source may have changed since it was compared, or its cached pages may never have reached
-// the device.
+// reflink shares blocks of source with dst, as far as the file system can. The caller must read
+// them back: the source may have changed since it was compared, or its cached pages may never have
+// reached the device.
 func (c wantedContent) reflink(dst vfs.File, source donor, blocks block.BlockSet) error {
 	if blocks.Empty() {
 		return nil

@@ -13,16 +13,17 @@ import (
 // Shared is what the copiers of one disk share.
 type Shared struct {
 	Histories *snapshot.Histories
-	Installer installer
+	Installer Installer
 
 	attempts atomic.Uint64 // clones started; gives each a unique directory name
 	sharing  sharing
 }
 
-// installer makes room for the image of a new volume.
-type installer interface {
-	// Replacing calls install once the volume of a cut has no image, and keeps that from being opened
-	// meanwhile. It gives up if may returns an error, which it must do after aborted is closed.
+// Installer makes room for the image of a new volume.
+type Installer interface {
+	// Replacing calls install once the volume of a cut has no image, and keeps that from being
+	// opened meanwhile. It gives up if may returns an error, which it must do after aborted is
+	// closed.
 	Replacing(cut block.Cut, aborted <-chan struct{}, may func() error, install func(*volume.Entry) error) error
 }
 
@@ -38,23 +39,26 @@ type Copier struct {
 
 // copyContent is the steps of clones and fills that depend on how an image stores its content.
 type copyContent interface {
-	// plan completes a new attempt, before its point in time. earlier lists the volumes of completed ones.
+	// plan completes a new attempt, before its point in time. earlier lists the volumes of
+	// completed ones.
 	plan(c *clone, earlier []block.VolumeID)
 	// checksumsOn reports whether reads are verified. It must not block.
 	checksumsOn() bool
-	// giveExtent gives a clone what it needs before anything in an extent changes. Called with c.turn held.
+	// giveExtent gives a clone what it needs before anything in an extent changes. Called with
+	// c.turn held.
 	giveExtent(c *clone, e block.ExtentIndex) error
 	// giveData gives a clone the blocks of a range within one extent. Called with c.turn held.
 	giveData(c *clone, r grid.Range) error
-	// dataFinder returns a search for the first offset from off on that may have data. Its calls must
-	// ascend. end is that of off's extent, and the result may lie beyond it.
+	// dataFinder returns a search for the first offset from off on that may have data. Its calls
+	// must ascend. end is that of off's extent, and the result may lie beyond it.
 	dataFinder() func(off, end int64) (int64, error)
 	// commitGiven makes durable all that a clone has been given.
 	commitGiven(c *clone) error
 	// noteShared records that a completed clone may share blocks.
 	noteShared()
 
-	// executeFill executes a checked fill, and returns the blocks that it has written or that are missing.
+	// executeFill executes a checked fill, and returns the blocks that it has written or that are
+	// missing.
 	executeFill(f fillRequest, relatives []block.VolumeID) (block.BlockSet, error)
 	Adopt(from snapshot.Peer, m *block.ChangeMap, seq block.Sequence) error
 }
@@ -70,6 +74,6 @@ func (s *Shared) ForLogged(l *snapshot.Logged) *Copier {
 }
 
 // Adopt takes the blocks that are unchanged in m from another snapshot; see Image.Adopt.
-func (i *Copier) Adopt(from snapshot.Peer, m *block.ChangeMap, seq block.Sequence) error {
-	return i.content.Adopt(from, m, seq)
+func (cp *Copier) Adopt(from snapshot.Peer, m *block.ChangeMap, seq block.Sequence) error {
+	return cp.content.Adopt(from, m, seq)
 }

@@ -14,8 +14,8 @@ import (
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
-// donor is a file with blocks of a relative. A fill trusts only their content, so it needs none of the
-// relative's locks, whose holders may be waiting for the fill.
+// donor is a file with blocks of a relative. A fill trusts only their content, so it needs none of
+// the relative's locks, whose holders may be waiting for the fill.
 type donor struct {
 	vfs.File
 	shift int64          // from the volume's offsets to the file's
@@ -42,8 +42,8 @@ func closeDonors(list []donor) {
 // relativesWait is how long one MiB waits for the extent maps of relatives; see FRAGMENTS.md.
 const relativesWait = 3 * time.Second
 
-// awaitDonors calls open, and adds its duration to waited. It gives up at relativesWait. The file system
-// then continues to load the extent map, for later calls.
+// awaitDonors calls open, and adds its duration to waited. It gives up at relativesWait. The file
+// system then continues to load the extent map, for later calls.
 func awaitDonors(waited *time.Duration, open func() []donor) []donor {
 	began := time.Now()
 	defer func() { *waited += time.Since(began) }()

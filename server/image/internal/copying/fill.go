@@ -27,8 +27,8 @@ type fillRequest struct {
 }
 
 // Fill is the operation Image.Fill.
-func (i *Copier) Fill(f *block.Fill, relatives []block.VolumeID) (written block.BlockSet, err error) {
-	return newFill(i.Disk, f).run(i.Handle, i.content, relatives)
+func (cp *Copier) Fill(f *block.Fill, relatives []block.VolumeID) (written block.BlockSet, err error) {
+	return newFill(cp.Disk, f).run(cp.Handle, cp.content, relatives)
 }
 
 func newFill(d *device.Device, f *block.Fill) fillRequest {
@@ -42,13 +42,13 @@ func newFill(d *device.Device, f *block.Fill) fillRequest {
 }
 
 // Offer is the operation Image.Offer.
-func (i *Copier) Offer(f *block.Fill, seed uint64, sums []uint64, relatives []block.VolumeID) (missing block.BlockSet, err error) {
+func (cp *Copier) Offer(f *block.Fill, seed uint64, sums []uint64, relatives []block.VolumeID) (missing block.BlockSet, err error) {
 	if int64(len(sums))*block.FillBlock != f.Length {
-		return missing, i.ErrorAt("fill", f.Offset, f.Length, fmt.Errorf("%w: %d checksums", block.ErrInvalid, len(sums)))
+		return missing, cp.ErrorAt("fill", f.Offset, f.Length, fmt.Errorf("%w: %d checksums", block.ErrInvalid, len(sums)))
 	}
 	hash := volume.Summer{Seed: seed}
 	r := fillRequest{Fill: f, wanted: func(at int64, p []byte) bool { return hash.Sum(p) == sums[at/block.FillBlock] }}
-	return r.run(i.Handle, i.content, relatives)
+	return r.run(cp.Handle, cp.content, relatives)
 }
 
 // run is an operation that checks the request, and has the image's content execute it.
@@ -244,8 +244,8 @@ func (s *filling) punchShared(off, length int64) error {
 	return i.Data.Trim(off, length)
 }
 
-// mayShare reports whether a fill may take blocks from relatives. A preallocated image keeps its own
-// blocks, but has none in a migrating extent.
+// mayShare reports whether a fill may take blocks from relatives. A preallocated image keeps its
+// own blocks, but has none in a migrating extent.
 func (s *filling) mayShare() bool {
 	i := s.image
 	return !i.Preallocated.Load() || i.Index.Moving(i.Index.Geometry.Extent(s.Offset))

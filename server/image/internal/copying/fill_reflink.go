@@ -125,8 +125,8 @@ func (s *filling) search(list []relative, limit int, found func(relative)) (rest
 	return list, nil
 }
 
-// reflink shares blocks of source with the image, and verifies the result. Blocks that turn out wrong
-// are punched out and stay missing.
+// reflink shares blocks of source with the image, and verifies the result. Blocks that turn out
+// wrong are punched out and stay missing.
 func (s *filling) reflink(source donor, blocks block.BlockSet) error {
 	if err := s.content().reflink(s.image.Data.Raw, source, blocks); err != nil {
 		return err

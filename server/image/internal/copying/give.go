@@ -36,23 +36,23 @@ func (c *clone) Give(e block.ExtentIndex, regions uint64) {
 
 // cloneRegion reflinks a region if c is in progress and the region is pending. Called with c.turn
 // held.
-func (i *Copier) cloneRegion(c *clone, e block.ExtentIndex, region int) {
-	x := i.Index
+func (cp *Copier) cloneRegion(c *clone, e block.ExtentIndex, region int) {
+	x := cp.Index
 	if pending, _ := c.Pending(e); pending>>region&1 == 0 {
 		return
 	}
 	off := int64(e)*x.Geometry.ExtentSize + int64(region)*x.Geometry.RegionSize()
-	if err := i.content.giveData(c, grid.Range{Off: off, End: min(off+x.Geometry.RegionSize(), c.Limit)}); err != nil {
-		i.abandonClone(c, err)
+	if err := cp.content.giveData(c, grid.Range{Off: off, End: min(off+x.Geometry.RegionSize(), c.Limit)}); err != nil {
+		cp.abandonClone(c, err)
 		return
 	}
 	c.Release(e, 1<<region)
 }
 
 // abandonClone aborts a clone after a failed reflink.
-func (i *Copier) abandonClone(c *clone, err error) {
-	i.Disk.Log.Error("snapshot or clone attempt abandoned", "disk_id", i.Disk.Name, "volume_id", i.Name, "new_volume_id", c.Volume.String(), "err", err)
-	c.End(fmt.Errorf("disk %s: %w", i.Disk.Name, err))
+func (cp *Copier) abandonClone(c *clone, err error) {
+	cp.Disk.Log.Error("snapshot or clone attempt abandoned", "disk_id", cp.Disk.Name, "volume_id", cp.Name, "new_volume_id", c.Volume.String(), "err", err)
+	c.End(fmt.Errorf("disk %s: %w", cp.Disk.Name, err))
 }
 
 // GiveAll reflinks the pending regions of extents that are about to be removed.
@@ -64,9 +64,9 @@ func (c *clone) GiveAll(extents []block.ExtentIndex) error {
 
 // cloneRest reflinks the extents' pending regions. It does so one region at a time, because a
 // reflink blocks all I/O on the image.
-func (i *Copier) cloneRest(ctx context.Context, c *clone, extents iter.Seq[block.ExtentIndex], advanced func()) error {
-	g := i.Index.Geometry
-	dataFrom := i.content.dataFinder()
+func (cp *Copier) cloneRest(ctx context.Context, c *clone, extents iter.Seq[block.ExtentIndex], advanced func()) error {
+	g := cp.Index.Geometry
+	dataFrom := cp.content.dataFinder()
 	for e := range extents {
 		if c.perExtent && ctx.Err() != nil {
 			return fmt.Errorf("%w: %w", block.ErrUnavailable, ctx.Err())
@@ -83,7 +83,7 @@ func (i *Copier) cloneRest(ctx context.Context, c *clone, extents iter.Seq[block
 			region := bits.TrailingZeros64(pending)
 			at, err := dataFrom(start+int64(region)*g.RegionSize(), start+g.ExtentSize)
 			if err != nil {
-				i.Disk.NoteReadError(err)
+				cp.Disk.NoteReadError(err)
 				c.End(err)
 				return nil
 			}
@@ -96,7 +96,7 @@ func (i *Copier) cloneRest(ctx context.Context, c *clone, extents iter.Seq[block
 				continue
 			}
 			c.turn.Lock()
-			i.cloneRegion(c, e, region)
+			cp.cloneRegion(c, e, region)
 			c.turn.Unlock()
 			advanced()
 		}
@@ -104,14 +104,14 @@ func (i *Copier) cloneRest(ctx context.Context, c *clone, extents iter.Seq[block
 	return nil
 }
 
-// giveExtent gives a clone in progress an extent that is pending as a whole. A failure aborts the clone.
-// Called with c.turn held.
-func (i *Copier) giveExtent(c *clone, e block.ExtentIndex) {
+// giveExtent gives a clone in progress an extent that is pending as a whole. A failure aborts the
+// clone. Called with c.turn held.
+func (cp *Copier) giveExtent(c *clone, e block.ExtentIndex) {
 	if _, pending := c.Pending(e); !pending {
 		return
 	}
-	if err := i.content.giveExtent(c, e); err != nil {
-		i.abandonClone(c, fmt.Errorf("checksums of extent %d: %w", e, err))
+	if err := cp.content.giveExtent(c, e); err != nil {
+		cp.abandonClone(c, fmt.Errorf("checksums of extent %d: %w", e, err))
 		return
 	}
 	c.ReleaseExtent(e)

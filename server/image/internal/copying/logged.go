@@ -21,14 +21,14 @@ func (l loggedCopies) plan(c *clone, earlier []block.VolumeID) {
 	}
 	// Until a revert ends, the disk does not reclaim the retired base, which would fragment it.
 	if !c.Snapshot && c.Volume == l.History.ID.Source {
-		c.reverts = l.Logged
+		c.reverts, c.history = l.Logged, l.History
 		l.History.Retired.Cutting.Add(1)
 		l.Disk.LendBallast() // for the attempt's directory
 	}
 }
 
-// donorsFor returns the volumes that may have the blocks which a clone would copy from logs, the most
-// likely first. That is the last clone, which the caller's metadata may not list yet.
+// donorsFor returns the volumes that may have the blocks which a clone would copy from logs, the
+// most likely first. That is the last clone, which the caller's metadata may not list yet.
 func (l loggedCopies) donorsFor(cut block.Cut, earlier []block.VolumeID) []block.VolumeID {
 	if !l.Disk.Reflink {
 		return nil
@@ -38,8 +38,8 @@ func (l loggedCopies) donorsFor(cut block.Cut, earlier []block.VolumeID) []block
 	return slices.DeleteFunc(append(ids, cut.Relatives...), func(id block.VolumeID) bool { return id == l.History.ID.Source })
 }
 
-// insertLayer gives a further snapshot an empty layer just before this one's, where adopting an extent
-// copies nothing.
+// insertLayer gives a further snapshot an empty layer just before this one's, where adopting an
+// extent copies nothing.
 func (l loggedCopies) insertLayer(c *clone) {
 	var older []block.VolumeID
 	layers := l.History.Chain.Layers()
@@ -100,8 +100,8 @@ func (l loggedCopies) dataFinder() func(off, end int64) (int64, error) {
 	return func(off, _ int64) (int64, error) { return f.from(off) }
 }
 
-// commitGiven commits even if the snapshot has no unsynced write, because edits for other volumes may
-// have left its blocks unsynced.
+// commitGiven commits even if the snapshot has no unsynced write, because edits for other volumes
+// may have left its blocks unsynced.
 func (l loggedCopies) commitGiven(*clone) error {
 	if err := cmp.Or(l.Sync(), l.Disk.Err()); err != nil {
 		return err

@@ -17,7 +17,7 @@ type clonePages struct {
 	layout index.PageLayout
 	extent block.ExtentIndex
 	blank  sums.State // of the pages that are not stored
-	stored *uint32    // see slot.paged
+	stored *uint32    // see Slot.Paged
 	data   []byte
 }
 
@@ -72,7 +72,7 @@ func (p *clonePages) setAll(r grid.Range, e sums.Entry) {
 	}
 }
 
-// noteData stores the pages of a range, like cachedPage.noteData.
+// noteData stores the pages of a range, like sums.Page.NoteData.
 func (p *clonePages) noteData(r grid.Range) {
 	for n := p.layout.Page(r.Off); p.blank == sums.Trusted && n <= p.layout.Page(r.End-1); n++ {
 		*p.stored |= p.layout.Bit(n)

@@ -12,6 +12,7 @@ import (
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
+// ErrNoRoomToRelocate means that a clone can neither share nor copy some blocks.
 var ErrNoRoomToRelocate = fmt.Errorf("%w: the file system refuses to share blocks, as XFS with rmapbt=1 does in a full "+
 	"allocation group, and the disk is too full to copy them; delete snapshots or add a disk", block.ErrNoSpace)
 

@@ -25,19 +25,18 @@ var errNotInPlace = errors.New("the retired base cannot be reused")
 type revert struct {
 	*clone
 	snapshot *snapshot.Logged
-	history  *snapshot.History     // of the snapshot
 	base     *snapshot.SourceImage // valid while it is borrowed
 	buffer   []byte                // of the current batch
 	bad      volume.Losses         // the snapshot's bad blocks that the attempt has read
 }
 
-// tryRevert ends a clone that can reuse the retired base, or fails it. It leaves any other in progress,
-// and returns an error only if ctx ends.
+// tryRevert ends a clone that can reuse the retired base, or fails it. It leaves any other in
+// progress, and returns an error only if ctx ends.
 func (c *clone) tryRevert(ctx context.Context) error {
 	if c.reverts == nil {
 		return nil
 	}
-	r := &revert{clone: c, snapshot: c.reverts, history: c.reverts.History}
+	r := &revert{clone: c, snapshot: c.reverts}
 	var err error
 	ran := r.history.Revert(ctx, c.Done(), func() { err = r.conclude(ctx, r.run(ctx)) })
 	if !ran && c.Outcome() == nil {
@@ -83,7 +82,8 @@ func (r *revert) run(ctx context.Context) error {
 	return r.install()
 }
 
-// proceed returns an error if the attempt has ended, or the snapshot may have changed since its Cut.
+// proceed returns an error if the attempt has ended, or the snapshot may have changed since its
+// Cut.
 func (r *revert) proceed() error {
 	diverged, over := r.State()
 	if over == nil && diverged {
@@ -202,7 +202,8 @@ func (r *revert) eachStep(e block.ExtentIndex, change func([]chain.Piece) error)
 	return nil
 }
 
-// view returns the snapshot's pieces. The first visit suffices, because only the revert writes the base.
+// view returns the snapshot's pieces. The first visit suffices, because only the revert writes the
+// base.
 func (r *revert) view(set grid.Ranges, visit func([]chain.Piece) error) (first []chain.Piece, err error) {
 	err = r.snapshot.Layer.View(set, func(list []chain.Piece) error {
 		if first != nil {

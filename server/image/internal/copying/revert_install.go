@@ -47,8 +47,8 @@ func (r *revert) rename(live *volume.Entry) error {
 	return nil
 }
 
-// replaceFiles renews all files of the closed base but its data and checksums. Snapshots need only the
-// index, and can use either version.
+// replaceFiles renews all files of the closed base but its data and checksums. Snapshots need only
+// the index, and can use either version.
 func (r *revert) replaceFiles(dir vfs.Dir) error {
 	const next = index.FileName + vfs.NewSuffix
 	d := r.disk

@@ -46,8 +46,8 @@ func (a *assembly) shareWithClones(set grid.Ranges) (grid.Ranges, error) {
 	return grid.RangesOf(missing, span.Off), nil
 }
 
-// chooseDonors returns the first of a clone's donors that are thin, plain images. A preallocated one would
-// have to copy the shared blocks back. Called with c.turn held.
+// chooseDonors returns the first of a clone's donors that are thin, plain images. A preallocated
+// one would have to copy the shared blocks back. Called with c.turn held.
 func (c *clone) chooseDonors(d *device.Device) []block.VolumeID {
 	for ; len(c.donors) > 0 && len(c.chosen) < earlierClones; c.donors = c.donors[1:] {
 		_ = d.InDir(c.donors[0].String(), func(dir vfs.Dir) error {

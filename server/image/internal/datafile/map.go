@@ -46,7 +46,7 @@ func (f *File) MapSpace(r grid.Range) (SpaceMap, error) {
 	return m, nil
 }
 
-// NextFragments is firstFragments, even on a file system without extent maps.
+// NextFragments is FirstFragments, even on a file system without extent maps.
 func (f *File) NextFragments(off, end int64) ([]vfs.Fragment, error) {
 	list, err := FirstFragments(f.Raw, off, end)
 	if !errors.Is(err, block.ErrUnsupported) {
@@ -135,7 +135,7 @@ func ReadExtents(f vfs.File, dst []vfs.Extent, off int64) (int, error) {
 	return mapper.Extents(dst, off)
 }
 
-// SeekExtents is readExtents for a file system without extent maps.
+// SeekExtents is ReadExtents for a file system without extent maps.
 func SeekExtents(f vfs.File, dst []vfs.Extent, off int64) (n int, err error) {
 	for ; n < len(dst); n++ {
 		start, err := f.SeekData(off)
@@ -181,7 +181,8 @@ func (f *File) NextPiece(off, end int64) (next int64, hole bool, err error) {
 	return min((at+StatusGrain-1)/StatusGrain*StatusGrain, end), false, nil
 }
 
-// OpenForInspection opens the data file in a directory for reading, whether its image is open or not.
+// OpenForInspection opens the data file in a directory for reading, whether its image is open or
+// not.
 func OpenForInspection(d *device.Device, image string) (f vfs.File, err error) {
 	err = d.Inspect(image, func(dir vfs.Dir) error {
 		f, err = dir.Open(FileName, vfs.ReadOnly)

@@ -29,7 +29,7 @@ func FirstFragments(f vfs.File, off, end int64) ([]vfs.Fragment, error) {
 	return FragmentsUpTo(listFragments, f, off, end)
 }
 
-// FragmentsUpTo is firstFragments with another limit.
+// FragmentsUpTo is FirstFragments with another limit.
 func FragmentsUpTo(limit int, f vfs.File, off, end int64) ([]vfs.Fragment, error) {
 	file, ok := f.(vfs.FragmentLister)
 	if !ok {

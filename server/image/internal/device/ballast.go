@@ -7,6 +7,7 @@ import (
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
+// The ballast's name and size.
 const (
 	BallastFile = "reserved-space"
 	// BallastSize suffices for a chain's checkpoint, in bytes.

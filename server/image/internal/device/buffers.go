@@ -7,6 +7,7 @@ import (
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
+// The sizes of buffers.
 const (
 	BounceSize  = 1 << 20   // bytes of one aligned buffer
 	BounceCount = 8         // buffers per disk; further callers wait
@@ -19,7 +20,7 @@ const MaxBounce = 32 << 10
 
 var bounces = sync.Pool{New: func() any { b := vfs.AlignedBuffer(MaxBounce); return &b }}
 
-// Buffers is a direct disk's pool of bounce buffers for unaligned I/O. An operation holds only one
+// Buffers is a bounded pool of aligned buffers. An operation holds only one
 // at a time, so waiting for a buffer cannot deadlock.
 type Buffers struct {
 	slots chan struct{}
@@ -27,6 +28,7 @@ type Buffers struct {
 	Zeros func() []byte // never written
 }
 
+// NewBuffers returns an empty pool.
 func NewBuffers() *Buffers {
 	return &Buffers{
 		slots: make(chan struct{}, BounceCount),
@@ -35,6 +37,7 @@ func NewBuffers() *Buffers {
 	}
 }
 
+// Get waits for a buffer of BounceSize bytes; Put must follow.
 func (b *Buffers) Get() *[]byte {
 	b.slots <- struct{}{}
 	return b.pool.Get().(*[]byte)
@@ -48,6 +51,7 @@ func (b *Buffers) GetFor(off int64, length int) *[]byte {
 	return b.Get()
 }
 
+// Put returns a buffer of Get or GetFor.
 func (b *Buffers) Put(p *[]byte) {
 	if len(*p) == MaxBounce {
 		bounces.Put(p)
@@ -57,10 +61,10 @@ func (b *Buffers) Put(p *[]byte) {
 	<-b.slots
 }
 
-// SmallBuffer returns an aligned buffer of maxBounce bytes without waiting; freeSmall must follow.
+// SmallBuffer returns an aligned buffer of MaxBounce bytes without waiting; FreeSmall must follow.
 func SmallBuffer() *[]byte { return bounces.Get().(*[]byte) }
 
-// FreeSmall returns a buffer of smallBuffer.
+// FreeSmall returns a buffer of SmallBuffer.
 func FreeSmall(p *[]byte) { bounces.Put(p) }
 
 // InUse returns the number of large buffers that are taken.

@@ -13,7 +13,7 @@ import (
 )
 
 // Device is what all images of one open disk share. It is safe for concurrent use. The disk's open
-// sets the exported fields, which are constant afterwards.
+// sets the exported fields that are not atomic, and they are constant afterwards.
 type Device struct {
 	ID       block.DiskID
 	Name     string // the id as text
@@ -40,8 +40,8 @@ type Device struct {
 
 	Syncs, RecordSyncs, ReadErrors, TrimsWritten, Defragmented atomic.Uint64
 
-	Upgrading atomic.Bool // ballastFile is missing, and stays so until the resharing has ended
-	ballast   Turn        // held to change ballastFile
+	Upgrading atomic.Bool // BallastFile is missing, and stays so until the resharing has ended
+	ballast   Turn        // held to change BallastFile
 	loans     loans
 
 	instance *instance
@@ -74,8 +74,8 @@ func (d *Device) DataFlag() vfs.Flag {
 	return 0
 }
 
-// BeforeClose runs do unless the disk is being closed, and makes Close wait for it. Unlike enter, it
-// never waits for a Close, which may be waiting for the caller.
+// BeforeClose runs do unless the disk is being closed, and makes Close wait for it. Unlike Enter,
+// it never waits for a Close, which may be waiting for the caller.
 func (d *Device) BeforeClose(do func() error) error {
 	if !d.gate.TryRLock() { // only Close takes the write lock
 		return fmt.Errorf("disk %s: closing: %w", d.Name, block.ErrShutdown)
@@ -84,8 +84,8 @@ func (d *Device) BeforeClose(do func() error) error {
 	return do()
 }
 
-// Close waits for the running operations, calls closeImages, and closes the directories. Later calls
-// have no effect.
+// Close waits for the running operations, calls closeImages, and closes the directories. Later
+// calls have no effect.
 func (d *Device) Close(closeImages func() error) error {
 	d.gate.Lock()
 	defer d.gate.Unlock()
@@ -107,7 +107,7 @@ func (d *Device) AbortOpen(cause error) error {
 	return cause
 }
 
-// Enter begins an operation on the disk; leave ends it.
+// Enter begins an operation on the disk; Leave ends it.
 func (d *Device) Enter() error {
 	d.gate.RLock()
 	if !d.closed && !d.dead.Load() {
@@ -120,6 +120,7 @@ func (d *Device) Enter() error {
 	return fmt.Errorf("disk %s: closed: %w", d.Name, block.ErrShutdown)
 }
 
+// Leave ends an operation.
 func (d *Device) Leave() { d.gate.RUnlock() }
 
 func (d *Device) closeDirs() {

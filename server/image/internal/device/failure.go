@@ -32,7 +32,7 @@ func (d *Device) FailUnlessFull(err error) error {
 	return d.Fail(err)
 }
 
-// FailOnIOError applies failUnlessFull only to ErrIO, for operations that can also fail on a
+// FailOnIOError applies FailUnlessFull only to ErrIO, for operations that can also fail on a
 // healthy device.
 func (d *Device) FailOnIOError(err error) error {
 	if errors.Is(err, block.ErrIO) {
@@ -96,6 +96,7 @@ func MissingIsCorrupt(err error) error {
 	return err
 }
 
+// UnlessMissing drops ErrNotFound.
 func UnlessMissing(err error) error {
 	if errors.Is(err, block.ErrNotFound) {
 		return nil

@@ -39,6 +39,7 @@ func (d *Device) OpenFile(image, name string, flag vfs.Flag) (vfs.File, error) {
 	return dir.Open(name, flag)
 }
 
+// Inspect is InDir as an operation on the disk.
 func (d *Device) Inspect(image string, read func(vfs.Dir) error) error {
 	if err := d.Enter(); err != nil {
 		return err
@@ -78,11 +79,13 @@ func (d *Device) OpenScratch() (vfs.File, error) {
 	return f, nil
 }
 
+// WriteAll writes p at the start of a file.
 func WriteAll(f vfs.File, p []byte) error {
 	_, err := f.WriteAt(p, 0)
 	return err
 }
 
+// WriteNew creates a file, has write fill it, and syncs it.
 func WriteNew(dir vfs.Dir, name string, write func(vfs.File) error) error {
 	f, err := dir.Open(name, vfs.Create|vfs.Exclusive)
 	if err != nil {

@@ -50,8 +50,8 @@ const (
 )
 
 // openInstance continues the previous instance if no write can have been lost since. Otherwise it
-// starts a new one. If the state directory is full or hangs, the new instance has a UUID that no file
-// holds, so the next process cannot continue it.
+// starts a new one. If the state directory is full or hangs, the new instance has a UUID that no
+// file holds, so the next process cannot continue it.
 //
 // ended means that the previous instance ended in this process. Its file is then invalid, but may
 // still exist if removing it failed.
@@ -113,7 +113,8 @@ func (i *instance) read() (j instanceJSON, ok bool) {
 }
 
 // end durably removes the instance file, once. Concurrent callers wait for the removal. A removal
-// that hangs is abandoned: the process cannot exit, and so be replaced, before its system call ends.
+// that hangs is abandoned: the process cannot exit, and so be replaced, before its system call
+// ends.
 func (i *instance) end() (err error) {
 	i.once.Do(func() {
 		if i.path == "" {
@@ -167,7 +168,7 @@ func (i *instance) close() {
 	}()
 }
 
-// OpenInstance continues the previous instance or starts a new one; see the function of this name.
+// OpenInstance continues the previous instance or starts a new one; see openInstance.
 func (d *Device) OpenInstance(fs vfs.FS, path string, boot block.UUID, where vfs.Identity, ended bool) (err error) {
 	d.instance, err = openInstance(fs, path, d.ID, boot, where, ended)
 	return err

@@ -15,6 +15,7 @@ const (
 	JsonLimit  = 64 << 10 // maximum size of these files, in bytes
 )
 
+// EncodeJSON returns the text of one of these files.
 func EncodeJSON(v any) []byte {
 	p, err := json.MarshalIndent(v, "", "  ")
 	if err != nil {

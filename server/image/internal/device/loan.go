@@ -11,7 +11,8 @@ import (
 // This file lends a full disk's reserve to work that moves blocks between a base and its logs; see
 // "Full disks" in SNAPSHOTS.md.
 
-// A loan is a multiple of minLoan bytes, because a file system frees no block that two steps divide.
+// A loan is a multiple of MinLoan bytes, because a file system frees no block that two steps
+// divide.
 const (
 	MinLoan = MaxFileSystemBlock
 	MaxLoan = 4 << 20
@@ -54,6 +55,7 @@ func (d *Device) LendBallast() {
 	}
 }
 
+// ErrNoLoan returns the error of work that needs a loan and gets none.
 func (d *Device) ErrNoLoan() error {
 	return fmt.Errorf("disk %s: %w for the blocks that snapshots need; delete a snapshot", d.Name, block.ErrNoSpace)
 }

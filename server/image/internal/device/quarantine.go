@@ -17,6 +17,7 @@ type reasonJSON struct {
 	Reason string `json:"reason"`
 }
 
+// MoveAway durably moves an image's directory to the quarantine.
 func (d *Device) MoveAway(name, reason string) error {
 	dir, err := d.Volumes.OpenDir(name)
 	if err != nil {
@@ -53,6 +54,7 @@ func (d *Device) Quarantined(name string) (list []string, err error) {
 	return list, err
 }
 
+// Purge deletes a volume's quarantined directories.
 func (d *Device) Purge(id block.VolumeID) error {
 	list, err := d.Quarantined(id.String() + ".")
 	for _, name := range list {

@@ -69,7 +69,7 @@ func (s *space) TakeBelow(n int64, mark float64) bool {
 	return true
 }
 
-// FitsBelow is a takeBelow that holds no credit.
+// FitsBelow is a TakeBelow that holds no credit.
 func (s *space) FitsBelow(n int64, mark float64) bool {
 	fits := s.TakeBelow(n, mark)
 	if fits {

@@ -51,8 +51,8 @@ func (q *syncQueue) run(slots chan struct{}, sync func() error) error {
 
 func (q *syncQueue) congest() { q.until.Store(int64(time.Since(q.epoch) + congestedFor)) }
 
-// Advanced records that an operation of many pieces, such as a trim, has completed one more. A short
-// operation proves nothing, because the journal's buffers accept it while the device hangs.
+// Advanced records that an operation of many pieces, such as a trim, has completed one more. A
+// short operation proves nothing, because the journal's buffers accept it while the device hangs.
 func (q *syncQueue) Advanced(began time.Time) {
 	if time.Since(began) >= LongOperation {
 		q.congest()

@@ -24,8 +24,8 @@ func (x *Index) Birth(g block.Generation, runs []block.RunIndex) error {
 	return x.allocate(Slot{Flags: Present, AllocatedAt: g}, unallocated, len(runs))
 }
 
-// ExtentsOf lists the groups' extents, also those beyond the volume's size, so that growing within a
-// group needs no allocation.
+// ExtentsOf lists the groups' extents, also those beyond the volume's size, so that growing within
+// a group needs no allocation.
 func (x *Index) ExtentsOf(runs []block.RunIndex) ([]block.ExtentIndex, error) {
 	limit := x.Geometry.Runs(x.Size())
 	list := make([]block.ExtentIndex, 0, len(runs)*block.ExtentsPerRun)
@@ -185,8 +185,8 @@ func (x *Index) MarkBehind(set grid.Ranges, mismatch bool) error {
 	})
 }
 
-// Reallocate durably allocates extents of one group, zero-filled, whatever their records say. A revert
-// uses it on a retired base.
+// Reallocate durably allocates extents of one group, zero-filled, whatever their records say. A
+// revert uses it on a retired base.
 func (x *Index) Reallocate(g block.Generation, extents []block.ExtentIndex) error {
 	x.moves.Lock()
 	defer x.moves.Unlock()

@@ -50,7 +50,8 @@ func (x *Index) account(r *record, regions uint64, length int64) {
 	r.activity.now |= regions
 }
 
-// isIsolated reports whether a write neither repeats nor continues a recent one. Called with mu held.
+// isIsolated reports whether a write neither repeats nor continues a recent one. Called with mu
+// held.
 func (x *Index) isIsolated(r *record, regions uint64) bool {
 	if (regions|regions>>1)&r.activity.written() != 0 {
 		return false
@@ -62,8 +63,8 @@ func (x *Index) isIsolated(r *record, regions uint64) bool {
 	return previous == nil || previous.activity.written()>>63 == 0
 }
 
-// wantAffordable requests all dirty bits of an index group's extents with data, if its budget covers
-// them for a period. Called with mu held, and with the group's records in memory.
+// wantAffordable requests all dirty bits of an index group's extents with data, if its budget
+// covers them for a period. Called with mu held, and with the group's records in memory.
 func (x *Index) wantAffordable(g *group) {
 	var extents uint64
 	for n := range g.live {

@@ -7,26 +7,28 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// Capture fixes the content that some extent groups have at one moment. Until its receiver has a region,
-// that is pending, and a write to it first calls the receiver. An index has at most one in progress.
+// Capture fixes the content that some extent groups have at one moment. Until its receiver has a
+// region, that is pending, and a write to it first calls the receiver. An index has at most one in
+// progress.
 type Capture struct {
 	index    *Index
-	receiver receiver
+	receiver Receiver
 	groups   []*capturedGroup // by index group; nil if the capture has no extents there
 	Limit    int64            // the volume's size at the moment
 	HadSums  bool             // the image may have had checksums then
 
-	// Guarded by index.mu.
+	// Guarded by Index.mu.
 	diverged bool  // regions may have ceased to be pending, so the image may differ from the capture
 	over     error // why it ended, or nil while it is in progress
 
 	ended chan struct{} // closed when over is set
 }
 
-// receiver takes captured content before that changes. It calls release for what it has taken, or ends
-// the capture.
-type receiver interface {
-	// Give takes an extent if that is pending as a whole, and those of its regions that are pending.
+// Receiver takes captured content before that changes. It calls Release for what it has taken, or
+// ends the capture.
+type Receiver interface {
+	// Give takes an extent if that is pending as a whole, and those of its regions that are
+	// pending.
 	Give(e block.ExtentIndex, regions uint64)
 	// GiveAll takes all that is pending of extents that are about to be removed.
 	GiveAll(extents []block.ExtentIndex) error
@@ -38,7 +40,7 @@ type capturedGroup struct {
 	suspect uint64               // those with that flag
 	behind  [slotsPerPage]uint64 // their dirty bits
 
-	// Guarded by index.mu.
+	// Guarded by Index.mu.
 	pending        [slotsPerPage]uint64 // regions
 	pendingExtents uint64               // in which nothing may change, not even a checksum
 }
@@ -53,7 +55,7 @@ type CaptureScope struct {
 var ErrAnother = fmt.Errorf("%w: another clone attempt has started", block.ErrStale)
 
 // NewCapture returns a capture of the extent groups of a cut, which must lie within its size.
-func (x *Index) NewCapture(cut block.Cut, r receiver) *Capture {
+func (x *Index) NewCapture(cut block.Cut, r Receiver) *Capture {
 	c := &Capture{index: x, receiver: r, groups: make([]*capturedGroup, x.nodesFor(cut.Size)*groupsPerNode), ended: make(chan struct{})}
 	for _, run := range cut.Runs {
 		if k := run.First() / slotsPerPage; c.groups[k] == nil {
@@ -63,8 +65,8 @@ func (x *Index) NewCapture(cut block.Cut, r receiver) *Capture {
 	return c
 }
 
-// Start fixes the moment, and calls fixed before any write can begin. fixed must not block, or call a
-// method of the index that locks. ErrUnavailable: a write is in progress.
+// Start fixes the moment, and calls fixed before any write can begin. fixed must not block, or call
+// a method of the index that locks. ErrUnavailable: a write is in progress.
 func (c *Capture) Start(cut block.Cut, scope CaptureScope, fixed func()) error {
 	x := c.index
 	x.mu.Lock()
@@ -90,7 +92,7 @@ func (c *Capture) Start(cut block.Cut, scope CaptureScope, fixed func()) error {
 	return nil
 }
 
-// take adds a present extent. Called with index.mu held.
+// take adds a present extent. Called with Index.mu held.
 func (c *Capture) take(e block.ExtentIndex, scope CaptureScope, identical bool) error {
 	x, g, n := c.index, c.group(e), e%slotsPerPage
 	if g.taken |= 1 << n; scope.Extents || scope.Regions && c.HadSums {
@@ -145,7 +147,7 @@ func (c *Capture) Marks(e block.ExtentIndex) (behind uint64, isSuspect bool) {
 	return g.behind[n], g.suspect>>n&1 != 0
 }
 
-// pendingLocked returns what is pending of an extent. Called with index.mu held; c may be nil.
+// pendingLocked returns what is pending of an extent. Called with Index.mu held; c may be nil.
 func (c *Capture) pendingLocked(e block.ExtentIndex) (regions uint64, whole bool) {
 	g := c.group(e)
 	if g == nil {
@@ -154,14 +156,14 @@ func (c *Capture) pendingLocked(e block.ExtentIndex) (regions uint64, whole bool
 	return g.pending[e%slotsPerPage], g.pendingExtents>>(e%slotsPerPage)&1 != 0
 }
 
-// blocks reports whether a change of regions must wait. Called with index.mu held; c may be nil.
+// blocks reports whether a change of regions must wait. Called with Index.mu held; c may be nil.
 func (c *Capture) blocks(e block.ExtentIndex, regions uint64) bool {
 	pending, whole := c.pendingLocked(e)
 	return whole || pending&regions != 0
 }
 
-// Pending returns the pending regions of an extent, and whether it is pending as a whole. Nothing is
-// pending after the end.
+// Pending returns the pending regions of an extent, and whether it is pending as a whole. Nothing
+// is pending after the end.
 func (c *Capture) Pending(e block.ExtentIndex) (regions uint64, whole bool) { return c.Claim(e, 0) }
 
 // Claim is pending for a receiver that is about to take some regions.

@@ -6,6 +6,7 @@ const MaxUncertainPages = 2048
 // Selection says which stale bits a checkpoint clears.
 type Selection uint8
 
+// The selections.
 const (
 	NoRegions   Selection = iota
 	AgedRegions           // not written since the previous such checkpoint, nor kept by the budget
@@ -19,8 +20,8 @@ type recordChange struct {
 	paged   uint32
 }
 
-// checkpointFiles is the files whose content a checkpoint makes durable.
-type checkpointFiles interface {
+// CheckpointFiles is the files whose content a checkpoint makes durable.
+type CheckpointFiles interface {
 	// WritePages loads some pages of head.sum, and then writes all that are dirty.
 	WritePages(load []int64) error
 	SyncData() error
@@ -28,7 +29,7 @@ type checkpointFiles interface {
 }
 
 // Checkpoint makes the checksums durable, and clears the selected stale bits.
-func (x *Index) Checkpoint(which Selection, files checkpointFiles) error {
+func (x *Index) Checkpoint(which Selection, files CheckpointFiles) error {
 	// A caller that needs durability must wait for a running checkpoint, which clears memory first.
 	if which != NoRegions && !x.some(func(r *record) bool { return r.Stale != 0 }) {
 		return nil

@@ -5,7 +5,7 @@ import "github.com/gabion-storage/gabion/server/block"
 // lastWrite dates the last of some writes to an extent.
 type lastWrite struct {
 	seq  block.Sequence // in the sealed generation
-	tick uint64         // index.completed when it finished
+	tick uint64         // Index.completed when it finished
 }
 
 // settled reports whether a finished write is synced and has a sequence number of at most upto.
@@ -13,8 +13,8 @@ func (x *Index) settled(w lastWrite, upto block.Sequence) bool {
 	return w.seq <= upto && w.tick <= x.synced.Load()
 }
 
-// ClearMarks clears the given kinds of dirty bits in every extent whose last write is synced and has a
-// sequence number of at most upto. It keeps the behind bit of a region with a stale bit.
+// ClearMarks clears the given kinds of dirty bits in every extent whose last write is synced and
+// has a sequence number of at most upto. It keeps the behind bit of a region with a stale bit.
 func (x *Index) ClearMarks(upto block.Sequence, clearBehind, clearUnflushed bool) error {
 	var behind, unflushed uint64
 	if clearBehind {
@@ -82,7 +82,8 @@ func (x *Index) evict() {
 	})
 }
 
-// Expire makes the behind bits spare whose writes all replicas have synced, up to a sequence number.
+// Expire makes the behind bits spare whose writes all replicas have synced, up to a sequence
+// number.
 func (x *Index) Expire(upto block.Sequence) {
 	x.each(func(r *record) {
 		if r.busy > 0 || !x.settled(r.older, upto) {

@@ -12,14 +12,14 @@ import (
 // uncertain.
 
 // coverage describes the checksums of an index group. Unlike the records, it stays in memory.
-// Guarded by index.mu.
+// Guarded by Index.mu.
 type coverage struct {
 	legacy uint64               // extents with data that was written without checksums
-	stored [slotsPerPage]uint32 // slot.paged, including the pages that are not synced yet
+	stored [slotsPerPage]uint32 // Slot.Paged, including the pages that are not synced yet
 }
 
 // uncertainty lists the stored pages of an extent that may be outdated or torn. Guarded by
-// index.mu.
+// Index.mu.
 type uncertainty struct {
 	regions uint64 // in which data may have changed
 	pages   [(maxExtentPages + 63) / 64]uint64
@@ -197,8 +197,8 @@ func (x *Index) UncertainPagesOf(e block.ExtentIndex) []int64 {
 	return x.uncertainPages(e)
 }
 
-// PagesOf returns what head.sum has of an extent: whether the pages that are not stored stand for absent
-// checksums, the bits of the stored ones, and whether any page is uncertain.
+// PagesOf returns what head.sum has of an extent: whether the pages that are not stored stand for
+// absent checksums, the bits of the stored ones, and whether any page is uncertain.
 func (x *Index) PagesOf(e block.ExtentIndex) (legacy bool, stored uint32, uncertain bool) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
@@ -219,8 +219,8 @@ func (x *Index) SetWitnesses(w Witnesses) {
 	x.witnesses = w
 }
 
-// UnlessDroppedSince calls trust, unless the cache has dropped a page since lostPages returned a count.
-// The call excludes the keeper's withdrawTrust, and must not block.
+// UnlessDroppedSince calls trust, unless the cache has dropped a page since LostPages returned a
+// count. The call excludes the keeper's WithdrawTrust, and must not block.
 func (x *Index) UnlessDroppedSince(dropped uint64, trust func()) {
 	x.mu.Lock()
 	defer x.mu.Unlock()

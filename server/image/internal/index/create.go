@@ -43,8 +43,8 @@ func encodeNewRecord(pages []byte, s Slot) {
 	}
 }
 
-// RenewRecords writes the records that a closed image holds within size bytes into a new index, as renew
-// changes them. It reads them from old, which is the image's file.
+// RenewRecords writes the records that a closed image holds within size bytes into a new index, as
+// renew changes them. It reads them from old, which is the image's file.
 func (x *Index) RenewRecords(f, old vfs.File, size int64, renew func(Slot) Slot) error {
 	before, pages := make([]byte, GroupSize), make([]byte, GroupSize)
 	end := block.RunIndex(x.Geometry.Runs(size)).First()

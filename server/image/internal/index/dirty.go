@@ -15,8 +15,9 @@ const Everywhere = ^uint64(0)
 // Readiness says whether a write may start.
 type Readiness uint8
 
+// The answers of Begin.
 const (
-	Ready    Readiness = iota // it has started: finish must follow
+	Ready    Readiness = iota // it has started: Finish must follow
 	missing                   // an extent is not present
 	captured                  // a capture still needs the old content
 	unloaded                  // an index group's records are not in memory
@@ -32,8 +33,8 @@ type Access struct {
 	Off, Length int64
 	Seq         block.Sequence
 	Amends      bool  // it changes only checksums, so it needs no dirty bits
-	period      uint8 // set by begin
-	Summed      bool  // set by begin: the write must update head.sum
+	period      uint8 // set by Begin
+	Summed      bool  // set by Begin: the write must update head.sum
 
 	Data []byte       // the new content, if it is known
 	Only *grid.Ranges // the blocks that change; nil stands for all
@@ -112,7 +113,7 @@ func (x *Index) Begin(a *Access) (Readiness, block.ExtentIndex) {
 	return Ready, 0
 }
 
-// Finish ends a write that begin started, whether it succeeded or failed.
+// Finish ends a write that Begin started, whether it succeeded or failed.
 func (x *Index) Finish(a *Access) {
 	first, last := x.Geometry.Extent(a.Off), x.Geometry.Extent(a.Off+a.Length-1)
 	x.mu.Lock()
@@ -143,7 +144,7 @@ func (x *Index) want(a *Access) {
 	for e := x.Geometry.Extent(a.Off); e <= x.Geometry.Extent(a.Off+a.Length-1); e++ {
 		r := x.record(e)
 		if r == nil {
-			continue // evicted from memory; begin reports this
+			continue // evicted from memory; Begin reports this
 		}
 		if stale := x.missingStale(a, r); stale != 0 {
 			if r.Stale != 0 { // writes are scattered, or move through the extent
@@ -242,7 +243,7 @@ func (x *Index) takeQueue() ([]*record, []Slot) {
 		if r.Flags&Present != 0 {
 			return false
 		}
-		r.wanted, r.wantedStale, r.queued = 0, 0, false // removed since the request; begin tells the writer
+		r.wanted, r.wantedStale, r.queued = 0, 0, false // removed since the request; Begin tells the writer
 		return true
 	})
 	x.slots = x.slots[:0]
@@ -291,7 +292,7 @@ func (x *Index) sealed() {
 }
 
 // Admit makes a write's dirty bits durable, gives clones and snapshots the old content, and
-// registers the write as in flight; finish must follow. It may block.
+// registers the write as in flight; Finish must follow. It may block.
 func (x *Index) Admit(a *Access) error {
 	began := time.Now()
 	var err error

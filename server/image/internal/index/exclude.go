@@ -9,14 +9,15 @@ import (
 	"github.com/gabion-storage/gabion/server/image/internal/grid"
 )
 
-// drainLimit is how long withoutWrites holds an extent's new writes behind a slow one.
+// drainLimit is how long WithoutWrites holds an extent's new writes behind a slow one.
 const drainLimit = 100 * time.Millisecond
 
-// ErrBusy means that withoutWrites has given up.
+// ErrBusy means that WithoutWrites has given up.
 var ErrBusy = errors.New("a write is still running")
 
-// WithoutWrites calls do while no write runs in a range of one extent, or returns errBusy. The
-// index counts running writes by extent, so it first drains all of that. The caller holds the extents.
+// WithoutWrites calls do while no write runs in a range of one extent, or returns ErrBusy. The
+// index counts running writes by extent, so it first drains all of that. The caller holds the
+// extents.
 func (x *Index) WithoutWrites(r grid.Range, do func() error) error {
 	defer x.exclude(grid.Range{})
 	if !x.drainExtent(r.Off) {
@@ -54,7 +55,7 @@ func (x *Index) exclude(r grid.Range) {
 	x.idle.Broadcast()
 }
 
-// excludes reports whether an access must wait for withoutWrites. Called with mu held.
+// excludes reports whether an access must wait for WithoutWrites. Called with mu held.
 func (x *Index) excludes(a *Access) bool {
 	return a.Off < x.excluded.End && x.excluded.Off < a.Off+a.Length && !a.Amends
 }
@@ -67,11 +68,11 @@ func (x *Index) awaitAdmission(a *Access) {
 	}
 }
 
-// maxZeroed bounds index.zeroed. It exceeds the requests that a kernel device has outstanding.
+// maxZeroed bounds Index.zeroed. It exceeds the requests that a kernel device has outstanding.
 const maxZeroed = 1024
 
-// NoteZeroed records that a range was zeroed in place. Any later access to it forgets that, unless it
-// erases too.
+// NoteZeroed records that a range was zeroed in place. Any later access to it forgets that, unless
+// it erases too.
 func (x *Index) NoteZeroed(r grid.Range) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
@@ -81,7 +82,7 @@ func (x *Index) NoteZeroed(r grid.Range) {
 	x.zeroed = x.zeroed.Union(grid.Ranges{r})
 }
 
-// NotZeroed returns the parts of a range that noteZeroed does not cover.
+// NotZeroed returns the parts of a range that NoteZeroed does not cover.
 func (x *Index) NotZeroed(r grid.Range) grid.Ranges {
 	x.mu.Lock()
 	defer x.mu.Unlock()

@@ -38,8 +38,8 @@ type Header struct {
 	Size       int64            // of the volume, bytes; only grows
 	Counter    uint64           // odd: in page 0, even: in page 1
 	Format2    bool             // version 2: the records may describe checksums
-	// LayoutCurrent means that everything that used the image since its layout record was stored has
-	// maintained that record. A server that does not know the field writes zeros over it.
+	// LayoutCurrent means that everything that used the image since its layout record was stored
+	// has maintained that record. A server that does not know the field writes zeros over it.
 	LayoutCurrent bool
 	Stamp         block.Stamp // only grows, unless a server of an earlier release writes zeros over it
 	Link          Link
@@ -62,6 +62,7 @@ func (h *Header) version() uint32 {
 	return 1
 }
 
+// Encode returns the header's page.
 func (h *Header) Encode() []byte {
 	p := make([]byte, PageSize)
 	copy(p, idxMagic[:])
@@ -175,8 +176,10 @@ func oldSlots(p []byte, newest Header) int {
 	return 0
 }
 
+// SlotFlags is the state of an extent; DESIGN.md in package image has the table.
 type SlotFlags uint32
 
+// The flags of a record.
 const (
 	Present SlotFlags = 1 << iota
 	// Written means that the extent was dirtied since allocation, so it may hold data. Without
@@ -204,7 +207,7 @@ type Slot struct {
 	Behind      uint64 // bit r: region r may differ from other replicas
 	Unflushed   uint64 // bit r: region r may not survive a reboot
 	Stale       uint64 // bit r: the durable checksums of region r may not match its data
-	Paged       uint32 // the pages that head.sum has; see sumLayout.bit
+	Paged       uint32 // the pages that head.sum has; see PageLayout.Bit
 }
 
 // Offset is where the slot belongs in head.idx.
@@ -217,6 +220,7 @@ func (s Slot) Offset() int64 {
 // damages both.
 func (s *Slot) toPageA() { s.Counter = (s.Counter + 1) | 1 }
 
+// GroupOffset returns the place of the k-th page pair in head.idx.
 func GroupOffset(k int64) int64 { return HeaderSize + k*GroupSize }
 
 func (s *Slot) encode(p []byte) {

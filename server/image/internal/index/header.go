@@ -92,8 +92,8 @@ func (x *Index) sealedAt(g block.Generation) error {
 	return nil
 }
 
-// RaiseStamp durably raises the stamp. If that changes it and admitted is not 0, the content becomes
-// older than admitted.
+// RaiseStamp durably raises the stamp. If that changes it and admitted is not 0, the content
+// becomes older than admitted.
 func (x *Index) RaiseStamp(s block.Stamp, admitted block.Generation) error {
 	x.turn.Lock()
 	defer x.turn.Unlock()

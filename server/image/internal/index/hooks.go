@@ -7,10 +7,10 @@ import (
 	"github.com/gabion-storage/gabion/server/image/internal/grid"
 )
 
-// storage is the place of an image's data, which follows the changes of its extents.
-type storage interface {
-	// Extend makes room for size bytes, or at least for need bytes. It calls beforeGrowth before the
-	// file grows. The index makes one call of extend or blank at a time.
+// Storage is the place of an image's data, which follows the changes of its extents.
+type Storage interface {
+	// Extend makes room for size bytes, or at least for need bytes. It calls beforeGrowth before
+	// the file grows. The index makes one call of extend or blank at a time.
 	Extend(size, need int64, beforeGrowth func() error) error
 	// Blank durably zeroes extents that are about to be allocated, and reports whether they have
 	// checksums. written means that their records will count as written.
@@ -27,8 +27,8 @@ type storage interface {
 
 // Keeper preserves an image's old content for its snapshots.
 type Keeper interface {
-	// Saved reports whether the snapshots are known to need nothing of a range. It must not block or
-	// call the index.
+	// Saved reports whether the snapshots are known to need nothing of a range. It must not block
+	// or call the index.
 	Saved(r grid.Range) bool
 	// Save gives the snapshots what they need of the blocks that are about to change.
 	Save(c Change) error
@@ -36,8 +36,8 @@ type Keeper interface {
 	HasSnapshots() bool
 	// PairingFor returns the pairing of a header that is about to be written.
 	PairingFor(next Header) Pairing
-	// WithdrawTrust announces that the cache drops checksums on which a snapshot may rely. It must not
-	// block or call the index.
+	// WithdrawTrust announces that the cache drops checksums on which a snapshot may rely. It must
+	// not block or call the index.
 	WithdrawTrust()
 }
 
@@ -50,7 +50,7 @@ type Change struct {
 }
 
 // Register sets the hooks, before the first change of the index.
-func (x *Index) Register(s storage, k Keeper) { x.storage, x.keeper = s, k }
+func (x *Index) Register(s Storage, k Keeper) { x.storage, x.keeper = s, k }
 
 // IsSaved reports whether an access is known to change nothing that a snapshot needs.
 func (x *Index) IsSaved(a *Access) bool {

@@ -26,14 +26,14 @@ type Index struct {
 	file     vfs.File
 	Geometry block.Geometry
 	layout   PageLayout
-	storage  storage // set by register, like keeper
+	storage  Storage // set by Register, like keeper
 	keeper   Keeper
 
 	size       atomic.Int64 // mirrors header, like generation
 	generation atomic.Uint64
 
-	// moves serializes checkpoints, removing extents and making them present again. Other goroutines
-	// can acquire turn between the steps of its holder.
+	// moves serializes checkpoints, removing extents and making them present again. Other
+	// goroutines can acquire turn between the steps of its holder.
 	moves device.Turn
 
 	// turn is held across every write to the file.
@@ -61,13 +61,13 @@ type Index struct {
 	uncertain map[block.ExtentIndex]*uncertainty
 	witnesses Witnesses // for the pages that were uncertain at the open, or nil
 	dropped   uint64    // dirty pages that the cache could not store
-	// running counts the writes in flight by the period in which they began. A checkpoint that clears
-	// aged regions starts the other period.
+	// running counts the writes in flight by the period in which they began. A checkpoint that
+	// clears aged regions starts the other period.
 	running  [2]int
 	period   uint8
 	capture  *Capture    // in progress, or nil
-	excluded grid.Range  // no write starts here; see withoutWrites
-	zeroed   grid.Ranges // zeroed in place, and not written since; see noteZeroed
+	excluded grid.Range  // no write starts here; see WithoutWrites
+	zeroed   grid.Ranges // zeroed in place, and not written since; see NoteZeroed
 	idle     sync.Cond   // broadcast when the last write to an extent ends, or excluded changes
 	// tree is replaced when the volume grows; its pointers are set once.
 	tree atomic.Pointer[[]atomic.Pointer[node]]
@@ -93,7 +93,7 @@ type group struct {
 
 type records [slotsPerPage]record
 
-// record is an extent's on-disk record and in-memory state. Guarded by index.mu.
+// record is an extent's on-disk record and in-memory state. Guarded by Index.mu.
 type record struct {
 	Slot // as on disk, except that dirty bits are cleared here first
 
@@ -110,7 +110,7 @@ type record struct {
 	busy     int32 // writes running on the extent
 	amending int32 // running changes of checksums alone
 	damaged  bool  // neither slot on disk is good
-	queued   bool  // in index.queue
+	queued   bool  // in Index.queue
 }
 
 // clean reports whether the record can be dropped from memory.

@@ -11,8 +11,8 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// CheckInvariants returns the first invariant that the index breaks in memory. It is for tests, and visits
-// all records. Operations may be running.
+// CheckInvariants returns the first invariant that the index breaks in memory. It is for tests, and
+// visits all records. Operations may be running.
 func (x *Index) CheckInvariants() error {
 	x.mu.Lock()
 	defer x.mu.Unlock()

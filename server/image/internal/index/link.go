@@ -33,20 +33,22 @@ type Link struct {
 	Layer uint32 // 0 for the base
 }
 
-// Pairing is the part of a header that reveals a chain of another age; see "Rollbacks" in SNAPSHOTS.md.
+// Pairing is the part of a header that reveals a chain of another age; see "Rollbacks" in
+// SNAPSHOTS.md.
 type Pairing struct {
 	Progress uint64 // of the chain; only in a base
 	Revision uint64 // of the base, or of the snapshot's layer
 	Trusted  uint32 // only in a base; see "Snapshots" in CHECKSUMS.md
 }
 
+// The results of CheckPairing.
 var (
 	ErrOlderChain = errors.New("the chain of snapshots was restored from an older copy than the image")
 	errOlderBase  = errors.New("the image was restored from an older copy than its chain of snapshots")
 )
 
-// CheckPairing returns an error unless a base that is being opened matches the progress and the base
-// revision of its chain.
+// CheckPairing returns an error unless a base that is being opened matches the progress and the
+// base revision of its chain.
 func (x *Index) CheckPairing(progress, revision uint64) error { return x.match(progress, revision) }
 
 func (h *headers) match(progress, revision uint64) error {
@@ -77,8 +79,8 @@ func (x *Index) StoreLink(wanted Link) error {
 	return nil
 }
 
-// StorePairing raises the revision by some amount and updates the pairing, if the header is writable.
-// It returns the stored revision.
+// StorePairing raises the revision by some amount and updates the pairing, if the header is
+// writable. It returns the stored revision.
 func (x *Index) StorePairing(raise uint64, writable bool) (revision uint64, err error) {
 	x.turn.Lock()
 	defer x.turn.Unlock()

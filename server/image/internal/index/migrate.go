@@ -163,7 +163,8 @@ func (x *Index) Unsettled(committed []block.RunIndex, moved block.Generation) (r
 	return slices.Compact(runs), strangers, nil
 }
 
-// Readmit makes a kept extent of a retired base present. Only the blocks that snapshots need are valid.
+// Readmit makes a kept extent of a retired base present. Only the blocks that snapshots need are
+// valid.
 func (x *Index) Readmit(e block.ExtentIndex) error {
 	x.moves.Lock()
 	defer x.moves.Unlock()
@@ -183,8 +184,8 @@ func (x *Index) Readmit(e block.ExtentIndex) error {
 	return nil
 }
 
-// Drop durably clears a record, and calls forget before the extent can be allocated again. The caller
-// holds the extents.
+// Drop durably clears a record, and calls forget before the extent can be allocated again. The
+// caller holds the extents.
 func (x *Index) Drop(e block.ExtentIndex, forget func() error) error {
 	x.turn.Lock()
 	defer x.turn.Unlock()

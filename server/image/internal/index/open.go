@@ -15,7 +15,7 @@ import (
 // FileName is the name of an image's index.
 const FileName = "head.idx"
 
-// Open opens the index in an image's directory, and reads its header. readRecords and register
+// Open opens the index in an image's directory, and reads its header. ReadRecords and Register
 // must follow.
 func Open(d *device.Device, dir vfs.Dir, id block.VolumeID, name string) (_ *Index, err error) {
 	x := &Index{
@@ -53,7 +53,8 @@ func (x *Index) harden() error {
 	return x.file.Evict()
 }
 
-// ReadRecords finds the extents. dataSize is the size of head.img; an extent beyond it is not present.
+// ReadRecords finds the extents. dataSize is the size of head.img; an extent beyond it is not
+// present.
 func (x *Index) ReadRecords(dataSize int64) error {
 	damage, err := x.scan(dataSize)
 	if err != nil {
@@ -65,7 +66,7 @@ func (x *Index) ReadRecords(dataSize int64) error {
 	return nil
 }
 
-// LostAtOpen lists the extents that readRecords has found truncated or without a valid record. It
+// LostAtOpen lists the extents that ReadRecords has found truncated or without a valid record. It
 // must be called before the image is in use.
 func (x *Index) LostAtOpen() []block.ExtentIndex { return slices.Concat(x.truncated, x.destroyed) }
 

@@ -8,7 +8,7 @@ import (
 // The index knows the pages of head.sum as far as its records describe them.
 const (
 	PageSpan  = sumpage.Span // bytes of data that a page covers
-	pagedBits = 32           // width of slot.paged
+	pagedBits = 32           // width of Slot.Paged
 	// maxExtentPages is the number of pages of the largest extent.
 	maxExtentPages = (block.MaxExtentSize + PageSpan - 1) / PageSpan
 )
@@ -17,7 +17,7 @@ const (
 type PageLayout struct {
 	block.Geometry
 	PerExtent int64 // pages
-	PerBit    int64 // pages that one bit of slot.paged covers
+	PerBit    int64 // pages that one bit of Slot.Paged covers
 }
 
 // NewPageLayout returns the layout for a size of extents.
@@ -52,5 +52,5 @@ func (l PageLayout) PageRegions(page int64) uint64 {
 	return l.Regions(l.ExtentOf(page), start, end-start)
 }
 
-// Bit returns a page's bit of slot.paged.
+// Bit returns a page's bit of Slot.Paged.
 func (l PageLayout) Bit(page int64) uint32 { return 1 << (page % l.PerExtent / l.PerBit) }

@@ -79,8 +79,8 @@ func extentRange(g block.Geometry, e block.ExtentIndex) grid.Range {
 	return grid.WholeBlocks(int64(e)*g.ExtentSize, g.ExtentSize)
 }
 
-// Differing returns the regions of an extent that may differ from other replicas, which are all if it
-// is not present.
+// Differing returns the regions of an extent that may differ from other replicas, which are all if
+// it is not present.
 func (x *Index) Differing(e block.ExtentIndex) uint64 {
 	x.mu.Lock()
 	defer x.mu.Unlock()
@@ -153,8 +153,8 @@ func (x *Index) Stale() (list []block.ExtentMarks) {
 	return x.marks(func(r *record) uint64 { return r.Stale & r.Behind })
 }
 
-// RecentlyStale is Stale without the regions that only the recovery budget keeps marked, which can be
-// the whole volume.
+// RecentlyStale is Stale without the regions that only the recovery budget keeps marked, which can
+// be the whole volume.
 func (x *Index) RecentlyStale() []block.ExtentMarks {
 	return x.marks(func(r *record) uint64 {
 		if x.group(r.Extent).paid {
@@ -192,8 +192,8 @@ func (x *Index) AbsentIn(r grid.Range) (set grid.Ranges) {
 	return set
 }
 
-// InMemory returns an extent's record if that is in memory, as it is while it has dirty or stale bits.
-// Otherwise the result is zero.
+// InMemory returns an extent's record if that is in memory, as it is while it has dirty or stale
+// bits. Otherwise the result is zero.
 func (x *Index) InMemory(e block.ExtentIndex) Slot {
 	x.mu.Lock()
 	defer x.mu.Unlock()

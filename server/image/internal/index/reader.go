@@ -12,8 +12,8 @@ import (
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
-// readPages fills p with whole page pairs. An unreadable page, which a torn write can leave on a hard
-// disk, counts as damaged. ErrIO: both pages of a pair are unreadable.
+// readPages fills p with whole page pairs. An unreadable page, which a torn write can leave on a
+// hard disk, counts as damaged. ErrIO: both pages of a pair are unreadable.
 func readPages(f vfs.File, p []byte, off int64, noteReadError func(error)) error {
 	err := device.ReadUpTo(f, p, off)
 	if !errors.Is(err, block.ErrIO) {
@@ -35,6 +35,7 @@ func readPages(f vfs.File, p []byte, off int64, noteReadError func(error)) error
 	return nil
 }
 
+// DamagedPage stands for a page that cannot be read. It must not be changed.
 var DamagedPage = bytes.Repeat([]byte{0xff}, PageSize)
 
 // headers is what the two header slots say.
@@ -96,8 +97,8 @@ func ReadNewestHeader(dir vfs.Dir) (Header, error) {
 	return h, nil
 }
 
-// Reader reads an index without changing it. Concurrent writes do no harm, because they leave one of
-// two slots intact. It caches one page pair, and is not safe for concurrent use.
+// Reader reads an index without changing it. Concurrent writes do no harm, because they leave one
+// of two slots intact. It caches one page pair, and is not safe for concurrent use.
 type Reader struct {
 	file     vfs.File
 	geometry block.Geometry
@@ -109,7 +110,8 @@ type Reader struct {
 // NewReader returns a reader whose header is zero until Open has succeeded.
 func NewReader(g block.Geometry) *Reader { return &Reader{geometry: g, group: -1} }
 
-// Open takes over the index of a volume, and reads its header. Close must follow even after an error.
+// Open takes over the index of a volume, and reads its header. Close must follow even after an
+// error.
 func (r *Reader) Open(f vfs.File, id block.VolumeID) (err error) {
 	r.file = f
 	r.stored, err = readHeaders(f, r.geometry, id, func(error) {})
@@ -122,7 +124,8 @@ func (r *Reader) Close() { device.CloseAll(r.file) }
 // Header returns the newer header.
 func (r *Reader) Header() Header { return r.stored.header }
 
-// CheckPairing returns an error unless a base matches the progress and the base revision of its chain.
+// CheckPairing returns an error unless a base matches the progress and the base revision of its
+// chain.
 func (r *Reader) CheckPairing(progress, revision uint64) error {
 	return r.stored.match(progress, revision)
 }

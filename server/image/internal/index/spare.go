@@ -6,9 +6,9 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// A behind bit is spare if it was set in advance or has expired, until a write begins in its region.
-// That write needs no commit. Only memory knows which bits are spare: an open image leaves them out
-// of its reports, and after a crash they all count.
+// A behind bit is spare if it was set in advance or has expired, until a write begins in its
+// region. That write needs no commit. Only memory knows which bits are spare: an open image leaves
+// them out of its reports, and after a crash they all count.
 
 // scatteredAfter is the number of records that an image commits between two checkpoints before it
 // marks whole extents. A volume that is seldom written thus keeps exact bits, and recovers cheaply.
@@ -57,8 +57,8 @@ func ahead(marked, need uint64) uint64 {
 	return (uint64(1)<<min(row, 63) - 1) << (top + 1)
 }
 
-// withdraw clears the dirty bits of those regions that are spare and not stale, in memory. It reports
-// whether there were any.
+// withdraw clears the dirty bits of those regions that are spare and not stale, in memory. It
+// reports whether there were any.
 func (r *record) withdraw(regions uint64) bool {
 	regions &= r.spare &^ r.Stale
 	r.Behind, r.Unflushed, r.spare = r.Behind&^regions, r.Unflushed&^regions, r.spare&^regions

@@ -31,7 +31,8 @@ func (x *Index) SetSumming(on bool) error {
 }
 
 // KeepSums makes a base maintain head.sum for its snapshots until the next seal, even if its own
-// checksums are off. Writes may be running: those without checksums change only blocks that have none.
+// checksums are off. Writes may be running: those without checksums change only blocks that have
+// none.
 func (x *Index) KeepSums() error {
 	if x.summing.Load() {
 		return nil
@@ -56,7 +57,7 @@ func (x *Index) uncover(e block.ExtentIndex) error {
 	recorded := r != nil && r.hasSums()
 	x.mu.Unlock()
 	if r == nil || x.summing.Load() {
-		return nil // begin decides again
+		return nil // Begin decides again
 	}
 	if recorded {
 		err := x.rewrite([]block.ExtentIndex{e}, func(s *Slot) { s.Flags, s.Stale, s.Paged = s.Flags&^(Summed|Suspect), 0, 0 })

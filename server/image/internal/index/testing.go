@@ -10,7 +10,8 @@ func (x *Index) Load(e block.ExtentIndex) (Slot, error) {
 	return x.InMemory(e), err
 }
 
-// Marked lists the regions of the bits that selected returns for each record in memory, spare or not.
+// Marked lists the regions of the bits that selected returns for each record in memory, spare or
+// not.
 func (x *Index) Marked(selected func(Slot) uint64) []block.ExtentMarks {
 	return x.marks(func(r *record) uint64 { return selected(r.Slot) })
 }

@@ -30,7 +30,8 @@ func (x *Index) rewrite(extents []block.ExtentIndex, change func(*Slot)) error {
 }
 
 // rewritten updates memory with records that were written to both pages. It can remove an extent,
-// but never makes one present. Spare bits become ordinary ones, because the change may rely on them.
+// but never makes one present. Spare bits become ordinary ones, because the change may rely on
+// them.
 func (x *Index) rewritten(slots []Slot) {
 	x.mu.Lock()
 	defer x.mu.Unlock()

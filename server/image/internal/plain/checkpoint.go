@@ -19,12 +19,12 @@ func (i *Image) SetChecksums(on bool) error {
 	return nil
 }
 
-// CanReconcile reports whether a primary can safely repair bad blocks by comparing replicas. Without
-// checksums, it might copy a bad block that can be read to the others.
+// CanReconcile reports whether a primary can safely repair bad blocks by comparing replicas.
+// Without checksums, it might copy a bad block that can be read to the others.
 func (i *Image) CanReconcile(chain.Damage) bool { return i.Sums.On() }
 
-// Checkpoint makes the checksums durable, and clears the selected stale bits. On a full disk, those of
-// idleExtents stay set, which is safe.
+// Checkpoint makes the checksums durable, and clears the selected stale bits. On a full disk, those
+// of IdleExtents stay set, which is safe.
 func (i *Image) Checkpoint(which index.Selection) error {
 	err := i.Index.Checkpoint(which, imageFiles{i})
 	if which == index.IdleExtents && errors.Is(err, block.ErrNoSpace) {

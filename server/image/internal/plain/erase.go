@@ -8,8 +8,8 @@ import (
 	"github.com/gabion-storage/gabion/server/image/internal/grid"
 )
 
-// MinPunch is the shortest trim that always makes a hole, in bytes. Shorter ones write zeros, so that
-// small trims do not fragment the file.
+// MinPunch is the shortest trim that always makes a hole, in bytes. Shorter ones write zeros, so
+// that small trims do not fragment the file.
 const MinPunch = 16 << 10
 
 // erase zeroes a prepared range. Released and shared blocks become holes, because another file now
@@ -43,7 +43,7 @@ func (i *Image) erase(r grid.Range, released grid.Ranges) error {
 	return i.Data.Trim(r.Off, r.Len()) // some file systems need space for every overwrite
 }
 
-// zeroOnce is zeroInPlace, except where that has just been done. A primary repeats a parked request
+// zeroOnce is ZeroInPlace, except where that has just been done. A primary repeats a parked request
 // on all replicas, and each repetition would make the preallocation write the range again.
 func (i *Image) zeroOnce(r grid.Range) error {
 	x, rest, zero := i.Index, grid.Ranges{r}, i.ZeroInPlace
@@ -71,7 +71,8 @@ func (i *Image) ZeroInPlace(off, length int64) error {
 	return i.zeroWithoutWrites(off, length)
 }
 
-// zeroWithoutWrites is zeroInPlace for a long range, or a part of one. It punches out shared blocks.
+// zeroWithoutWrites is ZeroInPlace for a long range, or a part of one. It punches out shared
+// blocks.
 func (i *Image) zeroWithoutWrites(off, length int64) error {
 	whole := grid.Range{Off: off, End: off + length}
 	for _, r := range (grid.Ranges{whole}).Without(i.BlankIn(whole)) {

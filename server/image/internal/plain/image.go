@@ -13,8 +13,8 @@ import (
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
-// Image is the content of an image that has its own head.img and head.sum. It is safe for concurrent use,
-// but the caller must order operations on the same block.
+// Image is the content of an image that has its own head.img and head.sum. It is safe for
+// concurrent use, but the caller must order operations on the same block.
 type Image struct {
 	*volume.Handle
 	Data *datafile.File
@@ -22,7 +22,7 @@ type Image struct {
 
 	Preallocated atomic.Bool // the policy in its description
 
-	snapshots snapshotHooks // set by Register, like upkeep
+	snapshots SnapshotHooks // set by Register, like upkeep
 	Upkeep    WriteUpkeep
 
 	mode  device.Turn // held to turn checksums on or off, and while a snapshot vouches for blocks
@@ -38,16 +38,17 @@ type Image struct {
 	punched atomic.Bool
 }
 
-// snapshotHooks keeps the blocks that an image's snapshots need.
-type snapshotHooks interface {
+// SnapshotHooks keeps the blocks that an image's snapshots need.
+type SnapshotHooks interface {
 	index.Keeper
 	// IsBase reports whether the image belongs to a chain, so that writes may wait for saves.
 	IsBase() bool
 	// MustSave reports whether overwriting a range may need space for its old content.
 	MustSave(off, length int64) bool
-	// SaveBatch is the keeper's save for several writes. It leaves an error for their retries to handle.
+	// SaveBatch is the keeper's save for several writes. It leaves an error for their retries to
+	// handle.
 	SaveBatch(changes []index.Change) error
-	// EraseInSteps executes a trim of blocks that may need a save, by calls of erasePart.
+	// EraseInSteps executes a trim of blocks that may need a save, by calls of ErasePart.
 	EraseInSteps(w *block.IO) error
 	// PreserveJudged saves the blocks about which verdicts would mislead a snapshot.
 	PreserveJudged(verdicts []block.Verdict) error
@@ -55,9 +56,10 @@ type snapshotHooks interface {
 
 // WriteUpkeep is the upkeep that writes trigger.
 type WriteUpkeep interface {
-	// Count announces a write that is about to be executed. It must not block, and neither must due.
+	// Count announces a write that is about to be executed. It must not block, and neither must
+	// due.
 	Count(w *block.IO)
-	// Due reports whether beforeTransfer has work for a write.
+	// Due reports whether BeforeTransfer has work for a write.
 	Due(w *block.IO) bool
 	// BeforeTransfer is called for an admitted write that may wait.
 	BeforeTransfer(w *block.IO)
@@ -69,8 +71,8 @@ type Shared struct {
 	waiting stepQueue
 }
 
-// Open opens the data and the checksums in an image's directory, and reads the records of its index.
-// Register must follow.
+// Open opens the data and the checksums in an image's directory, and reads the records of its
+// index. Register must follow.
 func Open(v *volume.Handle, dir vfs.Dir, shared *Shared) (*Image, error) {
 	data, size, err := datafile.Open(v.Disk, dir)
 	if err != nil {
@@ -94,7 +96,7 @@ func Open(v *volume.Handle, dir vfs.Dir, shared *Shared) (*Image, error) {
 }
 
 // Register sets the hooks, before the first operation.
-func (i *Image) Register(s snapshotHooks, u WriteUpkeep) {
+func (i *Image) Register(s SnapshotHooks, u WriteUpkeep) {
 	i.snapshots, i.Upkeep = s, u
 	i.Index.Register(i, s)
 	i.SetSpaceUser(i)
@@ -139,7 +141,7 @@ func (i *Image) flush(sync func() error) error {
 	return nil
 }
 
-// NoteReserved implements spaceUser.
+// NoteReserved implements volume.SpaceUser.
 func (i *Image) NoteReserved(w *block.IO) { i.Upkeep.Count(w) }
 
 // OverwritesInPlace reports whether a write needs no space.

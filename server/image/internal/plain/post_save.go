@@ -58,11 +58,3 @@ func (i *Image) saveAndWrite(batch []*posted) {
 	}
 	i.Submit(true)
 }
-
-// Saves reports whether a batch of posted writes is being saved, and how many others wait. It is for tests.
-func (i *Image) Saves() (running bool, waiting int) {
-	q := &i.saves
-	q.mu.Lock()
-	defer q.mu.Unlock()
-	return q.running, len(q.waiting)
-}

@@ -68,7 +68,8 @@ func (i *Image) readBlocks(p []byte, off int64) error {
 	return nil
 }
 
-// TryRead is a read that never blocks, and reports whether it has succeeded. It checks the range itself.
+// TryRead is a read that never blocks, and reports whether it has succeeded. It checks the range
+// itself.
 func (i *Image) TryRead(p []byte, off int64) bool {
 	length := int64(len(p))
 	if length == 0 || i.Disk.Fault.Armed(faultpoint.DiskRead, i.Name) || i.CheckRange("read", off, length) != nil {

@@ -102,7 +102,7 @@ func (i *Image) Digest(seed uint64, off, length int64, sums []uint64) error {
 	return i.DigestWith(i, i.Disk.Digests, seed, off, length, sums)
 }
 
-// NextDigestPart implements digestReader.
+// NextDigestPart implements volume.DigestReader.
 func (i *Image) NextDigestPart(off, end int64) (next int64, hole bool, err error) {
 	if next, hole, err = i.blocks(off, end); hole {
 		err = i.verifyHole(off, next)

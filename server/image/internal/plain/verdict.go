@@ -148,8 +148,8 @@ func (i *Image) persistHealed(blocks []int64) error {
 	return errors.Join(err, undone)
 }
 
-// Persist makes it durable whether blocks are condemned, as the verdicts have left them. It looks at
-// them afterwards, because on a full disk the cache may have dropped the change.
+// Persist makes it durable whether blocks are condemned, as the verdicts have left them. It looks
+// at them afterwards, because on a full disk the cache may have dropped the change.
 func (i *Image) Persist(verdicts []block.Verdict) error {
 	err := i.Checkpoint(index.NoRegions)
 	for n := 0; err == nil && n < len(verdicts); n++ {
@@ -164,8 +164,8 @@ func (i *Image) Persist(verdicts []block.Verdict) error {
 	return err
 }
 
-// Vouch stores the checksums of blocks that a snapshot has found right, even if checksums are off. It
-// returns false if it cannot.
+// Vouch stores the checksums of blocks that a snapshot has found right, even if checksums are off.
+// It returns false if it cannot.
 func (i *Image) Vouch(verdicts []block.Verdict) (bool, error) {
 	i.mode.Lock()
 	defer i.mode.Unlock()

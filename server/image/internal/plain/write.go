@@ -14,9 +14,9 @@ import (
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
-// This file has the steps of every change to the data: admit, which includes the save for snapshots and
-// clones, transfer, checksum and finish. Writes differ only in their transfer, and in what they may
-// wait for. A posted write takes the same steps from its completions.
+// This file has the steps of every change to the data: admit, which includes the save for snapshots
+// and clones, transfer, checksum and finish. Writes differ only in their transfer, and in what they
+// may wait for. A posted write takes the same steps from its completions.
 
 // writeOp is a change of the data on its way through the steps.
 type writeOp struct {
@@ -34,8 +34,8 @@ type writeOp struct {
 	healsLater bool
 }
 
-// Write executes a write, a trim or a zeroing, and settles its credit if it is done. It is always done
-// with waitForAll. Otherwise the caller may have to repeat it so.
+// Write executes a write, a trim or a zeroing, and settles its credit if it is done. It is always
+// done with WaitForAll. Otherwise the caller may have to repeat it so.
 func (i *Image) Write(w *block.IO, mode volume.Wait) (done bool, err error) {
 	return i.WriteWith(w, func() error {
 		op := writeOp{image: i, io: w, wait: mode, access: index.WriteOf(w)}
@@ -52,15 +52,15 @@ func (i *Image) Write(w *block.IO, mode volume.Wait) (done bool, err error) {
 	})
 }
 
-// ErasePart executes a part of a trim, within write. The released blocks become holes.
+// ErasePart executes a part of a trim, within Write. The released blocks become holes.
 func (i *Image) ErasePart(w *block.IO, released grid.Ranges) error {
 	op := writeOp{image: i, io: w, access: index.WriteOf(w), sparse: true}
 	op.access.Released = released
 	return op.run(op.transfer, op.describe)
 }
 
-// WriteDescribed executes a reserved write of whole blocks, whose checksums describe sets. It settles the
-// credit. A checkpoint must follow.
+// WriteDescribed executes a reserved write of whole blocks, whose checksums describe sets. It
+// settles the credit. A checkpoint must follow.
 func (i *Image) WriteDescribed(w *block.IO, describe func(*sums.Page)) error {
 	op := writeOp{image: i, io: w, access: index.WriteOf(w), healsLater: true}
 	err := op.run(op.apply, describe)
@@ -68,9 +68,9 @@ func (i *Image) WriteDescribed(w *block.IO, describe func(*sums.Page)) error {
 	return err
 }
 
-// ChangeWith takes an access through the steps with the caller's transfer, which handles its own errors
-// and credit. describe sets the new checksums in a page. It is not called for the pages that describe
-// only zeros if sparse is set.
+// ChangeWith takes an access through the steps with the caller's transfer, which handles its own
+// errors and credit. describe sets the new checksums in a page. It is not called for the pages that
+// describe only zeros if sparse is set.
 func (i *Image) ChangeWith(a index.Access, sparse bool, transfer func() error, describe func(*sums.Page)) error {
 	op := writeOp{image: i, access: a, sparse: sparse}
 	return op.run(transfer, describe)
@@ -83,8 +83,9 @@ func (op *writeOp) run(transfer func() error, describe func(*sums.Page)) error {
 	return op.finish(op.checksum(transfer(), describe))
 }
 
-// admit makes the dirty bits durable, has the old content saved, and registers the write as in flight.
-// A write that may not wait for that needs to find it done. After a success, finish must follow.
+// admit makes the dirty bits durable, has the old content saved, and registers the write as in
+// flight. A write that may not wait for that needs to find it done. After a success, finish must
+// follow.
 func (op *writeOp) admit() error {
 	if op.wait == volume.WaitForAll {
 		return op.image.Index.Admit(&op.access)
@@ -98,15 +99,15 @@ func (op *writeOp) admit() error {
 	return nil
 }
 
-// begin registers an OpWrite that needs no sync before or after it, and no search for holes. Unless it
-// returns ready, it had no effect.
+// begin registers an OpWrite that needs no sync before or after it, and no search for holes. Unless
+// it returns ready, it had no effect.
 func (op *writeOp) begin() index.Readiness {
 	i, w := op.image, op.io
 	if !volume.HasData(w) || i.Disk.Fault.Armed(faultpoint.DiskWrite, i.Name) || i.CheckWrite(w) != nil || i.Upkeep.Due(w) {
 		return index.Unsuited
 	}
 	state, _ := i.Index.Begin(&op.access)
-	if state == index.Ready && !i.Sums.CanHold(w.Offset, w.Length) { // only now, because keepSums changes the answer
+	if state == index.Ready && !i.Sums.CanHold(w.Offset, w.Length) { // only now, because KeepSums changes the answer
 		i.Index.Finish(&op.access)
 		return index.Unsuited
 	}
@@ -119,8 +120,8 @@ func (op *writeOp) pin() bool {
 	return !a.Summed || op.image.Sums.HoldFrom(sums.FromMemory, &op.pages, a.Off, a.Length)
 }
 
-// condemned reports whether the pinned pages have a verdict on a block of the write. Ending it needs
-// syncs.
+// condemned reports whether the pinned pages have a verdict on a block of the write. Ending it
+// needs syncs.
 func (op *writeOp) condemned() bool {
 	return op.pages.AnyCondemned(op.access.Off, op.access.Off+op.access.Length)
 }
@@ -145,8 +146,8 @@ func (op *writeOp) transfer() error {
 	return op.apply()
 }
 
-// tryTransfer writes without blocking. A partial write is harmless: the caller repeats all of it under
-// the same range lock.
+// tryTransfer writes without blocking. A partial write is harmless: the caller repeats all of it
+// under the same range lock.
 func (op *writeOp) tryTransfer() error {
 	i, w := op.image, op.io
 	n, err := i.Data.Raw.TryWriteAt(w.Data, w.Offset)
@@ -186,9 +187,9 @@ func (i *Image) execute(w *block.IO, released grid.Ranges) error {
 	return err
 }
 
-// classify decides what the failure of a request's transfer means. This is the only place that does so.
-// A partial write to an unreadable block does not end the instance, because it says nothing about the
-// rest of the disk.
+// classify decides what the failure of a request's transfer means. This is the only place that does
+// so. A partial write to an unreadable block does not end the instance, because it says nothing
+// about the rest of the disk.
 func (op *writeOp) classify(err error) error {
 	i, w := op.image, op.io
 	switch {

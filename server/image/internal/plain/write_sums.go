@@ -10,9 +10,9 @@ import (
 	"github.com/gabion-storage/gabion/server/image/internal/volume"
 )
 
-// checksum updates the checksums after a transfer that has ended with failure, and returns the write's
-// result. This is the only place that does so. The changed blocks become uncertain after a failure,
-// and lose their checksums if those are off.
+// checksum updates the checksums after a transfer that has ended with failure, and returns the
+// write's result. This is the only place that does so. The changed blocks become uncertain after a
+// failure, and lose their checksums if those are off.
 func (op *writeOp) checksum(failure error, describe func(*sums.Page)) error {
 	i, a := op.image, &op.access
 	if !a.Summed || op.untouched {
@@ -125,8 +125,8 @@ func (op *writeOp) mergeEdges() (err error) {
 	return err
 }
 
-// merged returns the entry that a block will have after the request has changed a part of it. ErrCorrupt: the
-// rest of the block is bad.
+// merged returns the entry that a block will have after the request has changed a part of it.
+// ErrCorrupt: the rest of the block is bad.
 func (op *writeOp) merged(off int64) (e sums.Entry, err error) {
 	i, w := op.image, op.io
 	buf := device.SmallBuffer()

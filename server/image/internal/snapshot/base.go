@@ -11,20 +11,20 @@ import (
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
-// base implements chain.Base. It uses the stored checksums whatever the image's mode, which is off
+// Base implements chain.Base. It uses the stored checksums whatever the image's mode, which is off
 // until a seal.
-type base struct {
+type Base struct {
 	image *SourceImage
 	file  vfs.File // head.img
 }
 
 // AsBase returns the view of the image that its chain uses.
-func (i *SourceImage) AsBase() base { return base{i, i.Data.Raw} }
+func (i *SourceImage) AsBase() Base { return Base{i, i.Data.Raw} }
 
 // NoteReflink records that another image may share blocks of the base.
 func (h *History) NoteReflink() { h.Images.EntryFor(h.ID.Source).Reflinks.Add(1) }
 
-func (b base) Read(parts []chain.Blocks) error {
+func (b Base) Read(parts []chain.Blocks) error {
 	if len(parts) == 0 {
 		return nil
 	}
@@ -45,9 +45,9 @@ func (b base) Read(parts []chain.Blocks) error {
 	return nil
 }
 
-// classify completes the descriptions of blocks within one extent. It counts no corrupt block, because
-// a concurrent write looks the same.
-func (b base) classify(part chain.Blocks) error {
+// classify completes the descriptions of blocks within one extent. It counts no corrupt block,
+// because a concurrent write looks the same.
+func (b Base) classify(part chain.Blocks) error {
 	x, r := b.image.Index, part.Range()
 	if !x.Holds(x.Geometry.Extent(r.Off)) {
 		part.Clear(block.Unreadable)
@@ -60,7 +60,7 @@ func (b base) classify(part chain.Blocks) error {
 }
 
 // CompareSums is classify for blocks that the file is known to have.
-func (b base) CompareSums(part chain.Blocks) error {
+func (b Base) CompareSums(part chain.Blocks) error {
 	r := part.Range()
 	return b.image.Sums.Each(r.Off, r.End, false, func(p *sums.Page) error {
 		p.Entries(r.Off, r.End, func(at int64, e sums.Entry) {
@@ -71,7 +71,7 @@ func (b base) CompareSums(part chain.Blocks) error {
 	})
 }
 
-func (b base) Probe(r grid.Range) (chain.Kind, int64, error) {
+func (b Base) Probe(r grid.Range) (chain.Kind, int64, error) {
 	i, e := b.image, b.image.Index.Geometry.Extent(r.Off)
 	if r = r.Clip(i.Index.RangeOf(e)); !i.Index.Holds(e) {
 		return chain.Lost, r.End, nil
@@ -90,10 +90,10 @@ func (b base) Probe(r grid.Range) (chain.Kind, int64, error) {
 }
 
 // Drain refuses everything during a revert, which may cut off blocks that it has already saved.
-func (b base) Drain(r grid.Range) bool { return !b.image.reverting() && b.drain(r) }
+func (b Base) Drain(r grid.Range) bool { return !b.image.reverting() && b.drain(r) }
 
 // drain refuses an extent that was never written, because that is deallocated without being kept.
-func (b base) drain(r grid.Range) bool {
+func (b Base) drain(r grid.Range) bool {
 	x := b.image.Index
 	e := x.Geometry.Extent(r.Off)
 	if !x.Present(e) {
@@ -104,9 +104,9 @@ func (b base) drain(r grid.Range) bool {
 	return err == nil && len(usable) > 0
 }
 
-func (b base) Vouch(verdicts []block.Verdict) (bool, error) { return b.image.Vouch(verdicts) }
+func (b Base) Vouch(verdicts []block.Verdict) (bool, error) { return b.image.Vouch(verdicts) }
 
-func (b base) Sync() error {
+func (b Base) Sync() error {
 	if err := b.image.storeLink(); err != nil {
 		return err
 	}
@@ -123,7 +123,7 @@ func Holding(b chain.Base, e block.ExtentIndex) *SourceImage {
 
 // restoredBase is the base for the revert's own edits.
 type restoredBase struct {
-	base
+	Base
 	size int64 // at which the file will end
 }
 
@@ -132,7 +132,7 @@ func (b restoredBase) Drain(r grid.Range) bool {
 }
 
 // Equal returns the good blocks that the base has too. It reads only those whose checksums match.
-func (b base) Equal(wanted chain.Blocks) (equal grid.Ranges, err error) {
+func (b Base) Equal(wanted chain.Blocks) (equal grid.Ranges, err error) {
 	if !b.image.Sums.On() {
 		return nil, nil
 	}
@@ -165,11 +165,11 @@ func (b base) Equal(wanted chain.Blocks) (equal grid.Ranges, err error) {
 
 // BaseImage returns the image of a borrowed base, or nil if the chain has none.
 func BaseImage(b chain.Base) *SourceImage {
-	if b, ok := b.(base); ok {
+	if b, ok := b.(Base); ok {
 		return b.image
 	}
 	return nil
 }
 
-// AsRestoredBase is asBase for the edits of a revert, after which the file will end at size.
+// AsRestoredBase is AsBase for the edits of a revert, after which the file will end at size.
 func (i *SourceImage) AsRestoredBase(size int64) chain.Base { return restoredBase{i.AsBase(), size} }

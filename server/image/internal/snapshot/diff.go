@@ -111,7 +111,8 @@ func (l *Logged) differences(old *Logged, r grid.Range) (grid.Ranges, error) {
 	return changed.Without(undone), err
 }
 
-// markUnequal compares at most block.MaxFill bytes of two snapshots in different chains, by content.
+// markUnequal compares at most block.MaxFill bytes of two snapshots in different chains, by
+// content.
 func markUnequal(image, old Peer, m *block.ChangeMap, r grid.Range) error {
 	now, before := make([]byte, r.Len()), make([]byte, r.Len())
 	err := errors.Join(image.Read(now, r.Off), old.Read(before, r.Off))
@@ -167,7 +168,8 @@ func (i *SourceImage) MarkOwn(m *block.ChangeMap, r grid.Range) error {
 	return nil
 }
 
-// MarkOwn marks the blocks of a range that the scrubs of the source and the newer snapshots do not read.
+// MarkOwn marks the blocks of a range that the scrubs of the source and the newer snapshots do not
+// read.
 func (l *Logged) MarkOwn(m *block.ChangeMap, r grid.Range) error {
 	return l.History.Borrow(func(b chain.Base) error {
 		inLogs, inBase, err := l.Layer.Own(r)

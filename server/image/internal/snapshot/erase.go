@@ -49,7 +49,7 @@ func (e *erasure) run(provide func(device.LimitedWork) error, next device.Limite
 	return err
 }
 
-// withRoom is withLoan for a disk that is not full.
+// withRoom is WithLoan for a disk that is not full.
 func (e *erasure) withRoom(work device.LimitedWork) error {
 	if e.image.Disk.Room(min(e.rest.Len(), device.MaxLoan)) != nil {
 		return work(0)

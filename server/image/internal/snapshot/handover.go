@@ -32,11 +32,11 @@ func (i *SourceImage) handOver(r grid.Range) error {
 	return nil
 }
 
-func (b base) File() vfs.File { return b.file }
+func (b Base) File() vfs.File { return b.file }
 
-func (b base) KeepsZeros() bool { return b.image.Preallocated.Load() }
+func (b Base) KeepsZeros() bool { return b.image.Preallocated.Load() }
 
-func (b base) Trust(blocks chain.Blocks) (all bool, err error) {
+func (b Base) Trust(blocks chain.Blocks) (all bool, err error) {
 	if all = b.image.Index.MayHaveSums(); !all {
 		return false, nil
 	}

@@ -24,14 +24,14 @@ type Histories struct {
 
 	mu   sync.Mutex
 	list []*History // replaced on every change
-	last uint32     // the highest chainID.n so far
+	last uint32     // the highest ChainID.n so far
 
 	turns map[block.VolumeID]device.Turn // see joining
 
 	leftovers []*History // removed from the list, but not from the disk
 }
 
-// NewHistories returns an empty list; load must follow.
+// NewHistories returns an empty list; Load must follow.
 func NewHistories(d *device.Device, images volume.Catalog, checksums *sums.Cache) *Histories {
 	return &Histories{disk: d, images: images, checksums: checksums, turns: map[block.VolumeID]device.Turn{}}
 }
@@ -63,6 +63,7 @@ func (s *Histories) Of(source block.VolumeID) (list []*History) {
 	return list
 }
 
+// Find returns a chain, or nil.
 func (s *Histories) Find(id index.ChainID) *History {
 	for _, h := range s.All() {
 		if h.ID == id {
@@ -188,8 +189,8 @@ func (s *Histories) AdjustBallast() error {
 	return nil
 }
 
-// FoundRetired reports whether a name in the volumes directory is that of a retired base, and records it.
-// The disk's open calls it.
+// FoundRetired reports whether a name in the volumes directory is that of a retired base, and
+// records it. The disk's open calls it.
 func (s *Histories) FoundRetired(name string) bool {
 	id, ok := index.ParseChainID(strings.TrimPrefix(name, RetiredPrefix))
 	if ok = ok && name == RetiredPrefix+id.String(); ok {

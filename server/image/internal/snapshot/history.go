@@ -17,6 +17,7 @@ import (
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
+// The names of a chain's directory, and of its retired base.
 const (
 	SnapshotsDir  = "snapshots"
 	RetiredPrefix = ".base-"
@@ -55,6 +56,7 @@ type History struct {
 	gone        bool
 }
 
+// ErrChainGone means that a chain was removed after its last layer.
 var ErrChainGone = fmt.Errorf("%w: the chain of snapshots was removed", block.ErrUnavailable)
 
 func (s *Histories) newHistory(id index.ChainID) *History {
@@ -249,8 +251,8 @@ func (h *History) isOpen() bool {
 	return h.Chain != nil
 }
 
-// Revert runs do while no other revert changes the retired base. It returns false without doing so if
-// ctx ends or aborted is closed first.
+// Revert runs do while no other revert changes the retired base. It returns false without doing so
+// if ctx ends or aborted is closed first.
 func (h *History) Revert(ctx context.Context, aborted <-chan struct{}, do func()) (ran bool) {
 	select {
 	case h.reverting <- struct{}{}:
@@ -264,7 +266,8 @@ func (h *History) Revert(ctx context.Context, aborted <-chan struct{}, do func()
 	return true
 }
 
-// Reinstate records that the retired base has been renamed to the source's image, while it was closed.
+// Reinstate records that the retired base has been renamed to the source's image, while it was
+// closed.
 func (h *History) Reinstate() {
 	h.Linked.Store(true)
 	h.Retired.Exists.Store(false)

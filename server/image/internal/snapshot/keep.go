@@ -86,6 +86,7 @@ func (i *SourceImage) ReclaimRuns(runs []block.RunIndex) error {
 // reclaim frees the blocks of an extent that neither the volume nor a snapshot needs.
 func (i *SourceImage) reclaim(e block.ExtentIndex) error { return i.ReclaimIf(e, i.Reclaimable) }
 
+// ReclaimIf frees the blocks of an extent that no snapshot needs, if unused accepts the extent.
 func (i *SourceImage) ReclaimIf(e block.ExtentIndex, unused func(block.ExtentIndex) bool) error {
 	if !unused(e) {
 		return nil
@@ -97,7 +98,8 @@ func (i *SourceImage) ReclaimIf(e block.ExtentIndex, unused func(block.ExtentInd
 		}
 		all := len(unneeded) == 1 && unneeded[0] == whole
 		for _, r := range unneeded.Union(i.BlankIn(whole)).Within(grid.Ranges{{End: i.Size()}}) {
-			// The writers of a live base wait meanwhile, so short ranges stay until they have grown.
+			// The writers of a live base wait meanwhile, so short ranges stay until they have
+			// grown.
 			if !all && !i.Retired() && r.Len() < block.MaxFill {
 				continue
 			}
@@ -134,8 +136,8 @@ func (h *History) Inherit(live *volume.Entry) (retired bool, err error) {
 	return true, nil
 }
 
-// RetireCorrupt leaves an image that cannot be opened to the newest chain that it may be the base of.
-// Its data may be the last copy of those snapshots.
+// RetireCorrupt leaves an image that cannot be opened to the newest chain that it may be the base
+// of. Its data may be the last copy of those snapshots.
 func (s *Histories) RetireCorrupt(live *volume.Entry) (retired bool, err error) {
 	var heir *History
 	for _, h := range s.Of(live.ID) {

@@ -20,8 +20,8 @@ type Logged struct {
 	Verifies atomic.Bool // checksums are on
 }
 
-// OpenLogged finds the layer of a snapshot that is being opened, and registers its hooks. ErrCorrupt: the
-// chain or its base is missing or damaged.
+// OpenLogged finds the layer of a snapshot that is being opened, and registers its hooks.
+// ErrCorrupt: the chain or its base is missing or damaged.
 func (s *Histories) OpenLogged(v *volume.Handle) (*Logged, error) {
 	stored := v.Index.Header()
 	h, err := s.open(stored.Link.Chain)
@@ -50,8 +50,8 @@ func findLayer(c *chain.Chain, place index.Link, id block.VolumeID) (*chain.Laye
 	return layers[n], nil
 }
 
-// Insert gives an arriving snapshot a layer in a chain of its source, and has create make its image there.
-// live returns the chain that the source's image is the base of, if it can be one.
+// Insert gives an arriving snapshot a layer in a chain of its source, and has create make its image
+// there. live returns the chain that the source's image is the base of, if it can be one.
 func (s *Histories) Insert(source, id block.VolumeID, older []block.VolumeID, live func() (*History, error), create func(index.Link) error) error {
 	for {
 		h, err := s.historyFor(source, live)
@@ -116,8 +116,8 @@ func (l *Logged) SetChecksums(on bool) error {
 	return nil
 }
 
-// CanReconcile reports whether a primary can safely repair bad blocks by comparing replicas. Without
-// checksums, it might copy a bad block that can be read to the others.
+// CanReconcile reports whether a primary can safely repair bad blocks by comparing replicas.
+// Without checksums, it might copy a bad block that can be read to the others.
 func (l *Logged) CanReconcile(damage chain.Damage) bool { return l.Verifies.Load() || !damage.Mismatch }
 
 // Allocated returns the space that the layer takes, in bytes.

@@ -27,7 +27,7 @@ func (l *Logged) readBlocks(into chain.Blocks, set grid.Ranges, uncached bool) e
 		if i := BaseImage(b); i != nil && uncached && !d.Direct {
 			if f, err := d.OpenFile(i.Name, datafile.FileName, vfs.ReadOnly|d.Uncached); err == nil {
 				defer f.Close()
-				b = base{i, f}
+				b = Base{i, f}
 			}
 		}
 		return l.Layer.Read(b, into, set)
@@ -213,7 +213,7 @@ func (l *Logged) Digest(seed uint64, off, length int64, sums []uint64) error {
 	return l.DigestWith(l, l.Disk.LoggedDigests, seed, off, length, sums)
 }
 
-// NextDigestPart implements digestReader.
+// NextDigestPart implements volume.DigestReader.
 func (l *Logged) NextDigestPart(off, end int64) (next int64, hole bool, err error) {
 	next = min(end, off+device.BounceSize)
 	hole, err = l.IsHole(off, next-off)

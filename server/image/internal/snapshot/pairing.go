@@ -18,7 +18,7 @@ func (i *SourceImage) PairingFor(next index.Header) index.Pairing {
 	return index.Pairing{}
 }
 
-func (b base) Revise() (uint64, error) {
+func (b Base) Revise() (uint64, error) {
 	if err := b.image.storeLink(); err != nil {
 		return 0, err
 	}

@@ -47,8 +47,9 @@ func (h *History) obsoleteWith(purged block.VolumeID) (bool, error) {
 	return true, nil
 }
 
-// wasGivenUp reports whether the purged volume is a quarantined snapshot of the chain. For its source,
-// any such snapshot counts, and so does a chain that has no manifest file, as after a crash.
+// wasGivenUp reports whether the purged volume is a quarantined snapshot of the chain. For its
+// source, any such snapshot counts, and so does a chain that has no manifest file, as after a
+// crash.
 func (h *History) wasGivenUp(purged block.VolumeID) (bool, error) {
 	prefix := purged.String()
 	if purged == h.ID.Source {
@@ -81,8 +82,8 @@ func (h *History) hasManifestFile() (bool, error) {
 }
 
 // mayServe reports whether the image in a directory may be a snapshot of the chain. That includes
-// any logged snapshot whose header is damaged or unreadable. It returns ErrNotFound if the directory
-// or its index is missing.
+// any logged snapshot whose header is damaged or unreadable. It returns ErrNotFound if the
+// directory or its index is missing.
 func (h *History) mayServe(parent vfs.Dir, name string) (bool, error) {
 	dir, err := parent.OpenDir(name)
 	if err != nil {

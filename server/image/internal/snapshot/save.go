@@ -95,7 +95,8 @@ func (i *SourceImage) PreserveJudged(verdicts []block.Verdict) error {
 }
 
 // confirms reports whether a verdict vouches for the data that a block has, and only replaces a
-// checksum that a crash has left outdated. Zeros do not count, because lost data reads as zeros too.
+// checksum that a crash has left outdated. Zeros do not count, because lost data reads as zeros
+// too.
 func (i *SourceImage) confirms(v block.Verdict) bool {
 	var found [1]block.Inspected
 	return v.Kind == block.Vouch && i.Inspect(block.Inspection{Offset: v.Offset, Length: grid.Grain}, found[:], nil) == nil &&
@@ -111,8 +112,8 @@ func (i *SourceImage) expects(v block.Verdict) (same bool) {
 	return err == nil && same && v.Kind == block.Condemn
 }
 
-// PreserveBlank saves those extents of some groups that are absent or were never written. That takes
-// at most one record for each.
+// PreserveBlank saves those extents of some groups that are absent or were never written. That
+// takes at most one record for each.
 func (i *SourceImage) PreserveBlank(runs []block.RunIndex) error {
 	if i.BaseChain() == nil {
 		return nil

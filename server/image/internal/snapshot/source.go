@@ -9,16 +9,16 @@ import (
 	"github.com/gabion-storage/gabion/server/image/internal/plain"
 )
 
-// SourceImage is the content of a plain image, which is the base of a chain as soon as it has joined one.
-// It gives the plain image its hooks for snapshots.
+// SourceImage is the content of a plain image, which is the base of a chain as soon as it has
+// joined one. It gives the plain image its hooks for snapshots.
 type SourceImage struct {
 	*plain.Image
 	histories *Histories
 	baseOf    atomic.Pointer[History] // nil until it joins a chain
 }
 
-// OpenSource registers the hooks of a plain image that is being opened, and attaches it to the chain that
-// its header names.
+// OpenSource registers the hooks of a plain image that is being opened, and attaches it to the
+// chain that its header names.
 func (s *Histories) OpenSource(p *plain.Image, upkeep plain.WriteUpkeep) (*SourceImage, error) {
 	i := &SourceImage{Image: p, histories: s}
 	p.Register(i, upkeep)
@@ -59,8 +59,8 @@ func (i *SourceImage) LayerIn(*History) *Logged { return nil }
 // BaseChain returns the chain that the image is the base of, or nil.
 func (i *SourceImage) BaseChain() *History { return i.baseOf.Load() }
 
-// Join makes a plain image the base of a chain in memory, unless it is one. It returns nil if no chain
-// is vacant and create is not set.
+// Join makes a plain image the base of a chain in memory, unless it is one. It returns nil if no
+// chain is vacant and create is not set.
 func (i *SourceImage) Join(create bool) *History {
 	joining := i.histories.joining(i.ID)
 	joining.Lock()

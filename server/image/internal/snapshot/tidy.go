@@ -16,7 +16,7 @@ const TidySteps = 256
 // that fails, so a step must record its progress only after it has succeeded.
 type Stepper func(do func() error) error
 
-// while takes up to tidySteps steps of a task that is due, and reports whether it may need more.
+// while takes up to TidySteps steps of a task that is due, and reports whether it may need more.
 func (step Stepper) while(due func() bool, do func() error) (more bool, err error) {
 	for range TidySteps {
 		if !due() {
@@ -67,7 +67,8 @@ func (h *History) mergeSome(step Stepper) (more bool, err error) {
 	return false, step(h.RemoveIfUnused)
 }
 
-// sweep is the progress of a search for blocks that nothing needs: in the layers, and then in the base.
+// sweep is the progress of a search for blocks that nothing needs: in the layers, and then in the
+// base.
 type sweep struct {
 	layers []*chain.Layer
 	off    int64 // in the first of them
@@ -214,5 +215,5 @@ func (h *History) removeClosed() error {
 	return err
 }
 
-// Swept reports whether no sweep is due or running. It must not be called during tidy.
+// Swept reports whether no sweep is due or running. It must not be called during Tidy.
 func (h *History) Swept() bool { return !h.MayReclaim.Load() && h.sweep == nil }

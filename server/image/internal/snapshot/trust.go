@@ -12,15 +12,16 @@ import (
 
 // This file decides which checksums a crash makes uncertain; see "Snapshots" in CHECKSUMS.md.
 
-// witnessLayers is the layers that prove which blocks of their base were not written before a crash.
+// witnessLayers is the layers that prove which blocks of their base were not written before a
+// crash.
 type witnessLayers struct {
 	chain  *chain.Chain
 	layers []*chain.Layer
 }
 
-// FindWitnesses selects the trusted layers whose snapshots exist. A crash can restore a deleted layer,
-// for which the base had stopped saving.
-func FindWitnesses(c *chain.Chain, base index.Header, imageDir func(block.VolumeID) (vfs.Dir, error)) *witnessLayers {
+// findWitnesses selects the trusted layers whose snapshots exist. A crash can restore a deleted
+// layer, for which the base had stopped saving.
+func findWitnesses(c *chain.Chain, base index.Header, imageDir func(block.VolumeID) (vfs.Dir, error)) *witnessLayers {
 	return &witnessLayers{c, slices.DeleteFunc(c.Layers(), func(l *chain.Layer) bool {
 		if uint32(l.Number) > base.Pairing.Trusted {
 			return true
@@ -46,7 +47,7 @@ func (i *SourceImage) openTrust(c *chain.Chain) {
 		c.SetTrusted(0)
 		return
 	}
-	w := FindWitnesses(c, x.Header(), func(id block.VolumeID) (vfs.Dir, error) {
+	w := findWitnesses(c, x.Header(), func(id block.VolumeID) (vfs.Dir, error) {
 		return i.Disk.Volumes.OpenDir(id.String())
 	})
 	x.SetWitnesses(w)
@@ -66,8 +67,8 @@ func (i *SourceImage) WithdrawTrust() {
 	}
 }
 
-// syncWithSums makes the data and the checksums durable. Unless uncertain pages remain, the layers that
-// existed before become trusted. The next header records that.
+// syncWithSums makes the data and the checksums durable. Unless uncertain pages remain, the layers
+// that existed before become trusted. The next header records that.
 func (i *SourceImage) syncWithSums() error {
 	x, h := i.Index, i.BaseChain()
 	var newest chain.Number
@@ -110,4 +111,10 @@ func (i *SourceImage) StoreTrust() error {
 func (w *witnessLayers) Unchanged(r grid.Range) grid.Ranges {
 	set, _ := w.chain.Unchanged(r, w.layers) // an unreadable index proves nothing
 	return set
+}
+
+// FindWitnesses returns the witnesses of a base that is not open. imageDir opens a volume's
+// directory.
+func FindWitnesses(c *chain.Chain, base index.Header, imageDir func(block.VolumeID) (vfs.Dir, error)) index.Witnesses {
+	return findWitnesses(c, base, imageDir)
 }

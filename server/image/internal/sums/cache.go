@@ -9,6 +9,7 @@ import (
 	"github.com/gabion-storage/gabion/server/image/internal/index"
 )
 
+// The sizes of the cache.
 const (
 	CachedPageCost = index.PageSize + 256 // bytes of memory, with the bookkeeping
 	MinCachedPages = 8                    // per disk
@@ -28,8 +29,8 @@ type Cache struct {
 	budget *Budget
 	wake   chan struct{} // capacity 1: many pages are dirty
 
-	// mu guards the rest, all cached pages and sums.pages. It is never held across I/O, nor together
-	// with index.mu.
+	// mu guards the rest, all cached pages and Sums.pages. It is never held across I/O, nor
+	// together with Index.mu.
 	mu           sync.Mutex
 	changed      sync.Cond // a page was loaded, written or unpinned
 	waiters      int
@@ -37,7 +38,7 @@ type Cache struct {
 	unused       pageList // vacated for a load that gave up
 	pins         int
 
-	totals  cacheTotals
+	totals  Totals
 	counted map[corruption]bool // the latest corrupt blocks
 }
 
@@ -47,11 +48,11 @@ type corruption struct {
 	expected, found uint32
 }
 
-// maxCounted bounds sumCache.counted.
+// maxCounted bounds Cache.counted.
 const maxCounted = 1024
 
-// countCorrupt counts damage once, so that one bad block in many snapshots does not look like a disk
-// that keeps corrupting. Called with mu held.
+// countCorrupt counts damage once, so that one bad block in many snapshots does not look like a
+// disk that keeps corrupting. Called with mu held.
 func (c *Cache) countCorrupt(what corruption) {
 	if c.counted[what] {
 		return
@@ -199,18 +200,19 @@ func (c *Cache) vacant() *Page {
 	return p
 }
 
-// pageSource says how far a caller goes for a page that is not cached.
-type pageSource uint8
+// PageSource says how far a caller goes for a page that is not cached.
+type PageSource uint8
 
+// The sources of a page.
 const (
-	FromMemory    pageSource = iota // only a page that was never stored; this never blocks
+	FromMemory    PageSource = iota // only a page that was never stored; this never blocks
 	FromPageCache                   // waits for no transfer, but can block on a hung device
 	fromDevice
 )
 
 // pin returns a page, which stays cached until unpin. Only fromDevice waits for the page or for
 // room; the other sources yield nil instead.
-func (c *Cache) pin(source pageSource, s *Sums, number int64) (*Page, error) {
+func (c *Cache) pin(source PageSource, s *Sums, number int64) (*Page, error) {
 	wait := source == fromDevice
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -243,7 +245,7 @@ func (c *Cache) pin(source pageSource, s *Sums, number int64) (*Page, error) {
 }
 
 // load fills a vacant page and pins it. Called with mu held, which it releases meanwhile.
-func (c *Cache) load(p *Page, s *Sums, number int64, source pageSource) (*Page, error) {
+func (c *Cache) load(p *Page, s *Sums, number int64, source PageSource) (*Page, error) {
 	p.owner, p.number, p.pins, p.loading = s, number, 1, true
 	p.start, p.end = s.Layout.Span(number)
 	s.pages[number] = p
@@ -332,8 +334,8 @@ func (c *Cache) Trim() error {
 	return nil
 }
 
-// cacheTotals is what a cache has counted.
-type cacheTotals struct {
+// Totals is what a cache has counted.
+type Totals struct {
 	Hits, Misses      uint64 // lookups of pages
 	Corrupt, Repaired uint64 // blocks
 	Damaged           uint64 // pages
@@ -341,7 +343,7 @@ type cacheTotals struct {
 }
 
 // Totals returns the counts so far.
-func (c *Cache) Totals() cacheTotals {
+func (c *Cache) Totals() Totals {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	t := c.totals
@@ -355,7 +357,7 @@ func (c *Cache) Open() { c.budget.disks.Add(1) }
 // Close returns the cache's share of the budget.
 func (c *Cache) Close() { c.budget.disks.Add(-1) }
 
-// Dirty signals that the cache is full and mostly dirty, so that trim is due.
+// Dirty signals that the cache is full and mostly dirty, so that Trim is due.
 func (c *Cache) Dirty() <-chan struct{} { return c.wake }
 
 // NoteCorrupt counts a corrupt block whose checksum is not in head.sum.

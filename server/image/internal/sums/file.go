@@ -20,12 +20,12 @@ type Sums struct {
 	index  *index.Index
 	Layout index.PageLayout
 
-	verifies atomic.Bool // checksums are on; this implies index.summing
+	verifies atomic.Bool // checksums are on; this implies Index.Summing
 
 	pages map[int64]*Page // guarded by the cache's mu
 
 	// file is nil until the first page is written. creating is held to create it, and to write the
-	// first pages of a bit of slot.paged.
+	// first pages of a bit of Slot.Paged.
 	file     atomic.Pointer[vfs.File]
 	creating device.Turn
 	reserved atomic.Bool // preallocation may have given space to pages that are not stored
@@ -85,7 +85,7 @@ func (s *Sums) isCached(number int64) bool {
 const streamPages = 32
 
 // Prefetch makes the kernel read the pages of a range that are not cached. It blocks like
-// fromPageCache.
+// FromPageCache.
 func (s *Sums) Prefetch(off, length int64) {
 	f := s.file.Load()
 	for n, last := s.Layout.Page(off), s.Layout.Page(off+length-1); f != nil && n <= last; n++ {
@@ -120,7 +120,7 @@ const (
 )
 
 // read loads a page that is not in use yet.
-func (s *Sums) read(p *Page, source pageSource) (pageFound, error) {
+func (s *Sums) read(p *Page, source PageSource) (pageFound, error) {
 	o := s.index.Origin(p.number)
 	if o.Witnesses != nil && source != fromDevice {
 		return pageMissed, nil
@@ -200,7 +200,7 @@ func (s *Sums) write(number int64, p *StoredPage) error {
 	return nil
 }
 
-// writeFirst writes a page together with the others that share its bit of slot.paged.
+// writeFirst writes a page together with the others that share its bit of Slot.Paged.
 func (s *Sums) writeFirst(number int64, p *StoredPage) error {
 	s.creating.Lock()
 	defer s.creating.Unlock()
@@ -371,8 +371,8 @@ func (s *Sums) File() vfs.File {
 	return nil
 }
 
-// CreateForReserve returns head.sum, which it creates if necessary, so that the caller can give space to
-// pages that are not stored.
+// CreateForReserve returns head.sum, which it creates if necessary, so that the caller can give
+// space to pages that are not stored.
 func (s *Sums) CreateForReserve() (vfs.File, error) {
 	s.creating.Lock()
 	defer s.creating.Unlock()

@@ -21,8 +21,8 @@ func (s *Sums) Hold(h *Held, off, length int64) bool {
 	return !s.On() || s.CanHold(off, length) && s.HoldFrom(FromMemory, h, off, length)
 }
 
-// HoldFrom pins all pages of a range that canHold has accepted, or none.
-func (s *Sums) HoldFrom(source pageSource, h *Held, off, length int64) bool {
+// HoldFrom pins all pages of a range that CanHold has accepted, or none.
+func (s *Sums) HoldFrom(source PageSource, h *Held, off, length int64) bool {
 	for n, last := s.Layout.Page(off), s.Layout.Page(off+length-1); n <= last; n++ {
 		p, _ := s.cache.pin(source, s, n) // only fromDevice yields errors
 		if p == nil {

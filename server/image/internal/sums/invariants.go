@@ -5,8 +5,8 @@ import (
 	"fmt"
 )
 
-// CheckInvariants returns the first invariant that the checksums or their cache break. It is for tests,
-// and visits all cached pages. No checkpoint may be running.
+// CheckInvariants returns the first invariant that the checksums or their cache break. It is for
+// tests, and visits all cached pages. No checkpoint may be running.
 func (s *Sums) CheckInvariants() error {
 	if err := cmp.Or(s.cache.checkLists(), s.checkPages(), s.checkDirtyPages()); err != nil {
 		return fmt.Errorf("checksums of %s: %w", s.name, err)
@@ -54,7 +54,8 @@ func (s *Sums) checkPages() error {
 	return nil
 }
 
-// checkDirtyPages requires the stale bits by which a crash would distrust the stored version of a page.
+// checkDirtyPages requires the stale bits by which a crash would distrust the stored version of a
+// page.
 func (s *Sums) checkDirtyPages() error {
 	for _, number := range s.cached(func(p *Page) bool { return p.dirty }) {
 		e := s.Layout.ExtentOf(number)

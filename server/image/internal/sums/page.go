@@ -27,6 +27,7 @@ func BlockSum(p []byte) uint32 { return crc32c.Block(p) }
 // State says what a stored checksum is worth.
 type State uint8
 
+// The states of a checksum.
 const (
 	Trusted        State = iota
 	Uncertain            // a crash or a failed write may have outdated it
@@ -44,6 +45,7 @@ type Entry struct {
 	State State
 }
 
+// Condemned reports whether no replica had the block.
 func (e Entry) Condemned() bool { return e.State >= condemned }
 
 // Condition classifies a block whose content has the given checksum.
@@ -75,17 +77,19 @@ func (e Entry) Describe(b *block.Inspected) {
 	}
 }
 
-// StoredPage is a page of head.sum, in its stored form. Each sector is valid on its own, so that a torn
-// write loses nothing that was durable.
+// StoredPage is a page of head.sum, in its stored form. Each sector is valid on its own, so that a
+// torn write loses nothing that was durable.
 type StoredPage [sumpage.Size]byte
 
 func (p *StoredPage) sector(k int) *sumsSector { return (*sumsSector)(p[k*sumSector:]) }
 
+// Get returns the entry of the page's n-th block.
 func (p *StoredPage) Get(n int) Entry {
 	s, n := p.sector(n/sumsPerSector), n%sumsPerSector
 	return Entry{Sum: binary.LittleEndian.Uint32(s[sumsAt+4*n:]), State: State(s[statesAt+n/2] >> (n % 2 * 4) & 0xf)}
 }
 
+// Set replaces the entry of the page's n-th block.
 func (p *StoredPage) Set(n int, e Entry) {
 	s, n := p.sector(n/sumsPerSector), n%sumsPerSector
 	binary.LittleEndian.PutUint32(s[sumsAt+4*n:], e.Sum)
@@ -156,8 +160,8 @@ func BlankState(legacy bool) State {
 	return Trusted
 }
 
-// Distrust makes the checksums of a stored page uncertain where data may have changed: in some regions,
-// except for the blocks that a witness reads. It may block if there are witnesses.
+// Distrust makes the checksums of a stored page uncertain where data may have changed: in some
+// regions, except for the blocks that a witness reads. It may block if there are witnesses.
 func (p *StoredPage) Distrust(l index.PageLayout, number int64, regions uint64, w index.Witnesses) {
 	start, end := l.Span(number)
 	changed := grid.Ranges{{Off: start, End: end}}

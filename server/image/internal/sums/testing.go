@@ -4,7 +4,8 @@ import "github.com/gabion-storage/gabion/server/vfs"
 
 // This file has what only the tests of the layers above need.
 
-// Occupancy returns the numbers of the cache's pins, of its dirty pages, and of all pages in its memory.
+// Occupancy returns the numbers of the cache's pins, of its dirty pages, and of all pages in its
+// memory.
 func (c *Cache) Occupancy() (pins, dirty, pages int) {
 	c.mu.Lock()
 	defer c.mu.Unlock()

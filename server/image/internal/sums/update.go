@@ -49,8 +49,8 @@ func (p *Page) SetAll(off, end int64, e Entry) {
 	p.Entries(off, end, func(at int64, _ Entry) { p.put(at, e) })
 }
 
-// MarkUncertain records that a range of whole blocks may have changed. A block that is known to be bad
-// stays so.
+// MarkUncertain records that a range of whole blocks may have changed. A block that is known to be
+// bad stays so.
 func (p *Page) MarkUncertain(off, end int64) {
 	p.Entries(off, end, func(at int64, e Entry) {
 		if e.State == Trusted && !p.isNoticed(p.slot(at)) {

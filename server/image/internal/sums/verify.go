@@ -12,7 +12,8 @@ import (
 
 // This file compares and updates the checksums in cached pages. A page must be pinned for that.
 
-// sumBatch is the number of checksums that are computed between two acquisitions of the cache's lock.
+// sumBatch is the number of checksums that are computed between two acquisitions of the cache's
+// lock.
 const sumBatch = 32
 
 // slot returns the position in the page of the block at off.
@@ -131,7 +132,7 @@ func (s *Sums) HoleEnd(off, end int64, accept func(block.Condition) bool) (next 
 	return s.StoredHoleEnd(off, end, accept)
 }
 
-// StoredHoleEnd is holeEnd whatever the checksum mode.
+// StoredHoleEnd is HoleEnd whatever the checksum mode.
 func (s *Sums) StoredHoleEnd(off, end int64, accept func(block.Condition) bool) (next int64, right bool, err error) {
 	next, right = end, true
 	for at := grid.Down(off); at < next && err == nil; {
@@ -155,7 +156,7 @@ func (s *Sums) StoredHoleEnd(off, end int64, accept func(block.Condition) bool) 
 	return next, right, err
 }
 
-// StepEnd returns how far, up to end, holeEnd gets from off by loading one page.
+// StepEnd returns how far, up to end, HoleEnd gets from off by loading one page.
 func (s *Sums) StepEnd(off, end int64) int64 {
 	for n, last := s.Layout.Page(off), s.Layout.Page(end-1); s.On() && n < last; n++ {
 		if !s.pristine(n) && !s.isCached(n) {

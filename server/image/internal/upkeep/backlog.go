@@ -9,12 +9,12 @@ import (
 	"github.com/gabion-storage/gabion/server/image/internal/grid"
 )
 
-// progress is how far a preallocation has come, in bytes. Package image exports a type with the same
-// fields, and documents them.
-type progress struct{ Reserved, Ready, Blank int64 }
+// Progress is how far a preallocation has come, in bytes. Package image exports a type with the
+// same fields, and documents them.
+type Progress struct{ Reserved, Ready, Blank int64 }
 
 // Progress returns the image's total, as far as the steps have measured it.
-func (b *Backlog) Progress() progress {
+func (b *Backlog) Progress() Progress {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	return b.total
@@ -32,8 +32,8 @@ type Backlog struct {
 	unwritten  grid.Ranges
 	postponed  grid.Ranges // for lack of space
 	shared     grid.Ranges // extents whose unsharing is postponed
-	extents    map[block.ExtentIndex]progress
-	total      progress // of extents
+	extents    map[block.ExtentIndex]Progress
+	total      Progress // of extents
 }
 
 // stepState is the part of a backlog that only the steps use.
@@ -100,8 +100,8 @@ func (b *Backlog) mayBeWritten(written int64) bool {
 	return true
 }
 
-// ExamineShared queues a range that was reflinked. It counts that itself, so that the next step does not
-// examine all extents.
+// ExamineShared queues a range that was reflinked. It counts that itself, so that the next step
+// does not examine all extents.
 func (b *Backlog) ExamineShared(r grid.Range, count *atomic.Uint64) {
 	b.mu.Lock()
 	count.Add(1)
@@ -165,7 +165,7 @@ func (b *Backlog) postpone(r grid.Range) {
 }
 
 // record replaces an extent's progress.
-func (b *Backlog) record(e block.ExtentIndex, now progress) {
+func (b *Backlog) record(e block.ExtentIndex, now Progress) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	old := b.extents[e]
@@ -173,7 +173,7 @@ func (b *Backlog) record(e block.ExtentIndex, now progress) {
 		return
 	}
 	if b.extents == nil {
-		b.extents = map[block.ExtentIndex]progress{}
+		b.extents = map[block.ExtentIndex]Progress{}
 	}
 	b.extents[e] = now
 	b.total.Reserved += now.Reserved - old.Reserved

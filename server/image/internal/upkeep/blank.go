@@ -24,15 +24,15 @@ func (b *Backlog) recountDue(written int64) bool {
 }
 
 // recountBlank makes no system call.
-func (i *preallocator) recountBlank() {
-	b := i.backlog
-	b.counted, b.countedAt = i.Entry.Written.Load(), time.Now()
+func (pa *Preallocator) recountBlank() {
+	b := pa.backlog
+	b.counted, b.countedAt = pa.Entry.Written.Load(), time.Now()
 	b.mu.Lock()
 	extents := maps.Clone(b.extents)
 	b.mu.Unlock()
 	for e, p := range extents {
 		if p.Blank > 0 {
-			p.Blank = min(p.Blank, i.BlankIn(i.Index.RangeOf(e).Clip(grid.Range{End: i.Size()})).Size())
+			p.Blank = min(p.Blank, pa.BlankIn(pa.Index.RangeOf(e).Clip(grid.Range{End: pa.Size()})).Size())
 			b.record(e, p)
 		}
 	}

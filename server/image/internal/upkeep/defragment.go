@@ -13,11 +13,13 @@ import (
 )
 
 const (
-	// minGain is the factor by which a move must reduce the fragments, so that moves come to an end.
+	// minGain is the factor by which a move must reduce the fragments, so that moves come to an
+	// end.
 	minGain = 4
 	// moveAttempts is how often a move copies data that keeps changing.
 	moveAttempts = 3
-	// readAheadSize is how much the kernel reads for one StartRead with its default settings, in bytes.
+	// readAheadSize is how much the kernel reads for one StartRead with its default settings, in
+	// bytes.
 	readAheadSize = 128 << 10
 )
 
@@ -60,7 +62,7 @@ type StretchMove struct {
 }
 
 // makeContiguous moves a stretch of at most one piece, and returns the bytes that it has moved.
-func makeContiguous(d *device.Device, withImage imageAccess, r Stretch) (moved int64, err error) {
+func makeContiguous(d *device.Device, withImage ImageAccess, r Stretch) (moved int64, err error) {
 	m := StretchMove{Pending: []Stretch{r}}
 	defer func() { device.CloseAll(m.Scratch, m.Cached) }()
 	if m.Scratch, err = d.OpenScratch(); err != nil {
@@ -99,6 +101,7 @@ func (m *StretchMove) Allocate(r Stretch) error {
 	return err
 }
 
+// Run copies the pending parts and gives the copies to the image, until none has changed meanwhile.
 func (m *StretchMove) Run() error {
 	for range moveAttempts {
 		parts := m.Pending

@@ -27,12 +27,12 @@ const (
 	scanLogEvery = 10 * time.Minute
 )
 
-// imageAccess opens an image, and runs a task on it as an operation.
-type imageAccess func(what string, task func(*plain.Image) error) error
+// ImageAccess opens an image, and runs a task on it as an operation.
+type ImageAccess func(what string, task func(*plain.Image) error) error
 
-// Defragment runs one round for an image, and updates its last result; see Disk.Defragment. It returns
-// false if rest has.
-func (last *ScanResult) Defragment(d *device.Device, id block.VolumeID, withImage imageAccess, rest func() bool) bool {
+// Defragment runs one round for an image, and updates its last result; see Disk.Defragment. It
+// returns false if rest has.
+func (last *ScanResult) Defragment(d *device.Device, id block.VolumeID, withImage ImageAccess, rest func() bool) bool {
 	s := mapScan{disk: d, id: id, withImage: withImage, reported: time.Now()}
 	if !s.due(last) {
 		return true
@@ -58,7 +58,7 @@ type ScanResult struct {
 type mapScan struct {
 	ScanResult
 	disk      *device.Device
-	withImage imageAccess
+	withImage ImageAccess
 	id        block.VolumeID
 	next      int64 // the first piece that it has not examined
 	end       int64 // of the current run

@@ -17,8 +17,8 @@ const (
 	PieceSize = 1 << 20
 	// smallWrite is the longest write that counts towards unsharing its piece, in bytes.
 	smallWrite = 32 << 10
-	// A piece is unshared after small writes to writesPerCopy of its 8 block classes within one
-	// countPeriod, which takes about five random ones.
+	// A piece is unshared after small writes to WritesPerCopy of its 8 block classes within one
+	// CountPeriod, which takes about five random ones.
 	WritesPerCopy = 4
 	CountPeriod   = 20 * time.Second
 	// MaxSurveys bounds how long queued copies can block the file.
@@ -31,8 +31,8 @@ const (
 // CLONES.md. It makes no system call, and all that it holds may be forgotten.
 type Pieces struct {
 	image *plain.Image
-	// reflinks counts the events that may have shared blocks of the image. Zero means that it has no
-	// shared blocks, and any change outdates all surveys.
+	// reflinks counts the events that may have shared blocks of the image. Zero means that it has
+	// no shared blocks, and any change outdates all surveys.
 	reflinks *atomic.Uint64
 	opened   time.Time // the start of period 0
 

@@ -32,16 +32,16 @@ type PreallocationRequest struct {
 	UnshareBelow func(block.VolumeID) float64
 }
 
-// preallocator takes one step.
-type preallocator struct {
-	*plain.Image // set by run
+// Preallocator takes one step.
+type Preallocator struct {
+	*plain.Image // set by Run
 	backlog      *Backlog
 	unshareBelow func(block.VolumeID) float64
 	due, recount bool
 }
 
 // Plan returns the next step, and reports whether that needs the image. One step runs at a time.
-func (b *Backlog) Plan(d *device.Device, e *volume.Entry, r PreallocationRequest) (step preallocator, due bool) {
+func (b *Backlog) Plan(d *device.Device, e *volume.Entry, r PreallocationRequest) (step Preallocator, due bool) {
 	if b.stepState == nil {
 		b.stepState = new(stepState)
 	}
@@ -55,44 +55,44 @@ func (b *Backlog) Plan(d *device.Device, e *volume.Entry, r PreallocationRequest
 		return b.mayBeWritten(e.Written.Load()) || r.TakeSpace && d.Space.FitsBelow(room, PreallocationMark)
 	})
 	b.resume(&b.shared, func() bool { return b.mayUnshare(d, e.ID, room, r.UnshareBelow) })
-	step = preallocator{backlog: b, unshareBelow: r.UnshareBelow, due: b.due(&e.Reflinks), recount: b.recountDue(e.Written.Load())}
+	step = Preallocator{backlog: b, unshareBelow: r.UnshareBelow, due: b.due(&e.Reflinks), recount: b.recountDue(e.Written.Load())}
 	return step, step.due || step.recount || b.hasShared()
 }
 
 // Run takes the step on the open image, and reports whether it found work.
-func (i *preallocator) Run(image *plain.Image) (worked bool, err error) {
-	if i.Image = image; !i.Preallocated.Load() {
+func (pa *Preallocator) Run(image *plain.Image) (worked bool, err error) {
+	if pa.Image = image; !pa.Preallocated.Load() {
 		return false, nil
 	}
-	if i.recount {
-		i.recountBlank()
+	if pa.recount {
+		pa.recountBlank()
 	}
-	if i.due {
-		return true, i.Index.HoldExtents(i.preallocateNext)
+	if pa.due {
+		return true, pa.Index.HoldExtents(pa.preallocateNext)
 	}
-	return i.reviewShared()
+	return pa.reviewShared()
 }
 
 // preallocateNext takes one step. The caller holds the extents.
-func (i *preallocator) preallocateNext() (err error) {
-	x, b := i.Index, i.backlog
-	off, unexamined := b.next(x.Geometry, i.Size())
+func (pa *Preallocator) preallocateNext() (err error) {
+	x, b := pa.Index, pa.backlog
+	off, unexamined := b.next(x.Geometry, pa.Size())
 	e := x.Geometry.Extent(off)
-	extent := x.RangeOf(e).Clip(grid.Range{End: i.Size()})
+	extent := x.RangeOf(e).Clip(grid.Range{End: pa.Size()})
 	switch {
 	case extent.Len() <= 0 || !x.Present(e) || x.Moving(e):
-		b.record(e, progress{})
+		b.record(e, Progress{})
 		b.finish(x.RangeOf(e))
 	case len(b.placed.Within(grid.Ranges{extent})) == 0:
-		b.record(e, progress{})
+		b.record(e, Progress{})
 		b.finish(extent)
-		err = i.releaseExtent(e, extent)
+		err = pa.releaseExtent(e, extent)
 	case unexamined:
-		err = i.reserveExtent(e, extent)
+		err = pa.reserveExtent(e, extent)
 	default:
-		err = i.writeNextPiece(e, extent, off)
+		err = pa.writeNextPiece(e, extent, off)
 	}
-	if errors.Is(err, block.ErrNoSpace) && i.Disk.Err() == nil {
+	if errors.Is(err, block.ErrNoSpace) && pa.Disk.Err() == nil {
 		b.postpone(extent)
 		b.PostponedAt = time.Now()
 		if _, refused := errors.AsType[*vfs.OpError](err); refused {
@@ -107,92 +107,92 @@ func (i *preallocator) preallocateNext() (err error) {
 }
 
 // reserveExtent allocates the holes of an extent, and schedules the writes that it needs.
-func (i *preallocator) reserveExtent(e block.ExtentIndex, extent grid.Range) error {
-	m, err := i.measureExtent(e, extent)
+func (pa *Preallocator) reserveExtent(e block.ExtentIndex, extent grid.Range) error {
+	m, err := pa.measureExtent(e, extent)
 	if err == nil {
-		err = i.reserveSums(extent)
+		err = pa.reserveSums(extent)
 	}
-	if err != nil || ProgressOf(i.withoutPostponed(m, extent)).Ready == extent.Len() {
+	if err != nil || ProgressOf(pa.withoutPostponed(m, extent)).Ready == extent.Len() {
 		return err
 	}
-	i.backlog.schedule(extent)
-	file, ok := i.Data.Raw.(vfs.Preallocator)
+	pa.backlog.schedule(extent)
+	file, ok := pa.Data.Raw.(vfs.Preallocator)
 	if !ok || len(m.Holes) == 0 {
 		return nil
 	}
-	err = i.usingSpace(m.Holes.Size(), func() error { return i.Data.InSteps(extent.Off, extent.Len(), file.Allocate) })
+	err = pa.usingSpace(m.Holes.Size(), func() error { return pa.Data.InSteps(extent.Off, extent.Len(), file.Allocate) })
 	if err != nil && !errors.Is(err, block.ErrUnsupported) { // the zeros then take the space
-		return i.Disk.FailOnIOError(err)
+		return pa.Disk.FailOnIOError(err)
 	}
-	_, err = i.measureExtent(e, extent)
+	_, err = pa.measureExtent(e, extent)
 	return err
 }
 
 // reserveSums allocates an extent's pages of head.sum, even while checksums are off.
-func (i *preallocator) reserveSums(extent grid.Range) error {
-	s := i.Sums
+func (pa *Preallocator) reserveSums(extent grid.Range) error {
+	s := pa.Sums
 	f, err := s.CreateForReserve()
 	file, ok := f.(vfs.Preallocator)
 	if err != nil || !ok {
-		return i.Disk.FailOnIOError(err)
+		return pa.Disk.FailOnIOError(err)
 	}
 	pages := grid.Range{Off: s.Layout.Page(extent.Off) * index.PageSize, End: (s.Layout.Page(extent.End-1) + 1) * index.PageSize}
 	if mapped, err := f.Mapped(pages.Off, pages.Len()); err != nil || mapped {
 		return err
 	}
-	err = i.usingSpace(pages.Len(), func() error { return file.Allocate(pages.Off, pages.Len()) })
+	err = pa.usingSpace(pages.Len(), func() error { return file.Allocate(pages.Off, pages.Len()) })
 	if errors.Is(err, block.ErrUnsupported) {
 		return nil
 	}
-	return i.Disk.FailOnIOError(err)
+	return pa.Disk.FailOnIOError(err)
 }
 
 // releaseExtent frees an extent that was never written, and belongs to other disks. A seal finds
 // only the written ones.
-func (i *preallocator) releaseExtent(e block.ExtentIndex, extent grid.Range) error {
-	if m, err := i.Data.MapSpace(extent); err != nil || m.Holes.Size() == extent.Len() {
+func (pa *Preallocator) releaseExtent(e block.ExtentIndex, extent grid.Range) error {
+	if m, err := pa.Data.MapSpace(extent); err != nil || m.Holes.Size() == extent.Len() {
 		return err
 	}
-	return i.Index.WithoutWrites(extent, func() error {
-		unused, err := i.Index.ExtentsWhere([]block.ExtentIndex{e}, func(r index.Slot) bool { return r.Flags&^index.Summed == index.Present })
+	return pa.Index.WithoutWrites(extent, func() error {
+		unused, err := pa.Index.ExtentsWhere([]block.ExtentIndex{e}, func(r index.Slot) bool { return r.Flags&^index.Summed == index.Present })
 		if err != nil || len(unused) == 0 {
 			return err
 		}
-		return i.Disk.FailOnIOError(i.Data.Trim(extent.Off, extent.Len()))
+		return pa.Disk.FailOnIOError(pa.Data.Trim(extent.Off, extent.Len()))
 	})
 }
 
 // measureExtent records an extent's progress.
-func (i *preallocator) measureExtent(e block.ExtentIndex, extent grid.Range) (datafile.SpaceMap, error) {
-	m, err := i.Data.MapSpace(extent)
+func (pa *Preallocator) measureExtent(e block.ExtentIndex, extent grid.Range) (datafile.SpaceMap, error) {
+	m, err := pa.Data.MapSpace(extent)
 	if err == nil {
 		p := ProgressOf(m)
-		p.Blank = i.BlankIn(extent).Without(m.Holes).Without(m.Shared).Size()
-		i.backlog.record(e, p)
+		p.Blank = pa.BlankIn(extent).Without(m.Holes).Without(m.Shared).Size()
+		pa.backlog.record(e, p)
 	}
 	return m, err
 }
 
 // usingSpace calls use, which takes n bytes of the disk, if the step may take that much.
-func (i *preallocator) usingSpace(n int64, use func() error) error {
-	if n > 0 && (!i.backlog.takeSpace || !i.Disk.Space.TakeBelow(n, PreallocationMark)) {
-		return fmt.Errorf("disk %s: %w", i.Disk.Name, block.ErrNoSpace)
+func (pa *Preallocator) usingSpace(n int64, use func() error) error {
+	if n > 0 && (!pa.backlog.takeSpace || !pa.Disk.Space.TakeBelow(n, PreallocationMark)) {
+		return fmt.Errorf("disk %s: %w", pa.Disk.Name, block.ErrNoSpace)
 	}
-	defer i.Disk.Space.Give(n, true)
-	i.Entry.Written.Add(n)
+	defer pa.Disk.Space.Give(n, true)
+	pa.Entry.Written.Add(n)
 	return use()
 }
 
-// writeNextPiece prepares the blocks from off on: at most one piece, and stepFragments fragments.
-func (i *preallocator) writeNextPiece(e block.ExtentIndex, extent grid.Range, off int64) error {
-	end, err := i.Data.StepEnd(off, min(pieceStart(off)+PieceSize, extent.End))
+// writeNextPiece prepares the blocks from off on: at most one piece, and StepFragments fragments.
+func (pa *Preallocator) writeNextPiece(e block.ExtentIndex, extent grid.Range, off int64) error {
+	end, err := pa.Data.StepEnd(off, min(pieceStart(off)+PieceSize, extent.End))
 	if err != nil {
 		return err
 	}
-	m, err := i.Data.MapSpace(grid.Range{Off: off, End: grid.Up(end)})
-	m = i.withoutPostponed(m, extent)
+	m, err := pa.Data.MapSpace(grid.Range{Off: off, End: grid.Up(end)})
+	m = pa.withoutPostponed(m, extent)
 	if err == nil && ProgressOf(m).Ready < m.Len() {
-		err = i.usingSpace(m.Len()-ProgressOf(m).Reserved, func() error { return i.writePiece(m) })
+		err = pa.usingSpace(m.Len()-ProgressOf(m).Reserved, func() error { return pa.writePiece(m) })
 	}
 	if errors.Is(err, index.ErrBusy) {
 		return nil // the next step tries again
@@ -200,65 +200,65 @@ func (i *preallocator) writeNextPiece(e block.ExtentIndex, extent grid.Range, of
 	if err != nil {
 		return err
 	}
-	if i.backlog.finish(m.Range); m.End == extent.End {
-		_, err = i.measureExtent(e, extent)
+	if pa.backlog.finish(m.Range); m.End == extent.End {
+		_, err = pa.measureExtent(e, extent)
 	}
 	return err
 }
 
-func (i *preallocator) writePiece(m datafile.SpaceMap) error {
-	if file := i.Data.Unsharer; file != nil {
+func (pa *Preallocator) writePiece(m datafile.SpaceMap) error {
+	if file := pa.Data.Unsharer; file != nil {
 		for _, r := range m.Shared {
 			err := file.Unshare(r.Off, r.Len())
 			if errors.Is(err, block.ErrUnsupported) {
-				err = i.Index.WithoutWrites(m.Range, func() error { return i.rewriteShared(r) })
+				err = pa.Index.WithoutWrites(m.Range, func() error { return pa.rewriteShared(r) })
 			}
-			if errors.Is(err, block.ErrIO) && i.Disk.Err() == nil {
-				i.NoteUnreadable(r.Off, r.Len(), err) // the blocks stay shared, and the rest goes on
+			if errors.Is(err, block.ErrIO) && pa.Disk.Err() == nil {
+				pa.NoteUnreadable(r.Off, r.Len(), err) // the blocks stay shared, and the rest goes on
 			} else if err != nil {
 				return err
 			}
 		}
 	}
 	if empty := m.Holes.Union(m.Unwritten); len(empty) > 0 {
-		if err := i.Index.WithoutWrites(m.Range, func() error { return i.rewrite(empty, zerosIn) }); err != nil {
+		if err := pa.Index.WithoutWrites(m.Range, func() error { return pa.rewrite(empty, zerosIn) }); err != nil {
 			return err
 		}
 	}
 	// A client's next flush must not pay for the piece, and the pacing must see the device's speed.
-	if file, ok := i.Data.Raw.(vfs.Preallocator); ok && (!i.Disk.Direct || len(m.Shared) > 0) {
-		return i.Disk.FailOnIOError(file.WriteOut(m.Off, m.Len()))
+	if file, ok := pa.Data.Raw.(vfs.Preallocator); ok && (!pa.Disk.Direct || len(m.Shared) > 0) {
+		return pa.Disk.FailOnIOError(file.WriteOut(m.Off, m.Len()))
 	}
 	return nil
 }
 
-// rewrite reads ranges of a piece, and writes back the blocks that pick returns. No write to them may
-// run.
-func (i *preallocator) rewrite(set grid.Ranges, pick func(p []byte, off int64) grid.Ranges) error {
-	buf := i.Disk.Buffers.Get()
-	defer i.Disk.Buffers.Put(buf)
+// rewrite reads ranges of a piece, and writes back the blocks that pick returns. No write to them
+// may run.
+func (pa *Preallocator) rewrite(set grid.Ranges, pick func(p []byte, off int64) grid.Ranges) error {
+	buf := pa.Disk.Buffers.Get()
+	defer pa.Disk.Buffers.Put(buf)
 	for _, r := range set {
 		p := (*buf)[:r.Len()]
-		if err := i.ReadRaw(p, r.Off); err != nil {
+		if err := pa.ReadRaw(p, r.Off); err != nil {
 			return err
 		}
 		for _, picked := range pick(p, r.Off) {
-			if err := i.Data.WriteData(p[picked.Off-r.Off:picked.End-r.Off], picked.Off); err != nil {
-				return i.Disk.FailUnlessFull(err)
+			if err := pa.Data.WriteData(p[picked.Off-r.Off:picked.End-r.Off], picked.Off); err != nil {
+				return pa.Disk.FailUnlessFull(err)
 			}
 		}
 	}
 	return nil
 }
 
-// rewriteShared makes the file system copy the blocks of a range that are still shared. It lists them
-// again, so that it does not overwrite in place what a client has just written.
-func (i *preallocator) rewriteShared(r grid.Range) error {
-	m, err := i.Data.MapSpace(r)
+// rewriteShared makes the file system copy the blocks of a range that are still shared. It lists
+// them again, so that it does not overwrite in place what a client has just written.
+func (pa *Preallocator) rewriteShared(r grid.Range) error {
+	m, err := pa.Data.MapSpace(r)
 	if err != nil {
 		return err
 	}
-	return i.rewrite(m.Shared, func(p []byte, off int64) grid.Ranges { return grid.Ranges{grid.WholeBlocks(off, int64(len(p)))} })
+	return pa.rewrite(m.Shared, func(p []byte, off int64) grid.Ranges { return grid.Ranges{grid.WholeBlocks(off, int64(len(p)))} })
 }
 
 // zerosIn returns the blocks of zeros in p, which was read at off.
@@ -271,7 +271,8 @@ func zerosIn(p []byte, off int64) (zeros grid.Ranges) {
 	return zeros
 }
 
-func ProgressOf(m datafile.SpaceMap) progress {
+// ProgressOf measures a range by its map.
+func ProgressOf(m datafile.SpaceMap) Progress {
 	reserved := m.Len() - m.Holes.Size() - m.Shared.Size()
-	return progress{Reserved: reserved, Ready: reserved - m.Unwritten.Size()}
+	return Progress{Reserved: reserved, Ready: reserved - m.Unwritten.Size()}
 }

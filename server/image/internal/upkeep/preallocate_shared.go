@@ -36,9 +36,9 @@ func (b *Backlog) mayUnshare(d *device.Device, id block.VolumeID, n int64, unsha
 
 // withoutPostponed takes the shared blocks out of a map of a part of an extent, if their copy must
 // wait.
-func (i *preallocator) withoutPostponed(m datafile.SpaceMap, extent grid.Range) datafile.SpaceMap {
-	if len(m.Shared) > 0 && !i.backlog.mayUnshare(i.Disk, i.ID, min(m.Shared.Size(), PieceSize), i.unshareBelow) {
-		i.backlog.postponeUnsharing(extent)
+func (pa *Preallocator) withoutPostponed(m datafile.SpaceMap, extent grid.Range) datafile.SpaceMap {
+	if len(m.Shared) > 0 && !pa.backlog.mayUnshare(pa.Disk, pa.ID, min(m.Shared.Size(), PieceSize), pa.unshareBelow) {
+		pa.backlog.postponeUnsharing(extent)
 		m.Shared = nil
 	}
 	return m
@@ -46,8 +46,8 @@ func (i *preallocator) withoutPostponed(m datafile.SpaceMap, extent grid.Range) 
 
 // reviewShared measures the next few extents whose unsharing is postponed, and queues those that
 // share nothing any more. No event tells when the file system has freed a clone.
-func (i *preallocator) reviewShared() (released bool, err error) {
-	x, b := i.Index, i.backlog
+func (pa *Preallocator) reviewShared() (released bool, err error) {
+	x, b := pa.Index, pa.backlog
 	for extents, fragments := 0, 0; extents < reviewExtents && fragments < reviewFragments; extents++ {
 		off, found := b.nextShared()
 		if !found && extents == 0 {
@@ -58,7 +58,7 @@ func (i *preallocator) reviewShared() (released bool, err error) {
 		}
 		e := x.Geometry.Extent(off)
 		b.reviewed = x.RangeOf(e).End
-		m, err := i.measureExtent(e, x.RangeOf(e).Clip(grid.Range{End: i.Size()}))
+		m, err := pa.measureExtent(e, x.RangeOf(e).Clip(grid.Range{End: pa.Size()}))
 		if err != nil {
 			return false, err
 		}

@@ -12,8 +12,8 @@ import (
 )
 
 const (
-	// MaxFragments is the most fragments of shared data that are worth copying. The kernel reads and
-	// remaps each on its own, while all I/O on the file waits.
+	// MaxFragments is the most fragments of shared data that are worth copying. The kernel reads
+	// and remaps each on its own, while all I/O on the file waits.
 	MaxFragments = 48
 	// minUnshare is the shortest range between holes that is worth a call, in blocks.
 	minUnshare = 8

@@ -12,11 +12,11 @@ import (
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
-// blankFinder returns the parts of a range that no client has written in a preallocated volume.
-type blankFinder func(block.VolumeID, grid.Range) grid.Ranges
+// BlankFinder returns the parts of a range that no client has written in a preallocated volume.
+type BlankFinder func(block.VolumeID, grid.Range) grid.Ranges
 
 // DescribeChains describes the files of logged snapshots; see Disk.ChainUsage.
-func DescribeChains(all *snapshot.Histories, blankIn blankFinder) []usage.Chain {
+func DescribeChains(all *snapshot.Histories, blankIn BlankFinder) []usage.Chain {
 	var list []usage.Chain
 	for _, h := range all.All() {
 		if s := surveyChain(h, blankIn); s != nil {
@@ -31,14 +31,14 @@ func DescribeChains(all *snapshot.Histories, blankIn blankFinder) []usage.Chain 
 // chainSurvey measures one version of a chain.
 type chainSurvey struct {
 	history  *snapshot.History
-	blankIn  blankFinder
+	blankIn  BlankFinder
 	census   *chain.Census
 	base     string          // the directory of the base, if there is one
 	accounts []usage.Account // of each layer, and then of the base
 }
 
 // surveyChain returns nil if the chain cannot be measured.
-func surveyChain(h *snapshot.History, blankIn blankFinder) *chainSurvey {
+func surveyChain(h *snapshot.History, blankIn BlankFinder) *chainSurvey {
 	if h.Open() != nil {
 		return nil
 	}

@@ -69,8 +69,8 @@ func (s *chainSurvey) readBase(off int64) (baseMap, error) {
 	return m, nil
 }
 
-// withoutBlank returns the parts of a base's data that are not blank. It opens the image only if that
-// is preallocated.
+// withoutBlank returns the parts of a base's data that are not blank. It opens the image only if
+// that is preallocated.
 func (s *chainSurvey) withoutBlank(data grid.Ranges) grid.Ranges {
 	d, source := s.history.Disk, s.history.ID.Source
 	if len(data) == 0 || s.base != source.String() { // a retired base frees its blank ranges

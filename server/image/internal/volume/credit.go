@@ -12,20 +12,21 @@ import (
 // Wait says what a write may wait for.
 type Wait uint8
 
+// The limits of a write.
 const (
 	WaitForAll    Wait = iota
 	WaitForMemory      // and for write-back, but not for a sync
 	WaitForNothing
 )
 
-// ErrMustWait means that a write must be repeated with waitForAll, and still holds its credit. No caller
-// of the image sees it.
+// ErrMustWait means that a write must be repeated with WaitForAll, and still holds its credit. No
+// caller of the image sees it.
 var ErrMustWait = errors.New("the write needs the blocking path")
 
 var errReleased = errors.New("the write is not executed")
 
-// spaceUser is the content's part in the space credit of a write.
-type spaceUser interface {
+// SpaceUser is the content's part in the space credit of a write.
+type SpaceUser interface {
 	// NoteReserved announces a write that asks for credit. It must not block.
 	NoteReserved(w *block.IO)
 	// OverwritesInPlace reports whether a write needs no space.
@@ -33,10 +34,10 @@ type spaceUser interface {
 }
 
 // SetSpaceUser registers the content, before the first write.
-func (v *Handle) SetSpaceUser(u spaceUser) { v.user = u }
+func (v *Handle) SetSpaceUser(u SpaceUser) { v.user = u }
 
-// HasData reports whether w is a write with a byte that is not zero. Any other write leaves holes as
-// they are.
+// HasData reports whether w is a write with a byte that is not zero. Any other write leaves holes
+// as they are.
 func HasData(w *block.IO) bool { return w.Op == block.OpWrite && !grid.AllZeros(w.Data) }
 
 // Credit returns the disk space that an operation may consume, in bytes.
@@ -48,7 +49,7 @@ func Credit(w *block.IO) int64 {
 	return 0
 }
 
-// Reserve takes the space credit of a write; settle must follow. ErrNoSpace: it does not fit.
+// Reserve takes the space credit of a write; Settle must follow. ErrNoSpace: it does not fit.
 func (v *Handle) Reserve(w *block.IO) error {
 	if err := v.Enter(); err != nil {
 		return err
@@ -106,8 +107,8 @@ func (v *Handle) ReserveOnLoan(w *block.IO) {
 	v.countWrite(w)
 }
 
-// Settle returns the credit of a write that has ended with err, and reports whether it has. This is the
-// only place that does so.
+// Settle returns the credit of a write that has ended with err, and reports whether it has. This is
+// the only place that does so.
 func (v *Handle) Settle(w *block.IO, err error) (done bool) {
 	if errors.Is(err, ErrMustWait) {
 		return false
@@ -120,7 +121,7 @@ func (v *Handle) Settle(w *block.IO, err error) (done bool) {
 func (v *Handle) Release(w *block.IO) { v.Settle(w, errReleased) }
 
 // WriteWith is an operation that executes a write, and settles its credit. If execute returns
-// errMustWait, the write is not done, and the error is nil.
+// ErrMustWait, the write is not done, and the error is nil.
 func (v *Handle) WriteWith(w *block.IO, execute func() error) (done bool, err error) {
 	if err := v.Enter(); err != nil {
 		return v.Settle(w, err), err

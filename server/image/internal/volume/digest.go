@@ -6,16 +6,16 @@ import (
 	"github.com/gabion-storage/gabion/server/image/internal/device"
 )
 
-// digestReader is the content that a digest reads.
-type digestReader interface {
-	// NextDigestPart returns the end of the digest blocks from off that are verified holes, or else the end
-	// of the next read, which fits one buffer.
+// DigestReader is the content that a digest reads.
+type DigestReader interface {
+	// NextDigestPart returns the end of the digest blocks from off that are verified holes, or else
+	// the end of the next read, which fits one buffer.
 	NextDigestPart(off, end int64) (next int64, hole bool, err error)
 	Read(p []byte, off int64) error
 }
 
 // DigestWith hashes a checked range, with a buffer of the pool; see Image.Digest.
-func (v *Handle) DigestWith(r digestReader, pool *device.Buffers, seed uint64, off, length int64, sums []uint64) error {
+func (v *Handle) DigestWith(r DigestReader, pool *device.Buffers, seed uint64, off, length int64, sums []uint64) error {
 	buf := pool.Get()
 	defer pool.Put(buf)
 	s := Summer{Seed: seed, zeros: v.Disk.Buffers.Zeros()[:block.DigestBlock]}

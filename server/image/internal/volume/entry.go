@@ -22,34 +22,37 @@ type Catalog interface {
 	NoteLosses(id block.VolumeID, damage chain.Damage)
 }
 
-// Entry is what a disk knows of an image, whether that is open or not. It lasts as long as the disk.
+// Entry is what a disk knows of an image, whether that is open or not. It lasts as long as the
+// disk.
 type Entry struct {
 	ID      block.VolumeID
 	Dir     string // set if the directory is not named after the volume
-	Owner   imageOwner
-	Watcher spaceWatcher
+	Owner   ImageOwner
+	Watcher SpaceWatcher
 
 	Exists atomic.Bool // the directory exists; changed only while the owner keeps the image from opening
-	// Reflinks counts the events that may have shared the image's blocks: its clones, its fills, those
-	// of relatives, and all that happened before the disk was opened.
+	// Reflinks counts the events that may have shared the image's blocks: its clones, its fills,
+	// those of relatives, and all that happened before the disk was opened.
 	Reflinks atomic.Uint64
-	// Proven is the number of the last search in which the image supplied blocks as a distant relative.
+	// Proven is the number of the last search in which the image supplied blocks as a distant
+	// relative.
 	Proven  atomic.Uint64
 	Written atomic.Int64 // bytes since the disk was opened
 	Cutting atomic.Int32 // unfinished attempts to create the volume that have a layer
 	Losses  Losses
 }
 
-// imageOwner opens and closes the image of an entry.
-type imageOwner interface {
+// ImageOwner opens and closes the image of an entry.
+type ImageOwner interface {
 	// EnsureOpen opens the image, unless it is missing or corrupt.
 	EnsureOpen() error
 	// WhileClosed closes the image, after a sync if that is set, and keeps it closed during do.
 	WhileClosed(sync bool, do func() error) error
 }
 
-// spaceWatcher learns which blocks of an image may have lost their own space. Its methods do not block.
-type spaceWatcher interface {
+// SpaceWatcher learns which blocks of an image may have lost their own space. Its methods do not
+// block.
+type SpaceWatcher interface {
 	Examine(r grid.Range)
 	ExamineAll()
 	// ExamineShared is examine after a reflink, which it adds to the count.

@@ -25,12 +25,12 @@ type Handle struct {
 
 	Borrowed atomic.Bool // a snapshot has used it since the disk last looked for idle images
 
-	user   spaceUser
+	user   SpaceUser
 	syncs  device.Rounds
 	layout layoutState
 
-	// gate is held shared by every operation, and exclusively by shut, so that no descriptor is closed,
-	// and its number reused, under a running operation.
+	// gate is held shared by every operation, and exclusively by Shut, so that no descriptor is
+	// closed, and its number reused, under a running operation.
 	gate   sync.RWMutex
 	closed bool
 
@@ -57,7 +57,8 @@ func Open(d *device.Device, images Catalog, id block.VolumeID, name string, dir 
 	return v, nil
 }
 
-// Shut waits for the running operations, refuses further ones, and closes the index after closeContent.
+// Shut waits for the running operations, refuses further ones, and closes the index after
+// closeContent.
 func (v *Handle) Shut(closeContent func()) {
 	v.gate.Lock()
 	defer v.gate.Unlock()
@@ -72,7 +73,7 @@ func (v *Handle) Size() int64 { return v.Index.Size() }
 // Enter begins an operation and leave ends it. Enter never waits for a close: a close waits for
 // asynchronous operations, which the calling goroutine may have to complete.
 func (v *Handle) Enter() error {
-	if v.gate.TryRLock() { // only shut locks it
+	if v.gate.TryRLock() { // only Shut locks it
 		if !v.closed && v.Disk.Err() == nil {
 			return nil
 		}
@@ -87,7 +88,7 @@ func (v *Handle) Enter() error {
 // Leave ends an operation.
 func (v *Handle) Leave() { v.gate.RUnlock() }
 
-// Operation runs do between enter and leave, and prefixes its error with what.
+// Operation runs do between Enter and Leave, and prefixes its error with what.
 func (v *Handle) Operation(what string, do func() error) error {
 	if err := v.Enter(); err != nil {
 		return err
@@ -199,5 +200,5 @@ func (v *Handle) syncOnce(flush func() error) error {
 	return nil
 }
 
-// BetweenSyncs calls run while no flush of syncWith is running.
+// BetweenSyncs calls run while no flush of SyncWith is running.
 func (v *Handle) BetweenSyncs(run func() error) error { return v.syncs.Between(run) }

@@ -13,7 +13,7 @@ import (
 // layoutState is what an open image remembers of its layout record. The file itself is open only
 // while it is being read or written.
 type layoutState struct {
-	turn    device.Turn // held while the file is in use; taken before index.turn
+	turn    device.Turn // held while the file is in use; taken before the index's locks
 	durable bool        // this handle has synced the file and its name; guarded by turn
 	// last is the current record, if this handle stored it. A clone derives its own from it.
 	last atomic.Pointer[block.Layout]
@@ -158,5 +158,6 @@ func IsWhole(l *block.Layout, disk block.DiskID, content block.Generation, lost 
 	return m.In && content >= m.Admitted && len(runs) == len(l.Runs) && len(lost(runs)) == 0
 }
 
-// CurrentLayout returns the current layout record if this handle has stored it, or nil. It does not block.
+// CurrentLayout returns the current layout record if this handle has stored it, or nil. It does not
+// block.
 func (v *Handle) CurrentLayout() *block.Layout { return v.layout.last.Load() }

@@ -11,8 +11,8 @@ import (
 // MinorityFile keeps the blocks that a vote among the replicas has rejected.
 const MinorityFile = "minority.img"
 
-// ResolveWith saves the blocks of the Save verdicts, which it gets from readBlock, and passes the other
-// verdicts to judge if the image verifies its checksums.
+// ResolveWith saves the blocks of the Save verdicts, which it gets from readBlock, and passes the
+// other verdicts to judge if the image verifies its checksums.
 func (v *Handle) ResolveWith(
 	verdicts []block.Verdict, on bool, readBlock func(p []byte, off int64) error,
 	judge func(others []block.Verdict, condemns bool) error,
