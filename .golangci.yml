@@ -136,6 +136,105 @@ linters:
             - github.com/gabion-storage/gabion/server/internal/crc32c
             - github.com/gabion-storage/gabion/server/internal/usage
           deny: *module
+        # The layers of server/image; see its STRUCTURE.md.
+        image-grid:
+          files: ["**/server/image/internal/grid/**"]
+          list-mode: lax
+          deny: &image [{pkg: github.com/gabion-storage/gabion/server/image, desc: "not below this layer; see server/image/STRUCTURE.md"}]
+        image-chain:
+          files: ["**/server/image/internal/chain/**"]
+          list-mode: lax
+          allow: [github.com/gabion-storage/gabion/server/image/internal/grid]
+          deny: *image
+        image-device:
+          files: ["**/server/image/internal/device/**"]
+          list-mode: lax
+          allow: [github.com/gabion-storage/gabion/server/image/internal/grid]
+          deny: *image
+        image-index:
+          files: ["**/server/image/internal/index/**"]
+          list-mode: lax
+          allow:
+            - github.com/gabion-storage/gabion/server/image/internal/grid
+            - github.com/gabion-storage/gabion/server/image/internal/device
+          deny: *image
+        image-sums:
+          files: ["**/server/image/internal/sums/**"]
+          list-mode: lax
+          allow:
+            - github.com/gabion-storage/gabion/server/image/internal/grid
+            - github.com/gabion-storage/gabion/server/image/internal/device
+            - github.com/gabion-storage/gabion/server/image/internal/index
+          deny: *image
+        image-datafile:
+          files: ["**/server/image/internal/datafile/**"]
+          list-mode: lax
+          allow:
+            - github.com/gabion-storage/gabion/server/image/internal/grid
+            - github.com/gabion-storage/gabion/server/image/internal/device
+          deny: *image
+        image-volume:
+          files: ["**/server/image/internal/volume/**"]
+          list-mode: lax
+          allow:
+            - github.com/gabion-storage/gabion/server/image/internal/grid
+            - github.com/gabion-storage/gabion/server/image/internal/chain
+            - github.com/gabion-storage/gabion/server/image/internal/device
+            - github.com/gabion-storage/gabion/server/image/internal/index
+          deny: *image
+        image-plain:
+          files: ["**/server/image/internal/plain/**"]
+          list-mode: lax
+          allow:
+            - github.com/gabion-storage/gabion/server/image/internal/grid
+            - github.com/gabion-storage/gabion/server/image/internal/chain
+            - github.com/gabion-storage/gabion/server/image/internal/device
+            - github.com/gabion-storage/gabion/server/image/internal/index
+            - github.com/gabion-storage/gabion/server/image/internal/sums
+            - github.com/gabion-storage/gabion/server/image/internal/datafile
+            - github.com/gabion-storage/gabion/server/image/internal/volume
+          deny: *image
+        image-snapshot:
+          files: ["**/server/image/internal/snapshot/**"]
+          list-mode: lax
+          allow:
+            - github.com/gabion-storage/gabion/server/image/internal/grid
+            - github.com/gabion-storage/gabion/server/image/internal/chain
+            - github.com/gabion-storage/gabion/server/image/internal/device
+            - github.com/gabion-storage/gabion/server/image/internal/index
+            - github.com/gabion-storage/gabion/server/image/internal/sums
+            - github.com/gabion-storage/gabion/server/image/internal/datafile
+            - github.com/gabion-storage/gabion/server/image/internal/volume
+            - github.com/gabion-storage/gabion/server/image/internal/plain
+          deny: *image
+        image-copying:
+          files: ["**/server/image/internal/copying/**"]
+          list-mode: lax
+          allow:
+            - github.com/gabion-storage/gabion/server/image/internal/grid
+            - github.com/gabion-storage/gabion/server/image/internal/chain
+            - github.com/gabion-storage/gabion/server/image/internal/device
+            - github.com/gabion-storage/gabion/server/image/internal/index
+            - github.com/gabion-storage/gabion/server/image/internal/sums
+            - github.com/gabion-storage/gabion/server/image/internal/datafile
+            - github.com/gabion-storage/gabion/server/image/internal/volume
+            - github.com/gabion-storage/gabion/server/image/internal/plain
+            - github.com/gabion-storage/gabion/server/image/internal/snapshot
+          deny: *image
+        image-upkeep:
+          files: ["**/server/image/internal/upkeep/**"]
+          list-mode: lax
+          allow:
+            - github.com/gabion-storage/gabion/server/image/internal/grid
+            - github.com/gabion-storage/gabion/server/image/internal/chain
+            - github.com/gabion-storage/gabion/server/image/internal/device
+            - github.com/gabion-storage/gabion/server/image/internal/index
+            - github.com/gabion-storage/gabion/server/image/internal/sums
+            - github.com/gabion-storage/gabion/server/image/internal/datafile
+            - github.com/gabion-storage/gabion/server/image/internal/volume
+            - github.com/gabion-storage/gabion/server/image/internal/plain
+            - github.com/gabion-storage/gabion/server/image/internal/snapshot
+          deny: *image
         replica:
           files: ["**/server/replica/**", "!$test"]
           list-mode: lax
