@@ -47,11 +47,15 @@ func Open(d *device.Device, dir vfs.Dir) (_ *File, size int64, err error) {
 	if d.Direct {
 		f.edges = new([64]sync.Mutex)
 	}
-	if file, ok := f.Raw.(vfs.Unsharer); ok && d.Reflink {
+	return f, info.Size, nil
+}
+
+// PrepareSharing prepares the file for writes to shared blocks, before its first use.
+func (f *File) PrepareSharing() {
+	if file, ok := f.Raw.(vfs.Unsharer); ok && f.dev.Reflink {
 		f.Unsharer = file
 		_ = file.SetCopySize(grid.Grain) // without the hint, XFS only reserves more space for a while
 	}
-	return f, info.Size, nil
 }
 
 // asItIs reports whether p can be read or written at off without a bounce buffer.

@@ -87,6 +87,7 @@ func Open(v *volume.Handle, dir vfs.Dir, shared *Shared) (*Image, error) {
 		i.Close()
 		return nil, err
 	}
+	data.PrepareSharing()
 	// Trust head.img's length only as far as the header or the last record proves: the length was
 	// synced before they were written.
 	if i.fileSize = i.Size(); size < i.Size() {
