@@ -92,8 +92,8 @@ func (d *OfflineDisk) newImage() *OfflineImage {
 }
 
 func newOfflineImage(g block.Geometry) *OfflineImage {
-	i := &OfflineImage{index: index.NewReader(g), layout: index.NewPageLayout(g), pageNumber: -1, witnesses: func() index.Witnesses { return nil }}
-	i.content = offlineFiles{i}
+	i := &OfflineImage{index: index.NewReader(g), layout: index.NewPageLayout(g), pageNumber: -1}
+	i.content, i.witnesses = offlineFiles{i}, func() index.Witnesses { return nil }
 	return i
 }
 

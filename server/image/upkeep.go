@@ -28,7 +28,9 @@ func (d *Disk) Preallocation(id block.VolumeID) Preallocation {
 // call at a time.
 func (d *Disk) Preallocate(desc Description, takeSpace bool, placed func() []block.RunIndex) (worked bool, err error) {
 	h := d.place(desc.ID)
-	request := upkeep.PreallocationRequest{Version: desc.Version, Size: desc.Size, TakeSpace: takeSpace, Placed: placed, UnshareBelow: d.unshareBelow}
+	request := upkeep.PreallocationRequest{
+		Version: desc.Version, Size: desc.Size, TakeSpace: takeSpace, Placed: placed, UnshareBelow: d.unshareBelow,
+	}
 	step, due := h.backlog.Plan(d.device, &h.Entry, request)
 	if !due {
 		return false, nil

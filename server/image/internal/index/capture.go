@@ -56,7 +56,8 @@ var ErrAnother = fmt.Errorf("%w: another clone attempt has started", block.ErrSt
 
 // NewCapture returns a capture of the extent groups of a cut, which must lie within its size.
 func (x *Index) NewCapture(cut block.Cut, r Receiver) *Capture {
-	c := &Capture{index: x, receiver: r, groups: make([]*capturedGroup, x.nodesFor(cut.Size)*groupsPerNode), ended: make(chan struct{})}
+	c := &Capture{index: x, receiver: r, ended: make(chan struct{})}
+	c.groups = make([]*capturedGroup, x.nodesFor(cut.Size)*groupsPerNode)
 	for _, run := range cut.Runs {
 		if k := run.First() / slotsPerPage; c.groups[k] == nil {
 			c.groups[k] = new(capturedGroup)

@@ -78,7 +78,10 @@ func Open(v *volume.Handle, dir vfs.Dir, shared *Shared) (*Image, error) {
 	if err != nil {
 		return nil, err
 	}
-	i := &Image{Handle: v, Data: data, Sums: sums.New(v.Disk, shared.Cache, v.Name, v.Index), mode: device.NewTurn(), waiting: &shared.waiting}
+	i := &Image{
+		Handle: v, Data: data, Sums: sums.New(v.Disk, shared.Cache, v.Name, v.Index),
+		mode: device.NewTurn(), waiting: &shared.waiting,
+	}
 	i.punched.Store(true)
 	if err = v.Index.ReadRecords(size); err == nil && v.Index.MayHaveSums() {
 		err = i.Sums.Open(dir)

@@ -35,7 +35,7 @@ type writeOp struct {
 }
 
 // Write executes a write, a trim or a zeroing, and settles its credit if it is done. It is always
-// done with WaitForAll. Otherwise the caller may have to repeat it so.
+// done with WaitForAll. If it is not, the caller must repeat it with WaitForAll.
 func (i *Image) Write(w *block.IO, mode volume.Wait) (done bool, err error) {
 	return i.WriteWith(w, func() error {
 		op := writeOp{image: i, io: w, wait: mode, access: index.WriteOf(w)}
@@ -84,16 +84,17 @@ func (op *writeOp) run(transfer func() error, describe func(*sums.Page)) error {
 }
 
 // admit makes the dirty bits durable, has the old content saved, and registers the write as in
-// flight. A write that may not wait for that needs to find it done. After a success, finish must
-// follow.
+// flight. A write that must not wait is admitted only if none of that is left to do. After a
+// success, finish must follow.
 func (op *writeOp) admit() error {
-	if op.wait == volume.WaitForAll {
-		return op.image.Index.Admit(&op.access)
-	}
-	if op.wait == volume.WaitForNothing && op.image.noTry.Load() || op.wait == volume.WaitForMemory && op.image.Disk.Direct || op.begin() != index.Ready {
+	switch i := op.image; {
+	case op.wait == volume.WaitForAll:
+		return i.Index.Admit(&op.access)
+	case op.wait == volume.WaitForNothing && i.noTry.Load(), op.wait == volume.WaitForMemory && i.Disk.Direct:
+		return volume.ErrMustWait // the file does not offer that transfer
+	case op.begin() != index.Ready:
 		return volume.ErrMustWait
-	}
-	if !op.pin() || op.condemned() {
+	case !op.pin() || op.condemned():
 		return op.finish(volume.ErrMustWait)
 	}
 	return nil

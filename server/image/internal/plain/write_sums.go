@@ -53,7 +53,7 @@ func (op *writeOp) record(p *sums.Page, failure error, describe func(*sums.Page)
 	case !op.image.Sums.On():
 		op.eachChanged(p.MarkAbsent)
 	default:
-		// Recording whole blocks of data, as all other writes do, notes them where it must.
+		// The other writes cover whole blocks, for which Page.Record has the same effect.
 		if describe(p); op.wait == volume.WaitForAll && !op.sparse {
 			p.NoteData()
 		}

@@ -52,7 +52,9 @@ func findLayer(c *chain.Chain, place index.Link, id block.VolumeID) (*chain.Laye
 
 // Insert gives an arriving snapshot a layer in a chain of its source, and has create make its image
 // there. live returns the chain that the source's image is the base of, if it can be one.
-func (s *Histories) Insert(source, id block.VolumeID, older []block.VolumeID, live func() (*History, error), create func(index.Link) error) error {
+func (s *Histories) Insert(
+	source, id block.VolumeID, older []block.VolumeID, live func() (*History, error), create func(index.Link) error,
+) error {
 	for {
 		h, err := s.historyFor(source, live)
 		if err == nil {
