@@ -182,8 +182,11 @@ func (d *Disk) Purge(id block.VolumeID) error {
 // retire closes a volume's image if it is a base, and leaves it to its snapshots if there are any.
 // Called with the holder's lock.
 func (d *Disk) retire(h *holder, id block.VolumeID) (retired bool, err error) {
+	// A running operation may make the image a base, so each decision follows a close.
 	if len(d.histories.Of(id)) == 0 {
-		return false, nil
+		if _ = h.close(false); len(d.histories.Of(id)) == 0 {
+			return false, nil
+		}
 	}
 	img, err := h.open()
 	if err != nil && !errors.Is(err, block.ErrCorrupt) {
@@ -195,8 +198,9 @@ func (d *Disk) retire(h *holder, id block.VolumeID) (retired bool, err error) {
 	if img == nil {
 		return d.histories.RetireCorrupt(&h.Entry)
 	}
+	err = errors.Join(h.close(img.content.BaseChain() != nil), d.Err())
 	heir := img.content.BaseChain()
-	if err := errors.Join(h.close(heir != nil), d.Err()); err != nil || !heir.HasLayers() {
+	if err != nil || !heir.HasLayers() {
 		return false, err
 	}
 	return heir.Inherit(&h.Entry)

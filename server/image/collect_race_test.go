@@ -1,0 +1,81 @@
+package image
+
+import (
+	"bytes"
+	"runtime"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+
+	"github.com/gabion-storage/gabion/internal/testkit"
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/vfs/vfstest"
+)
+
+// heldCall makes one file operation wait.
+type heldCall struct {
+	armed   atomic.Bool
+	release chan struct{}
+}
+
+// during runs call on a goroutine, and returns when it waits at the held operation.
+func (h *heldCall) during(call func() error) <-chan error {
+	done := make(chan error, 1)
+	h.release = make(chan struct{})
+	h.armed.Store(true)
+	go func() { done <- call() }()
+	synctest.Wait()
+	return done
+}
+
+func (h *heldCall) pass() {
+	if h.armed.Swap(false) {
+		<-h.release
+	}
+}
+
+// A source becomes a base while Quarantine waits for its running operations, and a snapshot then
+// relies on its blocks.
+func TestQuarantineKeepsABaseThatJoinsMeanwhile(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var sync, read heldCall
+		m := labFS(t)
+		d := openDisk(t, vfstest.Inject(m, func(op vfstest.Op) error {
+			switch {
+			case op.Kind == "datasync" && op.Name == "head.idx":
+				sync.pass()
+			case op.Kind == "read" && op.Name == "head.img":
+				read.pass()
+			}
+			return nil
+		}))
+		data, origin := fill('a', extent), summedImage(t, d, volE, extent)
+		testkit.Check(t, do(origin, put(1, 0, data)))
+		testkit.Check(t, origin.Cut(block.Cut{Volume: volA, Size: extent, Generation: 1, Runs: allRuns(origin), Identical: true, Logged: true}))
+		testkit.Check(t, origin.FinishCut(t.Context(), volA))
+		source := getImage(t, d, volA)
+		// The source was never sealed, so the snapshot gets a vacant chain.
+		testkit.Must(d.CreateSnapshotImage(Description{ID: volB, Size: extent}, volA, nil))
+
+		slowRead := read.during(func() error { return source.ReadAt(make([]byte, 4096), 0) })
+		joined, quarantined := sync.during(func() error { return source.Seal(2, 0) }), make(chan error, 1)
+		go func() { quarantined <- d.Quarantine(volA, "deleted") }()
+		for source.ReadAt(nil, 0) == nil { // until the close waits at the gate
+			runtime.Gosched()
+		}
+		close(sync.release)
+		testkit.Check(t, <-joined)
+		snap := summedImage(t, d, volB, extent)
+		testkit.Must(snap.Fill(fillOf(0, data), nil))
+		testkit.Check(t, snap.Sync())
+		close(read.release)
+		testkit.Check(t, <-slowRead)
+		testkit.Check(t, <-quarantined)
+		testkit.Check(t, d.Close())
+
+		p := make([]byte, len(data))
+		if err := getImage(t, openDisk(t, m), volB).ReadAt(p, 0); err != nil || !bytes.Equal(p, data) {
+			t.Errorf("the snapshot has lost synced data: %v", err)
+		}
+	})
+}
