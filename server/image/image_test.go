@@ -248,7 +248,7 @@ func TestHotPathDoesNotAllocate(t *testing.T) {
 	testkit.Check(t, err)
 	defer d.Close()
 	i := newImage(t, d, volA, extent)
-	p := make([]byte, 4096)
+	p := fill('a', 4096)
 	w := put(1, 0, p)
 	testkit.Check(t, do(i, w))
 	records := d.Counters().RecordSyncs

@@ -135,7 +135,7 @@ func (f *File) ReadBlock(p []byte, off int64) error {
 	return err
 }
 
-// ReadEdges is readBlock for the blocks that a range covers in part.
+// ReadEdges is ReadBlock for the blocks that a range covers in part.
 func (f *File) ReadEdges(off, end int64) error {
 	buf := f.dev.Buffers.GetFor(0, grid.Grain)
 	defer f.dev.Buffers.Put(buf)

@@ -43,7 +43,7 @@ func (b *Buffers) Get() *[]byte {
 	return b.pool.Get().(*[]byte)
 }
 
-// GetFor is get for the blocks of one range. A short range gets a small buffer, and never waits.
+// GetFor is Get for the blocks of one range. A short range gets a small buffer, and never waits.
 func (b *Buffers) GetFor(off int64, length int) *[]byte {
 	if grid.Up(off+int64(length))-grid.Down(off) <= MaxBounce {
 		return bounces.Get().(*[]byte)

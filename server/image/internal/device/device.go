@@ -124,7 +124,7 @@ func (d *Device) Enter() error {
 func (d *Device) Leave() { d.gate.RUnlock() }
 
 func (d *Device) closeDirs() {
-	// d.dir holds the lock, so close it last.
+	// d.Dir holds the lock, so close it last.
 	for _, dir := range []vfs.Dir{d.Quarantine, d.Volumes, d.Dir} {
 		if dir != nil {
 			_ = dir.Close()

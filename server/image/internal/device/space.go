@@ -47,7 +47,7 @@ func (s *space) Take(n int64) bool {
 	return s.available.Load()-s.spent.Load()-s.held.Load() >= 0
 }
 
-// TryTake is a take that never queries the file system. The less space is left, the fewer writes it
+// TryTake is a Take that never queries the file system. The less space is left, the fewer writes it
 // allows on one estimate. If it returns false, no credit is held.
 func (s *space) TryTake(n int64) bool {
 	if left, spent := s.Hold(n); spent < min(trustSpent, left/(NearlyFull/trustSpent)) {

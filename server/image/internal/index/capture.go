@@ -167,7 +167,7 @@ func (c *Capture) blocks(e block.ExtentIndex, regions uint64) bool {
 // is pending after the end.
 func (c *Capture) Pending(e block.ExtentIndex) (regions uint64, whole bool) { return c.Claim(e, 0) }
 
-// Claim is pending for a receiver that is about to take some regions.
+// Claim is Pending for a receiver that is about to take some regions.
 func (c *Capture) Claim(e block.ExtentIndex, wanted uint64) (regions uint64, whole bool) {
 	c.index.mu.Lock()
 	defer c.index.mu.Unlock()
@@ -228,7 +228,7 @@ func (c *Capture) Outcome() error {
 	return over
 }
 
-// State is outcome, and also reports whether the image may differ from the capture.
+// State is Outcome, and also reports whether the image may differ from the capture.
 func (c *Capture) State() (diverged bool, over error) {
 	c.index.mu.Lock()
 	defer c.index.mu.Unlock()

@@ -118,5 +118,5 @@ func (x *Index) NoteWrite() { x.completed.Add(1) }
 // Unsynced reports whether a write has finished that no sync covers.
 func (x *Index) Unsynced() bool { return x.completed.Load() != x.synced.Load() }
 
-// NoteSynced records a successful sync, before which writes had returned covered.
+// NoteSynced records a successful sync, which covers that many completed writes.
 func (x *Index) NoteSynced(covered uint64) { x.synced.Store(covered) }

@@ -10,7 +10,7 @@ import (
 // Storage is the place of an image's data, which follows the changes of its extents.
 type Storage interface {
 	// Extend makes room for size bytes, or at least for need bytes. It calls beforeGrowth before
-	// the file grows. The index makes one call of extend or blank at a time.
+	// the file grows. The index makes one call of Extend or Blank at a time.
 	Extend(size, need int64, beforeGrowth func() error) error
 	// Blank durably zeroes extents that are about to be allocated, and reports whether they have
 	// checksums. written means that their records will count as written.

@@ -20,7 +20,7 @@ func (i *Image) Read(p []byte, off int64) error {
 	return i.ReadRaw(p, off)
 }
 
-// ReadRaw is read without verification.
+// ReadRaw is Read without verification.
 func (i *Image) ReadRaw(p []byte, off int64) error {
 	length := int64(len(p))
 	err := i.Disk.Fault.Hit(faultpoint.DiskRead, i.Name)

@@ -30,7 +30,7 @@ func (i *Image) Fetch(q block.Inspection, found []block.Inspected, data []byte) 
 	return nil
 }
 
-// Inspect is fetch for consecutive blocks.
+// Inspect is Fetch for consecutive blocks.
 func (i *Image) Inspect(q block.Inspection, found []block.Inspected, data []byte) error {
 	if err := i.hashBlocks(q, found, data); err != nil {
 		return i.ReadFailed(q.Offset, q.Length, err)

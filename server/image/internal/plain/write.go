@@ -101,7 +101,7 @@ func (op *writeOp) admit() error {
 }
 
 // begin registers an OpWrite that needs no sync before or after it, and no search for holes. Unless
-// it returns ready, it had no effect.
+// it returns Ready, it had no effect.
 func (op *writeOp) begin() index.Readiness {
 	i, w := op.image, op.io
 	if !volume.HasData(w) || i.Disk.Fault.Armed(faultpoint.DiskWrite, i.Name) || i.CheckWrite(w) != nil || i.Upkeep.Due(w) {
@@ -188,9 +188,8 @@ func (i *Image) execute(w *block.IO, released grid.Ranges) error {
 	return err
 }
 
-// classify decides what the failure of a request's transfer means. This is the only place that does
-// so. A partial write to an unreadable block does not end the instance, because it says nothing
-// about the rest of the disk.
+// classify decides what the failure of a request's transfer means. A partial write to an unreadable
+// block does not end the instance, because it says nothing about the rest of the disk.
 func (op *writeOp) classify(err error) error {
 	i, w := op.image, op.io
 	switch {

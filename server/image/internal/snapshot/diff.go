@@ -79,7 +79,7 @@ func surveyOrZeros(image Peer, off, length int64) ([]plain.StoredBlock, error) {
 	return blocks, nil
 }
 
-// diffLayers is diff for another layer of the chain, or for nil.
+// diffLayers is Diff for another layer of the chain, or for nil.
 func (l *Logged) diffLayers(old *Logged, m *block.ChangeMap, r grid.Range) error {
 	changed := grid.Ranges{r}
 	var errChanged, errOld error

@@ -24,7 +24,7 @@ type Histories struct {
 
 	mu   sync.Mutex
 	list []*History // replaced on every change
-	last uint32     // the highest ChainID.n so far
+	last uint32     // the highest ChainID.N so far
 
 	turns map[block.VolumeID]device.Turn // see joining
 

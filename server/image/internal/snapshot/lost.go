@@ -81,7 +81,7 @@ func (i *SourceImage) noteLostExtents(extents []block.ExtentIndex) {
 	}
 }
 
-// noteBadInBase is noteBad only for the source, whose blocks no repair of the snapshot rewrites.
+// noteBadInBase is NoteBad only for the source, whose blocks no repair of the snapshot rewrites.
 func (l *Logged) noteBadInBase(b chain.Blocks, set grid.Ranges) {
 	if bad := chain.DamageIn(b, set); len(bad.Ranges) > 0 && !l.History.Retired.Exists.Load() {
 		inBase := bad.Within(chain.Where(l.Layer.Guess(b.Range()), chain.Inherited))

@@ -19,7 +19,7 @@ func (i *SourceImage) Saved(r grid.Range) bool {
 	return h == nil || h.Chain.Saved(r)
 }
 
-// Save is preserve for an access.
+// Save implements index.Keeper.
 func (i *SourceImage) Save(c index.Change) error { return i.Preserve(forChain(c)) }
 
 // SaveBatch saves the blocks of several accesses to a base.

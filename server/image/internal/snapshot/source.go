@@ -77,7 +77,7 @@ func (i *SourceImage) Join(create bool) *History {
 	return i.BaseChain()
 }
 
-// JoinDurably is join for any sealed image, with the link in its header.
+// JoinDurably makes a sealed image the base of its chain, and stores the link in its header.
 func (i *SourceImage) JoinDurably(create bool) error {
 	if !i.Index.Sealed() || i.Join(create) == nil {
 		return nil

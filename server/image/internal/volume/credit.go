@@ -78,7 +78,7 @@ func (v *Handle) Reserve(w *block.IO) error {
 	return fmt.Errorf("volume %s: %d bytes at %d: disk %s: %w", v.Name, w.Length, w.Offset, d.Name, err)
 }
 
-// TryReserve is a reserve that never waits. If it returns false, it had no effect.
+// TryReserve is a Reserve that never waits. If it returns false, it had no effect.
 func (v *Handle) TryReserve(w *block.IO) bool {
 	if v.Enter() != nil {
 		return false
@@ -101,7 +101,7 @@ func (v *Handle) countWrite(w *block.IO) {
 	v.Entry.Written.Add(Credit(w))
 }
 
-// ReserveOnLoan is reserve for a write whose space the disk has lent.
+// ReserveOnLoan is Reserve for a write whose space the disk has lent.
 func (v *Handle) ReserveOnLoan(w *block.IO) {
 	v.Disk.Space.Hold(Credit(w))
 	v.countWrite(w)

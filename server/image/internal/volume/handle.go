@@ -70,7 +70,7 @@ func (v *Handle) Shut(closeContent func()) {
 // Size is the volume's size in bytes.
 func (v *Handle) Size() int64 { return v.Index.Size() }
 
-// Enter begins an operation and leave ends it. Enter never waits for a close: a close waits for
+// Enter begins an operation and Leave ends it. Enter never waits for a close: a close waits for
 // asynchronous operations, which the calling goroutine may have to complete.
 func (v *Handle) Enter() error {
 	if v.gate.TryRLock() { // only Shut locks it
