@@ -9,6 +9,8 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/index"
+	"github.com/gabion-storage/gabion/server/image/internal/snapshot"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
 )
 
@@ -78,4 +80,28 @@ func TestQuarantineKeepsABaseThatJoinsMeanwhile(t *testing.T) {
 			t.Errorf("the snapshot has lost synced data: %v", err)
 		}
 	})
+}
+
+// The same for a source that has no chain at all when Quarantine begins: its first snapshot arrives.
+func TestQuarantineKeepsABaseWhoseChainBeginsMeanwhile(t *testing.T) {
+	d := openDisk(t, labFS(t))
+	source, desc := summedImage(t, d, volA, extent), Description{ID: volB, Size: extent}
+	testkit.Check(t, source.handle.Enter()) // as liveHistory does
+	quarantined := make(chan error, 1)
+	go func() { quarantined <- d.Quarantine(volA, "deleted") }()
+	for source.ReadAt(nil, 0) == nil { // until the close waits at the gate
+		runtime.Gosched()
+	}
+	live := func() (*snapshot.History, error) {
+		err := source.content.JoinDurably(true)
+		return source.content.BaseChain(), err
+	}
+	testkit.Must(d.create(desc, func() error {
+		return d.histories.Insert(volA, volB, nil, live, func(place index.Link) error { return createImage(d, desc, place) })
+	}))
+	source.handle.Leave()
+	testkit.Check(t, <-quarantined)
+	if moved := testkit.Must(d.device.Quarantined(volA.String())); len(moved) > 0 {
+		t.Errorf("the base was moved to the quarantine: %v", moved)
+	}
 }
