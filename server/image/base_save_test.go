@@ -61,15 +61,26 @@ func TestBaseSavesBeforeAVerdict(t *testing.T) {
 
 // A crash has left an outdated checksum, and a snapshot precedes the check of the replicas.
 func TestBaseSavesNothingThatAVerdictConfirms(t *testing.T) {
-	for stored, saves := range map[sums.State]bool{sums.Uncertain: false, sums.Trusted: true} {
+	written, zeros := blocksOf("a"), make([]byte, grain)
+	for name, c := range map[string]struct {
+		stored        sums.State
+		data, vouched []byte
+		saves         bool
+	}{
+		"the data under an uncertain checksum": {sums.Uncertain, written, written, false},
+		"the data under a trusted one":         {sums.Trusted, written, written, true},
+		"other data":                           {sums.Uncertain, written, blocksOf("y"), true},
+		"zeros, which may be lost data":        {sums.Uncertain, zeros, zeros, true},
+	} {
 		l := savingLab(t)
+		tamper(t, l.Image, 0, c.data)
 		testkit.Check(t, l.source().Sums.Each(0, grain, false, func(p *sums.Page) error {
-			p.SetAll(0, grain, sums.Entry{Sum: sums.BlockSum(blocksOf("x")), State: stored})
+			p.SetAll(0, grain, sums.Entry{Sum: sums.BlockSum(blocksOf("x")), State: c.stored})
 			return nil
 		}))
-		testkit.Check(t, verdict(l.Image, block.Vouch, 0, sums.BlockSum(blocksOf("a"))))
-		if saved := !l.source().MustSave(0, grain); saved != saves {
-			t.Errorf("with a checksum in state %v, the block is saved: %t", stored, saved)
+		testkit.Check(t, verdict(l.Image, block.Vouch, 0, sums.BlockSum(c.vouched)))
+		if saved := !l.source().MustSave(0, grain); saved != c.saves {
+			t.Errorf("a verdict for %s: the block is saved: %t", name, saved)
 		}
 	}
 }
