@@ -136,7 +136,7 @@ linters:
             - github.com/gabion-storage/gabion/server/internal/crc32c
             - github.com/gabion-storage/gabion/server/internal/usage
           deny: *module
-        # The layers of server/image; see its STRUCTURE.md.
+        # The layers of server/image/STRUCTURE.md.
         image-grid:
           files: ["**/server/image/internal/grid/**"]
           list-mode: lax
