@@ -93,17 +93,36 @@ func Of(b Base) *Replica {
 	if r, ok := b.(*Replica); ok {
 		return r
 	}
-	r := OfLocal(b)
-	r.quickReserver = or[quickReserver](b, neverWaits{b})
-	if p, remote := b.(poster); remote {
-		posts := postsOf(p)
-		r.Remote, r.connection, r.ChainsSyncs, r.Starter = true, p, posts.chainsSyncs(), nativeOr(b, posts)
+	r := withOptional(b)
+	r.quickReserver = or[quickReserver](b, directReserver{b})
+	p, remote := b.(poster)
+	if !remote {
+		return r.startLocally()
+	}
+	posts := postsOf(p)
+	r.Remote, r.connection, r.ChainsSyncs, r.Starter = true, p, posts.chainsSyncs(), posts
+	if n, ok := asNative(b); ok {
+		r.Starter = n
 	}
 	return r
 }
 
 // OfLocal is Of for a link.Copy, which is used like a replica on this server whatever it is.
-func OfLocal(b Base) *Replica {
+func OfLocal(b Base) *Replica { return withOptional(b).startLocally() }
+
+// startLocally gives r the Start of a replica on this server, and returns r.
+func (r *Replica) startLocally() *Replica {
+	_, remote := r.Base.(poster)
+	if n, ok := asNative(r.Base); ok && !remote {
+		r.Starter = n
+	} else {
+		r.Starter = iosched.New(nil).Queue(r)
+	}
+	return r
+}
+
+// withOptional returns the view of a local replica, without its Starter.
+func withOptional(b Base) *Replica {
 	none := absent{b}
 	r := &Replica{
 		Base:     b,
@@ -120,10 +139,6 @@ func OfLocal(b Base) *Replica {
 	if server, ok := b.(versioned); ok {
 		r.KeepsLayouts = server.KeepsLayouts()
 	}
-	r.Starter = iosched.New(nil).Queue(r)
-	if _, remote := b.(poster); !remote {
-		r.Starter = nativeOr(b, r.Starter)
-	}
 	return r
 }
 
@@ -135,15 +150,13 @@ func or[T comparable](b Base, substitute T) T {
 	return substitute
 }
 
-// nativeOr returns b if it has a Start of its own, and otherwise the substitute.
-func nativeOr(b Base, substitute Starter) Starter {
-	if n, ok := b.(native); ok && n.Self() == b {
-		return n
-	}
-	return substitute
+// asNative returns b if it has a Start of its own.
+func asNative(b Base) (native, bool) {
+	n, ok := b.(native)
+	return n, ok && n.Self() == b
 }
 
-// neverWaits is the quickReserver of a primary.Member without one, whose Reserve must not wait.
-type neverWaits struct{ base Base }
+// directReserver stands in for the TryReserve of a primary.Member, by calling its Reserve.
+type directReserver struct{ base Base }
 
-func (r neverWaits) TryReserve(io *block.IO) bool { return r.base.Reserve(io) == nil }
+func (r directReserver) TryReserve(io *block.IO) bool { return r.base.Reserve(io) == nil }
