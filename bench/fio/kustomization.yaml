@@ -17,3 +17,4 @@ configMapGenerator:
       - randwrite-8k-flush.fio
       - read-128k.fio
       - write-128k.fio
+      - write-8k-flush.fio

@@ -26,11 +26,15 @@ const (
 	writeConns32 = "randwrite-4k-conns32"
 	writeBulk    = "write-128k"
 	writeFlush   = "randwrite-8k-flush"
+	logFlush     = "write-8k-flush"
 	readWrite    = "randrw-4k-depth32"
 	fill         = "fill-1m"
 )
 
-var hotJobs = []string{readBulk, readDepth1, readDepth32, readConns4, readWrite, writeDepth1, writeDepth32, writeBulk}
+var (
+	hotJobs  = []string{readBulk, readDepth1, readDepth32, readConns4, readWrite, writeDepth1, writeDepth32, writeBulk}
+	manyJobs = []string{readDepth1, readDepth32, writeDepth1, writeDepth32, writeFlush}
+)
 
 // benchCase is a volume state, the jobs that run in it, and the transport that they use.
 type benchCase struct {
@@ -53,7 +57,9 @@ var cases = []benchCase{
 	{name: "new", title: "New large volume", state: blank, jobs: []string{writeDepth1}, size: 100 * gib, length: 5 * time.Second},
 	{name: "new", title: "New large volume", state: blank, jobs: []string{writeDepth32}, size: 500 * gib, length: 5 * time.Second},
 	{name: "fill", title: "First sequential fill", state: blank, jobs: []string{fill}, size: gib},
-	{name: "many", title: "32 volumes at once", state: filled, jobs: []string{readDepth32, writeDepth1, writeDepth32}, size: 16 * mib, volumes: 32},
+	{name: "many", title: "32 volumes at once", state: filled, jobs: manyJobs, size: 16 * mib, volumes: 32},
+	{name: "many-snapshot", title: "32 volumes after a snapshot", state: resnapshotted, jobs: []string{writeFlush}, size: 32 * mib, volumes: 32},
+	{name: "log-snapshot", title: "A log after a snapshot", state: resnapshotted, jobs: []string{logFlush}, size: 256 * mib},
 	{
 		name: mixedCase, title: "64 volumes, reads and flushed writes", state: filled, jobs: []string{readsAndCommits},
 		size: mixedSize, volumes: mixedVolumes, depths: []int{1, 2, 3, 4}, length: 5 * time.Second,
@@ -140,6 +146,8 @@ func (b benchCase) footprint() int64 {
 		return int64(b.length.Seconds() * 200 * mib)
 	case b.state == snapshotted:
 		return 2 * b.size
+	case b.state == resnapshotted: // short rounds of flushed writes change a fraction of the data
+		return int64(b.volumes) * b.size * 3 / 2
 	default:
 		return int64(b.volumes) * b.size
 	}

@@ -100,11 +100,11 @@ type cost struct {
 
 func (c *ownCluster) costOf(work func() error) (cost, error) {
 	_, cpuBefore, first := readClocks(c.pids())
-	ioBefore, began := c.disks.completed(), time.Now()
+	ioBefore, began := c.disks.devices().completed(), time.Now()
 	err := work()
 	took := time.Since(began)
 	_, cpu, second := readClocks(c.pids())
-	return cost{took, cpu - cpuBefore, c.disks.completed().since(ioBefore)}, errors.Join(err, first, second)
+	return cost{took, cpu - cpuBefore, c.disks.devices().completed().since(ioBefore)}, errors.Join(err, first, second)
 }
 
 // dial connects to a volume, for requests that fio cannot send.

@@ -33,6 +33,7 @@ type config struct {
 	mode      string
 	dir       string
 	diskSize  int64
+	flushTime time.Duration
 	tls       bool
 	checksums string
 
@@ -75,6 +76,7 @@ func parseFlags(args []string, diagnostics io.Writer) (config, error) {
 	f.StringVar(&c.mode, "io-mode", "", "`mode` of the servers' disks: direct, buffered or auto; default: as -copies implies")
 	f.StringVar(&c.dir, "dir", "", "keep all disks in this `directory`; default: XFS in memory, which requires root")
 	f.Int64Var(&c.diskSize, "disk-size", 0, "let all peers share one XFS per replica, of this many `bytes`, written in advance to memory or to -dir; default: sparse disks")
+	f.DurationVar(&c.flushTime, "flush-time", 0, "let each cache flush of a disk in memory take this `time`, such as 4ms; needs FUSE")
 	f.BoolVar(&c.tls, "tls", false, "use TCP, and TLS on every connection except those of the peer named plain")
 	f.StringVar(&c.checksums, "checksums", "", "compare with a volume without checksums; `cache` is cached, or uncached for a volume ten times what the cache covers")
 	f.StringVar(&c.jobsDir, "fio", "bench/fio", "`directory` of the job files")
@@ -112,6 +114,10 @@ func (c config) validate() error {
 		return errors.New("-io-mode must be direct, buffered or auto")
 	case c.diskSize != 0 && (c.diskSize < stateDiskSize || !canMount()):
 		return errors.New("-disk-size must be at least 512 MiB, and needs root and mkfs.xfs")
+	case c.flushTime < 0, c.flushTime > time.Second:
+		return errors.New("-flush-time must be between 0 and 1s")
+	case c.flushTime > 0 && (c.diskKind() != memoryDisks || c.limits || c.neighbour):
+		return errors.New("-flush-time needs disks in memory: run as root, without -dir, -limits and -neighbour")
 	case (c.tls || c.selectsMixed()) && special > 0:
 		return errors.New("-rebuild, -drain, -scrub, -trim, -preallocate, -group, -backup, -limits and -neighbour do not support -tls or the case mixed")
 	case special > 1:
@@ -150,7 +156,8 @@ type Setup struct {
 	Checksums bool   `json:"checksums"`
 	Cache     string `json:"checksum_cache,omitempty"` // the value of -checksums
 	TLS       bool   `json:"tls,omitempty"`
-	Delay     string `json:"delay,omitempty"` // what bench/delay adds to a round trip
+	Delay     string `json:"delay,omitempty"`      // what bench/delay adds to a round trip
+	FlushTime string `json:"flush_time,omitempty"` // the value of -flush-time
 }
 
 // setups returns the setups that c asks for.
@@ -166,6 +173,9 @@ func (c config) setups() (setups []Setup) {
 		}
 		if c.selectsMixed() {
 			s.TLS, s.Checksums, s.Cache = true, true, uncachedChecksums
+		}
+		if c.flushTime > 0 {
+			s.FlushTime = c.flushTime.String()
 		}
 		s.Delay = os.Getenv(delayenv.RoundTrip)
 		s.IOMode = cmp.Or(c.mode, s.IOMode)
@@ -195,6 +205,9 @@ func (s Setup) inMemory() bool { return s.Disks == memoryDisks }
 
 func (s Setup) String() string {
 	text := fmt.Sprintf("%s, %s I/O, %s", plural(s.Replicas, "replica"), s.IOMode, s.Disks)
+	if s.FlushTime != "" {
+		text += ", " + s.FlushTime + " flushes"
+	}
 	if !s.Checksums {
 		text += ", checksums off"
 	}

@@ -10,7 +10,6 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/gabion-storage/gabion/bench/internal/peer"
-	"github.com/gabion-storage/gabion/internal/base/blockstat"
 )
 
 // disks are the disks of one peer.
@@ -25,7 +24,7 @@ func (d *disks) New(ctx context.Context) (path string, err error) {
 	path = filepath.Join(d.dir, fmt.Sprint("disk", len(d.paths)+1))
 	switch {
 	case d.storage.sparse():
-		err = d.storage.mount(ctx, path, 0)
+		err = d.storage.mount(ctx, path, 0, d.storage.flushTime)
 	case d.storage.sharedSize > 0:
 		if path, err = d.storage.sharedDisk(ctx, len(d.paths)); err == nil {
 			path, err = os.MkdirTemp(path, "")
@@ -78,27 +77,15 @@ func (d *disks) used() (total int64, err error) {
 	return total, nil
 }
 
-// deviceIO is the requests that block devices have completed.
-type deviceIO struct{ reads, readBytes, writtenBytes, flushes float64 }
-
-func (a deviceIO) since(b deviceIO) deviceIO {
-	return deviceIO{a.reads - b.reads, a.readBytes - b.readBytes, a.writtenBytes - b.writtenBytes, a.flushes - b.flushes}
-}
-
-// completed sums the counters of the disks' devices. A file system without a device adds nothing.
-func (d *disks) completed() (sum deviceIO) {
+// devices returns the devices of the disks' file systems.
+func (d *disks) devices() (numbers devices) {
 	for _, path := range d.fileSystems() {
 		var dir unix.Stat_t
-		if unix.Stat(path, &dir) != nil {
-			continue
+		if unix.Stat(path, &dir) == nil {
+			numbers = append(numbers, dir.Dev)
 		}
-		s, _ := blockstat.Of(unix.Major(dir.Dev), unix.Minor(dir.Dev))
-		sum.reads += float64(s.Reads)
-		sum.readBytes += float64(s.ReadBytes)
-		sum.writtenBytes += float64(s.WrittenBytes)
-		sum.flushes += float64(s.Flushes)
 	}
-	return sum
+	return numbers
 }
 
 func (d *disks) release() (err error) {

@@ -27,6 +27,7 @@ func (l load) run(ctx context.Context, j job) (Sample, error) {
 	if err != nil {
 		return Sample{}, err
 	}
+	devicesBefore := l.devices.completed()
 	out, fioCPU, err := l.fio(ctx, j)
 	if err != nil {
 		return Sample{}, err
@@ -40,6 +41,7 @@ func (l load) run(ctx context.Context, j job) (Sample, error) {
 		return Sample{}, err
 	}
 	s.charge(before, after, fioCPU)
+	s.chargeDevices(l.devices.completed().since(devicesBefore), l.replicas)
 	return s, nil
 }
 
@@ -111,6 +113,7 @@ type fioReport struct {
 type fioDirection struct {
 	IOPS  float64 `json:"iops"`
 	Total int64   `json:"total_ios"`
+	Bytes int64   `json:"io_bytes"`
 	// Latency includes the submission, in which a local file does much of its work.
 	Latency struct {
 		Mean       float64            `json:"mean"`
@@ -141,6 +144,7 @@ func parseReport(out []byte, writesPerRequest int) (Sample, error) {
 	return Sample{
 		Requests: requests, IOPS: j.Read.IOPS + j.Write.IOPS/float64(writesPerRequest), MeanMicros: d.Latency.Mean / 1e3,
 		P50Micros: d.Latency.Percentile["50.000000"] / 1e3, P99Micros: d.Latency.Percentile["99.000000"] / 1e3,
+		WrittenBytes: j.Write.Bytes / int64(writesPerRequest),
 		ClientMicros: (j.User + j.System) / 100 * j.Millis * 1e3 / float64(requests),
 	}, nil
 }

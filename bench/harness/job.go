@@ -93,6 +93,9 @@ func (j job) seeded(seed int) job { return j.with("randrepeat=0", fmt.Sprint("ra
 type load struct {
 	targets []peer.Target
 	size    int64 // of each volume
+
+	devices  devices // that hold the volumes, if known
+	replicas int     // on those devices
 }
 
 // script returns a job file that runs j on every volume.

@@ -15,6 +15,7 @@ import (
 // columns are the figures of a case's table. A column without any value is left out.
 var columns = []metric{
 	iops, p50, p99, serverCPU, userCPU, systemCPU, contextSwitches, tcpSegments, clientCPU,
+	deviceFlushes, deviceKiB, amplification,
 	hotIOPS, retained, hotP50, slowdown, fragments, space, firstSnapshot, nextSnapshot,
 }
 

@@ -53,6 +53,7 @@ type Samples struct {
 // Sample is one round of one job against one peer.
 type Sample struct {
 	Requests     int64   `json:"requests"`
+	WrittenBytes int64   `json:"written_bytes,omitempty"`
 	IOPS         float64 `json:"iops"`
 	MeanMicros   float64 `json:"latency_mean_us"`
 	P50Micros    float64 `json:"latency_p50_us"`
@@ -63,6 +64,10 @@ type Sample struct {
 	SystemMicros float64 `json:"server_system_us_per_request,omitempty"`
 	Switches     float64 `json:"server_context_switches_per_request,omitempty"`
 	Segments     float64 `json:"tcp_segments_per_request,omitempty"` // including the client's
+	// The device counts are those of one replica. Amplification is its bytes per byte of WrittenBytes.
+	DeviceFlushes float64 `json:"device_flushes_per_request,omitempty"`
+	DeviceBytes   float64 `json:"device_bytes_per_request,omitempty"`
+	Amplification float64 `json:"device_bytes_per_written_byte,omitempty"`
 	// Foreign is the fraction of all CPU time used by processes other than the server and fio.
 	Foreign float64 `json:"foreign_cpu"`
 	// Stolen is the part that the hypervisor took.
@@ -107,6 +112,10 @@ var (
 	systemCPU       = metric{"system µs/req", true, func(s Sample) float64 { return s.SystemMicros }}
 	contextSwitches = metric{"switches/req", true, func(s Sample) float64 { return s.Switches }}
 	tcpSegments     = metric{"segments/req", true, func(s Sample) float64 { return s.Segments }}
+
+	deviceFlushes = metric{"flushes/req", true, func(s Sample) float64 { return s.DeviceFlushes }}
+	deviceKiB     = metric{"device KiB/req", true, func(s Sample) float64 { return s.DeviceBytes / 1024 }}
+	amplification = metric{"device ÷ written", true, func(s Sample) float64 { return s.Amplification }}
 
 	hotIOPS  = hotMetric("hot IOPS", iops)
 	hotP50   = hotMetric("hot p50 µs", p50)

@@ -108,7 +108,10 @@ func (r *runner) measureOnSameVolumes(ctx context.Context, t trial, subjects []*
 	}
 	if r.calls && t.state != idle {
 		each(0, func(s *subject) (err error) {
-			if len(s.pids()) > 0 {
+			if len(s.pids()) == 0 {
+				return nil
+			}
+			if err = r.renewSnapshots(ctx, t.benchCase, s); err == nil {
 				t.row.Peers[s.name].CallsPerRequest, err = s.countCalls(ctx, t.job.lasting(t.length))
 			}
 			return err
@@ -157,6 +160,9 @@ func (r *runner) measureRound(ctx context.Context, t trial, s *subject, round in
 		}
 		sample, err := s.run(ctx, t.timed().seeded(round+1))
 		return sample, errors.Join(err, profiles.Wait(), s.check(ctx))
+	}
+	if err := r.renewSnapshots(ctx, t.benchCase, s); err != nil {
+		return err
 	}
 	var sample Sample
 	if t.state != snapshotted {

@@ -53,7 +53,7 @@ func TestEveryCaseRuns(t *testing.T) {
 	testkit.Need(t, "fio", "nbdkit")
 	binary, err := cluster.Binary(t.TempDir())
 	testkit.Check(t, err)
-	for name, unable := range map[string][]string{"gabion": nil, "floor": {mixedCase, "tcp", "relay"}, "nbdkit": {"relay", "snapshot-start", "snapshot"}} {
+	for name, unable := range map[string][]string{"gabion": nil, "floor": {mixedCase, "tcp", "relay"}, "nbdkit": {"relay", "many-snapshot", "log-snapshot", "snapshot-start", "snapshot"}} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			r := newRunner(t, "-binary", binary, "-copies", "2", "-peers", name)

@@ -16,11 +16,12 @@ import (
 type state int
 
 const (
-	blank        state = iota // never written
-	filled                    // written once, sequentially
-	writeThrough              // filled, and every write is durable when it is acknowledged
-	idle                      // filled, and then unused for the length of -idle
-	snapshotted               // filled, and all its blocks are shared with a snapshot
+	blank         state = iota // never written
+	filled                     // written once, sequentially
+	writeThrough               // filled, and every write is durable when it is acknowledged
+	idle                       // filled, and then unused for the length of -idle
+	snapshotted                // filled, and all its blocks are shared with a snapshot
+	resnapshotted              // filled, and snapshotted again before each round
 )
 
 // consumed reports whether a round destroys the state, so that each round needs a new volume.
@@ -41,7 +42,7 @@ type subject struct {
 // prepare creates the volumes of a case and brings them into its state, except for the pause and
 // the snapshot, which are part of a round. The caller must release the subject, also after an error.
 func (r *runner) prepare(ctx context.Context, b benchCase, c *contender) (*subject, error) {
-	s := &subject{contender: c, load: load{size: b.size}}
+	s := &subject{contender: c, load: load{size: b.size, devices: c.disks.devices(), replicas: c.info.Replicas}}
 	if b.state == blank && c.info.Reused {
 		return s, peer.Unsupported("it cannot create a blank volume")
 	}
@@ -81,7 +82,7 @@ func adapt(ctx context.Context, b benchCase, v peer.Volume) error {
 	if _, ok := v.(peer.Router); !ok && b.transport != peer.Usual {
 		return peer.Unsupported("it has no choice of transport")
 	}
-	if _, ok := v.(peer.Snapshotter); !ok && b.state == snapshotted {
+	if _, ok := v.(peer.Snapshotter); !ok && (b.state == snapshotted || b.state == resnapshotted) {
 		return errNoSnapshots
 	}
 	if b.name == mixedCase && len(v.Target().Files) > 0 {
@@ -103,6 +104,20 @@ func (s *subject) route(ctx context.Context, t peer.Transport) (err error) {
 	}
 	for i, v := range s.volumes {
 		if s.targets[i], err = v.(peer.Router).Route(ctx, t); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// renewSnapshots takes another snapshot of each volume, if the state asks for that. The older ones
+// stay, because a system may delete them in the background, during the round.
+func (r *runner) renewSnapshots(ctx context.Context, b benchCase, s *subject) error {
+	if b.state != resnapshotted {
+		return nil
+	}
+	for _, v := range s.volumes {
+		if err := v.(peer.Snapshotter).Snapshot(ctx, r.newName()); err != nil {
 			return err
 		}
 	}

@@ -7,10 +7,12 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"time"
 
 	"golang.org/x/sys/unix"
 
 	"github.com/gabion-storage/gabion/bench/internal/peer"
+	"github.com/gabion-storage/gabion/internal/testkit/slowdisk"
 )
 
 const (
@@ -30,18 +32,25 @@ type storage struct {
 	dir        string // for the servers' state; on the same kind of storage as the disks
 	inMemory   bool
 	sharedSize int64
-	shared     []string // the shared file systems, by replica
-	mounts     []string
+	shared     []string      // the shared file systems, by replica
+	flushTime  time.Duration // of the disks, but not of dir; needs inMemory
+	mounts     []mount
+}
+
+// mount is a mounted file system.
+type mount struct {
+	path string
+	slow *slowdisk.File // its image, if flushes are slow
 }
 
 // openStorage prepares the storage that c asks for in dir. The caller must close it, also after an
 // error.
 func openStorage(ctx context.Context, c config, dir string) (*storage, error) {
-	s := &storage{dir: dir, inMemory: c.diskKind() == memoryDisks, sharedSize: c.diskSize}
+	s := &storage{dir: dir, inMemory: c.diskKind() == memoryDisks, sharedSize: c.diskSize, flushTime: c.flushTime}
 	if !s.inMemory {
 		return s, nil
 	}
-	return s, s.mount(ctx, dir, min(s.sharedSize, stateDiskSize))
+	return s, s.mount(ctx, dir, min(s.sharedSize, stateDiskSize), 0)
 }
 
 func (s *storage) sparse() bool { return s.inMemory && s.sharedSize == 0 }
@@ -50,7 +59,7 @@ func (s *storage) sparse() bool { return s.inMemory && s.sharedSize == 0 }
 func (s *storage) sharedDisk(ctx context.Context, replica int) (string, error) {
 	if replica == len(s.shared) {
 		path := filepath.Join(s.dir, fmt.Sprint("shared", replica+1))
-		if err := s.mount(ctx, path, s.sharedSize); err != nil {
+		if err := s.mount(ctx, path, s.sharedSize, s.flushTime); err != nil {
 			return "", err
 		}
 		s.shared = append(s.shared, path)
@@ -59,9 +68,9 @@ func (s *storage) sharedDisk(ctx context.Context, replica int) (string, error) {
 }
 
 // mount mounts a new XFS. It writes all size bytes first; a size of 0 makes it sparse.
-func (s *storage) mount(ctx context.Context, path string, size int64) (err error) {
+func (s *storage) mount(ctx context.Context, path string, size int64, flushTime time.Duration) (err error) {
 	if !s.inMemory {
-		if err := s.mountImage(ctx, path+".img", path, size); err != nil {
+		if err := s.mountImage(ctx, path+".img", path, size, 0); err != nil {
 			return err
 		}
 		// Without direct I/O, the loop device would read its file from the page cache.
@@ -77,10 +86,27 @@ func (s *storage) mount(ctx context.Context, path string, size int64) (err error
 		return fmt.Errorf("mounting a tmpfs: %w", err)
 	}
 	defer func() { err = errors.Join(err, unix.Unmount(memory, unix.MNT_DETACH)) }() // the loop device keeps it alive
-	return s.mountImage(ctx, filepath.Join(memory, "image"), path, size)
+	return s.mountImage(ctx, filepath.Join(memory, "image"), path, size, flushTime)
 }
 
-func (s *storage) mountImage(ctx context.Context, file, path string, size int64) error {
+func (s *storage) mountImage(ctx context.Context, file, path string, size int64, flushTime time.Duration) error {
+	err := errors.Join(formatImage(ctx, file, size), os.MkdirAll(path, 0o700))
+	m := mount{path: path}
+	if err == nil && flushTime > 0 {
+		m.slow, err = slowdisk.Cover(file, slowdisk.Flush{Time: flushTime})
+	}
+	if err != nil {
+		return err
+	}
+	// An interrupt must not leave it open whether the file system is mounted.
+	if err := peer.Run(context.WithoutCancel(ctx), "mount", "-o", "loop", file, path); err != nil {
+		return errors.Join(err, m.uncover())
+	}
+	s.mounts = append(s.mounts, m)
+	return nil
+}
+
+func formatImage(ctx context.Context, file string, size int64) error {
 	image, err := os.Create(file)
 	if err != nil {
 		return err
@@ -93,29 +119,30 @@ func (s *storage) mountImage(ctx context.Context, file, path string, size int64)
 		_, err = image.Write(zeros)
 		err = errors.Join(err, context.Cause(ctx))
 	}
-	if err := errors.Join(err, image.Sync(), image.Close(), os.MkdirAll(path, 0o700)); err != nil {
+	if err := errors.Join(err, image.Sync(), image.Close()); err != nil {
 		return err
 	}
 	// -K keeps the written pages. The default log of a sparse disk would take 1 GiB of memory.
-	if err := peer.Run(ctx, "mkfs.xfs", "-q", "-K", "-m", "rmapbt=0", "-l", "size=64m", image.Name()); err != nil {
-		return err
+	return peer.Run(ctx, "mkfs.xfs", "-q", "-K", "-m", "rmapbt=0", "-l", "size=64m", file)
+}
+
+func (m mount) uncover() error {
+	if m.slow == nil {
+		return nil
 	}
-	// An interrupt must not leave it open whether the file system is mounted.
-	if err := peer.Run(context.WithoutCancel(ctx), "mount", "-o", "loop", image.Name(), path); err != nil {
-		return err
-	}
-	s.mounts = append(s.mounts, path)
-	return nil
+	return m.slow.Close()
 }
 
 func (s *storage) unmount(path string) error {
-	s.mounts = slices.DeleteFunc(s.mounts, func(mount string) bool { return mount == path })
-	return peer.Run(context.Background(), "umount", path)
+	i := slices.IndexFunc(s.mounts, func(m mount) bool { return m.path == path })
+	m := s.mounts[i]
+	s.mounts = slices.Delete(s.mounts, i, i+1)
+	return errors.Join(peer.Run(context.Background(), "umount", path), m.uncover())
 }
 
 func (s *storage) close() (err error) {
 	for len(s.mounts) > 0 {
-		err = errors.Join(err, s.unmount(s.mounts[len(s.mounts)-1]))
+		err = errors.Join(err, s.unmount(s.mounts[len(s.mounts)-1].path))
 	}
 	return err
 }
