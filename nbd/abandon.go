@@ -33,7 +33,7 @@ func (c *conn) lend(batch []*block.Request) (device int) {
 		if r.older = c.lent.newest; r.older != nil {
 			r.older.newer = r
 		} else {
-			c.loop.enterBusy(time.Duration(r.Start))
+			c.srv.crowd.enter(time.Duration(r.Start))
 		}
 		c.lent.newest = r
 	}
@@ -52,7 +52,7 @@ func (c *conn) takeBack(r *request) {
 		c.lent.newest = r.older
 	}
 	if c.lent.newest == nil {
-		c.loop.leaveBusy()
+		c.srv.crowd.leave()
 	}
 	r.older, r.newer = nil, nil
 	c.release(1)
@@ -106,7 +106,7 @@ func (c *conn) abandon() {
 		c.moving.waiting = append(c.moving.waiting, again)
 	}
 	if c.lent.newest != nil {
-		c.loop.leaveBusy()
+		c.srv.crowd.leave()
 	}
 	c.lent, c.busy = lent{abandoned: c.lent.abandoned + 1}, 0
 	c.room.Broadcast()

@@ -70,7 +70,6 @@ type conn struct {
 	overrun atomic.Pointer[func()] // see Limit; nil without limits
 
 	reader reader // owned by the goroutine with the reader role
-	loop   *loop  // set before the transmission phase
 	member membership
 	sender sender
 	status statusQueue
@@ -149,7 +148,7 @@ func (c *conn) serve() {
 		c.over()
 	default:
 		c.relink()
-		c.loop = c.srv.loopOf(c.volume)
+		c.member.hash = hashOf(c.volume)
 		c.plain.Store(c.waitsThroughStalls())
 		c.reader.age.fresh(c.srv.now())
 		c.srv.running.Go(c.write)

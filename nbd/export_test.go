@@ -58,5 +58,19 @@ func (s *Server) Members() (n int) {
 	return n
 }
 
+// SetCores simulates a number of cores while no connection has joined a loop.
+func (s *Server) SetCores(n int) { s.loops = newLoopSet(n) }
+
+// Loops returns the number of loops in use.
+func (s *Server) Loops() int { return int(s.loops.used.Load()) }
+
+// UseLoops changes the number of loops in use, as the load would.
+func (s *Server) UseLoops(n int) { s.loops.used.Store(int32(n)) }
+
+// LoopOf returns the number of a volume's loop, if n are in use.
+func (s *Server) LoopOf(volume string, n int) int {
+	return s.loops.pick(hashOf(volume), int32(n)).number
+}
+
 // The thresholds of the loops.
 const CrowdSize, CrowdTime, JoinAfter = crowdSize, crowdTime, joinAfter

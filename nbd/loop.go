@@ -1,12 +1,9 @@
 package nbd
 
 import (
-	"hash/fnv"
 	"os"
-	"runtime"
 	"slices"
 	"sync"
-	"sync/atomic"
 	"syscall"
 	"time"
 	"unsafe"
@@ -18,52 +15,15 @@ import (
 
 // This file has the event loops that read many shallow connections together. See LOOPS.md.
 
-const (
-	// coresPerLoop leaves cores for the goroutines that submit and complete a loop's requests.
-	coresPerLoop = 4
-	// A loop is crowded for crowdTime after crowdSize of its connections had requests at once.
-	crowdSize = 8
-	crowdTime = 100 * time.Millisecond
-	// maxRound limits the connections in a round, and so the delay of the first one's requests.
-	maxRound = 64
-)
+// maxRound limits the connections in a round, and so the delay of the first one's requests.
+const maxRound = 64
 
 // loop is a share of a server's connections.
 type loop struct {
-	number       int
-	busy         atomic.Int32 // connections whose Device has requests
-	crowdedUntil atomic.Int64 // on the server's clock
+	number int
 
 	mu     sync.Mutex
 	poller *poller // nil without members
-}
-
-func newLoops() []loop {
-	loops := make([]loop, max(1, runtime.GOMAXPROCS(0)/coresPerLoop))
-	for i := range loops {
-		loops[i].number = i
-	}
-	return loops
-}
-
-// loopOf returns the loop of all connections to a volume.
-func (s *Server) loopOf(volume string) *loop {
-	h := fnv.New32a()
-	_, _ = h.Write([]byte(volume))
-	return &s.loops[h.Sum32()%uint32(len(s.loops))]
-}
-
-// enterBusy counts a connection whose Device had no request.
-func (l *loop) enterBusy(now time.Duration) {
-	if l.busy.Add(1) >= crowdSize {
-		l.crowdedUntil.Store(int64(now + crowdTime))
-	}
-}
-
-func (l *loop) leaveBusy() { l.busy.Add(-1) }
-
-func (l *loop) crowded(now time.Duration) bool {
-	return l.busy.Load() >= crowdSize || int64(now) < l.crowdedUntil.Load()
 }
 
 // join makes a connection a member. The first member starts the poller.
@@ -119,15 +79,16 @@ func (p *poller) run() {
 // drain runs rounds until no member has input.
 func (p *poller) drain() {
 	// Every poll reports all members with input, so later input has arrived after it began.
-	for since := p.srv.now(); ; {
-		began := p.srv.now()
+	since := p.srv.now()
+	for began := since; ; {
 		if p.poll(); len(p.ready) == 0 {
 			return
 		}
 		for conns := range slices.Chunk(p.ready, maxRound) {
 			p.runRound(conns, since)
 		}
-		since = began
+		since, began = began, p.srv.now()
+		p.srv.loops.worked(since, began)
 	}
 }
 

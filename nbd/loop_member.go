@@ -50,9 +50,12 @@ func roundDeviceOf(dev block.Device) (roundDevice, bool) {
 
 // membership lends a connection's reader role to a loop, while the reader goroutine sleeps.
 type membership struct {
+	hash uint64 // of the volume; set before the transmission phase
+
 	mu     sync.Mutex  // the poller holds it during the connection's turn
 	poller *poller     // nil unless the role is lent
 	wake   *time.Timer // wakes the reader goroutine
+	among  int32       // the number of loops in use when the poller's loop was last selected
 	inPart bool        // wake is set to partTime
 	leaves bool        // the input of this turn needs the reader goroutine
 }
@@ -67,7 +70,7 @@ func (rd *reader) countShallow(inflight int) {
 
 // suitsLoop reports whether a connection without input should wait in its loop.
 func (c *conn) suitsLoop() bool {
-	if rd := &c.reader; rd.shallow < joinAfter || !c.loop.crowded(rd.readAt) {
+	if rd := &c.reader; rd.shallow < joinAfter || !c.srv.crowd.present(rd.readAt) {
 		return false
 	}
 	c.mu.Lock()
@@ -82,17 +85,19 @@ func (c *conn) suitsLoop() bool {
 func (c *conn) sleepInLoop() {
 	m := &c.member
 	c.reader.shallow = 0
-	p, err := c.loop.join(c)
+	among := c.srv.loops.used.Load()
+	l := c.srv.loops.pick(m.hash, among)
+	p, err := l.join(c)
 	if err != nil {
 		return
 	}
-	defer c.loop.leave(c)
+	defer l.leave(c)
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if p.epoll.control(unix.EPOLL_CTL_ADD, c.link.fd, unix.EPOLLIN) != nil {
 		return
 	}
-	m.poller, m.inPart, m.wake = p, false, time.NewTimer(time.Hour)
+	m.poller, m.among, m.inPart, m.wake = p, among, false, time.NewTimer(time.Hour)
 	m.wake.Stop()
 	m.mu.Unlock()
 	select {
@@ -193,7 +198,7 @@ func (c *conn) endTurn(in *round.Round, stalled bool) {
 		c.abort(errHeldUp)
 	}
 	inPart, progress := rd.w > 0 || c.heldByTLS() > 0, len(rd.batch) > 0
-	if late || m.leaves || !c.loop.crowded(rd.readAt) || !c.submitIn(in, inPart) {
+	if late || m.leaves || !c.srv.crowd.present(rd.readAt) || c.changesLoop() || !c.submitIn(in, inPart) {
 		c.endMembership()
 		return
 	}
@@ -204,6 +209,17 @@ func (c *conn) endTurn(in *round.Round, stalled bool) {
 		m.wake.Stop()
 	}
 	m.inPart = inPart
+}
+
+// changesLoop reports whether the member's volume now belongs to another loop. Called with
+// member.mu held.
+func (c *conn) changesLoop() bool {
+	m, among := &c.member, c.srv.loops.used.Load()
+	if among == m.among {
+		return false
+	}
+	m.among = among
+	return c.srv.loops.pick(m.hash, among) != m.poller.loop
 }
 
 // submitIn passes the batch to the Device. If it returns false, it has done nothing.

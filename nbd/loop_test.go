@@ -20,7 +20,7 @@ import (
 )
 
 // crowd is a server whose Devices suit a loop, and whose clocks the test moves. Parked writes keep
-// the loop crowded.
+// it crowded.
 type crowd struct {
 	*served
 	now, boot        atomic.Int64
@@ -53,6 +53,17 @@ func (c *crowd) Submit(bool) {
 }
 
 func serveCrowd(t testing.TB, change func(*nbd.Config, *served)) *crowd {
+	c := serveForCrowd(t, change)
+	c.SetCores(2) // the tests expect one loop
+	for range nbd.CrowdSize {
+		c.park(c.enter(t, false))
+	}
+	c.awaitCrowd(t)
+	return c
+}
+
+// serveForCrowd starts the server, which is not crowded yet.
+func serveForCrowd(t testing.TB, change func(*nbd.Config, *served)) *crowd {
 	c := new(crowd)
 	c.served = serve(t, func(cfg *nbd.Config, s *served) {
 		c.held = parked(s.volume)
@@ -63,13 +74,18 @@ func serveCrowd(t testing.TB, change func(*nbd.Config, *served)) *crowd {
 		}
 	})
 	c.SetClock(func() time.Duration { return time.Duration(c.now.Load()) })
-	for range nbd.CrowdSize {
-		p := c.enter(t, false)
-		t.Cleanup(p.close)
-		p.write(1, size-4096, block4k(1))
-	}
-	testkit.Eventually(t, 20*time.Second, "the crowd", func() bool { return c.held.Load() == nbd.CrowdSize })
 	return c
+}
+
+// park keeps a connection busy.
+func (c *crowd) park(p *peer) {
+	p.t.Cleanup(p.close)
+	p.write(1, size-4096, block4k(1))
+}
+
+func (c *crowd) awaitCrowd(t testing.TB) {
+	t.Helper()
+	testkit.Eventually(t, 20*time.Second, "the crowd", func() bool { return c.held.Load() == nbd.CrowdSize })
 }
 
 // join makes a connection a member of the loop.
@@ -337,7 +353,8 @@ func TestLoopAllocatesNothing(t *testing.T) {
 		t.Skip("the race detector empties pools")
 	}
 	c := serveCrowd(t, nil)
-	c.volume.Hold = nil // it allocates
+	c.SetCores(manyCores) // the loop measures its load
+	c.volume.Hold = nil   // it allocates
 	p, out, in := c.member(t), writeBytes(0, block4k(2)), make([]byte, wire.SimpleReplySize)
 	if n := testkit.SteadyAllocs(100, func() {
 		_, _ = p.nc.Write(out)

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"log/slog"
 	"net"
+	"runtime"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -106,7 +107,8 @@ type Server struct {
 	quiet    atomic.Int64 // log lines suppressed by noise
 
 	spinners *spinners
-	loops    []loop
+	loops    *loopSet
+	crowd    crowd
 
 	beat  atomic.Int64  // boot time of the last heartbeat, nanoseconds
 	stall atomic.Uint64 // stalls so far; see heartbeat.go
@@ -141,7 +143,7 @@ func New(c Config) (*Server, error) {
 		conns:     map[*conn]struct{}{},
 		stop:      make(chan struct{}),
 		spinners:  newSpinners(),
-		loops:     newLoops(),
+		loops:     newLoopSet(runtime.GOMAXPROCS(0)),
 	}
 	return s, nil
 }

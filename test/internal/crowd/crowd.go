@@ -15,12 +15,12 @@ import (
 )
 
 const (
-	volumes = 24 // enough to crowd at least one of two loops
+	volumes = 24 // enough to crowd a server, and to share two loops
 	// Written is the length of the range at the start of each volume that its writer overwrites.
 	Written = 32 * rig.BlockSize
 )
 
-// WithLoops returns the Overrides of three servers that have n event loops on any machine.
+// WithLoops returns the Overrides of three servers that use up to n event loops on any machine.
 func WithLoops(n int) []cluster.Options {
 	return slices.Repeat([]cluster.Options{{Env: []string{fmt.Sprint("GOMAXPROCS=", 4*n)}}}, 3)
 }
