@@ -71,6 +71,9 @@ func (b *Batch) Round() *round.Round {
 	return b.round
 }
 
+// hasCaller reports whether the batch belongs to the reader of a single volume. b may be nil.
+func (b *Batch) hasCaller() bool { return b != nil && b.caller != nil }
+
 // add notes a posted transfer. Without a batch, it submits the transfer.
 func (b *Batch) add(q *Queue, kind *verdict, bytes int64) {
 	switch {
@@ -85,7 +88,7 @@ func (b *Batch) add(q *Queue, kind *verdict, bytes int64) {
 
 // keep queues a task for Run, if the batch may be able to wait for it. b may be nil.
 func (b *Batch) keep(t *task) bool {
-	if op := t.IO.Op; b == nil || b.caller == nil || op != block.OpRead && op != block.OpWrite || t.IO.Length > inlineSize || t.slow() {
+	if op := t.IO.Op; !b.hasCaller() || op != block.OpRead && op != block.OpWrite || t.IO.Length > inlineSize || t.slow() {
 		return false
 	}
 	b.kept = true

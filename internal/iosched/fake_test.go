@@ -128,6 +128,7 @@ type fake struct {
 	uncached  bool // the page cache cannot serve it
 	mustQuery bool // TryReserve fails
 	full      bool
+	clean     bool  // TrySync succeeds
 	err       error // of transfers
 	syncErr   error
 	transfer  time.Duration // the time of a transfer
@@ -172,6 +173,16 @@ func (f *fake) TryPost(_ *block.IO, c block.Completion) bool {
 	}
 	return f.direct
 }
+
+func (f *fake) TryCommit(_ *block.IO, c block.Completion) bool {
+	if f.direct {
+		f.rig.note("TryCommit")
+		f.posted = append(f.posted, c)
+	}
+	return f.direct
+}
+
+func (f *fake) TrySync(g block.Generation) bool { return f.clean && g == 7 }
 
 func (f *fake) Submit(wait bool) {
 	posted := f.posted

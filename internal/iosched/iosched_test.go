@@ -88,13 +88,29 @@ func TestPostedDurableWriteSyncsAfterItsWrite(t *testing.T) {
 	run(t, func(r *rig) {
 		f := r.replica(&fake{direct: true, transfer: time.Second, flush: time.Second, err: errBroken})
 		f.queue.Start(r.durable(), nil)
-		r.expect("TryPost, Submit false")
+		r.expect("TryCommit, Submit false")
 		time.Sleep(1500 * time.Millisecond)
 		if got := r.take(); got[0] != "write: broken" || !slices.Contains(got, "Sync 7") || !slices.Contains(got, "settle write") {
 			t.Errorf("after the write: %q", got)
 		}
 		time.Sleep(time.Second)
 		r.expect("sync done, settle sync")
+	})
+}
+
+// The commits of a round need no worker, and both results of each are settled together.
+func TestCommitsOfARoundAreSingleOperations(t *testing.T) {
+	run(t, func(r *rig) {
+		var in round.Round
+		var b Batch
+		b.BeginIn(&in)
+		r.replica(&fake{direct: true, clean: true}).queue.Start(r.durable(), &b)
+		r.replica(&fake{direct: true, clean: true, transfer: time.Second}).queue.Start(r.durable(), &b)
+		b.End()
+		in.End()
+		time.Sleep(2 * time.Second)
+		const results = "write done, sync done, settle write, settle sync"
+		r.expect("TryCommit, TryCommit, Submit false, Submit false, " + results + ", " + results)
 	})
 }
 

@@ -20,7 +20,7 @@ type Request struct {
 	Synced block.Completion
 }
 
-// Replica has the ways to execute an operation, among which a Queue chooses. The methods are those
+// Replica has the ways to execute an operation, among which a Queue chooses. Most methods are those
 // of member.Base.
 type Replica interface {
 	// TryReserve is a Reserve that does not wait. If it returns false, it had no effect.
@@ -30,6 +30,11 @@ type Replica interface {
 
 	TryPost(io *block.IO, c block.Completion) bool
 	Submit(wait bool)
+
+	// TryCommit is a TryPost that may also make the write durable, before it completes c.
+	TryCommit(io *block.IO, c block.Completion) bool
+	// TrySync reports, without waiting, whether Sync would succeed with nothing to do.
+	TrySync(g block.Generation) bool
 
 	TryRead(g block.Generation, p []byte, off int64) (done bool, err error)
 	WriteCached(io *block.IO) (done bool, err error)
@@ -72,7 +77,12 @@ func (q *Queue) post(t *task, in *Batch) bool {
 	if t.IO.Op != block.OpRead && t.IO.Op != block.OpWrite {
 		return false
 	}
-	if t.beginTiming(); !q.replica.TryPost(t.IO, t) {
+	post := Replica.TryCommit
+	if !t.durable || in.hasCaller() { // a client that has a reader to itself gets its write answered first
+		t.beginTiming()
+		post = Replica.TryPost
+	}
+	if !post(q.replica, t.IO, t) {
 		return false
 	}
 	in.add(q, kind, length)

@@ -67,16 +67,23 @@ func (t *task) endTiming(err error) {
 func (t *task) Complete(err error) {
 	t.endTiming(err)
 	t.Done.Complete(err)
-	if t.Synced != nil { // only now, so that the write is answered first
-		sync := t.queue.newTask(Request{Context: t.Context, Done: t.Synced}, t.generation)
-		sync.durable = true
-		t.queue.disk.put(sync)
+	if !t.durable {
+		return
 	}
+	if t.queue.replica.TrySync(t.generation) {
+		t.Synced.Complete(nil)
+		return
+	}
+	sync := t.queue.newTask(Request{Context: t.Context, Done: t.Synced}, t.generation)
+	sync.durable, t.Synced = true, nil
+	t.queue.disk.put(sync) // only now, so that the write is answered first
 }
 
 // Settle implements block.Completion.
 func (t *task) Settle() {
-	t.Done.Settle()
+	if t.Done.Settle(); t.Synced != nil {
+		t.Synced.Settle()
+	}
 	t.free()
 }
 
@@ -90,7 +97,7 @@ func (t *task) execute() {
 			return
 		}
 		t.Done.Settle()
-		t.Done = t.Synced
+		t.Done, t.Synced = t.Synced, nil
 	}
 	t.Done.Complete(t.sync())
 }

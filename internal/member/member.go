@@ -121,6 +121,12 @@ func (r *Replica) startLocally() *Replica {
 	return r
 }
 
+// TryCommit is an ordinary TryPost. A replica that can do better has its own Start.
+func (r *Replica) TryCommit(io *block.IO, c block.Completion) bool { return r.TryPost(io, c) }
+
+// TrySync always leaves the sync to Sync.
+func (*Replica) TrySync(block.Generation) bool { return false }
+
 // withOptional returns the view of a local replica, without its Starter.
 func withOptional(b Base) *Replica {
 	none := absent{b}

@@ -31,7 +31,7 @@ type content interface {
 type requests interface {
 	TryRead(p []byte, off int64) bool
 	Write(w *block.IO, mode volume.Wait) (done bool, err error)
-	Post(w *block.IO, c block.Completion) bool
+	Post(w *block.IO, c block.Completion, commit bool) bool
 	Submit(wait bool)
 	Sync() error
 }

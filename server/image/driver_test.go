@@ -60,6 +60,7 @@ type paths struct {
 	posted     int // asynchronous writes to head.img
 	concurrent int // those that completed while another transfer was in flight
 	duringSave int // writes that queued for the next batch of saves while one was running
+	durable    int // those that carried their own sync
 	blocking   int
 }
 
@@ -162,6 +163,9 @@ func (d *driver) interleave(op vfstest.Op) {
 		d.seen.posted++
 		d.seen.concurrent += min(1, len(d.queue.InFlight()))
 	}
+	if op.Posted && op.Kind == "datasync" {
+		d.seen.durable++
+	}
 	if d.interleaved || !slices.Contains([]string{"read", "write", "datasync"}, op.Kind) {
 		return
 	}
@@ -215,13 +219,21 @@ func (d *driver) start(r *request) {
 	switch {
 	case w == nil:
 		d.spawn(func() { r.end(r.call()) })
-	case !d.oneIn(16) && (d.inline(r) || i.Post(w, r)):
+	case !d.oneIn(16) && (d.inline(r) || d.post(r)):
 	case w.Op == block.OpRead:
 		d.spawn(func() { r.end(i.ReadAt(w.Data, w.Offset)) })
 	default:
 		d.seen.blocking++
 		d.spawn(func() { r.end(i.Write(w)) })
 	}
+}
+
+// post posts a request, and some writes as commits.
+func (d *driver) post(r *request) bool {
+	if r.changes() && d.oneIn(2) {
+		return d.image.PostCommit(r.io, r)
+	}
+	return d.image.Post(r.io, r)
 }
 
 // inline tries to execute a request in the page cache.

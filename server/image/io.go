@@ -60,7 +60,20 @@ func (i *Image) WriteCached(w *block.IO) (done bool, err error) {
 // whole blocks; a write must also use aligned memory and go to dirty regions. If Post
 // returns false it had no effect, and a write's credit is still held. Otherwise c is completed and
 // settled once, from another goroutine or in Submit.
-func (i *Image) Post(w *block.IO, c block.Completion) bool { return i.content.Post(w, c) }
+func (i *Image) Post(w *block.IO, c block.Completion) bool { return i.content.Post(w, c, false) }
+
+// PostCommit is Post for a write that a sync is going to follow. It may make the write durable
+// before it completes c, so that TrySync succeeds.
+func (i *Image) PostCommit(w *block.IO, c block.Completion) bool { return i.content.Post(w, c, true) }
+
+// TrySync reports whether Sync would succeed with nothing to do. It never waits.
+func (i *Image) TrySync() bool {
+	if i.handle.Enter() != nil {
+		return false
+	}
+	defer i.handle.Leave()
+	return !i.handle.Index.Unsynced()
+}
 
 // Submit starts the operations that Post queued. If wait is set it may block on the disk, which is
 // faster when the caller has no other work.

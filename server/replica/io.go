@@ -9,6 +9,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/iosched"
 	"github.com/gabion-storage/gabion/internal/member"
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image"
 )
 
 var _ member.Local = (*Copy)(nil)
@@ -96,18 +97,29 @@ func (c *Copy) Submit(wait bool) { c.ticket.Load().img.Submit(wait) }
 // TryPost queues a read or write for the next Submit, if the disk can execute it asynchronously. If
 // it returns false it had no effect, and a write's credit is still held. Otherwise done is
 // completed and settled once, from another goroutine or in Submit.
-func (c *Copy) TryPost(io *block.IO, done block.Completion) bool {
+func (c *Copy) TryPost(io *block.IO, done block.Completion) bool { return c.post(io, done, false) }
+
+// TryCommit is TryPost for a write that a sync is going to follow; see image.Image.PostCommit.
+func (c *Copy) TryCommit(io *block.IO, done block.Completion) bool { return c.post(io, done, true) }
+
+func (c *Copy) post(io *block.IO, done block.Completion, commit bool) bool {
 	img, err := c.enter(io.Generation)
 	if err != nil {
 		return false // Read or Write will report the error
 	}
 	c.slot.neighbours.use(c.seat)
 	p := postings.Get().(*posted)
-	p.copy, p.read, p.done, p.began = c, io.Op == block.OpRead, done, c.slot.timing.beginWrite(io)
-	if img.Post(io, p) {
+	p.copy, p.read, p.commit, p.done = c, io.Op == block.OpRead, commit, done
+	post := (*image.Image).Post
+	if commit {
+		p.began, post = c.slot.timing.flush.Begin(latency.Now()), (*image.Image).PostCommit
+	} else {
+		p.began = c.slot.timing.beginWrite(io)
+	}
+	if post(img, io, p) {
 		return true
 	}
-	c.slot.timing.endWrite(p.began, false)
+	p.endTiming(false)
 	p.free()
 	c.seat.exit()
 	return false
@@ -115,10 +127,11 @@ func (c *Copy) TryPost(io *block.IO, done block.Completion) bool {
 
 // posted is an asynchronous operation that has passed the fence.
 type posted struct {
-	copy  *Copy
-	read  bool
-	done  block.Completion
-	began latency.Instant // 0: it is not timed
+	copy   *Copy
+	read   bool
+	commit bool // it is timed as a sync
+	done   block.Completion
+	began  latency.Instant // 0: it is not timed
 }
 
 var postings = sync.Pool{New: func() any { return new(posted) }}
@@ -128,10 +141,18 @@ func (p *posted) Complete(err error) {
 	if p.copy.seat.exit(); p.read {
 		err = p.copy.rangeError(err)
 	} else {
-		p.copy.slot.timing.endWrite(p.began, err == nil)
+		p.endTiming(err == nil)
 		err = p.copy.noteSpace(err)
 	}
 	p.done.Complete(err)
+}
+
+func (p *posted) endTiming(succeeded bool) {
+	if timing := &p.copy.slot.timing; p.commit {
+		timing.flush.End(p.began, latency.Now(), succeeded)
+	} else {
+		timing.endWrite(p.began, succeeded)
+	}
 }
 
 // Settle implements block.Completion.
@@ -190,4 +211,14 @@ func (c *Copy) Sync(_ context.Context, g block.Generation) error {
 	err = img.Sync()
 	c.slot.timing.flush.End(began, latency.Now(), err == nil)
 	return c.noteSpace(err)
+}
+
+// TrySync reports whether Sync would succeed with nothing to do. It never waits.
+func (c *Copy) TrySync(g block.Generation) bool {
+	img, err := c.enter(g)
+	if err != nil {
+		return false // Sync will report the error
+	}
+	defer c.seat.exit()
+	return img.TrySync()
 }

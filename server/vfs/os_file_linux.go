@@ -22,6 +22,7 @@ type osFile struct {
 	direct bool // RWF_NOWAIT does not keep direct I/O from waiting for the device
 	// A direct file has separate queues, so that reads do not wait for writes.
 	reads, writes *queue
+	durable       durableFD
 	// The kernel refused RWF_NOWAIT on this file once, so it always will.
 	noTryRead, noTryWrite atomic.Bool
 }
@@ -86,11 +87,11 @@ func (f *osFile) TryWriteAt(p []byte, off int64) (int, error) {
 }
 
 func (f *osFile) PostRead(p []byte, off int64, c block.Completion) bool {
-	return f.direct && f.reads.post(iocbRead, f.fd, p, off, c)
+	return f.direct && f.reads.post(operation{opcode: iocbRead, fd: f.fd, data: p, off: off, done: c})
 }
 
 func (f *osFile) PostWrite(p []byte, off int64, c block.Completion) bool {
-	return f.direct && f.writes.post(iocbWrite, f.fd, p, off, c)
+	return f.direct && f.writes.post(operation{opcode: iocbWrite, fd: f.fd, data: p, off: off, done: c})
 }
 
 func (f *osFile) Submit(wait bool) {
@@ -130,6 +131,7 @@ func (f *osFile) try(call uintptr, refused *atomic.Bool, p []byte, off int64) (i
 }
 
 func (f *osFile) Datasync() error {
+	f.prepareDurable()
 	return wrapSync("datasync", f.name, retry(func() error { return unix.Fdatasync(f.fd) }))
 }
 
@@ -192,12 +194,17 @@ func (f *osFile) CloneFrom(src File, srcOff, off, length int64) error {
 // writeBack writes back a range and waits for it. The kernel reports a write-back error once per
 // open file description, and Datasync must see that error, so writeBack opens its own.
 func (f *osFile) writeBack(off, length int64) error {
-	fd, err := unix.Open("/proc/self/fd/"+strconv.Itoa(f.fd), unix.O_RDONLY|unix.O_CLOEXEC, 0)
+	fd, err := f.reopen(unix.O_RDONLY)
 	if err != nil {
 		return err
 	}
 	defer unix.Close(fd)
 	return unix.SyncFileRange(fd, off, length, unix.SYNC_FILE_RANGE_WAIT_BEFORE|unix.SYNC_FILE_RANGE_WRITE|unix.SYNC_FILE_RANGE_WAIT_AFTER)
+}
+
+// reopen returns a new open file description of the file.
+func (f *osFile) reopen(flags int) (fd int, err error) {
+	return unix.Open("/proc/self/fd/"+strconv.Itoa(f.fd), flags|unix.O_CLOEXEC, 0)
 }
 
 func (f *osFile) Stat() (Info, error) {
@@ -210,5 +217,6 @@ func (f *osFile) Stat() (Info, error) {
 
 func (f *osFile) Close() error {
 	f.inode.release()
+	f.durable.close()
 	return wrap("close", f.name, unix.Close(f.fd))
 }

@@ -1,6 +1,7 @@
 package vfs
 
 import (
+	"errors"
 	"os"
 	"sync"
 	"time"
@@ -55,11 +56,31 @@ func newQueue(r *ring, p *pool, locks *sync.RWMutex) *queue {
 // ringSize limits the asynchronous operations in flight. Further ones use blocking calls.
 const ringSize = 1024
 
-// slot is one operation.
+// operation is a read or a write.
+type operation struct {
+	opcode    uint16
+	fd        int
+	data      []byte
+	off       int64
+	done      block.Completion
+	durableIn *osFile // the file, if it is a durable write
+}
+
+// result interprets the outcome of the operation: the bytes transferred, or a negated errno.
+func (o *operation) result(n int64) error {
+	switch {
+	case n == int64(len(o.data)):
+		return nil
+	case n < 0 && o.durableIn != nil:
+		return o.durableIn.durableFailure(unix.Errno(-n))
+	}
+	return ErrWouldBlock
+}
+
+// slot is an operation in flight. It keeps the buffer alive while the kernel uses it.
 type slot struct {
+	operation
 	cb   iocb
-	data []byte // keeps the buffer alive while the kernel uses it
-	done block.Completion
 	next *slot
 }
 
@@ -122,8 +143,8 @@ func (r *ring) close() {
 }
 
 // post queues an operation. If it returns false, it had no effect.
-func (q *queue) post(opcode uint16, fd int, p []byte, off int64, c block.Completion) bool {
-	r := q.ring
+func (q *queue) post(o operation) bool {
+	r, p := q.ring, o.data
 	r.start.Do(r.open)
 	if r.ctx == 0 || len(p) == 0 {
 		return false
@@ -136,8 +157,8 @@ func (q *queue) post(opcode uint16, fd int, p []byte, off int64, c block.Complet
 	}
 	r.busy++
 	r.free, s.next = s.next, nil
-	s.data, s.done = p, c
-	s.cb.opcode, s.cb.fd, s.cb.offset = opcode, uint32(fd), off
+	s.operation = o
+	s.cb.opcode, s.cb.fd, s.cb.offset = o.opcode, uint32(o.fd), o.off
 	s.cb.buf, s.cb.length = uint64(uintptr(unsafe.Pointer(&p[0]))), uint64(len(p))
 	q.posted = append(q.posted, &s.cb)
 	q.bytes += len(p)
@@ -189,7 +210,7 @@ func (r *ring) submit(list []*iocb) {
 	for len(list) > 0 {
 		n, _, errno := unix.Syscall(unix.SYS_IO_SUBMIT, r.ctx, uintptr(len(list)), uintptr(unsafe.Pointer(&list[0])))
 		if errno != 0 { // the error applies to the first operation
-			r.finish(&r.slots[list[0].data], -1).Settle()
+			r.finish(&r.slots[list[0].data], 0).Settle()
 			n = 1
 		}
 		list = list[n:]
@@ -202,25 +223,24 @@ func (r *ring) do(s *slot) {
 	if s.cb.opcode == iocbRead {
 		call = unix.Pread
 	}
-	n, _ := call(int(s.cb.fd), s.data, s.cb.offset) // n is -1 on error
+	n, err := call(s.fd, s.data, s.off)
+	if errno, failed := errors.AsType[unix.Errno](err); failed {
+		n = -int(errno)
+	}
 	r.finish(s, int64(n)).Settle()
 }
 
-// finish frees a slot and completes its operation, which transferred n bytes. The caller must call
-// Settle on the result.
+// finish frees a slot and completes its operation with the outcome n. The caller must call Settle on
+// the result.
 func (r *ring) finish(s *slot, n int64) block.Completion {
 	r.mu.Lock()
-	c, whole := s.done, n == int64(len(s.data))
-	s.data, s.done = nil, nil
+	o := s.operation
+	s.operation = operation{}
 	s.next, r.free = r.free, s
 	r.busy--
 	r.mu.Unlock()
-	if whole {
-		c.Complete(nil)
-	} else {
-		c.Complete(ErrWouldBlock)
-	}
-	return c
+	o.done.Complete(o.result(n))
+	return o.done
 }
 
 // reap delivers completions until the ring is closed.

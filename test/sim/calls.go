@@ -56,14 +56,14 @@ func (v *volume) reply(k kind, m *member, err error, answer func(error)) {
 
 // transfer is call for a client's read or write, which the disk's scheduler posts or gives to a
 // worker. In both cases, ended then runs on the replica's node.
-func (v *volume) transfer(k kind, m *member, io *block.IO, ended, answer func(error)) {
+func (v *volume) transfer(k kind, m *member, io *block.IO, commit bool, ended, answer func(error)) {
 	h := m.disk.host
 	life := h.server.life
 	answer = m.expect(answer)
 	m.loadData(k, int64(len(io.Data)))
 	m.there(v.delay(k), func() {
 		if h.server.life == life && !h.dead {
-			m.start(k, io, func(err error) {
+			m.start(k, io, commit, func(err error) {
 				ended(err)
 				v.reply(k, m, err, answer)
 			})
@@ -157,7 +157,7 @@ func (v *volume) read(io *primary.IO, done func(error)) {
 		header = 16 // the data follows an NBD reply header, so it is not aligned
 	}
 	r.Data = vfs.AlignedBuffer(header + int(r.Length))[header:]
-	v.transfer(reads, m, &r, func(error) {}, func(err error) {
+	v.transfer(reads, m, &r, false, func(error) {}, func(err error) {
 		copy(io.Data, r.Data)
 		done(err)
 	})
@@ -170,7 +170,7 @@ func (v *volume) write(io *primary.IO, done func(error)) {
 	if io.Chained = io.EarlySync && memberOf(m).chains(w.Sequence); io.Chained {
 		chained = v.prepareSync(io.Copy)
 	}
-	v.transfer(writes, memberOf(m), &w, func(err error) {
+	v.transfer(writes, memberOf(m), &w, io.Chained, func(err error) {
 		v.effects++
 		v.noteWrite(m, r, err)
 		v.tracef("disk %d: %s [%d, +%d) seq %d: %s", diskOf(m), w.Op, w.Offset, w.Length, w.Sequence, outcome(err))
@@ -185,7 +185,10 @@ func (v *volume) prepareSync(cp *primary.Copy) (begin func()) {
 	m := cp.Member
 	return v.prepare(syncs, m, func() error {
 		memberOf(m).disk.posted.meet(v.id, "a sync")
-		err := m.Sync(context.Background(), v.core.Generation())
+		var err error
+		if g := v.core.Generation(); !memberOf(m).TrySync(g) {
+			err = m.Sync(context.Background(), g)
+		}
 		v.noteSync(m, err)
 		v.tracef("disk %d: sync: %s", diskOf(m), outcome(err))
 		return err

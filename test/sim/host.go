@@ -153,7 +153,9 @@ func (d *disk) meetRules(op vfstest.Op) error {
 	if err != nil && op.Kind == "read" {
 		d.readArmed = false
 	}
-	if err != nil && op.Posted {
+	if op.Posted && op.Kind == "datasync" {
+		d.host.count("posted: durable write")
+	} else if err != nil && op.Posted {
 		op.Posted = false
 		d.doomed[op] = err
 	}

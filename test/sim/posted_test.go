@@ -8,6 +8,7 @@ import (
 // postedRows are the counts that show that runs take the asynchronous path, and what meets it there.
 var postedRows = []string{
 	"posted: read", "posted: write", "posted: write after a save", "posted: reordered", "posted: failed retry",
+	"posted: durable write",
 	"posted: meets another operation", "posted: meets a sync", "posted: meets a seal", "posted: meets a kill",
 	"posted: meets a power cut", "posted: meets the start of a snapshot or clone",
 	"posted: meets the commit of a snapshot or clone",

@@ -14,12 +14,13 @@ type scheduled struct {
 	*replica.Copy
 	member *member
 	kind   kind
+	commit bool // the operation is a write with a chained sync
 }
 
 // start starts a read or write, as the primary's driver and a link's server do. Each has its own
 // scheduler, so that its worker is delayed separately.
-func (m *member) start(k kind, io *block.IO, done func(error)) {
-	s := &scheduled{Copy: m.Copy, member: m, kind: k}
+func (m *member) start(k kind, io *block.IO, commit bool, done func(error)) {
+	s := &scheduled{Copy: m.Copy, member: m, kind: k, commit: commit}
 	iosched.New(s.spawn).Queue(s).Start(iosched.Request{
 		Context: context.Background(), IO: io, Reserved: m.link == nil && io.Op.Mutates(), Done: &result{disk: m.disk, done: done},
 	}, nil)
@@ -41,10 +42,15 @@ func (s *scheduled) spawn(worker func()) {
 // filled the disk, because the loop that refreshes it does not run here.
 func (s *scheduled) TryReserve(io *block.IO) bool { return s.Reserve(io) == nil }
 
-// TryPost implements iosched.Replica.
+// TryPost implements iosched.Replica. The sync of a commit stays a separate event, so that faults can
+// fall between the two.
 func (s *scheduled) TryPost(io *block.IO, c block.Completion) bool {
 	p, volume := s.member.disk.posted, s.member.volume
-	if !s.Copy.TryPost(io, &posting{Completion: c, on: p, volume: volume}) {
+	post := s.Copy.TryPost
+	if s.commit && p.chance(75) {
+		post = s.Copy.TryCommit
+	}
+	if !post(io, &posting{Completion: c, on: p, volume: volume}) {
 		return false
 	}
 	p.count("posted: %s", io.Op)

@@ -13,7 +13,7 @@ type Op struct {
 	Name   string // the file or directory, one component (a path for FS.OpenDir)
 	Offset int64
 	Length int64
-	Posted bool // an asynchronous read or write, which is about to complete
+	Posted bool // an asynchronous read or write that is about to complete, or the sync in a durable one
 }
 
 // Kinds are the operations a Hook sees.
@@ -185,7 +185,11 @@ func (f *hookFile) PostRead(p []byte, off int64, c block.Completion) bool {
 }
 
 func (f *hookFile) PostWrite(p []byte, off int64, c block.Completion) bool {
-	return f.posts.write(p, off, c)
+	return f.posts.write(p, off, c, false)
+}
+
+func (f *hookFile) PostDurable(p []byte, off int64, c block.Completion) bool {
+	return f.posts.write(p, off, c, true)
 }
 
 func (f *hookFile) Submit(wait bool) { f.posts.submit(wait) }

@@ -133,7 +133,11 @@ func (f *memFile) PostRead(p []byte, off int64, c block.Completion) bool {
 }
 
 func (f *memFile) PostWrite(p []byte, off int64, c block.Completion) bool {
-	return f.posts.write(p, off, c)
+	return f.posts.write(p, off, c, false)
+}
+
+func (f *memFile) PostDurable(p []byte, off int64, c block.Completion) bool {
+	return f.posts.write(p, off, c, true)
 }
 
 func (f *memFile) Submit(wait bool) { f.posts.submit(wait) }
@@ -160,6 +164,21 @@ func (f *memFile) Datasync() error {
 	if len(f.n.sizes) > 0 {
 		// The size becomes durable only as far as needed to read the written data.
 		f.n.sizes = []int64{max(f.n.sizes[0], min(f.n.size, f.n.writtenEnd))}
+	}
+	return nil
+}
+
+// syncRange makes a range of whole blocks durable, and the size as far as the range needs it.
+func (f *memFile) syncRange(off, length int64) error {
+	if err := f.enter("datasync"); err != nil {
+		return err
+	}
+	defer f.m.mu.Unlock()
+	for at := off; at < off+length; at += memBlock {
+		delete(f.n.older, at/memBlock)
+	}
+	for n, size := range f.n.sizes {
+		f.n.sizes[n] = max(size, off+length)
 	}
 	return nil
 }

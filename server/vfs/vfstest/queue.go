@@ -1,6 +1,7 @@
 package vfstest
 
 import (
+	"errors"
 	"math/rand/v2"
 	"slices"
 	"sync"
@@ -108,6 +109,8 @@ type Transfer struct {
 	data  []byte
 	moved int // bytes
 	done  block.Completion
+
+	durable bool
 }
 
 func (t *Transfer) advance() {
@@ -124,21 +127,38 @@ func (t *Transfer) moveUpTo(end int) error {
 	return err
 }
 
-// finish moves the remaining data. As vfs.File specifies, its error does not reveal the cause.
+// finish moves the remaining data. As package vfs specifies, its error does not reveal the cause,
+// unless the device has failed a durable write.
 func (t *Transfer) finish() error {
-	var err error
-	if t.file.hook != nil {
-		err = t.file.hook(t.Op)
-	}
+	err := t.file.call(t.Op)
 	switch q := t.file.queue; {
 	case err != nil:
 		_ = t.moveUpTo(min(shortOf(err), len(t.data))) // it fails anyway
 	case q.oneIn(q.FailOneIn):
 		t.advance()
-	case t.moveUpTo(len(t.data)) == nil:
-		return nil
+		err = vfs.ErrWouldBlock
+	default:
+		if err = t.moveUpTo(len(t.data)); err == nil && t.durable {
+			err = t.sync()
+		}
+	}
+	if err == nil || t.durable && errors.Is(err, block.ErrIO) {
+		return err
 	}
 	return vfs.ErrWouldBlock
+}
+
+// sync ends a durable write. In memory, it makes no other write durable.
+func (t *Transfer) sync() error {
+	op := t.Op
+	op.Kind = "datasync"
+	if err := t.file.call(op); err != nil {
+		return err
+	}
+	if f, ok := t.file.file.(*memFile); ok {
+		return f.syncRange(t.Offset, t.Length)
+	}
+	return t.file.file.Datasync()
 }
 
 // poster implements the asynchronous methods of a file with its blocking ones. It is nil unless the
@@ -165,22 +185,29 @@ func newPoster(file vfs.File, name string, flag vfs.Flag, hook Hook, q *Queue) *
 	return p
 }
 
+func (p *poster) call(op Op) error {
+	if p.hook == nil {
+		return nil
+	}
+	return p.hook(op)
+}
+
 func (p *poster) read(data []byte, off int64, c block.Completion) bool {
-	return p != nil && p.post("read", p.file.ReadAt, data, off, c)
+	return p != nil && p.post("read", off, &Transfer{move: p.file.ReadAt, data: data, done: c})
 }
 
-func (p *poster) write(data []byte, off int64, c block.Completion) bool {
-	return p != nil && p.post("write", p.file.WriteAt, data, off, c)
+func (p *poster) write(data []byte, off int64, c block.Completion, durable bool) bool {
+	return p != nil && p.post("write", off, &Transfer{move: p.file.WriteAt, data: data, done: c, durable: durable})
 }
 
-func (p *poster) post(kind string, move func([]byte, int64) (int, error), data []byte, off int64, c block.Completion) bool {
-	if len(data) == 0 || p.queue.oneIn(p.queue.DeclineOneIn) {
+func (p *poster) post(kind string, off int64, t *Transfer) bool {
+	if len(t.data) == 0 || p.queue.oneIn(p.queue.DeclineOneIn) {
 		return false
 	}
-	op := Op{Kind: kind, Name: p.name, Offset: off, Length: int64(len(data)), Posted: true}
+	t.Op, t.file = Op{Kind: kind, Name: p.name, Offset: off, Length: int64(len(t.data)), Posted: true}, p
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.posted = append(p.posted, &Transfer{Op: op, file: p, move: move, data: data, done: c})
+	p.posted = append(p.posted, t)
 	return true
 }
 

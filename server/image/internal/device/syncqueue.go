@@ -9,6 +9,9 @@ const (
 	// maxSyncs is how many image files, and how many index files, a disk syncs at a time. Each sync
 	// blocks a thread, and a thousand of them keep the Go scheduler from serving the network.
 	maxSyncs = 16
+	// maxPending is the backlog from which a disk begins no durable write. Each one blocks a worker
+	// of the kernel, and other direct writes need those workers to complete.
+	maxPending = 128
 	// congestedAt is the number of running and queued syncs from which a disk has a backlog.
 	congestedAt = 8
 	// congestedFor is how long a completed sync proves that the disk works off its backlog.
@@ -39,14 +42,32 @@ func (q *syncQueue) RunIndex(sync func() error) error { return q.run(q.index, sy
 // run calls sync when one of the slots is free.
 func (q *syncQueue) run(slots chan struct{}, sync func() error) error {
 	q.pending.Add(1)
-	defer q.pending.Add(-1)
 	slots <- struct{}{}
-	defer func() { <-slots }()
+	synced := false
+	defer func() {
+		<-slots
+		q.End(synced)
+	}()
 	err := sync()
-	if err == nil && q.pending.Load() >= congestedAt {
+	synced = err == nil
+	return err
+}
+
+// BeginDurable reports whether a write may carry its own sync. If so, End must follow. Such a write
+// blocks no thread, so it needs no slot.
+func (q *syncQueue) BeginDurable() bool {
+	if q.pending.Add(1) > maxPending {
+		q.pending.Add(-1)
+		return false
+	}
+	return true
+}
+
+// End removes a sync from the backlog.
+func (q *syncQueue) End(synced bool) {
+	if backlog := q.pending.Add(-1) + 1; synced && backlog >= congestedAt {
 		q.congest()
 	}
-	return err
 }
 
 func (q *syncQueue) congest() { q.until.Store(int64(time.Since(q.epoch) + congestedFor)) }

@@ -5,7 +5,7 @@ import "github.com/gabion-storage/gabion/server/block"
 // lastWrite dates the last of some writes to an extent.
 type lastWrite struct {
 	seq  block.Sequence // in the sealed generation
-	tick uint64         // Index.completed when it finished
+	tick uint64         // Index.completed when the last one that needed a sync finished
 }
 
 // settled reports whether a finished write is synced and has a sequence number of at most upto.
@@ -109,7 +109,7 @@ func (x *Index) WithdrawUnkept() error {
 	return x.unmark(func(r *record) bool { return r.withdraw(^r.activity.kept) })
 }
 
-// Writes returns a number that grows with every finished write.
+// Writes returns a number that grows with every finished write that needs a sync.
 func (x *Index) Writes() uint64 { return x.completed.Load() }
 
 // NoteWrite makes the next sync cover a change of the data for which no access has finished.

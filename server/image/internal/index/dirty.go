@@ -35,6 +35,7 @@ type Access struct {
 	Amends      bool  // it changes only checksums, so it needs no dirty bits
 	period      uint8 // set by Begin
 	Summed      bool  // set by Begin: the write must update head.sum
+	Durable     bool  // set before Finish: the write has succeeded, and needs no sync
 
 	Data []byte       // the new content, if it is known
 	Only *grid.Ranges // the blocks that change; nil stands for all
@@ -120,7 +121,7 @@ func (x *Index) Finish(a *Access) {
 	defer x.mu.Unlock()
 	x.running[a.period]--
 	var tick uint64
-	if !a.Amends {
+	if !a.Amends && !a.Durable {
 		tick = x.completed.Add(1)
 	}
 	for e := first; e <= last; e++ {
@@ -129,7 +130,7 @@ func (x *Index) Finish(a *Access) {
 			r.amending--
 		} else {
 			r.busy--
-			r.newest.tick = tick
+			r.newest.tick = max(r.newest.tick, tick)
 		}
 		if r.busy+r.amending == 0 {
 			x.idle.Broadcast()

@@ -19,6 +19,9 @@ type posted struct {
 	bounce *[]byte          // aligned buffer for a read into unaligned memory, or nil
 	done   block.Completion // nil: a goroutine retries synchronously and reports the result
 
+	commit  bool // a sync is going to follow the write
+	durable bool // its transfer includes that sync
+
 	succeeded bool // the transfer, and the checksums so far
 	missed    bool // the pages were not cached
 	miss      miss
@@ -39,13 +42,13 @@ func (i *Image) Submit(wait bool) {
 	i.Data.Raw.Submit(wait)
 }
 
-// Post queues an asynchronous read or write; see Image.Post.
-func (i *Image) Post(w *block.IO, c block.Completion) bool {
+// Post queues an asynchronous read or write; see Image.Post and Image.PostCommit.
+func (i *Image) Post(w *block.IO, c block.Completion, commit bool) bool {
 	if !i.Disk.Direct || w.Offset%grid.Grain != 0 || w.Length%grid.Grain != 0 || !i.Sums.CanHold(w.Offset, w.Length) || i.Enter() != nil {
 		return false
 	}
 	p := postings.Get().(*posted)
-	p.op.image, p.op.io, p.op.wait, p.done = i, w, volume.WaitForNothing, c
+	p.op.image, p.op.io, p.op.wait, p.done, p.commit = i, w, volume.WaitForNothing, c, commit
 	if w.Op == block.OpRead && p.read() || w.Op != block.OpRead && p.write() {
 		return true
 	}
@@ -68,7 +71,7 @@ func (p *posted) read() bool {
 		data = (*p.bounce)[:len(data)]
 	}
 	p.missed = !i.Sums.Hold(&p.op.pages, w.Offset, w.Length)
-	begun := p.transfer(vfs.File.PostRead, data)
+	begun := p.transfer((*posted).postRead, data)
 	if !begun {
 		p.op.pages.Release()
 	}
@@ -89,7 +92,7 @@ func (p *posted) write() bool {
 		return state == index.Unsaved
 	}
 	p.missed = !op.pin()
-	begun := !op.condemned() && p.transfer(vfs.File.PostWrite, op.io.Data)
+	begun := !op.condemned() && p.transfer((*posted).postWrite, op.io.Data)
 	if !begun {
 		_ = op.finish(volume.ErrMustWait)
 	}
@@ -97,20 +100,31 @@ func (p *posted) write() bool {
 }
 
 // transfer queues the I/O of the data, and after a miss also the lookup of the pages.
-func (p *posted) transfer(post func(vfs.File, []byte, int64, block.Completion) bool, data []byte) bool {
+func (p *posted) transfer(post func(*posted, []byte) bool, data []byte) bool {
 	if !p.missed {
-		return post(p.op.image.Data.Raw, data, p.op.io.Offset, p)
+		return post(p, data)
 	}
 	p.miss.pending.Store(2)
-	begun := post(p.op.image.Data.Raw, data, p.op.io.Offset, p)
+	begun := post(p, data)
 	if begun {
 		p.op.image.lookups.put(p, (*posted).lookUp)
 	}
 	return begun
 }
 
+func (p *posted) postRead(data []byte) bool {
+	return p.op.image.Data.Raw.PostRead(data, p.op.io.Offset, p)
+}
+
+func (p *posted) postWrite(data []byte) bool {
+	return p.commit && p.postDurable() || p.op.image.Data.Raw.PostWrite(data, p.op.io.Offset, p)
+}
+
 // Complete implements block.Completion.
 func (p *posted) Complete(err error) {
+	if p.durable {
+		p.endDurable(err)
+	}
 	if p.succeeded = err == nil; p.succeeded && p.bounce != nil {
 		copy(p.op.io.Data, *p.bounce)
 	}
@@ -153,6 +167,7 @@ func (p *posted) finish() {
 	if w.Op == block.OpRead {
 		p.op.pages.Release()
 	} else {
+		p.op.access.Durable = p.durable && p.succeeded
 		i.Settle(w, p.op.finish(result))
 	}
 	i.Leave()

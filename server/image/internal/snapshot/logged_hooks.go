@@ -57,7 +57,7 @@ func (l *Logged) OverwritesInPlace(*block.IO) bool { return false }
 func (l *Logged) TryRead([]byte, int64) bool { return false }
 
 // Post always declines.
-func (l *Logged) Post(*block.IO, block.Completion) bool { return false }
+func (l *Logged) Post(*block.IO, block.Completion, bool) bool { return false }
 
 // Submit has nothing to start.
 func (l *Logged) Submit(bool) {}

@@ -1,0 +1,158 @@
+package image
+
+import (
+	"testing"
+
+	"github.com/gabion-storage/gabion/internal/testkit"
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/vfs/vfstest"
+)
+
+// commitLab is a direct disk whose posted writes stay in flight until the test completes them.
+type commitLab struct {
+	t     *testing.T
+	mem   *vfstest.Mem
+	queue *vfstest.Queue
+	rules vfstest.Rules
+	disk  *Disk
+
+	blockingSyncs, durableWrites int // of head.img
+}
+
+func newCommitLab(t *testing.T) *commitLab {
+	l := &commitLab{t: t, mem: labFS(t), queue: vfstest.NewQueue(1)}
+	l.disk = openDisk(t, l.queue.Inject(l.mem, func(op vfstest.Op) error {
+		if op.Kind == "datasync" && op.Name == "head.img" && op.Posted {
+			l.durableWrites++
+		} else if op.Kind == "datasync" && op.Name == "head.img" {
+			l.blockingSyncs++
+		}
+		return l.rules.Hook(op)
+	}), func(c *Config) { c.Mode = Direct })
+	return l
+}
+
+// image returns a synced image with "aaaa".
+func (l *commitLab) image(id block.VolumeID) *Image {
+	i := summedImage(l.t, l.disk, id, extent)
+	testkit.Check(l.t, do(i, put(1, 0, blocksOf("aaaa"))))
+	testkit.Check(l.t, i.Sync())
+	l.blockingSyncs = 0
+	return i
+}
+
+func (l *commitLab) commit(i *Image, letters string) awaited {
+	w, done := put(2, 0, aligned(blocksOf(letters))), make(awaited, 1)
+	if testkit.Check(l.t, i.Reserve(w)); !i.PostCommit(w, done) {
+		l.t.Fatal("the write was not posted")
+	}
+	i.Submit(false)
+	return done
+}
+
+func (l *commitLab) complete() { l.queue.Complete(l.queue.InFlight()...) }
+
+// survives checks volA after a power cut that drops everything unsynced.
+func (l *commitLab) survives(letters string) {
+	l.t.Helper()
+	hasBlocks(l.t, getImage(l.t, openDisk(l.t, l.mem.Crash(0)), volA), letters)
+}
+
+func TestCommitCarriesItsSync(t *testing.T) {
+	l := newCommitLab(t)
+	i := l.image(volA)
+	syncs := l.disk.device.Syncs.Load()
+	done := l.commit(i, "bb")
+	l.complete()
+	if testkit.Check(t, <-done); !i.TrySync() {
+		t.Error("the image still needs a sync")
+	}
+	l.survives("bbaa")
+	testkit.Check(t, i.Sync())
+	if counted := l.disk.device.Syncs.Load() - syncs; l.durableWrites != 1 || l.blockingSyncs != 0 || counted != 1 {
+		t.Errorf("%d durable writes and %d syncs, counted as %d", l.durableWrites, l.blockingSyncs, counted)
+	}
+}
+
+// O_DSYNC covers only its own write.
+func TestCommitLeavesOtherWritesToASync(t *testing.T) {
+	for name, before := range map[string]bool{"earlier write": true, "concurrent write": false} {
+		t.Run(name, func(t *testing.T) {
+			l := newCommitLab(t)
+			i := l.image(volA)
+			other := func() { testkit.Check(t, do(i, put(2, 3*grain, blocksOf("c")))) }
+			if before {
+				other()
+			}
+			done := l.commit(i, "bb")
+			if !before {
+				other()
+			}
+			l.complete()
+			if testkit.Check(t, <-done); i.TrySync() || before && l.durableWrites > 0 {
+				t.Errorf("TrySync is %t after %d durable writes", i.TrySync(), l.durableWrites)
+			}
+			testkit.Check(t, i.handle.Index.ClearMarks(2, true, true))
+			if !i.Unflushed(allRuns(i)) {
+				t.Error("the dirty bits of an unsynced write were cleared")
+			}
+			testkit.Check(t, i.Sync())
+			l.survives("bbac")
+		})
+	}
+}
+
+func TestCommitThatIsRepeatedNeedsASync(t *testing.T) {
+	for _, rule := range []string{"write head.img #1 again short=4096", "write head.img #1 enospc", "datasync head.img #1 enospc"} {
+		t.Run(rule, func(t *testing.T) {
+			l := newCommitLab(t)
+			i := l.image(volA)
+			testkit.Check(t, l.rules.Add(rule))
+			done := l.commit(i, "bb")
+			l.complete()
+			if testkit.Check(t, <-done); i.TrySync() {
+				t.Error("the image needs no sync")
+			}
+			testkit.Check(t, i.Sync())
+			l.survives("bbaa")
+		})
+	}
+}
+
+// A flush that has failed is never repeated, and no later one of the disk counts.
+func TestFailedCommitEndsTheInstance(t *testing.T) {
+	l := newCommitLab(t)
+	one, other := l.image(volA), l.image(volB)
+	testkit.Check(t, l.rules.Add("datasync head.img #1 eio"))
+	failed, later := l.commit(one, "bb"), l.commit(other, "bb")
+	l.complete()
+	want(t, <-failed, block.ErrIO)
+	<-later
+	for _, i := range []*Image{one, other} {
+		if want(t, i.Sync(), block.ErrIO); i.TrySync() {
+			t.Error("TrySync succeeds")
+		}
+	}
+	if held := l.disk.device.Space.Held(); held != 0 {
+		t.Errorf("%d bytes of credit are still held", held)
+	}
+}
+
+func TestCommitsCountAsABacklogOfSyncs(t *testing.T) {
+	for volumes, congested := range map[byte]bool{7: false, 8: true} {
+		l := newCommitLab(t)
+		var images []*Image
+		for n := range volumes {
+			images = append(images, l.image(block.VolumeID{UUID: block.UUID{1, n}}))
+		}
+		for _, i := range images {
+			l.commit(i, "b")
+		}
+		if l.disk.Congested() {
+			t.Error("a disk that completes nothing counts as congested")
+		}
+		if l.complete(); l.disk.Congested() != congested {
+			t.Errorf("%d commits: Congested is %t", volumes, !congested)
+		}
+	}
+}
