@@ -42,7 +42,7 @@ type subject struct {
 // prepare creates the volumes of a case and brings them into its state, except for the pause and
 // the snapshot, which are part of a round. The caller must release the subject, also after an error.
 func (r *runner) prepare(ctx context.Context, b benchCase, c *contender) (*subject, error) {
-	s := &subject{contender: c, load: load{size: b.size, devices: c.disks.devices(), replicas: c.info.Replicas}}
+	s := &subject{contender: c, load: load{size: b.size, devices: append(c.disks.devices(), c.info.Devices...), replicas: c.info.Replicas}}
 	if b.state == blank && c.info.Reused {
 		return s, peer.Unsupported("it cannot create a blank volume")
 	}

@@ -9,6 +9,8 @@ import (
 	"slices"
 	"strconv"
 	"time"
+
+	"golang.org/x/sys/unix"
 )
 
 // commandPatience bounds each command, and the removal of the volumes that an interrupted run left.
@@ -40,7 +42,7 @@ func (p *Described) Name() string { return p.description.Name }
 // Replicas returns the number of copies that the system keeps.
 func (p *Described) Replicas() int { return p.description.Replicas }
 
-// Start checks that the system's processes and programs exist.
+// Start checks that the system's processes, programs and devices exist.
 func (p *Described) Start(context.Context, Setup) (Info, error) {
 	d := p.description
 	for _, pid := range d.PIDs {
@@ -56,10 +58,30 @@ func (p *Described) Start(context.Context, Setup) (Info, error) {
 			return Info{}, fmt.Errorf("%w; a command is an array of the program and each of its arguments", err)
 		}
 	}
+	devices, err := deviceNumbers(d.Devices)
+	if err != nil {
+		return Info{}, err
+	}
 	return Info{
 		Version: d.Version, Replicas: d.Replicas, Durability: d.Durability, Reused: len(d.Create) == 0,
-		TLS: featureOf(d.TLS), Checksums: featureOf(d.Checksums),
+		TLS: featureOf(d.TLS), Checksums: featureOf(d.Checksums), Devices: devices,
 	}, nil
+}
+
+func deviceNumbers(paths []string) (numbers []uint64, err error) {
+	for _, path := range paths {
+		var node unix.Stat_t
+		switch err := unix.Stat(path, &node); {
+		case err != nil:
+			return nil, fmt.Errorf(`%s: %w; start the system and update "devices"`, path, err)
+		case node.Mode&unix.S_IFMT != unix.S_IFBLK:
+			return nil, fmt.Errorf(`%s is not a block device; remove it from "devices"`, path)
+		case slices.Contains(numbers, node.Rdev):
+			return nil, fmt.Errorf(`"devices" names the device %s twice`, path)
+		}
+		numbers = append(numbers, node.Rdev)
+	}
+	return numbers, nil
 }
 
 // Create implements Peer. Without a command for that, it lends the one existing volume.

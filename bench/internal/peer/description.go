@@ -24,6 +24,7 @@ type description struct {
 	Fio        template `json:"fio"`
 	Env        []string `json:"env"`
 	PIDs       []int    `json:"pids"`
+	Devices    []string `json:"devices"`
 	// WriteThrough is empty but not nil if every write is durable without further options.
 	WriteThrough template `json:"write_through"`
 
@@ -136,6 +137,9 @@ func (d description) checkClient() error {
 	}
 	if !d.Fio.mentions("ioengine=") {
 		return errors.New(`"fio" must contain an ioengine option, such as "ioengine=libaio"`)
+	}
+	if j := slices.Concat(d.Fio, d.WriteThrough); j.mentions("exec_prerun=") || j.mentions("exec_postrun=") {
+		return errors.New("the harness needs fio's exec_prerun and exec_postrun itself; remove them")
 	}
 	for _, v := range d.Env {
 		if !variable.MatchString(v) {

@@ -41,6 +41,7 @@ func TestDescriptionErrors(t *testing.T) {
 		{one, `ioengine=psync`, `direct=1`, "must contain an ioengine"},
 		{one, `ioengine=psync`, `--ioengine=psync`, "without dashes"},
 		{one, `psync`, `psync\n[job]`, "name=value"},
+		{one, `psync"`, `psync", "exec_prerun=true"`, "remove them"},
 		{one, `FILE=volume`, `FILE`, "NAME=value"},
 		{one, `${FILE}`, `{volume}`, `"fio" contains {volume}, which has no value there`},
 		{files, `[]`, `[0]`, "positive and distinct"},

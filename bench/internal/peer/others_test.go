@@ -11,6 +11,8 @@ import (
 	"strings"
 	"testing"
 
+	"golang.org/x/sys/unix"
+
 	"github.com/gabion-storage/gabion/internal/testkit"
 )
 
@@ -173,9 +175,25 @@ func TestDescribedWritesThroughOnlyIfToldHow(t *testing.T) {
 	}
 }
 
+func TestDescribedListsEachDeviceOnce(t *testing.T) {
+	node, number := filepath.Join(t.TempDir(), "node"), unix.Mkdev(240, 7) // it is never opened
+	if err := unix.Mknod(node, unix.S_IFBLK, int(number)); err != nil {
+		testkit.Unavailable(t, "making a device node needs root")
+	}
+	if got, err := deviceNumbers([]string{node, node}); err == nil || !strings.Contains(err.Error(), "twice") {
+		t.Errorf("got %v, %v for a repeated device", got, err)
+	}
+	p, _ := loadForTest(t, strings.Replace(describedFiles, `"pids": []`, `"devices": ["`+node+`"]`, 1))
+	if got := startForTest(t, p, 1).Devices; !slices.Equal(got, []uint64{number}) {
+		t.Errorf("got the devices %v, want %d", got, number)
+	}
+}
+
 func TestDescribedChecksTheSystemAtStart(t *testing.T) {
 	for want, edit := range map[string][2]string{
 		"process 4194305 is not running": {`"pids": []`, `"pids": [4194305]`}, // above the kernel's limit
+		"is not a block device":          {`"pids": []`, `"devices": ["/dev/null"]`},
+		`update "devices"`:               {`"pids": []`, `"devices": ["/dev/null/absent"]`},
 		"each of its arguments":          {`"truncate", "--size"`, `"truncate --size"`},
 	} {
 		p, _ := loadForTest(t, strings.Replace(describedFiles, edit[0], edit[1], 1))

@@ -45,6 +45,8 @@ type Info struct {
 	TLS        Feature `json:"tls,omitempty"`
 	Checksums  Feature `json:"checksums,omitempty"`
 	Reused     bool    `json:"-"` // Create returns one existing volume, which is not blank
+	// Devices are the numbers of the block devices of a peer that does not use its Setup's Disks.
+	Devices []uint64 `json:"-"`
 }
 
 // Volume is a volume of a peer.
