@@ -11,9 +11,11 @@ import (
 	"time"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/gabion-storage/gabion/test/cluster"
 )
 
-// counters is one reading of the kernel's counters for the machine and for a peer's servers.
+// counters is one reading of the kernel's counters for the machine, a peer and fio.
 type counters struct {
 	machine systemClock
 	cpu     time.Duration
@@ -21,9 +23,17 @@ type counters struct {
 	sampledCPU, sampledUser time.Duration
 	switches                map[string]int64 // by thread id
 	segments                int64            // sent in this network namespace
+	devices                 deviceIO
+	fioCPU                  time.Duration
 }
 
-func readCounters(pids []int) (c counters, err error) {
+// readCounters reads the counters of the load, which the process fio drives.
+func (l load) readCounters(fio int) (c counters, err error) {
+	pids := l.pids()
+	c.devices = l.devices.completed()
+	if c.fioCPU, err = cluster.CPUTime(fio); err != nil {
+		return c, err
+	}
 	if c.machine, c.cpu, err = readClocks(pids); err != nil {
 		return c, err
 	}
@@ -38,6 +48,20 @@ func readCounters(pids []int) (c counters, err error) {
 		c.segments, err = parseSegments(string(snmp))
 	}
 	return c, err
+}
+
+func readClocks(pids []int) (system systemClock, servers time.Duration, err error) {
+	if system, err = readSystemClock(); err != nil {
+		return system, 0, err
+	}
+	for _, pid := range pids {
+		used, err := cluster.CPUTime(pid)
+		if err != nil {
+			return system, 0, err
+		}
+		servers += used
+	}
+	return system, servers, nil
 }
 
 // addSampledTimes reads the process's clocks. /proc/PID/stat would scale the samples over the whole
@@ -97,8 +121,8 @@ func parseSegments(snmp string) (int64, error) {
 	return 0, errors.New("/proc/net/snmp has no OutSegs")
 }
 
-// charge sets the costs of a round from the readings around it, and the CPU time that fio used.
-func (s *Sample) charge(before, after counters, fioCPU time.Duration) {
+// charge sets the costs of a round from the readings around it.
+func (s *Sample) charge(before, after counters) {
 	requests, used := float64(s.Requests), after.cpu-before.cpu
 	s.CPUMicros = float64(used.Microseconds()) / requests
 	if sampled := after.sampledCPU - before.sampledCPU; sampled > 0 {
@@ -112,7 +136,8 @@ func (s *Sample) charge(before, after counters, fioCPU time.Duration) {
 	s.Switches = float64(switches) / requests
 	s.Segments = float64(after.segments-before.segments) / requests
 	if all := after.machine.total - before.machine.total; all > 0 {
-		s.Foreign = max(0, float64(after.machine.busy-before.machine.busy-used-fioCPU)/float64(all))
+		ours := used + after.fioCPU - before.fioCPU
+		s.Foreign = max(0, float64(after.machine.busy-before.machine.busy-ours)/float64(all))
 		s.Stolen = float64(after.machine.stolen-before.machine.stolen) / float64(all)
 	}
 }

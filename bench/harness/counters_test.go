@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/bench/internal/peer"
 	"github.com/gabion-storage/gabion/internal/testkit"
 )
 
@@ -14,7 +15,7 @@ func TestCountsArePerRequest(t *testing.T) {
 	before := counters{cpu: ms, sampledCPU: 4 * ms, sampledUser: 4 * ms, segments: 50, switches: map[string]int64{"stays": 10, "exits": 900}}
 	after := counters{cpu: 21 * ms, sampledCPU: 20 * ms, sampledUser: 8 * ms, segments: 650, switches: map[string]int64{"stays": 110, "starts": 50}}
 	got := Sample{Requests: 100}
-	got.charge(before, after, 0)
+	got.charge(before, after)
 	if want := (Sample{Requests: 100, CPUMicros: 200, UserMicros: 50, SystemMicros: 150, Switches: 1.5, Segments: 6}); got != want {
 		t.Errorf("got %+v, want %+v", got, want)
 	}
@@ -35,7 +36,7 @@ func TestCountersAreParsed(t *testing.T) {
 }
 
 func TestCountersCoverAllThreads(t *testing.T) {
-	c, err := readCounters([]int{os.Getpid()})
+	c, err := load{targets: []peer.Target{{PIDs: []int{os.Getpid()}}}}.readCounters(os.Getpid())
 	testkit.Check(t, err)
 	if len(c.switches) < 2 || c.sampledUser > c.sampledCPU {
 		t.Errorf("got %+v, want several threads, and no more user time than CPU time", c)

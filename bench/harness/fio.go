@@ -8,82 +8,60 @@ import (
 	"fmt"
 	"os"
 	"os/exec"
+	"runtime"
 	"strings"
 	"syscall"
 	"time"
 
-	"github.com/gabion-storage/gabion/test/cluster"
+	"golang.org/x/sys/unix"
 )
-
-// run runs one round. fio is the only client, so the cost of a request is the server's CPU time
-// during the run divided by the number of requests.
-func (l load) run(ctx context.Context, j job) (Sample, error) {
-	j, removeLog, err := j.withLog(l.size)
-	defer removeLog()
-	if err != nil {
-		return Sample{}, err
-	}
-	before, err := readCounters(l.pids())
-	if err != nil {
-		return Sample{}, err
-	}
-	devicesBefore := l.devices.completed()
-	out, fioCPU, err := l.fio(ctx, j)
-	if err != nil {
-		return Sample{}, err
-	}
-	after, err := readCounters(l.pids())
-	if err != nil {
-		return Sample{}, err
-	}
-	s, err := parseReport(out, l.writesPerRequest())
-	if err != nil {
-		return Sample{}, err
-	}
-	s.charge(before, after, fioCPU)
-	s.chargeDevices(l.devices.completed().since(devicesBefore), l.replicas)
-	return s, nil
-}
-
-func readClocks(pids []int) (system systemClock, servers time.Duration, err error) {
-	if system, err = readSystemClock(); err != nil {
-		return system, 0, err
-	}
-	for _, pid := range pids {
-		used, err := cluster.CPUTime(pid)
-		if err != nil {
-			return system, 0, err
-		}
-		servers += used
-	}
-	return system, servers, nil
-}
 
 // errEnough, as the cause of a cancellation, makes fio stop early and report.
 var errEnough = errors.New("the measured period is over")
 
 var errHung = errors.New("the peer does not complete its requests; is it out of space?")
 
-// fio runs one fio process and returns its output and the CPU time that it used.
-func (l load) fio(ctx context.Context, j job) ([]byte, time.Duration, error) {
+// fio runs one fio process, which inherits files, and returns its output. started gets its id, and
+// must not block.
+func (l load) fio(ctx context.Context, j job, files []*os.File, started func(pid int)) ([]byte, error) {
 	ctx, cancel := context.WithTimeoutCause(ctx, j.limit(), errHung)
 	defer cancel()
 	cmd := exec.CommandContext(ctx, "fio", "--output-format=json", "-")
-	cmd.Env = append(os.Environ(), l.targets[0].Env...)
+	cmd.Env, cmd.ExtraFiles = append(os.Environ(), l.targets[0].Env...), files
 	if home := l.targets[0].Home; home != "" {
 		useHome(cmd, home)
 	}
 	var out, diagnostics bytes.Buffer
 	cmd.Stdin, cmd.Stdout, cmd.Stderr = strings.NewReader(l.script(j)), &out, &diagnostics
-	cmd.Cancel, cmd.WaitDelay = func() error { return cmd.Process.Signal(os.Interrupt) }, 10*time.Second
-	err := cmd.Run()
+	// fio ignores SIGINT while a job waits for a command.
+	cmd.Cancel, cmd.WaitDelay = func() error { return cmd.Process.Signal(syscall.SIGTERM) }, 10*time.Second
+	err := startWithoutSIGCHLD(cmd)
+	if err == nil {
+		started(cmd.Process.Pid)
+		err = cmd.Wait()
+	}
 	if errors.Is(context.Cause(ctx), errHung) {
-		return nil, 0, fmt.Errorf("fio has not ended after %v: %w", j.limit(), errHung)
+		return nil, fmt.Errorf("fio has not ended after %v: %w", j.limit(), errHung)
 	}
 	if err != nil && (cmd.ProcessState == nil || !errors.Is(context.Cause(ctx), errEnough)) {
-		return nil, 0, fmt.Errorf("fio: %w: %s", err, diagnostics.String())
+		return nil, fmt.Errorf("fio: %w: %s", err, diagnostics.String())
 	}
-	return out.Bytes(), cmd.ProcessState.UserTime() + cmd.ProcessState.SystemTime(), nil
+	return out.Bytes(), nil
+}
+
+// startWithoutSIGCHLD starts cmd with that signal blocked. Otherwise the end of one job's command
+// interrupts the system calls of other jobs, and the libaio engine of fio 3.33 can then wait forever
+// for events that it has already received.
+func startWithoutSIGCHLD(cmd *exec.Cmd) error {
+	runtime.LockOSThread() // a child inherits the mask of its thread
+	defer runtime.UnlockOSThread()
+	var blocked, usual unix.Sigset_t
+	blocked.Val[0] = 1 << (unix.SIGCHLD - 1)
+	if err := unix.PthreadSigmask(unix.SIG_BLOCK, &blocked, &usual); err != nil {
+		return err
+	}
+	defer func() { _ = unix.PthreadSigmask(unix.SIG_SETMASK, &usual, nil) }() // it fails only for bad arguments
+	return cmd.Start()
 }
 
 // useHome makes a libnbd client look for its credentials below home. libnbd ignores the home of

@@ -98,15 +98,30 @@ type load struct {
 	replicas int     // on those devices
 }
 
+// sections returns the jobs that run j on every volume.
+func (l load) sections(j job) (sections []job) {
+	for _, t := range l.targets {
+		sections = append(sections, j.with(fmt.Sprint("size=", l.size)).with(t.Options...).redirected().perFile(t.Files)...)
+	}
+	return sections
+}
+
 // script returns a job file that runs j on every volume.
 func (l load) script(j job) string {
 	var text strings.Builder
-	for _, t := range l.targets {
-		for _, section := range j.with(fmt.Sprint("size=", l.size)).with(t.Options...).redirected().perFile(t.Files) {
-			fmt.Fprintf(&text, "[job]\n%s\n", strings.Join(section, "\n"))
-		}
+	for _, section := range l.sections(j) {
+		fmt.Fprintf(&text, "[job]\n%s\n", strings.Join(section, "\n"))
 	}
 	return text.String()
+}
+
+// countJobs returns how many jobs fio starts for the script.
+func (l load) countJobs(j job) (jobs int) {
+	for _, section := range l.sections(j) {
+		clones, _ := strconv.Atoi(section.value("numjobs"))
+		jobs += max(1, clones)
+	}
+	return jobs
 }
 
 // perFile turns a job into the jobs of the floor, in which a write goes to every file and a read

@@ -153,13 +153,14 @@ func (r *runner) measureHot(ctx context.Context, t trial, s *subject) (*Sample, 
 // measureRound measures and records one round. All peers get the same offsets.
 func (r *runner) measureRound(ctx context.Context, t trial, s *subject, round int, hot *Sample) (err error) {
 	measure := func() (Sample, error) {
-		var profiles errgroup.Group
-		if r.profiles != "" {
+		sample, err := s.runBeside(ctx, t.timed().seeded(round+1), func() error {
+			if r.profiles == "" {
+				return nil
+			}
 			name := fmt.Sprintf("%s-%s-%s-%s-%d", r.result.Setup.name(), t.name, t.row.Job, s.name, round+1)
-			profiles.Go(func() error { return s.profile(ctx, filepath.Join(r.profiles, name), t.length) })
-		}
-		sample, err := s.run(ctx, t.timed().seeded(round+1))
-		return sample, errors.Join(err, profiles.Wait(), s.check(ctx))
+			return s.profile(ctx, filepath.Join(r.profiles, name), t.length)
+		})
+		return sample, errors.Join(err, s.check(ctx))
 	}
 	if err := r.renewSnapshots(ctx, t.benchCase, s); err != nil {
 		return err
