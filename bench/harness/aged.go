@@ -51,9 +51,9 @@ func (c config) agedPeers() []string {
 	case len(names) > 0:
 		return names
 	case c.before != "":
-		return []string{"gabion", "before", "release"}
+		return []string{"gabion", "before"}
 	default:
-		return []string{"gabion", "release"}
+		return []string{"gabion"}
 	}
 }
 

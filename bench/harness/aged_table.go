@@ -6,7 +6,7 @@ import (
 	"slices"
 )
 
-// The labels that follow a job's name, and that agedTargets use.
+// The labels that follow a job's name, and that agedTargets may use.
 const (
 	agedRate  = ": IOPS"
 	agedRatio = ": IOPS ÷ new"
@@ -62,11 +62,7 @@ func (t *agedTable) print(w io.Writer) {
 	}
 	printTable(w, lines)
 	for _, goal := range agedTargets {
-		v := verdict{goal, t.median(goal.metric.name, "gabion")}
-		if goal.peer != "" {
-			v.ratio = t.ratio(goal.metric.name, "gabion", goal.peer)
-		}
-		if v.ratio > 0 {
+		if v := (verdict{goal, t.median(goal.metric.name, "gabion")}); v.ratio > 0 {
 			fmt.Fprintln(w, "target", v)
 		}
 	}

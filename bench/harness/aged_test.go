@@ -34,7 +34,7 @@ func TestAgedCaseRuns(t *testing.T) {
 	}
 	binary, err := cluster.Binary(t.TempDir())
 	testkit.Check(t, err)
-	r := newRunner(t, "-binary", binary, "-release", binary, "-cases", "aged", "-age", "1", "-writes", "uniform")
+	r := newRunner(t, "-binary", binary, "-release", binary, "-peers", "gabion,release", "-cases", "aged", "-age", "1", "-writes", "uniform")
 	var out strings.Builder
 	testkit.Check(t, runAged(t.Context(), r.config, r.storage, &out))
 	if text := out.String(); strings.Count(text, "\ntarget ") != len(agedTargets) || !strings.Contains(text, "drain: bytes read") {

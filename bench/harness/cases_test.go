@@ -33,7 +33,7 @@ func TestCasesJobFilesAndManualAgree(t *testing.T) {
 }
 
 func TestTargetsNameCasesAndJobs(t *testing.T) {
-	for _, target := range slices.Concat(replicatedTargets, mixedTargets, cachedTargets, tlsTargets) {
+	for _, target := range slices.Concat(replicatedTargets, slowFlushTargets, mixedTargets, cachedTargets, tlsTargets) {
 		if !slices.ContainsFunc(cases, func(b benchCase) bool {
 			return (target.benchCase == "" || target.benchCase == b.name) && (target.job == "" || slices.Contains(b.jobs, target.job))
 		}) {
@@ -72,6 +72,14 @@ func TestDefaultSetups(t *testing.T) {
 	}
 }
 
+func TestOldBuildsRunOnlyOnRequest(t *testing.T) {
+	for _, c := range []config{{}, {cases: mixedCase}, {tls: true}} {
+		if peers := append(defaultPeers(c, c.setups()[0]), c.agedPeers()...); slices.Contains(peers, "release") {
+			t.Errorf("the default peers of %+v are %v", c, peers)
+		}
+	}
+}
+
 func TestBadFlagsAreRefused(t *testing.T) {
 	for args, want := range map[string]string{
 		"-cases cold":                  `no case "cold"`,
@@ -86,6 +94,8 @@ func TestBadFlagsAreRefused(t *testing.T) {
 		"-cases aged -peers floor":     "gabion, before and release",
 		"-cases mixed,hot":             "without other cases",
 		"-cases mixed -size 67108864":  "exceed the checksum cache",
+		"-flush-time -1ms":             "between 0 and 1s",
+		"-flush-time 4ms -dir .":       "needs disks in memory",
 		"-quick":                       "need -cases aged",
 		"-rounds 0":                    "at least 1",
 		"-io-mode fast":                "-io-mode must be",

@@ -77,7 +77,7 @@ func parseFlags(args []string, diagnostics io.Writer) (config, error) {
 	f.StringVar(&c.dir, "dir", "", "keep all disks in this `directory`; default: XFS in memory, which requires root")
 	f.Int64Var(&c.diskSize, "disk-size", 0, "let all peers share one XFS per replica, of this many `bytes`, written in advance to memory or to -dir; default: sparse disks")
 	f.DurationVar(&c.flushTime, "flush-time", 0, "let each cache flush of a disk in memory take this `time`, such as 4ms; needs FUSE")
-	f.BoolVar(&c.tls, "tls", false, "use TCP, and TLS on every connection except those of the peer named plain")
+	f.BoolVar(&c.tls, "tls", false, "use TCP, and TLS on every connection except those of the peer named plain and of other systems")
 	f.StringVar(&c.checksums, "checksums", "", "compare with a volume without checksums; `cache` is cached, or uncached for a volume ten times what the cache covers")
 	f.StringVar(&c.jobsDir, "fio", "bench/fio", "`directory` of the job files")
 	f.StringVar(&c.saveTo, "save", "", "also write the results to this JSON `file`, after every round")
@@ -172,7 +172,7 @@ func (c config) setups() (setups []Setup) {
 			s.IOMode, s.Checksums = "buffered", c.checksums != ""
 		}
 		if c.selectsMixed() {
-			s.TLS, s.Checksums, s.Cache = true, true, uncachedChecksums
+			s.Checksums, s.Cache = true, uncachedChecksums
 		}
 		if c.flushTime > 0 {
 			s.FlushTime = c.flushTime.String()

@@ -14,7 +14,7 @@ const (
 	mixedCase    = "mixed"
 	mixedVolumes = 64
 	mixedSize    = 8 * mib // of each volume
-	mixedDelay   = "200µs" // at which its target applies
+	mixedDelay   = "200µs" // at which its target applies, without TLS
 )
 
 func (c config) selectsMixed() bool { return slices.Contains(splitNames(c.cases), mixedCase) }
@@ -27,8 +27,8 @@ func (c config) validateMixed() error {
 	switch {
 	case !c.selectsMixed():
 		return nil
-	case len(splitNames(c.cases)) > 1, c.tls, c.checksums != "":
-		return errors.New("the case mixed sets up TLS and checksums itself; run it without other cases, -tls and -checksums")
+	case len(splitNames(c.cases)) > 1, c.checksums != "":
+		return errors.New("the case mixed sets up checksums itself; run it without other cases and -checksums")
 	case c.mixedData() < leastData:
 		return fmt.Errorf("the case mixed needs a -size of at least %d, to exceed the checksum cache", leastData)
 	}

@@ -19,21 +19,24 @@ import (
 
 func TestMixedTreatsEveryBuildAlike(t *testing.T) {
 	file, _ := describeVolume(t, "other")
-	c := testkit.Must(parseFlags([]string{"-cases", mixedCase, "-describe", file}, io.Discard))
-	peers := testkit.Must(newContenders(c, c.setups()[0]))
-	if len(c.setups()) != 1 || len(peers) != 3 || peers[2].name != "other" {
-		t.Fatalf("got %v in %v, want gabion, release and other in one setup", defaultPeers(c, c.setups()[0]), c.setups())
-	}
-	for _, g := range []*peer.Gabion{peers[0].Peer.(*peer.Gabion), peers[1].Peer.(released).Gabion} {
-		if !g.TLS || !g.Checksums || !g.Spread || !slices.Equal(g.ServerFlags, []string{"--checksum-cache", "262144"}) {
-			t.Errorf("got %+v, want TLS, checksums, spread primaries and the smallest cache", g)
+	for _, tls := range []bool{false, true} {
+		c := testkit.Must(parseFlags([]string{"-cases", mixedCase, "-describe", file, "-before", "old", fmt.Sprint("-tls=", tls)}, io.Discard))
+		peers := testkit.Must(newContenders(c, c.setups()[0]))
+		if len(c.setups()) != 1 || len(peers) != 3 || peers[2].name != "other" {
+			t.Fatalf("got %v in %v, want gabion, before and other in one setup", defaultPeers(c, c.setups()[0]), c.setups())
+		}
+		for _, p := range peers[:2] {
+			g := p.Peer.(*peer.Gabion)
+			if g.TLS != tls || !g.Checksums || !g.Spread || !slices.Equal(g.ServerFlags, []string{"--checksum-cache", "262144"}) {
+				t.Errorf("got %+v, want TLS %v, checksums, spread primaries and the smallest cache", g, tls)
+			}
 		}
 	}
 }
 
 func TestMixedSpreadsPrimariesAndDepths(t *testing.T) {
 	testkit.Need(t, "fio")
-	r := newRunner(t, "-cases", mixedCase, "-size", "0", "-copies", "2", "-binary", testkit.Must(cluster.Binary(t.TempDir())))
+	r := newRunner(t, "-cases", mixedCase, "-tls", "-size", "0", "-copies", "2", "-binary", testkit.Must(cluster.Binary(t.TempDir())))
 	c, b := testkit.Must(newContenders(r.config, r.result.Setup))[0], testkit.Must(selectCases(r.config, r.result.Setup))[0]
 	b.volumes, b.size = 5, mib
 	r.start(t.Context(), c)
@@ -91,17 +94,31 @@ func TestCommitsReachAVolumeThatIsAFile(t *testing.T) {
 	}
 }
 
-func TestMixedSummaryStatesItsConditions(t *testing.T) {
-	for delay, want := range map[string]string{"": "ran with no network delay", mixedDelay: "TLS, 200µs delay"} {
-		t.Setenv(delayenv.RoundTrip, delay)
-		r := exampleResult(&Row{Case: mixedCase, Peers: map[string]*Samples{"gabion": withIOPS(200), "release": withIOPS(100)}})
-		r.Setup = config{cases: mixedCase}.setups()[0]
-		r.Peers[2].TLS, r.Peers[2].Checksums = peer.Off, peer.Off
+func TestMixedIsJudgedOnlyOnEqualTerms(t *testing.T) {
+	const verdict, unequal = "IOPS ÷ vitastor 2.00 ≥ 1.2 met", "needs both systems with checksums on and TLS off"
+	for _, c := range []struct {
+		delay     string
+		tls       bool
+		checksums peer.Feature // of the rival
+		want      string
+	}{
+		{mixedDelay, false, peer.On, verdict},
+		{"", false, peer.On, "ran with no network delay"},
+		{mixedDelay, true, peer.On, unequal},
+		{mixedDelay, true, peer.Off, "vitastor runs without TLS and checksums"},
+		{mixedDelay, false, peer.Off, unequal},
+		{mixedDelay, false, "", unequal},
+	} {
+		t.Setenv(delayenv.RoundTrip, c.delay)
+		r := &Result{
+			Setup: config{cases: mixedCase, tls: c.tls}.setups()[0],
+			Peers: []PeerInfo{{Name: "gabion"}, {Name: "vitastor", Rival: true, Info: peer.Info{TLS: peer.Off, Checksums: c.checksums}}},
+			Rows:  []*Row{{Case: mixedCase, Peers: map[string]*Samples{"gabion": withIOPS(200), "vitastor": withIOPS(100)}}},
+		}
 		var out strings.Builder
 		r.printSummary(&out)
-		has := func(s string) bool { return strings.Contains(out.String(), s) }
-		if !has(want) || !has("a<b runs without TLS and checksums") || has("release runs without") || has("2.00 ≥ 1.5 met") != (delay != "") {
-			t.Errorf("want %q, what a<b lacks, and a verdict only with the delay:\n%s", want, &out)
+		if !strings.Contains(out.String(), c.want) || strings.Contains(out.String(), verdict) != (c.want == verdict) {
+			t.Errorf("%+v:\n%s", c, &out)
 		}
 	}
 }

@@ -21,7 +21,7 @@ func knownPeers(c config, s Setup) (map[string]peer.Peer, error) {
 	gabion := func(binary string) *peer.Gabion {
 		g := &peer.Gabion{Binary: binary, IOMode: s.IOMode, Checksums: s.Checksums, TCP: s.TLS || s.Replicas > 1, TLS: s.TLS}
 		if c.selectsMixed() {
-			g.Spread, g.ServerFlags = true, c.mixedServerFlags()
+			g.TCP, g.Spread, g.ServerFlags = true, true, c.mixedServerFlags()
 		}
 		return g
 	}
@@ -56,14 +56,13 @@ func defaultPeers(c config, s Setup) []string {
 		names = append(names, "before")
 	}
 	switch {
+	case c.selectsMixed(): // it compares only with described systems
 	case c.tls:
 		return append(names, "plain")
 	case c.checksums != "":
 		return append(names, "unchecked")
-	case c.selectsMixed():
-		names = append(names, "release")
 	default:
-		names = append(names, "release", "floor", "nbdkit", "qemu-nbd")
+		names = append(names, "floor", "nbdkit", "qemu-nbd")
 		if s.Replicas > 1 {
 			names = append(names, "ceph")
 		}
@@ -95,7 +94,7 @@ func newContenders(c config, s Setup) (contenders []*contender, err error) {
 			return nil, fmt.Errorf("no peer %q; the peers are %s", name, strings.Join(slices.Sorted(maps.Keys(known)), ", "))
 		case slices.Contains(names[:i], name):
 			return nil, fmt.Errorf("-peers names %s twice", name)
-		case c.tls && isRival(p):
+		case c.tls && isRival(p) && !c.selectsMixed():
 			return nil, fmt.Errorf("the peer %s does not support -tls", name)
 		}
 		contenders = append(contenders, &contender{Peer: p, name: name})

@@ -140,8 +140,17 @@ func (r *Result) printCaveats(w io.Writer) {
 			fmt.Fprintf(w, "%s runs without %s\n", p.Name, strings.Join(missing, " and "))
 		}
 	}
-	if r.Setup.Delay != mixedDelay && slices.ContainsFunc(r.Rows, func(row *Row) bool { return row.Case == mixedCase }) {
+	if slices.ContainsFunc(r.Rows, func(row *Row) bool { return row.Case == mixedCase }) {
+		r.printMixedCaveats(w)
+	}
+}
+
+func (r *Result) printMixedCaveats(w io.Writer) {
+	if r.Setup.Delay != mixedDelay {
 		fmt.Fprintf(w, "the case mixed ran with %s network delay; its target needs bench/delay %s\n", cmp.Or(r.Setup.Delay, "no"), mixedDelay)
+	}
+	if r.Setup.TLS || slices.ContainsFunc(r.Peers, func(p PeerInfo) bool { return p.Rival && p.Skipped == "" && !p.onEqualTerms() }) {
+		fmt.Fprintln(w, "the target of the case mixed needs both systems with checksums on and TLS off")
 	}
 }
 

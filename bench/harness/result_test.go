@@ -67,15 +67,13 @@ func TestSummaryJudgesTargetsAndNamesWhatWasSkipped(t *testing.T) {
 			"gabion": {Rounds: []Sample{{P50Micros: 260, Hot: &Sample{P50Micros: 200}}}},
 		}},
 		&Row{Case: "snapshot", Job: writeDepth32, Peers: map[string]*Samples{
-			"gabion":  {Rounds: []Sample{{Snapshot: &SnapshotCost{Fragments: 10}}}},
-			"release": {Rounds: []Sample{{Snapshot: &SnapshotCost{Fragments: 100}}}},
-			"nbdkit":  {Skipped: "it has no snapshots"},
+			"nbdkit": {Skipped: "it has no snapshots"},
 		}})
 	var out strings.Builder
 	r.printSummary(&out)
 	for _, want := range []string{
-		"IOPS ÷ release 1.50 ≥ 1.4 met; IOPS ÷ release 1.50 ≥ 1 met; IOPS ÷ a<b 0.75 ≥ 1 MISSED\n", // nbdkit has fewer replicas
-		"p50 ÷ hot 1.30 ≤ 1.2 MISSED", "fragments ÷ release 0.10 ≤ 0.25 met",
+		"  IOPS ÷ a<b 0.75 ≥ 1 MISSED\n", // nbdkit has fewer replicas
+		"p50 ÷ hot 1.30 ≤ 1.2 MISSED",
 		"skipped nbdkit in the case snapshot: it has no snapshots", "skipped absent: it is not installed",
 	} {
 		if !strings.Contains(out.String(), want) {

@@ -119,6 +119,36 @@ func TestOthersContinueWhenAPeerFails(t *testing.T) {
 	}
 }
 
+// snapshotPeer records how many snapshots each of its volumes has.
+type snapshotPeer struct {
+	nullPeer
+	volumes []*snapshotVolume
+}
+
+type snapshotVolume struct {
+	nullPeer
+	snapshots int
+}
+
+func (p *snapshotPeer) Create(context.Context, string, int64) (peer.Volume, error) {
+	v := new(snapshotVolume)
+	p.volumes = append(p.volumes, v)
+	return v, nil
+}
+
+func (v *snapshotVolume) Snapshot(context.Context, string) error       { v.snapshots++; return nil }
+func (v *snapshotVolume) DeleteSnapshot(context.Context, string) error { v.snapshots--; return nil }
+
+func TestEveryVolumeIsSnapshottedBeforeEachRound(t *testing.T) {
+	testkit.Need(t, "fio")
+	r, p := newRunner(t, "-dir", t.TempDir(), "-rounds", "2", "-cases", "many-snapshot"), &snapshotPeer{}
+	selected, _ := selectCases(r.config, r.result.Setup)
+	testkit.Check(t, r.run(t.Context(), selected, []*contender{{Peer: p, name: "null"}}, io.Discard))
+	if len(p.volumes) != 32 || slices.ContainsFunc(p.volumes, func(v *snapshotVolume) bool { return v.snapshots != 2 }) {
+		t.Errorf("want 32 volumes with two snapshots each; got %d, of which the first is %+v", len(p.volumes), p.volumes[0])
+	}
+}
+
 func TestInterruptKeepsFinishedRounds(t *testing.T) {
 	testkit.Need(t, "fio")
 	ctx, interrupt := context.WithCancel(t.Context())
