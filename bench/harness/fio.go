@@ -50,8 +50,8 @@ func (l load) fio(ctx context.Context, j job, files []*os.File, started func(pid
 }
 
 // startWithoutSIGCHLD starts cmd with that signal blocked. Otherwise the end of one job's command
-// interrupts the system calls of other jobs, and the libaio engine of fio 3.33 can then wait forever
-// for events that it has already received.
+// interrupts the system calls of other jobs, and the libaio engine of fio 3.33 can then wait
+// forever for events that it has already received.
 func startWithoutSIGCHLD(cmd *exec.Cmd) error {
 	runtime.LockOSThread() // a child inherits the mask of its thread
 	defer runtime.UnlockOSThread()

@@ -16,7 +16,7 @@ const gatePatience = 30 * time.Second
 // time between the two contains every request, and no connection setup.
 type gates struct{ start, end gate }
 
-// gate is two pipes. A job writes a line to the first, and goes on when it reads one from the other.
+// gate is two pipes. A job writes a line to one, and goes on when it reads a line from the other.
 type gate struct {
 	arrivals, passes *os.File // the harness's ends
 	arrive, pass     *os.File // fio's ends

@@ -64,7 +64,7 @@ type Sample struct {
 	SystemMicros float64 `json:"server_system_us_per_request,omitempty"`
 	Switches     float64 `json:"server_context_switches_per_request,omitempty"`
 	Segments     float64 `json:"tcp_segments_per_request,omitempty"` // including the client's
-	// The device counts are those of one replica. Amplification is its bytes per byte of WrittenBytes.
+	// The device counts are per replica. Amplification divides its bytes by WrittenBytes.
 	DeviceFlushes float64 `json:"device_flushes_per_request,omitempty"`
 	DeviceBytes   float64 `json:"device_bytes_per_request,omitempty"`
 	Amplification float64 `json:"device_bytes_per_written_byte,omitempty"`

@@ -39,11 +39,11 @@ func (l load) runBeside(ctx context.Context, j job, observe func() error) (Sampl
 		})
 	})
 	g.close()
-	if watchErr := watcher.Wait(); err != nil || watchErr != nil {
-		return Sample{}, errors.Join(err, watchErr)
+	var s Sample
+	if err == nil {
+		s, err = parseReport(out, l.writesPerRequest())
 	}
-	s, err := parseReport(out, l.writesPerRequest())
-	if err != nil {
+	if err := errors.Join(err, watcher.Wait()); err != nil {
 		return Sample{}, err
 	}
 	s.charge(w.before, w.after)
