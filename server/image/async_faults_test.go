@@ -92,7 +92,7 @@ func TestPostedWritesShareOneSavingTask(t *testing.T) {
 		if late == nil {
 			late = l.post(2, "d")
 		}
-		if len(l.tasks) != 1 {
+		if len(l.tasks) > 2 { // the saver, and the collector of the late write
 			t.Errorf("%d tasks run", len(l.tasks))
 		}
 	}

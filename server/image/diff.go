@@ -13,9 +13,9 @@ import (
 const diffWindow = 16 << 20
 
 // Diff marks the blocks of m in which the image may differ from base, an image on the same disk;
-// nil stands for zeros. It reads data only across a revert; see server/replica/CHANGES.md. Neither
-// image may be receiving a resync or a migration. ErrUnsupported: the file system has no extent
-// map.
+// nil stands for zeros. It reads data only where equal checksums suggest that a saved block has not
+// changed; see server/replica/CHANGES.md. Neither image may be receiving a resync or a migration.
+// ErrUnsupported: the file system has no extent map.
 func (i *Image) Diff(ctx context.Context, base *Image, m *block.ChangeMap) error {
 	off, end := m.Bounds()
 	for _, img := range []*Image{i, base} {

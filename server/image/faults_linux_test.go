@@ -204,6 +204,7 @@ func (s *faultSweep) newLab(t *testing.T) *faultLab {
 	l.t, l.reflink, l.last, l.random = t, !s.noReflink, 1, rand.NewChaCha8([32]byte{})
 	if s.mounted == nil {
 		l.mem = s.blank.Backup()
+		l.mem.SetCapacity(64 << 20) // so that chains take the smallest journals, and leaks stand out
 		l.fs = l.mem
 	} else {
 		path := testkit.Must(os.MkdirTemp(s.mounted.point, ""))

@@ -43,6 +43,18 @@ func (b bitmap) set(r Range, value bool) {
 	}
 }
 
+// neededIn returns the blocks of a range that a loaded bitmap lists.
+func (s bitmaps) neededIn(r Range, extentSize int64) (set Ranges) {
+	for rest := range r.Split(extentSize) {
+		for b := s[rest.Off/extentSize*extentSize]; rest.Len() > 0; {
+			part := b.first(rest)
+			set.Add(part)
+			rest.Off = part.End
+		}
+	}
+	return set
+}
+
 // extentAt returns the extent that contains an offset.
 func (c *Chain) extentAt(off int64) Range {
 	size := c.dir.ExtentSize

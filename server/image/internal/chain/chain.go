@@ -96,12 +96,14 @@ type Chain struct {
 	editedAll bool           // an edit was too long to list them
 	syncBase  bool           // an edit since then relies on the base
 	dropped   garbage        // what only the durable state still uses
+	streams   streams
 
 	mu      sync.Mutex // never held across I/O
 	layers  layers
 	bitmaps bitmaps
 	queue   []*Change
-	garbage garbage // what nothing uses
+	early   earlyReads // for the next batch
+	garbage garbage    // what nothing uses
 }
 
 // New returns an empty chain. It touches no file before its first checkpoint.

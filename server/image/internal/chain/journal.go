@@ -7,10 +7,11 @@ import (
 )
 
 const (
-	minJournal = 8 // pages
-	maxJournal = 512
-	longLog    = 64 << 20 // the size from which a log is worth the largest journal
-	pairSize   = 2 * pageSize
+	minJournal   = 8  // pages
+	firstJournal = 64 // of a log that a write starts, on a disk with room
+	maxJournal   = 512
+	longLog      = 64 << 20 // the size from which a log is worth the largest journal
+	pairSize     = 2 * pageSize
 )
 
 var journalBuffers = newPool(maxJournal * pageSize)

@@ -7,7 +7,7 @@ import (
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
-// The zeros that a log writes ahead of small batches are an eighth of its size, within these limits.
+// The zeros that a log writes ahead of small batches are half of its size, within these limits.
 const (
 	minAhead = 64 << 10
 	maxAhead = 1 << 20
@@ -88,11 +88,15 @@ func (g *log) writeAhead(batch int) error {
 	if g.small < smallInARow || g.end < g.written || g.dir.Device.Available() < maxAhead {
 		return nil
 	}
-	err := g.writeAt(zeros()[:min(maxAhead, max(minAhead, g.end/8/BlockSize*BlockSize))], g.end)
-	if errors.Is(err, block.ErrNoSpace) {
-		return nil
+	if err := g.writeZeros(g.end); !errors.Is(err, block.ErrNoSpace) {
+		return err
 	}
-	return err
+	return nil
+}
+
+// writeZeros writes the zeros that follow a log of some size.
+func (g *log) writeZeros(size int64) error {
+	return g.writeAt(zeros()[:min(maxAhead, max(minAhead, size/2/BlockSize*BlockSize))], size)
 }
 
 func (g *log) sync() error {

@@ -138,11 +138,8 @@ func (d *directory) readManifest(dir vfs.Dir) (newest manifest, equal bool, err 
 // writeManifest durably replaces both copies. After an error, either neither has changed or the
 // device has failed.
 func (d *directory) writeManifest(dir vfs.Dir, m manifest) error {
-	p := m.encode()
-	for _, name := range manifestFiles {
-		if err := d.writeFile(dir, name+vfs.NewSuffix, p); err != nil {
-			return d.Device.WriteFailed(err)
-		}
+	if err := d.writeCopies(dir, m.encode()); err != nil {
+		return d.Device.WriteFailed(err)
 	}
 	return d.Device.Sync(func() error {
 		if err := dir.Sync(); err != nil { // the names of new logs and segments
@@ -157,17 +154,29 @@ func (d *directory) writeManifest(dir vfs.Dir, m manifest) error {
 	})
 }
 
-func (d *directory) writeFile(dir vfs.Dir, name string, p []byte) error {
-	f, err := dir.Open(name, vfs.Create)
-	if err != nil {
-		return err
+// writeCopies durably writes both manifests under their temporary names. It starts the write-back of
+// both before it syncs one, so that they share a commit of the file system's journal.
+func (d *directory) writeCopies(dir vfs.Dir, p []byte) error {
+	var files []vfs.File
+	for _, name := range manifestFiles {
+		f, err := dir.Open(name+vfs.NewSuffix, vfs.Create)
+		if err != nil {
+			return err
+		}
+		defer f.Close()
+		if _, err := f.WriteAt(p, 0); err != nil {
+			return err
+		}
+		if err := f.Truncate(int64(len(p))); err != nil {
+			return err
+		}
+		vfs.StartWriteBack(f, 0, int64(len(p)))
+		files = append(files, f)
 	}
-	defer f.Close()
-	if _, err := f.WriteAt(p, 0); err != nil {
-		return err
+	for _, f := range files {
+		if err := d.Device.Sync(f.Sync); err != nil {
+			return err
+		}
 	}
-	if err := f.Truncate(int64(len(p))); err != nil {
-		return err
-	}
-	return d.Device.Sync(f.Sync)
+	return nil
 }

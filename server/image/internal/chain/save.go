@@ -2,6 +2,7 @@ package chain
 
 import (
 	"cmp"
+	"errors"
 	"slices"
 	"time"
 
@@ -15,6 +16,7 @@ const (
 	probeFrom   = 64 << 10 // the shortest range that is worth a search for holes before it is read
 	smallBatch  = 64 << 10 // the most data for which zeros are written ahead
 	smallInARow = 4
+	ampleRoom   = 64 << 20 // the free bytes from which a save may take more than it needs
 )
 
 var batchBuffers = newPool(batchBytes)
@@ -25,6 +27,8 @@ type Change struct {
 	// Data is the new content from Off on, as far as the caller has it.
 	Off  int64
 	Data []byte
+	// MayStream means that the change is a write of all of Data, which later writes may continue.
+	MayStream bool
 
 	next int64 // the blocks before it are in a batch
 	done chan error
@@ -73,6 +77,10 @@ type batch struct {
 	parts   []Blocks  // to read
 	changes []*Change // one for each part
 	records []entry
+
+	hasWrite bool // one of its changes may stream
+	early    earlyReads
+	ahead    Ranges // what its streams are about to write
 }
 
 // saveBatch saves a batch from the queue, unless own is done. It releases the turn.
@@ -86,7 +94,9 @@ func (c *Chain) saveBatch(base Base, own *Change) {
 	c.mu.Lock()
 	waiting := c.queue
 	b.layers, b.bitmaps, c.queue = c.layers, c.bitmaps, nil
+	b.early, c.early = c.early, nil
 	c.mu.Unlock()
+	defer b.early.free()
 
 	var taken, unfinished []*Change
 	for ; len(waiting) > 0 && !b.full(); waiting = waiting[1:] {
@@ -98,6 +108,7 @@ func (c *Chain) saveBatch(base Base, own *Change) {
 			taken = append(taken, change)
 		}
 	}
+	b.followStreams(taken)
 	err := b.save()
 	for _, change := range taken {
 		if err != nil || len(change.Ranges) == 0 {
@@ -163,18 +174,24 @@ func (b *batch) save() error {
 	if err := b.prepareJournal(); err != nil {
 		return err
 	}
-	if len(content) == 0 {
-		return b.commit()
-	}
 	g := &b.layers.target().log
 	appended := Blocks{Off: g.end, Data: content}
-	setSlots(b.records, g.end)
-	g.end += int64(len(content))
-	if err := g.writeAhead(len(content)); err != nil {
+	written, err := b.saveAhead(content)
+	if err != nil {
 		return err
 	}
-	if err = b.commit(appended); err != nil { // the journal may name these slots, so none is reused
-		b.layers.target().drop(appended.Range())
+	slots := Range{Off: g.end, End: g.end + int64(max(written, len(content)))}
+	if slots.Len() == 0 {
+		return b.commit()
+	}
+	setSlots(b.records, slots.Off)
+	if g.end = slots.End; written > 0 {
+		err = b.commit()
+	} else if err = g.writeAhead(len(content)); err == nil {
+		err = b.commit(appended)
+	}
+	if err != nil { // the journal may name these slots, so none is reused
+		b.layers.target().drop(slots)
 		b.chain.changes.Add(1)
 	}
 	return err
@@ -182,11 +199,26 @@ func (b *batch) save() error {
 
 // prepareJournal makes room for the records.
 func (b *batch) prepareJournal() error {
-	c, target := b.chain, b.layers.target()
-	if pages := pagesFor(len(b.records)); !target.journal.fits(pages) || c.buffered > maxBuffered {
-		return c.checkpoint(b.base, target, pages)
+	c, target, pages := b.chain, b.layers.target(), pagesFor(len(b.records))
+	if target.journal.fits(pages) && c.buffered <= maxBuffered {
+		return nil
 	}
-	return nil
+	if b.hasWrite && target.log.end == 0 && c.dir.Device.Available() >= ampleRoom {
+		if err := b.startLog(target); !errors.Is(err, block.ErrNoSpace) {
+			return err
+		}
+		target.log.trim()
+	}
+	return c.checkpoint(b.base, target, pages)
+}
+
+// startLog gives an empty log a journal and zeros for many batches, all within one checkpoint. The
+// first write after a snapshot is seldom the last.
+func (b *batch) startLog(target *Layer) error {
+	if err := target.log.writeZeros((&journal{pages: firstJournal}).area().End); err != nil {
+		return err
+	}
+	return b.chain.checkpoint(b.base, target, firstJournal)
 }
 
 // commit makes the records durable, with their blocks in the log.
@@ -204,7 +236,7 @@ func (b *batch) commit(appended ...Blocks) error {
 
 // read adds the records of the parts, and returns the content of the Stored ones.
 func (b *batch) read() (content []byte, err error) {
-	if err := b.base.Read(b.parts); err != nil {
+	if err := b.base.Read(b.early.fill(b.parts, b.chain.changes.Load())); err != nil {
 		return nil, err
 	}
 	content = b.buffer.Data[:0]

@@ -6,12 +6,15 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// Undone returns the blocks of a set that have changed between two snapshots and then changed back, as
-// in a revert. It reads only those that have changed twice and have equal checksums.
+// Undone returns blocks of a set that are equal in two snapshots although they have records between
+// them: they have changed back, as in a revert, or were saved ahead in vain. It reads only such
+// candidates, and only if their checksums are equal.
 func (l *Layer) Undone(base Base, other *Layer, set Ranges) (same Ranges, err error) {
-	if set, err = l.changedTwice(other, set); err != nil {
+	twice, err := l.changedTwice(other, set)
+	if err != nil {
 		return nil, err
 	}
+	set = twice.Union(streamEnds(set))
 	for r := range set.Bounds().Split(block.MaxFill) {
 		equal, err := l.equalIn(base, other, Ranges{r}.Within(set))
 		if err != nil {

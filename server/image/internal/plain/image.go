@@ -48,6 +48,9 @@ type SnapshotHooks interface {
 	// SaveBatch is the keeper's save for several writes. It leaves an error for their retries to
 	// handle.
 	SaveBatch(changes []index.Change) error
+	// ReadEarly reads the old blocks of writes while another batch is being saved. SaveBatch must
+	// follow.
+	ReadEarly(changes []index.Change)
 	// EraseInSteps executes a trim of blocks that may need a save, by calls of ErasePart.
 	EraseInSteps(w *block.IO) error
 	// PreserveJudged saves the blocks about which verdicts would mislead a snapshot.

@@ -7,5 +7,5 @@ func (i *Image) Saves() (running bool, waiting int) {
 	q := &i.saves
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	return q.running, len(q.waiting)
+	return q.saving, len(q.waiting)
 }

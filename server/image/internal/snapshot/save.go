@@ -20,19 +20,30 @@ func (i *SourceImage) Saved(r grid.Range) bool {
 }
 
 // Save implements index.Keeper.
-func (i *SourceImage) Save(c index.Change) error { return i.Preserve(forChain(c)) }
+func (i *SourceImage) Save(c index.Change) error { return i.Preserve(i.forChain(c)) }
 
 // SaveBatch saves the blocks of several accesses to a base.
 func (i *SourceImage) SaveBatch(changes []index.Change) error {
 	list := make([]chain.Change, len(changes))
 	for n, c := range changes {
-		list[n] = forChain(c)
+		list[n] = i.forChain(c)
 	}
 	return i.BaseChain().Chain.Save(i.AsBase(), list...)
 }
 
-func forChain(c index.Change) chain.Change {
-	return chain.Change{Ranges: c.Ranges, Off: c.Off, Data: c.Data}
+// ReadEarly reads the blocks of accesses to a base. SaveBatch must follow.
+func (i *SourceImage) ReadEarly(changes []index.Change) {
+	var list []grid.Range
+	for _, c := range changes {
+		list = append(list, c.Ranges...)
+	}
+	i.BaseChain().Chain.ReadEarly(i.AsBase(), list)
+}
+
+// forChain lets no revert save ahead, because a revert drops the records of what it has restored.
+func (i *SourceImage) forChain(c index.Change) chain.Change {
+	whole := len(c.Ranges) == 1 && c.Ranges[0] == grid.WholeBlocks(c.Off, int64(len(c.Data)))
+	return chain.Change{Ranges: c.Ranges, Off: c.Off, Data: c.Data, MayStream: whole && !i.Retired()}
 }
 
 // Preserve saves the blocks of a change, if the image is a base. The caller must hold none of the

@@ -1,0 +1,118 @@
+package image
+
+import (
+	"bytes"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/gabion-storage/gabion/internal/testkit"
+	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/datafile"
+	"github.com/gabion-storage/gabion/server/vfs/vfstest"
+)
+
+const logPage = 2 * grain
+
+// recycledLog has data in all of volA, and the snapshot volB.
+func recycledLog(t *testing.T, size int64) *kin {
+	k := newKin(t, false, size)
+	k.write(volA, 0, size)
+	k.snapshot(volB)
+	return k
+}
+
+// appendPages overwrites a range of volA page by page.
+func (k *kin) appendPages(off, end int64) {
+	for ; off < end; off += logPage {
+		k.write(volA, off, logPage)
+	}
+}
+
+func TestBaseSavesAheadOfALog(t *testing.T) {
+	for _, extents := range []int64{2, 20} {
+		k, syncs := recycledLog(t, extents*extent), int64(0)
+		k.hook = func(op vfstest.Op) error {
+			if op.Kind == "datasync" && strings.HasSuffix(op.Name, ".log") {
+				syncs++
+			}
+			return nil
+		}
+		// The lab's extents are shorter than a MiB, and the first save in each loads its bitmap.
+		if k.appendPages(0, extents*extent); syncs > 11+extents {
+			t.Errorf("%d extents took %d syncs of the snapshot's log", extents, syncs)
+		}
+		k.check(volA, volB)
+	}
+}
+
+func TestBaseSavesAheadAcrossPowerCuts(t *testing.T) {
+	k := recycledLog(t, extent)
+	k.appendPages(0, 7*logPage)
+	k.cutPower(func() { k.appendPages(7*logPage, 10*logPage) }, func(after *kin, _ bool) {
+		after.check(volB)
+		after.write(volA, 0, extent)
+		after.check(volA, volB)
+	})
+	if k.image(volA).source().MustSave(10*logPage, logPage) {
+		t.Fatal("nothing was saved ahead")
+	}
+}
+
+func TestBaseSavesAheadWithoutSharingABadBlock(t *testing.T) {
+	const bad = 9 * logPage
+	k := recycledLog(t, extent)
+	tamper(t, k.image(volA), bad, blocksOf("x"))
+	k.appendPages(0, bad)
+	testkit.Check(t, do(k.image(volA), put(1, bad, k.content[volA][bad:][:grain]))) // the repair
+	k.check(volA, volB)
+}
+
+func TestDiffOmitsWhatWasSavedAheadInVain(t *testing.T) {
+	const start, end = 3 * logPage, 13 * logPage
+	k := recycledLog(t, extent)
+	if k.appendPages(start, end); k.image(volA).source().MustSave(end, logPage) {
+		t.Fatal("nothing was saved ahead")
+	}
+	k.snapshot(volC)
+	for range 2 { // with the newer content in the base, and then in a log
+		m := testkit.Must(block.NewChangeMap(0, extent))
+		testkit.Check(t, k.image(volC).Diff(t.Context(), k.image(volB), m))
+		expected := []block.ChangedRange{{Offset: start, Length: end - start, Change: block.Changed}}
+		if found := slices.Collect(m.Ranges()); !slices.Equal(found, expected) {
+			t.Fatalf("got %v, want %v", found, expected)
+		}
+		k.write(volA, 0, extent)
+	}
+}
+
+func TestPostedWritesAreReadDuringTheSaveBeforeThem(t *testing.T) {
+	for _, count := range []int64{2, 20} {
+		l, old := newPostLab(t), fill('a', extent)
+		testkit.Check(t, do(l.Image, put(1, 0, old)))
+		snapshot := takeLogged(t, l.Image, volB)
+		testkit.Check(t, l.await(l.post(0, "b"))) // starts the log
+		var late []awaited
+		syncs := 0
+		l.onLogSync = func() {
+			if syncs++; syncs > 1 {
+				return
+			}
+			for n := range count {
+				late = append(late, l.post(2+2*n, "d"))
+			}
+			collector := l.tasks[1]
+			l.tasks = l.tasks[:1]
+			collector()
+			l.ops = nil
+		}
+		testkit.Check(t, l.await(l.post(1, "c")))
+		for _, done := range late {
+			testkit.Check(t, l.await(done))
+		}
+		reads := slices.ContainsFunc(l.ops, func(op vfstest.Op) bool { return op.Kind == "read" && op.Name == datafile.FileName })
+		if reads || syncs != 2 || !bytes.Equal(get(t, snapshot, 0, extent), old) {
+			t.Errorf("%d late writes: %d syncs, and reads after the first: %v", count, syncs, reads)
+		}
+	}
+}
