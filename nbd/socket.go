@@ -76,15 +76,20 @@ const rawLimit = 64 << 10
 
 // writev writes pieces, using write(2) if there is only one.
 func writev(fd uintptr, pieces []unix.Iovec) (uint64, error) {
+	call, data, count := uintptr(syscall.SYS_WRITEV), unsafe.Pointer(&pieces[0]), uintptr(len(pieces))
+	if len(pieces) == 1 {
+		call, data, count = syscall.SYS_WRITE, unsafe.Pointer(pieces[0].Base), uintptr(pieces[0].Len)
+	}
+	var size uint64
+	for _, p := range pieces {
+		size += p.Len
+	}
 	var n uintptr
 	var errno syscall.Errno
-	switch {
-	case len(pieces) == 1 && pieces[0].Len <= rawLimit:
-		n, _, errno = syscall.RawSyscall(syscall.SYS_WRITE, fd, uintptr(unsafe.Pointer(pieces[0].Base)), uintptr(pieces[0].Len))
-	case len(pieces) == 1:
-		n, _, errno = syscall.Syscall(syscall.SYS_WRITE, fd, uintptr(unsafe.Pointer(pieces[0].Base)), uintptr(pieces[0].Len))
-	default:
-		n, _, errno = syscall.Syscall(syscall.SYS_WRITEV, fd, uintptr(unsafe.Pointer(&pieces[0])), uintptr(len(pieces)))
+	if size <= rawLimit {
+		n, _, errno = syscall.RawSyscall(call, fd, uintptr(data), count)
+	} else {
+		n, _, errno = syscall.Syscall(call, fd, uintptr(data), count)
 	}
 	return uint64(n), failure(errno)
 }
