@@ -99,7 +99,7 @@ func (s *storage) mountImage(ctx context.Context, file, path string, size int64,
 		return err
 	}
 	// An interrupt must not leave it open whether the file system is mounted.
-	if err := peer.Run(context.WithoutCancel(ctx), "mount", "-o", "loop", file, path); err != nil {
+	if err := peer.Run(context.WithoutCancel(ctx), "mount", "-o", "loop,noatime", file, path); err != nil {
 		return errors.Join(err, m.uncover())
 	}
 	s.mounts = append(s.mounts, m)

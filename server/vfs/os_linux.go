@@ -65,7 +65,12 @@ func (d *osDir) Open(name string, flag Flag) (File, error) {
 		flags |= unix.O_DIRECT
 	}
 	// O_NONBLOCK keeps a stray FIFO from blocking the open. It has no effect on a regular file.
-	fd, err := openat(d.fd, name, flags|unix.O_NOFOLLOW|unix.O_NONBLOCK, 0o600)
+	flags |= unix.O_NOFOLLOW | unix.O_NONBLOCK
+	// Without O_NOATIME, the first read after each write would change the file system's journal.
+	fd, err := openat(d.fd, name, flags|unix.O_NOATIME, 0o600)
+	if errors.Is(err, unix.EPERM) { // the file has another owner
+		fd, err = openat(d.fd, name, flags, 0o600)
+	}
 	if err != nil {
 		if flag&Direct != 0 && errors.Is(err, unix.EINVAL) {
 			err = unix.EOPNOTSUPP

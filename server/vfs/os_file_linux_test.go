@@ -58,3 +58,13 @@ func TestOnlyHarmlessFailuresOfDurableWritesAreRepeated(t *testing.T) {
 		}
 	}
 }
+
+func TestReadsChangeNoAccessTime(t *testing.T) {
+	dir := testkit.Must(OS{}.OpenDir(t.TempDir()))
+	defer dir.Close()
+	f := testkit.Must(dir.Open("f", Create))
+	defer f.Close()
+	if flags := testkit.Must(unix.FcntlInt(uintptr(f.(*osFile).fd), unix.F_GETFL, 0)); flags&unix.O_NOATIME == 0 {
+		t.Errorf("flags %#o", flags)
+	}
+}
