@@ -6,6 +6,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/vfs"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
 )
 
@@ -19,10 +20,12 @@ type postLab struct {
 	onLogSync func()
 }
 
-func newPostLab(t *testing.T) *postLab {
+func newPostLab(t *testing.T) *postLab { return newPostLabWith(t, vfstest.Inject) }
+
+func newPostLabWith(t *testing.T, inject func(vfs.FS, vfstest.Hook) vfs.FS) *postLab {
 	l, config := &postLab{t: t, onLogSync: func() {}}, labConfig()
 	config.Mode, config.Hooks = Direct, &Hooks{Go: func(task func()) { l.tasks = append(l.tasks, task) }}
-	d := testkit.Must(Open(vfstest.Inject(labFS(t), func(op vfstest.Op) error {
+	d := testkit.Must(Open(inject(labFS(t), func(op vfstest.Op) error {
 		if l.ops = append(l.ops, op); len(l.ops) == maxOperations {
 			t.Fatalf("the write is still running after %d file operations", maxOperations)
 		}

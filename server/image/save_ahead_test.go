@@ -9,6 +9,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image/internal/datafile"
+	"github.com/gabion-storage/gabion/server/vfs"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
 )
 
@@ -101,9 +102,7 @@ func TestPostedWritesAreReadDuringTheSaveBeforeThem(t *testing.T) {
 			for n := range count {
 				late = append(late, l.post(2+2*n, "d"))
 			}
-			collector := l.tasks[1]
-			l.tasks = l.tasks[:1]
-			collector()
+			l.runCollector()
 			l.ops = nil
 		}
 		testkit.Check(t, l.await(l.post(1, "c")))
@@ -115,4 +114,53 @@ func TestPostedWritesAreReadDuringTheSaveBeforeThem(t *testing.T) {
 			t.Errorf("%d late writes: %d syncs, and reads after the first: %v", count, syncs, reads)
 		}
 	}
+}
+
+// runCollector runs the task that a write has started during the saver's.
+func (l *postLab) runCollector() {
+	collector := l.tasks[1]
+	l.tasks = l.tasks[:1]
+	collector()
+}
+
+func TestPostedWritesDelayNoLaterSave(t *testing.T) {
+	queue, onRead := vfstest.NewQueue(1), func() {}
+	l := newPostLabWith(t, func(fs vfs.FS, hook vfstest.Hook) vfs.FS {
+		return queue.Inject(fs, func(op vfstest.Op) error {
+			if op.Kind == "read" && op.Name == datafile.FileName {
+				onRead()
+			}
+			return hook(op)
+		})
+	})
+	takeLogged(t, l.Image, volB)
+	testkit.Check(t, l.await(l.post(0, "b"))) // a lone write needs no completion event
+	var late []awaited
+	var inFlight []int // at each sync
+	l.onLogSync = func() {
+		if inFlight = append(inFlight, len(queue.InFlight())); len(inFlight) > 1 {
+			if saving, _ := l.saves(); !saving {
+				t.Error("a second saver could start")
+			}
+			return
+		}
+		late = append(late, l.post(2, "d"))
+		onRead = func() {
+			onRead = func() {}
+			if late = append(late, l.post(3, "e")); len(l.tasks) > 1 {
+				t.Error("a second collector has started")
+			}
+		}
+		l.runCollector()
+	}
+	first := l.post(1, "c")
+	l.tasks[0]()
+	queue.Complete(queue.InFlight()...)
+	if !slices.Equal(inFlight, []int{0, 1}) {
+		t.Fatalf("the syncs ran beside %v transfers", inFlight)
+	}
+	for _, done := range append(late, first) {
+		testkit.Check(t, <-done)
+	}
+	hasBlocks(t, l.Image, "bcde")
 }

@@ -76,7 +76,7 @@ func withLatest(list []series, latest series, limit int) []series {
 func (b *batch) followStreams(changes []*Change) {
 	c := b.chain
 	for _, change := range changes {
-		if !change.MayStream || len(change.Ranges) > 0 {
+		if !change.MayStream {
 			continue
 		}
 		b.hasWrite = true

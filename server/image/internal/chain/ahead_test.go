@@ -178,13 +178,14 @@ func TestSaveAheadIsOptional(t *testing.T) {
 		prepare func(*saveLab)
 		ahead   Ranges
 	}{
-		"room":          {func(l *saveLab) { l.dir.Device = roomDevice{l.dir.Device, ampleRoom, nil} }, Ranges{window}},
-		"little room":   {func(l *saveLab) { l.dir.Device = roomDevice{l.dir.Device, ampleRoom - 1, nil} }, nil},
-		"no credit":     {func(l *saveLab) { l.dir.Device = roomDevice{l.dir.Device, ampleRoom, block.ErrNoSpace} }, nil},
-		"a failed read": {func(l *saveLab) { l.hook = failLong("read", block.ErrIO) }, nil},
-		"a quota":       {func(l *saveLab) { l.hook = failLong("write", block.ErrNoSpace) }, nil},
-		"a bad block":   {func(l *saveLab) { l.base.corrupt = Ranges{second} }, Ranges{window}.Without(Ranges{second})},
-		"zeros":         {func(l *saveLab) { l.base.zeros = Ranges{{Off: next.Off, End: window.End}} }, Ranges{window}},
+		"room":               {func(l *saveLab) { l.dir.Device = roomDevice{l.dir.Device, ampleRoom, nil} }, Ranges{window}},
+		"little room":        {func(l *saveLab) { l.dir.Device = roomDevice{l.dir.Device, ampleRoom - 1, nil} }, nil},
+		"no credit":          {func(l *saveLab) { l.dir.Device = roomDevice{l.dir.Device, ampleRoom, block.ErrNoSpace} }, nil},
+		"a failed read":      {func(l *saveLab) { l.hook = failLong("read", block.ErrIO) }, nil},
+		"a quota":            {func(l *saveLab) { l.hook = failLong("write", block.ErrNoSpace) }, nil},
+		"a bad block":        {func(l *saveLab) { l.base.corrupt = Ranges{second} }, Ranges{window}.Without(Ranges{second})},
+		"zeros":              {func(l *saveLab) { l.base.zeros = Ranges{{Off: next.Off, End: window.End}} }, Ranges{window}},
+		"one block of zeros": {func(l *saveLab) { l.base.zeros = Ranges{second} }, Ranges{window}},
 		"a saved block": {func(l *saveLab) {
 			testkit.Check(t, l.save(second))
 			l.base.hook = func(op vfstest.Op) error { // it has changed since
@@ -201,6 +202,9 @@ func TestSaveAheadIsOptional(t *testing.T) {
 			version := l.version
 			if l.write(next) != 1 || l.version != version {
 				t.Error("the write has taken more than one batch")
+			}
+			if trims, _ := l.count("truncate", ".log"); (trims > 0) != (name == "a quota") {
+				t.Errorf("the log was cut back %d times", trims)
 			}
 			expected := Ranges{{Off: 0, End: next.End}}.Union(c.ahead)
 			if released := l.checkReleased(Range{Off: 0, End: aheadUnit}); !slices.Equal(released, expected) {
@@ -219,6 +223,7 @@ func TestSaveAheadTakesWhatFits(t *testing.T) {
 	}{
 		"all":               {2, nil, aheadUnit / BlockSize},
 		"into the journal":  {1, nil, entriesPerPage},
+		"in two parts":      {1, []Range{blockAt(start + labPage)}, entriesPerPage},
 		"into the batch":    {8, []Range{{Off: 2 * labExtent, End: 2*labExtent + batchBytes - 3*labPage}}, 6},
 		"beside its blocks": {2, []Range{blockAt(start + labPage)}, aheadUnit / BlockSize},
 	} {
@@ -286,5 +291,56 @@ func TestSaveStartsALogForManyBatches(t *testing.T) {
 			t.Errorf("%s: the journal has %d pages, and zeros follow: %v", name, target.journal.pages, hasZeros)
 		}
 		l.checkSaved(pageAt(0))
+	}
+}
+
+func TestSaveReportsAFailureToStartItsLog(t *testing.T) {
+	l := newSaveLab(t)
+	l.hook = func(op vfstest.Op) error {
+		if op.Kind != "write" {
+			return nil
+		}
+		l.hook = noFaults
+		return block.ErrIO
+	}
+	if err := l.Save(l.base, writeOf(pageAt(0))); !errors.Is(err, block.ErrIO) {
+		t.Fatalf("got %v", err)
+	}
+}
+
+func TestSaveBehindAStreamIsNoPartOfIt(t *testing.T) {
+	l := newSaveLab(t)
+	for n := range int64(streamBatches - 1) {
+		l.write(pageAt(1000 + n))
+	}
+	l.write(pageAt(0))
+	if l.write(pageAt(1000 + streamBatches - 1)); l.Saved(pageAt(1)) || !l.Saved(pageAt(1000+streamBatches)) {
+		t.Fatalf("it has saved %v", l.recorded())
+	}
+}
+
+// conditionBase finds all blocks in one condition.
+type conditionBase struct {
+	labBase
+	condition block.Condition
+}
+
+func (b conditionBase) Read(parts []Blocks) error {
+	err := b.labBase.Read(parts)
+	for _, part := range parts {
+		for n := range part.Found {
+			part.Found[n].Condition = b.condition
+		}
+	}
+	return err
+}
+
+func TestSaveAheadLeavesBlocksThatAwaitAVerdict(t *testing.T) {
+	for condition := range block.Unreadable + 1 {
+		l, next, window := streamLab(t)
+		testkit.Check(t, l.Save(conditionBase{l.base, condition}, writeOf(next)))
+		if saved := l.Saved(window); saved != (condition == block.Good || condition == block.Unchecked) {
+			t.Errorf("blocks that are %v: saved ahead: %t", condition, saved)
+		}
 	}
 }
