@@ -16,10 +16,11 @@ import (
 // osFile makes system calls directly. os.File has no non-blocking variants, and its poller
 // bookkeeping is a large part of the cost of a cached 4 KiB read.
 type osFile struct {
-	fd     int
-	name   string
-	inode  *inodeLocks
-	direct bool // RWF_NOWAIT does not keep direct I/O from waiting for the device
+	fd            int
+	name          string
+	inode         *inodeLocks
+	direct        bool // RWF_NOWAIT does not keep direct I/O from waiting for the device
+	pread, pwrite transfer
 	// A direct file has separate queues, so that reads do not wait for writes.
 	reads, writes *queue
 	durable       durableFD
@@ -30,7 +31,7 @@ type osFile struct {
 func (f *osFile) ReadAt(p []byte, off int64) (int, error) {
 	done := 0
 	for done < len(p) {
-		n, err := unix.Pread(f.fd, p[done:], off+int64(done))
+		n, err := f.pread(f.fd, p[done:], off+int64(done))
 		if errors.Is(err, unix.EINTR) {
 			continue
 		}
@@ -63,7 +64,7 @@ func (f *osFile) WriteAt(p []byte, off int64) (n int, err error) {
 func (f *osFile) writeAll(p []byte, off int64) (int, error) {
 	done := 0
 	for done < len(p) {
-		n, err := unix.Pwrite(f.fd, p[done:], off+int64(done))
+		n, err := f.pwrite(f.fd, p[done:], off+int64(done))
 		if errors.Is(err, unix.EINTR) {
 			continue
 		}
@@ -132,11 +133,11 @@ func (f *osFile) try(call uintptr, refused *atomic.Bool, p []byte, off int64) (i
 
 func (f *osFile) Datasync() error {
 	f.prepareDurable()
-	return wrapSync("datasync", f.name, retry(func() error { return unix.Fdatasync(f.fd) }))
+	return wrapSync("datasync", f.name, flush(unix.SYS_FDATASYNC, f.fd))
 }
 
 func (f *osFile) Sync() error {
-	return wrapSync("sync", f.name, retry(func() error { return unix.Fsync(f.fd) }))
+	return wrapSync("sync", f.name, flush(unix.SYS_FSYNC, f.fd))
 }
 
 func (f *osFile) PunchHole(off, length int64) error {

@@ -85,8 +85,9 @@ func (d *osDir) Open(name string, flag Flag) (File, error) {
 		}
 		return nil, &OpError{Op: "open", Name: name, Kind: block.ErrInvalid, Cause: errors.New("not a regular file")}
 	}
-	f := &osFile{fd: fd, name: name, direct: flag&Direct != 0, inode: d.ring.inodes.acquire(st.Ino)}
+	f := &osFile{fd: fd, name: name, direct: flag&Direct != 0, pread: unix.Pread, pwrite: unix.Pwrite, inode: d.ring.inodes.acquire(st.Ino)}
 	if r := d.ring; f.direct {
+		f.pread, f.pwrite = readDirect, writeDirect
 		f.reads, f.writes = newQueue(r, &r.reads, &f.inode.reads), newQueue(r, &r.writes, &f.inode.writes)
 	}
 	return f, nil
@@ -175,7 +176,7 @@ func info(st *unix.Stat_t) Info {
 }
 
 func (d *osDir) Sync() error {
-	return wrapSync("sync directory", d.name, retry(func() error { return unix.Fsync(d.fd) }))
+	return wrapSync("sync directory", d.name, flush(unix.SYS_FSYNC, d.fd))
 }
 
 func (d *osDir) Lock() error {

@@ -219,9 +219,9 @@ func (r *ring) submit(list []*iocb) {
 
 // do executes an operation synchronously.
 func (r *ring) do(s *slot) {
-	call := unix.Pwrite
+	call := writeDirect
 	if s.cb.opcode == iocbRead {
-		call = unix.Pread
+		call = readDirect
 	}
 	n, err := call(s.fd, s.data, s.off)
 	if errno, failed := errors.AsType[unix.Errno](err); failed {
