@@ -109,10 +109,10 @@ func (c *Copy) post(io *block.IO, done block.Completion, commit bool) bool {
 	}
 	c.slot.neighbours.use(c.seat)
 	p := postings.Get().(*posted)
-	p.copy, p.read, p.commit, p.done = c, io.Op == block.OpRead, commit, done
+	p.copy, p.read, p.done = c, io.Op == block.OpRead, done
 	post := (*image.Image).Post
 	if commit {
-		p.began, post = c.slot.timing.flush.Begin(latency.Now()), (*image.Image).PostCommit
+		p.commitTo, p.began, post = img, c.slot.timing.flush.Begin(latency.Now()), (*image.Image).PostCommit
 	} else {
 		p.began = c.slot.timing.beginWrite(io)
 	}
@@ -127,11 +127,11 @@ func (c *Copy) post(io *block.IO, done block.Completion, commit bool) bool {
 
 // posted is an asynchronous operation that has passed the fence.
 type posted struct {
-	copy   *Copy
-	read   bool
-	commit bool // it is timed as a sync
-	done   block.Completion
-	began  latency.Instant // 0: it is not timed
+	copy     *Copy
+	read     bool
+	commitTo *image.Image // set in a commit, which is timed as a sync
+	done     block.Completion
+	began    latency.Instant // 0: it is not timed
 }
 
 var postings = sync.Pool{New: func() any { return new(posted) }}
@@ -148,8 +148,9 @@ func (p *posted) Complete(err error) {
 }
 
 func (p *posted) endTiming(succeeded bool) {
-	if timing := &p.copy.slot.timing; p.commit {
-		timing.flush.End(p.began, latency.Now(), succeeded)
+	if timing := &p.copy.slot.timing; p.commitTo != nil {
+		// A commit that has not synced the image leaves the figure to the sync that follows.
+		timing.flush.End(p.began, latency.Now(), succeeded && p.commitTo.TrySync())
 	} else {
 		timing.endWrite(p.began, succeeded)
 	}
