@@ -50,6 +50,7 @@ type channel struct {
 	requests int // queued or sent
 	bytes    int64
 	closed   bool
+	drained  chan struct{} // gets an element when it is closed and has no requests
 }
 
 // trunks is a peer's set of trunks.
@@ -87,7 +88,7 @@ func (s *trunks) open(link *Client, key trunkKey) *channel {
 		free, t.channels = len(t.channels), append(t.channels, nil)
 	}
 	t.users++
-	t.channels[free] = &channel{link: link, trunk: t, number: uint16(free + 1)}
+	t.channels[free] = &channel{link: link, trunk: t, number: uint16(free + 1), drained: make(chan struct{}, 1)}
 	return t.channels[free]
 }
 
@@ -142,6 +143,23 @@ func (ch *channel) release(o *op) {
 	ch.bytes -= o.weight()
 	if ch.requests--; ch.closed {
 		ch.trunk.client.end.Broadcast()
+		ch.noteDrained()
+	}
+}
+
+// retire closes the channel to new requests, and lets the outstanding ones complete.
+func (ch *channel) retire() {
+	t := ch.trunk.client
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	ch.closed = true
+	ch.noteDrained()
+}
+
+// noteDrained is called for a closed channel, with the trunk's mu held.
+func (ch *channel) noteDrained() {
+	if ch.requests == 0 && len(ch.drained) == 0 {
+		ch.drained <- struct{}{}
 	}
 }
 

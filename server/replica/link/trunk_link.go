@@ -11,13 +11,15 @@ import (
 
 // This file is a link's use of a trunk. See TRUNKS.md.
 
-// rebindTime is how long a link stays without a trunk after a failure.
+// rebindTime is how long a link stays without a trunk after a failure or a change of its loop.
 const rebindTime = time.Second
 
 // enqueueIn is enqueue that prefers the trunk in a round, and while the link has a backlog.
 func (c *Client) enqueueIn(in *round.Round, err error, list ...submission) {
 	if (in != nil || c.backlogged.Load()) && err == nil && list[0].suitsTrunk(c.version) {
 		switch ch := c.channel.Load(); {
+		case ch != nil && in != nil && in.Loop != ch.trunk.key.loop:
+			ch.retire()
 		case ch != nil && ch.offer(in, list):
 			return
 		case ch == nil && in != nil:
@@ -54,7 +56,7 @@ func (c *Client) seekTrunk(loop int) {
 	}()
 }
 
-// useTrunk holds a channel until the link or the trunk ends.
+// useTrunk holds a channel until it has retired, or the link or the trunk ends.
 func (c *Client) useTrunk(loop int) {
 	ch := c.peer.trunks.open(c, trunkKey{c.hello.Disk, loop})
 	defer c.peer.trunks.close(ch)
@@ -65,6 +67,7 @@ func (c *Client) useTrunk(loop int) {
 	select {
 	case <-c.ctx.Done():
 	case <-ch.trunk.client.ctx.Done():
+	case <-ch.drained:
 	}
 	c.channel.Store(nil)
 	ch.withdraw()

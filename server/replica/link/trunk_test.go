@@ -384,3 +384,25 @@ func TestTrunkAllocatesNothing(t *testing.T) {
 		t.Errorf("%v allocations per request", n)
 	}
 }
+
+// A volume that has moved to another loop moves to that loop's trunk, and no request fails meanwhile.
+func TestChannelFollowsItsLoop(t *testing.T) {
+	b := newBundle(t)
+	m, release := hungCopy(t, false)
+	c := b.link(m)
+	old := c.channel.Load()
+	before, after, in := inRound(c, filled(block.OpWrite, 4096, 1)), newPosted(), round.Round{Loop: 1}
+	c.PostIn(&in, filled(block.OpWrite, 4096, 2), after)
+	in.End()
+	if outstanding(old.trunk.client) != 1 || len(old.drained) > 0 {
+		t.Error("the old channel does not have exactly its earlier request")
+	}
+	release()
+	testkit.Check(t, errors.Join(<-before.wake, <-after.wake))
+	testkit.Eventually(t, 20*time.Second, "a channel of the new loop", func() bool {
+		c.seekTrunk(in.Loop)
+		ch := c.channel.Load()
+		return ch != nil && ch.trunk.key.loop == in.Loop
+	})
+	testkit.Check(t, c.Err())
+}
