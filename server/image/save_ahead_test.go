@@ -164,3 +164,21 @@ func TestPostedWritesDelayNoLaterSave(t *testing.T) {
 	}
 	hasBlocks(t, l.Image, "bcde")
 }
+
+func TestDiffOmitsAnUnusedSaveBetweenTwoChanges(t *testing.T) {
+	const mib, end = 1 << 20, 20 * logPage
+	k := recycledLog(t, 2*mib)
+	k.appendPages(0, end)
+	next := int64(end)
+	for !k.image(volA).source().MustSave(next, grain) {
+		next += grain
+	}
+	k.write(volA, next, 2*mib-next)
+	k.snapshot(volC)
+	m := testkit.Must(block.NewChangeMap(0, 2*mib))
+	testkit.Check(t, k.image(volC).Diff(t.Context(), k.image(volB), m))
+	expected := []block.ChangedRange{{Length: end, Change: block.Changed}, {Offset: next, Length: 2*mib - next, Change: block.Changed}}
+	if found := slices.Collect(m.Ranges()); !slices.Equal(found, expected) {
+		t.Fatalf("got %v, want %v", found, expected)
+	}
+}

@@ -21,11 +21,12 @@ const (
 type series struct {
 	Range
 	reach   int64  // the end of what it may have saved
+	used    int64  // the bytes that were written between End and reach
 	batches int    // that it has taken part in
 	last    uint64 // the latest of them
 }
 
-// streams finds the series among the writes that need saves.
+// streams finds the series among the writes that need saves. The chain's mu guards it.
 type streams struct {
 	target Number
 	// Both lists end with the latest. They are apart so that scattered writes displace no stream.
@@ -44,7 +45,7 @@ func (s *streams) note(r Range, batch uint64) Range {
 	if found.last != batch { // writes that share a batch share its sync anyway
 		found.batches, found.last = found.batches+1, batch
 	}
-	if found.End, found.reach = r.End, r.End; found.batches < streamBatches {
+	if found.End, found.reach, found.used = r.End, r.End, 0; found.batches < streamBatches {
 		s.candidates = withLatest(s.candidates, found, maxCandidates)
 		return Range{}
 	}
@@ -53,10 +54,19 @@ func (s *streams) note(r Range, batch uint64) Range {
 	return Range{Off: r.End, End: found.reach}
 }
 
-// takeContinued removes the series that a write continues.
+// notePassed counts a write that needs no save towards the streams that have saved ahead for it.
+func (s *streams) notePassed(r Range) {
+	for n := range s.established {
+		e := &s.established[n]
+		e.used += max(0, r.Clip(Range{Off: e.End, End: e.reach}).Len())
+	}
+}
+
+// takeContinued removes the series that a write continues. At least half of the blocks between them
+// must have been written, or writes with a stride would save everything.
 func takeContinued(list *[]series, r Range) (found series, ok bool) {
 	for n := range *list {
-		if s := &(*list)[n]; r.Off <= s.reach && s.End < r.End {
+		if s := &(*list)[n]; r.Off <= s.reach && s.End < r.End && r.Off-s.End <= 2*s.used {
 			found = *s
 			*list = slices.Delete(*list, n, n+1)
 			return found, true
@@ -75,6 +85,8 @@ func withLatest(list []series, latest series, limit int) []series {
 // followStreams finds what the streams among the batch's changes are about to write.
 func (b *batch) followStreams(changes []*Change) {
 	c := b.chain
+	c.mu.Lock()
+	defer c.mu.Unlock()
 	for _, change := range changes {
 		if !change.MayStream {
 			continue
@@ -159,12 +171,7 @@ func (b *batch) neededAhead(used int) (set Ranges) {
 // unsound reports whether a block awaits a repair or a verdict.
 func unsound(found block.Inspected) bool { return found.Condition > block.Unchecked }
 
-// streamEnds returns the parts of a set of records that a stream may have saved in vain.
-func streamEnds(set Ranges) (ends Ranges) {
-	for _, r := range set {
-		if r.Len() >= streamBatches*BlockSize {
-			ends.Add(Range{Off: max(r.Off, (r.End-1)/aheadUnit*aheadUnit), End: r.End})
-		}
-	}
-	return ends
+// streamed returns the ranges of a set of records that may include blocks which were saved in vain.
+func streamed(set Ranges) Ranges {
+	return slices.DeleteFunc(slices.Clone(set), func(r Range) bool { return r.Len() < streamBatches*BlockSize })
 }

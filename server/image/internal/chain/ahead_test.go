@@ -344,3 +344,32 @@ func TestSaveAheadLeavesBlocksThatAwaitAVerdict(t *testing.T) {
 		}
 	}
 }
+
+// Each write with a stride begins where the previous save ahead has ended.
+func TestSaveAheadEndsWithAStride(t *testing.T) {
+	for _, stride := range []int64{4 * BlockSize, 64 << 10, aheadUnit} {
+		for _, mib := range []int64{2, 20} {
+			l, written := newSaveLab(t), int64(aheadUnit)
+			for n := range int64(aheadUnit / labPage) {
+				l.write(pageAt(n))
+			}
+			for off := int64(aheadUnit); off < (1+mib)<<20; off, written = off+stride, written+BlockSize {
+				l.write(blockAt(off))
+			}
+			if inVain := l.recorded().Size() - written; inVain >= aheadUnit {
+				t.Errorf("stride %d in %d MiB: %d bytes were saved in vain", stride, mib, inVain)
+			}
+		}
+	}
+}
+
+func TestSaveAheadToleratesSomeSkippedBlocks(t *testing.T) {
+	for written, continues := range map[int64]bool{4: true, 3: false} {
+		l, next, window := streamLab(t)
+		l.write(next)
+		l.write(Range{Off: window.Off, End: window.Off + written*labPage})
+		if l.write(blockAt(window.End)); l.Saved(blockAt(window.End+BlockSize)) != continues {
+			t.Errorf("%d of 8 pages were written: the stream continues: %t", written, !continues)
+		}
+	}
+}

@@ -74,6 +74,7 @@ func (c *Chain) Saved(r Range) bool {
 			return false
 		}
 	}
+	c.streams.notePassed(r)
 	return true
 }
 

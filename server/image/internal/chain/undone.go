@@ -14,7 +14,7 @@ func (l *Layer) Undone(base Base, other *Layer, set Ranges) (same Ranges, err er
 	if err != nil {
 		return nil, err
 	}
-	set = twice.Union(streamEnds(set))
+	set = twice.Union(streamed(set))
 	for r := range set.Bounds().Split(block.MaxFill) {
 		equal, err := l.equalIn(base, other, Ranges{r}.Within(set))
 		if err != nil {
