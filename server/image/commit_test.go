@@ -3,8 +3,11 @@ package image
 import (
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/base/faultpoint"
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/fault"
+	"github.com/gabion-storage/gabion/server/vfs"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
 )
 
@@ -14,6 +17,7 @@ type commitLab struct {
 	mem   *vfstest.Mem
 	queue *vfstest.Queue
 	rules vfstest.Rules
+	fault fault.Set
 	disk  *Disk
 
 	blockingSyncs, durableWrites int // of head.img
@@ -28,7 +32,7 @@ func newCommitLab(t *testing.T) *commitLab {
 			l.blockingSyncs++
 		}
 		return l.rules.Hook(op)
-	}), func(c *Config) { c.Mode = Direct })
+	}), func(c *Config) { c.Mode, c.Fault = Direct, &l.fault })
 	return l
 }
 
@@ -119,6 +123,86 @@ func TestCommitThatIsRepeatedNeedsASync(t *testing.T) {
 	}
 }
 
+// narrowFS opens files that have only the methods of vfs.File, and so no durable writes.
+type (
+	narrowFS  struct{ vfs.FS }
+	narrowDir struct{ vfs.Dir }
+)
+
+func (f narrowFS) OpenDir(path string) (vfs.Dir, error) {
+	d, err := f.FS.OpenDir(path)
+	return narrowDir{d}, err
+}
+
+func (d narrowDir) OpenDir(name string) (vfs.Dir, error) {
+	sub, err := d.Dir.OpenDir(name)
+	return narrowDir{sub}, err
+}
+
+func (d narrowDir) Rename(name string, to vfs.Dir, newName string) error {
+	if narrow, ok := to.(narrowDir); ok {
+		to = narrow.Dir
+	}
+	return d.Dir.Rename(name, to, newName)
+}
+
+func (d narrowDir) Open(name string, flag vfs.Flag) (vfs.File, error) {
+	f, err := d.Dir.Open(name, flag)
+	return struct{ vfs.File }{f}, err
+}
+
+func TestCommitToAFileWithoutDurableWritesNeedsASync(t *testing.T) {
+	l := &commitLab{t: t, mem: labFS(t), queue: vfstest.NewQueue(1)}
+	l.disk = openDisk(t, narrowFS{l.queue.Inject(l.mem, l.rules.Hook)}, func(c *Config) { c.Mode = Direct })
+	i := l.image(volA)
+	done := l.commit(i, "bb")
+	l.complete()
+	if testkit.Check(t, <-done); i.TrySync() {
+		t.Error("the image needs no sync")
+	}
+	testkit.Check(t, i.Sync())
+	l.survives("bbaa")
+}
+
+// A declined durable write may still be posted as an ordinary one. It must also leave the backlog of
+// syncs, which the declined writes here would fill several times.
+func TestCommitThatIsDeclinedNeedsASync(t *testing.T) {
+	l := newCommitLab(t)
+	i := l.image(volA)
+	l.queue.DeclineOneIn = 2
+	for range 1000 {
+		w, done := put(2, 0, aligned(blocksOf("bb"))), make(awaited, 1)
+		if testkit.Check(t, i.Reserve(w)); !i.PostCommit(w, done) {
+			testkit.Check(t, i.Write(w))
+			testkit.Check(t, i.Sync())
+			continue
+		}
+		l.durableWrites = 0
+		i.Submit(false)
+		l.complete()
+		if testkit.Check(t, <-done); i.TrySync() != (l.durableWrites == 1) {
+			t.Fatalf("TrySync is %t after %d durable writes", i.TrySync(), l.durableWrites)
+		}
+		testkit.Check(t, i.Sync())
+	}
+	l.queue.DeclineOneIn = 0
+	done := l.commit(i, "cc")
+	l.complete()
+	if testkit.Check(t, <-done); !i.TrySync() {
+		t.Error("a later commit did not carry its sync")
+	}
+}
+
+func TestCommitDoesNotBypassAnInjectedSyncFault(t *testing.T) {
+	l := newCommitLab(t)
+	i := l.image(volA)
+	testkit.Check(t, l.fault.Arm(fault.Rule{Point: faultpoint.DiskSync, Error: "io"}))
+	done := l.commit(i, "bb")
+	l.complete()
+	testkit.Check(t, <-done)
+	want(t, i.Sync(), block.ErrIO)
+}
+
 // A flush that has failed is never repeated, and no later one of the disk counts.
 func TestFailedCommitEndsTheInstance(t *testing.T) {
 	l := newCommitLab(t)
@@ -139,20 +223,31 @@ func TestFailedCommitEndsTheInstance(t *testing.T) {
 }
 
 func TestCommitsCountAsABacklogOfSyncs(t *testing.T) {
-	for volumes, congested := range map[byte]bool{7: false, 8: true} {
+	for _, c := range []struct {
+		volumes          byte
+		fails, congested bool
+	}{{volumes: 7}, {volumes: 8, congested: true}, {volumes: 8, fails: true}} {
 		l := newCommitLab(t)
 		var images []*Image
-		for n := range volumes {
+		for n := range c.volumes {
 			images = append(images, l.image(block.VolumeID{UUID: block.UUID{1, n}}))
 		}
+		if c.fails {
+			testkit.Check(t, l.rules.Add("datasync head.img #1 eio"))
+		}
+		var commits []awaited
 		for _, i := range images {
-			l.commit(i, "b")
+			commits = append(commits, l.commit(i, "b"))
 		}
 		if l.disk.Congested() {
 			t.Error("a disk that completes nothing counts as congested")
 		}
-		if l.complete(); l.disk.Congested() != congested {
-			t.Errorf("%d commits: Congested is %t", volumes, !congested)
+		l.complete()
+		for _, done := range commits {
+			<-done
+		}
+		if l.disk.Congested() != c.congested {
+			t.Errorf("%+v: Congested is %t", c, !c.congested)
 		}
 	}
 }
