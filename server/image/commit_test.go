@@ -24,15 +24,20 @@ type commitLab struct {
 }
 
 func newCommitLab(t *testing.T) *commitLab {
+	return newWrappedCommitLab(t, func(fs vfs.FS) vfs.FS { return fs })
+}
+
+// newWrappedCommitLab opens the disk on the file system that wrap returns.
+func newWrappedCommitLab(t *testing.T, wrap func(vfs.FS) vfs.FS) *commitLab {
 	l := &commitLab{t: t, mem: labFS(t), queue: vfstest.NewQueue(1)}
-	l.disk = openDisk(t, l.queue.Inject(l.mem, func(op vfstest.Op) error {
+	l.disk = openDisk(t, wrap(l.queue.Inject(l.mem, func(op vfstest.Op) error {
 		if op.Kind == "datasync" && op.Name == "head.img" && op.Posted {
 			l.durableWrites++
 		} else if op.Kind == "datasync" && op.Name == "head.img" {
 			l.blockingSyncs++
 		}
 		return l.rules.Hook(op)
-	}), func(c *Config) { c.Mode, c.Fault = Direct, &l.fault })
+	})), func(c *Config) { c.Mode, c.Fault = Direct, &l.fault })
 	return l
 }
 
@@ -60,6 +65,18 @@ func (l *commitLab) complete() { l.queue.Complete(l.queue.InFlight()...) }
 func (l *commitLab) survives(letters string) {
 	l.t.Helper()
 	hasBlocks(l.t, getImage(l.t, openDisk(l.t, l.mem.Crash(0)), volA), letters)
+}
+
+// commitNeedsASync checks that a commit to volA still needs a sync, and is durable after it.
+func (l *commitLab) commitNeedsASync(i *Image) {
+	l.t.Helper()
+	done := l.commit(i, "bb")
+	l.complete()
+	if testkit.Check(l.t, <-done); i.TrySync() {
+		l.t.Error("the image needs no sync")
+	}
+	testkit.Check(l.t, i.Sync())
+	l.survives("bbaa")
 }
 
 func TestCommitCarriesItsSync(t *testing.T) {
@@ -112,13 +129,7 @@ func TestCommitThatIsRepeatedNeedsASync(t *testing.T) {
 			l := newCommitLab(t)
 			i := l.image(volA)
 			testkit.Check(t, l.rules.Add(rule))
-			done := l.commit(i, "bb")
-			l.complete()
-			if testkit.Check(t, <-done); i.TrySync() {
-				t.Error("the image needs no sync")
-			}
-			testkit.Check(t, i.Sync())
-			l.survives("bbaa")
+			l.commitNeedsASync(i)
 		})
 	}
 }
@@ -152,16 +163,8 @@ func (d narrowDir) Open(name string, flag vfs.Flag) (vfs.File, error) {
 }
 
 func TestCommitToAFileWithoutDurableWritesNeedsASync(t *testing.T) {
-	l := &commitLab{t: t, mem: labFS(t), queue: vfstest.NewQueue(1)}
-	l.disk = openDisk(t, narrowFS{l.queue.Inject(l.mem, l.rules.Hook)}, func(c *Config) { c.Mode = Direct })
-	i := l.image(volA)
-	done := l.commit(i, "bb")
-	l.complete()
-	if testkit.Check(t, <-done); i.TrySync() {
-		t.Error("the image needs no sync")
-	}
-	testkit.Check(t, i.Sync())
-	l.survives("bbaa")
+	l := newWrappedCommitLab(t, func(fs vfs.FS) vfs.FS { return narrowFS{fs} })
+	l.commitNeedsASync(l.image(volA))
 }
 
 // A declined durable write may still be posted as an ordinary one. It must also leave the backlog of
