@@ -3,6 +3,8 @@ package manual
 import (
 	"context"
 	"fmt"
+	"math/rand/v2"
+	"os"
 	"path/filepath"
 	"regexp"
 	"slices"
@@ -43,6 +45,15 @@ func showsOutput(ctx context.Context, t *testing.T, page, command string) {
 	})
 }
 
+// writeNoise writes a file of incompressible data. The seed is fixed, because sizes in the output
+// depend on the data: a backup does not count the zeros at the end of each MiB.
+func writeNoise(t *testing.T, path string, size int, seed byte) {
+	t.Helper()
+	data := make([]byte, size)
+	testkit.Must(rand.NewChaCha8([32]byte{seed}).Read(data))
+	testkit.Check(t, os.WriteFile(path, data, 0o600))
+}
+
 // startWithVolume starts three servers, points the CLI to the first, and creates the volume db with
 // 8 MiB of data. Scripts run in the returned directory.
 func startWithVolume(t *testing.T) (c *rig.Cluster, dir string) {
@@ -53,7 +64,8 @@ func startWithVolume(t *testing.T) (c *rig.Cluster, dir string) {
 	t.Setenv("GABION_SERVER", c.Servers[0].MetadataAddress())
 	t.Setenv("GABION_BACKUP_TARGET", filepath.Join(dir, "backups"))
 	t.Setenv("XDG_CONFIG_HOME", filepath.Join(dir, "config"))
-	run(t, dir, "head -c 8M /dev/urandom >db.img; gabion volume import db db.img --size 1GiB --replicas 3")
+	writeNoise(t, filepath.Join(dir, "db.img"), 8<<20, 1)
+	run(t, dir, "gabion volume import db db.img --size 1GiB --replicas 3")
 	return c, dir
 }
 
@@ -62,8 +74,8 @@ func TestOutputOfSnapshotsAndBackups(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), 3*time.Minute)
 	defer cancel()
 	_, dir := startWithVolume(t)
+	writeNoise(t, filepath.Join(dir, "change"), 1<<20, 2)
 	run(t, dir, `gabion snapshot create db before-upgrade
-		head -c 1M /dev/urandom >change
 		qemu-io -f raw -c 'write -s change 0 1M' -c flush "$(gabion attach db | sed -n 1p)"
 		gabion detach db
 		gabion snapshot create db after-upgrade`)
