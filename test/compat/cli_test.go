@@ -4,6 +4,7 @@ import (
 	_ "embed"
 	"errors"
 	"fmt"
+	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -25,9 +26,13 @@ var cliVolatile = surface.Volatile{
 		"id", "volume_id", "uri", "socket_uri", "other_uris", "created_at", "taken_at", "seen_at", "time",
 		"index", "applied_index", "term", "leader", "role", "generation", "opened", "available", "healthy",
 		"version", "go", "feature_level", "message", "endurance", "started_at", "finished_at",
+		"from", "live", "reserved", "reclaimable", "free",
 	},
-	Presence: []string{"used", "exclusive", "conditions"},
+	Presence: []string{"used", "exclusive", "conditions", "latency", "disk_latency"},
 }
+
+// jobKey matches the part of a job's consumer name that differs from run to run.
+var jobKey = regexp.MustCompile(`("gabion-[a-z]+)-[0-9a-f-]{8,}"`)
 
 func TestEveryCommandIsRun(t *testing.T) {
 	eachRelease(t, func(t *testing.T, released *build) {
@@ -66,7 +71,7 @@ func (c *testCluster) observeCLI(t *testing.T, b *build) surface.Surface {
 		case !mustFail && err != nil:
 			t.Error(err)
 		case strings.HasSuffix(line, " json"):
-			testkit.Check(t, s.AddJSON(name, out, cliVolatile))
+			testkit.Check(t, s.AddJSON(name, jobKey.ReplaceAllString(out, `$1"`), cliVolatile))
 		}
 	}
 	return s

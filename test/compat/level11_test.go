@@ -45,7 +45,7 @@ func (r records) requireEqual(t *testing.T, released records) {
 	}
 }
 
-// manifest is what level 11 adds to the manifest of a backup.
+// manifest is what levels 11 and 12 add to the manifest of a backup.
 type manifest struct {
 	ID              string `json:"id"`
 	Schedule        string `json:"schedule"`
@@ -53,12 +53,39 @@ type manifest struct {
 	RestoredFrom    string `json:"restored_from"`
 	ClonedFrom      string `json:"cloned_from"`
 	GroupOmitted    int    `json:"group_omitted"`
+
+	Format          int      `json:"format"`
+	Position        position `json:"position"`
+	Claimed         position `json:"claimed"`
+	ClaimGiven      bool     `json:"claim_given"`
+	ClaimBound      bool     `json:"claim_bound"`
+	FormerClaim     string   `json:"former_claim"`
+	OverwrittenFrom string   `json:"overwritten_from"`
 }
+
+type position struct{ Epoch, Index uint64 }
 
 // listManifests has the servers read the backups in serverTarget.
 func (c *testCluster) listManifests(t *testing.T) (list []manifest) {
 	testkit.Check(t, json.Unmarshal([]byte(c.releasedCLI(t, "backup", "list", "--target", serverTarget, "-o", "json")), &list))
 	return list
+}
+
+// requireManifests fails unless serverTarget has each kind of backup. It returns all manifests.
+func (c *testCluster) requireManifests(t *testing.T, kinds map[string]func(manifest) bool) []manifest {
+	t.Helper()
+	list := c.listManifests(t)
+	for what, has := range kinds {
+		if !slices.ContainsFunc(list, has) {
+			t.Fatalf("there is no backup %s: %+v", what, list)
+		}
+	}
+	return list
+}
+
+// backUp returns the id of a new backup in serverTarget.
+func (v *volume) backUp(t *testing.T) string {
+	return parseBackup(t, v.cluster.releasedCLI(t, "backup", "create", v.name, "--target", serverTarget, "-o", "json")).ID
 }
 
 // populateLevel11 returns nil for an older release. The caller must also call finish.
@@ -78,13 +105,13 @@ func (p *populated) populateLevel11(t *testing.T) *level11 {
 }
 
 // createClaimed creates and writes a volume that has a claim of the same name.
-func (l *level11) createClaimed(t *testing.T, namespace, name string) *volume {
-	_, err := l.api.CreateVolume(bounded(t), &metapb.CreateVolumeRequest{
+func (p *populated) createClaimed(t *testing.T, namespace, name string) *volume {
+	_, err := p.api.CreateVolume(bounded(t), &metapb.CreateVolumeRequest{
 		Name: name, Size: volumeSize, Claim: &metapb.Claim{Namespace: namespace, Name: name},
 	})
 	testkit.Check(t, err)
-	v := l.attachEmpty(t, name)
-	v.write(t, l.servers[0], l.random, groupSize)
+	v := p.attachEmpty(t, name)
+	v.write(t, p.servers[0], p.random, groupSize)
 	return v
 }
 
@@ -131,9 +158,9 @@ func (l *level11) deleteVolumes(t *testing.T) {
 	l.rebind(t, l.rebound)
 }
 
-// rebind gives an undeleted volume to its claim, as the CSI controller does, and returns its name.
-func (l *level11) rebind(t *testing.T, v *volume) string {
-	r, err := l.api.RebindVolume(bounded(t), &metapb.RebindVolumeRequest{
+// rebind gives a waiting volume to its claim, as the CSI controller does, and returns its name.
+func (c *testCluster) rebind(t *testing.T, v *volume) string {
+	r, err := c.api.RebindVolume(bounded(t), &metapb.RebindVolumeRequest{
 		Claim: &metapb.Claim{Namespace: "undo", Name: v.name}, Name: "pvc-" + v.name,
 	})
 	testkit.Check(t, err)
@@ -142,13 +169,10 @@ func (l *level11) rebind(t *testing.T, v *volume) string {
 
 // restoreInPlace also backs up a clone and a restored volume, whose manifests name their origins.
 func (l *level11) restoreInPlace(t *testing.T) {
-	backUp := func(v *volume) string {
-		return parseBackup(t, l.releasedCLI(t, "backup", "create", v.name, "--target", serverTarget, "-o", "json")).ID
-	}
-	restore := []string{"backup", "restore", backUp(l.clone), "overwritten", "--target", serverTarget}
+	restore := []string{"backup", "restore", l.clone.backUp(t), "overwritten", "--target", serverTarget}
 	old := l.clone.derive(t, "overwritten", restore...)
 	old.write(t, l.servers[0], l.random, volumeSize)
-	backUp(old)
+	old.backUp(t)
 	l.releasedCLI(t, "detach", old.name)
 	l.overwritten = l.clone.derive(t, old.name, append(restore, "--in-place")...)
 	l.all = append(l.all, old.attachCopy(t, old.state(t).GetVolume().GetOverwrite().GetSnapshotName()))
@@ -188,16 +212,12 @@ func (l *level11) finish(t *testing.T) {
 	if s := l.covered.state(t).GetVolume().GetSchedules().GetBackup(); s.GetAdoptedBy() == 0 {
 		t.Fatalf("the policy has not adopted the backups: %v", s)
 	}
-	l.records, l.manifests = l.lasting(t), l.listManifests(t)
-	for what, has := range map[string]func(manifest) bool{
+	l.records = l.lasting(t)
+	l.manifests = l.requireManifests(t, map[string]func(manifest) bool{
 		"by a policy":          func(m manifest) bool { return strings.Contains(m.Schedule, "/namespace/") },
 		"of a clone":           func(m manifest) bool { return m.ClonedFrom != "" && m.VolumeCreatedAt != "" },
 		"of a restored volume": func(m manifest) bool { return m.RestoredFrom != "" },
-	} {
-		if !slices.ContainsFunc(l.manifests, has) {
-			t.Fatalf("there is no backup %s: %+v", what, l.manifests)
-		}
-	}
+	})
 }
 
 // lasting returns the records that restarts and handovers do not change.
@@ -209,15 +229,21 @@ func (l *level11) lasting(t *testing.T) records {
 	}
 	all := records{"the backup policies": policies}
 	for _, of := range []*volume{l.preallocated, l.deleted, l.unclaimed, l.rebound, l.covered, l.overwritten, l.ungrouped} {
-		r, err := l.api.GetVolume(bounded(t), &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Id: of.uris.VolumeID()}, OrDeleted: true})
-		testkit.Check(t, err)
-		v := r.GetVolume()
-		all[of.name] = &metapb.Volume{
-			Name: v.GetName(), Claim: v.GetClaim(), Policy: v.GetPolicy(), Source: v.GetSource(), Schedules: v.GetSchedules(),
-			Deletion: v.GetDeletion(), Binding: v.GetBinding(), Overwrite: v.GetOverwrite(), Load: v.GetLoad(),
-		}
+		all[of.name] = l.lastingVolume(t, of.uris.VolumeID())
 	}
 	return all
+}
+
+// lastingVolume returns the lasting fields of a volume, which may be deleted.
+func (c *testCluster) lastingVolume(t *testing.T, id string) *metapb.Volume {
+	r, err := c.api.GetVolume(bounded(t), &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Id: id}, OrDeleted: true})
+	testkit.Check(t, err)
+	v := r.GetVolume()
+	return &metapb.Volume{
+		Name: v.GetName(), Claim: v.GetClaim(), Policy: v.GetPolicy(), Source: v.GetSource(), Schedules: v.GetSchedules(),
+		Deletion: v.GetDeletion(), Binding: v.GetBinding(), Overwrite: v.GetOverwrite(), Load: v.GetLoad(),
+		ClaimState: v.GetClaimState(), Created: v.GetCreated(), Restorations: v.GetRestorations(), Released: v.GetReleased(),
+	}
 }
 
 // check verifies the state in a fully upgraded cluster, and continues to use it.

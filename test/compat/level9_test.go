@@ -124,14 +124,20 @@ func (l *level9) checkBackups(t *testing.T) {
 	l.tuned.requireSnapshot(t, loggedImage)
 	ids, contents := append(l.backups, added.ID), append(l.contents, l.tuned.log.Cut(false))
 	ids, contents = append(ids, l.upgradeRepository(t, added.ID)), append(contents, l.tuned.log.Cut(false))
+	l.restoreSeries(t, ids, contents, l.target()...)
+}
+
+// restoreSeries verifies the content of each backup, and deletes the first before it reads the rest.
+func (c *testCluster) restoreSeries(t *testing.T, ids []string, contents []*checker.Log, target ...string) {
+	dir := tempDir(t)
 	for i, id := range ids {
-		file := l.path(fmt.Sprint("restored-", i))
-		l.run(t, append([]string{"backup", "restore", id, "--file", file}, l.target()...)...)
+		file := filepath.Join(dir, fmt.Sprint("restored-", i))
+		c.run(t, append([]string{"backup", "restore", id, "--file", file}, target...)...)
 		image, err := os.ReadFile(file)
 		testkit.Check(t, err)
 		testkit.Check(t, contents[i].Verify(bytes.NewReader(image), volumeSize))
 		if i == 0 {
-			l.run(t, append([]string{"backup", "delete", id}, l.target()...)...)
+			c.run(t, append([]string{"backup", "delete", id}, target...)...)
 		}
 	}
 }
@@ -141,9 +147,11 @@ func (l *level9) upgradeRepository(t *testing.T, last string) string {
 	command := func(args ...string) []string { return slices.Concat([]string{"backup"}, args, l.target()) }
 	l.releasedCLI(t, command("verify", last)...) // the new binary has kept the format
 	l.run(t, command("upgrade")...)
-	for _, args := range [][]string{command("list"), command("delete", l.backups[1]), command("create", "tuned")} {
-		if _, err := l.cliOf(t, l.released).CLI(bounded(t), args...); err == nil || !strings.Contains(err.Error(), "use a newer gabion") {
-			t.Errorf("the release runs %q with the result %v", args, err)
+	if l.released.hasLevel12(t) { // it has created the repository in format 2
+		l.releasedCLI(t, command("verify", last)...)
+	} else {
+		for _, args := range [][]string{command("list"), command("delete", l.backups[1]), command("create", "tuned")} {
+			l.refused(t, l.released, "use a newer gabion", args...)
 		}
 	}
 	l.tuned.write(t, l.servers[0], l.random, groupSize)

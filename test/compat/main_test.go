@@ -144,14 +144,21 @@ func (b *build) under(t *testing.T, dirs ...string) []*packages.Package {
 // hasLevel11 is quicker than featureLevel, which type-checks the build.
 func (b *build) hasLevel11(t *testing.T) bool { return !b.lacks(t, "node readmit") }
 
+func (b *build) hasLevel12(t *testing.T) bool { return !b.lacks(t, "volume assign") }
+
 // level10Release returns the last release without feature level 11. It also has no trunks.
-func level10Release(t *testing.T) *build {
+func level10Release(t *testing.T) *build { return lastWithout(t, (*build).hasLevel11) }
+
+// level11Release returns the last release without feature level 12. Its trunks carry no leases.
+func level11Release(t *testing.T) *build { return lastWithout(t, (*build).hasLevel12) }
+
+func lastWithout(t *testing.T, has func(*build, *testing.T) bool) *build {
 	for _, released := range slices.Backward(releases) {
-		if !released.hasLevel11(t) {
+		if !has(released, t) {
 			return released
 		}
 	}
-	t.Fatal("releases.txt lacks the release of feature level 10")
+	t.Fatal("releases.txt has no release without the feature")
 	return nil
 }
 

@@ -13,7 +13,7 @@ import (
 // secondary beside a trunk. The test is not parallel, because its load takes all the CPU time of a
 // small machine.
 func TestTrunksBesideARelease(t *testing.T) {
-	for _, b := range []*build{level10Release(t), releases[len(releases)-1]} {
+	for _, b := range []*build{level10Release(t), level11Release(t), releases[len(releases)-1]} {
 		t.Run(b.name, func(t *testing.T) { runCrowdBeside(t, b) })
 	}
 }

@@ -31,9 +31,10 @@ type populated struct {
 	level9  *level9
 	level10 *level10
 	level11 *level11
+	level12 *level12
 }
 
-// raftStore is where the new binary finds the metadata of levels 10 and 11.
+// raftStore is where the new binary finds the metadata of levels 10 to 12.
 type raftStore int
 
 const (
@@ -78,9 +79,10 @@ func populate(t *testing.T, released *build, store raftStore) *populated {
 	return p
 }
 
-// populateFromLevel10 lets the backup schedules of both levels wait for the same minute.
+// populateFromLevel10 lets the backup schedules of levels 10 and 11 wait for the same minute.
 func (p *populated) populateFromLevel10(t *testing.T) {
 	p.level11 = p.populateLevel11(t)
+	p.level12 = p.populateLevel12(t)
 	p.level10 = p.populateLevel10(t)
 	p.level11.finish(t)
 }
@@ -230,6 +232,7 @@ func (p *populated) checkUpgraded(t *testing.T) {
 	t.Logf("verified every replica of %d volumes and snapshots", len(p.all)+1)
 	p.deleteReleasedSnapshot(t, restored)
 	p.level11.check(t)
+	p.level12.check(t)
 	p.level10.check(t)
 	p.level9.check(t)
 }
