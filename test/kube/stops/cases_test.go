@@ -11,7 +11,7 @@ import (
 	corev1 "k8s.io/api/core/v1"
 )
 
-// The cluster stays at the release's feature level until its last server is replaced.
+// The cluster stays below feature level 12, and so has no permits, until its last server is replaced.
 func TestUpgradeFromRelease(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t, 3, released)

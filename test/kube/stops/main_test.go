@@ -74,7 +74,7 @@ func build() (err error) {
 		return err
 	}
 	checkout := release.Tree(lab.Repository())
-	commit, err := release.Newest(checkout)
+	commit, err := release.Before(checkout, "cmd/internal/eviction/rollout.go") // its updates are not guarded
 	if err != nil {
 		return err
 	}
