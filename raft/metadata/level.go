@@ -15,8 +15,8 @@ import (
 // because a level above 1 takes effect only when all nodes have announced it.
 const Level = LevelSpace
 
-// The feature levels, each with what it added. Those up to 11 are released, and so closed: a new
-// command, field or enum value needs level 12.
+// The feature levels, each with what it added. Those up to 12 are released, and so closed: a new
+// command, field or enum value needs level 13.
 const (
 	levelFirst = 1
 	// levelConsumers adds SetFormat, PutConsumer, the rack and file system of a volume, read-only
