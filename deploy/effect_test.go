@@ -115,13 +115,13 @@ var digest = "sha256:" + strings.Repeat("a", 64)
 
 func TestImageReferences(t *testing.T) {
 	for values, want := range map[string]string{
-		"repository: 'r:5000/g'":                         "r:5000/g:0.5.0",
+		"repository: 'r:5000/g'":                         "r:5000/g:0.6.0",
 		"repository: 'r:5000/g:v1'":                      "r:5000/g:v1",
 		"repository: 'g:v1', tag: v1":                    "g:v1",
 		"repository: 'g:v1', tag: v2":                    "",
 		"repository: g, tag: v1, digest: DIGEST":         "g:v1@DIGEST",
 		"repository: g:v1@DIGEST, digest: DIGEST":        "g:v1@DIGEST",
-		"repository: g@DIGEST":                           "g:0.5.0@DIGEST",
+		"repository: g@DIGEST":                           "g:0.6.0@DIGEST",
 		"repository: g, tag: v1@DIGEST":                  "g:v1@DIGEST",
 		"repository: g@sha256, tag: abc":                 "g@sha256:abc",
 		"repository: g, tag: v@sha256:b, digest: DIGEST": "",

@@ -148,7 +148,7 @@ gabion:
 			t.Errorf("%s has the pull secrets %v", name, pod.ImagePullSecrets)
 		}
 		for _, c := range slices.Concat(pod.InitContainers, pod.Containers) {
-			if c.Image != "mirror.example:5000/all/gabion-node:0.5.0" && !strings.HasPrefix(c.Image, "mirror.example:5000/all/sig-storage/csi-") {
+			if c.Image != "mirror.example:5000/all/gabion-node:0.6.0" && !strings.HasPrefix(c.Image, "mirror.example:5000/all/sig-storage/csi-") {
 				t.Errorf("%s runs %s", name, c.Image)
 			}
 		}

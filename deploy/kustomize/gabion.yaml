@@ -11,7 +11,7 @@ metadata:
     app.kubernetes.io/name: gabion
     app.kubernetes.io/instance: gabion
     app.kubernetes.io/component: addresses
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
 data:
   members: gabion-server-0.gabion-server gabion-server-1.gabion-server gabion-server-2.gabion-server
   servers: gabion-server-0.gabion-server:7400,gabion-server-1.gabion-server:7400,gabion-server-2.gabion-server:7400
@@ -27,7 +27,7 @@ metadata:
     app.kubernetes.io/name: gabion
     app.kubernetes.io/instance: gabion
     app.kubernetes.io/component: controller
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
 spec:
   replicas: 2
   selector:
@@ -72,7 +72,7 @@ spec:
           type: RuntimeDefault
       containers:
         - name: driver
-          image: localhost/gabion-node:0.5.0
+          image: localhost/gabion-node:0.6.0
           imagePullPolicy: IfNotPresent
           command: [gabion, csi, --mode=controller]
           args:
@@ -234,7 +234,7 @@ metadata:
     app.kubernetes.io/name: gabion
     app.kubernetes.io/instance: gabion
     app.kubernetes.io/component: controller
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
 ---
 # Only the permissions that the pinned sidecars need for this driver: no secrets.
 apiVersion: rbac.authorization.k8s.io/v1
@@ -245,7 +245,7 @@ metadata:
     app.kubernetes.io/name: gabion
     app.kubernetes.io/instance: gabion
     app.kubernetes.io/component: controller
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
 rules:
   - {apiGroups: [""], resources: [persistentvolumes], verbs: [get, list, watch, create, patch, delete]}
   - {apiGroups: [""], resources: [persistentvolumeclaims], verbs: [get, list, watch, update, patch]}
@@ -264,7 +264,7 @@ metadata:
     app.kubernetes.io/name: gabion
     app.kubernetes.io/instance: gabion
     app.kubernetes.io/component: controller
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: gabion-controller}
 subjects:
   - {kind: ServiceAccount, name: gabion-controller, namespace: gabion}
@@ -278,7 +278,7 @@ metadata:
     app.kubernetes.io/name: gabion
     app.kubernetes.io/instance: gabion
     app.kubernetes.io/component: controller
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
 rules:
   - {apiGroups: [coordination.k8s.io], resources: [leases], verbs: [get, create, update]}
   - {apiGroups: [storage.k8s.io], resources: [csistoragecapacities], verbs: [get, list, watch, create, update, patch, delete]}
@@ -302,7 +302,7 @@ metadata:
     app.kubernetes.io/name: gabion
     app.kubernetes.io/instance: gabion
     app.kubernetes.io/component: controller
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: gabion-controller}
 subjects:
   - {kind: ServiceAccount, name: gabion-controller, namespace: gabion}
@@ -315,7 +315,7 @@ metadata:
     app.kubernetes.io/name: gabion
     app.kubernetes.io/instance: gabion
     app.kubernetes.io/component: driver
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
 spec:
   attachRequired: true
   podInfoOnMount: false
@@ -334,7 +334,7 @@ metadata:
     app.kubernetes.io/name: gabion
     app.kubernetes.io/instance: gabion
     app.kubernetes.io/component: server
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
 spec:
   podSelector:
     matchLabels:
@@ -368,7 +368,7 @@ metadata:
     app.kubernetes.io/name: gabion
     app.kubernetes.io/instance: gabion
     app.kubernetes.io/component: controller
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
 spec:
   podSelector:
     matchLabels:
@@ -387,7 +387,7 @@ metadata:
     app.kubernetes.io/name: gabion
     app.kubernetes.io/instance: gabion
     app.kubernetes.io/component: node
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
 spec:
   selector:
     matchLabels:
@@ -419,7 +419,7 @@ spec:
       hostPID: true
       initContainers:
         - name: modules
-          image: localhost/gabion-node:0.5.0
+          image: localhost/gabion-node:0.6.0
           imagePullPolicy: IfNotPresent
           command:
             - sh
@@ -434,7 +434,7 @@ spec:
             - {name: modules, mountPath: /lib/modules, readOnly: true}
       containers:
         - name: driver
-          image: localhost/gabion-node:0.5.0
+          image: localhost/gabion-node:0.6.0
           imagePullPolicy: IfNotPresent
           command: [gabion, csi, --mode=node]
           args:
@@ -512,7 +512,7 @@ metadata:
     app.kubernetes.io/name: gabion
     app.kubernetes.io/instance: gabion
     app.kubernetes.io/component: node
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
 rules:
   - {apiGroups: [""], resources: [persistentvolumes], verbs: [get]}
   - {apiGroups: [""], resources: [events], verbs: [create]}
@@ -525,7 +525,7 @@ metadata:
     app.kubernetes.io/name: gabion
     app.kubernetes.io/instance: gabion
     app.kubernetes.io/component: node
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: gabion-node}
 subjects:
   - {kind: ServiceAccount, name: gabion-node, namespace: gabion}
@@ -539,7 +539,7 @@ metadata:
     app.kubernetes.io/name: gabion
     app.kubernetes.io/instance: gabion
     app.kubernetes.io/component: node
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
 ---
 # Servers and node plugins read the rack label of their own Node. RBAC cannot limit them to that
 # Node.
@@ -551,7 +551,7 @@ metadata:
     app.kubernetes.io/name: gabion
     app.kubernetes.io/instance: gabion
     app.kubernetes.io/component: rack-reader
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
 rules:
   - {apiGroups: [""], resources: [nodes], verbs: [get]}
 ---
@@ -563,7 +563,7 @@ metadata:
     app.kubernetes.io/name: gabion
     app.kubernetes.io/instance: gabion
     app.kubernetes.io/component: rack-reader
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: gabion-rack-reader}
 subjects:
   - {kind: ServiceAccount, name: gabion-server, namespace: gabion}
@@ -578,7 +578,7 @@ metadata:
     app.kubernetes.io/name: gabion
     app.kubernetes.io/instance: gabion
     app.kubernetes.io/component: server
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
 rules:
   - {apiGroups: [""], resources: [nodes], verbs: [list]}
   - {apiGroups: [apps], resources: [statefulsets], resourceNames: [gabion-server], verbs: [get]}
@@ -591,7 +591,7 @@ metadata:
     app.kubernetes.io/name: gabion
     app.kubernetes.io/instance: gabion
     app.kubernetes.io/component: server
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: gabion-server-counter}
 subjects:
   - {kind: ServiceAccount, name: gabion-server, namespace: gabion}
@@ -606,7 +606,7 @@ metadata:
     app.kubernetes.io/name: gabion
     app.kubernetes.io/instance: gabion
     app.kubernetes.io/component: server
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
 spec:
   policyName: gabion-eviction
   validationActions: [Warn]
@@ -627,7 +627,7 @@ metadata:
     app.kubernetes.io/name: gabion
     app.kubernetes.io/instance: gabion
     app.kubernetes.io/component: server
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
 spec:
   failurePolicy: Ignore
   variables:
@@ -662,7 +662,7 @@ metadata:
     app.kubernetes.io/name: gabion
     app.kubernetes.io/instance: gabion
     app.kubernetes.io/component: server
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
 spec:
   policyName: gabion-keep-server
   validationActions: [Deny]
@@ -683,7 +683,7 @@ metadata:
     app.kubernetes.io/name: gabion
     app.kubernetes.io/instance: gabion
     app.kubernetes.io/component: server
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
 spec:
   failurePolicy: Ignore
   variables:
@@ -722,7 +722,7 @@ metadata:
     app.kubernetes.io/name: gabion
     app.kubernetes.io/instance: gabion
     app.kubernetes.io/component: server
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
 spec:
   policyName: gabion-replace-server
   validationActions: [Deny]
@@ -741,7 +741,7 @@ metadata:
     app.kubernetes.io/name: gabion
     app.kubernetes.io/instance: gabion
     app.kubernetes.io/component: server
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
 spec:
   failurePolicy: Ignore
   variables:
@@ -780,7 +780,7 @@ metadata:
     app.kubernetes.io/name: gabion
     app.kubernetes.io/instance: gabion
     app.kubernetes.io/component: server
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
 spec:
   selector:
     matchLabels:
@@ -801,7 +801,7 @@ metadata:
     app.kubernetes.io/name: gabion
     app.kubernetes.io/instance: gabion
     app.kubernetes.io/component: server
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
 rules:
   - {apiGroups: [authentication.k8s.io], resources: [tokenreviews], verbs: [create]}
 ---
@@ -813,7 +813,7 @@ metadata:
     app.kubernetes.io/name: gabion
     app.kubernetes.io/instance: gabion
     app.kubernetes.io/component: server
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: gabion-server}
 subjects:
   - {kind: ServiceAccount, name: gabion-server, namespace: gabion}
@@ -827,7 +827,7 @@ metadata:
     app.kubernetes.io/name: gabion
     app.kubernetes.io/instance: gabion
     app.kubernetes.io/component: server
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
 rules:
   - {apiGroups: [""], resources: [pods], verbs: [get]}
   - {apiGroups: [""], resources: [configmaps], resourceNames: [gabion-trust], verbs: [get, patch]}
@@ -841,7 +841,7 @@ metadata:
     app.kubernetes.io/name: gabion
     app.kubernetes.io/instance: gabion
     app.kubernetes.io/component: server
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: gabion-server}
 subjects:
   - {kind: ServiceAccount, name: gabion-server, namespace: gabion}
@@ -856,7 +856,7 @@ metadata:
     app.kubernetes.io/name: gabion
     app.kubernetes.io/instance: gabion
     app.kubernetes.io/component: scale-policy
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
   annotations: # Argo CD creates it before it changes the StatefulSet, and deletes it afterwards
     argocd.argoproj.io/sync-wave: "-1"
     argocd.argoproj.io/sync-options: PruneLast=true
@@ -888,7 +888,7 @@ metadata:
     app.kubernetes.io/name: gabion
     app.kubernetes.io/instance: gabion
     app.kubernetes.io/component: scale-policy
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
   annotations: # Argo CD creates it before it changes the StatefulSet, and deletes it afterwards
     argocd.argoproj.io/sync-wave: "-1"
     argocd.argoproj.io/sync-options: PruneLast=true
@@ -906,7 +906,7 @@ metadata:
     app.kubernetes.io/name: gabion
     app.kubernetes.io/instance: gabion
     app.kubernetes.io/component: server
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
 spec:
   clusterIP: None
   publishNotReadyAddresses: true
@@ -928,7 +928,7 @@ metadata:
     app.kubernetes.io/name: gabion
     app.kubernetes.io/instance: gabion
     app.kubernetes.io/component: server
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
 ---
 # One server runs on each node that nodeSelector matches. A server takes its name, state and disks
 # from the node, not from the pod. Any pod can therefore restart on any of these nodes, and no
@@ -942,7 +942,7 @@ metadata:
     app.kubernetes.io/name: gabion
     app.kubernetes.io/instance: gabion
     app.kubernetes.io/component: server
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
   annotations:
     gabion.dev/min-servers: "3"
 spec:
@@ -991,7 +991,7 @@ spec:
       terminationGracePeriodSeconds: 300
       containers:
         - name: server
-          image: localhost/gabion-node:0.5.0
+          image: localhost/gabion-node:0.6.0
           imagePullPolicy: IfNotPresent
           command:
             - bash
@@ -1201,7 +1201,7 @@ metadata:
     app.kubernetes.io/component: storage-class
     app.kubernetes.io/instance: gabion
     app.kubernetes.io/name: gabion
-    app.kubernetes.io/version: 0.5.0
+    app.kubernetes.io/version: 0.6.0
 provisioner: csi.gabion.dev
 volumeBindingMode: WaitForFirstConsumer
 reclaimPolicy: Delete
@@ -1217,7 +1217,7 @@ metadata:
     app.kubernetes.io/component: storage-class
     app.kubernetes.io/instance: gabion
     app.kubernetes.io/name: gabion
-    app.kubernetes.io/version: 0.5.0
+    app.kubernetes.io/version: 0.6.0
 provisioner: csi.gabion.dev
 volumeBindingMode: WaitForFirstConsumer
 reclaimPolicy: Delete
@@ -1235,7 +1235,7 @@ metadata:
     app.kubernetes.io/component: storage-class
     app.kubernetes.io/instance: gabion
     app.kubernetes.io/name: gabion
-    app.kubernetes.io/version: 0.5.0
+    app.kubernetes.io/version: 0.6.0
 provisioner: csi.gabion.dev
 volumeBindingMode: WaitForFirstConsumer
 reclaimPolicy: Delete
@@ -1256,7 +1256,7 @@ metadata:
     app.kubernetes.io/name: gabion
     app.kubernetes.io/instance: gabion
     app.kubernetes.io/component: trust
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
@@ -1267,7 +1267,7 @@ metadata:
     app.kubernetes.io/name: gabion
     app.kubernetes.io/instance: gabion
     app.kubernetes.io/component: trust
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
 rules:
   - {apiGroups: [""], resources: [configmaps], resourceNames: [gabion-trust], verbs: [get]}
 ---
@@ -1280,7 +1280,7 @@ metadata:
     app.kubernetes.io/name: gabion
     app.kubernetes.io/instance: gabion
     app.kubernetes.io/component: trust
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: gabion-trust-reader}
 subjects:
   - {kind: ServiceAccount, name: gabion-controller, namespace: gabion}
