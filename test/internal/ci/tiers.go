@@ -51,7 +51,7 @@ func basicTiers(source tree, seed uint64) table {
 		{name: "manual", stage: shortPairs, cost: 90, always: true, tests: "test/manual bench/harness"},
 		{name: "race", stage: alone, cost: 900, base: 100, each: 3, narrow: byPackage, onEveryChange: true,
 			parts: source.racePackages, paths: "go.mod"},
-		{name: "compat", stage: longPairs, cost: 890, base: 80, each: 120, narrow: byTest,
+		{name: "compat", stage: longPairs, cost: 1150, base: 95, each: 135, narrow: byTest,
 			tests: "test/compat/*.go test/compat/testdata",
 			parts: []part{{name: "TestRollingUpgrade/" + source.newestRelease[:7], always: true}},
 			quick: "test/compat/cli_test.go test/compat/closed_test.go test/compat/declared_test.go",
@@ -62,6 +62,8 @@ func basicTiers(source tree, seed uint64) table {
 
 func serverTiers(seed uint64) table {
 	return table{
+		{name: "power", stage: idle, cost: 480, base: 60, each: 120, args: "power KERNEL=6.1", narrow: byPowerTest,
+			tests: "test/cluster/power*", prefix: "TestPower", paths: "server/image server/vfs test/vm/host"},
 		{name: "months", stage: alone, cost: 140, args: fmt.Sprint("months SPAN=90s SEED=", seed),
 			tests: "test/chaos/months", prefix: "TestMonths",
 			paths: "raft/internal/space raft/internal/planner raft/internal/leader raft/placement raft/service server/image " +
@@ -69,8 +71,6 @@ func serverTiers(seed uint64) table {
 		{name: "chaos", stage: alone, cost: 200, args: fmt.Sprint("chaos LENGTH=2m SPAN=0 SEED=", seed),
 			tests: "test/chaos/*.go test/chaos/internal",
 			paths: dataPath + "raft nbd/client nbd/relay cmd/internal/storagenode test/checker docs/operate/failures.md"},
-		{name: "power", stage: idle, cost: 480, base: 60, each: 120, args: "power KERNEL=6.1", narrow: byPowerTest,
-			tests: "test/cluster/power*", prefix: "TestPower", paths: "server/image server/vfs test/vm/host"},
 		{name: "s3", stage: longPairs, cost: 70, prefix: "TestS3",
 			tests: "internal/backup/s3_test.go test/cluster/backup_disaster_test.go",
 			paths: "internal/backup internal/testkit/s3test .ci/s3"},
