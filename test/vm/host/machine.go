@@ -56,13 +56,13 @@ func BuildTest(ctx context.Context, binary, pkg string) error {
 	return build(ctx, amd64.arch, pkg, "test", "-c", "-trimpath", "-ldflags=-s -w", "-o", binary, pkg)
 }
 
-// BuildRelease builds the gabion binary of the newest release from the repository's history.
-func BuildRelease(ctx context.Context, binary string) error {
+// BuildRelease builds the gabion binary of the chosen release from the repository's history.
+func BuildRelease(ctx context.Context, binary string, choose func(release.Tree) (string, error)) error {
 	root, err := sourceTree(ctx)
 	if err != nil {
 		return err
 	}
-	commit, err := release.Newest(release.Tree(root))
+	commit, err := choose(release.Tree(root))
 	if err != nil {
 		return err
 	}

@@ -17,7 +17,7 @@ func rateLimits() []lab.Scenario {
 	return []lab.Scenario{
 		{Name: "rate/full-queue", Run: fullQueue, CPUs: 2, Timeout: 5 * time.Minute},
 		{Name: "rate/online", Run: limitsOnline, Timeout: 5 * time.Minute},
-		{Name: "rate/released-device", Run: limitsOfAReleasedDevice, Released: true, Once: true, Timeout: 5 * time.Minute},
+		{Name: "rate/released-device", Run: limitsOfAReleasedDevice, Impatient: true, Once: true, Timeout: 5 * time.Minute},
 		{Name: "rate/server-dies", Run: serverDiesDuringQueueChange},
 	}
 }
@@ -136,7 +136,7 @@ func limitsOnline(t *lab.T) {
 // limitsOfAReleasedDevice: the server exceeds a limit rather than let a device time out.
 func limitsOfAReleasedDevice(t *lab.T) {
 	t.LoadDriver()
-	s, p := t.Server(), releasedPlugin(t)
+	s, p := t.Server(), impatientPlugin(t)
 	d := newThrottled(t, s, p, "v")
 	p.Kill()                       // it would shorten the queue
 	done, stop := d.flood(32, mib) // 6 s at the limit

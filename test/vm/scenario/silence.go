@@ -112,7 +112,7 @@ func expandAndKill(t *lab.T) {
 func idleAndUpgraded(t *lab.T) {
 	t.LoadDriver()
 	t.Server()
-	p := releasedPlugin(t)
+	p := impatientPlugin(t)
 	v := t.Volume(p, p, lab.VolumeSpec{Name: "old"})
 	pod := v.Up("pod")
 	t.Write(filepath.Join(pod, "file"), "first")

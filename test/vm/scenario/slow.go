@@ -14,16 +14,16 @@ func slowOrDead() []lab.Scenario {
 		{Name: "slow/lone-flush", Run: frozenUnderALoneFlush},
 		{Name: "slow/black-hole", Run: blackHole},
 		{Name: "slow/outage-limit", Run: sentRequestMeetsTheLimit},
-		{Name: "upgrade/devices", Run: devicesThroughAnUpgrade, Released: true, CPUs: 2, Timeout: 5 * time.Minute},
-		{Name: "sockets/one-or-two", Run: oneSocketOrTwo, Released: true, CPUs: 2, Long: true, Timeout: 10 * time.Minute},
+		{Name: "upgrade/devices", Run: devicesThroughAnUpgrade, Impatient: true, CPUs: 2, Timeout: 5 * time.Minute},
+		{Name: "sockets/one-or-two", Run: oneSocketOrTwo, Impatient: true, CPUs: 2, Long: true, Timeout: 10 * time.Minute},
 	}
 }
 
-// releasedPlugin starts the released plugin. It gives a device a socket for each CPU, and a request
+// impatientPlugin starts a released plugin that gives a device a socket for each CPU, and a request
 // timeout. The next start runs the new binary.
-func releasedPlugin(t *lab.T) *lab.Plugin {
+func impatientPlugin(t *lab.T) *lab.Plugin {
 	defer func(was string) { t.Binary = was }(t.Binary)
-	t.Binary = lab.Released
+	t.Binary = lab.Impatient
 	return t.Plugin()
 }
 
@@ -121,12 +121,12 @@ func sentRequestMeetsTheLimit(t *lab.T) {
 	t.Check(device.Close(), "closing the device")
 }
 
-// devicesThroughAnUpgrade: a device of the released plugin keeps its sockets and its timeout through
-// the upgrade of plugin and server, and a failover. A new device works with the released server, and
-// after a rollback with the released plugin.
+// devicesThroughAnUpgrade: a device of the impatient release keeps its sockets and its timeout through
+// the upgrade of plugin and server, and a failover. A new device works with that release's server,
+// and after a rollback with its plugin.
 func devicesThroughAnUpgrade(t *lab.T) {
 	t.LoadDriver()
-	t.Binary = lab.Released
+	t.Binary = lab.Impatient
 	s, p := t.Server(), t.Plugin()
 	old := t.Volume(p, p, lab.VolumeSpec{Name: "old", Size: 64 * mib})
 	places := []string{old.Up("pod")}
@@ -150,7 +150,7 @@ func devicesThroughAnUpgrade(t *lab.T) {
 	l.Outage("the plugin rolled back while the server restarts", func() {
 		p.Kill()
 		s.Restart(lab.AddrA)
-		t.Binary = lab.Released
+		t.Binary = lab.Impatient
 		p.Start()
 		t.Binary = lab.Gabion
 	})
@@ -168,7 +168,7 @@ func devicesThroughAnUpgrade(t *lab.T) {
 // for each CPU. It alternates between them, so that both meet the same noise.
 func oneSocketOrTwo(t *lab.T) {
 	t.LoadDriver()
-	s, p := t.Server(), releasedPlugin(t)
+	s, p := t.Server(), impatientPlugin(t)
 	two := newThrottled(t, s, p, "two")
 	p.Restart()
 	one := newThrottled(t, s, p, "one")
