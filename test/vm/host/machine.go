@@ -2,6 +2,7 @@ package host
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"os"
@@ -56,16 +57,25 @@ func BuildTest(ctx context.Context, binary, pkg string) error {
 	return build(ctx, amd64.arch, pkg, "test", "-c", "-trimpath", "-ldflags=-s -w", "-o", binary, pkg)
 }
 
-// BuildRelease builds the gabion binary of the chosen release from the repository's history.
-func BuildRelease(ctx context.Context, binary string, choose func(release.Tree) (string, error)) error {
+// BuildRelease builds the gabion binary of the newest release from the repository's history. Beside
+// it, with the suffix -impatient, it builds that of the last release without patient devices.
+func BuildRelease(ctx context.Context, binary string) error {
 	root, err := sourceTree(ctx)
 	if err != nil {
 		return err
 	}
-	commit, err := choose(release.Tree(root))
+	newest, err := release.Newest(release.Tree(root))
 	if err != nil {
 		return err
 	}
+	impatient, err := release.Before(release.Tree(root), "nbd/kernel/timeouts.go")
+	if err != nil {
+		return err
+	}
+	return errors.Join(buildCommit(ctx, root, newest, binary), buildCommit(ctx, root, impatient, binary+"-impatient"))
+}
+
+func buildCommit(ctx context.Context, root, commit, binary string) error {
 	tree, err := os.MkdirTemp("", "gabion-release-")
 	if err != nil {
 		return err

@@ -20,17 +20,16 @@ import (
 
 // Scenario is a test that runs on a real kernel.
 type Scenario struct {
-	Name      string        // as in `make vm SCENARIO=name`; hazards and field cases begin with their number
-	Run       func(*T)      // fails by T's methods; a panic is a failure too
-	Memory    int           // of the guest, in MiB; 0: DefaultMemory
-	CPUs      int           // of the guest; 0: DefaultCPUs
-	Timeout   time.Duration // of the guest's time; 0: DefaultTimeout
-	Long      bool          // only with LONG=1
-	Cuts      bool          // it cuts the power
-	Once      bool          // on the first kernel of a run alone, unless LONG=1: it is about our code more than about the kernel
-	Released  bool          // it needs the newest released binary
-	Impatient bool          // it needs the last release without patient devices
-	Database  bool          // it needs PostgreSQL
+	Name     string        // as in `make vm SCENARIO=name`; hazards and field cases begin with their number
+	Run      func(*T)      // fails by T's methods; a panic is a failure too
+	Memory   int           // of the guest, in MiB; 0: DefaultMemory
+	CPUs     int           // of the guest; 0: DefaultCPUs
+	Timeout  time.Duration // of the guest's time; 0: DefaultTimeout
+	Long     bool          // only with LONG=1
+	Cuts     bool          // it cuts the power
+	Once     bool          // on the first kernel of a run alone, unless LONG=1: it is about our code more than about the kernel
+	Released bool          // it needs the released binary
+	Database bool          // it needs PostgreSQL
 }
 
 // Defaults for a scenario.
@@ -63,7 +62,7 @@ type T struct {
 	// Dir is the scenario's directory on the persistent disk: what was synced there outlives a
 	// power cut.
 	Dir string
-	// Binary is what servers, plugins and the CLI run from now on: Gabion, Released or Impatient.
+	// Binary is what servers, plugins and the CLI run from now on: Gabion or Released.
 	Binary string
 
 	ctx      context.Context

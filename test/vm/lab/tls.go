@@ -11,10 +11,6 @@ import (
 // Released is the newest released binary. Only scenarios that set Scenario.Released have it.
 const Released = "/gabion/bin/gabion-released"
 
-// Impatient is the last release that gives a device a socket for each CPU, and a request timeout.
-// Only scenarios that set Scenario.Impatient have it.
-const Impatient = "/gabion/bin/gabion-impatient"
-
 // StartSecure starts the servers of a new cluster that requires TLS. The first one bootstraps it.
 func (t *T) StartSecure(servers ...*Server) {
 	for i, s := range servers {

@@ -18,7 +18,6 @@ import (
 	"strings"
 	"syscall"
 
-	"github.com/gabion-storage/gabion/internal/testkit/release"
 	"github.com/gabion-storage/gabion/test/vm/host"
 	"github.com/gabion-storage/gabion/test/vm/lab"
 	"github.com/gabion-storage/gabion/test/vm/scenario"
@@ -131,7 +130,7 @@ func (o *options) choose() ([]lab.Scenario, error) {
 }
 
 // build makes the static binaries of the guest: its first process, the agent, gabion, the tests
-// that need a kernel, and the releases that scenarios ask for.
+// that need a kernel, and the releases if a scenario asks for them.
 func (o *options) build(ctx context.Context, dir string, scenarios []lab.Scenario) ([]string, error) {
 	at := func(name string) string { return filepath.Join(dir, name) }
 	err := errors.Join(
@@ -148,16 +147,7 @@ func (o *options) build(ctx context.Context, dir string, scenarios []lab.Scenari
 	binaries := []string{at("init"), at("agent"), at("gabion"), at("ktls"), at("interop"), at("sanity")}
 	if slices.ContainsFunc(scenarios, func(s lab.Scenario) bool { return s.Released }) {
 		released := at(filepath.Base(lab.Released))
-		binaries, err = append(binaries, released), errors.Join(err, host.BuildRelease(ctx, released, release.Newest))
-	}
-	if slices.ContainsFunc(scenarios, func(s lab.Scenario) bool { return s.Impatient }) {
-		impatient := at(filepath.Base(lab.Impatient))
-		binaries, err = append(binaries, impatient), errors.Join(err, host.BuildRelease(ctx, impatient, impatientRelease))
+		binaries, err = append(binaries, released, released+"-impatient"), errors.Join(err, host.BuildRelease(ctx, released))
 	}
 	return binaries, err
-}
-
-// impatientRelease returns the commit of the last release without patient devices.
-func impatientRelease(repository release.Tree) (string, error) {
-	return release.Before(repository, "nbd/kernel/timeouts.go")
 }

@@ -13,13 +13,13 @@ func failover() []lab.Scenario {
 	return []lab.Scenario{
 		{Name: "B029-in-flight-when-killed", Run: inFlightWhenKilled, Once: true, Timeout: 5 * time.Minute},
 		{Name: "H01-H02-stale-write", Run: staleWrite},
-		{Name: "H05-one-of-the-sockets", Run: oneOfTheSockets, Impatient: true, CPUs: 2},
+		{Name: "H05-one-of-the-sockets", Run: oneOfTheSockets, Released: true, CPUs: 2},
 		{Name: "B030-move", Run: tenMoves, CPUs: 2, Timeout: 3 * time.Minute},
 		{Name: "B031-expand-while-silent", Run: expandWhileSilent, Once: true},
 		{Name: "B031-expand-and-kill", Run: expandAndKill, Once: true, Timeout: 3 * time.Minute},
 		{Name: "B033-H83-server-and-plugin-away", Run: serverAndPluginAway, Once: true, Timeout: 5 * time.Minute},
 		{Name: "B035-pause", Run: networkPause, Once: true, Timeout: 6 * time.Minute},
-		{Name: "B036-B085-idle-and-upgraded", Run: idleAndUpgraded, Impatient: true, Once: true, CPUs: 2, Timeout: 20 * time.Minute},
+		{Name: "B036-B085-idle-and-upgraded", Run: idleAndUpgraded, Released: true, Once: true, CPUs: 2, Timeout: 20 * time.Minute},
 		{Name: "B086-stats-of-the-silent", Run: statsOfTheSilent, Once: true},
 	}
 }

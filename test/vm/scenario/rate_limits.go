@@ -17,7 +17,7 @@ func rateLimits() []lab.Scenario {
 	return []lab.Scenario{
 		{Name: "rate/full-queue", Run: fullQueue, CPUs: 2, Timeout: 5 * time.Minute},
 		{Name: "rate/online", Run: limitsOnline, Timeout: 5 * time.Minute},
-		{Name: "rate/released-device", Run: limitsOfAReleasedDevice, Impatient: true, Once: true, Timeout: 5 * time.Minute},
+		{Name: "rate/released-device", Run: limitsOfAReleasedDevice, Released: true, Once: true, Timeout: 5 * time.Minute},
 		{Name: "rate/server-dies", Run: serverDiesDuringQueueChange},
 	}
 }

@@ -14,16 +14,19 @@ func slowOrDead() []lab.Scenario {
 		{Name: "slow/lone-flush", Run: frozenUnderALoneFlush},
 		{Name: "slow/black-hole", Run: blackHole},
 		{Name: "slow/outage-limit", Run: sentRequestMeetsTheLimit},
-		{Name: "upgrade/devices", Run: devicesThroughAnUpgrade, Impatient: true, CPUs: 2, Timeout: 5 * time.Minute},
-		{Name: "sockets/one-or-two", Run: oneSocketOrTwo, Impatient: true, CPUs: 2, Long: true, Timeout: 10 * time.Minute},
+		{Name: "upgrade/devices", Run: devicesThroughAnUpgrade, Released: true, CPUs: 2, Timeout: 5 * time.Minute},
+		{Name: "sockets/one-or-two", Run: oneSocketOrTwo, Released: true, CPUs: 2, Long: true, Timeout: 10 * time.Minute},
 	}
 }
+
+// impatient is the binary of the last release without patient devices. It needs Scenario.Released.
+const impatient = lab.Released + "-impatient"
 
 // impatientPlugin starts a released plugin that gives a device a socket for each CPU, and a request
 // timeout. The next start runs the new binary.
 func impatientPlugin(t *lab.T) *lab.Plugin {
 	defer func(was string) { t.Binary = was }(t.Binary)
-	t.Binary = lab.Impatient
+	t.Binary = impatient
 	return t.Plugin()
 }
 
@@ -126,7 +129,7 @@ func sentRequestMeetsTheLimit(t *lab.T) {
 // and after a rollback with its plugin.
 func devicesThroughAnUpgrade(t *lab.T) {
 	t.LoadDriver()
-	t.Binary = lab.Impatient
+	t.Binary = impatient
 	s, p := t.Server(), t.Plugin()
 	old := t.Volume(p, p, lab.VolumeSpec{Name: "old", Size: 64 * mib})
 	places := []string{old.Up("pod")}
@@ -150,7 +153,7 @@ func devicesThroughAnUpgrade(t *lab.T) {
 	l.Outage("the plugin rolled back while the server restarts", func() {
 		p.Kill()
 		s.Restart(lab.AddrA)
-		t.Binary = lab.Impatient
+		t.Binary = impatient
 		p.Start()
 		t.Binary = lab.Gabion
 	})
