@@ -278,6 +278,10 @@ linters:
           files: ["**/internal/equalise/*.go", "!$test"]
           list-mode: strict
           allow: [bytes, context, errors, github.com/gabion-storage/gabion/server/block]
+        resend:
+          files: ["**/internal/resend/*.go", "!$test"]
+          list-mode: strict
+          allow: [fmt, time, github.com/gabion-storage/gabion/server/block]
         primary:
           files: ["**/server/primary/**", "!$test"]
           list-mode: lax
@@ -325,6 +329,7 @@ linters:
           list-mode: lax
           allow:
             - github.com/gabion-storage/gabion/internal/base
+            - github.com/gabion-storage/gabion/internal/resend
             - github.com/gabion-storage/gabion/server/block
             - github.com/gabion-storage/gabion/server/clock
             - github.com/gabion-storage/gabion/server/fault

@@ -28,6 +28,8 @@ type request struct {
 	observed      bool   // passed validation and was reported to the Observer
 	submitted     bool   // passed to a Device, which completes it
 	turn          uint64 // sequence number in submission order
+	probe         bool   // it stands for one byte of the next reply; see probe.go
+	early         int    // bytes of the reply that probes have sent before
 
 	buf   *buffer.Buffer            // pooled payload, read data or status descriptors, or nil
 	arena *buffer.Buffer            // holds the reply header and a small read's data, or nil
@@ -96,6 +98,7 @@ type conn struct {
 	moving    moveState    // see handover.go
 	failover  failover     // see failover.go
 	role      readerRole   // see reader_handoff.go
+	early     int          // bytes of the next reply to be queued that probes have taken
 	first     *request
 	last      *request       // tail of the queue of finished requests
 	arena     *buffer.Buffer // current, or nil
@@ -416,6 +419,9 @@ func (c *conn) queue(r *request) {
 		c.observe(r, c.srv.now(), errShutdown)
 		c.recycle(r)
 		return
+	}
+	if r.early, c.early = c.early, 0; r.probe {
+		c.early = r.early + 1
 	}
 	r.next = nil
 	if c.first == nil {

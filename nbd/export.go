@@ -142,6 +142,8 @@ func (n *negotiation) appendInfo(id uint32, info block.Info) {
 	if n.relayed && !info.Served.IsZero() {
 		p = binary.BigEndian.AppendUint16(p[:0], relaywire.InfoServed)
 		n.appendReply(id, protocol.NEGOTIATION_TYPE_REPLY_INFO, relaywire.AppendServed(p, info.Served))
+		p = binary.BigEndian.AppendUint16(p[:0], relaywire.InfoCensus)
+		n.appendReply(id, protocol.NEGOTIATION_TYPE_REPLY_INFO, relaywire.AppendCensus(p, info.Census))
 	}
 	if n.relayed && info.Term.Generation > 0 {
 		p = binary.BigEndian.AppendUint16(p[:0], relaywire.InfoTerm)
@@ -200,6 +202,7 @@ func (n *negotiation) open(name string) error {
 	}
 	n.dev, n.info, n.export = dev, dev.Info(), name
 	n.size, n.moving.term = n.info.Size, n.info.Term
+	n.failover.guard.Open(n.info)
 	n.observer, _ = dev.(Observer)
 	n.joinBudget()
 	n.allocation = n.meta && n.metaName == name

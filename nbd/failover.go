@@ -3,7 +3,9 @@ package nbd
 import (
 	"errors"
 	"fmt"
+	"time"
 
+	"github.com/gabion-storage/gabion/internal/resend"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
@@ -19,6 +21,7 @@ type failover struct {
 	declined  bool          // the client fails over by itself
 	resumable bool          // the latest Device answered an attempt, so its requests may be resent
 	cause     error         // why that Device failed; nil if it works, or was handed over in order
+	guard     resend.Guard  // of a plain client
 }
 
 // NextAttempt implements block.Resumable.
@@ -29,13 +32,28 @@ func (c *conn) NextAttempt() block.Attempt {
 	switch {
 	case c.relayed: // the relay numbers the attempts
 		return f.attempt
-	case f.declined:
-		return block.Attempt{}
 	case f.attempt.Number == 0:
 		f.attempt.Stream = block.NewUUID()
 	}
 	f.attempt.Number++
 	return f.attempt
+}
+
+// mayContinue fails if a plain client's queued writes must not be sent to a reopened Device.
+func (c *conn) mayContinue(info block.Info) error {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.info.Resends {
+		return nil
+	}
+	now := c.srv.now()
+	oldestWrite := now
+	for _, r := range c.moving.waiting {
+		if r.Op.Mutates() {
+			oldestWrite = min(oldestWrite, time.Duration(r.Start))
+		}
+	}
+	return c.failover.guard.Reopen(info, now, oldestWrite, c.failover.cause != nil)
 }
 
 // adopt records how a Device was opened. After an error the Device must get no request.
@@ -46,7 +64,7 @@ func (c *conn) adopt(served block.Served) error {
 	switch {
 	case c.relayed:
 	case !served.IsZero():
-		f.attempt.Last, f.resumable, f.cause = served, true, nil
+		f.attempt.Last, f.resumable, f.cause = served, !f.declined, nil
 	case f.cause != nil:
 		return errCannotResume
 	default:

@@ -19,8 +19,8 @@ import (
 // moveState lets a connection outlive its Device when the volume is handed over to another server;
 // see "Moving" in RELAY.md.
 type moveState struct {
-	active  bool       // the Device is being replaced
-	again   bool       // its replacement must be replaced too
+	active  bool       // the mover runs, and the reader queues its requests
+	again   bool       // the current Device must be replaced
 	waiting []*request // requests queued for the next Device
 
 	term       block.Term // of the current Device
@@ -124,6 +124,11 @@ func (c *conn) cameBack(r *request) bool {
 // startMove tells the mover to replace the current Device. Called with mu held.
 func (c *conn) startMove() {
 	c.moving.again = true
+	c.startMover()
+}
+
+// startMover starts the mover, unless it runs. Called with mu held.
+func (c *conn) startMover() {
 	if !c.moving.active {
 		c.moving.active = true
 		c.srv.running.Go(c.move)
@@ -137,18 +142,20 @@ func (c *conn) setAside(batch []*block.Request) {
 	}
 }
 
-// move is the goroutine that reopens the export and resubmits the queued requests.
+// move is the goroutine that reopens the export and submits the queued requests.
 func (c *conn) move() {
-	began := c.srv.now()
-	for moved := true; moved; {
+	for c.resume() {
+		began := c.srv.now()
 		c.leave()
 		dev, err := c.reopen()
 		if err != nil {
 			c.stop(fmt.Errorf("nbd: the volume could not be reopened after its primary changed or failed: %w", err), true)
 		}
-		moved = c.resume(dev)
+		c.mu.Lock()
+		c.dev, c.moving.again = dev, false
+		c.mu.Unlock()
+		c.srv.cfg.Log.Debug("connection has reopened its volume", "volume_id", c.volume, "took", c.srv.now()-began, "err", err)
 	}
-	c.srv.cfg.Log.Debug("connection followed its volume to the new primary", "volume_id", c.volume, "took", c.srv.now()-began, "err", c.why())
 }
 
 // leave disconnects the Device once it has no outstanding calls or requests, or is abandoned.
@@ -189,7 +196,7 @@ func (c *conn) reopen() (block.Device, error) {
 	if now := dev.Info(); now.ReadOnly != c.info.ReadOnly || now.Size < c.info.Size {
 		err = errChanged
 	} else if err = c.continueIn(now.Term); err == nil {
-		err = c.adopt(now.Served)
+		err = cmp.Or(c.mayContinue(now), c.adopt(now.Served))
 	}
 	if err != nil {
 		dev.Disconnect()
@@ -213,9 +220,9 @@ func (c *conn) openWhileConnected(timeout time.Duration) (block.Device, error) {
 				opening = false
 			case <-poll.C:
 			}
-			// A reader that waits for memory does not see a hang-up. The last check follows Open,
-			// so that nothing is resent for a client that may have gone on elsewhere.
-			if hungUp(uintptr(c.link.fd)) {
+			// A reader that waits for memory does not see a hang-up. For a device, the last check follows
+			// Open, so that nothing is resent after it has gone on elsewhere. A plain client gets a probe.
+			if (opening || c.info.Resends) && hungUp(uintptr(c.link.fd)) {
 				c.stop(io.EOF, false)
 			}
 		}
@@ -225,13 +232,13 @@ func (c *conn) openWhileConnected(timeout time.Duration) (block.Device, error) {
 	return c.srv.cfg.Exports.Open(ctx, c.export, c)
 }
 
-// resume submits the queued requests to the next Device in the order in which they were parsed,
-// then lets the reader continue. It drops them if the connection is closing. It returns true if the
-// volume moved again.
-func (c *conn) resume(dev block.Device) (moved bool) {
+// resume submits the queued requests to the Device in the order in which they were parsed, then lets
+// the reader continue. It drops them if the connection is closing. It returns true if the Device must
+// be replaced first.
+func (c *conn) resume() (moved bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.dev, c.moving.again = dev, false
+	dev := c.dev
 	slices.SortFunc(c.moving.waiting, func(a, b *request) int { return cmp.Compare(a.turn, b.turn) })
 	for len(c.moving.waiting) > 0 && c.reason == nil && !c.moving.again {
 		if c.timesOut() && c.srv.now()-time.Duration(c.moving.waiting[0].Start) > holdUpLimit {
@@ -240,6 +247,11 @@ func (c *conn) resume(dev block.Device) (moved bool) {
 			break
 		}
 		batch := c.next()
+		if c.needsProbe(batch) {
+			c.probe()
+			continue
+		}
+		c.moving.waiting = c.moving.waiting[len(batch):]
 		device := c.lend(batch)
 		c.mu.Unlock()
 		dev.Submit(batch)
@@ -265,7 +277,7 @@ func (c *conn) dropWaiting() {
 	c.moving.waiting = nil
 }
 
-// next takes a batch of queued requests. Called with mu held.
+// next returns the first batch of the queued requests. Called with mu held.
 func (c *conn) next() (batch []*block.Request) {
 	bytes := int64(0)
 	for _, r := range c.moving.waiting[:min(len(c.moving.waiting), maxBatch)] {
@@ -276,6 +288,5 @@ func (c *conn) next() (batch []*block.Request) {
 			break
 		}
 	}
-	c.moving.waiting = c.moving.waiting[len(batch):]
 	return batch
 }

@@ -31,7 +31,8 @@ func TestMovesUnderLoad(t *testing.T) {
 		{"async", true, client.Config{Connections: 4}},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			s := serve(t, func(_ *nbd.Config, s *served) { s.volume.Async = c.async })
+			s := serve(t, withCensus)
+			s.volume.Async = c.async
 			stop := make(chan struct{})
 			var moving sync.WaitGroup
 			moves := 0
@@ -231,7 +232,7 @@ func TestMoveFailsUnderAnAdmittedBatch(t *testing.T) {
 	defer p.close()
 	p.write(1, 0, block4k(1))
 	(<-admitted).(relaywire.Stream).Reopen()
-	testkit.Eventually(t, 20*time.Second, "the failed reopen", func() bool { return strings.Contains(s.log.String(), "followed its volume") })
+	testkit.Eventually(t, 20*time.Second, "the failed reopen", func() bool { return strings.Contains(s.log.String(), "reopened its volume") })
 	close(failed)
 	if n := p.closed(); n != 0 || content(s.volume, 0) != 0 {
 		t.Errorf("%d bytes came, and x=%d", n, content(s.volume, 0))

@@ -227,8 +227,8 @@ func (c *conn) submitIn(in *round.Round, inPart bool) bool {
 	rd := &c.reader
 	c.mu.Lock()
 	dev, ok := roundDeviceOf(c.dev)
-	if !ok || c.reason != nil || c.moving.active || c.srv.cfg.Fault.Armed(faultpoint.NBDParse, c.volume) ||
-		c.inflight+len(rd.batch) > min(maxShallow, c.srv.cfg.MaxRequests) {
+	if !ok || c.reason != nil || c.moving.active || c.needsProbe(rd.batch) ||
+		c.srv.cfg.Fault.Armed(faultpoint.NBDParse, c.volume) || c.inflight+len(rd.batch) > min(maxShallow, c.srv.cfg.MaxRequests) {
 		c.mu.Unlock()
 		return false
 	}

@@ -24,6 +24,9 @@ const takeoverTime = 4 * time.Millisecond
 // it queues the batch for the next Device instead.
 func (c *conn) deliver(batch []*block.Request, at where) bool {
 	c.mu.Lock()
+	if c.dev != nil && c.needsProbe(batch) {
+		c.startMover()
+	}
 	if c.moving.active || c.dev == nil {
 		c.setAside(batch)
 		if !c.moving.active { // the reopen failed after the batch was admitted

@@ -227,6 +227,9 @@ func (c *conn) layOut(now time.Duration) {
 		tail = r
 		c.observe(r, now, r.Err)
 		head, data := c.reply(r)
+		if head = head[r.early:]; r.probe {
+			head = head[:1]
+		}
 		s.add(head, r.arena)
 		switch {
 		case len(data) == 0:
@@ -241,13 +244,17 @@ func (c *conn) layOut(now time.Duration) {
 
 // reply encodes a finished request's header, and returns it with the payload.
 func (c *conn) reply(r *request) (head, data []byte) {
-	structured := c.structured &&
-		(r.command == protocol.TRANSMISSION_TYPE_REQUEST_READ || r.command == wire.CmdBlockStatus)
+	hasData := r.command == protocol.TRANSMISSION_TYPE_REQUEST_READ || r.command == wire.CmdBlockStatus
+	// A probe cannot know which reply it begins, so it uses the form that suits all of them.
+	structured := c.structured && (hasData || r.probe || r.early > 0)
 	errno := errnoOf(r.Err)
 	switch {
 	case structured && errno != 0:
 		head = c.headerSpace(r, wire.ErrorChunkSize)
 		wire.PutErrorChunk(head, errno, r.Cookie)
+	case structured && !hasData:
+		head = c.headerSpace(r, wire.ChunkHeaderSize)
+		wire.PutChunk(head, wire.ChunkNone, r.Cookie, 0)
 	case structured && r.command == wire.CmdBlockStatus:
 		head = c.headerSpace(r, wire.ChunkHeaderSize)
 		wire.PutChunk(head, wire.ChunkStatus, r.Cookie, len(r.Data))

@@ -51,8 +51,11 @@ func waitingBytes(fd int) int {
 }
 
 // hungUp reports whether the peer has closed its side or the connection broke.
-func hungUp(fd uintptr) bool {
-	p := []unix.PollFd{{Fd: int32(fd), Events: unix.POLLRDHUP}}
+func hungUp(fd uintptr) bool { return polled(fd, unix.POLLRDHUP) }
+
+// polled reports whether a socket has one of the events, or the connection broke.
+func polled(fd uintptr, events int16) bool {
+	p := []unix.PollFd{{Fd: int32(fd), Events: events}}
 	n, err := unix.Poll(p, 0)
 	return err == nil && n > 0
 }

@@ -34,6 +34,7 @@ type Export struct {
 	Allocation     bool   // base:allocation was negotiated, so BLOCK_STATUS works
 
 	Served block.Served // the answer to Target.Attempt; zero if the server did not check it
+	Census block.Census // with Served; zero if the server sends none
 	Term   block.Term   // for a relayed Target.Patient; zero if the server does not know that option
 
 	contextID uint32 // of base:allocation
@@ -232,15 +233,16 @@ func (h *handshake) info(kind uint32, data []byte) (isExport bool, err error) {
 		h.export.PreferredBlock = int64(be.Uint32(data[6:]))
 		h.export.MaxPayload = min(int64(be.Uint32(data[10:])), block.MaxPayload)
 	case info == relaywire.InfoServed && h.target.Attempt.Number > 0:
-		if h.export.Served, err = relaywire.ParseServed(data[2:]); err != nil {
-			return false, fmt.Errorf("%w: %v", ErrProtocol, err)
-		}
+		h.export.Served, err = relaywire.ParseServed(data[2:])
+	case info == relaywire.InfoCensus && h.target.Attempt.Number > 0:
+		h.export.Census, err = relaywire.ParseCensus(data[2:])
 	case info == relaywire.InfoTerm && h.target.Patient:
-		if h.export.Term, err = relaywire.ParseTerm(data[2:]); err != nil {
-			return false, fmt.Errorf("%w: %v", ErrProtocol, err)
-		}
+		h.export.Term, err = relaywire.ParseTerm(data[2:])
 	case info == protocol.NEGOTIATION_TYPE_INFO_EXPORT, info == protocol.NEGOTIATION_TYPE_INFO_BLOCKSIZE:
 		return false, fmt.Errorf("%w: information type %d has an invalid length of %d bytes", ErrProtocol, info, len(data))
+	}
+	if err != nil {
+		return false, fmt.Errorf("%w: %v", ErrProtocol, err)
 	}
 	return false, nil
 }

@@ -209,6 +209,9 @@ func (d *device) Submit(batch []*block.Request) {
 			now = append(now, r)
 		}
 	}
+	if d.moved.Load() { // a test may call Move as soon as Hold has seen a request
+		d.giveBack(d.take())
+	}
 	if d.m.Async {
 		d.runLater(now)
 	} else {

@@ -200,7 +200,8 @@ func (o *opening) relay(ctx context.Context, address string) (block.Device, erro
 	}
 	info := block.Info{
 		Size: export.Size, MinBlock: export.MinBlock, PreferredBlock: export.PreferredBlock,
-		ReadOnly: export.ReadOnly(), MultiConn: export.MultiConn(), Resends: device, Served: export.Served, Term: export.Term,
+		ReadOnly: export.ReadOnly(), MultiConn: export.MultiConn(), Resends: device,
+		Served: export.Served, Census: export.Census, Term: export.Term,
 	}
 	look := func(ctx context.Context) (block.Info, error) { return o.exports.Describe(ctx, o.name) }
 	return newDevice(conn, o.stream, info, look, w), nil

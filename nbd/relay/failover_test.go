@@ -26,13 +26,14 @@ import (
 type primary struct {
 	*server
 	*nbdtest.Exports
-	path    *path
-	parks   atomic.Bool // requests wait, as for space
-	parked  atomic.Int64
-	outage  atomic.Bool // the metadata service does not answer
-	lookups atomic.Int64
-	refusal atomic.Pointer[error]
-	term    atomic.Pointer[block.Term] // its answer to a patient client
+	path      *path
+	parks     atomic.Bool // requests wait, as for space
+	parked    atomic.Int64
+	outage    atomic.Bool // the metadata service does not answer
+	lookups   atomic.Int64
+	refusal   atomic.Pointer[error]
+	term      atomic.Pointer[block.Term] // its answer to a patient client
+	writerAge atomic.Int64               // of its census
 
 	mu       sync.Mutex
 	attempts []block.Attempt
@@ -41,11 +42,14 @@ type primary struct {
 
 var served = block.Served{CacheEpoch: 3, Generation: 5}
 
-type answered struct{ block.Device }
+type answered struct {
+	block.Device
+	census block.Census
+}
 
 func (d answered) Info() block.Info {
 	info := d.Device.Info()
-	info.Served = served
+	info.Served, info.Census = served, d.census
 	return info
 }
 
@@ -64,7 +68,7 @@ func (p *primary) Open(ctx context.Context, name string, s block.Stream) (block.
 	if err != nil || a.Number == 0 {
 		return d, err
 	}
-	return answered{d}, nil
+	return answered{d, block.Census{WriterAge: time.Duration(p.writerAge.Load())}}, nil
 }
 
 func (p *primary) Describe(ctx context.Context, name string) (block.Info, error) {
@@ -349,13 +353,39 @@ func TestFailoverWithOlderPrimaries(t *testing.T) {
 // Devices and followers resend by themselves, so no server may do it for them.
 func TestFailoverIsForPlainClientsOnly(t *testing.T) {
 	r := newTrio(t)
-	for _, export := range []string{name, name + "/1/7"} {
-		c, err := client.Follow(t.Context(), []client.Target{{Network: "tcp", Address: r.own.address, Export: export}}, client.Config{})
+	follow := func(export string) *client.Client {
+		target := client.Target{Network: "tcp", Address: r.own.address, Export: export}
+		c, err := client.Follow(t.Context(), []client.Target{target}, client.Config{Timeout: time.Minute})
 		testkit.Check(t, err)
-		testkit.Check(t, c.Close())
+		t.Cleanup(c.Abort)
+		return c
 	}
-	if got := slices.Compact(r.old.seen()); !slices.Equal(got, []block.Attempt{{}}) {
-		t.Errorf("attempts %+v", got)
+	testkit.Check(t, follow(name+"/1/7").Close())
+	if got := r.old.seen(); !slices.Equal(got, []block.Attempt{{}}) {
+		t.Errorf("a device made the attempts %+v", got)
+	}
+	outcome := r.old.park(t, follow(name))
+	r.grant(r.next)
+	r.old.path.reset()
+	testkit.Check(t, outcome())
+	if a := r.next.seen()[0]; !a.Last.IsZero() {
+		t.Errorf("the relay resumed a follower's stream with the attempt %+v", a)
+	}
+}
+
+// The census crosses the wire, and the relay compares it with the age of its writes.
+func TestFailoverEndsAfterANewerWriter(t *testing.T) {
+	for writerAge, want := range map[time.Duration]error{time.Nanosecond: block.ErrUnavailable, time.Hour: nil} {
+		t.Run(writerAge.String(), func(t *testing.T) {
+			r := newTrio(t)
+			r.next.writerAge.Store(int64(writerAge))
+			outcome := r.old.park(t, r.connect(t))
+			r.grant(r.next)
+			r.old.path.reset()
+			if wantError(t, outcome(), want); want != nil {
+				r.next.holds(t, 0)
+			}
+		})
 	}
 }
 

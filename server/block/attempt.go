@@ -1,5 +1,7 @@
 package block
 
+import "time"
+
 // Attempt identifies one opening of a volume for a plain client's connection. The server that holds
 // the connection opens the volume again when the primary fails, and resends unanswered requests.
 // See "Failover" in nbd/RELAY.md. The zero Attempt stands for a connection that never resends.
@@ -17,6 +19,17 @@ type Served struct {
 
 // IsZero reports whether no primary has answered.
 func (s Served) IsZero() bool { return s == Served{} }
+
+// Census tells an answered Attempt about the other streams of its attachment. See "Abandoned
+// connections" in nbd/RELAY.md.
+type Census struct {
+	// Streams counts the streams that the primary has served in its generation. It is 0 if the primary
+	// runs an older version.
+	Streams uint64
+	// WriterAge is the time since the newest client connection that has written was opened, or 0 if
+	// the primary knows of none.
+	WriterAge time.Duration
+}
 
 // Resumable is a Stream that can outlive its primary. If its Device reports a non-zero Info.Served,
 // the stream opens the volume again after a Close whose reason wraps ErrUnavailable, and resends

@@ -102,6 +102,7 @@ type Info struct {
 	Resends bool
 
 	Served Served // the primary's answer to the stream's Attempt; zero if it checked none
+	Census Census // with Served
 	Term   Term   // for a patient client; zero if the primary runs an older version
 }
 
@@ -117,7 +118,8 @@ type Device interface {
 	// Stream.Blocking, nor after Disconnect.
 	//
 	// In a handover, requests not yet started and all later ones complete with ErrMoved, in any
-	// order, once the started ones have finished and all acknowledged data is durable.
+	// order, once the started ones have finished and all acknowledged data is durable. A Resumable
+	// stream also gets ErrMoved when a newer stream has written; it must then open the volume again.
 	Submit(batch []*Request)
 	// Status appends descriptors of [off, off+length) to dst, at most limit of
 	// them, covering at least its beginning. Adjacent descriptors differ.

@@ -705,7 +705,7 @@ func (s *script) answer(a Action) {
 	case Answer:
 		s.printf("answer %s: %s", a.Conn.Tag, errorName(a.Err))
 		if served := c.Info(a.Conn).Served; a.Err == nil && !served.IsZero() {
-			s.printf("served in epoch %d, generation %d", served.CacheEpoch, served.Generation)
+			s.printf("served in epoch %d, generation %d, as of stream %d", served.CacheEpoch, served.Generation, c.Info(a.Conn).Census.Streams)
 		}
 	case CloseConn:
 		s.printf("close %s: %s", a.Conn.Tag, errorName(a.Reason))

@@ -1,5 +1,5 @@
 // Package relaywire encodes Gabion's additions to the NBD handshake. The layouts are in
-// nbd/RELAY.md, under "Failover" and "Patient clients".
+// nbd/RELAY.md, under "Failover", "Abandoned connections" and "Patient clients".
 package relaywire
 
 import (
@@ -18,6 +18,8 @@ const (
 	OptPatient = uint32(0x67620003)
 	// InfoTerm is the type of the NBD_REP_INFO that carries a block.Term.
 	InfoTerm = uint16(0x6763)
+	// InfoCensus is the type of the NBD_REP_INFO that carries a block.Census.
+	InfoCensus = uint16(0x6764)
 	// InfoServed is the type of the NBD_REP_INFO that carries a block.Served.
 	InfoServed = uint16(0x6762)
 	// KeepaliveInterval is how often a primary tells a waiting relay that it is running.
@@ -26,6 +28,7 @@ const (
 	version     = 1
 	servedSize  = 16
 	termSize    = 16
+	censusSize  = 16
 	attemptSize = 2 + 16 + 8 + servedSize
 )
 
@@ -108,4 +111,22 @@ func ParseTerm(p []byte) (block.Term, error) {
 		return block.Term{}, fmt.Errorf("%w: generation %d cannot follow generation %d", block.ErrInvalid, t.Generation, t.Follows)
 	}
 	return t, nil
+}
+
+// AppendCensus appends a count of streams, and the age of a writer in nanoseconds.
+func AppendCensus(p []byte, c block.Census) []byte {
+	p = binary.BigEndian.AppendUint64(p, c.Streams)
+	return binary.BigEndian.AppendUint64(p, uint64(c.WriterAge))
+}
+
+// ParseCensus decodes exactly what AppendCensus appends.
+func ParseCensus(p []byte) (block.Census, error) {
+	if len(p) != censusSize {
+		return block.Census{}, fmt.Errorf("%w: a census takes %d bytes, not %d", block.ErrInvalid, censusSize, len(p))
+	}
+	c := block.Census{Streams: binary.BigEndian.Uint64(p), WriterAge: time.Duration(binary.BigEndian.Uint64(p[8:]))}
+	if c.WriterAge < 0 {
+		return block.Census{}, fmt.Errorf("%w: the age of a writer is negative", block.ErrInvalid)
+	}
+	return c, nil
 }

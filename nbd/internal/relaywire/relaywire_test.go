@@ -42,12 +42,15 @@ func TestMalformedOptions(t *testing.T) {
 }
 
 func FuzzParseOption(f *testing.F) {
-	for _, seed := range []string{"", "192.0.2.7", "fe80::1%eth0", sample, sample + "::1", sample[:20], sample[26:]} {
+	for _, seed := range []string{"", "192.0.2.7", "fe80::1%eth0", sample, sample + "::1", sample[:20], sample[26:], strings.Repeat("\xff", 16)} {
 		f.Add([]byte(seed))
 	}
 	f.Fuzz(func(t *testing.T, p []byte) {
 		if s, err := ParseServed(p); err == nil && !bytes.Equal(AppendServed(nil, s), p) {
 			t.Fatalf("%+v does not encode as it came", s)
+		}
+		if c, err := ParseCensus(p); err == nil && (c.WriterAge < 0 || !bytes.Equal(AppendCensus(nil, c), p)) {
+			t.Fatalf("%+v does not encode as it came", c)
 		}
 		a, client, err := ParseOption(p)
 		if err != nil {

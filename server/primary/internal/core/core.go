@@ -216,8 +216,8 @@ func (c *Core) examineReady() {
 			c.examineRepair(op)
 		case c.handover == handoverDraining && op.conn.state == connOpen && !op.restarts:
 			c.setState(op, opBlocked)
-		case c.over != nil || op.conn.state == connClosed:
-			c.finish(op, c.refusal())
+		case c.over != nil || !op.conn.accepts():
+			c.finish(op, c.refusal(op.conn))
 		case c.paused:
 			c.setState(op, opBlocked)
 		default:

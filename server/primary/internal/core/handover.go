@@ -69,9 +69,9 @@ func (c *Core) untouched() (n int) {
 	return n
 }
 
-// refusal returns the error for requests that will never start.
-func (c *Core) refusal() error {
-	if c.handover == handoverDone {
+// refusal returns the error for the requests of a connection that this core will not finish.
+func (c *Core) refusal(cn *Conn) error {
+	if c.handover == handoverDone || cn.handedBack && cn.state == connOpen {
 		return block.ErrMoved
 	}
 	return ErrConnClosed

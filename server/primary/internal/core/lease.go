@@ -180,6 +180,7 @@ func (c *Core) dropParked(cp *Copy) {
 		return
 	}
 	for _, a := range c.attachments {
+		a.census.addUnknownWriter()
 		for _, cn := range slices.Clone(a.conns) {
 			if cn.firstOp != nil || cn.Number > 0 && cn.state == connOpen {
 				c.close(cn, errLateSeal)

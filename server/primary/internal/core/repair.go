@@ -91,7 +91,7 @@ func (c *Core) startRepair(m *repair) {
 func (c *Core) repairPartial(op *Op, err error) {
 	op.partial = false
 	m := partialRepair(op, err)
-	if op.conn.state == connClosed {
+	if !op.conn.accepts() {
 		c.answer(op, err)
 	}
 	c.setState(op, opReady)

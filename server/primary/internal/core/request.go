@@ -8,14 +8,17 @@ import (
 
 // Submit accepts a request from a connection that has received its Answer.
 func (c *Core) Submit(cn *Conn, r *block.Request) {
-	if len(c.reconciliation.regions) > 0 && cn.state == connOpen && r.Op != block.OpFlush {
+	if cn.accepts() && r.Op.Mutates() {
+		c.orderWriter(cn)
+	}
+	if len(c.reconciliation.regions) > 0 && cn.accepts() && r.Op != block.OpFlush {
 		c.reconcileFirst(r.Offset, r.Length)
 	}
 	op := c.newOp(cn, r)
 	c.flushes.note(op)
 	switch {
-	case cn.state != connOpen:
-		c.finish(op, c.refusal())
+	case !cn.accepts():
+		c.finish(op, c.refusal(cn))
 	case r.Offset < 0 || r.Length < 0 || r.Offset > c.info.Size-r.Length:
 		// The stream should have refused it.
 		c.finish(op, block.ErrInvalid)

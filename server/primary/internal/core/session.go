@@ -24,10 +24,12 @@ type Conn struct {
 	answeredIn      block.CacheEpoch // 0 until it is answered
 	readOnly        bool
 	silent          bool // closing needs no notification of the stream
+	handedBack      bool // its requests complete with ErrMoved; see census.go
 	running         int  // requests in flight
 	firstOp, lastOp *Op
 	in              *attachment // nil once it is forgotten
 	age             age         // until it is answered
+	counted         counted
 }
 
 type connState uint8
@@ -47,7 +49,7 @@ type attachment struct {
 	gone     bool // gone from the map: nothing to confirm
 	digest   [32]byte
 	newest   session // the highest seen
-	numbered bool    // the last connection admitted was a device's
+	census   census
 	conns    []*Conn // in order of Connect; closed ones until they are drained
 }
 
@@ -84,7 +86,8 @@ func (c *Core) Authorize(digest [32]byte) (block.AttachmentID, bool) {
 }
 
 // Connect adds a connection to a session; an Answer action follows. A newer session, or a newer
-// attempt of a stream, closes older ones at once and is answered when they are drained.
+// attempt of a stream, closes older ones at once and is answered when they are drained. The driver
+// calls Now first.
 func (c *Core) Connect(cn *Conn) {
 	if err := c.admit(cn); err != nil {
 		cn.state = connClosed
@@ -104,8 +107,8 @@ func (c *Core) Connect(cn *Conn) {
 		}
 	}
 	c.closeOlderAttempts(a, cn)
-	cn.in, cn.readOnly, a.numbered = a, a.readOnly, cn.Number > 0
-	cn.arrival = c.arrival()
+	cn.in, cn.readOnly = a, a.readOnly
+	cn.arrival, cn.counted.arrivedAt = c.arrival(), c.clock.latest
 	a.conns = append(a.conns, cn)
 }
 
@@ -150,13 +153,7 @@ func (c *Core) close(cn *Conn, reason error) {
 		return
 	}
 	cn.state = connClosed
-	for op := cn.firstOp; op != nil; {
-		next := op.nextConn
-		if op.state != opRunning {
-			c.finish(op, c.refusal())
-		}
-		op = next
-	}
+	c.dropRequests(cn, func(op *Op) bool { return op.state != opRunning })
 	if !cn.silent {
 		if was == connWaiting {
 			c.act(Answer{cn, reason})
@@ -166,6 +163,20 @@ func (c *Core) close(cn *Conn, reason error) {
 	}
 	c.drained(cn)
 }
+
+// dropRequests refuses some of a connection's requests, in order.
+func (c *Core) dropRequests(cn *Conn, drops func(*Op) bool) {
+	for op := cn.firstOp; op != nil; {
+		next := op.nextConn
+		if drops(op) {
+			c.finish(op, c.refusal(cn))
+		}
+		op = next
+	}
+}
+
+// accepts reports whether an answered connection may start requests.
+func (cn *Conn) accepts() bool { return cn.state == connOpen && !cn.handedBack }
 
 // drained removes a connection if it is closed and has no request in flight.
 func (c *Core) drained(cn *Conn) {
@@ -193,9 +204,10 @@ func (c *Core) answerSessions() {
 			if cn.state != connWaiting {
 				continue
 			}
-			others := slices.ContainsFunc(a.conns, cn.waitsFor)
+			others := slices.ContainsFunc(a.conns, cn.waitsFor) || c.awaitsResend(cn)
 			if !others && c.solePrimary(cn.arrival) { // a stale primary could announce an old size
 				cn.state, cn.answeredIn = connOpen, c.info.CacheEpoch
+				c.countIn(cn)
 				c.act(Answer{Conn: cn})
 			}
 		}
@@ -293,6 +305,7 @@ func (c *Core) Info(cn *Conn) block.Info {
 	i := DeviceInfo(&c.info, cn.readOnly, cn.Number)
 	if cn.Attempt.Number > 0 {
 		i.Served = block.Served{CacheEpoch: cn.answeredIn, Generation: c.generation}
+		i.Census = cn.counted.Census
 	}
 	if cn.Patient {
 		i.Term = block.Term{Generation: c.generation, Follows: c.follows}
