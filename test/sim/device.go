@@ -15,8 +15,8 @@ import (
 //
 // With name.patient it has one socket, and resends a request only after that was replaced.
 //
-// With name.relayed it is one connection of a plain client, together with its relay: it has one
-// socket, each new one is the next attempt, and all unanswered requests are resent there at once.
+// With a relay it is one connection of a plain client: it has one socket, each new one is the next
+// attempt, and the relay resends all unanswered requests there.
 type device struct {
 	*world
 	primary func() *server // returns the current or next primary
@@ -24,6 +24,8 @@ type device struct {
 	node    string
 	name    name       // volume, token, epoch, newest session
 	stream  block.UUID // set by the first dial; a relay names it
+	relay   *relay     // of a plain client; a ghost needs none
+	served  *conn      // the latest socket whose handshake was answered
 
 	socks   []*conn
 	want    int           // how many sockets
@@ -35,6 +37,9 @@ type device struct {
 	broken  error   // permanent: nothing is sent any more
 	over    bool    // none of its requests can reach a disk any more
 	closing bool    // no new session is opened
+	// unfenced means that the writes of an abandoned connection may still land, because no mutation
+	// of this device has been acknowledged.
+	unfenced bool
 
 	errors int // answers that were errors
 }
@@ -50,6 +55,8 @@ type call struct {
 	read  *checker.Read
 	// tentative means that the last attempt of a read touched a group with a stranded replica.
 	tentative bool
+	unfenced  bool // its device was, when it was submitted
+	abandoned bool // the client no longer waits for it
 
 	conn   *conn // last used; nil while waiting for a connection
 	cookie uint64
@@ -72,6 +79,18 @@ func (k *call) String() string {
 	return s
 }
 
+// abandon records in the history that the call's outcome stays unknown.
+func (k *call) abandon() {
+	switch {
+	case k.abandoned:
+	case k.read != nil:
+		k.read.Failed()
+	case k.write != nil:
+		k.write.Ended()
+	}
+	k.abandoned = true
+}
+
 func (d *device) cookie() uint64 {
 	d.cookies++
 	return d.cookies
@@ -87,8 +106,12 @@ func (d *device) connect() {
 	}
 	d.name.session++
 	d.socks = nil
+	delay := d.slow
+	if d.relay != nil {
+		delay = max(delay, d.relay.primaryCut-d.now)
+	}
 	for range d.want {
-		d.socks = append(d.socks, d.primary().dial(d, d.name, d.slow))
+		d.socks = append(d.socks, d.primary().dial(d, d.name, delay))
 	}
 	d.watchHandshake(d.name.session)
 }
@@ -138,8 +161,13 @@ func (d *device) opened(c *conn, info block.Info) {
 		return
 	}
 	d.size, d.name.generation = info.Size, info.Served.Generation
+	previous := d.served
+	if d.served = c; d.relay != nil {
+		d.relay.attemptAnswered(info, previous)
+		return
+	}
 	for _, k := range d.pending {
-		if k.conn == nil || d.name.relayed {
+		if k.conn == nil {
 			d.send(k, c)
 		}
 	}
@@ -191,7 +219,12 @@ func (d *device) submitOn(k *call, c *conn) *call {
 	case block.OpRead:
 		k.read = d.log.Read(k.off)
 	}
+	k.unfenced = d.unfenced
 	d.pending = append(d.pending, k)
+	if d.relay != nil {
+		d.relay.carry(k)
+		return k
+	}
 	if c == nil {
 		c = d.pick(nil)
 	}
@@ -241,7 +274,9 @@ func (d *device) expire(k *call, sent int) {
 		d.giveUp(old)
 	}
 	k.conn = nil
-	if c := d.pick(old); c != nil {
+	if d.relay != nil {
+		d.relay.forward()
+	} else if c := d.pick(old); c != nil {
 		d.send(k, c)
 	}
 }
@@ -260,6 +295,9 @@ func (d *device) replied(c *conn, cookie uint64, data []byte, err error) {
 	}
 	k := d.pending[i]
 	d.pending = slices.Delete(d.pending, i, i+1)
+	if k.abandoned {
+		return
+	}
 	k.done, k.err, k.data = true, err, data
 	d.tracef("dev %s: %s: %s", d.node, k, outcome(err))
 	d.judge(k)
@@ -271,22 +309,18 @@ func (d *device) replied(c *conn, cookie uint64, data []byte, err error) {
 func (d *device) judge(k *call) {
 	if k.err != nil {
 		d.errors++
-		switch {
-		case k.read != nil:
-			k.read.Failed()
-		case k.write != nil:
-			k.write.Ended()
-		}
+		k.abandon()
 		return
 	}
 	switch {
 	case k.write != nil:
 		k.write.Acked()
+		d.unfenced = false
 	case k.flush != nil:
 		k.flush.Acked()
 	case k.read != nil:
 		check := k.read.Returned
-		if k.tentative {
+		if k.tentative || k.unfenced {
 			check = k.read.ReturnedTentative
 		}
 		if err := check(k.data); err != nil {
@@ -300,12 +334,7 @@ func (d *device) judge(k *call) {
 func (d *device) end() {
 	d.over = true
 	for _, k := range d.pending {
-		switch {
-		case k.read != nil:
-			k.read.Failed()
-		case k.write != nil:
-			k.write.Ended()
-		}
+		k.abandon()
 	}
 	d.pending = nil
 	if d.broken == nil {

@@ -279,7 +279,7 @@ func (s *sim) stage(a *metapb.Attachment) *device {
 		name: name{volume: s.id, digest: digestOf(a.Token), epoch: s.epoch()},
 	}
 	if d.name.patient = s.patient; s.relayed {
-		d.name.relayed, d.want = true, 1
+		d.name.relayed, d.want, d.relay = true, 1, newRelay(d)
 	}
 	d.connect()
 	return d

@@ -76,7 +76,10 @@ func (v *volume) connect(c *conn, id block.AttachmentID) {
 	}
 	c.volume = v
 	c.core = c.identity(id)
-	v.event(func(core *primary.Core) { core.Connect(&c.core) })
+	v.event(func(core *primary.Core) {
+		core.Now(v.now)
+		core.Connect(&c.core)
+	})
 }
 
 // tick gives the core the time, and reports links that ended while idle.

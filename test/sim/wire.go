@@ -43,12 +43,14 @@ type conn struct {
 
 	up      bool // the client's end is open
 	ready   bool // the client was told that the session is open
+	orderly bool // the client saw it close after a request was handed back
 	silent  bool // nothing passes in either direction any more
 	toThere time.Duration
 	toHere  time.Duration
 
 	served bool          // the server's end is open
 	opened bool          // the core has admitted it
+	moved  bool          // the core has handed a request back
 	drag   time.Duration // extra delay before its writes reach the disk
 	held   time.Duration
 	unread []*message // arrived, not parsed: the reader is held up
@@ -233,6 +235,7 @@ func (c *conn) complete(r *block.Request) {
 	err, data, cookie := r.Err, r.Data, r.Cookie
 	// A real connection could follow the volume; here the client reconnects instead.
 	if errors.Is(err, block.ErrMoved) {
+		c.moved = true
 		c.server.later(0, c.serverClose)
 		return
 	}
@@ -321,7 +324,7 @@ func (c *conn) ended() {
 
 // closed is the client seeing the server's end closed.
 func (c *conn) closed() {
-	c.up, c.ready = false, false
+	c.up, c.ready, c.orderly = false, false, c.moved
 	c.dev.lostConn(c)
 }
 

@@ -71,6 +71,7 @@ func (o *owner) haunt() {
 		}
 		o.ghost.socks = []*conn{o.sim.primary().dial(o.ghost, o.ghost.name, 0)}
 	case g.pick(nil) != nil && len(g.pending) < 3:
+		g.unfenced = o.dev.unfenced
 		g.submit(read(o.hot[o.rand.IntN(len(o.hot))], blockSize))
 	}
 }
