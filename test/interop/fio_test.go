@@ -39,6 +39,14 @@ func TestFioVerifyFourConnections(t *testing.T) {
 	run(t, "fio", append(args, "--verify_only")...)
 }
 
+// Connections open while older ones write, so each older one is handed back and probes its client.
+func TestFioVerifyWhileConnectionsOpen(t *testing.T) {
+	testkit.Need(t, "fio")
+	v := newVolume(t, "64MiB")
+	run(t, "fio", "--name=verify", "--ioengine=nbd", "--uri="+v.TCP, "--bs=4k", "--rw=randrw", "--iodepth=8", "--thread",
+		"--numjobs=32", "--size=2m", "--offset_increment=2m", "--startdelay=0-100ms", "--verify=crc32c", "--verify_fatal=1", "--randseed=1")
+}
+
 // Trimmed blocks read as zeros while the others keep what was written.
 func TestFioTrim(t *testing.T) {
 	testkit.Need(t, "fio")

@@ -1,7 +1,11 @@
 package interop
 
 import (
+	"bufio"
 	"encoding/json"
+	"errors"
+	"fmt"
+	"os/exec"
 	"path/filepath"
 	"strings"
 	"testing"
@@ -126,4 +130,28 @@ func TestQemuIOAcrossKill(t *testing.T) {
 	server.Kill()
 	testkit.Check(t, server.Start(t.Context()))
 	qemuIO(t, v.Socket, "read -P 0x11 0 4M", "read -P 0x22 4M 1M", "read -P 0x11 5M 3M", "read -P 0x33 70M 64k")
+}
+
+// A second client writes between two writes of qemu, whose connection is then probed.
+func TestQemuIOBesideANewerWriter(t *testing.T) {
+	testkit.Need(t, "qemu-io")
+	v := newVolume(t, "64MiB")
+	for _, uri := range []string{v.TCP, v.Socket} {
+		older := exec.CommandContext(t.Context(), "qemu-io", "-f", "raw", "-t", "none", uri)
+		in, out := testkit.Must(older.StdinPipe()), bufio.NewScanner(testkit.Must(older.StdoutPipe()))
+		testkit.Check(t, older.Start())
+		write := func(pattern int) {
+			testkit.Must(fmt.Fprintf(in, "write -P %d 0 4k\n", pattern))
+			for out.Scan() && !strings.Contains(out.Text(), "wrote 4096/4096") {
+				if strings.Contains(out.Text(), "failed") {
+					t.Fatal(out.Text())
+				}
+			}
+		}
+		write(1)
+		qemuIO(t, uri, "read -P 1 0 4k", "write -P 2 0 4k")
+		write(3)
+		testkit.Check(t, errors.Join(in.Close(), older.Wait()))
+		qemuIO(t, uri, "read -P 3 0 4k")
+	}
 }
