@@ -26,8 +26,8 @@ type Census struct {
 	// Streams counts the streams that the primary has served in its generation. It is 0 if the primary
 	// runs an older version.
 	Streams uint64
-	// WriterAge is the time since the newest client connection that has written was opened, or 0 if
-	// the primary knows of none.
+	// WriterAge is the time since the newest client connection that has written was opened. It is
+	// 0 if the primary knows of none, or if that connection is the attempt's own.
 	WriterAge time.Duration
 }
 

@@ -162,3 +162,15 @@ func TestH98NewerConnectionAtAnOlderPrimary(t *testing.T) {
 	s.run(time.Minute)
 	s.shows(next, w2)
 }
+
+// The delay of an answer makes every writer seem newer, also the stream itself.
+func TestStreamDoesNotSupersedeItself(t *testing.T) {
+	s := start(t, 1, setup{relayed: true})
+	d := s.device("n1")
+	s.do(d, write(0, blockSize))
+	d.socks[0].cut()
+	w1 := d.submit(write(X, blockSize))
+	d.connect()
+	d.socks[0].toHere = s.now + time.Second
+	s.done(w1)
+}

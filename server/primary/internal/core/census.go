@@ -18,7 +18,8 @@ const resendGrace = time.Second
 type census struct {
 	streams uint64
 	written uint64 // the highest count of a connection that has submitted a mutation
-	// writerAt is when the newest client connection that has submitted a mutation arrived; 0 if none has.
+	// The newest client connection that has submitted a mutation, and when it arrived; 0 if none has.
+	writer   block.UUID
 	writerAt time.Duration
 }
 
@@ -41,7 +42,7 @@ func (c *Core) countIn(cn *Conn) {
 		cn.counted.graceUntil = c.clock.latest + resendGrace
 	}
 	cn.counted.Streams = n.streams
-	if n.writerAt > 0 {
+	if n.writerAt > 0 && n.writer != cn.Attempt.Stream {
 		cn.counted.WriterAge = max(c.clock.latest-n.writerAt, 1)
 	}
 }
@@ -60,8 +61,8 @@ func (c *Core) awaitsResend(cn *Conn) bool {
 func (c *Core) orderWriter(cn *Conn) {
 	n := &cn.in.census
 	cn.counted.graceUntil = 0
-	if cn.Attempt.Last.Generation == 0 {
-		n.writerAt = max(n.writerAt, cn.counted.arrivedAt)
+	if cn.Attempt.Last.Generation == 0 && cn.counted.arrivedAt > n.writerAt {
+		n.writer, n.writerAt = cn.Attempt.Stream, cn.counted.arrivedAt
 	}
 	if cn.counted.Streams >= n.written {
 		n.written = cn.counted.Streams
