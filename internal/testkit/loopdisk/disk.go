@@ -135,14 +135,19 @@ func (d *Disk) Close() error {
 	return err
 }
 
-// freeze freezes the file system that is mounted on point. A child process thaws it when its input
-// closes, so a test that crashes or times out leaves nothing frozen.
+// freeze freezes the file system that is mounted on point.
 func freeze(point string) (thaw func() error, err error) {
 	// fsfreeze would otherwise freeze the file system that contains the directory.
 	if err := run("mountpoint", "-q", point); err != nil {
 		return nil, err
 	}
-	guard := exec.Command("sh", "-c", `trap '' INT TERM HUP; fsfreeze -f "$0" || exit; echo; read -r _; fsfreeze -u "$0"`, point)
+	return guarded(`fsfreeze -f "$0"`, `fsfreeze -u "$0"`, point)
+}
+
+// guarded makes a change with a shell command, in which $0 is the object. The shell reverts the change
+// when its input closes, so also after a test that crashes or times out.
+func guarded(change, revert, object string) (undo func() error, err error) {
+	guard := exec.Command("sh", "-c", "trap '' INT TERM HUP; "+change+" || exit; echo; read -r _; "+revert, object)
 	guard.Stderr = os.Stderr
 	input, inErr := guard.StdinPipe()
 	output, outErr := guard.StdoutPipe()
@@ -152,9 +157,9 @@ func freeze(point string) (thaw func() error, err error) {
 	if err := guard.Start(); err != nil {
 		return nil, err
 	}
-	thaw = func() error { return errors.Join(input.Close(), guard.Wait()) }
+	undo = func() error { return errors.Join(input.Close(), guard.Wait()) }
 	if _, err := io.ReadFull(output, make([]byte, 1)); err != nil {
-		return nil, fmt.Errorf("freezing %s: %w", point, errors.Join(err, thaw()))
+		return nil, fmt.Errorf("%s for %s: %w", change, object, errors.Join(err, undo()))
 	}
-	return thaw, nil
+	return undo, nil
 }

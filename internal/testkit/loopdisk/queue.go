@@ -24,6 +24,8 @@ const (
 	nbdRead, nbdWrite, nbdFlush, nbdTrim, nbdZero = 0, 1, 3, 4, 6
 
 	nbdFlags        = 1 | 1<<2 | 1<<5 | 1<<6 // has flags, flush, trim and zero
+	nbdFlagFUA      = 1 << 3                 // the server accepts nbdCommandFUA
+	nbdCommandFUA   = 1
 	nbdOldstyle     = 0x00420281861253
 	nbdReplyMagic   = 0x67446698
 	nbdGreetingSize = 152
@@ -46,7 +48,8 @@ func (p Pace) cost(command uint16, length int64) time.Duration {
 // queue serves an image over NBD, in the order of arrival. It never syncs the image, so that its
 // speed does not depend on the machine's own disk.
 type queue struct {
-	gate sync.Mutex // locked while the device hangs
+	gate   sync.Mutex // locked while the device hangs
+	medium *medium    // nil unless the device can lose power
 
 	mu   sync.Mutex
 	pace Pace
@@ -95,18 +98,21 @@ func (q *queue) serve(conn io.ReadWriter, image *os.File) error {
 		q.wait(command, length)
 		reply := buffer[:nbdReplySize]
 		copy(reply[8:], request[8:16])
+		c := change{off: off, length: length}
 		switch command {
 		case nbdRead:
 			reply = buffer[:nbdReplySize+length]
 			_, err = image.ReadAt(reply[nbdReplySize:], off)
 		case nbdWrite:
-			data := buffer[nbdReplySize:][:length]
-			if _, err = io.ReadFull(conn, data); err == nil {
-				_, err = image.WriteAt(data, off)
+			c.data = buffer[nbdReplySize:][:length]
+			if _, err = io.ReadFull(conn, c.data); err != nil {
+				return err
 			}
+			fallthrough
 		case nbdTrim, nbdZero:
-			err = unix.Fallocate(int(image.Fd()), unix.FALLOC_FL_PUNCH_HOLE|unix.FALLOC_FL_KEEP_SIZE, off, length)
+			err = errors.Join(c.apply(image), q.medium.record(c, be.Uint16(request[4:])&nbdCommandFUA != 0))
 		case nbdFlush:
+			err = q.medium.flush()
 		default:
 			err = fmt.Errorf("NBD command %d: %w", command, errors.ErrUnsupported)
 		}
@@ -117,4 +123,18 @@ func (q *queue) serve(conn io.ReadWriter, image *os.File) error {
 			return err
 		}
 	}
+}
+
+// change is a write, or a range that becomes a hole if data is nil.
+type change struct {
+	off, length int64
+	data        []byte
+}
+
+func (c change) apply(image *os.File) error {
+	if c.data == nil {
+		return unix.Fallocate(int(image.Fd()), unix.FALLOC_FL_PUNCH_HOLE|unix.FALLOC_FL_KEEP_SIZE, c.off, c.length)
+	}
+	_, err := image.WriteAt(c.data, c.off)
+	return err
 }
