@@ -11,6 +11,10 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
+// durableType is the only file system whose asynchronous O_DSYNC writes survive the cuts of
+// TestPowerCutKeepsCommits in every variant. "Commits" in server/image/IO.md says how others fail.
+const durableType = "xfs"
+
 // durableFD is a second description of a file, with O_DSYNC. The kernel reports a write-back error
 // once per description, so a durable write on the first one could hide an error from Datasync.
 type durableFD struct {
@@ -24,7 +28,7 @@ type durableFD struct {
 // other writes. A result other than ErrWouldBlock counts as a failed Datasync.
 //
 // Opening the second description may block, so PostDurable declines until the Datasync that follows
-// its first call has done that.
+// its first call has done that. It always declines on a file system other than durableType.
 func (f *osFile) PostDurable(p []byte, off int64, c block.Completion) bool {
 	if !f.durable.ready.Load() {
 		f.durable.wanted.Store(f.direct)
@@ -37,7 +41,11 @@ func (f *osFile) PostDurable(p []byte, off int64, c block.Completion) bool {
 func (f *osFile) prepareDurable() {
 	if d := &f.durable; d.wanted.Load() {
 		d.once.Do(func() {
-			var err error
+			var fs unix.Statfs_t
+			err := unix.Fstatfs(f.fd, &fs)
+			if err != nil || fsTypes[uint32(fs.Type)] != durableType {
+				return
+			}
 			d.fd, err = f.reopen(unix.O_WRONLY | unix.O_DIRECT | unix.O_DSYNC)
 			d.ready.Store(err == nil)
 		})

@@ -8,17 +8,15 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/gabion-storage/gabion/internal/testkit"
+	"github.com/gabion-storage/gabion/internal/testkit/loopdisk"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
 func TestDurableWritesUseTheirOwnDescription(t *testing.T) {
-	dir := testkit.Must(OS{}.OpenDir(t.TempDir()))
+	_, point := loopdisk.MountTemp(t, durableType)
+	dir := testkit.Must(OS{}.OpenDir(point))
 	defer dir.Close()
-	file, err := dir.Open("f", Create|Direct)
-	if err != nil {
-		testkit.Unavailable(t, "direct I/O: "+err.Error())
-	}
-	f, data, done := file.(*osFile), AlignedBuffer(DirectAlign), make(outcome, 1)
+	f, data, done := testkit.Must(dir.Open("f", Create|Direct)).(*osFile), AlignedBuffer(DirectAlign), make(outcome, 1)
 	copy(data, "durable")
 	if testkit.Check(t, f.Datasync()); f.PostDurable(data, 0, done) {
 		t.Fatal("a file has a second description before it has asked for one")

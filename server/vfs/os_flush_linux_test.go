@@ -41,25 +41,21 @@ func commitAll(t *testing.T, files []*osFile) outcome {
 // The kernel must report a failed flush to every write that has shared it. The commits of a hung disk
 // must not delay those of another.
 func TestCommitsDependOnTheFlushOfTheirDisk(t *testing.T) {
-	for _, fstype := range []string{"xfs", "ext4"} {
-		t.Run(fstype, func(t *testing.T) {
-			const volumes = 32
-			bad, good := slowdisk.MountTemp(t, fstype, 320<<20), slowdisk.MountTemp(t, fstype, 320<<20)
-			badFiles, goodFiles := syncedFiles(t, bad, volumes), syncedFiles(t, good, volumes)
-			testkit.Check(t, bad.SetFlush(slowdisk.Flush{Hang: true}))
-			failing, succeeding := commitAll(t, badFiles), commitAll(t, goodFiles)
-			for range volumes {
-				testkit.Check(t, <-succeeding)
-			}
-			if len(failing) > 0 {
-				t.Error("a commit has ended before its flush")
-			}
-			testkit.Check(t, bad.SetFlush(slowdisk.Flush{Fail: true}))
-			for range volumes {
-				if err := <-failing; !errors.Is(err, block.ErrIO) {
-					t.Errorf("a commit whose flush has failed: %v", err)
-				}
-			}
-		})
+	const volumes = 32
+	bad, good := slowdisk.MountTemp(t, durableType, 320<<20), slowdisk.MountTemp(t, durableType, 320<<20)
+	badFiles, goodFiles := syncedFiles(t, bad, volumes), syncedFiles(t, good, volumes)
+	testkit.Check(t, bad.SetFlush(slowdisk.Flush{Hang: true}))
+	failing, succeeding := commitAll(t, badFiles), commitAll(t, goodFiles)
+	for range volumes {
+		testkit.Check(t, <-succeeding)
+	}
+	if len(failing) > 0 {
+		t.Error("a commit has ended before its flush")
+	}
+	testkit.Check(t, bad.SetFlush(slowdisk.Flush{Fail: true}))
+	for range volumes {
+		if err := <-failing; !errors.Is(err, block.ErrIO) {
+			t.Errorf("a commit whose flush has failed: %v", err)
+		}
 	}
 }
