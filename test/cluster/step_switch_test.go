@@ -44,6 +44,14 @@ func TestFaultInjectionKeepsAsynchronousIO(t *testing.T) {
 // countCalls returns how often a server makes a system call while work runs.
 func countCalls(t *testing.T, s *cluster.Server, call string, work func()) int {
 	t.Helper()
+	calls := strings.Count(traceCalls(t, s, call, work), call+"(")
+	t.Logf("%s called %s %d times", s.Node, call, calls)
+	return calls
+}
+
+// traceCalls returns strace's record of one system call of a server while work runs.
+func traceCalls(t *testing.T, s *cluster.Server, call string, work func()) string {
+	t.Helper()
 	trace := filepath.Join(t.TempDir(), "trace")
 	strace := exec.CommandContext(t.Context(), "strace", "-f", "-e", "trace="+call, "-o", trace, "-p", fmt.Sprint(s.PID()))
 	messages := testkit.Must(strace.StderrPipe())
@@ -54,7 +62,5 @@ func countCalls(t *testing.T, s *cluster.Server, call string, work func()) int {
 	work()
 	testkit.Check(t, strace.Process.Signal(os.Interrupt))
 	_ = strace.Wait() // it ends with the signal
-	calls := strings.Count(string(testkit.Must(os.ReadFile(trace))), call+"(")
-	t.Logf("%s called %s %d times", s.Node, call, calls)
-	return calls
+	return string(testkit.Must(os.ReadFile(trace)))
 }
