@@ -22,6 +22,7 @@ var raceCosts = map[string]seconds{
 // scenarioCosts has the VM scenarios that take much longer than their tier's usual cost of a part.
 var scenarioCosts = map[string]seconds{
 	"saturation/disks": 200, "saturation/frozen": 200, "saturation/link-tls": 150, "saturation/killed": 150,
+	"commits": 150,
 }
 
 const (

@@ -24,6 +24,7 @@ var guestModules = []string{
 	"gcm", "ctr", "ghash_generic", "chacha20poly1305", "chacha20", "poly1305", // of kernel TLS
 	"fuse", "sch_tbf", // of slow disks and links
 	"nfsd", "nfsv4",
+	"btrfs",   // of the power cuts under a server's disk
 	"overlay", // of containers, in test/kube
 	"nvme",    // of whole systems
 }

@@ -137,6 +137,7 @@ func (o *options) build(ctx context.Context, dir string, scenarios []lab.Scenari
 		host.Build(ctx, at("init"), "./test/vm/guest/init"),
 		host.Build(ctx, at("agent"), "./test/vm/guest/agent"),
 		host.BuildTest(ctx, at("ktls"), "./nbd/kernel/internal/ktls"),
+		host.BuildTest(ctx, at("vfs"), "./server/vfs"),
 		host.BuildTest(ctx, at("interop"), "./test/interop"),
 		host.BuildTest(ctx, at("sanity"), "./test/sanity"))
 	if o.binary == "" {
@@ -144,7 +145,7 @@ func (o *options) build(ctx context.Context, dir string, scenarios []lab.Scenari
 	} else {
 		err = errors.Join(err, os.Symlink(o.binary, at("gabion")))
 	}
-	binaries := []string{at("init"), at("agent"), at("gabion"), at("ktls"), at("interop"), at("sanity")}
+	binaries := []string{at("init"), at("agent"), at("gabion"), at("ktls"), at("vfs"), at("interop"), at("sanity")}
 	if slices.ContainsFunc(scenarios, func(s lab.Scenario) bool { return s.Released }) {
 		released := at(filepath.Base(lab.Released))
 		binaries, err = append(binaries, released, released+"-impatient"), errors.Join(err, host.BuildRelease(ctx, released))

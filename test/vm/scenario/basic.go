@@ -2,6 +2,7 @@ package scenario
 
 import (
 	"strings"
+	"time"
 
 	"github.com/gabion-storage/gabion/test/vm/lab"
 )
@@ -11,6 +12,7 @@ func basic() []lab.Scenario {
 		{Name: "module", Run: module},
 		{Name: "serve", Run: serve},
 		{Name: "go-nbd", Run: goNBD, Once: true},
+		{Name: "commits", Run: commits, Timeout: 10 * time.Minute},
 	}
 }
 
@@ -51,6 +53,20 @@ func goNBD(t *lab.T) {
 	out := t.Sh("env", "GABION_BINARY="+lab.Gabion, "GABION_TEST_DEVICE=/dev/nbd0", "TMPDIR="+t.Dir,
 		"/gabion/bin/interop", "-test.run=^TestGoNBDKernelDevice$", "-test.v")
 	if !strings.Contains(out, "--- PASS: TestGoNBDKernelDevice") {
+		t.Errorf("%s", out)
+	}
+	t.Sh("modprobe", "-r", "nbd")
+	t.LoadDriver()
+}
+
+// commits runs the power cuts of package vfs on the guest's kernel. Its NBD driver adds a device with
+// FUA, which the host may lack.
+func commits(t *lab.T) {
+	t.Sh("modprobe", "-r", "nbd")
+	t.Sh("modprobe", "nbd", "nbds_max=1", "max_part=0")
+	t.Sh("modprobe", "-a", "loop", "fuse", "btrfs", "overlay")
+	out := t.Sh("env", "CI=true", "GABION_TEST_DEVICE=/dev/nbd0", "/gabion/bin/vfs", "-test.run=^TestPowerCut", "-test.v")
+	if !strings.Contains(out, "--- PASS: TestPowerCutKeepsCommits/xfs/fua") {
 		t.Errorf("%s", out)
 	}
 	t.Sh("modprobe", "-r", "nbd")
