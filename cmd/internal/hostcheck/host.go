@@ -39,7 +39,18 @@ func Stat(path string) (Dir, error) {
 func (h Host) describe(d Dir) subject {
 	m := h.mountOf(d)
 	link := fmt.Sprintf("%s/dev/block/%d:%d", h.sysfs, unix.Major(d.Device), unix.Minor(d.Device))
-	return subject{Dir: d, fileSystem: m.Type, options: m.SuperOptions, drives: drivesBelow(link, maxStacking)}
+	return subject{Dir: d, fileSystem: m.Type, options: m.SuperOptions, drives: drivesBelow(link, maxStacking), fastCommits: fastCommits(link)}
+}
+
+// fastCommits reports whether a device has an ext4 that has used its feature fast_commit. The kernel
+// shows that feature only in these statistics, from the first sync on.
+func fastCommits(link string) bool {
+	device, err := os.Readlink(link)
+	if err != nil {
+		return false
+	}
+	stats, err := os.ReadFile(filepath.Join("/proc/fs/ext4", filepath.Base(device), "fc_info"))
+	return err == nil && !strings.Contains(string(stats), "\n0 commits\n0 ineligible\n")
 }
 
 // mountOf finds a directory's file system by its device number. A btrfs subvolume has a number of

@@ -47,9 +47,10 @@ func (f Finding) Failed() bool { return f.Remedy != "" }
 // subject is a directory with the storage below it.
 type subject struct {
 	Dir
-	fileSystem string   // its type; empty if unknown
-	options    []string // of its file system
-	drives     []string // the kernel's names of the devices at the bottom of its stack
+	fileSystem  string   // its type; empty if unknown
+	options     []string // of its file system
+	drives      []string // the kernel's names of the devices at the bottom of its stack
+	fastCommits bool
 }
 
 // check examines one directory. earlier holds the directories before it, so that a problem of two
@@ -145,6 +146,10 @@ func barriers(s subject, _ []subject) (message, remedy string) {
 		if slices.Contains(s.options, option) {
 			return "it is mounted with " + option + ", so a power loss can lose flushed writes", "mount it without that option"
 		}
+	}
+	if s.fastCommits { // ext4 then skips a sync that arrives during another
+		return "its ext4 has the feature fast_commit, so a power loss can lose flushed writes",
+			"unmount it, and run tune2fs -O ^fast_commit on its device"
 	}
 	return "its file system flushes the device's cache", ""
 }

@@ -12,6 +12,8 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/base/mountinfo"
 	"github.com/gabion-storage/gabion/internal/testkit"
+	"github.com/gabion-storage/gabion/internal/testkit/loopdisk"
+	"github.com/gabion-storage/gabion/internal/testkit/mountns"
 )
 
 // fakeHost has one file system for each minor number of major 8.
@@ -78,6 +80,20 @@ func TestChecks(t *testing.T) {
 		}
 		if !slices.Equal(got, c.want) {
 			t.Errorf("%s: %s, want %s", name, strings.Join(got, ", "), strings.Join(c.want, ", "))
+		}
+	}
+}
+
+func TestMain(m *testing.M) { mountns.Main(m.Run) }
+
+func TestFastCommits(t *testing.T) {
+	for features, want := range map[string]bool{"-O fast_commit": true, "-O ^fast_commit": false} {
+		disk := loopdisk.MountPowered(t, loopdisk.Format{Type: "ext4", Mkfs: features}, loopdisk.NoCache)
+		f := testkit.Must(os.Create(filepath.Join(disk.Point, "f")))
+		testkit.Check(t, errors.Join(f.Sync(), f.Close()))
+		findings := Local().Check([]Dir{testkit.Must(Stat(disk.Point))})
+		if got := slices.ContainsFunc(findings, func(f Finding) bool { return f.Check == Barriers && f.Failed() }); got != want {
+			t.Errorf("mkfs.ext4 %s: %+v", features, findings)
 		}
 	}
 }
