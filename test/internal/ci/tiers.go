@@ -102,7 +102,7 @@ func serverTiers(seed uint64) table {
 		{name: "cluster", stage: alone, cost: 600, base: 30, each: 15, narrow: byTest, tests: "test/cluster",
 			paths: "server raft nbd/*.go nbd/client nbd/relay nbd/internal cmd/adapt cmd/gabion cmd/internal/cli " +
 				"cmd/internal/storagenode cmd/internal/progress internal/apiclient internal/base internal/equalise " +
-				"internal/iosched internal/member internal/process internal/testkit " +
+				"internal/iosched internal/member internal/resend internal/process internal/testkit " +
 				"test/internal/rig test/internal/crowd test/checker test/netns go.mod"},
 		{name: "sanity", stage: shortPairs, cost: 110, tests: "test/sanity", paths: "csi cmd/adapt cmd/internal/plugin"},
 		{name: "interop", stage: shortPairs, cost: 40, tests: "test/interop", paths: "nbd server/daemon"},
