@@ -24,3 +24,10 @@ func (c *conn) awaitRequests() {
 		}
 	}
 }
+
+// hasParted reports whether the reader has parsed DISC.
+func (c *conn) hasParted() bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.parting
+}

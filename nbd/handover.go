@@ -221,8 +221,9 @@ func (c *conn) openWhileConnected(timeout time.Duration) (block.Device, error) {
 			case <-poll.C:
 			}
 			// A reader that waits for memory does not see a hang-up. For a device, the last check follows
-			// Open, so that nothing is resent after it has gone on elsewhere. A plain client gets a probe.
-			if (opening || c.info.Resends) && hungUp(uintptr(c.link.fd)) {
+			// Open, so that nothing is resent after it has gone on elsewhere. A plain client gets a probe
+			// instead, because it may shut down its sending side after DISC and still await replies.
+			if (c.info.Resends || opening && !c.hasParted()) && hungUp(uintptr(c.link.fd)) {
 				c.stop(io.EOF, false)
 			}
 		}

@@ -31,7 +31,7 @@ const (
 
 var (
 	errAbandonedByClient = errors.New("nbd: the client has given up this connection; its unanswered writes are dropped")
-	errNoProbeLeft       = fmt.Errorf("%w: the primary changed too often while no request was answered, so the client must reconnect",
+	errNoProbeLeft       = fmt.Errorf("%w: the volume was reopened too often while no request was answered, so the client must reconnect",
 		block.ErrStale)
 )
 

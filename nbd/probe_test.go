@@ -178,7 +178,7 @@ func TestConnectionEndsWithItsProbes(t *testing.T) {
 	p.write(1, 0, block4k(1))
 	moveWhileParked(t, s, parked, probesPerReply+1)
 	p.closed()
-	testkit.Eventually(t, 20*time.Second, "the reason", func() bool { return strings.Contains(s.log.String(), "changed too often") })
+	testkit.Eventually(t, 20*time.Second, "the reason", func() bool { return strings.Contains(s.log.String(), "reopened too often") })
 	if got := parked.Load(); got != probesPerReply+1 {
 		t.Errorf("the write was sent %d times", got)
 	}

@@ -89,8 +89,9 @@ func newDevice(conn *upstream, s block.Stream, info block.Info, look func(contex
 }
 
 // run receives replies until the connection ends. It then closes the stream, or fails it over if it
-// is resumable. A handover is the exception: after an orderly close the unanswered requests are
-// known to be unstarted, and with none outstanding it does not matter how the connection ended.
+// is resumable. A handover is the exception: with no request outstanding it does not matter how the
+// connection ended, and after an orderly close the unanswered ones are known to be unstarted. The
+// latter does not hold for a resumable stream, which may have been handed back while requests ran.
 func (d *device) run() {
 	defer close(d.ended)
 	ctx, cancel := context.WithCancel(context.Background())
@@ -108,7 +109,7 @@ func (d *device) run() {
 	rest := errOver
 	switch {
 	case d.released.Load(): // the stream may go on with another Device
-	case d.replies.moved && (errors.Is(err, io.EOF) || d.idle()):
+	case d.replies.moved && (d.idle() || errors.Is(err, io.EOF) && !d.resumable):
 		rest = block.ErrMoved
 	case d.resumable && !errors.Is(err, client.ErrProtocol):
 		d.stream.Close(fmt.Errorf("%w: the connection to the primary at %s: %w", block.ErrUnavailable, d.conn.tcp.RemoteAddr(), err))

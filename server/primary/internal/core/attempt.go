@@ -25,6 +25,8 @@ func (c *Core) admitAttempt(a *attachment, cn *Conn) error {
 			block.ErrUnavailable, last.Generation, last.CacheEpoch)
 	case !last.IsZero() && last.CacheEpoch < c.info.CacheEpoch:
 		return CacheLost(last.CacheEpoch, c.info.CacheEpoch)
+	case !last.IsZero() && a.numbered: // a relay that ignores the census would overwrite what the device wrote
+		return fmt.Errorf("%w: the volume was used as a device on %s meanwhile", block.ErrInUse, a.node)
 	case slices.ContainsFunc(a.conns, func(o *Conn) bool { return cn.sameStream(o) && o.Attempt.Number >= cn.Attempt.Number }):
 		return fmt.Errorf("%w: attempt %d is not the stream's newest", block.ErrStale, cn.Attempt.Number)
 	}

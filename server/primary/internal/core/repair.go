@@ -87,11 +87,11 @@ func (c *Core) startRepair(m *repair) {
 }
 
 // repairPartial turns a mutation that only some replicas may have done into a repair, which keeps
-// its place in the lock. A client that is gone is answered at once.
+// its place in the lock. A client that is gone, or that will resend it, is answered at once.
 func (c *Core) repairPartial(op *Op, err error) {
 	op.partial = false
 	m := partialRepair(op, err)
-	if !op.conn.accepts() {
+	if op.conn.state == connClosed || op.conn.handedBack && err != nil {
 		c.answer(op, err)
 	}
 	c.setState(op, opReady)

@@ -49,6 +49,7 @@ type attachment struct {
 	gone     bool // gone from the map: nothing to confirm
 	digest   [32]byte
 	newest   session // the highest seen
+	numbered bool    // the last connection admitted was a device's
 	census   census
 	conns    []*Conn // in order of Connect; closed ones until they are drained
 }
@@ -107,7 +108,7 @@ func (c *Core) Connect(cn *Conn) {
 		}
 	}
 	c.closeOlderAttempts(a, cn)
-	cn.in, cn.readOnly = a, a.readOnly
+	cn.in, cn.readOnly, a.numbered = a, a.readOnly, cn.Number > 0
 	cn.arrival, cn.counted.arrivedAt = c.arrival(), c.clock.latest
 	a.conns = append(a.conns, cn)
 }
