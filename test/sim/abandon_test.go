@@ -12,7 +12,7 @@ import (
 // in nbd/RELAY.md.
 
 // TestRandomAbandoned adds outages of the relay, and of the client's path to it, to a random run. In
-// most of them the client gives its connection up.
+// most of them the client gives its connection up. In half of the runs, other connections write too.
 func TestRandomAbandoned(t *testing.T) {
 	eachSeed(t, 8, func(t *testing.T, seed uint64) {
 		c := randomSetup(seed, *copiesFlag)
@@ -20,6 +20,9 @@ func TestRandomAbandoned(t *testing.T) {
 		randomRunOn(t, seed, c, func(o *owner, end time.Duration) {
 			for at := o.now; at < end; at += o.between(0, 4*time.Second) {
 				o.at(at, func() { o.outage(end) })
+			}
+			for range oneOf(o.rand, 0, 20) {
+				o.at(o.between(o.now, end), o.visit)
 			}
 		})
 	})
@@ -33,18 +36,18 @@ func (o *owner) outage(end time.Duration) {
 		return
 	}
 	o.after(o.between(0, length), func() {
-		if d != o.dev || d.broken != nil || o.moving || o.now >= end {
-			return
-		}
-		o.exorcise()
-		var abandoned []*call
-		o.dev, abandoned = o.continueElsewhere(d)
-		for _, k := range abandoned {
-			if k.then != nil {
-				k.then()
-			}
+		if d == o.dev && d.broken == nil && !o.moving && o.now < end {
+			o.reconnect()
 		}
 	})
+}
+
+// visit writes once on a new connection, so that the owner's is handed back although its client stays.
+func (o *owner) visit() {
+	d := &device{world: o.world, primary: o.turnTo, log: o.log, node: "visitor", want: 1, timeout: o.timeout, name: o.dev.name}
+	d.name.generation, d.relay, o.visited = 0, newRelay(d), true
+	d.connect()
+	d.submit(write(oneOf(o.rand, o.hot...), blockSize)).then = d.end
 }
 
 // The old write waits in the relay, on its way to the primary, or in the client's kernel.

@@ -57,6 +57,8 @@ type conn struct {
 	volume *volume    // set when it requests admission
 	core   primary.Conn
 	memory readMemory
+
+	submitted int // requests that the core has
 }
 
 // message is a request on its way, or waiting to be parsed.
@@ -183,6 +185,7 @@ func (c *conn) arrive(m *message) {
 
 func (c *conn) parse(m *message) {
 	m.call.parsed++
+	c.submitted++
 	if m.req.Op == block.OpFlush {
 		c.server.net.arrived[m.req] = c.now
 	}
@@ -233,16 +236,16 @@ func (c *conn) complete(r *block.Request) {
 		c.failf("sim: a request of another connection")
 	}
 	err, data, cookie := r.Err, r.Data, r.Cookie
-	// A real connection could follow the volume; here the client reconnects instead.
-	if errors.Is(err, block.ErrMoved) {
+	switch c.submitted--; {
+	case errors.Is(err, block.ErrMoved):
 		c.moved = true
+	case c.served && outcome(err) != block.ErrShutdown.Error():
+		c.here(func() { c.dev.replied(c, cookie, data, err) })
+	}
+	// A real connection follows the volume when its requests are done; here the client reconnects.
+	if c.moved && c.submitted == 0 {
 		c.server.later(0, c.serverClose)
-		return
 	}
-	if !c.served || outcome(err) == block.ErrShutdown.Error() {
-		return
-	}
-	c.here(func() { c.dev.replied(c, cookie, data, err) })
 }
 
 // serverClose is the server's end closing.

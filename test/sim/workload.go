@@ -5,6 +5,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/resend"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 )
@@ -18,6 +19,7 @@ type owner struct {
 	hosts      [2]string // the nodes between which it moves
 	homes      int       // how often it moved
 	moving     bool
+	visited    bool // another connection of the attachment has written beside it
 
 	faults *faults // of its run, if it is a random one
 	made   []*sim  // snapshots and clones, including deleted ones
@@ -118,8 +120,22 @@ func (o *owner) care() {
 		o.learn()
 		o.dev.end()
 		o.dev = o.stage(o.attachment)
+	case errors.Is(o.dev.broken, resend.ErrSuperseded) && o.visited:
+		o.reconnect()
 	default:
 		o.failf("the device on %s was refused without reason: %v", o.dev.node, o.dev.broken)
+	}
+}
+
+// reconnect lets a plain client give its connection up, and continue on a new one.
+func (o *owner) reconnect() {
+	o.exorcise()
+	var abandoned []*call
+	o.dev, abandoned = o.continueElsewhere(o.dev)
+	for _, k := range abandoned {
+		if k.then != nil {
+			k.then()
+		}
 	}
 }
 
