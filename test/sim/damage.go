@@ -156,7 +156,10 @@ func (s *sim) scrubAway() {
 		return
 	}
 	s.until("all members are in", s.whole)
-	if err := s.alikeAfter(s.scrub()); err != nil {
+	// A scheduled scrub of a snapshot would leave its shared blocks to the scrubs of its relatives.
+	s.scrubbed()
+	s.must("scrub", &metapb.Command{Kind: &metapb.Command_StartScrub{StartScrub: &metapb.StartScrub{VolumeId: s.id.String(), Manual: true}}})
+	if err := s.alikeAfter(s.scrubbed()); err != nil {
 		s.failf("after a scrub: %v", err)
 	}
 }
