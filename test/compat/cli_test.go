@@ -28,7 +28,7 @@ var cliVolatile = surface.Volatile{
 		"version", "go", "feature_level", "message", "endurance", "started_at", "finished_at",
 		"from", "live", "reserved", "reclaimable", "free",
 	},
-	Presence: []string{"used", "exclusive", "conditions", "latency", "disk_latency"},
+	Presence: []string{"used", "exclusive", "conditions", "causes", "latency", "disk_latency"},
 }
 
 // jobKey matches the part of a job's consumer name that differs from run to run.
