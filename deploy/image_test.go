@@ -55,7 +55,7 @@ func container(t *testing.T, flags ...string) func(line ...string) string {
 func calledPrograms(t *testing.T) (programs []string) {
 	t.Helper()
 	call := regexp.MustCompile(`(?:\b(?:run|mustRun|mkfs|exec\.Command|exec\.LookPath)\(|exec\.CommandContext\(\w+, |\b(?:tool|Program): |\btool, args :?= )"([a-z][\w.-]*)"`)
-	testSupport := regexp.MustCompile(`(test|/testkit|/loopdisk|/release)$`)
+	testSupport := regexp.MustCompile(`test$|/testkit\b`)
 	for _, dir := range []string{"cmd", "csi", "internal", "nbd"} {
 		err := filepath.WalkDir(filepath.Join("..", dir), func(path string, d fs.DirEntry, err error) error {
 			if err != nil || d.IsDir() || !strings.HasSuffix(path, ".go") || strings.HasSuffix(path, "_test.go") || testSupport.MatchString(filepath.Dir(path)) {
