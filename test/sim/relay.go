@@ -21,7 +21,6 @@ type relay struct {
 	hungUp       bool          // the client has closed the connection, which the relay may not know
 
 	received map[*call]time.Duration // when the relay parsed each pending call
-	answered bool                    // the client's handshake is over
 	probed   *conn                   // the attempt for which a probe is under way
 	probes   int
 }
@@ -43,10 +42,9 @@ func (r *relay) carry(k *call) {
 	}
 }
 
-// attemptAnswered handles the primary's answer to an attempt.
+// attemptAnswered handles the primary's answer to an attempt. previous is nil for the first.
 func (r *relay) attemptAnswered(info block.Info, previous *conn) {
-	if !r.answered {
-		r.answered = true
+	if previous == nil {
 		r.guard.Open(info)
 	} else if err := r.guard.Reopen(info, r.now, r.oldestWrite(), !previous.orderly); err != nil {
 		r.fail(err)
@@ -94,10 +92,8 @@ func (r *relay) probe(c *conn) {
 		reset := r.hungUp
 		r.after(r.latency, func() {
 			if reset {
-				r.count("probe: reset")
 				r.end()
 			} else if r.pick(nil) == c {
-				r.count("probe: acknowledged")
 				r.guard.Confirm()
 				r.forward()
 			}
@@ -132,7 +128,7 @@ func (r *relay) hangUp() (abandoned []*call) {
 	for _, k := range abandoned {
 		k.abandon()
 	}
-	if r.answered {
+	if r.served != nil {
 		r.at(max(r.now, r.retransmitAt)+r.between(0, 5*time.Millisecond), r.end)
 	} else {
 		r.end() // a client sends nothing before its handshake is over
