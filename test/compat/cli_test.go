@@ -28,11 +28,16 @@ var cliVolatile = surface.Volatile{
 		"version", "go", "feature_level", "message", "endurance", "started_at", "finished_at",
 		"from", "live", "reserved", "reclaimable", "free",
 	},
-	Presence: []string{"used", "exclusive", "conditions", "causes", "latency", "disk_latency"},
+	Presence: []string{"used", "exclusive", "conditions", "causes", "latency", "disk_latency", "ordinal"},
 }
 
 // jobKey matches the part of a job's consumer name that differs from run to run.
 var jobKey = regexp.MustCompile(`("gabion-[a-z]+)-[0-9a-f-]{8,}"`)
+
+// commandEvent matches the events that a command of the script always records. The cluster's own
+// events depend on timing: a scrub may finish before its cancellation, and a busy node may be marked
+// down. TestGoAPI covers the names of those types.
+var commandEvent = regexp.MustCompile(`(?m)^.*"type":"(VolumeCreated|VolumeResizeRequested|VolumeDeleted|CutRequested|Attached|NodeCordoned|DiskTypeChanged)".*$`)
 
 func TestEveryCommandIsRun(t *testing.T) {
 	eachRelease(t, func(t *testing.T, released *build) {
@@ -65,6 +70,9 @@ func (c *testCluster) observeCLI(t *testing.T, b *build) surface.Surface {
 		name := "`gabion " + line + "`"
 		out, err := c.cliOf(t, b).CLI(bounded(t), strings.Fields(variables.Replace(line))...)
 		s[name+" exit code"] = fmt.Sprint(cluster.ExitCode(err))
+		if strings.HasPrefix(line, "events") {
+			out = strings.Join(commandEvent.FindAllString(out, -1), "\n")
+		}
 		switch {
 		case mustFail && err == nil:
 			t.Errorf("%s succeeded", name)

@@ -19,7 +19,7 @@ func TestClients(t *testing.T) {
 		compareClients := func(servers string) {
 			for _, b := range []*build{released, current} {
 				t.Run(b.name+" CLI, "+servers, func(t *testing.T) {
-					compare(t, cli, c.observeCLI(t, b), "`gabion volume show db -o json` $.members[].state=in")
+					compare(t, cli, c.observeCLI(t, b), "`gabion volume show db -o json` $.members[].state=in", "`gabion events -o json` $.type=Attached")
 				})
 				t.Run(b.name+" CSI, "+servers, func(t *testing.T) {
 					compare(t, csi, c.observeCSI(t, b, parameters), "StorageClass blockSize=512 $.block_size=512", "metric gabion_csi_calls_total")
