@@ -11,6 +11,8 @@
 #   docker build --build-arg VERSION=$(git describe --tags --always) -t gabion .
 #   docker run --network host -v /var/lib/gabion:/data -v /mnt/disk1:/disks/1 gabion \
 #     server --node n1 --rack r1 --data /data --disk /disks/1 --listen 127.0.0.1 --bootstrap
+#
+# The CLI on the host then needs `--credentials /var/lib/gabion/tls/credentials.pem`.
 
 ARG GO_IMAGE=docker.io/library/golang:1.26-bookworm
 ARG BASE_IMAGE=docker.io/library/debian:bookworm-slim

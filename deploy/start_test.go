@@ -72,7 +72,7 @@ func (p *pod) start(t *testing.T, node string, all []*pod, servers ...string) {
 		}
 	}
 	command := pods(t, render(t, ""))["StatefulSet/gabion-server"].Containers[0].Command
-	command = slices.Concat(p.runtime, command, []string{"--node", node, "--listen", p.address, "--harden=false"})
+	command = slices.Concat(p.runtime, command, []string{"--node", node, "--listen", p.address, "--harden=false", "--insecure"})
 	p.cmd = exec.Command(command[0], command[1:]...)
 	p.cmd.Env = append(os.Environ(), "PATH="+filepath.Dir(gabion(t))+":"+os.Getenv("PATH"), "POD_NAME="+p.name, "DIRECTORY="+p.dir, "TRUST="+p.trust,
 		"SERVERS="+strings.Join(servers, ","), "MEMBERS="+strings.Join(members, " "))

@@ -49,6 +49,7 @@ func TestScript(t *testing.T) {
 				return err
 			}
 			e.Setenv("GABION_SERVER", fmt.Sprintf("127.0.0.1:%d", s.ports[0]))
+			e.Setenv("XDG_CONFIG_HOME", filepath.Join(e.WorkDir, "config"))
 			e.Setenv("GABION_ACCEPT_RISK", "volatile,barriers") // of the temporary directory
 			e.Setenv("GORACE", "atexit_sleep_ms=0")             // the race detector would keep each process for a second
 			e.Values[scriptKey{}] = s

@@ -142,7 +142,7 @@ func (s *Server) Args() []string {
 	}
 	if s.TLS {
 		args = append(args, "--tls", "on")
-	} else if s.In != nil {
+	} else if s.In != nil || s.Join == "" { // on loopback, a server joins a plain cluster without the flag
 		args = append(args, "--insecure")
 	}
 	if len(s.Disks) > 0 {

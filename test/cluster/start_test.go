@@ -73,7 +73,7 @@ func TestRefusalsOfStart(t *testing.T) {
 		mentions(t, refused(t, s), fmt.Sprint(s.Ports.NBD), "--nbd-port")
 	})
 	t.Run("beyond loopback", func(t *testing.T) {
-		s := layout(t, cluster.Options{Flags: []string{"--listen", "0.0.0.0", "--bootstrap=false", "--join", "127.0.0.1:1"}})
+		s := layout(t, cluster.Options{Flags: []string{"--listen", "0.0.0.0", "--insecure=false", "--bootstrap=false", "--join", "127.0.0.1:1"}})
 		mentions(t, refused(t, s), "0.0.0.0", "--insecure")
 	})
 	t.Run("neither bootstrap nor join", func(t *testing.T) {

@@ -66,7 +66,7 @@ func start(t *testing.T, dir string, ports []int, change ...func(*storagenode.Co
 	c := storagenode.Config{
 		Data: filepath.Join(dir, "data"), Disks: []string{filepath.Join(dir, "disk")}, Listen: "127.0.0.1",
 		Ports:     storagenode.Ports{Metadata: ports[0], Raft: ports[1], Replica: ports[2], NBD: ports[3], HTTP: ports[4]},
-		NBDSocket: filepath.Join(dir, "nbd.sock"), Bootstrap: true, ExtentSize: 1 << 20, DefaultReplicas: 1,
+		NBDSocket: filepath.Join(dir, "nbd.sock"), Bootstrap: true, Insecure: true, ExtentSize: 1 << 20, DefaultReplicas: 1,
 		AcceptedRisks:  []string{"volatile", "barriers"}, // of the temporary directory
 		FaultInjection: true, Options: process.Options{Node: "n1", Rack: "r1", LogLevel: "debug", LogFormat: "json", Grace: 5 * time.Second},
 	}

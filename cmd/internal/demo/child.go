@@ -58,7 +58,7 @@ func (c *child) args() []string {
 	}
 	return append([]string{
 		"server", "--node", c.name, "--rack", c.rack, "--data", filepath.Join(c.dir, "data"), "--disk", c.disk(),
-		entry, "--tls=on", "--harden=false", "--accept-risk=volatile,barriers", "--nbd-socket", c.socket(),
+		entry, "--harden=false", "--accept-risk=volatile,barriers", "--nbd-socket", c.socket(),
 	}, PortFlags(c.ports)...)
 }
 

@@ -67,7 +67,7 @@ func (s *Server) checkPlain() error {
 	switch {
 	case s.tlsLost:
 		return trust.ErrStateLost
-	case !s.wantsTLS():
+	case !s.expectsTLS():
 		return nil
 	case s.TLS.Use == TLSStored && (!s.joining() || s.KubeTrust.Enabled()): // the mode is known, not probed
 		return nil
@@ -82,7 +82,7 @@ func (s *Server) checkPlain() error {
 func (s *Server) startTLS(context.Context) error {
 	if s.origin == consensus.Blank && s.trust.Stored() == nil {
 		err := s.trust.Discard()
-		if err == nil && !s.joining() && s.wantsTLS() {
+		if err == nil && !s.joining() && !s.Insecure {
 			err = s.trust.Bootstrap(s.TLS.PlainNBD, s.TLS.CertificateLifetime)
 		}
 		if err != nil {
@@ -90,7 +90,7 @@ func (s *Server) startTLS(context.Context) error {
 		}
 	}
 	switch mode := s.trust.Mode(); {
-	case mode != metapb.TLSMode_TLS_REQUIRED && (s.Insecure || s.wantsTLS()):
+	case mode != metapb.TLSMode_TLS_REQUIRED:
 		s.log.Warn("insecure: any client that can reach these ports can read and change all data", "listen", s.Listen, "tls", mode.Text())
 	case s.Insecure:
 		s.log.Info("--insecure has no effect, because the cluster requires TLS")

@@ -51,8 +51,9 @@ func (c *Config) completeTLS() error {
 	return nil
 }
 
-// wantsTLS reports whether a cluster that this server bootstraps requires TLS.
-func (c *Config) wantsTLS() bool {
+// expectsTLS reports whether the flags object to an existing cluster whose TLS is off. A loopback
+// address does not, because releases up to 0.5.0 created such clusters without --insecure.
+func (c *Config) expectsTLS() bool {
 	return !c.Insecure && (c.TLS.Use == TLSOn || c.TLS.Use == TLSStored || c.TLS.Dir != "" || !daemon.IsLoopback(c.Listen))
 }
 

@@ -48,7 +48,7 @@ func (s *Server) tlsConditions() (list []*metapb.Condition) {
 		list = append(list, &metapb.Condition{Severity: metapb.Condition_WARNING, Object: object, Problem: adapt.TruncateText(problem), Remedy: remedy})
 	}
 	// Only the leader reports the mode, so that the status lists it once.
-	if leader, _ := s.consensus.Leader(); leader == s.Node && s.wantsTLS() && s.trust.Stored() == nil {
+	if leader, _ := s.consensus.Leader(); leader == s.Node && s.expectsTLS() && s.trust.Stored() == nil {
 		warn("cluster", "TLS is off: any client that reaches a server can read, change and delete every volume.",
 			"Run `gabion tls enable`, then `gabion tls require`. Volumes stay in use.")
 	}

@@ -13,7 +13,7 @@ func TestFlagsDecideWhetherAServerRunsWithoutTLS(t *testing.T) {
 	t.Setenv(JoinTokenVariable, "")
 	for name, c := range map[string]struct {
 		config        Config
-		bootstrapsTLS bool
+		expectsTLS    bool
 		restart, join string // with plain data; without a token
 	}{
 		"loopback": {Config{Listen: loopback}, false, allowed, allowed},
@@ -22,8 +22,8 @@ func TestFlagsDecideWhetherAServerRunsWithoutTLS(t *testing.T) {
 		"on":       {Config{Listen: loopback, TLS: TLSConfig{Use: TLSOn}}, true, "gabion tls enable", "gabion token create"},
 		"stored":   {Config{Listen: remote, TLS: TLSConfig{Use: TLSStored}}, true, allowed, "gabion token create"},
 	} {
-		if got := c.config.wantsTLS(); got != c.bootstrapsTLS {
-			t.Errorf("%s: a new cluster uses TLS: %v", name, got)
+		if got := c.config.expectsTLS(); got != c.expectsTLS {
+			t.Errorf("%s: the flags expect TLS: %v", name, got)
 		}
 		c.config.Data, c.config.Join = t.TempDir(), "n1:7400"
 		for origin, says := range map[consensus.Origin]string{consensus.Joined: c.restart, consensus.Blank: c.join} {

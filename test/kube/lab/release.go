@@ -132,5 +132,5 @@ func (r Release) ServerFlags(ctx context.Context, node string) ([]string, error)
 		return nil, err
 	}
 	flags, err := r.Flags(ctx, pod)
-	return append(flags, "--tls=stored"), err
+	return append(flags, "--tls=stored", "--insecure=false"), err
 }

@@ -83,7 +83,7 @@ func addServerFlags(f *pflag.FlagSet, c *storagenode.Config) {
 	addServerTLSFlags(f, &c.TLS)
 	addEnrollmentFlags(f, &c.KubeTrust, "publish the TLS mode and CA in the ConfigMap\n"+
 		"NAME-trust, and admit the pods of the ServiceAccounts NAME-server, -controller and -node")
-	f.BoolVar(&c.Insecure, "insecure", false, "allow non-loopback addresses without TLS or authentication; does not turn a cluster's TLS off")
+	f.BoolVar(&c.Insecure, "insecure", false, "create or join a cluster without TLS or authentication; does not turn a cluster's TLS off")
 	f.BoolVar(&c.FaultInjection, "fault-injection", false, "allow injecting delays and errors through the HTTP port (for tests)")
 	addProcessFlags(f, &c.Options)
 }
@@ -98,8 +98,8 @@ func addChecksumFlags(f *pflag.FlagSet, c *storagenode.Config) {
 
 func addServerTLSFlags(f *pflag.FlagSet, c *storagenode.TLSConfig) {
 	f.Var(app.NewChoice(&c.Use, storagenode.TLSAuto, storagenode.TLSOn, storagenode.TLSStored), "tls",
-		"auto uses TLS unless --listen is a loopback address; on always uses it; stored is like on,\n"+
-			"but also runs in an existing cluster whose TLS is off")
+		"whether to run in an existing cluster whose TLS is off: auto does if --listen is a loopback\n"+
+			"address, stored does at any address, and on never does")
 	f.StringVar(&c.JoinTokenFile, "join-token-file", "", "with --join: `FILE` with the output of \"gabion token create\" (default the environment\n"+
 		"variable "+storagenode.JoinTokenVariable+"); read only until the server has joined")
 	f.StringVar(&c.Dir, "tls-dir", "", "`DIR` with tls.crt, tls.key and ca.crt of your own CA; reloaded when they change")
@@ -116,8 +116,8 @@ server with the same flags. Clusters of three or four servers have three Raft
 voters; larger clusters have five. Voters are spread across racks, so use at
 least three racks. A server with --join and no --disk stores only metadata.
 
-A cluster that listens beyond loopback requires TLS. The first server creates its
-CA, and the others join with a token from "gabion token create".
+A new cluster requires TLS, unless you pass --insecure. The first server creates
+its CA, and the others join with a token from "gabion token create".
 
 A disk is the root directory of a dedicated local file system (XFS in
 production). The server initializes an empty disk and refuses one with unknown
