@@ -121,7 +121,8 @@ func TestDeadReplicaDoesNotDelayItsDrop(t *testing.T) {
 	s.settled()
 }
 
-// An absent replica that has the last copy of a block is waited for, but not for ever.
+// An absent replica that has the last copy of a block is kept until it returns, or until a client
+// overwrites that block.
 func TestDropWaitsForTheLastCopy(t *testing.T) {
 	for _, returns := range []bool{true, false} {
 		t.Run(fmt.Sprint("returns=", returns), func(t *testing.T) {
@@ -131,10 +132,11 @@ func TestDropWaitsForTheLastCopy(t *testing.T) {
 			s.flip(dataFile, victimAt, s.on(0))
 			leaving.host.server.kill()
 			s.orderDrop(1, leaving, 0)
-			s.keeps(leaving, 2*time.Minute, "is marked out")
+			s.keeps(leaving, 20*time.Minute, "is marked out")
 			if !returns {
+				s.do(dev, write(victimAt, blockSize))
 				s.within(5*time.Minute, "the drop", func() bool { return len(s.holders(0)) == 1 })
-				s.lacksOnlyTheVictim(dev)
+				s.verify(dev)
 				return
 			}
 			leaving.host.server.start()

@@ -16,7 +16,7 @@ func (c *Core) adoptPlan(mp Map) {
 	m, next := &c.migration, mp.Move
 	if next.From != m.plan.From || next.To != m.plan.To || next.Urgent && !m.plan.Urgent {
 		m.attempts, m.lastFailure, m.notBefore, m.hold = 0, "", c.clock.tick, nil
-		m.checks.held, m.checks.giveUpAt, m.checks.reconciled = nil, 0, false
+		m.checks.held, m.checks.reconciled = nil, false
 	}
 	next.Runs = slices.Clone(next.Runs)
 	c.planned, m.plan, m.due = mp.Planned, next, len(next.Runs) > 0

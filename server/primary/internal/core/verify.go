@@ -11,26 +11,17 @@ import (
 // Before a drop, the replicas that stay are checked and repaired, with the leaving one as a source.
 // See "Before a replica is deleted" in server/primary/CHECKS.md.
 
-const (
-	// dropEvery is how long verified runs are collected for one DropReplica. A new primary repeats
-	// that much work, and one run.
-	dropEvery = 2 * time.Second
-	// lastCopyWait is how long a drop waits for a leaving replica that cannot be read, if it may have
-	// the last copy of a block.
-	lastCopyWait = 5 * time.Minute
-)
+// dropEvery is how long verified runs are collected for one DropReplica. A new primary repeats that
+// much work, and one run.
+const dropEvery = 2 * time.Second
 
 // dropChecks is what a drop remembers from one batch of runs to the next.
 type dropChecks struct {
-	current   *verification           // of the last run in migration.dropping
-	batchEnds time.Duration           // when the verified runs are dropped
-	held      map[block.RunIndex]bool // failed runs, which wait until the others are done; never iterated
-	why       string                  // the reason for the last of them
-	// giveUpAt is the end of lastCopyWait for the run waitsFor; 0 if no wait has begun. The wait
-	// covers other runs too, until that run passes.
-	giveUpAt   time.Duration
-	waitsFor   block.RunIndex
-	reconciled bool // this drop has repeated the reconciliation
+	current    *verification           // of the last run in migration.dropping
+	batchEnds  time.Duration           // when the verified runs are dropped
+	held       map[block.RunIndex]bool // failed runs, which wait until the others are done; never iterated
+	why        string                  // the reason for the last of them
+	reconciled bool                    // this drop has repeated the reconciliation
 }
 
 // verification is the progress of checking one run.
@@ -112,21 +103,16 @@ func (v *verification) add(a Check, r *CheckResult) {
 
 // objection says why a verified run must keep the leaving replica. It is empty if it need not.
 func (c *Core) objection(v *verification) string {
-	k, from := &c.migration.checks, c.migration.from.Disk
-	if v.mayBeIntact && k.giveUpAt == 0 {
-		k.giveUpAt, k.waitsFor = c.clock.tick+lastCopyWait, v.survey.run
-	} else if !v.mayBeIntact && v.survey.run == k.waitsFor {
-		k.giveUpAt = 0
-	}
+	from := c.migration.from.Disk
 	switch {
 	case len(v.conflicts) > 0:
 		return fmt.Sprintf("the replicas differ without a majority at offset %d, so the one on disk %s is kept until that block is overwritten",
 			v.conflicts[0].Offset, from)
 	case v.full != nil:
 		return fmt.Sprintf("disk %s has no room to repair its replica, so the one on disk %s is kept", v.full.Disk, from)
-	case v.mayBeIntact && c.clock.tick < k.giveUpAt:
-		return fmt.Sprintf("extent group %d has damaged blocks whose last copy may be on disk %s, which cannot be read; the drop waits for up to %.0f minutes",
-			v.survey.run, from, lastCopyWait.Minutes())
+	case v.mayBeIntact:
+		return fmt.Sprintf("extent group %d has damaged blocks whose last copy may be on disk %s, which cannot be read; that replica is kept until it can be read or those blocks are overwritten",
+			v.survey.run, from)
 	}
 	return ""
 }

@@ -133,30 +133,6 @@ func TestVerificationStart(t *testing.T) {
 	}
 }
 
-// The rows follow each other.
-func TestVerificationWaitsForALastCopy(t *testing.T) {
-	c := newVerifyCase(t)
-	for _, row := range []struct {
-		after             time.Duration
-		run               block.RunIndex
-		mayBeIntact, held bool
-	}{
-		{0, 0, false, false},
-		{lastCopyWait, 1, true, true},
-		{lastCopyWait - 1, 1, true, true},
-		{0, 0, false, false},
-		{1, 1, true, false},
-		{0, 0, true, false}, // one wait covers all runs
-		{0, 1, false, false},
-		{0, 0, true, true}, // until its run has passed
-	} {
-		c.clock.tick += row.after
-		if why := c.objection(&verification{survey: &survey{run: row.run}, mayBeIntact: row.mayBeIntact}); (why != "") != row.held {
-			t.Fatalf("%+v: the objection is %q", row, why)
-		}
-	}
-}
-
 func TestVerificationWithoutChecksums(t *testing.T) {
 	for name, row := range map[string]struct {
 		kind                 repairKind
