@@ -226,13 +226,6 @@ func TestDeleteFreesAFullBucket(t *testing.T) {
 func TestFrozenDeleteOnAFullTargetSparesLaterBackups(t *testing.T) {
 	g := newRig(t, nil)
 	first, second := g.create(0), g.create(1)
-	t.Run("with a spare marker", func(t *testing.T) { freezeOnAFullTarget(&rig{g.clone(), t, g.template}, first, second) })
-	g.dropMarkers()
-	freezeOnAFullTarget(g, first, second)
-}
-
-func freezeOnAFullTarget(g *rig, first, second Backup) {
-	t := g.t
 	var kept string
 	everyRequest(g, freeze(func(g *rig) {
 		kept = g.create(2).ID

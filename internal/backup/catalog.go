@@ -61,7 +61,7 @@ func (c *Catalog) Refresh(ctx context.Context, r *Repository, progress func()) e
 	if c.VolumeID != "" {
 		prefix = groupOf(c.VolumeID).records()
 	}
-	listed, err := r.listRecords(ctx, prefix, listings)
+	listed, err := r.listRecords(ctx, prefix)
 	if err != nil {
 		return err
 	}

@@ -3,14 +3,12 @@ package backup
 import (
 	"context"
 	"errors"
+	"fmt"
 	"path"
 	"slices"
 
 	"github.com/gabion-storage/gabion/server/block"
 )
-
-// fullListings is the number of listings in a census that can get no marker.
-const fullListings = 8
 
 // census returns backups from which every present and future backup of the group descends, unless
 // it is a full one. A listing alone does not: it can miss both a backup that starts during it, and
@@ -33,8 +31,7 @@ func (c *collection) census(ctx context.Context) ([]known, error) {
 	if live, err = c.countWithNewMarker(ctx); !errors.Is(err, block.ErrNoSpace) {
 		return live, err
 	}
-	// The last resort makes a miss unlikely, but not impossible. FORMAT.md states the limit.
-	return c.count(ctx, fullListings)
+	return nil, fmt.Errorf("the deletion needs room for one small object, so free some space in the target: %w", err)
 }
 
 func (c *collection) countWithNewMarker(ctx context.Context) ([]known, error) {
@@ -51,7 +48,7 @@ func (c *collection) countWithNewMarker(ctx context.Context) ([]known, error) {
 
 // countWith returns errAgain unless a marker that existed before the call outlasts the count.
 func (c *collection) countWith(ctx context.Context, marker string) ([]known, error) {
-	live, err := c.count(ctx, listings)
+	live, err := c.count(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -89,8 +86,8 @@ func (r *Repository) removeLeftovers(ctx context.Context, id backupID, keys ...s
 }
 
 // count describes every backup that one of the listings shows, or else returns errAgain.
-func (c *collection) count(ctx context.Context, times int) ([]known, error) {
-	listed, err := c.r.listRecords(ctx, c.group.records(), times)
+func (c *collection) count(ctx context.Context) ([]known, error) {
+	listed, err := c.r.listRecords(ctx, c.group.records())
 	if err != nil {
 		return nil, err
 	}
@@ -112,7 +109,7 @@ func (c *collection) count(ctx context.Context, times int) ([]known, error) {
 // listRoots returns the roots of the group's indexes, by their backup.
 func (c *collection) listRoots(ctx context.Context) (map[backupID][]ref, error) {
 	roots := map[backupID][]ref{}
-	for o, err := range relist(ctx, c.r.store, c.group.dir(rootPlace), listings) {
+	for o, err := range relist(ctx, c.r.store, c.group.dir(rootPlace)) {
 		if err != nil {
 			return nil, err
 		}

@@ -1,8 +1,10 @@
 package backup
 
 import (
+	"errors"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"testing"
 
 	"github.com/gabion-storage/gabion/internal/testkit"
@@ -56,7 +58,6 @@ func TestCollectionSparesABackupWhoseStartWasRepeated(t *testing.T) {
 				apply()
 				return nil
 			}), 0)
-			g.dropMarkers()
 			close(finished)
 			testkit.Check(t, <-deleted)
 			testkit.Check(t, err)
@@ -124,14 +125,42 @@ func TestCensusWithTheSpareMarkerNoticesANewBackup(t *testing.T) {
 	expectError(t, err, errAgain)
 }
 
+// The target fills up at each write of a backup in turn. A deletion must then still find a marker.
+func TestBackupThatFillsTheTargetLeavesASpareMarker(t *testing.T) {
+	original := newRig(t, nil)
+	first, second := original.create(0), original.create(1)
+	for room, filled := 0, true; filled; room++ {
+		g, writes := original.fork(), atomic.Int64{}
+		_, err := create(g.process(func(verb, key string, apply func()) error {
+			if verb == "put" && writes.Add(1) > int64(room) {
+				return block.ErrNoSpace
+			}
+			apply()
+			return nil
+		}), 2)
+		filled = errors.Is(err, block.ErrNoSpace)
+		if n := g.censusListings(first.ID, full); n != listings {
+			t.Errorf("with room for %d writes, the census took %d listings", room, n)
+		}
+		g.check(second.ID)
+	}
+}
+
 // The writer of such a marker may still repeat its write, and so undo a removal.
 func TestMarkerWithoutAReceiptIsNoSpare(t *testing.T) {
 	g := newRig(t, nil)
 	first, second := g.create(0), g.create(3)
 	g.dropMarkers()
 	g.objects[groupOf("volume").markers()+strings.Repeat("a", 32)] = nil
-	if n := g.censusListings(first.ID, full); n != fullListings {
-		t.Errorf("the census took %d listings", n)
+	data := g.keys(dataRoot)
+	_, err := g.process(full(nil)).Delete(t.Context(), first.ID, nil)
+	expectError(t, err, block.ErrNoSpace)
+	if left := g.keys(dataRoot); !slices.Equal(left, data) {
+		t.Errorf("without a marker, the collection left only %v of %v", left, data)
+	}
+	g.delete(first.ID) // with room, the same command frees the data
+	if left := g.keys(dataRoot); len(left) >= len(data) {
+		t.Errorf("the repeated deletion left %v", left)
 	}
 	g.check(second.ID)
 }

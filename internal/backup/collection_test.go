@@ -145,7 +145,7 @@ func TestCollectionChecksAListingThatShowsTheDeletedBackup(t *testing.T) {
 	c := newCollectionCase(t)
 	for answer, want := range map[error]int{nil: 1, errInjected: 0} {
 		run := collection{r: c.process(answering("get", c.finished.id.record(startRecord), answer)), group: c.deleted.id.group, deleted: c.finished.id}
-		if live, err := run.count(t.Context(), 1); len(live) != want || !errors.Is(err, answer) {
+		if live, err := run.count(t.Context()); len(live) != want || !errors.Is(err, answer) {
 			t.Errorf("with the answer %v: %d live backups, %v", answer, len(live), err)
 		}
 	}

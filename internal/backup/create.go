@@ -188,10 +188,7 @@ func (c creation) start(ctx context.Context, base *known) (known, checkpoint, er
 	saved := checkpoint{root: table{}}
 	err := c.r.writeRecord(ctx, id, startRecord, k.record)
 	if err == nil {
-		err = c.r.clearMarkers(ctx, id.group)
-	}
-	if err == nil {
-		err = c.r.leaveSpare(ctx, id.group)
+		err = c.r.replaceMarkers(ctx, id.group)
 	}
 	if err == nil && base != nil {
 		if err = c.r.checkAlive(ctx, base.id); err == nil {

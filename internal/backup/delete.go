@@ -58,7 +58,7 @@ func (r *Repository) Collect(ctx context.Context, id string, progress func(Freed
 	if err != nil && !errors.Is(err, block.ErrNotFound) {
 		return Freed{}, err
 	}
-	listed, err := r.listRecords(ctx, parsed.group.records(), listings)
+	listed, err := r.listRecords(ctx, parsed.group.records())
 	if err != nil {
 		return Freed{}, err
 	}

@@ -3,9 +3,7 @@ package backup
 import (
 	"context"
 	"errors"
-	"maps"
 	"slices"
-	"strings"
 	"sync/atomic"
 	"testing"
 
@@ -17,21 +15,17 @@ import (
 // failure, spare the other backups, and leave nothing that a repetition cannot free.
 func TestDeleteWithEachRequestFailing(t *testing.T) {
 	for name, c := range map[string]struct {
-		batch       int
-		full, spare bool
+		batch int
+		full  bool
 	}{
-		"one batch":                       {batch: 1000},
-		"several batches":                 {batch: 6},
-		"a full target":                   {batch: 1000, full: true, spare: true},
-		"a full one with no spare marker": {batch: 1000, full: true},
+		"one batch":       {batch: 1000},
+		"several batches": {batch: 6},
+		"a full target":   {batch: 1000, full: true},
 	} {
 		t.Run(name, func(t *testing.T) {
 			g := newRig(t, nil)
 			first, second := g.create(0), g.create(1)
 			g.template.collectBatch = c.batch
-			if c.full && !c.spare {
-				maps.DeleteFunc(g.objects, func(key string, _ []byte) bool { return strings.HasPrefix(key, markerRoot) })
-			}
 			undisturbed := g.fork()
 			undisturbed.delete(first.ID)
 			undisturbed.check(second.ID)

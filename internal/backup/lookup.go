@@ -66,7 +66,7 @@ var linkPattern = regexp.MustCompile(`^lookup/[0-9a-f]{32}/([0-9a-f]{8}-[0-9a-f]
 // listLinks returns the links below a prefix and their temporary files, each with its backup.
 func (r *Repository) listLinks(ctx context.Context, prefix string, keep func(backupID) bool) (map[string]backupID, error) {
 	links := map[string]backupID{}
-	for o, err := range relist(ctx, r.store, prefix, listings) {
+	for o, err := range relist(ctx, r.store, prefix) {
 		if err != nil {
 			return nil, err
 		}

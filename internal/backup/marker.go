@@ -6,6 +6,7 @@ import (
 	"maps"
 	"regexp"
 	"slices"
+	"strings"
 )
 
 // receiptSuffix makes the name of a spare marker's receipt. Until the write of a marker is
@@ -22,19 +23,10 @@ func (r *Repository) writeMarker(ctx context.Context, g group) (string, error) {
 	return key, err
 }
 
-// leaveSpare writes a marker for the collections that will have no room for their own.
-func (r *Repository) leaveSpare(ctx context.Context, g group) error {
-	key, err := r.writeMarker(ctx, g)
-	if err == nil {
-		_, err = r.write(ctx, key+receiptSuffix, nil)
-	}
-	return err
-}
-
 // listMarkers returns the sorted keys of a group's markers, receipts and their temporary files.
 func (r *Repository) listMarkers(ctx context.Context, g group) ([]string, error) {
 	keys := map[string]bool{}
-	for o, err := range relist(ctx, r.store, g.markers(), listings) {
+	for o, err := range relist(ctx, r.store, g.markers()) {
 		if err != nil {
 			return nil, err
 		}
@@ -55,29 +47,39 @@ func spareAmong(keys []string) string {
 	return ""
 }
 
-// clearMarkers makes every census that is under way start again.
-func (r *Repository) clearMarkers(ctx context.Context, g group) error {
-	keys, err := r.listMarkers(ctx, g)
+// replaceMarkers makes every census that is under way start again, and leaves a spare marker for
+// the collections that will have no room for their own. It writes the spare first, so that a target
+// which fills up meanwhile keeps the earlier one.
+func (r *Repository) replaceMarkers(ctx context.Context, g group) error {
+	old, err := r.listMarkers(ctx, g)
 	if err != nil {
 		return err
 	}
-	return r.removeAll(ctx, keys)
+	spare, err := r.writeMarker(ctx, g)
+	if err != nil {
+		return err
+	}
+	if _, err := r.write(ctx, spare+receiptSuffix, nil); err != nil {
+		return err
+	}
+	return r.removeAll(ctx, old)
 }
 
-// tidyMarkers removes the markers of killed collections. It keeps a spare while there are backups.
+// tidyMarkers removes the markers of killed collections. It keeps all spares while there are
+// backups, because a backup that is starting may be about to remove the older ones.
 func (r *Repository) tidyMarkers(ctx context.Context, g group) error {
 	keys, err := r.listMarkers(ctx, g)
 	if err != nil {
 		return err
 	}
-	if spare := spareAmong(keys); spare != "" {
-		listed, err := r.listRecords(ctx, g.records(), listings)
-		if err != nil {
-			return err
-		}
-		if len(listed.started()) > 0 {
-			keys = slices.DeleteFunc(keys, func(key string) bool { return key == spare || key == spare+receiptSuffix })
-		}
+	listed, err := r.listRecords(ctx, g.records())
+	if err != nil {
+		return err
+	}
+	if len(listed.started()) > 0 {
+		keys = slices.DeleteFunc(slices.Clone(keys), func(key string) bool {
+			return slices.Contains(keys, strings.TrimSuffix(key, receiptSuffix)+receiptSuffix)
+		})
 	}
 	return r.removeAll(ctx, keys)
 }

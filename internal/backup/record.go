@@ -184,7 +184,7 @@ func (r *Repository) load(ctx context.Context, id backupID) (known, error) {
 
 // catalog describes the backups whose records lie below the prefix, oldest first.
 func (r *Repository) catalog(ctx context.Context, prefix string) ([]known, error) {
-	listed, err := r.listRecords(ctx, prefix, listings)
+	listed, err := r.listRecords(ctx, prefix)
 	if err != nil {
 		return nil, err
 	}
@@ -193,7 +193,7 @@ func (r *Repository) catalog(ctx context.Context, prefix string) ([]known, error
 		return all, err
 	}
 	// A listed backup that was not found counts as deleted only if new listings agree.
-	again, err := r.listRecords(ctx, prefix, listings)
+	again, err := r.listRecords(ctx, prefix)
 	if err != nil {
 		return nil, err
 	}
@@ -236,9 +236,9 @@ func (s recordSet) started() (ids []backupID) {
 }
 
 // listRecords returns the records that any of several listings shows.
-func (r *Repository) listRecords(ctx context.Context, prefix string, times int) (recordSet, error) {
+func (r *Repository) listRecords(ctx context.Context, prefix string) (recordSet, error) {
 	listed := recordSet{}
-	for o, err := range relist(ctx, r.store, prefix, times) {
+	for o, err := range relist(ctx, r.store, prefix) {
 		if err != nil {
 			return nil, err
 		}

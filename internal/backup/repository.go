@@ -97,7 +97,7 @@ func initialize(ctx context.Context, s store, secret []byte, cost, format int) e
 }
 
 func holdsBackups(ctx context.Context, s store) (bool, error) {
-	for o, err := range relist(ctx, s, recordRoot, listings) {
+	for o, err := range relist(ctx, s, recordRoot) {
 		if _, ours := parseKey(o.key); ours || err != nil {
 			return ours, err
 		}

@@ -89,9 +89,9 @@ func exists(ctx context.Context, s store, key string) (bool, error) {
 const listings = 2
 
 // relist yields several listings of a prefix, one after the other.
-func relist(ctx context.Context, s store, prefix string, times int) iter.Seq2[object, error] {
+func relist(ctx context.Context, s store, prefix string) iter.Seq2[object, error] {
 	return func(yield func(object, error) bool) {
-		for range times {
+		for range listings {
 			for o, err := range s.list(ctx, prefix) {
 				if !yield(o, err) || err != nil {
 					return

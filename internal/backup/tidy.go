@@ -14,7 +14,7 @@ func (r *Repository) tidyEmptyGroup(ctx context.Context, g group, last known) er
 		return nil
 	}
 	summaries := map[string]bool{} // with temporary files
-	for o, err := range relist(ctx, r.store, g.records(), listings) {
+	for o, err := range relist(ctx, r.store, g.records()) {
 		if n, _ := parseKey(o.key); err != nil || n.record == startRecord {
 			return err
 		}

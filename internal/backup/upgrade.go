@@ -40,7 +40,7 @@ func (r *Repository) Upgrade(ctx context.Context, progress ProgressFunc) (Upgrad
 
 // linkAll writes the missing links, and the summary of every group.
 func (r *Repository) linkAll(ctx context.Context, progress ProgressFunc) error {
-	listed, err := r.listRecords(ctx, recordRoot, listings)
+	listed, err := r.listRecords(ctx, recordRoot)
 	if err != nil {
 		return err
 	}
