@@ -1,11 +1,13 @@
 package web
 
 import (
+	"context"
 	"encoding/base64"
 	"errors"
 	"io/fs"
 	"net"
 	"net/http"
+	"net/url"
 	"regexp"
 	"strings"
 	"testing"
@@ -40,6 +42,40 @@ func TestOnlyLoopbackHostsAreServed(t *testing.T) {
 				t.Errorf("Host %q, %s: status %d", host, path, w.Code)
 			}
 		}
+	}
+}
+
+// Every user of the machine can connect to loopback, but only the one who started the page has its URL.
+func TestWithoutALoginOnlyThePrintedURLIsServed(t *testing.T) {
+	l, err := Listen(Access{Address: "127.0.0.1:0"})
+	testkit.Check(t, err)
+	other, err := Listen(Access{Address: "127.0.0.1:0"})
+	testkit.Check(t, err)
+	defer other.Close()
+	ctx, stop := context.WithCancel(t.Context())
+	served := make(chan error)
+	go func() { served <- Serve(ctx, l, Config{Cluster: newFakeCluster()}) }()
+	defer func() {
+		stop()
+		testkit.Check(t, <-served)
+	}()
+
+	root, printed := "http://"+l.Addr().String(), strings.TrimSuffix(l.URL, "/")
+	otherSecret := strings.TrimSuffix(testkit.Must(url.Parse(other.URL)).Path, "/")
+	for _, path := range append(endpoints(volumeID(0)), "/", "/main.js") {
+		expectStatus(t, root+path, http.StatusForbidden)
+		expectStatus(t, root+otherSecret+path, http.StatusForbidden)
+		expectStatus(t, printed+path, http.StatusOK)
+	}
+	expectStatus(t, printed, http.StatusForbidden) // relative links would leave the secret path
+}
+
+func expectStatus(t *testing.T, address string, want int) {
+	t.Helper()
+	answer, err := http.Get(address)
+	testkit.Check(t, err)
+	if answer.Body.Close(); answer.StatusCode != want {
+		t.Errorf("%s: status %d, want %d", address, answer.StatusCode, want)
 	}
 }
 

@@ -2,6 +2,7 @@ package web
 
 import (
 	"cmp"
+	"crypto/rand"
 	"crypto/tls"
 	"fmt"
 	"net"
@@ -18,7 +19,7 @@ import (
 // Access says where the page is served, and what protects it.
 type Access struct {
 	Address      string // HOST:PORT; port 0 selects a free one
-	PasswordFile string // "": no login, and only loopback
+	PasswordFile string // "": only loopback, and the URL has a secret in place of a login
 	TLSDir       string // has tls.crt and tls.key; "": plain HTTP
 	PlainHTTP    bool   // the user accepts plain HTTP beyond loopback
 }
@@ -28,6 +29,7 @@ type Listener struct {
 	net.Listener
 	URL          string
 	passwordFile string
+	secret       string // the start of every path; "" with a password file
 }
 
 // Listen checks the options and their files, and opens the address.
@@ -44,7 +46,11 @@ func Listen(a Access) (*Listener, error) {
 	if a.TLSDir != "" {
 		scheme, l = "https", tls.NewListener(l, &tls.Config{MinVersion: tls.VersionTLS12, GetCertificate: a.certificate})
 	}
-	return &Listener{Listener: l, URL: scheme + "://" + l.Addr().String() + "/", passwordFile: a.PasswordFile}, nil
+	secret := ""
+	if a.PasswordFile == "" {
+		secret = "/" + rand.Text()
+	}
+	return &Listener{Listener: l, URL: scheme + "://" + l.Addr().String() + secret + "/", passwordFile: a.PasswordFile, secret: secret}, nil
 }
 
 // check returns the address to open.

@@ -31,7 +31,7 @@ type Config struct {
 // Serve serves the page on l until ctx ends.
 func Serve(ctx context.Context, l *Listener, config Config) error {
 	server := http.Server{
-		Handler:           guard(l.passwordFile, newHandler(ctx, config)),
+		Handler:           guard(l.passwordFile, requireSecret(l.secret, newHandler(ctx, config))),
 		ReadHeaderTimeout: 5 * time.Second,
 		IdleTimeout:       time.Minute,
 		MaxHeaderBytes:    64 << 10, // browsers send the cookies of every program on localhost

@@ -37,7 +37,7 @@ func TestDemoKeepsTheWebPageRunning(t *testing.T) {
 	}
 	defer kill()
 
-	url := string(regexp.MustCompile(`http://127\.0\.0\.1:\d+/`).Find(out))
+	url := string(regexp.MustCompile(`http://127\.0\.0\.1:\d+/\w+/`).Find(out))
 	volumes := func() (string, error) {
 		r, err := http.Get(url + "api/volumes")
 		if err != nil {

@@ -186,7 +186,10 @@ func testStaleData(t *testing.T, s *site, b *browser) {
 	p.await("#stale")
 	p.inspect("stale")
 
-	s.runUI(t, u.credentials, u.address())
+	// A restart changes the secret, so the old tab stays stale and says what to do.
+	restarted := s.runUI(t, u.credentials, u.address())
+	p.await("#stale", "open the whole address")
+	p = b.open(t, s, restarted, "")
 	p.await(healthy)
 	p.awaitCount("#stale, p.problem", 0)
 }

@@ -182,7 +182,7 @@ func (s *site) targetFlags() []string {
 }
 
 // address returns HOST:PORT.
-func (u *ui) address() string { return strings.Trim(strings.TrimPrefix(u.url, "http:"), "/") }
+func (u *ui) address() string { return strings.Split(u.url, "/")[2] }
 
 func (u *ui) stop(t *testing.T) {
 	t.Helper()

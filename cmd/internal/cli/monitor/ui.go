@@ -23,8 +23,8 @@ import (
 const uiHelp = `Serve a read-only web page of the cluster, print its address, and run until
 interrupted. The page uses this command's credentials; read-only ones suffice.
 
-By default it listens on loopback and has no login, so every user of this machine
-can read it. Reach it from another machine with ssh -L or kubectl port-forward.
+By default it listens on loopback. The address then contains a secret, which is
+new at every start. From another machine, use ssh -L or kubectl port-forward.
 Any other address needs --password-file, and either --tls-dir or --plain-http.
 
 The page lists the backups in the servers' target "default", and in those that a
