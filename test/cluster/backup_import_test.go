@@ -33,7 +33,10 @@ func TestImportOfRealImages(t *testing.T) {
 		qemu-img convert -O vpc -o subformat=fixed small.raw fixed.vhd; qemu-img convert -O qcow2 small.raw disk.qcow2
 		qemu-img convert -O vmdk -o subformat=monolithicFlat small.raw disk.vmdk; tar cf disk.ova small.raw
 		gzip -k small.raw disk.ova; xz -k -0 small.raw fixed.vhd; zstd -q small.raw disk.qcow2; bzip2 -k small.raw`, r.dir)
-	inOrder(t, []step{{"containers", r.containers}, {"sectors", r.sectors}, {"compression", r.compression}, {"pipes", r.pipes}, {"block device", r.blockDevice}})
+	inOrder(t, []step{
+		{"containers", r.containers}, {"sectors", r.sectors}, {"compression", r.compression}, {"pipes", r.pipes},
+		{"truncation", r.truncation}, {"block device", r.blockDevice},
+	})
 }
 
 func (r imports) path(name string) string { return filepath.Join(r.dir, name) }
@@ -88,11 +91,27 @@ func (r imports) pipes(t *testing.T) {
 	mentions(t, r.run(t, 1, image, "piped", "-"), "--size")
 	mentions(t, r.run(t, 1, noise(1, 0, 5*mib), "piped", "-", "--size", "6MiB"), "ended after")
 	mentions(t, cliRefuses(t, r.s, 1, "attach", "piped"), "incomplete")
+	mentions(t, r.run(t, 1, compressed, "piped", "-", "--size", "8MiB"), "ended after")
+	mentions(t, cliRefuses(t, r.s, 1, "attach", "piped"), "incomplete")
 	mentions(t, r.run(t, 1, compressed[:len(compressed)-3], "piped", "-", "--size", "8MiB"), "starts again", "truncated")
 	mentions(t, cliRefuses(t, r.s, 1, "attach", "piped"), "incomplete")
 	mentions(t, r.run(t, 0, image, "piped", "-", "--size", "6MiB"), "starts again")
 	mentions(t, r.run(t, 1, noise(1, 0, 6*mib), "piped", "-", "--size", "6MiB"), "already imported")
 	sameBytes(t, "the volume", bytesOf(t, r.s, "piped"), image)
+}
+
+func (r imports) truncation(t *testing.T) {
+	system(t, "sh", "-ec", `cd "$0"; head -c 4M large.raw >cut.raw; gzip -k cut.raw`, r.dir)
+	const lengths = "has 4194304 bytes, but its ext file system needs 6291456"
+	for _, name := range []string{"cut.raw", "cut.raw.gz"} {
+		mentions(t, r.run(t, 1, nil, "cut", name), lengths, "--raw")
+		mentions(t, cliRefuses(t, r.s, 1, "volume", "show", "cut"), "not found")
+	}
+	mentions(t, r.run(t, 1, nil, "cut.gz", "cut.raw.gz", "--size", "6MiB"), lengths)
+	mentions(t, cliRefuses(t, r.s, 1, "attach", "cut.gz"), "incomplete")
+	r.run(t, 0, nil, "cut", "cut.raw", "--raw", "--size", "6MiB")
+	sameBytes(t, "the volume", bytesOf(t, r.s, "cut"), append(bytesOfFile(t, r.path("cut.raw")), make([]byte, 2*mib)...))
+	mentions(t, r.run(t, 0, noise(1, 0, mib), "unknown", "-", "--size", "1MiB", "-o", "json"), "no partition table or file system", `"block_size": 512`)
 }
 
 func (r imports) blockDevice(t *testing.T) {

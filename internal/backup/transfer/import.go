@@ -41,6 +41,9 @@ func (c Cluster) Import(ctx context.Context, from *Input, in *metapb.CreateVolum
 			return nil, err
 		}
 	}
+	if from.header.name == "" {
+		c.noticef("%s starts with no partition table or file system that the import knows, so nothing confirms that it is a whole disk image", from.name)
+	}
 	image := sectorsOf(from.head, from.deviceSector, cmp.Or(from.size, in.Size))
 	in.Policy.BlockSize = c.importBlockSize(image, in.Policy.BlockSize)
 	v, err := c.create(ctx, in)
@@ -127,6 +130,9 @@ func (c Cluster) importSize(ctx context.Context, from *Input, in *metapb.CreateV
 		return 0, err
 	case size != 0 && size < from.size:
 		return 0, fmt.Errorf("%w: %s needs a volume of at least %d bytes", block.ErrInvalid, from.name, in.GetPolicy().UsableSize(from.size))
+	case size != 0 && size < from.header.length && !from.raw: // do not wait for the end of a stream
+		return 0, fmt.Errorf("%w: --size is %d, but the image in %s has at least %d bytes according to %s: give its whole length",
+			block.ErrInvalid, in.GetSize(), from.name, from.header.length, from.header.name)
 	case size != 0 || from.size != 0:
 		return cmp.Or(size, from.size), nil
 	case from.pipe:
@@ -142,16 +148,18 @@ func (c Cluster) importSize(ctx context.Context, from *Input, in *metapb.CreateV
 }
 
 // importBlockSize returns the chosen block size, or else the image's, or 0 for the default.
-func (c Cluster) importBlockSize(image sectors, chosen uint32) uint32 {
+func (c Cluster) importBlockSize(image header, chosen uint32) uint32 {
 	switch {
-	case image.size == 0 || image.size == chosen:
+	case image.sector == 0 || image.sector == chosen, image.name == "" && chosen != 0:
+	case image.name == "":
+		c.noticef("the volume's block size is %d, because the image does not state one", image.sector)
 	case chosen == 0:
-		c.noticef("the volume's block size is %d, to match the image: %s needs that", image.size, image.evidence)
+		c.noticef("the volume's block size is %d, to match the image: %s needs that", image.sector, image.name)
 	default:
 		c.noticef("warning: the volume's block size is %d, so a kernel may not find the image's partitions or mount it: "+
-			"%s needs a volume imported with --block-size %d", chosen, image.evidence, image.size)
+			"%s needs a volume imported with --block-size %d", chosen, image.name, image.sector)
 	}
-	return cmp.Or(chosen, image.size)
+	return cmp.Or(chosen, image.sector)
 }
 
 // contentOfStream copies a stream to a volume, always from the start.
@@ -171,7 +179,7 @@ func (c Cluster) contentOfStream(in *Input, v *metapb.Volume) content {
 		switch {
 		case errors.Is(err, errOverflow):
 			return fmt.Errorf("%w: the image in %s needs a volume of more than %d bytes: repeat the command with a larger --size", block.ErrInvalid, in.name, usable(size))
-		case err == nil && !in.compressed && roundUp(length) != size: // nothing else shows that the writer failed
+		case err == nil && in.pipe && roundUp(length) != size: // a compressor completes its data even if its own source died
 			return fmt.Errorf("%w: %s ended after %d of %d bytes: check the program that wrote it; if the image is whole, repeat the command with --size %d",
 				block.ErrInvalid, in.name, length, size, usable(roundUp(length)))
 		case err == nil && length < size:

@@ -73,7 +73,10 @@ func TestShortStreamIsReported(t *testing.T) {
 		input  []byte
 		length int
 	}{{make([]byte, size), size}, {make([]byte, size-1), size - 1}, {gzipped(make([]byte, 512)), 512}} {
-		in, err := piped(t, c.input, false)
+		in, err := OpenInput(t.Context(), file(t, c.input), false)
+		if c.length > 512 { // only a file may lack whole blocks
+			in, err = piped(t, c.input, false)
+		}
 		testkit.Check(t, err)
 		var notices string
 		write := Cluster{Notice: func(text string) { notices += text }}.contentOfStream(in, &metapb.Volume{Size: size})

@@ -10,6 +10,7 @@ import (
 	"io"
 	"io/fs"
 	"iter"
+	"math"
 	"os"
 	"path/filepath"
 	"time"
@@ -41,12 +42,13 @@ type Input struct {
 	luks       bool
 
 	head         []byte // the image's first headSize bytes
+	header       header // the main one in head
 	deviceSector uint32 // the logical sector size of the image's block device, or 0
 }
 
 // OpenInput opens a regular file, a block device that is not in use, or standard input for "-".
 // Unless raw is set, it decompresses the input, and refuses one that looks like another format than
-// a raw image. The end of ctx also interrupts later reads.
+// a raw image or is shorter than its header says. The end of ctx also interrupts later reads.
 func OpenInput(ctx context.Context, path string, raw bool) (*Input, error) {
 	if path == "-" {
 		return newInput(ctx, os.Stdin, standardInput, raw)
@@ -116,8 +118,16 @@ func (in *Input) inspect(ctx context.Context) error {
 		return fmt.Errorf("%w: %s is empty, so it cannot become a volume", block.ErrInvalid, s.content())
 	}
 	in.compressed, in.luks = s.compression != "", has(head, 0, luks2Magic)
+	in.header = mainHeader(head)
+	s.header = in.header
 	if in.pipe {
 		in.unread = buffered
+	}
+	length := int64(math.MaxInt64) // a longer stream checks its length when it ends
+	if !in.isStream() {
+		length = in.length
+	} else if len(head) < headSize {
+		length = int64(len(head))
 	}
 	var tail []byte
 	if !in.isStream() {
@@ -126,7 +136,7 @@ func (in *Input) inspect(ctx context.Context) error {
 			return err
 		}
 	}
-	if err := s.checkRaw(head, tail); err != nil && !in.raw {
+	if err := cmp.Or(s.checkRaw(head, tail), s.checkLength(length)); err != nil && !in.raw {
 		return err
 	}
 	deviceSector := 0
@@ -177,10 +187,13 @@ func (in *Input) isStream() bool { return in.pipe || in.compressed }
 
 // newStream reads a file from its start, or what is left of a pipe.
 func (in *Input) newStream(ctx context.Context) *stream {
-	if in.pipe {
-		return newStream(ctx, in.name, pipeReader{ctx, in.file}, in.raw)
+	var source io.Reader = pipeReader{ctx, in.file}
+	if !in.pipe {
+		source = io.NewSectionReader(in.file, 0, in.length)
 	}
-	return newStream(ctx, in.name, io.NewSectionReader(in.file, 0, in.length), in.raw)
+	s := newStream(ctx, in.name, source, in.raw)
+	s.header = in.header
+	return s
 }
 
 // ReadAt fills p, with zeros beyond the end of the file.

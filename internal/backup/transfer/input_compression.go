@@ -6,6 +6,7 @@ import (
 	"compress/bzip2"
 	"errors"
 	"io"
+	"strings"
 
 	"github.com/klauspost/compress/gzip"
 	"github.com/klauspost/compress/zstd"
@@ -14,6 +15,8 @@ import (
 
 // magicSize is how many bytes compressionOf needs.
 const magicSize = 10
+
+const gzipMagic = "\x1f\x8b\x08"
 
 // maxZstdWindow is that of `zstd --long=31`, the largest that the program writes.
 const maxZstdWindow = 2 << 30
@@ -24,7 +27,7 @@ func compressionOf(head []byte) string {
 		return "zstd"
 	}
 	return match(head, []signature{
-		{0, "\x1f\x8b\x08", "gzip"},
+		{0, gzipMagic, "gzip"},
 		{0, "\x28\xb5\x2f\xfd", "zstd"},
 		{0, "\xfd7zXZ\x00", "xz"},
 		{4, "1AY&SY", "bzip2"},
@@ -62,6 +65,16 @@ func unsupportedFeature(err error) string {
 	return ""
 }
 
+// errTrailer reports bytes after a gzip member that do not start another.
+var errTrailer = errors.New("trailing bytes")
+
+// isTrailer reports whether a decompressor has met something else where another stream could start.
+// The first stream's magic has been verified before.
+func isTrailer(err error) bool {
+	return errors.Is(err, errTrailer) || errors.Is(err, zstd.ErrMagicMismatch) ||
+		errors.Is(err, bzip2.StructuralError("bad magic value in continuation file")) || err.Error() == "xz: invalid header magic bytes"
+}
+
 // paddedGzip reads gzip members. Like gzip, it accepts zeros after the last, as tapes and
 // `dd conv=sync` add them.
 type paddedGzip struct {
@@ -80,14 +93,17 @@ func (r *paddedGzip) Read(p []byte) (n int, err error) {
 
 // nextMember returns io.EOF if at most zeros are left.
 func (r *paddedGzip) nextMember() error {
-	next, err := r.from.Peek(1)
-	if err == nil && next[0] != 0 {
+	next, err := r.from.Peek(len(gzipMagic))
+	if len(next) > 0 && strings.HasPrefix(gzipMagic, string(next)) {
 		return r.openMember()
+	}
+	if len(next) > 0 && errors.Is(err, io.EOF) {
+		err = nil
 	}
 	for b := byte(0); b == 0 && err == nil; {
 		b, err = r.from.ReadByte()
 	}
-	return cmp.Or(err, gzip.ErrHeader)
+	return cmp.Or(err, errTrailer)
 }
 
 func (r *paddedGzip) openMember() error {

@@ -52,11 +52,24 @@ func (s *stream) checkRaw(head, tail []byte) error {
 	if remedy == "" {
 		return nil
 	}
-	override := "--raw imports the input's bytes as they are"
-	if s.compression != "" {
-		override = "to import that content as it is, decompress it first, because --raw does not decompress"
+	return fmt.Errorf("%w: %s looks like %s; %s", block.ErrFormat, s.content(), remedy, s.override())
+}
+
+// checkLength returns ErrCorrupt if an image is shorter than its header says.
+func (s *stream) checkLength(length int64) error {
+	if length >= s.header.length {
+		return nil
 	}
-	return fmt.Errorf("%w: %s looks like %s; %s", block.ErrFormat, s.content(), remedy, override)
+	return fmt.Errorf("%w: %s is truncated: it has %d bytes, but %s needs %d: get the whole image; %s",
+		block.ErrCorrupt, s.content(), length, s.header.name, s.header.length, s.override())
+}
+
+// override says how to import an image that a check has refused.
+func (s *stream) override() string {
+	if s.compression != "" {
+		return "to import that content as it is, decompress it first, because --raw does not decompress"
+	}
+	return "--raw imports the input's bytes as they are"
 }
 
 // foreignFormat names the format that starts with head, with the remedy, or returns "".

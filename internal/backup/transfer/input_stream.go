@@ -36,13 +36,15 @@ func (r pipeReader) Read(p []byte) (int, error) {
 }
 
 // stream is one pass over an image that can be read only in order. It ends with io.EOF only if the
-// decompressor is satisfied and the image has no foreign footer.
+// decompressor is satisfied, and the image is as long as its header says and has no foreign footer.
 type stream struct {
 	ctx         context.Context
 	name        string
 	raw         bool
 	compression string // "": none
 	from        io.Reader
+	header      header // the image's; zero until the first bytes have been examined
+	length      int64  // of what has been read
 	tail        []byte // the last tailSize bytes
 	err         error  // of the last read; final
 }
@@ -76,6 +78,7 @@ func (s *stream) Read(p []byte) (int, error) {
 		return 0, s.err
 	}
 	n, err := s.from.Read(p)
+	s.length += int64(n)
 	s.tail = append(s.tail, p[max(0, n-tailSize):n]...)
 	s.tail = slices.Delete(s.tail, 0, max(0, len(s.tail)-tailSize))
 	switch {
@@ -85,7 +88,7 @@ func (s *stream) Read(p []byte) (int, error) {
 	case s.raw:
 		s.err = io.EOF
 	default:
-		s.err = cmp.Or(s.checkRaw(nil, s.tail), io.EOF)
+		s.err = cmp.Or(s.checkRaw(nil, s.tail), s.checkLength(s.length), io.EOF)
 	}
 	return n, s.err
 }
@@ -97,6 +100,11 @@ func (s *stream) explain(err error) error {
 	}
 	if feature := unsupportedFeature(err); feature != "" {
 		return fmt.Errorf("%w: %s uses %s, which is unsupported: decompress it first with `%s -d`", block.ErrFormat, s.name, feature, s.compression)
+	}
+	if isTrailer(err) { // to ignore it could drop the rest of the image
+		return fmt.Errorf("%w: %s has trailing bytes after complete %s data, which holds %d bytes: they may be a signature or padding, "+
+			"or more data with a damaged start; if the file matches its published checksum, decompress it first with `%s -dc`",
+			block.ErrFormat, s.name, s.compression, s.length, s.compression)
 	}
 	return fmt.Errorf("%w: %s is truncated or damaged (%v): get it again, or, if `%s -t` accepts it, decompress it first",
 		block.ErrCorrupt, s.name, err, s.compression)

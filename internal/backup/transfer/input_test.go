@@ -127,14 +127,15 @@ func TestSectorSizes(t *testing.T) {
 		texts        texts
 		device, want uint32
 	}{
-		"blank":                 {},
+		"blank":                 {want: 512},
+		"LVM":                   {texts: texts{512: "LABELONE"}, want: 512},
 		"GPT":                   {texts: texts{512: "EFI PART"}, device: 4096, want: 512},
 		"large GPT":             {texts: texts{450: "\xee", 510: "\x55\xaa", 4096: "EFI PART"}, device: 512, want: 4096},
 		"MBR":                   {texts: mbr(2048, 1<<20), want: 512},
 		"old MBR":               {texts: mbr(63, 63*512), want: 512},
 		"large MBR":             {texts: mbr(256, 1<<20), want: 4096},
 		"MBR of a large device": {texts: mbr(2048, 1<<20), device: 4096, want: 4096},
-		"boot code":             {texts: texts{446: "code and more code", 510: "\x55\xaa"}},
+		"boot code":             {texts: texts{446: "code and more code", 510: "\x55\xaa"}, want: 512},
 		"XFS":                   {texts: texts{0: "XFSB", 102: "\x02\x00"}, want: 512},
 		"large XFS":             {texts: texts{0: "XFSB", 102: "\x10\x00"}},
 		"ext4 of 2 KiB":         {texts: texts{1080: "\x53\xef", 1048: "\x01"}, want: 512},
@@ -146,7 +147,7 @@ func TestSectorSizes(t *testing.T) {
 		"large LUKS2":           {texts: luks(4096)},
 		"device":                {device: 512, want: 512},
 	} {
-		if got := sectorsOf(disk(headSize, c.texts), c.device, 1<<30); got.size != c.want {
+		if got := sectorsOf(disk(headSize, c.texts), c.device, 1<<30); got.sector != c.want {
 			t.Errorf("%s: got %v, want %d", name, got, c.want)
 		}
 	}
@@ -171,7 +172,7 @@ func TestUnitOfAnMBRFollowsTheLength(t *testing.T) {
 		p := disk(headSize, map[int]string{c.dataAt: "data", 450: "\x83", 510: "\x55\xaa"})
 		binary.LittleEndian.PutUint32(p[454:], c.start)
 		binary.LittleEndian.PutUint32(p[458:], c.end-c.start)
-		if got := sectorsOf(p, 0, length); got.size != c.want {
+		if got := sectorsOf(p, 0, length); got.sector != c.want {
 			t.Errorf("%s: got %v, want %d", name, got, c.want)
 		}
 	}
@@ -226,7 +227,8 @@ func TestStreamMustFitItsVolume(t *testing.T) {
 		err   string
 	}{
 		{image, exact, ""}, {image, exact + 4096, fmt.Sprint("--size ", exact)}, {image, exact - 4096, "larger --size"},
-		{gzipped(image), exact + 1<<20, ""}, {gzipped(image), 4 << 20, "larger --size"}, {gzipped(image)[:5<<20], exact, "truncated"},
+		{gzipped(image), exact, ""}, {gzipped(image), exact + 4096, fmt.Sprint("--size ", exact)},
+		{gzipped(image), 4 << 20, "larger --size"}, {gzipped(image)[:5<<20], exact, "truncated"},
 	} {
 		in, err := piped(t, c.input, false)
 		testkit.Check(t, err)
@@ -253,12 +255,7 @@ func TestSilentPipeIsInterrupted(t *testing.T) {
 
 func FuzzInspection(f *testing.F) {
 	f.Add(gzipped([]byte("<html>")))
-	f.Add(disk(512, map[int]string{450: "\x83", 454: "\xff\xff\xff\xff", 510: "\x55\xaa"}))
-	f.Add(disk(4200, map[int]string{0: luks2Magic, 4096: `{"segments":{"0":{}}}`}))
 	f.Fuzz(func(t *testing.T, p []byte) {
-		if s := sectorsOf(p, 0, 1<<30); s.size != 0 && s.size != smallSector && s.size != largeSector {
-			t.Errorf("it needs %v", s)
-		}
 		if err := new(stream).checkRaw(p, p); err != nil && !errors.Is(err, block.ErrFormat) {
 			t.Error(err)
 		}

@@ -56,7 +56,7 @@ func TestPaddingAndFrames(t *testing.T) {
 	}{
 		"gzip and one zero":            {slices.Concat(member, zeros[:1]), nil},
 		"gzip and many zeros":          {slices.Concat(gzipped(nil), member, zeros), nil},
-		"gzip with a zeroed member":    {slices.Concat(member, zeros, member), block.ErrCorrupt},
+		"gzip with a zeroed member":    {slices.Concat(member, zeros, member), block.ErrFormat},
 		"gzip cut in a name":           {slices.Concat(member, []byte("\x1f\x8b\x08\x08\x00\x00\x00\x00\x00\x03na")), block.ErrCorrupt},
 		"zstd after a skippable frame": {[]byte("\x5e\x2a\x4d\x18\x01\x00\x00\x00x" + frame("\x00")), nil},
 		"zstd with a window of 2 GiB":  {[]byte(frame("\xa8")), nil},

@@ -18,18 +18,21 @@ func ImportCommand(a *app.App) *cobra.Command {
 		Long: `Create a volume from a raw image: a file, a block device that is not in use, or -
 for standard input. It may be compressed with gzip, zstd, xz or bzip2. Holes and
 zeros take no space. The block size defaults to the sector size that the image
-needs. The volume cannot be used until it is complete. Repeating the command
-resumes the import of an unchanged, uncompressed file, and restarts any other.
+needs, or to 512 if it does not say. The volume cannot be used until it is
+complete. Repeating the command resumes the import of an unchanged, uncompressed
+file, and restarts any other.
 
-A pipe needs --size: the image's, rounded up to 4096 bytes, or at least that if
-it is compressed. An import of a pipe that may still be running is not restarted.
+The command refuses an image that is shorter than its partition table or file
+system says. A pipe must fill --size: give the length of the decompressed image,
+rounded up to 4096 bytes. An import of a pipe that may still be running is not
+restarted.
 
 With --encrypted, the image must be a LUKS2 container, such as the export of an
 encrypted volume.`,
 		Example: "  gabion volume import db db.img --replicas 3\n  ssh old-host gzip -c /srv/db.img | gabion volume import db - --size 20GiB",
 	}
 	flags := addNewVolumeFlags(cmd, "image")
-	cmd.Flags().BoolVar(&raw, "raw", false, "import the bytes as they are, even if they look like qcow2, an archive or compressed data")
+	cmd.Flags().BoolVar(&raw, "raw", false, "import the bytes as they are, even if they look truncated, or like qcow2, an archive or compressed data")
 	cmd.RunE = longAction(a, "importing", func(ctx context.Context, args []string, m *meter) error {
 		in, err := flags.request(args[0])
 		if err != nil {
