@@ -30,8 +30,21 @@ type podMonitorSpec struct {
 	Endpoints []struct {
 		Port        string       `json:"port"`
 		Interval    string       `json:"interval"`
+		Scheme      string       `json:"scheme"`
+		TLS         scrapeTLS    `json:"tlsConfig"`
 		Relabelings []relabeling `json:"relabelings"`
 	} `json:"podMetricsEndpoints"`
+}
+
+type scrapeTLS struct {
+	ServerName string                   `json:"serverName"`
+	CA         secretSource             `json:"ca"`
+	Cert       secretSource             `json:"cert"`
+	Key        corev1.SecretKeySelector `json:"keySecret"`
+}
+
+type secretSource struct {
+	Secret corev1.SecretKeySelector `json:"secret"`
 }
 
 type relabeling struct {
@@ -138,6 +151,26 @@ func TestPodMonitors(t *testing.T) {
 				t.Errorf("it scrapes %v, not %v", got, want)
 			}
 		})
+	}
+}
+
+// Only the servers accept TLS, and only their metrics have names.
+func TestPodMonitorsWithCredentials(t *testing.T) {
+	file := corev1.SecretKeySelector{LocalObjectReference: corev1.LocalObjectReference{Name: "1"}, Key: "credentials.pem"}
+	for secret, secured := range map[string]string{"": "", "1": "gabion-server"} {
+		m := renderMonitored(t, scraper+`monitoring: {podMonitor: {enabled: true, nodes: true, credentialsSecret: "`+secret+`"}}`)
+		if len(m.monitors) != 3 {
+			t.Fatalf("there are %d PodMonitors", len(m.monitors))
+		}
+		for _, monitor := range m.monitors {
+			scheme, want := "", scrapeTLS{}
+			if monitor.Metadata.Name == secured {
+				scheme, want = "https", scrapeTLS{"cluster.gabion.internal", secretSource{file}, secretSource{file}, file}
+			}
+			if got := monitor.Spec.Endpoints[0]; got.Scheme != scheme || got.TLS != want {
+				t.Errorf("Secret %q, %s: the endpoint is %+v", secret, monitor.Metadata.Name, got)
+			}
+		}
 	}
 }
 

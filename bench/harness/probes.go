@@ -59,20 +59,25 @@ func (l load) countCalls(ctx context.Context, j job) (float64, error) {
 // profile saves a CPU profile of each Go server in a file whose name starts with prefix.
 func (l load) profile(ctx context.Context, prefix string, length time.Duration) error {
 	var servers errgroup.Group
+	client := &http.Client{Transport: &http.Transport{TLSClientConfig: l.targets[0].PprofTLS, DisableKeepAlives: true}}
 	for i, url := range l.targets[0].Pprof {
 		servers.Go(func() error {
-			return download(ctx, fmt.Sprintf("%s/profile?seconds=%.0f", url, max(1, length.Seconds())), fmt.Sprintf("%s-n%d.pprof", prefix, i+1))
+			return download(ctx, client, fmt.Sprintf("%s/profile?seconds=%.0f", url, max(1, length.Seconds())), fmt.Sprintf("%s-n%d.pprof", prefix, i+1))
 		})
 	}
 	return servers.Wait()
 }
 
-func download(ctx context.Context, url, path string) error {
+func download(ctx context.Context, client *http.Client, url, path string) error {
 	request, err := http.NewRequestWithContext(ctx, http.MethodGet, url, nil)
 	if err != nil {
 		return err
 	}
-	response, err := http.DefaultClient.Do(request)
+	response, err := client.Do(request)
+	if errors.Is(err, http.ErrSchemeMismatch) { // releases up to 0.5.0 have no TLS on this port
+		request.URL.Scheme = "http"
+		response, err = client.Do(request)
+	}
 	if err != nil {
 		return err
 	}

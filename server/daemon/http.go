@@ -8,6 +8,7 @@ import (
 	"net"
 	"net/http"
 	"net/http/pprof"
+	"sync/atomic"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -30,20 +31,30 @@ type HTTPConfig struct {
 }
 
 // HTTP serves /metrics, /healthz, /readyz and, to this machine only,
-// /debug/pprof/ and /faults.
+// /debug/pprof/ and /faults. Profiles, and names in the metrics, need credentials: see Authenticate.
 type HTTP struct {
 	server http.Server
 	done   chan error
+	access atomic.Pointer[httpAccess]
 }
 
 // NewHTTP returns a server that Start starts.
 func NewHTTP(c HTTPConfig) *HTTP {
-	mux := http.NewServeMux()
-	mux.Handle("GET /metrics", promhttp.HandlerFor(c.Metrics, promhttp.HandlerOpts{
+	h := &HTTP{done: make(chan error, 1)}
+	options := promhttp.HandlerOpts{
 		ErrorLog:            slog.NewLogLogger(c.Log.Handler(), slog.LevelWarn),
 		MaxRequestsInFlight: 4,
 		Timeout:             30 * time.Second,
-	}))
+	}
+	named, unnamed := promhttp.HandlerFor(c.Metrics, options), promhttp.HandlerFor(withoutNames(c.Metrics), options)
+	mux := http.NewServeMux()
+	mux.HandleFunc("GET /metrics", func(w http.ResponseWriter, r *http.Request) {
+		if h.refusal(r) == nil {
+			named.ServeHTTP(w, r)
+		} else { // also with expired credentials, so that the alerts keep working
+			unnamed.ServeHTTP(w, r)
+		}
+	})
 	mux.HandleFunc("GET /healthz", func(w http.ResponseWriter, _ *http.Request) { fmt.Fprintln(w, "ok") })
 	mux.HandleFunc("GET /readyz", func(w http.ResponseWriter, _ *http.Request) {
 		if err := c.Ready(); err != nil {
@@ -53,25 +64,33 @@ func NewHTTP(c HTTPConfig) *HTTP {
 		fmt.Fprintln(w, "ok")
 	})
 	mux.Handle("/faults", localOnly(faultHandler(c.Faults, c.Log)))
-	mux.Handle("GET /debug/pprof/", localOnly(http.HandlerFunc(pprof.Index)))
-	mux.Handle("GET /debug/pprof/cmdline", localOnly(http.HandlerFunc(pprof.Cmdline)))
-	mux.Handle("GET /debug/pprof/profile", localOnly(http.HandlerFunc(pprof.Profile)))
-	mux.Handle("GET /debug/pprof/symbol", localOnly(http.HandlerFunc(pprof.Symbol)))
-	mux.Handle("GET /debug/pprof/trace", localOnly(http.HandlerFunc(pprof.Trace)))
-	return &HTTP{done: make(chan error, 1), server: http.Server{
+	for name, profile := range map[string]http.HandlerFunc{
+		"": pprof.Index, "cmdline": pprof.Cmdline, "profile": pprof.Profile, "symbol": pprof.Symbol, "trace": pprof.Trace,
+	} {
+		mux.Handle("GET /debug/pprof/"+name, localOnly(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			if err := h.refusal(r); err != nil && c.Faults == nil { // fault injection trusts all local users
+				http.Error(w, err.Error(), http.StatusForbidden)
+				return
+			}
+			profile(w, r)
+		})))
+	}
+	h.server = http.Server{
 		Handler:           mux,
+		ConnContext:       withConn,
 		ReadHeaderTimeout: 5 * time.Second,
 		IdleTimeout:       time.Minute,
 		MaxHeaderBytes:    16 << 10,
 		// Malformed requests from arbitrary clients are routine, so log them at debug level.
 		ErrorLog: slog.NewLogLogger(c.Log.Handler(), slog.LevelDebug),
-	}}
+	}
+	return h
 }
 
 // Start serves l until Stop. failed is called if serving ends for another reason.
 func (h *HTTP) Start(l net.Listener, failed func(error)) {
 	go func() {
-		err := h.server.Serve(l)
+		err := h.server.Serve(dualListener{l, h})
 		if !errors.Is(err, http.ErrServerClosed) {
 			failed(fmt.Errorf("%w: http listener: %v", block.ErrIO, err))
 		}

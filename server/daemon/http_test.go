@@ -42,7 +42,8 @@ func TestHTTP(t *testing.T) {
 		{"not ready", notReady, there, "GET", "/readyz", "", 503, "no disk is open"},
 		{"healthy though not ready", notReady, there, "GET", "/healthz", "", 200, "ok"},
 		{"metrics", ok, there, "GET", "/metrics", "", 200, ""},
-		{"pprof here", ok, here, "GET", "/debug/pprof/", "", 200, "goroutine"},
+		{"pprof without credentials", ok, here, "GET", "/debug/pprof/", "", 403, "credentials"},
+		{"pprof with fault injection", injecting, here, "GET", "/debug/pprof/", "", 200, "goroutine"},
 		{"pprof from elsewhere", ok, there, "GET", "/debug/pprof/heap", "", 403, "this machine only"},
 		{"no such page", ok, here, "GET", "/", "", 404, ""},
 		{"faults refused", ok, here, "POST", "/faults", `{"point":"disk.sync"}`, 403, "--fault-injection"},
@@ -87,7 +88,7 @@ func TestFaultHitThroughHTTP(t *testing.T) {
 func TestHTTPStop(t *testing.T) {
 	l, err := ListenTCP("127.0.0.1", 0, "--http-port")
 	testkit.Check(t, err)
-	h := NewHTTP(HTTPConfig{Metrics: prometheus.NewRegistry(), Ready: func() error { return nil }, Log: quiet})
+	h := NewHTTP(HTTPConfig{Metrics: prometheus.NewRegistry(), Ready: func() error { return nil }, Faults: &fault.Set{}, Log: quiet})
 	h.Start(l, func(err error) { t.Errorf("failed: %v", err) })
 	profile := make(chan error, 1)
 	answered := make(chan struct{})

@@ -95,18 +95,15 @@ func startCSIController(t *testing.T, s *cluster.Server) (string, csi.IdentityCl
 type promServer string
 
 // startPrometheus uses the configuration that the manual gives for plain machines, and the rules as
-// they are shipped.
-func startPrometheus(t *testing.T, servers []string, controller string) promServer {
+// they are shipped. It appends more to the configuration.
+func startPrometheus(t *testing.T, servers []string, more string) promServer {
 	t.Helper()
 	example := regexp.MustCompile("(?s)```yaml\n(rule_files.*?)```").FindStringSubmatch(sourceFile(t, "docs/operate/alerts.md"))
 	if example == nil {
 		t.Fatal("docs/operate/alerts.md has no configuration of Prometheus")
 	}
-	config := strings.Replace(example[1], "n1:7480, n2:7480, n3:7480", strings.Join(servers, ", "), 1) + fmt.Sprintf(`
-  - job_name: gabion-controller
-    static_configs: [{targets: [%q], labels: {gabion_cluster: %s}}]
-global: {scrape_interval: 1s, evaluation_interval: 1s}
-`, controller, manualCluster)
+	config := strings.Replace(example[1], "n1:7480, n2:7480, n3:7480", strings.Join(servers, ", "), 1) + more +
+		"global: {scrape_interval: 1s, evaluation_interval: 1s}\n"
 	if strings.Contains(config, ":7480") {
 		t.Fatalf("the manual's targets have changed:\n%s", config)
 	}

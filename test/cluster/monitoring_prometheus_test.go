@@ -55,7 +55,10 @@ func startScraped(t *testing.T) *scraped {
 		c.targets = append(c.targets, fmt.Sprint("127.0.0.1:", s.Ports.HTTP))
 	}
 	controller, plugin := startCSIController(t, c.at)
-	c.prometheus = startPrometheus(t, c.targets, controller)
+	c.prometheus = startPrometheus(t, c.targets, fmt.Sprintf(`
+  - job_name: gabion-controller
+    static_configs: [{targets: [%q], labels: {gabion_cluster: %s}}]
+`, controller, manualCluster))
 	c.targets, c.plugin, c.device = append(c.targets, controller), plugin, c.Follow(t, c.uris)
 	c.work(t)
 

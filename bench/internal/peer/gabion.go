@@ -157,14 +157,17 @@ func (g *Gabion) clientHome() string { return filepath.Join(g.setup.Dir, "client
 // target returns the Target for a URI of this cluster.
 func (g *Gabion) target(uri string) Target {
 	var t Target
+	scheme := "http"
 	if g.TLS {
+		scheme = "https"
+		t.PprofTLS, _ = g.Servers[0].Credentials().ClientTLS() // without it, a download fails with the reason
 		uri, _, _ = strings.Cut(uri, "?")
 		t.Home = g.clientHome()
 	}
 	t.Options = NBD(uri).Options
 	for _, s := range g.Servers {
 		t.PIDs = append(t.PIDs, s.PID())
-		t.Pprof = append(t.Pprof, fmt.Sprintf("http://%s:%d/debug/pprof", s.Host(), s.Ports.HTTP))
+		t.Pprof = append(t.Pprof, fmt.Sprintf("%s://%s:%d/debug/pprof", scheme, s.Host(), s.Ports.HTTP))
 	}
 	return t
 }

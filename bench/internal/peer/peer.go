@@ -3,6 +3,7 @@ package peer
 
 import (
 	"context"
+	"crypto/tls"
 	"os/exec"
 	"strings"
 )
@@ -106,6 +107,8 @@ type Target struct {
 	PIDs    []int    // the processes whose CPU time counts as the server's
 	Home    string   // holds the credentials of a libnbd client that uses TLS
 	Pprof   []string // the URLs of the servers' Go profile handlers
+	// PprofTLS has the credentials for those URLs that need TLS.
+	PprofTLS *tls.Config
 	// Files are the replicas of a volume that fio replicates itself. Only the floor has them.
 	Files []string
 }

@@ -99,6 +99,8 @@ func (s *Server) startTLS(context.Context) error {
 	for _, port := range guardedPorts {
 		s.guards[port] = socket.NewGuard(s.trust.Policy(port), s.log)
 	}
+	http := s.trust.Policy(trust.HTTP)
+	s.http.Authenticate(http.ServerTLS, http.Admit)
 	s.registry.MustRegister(process.Collector(s.tlsMetrics))
 	return nil
 }

@@ -77,6 +77,9 @@ monitoring:
     enabled: false # also set networkPolicy.metricsFrom
     labels: {} # for the podMonitorSelector of your Prometheus, such as {release: prometheus}
     interval: 30s
+    # A Secret with read-only credentials under the key credentials.pem. Without it, the metrics have
+    # ids in place of the names of volumes, claims and namespaces.
+    credentialsSecret: ""
     # true also scrapes the node plugins. They then serve node.httpPort on all addresses of their
     # nodes, where only the nodes' firewall restricts access.
     nodes: false

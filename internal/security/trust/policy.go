@@ -15,13 +15,15 @@ import (
 // Port is a kind of connection that a server accepts.
 type Port = metapb.PlainConnections_Port
 
-// The ports. Relays share the TCP port of NBD.
+// The ports. Relays share the TCP port of NBD. HTTP also serves the clients that it does not admit,
+// so it is not among the ports that report plain connections.
 const (
 	Metadata = metapb.PlainConnections_METADATA
 	Raft     = metapb.PlainConnections_RAFT
 	Replica  = metapb.PlainConnections_REPLICA
 	NBD      = metapb.PlainConnections_NBD
 	Relay    = metapb.PlainConnections_RELAY
+	HTTP     = metapb.PlainConnections_PORT_UNSPECIFIED
 )
 
 // portRules lists the roles that each port admits. The metadata service decides call by call.
@@ -33,6 +35,9 @@ var portRules = map[Port]struct {
 	Replica: {"the replica port", []metapb.Identity_Role{metapb.Identity_SERVER}},
 	Relay:   {"relaying", []metapb.Identity_Role{metapb.Identity_SERVER}},
 	NBD:     {"NBD", []metapb.Identity_Role{metapb.Identity_SERVER, metapb.Identity_NODE, metapb.Identity_ADMIN}},
+	HTTP: {"this page", []metapb.Identity_Role{
+		metapb.Identity_SERVER, metapb.Identity_NODE, metapb.Identity_ADMIN, metapb.Identity_CONTROLLER, metapb.Identity_READ_ONLY,
+	}},
 }
 
 // Policy returns the policy of one of the server's ports.

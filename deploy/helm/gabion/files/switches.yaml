@@ -8,6 +8,7 @@ controller.fenceDeadNodes.enabled:
 monitoring.dashboard.enabled:
   monitoring.dashboard.labels:
 monitoring.podMonitor.enabled:
+  monitoring.podMonitor.credentialsSecret:
   monitoring.podMonitor.interval: 30s
   monitoring.podMonitor.labels:
   monitoring.podMonitor.nodes:

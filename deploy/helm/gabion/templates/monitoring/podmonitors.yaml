@@ -14,6 +14,15 @@ spec:
   podMetricsEndpoints:
     - port: http
       interval: {{ $m.interval | default "30s" }}
+      {{- if and $m.credentialsSecret (eq $component "server") }}
+      {{- $file := dict "name" $m.credentialsSecret "key" "credentials.pem" | toJson }}
+      scheme: https
+      tlsConfig:
+        serverName: cluster.gabion.internal
+        ca: {secret: {{ $file }}}
+        cert: {secret: {{ $file }}}
+        keySecret: {{ $file }}
+      {{- end }}
       relabelings:
         - {action: replace, targetLabel: job, replacement: gabion-{{ $component }}}
         - {action: replace, targetLabel: gabion_cluster, replacement: {{ include "gabion.monitoring.cluster" $ | quote }}}
