@@ -68,9 +68,11 @@ func (d *draft) removeDisk(c *metapb.RemoveDisk) error {
 	case mustBeEmpty:
 		return reclaimable.mark(fmt.Errorf("%w: disk %s holds data of %s: to swap it for a new one, run `gabion disk replace %[2]s`; "+
 			"if other disks can take its data, run `gabion disk drain %[2]s --wait` first", block.ErrInUse, id, volumeList(names)))
+	case reclaimable != nil:
+		return reclaimable.mark(fmt.Errorf("%w: disk %s holds data of %s that no working disk has in sync: bring a replica back", block.ErrInUse, id, volumeList(names)))
 	default:
-		return reclaimable.mark(fmt.Errorf("%w: disk %s holds data of %s that no working disk has in sync: %s",
-			block.ErrInUse, id, volumeList(names), remedy.NoReplica(d.VolumeByName(slices.Min(names)).GetId())))
+		return fmt.Errorf("%w: disk %s holds data of %s that no working disk has in sync: %s",
+			block.ErrInUse, id, volumeList(names), remedy.NoReplica(d.VolumeByName(slices.Min(names)).GetId()))
 	}
 	next := proto.CloneOf(old.Disk)
 	next.Node, next.State, next.Available, next.Problem = "", metapb.Disk_FAILED, 0, "it was removed"

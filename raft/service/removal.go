@@ -3,7 +3,9 @@ package service
 import (
 	"context"
 	"errors"
+	"fmt"
 
+	"github.com/gabion-storage/gabion/internal/base/remedy"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
@@ -13,14 +15,21 @@ type reclaimableRefusal interface {
 	Reclaimable() map[string]bool // their ids
 }
 
-// proposeRemoval commits a command that takes disks out of the cluster. Reclaimable data yields to
-// it, so the caller must have made all its own checks.
+// proposeRemoval commits a command that takes disks out of the cluster. Reclaimable data may yield
+// to it, so the caller must have made all its own checks.
 func (s *Service) proposeRemoval(ctx context.Context, c *metapb.Command, disks ...string) error {
 	_, err := s.propose(ctx, c)
 	if refusal, ok := errors.AsType[reclaimableRefusal](err); ok {
 		plan, _ := s.mover.CurrentPlan(s.machine.View())
 		if err = s.reclaimer.ForRemoval(ctx, disks, refusal.Reclaimable(), plan); err == nil {
 			_, err = s.propose(ctx, c)
+		}
+	}
+	if refusal, ok := errors.AsType[reclaimableRefusal](err); ok {
+		for vol := range s.machine.View().Deleted() {
+			if refusal.Reclaimable()[vol.GetId()] {
+				return fmt.Errorf("%w; %s", err, remedy.Purge(vol.GetId()))
+			}
 		}
 	}
 	return err

@@ -4,10 +4,13 @@ import (
 	"fmt"
 	"math"
 	"regexp"
+	"slices"
+	"strings"
 	"testing"
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/testkit"
+	"github.com/gabion-storage/gabion/raft/internal/leader"
 	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
@@ -28,11 +31,18 @@ func leftFree(bytes int64, nodes ...int) func(*removalCase) {
 	}
 }
 
+// settled lets the leader plan until it trusts the sizes that it has.
+func settled(c *removalCase) {
+	testkit.Must(c.service.planRound())
+	c.clock.pass(leader.ReportsSettle)
+	c.beat(c.disks...)
+}
+
 func drainLast(c *removalCase) { c.drain(&metapb.DrainRequest{Node: "n3"}) }
 
 func TestRemovalRulesForDeletedVolumes(t *testing.T) {
 	type changes = removalChanges
-	const done = "<nil>"
+	const done, purge = "<nil>", ".*gabion volume purge"
 	node := func(c *removalCase) string {
 		return fmt.Sprint(errorOf(c.service.RemoveNode(c.t.Context(), &metapb.RemoveNodeRequest{Name: "n3"})))
 	}
@@ -48,29 +58,33 @@ func TestRemovalRulesForDeletedVolumes(t *testing.T) {
 		outcome  string
 		left     int // replicas of the deleted volume
 	}{
-		"node, surplus replica":          {3, changes{down}, node, done, 2},
-		"node, the other one is down":    {2, changes{onlyUp(1)}, node, done, 1},
-		"node, last copy":                {1, changes{down}, node, done, 0},
-		"node, drained too late":         {1, changes{down, drainLast}, node, done, 0},
-		"node, still up":                 {1, nil, node, "stop its server", 1},
-		"node, with a live volume":       {1, changes{live, down}, node, `data of volume "single":`, 1},
-		"disk, surplus replica":          {3, nil, disk, done, 2},
-		"disk, drained, surplus replica": {3, changes{drainLast}, disk, done, 2},
-		"disk, last copy":                {1, nil, disk, done, 0},
-		"disk, failed":                   {1, changes{failedDisk(3)}, disk, done, 0},
-		"disk, both have failed":         {2, changes{failedDisk(2), failedDisk(3)}, disk, done, 0},
-		"disk, the last copy can move":   {1, changes{drainLast}, disk, "--wait", 1},
-		"disk, it cannot move":           {1, changes{full, drainLast}, disk, done, 0},
-		"disk, its target restarts":      {1, changes{leftFree(gib, 1), drainLast, onlyUp(1, 3)}, disk, "--wait", 1},
-		"disk, a full node restarts":     {1, changes{full, drainLast, onlyUp(1, 3)}, disk, done, 0},
-		"disk, with a live volume":       {3, changes{live}, disk, `data of volume "single":`, 3},
-		"swap, the last copy can move":   {1, changes{drainLast}, swap, "moves 1", 1},
-		"swap, it cannot move":           {1, changes{full, drainLast}, swap, "removed", 0},
-		"swap, failed":                   {1, changes{failedDisk(3)}, swap, "removed", 0},
-		"swap, with a live volume":       {1, changes{live, failedDisk(3)}, swap, "refused.*single", 1},
+		"node, surplus replica":         {3, changes{down}, node, "node drain" + purge, 3},
+		"node, drained without a spare": {3, changes{down, drainLast}, node, done, 2},
+		"node, the other one is down":   {2, changes{onlyUp(1), drainLast}, node, purge, 2},
+		"node, last copy":               {1, changes{down}, node, purge, 1},
+		"node, drained too late":        {1, changes{down, drainLast}, node, purge, 1},
+		"node, still up":                {1, nil, node, "stop its server", 1},
+		"node, with a live volume":      {1, changes{live, down}, node, `data of volume "single":`, 1},
+		"disk, surplus replica":         {3, nil, disk, "--wait" + purge, 3},
+		"disk, drained without a spare": {3, changes{drainLast}, disk, done, 2},
+		"disk, the replica can move":    {2, changes{drainLast}, disk, "--wait", 2},
+		"disk, last copy":               {1, nil, disk, "--wait" + purge, 1},
+		"disk, failed":                  {1, changes{failedDisk(3)}, disk, "bring a replica back; if the deleted", 1},
+		"disk, both have failed":        {2, changes{failedDisk(2), failedDisk(3)}, disk, purge, 2},
+		"disk, the last copy can move":  {1, changes{drainLast}, disk, "--wait", 1},
+		"disk, it cannot move":          {1, changes{full, drainLast}, disk, done, 0},
+		"disk, the leader is new":       {1, changes{full, drainLast, newLeader}, disk, "--wait", 1},
+		"disk, its target restarts":     {1, changes{leftFree(gib, 1), drainLast, onlyUp(1, 3)}, disk, "--wait", 1},
+		"disk, a full node restarts":    {1, changes{full, drainLast, onlyUp(1, 3)}, disk, done, 0},
+		"disk, with a live volume":      {3, changes{live}, disk, `data of volume "single":`, 3},
+		"swap, the last copy can move":  {1, changes{drainLast}, swap, "moves 1", 1},
+		"swap, it cannot move":          {1, changes{full, drainLast}, swap, "removed", 0},
+		"swap, its target restarts":     {1, changes{leftFree(gib, 1), drainLast, onlyUp(1, 3)}, swap, "waits", 1},
+		"swap, failed":                  {1, changes{failedDisk(3)}, swap, "refused" + purge, 1},
+		"swap, with a live volume":      {1, changes{live, failedDisk(3)}, swap, "refused.*single", 1},
 	} {
 		t.Run(name, func(t *testing.T) {
-			c := newRemovalCase(t, row.replicas, append(changes{deleted("v")}, row.changes...)...)
+			c := newRemovalCase(t, row.replicas, append(changes{settled, deleted("v")}, row.changes...)...)
 			outcome, left := row.remove(c), 0
 			v := c.service.machine.View()
 			for vol := range v.Deleted() {
@@ -129,8 +143,38 @@ func TestGoneNodeIsRemovedDespiteDeletedVolumes(t *testing.T) {
 		c.clock.pass(time.Second)
 		c.beat(c.disks[:2]...)
 		testkit.Check(t, departures.Round(t.Context(), 1))
+		testkit.Must(c.service.planRound())
+		testkit.Check(t, c.service.reclaimer.Round(t.Context(), 1))
 	}
 	if c.service.machine.View().Node("n3") != nil {
 		t.Error("the node stays")
+	}
+}
+
+func TestCheckStopRulesForDeletedVolumes(t *testing.T) {
+	type changes = removalChanges
+	cordoned := func(c *removalCase) {
+		for _, node := range []string{"n1", "n2"} {
+			testkit.Must(c.service.propose(c.t.Context(), &metapb.Command{Kind: &metapb.Command_CordonNode{CordonNode: &metapb.CordonNode{Name: node, Cordoned: true}}}))
+		}
+	}
+	for name, row := range map[string]struct {
+		replicas int
+		changes  changes
+		waits    string
+	}{
+		"it has other replicas":  {3, nil, ""},
+		"one of them is out":     {3, changes{replicaOut(2)}, "see `gabion rebalance`"},
+		"its last copy moves":    {1, nil, "see `gabion rebalance`"},
+		"the room is cordoned":   {1, changes{cordoned}, "undo the cordon"},
+		"no other disk has room": {1, changes{leftFree(gib, 1, 2)}, ""},
+	} {
+		t.Run(name, func(t *testing.T) {
+			c := newRemovalCase(t, row.replicas, slices.Concat(changes{settled}, row.changes, changes{deleted("v"), departing("n3", metapb.Departure_STOPPING)})...)
+			got := testkit.Must(c.CheckStop(t.Context(), &metapb.CheckStopRequest{Node: "n3"})).Obstacle
+			if (got == "") != (row.waits == "") || !strings.Contains(got, row.waits) {
+				t.Errorf("the obstacle is %q, want one with %q", got, row.waits)
+			}
+		})
 	}
 }

@@ -76,13 +76,12 @@ func TestCheckStopRules(t *testing.T) {
 		request *metapb.CheckStopRequest
 		want    string
 	}{
-		"it can stop":           {nil, &metapb.CheckStopRequest{Node: "n3"}, `"", <nil>`},
-		"the other is stopped":  {nil, &metapb.CheckStopRequest{Node: "n3", Stopped: []string{"n2"}}, "last usable replica"},
-		"the leader is new":     {removalChanges{newLeader}, &metapb.CheckStopRequest{Node: "n3"}, "last usable replica"},
-		"it leaves":             {removalChanges{departing("n3", metapb.Departure_LEAVING), (*removalCase).plan}, &metapb.CheckStopRequest{Node: "n3"}, "still has replicas"},
-		"the volume is deleted": {removalChanges{deleted("v")}, &metapb.CheckStopRequest{Node: "n3", Stopped: []string{"n2"}}, `"", <nil>`},
-		"the only voter":        {nil, &metapb.CheckStopRequest{Node: "n1"}, "needs its vote"},
-		"an unknown node":       {nil, &metapb.CheckStopRequest{Node: "n9"}, "not found"},
+		"it can stop":          {nil, &metapb.CheckStopRequest{Node: "n3"}, `"", <nil>`},
+		"the other is stopped": {nil, &metapb.CheckStopRequest{Node: "n3", Stopped: []string{"n2"}}, "last usable replica"},
+		"the leader is new":    {removalChanges{newLeader}, &metapb.CheckStopRequest{Node: "n3"}, "last usable replica"},
+		"it leaves":            {removalChanges{departing("n3", metapb.Departure_LEAVING), (*removalCase).plan}, &metapb.CheckStopRequest{Node: "n3"}, "still has replicas"},
+		"the only voter":       {nil, &metapb.CheckStopRequest{Node: "n1"}, "needs its vote"},
+		"an unknown node":      {nil, &metapb.CheckStopRequest{Node: "n9"}, "not found"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			r, err := newRemovalCase(t, 2, row.changes...).CheckStop(t.Context(), row.request)

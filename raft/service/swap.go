@@ -133,7 +133,7 @@ func (w *swap) retire(ctx context.Context) (*metapb.SwapProgress, error) {
 	w.swapMu.Lock()
 	defer w.swapMu.Unlock()
 	v, id := w.machine.View(), w.old.GetId()
-	risk := redundancy.Without(v, func(d *metapb.Disk) bool { return d.GetId() == id }, func(d *metapb.Disk) bool { return w.works(v, d) })
+	risk := redundancy.Without(v, query.Live, func(d *metapb.Disk) bool { return d.GetId() == id }, func(d *metapb.Disk) bool { return w.works(v, d) })
 	switch {
 	case w.works(v, w.old):
 		if moving, err := w.evacuate(ctx, v, risk); moving != nil || err != nil {
@@ -187,6 +187,7 @@ func (w *swap) evacuate(ctx context.Context, v *metadata.View, risk redundancy.R
 	stuck := slices.IndexFunc(plan.Blocked, func(p planner.Problem) bool {
 		return p.Disk == id && p.Reason != metapb.Move_POLICY && (risk.Last == nil || slices.Contains(risk.Last, v.Volume(p.Volume).GetName()))
 	})
+	awaits := slices.IndexFunc(plan.Blocked, func(p planner.Problem) bool { return p.Disk == id && p.Awaits })
 	switch {
 	case moving.Waiting != "":
 	case moving.Moves > 0 && v.Rebalance().GetPaused():
@@ -194,6 +195,8 @@ func (w *swap) evacuate(ctx context.Context, v *metadata.View, risk redundancy.R
 	case moving.Moves > 0 || stuck < 0:
 	case risk.Last != nil:
 		moving.Waiting = plan.Blocked[stuck].Remedy
+	case awaits >= 0:
+		moving.Waiting = plan.Blocked[awaits].Remedy
 	default:
 		return nil, nil
 	}

@@ -16,6 +16,11 @@ func NoReplica(volumeID string) string {
 	return fmt.Sprintf("bring a replica back; if none will return, see `gabion volume declare-lost %s`, or delete the volume", volumeID)
 }
 
+// Purge is for a deleted volume that holds up work on hardware.
+func Purge(volumeID string) string {
+	return fmt.Sprintf("if the deleted volume is not needed, run `gabion volume purge %s`", volumeID)
+}
+
 // Readmit is for a node that is down, and keeps its place in the cluster.
 func Readmit(node string) string {
 	return fmt.Sprintf("to reinstall or replace the machine under the same name, run `gabion node readmit %s`", text.ShellWord(node))

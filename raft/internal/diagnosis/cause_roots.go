@@ -28,7 +28,7 @@ func (d *diagnoser) findDownRacks() map[string][]string {
 
 func (d *diagnoser) findDownWithData() map[string]bool {
 	nodes := map[string]bool{}
-	for id := range query.Remaining(d.View, func(disk *metapb.Disk) bool { return !d.up[disk.GetNode()] }) {
+	for id := range d.View.Contents(func(disk *metapb.Disk) bool { return !d.up[disk.GetNode()] }) {
 		nodes[query.Disk(d.View, id).GetNode()] = true
 	}
 	return nodes

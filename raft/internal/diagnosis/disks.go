@@ -159,7 +159,7 @@ func (in *Input) progressCondition(d *metapb.Disk) *metapb.Condition {
 }
 
 // leftToMove returns what the draining and lost disks still hold, by id. Reclaimable data counts
-// while a drain can read it, because it then moves or yields soon.
+// while it can be read on some disk, because it then moves or yields.
 func (in *Input) leftToMove() map[string]metadata.Content {
 	drains := func(d *metapb.Disk) bool { return d.GetDrained() && !in.Nodes.Unreachable(in.View, d) }
 	left := in.View.Contents(drains)

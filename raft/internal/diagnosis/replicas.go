@@ -7,7 +7,6 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/gabion-storage/gabion/internal/base/remedy"
 	"github.com/gabion-storage/gabion/internal/base/text"
 	"github.com/gabion-storage/gabion/raft/internal/planner"
 	"github.com/gabion-storage/gabion/raft/internal/query"
@@ -291,7 +290,7 @@ func (in *Input) moveObstacle(id block.VolumeID, disk string) string {
 	name := volumeName(v.Volume(id))
 	if in.Nodes.Blocked(v, id) {
 		return fmt.Sprintf("Volume %s cannot move: part of it has no reachable in-sync replica to copy from: %s.",
-			name, remedy.NoReplica(id.String()))
+			name, query.NoReplica(v.Volume(id)))
 	}
 	if query.PlansMoves(v) {
 		return in.plannedObstacle(id, disk)

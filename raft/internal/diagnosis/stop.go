@@ -4,6 +4,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/gabion-storage/gabion/internal/base/remedy"
 	"github.com/gabion-storage/gabion/internal/base/text"
 	"github.com/gabion-storage/gabion/raft/internal/planner"
 	"github.com/gabion-storage/gabion/raft/internal/query"
@@ -58,9 +59,12 @@ func (in *Input) stopRisk(s Stop, q Quorum) string {
 	remains := func(node string) bool {
 		return node != name && !slices.Contains(s.Stopped, node) && in.Nodes.ConfirmedUp(node)
 	}
-	risk := redundancy.Without(in.View,
-		func(d *metapb.Disk) bool { return d.GetNode() == name },
-		func(d *metapb.Disk) bool { return remains(d.GetNode()) && in.Nodes.Dependable(in.View, d) })
+	riskTo := func(guarded func(*metadata.View, *metapb.Volume) bool) redundancy.Risk {
+		return redundancy.Without(in.View, guarded,
+			func(d *metapb.Disk) bool { return d.GetNode() == name },
+			func(d *metapb.Disk) bool { return remains(d.GetNode()) && in.Nodes.Dependable(in.View, d) })
+	}
+	risk := riskTo(query.Live)
 	moving, progress := in.movesFrom(name)
 	if s.Returns {
 		risk.Last = slices.DeleteFunc(risk.Last, func(volume string) bool { return in.View.VolumeByName(volume).Wanted().GetReplicas() == 1 })
@@ -74,8 +78,26 @@ func (in *Input) stopRisk(s Stop, q Quorum) string {
 		return "the metadata quorum needs its vote; see `gabion status`"
 	case moving && s.Node.GetDeparture().GetStage() == metapb.Departure_LEAVING && in.Nodes.Up(name):
 		return "it is leaving the cluster and still has replicas" + progress
+	case s.Returns: // nobody uses a deleted volume meanwhile
+		return ""
 	}
-	return ""
+	return in.deletedObstacle(riskTo(in.Plan.Keeps))
+}
+
+// deletedObstacle describes the risk to deleted volumes. The status does not report those.
+func (in *Input) deletedObstacle(risk redundancy.Risk) string {
+	names := slices.Concat(risk.Last, risk.Second)
+	if len(names) == 0 {
+		return ""
+	}
+	vol, next := in.View.VolumeByName(names[0]), "see `gabion rebalance`"
+	problems := in.Plan.ByVolume[query.ID(vol.GetId())]
+	if i := slices.IndexFunc(problems, func(p planner.Problem) bool { return p.Awaits }); i >= 0 {
+		next = strings.TrimSuffix(NameDisks(in.View, problems[i].Remedy), ".")
+	} else if in.View.Rebalance().GetPaused() {
+		next = strings.TrimSuffix(remedy.MovesPaused, ".")
+	}
+	return "too few other nodes have the deleted volume " + text.Quote(vol.GetDeletion().GetName()) + " yet: " + next + "; " + remedy.Purge(vol.GetId())
 }
 
 // returnAdvice continues an obstacle that a maintenance would remove.
@@ -133,10 +155,10 @@ func (in *Input) movesFrom(node string) (moving bool, progress string) {
 // unintended. Its other obstacles pass, or have causes of their own.
 func (d *diagnoser) vacateConditions() (list []*metapb.Condition) {
 	const stuck = "The node cannot be vacated. "
-	report := func(node, problem, remedy string) *cause {
+	report := func(node, problem, advice string) *cause {
 		c := d.ofNode(vacating, node)
 		if c.problem == "" {
-			list = append(list, d.named(condition(metapb.Condition_WARNING, "node "+node, problem, remedy)))
+			list = append(list, d.named(condition(metapb.Condition_WARNING, "node "+node, problem, advice)))
 			c.explains(list[len(list)-1])
 		}
 		return c

@@ -78,6 +78,14 @@ func (c *stopCase) addDeleted() block.VolumeID {
 	return id
 }
 
+// deletedWith deletes v0, whose last replica is on n0, and gives it the planner's problems.
+func (c *stopCase) deletedWith(problems ...planner.Problem) {
+	c.markOut(1)
+	c.markOut(2)
+	c.delete(0)
+	c.plan.ByVolume = map[block.VolumeID][]planner.Problem{statetest.VolumeID(0): problems}
+}
+
 func (c *stopCase) single() { c.markOut(1); c.markOut(2); c.wantReplicas(1) }
 
 // obstacle returns the obstacle, and the awaited node in brackets.
@@ -112,6 +120,8 @@ func TestStopObstacle(t *testing.T) {
 		leaving = "it is leaving the cluster and still has replicas"
 		moving  = "; the data is moving to other nodes: see `gabion rebalance`"
 		advice  = ". If the node will return with its disks, run `gabion maintenance start n0"
+		deleted = "too few other nodes have the deleted volume v0 yet: "
+		purge   = "; if the deleted volume is not needed, run `gabion volume purge b0000000-0000-0000-0000-000000000000`" + advice + " --wait`"
 		first   = " has the permission to stop first"
 
 		stops, leaves, drain = metapb.Departure_STOPPING, metapb.Departure_LEAVING, metapb.Move_DRAIN
@@ -141,8 +151,15 @@ func TestStopObstacle(t *testing.T) {
 		"other data cannot move": {func(c *stopCase) {
 			c.stopped, c.plan.Blocked = []string{"n1", "n2"}, []planner.Problem{{Remedy: "Wait."}}
 		}, last},
-		"all three are down":    {func(c *stopCase) { c.mute = []string{"n0", "n1", "n2"} }, last + advice + " --wait`"},
-		"the volume is deleted": {func(c *stopCase) { c.stopped = []string{"n1", "n2"}; c.delete(0) }, ""},
+		"all three are down":            {func(c *stopCase) { c.mute = []string{"n0", "n1", "n2"} }, last + advice + " --wait`"},
+		"the volume is deleted":         {func(c *stopCase) { c.stopped = []string{"n1", "n2"}; c.delete(0) }, deleted + "see `gabion rebalance`" + purge},
+		"a deleted one lacks a replica": {func(c *stopCase) { c.markOut(1); c.delete(0) }, deleted + "see `gabion rebalance`" + purge},
+		"a deleted one is intact":       {func(c *stopCase) { c.delete(0) }, ""},
+		"a deleted one has no room":     {func(c *stopCase) { c.deletedWith(planner.Problem{Blocked: true}) }, ""},
+		"a deleted one awaits a node": {func(c *stopCase) {
+			c.deletedWith(planner.Problem{Blocked: true}, planner.Problem{Blocked: true, Awaits: true, Remedy: "Start n3."})
+		}, deleted + "Start n3" + purge},
+		"a deleted one, and the node returns": {func(c *stopCase) { c.deletedWith(); c.returns = true }, ""},
 		"only a deleted one cannot move": {func(c *stopCase) {
 			c.stopped = []string{"n1", "n2"}
 			c.plan.Blocked = []planner.Problem{{Volume: c.addDeleted(), Disk: c.disk(0).Id, Reason: drain, Remedy: "Add a node."}}

@@ -48,13 +48,13 @@ func (d *Departures) Round(ctx context.Context, term uint64) (err error) {
 	return err
 }
 
-// advance removes a node that holds no live data, and otherwise starts the rebuild of its disks.
+// advance removes a node that holds no data, and otherwise starts the rebuild of its disks.
 func (d *Departures) advance(ctx context.Context, v *metadata.View, node string) error {
 	own := func(disk *metapb.Disk) bool { return disk.GetNode() == node }
-	if !d.Rebuilds && len(v.Contents(own)) > 0 { // only an operator gives data up
+	holding := v.Contents(own)
+	if !d.Rebuilds && len(holding) > 0 { // only an operator gives data up
 		return nil
 	}
-	holding := query.Remaining(v, own)
 	if len(holding) == 0 && dispensable(v, node) {
 		return d.Remove(ctx, node)
 	}

@@ -230,6 +230,16 @@ type Plan struct {
 	Blocked   []planner.Problem
 	ByVolume  map[block.VolumeID][]planner.Problem
 	stuckOn   map[string][]block.VolumeID // by the disk that they must leave
+	moving    map[block.VolumeID]bool     // it has active or queued work
+}
+
+// Keeps reports whether a volume is deleted, and a stop must wait for it. It need not wait for one
+// that the planner has no room for.
+func (p *Plan) Keeps(_ *metadata.View, vol *metapb.Volume) bool {
+	id := query.ID(vol.GetId())
+	problems := p.ByVolume[id]
+	hopeless := len(problems) > 0 && !slices.ContainsFunc(problems, func(x planner.Problem) bool { return !x.Stuck() })
+	return vol.GetDeletion() != nil && (p.moving[id] || !hopeless)
 }
 
 // Round runs the planner once and commits its changes. It returns the time spent planning. Rounds
@@ -281,8 +291,9 @@ func presumedUp(n *metapb.Node) bool { return n.GetUp() && n.GetSeenAt() == 0 }
 func newPlan(v *metadata.View, o planner.Observed) *Plan {
 	began := time.Now()
 	p := &Plan{Result: planner.Plan(v, o), ByVolume: map[block.VolumeID][]planner.Problem{}, stuckOn: map[string][]block.VolumeID{}}
+	p.moving = map[block.VolumeID]bool{}
 	for _, work := range slices.Concat(p.Active, p.Queued) {
-		p.BytesLeft += work.Bytes
+		p.BytesLeft, p.moving[work.Volume] = p.BytesLeft+work.Bytes, true
 	}
 	for _, problem := range p.Problems {
 		p.ByVolume[problem.Volume] = append(p.ByVolume[problem.Volume], problem)

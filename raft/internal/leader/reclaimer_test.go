@@ -289,30 +289,30 @@ func TestReclaimAboveAMark(t *testing.T) {
 
 func TestReclaimForThePlanner(t *testing.T) {
 	type C = *reclaimCase
-	departs := func(c C, stage metapb.Departure_Stage) {
-		c.Fleet.View().Node("n6").Departure = &metapb.Departure{Stage: stage}
+	gone := func(c C) {
+		c.stored().Lost, c.Fleet.View().Node("n6").Departure = true, &metapb.Departure{Stage: metapb.Departure_GONE}
 	}
 	drained := func(c C, stuck ...int) { c.stored().Drained = true; c.stuck(stuck...) }
 	reclaimRows{
 		"a move needs room":                {80, func(c C) { c.last(6, 10); c.shortOf(70) }, "purge v6"},
 		"it needs more than there is":      {80, func(c C) { c.last(6, 10); c.shortOf(69) }, ""},
 		"the room is there by now":         {70, func(c C) { c.last(6, 10); c.shortOf(70) }, ""},
-		"a drain":                          {50, func(c C) { c.surplus(5, 1); c.last(6, 1); c.snapshot(1, true); drained(c) }, "drop v5"},
-		"a lost disk":                      {50, func(c C) { c.surplus(5, 1); c.last(6, 1); c.stored().Lost = true; c.stuck(6) }, "drop v5"},
-		"a node that stops":                {50, func(c C) { c.surplus(5, 1); departs(c, metapb.Departure_STOPPING) }, ""},
-		"a node that leaves":               {50, func(c C) { c.surplus(5, 1); departs(c, metapb.Departure_LEAVING) }, "drop v5"},
+		"replicas that can move":           {50, func(c C) { c.surplus(5, 1); c.last(6, 1); c.snapshot(1, true); drained(c) }, ""},
+		"a replica blocks a drain":         {50, func(c C) { c.surplus(5, 1); c.surplus(6, 1); drained(c, 5) }, "drop v5"},
+		"a lost disk may return":           {50, func(c C) { c.surplus(5, 1); c.stored().Lost = true; c.stuck(5) }, ""},
+		"its node is gone":                 {50, func(c C) { c.surplus(5, 1); c.last(6, 1); gone(c); c.stuck(5, 6) }, "drop v5"},
 		"a last copy blocks a drain":       {50, func(c C) { c.last(5, 1); c.last(6, 1); drained(c, 6) }, "purge v6"},
 		"a live volume blocks it too":      {50, func(c C) { c.last(6, 1); drained(c, 6, 4) }, ""},
 		"the drained node restarts":        {50, func(c C) { c.last(6, 1); drained(c, 6); c.stop("n6") }, ""},
-		"the drained node is lost":         {50, func(c C) { c.last(6, 1); drained(c, 6); c.stop("n6"); c.stored().Lost = true }, "purge v6"},
+		"the drained node is lost":         {50, func(c C) { c.last(6, 1); drained(c, 6); c.stop("n6"); c.stored().Lost = true }, ""},
 		"another replica may return":       {50, func(c C) { c.stranded(1); drained(c, 6) }, "drop v6"},
 		"a backup's snapshot cannot leave": {50, func(c C) { c.snapshot(1, true); c.stored().Lost = true; c.stuck(20) }, "delete v20"},
 		"a later one can":                  {50, func(c C) { c.snapshot(1, true); c.laterBackup(); drained(c, 20) }, "delete v20"},
 		"it need not leave":                {50, func(c C) { c.snapshot(1, true); c.stuck(20) }, ""},
 		"other data is still leaving":      {50, func(c C) { c.last(6, 1); drained(c, 6); c.plan.Active = []planner.Work{{From: c.disk}} }, ""},
 		"other data is queued":             {50, func(c C) { c.last(6, 1); drained(c, 6); c.plan.Queued = []planner.Work{{From: c.disk}} }, ""},
-		"a temporary clone has others":     {50, func(c C) { c.clone(c.surplus, 0); drained(c) }, "drop v21"},
-		"a temporary clone does not move":  {50, func(c C) { c.clone(c.last, 0); drained(c) }, "purge v21"},
+		"a temporary clone has others":     {50, func(c C) { c.clone(c.surplus, 0); drained(c, 21) }, "drop v21"},
+		"a temporary clone cannot move":    {50, func(c C) { c.clone(c.last, 0); drained(c, 21) }, "purge v21"},
 		"its lost disk may return":         {50, func(c C) { c.clone(c.last, 0); c.stored().Lost = true }, ""},
 	}.run(t, inRounds)
 }
@@ -426,6 +426,24 @@ func TestReclaimKeepsOneReplicaOfEquallyFullDisks(t *testing.T) {
 		c.fillDisk(node, 0, 91)
 	}
 	c.expectIn(2*freeingLimit, "drop v6, drop v6")
+}
+
+// The replica has 5% of each disk, which does not bring a disk of 97% below the high-water mark.
+func TestLastCopyStaysWhereThereIsMostRoom(t *testing.T) {
+	for _, levels := range [][]float64{{91, 92, 97}, {97, 91, 92}, {92, 97, 91}, {91, 97, 97}} {
+		c := newReclaimCase(t)
+		c.surplus(6, 5)
+		for i, level := range levels {
+			content := c.Reports[6+i].Contents[0]
+			content.Used, content.Details = c.Reports[6].Contents[0].Used, c.Reports[6].Contents[0].Details
+			c.fillDisk(6+i, 0, level)
+		}
+		c.expectIn(ReportsSettle, "drop v6, drop v6")
+		left := query.Disk(c.Fleet.View(), c.Fleet.View().Copies(statetest.VolumeID(6))[0].DiskId)
+		if want := fmt.Sprint("n", 6+slices.Index(levels, 91)); left.Node != want {
+			t.Errorf("at %v%%, the last copy is on %s, want %s", levels, left.Node, want)
+		}
+	}
 }
 
 func TestReclaimLimitsTheDeletedVolumes(t *testing.T) {

@@ -13,7 +13,7 @@ import (
 )
 
 // ForRemoval gives up what some volumes, by id, have on disks that are to be removed. It gives up
-// nothing if that would destroy data which the planner is about to move.
+// nothing unless all of that may go: a deleted volume only if the planner has no room for it.
 func (r *Reclaimer) ForRemoval(ctx context.Context, disks []string, volumes map[string]bool, plan *Plan) error {
 	inTheWay := func(a *space.Account, disk string) []space.Item {
 		return slices.DeleteFunc(a.Items(disk), func(it space.Item) bool {
@@ -26,13 +26,12 @@ func (r *Reclaimer) ForRemoval(ctx context.Context, disks []string, volumes map[
 	}
 	account := r.Space.Current(v)
 	for _, disk := range disks {
-		d := query.Disk(v, disk)
-		drains := d.GetDrained() && !r.Nodes.Unreachable(v, d)
-		for _, it := range inTheWay(account, disk) {
-			due := it.Kind == space.LastCopy && drains || it.Kind == space.BackupSnapshot && placement.Leaves(d)
-			if due && !plan.blocks(it) {
-				return nil
-			}
+		items := inTheWay(account, disk)
+		due := func(it space.Item) bool {
+			return !plan.blocks(it) && (it.Kind != space.BackupSnapshot || placement.Leaves(query.Disk(v, disk)))
+		}
+		if slices.ContainsFunc(items, due) || len(account.Evacuate(items)) < len(items) {
+			return nil
 		}
 	}
 	for _, disk := range disks {

@@ -28,6 +28,7 @@ type History struct {
 	moved     []movedData
 	overflows map[volumeDisk]time.Duration // when a disk last ran out of room for a family
 	remedies  map[volumeDisk]metapb.ReportFullResponse_Remedy
+	deletedOn map[block.VolumeID][]string // see rememberDeleted
 }
 
 type volumeDisk struct {
@@ -48,6 +49,7 @@ func (r *round) loadHistory() {
 	r.next = History{
 		valid: true, since: r.Now, at: r.Now, index: r.view.Index(),
 		overflows: map[volumeDisk]time.Duration{}, remedies: map[volumeDisk]metapb.ReportFullResponse_Remedy{},
+		deletedOn: map[block.VolumeID][]string{},
 	}
 	if h.valid {
 		r.next.since = h.since

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"slices"
 
+	"github.com/gabion-storage/gabion/internal/base/fill"
 	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/raft/placement"
@@ -79,6 +80,8 @@ func (j *job) optional() bool {
 // limit is the level to which the job may fill a target.
 func (j *job) limit() float64 {
 	switch {
+	case j.family != nil && j.family.retained && j.goal == replaceDisk && lastCopy(j.parts, j.from):
+		return brim - fill.Margin // it yields above the brim, and any other replica above the high-water mark
 	case j.family != nil && j.family.retained:
 		return ceiling
 	case j.urgent, j.from != nil && placement.Leaves(j.from.Disk):

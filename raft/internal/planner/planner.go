@@ -105,13 +105,11 @@ type Problem struct {
 	Blocked bool   // no move can solve it now; otherwise one is active or queued
 	Cause   string // one sentence, for Condition.problem
 	Remedy  string // one sentence, for Condition.remedy
-	// AwaitsTarget is set if a deleted volume is blocked only until an unreachable disk returns or
-	// is marked as lost.
-	AwaitsTarget bool
+	Awaits  bool   // a deleted volume is blocked by something that passes, and not for lack of room
 }
 
 // Stuck reports whether waiting will not solve the problem.
-func (p Problem) Stuck() bool { return p.Blocked && !p.AwaitsTarget }
+func (p Problem) Stuck() bool { return p.Blocked && !p.Awaits }
 
 // Plan reviews the stored moves and starts new ones.
 func Plan(v State, o Observed) Result {
@@ -131,6 +129,7 @@ func Plan(v State, o Observed) Result {
 		r.balance()
 		r.gather()
 	}
+	r.repairDeleted()
 	return r.result()
 }
 

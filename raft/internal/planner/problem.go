@@ -21,15 +21,15 @@ func (r *round) report(j *job, proceeds bool) {
 	if proceeds && j.reason != metapb.Move_POLICY {
 		return
 	}
+	awaits := !proceeds && j.family.retained && r.awaits(j)
 	for v, parts := range byVolume(j.parts) {
-		if j.reason == metapb.Move_DRAIN && !j.from.Drained && v.Wanted().Replicas > 1 {
+		if j.reason == metapb.Move_DRAIN && !j.from.Drained && v.kept().Replicas > 1 {
 			continue // a node that leaves without a spare is rebuilt afterwards
 		}
-		p := Problem{Volume: v.id, Disk: j.from.id(), Reason: j.reason, Blocked: !proceeds, Cause: j.cause(parts[0])}
+		p := Problem{Volume: v.id, Disk: j.from.id(), Reason: j.reason, Blocked: !proceeds, Awaits: awaits, Cause: j.cause(parts[0])}
 		switch {
 		case !proceeds:
 			p.Remedy = fmt.Sprintf("Volume %s cannot move: %s.", v.Name, r.obstacle(j, parts[0]))
-			p.AwaitsTarget = v.family.retained && r.awaitsTarget(j, parts)
 		case r.paused(j):
 			p.Remedy = remedy.MovesPaused
 		default:
@@ -108,23 +108,11 @@ func (r *round) hindrance(j *job, p part, d *disk) hindrance {
 	return targetOutOfSync
 }
 
-// awaitsTarget reports whether one volume's parts of a blocked job could move to a disk that is
-// unreachable but not lost. The disk's last report decides whether it has room.
-func (r *round) awaitsTarget(j *job, parts []part) bool {
-	return parts[0].redundancy() > 0 && slices.ContainsFunc(r.disks, func(d *disk) bool {
-		if d.reachable || d.Lost || d.cordoned || d == j.from {
-			return false
-		}
-		h := r.hindrance(j, parts[0], d)
-		return (h == targetDown || h == targetImpaired) && r.measure(parts, j.from).size(d) <= d.room(j.limit())
-	})
-}
-
 // obstacle explains why a part of a job is blocked, with the remedy.
 func (r *round) obstacle(j *job, p part) string {
 	switch {
 	case p.redundancy() == 0:
-		return "part of it has no reachable in-sync replica to copy from: " + remedy.NoReplica(p.Id)
+		return "part of it has no reachable in-sync replica to copy from: " + query.NoReplica(p.Volume)
 	case j.goal == dropReplica:
 		return "a replica is dropped only while the others are reachable and in sync: start their nodes"
 	case j.staysInRack(p):

@@ -65,7 +65,7 @@ func TestReclaimableSpace(t *testing.T) {
 		{"one volume of a family asks for it", "a1 b1 c1", func(w *world) {
 			w.clone("copy", w.volume("v", "a1 b1", 60)).overwrite(0)
 			w.deleted("old", "c1", 64)
-			w.fillTo(960, "c1")
+			w.fillTo(960, "b1 c1")
 			w.lose("a1")
 			w.expectShortages("c1:920")
 		}},
@@ -110,26 +110,6 @@ func TestReclaimableSpace(t *testing.T) {
 
 func TestMovesAndDeletedVolumes(t *testing.T) {
 	runScenarios(t, []scenario{
-		{"a deleted volume is not repaired until its undelete", "a1 b1 c1", func(w *world) {
-			old := w.deleted("old", "a1 b1", 10)
-			w.lose("a1")
-			w.expectShortages("")
-			old.Deletion = nil
-			w.expectMoves("old a1>c1 [0] REBUILD")
-		}},
-		{"only a last copy leaves a drained disk", "a1 b1", func(w *world) {
-			w.deleted("last", "a1", 10)
-			w.deleted("surplus", "a1 b1", 10)
-			w.disks["a1"].Drained = true
-			w.expectMoves("last a1>b1 [0] DRAIN")
-		}},
-		{"a last copy displaces nothing", "a1 b1", func(w *world) {
-			w.deleted("last", "a1", 60)
-			w.deleted("old", "b1", times(14, 60)...)
-			w.disks["a1"].Drained = true
-			w.expectShortages("")
-			w.expectBlocked("enough free space")
-		}},
 		{"a return to the volume's rack asks for it", "a1 b1", func(w *world) {
 			w.volume("v", "a1", 60, 60).Rack = "b"
 			w.deleted("old", "b1", times(13, 62)...)
@@ -198,29 +178,4 @@ func TestMovesBesideOtherWork(t *testing.T) {
 			w.expectMoves("v a1>b1 [0] DRAIN")
 		}},
 	})
-}
-
-func TestLastCopyAwaitsATargetThatMayReturn(t *testing.T) {
-	for name, c := range map[string]struct {
-		change func(*world)
-		awaits bool
-	}{
-		"its node is down":     {func(w *world) { w.nodes["b1"].Up = false }, true},
-		"it is hung":           {func(w *world) { w.disks["b1"].Impairment = metapb.Disk_HUNG }, true},
-		"it is lost":           {func(w *world) { w.lose("b1") }, false},
-		"it has failed":        {func(w *world) { w.disks["b1"].State = metapb.Disk_FAILED }, false},
-		"its node is cordoned": {func(w *world) { w.nodes["b1"].Up, w.nodes["b1"].Cordoned = false, true }, false},
-		"it has no room":       {func(w *world) { w.nodes["b1"].Up = false; w.fillTo(850, "b1") }, false},
-		"the source is lost":   {func(w *world) { w.nodes["b1"].Up = false; w.lose("a1") }, false},
-	} {
-		t.Run(name, func(t *testing.T) {
-			w := newWorld(t, "a1 b1")
-			w.deleted("last", "a1", 60)
-			w.disks["a1"].Drained = true
-			c.change(w)
-			if w.expectBlocked("cannot move"); w.last.Problems[0].AwaitsTarget != c.awaits {
-				t.Errorf("got %+v", w.last.Problems[0])
-			}
-		})
-	}
 }

@@ -11,9 +11,6 @@ import (
 
 // needs lists what is wrong with a replica set, most pressing first.
 func (p part) needs() (needs []need) {
-	if p.family.retained {
-		return p.needsOfRetained()
-	}
 	wanted := int(p.Wanted().Replicas)
 	if len(p.disks) > wanted {
 		d := p.surplus()
@@ -43,18 +40,6 @@ func (p part) needs() (needs []need) {
 	return needs
 }
 
-// needsOfRetained is needs for a deleted volume. Only its last replica moves, and only off a disk
-// that leaves for good. The leader drops the others.
-func (p part) needsOfRetained() (needs []need) {
-	good := func(d *disk) bool { return p.live(d) && !d.Lost && !p.member(d).RolledBack }
-	for _, d := range p.disks {
-		if (d.Drained || d.departure.GetStage() == metapb.Departure_LEAVING) && p.count(d, good) == 0 {
-			needs = append(needs, need{metapb.Move_DRAIN, replaceDisk, d})
-		}
-	}
-	return needs
-}
-
 // mustLeave returns why the volume's replica cannot stay on a disk, if it cannot.
 func (v *volume) mustLeave(d *disk) metapb.Move_Reason {
 	switch {
@@ -69,7 +54,16 @@ func (v *volume) mustLeave(d *disk) metapb.Move_Reason {
 }
 
 // displacedFrom reports whether the departure of a disk's node concerns the volume.
-func (v *volume) displacedFrom(d *disk) bool { return d.departure.Displaces(v.Wanted()) }
+func (v *volume) displacedFrom(d *disk) bool { return d.departure.Displaces(v.kept()) }
+
+// kept returns the policy by which a departure treats the volume. A deleted volume may never get its
+// other replicas back, so its last one leaves like that of a volume with one replica.
+func (v *volume) kept() *metapb.Policy {
+	if v.family.retained && slices.ContainsFunc(v.layout, func(p part) bool { return p.redundancy() == 1 }) {
+		return &metapb.Policy{Replicas: 1}
+	}
+	return v.Wanted()
+}
 
 // doubled returns a replica that shares its node with another, or nil. A disk that was orphaned can
 // return to such a node.
@@ -136,7 +130,7 @@ func (p part) ready(n need) bool {
 
 // repair runs the phases that redundancy, drains and policy require.
 func (r *round) repair() {
-	jobs := r.repairJobs()
+	jobs := r.repairJobs(false)
 	for _, reason := range []metapb.Move_Reason{metapb.Move_REBUILD, metapb.Move_DRAIN, metapb.Move_POLICY} {
 		r.review(reason)
 		for _, j := range jobs {
@@ -155,8 +149,8 @@ type rankedJob struct {
 	snapshots bool // see job.yields
 }
 
-// repairJobs gathers the needs of each family into jobs, the least redundant first.
-func (r *round) repairJobs() (jobs []rankedJob) {
+// repairJobs gathers the needs of the live or the deleted families into jobs, the least redundant first.
+func (r *round) repairJobs(deleted bool) (jobs []rankedJob) {
 	type kind struct {
 		need
 		ready          bool
@@ -164,6 +158,9 @@ func (r *round) repairJobs() (jobs []rankedJob) {
 	}
 	byKind := map[kind]*job{}
 	for _, f := range r.families {
+		if f.retained != deleted {
+			continue
+		}
 		clear(byKind)
 		for _, v := range f.volumes {
 			for _, p := range v.layout {
@@ -187,8 +184,7 @@ func (r *round) repairJobs() (jobs []rankedJob) {
 		jobs[i].live, jobs[i].snapshots = jobs[i].redundancy(), jobs[i].yields()
 	}
 	slices.SortStableFunc(jobs, func(a, b rankedJob) int {
-		return cmp.Or(query.TrueFirst(!a.family.retained, !b.family.retained),
-			a.live-b.live, query.TrueFirst(a.restores, b.restores), query.TrueFirst(!a.snapshots, !b.snapshots))
+		return cmp.Or(a.live-b.live, query.TrueFirst(a.restores, b.restores), query.TrueFirst(!a.snapshots, !b.snapshots))
 	})
 	return jobs
 }
@@ -209,6 +205,9 @@ func (r *round) startOrQueue(j *job) bool {
 	if j.goal == dropReplica {
 		r.submit(&transfer{job: j})
 		return true
+	}
+	if j.family.retained && !r.fitsAmong(j, func(p part, d *disk) bool { return j.mayTry(d) && j.admits(p, d) }) {
+		return j.claimed()
 	}
 	t := r.place(j)
 	if t == nil && (j.claimed() || r.makeRoomFor(j)) {

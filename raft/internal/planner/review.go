@@ -10,19 +10,19 @@ import (
 // loadMoves gathers the stored moves of each family into transfers.
 func (r *round) loadMoves() {
 	for _, f := range r.families {
-		first := len(r.stored)
+		var own []*transfer
 		for _, v := range f.volumes {
 			if v.move == nil {
 				continue
 			}
 			from, to := r.disk(v.move.FromDisk), r.disk(v.move.ToDisk)
-			i := slices.IndexFunc(r.stored[first:], func(t *transfer) bool {
+			i := slices.IndexFunc(own, func(t *transfer) bool {
 				return t.from == from && t.to == to && t.reason == v.move.Reason && t.urgent == v.move.Urgent
 			})
 			if i < 0 {
 				t := &transfer{job: &job{need: need{v.move.Reason, freeSpace, from}, family: f, urgent: v.move.Urgent}, to: to}
-				i, r.stored = len(r.stored)-first, append(r.stored, t)
-				if from != nil {
+				i, own = len(own), append(own, t)
+				if from != nil && !f.retained {
 					r.storedFrom[from.fileSystem] = append(r.storedFrom[from.fileSystem], t)
 				}
 				if to != nil {
@@ -30,7 +30,12 @@ func (r *round) loadMoves() {
 				}
 			}
 			parts, _ := runSet{}.add(v.move.Runs).divide(v.layout...)
-			r.stored[first+i].parts = append(r.stored[first+i].parts, parts...)
+			own[i].parts = append(own[i].parts, parts...)
+		}
+		if f.retained {
+			r.storedDeleted = append(r.storedDeleted, own...)
+		} else {
+			r.stored = append(r.stored, own...)
 		}
 	}
 }
@@ -58,7 +63,7 @@ func (r *round) keep(t *transfer) bool {
 	t.job = r.withParts(t.job, parts)
 	var uncopied int64
 	if t.to != nil {
-		if uncopied = t.uncopied(); !r.keepsTarget(t, uncopied) {
+		if uncopied = t.uncopied(); r.delaysLive(t) || !r.keepsTarget(t, uncopied) {
 			return false
 		}
 		r.addFollowers(t)
@@ -72,7 +77,7 @@ func (r *round) keep(t *transfer) bool {
 // goal, which a move does not record.
 func (t *transfer) serves(p part) bool {
 	if t.reason >= metapb.Move_RELIEF {
-		return !p.family.retained && t.to != nil && p.on(t.from) && p.ready(t.need) && (t.reason != metapb.Move_LOCALITY || p.local.stillNeeds(t))
+		return t.to != nil && p.on(t.from) && p.ready(t.need) && (t.reason != metapb.Move_LOCALITY || p.local.stillNeeds(t))
 	}
 	for _, n := range p.needs() {
 		if n.reason == t.reason && n.from == t.from && (n.goal == dropReplica) == (t.to == nil) {
@@ -101,7 +106,7 @@ func (t *transfer) uncopied() (size int64) {
 // than those for a new transfer, so that a little growth cancels nothing.
 func (r *round) keepsTarget(t *transfer, uncopied int64) bool {
 	limit, optional := 1.0, t.optional()
-	if optional {
+	if optional || t.family.retained && t.limit() == ceiling {
 		limit = placement.HighWater
 	}
 	switch {

@@ -21,8 +21,11 @@ type round struct {
 	racks       map[string]map[string]bool // with undrained disks, up or down, by type ("": any)
 	families    []*family
 	volumeByID  map[block.VolumeID]*volume
-	stored      []*transfer // the moves in the view
+	stored      []*transfer // the moves of live volumes in the view
 	storedFrom  map[*fileSystem][]*transfer
+
+	storedDeleted []*transfer
+	busy          map[string]bool // by node; set only for the phase of deleted volumes
 
 	active, queued []*transfer // in order of priority
 	problems       []Problem
@@ -76,7 +79,7 @@ func (r *round) mayStart(t *transfer) bool {
 		return false
 	case t.urgent:
 		return true
-	case r.paused(t.job), slices.ContainsFunc(t.parts, func(p part) bool { return p.queued }):
+	case r.paused(t.job), r.delaysLive(t), slices.ContainsFunc(t.parts, func(p part) bool { return p.queued }):
 		return false
 	case t.reason != metapb.Move_REBUILD && t.family.movesOtherThan(t.from):
 		return false // relatives stay in step, so that they get the same targets

@@ -3,13 +3,14 @@ package query
 import (
 	"slices"
 
+	"github.com/gabion-storage/gabion/internal/base/remedy"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// Yields reports whether a volume must neither hold up work on hardware nor raise a warning. See
-// "Reclaimable data" in raft/metadata/DEPARTURES.md.
+// Yields reports whether a volume gives way when there is no room for it, and so raises no warning.
+// See "Reclaimable data" in raft/metadata/DEPARTURES.md.
 func Yields(v *metadata.View, id block.VolumeID) bool {
 	return v.Reclaimable(id) && v.Level() >= metadata.LevelSpace
 }
@@ -22,21 +23,40 @@ func OnlyLive(v *metadata.View, ids []block.VolumeID) []block.VolumeID {
 	return slices.DeleteFunc(slices.Clone(ids), func(id block.VolumeID) bool { return Yields(v, id) })
 }
 
-// Remaining is like View.Contents, for disks that cannot be read. It omits what no rebuild moves:
-// deleted volumes, and the snapshots that go with them.
+// NoReplica is the remedy for a volume that has data without a reachable in-sync replica.
+func NoReplica(vol *metapb.Volume) string {
+	if vol.GetDeletion() != nil {
+		return "bring a replica back; " + remedy.Purge(vol.GetId())
+	}
+	return remedy.NoReplica(vol.GetId())
+}
+
+// Remaining is like View.Contents, for disks that cannot be read. It omits the extent groups of
+// reclaimable volumes that no other disk has, because no rebuild moves them.
 func Remaining(v *metadata.View, keep func(*metapb.Disk) bool) map[string]metadata.Content {
 	remaining := map[string]metadata.Content{}
 	for disk, all := range v.Contents(keep) {
 		left := metadata.Content{Runs: all.Runs}
+		works := func(id string) bool {
+			return id != disk && Disk(v, id).GetState() != metapb.Disk_FAILED && !Disk(v, id).GetLost()
+		}
 		for _, id := range all.Volumes {
-			if vol := v.Volume(id); !Yields(v, id) || vol.GetSnapshot() && !Yields(v, ID(vol.GetSource().GetVolumeId())) {
+			if !Yields(v, id) {
 				left.Volumes = append(left.Volumes, id)
 				continue
 			}
+			movable := false
 			for run := range v.Runs(id) {
-				if slices.Contains(run.GetDisks(), disk) {
+				switch {
+				case !slices.Contains(run.GetDisks(), disk):
+				case slices.ContainsFunc(run.GetDisks(), works):
+					movable = true
+				default:
 					left.Runs--
 				}
+			}
+			if movable {
+				left.Volumes = append(left.Volumes, id)
 			}
 		}
 		if left.Runs > 0 {

@@ -9,21 +9,22 @@ import (
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
-// Risk names live volumes, with snapshots after the others. A volume is in at most one list.
+// Risk names volumes, with snapshots after the others. A volume is in at most one list.
 type Risk struct {
 	Last   []string // would have an extent group without a usable in-sync replica
 	Second []string // would have one that lacks two replicas of its policy
 }
 
-// Without returns the risk of losing the disks for which taken is true. Replicas on other disks
-// count only if usable is true. Losing a replica that is out of sync is no risk.
-func Without(v *metadata.View, taken, usable func(*metapb.Disk) bool) (risk Risk) {
+// Without returns the risk of losing the disks for which taken is true, to the volumes that are
+// guarded. Replicas on other disks count only if usable is true. Losing a replica that is out of sync
+// is no risk.
+func Without(v *metadata.View, guarded func(*metadata.View, *metapb.Volume) bool, taken, usable func(*metapb.Disk) bool) (risk Risk) {
 	lost, kept := map[string]bool{}, map[string]bool{}
 	for _, d := range v.Disks() {
 		lost[d.GetId()], kept[d.GetId()] = taken(d), !taken(d) && usable(d)
 	}
 	affected := v.Select(metadata.Position{}, 0, func(vol *metapb.Volume) bool {
-		return slices.ContainsFunc(v.Members(query.ID(vol.GetId())), func(m *metapb.Member) bool { return lost[m.GetDiskId()] }) && query.Live(v, vol)
+		return slices.ContainsFunc(v.Members(query.ID(vol.GetId())), func(m *metapb.Member) bool { return lost[m.GetDiskId()] }) && guarded(v, vol)
 	})
 	slices.SortStableFunc(affected, func(a, b *metapb.Volume) int { return query.TrueFirst(!a.GetSnapshot(), !b.GetSnapshot()) })
 	for _, vol := range affected {

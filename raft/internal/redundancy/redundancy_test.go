@@ -30,7 +30,7 @@ func TestWithout(t *testing.T) {
 				f.Fenced(3, &metapb.FencedCommand{Kind: &metapb.FencedCommand_Leave{Leave: &metapb.Leave{DiskId: m.GetDiskId()}}})
 			}
 		}
-		risk := Without(f.View(),
+		risk := Without(f.View(), query.Live,
 			func(d *metapb.Disk) bool { return d.GetNode() == "n0" },
 			func(d *metapb.Disk) bool { return !strings.Contains(c.down, d.GetNode()) })
 		if got := fmt.Sprint(risk); got != c.want {

@@ -53,5 +53,5 @@ func NewSurvey(v *metadata.View, usage Usage, usable func(*metadata.View, *metap
 	return s
 }
 
-// Retained reports whether a volume is kept only for an undelete, so that one replica is enough.
+// Retained reports whether a volume is kept only for an undelete, and can give up single replicas.
 func (s *Survey) Retained(id block.VolumeID) bool { return s.retained[id] }

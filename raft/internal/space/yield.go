@@ -5,6 +5,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/base/fill"
 	"github.com/gabion-storage/gabion/raft/internal/query"
+	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/raft/placement"
 	"github.com/gabion-storage/gabion/server/block"
@@ -15,16 +16,10 @@ import (
 // WorthFreeing returns the fewest bytes that count as making room on a disk of some capacity.
 func WorthFreeing(capacity int64) int64 { return min(1<<20, capacity/100) }
 
-// Routine returns the items that a disk gives up without a request: because it leaves the cluster,
-// or because its data and its reservations exceed a mark.
+// Routine returns the items that a disk gives up without a request, because its data and its
+// reservations exceed a mark. They may be on other disks; see fullestFirst.
 func (a *Account) Routine(d *metapb.Disk) []Item {
 	fs := a.fileSystems[d.GetId()]
-	if stage := a.view.Node(d.GetNode()).GetDeparture().GetStage(); placement.Leaves(d) || stage >= metapb.Departure_LEAVING {
-		cheap := a.spare(upTo(a.Items(d.GetId()), SurplusReplica), a.dependable)
-		if cheap = where(cheap, func(it Item) bool { return it.Kind == SurplusReplica || d.GetDrained() }); len(cheap) > 0 {
-			return cheap
-		}
-	}
 	expected := Used(d) + a.reserved[fs][forReplica]
 	for _, rule := range []struct {
 		applies bool
@@ -39,11 +34,35 @@ func (a *Account) Routine(d *metapb.Disk) []Item {
 	} {
 		if excess := expected - fill.Bytes(d.GetCapacity(), rule.level); rule.applies && excess > 0 {
 			if items := chooseBy(upTo(a.offered(d), rule.most), excess, func(it Item) int64 { return it.Bytes + it.lent }); len(items) > 0 {
-				return items
+				return a.fullestFirst(d, items)
 			}
 		}
 	}
 	return nil
+}
+
+// fullestFirst replaces each surplus replica on a disk by that of the same extent groups on the
+// fullest disk. The last copy thus stays where there is most room.
+func (a *Account) fullestFirst(d *metapb.Disk, items []Item) []Item {
+	level := func(d *metapb.Disk) float64 {
+		fs := a.fileSystems[d.GetId()]
+		return float64(Used(d)+a.reserved[fs][forReplica]-a.freeing[fs]) / float64(max(d.GetCapacity(), 1))
+	}
+	for i, it := range items {
+		sets, most := a.view.Layout(query.ID(it.Volume.GetId())).Sets, level(d)
+		for _, other := range a.byVolume[it.Volume.GetId()] {
+			together := func(set metadata.ReplicaSet) bool {
+				return slices.Contains(set.Disks, it.Disk) && slices.Contains(set.Disks, other.Disk)
+			}
+			if it.Kind != SurplusReplica || other.Kind != SurplusReplica || !a.usable[other.Disk] || !slices.ContainsFunc(sets, together) {
+				continue
+			}
+			if fuller := level(a.Disk(other.Disk)); fuller > most {
+				items[i], most = other, fuller
+			}
+		}
+	}
+	return items
 }
 
 // Lower returns the items that bring a disk down to some used bytes, beside those that it is
@@ -193,27 +212,28 @@ func (a *Account) Obstructing(d *metapb.Disk, stuck []block.VolumeID) []Item {
 			return nil
 		}
 	}
+	gone := d.GetNode() == "" || a.view.Node(d.GetNode()).GetDeparture().GetStage() == metapb.Departure_GONE
 	return a.Evacuate(where(a.Items(d.GetId()), func(it Item) bool {
 		stuck := it.Covers(func(id string) bool { return ids[id] })
-		return stuck && (d.GetDrained() || d.GetLost() && it.Kind == BackupSnapshot)
+		return stuck && (d.GetDrained() || d.GetLost() && (gone || it.Kind == BackupSnapshot))
 	}))
 }
 
-// Evacuate changes items for a disk that leaves, and so need not free anything. A deleted volume then
-// survives even on a node that is down, unless that disk has failed or is lost.
-func (a *Account) Evacuate(items []Item) []Item {
-	return a.spare(items, func(disk string) bool {
+// Evacuate returns how items can yield to a disk that leaves. A deleted volume loses only that
+// replica if another disk has it, even on a node that is down. A last copy that cannot be read is
+// left out, because what it lacks is not room.
+func (a *Account) Evacuate(items []Item) (yielding []Item) {
+	remains := func(disk string) bool {
 		d := query.Disk(a.view, disk)
 		return d.GetState() != metapb.Disk_FAILED && !d.GetLost()
-	})
-}
-
-// spare turns purges into the drop of one replica, where another remains on a disk that counts.
-func (a *Account) spare(items []Item, counts func(disk string) bool) []Item {
-	for i, it := range items {
-		if a.Retained(query.ID(it.Volume.GetId())) && !a.needed(it.Images, counts)[it.Disk] {
-			items[i].Kind = SurplusReplica
+	}
+	for _, it := range items {
+		if a.Retained(query.ID(it.Volume.GetId())) && !a.needed(it.Images, remains)[it.Disk] {
+			it.Kind = SurplusReplica
+		}
+		if it.Kind == SurplusReplica || it.Kind == BackupSnapshot || a.usable[it.Disk] {
+			yielding = append(yielding, it)
 		}
 	}
-	return items
+	return yielding
 }

@@ -160,7 +160,7 @@ func (w *world) deadMachine() {
 	w.startServer(n)
 }
 
-// liveWithLoss goes on without a dead disk. What had no other replica is restored or deleted.
+// liveWithLoss goes on without a dead disk. What had no other replica is restored or purged.
 func (w *world) liveWithLoss() {
 	w.awaitDisks()
 	w.liveOn(duringOutage)
@@ -173,6 +173,11 @@ func (w *world) liveWithLoss() {
 	for _, o := range w.seen.liveObjects() {
 		if !o.available() {
 			w.deleteObject(o)
+		}
+	}
+	for _, v := range those(w.volumes, isDeleted) {
+		if !w.seen.find(v.id).available() {
+			w.purge(v)
 		}
 	}
 }

@@ -155,7 +155,8 @@ func (w *world) allIsWellIsTrue() error {
 }
 
 // deletedVolumesStay forgets the deleted volumes that the cluster has purged. Before its time, it
-// may purge one only if each disk that had it needed space, or for a clone, any of them.
+// may purge one only if each disk that had it needed space, or for a clone, any of them. A dead disk
+// needs none.
 func (w *world) deletedVolumesStay(before sight) (err error) {
 	for _, d := range w.disks {
 		moving := slices.ContainsFunc(w.seen.liveObjects(), func(o *object) bool {
@@ -176,8 +177,11 @@ func (w *world) deletedVolumesStay(before sight) (err error) {
 		w.Note("the cluster has purged %s", v.name)
 		idle := those(before.find(v.id).inSync, func(d *disk) bool { return before.at.Sub(d.neededAt) > staleLimit })
 		excused := len(idle) == 0 || v.clone && len(idle) < len(before.find(v.id).disks)
+		if on := before.find(v.id).inSync; len(on) > 0 && !slices.ContainsFunc(on, func(d *disk) bool { return !d.dead }) {
+			idle, excused = on, excused && before.online[on[0]]
+		}
 		if left := time.Until(v.keptUntil); left > 0 && !excused {
-			err = errors.Join(err, undoable.broken("%s is purged %v early, although %v had room", v.name, left.Round(time.Second), idle))
+			err = errors.Join(err, undoable.broken("%s is purged %v early, although %v needed no room", v.name, left.Round(time.Second), idle))
 		}
 	}
 	return err

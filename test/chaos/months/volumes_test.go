@@ -97,9 +97,12 @@ func (w *world) deleteByMistake(v *volume) {
 func (w *world) undelete(v *volume) {
 	w.look() // the undelete's own demand excuses no earlier purge
 	w.demand = v.footprint()
-	w.must(w.cli("volume undelete", v.id), "not_found")
+	_, err := w.try(w.cli("volume undelete", v.id))
 	if w.look(); w.seen.find(v.id).Volume == nil {
 		return
+	}
+	if err != nil && (w.seen.find(v.id).available() || w.seen.find(v.id).GetDeletion() != nil) {
+		w.Must(justified.broken("%v", err))
 	}
 	v.deleted = false
 	if v.claim != "" {

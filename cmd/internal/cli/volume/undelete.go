@@ -29,18 +29,39 @@ func deletedCommand(a *app.App) *cobra.Command {
 			if err != nil {
 				return err
 			}
-			volumes := view.All(view.VolumeOf, list)
+			unreachable, err := withoutReplica(ctx, c, true)
+			if err != nil {
+				return err
+			}
+			volumes := view.All(func(v *metapb.Volume) deletedView { return deletedView{view.VolumeOf(v), unreachable[v.GetId()]} }, list)
 			return a.Print(volumes, func(t *app.Table) {
 				t.Row("NAME", "CLAIM", "SIZE", "USED", "DELETED", "KEPT UNTIL", "ID")
 				for _, v := range volumes {
-					t.Row(text.Quote(v.Name), deletedClaim(v.Claim), block.FormatSize(v.Size), block.FormatSize(v.Used),
-						app.LocalTime(v.Deletion.DeletedAt), cmp.Or(app.LocalTime(v.Deletion.PurgeAt), "it is purged by hand"), v.ID)
+					until := cmp.Or(app.LocalTime(v.Deletion.PurgeAt), "it is purged by hand") + app.Choose(v.Unreachable, ", but no replica is reachable", "")
+					t.Row(text.Quote(v.Name), deletedClaim(v.Claim), block.FormatSize(v.Size), block.FormatSize(v.Used), app.LocalTime(v.Deletion.DeletedAt), until, v.ID)
 				}
 			})
 		}),
 	}
 	addNamespaceFilter(cmd, &namespace, "was")
 	return cmd
+}
+
+type deletedView struct {
+	view.Volume
+	Unreachable bool `json:"unreachable,omitempty"` // see withoutReplica
+}
+
+// withoutReplica returns the ids of the deleted or the other volumes that have data without a
+// reachable in-sync replica.
+func withoutReplica(ctx context.Context, c *client.Client, deleted bool) (map[string]bool, error) {
+	ids := map[string]bool{}
+	err := apiclient.VolumePages(ctx, c, &metapb.ListVolumesRequest{Deleted: deleted, Health: true}, func(page *metapb.ListVolumesResponse) {
+		for i, h := range page.GetHealth() {
+			ids[page.GetVolumes()[i].GetId()] = h.GetReplicas() == 0 && len(h.GetDiskIds()) > 0
+		}
+	})
+	return ids, err
 }
 
 func deletedClaim(c *view.Claim) string {
@@ -62,7 +83,7 @@ func onlyOne(list []*metapb.Volume, given string) (*metapb.Volume, error) {
 }
 
 func noneDeleted(what string) error {
-	return fmt.Errorf("%w: no deleted volume matches %s: `gabion volume deleted` lists those that the servers' --delete-retention has kept", block.ErrNotFound, what)
+	return fmt.Errorf("%w: no deleted volume matches %s: `gabion volume deleted` lists those that the cluster still has", block.ErrNotFound, what)
 }
 
 func undeleteCommand(a *app.App) *cobra.Command {
@@ -72,7 +93,9 @@ func undeleteCommand(a *app.App) *cobra.Command {
 		Long: `Bring back a deleted volume with its data, policy and claim. NAME is its former
 name, its id, or NAMESPACE/CLAIM. When Kubernetes next creates that claim, the
 claim gets this volume instead of a new one. The temporary claims of pods and data
-movers do not.`,
+movers do not.
+
+If no replica is reachable, the volume is undeleted, but the command fails.`,
 		Example: "  gabion volume undelete db\n  gabion volume undelete --namespace shop",
 		Args: func(cmd *cobra.Command, args []string) error {
 			if namespace == "" {
@@ -138,7 +161,22 @@ func (u undeleter) volume(ctx context.Context, given, name string) error {
 	if err != nil {
 		return err
 	}
-	return u.PrintVolume(v, u.outcome(v))
+	if err := u.PrintVolume(v, u.outcome(v)); err != nil {
+		return err
+	}
+	return u.checkReadable(ctx, v)
+}
+
+// checkReadable fails if one of the undeleted volumes cannot serve its data. It stays undeleted, so
+// that the cluster does not purge it before a replica returns.
+func (u undeleter) checkReadable(ctx context.Context, volumes ...*metapb.Volume) error {
+	unreachable, err := withoutReplica(ctx, u.api, false)
+	for _, v := range volumes {
+		if unreachable[v.GetId()] {
+			return fmt.Errorf("%w: %s is undeleted, but part of it has no reachable in-sync replica: see `gabion status`", block.ErrPrecondition, app.Label(v))
+		}
+	}
+	return err
 }
 
 // namespace undeletes the volumes of the claims that had only one, and fails if others remain. It
@@ -181,7 +219,10 @@ func (u undeleter) namespace(ctx context.Context, namespace string) error {
 	if len(unclear) > 0 {
 		return app.WithAdvice(text.Error(block.ErrInvalid, text.JoinErrors(unclear)), "Undelete one volume of each of these claims by its id. The other claims are done")
 	}
-	return err
+	if err != nil {
+		return err
+	}
+	return u.checkReadable(ctx, done...)
 }
 
 func (u undeleter) outcome(v *metapb.Volume) string {

@@ -1,0 +1,145 @@
+package planner
+
+import (
+	"cmp"
+	"slices"
+
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/raft/placement"
+)
+
+// A deleted volume has the needs of any other. This file gives them the lowest priority.
+
+// repairDeleted is the last phase. It gets the space and the nodes that live volumes leave.
+func (r *round) repairDeleted() {
+	r.rememberDeleted()
+	jobs := r.repairJobs(true)
+	if len(jobs)+len(r.storedDeleted) > 0 {
+		r.busy = r.busyNodes()
+	}
+	for _, t := range r.storedDeleted {
+		r.keep(t)
+	}
+	slices.SortStableFunc(jobs, func(a, b rankedJob) int { return cmp.Compare(a.reason, b.reason) })
+	for _, j := range jobs {
+		r.report(j.job, r.startOrQueue(j.job))
+	}
+	if r.historyComplete() {
+		r.relieveDeleted()
+	}
+}
+
+// relieveDeleted moves last copies off the disks above the high-water mark, where they would soon be
+// purged. The other replicas there yield instead.
+func (r *round) relieveDeleted() {
+	for _, d := range r.disks {
+		for _, f := range d.families {
+			if !f.retained || !d.reachable || d.used-d.leaving <= d.level(placement.HighWater) {
+				continue
+			}
+			if parts := f.share(d); f.idle() && len(f.recentDisks) == 0 && lastCopy(parts, d) {
+				if t := r.placeWhole(r.newJob(need{metapb.Move_RELIEF, freeSpace, d}, parts), ceiling); t != nil {
+					r.submit(t)
+				}
+			}
+		}
+	}
+}
+
+// lastCopy reports whether a disk has a live replica of a part, and no disk that stays has another.
+func lastCopy(parts []part, d *disk) bool {
+	return d != nil && slices.ContainsFunc(parts, func(p part) bool {
+		return p.live(d) && p.count(d, func(o *disk) bool { return p.live(o) && !placement.Leaves(o.Disk) }) == 0
+	})
+}
+
+// busyNodes returns the nodes that take part in a necessary move or a resync of a live volume.
+func (r *round) busyNodes() map[string]bool {
+	busy := map[string]bool{}
+	for _, t := range r.active {
+		if t.to != nil && !t.stalled() && (t.urgent || t.reason < metapb.Move_RELIEF) {
+			busy[t.to.Node], busy[t.source().Node] = true, true
+		}
+	}
+	for _, f := range r.families {
+		for _, v := range f.volumes {
+			for _, p := range v.layout {
+				if !f.retained && p.redundancy() > 0 && p.count(nil, p.resyncs) > 0 {
+					for _, d := range p.disks {
+						busy[d.Node] = true
+					}
+				}
+			}
+		}
+	}
+	return busy
+}
+
+// resyncs reports whether the volume's replica on a disk is out, and can catch up.
+func (v *volume) resyncs(d *disk) bool {
+	return d.reachable && !v.live(d) && !d.Lost && !d.aboveHighWater()
+}
+
+// delaysLive reports whether a transfer of a deleted volume would compete with a live one's.
+func (r *round) delaysLive(t *transfer) bool {
+	return t.to != nil && (r.busy[t.to.Node] || r.busy[t.source().Node])
+}
+
+// rememberDeleted records the disks of each deleted family for as long as it stays deleted. A
+// replica on a disk that leaves does not go for lack of space, so that disk is forgotten.
+func (r *round) rememberDeleted() {
+	for _, f := range r.families {
+		if !f.retained {
+			continue
+		}
+		before := slices.DeleteFunc(slices.Clone(r.History.deletedOn[f.id]), func(id string) bool { return slices.Contains(f.disks, r.diskByID[id]) })
+		f.yielded = slices.Clip(before)
+		for _, d := range f.disks {
+			if !placement.Leaves(d.Disk) {
+				before = append(before, d.Id)
+			}
+		}
+		r.next.deletedOn[f.id] = before
+	}
+}
+
+// wouldYieldAgain reports whether a job would bring a replica back to a disk that has given it up,
+// and that has not gained much room since.
+func (j *job) wouldYieldAgain(d *disk) bool {
+	return j.goal == addReplica && slices.Contains(j.family.yielded, d.Id) && j.size(d) > d.room(lowWater)
+}
+
+// fitsAmong reports whether the disks that are open to a job have room for all of it together. A
+// part of a deleted volume is of no use.
+func (r *round) fitsAmong(j *job, open func(part, *disk) bool) bool {
+	largest := slices.MaxFunc(j.groups, func(a, b group) int { return cmp.Compare(a.shared, b.shared) })
+	counted := map[*fileSystem]bool{}
+	var sum int64
+	for _, d := range r.disks {
+		room := d.room(j.limit())
+		if room < 0 || counted[d.fileSystem] || j.wouldYieldAgain(d) || !slices.ContainsFunc(j.parts, func(p part) bool { return open(p, d) }) {
+			continue
+		}
+		if price := r.pricing(j, d); price.now(largest) <= room {
+			if counted[d.fileSystem], sum = true, sum+room; sum >= price.total() {
+				return true
+			}
+		}
+	}
+	return false
+}
+
+// awaits reports whether a blocked job of a deleted volume lacks something other than room: figures,
+// another replica that will return, or a target that is only unavailable. The last report of a disk
+// decides whether it has room.
+func (r *round) awaits(j *job) bool {
+	returns := func(p part) bool {
+		return p.count(j.from, func(d *disk) bool { return p.resyncs(d) || !d.reachable && !d.Lost && d.State != metapb.Disk_FAILED }) > 0
+	}
+	if waits := slices.ContainsFunc(j.parts, returns); waits || j.redundancy() == 0 {
+		return waits
+	}
+	j = r.withParts(j, j.parts)
+	return j.guessed && !r.historyComplete() ||
+		r.fitsAmong(j, func(p part, d *disk) bool { return !d.Lost && r.hindrance(j, p, d) < targetFileTooLarge })
+}
