@@ -1093,7 +1093,6 @@ spec:
             - --checksum-cache=64Mi
             - --scrub-interval=7d
             - --corruption-limit=3
-            - --initial-delete-retention=1d
             - --default-replicas=3
             - "--listen=0.0.0.0"
             - --advertise=$(POD_IP)

@@ -28,7 +28,7 @@ type crampedVolume struct {
 func newCrampedVolume(t *testing.T, fs string, diskSize, size int64, flags ...string) *crampedVolume {
 	c := &crampedVolume{disk: rig.Mount(t, fs, diskSize), size: size}
 	c.vault, c.dir = directoryVault(t)
-	c.Server = layout(t, cluster.Options{Disks: []string{c.disk}, Flags: standbyFlags(t, c.dir, "--delete-retention", "1d")})
+	c.Server = layout(t, cluster.Options{Disks: []string{c.disk}, Flags: standbyFlags(t, c.dir)})
 	ready(t, c.Server)
 	cli(t, c.Server, append([]string{"volume", "create", "db", "--size", fmt.Sprint(size/mib, "MiB"), "--durability", "flush"}, flags...)...)
 	c.change(t, 1, mib, mib)

@@ -117,6 +117,7 @@ func (c *tried) deleted(t *testing.T) {
 	n3.Kill()
 	cli(t, n1, "detach", "gone")
 	cli(t, n1, "volume", "delete", "gone")
+	testkit.Check(t, n1.PurgeDeleted(t.Context()))
 	ready(t, n3)
 	for _, s := range c.Servers {
 		testkit.Eventually(t, time.Minute, "its files are gone on "+s.Node, func() bool {

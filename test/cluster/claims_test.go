@@ -73,7 +73,7 @@ func (p provisioner) ephemeral(name, claim string) *csispec.Volume {
 
 func TestImportedVolumeIsGivenToAClaim(t *testing.T) {
 	t.Parallel()
-	s, content := retainingServer(t, "--delete-retention", "1d"), noise(1, 0, 4*mib)
+	s, content := retainingServer(t), noise(1, 0, 4*mib)
 	p := newProvisioner(t, s)
 	cli(t, s, "volume", "create", "shop/users", "--size", "4MiB") // before that was a claim
 	users, old := p.provision("pvc-0", "shop", "users", 4*mib), p.provision("pvc-1", "shop", "orders", 4*mib)
@@ -107,7 +107,7 @@ func TestImportedVolumeIsGivenToAClaim(t *testing.T) {
 // Velero restores a claim from a snapshot after an operator has undeleted its volume.
 func TestExplicitSourceIsObeyedOrRefused(t *testing.T) {
 	t.Parallel()
-	s := retainingServer(t, "--delete-retention", "1d")
+	s := retainingServer(t)
 	p := newProvisioner(t, s)
 	original := p.provision("pvc-1", "shop", "orders", 4*mib)
 	cli(t, s, "snapshot", "create", "shop/orders", "backup")
@@ -138,7 +138,7 @@ func TestExplicitSourceIsObeyedOrRefused(t *testing.T) {
 
 func TestTemporaryClaimsStayOutOfAnUndelete(t *testing.T) {
 	t.Parallel()
-	s := retainingServer(t, "--delete-retention", "1d")
+	s := retainingServer(t)
 	p := newProvisioner(t, s)
 	for _, name := range []string{"pvc-1", "pvc-2"} {
 		p.remove(p.ephemeral(name, "db-0-tmp"))
@@ -159,7 +159,7 @@ func TestTemporaryClaimsStayOutOfAnUndelete(t *testing.T) {
 // The metadata backup lists a volume as deleted that has since returned to its claim, and been written.
 func TestRecoveryKeepsAnUndelete(t *testing.T) {
 	t.Parallel()
-	s, content := retainingServer(t, "--delete-retention", "1d"), noise(1, 0, 4*mib)
+	s, content := retainingServer(t), noise(1, 0, 4*mib)
 	p, backup := newProvisioner(t, s), filepath.Join(tempDir(t), "metadata")
 	cli(t, s, "volume", "import", "db", imageFile(t, content))
 	cli(t, s, "volume", "delete", "db")

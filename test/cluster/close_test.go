@@ -66,6 +66,7 @@ func TestDetachedVolumesClose(t *testing.T) {
 				_, err := service.DeleteVolume(t.Context(), &metapb.DeleteVolumeRequest{Volume: &metapb.VolumeRef{Name: v.name}})
 				testkit.Check(t, err)
 			}
+			testkit.Check(t, r.Servers[0].PurgeDeleted(t.Context()))
 		}},
 		{"rebuild", func(t *testing.T) { r.rebuildClosed(t, all[3]) }},
 	})

@@ -103,6 +103,7 @@ func TestUnattendedReturnOfARemovedNode(t *testing.T) {
 		c.writer.Stop(t)
 		cli(t, c.n1, "detach", "v")
 		cli(t, c.n1, "volume", "delete", "v")
+		testkit.Check(t, c.n1.PurgeDeleted(t.Context()))
 		service := api(t, c.n1)
 		removeAndReturn := func(meanwhile func()) {
 			cli(t, c.n1, "node", "drain", "n3")

@@ -140,6 +140,7 @@ func (c *staleStory) outdateBackup(t *testing.T) {
 	c.write(t, "blank", 4, 0)
 	cli(t, c.at, "volume", "delete", "deleted")
 	cli(t, c.at, "volume", "delete", "reused")
+	testkit.Check(t, c.at.PurgeDeleted(t.Context()))
 	testkit.Check(t, c.at.CreateVolume(t.Context(), "reused", "64MiB", "--replicas", "3", "--block-size", "512"))
 	c.write(t, "reused", 5, 0)
 	cli(t, c.at, "snapshot", "create", "db", "later")

@@ -21,6 +21,7 @@ func TestRescueOfSnapshots(t *testing.T) {
 	}
 	cli(t, s, "detach", "deleted")
 	cli(t, s, "volume", "delete", "deleted")
+	testkit.Check(t, s.PurgeDeleted(t.Context()))
 	testkit.Eventually(t, time.Minute, "the deleted volume's image is retired", func() bool {
 		return len(testkit.Must(filepath.Glob(s.Disks[0]+"/volumes/.base-*"))) == 1
 	})

@@ -45,7 +45,7 @@ type movedDatabase struct {
 
 func newMovedDatabase(t *testing.T, size int64, fs string, preallocated bool) *movedDatabase {
 	disk := rig.Disk{FS: fs, Size: 1 << 30}
-	c := rig.Start(t, rig.Spec{Servers: 1, Disks: []rig.Disk{disk, disk}, Flags: []string{"--initial-delete-retention", "1d"}})
+	c := rig.Start(t, rig.Spec{Servers: 1, Disks: []rig.Disk{disk, disk}})
 	d := &database{Cluster: c, size: size, random: seeded(t), live: databaseState{"v", make([]uint16, size/databasePage)}}
 	d.api = testkit.Must(apiclient.Dial(c.Addresses()))
 	t.Cleanup(func() { d.api.Close() })

@@ -42,7 +42,6 @@ func changeBoth(t *testing.T, c *client.Client, want []byte, seed uint64, length
 func TestFullDisksFreeTheReplicasOfADeletedVolume(t *testing.T) {
 	t.Parallel()
 	spec := siteSpec(2, rig.SmallestXFS)
-	spec.Flags = []string{"--delete-retention", "1d"}
 	c := &site{rig.Start(t, spec)}
 	ext4 := c.AddWith(t, cluster.Options{Disks: []string{rig.Mount(t, "ext4", 256*mib)}})
 	c.AwaitVoters(t)

@@ -100,7 +100,7 @@ func (l *life) lead(ctx context.Context) error {
 			return err
 		}
 	}
-	return nil
+	return l.s.PurgeDeleted(ctx)
 }
 
 func (l *life) use(r *raw) error {

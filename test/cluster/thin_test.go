@@ -85,6 +85,7 @@ func TestSpaceFollowsUse(t *testing.T) {
 	testkit.Check(t, r.disconnect())
 	cli(t, s, "detach", "v")
 	cli(t, s, "volume", "delete", "v")
+	testkit.Check(t, s.PurgeDeleted(t.Context()))
 	took := testkit.Eventually(t, 60*time.Second, "the deleted volume's space is free", func() bool {
 		return used(t, disk) < before+256<<10
 	})
@@ -131,6 +132,7 @@ func TestB167OldTenantsData(t *testing.T) {
 	testkit.Check(t, r.disconnect())
 	cli(t, s, "detach", "old")
 	cli(t, s, "volume", "delete", "old")
+	testkit.Check(t, s.PurgeDeleted(t.Context()))
 	testkit.Eventually(t, 60*time.Second, "the old volume's space is free", func() bool {
 		return used(t, filepath.Join(point, "volumes"))+used(t, filepath.Join(point, "quarantine")) < 1<<20
 	})

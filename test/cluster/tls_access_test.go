@@ -290,7 +290,7 @@ func (r *racks) keepsTheCaller(t *testing.T) {
 	testkit.Check(t, err)
 	events, err := own.Watch(ctx, &metapb.WatchRequest{History: true, Follow: true})
 	var e *metapb.Event
-	for err == nil && e.GetType() != "VolumeDeleted" {
+	for err == nil && e.GetType() != "VolumeSoftDeleted" {
 		e, err = events.Recv()
 	}
 	testkit.Check(t, err)

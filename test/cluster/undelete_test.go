@@ -4,7 +4,7 @@ import "testing"
 
 // GitOps creates a deleted claim again, empty, before the operator undeletes its volume.
 func TestClaimsGetTheirUndeletedVolumes(t *testing.T) {
-	s := retainingServer(t, "--delete-retention", "1d")
+	s := retainingServer(t)
 	p := newProvisioner(t, s)
 	provision, remove := p.provision, p.remove
 	orders, users := provision("pvc-1", "shop", "orders", 64*mib), provision("pvc-2", "shop", "users", 32*mib)

@@ -124,6 +124,9 @@ func (c *testCluster) startCurrent(t *testing.T, servers ...*cluster.Server) {
 	t.Helper()
 	for _, s := range servers {
 		s.Binary = current.binary.get(t)
+		if i := slices.Index(s.Flags, "--initial-delete-retention"); i >= 0 { // a step of the upgrade; the cluster keeps the value
+			s.Flags = slices.Concat(s.Flags[:i], s.Flags[i+2:])
+		}
 		testkit.Check(t, s.Launch())
 	}
 	for _, s := range servers {

@@ -86,6 +86,7 @@ func TestLifeCycle(t *testing.T) {
 	t.Log("delete")
 	gabion(t, n1, "detach", "v")
 	gabion(t, n1, "volume", "delete", "v")
+	testkit.Check(t, n1.PurgeDeleted(t.Context()))
 	for _, s := range c.Servers {
 		testkit.Eventually(t, time.Minute, s.Node+" has deleted its images", func() bool {
 			return len(testkit.Must(filepath.Glob(s.Disks[0]+"/volumes/*")))+len(testkit.Must(filepath.Glob(s.Disks[0]+"/snapshots/*"))) == 0

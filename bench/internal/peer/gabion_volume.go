@@ -26,6 +26,11 @@ func (v *gabionVolume) cli(ctx context.Context, args ...string) error {
 	return err
 }
 
+// remove also purges the volume, so that its space is free for the next one.
+func (v *gabionVolume) remove(ctx context.Context) error {
+	return errors.Join(v.cli(ctx, "volume", "delete", v.name), v.cluster.Servers[0].PurgeDeleted(ctx))
+}
+
 func (v *gabionVolume) Target() Target {
 	if v.cluster.TCP || v.cluster.TLS {
 		return v.cluster.target(v.uris.TCP)
@@ -52,7 +57,7 @@ func (v *gabionVolume) Route(_ context.Context, t Transport) (Target, error) {
 
 // WriteThrough replaces the volume, because the first release cannot change its durability.
 func (v *gabionVolume) WriteThrough(ctx context.Context) error {
-	err := errors.Join(v.cli(ctx, "detach", v.name), v.cli(ctx, "volume", "delete", v.name))
+	err := errors.Join(v.cli(ctx, "detach", v.name), v.remove(ctx))
 	if err == nil {
 		v.uris, err = v.cluster.create(ctx, v.name, v.size, "write-through", v.primary)
 	}
@@ -106,7 +111,7 @@ func (v *gabionVolume) Delete(ctx context.Context) error {
 	for _, name := range slices.Clone(v.snapshots) {
 		err = errors.Join(err, v.DeleteSnapshot(ctx, name))
 	}
-	err = errors.Join(err, v.cli(ctx, "volume", "delete", v.name))
+	err = errors.Join(err, v.remove(ctx))
 	if v.cluster.volumes.Add(-1) > 0 || err != nil {
 		return err
 	}

@@ -288,7 +288,7 @@ func (t *tour) detach(ctx context.Context) (string, error) {
 
 func (t *tour) remove(ctx context.Context) (string, error) {
 	_, err := call(ctx, t, metapb.MetadataClient.DeleteVolume, &metapb.DeleteVolumeRequest{Volume: &metapb.VolumeRef{Id: t.volume.GetId()}})
-	return "its space is free again", err
+	return "it can be undeleted for a day", err
 }
 
 func (t *tour) stop(context.Context) (string, error) {

@@ -16,6 +16,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/apiclient"
 	"github.com/gabion-storage/gabion/internal/base/budget"
 	"github.com/gabion-storage/gabion/internal/base/mtu"
+	"github.com/gabion-storage/gabion/internal/base/units"
 	"github.com/gabion-storage/gabion/internal/copyorder"
 	"github.com/gabion-storage/gabion/internal/process"
 	"github.com/gabion-storage/gabion/internal/security/trust"
@@ -155,7 +156,7 @@ func (s *Server) startService(ctx context.Context) (err error) {
 		HandOverIfSmooth: s.handOverIfQuick,
 		ScrubInterval:    s.ScrubInterval, CorruptionLimit: int(s.CorruptionLimit),
 		Overcommit: s.OvercommitLimit, UpdateOvercommit: true,
-		DeleteRetention: s.deleteRetention(), InitialDeleteRetention: s.InitialDeleteRetention,
+		DeleteRetention: s.deleteRetention(), InitialDeleteRetention: units.Day,
 
 		Guard: s.guards[trust.Metadata], Authenticator: s.trust, Authority: authority{s.trust, s.Node, s.guards}, TokenReviewer: s.tokenReviewer(),
 	})

@@ -93,7 +93,7 @@ func (w *world) startCluster() {
 	}
 	w.rig = rig.New(rig.Spec{TLS: true, BootstrapFlags: []string{fmt.Sprint("--extent-size=", extentSize)}, Flags: []string{
 		"--backup-targets=" + w.memory("targets.yaml"), "--fault-injection", // for schedules of seconds
-		fmt.Sprint("--initial-delete-retention=", retention), fmt.Sprint("--rebuild-after=", rebuildAfter),
+		fmt.Sprint("--delete-retention=", retention), fmt.Sprint("--rebuild-after=", rebuildAfter),
 	}})
 	w.Servers = w.rig.Addresses
 	for i, fs := range [servers]string{"xfs", "ext4", oneOf(w, "xfs", "ext4"), "xfs"} {

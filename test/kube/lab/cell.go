@@ -35,7 +35,7 @@ func startCell(ctx context.Context, release Release, dir, binary string, cell Op
 	if err := os.WriteFile(targets, fmt.Appendf(nil, "targets: {default: {url: %q, min-age: 0}}\n", c.Backups), 0o600); err != nil {
 		return c, err
 	}
-	flags := []string{"--fault-injection", "--backup-targets", targets, "--initial-delete-retention=1d"} // the last as in the chart
+	flags := []string{"--fault-injection", "--backup-targets", targets}
 	if cell.Address != "" {
 		flags = append(flags, "--listen=0.0.0.0", "--advertise="+cell.Address)
 	}

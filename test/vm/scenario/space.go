@@ -35,7 +35,9 @@ func spaceReturns(t *lab.T) {
 		})
 		trimmed := s.Used()
 		v.Down()
+		id := v.ID
 		v.Delete()
+		s.CLI("volume", "purge", id)
 		t.Eventually(20*time.Second, "the deleted volume's space comes back", func() bool { return s.Used() < 8*mib })
 		t.Figure("%s: %d MiB when empty, %d with 64 MiB, %d trimmed", fs, empty>>20, full>>20, trimmed>>20)
 		if full-empty < 60*mib {

@@ -107,7 +107,6 @@ spec:
             {{- if hasKey $s "corruptionLimit" }}
             - --corruption-limit={{ int64 $s.corruptionLimit }}
             {{- end }}
-            - --initial-delete-retention=1d
             {{- with dig "deleteRetention" "" $s | toString }}
             - --delete-retention={{ . }}
             {{- end }}
