@@ -55,14 +55,14 @@ type Config struct {
 	DefaultReplicas uint32
 	OvercommitLimit uint32        // 0: the default of raft/placement
 	RebuildAfter    time.Duration // 0: never
-	// DeleteRetention applies if its flag is given, and otherwise the initial one of the cluster.
-	DeleteRetention, InitialDeleteRetention time.Duration
-	LocalityAfter                           time.Duration
-	IOMode                                  string
-	Harden                                  bool
-	AllowLocalDevices                       bool // even if a disk uses buffered I/O
-	Insecure                                bool
-	FaultInjection                          bool
+	// DeleteRetention applies if its flag is given, and otherwise the period that the cluster was created with.
+	DeleteRetention   time.Duration
+	LocalityAfter     time.Duration
+	IOMode            string
+	Harden            bool
+	AllowLocalDevices bool // even if a disk uses buffered I/O
+	Insecure          bool
+	FaultInjection    bool
 
 	ChecksumCache   int64         // bytes; 0: image.DefaultChecksumCache
 	ScrubInterval   time.Duration // 0: never
@@ -108,8 +108,8 @@ func (c *Config) Complete() error {
 	if c.LocalityAfter < 0 {
 		return process.Usagef("--locality-after %v: must not be negative", c.LocalityAfter)
 	}
-	if max(c.DeleteRetention, c.InitialDeleteRetention) > 365*units.Day {
-		return process.Usagef("--delete-retention and --initial-delete-retention must be at most 365d")
+	if c.DeleteRetention > 365*units.Day {
+		return process.Usagef("--delete-retention must be at most 365d")
 	}
 	if c.RebuildAfter < 0 {
 		return process.Usagef("--rebuild-after %v: must be positive, or 0 for never", c.RebuildAfter)
