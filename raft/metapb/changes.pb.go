@@ -373,7 +373,8 @@ func (x *DiffImagesRequest) GetFindLost() bool {
 type DiffImagesResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Ranges        []*ChangedRange        `protobuf:"bytes,1,rep,name=ranges,proto3" json:"ranges,omitempty"`
-	Lost          bool                   `protobuf:"varint,2,opt,name=lost,proto3" json:"lost,omitempty"` // for find_lost: the image's indexes or stored checksums reveal a bad block
+	Lost          bool                   `protobuf:"varint,2,opt,name=lost,proto3" json:"lost,omitempty"`           // for find_lost: the range has a bad block
+	Unchecked     int64                  `protobuf:"varint,3,opt,name=unchecked,proto3" json:"unchecked,omitempty"` // for find_lost: the bytes at the end of the range that a slow disk has not reached
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -422,6 +423,13 @@ func (x *DiffImagesResponse) GetLost() bool {
 	return false
 }
 
+func (x *DiffImagesResponse) GetUnchecked() int64 {
+	if x != nil {
+		return x.Unchecked
+	}
+	return 0
+}
+
 var File_changes_proto protoreflect.FileDescriptor
 
 const file_changes_proto_rawDesc = "" +
@@ -453,10 +461,11 @@ const file_changes_proto_rawDesc = "" +
 	"\x06offset\x18\x04 \x01(\x03R\x06offset\x12\x16\n" +
 	"\x06length\x18\x05 \x01(\x03R\x06length\x12\x14\n" +
 	"\x05dirty\x18\x06 \x01(\bR\x05dirty\x12\x1b\n" +
-	"\tfind_lost\x18\a \x01(\bR\bfindLost\"Y\n" +
+	"\tfind_lost\x18\a \x01(\bR\bfindLost\"w\n" +
 	"\x12DiffImagesResponse\x12/\n" +
 	"\x06ranges\x18\x01 \x03(\v2\x17.gabion.v1.ChangedRangeR\x06ranges\x12\x12\n" +
-	"\x04lost\x18\x02 \x01(\bR\x04lostB.Z,github.com/gabion-storage/gabion/raft/metapbb\x06proto3"
+	"\x04lost\x18\x02 \x01(\bR\x04lost\x12\x1c\n" +
+	"\tunchecked\x18\x03 \x01(\x03R\tuncheckedB.Z,github.com/gabion-storage/gabion/raft/metapbb\x06proto3"
 
 var (
 	file_changes_proto_rawDescOnce sync.Once

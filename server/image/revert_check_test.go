@@ -48,8 +48,8 @@ func TestHasLostBlocksFindsRecordedDamage(t *testing.T) {
 	k.damage()
 	testkit.Check(t, k.start(volB, volC)())
 	testkit.Check(t, verdict(k.image(volA), block.CondemnBlind, 3*grain, 0)) // the snapshot has its own
-	// Only a save or a read finds the corrupt blocks 0 and 4. The plain volC has no saves.
-	for id, marks := range map[block.VolumeID]string{volB: "xxx..xx.", volC: ".xx..xx."} {
+	// The volume has the corrupt block 4 too, so only the plain volC reads it.
+	for id, marks := range map[block.VolumeID]string{volB: "xxx..xx.", volC: "xxx.xxx."} {
 		for n, mark := range marks {
 			if lost := testkit.Must(k.image(id).HasLostBlocks(int64(n)*grain, grain)); lost != (mark == 'x') {
 				t.Errorf("block %d of %s is lost: %t", n, marks, lost)
@@ -61,12 +61,14 @@ func TestHasLostBlocksFindsRecordedDamage(t *testing.T) {
 	}
 }
 
-func TestHasLostBlocksReadsNoIntactData(t *testing.T) {
+func TestHasLostBlocksReadsOnlyWhatARevertRestores(t *testing.T) {
 	k := newKin(t, false, 2*extent)
-	k.diverge()
+	k.write(volA, 0, 2*extent)
+	k.snapshot(volB)
+	k.write(volA, 0, grain)
 	snapshot := k.image(volB)
 	k.read.Store(0)
-	if testkit.Must(snapshot.HasLostBlocks(0, 2*extent)) || k.read.Load() > 0 {
+	if testkit.Must(snapshot.HasLostBlocks(0, 2*extent)) || k.read.Load() != grain {
 		t.Errorf("it found damage, or read %d bytes", k.read.Load())
 	}
 	testkit.Check(t, snapshot.Settle(snapshot.Generation(), nil, []block.RunIndex{0}))

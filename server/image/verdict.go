@@ -61,8 +61,9 @@ func (i *Image) Resolve(verdicts []block.Verdict) error {
 	return nil
 }
 
-// HasLostBlocks reports whether a snapshot's indexes or stored checksums reveal a bad block in a
-// range of whole blocks. It reads data only to confirm such a finding, and needs no seal.
+// HasLostBlocks reports whether a snapshot has a bad block in a range of whole blocks. It reads what a
+// revert would put into the volume. Of the blocks that the volume has already, it reads only those
+// that are condemned. It needs no seal.
 // ErrCorrupt: the image lacks an extent of the range, so a primary could not serve it.
 func (i *Image) HasLostBlocks(off, length int64) (lost bool, err error) {
 	err = i.handle.Operation("look for lost blocks of volume "+i.handle.Name, func() (err error) {

@@ -3,6 +3,7 @@ package storagenode
 import (
 	"context"
 	"fmt"
+	"time"
 
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
@@ -34,8 +35,7 @@ func (s *Server) diffImages(ctx context.Context, in *metapb.DiffImagesRequest) (
 		return nil, err
 	}
 	if in.GetFindLost() {
-		lost, err := s.store.HasLostBlocks(disk, img, in.GetOffset(), in.GetLength())
-		return &metapb.DiffImagesResponse{Lost: lost}, err
+		return s.findLost(disk, img, in.GetOffset(), in.GetOffset()+in.GetLength())
 	}
 	if in.GetDirty() {
 		err = s.store.MarkBehind(disk, img, m)
@@ -46,6 +46,26 @@ func (s *Server) diffImages(ctx context.Context, in *metapb.DiffImagesRequest) (
 		return nil, err
 	}
 	return &metapb.DiffImagesResponse{Ranges: metapb.ChangedRanges(m)}, nil
+}
+
+// A rotating disk needs minutes for a range of scattered blocks, and the leader gives up on a silent
+// disk after 30 s. So findLost works in steps, and answers early with the range that is left.
+const (
+	findLostStep = 4 << 20
+	findLostTime = 5 * time.Second
+)
+
+func (s *Server) findLost(disk block.DiskID, img replica.InSyncImage, off, end int64) (*metapb.DiffImagesResponse, error) {
+	r := new(metapb.DiffImagesResponse)
+	for began := time.Now(); off < end && time.Since(began) < findLostTime; off += findLostStep {
+		lost, err := s.store.HasLostBlocks(disk, img, off, min(findLostStep, end-off))
+		if err != nil {
+			return nil, err
+		}
+		r.Lost = r.Lost || lost
+	}
+	r.Unchecked = max(0, end-off)
+	return r, nil
 }
 
 func inSyncImage(ref *metapb.ImageRef) (replica.InSyncImage, error) {

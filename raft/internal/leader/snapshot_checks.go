@@ -217,17 +217,18 @@ func (s *SnapshotChecks) checkReplica(ctx context.Context, v *metadata.View, id 
 	}
 	node, size := v.Node(query.Disk(v, m.GetDiskId()).GetNode()), v.Geometry().RunSize()
 	end := min((int64(run)+1)*size, v.Volume(id).GetSize())
-	for off := int64(run) * size; off < end; off += block.MaxDiff {
+	for off := int64(run) * size; off < end; {
+		length := min(block.MaxDiff, end-off)
 		step, cancel := context.WithTimeout(ctx, checkStepTimeout)
 		// An older server ignores FindLost. With Dirty, it opens the image and does little else.
 		r, err := s.DiffImages(step, node, &metapb.DiffImagesRequest{
-			DiskId: m.GetDiskId(), Image: image, Offset: off, Length: min(block.MaxDiff, end-off), FindLost: true, Dirty: true,
+			DiskId: m.GetDiskId(), Image: image, Offset: off, Length: length, FindLost: true, Dirty: true,
 		})
 		cancel()
 		if err != nil {
 			return false, err
 		}
-		lost = lost || r.GetLost()
+		lost, off = lost || r.GetLost(), off+length-r.GetUnchecked()
 	}
 	return lost, nil
 }

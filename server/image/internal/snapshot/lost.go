@@ -10,11 +10,7 @@ import (
 
 // HasLost reports whether a part of one extent has a bad block; see Image.HasLostBlocks.
 func (i *SourceImage) HasLost(r grid.Range) (bool, error) {
-	suspects, err := i.Sums.CondemnedIn(r)
-	if err != nil {
-		return false, err
-	}
-	return anyBad(suspects, func(b chain.Blocks) error { return i.AsBase().Read([]chain.Blocks{b}) })
+	return anyBad(grid.Ranges{r}, func(b chain.Blocks) error { return i.AsBase().Read([]chain.Blocks{b}) })
 }
 
 // HasLost reports whether a part of one extent has a bad block; see Image.HasLostBlocks.
@@ -22,14 +18,14 @@ func (l *Logged) HasLost(r grid.Range) (lost bool, err error) {
 	err = l.History.Borrow(func(b chain.Base) (err error) {
 		// The base comes first: a block that is overwritten meanwhile then has a record.
 		inBase := grid.Ranges{r}
-		if from := Holding(b, l.Index.Geometry.Extent(r.Off)); from != nil {
+		if from := Holding(b, l.Index.Geometry.Extent(r.Off)); from != nil && !from.Retired() {
 			if inBase, err = from.Sums.CondemnedIn(r); err != nil {
 				return err
 			}
 		}
 		var suspects grid.Ranges
 		err = l.Layer.View(grid.Ranges{r}, func(list []chain.Piece) error {
-			suspects = suspects.Union(chain.KnownBad(list)).Union(chain.Where(list, chain.Inherited).Within(inBase))
+			suspects = suspects.Union(chain.Where(list, chain.Stored, chain.Lost)).Union(chain.Where(list, chain.Inherited).Within(inBase))
 			return nil
 		})
 		if err == nil {
