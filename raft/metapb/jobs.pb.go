@@ -866,6 +866,7 @@ type BackupJob_Check struct {
 	VolumeId      string                 `protobuf:"bytes,1,opt,name=volume_id,json=volumeId,proto3" json:"volume_id,omitempty"`
 	BackupId      string                 `protobuf:"bytes,2,opt,name=backup_id,json=backupId,proto3" json:"backup_id,omitempty"`
 	Discard       bool                   `protobuf:"varint,3,opt,name=discard,proto3" json:"discard,omitempty"` // as in OverwriteVolumeRequest
+	Sample        bool                   `protobuf:"varint,4,opt,name=sample,proto3" json:"sample,omitempty"`   // with discard: read only enough of the backup to estimate its space
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -917,6 +918,13 @@ func (x *BackupJob_Check) GetBackupId() string {
 func (x *BackupJob_Check) GetDiscard() bool {
 	if x != nil {
 		return x.Discard
+	}
+	return false
+}
+
+func (x *BackupJob_Check) GetSample() bool {
+	if x != nil {
+		return x.Sample
 	}
 	return false
 }
@@ -1144,7 +1152,7 @@ var File_jobs_proto protoreflect.FileDescriptor
 const file_jobs_proto_rawDesc = "" +
 	"\n" +
 	"\n" +
-	"jobs.proto\x12\tgabion.v1\x1a\robjects.proto\"\x85\v\n" +
+	"jobs.proto\x12\tgabion.v1\x1a\robjects.proto\"\x9d\v\n" +
 	"\tBackupJob\x12\x16\n" +
 	"\x06target\x18\x01 \x01(\tR\x06target\x12\x18\n" +
 	"\arelayed\x18\x02 \x01(\bR\arelayed\x12#\n" +
@@ -1188,11 +1196,12 @@ const file_jobs_proto_rawDesc = "" +
 	"\x05label\x18\x02 \x01(\tR\x05label\x1a@\n" +
 	"\x04Fill\x12\x1b\n" +
 	"\tvolume_id\x18\x01 \x01(\tR\bvolumeId\x12\x1b\n" +
-	"\tbackup_id\x18\x02 \x01(\tR\bbackupId\x1a[\n" +
+	"\tbackup_id\x18\x02 \x01(\tR\bbackupId\x1as\n" +
 	"\x05Check\x12\x1b\n" +
 	"\tvolume_id\x18\x01 \x01(\tR\bvolumeId\x12\x1b\n" +
 	"\tbackup_id\x18\x02 \x01(\tR\bbackupId\x12\x18\n" +
-	"\adiscard\x18\x03 \x01(\bR\adiscard\x1a\t\n" +
+	"\adiscard\x18\x03 \x01(\bR\adiscard\x12\x16\n" +
+	"\x06sample\x18\x04 \x01(\bR\x06sample\x1a\t\n" +
 	"\aUpgradeB\x06\n" +
 	"\x04kind\"\xe6\x04\n" +
 	"\x0fBackupJobUpdate\x12<\n" +

@@ -166,7 +166,6 @@ func TestGroupSnapshotCommands(t *testing.T) {
 	mentions(t, cliRefuses(t, s, 1, "backup", "restore", made[1].ID, "--group", "--prefix", "unfit-", "--block-size", "4096", "--target", "default"),
 		`volume "log" needs a volume with block size 512`)
 	cliRefuses(t, s, 1, "volume", "show", "unfit-db")
-	mentions(t, diagnostics(t, s, []string{"snapshot", "group", "restore", "g", "--prefix", "clone-"}), "clone-db", "left as it is")
 	if taken := inOrder("g-"); inOrder("clone-") != taken || inOrder("restored-") != taken || made[0].Flushed {
 		t.Errorf("a restore differs from the snapshot, or the backups %v claim a flush", made)
 	}

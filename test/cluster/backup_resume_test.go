@@ -89,7 +89,7 @@ func (r *interruptions) killedLoad(t *testing.T, name string, command []string) 
 
 	// One more repetition leaves newer data alone.
 	useVolume(t, r.s, name, func(c *client.Client) { testkit.Check(t, c.Trim(0, mib)) })
-	mentions(t, diagnostics(t, r.s, command), "already loaded")
+	mentions(t, cliRefuses(t, r.s, 1, command...), "differs")
 	sameBytes(t, name, bytesOf(t, r.s, name)[:mib], make([]byte, mib))
 }
 
@@ -202,9 +202,13 @@ func (r *interruptions) killedExport(t *testing.T) {
 	if _, err := os.Stat(file); !os.IsNotExist(err) {
 		t.Fatalf("a partial image has its final name: %v", err)
 	}
-	useVolume(t, r.s, "exported", func(c *client.Client) { testkit.Check(t, c.Trim(0, slowSize)) })
+	// The first change is in the part that is written, and the second is beyond it.
+	want := slices.Concat(make([]byte, mib), noise(1, 0, 4096), r.content[mib+4096:slowSize-mib], make([]byte, mib))
+	useVolume(t, r.s, "exported", func(c *client.Client) {
+		testkit.Check(t, errors.Join(c.Trim(0, mib), c.WriteDurable(want[mib:][:4096], mib), c.Trim(slowSize-mib, mib)))
+	})
 	mentions(t, diagnostics(t, r.s, command), "resuming")
-	sameBytes(t, "the image", bytesOfFile(t, file), r.content)
+	sameBytes(t, "the image", bytesOfFile(t, file), want)
 	if kept := snapshotNames(t, r.s, "exported"); len(kept) > 0 {
 		t.Errorf("the export left the snapshots %v", kept)
 	}

@@ -162,7 +162,8 @@ func (c *twoSites) promotesAfterKill(t *testing.T) {
 	c.source.Kill()
 	testkit.Check(t, os.RemoveAll(c.dir))
 	ready(t, c.site)
-	mentions(t, cli(t, c.site, "standby", "promote", "copy"), "is ready", c.applied.ID)
+	refusal := cliRefuses(t, c.site, 1, "standby", "promote", "copy")
+	mentions(t, asAdvised(t, c.site, refusal, "standby promote"), "is ready", c.applied.ID)
 	sameBytes(t, "the promoted volume", bytesOf(t, c.site, "copy"), c.content)
 
 	useVolume(t, c.site, "copy", func(d *client.Client) {

@@ -163,7 +163,7 @@ func TestClaimThatDropsOutOfItsBackups(t *testing.T) {
 	testkit.Succeeds(t, patience, func() error { _, err := s.CLI(t.Context(), "volume", "delete", "scratch"); return err })
 	testkit.Eventually(t, 3*patience, "the purged volume's backups expire", func() bool { return !s.hasBackup(t, "scratch") && s.hasBackup(t, "db") })
 
-	cli(t, s.Server, "backup", "policy", "delete")
+	cli(t, s.Server, "backup", "policy", "delete", "--yes", "cluster")
 	optOut := s.awaitCause(t, "NotBackedUp", "no longer has a backup schedule")
 	s.declare(t, `[{namespace: shop, schedule: "@daily", keep: 3, skip-temporary: true}]`)
 	s.awaitCause(t, "", "")
@@ -230,7 +230,7 @@ func TestSlipsInBackupCommands(t *testing.T) {
 		asks, answer string
 		args         []string
 	}{
-		{"not of shop/users", id, []string{"backup", "restore", id, "shop/users", "--in-place"}},
+		{"of another volume, shop/orders", id, []string{"backup", "restore", id, "shop/users", "--in-place"}},
 		{"covers 2 volumes", "cluster", []string{"backup", "policy", "delete"}},
 	} {
 		for answer, want := range []int{1, 0} {
@@ -239,6 +239,5 @@ func TestSlipsInBackupCommands(t *testing.T) {
 			}
 		}
 	}
-	mentions(t, diagnostics(t, s.Server, []string{"backup", "restore", id, "shop/users", "--in-place"}), "not of shop/users", "is restored") // a script
 	typeAt(t, s.Server, "is restored", "", "backup", "restore", id, "shop/orders", "--in-place")
 }

@@ -15,8 +15,6 @@ import (
 	"testing"
 	"time"
 
-	"golang.org/x/sys/unix"
-
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/test/cluster"
 	"github.com/gabion-storage/gabion/test/internal/rig"
@@ -178,24 +176,9 @@ func (c *topCluster) flags(t *testing.T) {
 	}
 }
 
-// openTerminal returns both ends of a new pseudo-terminal.
-func openTerminal(t *testing.T, columns, rows uint16) (screen, program *os.File) {
-	screen, err := os.OpenFile("/dev/ptmx", os.O_RDWR|unix.O_NOCTTY, 0)
-	testkit.Check(t, err)
-	t.Cleanup(func() { _ = screen.Close() })
-	fd := int(screen.Fd())
-	testkit.Check(t, unix.IoctlSetPointerInt(fd, unix.TIOCSPTLCK, 0))
-	testkit.Check(t, unix.IoctlSetWinsize(fd, unix.TIOCSWINSZ, &unix.Winsize{Col: columns, Row: rows}))
-	number, err := unix.IoctlGetInt(fd, unix.TIOCGPTN)
-	testkit.Check(t, err)
-	program, err = os.OpenFile(fmt.Sprint("/dev/pts/", number), os.O_RDWR|unix.O_NOCTTY, 0)
-	testkit.Check(t, err)
-	return screen, program
-}
-
 func (c *topCluster) terminal(t *testing.T) {
 	const columns, rows = 76, 6 // room for one of the two volumes
-	screen, program := openTerminal(t, columns, rows)
+	screen, program := testkit.Terminal(t, columns, rows)
 	interrupt := c.startTop(t, program)
 	testkit.Check(t, program.Close())
 	var seen strings.Builder

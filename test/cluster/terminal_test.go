@@ -23,7 +23,7 @@ func typeAt(t *testing.T, s *cluster.Server, shown, keys string, args ...string)
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), patience)
 	defer cancel()
-	screen, program := openTerminal(t, 100, 24)
+	screen, program := testkit.Terminal(t, 100, 24)
 	mode := func() unix.Termios { return *testkit.Must(unix.IoctlGetTermios(int(screen.Fd()), unix.TCGETS)) }
 	before := mode()
 	cmd := exec.CommandContext(ctx, gabionPath, append(args, "--server", s.MetadataAddress())...)
@@ -74,7 +74,6 @@ func TestDeletionOfAnotherClustersBackup(t *testing.T) {
 	id = backUp()
 	typeAt(t, other, "is deleted", "", "backup", "delete", id, "--yes", id)
 	typeAt(t, owner, "is deleted", "", "backup", "delete", backUp())
-	cli(t, other, "backup", "delete", backUp()) // a script is not asked
 	if list := cli(t, other, "backup", "list"); strings.Contains(list, "finished") {
 		t.Errorf("backups remain:\n%s", list)
 	}

@@ -41,7 +41,7 @@ var walkthrough = []example{
 	{page: "backups/schedules", start: "gabion volume set db"},
 	{page: "backups/schedules", start: "gabion volume set db --snapshot-schedule 1h --schedule-group"},
 	{page: "backups/schedules", start: "gabion volume set db --backup-keep-daily"},
-	{page: "backups/policies", start: "gabion backup policy set", after: "gabion backup policy delete"},
+	{page: "backups/policies", start: "gabion backup policy set", after: "gabion backup policy delete --yes cluster"},
 	{page: "operate/integrity", start: "gabion volume create scratch"},
 	{page: "use/attach", start: "gabion volume create vm-disk"},
 	{page: "operate/monitoring", start: "gabion volume list"},
@@ -105,9 +105,12 @@ func TestExamples(t *testing.T) {
 	startCluster(t, dir)
 	for _, e := range walkthrough {
 		cmd := shell(ctx, "set -ex\n"+e.script(t, dir))
-		cmd.Dir, cmd.Stdin = dir, strings.NewReader("db\n") // the answer if a command asks for confirmation
+		keyboard, terminal := testkit.Terminal(t, 80, 24)
+		testkit.Must(keyboard.WriteString("db\n")) // the answer if a command asks for confirmation
+		cmd.Dir, cmd.Stdin = dir, terminal
 		if out, err := cmd.CombinedOutput(); err != nil {
 			t.Fatalf("docs/%s.md: %v\n%s", e.page, err, out)
 		}
+		testkit.Check(t, terminal.Close())
 	}
 }

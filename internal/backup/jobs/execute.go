@@ -76,7 +76,7 @@ func (s *Server) move(ctx context.Context, t Target, job *metapb.BackupJob, r *r
 	case job.GetCreate() != nil:
 		more = []string{"ListVolumes", "CutVolume", "DeleteVolume", "ReleaseSnapshot"}
 	case job.GetRestore() != nil:
-		more = []string{"GetStatus", "CreateVolume", "DeleteVolume"}
+		more = []string{"GetStatus", "CreateVolume", "CutVolume", "DeleteVolume"}
 	}
 	c, err := s.Connect(termOf(ctx, job), more...)
 	if err != nil {
@@ -104,7 +104,7 @@ func (s *Server) move(ctx context.Context, t Target, job *metapb.BackupJob, r *r
 		options := transfer.Options{AllowIncomplete: kind.Restore.GetAllowIncomplete(), Progress: r.progress(ctx)}
 		return r.volume(c.Restore(ctx, t.Repository, kind.Restore.GetBackupId(), in, options))
 	case *metapb.BackupJob_Check_:
-		options := transfer.OverwriteOptions{Discard: kind.Check.GetDiscard(), Progress: r.progress(ctx)}
+		options := transfer.OverwriteOptions{Discard: kind.Check.GetDiscard(), Sample: kind.Check.GetSample(), Progress: r.progress(ctx)}
 		return c.CheckOverwrite(ctx, t.Repository, kind.Check.GetBackupId(), kind.Check.GetVolumeId(), options)
 	case *metapb.BackupJob_Fill_:
 		v, err := c.volume(ctx, kind.Fill.GetVolumeId())

@@ -24,7 +24,7 @@ const (
 )
 
 // CatchUp returns once a standby has the newest data in its target, so that it can be promoted.
-// ErrPrecondition: it will not get that data soon. A target that cannot be listed causes only a notice.
+// ErrPrecondition: it will not get that data soon, or the target cannot show what is newest.
 func (c Cluster) CatchUp(ctx context.Context, v *metapb.Volume) error {
 	s := v.Standby()
 	if s.GetApplied() == nil || s.GetStopped() || v.GetLoad().GetSuspended() { // Promote knows what to do
@@ -34,12 +34,8 @@ func (c Cluster) CatchUp(ctx context.Context, v *metapb.Volume) error {
 	limited, cancel := context.WithTimeout(ctx, targetCheckLimit)
 	defer cancel()
 	own, err := target.Find(limited, remote.VolumeIDPrefix+s.GetSourceId())
-	if err != nil && ctx.Err() == nil {
-		c.noticef("target %q cannot be listed, so it may have newer data than the standby: %v", target.Name, err)
-		if failure := v.GetLoad().GetFailure(); failure != "" {
-			c.noticef("the standby's last error is: %s", failure)
-		}
-		return nil
+	if err != nil {
+		return cmp.Or(ctx.Err(), staleError(v, fmt.Errorf("target %q cannot be listed (%v)", target.Name, err)))
 	}
 	if claim := v.GetClaim().Text(); claim != "" {
 		ofClaim, err := target.Find(ctx, claim)
@@ -56,7 +52,11 @@ func (c Cluster) CatchUp(ctx context.Context, v *metapb.Volume) error {
 			return c.awaitApplied(ctx, v.GetId(), b)
 		}
 	}
-	return ctx.Err()
+	// Retention keeps the newest backup. So a list without it is of an emptied or another target.
+	if !slices.ContainsFunc(own, func(b backup.Backup) bool { return b.ID == s.GetApplied().GetBackup() }) {
+		return staleError(v, fmt.Errorf("target %q has neither its backup nor a newer one", target.Name))
+	}
+	return nil
 }
 
 // Unapplied returns the backups of a standby's source that are newer than the applied one, after

@@ -21,54 +21,59 @@ type image interface {
 	ranges(from int64) iter.Seq2[backup.Change, error]
 }
 
-// contentOfImage copies an image in batches of pieces, and reports after each batch.
+// contentOfImage copies the data of an image.
 func contentOfImage(img image, size int64) content {
 	return func(ctx context.Context, to backup.Sink, from int64, report backup.ProgressFunc) error {
-		c := copier{from: img, to: to, report: report, buffer: make([]byte, batchPieces*pieceSize), progress: backup.Progress{Size: size}}
-		for r, err := range img.ranges(from) {
-			if err != nil {
+		return eachPiece(ctx, img.ranges(from), size, report, func(p []byte, offset int64) error {
+			if err := img.ReadAt(ctx, p, offset); err != nil {
 				return err
 			}
-			for at, end := r.Offset, r.Offset+r.Length; at < end && !r.Zero; at += pieceSize {
-				c.batch = append(c.batch, backup.Change{Offset: at, Length: min(pieceSize, end-at)})
-				if len(c.batch) < batchPieces {
-					continue
-				}
-				if err := c.copyBatch(ctx, min(at+pieceSize, end)); err != nil {
-					return err
-				}
-			}
-		}
-		return c.copyBatch(ctx, size)
+			return backup.WriteSparse(ctx, to, p, offset)
+		})
 	}
 }
 
-type copier struct {
-	from     image
-	to       backup.Sink
+// eachPiece calls do with a buffer for each piece of some ranges that is not marked as zeros. It runs
+// the pieces of a batch concurrently, and reports after each batch unless report is nil.
+func eachPiece(ctx context.Context, ranges iter.Seq2[backup.Change, error], size int64, report backup.ProgressFunc, do func(p []byte, offset int64) error) error {
+	b := batch{do: do, report: report, buffer: make([]byte, batchPieces*pieceSize), progress: backup.Progress{Size: size}}
+	for r, err := range ranges {
+		if err != nil {
+			return err
+		}
+		for at, end := r.Offset, r.Offset+r.Length; at < end && !r.Zero; at += pieceSize {
+			b.pieces = append(b.pieces, backup.Change{Offset: at, Length: min(pieceSize, end-at)})
+			if len(b.pieces) < batchPieces {
+				continue
+			}
+			if err := b.run(ctx, min(at+pieceSize, end)); err != nil {
+				return err
+			}
+		}
+	}
+	return b.run(ctx, size)
+}
+
+type batch struct {
+	do       func(p []byte, offset int64) error
 	report   backup.ProgressFunc
-	buffer   []byte // one pieceSize for each piece of the batch
-	batch    []backup.Change
+	buffer   []byte // one pieceSize for each piece
+	pieces   []backup.Change
 	progress backup.Progress
 }
 
-// copyBatch copies the collected pieces, which are all that is left below end.
-func (c *copier) copyBatch(ctx context.Context, end int64) error {
-	errs := make([]error, len(c.batch))
-	var copies sync.WaitGroup
-	for i, piece := range c.batch {
-		c.progress.Data += piece.Length
-		copies.Go(func() {
-			p := c.buffer[i*pieceSize:][:piece.Length]
-			if errs[i] = c.from.ReadAt(ctx, p, piece.Offset); errs[i] == nil {
-				errs[i] = backup.WriteSparse(ctx, c.to, p, piece.Offset)
-			}
-		})
+// run processes the collected pieces, which are all that is left below end.
+func (b *batch) run(ctx context.Context, end int64) error {
+	errs := make([]error, len(b.pieces))
+	var calls sync.WaitGroup
+	for i, piece := range b.pieces {
+		b.progress.Data += piece.Length
+		calls.Go(func() { errs[i] = b.do(b.buffer[i*pieceSize:][:piece.Length], piece.Offset) })
 	}
-	copies.Wait()
-	if err := cmp.Or(ctx.Err(), cmp.Or(errs...)); err != nil {
+	calls.Wait()
+	b.pieces, b.progress.Offset = b.pieces[:0], end
+	if err := cmp.Or(ctx.Err(), cmp.Or(errs...)); err != nil || b.report == nil {
 		return err
 	}
-	c.batch, c.progress.Offset = c.batch[:0], end
-	return c.report(c.progress)
+	return b.report(b.progress)
 }

@@ -2,18 +2,19 @@ package transfer
 
 import (
 	"context"
-	"errors"
+	"fmt"
 	"os"
 	"path/filepath"
-	"time"
+	"slices"
+	"strings"
 
 	"github.com/gabion-storage/gabion/internal/backup"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// Export writes a snapshot, or a volume at one point in time, as a raw image. Repeating the call
-// resumes, at the point in time of the first attempt.
+// Export writes a snapshot, or a volume as it is during the call, as a raw image. Repeating the call
+// resumes it.
 func (c Cluster) Export(ctx context.Context, v *metapb.Volume, to Destination, o Options) (Written, error) {
 	out, err := to.openFor(o)
 	if err != nil {
@@ -24,7 +25,7 @@ func (c Cluster) Export(ctx context.Context, v *metapb.Volume, to Destination, o
 	if err != nil {
 		return Written{}, err
 	}
-	e := export{Cluster: c, out: out, name: "export-" + key, consumer: "gabion-export-" + key}
+	e := export{Cluster: c, out: out, prefix: "export-" + key, consumer: "gabion-export-" + key}
 	d, err := e.openSource(ctx, v)
 	var w Written
 	if err == nil {
@@ -33,18 +34,19 @@ func (c Cluster) Export(ctx context.Context, v *metapb.Volume, to Destination, o
 		if o.AllowIncomplete {
 			write = contentAroundLoss(d, w.Size)
 		}
-		err = fillOutput(ctx, out, d.contentID(), w.Size, write, o.Progress)
+		if err = e.carryOver(ctx, d, o.Progress); err == nil {
+			err = fillOutput(ctx, out, d.contentID(), w.Size, write, o.Progress)
+		}
 		d.abandon(ctx)
 		if failed(err) && !d.volume.GetSnapshot() {
 			out.forget()
 			c.noticef(startsOver)
 		}
 	}
-	// A snapshot cannot be healed, so resuming from one with a lost block would fail for ever.
-	if s := e.temporary; s != nil && failed(err) && backup.LostIn(err) == nil && e.holdsPartOf(s) {
-		c.noticef("snapshot %s and %s are kept, so that repeating the command resumes", s.GetName(), to.Path+partialSuffix)
-	} else if s != nil { // before the commit, after which no repetition would get this far
-		c.discard(ctx, s, e.consumer)
+	if i := slices.IndexFunc(e.snapshots, e.holdsPartOf); i >= 0 && failed(err) && backup.LostIn(err) == nil {
+		c.noticef("snapshot %s and %s are kept, so that repeating the command resumes", e.snapshots[i].GetName(), to.Path+partialSuffix)
+	} else if len(e.snapshots) > 0 { // before the commit, after which no repetition would get this far
+		e.keepOnly(ctx, nil)
 		out.forget()
 	}
 	return w.publish(out, err)
@@ -62,44 +64,70 @@ func exportKey(v *metapb.Volume, to Destination) (string, error) {
 
 type export struct {
 	Cluster
-	out            output
-	name, consumer string
-	temporary      *metapb.Volume // the snapshot of that name, if the export uses one
+	out              output
+	prefix, consumer string
+	snapshots        []*metapb.Volume // the temporary ones, whose names have the prefix
 }
 
 // openSource opens a device whose content does not change.
-func (e *export) openSource(ctx context.Context, v *metapb.Volume) (d *device, err error) {
+func (e *export) openSource(ctx context.Context, v *metapb.Volume) (*device, error) {
 	if v.GetSnapshot() {
 		return e.open(ctx, v.GetId(), e.consumer, true)
 	}
-	if err := e.dropStale(ctx, v); err != nil {
+	all, err := e.snapshotsOf(ctx, v.GetId())
+	if err != nil {
 		return nil, err
 	}
-	if e.temporary, err = e.snapshot(ctx, v, e.name); err != nil {
+	e.snapshots = slices.DeleteFunc(all, func(s *metapb.Volume) bool { return !strings.HasPrefix(s.GetName(), e.prefix) })
+	now, err := e.snapshot(ctx, v, fmt.Sprintf("%s-%.8s", e.prefix, block.NewUUID()))
+	if err != nil {
 		return e.openDetached(ctx, v, e.consumer, err)
 	}
-	if d, err = e.open(ctx, e.temporary.GetId(), e.consumer, true); err == nil {
-		e.temporary = d.volume // with its present cache epoch
+	d, err := e.open(ctx, now.GetId(), e.consumer, true)
+	if err != nil {
+		e.discard(ctx, now, e.consumer)
+		return nil, err
 	}
-	return d, err
+	e.snapshots = append(e.snapshots, d.volume) // with its present cache epoch
+	return d, nil
 }
 
-func (e *export) holdsPartOf(snapshot *metapb.Volume) bool {
-	return e.out.resumeAt(contentID(snapshot.GetId(), snapshot.GetCacheEpoch()), snapshot.GetSize()) > 0
+func (e *export) resumeAt(snapshot *metapb.Volume) int64 {
+	return e.out.resumeAt(contentID(snapshot.GetId(), snapshot.GetCacheEpoch()), snapshot.GetSize())
 }
 
-// dropStale deletes the snapshot of an earlier attempt, unless the output holds a part of it.
-func (e *export) dropStale(ctx context.Context, v *metapb.Volume) error {
-	r, err := call(ctx, e.API.GetVolume, &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Name: e.name}})
-	old := r.GetVolume()
-	switch {
-	case errors.Is(err, block.ErrNotFound):
-		return nil
-	case err != nil, !old.GetSnapshot(), old.GetSource().GetVolumeId() != v.GetId():
-		return err
-	case e.holdsPartOf(old):
-		e.noticef("resuming the export of volume %q as of %s", v.GetName(), time.Unix(0, old.GetSource().GetTakenAt()).Format(time.DateTime))
-		return nil
+func (e *export) holdsPartOf(snapshot *metapb.Volume) bool { return e.resumeAt(snapshot) > 0 }
+
+// carryOver turns the part of the image that earlier attempts have written into a part of d, and
+// deletes their snapshots.
+func (e *export) carryOver(ctx context.Context, d *device, report backup.ProgressFunc) error {
+	i, size := slices.IndexFunc(e.snapshots, e.holdsPartOf), d.volume.GetSize()
+	if file, ok := e.out.(*partial); ok && i >= 0 && e.snapshots[i].GetSize() == size {
+		e.noticef("resuming the export, with the changes since the last attempt")
+		var err error
+		for _, s := range e.snapshots { // an attempt that was killed here has left blocks of its snapshot
+			if err == nil && !s.GetSource().GetPending() {
+				changes := d.changedSince(ctx, contentID(s.GetId(), s.GetCacheEpoch()), 0)
+				err = compare(ctx, d.reader(), reader{file.readAt, size}, changes, report, file.WriteAt)
+			}
+		}
+		if err == nil {
+			err = file.adopt(d.contentID(), size, e.resumeAt(e.snapshots[i]))
+		}
+		if err != nil && backup.LostIn(err) == nil { // no offset may pass a lost block, so the export starts again
+			return err
+		}
 	}
-	return e.deleteSnapshot(ctx, old, e.consumer)
+	e.keepOnly(ctx, d.volume)
+	return nil
+}
+
+// keepOnly deletes the temporary snapshots other than one, which may be nil.
+func (e *export) keepOnly(ctx context.Context, keep *metapb.Volume) {
+	e.snapshots = slices.DeleteFunc(e.snapshots, func(s *metapb.Volume) bool {
+		if s != keep {
+			e.discard(ctx, s, e.consumer)
+		}
+		return s != keep
+	})
 }

@@ -122,7 +122,7 @@ func TestBadDestinations(t *testing.T) {
 			t.Errorf("%v: got %v, want %v", to, err, want)
 		}
 	}
-	_, err = writer.prepare(t.Context(), "a", 4096)
+	_, err = writer.prepare(t.Context(), "a", 4096, nil)
 	testkit.Check(t, errors.Join(err, writer.checkpoint(4096), os.WriteFile(busy, []byte("precious"), 0o600)))
 	if err := writer.commit(); !errors.Is(err, block.ErrExists) {
 		t.Errorf("a file that appeared meanwhile: %v", err)

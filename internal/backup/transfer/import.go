@@ -17,8 +17,9 @@ import (
 
 // Import creates a volume with the content of a raw image. The size and the block size default to
 // the image's; a requested size excludes the encryption header. For an unchanged, uncompressed file,
-// repeating the call resumes or returns the finished volume. For any other input it starts again,
-// or returns ErrExists, or ErrInUse if an import of standard input may still be running.
+// repeating the call resumes, or returns the finished volume if that still has the content. For any
+// other input it starts again, or returns ErrExists, or ErrInUse if an import of standard input may
+// still be running.
 func (c Cluster) Import(ctx context.Context, from *Input, in *metapb.CreateVolumeRequest, report backup.ProgressFunc) (*metapb.Volume, error) {
 	in = proto.CloneOf(in)
 	in.Policy, in.Load = cmp.Or(in.Policy, &metapb.Policy{}), &metapb.Load{Origin: from.origin}
@@ -47,8 +48,17 @@ func (c Cluster) Import(ctx context.Context, from *Input, in *metapb.CreateVolum
 	image := sectorsOf(from.head, from.deviceSector, cmp.Or(from.size, in.Size))
 	in.Policy.BlockSize = c.importBlockSize(image, in.Policy.BlockSize)
 	v, err := c.create(ctx, in)
-	if err != nil || !v.Loading() {
+	if err != nil {
 		return v, err
+	}
+	if !v.Loading() {
+		return v, c.checkLoaded(ctx, v, func(d *device) error {
+			image := reader{from.ReadAt, from.size}
+			if err := compare(ctx, image, d.reader(), d.ranges(0), report, readOnly{}.WriteAt); err != nil {
+				return err
+			}
+			return compare(ctx, image, d.reader(), from.ranges(0), report, readOnly{}.WriteAt) // the volume may have holes there
+		})
 	}
 	write := intoBlank(contentOfImage(from, from.size), measureImage(from))
 	if from.isStream() {
@@ -64,9 +74,8 @@ func (c Cluster) Import(ctx context.Context, from *Input, in *metapb.CreateVolum
 
 // earlierImport returns the volume with a name if it has the input's origin, and otherwise nil.
 func (c Cluster) earlierImport(ctx context.Context, from *Input, name string) (*metapb.Volume, error) {
-	r, err := call(ctx, c.API.GetVolume, &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Name: name}})
-	switch v := r.GetVolume(); {
-	case err != nil && !errors.Is(err, block.ErrNotFound):
+	switch v, err := c.named(ctx, name); {
+	case err != nil:
 		return nil, err
 	case !strings.HasPrefix(v.GetLoad().GetOrigin(), from.origin):
 		return nil, nil

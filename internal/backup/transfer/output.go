@@ -25,8 +25,8 @@ type output interface {
 	// resumeAt returns the offset that an earlier attempt at the same content reached, or 0.
 	resumeAt(origin string, size int64) int64
 	// prepare returns the offset to write from. The output reads as zeros, or as the content, there
-	// and beyond.
-	prepare(ctx context.Context, origin string, size int64) (int64, error)
+	// and beyond. If that destroys data, it first calls verify, which reads all of the content.
+	prepare(ctx context.Context, origin string, size int64, verify func() error) (int64, error)
 	// checkpoint makes the bytes below offset durable, and records that if it can.
 	checkpoint(offset int64) error
 	// commit publishes the complete image.
@@ -92,7 +92,9 @@ func (w Written) publish(out output, result error) (_ Written, err error) {
 
 // fillOutput writes content to an output, durably. The caller commits it.
 func fillOutput(ctx context.Context, out output, origin string, size int64, write content, report backup.ProgressFunc) error {
-	from, err := out.prepare(ctx, origin, size)
+	from, err := out.prepare(ctx, origin, size, func() error {
+		return write(ctx, nowhere{}, 0, checkpointed(report, func(int64) error { return nil }))
+	})
 	if err != nil {
 		return err
 	}
@@ -101,6 +103,11 @@ func fillOutput(ctx context.Context, out output, origin string, size int64, writ
 	}
 	return out.checkpoint(size)
 }
+
+// nowhere is a backup.Sink that stores nothing.
+type nowhere struct{}
+
+func (nowhere) WriteAt(context.Context, []byte, int64) error { return nil }
 
 // fileSink is a file as a backup.Sink.
 type fileSink struct{ file *os.File }

@@ -29,13 +29,16 @@ func openRawDevice(path string) (output, error) {
 
 func (rawDevice) resumeAt(string, int64) int64 { return 0 }
 
-func (d rawDevice) prepare(ctx context.Context, _ string, size int64) (int64, error) {
+func (d rawDevice) prepare(ctx context.Context, _ string, size int64, verify func() error) (int64, error) {
 	length, err := d.file.Seek(0, io.SeekEnd)
 	if err != nil {
 		return 0, fileError(err)
 	}
 	if length < size {
 		return 0, fmt.Errorf("%w: %s has %d bytes, but the image has %d: choose a larger device", block.ErrNoSpace, d.file.Name(), length, size)
+	}
+	if err := verify(); failed(err) {
+		return 0, err
 	}
 	for at := int64(0); at < size && ctx.Err() == nil; at += zeroStep {
 		// Punching a hole keeps a thin device thin, but only some devices can do it.

@@ -74,7 +74,7 @@ func (p *partial) resumeAt(origin string, size int64) int64 {
 	return decodeRecord(record, origin, size)
 }
 
-func (p *partial) prepare(_ context.Context, origin string, size int64) (int64, error) {
+func (p *partial) prepare(_ context.Context, origin string, size int64, _ func() error) (int64, error) {
 	p.origin, p.size, p.saved = origin, size, p.resumeAt(origin, size)
 	if p.saved > 0 {
 		return p.saved, nil
@@ -83,6 +83,17 @@ func (p *partial) prepare(_ context.Context, origin string, size int64) (int64, 
 		return 0, fileError(err)
 	}
 	return 0, p.checkpoint(0) // fails early if the file system cannot hold so large a file
+}
+
+// adopt records that the file, which has been changed to match, holds other content up to its offset.
+func (p *partial) adopt(origin string, size, offset int64) error {
+	p.origin, p.size = origin, size
+	return p.checkpoint(offset)
+}
+
+func (p *partial) readAt(_ context.Context, data []byte, offset int64) error {
+	_, err := p.file.ReadAt(data, offset)
+	return fileError(err)
 }
 
 func (p *partial) checkpoint(offset int64) error {

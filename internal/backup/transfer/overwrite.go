@@ -23,7 +23,10 @@ const beginAttempts = 3
 
 // OverwriteOptions are the settings of a restore in place.
 type OverwriteOptions struct {
-	Discard  bool // keep no snapshot of the old content
+	Discard bool // keep no snapshot of the old content
+	// Sample lets the check of a discard read only enough of the backup to estimate its space. No discard
+	// may rely on such a check alone.
+	Sample   bool
 	Progress backup.ProgressFunc
 }
 
@@ -36,8 +39,8 @@ func discarding(v *metapb.Volume) bool {
 // raft/metadata/LOADS.md. Repeating the call resumes an unfinished restore.
 func (c Cluster) Overwrite(ctx context.Context, repo *backup.Repository, id string, v *metapb.Volume, o OverwriteOptions) (*metapb.Volume, error) {
 	in := &metapb.OverwriteVolumeRequest{Load: &metapb.Load{Origin: "backup " + id + " in place"}, Discard: o.Discard}
-	v, err := c.beginOverwrite(ctx, repo, id, v, in, func(discard bool) error {
-		return c.CheckOverwrite(ctx, repo, id, v.GetId(), OverwriteOptions{discard, o.Progress})
+	v, err := c.beginOverwrite(ctx, repo, id, v, in, func(discard, sample bool) error {
+		return c.CheckOverwrite(ctx, repo, id, v.GetId(), OverwriteOptions{discard, sample, o.Progress})
 	})
 	if err != nil {
 		return nil, err
@@ -61,8 +64,8 @@ func (c Cluster) Overwrite(ctx context.Context, repo *backup.Repository, id stri
 // when the caller goes away.
 func (c Cluster) OverwriteFrom(ctx context.Context, target remote.Target, id string, v *metapb.Volume, o OverwriteOptions) (*metapb.Volume, error) {
 	in := &metapb.OverwriteVolumeRequest{Load: &metapb.Load{Target: target.Name, Backup: id}, Discard: o.Discard}
-	v, err := c.beginOverwrite(ctx, target, id, v, in, func(discard bool) error {
-		return target.Check(ctx, &metapb.BackupJob_Check{VolumeId: v.GetId(), BackupId: id, Discard: discard}, o.Progress)
+	v, err := c.beginOverwrite(ctx, target, id, v, in, func(discard, sample bool) error {
+		return target.Check(ctx, &metapb.BackupJob_Check{VolumeId: v.GetId(), BackupId: id, Discard: discard, Sample: sample}, o.Progress)
 	})
 	if err != nil {
 		return nil, err
@@ -73,20 +76,17 @@ func (c Cluster) OverwriteFrom(ctx context.Context, target remote.Target, id str
 // beginOverwrite completes a request, and sends it if check passes or the restore is running already.
 // Servers that cannot check a restore begin it unchecked.
 func (c Cluster) beginOverwrite(ctx context.Context, repo catalogue, id string, v *metapb.Volume, in *metapb.OverwriteVolumeRequest,
-	check func(discard bool) error,
+	check func(discard, sample bool) error,
 ) (*metapb.Volume, error) {
 	b, err := restorable(ctx, repo, id, Options{})
 	if err = cmp.Or(err, fits(b, v.GetSize(), v.GetPolicy())); err != nil {
 		return nil, err
 	}
-	if b.VolumeID != v.GetId() {
-		c.noticef("backup %s is of another volume, %q", id, b.VolumeName)
-	}
 	resumes := v.GetOverwrite().GetRunning() && v.GetLoad().Content() == in.GetLoad().Content()
 	in.VolumeId, in.SnapshotId = v.GetId(), block.NewUUID().String()
-	for range beginAttempts {
+	for attempt := range beginAttempts {
 		if !resumes || in.GetDiscard() {
-			err = check(in.GetDiscard())
+			err = check(in.GetDiscard(), in.GetDiscard() && attempt > 0)
 			if oldServers := errors.Is(err, block.ErrUnsupported) && !in.GetDiscard(); err != nil && !oldServers {
 				break
 			}
@@ -101,7 +101,7 @@ func (c Cluster) beginOverwrite(ctx context.Context, repo catalogue, id string, 
 		}
 	}
 	if !in.GetDiscard() && (errors.Is(err, block.ErrNoSpace) || errors.Is(err, block.ErrPrecondition)) {
-		err = withAlternative(err, check(true))
+		err = withAlternative(err, check(true, true))
 	}
 	return v, err
 }

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/backup"
@@ -44,7 +45,7 @@ func (c Cluster) CheckOverwrite(ctx context.Context, repo *backup.Repository, id
 		return err
 	}
 	if o.Discard {
-		return c.checkDiscarding(ctx, repo, id, now.GetVolume(), stayingAt(0, o.Progress))
+		return c.checkDiscarding(ctx, repo, id, now, o)
 	}
 	return c.checkKeeping(ctx, repo, id, now.GetVolume(), stayingAt(0, o.Progress))
 }
@@ -78,23 +79,30 @@ func (c Cluster) checkKeeping(ctx context.Context, repo *backup.Repository, id s
 }
 
 // checkDiscarding always reads chunks, because no rollback can follow if the backup is damaged.
-func (c Cluster) checkDiscarding(ctx context.Context, repo *backup.Repository, id string, v *metapb.Volume, report backup.ProgressFunc) error {
+func (c Cluster) checkDiscarding(ctx context.Context, repo *backup.Repository, id string, v *metapb.GetVolumeResponse, o OverwriteOptions) error {
 	b, err := restorable(ctx, repo, id, Options{})
 	if err != nil {
 		return err
 	}
-	r, err := c.newReservation(ctx, v, metapb.ReserveSpaceRequest_DISCARDING)
+	r, err := c.newReservation(ctx, v.GetVolume(), metapb.ReserveSpaceRequest_DISCARDING)
 	if err != nil {
 		return err
 	}
-	if err := repo.CheckPresent(ctx, id, report); err != nil {
+	if err := repo.CheckPresent(ctx, id, o.Progress); err != nil {
 		return err
 	}
-	every := sampleEvery(b.Data)
-	if b.Suspect {
-		every = 1
-	}
 	return r.admitSample(ctx, func(e *backup.Estimate) error {
-		return repo.Estimate(ctx, id, nil, backup.UpdateOptions{Progress: report}, e)
-	}, every)
+		return repo.Estimate(ctx, id, nil, backup.UpdateOptions{Progress: o.Progress}, e)
+	}, readBeforeDiscard(b, v, o.Sample))
+}
+
+// readBeforeDiscard returns the Estimate.Every of a discard's check. The check reads everything unless
+// the volume has nothing to lose. A disk that has failed may return, so its replica counts until the
+// disk is removed.
+func readBeforeDiscard(b backup.Backup, v *metapb.GetVolumeResponse, sample bool) int64 {
+	hasContent := !discarding(v.GetVolume()) && slices.ContainsFunc(v.GetPlaces(), func(p *metapb.Place) bool { return p.GetNode() != "" })
+	if b.Suspect || hasContent && !sample {
+		return 1
+	}
+	return sampleEvery(b.Data)
 }

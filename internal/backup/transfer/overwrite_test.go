@@ -68,12 +68,33 @@ func (s *overwriteCounter) OverwriteVolume(context.Context, *metapb.OverwriteVol
 func TestNothingIsDiscardedForABackupThatExpiresDuringItsCheck(t *testing.T) {
 	for _, expires := range []bool{false, true} {
 		api, repo := new(overwriteCounter), new(expiringBackup)
-		_, err := Cluster{API: api}.beginOverwrite(t.Context(), repo, "b", new(metapb.Volume), &metapb.OverwriteVolumeRequest{Discard: true}, func(bool) error {
+		_, err := Cluster{API: api}.beginOverwrite(t.Context(), repo, "b", new(metapb.Volume), &metapb.OverwriteVolumeRequest{Discard: true}, func(_, _ bool) error {
 			repo.expired = expires
 			return nil
 		})
 		if errors.Is(err, errNoBackup) != expires || (api.begun == 0) != expires {
 			t.Errorf("the backup expires: %t; %d restores began, with the error %v", expires, api.begun, err)
+		}
+	}
+}
+
+func TestADiscardReadsEverythingUnlessNothingCanBeLost(t *testing.T) {
+	onDisk, removed := []*metapb.Place{{}, {Node: "n1", Away: true}}, []*metapb.Place{{}}
+	discarded := &metapb.Volume{Overwrite: &metapb.Overwrite{Running: true, Discarded: true}}
+	for name, c := range map[string]struct {
+		volume          *metapb.GetVolumeResponse
+		sample, suspect bool
+		every           int64
+	}{
+		"a disk may return":    {volume: &metapb.GetVolumeResponse{Places: onDisk}, every: 1},
+		"the disks are gone":   {volume: &metapb.GetVolumeResponse{Places: removed}, every: 129},
+		"it was never written": {volume: &metapb.GetVolumeResponse{}, every: 129},
+		"it was discarded":     {volume: &metapb.GetVolumeResponse{Places: onDisk, Volume: discarded}, every: 129},
+		"only an estimate":     {volume: &metapb.GetVolumeResponse{Places: onDisk}, sample: true, every: 129},
+		"a suspect backup":     {volume: &metapb.GetVolumeResponse{}, suspect: true, every: 1},
+	} {
+		if got := readBeforeDiscard(backup.Backup{Data: 2 << 40, Suspect: c.suspect}, c.volume, c.sample); got != c.every {
+			t.Errorf("%s: it reads one chunk of %d, want %d", name, got, c.every)
 		}
 	}
 }

@@ -15,7 +15,7 @@ import (
 
 // Restore creates a volume with the content of a backup. The backup supplies what the request leaves
 // unset of size, block size, encryption and file system; a requested size excludes the encryption
-// header. Repeating the call resumes, or returns the finished volume.
+// header. Repeating the call resumes, or returns the finished volume if that still has the content.
 func (c Cluster) Restore(ctx context.Context, repo *backup.Repository, id string, in *metapb.CreateVolumeRequest, o Options) (*metapb.Volume, error) {
 	b, err := restorable(ctx, repo, id, o)
 	if err != nil {
@@ -29,16 +29,20 @@ func (c Cluster) Restore(ctx context.Context, repo *backup.Repository, id string
 	if errors.Is(err, block.ErrExists) {
 		return nil, c.explainTaken(ctx, in, err)
 	}
-	if err != nil || !v.Loading() {
+	if err != nil {
 		return v, err
+	}
+	if !v.Loading() {
+		return v, c.checkLoaded(ctx, v, func(d *device) error {
+			return repo.Update(ctx, id, readOnly{mirror{d}}, backup.UpdateOptions{Progress: o.Progress})
+		})
 	}
 	return c.load(ctx, v, backupInto(repo, b, o), o.Progress)
 }
 
 // explainTaken replaces the advice to request the same settings, if the volume has other content.
 func (c Cluster) explainTaken(ctx context.Context, in *metapb.CreateVolumeRequest, refusal error) error {
-	r, err := call(ctx, c.API.GetVolume, &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Name: in.GetName()}})
-	if err != nil || r.GetVolume().GetLoad().Content() == in.GetLoad().Content() {
+	if v, _ := c.named(ctx, in.GetName()); v == nil || v.GetLoad().Content() == in.GetLoad().Content() {
 		return refusal
 	}
 	return fmt.Errorf("%w: the name %q is taken: use another name, or replace that volume's content with --in-place", block.ErrExists, in.GetName())
@@ -67,7 +71,6 @@ func requestFor(b backup.Backup, in *metapb.CreateVolumeRequest) (_ *metapb.Crea
 func (c Cluster) create(ctx context.Context, in *metapb.CreateVolumeRequest) (*metapb.Volume, error) {
 	v, err := call(ctx, c.API.CreateVolume, in)
 	if err == nil && !v.Loading() {
-		c.noticef("volume %q was already loaded from %s, so it is left as it is", v.GetName(), v.GetLoad().Content())
 		return v, checkWhole(v)
 	}
 	return v, err

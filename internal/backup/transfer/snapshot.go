@@ -10,7 +10,7 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// snapshot takes a snapshot of a volume, or returns its snapshot of that name.
+// snapshot takes a snapshot of a volume, under a name that no other call uses.
 func (c Cluster) snapshot(ctx context.Context, of *metapb.Volume, name string) (*metapb.Volume, error) {
 	in := &metapb.CutVolumeRequest{Source: byID(of.GetId()), Volume: &metapb.CreateVolumeRequest{Name: name}, Snapshot: true}
 	v, err := callWithin(ctx, quietSnapshotTimeout, c.API.CutVolume, in)

@@ -89,6 +89,15 @@ func (c Cluster) volume(ctx context.Context, id string) (*metapb.GetVolumeRespon
 	return call(ctx, c.API.GetVolume, &metapb.GetVolumeRequest{Volume: byID(id)})
 }
 
+// named returns the volume or snapshot with a name, or nil if there is none.
+func (c Cluster) named(ctx context.Context, name string) (*metapb.Volume, error) {
+	r, err := call(ctx, c.API.GetVolume, &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Name: name}})
+	if errors.Is(err, block.ErrNotFound) {
+		return nil, nil
+	}
+	return r.GetVolume(), err
+}
+
 // digest returns a short, stable name for a list of texts.
 func digest(parts ...string) string {
 	sum := sha256.Sum256([]byte(strings.Join(parts, "\x00")))

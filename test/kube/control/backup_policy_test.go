@@ -53,7 +53,7 @@ func TestNightlyBackupsInTwoCommands(t *testing.T) {
 	d.must(d.helm(append(commands[1], "--disable-openapi-validation")...))
 	d.checkTargetsAreMounted()
 	gabion(append([]string{"backup", "policy", "set"}, d.mountedPolicy()...)...)
-	defer gabion("backup", "policy", "delete")
+	defer gabion("backup", "policy", "delete", "--yes", "cluster")
 	awaitAll("no backup is due at midnight", func(s *metapb.ScheduleState) bool {
 		const day = 24 * time.Hour
 		due := s.GetTiming().GetDueAt()

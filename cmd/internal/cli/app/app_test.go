@@ -1,7 +1,6 @@
 package app
 
 import (
-	"bytes"
 	"context"
 	"errors"
 	"fmt"
@@ -22,15 +21,6 @@ func TestErrorCodeAssumesTheLeast(t *testing.T) {
 	} {
 		if got := errorCode(err); got != want {
 			t.Errorf("%v: got %s, want %s", err, got, want)
-		}
-	}
-}
-
-func TestPromptEndsItsLineWithoutATerminal(t *testing.T) {
-	for input, want := range map[string]string{"": "", "db\n": "db", "db": "db"} {
-		var errs bytes.Buffer
-		if answer, ok := (&App{Out: nil, Err: &errs}).prompt(strings.NewReader(input), "Sure?"); answer != want || ok != (want != "") || errs.String() != "Sure? \n" {
-			t.Errorf("%q: got %q, %v after %q", input, answer, ok, errs.String())
 		}
 	}
 }

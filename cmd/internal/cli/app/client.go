@@ -14,6 +14,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/gabion-storage/gabion/internal/apiclient"
+	"github.com/gabion-storage/gabion/internal/backup/transfer"
 	"github.com/gabion-storage/gabion/internal/base/wait"
 	"github.com/gabion-storage/gabion/internal/security/credentials"
 	"github.com/gabion-storage/gabion/raft/client"
@@ -73,6 +74,11 @@ func (a *App) WithVolume(ctx context.Context, name string, f func(context.Contex
 		}
 		return f(ctx, c, found)
 	})
+}
+
+// Transfers returns the cluster of a client of WithClient, for operations that read or write volumes.
+func (a *App) Transfers(c *client.Client) transfer.Cluster {
+	return transfer.Cluster{API: c, TLS: credentials.ForNBD(a.Identity), Notice: a.Notice}
 }
 
 // FindCredentials reads a user's file only once, since it may be a pipe.

@@ -1,12 +1,10 @@
 package app
 
 import (
-	"bufio"
 	"cmp"
 	"encoding/json"
 	"fmt"
 	"io"
-	"os"
 	"slices"
 	"strings"
 	"text/tabwriter"
@@ -15,7 +13,6 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/base/text"
 	"github.com/gabion-storage/gabion/internal/base/units"
-	"github.com/gabion-storage/gabion/internal/process"
 	"github.com/gabion-storage/gabion/internal/view"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
@@ -45,43 +42,6 @@ func (a *App) Notice(text string) {
 		a.noticed = append(a.noticed, text)
 		fmt.Fprintln(a.Err, "gabion:", text)
 	}
-}
-
-// ConfirmName requires the name of a "volume" or "node", or one of its aliases, from --yes or from a
-// prompt that starts with the warning.
-func (a *App) ConfirmName(in io.Reader, yes, kind, name, warning string, aliases ...string) error {
-	answer, err := a.Confirmation(in, yes, "NAME", warning+"Type the "+kind+"'s name to continue:")
-	if err == nil && answer != name && !slices.Contains(aliases, answer) {
-		return fmt.Errorf("%w: the %s's name is %s, not %s: nothing was changed", block.ErrPrecondition, kind, text.Quote(name), text.Quote(answer))
-	}
-	return err
-}
-
-// ConfirmVolume is ConfirmName for a volume. It also accepts the volume's claim.
-func (a *App) ConfirmVolume(in io.Reader, yes string, v *metapb.Volume, warning string) error {
-	return a.ConfirmName(in, yes, "volume", v.GetName(), warning, cmp.Or(v.GetClaim().Text(), v.GetName()))
-}
-
-// Confirmation returns the value of --yes, or else asks for one. Without an answer, it recommends
-// --yes with the placeholder.
-func (a *App) Confirmation(in io.Reader, yes, placeholder, question string) (string, error) {
-	if yes != "" {
-		return yes, nil
-	}
-	if answer, ok := a.prompt(in, question); ok {
-		return answer, nil
-	}
-	return "", fmt.Errorf("%w: no confirmation was entered, so nothing was changed: in scripts, use --yes %s", block.ErrPrecondition, placeholder)
-}
-
-// prompt asks on standard error, and reads one line. It reports whether there was an answer.
-func (a *App) prompt(in io.Reader, question string) (answer string, ok bool) {
-	fmt.Fprint(a.Err, question, " ")
-	line, err := bufio.NewReader(in).ReadString('\n')
-	if f, _ := in.(*os.File); err != nil || f == nil || !process.IsTerminal(f) || !process.IsTerminal(a.Err) {
-		fmt.Fprintln(a.Err) // no echo has ended the line, and an error needs its own
-	}
-	return strings.TrimRight(line, "\r\n"), err == nil || line != ""
 }
 
 // WriteJSON writes v on one line, unless indent is set.

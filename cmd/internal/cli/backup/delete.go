@@ -25,8 +25,8 @@ func deleteCommand(a *app.App) *cobra.Command {
 any order. It cannot be undone. After an interruption, repeat the command to free
 the remaining space. Only a target of the servers needs the cluster.
 
-On a terminal, the command asks before it deletes another cluster's backup from a
-target of the servers.`,
+The command asks before it deletes another cluster's backup from a target of the
+servers.`,
 	}
 	target := app.AddTargetFlags(cmd)
 	cmd.Flags().BoolVar(&ifExists, "if-exists", false, "succeed if the backup does not exist")
@@ -70,5 +70,9 @@ func confirmForeign(ctx context.Context, a *app.App, c metapb.MetadataClient, b 
 		return err
 	}
 	warning := fmt.Sprintf("backup %s of %s was made by another cluster, %s", b.ID, text.Quote(cmp.Or(b.Claim(), b.VolumeName)), app.Printable(b.ClusterID))
-	return question{warning, "the backup's id", b.ID, "ID", "delete it", "deleted"}.ask(a, yes)
+	return a.Confirm(backupConfirmation(b.ID, warning), yes)
+}
+
+func backupConfirmation(id, warning string) app.Confirmation {
+	return app.Confirmation{Warning: warning, What: "the backup's id", Placeholder: "ID", Answers: []string{id}}
 }

@@ -24,7 +24,8 @@ func ExportCommand(a *app.App) *cobra.Command {
 		Use: "export NAME FILE", Short: "Write a volume or a snapshot to a raw image",
 		Long: `Write a volume or a snapshot to a raw image: a sparse file, or a block device.
 A volume is read through a temporary snapshot, so it can stay in use. The file
-appears under its name only when it is whole. Repeating the command resumes.`,
+appears under its name only when it is whole. Repeating the command resumes it,
+and adds what has changed in the volume since.`,
 		Example: "  gabion volume export db db.img",
 		RunE: longAction(a, "exporting", func(ctx context.Context, args []string, m *meter) error {
 			return withCluster(ctx, a, m, args[0], func(ctx context.Context, c transfer.Cluster, v *metapb.Volume) error {

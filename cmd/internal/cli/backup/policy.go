@@ -213,7 +213,7 @@ func policyDeleteCommand(a *app.App) *cobra.Command {
 then follow the cluster's policy, if there is one. The backups stay, and no longer
 expire unless a policy adopts them.
 
-On a terminal, the command asks before it deletes the cluster's policy.`,
+The command asks before it deletes the cluster's policy.`,
 	}
 	cmd.RunE = a.Action(func(ctx context.Context, _ []string) error {
 		var p policyView
@@ -222,8 +222,8 @@ On a terminal, the command asks before it deletes the cluster's policy.`,
 			return err
 		})
 		if err == nil && in.Namespace == "" { // between the calls, because an answer has no time limit
-			warning := "cluster's backup policy covers " + text.Count(p.Volumes, "volume")
-			err = question{warning, `"cluster"`, "cluster", "cluster", "delete it", "deleted"}.ask(a, yes)
+			warning := "the cluster's backup policy covers " + text.Count(p.Volumes, "volume")
+			err = a.Confirm(app.Confirmation{Warning: warning, What: `"cluster"`, Placeholder: "cluster", Answers: []string{"cluster"}}, yes)
 		}
 		if err != nil {
 			return err

@@ -20,15 +20,17 @@ import (
 
 const restoreHelp = `Restore a backup into a new volume of any cluster, or into a raw image, which needs
 no cluster. The volume cannot be used, and the file does not get its name, until
-it is complete. Repeating the command resumes.
+it is complete. Repeating the command resumes it. Once the volume is complete, a
+repetition succeeds only if the volume still has the backup's content.
 
 The volume's size, block size and encryption are the backup's. The rest of its
 policy is that of a new volume.
 
 With --in-place, NAME is an existing, detached volume or its NAMESPACE/CLAIM. It
 keeps its id, size and policy, and a new snapshot keeps its old content. If that
-does not fit or is lost, the restore is refused. --discard gives it up for good.
-On a terminal, the command asks before it uses the backup of another claim.
+does not fit or is lost, the restore is refused. --discard gives it up for good,
+after it has read the whole backup. The command asks before it uses the backup of
+another volume, unless both volumes are of one claim.
 
 With --group, ID is any backup of a group snapshot. All of the group's volumes are
 restored, each under its original name after --prefix.`
@@ -56,7 +58,7 @@ func restoreCommand(a *app.App) *cobra.Command {
 	cmd.Flags().BoolVar(&file.Overwrite, "force", false, forceHelp)
 	cmd.Flags().BoolVar(&inPlace, "in-place", false, "replace the content of the existing volume NAME, and keep a snapshot of it")
 	cmd.Flags().BoolVar(&discard, "discard", false, "with --in-place: keep no snapshot of the old content, and replace an unfinished restore")
-	cmd.Flags().StringVar(&yes, "yes", "", "with --in-place: confirm the backup of another claim with its `ID` instead of prompting")
+	cmd.Flags().StringVar(&yes, "yes", "", "with --in-place: confirm the backup of another volume with its `ID` instead of prompting")
 	cmd.Flags().BoolVar(&group, "group", false, "restore all volumes of the backup's group snapshot")
 	cmd.Flags().StringVar(&prefix, "prefix", "", "with --group: "+app.PrefixHelp)
 	addIncompleteFlag(cmd, &options.AllowIncomplete)
@@ -133,14 +135,14 @@ func restoreInPlace(ctx context.Context, from *place, id, name string, discard b
 	return from.withRepository(ctx, func(ctx context.Context, repo repository) error {
 		return withCluster(ctx, from.app, from.meter, name, func(ctx context.Context, c transfer.Cluster, v *metapb.Volume) error {
 			from.meter.Clear()
-			if err := confirmOtherClaim(ctx, from.app, repo, id, v, yes); err != nil {
+			if err := confirmOtherVolume(ctx, from.app, repo, id, v, yes); err != nil {
 				return err
 			}
 			restored, err := repo.Overwrite(ctx, c, id, v, transfer.OverwriteOptions{Discard: discard, Progress: from.meter.report})
 			from.meter.Clear()
 			if _, ok := errors.AsType[transfer.DiscardableError](err); ok {
-				return fmt.Errorf("%w; or give up the old content for good with `gabion backup restore %s %s --in-place --discard --target %s`",
-					err, id, v.GetId(), from.asArguments())
+				return fmt.Errorf("%w; or give up the old content for good with `gabion backup restore %s %s --in-place --discard --target %s%s`",
+					err, id, v.GetId(), from.asArguments(), app.Choose(yes == id, " --yes "+id, ""))
 			} else if err != nil {
 				return err
 			}
@@ -151,18 +153,18 @@ func restoreInPlace(ctx context.Context, from *place, id, name string, discard b
 	})
 }
 
-// confirmOtherClaim asks before a claim gets the backup of another.
-func confirmOtherClaim(ctx context.Context, a *app.App, repo repository, id string, v *metapb.Volume, yes string) error {
+// confirmOtherVolume asks before a volume gets the backup of another, unless both are of one claim.
+func confirmOtherVolume(ctx context.Context, a *app.App, repo repository, id string, v *metapb.Volume, yes string) error {
 	b, err := repo.Get(ctx, id)
 	if errors.Is(err, block.ErrNotFound) { // Overwrite has the better message
 		return nil
 	}
 	theirs, ours := cmp.Or(b.Claim(), b.FormerClaim), v.GetClaim().Text()
-	if err != nil || theirs == "" || ours == "" || theirs == ours || b.VolumeID == v.GetId() {
+	if err != nil || b.State == backup.Unreadable || b.VolumeID == v.GetId() || ours != "" && theirs == ours {
 		return err
 	}
-	warning := fmt.Sprintf("backup %s is of the claim %s, not of %s", id, text.Quote(theirs), text.Quote(ours))
-	return question{warning, "the backup's id", id, "ID", "restore it", "changed"}.ask(a, yes)
+	warning := fmt.Sprintf("backup %s is of another volume, %s, and will replace the content of %s", id, text.Quote(cmp.Or(theirs, b.VolumeName)), app.Label(v))
+	return a.Confirm(backupConfirmation(id, warning), yes)
 }
 
 func (v *newVolumeFlags) checkEncryption(b backup.Backup) error {

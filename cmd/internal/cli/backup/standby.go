@@ -105,9 +105,10 @@ func promoteCommand(a *app.App) *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "promote NAME", Short: "Stop following, and make a standby usable",
 		Long: `Make a standby an ordinary volume, with the content of the last backup that it has
-applied completely. If the target is reachable and has a newer backup, the command
-waits for that, or refuses. It works without the target and the source, and cannot
-be undone. It does not stop the source: make sure that nothing uses that any more.
+applied completely. If the target has a newer backup, the command waits for that,
+or refuses. It also refuses if the target cannot show that there is none. With
+--allow-stale it works without the target. A promotion cannot be undone, and does
+not stop the source: make sure that nothing uses the source any more.
 Repeating the command resumes it, and changes nothing once it has finished.`,
 		RunE: longAction(a, "promoting", func(ctx context.Context, args []string, m *meter) error {
 			return withCluster(ctx, a, m, args[0], func(ctx context.Context, c transfer.Cluster, found *metapb.Volume) error {
@@ -128,6 +129,6 @@ Repeating the command resumes it, and changes nothing once it has finished.`,
 			})
 		}),
 	}
-	cmd.Flags().BoolVar(&allowStale, "allow-stale", false, "promote at once, even if the target has newer data")
+	cmd.Flags().BoolVar(&allowStale, "allow-stale", false, "promote at once, even if the target may have newer data")
 	return cmd
 }

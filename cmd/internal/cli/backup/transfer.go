@@ -12,7 +12,6 @@ import (
 	"github.com/gabion-storage/gabion/internal/apiclient"
 	"github.com/gabion-storage/gabion/internal/backup"
 	"github.com/gabion-storage/gabion/internal/backup/transfer"
-	"github.com/gabion-storage/gabion/internal/security/credentials"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/block"
@@ -70,8 +69,9 @@ func withCluster(ctx context.Context, a *app.App, m *meter, name string, f func(
 		return err
 	}
 	return a.WithClientFor(ctx, 0, func(ctx context.Context, c *client.Client) error {
-		notice := func(text string) { m.Clear(); a.Notice(text) }
-		return f(ctx, transfer.Cluster{API: c, TLS: credentials.ForNBD(a.Identity), Notice: notice}, found.GetVolume())
+		cluster := a.Transfers(c)
+		cluster.Notice = func(text string) { m.Clear(); a.Notice(text) }
+		return f(ctx, cluster, found.GetVolume())
 	})
 }
 

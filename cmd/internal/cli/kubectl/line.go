@@ -135,9 +135,7 @@ func (l *Line) IsHelp() bool {
 // readsInput reports whether the command may read standard input. kubectl drains an input that it is
 // given, which would end a `while read` loop around any other command.
 func (l *Line) readsInput() bool {
-	asks := l.Command.Flag("yes") != nil && l.given["yes"] == "" &&
-		!strings.HasPrefix(strings.Join(l.path(), " "), "backup ") // these ask only on a terminal
-	return asks || l.unknown() || l.inPod || slices.ContainsFunc(l.remote, func(word string) bool { return word == "-" || strings.HasSuffix(word, "=-") })
+	return l.unknown() || l.inPod || slices.ContainsFunc(l.remote, func(word string) bool { return word == "-" || strings.HasSuffix(word, "=-") })
 }
 
 // explainNamespace helps a user who selects the installation as for other commands of kubectl.

@@ -154,7 +154,8 @@ func metadataRecoverCommand(a *app.App) *cobra.Command {
 		c.Log = slog.New(slog.NewTextHandler(a.Err, &slog.HandlerOptions{Level: slog.LevelWarn}))
 		c.Confirm = func(r storagenode.Recovery) error {
 			fmt.Fprint(a.Err, describeRecoveryPlan(c, r))
-			return cmp.Or(a.ConfirmName(cmd.InOrStdin(), yes, "node", r.Node, ""), ctx.Err()) // the prompt may be interrupted
+			question := app.Confirmation{Warning: "a recovery cannot be undone", What: "the node's name", Placeholder: "NAME", Answers: []string{r.Node}}
+			return cmp.Or(a.Confirm(question, yes), ctx.Err()) // the prompt may be interrupted
 		}
 		r, err := storagenode.Recover(ctx, c)
 		if err != nil {

@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io"
 	"slices"
 	"strings"
 
@@ -176,7 +175,7 @@ named ones. That includes volumes without data, which open empty.`,
 	}
 	cmd.RunE = a.Action(func(ctx context.Context, args []string) error {
 		o.volume = strings.Join(args, "")
-		return acceptLoss(ctx, a, cmd.InOrStdin(), o)
+		return acceptLoss(ctx, a, o)
 	})
 	cmd.Flags().BoolVar(&o.all, "all", false, "open every closed volume that can be opened without the named disks")
 	cmd.Flags().StringSliceVar(&o.disks, "disk", nil, "`DISK[,...]` to give up")
@@ -186,7 +185,7 @@ named ones. That includes volumes without data, which open empty.`,
 
 // acceptLoss connects once per step, so that the time spent at the prompt does not count against
 // --timeout.
-func acceptLoss(ctx context.Context, a *app.App, in io.Reader, o lossOptions) error {
+func acceptLoss(ctx context.Context, a *app.App, o lossOptions) error {
 	var volumes []*metapb.ClosedVolume
 	var disks []string
 	err := a.WithClient(ctx, func(ctx context.Context, c *client.Client) (err error) {
@@ -196,7 +195,7 @@ func acceptLoss(ctx context.Context, a *app.App, in io.Reader, o lossOptions) er
 	if err != nil {
 		return err
 	}
-	if err := confirmLosses(a, in, volumes, o); err != nil {
+	if err := confirmLosses(a, volumes, o); err != nil {
 		return err
 	}
 	for _, v := range volumes {
@@ -287,15 +286,16 @@ func checkAcceptLoss(v *metapb.ClosedVolume, named []string) error {
 }
 
 // confirmLosses shows what is at stake, and requires the volume's name or "all".
-func confirmLosses(a *app.App, in io.Reader, volumes []*metapb.ClosedVolume, o lossOptions) error {
+func confirmLosses(a *app.App, volumes []*metapb.ClosedVolume, o lossOptions) error {
 	for _, v := range view.All(viewClosed, volumes) {
 		fmt.Fprint(a.Err, describeClosed(v))
 	}
-	want := app.Choose(o.all, "all", volumes[0].GetName())
-	answer, err := a.Confirmation(in, o.yes, app.Choose(o.all, "all", "NAME"),
-		"Writes that only other disks have, also outside these ranges, will be lost permanently. Type "+app.Choose(o.all, `"all"`, "the volume's name")+" to continue:")
-	if err == nil && answer != want {
-		return fmt.Errorf("%w: the confirmation must be %s, not %s: nothing was changed", block.ErrPrecondition, text.Quote(want), text.Quote(answer))
+	c := app.Confirmation{
+		Warning: "writes that only other disks have, also outside these ranges, will be lost permanently",
+		What:    "the volume's name", Placeholder: "NAME", Answers: []string{volumes[0].GetName()},
 	}
-	return err
+	if o.all {
+		c.What, c.Placeholder, c.Answers = `"all"`, "all", []string{"all"}
+	}
+	return a.Confirm(c, o.yes)
 }

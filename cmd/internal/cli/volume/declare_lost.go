@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"fmt"
-	"io"
 	"slices"
 	"strings"
 
@@ -42,7 +41,7 @@ A replica whose disk was rolled back to an older state counts as stale.`,
 	}
 	cmd.RunE = a.Action(func(ctx context.Context, args []string) error {
 		if disks := slices.Concat(replicas, copies); len(disks) > 0 {
-			return declareLost(ctx, a, cmd.InOrStdin(), args[0], disks, yes)
+			return declareLost(ctx, a, args[0], disks, yes)
 		}
 		return a.WithVolume(ctx, args[0], func(ctx context.Context, c *client.Client, found *metapb.GetVolumeResponse) error {
 			members := view.DetailsOf(found).Members
@@ -57,7 +56,7 @@ A replica whose disk was rolled back to an older state counts as stale.`,
 
 // declareLost connects twice, so that the time spent at the prompt does not count against
 // --timeout.
-func declareLost(ctx context.Context, a *app.App, in io.Reader, volume string, disks []string, yes string) error {
+func declareLost(ctx context.Context, a *app.App, volume string, disks []string, yes string) error {
 	var found *metapb.GetVolumeResponse
 	var ids, names []string
 	err := a.WithClient(ctx, func(ctx context.Context, c *client.Client) (err error) {
@@ -77,8 +76,8 @@ func declareLost(ctx context.Context, a *app.App, in io.Reader, volume string, d
 	if err != nil {
 		return err
 	}
-	warning := fmt.Sprintf("All writes to %s that are not on %s will be lost permanently. ", app.Label(found.GetVolume()), strings.Join(names, ", "))
-	if err := a.ConfirmVolume(in, yes, found.GetVolume(), warning); err != nil {
+	warning := fmt.Sprintf("all writes to %s that are not on %s will be lost permanently", app.Label(found.GetVolume()), strings.Join(names, ", "))
+	if err := a.Confirm(app.VolumeConfirmation(found.GetVolume(), warning), yes); err != nil {
 		return err
 	}
 	v, err := app.Call(ctx, a, metapb.MetadataClient.DeclareLost, &metapb.DeclareLostRequest{Volume: app.RefByID(found), Version: found.GetVolume().GetVersion(), Disks: ids})

@@ -29,7 +29,8 @@ func groupCreateCommand(a *app.App) *cobra.Command {
 		Long: `Take snapshots of up to 64 volumes at one moment, even while they are in use. If the
 group holds a write, it also holds every write that was acknowledged before that
 one was sent, on any of the volumes. The snapshots are named GROUP-VOLUME.
-Repeating the command succeeds and changes nothing.`,
+Repeating the command waits for an unfinished group, and succeeds only if the
+volumes still have the group's content.`,
 		Example: "  gabion snapshot group create before-upgrade db db-log",
 		ValidArgsFunction: func(cmd *cobra.Command, args []string, typed string) ([]string, cobra.ShellCompDirective) {
 			if len(args) == 0 {
@@ -55,12 +56,12 @@ Repeating the command succeeds and changes nothing.`,
 				}
 				in.SourceIds = append(in.SourceIds, found.GetVolume().GetId())
 			}
-			r, err := c.CutGroup(ctx, in)
+			members, err := a.Transfers(c).CutGroup(ctx, in)
 			if err != nil {
 				return err
 			}
-			noticeUnflushed(a, r.GetSnapshots()...)
-			return printGroup(a, r.GetSnapshots(), "is ready")
+			noticeUnflushed(a, members...)
+			return printGroup(a, members, "is ready")
 		}),
 	}
 	addNoFlushFlag(cmd, &in.SkipFlush)
@@ -117,14 +118,11 @@ source, after --prefix. After an interruption, repeat the command.`,
 					return err
 				}
 				earlier[existing.GetId()] = true
-				if existing != nil && !existing.GetSource().GetPending() && !a.WantsJSON() {
-					a.Notice(app.Label(existing) + " was already restored from this group, so it is left as it is")
-				}
 			}
 			var restored []*metapb.Volume
 			for _, m := range members {
 				in := &metapb.CreateVolumeRequest{Name: prefix + m.GetSource().GetVolumeName()}
-				v, err := c.CutVolume(ctx, &metapb.CutVolumeRequest{Source: &metapb.VolumeRef{Id: m.GetId()}, Volume: in})
+				v, err := a.Transfers(c).Cut(ctx, &metapb.CutVolumeRequest{Source: &metapb.VolumeRef{Id: m.GetId()}, Volume: in})
 				if errors.Is(err, block.ErrNoSpace) && takeBack(ctx, c, restored, earlier) {
 					return app.WithAdvice(err, "This command has restored no volume of the group")
 				} else if err != nil {

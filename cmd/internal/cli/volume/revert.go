@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -29,9 +28,10 @@ func snapshotRevertCommand(a *app.App) *cobra.Command {
 snapshot are discarded; take another snapshot first to keep them. The volume keeps
 its name, id, policy and size, and all of its snapshots remain.
 
-The disks first check the snapshot. If it cannot be opened or is known to have lost
-blocks, the volume stays as it is. After that check, the revert continues if the
-command is interrupted. While it runs, repeating the command waits for it.`,
+The disks first read the blocks that the revert will restore. If the snapshot cannot
+be opened or has lost blocks, the volume stays as it is. After that check, the revert
+continues if the command is interrupted. While it runs, repeating the command waits
+for it.`,
 		Example:           "  gabion detach db\n  gabion snapshot revert db before-upgrade",
 		ValidArgsFunction: a.CompleteVolume,
 		Args:              app.ExactArgs("name the volume and the snapshot", "VOLUME SNAPSHOT"),
@@ -45,7 +45,7 @@ command is interrupted. While it runs, repeating the command waits for it.`,
 		in := &metapb.RevertVolumeRequest{VolumeId: volume.GetId(), SnapshotId: snapshot.GetId(), Version: volume.GetVersion()}
 		if r := volume.GetRevert(); r.GetPending() && r.GetSnapshotId() == snapshot.GetId() {
 			in.Version = r.GetFromVersion()
-		} else if err := confirmRevert(a, cmd.InOrStdin(), volume, snapshot, yes); err != nil {
+		} else if err := confirmRevert(a, volume, snapshot, yes); err != nil {
 			return err
 		}
 		return a.WithClientFor(ctx, a.WaitLimit(cmd), func(ctx context.Context, c *client.Client) error {
@@ -61,14 +61,14 @@ command is interrupted. While it runs, repeating the command waits for it.`,
 }
 
 // confirmRevert requires the volume's name, from --yes or from a prompt.
-func confirmRevert(a *app.App, in io.Reader, volume, snapshot *metapb.Volume, yes string) error {
+func confirmRevert(a *app.App, volume, snapshot *metapb.Volume, yes string) error {
 	if !snapshot.GetSnapshot() || snapshot.GetSource().GetVolumeId() != volume.GetId() {
 		return fmt.Errorf("%w: %s is not a snapshot of %s: name the volume first, and then one of its snapshots",
 			block.ErrInvalid, text.Quote(snapshot.GetName()), text.Quote(volume.GetName()))
 	}
-	warning := fmt.Sprintf("All writes to %s since snapshot %s of %s will be lost permanently. ",
+	warning := fmt.Sprintf("all writes to %s since snapshot %s of %s will be lost permanently",
 		app.Label(volume), text.Quote(snapshot.GetName()), app.LocalTime(view.Time(snapshot.GetSource().GetTakenAt())))
-	return a.ConfirmVolume(in, yes, volume, warning)
+	return a.Confirm(app.VolumeConfirmation(volume, warning), yes)
 }
 
 const (

@@ -33,7 +33,8 @@ func snapshotCreateCommand(a *app.App) *cobra.Command {
 		Long: `Take a snapshot of a volume, even while it is in use. If the volume is mounted,
 its node first syncs the file system. The snapshot contains every acknowledged
 write, and uses additional space only as the volume is overwritten. Repeating the
-command succeeds and changes nothing.
+command waits for an unfinished snapshot, and succeeds only if the volume still
+has the snapshot's content.
 
 For several volumes at one moment: gabion snapshot group create
 To restore a snapshot: gabion volume create NAME --from SNAPSHOT`,
@@ -41,11 +42,12 @@ To restore a snapshot: gabion volume create NAME --from SNAPSHOT`,
 		ValidArgsFunction: a.CompleteVolume,
 		Args:              app.ExactArgs("name the volume and the snapshot", "VOLUME SNAPSHOT"),
 		RunE: a.ClientAction(func(ctx context.Context, c *client.Client, args []string) error {
-			source, err := resolveSource(ctx, a, c, args[0])
+			source, err := a.FindVolume(ctx, c, args[0])
 			if err != nil {
 				return err
 			}
-			v, err := c.CutVolume(ctx, &metapb.CutVolumeRequest{Source: source, Volume: &metapb.CreateVolumeRequest{Name: args[1]}, Snapshot: true, SkipFlush: noFlush})
+			in := &metapb.CutVolumeRequest{Source: app.RefByID(source), Volume: &metapb.CreateVolumeRequest{Name: args[1]}, Snapshot: true, SkipFlush: noFlush}
+			v, err := a.Transfers(c).Cut(ctx, in)
 			if err != nil {
 				return err
 			}

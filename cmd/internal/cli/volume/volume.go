@@ -45,7 +45,8 @@ func createCommand(a *app.App) *cobra.Command {
 			"With --from, the volume is a clone of another volume or of a snapshot, and shares\n" +
 			"its blocks until either is written. Size and policy default to those of the\n" +
 			"source; --size may be larger. If flags ask for other replicas, disks or racks,\n" +
-			"the clone is usable at once and its data moves in the background.\n\n" + sizeHelp,
+			"the clone is usable at once and its data moves in the background. Repeating the\n" +
+			"command succeeds only if the clone still has the content of its source.\n\n" + sizeHelp,
 		Example: "  gabion volume create db --size 10GiB --replicas 1\n  gabion volume create restored --from before-upgrade",
 		Args:    app.OneVolume,
 		RunE: a.Action(func(ctx context.Context, args []string) error {
@@ -57,20 +58,13 @@ func createCommand(a *app.App) *cobra.Command {
 				return err
 			}
 			return a.WithClient(ctx, func(ctx context.Context, c *client.Client) error {
-				source, err := resolveSource(ctx, a, c, from)
-				if err != nil {
-					return err
-				}
 				in := &metapb.CreateVolumeRequest{Name: args[0], Size: size, Racks: racks, Policy: policy}
-				if err := addHeader(ctx, c, in, source, flags); err != nil {
-					return err
-				}
 				var v *metapb.Volume
-				if source == nil {
+				if from != "" {
+					v, err = clone(ctx, a, c, from, in, flags)
+				} else if in.Size, err = policy.StoredSize(size); err == nil {
 					policy.DropRemovedLimits() // an older leader refuses the fields
 					v, err = c.CreateVolume(ctx, in)
-				} else {
-					v, err = c.CutVolume(ctx, &metapb.CutVolumeRequest{Source: source, Volume: in, AnyDiskType: flags.AnyDiskType()})
 				}
 				if err != nil {
 					return err
@@ -150,40 +144,21 @@ func deleteCommand(a *app.App, snapshots bool) *cobra.Command {
 	return cmd
 }
 
-// resolveSource resolves the source of a snapshot or clone. It returns nil for empty text.
-func resolveSource(ctx context.Context, a *app.App, c *client.Client, text string) (*metapb.VolumeRef, error) {
-	if text == "" {
-		return nil, nil
-	}
-	found, err := a.FindVolume(ctx, c, text)
-	if errors.Is(err, block.ErrNotFound) { // a repeated request succeeds after the source is deleted
-		return &metapb.VolumeRef{Name: text}, nil
-	}
+// clone creates a volume from another, or from a snapshot. The clone inherits the encryption of its
+// source, and with it the header that the requested size excludes.
+func clone(ctx context.Context, a *app.App, c *client.Client, from string, in *metapb.CreateVolumeRequest, flags *app.PolicyFlags) (*metapb.Volume, error) {
+	source, err := a.FindVolume(ctx, c, from)
 	if err != nil {
 		return nil, err
 	}
-	return app.RefByID(found), nil
-}
-
-// addHeader adds the header of an encrypted volume to the requested size. A clone inherits the
-// encryption of its source, which may be nil.
-func addHeader(ctx context.Context, c *client.Client, in *metapb.CreateVolumeRequest, source *metapb.VolumeRef, flags *app.PolicyFlags) (err error) {
-	policy := in.GetPolicy()
-	if source != nil {
-		like, err := c.GetVolume(ctx, &metapb.GetVolumeRequest{Volume: source})
-		if errors.Is(err, block.ErrNotFound) { // a repeated request succeeds after the source is deleted
-			like, err = c.GetVolume(ctx, &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Name: in.GetName()}})
-		}
-		if err != nil && !errors.Is(err, block.ErrNotFound) {
-			return err
-		}
-		policy = like.GetVolume().GetPolicy()
-	}
+	policy := source.GetVolume().GetPolicy()
 	if policy.GetEncrypted() && flags.Unencrypted() {
-		return fmt.Errorf("%w: a clone keeps the encryption of its source: omit --encrypted=false", block.ErrInvalid)
+		return nil, fmt.Errorf("%w: a clone keeps the encryption of its source: omit --encrypted=false", block.ErrInvalid)
 	}
-	in.Size, err = policy.StoredSize(in.GetSize())
-	return err
+	if in.Size, err = policy.StoredSize(in.GetSize()); err != nil {
+		return nil, err
+	}
+	return a.Transfers(c).Cut(ctx, &metapb.CutVolumeRequest{Source: app.RefByID(source), Volume: in, AnyDiskType: flags.AnyDiskType()})
 }
 
 // movedView has the primary's node at the same JSON path as Details.
