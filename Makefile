@@ -110,6 +110,7 @@ demo: build ## show a volume's life cycle on loopback servers: a corrupt block, 
 test: setup-test build ## run the unit tests, models, simulator and a three-server life cycle
 	@$(TEST) -p $(WIDTH) -parallel $(WIDTH) -timeout 20m $(SLOWEST) $(call except,$(SUITES))
 	@$(TEST) -count=1 ./test/chaos/months -skip '^TestMonths$$'
+	@$(TEST) -count=1 ./test/cluster -run '^TestEveryCommandIsInATable$$'
 
 test-all: test ## run make test, the race detector, and the cluster, manual, chart, sanity and interop suites
 	@$(MAKE) --no-print-directory suites

@@ -46,7 +46,7 @@ type operation struct {
 var operations = []operation{
 	{"snapshot", (*user).snapshot}, {"clone", (*user).clone}, {"revert", (*user).revert},
 	{"resize", (*user).resize}, {"policy", (*user).changePolicy}, {"scrub", (*user).scrub},
-	{"backup", (*user).backUp}, {"restore", (*user).restore},
+	{"backup", (*user).backUp}, {"restore", (*user).restore}, {"repeat", (*user).repeat},
 }
 
 func (r *run) newUser(name string, random *rand.Rand) *user {
@@ -113,12 +113,27 @@ func (u *user) command(args ...string) { u.volume.during(u.random, func() { u.do
 // derive runs a command that creates the snapshot or clone name from the volume in use, and returns
 // it attached.
 func (u *user) derive(name string, command ...string) (v *volume) {
-	states := u.volume.capture(u.random, func() { u.do(command...) })
+	var err error
+	states := u.volume.capture(u.random, func() { _, err = u.try(command...) })
+	if trial.HasCode(err, "exists") { // an attempt timed out, and the volume has changed since it finished
+		u.remove(command[0], "delete", name)
+		return u.derive(name, command...)
+	}
+	u.Must(err)
 	u.volume.during(u.random, func() {
 		v = u.attach(name)
 		v.content = u.match(name, v.readAll(), states...)
 	})
 	return v
+}
+
+// repeat takes a snapshot twice under one name. The second call must not return the first one's content.
+func (u *user) repeat() {
+	name := u.newName("repeated")
+	command := []string{"snapshot", "create", u.volume.name, name}
+	u.derive(name, command...).detach()
+	u.derive(name, command...).detach()
+	u.remove("snapshot", "delete", name)
 }
 
 func (u *user) snapshot() {
