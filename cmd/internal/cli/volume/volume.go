@@ -108,7 +108,7 @@ No data is moved. If the volume is in use, its I/O pauses briefly.`,
 // deleteCommand returns the delete command for volumes or for snapshots. Each refuses the other
 // kind.
 func deleteCommand(a *app.App, snapshots bool) *cobra.Command {
-	kind, other, undo := "volume", "snapshot", "It can be undeleted only if the cluster has a retention period (--delete-retention).\n"+
+	kind, other, undo := "volume", "snapshot", "It can be undeleted for the cluster's retention period, by default a day, unless\nits space is needed first.\n"+
 		"A clone that is less than a day old is kept only for as long as it has existed,\nunless the volume that it came from is deleted too."
 	if snapshots {
 		kind, other, undo = other, kind, "This cannot be undone."
