@@ -50,7 +50,8 @@ describes volumes, disks and servers. It holds no volume data and no tokens. An
 existing file is replaced once the new one is complete and verified. With - as
 FILE, the backup goes to standard output.
 
-Without a quorum, the command saves what the answering server knows.`,
+Without a quorum, the command saves what the answering server knows, unless the
+file holds a newer backup.`,
 		Example: "  gabion metadata backup /backup/gabion.metadata",
 		Args:    cobra.ExactArgs(1),
 		RunE: a.Action(func(ctx context.Context, args []string) error {
@@ -81,6 +82,9 @@ func backUpMetadata(ctx context.Context, a *app.App, c *client.Client, path stri
 		_, err := a.Out.Write(file)
 		return err
 	}
+	if !header.Confirmed && hasNewerBackup(path, state) {
+		return fmt.Errorf("%w: the backup in %s is newer than what node %q knows: keep it, and choose another name", block.ErrExists, path, header.Node)
+	}
 	if err := atomicfile.Write(path, file); err != nil {
 		return fmt.Errorf("%w: cannot write %s: %w", block.ErrIO, path, err)
 	}
@@ -89,6 +93,17 @@ func backUpMetadata(ctx context.Context, a *app.App, c *client.Client, path stri
 		Node: header.Node, CreatedAt: header.CreatedAt, Confirmed: header.Confirmed,
 	}
 	return a.PrintLine(v, fmt.Sprintf("saved the metadata of cluster %s at log index %d in %s", v.ClusterID, v.Index, path))
+}
+
+// hasNewerBackup reports whether a file holds a later state of the same cluster. Log indexes also
+// rise across a quorum recovery.
+func hasNewerBackup(path string, state *metadata.View) bool {
+	file, err := os.ReadFile(path)
+	if err != nil {
+		return false
+	}
+	_, saved, err := metadata.DecodeBackup(file)
+	return err == nil && saved.Cluster().GetClusterId() == state.Cluster().GetClusterId() && saved.Index() > state.Index()
 }
 
 // exportMetadata receives a whole backup file.
