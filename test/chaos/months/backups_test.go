@@ -116,7 +116,24 @@ func (w *world) standby(source *volume) {
 		w.backUp(source)
 		w.do("standby promote", v.name)
 	})
+	if source.claim != "" {
+		w.handOverClaim(source, v)
+	}
 	w.verify(v)
+}
+
+// handOverClaim completes a promotion as the manual says, and retains the source without its claim.
+// Until then both volumes record the claim, so their backups rightly make a restore by name ambiguous.
+func (w *world) handOverClaim(source, promoted *volume) {
+	w.detach(source)
+	w.detach(promoted)
+	promoted.name, promoted.claim, source.claim = w.newName("v"), source.claim, ""
+	w.do("volume assign", promoted.id, namespace+"/"+promoted.claim)
+	w.must(w.createClaim(claimRequest(promoted)))
+	if w.look(); w.seen.find(promoted.name).GetId() != promoted.id || w.seen.find(source.id).GetClaim() != nil {
+		w.Must(finishes.broken("the claim %s did not pass from %s to %s", promoted.claim, source.id, promoted.id))
+	}
+	w.backUp(promoted) // only a backup records the change, and its schedule may be daily
 }
 
 func (w *world) changeBackupPolicy() {
