@@ -35,7 +35,7 @@ func TestAdviceForStoppedStandbys(t *testing.T) {
 	cli(t, s, "volume", "import", "db", imageFile(t, content))
 	saved := backups.create(t, s, "db")
 	for _, name := range names {
-		cli(t, s, createStandby(name, "db", "--interval", "1s")...)
+		cli(t, s, createStandby(name, "db", "--interval", "1s", "--backup-policy", "none")...)
 	}
 	for _, name := range names {
 		awaitStandby(t, s, name, "applies the backup", func(v shownStandby) bool { return v.Standby.Backup == saved.ID })
