@@ -103,6 +103,11 @@ func (r *round) rememberDeleted() {
 	}
 }
 
+// leavesAlone reports whether a deleted volume must stay off a disk for now: a live job waits for room
+// there, or it is still deleting reclaimed data. That space was made for other work, and the leader
+// would mistake a replica that returns for one that is not deleted yet.
+func (j *job) leavesAlone(d *disk) bool { return j.family.retained && (d.reserved || d.freeing) }
+
 // wouldYieldAgain reports whether a job would bring a replica back to a disk that has given it up,
 // and that has not gained much room since.
 func (j *job) wouldYieldAgain(d *disk) bool {

@@ -89,6 +89,15 @@ func TestDeletedVolumesComeLast(t *testing.T) {
 			w.lose("a1")
 			w.expectFinal("old [a1 b1][0]; v [b1 c1][0]")
 		}},
+		{"it waits for a disk that is freeing", "a1 b1", func(w *world) {
+			w.deleted("old", "a1 b1", 60).yield("a1")
+			w.freeing = "b1"
+			if w.expectMoves(""); w.last.Problems[0].Stuck() {
+				w.t.Error("it counts as stuck")
+			}
+			w.freeing = ""
+			w.expectMoves("old >b1 [0] POLICY")
+		}},
 		{"it leaves reserved space", "a1 b1 c1", func(w *world) {
 			w.deleted("old", "a1 b1", 60)
 			w.reserved = map[string]int64{"c1": 821}

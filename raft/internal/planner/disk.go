@@ -47,6 +47,7 @@ type fileSystem struct {
 	disks          []*disk
 	capacity, used int64
 	full           bool  // it reports the state FULL, or refuses a write
+	freeing        bool  // it is deleting reclaimed data
 	reclaimable    int64 // the part of used that yields to necessary moves
 	promised       int64 // reserved for other work than moves
 	firm           int64 // the part of promised that no move may take
@@ -171,7 +172,7 @@ func (r *round) loadDisks() {
 		d.capacity, d.used = max(d.capacity, d.Capacity), max(d.used, d.Capacity-d.Available)
 		if r.Balance != nil {
 			b := r.Balance(reported)
-			d.reclaimable, d.promised, d.firm = b.Reclaimable, b.Reserved, b.Firm
+			d.reclaimable, d.promised, d.firm, d.freeing = b.Reclaimable, b.Reserved, b.Firm, r.Freeing(reported)
 			r.anyReclaimable = r.anyReclaimable || b.Reclaimable > 0
 		}
 		d.full = d.full || d.State == metapb.Disk_FULL

@@ -75,7 +75,7 @@ func (r *round) poolsFor(j *job) iter.Seq[*pool] {
 // mayTry reports whether a disk is open to a new transfer of the job.
 func (j *job) mayTry(d *disk) bool {
 	return d.pool != nil && !(&transfer{job: j, to: d}).stalled() &&
-		(!d.reserved || j.goal != freeSpace && !j.family.retained) && !j.wouldYieldAgain(d)
+		(!d.reserved || j.goal != freeSpace) && !j.leavesAlone(d) && !j.wouldYieldAgain(d)
 }
 
 // compare orders offers by preference.

@@ -68,6 +68,7 @@ type world struct {
 	foreign  map[string]int64 // space that other files take
 	reserved map[string]int64
 	firm     map[string]int64
+	freeing  string // a disk
 	losses   map[string]space.Kind
 	volumes  []*testVolume
 	paused   bool
