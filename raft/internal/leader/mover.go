@@ -173,6 +173,7 @@ func (m *Mover) observe(v *metadata.View) planner.Observed {
 	maps.DeleteFunc(m.stalled, func(_ replicaID, at time.Time) bool { return now.Sub(at) > StalledFor })
 	o := planner.Observed{Now: now.Sub(m.began), History: m.history, Cell: topology, StayedSince: now.Add(-m.LocalityAfter).UnixNano()}
 	o.Balance, o.Loss, o.Held, o.Freeing, o.Reclaimable = account.BesideMoves, account.Loss, account.Held, account.Freeing, v.Reclaimable
+	o.Spare = account.Spare
 	o.Retained = func(id block.VolumeID) bool { return account.Retained(id) && v.Reclaimable(id) } // the account may be older
 	o.Usage = func(volume, disk string) (int64, *metapb.ImageUsage) {
 		return m.Nodes.Usage.Used(volume, disk), m.Nodes.Usage.Detail(volume, disk)

@@ -17,13 +17,9 @@ func (r *round) repairDeleted() {
 	if len(jobs)+len(r.storedDeleted) > 0 {
 		r.busy = r.busyNodes()
 	}
-	for _, t := range r.storedDeleted {
-		r.keep(t)
-	}
 	slices.SortStableFunc(jobs, func(a, b rankedJob) int { return cmp.Compare(a.reason, b.reason) })
-	for _, j := range jobs {
-		r.report(j.job, r.startOrQueue(j.job))
-	}
+	r.phase(r.storedDeleted, jobs, (*job).rescues)
+	r.phase(r.storedDeleted, jobs, func(j *job) bool { return !j.rescues() })
 	if r.historyComplete() {
 		r.relieveDeleted()
 	}
@@ -51,6 +47,22 @@ func lastCopy(parts []part, d *disk) bool {
 	return d != nil && slices.ContainsFunc(parts, func(p part) bool {
 		return p.live(d) && p.count(d, func(o *disk) bool { return p.live(o) && !placement.Leaves(o.Disk) }) == 0
 	})
+}
+
+// rescues reports whether a job takes a deleted volume's last copy off a disk that leaves.
+func (j *job) rescues() bool {
+	return j.family != nil && j.family.retained && j.reason < metapb.Move_POLICY && j.goal != dropReplica && lastCopy(j.parts, j.from)
+}
+
+// yieldsTo returns the reclaimable bytes of a disk that may yield to a job.
+func (r *round) yieldsTo(j *job, d *disk) int64 {
+	switch {
+	case !j.family.retained:
+		return d.reclaimable
+	case j.rescues():
+		return r.Spare(d.Disk)
+	}
+	return 0
 }
 
 // busyNodes returns the nodes that take part in a necessary move or a resync of a live volume.
@@ -114,14 +126,14 @@ func (j *job) wouldYieldAgain(d *disk) bool {
 	return j.goal == addReplica && slices.Contains(j.family.yielded, d.Id) && j.size(d) > d.room(lowWater)
 }
 
-// fitsAmong reports whether the disks that are open to a job have room for all of it together. A
-// part of a deleted volume is of no use.
-func (r *round) fitsAmong(j *job, open func(part, *disk) bool) bool {
+// fitsAmong reports whether the disks that are open to a job have room for all of it together, once
+// data has yielded. A part of a deleted volume is of no use.
+func (r *round) fitsAmong(j *job, roomOn func(*disk, float64) int64, open func(part, *disk) bool) bool {
 	largest := slices.MaxFunc(j.groups, func(a, b group) int { return cmp.Compare(a.shared, b.shared) })
 	counted := map[*fileSystem]bool{}
 	var sum int64
 	for _, d := range r.disks {
-		room := d.room(j.limit())
+		room := roomOn(d, j.limit()) + r.yieldsTo(j, d)
 		if room < 0 || counted[d.fileSystem] || j.wouldYieldAgain(d) || !slices.ContainsFunc(j.parts, func(p part) bool { return open(p, d) }) {
 			continue
 		}
@@ -146,5 +158,5 @@ func (r *round) awaits(j *job) bool {
 	}
 	j = r.withParts(j, j.parts)
 	return j.guessed && !r.historyComplete() ||
-		r.fitsAmong(j, func(p part, d *disk) bool { return !d.Lost && r.hindrance(j, p, d) < targetFileTooLarge })
+		r.fitsAmong(j, (*disk).futureRoom, func(p part, d *disk) bool { return !d.Lost && r.hindrance(j, p, d) < targetFileTooLarge })
 }

@@ -1,6 +1,7 @@
 package planner
 
 import (
+	"slices"
 	"testing"
 
 	"github.com/gabion-storage/gabion/raft/metapb"
@@ -104,7 +105,7 @@ func TestDeletedVolumesComeLast(t *testing.T) {
 			w.lose("a1")
 			w.expectBlocked("enough free space")
 		}},
-		{"a last copy displaces nothing", "a1 b1", func(w *world) {
+		{"a last copy displaces no other last copy", "a1 b1", func(w *world) {
 			w.deleted("last", "a1", 60)
 			w.deleted("old", "b1", times(14, 60)...)
 			w.fillTo(901, "b1")
@@ -113,6 +114,76 @@ func TestDeletedVolumesComeLast(t *testing.T) {
 			w.expectBlocked("enough free space")
 			w.fillTo(900, "b1")
 			w.expectMoves("last a1>b1 [0] DRAIN")
+		}},
+	})
+}
+
+func TestLastCopyGoesBeforeSpareReplicas(t *testing.T) {
+	setUp := func(w *world) *testVolume {
+		w.deleted("last", "a1", times(5, 50)...)
+		spare := w.deleted("spare", "b1 d1", times(4, 50)...)
+		w.fillTo(600, "c1")
+		w.fillTo(950, "b1")
+		w.lose("d1")
+		return spare
+	}
+	const rescue = "last a1>c1 [0 1 2 3 4] DRAIN"
+	runScenarios(t, []scenario{
+		{"it is planned first", "a1 b1 c1 d1", func(w *world) {
+			setUp(w)
+			w.fillTo(890, "b1")
+			w.disks["a1"].Drained = true
+			w.expectMoves(rescue)
+		}},
+		{"it pre-empts a rebuild", "a1 b1 c1 d1", func(w *world) {
+			setUp(w)
+			w.nodes["a1"].Cordoned = true
+			w.expectMoves("spare d1>c1 [0 1 2 3] REBUILD")
+			w.disks["a1"].Drained = true
+			w.expectMoves(rescue)
+			w.disks["a1"].Drained = false
+			w.expectMoves("spare d1>c1 [0 1 2 3] REBUILD")
+		}},
+		{"it takes the room of a replica that has just arrived", "a1 b1 c1 d1", func(w *world) {
+			spare := setUp(w)
+			w.nodes["a1"].Cordoned = true
+			for range 4 {
+				w.step()
+			}
+			w.disks["a1"].Drained, w.spare = true, map[string]int64{"c1": 200}
+			for range 20 {
+				if w.step(); slices.ContainsFunc(w.last.Problems, func(p Problem) bool { return p.Disk == "a1" && p.Stuck() }) {
+					w.t.Fatalf("it is stuck: %+v", w.last.Problems)
+				}
+				if _, asked := w.last.Shortages["c1"]; asked {
+					spare.yield("b1")
+					w.spare = nil
+				}
+			}
+			w.expectFinal("last [c1][0 1 2 3 4]; spare [b1][0 1 2 3]")
+		}},
+		{"spare data yields only if all of it then fits", "a1 b1", func(w *world) {
+			w.deleted("last", "a1", 50, 50)
+			w.deleted("old", "b1", 50, 50)
+			w.fillTo(950, "b1")
+			w.disks["a1"].Drained, w.spare = true, map[string]int64{"b1": 89}
+			if w.expectShortages(""); !w.last.Problems[0].Stuck() {
+				w.t.Error("it waits in vain")
+			}
+			w.spare["b1"] = 90
+			w.expectShortages("b1:910")
+			w.freeing = "b1"
+			if w.expectShortages(""); w.last.Problems[0].Stuck() {
+				w.t.Error("it is stuck while the data yields")
+			}
+		}},
+		{"nothing yields to a rebuild or to its policy", "a1 b1 c1", func(w *world) {
+			w.deleted("old", "a1 b1", 50)
+			w.deleted("slow", "a1", 50).Policy.DiskType = "fast"
+			w.fillTo(950, "c1")
+			w.disks["c1"].AssignedType, w.spare = "fast", map[string]int64{"c1": 500}
+			w.lose("b1")
+			w.expectShortages("")
 		}},
 	})
 }

@@ -80,7 +80,7 @@ func (j *job) optional() bool {
 // limit is the level to which the job may fill a target.
 func (j *job) limit() float64 {
 	switch {
-	case j.family != nil && j.family.retained && j.goal == replaceDisk && lastCopy(j.parts, j.from):
+	case j.rescues():
 		return brim - fill.Margin // it yields above the brim, and any other replica above the high-water mark
 	case j.family != nil && j.family.retained:
 		return ceiling

@@ -36,6 +36,7 @@ type Observed struct {
 	// These come from the account of space. Either all of them are nil, or none.
 	Balance               func(*metapb.Disk) space.Balance
 	Loss                  func(d *metapb.Disk, used int64) space.Kind
+	Spare                 func(*metapb.Disk) int64
 	Freeing               func(*metapb.Disk) bool
 	Held                  func(volume, disk string) int64
 	Retained, Reclaimable func(block.VolumeID) bool

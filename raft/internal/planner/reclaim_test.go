@@ -21,6 +21,7 @@ func (w *world) addAccount(o *Observed) {
 	o.Reclaimable = o.Retained
 	o.Loss = func(d *metapb.Disk, _ int64) space.Kind { return w.losses[d.Id] }
 	o.Freeing = func(d *metapb.Disk) bool { return d.Id == w.freeing }
+	o.Spare = func(d *metapb.Disk) int64 { return w.spare[d.Id] * mib }
 	o.Held = func(_, disk string) int64 { return w.firm[disk] * mib }
 	o.Balance = func(d *metapb.Disk) space.Balance {
 		b := space.Balance{Reserved: (w.reserved[d.Id] + w.firm[d.Id]) * mib, Firm: w.firm[d.Id] * mib}

@@ -161,14 +161,14 @@ func (r *round) makeRoomFor(j *job) bool {
 func (r *round) reclaimFor(j *job, prospects []prospect) bool {
 	var room int64
 	for _, p := range prospects {
-		room += max(0, p.futureRoom(j.limit())+p.reclaimable)
+		room += max(0, p.futureRoom(j.limit())+r.yieldsTo(j, p.disk))
 	}
 	var possible []prospect
 	for _, p := range prospects {
 		switch lacks := j.missing(p); {
 		case lacks <= 0 && p.inTransit():
 			return false
-		case lacks <= 0, lacks > p.reclaimable:
+		case lacks <= 0, lacks > r.yieldsTo(j, p.disk):
 		case j.urgent, j.reason == metapb.Move_REBUILD, r.pricing(j, p.disk).total() <= room:
 			possible = append(possible, p)
 		}
@@ -176,7 +176,7 @@ func (r *round) reclaimFor(j *job, prospects []prospect) bool {
 			break
 		}
 	}
-	if len(possible) == 0 || len(r.liveParts(j)) == 0 {
+	if len(possible) == 0 || len(r.liveParts(j)) == 0 && !j.rescues() {
 		return false
 	}
 	goal := func(p prospect) int64 { return p.used - j.missing(p) }

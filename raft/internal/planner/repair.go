@@ -132,11 +132,20 @@ func (p part) ready(n need) bool {
 func (r *round) repair() {
 	jobs := r.repairJobs(false)
 	for _, reason := range []metapb.Move_Reason{metapb.Move_REBUILD, metapb.Move_DRAIN, metapb.Move_POLICY} {
-		r.review(reason)
-		for _, j := range jobs {
-			if j.reason == reason {
-				r.report(j.job, r.startOrQueue(j.job))
-			}
+		r.phase(r.stored, jobs, func(j *job) bool { return j.reason == reason })
+	}
+}
+
+// phase reviews the stored transfers that match, and then starts the jobs that do.
+func (r *round) phase(stored []*transfer, jobs []rankedJob, match func(*job) bool) {
+	for _, t := range stored {
+		if !t.reviewed && match(t.job) {
+			r.keep(t)
+		}
+	}
+	for _, j := range jobs {
+		if match(j.job) {
+			r.report(j.job, r.startOrQueue(j.job))
 		}
 	}
 }
@@ -206,7 +215,7 @@ func (r *round) startOrQueue(j *job) bool {
 		r.submit(&transfer{job: j})
 		return true
 	}
-	if j.family.retained && !r.fitsAmong(j, func(p part, d *disk) bool { return j.mayTry(d) && j.admits(p, d) }) {
+	if j.family.retained && !r.fitsAmong(j, (*disk).room, func(p part, d *disk) bool { return j.mayTry(d) && j.admits(p, d) }) {
 		return j.claimed()
 	}
 	t := r.place(j)

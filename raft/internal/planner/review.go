@@ -21,6 +21,9 @@ func (r *round) loadMoves() {
 			})
 			if i < 0 {
 				t := &transfer{job: &job{need: need{v.move.Reason, freeSpace, from}, family: f, urgent: v.move.Urgent}, to: to}
+				if to == nil {
+					t.goal = dropReplica
+				}
 				i, own = len(own), append(own, t)
 				if from != nil && !f.retained {
 					r.storedFrom[from.fileSystem] = append(r.storedFrom[from.fileSystem], t)
@@ -43,11 +46,7 @@ func (r *round) loadMoves() {
 // review keeps the stored transfers of one phase that are still of use. The others are cancelled,
 // unless the round gives their volumes new moves.
 func (r *round) review(reason metapb.Move_Reason) {
-	for _, t := range r.stored {
-		if t.reason == reason {
-			r.keep(t)
-		}
-	}
+	r.phase(r.stored, nil, func(j *job) bool { return j.reason == reason })
 }
 
 // keep reviews a stored transfer, unless that has been done, and reports whether it goes on.

@@ -68,7 +68,8 @@ type world struct {
 	foreign  map[string]int64 // space that other files take
 	reserved map[string]int64
 	firm     map[string]int64
-	freeing  string // a disk
+	spare    map[string]int64 // reclaimable, and not a last copy
+	freeing  string           // a disk
 	losses   map[string]space.Kind
 	volumes  []*testVolume
 	paused   bool

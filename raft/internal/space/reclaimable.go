@@ -143,7 +143,7 @@ func (f finder) addDeleted(vol *metapb.Volume, images []string) {
 		f.retained[query.ID(id)] = f.partial
 	}
 	temporary := Temporary(f.view, vol, vol.GetDeletion().GetDeletedAt())
-	needed := f.needed(images, f.dependable)
+	needed := f.needed(images, f.stays)
 	if !slices.ContainsFunc(slices.Collect(maps.Keys(needed)), f.dependable) {
 		f.addStranded(vol, images, needed)
 	}
@@ -177,6 +177,12 @@ func (f finder) addStranded(vol *metapb.Volume, images []string, replicas map[st
 func (s *Survey) Stranded(volume, disk string) bool { return s.stranded[image{volume, disk}] }
 
 func (s *Survey) dependable(disk string) bool { return s.usable[disk] }
+
+// stays reports whether a disk is usable, and a last copy would not have to leave it.
+func (s *Survey) stays(disk string) bool {
+	d := query.Disk(s.view, disk)
+	return s.usable[disk] && !d.GetDrained() && !s.view.Node(d.GetNode()).GetDeparture().Displaces(&metapb.Policy{Replicas: 1})
+}
 
 // needed returns the disks of some volumes. A disk is true if one of its extent groups has no other
 // in-sync replica on a usable disk.

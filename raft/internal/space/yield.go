@@ -82,6 +82,16 @@ func (a *Account) Loss(d *metapb.Disk, used int64) (most Kind) {
 	return most
 }
 
+// Spare returns the bytes that a disk is freeing, or can free without giving up a last copy.
+func (a *Account) Spare(d *metapb.Disk) int64 {
+	fs := a.fileSystems[d.GetId()]
+	bytes := a.freeing[fs]
+	for _, it := range upTo(a.items[fs], BackupSnapshot) {
+		bytes += it.Bytes
+	}
+	return bytes
+}
+
 // Shortage returns the bytes that a disk must free before the work of an admitted need begins.
 func (a *Account) Shortage(d *metapb.Disk, need Need) int64 {
 	if need.Disks[d.GetId()] == 0 || !a.usable[d.GetId()] {

@@ -25,3 +25,18 @@ func TestDeletedVolumeYieldsToADrainOnlyIfItCanKeepItsOtherReplicas(t *testing.T
 		}
 	}
 }
+
+// Otherwise one volume's last copy could take the room that another has, and leave that one stuck.
+func TestReplicaIsNotSpareIfTheOthersLeave(t *testing.T) {
+	f, id := statetest.NewFleet(t, 3, 5, time.Unix(1e9, 0)), statetest.VolumeID(4)
+	f.Commit(&metapb.Command{Kind: &metapb.Command_DeleteVolume{DeleteVolume: &metapb.DeleteVolume{Id: id.String(), PurgeAt: math.MaxInt64}}})
+	disk := func(i int) *metapb.Disk { return query.Disk(f.View(), f.View().Copies(id)[i].GetDiskId()) }
+	spare := func() int64 { return accountOf(f.View(), f.View().Disks(), f.Reports...).Spare(disk(0)) }
+	if disk(1).Drained = true; spare() == 0 {
+		t.Error("the replica is needed, although another one stays")
+	}
+	f.View().Node(disk(2).Node).Departure = &metapb.Departure{Stage: metapb.Departure_STOPPING}
+	if got := spare(); got != 0 {
+		t.Errorf("%d bytes of the only replica that stays are spare", got)
+	}
+}
