@@ -158,10 +158,10 @@ func TestFlags(t *testing.T) {
 		"--object",                          // qemu
 		"--use-service-account-credentials", // kube-controller-manager
 	}
-	hidden := []string{"--copy"}
+	hidden, removed := []string{"--copy"}, []string{"--initial-delete-retention"} // an upgrade step names the latter
 	plugin, err := pluginHelp()
 	testkit.Check(t, err)
-	known := slices.Concat(allFlags(t), ofOtherPrograms, hidden, captures(listedFlag, string(plugin)))
+	known := slices.Concat(allFlags(t), ofOtherPrograms, hidden, removed, captures(listedFlag, string(plugin)))
 	for _, page := range files(t, manualPage) {
 		for _, span := range spans(read(t, page)) {
 			if flag := leadingFlag.FindString(span); flag != "" && !slices.Contains(known, flag) {
