@@ -85,6 +85,9 @@ func (p *checkPlan) planWin(at int64, blocks []block.Inspected, o vote.Outcome) 
 		p.planConflict(at, blocks)
 		return
 	}
+	if o.Unconfirmed {
+		p.note(core.EventBlocksUnverified, p.replicas[o.Winner].Disk, at)
+	}
 	for i, b := range blocks {
 		switch {
 		case !p.isTarget(i):
@@ -314,7 +317,7 @@ func (p *checkPlan) reads() (calls []CheckCall) {
 // addFailedTo adds the findings of a failed step that a retry may not make again.
 func (p *checkPlan) addFailedTo(r *CheckResult) {
 	for _, f := range p.outcome.Findings {
-		if f.Type == core.EventBlocksOutvoted && p.resolved || f.Type == core.EventBlocksLost {
+		if f.Type == core.EventBlocksOutvoted && p.resolved || f.Type == core.EventBlocksLost || f.Type == core.EventBlocksUnverified {
 			r.Findings = core.AddFinding(r.Findings, f)
 		}
 	}

@@ -2,6 +2,7 @@ package volume
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"time"
 
@@ -51,25 +52,52 @@ func scrubCommand(a *app.App) *cobra.Command {
 				fmt.Sprintf("%s is being scrubbed: see `gabion volume show %s`", app.Label(v), app.Argument(v)))
 		}
 		w := scrubWatch{volume: v, scrub: scrub, display: progress.New(a.Err)}
-		if err := a.WithClientFor(ctx, a.WaitLimit(cmd), func(ctx context.Context, c *client.Client) error { return w.run(ctx, c) }); err != nil {
+		var result scrubResult
+		err = a.WithClientFor(ctx, a.WaitLimit(cmd), func(ctx context.Context, c *client.Client) error {
+			if err := w.run(ctx, c); err != nil {
+				return err
+			}
+			q := &metapb.ListEventsRequest{Types: []string{"BlocksUnverified"}, VolumeId: v.GetId(), MaxEntries: unverifiedShown}
+			history, err := c.ListEvents(ctx, q)
+			result = scrubResult{view.ScrubOf(w.scrub), view.All(view.EventGroupOf, history.GetGroups())}
+			if errors.Is(err, block.ErrUnsupported) { // such a server reports no unverified blocks
+				return nil
+			}
+			return err
+		})
+		if err != nil {
 			return err
 		}
-		return printScrubResult(a, v, view.ScrubOf(w.scrub))
+		return printScrubResult(a, v, result)
 	})
 	cmd.Flags().BoolVar(&noWait, "no-wait", false, "start the scrub and return at once")
 	cmd.Flags().BoolVar(&cancel, "cancel", false, "stop the running scrub; if there is none, -o json prints null")
 	return cmd
 }
 
+// unverifiedShown is the number of reports of unverified blocks that a scrub's result repeats.
+const unverifiedShown = 5
+
+// scrubResult is a finished scrub.
+type scrubResult struct {
+	*view.Scrub
+	// Unverified has the newest reports of blocks that were accepted in doubt. Those blocks have had
+	// valid checksums since, so no scrub can find them.
+	Unverified []view.EventGroup `json:"unverified,omitempty"`
+}
+
 // printScrubResult prints a finished scrub, and fails if it left damage.
-func printScrubResult(a *app.App, v *metapb.Volume, s *view.Scrub) error {
+func printScrubResult(a *app.App, v *metapb.Volume, s scrubResult) error {
 	err := a.Print(s, func(t *app.Table) {
 		t.Line(app.Label(v) + app.Choose(s.Partial, " is partly scrubbed", " is scrubbed"))
 		t.Row("checked", block.FormatSize(s.Checked))
 		t.Row("repaired", text.Count(s.Repaired, "block"))
 		t.Row("lost", text.Count(s.Lost, "block"))
 		t.Row("conflicts", text.Count(s.Conflicts, "block"))
-		showDamage(t, s)
+		showDamage(t, s.Scrub)
+		for _, e := range s.Unverified {
+			t.Row("unverified", e.Time.Format(time.RFC3339)+": "+e.Message)
+		}
 		if s.Partial {
 			t.Row("partial", "Some replicas were not verified or compared. Scrub again when all are in sync.")
 		}

@@ -59,6 +59,9 @@ func (c *Core) reportDamage() {
 		case EventBlocksOutvoted:
 			c.report(f.Type, f.Disk, "other replicas overruled disk %s in %s, the first at offset %d; its content was saved in minority.img first",
 				f.Disk, blocks, f.First)
+		case EventBlocksUnverified:
+			c.report(f.Type, f.Disk, "accepted %s of disk %s that no checksum and no other replica confirms, the first at offset %d; "+
+				"after a crash or a failed write, a recent write looks the same as damage", blocks, f.Disk, f.First)
 		case EventBlocksLost:
 			c.report(f.Type, f.Disk, "no replica has the content of %s, the first at offset %d; reading such a block fails until it is overwritten", blocks, f.First)
 		case EventReplicasDisagree:

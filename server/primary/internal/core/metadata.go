@@ -341,6 +341,7 @@ const (
 	EventBlocksRepaired   = "BlocksRepaired"   // corrupt blocks of a disk were rewritten
 	EventChecksumsRebuilt = "ChecksumsRebuilt" // a damaged checksum file was restored
 	EventBlocksOutvoted   = "BlocksOutvoted"   // minority blocks were saved and overwritten
+	EventBlocksUnverified = "BlocksUnverified" // blocks in doubt were accepted although nothing confirms them
 	EventBlocksLost       = "BlocksLost"       // no replica has some blocks
 	EventReplicasDisagree = "ReplicasDisagree" // the replicas differ without a majority
 )

@@ -26,6 +26,9 @@ type Outcome struct {
 	// Conflict means that the sources differ without a majority. Winner is then the one that another
 	// replica agrees with, or else the preferred one.
 	Conflict bool
+	// Unconfirmed means that the winner is suspect, and that no other replica has its content. It may
+	// be a recent write, or damage.
+	Unconfirmed bool
 }
 
 // Decide chooses among the replicas of a block.
@@ -43,7 +46,19 @@ func Decide(replicas []block.Inspected, r Rules) Outcome {
 	if match := expected(replicas, sources); match != None {
 		return Outcome{Winner: match}
 	}
-	return Outcome{Winner: amongUnverified(sources, r)}
+	winner := amongUnverified(sources, r)
+	return Outcome{Winner: winner, Unconfirmed: winner != None && sources[winner].Condition == block.Suspect && !shared(replicas, winner, r)}
+}
+
+// shared reports whether another replica has the content of a source. As in expected, zeros count
+// only on a source.
+func shared(replicas []block.Inspected, source int, r Rules) bool {
+	for n, b := range replicas {
+		if n != source && b.Condition != block.Unreadable && b.Hash == replicas[source].Hash && (n < r.Sources || b.Hash != 0) {
+			return true
+		}
+	}
+	return false
 }
 
 // served reports whether a block is as trustworthy as its replica can make it.

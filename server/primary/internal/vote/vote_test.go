@@ -78,6 +78,29 @@ func TestDecide(t *testing.T) {
 	}
 }
 
+func TestUnconfirmedWinners(t *testing.T) {
+	for text, unconfirmed := range map[string]bool{
+		"suspect:a":                     true,
+		"suspect:0 | good:0":            true, // an empty target proves nothing
+		"suspect:0 unreadable":          true,
+		"suspect:a suspect:b":           true,
+		"suspect:a corrupt:x>b":         true,
+		"plausible:a":                   false,
+		"uncovered:a":                   false, // ChecksumsRebuilt reports it
+		"corrupt:x>a":                   false, // BlocksLost does
+		"suspect:a suspect:a suspect:b": false,
+		"suspect:a | good:a":            false,
+		"suspect:a corrupt:x>a":         false,
+		"suspect:x plausible:a":         false,
+		"suspect:x good:a":              false,
+	} {
+		replicas, sources := parse(t, text)
+		if o := Decide(replicas, Rules{Sources: sources}); o.Unconfirmed != unconfirmed {
+			t.Errorf("%s: %+v", text, o)
+		}
+	}
+}
+
 // Whatever three replicas report, a bad block wins only if it has the content that is expected.
 func TestBadContentNeverWins(t *testing.T) {
 	var kinds []block.Inspected
