@@ -123,6 +123,7 @@ linters:
             - github.com/gabion-storage/gabion/server/block
             - github.com/gabion-storage/gabion/server/fault
             - github.com/gabion-storage/gabion/server/vfs
+            - github.com/gabion-storage/gabion/server/internal/shm
           deny: &module [{pkg: github.com/gabion-storage/gabion, desc: "not below this layer; see ARCHITECTURE.md"}]
         image:
           files: ["**/server/image/**", "!$test"]
@@ -134,6 +135,7 @@ linters:
             - github.com/gabion-storage/gabion/server/vfs
             - github.com/gabion-storage/gabion/server/image
             - github.com/gabion-storage/gabion/server/internal/crc32c
+            - github.com/gabion-storage/gabion/server/internal/shm
             - github.com/gabion-storage/gabion/server/internal/usage
           deny: *module
         # The layers of server/image/STRUCTURE.md.

@@ -153,7 +153,7 @@ func TestCutFails(t *testing.T) {
 		})
 	}
 	fs, rules := inject(t, labFS(t))
-	testkit.Check(t, rules.Add("clone .probe * unsupported"))
+	testkit.Check(t, rules.Add("clone .scratch * unsupported"))
 	i := newImage(t, openDisk(t, fs), volA, extent)
 	want(t, i.Cut(into(i, volB, 1)), block.ErrUnsupported)
 }
@@ -402,7 +402,7 @@ func TestDiskOpenedWhileFull(t *testing.T) {
 	testkit.Check(t, do(newImage(t, d, volA, extent), put(1, 0, fill(1, 4096))))
 	testkit.Check(t, d.Close())
 	hooked, rules := inject(t, fs)
-	testkit.Check(t, rules.Add("clone .probe #1 enospc"))
+	testkit.Check(t, rules.Add("clone .scratch #1 enospc"))
 	d = openDisk(t, hooked)
 	i := getImage(t, d, volA) // and now there is space
 	testkit.Check(t, i.Cut(into(i, volB, 1)))

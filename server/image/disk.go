@@ -149,7 +149,7 @@ func checkBlank(dir vfs.Dir, path string) error {
 		switch e.Name {
 		case device.DiskFile:
 			return fmt.Errorf("disk %s: %w: it is already formatted as a Gabion disk", path, block.ErrExists)
-		case "lost+found", device.DiskFile + vfs.NewSuffix:
+		case "lost+found", device.TokenFile, device.DiskFile + vfs.NewSuffix:
 			continue
 		case device.VolumesDir, device.QuarantineDir:
 			if sub, err := dir.OpenDir(e.Name); err == nil {
@@ -212,6 +212,9 @@ func (d *Disk) open(c Config) (err error) {
 	if err := errors.Join(d.device.Dir.Sync(), d.device.Volumes.Sync(), d.device.Quarantine.Sync()); err != nil {
 		return fmt.Errorf("disk %s: %w", d.device.Name, err)
 	}
+	if err := d.device.OpenShadow(c.Process); err != nil {
+		return fmt.Errorf("disk %s: %w", d.device.Name, err)
+	}
 	if err := errors.Join(d.histories.Load(), d.list()); err != nil {
 		return fmt.Errorf("disk %s: %w", d.device.Name, err)
 	}
@@ -268,6 +271,7 @@ func (d *Disk) list() error {
 	if err != nil {
 		return err
 	}
+	d.device.DropRemains(func(image string) bool { return !slices.Contains(entries, vfs.Entry{Name: image, Dir: true}) })
 	for _, e := range entries {
 		if id, err := block.ParseUUID(e.Name); err == nil && e.Dir {
 			h := d.place(block.VolumeID{UUID: id})

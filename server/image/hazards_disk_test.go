@@ -212,10 +212,10 @@ func TestH68FullAndFreeAgain(t *testing.T) {
 // An unwritable disk is unusable. A full one is usable, since overwrites and trims work.
 func TestOpenOfADiskThatTakesNoFile(t *testing.T) {
 	fs, rules := inject(t, labFS(t))
-	testkit.Check(t, rules.Add("open .probe #1 eio"))
+	testkit.Check(t, rules.Add("open .scratch #1 eio"))
 	_, err := Open(fs, labConfig())
 	want(t, err, block.ErrIO)
-	testkit.Check(t, rules.Add("open .probe #1 enospc"))
+	testkit.Check(t, rules.Add("open .scratch #1 enospc"))
 	openDisk(t, fs)
 }
 

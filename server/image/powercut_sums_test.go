@@ -28,12 +28,18 @@ type sumsModel struct {
 	used   map[block.ExtentIndex]bool // is certainly not blank
 	// condemned is true for the blocks that must be condemned, and false for those that may be.
 	condemned map[int64]bool
+
+	// After a kill, only these may be in doubt.
+	writing     map[int64]bool             // the blocks of the writes that have not returned
+	interrupted map[int64]bool             // those that an earlier crash has found there
+	unproven    map[block.ExtentIndex]bool // was in the window when the shadow was lost
 }
 
 func newSumsModel() sumsModel {
 	return sumsModel{
 		window: map[block.ExtentIndex]int{}, shaky: map[block.ExtentIndex]bool{}, plain: map[block.ExtentIndex]bool{},
 		used: map[block.ExtentIndex]bool{}, condemned: map[int64]bool{},
+		writing: map[int64]bool{}, interrupted: map[int64]bool{}, unproven: map[block.ExtentIndex]bool{},
 	}
 }
 
@@ -44,6 +50,7 @@ func (s *sumsModel) clone() sumsModel {
 	return sumsModel{
 		on: s.on, window: map[block.ExtentIndex]int{}, shaky: maps.Clone(s.shaky), plain: maps.Clone(s.plain),
 		used: map[block.ExtentIndex]bool{}, condemned: maps.Clone(s.condemned),
+		writing: map[int64]bool{}, interrupted: maps.Clone(s.interrupted), unproven: maps.Clone(s.unproven),
 	}
 }
 
@@ -72,7 +79,16 @@ func (s *sumsModel) ends(at, off, length int64) bool {
 	return extentAt(off) <= extentAt(at) && extentAt(at) <= extentAt(off+length-1)
 }
 
+// begin records that a write starts. acknowledge must follow.
 func (s *sumsModel) begin(off, length int64) {
+	for at := grid.Down(off); at < off+length; at += grain {
+		s.writing[at] = true
+	}
+	s.touch(off, length)
+}
+
+// touch records that checksums are about to change.
+func (s *sumsModel) touch(off, length int64) {
 	for e := extentAt(off); e <= extentAt(off+length-1); e++ {
 		for n := range block.ExtentIndex(block.ExtentsPerRun) { // blank extents may be marked with e
 			switch other := e.RunOf().First() + n; {
@@ -96,6 +112,7 @@ func (m *model) acknowledge(off, length int64) {
 	for n := off / sectorSize; n < (off+length)/sectorSize; n++ {
 		m.sector(n).acked = m.sector(n).current()
 		m.sums.used[extentAt(n*sectorSize)] = true
+		delete(m.sums.writing, grid.Down(n*sectorSize))
 	}
 	maps.DeleteFunc(m.sums.condemned, func(at int64, _ bool) bool { return m.sums.ends(at, off, length) })
 }
@@ -108,10 +125,12 @@ func (s *sumsModel) checkpoint(all bool) {
 	}
 }
 
-func (s *sumsModel) crashed() {
+func (s *sumsModel) crashed(traced bool) {
 	for e := range s.window {
-		s.window[e], s.shaky[e] = 2, true
+		s.window[e], s.shaky[e], s.unproven[e] = 2, true, s.unproven[e] || !traced
 	}
+	maps.Copy(s.interrupted, s.writing)
+	clear(s.writing)
 }
 
 // useChecksums makes seals ask summing, and gives the disk the smallest cache.
@@ -139,7 +158,7 @@ func (w *world) scrub(id block.VolumeID, e block.ExtentIndex) {
 	s, i, off := &w.vols[id].sums, w.image(id), int64(e)*extent
 	found, err := inspectExtent(i, e)
 	testkit.Check(w.t, err)
-	s.begin(off, extent)
+	s.touch(off, extent)
 	testkit.Check(w.t, i.Resolve(vouchers(off, found)))
 	maps.DeleteFunc(s.condemned, func(at int64, _ bool) bool { return extentAt(at) == e })
 	w.checkpoint(id)            // makes the vouchers durable
@@ -221,7 +240,7 @@ func vouchers(off int64, found []block.Inspected) (verdicts []block.Verdict) {
 	return verdicts
 }
 
-// checkPowerCuts checks several states that a power cut could leave now.
+// checkPowerCuts checks several states that a power cut could leave now, and that of a kill.
 func (w *world) checkPowerCuts() {
 	if w.ops%strikeEvery != 0 {
 		return
@@ -230,6 +249,9 @@ func (w *world) checkPowerCuts() {
 		if err := w.check(w.fs.Crash(seed), false, false); err != nil {
 			w.t.Fatalf("power cut before operation %d, seed %d: %v", w.ops, seed, err)
 		}
+	}
+	if err := w.inspect(w.fs.Backup(), true, false, w.checkKilled); err != nil {
+		w.t.Fatalf("kill before operation %d: %v", w.ops, err)
 	}
 	w.checkTorn()
 }
@@ -283,6 +305,34 @@ func (w *world) checkSums(m *model, i *Image) error {
 	return nil
 }
 
+// checkKilled is checkSums after a kill, which leaves only the blocks in doubt that were being
+// written.
+func (w *world) checkKilled(m *model, i *Image) error {
+	if err := i.SetChecksums(true); err != nil {
+		return err
+	}
+	s := &m.sums
+	for e := range block.ExtentIndex(i.handle.Index.Geometry.Extents(i.Size())) {
+		if r := e.RunOf(); !m.born[r] || m.loose(r) || s.unproven[e] || m.deleting() || !i.Sealed() {
+			continue
+		}
+		found, err := inspectExtent(i, e)
+		if err != nil {
+			return err
+		}
+		for n, b := range found {
+			at := int64(e)*extent + int64(n)*grain
+			if (b.Condition == block.Plausible || b.Condition == block.Suspect) && !s.writing[at] && !s.interrupted[at] {
+				return fmt.Errorf("the block at %d has condition %d, but was not being written", at, b.Condition)
+			}
+		}
+	}
+	return w.checkSums(m, i)
+}
+
+// deleting reports whether the image may have been closed without its checksums.
+func (m *model) deleting() bool { return m.exists[0] && !m.exists[1] }
+
 func (w *world) checkConditions(m *model, e block.ExtentIndex, found []block.Inspected, suspect bool) error {
 	s, r := &m.sums, e.RunOf()
 	// Of other extents, the model knows only that they are not corrupt.
@@ -292,6 +342,7 @@ func (w *world) checkConditions(m *model, e block.ExtentIndex, found []block.Ins
 	for n, b := range found {
 		at := int64(e)*extent + int64(n)*grain
 		must, may := s.condemned[at]
+		shaky := s.shaky[e] || s.writing[at] // a failed transfer may be waiting for its repetition
 		var allowed bool
 		switch b.Condition {
 		case block.Good:
@@ -299,9 +350,9 @@ func (w *world) checkConditions(m *model, e block.ExtentIndex, found []block.Ins
 		case block.Unchecked:
 			allowed = (s.plain[e] || torn) && !must || !known
 		case block.Plausible:
-			allowed = (fresh && (suspect || w.tearing != "") || s.shaky[e] || torn) && !must || !known
+			allowed = (fresh && (suspect || w.tearing != "") || shaky || torn) && !must || !known
 		case block.Suspect:
-			allowed = (fresh && suspect || s.shaky[e] || torn) && !must || fresh && w.tearing == sums.FileName || !known
+			allowed = (fresh && suspect || shaky || torn) && !must || fresh && w.tearing == sums.FileName || !known
 		case block.Condemned:
 			allowed = may
 		default:

@@ -333,7 +333,7 @@ func (w *world) delete(id block.VolumeID) {
 func (w *world) check(fs vfs.FS, killed, adopt bool) error {
 	return w.inspect(fs, killed, adopt, func(m *model, i *Image) error {
 		if adopt {
-			m.sums.crashed()
+			m.sums.crashed(killed && i.Sealed()) // only the model writes to a clone without a seal
 		} else if err := w.checkSums(m, i); err != nil {
 			return err
 		}
@@ -364,6 +364,9 @@ func (w *world) inspect(fs vfs.FS, killed, adopt bool, check func(*model, *Image
 		found := slices.Contains(there, id)
 		if found != m.exists[0] && found != m.exists[1] {
 			return fmt.Errorf("volume %s exists: %v", id, found)
+		}
+		if adopt && m.deleting() {
+			m.sums.crashed(false)
 		}
 		if adopt {
 			m.exists = [2]bool{found, found}
@@ -810,6 +813,11 @@ func randomLives(t *testing.T, seed uint64, seen *paths) {
 		if w.summing != nil {
 			if err := w.inspect(w.fs.Crash(1), killed, false, w.checkSums); err != nil {
 				t.Fatalf("seed %d, killed %v: %v", seed, killed, err)
+			}
+		}
+		if w.summing != nil && killed {
+			if err := w.inspect(w.fs.Backup(), true, false, w.checkKilled); err != nil {
+				t.Fatalf("seed %d, killed: %v", seed, err)
 			}
 		}
 		if err := w.check(w.fs, killed, true); err != nil {

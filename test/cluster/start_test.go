@@ -140,7 +140,7 @@ func idleTree(t *testing.T, s *cluster.Server) string {
 		files, _ := filepath.Glob(fmt.Sprintf("/proc/%d/fd/*", s.PID()))
 		return slices.ContainsFunc(files, func(file string) bool {
 			target, _ := os.Readlink(file)
-			return strings.HasSuffix(target, "/.probe (deleted)")
+			return strings.HasSuffix(target, "/.scratch (deleted)")
 		})
 	})
 	return tree(t, s.Disks[0])

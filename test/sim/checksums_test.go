@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -224,6 +225,39 @@ func TestAllReplicasCrashWithOutdatedChecksums(t *testing.T) {
 		s.verify(dev)
 		s.scrubFinds(0, 0, 0)
 	})
+}
+
+// rotBesideWrites damages an old block of an only replica, and writes enough around it to mark its
+// whole extent.
+func rotBesideWrites(t *testing.T) (*sim, *device) {
+	s, dev := filled(t, 1, setup{})
+	s.net.overwhelmed = true
+	s.flip(dataFile, victimAt, s.on(0))
+	for n := range int64(20) {
+		s.do(dev, write(filledSize+2*n*blockSize, blockSize))
+	}
+	s.do(dev, flush())
+	return s, dev
+}
+
+func TestAKillHidesNoDamageOfAnOnlyReplica(t *testing.T) {
+	s, dev := rotBesideWrites(t)
+	s.killed()
+	s.lacksOnlyTheVictim(dev)
+	s.awaitsReport("BlocksLost")
+	if s.hasReported("BlocksUnverified") {
+		s.failf("no write was in flight, but: %v", s.reports)
+	}
+}
+
+func TestAPowerCutReportsWhatNothingSettles(t *testing.T) {
+	s, dev := rotBesideWrites(t)
+	s.afterBlackoutOfFlushed(dev)
+	s.awaitsReport("BlocksUnverified")
+	i := slices.IndexFunc(s.reports, func(e primary.Event) bool { return e.Type == "BlocksUnverified" })
+	if !strings.Contains(s.reports[i].Message, fmt.Sprint("offset ", victimAt)) {
+		s.failf("the report misses the damage: %v", s.reports[i])
+	}
 }
 
 // turnOnChecksums switches them on, and fails if that marks out a replica.

@@ -30,7 +30,8 @@ type Mem struct {
 	// Changes to directories that no sync has made durable, oldest first.
 	changes []*change
 	// noTry disables TryReadAt and TryWriteAt, as on a file system without RWF_NOWAIT.
-	noTry bool
+	noTry  bool
+	memory map[string]*memShared // by name
 }
 
 // MemCapacity is the default capacity of a Mem, in bytes; see SetCapacity.

@@ -12,6 +12,7 @@ func (m *Mem) Kill() {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.life++
+	m.memory = m.copyMemory()
 	m.walk(m.root, func(n *memNode) { n.lock, n.opens = nil, 0 })
 	m.count() // unlinked files are freed with their last handle
 }
@@ -42,6 +43,9 @@ func (m *Mem) Crash(seed uint64) *Mem {
 func (m *Mem) Backup() *Mem {
 	backup := m.Crash(1)
 	backup.mount--
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	backup.memory = m.copyMemory()
 	return backup
 }
 

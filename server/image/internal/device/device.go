@@ -45,6 +45,7 @@ type Device struct {
 	loans     loans
 
 	instance *instance
+	shadow   shadow
 	failOnce sync.Once
 	dead     atomic.Bool   // set after err
 	err      error         // why the instance ended; written once, before dead
@@ -124,6 +125,7 @@ func (d *Device) Enter() error {
 func (d *Device) Leave() { d.gate.RUnlock() }
 
 func (d *Device) closeDirs() {
+	d.closeShadow()
 	// d.Dir holds the lock, so close it last.
 	for _, dir := range []vfs.Dir{d.Quarantine, d.Volumes, d.Dir} {
 		if dir != nil {

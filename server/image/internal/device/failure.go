@@ -45,6 +45,7 @@ func (d *Device) FailOnIOError(err error) error {
 // a restart could forget.
 func (d *Device) Fail(cause error) error {
 	d.failOnce.Do(func() {
+		d.abandonShadow()
 		if err := d.instance.end(); err != nil {
 			d.Log.Error("the instance file could not be removed; remove it before this server is restarted",
 				"disk_id", d.Name, "err", err)

@@ -15,8 +15,11 @@ const (
 	VolumesDir    = "volumes"
 	QuarantineDir = "quarantine"
 	Unfinished    = ".new-" // name prefix of an image that is being created
-	ProbeFile     = ".probe"
+	ProbeFile     = ".scratch"
 	reasonFile    = "reason.json"
+	// TokenFile binds the shadow to the disk. Every release without a shadow removes a file of this
+	// name when it opens the disk.
+	TokenFile = ".probe"
 )
 
 // InDir calls use with an image's directory.

@@ -40,6 +40,7 @@ func (d *Device) MoveAway(name, reason string) error {
 	if err := d.Volumes.Rename(name, d.Quarantine, name+"."+strconv.Itoa(n)); err != nil {
 		return err
 	}
+	d.DropRemains(func(image string) bool { return image == name })
 	return errors.Join(d.Quarantine.Sync(), d.Volumes.Sync())
 }
 

@@ -31,7 +31,7 @@ type CheckpointFiles interface {
 // Checkpoint makes the checksums durable, and clears the selected stale bits.
 func (x *Index) Checkpoint(which Selection, files CheckpointFiles) error {
 	// A caller that needs durability must wait for a running checkpoint, which clears memory first.
-	if which != NoRegions && !x.some(func(r *record) bool { return r.Stale != 0 }) {
+	if which != NoRegions && !x.hasStale() {
 		return nil
 	}
 	x.moves.Lock() // no extent may lose its checksums meanwhile

@@ -102,6 +102,7 @@ func (x *Index) MarkPageUncertain(page int64) {
 	x.keeper.WithdrawTrust()
 	if r := x.record(x.layout.ExtentOf(page)); r != nil {
 		x.addUncertain(r, page)
+		x.traceExtent(r.Extent)
 	}
 }
 
@@ -128,18 +129,24 @@ func (x *Index) Origin(page int64) (o Origin) {
 }
 
 // MarkStored records that the file has a page's current content.
-func (x *Index) MarkStored(page int64) {
+func (x *Index) MarkStored(page int64) { x.markCurrent(page, x.layout.Bit(page)) }
+
+// MarkCurrent records that a page is not uncertain, whether it is stored or not.
+func (x *Index) MarkCurrent(page int64) { x.markCurrent(page, 0) }
+
+func (x *Index) markCurrent(page int64, bit uint32) {
 	e := x.layout.ExtentOf(page)
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	legacy, stored := x.coverageOf(e)
-	x.setCoverage(e, legacy, stored|x.layout.Bit(page))
+	x.setCoverage(e, legacy, stored|bit)
 	if d := x.uncertain[e]; d != nil {
 		page %= x.layout.PerExtent
 		if d.pages[page/64] &^= 1 << (page % 64); d.pages == (uncertainty{}).pages {
 			delete(x.uncertain, e)
 		}
 	}
+	x.traceExtent(e)
 }
 
 // MarkUncovered records that an extent has no pages, and reports whether any were stored.
@@ -149,6 +156,7 @@ func (x *Index) MarkUncovered(e block.ExtentIndex, legacy bool) bool {
 	_, stored := x.coverageOf(e)
 	x.setCoverage(e, legacy, 0)
 	delete(x.uncertain, e)
+	x.traceExtent(e)
 	return stored != 0
 }
 

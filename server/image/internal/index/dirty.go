@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/device"
 	"github.com/gabion-storage/gabion/server/image/internal/grid"
 )
 
@@ -42,6 +43,8 @@ type Access struct {
 
 	erases   bool        // it is a trim or a zeroing
 	Released grid.Ranges // the blocks that a trim must free
+
+	flight *device.Flight // set by Begin, if the write can outdate checksums
 }
 
 // WriteOf returns the access of a write, a trim or a zeroing.
@@ -111,6 +114,9 @@ func (x *Index) Begin(a *Access) (Readiness, block.ExtentIndex) {
 	x.forgetZeroed(a)
 	a.period, a.Summed = x.period, x.summing.Load()
 	x.running[a.period]++
+	if a.Summed && !a.Amends {
+		a.flight = x.trace.Begin(grid.WholeBlocks(a.Off, a.Length))
+	}
 	return Ready, 0
 }
 
@@ -120,6 +126,8 @@ func (x *Index) Finish(a *Access) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	x.running[a.period]--
+	x.trace.Finish(a.flight)
+	a.flight = nil
 	var tick uint64
 	if !a.Amends && !a.Durable {
 		tick = x.completed.Add(1)
@@ -271,6 +279,7 @@ func (x *Index) marked(r *record) Slot {
 		}
 		return s
 	}
+	x.trace.Publish()
 	if s.Stale |= r.wanted | r.wantedStale; !legacy {
 		s.Flags |= Summed
 	}

@@ -59,8 +59,9 @@ type Index struct {
 	isolated  int       // isolated writes since then; see budget.go
 	format2   bool      // the image may have checksums
 	uncertain map[block.ExtentIndex]*uncertainty
-	witnesses Witnesses // for the pages that were uncertain at the open, or nil
-	dropped   uint64    // dirty pages that the cache could not store
+	trace     *device.Trace // constant; valid only in a plain image
+	witnesses Witnesses     // for the pages that were uncertain at the open, or nil
+	dropped   uint64        // dirty pages that the cache could not store
 	// running counts the writes in flight by the period in which they began. A checkpoint that
 	// clears aged regions starts the other period.
 	running  [2]int

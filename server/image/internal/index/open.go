@@ -20,7 +20,7 @@ const FileName = "head.idx"
 func Open(d *device.Device, dir vfs.Dir, id block.VolumeID, name string) (_ *Index, err error) {
 	x := &Index{
 		disk: d, name: name, Geometry: d.Geometry, layout: NewPageLayout(d.Geometry),
-		moves: device.NewTurn(), turn: device.NewTurn(), commits: device.NewRounds(),
+		moves: device.NewTurn(), turn: device.NewTurn(), commits: device.NewRounds(), trace: d.NewTrace(),
 	}
 	x.idle.L = &x.mu
 	x.completed.Store(1)

@@ -155,5 +155,8 @@ func (x *Index) writeHeader(h Header) error {
 		return err
 	}
 	x.header, x.olderLink = h, x.header.Link
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	x.trace.NoteHeader(h.Counter)
 	return nil
 }

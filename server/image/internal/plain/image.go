@@ -33,6 +33,10 @@ type Image struct {
 	lookups stepQueue  // for pages that were not cached
 	waiting *stepQueue // for the device to read those; shared by the disk's images
 
+	// remains is what a killed process has left of the image, or nil. Only the open uses it and resumed.
+	remains *device.Remains
+	resumed bool
+
 	fileSize int64 // lower bound on head.img's durable length; only the index's hooks use it
 	// A failed or interrupted allocation may have punched holes that are not synced yet.
 	punched atomic.Bool
@@ -75,7 +79,7 @@ type Shared struct {
 }
 
 // Open opens the data and the checksums in an image's directory, and reads the records of its
-// index. Register must follow.
+// index. Register and Resume must follow.
 func Open(v *volume.Handle, dir vfs.Dir, shared *Shared) (*Image, error) {
 	data, size, err := datafile.Open(v.Disk, dir)
 	if err != nil {
@@ -83,7 +87,7 @@ func Open(v *volume.Handle, dir vfs.Dir, shared *Shared) (*Image, error) {
 	}
 	i := &Image{
 		Handle: v, Data: data, Sums: sums.New(v.Disk, shared.Cache, v.Name, v.Index),
-		mode: device.NewTurn(), waiting: &shared.waiting,
+		mode: device.NewTurn(), waiting: &shared.waiting, remains: v.Index.Remains(),
 	}
 	i.punched.Store(true)
 	if err = v.Index.ReadRecords(size); err == nil && v.Index.MayHaveSums() {
@@ -107,6 +111,22 @@ func (i *Image) Register(s SnapshotHooks, u WriteUpkeep) {
 	i.snapshots, i.Upkeep = s, u
 	i.Index.Register(i, s)
 	i.SetSpaceUser(i)
+}
+
+// Resume takes over the checksums of a killed process. It must follow the choice of the witnesses,
+// and precede any use of the checksums. Later calls have no effect.
+func (i *Image) Resume() error {
+	if i.resumed {
+		return nil
+	}
+	if i.remains != nil && i.Index.MayHaveSums() {
+		if err := i.Sums.Resume(i.remains); err != nil {
+			return err
+		}
+	}
+	i.Index.StartTrace()
+	i.remains, i.resumed = nil, true
+	return nil
 }
 
 // Close closes the data and the checksums. No operation may be running.

@@ -25,6 +25,9 @@ func (s *Histories) OpenSource(p *plain.Image, upkeep plain.WriteUpkeep) (*Sourc
 	if err := i.openAsBase(); err != nil {
 		return nil, err
 	}
+	if err := i.Resume(); err != nil { // a base has resumed before it attached itself
+		return nil, err
+	}
 	return i, nil
 }
 
@@ -117,6 +120,9 @@ func (i *SourceImage) openAsBase() error {
 	}
 	i.baseOf.Store(h)
 	i.openTrust(h.Chain)
+	if err := i.Resume(); err != nil {
+		return err
+	}
 	if err := errors.Join(h.Chain.Recover(i.AsBase()), i.storeLink()); err != nil {
 		return err
 	}

@@ -6,6 +6,7 @@ import (
 	"sync/atomic"
 
 	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/image/internal/device"
 	"github.com/gabion-storage/gabion/server/image/internal/index"
 )
 
@@ -67,6 +68,7 @@ func (c *Cache) countCorrupt(what corruption) {
 // Page is a page of head.sum in memory.
 type Page struct {
 	data       *StoredPage
+	shared     *device.Slot // holds data, unless the disk has no shadow
 	owner      *Sums
 	number     int64
 	start, end int64 // the range that it covers
@@ -163,6 +165,9 @@ func (c *Cache) notify() {
 
 // setDirty also makes the page the most recently used. Called with mu held.
 func (c *Cache) setDirty(p *Page, dirty bool) {
+	if dirty && !p.dirty && p.shared != nil {
+		p.owner.index.TracePage(p.shared, p.number)
+	}
 	c.list(p).remove(p)
 	p.dirty = dirty
 	c.list(p).push(p)
@@ -172,6 +177,22 @@ func (c *Cache) setDirty(p *Page, dirty bool) {
 func (c *Cache) discard(p *Page) {
 	c.list(p).remove(p)
 	delete(p.owner.pages, p.number)
+	if p.shared != nil {
+		p.owner.disk.FreeSlot(p.shared)
+		p.data, p.shared = nil, nil
+	}
+}
+
+// provide gives a vacant page the memory for its content.
+func (p *Page) provide(d *device.Device) {
+	if p.data != nil {
+		return
+	}
+	if p.shared = d.TakeSlot(); p.shared != nil {
+		p.data = (*StoredPage)(&p.shared.Data)
+	} else {
+		p.data = new(StoredPage)
+	}
 }
 
 // vacant returns a page that is in no list, or nil if all are dirty or in use. Called with mu held.
@@ -192,7 +213,7 @@ func (c *Cache) vacant() *Page {
 	}
 	if p == nil {
 		if p = c.unused.head; p == nil {
-			return &Page{data: new(StoredPage)}
+			return new(Page)
 		}
 		c.unused.remove(p)
 	}
@@ -248,6 +269,7 @@ func (c *Cache) pin(source PageSource, s *Sums, number int64) (*Page, error) {
 func (c *Cache) load(p *Page, s *Sums, number int64, source PageSource) (*Page, error) {
 	p.owner, p.number, p.pins, p.loading = s, number, 1, true
 	p.start, p.end = s.Layout.Span(number)
+	p.provide(s.disk)
 	s.pages[number] = p
 	c.clean.push(p)
 	var found pageFound

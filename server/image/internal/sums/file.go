@@ -56,6 +56,7 @@ func (s *Sums) Open(dir vfs.Dir) error {
 
 // Close discards the cached pages and closes the file. No operation may be running.
 func (s *Sums) Close() {
+	s.index.EndTrace(s.cached(func(p *Page) bool { return p.dirty }))
 	s.DiscardAll()
 	if f := s.file.Load(); f != nil {
 		_ = (*f).Close()
@@ -128,7 +129,7 @@ func (s *Sums) read(p *Page, source PageSource) (pageFound, error) {
 	found := pageIntact
 	if o.Stored {
 		if source == fromDevice {
-			if err := s.readStored(p); err != nil {
+			if err := s.readStored(p.data, p.number); err != nil {
 				return pageMissed, err
 			}
 		} else if source == FromMemory || !s.tryRead(p) {
@@ -165,16 +166,16 @@ func (s *Sums) tryRead(p *Page) bool {
 
 // readStored reads a page from the file. What is missing or unreadable becomes zeros, which are
 // never valid.
-func (s *Sums) readStored(p *Page) error {
+func (s *Sums) readStored(p *StoredPage, number int64) error {
 	f := s.file.Load()
 	if f == nil {
-		clear(p.data[:])
+		clear(p[:])
 		return nil
 	}
-	err := device.ReadUpTo(*f, p.data[:], p.number*index.PageSize)
+	err := device.ReadUpTo(*f, p[:], number*index.PageSize)
 	if errors.Is(err, block.ErrIO) {
 		s.disk.NoteReadError(err)
-		clear(p.data[:])
+		clear(p[:])
 		return nil
 	}
 	return err

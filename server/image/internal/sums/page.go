@@ -2,6 +2,7 @@ package sums
 
 import (
 	"encoding/binary"
+	"math"
 
 	"github.com/gabion-storage/gabion/internal/base/sumpage"
 	"github.com/gabion-storage/gabion/server/block"
@@ -89,12 +90,18 @@ func (p *StoredPage) Get(n int) Entry {
 	return Entry{Sum: binary.LittleEndian.Uint32(s[sumsAt+4*n:]), State: State(s[statesAt+n/2] >> (n % 2 * 4) & 0xf)}
 }
 
-// Set replaces the entry of the page's n-th block.
+// Set replaces the entry of the page's n-th block. A kill between its two stores never leaves the old
+// sum trusted in the new state, nor a sum that is not to be trusted in the old one.
 func (p *StoredPage) Set(n int, e Entry) {
 	s, n := p.sector(n/sumsPerSector), n%sumsPerSector
-	binary.LittleEndian.PutUint32(s[sumsAt+4*n:], e.Sum)
+	if e.State == Trusted {
+		binary.LittleEndian.PutUint32(s[sumsAt+4*n:], e.Sum)
+	}
 	shift := n % 2 * 4
 	s[statesAt+n/2] = s[statesAt+n/2]&^(0xf<<shift) | byte(e.State)<<shift
+	if e.State != Trusted {
+		binary.LittleEndian.PutUint32(s[sumsAt+4*n:], e.Sum)
+	}
 }
 
 // Reset gives all blocks one state, and the checksum of zeros.
@@ -163,10 +170,15 @@ func BlankState(legacy bool) State {
 // Distrust makes the checksums of a stored page uncertain where data may have changed: in some
 // regions, except for the blocks that a witness reads. It may block if there are witnesses.
 func (p *StoredPage) Distrust(l index.PageLayout, number int64, regions uint64, w index.Witnesses) {
+	p.distrustWithin(grid.Ranges{{End: math.MaxInt64}}, l, number, regions, w)
+}
+
+// distrustWithin is Distrust for the blocks of a set.
+func (p *StoredPage) distrustWithin(set grid.Ranges, l index.PageLayout, number int64, regions uint64, w index.Witnesses) {
 	start, end := l.Span(number)
-	changed := grid.Ranges{{Off: start, End: end}}
-	if w != nil {
-		changed = changed.Without(w.Unchanged(changed[0]))
+	changed := grid.Ranges{{Off: start, End: end}}.Within(set)
+	if w != nil && len(changed) > 0 {
+		changed = changed.Without(w.Unchanged(changed.Bounds()))
 	}
 	for at := range changed.Blocks {
 		n := int((at - start) / grid.Grain)
