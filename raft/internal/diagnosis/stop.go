@@ -81,12 +81,19 @@ func (in *Input) stopRisk(s Stop, q Quorum) string {
 	case s.Returns: // nobody uses a deleted volume meanwhile
 		return ""
 	}
-	return in.deletedObstacle(riskTo(in.Plan.Keeps))
+	return in.deletedObstacle(name, riskTo(func(_ *metadata.View, vol *metapb.Volume) bool { return vol.GetDeletion() != nil }))
 }
 
-// deletedObstacle describes the risk to deleted volumes. The status does not report those.
-func (in *Input) deletedObstacle(risk redundancy.Risk) string {
-	names := slices.Concat(risk.Last, risk.Second)
+// deletedObstacle describes the risk that a node's stop is to deleted volumes. A last copy gives way
+// only if the plan, which may be older than the departure, has tried to move it off that node.
+func (in *Input) deletedObstacle(node string, risk redundancy.Risk) string {
+	tried := func(p planner.Problem) bool {
+		return p.Reason != metapb.Move_POLICY && query.Disk(in.View, p.Disk).GetNode() == node
+	}
+	names := slices.DeleteFunc(slices.Concat(risk.Last, risk.Second), func(name string) bool {
+		id := query.ID(in.View.VolumeByName(name).GetId())
+		return in.Plan.Stuck(id) && (slices.ContainsFunc(in.Plan.ByVolume[id], tried) || !slices.Contains(risk.Last, name))
+	})
 	if len(names) == 0 {
 		return ""
 	}

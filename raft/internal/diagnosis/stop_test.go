@@ -86,6 +86,10 @@ func (c *stopCase) deletedWith(problems ...planner.Problem) {
 	c.plan.ByVolume = map[block.VolumeID][]planner.Problem{statetest.VolumeID(0): problems}
 }
 
+func (c *stopCase) stuck(node int, reason metapb.Move_Reason) planner.Problem {
+	return planner.Problem{Disk: c.disk(node).Id, Reason: reason, Blocked: true}
+}
+
 func (c *stopCase) single() { c.markOut(1); c.markOut(2); c.wantReplicas(1) }
 
 // obstacle returns the obstacle, and the awaited node in brackets.
@@ -151,11 +155,14 @@ func TestStopObstacle(t *testing.T) {
 		"other data cannot move": {func(c *stopCase) {
 			c.stopped, c.plan.Blocked = []string{"n1", "n2"}, []planner.Problem{{Remedy: "Wait."}}
 		}, last},
-		"all three are down":            {func(c *stopCase) { c.mute = []string{"n0", "n1", "n2"} }, last + advice + " --wait`"},
-		"the volume is deleted":         {func(c *stopCase) { c.stopped = []string{"n1", "n2"}; c.delete(0) }, deleted + "see `gabion rebalance`" + purge},
-		"a deleted one lacks a replica": {func(c *stopCase) { c.markOut(1); c.delete(0) }, deleted + "see `gabion rebalance`" + purge},
-		"a deleted one is intact":       {func(c *stopCase) { c.delete(0) }, ""},
-		"a deleted one has no room":     {func(c *stopCase) { c.deletedWith(planner.Problem{Blocked: true}) }, ""},
+		"all three are down":              {func(c *stopCase) { c.mute = []string{"n0", "n1", "n2"} }, last + advice + " --wait`"},
+		"the volume is deleted":           {func(c *stopCase) { c.stopped = []string{"n1", "n2"}; c.delete(0) }, deleted + "see `gabion rebalance`" + purge},
+		"a deleted one lacks a replica":   {func(c *stopCase) { c.markOut(1); c.delete(0) }, deleted + "see `gabion rebalance`" + purge},
+		"a deleted one is intact":         {func(c *stopCase) { c.delete(0) }, ""},
+		"a deleted one has no room":       {func(c *stopCase) { c.deletedWith(c.stuck(0, drain)) }, ""},
+		"its plan is older than the stop": {func(c *stopCase) { c.deletedWith(planner.Problem{Blocked: true, Reason: metapb.Move_POLICY}) }, deleted + "see `gabion rebalance`" + purge},
+		"it is stuck on another node":     {func(c *stopCase) { c.deletedWith(c.stuck(1, drain)) }, deleted + "see `gabion rebalance`" + purge},
+		"it is stuck for its policy":      {func(c *stopCase) { c.deletedWith(c.stuck(0, metapb.Move_POLICY)) }, deleted + "see `gabion rebalance`" + purge},
 		"a deleted one awaits a node": {func(c *stopCase) {
 			c.deletedWith(planner.Problem{Blocked: true}, planner.Problem{Blocked: true, Awaits: true, Remedy: "Start n3."})
 		}, deleted + "Start n3" + purge},

@@ -234,13 +234,10 @@ type Plan struct {
 	moving    map[block.VolumeID]bool     // it has active or queued work
 }
 
-// Keeps reports whether a volume is deleted, and a stop must wait for it. It need not wait for one
-// that the planner has no room for.
-func (p *Plan) Keeps(_ *metadata.View, vol *metapb.Volume) bool {
-	id := query.ID(vol.GetId())
+// Stuck reports whether a volume has problems, and waiting will solve none of them.
+func (p *Plan) Stuck(id block.VolumeID) bool {
 	problems := p.ByVolume[id]
-	hopeless := len(problems) > 0 && !slices.ContainsFunc(problems, func(x planner.Problem) bool { return !x.Stuck() })
-	return vol.GetDeletion() != nil && (p.moving[id] || !hopeless)
+	return len(problems) > 0 && !p.moving[id] && !slices.ContainsFunc(problems, func(x planner.Problem) bool { return !x.Stuck() })
 }
 
 // Round runs the planner once and commits its changes. It returns the time spent planning. Rounds

@@ -38,6 +38,14 @@ func TestDeletedVolumesAreRepaired(t *testing.T) {
 			w.depart("a1", metapb.Departure_STOPPING)
 			w.expectFinal("old [b1][0]")
 		}},
+		{"a last copy on a node that has stopped is stuck there", "a1 b1", func(w *world) {
+			w.deleted("old", "a1 b1", 60).yield("a1")
+			w.depart("a1", metapb.Departure_STOPPING)
+			w.nodes["a1"].Up = false
+			if w.expectMoves(""); !slices.ContainsFunc(w.last.Problems, func(p Problem) bool { return p.Disk == "a1" && p.Stuck() }) {
+				w.t.Errorf("got %+v", w.last.Problems)
+			}
+		}},
 		{"a last copy leaves a nearly full disk", "a1 b1", func(w *world) {
 			w.deleted("old", "a1", 60)
 			w.fillTo(900, "a1")

@@ -59,7 +59,7 @@ func (v *volume) displacedFrom(d *disk) bool { return d.departure.Displaces(v.ke
 // kept returns the policy by which a departure treats the volume. A deleted volume may never get its
 // other replicas back, so its last one leaves like that of a volume with one replica.
 func (v *volume) kept() *metapb.Policy {
-	if v.family.retained && slices.ContainsFunc(v.layout, func(p part) bool { return p.redundancy() == 1 }) {
+	if v.family.retained && slices.ContainsFunc(v.layout, func(p part) bool { return p.redundancy() <= 1 }) {
 		return &metapb.Policy{Replicas: 1}
 	}
 	return v.Wanted()
