@@ -19,7 +19,8 @@ func (r *round) repairDeleted() {
 	}
 	slices.SortStableFunc(jobs, func(a, b rankedJob) int { return cmp.Compare(a.reason, b.reason) })
 	r.phase(r.storedDeleted, jobs, (*job).rescues)
-	r.phase(r.storedDeleted, jobs, func(j *job) bool { return !j.rescues() })
+	r.phase(r.storedDeleted, jobs, func(j *job) bool { return !j.rescues() && !j.dropsLast() })
+	r.phase(r.storedDeleted, jobs, (*job).dropsLast)
 	if r.historyComplete() {
 		r.relieveDeleted()
 	}

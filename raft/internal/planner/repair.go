@@ -132,9 +132,14 @@ func (p part) ready(n need) bool {
 func (r *round) repair() {
 	jobs := r.repairJobs(false)
 	for _, reason := range []metapb.Move_Reason{metapb.Move_REBUILD, metapb.Move_DRAIN, metapb.Move_POLICY} {
-		r.phase(r.stored, jobs, func(j *job) bool { return j.reason == reason })
+		r.phase(r.stored, jobs, func(j *job) bool { return j.reason == reason && !j.dropsLast() })
 	}
+	r.phase(r.stored, jobs, (*job).dropsLast)
 }
+
+// dropsLast reports whether a job is a drop that follows its family's copies. A volume has one move,
+// and its primary may hold a drop without a time limit.
+func (j *job) dropsLast() bool { return j.goal == dropReplica && j.family.copies }
 
 // phase reviews the stored transfers that match, and then starts the jobs that do.
 func (r *round) phase(stored []*transfer, jobs []rankedJob, match func(*job) bool) {
@@ -181,6 +186,7 @@ func (r *round) repairJobs(deleted bool) (jobs []rankedJob) {
 						}
 					}
 					if byKind[k] == nil {
+						f.copies = f.copies || n.goal != dropReplica
 						byKind[k] = &job{need: n, family: f}
 						jobs = append(jobs, rankedJob{job: byKind[k], restores: n.from == nil || !v.live(n.from)})
 					}

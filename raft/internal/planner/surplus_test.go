@@ -49,3 +49,28 @@ func TestSurplusReplica(t *testing.T) {
 	}
 	runScenarios(t, list)
 }
+
+// A primary holds a drop for as long as the replica may have the last copy of a block.
+func TestHeldDropDelaysNoCopy(t *testing.T) {
+	var list []scenario
+	for move, change := range map[string]func(*world, *testVolume){
+		"v d1>c1 [1] REBUILD": func(w *world, _ *testVolume) { w.lose("d1") },
+		"v d1>c1 [1] DRAIN":   func(w *world, _ *testVolume) { w.disks["d1"].Drained = true },
+		"v >c1 [2] POLICY":    func(_ *world, v *testVolume) { v.extend("b1", 10) },
+	} {
+		for name, deletion := range map[string]*metapb.Deletion{"live ": nil, "deleted ": {}} {
+			list = append(list, scenario{name + move, "a1 b1 c1 d1", func(w *world) {
+				v := w.volume("v", "a1 b1 c1", 10).extend("b1 d1", 10)
+				v.Policy.Replicas, v.Deletion = 2, deletion
+				w.lose("a1")
+				w.expectMoves("v a1> [0] REBUILD")
+				change(w, v)
+				w.expectMoves(move)
+				w.expectMoves(move)
+				w.advance(v)
+				w.expectMoves("v a1> [0] REBUILD")
+			}})
+		}
+	}
+	runScenarios(t, list)
+}

@@ -44,6 +44,7 @@ type family struct {
 	needsReflink bool     // it has clones, or snapshots are not logged
 	retained     bool     // it has only deleted volumes and their snapshots, apart from live relatives
 	yielded      []string // the ids of the disks that it has left since it was deleted
+	copies       bool     // it needs a replica added or replaced
 	cloning      bool     // it has a pending clone
 	loading      bool     // a restore or an import will add data that no report shows yet
 	consumers    []string // the nodes that its volumes follow
