@@ -18,12 +18,24 @@ func (r *round) repairDeleted() {
 		r.busy = r.busyNodes()
 	}
 	slices.SortStableFunc(jobs, func(a, b rankedJob) int { return cmp.Compare(a.reason, b.reason) })
+	jobs = withoutFollowers(jobs)
 	r.phase(r.storedDeleted, jobs, (*job).rescues)
 	r.phase(r.storedDeleted, jobs, func(j *job) bool { return !j.rescues() && !j.dropsLast() })
 	r.phase(r.storedDeleted, jobs, (*job).dropsLast)
 	if r.historyComplete() {
 		r.relieveDeleted()
 	}
+}
+
+// withoutFollowers omits the other groups of a share until its last copies have left. If they were
+// reported as stuck, the whole share would yield, and the volume with it.
+func withoutFollowers(jobs []rankedJob) []rankedJob {
+	rescued := map[volumeDisk]bool{}
+	share := func(j rankedJob) volumeDisk { return volumeDisk{j.family.id, j.from.id()} }
+	for _, j := range jobs {
+		rescued[share(j)] = rescued[share(j)] || j.rescues()
+	}
+	return slices.DeleteFunc(jobs, func(j rankedJob) bool { return rescued[share(j)] && !j.rescues() })
 }
 
 // relieveDeleted moves last copies off the disks above the high-water mark, where they would soon be

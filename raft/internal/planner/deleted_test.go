@@ -196,6 +196,41 @@ func TestLastCopyGoesBeforeSpareReplicas(t *testing.T) {
 	})
 }
 
+func TestLastCopyOfSomeGroups(t *testing.T) {
+	setUp := func(w *world, used int64) {
+		w.deleted("old", "a1", 50).extend("a1 b1", times(4, 50)...).Policy.Replicas = 2
+		w.fillTo(used, "b1 c1")
+		w.disks["a1"].Drained = true
+	}
+	expectStuck := func(w *world, want bool) {
+		w.t.Helper()
+		if slices.ContainsFunc(w.last.Problems, func(p Problem) bool { return p.Disk == "a1" && p.Stuck() }) != want {
+			w.t.Errorf("got %+v, want stuck: %t", w.last.Problems, want)
+		}
+	}
+	runScenarios(t, []scenario{
+		{"they move without the others", "a1 b1 c1", func(w *world) {
+			setUp(w, 840)
+			w.expectFinal("old [b1][0] [a1 b1][1 2 3 4]")
+			expectStuck(w, true)
+		}},
+		{"only they may fill a disk to 96%", "a1 b1 c1", func(w *world) {
+			setUp(w, 700)
+			w.fillTo(920, "b1")
+			w.expectFinal("old [c1][0] [a1 b1][1 2 3 4]")
+		}},
+		{"the others are not stuck while they wait", "a1 b1 c1", func(w *world) {
+			setUp(w, 840)
+			w.paused = true
+			w.expectMoves("")
+			expectStuck(w, false)
+			w.paused, w.nodes["b1"].Cordoned, w.nodes["c1"].Cordoned = false, true, true
+			w.expectMoves("")
+			expectStuck(w, false)
+		}},
+	})
+}
+
 func TestReplicaThatYieldedDoesNotCycle(t *testing.T) {
 	runScenarios(t, []scenario{
 		{"it returns only below the low-water mark", "a1 b1", func(w *world) {

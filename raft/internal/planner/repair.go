@@ -167,7 +167,7 @@ type rankedJob struct {
 func (r *round) repairJobs(deleted bool) (jobs []rankedJob) {
 	type kind struct {
 		need
-		ready          bool
+		ready, last    bool
 		diskType, rack string // relatives whose policies lead to different disks part ways
 	}
 	byKind := map[kind]*job{}
@@ -179,7 +179,7 @@ func (r *round) repairJobs(deleted bool) (jobs []rankedJob) {
 		for _, v := range f.volumes {
 			for _, p := range v.layout {
 				for _, n := range p.needs() {
-					k := kind{need: n, ready: p.ready(n)}
+					k := kind{need: n, ready: p.ready(n), last: (&job{need: n, family: f, parts: []part{p}}).rescues()}
 					if n.reason == metapb.Move_POLICY {
 						if k.diskType = v.Wanted().DiskType; v.restricted() || n.goal == reachHome {
 							k.rack = v.home
