@@ -211,6 +211,33 @@ func (r repetition) repeat(t *testing.T, c *scene, latest []byte) error {
 	return err
 }
 
+// The first call gives up when the primary has chosen the moment, but has not finished the snapshot.
+func TestRepetitionOfAPendingSnapshot(t *testing.T) {
+	t.Parallel()
+	s, command := start(t, "--fault-injection"), []string{"snapshot", "create", "db", "monday"}
+	const hold = `{"point":"primary.finish-cut","hold":true}`
+	cli(t, s, "volume", "create", "db", "--size", "1MiB", "--replicas", "1")
+	useVolume(t, s, "db", func(d *client.Client) {
+		testkit.Check(t, d.WriteDurable(page('1'), 0))
+		arm(t, s, hold)
+		killWhen(t, s, command, func() bool { return hits(t, s) > 0 })
+		testkit.Check(t, d.WriteDurable(page('2'), 0))
+		arm(t, s, `{"point":"metadata.create","delay":"1ms"}`)
+		second := inBackground(t.Context(), s, command)
+		testkit.Eventually(t, patience, "the repetition joins", func() bool { return hits(t, s) > 1 })
+		disarm(t, s)
+		mentions(t, fmt.Sprint(<-second), "exists", "differs")
+	})
+
+	// A comparison that times out deletes its snapshot.
+	arm(t, s, hold)
+	mentions(t, cliRefuses(t, s, 1, append(command, "--timeout", "2s")...), "cannot be compared")
+	disarm(t, s)
+	if names := snapshotNames(t, s, "db"); !slices.Equal(names, []string{"monday"}) {
+		t.Errorf("the snapshots are %v", names)
+	}
+}
+
 // withoutData lists the commands that neither create, change nor give up the content of a volume or
 // a backup.
 const withoutData = `attachd, csi check-uninstall, demo, doctor, server, ui, version, help, completion bash, completion fish,

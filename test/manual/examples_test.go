@@ -1,7 +1,9 @@
 package manual
 
 import (
+	"cmp"
 	"context"
+	"io"
 	"os"
 	"path/filepath"
 	"slices"
@@ -108,9 +110,11 @@ func TestExamples(t *testing.T) {
 		keyboard, terminal := testkit.Terminal(t, 80, 24)
 		testkit.Must(keyboard.WriteString("db\n")) // the answer if a command asks for confirmation
 		cmd.Dir, cmd.Stdin = dir, terminal
-		if out, err := cmd.CombinedOutput(); err != nil {
+		cmd.Stdout, cmd.Stderr = terminal, terminal
+		testkit.Check(t, cmp.Or(cmd.Start(), terminal.Close()))
+		out, _ := io.ReadAll(keyboard) // ends with EIO when the example does
+		if err := cmd.Wait(); err != nil {
 			t.Fatalf("docs/%s.md: %v\n%s", e.page, err, out)
 		}
-		testkit.Check(t, terminal.Close())
 	}
 }

@@ -76,7 +76,7 @@ func (s *Server) move(ctx context.Context, t Target, job *metapb.BackupJob, r *r
 	case job.GetCreate() != nil:
 		more = []string{"ListVolumes", "CutVolume", "DeleteVolume", "ReleaseSnapshot"}
 	case job.GetRestore() != nil:
-		more = []string{"GetStatus", "CreateVolume", "CutVolume", "DeleteVolume"}
+		more = []string{"GetStatus", "CreateVolume", "CutVolume", "DeleteVolume", "ReleaseSnapshot"}
 	}
 	c, err := s.Connect(termOf(ctx, job), more...)
 	if err != nil {

@@ -111,7 +111,7 @@ func (s series) extend(ctx context.Context) (backup.Backup, error) {
 	}
 	consumer := s.options.consumer(s.repo)
 	name := fmt.Sprintf("%s%s-%.4s", s.prefix(), time.Now().UTC().Format("20060102-150405"), block.NewUUID())
-	snapshot, err := s.snapshot(ctx, s.of, name)
+	snapshot, err := s.snapshotToCopy(ctx, s.of, name)
 	if err != nil {
 		d, err := s.openDetached(ctx, s.of, consumer, err)
 		if err != nil {

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"slices"
 
 	"github.com/gabion-storage/gabion/internal/apiclient"
 	"github.com/gabion-storage/gabion/raft/client"
@@ -12,53 +11,73 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// Cut takes a snapshot or makes a clone, with the content that its source has during the call.
-// ErrExists: the name belongs to one of an earlier call, which has other content.
-func (c Cluster) Cut(ctx context.Context, in *metapb.CutVolumeRequest) (*metapb.Volume, error) {
-	earlier, err := c.named(ctx, in.GetVolume().GetName())
+// Cuts takes snapshots and makes clones under the names that a user has chosen. Their content is
+// proven only once Check has passed, because a name may belong to the result of an earlier call.
+type Cuts struct {
+	repeated []repeatedCut
+}
+
+type repeatedCut struct {
+	what    string
+	made    *metapb.Volume
+	pending bool // when this call found it
+}
+
+// Cut takes a snapshot or makes a clone, or waits for the one that has the name.
+func (s *Cuts) Cut(ctx context.Context, api metapb.MetadataClient, in *metapb.CutVolumeRequest) (*metapb.Volume, error) {
+	earlier, err := Cluster{API: api}.named(ctx, in.GetVolume().GetName())
 	if err != nil {
 		return nil, err
 	}
-	v, err := c.API.CutVolume(ctx, in)
-	if err != nil {
-		return nil, err
+	v, err := api.CutVolume(ctx, in)
+	if in.GetSnapshot() {
+		s.add(fmt.Sprintf("snapshot %q", v.GetName()), v, earlier)
+	} else {
+		s.add(fmt.Sprintf("volume %q", v.GetName()), v, earlier)
 	}
-	what := fmt.Sprintf("volume %q", v.GetName())
-	if v.GetSnapshot() {
-		what = fmt.Sprintf("snapshot %q", v.GetName())
-	}
-	return v, c.checkCut(ctx, what, v, earlier)
+	return v, err
 }
 
 // CutGroup is Cut for a group snapshot. It returns the members.
-func (c Cluster) CutGroup(ctx context.Context, in *metapb.CutGroupRequest) ([]*metapb.Volume, error) {
-	earlier, err := apiclient.Group(ctx, c.API, in.GetName())
+func (s *Cuts) CutGroup(ctx context.Context, api metapb.MetadataClient, in *metapb.CutGroupRequest) ([]*metapb.Volume, error) {
+	earlier, err := apiclient.Group(ctx, api, in.GetName())
 	if err != nil && !errors.Is(err, block.ErrNotFound) {
 		return nil, err
 	}
-	r, err := c.API.CutGroup(ctx, in)
+	r, err := api.CutGroup(ctx, in)
 	for _, v := range r.GetSnapshots() {
-		i := slices.IndexFunc(earlier, func(e *metapb.Volume) bool { return e.GetId() == v.GetId() })
-		if i >= 0 && err == nil {
-			err = c.checkCut(ctx, fmt.Sprintf("group snapshot %q", in.GetName()), v, earlier[i])
-		}
+		s.add(fmt.Sprintf("group snapshot %q", in.GetName()), v, earlier...)
 	}
 	return r.GetSnapshots(), err
 }
 
-// checkCut compares a snapshot or clone with its source, unless it was taken during this call. earlier
-// is what had its name before the call, or nil.
-func (c Cluster) checkCut(ctx context.Context, what string, v, earlier *metapb.Volume) error {
-	if earlier.GetId() != v.GetId() || earlier.GetSource().GetTakenAt() != v.GetSource().GetTakenAt() {
-		return nil
+// add records a result for Check if it existed before the call. That includes a pending one, because its
+// primary may have chosen the moment before the metadata says so.
+func (s *Cuts) add(what string, made *metapb.Volume, earlier ...*metapb.Volume) {
+	for _, e := range earlier {
+		if e != nil && e.GetId() == made.GetId() {
+			s.repeated = append(s.repeated, repeatedCut{what, made, e.GetSource().GetPending()})
+		}
 	}
-	r, err := c.volume(ctx, v.GetSource().GetVolumeId())
-	if neitherCanChange := earlier.GetSource().GetPending() && r.GetVolume().GetSnapshot(); err == nil && !neitherCanChange {
-		err = c.withSnapshot(ctx, r.GetVolume(), func(want *metapb.Volume) error {
-			return c.withSnapshot(ctx, v, func(have *metapb.Volume) error { return c.compareSnapshots(ctx, want, have) })
-		})
+}
+
+// Repeated reports whether Check has anything to compare.
+func (s *Cuts) Repeated() bool { return len(s.repeated) > 0 }
+
+// Check returns ErrExists if the result of an earlier call differs from its source.
+func (s *Cuts) Check(ctx context.Context, c Cluster) error {
+	for _, r := range s.repeated {
+		from, err := c.volume(ctx, r.made.GetSource().GetVolumeId())
+		if neitherCouldChange := r.pending && from.GetVolume().GetSnapshot(); err == nil && !neitherCouldChange {
+			err = c.withSnapshot(ctx, from.GetVolume(), func(want *metapb.Volume) error {
+				return c.withSnapshot(ctx, r.made, func(have *metapb.Volume) error { return c.compareSnapshots(ctx, want, have) })
+			})
+		}
+		if err != nil {
+			return repeated(r.what, r.made, fmt.Sprintf("%q", r.made.GetSource().GetVolumeName()), err)
+		}
 	}
-	return repeated(what, v, fmt.Sprintf("%q", v.GetSource().GetVolumeName()), err)
+	return nil
 }
 
 // compareSnapshots returns errDiffers unless one snapshot has the content of another, followed by

@@ -43,8 +43,8 @@ func (c Cluster) Export(ctx context.Context, v *metapb.Volume, to Destination, o
 			c.noticef(startsOver)
 		}
 	}
-	if i := slices.IndexFunc(e.snapshots, e.holdsPartOf); i >= 0 && failed(err) && backup.LostIn(err) == nil {
-		c.noticef("snapshot %s and %s are kept, so that repeating the command resumes", e.snapshots[i].GetName(), to.Path+partialSuffix)
+	if slices.ContainsFunc(e.snapshots, e.holdsPartOf) && failed(err) && backup.LostIn(err) == nil {
+		c.noticef("%s and the snapshots %s-* are kept, so that repeating the command resumes", to.Path+partialSuffix, e.prefix)
 	} else if len(e.snapshots) > 0 { // before the commit, after which no repetition would get this far
 		e.keepOnly(ctx, nil)
 		out.forget()
@@ -61,6 +61,9 @@ func exportKey(v *metapb.Volume, to Destination) (string, error) {
 	host, err := os.Hostname()
 	return digest(v.GetId(), host, path), fileError(err)
 }
+
+// maxExportSnapshots bounds the snapshots of attempts that keep failing before they have carried over.
+const maxExportSnapshots = 4
 
 type export struct {
 	Cluster
@@ -79,7 +82,7 @@ func (e *export) openSource(ctx context.Context, v *metapb.Volume) (*device, err
 		return nil, err
 	}
 	e.snapshots = slices.DeleteFunc(all, func(s *metapb.Volume) bool { return !strings.HasPrefix(s.GetName(), e.prefix) })
-	now, err := e.snapshot(ctx, v, fmt.Sprintf("%s-%.8s", e.prefix, block.NewUUID()))
+	now, err := e.snapshotToCopy(ctx, v, fmt.Sprintf("%s-%.8s", e.prefix, block.NewUUID()))
 	if err != nil {
 		return e.openDetached(ctx, v, e.consumer, err)
 	}
@@ -102,7 +105,7 @@ func (e *export) holdsPartOf(snapshot *metapb.Volume) bool { return e.resumeAt(s
 // deletes their snapshots.
 func (e *export) carryOver(ctx context.Context, d *device, report backup.ProgressFunc) error {
 	i, size := slices.IndexFunc(e.snapshots, e.holdsPartOf), d.volume.GetSize()
-	if file, ok := e.out.(*partial); ok && i >= 0 && e.snapshots[i].GetSize() == size {
+	if file, ok := e.out.(*partial); ok && i >= 0 && e.snapshots[i].GetSize() == size && len(e.snapshots) <= maxExportSnapshots {
 		e.noticef("resuming the export, with the changes since the last attempt")
 		var err error
 		for _, s := range e.snapshots { // an attempt that was killed here has left blocks of its snapshot

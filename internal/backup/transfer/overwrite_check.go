@@ -91,9 +91,16 @@ func (c Cluster) checkDiscarding(ctx context.Context, repo *backup.Repository, i
 	if err := repo.CheckPresent(ctx, id, o.Progress); err != nil {
 		return err
 	}
-	return r.admitSample(ctx, func(e *backup.Estimate) error {
+	estimate := func(e *backup.Estimate) error {
 		return repo.Estimate(ctx, id, nil, backup.UpdateOptions{Progress: o.Progress}, e)
-	}, readBeforeDiscard(b, v, o.Sample))
+	}
+	// The sample comes first, so that a backup that does not fit is not refused only after hours.
+	for _, every := range slices.Compact([]int64{sampleEvery(b.Data), readBeforeDiscard(b, v, o.Sample)}) {
+		if err := r.admitSample(ctx, estimate, every); err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 // readBeforeDiscard returns the Estimate.Every of a discard's check. The check reads everything unless

@@ -55,12 +55,12 @@ func (c Cluster) withSnapshot(ctx context.Context, v *metapb.Volume, f func(*met
 	if err != nil {
 		return err
 	}
-	in := &metapb.CutVolumeRequest{Source: byID(v.GetId()), Volume: &metapb.CreateVolumeRequest{Name: name}, Snapshot: true}
-	now, err := call(ctx, c.API.CutVolume, in)
+	now, err := c.snapshot(ctx, v, name)
 	if err != nil {
 		return err
 	}
 	defer c.discard(ctx, now, compareConsumer)
+	c.release(ctx, now) // so that the cluster can reclaim it if this process is killed
 	return f(now)
 }
 

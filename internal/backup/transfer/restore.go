@@ -119,6 +119,11 @@ type catalogue interface {
 	Get(ctx context.Context, id string) (backup.Backup, error)
 }
 
+// Restorable returns a backup that can be restored whole.
+func Restorable(ctx context.Context, repo catalogue, id string) (backup.Backup, error) {
+	return restorable(ctx, repo, id, Options{})
+}
+
 // restorable returns a finished backup, or an incomplete one if that is allowed.
 func restorable(ctx context.Context, repo catalogue, id string, o Options) (backup.Backup, error) {
 	b, err := repo.Get(ctx, id)

@@ -10,7 +10,8 @@ import (
 	"github.com/gabion-storage/gabion/server/block"
 )
 
-// snapshot takes a snapshot of a volume, under a name that no other call uses.
+// snapshot takes a snapshot of a volume, under a name that no other call uses. After a failure it deletes
+// the snapshot, which the cluster would otherwise finish and keep.
 func (c Cluster) snapshot(ctx context.Context, of *metapb.Volume, name string) (*metapb.Volume, error) {
 	in := &metapb.CutVolumeRequest{Source: byID(of.GetId()), Volume: &metapb.CreateVolumeRequest{Name: name}, Snapshot: true}
 	v, err := callWithin(ctx, quietSnapshotTimeout, c.API.CutVolume, in)
@@ -18,6 +19,19 @@ func (c Cluster) snapshot(ctx context.Context, of *metapb.Volume, name string) (
 		c.noticef("waiting for a snapshot: %v", err)
 		v, err = callClone(ctx, of.GetSize(), c.API.CutVolume, in)
 	}
+	if err != nil {
+		ctx, cancel := cleanupContext(ctx)
+		defer cancel()
+		if left, _ := c.named(ctx, name); left.GetSnapshot() && left.GetSource().GetVolumeId() == of.GetId() {
+			_, _ = c.API.DeleteVolume(ctx, &metapb.DeleteVolumeRequest{Volume: byID(left.GetId())}) // or else the next call does
+		}
+	}
+	return v, err
+}
+
+// snapshotToCopy is snapshot for a backup or an export, whose user must know if it lacks cached data.
+func (c Cluster) snapshotToCopy(ctx context.Context, of *metapb.Volume, name string) (*metapb.Volume, error) {
+	v, err := c.snapshot(ctx, of, name)
 	if problem := v.GetSource().GetFlush().GetProblem(); problem != "" {
 		c.noticef("the copy of volume %q is only crash-consistent: %s", v.GetSource().GetVolumeName(), problem)
 	}
@@ -65,14 +79,14 @@ func (c Cluster) discard(ctx context.Context, snapshot *metapb.Volume, consumer 
 	}
 }
 
-// release lets the cluster reclaim a snapshot that this package took, and whose backup is stored.
+// release lets the cluster reclaim a snapshot that this package took, and that holds no unsaved data.
 func (c Cluster) release(ctx context.Context, snapshot *metapb.Volume) {
 	ctx, cancel := cleanupContext(ctx)
 	defer cancel()
 	_, err := call(ctx, c.API.ReleaseSnapshot, &metapb.ReleaseSnapshotRequest{SnapshotId: snapshot.GetId()})
 	older := errors.Is(err, block.ErrUnsupported) || errors.Is(err, block.ErrPrecondition) // server or feature level
 	if err != nil && !older && !errors.Is(err, block.ErrNotFound) {
-		c.noticef("snapshot %s stays until the next backup, even if its space is needed: %v", snapshot.GetName(), err)
+		c.noticef("the cluster cannot delete snapshot %s when its space is needed: %v", snapshot.GetName(), err)
 	}
 }
 

@@ -31,10 +31,10 @@ func VolumeConfirmation(v *metapb.Volume, warning string) Confirmation {
 // no other input, because the input of a script is meant for other commands, and may never end.
 func (a *App) Confirm(c Confirmation, yes string) error {
 	answer := yes
-	if answer == "" && process.IsTerminal(os.Stdin) {
+	if answer == "" && process.IsTerminal(os.Stdin) && process.IsTerminal(a.Err) {
 		fmt.Fprintf(a.Err, "Warning: %s. Type %s to continue: ", c.Warning, c.What)
 		line, err := bufio.NewReader(os.Stdin).ReadString('\n')
-		if err != nil || !process.IsTerminal(a.Err) {
+		if err != nil {
 			fmt.Fprintln(a.Err) // no echo has ended the line, and an error needs its own
 		}
 		answer = strings.TrimRight(line, "\r\n")

@@ -155,12 +155,9 @@ func restoreInPlace(ctx context.Context, from *place, id, name string, discard b
 
 // confirmOtherVolume asks before a volume gets the backup of another, unless both are of one claim.
 func confirmOtherVolume(ctx context.Context, a *app.App, repo repository, id string, v *metapb.Volume, yes string) error {
-	b, err := repo.Get(ctx, id)
-	if errors.Is(err, block.ErrNotFound) { // Overwrite has the better message
-		return nil
-	}
+	b, err := transfer.Restorable(ctx, repo, id)
 	theirs, ours := cmp.Or(b.Claim(), b.FormerClaim), v.GetClaim().Text()
-	if err != nil || b.State == backup.Unreadable || b.VolumeID == v.GetId() || ours != "" && theirs == ours {
+	if err != nil || b.VolumeID == v.GetId() || ours != "" && theirs == ours {
 		return err
 	}
 	warning := fmt.Sprintf("backup %s is of another volume, %s, and will replace the content of %s", id, text.Quote(cmp.Or(theirs, b.VolumeName)), app.Label(v))

@@ -10,6 +10,7 @@ import (
 
 	"github.com/gabion-storage/gabion/cmd/internal/cli/app"
 	"github.com/gabion-storage/gabion/internal/apiclient"
+	"github.com/gabion-storage/gabion/internal/backup/transfer"
 	"github.com/gabion-storage/gabion/internal/base/text"
 	"github.com/gabion-storage/gabion/internal/view"
 	"github.com/gabion-storage/gabion/raft/client"
@@ -44,7 +45,10 @@ volumes still have the group's content.`,
 			}
 			return nil
 		},
-		RunE: a.ClientAction(func(ctx context.Context, c *client.Client, args []string) error {
+	}
+	cmd.RunE = a.Action(func(ctx context.Context, args []string) error {
+		var members []*metapb.Volume
+		err := withCuts(ctx, a, cmd, func(ctx context.Context, c *client.Client, cuts *transfer.Cuts) (err error) {
 			if _, err := a.FindVolume(ctx, c, args[0]); err == nil { // the user has probably left out the name
 				return fmt.Errorf("%w: %s is a volume or a snapshot: give the group snapshot a name of its own, before its volumes", block.ErrExists, text.Quote(args[0]))
 			}
@@ -56,14 +60,15 @@ volumes still have the group's content.`,
 				}
 				in.SourceIds = append(in.SourceIds, found.GetVolume().GetId())
 			}
-			members, err := a.Transfers(c).CutGroup(ctx, in)
-			if err != nil {
-				return err
-			}
-			noticeUnflushed(a, members...)
-			return printGroup(a, members, "is ready")
-		}),
-	}
+			members, err = cuts.CutGroup(ctx, c, in)
+			return err
+		})
+		if err != nil {
+			return err
+		}
+		noticeUnflushed(a, members...)
+		return printGroup(a, members, "is ready")
+	})
 	addNoFlushFlag(cmd, &in.SkipFlush)
 	return cmd
 }
@@ -102,39 +107,51 @@ source, after --prefix. After an interruption, repeat the command.`,
 		Example:           "  gabion snapshot group restore before-upgrade --prefix restored-",
 		Args:              app.ExactArgs("name the group snapshot", "GROUP"),
 		ValidArgsFunction: app.FirstArgument(a.CompleteGroup),
-		RunE: a.ClientAction(func(ctx context.Context, c *client.Client, args []string) error {
-			members, err := apiclient.Group(ctx, c, args[0])
-			if err != nil {
-				return err
-			}
-			if g := view.GroupOf(members); len(g.Omitted) > 0 {
-				return fmt.Errorf("%w: group snapshot %s is partial, because it lacks %s: choose another in `gabion snapshot group list`, or restore its snapshots one by one",
-					block.ErrPrecondition, text.Quote(g.Name), strings.Join(view.All(text.Quote, g.Omitted), ", "))
-			}
-			earlier := map[string]bool{} // the volumes of earlier attempts, by id
-			for _, m := range members {
-				existing, err := app.CheckRestoredName(ctx, c, prefix+m.GetSource().GetVolumeName(), func(v *metapb.Volume) bool { return v.GetSource().GetVolumeId() == m.GetId() })
-				if err != nil {
-					return err
-				}
-				earlier[existing.GetId()] = true
-			}
-			var restored []*metapb.Volume
-			for _, m := range members {
-				in := &metapb.CreateVolumeRequest{Name: prefix + m.GetSource().GetVolumeName()}
-				v, err := a.Transfers(c).Cut(ctx, &metapb.CutVolumeRequest{Source: &metapb.VolumeRef{Id: m.GetId()}, Volume: in})
-				if errors.Is(err, block.ErrNoSpace) && takeBack(ctx, c, restored, earlier) {
-					return app.WithAdvice(err, "This command has restored no volume of the group")
-				} else if err != nil {
-					return app.WithAdvice(err, app.RestoreAdvice)
-				}
-				restored = append(restored, v)
-			}
-			return a.PrintReady(restored)
-		}),
 	}
+	cmd.RunE = a.Action(func(ctx context.Context, args []string) error {
+		var restored []*metapb.Volume
+		err := withCuts(ctx, a, cmd, func(ctx context.Context, c *client.Client, cuts *transfer.Cuts) (err error) {
+			restored, err = restoreGroup(ctx, c, cuts, args[0], prefix)
+			return err
+		})
+		if err != nil {
+			return err
+		}
+		return a.PrintReady(restored)
+	})
 	cmd.Flags().StringVar(&prefix, "prefix", "", app.PrefixHelp)
 	return cmd
+}
+
+func restoreGroup(ctx context.Context, c *client.Client, cuts *transfer.Cuts, group, prefix string) ([]*metapb.Volume, error) {
+	members, err := apiclient.Group(ctx, c, group)
+	if err != nil {
+		return nil, err
+	}
+	if g := view.GroupOf(members); len(g.Omitted) > 0 {
+		return nil, fmt.Errorf("%w: group snapshot %s is partial, because it lacks %s: choose another in `gabion snapshot group list`, or restore its snapshots one by one",
+			block.ErrPrecondition, text.Quote(g.Name), strings.Join(view.All(text.Quote, g.Omitted), ", "))
+	}
+	earlier := map[string]bool{} // the volumes of earlier attempts, by id
+	for _, m := range members {
+		existing, err := app.CheckRestoredName(ctx, c, prefix+m.GetSource().GetVolumeName(), func(v *metapb.Volume) bool { return v.GetSource().GetVolumeId() == m.GetId() })
+		if err != nil {
+			return nil, err
+		}
+		earlier[existing.GetId()] = true
+	}
+	var restored []*metapb.Volume
+	for _, m := range members {
+		in := &metapb.CreateVolumeRequest{Name: prefix + m.GetSource().GetVolumeName()}
+		v, err := cuts.Cut(ctx, c, &metapb.CutVolumeRequest{Source: &metapb.VolumeRef{Id: m.GetId()}, Volume: in})
+		if errors.Is(err, block.ErrNoSpace) && takeBack(ctx, c, restored, earlier) {
+			return nil, app.WithAdvice(err, "This command has restored no volume of the group")
+		} else if err != nil {
+			return nil, app.WithAdvice(err, app.RestoreAdvice)
+		}
+		restored = append(restored, v)
+	}
+	return restored, nil
 }
 
 // takeBack removes the clones that a refused restore has created, and reports whether all are gone.

@@ -13,6 +13,7 @@ import (
 	"github.com/gabion-storage/gabion/cmd/internal/cli/app"
 	"github.com/gabion-storage/gabion/cmd/internal/progress"
 	"github.com/gabion-storage/gabion/internal/apiclient"
+	"github.com/gabion-storage/gabion/internal/backup/transfer"
 	"github.com/gabion-storage/gabion/internal/base/text"
 	"github.com/gabion-storage/gabion/internal/view"
 	"github.com/gabion-storage/gabion/raft/client"
@@ -41,20 +42,24 @@ To restore a snapshot: gabion volume create NAME --from SNAPSHOT`,
 		Example:           "  gabion snapshot create db before-upgrade",
 		ValidArgsFunction: a.CompleteVolume,
 		Args:              app.ExactArgs("name the volume and the snapshot", "VOLUME SNAPSHOT"),
-		RunE: a.ClientAction(func(ctx context.Context, c *client.Client, args []string) error {
-			source, err := a.FindVolume(ctx, c, args[0])
-			if err != nil {
-				return err
-			}
-			in := &metapb.CutVolumeRequest{Source: app.RefByID(source), Volume: &metapb.CreateVolumeRequest{Name: args[1]}, Snapshot: true, SkipFlush: noFlush}
-			v, err := a.Transfers(c).Cut(ctx, in)
-			if err != nil {
-				return err
-			}
-			noticeUnflushed(a, v)
-			return a.PrintVolume(v, app.Label(v)+" is ready")
-		}),
 	}
+	cmd.RunE = a.Action(func(ctx context.Context, args []string) error {
+		var v *metapb.Volume
+		err := withCuts(ctx, a, cmd, func(ctx context.Context, c *client.Client, cuts *transfer.Cuts) error {
+			source, err := a.FindVolume(ctx, c, args[0])
+			if err == nil {
+				v, err = cuts.Cut(ctx, c, &metapb.CutVolumeRequest{
+					Source: app.RefByID(source), Volume: &metapb.CreateVolumeRequest{Name: args[1]}, Snapshot: true, SkipFlush: noFlush,
+				})
+			}
+			return err
+		})
+		if err != nil {
+			return err
+		}
+		noticeUnflushed(a, v)
+		return a.PrintVolume(v, app.Label(v)+" is ready")
+	})
 	addNoFlushFlag(cmd, &noFlush)
 	return cmd
 }

@@ -9,6 +9,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/gabion-storage/gabion/cmd/internal/cli/app"
+	"github.com/gabion-storage/gabion/internal/backup/transfer"
 	"github.com/gabion-storage/gabion/internal/base/text"
 	"github.com/gabion-storage/gabion/internal/process"
 	"github.com/gabion-storage/gabion/internal/view"
@@ -49,31 +50,32 @@ func createCommand(a *app.App) *cobra.Command {
 			"command succeeds only if the clone still has the content of its source.\n\n" + sizeHelp,
 		Example: "  gabion volume create db --size 10GiB --replicas 1\n  gabion volume create restored --from before-upgrade",
 		Args:    app.OneVolume,
-		RunE: a.Action(func(ctx context.Context, args []string) error {
-			if size == 0 && from == "" {
-				return process.Usagef("a volume needs a size: add --size, for example --size 10GiB")
-			}
-			policy, err := flags.Policy()
-			if err != nil {
-				return err
-			}
-			return a.WithClient(ctx, func(ctx context.Context, c *client.Client) error {
-				in := &metapb.CreateVolumeRequest{Name: args[0], Size: size, Racks: racks, Policy: policy}
-				var v *metapb.Volume
-				if from != "" {
-					v, err = clone(ctx, a, c, from, in, flags)
-				} else if in.Size, err = policy.StoredSize(size); err == nil {
-					policy.DropRemovedLimits() // an older leader refuses the fields
-					v, err = c.CreateVolume(ctx, in)
-				}
-				if err != nil {
-					return err
-				}
-				noticeUnflushed(a, v)
-				return a.PrintVolume(v, app.Label(v)+" is ready")
-			})
-		}),
 	}
+	cmd.RunE = a.Action(func(ctx context.Context, args []string) error {
+		if size == 0 && from == "" {
+			return process.Usagef("a volume needs a size: add --size, for example --size 10GiB")
+		}
+		policy, err := flags.Policy()
+		if err != nil {
+			return err
+		}
+		var v *metapb.Volume
+		err = withCuts(ctx, a, cmd, func(ctx context.Context, c *client.Client, cuts *transfer.Cuts) (err error) {
+			in := &metapb.CreateVolumeRequest{Name: args[0], Size: size, Racks: racks, Policy: policy}
+			if from != "" {
+				v, err = clone(ctx, a, c, cuts, from, in, flags)
+			} else if in.Size, err = policy.StoredSize(size); err == nil {
+				policy.DropRemovedLimits() // an older leader refuses the fields
+				v, err = c.CreateVolume(ctx, in)
+			}
+			return err
+		})
+		if err != nil {
+			return err
+		}
+		noticeUnflushed(a, v)
+		return a.PrintVolume(v, app.Label(v)+" is ready")
+	})
 	f := cmd.Flags()
 	f.Var(app.SizeFlag(&size, app.ParseVolumeSize), "size", "size of the volume, such as 10GiB")
 	f.StringVar(&from, "from", "", "`VOLUME` or snapshot to clone (name or id)")
@@ -146,7 +148,9 @@ func deleteCommand(a *app.App, snapshots bool) *cobra.Command {
 
 // clone creates a volume from another, or from a snapshot. The clone inherits the encryption of its
 // source, and with it the header that the requested size excludes.
-func clone(ctx context.Context, a *app.App, c *client.Client, from string, in *metapb.CreateVolumeRequest, flags *app.PolicyFlags) (*metapb.Volume, error) {
+func clone(ctx context.Context, a *app.App, c *client.Client, cuts *transfer.Cuts, from string, in *metapb.CreateVolumeRequest,
+	flags *app.PolicyFlags,
+) (*metapb.Volume, error) {
 	source, err := a.FindVolume(ctx, c, from)
 	if err != nil {
 		return nil, err
@@ -158,7 +162,7 @@ func clone(ctx context.Context, a *app.App, c *client.Client, from string, in *m
 	if in.Size, err = policy.StoredSize(in.GetSize()); err != nil {
 		return nil, err
 	}
-	return a.Transfers(c).Cut(ctx, &metapb.CutVolumeRequest{Source: app.RefByID(source), Volume: in, AnyDiskType: flags.AnyDiskType()})
+	return cuts.Cut(ctx, c, &metapb.CutVolumeRequest{Source: app.RefByID(source), Volume: in, AnyDiskType: flags.AnyDiskType()})
 }
 
 // movedView has the primary's node at the same JSON path as Details.
