@@ -1180,11 +1180,14 @@ spec:
           volumeMounts:
             # Makes disks visible that the node mounts or remounts later.
             - {name: gabion, mountPath: "/var/lib/gabion", mountPropagation: HostToContainer}
+            - {name: shm, mountPath: /dev/shm}
             - {name: token, mountPath: /var/run/secrets/gabion, readOnly: true}
             - {name: trust, mountPath: /etc/gabion/trust, readOnly: true}
       volumes:
         - name: gabion
           hostPath: {path: "/var/lib/gabion", type: DirectoryOrCreate}
+        - name: shm # for the checksum cache, which outlasts a killed server; the default of 64 MiB is too small
+          emptyDir: {medium: Memory}
         - name: token # proves the pod's identity to the servers, and is valid for nothing else
           projected:
             sources:

@@ -200,6 +200,7 @@ spec:
           volumeMounts:
             # Makes disks visible that the node mounts or remounts later.
             - {name: gabion, mountPath: {{ $s.directory | trimSuffix "/" | quote }}, mountPropagation: HostToContainer}
+            - {name: shm, mountPath: /dev/shm}
             {{- if (.Values.backups).secret }}
             - {name: backups, mountPath: /etc/gabion/backups, readOnly: true}
             {{- end }}
@@ -251,6 +252,8 @@ spec:
       volumes:
         - name: gabion
           hostPath: {path: {{ $s.directory | trimSuffix "/" | quote }}, type: DirectoryOrCreate}
+        - name: shm # for the checksum cache, which outlasts a killed server; the default of 64 MiB is too small
+          emptyDir: {medium: Memory}
         {{- if $devices }}
         - name: dev
           hostPath: {path: /dev}
