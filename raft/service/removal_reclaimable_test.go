@@ -178,3 +178,33 @@ func TestCheckStopRulesForDeletedVolumes(t *testing.T) {
 		})
 	}
 }
+
+// These waits can last until the retention period ends.
+func TestWaitForADeletedVolumeOffersItsPurge(t *testing.T) {
+	impaired := func(c *removalCase) {
+		c.disks[1].Impairment = metapb.Disk_HUNG
+		c.service.nodes.Heard(c.service.machine.View(), "n2", c.disks[1:2])
+	}
+	for name, row := range map[string]struct {
+		replicas int
+		changes  removalChanges
+		cause    string
+	}{
+		"another replica is down": {2, removalChanges{leftFree(gib, 1), drainLast, onlyUp(1, 3)}, "replica on node n2"},
+		"the target is impaired":  {1, removalChanges{leftFree(gib, 1), drainLast, impaired}, "add disks to node n1"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			c := newRemovalCase(t, row.replicas, slices.Concat(removalChanges{settled, deleted("v")}, row.changes)...)
+			vol := slices.Collect(c.service.machine.View().Deleted())[0]
+			departing("n3", metapb.Departure_STOPPING)(c)
+			_, swap := c.retire(&metapb.SwapProgress{})
+			stop := testkit.Must(c.CheckStop(t.Context(), &metapb.CheckStopRequest{Node: "n3"})).Obstacle
+			want := regexp.MustCompile(vol.Name + " cannot move[^\"]*" + row.cause + "[^\"]*`gabion volume purge " + vol.Id + "`")
+			for where, got := range map[string]string{"causes": fmt.Sprint(testkit.Must(c.GetStatus(t.Context(), &metapb.GetStatusRequest{})).Causes), "stop": stop, "swap": swap} {
+				if !want.MatchString(got) || strings.Count(stop, "volume purge") != 1 {
+					t.Errorf("%s: got %s", where, got)
+				}
+			}
+		})
+	}
+}

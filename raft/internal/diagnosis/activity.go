@@ -30,7 +30,7 @@ func (d *diagnoser) describeActivity() {
 	}
 	trials, impaired := rebuildTrials, d.Nodes.Replaceable(d.View)
 	for _, c := range d.causes {
-		if len(c.disks) == 0 || len(c.volumes) == 0 {
+		if len(c.disks) == 0 || len(c.volumes) == 0 && c.kind != draining { // a drain also waits for deleted volumes
 			continue
 		}
 		var planned plannedWork

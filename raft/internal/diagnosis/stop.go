@@ -98,13 +98,13 @@ func (in *Input) deletedObstacle(node string, risk redundancy.Risk) string {
 		return ""
 	}
 	vol, next := in.View.VolumeByName(names[0]), "see `gabion rebalance`"
-	problems := in.Plan.ByVolume[query.ID(vol.GetId())]
+	problems, purge := in.Plan.ByVolume[query.ID(vol.GetId())], "; "+remedy.Purge(vol.GetId())
 	if i := slices.IndexFunc(problems, func(p planner.Problem) bool { return p.Awaits }); i >= 0 {
-		next = strings.TrimSuffix(NameDisks(in.View, problems[i].Remedy), ".")
+		next = strings.TrimSuffix(strings.TrimSuffix(NameDisks(in.View, problems[i].Remedy), "."), purge)
 	} else if in.View.Rebalance().GetPaused() {
 		next = strings.TrimSuffix(remedy.MovesPaused, ".")
 	}
-	return "too few other nodes have the deleted volume " + text.Quote(vol.GetDeletion().GetName()) + " yet: " + next + "; " + remedy.Purge(vol.GetId())
+	return "too few other nodes have the deleted volume " + text.Quote(vol.GetDeletion().GetName()) + " yet: " + next + purge
 }
 
 // returnAdvice continues an obstacle that a maintenance would remove.

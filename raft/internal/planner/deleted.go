@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"slices"
 
+	"github.com/gabion-storage/gabion/internal/base/remedy"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/raft/placement"
 )
@@ -163,13 +164,33 @@ func (r *round) fitsAmong(j *job, roomOn func(*disk, float64) int64, open func(p
 // another replica that will return, or a target that is only unavailable. The last report of a disk
 // decides whether it has room.
 func (r *round) awaits(j *job) bool {
-	returns := func(p part) bool {
-		return p.count(j.from, func(d *disk) bool { return p.resyncs(d) || !d.reachable && !d.Lost && d.State != metapb.Disk_FAILED }) > 0
-	}
-	if waits := slices.ContainsFunc(j.parts, returns); waits || j.redundancy() == 0 {
+	if waits := j.returning() != nil; waits || j.redundancy() == 0 {
 		return waits
 	}
 	j = r.withParts(j, j.parts)
 	return j.guessed && !r.historyComplete() ||
 		r.fitsAmong(j, (*disk).futureRoom, func(p part, d *disk) bool { return !d.Lost && r.hindrance(j, p, d) < targetFileTooLarge })
+}
+
+// returning returns the disk of another replica that is down or resyncs, or nil.
+func (j *job) returning() *disk {
+	for _, p := range j.parts {
+		for _, d := range p.disks {
+			if d != j.from && (p.resyncs(d) || !d.reachable && !d.Lost && d.State != metapb.Disk_FAILED) {
+				return d
+			}
+		}
+	}
+	return nil
+}
+
+// waysOut continues the obstacle of a deleted volume that waits, which may last until its retention ends.
+func (j *job) waysOut(v *volume) (text string) {
+	if d := j.returning(); d != nil && d.Node != "" {
+		text = "; it waits for its replica on node " + d.Node
+	}
+	if v.Snapshot {
+		return text + "; " + remedy.Purge(v.Source.GetVolumeId())
+	}
+	return text + "; " + remedy.Purge(v.Id)
 }

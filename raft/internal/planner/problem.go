@@ -28,6 +28,8 @@ func (r *round) report(j *job, proceeds bool) {
 		}
 		p := Problem{Volume: v.id, Disk: j.from.id(), Reason: j.reason, Blocked: !proceeds, Awaits: awaits, Cause: j.cause(parts[0])}
 		switch {
+		case awaits && parts[0].redundancy() > 0: // otherwise the obstacle offers the purge
+			p.Remedy = fmt.Sprintf("Volume %s cannot move: %s%s.", v.Name, r.obstacle(j, parts[0]), j.waysOut(v))
 		case !proceeds:
 			p.Remedy = fmt.Sprintf("Volume %s cannot move: %s.", v.Name, r.obstacle(j, parts[0]))
 		case r.paused(j):
