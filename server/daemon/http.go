@@ -27,7 +27,9 @@ type HTTPConfig struct {
 	// Faults are the rules of a server that was started with --fault-injection; nil disables
 	// /faults.
 	Faults *fault.Set
-	Log    *slog.Logger
+	// OpenProfiles serves profiles to every local user. Fault injection trusts those users anyway.
+	OpenProfiles bool
+	Log          *slog.Logger
 }
 
 // HTTP serves /metrics, /healthz, /readyz and, to this machine only,
@@ -68,7 +70,7 @@ func NewHTTP(c HTTPConfig) *HTTP {
 		"": pprof.Index, "cmdline": pprof.Cmdline, "profile": pprof.Profile, "symbol": pprof.Symbol, "trace": pprof.Trace,
 	} {
 		mux.Handle("GET /debug/pprof/"+name, localOnly(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-			if err := h.refusal(r); err != nil && c.Faults == nil { // fault injection trusts all local users
+			if err := h.refusal(r); err != nil && !c.OpenProfiles {
 				http.Error(w, err.Error(), http.StatusForbidden)
 				return
 			}

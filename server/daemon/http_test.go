@@ -20,7 +20,7 @@ import (
 )
 
 func handlerOf(ready func() error, faults *fault.Set) http.Handler {
-	return NewHTTP(HTTPConfig{Metrics: prometheus.NewRegistry(), Ready: ready, Faults: faults, Log: quiet}).server.Handler
+	return NewHTTP(HTTPConfig{Metrics: prometheus.NewRegistry(), Ready: ready, Faults: faults, OpenProfiles: faults != nil, Log: quiet}).server.Handler
 }
 
 func TestHTTP(t *testing.T) {
@@ -88,7 +88,7 @@ func TestFaultHitThroughHTTP(t *testing.T) {
 func TestHTTPStop(t *testing.T) {
 	l, err := ListenTCP("127.0.0.1", 0, "--http-port")
 	testkit.Check(t, err)
-	h := NewHTTP(HTTPConfig{Metrics: prometheus.NewRegistry(), Ready: func() error { return nil }, Faults: &fault.Set{}, Log: quiet})
+	h := NewHTTP(HTTPConfig{Metrics: prometheus.NewRegistry(), Ready: func() error { return nil }, Faults: &fault.Set{}, OpenProfiles: true, Log: quiet})
 	h.Start(l, func(err error) { t.Errorf("failed: %v", err) })
 	profile := make(chan error, 1)
 	answered := make(chan struct{})

@@ -113,7 +113,7 @@ func TestRestoreInPlaceThatFailsKeepsTheOldContent(t *testing.T) {
 	mentions(t, cliRefuses(t, c.Server, 1, restore("db", c.dir)...), "--in-place")
 	mentions(t, cliRefuses(t, c.Server, 2, restore("db", c.dir, "--in-place", "--replicas", "1")...), "omit")
 	cli(t, c.Server, "volume", "create", "small", "--size", "4MiB")
-	mentions(t, cliRefuses(t, c.Server, 1, restore("small", c.dir, "--in-place")...), "at least")
+	mentions(t, cliRefuses(t, c.Server, 1, restore("small", c.dir, "--in-place", "--yes", c.backupID)...), "at least")
 	cli(t, c.Server, "attach", "db")
 	mentions(t, cliRefuses(t, c.Server, 1, restore("db", c.dir, "--in-place")...), "detach it first")
 	cli(t, c.Server, "detach", "db")

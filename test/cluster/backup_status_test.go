@@ -161,6 +161,7 @@ func TestClaimThatDropsOutOfItsBackups(t *testing.T) {
 	cli(t, s.Server, "backup", "policy", "set", "--schedule", "1s", "--keep", "2", "--expire-purged", "1s")
 	testkit.Eventually(t, 3*patience, "both are backed up", func() bool { return s.hasBackup(t, "db") && s.hasBackup(t, "scratch") })
 	testkit.Succeeds(t, patience, func() error { _, err := s.CLI(t.Context(), "volume", "delete", "scratch"); return err })
+	testkit.Succeeds(t, patience, func() error { return s.PurgeDeleted(t.Context()) })
 	testkit.Eventually(t, 3*patience, "the purged volume's backups expire", func() bool { return !s.hasBackup(t, "scratch") && s.hasBackup(t, "db") })
 
 	cli(t, s.Server, "backup", "policy", "delete", "--yes", "cluster")

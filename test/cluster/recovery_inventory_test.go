@@ -194,6 +194,7 @@ func (c *staleStory) serveAgain(t *testing.T) {
 func (c *staleStory) decideAboutTheRest(t *testing.T) {
 	mentions(t, cliRefuses(t, c.at, 1, "recovery", "accept-loss", "deleted", "--yes", "deleted"), "or delete it")
 	mentions(t, cliRefuses(t, c.at, 1, "recovery", "accept-loss", "empty", "--yes", "db"), "nothing was changed")
+	mentions(t, cliRefuses(t, c.at, 1, "recovery", "accept-loss", "empty"), "--yes NAME")
 	cli(t, c.at, "recovery", "accept-loss", "empty", "--yes", "empty")
 	asAdvised(t, c.at, cli(t, c.at, "volume", "show", "deleted"), "volume delete")
 	c.write(t, "empty", 7, 0)

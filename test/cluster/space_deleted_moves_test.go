@@ -118,6 +118,9 @@ func TestLastCopyStaysOnTheEmptiestDisk(t *testing.T) {
 	if left, emptiest := deletedOn(t, s)["old"], diskOfNode(t, c.Servers[1]).Id; left[0] != emptiest {
 		t.Fatalf("the last copy is on %s, and the emptiest disk is %s", left, emptiest)
 	}
+	testkit.Eventually(t, time.Minute, "the fullest disk has freed its replica", func() bool {
+		return diskOfNode(t, c.Servers[2]).State == metapb.Disk_ONLINE
+	})
 	createFilled(t, s, "new", 7, "--replicas", "3")
 	cli(t, s, "volume", "undelete", "old")
 	verifyFilled(t, s, "old")

@@ -198,7 +198,7 @@ func (p *Plugin) startHTTP(context.Context) error {
 	if p.httpListener == nil {
 		return nil
 	}
-	p.http = daemon.NewHTTP(daemon.HTTPConfig{Metrics: p.registry, Ready: p.Readiness, Faults: p.faultSet, Log: p.log})
+	p.http = daemon.NewHTTP(daemon.HTTPConfig{Metrics: p.registry, Ready: p.Readiness, Faults: p.faultSet, OpenProfiles: p.faultSet != nil, Log: p.log})
 	p.http.Start(p.httpListener, p.group.Fail)
 	return nil
 }

@@ -98,7 +98,7 @@ func (s *Server) closeListeners(context.Context) error {
 func (s *Server) startHTTP(context.Context) error {
 	s.WaitFor("it is starting")
 	s.registry = daemon.NewRegistry(s.version)
-	s.http = daemon.NewHTTP(daemon.HTTPConfig{Metrics: s.registry, Ready: s.Readiness, Faults: s.Faults, Log: s.log})
+	s.http = daemon.NewHTTP(daemon.HTTPConfig{Metrics: s.registry, Ready: s.Readiness, Faults: s.Faults, OpenProfiles: s.Faults != nil, Log: s.log})
 	s.http.Start(s.listeners.http, s.group.Fail)
 	return nil
 }

@@ -21,6 +21,10 @@ func (endlessClones) CutVolume(ctx context.Context, _ *metapb.CutVolumeRequest, 
 	return nil, ctx.Err()
 }
 
+func (endlessClones) GetVolume(context.Context, *metapb.GetVolumeRequest, ...grpc.CallOption) (*metapb.GetVolumeResponse, error) {
+	return nil, block.ErrNotFound
+}
+
 func TestWaitForASnapshotFollowsItsSize(t *testing.T) {
 	for size, want := range map[int64]time.Duration{1 << 30: 15 * time.Minute, 200 << 30: 65 * time.Minute, 2000 << 30: 515 * time.Minute} {
 		synctest.Test(t, func(t *testing.T) {
