@@ -3,10 +3,12 @@ package image
 import (
 	"errors"
 	"testing"
+	"testing/synctest"
 
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image/internal/datafile"
+	"github.com/gabion-storage/gabion/server/image/internal/sums"
 	"github.com/gabion-storage/gabion/server/internal/shm"
 	"github.com/gabion-storage/gabion/server/vfs"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
@@ -99,6 +101,35 @@ func TestACloseWithoutASyncTrustsNoLostPage(t *testing.T) {
 	i := getImage(t, l.disk, volA)
 	testkit.Check(t, i.SetChecksums(true))
 	hasCondition(t, i, recentAt, block.Suspect)
+}
+
+// The cache may be writing a page back while its image closes. The trace ends before that write does.
+func TestACloseDuringAWriteBackTrustsNoLostPage(t *testing.T) {
+	for _, result := range []error{nil, block.ErrNoSpace} {
+		synctest.Test(t, func(t *testing.T) {
+			l, thaw := newSumsLab(t, extent), make(chan struct{})
+			testkit.Check(t, l.disk.Close())
+			d := openDisk(t, vfstest.Inject(l.mem, func(op vfstest.Op) error {
+				if op.Kind != "write" || op.Name != sums.FileName {
+					return nil
+				}
+				<-thaw
+				return result
+			}))
+			i := getImage(t, d, volA)
+			testkit.Check(t, errors.Join(i.SetChecksums(true), do(i, put(1, 0, fill(1, grain)))))
+			go func() { _ = i.source().Sums.FlushAll() }()
+			synctest.Wait()
+			closed := make(chan error)
+			go func() { closed <- d.place(volA).WhileClosed(false, func() error { return nil }) }()
+			synctest.Wait()
+			close(thaw)
+			testkit.Check(t, <-closed)
+			i = getImage(t, d, volA)
+			testkit.Check(t, i.SetChecksums(true))
+			hasCondition(t, i, 0, block.Suspect)
+		})
+	}
 }
 
 // noMemory is a machine whose shared memory is missing.

@@ -32,11 +32,11 @@ func (s *Slot) flights() *[wordsPerSlot / 2]Flight {
 // those of KeepPage.
 type Trace struct {
 	disk    *Device
-	id      uint64
+	id      uint64 // constant
 	name    string // empty until Start
 	counter uint64
-	image   *Slot // nil until Publish
-	extents map[int64]*Slot
+	image   *Slot           // nil until Publish
+	extents map[int64]*Slot // nil after End
 	others  []*Slot
 	vacant  []*Flight
 }
@@ -91,7 +91,7 @@ func (t *Trace) End(keep bool) {
 	} else {
 		s.release(slots...)
 	}
-	*t = Trace{disk: t.disk, id: t.id, extents: map[int64]*Slot{}}
+	t.name, t.image, t.extents, t.others, t.vacant = "", nil, nil, nil, nil
 }
 
 // NoteHeader records the counter of a header that was written.
@@ -104,13 +104,14 @@ func (t *Trace) NoteHeader(counter uint64) {
 // KeepPage records that a slot has the current content of a page of head.sum, until it is freed.
 func (t *Trace) KeepPage(s *Slot, number int64) { s.publish(t.id, slotPage, number) }
 
-// NoteExtent records which pages of an extent are stored, and whether any is uncertain.
+// NoteExtent records which pages of an extent are stored, and whether any is uncertain. It has no
+// effect after End, which a write-back can outlast.
 func (t *Trace) NoteExtent(e block.ExtentIndex, stored uint32, uncertain bool) {
 	word, k := uint64(stored), int64(e/wordsPerSlot)
 	if uncertain {
 		word |= doubted
 	}
-	if t.extents[k] == nil && word != 0 {
+	if t.extents != nil && t.extents[k] == nil && word != 0 {
 		t.extents[k] = t.add(slotExtents, k)
 	}
 	if s := t.extents[k]; s != nil {

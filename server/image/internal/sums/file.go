@@ -54,9 +54,10 @@ func (s *Sums) Open(dir vfs.Dir) error {
 	return nil
 }
 
-// Close discards the cached pages and closes the file. No operation may be running.
+// Close discards the cached pages and closes the file. No operation may be running, but the cache may
+// be writing a page back.
 func (s *Sums) Close() {
-	s.index.EndTrace(s.cached(func(p *Page) bool { return p.dirty }))
+	s.index.EndTrace(s.unwritten())
 	s.DiscardAll()
 	if f := s.file.Load(); f != nil {
 		_ = (*f).Close()
@@ -262,8 +263,11 @@ func (s *Sums) Flush(numbers []int64) error {
 }
 
 // FlushAll writes all dirty pages, without a sync.
-func (s *Sums) FlushAll() error {
-	return s.Flush(s.cached(func(p *Page) bool { return p.dirty || p.writing }))
+func (s *Sums) FlushAll() error { return s.Flush(s.unwritten()) }
+
+// unwritten lists the cached pages whose content the file may lack.
+func (s *Sums) unwritten() []int64 {
+	return s.cached(func(p *Page) bool { return p.dirty || p.writing })
 }
 
 // Sync makes the written pages durable.
