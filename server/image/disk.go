@@ -212,7 +212,7 @@ func (d *Disk) open(c Config) (err error) {
 	if err := errors.Join(d.device.Dir.Sync(), d.device.Volumes.Sync(), d.device.Quarantine.Sync()); err != nil {
 		return fmt.Errorf("disk %s: %w", d.device.Name, err)
 	}
-	if err := d.device.OpenShadow(c.Process); err != nil {
+	if err := d.device.OpenShadow(c.Process, d.where); err != nil {
 		return fmt.Errorf("disk %s: %w", d.device.Name, err)
 	}
 	if err := errors.Join(d.histories.Load(), d.list()); err != nil {

@@ -2,6 +2,8 @@ package image
 
 import (
 	"errors"
+	"log/slog"
+	"strings"
 	"testing"
 	"testing/synctest"
 
@@ -162,6 +164,51 @@ func TestTheShadowIsIgnoredAfterAGap(t *testing.T) {
 			})
 			hasCondition(t, l.Image, recentAt, block.Suspect)
 		})
+	}
+}
+
+// reusingKernel is a machine on which a later mount can have the same identity.
+type reusingKernel struct{ *vfstest.Mem }
+
+type reusedMount struct{ vfs.Dir }
+
+func (k reusingKernel) OpenDir(path string) (vfs.Dir, error) {
+	dir, err := k.Mem.OpenDir(path)
+	return reusedMount{dir}, err
+}
+
+func (d reusedMount) Identity() (vfs.Identity, error) {
+	id, err := d.Dir.Identity()
+	id.Mount = "mount/31"
+	return id, err
+}
+
+func TestAReusedMountIDGetsNoShadow(t *testing.T) {
+	l := newSumsLab(t, extent)
+	testkit.Check(t, l.disk.Close())
+	i := getImage(t, openDisk(t, reusingKernel{l.mem}), volA)
+	testkit.Check(t, errors.Join(i.SetChecksums(true), do(i, put(1, 0, fill(1, grain)))))
+	l.mem = l.mem.Backup()
+	l.overwrite(0, fill(0, grain)) // the disk alone has lost power, and with it the write
+	i = getImage(t, openDisk(t, reusingKernel{l.mem}), volA)
+	testkit.Check(t, i.SetChecksums(true))
+	if c := inspected(t, i, 0).Condition; c.Bad() {
+		t.Fatalf("a lost write that was not flushed gave condition %d", c)
+	}
+}
+
+func TestADiscardedShadowIsLogged(t *testing.T) {
+	for _, remounted := range []bool{false, true} {
+		l, log := newKillLab(t), new(strings.Builder)
+		l.config.Log = slog.New(slog.NewTextHandler(log, nil))
+		l.kill(func() {
+			if remounted {
+				l.mem.Remount()
+			}
+		})
+		if strings.Contains(log.String(), "checksums in shared memory are discarded") != remounted {
+			t.Errorf("remounted %t: %q", remounted, log)
+		}
 	}
 }
 

@@ -162,7 +162,8 @@ type Identity struct {
 	Device uint64
 	Inode  uint64
 	// Mount changes each time the superblock is mounted, so an equal value proves that no unmount
-	// dropped cached writes in between. See os_identity_linux.go.
+	// dropped cached writes in between. A value that starts with "mount/" is the exception: the
+	// kernel reuses it. See os_identity_linux.go.
 	Mount string
 	Type  string // "xfs", "ext4", …
 }

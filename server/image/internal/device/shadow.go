@@ -3,6 +3,8 @@ package device
 import (
 	"cmp"
 	"errors"
+	"slices"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"unsafe"
@@ -57,16 +59,18 @@ func slotsOf(chunk []byte) []Slot {
 
 // OpenShadow continues the shadow of the previous process if that is valid, and otherwise starts
 // a new one, whose token is the UUID of this process. OpenInstance must precede it.
-func (d *Device) OpenShadow(process block.UUID) error {
+func (d *Device) OpenShadow(process block.UUID, where vfs.Identity) error {
 	s, i := &d.shadow, d.instance
 	s.remains = map[string]*Remains{}
 	var err error
-	if i.dir != nil { // otherwise no process can continue the instance
+	if strings.HasPrefix(where.Mount, "mount/") { // the instance can outlast a remount, which may have lost writes
+		err = errors.New("the kernel cannot tell mounts of this file system apart; use XFS, ext4, or Linux 6.8 or later")
+	} else if i.dir != nil { // otherwise no process can continue the instance
 		s.memory, err = shm.Open(i.fs, d.Name, i.path)
 	}
 	if s.memory != nil {
 		token, _ := vfs.ReadFile(d.Dir, TokenFile, JsonLimit) // without it, the shadow is invalid
-		if s.adopt(string(i.uuid[:]) + string(token)) {
+		if d.adoptShadow(string(i.uuid[:]) + string(token)) {
 			return nil
 		}
 	}
@@ -87,9 +91,10 @@ func (d *Device) warnOfShadow(cause error) {
 		"disk_id", d.Name, "err", cause)
 }
 
-// adopt takes over the slots that a previous process has left. It frees them all and returns false,
+// adoptShadow takes over the slots that a previous process has left. It frees them all and returns false,
 // unless the first one has the identity.
-func (s *shadow) adopt(identity string) (valid bool) {
+func (d *Device) adoptShadow(identity string) (valid bool) {
+	s := &d.shadow
 	var slots []*Slot
 	for _, chunk := range s.memory.Chunks() {
 		for n := range slotsOf(chunk) {
@@ -100,6 +105,9 @@ func (s *shadow) adopt(identity string) (valid bool) {
 	if len(slots) > 0 && slots[0].tag.Load() == slotShadow && slots[0].number == shadowVersion && string(slots[0].Data[:size]) == identity {
 		s.first = slots[0]
 		slots = s.findRemains(slots[1:])
+	} else if slices.ContainsFunc(slots, func(s *Slot) bool { return uint8(s.tag.Load()) == slotImage }) {
+		d.Log.Warn("the checksums in shared memory are discarded, because the disk may have been remounted, failed or changed; "+
+			"it distrusts as many checksums as after a power cut", "disk_id", d.Name)
 	}
 	s.release(slots...)
 	return s.first != nil
