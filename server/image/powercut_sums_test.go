@@ -313,7 +313,7 @@ func (w *world) checkKilled(m *model, i *Image) error {
 	}
 	s := &m.sums
 	for e := range block.ExtentIndex(i.handle.Index.Geometry.Extents(i.Size())) {
-		if r := e.RunOf(); !m.born[r] || m.loose(r) || s.unproven[e] || m.deleting() || !i.Sealed() {
+		if r := e.RunOf(); !m.born[r] || m.loose(r) || s.unproven[e] || m.deleting() || !i.Sealed() || w.unstamped {
 			continue
 		}
 		found, err := inspectExtent(i, e)

@@ -145,6 +145,8 @@ type world struct {
 	// summing decides whether a seal turns checksums on. If it is nil, none does.
 	summing func() bool
 	tearing string // the file whose pages the power cut under check has destroyed
+	// unstamped means that a volume.json was replaced, and the trace does not have its stamp yet.
+	unstamped bool
 }
 
 func newWorld(t testing.TB) *world {
@@ -156,12 +158,15 @@ func newWorld(t testing.TB) *world {
 }
 
 // hook sees the file operations of the workload.
-func (w *world) hook(vfstest.Op) error {
+func (w *world) hook(op vfstest.Op) error {
 	if !w.busy {
 		w.ops++
 		w.busy = true
 		w.cut()
 		w.busy = false
+		if op.Kind == "rename" && op.Name == volume.DescriptionFile+vfs.NewSuffix || op.Kind == "stat" && op.Name == volume.DescriptionFile {
+			w.unstamped = op.Kind == "rename"
+		}
 	}
 	return nil
 }
@@ -333,7 +338,7 @@ func (w *world) delete(id block.VolumeID) {
 func (w *world) check(fs vfs.FS, killed, adopt bool) error {
 	return w.inspect(fs, killed, adopt, func(m *model, i *Image) error {
 		if adopt {
-			m.sums.crashed(killed && i.Sealed()) // only the model writes to a clone without a seal
+			m.sums.crashed(killed && i.Sealed() && !w.unstamped) // only the model writes to a clone without a seal
 		} else if err := w.checkSums(m, i); err != nil {
 			return err
 		}
@@ -824,6 +829,7 @@ func randomLives(t *testing.T, seed uint64, seen *paths) {
 			t.Fatalf("seed %d, killed %v: %v", seed, killed, err)
 		}
 		w.fs.Kill()
+		w.unstamped = false
 	}
 }
 

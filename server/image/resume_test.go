@@ -174,7 +174,10 @@ type reusedMount struct{ vfs.Dir }
 
 func (k reusingKernel) OpenDir(path string) (vfs.Dir, error) {
 	dir, err := k.Mem.OpenDir(path)
-	return reusedMount{dir}, err
+	if path == "/disk" {
+		dir = reusedMount{dir}
+	}
+	return dir, err
 }
 
 func (d reusedMount) Identity() (vfs.Identity, error) {

@@ -28,7 +28,7 @@ const (
 )
 
 // shadowVersion is the number of the first slot. It changes with the layout.
-const shadowVersion = 1
+const shadowVersion = 2
 
 // Slot is a unit of the shadow.
 type Slot struct {

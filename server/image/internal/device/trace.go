@@ -13,7 +13,7 @@ import (
 
 const (
 	wordsPerSlot = 512
-	nameAt       = 8       // in an image's slot, after the counter of its header
+	nameAt       = 16      // in an image's slot, after the counter of its header and the stamp of its files
 	doubted      = 1 << 32 // in an extent's word, above the bits of its stored pages
 )
 
@@ -35,6 +35,7 @@ type Trace struct {
 	id      uint64 // constant
 	name    string // empty until Start
 	counter uint64
+	stamp   uint64
 	image   *Slot           // nil until Publish
 	extents map[int64]*Slot // nil after End
 	others  []*Slot
@@ -73,6 +74,7 @@ func (t *Trace) Publish() {
 		clear(t.image.Data[:])
 		copy(t.image.Data[nameAt:], t.name)
 		t.NoteHeader(t.counter)
+		t.NoteFiles(t.stamp)
 		t.image.publish(t.id, slotImage, 0)
 	}
 }
@@ -98,6 +100,13 @@ func (t *Trace) End(keep bool) {
 func (t *Trace) NoteHeader(counter uint64) {
 	if t.counter = counter; t.image != nil {
 		t.image.words()[0].Store(counter)
+	}
+}
+
+// NoteFiles records the stamp that tells the image's files from copies of them.
+func (t *Trace) NoteFiles(stamp uint64) {
+	if t.stamp = stamp; t.image != nil {
+		t.image.words()[1].Store(stamp)
 	}
 }
 
@@ -200,13 +209,20 @@ func (r *Remains) add(s *Slot) {
 	}
 }
 
-// RemainsOf returns the remains of an image whose header has the counter, or nil. They are valid
-// until DropRemains.
-func (d *Device) RemainsOf(name string, counter uint64) *Remains {
+// Predecessor returns the remains of an image whose header has the counter, and whose files have the
+// trace's stamp, or nil. They are valid until DropRemains.
+func (t *Trace) Predecessor(name string, counter uint64) *Remains {
+	d := t.disk
 	d.shadow.mu.Lock()
 	defer d.shadow.mu.Unlock()
 	r := d.shadow.remains[name]
 	if r == nil || counter-r.slots[0].words()[0].Load() > 1 { // a kill may have preceded NoteHeader
+		return nil
+	}
+	if r.slots[0].words()[1].Load() != t.stamp {
+		d.Spawn(func() {
+			d.Log.Warn("an image's files have changed, so its checksums in shared memory are discarded", "disk_id", d.Name, "volume_id", name)
+		})
 		return nil
 	}
 	return r

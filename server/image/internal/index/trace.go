@@ -16,7 +16,14 @@ func (x *Index) Remains() *device.Remains {
 	if !x.header.Sealed() {
 		return nil
 	}
-	return x.disk.RemainsOf(x.name, x.header.Counter)
+	return x.trace.Predecessor(x.name, x.header.Counter)
+}
+
+// NoteFiles records the stamp of the image's files. It must precede Remains.
+func (x *Index) NoteFiles(stamp uint64) {
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	x.trace.NoteFiles(stamp)
 }
 
 // AdoptRemains takes over which pages a killed process had stored. It returns the uncertain pages of

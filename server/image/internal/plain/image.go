@@ -85,6 +85,7 @@ func Open(v *volume.Handle, dir vfs.Dir, shared *Shared) (*Image, error) {
 	if err != nil {
 		return nil, err
 	}
+	v.StampFiles(dir, datafile.FileName, index.FileName)
 	i := &Image{
 		Handle: v, Data: data, Sums: sums.New(v.Disk, shared.Cache, v.Name, v.Index),
 		mode: device.NewTurn(), waiting: &shared.waiting, remains: v.Index.Remains(),

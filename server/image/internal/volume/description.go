@@ -3,6 +3,7 @@ package volume
 import (
 	"errors"
 	"fmt"
+	"hash/fnv"
 
 	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image/internal/device"
@@ -105,7 +106,27 @@ func (v *Handle) writeDescription(d Description) error {
 		return fmt.Errorf("describe volume %s: %w", v.Name, err)
 	}
 	v.desc.value, v.desc.valid = d, true
+	v.stampDescription(dir)
 	return nil
+}
+
+// StampFiles binds the image's trace to the inodes of some files, and to its description. It must
+// precede the first operation.
+func (v *Handle) StampFiles(dir vfs.Dir, names ...string) {
+	for _, name := range names {
+		info, _ := dir.Stat(name) // a failure changes the stamp, which only widens the doubt
+		v.desc.inodes = append(v.desc.inodes, info.Inode)
+	}
+	v.stampDescription(dir)
+}
+
+// stampDescription uses the change time, which no copy can keep, not even one into the same inode.
+// The other files change too often for that.
+func (v *Handle) stampDescription(dir vfs.Dir) {
+	info, _ := dir.Stat(DescriptionFile) // likewise
+	h := fnv.New64a()
+	_, _ = fmt.Fprintln(h, v.desc.inodes, info.Inode, info.Changed)
+	v.Index.NoteFiles(h.Sum64())
 }
 
 // LoadDescription reads volume.json and tolerates damage, which affects only offline readers.

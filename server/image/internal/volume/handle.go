@@ -38,6 +38,8 @@ type Handle struct {
 		mu    sync.Mutex
 		value Description
 		valid bool
+
+		inodes []uint64 // of the other files in the stamp; see StampFiles
 	}
 }
 
