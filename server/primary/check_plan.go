@@ -14,15 +14,18 @@ const (
 	checkBlock = block.ChecksumBlock
 	// fillGap is the longest run of equal blocks, in bytes, that a fill includes to save a call.
 	fillGap = 64 << 10
+	// planBatches is the number of batches of a plan. The verdicts come first.
+	planBatches = 4
 )
 
 // checkPlan is the work of one step of a check. Positions are relative to the step's start.
 type checkPlan struct {
 	*Checker
-	batches  [][]CheckCall
-	outcome  CheckResult // if all calls succeed
-	resolved bool        // the verdicts were carried out
-	filled   []*int64    // bytes written by each fill
+	batches   [][]CheckCall
+	outcome   CheckResult // if all calls succeed
+	resolving bool        // the current batch has the verdicts
+	resolved  bool        // the verdicts were carried out
+	filled    []*int64    // bytes written by each fill
 
 	winners         [block.MaxFill / checkBlock]int // an index into replicas, or vote.None
 	data            block.BlockSet                  // the winner is not zeros
@@ -312,6 +315,13 @@ func (p *checkPlan) reads() (calls []CheckCall) {
 		}
 	}
 	return calls
+}
+
+// refusedBy notes that a replica has not taken its verdicts, and so has accepted no block.
+func (p *checkPlan) refusedBy(cp *Copy) {
+	p.outcome.Findings = slices.DeleteFunc(p.outcome.Findings, func(f core.Finding) bool {
+		return f.Type == core.EventBlocksUnverified && f.Disk == cp.Disk
+	})
 }
 
 // addFailedTo adds the findings of a failed step that a retry may not make again.

@@ -86,6 +86,7 @@ func (k *Checker) Next() []CheckCall {
 			k.found, k.planned = nil, nil
 		default:
 			batch := k.planned.batches[0]
+			k.planned.resolving = len(k.planned.batches) == planBatches
 			k.planned.resolved = k.planned.resolved || len(batch) > 0 && batch[0].Kind != CheckResolves
 			if k.planned.batches = k.planned.batches[1:]; len(batch) > 0 {
 				return batch
@@ -109,6 +110,9 @@ func (k *Checker) Failed(c CheckCall, err error) {
 		}
 		k.blind = k.blind || i < len(k.Sources)
 		return
+	}
+	if k.planned != nil && k.planned.resolving {
+		k.planned.refusedBy(c.Copy)
 	}
 	if r := &k.result; r.Err == nil || errors.Is(err, block.ErrStale) {
 		r.Err, r.Of, r.SourceFailed = err, c.Copy, c.Kind == CheckReads && ranged

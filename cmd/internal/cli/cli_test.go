@@ -35,6 +35,7 @@ type fakeService struct {
 	fate       map[string]metapb.LookupVolumeResponse_State
 	conditions []*metapb.Condition
 	causes     []*metapb.Cause
+	eventsErr  error    // of ListEvents
 	actedOn    []string // the disks of the last Drain or DeclareLost
 }
 

@@ -5,6 +5,9 @@ import (
 	"strings"
 	"testing"
 
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
@@ -66,6 +69,28 @@ func TestScrubCommand(t *testing.T) {
 		if code != c.code || !says(out+errs, c.want...) {
 			t.Errorf("%q, %v: exit %d, want %d and %q:\n%s%s", c.flags, c.last, code, c.code, c.want, out, errs)
 		}
+	}
+}
+
+func (c *fakeService) ListEvents(ctx context.Context, q *metapb.ListEventsRequest) (*metapb.ListEventsResponse, error) {
+	if c.eventsErr != nil {
+		return nil, c.eventsErr
+	}
+	return c.UnimplementedMetadataServer.ListEvents(ctx, q)
+}
+
+func TestAScrubsResultDoesNotNeedTheEvents(t *testing.T) {
+	t.Parallel()
+	server := &fakeService{
+		get: func(*metapb.GetVolumeRequest) (*metapb.GetVolumeResponse, error) {
+			return volumeWith(&metapb.VolumeIntegrity{Last: &metapb.Scrub{Id: 2}}), nil
+		},
+		scrub:     func(*metapb.ScrubVolumeRequest) *metapb.Scrub { return &metapb.Scrub{Id: 2} },
+		eventsErr: status.Error(codes.PermissionDenied, "no events"),
+	}
+	code, out, errs := server.gabion(t, "volume", "scrub", "db")
+	if code != 0 || !says(out, "is scrubbed") || !says(errs, "unverified blocks", "no events") {
+		t.Errorf("exit %d:\n%s%s", code, out, errs)
 	}
 }
 

@@ -60,10 +60,10 @@ func scrubCommand(a *app.App) *cobra.Command {
 			q := &metapb.ListEventsRequest{Types: []string{"BlocksUnverified"}, VolumeId: v.GetId(), MaxEntries: unverifiedShown}
 			history, err := c.ListEvents(ctx, q)
 			result = scrubResult{view.ScrubOf(w.scrub), view.All(view.EventGroupOf, history.GetGroups())}
-			if errors.Is(err, block.ErrUnsupported) { // such a server reports no unverified blocks
-				return nil
+			if err != nil && !errors.Is(err, block.ErrUnsupported) { // such a server reports no unverified blocks
+				a.Notice(fmt.Sprintf("the result may omit unverified blocks, because the events could not be read: %v", err))
 			}
-			return err
+			return nil
 		})
 		if err != nil {
 			return err

@@ -170,6 +170,8 @@ func (c *Core) scrubNext() {
 		}
 	}
 	s.Done, k.reportAt = true, c.clock.tick
+	c.damage.notBefore = 0 // the scrub's result repeats events, so they must not wait for their batch
+	c.reportDamage()
 	k.markSafe()
 }
 
