@@ -19,11 +19,16 @@ const (
 	prefix    = "gabion-memory-"
 	chunksAt  = 64 << 10 // the largest size of a page
 	chunkSize = 1 << 20
+	// windowSize is the size of a mapping, which may reach beyond the end of the file. One mapping for each
+	// chunk would exhaust the default vm.max_map_count at 64 GiB.
+	windowSize = 256 * chunkSize
 )
 
 type mapped struct {
-	file   *os.File
-	chunks [][]byte
+	file    *os.File
+	chunks  [][]byte
+	windows [][]byte
+	spare   []byte // the end of the last window, which is in no chunk yet
 }
 
 func openIn(dir, name, anchor string) (_ Memory, err error) {
@@ -106,12 +111,15 @@ func (m *mapped) Grow() (chunk []byte, err error) {
 	for err = unix.EINTR; errors.Is(err, unix.EINTR); {
 		err = unix.Fallocate(fd, 0, m.end(), chunkSize)
 	}
-	if err == nil {
-		chunk, err = unix.Mmap(fd, m.end(), chunkSize, unix.PROT_READ|unix.PROT_WRITE, unix.MAP_SHARED|unix.MAP_POPULATE)
+	if err == nil && len(m.spare) == 0 {
+		if m.spare, err = unix.Mmap(fd, m.end(), windowSize, unix.PROT_READ|unix.PROT_WRITE, unix.MAP_SHARED); err == nil {
+			m.windows = append(m.windows, m.spare)
+		}
 	}
 	if err != nil {
 		return nil, &fs.PathError{Op: "grow", Path: m.file.Name(), Err: err}
 	}
+	chunk, m.spare = m.spare[:chunkSize:chunkSize], m.spare[chunkSize:]
 	m.chunks = append(m.chunks, chunk)
 	return chunk, nil
 }
@@ -120,8 +128,8 @@ func (m *mapped) Close(keep bool) {
 	if !keep {
 		_ = os.Remove(m.file.Name())
 	}
-	for _, chunk := range m.chunks {
-		_ = unix.Munmap(chunk)
+	for _, window := range m.windows {
+		_ = unix.Munmap(window)
 	}
 	// A child process shares the descriptor until its exec, and would keep the lock that long.
 	_ = unix.Flock(int(m.file.Fd()), unix.LOCK_UN)

@@ -1,6 +1,7 @@
 package shm
 
 import (
+	"bytes"
 	"errors"
 	"os"
 	"path/filepath"
@@ -32,6 +33,30 @@ func TestMemoryIsKeptOrDiscarded(t *testing.T) {
 	}
 	if m.Close(false); len(testkit.Must(os.ReadDir(dir))) > 0 {
 		t.Error("the file is left")
+	}
+}
+
+// A process that reaches vm.max_map_count dies in the Go runtime.
+func TestChunksShareMappings(t *testing.T) {
+	const chunks = 8
+	dir, anchor := lab(t)
+	m := testkit.Must(openIn(dir, "a", anchor))
+	for n := range byte(chunks) {
+		testkit.Must(m.Grow())[chunkSize-1] = n
+	}
+	mappings := func() int { return bytes.Count(testkit.Must(os.ReadFile("/proc/self/maps")), []byte(dir)) }
+	if n := mappings(); n != 1 {
+		t.Errorf("%d chunks take %d mappings", chunks, n)
+	}
+	m.Close(true)
+	m = testkit.Must(openIn(dir, "a", anchor))
+	for n, chunk := range m.Chunks() {
+		if len(chunk) != chunkSize || chunk[chunkSize-1] != byte(n) {
+			t.Errorf("chunk %d has moved", n)
+		}
+	}
+	if m.Close(false); mappings() > 0 {
+		t.Error("a mapping is left")
 	}
 }
 
