@@ -8,6 +8,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
 	"testing"
 
 	"github.com/gabion-storage/gabion/internal/base/faultpoint"
@@ -95,6 +96,9 @@ func (i interrupted) killDuring(t *testing.T, point string, command ...string) {
 	ready(t, i.Servers[victim])
 	testkit.Succeeds(t, patience, func() error {
 		_, err := i.Servers[0].CLI(t.Context(), command...)
+		if err != nil && strings.Contains(err.Error(), "now differs") { // the snapshot is finished, and the writer has gone on
+			return nil
+		}
 		return err
 	})
 }
