@@ -125,7 +125,7 @@ func TestPackagedImageRunsTheChartsScripts(t *testing.T) {
 	in := container(t, "--env=SERVERS="+all[0].address+":7400", "--env=MEMBERS=gabion-server-0.gabion-server "+all[1].address,
 		"--env=GABION_SERVER="+all[0].address+":7400", "--env=NODE_NAME=n1", "--env=POD_IP="+all[1].address)
 	log := in("bash", "-euc", `exec 2>&1
-		start() { mkdir -p /$1/disks/a; POD_NAME=gabion-server-$1 DIRECTORY=/$1 `+shellQuoted(c.Command)+` --node n$1 --listen $2; }
+		start() { mkdir -p /$1/disks/a; POD_NAME=gabion-server-$1 DIRECTORY=/$1 `+shellQuoted(c.Command)+` --node n$1 --listen $2 --insecure; }
 		start 0 $0 & start 1 $1 &
 		until `+shellQuoted(c.StartupProbe.Exec.Command)+`; do ((SECONDS < 90)); sleep 1; done
 		`+shellQuoted(c.ReadinessProbe.Exec.Command), all[0].address, all[1].address)

@@ -207,6 +207,7 @@ func TestB057TimedOutCreate(t *testing.T) {
 	}
 	testkit.Check(t, r.unpublish(v.GetVolumeId(), "n1"))
 	testkit.Check(t, r.delete(v.GetVolumeId()))
+	testkit.Check(t, r.server.PurgeDeleted(t.Context()))
 	for begin := time.Now(); len(r.extentFiles(v.GetVolumeId())) > 0; time.Sleep(10 * time.Millisecond) {
 		if time.Since(begin) > time.Minute {
 			t.Fatalf("still there: %v", r.extentFiles(v.GetVolumeId()))
