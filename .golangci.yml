@@ -81,8 +81,7 @@ linters:
         - name: var-declaration
 
     # The layers of ARCHITECTURE.md. Each rule lists its files and the packages of this module that
-    # they may import; all others are denied. Neither plane imports the other, or a subsystem in
-    # internal/.
+    # they may import; all others are denied.
     depguard:
       rules:
         raft-library:
@@ -93,50 +92,66 @@ linters:
           files: ["!**/raft/consensus/hclog.go"] # hclog's interface returns a log.Logger
           list-mode: lax
           deny: [{pkg: log$, desc: "take an injected *slog.Logger"}]
-        block:
-          files: ["**/server/block/*.go"]
-          list-mode: strict
-          allow: [$gostd]
-        buffer:
-          files: ["**/server/buffer/*.go"]
-          list-mode: strict
-          allow: [$gostd]
-        clock:
-          files: ["**/server/clock/*.go"]
-          list-mode: strict
-          allow: [$gostd, golang.org/x/sys/unix]
-        socket:
-          files: ["**/server/socket/*.go", "!$test"]
-          list-mode: strict
-          allow: [$gostd, golang.org/x/sys/unix]
-        fault:
-          files: ["**/server/fault/*.go"]
-          list-mode: strict
-          allow:
-            - $gostd
-            - github.com/gabion-storage/gabion/internal/base
-            - github.com/gabion-storage/gabion/server/block
-        vfs:
-          files: ["**/server/vfs/**", "!$test"]
+        # Imports between the top-level folders run one way, from cmd down to internal.
+        internal:
+          files: ["${base-path}/internal/**", "!${base-path}/internal/testkit/**", "!$test"]
+          list-mode: lax
+          allow: [github.com/gabion-storage/gabion/internal]
+          deny: &module [{pkg: github.com/gabion-storage/gabion, desc: "not below this layer; see ARCHITECTURE.md"}]
+        nbd:
+          files: ["${base-path}/nbd/**"]
           list-mode: lax
           allow:
-            - github.com/gabion-storage/gabion/server/block
-            - github.com/gabion-storage/gabion/server/fault
+            - github.com/gabion-storage/gabion/internal
+            - github.com/gabion-storage/gabion/nbd
+          deny: *module
+        raft:
+          files: ["${base-path}/raft/**"]
+          list-mode: lax
+          allow:
+            - github.com/gabion-storage/gabion/internal
+            - github.com/gabion-storage/gabion/raft
+          deny: *module
+        csi:
+          files: ["${base-path}/csi/**"]
+          list-mode: lax
+          allow:
+            - github.com/gabion-storage/gabion/internal
+            - github.com/gabion-storage/gabion/nbd
+            - github.com/gabion-storage/gabion/raft
+            - github.com/gabion-storage/gabion/csi
+          deny: *module
+        server:
+          files: ["${base-path}/server/**"]
+          list-mode: lax
+          allow:
+            - github.com/gabion-storage/gabion/internal
+            - github.com/gabion-storage/gabion/nbd
+            - github.com/gabion-storage/gabion/raft
+            - github.com/gabion-storage/gabion/csi/kube
+            - github.com/gabion-storage/gabion/server
+          deny: *module
+        block:
+          files: ["${base-path}/internal/block/*.go", "${base-path}/internal/buffer/*.go"]
+          list-mode: strict
+          allow: [$gostd]
+        # The data plane does not import the control plane.
+        vfs:
+          files: ["${base-path}/server/vfs/**", "!$test"]
+          list-mode: lax
+          allow:
+            - github.com/gabion-storage/gabion/internal
             - github.com/gabion-storage/gabion/server/vfs
             - github.com/gabion-storage/gabion/server/internal/shm
-          deny: &module [{pkg: github.com/gabion-storage/gabion, desc: "not below this layer; see ARCHITECTURE.md"}]
+          deny: *module
         image:
-          files: ["**/server/image/**", "!$test"]
+          files: ["${base-path}/server/image/**", "!$test"]
           list-mode: lax
           allow:
-            - github.com/gabion-storage/gabion/internal/base
-            - github.com/gabion-storage/gabion/server/block
-            - github.com/gabion-storage/gabion/server/fault
+            - github.com/gabion-storage/gabion/internal
             - github.com/gabion-storage/gabion/server/vfs
             - github.com/gabion-storage/gabion/server/image
-            - github.com/gabion-storage/gabion/server/internal/crc32c
-            - github.com/gabion-storage/gabion/server/internal/shm
-            - github.com/gabion-storage/gabion/server/internal/usage
+            - github.com/gabion-storage/gabion/server/internal
           deny: *module
         # The layers of server/image/STRUCTURE.md.
         image-grid:
@@ -238,71 +253,62 @@ linters:
             - github.com/gabion-storage/gabion/server/image/internal/snapshot
           deny: *image
         replica:
-          files: ["**/server/replica/**", "!$test"]
+          files: ["${base-path}/server/replica/**", "!$test"]
           list-mode: lax
           allow:
-            - github.com/gabion-storage/gabion/internal/base
-            - github.com/gabion-storage/gabion/internal/iosched
-            - github.com/gabion-storage/gabion/internal/member
-            - github.com/gabion-storage/gabion/server/block
-            - github.com/gabion-storage/gabion/server/clock
-            - github.com/gabion-storage/gabion/server/fault
+            - github.com/gabion-storage/gabion/internal
+            - github.com/gabion-storage/gabion/server/iosched
             - github.com/gabion-storage/gabion/server/vfs
             - github.com/gabion-storage/gabion/server/image
-            - github.com/gabion-storage/gabion/server/buffer
-            - github.com/gabion-storage/gabion/server/socket
-            - github.com/gabion-storage/gabion/server/internal/crc32c
-            - github.com/gabion-storage/gabion/server/internal/usage
+            - github.com/gabion-storage/gabion/server/internal
             - github.com/gabion-storage/gabion/server/replica
           deny: *module
         link:
-          files: ["**/server/replica/link/**", "!$test"]
+          files: ["${base-path}/server/replica/link/**", "!$test"]
           list-mode: lax
           allow:
-            - github.com/gabion-storage/gabion/internal/base
-            - github.com/gabion-storage/gabion/internal/iosched
-            - github.com/gabion-storage/gabion/internal/member
-            - github.com/gabion-storage/gabion/server/block
-            - github.com/gabion-storage/gabion/server/fault
-            - github.com/gabion-storage/gabion/server/buffer
-            - github.com/gabion-storage/gabion/server/socket
+            - github.com/gabion-storage/gabion/internal
+            - github.com/gabion-storage/gabion/server/iosched
+            - github.com/gabion-storage/gabion/server/replica/member
             - github.com/gabion-storage/gabion/server/internal/crc32c
           deny: *module
         scheduling:
-          files: ["**/internal/iosched/*.go", "**/internal/member/*.go", "!$test"]
+          files: ["${base-path}/server/iosched/*.go", "${base-path}/server/replica/member/*.go", "!$test"]
           list-mode: lax
           allow:
-            - github.com/gabion-storage/gabion/internal/base
-            - github.com/gabion-storage/gabion/internal/iosched
-            - github.com/gabion-storage/gabion/server/block
+            - github.com/gabion-storage/gabion/internal
+            - github.com/gabion-storage/gabion/server/iosched
           deny: *module
         equalise:
-          files: ["**/internal/equalise/*.go", "!$test"]
+          files: ["${base-path}/server/primary/equalise/*.go", "!$test"]
           list-mode: strict
-          allow: [bytes, context, errors, github.com/gabion-storage/gabion/server/block]
+          allow:
+            - bytes
+            - context
+            - errors
+            - github.com/gabion-storage/gabion/internal/block
         resend:
-          files: ["**/internal/resend/*.go", "!$test"]
+          files: ["${base-path}/nbd/resend/*.go", "!$test"]
           list-mode: strict
-          allow: [fmt, time, github.com/gabion-storage/gabion/server/block]
+          allow:
+            - fmt
+            - time
+            - github.com/gabion-storage/gabion/internal/block
         primary:
-          files: ["**/server/primary/**", "!$test"]
+          files: ["${base-path}/server/primary/**", "!$test"]
           list-mode: lax
           allow:
-            - github.com/gabion-storage/gabion/internal/base
-            - github.com/gabion-storage/gabion/internal/iosched
-            - github.com/gabion-storage/gabion/internal/member
-            - github.com/gabion-storage/gabion/internal/equalise
-            - github.com/gabion-storage/gabion/server/block
-            - github.com/gabion-storage/gabion/server/clock
-            - github.com/gabion-storage/gabion/server/fault
+            - github.com/gabion-storage/gabion/internal
+            - github.com/gabion-storage/gabion/server/iosched
+            - github.com/gabion-storage/gabion/server/replica/member
             - github.com/gabion-storage/gabion/server/primary
           deny: *module
         # The core is pure: no sync, os, net, randomness or clock. A "$" excludes subpackages.
         primary-core:
-          files: ["**/server/primary/internal/core/*.go", "!$test"]
+          files: ["**/server/primary/core/*.go", "!$test"]
           list-mode: strict
           allow:
-            - github.com/gabion-storage/gabion/internal/base/text
+            - github.com/gabion-storage/gabion/internal/text
             - cmp
             - context # for the signatures of Member and Metadata
             - crypto/subtle
@@ -314,119 +320,55 @@ linters:
             - slices
             - strings
             - time # for Duration; forbidigo denies the clock and timers
-            - github.com/gabion-storage/gabion/server/block
-            - github.com/gabion-storage/gabion/internal/member # to describe a Member; the core starts nothing
+            - github.com/gabion-storage/gabion/internal/block
+            - github.com/gabion-storage/gabion/server/replica/member # to describe a Member; the core starts nothing
             - github.com/gabion-storage/gabion/server/primary/internal/window
-        daemon:
-          files: ["**/server/daemon/**", "!$test"]
+        # The CSI services see neither Kubernetes nor the servers.
+        csi-services:
+          files: ["${base-path}/csi/driver/**", "${base-path}/csi/controller/*.go", "${base-path}/csi/node/**", "${base-path}/csi/mount/**"]
           list-mode: lax
           allow:
-            - github.com/gabion-storage/gabion/internal/base
-            - github.com/gabion-storage/gabion/server/block
-            - github.com/gabion-storage/gabion/server/fault
-            - github.com/gabion-storage/gabion/server/daemon
-          deny: *module
-        nbd:
-          files: ["**/nbd/**", "!$test"]
-          list-mode: lax
-          allow:
-            - github.com/gabion-storage/gabion/internal/base
-            - github.com/gabion-storage/gabion/internal/resend
-            - github.com/gabion-storage/gabion/server/block
-            - github.com/gabion-storage/gabion/server/clock
-            - github.com/gabion-storage/gabion/server/fault
-            - github.com/gabion-storage/gabion/server/buffer
-            - github.com/gabion-storage/gabion/server/socket
-            - github.com/gabion-storage/gabion/nbd
-          deny: *module
-        csi-controller:
-          files: ["**/csi/controller/**"]
-          list-mode: lax
-          allow:
-            - github.com/gabion-storage/gabion/internal/testkit
-            - github.com/gabion-storage/gabion/internal/base
-            - github.com/gabion-storage/gabion/server/block
-            - github.com/gabion-storage/gabion/csi
-            - github.com/gabion-storage/gabion/raft/metapb # for the policy table
-          deny: *module
-        csi:
-          files: ["**/csi/**", "!**/csi/controller/**"]
-          list-mode: lax
-          allow:
-            - github.com/gabion-storage/gabion/internal/testkit
-            - github.com/gabion-storage/gabion/internal/base
-            - github.com/gabion-storage/gabion/server/block
-            - github.com/gabion-storage/gabion/csi
+            - github.com/gabion-storage/gabion/internal
+            - github.com/gabion-storage/gabion/csi/driver
+            - github.com/gabion-storage/gabion/csi/controller
+            - github.com/gabion-storage/gabion/csi/node
+            - github.com/gabion-storage/gabion/csi/mount
+            - github.com/gabion-storage/gabion/csi/internal
+            - github.com/gabion-storage/gabion/raft/metapb
           deny: *module
         # Apply sees no clock, randomness or I/O: times and ids come in the command.
         metadata:
-          files: ["**/raft/metadata/**", "**/raft/placement/**", "**/raft/internal/planner/**", "**/raft/internal/inventory/**", "**/raft/internal/query/**", "**/raft/internal/space/**", "**/internal/eventlog/**", "!$test"]
+          files: ["**/raft/metadata/**", "**/raft/placement/**", "**/raft/internal/planner/**", "**/raft/internal/inventory/**", "**/raft/internal/query/**", "**/raft/internal/space/**", "**/raft/eventlog/**", "!$test"]
           list-mode: lax
           allow:
-            - github.com/gabion-storage/gabion/internal/base/detail
-            - github.com/gabion-storage/gabion/internal/base/fill
-            - github.com/gabion-storage/gabion/internal/base/remedy
-            - github.com/gabion-storage/gabion/internal/base/sumpage
-            - github.com/gabion-storage/gabion/internal/base/text
-            - github.com/gabion-storage/gabion/server/block
+            - github.com/gabion-storage/gabion/internal/detail
+            - github.com/gabion-storage/gabion/internal/fill
+            - github.com/gabion-storage/gabion/internal/remedy
+            - github.com/gabion-storage/gabion/internal/sumpage
+            - github.com/gabion-storage/gabion/internal/text
+            - github.com/gabion-storage/gabion/internal/block
             - github.com/gabion-storage/gabion/raft/metapb
             - github.com/gabion-storage/gabion/raft/metadata
             - github.com/gabion-storage/gabion/raft/placement
             - github.com/gabion-storage/gabion/raft/internal/query
             - github.com/gabion-storage/gabion/raft/internal/space
-            - github.com/gabion-storage/gabion/internal/eventlog
+            - github.com/gabion-storage/gabion/raft/eventlog
           deny:
             - {pkg: github.com/gabion-storage/gabion, desc: "not below this layer; see ARCHITECTURE.md"}
             - {pkg: math/rand, desc: "the state machine is deterministic"}
             - {pkg: crypto/rand, desc: "the state machine is deterministic"}
             - {pkg: os, desc: "the state machine does no I/O"}
             - {pkg: net, desc: "the state machine does no I/O"}
-        raft:
-          files: ["**/raft/**", "!$test"]
-          list-mode: lax
-          allow:
-            - github.com/gabion-storage/gabion/internal/base
-            - github.com/gabion-storage/gabion/server/block
-            - github.com/gabion-storage/gabion/server/fault
-            - github.com/gabion-storage/gabion/server/socket
-            - github.com/gabion-storage/gabion/raft
-            - github.com/gabion-storage/gabion/internal/eventlog
-          deny: *module
-        base:
-          files: ["**/internal/base/**", "!$test"]
-          list-mode: lax
-          allow: [github.com/gabion-storage/gabion/internal/base]
-          deny: *module
-        # Only commands and system tests import cmd.
-        subsystems:
-          files: ["!**/cmd/**", "!**/test/**", "!**/bench/**"]
-          list-mode: lax
-          deny: [{pkg: github.com/gabion-storage/gabion/cmd, desc: "cmd imports the subsystems, not the reverse"}]
         raft-units:
           files: ["**/raft/internal/**"]
           list-mode: lax
           deny: [{pkg: github.com/gabion-storage/gabion/raft/service, desc: "the service imports its units, not the reverse"}]
-        # Tests also keep the data plane and the control plane separate.
-        data-plane-tests:
-          files: ["**/server/**", "**/nbd/**"]
-          list-mode: lax
-          deny: [{pkg: github.com/gabion-storage/gabion/raft, desc: "only cmd and test see both halves"}]
-        metadata-tests:
-          files: ["**/raft/**"]
-          list-mode: lax
-          allow:
-            - github.com/gabion-storage/gabion/server/block
-            - github.com/gabion-storage/gabion/server/fault
-            - github.com/gabion-storage/gabion/server/socket
-          deny:
-            - {pkg: github.com/gabion-storage/gabion/server, desc: "only cmd and test see both halves"}
-            - {pkg: github.com/gabion-storage/gabion/nbd, desc: "only cmd and test see both halves"}
 
   exclusions:
     generated: lax
     presets: [std-error-handling] # Close, Flush, Print: durability relies on Sync
     rules:
-      - path-except: server/primary/internal/core/
+      - path-except: server/primary/core/
         linters: [forbidigo]
       - path: _test\.go$
         linters: [errcheck, errorlint]

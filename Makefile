@@ -69,7 +69,7 @@ PROCESSES := ./test/interop ./test/cluster ./test/sanity
 # make test runs all packages but these, which have their own targets.
 SUITES    := $(PROCESSES) ./test/chaos ./test/manual ./bench/harness
 # The race detector has nothing to find in these: they start no goroutines, or only drive servers.
-NO_RACE   := ./raft/metadata ./raft/placement ./raft/internal/planner ./server/primary/internal/core \
+NO_RACE   := ./raft/metadata ./raft/placement ./raft/internal/planner ./server/primary/core \
              ./test/sim ./test/internal ./test/lifecycle
 # Nor in these long tests of other packages, which do one thing at a time.
 SERIAL    := ^Test(PowerCut(During|AtEvery|With|Random)|FamilyModel|SnapshotsSurviveAPowerCut|OfflineSnapshotIsExact|MemoryOfAThousand|LongLogKeeps)
@@ -176,7 +176,7 @@ s3: setup-test build ## test backups against a real S3 server; installs MinIO wi
 
 vault: setup-test ## test wrapped volume keys against a real Vault; installs it with micromamba
 	server=$${GABION_VAULT_SERVER:-$$(.ci/conda vault vault)} && \
-		GABION_VAULT_SERVER=$$server $(TEST) -count=1 -timeout 10m -run '^TestVault' ./internal/security/luks
+		GABION_VAULT_SERVER=$$server $(TEST) -count=1 -timeout 10m -run '^TestVault' ./csi/luks
 
 sanity: setup-test build ## run csi-sanity and the CSI field cases against a real server
 	$(TEST) -count=1 -parallel 4 -timeout 20m ./test/sanity

@@ -56,7 +56,7 @@ func calledPrograms(t *testing.T) (programs []string) {
 	t.Helper()
 	call := regexp.MustCompile(`(?:\b(?:run|mustRun|mkfs|exec\.Command|exec\.LookPath)\(|exec\.CommandContext\(\w+, |\b(?:tool|Program): |\btool, args :?= )"([a-z][\w.-]*)"`)
 	testSupport := regexp.MustCompile(`test$|/testkit\b`)
-	for _, dir := range []string{"cmd", "csi", "internal", "nbd"} {
+	for _, dir := range []string{"cmd", "csi", "internal", "nbd", "raft", "server"} {
 		err := filepath.WalkDir(filepath.Join("..", dir), func(path string, d fs.DirEntry, err error) error {
 			if err != nil || d.IsDir() || !strings.HasSuffix(path, ".go") || strings.HasSuffix(path, "_test.go") || testSupport.MatchString(filepath.Dir(path)) {
 				return err

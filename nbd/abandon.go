@@ -3,8 +3,8 @@ package nbd
 import (
 	"time"
 
-	"github.com/gabion-storage/gabion/internal/base/budget"
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/budget"
 )
 
 // A failed Device returns its requests only when its disk does. See RELAY.md, A hung Device.

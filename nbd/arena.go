@@ -1,6 +1,6 @@
 package nbd
 
-import "github.com/gabion-storage/gabion/server/buffer"
+import "github.com/gabion-storage/gabion/internal/buffer"
 
 // An arena is a buffer that holds replies contiguously. All functions in this file require the
 // connection's mu.

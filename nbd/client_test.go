@@ -8,10 +8,10 @@ import (
 	"sync"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/nbd"
 	"github.com/gabion-storage/gabion/nbd/client"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 // An end-to-end test with the project's client: every operation and size, inline and asynchronous

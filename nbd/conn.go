@@ -12,11 +12,11 @@ import (
 	"time"
 	"unsafe"
 
-	"github.com/gabion-storage/gabion/internal/base/budget"
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/budget"
+	"github.com/gabion-storage/gabion/internal/buffer"
+	"github.com/gabion-storage/gabion/internal/socket"
 	"github.com/gabion-storage/gabion/nbd/wire"
-	"github.com/gabion-storage/gabion/server/block"
-	"github.com/gabion-storage/gabion/server/buffer"
-	"github.com/gabion-storage/gabion/server/socket"
 )
 
 // request is a block.Request with the state needed to reply.

@@ -8,10 +8,10 @@ import (
 	"strconv"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/nbd"
 	"github.com/gabion-storage/gabion/nbd/wire"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 // Every sentinel that block declares has a row in the table, and the rows that clients act on are right.
@@ -20,7 +20,7 @@ func TestEverySentinelHasARow(t *testing.T) {
 	for err := range nbd.Errnos() {
 		rows[err.Error()] = true
 	}
-	file, err := parser.ParseFile(token.NewFileSet(), "../server/block/errors.go", nil, 0)
+	file, err := parser.ParseFile(token.NewFileSet(), "../internal/block/errors.go", nil, 0)
 	testkit.Check(t, err)
 	found := 0
 	ast.Inspect(file, func(n ast.Node) bool {

@@ -5,7 +5,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/gabion-storage/gabion/internal/base/budget"
+	"github.com/gabion-storage/gabion/internal/budget"
 )
 
 // SetClock replaces the monotonic clock of requests before the server serves.

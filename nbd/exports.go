@@ -6,7 +6,7 @@ import (
 	"net"
 	"time"
 
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // Exports resolves export names to devices. Many connections call it concurrently, always with a

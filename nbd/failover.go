@@ -5,8 +5,8 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/gabion-storage/gabion/internal/resend"
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/nbd/resend"
 )
 
 // A plain client's connection outlives the failure of its primary: see RELAY.md, Failover. The

@@ -11,11 +11,11 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/nbd"
 	"github.com/gabion-storage/gabion/nbd/client"
 	"github.com/gabion-storage/gabion/nbd/nbdtest"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 // cluster is a set of servers for one volume, which holds requests on demand and records them.

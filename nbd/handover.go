@@ -11,9 +11,9 @@ import (
 	"sync"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/nbd/internal/relaywire"
 	"github.com/gabion-storage/gabion/nbd/wire"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 // moveState lets a connection outlive its Device when the volume is handed over to another server;

@@ -10,11 +10,11 @@ import (
 	"testing"
 	"time"
 
-	"github.com/gabion-storage/gabion/internal/base/round"
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/round"
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/nbd"
 	"github.com/gabion-storage/gabion/nbd/wire"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 const manyCores, manyLoops = 64, 16

@@ -3,10 +3,10 @@ package nbd
 import (
 	"fmt"
 
-	"github.com/gabion-storage/gabion/internal/base/budget"
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/budget"
+	"github.com/gabion-storage/gabion/internal/buffer"
 	"github.com/gabion-storage/gabion/nbd/wire"
-	"github.com/gabion-storage/gabion/server/block"
-	"github.com/gabion-storage/gabion/server/buffer"
 	"github.com/pojntfx/go-nbd/pkg/protocol"
 )
 

@@ -3,8 +3,8 @@ package nbd
 import (
 	"fmt"
 
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/nbd/wire"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 // A patient client has a numbered session, and resends only in a newer one. The primary fences older

@@ -3,7 +3,7 @@ package nbd
 import (
 	"time"
 
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // readerRole is held by one goroutine at a time. A Device that executes a request inline may block

@@ -14,14 +14,14 @@ import (
 
 	"golang.org/x/time/rate"
 
-	"github.com/gabion-storage/gabion/internal/base/budget"
-	"github.com/gabion-storage/gabion/internal/base/wait"
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/budget"
+	"github.com/gabion-storage/gabion/internal/buffer"
+	"github.com/gabion-storage/gabion/internal/clock"
+	"github.com/gabion-storage/gabion/internal/fault"
+	"github.com/gabion-storage/gabion/internal/socket"
+	"github.com/gabion-storage/gabion/internal/wait"
 	"github.com/gabion-storage/gabion/nbd/internal/relaywire"
-	"github.com/gabion-storage/gabion/server/block"
-	"github.com/gabion-storage/gabion/server/buffer"
-	"github.com/gabion-storage/gabion/server/clock"
-	"github.com/gabion-storage/gabion/server/fault"
-	"github.com/gabion-storage/gabion/server/socket"
 )
 
 // Config configures a Server. Exports is required; a zero number selects the default.

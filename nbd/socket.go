@@ -8,7 +8,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"github.com/gabion-storage/gabion/server/socket"
+	"github.com/gabion-storage/gabion/internal/socket"
 )
 
 // sendBuffer is the send buffer size for UNIX sockets, whose default is smaller than one batch of

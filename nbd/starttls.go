@@ -4,8 +4,8 @@ import (
 	"fmt"
 	"net"
 
+	"github.com/gabion-storage/gabion/internal/socket"
 	"github.com/gabion-storage/gabion/nbd/wire"
-	"github.com/gabion-storage/gabion/server/socket"
 	"github.com/pojntfx/go-nbd/pkg/protocol"
 )
 

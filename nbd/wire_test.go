@@ -5,9 +5,9 @@ import (
 	"fmt"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/nbd"
 	"github.com/gabion-storage/gabion/nbd/nbdtest"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 // script runs a transcript against a server with the volumes v, ro and big and with names that are refused.

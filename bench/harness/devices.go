@@ -3,7 +3,7 @@ package main
 import (
 	"golang.org/x/sys/unix"
 
-	"github.com/gabion-storage/gabion/internal/base/blockstat"
+	"github.com/gabion-storage/gabion/internal/blockstat"
 )
 
 // devices are the numbers of block devices.

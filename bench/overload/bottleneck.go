@@ -12,7 +12,7 @@ import (
 	"golang.org/x/sync/errgroup"
 	"golang.org/x/sys/unix"
 
-	"github.com/gabion-storage/gabion/internal/base/blockstat"
+	"github.com/gabion-storage/gabion/internal/blockstat"
 	"github.com/gabion-storage/gabion/internal/testkit/loopdisk"
 	"github.com/gabion-storage/gabion/test/cluster"
 	"github.com/gabion-storage/gabion/test/netns"

@@ -8,8 +8,8 @@ import (
 	"strings"
 	"time"
 
-	"github.com/gabion-storage/gabion/internal/base/wait"
 	"github.com/gabion-storage/gabion/internal/testkit/loopdisk"
+	"github.com/gabion-storage/gabion/internal/wait"
 	"github.com/gabion-storage/gabion/nbd/client"
 	"github.com/gabion-storage/gabion/test/cluster"
 )

@@ -14,9 +14,9 @@ import (
 	"syscall"
 
 	"github.com/gabion-storage/gabion/cmd/internal/cli"
-	"github.com/gabion-storage/gabion/internal/base/child"
+	"github.com/gabion-storage/gabion/internal/child"
+	"github.com/gabion-storage/gabion/internal/daemon"
 	"github.com/gabion-storage/gabion/internal/process"
-	"github.com/gabion-storage/gabion/server/daemon"
 )
 
 // version is set by the linker: -ldflags "-X main.version=v1.2.3".

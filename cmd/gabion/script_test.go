@@ -16,8 +16,8 @@ import (
 	"github.com/rogpeppe/go-internal/testscript"
 
 	"github.com/gabion-storage/gabion/cmd/internal/demo"
+	"github.com/gabion-storage/gabion/internal/daemon"
 	"github.com/gabion-storage/gabion/internal/testkit/advice"
-	"github.com/gabion-storage/gabion/server/daemon"
 )
 
 func TestMain(m *testing.M) {

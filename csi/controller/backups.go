@@ -5,8 +5,8 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/gabion-storage/gabion/internal/base/succession"
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/backup/succession"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // BackupService is the controller's interface to the servers' backup targets. Its errors are like

@@ -11,8 +11,8 @@ import (
 	csispec "github.com/container-storage-interface/spec/lib/go/csi"
 
 	"github.com/gabion-storage/gabion/csi/driver"
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 // slowTarget is a BackupService whose backups and listings of claims wait for their outcome.

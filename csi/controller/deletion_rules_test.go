@@ -9,7 +9,7 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/csi/driver"
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // deletionCase is a cluster and the target "vault". It records deletions, and fails one kind of call.

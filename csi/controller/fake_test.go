@@ -14,8 +14,8 @@ import (
 	csispec "github.com/container-storage-interface/spec/lib/go/csi"
 	"go.uber.org/goleak"
 
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }

@@ -9,7 +9,7 @@ import (
 
 	csispec "github.com/container-storage-interface/spec/lib/go/csi"
 
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // GroupSnapshotter is a VolumeService that can take snapshots of several volumes at one moment.

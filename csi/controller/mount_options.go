@@ -7,7 +7,7 @@ import (
 	csispec "github.com/container-storage-interface/spec/lib/go/csi"
 
 	"github.com/gabion-storage/gabion/csi/mount"
-	"github.com/gabion-storage/gabion/internal/base/nfsoption"
+	"github.com/gabion-storage/gabion/internal/nfsoption"
 )
 
 // checkMountOptions refuses the options that every node would refuse. Kubernetes copies a class's

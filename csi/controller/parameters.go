@@ -11,7 +11,7 @@ import (
 
 	"github.com/gabion-storage/gabion/csi/driver"
 	"github.com/gabion-storage/gabion/csi/internal/kms"
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // parameters are the parsed parameters of a StorageClass and a VolumeAttributesClass.

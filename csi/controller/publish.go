@@ -9,7 +9,7 @@ import (
 
 	"github.com/gabion-storage/gabion/csi/driver"
 	"github.com/gabion-storage/gabion/csi/internal/kms"
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // ControllerPublishVolume implements the Controller service. It grants the node access to the

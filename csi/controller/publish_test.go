@@ -10,8 +10,8 @@ import (
 	csispec "github.com/container-storage-interface/spec/lib/go/csi"
 
 	"github.com/gabion-storage/gabion/csi/driver"
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 func publish(t *testing.T, c *Controller, id, node string, vc *csispec.VolumeCapability, readOnly bool) (string, error) {

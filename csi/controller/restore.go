@@ -5,8 +5,8 @@ import (
 	"fmt"
 
 	"github.com/gabion-storage/gabion/csi/driver"
-	"github.com/gabion-storage/gabion/internal/base/text"
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/text"
 )
 
 // Restorer is a VolumeService that honours Wish.Restore. CreateVolume returns at once, and the

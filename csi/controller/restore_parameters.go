@@ -6,9 +6,9 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/gabion-storage/gabion/internal/base/succession"
-	"github.com/gabion-storage/gabion/internal/base/units"
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/backup/succession"
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/units"
 )
 
 // The StorageClass parameters of a restore. They are not part of the volume's policy.

@@ -4,8 +4,8 @@ import (
 	"fmt"
 	"slices"
 
-	"github.com/gabion-storage/gabion/internal/base/succession"
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/backup/succession"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // selection is what a class asks of a restore by the claim's name.

@@ -7,9 +7,9 @@ import (
 	"testing"
 	"time"
 
-	"github.com/gabion-storage/gabion/internal/base/succession"
-	"github.com/gabion-storage/gabion/internal/base/units"
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/backup/succession"
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/units"
 )
 
 func day(n int) time.Time { return time.Date(2026, 1, n, 0, 0, 0, 0, time.UTC) }

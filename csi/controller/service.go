@@ -4,7 +4,7 @@ import (
 	"context"
 	"time"
 
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // VolumeService is the controller's interface to the metadata service. Errors wrap a sentinel of

@@ -8,8 +8,8 @@ import (
 	"strings"
 
 	"github.com/gabion-storage/gabion/csi/internal/kms"
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 // The keys that external-provisioner's --extra-create-metadata adds.

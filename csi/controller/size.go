@@ -5,8 +5,8 @@ import (
 
 	csispec "github.com/container-storage-interface/spec/lib/go/csi"
 
-	"github.com/gabion-storage/gabion/internal/base/text"
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/text"
 )
 
 // Sizes in bytes, multiples of block.SizeQuantum.

@@ -7,7 +7,7 @@ import (
 
 	csispec "github.com/container-storage-interface/spec/lib/go/csi"
 
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // FuzzSizes: whatever range is asked for, the size lies in it and is one that a volume can have, or it is out of range.

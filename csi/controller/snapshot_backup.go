@@ -10,8 +10,8 @@ import (
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	"github.com/gabion-storage/gabion/csi/driver"
-	"github.com/gabion-storage/gabion/internal/base/text"
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/text"
 )
 
 // createBackup is CreateSnapshot for a class with a backup target. It takes a local snapshot, and

@@ -7,8 +7,8 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/gabion-storage/gabion/internal/base/succession"
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/backup/succession"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 const (

@@ -7,7 +7,7 @@ import (
 	csispec "github.com/container-storage-interface/spec/lib/go/csi"
 
 	"github.com/gabion-storage/gabion/csi/driver"
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // racksOf returns the racks that a volume must be reachable from, in order of preference. It skips

@@ -3,7 +3,7 @@ package controller
 import (
 	"context"
 
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // rebinder is a VolumeService in which a volume can wait for a claim.

@@ -1,7 +1,7 @@
 // Package driver is the CSI endpoint: a gRPC server on a UNIX socket, the Identity service, and the
 // interceptors that all calls share.
 //
-// The Controller and Node services return plain errors that wrap a sentinel of server/block (or
+// The Controller and Node services return plain errors that wrap a sentinel of internal/block (or
 // ErrPending). Only the table in errors.go maps them to gRPC codes. Operators read the error text
 // as an event on the claim, so it must be a full sentence.
 //

@@ -10,7 +10,7 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 
 	"github.com/gabion-storage/gabion/csi/internal/kms"
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // withoutSecrets returns req without the fields that CSI marks as secret, or req itself if they are

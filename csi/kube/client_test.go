@@ -15,8 +15,8 @@ import (
 
 	"github.com/gabion-storage/gabion/csi/kube"
 	"github.com/gabion-storage/gabion/csi/kube/kubetest"
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 const zone = "topology.kubernetes.io/zone"

@@ -9,7 +9,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // listAll returns all current objects of a kind that have the labels.

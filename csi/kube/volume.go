@@ -7,7 +7,7 @@ import (
 	"net/http"
 	"slices"
 
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // PersistentVolume is a Kubernetes PersistentVolume of a CSI driver.

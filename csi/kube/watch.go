@@ -10,7 +10,7 @@ import (
 	"net/url"
 	"time"
 
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // watchLength is how long the API server is asked to serve a watch.

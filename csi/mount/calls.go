@@ -3,8 +3,8 @@ package mount
 import (
 	"context"
 
-	"github.com/gabion-storage/gabion/internal/base/child"
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/child"
 )
 
 func init() {

@@ -6,9 +6,9 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"github.com/gabion-storage/gabion/internal/base/child"
-	"github.com/gabion-storage/gabion/internal/base/tool"
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/child"
+	"github.com/gabion-storage/gabion/internal/tool"
 )
 
 // children describes the child processes that access devices.

@@ -15,8 +15,8 @@ import (
 
 	"github.com/gabion-storage/gabion/csi/mount"
 	"github.com/gabion-storage/gabion/csi/mount/mounttest"
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 // stopped is a disk with an ext4 on it that answers no write until thaw: its

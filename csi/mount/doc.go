@@ -63,7 +63,7 @@
 // standard input closes, that is, when the plugin releases the device or dies.
 //
 // Usage and Remove seldom block, and share the plugin's worker process (calls.go). Bind mounts do no
-// device I/O. internal/base/child/DESIGN.md describes the worker, and how all children leave the
+// device I/O. internal/child/DESIGN.md describes the worker, and how all children leave the
 // plugin's container.
 //
 // # Options of mkfs

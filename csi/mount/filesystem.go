@@ -11,9 +11,9 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"github.com/gabion-storage/gabion/internal/base/fsfeature"
-	"github.com/gabion-storage/gabion/internal/base/tool"
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/fsfeature"
+	"github.com/gabion-storage/gabion/internal/tool"
 )
 
 // Format creates a file system, destroying the device's content. It is durable on return.

@@ -15,8 +15,8 @@ import (
 
 	"github.com/gabion-storage/gabion/csi/mount"
 	"github.com/gabion-storage/gabion/csi/mount/mounttest"
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 // crashed returns a disk with a file system as a power cut left it: the file

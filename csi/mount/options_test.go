@@ -7,7 +7,7 @@ import (
 	"testing"
 
 	"github.com/gabion-storage/gabion/csi/mount"
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 func TestOptions(t *testing.T) {

@@ -3,7 +3,7 @@ package mount
 import (
 	"testing"
 
-	"github.com/gabion-storage/gabion/internal/base/mountinfo"
+	"github.com/gabion-storage/gabion/internal/mountinfo"
 	"github.com/gabion-storage/gabion/internal/testkit"
 )
 

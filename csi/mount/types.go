@@ -3,7 +3,7 @@ package mount
 import (
 	"fmt"
 
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // FS is a file system that volumes are formatted with.

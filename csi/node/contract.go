@@ -4,7 +4,7 @@ import (
 	"context"
 
 	"github.com/gabion-storage/gabion/csi/mount"
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // Attacher attaches volumes to this host as block devices. It identifies a device by the kernel's

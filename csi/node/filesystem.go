@@ -5,7 +5,7 @@ import (
 	"fmt"
 
 	"github.com/gabion-storage/gabion/csi/mount"
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // stageFilesystem makes or checks the file system and mounts it at the staging path.

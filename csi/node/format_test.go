@@ -5,7 +5,7 @@ import (
 
 	"github.com/gabion-storage/gabion/csi/node"
 	"github.com/gabion-storage/gabion/csi/node/nodetest"
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // B068, B069, H76: the full table of format decisions. A volume is formatted only if nothing was

@@ -11,7 +11,7 @@ import (
 	"sync"
 
 	"github.com/gabion-storage/gabion/csi/driver"
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // flights runs one operation at a time per volume. Each has its own goroutine, because it may

@@ -15,8 +15,8 @@ import (
 	"github.com/gabion-storage/gabion/csi/driver"
 	"github.com/gabion-storage/gabion/csi/node"
 	"github.com/gabion-storage/gabion/csi/node/nodetest"
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 // op is one call of a volume's life.

@@ -5,7 +5,7 @@ import (
 	"fmt"
 
 	"github.com/gabion-storage/gabion/csi/mount"
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // defaultFS is the file system for a blank volume if the request names none.

@@ -8,7 +8,7 @@ import (
 	"testing"
 
 	"github.com/gabion-storage/gabion/csi/mount"
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // formatSteps records the calls that make a file system, and fails one of them.

@@ -6,7 +6,7 @@ import (
 	"fmt"
 
 	"github.com/gabion-storage/gabion/csi/mount"
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // publish bind-mounts a staged volume at a target.

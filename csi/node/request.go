@@ -10,7 +10,7 @@ import (
 	"github.com/gabion-storage/gabion/csi/driver"
 	"github.com/gabion-storage/gabion/csi/internal/kms"
 	"github.com/gabion-storage/gabion/csi/mount"
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // pathRequest is a volume and a path. id is zero for an invalid volume id, which cannot have a

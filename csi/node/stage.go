@@ -8,7 +8,7 @@ import (
 	"slices"
 
 	"github.com/gabion-storage/gabion/csi/mount"
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // stage attaches a volume and mounts it at the staging path.

@@ -12,7 +12,7 @@ import (
 
 	"github.com/gabion-storage/gabion/csi/driver"
 	"github.com/gabion-storage/gabion/csi/mount"
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // usageTimeout is the timeout of a usage query, unless the caller's deadline is earlier.

@@ -4,7 +4,7 @@ import (
 	"context"
 
 	"github.com/gabion-storage/gabion/csi/mount"
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // Status is the health of a volume that is mounted on this node.

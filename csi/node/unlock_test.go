@@ -7,7 +7,7 @@ import (
 	"github.com/gabion-storage/gabion/csi/driver"
 	"github.com/gabion-storage/gabion/csi/node"
 	"github.com/gabion-storage/gabion/csi/node/nodetest"
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // transparent unlocks a device by returning it as it is.

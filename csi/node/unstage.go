@@ -8,8 +8,8 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/csi/mount"
-	"github.com/gabion-storage/gabion/internal/base/wait"
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/wait"
 )
 
 // unstage reverses stage, using only the mount table and the kernel. It works while the metadata

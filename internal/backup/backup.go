@@ -8,7 +8,7 @@ import (
 	"iter"
 	"time"
 
-	"github.com/gabion-storage/gabion/internal/base/succession"
+	"github.com/gabion-storage/gabion/internal/backup/succession"
 )
 
 // The versions of the repository format. This package reads and writes all of them.

@@ -12,8 +12,8 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 // denseSource is a small snapshot in memory, with a given list of changes.

@@ -9,7 +9,7 @@ import (
 	"time"
 	"unique"
 
-	"github.com/gabion-storage/gabion/internal/base/succession"
+	"github.com/gabion-storage/gabion/internal/backup/succession"
 )
 
 // Catalog remembers the finished backups of a repository, so that a repeated search costs listings

@@ -6,7 +6,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/gabion-storage/gabion/internal/base/succession"
+	"github.com/gabion-storage/gabion/internal/backup/succession"
 	"github.com/gabion-storage/gabion/internal/testkit"
 )
 

@@ -7,7 +7,7 @@ import (
 	"path"
 	"slices"
 
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // census returns backups from which every present and future backup of the group descends, unless

@@ -15,8 +15,8 @@ import (
 
 	"golang.org/x/crypto/scrypt"
 
-	"github.com/gabion-storage/gabion/internal/security/keytext"
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/keytext"
 )
 
 const (

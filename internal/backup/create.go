@@ -8,7 +8,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // cleanupTimeout bounds the last request of an operation that failed or was canceled.

@@ -7,7 +7,7 @@ import (
 	"fmt"
 	"iter"
 
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // Freed counts what a deletion has removed from the store.

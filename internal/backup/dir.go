@@ -15,8 +15,8 @@ import (
 	"sync/atomic"
 	"syscall"
 
-	"github.com/gabion-storage/gabion/internal/base/atomicfile"
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/atomicfile"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // dirStore keeps each object in a file. It touches the file system only within gate.run. It

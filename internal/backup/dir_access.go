@@ -8,7 +8,7 @@ import (
 	"os"
 	"syscall"
 
-	"github.com/gabion-storage/gabion/internal/base/atomicfile"
+	"github.com/gabion-storage/gabion/internal/atomicfile"
 )
 
 // The bits of an access's mode that a file and a directory get. Files are replaced, never changed.

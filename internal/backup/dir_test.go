@@ -10,9 +10,9 @@ import (
 	"testing"
 	"time"
 
-	"github.com/gabion-storage/gabion/internal/base/atomicfile"
+	"github.com/gabion-storage/gabion/internal/atomicfile"
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 func TestHungDirectoryHoldsFewThreadsAndNoCaller(t *testing.T) {

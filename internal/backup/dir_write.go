@@ -11,8 +11,8 @@ import (
 	"strings"
 	"syscall"
 
-	"github.com/gabion-storage/gabion/internal/base/atomicfile"
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/atomicfile"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // publisher gives a temporary file in dir its final name.

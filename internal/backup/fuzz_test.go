@@ -7,8 +7,8 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 // FuzzEnvelope gives its input a valid checksum as well, so that it reaches the decompressor.

@@ -4,7 +4,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/gabion-storage/gabion/internal/base/succession"
+	"github.com/gabion-storage/gabion/internal/backup/succession"
 )
 
 // Moment returns what orders the backup of a snapshot.

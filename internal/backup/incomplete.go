@@ -6,7 +6,7 @@ import (
 	"fmt"
 	"math"
 
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // maxSalvage bounds an incomplete record, which has up to maxRanges ranges.

@@ -15,7 +15,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 var firstSeed = flag.Uint64("seed", 1, "the first seed of TestInterleavedProcesses")

@@ -5,7 +5,7 @@ import (
 	"iter"
 	"slices"
 
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // A patch is an object with changed blocks of one segment. Blocks are numbered within their shard.

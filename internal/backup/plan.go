@@ -4,7 +4,7 @@ import (
 	"fmt"
 	"iter"
 
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // chunksIn returns the number of chunks that that many bytes touch.

@@ -7,7 +7,7 @@ import (
 	"slices"
 	"sync"
 
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // maxRanges bounds the memory for scattered damage, and the size of a record that lists it.

@@ -11,8 +11,8 @@ import (
 	"strings"
 	"time"
 
-	"github.com/gabion-storage/gabion/internal/base/succession"
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/backup/succession"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 const maxRecord = 64 << 10

@@ -18,9 +18,9 @@ import (
 
 	"github.com/minio/minio-go/v7"
 
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/internal/testkit/s3test"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 // flakyProxy stands between a client and an S3 server, and spoils one request in every few.

@@ -6,7 +6,7 @@ import (
 	"fmt"
 	"iter"
 
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // store holds named objects. What one call has completed, every later call on any machine sees.

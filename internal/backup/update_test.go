@@ -9,8 +9,8 @@ import (
 	"sync"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 // sparseMirror holds a sparse volume. It fails every write after a number of them.

@@ -1,3 +1,3 @@
 // Package process holds what the programs in the gabion binary share: common options, usage errors,
-// readiness, metrics and rack discovery.
+// readiness and metrics.
 package process

@@ -6,7 +6,7 @@ import (
 	"net"
 	"os"
 
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // NodeName returns given, or the host name if given is empty.

@@ -3,7 +3,7 @@ package process
 import (
 	"github.com/prometheus/client_golang/prometheus"
 
-	"github.com/gabion-storage/gabion/server/daemon"
+	"github.com/gabion-storage/gabion/internal/daemon"
 )
 
 // Scrape receives the samples of one scrape. A metric is declared where it is read, and its name

@@ -6,7 +6,7 @@ import (
 	"log/slog"
 	"time"
 
-	"github.com/gabion-storage/gabion/server/daemon"
+	"github.com/gabion-storage/gabion/internal/daemon"
 )
 
 // Options holds the settings that `gabion server`, `gabion csi` and `gabion attachd` share.
@@ -31,7 +31,7 @@ func (c *Options) Complete() (err error) {
 	if c.Node, err = NodeName(c.Node); err != nil {
 		return err
 	}
-	if err := cmp.Or(checkName("--node", c.Node, 253), checkName("--rack", c.Rack, 128)); err != nil {
+	if err := cmp.Or(CheckName("--node", c.Node, 253), CheckName("--rack", c.Rack, 128)); err != nil {
 		return err
 	}
 	if c.Grace <= 0 {

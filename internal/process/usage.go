@@ -40,8 +40,8 @@ func CheckPath(flag, path string) error {
 	return nil
 }
 
-// checkName refuses a node or rack name that would be ambiguous in tables and messages.
-func checkName(flag, name string, limit int) error {
+// CheckName refuses a node or rack name that would be ambiguous in tables and messages.
+func CheckName(flag, name string, limit int) error {
 	bad := func(r rune) bool { return unicode.IsSpace(r) || !unicode.IsPrint(r) || r == ',' }
 	if name == "" || len(name) > limit || !utf8.ValidString(name) || strings.ContainsFunc(name, bad) {
 		return Usagef("%s %.60q: a name must be 1 to %d bytes of printable characters, without spaces or commas", flag, name, limit)

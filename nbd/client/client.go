@@ -7,7 +7,7 @@ import (
 	"io"
 	"time"
 
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // Config configures a Client. Zero values select the defaults.

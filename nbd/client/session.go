@@ -7,7 +7,7 @@ import (
 	"net"
 	"time"
 
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // session is a set of connections to one server that are opened and closed together.

@@ -7,9 +7,9 @@ import (
 	"fmt"
 	"net"
 
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/socket"
 	"github.com/gabion-storage/gabion/nbd/wire"
-	"github.com/gabion-storage/gabion/server/block"
-	"github.com/gabion-storage/gabion/server/socket"
 )
 
 // Upgrade runs the client's side of a TLS handshake on conn, and returns the connection that

@@ -15,8 +15,8 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/nbd/kernel/internal/selinux"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 // Requirement is one thing that devices need from the host.

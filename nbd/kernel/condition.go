@@ -4,7 +4,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // conditions caches this process's observations of the devices. All of it can be rebuilt.

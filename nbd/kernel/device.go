@@ -6,7 +6,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // Device is a volume's device as the kernel shows it.

@@ -6,7 +6,7 @@
 // the real implementations, and kerneltest has an in-memory fake. A zombie is a device that is
 // disconnected but still open.
 //
-// Errors wrap sentinels of server/block:
+// Errors wrap sentinels of internal/block:
 //
 //   - ErrNotFound: the volume has no device here, or is not attached to this node
 //   - ErrUnavailable: retry; the metadata service or a server is unreachable or unresponsive

@@ -4,8 +4,8 @@ import (
 	"errors"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/nbd/kernel"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 // oneUnreadable is a kernel that cannot read one device, and counts its listings.

@@ -11,9 +11,9 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/nbd/kernel"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 // An operator disconnects the device manually.

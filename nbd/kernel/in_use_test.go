@@ -7,8 +7,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/nbd/kernel"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 // B041: every detach fails while the device is held open, and succeeds once it is closed.

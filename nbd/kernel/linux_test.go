@@ -14,9 +14,9 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/gabion-storage/gabion/internal/base/mountinfo"
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/mountinfo"
 	"github.com/gabion-storage/gabion/internal/testkit"
-	"github.com/gabion-storage/gabion/server/block"
 	"github.com/mdlayher/netlink"
 )
 

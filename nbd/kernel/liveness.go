@@ -7,8 +7,8 @@ import (
 	"slices"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/nbd/kernel/internal/ktls"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 const (

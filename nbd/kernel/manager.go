@@ -14,11 +14,11 @@ import (
 
 	"github.com/cenkalti/backoff/v5"
 
-	"github.com/gabion-storage/gabion/internal/base/wait"
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/fault"
+	"github.com/gabion-storage/gabion/internal/socket"
+	"github.com/gabion-storage/gabion/internal/wait"
 	"github.com/gabion-storage/gabion/nbd/internal/alive"
-	"github.com/gabion-storage/gabion/server/block"
-	"github.com/gabion-storage/gabion/server/fault"
-	"github.com/gabion-storage/gabion/server/socket"
 )
 
 // Config configures a Manager. Zero durations and numbers select the defaults.
@@ -30,7 +30,7 @@ type Config struct {
 	Metadata Metadata
 	Log      *slog.Logger
 	Faults   *fault.Set // may be nil
-	// TLS secures the devices' connections; see PlainNBDPolicy. Nil means that new devices are
+	// TLS secures the devices' connections; see socket.PlainNBDPolicy. Nil means that new devices are
 	// plain. ClientTLS must not wait for the network.
 	TLS socket.DialPolicy
 

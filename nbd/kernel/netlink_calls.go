@@ -6,7 +6,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // watchdog is how long a netlink call may take before its device's sockets are destroyed.

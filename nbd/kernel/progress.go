@@ -7,8 +7,8 @@ import (
 	"slices"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/nbd/internal/alive"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 // This file decides when a device gives up its sockets; see "Slow or dead" in DESIGN.md.

@@ -11,10 +11,10 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/nbd/kernel"
 	"github.com/gabion-storage/gabion/nbd/kernel/kerneltest"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 // resumes bounds the stall of a patient device whose server stops responding.

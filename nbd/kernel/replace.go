@@ -4,7 +4,7 @@ import (
 	"context"
 	"time"
 
-	"github.com/gabion-storage/gabion/server/socket"
+	"github.com/gabion-storage/gabion/internal/socket"
 )
 
 const (

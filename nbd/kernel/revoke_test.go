@@ -8,9 +8,9 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/nbd/kernel"
 	"github.com/gabion-storage/gabion/nbd/kernel/kerneltest"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 // B077, H86: the attachment is revoked while the device is idle, in use, or mounted with pending

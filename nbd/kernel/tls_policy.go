@@ -4,17 +4,9 @@ import (
 	"crypto/tls"
 	"fmt"
 
-	"github.com/gabion-storage/gabion/server/block"
-	"github.com/gabion-storage/gabion/server/socket"
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/socket"
 )
-
-// PlainNBDPolicy is a Config.TLS that can return devices from TLS to plain connections. A nil
-// configuration alone does not do that, because a process that lacks its credentials has one too.
-type PlainNBDPolicy interface {
-	socket.DialPolicy
-	// PlainNBD reports whether the cluster's administrator has chosen plain NBD.
-	PlainNBD() bool
-}
 
 var errDowngrade = fmt.Errorf("%w: the device uses TLS, but this process has no credentials: restart it with --credentials",
 	block.ErrUnavailable)
@@ -33,7 +25,7 @@ func (m *Manager) policy() (p tlsPolicy) {
 	if m.cfg.TLS != nil {
 		p.config, p.err = m.cfg.TLS.ClientTLS()
 	}
-	if explicit, ok := m.cfg.TLS.(PlainNBDPolicy); ok {
+	if explicit, ok := m.cfg.TLS.(socket.PlainNBDPolicy); ok {
 		p.plainNBD = explicit.PlainNBD()
 	}
 	return p

@@ -11,11 +11,11 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"github.com/gabion-storage/gabion/internal/base/child"
-	"github.com/gabion-storage/gabion/internal/base/mountinfo"
-	"github.com/gabion-storage/gabion/internal/base/tool"
-	"github.com/gabion-storage/gabion/internal/base/wait"
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/child"
+	"github.com/gabion-storage/gabion/internal/mountinfo"
+	"github.com/gabion-storage/gabion/internal/tool"
+	"github.com/gabion-storage/gabion/internal/wait"
 )
 
 // Users implements Kernel. It sees the mounts of this namespace, and the processes whose

@@ -8,9 +8,9 @@ import (
 	"sync"
 	"time"
 
-	"github.com/gabion-storage/gabion/internal/base/wait"
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/wait"
 	"github.com/gabion-storage/gabion/nbd/internal/alive"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 const (

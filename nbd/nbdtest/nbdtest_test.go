@@ -3,8 +3,8 @@ package nbdtest_test
 import (
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/nbd/nbdtest"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 func TestMemoryConforms(t *testing.T) {

@@ -5,7 +5,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // Stream is a block.Stream without a connection. It allocates read buffers and tracks completions.

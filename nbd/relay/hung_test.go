@@ -7,9 +7,9 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/nbd/client"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 // The client's own server is the primary, and its disk hangs inside Submit. When it is deposed, the

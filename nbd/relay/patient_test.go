@@ -5,11 +5,11 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/nbd"
 	"github.com/gabion-storage/gabion/nbd/client"
 	"github.com/gabion-storage/gabion/nbd/internal/relaywire"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 // inTerm is a Device of a numbered session.

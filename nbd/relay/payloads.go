@@ -1,8 +1,8 @@
 package relay
 
 import (
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/nbd/internal/relaywire"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 // payloads frees the payloads of a patient client's writes while their replies cannot be read. See

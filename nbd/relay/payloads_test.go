@@ -11,10 +11,10 @@ import (
 
 	"github.com/pojntfx/go-nbd/pkg/protocol"
 
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/nbd/client"
 	"github.com/gabion-storage/gabion/nbd/wire"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 // A connection's memory holds two requests of this size in each direction.

@@ -12,6 +12,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/socket"
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/internal/testkit/loopback"
 	"github.com/gabion-storage/gabion/internal/testkit/tlstest"
@@ -20,8 +22,6 @@ import (
 	"github.com/gabion-storage/gabion/nbd/nbdtest"
 	"github.com/gabion-storage/gabion/nbd/relay"
 	"github.com/gabion-storage/gabion/nbd/wire"
-	"github.com/gabion-storage/gabion/server/block"
-	"github.com/gabion-storage/gabion/server/socket"
 )
 
 const (

@@ -7,13 +7,13 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/socket"
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/internal/testkit/tlstest"
 	"github.com/gabion-storage/gabion/nbd"
 	"github.com/gabion-storage/gabion/nbd/client"
 	"github.com/gabion-storage/gabion/nbd/relay"
-	"github.com/gabion-storage/gabion/server/block"
-	"github.com/gabion-storage/gabion/server/socket"
 )
 
 // The tests that depend on the state of the socket also pass with TLS on both hops.

@@ -7,8 +7,8 @@ import (
 	"fmt"
 	"net"
 
-	"github.com/gabion-storage/gabion/server/block"
-	"github.com/gabion-storage/gabion/server/socket"
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/socket"
 )
 
 // upstream is a connection to a primary. Deadlines, socket options, the half-close and the reset

@@ -7,7 +7,7 @@ import (
 	"os"
 	"time"
 
-	"github.com/gabion-storage/gabion/internal/base/tcpwatch"
+	"github.com/gabion-storage/gabion/internal/tcpwatch"
 	"github.com/gabion-storage/gabion/nbd/internal/alive"
 )
 

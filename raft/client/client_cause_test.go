@@ -17,12 +17,12 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/test/bufconn"
 
-	"github.com/gabion-storage/gabion/internal/base/wait"
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/internal/testkit/loopback"
+	"github.com/gabion-storage/gabion/internal/wait"
 	"github.com/gabion-storage/gabion/raft/internal/channel"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 // Metadata calls ignore HTTPS_PROXY. The client runs in a child process because Go reads the

@@ -9,7 +9,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/gabion-storage/gabion/internal/base/wait"
+	"github.com/gabion-storage/gabion/internal/wait"
 )
 
 const (

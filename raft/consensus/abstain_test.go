@@ -5,8 +5,8 @@ import (
 
 	hraft "github.com/hashicorp/raft"
 
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 // A stale candidate must not win with the vote of a blank server that has a former voter's name.

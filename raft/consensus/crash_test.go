@@ -17,8 +17,8 @@ import (
 
 	"github.com/hashicorp/raft-wal/metadb"
 
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 // victim is a server that applies as fast as it can, says what was

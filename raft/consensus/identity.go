@@ -8,9 +8,9 @@ import (
 	"os"
 	"path/filepath"
 
-	"github.com/gabion-storage/gabion/internal/base/atomicfile"
-	"github.com/gabion-storage/gabion/internal/base/filelock"
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/atomicfile"
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/filelock"
 )
 
 const (

@@ -8,7 +8,7 @@ import (
 
 	hraft "github.com/hashicorp/raft"
 
-	"github.com/gabion-storage/gabion/internal/base/wait"
+	"github.com/gabion-storage/gabion/internal/wait"
 )
 
 // Leadership is this node's view of who leads.

@@ -14,8 +14,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 var errNewer = fmt.Errorf("%w: command of level 9, this binary knows 1", block.ErrFormat)

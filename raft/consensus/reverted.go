@@ -5,7 +5,7 @@ import (
 
 	hraft "github.com/hashicorp/raft"
 
-	"github.com/gabion-storage/gabion/internal/base/wait"
+	"github.com/gabion-storage/gabion/internal/wait"
 )
 
 // A sole voter elects itself. If its directory is an older copy, from before other servers got

@@ -18,8 +18,8 @@ import (
 
 	hraft "github.com/hashicorp/raft"
 
-	"github.com/gabion-storage/gabion/internal/base/atomicfile"
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/atomicfile"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 const (

@@ -10,8 +10,8 @@ import (
 
 	hraft "github.com/hashicorp/raft"
 
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 // Supervisors restart failed servers. A start refused because only a damaged snapshot covers

@@ -10,8 +10,8 @@ import (
 
 	hraft "github.com/hashicorp/raft"
 
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 // A dial succeeds as soon as a starting server listens, and does not delay shutdown.

@@ -8,7 +8,7 @@ import (
 	"net"
 	"time"
 
-	"github.com/gabion-storage/gabion/server/socket"
+	"github.com/gabion-storage/gabion/internal/socket"
 )
 
 // plainPolicy admits every connection and offers no TLS. A node without a Guard uses it to bound the

@@ -8,10 +8,10 @@ import (
 
 	hraft "github.com/hashicorp/raft"
 
+	"github.com/gabion-storage/gabion/internal/socket"
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/internal/testkit/tlstest"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/server/socket"
 )
 
 // addGuard gives a node a policy that accepts TLS, but dials without it.

@@ -3,7 +3,7 @@ package metadata
 import (
 	"slices"
 
-	"github.com/gabion-storage/gabion/internal/eventlog"
+	"github.com/gabion-storage/gabion/raft/eventlog"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 

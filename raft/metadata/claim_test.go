@@ -4,8 +4,8 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 func claimNamed(name string) *metapb.Claim { return &metapb.Claim{Namespace: "shop", Name: name} }

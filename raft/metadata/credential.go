@@ -8,11 +8,11 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/gabion-storage/gabion/internal/base/detail"
-	"github.com/gabion-storage/gabion/internal/base/remedy"
-	"github.com/gabion-storage/gabion/internal/base/text"
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/detail"
+	"github.com/gabion-storage/gabion/internal/remedy"
+	"github.com/gabion-storage/gabion/internal/text"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 func byFingerprint(c *metapb.Credential, fingerprint []byte) int {

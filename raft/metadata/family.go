@@ -5,7 +5,7 @@ import (
 	"math"
 	"slices"
 
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // descent is an entry of the family index: a live snapshot or clone, under its ancestor.

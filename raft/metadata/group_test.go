@@ -7,9 +7,9 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 // groupLab has the volumes v1 and v2 with data on d1, and v3, which has no primary. The members of

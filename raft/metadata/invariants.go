@@ -10,8 +10,8 @@ import (
 	"github.com/benbjohnson/immutable"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 // Check returns an error that names the first invariant of DESIGN.md that a

@@ -4,8 +4,8 @@ import (
 	"iter"
 	"slices"
 
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 // Layout says where a volume's data is. Its messages belong to the View and must not be modified.

@@ -7,8 +7,8 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 // TestLoadsAgainstModel lets several loaders compete for a volume, while others try to use it and

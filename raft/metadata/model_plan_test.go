@@ -9,8 +9,8 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 // TestMovesAgainstModel keeps a few volumes open, so that plans, policy changes, snapshots and the

@@ -10,11 +10,11 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
-// This file has the commands of shared file systems. See internal/share/DESIGN.md.
+// This file has the commands of shared file systems. See csi/share/DESIGN.md.
 
 const (
 	maxShareClients = 256 // of a volume, revoking ones included

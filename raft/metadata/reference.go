@@ -3,8 +3,8 @@ package metadata
 import (
 	"slices"
 
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 // ServesResync reports whether a snapshot is the newest one of its source on a disk that has missed a

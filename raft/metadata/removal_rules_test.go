@@ -6,8 +6,8 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 // newReplicaLab has the volume v1, with run 0 on d1, d2 and d3. Disk d4 is a member without runs, and

@@ -6,8 +6,8 @@ import (
 	"slices"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 // OrphansKept is how long scheduled snapshots outlive their volume, so that a deletion by mistake

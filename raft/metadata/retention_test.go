@@ -6,8 +6,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 // scheduleSnapshots makes a volume keep one snapshot, and marks snapshots as those of its schedule.

@@ -5,8 +5,8 @@ import (
 	"fmt"
 	"iter"
 
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 // The types of events about reverts; see REVERTS.md.

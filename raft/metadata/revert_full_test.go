@@ -3,7 +3,7 @@ package metadata
 import (
 	"testing"
 
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 func TestRevertMarksAFullDiskOutOnlyIfTwoReplicasRemain(t *testing.T) {

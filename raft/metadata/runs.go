@@ -5,7 +5,7 @@ import (
 
 	"github.com/benbjohnson/immutable"
 
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // runs are the allocated runs of a volume. Set and Delete return a changed copy.

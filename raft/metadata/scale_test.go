@@ -5,8 +5,8 @@ import (
 	"io"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 // A few hundred commands allocate 100,000 extent groups while a snapshot taken halfway is blocked

@@ -13,8 +13,8 @@ import (
 
 	"github.com/cockroachdb/datadriven"
 
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 // TestScripts runs testdata/*.txt, one file per verb. Rewrite the answers with

@@ -6,9 +6,9 @@ import (
 
 	"github.com/benbjohnson/immutable"
 
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/raft/placement"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 // The orders of the trees.

@@ -9,9 +9,9 @@ import (
 
 	"github.com/benbjohnson/immutable"
 
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/raft/placement"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 // View is the whole state at one log index. It is immutable and safe for concurrent readers.

@@ -8,9 +8,9 @@ import (
 	"github.com/benbjohnson/immutable"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/raft/placement"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 // createVolume creates a volume, snapshot or clone. group is nil unless it is a member of one.

@@ -4,7 +4,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // ChangedRanges returns the ranges of a map in the API's form.

@@ -3,7 +3,7 @@ package metapb
 import (
 	"fmt"
 
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // EncryptionHeaderSize is the space that the LUKS2 header takes at the start of an encrypted volume.

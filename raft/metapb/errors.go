@@ -9,8 +9,8 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"github.com/gabion-storage/gabion/internal/base/detail"
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/detail"
 )
 
 // errorDomain marks the ErrorInfo detail of every error that the service itself returns. A status

@@ -13,14 +13,14 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 // TestEverySentinelHasARow reads the declarations of block, so that a sentinel
 // added there fails here until it has a row.
 func TestEverySentinelHasARow(t *testing.T) {
-	f, err := parser.ParseFile(token.NewFileSet(), "../../server/block/errors.go", nil, 0)
+	f, err := parser.ParseFile(token.NewFileSet(), "../../internal/block/errors.go", nil, 0)
 	testkit.Check(t, err)
 	texts := map[string]bool{}
 	for _, row := range table {

@@ -4,7 +4,7 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // The lifetimes of certificates and join tokens.

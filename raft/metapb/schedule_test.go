@@ -5,8 +5,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 // nextTimes maps what a user types to the first time after Friday, 2026-01-02 03:04 UTC, or to ""

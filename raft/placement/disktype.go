@@ -5,9 +5,9 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/gabion-storage/gabion/internal/base/text"
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/text"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 // maxNamedTypes bounds the list of disk types in a message.

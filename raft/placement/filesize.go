@@ -6,8 +6,8 @@ import (
 	"maps"
 	"slices"
 
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 // MaxFileSize is the largest image file that a disk can hold, in bytes. A disk that has not

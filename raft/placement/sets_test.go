@@ -6,8 +6,8 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 // Letters name nodes with one disk each: a and d are in one rack, b and e in the next, c and f in

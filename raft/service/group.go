@@ -7,10 +7,10 @@ import (
 	"fmt"
 	"sync"
 
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/internal/barrier"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 // CutGroup implements the API. It commits the group as pending, then waits for the sources'

@@ -4,10 +4,10 @@ import (
 	"errors"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 func preallocate(on bool) *metapb.Policy { return &metapb.Policy{Preallocate: &on} }

@@ -7,9 +7,9 @@ import (
 	"crypto/x509"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/socket"
 	"github.com/gabion-storage/gabion/raft/internal/access"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/server/socket"
 )
 
 // Authenticator identifies the callers of this server, and secures its calls to other servers.

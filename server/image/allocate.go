@@ -3,7 +3,7 @@ package image
 import (
 	"fmt"
 
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // Birth durably allocates every extent of the groups, zero-filled, at g, which must be the sealed

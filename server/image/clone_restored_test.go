@@ -3,8 +3,8 @@ package image
 import (
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 // A metadata service restored from a backup considers a clone pending, although it has since been

@@ -3,7 +3,7 @@ package image
 import (
 	"fmt"
 
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // Fill executes f and returns the blocks that it had to write; see block.Fill. relatives lists the

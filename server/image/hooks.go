@@ -1,6 +1,6 @@
 package image
 
-import "github.com/gabion-storage/gabion/server/block"
+import "github.com/gabion-storage/gabion/internal/block"
 
 // Hooks are a disk's calls to its owner. Each may be nil.
 type Hooks struct {

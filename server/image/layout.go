@@ -1,7 +1,7 @@
 package image
 
 import (
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/server/image/internal/index"
 	"github.com/gabion-storage/gabion/server/image/internal/volume"
 	"github.com/gabion-storage/gabion/server/vfs"

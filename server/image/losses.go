@@ -1,6 +1,6 @@
 package image
 
-import "github.com/gabion-storage/gabion/server/block"
+import "github.com/gabion-storage/gabion/internal/block"
 
 // Damaged lists, in order, the regions in which the disk has found bad blocks that no primary has
 // inspected since.

@@ -3,7 +3,7 @@ package image
 import (
 	"fmt"
 
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // Arrive durably allocates the extent groups as migration targets, zero-filled, at g, which must be

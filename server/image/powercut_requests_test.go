@@ -3,8 +3,8 @@ package image
 import (
 	"math/rand/v2"
 
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 // This file has the operations of a world that can run concurrently.

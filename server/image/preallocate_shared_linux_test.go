@@ -4,9 +4,9 @@ import (
 	"testing"
 	"time"
 
-	fillmark "github.com/gabion-storage/gabion/internal/base/fill"
+	"github.com/gabion-storage/gabion/internal/block"
+	fillmark "github.com/gabion-storage/gabion/internal/fill"
 	"github.com/gabion-storage/gabion/internal/testkit"
-	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image/internal/upkeep"
 )
 

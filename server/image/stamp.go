@@ -1,6 +1,6 @@
 package image
 
-import "github.com/gabion-storage/gabion/server/block"
+import "github.com/gabion-storage/gabion/internal/block"
 
 // Stamp returns the highest stamp that was stored; see server/primary/STAMPS.md.
 func (i *Image) Stamp() block.Stamp { return i.handle.Index.Header().Stamp }

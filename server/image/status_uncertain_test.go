@@ -4,8 +4,8 @@ import (
 	"slices"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 // A scrub skips what Status calls a hole, so a hole whose checksum is in doubt must not be one.

@@ -6,8 +6,8 @@ import (
 	"sync"
 	"time"
 
-	"github.com/gabion-storage/gabion/server/block"
-	"github.com/gabion-storage/gabion/server/primary/internal/core"
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/server/primary/core"
 )
 
 // Admission control. When many volumes need the metadata service or a disk at once, they queue

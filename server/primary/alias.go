@@ -3,8 +3,8 @@ package primary
 import (
 	"time"
 
-	"github.com/gabion-storage/gabion/server/block"
-	"github.com/gabion-storage/gabion/server/primary/internal/core"
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/server/primary/core"
 )
 
 // These names are defined, and documented in full, in internal/core.

@@ -5,7 +5,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // Status implements block.Device. Like a read it waits for leases, but it waits neither for

@@ -5,10 +5,10 @@ import (
 	"errors"
 	"slices"
 
-	"github.com/gabion-storage/gabion/internal/equalise"
-	"github.com/gabion-storage/gabion/internal/member"
-	"github.com/gabion-storage/gabion/server/block"
-	"github.com/gabion-storage/gabion/server/primary/internal/core"
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/server/primary/core"
+	"github.com/gabion-storage/gabion/server/primary/equalise"
+	"github.com/gabion-storage/gabion/server/replica/member"
 )
 
 // CheckCall is one call to a replica that a Checker needs.

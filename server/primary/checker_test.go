@@ -3,9 +3,9 @@ package primary
 import (
 	"testing"
 
-	"github.com/gabion-storage/gabion/internal/member"
-	"github.com/gabion-storage/gabion/server/block"
-	"github.com/gabion-storage/gabion/server/primary/internal/core"
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/server/primary/core"
+	"github.com/gabion-storage/gabion/server/replica/member"
 )
 
 // A failed step reports a block as accepted only if its replica has taken the verdict. A retry does not

@@ -9,8 +9,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 // Clients write a number to one block and then to another. A clone has every write acknowledged

@@ -6,10 +6,10 @@ import (
 	"fmt"
 	"sync"
 
-	"github.com/gabion-storage/gabion/internal/base/wait"
-	"github.com/gabion-storage/gabion/internal/member"
-	"github.com/gabion-storage/gabion/server/block"
-	"github.com/gabion-storage/gabion/server/primary/internal/core"
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/wait"
+	"github.com/gabion-storage/gabion/server/primary/core"
+	"github.com/gabion-storage/gabion/server/replica/member"
 )
 
 // checkIdle wakes drain if no request is running; mu is held.

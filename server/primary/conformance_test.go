@@ -4,9 +4,9 @@ import (
 	"fmt"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/nbd/nbdtest"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 // TestConformance covers a flush volume on a disk that completes all I/O inline, and a

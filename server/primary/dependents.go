@@ -3,7 +3,7 @@ package primary
 import (
 	"slices"
 
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // Dependents returns the open volumes whose requests may wait for a disk: they use a replica on it,

@@ -5,10 +5,10 @@ import (
 	"sync"
 	"sync/atomic"
 
-	"github.com/gabion-storage/gabion/internal/base/round"
-	"github.com/gabion-storage/gabion/server/block"
-	"github.com/gabion-storage/gabion/server/clock"
-	"github.com/gabion-storage/gabion/server/primary/internal/core"
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/clock"
+	"github.com/gabion-storage/gabion/internal/round"
+	"github.com/gabion-storage/gabion/server/primary/core"
 )
 
 // device is one stream's handle on a volume. It implements block.Device.

@@ -8,8 +8,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 // fillingReplicas makes the replicas of a rig Fillers, and counts the calls of repairs.

@@ -4,7 +4,7 @@ import (
 	"context"
 	"time"
 
-	"github.com/gabion-storage/gabion/internal/base/wait"
+	"github.com/gabion-storage/gabion/internal/wait"
 )
 
 // briefWait bounds the waits of a new connection for a pending ConfirmSize, and of BLOCK_STATUS for

@@ -4,8 +4,8 @@ import (
 	"context"
 	"fmt"
 
-	"github.com/gabion-storage/gabion/server/block"
-	"github.com/gabion-storage/gabion/server/primary/internal/core"
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/server/primary/core"
 )
 
 // Serves reports whether a volume is open on this server and is not being closed or handed over.

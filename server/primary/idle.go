@@ -4,8 +4,8 @@ import (
 	"context"
 	"errors"
 
-	"github.com/gabion-storage/gabion/server/block"
-	"github.com/gabion-storage/gabion/server/primary/internal/core"
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/server/primary/core"
 )
 
 // dormancy is the state of a volume that was closed as idle.

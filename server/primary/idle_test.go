@@ -7,8 +7,8 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/gabion-storage/gabion/server/clock"
-	"github.com/gabion-storage/gabion/server/primary/internal/core"
+	"github.com/gabion-storage/gabion/internal/clock"
+	"github.com/gabion-storage/gabion/server/primary/core"
 )
 
 // A client connects after the core has decided to close, but before the manager knows.

@@ -3,9 +3,9 @@ package primary
 import (
 	"sync"
 
-	"github.com/gabion-storage/gabion/internal/iosched"
-	"github.com/gabion-storage/gabion/internal/member"
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/server/iosched"
+	"github.com/gabion-storage/gabion/server/replica/member"
 )
 
 // lane is the driver's state for one replica. It starts the replica's IOs and syncs, and reports

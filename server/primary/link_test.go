@@ -12,8 +12,8 @@ import (
 
 	"google.golang.org/grpc/test/bufconn"
 
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
-	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/replica/link"
 )
 

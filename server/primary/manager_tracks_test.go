@@ -4,7 +4,7 @@ import (
 	"testing"
 	"testing/synctest"
 
-	"github.com/gabion-storage/gabion/server/primary/internal/core"
+	"github.com/gabion-storage/gabion/server/primary/core"
 )
 
 // A volume is tracked while it is open or closed as idle, until it has another primary.

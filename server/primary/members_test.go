@@ -9,9 +9,9 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/nbd/nbdtest"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 // newMembersRig returns a rig whose volume has three replicas, two of them remote.

@@ -3,8 +3,8 @@ package primary
 import (
 	"context"
 
-	"github.com/gabion-storage/gabion/server/block"
-	"github.com/gabion-storage/gabion/server/primary/internal/core"
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/server/primary/core"
 )
 
 // maxSnapshotsPerTarget keeps snapshots that yield on one disk from holding all of a server's slots.

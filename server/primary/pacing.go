@@ -7,9 +7,9 @@ import (
 	"sync"
 	"time"
 
-	"github.com/gabion-storage/gabion/server/block"
-	"github.com/gabion-storage/gabion/server/clock"
-	"github.com/gabion-storage/gabion/server/primary/internal/core"
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/clock"
+	"github.com/gabion-storage/gabion/server/primary/core"
 	"github.com/gabion-storage/gabion/server/primary/internal/pace"
 )
 

@@ -1,6 +1,6 @@
 package primary
 
-import "github.com/gabion-storage/gabion/internal/member"
+import "github.com/gabion-storage/gabion/server/replica/member"
 
 // The driver's part in telling slow replicas from dead ones: it passes on what the members observe,
 // and which calls wait for them. The core decides. See "Slow or dead" in LOAD.md.

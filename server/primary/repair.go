@@ -5,11 +5,11 @@ import (
 	"sync"
 	"time"
 
-	"github.com/gabion-storage/gabion/internal/equalise"
-	"github.com/gabion-storage/gabion/internal/member"
-	"github.com/gabion-storage/gabion/server/block"
-	"github.com/gabion-storage/gabion/server/primary/internal/core"
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/server/primary/core"
+	"github.com/gabion-storage/gabion/server/primary/equalise"
 	"github.com/gabion-storage/gabion/server/primary/internal/pace"
+	"github.com/gabion-storage/gabion/server/replica/member"
 )
 
 // repairBuffers holds buffers of core.RepairStep bytes.

@@ -3,8 +3,8 @@ package primary
 import (
 	"testing"
 
-	"github.com/gabion-storage/gabion/internal/base/round"
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/round"
 )
 
 func (c *client) writeIn(in *round.Round, value byte) {

@@ -15,9 +15,9 @@ import (
 	"testing"
 	"time"
 
-	"github.com/gabion-storage/gabion/internal/equalise"
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/primary/equalise"
 )
 
 var rewrite = flag.Bool("rewrite", false, "write the scripts' output into testdata; look at the diff")

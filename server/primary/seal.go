@@ -5,9 +5,9 @@ import (
 	"errors"
 	"slices"
 
-	"github.com/gabion-storage/gabion/internal/base/faultpoint"
-	"github.com/gabion-storage/gabion/internal/member"
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/faultpoint"
+	"github.com/gabion-storage/gabion/server/replica/member"
 )
 
 // sealCall is a SealCopy that has left the disk's queue. The volume's mu guards it.

@@ -4,8 +4,8 @@ import (
 	"context"
 	"sync"
 
-	"github.com/gabion-storage/gabion/server/block"
-	"github.com/gabion-storage/gabion/server/primary/internal/core"
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/server/primary/core"
 )
 
 // surveyEntries limits the descriptors that a survey asks for at a time.

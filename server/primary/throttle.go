@@ -3,9 +3,9 @@ package primary
 import (
 	"time"
 
-	"github.com/gabion-storage/gabion/internal/member"
-	"github.com/gabion-storage/gabion/server/block"
-	"github.com/gabion-storage/gabion/server/clock"
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/clock"
+	"github.com/gabion-storage/gabion/server/replica/member"
 )
 
 // minAlarm is the shortest wait for held requests. At high limits, each alarm starts a batch.

@@ -3,8 +3,8 @@ package primary
 import (
 	"sync"
 
-	"github.com/gabion-storage/gabion/internal/base/latency"
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/latency"
 )
 
 // This file times the replicas' writes and syncs. See LATENCY.md.

@@ -6,10 +6,10 @@ import (
 	"sync"
 	"time"
 
-	"github.com/gabion-storage/gabion/internal/iosched"
-	"github.com/gabion-storage/gabion/internal/member"
-	"github.com/gabion-storage/gabion/server/block"
-	"github.com/gabion-storage/gabion/server/clock"
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/clock"
+	"github.com/gabion-storage/gabion/server/iosched"
+	"github.com/gabion-storage/gabion/server/replica/member"
 )
 
 // volume drives one Core. It owns the core's lock and executes its requests and actions. No code

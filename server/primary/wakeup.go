@@ -1,6 +1,6 @@
 package primary
 
-import "github.com/gabion-storage/gabion/server/primary/internal/core"
+import "github.com/gabion-storage/gabion/server/primary/core"
 
 // A volume that was quiet needs admission for its first request. Otherwise a request to each of a
 // thousand volumes makes several thousand goroutines runnable at once, and Raft's heartbeats wait

@@ -5,8 +5,8 @@ import (
 	"errors"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 // withoutStanding is a Registry whose Standing fails.

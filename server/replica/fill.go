@@ -1,6 +1,6 @@
 package replica
 
-import "github.com/gabion-storage/gabion/server/block"
+import "github.com/gabion-storage/gabion/internal/block"
 
 // Fill gives a range of a replica that is not in sync its content, sharing blocks with the volume's
 // relatives on this disk; see image.Image.Fill.

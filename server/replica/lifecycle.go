@@ -6,7 +6,7 @@ import (
 	"fmt"
 	"slices"
 
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // Prepare checks a directory as Open would, formats it if it is empty, and returns its disk's id.

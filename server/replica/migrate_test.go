@@ -5,7 +5,7 @@ import (
 	"slices"
 	"testing"
 
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // unsettled seals c again and checks which extent groups it reports as unsettled.

@@ -4,8 +4,8 @@ import (
 	"context"
 	"time"
 
-	"github.com/gabion-storage/gabion/internal/base/latency"
-	"github.com/gabion-storage/gabion/internal/base/wait"
+	"github.com/gabion-storage/gabion/internal/latency"
+	"github.com/gabion-storage/gabion/internal/wait"
 	"github.com/gabion-storage/gabion/server/image"
 	"github.com/gabion-storage/gabion/server/replica/internal/progress"
 	"github.com/gabion-storage/gabion/server/vfs"

@@ -3,7 +3,7 @@ package replica
 import (
 	"context"
 
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/server/image"
 )
 

@@ -3,8 +3,8 @@ package replica
 import (
 	"sync/atomic"
 
-	"github.com/gabion-storage/gabion/internal/base/latency"
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/latency"
 )
 
 // timing measures a disk: each sync and probe, and the first write after each tick of its prober.

@@ -1,7 +1,7 @@
 package vfs
 
 import (
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // OffsetCloner is a File that can share blocks which another file has at a different offset.

@@ -4,7 +4,7 @@ import (
 	"errors"
 	"syscall"
 
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // OpError describes a failed operation: its name, the file, the sentinel and the system's error.

@@ -7,9 +7,9 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/internal/testkit/loopdisk"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 func TestDurableWritesUseTheirOwnDescription(t *testing.T) {

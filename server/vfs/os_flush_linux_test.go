@@ -5,9 +5,9 @@ import (
 	"fmt"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/internal/testkit/slowdisk"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 // syncedFiles returns direct files with one block, which accept durable writes.

@@ -12,10 +12,10 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/internal/testkit/loopdisk"
 	"github.com/gabion-storage/gabion/internal/testkit/mountns"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 func TestMain(m *testing.M) { mountns.Main(m.Run) }

@@ -9,7 +9,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // ring executes asynchronous direct I/O with io_submit(2). Blocking a thread for each operation

@@ -18,7 +18,7 @@ import (
 	"strings"
 	"unsafe"
 
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // ErrWouldBlock is returned unwrapped by TryReadAt and TryWriteAt, and passed to the completions of

@@ -7,8 +7,8 @@ import (
 	"strings"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/nbd/client"
-	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/test/checker"
 )
 

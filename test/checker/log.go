@@ -7,7 +7,7 @@ import (
 	"slices"
 	"sync"
 
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // Log is the write log of one volume. Safe for concurrent use; a method call

@@ -9,8 +9,8 @@ import (
 	"sync"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 var volume = block.VolumeID{UUID: block.UUID{1, 2, 3}}

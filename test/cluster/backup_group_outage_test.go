@@ -10,7 +10,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/backup"
 	"github.com/gabion-storage/gabion/internal/testkit"
-	"github.com/gabion-storage/gabion/internal/view"
+	"github.com/gabion-storage/gabion/raft/view"
 	"github.com/gabion-storage/gabion/test/internal/rig"
 )
 

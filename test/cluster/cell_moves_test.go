@@ -13,9 +13,9 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/daemon"
 	"github.com/gabion-storage/gabion/internal/testkit"
-	"github.com/gabion-storage/gabion/server/block"
-	"github.com/gabion-storage/gabion/server/daemon"
 	"github.com/gabion-storage/gabion/test/cluster"
 )
 

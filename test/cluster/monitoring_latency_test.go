@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/testkit"
-	"github.com/gabion-storage/gabion/internal/view"
+	"github.com/gabion-storage/gabion/raft/view"
 	"github.com/gabion-storage/gabion/test/cluster"
 	"github.com/gabion-storage/gabion/test/internal/rig"
 )

@@ -20,8 +20,8 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
 
+	"github.com/gabion-storage/gabion/internal/daemon"
 	"github.com/gabion-storage/gabion/internal/testkit"
-	"github.com/gabion-storage/gabion/server/daemon"
 	"github.com/gabion-storage/gabion/test/cluster"
 )
 

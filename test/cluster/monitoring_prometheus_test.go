@@ -196,13 +196,13 @@ func (c *scraped) findNamedMetrics(t *testing.T) {
 	known = append(known, "gabion_cluster") // a label
 	// Only a plugin with kernel devices or NFS, or a cluster with a standby or a slow volume, reports these.
 	for metric, file := range map[string]string{
-		"device_health":              "cmd/internal/plugin/metrics.go",
-		"share_exporting":            "internal/share/health.go",
-		"share_exports_total":        "internal/share/health.go",
-		"share_health":               "internal/share/health.go",
-		"volume_wait_seconds":        "cmd/internal/storagenode/metrics_cluster.go",
-		"volume_standby_failing":     "cmd/internal/storagenode/metrics_cluster.go",
-		"volume_standby_lag_seconds": "cmd/internal/storagenode/metrics_cluster.go",
+		"device_health":              "csi/plugin/metrics.go",
+		"share_exporting":            "csi/share/health.go",
+		"share_exports_total":        "csi/share/health.go",
+		"share_health":               "csi/share/health.go",
+		"volume_wait_seconds":        "server/storagenode/metrics_cluster.go",
+		"volume_standby_failing":     "server/storagenode/metrics_cluster.go",
+		"volume_standby_lag_seconds": "server/storagenode/metrics_cluster.go",
 	} {
 		if regexp.MustCompile(`(Gauge|Counter)\("` + metric + `"`).MatchString(sourceFile(t, file)) {
 			known = append(known, "gabion_"+metric)

@@ -9,8 +9,8 @@ import (
 
 	csispec "github.com/container-storage-interface/spec/lib/go/csi"
 
-	"github.com/gabion-storage/gabion/cmd/adapt"
 	"github.com/gabion-storage/gabion/csi/controller"
+	"github.com/gabion-storage/gabion/csi/plugin/adapt"
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/nbd/client"
 	apiclient "github.com/gabion-storage/gabion/raft/client"

@@ -16,7 +16,7 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/gabion-storage/gabion/server/daemon"
+	"github.com/gabion-storage/gabion/internal/daemon"
 	"github.com/gabion-storage/gabion/test/netns"
 )
 

@@ -12,9 +12,9 @@ import (
 
 	csispec "github.com/container-storage-interface/spec/lib/go/csi"
 
-	"github.com/gabion-storage/gabion/cmd/adapt"
 	"github.com/gabion-storage/gabion/csi/controller"
 	"github.com/gabion-storage/gabion/csi/driver"
+	"github.com/gabion-storage/gabion/csi/plugin/adapt"
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"

@@ -15,14 +15,14 @@ import (
 	"google.golang.org/grpc/codes"
 	grpcstatus "google.golang.org/grpc/status"
 
-	"github.com/gabion-storage/gabion/cmd/adapt"
 	"github.com/gabion-storage/gabion/csi/controller"
+	"github.com/gabion-storage/gabion/csi/plugin/adapt"
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
-	"github.com/gabion-storage/gabion/internal/view"
 	nbdclient "github.com/gabion-storage/gabion/nbd/client"
 	apiclient "github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/raft/view"
 	"github.com/gabion-storage/gabion/test/cluster"
 	"github.com/gabion-storage/gabion/test/internal/rig"
 )

@@ -3,8 +3,8 @@ package cluster_test
 import (
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/socket"
 	"github.com/gabion-storage/gabion/internal/testkit"
-	"github.com/gabion-storage/gabion/server/socket"
 	"github.com/gabion-storage/gabion/test/cluster"
 )
 

@@ -82,7 +82,7 @@ func TestNewExports(t *testing.T) {
 func TestJSONTypes(t *testing.T) {
 	eachRelease(t, func(t *testing.T, released *build) {
 		describe := func(b *build) (shapes []surface.Shape) {
-			for _, p := range b.under(t, "cmd", "internal", "server/daemon") {
+			for _, p := range b.under(t, "cmd", "internal", "internal/daemon") {
 				shapes = append(shapes, surface.Shapes(p.TypesInfo)...)
 			}
 			if len(shapes) == 0 {

@@ -14,8 +14,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/gabion-storage/gabion/internal/base/wait"
 	"github.com/gabion-storage/gabion/internal/testkit"
+	"github.com/gabion-storage/gabion/internal/wait"
 	"github.com/gabion-storage/gabion/test/vm/host"
 )
 

@@ -102,7 +102,7 @@ func TestOutputOfRecoveryStatus(t *testing.T) {
 }
 
 // TestRetentionExample applies the page's rules to its example. TestRetentionOverTwoYears, in
-// internal/backup/schedule, holds the product to the same rules.
+// server/backup/schedule, holds the product to the same rules.
 func TestRetentionExample(t *testing.T) {
 	_, section, _ := strings.Cut(read(t, "docs/backups/schedules.md"), "\n### Tiers\n")
 	section, _, _ = strings.Cut(section, "\n## ")

@@ -7,7 +7,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/gabion-storage/gabion/internal/base/fill"
+	"github.com/gabion-storage/gabion/internal/fill"
 )
 
 func percent(fraction float64) string { return fmt.Sprintf("%.0f%%", 100*fraction) }
@@ -25,7 +25,7 @@ func TestCopiesOfTheHighWaterMark(t *testing.T) {
 	for file, want := range map[string]string{
 		"deploy/helm/gabion/files/alerts.yaml":    fmt.Sprintf("/ gabion_disk_capacity_bytes ) < %v for:", 1-fill.HighWater),
 		"deploy/helm/gabion/files/dashboard.json": "Above " + percent(fill.HighWater),
-		"internal/web/page/space.js":              fmt.Sprintf("highWater = %v;", fill.HighWater),
+		"cmd/internal/web/page/space.js":          fmt.Sprintf("highWater = %v;", fill.HighWater),
 	} {
 		if !strings.Contains(strings.Join(strings.Fields(read(t, file)), " "), want) {
 			t.Errorf("%s does not say %q", file, want)

@@ -6,7 +6,7 @@ import (
 	"fmt"
 	"net"
 
-	"github.com/gabion-storage/gabion/internal/base/namespace"
+	"github.com/gabion-storage/gabion/internal/namespace"
 )
 
 // Do runs f on a thread that is in the network namespace which a file stands for, such as

@@ -10,7 +10,7 @@ import (
 	"google.golang.org/grpc/codes"
 
 	"github.com/gabion-storage/gabion/internal/testkit"
-	"github.com/gabion-storage/gabion/internal/view"
+	"github.com/gabion-storage/gabion/raft/view"
 )
 
 // ofOrders returns a request for the claim shop/orders.

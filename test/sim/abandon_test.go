@@ -5,7 +5,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/gabion-storage/gabion/internal/resend"
+	"github.com/gabion-storage/gabion/nbd/resend"
 )
 
 // These tests are about plain clients that continue on a new connection; see "Abandoned connections"

@@ -4,12 +4,12 @@ import (
 	"context"
 	"time"
 
-	"github.com/gabion-storage/gabion/cmd/adapt"
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/image"
 	"github.com/gabion-storage/gabion/server/primary"
+	"github.com/gabion-storage/gabion/server/storagenode/adapt"
 )
 
 // The driver's part in checks and scrubs, and the store's background work on checksums.

@@ -5,8 +5,8 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/primary"
 	"github.com/gabion-storage/gabion/test/checker"
 )

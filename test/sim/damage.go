@@ -6,8 +6,8 @@ import (
 	"io"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/primary"
 	"github.com/gabion-storage/gabion/server/vfs"
 )

@@ -6,10 +6,10 @@ import (
 
 	"google.golang.org/grpc"
 
-	"github.com/gabion-storage/gabion/cmd/adapt"
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/primary"
+	"github.com/gabion-storage/gabion/server/storagenode/adapt"
 )
 
 // cutGroup requests a group snapshot without waiting. It returns a sim for each member, or nil if

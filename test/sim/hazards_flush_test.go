@@ -5,7 +5,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // The hazards of flushes, durability and the losses that a takeover must report.

@@ -6,7 +6,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // The hazards of resync: writes that a replica missed, and writes that arrive while it resyncs.

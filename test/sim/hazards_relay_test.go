@@ -5,7 +5,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 var relayedFlag = flag.Bool("relayed", false, "make the client of every random run a plain one behind a relay")

@@ -5,7 +5,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // TestB158OneSlowMember: writes wait for a slow replica. A stalled replica is marked out after the

@@ -4,8 +4,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 // The hazards of a deposed primary that is still running. n1 stays connected to it and reads; n2 is

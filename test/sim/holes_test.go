@@ -5,7 +5,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // Scrubs, moves, full resyncs and drops skip holes, but no block that matters.

@@ -8,10 +8,10 @@ import (
 	"slices"
 	"time"
 
-	"github.com/gabion-storage/gabion/cmd/adapt"
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/server/image"
 	"github.com/gabion-storage/gabion/server/replica"
+	"github.com/gabion-storage/gabion/server/storagenode/adapt"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
 )
 

@@ -7,14 +7,14 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/gabion-storage/gabion/cmd/adapt"
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/raft/placement"
 	"github.com/gabion-storage/gabion/raft/service"
 	"github.com/gabion-storage/gabion/raft/service/servicetest"
-	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/primary"
+	"github.com/gabion-storage/gabion/server/storagenode/adapt"
 )
 
 // leader is the unreplicated state of the metadata leader. It lasts for one term.

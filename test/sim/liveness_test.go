@@ -6,7 +6,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // The liveness checks. In TestRandom every fault ends, and a client that times out takes its

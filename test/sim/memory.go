@@ -1,7 +1,7 @@
 package sim
 
 import (
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/server/primary"
 )
 

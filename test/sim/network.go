@@ -5,7 +5,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // network holds the cluster's nodes and the routes between them. A primary reaches remote replicas

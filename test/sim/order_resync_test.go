@@ -5,8 +5,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/gabion-storage/gabion/internal/copyorder"
 	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/storagenode/copyorder"
 )
 
 // The source is out on a disk, where its snapshots still count as in sync.

@@ -7,8 +7,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 // A deleted volume gives up replicas without its primary; see raft/metadata/UNDELETE.md.

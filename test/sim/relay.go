@@ -4,8 +4,8 @@ import (
 	"slices"
 	"time"
 
-	"github.com/gabion-storage/gabion/internal/resend"
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/nbd/resend"
 )
 
 // relay models a plain client's TCP connection, and the server that holds it. A device with a relay

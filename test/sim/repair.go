@@ -5,10 +5,10 @@ import (
 	"math/bits"
 	"time"
 
-	"github.com/gabion-storage/gabion/internal/equalise"
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/metadata"
-	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/primary"
+	"github.com/gabion-storage/gabion/server/primary/equalise"
 )
 
 // This file schedules the calls of the production repair code.

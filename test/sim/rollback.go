@@ -5,10 +5,10 @@ import (
 	"maps"
 	"slices"
 
-	"github.com/gabion-storage/gabion/cmd/adapt"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/primary"
+	"github.com/gabion-storage/gabion/server/storagenode/adapt"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
 )
 

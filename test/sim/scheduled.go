@@ -3,8 +3,8 @@ package sim
 import (
 	"context"
 
-	"github.com/gabion-storage/gabion/internal/iosched"
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/server/iosched"
 	"github.com/gabion-storage/gabion/server/replica"
 )
 

@@ -6,8 +6,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 // Snapshots are copied and scrubbed by their differences; see server/primary/FAMILIES.md.

@@ -3,9 +3,9 @@ package sim
 import (
 	"math/rand/v2"
 
-	"github.com/gabion-storage/gabion/cmd/adapt"
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/storagenode/adapt"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 

@@ -3,7 +3,7 @@ package sim
 import (
 	"slices"
 
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/server/primary"
 )
 

@@ -4,9 +4,9 @@ import (
 	"context"
 	"slices"
 
-	"github.com/gabion-storage/gabion/internal/lineage"
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/server/primary"
+	"github.com/gabion-storage/gabion/server/storagenode/lineage"
 )
 
 // survey runs the production survey.

@@ -6,14 +6,14 @@ import (
 	"iter"
 	"strings"
 
-	"github.com/gabion-storage/gabion/cmd/adapt"
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/primary"
+	"github.com/gabion-storage/gabion/server/storagenode/adapt"
 )
 
-// The simulator converts between metadata and primary types with cmd/adapt, as a server does, but
+// The simulator converts between metadata and primary types with server/storagenode/adapt, as a server does, but
 // without gRPC. The state machine has validated every id, so an invalid one is a bug.
 
 func mustUUID(s string) block.UUID {

@@ -6,10 +6,10 @@ import (
 	"slices"
 	"time"
 
-	"github.com/gabion-storage/gabion/internal/copyorder"
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/metadata"
-	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/server/primary"
+	"github.com/gabion-storage/gabion/server/storagenode/copyorder"
 )
 
 // volume drives one core as the production I/O driver does. It runs the core's operations and

@@ -5,9 +5,9 @@ import (
 	"slices"
 	"time"
 
-	"github.com/gabion-storage/gabion/internal/resend"
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/nbd/resend"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 // owner is the volume's consumer in a random run. It keeps requests in flight, recreates its device

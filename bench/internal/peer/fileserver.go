@@ -10,7 +10,7 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/gabion-storage/gabion/server/daemon"
+	"github.com/gabion-storage/gabion/internal/daemon"
 )
 
 // fileServer is the common part of the NBD servers that export one file per process.

@@ -12,8 +12,8 @@ import (
 
 	"go.uber.org/goleak"
 
-	"github.com/gabion-storage/gabion/csi/fence"
 	"github.com/gabion-storage/gabion/csi/kube"
+	"github.com/gabion-storage/gabion/csi/kube/fence"
 	"github.com/gabion-storage/gabion/csi/kube/kubetest"
 	"github.com/gabion-storage/gabion/internal/testkit"
 	nbd "github.com/gabion-storage/gabion/nbd/client"

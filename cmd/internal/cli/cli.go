@@ -21,8 +21,8 @@ import (
 	"github.com/gabion-storage/gabion/cmd/internal/cli/recovery"
 	"github.com/gabion-storage/gabion/cmd/internal/cli/security"
 	"github.com/gabion-storage/gabion/cmd/internal/cli/volume"
+	"github.com/gabion-storage/gabion/internal/daemon"
 	"github.com/gabion-storage/gabion/internal/process"
-	"github.com/gabion-storage/gabion/server/daemon"
 )
 
 // Config is what the command line needs from the main package.

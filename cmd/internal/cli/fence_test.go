@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"fmt"
 	"net/http"
-	"path/filepath"
 	"slices"
 	"strings"
 	"testing"
@@ -13,15 +12,15 @@ import (
 	csispec "github.com/container-storage-interface/spec/lib/go/csi"
 	"go.uber.org/goleak"
 
-	"github.com/gabion-storage/gabion/cmd/internal/storagenode"
-	"github.com/gabion-storage/gabion/csi/fence"
 	"github.com/gabion-storage/gabion/csi/kube"
+	"github.com/gabion-storage/gabion/csi/kube/fence"
 	"github.com/gabion-storage/gabion/csi/kube/kubetest"
-	"github.com/gabion-storage/gabion/internal/process"
+	"github.com/gabion-storage/gabion/csi/kube/racklabel"
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/nbd/client"
 	raftclient "github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/storagenode"
 )
 
 // kubeNode is a Node object that has these volumes.
@@ -46,7 +45,7 @@ func TestFenceDeadNodes(t *testing.T) {
 	api.Put(kubeNode("k2", kube.True))
 	dir, ports := newServerDir(t)
 	r := start(t, dir, ports, func(c *storagenode.Config) {
-		c.Kube, c.KubeNode = process.Kube{ConfigFile: api.Config(t), RackLabel: zone}, "k2"
+		c.Kube, c.KubeNode = racklabel.Options{ConfigFile: api.Config(t), RackLabel: zone}, "k2"
 	})
 	if out := r.gabion(t, "node", "list"); !strings.Contains(out, "r7") {
 		t.Errorf("the server is in another rack than its node:\n%s", out)

@@ -10,9 +10,9 @@ import (
 
 	"go.uber.org/goleak"
 
-	"github.com/gabion-storage/gabion/cmd/internal/plugin"
+	"github.com/gabion-storage/gabion/csi/plugin"
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/nbd/kernel"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 // hungKernel is a kernel whose nbd driver is hung. Check blocks until it receives from answer.

@@ -19,12 +19,12 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 	registerapi "k8s.io/kubelet/pkg/apis/pluginregistration/v1"
 
-	"github.com/gabion-storage/gabion/cmd/internal/plugin"
 	"github.com/gabion-storage/gabion/csi/kube"
 	"github.com/gabion-storage/gabion/csi/kube/kubetest"
+	"github.com/gabion-storage/gabion/csi/plugin"
+	"github.com/gabion-storage/gabion/internal/daemon"
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/nbd/kernel/kerneltest"
-	"github.com/gabion-storage/gabion/server/daemon"
 )
 
 const zone = "topology.kubernetes.io/zone"

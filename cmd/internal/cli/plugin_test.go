@@ -19,10 +19,10 @@ import (
 
 	"github.com/gabion-storage/gabion/cmd/internal/cli/daemons"
 	"github.com/gabion-storage/gabion/cmd/internal/demo"
-	"github.com/gabion-storage/gabion/cmd/internal/plugin"
+	"github.com/gabion-storage/gabion/csi/plugin"
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/daemon"
 	"github.com/gabion-storage/gabion/internal/testkit"
-	"github.com/gabion-storage/gabion/server/block"
-	"github.com/gabion-storage/gabion/server/daemon"
 )
 
 // runningPlugin is a plugin inside the test process.

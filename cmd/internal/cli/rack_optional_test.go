@@ -11,10 +11,10 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
 
-	"github.com/gabion-storage/gabion/cmd/internal/plugin"
 	"github.com/gabion-storage/gabion/csi/driver"
 	"github.com/gabion-storage/gabion/csi/kube"
 	"github.com/gabion-storage/gabion/csi/kube/kubetest"
+	"github.com/gabion-storage/gabion/csi/plugin"
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/nbd/kernel/kerneltest"
 )

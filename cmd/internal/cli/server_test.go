@@ -17,11 +17,11 @@ import (
 
 	"github.com/gabion-storage/gabion/cmd/internal/cli/app"
 	"github.com/gabion-storage/gabion/cmd/internal/demo"
-	"github.com/gabion-storage/gabion/cmd/internal/storagenode"
+	"github.com/gabion-storage/gabion/internal/daemon"
 	"github.com/gabion-storage/gabion/internal/process"
 	"github.com/gabion-storage/gabion/internal/testkit"
 	nbd "github.com/gabion-storage/gabion/nbd/client"
-	"github.com/gabion-storage/gabion/server/daemon"
+	"github.com/gabion-storage/gabion/server/storagenode"
 )
 
 // runningServer is a server inside the test process.

@@ -4,9 +4,9 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/fault"
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/server/fault"
 )
 
 // H78: status must also work, and name the problem, when no leader can confirm a read.

@@ -17,8 +17,8 @@ import (
 	"github.com/gabion-storage/gabion/cmd/internal/support"
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/internal/testkit/loopback"
-	"github.com/gabion-storage/gabion/internal/view"
 	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/raft/view"
 )
 
 // unpack returns the files of a bundle by their names in its directory.

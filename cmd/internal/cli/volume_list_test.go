@@ -7,8 +7,8 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/gabion-storage/gabion/internal/view"
 	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/raft/view"
 )
 
 // withFourVolumes lists its volumes on two pages. Without health it behaves like an older leader.

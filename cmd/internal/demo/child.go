@@ -15,7 +15,7 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // child is a server process that the demo starts, kills and restarts.

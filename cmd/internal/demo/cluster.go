@@ -7,8 +7,8 @@ import (
 	"strconv"
 	"strings"
 
-	"github.com/gabion-storage/gabion/internal/view"
-	"github.com/gabion-storage/gabion/server/daemon"
+	"github.com/gabion-storage/gabion/internal/daemon"
+	"github.com/gabion-storage/gabion/raft/view"
 )
 
 // cluster is the demo's servers, each with one disk. The first bootstraps, and the last joins late.

@@ -11,8 +11,8 @@ import (
 	"sync"
 	"time"
 
-	"github.com/gabion-storage/gabion/internal/base/wait"
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/wait"
 )
 
 // killUnderLoad kills a server while overwriting the volume with the next round of the pattern, in

@@ -6,11 +6,11 @@ import (
 	"slices"
 	"time"
 
-	"github.com/gabion-storage/gabion/internal/base/wait"
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/wait"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/raft/placement"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 // moveTimeout bounds the move to the new server, which takes seconds on an idle machine.

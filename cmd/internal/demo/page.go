@@ -11,7 +11,7 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // page is the `gabion ui` that --keep leaves running.

@@ -7,8 +7,8 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/cmd/internal/progress"
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/process"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 // screen prints one line per step. On a terminal it adds colour and live progress.

@@ -10,8 +10,8 @@ import (
 	"strings"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/process"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 // Status is the outcome of a check.

@@ -9,7 +9,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/gabion-storage/gabion/csi/mount"
-	"github.com/gabion-storage/gabion/internal/base/cgroup"
+	"github.com/gabion-storage/gabion/internal/cgroup"
 	"github.com/gabion-storage/gabion/nbd/kernel"
 )
 

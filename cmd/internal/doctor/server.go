@@ -11,10 +11,10 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"github.com/gabion-storage/gabion/cmd/internal/hostcheck"
-	"github.com/gabion-storage/gabion/cmd/internal/rawdisk"
-	"github.com/gabion-storage/gabion/cmd/internal/storagenode"
+	"github.com/gabion-storage/gabion/server/hostcheck"
 	"github.com/gabion-storage/gabion/server/image"
+	"github.com/gabion-storage/gabion/server/rawdisk"
+	"github.com/gabion-storage/gabion/server/storagenode"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 

@@ -10,7 +10,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // maxMetrics bounds the answer of one process.

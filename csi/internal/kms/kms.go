@@ -1,5 +1,5 @@
 // Package kms holds what the CSI services share about volumes whose key a key service wraps.
-// internal/security/luks/DESIGN.md describes them.
+// csi/luks/DESIGN.md describes them.
 package kms
 
 import (

@@ -9,7 +9,7 @@ import (
 
 	"github.com/gabion-storage/gabion/csi/mount"
 	"github.com/gabion-storage/gabion/csi/node"
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // Host is one machine. Safe for concurrent use.

@@ -6,7 +6,7 @@ import (
 	"sync"
 
 	"github.com/gabion-storage/gabion/csi/node"
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // Volumes is an in-memory metadata service that holds one node's attachments.

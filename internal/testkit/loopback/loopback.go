@@ -9,8 +9,8 @@ import (
 	"net"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/daemon"
 	"github.com/gabion-storage/gabion/internal/testkit"
-	"github.com/gabion-storage/gabion/server/daemon"
 )
 
 // Address reserves an address until the process exits. It refuses connections unless the test

@@ -15,7 +15,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // The roles of the data plane.

@@ -1,6 +1,6 @@
 package relaywire
 
-import "github.com/gabion-storage/gabion/server/block"
+import "github.com/gabion-storage/gabion/internal/block"
 
 // Stream is what a relay needs of its client's connection, beyond a block.Stream.
 type Stream interface {

@@ -7,8 +7,8 @@ import (
 	"sync"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/nbd/kernel"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 // Metadata is a kernel.Metadata.

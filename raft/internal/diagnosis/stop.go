@@ -4,8 +4,8 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/gabion-storage/gabion/internal/base/remedy"
-	"github.com/gabion-storage/gabion/internal/base/text"
+	"github.com/gabion-storage/gabion/internal/remedy"
+	"github.com/gabion-storage/gabion/internal/text"
 	"github.com/gabion-storage/gabion/raft/internal/planner"
 	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/internal/redundancy"

@@ -5,9 +5,9 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 // This file makes a dead node one condition of a volume, although the failure detector, the

@@ -6,9 +6,9 @@ import (
 	"slices"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 // history is what happens to a volume after its metadata was saved. The content of an extent group

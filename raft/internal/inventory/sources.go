@@ -5,10 +5,10 @@ import (
 	"maps"
 	"slices"
 
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/raft/placement"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 // group is the decision about one extent group.

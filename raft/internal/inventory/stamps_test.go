@@ -4,9 +4,9 @@ import (
 	"slices"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 func TestRecoveryDistrustsRolledBackDisks(t *testing.T) {

@@ -10,10 +10,10 @@ import (
 	"sync"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 const (
@@ -32,7 +32,7 @@ const (
 )
 
 // Exporters chooses the node that exports each shared file system, and replaces it when it fails.
-// See internal/share/DESIGN.md. It is safe for concurrent use.
+// See csi/share/DESIGN.md. It is safe for concurrent use.
 type Exporters struct {
 	Env
 	// Revoke ends an attachment, and waits until the primary has confirmed that.

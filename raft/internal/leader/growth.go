@@ -6,11 +6,11 @@ import (
 	"sync"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/raft/placement"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 // uncommittedFor is how long a first placement counts if its primary does not commit it.

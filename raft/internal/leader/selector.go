@@ -8,13 +8,13 @@ import (
 	"strconv"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/internal/liveness"
 	"github.com/gabion-storage/gabion/raft/internal/primaries"
 	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/raft/placement"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 // Selector chooses and grants the primaries of volumes. See "Choosing the primary" in DESIGN.md.

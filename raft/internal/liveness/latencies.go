@@ -3,9 +3,9 @@ package liveness
 import (
 	"slices"
 
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 // slowness is what a node's last heartbeat says about latencies and waits. See "Latencies and waits"

@@ -4,7 +4,7 @@ import (
 	"cmp"
 	"slices"
 
-	"github.com/gabion-storage/gabion/internal/base/remedy"
+	"github.com/gabion-storage/gabion/internal/remedy"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/raft/placement"
 )

@@ -3,8 +3,8 @@ package planner
 import (
 	"slices"
 
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 // round is the working state of one call. Decisions iterate over its slices, never its maps, so

@@ -5,8 +5,8 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 // volume is a volume with allocated extent groups, during a round.

@@ -3,10 +3,10 @@ package query
 import (
 	"slices"
 
-	"github.com/gabion-storage/gabion/internal/base/text"
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/text"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 // DiskArgument names a disk in a suggested command: as NODE:DEVICE if Gabion formatted it and no

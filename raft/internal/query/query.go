@@ -7,11 +7,11 @@ import (
 	"iter"
 	"slices"
 
-	"github.com/gabion-storage/gabion/internal/base/text"
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/text"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/raft/placement"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 // Disk returns the disk with an id in text form, or nil.

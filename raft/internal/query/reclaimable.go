@@ -3,10 +3,10 @@ package query
 import (
 	"slices"
 
-	"github.com/gabion-storage/gabion/internal/base/remedy"
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/remedy"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 // Yields reports whether a volume gives way when there is no room for it, and so raises no warning.

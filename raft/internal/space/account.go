@@ -6,7 +6,7 @@ package space
 import (
 	"cmp"
 
-	"github.com/gabion-storage/gabion/internal/base/fill"
+	"github.com/gabion-storage/gabion/internal/fill"
 	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/raft/placement"

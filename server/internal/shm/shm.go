@@ -5,7 +5,7 @@
 package shm
 
 import (
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 

@@ -1,6 +1,6 @@
 package link
 
-import "github.com/gabion-storage/gabion/server/block"
+import "github.com/gabion-storage/gabion/internal/block"
 
 // This file sends the replies of finished jobs. One goroutine at a time does so, also for the jobs
 // that finish in the meantime.

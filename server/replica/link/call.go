@@ -6,7 +6,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // waiter is the Completion of a synchronous call.

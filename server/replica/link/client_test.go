@@ -11,9 +11,9 @@ import (
 	"sync"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/fault"
 	"github.com/gabion-storage/gabion/internal/testkit"
-	"github.com/gabion-storage/gabion/server/block"
-	"github.com/gabion-storage/gabion/server/fault"
 )
 
 // Every call arrives as it was made, and its answer comes back as it was given.

@@ -3,7 +3,7 @@ package link
 import (
 	"fmt"
 
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // The payloads other than data: arrays of fixed records; see DESIGN.md.

@@ -3,7 +3,7 @@ package link
 import (
 	"fmt"
 
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // control executes a request other than a read, a mutation or a sync. It may block indefinitely.

@@ -10,9 +10,9 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/gabion-storage/gabion/server/block"
-	"github.com/gabion-storage/gabion/server/buffer"
-	"github.com/gabion-storage/gabion/server/socket"
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/buffer"
+	"github.com/gabion-storage/gabion/internal/socket"
 )
 
 // Dialer connects to replicas on other nodes. The zero value is ready to use, and its Clients share

@@ -23,7 +23,7 @@ func TestEverySentinelHasARow(t *testing.T) {
 			t.Errorf("%v came back as %v", s.err, err)
 		}
 	}
-	file, err := parser.ParseFile(token.NewFileSet(), "../../block/errors.go", nil, 0)
+	file, err := parser.ParseFile(token.NewFileSet(), "../../../internal/block/errors.go", nil, 0)
 	testkit.Check(t, err)
 	found := 0
 	ast.Inspect(file, func(n ast.Node) bool {

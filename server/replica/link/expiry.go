@@ -3,7 +3,7 @@ package link
 import (
 	"context"
 
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // ExpireMarks is ClearMarks for equal replicas that are being written. The replica may keep the bits

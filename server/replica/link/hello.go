@@ -8,7 +8,7 @@ import (
 	"io"
 	"net"
 
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // Hello identifies a connection's replica, with the details needed to create a missing image.

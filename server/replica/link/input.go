@@ -5,9 +5,9 @@ import (
 	"net"
 	"sync/atomic"
 
-	"github.com/gabion-storage/gabion/server/buffer"
+	"github.com/gabion-storage/gabion/internal/buffer"
+	"github.com/gabion-storage/gabion/internal/socket"
 	"github.com/gabion-storage/gabion/server/internal/crc32c"
-	"github.com/gabion-storage/gabion/server/socket"
 )
 
 const (

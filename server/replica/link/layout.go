@@ -4,7 +4,7 @@ import (
 	"context"
 	"errors"
 
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // LayoutKeeper is a Copy that stores layout records. Its method has the meaning of that of

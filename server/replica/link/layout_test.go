@@ -9,8 +9,8 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 func (m *memCopy) StoreLayout(_ context.Context, g block.Generation, l *block.Layout) error {

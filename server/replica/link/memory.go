@@ -4,9 +4,9 @@ import (
 	"fmt"
 	"syscall"
 
-	"github.com/gabion-storage/gabion/internal/base/budget"
-	"github.com/gabion-storage/gabion/server/block"
-	"github.com/gabion-storage/gabion/server/buffer"
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/budget"
+	"github.com/gabion-storage/gabion/internal/buffer"
 )
 
 // This file is a link's use of the server's memory budget. See "Flow control" in DESIGN.md. Requests

@@ -9,10 +9,10 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/gabion-storage/gabion/internal/base/budget"
-	"github.com/gabion-storage/gabion/internal/iosched"
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/budget"
 	"github.com/gabion-storage/gabion/internal/testkit"
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/iosched"
 )
 
 const mib = 1 << 20

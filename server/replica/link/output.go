@@ -4,8 +4,8 @@ import (
 	"net"
 	"sync/atomic"
 
-	"github.com/gabion-storage/gabion/server/buffer"
-	"github.com/gabion-storage/gabion/server/socket"
+	"github.com/gabion-storage/gabion/internal/buffer"
+	"github.com/gabion-storage/gabion/internal/socket"
 )
 
 // output batches frames for one write. It copies headers and small payloads, and references large

@@ -9,8 +9,8 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/gabion-storage/gabion/internal/base/mtu"
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/mtu"
 )
 
 // See "Probes" in DESIGN.md.

@@ -5,7 +5,7 @@ import (
 	"fmt"
 	"io"
 
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // read is the reader goroutine. It delivers replies until the connection ends, and then fails the

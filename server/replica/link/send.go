@@ -1,6 +1,6 @@
 package link
 
-import "github.com/gabion-storage/gabion/server/socket"
+import "github.com/gabion-storage/gabion/internal/socket"
 
 // long reports whether an op's payload is sent by reference instead of copied into the batch.
 func (o *op) long() bool { return o.payload > smallSize }

@@ -9,13 +9,13 @@ import (
 	"sync"
 	"time"
 
-	"github.com/gabion-storage/gabion/internal/base/budget"
-	"github.com/gabion-storage/gabion/internal/base/wait"
-	"github.com/gabion-storage/gabion/internal/member"
-	"github.com/gabion-storage/gabion/server/block"
-	"github.com/gabion-storage/gabion/server/buffer"
-	"github.com/gabion-storage/gabion/server/fault"
-	"github.com/gabion-storage/gabion/server/socket"
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/budget"
+	"github.com/gabion-storage/gabion/internal/buffer"
+	"github.com/gabion-storage/gabion/internal/fault"
+	"github.com/gabion-storage/gabion/internal/socket"
+	"github.com/gabion-storage/gabion/internal/wait"
+	"github.com/gabion-storage/gabion/server/replica/member"
 )
 
 // Copy is a Server's interface to a replica. Its methods have the meaning of those in the primary's

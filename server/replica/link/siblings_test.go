@@ -9,8 +9,8 @@ import (
 	"slices"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 func (m *memCopy) Fetch(ctx context.Context, q block.Inspection, found []block.Inspected, data []byte) error {

@@ -3,7 +3,7 @@ package link
 import (
 	"context"
 
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 const stampSize = 8 // bytes

@@ -3,7 +3,7 @@ package link
 import (
 	"fmt"
 
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // A chained sync is sent together with a write, and begins when that write has ended. Each of the

@@ -7,8 +7,8 @@ import (
 	"fmt"
 	"net"
 
-	"github.com/gabion-storage/gabion/server/block"
-	"github.com/gabion-storage/gabion/server/socket"
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/socket"
 )
 
 // maxHandshakes limits a Dialer's concurrent TLS handshakes with one server. In a burst they finish

@@ -6,9 +6,9 @@ import (
 	"slices"
 	"sync"
 
-	"github.com/gabion-storage/gabion/internal/base/round"
-	"github.com/gabion-storage/gabion/internal/iosched"
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/round"
+	"github.com/gabion-storage/gabion/server/iosched"
 )
 
 // This file is the client's side of a trunk: a connection that carries the small requests of many

@@ -5,8 +5,8 @@ import (
 	"crypto/rand"
 	"time"
 
-	"github.com/gabion-storage/gabion/internal/base/round"
-	"github.com/gabion-storage/gabion/internal/base/wait"
+	"github.com/gabion-storage/gabion/internal/round"
+	"github.com/gabion-storage/gabion/internal/wait"
 )
 
 // This file is a link's use of a trunk. See TRUNKS.md.

@@ -3,7 +3,7 @@ package link
 import (
 	"fmt"
 
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // This file is the server's side of a trunk. See TRUNKS.md.

@@ -4,7 +4,7 @@ import (
 	"errors"
 	"time"
 
-	"github.com/gabion-storage/gabion/internal/iosched"
+	"github.com/gabion-storage/gabion/server/iosched"
 )
 
 // turn is one goroutine's time as the reader of a connection. That goroutine may wait for the disk,

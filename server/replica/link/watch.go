@@ -4,7 +4,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/gabion-storage/gabion/internal/base/tcpwatch"
+	"github.com/gabion-storage/gabion/internal/tcpwatch"
 )
 
 // The client's watchdog. See "Failure detection" in DESIGN.md.

@@ -4,7 +4,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/gabion-storage/gabion/internal/base/tcpwatch"
+	"github.com/gabion-storage/gabion/internal/tcpwatch"
 	"github.com/gabion-storage/gabion/internal/testkit"
 )
 

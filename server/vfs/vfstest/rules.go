@@ -8,7 +8,7 @@ import (
 	"strings"
 	"sync"
 
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 

@@ -9,9 +9,9 @@ import (
 	"strings"
 	"time"
 
-	"github.com/gabion-storage/gabion/internal/apiclient"
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/raft/apiclient"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 // Levels of a disk, as fractions of its capacity. They are the test's own, so that a change of the

@@ -82,11 +82,11 @@ func TestChangesSelect(t *testing.T) {
 	for file, want := range map[string]string{
 		"server/replica/link/conn.go":         "race:server/replica/link faults",
 		"server/image/internal/chain/save.go": "race:server/image+server/image/internal/chain power",
-		"internal/base/round/round.go":        "race:nbd+server/replica/link",
+		"internal/round/round.go":             "race:nbd+server/replica/link",
 		"raft/internal/liveness/nodes.go":     "race:raft/service",
 		"raft/metadata/view.go":               "race:raft/service",
 		"raft/internal/diagnosis/stop.go":     "space",
-		"cmd/internal/eviction/guard.go":      "kube",
+		"csi/kube/eviction/guard.go":          "kube",
 		"test/cluster/space_vacate_test.go":   "space:TestVacateWithoutASpare",
 		"test/cluster/space_rig_test.go":      "space",
 		"test/cluster/power_test.go":          "power:TestPowerOfPrimary",

@@ -8,7 +8,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"github.com/gabion-storage/gabion/internal/base/blockstat"
+	"github.com/gabion-storage/gabion/internal/blockstat"
 	"github.com/gabion-storage/gabion/internal/testkit"
 )
 

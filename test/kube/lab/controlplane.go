@@ -19,7 +19,7 @@ import (
 	clientcmdapi "k8s.io/client-go/tools/clientcmd/api"
 	"k8s.io/client-go/util/cert"
 
-	"github.com/gabion-storage/gabion/server/daemon"
+	"github.com/gabion-storage/gabion/internal/daemon"
 )
 
 // ControlPlane is etcd, the API server, the controllers and the scheduler, all on loopback.

@@ -4,9 +4,9 @@ import (
 	"context"
 	"fmt"
 
-	"github.com/gabion-storage/gabion/cmd/adapt"
+	"github.com/gabion-storage/gabion/csi/plugin/adapt"
+	"github.com/gabion-storage/gabion/internal/block"
 	nbd "github.com/gabion-storage/gabion/nbd/client"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 // Open connects to a volume with a node's attachment, as its node plugin would. This lets a fake

@@ -15,10 +15,10 @@ import (
 	corev1 "k8s.io/api/core/v1"
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 
-	"github.com/gabion-storage/gabion/internal/base/wait"
-	"github.com/gabion-storage/gabion/internal/share/tunnel"
+	"github.com/gabion-storage/gabion/csi/share/tunnel"
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/wait"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/server/block"
 	"github.com/gabion-storage/gabion/test/kube/internal/nodelab"
 	"github.com/gabion-storage/gabion/test/kube/lab"
 )

@@ -8,8 +8,8 @@ import (
 	"path/filepath"
 	"strings"
 
-	"github.com/gabion-storage/gabion/internal/base/fsfeature"
-	"github.com/gabion-storage/gabion/internal/base/tool"
+	"github.com/gabion-storage/gabion/internal/fsfeature"
+	"github.com/gabion-storage/gabion/internal/tool"
 )
 
 // packages are installed on top of Debian's minimum: those of a storage node, and the scenarios'

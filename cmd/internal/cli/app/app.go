@@ -12,11 +12,11 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/gabion-storage/gabion/cmd/internal/plugin"
+	"github.com/gabion-storage/gabion/csi/plugin"
 	"github.com/gabion-storage/gabion/internal/process"
-	"github.com/gabion-storage/gabion/internal/security/credentials"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/raft/security/credentials"
 )
 
 // App is one run of the command line.

@@ -10,10 +10,10 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
-	"github.com/gabion-storage/gabion/internal/apiclient"
-	"github.com/gabion-storage/gabion/internal/view"
+	"github.com/gabion-storage/gabion/raft/apiclient"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/raft/view"
 )
 
 // FirstArgument offers nothing once there is an argument.

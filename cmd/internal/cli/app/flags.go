@@ -13,10 +13,10 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/gabion-storage/gabion/internal/backup"
-	"github.com/gabion-storage/gabion/internal/base/units"
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/process"
+	"github.com/gabion-storage/gabion/internal/units"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 // badFlag replaces the standard library's parse errors with a description of the accepted values.

@@ -7,13 +7,13 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/gabion-storage/gabion/internal/apiclient"
-	"github.com/gabion-storage/gabion/internal/base/text"
-	"github.com/gabion-storage/gabion/internal/view"
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/text"
+	"github.com/gabion-storage/gabion/raft/apiclient"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/raft/view"
 )
 
 // This file has what the commands for group snapshots and for their backups share.

@@ -10,14 +10,14 @@ import (
 	"strings"
 	"time"
 
-	"github.com/gabion-storage/gabion/internal/apiclient"
-	"github.com/gabion-storage/gabion/internal/base/text"
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/process"
-	"github.com/gabion-storage/gabion/internal/view"
+	"github.com/gabion-storage/gabion/internal/text"
+	"github.com/gabion-storage/gabion/raft/apiclient"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/raft/view"
 )
 
 // FindVolume resolves a name, an id or NAMESPACE/CLAIM to one volume, so that the caller can act on

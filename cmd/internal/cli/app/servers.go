@@ -16,10 +16,10 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/process"
-	"github.com/gabion-storage/gabion/internal/security/credentials"
-	"github.com/gabion-storage/gabion/internal/security/trust"
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/raft/security/credentials"
+	"github.com/gabion-storage/gabion/raft/security/trust"
 )
 
 const (

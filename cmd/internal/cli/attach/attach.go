@@ -15,15 +15,15 @@ import (
 
 	"github.com/gabion-storage/gabion/cmd/internal/cli/app"
 	"github.com/gabion-storage/gabion/cmd/internal/cli/security"
-	"github.com/gabion-storage/gabion/cmd/internal/plugin"
-	"github.com/gabion-storage/gabion/internal/apiclient"
-	"github.com/gabion-storage/gabion/internal/base/text"
+	"github.com/gabion-storage/gabion/csi/plugin"
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/daemon"
 	"github.com/gabion-storage/gabion/internal/process"
-	"github.com/gabion-storage/gabion/internal/view"
+	"github.com/gabion-storage/gabion/internal/text"
+	"github.com/gabion-storage/gabion/raft/apiclient"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/server/block"
-	"github.com/gabion-storage/gabion/server/daemon"
+	"github.com/gabion-storage/gabion/raft/view"
 )
 
 const attachHelp = `Attach a volume to a consumer (a client host) and print the NBD URI to connect

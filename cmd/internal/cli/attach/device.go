@@ -9,15 +9,15 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/gabion-storage/gabion/cmd/internal/cli/app"
-	"github.com/gabion-storage/gabion/cmd/internal/plugin"
+	"github.com/gabion-storage/gabion/csi/luks"
+	"github.com/gabion-storage/gabion/csi/plugin"
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/process"
-	"github.com/gabion-storage/gabion/internal/security/credentials"
-	"github.com/gabion-storage/gabion/internal/security/luks"
-	"github.com/gabion-storage/gabion/internal/view"
 	"github.com/gabion-storage/gabion/nbd/kernel"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/raft/security/credentials"
+	"github.com/gabion-storage/gabion/raft/view"
 )
 
 // deviceView is a volume's device as -o json shows it.

@@ -8,13 +8,13 @@ import (
 	"slices"
 
 	"github.com/gabion-storage/gabion/cmd/internal/cli/app"
-	"github.com/gabion-storage/gabion/internal/apiclient"
 	"github.com/gabion-storage/gabion/internal/backup"
-	"github.com/gabion-storage/gabion/internal/backup/transfer"
-	"github.com/gabion-storage/gabion/internal/base/text"
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/text"
+	"github.com/gabion-storage/gabion/raft/apiclient"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/backup/transfer"
 )
 
 // backUpGroup backs up each snapshot of a group. A repeated call skips the finished ones.

@@ -15,14 +15,14 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/gabion-storage/gabion/cmd/internal/cli/app"
-	"github.com/gabion-storage/gabion/internal/backup/remote"
-	"github.com/gabion-storage/gabion/internal/base/text"
-	"github.com/gabion-storage/gabion/internal/base/units"
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/process"
-	"github.com/gabion-storage/gabion/internal/view"
+	"github.com/gabion-storage/gabion/internal/text"
+	"github.com/gabion-storage/gabion/internal/units"
 	"github.com/gabion-storage/gabion/raft/client"
+	"github.com/gabion-storage/gabion/raft/client/remote"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/raft/view"
 )
 
 type policyView struct {

@@ -11,14 +11,14 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/gabion-storage/gabion/cmd/internal/cli/app"
-	"github.com/gabion-storage/gabion/cmd/internal/rawdisk"
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/process"
-	"github.com/gabion-storage/gabion/internal/view"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/raft/placement"
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/raft/view"
+	"github.com/gabion-storage/gabion/server/rawdisk"
 )
 
 // DiskCommand returns `gabion disk`.

@@ -7,7 +7,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/gabion-storage/gabion/cmd/internal/cli/app"
-	"github.com/gabion-storage/gabion/cmd/internal/rawdisk"
+	"github.com/gabion-storage/gabion/server/rawdisk"
 )
 
 const diskHoldHelp = `Keep Gabion from mounting a block device again, so that xfs_repair can run beside

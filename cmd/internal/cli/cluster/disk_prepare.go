@@ -14,9 +14,9 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/gabion-storage/gabion/cmd/internal/cli/app"
-	"github.com/gabion-storage/gabion/cmd/internal/rawdisk"
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/process"
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/rawdisk"
 	"github.com/gabion-storage/gabion/server/replica"
 	"github.com/gabion-storage/gabion/server/vfs"
 )

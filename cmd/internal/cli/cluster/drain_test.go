@@ -11,8 +11,8 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/gabion-storage/gabion/cmd/internal/progress"
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 // drainingServer has one disk, "d", from which one of four extent groups moves every ten seconds.

@@ -5,9 +5,9 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/cmd/internal/cli/app"
-	"github.com/gabion-storage/gabion/internal/view"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/raft/placement"
+	"github.com/gabion-storage/gabion/raft/view"
 )
 
 // Nodes and disks as -o json shows them; see package view for the rules.

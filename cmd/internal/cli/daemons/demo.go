@@ -7,7 +7,7 @@ import (
 
 	"github.com/gabion-storage/gabion/cmd/internal/cli/app"
 	"github.com/gabion-storage/gabion/cmd/internal/demo"
-	"github.com/gabion-storage/gabion/internal/base/units"
+	"github.com/gabion-storage/gabion/internal/units"
 )
 
 const demoHelp = `Run a half-minute demonstration on this machine. It starts three servers on

@@ -11,8 +11,8 @@ import (
 
 	"github.com/gabion-storage/gabion/cmd/internal/cli/app"
 	"github.com/gabion-storage/gabion/cmd/internal/doctor"
-	"github.com/gabion-storage/gabion/internal/base/text"
 	"github.com/gabion-storage/gabion/internal/process"
+	"github.com/gabion-storage/gabion/internal/text"
 )
 
 const doctorHelp = `Check whether this host can run the node plugin (or attachd) and the server, and

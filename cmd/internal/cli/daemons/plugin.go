@@ -7,9 +7,9 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
-	"github.com/gabion-storage/gabion/cmd/internal/claimevents"
 	"github.com/gabion-storage/gabion/cmd/internal/cli/app"
-	"github.com/gabion-storage/gabion/cmd/internal/plugin"
+	"github.com/gabion-storage/gabion/csi/kube/claimevents"
+	"github.com/gabion-storage/gabion/csi/plugin"
 )
 
 const csiHelp = `Run the CSI controller, the node plugin, or both. The controller creates volumes

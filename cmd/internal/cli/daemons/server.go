@@ -13,16 +13,17 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/gabion-storage/gabion/cmd/internal/cli/app"
-	"github.com/gabion-storage/gabion/cmd/internal/hostcheck"
-	"github.com/gabion-storage/gabion/cmd/internal/rawdisk"
-	"github.com/gabion-storage/gabion/cmd/internal/storagenode"
-	"github.com/gabion-storage/gabion/internal/base/units"
+	"github.com/gabion-storage/gabion/csi/kube/kubetrust"
+	"github.com/gabion-storage/gabion/csi/kube/racklabel"
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/process"
-	"github.com/gabion-storage/gabion/internal/security/kubetrust"
+	"github.com/gabion-storage/gabion/internal/units"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/raft/service"
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/server/hostcheck"
 	"github.com/gabion-storage/gabion/server/image"
+	"github.com/gabion-storage/gabion/server/rawdisk"
+	"github.com/gabion-storage/gabion/server/storagenode"
 )
 
 func addServerFlags(f *pflag.FlagSet, c *storagenode.Config) {
@@ -170,7 +171,7 @@ func addProcessFlags(f *pflag.FlagSet, c *process.Options) {
 	f.DurationVar(&c.Grace, "grace", 10*time.Second, "time limit for a graceful shutdown")
 }
 
-func addKubeFlags(f *pflag.FlagSet, k *process.Kube) {
+func addKubeFlags(f *pflag.FlagSet, k *racklabel.Options) {
 	f.StringVar(&k.RackLabel, "rack-label", "", "`KEY` of the Kubernetes node label that names the rack, such as\n"+
 		"topology.kubernetes.io/zone; read at startup, overrides --rack")
 	f.BoolVar(&k.RackOptional, "rack-optional", false, "with --rack-label: if the node lacks the label, start without a rack, and adopt the label\nwhen it is added")

@@ -7,8 +7,8 @@ import (
 
 	"github.com/spf13/pflag"
 
-	"github.com/gabion-storage/gabion/cmd/internal/storagenode"
 	"github.com/gabion-storage/gabion/server/image"
+	"github.com/gabion-storage/gabion/server/storagenode"
 )
 
 func TestIOMode(t *testing.T) {

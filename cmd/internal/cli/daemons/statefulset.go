@@ -7,8 +7,8 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/gabion-storage/gabion/cmd/internal/cli/app"
-	"github.com/gabion-storage/gabion/cmd/internal/scaler"
 	"github.com/gabion-storage/gabion/csi/kube"
+	"github.com/gabion-storage/gabion/csi/kube/scaler"
 	"github.com/gabion-storage/gabion/internal/process"
 )
 

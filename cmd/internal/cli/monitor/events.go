@@ -14,14 +14,14 @@ import (
 
 	"github.com/gabion-storage/gabion/cmd/internal/cli/app"
 	"github.com/gabion-storage/gabion/cmd/internal/progress"
-	"github.com/gabion-storage/gabion/internal/apiclient"
-	"github.com/gabion-storage/gabion/internal/base/text"
-	"github.com/gabion-storage/gabion/internal/base/units"
-	"github.com/gabion-storage/gabion/internal/eventlog"
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/process"
+	"github.com/gabion-storage/gabion/internal/text"
+	"github.com/gabion-storage/gabion/internal/units"
+	"github.com/gabion-storage/gabion/raft/apiclient"
 	"github.com/gabion-storage/gabion/raft/client"
+	"github.com/gabion-storage/gabion/raft/eventlog"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/server/block"
 )
 
 // eventOptions are the flags of `gabion events`.

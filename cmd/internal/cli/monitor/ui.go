@@ -12,12 +12,12 @@ import (
 
 	"github.com/gabion-storage/gabion/cmd/internal/cli/app"
 	"github.com/gabion-storage/gabion/cmd/internal/cli/backup"
+	"github.com/gabion-storage/gabion/cmd/internal/web"
+	"github.com/gabion-storage/gabion/csi/kube/kubetrust"
+	"github.com/gabion-storage/gabion/internal/daemon"
 	"github.com/gabion-storage/gabion/internal/process"
-	"github.com/gabion-storage/gabion/internal/security/kubetrust"
-	"github.com/gabion-storage/gabion/internal/web"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/server/daemon"
 )
 
 const uiHelp = `Serve a read-only web page of the cluster, print its address, and run until

@@ -14,14 +14,14 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/gabion-storage/gabion/cmd/internal/cli/app"
-	"github.com/gabion-storage/gabion/internal/apiclient"
-	"github.com/gabion-storage/gabion/internal/base/filelock"
-	"github.com/gabion-storage/gabion/internal/base/text"
-	"github.com/gabion-storage/gabion/internal/base/wait"
-	"github.com/gabion-storage/gabion/internal/security/credentials"
-	"github.com/gabion-storage/gabion/internal/security/pki"
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/filelock"
+	"github.com/gabion-storage/gabion/internal/text"
+	"github.com/gabion-storage/gabion/internal/wait"
+	"github.com/gabion-storage/gabion/raft/apiclient"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/raft/security/credentials"
+	"github.com/gabion-storage/gabion/raft/security/pki"
 )
 
 // noNBDCredentials is the value of --nbd-credentials for a client that has its own, or needs none.

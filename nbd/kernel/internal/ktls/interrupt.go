@@ -14,7 +14,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"github.com/gabion-storage/gabion/server/socket"
+	"github.com/gabion-storage/gabion/internal/socket"
 )
 
 // This file handles kernels that take an interrupted send for a fatal error; see "Signals" in

@@ -12,9 +12,9 @@ import (
 	"net/http/httptest"
 	"testing"
 
+	"github.com/gabion-storage/gabion/internal/socket"
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/nbd/kernel/internal/ktls"
-	"github.com/gabion-storage/gabion/server/socket"
 )
 
 // The VM scenario tls/suites runs this test on kernels that have the module.

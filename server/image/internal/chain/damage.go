@@ -3,7 +3,7 @@ package chain
 import (
 	"slices"
 
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // Damage is a set of blocks that need a repair.

@@ -4,7 +4,7 @@ import (
 	"slices"
 	"sync"
 
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // This file reads the blocks of the next batch during the present one; see "Early reads" in DESIGN.md.

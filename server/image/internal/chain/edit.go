@@ -5,7 +5,7 @@ import (
 	"errors"
 	"slices"
 
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // edit is a change of layers, which holds all locks. It collects new entries, and applies all or none.

@@ -5,7 +5,7 @@ import (
 	"slices"
 	"sort"
 
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // Kind says where the content of a range is.

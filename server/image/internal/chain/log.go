@@ -3,7 +3,7 @@ package chain
 import (
 	"errors"
 
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 

@@ -4,7 +4,7 @@ import (
 	"errors"
 	"slices"
 
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // View calls visit with the snapshot's pieces in a set, in order. The base may change during that

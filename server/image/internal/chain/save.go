@@ -6,7 +6,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/server/internal/crc32c"
 )
 

@@ -3,7 +3,7 @@ package chain
 import (
 	"slices"
 
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // This file is the chain's part of "Snapshots" in ../../CHECKSUMS.md.

@@ -3,7 +3,7 @@ package chain
 import (
 	"errors"
 
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // Undone returns blocks of a set that are equal in two snapshots although they have records between

@@ -1,6 +1,6 @@
 package chain
 
-import "github.com/gabion-storage/gabion/server/block"
+import "github.com/gabion-storage/gabion/internal/block"
 
 // Resolve vouches for blocks or condemns them, in ascending order within block.MaxFill bytes. A
 // verdict that only confirms what is stored holds for all snapshots that read the block.

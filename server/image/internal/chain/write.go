@@ -4,7 +4,7 @@ import (
 	"errors"
 	"slices"
 
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // Write gives the snapshot those blocks of b that are in a set, with their conditions, and returns

@@ -7,9 +7,9 @@ import (
 	"slices"
 	"time"
 
-	"github.com/gabion-storage/gabion/internal/base/faultpoint"
-	fillmark "github.com/gabion-storage/gabion/internal/base/fill"
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/faultpoint"
+	fillmark "github.com/gabion-storage/gabion/internal/fill"
 	"github.com/gabion-storage/gabion/server/image/internal/datafile"
 	"github.com/gabion-storage/gabion/server/image/internal/device"
 	"github.com/gabion-storage/gabion/server/image/internal/grid"

@@ -7,8 +7,8 @@ import (
 	"sync"
 	"sync/atomic"
 
-	"github.com/gabion-storage/gabion/server/block"
-	"github.com/gabion-storage/gabion/server/fault"
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/fault"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 

@@ -5,8 +5,8 @@ import (
 	"sync"
 	"sync/atomic"
 
-	fillmark "github.com/gabion-storage/gabion/internal/base/fill"
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
+	fillmark "github.com/gabion-storage/gabion/internal/fill"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 

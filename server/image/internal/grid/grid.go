@@ -4,7 +4,7 @@ package grid
 import (
 	"bytes"
 
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // Grain is the size of a block in bytes: the unit of checksums, of saves and of direct I/O.

@@ -4,7 +4,7 @@ import (
 	"iter"
 	"sort"
 
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // Range is the bytes from Off up to End.

@@ -3,7 +3,7 @@ package index
 import (
 	"math/bits"
 
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // The recovery budget decides how long spare and stale bits stay set. They save device flushes, and

@@ -1,6 +1,6 @@
 package index
 
-import "github.com/gabion-storage/gabion/server/block"
+import "github.com/gabion-storage/gabion/internal/block"
 
 // lastWrite dates the last of some writes to an extent.
 type lastWrite struct {

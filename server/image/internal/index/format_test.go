@@ -4,7 +4,7 @@ import (
 	"errors"
 	"testing"
 
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // The extension area of version 1 has no CRC, so the stamp has its own.

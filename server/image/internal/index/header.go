@@ -3,7 +3,7 @@ package index
 import (
 	"fmt"
 
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // Size is the volume's size as the header has it, in bytes. It never waits.

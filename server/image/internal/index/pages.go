@@ -1,8 +1,8 @@
 package index
 
 import (
-	"github.com/gabion-storage/gabion/internal/base/sumpage"
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/sumpage"
 )
 
 // The index knows the pages of head.sum as far as its records describe them.

@@ -3,7 +3,7 @@ package index
 import (
 	"math/bits"
 
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // A behind bit is spare if it was set in advance or has expired, until a write begins in its

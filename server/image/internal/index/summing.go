@@ -3,7 +3,7 @@ package index
 import (
 	"fmt"
 
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // This file turns checksums on and off; see "Switching on and off" in CHECKSUMS.md.

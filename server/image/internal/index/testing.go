@@ -1,6 +1,6 @@
 package index
 
-import "github.com/gabion-storage/gabion/server/block"
+import "github.com/gabion-storage/gabion/internal/block"
 
 // This file has what only the tests of the layers above need.
 

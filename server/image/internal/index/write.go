@@ -3,8 +3,8 @@ package index
 import (
 	"slices"
 
-	"github.com/gabion-storage/gabion/internal/base/faultpoint"
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/faultpoint"
 )
 
 // rewrite changes both slots of the extents' records, durably. Called with turn held.

@@ -3,8 +3,8 @@ package snapshot
 import (
 	"bytes"
 
-	"github.com/gabion-storage/gabion/internal/base/faultpoint"
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/faultpoint"
 	"github.com/gabion-storage/gabion/server/image/internal/chain"
 	"github.com/gabion-storage/gabion/server/image/internal/datafile"
 	"github.com/gabion-storage/gabion/server/image/internal/device"

@@ -4,8 +4,8 @@ import (
 	"errors"
 	"fmt"
 
-	fillmark "github.com/gabion-storage/gabion/internal/base/fill"
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
+	fillmark "github.com/gabion-storage/gabion/internal/fill"
 	"github.com/gabion-storage/gabion/server/image/internal/datafile"
 	"github.com/gabion-storage/gabion/server/image/internal/device"
 	"github.com/gabion-storage/gabion/server/image/internal/plain"

@@ -7,8 +7,8 @@ import (
 	"math"
 	"time"
 
-	fillmark "github.com/gabion-storage/gabion/internal/base/fill"
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
+	fillmark "github.com/gabion-storage/gabion/internal/fill"
 	"github.com/gabion-storage/gabion/server/image/internal/datafile"
 	"github.com/gabion-storage/gabion/server/image/internal/device"
 	"github.com/gabion-storage/gabion/server/image/internal/grid"

@@ -2,7 +2,7 @@ package volume
 
 import (
 	"github.com/cespare/xxhash/v2"
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/server/image/internal/device"
 )
 

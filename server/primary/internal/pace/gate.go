@@ -4,7 +4,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/gabion-storage/gabion/server/primary/internal/core"
+	"github.com/gabion-storage/gabion/server/primary/core"
 	"github.com/gabion-storage/gabion/server/primary/internal/window"
 )
 

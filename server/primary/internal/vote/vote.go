@@ -4,7 +4,7 @@ package vote
 import (
 	"slices"
 
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // Rules describe the replicas of a block.

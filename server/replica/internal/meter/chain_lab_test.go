@@ -8,8 +8,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
-	"github.com/gabion-storage/gabion/server/block"
 	imagestore "github.com/gabion-storage/gabion/server/image"
 	"github.com/gabion-storage/gabion/server/internal/usage"
 	"github.com/gabion-storage/gabion/server/vfs"

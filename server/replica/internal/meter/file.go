@@ -3,7 +3,7 @@ package meter
 import (
 	"math/bits"
 
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/server/internal/usage"
 )
 

@@ -4,7 +4,7 @@ import (
 	"maps"
 	"slices"
 
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // image collects the figures of one image in a pass.

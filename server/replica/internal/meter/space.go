@@ -5,7 +5,7 @@ import (
 	"maps"
 	"slices"
 
-	"github.com/gabion-storage/gabion/server/block"
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // maxRuns bounds the extent groups that a Space lists, and so its size in a heartbeat.

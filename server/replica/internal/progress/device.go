@@ -3,7 +3,7 @@ package progress
 import (
 	"golang.org/x/sys/unix"
 
-	"github.com/gabion-storage/gabion/internal/base/blockstat"
+	"github.com/gabion-storage/gabion/internal/blockstat"
 )
 
 // OfDevice returns what a block device has completed. It does not wait for the device. A file

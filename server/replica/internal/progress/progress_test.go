@@ -3,7 +3,7 @@ package progress
 import (
 	"testing"
 
-	"github.com/gabion-storage/gabion/internal/base/blockstat"
+	"github.com/gabion-storage/gabion/internal/blockstat"
 )
 
 // disk completes a given amount of work in every tick of a probe.

@@ -1,4 +1,4 @@
-{{/* These keep manifests from stopping several servers. cmd/internal/scaler/DESIGN.md has the reasons. */}}
+{{/* These keep manifests from stopping several servers. csi/kube/scaler/DESIGN.md has the reasons. */}}
 
 {{/* The installed StatefulSet as JSON. It is empty if there is none, or no access to the cluster. */}}
 {{- define "gabion.installed" -}}

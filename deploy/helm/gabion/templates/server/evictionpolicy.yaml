@@ -1,6 +1,6 @@
 {{/*
 These policies decide nothing. They enforce the label with which the controller releases a server's
-pod; see cmd/internal/eviction/DESIGN.md.
+pod; see csi/kube/eviction/DESIGN.md.
 
 The start of a policy. .pod is the server's pod in CEL: params, or oldObject.
 */}}

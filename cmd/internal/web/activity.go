@@ -1,0 +1,100 @@
+package web
+
+import (
+	"cmp"
+	"context"
+
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/raft/view"
+)
+
+// maxTasks bounds the listed moves, obstacles and scrubs, each.
+const maxTasks = 4
+
+// activityView is the cluster's background work.
+type activityView struct {
+	Resyncs    []taskView `json:"resyncs"` // one for each server, counted in replicas
+	Moves      *movesView `json:"moves"`   // nil: unknown
+	Scrubs     []taskView `json:"scrubs"`
+	ScrubCount int        `json:"scrub_count"`
+}
+
+// movesView is the planner's work: rebuilds, drains and rebalancing.
+type movesView struct {
+	Paused    bool        `json:"paused"`
+	Rate      int64       `json:"rate"` // the limit, in bytes per second; 0: none
+	Kind      string      `json:"kind"` // of the first planned move
+	Done      int64       `json:"done"`
+	Total     int64       `json:"total"`
+	Running   int64       `json:"running"`
+	Queued    int64       `json:"queued"`
+	Blocked   int64       `json:"blocked"`
+	Transfers []taskView  `json:"transfers"` // running
+	Obstacles []causeView `json:"obstacles"`
+}
+
+type taskView struct {
+	Kind        string `json:"kind"` // resync, scrub, or the reason of a move
+	Name        string `json:"name"` // of the server or the volume
+	VolumeID    string `json:"volume_id,omitempty"`
+	From        string `json:"from,omitempty"`
+	To          string `json:"to,omitempty"`
+	Done        int64  `json:"done"`
+	Total       int64  `json:"total"`
+	SecondsLeft *int64 `json:"seconds_left,omitempty"`
+}
+
+// activity combines several sources. It returns what it has, with the first of their errors. It
+// reads them concurrently, because without a quorum each takes its whole timeout.
+func (s *site) activity() reading[activityView] {
+	status, pendingMoves, pendingScrubs := s.status.start(), s.rebalance.start(), s.scrubs.start()
+	servers, moves, scrubs, causes := s.servers.get(), <-pendingMoves, <-pendingScrubs, (<-status).value().Causes
+	out := activityView{
+		Resyncs: []taskView{}, Moves: moves.Data,
+		Scrubs: append([]taskView{}, head(scrubs.value(), maxTasks)...), ScrubCount: len(scrubs.value()),
+	}
+	for _, server := range servers.value().Servers {
+		if server.State == "resyncing" {
+			out.Resyncs = append(out.Resyncs, viewResync(server, causes))
+		}
+	}
+	return reading[activityView]{&out, servers.ReadAt, cmp.Or(servers.Error, moves.Error, scrubs.Error)}
+}
+
+func viewResync(server serverView, causes []causeView) taskView {
+	task := taskView{Kind: "resync", Name: server.Name, Done: server.mostOutdated - server.Outdated, Total: server.mostOutdated}
+	for _, c := range causes {
+		if c.Kind == "Resync" && c.Object == view.NodeObject(server.Name) {
+			task.SecondsLeft = c.SecondsLeft
+		}
+	}
+	return task
+}
+
+func (s *site) readMoves(ctx context.Context) (movesView, error) {
+	r, err := s.cluster.GetRebalance(ctx, &metapb.GetRebalanceRequest{})
+	if err != nil {
+		return movesView{}, err
+	}
+	out := movesView{
+		Paused: r.GetSettings().GetPaused(), Rate: r.GetSettings().GetRate(), Done: r.GetBytesDone(), Total: r.GetBytesDone() + r.GetBytesLeft(),
+		Running: r.GetRunning(), Queued: r.GetQueued(), Blocked: r.GetBlocked(), Transfers: []taskView{},
+		Obstacles: view.All(viewObstacle, head(r.GetObstacles(), maxTasks)),
+	}
+	servers := s.servers.get().value()
+	for _, t := range head(r.GetTransfers(), maxTasks) {
+		out.Kind = cmp.Or(out.Kind, word(t.GetReason()))
+		if t.GetState() == metapb.Transfer_RUNNING {
+			out.Transfers = append(out.Transfers, taskView{
+				Kind: word(t.GetReason()), Name: t.GetVolumeName(), VolumeID: t.GetVolumeId(),
+				From: servers.diskName(t.GetFromDisk()), To: servers.diskName(t.GetToDisk()),
+				Done: t.GetBytesDone(), Total: t.GetBytesDone() + t.GetBytesLeft(),
+			})
+		}
+	}
+	return out, nil
+}
+
+func viewObstacle(o *metapb.Obstacle) causeView {
+	return causeView{Severity: "warning", Object: view.VolumeObject(o.GetVolumeName()), Problem: o.GetProblem(), NextStep: o.GetRemedy()}
+}

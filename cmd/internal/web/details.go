@@ -1,0 +1,207 @@
+package web
+
+import (
+	"cmp"
+	"context"
+	"net/http"
+	"slices"
+	"time"
+
+	"github.com/gabion-storage/gabion/raft/apiclient"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/raft/view"
+)
+
+const (
+	maxSnapshots = 100
+
+	healthTimeout = 250 * time.Millisecond
+	maxHealthAge  = time.Minute
+)
+
+type detailsView struct {
+	volumeRow
+	membership
+	CreatedAt  time.Time     `json:"created_at,omitzero"`
+	IsSnapshot bool          `json:"is_snapshot"`
+	SourceID   string        `json:"source_id,omitempty"`
+	SourceName string        `json:"source_name,omitempty"`
+	Policy     policyView    `json:"policy"`
+	Conditions []causeView   `json:"conditions"`
+	Members    []replicaView `json:"members"`
+
+	Preallocation string `json:"preallocation,omitempty"` // its progress
+
+	Snapshots        []snapshotView `json:"snapshots"` // the newest, newest first
+	SnapshotCount    int            `json:"snapshot_count"`
+	SnapshotSchedule *scheduleView  `json:"snapshot_schedule"`
+	BackupSchedule   *scheduleView  `json:"backup_schedule"`
+
+	Scrub     *scrubView `json:"scrub"` // running
+	LastScrub *scrubView `json:"last_scrub"`
+}
+
+type policyView struct {
+	Spread     string `json:"spread"`
+	Durability string `json:"durability"`
+	DiskType   string `json:"disk_type,omitempty"`
+	Encrypted  bool   `json:"encrypted"`
+	Checksums  bool   `json:"checksums"` // in effect
+	Locality   string `json:"locality,omitempty"`
+	IOPS       uint64 `json:"iops,omitempty"`
+	Throughput uint64 `json:"throughput,omitempty"`
+}
+
+type replicaView struct {
+	DiskID string `json:"disk_id"`
+	Server string `json:"server"` // empty: no server has the disk
+	Rack   string `json:"rack"`
+	Path   string `json:"path"`
+	State  string `json:"state"`
+	Used   int64  `json:"used"`
+
+	Latency     view.Latency `json:"latency"` // as the primary sees it
+	DiskLatency view.Latency `json:"disk_latency"`
+}
+
+// membership names the group of a snapshot.
+type membership struct {
+	Group   string `json:"group,omitempty"`
+	Partial bool   `json:"partial,omitempty"` // the group lacks a volume's snapshot or backup
+}
+
+func membershipOf(v *metapb.Volume) membership {
+	g := v.GetSource().GetGroup()
+	return membership{g.GetName(), len(g.GetOmitted()) > 0}
+}
+
+type snapshotView struct {
+	membership
+	ID        string    `json:"id"`
+	Name      string    `json:"name"`
+	TakenAt   time.Time `json:"taken_at,omitzero"`
+	Pending   bool      `json:"pending"`
+	Exclusive *int64    `json:"exclusive"` // nil: not measured
+}
+
+type scheduleView struct {
+	Schedule string    `json:"schedule"`
+	Target   string    `json:"target,omitempty"`
+	DueAt    time.Time `json:"due_at,omitzero"`
+	Running  bool      `json:"running"`
+	Overdue  bool      `json:"overdue"`
+	Last     string    `json:"last,omitempty"` // the backup's id, or the snapshot's name
+	LastAt   time.Time `json:"last_at,omitzero"`
+	Failure  string    `json:"failure,omitempty"`
+}
+
+type scrubView struct {
+	Done       int64     `json:"done"`
+	Total      int64     `json:"total"`
+	Checked    int64     `json:"checked"`
+	Repaired   int64     `json:"repaired"`
+	Damaged    int64     `json:"damaged"` // lost or conflicting blocks
+	Partial    bool      `json:"partial"`
+	FinishedAt time.Time `json:"finished_at,omitzero"`
+}
+
+// serveDetails adds the health, which only a listing reports. It does not wait for a slow one.
+func (s *site) serveDetails(r *http.Request) (reading[detailsView], error) {
+	details, err := s.details.get(r.PathValue("id"))
+	return derive(details, func(d detailsView) detailsView {
+		listing := s.volumes.within(healthTimeout)
+		if listing.Error != "" || time.Since(listing.ReadAt) > maxHealthAge {
+			return d
+		}
+		for _, row := range listing.value() {
+			if row.ID == d.ID {
+				d.Health, d.InSync = row.Health, row.InSync
+			}
+		}
+		return d
+	}), err
+}
+
+func (s *site) detailsReader(id string) reader[detailsView] {
+	return func(ctx context.Context) (detailsView, error) {
+		r, err := s.cluster.GetVolume(ctx, &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Id: id}})
+		if err != nil {
+			return detailsView{}, err
+		}
+		snapshots, err := apiclient.ListVolumes(ctx, s.cluster, &metapb.ListVolumesRequest{Snapshots: true, SourceId: id, MaxEntries: listingPage})
+		slices.SortStableFunc(snapshots, func(a, b *metapb.Volume) int { return cmp.Compare(b.GetCreatedAt(), a.GetCreatedAt()) })
+		out := viewDetails(r)
+		out.Snapshots, out.SnapshotCount = view.All(viewSnapshot, head(snapshots, maxSnapshots)), len(snapshots)
+		return out, err
+	}
+}
+
+func viewDetails(r *metapb.GetVolumeResponse) detailsView {
+	v := r.GetVolume()
+	p := v.GetPolicy()
+	out := detailsView{
+		volumeRow: *viewRow(v, &metapb.VolumeHealth{Primary: r.GetGrant().GetNode()}, r.GetAttachments()),
+		CreatedAt: view.Time(v.GetCreatedAt()), IsSnapshot: v.GetSnapshot(), membership: membershipOf(v),
+		SourceID: v.GetSource().GetVolumeId(), SourceName: v.GetSource().GetVolumeName(),
+		Policy: policyView{
+			Spread: p.Text("spread"), Durability: p.Text("durability"), DiskType: p.GetDiskType(), Encrypted: p.GetEncrypted(),
+			Checksums: r.GetChecksums(), Locality: p.Text("locality"), IOPS: p.GetIops(), Throughput: p.GetThroughput(),
+		},
+		Preallocation: view.PreallocationOf(r).String(),
+		Conditions:    view.All(viewCondition, r.GetConditions()), Members: []replicaView{},
+		SnapshotSchedule: viewSchedule(p.GetSnapshotSchedule(), v.GetSchedules().GetSnapshot()),
+		BackupSchedule:   viewSchedule(p.GetBackupSchedule(), v.GetSchedules().GetBackup()),
+		Scrub:            viewScrub(v.GetIntegrity().GetRunning()), LastScrub: viewScrub(v.GetIntegrity().GetLast()),
+	}
+	out.Used = 0
+	for i, m := range r.GetMembers() {
+		var at *metapb.Place
+		if i < len(r.GetPlaces()) {
+			at = r.GetPlaces()[i]
+		}
+		out.Members = append(out.Members, replicaView{
+			m.GetDiskId(), at.GetNode(), at.GetRack(), at.GetPath(), replicaState(m, at), at.GetUsed(),
+			view.LatencyOf(at.GetLatency()), view.LatencyOf(at.GetDiskLatency()),
+		})
+		out.Used += at.GetUsed()
+	}
+	return out
+}
+
+func replicaState(m *metapb.Member, at *metapb.Place) string {
+	switch {
+	case at.GetAway():
+		return "unreachable"
+	case m.GetState() != metapb.Member_IN:
+		return "out of sync"
+	case m.GetLeaving():
+		return "moving"
+	}
+	return "in sync"
+}
+
+func viewSnapshot(v *metapb.Volume) snapshotView {
+	return snapshotView{membershipOf(v), v.GetId(), v.GetName(), view.Time(v.GetSource().GetTakenAt()), v.GetSource().GetPending(), v.Exclusive}
+}
+
+func viewSchedule(schedule string, s *metapb.ScheduleState) *scheduleView {
+	schedule = cmp.Or(schedule, s.GetTiming().GetSchedule()) // that of a backup policy
+	if schedule == "" {
+		return nil
+	}
+	return &scheduleView{
+		Schedule: schedule, Target: s.GetTarget(), DueAt: view.Time(s.GetTiming().GetDueAt()), Running: s.GetRunning() != nil, Overdue: s.GetMissed(),
+		Last: cmp.Or(s.GetLast().GetBackupId(), s.GetLast().GetName()), LastAt: view.Time(s.GetLast().GetStartedAt()), Failure: s.GetFailure().GetMessage(),
+	}
+}
+
+func viewScrub(scrub *metapb.Scrub) *scrubView {
+	s := view.ScrubOf(scrub)
+	if s == nil {
+		return nil
+	}
+	return &scrubView{
+		Done: s.Done, Total: s.Total, Checked: s.Checked, Repaired: s.Repaired,
+		Damaged: s.Lost + s.Conflicts, Partial: s.Partial, FinishedAt: s.FinishedAt,
+	}
+}

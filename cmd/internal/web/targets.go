@@ -1,0 +1,95 @@
+package web
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"maps"
+	"slices"
+	"sync"
+
+	"github.com/gabion-storage/gabion/internal/backup"
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/raft/client/remote"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/raft/view"
+)
+
+// directTarget stands for Config.Backups, whose URL the browser need not know. It is no valid name.
+const directTarget = "--target"
+
+// targets lists backups. It opens Config.Backups at its first use, so that the page starts without it.
+type targets struct {
+	Config
+
+	mu     sync.Mutex
+	opened *backup.Repository
+}
+
+// fixed returns the only target, or "" if the command has named none.
+func (t *targets) fixed() string {
+	if t.Backups.URL != "" {
+		return directTarget
+	}
+	return t.Target
+}
+
+// names returns the targets that the page shows. The API does not list those of the servers, so
+// these are the ones in use, and then the default.
+func (t *targets) names(known inventory) []string {
+	if name := t.fixed(); name != "" {
+		return []string{name}
+	}
+	names := slices.Sorted(maps.Keys(known.targets))
+	if !slices.Contains(names, metapb.DefaultBackupTarget) {
+		names = append(names, metapb.DefaultBackupTarget)
+	}
+	return names
+}
+
+// targetOf returns the target that a volume follows or is backed up to, if any.
+func targetOf(v *metapb.Volume) string {
+	if v.Standby() != nil {
+		return view.VolumeOf(v).Standby.Target
+	}
+	ofBackupPolicy := v.GetSchedules().GetBackup().GetTarget()
+	return cmp.Or(scheduledTarget(v.GetPolicy()), ofBackupPolicy)
+}
+
+// scheduledTarget returns the target of a policy's backup schedule, if it has one.
+func scheduledTarget(policy *metapb.Policy) string {
+	if policy.GetBackupSchedule() == "" {
+		return ""
+	}
+	return policy.Schedule(metapb.ScheduleKind_SCHEDULE_BACKUP).Target
+}
+
+// list returns the backups of one volume or, without an id, of all.
+func (t *targets) list(ctx context.Context, name, volumeID string) ([]backup.Backup, error) {
+	if name == directTarget {
+		opened, err := t.open(ctx)
+		if err != nil {
+			return nil, err
+		}
+		return opened.List(ctx, volumeID)
+	}
+	if volumeID != "" {
+		volumeID = remote.VolumeIDPrefix + volumeID
+	}
+	return remote.Target{API: t.Cluster, Name: name}.Find(ctx, volumeID)
+}
+
+func (t *targets) open(ctx context.Context) (_ *backup.Repository, err error) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if t.opened == nil {
+		t.opened, err = backup.Open(ctx, t.Backups)
+	}
+	return t.opened, err
+}
+
+// unused reports whether a listing failed because the servers lack the target, or it has no
+// repository yet.
+func unused(err error) bool {
+	return errors.Is(err, block.ErrNotFound) || errors.Is(err, block.ErrUnsupported)
+}

@@ -1,0 +1,150 @@
+package web
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"net/http"
+	"net/url"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/raft/apiclient"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/raft/view"
+)
+
+// listingPage is how many volumes one call asks for.
+const listingPage = 2000
+
+// healthOrder lists the states of a volume, the worst first. An older leader reports none.
+var healthOrder = []string{"blocked", "damaged", "degraded", "resyncing", "slow", "healthy", "unknown"}
+
+type volumeRow struct {
+	ID        string   `json:"id"`
+	Name      string   `json:"name"`
+	Health    string   `json:"health"`
+	InSync    uint32   `json:"in_sync"` // reachable replicas
+	Replicas  uint32   `json:"replicas"`
+	Size      int64    `json:"size"`
+	Used      int64    `json:"used"`
+	Primary   string   `json:"primary"`
+	Consumers []string `json:"consumers"`
+	Claim     string   `json:"claim"`
+
+	Standby       *view.Standby `json:"standby,omitempty"` // until its promotion
+	Share         *shareView    `json:"share,omitempty"`
+	ScheduleGroup string        `json:"schedule_group,omitempty"`
+	LastBackup    time.Time     `json:"last_backup,omitzero"`   // the moment of the last good scheduled one
+	BackupsFail   bool          `json:"backups_fail,omitempty"` // Health is only about the replicas
+
+	text string // see searchable
+}
+
+type volumesView struct {
+	pageView[*volumeRow]
+	Counts map[string]int `json:"counts"` // by health, of all volumes that match the words
+}
+
+// readVolumes returns all volumes, by name.
+func (s *site) readVolumes(ctx context.Context) (rows []*volumeRow, err error) {
+	err = apiclient.VolumePages(ctx, s.cluster, &metapb.ListVolumesRequest{MaxEntries: listingPage, Health: true}, func(page *metapb.ListVolumesResponse) {
+		attached := map[string][]*metapb.Attachment{}
+		for _, a := range page.GetAttachments() {
+			attached[a.GetVolumeId()] = append(attached[a.GetVolumeId()], a)
+		}
+		health := map[string]*metapb.VolumeHealth{}
+		for _, h := range page.GetHealth() {
+			health[h.GetVolumeId()] = h
+		}
+		for _, v := range page.GetVolumes() {
+			rows = append(rows, viewRow(v, health[v.GetId()], attached[v.GetId()]))
+		}
+	})
+	return rows, err
+}
+
+func viewRow(v *metapb.Volume, health *metapb.VolumeHealth, attached []*metapb.Attachment) *volumeRow {
+	row := &volumeRow{
+		ID: v.GetId(), Name: v.GetName(), Health: word(health.GetState()), InSync: health.GetReplicas(), Replicas: v.Wanted().GetReplicas(),
+		Size: v.GetPolicy().UsableSize(v.GetSize()), Used: v.GetUsed(), Primary: health.GetPrimary(),
+		Consumers: view.All((*metapb.Attachment).GetNode, metapb.OnePerNode(attached)),
+		Share:     viewShare(v, attached), ScheduleGroup: v.GetPolicy().GetScheduleGroup(),
+	}
+	if health.GetSlow() {
+		row.Health = view.HealthOf(health)
+	}
+	if row.Claim = v.GetClaim().Text(); v.Standby() != nil {
+		row.Standby = view.VolumeOf(v).Standby
+	}
+	backups := v.GetSchedules().GetBackup()
+	row.LastBackup, row.BackupsFail = view.Time(backups.GetLast().GetStartedAt()), backups.GetFailure() != nil
+	row.text = searchable(row.Name, row.Claim, row.Primary, strings.Join(row.Consumers, " "), row.ScheduleGroup)
+	return row
+}
+
+// columns has the ascending order of each column that can be sorted. A claim names its volume.
+var columns = map[string]func(a, b *volumeRow) int{
+	"name":     func(a, b *volumeRow) int { return cmp.Compare(cmp.Or(a.Claim, a.Name), cmp.Or(b.Claim, b.Name)) },
+	"size":     func(a, b *volumeRow) int { return cmp.Compare(a.Size, b.Size) },
+	"used":     func(a, b *volumeRow) int { return cmp.Compare(a.Used, b.Used) },
+	"primary":  func(a, b *volumeRow) int { return cmp.Compare(a.Primary, b.Primary) },
+	"claim":    func(a, b *volumeRow) int { return cmp.Compare(a.Claim, b.Claim) },
+	"backup":   func(a, b *volumeRow) int { return a.LastBackup.Compare(b.LastBackup) },
+	"consumer": func(a, b *volumeRow) int { return slices.Compare(a.Consumers, b.Consumers) },
+	"health": func(a, b *volumeRow) int {
+		return slices.Index(healthOrder, a.Health) - slices.Index(healthOrder, b.Health)
+	},
+}
+
+// volumeQuery selects one page of volumes.
+type volumeQuery struct {
+	search
+	health  string // empty: any
+	compare func(a, b *volumeRow) int
+}
+
+func parseVolumeQuery(query url.Values) (volumeQuery, error) {
+	words, err := parseSearch(query)
+	health, sort, order := query.Get("health"), cmp.Or(query.Get("sort"), "name"), cmp.Or(query.Get("order"), "asc")
+	compare := columns[sort]
+	switch {
+	case err != nil:
+		return volumeQuery{}, err
+	case health != "" && !slices.Contains(healthOrder, health):
+		return volumeQuery{}, fmt.Errorf("%w: health %.20q: want one of %s", block.ErrInvalid, health, strings.Join(healthOrder, ", "))
+	case compare == nil:
+		return volumeQuery{}, fmt.Errorf("%w: sort %.20q: there is no such column", block.ErrInvalid, sort)
+	case order == "desc":
+		return volumeQuery{words, health, func(a, b *volumeRow) int { return compare(b, a) }}, nil
+	case order != "asc":
+		return volumeQuery{}, fmt.Errorf("%w: order %.20q: want asc or desc", block.ErrInvalid, order)
+	}
+	return volumeQuery{words, health, compare}, nil
+}
+
+func (q volumeQuery) apply(all []*volumeRow) volumesView {
+	var rows []*volumeRow
+	counts := map[string]int{}
+	for _, row := range all {
+		if !q.matches(row.text, row.ID) {
+			continue
+		}
+		counts[row.Health]++
+		if q.health == "" || q.health == row.Health {
+			rows = append(rows, row)
+		}
+	}
+	slices.SortStableFunc(rows, q.compare)
+	return volumesView{paginate(rows, q.page), counts}
+}
+
+func (s *site) serveVolumes(r *http.Request) (reading[volumesView], error) {
+	q, err := parseVolumeQuery(r.URL.Query())
+	if err != nil {
+		return reading[volumesView]{}, err
+	}
+	return derive(s.volumes.get(), q.apply), nil
+}

@@ -1,0 +1,75 @@
+package claimevents
+
+import (
+	"fmt"
+	"strings"
+	"time"
+
+	"github.com/gabion-storage/gabion/csi/kube"
+	"github.com/gabion-storage/gabion/internal/text"
+	"github.com/gabion-storage/gabion/raft/metapb"
+)
+
+// Topics are reported independently. Each is the start of its events' reasons.
+const (
+	redundancy = "Redundancy"
+	backups    = "Backup"
+)
+
+// subject is one topic of one volume.
+type subject struct{ volumeID, topic string }
+
+// finding is the state of a subject. Its message stays the same while the state does.
+type finding struct {
+	warning         bool
+	reason, message string
+}
+
+func redundancyOf(v *metapb.Volume, health *metapb.VolumeHealth) finding {
+	have := health.GetReplicas()
+	// A replica that a new policy adds was never lost.
+	want := min(v.GetPolicy().GetReplicas(), v.Wanted().GetReplicas())
+	if len(health.GetDiskIds()) == 0 { // it has no data to lose
+		have = want
+	}
+	count := fmt.Sprintf("has %d of %s available.", min(have, want), text.Count(want, "replica"))
+	switch {
+	case have >= want:
+		return finding{false, "RedundancyRestored", count}
+	case have == 0:
+		count += " I/O cannot proceed."
+	}
+	return finding{true, "RedundancyLost", count + " See `gabion status`."}
+}
+
+// backupsOf needs the last warning, because a changed schedule ends a problem without a backup.
+func backupsOf(state *metapb.ScheduleState, told finding, now time.Time) finding {
+	last := "None has succeeded yet."
+	if job := state.GetLast(); job != nil {
+		last = "The last good one began at " + time.Unix(0, job.GetStartedAt()).UTC().Format(time.RFC3339) + "."
+	}
+	backup := fmt.Sprintf("scheduled backup to target %q. %s", state.GetTarget(), last)
+	switch {
+	case state.GetFailure() != nil:
+		return finding{true, "BackupFailed", "failed its " + backup + " See `gabion status`."}
+	case state.Overdue(now):
+		return finding{true, "BackupOverdue", "is late for its " + backup + " See `gabion status`."}
+	case state.GetLast() == nil || strings.Contains(told.message, last):
+		return finding{false, "BackupScheduleChanged", "has no new backup, but its schedule was changed or removed."}
+	}
+	return finding{false, "BackupRecovered", "completed its " + backup}
+}
+
+// text returns the message of the event.
+func (f finding) text(volumeID string) string { return "Volume " + volumeID + " " + f.message }
+
+// parseEvent reverses text. It refuses the events of node plugins, which have the same source.
+func parseEvent(e kube.Event) (subject, finding, bool) {
+	words := strings.SplitN(e.Message, " ", 3)
+	for _, topic := range []string{redundancy, backups} {
+		if strings.HasPrefix(e.Reason, topic) && len(words) == 3 && words[0] == "Volume" {
+			return subject{words[1], topic}, finding{e.Type == kube.Warning, e.Reason, words[2]}, true
+		}
+	}
+	return subject{}, finding{}, false
+}

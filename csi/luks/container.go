@@ -1,0 +1,126 @@
+package luks
+
+import (
+	"fmt"
+	"os"
+	"strconv"
+	"strings"
+
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/raft/metapb"
+)
+
+const (
+	headerSize = metapb.EncryptionHeaderSize
+	cipher     = "aes-xts-plain64"
+	sectorSize = 512 // the unit of --offset and of sizes in sysfs
+	// slotMemory is the memory cost of a new key slot, in KiB.
+	slotMemory = 32 << 10
+)
+
+// withKeyDerivation adds the cost of a new key slot to cryptsetup's arguments: 4 passes over 32 MiB.
+func withKeyDerivation(args ...string) []string {
+	return append(args, "--pbkdf", "argon2id", "--pbkdf-memory", strconv.Itoa(slotMemory), "--pbkdf-force-iterations", "4", "--pbkdf-parallel", "1")
+}
+
+// container is the LUKS2 container on a device. Its methods block while the device has no server.
+type container struct {
+	path string
+	lock *os.File // the volume's lock
+	// shared: another node is attached and may be changing the header, so this one must not.
+	shared bool
+	turns  turns
+	memory int64 // that a key derivation may need, in KiB; 0: slotMemory
+}
+
+// noRepair stops cryptsetup from rewriting a header copy that looks damaged or outdated.
+const noRepair = "--disable-locks"
+
+func (c container) command(action string, args ...string) command {
+	args = append(append(strings.Fields(action), "--batch-mode", c.path), args...)
+	if c.shared {
+		args = append(args, noRepair)
+	}
+	return command{tool: "cryptsetup", args: args, lock: c.lock}
+}
+
+// derive runs an action that takes passphrases, in its turn.
+func (c container) derive(action string, with []passphrase, args ...string) error {
+	cmd := c.command(action, append(args, "--key-file", firstKey)...)
+	cmd.keys = with
+	defer c.turns.take(c.memory)()
+	_, err := cmd.run()
+	return err
+}
+
+// header reads the header. It is zero if the device has no valid one, or cannot be read: cryptsetup
+// has one exit code for both.
+func (c container) header() (header, error) {
+	dump, err := c.command("luksDump", "--dump-json-metadata").run()
+	if exitedWith(err, exitInvalid) {
+		return header{}, nil
+	}
+	if err != nil {
+		return header{}, err
+	}
+	return parseHeader(dump)
+}
+
+// format writes a header with a new volume key, which makes all existing data unreadable.
+func (c container) format(p passphrase, args ...string) error {
+	return c.derive("luksFormat", []passphrase{p}, withKeyDerivation(append(args, "--type", "luks2", "--force-password",
+		"--cipher", cipher, "--key-size", "512", "--offset", strconv.Itoa(headerSize/sectorSize))...)...)
+}
+
+// open creates a mapping, and returns the passphrase that worked.
+func (c container) open(k keys, name string, readOnly bool) (passphrase, error) {
+	mode := "--allow-discards"
+	if readOnly {
+		mode = "--readonly"
+	}
+	p, err := c.tryEach(k, name, mode, "--disable-keyring")
+	if exitedWith(err, exitInvalid) {
+		return "", fmt.Errorf("%w: check that the driver is loaded (modprobe dm-crypt)", err)
+	}
+	return p, err
+}
+
+// verify is like open, but creates no mapping.
+func (c container) verify(k keys) (passphrase, error) { return c.tryEach(k, "--test-passphrase") }
+
+func (c container) tryEach(k keys, args ...string) (passphrase, error) {
+	for _, p := range k {
+		if err := c.derive("open", []passphrase{p}, args...); !exitedWith(err, exitWrongKey) {
+			return p, err
+		}
+	}
+	return "", fmt.Errorf("%w: wrong passphrase%s; nothing was changed: correct the Secret or key file. After a rotation or a restore, "+
+		"also give the passphrase that the volume had before, as %s or --previous-key-file", block.ErrPermission, k.hint(), previousPrefix)
+}
+
+// add adds a key slot for the passphrase next.
+func (c container) add(working, next passphrase) error {
+	return c.derive("luksAddKey", []passphrase{working, next}, withKeyDerivation(secondKey, "--force-password")...)
+}
+
+// revoke removes every key slot that one of the passphrases opens, but never the last slot.
+func (c container) revoke(old []passphrase) error {
+	h, err := c.header()
+	if err != nil {
+		return err
+	}
+	if h.slots == 0 {
+		return fmt.Errorf("%w: its LUKS2 header cannot be read, so previous passphrases may still open it", block.ErrIO)
+	}
+	for slots := h.slots; slots > 1 && len(old) > 0; {
+		switch err := c.derive("luksRemoveKey", old[:1]); {
+		case exitedWith(err, exitWrongKey):
+			old = old[1:]
+		case err != nil:
+			return err
+		default:
+			slots-- // the same passphrase may open another slot
+		}
+	}
+	return nil
+}

@@ -1,0 +1,167 @@
+package plugin
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"os"
+	"path/filepath"
+	"strings"
+	"sync/atomic"
+	"syscall"
+	"time"
+
+	"github.com/gabion-storage/gabion/csi/luks"
+	"github.com/gabion-storage/gabion/csi/plugin/adapt"
+	"github.com/gabion-storage/gabion/csi/share"
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/fault"
+	"github.com/gabion-storage/gabion/internal/filelock"
+	"github.com/gabion-storage/gabion/internal/process"
+	"github.com/gabion-storage/gabion/internal/socket"
+	"github.com/gabion-storage/gabion/nbd/kernel"
+	"github.com/gabion-storage/gabion/raft/metapb"
+)
+
+// Machine provides the kernel's NBD devices and their connections. Tests substitute fakes.
+type Machine struct {
+	Kernel kernel.Kernel
+	Dialer kernel.Dialer
+	// HostStopping reports whether the machine is shutting down. Nil asks systemd.
+	HostStopping func(context.Context) (bool, error)
+}
+
+// Devices is one process's handle on this machine's kernel devices. Several processes may hold one
+// at a time. They must agree on the node name, because attachments are looked up by it.
+type Devices struct {
+	State       string
+	Node        string
+	OutageLimit time.Duration     // for new devices; 0: the default
+	TLS         socket.DialPolicy // of NBD connections; nil: plain
+	Log         *slog.Logger
+	faults      *fault.Set // may be nil
+	Machine                // the zero value is the real machine
+	check       *hostCheck
+	Manager     *kernel.Manager
+	Attacher    *luks.Attacher // Manager's devices, decrypted if they are unlocked
+	secretDir   string         // holds the default passphrase
+	metadata    adapt.Node
+	shares      atomic.Pointer[share.Service] // nil without --nfs
+	watch       *os.File                      // locked while this process watches
+}
+
+// Claim is Open for callers that create or supervise devices. It also records the node name.
+func (d *Devices) Claim(api metapb.MetadataClient) error {
+	if err := d.Open(api); err != nil {
+		return err
+	}
+	if err := claimNode(d.State, d.Node); err != nil {
+		return errors.Join(err, d.Close())
+	}
+	return nil
+}
+
+// Open checks that this machine supports NBD devices, and creates the Manager.
+func (d *Devices) Open(api metapb.MetadataClient) (err error) {
+	if d.Kernel == nil {
+		if os.Geteuid() != 0 {
+			return fmt.Errorf("%w: managing kernel devices requires privileges: run this as root", block.ErrPermission)
+		}
+		d.Kernel, d.Dialer = kernel.NewLinux(), kernel.TCP{}
+	}
+	d.check = &hostCheck{kernel: d.Kernel, log: d.Log}
+	ended, err := d.check.await(startCheckTimeout)
+	if err != nil {
+		return err
+	}
+	if !ended { // the hung call may be waiting for a Gabion device that this process will reconnect
+		d.Log.Warn("the nbd driver does not answer because another call to it is hung; host requirements will be checked later")
+	}
+	if err := os.MkdirAll(d.State, 0o700); err != nil {
+		return fmt.Errorf("%w: --state: %w", block.ErrUnavailable, err)
+	}
+	d.metadata = adapt.Node{API: api, Name: d.Node}
+	d.Manager, err = kernel.New(kernel.Config{
+		State: filepath.Join(d.State, "nbd"), Kernel: d.Kernel, Dialer: d.Dialer, Metadata: guarded{d}, Log: d.Log, Faults: d.faults,
+		DeadTimeout: d.OutageLimit, TLS: d.TLS,
+	})
+	d.Attacher = luks.New(luks.Config{
+		Devices: adapt.Devices{Manager: d.Manager}, Volumes: d.metadata, State: d.State, SecretDir: d.secretDir, Log: d.Log, Faults: d.faults,
+	})
+	return err
+}
+
+// Close releases the handle. The devices stay connected.
+func (d *Devices) Close() error {
+	err := d.Manager.Close()
+	if d.watch != nil {
+		err = errors.Join(err, d.watch.Close())
+	}
+	return err
+}
+
+// Watched reports whether a process keeps this machine's devices connected. With take, the caller
+// becomes such a process until Close.
+func (d *Devices) Watched(take bool) (bool, error) {
+	f, err := os.OpenFile(filepath.Join(d.State, "watch"), os.O_RDWR|os.O_CREATE, 0o600)
+	if err != nil {
+		return false, fmt.Errorf("%w: --state: %w", block.ErrUnavailable, err)
+	}
+	if take {
+		d.watch = f
+		return true, syscall.Flock(int(f.Fd()), syscall.LOCK_SH)
+	}
+	defer func() { _ = f.Close() }()
+	return filelock.Try(f) != nil, nil
+}
+
+// nodeFile, in the state directory, holds this machine's node name.
+const nodeFile = "node"
+
+// RecordedNode returns the node name recorded in a state directory, or "" if there is none.
+func RecordedNode(state string) (string, error) {
+	b, err := os.ReadFile(filepath.Join(state, nodeFile))
+	if errors.Is(err, os.ErrNotExist) {
+		return "", nil
+	}
+	if err != nil {
+		return "", fmt.Errorf("%w: %w", block.ErrUnavailable, err)
+	}
+	return strings.TrimSpace(string(b)), nil
+}
+
+// claimNode records the machine's node name, and refuses to change it. A process with a different
+// name would find no attachments for the existing devices, and would disconnect them.
+func claimNode(state, name string) error {
+	f, err := os.OpenFile(filepath.Join(state, nodeFile), os.O_RDWR|os.O_CREATE, 0o600)
+	if err != nil {
+		return fmt.Errorf("%w: --state: %w", block.ErrUnavailable, err)
+	}
+	defer func() { _ = f.Close() }()
+	if err := syscall.Flock(int(f.Fd()), syscall.LOCK_EX); err != nil {
+		return fmt.Errorf("%w: locking %s: %w", block.ErrUnavailable, f.Name(), err)
+	}
+	has, err := RecordedNode(state)
+	switch {
+	case err != nil:
+		return err
+	case has == name:
+		return nil
+	case has != "":
+		return fmt.Errorf("%w: this machine's devices belong to node %s: use --node %s, or remove %s when `gabion csi` and `gabion attachd` are stopped and no volume is attached",
+			block.ErrPrecondition, has, has, f.Name())
+	}
+	if _, err := f.WriteAt([]byte(name+"\n"), 0); err != nil {
+		return fmt.Errorf("%w: %w", block.ErrUnavailable, err)
+	}
+	return nil
+}
+
+// ConsumerName returns the node name to attach volumes to: the one typed, otherwise the one
+// recorded in state, otherwise the host name.
+func ConsumerName(state, typed string) (string, error) {
+	name, _ := RecordedNode(state) // an unprivileged user has no devices
+	return process.NodeName(cmp.Or(typed, name))
+}

@@ -1,0 +1,147 @@
+package tunnel
+
+import (
+	"context"
+	"crypto/ed25519"
+	"crypto/tls"
+	"errors"
+	"fmt"
+	"io"
+	"log/slog"
+	"net"
+	"sync"
+	"syscall"
+	"time"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/socket"
+	"github.com/gabion-storage/gabion/internal/wait"
+)
+
+// The byte that a gateway sends after the TLS handshake.
+const (
+	accepted byte = iota
+	notExported
+	notPublished
+)
+
+const (
+	handshakeTimeout = 5 * time.Second
+	// ackTimeout ends a connection whose peer acknowledges nothing. After a partition, a new one
+	// recovers sooner than TCP's retransmissions do.
+	ackTimeout = 15 * time.Second
+	retryPause = 100 * time.Millisecond
+)
+
+// Gateway admits the clients of the volumes that this node exports.
+type Gateway struct {
+	Key *Key
+	Log *slog.Logger
+	// Connect returns a connection to a volume's NFS server, and the set that it joins. It returns
+	// ErrPermission if the key is not that of a client.
+	Connect func(volume string, client ed25519.PublicKey) (net.Conn, *Links, error)
+}
+
+// anyKey is the policy of a gateway's port. Connect decides on the key of a peer that has proved
+// one.
+type anyKey struct {
+	socket.DialPolicy
+	config *tls.Config
+}
+
+func (p anyKey) ServerTLS() *tls.Config         { return p.config }
+func (anyKey) Admit(*tls.ConnectionState) error { return nil }
+
+// Serve accepts connections until ctx ends. It then closes them and the listener.
+func (g Gateway) Serve(ctx context.Context, l net.Listener) {
+	guard := socket.NewGuard(anyKey{socket.Fixed(nil), g.Key.config()}, g.Log)
+	defer guard.Close()
+	var all sync.WaitGroup
+	defer all.Wait()
+	context.AfterFunc(ctx, func() { _ = l.Close() })
+	for ctx.Err() == nil {
+		c, err := l.Accept()
+		if err != nil {
+			wait.Sleep(ctx, retryPause) // such as a lack of descriptors
+			continue
+		}
+		entry := guard.Enter(c)
+		all.Go(func() {
+			defer entry.Leave()
+			defer c.Close()
+			defer context.AfterFunc(ctx, func() { _ = c.Close() })()
+			g.serve(ctx, entry)
+		})
+	}
+}
+
+func (g Gateway) serve(ctx context.Context, entry *socket.Entry) {
+	c, err := entry.StartTLS()
+	if err != nil || entry.Admit() != nil {
+		return
+	}
+	server, links, err := g.Connect(c.State().ServerName, peerKey(*c.State()))
+	switch {
+	case errors.Is(err, block.ErrPermission):
+		_, _ = c.Write([]byte{notPublished})
+	case err != nil:
+		_, _ = c.Write([]byte{notExported})
+	default:
+		defer context.AfterFunc(ctx, func() { _ = server.Close() })()
+		_, _ = c.Write([]byte{accepted}) // forward notices an error
+		links.forward(c, server)
+	}
+}
+
+// Dial connects to a volume's NFS server through the gateway that has an address and a key.
+func (k *Key) Dial(ctx context.Context, address string, gateway ed25519.PublicKey, volume string) (net.Conn, error) {
+	ctx, cancel := context.WithTimeout(ctx, handshakeTimeout)
+	defer cancel()
+	dialer := net.Dialer{Control: func(_, _ string, c syscall.RawConn) error {
+		return c.Control(func(fd uintptr) {
+			_ = unix.SetsockoptInt(int(fd), unix.IPPROTO_TCP, unix.TCP_USER_TIMEOUT, int(ackTimeout.Milliseconds()))
+		})
+	}}
+	raw, err := dialer.DialContext(ctx, "tcp", address)
+	if err != nil {
+		return nil, fmt.Errorf("%w: %w", block.ErrUnavailable, err)
+	}
+	config := k.config()
+	config.ServerName = volume
+	config.VerifyConnection = func(s tls.ConnectionState) error {
+		if key := peerKey(s); key == nil || !key.Equal(gateway) {
+			return errors.New("it does not have the exporter's key")
+		}
+		return nil
+	}
+	stop, verdict := context.AfterFunc(ctx, func() { _ = raw.Close() }), make([]byte, 1)
+	c, err := socket.Secure(ctx, raw, socket.Fixed(config)) // it ends before its keys are used up
+	if err == nil {
+		_, err = io.ReadFull(c, verdict)
+	}
+	switch {
+	case !stop():
+		err = fmt.Errorf("%w: %s does not answer", block.ErrUnavailable, address)
+	case err != nil:
+		err = fmt.Errorf("%w: %s: %w", block.ErrUnavailable, address, err)
+	case verdict[0] == notPublished:
+		err = fmt.Errorf("%w: %s does not admit this node", block.ErrPermission, address)
+	case verdict[0] != accepted:
+		err = fmt.Errorf("%w: %s does not serve the volume yet", block.ErrUnavailable, address)
+	default:
+		return c, nil
+	}
+	_ = raw.Close()
+	return nil, err
+}
+
+// Answers reports whether the host of a gateway is alive, even if its plugin is not.
+func Answers(ctx context.Context, address string) bool {
+	c, err := (&net.Dialer{Timeout: time.Second}).DialContext(ctx, "tcp", address)
+	if err == nil {
+		_ = c.Close()
+	}
+	return err == nil || errors.Is(err, unix.ECONNREFUSED)
+}

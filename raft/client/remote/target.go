@@ -1,0 +1,129 @@
+// Package remote uses a backup target of the cluster's servers by its name. The caller needs only
+// the metadata API: no credentials of the target, and no NBD access. The protocol is described in
+// ../schedule/SCHEDULES.md.
+package remote
+
+import (
+	"context"
+	"fmt"
+
+	"github.com/gabion-storage/gabion/internal/backup"
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/raft/metapb"
+)
+
+// Prefixes that narrow the argument of a job.
+const (
+	// VolumeIDPrefix, before a volume's id, makes a list read only the records of that volume.
+	VolumeIDPrefix = "id:"
+	// CSIBackupPrefix, before a backup's id, makes a deletion refuse a backup that was not made for a
+	// VolumeSnapshot. The access rules require it of a controller.
+	CSIBackupPrefix = "csi:"
+)
+
+// Target is a target of the servers. Its methods fail like those of backup.Repository and
+// transfer.Cluster, and repeating one resumes it.
+type Target struct {
+	API  metapb.MetadataClient
+	Name string
+	// Repository is the id of the repository that the target must hold. Empty: any.
+	Repository string
+	// Notice receives remarks for the user. It may be nil.
+	Notice func(string)
+}
+
+// Locate returns the target's URL without contacting it. ErrNotFound means that a server has
+// answered, and knows no such target.
+func (t Target) Locate(ctx context.Context) (string, error) {
+	r, err := t.run(ctx, &metapb.BackupJob{Kind: &metapb.BackupJob_Locate_{Locate: &metapb.BackupJob_Locate{}}}, nil, nil)
+	return r.Location, err
+}
+
+// Find returns the backups that Matches selects, oldest first. An empty list is not nil.
+func (t Target) Find(ctx context.Context, volume string) ([]backup.Backup, error) {
+	return t.list(ctx, &metapb.BackupJob_List{Volume: volume})
+}
+
+// Search returns at least the backups that backup.History needs for a claim.
+func (t Target) Search(ctx context.Context, claim string) ([]backup.Backup, error) {
+	return t.list(ctx, &metapb.BackupJob_List{History: claim})
+}
+
+func (t Target) list(ctx context.Context, job *metapb.BackupJob_List) ([]backup.Backup, error) {
+	r, err := t.run(ctx, &metapb.BackupJob{Kind: &metapb.BackupJob_List_{List: job}}, nil, nil)
+	if err != nil { // a part of the list must not pass for all of it
+		return nil, err
+	}
+	return append([]backup.Backup{}, r.Backups...), nil
+}
+
+// Matches reports whether a backup may be of a volume, given by name, id or NAMESPACE/CLAIM. An
+// empty text matches all backups, and an unreadable backup may be of any volume.
+func Matches(b backup.Backup, volume string) bool {
+	return volume == "" || b.State == backup.Unreadable || volume == b.VolumeName || volume == b.VolumeID || volume == b.Claim()
+}
+
+// Get returns one backup, in any state.
+func (t Target) Get(ctx context.Context, id string) (backup.Backup, error) {
+	r, err := t.run(ctx, &metapb.BackupJob{Kind: &metapb.BackupJob_Get_{Get: &metapb.BackupJob_Get{BackupId: id}}}, nil, nil)
+	return r.Backup(err)
+}
+
+// BackUp backs up a volume or a snapshot.
+func (t Target) BackUp(ctx context.Context, job *metapb.BackupJob_Create, progress backup.ProgressFunc) (backup.Backup, error) {
+	r, err := t.run(ctx, &metapb.BackupJob{Kind: &metapb.BackupJob_Create_{Create: job}}, progress, nil)
+	return r.Backup(err)
+}
+
+// Verify checks every object of a backup. With damage, it returns both a report and an error.
+func (t Target) Verify(ctx context.Context, id string, progress backup.ProgressFunc) (backup.Report, error) {
+	r, err := t.run(ctx, &metapb.BackupJob{Kind: &metapb.BackupJob_Verify_{Verify: &metapb.BackupJob_Verify{BackupId: id}}}, progress, nil)
+	return r.Report, err
+}
+
+// Delete deletes a backup, and the data that no other backup uses.
+func (t Target) Delete(ctx context.Context, id string, progress func(backup.Freed)) (backup.Freed, error) {
+	r, err := t.run(ctx, &metapb.BackupJob{Kind: &metapb.BackupJob_Delete_{Delete: &metapb.BackupJob_Delete{BackupId: id}}}, nil, progress)
+	return r.Freed, err
+}
+
+// Upgrade converts the repository to the newest format.
+func (t Target) Upgrade(ctx context.Context, progress backup.ProgressFunc) (backup.Upgraded, error) {
+	r, err := t.run(ctx, &metapb.BackupJob{Kind: &metapb.BackupJob_Upgrade_{Upgrade: &metapb.BackupJob_Upgrade{}}}, progress, nil)
+	return r.Upgraded, err
+}
+
+// Restore creates a volume with the content of a backup.
+func (t Target) Restore(ctx context.Context, job *metapb.BackupJob_Restore, progress backup.ProgressFunc) (*metapb.Volume, error) {
+	r, err := t.run(ctx, &metapb.BackupJob{Kind: &metapb.BackupJob_Restore_{Restore: job}}, progress, nil)
+	if r.Volume != nil && r.Missing != nil {
+		err = r.Missing.Err()
+	}
+	return r.Volume, err
+}
+
+// Check returns why a restore in place could not finish, or nil.
+func (t Target) Check(ctx context.Context, job *metapb.BackupJob_Check, progress backup.ProgressFunc) error {
+	_, err := t.run(ctx, &metapb.BackupJob{Kind: &metapb.BackupJob_Check_{Check: job}}, progress, nil)
+	return err
+}
+
+func (t Target) run(ctx context.Context, job *metapb.BackupJob, progress backup.ProgressFunc, freed func(backup.Freed)) (r Result, err error) {
+	job.Target, job.RepositoryId = t.Name, t.Repository
+	err = Run(ctx, t.API, job, func(u *metapb.BackupJobUpdate) error {
+		err := r.Add(u)
+		switch p := u.GetProgress(); {
+		case p != nil && progress != nil:
+			return progress(backup.Progress{ID: p.GetBackupId(), Offset: p.GetOffset(), Size: p.GetSize(), Data: p.GetData(), Stored: p.GetStored()})
+		case u.GetFreed() != nil && freed != nil:
+			freed(r.Freed)
+		case u.GetNotice() != "" && t.Notice != nil:
+			t.Notice(u.GetNotice())
+		}
+		return err
+	})
+	if Lost(err) {
+		err = fmt.Errorf("%w: lost the server during a job on target %q: repeat the command to resume (%v)", block.ErrUnavailable, t.Name, err)
+	}
+	return r, err
+}

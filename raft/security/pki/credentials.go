@@ -1,0 +1,161 @@
+package pki
+
+import (
+	"bytes"
+	"crypto/tls"
+	"crypto/x509"
+	"encoding/pem"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/raft/metapb"
+)
+
+const (
+	certificateBlock = "CERTIFICATE"
+	byteOrderMark    = "\ufeff"
+)
+
+// Credentials are an identity's key and certificate, with the CAs that it trusts. They are
+// immutable.
+type Credentials struct {
+	Identity *metapb.Identity
+	Key      Key
+	Chain    []*x509.Certificate // the identity's own certificate comes first
+	CAs      []*x509.Certificate
+}
+
+// NewCredentials combines a key with the certificate that the cluster CA issued for it.
+func NewCredentials(key Key, certificate []byte, trust *metapb.Trust) (*Credentials, error) {
+	issuers := trust.GetCa()
+	if len(trust.GetPreviousCa()) > 0 {
+		issuers = slices.Concat(trust.GetCrossCertificate(), trust.GetPreviousCa())
+	}
+	chain, err := x509.ParseCertificates(slices.Concat(certificate, issuers))
+	if err != nil {
+		return nil, fmt.Errorf("%w: the issued certificate: %w", block.ErrInvalid, err)
+	}
+	cas, err := TrustedCAs(trust)
+	if err != nil {
+		return nil, err
+	}
+	return assemble(key, chain, cas)
+}
+
+// TrustedCAs returns the cluster CA, followed by the previous one during a rotation.
+func TrustedCAs(trust *metapb.Trust) ([]*x509.Certificate, error) {
+	cas, err := x509.ParseCertificates(slices.Concat(trust.GetCa(), trust.GetPreviousCa()))
+	if err != nil || len(cas) == 0 {
+		return nil, fmt.Errorf("%w: the cluster has no valid CA certificate", block.ErrInvalid)
+	}
+	return cas, nil
+}
+
+func assemble(key Key, chain, cas []*x509.Certificate) (*Credentials, error) {
+	if !bytes.Equal(chain[0].RawSubjectPublicKeyInfo, key.PublicDER) {
+		return nil, fmt.Errorf("%w: the certificate does not belong to the private key", block.ErrInvalid)
+	}
+	id, err := IdentityOf(chain[0])
+	if err != nil {
+		return nil, err
+	}
+	return &Credentials{Identity: id, Key: key, Chain: chain, CAs: cas}, nil
+}
+
+// Leaf returns the identity's own certificate.
+func (c *Credentials) Leaf() *x509.Certificate { return c.Chain[0] }
+
+// Certificate returns the key and chain for a handshake.
+func (c *Credentials) Certificate() *tls.Certificate {
+	t := &tls.Certificate{PrivateKey: c.Key.Signer, Leaf: c.Leaf()}
+	for _, link := range c.Chain {
+		t.Certificate = append(t.Certificate, link.Raw)
+	}
+	return t
+}
+
+// ClientTLS returns the configuration of a connection to any server of the cluster. It presents the
+// certificate even to a server that asks for other CAs, so that the refusal names the cause.
+func (c *Credentials) ClientTLS() *tls.Config {
+	config := AnonymousTLS(c.CAs)
+	config.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return c.Certificate(), nil }
+	return config
+}
+
+// Parts are credentials as three PEM texts.
+type Parts struct{ Chain, Key, CAs []byte }
+
+// Parts encodes the credentials.
+func (c *Credentials) Parts() (Parts, error) {
+	key, err := encodeKey(c.Key.Signer)
+	return Parts{EncodeCertificates(c.Chain), key, EncodeCertificates(c.CAs)}, err
+}
+
+// Parse decodes credentials. The key may be in PKCS #1, PKCS #8 or SEC 1 form.
+func (p Parts) Parse() (*Credentials, error) {
+	chain, err := ParseCertificates(p.Chain)
+	if err != nil {
+		return nil, fmt.Errorf("the certificate: %w", err)
+	}
+	cas, err := ParseCertificates(p.CAs)
+	if err != nil {
+		return nil, fmt.Errorf("the CA: %w", err)
+	}
+	pair, err := tls.X509KeyPair(EncodeCertificates(chain), withoutMark(p.Key))
+	if err != nil {
+		return nil, fmt.Errorf("%w: %w", block.ErrInvalid, err)
+	}
+	key, err := keyOf(pair.PrivateKey)
+	if err != nil {
+		return nil, err
+	}
+	return assemble(key, chain, cas)
+}
+
+// Encode returns the content of a credentials file.
+func (c *Credentials) Encode() ([]byte, error) {
+	p, err := c.Parts()
+	return slices.Concat(p.Chain, p.Key, p.CAs), err
+}
+
+// parseCredentials is the inverse of Encode.
+func parseCredentials(text []byte) (*Credentials, error) {
+	text = withoutMark(text)
+	for b, rest := pem.Decode(text); b != nil; b, rest = pem.Decode(rest) {
+		if strings.HasSuffix(b.Type, keyBlock) {
+			return Parts{text[:len(text)-len(rest)], pem.EncodeToMemory(b), rest}.Parse()
+		}
+	}
+	return nil, fmt.Errorf("%w: not a credentials file: expected a certificate, its private key and a CA in PEM form", block.ErrInvalid)
+}
+
+// EncodeCertificates returns certificates as PEM.
+func EncodeCertificates(certificates []*x509.Certificate) (text []byte) {
+	for _, c := range certificates {
+		text = append(text, pem.EncodeToMemory(&pem.Block{Type: certificateBlock, Bytes: c.Raw})...)
+	}
+	return text
+}
+
+// ParseCertificates returns the certificates in a PEM text, of which there must be at least one.
+func ParseCertificates(text []byte) ([]*x509.Certificate, error) {
+	var der []byte
+	for b, rest := pem.Decode(withoutMark(text)); b != nil; b, rest = pem.Decode(rest) {
+		if b.Type == certificateBlock {
+			der = append(der, b.Bytes...)
+		}
+	}
+	certificates, err := x509.ParseCertificates(der)
+	if err == nil && len(certificates) == 0 {
+		err = errors.New("no certificate in PEM form")
+	}
+	if err != nil {
+		return nil, fmt.Errorf("%w: %w", block.ErrInvalid, err)
+	}
+	return certificates, nil
+}
+
+func withoutMark(text []byte) []byte { return bytes.TrimPrefix(text, []byte(byteOrderMark)) }

@@ -1,0 +1,147 @@
+package trust
+
+import (
+	"cmp"
+	"context"
+	"io"
+	"net"
+	"net/netip"
+	"os"
+	"slices"
+	"strings"
+	"time"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/gabion-storage/gabion/internal/socket"
+	"github.com/gabion-storage/gabion/raft/metapb"
+)
+
+// The CLI does not know a server's data directory, so the server names its credentials file on an
+// abstract UNIX socket, in one line that is empty while it dials without TLS. The path is no
+// secret: the file's permissions decide who may use it.
+
+// localTimeout bounds the wait for a server that is starting or frozen.
+const localTimeout = 5 * time.Second
+
+func localSocket(host netip.Addr, port string) string {
+	if host.IsUnspecified() {
+		return "@gabion/*:" + port
+	}
+	return "@gabion/" + net.JoinHostPort(host.Unmap().String(), port)
+}
+
+// ListenLocal binds the socket that belongs to a metadata listener.
+func ListenLocal(metadata net.Listener) (net.Listener, error) {
+	_, port, err := net.SplitHostPort(metadata.Addr().String())
+	if err != nil {
+		return nil, err
+	}
+	return net.Listen("unix", localSocket(metadata.Addr().(*net.TCPAddr).AddrPort().Addr().Unmap(), port))
+}
+
+// ServeLocal answers Local until ctx ends.
+func (k *Keeper) ServeLocal(ctx context.Context, l net.Listener) {
+	_ = socket.Accept(ctx, l, k.config.Log, func(conn net.Conn) {
+		path := ""
+		if k.Mode() >= metapb.TLSMode_TLS_OPTIONAL {
+			path = k.store.path(credentialsFile)
+		}
+		_, _ = io.WriteString(conn, path+"\n")
+		_ = conn.Close()
+	})
+}
+
+// Local looks for a server of this machine at one of the metadata addresses, run by this user
+// unless the caller is root. It returns the path of the server's credentials, which is empty while
+// that server dials without TLS.
+func Local(ctx context.Context, servers []string) (path string, found bool) {
+	ctx, cancel := context.WithTimeout(ctx, localTimeout)
+	defer cancel()
+	lines := make(chan string, len(servers))
+	for _, address := range servers {
+		go func() { lines <- askAt(ctx, strings.TrimSpace(address)) }()
+	}
+	for range servers {
+		if path, found := strings.CutSuffix(<-lines, "\n"); found {
+			return path, true
+		}
+	}
+	return "", false
+}
+
+// askAt returns the line of the local server at an address, or "" if there is none.
+func askAt(ctx context.Context, address string) string {
+	host, port, _ := net.SplitHostPort(address)
+	ips, _ := net.DefaultResolver.LookupNetIP(ctx, "ip", cmp.Or(host, "localhost"))
+	if ips = slices.DeleteFunc(ips, isRemote); len(ips) == 0 {
+		return ""
+	}
+	for _, ip := range append(ips, netip.IPv4Unspecified()) {
+		if line := ask(ctx, localSocket(ip, port)); line != "" {
+			return line
+		}
+	}
+	return ""
+}
+
+// LocalAddress returns the address of this machine's server with the port of a loopback address. It
+// prefers that address while anything listens there, such as a tunnel to another cluster.
+func LocalAddress(loopback string) string {
+	listens := func(network, address string) bool {
+		conn, err := net.DialTimeout(network, address, localTimeout)
+		return err == nil && conn.Close() == nil
+	}
+	_, port, _ := net.SplitHostPort(loopback)
+	for _, ip := range ownAddresses() {
+		if !ip.IsLoopback() && listens("unix", localSocket(ip, port)) && !listens("tcp", loopback) {
+			return net.JoinHostPort(ip.String(), port)
+		}
+	}
+	return loopback
+}
+
+func isRemote(ip netip.Addr) bool {
+	ip = ip.Unmap()
+	return !ip.IsLoopback() && !ip.IsUnspecified() && !slices.Contains(ownAddresses(), ip)
+}
+
+func ownAddresses() (ips []netip.Addr) {
+	all, _ := net.InterfaceAddrs()
+	for _, a := range all {
+		if prefix, err := netip.ParsePrefix(a.String()); err == nil {
+			ips = append(ips, prefix.Addr())
+		}
+	}
+	return ips
+}
+
+func ask(ctx context.Context, name string) string {
+	conn, err := net.DialUnix("unix", nil, &net.UnixAddr{Name: name})
+	if err != nil {
+		return ""
+	}
+	defer conn.Close()
+	own := runByThisUser(conn)
+	if !own && os.Geteuid() != 0 {
+		return ""
+	}
+	defer context.AfterFunc(ctx, func() { _ = conn.Close() })()
+	line, _ := io.ReadAll(io.LimitReader(conn, unix.PathMax))
+	if !own && string(line) == "\n" { // another user must not talk root out of its credentials
+		return ""
+	}
+	return string(line)
+}
+
+func runByThisUser(conn *net.UnixConn) (same bool) {
+	raw, err := conn.SyscallConn()
+	if err != nil {
+		return false
+	}
+	_ = raw.Control(func(fd uintptr) {
+		peer, err := unix.GetsockoptUcred(int(fd), unix.SOL_SOCKET, unix.SO_PEERCRED)
+		same = err == nil && int(peer.Uid) == os.Geteuid()
+	})
+	return same
+}

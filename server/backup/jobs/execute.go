@@ -1,0 +1,130 @@
+package jobs
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"strings"
+
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/raft/client/remote"
+	"github.com/gabion-storage/gabion/raft/metadata"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/backup/transfer"
+)
+
+// ScheduleLabel is the backup.Snapshot.Schedule of the backups that a volume's own schedule makes,
+// and the prefix for those of a backup policy. Retention deletes no others.
+const ScheduleLabel = "policy"
+
+// execute runs a job on this server.
+func (s *Server) execute(ctx context.Context, t Target, job *metapb.BackupJob, send Send) error {
+	r := &reporter{deliver: send, limiter: s.limiter}
+	if err := r.send(s.started(t.Location)); err != nil {
+		return err
+	}
+	switch kind := job.GetKind().(type) {
+	case *metapb.BackupJob_List_:
+		return t.list(ctx, kind.List, r)
+	case *metapb.BackupJob_Get_:
+		return r.backup(t.Get(ctx, kind.Get.GetBackupId()))
+	case *metapb.BackupJob_Verify_:
+		report, err := t.Verify(ctx, kind.Verify.GetBackupId(), r.progress(ctx))
+		return cmp.Or(r.report(report), err)
+	case *metapb.BackupJob_Delete_:
+		return s.delete(ctx, t, kind.Delete, r)
+	case *metapb.BackupJob_Upgrade_:
+		if s.View().Level() < metadata.LevelSpace {
+			return fmt.Errorf("%w: some servers could not read the new format of target %q: upgrade all servers first", block.ErrPrecondition, t.Name)
+		}
+		return r.upgraded(t.Upgrade(ctx, r.progress(ctx)))
+	}
+	return s.move(ctx, t, job, r)
+}
+
+// list reports the backups that a job asks for.
+func (t Target) list(ctx context.Context, job *metapb.BackupJob_List, r *reporter) error {
+	volume, find := job.GetVolume(), t.Search
+	if id, ok := strings.CutPrefix(volume, remote.VolumeIDPrefix); ok {
+		if _, err := block.ParseUUID(id); err == nil {
+			volume, find = id, t.List
+		}
+	}
+	list, err := find(ctx, cmp.Or(volume, job.GetHistory()))
+	for _, b := range list {
+		if err == nil && remote.Matches(b, volume) {
+			err = r.backup(b, nil)
+		}
+	}
+	return err
+}
+
+// termOf returns the context after which a job may no longer call the cluster. The leader's jobs
+// lose that right when they are cancelled, since a successor may be running already. It, or the
+// leader, ends their attachment. A user's job may have no successor, and so must still detach.
+func termOf(ctx context.Context, job *metapb.BackupJob) context.Context {
+	if job.GetScheduled() != nil || job.GetFill() != nil {
+		return ctx
+	}
+	return context.WithoutCancel(ctx)
+}
+
+// move runs a job that moves a volume's data.
+func (s *Server) move(ctx context.Context, t Target, job *metapb.BackupJob, r *reporter) error {
+	var more []string
+	switch {
+	case job.GetCreate() != nil:
+		more = []string{"ListVolumes", "CutVolume", "DeleteVolume", "ReleaseSnapshot"}
+	case job.GetRestore() != nil:
+		more = []string{"GetStatus", "CreateVolume", "CutVolume", "DeleteVolume", "ReleaseSnapshot"}
+	}
+	c, err := s.Connect(termOf(ctx, job), more...)
+	if err != nil {
+		return err
+	}
+	defer c.Close()
+	if len(more) > 0 { // a user waits
+		c.Notice = r.notice
+	}
+	s.Log.Info("running a backup job", "job", fmt.Sprintf("%.300v", job))
+	switch kind := job.GetKind().(type) {
+	case *metapb.BackupJob_Scheduled_:
+		label := cmp.Or(kind.Scheduled.GetLabel(), ScheduleLabel)
+		options := transfer.BackupOptions{Schedule: label, Consumer: metadata.BackupConsumer, Progress: r.progress(ctx)}
+		return r.backup(c.BackUpSnapshot(ctx, t.Repository, kind.Scheduled.GetSnapshotId(), options))
+	case *metapb.BackupJob_Create_:
+		v, err := c.volume(ctx, kind.Create.GetVolumeId())
+		if err != nil {
+			return err
+		}
+		options := transfer.BackupOptions{Full: kind.Create.GetFull(), AllowIncomplete: kind.Create.GetAllowIncomplete(), Progress: r.progress(ctx)}
+		return r.backup(c.BackUp(ctx, t.Repository, v, options))
+	case *metapb.BackupJob_Restore_:
+		in := &metapb.CreateVolumeRequest{Name: kind.Restore.GetName(), Size: kind.Restore.GetSize(), Policy: kind.Restore.GetPolicy(), Racks: kind.Restore.GetRacks()}
+		options := transfer.Options{AllowIncomplete: kind.Restore.GetAllowIncomplete(), Progress: r.progress(ctx)}
+		return r.volume(c.Restore(ctx, t.Repository, kind.Restore.GetBackupId(), in, options))
+	case *metapb.BackupJob_Check_:
+		options := transfer.OverwriteOptions{Discard: kind.Check.GetDiscard(), Sample: kind.Check.GetSample(), Progress: r.progress(ctx)}
+		return c.CheckOverwrite(ctx, t.Repository, kind.Check.GetBackupId(), kind.Check.GetVolumeId(), options)
+	case *metapb.BackupJob_Fill_:
+		v, err := c.volume(ctx, kind.Fill.GetVolumeId())
+		if err != nil {
+			return err
+		}
+		if v.GetLoad().GetTarget() != t.Name {
+			return fmt.Errorf("%w: volume %q is no restore from target %q", block.ErrPrecondition, v.GetName(), t.Name)
+		}
+		if v.GetLoad().GetStandby() != nil {
+			c.Positions = s.View().Level() >= metadata.LevelSpace
+			return r.volume(c.Apply(ctx, t.Repository, kind.Fill.GetBackupId(), v, r.progress(ctx)))
+		}
+		return r.volume(c.Fill(ctx, t.Repository, v.GetLoad().GetBackup(), v, r.progress(ctx)))
+	}
+	return fmt.Errorf("%w: node %q does not know the kind of backup job: upgrade all servers", block.ErrUnsupported, s.Node)
+}
+
+// volume reads a volume from the leader, since this server's view may lack it.
+func (c *Connection) volume(ctx context.Context, id string) (*metapb.Volume, error) {
+	r, err := c.API.GetVolume(ctx, &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Id: id}})
+	return r.GetVolume(), err
+}

@@ -1,0 +1,103 @@
+package jobs
+
+import (
+	"context"
+	"errors"
+	"strings"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/gabion-storage/gabion/internal/backup"
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/testkit"
+	"github.com/gabion-storage/gabion/raft/metadata"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/backup/targets"
+)
+
+func discard(*metapb.BackupJobUpdate) error { return nil }
+
+func fileWith(dir string) func() (targets.Set, error) {
+	return func() (targets.Set, error) {
+		return targets.Set{"offsite": {Target: backup.Target{URL: dir, Init: true}}}, nil
+	}
+}
+
+func TestJobsShareTheRate(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s, began := NewServer(Config{Rate: 2 << 20}), time.Now()
+		defer s.Close(t.Context())
+		var running sync.WaitGroup
+		for range 2 {
+			progress := (&reporter{deliver: discard, limiter: s.limiter}).progress(t.Context())
+			running.Go(func() {
+				for _, data := range []int64{1, 6, 4} { // the last is of another operation
+					if err := progress(backup.Progress{Data: data << 20}); err != nil {
+						t.Error(err)
+					}
+				}
+			})
+		}
+		running.Wait()
+		if took := time.Since(began); took < 9*time.Second || took > 10*time.Second {
+			t.Errorf("20 MiB took %v at 2 MiB/s", took)
+		}
+	})
+}
+
+func TestMuteTargetFailsWithItsName(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		_, err := Open(t.Context(), fileWith("/mnt/share"), "offsite", func(ctx context.Context, _ backup.Target) (*backup.Repository, error) {
+			<-ctx.Done()
+			return nil, ctx.Err()
+		})
+		if !errors.Is(err, block.ErrUnavailable) || !strings.Contains(err.Error(), `target "offsite"`) || !strings.Contains(err.Error(), "/mnt/share") {
+			t.Error(err)
+		}
+	})
+}
+
+func TestWorkerRefusesAnotherRepository(t *testing.T) {
+	dir := t.TempDir()
+	s := NewServer(Config{Node: "n2", Targets: fileWith(dir)})
+	defer s.Close(t.Context())
+	job := &metapb.BackupJob{Target: "offsite", Relayed: true, RepositoryId: "other", Kind: &metapb.BackupJob_Create_{Create: &metapb.BackupJob_Create{}}}
+	started := func(*metapb.BackupJobUpdate) error { return errors.New("it has started") }
+	if err := s.Serve(t.Context(), job, started); !errors.Is(err, block.ErrNotFound) || backup.IsRepository(dir) {
+		t.Errorf("without a repository: %v", err)
+	}
+	testkit.Must(Open(t.Context(), s.Targets, "offsite", backup.OpenOrCreate))
+	if err := s.Serve(t.Context(), job, started); !errors.Is(err, block.ErrPrecondition) {
+		t.Errorf("with another repository: %v", err)
+	}
+}
+
+func TestOlderServersGetNoJobs(t *testing.T) {
+	state := metadata.New()
+	apply := func(c *metapb.Command) {
+		c.Level = metadata.LevelBackups
+		testkit.Check(t, state.Apply(state.View().Index()+1, c).Err)
+	}
+	apply(&metapb.Command{Kind: &metapb.Command_InitCluster{InitCluster: &metapb.InitCluster{
+		ClusterId: block.NewUUID().String(), ExtentSize: block.DefaultExtentSize, DefaultReplicas: 1,
+	}}})
+	for name, level := range map[string]uint32{"old": metadata.LevelBackups, "new1": metadata.Level, "new2": metadata.Level} {
+		apply(&metapb.Command{Kind: &metapb.Command_PutNode{PutNode: &metapb.PutNode{
+			Node:  &metapb.Node{Name: name, Rack: "r1", Process: block.NewUUID().String(), FeatureLevel: level},
+			Disks: []*metapb.Disk{{Id: block.NewUUID().String(), Capacity: 1 << 40, State: metapb.Disk_ONLINE}},
+		}}})
+	}
+	first := map[string]bool{}
+	for _, name := range strings.Fields("a b c d e f g h") {
+		list := workers(state.View(), &metapb.BackupJob{Kind: &metapb.BackupJob_Restore_{Restore: &metapb.BackupJob_Restore{Name: name}}})
+		if len(list) != 2 || list[0].GetName() == "old" || list[1].GetName() == "old" {
+			t.Fatalf("the workers are %v", list)
+		}
+		first[list[0].GetName()] = true
+	}
+	if len(first) != 2 {
+		t.Errorf("all restores run on %v", first)
+	}
+}

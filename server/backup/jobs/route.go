@@ -1,0 +1,150 @@
+package jobs
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"hash/crc32"
+	"slices"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/raft/client/remote"
+	"github.com/gabion-storage/gabion/raft/metadata"
+	"github.com/gabion-storage/gabion/raft/metapb"
+)
+
+// maxWorkers is how many servers are offered a job before this one runs it.
+const maxWorkers = 3
+
+// Dispatch runs a job on a server that has the volume's data and the same repository, or else on
+// this one. If a server is lost or the target denies it access, the next one resumes the job.
+func (s *Server) Dispatch(ctx context.Context, t Target, job *metapb.BackupJob, send Send) error {
+	job.Target = t.Name
+	list := workers(s.View(), job)
+	if !slices.ContainsFunc(list, func(n *metapb.Node) bool { return n.GetName() == s.Node }) {
+		list = append(list, &metapb.Node{Name: s.Node})
+	}
+	return s.offer(ctx, t.Name, list, send, func(n *metapb.Node) (bool, error) {
+		if n.GetName() == s.Node {
+			return true, s.execute(ctx, t, job, send)
+		}
+		return s.relay(ctx, n, job, t.ID(), send)
+	})
+}
+
+// offer calls run for each server until one has a result. If none has, it returns this server's
+// error, which the list must therefore include.
+func (s *Server) offer(ctx context.Context, target string, list []*metapb.Node, send Send, run func(*metapb.Node) (started bool, err error)) (own error) {
+	for i, n := range list {
+		started, err := run(n)
+		local := n.GetName() == s.Node
+		// Mounts and credentials differ between servers, and opening a target only reads.
+		denied := errors.Is(err, block.ErrPermission) || errors.Is(err, block.ErrReadOnly)
+		if ctx.Err() != nil || err == nil || started && !denied && (local || !remote.Lost(err)) {
+			return err
+		}
+		if local {
+			own = err
+		}
+		if i == len(list)-1 {
+			break
+		}
+		s.Log.Warn("a server cannot run a backup job; trying another", "node", n.GetName(), "target", target, "err", err)
+		if !started {
+			continue
+		}
+		notice := fmt.Sprintf("lost node %q, so another server resumes the job", n.GetName())
+		if denied {
+			notice = fmt.Sprintf("node %q was denied access, so another server resumes the job: %v", n.GetName(), err)
+		}
+		if err := send(&metapb.BackupJobUpdate{Notice: notice}); err != nil {
+			return err
+		}
+	}
+	return own
+}
+
+// relay runs a job on another server. Unless that server has started it, it had no effect there.
+func (s *Server) relay(ctx context.Context, n *metapb.Node, job *metapb.BackupJob, repositoryID string, send Send) (started bool, err error) {
+	c, err := s.Dial(n.GetMetadataAddress())
+	if err != nil {
+		return false, err
+	}
+	defer c.Close()
+	job = proto.CloneOf(job)
+	job.Relayed, job.RepositoryId = true, repositoryID
+	err = remote.Run(ctx, c, job, func(u *metapb.BackupJobUpdate) error {
+		started = true
+		return send(u)
+	})
+	return started, err
+}
+
+// workers returns the servers that should run a job, best first. Jobs that move no volume data have
+// none. The view may be stale, which costs only a detour.
+func workers(v *metadata.View, job *metapb.BackupJob) (list []*metapb.Node) {
+	var vol *metapb.Volume
+	var names []string
+	switch kind := job.GetKind().(type) {
+	case *metapb.BackupJob_Create_:
+		names = holders(v, volumeOf(v, kind.Create.GetVolumeId()))
+	case *metapb.BackupJob_Scheduled_:
+		names = holders(v, volumeOf(v, kind.Scheduled.GetSnapshotId()))
+	case *metapb.BackupJob_Check_:
+		names = holders(v, volumeOf(v, kind.Check.GetVolumeId()))
+	case *metapb.BackupJob_Fill_:
+		vol = volumeOf(v, kind.Fill.GetVolumeId())
+		names = append(holders(v, vol), spread(v, vol.GetName(), []string{vol.GetRack()})...)
+	case *metapb.BackupJob_Restore_:
+		vol = v.VolumeByName(kind.Restore.GetName())
+		names = append(holders(v, vol), spread(v, kind.Restore.GetName(), kind.Restore.GetRacks())...)
+	}
+	for _, name := range names {
+		n := v.Node(name)
+		if n.GetFeatureLevel() >= metadata.LevelHealth && v.Outage(name) == nil && !slices.Contains(list, n) && len(list) < maxWorkers {
+			list = append(list, n)
+		}
+	}
+	return list
+}
+
+func volumeOf(v *metadata.View, id string) *metapb.Volume {
+	parsed, _ := metapb.ParseVolumeID("volume id", id) // the job reports a bad id
+	return v.Volume(parsed)
+}
+
+// holders names the primary of a volume or snapshot, and then the nodes with in-sync replicas. A
+// snapshot that was never opened has no primary, so its source's comes first if it has a replica.
+func holders(v *metadata.View, vol *metapb.Volume) (names []string) {
+	id, _ := metapb.ParseVolumeID("volume id", vol.GetId())
+	for _, disk := range v.Disks() {
+		if disk.GetState() != metapb.Disk_FAILED && slices.ContainsFunc(v.Members(id), func(m *metapb.Member) bool {
+			return m.GetDiskId() == disk.GetId() && m.GetState() == metapb.Member_IN
+		}) {
+			names = append(names, disk.GetNode())
+		}
+	}
+	source, _ := metapb.ParseVolumeID("volume id", vol.GetSource().GetVolumeId())
+	if node := v.Grant(source).GetNode(); vol.GetSnapshot() && slices.Contains(names, node) {
+		names = slices.Insert(names, 0, node)
+	}
+	return slices.Insert(names, 0, v.Grant(id).GetNode())
+}
+
+// spread names the nodes that could hold a new volume, in an order that depends on its name. So
+// many restores use many servers.
+func spread(v *metadata.View, volume string, racks []string) (names []string) {
+	anywhere := len(racks) == 0 || racks[0] == ""
+	for _, disk := range v.Disks() {
+		n := v.Node(disk.GetNode())
+		if n != nil && disk.GetState() == metapb.Disk_ONLINE && !n.GetCordoned() && (anywhere || slices.Contains(racks, n.GetRack())) {
+			names = append(names, n.GetName())
+		}
+	}
+	slices.Sort(names)
+	names = slices.Compact(names)
+	first := crc32.ChecksumIEEE([]byte(volume)) % uint32(max(len(names), 1))
+	return slices.Concat(names[first:], names[:first])
+}

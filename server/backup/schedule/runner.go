@@ -1,0 +1,229 @@
+// Package schedule directs jobs from the Raft leader's server: scheduled snapshots and backups,
+// their retention, standbys, and the restores that clients leave to the cluster. See SCHEDULES.md.
+package schedule
+
+import (
+	"cmp"
+	"context"
+	"log/slog"
+	"slices"
+	"time"
+
+	"github.com/gabion-storage/gabion/internal/backup"
+	"github.com/gabion-storage/gabion/internal/wait"
+	"github.com/gabion-storage/gabion/raft/metadata"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/backup/jobs"
+	"github.com/gabion-storage/gabion/server/backup/targets"
+)
+
+// Metadata is the metadata service of this server, while it leads.
+type Metadata interface {
+	CommitSchedule(context.Context, *metapb.ScheduleCommand) (*metapb.Volume, error)
+	AwaitSnapshot(ctx context.Context, id string) (*metapb.Volume, error)
+	SnapshotObstacles(*metadata.View) func(*metapb.Volume) string
+}
+
+// Transfers moves data between volumes and backups. BackUp and Restore resume an earlier attempt,
+// also of another server, and call progress whenever they advance. Restore records its own
+// failures.
+type Transfers interface {
+	BackUp(ctx context.Context, to jobs.Target, snapshot *metapb.Volume, label string, progress func()) (backup.Backup, error)
+	Restore(ctx context.Context, from jobs.Target, volume *metapb.Volume, progress func()) error
+	// Apply runs one round of a standby.
+	Apply(ctx context.Context, from jobs.Target, standby *metapb.Volume, backupID string, progress func()) error
+	// FailRestore records in a volume's load why it could not be restored. For a standby, a cause
+	// without a text clears the record.
+	FailRestore(ctx context.Context, volume *metapb.Volume, cause error) error
+	// Detach revokes an attachment that a BackUp left behind.
+	Detach(context.Context, *metapb.Attachment) error
+}
+
+// Config is what Run needs.
+type Config struct {
+	View      func() *metadata.View
+	Metadata  Metadata
+	Transfers Transfers
+	Targets   func() (targets.Set, error)
+	Clock     func() time.Time
+	Log       *slog.Logger
+}
+
+const (
+	roundEvery = time.Second
+	sweepEvery = 30 * time.Second // without a reason to sweep sooner
+	// stepsPerRound bounds the commands that a scan or a sweep commits itself, so that jobs still
+	// start while many volumes need one.
+	stepsPerRound = 256
+
+	snapshotsAtOnce = 32
+	// Each target has its own turns, so that one which hangs delays no other.
+	backupsAtOnce  = 4
+	restoresAtOnce = 2
+	standbysAtOnce = 4
+)
+
+// The kinds of jobs.
+const (
+	snapshots = metapb.ScheduleKind_SCHEDULE_SNAPSHOT
+	backups   = metapb.ScheduleKind_SCHEDULE_BACKUP
+	restores  = metapb.ScheduleKind_SCHEDULE_KIND_UNSPECIFIED
+	standbys  = metapb.ScheduleKind(-1)
+)
+
+// runner belongs to the goroutine of Run. Jobs use only its Config.
+type runner struct {
+	Config
+	jobs      map[jobKey]*job
+	retries   map[string]retry      // of failed restores, by volume id
+	followers map[string]*follower  // by volume id
+	histories map[string]*histories // by target, for its standbys
+	sweepAt   time.Time
+	quiet     quiet // of the last scan
+}
+
+type jobKey struct {
+	kind   metapb.ScheduleKind
+	volume string
+}
+
+// job is one attempt, in a goroutine of its own.
+type job struct {
+	target    string
+	overwrite string // identifies the volume's latest restore in place
+	cancel    func()
+	done      chan struct{}
+	err       error // valid when done is closed
+}
+
+// dueJob is a job that waits for its turn.
+type dueJob struct {
+	vol   *metapb.Volume
+	since int64
+}
+
+func longestWaitingFirst(a, b dueJob) int { return cmp.Compare(a.since, b.since) }
+
+// Run runs jobs until ctx ends, and waits for them. The caller ends ctx when this server loses the
+// leadership.
+func Run(ctx context.Context, c Config) {
+	r := newRunner(c)
+	defer r.wait()
+	wait.Every(ctx, roundEvery, func() { r.round(ctx) })
+}
+
+func newRunner(c Config) *runner { return &runner{Config: c, jobs: map[jobKey]*job{}} }
+
+func (r *runner) wait() {
+	for _, j := range r.jobs {
+		<-j.done
+	}
+}
+
+func (r *runner) round(ctx context.Context) {
+	r.abandonStuck(ctx, r.View(), r.Clock())
+	r.reap() // so that the view has the outcome of every job that is no longer listed
+	v, now := r.View(), r.Clock()
+	r.cancelUnwanted(v)
+	if !now.Before(r.sweepAt) {
+		r.sweep(ctx, v, now)
+	}
+	due := r.scan(ctx, v, now)
+	r.start(ctx, snapshots, r.oneBeginnerPerGroup(v, snapshots, due[snapshots]), snapshotsAtOnce)
+	r.start(ctx, backups, r.oneBeginnerPerGroup(v, backups, due[backups]), backupsAtOnce)
+	r.start(ctx, restores, r.dueRestores(v, now), restoresAtOnce)
+	r.start(ctx, standbys, r.dueStandbys(v, now), standbysAtOnce)
+}
+
+// reap forgets the jobs that have ended.
+func (r *runner) reap() {
+	for key, j := range r.jobs {
+		select {
+		case <-j.done:
+		default:
+			continue
+		}
+		delete(r.jobs, key)
+		if key.kind == standbys {
+			r.followers[key.volume].ended(r.Clock(), j.err)
+			continue
+		}
+		r.sweepAt = time.Time{}
+		if key.kind == restores && j.err != nil {
+			r.retries[key.volume] = retry{r.retries[key.volume].attempts + 1, r.Clock(), j.overwrite}
+		}
+	}
+}
+
+// cancelUnwanted stops the jobs whose schedule was turned off or got another target, the restores
+// that were replaced or whose volumes were deleted, and the rounds of former standbys. The backup of
+// a deleted volume continues, since it reads a snapshot.
+func (r *runner) cancelUnwanted(v *metadata.View) {
+	for key, j := range r.jobs {
+		vol := volumeOf(v, key.volume)
+		unwanted := vol == nil || vol.GetOverwrite().GetSnapshotId() != j.overwrite
+		if key.kind == standbys {
+			unwanted = !follows(vol)
+		} else if key.kind != restores {
+			p := v.Schedule(vol, key.kind)
+			unwanted = vol != nil && vol.GetDeletion() == nil && (p.Schedule == "" || p.Target != j.target)
+		}
+		if unwanted {
+			j.cancel()
+		}
+	}
+}
+
+// targetOf returns the target of a volume's planned job, which is empty for a snapshot.
+func targetOf(kind metapb.ScheduleKind, vol *metapb.Volume) string {
+	if kind == restores || kind == standbys {
+		return vol.GetLoad().GetTarget()
+	}
+	return vol.GetSchedules().Of(kind).GetTarget()
+}
+
+// start starts the jobs that have waited longest, up to a limit of running ones for each target.
+func (r *runner) start(ctx context.Context, kind metapb.ScheduleKind, due []dueJob, limit int) {
+	running := map[string]int{}
+	for key, j := range r.jobs {
+		if key.kind == kind {
+			running[j.target]++
+		}
+	}
+	due = slices.DeleteFunc(due, func(d dueJob) bool { return running[targetOf(kind, d.vol)] >= limit })
+	slices.SortFunc(due, longestWaitingFirst)
+	started := 0
+	for _, d := range due {
+		target := targetOf(kind, d.vol)
+		if running[target] >= limit || started == stepsPerRound {
+			continue
+		}
+		running[target]++
+		started++
+		ctx, cancel := context.WithCancel(ctx)
+		j := &job{target: target, overwrite: d.vol.GetOverwrite().GetSnapshotId(), cancel: cancel, done: make(chan struct{})}
+		r.jobs[jobKey{kind, d.vol.GetId()}] = j
+		f := r.followers[d.vol.GetId()]
+		go func() {
+			defer close(j.done)
+			defer cancel()
+			switch kind {
+			case restores:
+				j.err = r.restore(ctx, d.vol)
+			case standbys:
+				j.err = r.follow(ctx, d.vol, f)
+			default:
+				r.attempt(ctx, kind, d.vol)
+			}
+		}()
+	}
+}
+
+// volumeOf returns nil if the volume was deleted.
+func volumeOf(v *metadata.View, id string) *metapb.Volume {
+	parsed, err := metapb.ParseVolumeID("volume id", id)
+	if err != nil {
+		return nil
+	}
+	return v.Volume(parsed)
+}

@@ -1,0 +1,138 @@
+package transfer
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"iter"
+	"strings"
+	"time"
+
+	"github.com/gabion-storage/gabion/internal/backup"
+	"github.com/gabion-storage/gabion/internal/block"
+	nbd "github.com/gabion-storage/gabion/nbd/client"
+	"github.com/gabion-storage/gabion/raft/apiclient"
+	"github.com/gabion-storage/gabion/raft/metapb"
+)
+
+const (
+	// replyTimeout is long, because a request may wait for a rate limit or a busy disk.
+	replyTimeout = 30 * time.Second
+	// statusWindow is the range of one block status query, which bounds the size of its result.
+	statusWindow = 1 << 30
+)
+
+// device is an attached volume and a connection to it that fails over between servers.
+type device struct {
+	cluster    Cluster
+	clusterID  string
+	volume     *metapb.Volume
+	attachment *metapb.Attachment
+	conn       *nbd.Client
+	space      *reservation // of a load
+	// reconnect makes one more connection with the same attachment.
+	reconnect func(context.Context) (connection, error)
+}
+
+// open attaches a volume to a consumer, or reuses that consumer's attachment, and connects. The
+// connection lasts until ctx ends or close is called. An encrypted volume yields its ciphertext.
+func (c Cluster) open(ctx context.Context, volumeID, consumer string, readOnly bool) (*device, error) {
+	in := &metapb.AttachRequest{Volume: byID(volumeID), Node: consumer, ReadOnly: readOnly, KnowsEncryption: true}
+	r, err := call(ctx, c.API.Attach, in)
+	if errors.Is(err, block.ErrInUse) { // an earlier attempt may have been killed while it detached
+		if err = c.detach(ctx, volumeID, consumer); err == nil {
+			r, err = call(ctx, c.API.Attach, in)
+		}
+	}
+	if err != nil {
+		return nil, err
+	}
+	d := &device{cluster: c, clusterID: r.GetClusterId(), volume: r.GetVolume(), attachment: r.GetAttachment(), space: &reservation{}}
+	var targets []nbd.Target
+	for _, e := range r.GetEndpoints() {
+		targets = append(targets, nbd.Target{Network: "tcp", Address: e.GetNbdAddress(), Export: strings.TrimPrefix(apiclient.ExportPath(r), "/"), TLS: c.TLS})
+	}
+	config := nbd.Config{Timeout: replyTimeout, Patience: outageTimeout}
+	d.reconnect = func(ctx context.Context) (connection, error) { return nbd.Follow(ctx, targets, config) }
+	if len(targets) == 0 {
+		err = fmt.Errorf("%w: no server can serve it now: check `gabion node list`", block.ErrUnavailable)
+	} else {
+		d.conn, err = nbd.Follow(ctx, targets, config)
+	}
+	var now *metapb.GetVolumeResponse
+	if err == nil {
+		now, err = c.volume(ctx, volumeID) // connecting may have raised the cache epoch
+	}
+	if err != nil {
+		d.abandon(ctx)
+		return nil, fmt.Errorf("opening volume %q: %w", d.volume.GetName(), err)
+	}
+	d.volume = now.GetVolume()
+	return d, nil
+}
+
+// detach ends a consumer's attachment, if it has one.
+func (c Cluster) detach(ctx context.Context, volumeID, consumer string) error {
+	_, err := call(ctx, c.API.Detach, &metapb.DetachRequest{Volume: byID(volumeID), Node: consumer})
+	return err
+}
+
+// end returns when no request of the attachment can reach a disk any more.
+func (c Cluster) end(ctx context.Context, a *metapb.Attachment) error {
+	_, err := call(ctx, c.API.Detach, &metapb.DetachRequest{Volume: byID(a.GetVolumeId()), Node: a.GetNode(), AttachmentId: a.GetId()})
+	return err
+}
+
+// close disconnects, ends any reservation and detaches. It does not flush.
+func (d *device) close(ctx context.Context) error {
+	if d.conn != nil {
+		d.conn.Abort()
+	}
+	d.space.release(ctx)
+	return d.cluster.end(ctx, d.attachment)
+}
+
+// abandon is close for a caller whose result does not depend on it, and whose ctx may have ended.
+func (d *device) abandon(ctx context.Context) {
+	ctx, cancel := cleanupContext(ctx)
+	defer cancel()
+	if err := d.close(ctx); err != nil {
+		d.cluster.noticef("%q may still be attached to %s: %v", d.volume.GetName(), d.attachment.GetNode(), err)
+	}
+}
+
+// ReadAt fills p, or all of it but the blocks of a *backup.LostError. The context that opened the
+// device interrupts it.
+func (d *device) ReadAt(ctx context.Context, p []byte, offset int64) error {
+	if err := d.read(ctx, d.conn, p, offset); err != nil {
+		return fmt.Errorf("reading %q: %w", d.volume.GetName(), err)
+	}
+	return nil
+}
+
+// WriteAt implements backup.Sink. The context that opened the device interrupts it.
+func (d *device) WriteAt(_ context.Context, p []byte, offset int64) error {
+	if _, err := d.conn.WriteAt(p, offset); err != nil {
+		return fmt.Errorf("writing to volume %q: %w", d.volume.GetName(), err)
+	}
+	return nil
+}
+
+// ranges yields the whole volume from an offset, as ranges of data and of known zeros.
+func (d *device) ranges(from int64) iter.Seq2[backup.Change, error] {
+	return func(yield func(backup.Change, error) bool) {
+		for at, size := from, d.volume.GetSize(); at < size; {
+			list, err := d.conn.BlockStatus(at, min(statusWindow, size-at))
+			if err != nil {
+				yield(backup.Change{}, fmt.Errorf("listing the data of %q: %w", d.volume.GetName(), err))
+				return
+			}
+			for _, s := range list {
+				if !yield(backup.Change{Offset: at, Length: min(s.Length, size-at), Zero: s.Zero}, nil) {
+					return
+				}
+				at += s.Length
+			}
+		}
+	}
+}

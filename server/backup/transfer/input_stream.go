@@ -1,0 +1,146 @@
+package transfer
+
+import (
+	"bufio"
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"slices"
+
+	"golang.org/x/sync/errgroup"
+	"golang.org/x/sys/unix"
+
+	"github.com/gabion-storage/gabion/internal/backup"
+	"github.com/gabion-storage/gabion/internal/block"
+)
+
+// pipeReader reads a pipe until a context ends.
+type pipeReader struct {
+	ctx  context.Context
+	file *os.File
+}
+
+// Read polls, because nothing interrupts a read of an inherited, blocking descriptor.
+func (r pipeReader) Read(p []byte) (int, error) {
+	const pollMillis = 100
+	for r.ctx.Err() == nil {
+		ready, err := unix.Poll([]unix.PollFd{{Fd: int32(r.file.Fd()), Events: unix.POLLIN}}, pollMillis)
+		if ready > 0 || err != nil && !errors.Is(err, unix.EINTR) {
+			return r.file.Read(p)
+		}
+	}
+	return 0, r.ctx.Err()
+}
+
+// stream is one pass over an image that can be read only in order. It ends with io.EOF only if the
+// decompressor is satisfied, and the image is as long as its header says and has no foreign footer.
+type stream struct {
+	ctx         context.Context
+	name        string
+	raw         bool
+	compression string // "": none
+	from        io.Reader
+	header      header // the image's; zero until the first bytes have been examined
+	length      int64  // of what has been read
+	tail        []byte // the last tailSize bytes
+	err         error  // of the last read; final
+}
+
+func newStream(ctx context.Context, name string, source io.Reader, raw bool) *stream {
+	buffered := bufio.NewReaderSize(source, 64<<10)
+	s := &stream{ctx: ctx, name: name, raw: raw}
+	magic, err := buffered.Peek(magicSize)
+	if !raw {
+		s.compression = compressionOf(magic)
+	}
+	if err == nil || errors.Is(err, io.EOF) {
+		s.from, err = decompress(s.compression, buffered)
+	}
+	if err != nil {
+		s.err = s.explain(err)
+	}
+	return s
+}
+
+// content names the image in messages.
+func (s *stream) content() string {
+	if s.compression == "" {
+		return s.name
+	}
+	return "the decompressed content of " + s.name
+}
+
+func (s *stream) Read(p []byte) (int, error) {
+	if s.err = cmp.Or(s.err, s.ctx.Err()); s.err != nil {
+		return 0, s.err
+	}
+	n, err := s.from.Read(p)
+	s.length += int64(n)
+	s.tail = append(s.tail, p[max(0, n-tailSize):n]...)
+	s.tail = slices.Delete(s.tail, 0, max(0, len(s.tail)-tailSize))
+	switch {
+	case err == nil:
+	case err != io.EOF:
+		s.err = s.explain(err)
+	case s.raw:
+		s.err = io.EOF
+	default:
+		s.err = cmp.Or(s.checkRaw(nil, s.tail), s.checkLength(s.length), io.EOF)
+	}
+	return n, s.err
+}
+
+// explain never wraps io.EOF or io.ErrUnexpectedEOF, which callers take for the image's end.
+func (s *stream) explain(err error) error {
+	if _, ofFile := errors.AsType[*os.PathError](err); ofFile || s.ctx.Err() != nil {
+		return cmp.Or(s.ctx.Err(), fileError(err))
+	}
+	if feature := unsupportedFeature(err); feature != "" {
+		return fmt.Errorf("%w: %s uses %s, which is unsupported: decompress it first with `%s -d`", block.ErrFormat, s.name, feature, s.compression)
+	}
+	if isTrailer(err) { // to ignore it could drop the rest of the image
+		return fmt.Errorf("%w: %s has trailing bytes after complete %s data, which holds %d bytes: they may be a signature or padding, "+
+			"or more data with a damaged start; if the file matches its published checksum, decompress it first with `%s -dc`",
+			block.ErrFormat, s.name, s.compression, s.length, s.compression)
+	}
+	return fmt.Errorf("%w: %s is truncated or damaged (%v): get it again, or, if `%s -t` accepts it, decompress it first",
+		block.ErrCorrupt, s.name, err, s.compression)
+}
+
+// errOverflow reports that a stream has more bytes than its volume.
+var errOverflow = errors.New("the image is larger than the volume")
+
+// copyStream writes an image of at most size bytes, and returns its length. It reads one batch while
+// it writes the previous one.
+func copyStream(ctx context.Context, from io.Reader, to backup.Sink, size int64, report backup.ProgressFunc) (length int64, _ error) {
+	const batchSize = batchPieces / 2 * pieceSize
+	var writes errgroup.Group
+	p, other := make([]byte, batchSize), make([]byte, batchSize)
+	for n := batchSize; n == batchSize; p, other = other, p {
+		var err error
+		if n, err = io.ReadFull(from, p); err == io.EOF || errors.Is(err, io.ErrUnexpectedEOF) {
+			err = nil
+		}
+		if err := cmp.Or(writes.Wait(), err, ctx.Err()); err != nil {
+			return 0, err
+		}
+		if length+int64(n) > size {
+			return 0, errOverflow
+		}
+		if err := report(backup.Progress{Size: size, Offset: length, Data: length}); err != nil {
+			return 0, err
+		}
+		clear(p[n:])
+		next := length
+		for piece := range slices.Chunk(p[:roundUp(int64(n))], pieceSize) {
+			at := next
+			writes.Go(func() error { return backup.WriteSparse(ctx, to, piece, at) })
+			next += pieceSize
+		}
+		length += int64(n)
+	}
+	return length, writes.Wait()
+}

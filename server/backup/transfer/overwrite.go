@@ -1,0 +1,141 @@
+package transfer
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/gabion-storage/gabion/internal/backup"
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/wait"
+	"github.com/gabion-storage/gabion/raft/client/remote"
+	"github.com/gabion-storage/gabion/raft/metapb"
+)
+
+// overwritePoll is the time between two looks at a restore that the cluster runs.
+const overwritePoll = 250 * time.Millisecond
+
+// beginAttempts bounds the checks of a restore whose space other work takes before it begins. The
+// first may have asked for an upper bound, and the real need may still fit.
+const beginAttempts = 3
+
+// OverwriteOptions are the settings of a restore in place.
+type OverwriteOptions struct {
+	Discard bool // keep no snapshot of the old content
+	// Sample lets the check of a discard read only enough of the backup to estimate its space. No discard
+	// may rely on such a check alone.
+	Sample   bool
+	Progress backup.ProgressFunc
+}
+
+// discarding reports whether a volume is being restored in place, and its old content is gone.
+func discarding(v *metapb.Volume) bool {
+	return v.GetOverwrite().GetRunning() && v.GetOverwrite().GetDiscarded()
+}
+
+// Overwrite restores a backup into an existing, detached volume, if that can finish; see
+// raft/metadata/LOADS.md. Repeating the call resumes an unfinished restore.
+func (c Cluster) Overwrite(ctx context.Context, repo *backup.Repository, id string, v *metapb.Volume, o OverwriteOptions) (*metapb.Volume, error) {
+	in := &metapb.OverwriteVolumeRequest{Load: &metapb.Load{Origin: "backup " + id + " in place"}, Discard: o.Discard}
+	v, err := c.beginOverwrite(ctx, repo, id, v, in, func(discard, sample bool) error {
+		return c.CheckOverwrite(ctx, repo, id, v.GetId(), OverwriteOptions{discard, sample, o.Progress})
+	})
+	if err != nil {
+		return nil, err
+	}
+	if v.Loading() && !v.GetLoad().GetPermanent() {
+		_, err = c.Fill(ctx, repo, id, v, o.Progress)
+	}
+	switch {
+	case err == nil, permanent(err), errors.Is(err, block.ErrNoSpace) && !discarding(v):
+		return c.awaitOverwrite(ctx, v, o.Progress)
+	case discarding(v):
+		c.noticef("if volume %q is incomplete, repeat the command to resume", v.GetName())
+	default:
+		c.noticef("if volume %q is incomplete, repeat the command to resume, or get the old content back with `gabion snapshot revert %s %s`",
+			v.GetName(), v.GetId(), v.GetOverwrite().GetSnapshotId())
+	}
+	return nil, err
+}
+
+// OverwriteFrom is like Overwrite for a target of the servers. They run the restore, and continue
+// when the caller goes away.
+func (c Cluster) OverwriteFrom(ctx context.Context, target remote.Target, id string, v *metapb.Volume, o OverwriteOptions) (*metapb.Volume, error) {
+	in := &metapb.OverwriteVolumeRequest{Load: &metapb.Load{Target: target.Name, Backup: id}, Discard: o.Discard}
+	v, err := c.beginOverwrite(ctx, target, id, v, in, func(discard, sample bool) error {
+		return target.Check(ctx, &metapb.BackupJob_Check{VolumeId: v.GetId(), BackupId: id, Discard: discard, Sample: sample}, o.Progress)
+	})
+	if err != nil {
+		return nil, err
+	}
+	return c.awaitOverwrite(ctx, v, o.Progress)
+}
+
+// beginOverwrite completes a request, and sends it if check passes or the restore is running already.
+// Servers that cannot check a restore begin it unchecked.
+func (c Cluster) beginOverwrite(ctx context.Context, repo catalogue, id string, v *metapb.Volume, in *metapb.OverwriteVolumeRequest,
+	check func(discard, sample bool) error,
+) (*metapb.Volume, error) {
+	b, err := restorable(ctx, repo, id, Options{})
+	if err = cmp.Or(err, fits(b, v.GetSize(), v.GetPolicy())); err != nil {
+		return nil, err
+	}
+	resumes := v.GetOverwrite().GetRunning() && v.GetLoad().Content() == in.GetLoad().Content()
+	in.VolumeId, in.SnapshotId = v.GetId(), block.NewUUID().String()
+	for attempt := range beginAttempts {
+		if !resumes || in.GetDiscard() {
+			err = check(in.GetDiscard(), in.GetDiscard() && attempt > 0)
+			if oldServers := errors.Is(err, block.ErrUnsupported) && !in.GetDiscard(); err != nil && !oldServers {
+				break
+			}
+		}
+		if in.GetDiscard() { // retention spares a backup only once its restore has begun
+			if _, err = restorable(ctx, repo, id, Options{}); err != nil {
+				break
+			}
+		}
+		if v, err = call(ctx, c.API.OverwriteVolume, in); !errors.Is(err, block.ErrNoSpace) {
+			break
+		}
+	}
+	if !in.GetDiscard() && (errors.Is(err, block.ErrNoSpace) || errors.Is(err, block.ErrPrecondition)) {
+		err = withAlternative(err, check(true, true))
+	}
+	return v, err
+}
+
+// awaitOverwrite waits until a volume has the backup's content, or has been rolled back.
+func (c Cluster) awaitOverwrite(ctx context.Context, begun *metapb.Volume, report backup.ProgressFunc) (*metapb.Volume, error) {
+	for failure := ""; ; wait.Sleep(ctx, overwritePoll) {
+		r, err := c.volume(ctx, begun.GetId())
+		v := r.GetVolume()
+		switch o, load := v.GetOverwrite(), v.GetLoad(); {
+		case err != nil:
+			return nil, err
+		case o.GetSnapshotId() != begun.GetOverwrite().GetSnapshotId():
+			return nil, takenOver(v)
+		case load.GetSuspended():
+			return nil, fmt.Errorf("%w: a quorum recovery suspended the restore of volume %q: see `gabion volume show %s`", block.ErrPrecondition, v.GetName(), v.GetId())
+		case v.GetRevert().GetPending():
+		case o.GetFailure() != "":
+			return nil, fmt.Errorf("%w: the restore of volume %q was rolled back: %s", block.ErrPrecondition, v.GetName(), o.GetFailure())
+		case !o.GetRunning():
+			return v, nil
+		case o.GetDiscarded() && load.GetPermanent():
+			return nil, fmt.Errorf("%w: the restore of volume %q failed, and its old content was discarded: restore another backup with --discard, or delete the volume (%s)",
+				block.ErrPrecondition, v.GetName(), load.GetFailure())
+		case load.GetFailure() == "" || load.GetFailure() == failure:
+		case load.GetPermanent():
+			failure = load.GetFailure()
+			c.noticef("waiting for the cluster to revert the volume to snapshot %s: %s", o.GetSnapshotId(), failure)
+		default:
+			failure = load.GetFailure()
+			c.noticef("the cluster will try again: %s", failure)
+		}
+		if err := report(backup.Progress{Offset: v.Loaded(), Size: v.GetSize(), Data: max(v.Loaded()-begun.Loaded(), 0)}); err != nil {
+			return nil, err
+		}
+	}
+}

@@ -1,0 +1,110 @@
+package transfer
+
+import (
+	"context"
+	"errors"
+	"fmt"
+
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/raft/apiclient"
+	"github.com/gabion-storage/gabion/raft/metapb"
+)
+
+// snapshot takes a snapshot of a volume, under a name that no other call uses. After a failure it deletes
+// the snapshot, which the cluster would otherwise finish and keep.
+func (c Cluster) snapshot(ctx context.Context, of *metapb.Volume, name string) (*metapb.Volume, error) {
+	in := &metapb.CutVolumeRequest{Source: byID(of.GetId()), Volume: &metapb.CreateVolumeRequest{Name: name}, Snapshot: true}
+	v, err := callWithin(ctx, quietSnapshotTimeout, c.API.CutVolume, in)
+	if apiclient.Transient(err) && ctx.Err() == nil {
+		c.noticef("waiting for a snapshot: %v", err)
+		v, err = callClone(ctx, of.GetSize(), c.API.CutVolume, in)
+	}
+	if err != nil {
+		ctx, cancel := cleanupContext(ctx)
+		defer cancel()
+		if left, _ := c.named(ctx, name); left.GetSnapshot() && left.GetSource().GetVolumeId() == of.GetId() {
+			_, _ = c.API.DeleteVolume(ctx, &metapb.DeleteVolumeRequest{Volume: byID(left.GetId())}) // or else the next call does
+		}
+	}
+	return v, err
+}
+
+// snapshotToCopy is snapshot for a backup or an export, whose user must know if it lacks cached data.
+func (c Cluster) snapshotToCopy(ctx context.Context, of *metapb.Volume, name string) (*metapb.Volume, error) {
+	v, err := c.snapshot(ctx, of, name)
+	if problem := v.GetSource().GetFlush().GetProblem(); problem != "" {
+		c.noticef("the copy of volume %q is only crash-consistent: %s", v.GetSource().GetVolumeName(), problem)
+	}
+	return v, err
+}
+
+// snapshotsOf lists a volume's snapshots by name.
+func (c Cluster) snapshotsOf(ctx context.Context, volumeID string) (list []*metapb.Volume, err error) {
+	in := &metapb.ListVolumesRequest{Snapshots: true, SourceId: volumeID}
+	for {
+		page, err := call(ctx, c.API.ListVolumes, in)
+		if err != nil {
+			return nil, err
+		}
+		for _, v := range page.GetVolumes() {
+			if v.GetSnapshot() && v.GetSource().GetVolumeId() == volumeID { // an older leader ignores the filters
+				list = append(list, v)
+			}
+		}
+		if in.StartingToken = page.GetNextToken(); in.StartingToken == "" {
+			return list, nil
+		}
+	}
+}
+
+// deleteSnapshot deletes a snapshot that this package took, and the attachment that a killed process
+// may have left. Another consumer's attachment prevents it, and so does a resync that needs a released
+// snapshot.
+func (c Cluster) deleteSnapshot(ctx context.Context, snapshot *metapb.Volume, consumer string) error {
+	if err := c.detach(ctx, snapshot.GetId(), consumer); err != nil {
+		return err
+	}
+	_, err := call(ctx, c.API.DeleteVolume, &metapb.DeleteVolumeRequest{Volume: byID(snapshot.GetId()), UnlessNeeded: true})
+	return err
+}
+
+// discard is deleteSnapshot for a caller whose result does not depend on it.
+func (c Cluster) discard(ctx context.Context, snapshot *metapb.Volume, consumer string) {
+	ctx, cancel := cleanupContext(ctx)
+	defer cancel()
+	if err := c.deleteSnapshot(ctx, snapshot, consumer); errors.Is(err, block.ErrInUse) {
+		c.noticef("snapshot %s is kept for now: %v", snapshot.GetName(), err)
+	} else if err != nil {
+		c.noticef("snapshot %s is no longer needed, but could not be deleted: %v", snapshot.GetName(), err)
+	}
+}
+
+// release lets the cluster reclaim a snapshot that this package took, and that holds no unsaved data.
+func (c Cluster) release(ctx context.Context, snapshot *metapb.Volume) {
+	ctx, cancel := cleanupContext(ctx)
+	defer cancel()
+	_, err := call(ctx, c.API.ReleaseSnapshot, &metapb.ReleaseSnapshotRequest{SnapshotId: snapshot.GetId()})
+	older := errors.Is(err, block.ErrUnsupported) || errors.Is(err, block.ErrPrecondition) // server or feature level
+	if err != nil && !older && !errors.Is(err, block.ErrNotFound) {
+		c.noticef("the cluster cannot delete snapshot %s when its space is needed: %v", snapshot.GetName(), err)
+	}
+}
+
+// startsOver is the notice for a failure to read a device of openDetached.
+const startsOver = "a volume without a snapshot may change from now on, so the next attempt starts from the beginning"
+
+// openDetached opens a volume whose snapshot failed with refusal, if that was for lack of reflink
+// below feature level 11. The read-only attachment keeps writers away.
+func (c Cluster) openDetached(ctx context.Context, v *metapb.Volume, consumer string, refusal error) (*device, error) {
+	if !errors.Is(refusal, block.ErrPrecondition) || v.Loading() {
+		return nil, refusal
+	}
+	d, err := c.open(ctx, v.GetId(), consumer, true)
+	if errors.Is(err, block.ErrInUse) {
+		return nil, fmt.Errorf("%w: volume %q is attached, and cannot have a snapshot: detach it first (%v)", block.ErrInUse, v.GetName(), refusal)
+	}
+	if err == nil {
+		c.noticef("volume %q cannot have a snapshot, so it is attached read-only to %s while it is read", v.GetName(), consumer)
+	}
+	return d, err
+}

@@ -1,0 +1,173 @@
+package transfer
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"iter"
+	"strings"
+	"time"
+
+	"google.golang.org/grpc"
+
+	"github.com/gabion-storage/gabion/internal/backup"
+	"github.com/gabion-storage/gabion/internal/backup/succession"
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/raft/client"
+	"github.com/gabion-storage/gabion/raft/metapb"
+)
+
+// source is a read-only device as a backup.Source.
+type source struct{ *device }
+
+// contentID stands for the bytes of a volume or snapshot that cannot be written. Accepting a loss
+// can change even those. It raises the cache epoch, so any epoch but the first is part of the id.
+func contentID(id string, epoch uint64) string {
+	if epoch <= 1 {
+		return id
+	}
+	return fmt.Sprintf("%s@%d", id, epoch)
+}
+
+// snapshotOf returns the id that a content id was made from.
+func snapshotOf(contentID string) string {
+	id, _, _ := strings.Cut(contentID, "@")
+	return id
+}
+
+// contentID identifies what a read-only device shows. A volume cannot change while its read-only
+// attachment lasts, so that attachment's id serves in place of a snapshot's.
+func (d *device) contentID() string {
+	if d.volume.GetSnapshot() {
+		return contentID(d.volume.GetId(), d.volume.GetCacheEpoch())
+	}
+	return contentID(d.attachment.GetId(), d.volume.GetCacheEpoch())
+}
+
+// takenAt returns the point in time that a read-only device shows.
+func (d *device) takenAt() time.Time {
+	if d.volume.GetSnapshot() {
+		return time.Unix(0, d.volume.GetSource().GetTakenAt()).UTC()
+	}
+	return time.Unix(0, d.attachment.GetCreatedAt()).UTC()
+}
+
+// describe returns what a backup records about the source.
+func (s source) describe(ctx context.Context) (backup.Snapshot, error) {
+	v, p, owner := s.volume, s.volume.GetPolicy(), s.volume
+	about := backup.Snapshot{
+		ClusterID: s.clusterID, VolumeID: v.GetId(), VolumeName: v.GetName(), SnapshotID: s.contentID(), TakenAt: s.takenAt(),
+		Size: v.GetSize(), BlockSize: int(p.GetBlockSize()), Encrypted: p.GetEncrypted(), FSType: p.GetFsType(),
+		FormatState: strings.ToLower(v.GetFormat().String()),
+	}
+	if v.GetSnapshot() {
+		about.VolumeID, about.VolumeName, about.SnapshotName = v.GetSource().GetVolumeId(), v.GetSource().GetVolumeName(), v.GetName()
+		group := v.GetSource().GetGroup()
+		about.Position, about.Flushed = positionOf(v.GetCreated()), v.GetSource().GetFlush().Succeeded()
+		about.GroupID, about.GroupName, about.GroupSize = group.GetId(), group.GetName(), int(group.GetSize())
+		about.GroupOmitted = len(group.GetOmitted())
+		live, err := call(ctx, s.cluster.API.GetVolume, &metapb.GetVolumeRequest{Volume: byID(about.VolumeID), OrDeleted: true})
+		if err != nil && !errors.Is(err, block.ErrNotFound) {
+			return about, err
+		}
+		owner = live.GetVolume()
+	}
+	about.ClaimNamespace, about.ClaimName = owner.GetClaim().GetNamespace(), owner.GetClaim().GetName()
+	if state := owner.GetClaimState(); state.GetDisplaced() {
+		about.FormerClaim = state.GetFormer().Text()
+	}
+	about.Origin = originOf(owner, about.Position)
+	return about, nil
+}
+
+func positionOf(p *metapb.Position) succession.Position {
+	return succession.Position{Epoch: p.GetEpoch(), Index: p.GetIndex()}
+}
+
+// originOf returns the origin of a volume's snapshot, which knows nothing of what happened after its
+// position. It is zero for a purged volume, which is nil.
+func originOf(v *metapb.Volume, snapshot succession.Position) succession.Origin {
+	if v == nil {
+		return succession.Origin{}
+	}
+	origin := succession.Origin{CreatedAt: time.Unix(0, v.GetCreatedAt()).UTC(), ClonedFrom: cmp.Or(v.GetFamily(), v.GetSource().GetVolumeId())}
+	l := v.GetLoad()
+	if v.GetOverwrite().GetRunning() {
+		l = v.GetOverwrite().GetEarlierLoad()
+	}
+	if l != nil { // it must not pass for a volume that began empty
+		origin.RestoredFrom = cmp.Or(l.BackupID(), l.GetStandby().GetApplied().GetBackup(), succession.UnknownSource)
+	}
+	for _, r := range v.GetRestorations() {
+		if positionOf(r.GetFinished()).Compare(snapshot) < 0 && !backup.IsOfVolume(r.GetBackup(), v.GetId()) {
+			origin.OverwrittenFrom = r.GetBackup()
+		}
+	}
+	given := v.GetClaimState().GetGiven()
+	claimed := positionOf(cmp.Or(given, v.GetCreated()))
+	if v.GetClaim() != nil && v.GetBinding() != metapb.Volume_AWAITS_CLAIM && claimed.Compare(snapshot) < 0 {
+		origin.Claimed, origin.Given, origin.Bound = claimed, given != nil, v.GetClaimState().GetUid() != ""
+	}
+	return origin
+}
+
+// Comparable implements backup.Source.
+func (s source) Comparable(ctx context.Context, since string) (bool, error) {
+	if !s.volume.GetSnapshot() {
+		return false, nil
+	}
+	r, err := s.cluster.volume(ctx, snapshotOf(since))
+	if errors.Is(err, block.ErrNotFound) {
+		return false, nil
+	}
+	base := r.GetVolume()
+	return base.GetSnapshot() && base.GetRecovery() == nil && contentID(base.GetId(), base.GetCacheEpoch()) == since, err
+}
+
+// Changes implements backup.Source. If the base disappears or changes, or the cluster is too old to
+// compare snapshots, the rest of the volume counts as changed.
+func (s source) Changes(ctx context.Context, since string, from int64) iter.Seq2[backup.Change, error] {
+	return func(yield func(backup.Change, error) bool) {
+		at := from
+		if since != "" {
+			complete := true
+			for r, err := range client.Changes(ctx, differ{s, since}, snapshotOf(since), s.volume.GetId(), from) {
+				if errors.Is(err, block.ErrNotFound) || errors.Is(err, block.ErrUnsupported) {
+					complete = false
+					break
+				}
+				if !yield(backup.Change{Offset: r.GetOffset(), Length: r.GetLength(), Zero: r.GetZero()}, err) || err != nil {
+					return
+				}
+				at = r.GetOffset() + r.GetLength()
+			}
+			if complete {
+				return
+			}
+		}
+		for r, err := range s.ranges(at) {
+			if (since != "" || !r.Zero) && !yield(r, err) {
+				return
+			}
+		}
+	}
+}
+
+// differ accepts a page of changes only if the base still has the content that was backed up.
+type differ struct {
+	source
+	since string
+}
+
+func (d differ) DiffSnapshots(ctx context.Context, in *metapb.DiffSnapshotsRequest, _ ...grpc.CallOption) (*metapb.DiffSnapshotsResponse, error) {
+	page, err := call(ctx, d.cluster.API.DiffSnapshots, in)
+	if err != nil {
+		return nil, err
+	}
+	same, err := d.Comparable(ctx, d.since)
+	if err == nil && !same {
+		err = fmt.Errorf("%w: snapshot %s is no longer as it was backed up", block.ErrNotFound, in.GetBaseId())
+	}
+	return page, err
+}

@@ -1,0 +1,116 @@
+package core
+
+import (
+	"slices"
+	"time"
+
+	"github.com/gabion-storage/gabion/internal/block"
+)
+
+// This file decides which runs are allocated ahead of their first writes. They only ever join a
+// batch that a write waits for. See "Allocating ahead" in server/primary/COMMANDS.md.
+
+const (
+	burstGap     = time.Second // without an allocation, after which a burst has ended
+	freeJumps    = 5           // in a burst, that allocate nothing ahead; mkfs makes fewer
+	aheadPerJump = 32          // runs that each further jump allocates ahead
+)
+
+// burst describes the runs that writes have allocated in quick succession.
+type burst struct {
+	until           time.Duration // when it ends, unless another run is allocated
+	lowest, highest block.RunIndex
+	last            block.RunIndex
+	// jumps counts the runs that lay before their predecessor by more than a quarter of the burst's
+	// span. About two in seven random writes do. Ascending writes do not, even if slightly reordered.
+	jumps int
+	ahead int // runs that were allocated ahead
+}
+
+// add records a run that was allocated for a write.
+func (b *burst) add(run block.RunIndex, now time.Duration) {
+	if now >= b.until {
+		*b = burst{lowest: run, highest: run, last: run}
+	}
+	b.lowest, b.highest = min(b.lowest, run), max(b.highest, run)
+	if run+(b.highest-b.lowest)/4 < b.last {
+		b.jumps++
+	}
+	b.last, b.until = run, now+burstGap
+}
+
+// allowance returns how many more runs may be allocated ahead.
+func (b *burst) allowance(now time.Duration) int {
+	if now >= b.until {
+		return 0
+	}
+	return max(0, b.jumps-freeJumps)*aheadPerJump - b.ahead
+}
+
+// runsAhead chooses the unallocated runs that join the batch, from within the burst's span. They
+// follow the batch's first run, so the remaining gaps stay scattered and writes to them still jump.
+func (c *Core) runsAhead() (runs []block.RunIndex) {
+	b, batch := &c.allocation.burst, c.allocation.batch
+	limit := min(b.allowance(c.clock.tick), MaxRunsPerBirth-len(batch))
+	if limit == 0 || c.info.Preallocate || !c.mayAllocateAhead() {
+		return nil
+	}
+	span, first := b.highest-b.lowest+1, max(batch[0], b.lowest)-b.lowest
+	for i := block.RunIndex(0); i < span && len(runs) < limit; i++ {
+		if run := b.lowest + (first+i)%span; c.runs.at(run) == unallocated {
+			runs = append(runs, run)
+		}
+	}
+	return runs
+}
+
+// mayAllocateAhead reports whether the volume is healthy and has no work that more runs would add
+// to.
+func (c *Core) mayAllocateAhead() bool {
+	return c.Active() && !c.short.on && len(c.cloning.wanted) == 0 &&
+		c.migration.phase == migrationIdle && !c.migration.due &&
+		!slices.ContainsFunc(c.replicas, func(cp *Copy) bool { return cp.runs > 0 && !takesRunsAhead(cp) })
+}
+
+func takesRunsAhead(cp *Copy) bool { return cp.inSync() && isComplete(cp) && !cp.room.full }
+
+// reviewPlacement returns the placed runs to allocate. It drops those ahead unless the whole batch
+// is on healthy replicas of the volume, whose leases will cover them while the commit is pending.
+func (c *Core) reviewPlacement(runs []Run) []Run {
+	b := &c.allocation
+	unfit := func(disk block.DiskID) bool {
+		return !slices.ContainsFunc(c.replicas, func(cp *Copy) bool { return cp.Disk == disk && takesRunsAhead(cp) })
+	}
+	if len(b.ahead) == 0 ||
+		c.mayAllocateAhead() && !slices.ContainsFunc(runs, func(r Run) bool { return slices.ContainsFunc(r.Disks, unfit) }) {
+		return runs
+	}
+	b.ahead = nil
+	return slices.DeleteFunc(runs, func(r Run) bool { return !slices.Contains(b.batch, r.Index) })
+}
+
+// proposesAhead reports whether runs may be committed that no request waits for.
+func (b *allocation) proposesAhead() bool { return b.phase == allocProposed && len(b.ahead) > 0 }
+
+// extendBurst adds the committed batch to the burst.
+func (c *Core) extendBurst() {
+	b := &c.allocation
+	b.burst.ahead += len(b.ahead)
+	for _, run := range b.batch {
+		b.burst.add(run, c.clock.tick)
+	}
+	if len(b.ahead) > 0 {
+		// Writes may have asked for some of the runs meanwhile.
+		b.wanted = slices.DeleteFunc(b.wanted, func(r block.RunIndex) bool { return c.runs.at(r) != wanted })
+		b.ahead = nil
+		c.wake(opBlocked)
+	}
+}
+
+// retryWithoutAhead ends the burst and returns a failed batch without a report or a delay, because
+// the runs ahead may be what failed.
+func (c *Core) retryWithoutAhead() {
+	c.allocation.ahead, c.allocation.burst = nil, burst{}
+	c.wake(opBlocked)
+	c.returnBatch(nil)
+}

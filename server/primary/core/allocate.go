@@ -1,0 +1,359 @@
+package core
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+
+	"github.com/gabion-storage/gabion/internal/block"
+)
+
+// allocation is the state of run allocation. It handles one batch at a time: place the runs, seal
+// new disks, allocate on every disk, and commit.
+type allocation struct {
+	wanted       []block.RunIndex // in order of demand, not in a batch yet
+	phase        allocPhase
+	batch        []block.RunIndex // the wanted runs that are being allocated
+	ahead        []block.RunIndex // allocated with them; not wanted in the run table until written to
+	burst        burst
+	placed       []Run
+	replicas     []*Copy      // the distinct replicas in placed
+	participants []*Copy      // those of them that allocate now
+	left         int          // outstanding BirthRuns
+	err          error        // from a failed BirthRuns
+	deferred     bool         // the next batch waits for a retry
+	full         bool         // the last batch found no room
+	fullDisk     block.DiskID // the disk that caused err; zero if the placement failed
+	refusal      refusal      // of placements that find no room
+
+	singly        int  // number of upcoming batches with one run each; see allocationTooLarge
+	limitReported bool // the FileSizeLimit event was sent
+
+	preallocation preallocation
+}
+
+var errMissedAllocation = errors.New("an extent group was allocated while the replica was reconnecting")
+
+// without reports whether the current batch places runs on a replica without allocating them there.
+func (b *allocation) without(cp *Copy) bool {
+	return b.phase >= allocRunning && slices.Contains(b.replicas, cp) && !slices.Contains(b.participants, cp)
+}
+
+type allocPhase uint8
+
+const (
+	allocIdle     allocPhase = iota
+	allocPlacing             // Place is under way
+	allocSealing             // new replicas are being sealed
+	allocRunning             // BirthRuns are under way
+	allocDurable             // to be committed
+	allocProposed            // CommitRuns is under way, or in doubt
+)
+
+// wantAllocation requests the allocation of the unallocated runs in [off, end).
+func (c *Core) wantAllocation(off, end int64) {
+	for run := block.RunIndex(off >> c.runShift); run <= block.RunIndex((end-1)>>c.runShift); run++ {
+		if c.runs.at(run) == unallocated {
+			c.runs.put(run, wanted)
+			c.allocation.wanted = append(c.allocation.wanted, run)
+		}
+	}
+}
+
+func (c *Core) advanceAllocation() {
+	b := &c.allocation
+	switch b.phase {
+	case allocIdle:
+		c.wantPreallocation()
+		if len(b.wanted) > 0 && !b.deferred && c.opened && c.mayAllocate() {
+			n := min(len(b.wanted), MaxRunsPerBirth)
+			if b.singly > 0 {
+				n, b.singly = 1, b.singly-1
+			}
+			b.batch = append(b.batch[:0], b.wanted[:n]...)
+			b.wanted = slices.Delete(b.wanted, 0, n)
+			b.phase, b.fullDisk = allocPlacing, block.DiskID{}
+			b.ahead = c.runsAhead()
+			c.act(Place{Runs: slices.Concat(b.batch, b.ahead)})
+		}
+	case allocSealing:
+		c.startAllocation()
+	}
+}
+
+// Placed takes the result of Place.
+func (c *Core) Placed(runs []Run, err error) {
+	b := &c.allocation
+	if c.over != nil {
+		return
+	}
+	switch {
+	case err == nil:
+		err = checkPlacement(slices.Concat(b.batch, b.ahead), runs)
+	case errors.Is(err, block.ErrStale), errors.Is(err, block.ErrNotFound):
+		c.reads.want()
+	}
+	if err != nil {
+		c.allocationFailed(err)
+		return
+	}
+	b.placed, b.replicas = c.reviewPlacement(runs), b.replicas[:0]
+	for _, r := range b.placed {
+		for _, d := range r.Disks {
+			if cp := c.replicaOn(d); !slices.Contains(b.replicas, cp) {
+				cp.wanted = true
+				cp.deferred = false
+				b.replicas = append(b.replicas, cp)
+			}
+		}
+	}
+	b.phase = allocSealing
+	c.advanceReplicas()
+}
+
+// checkPlacement checks that exactly the runs of the batch were placed.
+func checkPlacement(batch []block.RunIndex, runs []Run) error {
+	if len(runs) != len(batch) {
+		return fmt.Errorf("%w: the placement covers %d of %d extent groups", block.ErrInvalid, len(runs), len(batch))
+	}
+	for _, r := range runs {
+		if !slices.Contains(batch, r.Index) || len(r.Disks) == 0 {
+			return errNoMembers
+		}
+	}
+	return nil
+}
+
+// startAllocation allocates the batch once the availability of all its disks is known. A replica
+// that is out, or new and unreachable, gets the runs when it resyncs. If too few replicas remain,
+// the batch fails and is placed again.
+func (c *Core) startAllocation() {
+	b := &c.allocation
+	var participants []*Copy
+	for _, cp := range b.replicas {
+		switch {
+		case cp.state == replicaSealed && !cp.hasLayout(1): // no record may name a disk that has none itself
+			return
+		case cp.state == replicaLive, cp.state == replicaResyncing, cp.state == replicaSealed && !cp.inSync():
+			participants = append(participants, cp)
+		case cp.commitPending: // wait until it is known whether it is marked in
+			return
+		case cp.recorded && !cp.inSync(): // marked out; its resync creates the runs
+		case cp.state != replicaUnreachable || !cp.deferred || cp.inSync() && !cp.leaveRefused &&
+			c.coveredElsewhere(cp, isComplete):
+			return // a seal, a Takeover or a Leave comes first
+		case cp.inSync() || len(b.replicas) < 2:
+			c.allocationFailed(fmt.Errorf("%w: disk %s: %s", block.ErrUnavailable, cp.Disk, cp.problem))
+			return
+		}
+	}
+	for _, r := range b.placed {
+		if n := count(participants, r); n < c.minParticipants(r) {
+			c.allocationFailed(fmt.Errorf("%w: only %d of %d disks are reachable", block.ErrUnavailable, n, len(r.Disks)))
+			return
+		}
+	}
+	b.phase, b.left, b.err, b.participants = allocRunning, len(participants), nil, participants
+	for _, cp := range participants {
+		var runs []block.RunIndex
+		for _, r := range b.placed {
+			if slices.Contains(r.Disks, cp.Disk) {
+				runs = append(runs, r.Index)
+			}
+		}
+		cp.allocate = call{running: true, life: cp.life}
+		cp.busy++
+		c.act(BirthRuns{Copy: cp, Runs: runs})
+	}
+}
+
+// minParticipants returns how many disks must allocate a run before it is committed: the policy's
+// minimum, or fewer if the metadata service has already allowed that by marking replicas out.
+func (c *Core) minParticipants(r Run) int {
+	n := 0
+	for _, d := range r.Disks {
+		if cp := c.replicaOn(d); !cp.recorded || cp.inSync() {
+			n++
+		}
+	}
+	return max(1, min(n, r.minReplicas()))
+}
+
+// dropParticipant drops a failed replica from the batch, if it is not required and enough others
+// remain. A disk that is only full must leave two, as when it is marked out.
+func (c *Core) dropParticipant(cp *Copy, cause error) bool {
+	b := &c.allocation
+	left := slices.DeleteFunc(slices.Clone(b.participants), func(o *Copy) bool { return o == cp })
+	newAndFull := !cp.recorded && errors.Is(cause, block.ErrNoSpace)
+	tooFew := func(r Run) bool {
+		n := count(left, r)
+		return n < c.minParticipants(r) || newAndFull && n < 2
+	}
+	if cp.required() || slices.ContainsFunc(b.placed, tooFew) {
+		return false
+	}
+	b.participants = left
+	return true
+}
+
+// count returns how many of the replicas a run is placed on.
+func count(replicas []*Copy, r Run) (n int) {
+	for _, cp := range replicas {
+		if slices.Contains(r.Disks, cp.Disk) {
+			n++
+		}
+	}
+	return n
+}
+
+// Born takes the result of BirthRuns.
+func (c *Core) Born(cp *Copy, err error) {
+	b := &c.allocation
+	refused := errors.Is(err, block.ErrNoSpace) || errors.Is(err, block.ErrPrecondition)
+	if errors.Is(err, block.ErrTooLarge) || refused && len(b.ahead) > 0 { // the replica stays in service
+		c.answered(cp, &cp.allocate, "allocate", nil)
+		b.err = err
+	} else if !c.answered(cp, &cp.allocate, "allocate", err) && !c.dropParticipant(cp, err) && b.err == nil {
+		b.err, b.fullDisk = err, cp.Disk
+		if err == nil {
+			b.err = fmt.Errorf("%w: disk %s became unreachable", block.ErrUnavailable, cp.Disk)
+		}
+	}
+	if b.left--; b.left > 0 || c.over != nil {
+		return
+	}
+	if b.err != nil {
+		c.allocationFailed(b.err)
+		return
+	}
+	b.phase = allocDurable
+}
+
+// allocationCommand builds the command that commits the batch. Disks that are new to the volume are
+// marked in if they allocated the runs, and out otherwise.
+func (c *Core) allocationCommand() CommitRuns {
+	cmd := CommitRuns{Runs: c.allocation.placed}
+	for _, cp := range c.allocation.replicas {
+		switch {
+		case cp.recorded:
+		case slices.Contains(c.allocation.participants, cp):
+			cmd.Members = append(cmd.Members,
+				Membership{Disk: cp.Disk, In: true, Incarnation: cp.seal.Incarnation, Admitted: c.generation})
+		default:
+			cmd.Members = append(cmd.Members, Membership{Disk: cp.Disk})
+		}
+	}
+	return cmd
+}
+
+// allocationCommitted applies a committed CommitRuns and unblocks the requests that waited for it.
+func (c *Core) allocationCommitted(cmd CommitRuns) {
+	for _, m := range cmd.Members {
+		c.addReplica(c.replicaOn(m.Disk), m)
+	}
+	for _, cp := range c.allocation.replicas {
+		if !slices.Contains(c.allocation.participants, cp) {
+			c.reseal(cp)
+		}
+	}
+	for _, r := range cmd.Runs {
+		c.commitRun(r)
+	}
+	c.allocation.phase, c.allocation.full, c.problem = allocIdle, false, ""
+	c.allocation.preallocation.notBefore = 0
+	c.wake(opAllocating)
+	c.extendBurst()
+}
+
+// addReplica records a disk that is new to the volume. It needs no initial sync, because it holds
+// no acknowledged data from earlier.
+func (c *Core) addReplica(cp *Copy, m Membership) {
+	cp.record(m)
+	if m.In && cp.state == replicaSealed && cp.seal.Incarnation == m.Incarnation {
+		cp.reconciled = c.reconciliation.number
+		c.live(cp)
+	}
+}
+
+// reseal forces another seal of a replica whose runs changed after its seal began. Only a seal
+// after the commit finds out which extents it lacks.
+func (c *Core) reseal(cp *Copy) {
+	switch cp.state {
+	case replicaSealing:
+		cp.seal.outdated = true
+	case replicaSealed, replicaResyncing:
+		c.lose(cp, errMissedAllocation)
+	}
+}
+
+func (c *Core) commitRun(r Run) {
+	replicas := make([]*Copy, len(r.Disks))
+	for i, d := range r.Disks {
+		replicas[i] = c.replicaOn(d)
+	}
+	c.runs.put(r.Index, c.runs.setOf(replicas))
+}
+
+// allocationFailed abandons the batch. Waiting requests are retried, unless space is short and they
+// may not wait for it.
+func (c *Core) allocationFailed(err error) {
+	if len(c.allocation.ahead) > 0 {
+		c.retryWithoutAhead()
+		return
+	}
+	if errors.Is(err, block.ErrTooLarge) {
+		c.allocationTooLarge(err)
+		return
+	}
+	b := &c.allocation
+	full := errors.Is(err, block.ErrNoSpace)
+	b.deferred, b.full = true, full
+	if full {
+		for op := c.lists[opAllocating].head; op != nil; op = op.next {
+			if op.Req.Op.Mutates() && c.touches(op, b.batch) {
+				c.noteRefusal(op, b.fullDisk, err)
+			}
+		}
+		c.failRefused()
+	}
+	c.returnBatch(nil)
+	if c.count[opAllocating] == 0 {
+		return
+	}
+	c.problem = "allocation failed: " + err.Error()
+	if full && (c.info.WaitWhenFull || c.planned) {
+		c.spaceShort(b.fullDisk)
+	}
+}
+
+// returnBatch ends a batch that allocated nothing. Requests that touch it fail with err, unless
+// that is nil; the others ask for their runs again, in the old order.
+func (c *Core) returnBatch(err error) {
+	b := &c.allocation
+	b.phase = allocIdle
+	for _, run := range b.batch {
+		c.runs.put(run, unallocated)
+	}
+	for _, cp := range b.replicas {
+		cp.wanted = false
+	}
+	var next *Op
+	for op := c.lists[opAllocating].head; op != nil; op = next {
+		next = op.next
+		if err != nil && c.touches(op, b.batch) {
+			c.finish(op, err)
+			continue
+		}
+		c.setState(op, opReady)
+	}
+	c.examineReady()
+	if c.count[opAllocating] == 0 {
+		c.problem, b.full = "", false
+	}
+}
+
+func (c *Core) touches(op *Op, runs []block.RunIndex) bool {
+	first := block.RunIndex(op.Req.Offset >> c.runShift)
+	last := block.RunIndex((op.Req.Offset + op.Req.Length - 1) >> c.runShift)
+	return slices.ContainsFunc(runs, func(r block.RunIndex) bool { return first <= r && r <= last })
+}

@@ -1,0 +1,86 @@
+package core
+
+import (
+	"slices"
+	"time"
+
+	"github.com/gabion-storage/gabion/internal/block"
+)
+
+// A plain client may give a connection up and continue on a new one, while writes of the old one are
+// still on their way. The census orders an attachment's streams, so that such a write cannot follow
+// a write of the new connection. See "Abandoned connections" in nbd/RELAY.md.
+
+// resendGrace is how long a new stream waits for the first mutation of a reopened stream.
+const resendGrace = time.Second
+
+// census counts the streams of one attachment in this generation.
+type census struct {
+	streams uint64
+	written uint64 // the highest count of a connection that has submitted a mutation
+	// The newest client connection that has submitted a mutation, and when it arrived; 0 if none has.
+	writer   block.UUID
+	writerAt time.Duration
+}
+
+// counted is a connection's part of the census.
+type counted struct {
+	block.Census               // as of its Answer
+	arrivedAt    time.Duration // the time of Connect
+	graceUntil   time.Duration // new streams wait until then, or until its first mutation
+}
+
+// reopens reports whether this primary has served the connection's stream before.
+func (c *Core) reopens(cn *Conn) bool { return cn.Attempt.Last.Generation == c.generation }
+
+// countIn adds a connection that is being answered to the census.
+func (c *Core) countIn(cn *Conn) {
+	n := &cn.in.census
+	if !c.reopens(cn) {
+		n.streams++
+	} else if !cn.readOnly {
+		cn.counted.graceUntil = c.clock.latest + resendGrace
+	}
+	cn.counted.Streams = n.streams
+	if n.writerAt > 0 && n.writer != cn.Attempt.Stream {
+		cn.counted.WriterAge = max(c.clock.latest-n.writerAt, 1)
+	}
+}
+
+// awaitsResend reports whether a new stream must wait for a reopened one. The new stream's first write
+// would hand the reopened one back again, and a stream can probe its client only a few times for one
+// reply.
+func (c *Core) awaitsResend(cn *Conn) bool {
+	return !c.reopens(cn) && slices.ContainsFunc(cn.in.conns, func(o *Conn) bool {
+		return o.state == connOpen && c.clock.latest < o.counted.graceUntil
+	})
+}
+
+// orderWriter takes note of an open connection's mutation. If a newer stream has written, it hands the
+// connection back instead: only the stream's server can find out whether its client has left.
+func (c *Core) orderWriter(cn *Conn) {
+	n := &cn.in.census
+	cn.counted.graceUntil = 0
+	if cn.Attempt.Last.Generation == 0 && cn.counted.arrivedAt > n.writerAt {
+		n.writer, n.writerAt = cn.Attempt.Stream, cn.counted.arrivedAt
+	}
+	if cn.counted.Streams >= n.written {
+		n.written = cn.counted.Streams
+	} else if cn.Attempt.Number > 0 {
+		c.handBack(cn)
+	}
+}
+
+// handBack completes a connection's waiting and future requests with ErrMoved, so that its stream
+// opens the volume again. The connection stays open, because the stream must learn of a failure that
+// keeps its running requests from finishing.
+func (c *Core) handBack(cn *Conn) {
+	cn.handedBack = true
+	c.dropRequests(cn, func(op *Op) bool { return op.state != opRunning && op.state != opSyncing })
+}
+
+// addUnknownWriter counts a stream that may have written through an older primary.
+func (n *census) addUnknownWriter() {
+	n.streams++
+	n.written = n.streams
+}

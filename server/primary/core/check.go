@@ -1,0 +1,232 @@
+package core
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+
+	"github.com/gabion-storage/gabion/internal/block"
+)
+
+// Verifier is a Member that has block checksums. Every Member of a volume with checksums is one.
+type Verifier interface {
+	// Inspect reads a range and describes each of its blocks in found. It returns the errors of Read.
+	Inspect(ctx context.Context, q block.Inspection, found []block.Inspected) error
+	// Resolve carries out verdicts on inspected blocks. It returns the errors of Write.
+	Resolve(ctx context.Context, g block.Generation, verdicts []block.Verdict) error
+	// Stale lists, in order, the regions whose checksums a crash would make uncertain now.
+	Stale(ctx context.Context, g block.Generation) ([]block.ExtentMarks, error)
+}
+
+// Check repairs a range block by block; see server/primary/CHECKS.md. The result goes to Checked.
+type Check struct {
+	Op             *Op
+	Offset, Length int64
+	// Sequence numbers its writes. If it is 0, the check ends when it finds that it has to write.
+	Sequence block.Sequence
+	Sources  []*Copy // the replicas that vote, in order of preference
+	Targets  []*Copy // the replicas to repair, which may be among the sources
+	// Leaving is the replica that is about to be deleted, or nil. In a conflict, the target of a
+	// migration takes its version, which would otherwise be lost.
+	Leaving *Copy
+
+	// How it judges the sources. Equal and Cautious exclude each other.
+	Equal     bool // the sources should be identical
+	Cautious  bool // it only replaces blocks that their replicas cannot serve
+	Store     bool // it ends by making all verdicts so far durable
+	Preferred bool // the first source's content must win if possible
+
+	// Tentative, GiveUp and All require Resync, which excludes Cautious and Store.
+	Resync    bool // the only target is not in sync, so it takes a block.Fill
+	Tentative bool // there are more sources, so the check ends at a block that these cannot serve
+	GiveUp    bool // a block that no source's device can read counts as lost
+	Uncached  bool // read the devices instead of the page caches
+	All       bool // write the blocks that are equal too, which sets their dirty bits
+
+	Turn      block.DiskID // AskTurn.To, if it waited for its turn
+	MayBeSlow bool         // it should yield to clients as far as possible
+
+	selected     []block.BlockSet // see Skipped
+	selectedFrom int64
+	fetches      bool
+}
+
+func (Check) action() {}
+
+// CheckResult is the outcome of a Check.
+type CheckResult struct {
+	Err error
+	Of  *Copy // the replica that caused Err
+	// SourceFailed means that Err is a failed read of a block that Of was found to have.
+	SourceFailed bool
+	// Stopped means that a check without a Sequence has to write, or a Tentative one needs sources.
+	Stopped bool
+
+	Copied, Checked int64         // bytes, without zeros
+	Lost, Conflicts []block.Range // in order
+	Unreadable      bool          // a lost block is not condemned, because it may be readable later
+	SourceDamaged   bool          // a source that is not a target needs a repair
+	Proven          int64         // see Scrub
+	Findings        []Finding
+}
+
+// Finding counts blocks for one of the events about damaged data.
+type Finding struct {
+	Type   string
+	Disk   block.DiskID // zero if all replicas are concerned
+	Blocks int64
+	First  int64 // the offset of the first
+}
+
+// giveUpAfter is how often unreadable blocks fail the copy of a run before it leaves them out.
+const giveUpAfter = 2
+
+// verifies reports whether a replica was sealed with checksums.
+func (cp *Copy) verifies() bool { return cp.seal.checksums || cp.host != nil && cp.host.seal.checksums }
+
+// suspect reports whether a crash has made some of a replica's checksums uncertain.
+func (cp *Copy) suspect() bool { return cp.seal.checksums && cp.seal.Suspect }
+
+// checksAlone reports whether a repair has work even if a stretch has only one replica.
+func (m *repair) checksAlone(set *replicaSet) bool {
+	return m.kind.verifies() || m.kind == kindReconcile && slices.ContainsFunc(set.replicas, (*Copy).suspect)
+}
+
+// checks reports whether a repair of a stretch is a Check instead of an Equalise for each target.
+func (c *Core) checks(m *repair, set *replicaSet) bool {
+	if m.compares(set) || m.kind == kindResync && m.selected != nil {
+		return true
+	}
+	if !slices.ContainsFunc(set.replicas, (*Copy).verifies) {
+		return false
+	}
+	return !m.migrates() || m.phase == phaseThorough || c.info.Unchecked
+}
+
+// planCheck completes the Check of a stretch. It returns false if it has to wait for a replica.
+func (c *Core) planCheck(a Check, set *replicaSet, from *Copy) (_ Check, ok bool) {
+	m, end := a.Op.repair, a.Offset+a.Length
+	// After a crash, a lost write can match an outdated checksum, and must not undo a good block.
+	a.Preferred = from == m.from && (m.kind != kindReconcile || !from.suspect())
+	a.Sources, a.Uncached = []*Copy{from}, m.kind == kindScrub || m.leaving != nil
+	a.Equal = (m.kind.verifies() || m.kind == kindResync) && len(m.bad) == 0 && m.overtook != overtookPartial &&
+		!c.diverged && c.reconciliation.finished()
+	a.Cautious, a.Store = m.kind.verifies() && !a.Equal, m.kind == kindScrub && m.step.stores
+	a.Turn, a.Leaving, a.selected, a.selectedFrom = m.turn, m.leaving, m.selected, m.selectedFrom
+	if j := m.resyncing; j != nil {
+		a.fetches = j.host != nil || c.info.Snapshot || from.local
+		a.Resync, a.GiveUp = true, j.verifies() && c.damage.unreadable[c.geometry.Run(a.Offset)] >= giveUpAfter
+		if j.host == nil && m.phase == phaseOptimistic && !c.info.Unchecked {
+			a.Tentative = true
+			return a, true
+		}
+		if slices.ContainsFunc(set.replicas, func(cp *Copy) bool {
+			return cp.inSync() && !cp.serves(c.geometry, a.Offset, end) && !a.Op.skips(cp)
+		}) {
+			if m.phase == phaseThorough || c.info.Unchecked {
+				return a, false
+			}
+			a.Tentative = true
+		}
+	}
+	for {
+		next := c.repairSource(set, a.Offset, end, slices.Concat(m.bad, a.Sources))
+		if next == nil {
+			return a, true
+		}
+		a.Sources = append(a.Sources, next)
+	}
+}
+
+// Checked takes the result of Check.
+func (c *Core) Checked(a Check, r CheckResult) {
+	m := a.Op.repair
+	for _, cp := range slices.Concat(a.Sources, a.Targets) {
+		cp.busy--
+		c.audit.returned(cp)
+	}
+	c.noteDamage(r.Findings)
+	switch {
+	case r.Err != nil || c.over != nil:
+	case r.Stopped:
+		m.again, m.phase = true, phaseThorough
+	default:
+		c.checkEnded(a, &r)
+	}
+	// A check may write to any of its replicas, so the one that failed counts as the target.
+	c.repairAnswered(a.Op, a.Sources[0], r.Of, r.Copied, r.Of, r.Err, r.SourceFailed)
+}
+
+// checkEnded applies what a complete check has found.
+func (c *Core) checkEnded(a Check, r *CheckResult) {
+	m := a.Op.repair
+	if len(r.Lost) > 0 && m.err == nil {
+		m.err = errUnreadable
+	}
+	if r.Unreadable && !a.Equal && !a.Resync && !m.kind.verifies() { // the replicas may differ there
+		c.diverged = true
+	}
+	if r.Unreadable && a.Resync && !m.obsolete() {
+		c.damage.noteUnreadable(c.geometry.Run(a.Offset))
+		c.lose(m.resyncing, errNoSource)
+	}
+	if a.Equal && r.intact() {
+		m.noteIntact(a.Length, a.Sources...)
+	}
+	if r.SourceDamaged {
+		c.repairSources(a)
+	}
+	if m.kind == kindDrop {
+		m.verification.add(a, r)
+	}
+	if m.kind == kindScrub {
+		set := c.runs.committed(block.RunIndex(a.Offset >> c.runShift))
+		m.step.add(a, r, a.Equal && len(a.Sources) == len(set.replicas))
+	}
+}
+
+// repairAround repairs a range that a replica could not read, after its request was served by
+// another. Damage seldom ends at a request's edge, so a check covers whole steps.
+func (c *Core) repairAround(cp *Copy, off, length int64) {
+	if !cp.verifies() {
+		c.startRepair(badSectorsRepair(off, length, cp))
+		return
+	}
+	start, end := off/RepairStep*RepairStep, min(c.info.Size, (off+length+RepairStep-1)/RepairStep*RepairStep)
+	c.startRepair(damageRepair(start, end-start))
+}
+
+// mayCheckAndRetry reports whether a check could still help a request that has failed on all
+// replicas. Each request gets at most one.
+func (c *Core) mayCheckAndRetry(op *Op) bool {
+	return !op.checked && slices.ContainsFunc(op.bad, (*Copy).verifies)
+}
+
+// checkAndRetry starts a check of a failed request's window, and queues the request behind it. The
+// retry can succeed if the replicas lack different blocks, or only their checksums.
+func (c *Core) checkAndRetry(op *Op) {
+	op.checkDue, op.checked, op.bad = false, true, nil
+	c.setState(op, opBlocked)
+	c.startRepair(retryRepair(op.window))
+	c.overtake()
+	c.setState(op, opQueued)
+}
+
+var errSwitching = fmt.Errorf("%w: checksums are being switched on or off", block.ErrUnavailable)
+
+// switchChecksums seals the next live replica again whose mode differs from the volume's.
+func (c *Core) switchChecksums() {
+	i := slices.IndexFunc(c.replicas, func(cp *Copy) bool { return cp.state == replicaLive && cp.seal.checksums != c.info.Checksums })
+	if i < 0 || !c.serving || c.handover != handoverNone || c.cloning.phase != cloneIdle || c.cmd != nil ||
+		c.allocation.phase != allocIdle || c.admitting() || slices.ContainsFunc(c.replicas, func(cp *Copy) bool { return cp.seal.switching }) {
+		return
+	}
+	c.replicas[i].seal.switching = true
+	c.lose(c.replicas[i], errSwitching)
+}
+
+// IsRangeError reports whether the error of a read concerns only its range, not the whole replica.
+func IsRangeError(err error) bool {
+	return errors.Is(err, block.ErrIO) || errors.Is(err, block.ErrCorrupt)
+}

@@ -1,0 +1,101 @@
+package core
+
+import (
+	"slices"
+
+	"github.com/gabion-storage/gabion/internal/block"
+)
+
+// migrationState is a replica's part in migrations, and the cleanup that they leave on its disk.
+type migrationState struct {
+	leaving   bool             // its runs must migrate, and there is no planner
+	hosted    bool             // it was a migration's target, and may hold a partial run
+	adopted   uint64           // for a guest, its life when its host adopted the run
+	hostLife  uint64           // the host's life at that time
+	leftover  bool             // runs that migrated away must be deleted from its disk
+	unsettled []block.RunIndex // migrated runs that the disk must keep or delete
+	since     uint64           // migration epoch in which the last of them left
+	cleanup   call
+}
+
+// enterEpoch counts a starting request or repair in the current migration epoch.
+func (c *Core) enterEpoch(op *Op) {
+	op.epoch = c.epoch
+	c.begun[op.epoch%2]++
+}
+
+// epochDrained reports whether all ops that started in or before an epoch have finished. Until then
+// they may access a migrated run on its old disk, so the run must not be deleted there.
+func (c *Core) epochDrained(epoch uint64) bool {
+	if c.epoch == epoch && c.begun[(epoch+1)%2] == 0 { // the previous epoch has drained
+		c.epoch++
+	}
+	return c.epoch > epoch+1 || c.epoch == epoch+1 && c.begun[epoch%2] == 0
+}
+
+// vacate schedules the deletion of runs that have left a replica, and retries the writes for which
+// it had no room.
+func (c *Core) vacate(from *Copy, runs ...block.RunIndex) {
+	from.membership.Moved = c.generation
+	if from.state >= replicaSealed {
+		from.migration.unsettled, from.migration.since = append(from.migration.unsettled, runs...), c.epoch
+		// A later resync must not restore them.
+		from.seal.Lost = slices.DeleteFunc(slices.Clone(from.seal.Lost), func(x block.ExtentIndex) bool {
+			return slices.Contains(runs, x.RunOf())
+		})
+	} else {
+		c.reseal(from) // its seal may be under way
+	}
+	c.wake(opSpace)
+}
+
+// cleanupBatch bounds the runs in one SettleRuns. Deleting runs takes time, and a slow call would
+// time the replica out.
+const cleanupBatch = 4
+
+// startCleanup tells a replica which migrated runs to keep and which to delete.
+func (c *Core) startCleanup(cp *Copy) {
+	if len(cp.migration.unsettled) == 0 || cp.migration.cleanup.running || cp.deferred || c.migrationPending(cp) || !c.knowsRemovals(cp) || !c.epochDrained(cp.migration.since) {
+		return
+	}
+	if cp.resync != nil && cp.resync.phase == resyncRestoring { // Restore could recreate a deleted run
+		return
+	}
+	a := SettleRuns{Copy: cp}
+	slices.Sort(cp.migration.unsettled)
+	all := slices.Compact(cp.migration.unsettled)
+	n := min(len(all), cleanupBatch)
+	for _, r := range all[:n] {
+		if set := c.runs.at(r); set >= firstSet && slices.Contains(c.runs.set(set).replicas, cp) {
+			a.Here = append(a.Here, r)
+		} else {
+			a.Gone = append(a.Gone, r)
+		}
+	}
+	cp.migration.unsettled = slices.Clone(all[n:])
+	cp.migration.cleanup = call{running: true, life: cp.life}
+	cp.busy++
+	c.act(a)
+}
+
+// Settled takes the result of SettleRuns.
+func (c *Core) Settled(a SettleRuns, err error) {
+	cp := a.Copy
+	switch done := c.answered(cp, &cp.migration.cleanup, "clean up after migration", err); {
+	case done && len(a.Gone) > 0:
+		c.needStamp(cp)
+	case !done && cp.deferred: // the disk is full; retry later
+		cp.migration.unsettled = append(cp.migration.unsettled, append(a.Here, a.Gone...)...)
+	}
+}
+
+// cleanupUnconfirmed reports whether the metadata service awaits confirmation that an in-sync
+// replica has deleted the runs that migrated off it. One confirmation follows the last run.
+func (c *Core) cleanupUnconfirmed(cp *Copy) bool {
+	return cp.inSync() && cp.membership.Moved > 0 && (cp.runs == 0 || !cp.migration.leaving && cp.Disk != c.migration.plan.From)
+}
+
+// cleanedUp reports whether a replica has no migration left to clean up.
+func (cp *Copy) cleanedUp() bool {
+	return len(cp.migration.unsettled) == 0 && !cp.migration.cleanup.running
+}

@@ -1,0 +1,373 @@
+package core
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/gabion-storage/gabion/internal/block"
+)
+
+// clone is the progress of a snapshot or clone of this volume. One runs at a time. A failed attempt
+// is restarted and then captures a later point in time.
+type clone struct {
+	wanted    []PendingCut // all pending clones, in order
+	phase     clonePhase
+	next      PendingCut    // the current clone, with this attempt's generation
+	parts     []part        // the participating replicas
+	full      block.DiskID  // the replica that has left this attempt for lack of space
+	at        time.Duration // the last Tick before the point in time
+	version   block.Version // this volume's version at that point
+	identical bool          // the replicas had the same content at that point
+	left      int           // outstanding calls
+	err       error         // why the attempt fails once those calls return
+	attempt   uint64        // of the barrier, if the clone is a member of a group snapshot
+	offered   bool          // the last offer to pause for a group started no attempt
+
+	since       int           // the tick at which mutations were paused
+	notBefore   time.Duration // earliest start of the next attempt
+	attempts    int           // consecutive failures
+	fullSince   time.Duration // since then, all of them were for lack of space; or 0
+	lastFailure string        // why the last attempt failed
+}
+
+type clonePhase uint8
+
+const (
+	cloneIdle      clonePhase = iota
+	cloneSyncing              // the replicas are being synced
+	cloneOffering             // the leader waits for the other sources of a group snapshot
+	clonePausing              // new mutations wait while running ones finish
+	cloneTaking               // CutCopy runs on all replicas; mutations still wait
+	cloneTaken                // TakeCut must be the next command
+	cloneFinishing            // FinishCopy runs on all replicas
+	cloneFinished             // FinishCut is to be committed
+)
+
+// part is a replica that takes part in a clone, with its life at that time.
+type part struct {
+	replica *Copy
+	member  Member
+	life    uint64
+}
+
+const (
+	clonePauseTicks   = 5 // 1 s: the longest pause of mutations in the first attempt
+	maxPauseDoublings = 3 // how often further attempts double that limit
+	cloneBackoff      = time.Second
+	// Syncs per replica beforehand, so later writes need not wait for writeback.
+	cloneSyncs = 2
+)
+
+// pausesWrites reports whether mutations must wait. Each mutation must fall on the same side of the
+// point in time on all replicas.
+func (k *clone) pausesWrites() bool {
+	return (k.phase == clonePausing || k.phase == cloneTaking) && k.err == nil
+}
+
+// pauseLimit returns the longest pause of the current attempt, in ticks. For a group it also counts
+// the attempts that only another source failed, or two slow sources could fail in turn for ever.
+func (k *clone) pauseLimit() int {
+	failures := k.attempts
+	if k.next.Grouped {
+		failures += int(min(k.next.Generation-1, maxPauseDoublings))
+	}
+	return clonePauseTicks << min(failures, maxPauseDoublings)
+}
+
+func (k *clone) wants(volume block.VolumeID) bool {
+	return slices.ContainsFunc(k.wanted, func(p PendingCut) bool { return p.Volume == volume })
+}
+
+// choose returns the clone to start. It rotates, so that a failing clone does not block the others.
+// A group that waits for another source lets a single clone go first.
+func (k *clone) choose() PendingCut {
+	if i := slices.IndexFunc(k.wanted, func(p PendingCut) bool { return !p.Grouped }); i >= 0 && k.offered {
+		return k.wanted[i]
+	}
+	return k.wanted[k.attempts%len(k.wanted)]
+}
+
+// begin makes a pending clone the current one, in a new generation.
+func (k *clone) begin(p PendingCut) {
+	k.next, k.attempt, k.offered, k.full = p, 0, false, block.DiskID{}
+	k.next.Generation++
+}
+
+// advanceClone advances the current clone or starts the next.
+func (c *Core) advanceClone() {
+	k := &c.cloning
+	if k.phase != cloneIdle && k.err == nil {
+		if k.err = c.cloneError(); k.err != nil {
+			c.wake(opBlocked)
+		}
+	}
+	if k.err != nil {
+		if k.phase == cloneFinishing {
+			c.abortClone() // this makes the calls return
+		}
+		if k.left == 0 {
+			c.cloneFailed()
+		}
+		return
+	}
+	switch k.phase {
+	case cloneIdle:
+		if k.lastFailure != "" && !k.wants(k.next.Volume) {
+			k.attempts, k.lastFailure = 0, ""
+		}
+		if len(k.wanted) > 0 && c.clock.tick >= k.notBefore && c.cmd == nil && c.serving &&
+			c.handover == handoverNone && c.allLive() {
+			c.startClone()
+		}
+	case cloneSyncing:
+		switch {
+		case c.cmd != nil || slices.ContainsFunc(c.replicas, func(cp *Copy) bool { return cp.sync.forClone > 0 && cp.holdsData() }):
+		case k.next.Grouped:
+			c.offerPause()
+		default:
+			k.phase, k.since = clonePausing, c.ticks
+			c.advanceClone()
+		}
+	case clonePausing:
+		if c.mutating == 0 && c.cmd == nil && c.layoutCoversClone() {
+			c.takeClone()
+		}
+	case cloneFinishing:
+		if k.left == 0 {
+			k.phase = cloneFinished
+		}
+	}
+}
+
+// startClone syncs the replicas for the next clone. A repeated offer to a group needs no new syncs.
+func (c *Core) startClone() {
+	k := &c.cloning
+	next := k.choose()
+	synced := k.offered && next.Volume == k.next.Volume
+	k.begin(next)
+	k.phase = cloneSyncing
+	for _, cp := range c.replicas {
+		if cp.holdsData() && !synced {
+			// A sync that has already started does not count.
+			if cp.sync.forClone = cloneSyncs; cp.sync.running {
+				cp.sync.forClone++
+			}
+		}
+	}
+	c.advanceReplicas()
+	c.advanceClone()
+}
+
+// allLive reports whether every replica that may hold acknowledged data is live.
+func (c *Core) allLive() bool {
+	return !slices.ContainsFunc(c.replicas, func(cp *Copy) bool { return cp.holdsData() && cp.state != replicaLive })
+}
+
+// cloneError returns the reason why the current attempt cannot succeed, or nil.
+func (c *Core) cloneError() error {
+	k := &c.cloning
+	gone := slices.IndexFunc(k.parts, func(p part) bool { return p.replica.life != p.life })
+	switch {
+	case !k.wants(k.next.Volume) && k.phase < cloneFinished:
+		// In the last phase, a clone may instead be absent from the map because it is complete.
+		return errNotWanted
+	case c.handover != handoverNone:
+		return ErrHandedOver
+	case k.phase < cloneFinished && gone >= 0:
+		return fmt.Errorf("%w: disk %s: %s", block.ErrUnavailable, k.parts[gone].replica.Disk, k.parts[gone].replica.problem)
+	case k.phase == cloneTaken && c.cmd == nil && c.info.Version != k.version:
+		// Cloned metadata, such as the formatting state, could be newer than the data.
+		return errChanged
+	case k.phase < cloneTaking && !c.allLive():
+		return fmt.Errorf("%w: a replica became unreachable", block.ErrUnavailable)
+	case k.pausesWrites() && c.ticks-k.since >= k.pauseLimit():
+		if k.next.Grouped {
+			return fmt.Errorf("%w: timed out waiting for writes in flight, the disks or the other volumes of the group", block.ErrUnavailable)
+		}
+		return fmt.Errorf("%w: timed out waiting for writes in flight or for the disks", block.ErrUnavailable)
+	}
+	return nil
+}
+
+// These errors end an attempt without counting as a failure.
+var (
+	errNotWanted = fmt.Errorf("%w: the snapshot or clone was deleted", block.ErrNotFound)
+	errChanged   = fmt.Errorf("%w: the source volume's metadata changed", block.ErrStale)
+)
+
+// takeClone starts the clone on every in-sync replica. No mutation is in flight.
+func (c *Core) takeClone() {
+	k := &c.cloning
+	identical := c.identical()
+	k.identical = c.planned && identical // an older leader refuses the field
+	k.phase, k.parts, k.at, k.version = cloneTaking, k.parts[:0], c.clock.tick, c.info.Version
+	for _, cp := range c.replicas {
+		if cp.holdsData() {
+			k.parts = append(k.parts, part{cp, cp.Member, cp.life})
+			c.act(CutCopy{Copy: cp, Member: cp.Member, Cut: block.Cut{
+				Volume: k.next.Volume, Name: k.next.Name, Size: k.next.Size, Generation: k.next.Generation, Runs: c.runs.allocatedOn(cp),
+				Snapshot: k.next.Snapshot, Description: k.next.Description, Identical: identical,
+			}})
+		}
+	}
+	if k.left += len(k.parts); k.left == 0 { // the call to a group's barrier may be outstanding
+		c.cloneTaken()
+	}
+}
+
+// Cut takes the result of CutCopy.
+func (c *Core) Cut(a CutCopy, err error) {
+	if c.partDone(a.Copy, err) {
+		c.resumeIfTaken()
+	}
+}
+
+// resumeIfTaken ends the pause once all its calls have succeeded.
+func (c *Core) resumeIfTaken() {
+	if k := &c.cloning; k.left == 0 && k.err == nil {
+		if k.err = c.cloneError(); k.err == nil {
+			c.cloneTaken()
+		}
+	}
+}
+
+// cloneTaken resumes mutations, which no longer affect the new volume.
+func (c *Core) cloneTaken() {
+	c.cloning.phase = cloneTaken
+	c.wake(opBlocked)
+}
+
+// CopyFinished takes the result of FinishCopy.
+func (c *Core) CopyFinished(a FinishCopy, err error) { c.partDone(a.Copy, err) }
+
+// partDone records a replica's result. It returns false if the core has ended.
+func (c *Core) partDone(cp *Copy, err error) bool {
+	k := &c.cloning
+	k.left--
+	switch {
+	case c.over != nil:
+		return false
+	case errors.Is(err, block.ErrStale) && k.phase == cloneTaking:
+		c.depose(err)
+		return false
+	case errors.Is(err, block.ErrNoSpace) && c.mayCloneWithout(cp):
+		k.full, k.parts = cp.Disk, slices.DeleteFunc(k.parts, func(p part) bool { return p.replica == cp })
+	case err != nil && k.err == nil:
+		k.err = fmt.Errorf("disk %s: %w", cp.Disk, err)
+		cp.sync.diskChanged = true // perhaps its open instance has ended
+		c.wake(opBlocked)          // do not wait for the other replicas
+	}
+	return true
+}
+
+// mayCloneWithout reports whether the attempt goes on without a replica that has no room. As for a
+// write, each of its runs must keep two others. The leader first gets time to reclaim space.
+func (c *Core) mayCloneWithout(cp *Copy) bool {
+	k := &c.cloning
+	waited := k.attempts > 0 && k.fullSince > 0 && c.clock.tick-k.fullSince >= remedyTimeout
+	return k.next.MayMarkOut && waited && k.full.IsZero() &&
+		c.keepsTwoWithout(cp, func(o *Copy) bool {
+			return slices.ContainsFunc(k.parts, func(p part) bool { return p.replica == o })
+		})
+}
+
+// cloneCommand returns the command that the clone needs, if any, and whether all other commands
+// must wait. They wait until TakeCut is decided, so that it records the runs and replicas that were
+// cloned.
+func (c *Core) cloneCommand() (cmd Command, exclusive bool) {
+	k := &c.cloning
+	switch k.phase {
+	case cloneTaken:
+		return TakeCut{Volume: k.next.Volume, Generation: k.next.Generation, Identical: k.identical, Attempt: k.attempt}, true
+	case cloneFinished:
+		return FinishCut{Volume: k.next.Volume, Full: k.full}, false
+	}
+	return nil, k.pausesWrites()
+}
+
+// cloneCommitted applies a committed TakeCut. Each replica now completes its clone while this
+// volume is in use.
+func (c *Core) cloneCommitted(cmd TakeCut) {
+	k := &c.cloning
+	k.wanted = slices.Clone(k.wanted)
+	for i := range k.wanted {
+		if k.wanted[i].Volume == cmd.Volume {
+			k.wanted[i].Generation = cmd.Generation
+		}
+	}
+	if k.phase != cloneTaken { // the attempt has already failed
+		return
+	}
+	k.phase, k.left = cloneFinishing, len(k.parts)
+	for _, p := range k.parts {
+		c.act(FinishCopy{Copy: p.replica, Member: p.member, Volume: k.next.Volume})
+	}
+}
+
+// cloneEnded applies a committed FinishCut.
+func (c *Core) cloneEnded(cmd FinishCut) {
+	k := &c.cloning
+	k.wanted = slices.DeleteFunc(slices.Clone(k.wanted), func(p PendingCut) bool { return p.Volume == cmd.Volume })
+	if k.next.Grouped { // it is wanted again if the group is still pending
+		c.reads.want()
+	}
+	if k.phase == cloneFinished {
+		k.phase, k.parts, k.attempts, k.lastFailure = cloneIdle, nil, 0, ""
+	}
+}
+
+// cloneFailed abandons an attempt. This volume is not affected.
+func (c *Core) cloneFailed() {
+	k := &c.cloning
+	c.abortClone()
+	switch {
+	case errors.Is(k.err, errChanged):
+	case errors.Is(k.err, errNotWanted):
+		k.attempts, k.lastFailure = 0, ""
+	default:
+		if k.lastFailure = k.err.Error(); k.attempts == 0 {
+			what := "create snapshot or clone"
+			if k.next.Revert {
+				what = "revert volume"
+			}
+			c.report("CutFailed", block.DiskID{}, "cannot %s %q: %s; retrying automatically", what, k.next.Name, k.lastFailure)
+		}
+		if !errors.Is(k.err, block.ErrNoSpace) {
+			k.fullSince = 0
+		} else if k.attempts == 0 || k.fullSince == 0 {
+			k.fullSince = c.clock.tick
+		}
+		k.notBefore = c.clock.tick + cloneBackoff<<min(k.attempts, maxBackoffDoublings)
+		k.attempts++
+	}
+	k.phase, k.err = cloneIdle, nil
+	c.wake(opBlocked)
+}
+
+// abortClone tells the replicas to abort the clone, so that writes stop paying for it.
+func (c *Core) abortClone() {
+	k := &c.cloning
+	for _, p := range k.parts {
+		if p.replica.life == p.life {
+			c.act(EndCut{Member: p.member, Volume: k.next.Volume})
+		}
+	}
+	k.parts = nil
+}
+
+// cloneRefused handles a rejected command if it is a TakeCut or a FinishCut. The usual cause is
+// that the new volume was deleted.
+func (c *Core) cloneRefused(err error) bool {
+	switch c.cmd.cmd.(type) {
+	case TakeCut, FinishCut:
+		c.cmd = nil
+		if c.cloning.phase != cloneIdle {
+			c.cloning.err = err
+		}
+		c.reads.want()
+		return true
+	}
+	return false
+}

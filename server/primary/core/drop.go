@@ -1,0 +1,80 @@
+package core
+
+import (
+	"slices"
+
+	"github.com/gabion-storage/gabion/internal/block"
+)
+
+// A drop is a migration without a target: it verifies and flushes the replicas that stay, and commits
+// DropReplica. See "Dropping a replica" in server/primary/REPLICAS.md.
+
+// startDrop begins a batch of the planned runs that can do without the replica now.
+func (c *Core) startDrop() {
+	m := &c.migration
+	if !c.mayDrop() {
+		return
+	}
+	if c.diverged && !m.checks.reconciled { // until then a check cannot compare the replicas
+		m.checks.reconciled = true
+		c.repeatReconciliation()
+		return
+	}
+	m.phase, m.from, m.checks.batchEnds = migrationVerifying, c.replicaOn(m.plan.From), c.clock.tick+dropEvery
+	if c.verifyNext() {
+		c.advanceVerification()
+	} else {
+		c.endBatch()
+	}
+}
+
+// mayDrop reports whether the volume as a whole is ready to lose a replica. A wanted write-through
+// comes first, because it may be meant to make up for that replica.
+func (c *Core) mayDrop() bool {
+	return c.reconciliation.finished() && !c.info.WantsWriteThrough
+}
+
+// isCurrent reports whether a replica is in sync and can be read everywhere.
+func isCurrent(cp *Copy) bool { return cp.inSync() && isComplete(cp) && cp.reconciled > 0 }
+
+// restAre reports whether a set has replicas besides the dropped one, and all of them satisfy ok.
+// If the dropped one is out, others may be out too: neither could supply data to the other.
+func (s *replicaSet) restAre(dropped *Copy, ok func(*Copy) bool) bool {
+	return len(s.replicas) > 1 && !slices.ContainsFunc(s.replicas, func(cp *Copy) bool {
+		return cp != dropped && (cp.required() || dropped.required()) && !ok(cp)
+	})
+}
+
+// keptAre reports whether all replicas that the current drop keeps satisfy ok.
+func (c *Core) keptAre(ok func(*Copy) bool) bool {
+	m := &c.migration
+	return !slices.ContainsFunc(m.dropping, func(r block.RunIndex) bool { return !c.runs.committed(r).restAre(m.from, ok) })
+}
+
+// abandonStaleDrop abandons a drop that is no longer wanted or safe, unless it may be committed.
+func (c *Core) abandonStaleDrop() {
+	if c.cmd == nil && (c.migration.cancelled || !c.mayDrop() || !c.keptAre(isCurrent)) {
+		c.endMigration()
+	}
+}
+
+// dropCommand returns the command that commits the current drop, once the rest are flushed.
+func (c *Core) dropCommand() (cmd DropReplica, ok bool) {
+	m := &c.migration
+	if m.phase != migrationDropping || !c.keptAre(c.flushed) {
+		return DropReplica{}, false
+	}
+	return DropReplica{Disk: m.from.Disk, Runs: m.dropping}, true
+}
+
+// dropped applies a committed DropReplica.
+func (c *Core) dropped(cmd DropReplica) {
+	from := c.migration.from
+	for _, r := range cmd.Runs {
+		rest := slices.DeleteFunc(slices.Clone(c.runs.committed(r).replicas), func(cp *Copy) bool { return cp == from })
+		c.runs.put(r, c.runs.setOf(rest))
+	}
+	c.vacate(from, cmd.Runs...)
+	c.endMigration()
+	c.strikeOff()
+}

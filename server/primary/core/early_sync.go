@@ -1,0 +1,89 @@
+package core
+
+import "github.com/gabion-storage/gabion/internal/block"
+
+// An early sync is requested together with a write, and begins on each replica when that replica
+// has completed the write. "Early syncs" in the DESIGN.md of server/primary has the rules.
+
+const (
+	// maxEarlySyncWrite is the longest write with an early sync, in bytes. A longer one gains
+	// little, and would delay the requests that wait for the replica's next sync.
+	maxEarlySyncWrite = 1 << 20
+	// pairsToPredict is how many times in a row a FLUSH must follow a single write before the next
+	// write expects one. It bounds the share of syncs that no client asks for.
+	pairsToPredict = 8
+)
+
+// flushHistory recognizes a client that flushes after every write, as a database does with its log.
+type flushHistory struct {
+	mutations int // since the last FLUSH, not counting durable ones; at most 2
+	pairs     int // consecutive FLUSHes that followed exactly one; at most pairsToPredict
+}
+
+func (h *flushHistory) note(op *Op) {
+	switch kind := op.Req.Op; {
+	case kind == block.OpFlush && h.mutations == 1:
+		*h = flushHistory{pairs: min(h.pairs+1, pairsToPredict)}
+	case kind == block.OpFlush:
+		h.mutations = 0
+	case !kind.Mutates() || op.durable:
+	case h.mutations == 0:
+		h.mutations = 1
+	default:
+		*h = flushHistory{mutations: 2}
+	}
+}
+
+func (h *flushHistory) expectsFlush() bool { return h.pairs == pairsToPredict }
+
+// syncsEarly reports whether an op that is about to start gets early syncs. It must be the only
+// mutation: the syncs then cover all earlier ones, and no other write could have shared them.
+func (c *Core) syncsEarly(op *Op) bool {
+	r := op.Req
+	return r.Op == block.OpWrite && (op.durable || c.flushes.expectsFlush()) &&
+		r.Length <= maxEarlySyncWrite && op.IOs[0].Length == r.Length &&
+		c.mutating == 0 && c.count[opSyncing] == 0 && !c.otherMutationReady(op)
+}
+
+// otherMutationReady reports whether a mutation or a repair is about to start together with op.
+func (c *Core) otherMutationReady(op *Op) bool {
+	for o := c.lists[opReady].head; o != nil; o = o.next {
+		if o != op && (o.repair != nil || o.Req.Op.Mutates()) {
+			return true
+		}
+	}
+	return false
+}
+
+// startEarlySync makes the replica's next sync follow a write, unless one is running.
+func (c *Core) startEarlySync(io *IO) {
+	cp := io.Copy
+	if cp.state != replicaLive || cp.sync.running {
+		return
+	}
+	c.beginSync(cp)
+	cp.sync.covers, cp.sync.early, cp.sync.lastEarly = true, true, io.Sequence
+	io.EarlySync = true
+}
+
+// continueEarlySync asks for the early sync of a completed IO, unless the driver has chained it.
+func (c *Core) continueEarlySync(io *IO) {
+	if io.EarlySync && !io.Chained {
+		c.act(SyncCopy{Copy: io.Copy})
+	}
+}
+
+// earlySyncCoversFlush reports whether a FLUSH needs no sync of its own on a replica. The early sync
+// may have checked the generation before the FLUSH arrived, so a read lease stands in for that.
+// A server that grants no leases must always be called.
+func (c *Core) earlySyncCoversFlush(cp *Copy) bool {
+	return cp.sync.lastEarly != 0 && cp.sync.lastEarly == c.sequence && cp.lease.until != unknown && c.hasLease(cp, c.arrival())
+}
+
+// joinEarlySync makes an op wait for the replica's last early sync, if that has not completed.
+func (cp *Copy) joinEarlySync(op *Op) {
+	if cp.sync.running && cp.sync.early {
+		cp.sync.waiters = append(cp.sync.waiters, op)
+		op.pending++
+	}
+}

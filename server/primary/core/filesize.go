@@ -1,0 +1,49 @@
+package core
+
+import (
+	"errors"
+	"fmt"
+
+	"github.com/gabion-storage/gabion/internal/block"
+)
+
+// ErrTooLarge from a placement, an allocation or a growth means that an image file would pass the
+// largest file of its file system. The disk is healthy, and waiting does not help.
+
+// allocationTooLarge fails the requests that wait for a run beyond the limit with ErrNoSpace,
+// whatever the on-full policy. The error does not say which run of a batch is beyond it, so the
+// runs of a larger batch are first retried one at a time.
+func (c *Core) allocationTooLarge(err error) {
+	b := &c.allocation
+	if len(b.batch) > 1 {
+		c.returnBatch(nil)
+		b.singly = len(b.wanted)
+		return
+	}
+	if !b.limitReported {
+		b.limitReported = true
+		c.report("FileSizeLimit", block.DiskID{}, "writes at offset %d fail with ENOSPC: %v", int64(b.batch[0])<<c.runShift, err)
+	}
+	c.returnBatch(fmt.Errorf("%w: %v", block.ErrNoSpace, err))
+}
+
+// postponeGrowth reports whether err says that an in-sync replica cannot grow to the wanted size.
+// The volume is then served at its present size, and the next map that is read starts another
+// attempt.
+func (c *Core) postponeGrowth(cp *Copy, err error) bool {
+	if !errors.Is(err, block.ErrTooLarge) || !cp.required() || cp.requestedSize <= c.info.Size {
+		return false
+	}
+	// Poll: the disk may be about to delete the run that is in the way, and no event says when.
+	if cp.membership.Moved > 0 {
+		c.reads.wanted, c.reads.deferred = true, true
+	}
+	c.wantedSize = c.info.Size
+	if c.cmd != nil {
+		// Keep the size of an earlier growth that all replicas have completed.
+		if confirm, ok := c.cmd.cmd.(ConfirmSize); ok {
+			c.wantedSize = confirm.Size
+		}
+	}
+	return cp.requestedSize > c.wantedSize
+}

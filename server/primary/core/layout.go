@@ -1,0 +1,225 @@
+package core
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/server/replica/member"
+)
+
+// This file keeps the replicas' layout records up to date. layout_wait.go decides what waits for
+// them. See server/primary/LAYOUT.md.
+
+// LayoutKeeper is a Member that can store layout records, if its seal returned Sealed.Layouts.
+type LayoutKeeper interface {
+	// StoreLayout durably replaces the replica's layout record. ErrNoSpace, ErrTooLarge and
+	// ErrFormat mean that the replica has instead recorded, durably, that it has no current one.
+	StoreLayout(ctx context.Context, g block.Generation, l *block.Layout) error
+}
+
+// StoreLayout calls LayoutKeeper.StoreLayout. The result goes to LayoutStored.
+type StoreLayout struct {
+	Copy   *Copy
+	Layout *block.Layout
+}
+
+func (StoreLayout) action() {}
+
+// layouts numbers the changes of the volume's layout. All numbers in it are values of serial.
+type layouts struct {
+	serial uint64        // of the present layout, from 1
+	built  *block.Layout // the last one that was sent
+	label  block.LayoutLabel
+
+	committed uint64 // the last change by a command, or of the label
+	removed   uint64 // the last change that may have taken data or a duty from a replica
+	// Every write depends on the change everywhere, and on those in recent that name its runs.
+	everywhere uint64
+	recent     []layoutChange
+	forgotten  uint64 // the last change that was dropped from recent
+	behind     bool   // an in-sync replica may lack the change committed
+}
+
+// layoutChange is a change that concerns only some runs.
+type layoutChange struct {
+	serial    uint64
+	runs      []block.RunIndex
+	allocates bool
+}
+
+// keptLayout is the state of one replica's record.
+type keptLayout struct {
+	call    call
+	stored  uint64 // the last serial that it stored, or that it answered with having no record
+	offered bool   // a seal went to a server that keeps records, whatever its outcome
+	kept    bool   // its last seal has shown that it can store records
+	unable  bool   // its last seal has shown that it cannot, so nothing waits for its record
+	due     bool   // it was sealed, or had no room, since it last stored a record
+	retryAt int    // tick before which a record that did not fit is not sent again
+	intent  uint64 // the change that announced its Join or MoveRun, or 0
+}
+
+const (
+	recentLayoutChanges = 8
+	layoutRetryTicks    = 25 // 5 s
+)
+
+var errDowngraded = fmt.Errorf("%w: a replica's server was downgraded, so the volume needs a new generation; reconnect", block.ErrUnavailable)
+
+func labelOf(v VolumeInfo) block.LayoutLabel {
+	return block.LayoutLabel{Name: v.Name, Snapshot: v.Snapshot, Encrypted: v.Encrypted, Description: v.Description}
+}
+
+// change starts a new layout, on which no write depends yet.
+func (l *layouts) change() {
+	l.serial++
+	l.committed, l.behind = l.serial, true
+}
+
+// changeAll starts a new layout on which every write depends.
+func (l *layouts) changeAll() {
+	l.change()
+	l.everywhere, l.removed = l.serial, l.serial
+}
+
+// changeRuns starts a new layout on which the writes to some runs depend.
+func (l *layouts) changeRuns(runs []block.RunIndex, allocates bool) {
+	if l.change(); !allocates {
+		l.removed = l.serial
+	}
+	if len(l.recent) == recentLayoutChanges {
+		l.forgotten = l.recent[0].serial
+		l.recent = slices.Delete(l.recent, 0, 1)
+	}
+	l.recent = append(l.recent, layoutChange{l.serial, runs, allocates})
+}
+
+// apply counts a committed command.
+func (l *layouts) apply(cmd Command) {
+	switch cmd := cmd.(type) {
+	case Takeover, Leave, ConfirmSize:
+		l.changeAll()
+	case Join: // no write depends on it, because the replica was announced
+		l.change()
+	case CommitRuns:
+		runs := make([]block.RunIndex, len(cmd.Runs))
+		for i, r := range cmd.Runs {
+			runs[i] = r.Index
+		}
+		l.changeRuns(runs, true)
+	case MoveRun:
+		l.changeRuns([]block.RunIndex{cmd.Run.Index}, false)
+	case DropReplica:
+		l.changeRuns(cmd.Runs, false)
+	}
+}
+
+// relabel starts a new layout if the volume's label has changed.
+func (l *layouts) relabel(v VolumeInfo) {
+	if label := labelOf(v); label != l.label {
+		l.label = label
+		l.changeAll()
+	}
+}
+
+// sendLayouts sends the present layout to every sealed replica that lacks it, whether in or out.
+func (c *Core) sendLayouts() {
+	l := &c.layouts
+	for _, cp := range c.replicas {
+		if joins := cp.commitPending && !cp.inSync(); joins != (cp.layout.intent > 0) {
+			l.serial++
+			if cp.layout.intent = 0; joins {
+				cp.layout.intent = l.serial
+			}
+		}
+	}
+	l.behind = false
+	for _, cp := range c.replicas {
+		k := &cp.layout
+		l.behind = l.behind || cp.inSync() && !cp.hasLayout(l.committed)
+		wanted := k.stored < l.serial || k.due && c.ticks >= k.retryAt
+		if !wanted || !k.kept || k.call.running || cp.state < replicaSealed || !c.opened {
+			continue
+		}
+		if l.built == nil || l.built.Serial != l.serial {
+			l.built = c.buildLayout()
+		}
+		k.call = call{running: true, life: cp.life}
+		cp.busy++
+		c.act(StoreLayout{Copy: cp, Layout: l.built})
+	}
+}
+
+func (c *Core) buildLayout() *block.Layout {
+	l := &block.Layout{
+		Volume: c.info.ID, Generation: c.generation, Serial: c.layouts.serial, Version: c.info.Version,
+		CacheEpoch: c.info.CacheEpoch, Size: c.info.Size, LayoutLabel: c.layouts.label,
+	}
+	if to := c.migration.to; to != nil && to.layout.intent > 0 {
+		l.Target, l.TargetRun = to.Disk, c.migration.run.Index
+	}
+	for _, cp := range c.replicas {
+		if cp.host == nil && (cp.recorded || cp.Disk == l.Target) {
+			l.Members = append(l.Members,
+				block.LayoutMember{Disk: cp.Disk, In: cp.inSync(), Joining: cp.layout.intent > 0, Admitted: cp.membership.Admitted})
+		}
+	}
+	// A new primary meets the replicas in another order, which must not renumber them in the record.
+	slices.SortFunc(l.Members, func(a, b block.LayoutMember) int { return a.Disk.Compare(b.Disk.UUID) })
+	placements := make([][]block.DiskID, len(c.runs.sets))
+	runs := 0
+	for i, set := range c.runs.sets {
+		runs += set.runs
+		for _, cp := range set.replicas {
+			if cp.host == nil {
+				placements[i] = append(placements[i], cp.Disk)
+			}
+		}
+	}
+	l.Runs = make([]block.LayoutRun, 0, runs)
+	for r := range c.runs.all() {
+		l.Runs = append(l.Runs, block.LayoutRun{Index: r, Disks: placements[c.runs.at(r)-firstSet]})
+	}
+	return l
+}
+
+// LayoutStored takes the result of StoreLayout.
+func (c *Core) LayoutStored(a StoreLayout, err error) {
+	cp, k := a.Copy, &a.Copy.layout
+	none := errors.Is(err, block.ErrNoSpace) || errors.Is(err, block.ErrTooLarge) || errors.Is(err, block.ErrFormat)
+	cause := err
+	if none { // the replica can serve, because no proof relies on it
+		err = nil
+	}
+	current := k.call.life == cp.life
+	if c.answered(cp, &k.call, "store the layout record", err) {
+		if none && k.retryAt == 0 {
+			c.report("LayoutNotStored", cp.Disk, "disk %s has no current layout record, so `gabion rescue` could not prove the age of its data: %v", cp.Disk, cause)
+		}
+		if k.stored, k.due, k.retryAt = a.Layout.Serial, none, 0; none {
+			k.retryAt = c.ticks + layoutRetryTicks
+		}
+	} else if current { // the next seal is followed by the same call
+		cp.deferred = true
+	}
+	c.wake(opBlocked)
+}
+
+// downgraded reports whether a seal went to an older server than an earlier one of this generation.
+// That server finds the generation in the header and leaves it, so an old record would stay current.
+func (k *keptLayout) downgraded(m Member) bool {
+	keeps := member.Of(m).KeepsLayouts
+	k.offered = k.offered || keeps
+	return k.offered && !keeps
+}
+
+// layoutSealed notes what a seal says about a replica's record, which may have been lost with its
+// image.
+func (c *Core) layoutSealed(cp *Copy) {
+	k := &cp.layout
+	k.kept, k.unable, k.due = cp.seal.Layouts, !cp.seal.Layouts, true
+	c.layouts.behind = true
+}

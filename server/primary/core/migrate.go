@@ -1,0 +1,313 @@
+package core
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/gabion-storage/gabion/internal/block"
+)
+
+// migration is the progress of replacing, adding or dropping a replica. One runs at a time. It is
+// recorded only when the new replica is complete: after an interruption the placement is unchanged,
+// and the target disk deletes its partial data.
+type migration struct {
+	phase migrationPhase
+	run   Run   // the new placement
+	was   Run   // the current placement
+	from  *Copy // the replica being replaced or dropped; nil if one is added
+	to    *Copy // the guest on the new disk
+
+	dropping  []block.RunIndex // the runs of a drop
+	checks    dropChecks
+	cancelled bool // the plan no longer includes this migration
+
+	plan        Move          // the planner's order, less the runs that are done
+	hold        Hold          // of plan
+	due         bool          // some replica has runs to migrate
+	notBefore   time.Duration // earliest start of the next attempt
+	abandonedAt time.Duration // when a migration last left a partial run on its target
+	attempts    int           // consecutive failures
+	lastFailure string        // why the last attempt failed
+}
+
+type migrationPhase uint8
+
+const (
+	migrationIdle       migrationPhase = iota
+	migrationPlacing                   // ReplaceDisk is under way
+	migrationSealing                   // the target disk is being sealed
+	migrationAllocating                // Arrive is under way
+	migrationCopying                   // the guest resyncs, or MoveRun is pending
+	migrationVerifying                 // the replicas that a drop keeps are being checked
+	migrationDropping                  // the other replicas are being flushed, or DropReplica is pending
+)
+
+var errCancelled = errors.New("the move was cancelled")
+
+// advanceMigration advances the current migration or starts the next.
+func (c *Core) advanceMigration() {
+	m := &c.migration
+	switch m.phase {
+	case migrationVerifying:
+		c.advanceVerification()
+	case migrationDropping:
+		c.abandonStaleDrop()
+	case migrationSealing:
+		c.allocateTarget()
+	case migrationCopying:
+		if m.cancelled && !c.migrationPending(m.to) {
+			c.lose(m.to, errCancelled)
+		}
+		// Without a source, give up and free the slot for other volumes.
+		if !c.announced(m.to) && !c.coveredElsewhere(m.to, isComplete) {
+			c.lose(m.to, errNoSource)
+		}
+		// A lost guest fails the migration, unless MoveRun may be committed.
+		if m.to.state == replicaUnreachable && !m.to.commitPending {
+			c.migrationFailed(m.to.problem)
+		}
+	}
+	// Reconciliation goes first, unless it may be waiting for the space that the migration frees.
+	if m.phase == migrationIdle && m.due && c.serving && c.handover == handoverNone && c.clock.tick >= m.notBefore &&
+		(c.reconciliation.finished() || c.short.on) {
+		c.startMigration()
+	}
+}
+
+// startMigration starts a drop, or requests a new placement for the next run.
+func (c *Core) startMigration() {
+	m := &c.migration
+	var best block.RunIndex
+	var ok bool
+	switch {
+	case len(m.plan.Runs) == 0:
+		best, ok = c.nextLeaving()
+		m.due = slices.ContainsFunc(c.replicas, func(cp *Copy) bool { return cp.migration.leaving && cp.runs > 0 })
+	case m.plan.To.IsZero():
+		if !c.migrationHeld(m.plan.Runs[0]) {
+			c.startDrop()
+		}
+		return
+	default:
+		if best, ok = c.nextPlanned(); ok && c.migrationHeld(best) {
+			return
+		}
+	}
+	if !ok { // no run has a live source
+		m.notBefore = c.clock.tick + resyncBackoff
+		return
+	}
+	m.was = Run{Index: best}
+	for _, cp := range c.runs.set(c.runs.at(best)).replicas {
+		m.was.Disks = append(m.was.Disks, cp.Disk)
+	}
+	m.phase = migrationPlacing
+	c.act(Replace{Run: best})
+}
+
+// Replaced takes the result of Replace.
+func (c *Core) Replaced(run Run, err error) {
+	m := &c.migration
+	if c.over != nil {
+		c.act(MoveOver{})
+		return
+	}
+	if err != nil {
+		c.migrationFailed(err.Error())
+		return
+	}
+	from, to, ok := change(m.was, run)
+	if !ok {
+		c.migrationFailed(fmt.Sprintf("the new placement of extent group %d does not replace or add exactly one disk", m.was.Index))
+		return
+	}
+	// The run no longer needs to migrate, or the plan has changed.
+	if to.IsZero() || c.planned && !m.plan.orders(from, to, run.Index) {
+		m.due, m.phase, m.notBefore = false, migrationIdle, c.clock.tick+TickEvery
+		c.act(MoveOver{})
+		c.reads.want()
+		return
+	}
+	host := c.replicaOn(to)
+	host.deferred = false
+	if host.guest == nil {
+		host.guest = &Copy{Disk: host.Disk, host: host, life: 1}
+		c.replicas = append(c.replicas, host.guest)
+	}
+	m.run, m.to, m.phase = run, host.guest, migrationSealing
+	if !from.IsZero() {
+		m.from = c.replicaOn(from)
+	}
+}
+
+// change returns the disk that a new placement removes and the one that it adds. Either may be
+// zero. ok is false if the placements differ in more than that.
+func change(was, next Run) (from, to block.DiskID, ok bool) {
+	removed, added := difference(was.Disks, next.Disks), difference(next.Disks, was.Disks)
+	if len(removed) > 0 {
+		from = removed[0]
+	}
+	if len(added) > 0 {
+		to = added[0]
+	}
+	return from, to, next.Index == was.Index && len(removed) <= 1 && len(added) <= 1 &&
+		len(next.Disks) == len(was.Disks)-len(removed)+len(added)
+}
+
+// difference returns the disks that are in a but not in b.
+func difference(a, b []block.DiskID) []block.DiskID {
+	return slices.DeleteFunc(slices.Clone(a), func(d block.DiskID) bool { return slices.Contains(b, d) })
+}
+
+// allocateTarget allocates the run on the target disk as soon as that disk is ready.
+func (c *Core) allocateTarget() {
+	to := c.migration.to
+	host := to.host
+	switch {
+	case c.migration.cancelled:
+		c.endMigration()
+	case host.state == replicaUnreachable && host.deferred:
+		c.migrationFailed(host.problem)
+	case host.recorded && !host.inSync(): // it must resync first
+		c.migrationFailed(fmt.Sprintf("the replica on target disk %s is marked out and must resync first", host.Disk))
+	case host.state != replicaLive && (host.state != replicaSealed || host.recorded), !host.cleanedUp(), to.busy > 0, !host.hasLayout(1):
+	default:
+		to.Member, to.local, to.seal.fenced, to.size, to.state = host.Member, host.local, true, host.size, replicaSealed
+		to.seal.Incarnation = host.seal.Incarnation
+		to.allocate = call{running: true, life: to.life}
+		to.busy++
+		c.migration.phase, host.migration.hosted = migrationAllocating, true
+		c.act(ArriveRun{Copy: to, Run: c.migration.run.Index})
+	}
+}
+
+// Arrived takes the result of ArriveRun. From now on the guest receives new writes and resyncs the
+// older data.
+func (c *Core) Arrived(cp *Copy, err error) {
+	m := &c.migration
+	ok := c.answered(cp, &cp.allocate, "allocate migration target", err)
+	if c.over != nil {
+		return
+	}
+	m.phase = migrationCopying
+	if !ok {
+		if cp.state != replicaUnreachable { // the disk is full; another may be chosen
+			c.lose(cp, err)
+		}
+		return
+	}
+	replicas := slices.Clone(c.runs.set(c.runs.at(m.was.Index)).replicas)
+	c.runs.put(m.was.Index, c.runs.setOf(append(replicas, cp)))
+	cp.resync = new(resync)
+	c.mirror(cp)
+}
+
+// allRegions returns every region of the migrating run. The target has none of its data, whatever
+// its dirty bits say.
+func (c *Core) allRegions() (dirtyBits []block.ExtentMarks) {
+	first := c.migration.run.Index.First()
+	for x := first; x < first+block.ExtentsPerRun && int64(x)*c.geometry.ExtentSize < c.info.Size; x++ {
+		dirtyBits = append(dirtyBits, block.ExtentMarks{Extent: x, Regions: ^uint64(0)})
+	}
+	return dirtyBits
+}
+
+// copiesLater reports whether a replica is a guest that has not begun to copy any part of a range.
+// It needs no write there: the repair will queue behind the write, and copy its data. During the
+// survey it is not yet known which regions get a repair.
+func (c *Core) copiesLater(cp *Copy, off, end int64) bool {
+	if cp.host == nil || cp.state != replicaResyncing || cp.resync.phase != resyncComparing || cp.resync.surveying() {
+		return false
+	}
+	x := c.geometry.Extent(off)
+	return x == c.geometry.Extent(end-1) && slices.ContainsFunc(cp.resync.dirtyBits, func(left block.ExtentMarks) bool {
+		return left.Extent == x && c.geometry.Regions(x, off, end-off)&^left.Regions == 0
+	})
+}
+
+// mayDiffer reports whether the replicas that a migration leaves in place may differ from its
+// source in a range. The new replica then needs dirty bits there even if it has nothing to copy:
+// the only record of a trim may be on the disk being replaced.
+func (c *Core) mayDiffer(guest *Copy, set *replicaSet, off, end int64) bool {
+	return c.diverged || !c.reconciliation.finished() ||
+		slices.ContainsFunc(set.replicas, func(cp *Copy) bool {
+			return cp != guest && cp != c.migration.from && !cp.readable(c.geometry, off, end)
+		})
+}
+
+// migrationCommand builds the command that commits the migration.
+func (c *Core) migrationCommand() MoveRun {
+	cmd, host := MoveRun{Run: c.migration.run, Stamp: c.migration.to.host.stamp.stored}, c.migration.to.host
+	if !host.recorded {
+		cmd.Members = []Membership{{Disk: host.Disk, In: true, Incarnation: host.seal.Incarnation, Admitted: c.generation}}
+	}
+	return cmd
+}
+
+// migrated applies a committed MoveRun: the host adopts the guest's run.
+func (c *Core) migrated(cmd MoveRun) {
+	m := &c.migration
+	to, from := m.to, m.from
+	host := to.host
+	for _, mb := range cmd.Members {
+		c.addReplica(host, mb)
+	}
+	c.commitRun(cmd.Run)
+	delete(c.damage.unreadable, cmd.Run.Index)
+	host.migration.unsettled = append(host.migration.unsettled, cmd.Run.Index)
+	if to.state == replicaResyncing {
+		to.migration.adopted, to.migration.hostLife = to.life, host.life
+	} else {
+		// The guest was lost while MoveRun was pending. Ignore its outstanding results; only a new
+		// seal shows which data it lacks.
+		to.migration.adopted, to.migration.hostLife = to.life-1, host.life-1
+		c.reseal(host)
+	}
+	if from != nil {
+		c.vacate(from, cmd.Run.Index)
+	}
+	c.endMigration()
+	c.strikeOff()
+}
+
+// migrationFailed abandons a migration and keeps the run's old placement.
+func (c *Core) migrationFailed(why string) {
+	m := &c.migration
+	if m.phase == migrationCopying {
+		c.commitRun(m.was)
+		m.abandonedAt = c.clock.tick
+		if host := m.to.host; host.state >= replicaSealed {
+			host.migration.unsettled, host.migration.since = append(host.migration.unsettled, m.was.Index), c.epoch
+		}
+	}
+	if !m.cancelled {
+		m.lastFailure, m.notBefore = why, c.clock.tick+resyncBackoff<<min(m.attempts, maxBackoffDoublings)
+		m.attempts++
+	}
+	c.endMigration()
+}
+
+func (c *Core) endMigration() {
+	m := &c.migration
+	if to := m.to; to != nil {
+		to.state, to.resync, to.commitPending, to.lease.until = replicaUnreachable, nil, false, 0
+		to.life++
+		c.examineSyncing(to)
+	}
+	if m.phase != migrationVerifying && m.phase != migrationDropping { // a drop takes no slot
+		c.act(MoveOver{})
+	}
+	m.phase, m.from, m.to, m.dropping, m.cancelled = migrationIdle, nil, nil, nil, false
+	c.wake(opBlocked)
+}
+
+// migrationPending reports whether a MoveRun that targets the replica is pending.
+func (c *Core) migrationPending(cp *Copy) bool {
+	if c.cmd == nil {
+		return false
+	}
+	_, ok := c.cmd.cmd.(MoveRun)
+	return ok && c.migration.to != nil && (cp == c.migration.to || cp == c.migration.to.host)
+}

@@ -1,0 +1,48 @@
+package core
+
+import (
+	"time"
+
+	"github.com/gabion-storage/gabion/internal/block"
+)
+
+// Hold delays one resync or one planned move until the volume's relatives have reached the disk; see
+// "The order of a family" in server/primary/PACING.md. Its methods do no I/O. The core asks again
+// after every event.
+type Hold interface {
+	HoldsResync(bytes int64, now time.Duration) bool
+	HoldsRun(run block.RunIndex, now time.Duration) bool
+}
+
+// FollowRelatives makes the core of a snapshot consult a new Hold for each resync and planned move.
+// The disk is zero for a drop.
+func (c *Core) FollowRelatives(newHold func(to block.DiskID) Hold) {
+	if c.info.Snapshot {
+		c.newHold = newHold
+	}
+}
+
+// resyncHeld reports whether a resync that has regions to compare must not begin with them yet.
+func (c *Core) resyncHeld(cp *Copy) bool {
+	j := cp.resync
+	if c.newHold == nil || cp.host != nil || j.total == 0 || j.released {
+		return false
+	}
+	if j.hold == nil {
+		j.hold = c.newHold(cp.Disk)
+	}
+	j.released = !j.hold.HoldsResync(int64(j.total)*c.geometry.RegionSize(), c.clock.tick)
+	return !j.released
+}
+
+// migrationHeld reports whether a run must not begin its planned move yet.
+func (c *Core) migrationHeld(run block.RunIndex) bool {
+	m := &c.migration
+	if c.newHold == nil || c.short.on {
+		return false
+	}
+	if m.hold == nil {
+		m.hold = c.newHold(m.plan.To)
+	}
+	return m.hold.HoldsRun(run, c.clock.tick)
+}

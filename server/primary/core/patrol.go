@@ -1,0 +1,86 @@
+package core
+
+import (
+	"slices"
+	"time"
+
+	"github.com/gabion-storage/gabion/internal/block"
+)
+
+// A patrol checks a list of regions in the background; see "Patrol" in server/primary/CHECKS.md.
+
+// afterReturn is how long a patrol leaves a returning server to the resyncs of other volumes.
+const afterReturn = time.Minute
+
+// startPatrol asks the replicas that are alone in some run for their busy regions, once the previous
+// patrol has ended.
+func (c *Core) startPatrol() {
+	k := &c.scrub
+	if c.clock.tick < k.patrolAt || len(k.patrol) > 0 {
+		return
+	}
+	k.patrolAt = c.clock.tick + PatrolEvery
+	for _, cp := range c.replicas {
+		if cp.holdsData() && cp.state == replicaLive && cp.seal.checksums && !c.coveredElsewhere(cp, isComplete) {
+			cp.busy++
+			c.act(ListStale{Copy: cp})
+		}
+	}
+}
+
+// StaleListed takes the result of ListStale. After an error, the next patrol tries again.
+func (c *Core) StaleListed(cp *Copy, regions []block.ExtentMarks, err error) {
+	cp.busy--
+	c.audit.returned(cp)
+	if cp.badBlocks.listing {
+		c.badBlocksListed(cp, regions, err)
+		return
+	}
+	if err != nil {
+		return
+	}
+	for _, m := range regions {
+		if set := c.runs.committed(m.Extent.RunOf()); set != nil && set.sources() == 1 && m.Regions != 0 {
+			c.scrub.patrol = append(c.scrub.patrol, m)
+		}
+	}
+}
+
+// patrolNext starts a step in the first regions of a list, which is not empty, and returns the rest.
+func (c *Core) patrolNext(list []block.ExtentMarks) []block.ExtentMarks {
+	m := &list[0]
+	some := c.regionBatch(m.Regions)
+	off, length := c.regionRange(m.Extent, some)
+	if m.Regions &^= some; m.Regions == 0 {
+		list = list[1:]
+	}
+	if length > 0 {
+		c.startScrubStep(&scrubStep{stores: len(list) == 0}, off, length)
+	}
+	return list
+}
+
+// noteUncertain queues the regions in which a replica that has rejoined has uncertain checksums.
+func (c *Core) noteUncertain(regions []block.ExtentMarks) {
+	if k := &c.scrub; len(regions) > 0 {
+		k.uncertain, k.uncertainAt = c.toPatrol(k.uncertain, regions), c.clock.tick+afterReturn
+	}
+}
+
+// toPatrol returns each allocated region of two lists once, in their order.
+func (c *Core) toPatrol(first, second []block.ExtentMarks) (list []block.ExtentMarks) {
+	queued := map[block.ExtentIndex]uint64{}
+	for _, m := range slices.Concat(first, second) {
+		if m.Regions &^= queued[m.Extent]; m.Regions != 0 && c.runs.committed(m.Extent.RunOf()) != nil {
+			queued[m.Extent] |= m.Regions
+			list = append(list, m)
+		}
+	}
+	return list
+}
+
+// patrolling reports whether a patrol has checks left that it can run.
+func (c *Core) patrolling() bool {
+	k := &c.scrub
+	return c.info.Checksums && len(k.uncertain)+len(k.patrol)+len(k.steps) > 0
+}

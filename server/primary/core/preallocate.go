@@ -1,0 +1,55 @@
+package core
+
+import (
+	"slices"
+	"time"
+
+	"github.com/gabion-storage/gabion/internal/block"
+)
+
+// This file allocates the runs of a preallocated volume that no write has asked for. The disks do
+// the rest; see server/image/PREALLOCATION.md.
+
+const (
+	// preallocationBatch is small because a batch goes to one replica set, which must hold it all.
+	preallocationBatch = 16
+	preallocationRetry = 5 * time.Second
+)
+
+// preallocation is the position of that work.
+type preallocation struct {
+	next      block.RunIndex // all earlier runs are committed
+	notBefore time.Duration  // a committed allocation resets it
+}
+
+// lacksRuns reports whether a preallocated volume has runs left to allocate. A volume that was never
+// written stays without runs, which the format guard relies on.
+func (c *Core) lacksRuns() bool {
+	if !c.info.Preallocate {
+		return false
+	}
+	p := &c.allocation.preallocation
+	for c.runs.committed(p.next) != nil {
+		p.next++
+	}
+	return int64(p.next)<<c.runShift < c.info.Size &&
+		slices.ContainsFunc(c.replicas, func(cp *Copy) bool { return cp.runs > 0 })
+}
+
+// wantPreallocation requests the next batch, unless writes are waiting for one.
+func (c *Core) wantPreallocation() {
+	p := &c.allocation.preallocation
+	if !c.lacksRuns() || len(c.allocation.wanted) > 0 || c.clock.tick < p.notBefore {
+		return
+	}
+	switch {
+	case c.mayAllocateAhead():
+		off := int64(p.next) << c.runShift
+		c.wantAllocation(off, min(c.info.Size, off+preallocationBatch<<c.runShift))
+	case slices.ContainsFunc(c.replicas, func(cp *Copy) bool { return cp.room.full }):
+		c.reads.want() // no event says that a disk is below the high-water mark again
+	default:
+		return
+	}
+	p.notBefore = c.clock.tick + preallocationRetry
+}

@@ -1,0 +1,208 @@
+package core
+
+import (
+	"math/bits"
+	"slices"
+
+	"github.com/gabion-storage/gabion/internal/block"
+)
+
+// reconciliation repairs differences that unacknowledged writes left between in-sync replicas. Each
+// replica is reconciled after a takeover. Every region that may differ is dirty on at least one
+// replica. It is repaired before a request touches it, or else in the background.
+type reconciliation struct {
+	number  int                          // of the latest reconciliation, from 1
+	due     bool                         // a replica needs reconciliation
+	reading bool                         // dirty bits are being read
+	regions map[block.ExtentIndex]uint64 // dirty regions whose repair has not started
+	order   []block.ExtentIndex          // the keys of regions, starting at next
+	next    int
+	running int // repairs in progress
+}
+
+const ReconcileAhead = 4 // limit on concurrent background repairs
+
+// finished reports whether the live in-sync replicas have been reconciled. A reconciliation that is
+// due may not have started, because it waits for replicas that are being admitted.
+func (e *reconciliation) finished() bool {
+	return !e.due && !e.reading && len(e.regions) == 0 && e.running == 0
+}
+
+// awaitsReconciliation reports whether an in-sync replica may differ from the others in regions
+// that are not known yet. The next primary may choose its content, so reads wait, whichever replica
+// would serve them. They do not wait if the set has a stranded replica, which may differ anyway.
+func (set *replicaSet) awaitsReconciliation() bool {
+	unreconciled := func(cp *Copy) bool { return cp.inSync() && cp.reconciled == 0 }
+	return slices.ContainsFunc(set.replicas, unreconciled) && !set.hasStranded()
+}
+
+// advanceReconciliation reads the dirty bits once no replica is still being admitted. It then lets
+// the volume serve, and starts background repairs.
+func (c *Core) advanceReconciliation() {
+	e := &c.reconciliation
+	if !c.opened || e.reading {
+		return
+	}
+	if (e.due || !c.serving) && !c.admitting() {
+		all, needed := c.toReconcile()
+		if needed && (len(all) > 1 || all[0].suspect()) {
+			e.reading = true
+			c.readDirtyBits(nil, all)
+			return
+		}
+		c.markReconciled(all)
+		e.due, c.serving = false, true
+	}
+	// After a handover, the next primary continues.
+	for c.handover == handoverNone && e.next < len(e.order) && e.running < ReconcileAhead {
+		x := e.order[e.next]
+		if left := e.regions[x]; left == 0 {
+			e.next++
+		} else {
+			c.reconcileRegions(x, c.regionBatch(left))
+		}
+	}
+}
+
+// toReconcile lists the live in-sync replicas that share runs with others or have uncertain
+// checksums, and reports whether any of them is not yet reconciled.
+func (c *Core) toReconcile() (all []*Copy, needed bool) {
+	for _, cp := range c.replicas {
+		switch {
+		case !cp.inSync() || cp.state != replicaLive:
+		case c.shares(cp) || cp.suspect():
+			all = append(all, cp)
+			needed = needed || cp.reconciled == 0
+		case cp.reconciled == 0:
+			c.markReconciled([]*Copy{cp})
+		}
+	}
+	return all, needed
+}
+
+// markReconciled makes replicas readable. The regions where they may differ are known, and are
+// repaired before they are read.
+func (c *Core) markReconciled(members []*Copy) {
+	c.reconciliation.number = max(c.reconciliation.number, 1)
+	for _, cp := range members {
+		if cp.state == replicaLive && cp.reconciled == 0 {
+			cp.reconciled = c.reconciliation.number
+			c.reconcileLater(cp, members)
+			c.wake(opBlocked)
+		}
+	}
+}
+
+// reconcileLater schedules the reconciliation of replicas that share runs with cp but are absent
+// from the current one.
+func (c *Core) reconcileLater(cp *Copy, present []*Copy) {
+	for _, o := range c.replicas {
+		if o.inSync() && !slices.Contains(present, o) && c.share(cp, o) {
+			o.reconciled = 0
+		}
+	}
+}
+
+func (c *Core) readDirtyBits(resyncing *Copy, of []*Copy) {
+	for _, cp := range of {
+		cp.busy++
+	}
+	c.act(ReadMarks{For: resyncing, Of: of})
+}
+
+// Marked takes the result of ReadMarks: the union of the dirty bits in order of extent, or an error
+// and the replica that caused it.
+func (c *Core) Marked(a ReadMarks, dirtyBits []block.ExtentMarks, of *Copy, err error) {
+	for _, cp := range a.Of {
+		cp.busy--
+		c.audit.returned(cp)
+	}
+	if a.For == nil {
+		c.reconciliation.reading = false
+	}
+	switch {
+	case c.over != nil:
+		c.diverged = true // these regions will not be repaired here
+	case err != nil:
+		c.callFailed(of, err)
+		if j := a.For; j != nil && j.state == replicaResyncing {
+			j.resync.phase = resyncDraining // read them again
+		}
+	case a.For != nil:
+		c.resyncMarked(a.For, dirtyBits)
+	default:
+		c.beginReconciliation(a.Of, dirtyBits)
+	}
+}
+
+func (c *Core) beginReconciliation(of []*Copy, dirtyBits []block.ExtentMarks) {
+	e := &c.reconciliation
+	e.number++
+	// The dirty bits of all replicas cover every abandoned repair.
+	c.diverged = c.diverged && slices.ContainsFunc(c.replicas, func(cp *Copy) bool { return cp.holdsData() && !slices.Contains(of, cp) })
+	c.markReconciled(of)
+	if e.regions == nil {
+		e.regions = make(map[block.ExtentIndex]uint64)
+	}
+	e.order = slices.Delete(e.order, 0, e.next)
+	e.next = 0
+	for _, m := range dirtyBits {
+		if m.Regions != 0 {
+			e.regions[m.Extent] |= m.Regions
+			e.order = append(e.order, m.Extent)
+		}
+	}
+	// As for new requests, the ranges of requests that are already waiting are repaired first.
+	for _, a := range c.attachments {
+		for _, cn := range a.conns {
+			for op := cn.firstOp; op != nil; op = op.nextConn {
+				c.reconcileFirst(op.Req.Offset, op.Req.Length)
+			}
+		}
+	}
+	c.overtake()
+}
+
+// reconcileFirst starts the outstanding repairs in a range, ahead of a request to it.
+func (c *Core) reconcileFirst(off, length int64) {
+	if length <= 0 {
+		return
+	}
+	g := c.geometry
+	for x := g.Extent(off); x <= g.Extent(off+length-1); x++ {
+		if left := c.reconciliation.regions[x] & g.Regions(x, off, length); left != 0 {
+			c.reconcileRegions(x, left)
+		}
+	}
+}
+
+// reconcileRegions starts repairs for the given regions of an extent.
+func (c *Core) reconcileRegions(x block.ExtentIndex, regions uint64) {
+	e := &c.reconciliation
+	if e.regions[x] &^= regions; e.regions[x] == 0 {
+		delete(e.regions, x)
+	}
+	for regions != 0 {
+		some := c.regionBatch(regions)
+		regions &^= some
+		if off, length := c.regionRange(x, some); length > 0 {
+			e.running++
+			c.startRepair(reconcileRepair(off, length))
+		}
+	}
+}
+
+// regionBatch returns the first consecutive regions of a bitmap, as many as fit in one repair step.
+func (c *Core) regionBatch(regions uint64) uint64 {
+	first := bits.TrailingZeros64(regions)
+	row := bits.TrailingZeros64(^(regions >> first)) // 64 if all are set
+	row = min(row, int(max(1, RepairStep/c.geometry.RegionSize())))
+	return regions & (^uint64(0) >> (64 - row) << first)
+}
+
+// regionRange returns the byte range of consecutive regions, clipped to the volume's size.
+func (c *Core) regionRange(x block.ExtentIndex, regions uint64) (off, length int64) {
+	size := c.geometry.RegionSize()
+	off = int64(x)*c.geometry.ExtentSize + int64(bits.TrailingZeros64(regions))*size
+	return off, min(int64(bits.OnesCount64(regions))*size, c.info.Size-off)
+}

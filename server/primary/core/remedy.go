@@ -1,0 +1,164 @@
+package core
+
+import (
+	"slices"
+	"time"
+
+	"github.com/gabion-storage/gabion/internal/block"
+)
+
+// This file asks the planner what to do about a full disk. See "Full disks" in
+// server/primary/REPLICAS.md.
+
+// Limits on how long a write waits if the on-full policy is to fail it.
+const (
+	answerTimeout = 2 * time.Second // for the planner's answer
+	remedyTimeout = time.Minute     // for the remedy to take effect
+)
+
+// refusal is the state of the reports about one disk that refuses writes, or about a placement that
+// finds no disk.
+type refusal struct {
+	disk    block.DiskID // zero for the placement
+	err     error        // of the last refusal
+	due     bool         // an op was refused since the last report
+	asking  bool         // ReportFull is under way
+	askedAt time.Duration
+	lastAt  time.Duration // of the last refusal
+	remedy  Remedy        // the last answer
+	expires time.Duration // until then, the answer holds and no report is sent
+}
+
+// advises reports whether r is the planner's current answer.
+func (f *refusal) advises(r Remedy, now time.Duration) bool { return f.remedy == r && now < f.expires }
+
+// refuses records that the disk had no room.
+func (f *refusal) refuses(err error, now time.Duration) { f.err, f.lastAt = err, now }
+
+// recent reports whether the disk refused a write in the last two rounds of retries.
+func (f *refusal) recent(now time.Duration) bool { return f.err != nil && now-f.lastAt <= 2*RetryEvery }
+
+// refusalOf returns the state for a disk, or for the placement if the disk is zero.
+func (c *Core) refusalOf(disk block.DiskID) *refusal {
+	if disk.IsZero() {
+		return &c.allocation.refusal
+	}
+	return &c.replicaOn(disk).refusal
+}
+
+// noteRefusal records that a disk, or the placement, had no room for an op.
+func (c *Core) noteRefusal(op *Op, disk block.DiskID, err error) {
+	f := c.refusalOf(disk)
+	f.refuses(err, c.clock.tick)
+	f.disk, f.due = disk, c.planned
+	if op.refusal == nil {
+		op.refusedAt = c.clock.tick
+	}
+	op.refusal = f
+}
+
+// waitForSpace parks an op that a disk refused. Its request fails instead if it may not wait.
+func (c *Core) waitForSpace(op *Op, disk block.DiskID, err error) {
+	c.noteRefusal(op, disk, err)
+	if repairs := op.repair != nil; c.givesUp(op) {
+		if c.finish(op, err); !repairs {
+			return
+		}
+	}
+	c.spaceShort(disk)
+	c.setState(op, opSpace)
+}
+
+// givesUp reports whether a request that was refused fails now.
+func (c *Core) givesUp(op *Op) bool {
+	f := op.refusal
+	switch {
+	case f == nil || op.Req == nil || c.info.WaitWhenFull:
+		return false
+	case c.clock.tick-op.refusedAt >= remedyTimeout:
+		return true
+	case op.repair != nil: // the write is being undone or completed
+		return false
+	}
+	return !c.planned || f.advises(RemedyNone, c.clock.tick) || f.asking && c.clock.tick-f.askedAt >= answerTimeout
+}
+
+// failRefused fails the parked requests that may wait no longer.
+func (c *Core) failRefused() {
+	for _, s := range []opState{opSpace, opAllocating} {
+		var next *Op
+		for op := c.lists[s].head; op != nil; op = next {
+			if next = op.next; c.givesUp(op) {
+				c.finish(op, op.refusal.err)
+				if !c.short.announced && c.waitingForSpace() == 0 { // it only waited for the answer
+					c.short = shortage{}
+				}
+			}
+		}
+	}
+}
+
+// refusedRuns lists the runs of the refused ops that are parked or being retried.
+func (c *Core) refusedRuns(f *refusal) (runs []block.RunIndex) {
+	for _, list := range c.lists {
+		for op := list.head; op != nil; op = op.next {
+			if op.refusal != f {
+				continue
+			}
+			for r := block.RunIndex(op.window.off >> c.runShift); int64(r)<<c.runShift < op.window.end; r++ {
+				set := c.runs.committed(r)
+				if (set == nil || set.on(f.disk)) && len(runs) < MaxRunsPerBirth && !slices.Contains(runs, r) {
+					runs = append(runs, r)
+				}
+			}
+		}
+	}
+	return runs
+}
+
+// reportRefusal sends a report if one is due and ops still wait.
+func (c *Core) reportRefusal(f *refusal) {
+	if !f.due || f.asking || c.clock.tick < f.expires {
+		return
+	}
+	f.due = false
+	if runs := c.refusedRuns(f); len(runs) > 0 {
+		f.asking, f.askedAt = true, c.clock.tick
+		c.act(ReportFull{Disk: f.disk, Runs: runs})
+	}
+}
+
+// FullReported takes the result of ReportFull.
+func (c *Core) FullReported(a ReportFull, remedy Remedy, err error) {
+	if c.over != nil {
+		return
+	}
+	if err != nil {
+		remedy = RemedyNone
+	}
+	f := c.refusalOf(a.Disk)
+	f.asking, f.remedy, f.expires = false, remedy, c.clock.tick+RetryEvery
+	c.failRefused()
+}
+
+// leavesFull reports whether a working replica is to be marked out because it is full. The primary
+// may know before the planner that another has failed or is full, so it counts the rest too.
+func (c *Core) leavesFull(cp *Copy) bool {
+	if !cp.refusal.advises(RemedyMarkOut, c.clock.tick) || !cp.holdsData() || cp.state != replicaLive || cp.leaveRefused {
+		return false
+	}
+	return c.keepsTwoWithout(cp, func(o *Copy) bool { return isCurrent(o) && !o.refusal.recent(c.clock.tick) })
+}
+
+// keepsTwoWithout reports whether each run of a replica has two others that are usable.
+func (c *Core) keepsTwoWithout(cp *Copy, usable func(*Copy) bool) bool {
+	return !c.runs.some(func(replicas []*Copy) bool {
+		rest := 0
+		for _, o := range replicas {
+			if o != cp && usable(o) {
+				rest++
+			}
+		}
+		return rest < 2 && slices.Contains(replicas, cp)
+	})
+}

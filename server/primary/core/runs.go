@@ -1,0 +1,142 @@
+package core
+
+import (
+	"iter"
+	"slices"
+
+	"github.com/gabion-storage/gabion/internal/block"
+)
+
+// runTable maps each run to its replicas. Pages exist only where runs are allocated or wanted, so
+// an empty 64 TiB volume costs one slice header.
+type runTable struct {
+	pages []*[runPage]setIndex
+	sets  []replicaSet        // sets[i] is setIndex i+firstSet
+	known map[string]setIndex // keyed by concatenated disk ids; never iterated
+}
+
+const runPage = 256
+
+// setIndex is a run's entry in the table.
+type setIndex uint32
+
+const (
+	unallocated setIndex = iota // reads as zeros
+	wanted                      // unallocated, but allocation was requested
+	firstSet                    // this and higher values: allocated on that replica set
+)
+
+// replicaSet lists the replicas of some runs in order of placement. A guest comes last.
+type replicaSet struct {
+	replicas []*Copy
+	runs     int // number of runs with this set
+}
+
+// on reports whether one of the replicas is on a disk.
+func (s *replicaSet) on(disk block.DiskID) bool {
+	return slices.ContainsFunc(s.replicas, func(cp *Copy) bool { return cp.Disk == disk })
+}
+
+// sources counts the replicas from which a run can be copied.
+func (s *replicaSet) sources() (n int) {
+	for _, cp := range s.replicas {
+		if cp.inSync() && isComplete(cp) {
+			n++
+		}
+	}
+	return n
+}
+
+// committed returns a run's replicas, or nil if it is unallocated.
+func (t *runTable) committed(r block.RunIndex) *replicaSet {
+	if s := t.at(r); s >= firstSet {
+		return t.set(s)
+	}
+	return nil
+}
+
+func (t *runTable) at(r block.RunIndex) setIndex {
+	if p := int(r / runPage); p < len(t.pages) && t.pages[p] != nil {
+		return t.pages[p][r%runPage]
+	}
+	return unallocated
+}
+
+func (t *runTable) put(r block.RunIndex, s setIndex) {
+	p := int(r / runPage)
+	if p >= len(t.pages) {
+		t.pages = append(t.pages, make([]*[runPage]setIndex, p+1-len(t.pages))...)
+	}
+	if t.pages[p] == nil {
+		t.pages[p] = new([runPage]setIndex)
+	}
+	t.count(t.pages[p][r%runPage], -1)
+	t.count(s, 1)
+	t.pages[p][r%runPage] = s
+}
+
+// count adds n to the run counts of a set and of its replicas.
+func (t *runTable) count(s setIndex, n int) {
+	if s < firstSet {
+		return
+	}
+	set := t.set(s)
+	set.runs += n
+	for _, cp := range set.replicas {
+		cp.runs += n
+	}
+}
+
+// all yields the committed runs in order, each with its replica set.
+func (t *runTable) all() iter.Seq2[block.RunIndex, *replicaSet] {
+	return func(yield func(block.RunIndex, *replicaSet) bool) {
+		for p, page := range t.pages {
+			if page == nil {
+				continue
+			}
+			for i, s := range page {
+				if s >= firstSet && !yield(block.RunIndex(p*runPage+i), t.set(s)) {
+					return
+				}
+			}
+		}
+	}
+}
+
+// some reports whether ok is true for the replicas of any run.
+func (t *runTable) some(ok func(replicas []*Copy) bool) bool {
+	return slices.ContainsFunc(t.sets, func(s replicaSet) bool { return s.runs > 0 && ok(s.replicas) })
+}
+
+func (t *runTable) set(s setIndex) *replicaSet { return &t.sets[s-firstSet] }
+
+// setOf returns the index of a replica set, which it creates if necessary.
+func (t *runTable) setOf(replicas []*Copy) setIndex {
+	var key []byte
+	for _, c := range replicas {
+		key = append(key, c.Disk.UUID[:]...)
+		if c.host != nil { // an added replica has the same position as a guest and afterwards
+			key = append(key, 0)
+		}
+	}
+	if s, ok := t.known[string(key)]; ok {
+		return s
+	}
+	if t.known == nil {
+		t.known = make(map[string]setIndex)
+	}
+	t.sets = append(t.sets, replicaSet{replicas: slices.Clone(replicas)})
+	s := firstSet + setIndex(len(t.sets)-1)
+	t.known[string(key)] = s
+	return s
+}
+
+// allocatedOn lists the committed runs that a replica holds, in order.
+func (t *runTable) allocatedOn(cp *Copy) (runs []block.RunIndex) {
+	for r, set := range t.all() {
+		if slices.Contains(set.replicas, cp) {
+			runs = append(runs, r)
+		}
+	}
+	return runs
+}

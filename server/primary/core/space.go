@@ -1,0 +1,63 @@
+package core
+
+import (
+	"time"
+
+	"github.com/gabion-storage/gabion/internal/block"
+)
+
+// shortage is a period in which requests were refused for lack of space.
+type shortage struct {
+	on          bool
+	announced   bool
+	disk        block.DiskID  // the first disk that refused; zero if placement did
+	first, last time.Duration // times of the first and last refusal
+}
+
+// SpaceChanged reports that a disk may have free space again.
+func (c *Core) SpaceChanged() {
+	c.allocation.deferred = false
+	c.wake(opSpace)
+}
+
+// spaceShort notes that a request waits for space.
+func (c *Core) spaceShort(disk block.DiskID) {
+	if s := &c.short; !s.on {
+		*s = shortage{on: true, disk: disk, first: c.clock.tick}
+	}
+	c.short.last = c.clock.tick
+}
+
+// reportShortage tells the planner of refusals. It announces a shortage once it has lasted a while,
+// and later its end. The end requires a period without refusals, because no request is waiting
+// while all are being retried.
+func (c *Core) reportShortage() {
+	s := &c.short
+	if !s.on {
+		return
+	}
+	c.reportRefusal(&c.allocation.refusal)
+	for _, cp := range c.replicas {
+		c.reportRefusal(&cp.refusal)
+	}
+	waiting := c.waitingForSpace() > 0
+	switch {
+	case waiting && !s.announced && c.clock.tick-s.first >= RetryEvery:
+		s.announced = true
+		c.report("VolumeWaitsForSpace", s.disk, "writes wait for space; free some or add a disk, and they resume automatically")
+	case !waiting && c.clock.tick-s.last > 2*RetryEvery:
+		if s.announced {
+			c.report("VolumeResumed", block.DiskID{}, "writes are no longer blocked by a lack of space")
+		}
+		*s = shortage{}
+	}
+}
+
+// waitingForSpace returns the number of requests that wait for space.
+func (c *Core) waitingForSpace() int {
+	n := c.count[opSpace]
+	if c.allocation.full {
+		n += c.count[opAllocating]
+	}
+	return n
+}

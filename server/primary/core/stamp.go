@@ -1,0 +1,198 @@
+package core
+
+import (
+	"cmp"
+	"context"
+	"slices"
+	"time"
+
+	"github.com/gabion-storage/gabion/internal/block"
+)
+
+// This file dates the replicas' content with stamps, and has the metadata service witness them.
+// rollback.go draws the conclusions. See server/primary/STAMPS.md.
+
+// StampEvery is the interval between the stamps of a volume that is being written.
+const StampEvery = 5 * time.Second
+
+// StampKeeper is a Member that can store stamps. Every Member must be one if VolumeInfo.Stamps is set.
+type StampKeeper interface {
+	// StoreStamp durably raises the replica's stamp.
+	StoreStamp(ctx context.Context, g block.Generation, s block.Stamp) error
+}
+
+// StampReporter is a Metadata that witnesses stamps. It must be one if it sets VolumeInfo.Stamps.
+type StampReporter interface {
+	// ReportStamps commits the reports of at most 256 volumes. It leaves their versions unchanged,
+	// can be repeated, and ignores the reports of replaced primaries.
+	ReportStamps(ctx context.Context, reports []ReportStamps) error
+}
+
+// StoreStamp calls StampKeeper.StoreStamp. The result goes to StampStored.
+type StoreStamp struct {
+	Copy  *Copy
+	Stamp block.Stamp
+}
+
+// ReportStamps is one volume's part of StampReporter.ReportStamps. The result goes to
+// StampsReported.
+type ReportStamps struct {
+	Fence    Fence // its version applies only to RolledBack
+	Replicas []ReplicaStamp
+}
+
+// ReplicaStamp says that a replica has durably stored a stamp.
+type ReplicaStamp struct {
+	Disk  block.DiskID
+	Stamp block.Stamp
+	// RolledBack means that the replica is marked in but has older content, and that no other replica
+	// can resync it.
+	RolledBack bool
+}
+
+func (StoreStamp) action()   {}
+func (ReportStamps) action() {}
+
+// stamps is the volume's clock for its replicas' content.
+type stamps struct {
+	issued    block.Stamp   // at least the stamp of every replica that was sealed
+	content   block.Stamp   // the first one after the last mutation and its sync, unless one is due
+	written   bool          // a mutation has ended since the last stamp was issued
+	synced    bool          // a sync has made more data durable since then
+	nextAt    time.Duration // earliest time of the next periodic stamp
+	reporting bool          // a ReportStamps is in flight
+}
+
+// keptStamp is the state of one replica's stamp.
+type keptStamp struct {
+	call      call
+	stored    block.Stamp   // the highest that it has confirmed, to this primary or an earlier one
+	witnessed block.Stamp   // the highest that the metadata has; at most stored
+	needed    block.Stamp   // no Join or MoveRun for it is sent until it has stored this one
+	rejected  bool          // its last seal has shown a rollback that no other replica can repair
+	flaggedAt block.Version // at which the metadata service was last told so
+}
+
+// due reports whether the content has changed since the last stamp.
+func (s *stamps) due() bool { return s.written || s.synced }
+
+func (s *stamps) issue() block.Stamp {
+	if s.issued++; s.due() {
+		s.content = s.issued
+	}
+	s.written, s.synced = false, false
+	return s.issued
+}
+
+// confirmStamp records that a replica has a stamp.
+func (c *Core) confirmStamp(cp *Copy, s block.Stamp) {
+	cp.stamp.stored, c.stamps.issued = max(cp.stamp.stored, s), max(c.stamps.issued, s)
+}
+
+// tickStamps issues a stamp if the content has changed, and passes stamps on. The first one after
+// a pause is not delayed. No request waits for any of this.
+func (c *Core) tickStamps() {
+	if !c.info.Stamps || !c.opened {
+		return
+	}
+	s := &c.stamps
+	if s.due() && c.clock.tick >= s.nextAt {
+		s.issue()
+		s.nextAt = c.clock.tick + StampEvery
+	}
+	c.sendStamps()
+	if s.reporting {
+		return
+	}
+	report := ReportStamps{Fence: Fence{Volume: c.info.ID, Generation: c.generation, Version: c.info.Version}}
+	for _, cp := range c.replicas {
+		k := &cp.stamp
+		rolledBack := k.rejected && cp.inSync() && k.flaggedAt != c.info.Version
+		if cp.recorded && k.stored > k.witnessed || rolledBack {
+			report.Replicas = append(report.Replicas, ReplicaStamp{Disk: cp.Disk, Stamp: k.stored, RolledBack: rolledBack})
+		}
+	}
+	if len(report.Replicas) > 0 {
+		s.reporting = true
+		c.act(report)
+	}
+}
+
+// sendStamps sends the newest stamp to the live replicas, and to others for which a command waits.
+func (c *Core) sendStamps() {
+	for _, cp := range c.replicas {
+		k := &cp.stamp
+		lacks := !cp.stamped() && cp.state >= replicaSealed
+		if cp.holdsData() { // a takeover may still compare its stamp with others
+			lacks = cp.state == replicaLive && k.stored < c.stamps.issued
+		}
+		if lacks && cp.host == nil && !k.call.running && !cp.deferred {
+			k.call = call{running: true, life: cp.life}
+			cp.busy++
+			c.act(StoreStamp{Copy: cp, Stamp: c.stamps.issued})
+		}
+	}
+}
+
+// needStamp issues the stamp that tells a finished resync, migration or cleanup from a copy of the
+// disk that was taken earlier. The command that relies on that work carries it.
+func (c *Core) needStamp(cp *Copy) {
+	if c.info.Stamps {
+		cmp.Or(cp.host, cp).stamp.needed = c.stamps.issue()
+		c.sendStamps()
+	}
+}
+
+// stamped reports whether a replica's disk has stored the stamp that needStamp issued.
+func (cp *Copy) stamped() bool {
+	k := &cmp.Or(cp.host, cp).stamp
+	return k.stored >= k.needed
+}
+
+// StampStored takes the result of StoreStamp.
+func (c *Core) StampStored(a StoreStamp, err error) {
+	if c.answered(a.Copy, &a.Copy.stamp.call, "store the stamp", err) {
+		c.confirmStamp(a.Copy, a.Stamp)
+		c.sendStamps()
+	}
+}
+
+// StampsReported takes the result of ReportStamps. After an error, the next Tick reports again.
+func (c *Core) StampsReported(a ReportStamps, err error) {
+	if c.stamps.reporting = false; err != nil {
+		return
+	}
+	for _, r := range a.Replicas {
+		k := &c.replicaOn(r.Disk).stamp
+		if k.witnessed = max(k.witnessed, r.Stamp); r.RolledBack {
+			k.flaggedAt = a.Fence.Version
+		}
+	}
+}
+
+// covering returns the first stamp after all mutations and syncs that have ended. It may not be
+// issued yet.
+func (s *stamps) covering() block.Stamp {
+	if s.due() {
+		return s.issued + 1
+	}
+	return s.content
+}
+
+// witnessed reports whether the metadata would reveal any rollback to before a stamp. Until then,
+// only the "behind" bits show what a rolled-back replica lacks. A replica that is commit pending may
+// be marked in with an earlier stamp.
+func (c *Core) witnessed(s block.Stamp) bool {
+	return !c.info.Stamps ||
+		!slices.ContainsFunc(c.replicas, func(cp *Copy) bool { return cp.commitPending || cp.holdsData() && cp.stamp.witnessed < s })
+}
+
+// finalStamp returns the stamp for the replicas of a stopped core, or 0 if they need none.
+func (c *Core) finalStamp() block.Stamp {
+	s := &c.stamps
+	unwitnessed := func(cp *Copy) bool { return cp.holdsData() && cp.stamp.witnessed < s.issued }
+	if !c.info.Stamps || !s.due() && !slices.ContainsFunc(c.replicas, unwitnessed) {
+		return 0
+	}
+	return s.issued + 1
+}

@@ -1,0 +1,219 @@
+package core
+
+import (
+	"fmt"
+	"time"
+
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/text"
+)
+
+// VolumeStatus describes one open volume, for metrics and status output.
+type VolumeStatus struct {
+	ID         block.VolumeID
+	Name       string
+	Size       int64
+	Generation block.Generation
+	CacheEpoch block.CacheEpoch
+	// Problem describes what is wrong, and is empty for a healthy volume. Remedy says what to do.
+	Problem, Remedy string
+	// Degraded means that clients are served despite the problem.
+	Degraded bool
+	// Hung means that a local disk is unresponsive. Another server could serve the volume without
+	// it.
+	Hung bool
+
+	Sessions int // open connections
+	InFlight int // requests sent to replicas
+	Queued   int // waiting for a conflicting request
+	Blocked  int // waiting for a replica
+	Births   int // waiting for allocation
+	Space    int // waiting for space
+	Syncing  int // waiting for a sync
+
+	Throttled int // waiting for a rate limit
+	Yielding  int // waiting until fewer requests are in flight
+	Limits    block.Limits
+	// ThrottledTime is how long at least one request was throttled since the volume was opened.
+	ThrottledTime time.Duration
+	// Overruns counts the requests that started beyond the limits, so as not to time out.
+	Overruns int64
+
+	Members []MemberStatus // in order of first mention
+	Copied  int64          // bytes copied by repairs since the volume was opened
+
+	// Wait is the latest long wait, for a few seconds after it has ended. It is zero if there is none,
+	// or if Problem explains it.
+	Wait       Wait
+	Reconnects Reconnects
+}
+
+// Reconnects counts the connections that replaced lost ones since the volume was opened.
+type Reconnects struct {
+	Devices int64 // sessions of kernel devices, other than a device's first
+	Links   int64 // to replicas on other servers
+}
+
+// MemberStatus describes one replica.
+type MemberStatus struct {
+	Disk  block.DiskID
+	State MemberState
+	Left  int64 // bytes left to compare in its resync
+	// Returning means that a replica that is away has been reached again, and makes progress.
+	Returning bool
+	// Lags means that the replica has lately had a backlog, or stood still for a second or more.
+	Lags bool
+}
+
+// MemberState is a replica's state as operators see it.
+type MemberState string
+
+// The states of a replica.
+const (
+	MemberIn      MemberState = "in"      // in sync and serving
+	MemberAway    MemberState = "away"    // in sync but not serving; requests wait for it
+	MemberJoining MemberState = "joining" // marked out and resyncing
+	MemberOut     MemberState = "out"     // marked out and not resyncing
+)
+
+// Status returns the volume's current status.
+func (c *Core) Status() VolumeStatus {
+	s := VolumeStatus{
+		ID: c.info.ID, Name: c.info.Name, Size: c.info.Size, Generation: c.generation, CacheEpoch: c.info.CacheEpoch,
+		InFlight: c.count[opRunning], Queued: c.count[opQueued], Blocked: c.count[opBlocked],
+		Births: c.count[opAllocating], Space: c.count[opSpace], Syncing: c.count[opSyncing], Copied: c.copied, Hung: c.hung,
+		Throttled: c.count[opThrottled], Yielding: c.count[opYielding],
+		Limits: c.throttle.limits, ThrottledTime: c.throttle.waited, Overruns: c.throttle.overruns,
+	}
+	for _, cp := range c.replicas {
+		if cp.recorded {
+			s.Members = append(s.Members, c.memberStatus(cp))
+		}
+	}
+	for _, a := range c.attachments {
+		for _, cn := range a.conns {
+			if cn.state == connOpen {
+				s.Sessions++
+			}
+		}
+	}
+	if s.Problem, s.Remedy = c.diagnose(); s.Problem == "" {
+		s.Problem, s.Remedy = c.degraded()
+		s.Degraded, s.Wait = s.Problem != "", c.longWait.Wait
+	}
+	s.Reconnects = c.reconnects
+	return s
+}
+
+func (c *Core) memberStatus(cp *Copy) MemberStatus {
+	m := MemberStatus{Disk: cp.Disk, State: MemberOut, Lags: c.lags(cp)}
+	switch {
+	case cp.resync != nil:
+		m.State, m.Left = MemberJoining, int64(cp.resync.total-cp.resync.done)*c.geometry.RegionSize()
+	case cp.inSync() && cp.state == replicaLive:
+		m.State = MemberIn
+	case cp.inSync():
+		m.State, m.Returning = MemberAway, c.returning(cp)
+	}
+	return m
+}
+
+// diagnose describes the most severe problem that blocks clients.
+func (c *Core) diagnose() (problem, remedy string) {
+	if c.over != nil {
+		return "This server no longer serves the volume: " + c.over.Error() + ".", "Clients reconnect automatically."
+	}
+	for _, cp := range c.replicas {
+		if cp.holdsData() && cp.stamp.rejected {
+			return diagnoseRollback(cp)
+		}
+		if !cp.holdsData() || cp.problem == "" || cp.seal.switching {
+			continue
+		}
+		if cp.seal.corrupt {
+			return c.diagnoseCorrupt(cp)
+		}
+		problem = fmt.Sprintf("Disk %s is unreachable (%s): all flushes and the writes to its %s are blocked.",
+			cp.Disk, cp.problem, text.Count(cp.runs, "extent group"))
+		if c.partlyUnavailable() {
+			problem += " Some ranges have no reachable in-sync replica; `gabion volume map` shows which can be read."
+		}
+		return problem, "Bring the disk back online; requests resume automatically."
+	}
+	for _, cp := range c.replicas {
+		if n := len(cp.seal.Lost); n > 0 && cp.holdsData() {
+			return fmt.Sprintf("Disk %s has no valid record for %s: requests to that data are blocked.", cp.Disk, text.Count(n, "extent")),
+				"Restore the volume from a backup, or detach it."
+		}
+	}
+	switch {
+	case c.short.announced || c.short.on && c.waitingForSpace() > 0:
+		// A reported shortage stays visible during retries.
+		if c.refusalOf(c.short.disk).remedy == RemedyMove {
+			return "Writes wait for space.", "Data is moving to make room; see `gabion rebalance`."
+		}
+		return "Writes wait for space.",
+			"Delete or trim data, or add a disk; the writes resume automatically."
+	case c.problem != "":
+		return "Writes to unallocated ranges are blocked: " + c.problem + ".", "Fix the cause; allocation is retried twice a second."
+	case !c.serving:
+		return "The volume is being opened.", "If this persists, check its disks and the metadata service."
+	}
+	return "", ""
+}
+
+// diagnoseCorrupt describes an in-sync replica that its disk cannot open.
+func (c *Core) diagnoseCorrupt(cp *Copy) (problem, remedy string) {
+	lastResort := "restore the volume from a backup"
+	if c.info.Snapshot {
+		lastResort = "the snapshot is lost: delete it"
+	}
+	return fmt.Sprintf("Disk %s is online, but the replica's files are damaged (%s): requests to its %s are blocked.",
+			cp.Disk, cp.problem, text.Count(cp.runs, "extent group")),
+		"If another in-sync replica is offline, bring it back; the damaged one is then rebuilt. Otherwise " + lastResort + "."
+}
+
+// degraded describes a problem that does not block clients: a replica that is out, or a failing
+// migration or clone.
+func (c *Core) degraded() (problem, remedy string) {
+	for _, cp := range c.replicas {
+		if !cp.recorded || cp.inSync() || cp.runs == 0 {
+			continue
+		}
+		if m := c.memberStatus(cp); m.State == MemberJoining {
+			return fmt.Sprintf("The replica on disk %s is resyncing: %d MiB left to compare.", cp.Disk, (m.Left+1<<20-1)>>20),
+				"No action is required."
+		}
+		if cp.waitsForRoom() && cp.state == replicaSealed {
+			return fmt.Sprintf("The replica on disk %s is marked out because the disk is full.", cp.Disk),
+				"Free space on the disk, or add a disk; the replica resyncs or moves automatically."
+		}
+		if cp.seal.corrupt {
+			return fmt.Sprintf("The replica on disk %s is marked out, because its files are damaged: %s.", cp.Disk, cp.problem),
+				"It is rebuilt automatically while the in-sync replicas are online."
+		}
+		if cp.lastFailure != "" {
+			return fmt.Sprintf("The replica on disk %s is marked out, and its resync failed: %s.", cp.Disk, cp.lastFailure),
+				"Fix the cause; the resync is retried automatically."
+		}
+		return fmt.Sprintf("The replica on disk %s is marked out, and the disk is unreachable: %s.", cp.Disk, cp.problem),
+			"Bring the disk back online or replace it; the replica recovers automatically."
+	}
+	if m := &c.migration; m.due && m.lastFailure != "" {
+		if c.planned {
+			return fmt.Sprintf("A replica cannot be moved, added or dropped as planned: %s.", m.lastFailure),
+				"Fix the cause; the move is retried automatically."
+		}
+		return fmt.Sprintf("A replica on a draining or lost disk cannot be rebuilt on another disk: %s.", m.lastFailure),
+			"Fix the cause; the rebuild is retried automatically."
+	}
+	if k := &c.cloning; k.lastFailure != "" {
+		if k.next.Revert {
+			return fmt.Sprintf("Volume %q cannot be reverted to this snapshot: %s.", k.next.Name, k.lastFailure),
+				"It is retried automatically; fix the cause, or revert the volume to another snapshot."
+		}
+		return fmt.Sprintf("Snapshot or clone %q cannot be created: %s.", k.next.Name, k.lastFailure),
+			"It is retried automatically; fix the cause, or delete the snapshot or clone."
+	}
+	return "", ""
+}

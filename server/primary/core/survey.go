@@ -1,0 +1,152 @@
+package core
+
+import (
+	"math/bits"
+	"slices"
+
+	"github.com/gabion-storage/gabion/internal/block"
+)
+
+// A survey finds the regions of a run that are holes on all replicas, so that scrubs, resyncs and
+// migrations can skip them. See "Skipping holes" in server/primary/CHECKS.md.
+
+// Regions is a set of the regions of one run, with a bitmap per extent.
+type Regions [block.ExtentsPerRun]uint64
+
+// Survey asks replicas which regions of a run may hold data. It locks nothing and cannot fail: a
+// replica that does not answer may have data anywhere. The result goes to Surveyed.
+type Survey struct {
+	Of             []*Copy
+	Geometry       block.Geometry
+	Offset, Length int64 // the run, clipped to the volume's size
+	Dirty          bool  // regions with a dirty bit count as data
+
+	into *survey
+}
+
+func (Survey) action() {}
+
+// survey is a Survey that is under way or has ended. Its owner cancels it by forgetting it.
+type survey struct {
+	run      block.RunIndex
+	off, end int64
+	waits    int // replicas that have not answered
+	data     Regions
+	// applied means that the holes have left a resync's list of regions.
+	applied bool
+
+	// For a snapshot; see relation.go.
+	relation   *Relation
+	unverified int64   // bytes of its steps that were not found intact on all of the relation's sources
+	note       *survey // the one that leaves a note for an heir
+}
+
+// SkipHoles makes the core use Survey.
+func (c *Core) SkipHoles() { c.skipsHoles = true }
+
+// runRange returns the bytes of a run, clipped to the volume's size.
+func (c *Core) runRange(run block.RunIndex) (off, end int64) {
+	return int64(run) << c.runShift, min(c.info.Size, int64(run+1)<<c.runShift)
+}
+
+// startSurvey surveys a run on some replicas. Without any, all regions count as data.
+func (c *Core) startSurvey(run block.RunIndex, of []*Copy, dirty bool) *survey {
+	off, end := c.runRange(run)
+	s := &survey{run: run, off: off, end: end}
+	for n := range s.data { // the volume may grow into the regions that are not surveyed
+		x := run.First() + block.ExtentIndex(n)
+		if s.data[n] = ^uint64(0); c.skipsHoles && len(of) > 0 && int64(x)*c.geometry.ExtentSize < end {
+			s.data[n] &^= c.geometry.Regions(x, off, end-off)
+		}
+	}
+	if !c.skipsHoles || len(of) == 0 || end <= off {
+		return s
+	}
+	for _, cp := range of {
+		cp.busy++
+	}
+	s.waits = len(of)
+	c.act(Survey{Of: of, Geometry: c.geometry, Offset: off, Length: end - off, Dirty: dirty, into: s})
+	return s
+}
+
+// Surveyed takes the result of a Survey from one of its replicas.
+func (c *Core) Surveyed(a Survey, cp *Copy, data Regions) {
+	cp.busy--
+	c.audit.returned(cp)
+	a.into.waits--
+	if r := a.into.relation; r != nil && r.Purpose.Adopts() && cp == r.Target {
+		c.sequence++ // a sync that began during the adoption does not cover it
+		c.stamps.written = true
+	}
+	for n, regions := range data {
+		a.into.data[n] |= regions
+	}
+}
+
+// current lists the replicas of a set that are in sync and can be read everywhere.
+func (s *replicaSet) current() []*Copy {
+	return slices.DeleteFunc(slices.Clone(s.replicas), func(cp *Copy) bool { return !isCurrent(cp) })
+}
+
+// nextData returns the next step at or after off: at most RepairStep bytes that begin and end in
+// regions with data. If there is none, it returns the end of the run twice.
+func (c *Core) nextData(s *survey, off int64) (start, stop int64) {
+	base, end := c.runRange(s.run)
+	size := c.geometry.RegionSize()
+	start, stop = end, end
+	for at := off; at < min(end, start+RepairStep); {
+		n := (at - base) / size
+		if at = base + (n+1)*size; s.data[n/64]>>(n%64)&1 != 0 {
+			start = min(start, max(off, at-size))
+			stop = min(at, end, start+RepairStep)
+		}
+	}
+	return start, stop
+}
+
+// surveying reports whether a resync's list may still have regions that it will skip as holes.
+func (j *resync) surveying() bool { return j.survey != nil && !j.survey.applied }
+
+// skipHoles removes the regions without data from the next extent of a resync or migration, and
+// from the rest of its run. It returns false while it waits for the survey. Only a run with a wholly
+// dirty extent is worth one.
+func (c *Core) skipHoles(cp *Copy) bool {
+	j := cp.resync
+	left := j.dirtyBits[j.next:]
+	run := left[0].Extent.RunOf()
+	if j.survey == nil || j.survey.run != run {
+		if left[0].Regions != ^uint64(0) {
+			return true
+		}
+		j.survey = c.surveyFor(cp, run)
+	}
+	if j.survey.waits > 0 {
+		return false
+	}
+	for i := 0; i < len(left) && left[i].Extent.RunOf() == run; i++ {
+		holes := left[i].Regions &^ j.survey.data[left[i].Extent-run.First()]
+		left[i].Regions &^= holes
+		j.done += bits.OnesCount64(holes)
+	}
+	j.survey.applied = true
+	return true
+}
+
+// surveyFor surveys a run for a replica that resyncs, or a guest. A guest starts empty, but needs
+// the dirty bits of its sources if the replicas that stay may differ from them; see mayDiffer.
+func (c *Core) surveyFor(cp *Copy, run block.RunIndex) *survey {
+	set := c.runs.committed(run)
+	r := Relation{Purpose: ForRebuild, Sources: set.current(), Target: cp}
+	if cp.host != nil {
+		if from := c.migration.from; from != nil && from.required() {
+			r.Purpose = ForReplacement
+		}
+		off, end := c.runRange(run)
+		return c.startRelatedSurvey(run, r, c.parked() > 0 || c.mayDiffer(cp, set, off, end))
+	}
+	if j := cp.resync; len(r.Sources) > 0 && !c.whollyDirty(run, j.dirtyBits[j.next:]) {
+		return c.startSurvey(run, append(r.Sources, cp), false)
+	}
+	return c.startRelatedSurvey(run, r, false)
+}

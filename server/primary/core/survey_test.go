@@ -1,0 +1,25 @@
+package core
+
+import (
+	"testing"
+
+	"github.com/gabion-storage/gabion/internal/block"
+)
+
+// A held write can start between a survey's last answer and the removal of the holes. If the guest
+// did not get it, the region would be skipped as a hole and the write lost.
+func TestGuestGetsWritesUntilHolesAreSkipped(t *testing.T) {
+	c := &Core{geometry: block.Geometry{ExtentSize: 64 << 20}}
+	answered := &survey{data: Regions{1}} // only the first region has data
+	guest := &Copy{host: new(Copy), state: replicaResyncing, resync: &resync{
+		phase: resyncComparing, survey: answered, dirtyBits: []block.ExtentMarks{{Regions: ^uint64(0)}},
+	}}
+	const data, hole = 0, 5 << 20
+	if c.copiesLater(guest, hole, hole+4096) {
+		t.Error("a write to a hole bypasses the guest before the holes are removed")
+	}
+	c.skipHoles(guest)
+	if c.copiesLater(guest, hole, hole+4096) || !c.copiesLater(guest, data, data+4096) {
+		t.Error("afterwards, exactly the regions with data must be copied later")
+	}
+}

@@ -1,0 +1,191 @@
+package core
+
+import (
+	"slices"
+
+	"github.com/gabion-storage/gabion/internal/block"
+)
+
+// syncState is a replica's running or last sync, and the reasons for the next.
+type syncState struct {
+	call
+	waiters  []*Op // for the running sync
+	next     []*Op // waiters for the next sync
+	forClone int   // syncs that a clone still waits for
+	// diskChanged means that the disk's open instance may have ended since the last sync began.
+	diskChanged bool
+	// lastEarly is the write before the last early sync of this life, or 0. That sync is running or
+	// has succeeded.
+	lastEarly block.Sequence
+	passed    uint64 // the barrier's number when the last completed sync began
+	secured   uint64 // likewise, the number of the round of expiry
+	// quiet is how far the last quiet sync reached. A sync is quiet if no mutation was running when
+	// it began, so it covers all mutations up to then.
+	quiet progress
+}
+
+// flush starts a FLUSH or blocks it. It covers all writes acknowledged before it arrived, on any
+// connection: they are already on the replicas, and the syncs that it relies on start later than
+// they completed there.
+func (c *Core) flush(op *Op) {
+	if c.addingReplicas() { // a new replica may be committed already, and would need a sync
+		c.setState(op, opAllocating)
+		return
+	}
+	for _, cp := range c.replicas {
+		if cp.needsFlush() && !cp.syncable() {
+			c.setState(op, opBlocked)
+			return
+		}
+	}
+	if !c.layoutCoversFlush(op) {
+		c.setState(op, opBlocked)
+		return
+	}
+	c.setState(op, opSyncing)
+	op.pending = 0
+	leased := false
+	for _, cp := range c.replicas {
+		switch {
+		case !cp.needsFlush():
+		case c.earlySyncCoversFlush(cp):
+			cp.joinEarlySync(op)
+			leased = true
+		default:
+			cp.syncFor(op)
+		}
+	}
+	switch {
+	case op.pending > 0:
+	case leased || c.solePrimary(op.arrival):
+		c.finish(op, nil)
+	default: // there is no replica whose sync would reveal a newer primary
+		c.setState(op, opBlocked)
+	}
+}
+
+// awaitSyncs makes a durable mutation wait for the early or next sync of each replica that it was
+// written to.
+func (c *Core) awaitSyncs(op *Op) {
+	c.setState(op, opSyncing)
+	op.pending = 0
+	for i := range op.IOs {
+		io := &op.IOs[i]
+		switch cp, _ := io.owner(); {
+		case !cp.required(): // it is synced before it is marked in
+		case io.EarlySync:
+			cp.joinEarlySync(op)
+		default:
+			cp.syncFor(op)
+		}
+	}
+	if op.pending == 0 {
+		c.synced(op)
+	}
+}
+
+// syncFor adds an op to the waiters for the replica's next sync.
+func (cp *Copy) syncFor(op *Op) {
+	if n := len(cp.sync.next); n > 0 && cp.sync.next[n-1] == op {
+		return // already added for an earlier stretch
+	}
+	cp.sync.next = append(cp.sync.next, op)
+	op.pending++
+}
+
+// synced finishes an op whose syncs have all completed.
+func (c *Core) synced(op *Op) {
+	op.unsynced = false
+	if op.repair != nil {
+		c.repaired(op)
+	} else {
+		c.finish(op, nil)
+	}
+}
+
+// startSync starts a sync for the ops in sync.next, unless one is already running.
+func (c *Core) startSync(cp *Copy) {
+	if !cp.sync.running {
+		c.beginSync(cp)
+		c.act(SyncCopy{Copy: cp})
+	}
+}
+
+// beginSync records the start of a sync.
+func (c *Core) beginSync(cp *Copy) {
+	cp.sync.diskChanged = false
+	cp.sync.waiters, cp.sync.next = cp.sync.next, cp.sync.waiters[:0]
+	cp.sync.call = call{running: true, life: cp.life, upto: c.sequence, covers: c.mutating == 0, barrier: c.barrier.number, expiry: c.expiry.number}
+	cp.busy++
+}
+
+// Synced takes the result of SyncCopy, or of a sync that the driver chained to a write.
+func (c *Core) Synced(cp *Copy, err error) {
+	if !c.answered(cp, &cp.sync.call, "sync", err) {
+		return
+	}
+	cp.sync.forClone, cp.sync.passed, cp.sync.secured = max(0, cp.sync.forClone-1), cp.sync.barrier, cp.sync.expiry
+	c.stamps.synced = c.stamps.synced || cp.sync.upto > 0 && !cp.sync.quiet.reached(cp.sync.upto)
+	if cp.sync.covers {
+		cp.sync.quiet = progress{cp.sync.upto, true}
+	}
+	for i, op := range cp.sync.waiters {
+		cp.sync.waiters[i] = nil
+		if op.pending--; op.pending == 0 {
+			c.synced(op)
+		}
+	}
+	cp.sync.waiters = cp.sync.waiters[:0]
+	switch {
+	case cp.state == replicaAdmitted:
+		c.live(cp)
+	case cp.resync != nil:
+		c.resyncSynced(cp)
+	}
+}
+
+// examineSyncing schedules all ops that wait for a replica's syncs to be examined again.
+func (c *Core) examineSyncing(cp *Copy) {
+	for len(cp.sync.waiters)+len(cp.sync.next) > 0 {
+		c.setState(append(cp.sync.waiters, cp.sync.next...)[0], opReady)
+	}
+}
+
+// unsync removes an op from the sync waiters of all replicas.
+func (c *Core) unsync(op *Op) {
+	for _, cp := range c.replicas {
+		for _, list := range []*[]*Op{&cp.sync.waiters, &cp.sync.next} {
+			if i := slices.Index(*list, op); i >= 0 {
+				*list = slices.Delete(*list, i, i+1)
+			}
+		}
+	}
+}
+
+// FinalSync describes the sync that the driver performs after the core has stopped.
+type FinalSync struct {
+	Copies   []*Copy        // the replicas to sync
+	Upto     block.Sequence // the last mutation
+	Complete bool           // every run is on one of Copies
+	// Equal means that all replicas are in sync, so all dirty bits may be cleared afterwards.
+	Equal bool
+	// Stamp, unless it is 0, is for Copies to store after their sync. Equal then holds only once the
+	// metadata has it for all of them.
+	Stamp block.Stamp
+}
+
+// PlanFinalSync returns the final sync of a stopped core. It is a function because a method would
+// expose FinalSync through the public alias of Core.
+func PlanFinalSync(c *Core) FinalSync {
+	s := FinalSync{Upto: c.sequence, Complete: true, Equal: c.ReplicasEqual(), Stamp: c.finalStamp()}
+	for _, cp := range c.replicas {
+		if cp.needsFlush() && cp.syncable() { // includes a replica whose Join may be committed
+			s.Copies = append(s.Copies, cp)
+			s.Equal = s.Equal && cp.state == replicaLive
+		} else {
+			s.Complete = s.Complete && (!cp.holdsData() || c.coveredElsewhere(cp, isComplete))
+			s.Equal = s.Equal && cp.runs == 0
+		}
+	}
+	return s
+}

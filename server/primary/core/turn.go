@@ -1,0 +1,172 @@
+package core
+
+import (
+	"slices"
+
+	"github.com/gabion-storage/gabion/internal/block"
+)
+
+// Work is a kind of background work. The driver paces each kind separately.
+type Work uint8
+
+// The kinds of Work. See server/primary/PACING.md.
+const (
+	WorkRebuild         Work = iota // a resync or migration of a live volume that lacks a replica
+	WorkSnapshotRebuild             // the same of a snapshot; see rebuildYields
+	WorkMove                        // any other migration or drop that is not for balance
+	WorkBalance
+	WorkScrub // also a patrol
+	WorkKinds // their number
+)
+
+// Yields reports whether a delay of the work puts nothing at risk.
+func (w Work) Yields() bool { return w == WorkBalance || w == WorkScrub }
+
+// Ticket identifies a step that the driver has admitted. It is never 0.
+type Ticket uint64
+
+// Permit is the driver's admission of a step. It is zero if the step is not paced.
+type Permit struct {
+	Ticket Ticket
+	Window int // how many steps the driver now runs at a time
+}
+
+// Turn is how a step is paced. The functions that reach it are not methods, which would become
+// public through the aliases of package primary.
+type Turn struct {
+	Work   Work
+	Ticket Ticket // the driver may set it before TurnCame
+}
+
+// TurnAsked returns the turn that an action asks for.
+func TurnAsked(a AskTurn) *Turn { return &a.repair.pace }
+
+// TurnOf returns the turn of the op of a running Equalise or Check.
+func TurnOf(op *Op) Turn { return op.repair.pace }
+
+// RebuildYields reports whether the rebuild of a committed run is WorkSnapshotRebuild.
+func RebuildYields(c *Core, run block.RunIndex) bool {
+	return c.rebuildYields(c.runs.committed(run).replicas)
+}
+
+// rebuildYields is true for a snapshot, unless it is down to the last of three or more replicas.
+// With two replicas, the live volumes that it would compete with are on their last one too.
+func (c *Core) rebuildYields(replicas []*Copy) bool {
+	var current, missing int
+	for _, cp := range replicas {
+		switch {
+		case cp.host != nil:
+		case isCurrent(cp):
+			current++
+		default:
+			missing++
+		}
+	}
+	return c.info.Snapshot && (current > 1 || missing < 2)
+}
+
+// PlannedTarget returns the target of the volume's planned move, or zero.
+func PlannedTarget(c *Core) block.DiskID { return c.migration.plan.To }
+
+// lookahead is the window in an activity's last permit.
+type lookahead int
+
+// steps returns how many steps the activity keeps started: enough that one waits for the window.
+func (l lookahead) steps() int {
+	const least = 4
+	return max(int(l)+1, least)
+}
+
+// AskTurn waits until a resync, migration or scrub may compare and copy a range. The range is not
+// locked meanwhile. The result goes to TurnCame.
+type AskTurn struct {
+	From, To  block.DiskID // From is the likely source
+	Length    int64
+	MayBeSlow bool // it should yield to clients as far as possible
+	Window    int  // how many steps the driver now runs at a time; it may set this before TurnCame
+
+	repair *repair
+}
+
+func (AskTurn) action() {}
+
+// TakeTurns makes the core precede each step of a resync or migration with AskTurn.
+func (c *Core) TakeTurns() { c.takesTurns = true }
+
+// startStep starts one repair of a resync, migration or scrub, when its turn comes.
+func (c *Core) startStep(m *repair) {
+	if !c.takesTurns {
+		c.startRepair(m)
+		return
+	}
+	a := AskTurn{Length: m.length, MayBeSlow: c.mayBeSlow(m), repair: m}
+	replicas := c.runs.committed(block.RunIndex(m.off >> c.runShift)).replicas
+	if a.To = replicas[len(replicas)-1].Disk; m.kind == kindResync {
+		a.To = m.resyncing.Disk
+	}
+	for _, cp := range replicas {
+		if cp.inSync() && isComplete(cp) && (a.From.IsZero() || cp.local) {
+			a.From = cp.Disk
+		}
+	}
+	m.pace.Work = c.workOf(m, replicas)
+	c.act(a)
+}
+
+// workOf classifies a step, given the replicas of its run.
+func (c *Core) workOf(m *repair, replicas []*Copy) Work {
+	degraded := slices.ContainsFunc(replicas, func(cp *Copy) bool { return cp.host == nil && !isCurrent(cp) })
+	switch {
+	case m.kind == kindScrub:
+		return WorkScrub
+	case c.mayBeSlow(m):
+		return WorkBalance
+	case m.kind != kindResync || !degraded:
+		return WorkMove
+	case c.rebuildYields(replicas):
+		return WorkSnapshotRebuild
+	}
+	return WorkRebuild
+}
+
+// TurnCame takes the result of AskTurn. paced becomes Equalise.Paced. It returns false if the step
+// is no longer needed.
+func (c *Core) TurnCame(a AskTurn, paced bool) bool {
+	m := a.repair
+	c.audit.turnCame(m)
+	if c.over != nil || m.obsolete() {
+		return false
+	}
+	if paced {
+		m.turn = a.To
+	}
+	switch window := lookahead(a.Window); m.kind {
+	case kindResync:
+		m.resyncing.resync.lookahead = window
+	case kindDrop:
+		m.verification.lookahead = window
+	case kindScrub:
+		c.scrub.lookahead = window
+	}
+	c.startRepair(m)
+	return true
+}
+
+// Degraded reports whether a committed run has a replica that is out of sync or out of service.
+func (c *Core) Degraded(run block.RunIndex) bool {
+	return slices.ContainsFunc(c.runs.committed(run).replicas, func(cp *Copy) bool { return !isCurrent(cp) })
+}
+
+// CopyIsUrgent reports whether writes wait for the volume's migration, which is then not paced.
+func (c *Core) CopyIsUrgent() bool { return c.short.on || c.migration.plan.Urgent }
+
+// Migrates reports whether the repair is a step of a migration.
+func (a Equalise) Migrates() bool { return a.To.host != nil }
+
+// mayBeSlow reports whether a repair is a step of a scrub or of a move that only balances space.
+func (c *Core) mayBeSlow(m *repair) bool {
+	return m.kind == kindScrub || m.migrates() && c.migration.plan.Balances
+}
+
+// ServesClients reports whether requests go to the replica.
+func (cp *Copy) ServesClients() bool { return cp.state == replicaLive && cp.runs > 0 }

@@ -1,0 +1,157 @@
+package core
+
+import (
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/gabion-storage/gabion/internal/block"
+)
+
+// Before a drop, the replicas that stay are checked and repaired, with the leaving one as a source.
+// See "Before a replica is deleted" in server/primary/CHECKS.md.
+
+// dropEvery is how long verified runs are collected for one DropReplica. A new primary repeats that
+// much work, and one run.
+const dropEvery = 2 * time.Second
+
+// dropChecks is what a drop remembers from one batch of runs to the next.
+type dropChecks struct {
+	current    *verification           // of the last run in migration.dropping
+	batchEnds  time.Duration           // when the verified runs are dropped
+	held       map[block.RunIndex]bool // failed runs, which wait until the others are done; never iterated
+	why        string                  // the reason for the last of them
+	reconciled bool                    // this drop has repeated the reconciliation
+}
+
+// verification is the progress of checking one run.
+type verification struct {
+	survey    *survey
+	offset    int64 // of the next step
+	running   int
+	lookahead lookahead
+
+	conflicts   []block.Range // the first that were found
+	mayBeIntact bool          // a lost block may be intact on a replica that could not be read
+	full        *Copy         // it had no room for a repair
+}
+
+// verifyNext starts to verify the next run that can do without the replica, if there is one.
+func (c *Core) verifyNext() bool {
+	m := &c.migration
+	for r, set := range c.plannedRuns() {
+		if set.restAre(m.from, isCurrent) && !m.checks.held[r] && !slices.Contains(m.dropping, r) {
+			if len(m.dropping) > 0 && c.migrationHeld(r) { // the batch ends, and the next one waits
+				return false
+			}
+			off, _ := c.runRange(r)
+			sources := set.current()
+			relation := Relation{Purpose: ForDrop, Sources: sources, Target: keeperOfNotes(sources, m.from)}
+			m.checks.current = &verification{survey: c.startRelatedSurvey(r, relation, false), offset: off}
+			m.dropping = append(m.dropping, r)
+			return true
+		}
+	}
+	return false
+}
+
+// advanceVerification advances the checks of a drop, and ends its batch when that is due.
+func (c *Core) advanceVerification() {
+	m, k := &c.migration, &c.migration.checks
+	if m.cancelled || c.handover != handoverNone || !c.mayDrop() || !c.keptAre(isCurrent) {
+		c.endMigration()
+		return
+	}
+	for c.verifyAhead(k.current) {
+		if why := c.objection(k.current); why != "" {
+			if k.held == nil {
+				k.held = map[block.RunIndex]bool{}
+			}
+			k.held[k.current.survey.run], k.why, m.dropping = true, why, m.dropping[:len(m.dropping)-1]
+		}
+		if n := len(m.dropping); n == MaxRunsPerBirth || n > 0 && c.clock.tick >= k.batchEnds || !c.verifyNext() {
+			c.endBatch()
+			return
+		}
+	}
+}
+
+// verifyAhead keeps several checks running, and reports whether all have ended.
+func (c *Core) verifyAhead(v *verification) bool {
+	if v.survey.waits > 0 {
+		return false
+	}
+	_, end := c.runRange(v.survey.run)
+	for v.offset < end && v.running < v.lookahead.steps() {
+		var off int64
+		if off, v.offset = c.nextData(v.survey, v.offset); off < v.offset {
+			v.running++
+			c.startStep(dropRepair(off, v.offset-off, c.migration.from, v).following(v.survey))
+		}
+	}
+	return v.running == 0 && !c.leavingNote(v.survey)
+}
+
+// add notes what one check has found.
+func (v *verification) add(a Check, r *CheckResult) {
+	if len(v.conflicts) == 0 {
+		v.conflicts = r.Conflicts
+	}
+	asked := slices.Contains(a.Sources, a.Op.repair.leaving)
+	v.mayBeIntact = v.mayBeIntact || len(r.Lost) > 0 && (r.Unreadable || !asked)
+}
+
+// objection says why a verified run must keep the leaving replica. It is empty if it need not.
+func (c *Core) objection(v *verification) string {
+	from := c.migration.from.Disk
+	switch {
+	case len(v.conflicts) > 0:
+		return fmt.Sprintf("the replicas differ without a majority at offset %d, so the one on disk %s is kept until that block is overwritten",
+			v.conflicts[0].Offset, from)
+	case v.full != nil:
+		return fmt.Sprintf("disk %s has no room to repair its replica, so the one on disk %s is kept", v.full.Disk, from)
+	case v.mayBeIntact:
+		return fmt.Sprintf("extent group %d has damaged blocks whose last copy may be on disk %s, which cannot be read; that replica is kept until it can be read or those blocks are overwritten",
+			v.survey.run, from)
+	}
+	return ""
+}
+
+// endBatch goes on to drop the verified runs. If there are none, the drop is tried again later.
+func (c *Core) endBatch() {
+	m := &c.migration
+	switch {
+	case len(m.dropping) > 0:
+		m.phase = migrationDropping
+	case len(m.checks.held) > 0:
+		m.checks.held = nil
+		c.migrationFailed(m.checks.why)
+	default:
+		m.notBefore = c.clock.tick + RetryEvery
+		c.endMigration()
+	}
+}
+
+// compares reports whether a repair is a check even without checksums, because a replica that could
+// correct the others is about to be deleted.
+func (m *repair) compares(set *replicaSet) bool {
+	return m.leaving != nil && (m.kind.verifies() || isCurrent(m.leaving) && set.sources() > 1)
+}
+
+// leavingFor returns the replica that a guest replaces, or nil. In a cluster without a planner, some
+// servers may be too old for checks.
+func (c *Core) leavingFor(cp *Copy) *Copy {
+	if cp.host == nil || !c.planned {
+		return nil
+	}
+	return c.migration.from
+}
+
+// repairSources starts the check of sources that a step has found damaged.
+func (c *Core) repairSources(a Check) {
+	m := sourcesRepair(a.Offset, a.Length, a.Op.repair)
+	if m.delays != nil {
+		m.delays.running++
+	}
+	c.startRepair(m)
+}

@@ -1,0 +1,189 @@
+package core
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/gabion-storage/gabion/internal/block"
+)
+
+// verifyCase is a drop of the last of three replicas from two runs. The checks of run 0 have ended.
+type verifyCase struct {
+	*Core
+	kept, leaving *Copy
+	first         *verification
+}
+
+func newVerifyCase(t *testing.T) verifyCase {
+	disks := []block.DiskID{numbered(1), numbered(2), numbered(3)}
+	c := verifyCase{Core: byHand(t, 0, []Run{{Disks: disks}, {Index: 1, Disks: disks}}, 1, 2, 3).c}
+	for _, cp := range c.replicas {
+		cp.state, cp.reconciled = replicaLive, 1
+	}
+	c.reconciliation.due, c.migration.plan = false, Move{From: disks[2], Runs: []block.RunIndex{0, 1}}
+	c.startDrop()
+	c.kept, c.leaving, c.first = c.replicaOn(disks[1]), c.replicaOn(disks[2]), c.migration.checks.current
+	c.endChecks()
+	return c
+}
+
+func (c verifyCase) endChecks() {
+	v := c.migration.checks.current
+	v.offset, v.running = v.survey.end, 0
+}
+
+// finds reports the result of a check of the current run, and then that of a clean one.
+func (c verifyCase) finds(r CheckResult, sources ...*Copy) {
+	v := c.migration.checks.current
+	a := Check{Sources: sources, Op: &Op{repair: dropRepair(0, 1, c.leaving, v)}}
+	v.add(a, &r)
+	v.add(a, &CheckResult{})
+}
+
+func (c verifyCase) nextRun() { c.advanceVerification(); c.endChecks() }
+
+func (c verifyCase) outcome() string {
+	switch m := c.migration; {
+	case m.phase == migrationVerifying:
+		return fmt.Sprint("verifies ", m.dropping)
+	case m.phase == migrationDropping:
+		return fmt.Sprint("drops ", m.dropping)
+	case m.attempts > 0:
+		return "fails: " + m.lastFailure
+	case m.notBefore > 0:
+		return "retries"
+	}
+	return "ends"
+}
+
+type holdAll struct{ Hold }
+
+func (holdAll) HoldsRun(block.RunIndex, time.Duration) bool { return true }
+
+func TestVerificationRules(t *testing.T) {
+	const passes, isHeld, waits = "verifies [0 1]", "verifies [1]", "verifies [0]"
+	one := []block.Range{{Length: 4096}}
+	conflict := func(c verifyCase) { c.finds(CheckResult{Conflicts: one}) }
+	pace := func(c verifyCase) { c.newHold = func(block.DiskID) Hold { return holdAll{} } }
+	for name, row := range map[string]struct {
+		change func(verifyCase)
+		want   string
+	}{
+		"no damage":                      {func(c verifyCase) { c.finds(CheckResult{}, c.leaving) }, passes},
+		"the leaving one is not needed":  {func(c verifyCase) { c.finds(CheckResult{}, c.kept) }, passes},
+		"a block is bad everywhere":      {func(c verifyCase) { c.finds(CheckResult{Lost: one}, c.leaving) }, passes},
+		"it is lost, and a read fails":   {func(c verifyCase) { c.finds(CheckResult{Lost: one, Unreadable: true}, c.leaving) }, isHeld},
+		"the leaving one may have it":    {func(c verifyCase) { c.finds(CheckResult{Lost: one}, c.kept) }, isHeld},
+		"a conflict":                     {conflict, isHeld},
+		"no room for a repair":           {func(c verifyCase) { c.first.full = c.kept }, isHeld},
+		"a check still runs":             {func(c verifyCase) { c.first.running = 1 }, waits},
+		"a block is unchecked":           {func(c verifyCase) { c.first.offset -= 4096 }, waits},
+		"only holes are unchecked":       {func(c verifyCase) { c.first.offset, c.first.survey.data = 0, Regions{} }, passes},
+		"the survey still runs":          {func(c verifyCase) { c.first.survey.waits = 1 }, waits},
+		"a note is being left":           {func(c verifyCase) { c.first.survey.relation, c.first.survey.note = &Relation{}, &survey{waits: 1} }, waits},
+		"it is cancelled":                {func(c verifyCase) { c.migration.cancelled = true }, "ends"},
+		"the primary hands over":         {func(c verifyCase) { c.handover = handoverNone + 1 }, "ends"},
+		"a reconciliation is due":        {func(c verifyCase) { c.reconciliation.due = true }, "ends"},
+		"a kept one is dead":             {func(c verifyCase) { c.kept.state = replicaUnreachable }, "ends"},
+		"the next run has no other":      {func(c verifyCase) { c.runs.put(1, c.runs.setOf([]*Copy{c.leaving})) }, "drops [0]"},
+		"the batch is due":               {func(c verifyCase) { c.clock.tick += dropEvery }, "drops [0]"},
+		"an empty batch is due":          {func(c verifyCase) { conflict(c); c.clock.tick += dropEvery }, isHeld},
+		"the batch is full":              {func(c verifyCase) { c.migration.dropping = make([]block.RunIndex, MaxRunsPerBirth) }, "drops"},
+		"the next run must wait":         {pace, "drops [0]"},
+		"it must wait in an empty batch": {func(c verifyCase) { conflict(c); pace(c) }, isHeld},
+		"both runs pass":                 {verifyCase.nextRun, "drops [0 1]"},
+		"the first run is held":          {func(c verifyCase) { conflict(c); c.nextRun() }, "drops [1]"},
+		"the second run is held":         {func(c verifyCase) { c.nextRun(); conflict(c) }, "drops [0]"},
+		"both runs are held":             {func(c verifyCase) { conflict(c); c.nextRun(); conflict(c) }, "fails: the replicas differ"},
+		"they are tried again":           {func(c verifyCase) { conflict(c); c.nextRun(); conflict(c); c.nextRun(); c.startDrop() }, waits},
+	} {
+		c := newVerifyCase(t)
+		row.change(c)
+		if c.advanceVerification(); !strings.HasPrefix(c.outcome(), row.want) {
+			t.Errorf("%s: the drop %s, want: %s", name, c.outcome(), row.want)
+		}
+	}
+}
+
+func TestVerificationStart(t *testing.T) {
+	for name, row := range map[string]struct {
+		change func(verifyCase)
+		want   string
+		steps  int
+	}{
+		"all is well":             {func(verifyCase) {}, "verifies [0]", 4},
+		"a kept one is dead":      {func(c verifyCase) { c.kept.state = replicaUnreachable }, "retries", 0},
+		"write-through is wanted": {func(c verifyCase) { c.info.WantsWriteThrough = true }, "ends", 0},
+		"both at once":            {func(c verifyCase) { c.info.WantsWriteThrough, c.kept.state = true, replicaUnreachable }, "ends", 0},
+		"the replicas may differ": {func(c verifyCase) { c.diverged = true; c.startDrop() }, "ends", 0},
+		"they were reconciled":    {func(c verifyCase) { c.diverged = true; c.startDrop(); c.reconciliation = reconciliation{} }, "verifies [0]", 4},
+	} {
+		c := newVerifyCase(t)
+		c.endMigration()
+		c.takesTurns = true
+		row.change(c)
+		c.startDrop()
+		steps := countFunc(c.out.Actions, func(a Action) bool { _, ok := a.(AskTurn); return ok })
+		if c.outcome() != row.want || steps != row.steps {
+			t.Errorf("%s: the drop %s with %d steps, want: %s with %d", name, c.outcome(), steps, row.want, row.steps)
+		}
+	}
+}
+
+func TestVerificationWithoutChecksums(t *testing.T) {
+	for name, row := range map[string]struct {
+		kind                 repairKind
+		guest, planned, want bool
+		out                  []int
+	}{
+		"a drop of a replica that is out": {kindDrop, true, true, true, []int{2}},
+		"a migration":                     {kindResync, true, true, true, nil},
+		"one from a replica that is out":  {kindResync, true, true, false, []int{2}},
+		"one from the only source":        {kindResync, true, true, false, []int{0, 1}},
+		"one without a planner":           {kindResync, true, false, false, nil},
+		"a resync":                        {kindResync, false, true, false, nil},
+	} {
+		c, target := newVerifyCase(t), new(Copy)
+		set := c.runs.committed(0)
+		for i, cp := range set.replicas {
+			cp.membership.In = !slices.Contains(row.out, i)
+		}
+		if c.planned = row.planned; row.guest {
+			target.host = c.kept
+		}
+		if got := (&repair{kind: row.kind, leaving: c.leavingFor(target)}).compares(set); got != row.want {
+			t.Errorf("%s: it compares the replicas: %t", name, got)
+		}
+	}
+}
+
+// A step finds a source damaged. Its migration must keep the leaving replica until the repair ends.
+func TestVerificationOfDamagedSources(t *testing.T) {
+	for name, row := range map[string]struct {
+		change func(step *repair)
+		waits  bool
+	}{
+		"a migration":            {func(*repair) {}, true},
+		"an abandoned migration": {func(m *repair) { m.resyncing.life++ }, false},
+		"a resync":               {func(m *repair) { m.leaving = nil }, false},
+		"a drop":                 {func(m *repair) { *m = *dropRepair(m.off, m.length, m.leaving, new(verification)) }, false},
+	} {
+		c, job := newVerifyCase(t), new(resync)
+		step := resyncRepair(c.geometry.RunSize(), 4096, &Copy{host: c.kept, resync: job}, c.leaving)
+		row.change(step)
+		c.checkEnded(Check{Op: &Op{repair: step}, Offset: step.off, Length: step.length}, &CheckResult{SourceDamaged: true})
+		op := c.lists[opReady].tail
+		if op == nil || op.repair.kind != kindSources || op.window != step.whole() {
+			t.Fatalf("%s: the sources are not repaired", name)
+		}
+		if (job.running == 1) != row.waits || (op.repair.leaving == c.leaving) != row.waits {
+			t.Errorf("%s: it waits for %d repairs; the repair is %+v", name, job.running, op.repair)
+		}
+		if c.repaired(op); job.running != 0 {
+			t.Errorf("%s: afterwards, it waits for %d repairs", name, job.running)
+		}
+	}
+}

@@ -1,0 +1,137 @@
+package rawdisk
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
+	"strconv"
+	"strings"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/gabion-storage/gabion/internal/block"
+)
+
+// device is a block device. Its methods read only sysfs.
+type device struct {
+	path string // of a node, as it was listed or found
+	sys  string // its directory in sysfs, without links
+}
+
+// IsDevice reports whether a path is a block device, or looks like a missing one.
+func IsDevice(path string) bool {
+	info, err := os.Stat(path)
+	if err != nil {
+		return strings.HasPrefix(path, "/dev/") && !strings.HasPrefix(path, "/dev/shm/")
+	}
+	return info.Mode().Type() == os.ModeDevice
+}
+
+// lookUp returns the device that a path means now.
+func (h *Host) lookUp(path string) (device, error) {
+	var st unix.Stat_t
+	switch err := unix.Stat(path, &st); {
+	case errors.Is(err, unix.ENOENT):
+		return device{}, fmt.Errorf("%w: there is no device %s: check the name with `lsblk`", block.ErrNotFound, path)
+	case err != nil:
+		return device{}, fmt.Errorf("%w: device %s: %w", block.ErrIO, path, err)
+	case st.Mode&unix.S_IFMT != unix.S_IFBLK:
+		return device{}, fmt.Errorf("%w: %s is not a block device: check the name with `lsblk`", block.ErrInvalid, path)
+	}
+	sys, err := h.sysfsOf(st.Rdev)
+	if err != nil {
+		return device{}, fmt.Errorf("%w: %s is not in sysfs (%w): check that the device exists, and that /sys is mounted", block.ErrNotFound, path, err)
+	}
+	d := device{path, sys}
+	if onNBD(sys) {
+		return device{}, fmt.Errorf("%w: %s is on a network block device, such as a Gabion volume: use a local disk", block.ErrPrecondition, path)
+	}
+	return d, nil
+}
+
+func (h *Host) sysfsOf(number uint64) (string, error) {
+	return filepath.EvalSymlinks(fmt.Sprintf("%s/dev/block/%d:%d", h.sys, unix.Major(number), unix.Minor(number)))
+}
+
+// node returns the path in /dev for a name in sysfs.
+func (h *Host) node(name string) string {
+	return filepath.Join(h.dev, strings.ReplaceAll(name, "!", "/"))
+}
+
+// means reports whether a name leads to a device now.
+func (h *Host) means(name string, d device) bool {
+	found, err := h.lookUp(name)
+	return err == nil && found.sys == d.sys
+}
+
+// candidates returns the loop devices, or the others, on which a file system could be mounted.
+func (h *Host) candidates(loop bool) (list []device) {
+	for _, name := range entries(h.sys + "/block") {
+		if strings.HasPrefix(name, "loop") != loop {
+			continue
+		}
+		d, err := h.lookUp(h.node(name))
+		if err == nil && d.size() >= minSize && len(d.holders()) == 0 {
+			list = append(list, d)
+		}
+	}
+	return list
+}
+
+// onNBD reports whether a device is an NBD device, a partition of one, or stacked on one.
+func onNBD(sys string) bool {
+	if strings.Contains(sys, "/block/nbd") {
+		return true
+	}
+	return slices.ContainsFunc(entries(sys+"/slaves"), func(name string) bool {
+		below, err := filepath.EvalSymlinks(filepath.Join(sys, "slaves", name))
+		return err == nil && onNBD(below)
+	})
+}
+
+func entries(dir string) (names []string) {
+	list, _ := os.ReadDir(dir)
+	for _, e := range list {
+		names = append(names, e.Name())
+	}
+	return names
+}
+
+// attribute returns "" for one that the device lacks.
+func (d device) attribute(name string) string {
+	b, _ := os.ReadFile(filepath.Join(d.sys, name))
+	return strings.TrimSpace(string(b))
+}
+
+func (d device) name() string      { return filepath.Base(d.sys) }
+func (d device) isLoop() bool      { return strings.HasPrefix(d.name(), "loop") }
+func (d device) holders() []string { return entries(d.sys + "/holders") }
+
+func (d device) size() int64 {
+	sectors, _ := strconv.ParseInt(d.attribute("size"), 10, 54)
+	return sectors << 9
+}
+
+func (d device) partitions() []string {
+	return slices.DeleteFunc(entries(d.sys), func(name string) bool { return d.attribute(name+"/partition") == "" })
+}
+
+// pin identifies the hardware. Without a serial number, it is valid only until the next boot.
+func (d device) pin() string {
+	for _, name := range []string{"wwid", "device/wwid", "serial", "device/serial", "dm/uuid", "md/uuid", "loop/backing_file"} {
+		if serial := d.attribute(name); serial != "" {
+			return fmt.Sprintf("%q of %d bytes", serial, d.size())
+		}
+	}
+	boot, _ := os.ReadFile("/proc/sys/kernel/random/boot_id")
+	return fmt.Sprintf("%s of %d bytes, number %s of boot %s", d.name(), d.size(), d.attribute("diskseq"), strings.TrimSpace(string(boot)))
+}
+
+// sameHardware compares two pins. It ignores the size of a device that has a serial number.
+func sameHardware(a, b string) bool {
+	a, _, _ = strings.Cut(a, `" of `)
+	b, _, _ = strings.Cut(b, `" of `)
+	return a == b
+}

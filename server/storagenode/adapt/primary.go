@@ -1,0 +1,343 @@
+package adapt
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/primary"
+)
+
+// Map converts a volume map to the primary's type.
+func Map(m *metapb.VolumeMap) (primary.Map, error) {
+	v, p := m.GetVolume(), m.GetVolume().GetPolicy()
+	id, err := metapb.ParseVolumeID("volume.id", v.GetId())
+	if err != nil {
+		return primary.Map{}, err
+	}
+	out := primary.Map{
+		Volume: primary.VolumeInfo{
+			ID: id, Name: v.Name, Size: v.Size, WantedSize: v.WantedSize,
+			WriteThrough: p.GetDurability() == metapb.Policy_WRITE_THROUGH,
+			WaitWhenFull: p.GetOnFull() != metapb.Policy_ERROR,
+			BlockSize:    int64(p.GetBlockSize()), Replicas: int(p.GetReplicas()),
+			Version: block.Version(v.Version), CacheEpoch: block.CacheEpoch(v.CacheEpoch),
+			Limits:    limitsFrom(p),
+			Checksums: m.Checksums, Unchecked: m.Checksums && !v.GetIntegrity().GetComplete(),
+			Snapshot: v.Snapshot, Description: v.Description(), Encrypted: p.GetEncrypted(), Stamps: m.Stamps,
+			Preallocate: v.Preallocated(),
+		},
+		Generation: block.Generation(m.Grant.GetGeneration()),
+		Node:       m.Grant.GetNode(),
+		Opened:     m.Grant.GetOpened(),
+		Orderly:    m.Grant.GetOrderly(),
+		Planned:    m.Planned,
+		LacksRuns:  m.LacksRuns,
+		Scrub:      scrubFrom(v.GetIntegrity().GetRunning()),
+	}
+	out.Volume.WantsWriteThrough = !out.Volume.WriteThrough && v.Wanted().GetDurability() == metapb.Policy_WRITE_THROUGH
+	if out.Move, err = moveFrom(m.Move); err != nil {
+		return primary.Map{}, err
+	}
+	if out.Runs, err = Runs(m.Runs); err != nil {
+		return primary.Map{}, err
+	}
+	for _, mb := range m.Members {
+		x, err := memberFrom(mb)
+		if err != nil {
+			return primary.Map{}, err
+		}
+		out.Members = append(out.Members, x)
+	}
+	for _, a := range m.Attachments {
+		id, err := block.ParseUUID(a.Id)
+		if err != nil {
+			return primary.Map{}, err
+		}
+		x := primary.Attachment{ID: block.AttachmentID{UUID: id}, Node: a.Node, ReadOnly: a.ReadOnly, Revoking: a.Revoking}
+		if copy(x.TokenDigest[:], a.TokenDigest) != len(x.TokenDigest) {
+			return primary.Map{}, fmt.Errorf("%w: attachment %s has a token digest of %d bytes", block.ErrCorrupt, a.Id, len(a.TokenDigest))
+		}
+		out.Attachments = append(out.Attachments, x)
+	}
+	for _, c := range m.Cuts {
+		id, err := metapb.ParseVolumeID("cut.volume.id", c.GetVolume().GetId())
+		if err != nil {
+			return primary.Map{}, err
+		}
+		out.Cuts = append(out.Cuts, primary.PendingCut{
+			Volume: id, Name: c.Volume.Name, Size: c.Volume.Size, Generation: block.Generation(c.Generation), Snapshot: c.Volume.Snapshot, Description: c.Volume.Description(),
+			Grouped: c.Volume.GetSource().GetGroup() != nil, Revert: c.Volume.GetRevert().GetPending(), MayMarkOut: c.MayMarkOut,
+		})
+	}
+	return out, nil
+}
+
+func limitsFrom(p *metapb.Policy) block.Limits {
+	return block.Limits{IOPS: int64(p.GetIops()), Throughput: int64(p.GetThroughput())}
+}
+
+// moveFrom converts a planned move, which may be nil.
+func moveFrom(m *metapb.Move) (out primary.Move, err error) {
+	out.Urgent = m.GetUrgent()
+	out.Balances = m.GetReason() == metapb.Move_BALANCE || m.GetReason() == metapb.Move_LOCALITY || m.GetReason() == metapb.Move_RELIEF
+	for _, r := range m.GetRuns() {
+		out.Runs = append(out.Runs, block.RunIndex(r))
+	}
+	if out.From, err = optionalDisk(m.GetFromDisk()); err != nil {
+		return out, err
+	}
+	out.To, err = optionalDisk(m.GetToDisk())
+	return out, err
+}
+
+// optionalDisk parses a disk id. An empty one is zero.
+func optionalDisk(s string) (d block.DiskID, err error) {
+	if s != "" {
+		d.UUID, err = block.ParseUUID(s)
+	}
+	return d, err
+}
+
+func runIndexesTo(runs []block.RunIndex) (out []uint32) {
+	for _, r := range runs {
+		out = append(out, uint32(r))
+	}
+	return out
+}
+
+// Remedy converts the answer to ReportFull. An unknown one leaves the decision to the on-full
+// policy.
+func Remedy(r metapb.ReportFullResponse_Remedy) primary.Remedy {
+	switch r {
+	case metapb.ReportFullResponse_MOVE:
+		return primary.RemedyMove
+	case metapb.ReportFullResponse_MARK_OUT:
+		return primary.RemedyMarkOut
+	}
+	return primary.RemedyNone
+}
+
+// ProposeRequest converts a primary's fenced command to its API request.
+func ProposeRequest(f primary.Fence, c primary.Command) *metapb.ProposeRequest {
+	req := &metapb.ProposeRequest{Fence: &metapb.Fence{
+		VolumeId: f.Volume.String(), Generation: uint64(f.Generation), Version: uint64(f.Version),
+	}}
+	switch c := c.(type) {
+	case primary.Takeover:
+		req.Command = &metapb.ProposeRequest_Takeover{Takeover: &metapb.Takeover{Members: MembersTo(c.Members), RaiseCacheEpoch: c.RaiseCacheEpoch}}
+	case primary.CommitRuns:
+		req.Command = &metapb.ProposeRequest_CommitRuns{CommitRuns: &metapb.CommitRuns{Runs: RunsTo(c.Runs), Members: MembersTo(c.Members)}}
+	case primary.ConfirmSize:
+		req.Command = &metapb.ProposeRequest_ConfirmSize{ConfirmSize: &metapb.ConfirmSize{Size: c.Size}}
+	case primary.ConfirmDetach:
+		req.Command = &metapb.ProposeRequest_ConfirmDetach{ConfirmDetach: &metapb.ConfirmDetach{AttachmentId: c.Attachment.String()}}
+	case primary.Leave:
+		req.Command = &metapb.ProposeRequest_Leave{Leave: &metapb.Leave{DiskId: c.Disk.String(), Restarted: c.Restarted, Full: c.Full}}
+	case primary.Join:
+		req.Command = &metapb.ProposeRequest_Join{Join: &metapb.Join{Member: MemberTo(c.Member)}}
+	case primary.MoveRun:
+		req.Command = &metapb.ProposeRequest_MoveRun{MoveRun: MoveRunTo(c)}
+	case primary.DropReplica:
+		req.Command = &metapb.ProposeRequest_DropReplica{DropReplica: &metapb.DropReplica{DiskId: c.Disk.String(), Runs: runIndexesTo(c.Runs)}}
+	case primary.ConfirmWriteThrough:
+		req.Command = &metapb.ProposeRequest_ConfirmWriteThrough{ConfirmWriteThrough: &metapb.ConfirmWriteThrough{}}
+	case primary.TakeCut:
+		req.Command = &metapb.ProposeRequest_TakeCut{TakeCut: &metapb.TakeCut{VolumeId: c.Volume.String(), Generation: uint64(c.Generation), Age: int64(c.Age), Identical: c.Identical, Attempt: c.Attempt}}
+	case primary.FinishCut:
+		req.Command = &metapb.ProposeRequest_FinishCut{FinishCut: &metapb.FinishCut{VolumeId: c.Volume.String()}}
+		if !c.Full.IsZero() {
+			req.GetFinishCut().FullDiskId = c.Full.String()
+		}
+	default:
+		panic(fmt.Sprintf("a primary's command of type %T has no form in the metadata API", c))
+	}
+	return req
+}
+
+// Runs converts extent group placements to the primary's type.
+func Runs(runs []*metapb.Run) ([]primary.Run, error) {
+	out := make([]primary.Run, 0, len(runs))
+	for _, r := range runs {
+		x := primary.Run{Index: block.RunIndex(r.Index)}
+		for _, d := range r.Disks {
+			id, err := block.ParseUUID(d)
+			if err != nil {
+				return nil, err
+			}
+			x.Disks = append(x.Disks, block.DiskID{UUID: id})
+		}
+		out = append(out, x)
+	}
+	return out, nil
+}
+
+// RunsTo is the inverse of Runs.
+func RunsTo(runs []primary.Run) []*metapb.Run {
+	out := make([]*metapb.Run, 0, len(runs))
+	for _, r := range runs {
+		out = append(out, runTo(r))
+	}
+	return out
+}
+
+func runTo(r primary.Run) *metapb.Run {
+	out := &metapb.Run{Index: uint32(r.Index)}
+	for _, d := range r.Disks {
+		out.Disks = append(out.Disks, d.String())
+	}
+	return out
+}
+
+// MoveRunTo converts a MoveRun command to its protobuf form.
+func MoveRunTo(c primary.MoveRun) *metapb.MoveRun {
+	return &metapb.MoveRun{Run: runTo(c.Run), Members: MembersTo(c.Members), Stamp: uint64(c.Stamp)}
+}
+
+func memberFrom(m *metapb.Member) (primary.Membership, error) {
+	id, err := block.ParseUUID(m.DiskId)
+	if err != nil {
+		return primary.Membership{}, err
+	}
+	inc, err := Incarnation(m.Incarnation)
+	return primary.Membership{
+		Disk: block.DiskID{UUID: id}, In: m.State == metapb.Member_IN,
+		Incarnation: inc, Admitted: block.Generation(m.AdmittedGeneration), Chosen: m.Chosen,
+		Moved: block.Generation(m.MovedGeneration), Leaving: m.Leaving, Leftover: m.Leftover, Full: m.Full,
+		Stamp: block.Stamp(m.Stamp),
+	}, err
+}
+
+// MembersTo converts replica records to their protobuf form.
+func MembersTo(members []primary.Membership) []*metapb.Member {
+	out := make([]*metapb.Member, 0, len(members))
+	for _, m := range members {
+		out = append(out, MemberTo(m))
+	}
+	return out
+}
+
+// MemberTo converts a replica record, omitting the fields that only the metadata service sets.
+func MemberTo(m primary.Membership) *metapb.Member {
+	state := metapb.Member_OUT
+	if m.In {
+		state = metapb.Member_IN
+	}
+	return &metapb.Member{
+		DiskId: m.Disk.String(), State: state,
+		Incarnation: IncarnationTo(m.Incarnation), AdmittedGeneration: uint64(m.Admitted), Stamp: uint64(m.Stamp),
+	}
+}
+
+// IncarnationTo converts an incarnation. It returns nil for a disk that was never sealed.
+func IncarnationTo(i block.Incarnation) *metapb.Incarnation {
+	if i == (block.Incarnation{}) {
+		return nil
+	}
+	return &metapb.Incarnation{Boot: i.Boot.String(), Process: i.Process.String(), Instance: i.Instance.String()}
+}
+
+// Incarnation is the inverse of IncarnationTo.
+func Incarnation(i *metapb.Incarnation) (out block.Incarnation, err error) {
+	if i == nil {
+		return out, nil
+	}
+	for _, f := range []struct {
+		to   *block.UUID
+		from string
+	}{{&out.Boot, i.Boot}, {&out.Process, i.Process}, {&out.Instance, i.Instance}} {
+		if *f.to, err = block.ParseUUID(f.from); err != nil {
+			return out, err
+		}
+	}
+	return out, nil
+}
+
+var (
+	_ primary.CopyAdviser    = Metadata{}
+	_ primary.RebuildAdviser = Metadata{}
+)
+
+// ReserveCopy implements primary.CopyAdviser.
+func (m Metadata) ReserveCopy(ctx context.Context, from, to block.DiskID, reserve bool) (primary.CopyAdvice, error) {
+	return m.reserve(ctx, &metapb.ReserveCopyRequest{Node: m.Node, FromDisk: from.String(), ToDisk: to.String(), Reserve: reserve})
+}
+
+// ReserveRebuild implements primary.RebuildAdviser.
+func (m Metadata) ReserveRebuild(ctx context.Context, from, to block.DiskID, reserve bool) (primary.CopyAdvice, error) {
+	return m.reserve(ctx, &metapb.ReserveCopyRequest{Node: m.Node, FromDisk: from.String(), ToDisk: to.String(), Reserve: reserve, Rebuild: true})
+}
+
+func (m Metadata) reserve(ctx context.Context, in *metapb.ReserveCopyRequest) (primary.CopyAdvice, error) {
+	r, err := m.API.ReserveCopy(ctx, in)
+	return primary.CopyAdvice{
+		Contenders: int(r.GetContenders()), Limited: r.GetLimited(), Bytes: r.GetBytes(), Delay: time.Duration(r.GetDelay()),
+		ScrubRate: r.GetScrubRate(), Rebuilding: r.GetRebuilding(),
+	}, err
+}
+
+var _ primary.ScrubReporter = Metadata{}
+
+// ReportScrub implements primary.ScrubReporter.
+func (m Metadata) ReportScrub(ctx context.Context, id block.VolumeID, g block.Generation, s primary.Scrub) error {
+	_, err := m.API.ReportScrub(ctx, ScrubRequest(id, g, s))
+	if errors.Is(err, block.ErrUnsupported) && s.Proven != 0 { // the leader is of an earlier release
+		s.Proven = 0
+		return m.ReportScrub(ctx, id, g, s)
+	}
+	return err
+}
+
+// ScrubRequest converts a scrub's progress to its API request, which is also the command that the
+// Raft log stores.
+func ScrubRequest(id block.VolumeID, g block.Generation, s primary.Scrub) *metapb.ReportScrubRequest {
+	out := &metapb.Scrub{
+		Id: s.ID, Offset: s.Offset, Checked: s.Checked, Repaired: s.Repaired, Proven: s.Proven,
+		Lost: s.Lost, Conflicts: s.Conflicts, Partial: s.Partial,
+	}
+	for _, r := range s.Damaged[:min(len(s.Damaged), metapb.MaxDamagedRanges)] {
+		out.Damaged = append(out.Damaged, &metapb.ByteRange{Offset: r.Offset, Length: r.Length})
+	}
+	return &metapb.ReportScrubRequest{VolumeId: id.String(), Generation: uint64(g), Scrub: out, Done: s.Done}
+}
+
+// scrubFrom converts a running scrub, which may be nil.
+func scrubFrom(s *metapb.Scrub) primary.Scrub {
+	out := primary.Scrub{
+		ID: s.GetId(), Offset: s.GetOffset(), Checked: s.GetChecked(), Repaired: s.GetRepaired(), Proven: s.GetProven(),
+		Lost: s.GetLost(), Conflicts: s.GetConflicts(), Partial: s.GetPartial(),
+	}
+	for _, r := range s.GetDamaged() {
+		out.Damaged = append(out.Damaged, block.Range{Offset: r.GetOffset(), Length: r.GetLength()})
+	}
+	return out
+}
+
+var _ primary.StampReporter = Metadata{}
+
+// ReportStamps implements primary.StampReporter.
+func (m Metadata) ReportStamps(ctx context.Context, reports []primary.ReportStamps) error {
+	_, err := m.API.ReportStamps(ctx, StampsRequest(reports...))
+	return err
+}
+
+// StampsRequest converts reports to their API request, which is also the command that the Raft log
+// stores.
+func StampsRequest(reports ...primary.ReportStamps) *metapb.ReportStampsRequest {
+	req := new(metapb.ReportStampsRequest)
+	for _, report := range reports {
+		v := &metapb.VolumeStamps{VolumeId: report.Fence.Volume.String(), Generation: uint64(report.Fence.Generation)}
+		for _, r := range report.Replicas {
+			replica := &metapb.ReplicaStamp{DiskId: r.Disk.String(), Stamp: uint64(r.Stamp)}
+			if r.RolledBack {
+				replica.RolledBackVersion = uint64(report.Fence.Version)
+			}
+			v.Replicas = append(v.Replicas, replica)
+		}
+		req.Volumes = append(req.Volumes, v)
+	}
+	return req
+}

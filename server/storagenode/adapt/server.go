@@ -1,0 +1,172 @@
+package adapt
+
+import (
+	"context"
+	"fmt"
+	"slices"
+
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/raft/metadata"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/primary"
+	"github.com/gabion-storage/gabion/server/replica"
+)
+
+// Metadata is primary.Metadata and replica.Registry over the metadata API,
+// on behalf of one server process.
+type Metadata struct {
+	API     metapb.MetadataClient
+	Node    string
+	Process block.UUID
+}
+
+// Grant implements primary.Metadata.
+func (m Metadata) Grant(ctx context.Context, id block.VolumeID) (primary.Map, error) {
+	r, err := m.API.Grant(ctx, &metapb.GrantRequest{VolumeId: id.String(), Node: m.Node, Process: m.Process.String()})
+	if err != nil {
+		return primary.Map{}, err
+	}
+	return Map(r)
+}
+
+// ReadMap implements primary.Metadata.
+func (m Metadata) ReadMap(ctx context.Context, id block.VolumeID) (primary.Map, error) {
+	return m.readMap(ctx, &metapb.ReadMapRequest{VolumeId: id.String()})
+}
+
+// ReadRunMap implements primary.RunMapReader.
+func (m Metadata) ReadRunMap(ctx context.Context, id block.VolumeID, run block.RunIndex) (primary.Map, error) {
+	return m.readMap(ctx, &metapb.ReadMapRequest{VolumeId: id.String(), OnlyRun: new(uint32(run))})
+}
+
+var _ primary.RunMapReader = Metadata{}
+
+func (m Metadata) readMap(ctx context.Context, in *metapb.ReadMapRequest) (primary.Map, error) {
+	r, err := m.API.ReadMap(ctx, in)
+	if err != nil {
+		return primary.Map{}, err
+	}
+	return Map(r)
+}
+
+// PlaceRuns implements primary.Metadata.
+func (m Metadata) PlaceRuns(ctx context.Context, id block.VolumeID, g block.Generation, runs []block.RunIndex) ([]primary.Run, error) {
+	req := &metapb.PlaceRunsRequest{VolumeId: id.String(), Generation: uint64(g), Runs: runIndexesTo(runs)}
+	r, err := m.API.PlaceRuns(ctx, req)
+	if err != nil {
+		return nil, err
+	}
+	return Runs(r.Runs)
+}
+
+// ReplaceDisk implements primary.Metadata.
+func (m Metadata) ReplaceDisk(ctx context.Context, id block.VolumeID, g block.Generation, run block.RunIndex) (primary.Run, error) {
+	r, err := m.API.ReplaceDisk(ctx, &metapb.ReplaceDiskRequest{VolumeId: id.String(), Generation: uint64(g), Run: uint32(run)})
+	if err != nil {
+		return primary.Run{}, err
+	}
+	runs, err := Runs([]*metapb.Run{r})
+	if err != nil {
+		return primary.Run{}, err
+	}
+	return runs[0], nil
+}
+
+var _ primary.FullReporter = Metadata{}
+
+// ReportFull implements primary.FullReporter.
+func (m Metadata) ReportFull(ctx context.Context, id block.VolumeID, g block.Generation, disk block.DiskID, runs []block.RunIndex) (primary.Remedy, error) {
+	req := &metapb.ReportFullRequest{VolumeId: id.String(), Generation: uint64(g), Runs: runIndexesTo(runs)}
+	if !disk.IsZero() {
+		req.DiskId = disk.String()
+	}
+	r, err := m.API.ReportFull(ctx, req)
+	return Remedy(r.GetRemedy()), err
+}
+
+// Propose implements primary.Metadata.
+func (m Metadata) Propose(ctx context.Context, f primary.Fence, c primary.Command) (block.Version, error) {
+	r, err := m.API.Propose(ctx, ProposeRequest(f, c))
+	return block.Version(r.GetVersion()), err
+}
+
+// ReportEvent implements primary.Metadata.
+func (m Metadata) ReportEvent(ctx context.Context, e primary.Event) error {
+	ev := &metapb.Event{Type: e.Type, VolumeId: e.Volume.String(), Node: m.Node, Message: metapb.TruncateText(e.Message)}
+	if !e.Disk.IsZero() {
+		ev.DiskId = e.Disk.String()
+	}
+	_, err := m.API.ReportEvent(ctx, &metapb.ReportEventRequest{Event: ev})
+	return err
+}
+
+// Standing implements replica.Registry. While a quorum recovery keeps a volume closed, every disk
+// counts as a member: the lost metadata may have committed a migration to it.
+func (m Metadata) Standing(ctx context.Context, id block.VolumeID, disk block.DiskID) (g block.Generation, member bool, err error) {
+	mp, err := m.API.ReadMap(ctx, &metapb.ReadMapRequest{VolumeId: id.String()})
+	return block.Generation(mp.GetGrant().GetGeneration()), hasMember(mp, disk) || mp.GetVolume().GetRecovery() != nil, err
+}
+
+func hasMember(mp *metapb.VolumeMap, disk block.DiskID) bool {
+	return slices.ContainsFunc(mp.GetMembers(), func(mb *metapb.Member) bool { return mb.GetDiskId() == disk.String() })
+}
+
+// Fate implements replica.Registry.
+func (m Metadata) Fate(ctx context.Context, cluster block.ClusterID, id block.VolumeID) (replica.Fate, error) {
+	r, err := m.API.LookupVolume(ctx, &metapb.LookupVolumeRequest{VolumeId: id.String()})
+	if err != nil {
+		return replica.Unknown, err
+	}
+	if r.ClusterId != cluster.String() {
+		return replica.Unknown, fmt.Errorf("%w: the metadata service belongs to cluster %s, but the disks belong to %s",
+			block.ErrPrecondition, r.ClusterId, cluster)
+	}
+	switch r.State {
+	case metapb.LookupVolumeResponse_LIVE:
+		return replica.Live, nil
+	case metapb.LookupVolumeResponse_TOMBSTONE:
+		return replica.Tombstone, nil
+	}
+	return replica.Unknown, nil
+}
+
+// LocalRegistry spares the leader a call for each live image in each pass of a disk's collector. A
+// stale Live only delays a deletion: the collector runs again when this server applies it.
+type LocalRegistry struct {
+	replica.Registry
+	View func() *metadata.View
+}
+
+// Fate implements replica.Registry.
+func (r LocalRegistry) Fate(ctx context.Context, cluster block.ClusterID, id block.VolumeID) (replica.Fate, error) {
+	if v := r.View(); v.Volume(id) != nil && v.Cluster().GetClusterId() == cluster.String() {
+		return replica.Live, nil
+	}
+	return r.Registry.Fate(ctx, cluster, id)
+}
+
+// Standing implements replica.Registry. The target of a move in progress counts as a member, which
+// keeps its files. Only the leader's answer can lead to their removal.
+func (r LocalRegistry) Standing(ctx context.Context, id block.VolumeID, disk block.DiskID) (g block.Generation, member bool, err error) {
+	if mp := r.View().Map(id); hasMember(mp, disk) || mp.GetMove().GetToDisk() == disk.String() {
+		return block.Generation(mp.GetGrant().GetGeneration()), true, nil
+	}
+	return r.Registry.Standing(ctx, id, disk)
+}
+
+var _ replica.RevertRegistry = LocalRegistry{}
+
+// RevertedIn implements replica.RevertRegistry.
+func (m Metadata) RevertedIn(ctx context.Context, id block.VolumeID) (block.Generation, error) {
+	r, err := m.API.GetVolume(ctx, &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Id: id.String()}, OrDeleted: true})
+	return block.Generation(r.GetVolume().GetRevert().GetGeneration()), err
+}
+
+// RevertedIn implements replica.RevertRegistry. The local view cannot answer: a server that was
+// down during the revert has not applied it yet.
+func (r LocalRegistry) RevertedIn(ctx context.Context, id block.VolumeID) (block.Generation, error) {
+	if registry, ok := r.Registry.(replica.RevertRegistry); ok {
+		return registry.RevertedIn(ctx, id)
+	}
+	return 0, nil
+}

@@ -1,0 +1,75 @@
+package adapt
+
+import (
+	"context"
+	"testing"
+
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/testkit"
+	"github.com/gabion-storage/gabion/raft/metadata"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/replica"
+)
+
+// noMembers is a leader that knows no disk as a member.
+type noMembers struct{ replica.Registry }
+
+func (noMembers) Standing(context.Context, block.VolumeID, block.DiskID) (block.Generation, bool, error) {
+	return 9, false, nil
+}
+
+// The local state keeps the files of members and of a move's target. The leader decides on others.
+func TestLocalStanding(t *testing.T) {
+	state, id := metadata.New(), block.VolumeID{UUID: block.NewUUID()}
+	apply := func(c *metapb.Command) {
+		t.Helper()
+		c.Level = metadata.Level
+		testkit.Check(t, state.Apply(state.View().Index()+1, c).Err)
+	}
+	propose := func(c *metapb.FencedCommand) {
+		t.Helper()
+		c.Fence = &metapb.Fence{VolumeId: id.String(), Generation: 1, Version: state.View().Volume(id).GetVersion()}
+		apply(&metapb.Command{Kind: &metapb.Command_Fenced{Fenced: c}})
+	}
+	apply(&metapb.Command{Kind: &metapb.Command_InitCluster{InitCluster: &metapb.InitCluster{
+		ClusterId: block.NewUUID().String(), ExtentSize: block.DefaultExtentSize, DefaultReplicas: 1,
+	}}})
+	member, target, other := block.DiskID{UUID: block.NewUUID()}, block.DiskID{UUID: block.NewUUID()}, block.DiskID{UUID: block.NewUUID()}
+	put := &metapb.PutNode{Node: &metapb.Node{Name: "n1", Rack: "r1", Process: "p", FeatureLevel: metadata.Level}}
+	for _, d := range []block.DiskID{member, target, other} {
+		put.Disks = append(put.Disks, &metapb.Disk{Id: d.String(), Capacity: 1 << 40, Available: 1 << 40, State: metapb.Disk_ONLINE})
+	}
+	apply(&metapb.Command{Kind: &metapb.Command_PutNode{PutNode: put}})
+	apply(&metapb.Command{Kind: &metapb.Command_CreateVolume{CreateVolume: &metapb.CreateVolume{
+		Id: id.String(), Name: "v", Size: 1 << 20, Policy: new(metapb.Policy).WithDefaults(state.View().Cluster()),
+	}}})
+	apply(&metapb.Command{Kind: &metapb.Command_GrantPrimary{GrantPrimary: &metapb.GrantPrimary{VolumeId: id.String(), Node: "n1", Process: "p"}}})
+	propose(&metapb.FencedCommand{Kind: &metapb.FencedCommand_Takeover{Takeover: &metapb.Takeover{}}})
+	u := block.NewUUID()
+	propose(&metapb.FencedCommand{Kind: &metapb.FencedCommand_CommitRuns{CommitRuns: &metapb.CommitRuns{
+		Runs: []*metapb.Run{{Disks: []string{member.String()}}},
+		Members: []*metapb.Member{{
+			DiskId: member.String(), State: metapb.Member_IN, AdmittedGeneration: 1,
+			Incarnation: IncarnationTo(block.Incarnation{Boot: u, Process: u, Instance: u}),
+		}},
+	}}})
+	apply(&metapb.Command{Kind: &metapb.Command_PlanMoves{PlanMoves: &metapb.PlanMoves{Moves: []*metapb.VolumeMove{{
+		VolumeId: id.String(), Move: &metapb.Move{FromDisk: member.String(), ToDisk: target.String(), Runs: []uint32{0}, Reason: metapb.Move_BALANCE},
+	}}}}})
+
+	r := LocalRegistry{Registry: noMembers{}, View: state.View}
+	for name, c := range map[string]struct {
+		volume block.VolumeID
+		disk   block.DiskID
+		kept   bool
+	}{
+		"a member":          {id, member, true},
+		"a move's target":   {id, target, true},
+		"another disk":      {id, other, false},
+		"an unknown volume": {block.VolumeID{UUID: block.NewUUID()}, member, false},
+	} {
+		if g, kept, err := r.Standing(t.Context(), c.volume, c.disk); err != nil || kept != c.kept || !kept && g != 9 {
+			t.Errorf("%s: generation %d, member %t, %v", name, g, kept, err)
+		}
+	}
+}

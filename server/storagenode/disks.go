@@ -1,0 +1,152 @@
+package storagenode
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"path/filepath"
+	"slices"
+	"time"
+
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/text"
+	"github.com/gabion-storage/gabion/internal/wait"
+	"github.com/gabion-storage/gabion/raft/apiclient"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/image"
+	"github.com/gabion-storage/gabion/server/rawdisk"
+	"github.com/gabion-storage/gabion/server/replica"
+)
+
+// changeDisk carries out one step of the leader's AddDisk, RemoveDisk or SwapDisk.
+func (s *Server) changeDisk(ctx context.Context, in *metapb.ChangeDiskRequest) (block.DiskID, error) {
+	if err := s.Readiness(); err != nil {
+		return block.DiskID{}, err
+	}
+	if err := s.releaseDisks(ctx); err != nil { // also frees the path of a replaced disk
+		return block.DiskID{}, err
+	}
+	switch c := in.GetChange().(type) {
+	case *metapb.ChangeDiskRequest_CheckPath:
+		_, err := s.findSuccessor(ctx, c.CheckPath, in)
+		return block.DiskID{}, err
+	case *metapb.ChangeDiskRequest_PreparePath:
+		return s.openPath(ctx, c.PreparePath, in, s.store.Prepare)
+	case *metapb.ChangeDiskRequest_AddPath:
+		return s.openPath(ctx, c.AddPath, in, s.store.Add)
+	case *metapb.ChangeDiskRequest_RemoveDisk:
+		u, err := block.ParseUUID(c.RemoveDisk)
+		id := block.DiskID{UUID: u}
+		if err != nil {
+			return id, err
+		}
+		return id, s.finishRemoval(ctx, id)
+	}
+	return block.DiskID{}, fmt.Errorf("%w: the request has no change, or one that this server does not support", block.ErrInvalid)
+}
+
+// opener is the store's Prepare or Add.
+type opener func(directory string) (block.DiskID, error)
+
+// openPath calls open if the path may become a disk. It abandons a disk that hangs.
+func (s *Server) openPath(ctx context.Context, path string, in *metapb.ChangeDiskRequest, open opener) (_ block.DiskID, err error) {
+	if in.GetOldDisk() != "" {
+		if path, err = s.findSuccessor(ctx, path, in); err != nil {
+			return block.DiskID{}, err
+		}
+	}
+	if err := s.localDevices.exclude(); err != nil {
+		return block.DiskID{}, err
+	}
+	var id block.DiskID
+	opened := make(chan error, 1)
+	go func() {
+		var err error
+		if filepath.IsAbs(path) && rawdisk.IsDevice(path) {
+			id, err = s.openDevice(ctx, path, in, open)
+		} else if err = s.checkNewPath(path, s.store.Reports()); err == nil {
+			id, err = open(path)
+		}
+		s.localDevices.allow()
+		opened <- err
+	}()
+	select {
+	case err := <-opened:
+		return id, err
+	case <-ctx.Done():
+		return block.DiskID{}, ctx.Err()
+	}
+}
+
+// openDevice mounts a block device, and calls open with its mount point.
+func (s *Server) openDevice(ctx context.Context, device string, in *metapb.ChangeDiskRequest, open opener) (block.DiskID, error) {
+	s.devices.adding.RLock()
+	defer s.devices.adding.RUnlock()
+	defer func() { s.devices.addedAt.Store(new(time.Now())) }()
+	point, err := s.mountDevice(ctx, device, in)
+	if err != nil {
+		return block.DiskID{}, err
+	}
+	if found, err := image.Probe(s.fs, point); err == nil && found.Cluster != s.cluster { // mounted, it would fail the chart's next start
+		return block.DiskID{}, errors.Join(fmt.Errorf("%w: %s belongs to cluster %s: use another device or, if its data is not needed, erase it with `wipefs --all %s`",
+			block.ErrPrecondition, device, found.Cluster, text.ShellWord(device)), s.unmountDevice(context.WithoutCancel(ctx), point))
+	}
+	if err := s.checkNewPath(point, s.store.Reports()); err != nil {
+		return block.DiskID{}, err
+	}
+	s.awaitReopening(ctx, point)
+	return open(point)
+}
+
+// finishRemoval waits until a removed disk is closed, and unmounts it if Gabion has mounted it.
+func (s *Server) finishRemoval(ctx context.Context, id block.DiskID) error {
+	if err := s.store.AwaitClosed(ctx, id); err != nil {
+		return err
+	}
+	return s.unmountDevice(ctx, s.machine.View().Disk(id).GetPath())
+}
+
+// followRemovals releases the disks whose removal this server missed, until ctx ends.
+func (s *Server) followRemovals(ctx context.Context) {
+	for ; ctx.Err() == nil; wait.Sleep(ctx, heartbeatInterval) {
+		view := s.machine.View()
+		if slices.ContainsFunc(s.store.Reports(), func(r replica.Report) bool { return s.disowned(r, view.Disk(r.ID)) }) {
+			if err := s.releaseDisks(ctx); err != nil && ctx.Err() == nil {
+				s.log.Warn("cannot release a removed disk; will retry", "err", err)
+			}
+		}
+		s.releaseDevices(ctx)
+	}
+}
+
+// disowned reports whether a local disk was removed, or has failed here and moved to another node.
+func (s *Server) disowned(local replica.Report, d *metapb.Disk) bool {
+	return d.GetRemoved() || !local.Online && cmp.Or(d.GetNode(), s.Node) != s.Node
+}
+
+// releaseDisks takes the disowned disks out of service. It relies on a linearizable read, because
+// the local state may show a removal that was revoked since.
+func (s *Server) releaseDisks(ctx context.Context) error {
+	s.releasing.Lock()
+	defer s.releasing.Unlock()
+	ctx, cancel := context.WithTimeout(ctx, apiclient.CallTimeout)
+	defer cancel()
+	disks, view := s.store.Reports(), s.machine.View()
+	r, err := s.client.ListDisks(ctx, &metapb.ListDisksRequest{})
+	if err != nil {
+		return err
+	}
+	listed := map[string]*metapb.Disk{}
+	for _, d := range r.GetDisks() {
+		listed[d.GetId()] = d
+	}
+	for _, local := range disks {
+		d := listed[local.ID.String()]
+		// The list omits only disks that were never registered, or are removed and empty.
+		if s.disowned(local, d) || d == nil && view.Disk(local.ID) != nil {
+			err = errors.Join(err, s.store.Remove(local.ID))
+		}
+	}
+	return err
+}

@@ -1,0 +1,168 @@
+package storagenode
+
+import (
+	"context"
+	"crypto/x509"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"golang.org/x/time/rate"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/gabion-storage/gabion/internal/atomicfile"
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/socket"
+	"github.com/gabion-storage/gabion/internal/wait"
+	"github.com/gabion-storage/gabion/raft/apiclient"
+	"github.com/gabion-storage/gabion/raft/client"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/raft/security/pki"
+	"github.com/gabion-storage/gabion/raft/service"
+)
+
+// This file lets a server learn its metadata epoch, and notice that a recovery has ended it.
+
+// epochInterval is the pause between two searches for a newer epoch.
+const epochInterval = 2 * time.Second
+
+// epochAt returns the epoch of the cluster that a server is joining.
+func epochAt(ctx context.Context, c *client.Client, cluster block.ClusterID) (block.MetadataEpoch, error) {
+	r, err := c.GetEpoch(ctx, &metapb.GetEpochRequest{ClusterId: cluster.String()})
+	if errors.Is(err, block.ErrUnsupported) { // a release without epochs
+		err = nil
+	}
+	return r.Epoch(), err
+}
+
+// epochAnswer is what the server at an address says about itself. It is not authenticated.
+type epochAnswer struct {
+	*metapb.GetEpochResponse
+	address string
+	leaf    *x509.Certificate // the server has this certificate's key; nil without TLS
+	earlier bool              // it runs a release without epochs, and told nothing else
+}
+
+// askEpochs asks several addresses at once, and returns the answers of the cluster's servers.
+func askEpochs(ctx context.Context, cluster block.ClusterID, addresses []string, useTLS bool) []epochAnswer {
+	addresses = slices.Compact(slices.Sorted(slices.Values(addresses)))
+	answers := make([]epochAnswer, len(addresses))
+	var calls sync.WaitGroup
+	for i, address := range addresses {
+		calls.Go(func() { answers[i] = askEpoch(ctx, cluster, address, useTLS) })
+	}
+	calls.Wait()
+	return slices.DeleteFunc(answers, func(a epochAnswer) bool { return a.GetEpochResponse == nil })
+}
+
+// askEpoch accepts any certificate, because every epoch has its own CA. It returns the zero value
+// if no server of the cluster answers.
+func askEpoch(ctx context.Context, cluster block.ClusterID, address string, useTLS bool) epochAnswer {
+	var leaf atomic.Pointer[x509.Certificate]
+	var policy socket.DialPolicy
+	if useTLS {
+		policy = socket.Fixed(pki.DialTLS(pki.ServerName, func(chain []*x509.Certificate) error {
+			if !leaf.CompareAndSwap(nil, chain[0]) && !leaf.Load().Equal(chain[0]) {
+				return errCertificateChanged
+			}
+			return nil
+		}))
+	}
+	// Unlike a client.Client, this connection does not retry a server that is down.
+	c, err := grpc.NewClient("passthrough:///"+address, append(client.DialOptions(), client.WithTLS(policy))...)
+	if err != nil {
+		return epochAnswer{}
+	}
+	defer c.Close()
+	r, err := metapb.NewMetadataClient(c).GetEpoch(ctx, &metapb.GetEpochRequest{ClusterId: cluster.String()})
+	if status.Code(err) == codes.Unimplemented {
+		return epochAnswer{GetEpochResponse: &metapb.GetEpochResponse{}, address: address, earlier: true}
+	}
+	if err != nil {
+		return epochAnswer{}
+	}
+	return epochAnswer{GetEpochResponse: r, address: address, leaf: leaf.Load()}
+}
+
+// errCertificateChanged keeps an answer from being credited to the peer of another connection.
+var errCertificateChanged = errors.New("the server presented another certificate than before")
+
+// watchEpoch stops this server when it learns that the cluster was recovered without it. If the
+// source of that news is not authenticated, it only reports it.
+func (s *Server) watchEpoch(ctx context.Context) {
+	warnings := rate.Sometimes{Interval: time.Minute}
+	for ctx.Err() == nil {
+		wait.Sleep(ctx, epochInterval)
+		useTLS := s.trust.Mode() >= metapb.TLSMode_TLS_OPTIONAL
+		round, cancel := context.WithTimeout(ctx, apiclient.ContactTimeout)
+		answers := askEpochs(round, s.cluster, s.silentPeers(), useTLS)
+		cancel()
+		var condition *metapb.Condition
+		for _, a := range answers {
+			if a.GetNumber() <= s.epoch.Number {
+				continue
+			}
+			err := service.Superseded(s.epoch, a.Epoch(), a.GetNode())
+			if !useTLS || s.trust.IsServerKey(a.leaf) {
+				s.group.Fail(errors.Join(err, atomicfile.Write(s.supersededFile(), []byte(a.Epoch().String()+"\n"))))
+				return
+			}
+			warnings.Do(func() {
+				s.log.Error("an unauthenticated server reports a newer metadata epoch", "address", a.address, "err", err)
+			})
+			condition = &metapb.Condition{
+				Severity: metapb.Condition_ERROR, Object: "node " + s.Node,
+				Problem: "An unauthenticated server at " + a.address + " reports that the cluster was recovered into metadata epoch " + a.Epoch().String() + ".",
+				Remedy:  "If so, stop this server, move raft/ out of its --data, and start it with --join and a new join token.",
+			}
+		}
+		s.newerEpoch.Store(condition)
+	}
+}
+
+// supersededFile names the newer epoch that watchEpoch has found. It keeps old voters under a
+// supervisor from serving clients between their restarts.
+func (c *Config) supersededFile() string { return filepath.Join(c.raftDir(), "superseded") }
+
+// checkNotSuperseded refuses a data directory that has a supersededFile.
+func (c *Config) checkNotSuperseded() error {
+	if _, err := os.Stat(c.supersededFile()); err == nil {
+		return fmt.Errorf("%w: %s records that the cluster was recovered without this server: "+
+			"move raft/ out of its --data, and start it with --join (and a new join token, with TLS)", block.ErrPrecondition, c.supersededFile())
+	}
+	return nil
+}
+
+// silentPeers returns the metadata addresses of the servers that may be in another epoch: all known
+// ones without a leader, those that do not answer Raft on the leader, and none on a follower.
+func (s *Server) silentPeers() (addresses []string) {
+	leader, _ := s.consensus.Leader()
+	if leader != "" && leader != s.Node {
+		return nil
+	}
+	for _, n := range s.machine.View().Nodes() {
+		if n.GetName() != s.Node && time.Since(s.consensus.LastAnswer(n.GetName())) > epochInterval {
+			addresses = append(addresses, n.GetMetadataAddress())
+		}
+	}
+	if leader != "" {
+		return addresses
+	}
+	remembered, _ := s.trust.Peers() // catchUpTLS reports the error
+	return slices.Concat(addresses, s.joinAddresses(), remembered)
+}
+
+// epochConditions returns what watchEpoch has to report.
+func (s *Server) epochConditions() []*metapb.Condition {
+	if c := s.newerEpoch.Load(); c != nil {
+		return []*metapb.Condition{c}
+	}
+	return nil
+}

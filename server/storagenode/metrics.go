@@ -1,0 +1,136 @@
+package storagenode
+
+import (
+	"github.com/gabion-storage/gabion/internal/budget"
+	"github.com/gabion-storage/gabion/internal/process"
+	"github.com/gabion-storage/gabion/server/primary"
+	"github.com/gabion-storage/gabion/server/replica/link"
+)
+
+func boolValue(b bool) float64 {
+	if b {
+		return 1
+	}
+	return 0
+}
+
+func (s *Server) diskMetrics(m process.Scrape) {
+	disks := s.store.Reports()
+	for _, i := range largestImages(disks, maxImageSeries) {
+		m.Gauge("disk_volume_bytes", "Space that a replica takes on the disk, for the server's 10,000 largest.", "disk_id", "path", "volume_id").Set(float64(i.bytes), i.disk.ID.String(), i.disk.Path, i.volume.String())
+	}
+	for _, r := range disks {
+		labels := []string{r.ID.String(), r.Path}
+		m.Gauge("disk_online", "1 if the disk is usable, 0 if it has failed; see the log and `gabion disk list`.", "disk_id", "path").Set(boolValue(r.Online), labels...)
+		if r.Online {
+			m.Gauge("disk_hung", "1 while the disk completes no writes.", "disk_id", "path").Set(boolValue(r.Hung), labels...)
+			m.Gauge("disk_slow", "1 while small writes take seconds although the disk is not busy.", "disk_id", "path").Set(boolValue(r.Slow), labels...)
+			m.Gauge("disk_capacity_bytes", "Capacity of the disk, excluding the reserve.", "disk_id", "path").Set(float64(r.Capacity), labels...)
+			m.Gauge("disk_available_bytes", "Free space on the disk, excluding the reserve.", "disk_id", "path").Set(float64(r.Available), labels...)
+			m.Counter("disk_trims_written_total", "Trims that wrote zeros because the file system cannot punch holes.", "disk_id", "path").Set(float64(r.TrimsWritten), labels...)
+			m.Counter("disk_defragmented_bytes_total", "Fragmented data that the disk has made contiguous.", "disk_id", "path").Set(float64(r.Defragmented), labels...)
+			m.Gauge("disk_unknown_volumes", "Volumes on the disk that the metadata service does not know; they are left alone.", "disk_id", "path").Set(float64(len(r.Unknown)), labels...)
+			var total int64
+			for _, bytes := range r.Used {
+				total += bytes
+			}
+			m.Gauge("disk_images", "Replicas of volumes and snapshots on the disk.", "disk_id", "path").Set(float64(len(r.Used)), labels...)
+			m.Gauge("disk_image_bytes", "Space that all replicas take on the disk; shared blocks count for each.", "disk_id", "path").Set(float64(total), labels...)
+		}
+	}
+}
+
+func (s *Server) raftMetrics(m process.Scrape) {
+	st := s.consensus.Stats()
+	m.Gauge("raft_leader", "1 if this server leads the metadata service.").Set(boolValue(st.Leads))
+	m.Gauge("raft_term", "Current Raft term.").Set(float64(st.Term))
+	m.Gauge("raft_last_index", "Index of the last entry in the Raft log.").Set(float64(st.LastIndex))
+	m.Gauge("raft_commit_index", "Index of the last committed entry.").Set(float64(st.CommitIndex))
+	m.Gauge("raft_applied_index", "Index of the last entry applied to the state machine.").Set(float64(st.AppliedIndex))
+	m.Gauge("raft_snapshot_index", "Index of the last entry covered by a Raft snapshot.").Set(float64(st.SnapshotIndex))
+	m.Gauge("raft_log_bytes", "Size of the Raft log segments on disk.").Set(float64(st.LogBytes))
+	m.Gauge("raft_stable_bytes", "Size of the term, vote and segment records on disk.").Set(float64(st.StableBytes))
+	m.Gauge("raft_snapshot_bytes", "Size of the Raft snapshots on disk.").Set(float64(st.SnapshotBytes))
+}
+
+func (s *Server) rebalanceMetrics(m process.Scrape) {
+	r := s.service.RebalanceTotals()
+	if r == nil {
+		return
+	}
+	for state, n := range map[string]int64{"running": r.GetRunning(), "queued": r.GetQueued(), "blocked": r.GetBlocked()} {
+		m.Gauge("rebalance_moves", "Planned moves by state: running, queued (or paused), blocked. Only the leader reports it.", "state").Set(float64(n), state)
+	}
+	m.Gauge("rebalance_left_bytes", "Estimated bytes that running and queued moves have yet to copy.").Set(float64(r.GetBytesLeft()))
+	m.Gauge("rebalance_paused", "1 if rebalancing is paused.").Set(boolValue(r.GetSettings().GetPaused()))
+}
+
+func (s *Server) volumeMetrics(m process.Scrape) {
+	for _, v := range s.manager.Status() {
+		id := v.ID.String()
+		m.Gauge("volume_info", "Always 1; maps a volume's id to its name.", "volume_id", "volume").Set(1, id, v.Name)
+		m.Gauge("volume_size_bytes", "Size of the volume as served to clients.", "volume_id").Set(float64(v.Size), id)
+		m.Gauge("volume_generation", "Generation of the volume's primary; increases with every grant.", "volume_id").Set(float64(v.Generation), id)
+		m.Gauge("volume_cache_epoch", "Cache epoch; increases when acknowledged but unflushed writes may have been lost.", "volume_id").Set(float64(v.CacheEpoch), id)
+		m.Gauge("volume_sessions", "Open client connections to the volume.", "volume_id").Set(float64(v.Sessions), id)
+		m.Gauge("volume_problem", "1 if the volume has a problem; see `gabion status`.", "volume_id").Set(boolValue(v.Problem != ""), id)
+		for state, n := range map[string]int{
+			"running": v.InFlight, "queued": v.Queued, "blocked": v.Blocked, "birth": v.Births, "space": v.Space, "syncing": v.Syncing,
+		} {
+			m.Gauge("volume_requests", "Outstanding requests, by what they wait for: disk I/O (running), a conflicting request (queued), "+
+				"an unreachable replica (blocked), allocation (birth), free space (space), a sync (syncing).", "volume_id", "state").Set(float64(n), id, state)
+		}
+		states, left := map[primary.MemberState]int{primary.MemberIn: 0, primary.MemberAway: 0, primary.MemberJoining: 0, primary.MemberOut: 0}, int64(0)
+		for _, member := range v.Members {
+			states[member.State]++
+			left += member.Left
+		}
+		for state, n := range states {
+			m.Gauge("volume_members", "Replicas by state: in (in sync), away (unreachable, not marked out), joining (resyncing), out (marked out).", "volume_id", "state").Set(float64(n), id, string(state))
+		}
+		m.Gauge("volume_catchup_bytes", "Bytes left to compare on resyncing replicas.", "volume_id").Set(float64(left), id)
+		m.Counter("volume_copied_bytes_total", "Bytes copied to replicas that lacked them.", "volume_id").Set(float64(v.Copied), id)
+		if v.Limits.IOPS > 0 {
+			m.Gauge("volume_iops_limit", "The volume's limit in requests per second; absent without one.", "volume_id").Set(float64(v.Limits.IOPS), id)
+		}
+		if v.Limits.Throughput > 0 {
+			m.Gauge("volume_throughput_limit_bytes", "The volume's limit in bytes per second; absent without one.", "volume_id").Set(float64(v.Limits.Throughput), id)
+		}
+		m.Counter("volume_throttled_seconds_total", "Time in which at least one request waited for a rate limit.", "volume_id").Set(v.ThrottledTime.Seconds(), id)
+		m.Counter("volume_limit_overruns_total", "Requests of kernel devices that started beyond the rate limits, so as not to time out.", "volume_id").Set(float64(v.Overruns), id)
+		reconnects := m.Counter("volume_reconnects_total", "Connections that replaced lost ones: of kernel devices (device), and to replicas on other servers (link).", "volume_id", "kind")
+		reconnects.Set(float64(v.Reconnects.Devices), id, "device")
+		reconnects.Set(float64(v.Reconnects.Links), id, "link")
+		held := m.Gauge("volume_held_requests", "Requests that wait for a rate limit (limit), or because the volume has enough in flight (sharing).", "volume_id", "reason")
+		held.Set(float64(v.Throttled), id, "limit")
+		held.Set(float64(v.Yielding), id, "sharing")
+	}
+}
+
+func (s *Server) linkMetrics(m process.Scrape) {
+	for side, st := range map[string]link.Stats{"served": s.replicaServer.Stats(), "used": s.dialer.Stats()} {
+		m.Gauge("replica_connections", "Open replica connections: from primaries on other nodes (served), and to disks on other nodes (used).", "side").Set(float64(st.Connections), side)
+		m.Counter("replica_requests_total", "Requests on replica connections.", "side").Set(float64(st.Requests), side)
+		m.Counter("replica_received_bytes_total", "Bytes received on replica connections.", "side").Set(float64(st.Received), side)
+		m.Counter("replica_sent_bytes_total", "Bytes sent on replica connections.", "side").Set(float64(st.Sent), side)
+	}
+	used := s.budget.Usage(budget.Link)
+	m.Gauge("replica_payload_bytes", "Bytes of payloads in flight from primaries on other nodes, without those on trunks.").Set(float64(used.Payloads))
+	m.Gauge("replica_reply_bytes", "Bytes of read data in flight for primaries on other nodes, without those on trunks.").Set(float64(used.Replies))
+}
+
+func (s *Server) budgetMetrics(m process.Scrape) {
+	waiting := s.budget.Usage(budget.Direct, budget.Relayed, budget.Link).Waiting
+	m.Gauge("memory_budget_bytes", "The memory for requests in flight, on NBD and replica connections together.").Set(float64(s.budget.Size()))
+	m.Gauge("memory_waiting_requests", "Requests that wait for that memory. Later ones of their connections are not counted.").Set(float64(waiting))
+}
+
+func (s *Server) nbdMetrics(m process.Scrape) {
+	st := s.nbd.Stats()
+	m.Gauge("nbd_connections", "Open NBD connections, including those in the handshake.").Set(float64(st.Connections))
+	m.Gauge("nbd_handshakes", "Connections that have not named an export yet.").Set(float64(st.HalfOpen))
+	m.Gauge("nbd_payload_bytes", "Bytes of write payloads in flight on NBD connections.").Set(float64(st.PayloadBytes))
+	m.Gauge("nbd_reply_bytes", "Bytes of read replies in flight on NBD connections.").Set(float64(st.ReplyBytes))
+	m.Counter("nbd_stalls_total", "Times that the process or host was paused for so long that the server closed the connections of kernel devices.").Set(float64(st.Stalls))
+	m.Counter("nbd_silenced_lines_total", "Log lines suppressed by rate limiting.").Set(float64(st.SilencedLines))
+}

@@ -1,0 +1,101 @@
+package storagenode
+
+import (
+	"strings"
+	"time"
+
+	"github.com/gabion-storage/gabion/internal/daemon"
+	"github.com/gabion-storage/gabion/internal/process"
+	"github.com/gabion-storage/gabion/raft/metapb"
+)
+
+// censusMetrics say "server" for a node, because scrapers often add a label "node" of their own.
+func (s *Server) censusMetrics(m process.Scrape) {
+	c := s.service.Census()
+	if c == nil {
+		return
+	}
+	for _, n := range c.Nodes {
+		m.Gauge("server_up", "1 if the leader hears from the server, otherwise 0. Only the leader reports it.", "server", "rack").Set(boolValue(n.GetUp()), n.GetName(), n.GetRack())
+	}
+	for number, name := range metapb.VolumeHealth_State_name {
+		if state := metapb.VolumeHealth_State(number); state != metapb.VolumeHealth_STATE_UNSPECIFIED {
+			volumes := m.Gauge("volumes", "Volumes and snapshots by health: healthy, resyncing, degraded, damaged, blocked. Only the leader reports it.", "kind", "health")
+			volumes.Set(float64(c.Volumes[state]), "volume", strings.ToLower(name))
+			volumes.Set(float64(c.Snapshots[state]), "snapshot", strings.ToLower(name))
+		}
+	}
+	for _, disk := range c.CorruptingDisks {
+		m.Gauge("disk_corrupting", "1 while the disk is at --corruption-limit; otherwise absent. Only the leader reports it.", "disk_id", "path", "server").Set(1, disk.GetId(), disk.GetPath(), disk.GetNode())
+	}
+	for id, space := range c.Spaces {
+		m.Gauge("disk_reclaimable_bytes", "Used space that the disk gives up when it is needed. Only the leader reports it.", "disk_id").Set(float64(space.GetReclaimable()), id)
+	}
+	for _, w := range c.Waits {
+		m.Gauge("volume_wait_seconds", "Age of the volume's oldest request, if that is 5 s or more and no outage or rate limit explains it; otherwise absent. Only the leader reports it.",
+			"volume_id", "waits_for", "server", "disk_id").Set(float64(w.GetSeconds()), w.GetVolumeId(), strings.ToLower(w.GetReason().String()), w.Node, w.GetDiskId())
+	}
+	m.Gauge("scrubs_overdue", "Volumes and snapshots without a finished scrub for twice --scrub-interval. Only the leader reports it.").Set(float64(c.OverdueScrubs))
+}
+
+// claimMetrics maps volumes to their claims. The leader alone reports them, so that a join on
+// volume_id finds one series. Prometheus would rename a label called "namespace".
+func (s *Server) claimMetrics(m process.Scrape) {
+	for _, v := range s.volumesIfLeader() {
+		if c := v.GetClaim(); c != nil {
+			m.Gauge("volume_claim_info", "Always 1; maps a volume's id to the claim that it was created for. Only the leader reports it.", "volume_id", "claim_namespace", "claim").Set(1, v.GetId(), c.GetNamespace(), c.GetName())
+		}
+	}
+}
+
+// revertMetrics let an alert tell a revert from lost writes, since both raise the cache epoch.
+func (s *Server) revertMetrics(m process.Scrape) {
+	for _, v := range s.volumesIfLeader() {
+		if r := v.GetRevert(); r != nil {
+			m.Gauge("volume_last_revert_timestamp_seconds", "When the last revert of the volume was requested; absent before the first. Only the leader reports it.", "volume_id").Set(time.Duration(r.GetRequestedAt()).Seconds(), v.GetId())
+		}
+	}
+}
+
+// scheduleMetrics come from the metadata, so that they survive a change of leader.
+func scheduleMetrics(volumes func() []*metapb.Volume, clock func() time.Time) daemon.Samples {
+	const leaderOnly = " Only the leader reports it."
+	return process.Collector(func(m process.Scrape) {
+		now := clock()
+		for _, v := range volumes() {
+			for _, kind := range metapb.ScheduleKinds() {
+				state := v.GetSchedules().Of(kind)
+				if state == nil {
+					continue
+				}
+				what := kind.Text()
+				m.Gauge("volume_"+what+"_overdue", "1 if a scheduled "+what+" has not succeeded by its deadline."+leaderOnly, "volume_id").Set(boolValue(state.Overdue(now)), v.GetId())
+				m.Gauge("volume_"+what+"_failing", "1 if the last attempt at a scheduled "+what+" failed."+leaderOnly, "volume_id").Set(boolValue(state.GetFailure() != nil), v.GetId())
+				m.Counter("volume_"+what+"_failures_total", "Failed attempts at scheduled "+what+"s."+leaderOnly, "volume_id").Set(float64(state.GetFailures()), v.GetId())
+				if last := state.GetLast(); last != nil {
+					m.Gauge("volume_last_"+what+"_timestamp_seconds", "When the last successful scheduled "+what+" began; absent before the first."+leaderOnly, "volume_id").Set(time.Duration(last.GetStartedAt()).Seconds(), v.GetId())
+				}
+			}
+		}
+	})
+}
+
+// standbyMetrics come from the metadata, so that they survive a change of leader.
+func standbyMetrics(volumes func() []*metapb.Volume, clock func() time.Time) daemon.Samples {
+	const leaderOnly = " Only the leader reports it."
+	return process.Collector(func(m process.Scrape) {
+		now := clock()
+		for _, v := range volumes() {
+			if v.Standby() == nil {
+				continue
+			}
+			l := v.GetLoad()
+			failing := l.GetFailure() != "" || l.GetSuspended() || l.GetStandby().GetStopped()
+			m.Gauge("volume_standby_failing", "1 if a standby has an error, or has stopped following."+leaderOnly, "volume_id").Set(boolValue(failing), v.GetId())
+			if applied := l.GetStandby().GetApplied(); applied != nil {
+				lag := max(now.Sub(time.Unix(0, applied.GetTakenAt())), 0)
+				m.Gauge("volume_standby_lag_seconds", "The age of the backup that a standby has applied; absent before the first."+leaderOnly, "volume_id").Set(lag.Seconds(), v.GetId())
+			}
+		}
+	})
+}

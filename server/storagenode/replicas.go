@@ -1,0 +1,168 @@
+package storagenode
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"strconv"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/wait"
+	"github.com/gabion-storage/gabion/raft/metadata"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/image"
+	"github.com/gabion-storage/gabion/server/primary"
+	"github.com/gabion-storage/gabion/server/replica"
+	"github.com/gabion-storage/gabion/server/replica/link"
+	"github.com/gabion-storage/gabion/server/storagenode/adapt"
+	"github.com/gabion-storage/gabion/server/storagenode/copyorder"
+)
+
+// replicaConnector implements primary.Replicas with local disks and links to remote ones.
+type replicaConnector struct {
+	node    string
+	cluster block.ClusterID // as it is named in this server's epoch
+	store   *replica.Store
+	dialer  *link.Dialer
+	view    func() *metadata.View // the local state, which is available without a quorum
+	ports   *portWatch
+	order   *copyorder.Order
+}
+
+// dialTimeout bounds how long an unresponsive node delays the opening of a volume.
+const dialTimeout = time.Second
+
+func (c replicaConnector) Member(ctx context.Context, v primary.VolumeInfo, disk block.DiskID) (primary.Member, error) {
+	cp, err := c.store.Copy(description(v), disk)
+	if err == nil {
+		return cp, nil
+	}
+	view := c.view()
+	node := view.Disk(disk).GetNode()
+	if node == c.node {
+		return nil, err
+	}
+	address := view.Node(node).GetReplicaAddress()
+	if address == "" {
+		return nil, fmt.Errorf("%w: no node is known to have disk %s", block.ErrUnavailable, disk)
+	}
+	d, relatives := description(v), view.Relatives(v.ID)
+	lineage, _ := view.Lineage(v.ID)
+	lineage.Older = lineage.Older[:min(len(lineage.Older), link.MaxRelatives)]
+	remote, err := c.dialer.DialWithin(ctx, address, link.Hello{
+		Cluster: c.cluster, Disk: disk, Volume: d.ID, Name: d.Name, Size: d.Size, Version: d.Version, Policy: d.Policy,
+		Relatives: relatives[:min(len(relatives), link.MaxRelatives)], Lineage: lineage,
+	}, dialTimeout)
+	if err != nil {
+		c.ports.suspect(node)
+		return nil, fmt.Errorf("node %q: %w", node, err)
+	}
+	return remote, nil
+}
+
+// description returns the record stored next to an image for offline recovery.
+func description(v primary.VolumeInfo) image.Description {
+	durability, onFull := "flush", "error"
+	if v.WriteThrough {
+		durability = "write-through"
+	}
+	if v.WaitWhenFull {
+		onFull = "wait"
+	}
+	d := image.Description{
+		ID: v.ID, Name: v.Name, Size: v.Size, Version: v.Version,
+		Policy: map[string]string{
+			"replicas":    strconv.Itoa(v.Replicas),
+			"block-size":  strconv.FormatInt(v.BlockSize, 10),
+			"durability":  durability,
+			"on-full":     onFull,
+			"cache-epoch": strconv.FormatUint(uint64(v.CacheEpoch), 10),
+		},
+	}
+	if v.Preallocate {
+		d.Policy[image.PreallocateKey] = "true"
+	}
+	return d
+}
+
+func (c replicaConnector) CheckUnwritten(ctx context.Context, id block.VolumeID, members []primary.Membership) error {
+	except := make([]block.DiskID, 0, len(members))
+	var admitted block.Generation
+	var stamp block.Stamp
+	for _, m := range members {
+		except, admitted, stamp = append(except, m.Disk), max(admitted, m.Admitted), max(stamp, m.Stamp)
+	}
+	checked := make(chan error, 1)
+	go func() { // a disk may hang
+		err := c.store.CheckUnwritten(id, except)
+		if errors.Is(err, block.ErrPrecondition) {
+			err = c.store.CheckUnwritten(id, append(except, c.store.Predating(id, admitted, stamp)...))
+		}
+		checked <- err
+	}()
+	select {
+	case err := <-checked:
+		return err
+	case <-ctx.Done():
+		return fmt.Errorf("%w: looking for volume %s on the local disks: %w", block.ErrUnavailable, id, ctx.Err())
+	}
+}
+
+// localReplicaOpener returns the function that opens local replicas for remote primaries.
+func localReplicaOpener(store *replica.Store) func(context.Context, link.Hello) (link.Copy, error) {
+	return func(_ context.Context, h link.Hello) (link.Copy, error) {
+		cp, err := store.Copy(image.Description{ID: h.Volume, Name: h.Name, Size: h.Size, Version: h.Version, Policy: maps.Clone(h.Policy)}, h.Disk)
+		if err != nil {
+			return nil, err
+		}
+		cp.SuggestRelatives(h.Relatives)
+		cp.SuggestLineage(h.Lineage)
+		return cp, nil
+	}
+}
+
+// describer implements replica.Config.Describe with this server's copy of the metadata.
+func describer(view func() *metadata.View) func(block.VolumeID) (image.Description, bool) {
+	return func(id block.VolumeID) (image.Description, bool) {
+		m, err := adapt.Map(&metapb.VolumeMap{Volume: view().Volume(id)}) // fails for an unknown volume
+		return description(m.Volume), err == nil
+	}
+}
+
+// recheckRestartedDisks rechecks closed volumes whenever one of their disks returns with a new
+// incarnation, until ctx ends. An open volume notices the restart through its connection.
+func (s *Server) recheckRestartedDisks(ctx context.Context) {
+	seen := map[string]*metapb.Incarnation{}
+	for _, d := range s.machine.View().Disks() { // no volume has closed yet, and Granted scans all
+		seen[d.GetId()] = d.GetIncarnation()
+	}
+	for wait.Sleep(ctx, heartbeatInterval) {
+		view := s.machine.View()
+		for _, d := range view.Disks() {
+			if now := d.GetIncarnation(); now != nil && !proto.Equal(seen[d.GetId()], now) {
+				seen[d.GetId()] = now
+				s.manager.Recheck(view.Granted(s.Node, d.GetId()))
+			}
+		}
+	}
+}
+
+// enableStamps makes the volumes that stayed open through an upgrade keep stamps, once every server
+// supports them. It then waits until ctx ends.
+func (s *Server) enableStamps(ctx context.Context) {
+	for ; ctx.Err() == nil && !s.machine.View().Stamps(); wait.Sleep(ctx, heartbeatInterval) {
+		if s.machine.View().Level() >= metadata.LevelHealth && len(s.manager.Status()) > 0 {
+			attempt, cancel := context.WithTimeout(ctx, 10*heartbeatInterval)
+			_ = s.metadata().ReportStamps(attempt, nil) // raises the state's level; retried until it has
+			cancel()
+		}
+	}
+	for _, v := range s.manager.Status() {
+		s.manager.Changed(v.ID)
+	}
+	<-ctx.Done()
+}
