@@ -15,6 +15,10 @@ import (
 // because a level above 1 takes effect only when all nodes have announced it.
 const Level = LevelSpace
 
+// OldestLevel is the lowest level of a server that this binary runs beside: that of the last release.
+// No command is proposed at a lower level, even if a stopped node last announced one.
+const OldestLevel = 12
+
 // The feature levels, each with what it added. Those up to 12 are released, and so closed: a new
 // command, field or enum value needs level 13.
 const (

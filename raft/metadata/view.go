@@ -112,12 +112,12 @@ func (v *View) CommonLevel() uint32 {
 }
 
 // Level is the feature level for new commands: the highest that all nodes have announced, and never
-// less than the state's.
+// less than the state's or OldestLevel.
 func (v *View) Level() uint32 {
 	if v.level >= Level { // the usual case need not visit the nodes
 		return v.level
 	}
-	return max(v.level, min(v.CommonLevel(), Level))
+	return max(v.level, OldestLevel, min(v.CommonLevel(), Level))
 }
 
 // Node is the node of a name, nil if there is none. Up and SeenAt are never set: the leader alone knows them.

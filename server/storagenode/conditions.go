@@ -8,7 +8,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/server/primary"
+	"github.com/gabion-storage/gabion/server/primary/core"
 	"github.com/gabion-storage/gabion/server/replica"
 )
 
@@ -25,7 +25,7 @@ const (
 // states already show. It is not safe for concurrent use.
 type conditionTracker struct {
 	disks    func() []replica.Report
-	volumes  func() []primary.VolumeStatus
+	volumes  func() []core.VolumeStatus
 	problems map[block.VolumeID]volumeProblem
 }
 
@@ -95,9 +95,9 @@ func urgency(c *metapb.Condition) int {
 }
 
 // resyncLeft returns the bytes that a volume's resyncs have yet to compare, or nil if none runs.
-func resyncLeft(v primary.VolumeStatus) (left *int64) {
+func resyncLeft(v core.VolumeStatus) (left *int64) {
 	for _, m := range v.Members {
-		if m.State == primary.MemberJoining {
+		if m.State == core.MemberJoining {
 			left = cmp.Or(left, new(int64))
 			*left += m.Left
 		}

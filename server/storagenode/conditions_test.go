@@ -8,20 +8,20 @@ import (
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/process"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/server/primary"
+	"github.com/gabion-storage/gabion/server/primary/core"
 	"github.com/gabion-storage/gabion/server/replica"
 )
 
 // In a storm of resyncs, the report must keep the problems that need an operator.
 func TestResyncsAreOmittedFirst(t *testing.T) {
-	var volumes []primary.VolumeStatus
+	var volumes []core.VolumeStatus
 	c := conditionTracker{
-		disks: func() []replica.Report { return nil }, volumes: func() []primary.VolumeStatus { return volumes },
+		disks: func() []replica.Report { return nil }, volumes: func() []core.VolumeStatus { return volumes },
 		problems: map[block.VolumeID]volumeProblem{},
 	}
 	for i := range maxConditions + 5 {
-		v := primary.VolumeStatus{ID: block.VolumeID{UUID: block.UUID{byte(i)}}, Name: "v", Problem: "It resyncs.", Degraded: true}
-		v.Members = []primary.MemberStatus{{State: primary.MemberIn}, {State: primary.MemberJoining, Left: 7}}
+		v := core.VolumeStatus{ID: block.VolumeID{UUID: block.UUID{byte(i)}}, Name: "v", Problem: "It resyncs.", Degraded: true}
+		v.Members = []core.MemberStatus{{State: core.MemberIn}, {State: core.MemberJoining, Left: 7}}
 		volumes, c.problems[v.ID] = append(volumes, v), volumeProblem{first: time.Now().Add(-debounce)}
 	}
 	volumes[maxConditions+4].Problem, volumes[maxConditions+4].Members = "Its resync failed.", nil
@@ -41,8 +41,8 @@ func TestConditionTracker(t *testing.T) {
 		{Path: "/never", Problem: "input/output error \xff" + strings.Repeat("x", 2*process.MaxText)},
 		{ID: block.DiskID{UUID: block.UUID{3}}, Path: "/old", Online: true, Unknown: make([]block.VolumeID, 7)},
 	}
-	volumes := []primary.VolumeStatus{{Name: "fine"}, {ID: block.VolumeID{UUID: block.UUID{4}}, Name: "stuck", Problem: "Writes wait.", Remedy: "Add disks."}}
-	c := conditionTracker{disks: func() []replica.Report { return disks }, volumes: func() []primary.VolumeStatus { return volumes }}
+	volumes := []core.VolumeStatus{{Name: "fine"}, {ID: block.VolumeID{UUID: block.UUID{4}}, Name: "stuck", Problem: "Writes wait.", Remedy: "Add disks."}}
+	c := conditionTracker{disks: func() []replica.Report { return disks }, volumes: func() []core.VolumeStatus { return volumes }}
 	texts := func(list []*metapb.Condition) (all []string) {
 		for _, x := range list {
 			all = append(all, x.Object+": "+x.Problem+" "+x.Remedy)

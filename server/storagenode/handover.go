@@ -14,7 +14,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/text"
 	"github.com/gabion-storage/gabion/internal/wait"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/server/primary"
+	"github.com/gabion-storage/gabion/server/primary/core"
 )
 
 const (
@@ -138,17 +138,17 @@ func (s *Server) whileLed(ctx context.Context) (context.Context, context.CancelF
 func (s *Server) awaitRemoteReplica(ctx context.Context, id block.VolumeID) error {
 	for {
 		i, all := 0, s.manager.Status()
-		if i = slices.IndexFunc(all, func(v primary.VolumeStatus) bool { return v.ID == id }); i < 0 {
+		if i = slices.IndexFunc(all, func(v core.VolumeStatus) bool { return v.ID == id }); i < 0 {
 			return nil // it is not served here any more
 		}
 		remote := s.remoteReplicas(all[i])
-		has := func(state primary.MemberState) bool {
-			return slices.ContainsFunc(remote, func(m primary.MemberStatus) bool { return m.State == state })
+		has := func(state core.MemberState) bool {
+			return slices.ContainsFunc(remote, func(m core.MemberStatus) bool { return m.State == state })
 		}
 		switch {
-		case has(primary.MemberIn), len(all[i].Members) == 0:
+		case has(core.MemberIn), len(all[i].Members) == 0:
 			return nil
-		case !has(primary.MemberJoining):
+		case !has(core.MemberJoining):
 			return fmt.Errorf("%w: no other server has an in-sync replica", block.ErrPrecondition)
 		}
 		if wait.Sleep(ctx, handoverPollInterval); ctx.Err() != nil {

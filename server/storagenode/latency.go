@@ -11,6 +11,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/process"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/primary"
+	"github.com/gabion-storage/gabion/server/primary/core"
 	"github.com/gabion-storage/gabion/server/replica"
 )
 
@@ -70,13 +71,13 @@ func volumeLatencies(all primary.Latencies) (list []*metapb.VolumeLatency) {
 	return list
 }
 
-var waitReasons = map[primary.WaitReason]metapb.Wait_Reason{
-	primary.WaitReplica: metapb.Wait_REPLICA, primary.WaitFlush: metapb.Wait_FLUSH, primary.WaitLease: metapb.Wait_LEASE,
-	primary.WaitMetadata: metapb.Wait_METADATA, primary.WaitQueue: metapb.Wait_QUEUE,
+var waitReasons = map[core.WaitReason]metapb.Wait_Reason{
+	core.WaitReplica: metapb.Wait_REPLICA, core.WaitFlush: metapb.Wait_FLUSH, core.WaitLease: metapb.Wait_LEASE,
+	core.WaitMetadata: metapb.Wait_METADATA, core.WaitQueue: metapb.Wait_QUEUE,
 }
 
 // primaryWaits returns the long waits in the volumes that this server serves.
-func primaryWaits(volumes []primary.VolumeStatus) (list []*metapb.Wait) {
+func primaryWaits(volumes []core.VolumeStatus) (list []*metapb.Wait) {
 	for _, v := range volumes {
 		reason, waits := waitReasons[v.Wait.Reason]
 		if !waits {

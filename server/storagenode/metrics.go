@@ -3,7 +3,7 @@ package storagenode
 import (
 	"github.com/gabion-storage/gabion/internal/budget"
 	"github.com/gabion-storage/gabion/internal/process"
-	"github.com/gabion-storage/gabion/server/primary"
+	"github.com/gabion-storage/gabion/server/primary/core"
 	"github.com/gabion-storage/gabion/server/replica/link"
 )
 
@@ -80,7 +80,7 @@ func (s *Server) volumeMetrics(m process.Scrape) {
 			m.Gauge("volume_requests", "Outstanding requests, by what they wait for: disk I/O (running), a conflicting request (queued), "+
 				"an unreachable replica (blocked), allocation (birth), free space (space), a sync (syncing).", "volume_id", "state").Set(float64(n), id, state)
 		}
-		states, left := map[primary.MemberState]int{primary.MemberIn: 0, primary.MemberAway: 0, primary.MemberJoining: 0, primary.MemberOut: 0}, int64(0)
+		states, left := map[core.MemberState]int{core.MemberIn: 0, core.MemberAway: 0, core.MemberJoining: 0, core.MemberOut: 0}, int64(0)
 		for _, member := range v.Members {
 			states[member.State]++
 			left += member.Left

@@ -15,14 +15,14 @@ import (
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/image"
-	"github.com/gabion-storage/gabion/server/primary"
+	"github.com/gabion-storage/gabion/server/primary/core"
 	"github.com/gabion-storage/gabion/server/replica"
 	"github.com/gabion-storage/gabion/server/replica/link"
 	"github.com/gabion-storage/gabion/server/storagenode/adapt"
 	"github.com/gabion-storage/gabion/server/storagenode/copyorder"
 )
 
-// replicaConnector implements primary.Replicas with local disks and links to remote ones.
+// replicaConnector implements core.Replicas with local disks and links to remote ones.
 type replicaConnector struct {
 	node    string
 	cluster block.ClusterID // as it is named in this server's epoch
@@ -36,7 +36,7 @@ type replicaConnector struct {
 // dialTimeout bounds how long an unresponsive node delays the opening of a volume.
 const dialTimeout = time.Second
 
-func (c replicaConnector) Member(ctx context.Context, v primary.VolumeInfo, disk block.DiskID) (primary.Member, error) {
+func (c replicaConnector) Member(ctx context.Context, v core.VolumeInfo, disk block.DiskID) (core.Member, error) {
 	cp, err := c.store.Copy(description(v), disk)
 	if err == nil {
 		return cp, nil
@@ -65,7 +65,7 @@ func (c replicaConnector) Member(ctx context.Context, v primary.VolumeInfo, disk
 }
 
 // description returns the record stored next to an image for offline recovery.
-func description(v primary.VolumeInfo) image.Description {
+func description(v core.VolumeInfo) image.Description {
 	durability, onFull := "flush", "error"
 	if v.WriteThrough {
 		durability = "write-through"
@@ -89,7 +89,7 @@ func description(v primary.VolumeInfo) image.Description {
 	return d
 }
 
-func (c replicaConnector) CheckUnwritten(ctx context.Context, id block.VolumeID, members []primary.Membership) error {
+func (c replicaConnector) CheckUnwritten(ctx context.Context, id block.VolumeID, members []core.Membership) error {
 	except := make([]block.DiskID, 0, len(members))
 	var admitted block.Generation
 	var stamp block.Stamp

@@ -13,7 +13,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/wait"
 	"github.com/gabion-storage/gabion/raft/apiclient"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/server/primary"
+	"github.com/gabion-storage/gabion/server/primary/core"
 )
 
 const (
@@ -37,8 +37,8 @@ const (
 type resigner struct {
 	node           string
 	client         metapb.MetadataClient
-	volumes        func() []primary.VolumeStatus
-	remoteReplicas func(primary.VolumeStatus) []primary.MemberStatus
+	volumes        func() []core.VolumeStatus
+	remoteReplicas func(core.VolumeStatus) []core.MemberStatus
 	impaired       func() map[block.VolumeID]metapb.Disk_Impairment
 	log            *slog.Logger
 	outages        map[block.VolumeID]outage
@@ -98,7 +98,7 @@ func (a *resigner) run(ctx context.Context) {
 
 // diagnose returns the reasons to resign, the gravest first. There is none if the volume is healthy,
 // no request is blocked, or all its replicas are here.
-func (a *resigner) diagnose(v primary.VolumeStatus, disk metapb.Disk_Impairment) (reasons []reason) {
+func (a *resigner) diagnose(v core.VolumeStatus, disk metapb.Disk_Impairment) (reasons []reason) {
 	blank := len(v.Members) == 0 // any server can make the first allocation
 	remote := a.remoteReplicas(v)
 	if len(remote) == 0 && !blank {
@@ -113,15 +113,15 @@ func (a *resigner) diagnose(v primary.VolumeStatus, disk metapb.Disk_Impairment)
 	case v.Hung && !blank:
 		reasons = append(reasons, reason{notResponding, hungDiskTimeout})
 	}
-	answers := func(m primary.MemberStatus) bool {
-		return m.State == primary.MemberIn || m.State == primary.MemberJoining || m.Returning
+	answers := func(m core.MemberStatus) bool {
+		return m.State == core.MemberIn || m.State == core.MemberJoining || m.Returning
 	}
 	// Replicas whose disks stall together with the local one also look unreachable. The shorter limit
 	// must not overtake their verdicts.
 	if !blank && disk != metapb.Disk_HUNG && v.Blocked > 0 && !slices.ContainsFunc(remote, answers) {
 		reasons = append(reasons, reason{"it cannot reach any other replica", isolationTimeout})
 	}
-	faster := func(m primary.MemberStatus) bool { return answers(m) && !m.Lags }
+	faster := func(m core.MemberStatus) bool { return answers(m) && !m.Lags }
 	if disk == metapb.Disk_SLOW && (blank || slices.ContainsFunc(remote, faster)) {
 		reasons = append(reasons, reason{"its disk is very slow", slowVerdictsTimeout})
 	}
@@ -146,7 +146,7 @@ func (s *Server) impairedVolumes() map[block.VolumeID]metapb.Disk_Impairment {
 	return impaired
 }
 
-func (a *resigner) resign(ctx context.Context, v primary.VolumeStatus, why string) error {
+func (a *resigner) resign(ctx context.Context, v core.VolumeStatus, why string) error {
 	ctx, cancel := context.WithTimeout(ctx, apiclient.CallTimeout)
 	defer cancel()
 	r, err := a.client.Resign(ctx, &metapb.ResignRequest{

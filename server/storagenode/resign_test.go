@@ -8,11 +8,9 @@ import (
 	"testing/synctest"
 	"time"
 
-	"google.golang.org/grpc"
-
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/server/primary"
+	"github.com/gabion-storage/gabion/server/primary/core"
 )
 
 // resigned counts resignations by volume.
@@ -31,24 +29,24 @@ func (r resigned) Resign(_ context.Context, in *metapb.ResignRequest, _ ...grpc.
 // resigns if there is no other replica.
 func TestH41PrimaryIsTheSickOne(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		status := func(id byte, blocked int, elsewhere ...primary.MemberState) primary.VolumeStatus {
-			s := primary.VolumeStatus{ID: block.VolumeID{UUID: block.UUID{id}}, Blocked: blocked}
+		status := func(id byte, blocked int, elsewhere ...primary.MemberState) core.VolumeStatus {
+			s := core.VolumeStatus{ID: block.VolumeID{UUID: block.UUID{id}}, Blocked: blocked}
 			for _, state := range elsewhere {
-				s.Members = append(s.Members, primary.MemberStatus{State: state})
+				s.Members = append(s.Members, core.MemberStatus{State: state})
 			}
 			return s
 		}
-		sick, passes := status(1, 3, primary.MemberAway, primary.MemberOut), status(2, 3, primary.MemberAway)
-		hung, alone := status(7, 0, primary.MemberIn), status(8, 0)
+		sick, passes := status(1, 3, core.MemberAway, core.MemberOut), status(2, 3, core.MemberAway)
+		hung, alone := status(7, 0, core.MemberIn), status(8, 0)
 		hung.Hung, alone.Hung = true, true
 		began, given := time.Now(), resigned{volumes: map[string]int{}}
 		a := &resigner{
 			impaired: func() map[block.VolumeID]metapb.Disk_Impairment { return nil },
 			node:     "n1", client: given, log: slog.New(slog.DiscardHandler),
-			remoteReplicas: func(v primary.VolumeStatus) []primary.MemberStatus { return v.Members },
-			volumes: func() []primary.VolumeStatus {
-				all := []primary.VolumeStatus{
-					sick, status(3, 3, primary.MemberAway, primary.MemberIn), status(4, 3, primary.MemberAway, primary.MemberJoining), status(5, 0, primary.MemberAway), status(6, 3),
+			remoteReplicas: func(v core.VolumeStatus) []core.MemberStatus { return v.Members },
+			volumes: func() []core.VolumeStatus {
+				all := []core.VolumeStatus{
+					sick, status(3, 3, core.MemberAway, core.MemberIn), status(4, 3, core.MemberAway, core.MemberJoining), status(5, 0, core.MemberAway), status(6, 3),
 					hung, alone,
 				}
 				if time.Since(began)%isolationTimeout < isolationTimeout/2 {
@@ -75,10 +73,10 @@ func TestSlowDiskThatSeemsHungAtTimes(t *testing.T) {
 			impaired: func() map[block.VolumeID]metapb.Disk_Impairment {
 				return map[block.VolumeID]metapb.Disk_Impairment{id: metapb.Disk_SLOW}
 			},
-			remoteReplicas: func(v primary.VolumeStatus) []primary.MemberStatus { return v.Members },
-			volumes: func() []primary.VolumeStatus {
+			remoteReplicas: func(v core.VolumeStatus) []core.MemberStatus { return v.Members },
+			volumes: func() []core.VolumeStatus {
 				hung := time.Since(began)%(3500*time.Millisecond) > 2500*time.Millisecond
-				return []primary.VolumeStatus{{ID: id, Hung: hung, Members: []primary.MemberStatus{{State: primary.MemberIn}}}}
+				return []core.VolumeStatus{{ID: id, Hung: hung, Members: []core.MemberStatus{{State: core.MemberIn}}}}
 			},
 		}
 		ctx, cancel := context.WithTimeout(t.Context(), slowVerdictsTimeout+time.Second)
@@ -91,21 +89,21 @@ func TestSlowDiskThatSeemsHungAtTimes(t *testing.T) {
 
 // A server resigns at once only if it has seen that another replica is faster than its hung disk.
 func TestResignationNeedsAFasterReplica(t *testing.T) {
-	a := &resigner{remoteReplicas: func(v primary.VolumeStatus) []primary.MemberStatus { return v.Members }}
+	a := &resigner{remoteReplicas: func(v core.VolumeStatus) []core.MemberStatus { return v.Members }}
 	for name, c := range map[string]struct {
-		status primary.VolumeStatus
-		member primary.MemberStatus
+		status core.VolumeStatus
+		member core.MemberStatus
 		disk   metapb.Disk_Impairment
 		want   time.Duration // 0: it does not resign
 	}{
-		"others complete writes":   {primary.VolumeStatus{Hung: true}, primary.MemberStatus{State: primary.MemberIn}, metapb.Disk_HUNG, resignCheckInterval},
-		"others may hang too":      {primary.VolumeStatus{}, primary.MemberStatus{State: primary.MemberIn}, metapb.Disk_HUNG, hungVerdictsTimeout},
-		"all disks stall":          {primary.VolumeStatus{Blocked: 1}, primary.MemberStatus{State: primary.MemberAway}, metapb.Disk_HUNG, hungVerdictsTimeout},
-		"only its disk is slow":    {primary.VolumeStatus{}, primary.MemberStatus{State: primary.MemberIn}, metapb.Disk_SLOW, slowVerdictsTimeout},
-		"all disks are slow":       {primary.VolumeStatus{}, primary.MemberStatus{State: primary.MemberIn, Lags: true}, metapb.Disk_SLOW, 0},
-		"a slow replica is sealed": {primary.VolumeStatus{Blocked: 1}, primary.MemberStatus{State: primary.MemberAway, Returning: true}, 0, 0},
+		"others complete writes":   {core.VolumeStatus{Hung: true}, core.MemberStatus{State: core.MemberIn}, metapb.Disk_HUNG, resignCheckInterval},
+		"others may hang too":      {core.VolumeStatus{}, core.MemberStatus{State: core.MemberIn}, metapb.Disk_HUNG, hungVerdictsTimeout},
+		"all disks stall":          {core.VolumeStatus{Blocked: 1}, core.MemberStatus{State: core.MemberAway}, metapb.Disk_HUNG, hungVerdictsTimeout},
+		"only its disk is slow":    {core.VolumeStatus{}, core.MemberStatus{State: core.MemberIn}, metapb.Disk_SLOW, slowVerdictsTimeout},
+		"all disks are slow":       {core.VolumeStatus{}, core.MemberStatus{State: core.MemberIn, Lags: true}, metapb.Disk_SLOW, 0},
+		"a slow replica is sealed": {core.VolumeStatus{Blocked: 1}, core.MemberStatus{State: core.MemberAway, Returning: true}, 0, 0},
 	} {
-		c.status.Members = []primary.MemberStatus{c.member}
+		c.status.Members = []core.MemberStatus{c.member}
 		if reasons := a.diagnose(c.status, c.disk); len(reasons) > 1 || cmp.Or(reasons...).limit != c.want {
 			t.Errorf("%s: %v, want %v", name, reasons, c.want)
 		}

@@ -8,7 +8,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/server/primary"
+	"github.com/gabion-storage/gabion/server/primary/core"
 )
 
 // snapshotsDamaged is the event by which a disk's server makes the primaries of a volume's snapshots
@@ -32,7 +32,7 @@ func (s *Server) reportDamagedSnapshots(ctx context.Context, disk block.DiskID, 
 	ctx, cancel := context.WithTimeout(ctx, 10*heartbeatInterval)
 	defer cancel()
 	id, _ := parseVolumeID(found[0].GetId())
-	return s.metadata().ReportEvent(ctx, primary.Event{
+	return s.metadata().ReportEvent(ctx, core.Event{
 		Type: snapshotsDamaged, Volume: id, Disk: disk,
 		Message: fmt.Sprintf("snapshots of volume %q are damaged on disk %s; they are rebuilt if they have other replicas",
 			found[0].GetSource().GetVolumeName(), disk),
@@ -46,7 +46,7 @@ func (s *Server) reportDamagedReplica(ctx context.Context, disk block.DiskID, id
 	}
 	ctx, cancel := context.WithTimeout(ctx, 10*heartbeatInterval)
 	defer cancel()
-	return s.metadata().ReportEvent(ctx, primary.Event{
+	return s.metadata().ReportEvent(ctx, core.Event{
 		Type: replicaDamaged, Volume: id, Disk: disk,
 		Message: fmt.Sprintf("the replica on disk %s has bad blocks; they are repaired if another replica has them", disk),
 	})

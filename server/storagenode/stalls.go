@@ -11,11 +11,12 @@ import (
 	"github.com/gabion-storage/gabion/nbd"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/primary"
+	"github.com/gabion-storage/gabion/server/primary/core"
 )
 
 // relayStall is how long relayed clients may get no answer. It gives the primary, which knows more,
 // the time to report first.
-const relayStall = 2 * primary.LongWait
+const relayStall = 2 * core.LongWait
 
 // stallWatch finds the volumes whose clients get no answers from a primary on another server. That
 // primary may never see their requests. The zero value is ready to use.
@@ -79,7 +80,7 @@ func (w *stallWatch) sample(requests map[block.VolumeID]daemon.Progress, watched
 		if age := now.Sub(s.since); age >= relayStall {
 			list = append(list, &metapb.Wait{
 				VolumeId: id.String(), Reason: metapb.Wait_PRIMARY, Seconds: uint32(age / time.Second),
-				Connection: r.Waiting == 0 && r.Dropped == s.requests.Dropped, Stuck: age >= primary.StuckWait,
+				Connection: r.Waiting == 0 && r.Dropped == s.requests.Dropped, Stuck: age >= core.StuckWait,
 			})
 		}
 	}

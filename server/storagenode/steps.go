@@ -29,6 +29,7 @@ import (
 	"github.com/gabion-storage/gabion/raft/service"
 	"github.com/gabion-storage/gabion/server/image"
 	"github.com/gabion-storage/gabion/server/primary"
+	"github.com/gabion-storage/gabion/server/primary/core"
 	"github.com/gabion-storage/gabion/server/replica"
 	"github.com/gabion-storage/gabion/server/replica/link"
 	"github.com/gabion-storage/gabion/server/storagenode/adapt"
@@ -338,9 +339,9 @@ func (s *Server) resigner() *resigner {
 }
 
 // remoteReplicas returns a volume's replicas on other nodes.
-func (s *Server) remoteReplicas(v primary.VolumeStatus) []primary.MemberStatus {
+func (s *Server) remoteReplicas(v core.VolumeStatus) []core.MemberStatus {
 	view := s.machine.View()
-	return slices.DeleteFunc(v.Members, func(m primary.MemberStatus) bool { return view.Disk(m.Disk).GetNode() == s.Node })
+	return slices.DeleteFunc(v.Members, func(m core.MemberStatus) bool { return view.Disk(m.Disk).GetNode() == s.Node })
 }
 
 // trackedVolumes returns the volumes that are open here or still have traffic counters.

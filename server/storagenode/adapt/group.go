@@ -5,17 +5,17 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/server/primary"
+	"github.com/gabion-storage/gabion/server/primary/core"
 )
 
-var _ primary.GroupBarrier = Metadata{}
+var _ core.GroupBarrier = Metadata{}
 
-// MeetGroup implements primary.GroupBarrier.
-func (m Metadata) MeetGroup(ctx context.Context, id block.VolumeID, g block.Generation, step primary.MeetGroup) (primary.GroupAttempt, error) {
+// MeetGroup implements core.GroupBarrier.
+func (m Metadata) MeetGroup(ctx context.Context, id block.VolumeID, g block.Generation, step core.MeetGroup) (core.GroupAttempt, error) {
 	r, err := m.API.MeetGroup(ctx, &metapb.MeetGroupRequest{
 		VolumeId: id.String(), Generation: uint64(g), CloneIds: metapb.IDTexts(step.Ready), Attempt: step.Paused,
 	})
-	attempt := primary.GroupAttempt{ID: r.GetAttempt()}
+	attempt := core.GroupAttempt{ID: r.GetAttempt()}
 	if r.GetCloneId() != "" {
 		attempt.Clone, err = metapb.ParseVolumeID("clone id", r.GetCloneId())
 	}

@@ -9,17 +9,18 @@ import (
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/primary"
+	"github.com/gabion-storage/gabion/server/primary/core"
 )
 
 // Map converts a volume map to the primary's type.
-func Map(m *metapb.VolumeMap) (primary.Map, error) {
+func Map(m *metapb.VolumeMap) (core.Map, error) {
 	v, p := m.GetVolume(), m.GetVolume().GetPolicy()
 	id, err := metapb.ParseVolumeID("volume.id", v.GetId())
 	if err != nil {
-		return primary.Map{}, err
+		return core.Map{}, err
 	}
-	out := primary.Map{
-		Volume: primary.VolumeInfo{
+	out := core.Map{
+		Volume: core.VolumeInfo{
 			ID: id, Name: v.Name, Size: v.Size, WantedSize: v.WantedSize,
 			WriteThrough: p.GetDurability() == metapb.Policy_WRITE_THROUGH,
 			WaitWhenFull: p.GetOnFull() != metapb.Policy_ERROR,
@@ -40,35 +41,35 @@ func Map(m *metapb.VolumeMap) (primary.Map, error) {
 	}
 	out.Volume.WantsWriteThrough = !out.Volume.WriteThrough && v.Wanted().GetDurability() == metapb.Policy_WRITE_THROUGH
 	if out.Move, err = moveFrom(m.Move); err != nil {
-		return primary.Map{}, err
+		return core.Map{}, err
 	}
 	if out.Runs, err = Runs(m.Runs); err != nil {
-		return primary.Map{}, err
+		return core.Map{}, err
 	}
 	for _, mb := range m.Members {
 		x, err := memberFrom(mb)
 		if err != nil {
-			return primary.Map{}, err
+			return core.Map{}, err
 		}
 		out.Members = append(out.Members, x)
 	}
 	for _, a := range m.Attachments {
 		id, err := block.ParseUUID(a.Id)
 		if err != nil {
-			return primary.Map{}, err
+			return core.Map{}, err
 		}
-		x := primary.Attachment{ID: block.AttachmentID{UUID: id}, Node: a.Node, ReadOnly: a.ReadOnly, Revoking: a.Revoking}
+		x := core.Attachment{ID: block.AttachmentID{UUID: id}, Node: a.Node, ReadOnly: a.ReadOnly, Revoking: a.Revoking}
 		if copy(x.TokenDigest[:], a.TokenDigest) != len(x.TokenDigest) {
-			return primary.Map{}, fmt.Errorf("%w: attachment %s has a token digest of %d bytes", block.ErrCorrupt, a.Id, len(a.TokenDigest))
+			return core.Map{}, fmt.Errorf("%w: attachment %s has a token digest of %d bytes", block.ErrCorrupt, a.Id, len(a.TokenDigest))
 		}
 		out.Attachments = append(out.Attachments, x)
 	}
 	for _, c := range m.Cuts {
 		id, err := metapb.ParseVolumeID("cut.volume.id", c.GetVolume().GetId())
 		if err != nil {
-			return primary.Map{}, err
+			return core.Map{}, err
 		}
-		out.Cuts = append(out.Cuts, primary.PendingCut{
+		out.Cuts = append(out.Cuts, core.PendingCut{
 			Volume: id, Name: c.Volume.Name, Size: c.Volume.Size, Generation: block.Generation(c.Generation), Snapshot: c.Volume.Snapshot, Description: c.Volume.Description(),
 			Grouped: c.Volume.GetSource().GetGroup() != nil, Revert: c.Volume.GetRevert().GetPending(), MayMarkOut: c.MayMarkOut,
 		})
@@ -81,7 +82,7 @@ func limitsFrom(p *metapb.Policy) block.Limits {
 }
 
 // moveFrom converts a planned move, which may be nil.
-func moveFrom(m *metapb.Move) (out primary.Move, err error) {
+func moveFrom(m *metapb.Move) (out core.Move, err error) {
 	out.Urgent = m.GetUrgent()
 	out.Balances = m.GetReason() == metapb.Move_BALANCE || m.GetReason() == metapb.Move_LOCALITY || m.GetReason() == metapb.Move_RELIEF
 	for _, r := range m.GetRuns() {
@@ -111,43 +112,43 @@ func runIndexesTo(runs []block.RunIndex) (out []uint32) {
 
 // Remedy converts the answer to ReportFull. An unknown one leaves the decision to the on-full
 // policy.
-func Remedy(r metapb.ReportFullResponse_Remedy) primary.Remedy {
+func Remedy(r metapb.ReportFullResponse_Remedy) core.Remedy {
 	switch r {
 	case metapb.ReportFullResponse_MOVE:
-		return primary.RemedyMove
+		return core.RemedyMove
 	case metapb.ReportFullResponse_MARK_OUT:
-		return primary.RemedyMarkOut
+		return core.RemedyMarkOut
 	}
-	return primary.RemedyNone
+	return core.RemedyNone
 }
 
 // ProposeRequest converts a primary's fenced command to its API request.
-func ProposeRequest(f primary.Fence, c primary.Command) *metapb.ProposeRequest {
+func ProposeRequest(f core.Fence, c core.Command) *metapb.ProposeRequest {
 	req := &metapb.ProposeRequest{Fence: &metapb.Fence{
 		VolumeId: f.Volume.String(), Generation: uint64(f.Generation), Version: uint64(f.Version),
 	}}
 	switch c := c.(type) {
-	case primary.Takeover:
+	case core.Takeover:
 		req.Command = &metapb.ProposeRequest_Takeover{Takeover: &metapb.Takeover{Members: MembersTo(c.Members), RaiseCacheEpoch: c.RaiseCacheEpoch}}
-	case primary.CommitRuns:
+	case core.CommitRuns:
 		req.Command = &metapb.ProposeRequest_CommitRuns{CommitRuns: &metapb.CommitRuns{Runs: RunsTo(c.Runs), Members: MembersTo(c.Members)}}
-	case primary.ConfirmSize:
+	case core.ConfirmSize:
 		req.Command = &metapb.ProposeRequest_ConfirmSize{ConfirmSize: &metapb.ConfirmSize{Size: c.Size}}
-	case primary.ConfirmDetach:
+	case core.ConfirmDetach:
 		req.Command = &metapb.ProposeRequest_ConfirmDetach{ConfirmDetach: &metapb.ConfirmDetach{AttachmentId: c.Attachment.String()}}
-	case primary.Leave:
+	case core.Leave:
 		req.Command = &metapb.ProposeRequest_Leave{Leave: &metapb.Leave{DiskId: c.Disk.String(), Restarted: c.Restarted, Full: c.Full}}
-	case primary.Join:
+	case core.Join:
 		req.Command = &metapb.ProposeRequest_Join{Join: &metapb.Join{Member: MemberTo(c.Member)}}
-	case primary.MoveRun:
+	case core.MoveRun:
 		req.Command = &metapb.ProposeRequest_MoveRun{MoveRun: MoveRunTo(c)}
-	case primary.DropReplica:
+	case core.DropReplica:
 		req.Command = &metapb.ProposeRequest_DropReplica{DropReplica: &metapb.DropReplica{DiskId: c.Disk.String(), Runs: runIndexesTo(c.Runs)}}
-	case primary.ConfirmWriteThrough:
+	case core.ConfirmWriteThrough:
 		req.Command = &metapb.ProposeRequest_ConfirmWriteThrough{ConfirmWriteThrough: &metapb.ConfirmWriteThrough{}}
-	case primary.TakeCut:
+	case core.TakeCut:
 		req.Command = &metapb.ProposeRequest_TakeCut{TakeCut: &metapb.TakeCut{VolumeId: c.Volume.String(), Generation: uint64(c.Generation), Age: int64(c.Age), Identical: c.Identical, Attempt: c.Attempt}}
-	case primary.FinishCut:
+	case core.FinishCut:
 		req.Command = &metapb.ProposeRequest_FinishCut{FinishCut: &metapb.FinishCut{VolumeId: c.Volume.String()}}
 		if !c.Full.IsZero() {
 			req.GetFinishCut().FullDiskId = c.Full.String()
@@ -159,10 +160,10 @@ func ProposeRequest(f primary.Fence, c primary.Command) *metapb.ProposeRequest {
 }
 
 // Runs converts extent group placements to the primary's type.
-func Runs(runs []*metapb.Run) ([]primary.Run, error) {
-	out := make([]primary.Run, 0, len(runs))
+func Runs(runs []*metapb.Run) ([]core.Run, error) {
+	out := make([]core.Run, 0, len(runs))
 	for _, r := range runs {
-		x := primary.Run{Index: block.RunIndex(r.Index)}
+		x := core.Run{Index: block.RunIndex(r.Index)}
 		for _, d := range r.Disks {
 			id, err := block.ParseUUID(d)
 			if err != nil {
@@ -176,7 +177,7 @@ func Runs(runs []*metapb.Run) ([]primary.Run, error) {
 }
 
 // RunsTo is the inverse of Runs.
-func RunsTo(runs []primary.Run) []*metapb.Run {
+func RunsTo(runs []core.Run) []*metapb.Run {
 	out := make([]*metapb.Run, 0, len(runs))
 	for _, r := range runs {
 		out = append(out, runTo(r))
@@ -184,7 +185,7 @@ func RunsTo(runs []primary.Run) []*metapb.Run {
 	return out
 }
 
-func runTo(r primary.Run) *metapb.Run {
+func runTo(r core.Run) *metapb.Run {
 	out := &metapb.Run{Index: uint32(r.Index)}
 	for _, d := range r.Disks {
 		out.Disks = append(out.Disks, d.String())
@@ -193,17 +194,17 @@ func runTo(r primary.Run) *metapb.Run {
 }
 
 // MoveRunTo converts a MoveRun command to its protobuf form.
-func MoveRunTo(c primary.MoveRun) *metapb.MoveRun {
+func MoveRunTo(c core.MoveRun) *metapb.MoveRun {
 	return &metapb.MoveRun{Run: runTo(c.Run), Members: MembersTo(c.Members), Stamp: uint64(c.Stamp)}
 }
 
-func memberFrom(m *metapb.Member) (primary.Membership, error) {
+func memberFrom(m *metapb.Member) (core.Membership, error) {
 	id, err := block.ParseUUID(m.DiskId)
 	if err != nil {
-		return primary.Membership{}, err
+		return core.Membership{}, err
 	}
 	inc, err := Incarnation(m.Incarnation)
-	return primary.Membership{
+	return core.Membership{
 		Disk: block.DiskID{UUID: id}, In: m.State == metapb.Member_IN,
 		Incarnation: inc, Admitted: block.Generation(m.AdmittedGeneration), Chosen: m.Chosen,
 		Moved: block.Generation(m.MovedGeneration), Leaving: m.Leaving, Leftover: m.Leftover, Full: m.Full,
@@ -212,7 +213,7 @@ func memberFrom(m *metapb.Member) (primary.Membership, error) {
 }
 
 // MembersTo converts replica records to their protobuf form.
-func MembersTo(members []primary.Membership) []*metapb.Member {
+func MembersTo(members []core.Membership) []*metapb.Member {
 	out := make([]*metapb.Member, 0, len(members))
 	for _, m := range members {
 		out = append(out, MemberTo(m))
@@ -221,7 +222,7 @@ func MembersTo(members []primary.Membership) []*metapb.Member {
 }
 
 // MemberTo converts a replica record, omitting the fields that only the metadata service sets.
-func MemberTo(m primary.Membership) *metapb.Member {
+func MemberTo(m core.Membership) *metapb.Member {
 	state := metapb.Member_OUT
 	if m.In {
 		state = metapb.Member_IN
@@ -279,10 +280,10 @@ func (m Metadata) reserve(ctx context.Context, in *metapb.ReserveCopyRequest) (p
 	}, err
 }
 
-var _ primary.ScrubReporter = Metadata{}
+var _ core.ScrubReporter = Metadata{}
 
-// ReportScrub implements primary.ScrubReporter.
-func (m Metadata) ReportScrub(ctx context.Context, id block.VolumeID, g block.Generation, s primary.Scrub) error {
+// ReportScrub implements core.ScrubReporter.
+func (m Metadata) ReportScrub(ctx context.Context, id block.VolumeID, g block.Generation, s core.Scrub) error {
 	_, err := m.API.ReportScrub(ctx, ScrubRequest(id, g, s))
 	if errors.Is(err, block.ErrUnsupported) && s.Proven != 0 { // the leader is of an earlier release
 		s.Proven = 0
@@ -293,7 +294,7 @@ func (m Metadata) ReportScrub(ctx context.Context, id block.VolumeID, g block.Ge
 
 // ScrubRequest converts a scrub's progress to its API request, which is also the command that the
 // Raft log stores.
-func ScrubRequest(id block.VolumeID, g block.Generation, s primary.Scrub) *metapb.ReportScrubRequest {
+func ScrubRequest(id block.VolumeID, g block.Generation, s core.Scrub) *metapb.ReportScrubRequest {
 	out := &metapb.Scrub{
 		Id: s.ID, Offset: s.Offset, Checked: s.Checked, Repaired: s.Repaired, Proven: s.Proven,
 		Lost: s.Lost, Conflicts: s.Conflicts, Partial: s.Partial,
@@ -305,8 +306,8 @@ func ScrubRequest(id block.VolumeID, g block.Generation, s primary.Scrub) *metap
 }
 
 // scrubFrom converts a running scrub, which may be nil.
-func scrubFrom(s *metapb.Scrub) primary.Scrub {
-	out := primary.Scrub{
+func scrubFrom(s *metapb.Scrub) core.Scrub {
+	out := core.Scrub{
 		ID: s.GetId(), Offset: s.GetOffset(), Checked: s.GetChecked(), Repaired: s.GetRepaired(), Proven: s.GetProven(),
 		Lost: s.GetLost(), Conflicts: s.GetConflicts(), Partial: s.GetPartial(),
 	}
@@ -316,10 +317,10 @@ func scrubFrom(s *metapb.Scrub) primary.Scrub {
 	return out
 }
 
-var _ primary.StampReporter = Metadata{}
+var _ core.StampReporter = Metadata{}
 
-// ReportStamps implements primary.StampReporter.
-func (m Metadata) ReportStamps(ctx context.Context, reports []primary.ReportStamps) error {
+// ReportStamps implements core.StampReporter.
+func (m Metadata) ReportStamps(ctx context.Context, reports []core.ReportStamps) error {
 	_, err := m.API.ReportStamps(ctx, StampsRequest(reports...))
 	return err
 }

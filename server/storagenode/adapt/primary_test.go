@@ -6,7 +6,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/server/primary"
+	"github.com/gabion-storage/gabion/server/primary/core"
 )
 
 // Migration fields reach the primary, and are not sent back in its commands.
@@ -16,11 +16,11 @@ func TestMoves(t *testing.T) {
 		Volume:  &metapb.Volume{Id: block.NewUUID().String()},
 		Members: []*metapb.Member{{DiskId: disk.String(), State: metapb.Member_IN, AdmittedGeneration: 7, MovedGeneration: 5, Leaving: true, Leftover: true}},
 	})
-	want := primary.Membership{Disk: disk, In: true, Admitted: 7, Moved: 5, Leaving: true, Leftover: true}
+	want := core.Membership{Disk: disk, In: true, Admitted: 7, Moved: 5, Leaving: true, Leftover: true}
 	if err != nil || len(m.Members) != 1 || m.Members[0] != want {
 		t.Fatalf("%+v, %v", m.Members, err)
 	}
-	c := MoveRunTo(primary.MoveRun{Run: primary.Run{Index: 3, Disks: []block.DiskID{disk}}, Members: m.Members})
+	c := MoveRunTo(core.MoveRun{Run: core.Run{Index: 3, Disks: []block.DiskID{disk}}, Members: m.Members})
 	if got := c.Members[0]; got.AdmittedGeneration != 7 || got.MovedGeneration != 0 || got.Leaving || got.Leftover {
 		t.Errorf("the command has %v", got)
 	}
@@ -37,7 +37,7 @@ func TestCuts(t *testing.T) {
 		Cuts:   []*metapb.Cut{{Volume: &metapb.Volume{Id: id.String(), Name: "snap", Size: 8192}, Generation: 3}},
 	}
 	got, err := Map(m)
-	want := primary.PendingCut{Volume: id, Name: "snap", Size: 8192, Generation: 3, Description: m.Cuts[0].Volume.Description()}
+	want := core.PendingCut{Volume: id, Name: "snap", Size: 8192, Generation: 3, Description: m.Cuts[0].Volume.Description()}
 	if err != nil || len(got.Cuts) != 1 || got.Cuts[0] != want || !got.Waits() {
 		t.Errorf("%+v, %v", got.Cuts, err)
 	}

@@ -5,17 +5,15 @@ import (
 	"reflect"
 	"testing"
 
-	"google.golang.org/grpc"
-
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/server/primary"
+	"github.com/gabion-storage/gabion/server/primary/core"
 )
 
 // A new primary continues from exactly what the previous one reported.
 func TestScrubSurvivesTheMap(t *testing.T) {
 	id := block.VolumeID{UUID: block.UUID{1}}
-	want := primary.Scrub{ID: 1, Offset: 2, Checked: 3, Repaired: 4, Proven: 3, Lost: 5, Conflicts: 6, Damaged: []block.Range{{Offset: 7, Length: 8}}, Partial: true}
+	want := core.Scrub{ID: 1, Offset: 2, Checked: 3, Repaired: 4, Proven: 3, Lost: 5, Conflicts: 6, Damaged: []block.Range{{Offset: 7, Length: 8}}, Partial: true}
 	state := &metapb.VolumeIntegrity{Running: ScrubRequest(id, 9, want).Scrub}
 	for _, c := range []struct{ checksums, complete, unchecked bool }{{false, false, false}, {true, false, true}, {true, true, false}} {
 		state.Complete = c.complete
@@ -24,7 +22,7 @@ func TestScrubSurvivesTheMap(t *testing.T) {
 			t.Errorf("%+v: got %+v, %v", c, m, err)
 		}
 	}
-	if r := ScrubRequest(id, 9, primary.Scrub{Done: true}); !r.Done || r.Generation != 9 || r.VolumeId != id.String() {
+	if r := ScrubRequest(id, 9, core.Scrub{Done: true}); !r.Done || r.Generation != 9 || r.VolumeId != id.String() {
 		t.Errorf("request: %v", r)
 	}
 }
@@ -45,7 +43,7 @@ func (l *level10Leader) ReportScrub(_ context.Context, in *metapb.ReportScrubReq
 
 func TestRepairsAreReportedToAnOlderLeader(t *testing.T) {
 	var leader level10Leader
-	err := Metadata{API: &leader}.ReportScrub(t.Context(), block.VolumeID{}, 1, primary.Scrub{Repaired: 2, Proven: 1})
+	err := Metadata{API: &leader}.ReportScrub(t.Context(), block.VolumeID{}, 1, core.Scrub{Repaired: 2, Proven: 1})
 	if err != nil || leader.recorded.GetRepaired() != 2 {
 		t.Errorf("recorded %v: %v", leader.recorded, err)
 	}

@@ -9,10 +9,11 @@ import (
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/primary"
+	"github.com/gabion-storage/gabion/server/primary/core"
 	"github.com/gabion-storage/gabion/server/replica"
 )
 
-// Metadata is primary.Metadata and replica.Registry over the metadata API,
+// Metadata is core.Metadata and replica.Registry over the metadata API,
 // on behalf of one server process.
 type Metadata struct {
 	API     metapb.MetadataClient
@@ -20,37 +21,37 @@ type Metadata struct {
 	Process block.UUID
 }
 
-// Grant implements primary.Metadata.
-func (m Metadata) Grant(ctx context.Context, id block.VolumeID) (primary.Map, error) {
+// Grant implements core.Metadata.
+func (m Metadata) Grant(ctx context.Context, id block.VolumeID) (core.Map, error) {
 	r, err := m.API.Grant(ctx, &metapb.GrantRequest{VolumeId: id.String(), Node: m.Node, Process: m.Process.String()})
 	if err != nil {
-		return primary.Map{}, err
+		return core.Map{}, err
 	}
 	return Map(r)
 }
 
-// ReadMap implements primary.Metadata.
-func (m Metadata) ReadMap(ctx context.Context, id block.VolumeID) (primary.Map, error) {
+// ReadMap implements core.Metadata.
+func (m Metadata) ReadMap(ctx context.Context, id block.VolumeID) (core.Map, error) {
 	return m.readMap(ctx, &metapb.ReadMapRequest{VolumeId: id.String()})
 }
 
 // ReadRunMap implements primary.RunMapReader.
-func (m Metadata) ReadRunMap(ctx context.Context, id block.VolumeID, run block.RunIndex) (primary.Map, error) {
+func (m Metadata) ReadRunMap(ctx context.Context, id block.VolumeID, run block.RunIndex) (core.Map, error) {
 	return m.readMap(ctx, &metapb.ReadMapRequest{VolumeId: id.String(), OnlyRun: new(uint32(run))})
 }
 
 var _ primary.RunMapReader = Metadata{}
 
-func (m Metadata) readMap(ctx context.Context, in *metapb.ReadMapRequest) (primary.Map, error) {
+func (m Metadata) readMap(ctx context.Context, in *metapb.ReadMapRequest) (core.Map, error) {
 	r, err := m.API.ReadMap(ctx, in)
 	if err != nil {
-		return primary.Map{}, err
+		return core.Map{}, err
 	}
 	return Map(r)
 }
 
-// PlaceRuns implements primary.Metadata.
-func (m Metadata) PlaceRuns(ctx context.Context, id block.VolumeID, g block.Generation, runs []block.RunIndex) ([]primary.Run, error) {
+// PlaceRuns implements core.Metadata.
+func (m Metadata) PlaceRuns(ctx context.Context, id block.VolumeID, g block.Generation, runs []block.RunIndex) ([]core.Run, error) {
 	req := &metapb.PlaceRunsRequest{VolumeId: id.String(), Generation: uint64(g), Runs: runIndexesTo(runs)}
 	r, err := m.API.PlaceRuns(ctx, req)
 	if err != nil {
@@ -59,23 +60,23 @@ func (m Metadata) PlaceRuns(ctx context.Context, id block.VolumeID, g block.Gene
 	return Runs(r.Runs)
 }
 
-// ReplaceDisk implements primary.Metadata.
-func (m Metadata) ReplaceDisk(ctx context.Context, id block.VolumeID, g block.Generation, run block.RunIndex) (primary.Run, error) {
+// ReplaceDisk implements core.Metadata.
+func (m Metadata) ReplaceDisk(ctx context.Context, id block.VolumeID, g block.Generation, run block.RunIndex) (core.Run, error) {
 	r, err := m.API.ReplaceDisk(ctx, &metapb.ReplaceDiskRequest{VolumeId: id.String(), Generation: uint64(g), Run: uint32(run)})
 	if err != nil {
-		return primary.Run{}, err
+		return core.Run{}, err
 	}
 	runs, err := Runs([]*metapb.Run{r})
 	if err != nil {
-		return primary.Run{}, err
+		return core.Run{}, err
 	}
 	return runs[0], nil
 }
 
-var _ primary.FullReporter = Metadata{}
+var _ core.FullReporter = Metadata{}
 
-// ReportFull implements primary.FullReporter.
-func (m Metadata) ReportFull(ctx context.Context, id block.VolumeID, g block.Generation, disk block.DiskID, runs []block.RunIndex) (primary.Remedy, error) {
+// ReportFull implements core.FullReporter.
+func (m Metadata) ReportFull(ctx context.Context, id block.VolumeID, g block.Generation, disk block.DiskID, runs []block.RunIndex) (core.Remedy, error) {
 	req := &metapb.ReportFullRequest{VolumeId: id.String(), Generation: uint64(g), Runs: runIndexesTo(runs)}
 	if !disk.IsZero() {
 		req.DiskId = disk.String()
@@ -84,14 +85,14 @@ func (m Metadata) ReportFull(ctx context.Context, id block.VolumeID, g block.Gen
 	return Remedy(r.GetRemedy()), err
 }
 
-// Propose implements primary.Metadata.
-func (m Metadata) Propose(ctx context.Context, f primary.Fence, c primary.Command) (block.Version, error) {
+// Propose implements core.Metadata.
+func (m Metadata) Propose(ctx context.Context, f core.Fence, c core.Command) (block.Version, error) {
 	r, err := m.API.Propose(ctx, ProposeRequest(f, c))
 	return block.Version(r.GetVersion()), err
 }
 
-// ReportEvent implements primary.Metadata.
-func (m Metadata) ReportEvent(ctx context.Context, e primary.Event) error {
+// ReportEvent implements core.Metadata.
+func (m Metadata) ReportEvent(ctx context.Context, e core.Event) error {
 	ev := &metapb.Event{Type: e.Type, VolumeId: e.Volume.String(), Node: m.Node, Message: metapb.TruncateText(e.Message)}
 	if !e.Disk.IsZero() {
 		ev.DiskId = e.Disk.String()
