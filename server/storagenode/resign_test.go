@@ -8,6 +8,8 @@ import (
 	"testing/synctest"
 	"time"
 
+	"google.golang.org/grpc"
+
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/primary/core"
@@ -29,7 +31,7 @@ func (r resigned) Resign(_ context.Context, in *metapb.ResignRequest, _ ...grpc.
 // resigns if there is no other replica.
 func TestH41PrimaryIsTheSickOne(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		status := func(id byte, blocked int, elsewhere ...primary.MemberState) core.VolumeStatus {
+		status := func(id byte, blocked int, elsewhere ...core.MemberState) core.VolumeStatus {
 			s := core.VolumeStatus{ID: block.VolumeID{UUID: block.UUID{id}}, Blocked: blocked}
 			for _, state := range elsewhere {
 				s.Members = append(s.Members, core.MemberStatus{State: state})

@@ -97,7 +97,6 @@ func (n Node) Attachment(ctx context.Context, id block.VolumeID) (kernel.Attachm
 	out := kernel.Attachment{
 		Cluster: clusterID(r.GetClusterId()), ID: aid, Token: kernel.Token(base64.RawURLEncoding.EncodeToString(a.GetToken())), Epoch: block.CacheEpoch(v.GetCacheEpoch()),
 		Size: v.GetSize(), BlockSize: int64(v.GetPolicy().GetBlockSize()), ReadOnly: a.GetReadOnly(),
-		Limits: limitsFrom(v.GetPolicy()),
 	}
 	for _, e := range r.GetEndpoints() {
 		out.Addresses = append(out.Addresses, e.GetNbdAddress())
