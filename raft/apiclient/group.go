@@ -17,7 +17,7 @@ func Group(ctx context.Context, c metapb.MetadataClient, idOrName string) ([]*me
 	if err != nil {
 		return nil, err
 	}
-	groups := Groups(list) // an older leader ignores the filter
+	groups := Groups(list) // the filter matches one group by its id and another by its name
 	for _, key := range []func(*metapb.SnapshotGroup) string{(*metapb.SnapshotGroup).GetId, (*metapb.SnapshotGroup).GetName} {
 		for _, members := range groups {
 			if key(members[0].GetSource().GetGroup()) == idOrName {

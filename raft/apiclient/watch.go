@@ -9,7 +9,6 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/wait"
-	"github.com/gabion-storage/gabion/raft/eventlog"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
@@ -81,21 +80,7 @@ func PastEvents(ctx context.Context, c metapb.MetadataClient, after uint64, hand
 	return w.stream(ctx, false)
 }
 
-// ListEvents returns the event history. A server of an older release has no archive, so the answer
-// is then computed from the events that it can stream.
+// ListEvents returns the event history.
 func ListEvents(ctx context.Context, c metapb.MetadataClient, q *metapb.ListEventsRequest) (*metapb.ListEventsResponse, error) {
-	r, err := c.ListEvents(ctx, q)
-	if !errors.Is(err, block.ErrUnsupported) {
-		return r, err
-	}
-	var events []*metapb.Event
-	var index uint64
-	err = PastEvents(ctx, c, 0, func(e *metapb.Event) error {
-		events, index = append(events, e), e.GetIndex()
-		return nil
-	})
-	if err != nil {
-		return nil, err
-	}
-	return &metapb.ListEventsResponse{Groups: eventlog.Select(q, nil, events), Index: index}, nil
+	return c.ListEvents(ctx, q)
 }

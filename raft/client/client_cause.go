@@ -89,8 +89,7 @@ func (f *failures) note(s *server, err error) {
 // expiredThere reports whether a server gave up at the call's deadline.
 func expiredThere(err error) bool {
 	e, ok := errors.AsType[*metapb.Error](err)
-	return errors.Is(err, block.ErrUnavailable) && (ok && e.Detail(detail.Deadline) != "" ||
-		strings.HasSuffix(err.Error(), context.DeadlineExceeded.Error())) // older servers send only the text
+	return errors.Is(err, block.ErrUnavailable) && ok && e.Detail(detail.Deadline) != ""
 }
 
 // cause explains why a call ran out of time or of servers; last is its last attempt's error. The

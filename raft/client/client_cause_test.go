@@ -158,10 +158,10 @@ func TestUnusableAddresses(t *testing.T) {
 }
 
 func TestALastAttemptThatExpiresKeepsTheCause(t *testing.T) {
-	answer := func(text string) error {
-		return metapb.FromStatus(metapb.ToStatus(fmt.Errorf("%w: %s", block.ErrUnavailable, text)))
+	answer := func(cause error) error {
+		return metapb.FromStatus(metapb.ToStatus(fmt.Errorf("%w: %w", block.ErrUnavailable, cause)))
 	}
-	telling, expired := answer("node n1 has not confirmed"), answer("leadership not confirmed: context deadline exceeded")
+	telling, expired := answer(errors.New("node n1 has not confirmed")), answer(context.DeadlineExceeded)
 	var f failures
 	f.note(nil, telling)
 	f.note(nil, expired)

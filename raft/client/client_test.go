@@ -30,8 +30,6 @@ type script struct {
 	calls   []string
 	get     *metapb.GetVolumeResponse
 	block   bool // until the call ends
-	level   uint32
-	shares  bool // it knows shared attachments
 }
 
 func (s *script) next(ctx context.Context, call string) error {

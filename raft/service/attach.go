@@ -29,7 +29,7 @@ const attempts = 8
 func (s *Service) Attach(ctx context.Context, in *metapb.AttachRequest) (*metapb.AttachResponse, error) {
 	ctx, cancel := s.beforeDeadline(ctx)
 	defer cancel()
-	v, vol, id, err := s.readVolume(ctx, in.GetVolume())
+	_, vol, id, err := s.readVolume(ctx, in.GetVolume())
 	if err != nil {
 		return nil, err
 	}
@@ -38,10 +38,9 @@ func (s *Service) Attach(ctx context.Context, in *metapb.AttachRequest) (*metapb
 	}
 	a := &metapb.Attachment{
 		Id: block.NewUUID().String(), VolumeId: id.String(), Node: in.GetNode(), ReadOnly: in.GetReadOnly(), Token: newToken(),
-		// Older servers do not know the flag, and the attach must still succeed.
-		Foreign: !in.GetReadOnly() && !in.GetRecordsFormat() && v.Level() >= metadata.LevelTerms,
+		Foreign: !in.GetReadOnly() && !in.GetRecordsFormat(),
 		Alone:   in.GetAlone() && (in.GetReadOnly() || in.GetShared()), // other writers are exclusive anyway
-		Device:  (in.GetDevice() || in.GetRecordsFormat()) && v.Level() >= metadata.LevelLosses,
+		Device:  in.GetDevice() || in.GetRecordsFormat(),
 		Shared:  in.GetShared(), SoleWriter: in.GetSoleWriter() && !in.GetReadOnly(),
 	}
 	r, err := s.proposeAttach(ctx, vol, func(version uint64) *metapb.Command {
@@ -100,7 +99,8 @@ func (s *Service) GetAttachment(ctx context.Context, in *metapb.GetAttachmentReq
 	return &metapb.AttachResponse{Volume: vol, Attachment: a, Endpoints: s.selector.Endpoints(ctx, v, id, ""), ClusterId: cluster}, nil
 }
 
-// checkKnowsEncryption keeps the token of an encrypted volume from clients of older releases.
+// checkKnowsEncryption keeps the token of an encrypted volume from a client that would ignore the
+// encryption.
 func checkKnowsEncryption(vol *metapb.Volume, knows bool) error {
 	if vol.GetPolicy().GetEncrypted() && !knows {
 		return fmt.Errorf("%w: volume %q is encrypted, and this client would write plaintext to it: upgrade the client or CSI plugin", block.ErrPrecondition, vol.GetName())

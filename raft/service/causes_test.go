@@ -67,8 +67,18 @@ func (w *world) fill(prefix string, n int, on ...*metapb.Disk) (list []*primary)
 	return list
 }
 
+// complain sends a heartbeat with conditions. Like a server, it adds the ids of their volumes.
 func (w *world) complain(node string, list ...*metapb.Condition) {
-	testkit.Must(w.ReportDisks(w.t.Context(), &metapb.ReportDisksRequest{Node: node, Conditions: list}))
+	testkit.Must(w.ReportDisks(w.t.Context(), &metapb.ReportDisksRequest{Node: node, Conditions: w.withVolumeIDs(list)}))
+}
+
+func (w *world) withVolumeIDs(list []*metapb.Condition) []*metapb.Condition {
+	for _, c := range list {
+		if name, ok := strings.CutPrefix(c.Object, "volume "); ok && c.VolumeId == "" {
+			c.VolumeId = w.service.machine.View().VolumeByName(name).GetId()
+		}
+	}
+	return list
 }
 
 func (w *world) measure() { w.service.measureProgress() }
@@ -198,9 +208,9 @@ func TestSpaceCauses(t *testing.T) {
 	}
 	d[0].State = metapb.Disk_FULL
 	w.beat(d...)
-	testkit.Must(w.ReportDisks(t.Context(), &metapb.ReportDisksRequest{Node: "n1", Disks: d[:1], Conditions: []*metapb.Condition{
+	testkit.Must(w.ReportDisks(t.Context(), &metapb.ReportDisksRequest{Node: "n1", Disks: d[:1], Conditions: w.withVolumeIDs([]*metapb.Condition{
 		condition(metapb.Condition_ERROR, "volume a01", "Writes wait for space.", "Add a disk."),
-	}}))
+	})}))
 	causes := w.wantCauses("DiskFull 2/1", "DiskNearlyFull 1/0")
 	tells(t, causes[1], 0, "4 disks are nearly full", "n2:/disk2", "n5:/disk5")
 }
@@ -347,18 +357,6 @@ func TestResyncOnANearlyFullDisk(t *testing.T) {
 	w.complain("n1", condition(metapb.Condition_WARNING, "volume v00", "Its replica waits for room.", "Add a disk."))
 	w.wantHealth("v00", metapb.VolumeHealth_DEGRADED, 2)
 	tells(t, w.wantCauses("DiskNearlyFull 1/0")[0], 0, "nearly full", "their volumes are degraded", "reports: Its replica waits for room.")
-}
-
-// A server of the first release reports its omitted conditions as an error, whatever they are.
-func TestOmittedWarningsOfAnOldServer(t *testing.T) {
-	t.Parallel()
-	w, d := clusterOf(t, 3)
-	wantError(t, w.fill("v", 1, d...)[0].leave(d[2], false), nil)
-	w.complain("n1", condition(metapb.Condition_WARNING, "volume v00", "It is resyncing.", "No action is required."),
-		condition(metapb.Condition_ERROR, "metrics", "This node has 9 more problems.", "See its metrics."))
-	if c := w.wantCauses("Resync 1/0")[0]; c.Error {
-		t.Errorf("the cause is an error: %v", c)
-	}
 }
 
 // wantDisksNamed checks that no sentence of a status refers to a registered disk by its id.

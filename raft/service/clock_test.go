@@ -51,7 +51,7 @@ func TestClockSkewIsReported(t *testing.T) {
 		report(w.clock.Now().Add(skew).UnixNano())
 		tells(t, w.wantCauses("ClockSkew 0/0")[0], 0, "node n2", says)
 	}
-	for _, sentAt := range []int64{0, w.clock.Now().Add(-time.Minute).UnixNano()} { // an older server, and a slow call
+	for _, sentAt := range []int64{0, w.clock.Now().Add(-time.Minute).UnixNano()} { // no time, and a slow call
 		report(sentAt)
 		w.wantCauses()
 	}

@@ -78,7 +78,7 @@ func (s *Service) cloneCommand(v *metadata.View, in *metapb.CutVolumeRequest) (*
 	}
 	c := &metapb.CreateVolume{
 		Id: block.NewUUID().String(), Name: in.GetVolume().GetName(), Size: in.GetVolume().GetSize(), Source: id, Snapshot: in.GetSnapshot(),
-		Claim: claimOf(v, in.GetVolume()), Load: in.GetVolume().GetLoad(), // the state machine refuses a load
+		Claim: in.GetVolume().GetClaim(), Load: in.GetVolume().GetLoad(), // the state machine refuses a load
 	}
 	return c, s.setClonePolicy(v, c, in, like)
 }
@@ -157,9 +157,7 @@ func (s *Service) setClonePolicy(v *metadata.View, c *metapb.CreateVolume, in *m
 	if err = cmp.Or(err, s.checkSchedules(in.GetVolume().GetPolicy())); err != nil {
 		return err
 	}
-	// Below LevelPlanner no data moves after the cloning, so the state machine refuses a placement
-	// other than the source's.
-	c.Converge = !c.Snapshot && v.Level() >= metadata.LevelPlanner
+	c.Converge = !c.Snapshot
 	asNew := c.Converge && in.GetAsNew() && like.GetName() != c.Name
 	c.Policy, c.Rack = proto.CloneOf(like.Wanted()), like.GetRack()
 	if like.GetName() != c.Name { // schedules cost space and traffic, so a clone has only those that it requests

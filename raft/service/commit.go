@@ -39,16 +39,6 @@ func (s *Service) cluster(ctx context.Context) (*metadata.View, error) {
 	return v, err
 }
 
-// upgradedCluster is like cluster, but refuses an operation until the cluster has a feature level.
-func (s *Service) upgradedCluster(ctx context.Context, level uint32, operation string) (*metadata.View, error) {
-	v, err := s.cluster(ctx)
-	if err == nil && v.Level() < level {
-		err = fmt.Errorf("%w: %s needs feature level %d, but the cluster is at %d: upgrade all servers first",
-			block.ErrPrecondition, operation, level, v.Level())
-	}
-	return v, err
-}
-
 // readVolume is like cluster, and also resolves a reference.
 func (s *Service) readVolume(ctx context.Context, ref *metapb.VolumeRef) (v *metadata.View, vol *metapb.Volume, id block.VolumeID, err error) {
 	if v, err = s.cluster(ctx); err == nil {
@@ -94,19 +84,7 @@ func (s *Service) readAndPropose(ctx context.Context, c *metapb.Command) error {
 func (s *Service) commit(ctx context.Context, c *metapb.Command) (r metadata.Result, index uint64, err error) {
 	// Use the cluster's level, not this binary's: an older voter would halt at a newer command.
 	c.Level, c.Time = s.machine.View().Level(), s.config.Clock().UnixNano()
-	if c.GetInitCluster().GetSecurity() != nil { // no node has announced a level yet
-		c.Level = metadata.LevelSecurity
-	}
-	if c.GetInitCluster().GetDeleteRetention() != 0 {
-		c.Level = metadata.LevelReplacement
-	}
-	if c.GetReadmitNode() != nil { // the retired server applies nothing more; see mayRetire
-		c.Level = max(c.Level, metadata.LevelReplacement)
-	}
-	if c.Level >= metadata.LevelSecurity {
-		c.Actor = access.CallOf(ctx).Actor()
-	}
-	dropDeclinedPreallocation(c)
+	c.Actor = access.CallOf(ctx).Actor()
 	if err := metadata.Validate(c); err != nil {
 		return r, 0, fmt.Errorf("%w: %v", block.ErrUnsupported, err) // the client is newer; ErrFormat would blame stored data
 	}

@@ -51,50 +51,6 @@ func TestConsumers(t *testing.T) {
 	}
 }
 
-// H81: a call that needs a newer feature level waits until every server has announced it, and says
-// so. Calls that older servers support continue.
-func TestH81OlderServerInTheCluster(t *testing.T) {
-	w := newWorld(t)
-	old := node("n1")
-	old.FeatureLevel = 1
-	register := func() {
-		if _, err := w.RegisterNode(t.Context(), &metapb.RegisterNodeRequest{Node: old, Disks: []*metapb.Disk{disk(1, 100*gib)}}); err != nil {
-			t.Fatal(err)
-		}
-	}
-	register()
-	w.create("v", gib)
-	a := w.attach("v", "k1").Attachment
-	for what, call := range map[string]func(contextT) error{
-		"consumer": func(ctx contextT) error {
-			return second(w.RegisterConsumer(ctx, &metapb.Consumer{Name: "k1", Rack: "r1"}))
-		},
-		"format": func(ctx contextT) error {
-			return second(w.SetFormat(ctx, &metapb.SetFormatRequest{Volume: byName("v"), AttachmentId: a.Id, Format: metapb.Volume_STARTED}))
-		},
-		"rack": func(ctx contextT) error {
-			return second(w.CreateVolume(ctx, &metapb.CreateVolumeRequest{Name: "u", Size: gib, Racks: []string{"r1"}, Policy: sameRack(1)}))
-		},
-	} {
-		ctx, cancel := contextFor(t, 200*time.Millisecond)
-		err := call(ctx)
-		cancel()
-		if !errors.Is(err, block.ErrUnavailable) || !strings.Contains(err.Error(), "upgrade the servers") {
-			t.Errorf("%s: %v", what, err)
-		}
-	}
-	if _, err := w.CreateVolume(t.Context(), &metapb.CreateVolumeRequest{Name: "wish", Size: gib, Racks: []string{"r1"}}); err != nil {
-		t.Errorf("a wish that binds nobody: %v", err)
-	}
-	old.FeatureLevel = 2
-	register()
-	w.consumer("k1", "r1", 0)
-	w.detach("v", "k1")
-	if a := w.attach("v", "k1").Attachment; a.Foreign { // it is made, though nothing can be noted of it yet
-		t.Errorf("at level 2: %v", a)
-	}
-}
-
 func TestGetAttachment(t *testing.T) {
 	w := newWorld(t)
 	d := disk(1, 100*gib)
@@ -305,7 +261,7 @@ func TestVolumeConditions(t *testing.T) {
 		if state == metapb.Disk_FAILED {
 			d.Problem = "it clicks"
 		}
-		if _, err := w.ReportDisks(t.Context(), &metapb.ReportDisksRequest{Node: "n1", Disks: []*metapb.Disk{d}, Conditions: wrong}); err != nil {
+		if _, err := w.ReportDisks(t.Context(), &metapb.ReportDisksRequest{Node: "n1", Disks: []*metapb.Disk{d}, Conditions: w.withVolumeIDs(wrong)}); err != nil {
 			t.Fatal(err)
 		}
 	}

@@ -14,14 +14,7 @@ import (
 
 // SetDeparture implements the API.
 func (s *Service) SetDeparture(ctx context.Context, in *metapb.SetDepartureRequest) (*metapb.SetDepartureResponse, error) {
-	level, operation := uint32(metadata.LevelReplacement), "preparing a stop"
-	if in.GetDeparture().GetReturns() {
-		level, operation = metadata.LevelSpace, "preparing a restart"
-	}
-	if _, err := s.upgradedCluster(ctx, level, operation); err != nil {
-		return nil, err
-	}
-	if _, err := s.propose(ctx, &metapb.Command{Kind: &metapb.Command_SetDeparture{SetDeparture: in}}); err != nil {
+	if err := s.readAndPropose(ctx, &metapb.Command{Kind: &metapb.Command_SetDeparture{SetDeparture: in}}); err != nil {
 		return nil, err
 	}
 	s.mover.Wake()
@@ -37,7 +30,7 @@ func (s *Service) CheckStop(ctx context.Context, in *metapb.CheckStopRequest) (*
 	return s.checkStop(v, diagnosis.Stop{Node: n, Returns: in.GetReturns(), Stopped: in.GetStopped()}), nil
 }
 
-// PermitStop implements the API. Below level 12 it records nothing.
+// PermitStop implements the API.
 func (s *Service) PermitStop(ctx context.Context, in *metapb.PermitStopRequest) (*metapb.CheckStopResponse, error) {
 	for {
 		if r, err := s.permitStop(ctx, in); !errors.Is(err, block.ErrStale) {
@@ -59,7 +52,7 @@ func (s *Service) permitStop(ctx context.Context, in *metapb.PermitStopRequest) 
 		}
 		r = s.checkStop(v, diagnosis.Stop{Node: n, Returns: in.GetReturns(), Stopped: in.GetStopped()})
 	}
-	if r.Obstacle != "" || v.Level() < metadata.LevelSpace || departure.GetPermitted() != in.GetWithdraw() {
+	if r.Obstacle != "" || departure.GetPermitted() != in.GetWithdraw() {
 		return r, nil
 	}
 	c := &metapb.PermitStop{Node: n.GetName(), Withdraw: in.GetWithdraw(), Process: n.GetProcess(), Departure: departure, Counted: diagnosis.Permitted(v, n.GetName())}

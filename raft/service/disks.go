@@ -42,7 +42,7 @@ func (s *Service) ListDisks(ctx context.Context, _ *metapb.ListDisksRequest) (*m
 func (s *Service) AddDisk(ctx context.Context, in *metapb.AddDiskRequest) (*metapb.Disk, error) {
 	ctx, cancel := s.beforeDeadline(ctx)
 	defer cancel()
-	v, err := s.upgradedCluster(ctx, metadata.LevelPlanner, "adding a disk online")
+	v, err := s.cluster(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -101,7 +101,7 @@ func (s *Service) mayAddDisk(v *metadata.View, in *metapb.AddDiskRequest) (*meta
 func (s *Service) RemoveDisk(ctx context.Context, in *metapb.RemoveDiskRequest) (*metapb.RemoveDiskResponse, error) {
 	ctx, cancel := s.beforeDeadline(ctx)
 	defer cancel()
-	v, err := s.upgradedCluster(ctx, metadata.LevelPlanner, "removing a disk online")
+	v, err := s.cluster(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -137,7 +137,7 @@ func (s *Service) awaitRelease(ctx context.Context, n *metapb.Node, disk string)
 // state machine makes the other checks, but does not know which servers are.
 func (s *Service) mayRemoveDisk(v *metadata.View, disk string) error {
 	for _, id := range v.Contents(func(d *metapb.Disk) bool { return d.GetId() == disk && !d.GetRemoved() })[disk].Volumes {
-		if !query.Yields(v, id) && s.nodes.Blocked(v, id) {
+		if !v.Reclaimable(id) && s.nodes.Blocked(v, id) {
 			return fmt.Errorf("%w: disk %s holds data of volume %q, part of which has no reachable in-sync replica: %s",
 				block.ErrInUse, disk, v.Volume(id).GetName(), remedy.NoReplica(id.String()))
 		}
@@ -147,11 +147,8 @@ func (s *Service) mayRemoveDisk(v *metadata.View, disk string) error {
 
 // SetDisk implements the API.
 func (s *Service) SetDisk(ctx context.Context, in *metapb.SetDiskRequest) (*metapb.Disk, error) {
-	if _, err := s.upgradedCluster(ctx, metadata.LevelPlanner, "setting a disk's type"); err != nil {
-		return nil, err
-	}
 	c := &metapb.SetDiskType{DiskId: in.GetDisk(), Type: in.GetType()}
-	if _, err := s.propose(ctx, &metapb.Command{Kind: &metapb.Command_SetDiskType{SetDiskType: c}}); err != nil {
+	if err := s.readAndPropose(ctx, &metapb.Command{Kind: &metapb.Command_SetDiskType{SetDiskType: c}}); err != nil {
 		return nil, err
 	}
 	return s.shownDisk(c.DiskId), nil
@@ -222,8 +219,6 @@ func (s *Service) Drain(ctx context.Context, in *metapb.DrainRequest) (*metapb.D
 // withoutSpare ends the refusal of a drain with the command that needs no other node.
 func (s *Service) withoutSpare(v *metadata.View, in *metapb.DrainRequest) string {
 	switch node := text.ShellWord(in.GetNode()); {
-	case v.Level() < metadata.LevelReplacement:
-		return ""
 	case in.GetDisk() != "":
 		return fmt.Sprintf("; to swap the disk for a new one, run `gabion disk replace %s`", query.DiskArgument(v, query.Disk(v, in.GetDisk())))
 	case s.nodes.HeardRecently(in.GetNode()):
@@ -258,7 +253,7 @@ func toDrain(v *metadata.View, in *metapb.DrainRequest) (ids []string, err error
 // drainDiskless cordons a node that has no disk to mark as drained, so that it gives up its vote.
 func (s *Service) drainDiskless(ctx context.Context, v *metadata.View, in *metapb.DrainRequest) error {
 	hasDisk := slices.ContainsFunc(v.Disks(), func(d *metapb.Disk) bool { return d.GetNode() == in.GetNode() && !d.GetRemoved() })
-	if in.GetNode() == "" || hasDisk || v.Level() < metadata.LevelPlanner {
+	if in.GetNode() == "" || hasDisk {
 		return nil
 	}
 	c := &metapb.CordonNode{Name: in.GetNode(), Cordoned: !in.GetUndo()}

@@ -11,7 +11,6 @@ import (
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/internal/liveness"
 	"github.com/gabion-storage/gabion/raft/internal/query"
-	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
@@ -75,29 +74,22 @@ func TestAnAllocationThatRacesWithARemovalFails(t *testing.T) {
 	}
 }
 
-func TestTraitsAreStoredOnceEveryServerIsUpgraded(t *testing.T) {
+func TestTraitsAreStored(t *testing.T) {
 	t.Parallel()
-	w, n := newWorld(t), node("n1")
+	w := newWorld(t)
 	d := []*metapb.Disk{disk(1, 1<<30), disk(2, 1<<30), disk(3, 4<<30)}
 	shared := &metapb.DiskTraits{Type: "ssd", FileSystem: "a"}
 	traits := map[string]*metapb.DiskTraits{d[0].Id: shared, d[1].Id: shared, d[2].Id: {Type: "hdd", FileSystem: "b"}}
-	for i, want := range []string{`6 GiB, 6 on 3 ""`, `5 GiB, 4 on 1 "hdd", 1 on 2 "ssd"`} {
-		n.FeatureLevel = uint32(metadata.LevelPlanner - 1 + i)
-		if _, err := w.RegisterNode(t.Context(), &metapb.RegisterNodeRequest{Node: n, Disks: d, Traits: traits}); err != nil {
-			t.Fatal(err)
-		}
-		s, err := w.GetStatus(t.Context(), &metapb.GetStatusRequest{})
-		got := fmt.Sprint(s.GetCapacity()>>30, " GiB")
-		for _, c := range s.GetDiskTypes() {
-			got += fmt.Sprintf(", %d on %d %q", c.Capacity>>30, c.Disks, c.Type)
-		}
-		if got != want {
-			t.Errorf("at level %d: %s, want %s (%v)", n.FeatureLevel, got, want, err)
-		}
-		if _, err := w.Cordon(t.Context(), &metapb.CordonRequest{Node: "n1"}); errors.Is(err, block.ErrPrecondition) != (i == 0) {
-			t.Errorf("a cordon at level %d: %v", n.FeatureLevel, err)
-		}
+	testkit.Must(w.RegisterNode(t.Context(), &metapb.RegisterNodeRequest{Node: node("n1"), Disks: d, Traits: traits}))
+	s := testkit.Must(w.GetStatus(t.Context(), &metapb.GetStatusRequest{}))
+	got := fmt.Sprint(s.GetCapacity()>>30, " GiB")
+	for _, c := range s.GetDiskTypes() {
+		got += fmt.Sprintf(", %d on %d %q", c.Capacity>>30, c.Disks, c.Type)
 	}
+	if want := `5 GiB, 4 on 1 "hdd", 1 on 2 "ssd"`; got != want {
+		t.Errorf("%s, want %s", got, want)
+	}
+	testkit.Must(w.Cordon(t.Context(), &metapb.CordonRequest{Node: "n1"}))
 	says(t, w.status(), "node n1", "2 disks share a file system", "/disk1, /disk2")
 	w.wantCauses("SharedFileSystem 0/0", "NodeCordoned 0/0")
 }

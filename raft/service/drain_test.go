@@ -9,7 +9,6 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
-	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
@@ -182,29 +181,4 @@ func TestDrainNeedsADiskOfTheType(t *testing.T) {
 	}
 	makeFast(d[1])
 	w.drain(&metapb.DrainRequest{Node: "n1"})
-}
-
-// While an older server is registered there are no plans, and ReplaceDisk chooses the target.
-func TestDrainDuringAnUpgrade(t *testing.T) {
-	t.Parallel()
-	w, old := newWorld(t), node("old")
-	old.FeatureLevel = metadata.LevelPlanner - 1
-	if _, err := w.RegisterNode(t.Context(), &metapb.RegisterNodeRequest{Node: old}); err != nil {
-		t.Fatal(err)
-	}
-	from, to := disk(1, 100*gib), disk(2, 100*gib)
-	to.State = metapb.Disk_FULL
-	w.beat(from, to)
-	p := w.serve(w.create("v", gib).Id, "n1", from)
-	p.commit(from)
-	w.drain(&metapb.DrainRequest{Node: "n1"})
-	if _, err := p.replace(0); !errors.Is(err, block.ErrNoSpace) {
-		t.Errorf("no disk has room: %v", err)
-	}
-	says(t, w.status(), "disk "+from.Id, "Volume v cannot move: no disk", "add disks to node n2")
-	to.State = metapb.Disk_ONLINE
-	w.beat(to)
-	if disks, err := p.replace(0); err != nil || disks[0] != to.Id {
-		t.Errorf("moved to %v, %v", disks, err)
-	}
 }

@@ -112,7 +112,7 @@ func (s *Service) ReportEvent(ctx context.Context, in *metapb.ReportEventRequest
 // newest scrub. Dropping it would hide the damage from the status.
 func newDamage(v *metadata.View, e *metapb.Event) bool {
 	vol, _, err := query.VolumeByID(v, e.GetVolumeId())
-	if err != nil || !metadata.ReportsDamage(e) || !v.Checksums(vol) {
+	if err != nil || !metadata.ReportsDamage(e) || !vol.GetPolicy().WantsChecksums() {
 		return false
 	}
 	state := vol.GetIntegrity()

@@ -10,7 +10,6 @@ import (
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/internal/query"
-	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
@@ -143,34 +142,24 @@ func TestFileSizeLimitsAllocatedData(t *testing.T) {
 		t.Fatalf("the refused growth to %d is pending", got)
 	}
 
-	w.reportLimits(d, xfsLimit) // so that it is accepted, as by an older leader
+	w.reportLimits(d, xfsLimit) // so that it is accepted, as before the disk reported its limit
 	testkit.Must(w.service.propose(ctx, &metapb.Command{Kind: &metapb.Command_ResizeVolume{ResizeVolume: &metapb.ResizeVolume{Id: v.Id, Size: grow.Size}}}))
 	w.reportLimits(d, ext4Limit)
 	wantError(t, second(w.ResizeVolume(ctx, grow)), block.ErrTooLarge, remedy)
 	says(t, w.volume("v").Conditions, "volume v", "cannot grow to 20TiB", remedy)
 }
 
-// An older server would halt at the field, so it reaches the log only when all are upgraded.
-func TestFileSizeWaitsForFeatureLevel(t *testing.T) {
+func TestFileSizeOutlastsAReportWithoutIt(t *testing.T) {
 	t.Parallel()
 	w, d := newWorld(t), disk(1, gib)
-	ctx, cancel := contextFor(t, defaultDeadline) // the client retries a refusal for the level
-	defer cancel()
-	for _, c := range []struct {
-		level    uint32
-		reported int64
-		stored   int64
-	}{{metadata.LevelCuts, ext4Limit, 0}, {metadata.LevelFileSizes, ext4Limit, ext4Limit}, {metadata.LevelFileSizes, 0, ext4Limit}} {
-		n := node("n1")
-		n.FeatureLevel = c.level
-		testkit.Must(w.RegisterNode(ctx, &metapb.RegisterNodeRequest{Node: n, Disks: []*metapb.Disk{d}, MaxFileSizes: map[string]int64{d.Id: c.reported}}))
+	for _, reported := range []int64{ext4Limit, 0} {
+		testkit.Must(w.RegisterNode(t.Context(), &metapb.RegisterNodeRequest{
+			Node: node("n1"), Disks: []*metapb.Disk{d}, MaxFileSizes: map[string]int64{d.Id: reported},
+		}))
 		index := w.index()
-		w.reportLimits([]*metapb.Disk{d}, c.reported)
-		if got := query.Disk(w.service.machine.View(), d.Id).MaxFileSize; got != c.stored || w.index() != index {
-			t.Errorf("%+v: stored %d; the heartbeat made %d log entries", c, got, w.index()-index)
+		w.reportLimits([]*metapb.Disk{d}, reported)
+		if got := query.Disk(w.service.machine.View(), d.Id).MaxFileSize; got != ext4Limit || w.index() != index {
+			t.Errorf("reported %d: stored %d; the heartbeat made %d log entries", reported, got, w.index()-index)
 		}
 	}
-	d.MaxFileSize = ext4Limit
-	put := &metapb.Command{Level: metadata.LevelCuts, Kind: &metapb.Command_PutDisks{PutDisks: &metapb.PutDisks{Node: "n1", Disks: []*metapb.Disk{d}}}}
-	wantError(t, w.service.machine.View().Try(put).Err, block.ErrUnavailable, "feature level 9")
 }

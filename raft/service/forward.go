@@ -153,7 +153,7 @@ func replyOf(method string) (proto.Message, error) {
 	return t.New().Interface(), nil
 }
 
-// processAt returns the id of the process at a node's registered address; older servers return "".
+// processAt returns the id of the process at a node's registered address.
 // It uses a new connection, because an existing one may be backing off after earlier failures.
 func (s *Service) processAt(ctx context.Context, n *metapb.Node) (string, error) {
 	defer s.consensus.Attend(n.GetName())() // its Raft answers tell a busy node from a dead one

@@ -8,7 +8,6 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/internal/leader"
-	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
@@ -116,11 +115,9 @@ func (s *Service) MoveVolume(ctx context.Context, in *metapb.MoveVolumeRequest) 
 
 // pin completes an operator's move, by keeping the balancer from undoing it.
 func (s *Service) pin(ctx context.Context, id block.VolumeID, node string) (*metapb.MoveVolumeResponse, error) {
-	if s.machine.View().Level() >= metadata.LevelPlanner {
-		c := &metapb.PinPrimary{VolumeId: id.String(), Node: node}
-		if _, err := s.propose(ctx, &metapb.Command{Kind: &metapb.Command_PinPrimary{PinPrimary: c}}); err != nil {
-			return nil, err
-		}
+	c := &metapb.PinPrimary{VolumeId: id.String(), Node: node}
+	if _, err := s.propose(ctx, &metapb.Command{Kind: &metapb.Command_PinPrimary{PinPrimary: c}}); err != nil {
+		return nil, err
 	}
 	return &metapb.MoveVolumeResponse{Node: node}, nil
 }

@@ -16,13 +16,8 @@ import (
 // CutGroup implements the API. It commits the group as pending, then waits for the sources'
 // primaries to complete it.
 func (s *Service) CutGroup(ctx context.Context, in *metapb.CutGroupRequest) (*metapb.CutGroupResponse, error) {
-	v, err := s.cluster(ctx)
-	if err != nil {
+	if _, err := s.cluster(ctx); err != nil {
 		return nil, err
-	}
-	if v.Level() < metadata.LevelHealth { // the state machine's refusal would be retried
-		return nil, fmt.Errorf("%w: a group snapshot needs feature level %d, but the cluster is at %d: upgrade all servers first",
-			block.ErrPrecondition, metadata.LevelHealth, v.Level())
 	}
 	group := &metapb.CreateGroup{Id: block.NewUUID().String(), Name: in.GetName()}
 	for _, source := range in.GetSourceIds() {

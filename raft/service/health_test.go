@@ -66,9 +66,9 @@ func TestHealthOfWhatPrimariesReport(t *testing.T) {
 	w, _, p := placedVolume(t, 3)
 	testkit.Must(w.ReportEvent(t.Context(), &metapb.ReportEventRequest{Event: &metapb.Event{Type: "BlocksLost", VolumeId: p.fence.VolumeId, Message: "lost"}}))
 	w.wantHealth("v", metapb.VolumeHealth_DAMAGED, 3)
-	testkit.Must(w.ReportDisks(t.Context(), &metapb.ReportDisksRequest{Node: "n1", Conditions: []*metapb.Condition{
+	testkit.Must(w.ReportDisks(t.Context(), &metapb.ReportDisksRequest{Node: "n1", Conditions: w.withVolumeIDs([]*metapb.Condition{
 		condition(metapb.Condition_ERROR, "volume v", "Writes wait for space.", "Add a disk."),
-	}}))
+	})}))
 	w.wantHealth("v", metapb.VolumeHealth_BLOCKED, 3)
 }
 

@@ -84,7 +84,6 @@ func (s *Service) unary(ctx context.Context, req any, info *grpc.UnaryServerInfo
 	if leader, address := s.remoteLeader(ctx); address != "" {
 		reply, err := s.forwardTo(ctx, leader, address, info.FullMethod, request)
 		if err == nil || channel.IsRefusal(err) || info.FullMethod != metapb.Metadata_GetStatus_FullMethodName {
-			nameDisksInReply(s.machine.View(), reply)
 			return reply, err
 		} // a local status is better than none
 	}
@@ -119,15 +118,6 @@ func (s *Service) stream(srv any, stream grpc.ServerStream, info *grpc.StreamSer
 func (s *Service) panicked(method string, p any) error {
 	s.log.Error("panic in a metadata call", "method", method, "panic", fmt.Sprint(p), "stack", string(debug.Stack()))
 	return fmt.Errorf("%w: in %s; see the server's log for details", metapb.ErrInternal, method)
-}
-
-// nameDisksInReply translates the conditions from a leader of the first release, which has ids.
-func nameDisksInReply(v *metadata.View, reply proto.Message) {
-	if r, ok := reply.(interface{ GetConditions() []*metapb.Condition }); ok {
-		for i, c := range r.GetConditions() {
-			r.GetConditions()[i] = diagnosis.NameDisksIn(v, c)
-		}
-	}
 }
 
 // nameDisksInStatus translates the message of a gRPC status, keeping its code and details.

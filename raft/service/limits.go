@@ -27,7 +27,7 @@ const (
 )
 
 // checkLimits refuses a command that would change the state, with result r, to beyond a limit. The
-// leader checks and the state machine does not, so that servers of all releases apply a command
+// leader checks and the state machine does not, so that servers of different releases apply a command
 // alike. Concurrent calls can therefore pass a count by as many as are in flight.
 func checkLimits(v *metadata.View, c *metapb.Command, r metadata.Result) error {
 	if g := groupIn(c); g != nil {

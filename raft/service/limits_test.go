@@ -140,7 +140,7 @@ func TestConditionsAreBounded(t *testing.T) {
 	w, _ := filled(t)
 	list := slices.Repeat([]*metapb.Condition{condition(metapb.Condition_WARNING, "volume db", "Minor.", "")}, maxConditions+4)
 	list = append(list, condition(metapb.Condition_ERROR, "volume db", "Major.", ""))
-	testkit.Must(w.ReportDisks(t.Context(), &metapb.ReportDisksRequest{Node: "n1", Conditions: list}))
+	w.complain("n1", list...)
 	for _, got := range [][]*metapb.Condition{w.status(), w.volume("db").Conditions} {
 		if len(got) != maxConditions+1 || got[0].Problem != "Major." {
 			t.Fatalf("%d conditions, the first is %v", len(got), got[0])
@@ -186,7 +186,7 @@ func TestUsageVersions(t *testing.T) {
 		{"a repeat", 6, 7, used{"b": 2}, 7, 1, 2},
 		{"a deletion", 7, 8, used{"b": 0}, 8, 1, 0},
 		{"a late repeat", 6, 7, used{"b": 2}, 8, 1, 0},
-		{"an older server", 0, 0, used{"b": 3}, 0, 0, 3},
+		{"a report without a version", 0, 0, used{"b": 3}, 0, 0, 3},
 	} {
 		r := testkit.Must(w.ReportDisks(t.Context(), &metapb.ReportDisksRequest{
 			Node: "n1", UsageBase: c.base, UsageVersion: c.version, Contents: []*metapb.DiskContent{{DiskId: d[0].Id, Used: c.contents}},

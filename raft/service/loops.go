@@ -12,7 +12,6 @@ import (
 	"github.com/gabion-storage/gabion/raft/internal/barrier"
 	"github.com/gabion-storage/gabion/raft/internal/leader"
 	"github.com/gabion-storage/gabion/raft/internal/liveness"
-	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
@@ -190,7 +189,7 @@ func (s *Service) initialise() error {
 // updateOvercommit stores the leader's ratio, because the state machine enforces it.
 func (s *Service) updateOvercommit(ctx context.Context) error {
 	v, ratio := s.machine.View(), s.config.Overcommit
-	if !s.config.UpdateOvercommit || v.Cluster() == nil || v.Cluster().GetOvercommit() == ratio || v.Level() < metadata.LevelHealth {
+	if !s.config.UpdateOvercommit || v.Cluster() == nil || v.Cluster().GetOvercommit() == ratio {
 		return nil
 	}
 	_, err := s.propose(ctx, &metapb.Command{Kind: &metapb.Command_SetOvercommit{SetOvercommit: &metapb.SetOvercommit{Ratio: ratio}}})

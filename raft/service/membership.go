@@ -223,11 +223,7 @@ func (s *Service) ListNodes(ctx context.Context, _ *metapb.ListNodesRequest) (*m
 
 // Cordon implements the API.
 func (s *Service) Cordon(ctx context.Context, in *metapb.CordonRequest) (*metapb.Node, error) {
-	v, err := s.upgradedCluster(ctx, metadata.LevelPlanner, "cordoning a node")
-	if err != nil {
-		return nil, err
-	}
-	n, err := findNode(v, in.GetNode())
+	_, n, err := s.readNode(ctx, in.GetNode())
 	if err != nil {
 		return nil, err
 	}

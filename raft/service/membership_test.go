@@ -294,43 +294,27 @@ func TestWrongJoins(t *testing.T) {
 	}
 }
 
-// H81: while an older server is registered, the cluster keeps its feature level. Nodes cannot be
-// removed, and the older server can still stop and return.
-func TestH81OlderServerInTheCell(t *testing.T) {
+// H81: a stopped node that last ran an old release holds nothing down, and returns only with a newer
+// binary.
+func TestH81StoppedNodeOfAnOldRelease(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t)
-	old := node("n1")
-	old.FeatureLevel = metadata.LevelServers - 1
-	register := func(n *metapb.Node) error {
-		_, err := w.RegisterNode(t.Context(), &metapb.RegisterNodeRequest{Node: n})
-		return err
-	}
-	testkit.Check(t, register(old))
-	if v := w.service.machine.View(); v.Level() != metadata.LevelServers-1 {
-		t.Fatalf("level %d", v.Level())
-	}
-	newer := node("n2")
-	newer.Directory = "e2"
-	testkit.Check(t, register(newer))
-	if got := w.service.machine.View().Node("n2").GetDirectory(); got != "" {
-		t.Errorf("the older server would halt at directory %q", got)
-	}
+	w, old := newWorld(t), registration("old", disk(3, gib))
+	w.register("n1", disk(1, 100*gib))
+	old.Node.FeatureLevel = metadata.OldestLevel - 1
+	put := &metapb.PutNode{Node: old.Node, Disks: old.Disks}
+	testkit.Must(w.service.propose(t.Context(), &metapb.Command{Kind: &metapb.Command_PutNode{PutNode: put}}))
 	w.clock.pass(time.Minute)
-	ctx, cancel := context.WithTimeout(t.Context(), time.Second)
-	defer cancel()
-	if _, err := w.RemoveNode(ctx, &metapb.RemoveNodeRequest{Name: "n2"}); !errors.Is(err, block.ErrUnavailable) || !strings.Contains(err.Error(), "upgrade the servers") {
-		t.Errorf("removed at the older level: %v", err)
+
+	if got := testkit.Must(w.GetStatus(t.Context(), &metapb.GetStatusRequest{})).FeatureLevel; got != metadata.OldestLevel {
+		t.Errorf("the status has feature level %d", got)
 	}
-	old.FeatureLevel, old.Directory = metadata.Level, "e1"
-	if err := register(old); err != nil { // upgraded, which raises the cluster's level
-		t.Fatal(err)
-	}
-	if got := w.service.machine.View().Node("n1").GetDirectory(); got != "e1" {
-		t.Errorf("directory %q after the upgrade", got)
-	}
-	if _, err := w.RemoveNode(t.Context(), &metapb.RemoveNodeRequest{Name: "n2"}); err != nil {
-		t.Error(err)
-	}
+	testkit.Check(t, w.maintain("", time.Hour))
+	wantRefusal(t, errorOf(w.RegisterNode(t.Context(), old)), block.ErrFormat, "start a newer binary")
+
+	testkit.Must(w.ReadmitNode(t.Context(), &metapb.ReadmitNodeRequest{Name: "n3"}))
+	old.Node.Directory = "new"
+	wantRefusal(t, errorOf(w.RegisterNode(t.Context(), old)), block.ErrFormat, "start a newer binary")
+	testkit.Must(w.RegisterNode(t.Context(), registration("new")))
 }
 
 // A server without disks cannot become a primary.
@@ -342,49 +326,6 @@ func TestGrantWithoutDisks(t *testing.T) {
 	v := w.create("v", gib)
 	if _, err := w.Grant(t.Context(), &metapb.GrantRequest{VolumeId: v.GetId(), Node: "n2", Process: proc}); !errors.Is(err, block.ErrPrecondition) {
 		t.Errorf("granted: %v", err)
-	}
-}
-
-// H81: while any server can reach only its local disks, a volume has one replica, entirely on one
-// node, even if other disks have space.
-func TestH81LocalCopies(t *testing.T) {
-	t.Parallel()
-	w := newWorld(t)
-	full := disk(1, 100*gib)
-	old := node("n1")
-	old.FeatureLevel = metadata.LevelCopies - 1
-	if _, err := w.RegisterNode(t.Context(), &metapb.RegisterNodeRequest{Node: old, Disks: []*metapb.Disk{full}}); err != nil {
-		t.Fatal(err)
-	}
-	w.register("n2", disk(2, 100*gib))
-	_, err := w.CreateVolume(t.Context(), &metapb.CreateVolumeRequest{Name: "two", Size: gib, Policy: &metapb.Policy{Replicas: 2}})
-	if !errors.Is(err, block.ErrPrecondition) || !strings.Contains(err.Error(), "--replicas 1") {
-		t.Errorf("two copies: %v", err)
-	}
-	v, err := w.CreateVolume(t.Context(), &metapb.CreateVolumeRequest{Name: "v", Size: gib, Policy: &metapb.Policy{Replicas: 1}})
-	testkit.Check(t, err)
-	_, err = w.CreateVolume(t.Context(), &metapb.CreateVolumeRequest{Name: "v", Size: gib, Policy: &metapb.Policy{Replicas: 2}})
-	if !errors.Is(err, block.ErrExists) { // B051
-		t.Errorf("two copies of what is there with one: %v", err)
-	}
-	for _, in := range []*metapb.GetCapacityRequest{{Replicas: 2}, {Policy: &metapb.Policy{Replicas: 2}}} {
-		if c, err := w.GetCapacity(t.Context(), in); err != nil || c.GetAvailable() != 0 || c.GetMaximumVolumeSize() != 0 {
-			t.Errorf("capacity for two copies: %v, %v", c, err)
-		}
-	}
-	g, err := w.Grant(t.Context(), &metapb.GrantRequest{VolumeId: v.GetId(), Node: "n1", Process: proc})
-	testkit.Check(t, err)
-	place := &metapb.PlaceRunsRequest{VolumeId: v.GetId(), Generation: g.GetGrant().GetGeneration(), Runs: []uint32{0}}
-	r, err := w.PlaceRuns(t.Context(), place)
-	if err != nil || !slices.Equal(r.GetRuns()[0].GetDisks(), []string{full.GetId()}) {
-		t.Errorf("placed at %v, %v", r, err)
-	}
-	full.State, full.Available = metapb.Disk_FULL, 0
-	if _, err := w.ReportDisks(t.Context(), &metapb.ReportDisksRequest{Node: "n1", Process: proc, Disks: []*metapb.Disk{full}}); err != nil {
-		t.Fatal(err)
-	}
-	if r, err := w.PlaceRuns(t.Context(), place); !errors.Is(err, block.ErrNoSpace) {
-		t.Errorf("placed at %v, %v, where the primary has no room", r, err)
 	}
 }
 

@@ -48,13 +48,6 @@ func resumesDiscarded(vol *metapb.Volume, load *metapb.Load) bool {
 // admitOverwrite refuses a restore in place that the state machine would refuse, or that would wait
 // for unreachable replicas. Only the caller knows how much space it needs.
 func (s *Service) admitOverwrite(ctx context.Context, v *metadata.View, vol *metapb.Volume, in *metapb.OverwriteVolumeRequest) error {
-	level, operation := uint32(metadata.LevelReplacement), "a restore in place"
-	if in.GetDiscard() {
-		level, operation = metadata.LevelSpace, "discarding the old content"
-	}
-	if _, err := s.upgradedCluster(ctx, level, operation); err != nil {
-		return err
-	}
 	switch o := vol.GetOverwrite(); {
 	case o != nil && o.GetSnapshotId() == in.GetSnapshotId(): // it is repeated
 	case in.GetDiscard():

@@ -7,16 +7,6 @@ import (
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
-// dropDeclinedPreallocation removes an explicit "false" from a command whose level lacks the policy.
-// All volumes are thin at that level.
-func dropDeclinedPreallocation(c *metapb.Command) {
-	for _, p := range []*metapb.Policy{c.GetCreateVolume().GetPolicy(), c.GetSetPolicy().GetChanges()} {
-		if c.Level < metadata.LevelReplacement && p != nil && p.Preallocate != nil && !*p.Preallocate {
-			p.Preallocate = nil
-		}
-	}
-}
-
 // preallocationOf adds up the progress of a volume's replicas. It returns nil for a thin volume.
 func (s *Service) preallocationOf(v *metadata.View, vol *metapb.Volume) *metapb.Preallocation {
 	if !vol.Preallocated() {

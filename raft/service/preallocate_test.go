@@ -72,22 +72,6 @@ func TestPreallocationLeavesAMarginAndRoomForChecksums(t *testing.T) {
 	testkit.Check(t, w.tryCreate("large", 87*gib, preallocate(true)))
 }
 
-func TestPreallocationCanBeDeclinedAtLevel10(t *testing.T) {
-	t.Parallel()
-	w := cloneWorld(t, metadata.LevelHealth)
-	create := func(name string, on bool) error {
-		return second(w.service.CreateVolume(t.Context(), &metapb.CreateVolumeRequest{Name: name, Size: gib, Policy: preallocate(on)}))
-	}
-	testkit.Check(t, create("thin", false))
-	testkit.Check(t, w.setPreallocate("thin", false))
-	testkit.Must(w.CutVolume(t.Context(), cloneOfDB("clone", true, preallocate(false))))
-	wantError(t, create("thick", true), block.ErrUnavailable, "upgrade")
-	for i, n := range []string{"1", "2", "3"} {
-		w.registerIn("r"+n, "n"+n, disk(i+1, 100*gib))
-	}
-	testkit.Check(t, create("thin", false)) // a retry after the upgrade
-}
-
 func TestPreallocationNeedsRoomWhereTheVolumeIs(t *testing.T) {
 	t.Parallel()
 	w, _ := filled(t)

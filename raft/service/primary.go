@@ -4,8 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"math/rand/v2"
-	"slices"
 
 	"google.golang.org/protobuf/proto"
 
@@ -77,18 +75,11 @@ func (s *Service) ReplaceDisk(ctx context.Context, in *metapb.ReplaceDiskRequest
 	if run == nil {
 		return nil, fmt.Errorf("%w: extent group %d of volume %q is not allocated", block.ErrPrecondition, in.GetRun(), vol.GetName())
 	}
-	if query.PlansMoves(v) {
-		next := v.NextPlacement(id, block.RunIndex(in.GetRun()))
-		if next == nil {
-			return run, nil
-		}
-		s.mover.Attempted(id, v.Move(id).GetToDisk())
-		return next, nil
+	next := v.NextPlacement(id, block.RunIndex(in.GetRun()))
+	if next == nil {
+		return run, nil
 	}
-	next, err := query.ReplaceDisk(s.nodes.Topology(v), v, id, run, rand.Uint64())
-	if err != nil {
-		return nil, fmt.Errorf("volume %q: %w", vol.GetName(), err)
-	}
+	s.mover.Attempted(id, v.Move(id).GetToDisk())
 	return next, nil
 }
 
@@ -182,8 +173,8 @@ func (s *Service) PlaceRuns(ctx context.Context, in *metapb.PlaceRunsRequest) (*
 
 // placeRuns places extent groups on one of the volume's replica sets, or chooses its first.
 func (s *Service) placeRuns(v *metadata.View, q placement.Request) ([]*metapb.Run, error) {
-	vol, topology := v.Volume(q.Volume), query.WithinMemberLimit(s.placesFor(v, q.Near), q.Members)
-	q.Sets, q.Size, q.AllowFull = v.ReplicaSets(q.Volume), vol.GetWantedSize(), query.PlansMoves(v)
+	vol, topology := v.Volume(q.Volume), query.WithinMemberLimit(s.nodes.Topology(v), q.Members)
+	q.Sets, q.Size, q.AllowFull = v.ReplicaSets(q.Volume), vol.GetWantedSize(), true
 	account := s.space.Last // a write waits
 	if vol.Preallocated() {
 		account = s.space.Current
@@ -216,15 +207,6 @@ func placeOrFewer(q placement.Request, place func(placement.Request) ([]*metapb.
 	return runs, err
 }
 
-// placesFor returns the part of the cluster that a primary on the node can reach.
-func (s *Service) placesFor(v *metadata.View, node string) placement.Cell {
-	topology := s.nodes.Topology(v)
-	if query.LocalOnly(v) {
-		topology.Disks = slices.DeleteFunc(topology.Disks, func(d *metapb.Disk) bool { return d.GetNode() != node })
-	}
-	return topology
-}
-
 // ReportFull implements the API.
 func (s *Service) ReportFull(ctx context.Context, in *metapb.ReportFullRequest) (*metapb.ReportFullResponse, error) {
 	if n := len(in.GetRuns()); n > maxRuns {
@@ -237,9 +219,6 @@ func (s *Service) ReportFull(ctx context.Context, in *metapb.ReportFullRequest) 
 	disk := query.Disk(v, in.GetDiskId())
 	if disk == nil && in.GetDiskId() != "" {
 		return nil, fmt.Errorf("%w: disk %.80q is not registered", block.ErrInvalid, in.GetDiskId())
-	}
-	if !query.PlansMoves(v) {
-		return &metapb.ReportFullResponse{Remedy: metapb.ReportFullResponse_NONE}, nil
 	}
 	if retry, err := s.reclaimer.ForWrite(ctx, v.Volume(id), disk.GetId()); retry || err != nil {
 		return &metapb.ReportFullResponse{Remedy: metapb.ReportFullResponse_MOVE}, err

@@ -19,15 +19,11 @@ import (
 
 // ReadmitNode implements the API.
 func (s *Service) ReadmitNode(ctx context.Context, in *metapb.ReadmitNodeRequest) (*metapb.Node, error) {
-	v, err := s.cluster(ctx)
+	_, n, err := s.readNode(ctx, in.GetName())
 	if err != nil {
 		return nil, err
 	}
-	n, err := findNode(v, in.GetName())
-	if err != nil {
-		return nil, err
-	}
-	if err := s.readmit(ctx, v, n); err != nil {
+	if err := s.readmit(ctx, n); err != nil {
 		return nil, err
 	}
 	return findNode(s.machine.View(), n.GetName())
@@ -35,18 +31,17 @@ func (s *Service) ReadmitNode(ctx context.Context, in *metapb.ReadmitNodeRequest
 
 // readmitFor readmits a node if that makes it accept a directory.
 func (s *Service) readmitFor(ctx context.Context, node, directory string) error {
-	v := s.machine.View()
-	n := v.Node(node)
+	n := s.machine.View().Node(node)
 	if err := metadata.CheckDirectory(n, directory); err == nil || slices.Contains(n.GetReadmission().GetRetired(), directory) {
 		return err
 	}
-	return s.readmit(ctx, v, n)
+	return s.readmit(ctx, n)
 }
 
 // readmit retires a node's data directory, and takes its server out of the Raft configuration.
-func (s *Service) readmit(ctx context.Context, v *metadata.View, n *metapb.Node) error {
+func (s *Service) readmit(ctx context.Context, n *metapb.Node) error {
 	if !query.AwaitsServer(n) {
-		if err := s.mayRetire(ctx, v, n); err != nil {
+		if err := s.mayRetire(ctx, n); err != nil {
 			return err
 		}
 		c := &metapb.ReadmitNode{Name: n.GetName(), Process: n.GetProcess()}
@@ -57,21 +52,14 @@ func (s *Service) readmit(ctx context.Context, v *metadata.View, n *metapb.Node)
 	return s.consensus.Expel(ctx, n.GetName())
 }
 
-// mayRetire refuses a node whose server may still run. It ignores that node's own feature level,
-// which could never rise if the machine was lost before an upgrade.
-func (s *Service) mayRetire(ctx context.Context, v *metadata.View, n *metapb.Node) error {
+// mayRetire refuses a node whose server may still run.
+func (s *Service) mayRetire(ctx context.Context, n *metapb.Node) error {
 	name := n.GetName()
 	ctx, cancel := context.WithTimeout(ctx, liveness.ProbeTimeout)
 	defer cancel()
 	if name == s.consensus.Name() || n.GetMetadataAddress() != "" && s.prober.Probe(ctx, n) == nil {
 		return fmt.Errorf("%w: the server of node %q runs at %s: stop it first, or give the new server another name",
 			block.ErrInUse, name, n.GetMetadataAddress())
-	}
-	for _, other := range v.Nodes() {
-		if other.GetName() != name && max(v.Level(), other.GetFeatureLevel()) < metadata.LevelReplacement {
-			return fmt.Errorf("%w: readmitting node %q needs feature level %d, but node %q has %d: upgrade the other servers first",
-				block.ErrPrecondition, name, metadata.LevelReplacement, other.GetName(), other.GetFeatureLevel())
-		}
 	}
 	// A server that sends no heartbeats may still be the one that completes the quorum.
 	if s.nodes.HeardRecently(name) || time.Since(s.consensus.LastAnswer(name)) < raftSilence {
@@ -93,7 +81,7 @@ func (s *Service) prepareJoin(ctx context.Context, in *metapb.RegisterNodeReques
 		if err := metadata.CheckDirectory(n, directory); err != nil {
 			return err
 		}
-		return s.readmit(ctx, v, n) // the first attempt may have ended before the expulsion
+		return s.readmit(ctx, n) // the first attempt may have ended before the expulsion
 	case !in.GetReadmit():
 		return nil
 	case n == nil:

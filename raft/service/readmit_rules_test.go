@@ -31,13 +31,13 @@ func TestReadmissionRules(t *testing.T) {
 	}{
 		{"the directory is the same", func() error { return s.readmitFor(ctx, "n3", "old") }, nil, false},
 		{"the server answers a probe", func() error { return s.readmitFor(ctx, "n3", "new") }, block.ErrInUse, false},
-		{"it has restarted meanwhile", func() error { servers[2].server.Stop(); return s.readmit(ctx, s.machine.View(), earlier) }, block.ErrUnavailable, false},
+		{"it has restarted meanwhile", func() error { servers[2].server.Stop(); return s.readmit(ctx, earlier) }, block.ErrUnavailable, false},
 		{"it is silent", func() error { return s.readmitFor(ctx, "n3", "new") }, nil, true},
 		{"the directory is retired", func() error { return s.readmitFor(ctx, "n3", "old") }, block.ErrInUse, true},
 		{"a repetition proposes nothing", func() error {
 			n := proto.CloneOf(s.machine.View().Node("n3"))
 			n.Process = "successor"
-			return s.readmit(ctx, s.machine.View(), n)
+			return s.readmit(ctx, n)
 		}, nil, true},
 	} {
 		if wantError(t, row.call(), row.err); query.AwaitsServer(s.machine.View().Node("n3")) != row.retired {
@@ -55,13 +55,13 @@ func TestReadmissionOfARaftMember(t *testing.T) {
 	var err error
 	testkit.Eventually(t, time.Minute, "n2 answers only Raft", func() bool {
 		heard, answered := s.nodes.HeardRecently("n2"), n1.node.LastAnswer("n2")
-		err = s.mayRetire(t.Context(), s.machine.View(), n)
+		err = s.mayRetire(t.Context(), n)
 		return !heard && time.Since(answered) < raftSilence
 	})
 	wantError(t, err, block.ErrUnavailable, "silent for")
 
 	n.Name, n.Readmission = "n1", &metapb.Readmission{Stage: metapb.Readmission_AWAITS_SERVER}
-	if s.readmit(t.Context(), s.machine.View(), n) == nil {
+	if s.readmit(t.Context(), n) == nil {
 		t.Error("the readmission succeeds although Raft cannot expel the only voter")
 	}
 }

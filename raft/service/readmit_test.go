@@ -9,7 +9,6 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
-	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
@@ -70,26 +69,6 @@ func TestReadmission(t *testing.T) {
 	testkit.Check(t, register(registration("new", kept)))
 }
 
-// A machine that was lost before the upgrade never announces the new level.
-func TestReadmissionDuringAnUpgrade(t *testing.T) {
-	t.Parallel()
-	w := newWorld(t)
-	n1, n3 := &metapb.RegisterNodeRequest{Node: node("n1")}, registration("old", disk(3, gib))
-	for _, in := range []*metapb.RegisterNodeRequest{n1, n3} {
-		in.Node.FeatureLevel = metadata.LevelHealth
-		testkit.Must(w.RegisterNode(t.Context(), in))
-	}
-	w.clock.pass(time.Minute)
-	request := &metapb.ReadmitNodeRequest{Name: "n3"}
-	wantRefusal(t, errorOf(w.ReadmitNode(t.Context(), request)), block.ErrPrecondition, `node "n1" has 10`)
-	wantRefusal(t, w.maintain("", time.Hour), block.ErrPrecondition, "upgrade all servers")
-	w.register("n1")
-	testkit.Must(w.ReadmitNode(t.Context(), request))
-	n3.Node.Directory = "new"
-	wantRefusal(t, errorOf(w.RegisterNode(t.Context(), n3)), block.ErrFormat, "newer binary")
-	testkit.Must(w.RegisterNode(t.Context(), registration("new")))
-}
-
 func TestReadmittedServerHasNoVote(t *testing.T) {
 	t.Parallel()
 	n1, n2, n3, end := threeVoters(t)
@@ -121,9 +100,6 @@ func TestRemovedNameEnrolls(t *testing.T) {
 	joinAndLeave(pod)
 	external := byKubernetes("server:n2", "external", "")
 	w.refused(errorOf(w.service.Enroll(w.caller("server:n2"), external)), block.ErrPermission, "--undo")
-	if s := w.view().AtLevel10().Security(); len(s.Removed) != 0 || len(s.Revoked) != 1 {
-		t.Errorf("at level 10, removed %v and revoked %v", s.Removed, s.Revoked)
-	}
 	joinAndLeave(pod)
 	testkit.Must(w.service.RevokeCredential(w.admin, &metapb.RevokeCredentialRequest{Identity: pod.Identity}))
 	w.refused(w.enroll(pod), block.ErrPermission, "--undo")

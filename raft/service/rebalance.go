@@ -31,7 +31,7 @@ func (s *Service) GetRebalance(ctx context.Context, _ *metapb.GetRebalanceReques
 		return nil, err
 	}
 	p, ok := s.mover.CurrentPlan(v)
-	if !ok && query.PlansMoves(v) {
+	if !ok {
 		return nil, fmt.Errorf("%w: the new leader is still planning: try again", block.ErrUnavailable)
 	}
 	out := s.summarise(v, p)

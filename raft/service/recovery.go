@@ -174,14 +174,6 @@ func (s *Service) ExportMetadata(in *metapb.ExportMetadataRequest, stream grpc.S
 	if v.Cluster() == nil {
 		return fmt.Errorf("%w: node %q has no metadata yet: ask another server", block.ErrUnavailable, header.Node)
 	}
-	switch level := in.GetFeatureLevel(); { // the CLI decodes a backup to verify it
-	case level < metadata.LevelHealth:
-		v = v.AtLevel9()
-	case level < metadata.LevelReplacement:
-		v = v.AtLevel10()
-	case level < metadata.LevelSpace:
-		v = v.AtLevel11()
-	}
 	return metadata.EncodeBackup(exportWriter{stream}, header, v)
 }
 

@@ -54,8 +54,8 @@ func (s *Service) mayRegister(ctx context.Context, v *metadata.View, n *metapb.N
 			return err
 		}
 	}
-	if old := v.Node(n.GetName()); (old == nil || query.AwaitsServer(old)) && n.GetFeatureLevel() < v.Level() {
-		return fmt.Errorf("%w: node %q has feature level %d, but the cluster is at %d: start a newer binary", block.ErrFormat, n.GetName(), n.GetFeatureLevel(), v.Level())
+	if err := checkLevel(v, n); err != nil {
+		return err
 	}
 	if voters, _ := s.consensus.Members(); v.Node(n.GetName()) == nil && n.GetName() != s.consensus.Name() && slices.Contains(voters, n.GetName()) {
 		return fmt.Errorf("%w: the removed server named %q is still a Raft voter: try again in a few seconds; if this lasts, start or remove the servers that are down", block.ErrUnavailable, n.GetName())
@@ -66,6 +66,20 @@ func (s *Service) mayRegister(ctx context.Context, v *metadata.View, n *metapb.N
 				"if that node's server has stopped, try again when it has been silent for %v",
 				block.ErrInUse, a, n.GetName(), other.GetName(), s.config.DownAfter)
 		}
+	}
+	return nil
+}
+
+// checkLevel refuses a binary that could not apply the log. A known node may return with the
+// previous release, which undoes an upgrade until the first command of a newer level.
+func checkLevel(v *metadata.View, n *metapb.Node) error {
+	needed := uint32(metadata.OldestLevel)
+	if old := v.Node(n.GetName()); old == nil || query.AwaitsServer(old) {
+		needed = v.Level()
+	}
+	if n.GetFeatureLevel() < needed {
+		return fmt.Errorf("%w: node %q has feature level %d, but the cluster is at %d: start a newer binary on it",
+			block.ErrFormat, n.GetName(), n.GetFeatureLevel(), v.Level())
 	}
 	return nil
 }
@@ -82,32 +96,20 @@ func (s *Service) keepsAddress(ctx context.Context, n *metapb.Node) bool {
 	return err == nil || !isNotFound(err) && s.nodes.HeardRecently(n.GetName())
 }
 
-// register commits a registration if it changes anything. If that raises the cluster's feature
-// level, it repeats with the fields that the new level allows.
+// register commits a registration if it changes anything.
 func (s *Service) register(ctx context.Context, in *metapb.RegisterNodeRequest) error {
-	for {
-		v, node := s.machine.View(), in.GetNode()
-		if old := v.Node(node.GetName()); in.GetJoining() && old != nil && old.GetDirectory() == node.GetDirectory() {
-			return nil // a repeated join would drop the node's disks
-		}
-		in.Disks = reportedDisks(v, node.GetName(), in)
-		if node != nil {
-			node = proto.CloneOf(node)
-			node.Up, node.SeenAt, node.Role, node.Cordoned = false, 0, metapb.Node_ROLE_UNSPECIFIED, false
-			if v.Level() < metadata.LevelServers {
-				node.Directory = ""
-			}
-		}
-		put := &metapb.PutNode{Node: node, Disks: in.GetDisks(), MovedDisks: s.movedDisks(v, node.GetName(), in.GetDisks())}
-		if !sameNode(v, put) {
-			if _, err := s.propose(ctx, &metapb.Command{Kind: &metapb.Command_PutNode{PutNode: put}}); err != nil {
-				return err
-			}
-		}
-		if s.machine.View().Level() <= v.Level() {
-			return nil
-		}
+	v, node := s.machine.View(), proto.CloneOf(in.GetNode())
+	if old := v.Node(node.GetName()); in.GetJoining() && old != nil && old.GetDirectory() == node.GetDirectory() {
+		return nil // a repeated join would drop the node's disks
 	}
+	in.Disks = reportedDisks(v, node.GetName(), in)
+	node.Up, node.SeenAt, node.Role, node.Cordoned = false, 0, metapb.Node_ROLE_UNSPECIFIED, false
+	put := &metapb.PutNode{Node: node, Disks: in.GetDisks(), MovedDisks: s.movedDisks(v, node.GetName(), in.GetDisks())}
+	if sameNode(v, put) {
+		return nil
+	}
+	_, err := s.propose(ctx, &metapb.Command{Kind: &metapb.Command_PutNode{PutNode: put}})
+	return err
 }
 
 // diskReport is a registration or a heartbeat.
@@ -118,27 +120,21 @@ type diskReport interface {
 	GetLocations() map[string]*metapb.DiskLocation
 }
 
-// reportedDisks returns the disks of a report, with their traits and file size limits once every
-// server can store those. A failed disk reports neither and keeps its last ones. Disks that the
-// node has yet to release are left out: removed ones, and failed ones that have moved to another
-// node.
+// reportedDisks returns the disks of a report, with their traits, locations and file size limits. A
+// failed disk reports none of them and keeps its last ones. Disks that the node has yet to release
+// are left out: removed ones, and failed ones that have moved to another node.
 func reportedDisks(v *metadata.View, node string, in diskReport) (disks []*metapb.Disk) {
-	storesTraits := v.Level() >= metadata.LevelPlanner
 	for _, d := range in.GetDisks() {
 		old := query.Disk(v, d.GetId())
 		if old.GetRemoved() || d.GetState() == metapb.Disk_FAILED && cmp.Or(old.GetNode(), node) != node {
 			continue
 		}
-		d.ReportedType, d.FileSystem, d.AssignedType, d.Removed, d.MaxFileSize = "", "", "", false, 0
+		d.AssignedType, d.Removed, d.Swapping = "", false, false
 		d.Errors, d.Corruption, d.Impairment = nil, nil, metapb.Disk_IMPAIRMENT_UNSPECIFIED
-		if d.Location, d.Swapping = nil, false; v.Level() >= metadata.LevelReplacement {
-			d.Location = cmp.Or(in.GetLocations()[d.GetId()], old.GetLocation())
-		}
-		if storesTraits {
-			t := cmp.Or(in.GetTraits()[d.GetId()], &metapb.DiskTraits{Type: old.GetReportedType(), FileSystem: old.GetFileSystem()})
-			d.ReportedType, d.FileSystem = t.GetType(), t.GetFileSystem()
-			d.MaxFileSize = cmp.Or(in.GetMaxFileSizes()[d.GetId()], old.GetMaxFileSize())
-		}
+		t := cmp.Or(in.GetTraits()[d.GetId()], &metapb.DiskTraits{Type: old.GetReportedType(), FileSystem: old.GetFileSystem()})
+		d.ReportedType, d.FileSystem = t.GetType(), t.GetFileSystem()
+		d.Location = cmp.Or(in.GetLocations()[d.GetId()], old.GetLocation())
+		d.MaxFileSize = cmp.Or(in.GetMaxFileSizes()[d.GetId()], old.GetMaxFileSize())
 		disks = append(disks, d)
 	}
 	return disks
@@ -158,7 +154,7 @@ func (s *Service) movedDisks(v *metadata.View, node string, disks []*metapb.Disk
 // sameNode reports whether a registration contains no significant change.
 func sameNode(v *metadata.View, put *metapb.PutNode) bool {
 	node := put.GetNode()
-	if node == nil || v.Node(node.GetName()).GetReadmission().GetStage() != metapb.Readmission_STAGE_UNSPECIFIED {
+	if v.Node(node.GetName()).GetReadmission().GetStage() != metapb.Readmission_STAGE_UNSPECIFIED {
 		return false
 	}
 	old, node := v.Node(node.GetName()), proto.CloneOf(node)

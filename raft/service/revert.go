@@ -93,7 +93,7 @@ func (s *Service) admitRevert(ctx context.Context, v *metadata.View, id block.Vo
 		return false, fmt.Errorf("%w: snapshot %q cannot be opened (%v): bring back a disk with another replica of it, or restore a backup to a new volume",
 			block.ErrPrecondition, name, state.Unopened)
 	case (recorded || state.Lost) && !rollback:
-		return true, damageRefusal(v, snapshot, recorded)
+		return true, damageRefusal(snapshot, recorded)
 	case !rollback:
 		return false, s.reserveRevert(ctx, snapshot)
 	}
@@ -110,7 +110,7 @@ func (s *Service) reserveRevert(ctx context.Context, snapshot *metapb.Volume) er
 		return metapb.WithDetail(err, detail.Checking, snapshot.GetId())
 	}
 	need, kept := space.RevertNeed(v, &s.nodes.Usage, snapshot, later), len(later)
-	if !need.None() && v.Level() >= metadata.LevelSpace && s.space.Current(v).Admit(vol, need, space.Bounded) != nil {
+	if !need.None() && s.space.Current(v).Admit(vol, need, space.Bounded) != nil {
 		for kept > 0 && v.Reclaimable(query.ID(later[kept-1].GetId())) { // these yield, and so need no copies
 			kept--
 		}
@@ -119,7 +119,7 @@ func (s *Service) reserveRevert(ctx context.Context, snapshot *metapb.Volume) er
 	_, err := s.reserve(ctx, vol, need, space.Requested)
 	for ; err == nil && kept < len(later); kept++ {
 		reclaim := &metapb.UndoCommand_Reclaim{Reclaim: &metapb.Reclaim{VolumeId: later[kept].GetId()}}
-		_, err = s.proposeUndo(ctx, "a revert", &metapb.UndoCommand{Kind: reclaim})
+		_, err = s.proposeUndo(ctx, &metapb.UndoCommand{Kind: reclaim})
 	}
 	if errors.Is(err, block.ErrNoSpace) {
 		return fmt.Errorf("%w; a revert needs less once the snapshots after %q are deleted", err, snapshot.GetName())
@@ -145,13 +145,13 @@ func (s *Service) revertAwaitsReports(v *metadata.View, vol, snapshot *metapb.Vo
 	return s.space.Current(v).Admit(vol, most, space.Requested) != nil
 }
 
-func damageRefusal(v *metadata.View, snapshot *metapb.Volume, recorded bool) error {
+func damageRefusal(snapshot *metapb.Volume, recorded bool) error {
 	problem := "lost blocks on every reachable replica"
 	if recorded {
 		problem = "lost or conflicting blocks on record"
 	}
 	remedy := fmt.Sprintf("`gabion volume create NAME --from %s` restores what is left to a new volume", snapshot.GetId())
-	if v.Checksums(snapshot) {
+	if snapshot.GetPolicy().WantsChecksums() {
 		remedy = fmt.Sprintf("`gabion volume scrub %s` repairs what it can and lists the rest, and %s", snapshot.GetId(), remedy)
 	}
 	return fmt.Errorf("%w: snapshot %q has %s: %s", block.ErrPrecondition, snapshot.GetName(), problem, remedy)

@@ -24,7 +24,7 @@ func lostAt(at int64) replicaCheck {
 	return func(off int64) (bool, error) { return off <= at && at < off+block.MaxDiff, nil }
 }
 
-// DiffImages always reports dirty regions, as an older server may. They are no damage.
+// DiffImages always reports dirty regions. They are no damage.
 func (p *mate) DiffImages(_ context.Context, in *metapb.DiffImagesRequest) (_ *metapb.DiffImagesResponse, err error) {
 	r := &metapb.DiffImagesResponse{Ranges: []*metapb.ChangedRange{{Offset: in.Offset, Length: in.Length, Assumed: true}}}
 	if check := p.check.Load(); check != nil && in.FindLost {

@@ -85,7 +85,7 @@ func TestRevertOfASuspendedOverwriteNeedsItsSnapshot(t *testing.T) {
 	w, d, _, v := mates(t, 3)
 	p := w.serve(v, "n2", d...)
 	overwrite := &metapb.OverwriteVolumeRequest{VolumeId: v, SnapshotId: proc, Load: &metapb.Load{Origin: "backup"}}
-	_, err := w.service.proposeUndo(t.Context(), "a restore", &metapb.UndoCommand{Kind: &metapb.UndoCommand_Overwrite{Overwrite: overwrite}})
+	_, err := w.service.proposeUndo(t.Context(), &metapb.UndoCommand{Kind: &metapb.UndoCommand_Overwrite{Overwrite: overwrite}})
 	wantError(t, err, nil)
 	cut := p.asked()
 	p.take(cut)

@@ -8,7 +8,6 @@ import (
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/internal/leader"
 	"github.com/gabion-storage/gabion/raft/internal/query"
-	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
@@ -42,7 +41,7 @@ func (s *Service) keepTime(ctx context.Context, expiring bool) error {
 		needed = true
 		break
 	}
-	if !needed || !clock.TickDue(s.config.Clock()) || v.Level() < metadata.LevelSpace {
+	if !needed || !clock.TickDue(s.config.Clock()) {
 		return nil
 	}
 	tick := &metapb.ScheduleCommand{Step: &metapb.ScheduleCommand_Tick_{Tick: &metapb.ScheduleCommand_Tick{}}}
@@ -100,8 +99,5 @@ func (s *Service) ScrubVolume(ctx context.Context, in *metapb.ScrubVolumeRequest
 
 // ReportScrub implements the API.
 func (s *Service) ReportScrub(ctx context.Context, in *metapb.ReportScrubRequest) (*metapb.ReportScrubResponse, error) {
-	if in.GetScrub() != nil && s.machine.View().Level() < metadata.LevelReplacement {
-		in.Scrub.Proven = 0
-	}
 	return &metapb.ReportScrubResponse{}, s.readAndPropose(ctx, &metapb.Command{Kind: &metapb.Command_ReportScrub{ReportScrub: in}})
 }

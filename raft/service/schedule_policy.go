@@ -9,7 +9,6 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/gabion-storage/gabion/internal/block"
-	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
@@ -18,14 +17,11 @@ func (s *Service) SetBackupPolicy(ctx context.Context, in *metapb.SetBackupPolic
 	if err := s.checkSchedules(in.GetChanges()); err != nil {
 		return nil, err
 	}
-	level, what := uint32(metadata.LevelReplacement), "a backup policy"
-	if in.SkipTemporary != nil || in.ExpirePurged != nil {
-		level, what = metadata.LevelSpace, "a backup policy's setting for temporary claims or purged volumes"
-	}
-	if _, err := s.upgradedCluster(ctx, level, what); err != nil {
+	if _, err := s.cluster(ctx); err != nil {
 		return nil, err
 	}
-	if err := s.checkUndeclared(in.GetNamespace()); err != nil && (proto.Size(in.GetChanges()) > 0 || level == metadata.LevelSpace) {
+	changes := proto.Size(in.GetChanges()) > 0 || in.SkipTemporary != nil || in.ExpirePurged != nil
+	if err := s.checkUndeclared(in.GetNamespace()); err != nil && changes {
 		return nil, err
 	}
 	r, err := s.propose(ctx, &metapb.Command{Kind: &metapb.Command_SetBackupPolicy{SetBackupPolicy: in}})
@@ -37,7 +33,7 @@ func (s *Service) SetBackupPolicy(ctx context.Context, in *metapb.SetBackupPolic
 
 // DeleteBackupPolicy implements the API. Deleting a policy that does not exist succeeds.
 func (s *Service) DeleteBackupPolicy(ctx context.Context, in *metapb.DeleteBackupPolicyRequest) (*metapb.DeleteBackupPolicyResponse, error) {
-	if _, err := s.upgradedCluster(ctx, metadata.LevelReplacement, "a backup policy"); err != nil {
+	if _, err := s.cluster(ctx); err != nil {
 		return nil, err
 	}
 	if err := s.checkUndeclared(in.GetNamespace()); err != nil {
@@ -69,14 +65,10 @@ func (s *Service) checkUndeclared(namespace string) error {
 // setDeclaredPolicies creates or corrects the policies of this server's file. It deletes none,
 // because a server may lack the file, or have an older one.
 func (s *Service) setDeclaredPolicies(ctx context.Context) (failed error) {
-	v := s.machine.View()
-	if v.Cluster() == nil || v.Level() < metadata.LevelReplacement {
+	if s.machine.View().Cluster() == nil {
 		return nil
 	}
 	for _, in := range s.config.BackupPolicies() {
-		if v.Level() < metadata.LevelSpace { // until then it backs up more, and deletes less
-			in = &metapb.SetBackupPolicyRequest{Namespace: in.GetNamespace(), Changes: in.GetChanges()}
-		}
 		_, err := s.propose(ctx, &metapb.Command{Kind: &metapb.Command_SetBackupPolicy{SetBackupPolicy: in}}) // writes no entry without a change
 		failed = errors.Join(failed, err)
 	}

@@ -7,7 +7,6 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
-	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
@@ -29,20 +28,10 @@ func TestBackupPolicyRequests(t *testing.T) {
 	if first, again := testkit.Must(w.SetBackupPolicy(t.Context(), set)), testkit.Must(w.SetBackupPolicy(t.Context(), set)); !proto.Equal(first, again) {
 		t.Errorf("repeating the call changes {%v} to {%v}", first, again)
 	}
-	for v, has := range map[*metadata.View]bool{w.service.machine.View().AtLevel10(): false, w.service.machine.View(): true} {
-		if db := v.VolumeByName("db"); db.GetPolicy().SetsSchedules() != has || (db.GetSchedules().GetBackup().GetAdoptedBy() != 0) != has {
-			t.Errorf("want fields of level 11: %t, got %v", has, db)
-		}
+	if db := w.volume("db").Volume; !db.GetPolicy().SetsSchedules() || db.GetSchedules().GetBackup().GetAdoptedBy() == 0 {
+		t.Errorf("the volume has lost its setting, or was not adopted: %v", db)
 	}
 	for range 2 {
 		testkit.Must(w.DeleteBackupPolicy(t.Context(), &metapb.DeleteBackupPolicyRequest{}))
 	}
-}
-
-func TestBackupPoliciesNeedTheFeatureLevel(t *testing.T) {
-	t.Parallel()
-	w := cloneWorld(t, metadata.LevelHealth)
-	wantError(t, second(w.SetBackupPolicy(t.Context(), &metapb.SetBackupPolicyRequest{})), block.ErrPrecondition, "upgrade all servers")
-	tier := &metapb.SetVolumePolicyRequest{Volume: byName("db"), Changes: &metapb.Policy{BackupKeepDaily: proto.Uint32(0)}}
-	wantError(t, second(w.service.SetVolumePolicy(t.Context(), tier)), block.ErrUnavailable, "tiers of retention")
 }

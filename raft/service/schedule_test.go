@@ -8,7 +8,6 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
-	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
@@ -40,14 +39,6 @@ func TestSchedulesInPolicies(t *testing.T) {
 	if p := testkit.Must(set("db", &metapb.Policy{SnapshotSchedule: metapb.NoSchedule})).GetPolicy(); p.GetSnapshotSchedule() != "" || p.GetBackupSchedule() != "@daily" {
 		t.Errorf("after turning one schedule off, the policy is %v", p)
 	}
-}
-
-func TestSchedulesNeedTheFeatureLevel(t *testing.T) {
-	t.Parallel()
-	w := cloneWorld(t, metadata.LevelBackups-1)
-	// A client would retry until the servers are upgraded.
-	_, err := w.service.CreateVolume(t.Context(), &metapb.CreateVolumeRequest{Name: "x", Size: gib, Policy: &metapb.Policy{BackupSchedule: "1h"}})
-	wantError(t, err, block.ErrUnavailable, "(schedules)")
 }
 
 // No job reports anything here: a deadline passes even if the leader's runner is stuck.

@@ -140,19 +140,14 @@ func TestScrubVolume(t *testing.T) {
 	wantError(t, err, block.ErrStale)
 }
 
-func TestProvenRepairsAreStoredFromLevel11(t *testing.T) {
+func TestProvenRepairsAreStored(t *testing.T) {
 	t.Parallel()
-	for level, want := range map[uint32]int64{metadata.LevelHealth: 0, metadata.LevelReplacement: 1} {
-		g := &guarded{world: cloneWorld(t, level)}
-		p := g.filled("a", disk(1, 100*gib))
-		g.mustScrub("a", false)
-		p.report(&metapb.Scrub{Repaired: 2, Proven: 1}, true)
-		id := testkit.Must(metapb.ParseVolumeID("volume", p.fence.VolumeId))
-		v := g.service.machine.View()
-		older, stored := v.AtLevel10().Volume(id).Integrity.Last, v.Volume(id).Integrity.Last
-		if older.Proven != 0 || stored.Proven != want || stored.Repaired != 2 {
-			t.Errorf("level %d stores {%v}, and gives an older reader {%v}", level, stored, older)
-		}
+	g := &guarded{world: cloneWorld(t)}
+	p := g.filled("a", disk(1, 100*gib))
+	g.mustScrub("a", false)
+	p.report(&metapb.Scrub{Repaired: 2, Proven: 1}, true)
+	if stored := g.volume("a").Volume.Integrity.Last; stored.Proven != 1 || stored.Repaired != 2 {
+		t.Errorf("stored {%v}", stored)
 	}
 }
 

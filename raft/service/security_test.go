@@ -40,11 +40,6 @@ func TestSwitchToTLS(t *testing.T) {
 	enable, require := &metapb.ConfigureTLSRequest{Mode: metapb.TLSMode_TLS_OPTIONAL.Enum()}, &metapb.ConfigureTLSRequest{Mode: metapb.TLSMode_TLS_REQUIRED.Enum()}
 	w.refused(w.configure(require), block.ErrPrecondition, "gabion tls enable")
 	w.ok(w.join(n2.node))
-	n2.node.FeatureLevel = metadata.LevelSecurity - 1
-	w.ok(w.join(n2.node))
-	w.refused(w.configure(enable), block.ErrPrecondition, "upgrade")
-	n2.node.FeatureLevel = metadata.Level
-	w.ok(w.join(n2.node))
 	w.after(time.Minute)
 	w.refused(w.configure(enable), block.ErrUnavailable, `"n2" (it is down)`)
 

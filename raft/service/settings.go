@@ -24,7 +24,7 @@ func (s *Service) SetMaintenance(ctx context.Context, in *metapb.SetMaintenanceR
 		return nil, fmt.Errorf("%w: a maintenance lasts up to %s, not %s: start it again to extend it",
 			block.ErrInvalid, units.FormatDuration(maxMaintenance), units.FormatDuration(period))
 	}
-	v, err := s.upgradedCluster(ctx, metadata.LevelReplacement, "maintenance")
+	v, err := s.cluster(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -44,7 +44,7 @@ func (s *Service) SetMaintenance(ctx context.Context, in *metapb.SetMaintenanceR
 // updateDefaultReplicas stores the --default-replicas of a heartbeat, if all servers are up and
 // none has another value.
 func (s *Service) updateDefaultReplicas(ctx context.Context, v *metadata.View, replicas uint32) error {
-	if replicas == 0 || replicas == v.Cluster().GetDefaultReplicas() || v.Level() < metadata.LevelReplacement || s.nodes.AgreedReplicas(v) != replicas {
+	if replicas == 0 || replicas == v.Cluster().GetDefaultReplicas() || s.nodes.AgreedReplicas(v) != replicas {
 		return nil
 	}
 	c := &metapb.SetDefaultReplicas{Replicas: replicas}

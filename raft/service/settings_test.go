@@ -104,7 +104,7 @@ func TestOverruledFlagsAreReported(t *testing.T) {
 		w.reportSettings("n2", s)
 		tells(t, w.wantCauses("SettingIgnored 0/0")[0], 0, "node n2", "Its "+flag+" has no effect")
 	}
-	w.reportSettings("n2", nil) // an older server
+	w.reportSettings("n2", nil)
 	w.wantCauses()
 }
 

@@ -58,7 +58,7 @@ func (s *Service) GetStatus(ctx context.Context, _ *metapb.GetStatusRequest) (*m
 		out.Space = s.space.Recent(v).Total().Shown()
 	}
 	snapshots, trust := int64(v.Snapshots()), s.security.NewestTrust(v)
-	out.ClusterId, out.ExtentSize, out.FeatureLevel = s.consensus.Cluster().String(), v.Cluster().GetExtentSize(), v.CommonLevel()
+	out.ClusterId, out.ExtentSize, out.FeatureLevel = s.consensus.Cluster().String(), v.Cluster().GetExtentSize(), v.Level()
 	out.DefaultReplicas = v.Cluster().GetDefaultReplicas()
 	out.Leader, _ = s.consensus.Leader()
 	out.Term, out.AppliedIndex, out.Voters = s.consensus.Term(), v.Index(), voters
@@ -177,7 +177,7 @@ func takeCensus(health *diagnosis.Health, lull *leader.Lull) Census {
 		}
 		// No alert may fire for a reclaimable snapshot, because the status would not explain it.
 		id := query.ID(vol.GetId())
-		if state := health.Of(id).GetState(); state == metapb.VolumeHealth_HEALTHY || !query.Yields(health.View, id) {
+		if state := health.Of(id).GetState(); state == metapb.VolumeHealth_HEALTHY || !health.View.Reclaimable(id) {
 			counts[state]++
 		}
 		if vol.GetSource().GetPending() || vol.GetRevert().GetPending() { // it may get stuck
@@ -202,20 +202,14 @@ func (s *Service) GetCapacity(ctx context.Context, in *metapb.GetCapacityRequest
 	}
 	if in.GetPolicy() != nil {
 		p := in.GetPolicy().WithDefaults(v.Cluster())
-		if err := metadata.ValidatePolicy(p); err != nil {
+		if err := p.Validate(); err != nil {
 			return nil, err
-		}
-		if query.CheckReplicas(v, p) != nil {
-			return &metapb.GetCapacityResponse{}, nil
 		}
 		return capacity(v, s.limitToFreeSpace(v, capacityOf(v, p, in.GetRack()), p, in.GetRack())), nil
 	}
 	replicas := cmp.Or(in.GetReplicas(), v.Cluster().GetDefaultReplicas())
 	if replicas > placement.MaxReplicas {
 		return nil, fmt.Errorf("%w: replicas is %d; it must be 1 to %d, or 0 for the cluster's default", block.ErrInvalid, replicas, placement.MaxReplicas)
-	}
-	if query.CheckReplicas(v, &metapb.Policy{Replicas: replicas}) != nil {
-		return &metapb.GetCapacityResponse{}, nil
 	}
 	return capacity(v, v.Capacity(in.GetRack(), int(replicas))), nil
 }

@@ -67,9 +67,6 @@ func (s *Service) newSwap(ctx context.Context, in *metapb.SwapDiskRequest) (*swa
 	old, stage := query.Disk(v, in.GetDisk()), in.GetPrevious().GetStage()
 	w := &swap{s, in, old, v.Node(old.LastNode())}
 	switch {
-	case v.Level() < metadata.LevelReplacement:
-		return nil, fmt.Errorf("%w: swapping a disk needs feature level %d, but the cluster is at %d: upgrade all servers first",
-			block.ErrUnsupported, metadata.LevelReplacement, v.Level())
 	case in.GetPath() != "" && (!filepath.IsAbs(in.GetPath()) || in.GetPath() != filepath.Clean(in.GetPath())):
 		return nil, fmt.Errorf("%w: %.80q is not a clean, absolute path", block.ErrInvalid, in.GetPath())
 	case old == nil:

@@ -27,7 +27,7 @@ func TestTimeoutNamesCause(t *testing.T) {
 	d[1].State, d[1].Available = metapb.Disk_FULL, 0
 	w.beat(d[1])
 	blames(`n2:/disk2 (d0020000) is full`)
-	testkit.Must(w.ReportDisks(t.Context(), &metapb.ReportDisksRequest{Node: "n1", Conditions: []*metapb.Condition{{Object: "volume v", Problem: "A disk hangs."}}}))
+	w.complain("n1", &metapb.Condition{Object: "volume v", Problem: "A disk hangs."})
 	blames("A disk hangs.")
 	d[1].State = metapb.Disk_FAILED
 	w.beat(d[1])

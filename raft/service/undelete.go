@@ -11,10 +11,7 @@ import (
 
 // deleteRetention returns how long a volume that is deleted now can be undeleted.
 func (s *Service) deleteRetention(v *metadata.View) time.Duration {
-	switch flag := s.config.DeleteRetention; {
-	case v.Level() < metadata.LevelReplacement:
-		return 0
-	case flag != nil:
+	if flag := s.config.DeleteRetention; flag != nil {
 		return *flag
 	}
 	return time.Duration(v.Cluster().GetDeleteRetention())
@@ -34,8 +31,8 @@ func (s *Service) purgeTime(v *metadata.View, vol *metapb.Volume) int64 {
 }
 
 // proposeUndo serves a call that consists of an UndoCommand. The volume is nil after a purge.
-func (s *Service) proposeUndo(ctx context.Context, operation string, c *metapb.UndoCommand) (*metapb.Volume, error) {
-	if _, err := s.upgradedCluster(ctx, metadata.LevelReplacement, operation); err != nil {
+func (s *Service) proposeUndo(ctx context.Context, c *metapb.UndoCommand) (*metapb.Volume, error) {
+	if _, err := s.cluster(ctx); err != nil {
 		return nil, err
 	}
 	r, err := s.propose(ctx, &metapb.Command{Kind: &metapb.Command_Undo{Undo: c}})
@@ -48,11 +45,16 @@ func (s *Service) UndeleteVolume(ctx context.Context, in *metapb.UndeleteVolumeR
 	if err := checkNewName(s.machine.View(), in.GetName()); err != nil {
 		return nil, err
 	}
-	return s.proposeUndo(ctx, "an undelete", &metapb.UndoCommand{Kind: &metapb.UndoCommand_Undelete{Undelete: in}})
+	return s.proposeUndo(ctx, &metapb.UndoCommand{Kind: &metapb.UndoCommand_Undelete{Undelete: in}})
 }
 
 // PurgeVolume implements the API.
 func (s *Service) PurgeVolume(ctx context.Context, in *metapb.PurgeVolumeRequest) (*metapb.DeleteVolumeResponse, error) {
-	_, err := s.proposeUndo(ctx, "a purge", &metapb.UndoCommand{Kind: &metapb.UndoCommand_Purge{Purge: in}})
+	_, err := s.proposeUndo(ctx, &metapb.UndoCommand{Kind: &metapb.UndoCommand_Purge{Purge: in}})
 	return &metapb.DeleteVolumeResponse{}, err
+}
+
+// ReleaseSnapshot implements the API.
+func (s *Service) ReleaseSnapshot(ctx context.Context, in *metapb.ReleaseSnapshotRequest) (*metapb.Volume, error) {
+	return s.proposeUndo(ctx, &metapb.UndoCommand{Kind: &metapb.UndoCommand_Release{Release: in}})
 }

@@ -4,22 +4,17 @@ import (
 	"fmt"
 	"testing"
 
-	"google.golang.org/protobuf/proto"
-
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
-	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
-// cloneWorld has three nodes at a feature level, in racks r1 to r3, and three replicas by default.
+// cloneWorld has three nodes in racks r1 to r3, and three replicas by default.
 // Volume db has one replica, is confined to rack r2 and has a block size of 512.
-func cloneWorld(t *testing.T, level uint32) *world {
+func cloneWorld(t *testing.T) *world {
 	w := newWorld(t, func(c *Config) { c.DefaultReplicas = 3 })
 	for i := 1; i <= 3; i++ {
-		n := node(fmt.Sprint("n", i))
-		n.Rack, n.FeatureLevel = fmt.Sprint("r", i), level
-		testkit.Must(w.RegisterNode(t.Context(), &metapb.RegisterNodeRequest{Node: n, Disks: []*metapb.Disk{disk(i, 100*gib)}}))
+		w.registerIn(fmt.Sprint("r", i), fmt.Sprint("n", i), disk(i, 100*gib))
 	}
 	p := sameRack(1)
 	p.BlockSize = 512
@@ -33,7 +28,7 @@ func cloneOfDB(name string, asNew bool, p *metapb.Policy, racks ...string) *meta
 
 func TestClonePolicy(t *testing.T) {
 	t.Parallel()
-	w := cloneWorld(t, metadata.Level)
+	w := cloneWorld(t)
 	cases := map[*metapb.CutVolumeRequest]string{
 		cloneOfDB("inherited", false, nil):                         "1 rack write-through in r2",
 		cloneOfDB("source's rack allowed", false, nil, "r1", "r2"): "1 rack write-through in r2",
@@ -60,28 +55,9 @@ func TestClonePolicy(t *testing.T) {
 	createAll("without the source")
 }
 
-// Clones inherit until the last server is upgraded, and a retry after that finds the same clone.
-func TestClonePolicyDuringUpgrade(t *testing.T) {
-	t.Parallel()
-	w := cloneWorld(t, metadata.LevelCuts)
-	before := testkit.Must(w.CutVolume(t.Context(), cloneOfDB("restored", true, nil)))
-	if !proto.Equal(before.Wanted(), w.volume("db").Volume.Policy) || before.Family != "" {
-		t.Errorf("the clone is %v", before)
-	}
-	wantError(t, second(w.CutVolume(t.Context(), cloneOfDB("x", true, &metapb.Policy{Replicas: 3}))), block.ErrInvalid, "replicas 1 instead of 3")
-	wantError(t, second(w.CutVolume(t.Context(), cloneOfDB("x", true, nil, "r1"))), block.ErrNoSpace, `rack "r2"`)
-	wantError(t, second(w.service.CreateVolume(t.Context(), &metapb.CreateVolumeRequest{Name: "x", Size: gib, Policy: &metapb.Policy{DiskType: "ssd"}})), block.ErrUnavailable, "upgrade")
-	for i := 1; i <= 3; i++ {
-		w.registerIn(fmt.Sprint("r", i), fmt.Sprint("n", i), disk(i, 100*gib))
-	}
-	if after, err := w.CutVolume(t.Context(), cloneOfDB("restored", true, nil)); !proto.Equal(after, before) {
-		t.Errorf("the retry returned %v, %v", after, err)
-	}
-}
-
 func TestSnapshotRacesWithPolicyChange(t *testing.T) {
 	t.Parallel()
-	w := cloneWorld(t, metadata.Level)
+	w := cloneWorld(t)
 	w.create("v", gib)
 	early, stale := testkit.Must(w.CutVolume(t.Context(), snapshotOf("v", "early"))), w.service.machine.View()
 	v := testkit.Must(w.SetVolumePolicy(t.Context(), &metapb.SetVolumePolicyRequest{Volume: byName("v"), Changes: &metapb.Policy{Replicas: 1}}))

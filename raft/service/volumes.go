@@ -30,11 +30,7 @@ func (s *Service) CreateVolume(ctx context.Context, in *metapb.CreateVolumeReque
 	}
 	c := &metapb.CreateVolume{
 		Id: block.NewUUID().String(), Name: in.GetName(), Size: in.GetSize(), Policy: requestedPolicy(v, in),
-		Claim: claimOf(v, in), Load: in.GetLoad(),
-	}
-	// If the name exists, the state machine compares the volume with the request instead.
-	if err := query.CheckReplicas(v, c.Policy); err != nil && v.VolumeByName(c.Name) == nil {
-		return nil, fmt.Errorf("volume %q: %w", c.Name, err)
+		Claim: in.GetClaim(), Load: in.GetLoad(),
 	}
 	if err := cmp.Or(checkNewName(v, c.Name), s.checkSchedules(in.GetPolicy())); err != nil {
 		return nil, err
@@ -66,15 +62,6 @@ func (s *Service) CreateVolume(ctx context.Context, in *metapb.CreateVolumeReque
 	}
 }
 
-// claimOf returns the claim to record. It is only informational, so provisioning goes on without it
-// while some servers are too old to store it.
-func claimOf(v *metadata.View, in *metapb.CreateVolumeRequest) *metapb.Claim {
-	if v.Level() < metadata.LevelClaims {
-		return nil
-	}
-	return in.GetClaim()
-}
-
 // maxRacks limits the racks in one request.
 const maxRacks = 1024
 
@@ -98,7 +85,7 @@ func racksOf(racks []string) ([]string, error) {
 // rackFor chooses the rack of a new volume, or "" for none. It leaves other errors in the command
 // for the state machine to report.
 func (s *Service) rackFor(v *metadata.View, c *metapb.CreateVolume, requested []string) (string, error) {
-	if metadata.ValidatePolicy(c.GetPolicy()) != nil || block.ValidateSize(c.GetSize()) != nil {
+	if c.GetPolicy().Validate() != nil || block.ValidateSize(c.GetSize()) != nil {
 		return "", nil
 	}
 	oneRack := c.GetPolicy().GetAccess() == metapb.Policy_SAME_RACK
@@ -108,10 +95,6 @@ func (s *Service) rackFor(v *metadata.View, c *metapb.CreateVolume, requested []
 		return requested[0], nil // the state machine refuses this and names both racks
 	case old != nil:
 		return old.GetRack(), nil
-	case v.Level() < 2 && len(requested) > 0 && oneRack:
-		return requested[0], nil // refused until all servers support racks
-	case v.Level() < 2, v.Level() < metadata.LevelPlanner && c.GetPolicy().GetDiskType() != "":
-		return "", nil
 	}
 	if len(requested) > 0 && !slices.ContainsFunc(requested, v.KnowsRack) {
 		return "", &unknownRackError{requested: requested, known: knownRacks(v)}
@@ -187,7 +170,7 @@ func (s *Service) GetVolume(ctx context.Context, in *metapb.GetVolumeRequest) (*
 		return nil, err
 	}
 	out := &metapb.GetVolumeResponse{Volume: vol, Grant: v.Grant(id), BornExtents: v.BornExtents(id), Members: v.Copies(id), Move: v.Move(id)}
-	out.Attachments, out.Checksums = shown(v.Users(id)), v.Checksums(vol)
+	out.Attachments, out.Checksums = shown(v.Users(id)), vol.GetPolicy().WantsChecksums()
 	out.Conditions, out.Preallocation = s.volumeConditions(v, id), s.preallocationOf(v, vol)
 	runs := map[string]int64{}
 	for run := range v.Runs(id) {
@@ -366,8 +349,7 @@ func (s *Service) DeleteVolume(ctx context.Context, in *metapb.DeleteVolumeReque
 	if vol := v.Volume(id); in.GetUnlessNeeded() && vol.GetReleased() && v.ServesResync(id) {
 		return nil, fmt.Errorf("%w: snapshot %q spares an absent disk a full resync of the newer ones", block.ErrInUse, vol.GetName())
 	}
-	c := &metapb.DeleteVolume{Id: id.String(), WithGroup: in.GetWithGroup()}
-	c.DissolveGroup = in.GetDissolveGroup() && v.Level() >= metadata.LevelReplacement
+	c := &metapb.DeleteVolume{Id: id.String(), WithGroup: in.GetWithGroup(), DissolveGroup: in.GetDissolveGroup()}
 	c.PurgeAt = s.purgeTime(v, v.Volume(id))
 	if err := s.keepTime(ctx, c.PurgeAt != 0); err != nil { // the record must know the time of the deletion
 		return nil, err

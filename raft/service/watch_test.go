@@ -226,7 +226,7 @@ func TestStatus(t *testing.T) {
 	testkit.Check(t, err)
 	report := func(wrong ...*metapb.Condition) {
 		t.Helper()
-		if _, err := w.ReportDisks(t.Context(), &metapb.ReportDisksRequest{Node: "n1", Disks: []*metapb.Disk{d}, Conditions: wrong}); err != nil {
+		if _, err := w.ReportDisks(t.Context(), &metapb.ReportDisksRequest{Node: "n1", Disks: []*metapb.Disk{d}, Conditions: w.withVolumeIDs(wrong)}); err != nil {
 			t.Fatal(err)
 		}
 	}

@@ -62,9 +62,6 @@ func (m *Manager) enableCommand(ctx context.Context, v *metadata.View, in *metap
 		return nil, metadata.ErrTLSOff
 	case m.Authority == nil:
 		return nil, errNoAuthority
-	case v.CommonLevel() < metadata.LevelSecurity:
-		return nil, fmt.Errorf("%w: TLS needs feature level %d, but the cluster is at %d: upgrade all servers first",
-			block.ErrPrecondition, metadata.LevelSecurity, v.CommonLevel())
 	}
 	servers := m.survey(ctx, v.Nodes(), 0)
 	if err := checkAnswered(servers); err != nil {

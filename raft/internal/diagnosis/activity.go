@@ -12,7 +12,6 @@ import (
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/text"
 	"github.com/gabion-storage/gabion/raft/internal/query"
-	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/raft/placement"
 )
@@ -57,7 +56,7 @@ func (d *diagnoser) describeActivity() {
 // backupAdvice returns a sentence, with a leading space, if a volume that has no replica because of
 // a cause has a scheduled backup.
 func (d *diagnoser) backupAdvice(c *cause) string {
-	if c.kind == diskFull || d.View.Level() < metadata.LevelSpace {
+	if c.kind == diskFull {
 		return ""
 	}
 	for _, vol := range c.blocked() {
@@ -131,7 +130,7 @@ func (d *diagnoser) deadNodeAdvice(c *cause, trials *int) string {
 	switch spare := *trials < 0 || query.CheckDrain(d.View, c.disks) == nil; {
 	case spare && !c.leaving && d.mayRebuild(c, trials):
 		return fmt.Sprintf(" If %s will not return, `gabion node drain %s` rebuilds them now.", subject, text.ShellWord(n.GetName()))
-	case !spare && !query.AwaitsServer(n) && d.View.Level() >= metadata.LevelReplacement:
+	case !spare && !query.AwaitsServer(n):
 		return fmt.Sprintf(" To reinstall or replace %s, run `gabion node readmit %s`.", machine, text.ShellWord(n.GetName()))
 	}
 	return ""
@@ -170,7 +169,7 @@ func (d *diagnoser) findsDisk(topology placement.Cell, vol *metapb.Volume, lost 
 	id := query.ID(vol.GetId())
 	for run := range d.View.Runs(id) {
 		if slices.ContainsFunc(run.GetDisks(), func(disk string) bool { return slices.Contains(lost, disk) }) {
-			_, err := query.ReplaceDisk(topology, d.View, id, run, 0)
+			_, err := query.ReplaceDisk(topology, d.View, id, run)
 			return err == nil
 		}
 	}

@@ -180,7 +180,7 @@ func (d *diagnoser) traceReplicas() {
 		return
 	}
 	for l := range d.View.Layouts() {
-		if query.Yields(d.View, l.ID) {
+		if d.View.Reclaimable(l.ID) {
 			continue
 		}
 		replicas, least := d.replicas(l)

@@ -189,7 +189,7 @@ func (in *Input) liveReports() (list []*metapb.Condition) {
 	live := true
 	for _, c := range in.Nodes.Conditions(in.View) {
 		if c.GetObject() != liveness.OmittedObject || c.GetSeverity() == metapb.Condition_ERROR {
-			live = !query.Yields(in.View, query.ID(c.GetVolumeId()))
+			live = !in.View.Reclaimable(query.ID(c.GetVolumeId()))
 		}
 		if live {
 			list = append(list, c)

@@ -57,10 +57,6 @@ func defaultReplicaConditions(v *metadata.View) (list []*metapb.Condition) {
 		}
 	}
 	switch want := int(v.Cluster().GetDefaultReplicas()); {
-	case len(serving) > 0 && query.CheckReplicas(v, &metapb.Policy{Replicas: uint32(want)}) != nil:
-		list = append(list, condition(metapb.Condition_WARNING, "cluster",
-			fmt.Sprintf("New volumes get %d replicas by default, but some servers run a release that supports only one.", want),
-			"Upgrade them, or create volumes with --replicas 1."))
 	case len(serving) == 0:
 		list = append(list, condition(metapb.Condition_ERROR, "cluster",
 			"No disk is registered, so no volume can be created.", "Start a server with --disk DIR, or run `gabion disk add NODE PATH`."))

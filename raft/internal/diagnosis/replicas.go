@@ -283,30 +283,13 @@ func removal(d *metapb.Disk) string {
 	return remedy
 }
 
-// moveObstacle is why a volume cannot be moved off a disk now, empty if it can. Without the planner
-// it tries the first run, which needs the most space, and the last, which needs the largest file.
+// moveObstacle is why a volume cannot be moved off a disk now, empty if it can.
 func (in *Input) moveObstacle(id block.VolumeID, disk string) string {
-	v := in.View
-	name := volumeName(v.Volume(id))
-	if in.Nodes.Blocked(v, id) {
+	if vol := in.View.Volume(id); in.Nodes.Blocked(in.View, id) {
 		return fmt.Sprintf("Volume %s cannot move: part of it has no reachable in-sync replica to copy from: %s.",
-			name, query.NoReplica(v.Volume(id)))
+			volumeName(vol), query.NoReplica(vol))
 	}
-	if query.PlansMoves(v) {
-		return in.plannedObstacle(id, disk)
-	}
-	for run := range v.Runs(id) {
-		if !slices.Contains(run.GetDisks(), disk) {
-			continue
-		}
-		for _, r := range []*metapb.Run{run, query.LastRunOn(v, id, disk)} {
-			if _, err := query.ReplaceDisk(in.Nodes.Topology(v), v, id, r, 0); err != nil {
-				return fmt.Sprintf("Volume %s cannot move: %s.", name, NameDisks(v, strings.TrimPrefix(err.Error(), block.ErrNoSpace.Error()+": ")))
-			}
-		}
-		break
-	}
-	return ""
+	return in.plannedObstacle(id, disk)
 }
 
 // moving reports a volume's draining and lost disks, and any obstacles. It leaves a replica that is

@@ -6,7 +6,6 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/text"
 	"github.com/gabion-storage/gabion/internal/units"
-	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
@@ -36,9 +35,6 @@ func (d *diagnoser) settingConditions() (list []*metapb.Condition) {
 		}
 		if own := s.GetDefaultReplicas(); own != 0 && own != replicas {
 			remedy := "The default changes when all servers are up, and those that have the flag agree: restart the others with the same value, or without the flag."
-			if d.View.Level() < metadata.LevelReplacement {
-				remedy = "The default can change when all servers are upgraded."
-			}
 			list = append(list, condition(metapb.Condition_WARNING, object,
 				fmt.Sprintf("Its --default-replicas %d has no effect: the cluster's default is %d.", own, replicas), remedy))
 		}

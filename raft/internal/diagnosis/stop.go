@@ -111,7 +111,7 @@ func (in *Input) deletedObstacle(node string, risk redundancy.Risk) string {
 func (in *Input) returnAdvice(s Stop, q Quorum) string {
 	s.Returns = true
 	departure := s.Node.GetDeparture()
-	if in.View.Level() < metadata.LevelSpace || departure.GetStage() > metapb.Departure_STOPPING || in.stopRisk(s, q) != "" {
+	if departure.GetStage() > metapb.Departure_STOPPING || in.stopRisk(s, q) != "" {
 		return ""
 	}
 	wait := " --wait"
@@ -143,7 +143,7 @@ func (in *Input) movesFrom(node string) (moving bool, progress string) {
 	}
 	moving = slices.ContainsFunc(slices.Concat(in.Plan.Active, in.Plan.Queued), func(w planner.Work) bool { return leaves(w.From, w.Reason) })
 	blocked := slices.IndexFunc(in.Plan.Blocked, func(p planner.Problem) bool {
-		return leaves(p.Disk, p.Reason) && !query.Yields(in.View, p.Volume)
+		return leaves(p.Disk, p.Reason) && !in.View.Reclaimable(p.Volume)
 	})
 	switch {
 	case moving && in.View.Rebalance().GetPaused():
@@ -152,8 +152,6 @@ func (in *Input) movesFrom(node string) (moving bool, progress string) {
 		return true, "; the data is moving to other nodes: see `gabion rebalance`"
 	case blocked >= 0:
 		return false, ". " + strings.TrimSuffix(in.Plan.Blocked[blocked].Remedy, ".")
-	case in.View.Level() < metadata.LevelReplacement:
-		return false, "; one-replica volumes move only when all older servers are upgraded or removed: see `gabion status`"
 	}
 	return false, ""
 }

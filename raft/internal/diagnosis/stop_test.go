@@ -2,7 +2,6 @@ package diagnosis
 
 import (
 	"slices"
-	"strings"
 	"testing"
 	"time"
 
@@ -15,17 +14,6 @@ import (
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
-
-func TestUnfinishedUpgradeExplainsWhyNothingMoves(t *testing.T) {
-	for level, want := range map[uint32]bool{metadata.LevelReplacement - 1: true, metadata.LevelReplacement: false} {
-		state := statetest.New(t, level)
-		state.AddNode("n1")
-		in := &Input{View: state.View(), Plan: &leader.Plan{}}
-		if moving, progress := in.movesFrom("n1"); moving || strings.Contains(progress, "older servers") != want {
-			t.Errorf("at level %d: moving %t, progress %q", level, moving, progress)
-		}
-	}
-}
 
 // stopCase is a check of node n0. Volume v0 has replicas on n0, n1 and n2, and the voters are n0, n3
 // and n4.
@@ -239,15 +227,13 @@ func TestStopObstacle(t *testing.T) {
 func TestStopObstacleOfASoleServer(t *testing.T) {
 	const vote = "the metadata quorum needs its vote; see `gabion status`"
 	for _, row := range []struct {
-		level   uint32
 		returns bool
 		want    string
 	}{
-		{metadata.LevelSpace, true, ""},
-		{metadata.LevelSpace, false, vote + ". If the node will return with its disks, run `gabion maintenance start n0 --wait`"},
-		{metadata.LevelReplacement, false, vote},
+		{true, ""},
+		{false, vote + ". If the node will return with its disks, run `gabion maintenance start n0 --wait`"},
 	} {
-		state := statetest.New(t, row.level)
+		state := statetest.New(t, metadata.Level)
 		state.AddNode("n0")
 		nodes := liveness.NewTracker("n0", time.Minute, time.Now)
 		nodes.BeginTerm(state.View(), 1)

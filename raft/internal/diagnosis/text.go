@@ -175,16 +175,15 @@ func NameDisksInEvent(v *metadata.View, e *metapb.Event) *metapb.Event {
 	return e
 }
 
-// NameDisksIn translates a condition, and copies it if that changes it. Its object keeps the id.
-func NameDisksIn(v *metadata.View, c *metapb.Condition) *metapb.Condition {
-	if problem, remedy := NameDisks(v, c.GetProblem()), NameDisks(v, c.GetRemedy()); problem != c.GetProblem() || remedy != c.GetRemedy() {
+// named translates a condition, and copies it if that changes it. Its object keeps the id.
+func (in *Input) named(c *metapb.Condition) *metapb.Condition {
+	problem, remedy := NameDisks(in.View, c.GetProblem()), NameDisks(in.View, c.GetRemedy())
+	if problem != c.GetProblem() || remedy != c.GetRemedy() {
 		c = proto.CloneOf(c)
 		c.Problem, c.Remedy = problem, remedy
 	}
 	return c
 }
-
-func (in *Input) named(c *metapb.Condition) *metapb.Condition { return NameDisksIn(in.View, c) }
 
 // quote translates another component's message, for the end of a sentence.
 func (in *Input) quote(message string) string {

@@ -146,7 +146,7 @@ func (d *diagnoser) unclaimedConditions() []*metapb.Condition {
 
 func (d *diagnoser) unclaimedCondition(vol *metapb.Volume) *metapb.Condition {
 	return volumeCondition(metapb.Condition_WARNING, vol, "It was undeleted or assigned, and the next claim called "+vol.GetClaim().Text()+" gets it.",
-		"Create the claim and start its pod, or "+remedy.EndWait(vol.GetId(), d.View.Level() >= metadata.LevelSpace)+".")
+		"Create the claim and start its pod, or "+remedy.EndWait(vol.GetId(), true)+".")
 }
 
 // overwriteRemedy is the advice for an unfinished restore in place.
@@ -340,7 +340,7 @@ func (d *diagnoser) integrityConditions() []*metapb.Condition {
 	var damaged, corrupting, overdue namedList
 	v := d.View
 	for id, vol := range v.Scrubbable() {
-		if query.Yields(v, id) {
+		if v.Reclaimable(id) {
 			continue
 		}
 		if vol.GetIntegrity().GetDamage() != nil {
@@ -386,7 +386,7 @@ func (in *Input) damageCondition(vol *metapb.Volume) *metapb.Condition {
 // ScrubOverdue reports whether a volume has gone too long without a scrub. Time without checksums
 // does not count.
 func (in *Input) ScrubOverdue(vol *metapb.Volume) bool {
-	return in.ScrubInterval > 0 && in.View.Checksums(vol) && !in.Now.Before(in.ScrubOverdueAt(vol))
+	return in.ScrubInterval > 0 && vol.GetPolicy().WantsChecksums() && !in.Now.Before(in.ScrubOverdueAt(vol))
 }
 
 // ScrubOverdueAt returns when ScrubOverdue begins to hold, if the volume has scheduled scrubs.

@@ -76,7 +76,9 @@ func TestLongWaitsHaveOneCause(t *testing.T) {
 		"a former primary": {func(h heartbeats) { h.wait(1, metapb.Wait_REPLICA, h.disk(2)) }, "", "HEALTHY", ""},
 		"the primary reports an error": {func(h heartbeats) {
 			h.wait(1, metapb.Wait_PRIMARY, "")
-			h[0].Conditions = []*metapb.Condition{{Severity: metapb.Condition_ERROR, Object: "volume v0", Problem: "Writes wait for space."}}
+			h[0].Conditions = []*metapb.Condition{{
+				Severity: metapb.Condition_ERROR, Object: "volume v0", VolumeId: statetest.VolumeID(0).String(), Problem: "Writes wait for space.",
+			}}
 		}, "VolumeBlocked!", "BLOCKED", "Writes wait for space."},
 		"the primary is down": {func(h heartbeats) { h.wait(1, metapb.Wait_PRIMARY, ""); h[0].Stopped = true }, "NodeDown!", "DEGRADED", ""},
 		"a hung disk": {func(h heartbeats) {

@@ -161,7 +161,7 @@ func (b *Balancer) mayHandOver(v *metadata.View, id block.VolumeID) bool {
 		return reachable && !placement.AboveHighWater(d) // it is about to resync
 	}
 	switch {
-	case v.Level() < metadata.LevelPlanner, v.Rebalance().GetPaused():
+	case v.Rebalance().GetPaused():
 		return false
 	case grant.GetPinned() && replicaStatesOf(v, id)[grant.GetNode()] != noReplica:
 		return false

@@ -43,9 +43,6 @@ type CorruptionMonitor struct {
 // Record commits the rises in a heartbeat's totals. After a failure the next heartbeat shows them
 // again.
 func (m *CorruptionMonitor) Record(ctx context.Context, v *metadata.View, node *metapb.Node, disks []*metapb.Disk) {
-	if v.Level() < metadata.LevelChecksums {
-		return
-	}
 	for _, d := range disks {
 		total := d.GetErrors().GetCorruptBlocks() + d.GetErrors().GetDamagedPages()
 		if !query.Disk(v, d.GetId()).GetCorruption().RisesTo(node.GetProcess(), total) {
@@ -65,9 +62,6 @@ func (m *CorruptionMonitor) Record(ctx context.Context, v *metadata.View, node *
 // Round starts at most one drain.
 func (m *CorruptionMonitor) Round(ctx context.Context) error {
 	v := m.View()
-	if v.Level() < metadata.LevelChecksums {
-		return nil
-	}
 	for _, d := range v.Disks() {
 		if d.GetDrained() || !Corrupting(d, m.Limit, m.Clock()) || m.drainObstacle(v, d) != "" {
 			continue
@@ -122,7 +116,7 @@ func (m *CorruptionMonitor) roomElsewhere(v *metadata.View, from *metapb.Disk) b
 			if !slices.Contains(set.Disks, from.GetId()) {
 				continue
 			}
-			if _, err := query.ReplaceDisk(topology, v, id, v.Run(id, block.RunIndex(set.Runs[0])), 0); err != nil {
+			if _, err := query.ReplaceDisk(topology, v, id, v.Run(id, block.RunIndex(set.Runs[0]))); err != nil {
 				return false
 			}
 			sets++

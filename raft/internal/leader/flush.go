@@ -17,8 +17,7 @@ import (
 const (
 	// FlushTimeout is the longest that a snapshot waits for a node to write out its cache.
 	FlushTimeout = 20 * time.Second
-	// receiptTimeout is how long a node may take to confirm the request. A dead or older plugin
-	// never does.
+	// receiptTimeout is how long a node may take to confirm the request. A dead plugin never does.
 	receiptTimeout = 3 * time.Second
 	// maxFlushProblem limits a problem's text, in bytes.
 	maxFlushProblem = 600
@@ -45,9 +44,6 @@ type flushWait struct {
 // Flush returns the record for a clone of a volume, or nil if the outcome is not known. v must have
 // been read after the request arrived. It gives up on the nodes when ctx ends.
 func (f *Flusher) Flush(ctx context.Context, v *metadata.View, id block.VolumeID) *metapb.Flush {
-	if v.Level() < metadata.LevelHealth {
-		return nil
-	}
 	if vol := v.Volume(id); vol.GetSnapshot() {
 		return vol.GetSource().GetFlush()
 	}
@@ -92,7 +88,7 @@ func (f *Flusher) ask(ctx context.Context, v *metadata.View, a *metapb.Attachmen
 	if _, err := f.Propose(ctx, &metapb.Command{Kind: &metapb.Command_RecordEvent{RecordEvent: &metapb.RecordEvent{Event: event}}}); err != nil {
 		return fmt.Sprintf("could not be asked to flush: %v", err)
 	}
-	const silent = "did not answer the request to flush: its node plugin or `gabion attachd` is stopped, unreachable or of an older release"
+	const silent = "did not answer the request to flush: its node plugin or `gabion attachd` is stopped or unreachable"
 	select {
 	case <-w.received:
 	case <-time.After(receiptTimeout):

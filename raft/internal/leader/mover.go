@@ -244,7 +244,7 @@ func (p *Plan) Stuck(id block.VolumeID) bool {
 // must not overlap.
 func (m *Mover) Round(ctx context.Context, term uint64) (time.Duration, error) {
 	v := m.View()
-	if v.Cluster() == nil || !query.PlansMoves(v) {
+	if v.Cluster() == nil {
 		return 0, nil
 	}
 	if m.hasReports() {
@@ -315,7 +315,6 @@ func cheapToPlan(v *metadata.View, last *Plan) bool {
 // deleted volumes. If there is none yet, the plan is empty and ok is false.
 func (m *Mover) CurrentPlan(v *metadata.View) (p *Plan, ok bool) {
 	switch last := m.LastPlan(); {
-	case !query.PlansMoves(v):
 	case cheapToPlan(v, last):
 		return newPlan(v, m.observe(v)), true
 	case last != nil:

@@ -37,7 +37,7 @@ type Rebuilder struct {
 // Round is to be called every MaintainEvery.
 func (r *Rebuilder) Round(ctx context.Context, term uint64) {
 	v := r.View()
-	if v.Cluster() == nil || v.Level() < metadata.LevelMoves {
+	if v.Cluster() == nil {
 		return
 	}
 	passed, newTerm := r.timer.lap(term, r.Clock())

@@ -7,7 +7,6 @@ import (
 	"github.com/gabion-storage/gabion/raft/internal/planner"
 	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/internal/space"
-	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/raft/placement"
 )
@@ -21,9 +20,6 @@ func (r *Reclaimer) ForRemoval(ctx context.Context, disks []string, volumes map[
 		})
 	}
 	v := r.View()
-	if v.Level() < metadata.LevelSpace { // a deleted volume would lose all its replicas
-		return nil
-	}
 	account := r.Space.Current(v)
 	for _, disk := range disks {
 		items := inTheWay(account, disk)

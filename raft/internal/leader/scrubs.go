@@ -66,9 +66,6 @@ func (s *ScrubScheduler) Round(ctx context.Context, term uint64) error {
 
 // Decide returns the commands of one round: cancellations, then starts.
 func (s *ScrubScheduler) Decide(v *metadata.View, term uint64) (commands []*metapb.Command) {
-	if v.Level() < metadata.LevelChecksums {
-		return nil
-	}
 	if s.term != term {
 		s.term, s.progress = term, nil
 		s.backlog.reset()

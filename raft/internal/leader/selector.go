@@ -109,9 +109,7 @@ func (s *Selector) assess(v *metadata.View, id block.VolumeID, entry string) (li
 		case len(has) == 0 && !c.Local && vol.GetRack() != "" && vol.GetRack() != n.GetRack():
 			c.Fitness = primaries.OtherRack
 		}
-		if v.Level() >= metadata.LevelPlanner {
-			c.Distance, c.Load = consumerDistance(v, attachments, n), s.Serving.Load(c.Node, id)
-		}
+		c.Distance, c.Load = consumerDistance(v, attachments, n), s.Serving.Load(c.Node, id)
 		list = append(list, c)
 	}
 	return list
@@ -320,9 +318,6 @@ func (s *Selector) WhyMoved(v *metadata.View, id block.VolumeID, node string) st
 // Grant makes a node the primary of a volume.
 func (s *Selector) Grant(ctx context.Context, c *metapb.GrantPrimary) error {
 	before := s.View()
-	if before.Level() < metadata.LevelLosses {
-		c.Why, c.Resigned = "", 0
-	}
 	_, err := s.Propose(ctx, &metapb.Command{Kind: &metapb.Command_GrantPrimary{GrantPrimary: c}})
 	if err != nil {
 		return err

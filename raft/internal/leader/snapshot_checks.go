@@ -220,9 +220,8 @@ func (s *SnapshotChecks) checkReplica(ctx context.Context, v *metadata.View, id 
 	for off := int64(run) * size; off < end; {
 		length := min(block.MaxDiff, end-off)
 		step, cancel := context.WithTimeout(ctx, checkStepTimeout)
-		// An older server ignores FindLost. With Dirty, it opens the image and does little else.
 		r, err := s.DiffImages(step, node, &metapb.DiffImagesRequest{
-			DiskId: m.GetDiskId(), Image: image, Offset: off, Length: length, FindLost: true, Dirty: true,
+			DiskId: m.GetDiskId(), Image: image, Offset: off, Length: length, FindLost: true,
 		})
 		cancel()
 		if err != nil {

@@ -47,9 +47,6 @@ func (r *OutageRecorder) Changes(v *metadata.View, term uint64) (list []*metapb.
 		r.resumed = now
 	}
 	r.lastRound = now
-	if v.Level() < metadata.LevelHistory {
-		return nil
-	}
 	for _, n := range v.Nodes() {
 		name := n.GetName()
 		rec, known := r.Nodes.recordIn(term, name)

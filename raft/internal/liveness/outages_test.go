@@ -21,8 +21,8 @@ type outageRig struct {
 }
 
 // newOutageRig has the leader n1 and the node n2.
-func newOutageRig(t *testing.T, level uint32) *outageRig {
-	r := &outageRig{t: t, now: time.Unix(1e9, 0), state: statetest.New(t, level)}
+func newOutageRig(t *testing.T) *outageRig {
+	r := &outageRig{t: t, now: time.Unix(1e9, 0), state: statetest.New(t, metadata.Level)}
 	r.state.AddNode("n1")
 	r.state.AddNode("n2")
 	r.recorder = &OutageRecorder{Nodes: NewTracker("n1", 10*time.Second, func() time.Time { return r.now })}
@@ -63,7 +63,7 @@ func (r *outageRig) expect(when string, messages ...string) {
 }
 
 func TestOutageOutlastsTheLeader(t *testing.T) {
-	r := newOutageRig(t, metadata.Level)
+	r := newOutageRig(t)
 	r.run(20 * time.Second)
 	r.expect("silence", `node "n2" is down: no answer for 10s`)
 	r.elect()
@@ -74,7 +74,7 @@ func TestOutageOutlastsTheLeader(t *testing.T) {
 }
 
 func TestOutageThatBeganBeforeTheElection(t *testing.T) {
-	r := newOutageRig(t, metadata.Level)
+	r := newOutageRig(t)
 	r.elect()
 	r.run(9 * time.Second)
 	r.expect("the grace period")
@@ -84,7 +84,7 @@ func TestOutageThatBeganBeforeTheElection(t *testing.T) {
 }
 
 func TestStalledLeaderReportsNoOutage(t *testing.T) {
-	r := newOutageRig(t, metadata.Level)
+	r := newOutageRig(t)
 	r.now = r.now.Add(time.Minute)
 	r.run(2 * time.Second)
 	r.run(time.Minute, "n2")
@@ -95,7 +95,7 @@ func TestStalledLeaderReportsNoOutage(t *testing.T) {
 }
 
 func TestFlappingNodeIsOneOutage(t *testing.T) {
-	r := newOutageRig(t, metadata.Level)
+	r := newOutageRig(t)
 	for range 50 {
 		r.recorder.Nodes.ProbeFailed("n2", r.now)
 		r.run(time.Second)
@@ -105,10 +105,4 @@ func TestFlappingNodeIsOneOutage(t *testing.T) {
 	r.expect("flapping", append(slices.Repeat([]string{down, up}, promptReturns), down)...)
 	r.run(steadyAfter, "n2")
 	r.expect("steady", `node "n2" is up again after 1m30s; brief returns in between: 44`)
-}
-
-func TestNoOutageBeforeTheUpgrade(t *testing.T) {
-	r := newOutageRig(t, metadata.LevelHistory-1)
-	r.run(time.Minute)
-	r.expect("level 8")
 }

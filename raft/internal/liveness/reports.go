@@ -197,7 +197,7 @@ type trafficSum struct {
 	sorted  map[metapb.GetTrafficRequest_Order][]*metapb.VolumeTraffic // filled on demand
 }
 
-// Record replaces a node's rates, which are nil from an older server.
+// Record replaces a node's rates, which may be nil.
 func (t *Traffic) Record(node string, rates *metapb.NodeTraffic, now time.Time) {
 	t.mu.Lock()
 	defer t.mu.Unlock()

@@ -4,7 +4,6 @@ import (
 	"context"
 	"fmt"
 	"log/slog"
-	"strings"
 	"time"
 
 	"golang.org/x/sync/singleflight"
@@ -116,7 +115,6 @@ func (t *Tracker) Report(v *metadata.View, in *metapb.ReportDisksRequest) (suspe
 			r.skew = time.Unix(0, in.GetSentAt()).Sub(t.clock())
 		}
 	})
-	upgradeConditions(v, in.GetConditions())
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if !sameConditions(t.conditions[in.GetNode()], in.GetConditions()) {
@@ -124,19 +122,6 @@ func (t *Tracker) Report(v *metadata.View, in *metapb.ReportDisksRequest) (suspe
 	}
 	t.conditions[in.GetNode()] = in.GetConditions()
 	return t.recordPorts(v, in.GetNode(), in.GetReplicaPorts())
-}
-
-// upgradeConditions brings the report of an older server into the present form.
-func upgradeConditions(v *metadata.View, list []*metapb.Condition) {
-	for _, c := range list {
-		if name, ok := strings.CutPrefix(c.GetObject(), "volume "); ok && c.GetVolumeId() == "" {
-			c.VolumeId = v.VolumeByName(name).GetId()
-		}
-	}
-	// A server of the first release calls its omitted conditions an error, whatever they are.
-	if last := len(list) - 1; last > 0 && list[last].GetObject() == OmittedObject {
-		list[last].Severity = min(list[last].GetSeverity(), list[last-1].GetSeverity())
-	}
 }
 
 // update changes the record of a node, if it has one.
@@ -201,8 +186,8 @@ const (
 type Prober struct {
 	Nodes *Tracker
 	View  func() *metadata.View
-	// ProcessAt returns the id of the process at a node's registered address; older servers
-	// return "".
+	// ProcessAt returns the id of the process at a node's registered address, or "" if that
+	// server has none.
 	ProcessAt func(context.Context, *metapb.Node) (string, error)
 	// LastRaftAnswer returns when a node last answered this server's Raft traffic.
 	LastRaftAnswer func(node string) time.Time

@@ -22,7 +22,6 @@ type State interface {
 	VolumeCount() int
 	Layouts() iter.Seq[metadata.Layout]
 	Volume(block.VolumeID) *metapb.Volume
-	LogsSnapshots() bool
 	RackOf(block.VolumeID) string
 	Attachments(block.VolumeID) []*metapb.Attachment
 }

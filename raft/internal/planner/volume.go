@@ -78,7 +78,7 @@ func (r *round) loadVolumes() {
 			v.home = r.view.RackOf(v.id)
 		}
 		r.loadLocality(v)
-		f.needsReflink = f.needsReflink || v.id != f.id && !v.Snapshot || !r.view.LogsSnapshots()
+		f.needsReflink = f.needsReflink || v.id != f.id && !v.Snapshot
 		f.loading = f.loading || v.Loading() && v.Standby().GetApplied() == nil
 		f.cloning = f.cloning || len(v.Cuts) > 0
 		f.volumes, r.volumeByID[v.id] = append(f.volumes, v), v

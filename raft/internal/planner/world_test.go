@@ -44,7 +44,6 @@ func (s *layouts) Index() uint64                                      { return s
 func (s *layouts) Geometry() block.Geometry                           { return block.Geometry{ExtentSize: s.extent} }
 func (s *layouts) VolumeCount() int                                   { return len(s.all) }
 func (s *layouts) Layouts() iter.Seq[metadata.Layout]                 { return slices.Values(s.all) }
-func (*layouts) LogsSnapshots() bool                                  { return true }
 func (s *layouts) RackOf(id block.VolumeID) string                    { return s.Volume(id).Rack }
 func (s *layouts) Attachments(id block.VolumeID) []*metapb.Attachment { return s.attached[id] }
 

@@ -104,25 +104,9 @@ func InSyncDisks(v *metadata.View, id block.VolumeID, reachable func(disk string
 	}
 }
 
-// PlansMoves reports whether all servers follow planned moves.
-func PlansMoves(v *metadata.View) bool { return v.Level() >= metadata.LevelPlanner }
-
 // IsPaused reports whether a move waits for `gabion rebalance resume`.
 func IsPaused(v *metadata.View, reason metapb.Move_Reason, urgent bool) bool {
 	return v.Rebalance().GetPaused() && reason != metapb.Move_REBUILD && !urgent
-}
-
-// LocalOnly reports whether the cluster has servers below LevelCopies. They reach only their own
-// disks, so until they are upgraded every volume has one replica, on its primary's node.
-func LocalOnly(v *metadata.View) bool { return v.Level() < metadata.LevelCopies }
-
-// CheckReplicas refuses a policy that some servers in the cluster cannot serve.
-func CheckReplicas(v *metadata.View, p *metapb.Policy) error {
-	if n := p.GetReplicas(); LocalOnly(v) && n > 1 && n <= placement.MaxReplicas && len(v.Nodes()) > 0 {
-		return fmt.Errorf("%w: %d replicas were requested, but older servers support only one: upgrade the servers that `gabion node list -o json` shows "+
-			"at a lower feature level than %d, or use --replicas 1", block.ErrPrecondition, n, metadata.LevelCopies)
-	}
-	return nil
 }
 
 // TrueFirst orders true before false.
@@ -172,13 +156,13 @@ func WithinMemberLimit(c placement.Cell, members []*metapb.Member) placement.Cel
 }
 
 // ReplaceDisk returns an extent group's placement with one drained or lost disk replaced by a disk
-// that has room for the whole group. It stands in for the planner during a rolling upgrade. salt
-// varies the choice among equal disks.
-func ReplaceDisk(c placement.Cell, v *metadata.View, id block.VolumeID, run *metapb.Run, salt uint64) (*metapb.Run, error) {
+// that has room for the whole group. It tells whether a drain or a rebuild could start, before
+// the planner has a reason to try.
+func ReplaceDisk(c placement.Cell, v *metadata.View, id block.VolumeID, run *metapb.Run) (*metapb.Run, error) {
 	whole := v.Cluster().GetExtentSize() * block.ExtentsPerRun
 	left := v.Volume(id).GetWantedSize() - int64(run.GetIndex())*whole // the last one may be short
 	q := PlacementRequest(v, id, min(whole, left))
-	q.Salt, q.FileSize = salt, FileSizeFor(v, run.GetIndex(), v.Volume(id).GetWantedSize())
+	q.FileSize = FileSizeFor(v, run.GetIndex(), v.Volume(id).GetWantedSize())
 	return WithinMemberLimit(c, q.Members).ReplaceDisk(q, run)
 }
 
@@ -201,7 +185,7 @@ func CheckDrain(v *metadata.View, disks []string) error {
 				rack = v.RackOf(id)
 				where = fmt.Sprintf(" in rack %q", rack)
 			}
-			size := FileSizeFor(v, LastRunOn(v, id, disk).GetIndex(), vol.GetWantedSize())
+			size := FileSizeFor(v, lastRunOn(v, id, disk).GetIndex(), vol.GetWantedSize())
 			needs := demand{vol.Wanted().GetReplicas(), rack, vol.Wanted().GetDiskType(), size}
 			if met[needs] {
 				continue
@@ -278,8 +262,8 @@ func checkDisks(v *metadata.View, disks []string, size int64) error {
 	return nil
 }
 
-// LastRunOn is the highest run of a volume on a disk, which needs the largest file; nil: none.
-func LastRunOn(v *metadata.View, id block.VolumeID, disk string) (last *metapb.Run) {
+// lastRunOn is the highest run of a volume on a disk, which needs the largest file; nil: none.
+func lastRunOn(v *metadata.View, id block.VolumeID, disk string) (last *metapb.Run) {
 	for run := range v.Runs(id) {
 		if slices.Contains(run.GetDisks(), disk) {
 			last = run

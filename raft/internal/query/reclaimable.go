@@ -9,18 +9,13 @@ import (
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
-// Yields reports whether a volume gives way when there is no room for it, and so raises no warning.
-// See "Reclaimable data" in raft/metadata/DEPARTURES.md.
-func Yields(v *metadata.View, id block.VolumeID) bool {
-	return v.Reclaimable(id) && v.Level() >= metadata.LevelSpace
-}
+// Live reports whether a volume is not reclaimable. A reclaimable one yields when there is no room
+// for it, and so raises no warning. See "Reclaimable data" in raft/metadata/DEPARTURES.md.
+func Live(v *metadata.View, vol *metapb.Volume) bool { return !v.Reclaimable(ID(vol.GetId())) }
 
-// Live is the opposite of Yields.
-func Live(v *metadata.View, vol *metapb.Volume) bool { return !Yields(v, ID(vol.GetId())) }
-
-// OnlyLive returns a copy of a list, without the volumes that yield.
+// OnlyLive returns a copy of a list, without the reclaimable volumes.
 func OnlyLive(v *metadata.View, ids []block.VolumeID) []block.VolumeID {
-	return slices.DeleteFunc(slices.Clone(ids), func(id block.VolumeID) bool { return Yields(v, id) })
+	return slices.DeleteFunc(slices.Clone(ids), v.Reclaimable)
 }
 
 // NoReplica is the remedy for a volume that has data without a reachable in-sync replica.
@@ -41,7 +36,7 @@ func Remaining(v *metadata.View, keep func(*metapb.Disk) bool) map[string]metada
 			return id != disk && Disk(v, id).GetState() != metapb.Disk_FAILED && !Disk(v, id).GetLost()
 		}
 		for _, id := range all.Volumes {
-			if !Yields(v, id) {
+			if !v.Reclaimable(id) {
 				left.Volumes = append(left.Volumes, id)
 				continue
 			}

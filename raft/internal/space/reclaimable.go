@@ -92,14 +92,14 @@ func (s *Survey) findItems() {
 		possible := vol.GetDeletion() != nil || vol.GetReleased() || scheduled(vol)
 		return possible && s.view.Reclaimable(query.ID(vol.GetId()))
 	})
-	f := finder{s, s.view.Level() >= metadata.LevelSpace, map[block.VolumeID]sharing{}}
+	f := finder{s, map[block.VolumeID]sharing{}}
 	snapshots := map[string][]string{} // by the id of their deleted source
 	for _, vol := range found {
 		switch source := vol.GetSource().GetVolumeId(); {
 		case !vol.GetSnapshot():
 		case s.view.Reclaimable(query.ID(source)):
 			snapshots[source] = append(snapshots[source], vol.GetId())
-		case f.partial:
+		default:
 			f.addSnapshot(vol)
 		}
 	}
@@ -120,8 +120,7 @@ func scheduled(vol *metapb.Volume) bool {
 // finder adds items to a survey.
 type finder struct {
 	*Survey
-	partial bool                       // the feature level can reclaim less than a whole deleted volume
-	live    map[block.VolumeID]sharing // by family
+	live map[block.VolumeID]sharing // by family
 }
 
 func (f finder) add(it Item) {
@@ -140,7 +139,7 @@ func (f finder) addSnapshot(vol *metapb.Volume) {
 
 func (f finder) addDeleted(vol *metapb.Volume, images []string) {
 	for _, id := range images {
-		f.retained[query.ID(id)] = f.partial
+		f.retained[query.ID(id)] = true
 	}
 	temporary := Temporary(f.view, vol, vol.GetDeletion().GetDeletedAt())
 	needed := f.needed(images, f.stays)
@@ -152,7 +151,7 @@ func (f finder) addDeleted(vol *metapb.Volume, images []string) {
 		switch {
 		case temporary:
 			it.Kind = TemporaryClone
-		case last || !f.partial:
+		case last:
 			it.Kind = LastCopy
 		}
 		it.Bytes, it.lent = f.gain(it)

@@ -53,5 +53,5 @@ func NewSurvey(v *metadata.View, usage Usage, usable func(*metadata.View, *metap
 	return s
 }
 
-// Retained reports whether a volume is kept only for an undelete, and can give up single replicas.
+// Retained reports whether a volume is kept only for an undelete.
 func (s *Survey) Retained(id block.VolumeID) bool { return s.retained[id] }

@@ -218,7 +218,7 @@ func chooseBy(items []Item, bytes int64, size func(Item) int64) (chosen []Item) 
 func (a *Account) Obstructing(d *metapb.Disk, stuck []block.VolumeID) []Item {
 	ids := map[string]bool{}
 	for _, id := range stuck {
-		if ids[id.String()] = true; !query.Yields(a.view, id) {
+		if ids[id.String()] = true; !a.view.Reclaimable(id) {
 			return nil
 		}
 	}

@@ -8,21 +8,17 @@ import (
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/internal/statetest"
-	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
-// Below LevelSpace, giving up one replica would purge the others too.
-func TestDeletedVolumeYieldsToADrainOnlyIfItCanKeepItsOtherReplicas(t *testing.T) {
-	for level, yields := range map[uint32]bool{metadata.LevelSpace - 1: false, metadata.LevelSpace: true} {
-		f, id := statetest.NewFleetAt(t, level, 3, 5, time.Unix(1e9, 0)), statetest.VolumeID(4)
-		f.Commit(&metapb.Command{Kind: &metapb.Command_DeleteVolume{DeleteVolume: &metapb.DeleteVolume{Id: id.String(), PurgeAt: math.MaxInt64}}})
-		d := query.Disk(f.View(), f.View().Copies(id)[0].GetDiskId())
-		d.Drained = true
-		items := accountOf(f.View(), f.View().Disks(), f.Reports...).Obstructing(d, []block.VolumeID{id})
-		if (len(items) > 0) != yields || yields && items[0].Kind != SurplusReplica {
-			t.Errorf("at level %d, these yield: %v", level, items)
-		}
+func TestDeletedVolumeYieldsOneReplicaToADrain(t *testing.T) {
+	f, id := statetest.NewFleet(t, 3, 5, time.Unix(1e9, 0)), statetest.VolumeID(4)
+	f.Commit(&metapb.Command{Kind: &metapb.Command_DeleteVolume{DeleteVolume: &metapb.DeleteVolume{Id: id.String(), PurgeAt: math.MaxInt64}}})
+	d := query.Disk(f.View(), f.View().Copies(id)[0].GetDiskId())
+	d.Drained = true
+	items := accountOf(f.View(), f.View().Disks(), f.Reports...).Obstructing(d, []block.VolumeID{id})
+	if len(items) == 0 || items[0].Kind != SurplusReplica {
+		t.Errorf("these yield: %v", items)
 	}
 }
 
