@@ -156,7 +156,7 @@ func TestOnlyAServerActsForOthers(t *testing.T) {
 func TestForwardedCallerGainsNoRights(t *testing.T) {
 	t.Parallel()
 	w, follower := newGuardedWorld(t), tlstest.NewIdentityPolicy(metapb.TLSMode_TLS_PREPARING, "server:n2")
-	f := newForwarder(follower, block.MetadataEpoch{})
+	f := &peers{consensus: w.node, policy: follower, conns: map[string]*channel.Channel{}}
 	defer f.close()
 	forward := func(c channel.Caller, rpc string) error {
 		ctx := access.WithCall(t.Context(), access.Call{Caller: c})

@@ -7,16 +7,24 @@ import (
 	"fmt"
 	"slices"
 	"strings"
-	"sync"
 
 	"google.golang.org/protobuf/proto"
 
 	"github.com/gabion-storage/gabion/internal/block"
-	"github.com/gabion-storage/gabion/internal/faultpoint"
+	"github.com/gabion-storage/gabion/raft/internal/leader"
 	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
+
+// attachmentAPI gives consumers access to volumes, and takes it away.
+type attachmentAPI struct {
+	store     *store
+	confirmer *confirmer
+	selector  *leader.Selector
+	exporters *leader.Exporters
+	lifetime  context.Context
+}
 
 func isNotFound(err error) bool { return errors.Is(err, block.ErrNotFound) }
 
@@ -26,10 +34,10 @@ const attempts = 8
 // Attach implements the API. The command carries the volume version that the call saw, so a delayed
 // attach cannot undo a later change. It does not start just before the deadline, when the caller
 // may already have given up.
-func (s *Service) Attach(ctx context.Context, in *metapb.AttachRequest) (*metapb.AttachResponse, error) {
-	ctx, cancel := s.beforeDeadline(ctx)
+func (s *attachmentAPI) Attach(ctx context.Context, in *metapb.AttachRequest) (*metapb.AttachResponse, error) {
+	ctx, cancel := beforeDeadline(ctx, s.lifetime)
 	defer cancel()
-	_, vol, id, err := s.readVolume(ctx, in.GetVolume())
+	_, vol, id, err := s.store.readVolume(ctx, in.GetVolume())
 	if err != nil {
 		return nil, err
 	}
@@ -53,24 +61,24 @@ func (s *Service) Attach(ctx context.Context, in *metapb.AttachRequest) (*metapb
 }
 
 // proposeAttach commits the command for a volume's version, and reads that again if it has changed.
-func (s *Service) proposeAttach(ctx context.Context, vol *metapb.Volume, at func(version uint64) *metapb.Command) (r metadata.Result, err error) {
+func (s *attachmentAPI) proposeAttach(ctx context.Context, vol *metapb.Volume, at func(version uint64) *metapb.Command) (r metadata.Result, err error) {
 	for range attempts {
-		if r, err = s.propose(ctx, at(vol.GetVersion())); !errors.Is(err, block.ErrStale) {
+		if r, err = s.store.propose(ctx, at(vol.GetVersion())); !errors.Is(err, block.ErrStale) {
 			return r, err
 		}
-		if _, vol, _, err = s.readVolumeByID(ctx, vol.GetId()); err != nil {
+		if _, vol, _, err = s.store.readVolumeByID(ctx, vol.GetId()); err != nil {
 			return r, err
 		}
 	}
 	return r, fmt.Errorf("%w: volume %q kept changing during the attach: try again", block.ErrUnavailable, vol.GetName())
 }
 
-func (s *Service) attached(ctx context.Context, id block.VolumeID, r metadata.Result) (*metapb.AttachResponse, error) {
+func (s *attachmentAPI) attached(ctx context.Context, id block.VolumeID, r metadata.Result) (*metapb.AttachResponse, error) {
 	a, err := value[*metapb.Attachment](r)
 	if err != nil {
 		return nil, err
 	}
-	v := s.machine.View()
+	v := s.store.view()
 	vol := v.Volume(id)
 	if vol == nil {
 		return nil, fmt.Errorf("%w: volume %s was deleted during the attach", block.ErrNotFound, id)
@@ -80,11 +88,11 @@ func (s *Service) attached(ctx context.Context, id block.VolumeID, r metadata.Re
 
 // GetAttachment implements the API. An attachment that is being detached counts as absent, because
 // its token is no longer valid.
-func (s *Service) GetAttachment(ctx context.Context, in *metapb.GetAttachmentRequest) (*metapb.AttachResponse, error) {
+func (s *attachmentAPI) GetAttachment(ctx context.Context, in *metapb.GetAttachmentRequest) (*metapb.AttachResponse, error) {
 	if err := metadata.ValidateNodeName(in.GetNode()); err != nil {
 		return nil, fmt.Errorf("node: %w", err)
 	}
-	v, err := s.cluster(ctx)
+	v, err := s.store.cluster(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -127,11 +135,11 @@ func attachment(v *metadata.View, in *metapb.GetAttachmentRequest) (*metapb.Volu
 // confirmation that the sessions are closed and drained is waited for. An
 // absent volume or attachment is detached. It acts on the attachments found at
 // its start, or on the one that the call names, and on no newer one.
-func (s *Service) Detach(ctx context.Context, in *metapb.DetachRequest) (*metapb.DetachResponse, error) {
+func (s *attachmentAPI) Detach(ctx context.Context, in *metapb.DetachRequest) (*metapb.DetachResponse, error) {
 	if err := metadata.ValidateNodeName(in.GetNode()); err != nil && in.GetNode() != "" {
 		return nil, fmt.Errorf("node: %w", err)
 	}
-	v, err := s.cluster(ctx)
+	v, err := s.store.cluster(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -140,11 +148,11 @@ func (s *Service) Detach(ctx context.Context, in *metapb.DetachRequest) (*metapb
 		return &metapb.DetachResponse{}, err
 	}
 	name := v.Volume(id).GetName()
-	if err := s.awaitAttaches(ctx, id); err != nil {
+	if err := s.store.awaitAttaches(ctx, id); err != nil {
 		return nil, err
 	}
 	var list []*metapb.Attachment
-	for _, a := range s.machine.View().Users(id) {
+	for _, a := range s.store.view().Users(id) {
 		if (in.GetNode() == "" || a.GetNode() == in.GetNode()) && (in.GetAttachmentId() == "" || a.GetId() == in.GetAttachmentId()) {
 			list = append(list, a)
 		}
@@ -153,16 +161,16 @@ func (s *Service) Detach(ctx context.Context, in *metapb.DetachRequest) (*metapb
 }
 
 // detach ends attachments of a volume.
-func (s *Service) detach(ctx context.Context, id block.VolumeID, name string, list []*metapb.Attachment) error {
+func (s *attachmentAPI) detach(ctx context.Context, id block.VolumeID, name string, list []*metapb.Attachment) error {
 	for _, a := range list {
-		_, err := s.propose(ctx, &metapb.Command{Kind: &metapb.Command_DetachVolume{DetachVolume: &metapb.DetachVolume{
+		_, err := s.store.propose(ctx, &metapb.Command{Kind: &metapb.Command_DetachVolume{DetachVolume: &metapb.DetachVolume{
 			VolumeId: id.String(), AttachmentId: a.GetId(),
 		}}})
 		if err != nil {
 			return err
 		}
 	}
-	wait, cancel := s.beforeDeadline(ctx)
+	wait, cancel := beforeDeadline(ctx, s.lifetime)
 	defer cancel()
 	left := func(v *metadata.View) (nodes []string) {
 		other := func(a *metapb.Attachment) bool {
@@ -173,7 +181,7 @@ func (s *Service) detach(ctx context.Context, id block.VolumeID, name string, li
 		}
 		return nodes
 	}
-	v, err := s.awaitPrimary(wait, id, func(v *metadata.View) bool { return left(v) == nil })
+	v, err := s.confirmer.awaitPrimary(wait, id, func(v *metadata.View) bool { return left(v) == nil })
 	if err == nil {
 		return nil
 	}
@@ -181,92 +189,7 @@ func (s *Service) detach(ctx context.Context, id block.VolumeID, name string, li
 	if a := v.Attachments(id); v.Volume(id).GetShare() != nil && len(a) > 0 && !a[0].GetRevoking() {
 		return fmt.Errorf("%w: %s, but its exporter, node %q, has not confirmed it yet: %w", block.ErrUnavailable, what, a[0].GetNode(), err)
 	}
-	return s.unconfirmed(v, id, what, err)
-}
-
-// pendingAttaches tracks the attaches that are being committed, by volume. Their callers may have
-// given up, so a detach that finds no attachment must wait for them before it succeeds. Attaches
-// accepted by an earlier leader are resolved before this one reads.
-type pendingAttaches struct {
-	mu sync.Mutex
-	of map[block.VolumeID][]chan struct{}
-}
-
-// begin counts an attach until the returned function is called.
-func (u *pendingAttaches) begin(id block.VolumeID) (end func()) {
-	u.mu.Lock()
-	defer u.mu.Unlock()
-	if u.of == nil {
-		u.of = map[block.VolumeID][]chan struct{}{}
-	}
-	ended := make(chan struct{})
-	u.of[id] = append(u.of[id], ended)
-	return func() {
-		u.mu.Lock()
-		defer u.mu.Unlock()
-		close(ended)
-		if u.of[id] = slices.DeleteFunc(u.of[id], func(c chan struct{}) bool { return c == ended }); len(u.of[id]) == 0 {
-			delete(u.of, id)
-		}
-	}
-}
-
-// inProgress returns a channel for each attach of a volume in progress, closed when it ends.
-func (u *pendingAttaches) inProgress(id block.VolumeID) []chan struct{} {
-	u.mu.Lock()
-	defer u.mu.Unlock()
-	return slices.Clone(u.of[id])
-}
-
-// awaitAttaches waits for the attaches of a volume that are in progress.
-func (s *Service) awaitAttaches(ctx context.Context, id block.VolumeID) error {
-	list := s.attaches.inProgress(id)
-	if list == nil {
-		return nil
-	}
-	wait, cancel := s.beforeDeadline(ctx)
-	defer cancel()
-	for _, ended := range list {
-		select {
-		case <-ended:
-		case <-wait.Done():
-			return fmt.Errorf("%w: an attach of volume %s is still being committed: try again", block.ErrUnavailable, id)
-		}
-	}
-	return nil
-}
-
-// applyAttach is apply for an attach. It keeps waiting in the background if the caller gives up, so
-// that awaitAttaches sees the outcome.
-func (s *Service) applyAttach(ctx context.Context, volume string, command []byte) (r metadata.Result, index uint64, err error) {
-	id, err := metapb.ParseVolumeID("volume id", volume)
-	if err != nil {
-		return r, 0, err
-	}
-	end := s.attaches.begin(id)
-	if err := ctx.Err(); err != nil { // after begin: either a later call waits, or nothing is proposed
-		end()
-		return r, 0, fmt.Errorf("%w: %w", block.ErrUnavailable, err)
-	}
-	done := make(chan struct{})
-	var out struct {
-		r     metadata.Result
-		index uint64
-		err   error
-	}
-	s.wait.Go(func() {
-		defer close(done)
-		defer end()
-		if out.err = s.config.Faults.Hit(faultpoint.MetadataLog, volume); out.err == nil {
-			out.r, out.index, out.err = s.apply(s.lifetime, command)
-		}
-	})
-	select {
-	case <-done:
-		return out.r, out.index, out.err
-	case <-ctx.Done():
-		return r, 0, fmt.Errorf("%w: the command was submitted and may still be committed: %w", block.ErrUnknown, ctx.Err())
-	}
+	return s.confirmer.unconfirmed(v, id, what, err)
 }
 
 // newToken draws an attachment's secret: 32 bytes.
@@ -277,17 +200,17 @@ func newToken() []byte {
 }
 
 // RegisterConsumer implements the API.
-func (s *Service) RegisterConsumer(ctx context.Context, in *metapb.Consumer) (*metapb.RegisterConsumerResponse, error) {
+func (s *attachmentAPI) RegisterConsumer(ctx context.Context, in *metapb.Consumer) (*metapb.RegisterConsumerResponse, error) {
 	c := &metapb.PutConsumer{Consumer: in}
-	return &metapb.RegisterConsumerResponse{}, s.readAndPropose(ctx, &metapb.Command{Kind: &metapb.Command_PutConsumer{PutConsumer: c}})
+	return &metapb.RegisterConsumerResponse{}, s.store.readAndPropose(ctx, &metapb.Command{Kind: &metapb.Command_PutConsumer{PutConsumer: c}})
 }
 
 // GetConsumer implements the API. max_volumes is filled in.
-func (s *Service) GetConsumer(ctx context.Context, in *metapb.GetConsumerRequest) (*metapb.Consumer, error) {
+func (s *attachmentAPI) GetConsumer(ctx context.Context, in *metapb.GetConsumerRequest) (*metapb.Consumer, error) {
 	if err := metadata.ValidateNodeName(in.GetName()); err != nil {
 		return nil, err
 	}
-	v, err := s.cluster(ctx)
+	v, err := s.store.cluster(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -302,12 +225,12 @@ func (s *Service) GetConsumer(ctx context.Context, in *metapb.GetConsumerRequest
 
 // SetFormat implements the API. The state machine decides, at one index, that
 // the attachment is current and the volume blank.
-func (s *Service) SetFormat(ctx context.Context, in *metapb.SetFormatRequest) (*metapb.Volume, error) {
-	_, _, id, err := s.readVolume(ctx, in.GetVolume())
+func (s *attachmentAPI) SetFormat(ctx context.Context, in *metapb.SetFormatRequest) (*metapb.Volume, error) {
+	_, _, id, err := s.store.readVolume(ctx, in.GetVolume())
 	if err != nil {
 		return nil, err
 	}
-	return s.proposeVolume(ctx, &metapb.Command{Kind: &metapb.Command_SetFormat{SetFormat: &metapb.SetFormat{
+	return s.store.proposeVolume(ctx, &metapb.Command{Kind: &metapb.Command_SetFormat{SetFormat: &metapb.SetFormat{
 		VolumeId: id.String(), AttachmentId: in.GetAttachmentId(), Format: in.GetFormat(),
 	}}})
 }

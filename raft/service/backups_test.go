@@ -24,7 +24,7 @@ func TestDeclaredBackupPolicies(t *testing.T) {
 	testkit.Check(t, w.service.setDeclaredPolicies(ctx))
 	index := w.index()
 	testkit.Check(t, w.service.setDeclaredPolicies(ctx))
-	p := w.service.machine.View().Settings().GetBackupPolicies()[0]
+	p := w.service.store.view().Settings().GetBackupPolicies()[0]
 	if p.GetSettings().GetBackupSchedule() != "@daily" || !p.GetSkipTemporary() || p.GetCreatedAt() != byHand.GetCreatedAt() || w.index() != index {
 		t.Errorf("the policy is %v, or a round without a change wrote %d entries", p, w.index()-index)
 	}
@@ -35,7 +35,7 @@ func TestDeclaredBackupPolicies(t *testing.T) {
 	testkit.Must(w.SetBackupPolicy(ctx, &metapb.SetBackupPolicyRequest{Namespace: "shop", Changes: hourly}))
 
 	declare()
-	if testkit.Check(t, w.service.setDeclaredPolicies(ctx)); len(w.service.machine.View().Settings().GetBackupPolicies()) != 2 {
+	if testkit.Check(t, w.service.setDeclaredPolicies(ctx)); len(w.service.store.view().Settings().GetBackupPolicies()) != 2 {
 		t.Error("a policy was deleted because the file lacks it")
 	}
 	testkit.Must(w.DeleteBackupPolicy(ctx, &metapb.DeleteBackupPolicyRequest{}))

@@ -60,8 +60,8 @@ func staleBlockage(v *metadata.View, e *metapb.Event) bool {
 
 // endInheritedBlockages records VolumeResumed for each disk that an earlier primary waited for, once
 // the present one has admitted it or marked it out.
-func (s *Service) endInheritedBlockages(ctx context.Context, volume string) {
-	v := s.machine.View()
+func (s *eventAPI) endInheritedBlockages(ctx context.Context, volume string) {
+	v := s.store.view()
 	_, id, err := query.VolumeByID(v, volume)
 	if err != nil {
 		return

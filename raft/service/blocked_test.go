@@ -17,7 +17,7 @@ func TestHistoryEndsABlockage(t *testing.T) {
 	}
 	want := func(when string, disk *metapb.Disk, history string) {
 		t.Helper()
-		events, _ := w.service.machine.View().Events(0)
+		events, _ := w.service.store.view().Events(0)
 		var got []string
 		for _, e := range events {
 			if kind := e.GetType(); e.GetDiskId() == disk.Id && (kind == volumeBlocked || kind == volumeResumed) {

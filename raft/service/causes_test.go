@@ -75,13 +75,13 @@ func (w *world) complain(node string, list ...*metapb.Condition) {
 func (w *world) withVolumeIDs(list []*metapb.Condition) []*metapb.Condition {
 	for _, c := range list {
 		if name, ok := strings.CutPrefix(c.Object, "volume "); ok && c.VolumeId == "" {
-			c.VolumeId = w.service.machine.View().VolumeByName(name).GetId()
+			c.VolumeId = w.service.store.view().VolumeByName(name).GetId()
 		}
 	}
 	return list
 }
 
-func (w *world) measure() { w.service.measureProgress() }
+func (w *world) measure() { w.service.observer.measureProgress() }
 
 func TestOutageIsOneCause(t *testing.T) {
 	t.Parallel()
@@ -317,7 +317,7 @@ func TestOutageIsShownAfterAnElection(t *testing.T) {
 	w.restart()
 	w.volume("v00") // waits for the new term
 	down := &metapb.RecordOutage{Outage: &metapb.Outage{Node: "n3", Since: w.clock.Now().Add(-time.Minute).UnixNano()}}
-	testkit.Must(w.service.propose(t.Context(), &metapb.Command{Kind: &metapb.Command_RecordOutage{RecordOutage: down}}))
+	testkit.Must(w.service.store.propose(t.Context(), &metapb.Command{Kind: &metapb.Command_RecordOutage{RecordOutage: down}}))
 	tells(t, w.wantCauses("NodeDown 1/0")[0], 0, "node n3", "no heartbeat for 1m0s")
 	w.wantHealth("v00", metapb.VolumeHealth_DEGRADED, 2)
 	s, listed := testkit.Must(w.GetStatus(t.Context(), &metapb.GetStatusRequest{})), testkit.Must(w.ListNodes(t.Context(), &metapb.ListNodesRequest{})).Nodes[2]
@@ -370,7 +370,7 @@ func (w *world) wantDisksNamed(s *metapb.GetStatusResponse) {
 		sentences = append(sentences, c.Problem, c.Activity, c.NextStep)
 	}
 	for _, sentence := range sentences {
-		if diagnosis.NameDisks(w.service.machine.View(), sentence) != sentence {
+		if diagnosis.NameDisks(w.service.store.view(), sentence) != sentence {
 			w.t.Errorf("a disk is not named: %s", sentence)
 		}
 	}

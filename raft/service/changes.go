@@ -20,17 +20,9 @@ const (
 	diffAttempts   = 8           // for one step, while the snapshots' metadata keeps changing
 )
 
-// DiffImages implements the API, for the disks of this server.
-func (s *Service) DiffImages(ctx context.Context, in *metapb.DiffImagesRequest) (*metapb.DiffImagesResponse, error) {
-	if s.config.DiffImages == nil {
-		return nil, fmt.Errorf("%w: this server cannot have disks", block.ErrPrecondition)
-	}
-	return s.config.DiffImages(ctx, in)
-}
-
 // DiffSnapshots implements the API.
-func (s *Service) DiffSnapshots(ctx context.Context, in *metapb.DiffSnapshotsRequest) (*metapb.DiffSnapshotsResponse, error) {
-	d := &diff{Service: s, request: in, silent: map[string]bool{}}
+func (s *snapshotAPI) DiffSnapshots(ctx context.Context, in *metapb.DiffSnapshotsRequest) (*metapb.DiffSnapshotsResponse, error) {
+	d := &diff{snapshotAPI: s, request: in, silent: map[string]bool{}}
 	if err := d.refresh(ctx); err != nil {
 		return nil, err
 	}
@@ -62,7 +54,7 @@ func (s *Service) DiffSnapshots(ctx context.Context, in *metapb.DiffSnapshotsReq
 
 // diff is the work on one page of DiffSnapshots.
 type diff struct {
-	*Service
+	*snapshotAPI
 	request        *metapb.DiffSnapshotsRequest
 	view           *metadata.View
 	base, snapshot compared        // as of view; the zero base stands for zeros
@@ -77,7 +69,7 @@ type compared struct {
 
 // refresh reads both snapshots linearizably.
 func (d *diff) refresh(ctx context.Context) (err error) {
-	if d.view, err = d.cluster(ctx); err != nil {
+	if d.view, err = d.store.cluster(ctx); err != nil {
 		return err
 	}
 	if d.request.GetBaseId() != "" {
@@ -246,16 +238,10 @@ func (d *diff) diffImage(ctx context.Context, m *block.ChangeMap, c compared, me
 	in.DiskId, in.Image, in.Offset, in.Length = disk.GetId(), c.imageOn(member), off, end-off
 	ctx, cancel := halfOf(ctx, diffTimeout) // leaves time to ask another disk
 	defer cancel()
-	r, err := d.askToDiff(ctx, d.view.Node(disk.GetNode()), in)
+	r, err := d.peers.askToDiff(ctx, d.view.Node(disk.GetNode()), in)
 	if err != nil {
 		d.silent[disk.GetId()] = !errors.Is(err, block.ErrNotFound) && !errors.Is(err, block.ErrStale) // those concern one image
 		d.log.Debug("a disk cannot compare snapshots", "volume_id", c.id, "disk_id", disk.GetId(), "offset", off, "err", err)
 	}
 	return r.GetRanges(), err == nil
-}
-
-// askToDiff calls DiffImages on a node.
-func (s *Service) askToDiff(ctx context.Context, n *metapb.Node, in *metapb.DiffImagesRequest) (*metapb.DiffImagesResponse, error) {
-	r, err := s.forward.peer(n).DiffImages(ctx, in)
-	return r, metapb.FromStatus(err)
 }

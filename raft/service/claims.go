@@ -11,18 +11,18 @@ import (
 )
 
 // AssignVolume implements the API.
-func (s *Service) AssignVolume(ctx context.Context, in *metapb.AssignVolumeRequest) (*metapb.Volume, error) {
-	return s.proposeUndo(ctx, &metapb.UndoCommand{Kind: &metapb.UndoCommand_Assign{Assign: in}})
+func (s *volumeAPI) AssignVolume(ctx context.Context, in *metapb.AssignVolumeRequest) (*metapb.Volume, error) {
+	return s.store.proposeUndo(ctx, &metapb.UndoCommand{Kind: &metapb.UndoCommand_Assign{Assign: in}})
 }
 
 // RecordClaim implements the API.
-func (s *Service) RecordClaim(ctx context.Context, in *metapb.RecordClaimRequest) (*metapb.Volume, error) {
-	return s.proposeUndo(ctx, &metapb.UndoCommand{Kind: &metapb.UndoCommand_RecordClaim{RecordClaim: in}})
+func (s *volumeAPI) RecordClaim(ctx context.Context, in *metapb.RecordClaimRequest) (*metapb.Volume, error) {
+	return s.store.proposeUndo(ctx, &metapb.UndoCommand{Kind: &metapb.UndoCommand_RecordClaim{RecordClaim: in}})
 }
 
 // RebindVolume implements the API.
-func (s *Service) RebindVolume(ctx context.Context, in *metapb.RebindVolumeRequest) (*metapb.Volume, error) {
-	return s.proposeUndo(ctx, &metapb.UndoCommand{Kind: &metapb.UndoCommand_Rebind{Rebind: in}})
+func (s *volumeAPI) RebindVolume(ctx context.Context, in *metapb.RebindVolumeRequest) (*metapb.Volume, error) {
+	return s.store.proposeUndo(ctx, &metapb.UndoCommand{Kind: &metapb.UndoCommand_Rebind{Rebind: in}})
 }
 
 // checkNewName refuses to name a volume like a claim, because commands take both.

@@ -14,9 +14,9 @@ import (
 func (w *world) purgesAfter(vol *metapb.Volume, step time.Duration, steps int) bool {
 	for range steps {
 		w.clock.pass(step)
-		w.service.reclaimRound(w.t.Context(), 1)
+		w.service.leader.ReclaimRound(w.t.Context(), 1)
 	}
-	return w.service.machine.View().Volume(query.ID(vol.GetId())) == nil
+	return w.service.store.view().Volume(query.ID(vol.GetId())) == nil
 }
 
 func TestDeletedVolumeLastsItsPeriodWhateverTheClockDoes(t *testing.T) {

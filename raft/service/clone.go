@@ -5,26 +5,50 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"log/slog"
 	"slices"
 	"time"
 
 	"google.golang.org/protobuf/proto"
 
 	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/fault"
 	"github.com/gabion-storage/gabion/internal/faultpoint"
+	"github.com/gabion-storage/gabion/raft/internal/barrier"
+	"github.com/gabion-storage/gabion/raft/internal/leader"
+	"github.com/gabion-storage/gabion/raft/internal/liveness"
 	"github.com/gabion-storage/gabion/raft/internal/query"
+	"github.com/gabion-storage/gabion/raft/internal/space"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
+// snapshotAPI creates snapshots, group snapshots and clones, and compares snapshots.
+type snapshotAPI struct {
+	store     *store
+	peers     *peers
+	observer  *observer
+	confirmer *confirmer
+	nodes     *liveness.Tracker
+	space     *leader.Accountant
+	clones    *leader.CloneCollector
+	reclaimer *leader.Reclaimer
+	flusher   *leader.Flusher
+	barrier   *barrier.Table
+	logRetry  func(msg string, err error)
+	faults    *fault.Set
+	log       *slog.Logger
+	lifetime  context.Context
+}
+
 // CutVolume implements the API. It commits the snapshot or clone as pending, then waits for the
 // source's primary to complete it. A repeated call with the same name waits for the same volume.
-func (s *Service) CutVolume(ctx context.Context, in *metapb.CutVolumeRequest) (*metapb.Volume, error) {
-	v, err := s.cluster(ctx)
+func (s *snapshotAPI) CutVolume(ctx context.Context, in *metapb.CutVolumeRequest) (*metapb.Volume, error) {
+	v, err := s.store.cluster(ctx)
 	if err != nil {
 		return nil, err
 	}
-	if err := s.config.Faults.Hit(faultpoint.MetadataCreate, in.GetVolume().GetName()); err != nil {
+	if err := s.faults.Hit(faultpoint.MetadataCreate, in.GetVolume().GetName()); err != nil {
 		return nil, err
 	}
 	vol, err := s.requestClone(ctx, v, in)
@@ -38,14 +62,14 @@ func (s *Service) CutVolume(ctx context.Context, in *metapb.CutVolumeRequest) (*
 // requestClone commits a snapshot or clone as pending, or returns the one that exists. Its policy
 // and rack depend on the state, so a refused command is retried if a newer state yields another
 // one.
-func (s *Service) requestClone(ctx context.Context, v *metadata.View, in *metapb.CutVolumeRequest) (*metapb.Volume, error) {
+func (s *snapshotAPI) requestClone(ctx context.Context, v *metadata.View, in *metapb.CutVolumeRequest) (*metapb.Volume, error) {
 	c, err := s.cloneCommand(v, in)
 	for err == nil {
 		command := &metapb.Command{Kind: &metapb.Command_CreateVolume{CreateVolume: c}}
 		if !in.GetSkipFlush() {
 			s.flushSources(ctx, command)
 		}
-		r, refusal := s.propose(ctx, command)
+		r, refusal := s.store.propose(ctx, command)
 		if refusal == nil {
 			vol, err := value[*metapb.Volume](r)
 			if err == nil && r.Changed {
@@ -57,7 +81,7 @@ func (s *Service) requestClone(ctx context.Context, v *metadata.View, in *metapb
 			return nil, refusal
 		}
 		refused := c
-		if c, err = s.cloneCommand(s.machine.View(), in); err == nil && c.Rack == refused.Rack && proto.Equal(c.Policy, refused.Policy) {
+		if c, err = s.cloneCommand(s.store.view(), in); err == nil && c.Rack == refused.Rack && proto.Equal(c.Policy, refused.Policy) {
 			return nil, refusal
 		}
 	}
@@ -65,7 +89,7 @@ func (s *Service) requestClone(ctx context.Context, v *metadata.View, in *metapb
 }
 
 // cloneCommand builds the command that creates a snapshot or clone.
-func (s *Service) cloneCommand(v *metadata.View, in *metapb.CutVolumeRequest) (*metapb.CreateVolume, error) {
+func (s *snapshotAPI) cloneCommand(v *metadata.View, in *metapb.CutVolumeRequest) (*metapb.CreateVolume, error) {
 	if in.GetSource() == nil {
 		return nil, fmt.Errorf("%w: the request names no source volume", block.ErrInvalid)
 	}
@@ -104,16 +128,16 @@ func sourceOf(v *metadata.View, in *metapb.CutVolumeRequest) (like *metapb.Volum
 // awaitClone waits until a clone is ready, replacing the source's primary if it is unreachable. It
 // gives up at once if the source gains data on a healthy disk that cannot hold the clone, or if the
 // space for its copy is gone.
-func (s *Service) awaitClone(ctx context.Context, vol *metapb.Volume) (*metapb.Volume, error) {
+func (s *snapshotAPI) awaitClone(ctx context.Context, vol *metapb.Volume) (*metapb.Volume, error) {
 	id, source := query.ID(vol.GetId()), query.ID(vol.GetSource().GetVolumeId())
 	var noRoom error
 	refusal := func(v *metadata.View) error {
 		return cmp.Or(noRoom, v.MayCut(source), query.CheckSourceDisks(v, source, vol.GetSize()))
 	}
-	wait, cancel := s.beforeDeadline(ctx)
+	wait, cancel := beforeDeadline(ctx, s.lifetime)
 	defer cancel()
 	attempt := vol.GetSource().GetTakenAt()
-	v, err := s.awaitPrimary(wait, source, func(v *metadata.View) bool {
+	v, err := s.confirmer.awaitPrimary(wait, source, func(v *metadata.View) bool {
 		from := v.Volume(id).GetSource()
 		if from.GetPending() && attempt != 0 && time.Duration(from.GetTakenAt()-attempt) >= attemptReported {
 			noRoom = s.reviewClone(ctx, v, vol)
@@ -124,18 +148,18 @@ func (s *Service) awaitClone(ctx context.Context, vol *metapb.Volume) (*metapb.V
 	s.clones.Requested(vol.GetId())
 	if v.Volume(id).GetSource().GetPending() {
 		if why := refusal(v); why != nil { // a refused caller will neither retry nor clean up
-			_, err = s.propose(ctx, &metapb.Command{Kind: &metapb.Command_DeleteVolume{DeleteVolume: &metapb.DeleteVolume{Id: vol.GetId(), Version: v.Volume(id).GetVersion()}}})
+			_, err = s.store.propose(ctx, &metapb.Command{Kind: &metapb.Command_DeleteVolume{DeleteVolume: &metapb.DeleteVolume{Id: vol.GetId(), Version: v.Volume(id).GetVersion()}}})
 			if err != nil {
 				return nil, fmt.Errorf("%w: volume %q is not ready yet: %v", block.ErrUnavailable, vol.GetName(), why)
 			}
 			return nil, fmt.Errorf("volume %q: %w", vol.GetName(), why)
 		}
-		from := s.observe(v).Holdup(v.Volume(id)).GetSource()
+		from := s.observer.observe(v).Holdup(v.Volume(id)).GetSource()
 		what := fmt.Sprintf("volume %q is being created from volume %q", vol.GetName(), from.GetVolumeName())
 		if g := from.GetGroup(); g != nil {
 			what = fmt.Sprintf("group snapshot %q includes volume %q", g.GetName(), from.GetVolumeName())
 		}
-		return nil, s.unconfirmed(v, query.ID(from.GetVolumeId()), what, err)
+		return nil, s.confirmer.unconfirmed(v, query.ID(from.GetVolumeId()), what, err)
 	}
 	if now := v.Volume(id); now != nil {
 		return now, nil
@@ -152,9 +176,9 @@ func hasFailedReplica(v *metadata.View, id block.VolumeID) bool {
 
 // setClonePolicy gives the command for a snapshot or clone its policy and rack. like is the volume
 // to inherit from.
-func (s *Service) setClonePolicy(v *metadata.View, c *metapb.CreateVolume, in *metapb.CutVolumeRequest, like *metapb.Volume) error {
+func (s *snapshotAPI) setClonePolicy(v *metadata.View, c *metapb.CreateVolume, in *metapb.CutVolumeRequest, like *metapb.Volume) error {
 	requested, err := racksOf(in.GetVolume().GetRacks())
-	if err = cmp.Or(err, s.checkSchedules(in.GetVolume().GetPolicy())); err != nil {
+	if err = cmp.Or(err, checkSchedules(in.GetVolume().GetPolicy(), s.faults)); err != nil {
 		return err
 	}
 	c.Converge = !c.Snapshot
@@ -187,13 +211,55 @@ func (s *Service) setClonePolicy(v *metadata.View, c *metapb.CreateVolume, in *m
 
 // rackForClone chooses a clone's rack like that of a new volume. If any rack will do, it prefers
 // the source's, where less data must be copied.
-func (s *Service) rackForClone(v *metadata.View, c *metapb.CreateVolume, source *metapb.Volume, requested []string) (string, error) {
+func (s *snapshotAPI) rackForClone(v *metadata.View, c *metapb.CreateVolume, source *metapb.Volume, requested []string) (string, error) {
 	c = proto.CloneOf(c)
 	c.Size = cmp.Or(c.Size, source.GetWantedSize())
 	if len(requested) == 0 && source.GetRack() != "" && v.VolumeByName(c.Name) == nil {
-		if rack, err := s.rackFor(v, c, []string{source.GetRack()}); err == nil {
+		if rack, err := rackFor(v, s.nodes, c, []string{source.GetRack()}); err == nil {
 			return rack, nil
 		}
 	}
-	return s.rackFor(v, c, requested)
+	return rackFor(v, s.nodes, c, requested)
+}
+
+// reclaimForClone makes room for an accepted clone. Its attempts fail until there is some.
+func (s *snapshotAPI) reclaimForClone(ctx context.Context, clone *metapb.Volume) {
+	if need := space.CloneNeed(s.store.view(), &s.nodes.Usage, clone); !need.None() {
+		_, err := s.reclaimer.ForNeed(ctx, need)
+		s.logRetry("cannot reclaim space for a clone; retrying", err)
+	}
+}
+
+// attemptReported is the time between two attempts of a clone after which the disks' reports no
+// longer include the failed one's copy.
+const attemptReported = 4 * time.Second
+
+// reviewClone repeats the admission of a clone whose next attempt is starting. The first one used
+// reports that lag, and other volumes may have taken the space since.
+func (s *snapshotAPI) reviewClone(ctx context.Context, v *metadata.View, clone *metapb.Volume) error {
+	need := space.CloneNeed(v, &s.nodes.Usage, clone)
+	if need.None() {
+		return nil
+	}
+	err := s.space.Current(v).Admit(clone, need, space.Accepted)
+	if err == nil {
+		s.reclaimForClone(ctx, clone)
+	}
+	return err
+}
+
+// AwaitSnapshot waits until a snapshot is ready. Unlike CutVolume, it never creates one. It returns
+// ErrNotFound if the snapshot was deleted.
+func (s *snapshotAPI) AwaitSnapshot(ctx context.Context, id string) (*metapb.Volume, error) {
+	vol, _, err := query.VolumeByID(s.store.view(), id)
+	if err != nil || !vol.GetSource().GetPending() {
+		return vol, err
+	}
+	s.clones.Requested(id)
+	return s.awaitClone(ctx, vol)
+}
+
+// ReleaseSnapshot implements the API.
+func (s *snapshotAPI) ReleaseSnapshot(ctx context.Context, in *metapb.ReleaseSnapshotRequest) (*metapb.Volume, error) {
+	return s.store.proposeUndo(ctx, &metapb.UndoCommand{Kind: &metapb.UndoCommand_Release{Release: in}})
 }

@@ -55,7 +55,7 @@ func (p *primary) asked() *metapb.Cut {
 	id, _ := metapb.ParseVolumeID("volume id", p.fence.VolumeId)
 	ctx, cancel := context.WithTimeout(p.w.t.Context(), 20*time.Second)
 	defer cancel()
-	if _, err := p.w.service.machine.until(ctx, func(v *metadata.View) bool { return len(v.Map(id).GetCuts()) > 0 }); err != nil {
+	if _, err := p.w.service.store.machine.until(ctx, func(v *metadata.View) bool { return len(v.Map(id).GetCuts()) > 0 }); err != nil {
 		p.w.t.Fatal("no volume is to be made: ", err)
 	}
 	return p.refresh().Cuts[0]
@@ -181,10 +181,10 @@ func TestCutOfADeadPrimary(t *testing.T) {
 	w.hear(d[2], all[2])
 	done := w.creating(t.Context(), snapshotOf("v", "snap"))
 	id, _ := metapb.ParseVolumeID("volume id", v)
-	if _, err := w.service.machine.until(t.Context(), func(v *metadata.View) bool { return v.Grant(id).GetNode() != "n2" }); err != nil {
+	if _, err := w.service.store.machine.until(t.Context(), func(v *metadata.View) bool { return v.Grant(id).GetNode() != "n2" }); err != nil {
 		t.Fatal(err)
 	}
-	p := w.serve(v, w.service.machine.View().Grant(id).GetNode(), d...)
+	p := w.serve(v, w.service.store.view().Grant(id).GetNode(), d...)
 	cut := p.asked()
 	p.take(cut)
 	p.finish(cut)
@@ -256,7 +256,7 @@ func TestListSnapshots(t *testing.T) {
 func abandonedClone(t *testing.T) (w *world, c *leader.CloneCollector, look func()) {
 	w, p := filled(t)
 	state, _ := w.node.Leadership()
-	c = &leader.CloneCollector{Env: w.service.clones.Env}
+	c = &leader.CloneCollector{Env: w.service.leader.Clones.Env}
 	ctx, cancel := context.WithCancel(t.Context())
 	done := w.creating(ctx, snapshotOf("db", "snap"))
 	p.asked()
@@ -286,7 +286,7 @@ func TestB152Forsaken(t *testing.T) {
 	w.clock.pass(time.Minute)
 	says(t, w.volume("snap").Conditions, "volume snap", "Node n1", "is down")
 	there := func() bool {
-		return slices.ContainsFunc(slices.Collect(w.service.machine.View().Pending()), func(v *metapb.Volume) bool { return v.Name == "snap" })
+		return slices.ContainsFunc(slices.Collect(w.service.store.view().Pending()), func(v *metapb.Volume) bool { return v.Name == "snap" })
 	}
 	rounds := 0
 	for ; there() && rounds < 2000; rounds++ {
@@ -311,7 +311,7 @@ func TestOldPendingVolumeIsKept(t *testing.T) {
 	for range 1000 {
 		look()
 	}
-	if w.service.machine.View().VolumeByName("snap") == nil {
+	if w.service.store.view().VolumeByName("snap") == nil {
 		t.Error("it was deleted")
 	}
 }
@@ -328,7 +328,7 @@ func TestB152FinalRefusal(t *testing.T) {
 	failed := disk(1, 100*gib)
 	failed.State, failed.Reflink = metapb.Disk_FAILED, false
 	w.register("n1", failed)
-	if a := <-done; code(a.err) != codes.FailedPrecondition || w.service.machine.View().VolumeByName("snap") != nil {
-		t.Errorf("%v, and there is %v", a.err, w.service.machine.View().VolumeByName("snap"))
+	if a := <-done; code(a.err) != codes.FailedPrecondition || w.service.store.view().VolumeByName("snap") != nil {
+		t.Errorf("%v, and there is %v", a.err, w.service.store.view().VolumeByName("snap"))
 	}
 }

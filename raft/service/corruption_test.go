@@ -14,7 +14,7 @@ import (
 func (g *guarded) reportErrors(d *metapb.Disk, totals *metapb.DiskErrors) {
 	g.t.Helper()
 	in := &metapb.ReportDisksRequest{Node: "n" + strings.TrimPrefix(d.Path, "/disk"), Disks: []*metapb.Disk{d}, Errors: map[string]*metapb.DiskErrors{d.Id: totals}}
-	if !g.service.nodes.Usage.Known(d.Id) {
+	if !g.service.leader.Nodes.Usage.Known(d.Id) {
 		in.Contents = []*metapb.DiskContent{{DiskId: d.Id}}
 	}
 	if _, err := g.ReportDisks(g.t.Context(), in); err != nil {
@@ -63,9 +63,9 @@ func TestIncidents(t *testing.T) {
 	check(&metapb.DiskErrors{CorruptBlocks: 50}, 1)
 	g.restart()
 	g.after(time.Hour)
-	before := g.service.machine.View().Index()
+	before := g.service.store.view().Index()
 	check(&metapb.DiskErrors{CorruptBlocks: 50}, 1) // a new leader does not count it again
-	if g.service.machine.View().Index() != before {
+	if g.service.store.view().Index() != before {
 		t.Error("unchanged totals made a log entry")
 	}
 	check(&metapb.DiskErrors{CorruptBlocks: 50, DamagedPages: 1}, 2)

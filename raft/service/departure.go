@@ -7,14 +7,13 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/internal/diagnosis"
-	"github.com/gabion-storage/gabion/raft/internal/leader"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
 // SetDeparture implements the API.
-func (s *Service) SetDeparture(ctx context.Context, in *metapb.SetDepartureRequest) (*metapb.SetDepartureResponse, error) {
-	if err := s.readAndPropose(ctx, &metapb.Command{Kind: &metapb.Command_SetDeparture{SetDeparture: in}}); err != nil {
+func (s *nodeAPI) SetDeparture(ctx context.Context, in *metapb.SetDepartureRequest) (*metapb.SetDepartureResponse, error) {
+	if err := s.store.readAndPropose(ctx, &metapb.Command{Kind: &metapb.Command_SetDeparture{SetDeparture: in}}); err != nil {
 		return nil, err
 	}
 	s.mover.Wake()
@@ -22,8 +21,8 @@ func (s *Service) SetDeparture(ctx context.Context, in *metapb.SetDepartureReque
 }
 
 // CheckStop implements the API.
-func (s *Service) CheckStop(ctx context.Context, in *metapb.CheckStopRequest) (*metapb.CheckStopResponse, error) {
-	v, n, err := s.readNode(ctx, in.GetNode())
+func (s *nodeAPI) CheckStop(ctx context.Context, in *metapb.CheckStopRequest) (*metapb.CheckStopResponse, error) {
+	v, n, err := s.store.readNode(ctx, in.GetNode())
 	if err != nil {
 		return nil, err
 	}
@@ -31,7 +30,7 @@ func (s *Service) CheckStop(ctx context.Context, in *metapb.CheckStopRequest) (*
 }
 
 // PermitStop implements the API.
-func (s *Service) PermitStop(ctx context.Context, in *metapb.PermitStopRequest) (*metapb.CheckStopResponse, error) {
+func (s *nodeAPI) PermitStop(ctx context.Context, in *metapb.PermitStopRequest) (*metapb.CheckStopResponse, error) {
 	for {
 		if r, err := s.permitStop(ctx, in); !errors.Is(err, block.ErrStale) {
 			return r, err
@@ -40,8 +39,8 @@ func (s *Service) PermitStop(ctx context.Context, in *metapb.PermitStopRequest) 
 }
 
 // permitStop returns ErrStale if another change came between the check and its record.
-func (s *Service) permitStop(ctx context.Context, in *metapb.PermitStopRequest) (*metapb.CheckStopResponse, error) {
-	v, n, err := s.readNode(ctx, in.GetNode())
+func (s *nodeAPI) permitStop(ctx context.Context, in *metapb.PermitStopRequest) (*metapb.CheckStopResponse, error) {
+	v, n, err := s.store.readNode(ctx, in.GetNode())
 	if err != nil {
 		return nil, err
 	}
@@ -56,33 +55,19 @@ func (s *Service) permitStop(ctx context.Context, in *metapb.PermitStopRequest) 
 		return r, nil
 	}
 	c := &metapb.PermitStop{Node: n.GetName(), Withdraw: in.GetWithdraw(), Process: n.GetProcess(), Departure: departure, Counted: diagnosis.Permitted(v, n.GetName())}
-	if _, err := s.propose(ctx, &metapb.Command{Kind: &metapb.Command_PermitStop{PermitStop: c}}); err != nil {
+	if _, err := s.store.propose(ctx, &metapb.Command{Kind: &metapb.Command_PermitStop{PermitStop: c}}); err != nil {
 		return nil, err
 	}
 	return r, nil
 }
 
-func (s *Service) readNode(ctx context.Context, name string) (v *metadata.View, n *metapb.Node, err error) {
-	if v, err = s.cluster(ctx); err == nil {
-		n, err = findNode(v, name)
-	}
-	return v, n, err
-}
-
-func (s *Service) checkStop(v *metadata.View, stop diagnosis.Stop) *metapb.CheckStopResponse {
-	observed := s.observe(v)
+func (s *nodeAPI) checkStop(v *metadata.View, stop diagnosis.Stop) *metapb.CheckStopResponse {
+	observed := s.observer.observe(v)
 	plan, planned := s.mover.CurrentPlan(v)
 	if !planned && stop.Node.GetDeparture().GetStage() == metapb.Departure_LEAVING {
 		return &metapb.CheckStopResponse{Obstacle: "the new leader has not planned the evacuation yet"}
 	}
 	observed.Plan = plan
-	obstacle, awaits := observed.StopObstacle(stop, s.quorum(v))
+	obstacle, awaits := observed.StopObstacle(stop, s.observer.quorum(v))
 	return &metapb.CheckStopResponse{Obstacle: obstacle, Awaits: awaits}
-}
-
-func (s *Service) newDepartures() *leader.Departures {
-	return &leader.Departures{Env: s.selector.Env, Rebuilds: s.config.RebuildAfter > 0, Remove: func(ctx context.Context, node string) error {
-		_, err := s.RemoveNode(ctx, &metapb.RemoveNodeRequest{Name: node})
-		return err
-	}}
 }

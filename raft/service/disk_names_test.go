@@ -13,7 +13,7 @@ import (
 func TestDisksAreNamedInErrors(t *testing.T) {
 	t.Parallel()
 	w, d := clusterOf(t, 1)
-	err := metapb.FromStatus(nameDisksInStatus(w.service.machine.View(), metapb.ToStatus(fmt.Errorf("%w: disk %s", block.ErrNoSpace, d[0].Id))))
+	err := metapb.FromStatus(nameDisksInStatus(w.service.store.view(), metapb.ToStatus(fmt.Errorf("%w: disk %s", block.ErrNoSpace, d[0].Id))))
 	if !errors.Is(err, block.ErrNoSpace) || !strings.HasSuffix(err.Error(), "disk n1:/disk1 (d0010000)") {
 		t.Errorf("the error is %v", err)
 	}

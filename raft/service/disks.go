@@ -3,32 +3,48 @@ package service
 import (
 	"cmp"
 	"context"
-	"errors"
 	"fmt"
 	"path/filepath"
 	"slices"
+	"sync"
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/remedy"
 	"github.com/gabion-storage/gabion/internal/text"
+	"github.com/gabion-storage/gabion/raft/internal/leader"
 	"github.com/gabion-storage/gabion/raft/internal/liveness"
 	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
+// diskAPI adds, drains, swaps and removes disks.
+type diskAPI struct {
+	store    *store
+	peers    *peers
+	observer *observer
+	remover  *remover
+	nodes    *liveness.Tracker
+	prober   *liveness.Prober
+	space    *leader.Accountant
+	mover    *leader.Mover
+	lifetime context.Context
+
+	swapMu sync.Mutex // keeps two swaps from relying on each other's disks
+}
+
 // "Adding and removing disks" in server/replica/DESIGN.md describes the steps and the crash
 // behaviour of AddDisk and RemoveDisk.
 
 // ListDisks implements the API. It lists a removed disk until its replicas are rebuilt, and
 // while it awaits a successor.
-func (s *Service) ListDisks(ctx context.Context, _ *metapb.ListDisksRequest) (*metapb.ListDisksResponse, error) {
-	v, err := s.cluster(ctx)
+func (s *diskAPI) ListDisks(ctx context.Context, _ *metapb.ListDisksRequest) (*metapb.ListDisksResponse, error) {
+	v, err := s.store.cluster(ctx)
 	if err != nil {
 		return nil, err
 	}
 	gone := func(d *metapb.Disk) bool { return d.GetRemoved() && d.GetRuns() == 0 && !query.AwaitsSuccessor(v, d) }
-	disks := slices.DeleteFunc(s.observe(v).ShownDisks(s.nodes.Disks(v)), gone)
+	disks := slices.DeleteFunc(s.observer.observe(v).ShownDisks(s.nodes.Disks(v)), gone)
 	out := &metapb.ListDisksResponse{Disks: disks, Spaces: diskSpaces(s.space.Recent(v)), Latencies: map[string]*metapb.Latency{}}
 	for _, d := range disks {
 		if l := s.nodes.DiskLatency(d); l != nil {
@@ -39,10 +55,10 @@ func (s *Service) ListDisks(ctx context.Context, _ *metapb.ListDisksRequest) (*m
 }
 
 // AddDisk implements the API. It returns when the disk can receive data.
-func (s *Service) AddDisk(ctx context.Context, in *metapb.AddDiskRequest) (*metapb.Disk, error) {
-	ctx, cancel := s.beforeDeadline(ctx)
+func (s *diskAPI) AddDisk(ctx context.Context, in *metapb.AddDiskRequest) (*metapb.Disk, error) {
+	ctx, cancel := beforeDeadline(ctx, s.lifetime)
 	defer cancel()
-	v, err := s.cluster(ctx)
+	v, err := s.store.cluster(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -59,33 +75,33 @@ func (s *Service) AddDisk(ctx context.Context, in *metapb.AddDiskRequest) (*meta
 }
 
 // addDisk returns the new disk's id. If it replaces another, an empty path means that one's place.
-func (s *Service) addDisk(ctx context.Context, n *metapb.Node, in *metapb.AddDiskRequest, replaced *metapb.Disk) (string, error) {
+func (s *diskAPI) addDisk(ctx context.Context, n *metapb.Node, in *metapb.AddDiskRequest, replaced *metapb.Disk) (string, error) {
 	change := &metapb.ChangeDiskRequest{
 		Change: &metapb.ChangeDiskRequest_PreparePath{PreparePath: in.GetPath()}, Overwrite: in.GetOverwrite(), OldDisk: replaced.GetId(),
 	}
-	id, err := s.askToChangeDisk(ctx, n, change)
+	id, err := s.peers.askToChangeDisk(ctx, n, change)
 	if err != nil {
 		return "", err
 	}
-	if err := checkDiskCount(s.machine.View(), []*metapb.Disk{{Id: id}}); err != nil {
+	if err := checkDiskCount(s.store.view(), []*metapb.Disk{{Id: id}}); err != nil {
 		return "", err
 	}
 	c := &metapb.AddDisk{DiskId: id, Node: n.GetName(), Path: cmp.Or(in.GetPath(), replaced.Place()), Type: in.GetType()}
-	if _, err := s.propose(ctx, &metapb.Command{Kind: &metapb.Command_AddDisk{AddDisk: c}}); err != nil {
+	if _, err := s.store.propose(ctx, &metapb.Command{Kind: &metapb.Command_AddDisk{AddDisk: c}}); err != nil {
 		return "", err
 	}
 	change.Change = &metapb.ChangeDiskRequest_AddPath{AddPath: in.GetPath()}
-	if id, err = s.askToChangeDisk(ctx, n, change); err != nil {
+	if id, err = s.peers.askToChangeDisk(ctx, n, change); err != nil {
 		return "", err
 	}
-	if _, err = s.machine.until(ctx, func(v *metadata.View) bool { return query.Disk(v, id).GetNode() == n.GetName() }); err != nil {
+	if _, err = s.store.machine.until(ctx, func(v *metadata.View) bool { return query.Disk(v, id).GetNode() == n.GetName() }); err != nil {
 		return "", fmt.Errorf("%w: node %q has opened disk %s, but not reported it yet: see its log", block.ErrUnknown, n.GetName(), id)
 	}
 	return id, s.endSwaps(ctx, id, replaced)
 }
 
 // mayAddDisk makes the checks that need no access to the directory, and returns the node.
-func (s *Service) mayAddDisk(v *metadata.View, in *metapb.AddDiskRequest) (*metapb.Node, error) {
+func (s *diskAPI) mayAddDisk(v *metadata.View, in *metapb.AddDiskRequest) (*metapb.Node, error) {
 	if err := metapb.ValidateDiskType(in.GetType()); err != nil {
 		return nil, err
 	}
@@ -98,10 +114,10 @@ func (s *Service) mayAddDisk(v *metadata.View, in *metapb.AddDiskRequest) (*meta
 
 // RemoveDisk implements the API. If the disk's server is up, it returns when that has closed the
 // disk. Otherwise the server closes it when it learns of the removal.
-func (s *Service) RemoveDisk(ctx context.Context, in *metapb.RemoveDiskRequest) (*metapb.RemoveDiskResponse, error) {
-	ctx, cancel := s.beforeDeadline(ctx)
+func (s *diskAPI) RemoveDisk(ctx context.Context, in *metapb.RemoveDiskRequest) (*metapb.RemoveDiskResponse, error) {
+	ctx, cancel := beforeDeadline(ctx, s.lifetime)
 	defer cancel()
-	v, err := s.cluster(ctx)
+	v, err := s.store.cluster(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -116,7 +132,7 @@ func (s *Service) RemoveDisk(ctx context.Context, in *metapb.RemoveDiskRequest) 
 }
 
 // awaitRelease waits until a node, if there is one and it answers, has closed a removed disk.
-func (s *Service) awaitRelease(ctx context.Context, n *metapb.Node, disk string) error {
+func (s *diskAPI) awaitRelease(ctx context.Context, n *metapb.Node, disk string) error {
 	timeout := liveness.ProbeTimeout
 	if s.nodes.Up(n.GetName()) { // mistaking a slow node for a dead one would report an open disk as closed
 		timeout *= 10
@@ -126,7 +142,7 @@ func (s *Service) awaitRelease(ctx context.Context, n *metapb.Node, disk string)
 	if running := n != nil && s.prober.Probe(probe, n) == nil; !running {
 		return nil
 	}
-	_, err := s.askToChangeDisk(ctx, n, &metapb.ChangeDiskRequest{Change: &metapb.ChangeDiskRequest_RemoveDisk{RemoveDisk: disk}})
+	_, err := s.peers.askToChangeDisk(ctx, n, &metapb.ChangeDiskRequest{Change: &metapb.ChangeDiskRequest_RemoveDisk{RemoveDisk: disk}})
 	if err != nil { // not wrapped: a client would retry, and find nothing left to wait for
 		return fmt.Errorf("%w: disk %s is removed, but may stay open until its server logs \"disk removed\": %v", block.ErrInUse, disk, err)
 	}
@@ -135,7 +151,7 @@ func (s *Service) awaitRelease(ctx context.Context, n *metapb.Node, disk string)
 
 // mayRemoveDisk keeps a disk whose live volumes have no other replica on a server that is up. The
 // state machine makes the other checks, but does not know which servers are.
-func (s *Service) mayRemoveDisk(v *metadata.View, disk string) error {
+func (s *diskAPI) mayRemoveDisk(v *metadata.View, disk string) error {
 	for _, id := range v.Contents(func(d *metapb.Disk) bool { return d.GetId() == disk && !d.GetRemoved() })[disk].Volumes {
 		if !v.Reclaimable(id) && s.nodes.Blocked(v, id) {
 			return fmt.Errorf("%w: disk %s holds data of volume %q, part of which has no reachable in-sync replica: %s",
@@ -146,48 +162,23 @@ func (s *Service) mayRemoveDisk(v *metadata.View, disk string) error {
 }
 
 // SetDisk implements the API.
-func (s *Service) SetDisk(ctx context.Context, in *metapb.SetDiskRequest) (*metapb.Disk, error) {
+func (s *diskAPI) SetDisk(ctx context.Context, in *metapb.SetDiskRequest) (*metapb.Disk, error) {
 	c := &metapb.SetDiskType{DiskId: in.GetDisk(), Type: in.GetType()}
-	if err := s.readAndPropose(ctx, &metapb.Command{Kind: &metapb.Command_SetDiskType{SetDiskType: c}}); err != nil {
+	if err := s.store.readAndPropose(ctx, &metapb.Command{Kind: &metapb.Command_SetDiskType{SetDiskType: c}}); err != nil {
 		return nil, err
 	}
 	return s.shownDisk(c.DiskId), nil
 }
 
 // shownDisk returns a registered disk as ListDisks would.
-func (s *Service) shownDisk(id string) *metapb.Disk {
-	v := s.machine.View()
-	return s.observe(v).ShownDisks([]*metapb.Disk{query.Disk(v, id)})[0]
-}
-
-// askToChangeDisk calls ChangeDisk on a node, and returns the id of the disk.
-func (s *Service) askToChangeDisk(ctx context.Context, n *metapb.Node, in *metapb.ChangeDiskRequest) (string, error) {
-	in.Node = n.GetName()
-	r, err := s.forward.peer(n).ChangeDisk(ctx, in)
-	switch err = metapb.FromStatus(err); {
-	case errors.Is(err, context.DeadlineExceeded): // passed on, it would blame the metadata service
-		return "", fmt.Errorf("%w: node %q or its disk is not responding: check the server's log and the kernel log", block.ErrUnavailable, in.Node)
-	case err != nil:
-		return "", fmt.Errorf("node %q: %w", in.Node, err)
-	}
-	return r.GetDisk(), nil
-}
-
-// ChangeDisk implements the API, for the disks of this server.
-func (s *Service) ChangeDisk(ctx context.Context, in *metapb.ChangeDiskRequest) (*metapb.ChangeDiskResponse, error) {
-	if err := s.checkOwnName(in.GetNode()); err != nil {
-		return nil, err
-	}
-	if s.config.ChangeDisk == nil {
-		return nil, fmt.Errorf("%w: this server cannot have disks", block.ErrPrecondition)
-	}
-	id, err := s.config.ChangeDisk(ctx, in)
-	return &metapb.ChangeDiskResponse{Disk: id.String()}, err
+func (s *diskAPI) shownDisk(id string) *metapb.Disk {
+	v := s.store.view()
+	return s.observer.observe(v).ShownDisks([]*metapb.Disk{query.Disk(v, id)})[0]
 }
 
 // Drain implements the API.
-func (s *Service) Drain(ctx context.Context, in *metapb.DrainRequest) (*metapb.DrainResponse, error) {
-	v, err := s.cluster(ctx)
+func (s *diskAPI) Drain(ctx context.Context, in *metapb.DrainRequest) (*metapb.DrainResponse, error) {
+	v, err := s.store.cluster(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -203,7 +194,7 @@ func (s *Service) Drain(ctx context.Context, in *metapb.DrainRequest) (*metapb.D
 		c.Mark = metapb.MarkDisks_DRAINED
 	}
 	if len(disks) > 0 {
-		if _, err := s.propose(ctx, &metapb.Command{Kind: &metapb.Command_MarkDisks{MarkDisks: c}}); err != nil {
+		if _, err := s.store.propose(ctx, &metapb.Command{Kind: &metapb.Command_MarkDisks{MarkDisks: c}}); err != nil {
 			return nil, err
 		}
 	}
@@ -211,13 +202,13 @@ func (s *Service) Drain(ctx context.Context, in *metapb.DrainRequest) (*metapb.D
 		return nil, err
 	}
 	s.mover.Wake()
-	v = s.machine.View()
+	v = s.store.view()
 	marked := slices.DeleteFunc(s.nodes.Disks(v), func(d *metapb.Disk) bool { return !slices.Contains(disks, d.GetId()) })
-	return &metapb.DrainResponse{Disks: s.observe(v).ShownDisks(marked)}, nil
+	return &metapb.DrainResponse{Disks: s.observer.observe(v).ShownDisks(marked)}, nil
 }
 
 // withoutSpare ends the refusal of a drain with the command that needs no other node.
-func (s *Service) withoutSpare(v *metadata.View, in *metapb.DrainRequest) string {
+func (s *diskAPI) withoutSpare(v *metadata.View, in *metapb.DrainRequest) string {
 	switch node := text.ShellWord(in.GetNode()); {
 	case in.GetDisk() != "":
 		return fmt.Sprintf("; to swap the disk for a new one, run `gabion disk replace %s`", query.DiskArgument(v, query.Disk(v, in.GetDisk())))
@@ -251,12 +242,12 @@ func toDrain(v *metadata.View, in *metapb.DrainRequest) (ids []string, err error
 }
 
 // drainDiskless cordons a node that has no disk to mark as drained, so that it gives up its vote.
-func (s *Service) drainDiskless(ctx context.Context, v *metadata.View, in *metapb.DrainRequest) error {
+func (s *diskAPI) drainDiskless(ctx context.Context, v *metadata.View, in *metapb.DrainRequest) error {
 	hasDisk := slices.ContainsFunc(v.Disks(), func(d *metapb.Disk) bool { return d.GetNode() == in.GetNode() && !d.GetRemoved() })
 	if in.GetNode() == "" || hasDisk {
 		return nil
 	}
 	c := &metapb.CordonNode{Name: in.GetNode(), Cordoned: !in.GetUndo()}
-	_, err := s.propose(ctx, &metapb.Command{Kind: &metapb.Command_CordonNode{CordonNode: c}})
+	_, err := s.store.propose(ctx, &metapb.Command{Kind: &metapb.Command_CordonNode{CordonNode: c}})
 	return err
 }

@@ -39,7 +39,7 @@ func TestRemoveDiskKeepsDataAndRedundancy(t *testing.T) {
 	d[0].State = metapb.Disk_FAILED
 	w.beat(d[0])
 	last := &metapb.Command{Kind: &metapb.Command_RemoveDisk{RemoveDisk: &metapb.RemoveDisk{DiskId: d[0].Id}}}
-	if _, err := w.service.propose(t.Context(), last); !errors.Is(err, block.ErrInUse) {
+	if _, err := w.service.store.propose(t.Context(), last); !errors.Is(err, block.ErrInUse) {
 		t.Errorf("the state machine, on removing the last replica: %v", err)
 	}
 }
@@ -65,7 +65,7 @@ func TestAnAllocationThatRacesWithARemovalFails(t *testing.T) {
 	w.clock.pass(time.Minute) // so that the leader does not ask n2 to close the disk
 	testkit.Check(t, w.removeDisk(d[1]))
 	late := &metapb.PutDisks{Node: "n2", Disks: d[1:]}
-	if _, err := w.service.propose(t.Context(), &metapb.Command{Kind: &metapb.Command_PutDisks{PutDisks: late}}); err != nil {
+	if _, err := w.service.store.propose(t.Context(), &metapb.Command{Kind: &metapb.Command_PutDisks{PutDisks: late}}); err != nil {
 		t.Fatal(err)
 	}
 	c := &metapb.CommitRuns{Runs: []*metapb.Run{{Disks: []string{d[0].Id, d[1].Id}}}}
@@ -99,7 +99,7 @@ func TestCrossingTheHighWaterMarkIsCommitted(t *testing.T) {
 	w, d := clusterOf(t, 1)
 	for _, offset := range []int64{4096, -4096, 4096} {
 		d[0].Available = d[0].Capacity/10 + offset
-		if w.beat(d[0]); query.Disk(w.service.machine.View(), d[0].Id).Available != d[0].Available {
+		if w.beat(d[0]); query.Disk(w.service.store.view(), d[0].Id).Available != d[0].Available {
 			t.Errorf("%d bytes from the mark were not committed", offset)
 		}
 	}

@@ -11,25 +11,35 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/raft/consensus"
 	"github.com/gabion-storage/gabion/raft/internal/diagnosis"
 	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
+// eventAPI records and lists events.
+type eventAPI struct {
+	store     *store
+	consensus *consensus.Node
+	lifetime  context.Context
+
+	limiter limiter
+}
+
 // maxEventTypes bounds the work of one ListEvents.
 const maxEventTypes = 100
 
 // ListEvents implements the API. Like Watch it reads this server's own state, so the history is
 // available without a Raft leader.
-func (s *Service) ListEvents(_ context.Context, in *metapb.ListEventsRequest) (*metapb.ListEventsResponse, error) {
+func (s *eventAPI) ListEvents(_ context.Context, in *metapb.ListEventsRequest) (*metapb.ListEventsResponse, error) {
 	if n := len(in.GetTypes()); n > maxEventTypes {
 		return nil, fmt.Errorf("%w: the filter names %d event types; at most %d are allowed", block.ErrInvalid, n, maxEventTypes)
 	}
 	if in.GetMaxEntries() < 0 {
 		return nil, fmt.Errorf("%w: the number of events to list is negative", block.ErrInvalid)
 	}
-	v := s.machine.View()
+	v := s.store.view()
 	groups := v.History(in)
 	for i, g := range groups {
 		groups[i] = proto.CloneOf(g)
@@ -44,8 +54,8 @@ const leaderlessWatch = 5 * time.Second
 // Watch implements the API. It reads events from the state, which keeps the newest, so a watcher
 // needs no queue and delays nothing. A watcher that falls too far behind is disconnected, and so is
 // one whose server has no leader, because other servers may have newer events.
-func (s *Service) Watch(in *metapb.WatchRequest, stream grpc.ServerStreamingServer[metapb.Event]) error {
-	v, changed := s.machine.watch()
+func (s *eventAPI) Watch(in *metapb.WatchRequest, stream grpc.ServerStreamingServer[metapb.Event]) error {
+	v, changed := s.store.machine.watch()
 	after := in.GetAfterIndex()
 	switch {
 	case after == 0 && in.GetHistory():
@@ -88,23 +98,23 @@ func (s *Service) Watch(in *metapb.WatchRequest, stream grpc.ServerStreamingServ
 		case <-s.lifetime.Done():
 			return fmt.Errorf("%w: this metadata server is stopping: watch on another server", block.ErrShutdown)
 		}
-		v, changed = s.machine.watch()
+		v, changed = s.store.machine.watch()
 	}
 }
 
 // ReportEvent implements the API. Events above the rate limit for their object are dropped
 // silently, since the caller could not act on an error.
-func (s *Service) ReportEvent(ctx context.Context, in *metapb.ReportEventRequest) (*metapb.ReportEventResponse, error) {
+func (s *eventAPI) ReportEvent(ctx context.Context, in *metapb.ReportEventRequest) (*metapb.ReportEventResponse, error) {
 	e := in.GetEvent()
-	v, err := s.cluster(ctx)
+	v, err := s.store.cluster(ctx)
 	if err != nil {
 		return nil, err
 	}
 	key := e.GetType() + "\x00" + e.GetVolumeId() + "\x00" + e.GetDiskId() + "\x00" + e.GetNode()
-	if staleBlockage(v, e) || !s.events.allow(key) && !newDamage(v, e) && !endsBlockage(v, e) {
+	if staleBlockage(v, e) || !s.limiter.allow(key) && !newDamage(v, e) && !endsBlockage(v, e) {
 		return &metapb.ReportEventResponse{}, nil
 	}
-	_, err = s.propose(ctx, &metapb.Command{Kind: &metapb.Command_RecordEvent{RecordEvent: &metapb.RecordEvent{Event: e}}})
+	_, err = s.store.propose(ctx, &metapb.Command{Kind: &metapb.Command_RecordEvent{RecordEvent: &metapb.RecordEvent{Event: e}}})
 	return &metapb.ReportEventResponse{}, err
 }
 

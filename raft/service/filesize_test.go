@@ -143,7 +143,7 @@ func TestFileSizeLimitsAllocatedData(t *testing.T) {
 	}
 
 	w.reportLimits(d, xfsLimit) // so that it is accepted, as before the disk reported its limit
-	testkit.Must(w.service.propose(ctx, &metapb.Command{Kind: &metapb.Command_ResizeVolume{ResizeVolume: &metapb.ResizeVolume{Id: v.Id, Size: grow.Size}}}))
+	testkit.Must(w.service.store.propose(ctx, &metapb.Command{Kind: &metapb.Command_ResizeVolume{ResizeVolume: &metapb.ResizeVolume{Id: v.Id, Size: grow.Size}}}))
 	w.reportLimits(d, ext4Limit)
 	wantError(t, second(w.ResizeVolume(ctx, grow)), block.ErrTooLarge, remedy)
 	says(t, w.volume("v").Conditions, "volume v", "cannot grow to 20TiB", remedy)
@@ -158,7 +158,7 @@ func TestFileSizeOutlastsAReportWithoutIt(t *testing.T) {
 		}))
 		index := w.index()
 		w.reportLimits([]*metapb.Disk{d}, reported)
-		if got := query.Disk(w.service.machine.View(), d.Id).MaxFileSize; got != ext4Limit || w.index() != index {
+		if got := query.Disk(w.service.store.view(), d.Id).MaxFileSize; got != ext4Limit || w.index() != index {
 			t.Errorf("reported %d: stored %d; the heartbeat made %d log entries", reported, got, w.index()-index)
 		}
 	}

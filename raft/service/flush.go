@@ -12,10 +12,10 @@ import (
 // flushSources flushes the volumes that a command is about to clone, and adds the outcomes to the
 // command. A command that would be refused, or that repeats an earlier one, flushes nothing. The
 // caller must have read the state since its request arrived.
-func (s *Service) flushSources(ctx context.Context, c *metapb.Command) {
-	v := s.machine.View()
+func (s *snapshotAPI) flushSources(ctx context.Context, c *metapb.Command) {
+	v := s.store.view()
 	c.Level = v.Level()
-	if _, final := s.dryRun(c); final {
+	if _, final := s.store.dryRun(c); final {
 		return
 	}
 	ctx, cancel := halfOf(ctx, leader.FlushTimeout)
@@ -39,8 +39,8 @@ func (s *Service) flushSources(ctx context.Context, c *metapb.Command) {
 }
 
 // ReportFlush implements the API.
-func (s *Service) ReportFlush(ctx context.Context, in *metapb.ReportFlushRequest) (*metapb.ReportFlushResponse, error) {
-	_, err := s.cluster(ctx)
+func (s *snapshotAPI) ReportFlush(ctx context.Context, in *metapb.ReportFlushRequest) (*metapb.ReportFlushResponse, error) {
+	_, err := s.store.cluster(ctx)
 	if err == nil {
 		s.flusher.Report(in)
 	}

@@ -55,7 +55,7 @@ func TestSnapshotRecordsItsFlush(t *testing.T) {
 			w.creating(ctx, snapshotOf("db", "snap"))
 			if c.answer != nil {
 				report := w.flushRequest(before)
-				if w.service.machine.View().VolumeByName("snap") != nil {
+				if w.service.store.view().VolumeByName("snap") != nil {
 					t.Fatal("the snapshot was created before the flush")
 				}
 				c.answer(report)

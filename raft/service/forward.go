@@ -16,10 +16,22 @@ import (
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/socket"
 	"github.com/gabion-storage/gabion/raft/client"
+	"github.com/gabion-storage/gabion/raft/consensus"
 	"github.com/gabion-storage/gabion/raft/internal/access"
 	"github.com/gabion-storage/gabion/raft/internal/channel"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
+
+// peers makes the calls to other servers, and caches the connections.
+type peers struct {
+	store     *store
+	consensus *consensus.Node
+	policy    socket.DialPolicy
+	lifetime  context.Context
+
+	mu    sync.Mutex
+	conns map[string]*channel.Channel // by address
+}
 
 // forwarded marks a call from another server, which is not forwarded again. This prevents a loop
 // between two servers that each consider the other the leader.
@@ -31,7 +43,7 @@ const leaderTimeout = time.Second
 
 // awaitLeader waits until this server knows a leader, for at most leaderTimeout or half of the
 // caller's remaining time, so that the caller still receives the reason.
-func (s *Service) awaitLeader(ctx context.Context) {
+func (s *peers) awaitLeader(ctx context.Context) {
 	ctx, cancel := halfOf(ctx, leaderTimeout)
 	defer cancel()
 	s.untilLeaderChanges(ctx, "", s.lifetime.Done())
@@ -39,19 +51,19 @@ func (s *Service) awaitLeader(ctx context.Context) {
 
 // remoteLeader is the leader and its metadata address if that is another server,
 // and the call came from a client.
-func (s *Service) remoteLeader(ctx context.Context) (leader, address string) {
-	leads := s.leads()
+func (s *peers) remoteLeader(ctx context.Context) (leader, address string) {
+	leads := s.store.leads()
 	leader, _ = s.consensus.Leader()
 	electing := leader == "" || leader == s.consensus.Name() // if elected but not established, wait here
 	if leads || electing || len(grpcmetadata.ValueFromIncomingContext(ctx, forwarded)) > 0 {
 		return "", ""
 	}
-	return leader, s.machine.View().Node(leader).GetMetadataAddress()
+	return leader, s.store.view().Node(leader).GetMetadataAddress()
 }
 
 // forwardTo forwards a call to the leader and cancels it if leadership changes. Otherwise a frozen
 // leader would hold the caller until its deadline.
-func (s *Service) forwardTo(ctx context.Context, leader, address, method string, req proto.Message) (proto.Message, error) {
+func (s *peers) forwardTo(ctx context.Context, leader, address, method string, req proto.Message) (proto.Message, error) {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	go func() {
@@ -59,7 +71,7 @@ func (s *Service) forwardTo(ctx context.Context, leader, address, method string,
 			cancel(fmt.Errorf("%w: node %s lost leadership of the metadata service before it answered", block.ErrUnknown, leader))
 		}
 	}()
-	reply, err := s.forward.call(ctx, address, method, req)
+	reply, err := s.call(ctx, address, method, req)
 	if cause := context.Cause(ctx); err != nil && errors.Is(cause, block.ErrUnknown) {
 		return nil, cause
 	}
@@ -68,7 +80,7 @@ func (s *Service) forwardTo(ctx context.Context, leader, address, method string,
 
 // untilLeaderChanges waits until this server no longer considers a node, or none, the leader. It
 // returns false if ctx or quit ends before.
-func (s *Service) untilLeaderChanges(ctx context.Context, leader string, quit <-chan struct{}) bool {
+func (s *peers) untilLeaderChanges(ctx context.Context, leader string, quit <-chan struct{}) bool {
 	for {
 		_, changed := s.consensus.Leadership()
 		if now, _ := s.consensus.Leader(); now != leader {
@@ -84,55 +96,43 @@ func (s *Service) untilLeaderChanges(ctx context.Context, leader string, quit <-
 	}
 }
 
-// forwarder caches connections to other servers.
-type forwarder struct {
-	policy socket.DialPolicy
-	epoch  block.MetadataEpoch
-	mu     sync.Mutex
-	conns  map[string]*channel.Channel
-}
-
-func newForwarder(policy socket.DialPolicy, epoch block.MetadataEpoch) *forwarder {
-	return &forwarder{policy: policy, epoch: epoch, conns: map[string]*channel.Channel{}}
-}
-
-func (f *forwarder) close() {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	for _, c := range f.conns {
+func (s *peers) close() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, c := range s.conns {
 		c.Close()
 	}
-	clear(f.conns)
+	clear(s.conns)
 }
 
 // dial returns a new connection, which the caller must close.
-func (f *forwarder) dial(address string) *channel.Channel {
-	c, _ := channel.New(address, f.policy, append(client.DialOptions(), client.InEpoch(f.epoch))...) // each call repeats the error
+func (s *peers) dial(address string) *channel.Channel {
+	c, _ := channel.New(address, s.policy, append(client.DialOptions(), client.InEpoch(s.consensus.Epoch()))...) // each call repeats the error
 	return c
 }
 
-func (f *forwarder) conn(address string) *channel.Channel {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	if f.conns[address] == nil {
-		f.conns[address] = f.dial(address)
+func (s *peers) conn(address string) *channel.Channel {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.conns[address] == nil {
+		s.conns[address] = s.dial(address)
 	}
-	return f.conns[address]
+	return s.conns[address]
 }
 
 // peer returns a client of a node's server.
-func (f *forwarder) peer(n *metapb.Node) metapb.MetadataClient {
-	return metapb.NewMetadataClient(f.conn(n.GetMetadataAddress()))
+func (s *peers) peer(n *metapb.Node) metapb.MetadataClient {
+	return metapb.NewMetadataClient(s.conn(n.GetMetadataAddress()))
 }
 
 // call passes a call on to the leader and its answer back, as they are. It always names the
 // caller, who would otherwise gain this server's rights.
-func (f *forwarder) call(ctx context.Context, address, method string, req proto.Message) (proto.Message, error) {
+func (s *peers) call(ctx context.Context, address, method string, req proto.Message) (proto.Message, error) {
 	reply, err := replyOf(method)
 	if err != nil {
 		return nil, err
 	}
-	conn, caller := f.conn(address), access.CallOf(ctx).Caller
+	conn, caller := s.conn(address), access.CallOf(ctx).Caller
 	if caller.TLS && !conn.DialsTLS() { // the call would lose its caller and its secrecy
 		return nil, fmt.Errorf("%w: TLS is still being enabled on this server: try again, or see `gabion tls status`", block.ErrUnavailable)
 	}
@@ -155,10 +155,46 @@ func replyOf(method string) (proto.Message, error) {
 
 // processAt returns the id of the process at a node's registered address.
 // It uses a new connection, because an existing one may be backing off after earlier failures.
-func (s *Service) processAt(ctx context.Context, n *metapb.Node) (string, error) {
+func (s *peers) processAt(ctx context.Context, n *metapb.Node) (string, error) {
 	defer s.consensus.Attend(n.GetName())() // its Raft answers tell a busy node from a dead one
-	conn := s.forward.dial(n.GetMetadataAddress())
+	conn := s.dial(n.GetMetadataAddress())
 	defer conn.Close()
 	r, err := metapb.NewMetadataClient(conn).GetProgress(ctx, &metapb.GetProgressRequest{Node: n.GetName()})
 	return r.GetProcess(), metapb.FromStatus(err)
+}
+
+// askToDiff calls DiffImages on a node.
+func (s *peers) askToDiff(ctx context.Context, n *metapb.Node, in *metapb.DiffImagesRequest) (*metapb.DiffImagesResponse, error) {
+	r, err := s.peer(n).DiffImages(ctx, in)
+	return r, metapb.FromStatus(err)
+}
+
+func (s *peers) askToListImages(ctx context.Context, n *metapb.Node, in *metapb.ListImagesRequest) (*metapb.ListImagesResponse, error) {
+	page, err := s.peer(n).ListImages(ctx, in)
+	return page, metapb.FromStatus(err)
+}
+
+func (s *peers) askToHandOver(ctx context.Context, n *metapb.Node, in *metapb.HandOverRequest) error {
+	_, err := s.peer(n).HandOver(ctx, in)
+	switch err = metapb.FromStatus(err); {
+	case errors.Is(err, context.DeadlineExceeded): // passed on, it would blame the metadata service
+		return fmt.Errorf("%w: node %q did not finish handing over volume %s in time, and may still do so: see `gabion volume show %[3]s` and that node's log",
+			block.ErrUnknown, n.GetName(), in.GetVolumeId())
+	case err != nil:
+		return fmt.Errorf("node %q did not hand over volume %s: %w", n.GetName(), in.GetVolumeId(), err)
+	}
+	return nil
+}
+
+// askToChangeDisk calls ChangeDisk on a node, and returns the id of the disk.
+func (s *peers) askToChangeDisk(ctx context.Context, n *metapb.Node, in *metapb.ChangeDiskRequest) (string, error) {
+	in.Node = n.GetName()
+	r, err := s.peer(n).ChangeDisk(ctx, in)
+	switch err = metapb.FromStatus(err); {
+	case errors.Is(err, context.DeadlineExceeded): // passed on, it would blame the metadata service
+		return "", fmt.Errorf("%w: node %q or its disk is not responding: check the server's log and the kernel log", block.ErrUnavailable, in.Node)
+	case err != nil:
+		return "", fmt.Errorf("node %q: %w", in.Node, err)
+	}
+	return r.GetDisk(), nil
 }

@@ -24,7 +24,7 @@ func TestReportedFreezesAreFlapping(t *testing.T) {
 		{nil, false},
 	} {
 		testkit.Must(w.ReportDisks(t.Context(), &metapb.ReportDisksRequest{Node: "n2", Disks: disks[1:], FreezeAges: tc.ages}))
-		if got := w.service.nodes.Flapping("n2"); got != tc.want {
+		if got := w.service.leader.Nodes.Flapping("n2"); got != tc.want {
 			t.Errorf("with freezes %v ns ago, flapping is %v", tc.ages, got)
 		}
 	}

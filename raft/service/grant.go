@@ -3,7 +3,6 @@ package service
 import (
 	"cmp"
 	"context"
-	"errors"
 	"fmt"
 
 	"github.com/gabion-storage/gabion/internal/block"
@@ -12,8 +11,8 @@ import (
 )
 
 // Grant implements the API. The map is read after the grant was applied here.
-func (s *Service) Grant(ctx context.Context, in *metapb.GrantRequest) (*metapb.VolumeMap, error) {
-	v, vol, id, err := s.readVolumeByID(ctx, in.GetVolumeId())
+func (s *primaryAPI) Grant(ctx context.Context, in *metapb.GrantRequest) (*metapb.VolumeMap, error) {
+	v, vol, id, err := s.store.readVolumeByID(ctx, in.GetVolumeId())
 	if err != nil {
 		return nil, err
 	}
@@ -25,13 +24,13 @@ func (s *Service) Grant(ctx context.Context, in *metapb.GrantRequest) (*metapb.V
 	}); err != nil {
 		return nil, err
 	}
-	s.nodes.Heard(s.machine.View(), in.GetNode(), nil) // unlike a grant that the leader chose
-	return mapOf(s.machine.View(), id)
+	s.nodes.Heard(s.store.view(), in.GetNode(), nil) // unlike a grant that the leader chose
+	return mapOf(s.store.view(), id)
 }
 
 // GetPrimary implements the API.
-func (s *Service) GetPrimary(ctx context.Context, in *metapb.GetPrimaryRequest) (*metapb.GetPrimaryResponse, error) {
-	v, vol, id, err := s.readVolumeByID(ctx, in.GetVolumeId())
+func (s *primaryAPI) GetPrimary(ctx context.Context, in *metapb.GetPrimaryRequest) (*metapb.GetPrimaryResponse, error) {
+	v, vol, id, err := s.store.readVolumeByID(ctx, in.GetVolumeId())
 	if err != nil {
 		return nil, err
 	}
@@ -57,7 +56,7 @@ func checkWhy(why string) error {
 
 // Resign implements the API. It grants the volume to a successor immediately, so that no leader has
 // to remember which node resigned.
-func (s *Service) Resign(ctx context.Context, in *metapb.ResignRequest) (*metapb.ResignResponse, error) {
+func (s *primaryAPI) Resign(ctx context.Context, in *metapb.ResignRequest) (*metapb.ResignResponse, error) {
 	if err := checkWhy(in.GetWhy()); err != nil {
 		return nil, err
 	}
@@ -73,7 +72,7 @@ func (s *Service) Resign(ctx context.Context, in *metapb.ResignRequest) (*metapb
 		return nil, err
 	}
 	if gaveUp {
-		s.serving.SetGaveUp(v.Node(v.Grant(id).GetNode()), s.config.Clock())
+		s.serving.SetGaveUp(v.Node(v.Grant(id).GetNode()), s.clock())
 	}
 	c := leader.GrantTo(next, id, cmp.Or(in.GetWhy(), fmt.Sprintf("node %q handed it over", v.Grant(id).GetNode())))
 	if in.GetOrderly() {
@@ -84,10 +83,10 @@ func (s *Service) Resign(ctx context.Context, in *metapb.ResignRequest) (*metapb
 
 // MoveVolume implements the API. It asks the primary to hand the volume over, or replaces a primary
 // that is unreachable. Then it pins the new primary.
-func (s *Service) MoveVolume(ctx context.Context, in *metapb.MoveVolumeRequest) (*metapb.MoveVolumeResponse, error) {
-	ctx, cancel := s.beforeDeadline(ctx)
+func (s *primaryAPI) MoveVolume(ctx context.Context, in *metapb.MoveVolumeRequest) (*metapb.MoveVolumeResponse, error) {
+	ctx, cancel := beforeDeadline(ctx, s.lifetime)
 	defer cancel()
-	v, vol, id, err := s.readVolume(ctx, in.GetVolume())
+	v, vol, id, err := s.store.readVolume(ctx, in.GetVolume())
 	if err != nil {
 		return nil, err
 	}
@@ -102,52 +101,22 @@ func (s *Service) MoveVolume(ctx context.Context, in *metapb.MoveVolumeRequest) 
 	if holder == "" || !s.prober.Answers(ctx, v, holder) {
 		err = s.selector.Grant(ctx, leader.GrantTo(next, id, "an operator moved it"))
 	} else {
-		err = s.askToHandOver(ctx, v.Node(holder), &metapb.HandOverRequest{VolumeId: id.String(), To: next.GetName()})
+		err = s.peers.askToHandOver(ctx, v.Node(holder), &metapb.HandOverRequest{VolumeId: id.String(), To: next.GetName()})
 	}
 	if err != nil {
 		return nil, err
 	}
-	if now := s.machine.View().Grant(id).GetNode(); now != holder {
+	if now := s.store.view().Grant(id).GetNode(); now != holder {
 		return s.pin(ctx, id, now)
 	}
 	return nil, fmt.Errorf("%w: node %q reopened volume %q for a client during the handover: try again", block.ErrUnavailable, holder, vol.GetName())
 }
 
 // pin completes an operator's move, by keeping the balancer from undoing it.
-func (s *Service) pin(ctx context.Context, id block.VolumeID, node string) (*metapb.MoveVolumeResponse, error) {
+func (s *primaryAPI) pin(ctx context.Context, id block.VolumeID, node string) (*metapb.MoveVolumeResponse, error) {
 	c := &metapb.PinPrimary{VolumeId: id.String(), Node: node}
-	if _, err := s.propose(ctx, &metapb.Command{Kind: &metapb.Command_PinPrimary{PinPrimary: c}}); err != nil {
+	if _, err := s.store.propose(ctx, &metapb.Command{Kind: &metapb.Command_PinPrimary{PinPrimary: c}}); err != nil {
 		return nil, err
 	}
 	return &metapb.MoveVolumeResponse{Node: node}, nil
-}
-
-func (s *Service) askToHandOver(ctx context.Context, n *metapb.Node, in *metapb.HandOverRequest) error {
-	_, err := s.forward.peer(n).HandOver(ctx, in)
-	switch err = metapb.FromStatus(err); {
-	case errors.Is(err, context.DeadlineExceeded): // passed on, it would blame the metadata service
-		return fmt.Errorf("%w: node %q did not finish handing over volume %s in time, and may still do so: see `gabion volume show %[3]s` and that node's log",
-			block.ErrUnknown, n.GetName(), in.GetVolumeId())
-	case err != nil:
-		return fmt.Errorf("node %q did not hand over volume %s: %w", n.GetName(), in.GetVolumeId(), err)
-	}
-	return nil
-}
-
-// HandOver implements the API, for the volumes of this server.
-func (s *Service) HandOver(ctx context.Context, in *metapb.HandOverRequest) (*metapb.HandOverResponse, error) {
-	id, err := metapb.ParseVolumeID("volume id", in.GetVolumeId())
-	if err != nil {
-		return nil, err
-	}
-	if err := checkWhy(in.GetWhy()); err != nil {
-		return nil, err
-	}
-	if in.GetIfSmooth() && s.config.HandOverIfSmooth != nil {
-		return &metapb.HandOverResponse{}, s.config.HandOverIfSmooth(ctx, id, in.GetTo(), in.GetWhy())
-	}
-	if in.GetIfSmooth() || s.config.HandOver == nil {
-		return nil, fmt.Errorf("%w: this server serves no volumes", block.ErrPrecondition)
-	}
-	return &metapb.HandOverResponse{}, s.config.HandOver(ctx, id, in.GetTo())
 }

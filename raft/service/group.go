@@ -15,8 +15,8 @@ import (
 
 // CutGroup implements the API. It commits the group as pending, then waits for the sources'
 // primaries to complete it.
-func (s *Service) CutGroup(ctx context.Context, in *metapb.CutGroupRequest) (*metapb.CutGroupResponse, error) {
-	if _, err := s.cluster(ctx); err != nil {
+func (s *snapshotAPI) CutGroup(ctx context.Context, in *metapb.CutGroupRequest) (*metapb.CutGroupResponse, error) {
+	if _, err := s.store.cluster(ctx); err != nil {
 		return nil, err
 	}
 	group := &metapb.CreateGroup{Id: block.NewUUID().String(), Name: in.GetName()}
@@ -31,7 +31,7 @@ func (s *Service) CutGroup(ctx context.Context, in *metapb.CutGroupRequest) (*me
 	if !in.GetSkipFlush() {
 		s.flushSources(ctx, c)
 	}
-	r, err := s.propose(ctx, c)
+	r, err := s.store.propose(ctx, c)
 	if err != nil {
 		return nil, err
 	}
@@ -43,7 +43,7 @@ func (s *Service) CutGroup(ctx context.Context, in *metapb.CutGroupRequest) (*me
 }
 
 // awaitGroup waits for all members at once, because each may need its source's primary replaced.
-func (s *Service) awaitGroup(ctx context.Context, members []*metapb.Volume) (*metapb.CutGroupResponse, error) {
+func (s *snapshotAPI) awaitGroup(ctx context.Context, members []*metapb.Volume) (*metapb.CutGroupResponse, error) {
 	ready, errs := make([]*metapb.Volume, len(members)), make([]error, len(members))
 	var waits sync.WaitGroup
 	for i, m := range members {
@@ -67,17 +67,17 @@ func groupIn(c *metapb.Command) *metapb.CreateGroup {
 }
 
 // MeetGroup implements the API. A primary that has paused waits for no linearizable read.
-func (s *Service) MeetGroup(ctx context.Context, in *metapb.MeetGroupRequest) (r *metapb.MeetGroupResponse, err error) {
+func (s *snapshotAPI) MeetGroup(ctx context.Context, in *metapb.MeetGroupRequest) (r *metapb.MeetGroupResponse, err error) {
 	if n := len(in.GetCloneIds()); n > maxPendingClones {
 		return nil, fmt.Errorf("%w: the request names %d snapshots; at most %d can be pending", block.ErrInvalid, n, maxPendingClones)
 	}
-	v := s.machine.View()
+	v := s.store.view()
 	if in.GetAttempt() == 0 {
-		if v, err = s.cluster(ctx); err != nil {
+		if v, err = s.store.cluster(ctx); err != nil {
 			return nil, err
 		}
 	}
-	ctx, answered := s.beforeDeadline(ctx)
+	ctx, answered := beforeDeadline(ctx, s.lifetime)
 	defer answered()
 	timeout, leave := s.barrier.Meet(v, in, func(response *metapb.MeetGroupResponse, refusal error) {
 		r, err = response, refusal
@@ -85,13 +85,7 @@ func (s *Service) MeetGroup(ctx context.Context, in *metapb.MeetGroupRequest) (r
 	})
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	v, _ = s.machine.until(ctx, func(v *metadata.View) bool { return barrier.Outdated(v, in) != nil })
+	v, _ = s.store.machine.until(ctx, func(v *metadata.View) bool { return barrier.Outdated(v, in) != nil })
 	leave(v) // it takes the table's lock, after which r and err are final
 	return r, err
-}
-
-// SnapshotObstacles returns a function that says why no snapshot of a volume can be taken now, or
-// returns "". It is no RPC, and only the leader knows the answer.
-func (s *Service) SnapshotObstacles(v *metadata.View) func(*metapb.Volume) string {
-	return s.observe(v).Health().SnapshotObstacle
 }

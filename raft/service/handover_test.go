@@ -18,7 +18,7 @@ import (
 
 func (w *world) resign(id, to string) (string, error) {
 	w.t.Helper()
-	g := w.service.machine.View()
+	g := w.service.store.view()
 	_, parsed, err := query.VolumeByID(g, id)
 	testkit.Check(w.t, err)
 	r, err := w.Resign(w.t.Context(), &metapb.ResignRequest{VolumeId: id, Generation: g.Grant(parsed).GetGeneration(), To: to, Why: "it is tired", Orderly: true})
@@ -54,7 +54,7 @@ func TestResign(t *testing.T) {
 	if next, err = w.resign(v, "n2"); err != nil || next != "n2" {
 		t.Errorf("the next was to be n2: %q, %v", next, err)
 	}
-	events, _ := w.service.machine.View().Events(0)
+	events, _ := w.service.store.view().Events(0)
 	if last := events[len(events)-1]; last.Type != "PrimaryGranted" || !strings.HasSuffix(last.Message, "because it is tired") {
 		t.Errorf("the last event: %v", last)
 	}
@@ -124,7 +124,7 @@ func TestH72DetachFromADeadPrimary(t *testing.T) {
 		_, err := w.Detach(t.Context(), &metapb.DetachRequest{Volume: byName("v"), Node: "c1"})
 		detached <- err
 	}()
-	view, err := w.service.machine.until(t.Context(), func(v *metadata.View) bool {
+	view, err := w.service.store.machine.until(t.Context(), func(v *metadata.View) bool {
 		_, id, _ := query.VolumeByID(v, a.VolumeId)
 		return v.Attachment(id, "c1").GetRevoking() && v.Grant(id).GetNode() != "n2"
 	})

@@ -54,18 +54,15 @@ func newModel(b *testing.B, nodes, volumes int) *model {
 		Dir: b.TempDir(), Node: "n0", Cluster: clusterID, Bootstrap: true, Listen: "127.0.0.1:0", Machine: machine, Log: log,
 	}))
 	b.Cleanup(func() { node.Close() })
-	m.Service = New(Config{
+	m.Service = assemble(Config{
 		Consensus: node, Machine: machine, Log: log, Clock: m.clock.Now,
 		RebuildAfter: 10 * time.Minute, ScrubInterval: DefaultScrubInterval, CorruptionLimit: DefaultCorruptionLimit,
 	})
 	b.Cleanup(func() { m.Stop(context.Background()) })
-	for v, changed := machine.watch(); v.Cluster() == nil; v, changed = machine.watch() {
+	for state, changed := node.Leadership(); !state.Leads; state, changed = node.Leadership() {
 		<-changed
 	}
-	m.stop()
-	m.wait.Wait()
-	m.lifetime, m.gate.Lifetime = b.Context(), b.Context()
-	m.term, _ = m.beginTerm()
+	m.term, _ = m.leader.BeginTerm()
 	machine.state.Restore(m.fleet.View())
 	for _, report := range m.fleet.Reports {
 		testkit.Must(m.ReportDisks(b.Context(), report))
@@ -80,7 +77,8 @@ func newModel(b *testing.B, nodes, volumes int) *model {
 }
 
 func (m *model) addParts(ctx context.Context) {
-	rebuilder, balancer, outages := m.newRebuilder(), m.newBalancer(), &liveness.OutageRecorder{Nodes: m.nodes}
+	l := m.leader
+	outages, servers := &liveness.OutageRecorder{Nodes: l.Nodes}, &raftServers{store: m.store, nodes: l.Nodes}
 	m.parts = []*modelPart{
 		{name: "heartbeats", period: 2 * time.Second, round: func() {
 			for _, raw := range m.beats {
@@ -89,16 +87,16 @@ func (m *model) addParts(ctx context.Context) {
 				testkit.Must(m.ReportDisks(ctx, in))
 			}
 		}},
-		{name: "balancer", period: leader.BalanceEvery, rest: 20, round: func() { balancer.Round(ctx, m.term) }},
-		{name: "mover", period: time.Second, rest: 19, round: func() { testkit.Must(m.planRound()) }},
-		{name: "growth", period: leader.MaintainEvery, rest: 19, round: func() { m.growth.Round(ctx, m.term) }},
-		{name: "rebuilder", period: leader.MaintainEvery, round: func() { rebuilder.Round(ctx, m.term) }},
-		{name: "clones", period: leader.MaintainEvery, round: func() { m.clones.Round(ctx, m.term) }},
-		{name: "progress", period: leader.MaintainEvery, round: m.measureProgress},
-		{name: "integrity", period: leader.ScrubsEvery, round: func() { m.integrityRound(ctx, m.term) }},
-		{name: "outages", period: liveness.OutagesEvery, round: func() { outages.Changes(m.machine.View(), m.term) }},
-		{name: "pilot", period: 2 * time.Second, round: func() { raftServers{m.Service}.Servers() }},
-		{name: "silence", period: time.Second, round: func() { m.nodes.AllSilent(m.term) }},
+		{name: "balancer", period: leader.BalanceEvery, rest: 20, round: func() { l.Balancer.Round(ctx, m.term) }},
+		{name: "mover", period: time.Second, rest: 19, round: func() { testkit.Must(l.PlanRound()) }},
+		{name: "growth", period: leader.MaintainEvery, rest: 19, round: func() { l.Growth.Round(ctx, m.term) }},
+		{name: "rebuilder", period: leader.MaintainEvery, round: func() { l.Rebuilder.Round(ctx, m.term) }},
+		{name: "clones", period: leader.MaintainEvery, round: func() { l.Clones.Round(ctx, m.term) }},
+		{name: "progress", period: leader.MaintainEvery, round: m.observer.measureProgress},
+		{name: "integrity", period: time.Second, round: func() { l.IntegrityRound(ctx, m.term) }},
+		{name: "outages", period: liveness.OutagesEvery, round: func() { outages.Changes(l.View(), m.term) }},
+		{name: "pilot", period: 2 * time.Second, round: func() { servers.Servers() }},
+		{name: "silence", period: time.Second, round: func() { l.Nodes.AllSilent(m.term) }},
 		{name: "metrics", period: 15 * time.Second, round: func() { m.Census() }},
 	}
 }
@@ -155,7 +153,7 @@ func BenchmarkLeader(b *testing.B) {
 		m.measure(b, func() {
 			c := &metapb.Consumer{Name: fmt.Sprint("c", m.fleet.View().Index()), Rack: "r0"}
 			m.fleet.Commit(&metapb.Command{Kind: &metapb.Command_PutConsumer{PutConsumer: &metapb.PutConsumer{Consumer: c}}})
-			m.machine.state.Restore(m.fleet.View())
+			m.store.machine.state.Restore(m.fleet.View())
 		})
 	})
 	// The cost of a heartbeat with its transport, at both ends together. 500 arrive in a second.

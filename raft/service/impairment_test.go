@@ -114,14 +114,14 @@ func TestSilentNodeHasNoUnreachablePort(t *testing.T) {
 			for witness, other := range map[string]string{"n1": "n2", "n2": "n1"} {
 				testkit.Must(w.ReportDisks(t.Context(), &metapb.ReportDisksRequest{Node: witness, ReplicaPorts: map[string]bool{other: true, "n3": false}}))
 			}
-			if got := w.service.nodes.PortUnreachable("n3"); got && silent {
+			if got := w.service.leader.Nodes.PortUnreachable("n3"); got && silent {
 				t.Fatal("the port of a silent node is unreachable")
 			}
 			if w.clock.pass(2 * time.Second); !silent {
 				w.beat(d[2])
 			}
 		}
-		if !silent && !w.service.nodes.PortUnreachable("n3") {
+		if !silent && !w.service.leader.Nodes.PortUnreachable("n3") {
 			t.Error("the blocked port is not found")
 		}
 	}

@@ -3,8 +3,8 @@ package service
 import (
 	"context"
 	"fmt"
+	"log/slog"
 	"runtime/debug"
-	"slices"
 	"time"
 
 	"google.golang.org/grpc"
@@ -14,7 +14,6 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/gabion-storage/gabion/internal/block"
-	"github.com/gabion-storage/gabion/internal/wait"
 	"github.com/gabion-storage/gabion/raft/consensus"
 	"github.com/gabion-storage/gabion/raft/internal/access"
 	"github.com/gabion-storage/gabion/raft/internal/channel"
@@ -22,6 +21,18 @@ import (
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
+
+// interceptor authorizes each call, and passes it to its handler or to the leader.
+type interceptor struct {
+	store     *store
+	peers     *peers
+	consensus *consensus.Node
+	gate      *access.Gate
+	started   <-chan struct{}
+	created   time.Time
+	log       *slog.Logger
+	lifetime  context.Context
+}
 
 const (
 	defaultDeadline = 30 * time.Second
@@ -33,7 +44,7 @@ const (
 // newServer returns the gRPC server. Its options and interceptors apply size limits and a default
 // deadline, authorize calls and forward them to the leader, recover from panics, convert errors to
 // statuses and name disks.
-func (s *Service) newServer() *grpc.Server {
+func (s *interceptor) newServer() *grpc.Server {
 	return grpc.NewServer(append(s.gate.ServerOptions(),
 		grpc.MaxHeaderListSize(maxHeaders),
 		grpc.MaxRecvMsgSize(maxRequest),
@@ -47,12 +58,12 @@ func (s *Service) newServer() *grpc.Server {
 	)...)
 }
 
-func (s *Service) unary(ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (reply any, err error) {
+func (s *interceptor) unary(ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (reply any, err error) {
 	defer func() {
 		if p := recover(); p != nil {
 			err = s.panicked(info.FullMethod, p)
 		}
-		err = nameDisksInStatus(s.machine.View(), metapb.ToStatus(err))
+		err = nameDisksInStatus(s.store.view(), metapb.ToStatus(err))
 	}()
 	if _, ok := ctx.Deadline(); !ok {
 		var cancel context.CancelFunc
@@ -79,10 +90,10 @@ func (s *Service) unary(ctx context.Context, req any, info *grpc.UnaryServerInfo
 	}
 	s.awaitStart(ctx, info.FullMethod)
 	if info.FullMethod != metapb.Metadata_GetStatus_FullMethodName {
-		s.awaitLeader(ctx)
+		s.peers.awaitLeader(ctx)
 	}
-	if leader, address := s.remoteLeader(ctx); address != "" {
-		reply, err := s.forwardTo(ctx, leader, address, info.FullMethod, request)
+	if leader, address := s.peers.remoteLeader(ctx); address != "" {
+		reply, err := s.peers.forwardTo(ctx, leader, address, info.FullMethod, request)
 		if err == nil || channel.IsRefusal(err) || info.FullMethod != metapb.Metadata_GetStatus_FullMethodName {
 			return reply, err
 		} // a local status is better than none
@@ -91,7 +102,7 @@ func (s *Service) unary(ctx context.Context, req any, info *grpc.UnaryServerInfo
 }
 
 // authorize checks the caller of a method and, if that is a server, its metadata epoch.
-func (s *Service) authorize(ctx context.Context, method string) (access.Call, error) {
+func (s *interceptor) authorize(ctx context.Context, method string) (access.Call, error) {
 	call, err := s.gate.Authorize(ctx, method)
 	if err == nil {
 		err = s.checkEpoch(ctx, call)
@@ -99,7 +110,7 @@ func (s *Service) authorize(ctx context.Context, method string) (access.Call, er
 	return call, err
 }
 
-func (s *Service) stream(srv any, stream grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler) (err error) {
+func (s *interceptor) stream(srv any, stream grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler) (err error) {
 	defer func() {
 		if p := recover(); p != nil {
 			err = s.panicked(info.FullMethod, p)
@@ -115,7 +126,7 @@ func (s *Service) stream(srv any, stream grpc.ServerStream, info *grpc.StreamSer
 
 // panicked logs a panic and returns an error without its details. The request is not logged,
 // because it may hold a token.
-func (s *Service) panicked(method string, p any) error {
+func (s *interceptor) panicked(method string, p any) error {
 	s.log.Error("panic in a metadata call", "method", method, "panic", fmt.Sprint(p), "stack", string(debug.Stack()))
 	return fmt.Errorf("%w: in %s; see the server's log for details", metapb.ErrInternal, method)
 }
@@ -130,18 +141,8 @@ func nameDisksInStatus(v *metadata.View, err error) error {
 	return status.ErrorProto(s)
 }
 
-// GetEpoch implements the API.
-func (s *Service) GetEpoch(_ context.Context, in *metapb.GetEpochRequest) (*metapb.GetEpochResponse, error) {
-	if in.GetClusterId() != s.consensus.Cluster().String() {
-		return nil, fmt.Errorf("%w: this server does not belong to cluster %.40q", block.ErrNotFound, in.GetClusterId())
-	}
-	epoch := s.consensus.Epoch()
-	leader, _ := s.consensus.Leader()
-	return &metapb.GetEpochResponse{Number: epoch.Number, Id: epoch.ID[:], Node: s.consensus.Name(), HasLeader: leader != ""}, nil
-}
-
 // checkEpoch refuses a call from a server of another metadata epoch. Clients have no epoch.
-func (s *Service) checkEpoch(ctx context.Context, call access.Call) (err error) {
+func (s *interceptor) checkEpoch(ctx context.Context, call access.Call) (err error) {
 	var caller block.MetadataEpoch
 	switch header := grpcmetadata.ValueFromIncomingContext(ctx, channel.EpochHeader); {
 	case call.RPC == "GetEpoch":
@@ -182,41 +183,20 @@ const (
 
 // awaitStart delays the calls whose answer depends on this server's disks until it has registered
 // them. The server's own start needs none of these calls.
-func (s *Service) awaitStart(ctx context.Context, method string) {
+func (s *interceptor) awaitStart(ctx context.Context, method string) {
 	switch method {
 	case metapb.Metadata_GetStatus_FullMethodName, metapb.Metadata_CreateVolume_FullMethodName, metapb.Metadata_GetCapacity_FullMethodName:
 	default:
 		return
 	}
-	if s.config.Started == nil {
+	if s.started == nil {
 		return
 	}
 	ctx, cancel := halfOf(ctx, startTimeout-time.Since(s.created))
 	defer cancel()
 	select {
-	case <-s.config.Started:
+	case <-s.started:
 	case <-ctx.Done():
 	case <-s.lifetime.Done():
 	}
-}
-
-// awaitReports waits for the first heartbeat of every node that counts as up. Until then a new
-// leader knows none of the problems that servers report, and a joining server has no disks.
-func (s *Service) awaitReports(ctx context.Context) {
-	if s.config.Started == nil {
-		return
-	}
-	ctx, cancel := halfOf(ctx, reportTimeout)
-	defer cancel()
-	for ctx.Err() == nil && s.lifetime.Err() == nil && s.expectsReport(s.machine.View()) {
-		wait.Sleep(ctx, reportPoll)
-	}
-}
-
-func (s *Service) expectsReport(v *metadata.View) bool {
-	return slices.ContainsFunc(v.Nodes(), func(n *metapb.Node) bool {
-		reported, recently := s.nodes.Reported(n.GetName(), reportTimeout)
-		restarted := s.serving.Health(n).Process != n.GetProcess()
-		return (!reported || restarted) && recently && s.nodes.ShownUp(v, n.GetName())
-	})
 }

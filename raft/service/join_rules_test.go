@@ -22,7 +22,7 @@ func TestJoinRules(t *testing.T) {
 	old := registration("old", d)
 	old.Node.RaftAddress = newMate(t).listener.Addr().String()
 	testkit.Must(w.RegisterNode(t.Context(), old))
-	commit := func(c *metapb.Command) { testkit.Must(s.propose(t.Context(), c)) }
+	commit := func(c *metapb.Command) { testkit.Must(s.store.propose(t.Context(), c)) }
 	commit(&metapb.Command{Kind: &metapb.Command_MarkDisks{MarkDisks: &metapb.MarkDisks{Mark: metapb.MarkDisks_DRAINED, Disks: []string{d.Id}}}})
 
 	var ctx context.Context
@@ -59,7 +59,7 @@ func TestJoinRules(t *testing.T) {
 		in.Readmit = row.readmit
 		err := s.prepareJoin(ctx, in)
 		cancel()
-		v := s.machine.View()
+		v := s.store.view()
 		_, others := w.node.Members()
 		got := state{query.AwaitsServer(v.Node("n3")), slices.Contains(others, "n3"), v.Disk(query.DiskID(d.Id)).GetDrained()}
 		if got != row.want || !errors.Is(err, row.err) {

@@ -21,14 +21,14 @@ import (
 // offline is a service with a copy of a world's state and no log, so that thousands of commands
 // cost no syncs. do checks and applies one.
 func offline(w *world) (s *Service, do func(*metapb.Command) error) {
-	s = &Service{machine: NewMachine(), nodes: w.service.nodes, space: w.service.space}
-	s.machine.state.Restore(w.service.machine.View())
+	s = &Service{store: &store{machine: NewMachine(), space: w.service.leader.Space}, volumeAPI: volumeAPI{nodes: w.service.leader.Nodes}}
+	s.store.machine.state.Restore(w.service.store.view())
 	return s, func(c *metapb.Command) error {
 		c.Level = metadata.Level
-		if r, final := s.dryRun(c); final {
+		if r, final := s.store.dryRun(c); final {
 			return r.Err
 		}
-		return s.machine.state.Apply(s.machine.View().Index()+1, c).Err
+		return s.store.machine.state.Apply(s.store.view().Index()+1, c).Err
 	}
 }
 
@@ -161,7 +161,7 @@ func TestPagesAreBoundedInBytes(t *testing.T) {
 	for i := range readers * len(volumes) {
 		wantError(t, do(attachReader(volumes[i/readers].Id, fmt.Sprintf("%0250d", i))), nil)
 	}
-	v := s.machine.View()
+	v := s.store.view()
 	page := s.listPage(v, volumes, defaultPage, nil)
 	rest := v.Volumes(testkit.Must(parseToken(page.NextToken)), 0)
 	if len(page.Volumes) != 6 || len(page.Attachments) != 6*readers || len(rest) != 2 {
@@ -191,7 +191,7 @@ func TestUsageVersions(t *testing.T) {
 		r := testkit.Must(w.ReportDisks(t.Context(), &metapb.ReportDisksRequest{
 			Node: "n1", UsageBase: c.base, UsageVersion: c.version, Contents: []*metapb.DiskContent{{DiskId: d[0].Id, Used: c.contents}},
 		}))
-		u := &w.service.nodes.Usage
+		u := &w.service.leader.Nodes.Usage
 		if a, b := u.Used("a", d[0].Id), u.Used("b", d[0].Id); r.UsageVersion != c.has || a != c.a || b != c.b {
 			t.Errorf("%s: version %d, a %d, b %d", c.what, r.UsageVersion, a, b)
 		}

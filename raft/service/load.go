@@ -3,14 +3,36 @@ package service
 import (
 	"context"
 	"fmt"
+	"log/slog"
+	"time"
 
+	"github.com/gabion-storage/gabion/raft/internal/leader"
+	"github.com/gabion-storage/gabion/raft/internal/liveness"
 	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
+// restoreAPI replaces a volume's content: by a restore, an import or a revert.
+type restoreAPI struct {
+	store       *store
+	confirmer   *confirmer
+	attachments *attachmentAPI
+	snapshots   *snapshotAPI
+	events      *eventAPI
+	nodes       *liveness.Tracker
+	prober      *liveness.Prober
+	space       *leader.Accountant
+	checks      *leader.SnapshotChecks
+	reclaimer   *leader.Reclaimer
+	overwrites  *leader.Overwrites
+	clock       func() time.Time
+	log         *slog.Logger
+	lifetime    context.Context
+}
+
 // UpdateLoad implements the API. The steps that need a primary wait for it.
-func (s *Service) UpdateLoad(ctx context.Context, in *metapb.UpdateLoadRequest) (*metapb.Volume, error) {
-	v, vol, id, err := s.readVolumeByID(ctx, in.GetVolumeId())
+func (s *restoreAPI) UpdateLoad(ctx context.Context, in *metapb.UpdateLoadRequest) (*metapb.Volume, error) {
+	v, vol, id, err := s.store.readVolumeByID(ctx, in.GetVolumeId())
 	if err != nil {
 		return nil, err
 	}
@@ -18,7 +40,7 @@ func (s *Service) UpdateLoad(ctx context.Context, in *metapb.UpdateLoadRequest) 
 	if o := vol.GetOverwrite(); o.GetRunning() {
 		s.overwrites.Loaders.Requested(vol.GetId())
 		if step == metapb.UpdateLoadRequest_BEGIN && !o.GetDiscarded() {
-			if _, err := s.AwaitSnapshot(ctx, o.GetSnapshotId()); err != nil {
+			if _, err := s.snapshots.AwaitSnapshot(ctx, o.GetSnapshotId()); err != nil {
 				return nil, err
 			}
 		}
@@ -29,14 +51,14 @@ func (s *Service) UpdateLoad(ctx context.Context, in *metapb.UpdateLoadRequest) 
 			return nil, fmt.Errorf("standby %q was not promoted: %w", vol.GetName(), err)
 		}
 	}
-	if vol, err = s.proposeVolume(ctx, &metapb.Command{Kind: &metapb.Command_UpdateLoad{UpdateLoad: in}}); err != nil {
+	if vol, err = s.store.proposeVolume(ctx, &metapb.Command{Kind: &metapb.Command_UpdateLoad{UpdateLoad: in}}); err != nil {
 		return nil, err
 	}
 	switch r := vol.GetRevert(); {
 	case step == metapb.UpdateLoadRequest_ROUND && vol.Loading():
-		return s.awaitSize(ctx, vol, vol.GetWantedSize())
+		return s.confirmer.awaitSize(ctx, vol, vol.GetWantedSize())
 	case step == metapb.UpdateLoadRequest_SNAPSHOT && vol.Loading():
-		_, err = s.AwaitSnapshot(ctx, in.GetSnapshotId())
+		_, err = s.snapshots.AwaitSnapshot(ctx, in.GetSnapshotId())
 	case step == metapb.UpdateLoadRequest_PROMOTE && r.GetPending():
 		s.checks.Forget(query.ID(r.GetSnapshotId()))
 		return s.awaitRevert(ctx, id, query.ID(r.GetSnapshotId()), r.GetFromVersion())

@@ -4,76 +4,43 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"maps"
-	"slices"
-	"strings"
+	"log/slog"
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/consensus"
-	"github.com/gabion-storage/gabion/raft/internal/diagnosis"
+	"github.com/gabion-storage/gabion/raft/internal/access"
+	"github.com/gabion-storage/gabion/raft/internal/leader"
+	"github.com/gabion-storage/gabion/raft/internal/liveness"
 	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
-// raftServers presents the registered servers as a consensus.Application.
-type raftServers struct{ *Service }
-
-// Servers implements consensus.Application.
-func (f raftServers) Servers() (list []consensus.Server) {
-	v := f.machine.View()
-	leaving := leavingNodes(v)
-	for _, n := range v.Nodes() {
-		if query.AwaitsServer(n) { // it counts towards the number of voters, but must not become a member
-			list = append(list, consensus.Server{Name: n.GetName(), Rack: n.GetRack()})
-			continue
-		}
-		list = append(list, consensus.Server{
-			Name: n.GetName(), Rack: n.GetRack(), Address: n.GetRaftAddress(), Alive: f.nodes.HeardRecently(n.GetName()), Leaving: leaving[n.GetName()],
-		})
-	}
-	return list
-}
-
-// Progress implements consensus.Application.
-func (f raftServers) Progress(ctx context.Context, name string) (consensus.Progress, error) {
-	n := f.machine.View().Node(name)
-	if n.GetMetadataAddress() == "" {
-		return consensus.Progress{}, fmt.Errorf("%w: node %q has no metadata address", block.ErrUnavailable, name)
-	}
-	r, err := f.forward.peer(n).GetProgress(ctx, &metapb.GetProgressRequest{Node: name})
-	if err != nil {
-		return consensus.Progress{}, metapb.FromStatus(err)
-	}
-	return consensus.Progress{
-		LastContact: time.Duration(r.GetLastContact()), LastTerm: r.GetLastTerm(), LastIndex: r.GetLastIndex(),
-		Problem: diagnosis.Clip(r.GetDataProblem()), Warning: diagnosis.Clip(r.GetDataWarning()),
-	}, nil
-}
-
-// GetProgress implements the API.
-func (s *Service) GetProgress(_ context.Context, in *metapb.GetProgressRequest) (*metapb.GetProgressResponse, error) {
-	if err := s.checkOwnName(in.GetNode()); err != nil {
-		return nil, err
-	}
-	p := s.consensus.Progress()
-	return &metapb.GetProgressResponse{
-		LastContact: int64(p.LastContact), LastTerm: p.LastTerm, LastIndex: p.LastIndex, Process: s.config.Process,
-		DataProblem: strings.ToValidUTF8(p.Problem, ""), DataWarning: strings.ToValidUTF8(p.Warning, ""),
-	}, nil
-}
-
-// checkOwnName refuses a call that was meant for another node's server.
-func (s *Service) checkOwnName(node string) error {
-	if node != s.consensus.Name() {
-		return fmt.Errorf("%w: this is the server of node %q, not of %.300q", block.ErrNotFound, s.consensus.Name(), node)
-	}
-	return nil
+// nodeAPI registers nodes, takes their heartbeats, and lets them stop or leave.
+type nodeAPI struct {
+	store      *store
+	peers      *peers
+	observer   *observer
+	remover    *remover
+	consensus  *consensus.Node
+	security   *access.Manager
+	nodes      *liveness.Tracker
+	prober     *liveness.Prober
+	serving    *liveness.Serving
+	traffic    *liveness.Traffic
+	mover      *leader.Mover
+	pacer      *leader.Pacer
+	corruption *leader.CorruptionMonitor
+	beginTerm  func() (term uint64, leads bool)
+	logRetry   func(msg string, err error)
+	downAfter  time.Duration
+	clock      func() time.Time
+	log        *slog.Logger
 }
 
 // Locate implements the API.
-func (s *Service) Locate(ctx context.Context, in *metapb.LocateRequest) (*metapb.LocateResponse, error) {
+func (s *nodeAPI) Locate(ctx context.Context, in *metapb.LocateRequest) (*metapb.LocateResponse, error) {
 	if own := s.consensus.Cluster().String(); in.GetClusterId() != own {
 		return nil, fmt.Errorf("%w: this is a server of cluster %s, not of %.300q", block.ErrPrecondition, own, in.GetClusterId())
 	}
@@ -88,21 +55,21 @@ func (s *Service) Locate(ctx context.Context, in *metapb.LocateRequest) (*metapb
 // acknowledged, and a clone of a running server. Only the leader can detect a clone. A follower
 // forwards the call in any case, because the leader may have been elected without the caller and
 // needs its address.
-func (s *Service) mayLocate(ctx context.Context, in *metapb.LocateRequest) error {
-	n := s.machine.View().Node(in.GetNode())
+func (s *nodeAPI) mayLocate(ctx context.Context, in *metapb.LocateRequest) error {
+	n := s.store.view().Node(in.GetNode())
 	if in.GetDirectory() != "" && s.consensus.Replayed() {
 		if err := metadata.CheckDirectory(n, in.GetDirectory()); err != nil {
 			return err
 		}
 	}
-	if s.leads() {
+	if s.store.leads() {
 		return s.prober.CheckClone(ctx, n, in.GetProcess())
 	}
-	leader, address := s.remoteLeader(ctx)
+	leader, address := s.peers.remoteLeader(ctx)
 	if address == "" || leader == in.GetNode() {
 		return nil
 	}
-	_, err := s.forwardTo(ctx, leader, address, metapb.Metadata_Locate_FullMethodName, in)
+	_, err := s.peers.forwardTo(ctx, leader, address, metapb.Metadata_Locate_FullMethodName, in)
 	if err = metapb.FromStatus(err); errors.Is(err, block.ErrInUse) {
 		return err
 	}
@@ -112,52 +79,13 @@ func (s *Service) mayLocate(ctx context.Context, in *metapb.LocateRequest) error
 	return nil
 }
 
-// roles returns each member's acknowledged Raft role, by name.
-func (s *Service) roles() map[string]metapb.Node_Role {
-	voters, learners := s.consensus.AcknowledgedMembers()
-	roles := map[string]metapb.Node_Role{}
-	for _, name := range learners {
-		roles[name] = metapb.Node_LEARNER
-	}
-	for _, name := range voters {
-		roles[name] = metapb.Node_VOTER
-	}
-	if leader, _ := s.consensus.Leader(); leader != "" {
-		roles[leader] = metapb.Node_LEADER
-	}
-	return roles
-}
-
-// quorum describes the registered servers, and the removed ones that still vote because autopilot
-// demotes one at a time. A server is Healthy if it is up, and Alive if it can also append.
-func (s *Service) quorum(v *metadata.View) diagnosis.Quorum {
-	q := diagnosis.Quorum{Standings: map[string]consensus.Standing{}}
-	roles, leaving := s.roles(), leavingNodes(v)
-	q.Voting, _ = s.consensus.Members()
-	for _, n := range s.nodes.ShownNodes(v) {
-		role, standing := roles[n.GetName()], s.consensus.Standing(n.GetName())
-		q.Standings[n.GetName()] = standing
-		up := n.GetUp() || role == metapb.Node_LEADER
-		q.Electors = append(q.Electors, consensus.Elector{
-			Name: n.GetName(), Rack: n.GetRack(), Healthy: up, Alive: up && standing.Sound(), Leaving: leaving[n.GetName()],
-			Voter: role == metapb.Node_VOTER || role == metapb.Node_LEADER, Leader: role == metapb.Node_LEADER,
-		})
-	}
-	for _, name := range slices.Sorted(maps.Keys(roles)) {
-		if v.Node(name) == nil && roles[name] == metapb.Node_VOTER {
-			q.Electors = append(q.Electors, consensus.Elector{Name: name, Voter: true})
-		}
-	}
-	return q
-}
-
 // RemoveNode implements the API. After the node is removed from the state, autopilot removes its
 // server from the Raft configuration.
-func (s *Service) RemoveNode(ctx context.Context, in *metapb.RemoveNodeRequest) (*metapb.RemoveNodeResponse, error) {
+func (s *nodeAPI) RemoveNode(ctx context.Context, in *metapb.RemoveNodeRequest) (*metapb.RemoveNodeResponse, error) {
 	if err := metadata.ValidateNodeName(in.GetName()); err != nil {
 		return nil, err
 	}
-	v, err := s.cluster(ctx)
+	v, err := s.store.cluster(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -165,21 +93,21 @@ func (s *Service) RemoveNode(ctx context.Context, in *metapb.RemoveNodeRequest) 
 	case v.Node(in.GetName()) == nil || !recent:
 	case at.IsZero():
 		return nil, fmt.Errorf("%w: the leader of the metadata service is new, and does not know yet whether node %q is up: try again in %v",
-			block.ErrPrecondition, in.GetName(), s.config.DownAfter)
+			block.ErrPrecondition, in.GetName(), s.downAfter)
 	default:
 		return nil, fmt.Errorf("%w: node %q is up (last heartbeat %v ago): stop its server first; it counts as down after %v without a heartbeat",
-			block.ErrPrecondition, in.GetName(), s.config.Clock().Sub(at).Round(time.Second), s.config.DownAfter)
+			block.ErrPrecondition, in.GetName(), s.clock().Sub(at).Round(time.Second), s.downAfter)
 	}
 	disks, _ := toDrain(v, &metapb.DrainRequest{Node: in.GetName()}) // none for an unknown node
 	if err := checkHasSpare(v, in.GetName(), disks); err != nil {
 		return nil, err
 	}
-	err = s.proposeRemoval(ctx, &metapb.Command{Kind: &metapb.Command_RemoveNode{RemoveNode: &metapb.RemoveNode{Name: in.GetName()}}}, disks...)
+	err = s.remover.proposeRemoval(ctx, &metapb.Command{Kind: &metapb.Command_RemoveNode{RemoveNode: &metapb.RemoveNode{Name: in.GetName()}}}, disks...)
 	if err != nil {
 		return nil, err
 	}
 	s.nodes.Forget(in.GetName())
-	s.security.AwaitAdoption(ctx, s.machine.View())
+	s.security.AwaitAdoption(ctx, s.store.view())
 	return &metapb.RemoveNodeResponse{}, nil
 }
 
@@ -207,28 +135,28 @@ func leavingNodes(v *metadata.View) map[string]bool {
 }
 
 // ListNodes implements the API.
-func (s *Service) ListNodes(ctx context.Context, _ *metapb.ListNodesRequest) (*metapb.ListNodesResponse, error) {
-	v, err := s.cluster(ctx)
+func (s *nodeAPI) ListNodes(ctx context.Context, _ *metapb.ListNodesRequest) (*metapb.ListNodesResponse, error) {
+	v, err := s.store.cluster(ctx)
 	if err != nil {
 		return nil, err
 	}
 	list := s.nodes.ShownNodes(v)
-	roles, outOfSync := s.roles(), query.OutOfSync(v)
+	roles, outOfSync := s.observer.roles(), query.OutOfSync(v)
 	for _, n := range list {
 		n.Role, n.Outdated = roles[n.GetName()], outOfSync[n.GetName()]
 		n.MaintenanceUntil = max(n.MaintenanceUntil, v.Settings().GetMaintenanceUntil())
 	}
-	return &metapb.ListNodesResponse{Nodes: list, Standings: s.observe(v).Standings(s.quorum(v))}, nil
+	return &metapb.ListNodesResponse{Nodes: list, Standings: s.observer.observe(v).Standings(s.observer.quorum(v))}, nil
 }
 
 // Cordon implements the API.
-func (s *Service) Cordon(ctx context.Context, in *metapb.CordonRequest) (*metapb.Node, error) {
-	_, n, err := s.readNode(ctx, in.GetNode())
+func (s *nodeAPI) Cordon(ctx context.Context, in *metapb.CordonRequest) (*metapb.Node, error) {
+	_, n, err := s.store.readNode(ctx, in.GetNode())
 	if err != nil {
 		return nil, err
 	}
 	c := &metapb.CordonNode{Name: n.GetName(), Cordoned: !in.GetUndo()}
-	if _, err := s.propose(ctx, &metapb.Command{Kind: &metapb.Command_CordonNode{CordonNode: c}}); err != nil {
+	if _, err := s.store.propose(ctx, &metapb.Command{Kind: &metapb.Command_CordonNode{CordonNode: c}}); err != nil {
 		return nil, err
 	}
 	n = s.nodes.WithLiveness([]*metapb.Node{n})[0]

@@ -302,7 +302,7 @@ func TestH81StoppedNodeOfAnOldRelease(t *testing.T) {
 	w.register("n1", disk(1, 100*gib))
 	old.Node.FeatureLevel = metadata.OldestLevel - 1
 	put := &metapb.PutNode{Node: old.Node, Disks: old.Disks}
-	testkit.Must(w.service.propose(t.Context(), &metapb.Command{Kind: &metapb.Command_PutNode{PutNode: put}}))
+	testkit.Must(w.service.store.propose(t.Context(), &metapb.Command{Kind: &metapb.Command_PutNode{PutNode: put}}))
 	w.clock.pass(time.Minute)
 
 	if got := testkit.Must(w.GetStatus(t.Context(), &metapb.GetStatusRequest{})).FeatureLevel; got != metadata.OldestLevel {
@@ -376,7 +376,7 @@ func TestEndpointsOfDownPrimary(t *testing.T) {
 func TestProbedNonVoterGetsFrequentHeartbeats(t *testing.T) {
 	t.Parallel()
 	first, second := startPeer(t, "n1", "r1", t.TempDir(), true), startPeer(t, "n2", "r2", t.TempDir(), false)
-	testkit.Eventually(t, time.Minute, "n1 leads a cluster", func() bool { return first.service.machine.View().Cluster() != nil })
+	testkit.Eventually(t, time.Minute, "n1 leads a cluster", func() bool { return first.service.store.view().Cluster() != nil })
 	first.enter(t, first)
 	second.enter(t, first)
 	lastAnswer := func() time.Time { return first.node.LastAnswer("n2") }
@@ -394,7 +394,7 @@ func TestProbedNonVoterGetsFrequentHeartbeats(t *testing.T) {
 	defer cancel()
 	probes.Go(func() {
 		for ctx.Err() == nil {
-			_, _ = first.service.processAt(ctx, busy) // the address never answers
+			_, _ = first.service.peers.processAt(ctx, busy) // the address never answers
 		}
 	})
 	var answers []time.Time

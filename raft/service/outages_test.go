@@ -18,11 +18,11 @@ func TestNewLeaderGrantsNothingToANodeThatWasDown(t *testing.T) {
 	w.restart()
 	w.volume("v") // waits for the new term
 	down := &metapb.RecordOutage{Outage: &metapb.Outage{Node: "n3"}}
-	testkit.Must(w.service.propose(t.Context(), &metapb.Command{Kind: &metapb.Command_RecordOutage{RecordOutage: down}}))
+	testkit.Must(w.service.store.propose(t.Context(), &metapb.Command{Kind: &metapb.Command_RecordOutage{RecordOutage: down}}))
 	replaced := func() bool {
-		view := w.service.machine.View()
+		view := w.service.store.view()
 		_, id, _ := query.VolumeByID(view, v.Id)
-		return w.service.newRebuilder().ReplacePrimary(t.Context(), view, id)
+		return w.service.leader.Rebuilder.ReplacePrimary(t.Context(), view, id)
 	}
 	if replaced() {
 		t.Error("n3 became the primary without a sign of life")

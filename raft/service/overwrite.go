@@ -16,8 +16,8 @@ import (
 )
 
 // OverwriteVolume implements the API.
-func (s *Service) OverwriteVolume(ctx context.Context, in *metapb.OverwriteVolumeRequest) (*metapb.Volume, error) {
-	v, vol, id, err := s.readVolumeByID(ctx, in.GetVolumeId())
+func (s *restoreAPI) OverwriteVolume(ctx context.Context, in *metapb.OverwriteVolumeRequest) (*metapb.Volume, error) {
+	v, vol, id, err := s.store.readVolumeByID(ctx, in.GetVolumeId())
 	if err != nil {
 		return nil, err
 	}
@@ -27,12 +27,12 @@ func (s *Service) OverwriteVolume(ctx context.Context, in *metapb.OverwriteVolum
 	if err := s.admitOverwrite(ctx, v, vol, in); err != nil {
 		return nil, err
 	}
-	s.reserving.Lock()
-	defer s.reserving.Unlock()
-	if err := s.space.Recheck(s.machine.View(), vol, in.GetDiscard()); err != nil {
+	s.space.Admission.Lock()
+	defer s.space.Admission.Unlock()
+	if err := s.space.Recheck(s.store.view(), vol, in.GetDiscard()); err != nil {
 		return nil, fmt.Errorf("the data for volume %q does not fit any more: %w", vol.GetName(), err)
 	}
-	return s.proposeVolume(ctx, overwriteCommand(in))
+	return s.store.proposeVolume(ctx, overwriteCommand(in))
 }
 
 func overwriteCommand(in *metapb.OverwriteVolumeRequest) *metapb.Command {
@@ -47,7 +47,7 @@ func resumesDiscarded(vol *metapb.Volume, load *metapb.Load) bool {
 
 // admitOverwrite refuses a restore in place that the state machine would refuse, or that would wait
 // for unreachable replicas. Only the caller knows how much space it needs.
-func (s *Service) admitOverwrite(ctx context.Context, v *metadata.View, vol *metapb.Volume, in *metapb.OverwriteVolumeRequest) error {
+func (s *restoreAPI) admitOverwrite(ctx context.Context, v *metadata.View, vol *metapb.Volume, in *metapb.OverwriteVolumeRequest) error {
 	switch o := vol.GetOverwrite(); {
 	case o != nil && o.GetSnapshotId() == in.GetSnapshotId(): // it is repeated
 	case in.GetDiscard():
@@ -61,12 +61,12 @@ func (s *Service) admitOverwrite(ctx context.Context, v *metadata.View, vol *met
 		}
 	}
 	c := overwriteCommand(in)
-	c.Level, c.Time = v.Level(), s.config.Clock().UnixNano()
+	c.Level, c.Time = v.Level(), s.clock().UnixNano()
 	return v.Try(c).Err
 }
 
 // checkPlaceable returns why a volume without data could not place an extent group on empty disks.
-func (s *Service) checkPlaceable(v *metadata.View, vol *metapb.Volume) error {
+func (s *restoreAPI) checkPlaceable(v *metadata.View, vol *metapb.Volume) error {
 	q, cell := query.PlacementRequest(v, query.ID(vol.GetId()), v.Cluster().GetExtentSize()), s.nodes.Topology(v)
 	q.Runs, q.Members, q.Near, cell.Disks = []block.RunIndex{0}, nil, "", slices.Clone(cell.Disks)
 	for i, d := range cell.Disks {
@@ -84,21 +84,21 @@ func (s *Service) checkPlaceable(v *metadata.View, vol *metapb.Volume) error {
 
 // stopOverwrite fences and detaches the loaders of a volume's restore in place. If the snapshot is
 // not ready, it deletes that instead, which ends the restore.
-func (s *Service) stopOverwrite(ctx context.Context, vol *metapb.Volume, reason string) error {
+func (s *restoreAPI) stopOverwrite(ctx context.Context, vol *metapb.Volume, reason string) error {
 	id, kept := query.ID(vol.GetId()), vol.GetOverwrite().GetSnapshotId()
 	stop := &metapb.UpdateLoadRequest{VolumeId: vol.GetId(), Step: metapb.UpdateLoadRequest_STOP, SnapshotId: kept, Failure: reason}
-	if _, err := s.propose(ctx, &metapb.Command{Kind: &metapb.Command_UpdateLoad{UpdateLoad: stop}}); err != nil {
+	if _, err := s.store.propose(ctx, &metapb.Command{Kind: &metapb.Command_UpdateLoad{UpdateLoad: stop}}); err != nil {
 		return err
 	}
-	v := s.machine.View()
+	v := s.store.view()
 	if !sameOverwrite(vol, v.Volume(id)) { // the attachments may be a user's
 		return nil
 	}
 	if snapshot := v.Volume(query.ID(kept)); snapshot.GetSource().GetPending() {
-		_, err := s.propose(ctx, &metapb.Command{Kind: &metapb.Command_DeleteVolume{DeleteVolume: &metapb.DeleteVolume{Id: kept, Version: snapshot.GetVersion()}}})
+		_, err := s.store.propose(ctx, &metapb.Command{Kind: &metapb.Command_DeleteVolume{DeleteVolume: &metapb.DeleteVolume{Id: kept, Version: snapshot.GetVersion()}}})
 		return err
 	}
-	return s.detach(ctx, id, vol.GetName(), v.Attachments(id))
+	return s.attachments.detach(ctx, id, vol.GetName(), v.Attachments(id))
 }
 
 // sameOverwrite reports whether a volume's restore in place is still running in a later state.
@@ -108,8 +108,8 @@ func sameOverwrite(earlier, now *metapb.Volume) bool {
 
 // rollBack ends a restore in place with the volume's old content. It does not stop a restore that
 // can still resume, unless the revert can follow.
-func (s *Service) rollBack(ctx context.Context, vol *metapb.Volume, reason string) error {
-	v, id := s.machine.View(), query.ID(vol.GetId())
+func (s *restoreAPI) rollBack(ctx context.Context, vol *metapb.Volume, reason string) error {
+	v, id := s.store.view(), query.ID(vol.GetId())
 	if !sameOverwrite(vol, v.Volume(id)) {
 		return nil
 	}
@@ -119,7 +119,7 @@ func (s *Service) rollBack(ctx context.Context, vol *metapb.Volume, reason strin
 		}
 	}
 	err := s.stopOverwrite(ctx, vol, reason)
-	if now := s.machine.View().Volume(id); err == nil && sameOverwrite(vol, now) {
+	if now := s.store.view().Volume(id); err == nil && sameOverwrite(vol, now) {
 		_, err = s.RevertVolume(ctx, &metapb.RevertVolumeRequest{VolumeId: now.GetId(), SnapshotId: now.GetOverwrite().GetSnapshotId(), Version: now.GetVersion()})
 	}
 	return err

@@ -51,7 +51,7 @@ func TestGrowthIsWhatIsUnwritten(t *testing.T) {
 	w.serve(id, "n1", d...).commit(d...)
 	used := []*metapb.DiskContent{{DiskId: d[0].Id, Used: map[string]int64{id: 8 * gib}}}
 	testkit.Must(w.ReportDisks(t.Context(), &metapb.ReportDisksRequest{Node: "n1", Disks: d, Contents: used}))
-	g := leader.Growth{Env: w.service.growth.Env}
+	g := leader.Growth{Env: w.service.leader.Growth.Env}
 	g.Round(t.Context(), 1)
 	if got := g.Current()[d[0].Id]; got != 3*gib {
 		t.Errorf("the expected growth is %d, not a quarter of 12 GiB", got)

@@ -8,7 +8,7 @@ import (
 )
 
 // preallocationOf adds up the progress of a volume's replicas. It returns nil for a thin volume.
-func (s *Service) preallocationOf(v *metadata.View, vol *metapb.Volume) *metapb.Preallocation {
+func (s *volumeAPI) preallocationOf(v *metadata.View, vol *metapb.Volume) *metapb.Preallocation {
 	if !vol.Preallocated() {
 		return nil
 	}

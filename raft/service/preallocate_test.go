@@ -110,20 +110,20 @@ func TestCloneThatNoLongerFitsIsRefused(t *testing.T) {
 	first := w.creating(t.Context(), cloneOfDB("clone", false, nil))
 	id := p.asked().Volume.Id
 	p.must(&metapb.ProposeRequest_TakeCut{TakeCut: &metapb.TakeCut{VolumeId: id, Generation: 1, Age: int64(attemptReported)}})
-	pending := w.service.machine.View().VolumeByName("clone")
+	pending := w.service.store.view().VolumeByName("clone")
 	p.must(&metapb.ProposeRequest_TakeCut{TakeCut: &metapb.TakeCut{VolumeId: id, Generation: 2}})
 	report := func(available int64) *metadata.View {
 		d := disk(1, 100*gib)
 		d.Available, d.Reflink = available, false
 		w.reportDisk(d, map[string]*metapb.ImageUsage{pending.Source.VolumeId: {Exclusive: gib, Charged: gib}})
-		return w.service.machine.View()
+		return w.service.store.view()
 	}
 	testkit.Check(t, w.service.reviewClone(t.Context(), report(5*gib+gib/2), pending))
 	report(4*gib + gib/2)
 	if _, err := w.service.awaitClone(t.Context(), pending); !errors.Is(err, block.ErrNoSpace) {
 		wantError(t, (<-first).err, block.ErrNoSpace) // either call may notice it
 	}
-	if w.service.machine.View().VolumeByName("clone") != nil {
+	if w.service.store.view().VolumeByName("clone") != nil {
 		t.Error("the refused clone is still pending")
 	}
 }

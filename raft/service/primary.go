@@ -4,16 +4,40 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"time"
 
 	"google.golang.org/protobuf/proto"
 
 	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/raft/consensus"
+	"github.com/gabion-storage/gabion/raft/internal/leader"
+	"github.com/gabion-storage/gabion/raft/internal/liveness"
 	"github.com/gabion-storage/gabion/raft/internal/planner"
 	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/raft/placement"
 )
+
+// primaryAPI chooses the primaries of volumes, and serves their calls.
+type primaryAPI struct {
+	store     *store
+	peers     *peers
+	events    *eventAPI
+	consensus *consensus.Node
+	nodes     *liveness.Tracker
+	prober    *liveness.Prober
+	serving   *liveness.Serving
+	space     *leader.Accountant
+	selector  *leader.Selector
+	mover     *leader.Mover
+	growth    *leader.Growth
+	pacer     *leader.Pacer
+	reclaimer *leader.Reclaimer
+	scrubs    *leader.ScrubScheduler
+	clock     func() time.Time
+	lifetime  context.Context
+}
 
 func mapOf(v *metadata.View, id block.VolumeID) (*metapb.VolumeMap, error) {
 	if m := v.Map(id); m != nil {
@@ -24,8 +48,8 @@ func mapOf(v *metadata.View, id block.VolumeID) (*metapb.VolumeMap, error) {
 }
 
 // ReadMap implements the API.
-func (s *Service) ReadMap(ctx context.Context, in *metapb.ReadMapRequest) (*metapb.VolumeMap, error) {
-	v, _, id, err := s.readVolumeByID(ctx, in.GetVolumeId())
+func (s *primaryAPI) ReadMap(ctx context.Context, in *metapb.ReadMapRequest) (*metapb.VolumeMap, error) {
+	v, _, id, err := s.store.readVolumeByID(ctx, in.GetVolumeId())
 	if err != nil {
 		return nil, err
 	}
@@ -36,12 +60,12 @@ func (s *Service) ReadMap(ctx context.Context, in *metapb.ReadMapRequest) (*meta
 }
 
 // LookupVolume implements the API.
-func (s *Service) LookupVolume(ctx context.Context, in *metapb.LookupVolumeRequest) (*metapb.LookupVolumeResponse, error) {
+func (s *primaryAPI) LookupVolume(ctx context.Context, in *metapb.LookupVolumeRequest) (*metapb.LookupVolumeResponse, error) {
 	id, err := metapb.ParseVolumeID("volume id", in.GetVolumeId())
 	if err != nil {
 		return nil, err
 	}
-	v, err := s.cluster(ctx)
+	v, err := s.store.cluster(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -55,8 +79,8 @@ func (s *Service) LookupVolume(ctx context.Context, in *metapb.LookupVolumeReque
 }
 
 // granted returns a primary's volume, or ErrStale if g is no longer the current generation.
-func (s *Service) granted(ctx context.Context, volume string, g uint64) (v *metadata.View, vol *metapb.Volume, id block.VolumeID, err error) {
-	if v, vol, id, err = s.readVolumeByID(ctx, volume); err != nil {
+func (s *primaryAPI) granted(ctx context.Context, volume string, g uint64) (v *metadata.View, vol *metapb.Volume, id block.VolumeID, err error) {
+	if v, vol, id, err = s.store.readVolumeByID(ctx, volume); err != nil {
 		return nil, nil, id, err
 	}
 	if now := v.Grant(id).GetGeneration(); now != g {
@@ -66,7 +90,7 @@ func (s *Service) granted(ctx context.Context, volume string, g uint64) (v *meta
 }
 
 // ReplaceDisk implements the API.
-func (s *Service) ReplaceDisk(ctx context.Context, in *metapb.ReplaceDiskRequest) (*metapb.Run, error) {
+func (s *primaryAPI) ReplaceDisk(ctx context.Context, in *metapb.ReplaceDiskRequest) (*metapb.Run, error) {
 	v, vol, id, err := s.granted(ctx, in.GetVolumeId(), in.GetGeneration())
 	if err != nil {
 		return nil, err
@@ -84,8 +108,8 @@ func (s *Service) ReplaceDisk(ctx context.Context, in *metapb.ReplaceDiskRequest
 }
 
 // Propose implements the API.
-func (s *Service) Propose(ctx context.Context, in *metapb.ProposeRequest) (*metapb.ProposeResponse, error) {
-	v, err := s.cluster(ctx)
+func (s *primaryAPI) Propose(ctx context.Context, in *metapb.ProposeRequest) (*metapb.ProposeResponse, error) {
+	v, err := s.store.cluster(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -102,7 +126,7 @@ func (s *Service) Propose(ctx context.Context, in *metapb.ProposeRequest) (*meta
 	case leave != nil:
 		leave.Least = s.minInSync(v, f.GetFence().GetVolumeId(), leave)
 	}
-	r, index, err := s.commit(ctx, &metapb.Command{Kind: &metapb.Command_Fenced{Fenced: f}})
+	r, index, err := s.store.commit(ctx, &metapb.Command{Kind: &metapb.Command_Fenced{Fenced: f}})
 	if err != nil {
 		return nil, err
 	}
@@ -115,7 +139,7 @@ func (s *Service) Propose(ctx context.Context, in *metapb.ProposeRequest) (*meta
 		s.nodes.MarkedOut(query.Disk(v, leave.GetDiskId()).GetNode())
 	}
 	if f.GetTakeover() != nil || f.GetLeave() != nil {
-		s.endInheritedBlockages(ctx, vol.GetId())
+		s.events.endInheritedBlockages(ctx, vol.GetId())
 	}
 	return &metapb.ProposeResponse{Index: index, Version: vol.GetVersion()}, nil
 }
@@ -124,7 +148,7 @@ func (s *Service) Propose(ctx context.Context, in *metapb.ProposeRequest) (*meta
 // primary every other node looks dead, so its report alone cannot go below the policy's minimum.
 // That takes either the replica's own report that it restarted, or this leader finding it
 // unavailable too. A primary whose own disk is hung is no better than the replica.
-func (s *Service) minInSync(v *metadata.View, volume string, c *metapb.Leave) uint32 {
+func (s *primaryAPI) minInSync(v *metadata.View, volume string, c *metapb.Leave) uint32 {
 	leadership, _ := s.consensus.Leadership()
 	vol, id, _ := query.VolumeByID(v, volume) // the state machine refuses a missing volume
 	unavailable := s.nodes.ObservedUnavailable(v, c.GetDiskId(), leadership.Term) || s.nodes.PortUnreachable(query.Disk(v, c.GetDiskId()).GetNode())
@@ -141,7 +165,7 @@ func (s *Service) minInSync(v *metadata.View, volume string, c *metapb.Leave) ui
 const maxRuns = 256
 
 // PlaceRuns implements the API. An extent group that is already allocated keeps its placement.
-func (s *Service) PlaceRuns(ctx context.Context, in *metapb.PlaceRunsRequest) (*metapb.PlaceRunsResponse, error) {
+func (s *primaryAPI) PlaceRuns(ctx context.Context, in *metapb.PlaceRunsRequest) (*metapb.PlaceRunsResponse, error) {
 	if n := len(in.GetRuns()); n == 0 || n > maxRuns {
 		return nil, fmt.Errorf("%w: %d extent groups were requested; one call can place 1 to %d", block.ErrInvalid, n, maxRuns)
 	}
@@ -172,7 +196,7 @@ func (s *Service) PlaceRuns(ctx context.Context, in *metapb.PlaceRunsRequest) (*
 }
 
 // placeRuns places extent groups on one of the volume's replica sets, or chooses its first.
-func (s *Service) placeRuns(v *metadata.View, q placement.Request) ([]*metapb.Run, error) {
+func (s *primaryAPI) placeRuns(v *metadata.View, q placement.Request) ([]*metapb.Run, error) {
 	vol, topology := v.Volume(q.Volume), query.WithinMemberLimit(s.nodes.Topology(v), q.Members)
 	q.Sets, q.Size, q.AllowFull = v.ReplicaSets(q.Volume), vol.GetWantedSize(), true
 	account := s.space.Last // a write waits
@@ -208,7 +232,7 @@ func placeOrFewer(q placement.Request, place func(placement.Request) ([]*metapb.
 }
 
 // ReportFull implements the API.
-func (s *Service) ReportFull(ctx context.Context, in *metapb.ReportFullRequest) (*metapb.ReportFullResponse, error) {
+func (s *primaryAPI) ReportFull(ctx context.Context, in *metapb.ReportFullRequest) (*metapb.ReportFullResponse, error) {
 	if n := len(in.GetRuns()); n > maxRuns {
 		return nil, fmt.Errorf("%w: %d extent groups were reported; one call can name at most %d", block.ErrInvalid, n, maxRuns)
 	}
@@ -228,19 +252,24 @@ func (s *Service) ReportFull(ctx context.Context, in *metapb.ReportFullRequest) 
 }
 
 // ReportStamps implements the API.
-func (s *Service) ReportStamps(ctx context.Context, in *metapb.ReportStampsRequest) (*metapb.ReportStampsResponse, error) {
-	return &metapb.ReportStampsResponse{}, s.readAndPropose(ctx, &metapb.Command{Kind: &metapb.Command_ReportStamps{ReportStamps: in}})
+func (s *primaryAPI) ReportStamps(ctx context.Context, in *metapb.ReportStampsRequest) (*metapb.ReportStampsResponse, error) {
+	return &metapb.ReportStampsResponse{}, s.store.readAndPropose(ctx, &metapb.Command{Kind: &metapb.Command_ReportStamps{ReportStamps: in}})
 }
 
 // ReserveCopy implements the API. It only advises, so it needs no linearizable read.
-func (s *Service) ReserveCopy(_ context.Context, in *metapb.ReserveCopyRequest) (*metapb.ReserveCopyResponse, error) {
-	if !s.leads() {
+func (s *primaryAPI) ReserveCopy(_ context.Context, in *metapb.ReserveCopyRequest) (*metapb.ReserveCopyResponse, error) {
+	if !s.store.leads() {
 		return nil, fmt.Errorf("%w: the metadata service has no leader", block.ErrUnavailable)
 	}
-	out, err := s.pacer.Reserve(s.machine.View(), in, s.config.Clock())
+	out, err := s.pacer.Reserve(s.store.view(), in, s.clock())
 	if err != nil {
 		return nil, err
 	}
 	out.ScrubRate = s.scrubs.Rate(in.GetToDisk())
 	return out, nil
+}
+
+// ReportScrub implements the API.
+func (s *primaryAPI) ReportScrub(ctx context.Context, in *metapb.ReportScrubRequest) (*metapb.ReportScrubResponse, error) {
+	return &metapb.ReportScrubResponse{}, s.store.readAndPropose(ctx, &metapb.Command{Kind: &metapb.Command_ReportScrub{ReportScrub: in}})
 }

@@ -26,7 +26,7 @@ type balancing struct {
 
 func newBalancing(t *testing.T) *balancing {
 	w, d := clusterOf(t, 3)
-	b := &balancing{world: w, disks: d, id: w.createCopies("v", 3).Id, balancer: w.service.newBalancer()}
+	b := &balancing{world: w, disks: d, id: w.createCopies("v", 3).Id, balancer: w.service.leader.Balancer}
 	b.n1 = w.serve(b.id, "n1", d...)
 	b.n1.commit(d...)
 	w.consumer("in-r2", "r2", 0)
@@ -41,12 +41,12 @@ func (b *balancing) after(d time.Duration) (plan []primaries.Handover) {
 			node := fmt.Sprint("n", i+1)
 			testkit.Must(b.ReportDisks(b.t.Context(), &metapb.ReportDisksRequest{Node: node, Disks: b.disks[i : i+1], Unready: node == b.stopping}))
 		}
-		plan = b.balancer.Decide(b.service.machine.View(), 1)
+		plan = b.balancer.Decide(b.service.store.view(), 1)
 	}
 	return plan
 }
 
-func (b *balancing) apply(c *metapb.Command) { testkit.Must(b.service.propose(b.t.Context(), c)) }
+func (b *balancing) apply(c *metapb.Command) { testkit.Must(b.service.store.propose(b.t.Context(), c)) }
 
 func (b *balancing) cordon(node string) {
 	b.apply(&metapb.Command{Kind: &metapb.Command_CordonNode{CordonNode: &metapb.CordonNode{Name: node, Cordoned: true}}})

@@ -18,20 +18,20 @@ import (
 // "Readmission" in raft/metadata/NODES.md describes the steps, and why they are safe.
 
 // ReadmitNode implements the API.
-func (s *Service) ReadmitNode(ctx context.Context, in *metapb.ReadmitNodeRequest) (*metapb.Node, error) {
-	_, n, err := s.readNode(ctx, in.GetName())
+func (s *nodeAPI) ReadmitNode(ctx context.Context, in *metapb.ReadmitNodeRequest) (*metapb.Node, error) {
+	_, n, err := s.store.readNode(ctx, in.GetName())
 	if err != nil {
 		return nil, err
 	}
 	if err := s.readmit(ctx, n); err != nil {
 		return nil, err
 	}
-	return findNode(s.machine.View(), n.GetName())
+	return findNode(s.store.view(), n.GetName())
 }
 
 // readmitFor readmits a node if that makes it accept a directory.
-func (s *Service) readmitFor(ctx context.Context, node, directory string) error {
-	n := s.machine.View().Node(node)
+func (s *nodeAPI) readmitFor(ctx context.Context, node, directory string) error {
+	n := s.store.view().Node(node)
 	if err := metadata.CheckDirectory(n, directory); err == nil || slices.Contains(n.GetReadmission().GetRetired(), directory) {
 		return err
 	}
@@ -39,13 +39,13 @@ func (s *Service) readmitFor(ctx context.Context, node, directory string) error 
 }
 
 // readmit retires a node's data directory, and takes its server out of the Raft configuration.
-func (s *Service) readmit(ctx context.Context, n *metapb.Node) error {
+func (s *nodeAPI) readmit(ctx context.Context, n *metapb.Node) error {
 	if !query.AwaitsServer(n) {
 		if err := s.mayRetire(ctx, n); err != nil {
 			return err
 		}
 		c := &metapb.ReadmitNode{Name: n.GetName(), Process: n.GetProcess()}
-		if _, err := s.propose(ctx, &metapb.Command{Kind: &metapb.Command_ReadmitNode{ReadmitNode: c}}); err != nil {
+		if _, err := s.store.propose(ctx, &metapb.Command{Kind: &metapb.Command_ReadmitNode{ReadmitNode: c}}); err != nil {
 			return err
 		}
 	}
@@ -53,7 +53,7 @@ func (s *Service) readmit(ctx context.Context, n *metapb.Node) error {
 }
 
 // mayRetire refuses a node whose server may still run.
-func (s *Service) mayRetire(ctx context.Context, n *metapb.Node) error {
+func (s *nodeAPI) mayRetire(ctx context.Context, n *metapb.Node) error {
 	name := n.GetName()
 	ctx, cancel := context.WithTimeout(ctx, liveness.ProbeTimeout)
 	defer cancel()
@@ -64,7 +64,7 @@ func (s *Service) mayRetire(ctx context.Context, n *metapb.Node) error {
 	// A server that sends no heartbeats may still be the one that completes the quorum.
 	if s.nodes.HeardRecently(name) || time.Since(s.consensus.LastAnswer(name)) < raftSilence {
 		return fmt.Errorf("%w: node %q can be readmitted when its old server has been silent for %v: if that still runs, stop it first",
-			block.ErrUnavailable, name, s.config.DownAfter)
+			block.ErrUnavailable, name, s.downAfter)
 	}
 	return nil
 }
@@ -73,9 +73,9 @@ func (s *Service) mayRetire(ctx context.Context, n *metapb.Node) error {
 const raftSilence = 2 * time.Second
 
 // prepareJoin clears the way for a server that joins under a name that the cluster knows or knew.
-func (s *Service) prepareJoin(ctx context.Context, in *metapb.RegisterNodeRequest) error {
+func (s *nodeAPI) prepareJoin(ctx context.Context, in *metapb.RegisterNodeRequest) error {
 	name, directory := in.GetNode().GetName(), in.GetNode().GetDirectory()
-	v := s.machine.View()
+	v := s.store.view()
 	switch n := v.Node(name); {
 	case query.AwaitsServer(n):
 		if err := metadata.CheckDirectory(n, directory); err != nil {
@@ -91,7 +91,7 @@ func (s *Service) prepareJoin(ctx context.Context, in *metapb.RegisterNodeReques
 }
 
 // endFormerDrain ends the drain that preceded a node's removal, so that its disks take data again.
-func (s *Service) endFormerDrain(ctx context.Context, v *metadata.View, node string) error {
+func (s *nodeAPI) endFormerDrain(ctx context.Context, v *metadata.View, node string) error {
 	c, removed := &metapb.MarkDisks{Mark: metapb.MarkDisks_KEPT}, fmt.Sprintf(detail.NodeRemoved, node)
 	for _, d := range v.Disks() {
 		if d.GetDrained() && !d.GetCorruption().GetDrained() && d.GetProblem() == removed {
@@ -101,7 +101,7 @@ func (s *Service) endFormerDrain(ctx context.Context, v *metadata.View, node str
 	if c.Disks == nil {
 		return nil
 	}
-	_, err := s.propose(ctx, &metapb.Command{Kind: &metapb.Command_MarkDisks{MarkDisks: c}})
+	_, err := s.store.propose(ctx, &metapb.Command{Kind: &metapb.Command_MarkDisks{MarkDisks: c}})
 	return err
 }
 

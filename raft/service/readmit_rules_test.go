@@ -21,7 +21,7 @@ func TestReadmissionRules(t *testing.T) {
 	old.Node.Process, old.Node.MetadataAddress = proc, servers[2].listener.Addr().String()
 	testkit.Must(w.RegisterNode(ctx, old))
 	w.clock.pass(time.Minute)
-	earlier := proto.CloneOf(s.machine.View().Node("n3"))
+	earlier := proto.CloneOf(s.store.view().Node("n3"))
 	earlier.Process = "earlier"
 	for _, row := range []struct {
 		name    string
@@ -35,13 +35,13 @@ func TestReadmissionRules(t *testing.T) {
 		{"it is silent", func() error { return s.readmitFor(ctx, "n3", "new") }, nil, true},
 		{"the directory is retired", func() error { return s.readmitFor(ctx, "n3", "old") }, block.ErrInUse, true},
 		{"a repetition proposes nothing", func() error {
-			n := proto.CloneOf(s.machine.View().Node("n3"))
+			n := proto.CloneOf(s.store.view().Node("n3"))
 			n.Process = "successor"
 			return s.readmit(ctx, n)
 		}, nil, true},
 	} {
-		if wantError(t, row.call(), row.err); query.AwaitsServer(s.machine.View().Node("n3")) != row.retired {
-			t.Fatalf("%s: the node is %v", row.name, s.machine.View().Node("n3"))
+		if wantError(t, row.call(), row.err); query.AwaitsServer(s.store.view().Node("n3")) != row.retired {
+			t.Fatalf("%s: the node is %v", row.name, s.store.view().Node("n3"))
 		}
 	}
 }
@@ -54,7 +54,7 @@ func TestReadmissionOfARaftMember(t *testing.T) {
 	s, n := n1.service, &metapb.Node{Name: "n2"} // without an address to probe
 	var err error
 	testkit.Eventually(t, time.Minute, "n2 answers only Raft", func() bool {
-		heard, answered := s.nodes.HeardRecently("n2"), n1.node.LastAnswer("n2")
+		heard, answered := s.leader.Nodes.HeardRecently("n2"), n1.node.LastAnswer("n2")
 		err = s.mayRetire(t.Context(), n)
 		return !heard && time.Since(answered) < raftSilence
 	})

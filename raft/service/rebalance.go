@@ -10,12 +10,20 @@ import (
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/internal/diagnosis"
 	"github.com/gabion-storage/gabion/raft/internal/leader"
+	"github.com/gabion-storage/gabion/raft/internal/liveness"
 	"github.com/gabion-storage/gabion/raft/internal/planner"
 	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/raft/placement"
 )
+
+// rebalanceAPI shows and limits the movement of data.
+type rebalanceAPI struct {
+	store *store
+	nodes *liveness.Tracker
+	mover *leader.Mover
+}
 
 const (
 	maxTransfers = 1000 // listed in one answer
@@ -25,8 +33,8 @@ const (
 )
 
 // GetRebalance implements the API.
-func (s *Service) GetRebalance(ctx context.Context, _ *metapb.GetRebalanceRequest) (*metapb.GetRebalanceResponse, error) {
-	v, err := s.cluster(ctx)
+func (s *rebalanceAPI) GetRebalance(ctx context.Context, _ *metapb.GetRebalanceRequest) (*metapb.GetRebalanceResponse, error) {
+	v, err := s.store.cluster(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -57,15 +65,15 @@ func (s *Service) GetRebalance(ctx context.Context, _ *metapb.GetRebalanceReques
 
 // RebalanceTotals returns GetRebalance's settings and totals as of the last round of planning, for
 // metrics. It returns nil unless this server leads and has a plan.
-func (s *Service) RebalanceTotals() *metapb.GetRebalanceResponse {
+func (s *rebalanceAPI) RebalanceTotals() *metapb.GetRebalanceResponse {
 	p := s.mover.LastPlan()
-	if !s.leads() || p == nil {
+	if !s.store.leads() || p == nil {
 		return nil
 	}
-	return s.summarise(s.machine.View(), p)
+	return s.summarise(s.store.view(), p)
 }
 
-func (s *Service) summarise(v *metadata.View, p *leader.Plan) *metapb.GetRebalanceResponse {
+func (s *rebalanceAPI) summarise(v *metadata.View, p *leader.Plan) *metapb.GetRebalanceResponse {
 	out := &metapb.GetRebalanceResponse{
 		Settings: v.Rebalance(), BytesDone: s.mover.BytesDone(), BytesLeft: p.BytesLeft, Blocked: int64(len(p.Blocked)),
 	}
@@ -90,7 +98,7 @@ func transferOf(v *metadata.View, work planner.Work, state metapb.Transfer_State
 
 // leavingBytes returns the volume data on each draining or lost disk. Shared blocks count once
 // where they have been measured.
-func (s *Service) leavingBytes(v *metadata.View) map[string]int64 {
+func (s *rebalanceAPI) leavingBytes(v *metadata.View) map[string]int64 {
 	bytes := map[string]int64{}
 	for disk, content := range v.Contents(placement.Leaves) {
 		for _, id := range content.Volumes {
@@ -101,17 +109,17 @@ func (s *Service) leavingBytes(v *metadata.View) map[string]int64 {
 }
 
 // ConfigureRebalance implements the API.
-func (s *Service) ConfigureRebalance(ctx context.Context, in *metapb.ConfigureRebalanceRequest) (*metapb.RebalanceSettings, error) {
+func (s *rebalanceAPI) ConfigureRebalance(ctx context.Context, in *metapb.ConfigureRebalanceRequest) (*metapb.RebalanceSettings, error) {
 	if rate := in.GetRate(); rate != 0 && rate < minRateLimit {
 		return nil, fmt.Errorf("%w: a rate limit of %d bytes per second is too low: use at least %s/s, or run `gabion rebalance pause`",
 			block.ErrInvalid, rate, block.FormatSize(minRateLimit))
 	}
 	set := &metapb.SetRebalance{Paused: in.Paused, Rate: in.Rate}
-	if err := s.readAndPropose(ctx, &metapb.Command{Kind: &metapb.Command_SetRebalance{SetRebalance: set}}); err != nil {
+	if err := s.store.readAndPropose(ctx, &metapb.Command{Kind: &metapb.Command_SetRebalance{SetRebalance: set}}); err != nil {
 		return nil, err
 	}
 	s.mover.Wake()
-	return s.machine.View().Rebalance(), nil
+	return s.store.view().Rebalance(), nil
 }
 
 // Planner makes a leader's decisions about data movement without a Service, for the simulator. The

@@ -17,7 +17,7 @@ import (
 // plan runs a round of planning now.
 func (w *world) plan() {
 	w.t.Helper()
-	if _, err := w.service.planRound(); err != nil {
+	if _, err := w.service.leader.PlanRound(); err != nil {
 		w.t.Fatal(err)
 	}
 }
@@ -193,9 +193,9 @@ func TestLargeClusterTakesRemediesFromTheLastRound(t *testing.T) {
 	}
 	w.beat(d...)
 	for _, want := range []metapb.ReportFullResponse_Remedy{metapb.ReportFullResponse_MOVE, metapb.ReportFullResponse_NONE} {
-		w.service.planMu.Lock() // no round may overtake the call
+		w.service.leader.Planning.Lock() // no round may overtake the call
 		r, err := w.ReportFull(t.Context(), &metapb.ReportFullRequest{VolumeId: p.fence.VolumeId, Generation: p.fence.Generation, DiskId: d[0].Id})
-		w.service.planMu.Unlock()
+		w.service.leader.Planning.Unlock()
 		if err != nil || r.Remedy != want {
 			t.Fatalf("the remedy is %v, %v; want %v", r, err, want)
 		}

@@ -20,13 +20,13 @@ func rebuilding(t *testing.T, nodes int) (*world, []*metapb.Disk, func()) {
 		disks = append(disks, disk(i+1, 100*gib))
 	}
 	w.beat(disks...)
-	c := w.service.newRebuilder()
+	c := w.service.leader.Rebuilder
 	state, _ := w.node.Leadership()
 	return w, disks, func() { c.Round(t.Context(), state.Term) }
 }
 
 func (w *world) lost(d *metapb.Disk) bool {
-	return query.Disk(w.service.machine.View(), d.Id).GetLost()
+	return query.Disk(w.service.store.view(), d.Id).GetLost()
 }
 
 // A disk counts as lost once the leader has continuously seen it unreachable for long enough, and

@@ -10,13 +10,28 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/text"
+	"github.com/gabion-storage/gabion/raft/consensus"
 	"github.com/gabion-storage/gabion/raft/internal/access"
 	"github.com/gabion-storage/gabion/raft/internal/diagnosis"
 	"github.com/gabion-storage/gabion/raft/internal/inventory"
+	"github.com/gabion-storage/gabion/raft/internal/leader"
+	"github.com/gabion-storage/gabion/raft/internal/liveness"
 	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
+
+// recoveryAPI exports the metadata, and lets an operator accept a loss.
+type recoveryAPI struct {
+	store     *store
+	peers     *peers
+	consensus *consensus.Node
+	gate      *access.Gate
+	nodes     *liveness.Tracker
+	prober    *liveness.Prober
+	recovery  *leader.Recovery
+	clock     func() time.Time
+}
 
 const (
 	closedPerPage = 100
@@ -24,8 +39,8 @@ const (
 )
 
 // GetRecovery implements the API.
-func (s *Service) GetRecovery(ctx context.Context, in *metapb.GetRecoveryRequest) (*metapb.GetRecoveryResponse, error) {
-	v, err := s.cluster(ctx)
+func (s *recoveryAPI) GetRecovery(ctx context.Context, in *metapb.GetRecoveryRequest) (*metapb.GetRecoveryResponse, error) {
+	v, err := s.store.cluster(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -47,8 +62,8 @@ func (s *Service) GetRecovery(ctx context.Context, in *metapb.GetRecoveryRequest
 }
 
 // AcceptLoss implements the API.
-func (s *Service) AcceptLoss(ctx context.Context, in *metapb.AcceptLossRequest) (*metapb.AcceptLossResponse, error) {
-	v, vol, id, err := s.readVolumeByID(ctx, in.GetVolumeId())
+func (s *recoveryAPI) AcceptLoss(ctx context.Context, in *metapb.AcceptLossRequest) (*metapb.AcceptLossResponse, error) {
+	v, vol, id, err := s.store.readVolumeByID(ctx, in.GetVolumeId())
 	if err != nil || vol.GetRecovery() == nil {
 		return &metapb.AcceptLossResponse{}, err
 	}
@@ -67,7 +82,7 @@ func (s *Service) AcceptLoss(ctx context.Context, in *metapb.AcceptLossRequest) 
 	if a = inv.Assess(v, id, discard...); a.Open == nil {
 		return nil, fmt.Errorf("%w: no remaining disk has data of volume %q: bring its disks back, or delete it", block.ErrPrecondition, vol.GetName())
 	}
-	_, err = s.propose(ctx, &metapb.Command{Kind: &metapb.Command_Recovery{Recovery: a.Open}})
+	_, err = s.store.propose(ctx, &metapb.Command{Kind: &metapb.Command_Recovery{Recovery: a.Open}})
 	return &metapb.AcceptLossResponse{}, err
 }
 
@@ -97,26 +112,10 @@ func disksToDiscard(a inventory.Assessment, inv inventory.Inventory, named []str
 	return discard, nil
 }
 
-// ListImages implements the API, for the disks of this server.
-func (s *Service) ListImages(ctx context.Context, in *metapb.ListImagesRequest) (*metapb.ListImagesResponse, error) {
-	if s.config.ListImages == nil {
-		return nil, fmt.Errorf("%w: this server cannot have disks", block.ErrPrecondition)
-	}
-	if epoch := s.machine.View().Epoch(); epoch != in.GetEpoch() {
-		return nil, fmt.Errorf("%w: this server's state is of metadata epoch %d, not %d", block.ErrUnavailable, epoch, in.GetEpoch())
-	}
-	return s.config.ListImages(ctx, in)
-}
-
-func (s *Service) askToListImages(ctx context.Context, n *metapb.Node, in *metapb.ListImagesRequest) (*metapb.ListImagesResponse, error) {
-	page, err := s.forward.peer(n).ListImages(ctx, in)
-	return page, metapb.FromStatus(err)
-}
-
 // DeclareLost implements the API. Only an operator can give up the last in-sync replica, and only
 // while it is unreachable.
-func (s *Service) DeclareLost(ctx context.Context, in *metapb.DeclareLostRequest) (*metapb.Volume, error) {
-	v, vol, id, err := s.readVolume(ctx, in.GetVolume())
+func (s *recoveryAPI) DeclareLost(ctx context.Context, in *metapb.DeclareLostRequest) (*metapb.Volume, error) {
+	v, vol, id, err := s.store.readVolume(ctx, in.GetVolume())
 	if err != nil {
 		return nil, err
 	}
@@ -142,7 +141,7 @@ func (s *Service) DeclareLost(ctx context.Context, in *metapb.DeclareLostRequest
 	if !lost {
 		return nil, fmt.Errorf("%w: every part of volume %q has a reachable in-sync replica: no data is lost", block.ErrPrecondition, vol.GetName())
 	}
-	return s.proposeVolume(ctx, &metapb.Command{Kind: &metapb.Command_DeclareLost{DeclareLost: &metapb.DeclareLost{
+	return s.store.proposeVolume(ctx, &metapb.Command{Kind: &metapb.Command_DeclareLost{DeclareLost: &metapb.DeclareLost{
 		VolumeId: id.String(), Version: in.GetVersion(), Disks: in.GetDisks(),
 	}}})
 }
@@ -154,15 +153,15 @@ const (
 )
 
 // ExportMetadata implements the API.
-func (s *Service) ExportMetadata(in *metapb.ExportMetadataRequest, stream grpc.ServerStreamingServer[metapb.ExportMetadataResponse]) (err error) {
+func (s *recoveryAPI) ExportMetadata(in *metapb.ExportMetadataRequest, stream grpc.ServerStreamingServer[metapb.ExportMetadataResponse]) (err error) {
 	ctx := stream.Context()
 	defer func() { s.gate.Audit(access.CallOf(ctx), in, err) }()
 	voters, _ := s.consensus.Members()
 	header := metadata.BackupHeader{
-		Epoch: s.consensus.Epoch(), Node: s.consensus.Name(), CreatedAt: s.config.Clock().UTC(), Voters: voters,
+		Epoch: s.consensus.Epoch(), Node: s.consensus.Name(), CreatedAt: s.clock().UTC(), Voters: voters,
 		Confirmed: s.catchUp(ctx) == nil,
 	}
-	v := s.machine.View()
+	v := s.store.view()
 	if !header.Confirmed && !s.consensus.Replayed() { // without a leader, a restarted server does not apply its log
 		machine := NewMachine()
 		committed, err := s.consensus.ReplayInto(machine)
@@ -178,22 +177,22 @@ func (s *Service) ExportMetadata(in *metapb.ExportMetadataRequest, stream grpc.S
 }
 
 // catchUp returns once this server has applied everything that was committed before the call.
-func (s *Service) catchUp(ctx context.Context) error {
+func (s *recoveryAPI) catchUp(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, catchUpTimeout)
 	defer cancel()
-	s.awaitLeader(ctx)
-	leader, address := s.remoteLeader(ctx)
+	s.peers.awaitLeader(ctx)
+	leader, address := s.peers.remoteLeader(ctx)
 	if address == "" {
-		_, err := s.read(ctx)
+		_, err := s.store.read(ctx)
 		return err
 	}
 	// LookupVolume is a linearizable read that returns the log index, whatever the id.
-	reply, err := s.forwardTo(ctx, leader, address, metapb.Metadata_LookupVolume_FullMethodName, &metapb.LookupVolumeRequest{VolumeId: block.NewUUID().String()})
+	reply, err := s.peers.forwardTo(ctx, leader, address, metapb.Metadata_LookupVolume_FullMethodName, &metapb.LookupVolumeRequest{VolumeId: block.NewUUID().String()})
 	if err != nil {
 		return err
 	}
 	index := reply.(*metapb.LookupVolumeResponse).GetIndex()
-	_, err = s.machine.until(ctx, func(v *metadata.View) bool { return v.Index() >= index })
+	_, err = s.store.machine.until(ctx, func(v *metadata.View) bool { return v.Index() >= index })
 	return err
 }
 

@@ -48,12 +48,12 @@ func recoveredWorld(t *testing.T) *world {
 		t.Fatal(err)
 	}
 	old := w.create("old", gib)
-	stale := w.service.machine.View()
+	stale := w.service.store.view()
 	images = []*metapb.FoundImage{imageOf(t, old, true), imageOf(t, w.create("new", gib), false), {VolumeId: proc, Name: "stray"}}
 	close(ready)
 	v, err := metadata.NewEpoch(stale, metadata.Epoch{Number: 1, Keep: []string{"n1"}})
 	testkit.Check(t, err)
-	w.service.machine.state.Restore(v)
+	w.service.store.machine.state.Restore(v)
 	w.service.startRounds()
 	return w
 }

@@ -18,8 +18,8 @@ import (
 )
 
 // RegisterNode implements the API. It returns once the node is also in the Raft configuration.
-func (s *Service) RegisterNode(ctx context.Context, in *metapb.RegisterNodeRequest) (*metapb.RegisterNodeResponse, error) {
-	v, err := s.cluster(ctx)
+func (s *nodeAPI) RegisterNode(ctx context.Context, in *metapb.RegisterNodeRequest) (*metapb.RegisterNodeResponse, error) {
+	v, err := s.store.cluster(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -37,7 +37,7 @@ func (s *Service) RegisterNode(ctx context.Context, in *metapb.RegisterNodeReque
 	if err := s.register(ctx, in); err != nil {
 		return nil, err
 	}
-	s.nodes.Heard(s.machine.View(), name, in.GetDisks())
+	s.nodes.Heard(s.store.view(), name, in.GetDisks())
 	if address := in.GetNode().GetRaftAddress(); address != "" {
 		if err := s.consensus.Admit(ctx, name, address); err != nil {
 			return nil, fmt.Errorf("node %q is registered, but not a member of the metadata service yet: %w", name, err)
@@ -48,7 +48,7 @@ func (s *Service) RegisterNode(ctx context.Context, in *metapb.RegisterNodeReque
 
 // mayRegister refuses a clone of a running server, a binary too old for the log, and a name or Raft
 // address that still belongs to another server.
-func (s *Service) mayRegister(ctx context.Context, v *metadata.View, n *metapb.Node) error {
+func (s *nodeAPI) mayRegister(ctx context.Context, v *metadata.View, n *metapb.Node) error {
 	if old := v.Node(n.GetName()); old.GetDirectory() == n.GetDirectory() { // the state machine refuses a different directory
 		if err := s.prober.CheckClone(ctx, old, n.GetProcess()); err != nil {
 			return err
@@ -64,7 +64,7 @@ func (s *Service) mayRegister(ctx context.Context, v *metadata.View, n *metapb.N
 		if a := n.GetRaftAddress(); a != "" && a == other.GetRaftAddress() && other.GetName() != n.GetName() && s.keepsAddress(ctx, other) {
 			return fmt.Errorf("%w: the Raft address %s of node %q is in use by node %q: choose another address or --raft-port or, "+
 				"if that node's server has stopped, try again when it has been silent for %v",
-				block.ErrInUse, a, n.GetName(), other.GetName(), s.config.DownAfter)
+				block.ErrInUse, a, n.GetName(), other.GetName(), s.downAfter)
 		}
 	}
 	return nil
@@ -86,7 +86,7 @@ func checkLevel(v *metadata.View, n *metapb.Node) error {
 
 // keepsAddress reports whether a node's server is still at its registered address; restarted pods
 // may swap addresses. An answer from another node proves that it has moved.
-func (s *Service) keepsAddress(ctx context.Context, n *metapb.Node) bool {
+func (s *nodeAPI) keepsAddress(ctx context.Context, n *metapb.Node) bool {
 	if n.GetName() == s.consensus.Name() {
 		return n.GetRaftAddress() == s.consensus.Address()
 	}
@@ -97,8 +97,8 @@ func (s *Service) keepsAddress(ctx context.Context, n *metapb.Node) bool {
 }
 
 // register commits a registration if it changes anything.
-func (s *Service) register(ctx context.Context, in *metapb.RegisterNodeRequest) error {
-	v, node := s.machine.View(), proto.CloneOf(in.GetNode())
+func (s *nodeAPI) register(ctx context.Context, in *metapb.RegisterNodeRequest) error {
+	v, node := s.store.view(), proto.CloneOf(in.GetNode())
 	if old := v.Node(node.GetName()); in.GetJoining() && old != nil && old.GetDirectory() == node.GetDirectory() {
 		return nil // a repeated join would drop the node's disks
 	}
@@ -108,7 +108,7 @@ func (s *Service) register(ctx context.Context, in *metapb.RegisterNodeRequest) 
 	if sameNode(v, put) {
 		return nil
 	}
-	_, err := s.propose(ctx, &metapb.Command{Kind: &metapb.Command_PutNode{PutNode: put}})
+	_, err := s.store.propose(ctx, &metapb.Command{Kind: &metapb.Command_PutNode{PutNode: put}})
 	return err
 }
 
@@ -141,7 +141,7 @@ func reportedDisks(v *metadata.View, node string, in diskReport) (disks []*metap
 }
 
 // movedDisks returns the disks that may change nodes because their previous node is down.
-func (s *Service) movedDisks(v *metadata.View, node string, disks []*metapb.Disk) []string {
+func (s *nodeAPI) movedDisks(v *metadata.View, node string, disks []*metapb.Disk) []string {
 	var ids []string
 	for _, d := range disks {
 		if old := query.Disk(v, d.GetId()).GetNode(); old != "" && old != node && !s.nodes.HeardRecently(old) {
@@ -196,17 +196,17 @@ func sameDisks(v *metadata.View, node string, disks []*metapb.Disk) bool {
 // viewForHeartbeat is like cluster, but does not confirm the leadership, which would cost Raft
 // messages for every heartbeat. A deposed leader may thus accept heartbeats until it notices. That
 // is harmless: each repeats the node's whole state, and usage reports carry a version.
-func (s *Service) viewForHeartbeat(ctx context.Context) (*metadata.View, error) {
+func (s *nodeAPI) viewForHeartbeat(ctx context.Context) (*metadata.View, error) {
 	if _, leads := s.beginTerm(); leads {
-		if v := s.machine.View(); v.Cluster() != nil {
+		if v := s.store.view(); v.Cluster() != nil {
 			return v, nil
 		}
 	}
-	return s.cluster(ctx)
+	return s.store.cluster(ctx)
 }
 
 // ReportDisks implements the API; it is a node's heartbeat, too.
-func (s *Service) ReportDisks(ctx context.Context, in *metapb.ReportDisksRequest) (*metapb.ReportDisksResponse, error) {
+func (s *nodeAPI) ReportDisks(ctx context.Context, in *metapb.ReportDisksRequest) (*metapb.ReportDisksResponse, error) {
 	v, err := s.viewForHeartbeat(ctx)
 	if err != nil {
 		return nil, err
@@ -228,12 +228,12 @@ func (s *Service) ReportDisks(ctx context.Context, in *metapb.ReportDisksRequest
 		s.nodes.Heard(v, in.GetNode(), nil) // the node is up even if the command never ends
 		put := &metapb.PutDisks{Node: in.GetNode(), Disks: stored}
 		// A leader that cannot commit must still show what the node reports.
-		_, err = s.propose(ctx, &metapb.Command{Kind: &metapb.Command_PutDisks{PutDisks: put}})
+		_, err = s.store.propose(ctx, &metapb.Command{Kind: &metapb.Command_PutDisks{PutDisks: put}})
 		if err != nil && !errors.Is(err, block.ErrUnavailable) && !errors.Is(err, block.ErrUnknown) && !errors.Is(err, block.ErrNoSpace) {
 			return nil, err
 		}
 	}
-	v = s.machine.View()
+	v = s.store.view()
 	for _, d := range in.GetDisks() {
 		d.Errors, d.Impairment = in.GetErrors()[d.GetId()], liveness.ReportedImpairment(in, d.GetId())
 	}
@@ -241,8 +241,8 @@ func (s *Service) ReportDisks(ctx context.Context, in *metapb.ReportDisksRequest
 	s.corruption.Record(ctx, v, node, in.GetDisks())
 	suspects := s.nodes.Report(v, in)
 	s.serving.SetUnready(node, in.GetUnready())
-	s.traffic.Record(in.GetNode(), in.GetTraffic(), s.config.Clock())
-	s.pacer.Report(v, in, s.config.Clock())
+	s.traffic.Record(in.GetNode(), in.GetTraffic(), s.clock())
+	s.pacer.Report(v, in, s.clock())
 	if err != nil {
 		return nil, err
 	}

@@ -6,8 +6,16 @@ import (
 	"fmt"
 
 	"github.com/gabion-storage/gabion/internal/remedy"
+	"github.com/gabion-storage/gabion/raft/internal/leader"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
+
+// remover takes disks out of the cluster, alone or with their node.
+type remover struct {
+	store     *store
+	mover     *leader.Mover
+	reclaimer *leader.Reclaimer
+}
 
 // reclaimableRefusal is the state machine's refusal of a removal that only reclaimable volumes prevent.
 type reclaimableRefusal interface {
@@ -17,16 +25,16 @@ type reclaimableRefusal interface {
 
 // proposeRemoval commits a command that takes disks out of the cluster. Reclaimable data may yield
 // to it, so the caller must have made all its own checks.
-func (s *Service) proposeRemoval(ctx context.Context, c *metapb.Command, disks ...string) error {
-	_, err := s.propose(ctx, c)
+func (s *remover) proposeRemoval(ctx context.Context, c *metapb.Command, disks ...string) error {
+	_, err := s.store.propose(ctx, c)
 	if refusal, ok := errors.AsType[reclaimableRefusal](err); ok {
-		plan, _ := s.mover.CurrentPlan(s.machine.View())
+		plan, _ := s.mover.CurrentPlan(s.store.view())
 		if err = s.reclaimer.ForRemoval(ctx, disks, refusal.Reclaimable(), plan); err == nil {
-			_, err = s.propose(ctx, c)
+			_, err = s.store.propose(ctx, c)
 		}
 	}
 	if refusal, ok := errors.AsType[reclaimableRefusal](err); ok {
-		for vol := range s.machine.View().Deleted() {
+		for vol := range s.store.view().Deleted() {
 			if refusal.Reclaimable()[vol.GetId()] {
 				return fmt.Errorf("%w; %s", err, remedy.Purge(vol.GetId()))
 			}

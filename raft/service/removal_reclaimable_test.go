@@ -17,8 +17,8 @@ import (
 
 func deleted(name string) func(*removalCase) {
 	return func(c *removalCase) {
-		in := &metapb.DeleteVolume{Id: c.service.machine.View().VolumeByName(name).GetId(), PurgeAt: math.MaxInt64}
-		testkit.Must(c.service.propose(c.t.Context(), &metapb.Command{Kind: &metapb.Command_DeleteVolume{DeleteVolume: in}}))
+		in := &metapb.DeleteVolume{Id: c.service.store.view().VolumeByName(name).GetId(), PurgeAt: math.MaxInt64}
+		testkit.Must(c.service.store.propose(c.t.Context(), &metapb.Command{Kind: &metapb.Command_DeleteVolume{DeleteVolume: in}}))
 	}
 }
 
@@ -33,7 +33,7 @@ func leftFree(bytes int64, nodes ...int) func(*removalCase) {
 
 // settled lets the leader plan until it trusts the sizes that it has.
 func settled(c *removalCase) {
-	testkit.Must(c.service.planRound())
+	testkit.Must(c.service.leader.PlanRound())
 	c.clock.pass(leader.ReportsSettle)
 	c.beat(c.disks...)
 }
@@ -86,7 +86,7 @@ func TestRemovalRulesForDeletedVolumes(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			c := newRemovalCase(t, row.replicas, append(changes{settled, deleted("v")}, row.changes...)...)
 			outcome, left := row.remove(c), 0
-			v := c.service.machine.View()
+			v := c.service.store.view()
 			for vol := range v.Deleted() {
 				left += len(v.Copies(query.ID(vol.GetId())))
 			}
@@ -135,18 +135,18 @@ func TestDeadNodeIsDrainedDespiteDeletedVolumes(t *testing.T) {
 
 func TestGoneNodeIsRemovedDespiteDeletedVolumes(t *testing.T) {
 	c := newRemovalCase(t, 3, deleted("v"), departing("n3", metapb.Departure_GONE), onlyUp(1, 2))
-	departures := c.service.newDepartures()
+	departures := c.service.leader.Departures
 	for i := range 40 {
-		if departures.Rebuilds = i > 35; i == 35 && c.service.machine.View().Node("n3") == nil {
+		if departures.Rebuilds = i > 35; i == 35 && c.service.store.view().Node("n3") == nil {
 			t.Fatal("the node is removed although rebuilds are off")
 		}
 		c.clock.pass(time.Second)
 		c.beat(c.disks[:2]...)
 		testkit.Check(t, departures.Round(t.Context(), 1))
-		testkit.Must(c.service.planRound())
-		testkit.Check(t, c.service.reclaimer.Round(t.Context(), 1))
+		testkit.Must(c.service.leader.PlanRound())
+		testkit.Check(t, c.service.leader.Reclaimer.Round(t.Context(), 1))
 	}
-	if c.service.machine.View().Node("n3") != nil {
+	if c.service.store.view().Node("n3") != nil {
 		t.Error("the node stays")
 	}
 }
@@ -155,7 +155,7 @@ func TestCheckStopRulesForDeletedVolumes(t *testing.T) {
 	type changes = removalChanges
 	cordoned := func(c *removalCase) {
 		for _, node := range []string{"n1", "n2"} {
-			testkit.Must(c.service.propose(c.t.Context(), &metapb.Command{Kind: &metapb.Command_CordonNode{CordonNode: &metapb.CordonNode{Name: node, Cordoned: true}}}))
+			testkit.Must(c.service.store.propose(c.t.Context(), &metapb.Command{Kind: &metapb.Command_CordonNode{CordonNode: &metapb.CordonNode{Name: node, Cordoned: true}}}))
 		}
 	}
 	for name, row := range map[string]struct {
@@ -183,7 +183,7 @@ func TestCheckStopRulesForDeletedVolumes(t *testing.T) {
 func TestWaitForADeletedVolumeOffersItsPurge(t *testing.T) {
 	impaired := func(c *removalCase) {
 		c.disks[1].Impairment = metapb.Disk_HUNG
-		c.service.nodes.Heard(c.service.machine.View(), "n2", c.disks[1:2])
+		c.service.leader.Nodes.Heard(c.service.store.view(), "n2", c.disks[1:2])
 	}
 	for name, row := range map[string]struct {
 		replicas int
@@ -195,7 +195,7 @@ func TestWaitForADeletedVolumeOffersItsPurge(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			c := newRemovalCase(t, row.replicas, slices.Concat(removalChanges{settled, deleted("v")}, row.changes)...)
-			vol := slices.Collect(c.service.machine.View().Deleted())[0]
+			vol := slices.Collect(c.service.store.view().Deleted())[0]
 			departing("n3", metapb.Departure_STOPPING)(c)
 			_, swap := c.retire(&metapb.SwapProgress{})
 			stop := testkit.Must(c.CheckStop(t.Context(), &metapb.CheckStopRequest{Node: "n3"})).Obstacle

@@ -110,7 +110,7 @@ func TestRemoveNodeRules(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			c := newRemovalCase(t, row.replicas, row.changes...)
 			r, err := c.service.RemoveNode(t.Context(), &metapb.RemoveNodeRequest{Name: row.node})
-			gone := c.service.machine.View().Node("n3") == nil
+			gone := c.service.store.view().Node("n3") == nil
 			if (r != nil) != (row.refusal == "") || !strings.Contains(fmt.Sprint(err), row.refusal) || gone != (err == nil && row.node == "n3") {
 				t.Errorf("got %v, want %q; n3 is gone: %t", err, row.refusal, gone)
 			}
@@ -132,7 +132,7 @@ func TestRemoveDiskRules(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			c := newRemovalCase(t, 2, row.changes...)
-			if err := c.service.mayRemoveDisk(c.service.machine.View(), c.disks[row.disk-1].Id); !errors.Is(err, row.want) {
+			if err := c.service.mayRemoveDisk(c.service.store.view(), c.disks[row.disk-1].Id); !errors.Is(err, row.want) {
 				t.Errorf("got %v, want %v", err, row.want)
 			}
 		})
@@ -144,7 +144,7 @@ func (c *removalCase) retire(previous *metapb.SwapProgress) (*metapb.SwapProgres
 	id := c.disks[2].Id
 	progress, err := testkit.Must(c.service.newSwap(c.t.Context(), &metapb.SwapDiskRequest{Disk: id, Previous: previous})).retire(c.t.Context())
 	switch {
-	case query.Disk(c.service.machine.View(), id).GetRemoved():
+	case query.Disk(c.service.store.view(), id).GetRemoved():
 		return nil, "removed"
 	case err != nil:
 		return nil, "refused: " + err.Error()
@@ -164,13 +164,13 @@ func TestSwapRules(t *testing.T) {
 	full := others(func(c *removalCase, d *metapb.Disk) { d.Available = d.Capacity / 10; c.beat(d) })
 	drained := others(func(c *removalCase, d *metapb.Disk) { c.drain(&metapb.DrainRequest{Node: c.nodeOf(d)}) })
 	cordoned := others(func(c *removalCase, d *metapb.Disk) {
-		testkit.Must(c.service.propose(c.t.Context(), &metapb.Command{Kind: &metapb.Command_CordonNode{CordonNode: &metapb.CordonNode{Name: c.nodeOf(d), Cordoned: true}}}))
+		testkit.Must(c.service.store.propose(c.t.Context(), &metapb.Command{Kind: &metapb.Command_CordonNode{CordonNode: &metapb.CordonNode{Name: c.nodeOf(d), Cordoned: true}}}))
 	})
 	tight := others(func(c *removalCase, d *metapb.Disk) { d.Available = d.Capacity/10 + gib/4; c.beat(d) })
 	single, confined := volumeOn(3, &metapb.Policy{}), volumeOn(3, &metapb.Policy{Access: metapb.Policy_SAME_RACK, Spread: metapb.Policy_NODE})
 	cutOff := func(c *removalCase) {
 		c.disks[2].Impairment = metapb.Disk_UNREACHABLE
-		c.service.nodes.Heard(c.service.machine.View(), "n3", c.disks[2:])
+		c.service.leader.Nodes.Heard(c.service.store.view(), "n3", c.disks[2:])
 	}
 	stopping := departing("n2", metapb.Departure_STOPPING)
 	for name, row := range map[string]struct {
@@ -227,14 +227,14 @@ func TestSwapRules(t *testing.T) {
 }
 
 func (c *removalCase) nodeOf(d *metapb.Disk) string {
-	return query.Disk(c.service.machine.View(), d.Id).GetNode()
+	return query.Disk(c.service.store.view(), d.Id).GetNode()
 }
 
 // The plan shows moves off n2 and a move that is stuck there, but predates the drain of n3.
 func TestSwapRulesWithAStalePlan(t *testing.T) {
 	c := newRemovalCase(t, 3, volumeOn(2, &metapb.Policy{}))
 	mark := &metapb.MarkDisks{Disks: []string{c.disks[1].Id}, Mark: metapb.MarkDisks_DRAINED}
-	testkit.Must(c.service.propose(t.Context(), &metapb.Command{Kind: &metapb.Command_MarkDisks{MarkDisks: mark}}))
+	testkit.Must(c.service.store.propose(t.Context(), &metapb.Command{Kind: &metapb.Command_MarkDisks{MarkDisks: mark}}))
 	c.expectWaitForAPlan()
 }
 
@@ -264,7 +264,7 @@ func volumeOn(n int, policy *metapb.Policy) func(*removalCase) {
 	return func(c *removalCase) {
 		d, in := c.disks[n-1], &metapb.CreateVolumeRequest{Name: "single", Size: gib, Policy: policy, Racks: []string{fmt.Sprint("r", n)}}
 		assign := &metapb.SetDiskType{DiskId: d.Id, Type: policy.DiskType}
-		testkit.Must(c.service.propose(c.t.Context(), &metapb.Command{Kind: &metapb.Command_SetDiskType{SetDiskType: assign}}))
+		testkit.Must(c.service.store.propose(c.t.Context(), &metapb.Command{Kind: &metapb.Command_SetDiskType{SetDiskType: assign}}))
 		id := testkit.Must(c.CreateVolume(c.t.Context(), in)).Id
 		c.serve(id, c.nodeOf(d), d).commit(d)
 		testkit.Must(c.ReportDisks(c.t.Context(), &metapb.ReportDisksRequest{
@@ -280,7 +280,7 @@ func TestCheckStopRulesBeforeTheFirstPlan(t *testing.T) {
 	}
 	c.service.stop() // ends the rounds of planning
 	c.service.wait.Wait()
-	c.service.mover = leader.NewMover(c.service.selector.Env)
+	c.service.nodeAPI.mover = leader.NewMover(c.service.leader.Env)
 	for node, waits := range map[string]bool{"n2": false, "n3": true} {
 		if r, err := c.service.CheckStop(t.Context(), &metapb.CheckStopRequest{Node: node}); err != nil || (r.Obstacle != "") != waits {
 			t.Errorf("%s: got %v, %v", node, r, err)
@@ -296,7 +296,7 @@ func TestRemovalRulesWithoutAQuorum(t *testing.T) {
 	for call, err := range map[string]error{
 		"CheckStop":  errorOf(c.service.CheckStop(t.Context(), &metapb.CheckStopRequest{Node: "n3"})),
 		"RemoveNode": errorOf(c.service.RemoveNode(t.Context(), &metapb.RemoveNodeRequest{Name: "n1"})),
-		"evacuate":   errorOf(w.evacuate(t.Context(), c.service.machine.View(), redundancy.Risk{})),
+		"evacuate":   errorOf(w.evacuate(t.Context(), c.service.store.view(), redundancy.Risk{})),
 	} {
 		if err == nil {
 			t.Errorf("%s succeeds", call)

@@ -13,8 +13,8 @@ import (
 )
 
 // ReserveSpace implements the API.
-func (s *Service) ReserveSpace(ctx context.Context, in *metapb.ReserveSpaceRequest) (*metapb.ReserveSpaceResponse, error) {
-	v, vol, id, err := s.readVolumeByID(ctx, in.GetVolumeId())
+func (s *restoreAPI) ReserveSpace(ctx context.Context, in *metapb.ReserveSpaceRequest) (*metapb.ReserveSpaceResponse, error) {
+	v, vol, id, err := s.store.readVolumeByID(ctx, in.GetVolumeId())
 	if err != nil {
 		return nil, err
 	}
@@ -40,7 +40,7 @@ func (s *Service) ReserveSpace(ctx context.Context, in *metapb.ReserveSpaceReque
 }
 
 // checkRestore returns why a restore in place could not begin.
-func (s *Service) checkRestore(ctx context.Context, v *metadata.View, vol *metapb.Volume, in *metapb.ReserveSpaceRequest, writes space.Writes) error {
+func (s *restoreAPI) checkRestore(ctx context.Context, v *metadata.View, vol *metapb.Volume, in *metapb.ReserveSpaceRequest, writes space.Writes) error {
 	probe := &metapb.OverwriteVolumeRequest{
 		VolumeId: vol.GetId(), SnapshotId: block.NewUUID().String(), Load: &metapb.Load{Origin: "a check"},
 		Discard: in.GetCheck() == metapb.ReserveSpaceRequest_DISCARDING,
@@ -79,10 +79,10 @@ func requestedWrites(vol *metapb.Volume, in *metapb.ReserveSpaceRequest) (space.
 
 // reserve admits and holds the need of a load or a revert, and reclaims the data in its way. It
 // reports whether a disk has yet to free that.
-func (s *Service) reserve(ctx context.Context, vol *metapb.Volume, need space.Need, standing space.Standing) (freeing bool, err error) {
-	s.reserving.Lock()
-	err = s.space.Reserve(s.machine.View(), vol, need, standing)
-	s.reserving.Unlock()
+func (s *restoreAPI) reserve(ctx context.Context, vol *metapb.Volume, need space.Need, standing space.Standing) (freeing bool, err error) {
+	s.space.Admission.Lock()
+	err = s.space.Reserve(s.store.view(), vol, need, standing)
+	s.space.Admission.Unlock()
 	if err != nil {
 		return false, err
 	}

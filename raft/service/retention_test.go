@@ -61,7 +61,7 @@ func TestCloneStaysWithItsDeletedOriginal(t *testing.T) {
 		kept    time.Duration
 	}{{"clone", time.Hour}, {"db", 24 * time.Hour}} {
 		testkit.Must(w.DeleteVolume(t.Context(), &metapb.DeleteVolumeRequest{Volume: byName(step.deleted)}))
-		v, end := w.service.machine.View(), w.clock.Now().Add(step.kept)
+		v, end := w.service.store.view(), w.clock.Now().Add(step.kept)
 		for _, after := range []time.Duration{-time.Minute, time.Minute} {
 			if got := space.Expired(v, v.Volume(id), end.Add(after).UnixNano()); got != (after > 0) {
 				t.Errorf("%v after the deletion of %s: expired is %t", step.kept+after, step.deleted, got)

@@ -20,8 +20,8 @@ import (
 
 // RevertVolume implements the API. It commits the revert, then waits for the snapshot's primary to
 // complete it.
-func (s *Service) RevertVolume(ctx context.Context, in *metapb.RevertVolumeRequest) (*metapb.Volume, error) {
-	v, vol, id, err := s.readVolumeByID(ctx, in.GetVolumeId())
+func (s *restoreAPI) RevertVolume(ctx context.Context, in *metapb.RevertVolumeRequest) (*metapb.Volume, error) {
+	v, vol, id, err := s.store.readVolumeByID(ctx, in.GetVolumeId())
 	if err != nil {
 		return nil, err
 	}
@@ -38,7 +38,7 @@ func (s *Service) RevertVolume(ctx context.Context, in *metapb.RevertVolumeReque
 	o := vol.GetOverwrite()
 	rollsBack := vol.GetVersion() == in.GetVersion() && o.GetRunning() && !o.GetDiscarded() && o.GetSnapshotId() == snapshot.String()
 	if !rollsBack { // the state machine accepts a rollback only once the loaders are stopped
-		c.Level, c.Time = v.Level(), s.config.Clock().UnixNano()
+		c.Level, c.Time = v.Level(), s.clock().UnixNano()
 		if r := v.Try(c); r.Err != nil {
 			return nil, r.Err
 		} else if !r.Changed { // the request is repeated
@@ -54,11 +54,11 @@ func (s *Service) RevertVolume(ctx context.Context, in *metapb.RevertVolumeReque
 	if rollsBack {
 		err := s.stopOverwrite(ctx, vol, "an operator reverted the volume")
 		// Deleting a pending snapshot ends the restore before it has written anything.
-		if v = s.machine.View(); err != nil || v.Volume(snapshot) == nil && !sameOverwrite(vol, v.Volume(id)) {
+		if v = s.store.view(); err != nil || v.Volume(snapshot) == nil && !sameOverwrite(vol, v.Volume(id)) {
 			return v.Volume(id), err
 		}
 	}
-	if vol, err = s.proposeVolume(ctx, c); err != nil {
+	if vol, err = s.store.proposeVolume(ctx, c); err != nil {
 		return nil, err
 	}
 	s.checks.Forget(snapshot)
@@ -71,7 +71,7 @@ func (s *Service) RevertVolume(ctx context.Context, in *metapb.RevertVolumeReque
 // admitRevert decides whether a volume of the given size may give up its data for a snapshot. That
 // cannot be undone, so whatever the revert needs in order to finish is checked here. The rollback
 // of a restore needs only a snapshot that opens.
-func (s *Service) admitRevert(ctx context.Context, v *metadata.View, id block.VolumeID, size int64, rollback bool) (damaged bool, err error) {
+func (s *restoreAPI) admitRevert(ctx context.Context, v *metadata.View, id block.VolumeID, size int64, rollback bool) (damaged bool, err error) {
 	snapshot := v.Volume(id)
 	if snapshot.GetSource().GetPending() { // the state machine refuses it, and a rollback deletes it
 		return false, nil
@@ -79,10 +79,10 @@ func (s *Service) admitRevert(ctx context.Context, v *metadata.View, id block.Vo
 	if err := cmp.Or(s.checkReachable(ctx, v, id), query.CheckSourceDisks(v, id, size)); err != nil {
 		return false, err
 	}
-	wait, cancel := s.beforeDeadline(ctx)
+	wait, cancel := beforeDeadline(ctx, s.lifetime)
 	defer cancel()
 	state, err := s.checks.Await(wait, id)
-	recorded := s.machine.View().Volume(id).GetIntegrity().GetDamage() != nil // also during the check
+	recorded := s.store.view().Volume(id).GetIntegrity().GetDamage() != nil // also during the check
 	switch name := snapshot.GetName(); {
 	case err != nil:
 		err = fmt.Errorf("%w: the disks are still checking snapshot %q: try again: %w", block.ErrUnavailable, name, err)
@@ -102,8 +102,8 @@ func (s *Service) admitRevert(ctx context.Context, v *metadata.View, id block.Vo
 
 // reserveRevert holds the space for a revert to a snapshot. The disks repeat their attempts while
 // they free reclaimed data.
-func (s *Service) reserveRevert(ctx context.Context, snapshot *metapb.Volume) error {
-	v := s.machine.View()
+func (s *restoreAPI) reserveRevert(ctx context.Context, snapshot *metapb.Volume) error {
+	v := s.store.view()
 	vol, later := v.Volume(query.ID(snapshot.GetSource().GetVolumeId())), space.LaterSnapshots(v, snapshot)
 	if s.revertAwaitsReports(v, vol, snapshot, later) {
 		err := fmt.Errorf("%w: the disks are still measuring the snapshots after %q: try again", block.ErrUnavailable, snapshot.GetName())
@@ -119,7 +119,7 @@ func (s *Service) reserveRevert(ctx context.Context, snapshot *metapb.Volume) er
 	_, err := s.reserve(ctx, vol, need, space.Requested)
 	for ; err == nil && kept < len(later); kept++ {
 		reclaim := &metapb.UndoCommand_Reclaim{Reclaim: &metapb.Reclaim{VolumeId: later[kept].GetId()}}
-		_, err = s.proposeUndo(ctx, &metapb.UndoCommand{Kind: reclaim})
+		_, err = s.store.proposeUndo(ctx, &metapb.UndoCommand{Kind: reclaim})
 	}
 	if errors.Is(err, block.ErrNoSpace) {
 		return fmt.Errorf("%w; a revert needs less once the snapshots after %q are deleted", err, snapshot.GetName())
@@ -132,8 +132,8 @@ const measuredWithin = 2 * leader.ReportsSettle
 
 // revertAwaitsReports reports whether a revert's need may include changes that the disks have not
 // reported yet, and might then not fit. Those changes precede the newest snapshot.
-func (s *Service) revertAwaitsReports(v *metadata.View, vol, snapshot *metapb.Volume, later []*metapb.Volume) bool {
-	if len(later) == 0 || s.config.Clock().Sub(time.Unix(0, later[len(later)-1].GetCreatedAt())).Abs() >= measuredWithin {
+func (s *restoreAPI) revertAwaitsReports(v *metadata.View, vol, snapshot *metapb.Volume, later []*metapb.Volume) bool {
+	if len(later) == 0 || s.clock().Sub(time.Unix(0, later[len(later)-1].GetCreatedAt())).Abs() >= measuredWithin {
 		return false
 	}
 	var most space.Need
@@ -158,8 +158,8 @@ func damageRefusal(snapshot *metapb.Volume, recorded bool) error {
 }
 
 // reportInheritedDamage renews the damage record that a revert to a damaged snapshot has cleared.
-func (s *Service) reportInheritedDamage(ctx context.Context, vol *metapb.Volume) {
-	_, err := s.ReportEvent(ctx, &metapb.ReportEventRequest{Event: &metapb.Event{
+func (s *restoreAPI) reportInheritedDamage(ctx context.Context, vol *metapb.Volume) {
+	_, err := s.events.ReportEvent(ctx, &metapb.ReportEventRequest{Event: &metapb.Event{
 		Type: metadata.BlocksLost, VolumeId: vol.GetId(),
 		Message: fmt.Sprintf("the volume was rolled back to snapshot %q, which has damaged blocks", vol.GetRevert().GetSnapshotName()),
 	}})
@@ -169,7 +169,7 @@ func (s *Service) reportInheritedDamage(ctx context.Context, vol *metapb.Volume)
 }
 
 // checkReachable refuses a snapshot with an extent group whose in-sync replicas are all down.
-func (s *Service) checkReachable(ctx context.Context, v *metadata.View, snapshot block.VolumeID) error {
+func (s *restoreAPI) checkReachable(ctx context.Context, v *metadata.View, snapshot block.VolumeID) error {
 	if disks := s.unreachable(ctx, v, snapshot); disks != nil {
 		return fmt.Errorf("%w: a part of snapshot %q has no reachable in-sync replica: start the servers of disks %s",
 			block.ErrPrecondition, v.Volume(snapshot).GetName(), strings.Join(disks, ", "))
@@ -178,7 +178,7 @@ func (s *Service) checkReachable(ctx context.Context, v *metadata.View, snapshot
 }
 
 // unreachable returns the disks of an extent group whose in-sync replicas are all down, or nil.
-func (s *Service) unreachable(ctx context.Context, v *metadata.View, volume block.VolumeID) []string {
+func (s *restoreAPI) unreachable(ctx context.Context, v *metadata.View, volume block.VolumeID) []string {
 	var usable []string
 	for _, m := range v.Copies(volume) {
 		d := query.Disk(v, m.GetDiskId())
@@ -196,13 +196,13 @@ func (s *Service) unreachable(ctx context.Context, v *metadata.View, volume bloc
 
 // awaitRevert waits for the revert that was requested at a version, replacing the snapshot's
 // primary if it is unreachable.
-func (s *Service) awaitRevert(ctx context.Context, id, snapshot block.VolumeID, version uint64) (*metapb.Volume, error) {
-	if _, err := s.reserve(ctx, s.machine.View().Volume(id), space.Need{}, space.Accepted); err != nil { // the state reserves it now
+func (s *restoreAPI) awaitRevert(ctx context.Context, id, snapshot block.VolumeID, version uint64) (*metapb.Volume, error) {
+	if _, err := s.reserve(ctx, s.store.view().Volume(id), space.Need{}, space.Accepted); err != nil { // the state reserves it now
 		return nil, err
 	}
-	wait, cancel := s.beforeDeadline(ctx)
+	wait, cancel := beforeDeadline(ctx, s.lifetime)
 	defer cancel()
-	v, waitErr := s.awaitPrimary(wait, snapshot, func(v *metadata.View) bool {
+	v, waitErr := s.confirmer.awaitPrimary(wait, snapshot, func(v *metadata.View) bool {
 		r := v.Volume(id).GetRevert()
 		return !r.GetPending() || r.GetFromVersion() != version
 	})
@@ -215,7 +215,7 @@ func (s *Service) awaitRevert(ctx context.Context, id, snapshot block.VolumeID, 
 	case r.GetFromVersion() != version:
 		return nil, fmt.Errorf("%w: another request has since reverted volume %q to snapshot %q", block.ErrStale, vol.GetName(), r.GetSnapshotName())
 	case r.GetPending():
-		return nil, s.unconfirmed(v, snapshot, fmt.Sprintf("volume %q is being reverted to snapshot %q", vol.GetName(), r.GetSnapshotName()), waitErr)
+		return nil, s.confirmer.unconfirmed(v, snapshot, fmt.Sprintf("volume %q is being reverted to snapshot %q", vol.GetName(), r.GetSnapshotName()), waitErr)
 	}
 	return vol, nil
 }

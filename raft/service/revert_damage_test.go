@@ -78,7 +78,7 @@ func (l *revertLab) answer(checks ...replicaCheck) {
 }
 
 func (l *revertLab) revert(ctx context.Context) error {
-	version := l.service.machine.View().Volume(query.ID(l.id)).Version
+	version := l.service.store.view().Volume(query.ID(l.id)).Version
 	_, err := l.service.RevertVolume(ctx, &metapb.RevertVolumeRequest{VolumeId: l.id, SnapshotId: l.snapshot, Version: version})
 	return err
 }
@@ -164,7 +164,7 @@ func TestCheckOfASnapshotBecomesOutdated(t *testing.T) {
 	t.Parallel()
 	l, corrupt := snapshottedLab(t), failsWith(block.ErrCorrupt)
 	l.answer(intact)
-	testkit.Must(l.service.checks.Await(t.Context(), query.ID(l.snapshot)))
+	testkit.Must(l.service.leader.Checks.Await(t.Context(), query.ID(l.snapshot)))
 	l.answer(corrupt)
 	l.clock.pass(2 * time.Minute)
 	for n, d := range l.disks {
@@ -173,7 +173,7 @@ func TestCheckOfASnapshotBecomesOutdated(t *testing.T) {
 	l.refuses(l.revert, block.ErrPrecondition, "cannot be opened")
 
 	l.answer(intact, corrupt, corrupt)
-	testkit.Must(l.service.checks.Await(t.Context(), query.ID(l.snapshot)))
+	testkit.Must(l.service.leader.Checks.Await(t.Context(), query.ID(l.snapshot)))
 	wantError(t, l.serve(l.snapshot, "n2", l.disks...).leave(l.disks[0], true), nil)
 	l.refuses(l.revert, block.ErrPrecondition, "cannot be opened")
 }
@@ -200,7 +200,7 @@ func TestPromotionChecksTheAppliedSnapshot(t *testing.T) {
 	round := &metapb.StandbyRound{Backup: "first", TakenAt: 1, Size: revertSize}
 	load := func(steps ...metapb.UpdateLoadRequest_Step) {
 		for _, step := range steps {
-			testkit.Must(l.service.propose(t.Context(), &metapb.Command{Kind: &metapb.Command_UpdateLoad{UpdateLoad: &metapb.UpdateLoadRequest{
+			testkit.Must(l.service.store.propose(t.Context(), &metapb.Command{Kind: &metapb.Command_UpdateLoad{UpdateLoad: &metapb.UpdateLoadRequest{
 				VolumeId: l.id, Loader: "loader", Step: step, Round: round, SnapshotId: proc, CacheEpoch: l.volume("db").Volume.CacheEpoch,
 			}}}))
 		}
@@ -234,7 +234,7 @@ func TestRevertAwaitsTheReportsOfANewSnapshot(t *testing.T) {
 		d.Reflink, d.Available = false, revertSize
 	}
 	l.beat(l.disks...)
-	v, now := l.service.machine.View(), l.service.config.Clock()
+	v, now := l.service.store.view(), l.service.config.Clock()
 	for age, waits := range map[time.Duration]bool{0: true, time.Minute: false} {
 		newest := &metapb.Volume{Id: later, CreatedAt: now.Add(-age).UnixNano()}
 		if l.service.revertAwaitsReports(v, v.Volume(query.ID(l.id)), v.Volume(query.ID(l.snapshot)), []*metapb.Volume{newest}) != waits {

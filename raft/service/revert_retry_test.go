@@ -80,14 +80,14 @@ func TestCheckOfASnapshotIsRepeatedForAReplacedReplica(t *testing.T) {
 	l.source.commit(l.disks[:2]...)
 	l.snapshot = l.source.snapshotNow("db", "snap", true)
 	l.answer(intact, lostAt(0), lostAt(0))
-	testkit.Must(l.service.checks.Await(t.Context(), query.ID(l.snapshot)))
+	testkit.Must(l.service.leader.Checks.Await(t.Context(), query.ID(l.snapshot)))
 
 	p := l.serve(l.snapshot, "n2", l.disks[:2]...)
 	wantError(t, p.leave(l.disks[0], true), nil)
 	p.must(&metapb.ProposeRequest_MoveRun{MoveRun: &metapb.MoveRun{
 		Run: &metapb.Run{Disks: ids(l.disks[2], l.disks[1])}, Members: []*metapb.Member{p.member(l.disks[2])},
 	}})
-	if !testkit.Must(l.service.checks.Await(t.Context(), query.ID(l.snapshot))).Lost {
+	if !testkit.Must(l.service.leader.Checks.Await(t.Context(), query.ID(l.snapshot))).Lost {
 		t.Error("the check relies on a replica that is gone")
 	}
 }

@@ -18,13 +18,13 @@ func TestRevertOutlivesItsCaller(t *testing.T) {
 	t.Parallel()
 	w, d, all, v := mates(t, 3)
 	snapshot := w.serve(v, "n2", d...).snapshotNow("v", "snap", true)
-	_, id, err := query.VolumeByID(w.service.machine.View(), snapshot)
+	_, id, err := query.VolumeByID(w.service.store.view(), snapshot)
 	wantError(t, err, nil)
 	in := &metapb.RevertVolumeRequest{VolumeId: v, SnapshotId: snapshot, Version: w.volume("v").Volume.Version}
 	ctx, cancel := context.WithCancel(t.Context())
 	gone := make(chan error)
 	go func() { _, err := w.service.RevertVolume(ctx, in); gone <- err }()
-	_, err = w.service.machine.until(t.Context(), func(v *metadata.View) bool { return len(v.Volume(id).GetCuts()) > 0 })
+	_, err = w.service.store.machine.until(t.Context(), func(v *metadata.View) bool { return len(v.Volume(id).GetCuts()) > 0 })
 	wantError(t, err, nil)
 	cancel()
 	if <-gone == nil {
@@ -35,14 +35,14 @@ func TestRevertOutlivesItsCaller(t *testing.T) {
 	w.clock.pass(time.Minute)
 	w.hear(d[0], all[0])
 	w.hear(d[2], all[2])
-	c := w.service.newRebuilder()
+	c := w.service.leader.Rebuilder
 	state, _ := w.node.Leadership()
 	c.Round(t.Context(), state.Term)
-	node := w.service.machine.View().Grant(id).GetNode()
+	node := w.service.store.view().Grant(id).GetNode()
 	if node == "n2" {
 		t.Fatal("the snapshot's primary was not replaced")
 	}
-	collector, now := &leader.CloneCollector{Env: w.service.clones.Env}, w.clock.Now()
+	collector, now := &leader.CloneCollector{Env: w.service.leader.Clones.Env}, w.clock.Now()
 	collector.Clock = func() time.Time { return now }
 	for range 3 * abandonedAfter / leader.MaintainEvery {
 		collector.Round(t.Context(), state.Term)
@@ -85,15 +85,15 @@ func TestRevertOfASuspendedOverwriteNeedsItsSnapshot(t *testing.T) {
 	w, d, _, v := mates(t, 3)
 	p := w.serve(v, "n2", d...)
 	overwrite := &metapb.OverwriteVolumeRequest{VolumeId: v, SnapshotId: proc, Load: &metapb.Load{Origin: "backup"}}
-	_, err := w.service.proposeUndo(t.Context(), &metapb.UndoCommand{Kind: &metapb.UndoCommand_Overwrite{Overwrite: overwrite}})
+	_, err := w.service.store.proposeUndo(t.Context(), &metapb.UndoCommand{Kind: &metapb.UndoCommand_Overwrite{Overwrite: overwrite}})
 	wantError(t, err, nil)
 	cut := p.asked()
 	p.take(cut)
 	p.finish(cut)
-	recovered, err := metadata.NewEpoch(w.service.machine.View(), metadata.Epoch{Number: 1, Keep: []string{"n1"}})
+	recovered, err := metadata.NewEpoch(w.service.store.view(), metadata.Epoch{Number: 1, Keep: []string{"n1"}})
 	wantError(t, err, nil)
 	w.create("lost", gib) // takes the log index that the new epoch has used
-	w.service.machine.state.Restore(recovered)
+	w.service.store.machine.state.Restore(recovered)
 	_, err = w.DeleteVolume(t.Context(), &metapb.DeleteVolumeRequest{Volume: &metapb.VolumeRef{Id: proc}})
 	wantError(t, err, nil)
 

@@ -49,7 +49,7 @@ func TestRollbackRules(t *testing.T) {
 			ctx, cancel := l.untilRevoked()
 			defer cancel()
 			wantError(t, l.service.rollBack(ctx, seen, row.reason), row.err)
-			vol, kept := l.volume("db").Volume, l.service.machine.View().Volume(query.ID(proc))
+			vol, kept := l.volume("db").Volume, l.service.store.view().Volume(query.ID(proc))
 			if vol.Revert != nil || vol.Overwrite.Running != row.running || (kept != nil) != row.running {
 				t.Errorf("the volume is %v, and its snapshot %v", vol, kept)
 			}
@@ -67,7 +67,7 @@ func (l *revertLab) untilRevoked() (context.Context, func()) {
 	var watcher sync.WaitGroup
 	watcher.Go(func() {
 		defer cancel()
-		_, _ = l.service.machine.until(ctx, func(v *metadata.View) bool {
+		_, _ = l.service.store.machine.until(ctx, func(v *metadata.View) bool {
 			return slices.ContainsFunc(v.Attachments(query.ID(l.id)), (*metapb.Attachment).GetRevoking)
 		})
 	})

@@ -1,22 +1,36 @@
 package service
 
 import (
-	"cmp"
 	"context"
 	"fmt"
 
+	"google.golang.org/grpc"
+
 	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/fault"
+	"github.com/gabion-storage/gabion/raft/internal/access"
 	"github.com/gabion-storage/gabion/raft/internal/leader"
-	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
+// backupAPI serves schedules, backup policies and backup jobs.
+type backupAPI struct {
+	store          *store
+	snapshots      *snapshotAPI
+	gate           *access.Gate
+	keepTime       func(ctx context.Context, expiring bool) error
+	runBackupJob   func(context.Context, *metapb.BackupJob, func(*metapb.BackupJobUpdate) error) error
+	backupPolicies func() []*metapb.SetBackupPolicyRequest
+	faults         *fault.Set
+	lifetime       context.Context
+}
+
 // CommitSchedule commits a step of a schedule, and returns the volume after it unless the step
 // concerns a snapshot. It is no RPC and is not forwarded, so it fails unless this server leads.
-func (s *Service) CommitSchedule(ctx context.Context, c *metapb.ScheduleCommand) (*metapb.Volume, error) {
+func (s *backupAPI) CommitSchedule(ctx context.Context, c *metapb.ScheduleCommand) (*metapb.Volume, error) {
 	ctx, cancel := context.WithTimeout(ctx, defaultDeadline+leader.FlushTimeout)
 	defer cancel()
-	if _, err := s.cluster(ctx); err != nil {
+	if _, err := s.store.cluster(ctx); err != nil {
 		return nil, err
 	}
 	if err := s.keepTime(ctx, true); err != nil {
@@ -24,45 +38,16 @@ func (s *Service) CommitSchedule(ctx context.Context, c *metapb.ScheduleCommand)
 	}
 	command := &metapb.Command{Kind: &metapb.Command_Schedule{Schedule: c}}
 	if c.GetBegin() != nil {
-		s.flushSources(ctx, command)
+		s.snapshots.flushSources(ctx, command)
 	}
-	r, err := s.propose(ctx, command)
+	r, err := s.store.propose(ctx, command)
 	vol, _ := r.Value.(*metapb.Volume)
 	return vol, err
 }
 
-// keepTime commits a tick if one is due. The first waits until something can expire, which is so if
-// the cluster has deleted volumes, or the caller is about to make something that expires.
-func (s *Service) keepTime(ctx context.Context, expiring bool) error {
-	v := s.machine.View()
-	clock := v.Settings().GetClock()
-	needed := expiring || clock != nil
-	for range v.Deleted() {
-		needed = true
-		break
-	}
-	if !needed || !clock.TickDue(s.config.Clock()) {
-		return nil
-	}
-	tick := &metapb.ScheduleCommand{Step: &metapb.ScheduleCommand_Tick_{Tick: &metapb.ScheduleCommand_Tick{}}}
-	_, err := s.propose(ctx, &metapb.Command{Kind: &metapb.Command_Schedule{Schedule: tick}})
-	return err
-}
-
-// AwaitSnapshot waits until a snapshot is ready. Unlike CutVolume, it never creates one. It returns
-// ErrNotFound if the snapshot was deleted.
-func (s *Service) AwaitSnapshot(ctx context.Context, id string) (*metapb.Volume, error) {
-	vol, _, err := query.VolumeByID(s.machine.View(), id)
-	if err != nil || !vol.GetSource().GetPending() {
-		return vol, err
-	}
-	s.clones.Requested(id)
-	return s.awaitClone(ctx, vol)
-}
-
 // checkSchedules refuses a requested policy whose intervals are too short. Servers with fault
 // injection, which only tests run, accept intervals of seconds.
-func (s *Service) checkSchedules(p *metapb.Policy) error {
+func checkSchedules(p *metapb.Policy, faults *fault.Set) error {
 	for _, kind := range metapb.ScheduleKinds() {
 		spec := p.Schedule(kind).Schedule
 		if spec == "" || spec == metapb.NoSchedule {
@@ -72,32 +57,28 @@ func (s *Service) checkSchedules(p *metapb.Policy) error {
 		if err != nil {
 			return err
 		}
-		if schedule.Interval != 0 && schedule.Interval < metapb.MinScheduleInterval && s.config.Faults == nil {
+		if schedule.Interval != 0 && schedule.Interval < metapb.MinScheduleInterval && faults == nil {
 			return fmt.Errorf("%w: the %s schedule %q is too frequent: the shortest interval is 1m", block.ErrInvalid, kind.Text(), spec)
 		}
 	}
 	return nil
 }
 
-// ScrubVolume implements the API.
-func (s *Service) ScrubVolume(ctx context.Context, in *metapb.ScrubVolumeRequest) (*metapb.ScrubVolumeResponse, error) {
-	_, vol, _, err := s.readVolume(ctx, in.GetVolume())
+// RunBackupJob implements the API. It records a job before it runs, since one may take hours, and
+// may have an effect even if it fails.
+func (s *backupAPI) RunBackupJob(in *metapb.BackupJob, stream grpc.ServerStreamingServer[metapb.BackupJobUpdate]) error {
+	ctx, cancel := context.WithCancel(stream.Context())
+	defer cancel()
+	defer context.AfterFunc(s.lifetime, cancel)()
+	call, err := access.AuthorizeJob(access.CallOf(ctx), in)
 	if err != nil {
-		return nil, err
+		return err
 	}
-	if in.GetCancel() {
-		if vol.GetIntegrity().GetRunning() != nil {
-			_, err = s.propose(ctx, leader.CancelScrub(vol, ""))
-		}
-		return &metapb.ScrubVolumeResponse{Scrub: vol.GetIntegrity().GetRunning()}, err
+	if s.runBackupJob == nil {
+		return fmt.Errorf("%w: this server runs no backup jobs", block.ErrUnsupported)
 	}
-	if vol, err = s.proposeVolume(ctx, leader.StartScrub(vol, true)); err != nil {
-		return nil, err
+	if call.Recorded {
+		s.gate.Audit(call, in, nil)
 	}
-	return &metapb.ScrubVolumeResponse{Scrub: cmp.Or(vol.GetIntegrity().GetRunning(), vol.GetIntegrity().GetLast())}, nil
-}
-
-// ReportScrub implements the API.
-func (s *Service) ReportScrub(ctx context.Context, in *metapb.ReportScrubRequest) (*metapb.ReportScrubResponse, error) {
-	return &metapb.ReportScrubResponse{}, s.readAndPropose(ctx, &metapb.Command{Kind: &metapb.Command_ReportScrub{ReportScrub: in}})
+	return s.runBackupJob(ctx, in, stream.Send)
 }

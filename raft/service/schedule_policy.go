@@ -13,18 +13,18 @@ import (
 )
 
 // SetBackupPolicy implements the API.
-func (s *Service) SetBackupPolicy(ctx context.Context, in *metapb.SetBackupPolicyRequest) (*metapb.BackupPolicy, error) {
-	if err := s.checkSchedules(in.GetChanges()); err != nil {
+func (s *backupAPI) SetBackupPolicy(ctx context.Context, in *metapb.SetBackupPolicyRequest) (*metapb.BackupPolicy, error) {
+	if err := checkSchedules(in.GetChanges(), s.faults); err != nil {
 		return nil, err
 	}
-	if _, err := s.cluster(ctx); err != nil {
+	if _, err := s.store.cluster(ctx); err != nil {
 		return nil, err
 	}
 	changes := proto.Size(in.GetChanges()) > 0 || in.SkipTemporary != nil || in.ExpirePurged != nil
 	if err := s.checkUndeclared(in.GetNamespace()); err != nil && changes {
 		return nil, err
 	}
-	r, err := s.propose(ctx, &metapb.Command{Kind: &metapb.Command_SetBackupPolicy{SetBackupPolicy: in}})
+	r, err := s.store.propose(ctx, &metapb.Command{Kind: &metapb.Command_SetBackupPolicy{SetBackupPolicy: in}})
 	if err != nil {
 		return nil, err
 	}
@@ -32,20 +32,20 @@ func (s *Service) SetBackupPolicy(ctx context.Context, in *metapb.SetBackupPolic
 }
 
 // DeleteBackupPolicy implements the API. Deleting a policy that does not exist succeeds.
-func (s *Service) DeleteBackupPolicy(ctx context.Context, in *metapb.DeleteBackupPolicyRequest) (*metapb.DeleteBackupPolicyResponse, error) {
-	if _, err := s.cluster(ctx); err != nil {
+func (s *backupAPI) DeleteBackupPolicy(ctx context.Context, in *metapb.DeleteBackupPolicyRequest) (*metapb.DeleteBackupPolicyResponse, error) {
+	if _, err := s.store.cluster(ctx); err != nil {
 		return nil, err
 	}
 	if err := s.checkUndeclared(in.GetNamespace()); err != nil {
 		return nil, err
 	}
-	_, err := s.propose(ctx, &metapb.Command{Kind: &metapb.Command_DeleteBackupPolicy{DeleteBackupPolicy: in}})
+	_, err := s.store.propose(ctx, &metapb.Command{Kind: &metapb.Command_DeleteBackupPolicy{DeleteBackupPolicy: in}})
 	return &metapb.DeleteBackupPolicyResponse{}, err
 }
 
 // ListBackupPolicies implements the API.
-func (s *Service) ListBackupPolicies(ctx context.Context, _ *metapb.ListBackupPoliciesRequest) (*metapb.ListBackupPoliciesResponse, error) {
-	v, err := s.cluster(ctx)
+func (s *backupAPI) ListBackupPolicies(ctx context.Context, _ *metapb.ListBackupPoliciesRequest) (*metapb.ListBackupPoliciesResponse, error) {
+	v, err := s.store.cluster(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -53,9 +53,9 @@ func (s *Service) ListBackupPolicies(ctx context.Context, _ *metapb.ListBackupPo
 }
 
 // checkUndeclared refuses a change that setDeclaredPolicies would undo.
-func (s *Service) checkUndeclared(namespace string) error {
+func (s *backupAPI) checkUndeclared(namespace string) error {
 	same := func(p *metapb.SetBackupPolicyRequest) bool { return p.GetNamespace() == namespace }
-	if s.config.BackupPolicies == nil || !slices.ContainsFunc(s.config.BackupPolicies(), same) {
+	if s.backupPolicies == nil || !slices.ContainsFunc(s.backupPolicies(), same) {
 		return nil
 	}
 	return fmt.Errorf("%w: %s is declared in the file of the servers' --backup-policies, which is the chart's value backups.policies: change or remove it there",
@@ -64,12 +64,12 @@ func (s *Service) checkUndeclared(namespace string) error {
 
 // setDeclaredPolicies creates or corrects the policies of this server's file. It deletes none,
 // because a server may lack the file, or have an older one.
-func (s *Service) setDeclaredPolicies(ctx context.Context) (failed error) {
-	if s.machine.View().Cluster() == nil {
+func (s *backupAPI) setDeclaredPolicies(ctx context.Context) (failed error) {
+	if s.store.view().Cluster() == nil {
 		return nil
 	}
-	for _, in := range s.config.BackupPolicies() {
-		_, err := s.propose(ctx, &metapb.Command{Kind: &metapb.Command_SetBackupPolicy{SetBackupPolicy: in}}) // writes no entry without a change
+	for _, in := range s.backupPolicies() {
+		_, err := s.store.propose(ctx, &metapb.Command{Kind: &metapb.Command_SetBackupPolicy{SetBackupPolicy: in}}) // writes no entry without a change
 		failed = errors.Join(failed, err)
 	}
 	return failed

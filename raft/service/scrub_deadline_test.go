@@ -17,7 +17,7 @@ func (g *guarded) afterReport(d time.Duration, in *metapb.ReportDisksRequest) {
 	g.clock.pass(d)
 	testkit.Must(g.ReportDisks(g.t.Context(), in))
 	state, _ := g.node.Leadership()
-	g.service.integrityRound(g.t.Context(), state.Term)
+	g.service.leader.IntegrityRound(g.t.Context(), state.Term)
 }
 
 func TestEachDiskOfAServerRunsOneScrub(t *testing.T) {

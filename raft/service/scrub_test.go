@@ -39,7 +39,7 @@ func (g *guarded) after(d time.Duration) {
 	g.clock.pass(d)
 	g.beat(g.disks...)
 	state, _ := g.node.Leadership()
-	g.service.integrityRound(g.t.Context(), state.Term)
+	g.service.leader.IntegrityRound(g.t.Context(), state.Term)
 }
 
 // filled creates a volume with one extent group, served by the node of the first disk.
@@ -54,7 +54,7 @@ func (g *guarded) filled(name string, on ...*metapb.Disk) *primary {
 func (g *guarded) scrubbing(want ...string) {
 	g.t.Helper()
 	var got []string
-	for _, vol := range g.service.machine.View().Volumes(metadata.Position{}, 0) {
+	for _, vol := range g.service.store.view().Volumes(metadata.Position{}, 0) {
 		if vol.Integrity.GetRunning() != nil {
 			got = append(got, vol.Name)
 		}
@@ -132,7 +132,7 @@ func TestScrubVolume(t *testing.T) {
 	g.clock.pass(time.Minute)
 	g.beat(g.disks[1])
 	state, _ := g.node.Leadership()
-	g.service.newRebuilder().Round(t.Context(), state.Term)
+	g.service.leader.Rebuilder.Round(t.Context(), state.Term)
 	if a, b := g.volume("a"), g.volume("b"); a.Grant.Node != "n2" || a.Volume.Integrity.Running.Offset != gib/4 || b.Grant.Node != "n1" {
 		t.Errorf("without n1: %v and %v", a, b)
 	}

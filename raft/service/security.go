@@ -1,14 +1,12 @@
 package service
 
 import (
-	"cmp"
 	"context"
 	"crypto/tls"
 	"crypto/x509"
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/socket"
-	"github.com/gabion-storage/gabion/raft/internal/access"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
@@ -47,68 +45,15 @@ type TokenReviewer interface {
 	Review(ctx context.Context, token string, id *metapb.Identity) error
 }
 
-func (s *Service) initAccess() {
-	c := s.config
-	env := access.Env{Name: s.consensus.Name(), Leads: s.leads, View: s.machine.View, Read: s.read, Cluster: s.cluster, Log: s.log}
-	s.gate = &access.Gate{Env: env, Guard: c.Guard, Authenticator: c.Authenticator, Lifetime: s.lifetime}
-	s.security = &access.Manager{
-		Env: env, Authority: c.Authority, Nodes: s.nodes, DownAfter: c.DownAfter, Clock: c.Clock,
-		Propose: s.propose, Peer: s.forward.peer, BeforeDeadline: s.beforeDeadline, Readmit: s.readmitFor,
-	}
-	if c.TokenReviewer != nil {
-		s.security.Reviews = access.NewReviews(c.TokenReviewer.Review)
-	}
-}
-
-// GetServerTLS implements the API.
-func (s *Service) GetServerTLS(_ context.Context, in *metapb.GetServerTLSRequest) (*metapb.ServerTLS, error) {
-	if err := s.checkOwnName(cmp.Or(in.GetNode(), s.consensus.Name())); err != nil {
-		return nil, err
-	}
-	return s.security.GetServerTLS(in)
-}
-
-// GetTLS implements the API.
-func (s *Service) GetTLS(ctx context.Context, in *metapb.GetTLSRequest) (*metapb.GetTLSResponse, error) {
-	return s.security.GetTLS(ctx, in)
-}
-
-// ConfigureTLS implements the API.
-func (s *Service) ConfigureTLS(ctx context.Context, in *metapb.ConfigureTLSRequest) (*metapb.Trust, error) {
-	return s.security.ConfigureTLS(ctx, in)
-}
-
-// RotateCA implements the API.
-func (s *Service) RotateCA(ctx context.Context, in *metapb.RotateCARequest) (*metapb.Trust, error) {
-	return s.security.RotateCA(ctx, in)
-}
-
-// CreateJoinToken implements the API.
-func (s *Service) CreateJoinToken(ctx context.Context, in *metapb.CreateJoinTokenRequest) (*metapb.CreateJoinTokenResponse, error) {
-	return s.security.CreateJoinToken(ctx, in)
-}
-
-// RevokeJoinTokens implements the API.
-func (s *Service) RevokeJoinTokens(ctx context.Context, in *metapb.RevokeJoinTokensRequest) (*metapb.RevokeJoinTokensResponse, error) {
-	return s.security.RevokeJoinTokens(ctx, in)
-}
-
-// Enroll implements the API.
-func (s *Service) Enroll(ctx context.Context, in *metapb.EnrollRequest) (*metapb.EnrollResponse, error) {
-	return s.security.Enroll(ctx, in)
-}
-
-// IssueCredential implements the API.
-func (s *Service) IssueCredential(ctx context.Context, in *metapb.IssueCredentialRequest) (*metapb.IssuedCertificate, error) {
-	return s.security.IssueCredential(ctx, in)
-}
-
-// RenewCredential implements the API.
-func (s *Service) RenewCredential(ctx context.Context, in *metapb.RenewCredentialRequest) (*metapb.IssuedCertificate, error) {
-	return s.security.RenewCredential(ctx, in)
-}
-
-// RevokeCredential implements the API.
-func (s *Service) RevokeCredential(ctx context.Context, in *metapb.RevokeCredentialRequest) (*metapb.RevokeCredentialResponse, error) {
-	return s.security.RevokeCredential(ctx, in)
+// securityAPI is the part of the API that access.Manager implements.
+type securityAPI interface {
+	GetTLS(context.Context, *metapb.GetTLSRequest) (*metapb.GetTLSResponse, error)
+	ConfigureTLS(context.Context, *metapb.ConfigureTLSRequest) (*metapb.Trust, error)
+	RotateCA(context.Context, *metapb.RotateCARequest) (*metapb.Trust, error)
+	CreateJoinToken(context.Context, *metapb.CreateJoinTokenRequest) (*metapb.CreateJoinTokenResponse, error)
+	RevokeJoinTokens(context.Context, *metapb.RevokeJoinTokensRequest) (*metapb.RevokeJoinTokensResponse, error)
+	Enroll(context.Context, *metapb.EnrollRequest) (*metapb.EnrollResponse, error)
+	IssueCredential(context.Context, *metapb.IssueCredentialRequest) (*metapb.IssuedCertificate, error)
+	RenewCredential(context.Context, *metapb.RenewCredentialRequest) (*metapb.IssuedCertificate, error)
+	RevokeCredential(context.Context, *metapb.RevokeCredentialRequest) (*metapb.RevokeCredentialResponse, error)
 }

@@ -120,7 +120,7 @@ func newTLSWorld(t *testing.T, mode metapb.TLSMode) *tlsWorld {
 	}
 	w.world = newWorld(t, func(c *Config) { w.authority.config, c.Authority, c.TokenReviewer = *c, w.authority, w.reviewer })
 	w.loop, w.admin = &access.Loop{Manager: w.service.security}, w.caller("admin:a")
-	testkit.Must(w.service.machine.until(t.Context(), func(v *metadata.View) bool { return v.Cluster() != nil }))
+	testkit.Must(w.service.store.machine.until(t.Context(), func(v *metadata.View) bool { return v.Cluster() != nil }))
 	w.ok(w.join(node("n1")))
 	return w
 }
@@ -143,7 +143,7 @@ func (w *tlsWorld) refused(err, kind error, reason string) {
 	}
 }
 
-func (w *tlsWorld) view() *metadata.View { return w.service.machine.View() }
+func (w *tlsWorld) view() *metadata.View { return w.service.store.view() }
 
 func (w *tlsWorld) key(name string) *metapb.Credential {
 	return w.view().Credential(sha256Of(publicKey(name)))

@@ -143,7 +143,7 @@ func TestStopEndsWaiters(t *testing.T) {
 		_, err := w.service.Detach(t.Context(), &metapb.DetachRequest{Volume: byName("v"), Node: "c1"})
 		done <- err
 	}()
-	for w.service.machine.View().Attachment(block.VolumeID{UUID: testkit.Must(block.ParseUUID(v.Id))}, "c1").GetRevoking() == false {
+	for w.service.store.view().Attachment(block.VolumeID{UUID: testkit.Must(block.ParseUUID(v.Id))}, "c1").GetRevoking() == false {
 		time.Sleep(time.Millisecond)
 	}
 	testkit.Check(t, w.faults.Arm(fault.Rule{Point: "metadata.create", Hold: true}))

@@ -19,10 +19,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/socket"
 	"github.com/gabion-storage/gabion/raft/consensus"
 	"github.com/gabion-storage/gabion/raft/internal/access"
-	"github.com/gabion-storage/gabion/raft/internal/barrier"
-	"github.com/gabion-storage/gabion/raft/internal/diagnosis"
 	"github.com/gabion-storage/gabion/raft/internal/leader"
-	"github.com/gabion-storage/gabion/raft/internal/liveness"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
@@ -102,50 +99,32 @@ type Config struct {
 	Clock func() time.Time
 }
 
-// Service is the metadata API of one server.
+// Service is the metadata API of one server. Each embedded part implements the calls of one
+// subject, and holds what those calls need; parts.go connects them.
 type Service struct {
-	metapb.UnimplementedMetadataServer
-	config    Config
-	log       *slog.Logger
-	consensus *consensus.Node
-	machine   *Machine
-	server    *grpc.Server
-	forward   *forwarder
-	gate      *access.Gate
-	security  *access.Manager
-	events    limiter
-	attaches  pendingAttaches
-	created   time.Time
+	metapb.UnsafeMetadataServer // the compiler checks that every call has a handler
+	volumeAPI
+	attachmentAPI
+	snapshotAPI
+	restoreAPI
+	backupAPI
+	primaryAPI
+	nodeAPI
+	diskAPI
+	rebalanceAPI
+	statusAPI
+	eventAPI
+	recoveryAPI
+	localAPI
+	securityAPI
 
-	// What the leader observes.
-	nodes   *liveness.Tracker
-	prober  *liveness.Prober
-	serving liveness.Serving
-	traffic liveness.Traffic
-	meter   diagnosis.Meter
-	counts  volumeCounts
-
-	// What the leader decides.
-	selector   *leader.Selector
-	mover      *leader.Mover
-	growth     *leader.Growth
-	pacer      leader.Pacer
-	clones     *leader.CloneCollector
-	checks     *leader.SnapshotChecks
-	space      *leader.Accountant
-	reclaimer  *leader.Reclaimer
-	overwrites *leader.Overwrites
-	flusher    *leader.Flusher
-	exporters  *leader.Exporters
-	barrier    *barrier.Table
-	scrubs     *leader.ScrubScheduler
-	corruption *leader.CorruptionMonitor
-	recovery   *leader.Recovery
-
-	reserving sync.Mutex // held from an admission to the account of space until that shows it
-
-	planMu sync.Mutex // held during planRound
-	swapMu sync.Mutex // keeps two swaps from relying on each other's disks
+	config   Config
+	server   *grpc.Server
+	store    *store
+	peers    *peers
+	observer *observer
+	leader   *leader.Leader
+	security *access.Manager
 
 	lifetime context.Context // for work that outlives its caller; ends with Stop
 	stop     func()
@@ -161,6 +140,16 @@ func New(c Config) *Service {
 
 // newService returns a Service that does no periodic work yet.
 func newService(c Config) *Service {
+	s := assemble(c)
+	s.leader.Start()
+	s.background(func(lifetime context.Context) {
+		c.Consensus.Pilot(lifetime, &raftServers{store: s.store, peers: s.peers, nodes: s.leader.Nodes})
+	})
+	return s
+}
+
+// assemble returns a Service that runs no goroutine yet.
+func assemble(c Config) *Service {
 	c.ExtentSize = cmp.Or(c.ExtentSize, block.DefaultExtentSize)
 	c.DefaultReplicas = cmp.Or(c.DefaultReplicas, 3)
 	c.DownAfter = cmp.Or(c.DownAfter, 10*time.Second)
@@ -169,18 +158,55 @@ func newService(c Config) *Service {
 	if c.Clock == nil {
 		c.Clock = time.Now
 	}
-	s := &Service{
-		config: c, log: c.Log.With("component", "metadata"), consensus: c.Consensus, machine: c.Machine, created: time.Now(),
-		forward: newForwarder(c.Authenticator, c.Consensus.Epoch()), nodes: liveness.NewTracker(c.Consensus.Name(), c.DownAfter, c.Clock),
-	}
+	c.Log = c.Log.With("component", "metadata")
+	s := &Service{config: c}
 	s.lifetime, s.stop = context.WithCancel(context.Background())
-	s.initAccess()
-	s.initLeader()
-	s.server = s.newServer()
+	s.connect()
 	metapb.RegisterMetadataServer(s.server, s)
-	s.startLoops()
 	return s
 }
+
+// startRounds starts the periodic work that this server does while it leads.
+func (s *Service) startRounds() {
+	c, l, security := s.config, s.leader, &access.Loop{Manager: s.security}
+	l.StartRounds()
+	l.WhileLeading(leader.MaintainEvery, func(context.Context, uint64) { s.observer.measureProgress() })
+	l.WhileLeading(access.LoopEvery, func(ctx context.Context, _ uint64) {
+		l.LogRetry("cannot update the TLS state; retrying", security.Round(ctx))
+	})
+	if c.UpdateOvercommit {
+		l.WhileLeading(leader.MaintainEvery, func(ctx context.Context, _ uint64) {
+			l.LogRetry("cannot change the overcommit ratio; retrying", s.updateOvercommit(ctx, c.Overcommit))
+		})
+	}
+	if c.BackupPolicies != nil {
+		l.WhileLeading(leader.MaintainEvery, func(ctx context.Context, _ uint64) {
+			l.LogRetry("cannot set a declared backup policy; retrying", s.setDeclaredPolicies(ctx))
+		})
+	}
+	if c.Started != nil { // otherwise no heartbeats are expected
+		l.WhileLeading(time.Second, l.AbdicateIfUnreachable)
+	}
+}
+
+// initialise commits the first command of a new cluster.
+func (s *Service) initialise() error {
+	ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
+	defer cancel()
+	v, err := s.store.read(ctx)
+	if err != nil || v.Cluster() != nil {
+		return err
+	}
+	_, err = s.store.propose(ctx, &metapb.Command{Kind: &metapb.Command_InitCluster{InitCluster: &metapb.InitCluster{
+		ClusterId: s.config.Consensus.Cluster().String(), ExtentSize: s.config.ExtentSize,
+		DefaultReplicas: s.config.DefaultReplicas, Overcommit: s.config.Overcommit, Security: s.security.Stored(),
+		DeleteRetention: int64(s.config.InitialDeleteRetention),
+	}}})
+	return err
+}
+
+// background runs a function in a goroutine that Stop waits for.
+func (s *Service) background(f func(lifetime context.Context)) { s.wait.Go(func() { f(s.lifetime) }) }
 
 // Serve answers on l until Stop, which makes it return nil.
 func (s *Service) Serve(l net.Listener) error {
@@ -211,19 +237,19 @@ func (s *Service) Stop(ctx context.Context) {
 		<-done
 	}
 	s.wait.Wait()
-	s.forward.close()
+	s.peers.close()
 }
 
 // beforeDeadline returns a context that ends shortly before the caller's deadline, so that an
-// explanatory error still reaches the caller. It also ends when the service stops.
-func (s *Service) beforeDeadline(ctx context.Context) (context.Context, context.CancelFunc) {
+// explanatory error still reaches the caller. It also ends with the service's lifetime.
+func beforeDeadline(ctx, lifetime context.Context) (context.Context, context.CancelFunc) {
 	deadline, ok := ctx.Deadline()
 	if !ok {
 		deadline = time.Now().Add(defaultDeadline)
 	}
 	left := time.Until(deadline)
 	ctx, cancel := context.WithTimeout(ctx, left-min(left/5, 500*time.Millisecond))
-	stop := context.AfterFunc(s.lifetime, cancel)
+	stop := context.AfterFunc(lifetime, cancel)
 	return ctx, func() { stop(); cancel() }
 }
 

@@ -41,7 +41,7 @@ func TestMaintenancePostponesRebuilds(t *testing.T) {
 	testkit.Check(t, errors.Join(w.maintain("", time.Hour), w.maintain("n3", 4*time.Minute)))
 	w.registerIn("r3", "n3", d[2], disk(9, gib)) // a registration keeps the maintenance
 	var snapshot bytes.Buffer
-	testkit.Check(t, w.service.machine.Snapshot()(&snapshot))
+	testkit.Check(t, w.service.store.machine.Snapshot()(&snapshot))
 	if v := testkit.Must(metadata.Decode(&snapshot)); query.MaintenanceLeft(v, "n4", w.clock.Now()) != time.Hour {
 		t.Errorf("a snapshot has the settings %v", v.Settings())
 	}
@@ -57,7 +57,7 @@ func TestMaintenancePostponesRebuilds(t *testing.T) {
 
 	pass(1)
 	wantLost(true, true)
-	if until := w.service.machine.View().Node("n3").GetMaintenanceUntil(); until != 0 {
+	if until := w.service.store.view().Node("n3").GetMaintenanceUntil(); until != 0 {
 		t.Errorf("the expired maintenance is still recorded, until %d", until)
 	}
 }
@@ -118,7 +118,7 @@ func TestCleanRestartsAreNoFlapping(t *testing.T) {
 			w.beat(d[1])
 			w.complain("n2")
 		}
-		if w.service.nodes.Flapping("n2") == clean {
+		if w.service.leader.Nodes.Flapping("n2") == clean {
 			t.Errorf("clean stops: %t; flapping: %[1]t", clean)
 		}
 	}

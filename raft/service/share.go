@@ -6,7 +6,6 @@ import (
 	"fmt"
 
 	"github.com/gabion-storage/gabion/internal/block"
-	"github.com/gabion-storage/gabion/raft/internal/leader"
 	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
@@ -18,21 +17,11 @@ const (
 	maxShareAddress = 300 // bytes
 )
 
-func (s *Service) newExporters(env leader.Env) *leader.Exporters {
-	return &leader.Exporters{
-		Env: env, NewToken: newToken,
-		Revoke: func(ctx context.Context, vol *metapb.Volume, a *metapb.Attachment) error {
-			return s.detach(ctx, query.ID(vol.GetId()), vol.GetName(), []*metapb.Attachment{a})
-		},
-		Go: func(f func(context.Context)) { s.wait.Go(func() { f(s.lifetime) }) },
-	}
-}
-
 // ShareVolume implements the API. Like Attach, it cannot undo a later change.
-func (s *Service) ShareVolume(ctx context.Context, in *metapb.ShareVolumeRequest) (*metapb.ShareClient, error) {
-	ctx, cancel := s.beforeDeadline(ctx)
+func (s *attachmentAPI) ShareVolume(ctx context.Context, in *metapb.ShareVolumeRequest) (*metapb.ShareClient, error) {
+	ctx, cancel := beforeDeadline(ctx, s.lifetime)
 	defer cancel()
-	_, vol, _, err := s.readVolumeByID(ctx, in.GetVolumeId())
+	_, vol, _, err := s.store.readVolumeByID(ctx, in.GetVolumeId())
 	if err != nil {
 		return nil, err
 	}
@@ -47,7 +36,7 @@ func (s *Service) ShareVolume(ctx context.Context, in *metapb.ShareVolumeRequest
 }
 
 // ReportShares implements the API.
-func (s *Service) ReportShares(ctx context.Context, in *metapb.ReportSharesRequest) (*metapb.ReportSharesResponse, error) {
+func (s *attachmentAPI) ReportShares(ctx context.Context, in *metapb.ReportSharesRequest) (*metapb.ReportSharesResponse, error) {
 	if err := metadata.ValidateNodeName(in.GetNode()); err != nil {
 		return nil, fmt.Errorf("node: %w", err)
 	}
@@ -62,8 +51,8 @@ func (s *Service) ReportShares(ctx context.Context, in *metapb.ReportSharesReque
 		}
 		seen[id] = true
 	}
-	s.exporters.Hear(s.machine.View(), in) // first, so that a slow read does not make the node silent
-	v, err := s.cluster(ctx)
+	s.exporters.Hear(s.store.view(), in) // first, so that a slow read does not make the node silent
+	v, err := s.store.cluster(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -75,7 +64,7 @@ func (s *Service) ReportShares(ctx context.Context, in *metapb.ReportSharesReque
 }
 
 // RecordOwners implements the API.
-func (s *Service) RecordOwners(ctx context.Context, in *metapb.RecordOwnersRequest) (*metapb.RecordOwnersResponse, error) {
+func (s *attachmentAPI) RecordOwners(ctx context.Context, in *metapb.RecordOwnersRequest) (*metapb.RecordOwnersResponse, error) {
 	c := &metapb.ShareCommand{VolumeId: in.GetVolumeId(), Kind: &metapb.ShareCommand_Owners{Owners: in}}
-	return &metapb.RecordOwnersResponse{}, s.readAndPropose(ctx, &metapb.Command{Kind: &metapb.Command_Share{Share: c}})
+	return &metapb.RecordOwnersResponse{}, s.store.readAndPropose(ctx, &metapb.Command{Kind: &metapb.Command_Share{Share: c}})
 }

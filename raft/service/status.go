@@ -1,25 +1,45 @@
 package service
 
 import (
-	"cmp"
 	"context"
 	"fmt"
-	"maps"
 	"slices"
-	"sync"
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/wait"
 	"github.com/gabion-storage/gabion/raft/consensus"
 	"github.com/gabion-storage/gabion/raft/internal/access"
 	"github.com/gabion-storage/gabion/raft/internal/diagnosis"
 	"github.com/gabion-storage/gabion/raft/internal/leader"
+	"github.com/gabion-storage/gabion/raft/internal/liveness"
 	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/internal/space"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/raft/placement"
 )
+
+// statusAPI reports the cluster's health and traffic.
+type statusAPI struct {
+	store           *store
+	observer        *observer
+	consensus       *consensus.Node
+	security        *access.Manager
+	nodes           *liveness.Tracker
+	serving         *liveness.Serving
+	traffic         *liveness.Traffic
+	space           *leader.Accountant
+	exporters       *leader.Exporters
+	scrubs          *leader.ScrubScheduler
+	corruption      *leader.CorruptionMonitor
+	beginTerm       func() (term uint64, leads bool)
+	backupFindings  func() []*metapb.BackupFinding
+	started         <-chan struct{}
+	deleteRetention *time.Duration
+	lifetime        context.Context
+
+	counts volumeCounts
+}
 
 // statusTimeout bounds GetStatus's linearizable read, since the problem to report may be a lost
 // quorum.
@@ -27,34 +47,34 @@ const statusTimeout = 2 * time.Second
 
 // GetStatus implements the API. Without a leader it answers from what this
 // server knows, and says so.
-func (s *Service) GetStatus(ctx context.Context, _ *metapb.GetStatusRequest) (*metapb.GetStatusResponse, error) {
+func (s *statusAPI) GetStatus(ctx context.Context, _ *metapb.GetStatusRequest) (*metapb.GetStatusResponse, error) {
 	trial, cancel := context.WithTimeout(ctx, statusTimeout)
-	_, err := s.read(trial)
+	_, err := s.store.read(trial)
 	cancel()
 	if err == nil {
 		s.awaitReports(ctx)
 	}
-	v := s.machine.View()
+	v := s.store.view()
 	if err != nil && v.Cluster() == nil { // just started: the client should ask another server
 		return nil, err
 	}
 	var out *metapb.GetStatusResponse
 	voters, _ := s.consensus.AcknowledgedMembers()
 	if own := s.consensus.Name(); err != nil {
-		out = s.observe(v).Status(diagnosis.Quorum{
+		out = s.observer.observe(v).Status(diagnosis.Quorum{
 			Electors:  []consensus.Elector{{Name: own, Voter: slices.Contains(voters, own), Healthy: true}},
 			Standings: map[string]consensus.Standing{own: s.consensus.Standing(own)}, Unconfirmed: err,
 		})
 	} else {
-		in := s.observe(v)
-		s.addPlan(in)
-		s.addInventory(in)
+		in := s.observer.observe(v)
+		s.observer.addPlan(in)
+		s.observer.addInventory(in)
 		in.DrainObstacles, in.AwaitedClients = s.corruption.Obstacles(v), access.AwaitedClients(v.Security(), in.Now)
 		in.LateScrubs = s.scrubs.Late()
-		if s.config.BackupFindings != nil {
-			in.BackupFindings = s.config.BackupFindings()
+		if s.backupFindings != nil {
+			in.BackupFindings = s.backupFindings()
 		}
-		out = in.Status(s.quorum(v))
+		out = in.Status(s.observer.quorum(v))
 		out.Space = s.space.Recent(v).Total().Shown()
 	}
 	snapshots, trust := int64(v.Snapshots()), s.security.NewestTrust(v)
@@ -70,8 +90,8 @@ func (s *Service) GetStatus(ctx context.Context, _ *metapb.GetStatusRequest) (*m
 }
 
 // addDeleted reports the deleted volumes in a status, apart from the others.
-func (s *Service) addDeleted(v *metadata.View, out *metapb.GetStatusResponse) {
-	out.DeleteRetention = int64(s.deleteRetention(v))
+func (s *statusAPI) addDeleted(v *metadata.View, out *metapb.GetStatusResponse) {
+	out.DeleteRetention = int64(deleteRetention(v, s.deleteRetention))
 	for vol := range v.Deleted() {
 		out.Volumes--
 		out.DeletedVolumes++
@@ -93,153 +113,44 @@ func diskSpaces(a *space.Account) map[string]*metapb.Space {
 	return spaces
 }
 
-// observe returns the input of a diagnosis, without the leader's work.
-func (s *Service) observe(v *metadata.View) *diagnosis.Input {
-	c := &s.config
-	return &diagnosis.Input{
-		View: v, Nodes: &s.nodes.Observations, Now: c.Clock(), Shares: s.exporters.Problems(),
-		DownAfter: c.DownAfter, RebuildAfter: c.RebuildAfter, ScrubInterval: c.ScrubInterval, CorruptionLimit: c.CorruptionLimit,
-		Space: sync.OnceValue(func() *space.Account { return s.space.Last(v) }),
-	}
-}
-
-func (s *Service) addPlan(in *diagnosis.Input) {
-	in.Plan, _ = s.mover.CurrentPlan(in.View)
-	in.Estimates = s.meter.Estimates()
-}
-
-func (s *Service) addInventory(in *diagnosis.Input) {
-	if in.View.Epoch() > 0 { // only a recovered cluster has closed volumes
-		inv, pending := s.recovery.Inventory(in.View)
-		in.Inventory, in.UnlistedDisks = inv, len(pending)
-	}
-}
-
-// Census is the part of the cluster's health that only the leader knows, for its metrics. Unlike
-// the reports of primaries, it covers servers that are down and volumes that are closed.
-type Census struct {
-	Nodes              []*metapb.Node
-	Volumes, Snapshots map[metapb.VolumeHealth_State]int
-	CorruptingDisks    []*metapb.Disk
-	OverdueScrubs      int
-	Spaces             map[string]*metapb.Space // by disk id
-	Waits              []diagnosis.Wait
-}
-
-// Census returns nil unless this server leads. It does not wait for a quorum.
-func (s *Service) Census() *Census {
-	v := s.machine.View()
-	term, leads := s.beginTerm()
-	if !leads || v.Cluster() == nil {
-		return nil
-	}
-	c, in := s.countVolumes(term), s.observe(v)
-	c.Nodes, c.Spaces, c.Waits = s.nodes.ShownNodes(v), diskSpaces(s.space.Last(v)), in.Waits()
-	for _, d := range v.Disks() {
-		if in.Corrupting(d) {
-			c.CorruptingDisks = append(c.CorruptingDisks, d)
-		}
-	}
-	return c
-}
-
-// volumeCounts is the part of the last Census that took a pass over the volumes.
-type volumeCounts struct {
-	mu   sync.Mutex
-	lull leader.Lull
-	last Census
-}
-
-// countVolumes returns a Census with only the counts of volumes.
-func (s *Service) countVolumes(term uint64) *Census {
-	counts := &s.counts
-	counts.mu.Lock()
-	defer counts.mu.Unlock()
-	revision := s.exporters.Revision() // before the problems that it stands for
-	if in := s.observe(s.machine.View()); !counts.lull.Lasts(in.Now, term, in.View.Index(), s.nodes.Revision(), revision) {
-		counts.last = takeCensus(in.Health(), &counts.lull)
-	}
-	c := counts.last
-	c.Volumes, c.Snapshots = maps.Clone(c.Volumes), maps.Clone(c.Snapshots)
-	return &c
-}
-
-// takeCensus counts the volumes, and ends the lull when time alone may change a count.
-func takeCensus(health *diagnosis.Health, lull *leader.Lull) Census {
-	c := Census{Volumes: map[metapb.VolumeHealth_State]int{}, Snapshots: map[metapb.VolumeHealth_State]int{}}
-	for _, vol := range health.View.Volumes(metadata.Position{}, 0) {
-		if vol.GetDeletion() != nil { // deleting a broken volume ends its alerts
-			continue
-		}
-		counts := c.Volumes
-		if vol.GetSnapshot() {
-			counts = c.Snapshots
-		}
-		// No alert may fire for a reclaimable snapshot, because the status would not explain it.
-		id := query.ID(vol.GetId())
-		if state := health.Of(id).GetState(); state == metapb.VolumeHealth_HEALTHY || !health.View.Reclaimable(id) {
-			counts[state]++
-		}
-		if vol.GetSource().GetPending() || vol.GetRevert().GetPending() { // it may get stuck
-			lull.End()
-		}
-	}
-	for _, vol := range health.View.Scrubbable() {
-		if health.ScrubOverdue(vol) {
-			c.OverdueScrubs++
-		}
-		lull.EndBy(health.ScrubOverdueAt(vol))
-	}
-	return c
-}
-
-// GetCapacity implements the API. A volume of the reported maximum size can be created immediately.
-// See raft/placement/DESIGN.md for the formula and the meaning of the rack.
-func (s *Service) GetCapacity(ctx context.Context, in *metapb.GetCapacityRequest) (*metapb.GetCapacityResponse, error) {
-	v, err := s.cluster(ctx)
-	if err != nil {
-		return nil, err
-	}
-	if in.GetPolicy() != nil {
-		p := in.GetPolicy().WithDefaults(v.Cluster())
-		if err := p.Validate(); err != nil {
-			return nil, err
-		}
-		return capacity(v, s.limitToFreeSpace(v, capacityOf(v, p, in.GetRack()), p, in.GetRack())), nil
-	}
-	replicas := cmp.Or(in.GetReplicas(), v.Cluster().GetDefaultReplicas())
-	if replicas > placement.MaxReplicas {
-		return nil, fmt.Errorf("%w: replicas is %d; it must be 1 to %d, or 0 for the cluster's default", block.ErrInvalid, replicas, placement.MaxReplicas)
-	}
-	return capacity(v, v.Capacity(in.GetRack(), int(replicas))), nil
-}
-
-// capacityOf is the room for volumes of a policy that a consumer in a rack can reach.
-func capacityOf(v *metadata.View, p *metapb.Policy, rack string) placement.Capacity {
-	if rack != "" && !v.KnowsRack(rack) {
-		return placement.Capacity{}
-	}
-	if p.GetAccess() != metapb.Policy_SAME_RACK {
-		rack = ""
-	}
-	return v.CapacityFor(p, rack)
-}
-
-func capacity(v *metadata.View, c placement.Capacity) *metapb.GetCapacityResponse {
-	return &metapb.GetCapacityResponse{Available: c.Available, MaximumVolumeSize: min(c.MaximumVolumeSize, maxMappedSize(v))}
-}
-
 // GetTraffic implements the API.
-func (s *Service) GetTraffic(ctx context.Context, in *metapb.GetTrafficRequest) (*metapb.GetTrafficResponse, error) {
+func (s *statusAPI) GetTraffic(ctx context.Context, in *metapb.GetTrafficRequest) (*metapb.GetTrafficResponse, error) {
 	if in.GetMaxVolumes() < 0 {
 		return nil, fmt.Errorf("%w: max_volumes is %d: it must not be negative", block.ErrInvalid, in.GetMaxVolumes())
 	}
 	if _, known := metapb.GetTrafficRequest_Order_name[int32(in.GetOrder())]; !known {
 		return nil, fmt.Errorf("%w: this server cannot sort volumes by order %d", block.ErrInvalid, in.GetOrder())
 	}
-	v, err := s.cluster(ctx)
+	v, err := s.store.cluster(ctx)
 	if err != nil {
 		return nil, err
 	}
 	return s.traffic.Summary(v, s.nodes, in)
+}
+
+// SnapshotObstacles returns a function that says why no snapshot of a volume can be taken now, or
+// returns "". It is no RPC, and only the leader knows the answer.
+func (s *statusAPI) SnapshotObstacles(v *metadata.View) func(*metapb.Volume) string {
+	return s.observer.observe(v).Health().SnapshotObstacle
+}
+
+// awaitReports waits for the first heartbeat of every node that counts as up. Until then a new
+// leader knows none of the problems that servers report, and a joining server has no disks.
+func (s *statusAPI) awaitReports(ctx context.Context) {
+	if s.started == nil {
+		return
+	}
+	ctx, cancel := halfOf(ctx, reportTimeout)
+	defer cancel()
+	for ctx.Err() == nil && s.lifetime.Err() == nil && s.expectsReport(s.store.view()) {
+		wait.Sleep(ctx, reportPoll)
+	}
+}
+
+func (s *statusAPI) expectsReport(v *metadata.View) bool {
+	return slices.ContainsFunc(v.Nodes(), func(n *metapb.Node) bool {
+		reported, recently := s.nodes.Reported(n.GetName(), reportTimeout)
+		restarted := s.serving.Health(n).Process != n.GetProcess()
+		return (!reported || restarted) && recently && s.nodes.ShownUp(v, n.GetName())
+	})
 }

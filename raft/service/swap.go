@@ -35,15 +35,15 @@ const (
 
 // swap is one attempt to advance a replacement. All of its state is in the old disk's record.
 type swap struct {
-	*Service
+	*diskAPI
 	in   *metapb.SwapDiskRequest
 	old  *metapb.Disk
 	node *metapb.Node
 }
 
 // SwapDisk implements the API.
-func (s *Service) SwapDisk(ctx context.Context, in *metapb.SwapDiskRequest) (*metapb.SwapProgress, error) {
-	ctx, cancel := s.beforeDeadline(ctx)
+func (s *diskAPI) SwapDisk(ctx context.Context, in *metapb.SwapDiskRequest) (*metapb.SwapProgress, error) {
+	ctx, cancel := beforeDeadline(ctx, s.lifetime)
 	defer cancel()
 	hold, cancelHold := halfOf(ctx, swapHold)
 	defer cancelHold()
@@ -59,8 +59,8 @@ func (s *Service) SwapDisk(ctx context.Context, in *metapb.SwapDiskRequest) (*me
 	}
 }
 
-func (s *Service) newSwap(ctx context.Context, in *metapb.SwapDiskRequest) (*swap, error) {
-	v, err := s.cluster(ctx)
+func (s *diskAPI) newSwap(ctx context.Context, in *metapb.SwapDiskRequest) (*swap, error) {
+	v, err := s.store.cluster(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -105,7 +105,7 @@ func (w *swap) advance(ctx context.Context) (*metapb.SwapProgress, error) {
 	if moving, err := w.retire(ctx); moving != nil || err != nil {
 		return moving, err
 	}
-	w.old = query.Disk(w.machine.View(), w.old.GetId())
+	w.old = query.Disk(w.store.view(), w.old.GetId())
 	return w.takeSuccessor(ctx)
 }
 
@@ -113,7 +113,7 @@ func (w *swap) advance(ctx context.Context) (*metapb.SwapProgress, error) {
 func (w *swap) checkSuccessor(ctx context.Context) (vacancy string, err error) {
 	ctx, cancel := halfOf(ctx, checkTimeout)
 	defer cancel()
-	_, err = w.askToChangeDisk(ctx, w.node, &metapb.ChangeDiskRequest{
+	_, err = w.peers.askToChangeDisk(ctx, w.node, &metapb.ChangeDiskRequest{
 		Change: &metapb.ChangeDiskRequest_CheckPath{CheckPath: w.in.GetPath()}, Overwrite: w.in.GetOverwrite(), OldDisk: w.old.GetId(),
 	})
 	if e, ok := errors.AsType[*metapb.Error](err); ok && e.Detail(detail.Vacant) != "" {
@@ -129,7 +129,7 @@ func (w *swap) checkSuccessor(ctx context.Context) (vacancy string, err error) {
 func (w *swap) retire(ctx context.Context) (*metapb.SwapProgress, error) {
 	w.swapMu.Lock()
 	defer w.swapMu.Unlock()
-	v, id := w.machine.View(), w.old.GetId()
+	v, id := w.store.view(), w.old.GetId()
 	risk := redundancy.Without(v, query.Live, func(d *metapb.Disk) bool { return d.GetId() == id }, func(d *metapb.Disk) bool { return w.works(v, d) })
 	switch {
 	case w.works(v, w.old):
@@ -168,7 +168,7 @@ func (w *swap) evacuate(ctx context.Context, v *metadata.View, risk redundancy.R
 	}
 	if !w.old.GetDrained() {
 		mark := &metapb.MarkDisks{Disks: []string{id}, Mark: metapb.MarkDisks_DRAINED}
-		if _, err := w.propose(ctx, &metapb.Command{Kind: &metapb.Command_MarkDisks{MarkDisks: mark}}); err != nil {
+		if _, err := w.store.propose(ctx, &metapb.Command{Kind: &metapb.Command_MarkDisks{MarkDisks: mark}}); err != nil {
 			return nil, err
 		}
 		w.mover.Wake()
@@ -237,7 +237,7 @@ func (w *swap) takeSuccessor(ctx context.Context) (p *metapb.SwapProgress, err e
 	if w.in.GetPrevious().GetStage() != p.Stage {
 		closing, cancel := halfOf(ctx, closeTimeout)
 		defer cancel()
-		if _, err := w.askToChangeDisk(closing, w.node, &metapb.ChangeDiskRequest{Change: &metapb.ChangeDiskRequest_RemoveDisk{RemoveDisk: id}}); err != nil {
+		if _, err := w.peers.askToChangeDisk(closing, w.node, &metapb.ChangeDiskRequest{Change: &metapb.ChangeDiskRequest_RemoveDisk{RemoveDisk: id}}); err != nil {
 			p.Stage = metapb.SwapProgress_CLOSING
 		}
 	}
@@ -260,15 +260,15 @@ func (w *swap) takeSuccessor(ctx context.Context) (p *metapb.SwapProgress, err e
 	return &metapb.SwapProgress{Stage: metapb.SwapProgress_DONE, NewDisk: added}, nil
 }
 
-func (s *Service) commitRemoval(ctx context.Context, disk string, swap bool) error {
+func (s *diskAPI) commitRemoval(ctx context.Context, disk string, swap bool) error {
 	c := &metapb.RemoveDisk{DiskId: disk, Swap: swap}
-	return s.proposeRemoval(ctx, &metapb.Command{Kind: &metapb.Command_RemoveDisk{RemoveDisk: c}}, disk)
+	return s.remover.proposeRemoval(ctx, &metapb.Command{Kind: &metapb.Command_RemoveDisk{RemoveDisk: c}}, disk)
 }
 
 // endSwaps ends the wait of the disk that a new one replaces, which may be nil, and of any other
 // whose place it has taken.
-func (s *Service) endSwaps(ctx context.Context, added string, replaced *metapb.Disk) (err error) {
-	v := s.machine.View()
+func (s *diskAPI) endSwaps(ctx context.Context, added string, replaced *metapb.Disk) (err error) {
+	v := s.store.view()
 	successor := query.Disk(v, added)
 	for _, d := range v.Disks() {
 		if d.GetSwapping() && (d.GetId() == replaced.GetId() || successor.TookPlaceOf(d)) {

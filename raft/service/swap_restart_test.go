@@ -18,7 +18,7 @@ func TestADiskThatArrivesThroughARestartEndsTheSwap(t *testing.T) {
 			in.Disks, in.Locations[d.Id] = append(in.Disks, d), &metapb.DiskLocation{Node: name, Device: device, Managed: true}
 		}
 		testkit.Check(t, second(w.RegisterNode(t.Context(), in)))
-		return query.Disk(w.service.machine.View(), disk(1, gib).Id).GetSwapping()
+		return query.Disk(w.service.store.view(), disk(1, gib).Id).GetSwapping()
 	}
 	start("n1", map[int]string{1: "/dev/sdb", 2: "/dev/sdc"})
 	testkit.Check(t, w.service.commitRemoval(t.Context(), disk(1, gib).Id, true))

@@ -94,7 +94,7 @@ func TestTrafficNamesSilentServers(t *testing.T) {
 	w.clock.pass(trafficLifetime - trafficSumLifetime)
 	w.reportTraffic("n1", reading(db, 7, 0, 0))
 	w.reportTraffic("dead", reading(db, 100, 0, 0))
-	w.service.nodes.ProbeFailed("dead", w.clock.Now().Add(time.Millisecond))
+	w.service.leader.Nodes.ProbeFailed("dead", w.clock.Now().Add(time.Millisecond))
 	if _, err := w.ReportDisks(t.Context(), &metapb.ReportDisksRequest{Node: "older"}); err != nil {
 		t.Fatal(err)
 	}

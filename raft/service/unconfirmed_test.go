@@ -20,7 +20,7 @@ func TestTimeoutNamesCause(t *testing.T) {
 	w.serve(v.Id, "n1", d...).commit(d...)
 	blames := func(words ...string) {
 		t.Helper()
-		err := w.service.unconfirmed(w.service.machine.View(), testkit.Must(metapb.ParseVolumeID("id", v.Id)), "it is to grow", context.DeadlineExceeded)
+		err := w.service.volumeAPI.confirmer.unconfirmed(w.service.store.view(), testkit.Must(metapb.ParseVolumeID("id", v.Id)), "it is to grow", context.DeadlineExceeded)
 		wantError(t, err, block.ErrUnavailable, words...)
 	}
 	blames(`node "n1" has not confirmed`, "is up and reports no problem")
@@ -46,14 +46,14 @@ func TestWaitEndsWithLeadership(t *testing.T) {
 	n1, n2, _, end := threeVoters(t)
 	defer end()
 	s := n1.service
-	if s.leads() {
+	if s.store.leads() {
 		s = n2.service
 	}
 	ctx, cancel := contextFor(t, defaultDeadline)
 	defer cancel()
-	v, err := s.awaitPrimary(ctx, block.VolumeID{}, func(*metadata.View) bool { return false })
+	v, err := s.volumeAPI.confirmer.awaitPrimary(ctx, block.VolumeID{}, func(*metadata.View) bool { return false })
 	wantError(t, ctx.Err(), nil)
-	wantError(t, s.unconfirmed(v, block.VolumeID{}, "it is to grow", err), block.ErrUnavailable, "lost its leader")
+	wantError(t, s.volumeAPI.confirmer.unconfirmed(v, block.VolumeID{}, "it is to grow", err), block.ErrUnavailable, "lost its leader")
 }
 
 func TestMoveTimeoutNamesPrimary(t *testing.T) {
@@ -61,7 +61,7 @@ func TestMoveTimeoutNamesPrimary(t *testing.T) {
 	w := newWorld(t, func(c *Config) {
 		c.HandOver = func(context.Context, block.VolumeID, string) error { return context.DeadlineExceeded }
 	})
-	err := w.service.askToHandOver(t.Context(), &metapb.Node{Name: "n7", MetadataAddress: w.listen.Addr().String()}, &metapb.HandOverRequest{VolumeId: proc})
+	err := w.service.peers.askToHandOver(t.Context(), &metapb.Node{Name: "n7", MetadataAddress: w.listen.Addr().String()}, &metapb.HandOverRequest{VolumeId: proc})
 	if wantError(t, err, block.ErrUnknown, `node "n7" did not finish`); errors.Is(err, context.DeadlineExceeded) {
 		t.Error("clients would take it for their own deadline")
 	}

@@ -19,7 +19,7 @@ func TestUsageDetail(t *testing.T) {
 			c.Details = map[string]*metapb.ImageUsage{"v": detail}
 		}
 		testkit.Must(w.ReportDisks(t.Context(), &metapb.ReportDisksRequest{Node: "n1", Disks: d, Contents: []*metapb.DiskContent{c}}))
-		return w.service.nodes.Usage.Detail("v", d[0].Id)
+		return w.service.leader.Nodes.Usage.Detail("v", d[0].Id)
 	}
 	good := &metapb.ImageUsage{Exclusive: 1, Charged: 5, Runs: []uint32{0, 7}, RunCharged: []int64{2, 3}}
 	for _, bad := range []*metapb.ImageUsage{

@@ -59,7 +59,7 @@ func TestSnapshotRacesWithPolicyChange(t *testing.T) {
 	t.Parallel()
 	w := cloneWorld(t)
 	w.create("v", gib)
-	early, stale := testkit.Must(w.CutVolume(t.Context(), snapshotOf("v", "early"))), w.service.machine.View()
+	early, stale := testkit.Must(w.CutVolume(t.Context(), snapshotOf("v", "early"))), w.service.store.view()
 	v := testkit.Must(w.SetVolumePolicy(t.Context(), &metapb.SetVolumePolicyRequest{Volume: byName("v"), Changes: &metapb.Policy{Replicas: 1}}))
 	if v.Policy.Durability != metapb.Policy_WRITE_THROUGH {
 		t.Errorf("with one replica: %v", v)

@@ -648,7 +648,7 @@ func TestOvercommitFollowsTheLeader(t *testing.T) {
 	w.restart()
 	w.service.startRounds()
 	w.register("n1", disk(1, 10*gib))
-	testkit.Eventually(t, time.Minute, "the leader stores its ratio", func() bool { return w.service.machine.View().Cluster().GetOvercommit() == 1 })
+	testkit.Eventually(t, time.Minute, "the leader stores its ratio", func() bool { return w.service.store.view().Cluster().GetOvercommit() == 1 })
 	if _, err := w.CreateVolume(t.Context(), &metapb.CreateVolumeRequest{Name: "small", Size: gib}); code(err) != codes.ResourceExhausted {
 		t.Errorf("a new volume above the lowered limit: %v", err)
 	}

@@ -29,6 +29,10 @@ const (
 // Accountant supplies the account of space; see raft/internal/space/DESIGN.md. It is safe for
 // concurrent use.
 type Accountant struct {
+	// Admission is held from an admission until the account shows it, or several could pass on the
+	// same free space.
+	Admission sync.Mutex
+
 	nodes *liveness.Tracker
 	clock func() time.Time
 	last  atomic.Pointer[timedSurvey]
@@ -261,4 +265,19 @@ func (a *Accountant) Recheck(v *metadata.View, vol *metapb.Volume, discard bool)
 		return nil
 	}
 	return a.Check(v, vol, c.Restore, space.Requested)
+}
+
+// AdmitVolume refuses a new or changed volume whose copy or preallocation does not fit.
+func (a *Accountant) AdmitVolume(v *metadata.View, vol *metapb.Volume) error {
+	old := v.Volume(query.ID(vol.GetId()))
+	if need := space.CloneNeed(v, &a.nodes.Usage, vol); old == nil && !need.None() {
+		if err := a.Current(v).Admit(vol, need, space.Requested); err != nil {
+			return err
+		}
+	}
+	more := !old.Preallocated() || vol.GetWantedSize() > old.GetWantedSize() || vol.Wanted().NeedsMoreThan(old.Wanted())
+	if !vol.Preallocated() || !more {
+		return nil
+	}
+	return a.Current(v).AdmitPreallocation(vol)
 }

@@ -78,7 +78,7 @@ func TestReclaimedSpaceIsNotCountedTwice(t *testing.T) {
 	c.report(4, 1, 1, 1)
 	c.surplus(6, 10)
 	c.fill(95)
-	c.expectIn(ReclaimEvery, "drop v6")
+	c.expectIn(reclaimEvery, "drop v6")
 	c.report(6, 0, 0, 0)
 	for _, taken := range []float64{0, 4, 10} { // by another volume, so that the disk's level never falls
 		c.report(4, 1+taken, 1+taken, 1+taken)

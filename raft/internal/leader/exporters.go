@@ -17,8 +17,8 @@ import (
 )
 
 const (
-	// ExportersEvery is the period of Exporters.Round.
-	ExportersEvery = 200 * time.Millisecond
+	// exportersEvery is the period of Exporters.Round.
+	exportersEvery = 200 * time.Millisecond
 	// silentAfter is how long a client, which reports every second, may fail to do so. It covers a
 	// call that times out at a dead server, and its retry.
 	silentAfter = 8 * time.Second

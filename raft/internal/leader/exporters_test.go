@@ -63,7 +63,7 @@ func (r *exportRig) pass(d time.Duration, nodes ...string) {
 		for _, node := range nodes {
 			r.Hear(r.View(), &metapb.ReportSharesRequest{Node: node, Address: node + ":1", Key: make([]byte, 32), Shares: []*metapb.ShareReport{r.reports[node]}})
 		}
-		r.now = r.now.Add(ExportersEvery)
+		r.now = r.now.Add(exportersEvery)
 		r.Round(r.t.Context(), r.term)
 		for _, step := range r.steps {
 			step(r.t.Context())

@@ -1,72 +1,142 @@
-// Package leader has the decisions that the Raft leader makes by itself, one type for each loop.
-// The metadata service calls their rounds while it leads. Their state is not replicated, and safety
+// Package leader has what the Raft leader observes and decides by itself. A Leader owns one type for
+// each loop, and runs their rounds while its server leads. Their state is not replicated, and safety
 // does not depend on it. See DESIGN.md.
 package leader
 
 import (
 	"context"
 	"log/slog"
+	"math/rand/v2"
 	"sync"
 	"time"
 
+	"github.com/gabion-storage/gabion/raft/consensus"
+	"github.com/gabion-storage/gabion/raft/internal/barrier"
 	"github.com/gabion-storage/gabion/raft/internal/liveness"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
-const (
-	// MaintainEvery is the period of the Rebuilder and the CloneCollector.
-	MaintainEvery = 3 * time.Second
-	commitTimeout = 30 * time.Second // for one command of a round that has no deadline
-)
+// Config is what a Leader needs of its server.
+type Config struct {
+	Consensus *consensus.Node
+	View      func() *metadata.View                                           // as in Env
+	Propose   func(context.Context, *metapb.Command) (metadata.Result, error) // as in Env
+	Read      func(context.Context) (*metadata.View, error)                   // linearizable
+	Clock     func() time.Time
+	Log       *slog.Logger
+	Lifetime  context.Context // ends when the server stops
+	// Go runs a function with Lifetime, in a goroutine that the server waits for.
+	Go func(func(context.Context))
 
-// Env is what every loop needs of its server.
-type Env struct {
-	// View returns the state as this server knows it now.
-	View func() *metadata.View
-	// Propose commits a command. A refusal by the state machine is returned as the error.
-	Propose func(context.Context, *metapb.Command) (metadata.Result, error)
-	Nodes   *liveness.Tracker
-	Space   *Accountant
-	Clock   func() time.Time
-	Log     *slog.Logger
+	// The server's settings, as in service.Config.
+	DownAfter, RebuildAfter, LocalityAfter, ScrubInterval, IncidentSpacing time.Duration
+	CorruptionLimit                                                        int
+
+	// Calls to the server of a node.
+	ProcessAt  func(context.Context, *metapb.Node) (string, error)
+	HandOver   func(context.Context, *metapb.Node, *metapb.HandOverRequest) error
+	DiffImages func(context.Context, *metapb.Node, *metapb.DiffImagesRequest) (*metapb.DiffImagesResponse, error)
+	ListImages func(context.Context, *metapb.Node, *metapb.ListImagesRequest) (*metapb.ListImagesResponse, error)
+
+	// Steps that the metadata service carries out.
+	Initialise     func() error // creates the cluster, unless it exists
+	RollBack       func(ctx context.Context, vol *metapb.Volume, reason string) error
+	Revoke         func(context.Context, *metapb.Volume, *metapb.Attachment) error
+	RemoveNode     func(ctx context.Context, node string) error
+	NewToken       func() []byte
+	PublishOutages func(map[string]time.Duration)
 }
 
-// roundTimer measures the time that this leader has observed.
-type roundTimer struct {
-	term uint64
-	last time.Time
+// Leader owns the observers and the loops of one server. The handlers of calls share its units.
+type Leader struct {
+	Env
+
+	// What it observes, besides Env.Nodes and Env.Space.
+	Prober  *liveness.Prober
+	Serving liveness.Serving
+	Traffic liveness.Traffic
+
+	// What it decides.
+	Selector   *Selector
+	Balancer   *Balancer
+	Rebuilder  *Rebuilder
+	Departures *Departures
+	Mover      *Mover
+	Growth     *Growth
+	Pacer      Pacer
+	Clones     *CloneCollector
+	Flusher    *Flusher
+	Barrier    *barrier.Table
+	Checks     *SnapshotChecks
+	Reclaimer  *Reclaimer
+	Overwrites *Overwrites
+	Exporters  *Exporters
+	Scrubs     *ScrubScheduler
+	Corruption *CorruptionMonitor
+	Recovery   *Recovery
+
+	Planning sync.Mutex // held during PlanRound
+
+	config Config
 }
 
-// lap returns the time since the previous round of a term, and whether this is its first. The time
-// is capped, so that a leader that was frozen does not count its own pause.
-func (t *roundTimer) lap(term uint64, now time.Time) (passed time.Duration, newTerm bool) {
-	if newTerm = t.term != term; !newTerm {
-		passed = min(now.Sub(t.last), 2*MaintainEvery)
+// New returns a Leader whose loops do not run yet.
+func New(c Config) *Leader {
+	nodes := liveness.NewTracker(c.Consensus.Name(), c.DownAfter, c.Clock)
+	env := Env{View: c.View, Propose: c.Propose, Nodes: nodes, Space: NewAccountant(nodes, c.Clock), Clock: c.Clock, Log: c.Log}
+	l := &Leader{Env: env, config: c}
+	l.Prober = &liveness.Prober{
+		Nodes: nodes, View: c.View, ProcessAt: c.ProcessAt, LastRaftAnswer: c.Consensus.LastAnswer, Lifetime: c.Lifetime, Log: c.Log,
 	}
-	t.term, t.last = term, now
-	return passed, newTerm
+	l.Selector = &Selector{Env: env, Serving: &l.Serving, Answers: l.Prober.AnswersSince}
+	l.Balancer = &Balancer{Selector: l.Selector, Read: c.Read, HandOver: c.HandOver}
+	l.Rebuilder = &Rebuilder{Selector: l.Selector, After: c.RebuildAfter, Publish: c.PublishOutages}
+	l.Departures = &Departures{Env: env, Rebuilds: c.RebuildAfter > 0, Remove: c.RemoveNode}
+	l.Mover = NewMover(env)
+	l.Mover.LocalityAfter = c.LocalityAfter
+	l.Growth = &Growth{Env: env}
+	l.Clones = &CloneCollector{Env: env}
+	l.Flusher = &Flusher{Env: env}
+	l.Barrier = barrier.New(rand.Uint64())
+	l.Checks = &SnapshotChecks{View: c.View, Clock: c.Clock, Usable: nodes.Usable, DiffImages: c.DiffImages, Go: c.Go}
+	l.Reclaimer = &Reclaimer{Env: env, LastPlan: l.Mover.LastPlan}
+	l.Overwrites = &Overwrites{Env: env, RollBack: c.RollBack}
+	l.Exporters = &Exporters{Env: env, Revoke: c.Revoke, NewToken: c.NewToken, Go: c.Go}
+	l.Scrubs = &ScrubScheduler{Env: env, Interval: c.ScrubInterval}
+	l.Corruption = &CorruptionMonitor{Env: env, Limit: c.CorruptionLimit, Spacing: c.IncidentSpacing, OnDrain: l.Mover.Wake}
+	l.Recovery = &Recovery{Env: env, ListImages: c.ListImages, Term: func() uint64 {
+		state, _ := c.Consensus.Leadership()
+		return state.Term
+	}}
+	return l
 }
 
-// Requests tells a loop which ids clients have asked for since its last round.
-type Requests struct {
-	mu  sync.Mutex
-	ids map[string]bool
-}
-
-// Requested records an id. It may be called during a round.
-func (r *Requests) Requested(id string) {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	if r.ids == nil {
-		r.ids = map[string]bool{}
+// BeginTerm starts failure detection and planning for the current term, if this server leads. It is
+// idempotent, so readers call it too instead of waiting for the loop that follows elections.
+func (l *Leader) BeginTerm() (term uint64, leads bool) {
+	state, _ := l.config.Consensus.Leadership()
+	if state.Leads {
+		l.Nodes.BeginTerm(l.View(), state.Term)
+		l.Mover.BeginTerm(state.Term)
 	}
-	r.ids[id] = true
+	return state.Term, state.Leads
 }
 
-func (r *Requests) take() (ids map[string]bool) {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	ids, r.ids = r.ids, nil
-	return ids
+// KeepTime commits a tick if one is due. The first waits until something can expire, which is so if
+// the cluster has deleted volumes, or the caller is about to make something that expires.
+func (l *Leader) KeepTime(ctx context.Context, expiring bool) error {
+	v := l.View()
+	clock := v.Settings().GetClock()
+	needed := expiring || clock != nil
+	for range v.Deleted() {
+		needed = true
+		break
+	}
+	if !needed || !clock.TickDue(l.Clock()) {
+		return nil
+	}
+	tick := &metapb.ScheduleCommand{Step: &metapb.ScheduleCommand_Tick_{Tick: &metapb.ScheduleCommand_Tick{}}}
+	_, err := l.Propose(ctx, &metapb.Command{Kind: &metapb.Command_Schedule{Schedule: tick}})
+	return err
 }

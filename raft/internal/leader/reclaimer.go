@@ -14,8 +14,8 @@ import (
 )
 
 const (
-	// ReclaimEvery is the period of the Reclaimer.
-	ReclaimEvery = time.Second
+	// reclaimEvery is the period of the Reclaimer.
+	reclaimEvery = time.Second
 	// maxDeleted limits the deleted volumes that a cluster retains.
 	maxDeleted = 10_000
 )
@@ -34,7 +34,7 @@ type Reclaimer struct {
 	wanted map[string]time.Duration // how long each disk has needed a valuable item
 }
 
-// Round is to be called every ReclaimEvery.
+// Round is to be called every reclaimEvery.
 func (r *Reclaimer) Round(ctx context.Context, term uint64) error {
 	v := r.View()
 	if v.Cluster() == nil {

@@ -164,8 +164,8 @@ func (c *reclaimCase) need(percents int64) space.Need {
 // expectIn runs rounds for some time, and compares their commands.
 func (c *reclaimCase) expectIn(d time.Duration, want string) {
 	c.t.Helper()
-	for range d / ReclaimEvery {
-		c.elapse(ReclaimEvery)
+	for range d / reclaimEvery {
+		c.elapse(reclaimEvery)
 		if err := c.reclaimer.Round(c.t.Context(), c.term); !errors.Is(err, c.err) {
 			c.t.Fatalf("the round returned %v", err)
 		}
@@ -193,17 +193,17 @@ func (rows reclaimRows) run(t *testing.T, check func(c *reclaimCase, want string
 	}
 }
 
-func inRounds(c *reclaimCase, want string) { c.expectIn(ReportsSettle+ReclaimEvery, want) }
+func inRounds(c *reclaimCase, want string) { c.expectIn(ReportsSettle+reclaimEvery, want) }
 
 func TestReclaimByTime(t *testing.T) {
-	after := func(c *reclaimCase, d time.Duration) { c.surplus(6, 1); c.elapse(d - ReclaimEvery) }
+	after := func(c *reclaimCase, d time.Duration) { c.surplus(6, 1); c.elapse(d - reclaimEvery) }
 	reclaimRows{
 		"just before the time": {50, func(c *reclaimCase) { after(c, retention-1) }, ""},
 		"at the time":          {50, func(c *reclaimCase) { after(c, retention) }, "expire v6"},
 		"a temporary clone":    {50, func(c *reclaimCase) { c.clone(c.last, 0); c.elapse(retention) }, "purge v21"},
 		"after a recovery":     {50, func(c *reclaimCase) { after(c, retention); c.volume(6).Deletion.PurgeAt = 0 }, ""},
 		"without a quorum":     {50, func(c *reclaimCase) { after(c, retention); c.err = block.ErrUnavailable }, ""},
-	}.run(t, func(c *reclaimCase, want string) { c.expectIn(ReclaimEvery, want) })
+	}.run(t, func(c *reclaimCase, want string) { c.expectIn(reclaimEvery, want) })
 }
 
 func TestReclaimAboveAMark(t *testing.T) {
@@ -403,20 +403,20 @@ func TestReclaimWaitsForReports(t *testing.T) {
 	c.fill(99)
 	c.expectIn(ReportsSettle, "")
 	c.fill(50)
-	c.expectIn(ReclaimEvery, "")
+	c.expectIn(reclaimEvery, "")
 	c.fill(99)
 	c.expectIn(ReportsSettle, "")
-	c.expectIn(ReclaimEvery, "purge v4")
+	c.expectIn(reclaimEvery, "purge v4")
 
 	c.expectIn(freeingLimit/2, "")
 	c.report(4, 2, 2, 2)
 	c.expectIn(freeingLimit, "")
-	c.expectIn(ReportsSettle+ReclaimEvery, "purge v5") // the disk is stuck
+	c.expectIn(ReportsSettle+reclaimEvery, "purge v5") // the disk is stuck
 
-	c.expectIn(ReclaimEvery, "")
+	c.expectIn(reclaimEvery, "")
 	c.report(5, 0, 0, 0) // and a writer takes the space
 	c.expectIn(2*ReportsSettle, "")
-	c.expectIn(ReclaimEvery, "purge v6")
+	c.expectIn(reclaimEvery, "purge v6")
 }
 
 func TestReclaimKeepsOneReplicaOfEquallyFullDisks(t *testing.T) {
@@ -460,7 +460,7 @@ func TestReclaimLimitsTheDeletedVolumes(t *testing.T) {
 			c.Commit(command)
 		}
 	}
-	c.expectIn(ReclaimEvery, "expire v1")
+	c.expectIn(reclaimEvery, "expire v1")
 }
 
 // A backup's snapshot has 5% of the disk, and a deleted volume has 3%.

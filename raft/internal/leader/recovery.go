@@ -18,7 +18,7 @@ import (
 )
 
 const (
-	InventoryEvery = 500 * time.Millisecond
+	inventoryEvery = 500 * time.Millisecond
 	listingsAtOnce = 16
 	// listingTimeout bounds one page of a disk's images.
 	listingTimeout = 10 * time.Second

@@ -14,7 +14,7 @@ import (
 )
 
 const (
-	ScrubsEvery  = time.Second
+	scrubsEvery  = time.Second
 	scrubsAtOnce = 32 // started in one round
 	// scrubStuckAfter is how long a scrub may report no progress before it loses its disks.
 	scrubStuckAfter = 15 * time.Minute

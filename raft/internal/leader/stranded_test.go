@@ -13,7 +13,7 @@ func TestReclaimOfAReplicaThatNoPrimaryCanDiscard(t *testing.T) {
 		c := newReclaimCase(t)
 		c.surplus(6, 10)
 		c.fill(99)
-		c.expectIn(ReclaimEvery, "drop v6")
+		c.expectIn(reclaimEvery, "drop v6")
 		c.others(6, func(m *metapb.Member) { query.Disk(c.Fleet.View(), m.DiskId).Lost = othersLost })
 		testkit.Must(c.reclaimer.ForWrite(t.Context(), c.volume(4), c.disk))
 		c.expectIn(0, want)

@@ -1,0 +1,69 @@
+package leader
+
+import (
+	"context"
+	"log/slog"
+	"sync"
+	"time"
+
+	"github.com/gabion-storage/gabion/raft/internal/liveness"
+	"github.com/gabion-storage/gabion/raft/metadata"
+	"github.com/gabion-storage/gabion/raft/metapb"
+)
+
+const (
+	// MaintainEvery is the period of the Rebuilder and the CloneCollector.
+	MaintainEvery = 3 * time.Second
+	commitTimeout = 30 * time.Second // for one command of a round that has no deadline
+)
+
+// Env is what every loop needs of its server.
+type Env struct {
+	// View returns the state as this server knows it now.
+	View func() *metadata.View
+	// Propose commits a command. A refusal by the state machine is returned as the error.
+	Propose func(context.Context, *metapb.Command) (metadata.Result, error)
+	Nodes   *liveness.Tracker
+	Space   *Accountant
+	Clock   func() time.Time
+	Log     *slog.Logger
+}
+
+// roundTimer measures the time that this leader has observed.
+type roundTimer struct {
+	term uint64
+	last time.Time
+}
+
+// lap returns the time since the previous round of a term, and whether this is its first. The time
+// is capped, so that a leader that was frozen does not count its own pause.
+func (t *roundTimer) lap(term uint64, now time.Time) (passed time.Duration, newTerm bool) {
+	if newTerm = t.term != term; !newTerm {
+		passed = min(now.Sub(t.last), 2*MaintainEvery)
+	}
+	t.term, t.last = term, now
+	return passed, newTerm
+}
+
+// Requests tells a loop which ids clients have asked for since its last round.
+type Requests struct {
+	mu  sync.Mutex
+	ids map[string]bool
+}
+
+// Requested records an id. It may be called during a round.
+func (r *Requests) Requested(id string) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.ids == nil {
+		r.ids = map[string]bool{}
+	}
+	r.ids[id] = true
+}
+
+func (r *Requests) take() (ids map[string]bool) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	ids, r.ids = r.ids, nil
+	return ids
+}
