@@ -13,7 +13,7 @@ var jobRules = map[string]Rule{
 	"locate":    {allow: byObservers | byController},
 	"list":      {allow: byObservers | byController},
 	"get":       {allow: byObservers | byController},
-	"verify":    {allow: byOperators},
+	"verify":    {allow: byOperators}, // it loads the target, and may mark a backup as suspect
 	"check":     {allow: byOperators},
 	"create":    {allow: byOperators, Recorded: true},
 	"restore":   {allow: byOperators, Recorded: true},

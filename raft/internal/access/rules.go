@@ -53,7 +53,7 @@ var rules = map[string]Rule{
 	"GetConsumer":   {allow: byObservers | byController},
 	"Watch":         {allow: byObservers | byNode, Local: true},
 	"ListEvents":    {allow: byObservers | byNode, Local: true},
-	"GetTraffic":    {allow: byObservers},
+	"GetTraffic":    {allow: byObservers}, // it shows the activity of other consumers
 	"ListNodes":     {allow: byObservers | byController},
 	"CheckStop":     {allow: byObservers | byController},
 	"ListDisks":     {allow: byObservers},
@@ -80,7 +80,7 @@ var rules = map[string]Rule{
 	"ShareVolume":     {allow: byOperators | byController, Recorded: true},
 	"Detach":          {allow: byOperators | byController, Recorded: true},
 	"SetVolumePolicy": {allow: byOperators | byController, Recorded: true},
-	"ScrubVolume":     {allow: byOperators, Recorded: true},
+	"ScrubVolume":     {allow: byOperators, Recorded: true}, // unlimited, and it loads every replica
 	"MoveVolume":      {allow: byOperators, Recorded: true},
 	"DeclareLost":     {allow: byOperators, Recorded: true},
 	"RevertVolume":    {allow: byOperators, Recorded: true},
@@ -137,7 +137,7 @@ var rules = map[string]Rule{
 	"Enroll":           {allow: byAnonymous | byServer},
 	"RenewCredential":  {allow: byAdmin | byReadOnly | byServer | byController | byNode},
 
-	// Between servers.
+	// Between servers. Their reports can clear a record of damage, or take a replica out of service.
 	"RegisterNode": {allow: byPeers},
 	"ReportDisks":  {allow: byPeers},
 	"ReportEvent":  {allow: byPeers},
