@@ -40,8 +40,8 @@ type Config struct {
 
 	// Without these, the server supports only plain connections.
 	Guard         *socket.Guard
-	Authenticator Authenticator
-	Authority     Authority
+	Authenticator access.Authenticator
+	Authority     access.Authority
 	TokenReviewer TokenReviewer // nil outside Kubernetes
 
 	// Parameters of a new cluster. An existing cluster ignores them.

@@ -35,11 +35,14 @@ type Env struct {
 	Log           *slog.Logger
 }
 
-// Authenticator is documented in package service.
+// Authenticator identifies the callers of this server, and secures its calls to other servers.
 type Authenticator interface {
 	socket.DialPolicy
+	// Mode returns the mode that this server enforces. It is known before the Raft log is replayed.
 	Mode() metapb.TLSMode
-	Identify(*tls.ConnectionState) (*metapb.Identity, error)
+	// Identify returns the current identity of a TLS peer, or ErrPermission with the reason. A peer
+	// without a certificate is anonymous: its identity is nil.
+	Identify(state *tls.ConnectionState) (*metapb.Identity, error)
 }
 
 // Gate accepts connections, and authorizes and records calls.

@@ -20,14 +20,23 @@ import (
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
-// Authority is documented in package service.
+// Authority holds this server's private keys. Methods that take a state use the CA key that is
+// sealed to this server in it.
 type Authority interface {
+	// Stored returns the state that this server has stored and uses; nil if TLS is off. On a
+	// bootstrapping server it precedes the replicated state, and is the first to be committed.
 	Stored() *metapb.Security
+	// Describe returns this server's keys and TLS state, without the field security.
 	Describe() (*metapb.ServerTLS, error)
+	// NewCA returns a copy of the state with a new CA, whose key is sealed to every server in it.
+	// An existing CA becomes the previous one, and cross-signs the new one.
 	NewCA(state *metapb.Security) (*metapb.Security, error)
+	// Seal encrypts the CA key to another server.
 	Seal(state *metapb.Security, sealingKey []byte) ([]byte, error)
+	// Issue signs a client certificate. ErrInvalid: the public key is not usable.
 	Issue(state *metapb.Security, id *metapb.Identity, publicKey []byte, lifetime time.Duration) (*x509.Certificate, error)
-	Due(*x509.Certificate) bool
+	// Due reports whether a certificate is old enough to be renewed.
+	Due(certificate *x509.Certificate) bool
 }
 
 // Manager answers the calls that concern TLS, credentials and enrollment.
