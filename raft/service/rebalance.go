@@ -57,7 +57,7 @@ func (s *rebalanceAPI) GetRebalance(ctx context.Context, _ *metapb.GetRebalanceR
 	for _, problem := range p.Blocked[:min(len(p.Blocked), maxObstacles)] {
 		out.Obstacles = append(out.Obstacles, &metapb.Obstacle{
 			VolumeId: problem.Volume.String(), VolumeName: v.Volume(problem.Volume).GetName(), DiskId: problem.Disk, Reason: problem.Reason,
-			Problem: diagnosis.Clip(diagnosis.NameDisks(v, problem.Cause)), Remedy: diagnosis.Clip(diagnosis.NameDisks(v, problem.Remedy)),
+			Problem: diagnosis.Clip(diagnosis.NameDisks(v, problem.Cause)), Remedy: diagnosis.Clip(diagnosis.NameDisks(v, problem.Advice())),
 		})
 	}
 	return out, nil

@@ -191,9 +191,9 @@ func (w *swap) evacuate(ctx context.Context, v *metadata.View, risk redundancy.R
 		moving.Waiting = pausedAdvice
 	case moving.Moves > 0 || stuck < 0:
 	case risk.Last != nil:
-		moving.Waiting = plan.Blocked[stuck].Remedy
+		moving.Waiting = plan.Blocked[stuck].Advice()
 	case awaits >= 0:
-		moving.Waiting = plan.Blocked[awaits].Remedy
+		moving.Waiting = plan.Blocked[awaits].Advice()
 	default:
 		return nil, nil
 	}

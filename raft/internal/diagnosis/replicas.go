@@ -167,7 +167,7 @@ func (d *diagnoser) policyProblem(vol *metapb.Volume, problem planner.Problem) {
 }
 
 func (in *Input) violation(vol *metapb.Volume, problem planner.Problem) *metapb.Condition {
-	return in.named(volumeCondition(metapb.Condition_WARNING, vol, problem.Cause, problem.Remedy))
+	return in.named(volumeCondition(metapb.Condition_WARNING, vol, problem.Cause, problem.Advice()))
 }
 
 // policyConditions lists the ways in which a volume differs from its wanted policy.
@@ -195,7 +195,7 @@ func (in *Input) plannedObstacle(id block.VolumeID, disk string) string {
 	v := in.View
 	for _, problem := range in.Plan.ByVolume[id] {
 		if problem.Blocked && problem.Disk == disk {
-			return NameDisks(v, problem.Remedy)
+			return NameDisks(v, problem.Advice())
 		}
 	}
 	if m := v.Move(id); !query.Disk(v, disk).GetLost() && query.IsPaused(v, m.GetReason(), m.GetUrgent()) {

@@ -98,13 +98,13 @@ func (in *Input) deletedObstacle(node string, risk redundancy.Risk) string {
 		return ""
 	}
 	vol, next := in.View.VolumeByName(names[0]), "see `gabion rebalance`"
-	problems, purge := in.Plan.ByVolume[query.ID(vol.GetId())], "; "+remedy.Purge(vol.GetId())
+	problems := in.Plan.ByVolume[query.ID(vol.GetId())]
 	if i := slices.IndexFunc(problems, func(p planner.Problem) bool { return p.Awaits }); i >= 0 {
-		next = strings.TrimSuffix(strings.TrimSuffix(NameDisks(in.View, problems[i].Remedy), "."), purge)
+		next = in.quote(problems[i].Remedy)
 	} else if in.View.Rebalance().GetPaused() {
 		next = strings.TrimSuffix(remedy.MovesPaused, ".")
 	}
-	return "too few other nodes have the deleted volume " + text.Quote(vol.GetDeletion().GetName()) + " yet: " + next + purge
+	return "too few other nodes have the deleted volume " + text.Quote(vol.GetDeletion().GetName()) + " yet: " + next + "; " + remedy.Purge(vol.GetId())
 }
 
 // returnAdvice continues an obstacle that a maintenance would remove.
@@ -151,7 +151,7 @@ func (in *Input) movesFrom(node string) (moving bool, progress string) {
 	case moving:
 		return true, "; the data is moving to other nodes: see `gabion rebalance`"
 	case blocked >= 0:
-		return false, ". " + strings.TrimSuffix(in.Plan.Blocked[blocked].Remedy, ".")
+		return false, ". " + strings.TrimSuffix(in.Plan.Blocked[blocked].Advice(), ".")
 	}
 	return false, ""
 }
@@ -176,7 +176,7 @@ func (d *diagnoser) vacateConditions() (list []*metapb.Condition) {
 		disk, vol := d.disks[p.Disk], d.View.Volume(p.Volume)
 		departs := vol != nil && d.View.Node(disk.GetNode()).GetDeparture().Displaces(vol.Wanted())
 		if departs && p.Reason == metapb.Move_DRAIN && !disk.GetDrained() && d.reachable(p.Disk) && query.Live(d.View, vol) {
-			report(disk.GetNode(), stuck+p.Cause, p.Remedy).affects(vol, false)
+			report(disk.GetNode(), stuck+p.Cause, p.Advice()).affects(vol, false)
 		}
 	}
 	for _, n := range nodes {

@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"slices"
 
-	"github.com/gabion-storage/gabion/internal/remedy"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/raft/placement"
 )
@@ -184,13 +183,18 @@ func (j *job) returning() *disk {
 	return nil
 }
 
-// waysOut continues the obstacle of a deleted volume that waits, which may last until its retention ends.
-func (j *job) waysOut(v *volume) (text string) {
+// describeWait continues the obstacle of a deleted volume with the replica that it waits for, if any.
+func (j *job) describeWait() string {
 	if d := j.returning(); d != nil && d.Node != "" {
-		text = "; it waits for its replica on node " + d.Node
+		return "; it waits for its replica on node " + d.Node
 	}
+	return ""
+}
+
+// deletedID returns the id of the deleted volume that v is, or is a snapshot of.
+func (v *volume) deletedID() string {
 	if v.Snapshot {
-		return text + "; " + remedy.Purge(v.Source.GetVolumeId())
+		return v.Source.GetVolumeId()
 	}
-	return text + "; " + remedy.Purge(v.Id)
+	return v.Id
 }

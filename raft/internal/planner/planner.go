@@ -5,6 +5,7 @@ package planner
 import (
 	"iter"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/block"
@@ -105,8 +106,17 @@ type Problem struct {
 	Reason  metapb.Move_Reason
 	Blocked bool   // no move can solve it now; otherwise one is active or queued
 	Cause   string // one sentence, for Condition.problem
-	Remedy  string // one sentence, for Condition.remedy
+	Remedy  string // one sentence; see Advice
+	Purge   string // the clause that offers to purge a deleted volume instead of waiting, or ""
 	Awaits  bool   // a deleted volume is blocked by something that passes, and not for lack of room
+}
+
+// Advice returns the remedy and the offer to purge as one sentence, for Condition.remedy.
+func (p Problem) Advice() string {
+	if p.Purge == "" {
+		return p.Remedy
+	}
+	return strings.TrimSuffix(p.Remedy, ".") + "; " + p.Purge + "."
 }
 
 // Stuck reports whether waiting will not solve the problem.

@@ -16,6 +16,8 @@ import (
 // maxExplained bounds the problems whose obstacle is looked for, which takes a pass over all disks.
 const maxExplained = 1024
 
+const noSource = "part of it has no reachable in-sync replica to copy from"
+
 // report records the problems of a job's volumes. A rebuild or drain that proceeds is none.
 func (r *round) report(j *job, proceeds bool) {
 	if proceeds && j.reason != metapb.Move_POLICY {
@@ -28,8 +30,12 @@ func (r *round) report(j *job, proceeds bool) {
 		}
 		p := Problem{Volume: v.id, Disk: j.from.id(), Reason: j.reason, Blocked: !proceeds, Awaits: awaits, Cause: j.cause(parts[0])}
 		switch {
-		case awaits && parts[0].redundancy() > 0: // otherwise the obstacle offers the purge
-			p.Remedy = fmt.Sprintf("Volume %s cannot move: %s%s.", v.Name, r.obstacle(j, parts[0]), j.waysOut(v))
+		case !proceeds && parts[0].redundancy() == 0 && v.Deletion != nil:
+			p.Remedy = fmt.Sprintf("Volume %s cannot move: %s: bring a replica back.", v.Name, noSource)
+			p.Purge = remedy.Purge(v.Id)
+		case awaits && parts[0].redundancy() > 0: // which may last until the retention ends
+			p.Remedy = fmt.Sprintf("Volume %s cannot move: %s%s.", v.Name, r.obstacle(j, parts[0]), j.describeWait())
+			p.Purge = remedy.Purge(v.deletedID())
 		case !proceeds:
 			p.Remedy = fmt.Sprintf("Volume %s cannot move: %s.", v.Name, r.obstacle(j, parts[0]))
 		case r.paused(j):
@@ -114,7 +120,7 @@ func (r *round) hindrance(j *job, p part, d *disk) hindrance {
 func (r *round) obstacle(j *job, p part) string {
 	switch {
 	case p.redundancy() == 0:
-		return "part of it has no reachable in-sync replica to copy from: " + query.NoReplica(p.Volume)
+		return noSource + ": " + remedy.NoReplica(p.Id)
 	case j.goal == dropReplica:
 		return "a replica is dropped only while the others are reachable and in sync: start their nodes"
 	case j.staysInRack(p):

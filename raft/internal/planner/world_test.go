@@ -390,7 +390,7 @@ func (w *world) expectFinal(want string) {
 func (w *world) expectBlocked(text string) {
 	w.t.Helper()
 	w.expectMoves("")
-	if p := w.last.Problems; len(p) == 0 || !p[0].Blocked || !strings.Contains(p[0].Cause+p[0].Remedy, text) {
+	if p := w.last.Problems; len(p) == 0 || !p[0].Blocked || !strings.Contains(p[0].Cause+p[0].Advice(), text) {
 		w.t.Fatalf("problems: %+v\nwant a blocked one with %q", p, text)
 	}
 }
