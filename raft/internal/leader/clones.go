@@ -16,30 +16,24 @@ type CloneCollector struct {
 	Env
 	Requests // of the pending clones that clients wait for
 
-	timer roundTimer
-	idle  map[string]time.Duration // since the last request, by id
+	idle stopwatches // since the last request, by id
 }
 
 // Round is to be called every MaintainEvery. A clone that is already old when first seen is left to
 // the operator: the metadata may come from a backup taken before the clone was completed and used.
 func (c *CloneCollector) Round(ctx context.Context, term uint64) {
 	requested := c.take()
-	v, idle := c.View(), map[string]time.Duration{}
-	passed, newTerm := c.timer.lap(term, c.Clock())
-	if newTerm {
-		c.idle = nil
-	}
-	for vol := range v.Pending() {
+	c.idle.beginRound(term, c.Clock())
+	for vol := range c.View().Pending() {
 		id := vol.GetId()
-		switch before, known := c.idle[id]; {
-		case known && !requested[id]:
-			idle[id] = before + passed
-		case known || c.Clock().Sub(time.Unix(0, vol.GetCreatedAt())) < abandonedAfter:
-			idle[id] = 0
-		default:
+		if !c.idle.running(id) && c.Clock().Sub(time.Unix(0, vol.GetCreatedAt())) >= abandonedAfter {
 			continue
 		}
-		if idle[id] < abandonedAfter {
+		if requested[id] {
+			c.idle.restart(id)
+			continue
+		}
+		if c.idle.elapsed(id) < abandonedAfter {
 			continue
 		}
 		c.Log.Warn("deleting an unfinished snapshot or clone that is no longer requested", "volume_id", id, "limit", abandonedAfter)
@@ -48,5 +42,4 @@ func (c *CloneCollector) Round(ctx context.Context, term uint64) {
 			c.Log.Warn("cannot delete an abandoned snapshot or clone; will check it again", "volume_id", id, "err", err)
 		}
 	}
-	c.idle = idle
 }

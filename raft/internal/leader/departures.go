@@ -23,28 +23,22 @@ type Departures struct {
 	Rebuilds bool // false: an operator has turned automatic rebuilds off
 	Remove   func(ctx context.Context, node string) error
 
-	timer roundTimer
-	down  map[string]time.Duration // as observed, by node
+	down stopwatches // by node
 }
 
 // Round is to be called every MaintainEvery.
 func (d *Departures) Round(ctx context.Context, term uint64) (err error) {
-	v, down := d.View(), map[string]time.Duration{}
-	passed, newTerm := d.timer.lap(term, d.Clock())
+	v := d.View()
+	d.down.beginRound(term, d.Clock())
 	for _, n := range v.Nodes() {
 		name := n.GetName()
 		if n.GetDeparture().GetStage() != metapb.Departure_GONE || d.Nodes.HeardRecently(name) {
 			continue
 		}
-		down[name] = 0
-		if before, known := d.down[name]; known && !newTerm {
-			down[name] = before + passed
-		}
-		if down[name] >= goneAfter && query.MaintenanceLeft(v, name, d.Clock()) == 0 {
+		if d.down.elapsed(name) >= goneAfter && query.MaintenanceLeft(v, name, d.Clock()) == 0 {
 			err = errors.Join(err, d.advance(ctx, v, name))
 		}
 	}
-	d.down = down
 	return err
 }
 

@@ -45,6 +45,38 @@ func (t *roundTimer) lap(term uint64, now time.Time) (passed time.Duration, newT
 	return passed, newTerm
 }
 
+// stopwatches measure, by key, how long this leader has seen something last. A stopwatch is dropped
+// by a new term, and by a round that neither reads nor restarts it. The zero value is empty.
+type stopwatches struct {
+	timer       roundTimer
+	passed      time.Duration
+	before, now map[string]time.Duration // as of the previous round and of this one
+}
+
+// beginRound must precede the other calls of a round.
+func (s *stopwatches) beginRound(term uint64, now time.Time) {
+	passed, newTerm := s.timer.lap(term, now)
+	if s.passed, s.before, s.now = passed, s.now, map[string]time.Duration{}; newTerm {
+		s.before = nil
+	}
+}
+
+// running reports whether the previous round kept a stopwatch.
+func (s *stopwatches) running(key string) bool {
+	_, ok := s.before[key]
+	return ok
+}
+
+// elapsed reads a stopwatch, or starts it.
+func (s *stopwatches) elapsed(key string) time.Duration {
+	if s.restart(key); s.running(key) {
+		s.now[key] = s.before[key] + s.passed
+	}
+	return s.now[key]
+}
+
+func (s *stopwatches) restart(key string) { s.now[key] = 0 }
+
 // Requests tells a loop which ids clients have asked for since its last round.
 type Requests struct {
 	mu  sync.Mutex

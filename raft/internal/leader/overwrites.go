@@ -22,28 +22,27 @@ type Overwrites struct {
 	// RollBack stops a volume's restore, and reverts the volume.
 	RollBack func(ctx context.Context, vol *metapb.Volume, reason string) error
 
-	timer  roundTimer
-	silent map[string]time.Duration // by the id of the restore's snapshot
+	silent stopwatches // by the id of the restore's snapshot
 }
 
 // Round is to be called every MaintainEvery.
 func (o *Overwrites) Round(ctx context.Context, term uint64) (err error) {
-	heard, silent := o.Loaders.take(), map[string]time.Duration{}
-	passed, newTerm := o.timer.lap(term, o.Clock())
+	heard := o.Loaders.take()
+	o.silent.beginRound(term, o.Clock())
 	for vol := range o.View().Loading() {
 		load, id := vol.GetLoad(), vol.GetOverwrite().GetSnapshotId()
 		if !vol.GetOverwrite().GetRunning() || vol.GetOverwrite().GetDiscarded() || load.GetSuspended() {
 			continue
 		}
-		if load.GetTarget() == "" && !heard[vol.GetId()] && !newTerm { // the cluster resumes its own restores
-			silent[id] = o.silent[id] + passed
+		active := load.GetTarget() != "" || heard[vol.GetId()] // the cluster resumes its own restores
+		if active {
+			o.silent.restart(id)
 		}
-		if load.GetPermanent() || silent[id] >= loaderSilence {
+		if load.GetPermanent() || !active && o.silent.elapsed(id) >= loaderSilence {
 			attempt, cancel := context.WithTimeout(ctx, MaintainEvery) // a blocked volume must not hold up the others
 			err = errors.Join(err, o.RollBack(attempt, vol, fmt.Sprintf("its command was silent for %s", units.FormatDuration(loaderSilence))))
 			cancel()
 		}
 	}
-	o.silent = silent
 	return err
 }

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"testing"
-	"time"
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/internal/statetest"
@@ -18,9 +17,9 @@ func TestRollbackRules(t *testing.T) {
 		rollsBack bool
 	}{
 		"no exception":            {func(*Overwrites, *metapb.Volume) {}, true},
-		"the silence is shorter":  {func(o *Overwrites, v *metapb.Volume) { o.silent[v.Overwrite.SnapshotId]-- }, false},
+		"the silence is shorter":  {func(o *Overwrites, v *metapb.Volume) { o.silent.now[v.Overwrite.SnapshotId]-- }, false},
 		"the client calls":        {func(o *Overwrites, v *metapb.Volume) { o.Loaders.Requested(v.Id) }, false},
-		"the term is new":         {func(o *Overwrites, _ *metapb.Volume) { o.timer.term++ }, false},
+		"the term is new":         {func(o *Overwrites, _ *metapb.Volume) { o.silent.timer.term++ }, false},
 		"the cluster restores":    {func(_ *Overwrites, v *metapb.Volume) { v.Load.Target = "offsite" }, false},
 		"that has failed forever": {func(_ *Overwrites, v *metapb.Volume) { v.Load.Target, v.Load.Permanent = "offsite", true }, true},
 		"it is suspended":         {func(_ *Overwrites, v *metapb.Volume) { v.Load.Suspended = true }, false},
@@ -30,9 +29,10 @@ func TestRollbackRules(t *testing.T) {
 		l, id := newIdleLeader(t), statetest.VolumeID(4)
 		c := &metapb.OverwriteVolumeRequest{VolumeId: id.String(), SnapshotId: statetest.VolumeID(1000).String(), Load: &metapb.Load{Origin: "client"}}
 		l.Commit(&metapb.Command{Kind: &metapb.Command_Undo{Undo: &metapb.UndoCommand{Kind: &metapb.UndoCommand_Overwrite{Overwrite: c}}}})
-		o := &Overwrites{Env: l.Env, silent: map[string]time.Duration{c.SnapshotId: loaderSilence}}
+		o := &Overwrites{Env: l.Env}
 		o.RollBack = func(context.Context, *metapb.Volume, string) error { return block.ErrIO }
-		o.timer.lap(l.term, l.now)
+		o.silent.beginRound(l.term, l.now)
+		o.silent.now[c.SnapshotId] = loaderSilence
 		row.change(o, o.View().Volume(id))
 		if err := o.Round(t.Context(), l.term); errors.Is(err, block.ErrIO) != row.rollsBack {
 			t.Errorf("%s: got %v, want a rollback: %t", name, err, row.rollsBack)

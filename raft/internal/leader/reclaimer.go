@@ -29,9 +29,7 @@ type Reclaimer struct {
 
 	mu sync.Mutex // from a decision to its last commit
 
-	// Only Round uses these.
-	timer  roundTimer
-	wanted map[string]time.Duration // how long each disk has needed a valuable item
+	wanted stopwatches // how long each disk has needed a valuable item; used only by Round
 }
 
 // Round is to be called every reclaimEvery.
@@ -40,23 +38,18 @@ func (r *Reclaimer) Round(ctx context.Context, term uint64) error {
 	if v.Cluster() == nil {
 		return nil
 	}
-	passed, newTerm := r.timer.lap(term, r.Clock())
-	plan, recent, before := r.LastPlan(), r.Space.Recent(v), r.wanted
-	r.wanted = map[string]time.Duration{}
+	r.wanted.beginRound(term, r.Clock())
+	plan, recent := r.LastPlan(), r.Space.Recent(v)
 	var failed error
 	for _, d := range recent.Disks() {
 		id := d.GetId()
 		if len(r.unrequested(recent, d, plan)) == 0 {
 			continue
 		}
-		if so, known := before[id]; known && !newTerm {
-			r.wanted[id] = so + passed
-		} else {
-			r.wanted[id] = 0
-		}
+		wanted := r.wanted.elapsed(id)
 		_, err := r.reclaimOn(ctx, id, func(a *space.Account, d *metapb.Disk) []space.Item {
 			items := r.unrequested(a, d, plan)
-			if r.wanted[id] < ReportsSettle && slices.ContainsFunc(items, func(it space.Item) bool { return it.Kind > space.SurplusReplica }) {
+			if wanted < ReportsSettle && slices.ContainsFunc(items, func(it space.Item) bool { return it.Kind > space.SurplusReplica }) {
 				return nil
 			}
 			return items
