@@ -126,59 +126,50 @@ var kinds = map[string]kind{
 // What follows is keyed by a name that may come to mean another thing between
 // two attempts. The key is resolved once, and the attempts act on the id.
 
-// resolve returns a reference by id.
-func (c *Client) resolve(ctx context.Context, ref *metapb.VolumeRef) (*metapb.GetVolumeResponse, error) {
-	return c.GetVolume(ctx, &metapb.GetVolumeRequest{Volume: ref})
+// withID replaces a reference by name, in a request that the caller has copied, with one by id.
+func (c *Client) withID(ctx context.Context, ref **metapb.VolumeRef) error {
+	if (*ref).GetId() != "" {
+		return nil
+	}
+	v, err := c.GetVolume(ctx, &metapb.GetVolumeRequest{Volume: *ref})
+	*ref = &metapb.VolumeRef{Id: v.GetVolume().GetId()}
+	return err
 }
 
 // DeleteVolume deletes a volume; one that is absent is deleted.
 func (c *Client) DeleteVolume(ctx context.Context, in *metapb.DeleteVolumeRequest, opts ...grpc.CallOption) (*metapb.DeleteVolumeResponse, error) {
-	if in.GetVolume().GetId() == "" {
-		v, err := c.resolve(ctx, in.GetVolume())
-		if errors.Is(err, block.ErrNotFound) {
-			return &metapb.DeleteVolumeResponse{}, nil
-		}
-		if err != nil {
-			return nil, err
-		}
-		in = &metapb.DeleteVolumeRequest{Volume: &metapb.VolumeRef{Id: v.GetVolume().GetId()}, WithGroup: in.GetWithGroup(), DissolveGroup: in.GetDissolveGroup()}
+	in = proto.CloneOf(in)
+	if err := c.withID(ctx, &in.Volume); errors.Is(err, block.ErrNotFound) {
+		return &metapb.DeleteVolumeResponse{}, nil
+	} else if err != nil {
+		return nil, err
 	}
 	return c.MetadataClient.DeleteVolume(ctx, in, opts...)
 }
 
 // ResizeVolume grows a volume; see metadata.proto.
 func (c *Client) ResizeVolume(ctx context.Context, in *metapb.ResizeVolumeRequest, opts ...grpc.CallOption) (*metapb.Volume, error) {
-	if in.GetVolume().GetId() == "" {
-		v, err := c.resolve(ctx, in.GetVolume())
-		if err != nil {
-			return nil, err
-		}
-		in = &metapb.ResizeVolumeRequest{Volume: &metapb.VolumeRef{Id: v.GetVolume().GetId()}, Size: in.GetSize()}
+	in = proto.CloneOf(in)
+	if err := c.withID(ctx, &in.Volume); err != nil {
+		return nil, err
 	}
 	return c.MetadataClient.ResizeVolume(ctx, in, opts...)
 }
 
 // ScrubVolume starts, joins or cancels a scrub; see metadata.proto.
 func (c *Client) ScrubVolume(ctx context.Context, in *metapb.ScrubVolumeRequest, opts ...grpc.CallOption) (*metapb.ScrubVolumeResponse, error) {
-	if in.GetVolume().GetId() == "" {
-		v, err := c.resolve(ctx, in.GetVolume())
-		if err != nil {
-			return nil, err
-		}
-		in = &metapb.ScrubVolumeRequest{Volume: &metapb.VolumeRef{Id: v.GetVolume().GetId()}, Cancel: in.GetCancel()}
+	in = proto.CloneOf(in)
+	if err := c.withID(ctx, &in.Volume); err != nil {
+		return nil, err
 	}
 	return c.MetadataClient.ScrubVolume(ctx, in, opts...)
 }
 
 // SetFormat records how far formatting has come; see metadata.proto.
 func (c *Client) SetFormat(ctx context.Context, in *metapb.SetFormatRequest, opts ...grpc.CallOption) (*metapb.Volume, error) {
-	if in.GetVolume().GetId() == "" {
-		v, err := c.resolve(ctx, in.GetVolume())
-		if err != nil {
-			return nil, err
-		}
-		in = proto.CloneOf(in)
-		in.Volume = &metapb.VolumeRef{Id: v.GetVolume().GetId()}
+	in = proto.CloneOf(in)
+	if err := c.withID(ctx, &in.Volume); err != nil {
+		return nil, err
 	}
 	return c.MetadataClient.SetFormat(ctx, in, opts...)
 }
@@ -189,7 +180,7 @@ func (c *Client) Detach(ctx context.Context, in *metapb.DetachRequest, opts ...g
 	if in.GetAttachmentId() != "" {
 		return c.MetadataClient.Detach(ctx, in, opts...)
 	}
-	v, err := c.resolve(ctx, in.GetVolume())
+	v, err := c.GetVolume(ctx, &metapb.GetVolumeRequest{Volume: in.GetVolume()})
 	if errors.Is(err, block.ErrNotFound) {
 		return &metapb.DetachResponse{}, nil
 	}
