@@ -2,6 +2,7 @@ package service
 
 import (
 	"errors"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -50,6 +51,19 @@ func TestPermitStopRules(t *testing.T) {
 	c.beat(c.disks...)
 	if r := testkit.Must(c.service.CheckStop(t.Context(), &metapb.CheckStopRequest{Node: "n3"})); r.Awaits != "n2" {
 		t.Errorf("a new leader answers {%v}", r)
+	}
+}
+
+// The caller knows that n3, which has the other replica, has stopped. The leader does not know yet.
+func TestPermitStopRulesCountStoppedNodes(t *testing.T) {
+	c := newRemovalCase(t, 2, departing("n2", metapb.Departure_STOPPING))
+	in := &metapb.PermitStopRequest{Node: "n2", Stopped: []string{"n3"}}
+	if r := testkit.Must(c.PermitStop(t.Context(), in)); !strings.Contains(r.Obstacle, "last usable replica") {
+		t.Errorf("beside a stopped node, the answer is {%v}", r)
+	}
+	in.Stopped = nil
+	if r := testkit.Must(c.PermitStop(t.Context(), in)); r.Obstacle != "" {
+		t.Errorf("beside a running node, the answer is {%v}", r)
 	}
 }
 
