@@ -5,8 +5,6 @@ import (
 	"errors"
 	"fmt"
 
-	"google.golang.org/grpc"
-
 	"github.com/gabion-storage/gabion/csi/controller"
 	"github.com/gabion-storage/gabion/csi/driver"
 	"github.com/gabion-storage/gabion/csi/kube"
@@ -37,7 +35,7 @@ type rebindOnly struct {
 func (c rebindOnly) RebindVolume(ctx context.Context, in *metapb.RebindVolumeRequest, options ...grpc.CallOption) (*metapb.Volume, error) {
 	in.Source = &metapb.RebindVolumeRequest_Populator{Populator: c.populator}
 	v, err := c.MetadataClient.RebindVolume(ctx, in, options...)
-	if errors.Is(err, block.ErrNotFound) || errors.Is(err, block.ErrUnsupported) {
+	if errors.Is(err, block.ErrNotFound) {
 		err = errNoneWaits
 	}
 	return v, err

@@ -107,8 +107,7 @@ func each[V binding | kube.Reference](ctx context.Context, todo map[string]V, st
 			delete(todo, key)
 			continue
 		}
-		tooOld := errors.Is(err, block.ErrPrecondition) || errors.Is(err, block.ErrUnsupported)
-		if failure = err; expired || tooOld || errors.Is(err, block.ErrPermission) {
+		if failure = err; expired || errors.Is(err, block.ErrPermission) {
 			break
 		}
 	}

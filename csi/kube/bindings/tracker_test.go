@@ -100,7 +100,7 @@ func TestOutdatedBindingEndsNoWait(t *testing.T) {
 
 func TestRecordsAreRepaired(t *testing.T) {
 	inWorld(t, 1, func(w *world) {
-		w.failing["RecordClaim"] = block.ErrPrecondition // the cluster is below level 12
+		w.failing["RecordClaim"] = block.ErrUnavailable
 		id := w.provision(w.claim("prime", ""))
 		w.bind(id, w.claim("disk", ""))
 		w.pass(time.Hour)

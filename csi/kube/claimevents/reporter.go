@@ -5,7 +5,6 @@ package claimevents
 import (
 	"context"
 	"errors"
-	"fmt"
 	"log/slog"
 	"time"
 
@@ -108,11 +107,6 @@ func (r *reporter) listVolumes(ctx context.Context) (pages []*metapb.ListVolumes
 	defer cancel()
 	err = apiclient.VolumePages(ctx, r.Cluster, &metapb.ListVolumesRequest{MaxEntries: listingPage, Health: true},
 		func(page *metapb.ListVolumesResponse) { pages = append(pages, page) })
-	for _, page := range pages {
-		if len(page.GetHealth()) != len(page.GetVolumes()) {
-			return nil, fmt.Errorf("%w: the Raft leader runs a release that reports no health", block.ErrUnsupported)
-		}
-	}
 	return pages, err
 }
 
@@ -149,7 +143,7 @@ func (r *reporter) tell(ctx context.Context, e *entry) error {
 }
 
 // claimOf returns the claim that a volume records, or ErrNotFound if that is deleted or has another
-// volume. Below feature level 12 there is no uid, and only the PersistentVolume's name can tell.
+// volume. Until package bindings has recorded the uid, only the PersistentVolume's name can tell.
 func (r *reporter) claimOf(ctx context.Context, e *entry) (kube.Reference, error) {
 	if e.claim == nil {
 		return kube.Reference{}, block.ErrNotFound

@@ -4,11 +4,10 @@ import (
 	"context"
 	"errors"
 
-	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
-const noAnswer = "the metadata service is unavailable, or its upgrade is incomplete; see `gabion status`"
+const noAnswer = "the metadata service is unavailable; see `gabion status`"
 
 // departure returns what Kubernetes is about to do with the server of a node.
 func (g *Guard) departure(s *survey, name string) *metapb.Departure {
@@ -17,14 +16,11 @@ func (g *Guard) departure(s *survey, name string) *metapb.Departure {
 	case s.sole() && s.nodes[name].selected: // it has no node to move data to, but must keep its label
 		d.Stage = metapb.Departure_STAGE_UNSPECIFIED
 	case d.Stage == metapb.Departure_STOPPING:
-		if s.recordsPermits() && s.returns(p) && (g.RebootTime > 0 || s.servers[name].GetMaintenanceUntil() != 0) {
+		if s.returns(p) && (g.RebootTime > 0 || s.servers[name].GetMaintenanceUntil() != 0) {
 			d.Returns, d.Absence = true, int64(g.RebootTime)
 		}
-	case d.Stage != metapb.Departure_STAGE_UNSPECIFIED, p.Spec.NodeName == "", !s.replaces(p):
-	case !s.returns(p):
-		d.Stage = metapb.Departure_STOPPING
-	case s.recordsPermits():
-		d.Stage, d.Returns = metapb.Departure_STOPPING, true
+	case d.Stage == metapb.Departure_STAGE_UNSPECIFIED && p.Spec.NodeName != "" && s.replaces(p):
+		d.Stage, d.Returns = metapb.Departure_STOPPING, s.returns(p)
 	}
 	return d
 }
@@ -46,9 +42,7 @@ func (g *Guard) announce(ctx context.Context, s *survey) (failed error) {
 		case was.GetPermitted() && p.Spec.NodeName != "" && !p.Ending() && p.Metadata.Labels[Label] == "":
 			_, err = g.Cluster.PermitStop(ctx, &metapb.PermitStopRequest{Node: name, Withdraw: true})
 		}
-		if !errors.Is(err, block.ErrPrecondition) { // during an upgrade the check alone protects the data
-			failed = errors.Join(failed, err)
-		}
+		failed = errors.Join(failed, err)
 	}
 	return failed
 }
@@ -66,7 +60,7 @@ func (g *Guard) check(ctx context.Context, s *survey, v *verdict) {
 		return
 	}
 	_, inTurn := s.nodes[r.GetAwaits()]
-	v.obstacle, v.candidate, v.checked = r.GetObstacle(), r.GetObstacle() == "" || inTurn, s.recordsPermits()
+	v.obstacle, v.candidate, v.checked = r.GetObstacle(), r.GetObstacle() == "" || inTurn, true
 }
 
 func (g *Guard) obtainPermit(ctx context.Context, s *survey, name string) bool {
@@ -77,16 +71,4 @@ func (g *Guard) obtainPermit(ctx context.Context, s *survey, name string) bool {
 		g.Log.Debug("cannot obtain a permit to stop", "node", name, "err", err)
 	}
 	return err == nil && r.GetObstacle() == ""
-}
-
-// down reports whether the cluster has a quorum, and finds a server down. Earlier releases tell the
-// controller only how many are down, and their upgrade can wait for the dead node's replacement.
-func (g *Guard) down(ctx context.Context, s *survey, name string) bool {
-	if !errors.Is(s.outage, block.ErrPermission) {
-		return s.outage == nil && !s.servers[name].GetUp()
-	}
-	ctx, cancel := context.WithTimeout(ctx, callTimeout)
-	defer cancel()
-	status, err := g.Cluster.GetStatus(ctx, &metapb.GetStatusRequest{})
-	return err == nil && status.GetNodesUp() < status.GetNodes()
 }

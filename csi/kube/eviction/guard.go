@@ -98,12 +98,12 @@ func (g *Guard) judge(ctx context.Context, s *survey, p kube.PodState, now time.
 	switch stays := n.stays(); {
 	case s.set.Spec.Replicas == 0: // a deliberate shutdown
 		v.goal, v.permit = replace, replace
-	case s.sole(), n.dead(now) && g.down(ctx, s, name):
+	case s.sole(), n.dead(now) && s.down(name):
 		v.permit = v.goal
 	case stays && !s.due(p):
 	case stays && v.goal != replace:
 		v.obstacle = "its node has a taint that keeps the updated pod away"
-	case stays && s.returns(p) && !s.recordsPermits():
+	case stays && s.returns(p) && s.outage != nil: // the update may be what repairs the cluster
 		if stopped := s.stopped(name); len(stopped) == 0 {
 			v.candidate = true
 		} else if p.Ready() { // an obstacle would also hold a pod that has failed to start

@@ -20,7 +20,6 @@ import (
 	"github.com/gabion-storage/gabion/csi/kube"
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
-	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
@@ -52,7 +51,7 @@ func newWorld(t *testing.T) *world {
 	w.guard, w.set.Spec.Replicas = w.newGuard(), 3
 	for _, name := range []string{"a", "b", "c"} {
 		w.nodes[name] = &kube.Node{Metadata: kube.Metadata{Name: name, UID: name, Labels: map[string]string{"server": "true"}}}
-		w.servers[name] = &metapb.Node{Name: name, Up: true, FeatureLevel: metadata.Level}
+		w.servers[name] = &metapb.Node{Name: name, Up: true}
 		w.startPod(name, kube.True)
 	}
 	w.pass(pause)
@@ -164,16 +163,6 @@ func (w *world) ListNodes(context.Context, *metapb.ListNodesRequest, ...grpc.Cal
 		return nil, w.outage
 	}
 	return proto.CloneOf(&metapb.ListNodesResponse{Nodes: slices.Collect(maps.Values(w.servers))}), nil
-}
-
-func (w *world) GetStatus(context.Context, *metapb.GetStatusRequest, ...grpc.CallOption) (*metapb.GetStatusResponse, error) {
-	status := &metapb.GetStatusResponse{}
-	for _, server := range w.servers {
-		if status.Nodes++; server.Up {
-			status.NodesUp++
-		}
-	}
-	return status, w.fails["GetStatus"]
 }
 
 func (w *world) SetDeparture(_ context.Context, in *metapb.SetDepartureRequest, _ ...grpc.CallOption) (*metapb.SetDepartureResponse, error) {

@@ -64,7 +64,7 @@ func (g *Guard) replaceFailed(ctx context.Context, s *survey) error {
 			continue
 		}
 		name := p.Spec.NodeName
-		if n := s.nodes[name]; name == "" || n.stays() && !n.unready() && !s.closed(n.Node) && g.down(ctx, s, name) {
+		if n := s.nodes[name]; name == "" || n.stays() && !n.unready() && !s.closed(n.Node) && s.down(name) {
 			g.Log.Info("deleting an outdated pod whose server does not run", "pod", p.Metadata.Name)
 			return g.API.DeletePod(ctx, g.Namespace, p)
 		}

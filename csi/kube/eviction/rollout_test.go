@@ -19,8 +19,6 @@ type changes = []func(*world)
 
 func update(w *world) { w.set.UpdateRevision = "new" }
 
-func olderLevel(w *world) { w.servers["a"].FeatureLevel-- }
-
 func noQuorum(w *world) { w.outage = block.ErrUnavailable }
 
 func scaleDown(w *world) { w.set.Spec.Replicas-- }
@@ -119,9 +117,8 @@ func TestStopsOfEveryKind(t *testing.T) {
 		"an update of the selector":      {changes{update, unlabelled("c"), tainted("c", "foreign")}, "C", "c leaving permitted", ""},
 		"a node leaves before its turn":  {changes{update, blocked("c", "x"), unlabelled("a")}, "a", "a leaving permitted c stopping returns", ""},
 
-		"an update of an older cluster":     {changes{update, olderLevel, blocked("c", oneReplica)}, "C", "", ""},
-		"the same during a drain":           {changes{update, olderLevel, evicted("a"), func(w *world) { w.servers["a"].Departure = nil }}, "", "", "node a has no ready server"},
-		"the same beside a new node":        {changes{update, olderLevel, candidateNode}, "C", "", ""},
+		"a pod is lost before it is seen":   {changes{update, evicted("a"), func(w *world) { w.servers["a"].Departure = nil }}, "", "c stopping returns", "node c: a."},
+		"an update beside a new node":       {changes{update, candidateNode}, "C", restarts, ""},
 		"an update without an answer":       {changes{update, noQuorum}, "C", "", ""},
 		"no answer during a drain":          {changes{update, noQuorum, tainted("a", cordonTaint), evicted("a")}, "", "", "node a has no ready server"},
 		"no answer while a pod is missing":  {changes{update, noQuorum, func(w *world) { delete(w.pods, "a") }}, "", "", "node a has no ready server"},
@@ -131,8 +128,6 @@ func TestStopsOfEveryKind(t *testing.T) {
 		"no answer after a pod has moved":   {changes{update, noQuorum, candidateNode, tainted("d", cordonTaint)}, "", "", "node d has no ready server"},
 		"no answer beside a tainted node":   {changes{update, noQuorum, candidateNode, tainted("d", "foreign")}, "C", "", ""},
 		"a failed pod without a quorum":     {changes{started("a", "False"), started("c", "False"), update, noQuorum}, "", "", "-"},
-		"an older cluster loses a server":   {changes{scaleDown, olderLevel, blocked("c", oneReplica)}, "", "c stopping", oneReplica},
-		"an older cluster has maintenance":  {changes{maintenance, olderLevel, tainted("c", cordonTaint), blocked("c", oneReplica)}, "", "c stopping", oneReplica},
 
 		"a scale-down":                     {changes{scaleDown}, "C", "c stopping permitted", ""},
 		"a scale-down by two":              {changes{scaleDown, scaleDown, blocked("c", "x")}, "", "c stopping", ""},

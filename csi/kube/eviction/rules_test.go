@@ -10,7 +10,6 @@ import (
 	"github.com/gabion-storage/gabion/csi/kube"
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
-	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
@@ -23,7 +22,7 @@ func (w *world) label(node string, p permit) {
 }
 
 func permitted(name string) *metapb.Node {
-	return &metapb.Node{Name: name, Up: true, FeatureLevel: metadata.Level, Departure: &metapb.Departure{Stage: metapb.Departure_STOPPING, Permitted: true}}
+	return &metapb.Node{Name: name, Up: true, Departure: &metapb.Departure{Stage: metapb.Departure_STOPPING, Permitted: true}}
 }
 
 // Node a is cordoned, and its server has no obstacle.
@@ -35,26 +34,24 @@ func TestEvictionOfACordonedNode(t *testing.T) {
 		evictable string
 		err       error
 	}{
-		"nothing else":                  {func(*world) {}, "a", nil},
-		"its server has not joined":     {func(w *world) { delete(w.servers, "a") }, "a", nil},
-		"its own pod is not ready":      {func(w *world) { w.startPod("a", "False") }, "a", nil},
-		"another pod has no node":       {func(w *world) { w.set.Spec.Replicas++; w.startPod("", "False"); w.nodeError = failure }, "a", nil},
-		"its pod is terminating":        {func(w *world) { w.pods["a"].Metadata.DeletionTimestamp = "now" }, "", nil},
-		"CheckStop fails":               {failing("CheckStop", failure), "", nil},
-		"PermitStop fails":              {failing("PermitStop", failure), "", nil},
-		"PermitStop needs an upgrade":   {func(w *world) { w.servers["b"].FeatureLevel--; w.fails["PermitStop"] = failure }, "a", nil},
-		"an outside server is first":    {func(w *world) { w.servers["x"] = permitted("x") }, "", nil},
-		"ListNodes fails":               {func(w *world) { w.outage = failure }, "", nil},
-		"StatefulSet fails":             {failing("StatefulSet", failure), "", failure},
-		"SelectedNodes fails":           {failing("SelectedNodes", failure), "", failure},
-		"Pods fails":                    {failing("Pods", failure), "", failure},
-		"Node fails":                    {func(w *world) { w.nodes["b"].Metadata.Labels, w.nodeError = nil, failure }, "", failure},
-		"MarkPod fails":                 {failing("MarkPod a", failure), "", failure},
-		"another permit stays":          {func(w *world) { w.label("b", allowed); w.fails["MarkPod b"] = failure }, "b", failure},
-		"Tell fails":                    {failing("Tell", failure), "a", nil},
-		"SetDeparture fails":            {failing("SetDeparture", failure), "a", failure},
-		"SetDeparture needs an upgrade": {failing("SetDeparture", block.ErrPrecondition), "a", nil},
-		"SetDeparture is not needed":    {func(w *world) { w.pass(pause); w.fails["SetDeparture"] = failure }, "a", nil},
+		"nothing else":               {func(*world) {}, "a", nil},
+		"its server has not joined":  {func(w *world) { delete(w.servers, "a") }, "a", nil},
+		"its own pod is not ready":   {func(w *world) { w.startPod("a", "False") }, "a", nil},
+		"another pod has no node":    {func(w *world) { w.set.Spec.Replicas++; w.startPod("", "False"); w.nodeError = failure }, "a", nil},
+		"its pod is terminating":     {func(w *world) { w.pods["a"].Metadata.DeletionTimestamp = "now" }, "", nil},
+		"CheckStop fails":            {failing("CheckStop", failure), "", nil},
+		"PermitStop fails":           {failing("PermitStop", failure), "", nil},
+		"an outside server is first": {func(w *world) { w.servers["x"] = permitted("x") }, "", nil},
+		"ListNodes fails":            {func(w *world) { w.outage = failure }, "", nil},
+		"StatefulSet fails":          {failing("StatefulSet", failure), "", failure},
+		"SelectedNodes fails":        {failing("SelectedNodes", failure), "", failure},
+		"Pods fails":                 {failing("Pods", failure), "", failure},
+		"Node fails":                 {func(w *world) { w.nodes["b"].Metadata.Labels, w.nodeError = nil, failure }, "", failure},
+		"MarkPod fails":              {failing("MarkPod a", failure), "", failure},
+		"another permit stays":       {func(w *world) { w.label("b", allowed); w.fails["MarkPod b"] = failure }, "b", failure},
+		"Tell fails":                 {failing("Tell", failure), "a", nil},
+		"SetDeparture fails":         {failing("SetDeparture", failure), "a", failure},
+		"SetDeparture is not needed": {func(w *world) { w.pass(pause); w.fails["SetDeparture"] = failure }, "a", nil},
 	} {
 		t.Run(name, func(t *testing.T) {
 			w := newWorld(t)
@@ -102,17 +99,14 @@ func TestEvictionOfADeadNode(t *testing.T) {
 		change    func(*world)
 		evictable string
 	}{
-		"nothing else":                  {func(*world) {}, "a"},
-		"the Node is deleted":           {func(w *world) { delete(w.nodes, "a") }, "a"},
-		"the Node may be rebooting":     {func(w *world) { w.setReady("a", kube.Unknown, deadAfter-time.Second) }, ""},
-		"the Node is ready":             {func(w *world) { w.setReady("a", kube.True, time.Hour) }, ""},
-		"the Node has no conditions":    {func(w *world) { w.nodes["a"].Status.Conditions = nil }, ""},
-		"its condition has no time":     {func(w *world) { w.nodes["a"].Status.Conditions[0].LastTransitionTime = "" }, ""},
-		"the server is up":              {func(w *world) { w.servers["a"].Up = true }, ""},
-		"no quorum":                     {func(w *world) { w.outage = block.ErrUnavailable }, ""},
-		"an old leader":                 {func(w *world) { w.outage = block.ErrPermission }, "a"},
-		"an old leader finds all up":    {func(w *world) { w.outage, w.servers["a"].Up = block.ErrPermission, true }, ""},
-		"an old leader fails GetStatus": {func(w *world) { w.outage, w.fails["GetStatus"] = block.ErrPermission, block.ErrIO }, ""},
+		"nothing else":               {func(*world) {}, "a"},
+		"the Node is deleted":        {func(w *world) { delete(w.nodes, "a") }, "a"},
+		"the Node may be rebooting":  {func(w *world) { w.setReady("a", kube.Unknown, deadAfter-time.Second) }, ""},
+		"the Node is ready":          {func(w *world) { w.setReady("a", kube.True, time.Hour) }, ""},
+		"the Node has no conditions": {func(w *world) { w.nodes["a"].Status.Conditions = nil }, ""},
+		"its condition has no time":  {func(w *world) { w.nodes["a"].Status.Conditions[0].LastTransitionTime = "" }, ""},
+		"the server is up":           {func(w *world) { w.servers["a"].Up = true }, ""},
+		"no quorum":                  {func(w *world) { w.outage = block.ErrUnavailable }, ""},
 	} {
 		t.Run(name, func(t *testing.T) {
 			w := newWorld(t)

@@ -11,7 +11,6 @@ import (
 
 	"github.com/gabion-storage/gabion/csi/kube"
 	"github.com/gabion-storage/gabion/internal/block"
-	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
@@ -110,7 +109,7 @@ func (s *survey) podOn(node string) kube.PodState {
 // stopped returns the storage nodes without a ready pod, except one.
 func (s *survey) stopped(except string) []string {
 	names := slices.Collect(maps.Keys(s.nodes))
-	for _, n := range s.selected { // older clusters do not record which nodes had a pod
+	for _, n := range s.selected { // a node may have lost its pod before the guard first saw it
 		if name := n.Metadata.Name; s.servers[name] != nil || s.outage != nil && s.mayHaveLostPod(n) {
 			names = append(names, name)
 		}
@@ -139,15 +138,8 @@ func (s *survey) sole() bool {
 	return max(s.set.Spec.Replicas, len(s.pods), len(s.selected), len(s.servers)) == 1
 }
 
-// recordsPermits reports whether the cluster answers, and has the feature level for permits.
-func (s *survey) recordsPermits() bool {
-	for _, server := range s.servers {
-		if server.GetFeatureLevel() < metadata.LevelSpace {
-			return false
-		}
-	}
-	return s.outage == nil
-}
+// down reports whether the cluster has a quorum, and finds a server down.
+func (s *survey) down(name string) bool { return s.outage == nil && !s.servers[name].GetUp() }
 
 // identity changes when a server starts or stops, or a rollout is about to stop one.
 func (s *survey) identity() string {

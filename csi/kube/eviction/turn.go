@@ -33,7 +33,7 @@ type verdict struct {
 	obstacle  string
 	candidate bool   // it needs only its turn
 	goal      permit // what a candidate gets in its turn
-	checked   bool   // by a cluster that records permits
+	checked   bool   // by the metadata service, which must also record its permit
 	permit    permit
 }
 
